@@ -172,6 +172,9 @@ impl<S: StateMachine, T: Transport<S::Image>> ApplyLoop<S, T> {
             return Err(ApplyError::Order { index, last });
         }
         self.applied = self.applied.max(index);
+        // The simulator compares the members by these events.
+        #[cfg(debug_assertions)]
+        tracing::trace!(target: "applied", index, entry.term, entry.entry_type, data = &entry.data[..]);
         match entry.kind() {
             Some(EntryType::Normal) => {
                 if !is_contained {

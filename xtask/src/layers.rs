@@ -126,8 +126,16 @@ const ROOMS: &[(&str, &str)] = &[
     ),
     (
         "xtask/simulator/src",
-        "cluster system
-        history network scheduler",
+        "planted search
+        run runner shrink
+        operator report work
+        check client
+        cluster model
+        journal member
+        network
+        channel
+        system
+        disk history plan scheduler",
     ),
     (
         "xtask/workflows/src",

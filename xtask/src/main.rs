@@ -10,7 +10,7 @@ mod test_programs;
 mod up;
 mod verify;
 
-use std::{os::unix::process::CommandExt, process::ExitCode};
+use std::{os::unix::process::CommandExt, path::Path, process::ExitCode};
 
 use xtask::{
     WORKFLOWS,
@@ -60,13 +60,13 @@ const VERBS: &[(&str, Verb, &str)] = &[
     ),
     (
         "codegen",
-        |args| become_program("codegen", args.rest()),
+        |args| become_program(&workspace::build("codegen")?, args.rest()),
         "generate the protobuf code; --check only compares",
     ),
     (
         "simulate",
-        |args| become_program("simulator", args.rest()),
-        "run members under simulated time, in an order that a seed decides; [--cluster] [--seed N | --seeds A..B] [--twice]",
+        |args| become_program(&workspace::build_simulator()?, args.rest()),
+        "run clusters with faults under simulated time; [--seed N | --seeds A..B] [--seconds N] [--plan FILE] [--twice] [--log] | --planted [NAME]",
     ),
 ];
 
@@ -76,7 +76,8 @@ fn main() -> ExitCode {
     let outcome = if let Some((_, run, _)) = VERBS.iter().find(|(verb, ..)| *verb == name) {
         run(args)
     } else if WORKFLOWS.iter().any(|(workflow, _)| *workflow == name) {
-        become_program("workflows", [vec![name.clone()], args.rest()].concat())
+        let args = [vec![name.clone()], args.rest()].concat();
+        workspace::build("workflows").and_then(|program| become_program(&program, args))
     } else {
         eprintln!("usage: cargo xtask VERB [ARGUMENTS]\n");
         let here = VERBS.iter().map(|(verb, _, help)| (verb, help));
@@ -94,10 +95,8 @@ fn main() -> ExitCode {
     }
 }
 
-/// Builds a program of this workspace and replaces this process with it, so signals and exit codes need no forwarding.
-fn become_program(name: &str, args: Vec<String>) -> Outcome {
-    let error = workspace::program(workspace::build(name)?)
-        .args(args)
-        .exec();
-    Err(format!("cannot run {name}: {error}"))
+/// Replaces this process with a program, so signals and exit codes need no forwarding.
+fn become_program(path: &Path, args: Vec<String>) -> Outcome {
+    let error = workspace::program(path).args(args).exec();
+    Err(format!("cannot run {}: {error}", path.display()))
 }

@@ -14,13 +14,14 @@ use xtask::{
 };
 
 /// The workflows with their arguments.
-const RUNS: [&str; 26] = [
+const RUNS: [&str; 27] = [
     "interop",
     "crash --seed 1",
     "crash --seed 2",
     "crash --seed 3",
     "simulate --seeds 0..500 --twice",
-    "simulate --cluster --seeds 0..50 --twice",
+    "simulate --seconds 3600",
+    "simulate --planted",
     "clients",
     "suites",
     "suites --release 3.7.3",

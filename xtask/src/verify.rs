@@ -41,6 +41,9 @@ pub fn verify(args: Arguments) -> Outcome {
         })?;
     }
     timed("layers", || layers::layers("".into()))?;
+    timed("planted bugs", || {
+        workspace::run(workspace::command("git apply --check").args(workspace::planted_bugs()?))
+    })?;
     let codegen = workspace::build("codegen")?;
     timed("generated code", || {
         workspace::run(workspace::program(codegen).arg("--check"))

@@ -15,6 +15,9 @@ use serde_json::Value;
 /// Result of a workflow. The error is a message for the user.
 pub type Outcome<T = ()> = Result<T, String>;
 
+/// The words with which cargo builds an optimised simulator.
+pub const BUILD_SIMULATOR: &str = "build --profile simulation --package simulator";
+
 /// The workspace's root folder.
 pub fn root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR"))
@@ -51,6 +54,24 @@ pub fn read(path: &Path) -> Outcome<String> {
         Ok(bytes) => Ok(String::from_utf8_lossy(&bytes).into_owned()),
         Err(error) => Err(format!("cannot read {}: {error}", path.display())),
     }
+}
+
+/// Copies the files of the workspace that git knows.
+pub fn copy_sources(to: &Path) -> Outcome {
+    let cannot = |error| format!("cannot copy the sources to {}: {error}", to.display());
+    for name in output_of(&mut command("git ls-files"))?.lines() {
+        let copy = to.join(name);
+        let copied = fs::create_dir_all(copy.parent().unwrap_or(to))
+            .and_then(|()| fs::copy(root().join(name), &copy));
+        copied.map_err(cannot)?;
+    }
+    Ok(())
+}
+
+/// The patches that plant bugs for the simulator to find.
+pub fn planted_bugs() -> Outcome<Vec<PathBuf>> {
+    let names = output_of(&mut command("git ls-files xtask/simulator/planted"))?;
+    Ok(names.lines().map(|name| root().join(name)).collect())
 }
 
 /// Whether this runs in CI, where a skipped check is a failure.
@@ -164,6 +185,14 @@ pub fn build_server() -> Outcome<PathBuf> {
     match env::var("SERVER_PROFILE").as_deref() {
         Ok("dev") => build("node-bin"),
         _ => build_release_server(),
+    }
+}
+
+/// Builds the simulator and returns its path. It is optimised, except with `SERVER_PROFILE=dev`.
+pub fn build_simulator() -> Outcome<PathBuf> {
+    match env::var("SERVER_PROFILE").as_deref() {
+        Ok("dev") => build("simulator"),
+        _ => executable(&mut cargo(BUILD_SIMULATOR), "simulator"),
     }
 }
 

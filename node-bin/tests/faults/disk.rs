@@ -8,8 +8,6 @@ use std::{
     fmt, io,
     path::{Path, PathBuf},
     sync::Arc,
-    thread,
-    time::Duration,
 };
 
 use parking_lot::Mutex;
@@ -91,8 +89,6 @@ pub struct Events {
     pub released: u64,
     /// Operations, by area.
     pub operations: [u64; 3],
-    /// Checksum of all written data.
-    pub written: u32,
 }
 
 #[derive(Debug, Default)]
@@ -108,7 +104,6 @@ struct State {
 #[derive(Clone)]
 pub struct WatchedDisk {
     disk: FaultDisk,
-    operation_max: Duration,
     state: Arc<Mutex<State>>,
 }
 
@@ -119,15 +114,13 @@ impl fmt::Debug for WatchedDisk {
 }
 
 impl WatchedDisk {
-    /// `operation_max` is the longest time of an operation; zero adds no time.
-    pub fn new(disk: FaultDisk, plan: Option<FaultPlan>, operation_max: Duration) -> Self {
+    pub fn new(disk: FaultDisk, plan: Option<FaultPlan>) -> Self {
         let state = State {
             plan,
             ..State::default()
         };
         WatchedDisk {
             disk,
-            operation_max,
             state: Arc::new(Mutex::new(state)),
         }
     }
@@ -161,10 +154,6 @@ impl WatchedDisk {
         kind: Operation,
         operation: impl FnOnce() -> io::Result<T>,
     ) -> io::Result<T> {
-        if !self.operation_max.is_zero() {
-            // Before the lock, so that operations of several threads take their time together.
-            thread::sleep(self.operation_max.mul_f64(rand::random()));
-        }
         let mut state = self.state.lock();
         let area = Area::of(path);
         state.events.operations[area as usize] += 1;
@@ -291,10 +280,7 @@ impl DiskFile for WatchedFile {
     fn write_at(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
         self.disk.operate(&self.path, Operation::Write, || {
             self.inner.write_at(bytes, offset)
-        })?;
-        self.disk
-            .note(|events| events.written = crc32c::crc32c_append(events.written, bytes));
-        Ok(())
+        })
     }
 
     fn allocate(&self, size: u64) -> io::Result<()> {

@@ -7,7 +7,6 @@
 mod disk;
 mod member;
 mod model;
-mod panics;
 mod seed;
 mod workload;
 
@@ -17,7 +16,6 @@ use std::{
         atomic::{AtomicU64, Ordering},
     },
     thread,
-    time::Duration,
 };
 
 use disk::Area;
@@ -28,13 +26,33 @@ const SEEDS: u64 = 1200;
 /// Threads; a member mostly waits for other threads.
 const THREADS: u64 = 4;
 
+/// Unexpected panics of the members' threads.
+static PANICS: Mutex<Vec<String>> = Mutex::new(Vec::new());
+
+/// Records unexpected panics. The apply thread unwinds when the store fails, which the node reports; that is expected.
+fn watch_panics() {
+    let default = std::panic::take_hook();
+    std::panic::set_hook(Box::new(move |panic| {
+        let thread = thread::current();
+        let name = thread.name().unwrap_or_default();
+        let text = panic.payload_as_str().unwrap_or_default();
+        if name == "raft-apply" && text.starts_with("writing the backend failed") {
+            return;
+        }
+        if let Ok(mut panics) = PANICS.lock() {
+            panics.push(format!("{name}: {text}"));
+        }
+        default(panic);
+    }));
+}
+
 fn setting(name: &str) -> Option<u64> {
     std::env::var(name).ok()?.parse().ok()
 }
 
 #[test]
 fn no_disk_fault_loses_or_changes_acknowledged_writes() {
-    panics::watch();
+    watch_panics();
     let only = setting("SEED");
     let end = only.map_or_else(|| setting("SEEDS").unwrap_or(SEEDS), |seed| seed + 1);
     let next = AtomicU64::new(only.unwrap_or(0));
@@ -46,8 +64,9 @@ fn no_disk_fault_loses_or_changes_acknowledged_writes() {
             if seed >= end {
                 return seen;
             }
-            let outcome = Seed::new(seed, Duration::ZERO).run(&mut seen);
-            let outcome = outcome.and_then(|()| panics::check());
+            let outcome = Seed::new(seed).run(&mut seen);
+            let outcome =
+                outcome.and_then(|()| PANICS.lock().unwrap().first().cloned().map_or(Ok(()), Err));
             if let Err(error) = outcome {
                 failed
                     .lock()

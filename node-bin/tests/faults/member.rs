@@ -45,7 +45,7 @@ use transport_core::{
 };
 use transport_http::{Transport, TransportConfig};
 
-use super::{
+use crate::{
     disk::{SNAP_DIR, STORE_FILE, StoreFile, WAL_DIR, WatchedDisk},
     model::Ledger,
 };

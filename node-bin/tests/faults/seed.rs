@@ -9,7 +9,7 @@ use raft_node::{ProposeError, disk::fault::FaultDisk};
 use rand::{Rng, SeedableRng, rngs::StdRng};
 use tokio::runtime::Builder;
 
-use super::{
+use crate::{
     disk::{Area, FaultKind, FaultPlan, Operation, WatchedDisk},
     member::{Pace, SeedSettings, SimulatedMember},
     model::{Ledger, Model, hash},
@@ -40,8 +40,6 @@ pub struct Seen {
     /// Starts at which the log had entries that the store lacked.
     pub replayed: u64,
     pub compactions: u64,
-    /// Sum of the checksums of written data.
-    pub written: u64,
 }
 
 /// Coverage of one disk area.
@@ -79,7 +77,6 @@ impl Seen {
         self.stopped_in_order += other.stopped_in_order;
         self.replayed += other.replayed;
         self.compactions += other.compactions;
-        self.written += other.written;
     }
 
     fn disk(&mut self, disk: &WatchedDisk) {
@@ -87,7 +84,6 @@ impl Seen {
         self.cuts += events.cuts;
         self.snapshots += events.snapshots;
         self.released += events.released;
-        self.written += u64::from(events.written);
         for (area, operations) in self.areas.iter_mut().zip(events.operations) {
             area.operations += operations;
         }
@@ -122,7 +118,6 @@ pub struct Seed {
     random: StdRng,
     settings: SeedSettings,
     disk: FaultDisk,
-    operation_max: Duration,
     ledger: Arc<Ledger>,
     model: Model,
     workload: Workload,
@@ -136,14 +131,12 @@ pub struct Seed {
 }
 
 impl Seed {
-    /// `operation_max` is the longest time of a disk operation.
-    pub fn new(seed: u64, operation_max: Duration) -> Self {
+    pub fn new(seed: u64) -> Self {
         let mut random = StdRng::seed_from_u64(seed);
         Seed {
             settings: SeedSettings::of(&mut random),
             random,
             disk: FaultDisk::new(seed),
-            operation_max,
             ledger: Arc::default(),
             model: Model::new(),
             workload: Workload::new(),
@@ -157,7 +150,7 @@ impl Seed {
     /// Runs all processes, each on the disk that the previous one left.
     pub fn run(mut self, seen: &mut Seen) -> Result<(), String> {
         let runtime = Builder::new_current_thread()
-            .enable_time()
+            .enable_all()
             .build()
             .map_err(|error| error.to_string())?;
         let outcome = (0..=PROCESSES).try_for_each(|life| {
@@ -209,7 +202,7 @@ impl Seed {
         plan: Option<FaultPlan>,
         seen: &mut Seen,
     ) -> Result<(), String> {
-        let disk = WatchedDisk::new(self.disk.clone(), plan, self.operation_max);
+        let disk = WatchedDisk::new(self.disk.clone(), plan);
         let pace = Pace::of(&mut self.random);
         seen.processes += 1;
         self.doing = "starting";

@@ -7,6 +7,7 @@ use std::{
     future::poll_fn,
     sync::Arc,
     task::{Poll, Waker},
+    time::Duration,
 };
 
 use parking_lot::Mutex;
@@ -30,8 +31,13 @@ impl Waiting {
 
     /// Wakes all tasks.
     pub fn wake(&mut self) {
+        self.wake_at(Duration::ZERO);
+    }
+
+    /// Wakes all tasks at a simulated time.
+    pub fn wake_at(&mut self, at: Duration) {
         for (process, waker) in self.0.drain(..) {
-            process.wake(waker);
+            process.wake(waker, at);
         }
     }
 }
@@ -81,6 +87,18 @@ impl<T> Sender<T> {
         let mut state = self.0.lock();
         state.is_closed = true;
         state.waiting.wake();
+    }
+
+    /// Adds the last item. Its sender no longer waits for the end of the channel.
+    pub fn finish(&self, item: T) {
+        let sender = Process::current();
+        self.0
+            .lock()
+            .waiting
+            .0
+            .retain(|(process, _)| *process != sender);
+        self.send(item);
+        self.close();
     }
 
     /// Waits until the channel is closed.

@@ -1,133 +1,166 @@
-//! A whole member in a simulated process of its own.
+//! A whole member in a simulated process of its own. This file does what `main` of the server does.
 
-use node_bin::{LocalClient, embed::MemberBuilder};
-use tokio::runtime::Builder;
+use std::{
+    future::poll_fn,
+    pin::pin,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
+};
+
+use node_bin::{LocalClient, embed::MemberBuilder, member::upkeep::tasks::Ended, start::STOP_MAX};
+use parking_lot::Mutex;
+use tokio::{
+    runtime::{Builder, Handle},
+    time::timeout,
+};
 use tokio_util::sync::CancellationToken;
 
 use crate::{
     channel::{Receiver, Sender, channel},
+    disk::Drive,
     network::Network,
     scheduler::Clock,
     system::Process,
 };
 
-/// Threads of a member that serve its tasks.
+/// Threads of a member that serve its tasks, as on a machine with two cores.
 const WORKERS: usize = 2;
 
+/// The client through which all calls reach a member, with the token of the last login.
+pub type Connection = Arc<Mutex<LocalClient>>;
 /// Work for the member's runtime.
-type Job = Box<dyn FnOnce(LocalClient) + Send>;
+type Job = Box<dyn FnOnce(Connection) + Send>;
 
 /// A member that was started.
 pub struct Member {
-    pub number: usize,
     pub process: Process,
-    network: Network,
+    pub drive: Arc<Drive>,
+    /// Cancelled when the process is gone.
+    pub gone: CancellationToken,
+    is_ready: Arc<AtomicBool>,
     jobs: Sender<Job>,
-    gone: CancellationToken,
+}
+
+/// Why the process of a member ends.
+#[derive(Debug, thiserror::Error)]
+pub enum Exit {
+    #[error("has stopped")]
+    Stopped,
+    #[error("does not stop in time")]
+    StopTimedOut,
+    #[error("ends because it was removed")]
+    Removed,
+    #[error("cannot start: {0}")]
+    CannotStart(String),
+    #[error("fails: {0}")]
+    Failed(String),
 }
 
 impl Member {
-    /// Starts a member on the network. Returns it with a channel that closes when it ends, after the reason if it failed.
+    /// Starts a member on the network. The channel tells when it wants to exit; kill it then.
     pub fn start(
         number: usize,
         builder: MemberBuilder,
-        clock: Clock,
+        (clock, drive): (Clock, Arc<Drive>),
         network: Network,
-    ) -> (Member, Receiver<String>) {
-        let (jobs, receiver) = channel();
-        let (end, ended) = channel();
-        let on = network.clone();
-        let process = Process::start(clock, move || {
-            if let Err(error) = run(number, builder, &on, receiver) {
-                end.send(error);
-            }
-            on.leave(number);
-            end.close();
+    ) -> (Member, Receiver<Exit>) {
+        let ((jobs, receiver), (exit, exits)) = (channel(), channel());
+        let is_ready = Arc::<AtomicBool>::default();
+        let ready = is_ready.clone();
+        let process = Process::start(clock, drive.clone(), move || {
+            let mut runtime = Builder::new_multi_thread();
+            let runtime = runtime.worker_threads(WORKERS).enable_time().build();
+            let runtime = runtime.expect("a runtime without sockets needs nothing of the system");
+            runtime.block_on(async {
+                let running = async move {
+                    let mut start = pin!(builder.start_on(network.join(number)));
+                    let start = poll_fn(|context| {
+                        // At each step, because all members of this program share one setting for it.
+                        raft_node::lend_thread(&Handle::current());
+                        start.as_mut().poll(context)
+                    });
+                    match start.await {
+                        Ok(member) => run(member, &ready, receiver).await,
+                        Err(error) => Exit::CannotStart(error.to_string()),
+                    }
+                };
+                let ended = tokio::spawn(running).await;
+                exit.send(ended.unwrap_or_else(|panic| Exit::Failed(panic.to_string())));
+            });
+            runtime.shutdown_background();
         });
-        let member = Member {
-            number,
-            process,
-            network,
-            jobs,
-            gone: CancellationToken::new(),
-        };
-        (member, ended)
+        let gone = CancellationToken::new();
+        (
+            Member {
+                process,
+                drive,
+                gone,
+                is_ready,
+                jobs,
+            },
+            exits,
+        )
     }
 
-    /// Calls the member, on its own runtime. `None` if it ends before it answers.
+    /// Whether its port for clients is open.
+    pub fn is_ready(&self) -> bool {
+        self.is_ready.load(Relaxed)
+    }
+
+    /// Runs a call on the member's runtime. The channel gets what the call sends, and then its result.
     ///
-    /// Dropping the future cancels the call, like the end of a connection.
-    pub async fn call<T, F>(
+    /// Dropping the channel cancels the call, like the end of a connection.
+    pub fn call<T, F>(
         &self,
-        call: impl FnOnce(LocalClient) -> F + Send + 'static,
-    ) -> Option<T>
+        call: impl FnOnce(Connection, Sender<T>) -> F + Send + 'static,
+    ) -> Receiver<T>
     where
         F: Future<Output = T> + Send + 'static,
         T: Send + 'static,
     {
-        let (answer, mut answers) = channel();
-        self.jobs.send(Box::new(move |client| {
+        let (answer, answers) = channel();
+        self.jobs.send(Box::new(move |connection| {
             tokio::spawn(async move {
                 tokio::select! {
-                    result = call(client) => answer.send(result),
+                    result = call(connection, answer.clone()) => answer.finish(result),
                     () = answer.closed() => {}
                 }
             });
         }));
-        self.gone.run_until_cancelled(answers.receive()).await?
+        answers
     }
 
-    /// Ends the member at once, like `kill -9`.
-    pub fn kill(&self) {
-        self.process.kill();
-        self.network.leave(self.number);
-        self.gone.cancel();
-    }
-
-    /// Asks the member to stop in order.
+    /// Asks the member to stop in order, like SIGTERM.
     pub fn stop(&self) {
         self.jobs.close();
     }
-
-    /// Ends all calls of a member that has ended by itself.
-    pub fn set_gone(&self) {
-        self.gone.cancel();
-    }
-
-    /// Waits until the member has ended.
-    pub async fn gone(&self) {
-        self.gone.cancelled().await;
-    }
 }
 
-/// Runs a member until it is asked to stop.
-fn run(
-    number: usize,
-    builder: MemberBuilder,
-    network: &Network,
-    mut jobs: Receiver<Job>,
-) -> Result<(), String> {
-    let runtime = Builder::new_multi_thread()
-        .worker_threads(WORKERS)
-        .enable_time()
-        .build();
-    let runtime = runtime.map_err(|error| error.to_string())?;
-    runtime.block_on(async {
-        let member = builder.start_on(network.join(number)).await;
-        let member = member.map_err(|error| format!("the start failed: {error}"))?;
-        let failure = loop {
-            tokio::select! {
-                job = jobs.receive() => match job {
-                    Some(job) => job(member.client()),
-                    None => break None,
-                },
-                end = member.ended() => break Some(format!("it ended by itself: {end:?}")),
-            }
-        };
-        let stopped = member.stop().await;
-        match failure {
-            Some(failure) => Err(failure),
-            None => stopped.map_err(|error| format!("the stop failed: {error}")),
+/// Serves calls until the member is asked to stop, or ends by itself.
+async fn run(member: node_bin::Member, is_ready: &AtomicBool, mut jobs: Receiver<Job>) -> Exit {
+    let connection = Arc::new(Mutex::new(member.client()));
+    let serving = async {
+        while let Some(job) = jobs.receive().await {
+            job(connection.clone());
         }
-    })
+    };
+    let living = async {
+        is_ready.store(member.ready().await.is_ok(), Relaxed);
+        member.ended().await
+    };
+    let exit = tokio::select! {
+        () = serving => Exit::Stopped,
+        ended = living => match ended {
+            Ended::Fatal(reason) => return Exit::Failed(reason),
+            Ended::Removed => Exit::Removed,
+        },
+    };
+    is_ready.store(false, Relaxed);
+    match timeout(STOP_MAX, member.stop()).await {
+        Ok(Ok(())) => exit,
+        Ok(Err(error)) => Exit::Failed(error.to_string()),
+        Err(_) => Exit::StopTimedOut,
+    }
 }

@@ -1,4 +1,4 @@
-//! The network between simulated members, whose links can be closed or slow for a time.
+//! The network between simulated members, whose links can be closed, slow or lossy for a time.
 //!
 //! Members see TCP, which hides lost packets: while a direction is closed, its bytes wait, and members notice it only by
 //! their timeouts. Member 0 has the address 10.0.0.1:2380, member 1 has 10.0.0.2:2380, and so on.
@@ -10,7 +10,7 @@ use std::{
     net::SocketAddr,
     pin::Pin,
     sync::Arc,
-    task::{Context, Poll, ready},
+    task::{Context, Poll},
     time::Duration,
 };
 
@@ -19,7 +19,6 @@ use parking_lot::Mutex;
 use tokio::{
     io::{AsyncRead, AsyncWrite, ReadBuf},
     sync::mpsc,
-    time::Sleep,
 };
 use transport_http::net::{Accepted, BoxFuture, BoxIo, Connector, PeerUrl};
 
@@ -32,8 +31,10 @@ use crate::{
 const PIPE_BYTES_MAX: usize = 64 << 10;
 /// Most connections of a member that wait to be accepted.
 const BACKLOG_MAX: usize = 128;
-/// Longest time that bytes take to the other member, if the link is not slow.
-const LATENCY_MAX: Duration = Duration::from_millis(5);
+/// Time until TCP sends a lost packet again. It doubles with each further loss.
+const RESEND: Duration = Duration::from_millis(200);
+/// Most losses of one packet.
+const LOSSES_MAX: usize = 4;
 
 /// A network that members can join.
 #[derive(Clone, Default)]
@@ -41,7 +42,6 @@ pub struct Network(Arc<Mutex<State>>);
 
 #[derive(Default)]
 struct State {
-    /// Directions with a fault.
     links: BTreeMap<(usize, usize), Link>,
     /// Where new connections to a member arrive.
     listening: BTreeMap<usize, Sender<End>>,
@@ -53,12 +53,22 @@ struct State {
 }
 
 /// The state of one direction between two members.
-#[derive(Clone, Copy, Default)]
+#[derive(Clone, Copy, Default, PartialEq)]
 pub struct Link {
     /// No byte arrives.
     pub is_closed: bool,
-    /// Time that bytes take, besides the usual one.
+    /// Longest time that a packet takes.
     pub delay: Duration,
+    /// Share of the packets that are lost.
+    pub loss: f64,
+}
+
+impl Link {
+    /// The time that the next packet takes.
+    fn time(&self) -> Duration {
+        let losses = (0..LOSSES_MAX).take_while(|_| rand::random_bool(self.loss));
+        self.delay.mul_f64(rand::random()) + RESEND * ((1 << losses.count()) - 1)
+    }
 }
 
 /// One direction of a connection.
@@ -70,7 +80,22 @@ struct Pipe {
     bytes: usize,
     /// Nothing more will be written.
     is_finished: bool,
-    waiting: Waiting,
+    reader: Waiting,
+    writer: Waiting,
+}
+
+impl Pipe {
+    fn finish(&mut self) {
+        self.is_finished = true;
+        self.reader.wake();
+    }
+}
+
+impl Drop for Pipe {
+    fn drop(&mut self) {
+        self.reader.wake();
+        self.writer.wake();
+    }
 }
 
 impl Network {
@@ -89,31 +114,32 @@ impl Network {
         }
     }
 
-    /// Breaks all connections of a member, and refuses new ones until it joins again.
+    /// Closes all connections of a member, and refuses new ones until it joins again. Its last bytes still arrive.
     pub fn leave(&self, member: usize) {
-        self.0.lock().listening.remove(&member);
-        self.reset(member);
+        // Dropped without the lock, because it may hold connections.
+        let _listener = self.0.lock().listening.remove(&member);
+        let pipes = &mut self.0.lock().pipes;
+        pipes.retain(|_, pipe| pipe.link.1 != member);
+        let written = pipes.values_mut().filter(|pipe| pipe.link.0 == member);
+        written.for_each(Pipe::finish);
     }
 
-    /// Breaks all connections of a member.
+    /// Breaks all connections of a member. Bytes on the way are lost.
     pub fn reset(&self, member: usize) {
-        self.0.lock().pipes.retain(|_, pipe| {
-            let stays = pipe.link.0 != member && pipe.link.1 != member;
-            if !stays {
-                pipe.waiting.wake();
-            }
-            stays
-        });
+        let pipes = &mut self.0.lock().pipes;
+        pipes.retain(|_, pipe| pipe.link.0 != member && pipe.link.1 != member);
     }
 
     /// Changes the direction from one member to another.
     pub fn set_link(&self, from: usize, to: usize, link: Link) {
         let state = &mut *self.0.lock();
-        state.links.insert((from, to), link);
+        if state.links.insert((from, to), link) == Some(link) {
+            return;
+        }
         state.connecting.wake();
         let pipes = state.pipes.values_mut();
         for pipe in pipes.filter(|pipe| pipe.link == (from, to)) {
-            pipe.waiting.wake();
+            pipe.reader.wake();
         }
     }
 }
@@ -129,7 +155,8 @@ impl State {
             chunks: VecDeque::new(),
             bytes: 0,
             is_finished: false,
-            waiting: Waiting::default(),
+            reader: Waiting::default(),
+            writer: Waiting::default(),
         };
         self.pipes_ever += 1;
         self.pipes.insert(self.pipes_ever, pipe);
@@ -166,7 +193,7 @@ impl Connector for Port {
     fn connect<'a>(&'a self, to: &'a PeerUrl, _: Duration) -> BoxFuture<'a, io::Result<BoxIo>> {
         Box::pin(poll_fn(|context| {
             let Port { network, member } = self;
-            let state = &mut *network.0.lock();
+            let mut state = network.0.lock();
             let refused = io::Error::from(io::ErrorKind::ConnectionRefused);
             let mut members = state.listening.keys().copied();
             let Some(peer) = members.find(|peer| url(*peer).ends_with(to.authority())) else {
@@ -185,9 +212,11 @@ impl Connector for Port {
                 peer,
                 reads,
                 writes,
-                arrival: None,
             };
-            state.listening[&peer].send(end(*member, there, back));
+            let listener = state.listening[&peer].clone();
+            // A listener that has ended drops the connection, which needs the lock.
+            drop(state);
+            listener.send(end(*member, there, back));
             Poll::Ready(Ok(Box::new(end(peer, back, there)) as BoxIo))
         }))
     }
@@ -200,32 +229,30 @@ struct End {
     /// The pipes that this end reads and writes.
     reads: usize,
     writes: usize,
-    /// Ends when the next bytes arrive.
-    arrival: Option<Pin<Box<Sleep>>>,
 }
 
-impl End {
-    /// Reads what has arrived. Returns the time until the next bytes arrive, if these are on the way.
-    fn read(
-        &self,
-        context: &Context<'_>,
+impl AsyncRead for End {
+    fn poll_read(
+        self: Pin<&mut Self>,
+        context: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
-    ) -> Poll<io::Result<Option<Duration>>> {
+    ) -> Poll<io::Result<()>> {
         let State { pipes, links, .. } = &mut *self.network.0.lock();
         let Some(pipe) = pipes.get_mut(&self.reads) else {
             return Poll::Ready(Err(io::ErrorKind::ConnectionReset.into()));
         };
         let is_closed = links.get(&pipe.link).is_some_and(|link| link.is_closed);
         if is_closed || (pipe.chunks.is_empty() && !pipe.is_finished) {
-            pipe.waiting.add(context.waker());
+            pipe.reader.add(context.waker());
             return Poll::Pending;
         }
         let Some((arrival, chunk)) = pipe.chunks.front_mut() else {
-            return Poll::Ready(Ok(None));
+            return Poll::Ready(Ok(()));
         };
-        let remaining = arrival.saturating_sub(system::now());
-        if !remaining.is_zero() {
-            return Poll::Ready(Ok(Some(remaining)));
+        if system::now() < *arrival {
+            pipe.reader.add(context.waker());
+            pipe.reader.wake_at(*arrival);
+            return Poll::Pending;
         }
         let count = chunk.len().min(buffer.remaining());
         buffer.put_slice(&chunk[..count]);
@@ -234,29 +261,8 @@ impl End {
             pipe.chunks.pop_front();
         }
         pipe.bytes -= count;
-        pipe.waiting.wake();
-        Poll::Ready(Ok(None))
-    }
-}
-
-impl AsyncRead for End {
-    fn poll_read(
-        mut self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-        buffer: &mut ReadBuf<'_>,
-    ) -> Poll<io::Result<()>> {
-        loop {
-            if let Some(arrival) = &mut self.arrival {
-                ready!(arrival.as_mut().poll(context));
-                self.arrival = None;
-            }
-            match ready!(self.read(context, buffer))? {
-                None => return Poll::Ready(Ok(())),
-                Some(remaining) => {
-                    self.arrival = Some(Box::pin(tokio::time::sleep(remaining)));
-                }
-            }
-        }
+        pipe.writer.wake();
+        Poll::Ready(Ok(()))
     }
 }
 
@@ -272,20 +278,20 @@ impl AsyncWrite for End {
             return Poll::Ready(Err(io::ErrorKind::BrokenPipe.into()));
         };
         let count = bytes.len().min(PIPE_BYTES_MAX - pipe.bytes);
-        if count == 0 && !bytes.is_empty() {
-            pipe.waiting.add(context.waker());
+        if bytes.is_empty() {
+            return Poll::Ready(Ok(0));
+        } else if count == 0 {
+            pipe.writer.add(context.waker());
             return Poll::Pending;
         }
-        let delay = links
-            .get(&pipe.link)
-            .map_or(Duration::ZERO, |link| link.delay);
-        let arrival = system::now() + delay + LATENCY_MAX.mul_f64(rand::random());
+        system::output(&bytes[..count]);
+        let arrival = system::now() + links.get(&pipe.link).map_or(Duration::ZERO, Link::time);
         // Bytes stay in order.
         let last = pipe.chunks.back().map(|(arrival, _)| *arrival);
         let arrival = arrival.max(last.unwrap_or_default());
         pipe.chunks.push_back((arrival, bytes[..count].to_vec()));
         pipe.bytes += count;
-        pipe.waiting.wake();
+        pipe.reader.wake_at(arrival);
         Poll::Ready(Ok(count))
     }
 
@@ -295,8 +301,7 @@ impl AsyncWrite for End {
 
     fn poll_shutdown(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
         if let Some(pipe) = self.network.0.lock().pipes.get_mut(&self.writes) {
-            pipe.is_finished = true;
-            pipe.waiting.wake();
+            pipe.finish();
         }
         Poll::Ready(Ok(()))
     }
@@ -306,11 +311,8 @@ impl Drop for End {
     fn drop(&mut self) {
         let pipes = &mut self.network.0.lock().pipes;
         if let Some(pipe) = pipes.get_mut(&self.writes) {
-            pipe.is_finished = true;
-            pipe.waiting.wake();
+            pipe.finish();
         }
-        if let Some(mut pipe) = pipes.remove(&self.reads) {
-            pipe.waiting.wake();
-        }
+        pipes.remove(&self.reads);
     }
 }

@@ -1,100 +1,236 @@
 //! What happens in a run: plain data that exists before it, so that it can be printed, read and shortened.
 //!
-//! As text, a plan has a line of JSON for each part.
+//! As text, a plan has a line of JSON for the settings and one for each step. Lines that begin with `#` are comments.
 
-use std::{ops::Range, time::Duration};
+mod random;
 
-use rand::{Rng, SeedableRng, rngs::StdRng, seq::IndexedRandom};
+use std::{fmt, str::FromStr, time::Duration};
+
 use serde::{Deserialize, Serialize};
 
-use crate::{fault::Fault, history::Request};
-
-/// Length of the part of a run in which faults happen.
-const LENGTH: Duration = Duration::from_secs(60);
-const CLIENTS: usize = 4;
-
-/// Something and when it happens.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub struct Planned<T> {
-    /// Simulated seconds after the cluster is ready.
-    pub at: f64,
-    #[serde(flatten)]
-    pub what: T,
-}
-
-/// A request of a client. A client sends its next request after the answer to the last one.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub struct Sent {
-    pub client: usize,
-    /// The member that the client asks first.
-    pub member: usize,
-    #[serde(flatten)]
-    pub request: Request,
-}
+/// Most members of a cluster.
+pub const MEMBERS_MAX: usize = 5;
+/// The slowest and the fastest clock, in percent.
+pub const CLOCK_RATES: [u32; 2] = [90, 110];
 
 /// All that is decided before a run.
-#[derive(Clone, Debug, Default, PartialEq)]
+#[derive(Clone, Debug, PartialEq)]
 pub struct Plan {
     pub settings: Settings,
-    /// In the order of their times.
-    pub faults: Vec<Planned<Fault>>,
-    /// In the order of their times.
-    pub requests: Vec<Planned<Sent>>,
+    pub steps: Vec<Step>,
 }
 
-/// How the members are started.
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+/// The members and their machines.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct Settings {
+    /// Decides the order of threads, and all random numbers of members, disks and network.
+    pub seed: u64,
+    /// Number of members at the start.
     pub members: usize,
+    /// Longest time of a sync without a fault.
+    pub disk_us: u64,
+    /// Longest time of a packet without a fault.
+    pub network_us: u64,
+    /// The speed of each member's clock, in percent; 100 for those that are left out.
+    pub clock_rates: Vec<u32>,
     /// Flags of etcd, the same for all members.
     pub flags: Vec<String>,
-    /// The speed of each member's clock.
-    pub clock_rates: Vec<f64>,
+}
+
+/// A fault or a client, with its time.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct Step {
+    pub at_ms: u64,
+    pub for_ms: u64,
+    #[serde(flatten)]
+    pub what: What,
+}
+
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(untagged, expecting = "this step is neither a fault nor a client")]
+pub enum What {
+    Fault(Strike),
+    Client(Work),
+}
+
+/// A fault, and whom it hits.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Strike {
+    pub fault: Fault,
+    /// The fault waits for a line with this text in a member's log, to hit a moment that matters.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub cue: Option<String>,
+    /// The first member that it hits, counted from the one that gave the cue, or else from the leader.
+    pub first: usize,
+    /// Number of members that it hits.
+    pub members: usize,
+}
+
+/// What can happen to members.
+#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Fault {
+    /// No byte passes between these members and the others.
+    Cut,
+    /// No byte passes among these members. Each still reaches the others.
+    Split,
+    /// Nothing arrives at these members.
+    Deaf,
+    /// Nothing leaves these members.
+    Mute,
+    SlowNetwork {
+        ms: u64,
+    },
+    PacketLoss {
+        percent: u8,
+    },
+    /// All connections of these members break.
+    Reset,
+    /// `kill -9`, and a new start at the end.
+    Kill,
+    /// Like a kill, but unsynced writes may be lost, and connections fall silent.
+    PowerLoss,
+    /// A stop in order, and a new start at the end.
+    Stop,
+    /// The machines rest.
+    Pause,
+    /// The wall clock jumps, and jumps back at the end.
+    Clock {
+        seconds: i32,
+    },
+    SlowDisk {
+        ms: u64,
+    },
+    FullDisk,
+    /// Writes and syncs fail.
+    DiskErrors {
+        percent: u8,
+    },
+    /// The operator makes the first of these members the leader.
+    MoveLeader,
+    /// The operator adds a voter.
+    Add,
+    /// The operator adds a learner, and promotes it at the end.
+    Learner,
+    /// The operator removes the first of these members.
+    Remove,
+    /// A removal, and then a learner.
+    Replace,
+}
+
+/// What a client does.
+#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Work {
+    pub client: Task,
+    /// How often it does its task.
+    pub times: u32,
+    /// Decides its requests.
+    pub seed: u32,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Task {
+    /// A put, range, transaction or deletion, with values of up to this size.
+    Keys {
+        bytes: usize,
+    },
+    /// A watch that continues the one before it.
+    Watch,
+    /// A watch whose events are never read.
+    UnreadWatch,
+    /// A lease with keys, renewed in time or too late.
+    Lease,
+    Lock,
+    Election,
+    Compact,
+    Defragment,
+    Hash,
+    /// Adds a user and turns auth on. All clients must log in from then on.
+    Auth,
 }
 
 impl Plan {
-    /// The plan of a seed.
-    pub fn of(seed: u64) -> Plan {
-        let random = &mut StdRng::seed_from_u64(seed);
-        let members = *[1, 3, 3, 3, 5].choose(random).unwrap_or(&3);
-        let settings = Settings {
-            members,
-            flags: vec![
-                format!("--snapshot-count={}", random.random_range(10..100)),
-                "--experimental-snapshot-catchup-entries=10".into(),
-            ],
-            clock_rates: (0..members)
-                .map(|_| random.random_range(0.9..1.1))
-                .collect(),
-        };
-        let faults = times(random, 5..8).into_iter().map(|at| Planned {
-            at,
-            what: Fault::random(random, members),
-        });
-        let faults = faults.collect();
-        let requests = times(random, 200..1500).into_iter().enumerate();
-        let requests = requests.map(|(number, at)| {
-            let sent = Sent {
-                client: random.random_range(0..CLIENTS),
-                member: random.random_range(0..members),
-                request: Request::random(random, number),
-            };
-            Planned { at, what: sent }
-        });
-        let requests = requests.collect();
-        Plan {
-            settings,
-            faults,
-            requests,
-        }
+    /// The same plan with another order of threads.
+    pub fn with_seed(&self, seed: u64) -> Plan {
+        let mut plan = self.clone();
+        plan.settings.seed = seed;
+        plan
     }
 }
 
-/// Random times within the run, in order.
-fn times(random: &mut StdRng, count: Range<usize>) -> Vec<f64> {
-    let count = random.random_range(count);
-    let end = LENGTH.as_secs_f64();
-    let mut times: Vec<f64> = (0..count).map(|_| random.random_range(0.0..end)).collect();
-    times.sort_by(f64::total_cmp);
-    times
+impl Step {
+    pub fn start(&self) -> Duration {
+        Duration::from_millis(self.at_ms)
+    }
+
+    pub fn length(&self) -> Duration {
+        Duration::from_millis(self.for_ms)
+    }
+}
+
+impl fmt::Display for Plan {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let steps = self.steps.iter().map(serde_json::to_string);
+        for line in [serde_json::to_string(&self.settings)]
+            .into_iter()
+            .chain(steps)
+        {
+            writeln!(f, "{}", line.map_err(|_| fmt::Error)?)?;
+        }
+        Ok(())
+    }
+}
+
+impl FromStr for Plan {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Plan, String> {
+        fn parse<'a, T: Deserialize<'a>>((number, line): (usize, &'a str)) -> Result<T, String> {
+            serde_json::from_str(line)
+                .map_err(|error| format!("line {number}: {error}").replace(" at line 1 ", " at "))
+        }
+        let lines = (1..).zip(text.trim_start_matches('\u{feff}').lines().map(str::trim));
+        let mut lines = lines.filter(|(_, line)| !line.is_empty() && !line.starts_with('#'));
+        let settings: Settings = parse(lines.next().ok_or("the plan is empty")?)?;
+        let [slowest, fastest] = CLOCK_RATES;
+        if !(1..=MEMBERS_MAX).contains(&settings.members) {
+            return Err(format!("a cluster has 1 to {MEMBERS_MAX} members"));
+        } else if settings
+            .clock_rates
+            .iter()
+            .any(|rate| !(slowest..=fastest).contains(rate))
+        {
+            return Err(format!("a clock runs at {slowest} to {fastest} percent"));
+        }
+        let steps = lines.map(parse).collect::<Result<_, _>>()?;
+        Ok(Plan { settings, steps })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_printed_plan_is_read_again() {
+        for plan in (0..200).map(Plan::of) {
+            let text = format!("\u{feff}# Why.\n\n{plan}").replace('\n', "\r\n");
+            assert_eq!(text.parse(), Ok(plan));
+        }
+    }
+
+    #[test]
+    fn an_error_names_its_line() {
+        let mut plan = Plan::of(0);
+        plan.steps.clear();
+        let text = format!(r#"{plan}{{"at_ms":0,"for_ms":0,"fault":"flood"}}"#);
+        let error = text.parse::<Plan>().unwrap_err();
+        assert!(error.starts_with("line 2: this step is neither"), "{error}");
+        plan.settings.members = 0;
+        assert!(plan.to_string().parse::<Plan>().is_err());
+    }
 }

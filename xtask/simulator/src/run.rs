@@ -1,239 +1,123 @@
-//! Runs a plan: starts the members, lets faults happen while clients send their requests, and checks all answers.
-//!
-//! After the faults, every member must serve clients, all must have the same events, and no answer may contradict these.
+//! Runs a plan in this process: starts the members, lets faults happen while clients work, and checks the history.
 
-use std::{
-    collections::BTreeMap,
-    path::Path,
-    sync::{
-        Arc,
-        atomic::{AtomicI64, Ordering},
-    },
-    time::Duration,
-};
+use std::{mem, sync::Arc, thread, time::Duration};
 
-use futures_util::StreamExt;
-use kvstore::pb::etcdserverpb::{
-    Compare, PutRequest, RangeRequest, RequestOp, ResponseHeader, TxnRequest, WatchCreateRequest,
-    compare::{CompareResult, CompareTarget, TargetUnion},
-    request_op::Request as Op,
-};
-use node_bin::{LocalClient, grpc::error::ServerError};
-use parking_lot::Mutex;
+use kvstore::pb::etcdserverpb::HashKvRequest;
+use node_bin::metrics::Metrics;
+use raft_node::disk::fault::FaultDisk;
 use tokio::{
     runtime::Builder,
     task::JoinSet,
-    time::{Instant, sleep, sleep_until, timeout},
+    time::{sleep, timeout},
 };
+use xtask::workspace::Outcome;
 
 use crate::{
+    check::check,
+    client::Client,
     cluster::Cluster,
-    history::{Answer, Call, Events, Request, check},
-    plan::{Plan, Planned, Sent},
+    disk::Drive,
+    history::{RECOVERY_MAX, Survivor},
+    journal::Journal,
+    operator::Operator,
+    plan::{Plan, What},
+    report::{self, Verdict},
+    scheduler::Clock,
+    system::{self, Process},
+    work::{put, read_all, work},
 };
 
-/// After this time, a client no longer waits for an answer.
-const PATIENCE: Duration = Duration::from_secs(5);
-/// After the last fault, all members must serve clients within this time.
-const RECOVERY_MAX: Duration = Duration::from_secs(10);
+/// Time for clients and the operator to finish after the end of the plan.
+const OVERTIME_MAX: Duration = Duration::from_secs(60);
+/// The deadline of calls after all faults.
+const PATIENCE: Duration = Duration::from_secs(3);
 
-/// Runs a plan on an empty directory. Returns how much happened.
-pub fn run(plan: Plan, dir: &Path) -> Result<String, String> {
-    let runtime = Builder::new_current_thread().enable_time().build();
-    let runtime = runtime.map_err(|error| error.to_string())?;
-    runtime.block_on(async {
-        let cluster = Cluster::new(dir, plan.settings);
-        (0..cluster.size()).for_each(|number| cluster.start(number));
-        let clients = Arc::new(Clients {
-            cluster: cluster.clone(),
-            known: AtomicI64::new(0),
-            calls: Mutex::default(),
-        });
-        let start = Instant::now() + RECOVERY_MAX;
-        let mut tasks = JoinSet::new();
-        for Planned { at, what: fault } in plan.faults {
-            let cluster = cluster.clone();
-            tasks.spawn(async move {
-                sleep_until(start + Duration::from_secs_f64(at)).await;
-                fault.strike(&cluster).await;
-            });
-        }
-        let mut sent: BTreeMap<usize, Vec<Planned<Sent>>> = BTreeMap::new();
-        for request in plan.requests {
-            sent.entry(request.what.client).or_default().push(request);
-        }
-        for requests in sent.into_values() {
-            tasks.spawn(clients.clone().work(start, requests));
-        }
-        tasks.join_all().await;
-        let seen = clients.conclude().await?;
-        match &cluster.stop().await[..] {
-            [] => Ok(seen),
-            failures => Err(failures.join("; ")),
-        }
+/// Runs a plan. Call it once in a process. It can print each step of the scheduler, and the whole log.
+pub fn run(plan: Plan, prints_steps: bool, prints_log: bool) -> Outcome<Verdict> {
+    let journal = Journal::install()?;
+    let ((), summary) = system::simulate(plan.settings.seed, prints_steps, || {
+        calibrate();
+        let runtime = Builder::new_current_thread().enable_time().build();
+        let runtime = runtime.expect("a runtime without sockets needs nothing of the system");
+        runtime.block_on(play(plan, journal.clone()));
+        journal.open().history.end = system::now();
+    });
+    let pages = mem::take(&mut *journal.open());
+    if prints_log {
+        pages.lines.iter().for_each(|line| println!("{line}"));
+    }
+    let failure = check(&pages.history).err();
+    let failure = failure.map(|violation| report::failure(violation, &pages.lines));
+    Ok(Verdict {
+        summary,
+        counts: pages.counts,
+        failure,
     })
 }
 
-/// The clients and what they know together.
-struct Clients {
-    cluster: Arc<Cluster>,
-    /// The highest revision in any answer.
-    known: AtomicI64,
-    calls: Mutex<Vec<Call>>,
+/// The first recorder of metrics compares the clocks of system and processor in a loop, whose length varies. With a very
+/// fast clock, that loop ends at once.
+fn calibrate() {
+    let clock = Clock {
+        rate: 1e8,
+        ..Clock::default()
+    };
+    let drive = Arc::new(Drive::new(FaultDisk::new(0)));
+    Process::start(clock, drive, || drop(Metrics::new()));
+    thread::sleep(Duration::from_millis(1));
 }
 
-impl Clients {
-    /// Sends the requests of a client.
-    async fn work(self: Arc<Self>, start: Instant, requests: Vec<Planned<Sent>>) {
-        let mut seen = BTreeMap::new();
-        for Planned { at, what } in requests {
-            sleep_until(start + Duration::from_secs_f64(at)).await;
-            let mut request = what.request;
-            if let Request::Swap { key, old, .. } = &mut request {
-                *old = seen.get(key).cloned();
+async fn play(plan: Plan, journal: Journal) {
+    let cluster = Cluster::start(plan.settings, journal.clone());
+    let operator = Arc::new(Operator::new(cluster.clone()));
+    let end = plan
+        .steps
+        .iter()
+        .map(|step| step.start() + step.length())
+        .max();
+    let deadline = end.unwrap_or_default() + OVERTIME_MAX;
+    let mut steps = JoinSet::new();
+    for step in plan.steps {
+        let (cluster, operator, journal) = (cluster.clone(), operator.clone(), journal.clone());
+        steps.spawn(async move {
+            let doing = async {
+                sleep(step.start()).await;
+                match step.what.clone() {
+                    What::Fault(strike) => operator.strike(strike, step.length()).await,
+                    What::Client(client) => work(cluster, client, step.length()).await,
+                }
+            };
+            if timeout(deadline, doing).await.is_err() {
+                journal.trouble("liveness: a step does not end", format!("{:?}", step.what));
             }
-            let answer = self.call(what.member, &request).await;
-            if let Request::Read { key } = request
-                && let Some(value) = answer.and_then(|answer| answer.found)
-            {
-                seen.insert(key, value);
-            }
-        }
-    }
-
-    /// Sends a request and records it.
-    async fn call(&self, member: usize, request: &Request) -> Option<Answer> {
-        let known = self.known.load(Ordering::SeqCst);
-        let asked = request.clone();
-        let answer = self.ask(member, move |client| ask(client, asked)).await;
-        let answer = answer.and_then(Result::ok);
-        if let Some(answer) = &answer {
-            self.known.fetch_max(answer.revision, Ordering::SeqCst);
-        }
-        self.calls.lock().push(Call {
-            request: request.clone(),
-            known,
-            answer: answer.clone(),
         });
-        answer
     }
-
-    /// Calls a member. `None` if it is down or does not answer in time.
-    async fn ask<T, F>(
-        &self,
-        member: usize,
-        call: impl FnOnce(LocalClient) -> F + Send + 'static,
-    ) -> Option<T>
-    where
-        F: Future<Output = T> + Send + 'static,
-        T: Send + 'static,
-    {
-        let member = self.cluster.member(member)?;
-        timeout(PATIENCE, member.call(call)).await.ok().flatten()
-    }
-
-    /// Checks that all members serve clients again, and the whole history.
-    async fn conclude(&self) -> Result<String, String> {
-        sleep(RECOVERY_MAX).await;
-        let members = 0..self.cluster.size();
-        for number in members.clone() {
-            let (key, value) = ("last".into(), format!("last-{number}"));
-            let answer = self.call(number, &Request::Put { key, value }).await;
-            answer.ok_or_else(|| format!("member {number} serves no client after the faults"))?;
-        }
-        let last = self.known.load(Ordering::SeqCst);
-        let mut all = Vec::new();
-        for number in members {
-            let events = self.ask(number, move |client| events(client, last)).await;
-            let events =
-                events.ok_or_else(|| format!("member {number} does not send all events"))?;
-            all.push(events.map_err(|error| format!("watching member {number}: {error}"))?);
-        }
-        if all.iter().any(|events| *events != all[0]) {
-            return Err(format!("the members have different events: {all:?}"));
-        }
-        let calls = self.calls.lock();
-        check(&all[0], &calls)?;
-        let answered = calls.iter().filter(|call| call.answer.is_some()).count();
-        let (requests, events) = (calls.len(), all[0].len());
-        Ok(format!(
-            "{answered} of {requests} requests answered, {events} events"
-        ))
+    steps.join_all().await;
+    let calm = journal.open().history.faults.last().map(|fault| fault.end);
+    sleep((calm.unwrap_or_default() + RECOVERY_MAX).saturating_sub(system::now())).await;
+    for member in cluster.numbers() {
+        let survivor = examine(&cluster, member).await;
+        journal.open().history.survivors.push(survivor);
     }
 }
 
-async fn ask(member: LocalClient, request: Request) -> Result<Answer, ServerError> {
-    let revision = |header: Option<ResponseHeader>| header.map_or(0, |header| header.revision);
-    let put = |key: &str, value: &str| PutRequest {
-        key: key.to_owned().into(),
-        value: value.to_owned().into(),
-        ..PutRequest::default()
+/// Asks a member for a put, all keys and their hash.
+async fn examine(cluster: &Arc<Cluster>, member: usize) -> Survivor {
+    let client = &mut Client::new(cluster.clone(), 0);
+    (client.member, client.patience, client.is_unlucky) = (member, PATIENCE, false);
+    let serves = async {
+        // Fails if auth is off.
+        let _ = client.log_in().await;
+        let request = put(client, "last".into(), 0);
+        client.call(request).await?;
+        client.call(read_all()).await?;
+        client.call(HashKvRequest { revision: 0 }).await.map(drop)
     };
-    let (mut found, mut swapped) = (None, false);
-    let header = match &request {
-        Request::Put { key, value } => member.put(put(key, value)).await?.header,
-        Request::Read { key } => {
-            let request = RangeRequest {
-                key: key.clone().into(),
-                ..RangeRequest::default()
-            };
-            let response = member.range(request).await?;
-            found = response.kvs.first().map(|row| text(&row.value));
-            response.header
-        }
-        Request::Swap { key, old, value } => {
-            let (target, expected) = match old {
-                Some(old) => (CompareTarget::Value, TargetUnion::Value(old.clone().into())),
-                None => (CompareTarget::Version, TargetUnion::Version(0)),
-            };
-            let compare = Compare {
-                result: CompareResult::Equal as i32,
-                target: target as i32,
-                key: key.clone().into(),
-                target_union: Some(expected),
-                ..Compare::default()
-            };
-            let write = RequestOp {
-                request: Some(Op::RequestPut(put(key, value))),
-            };
-            let request = TxnRequest {
-                compare: vec![compare],
-                success: vec![write],
-                failure: Vec::new(),
-            };
-            let response = member.txn(request).await?;
-            swapped = response.succeeded;
-            response.header
-        }
-    };
-    Ok(Answer {
-        revision: revision(header),
-        found,
-        swapped,
-    })
-}
-
-/// All events of a member up to a revision.
-async fn events(member: LocalClient, last: i64) -> Result<Events, ServerError> {
-    let all = WatchCreateRequest {
-        key: "\0".into(),
-        range_end: "\0".into(),
-        start_revision: 1,
-        ..WatchCreateRequest::default()
-    };
-    let mut responses = member.watch(all).await?;
-    let mut events = Events::new();
-    while events
-        .last_key_value()
-        .is_none_or(|(revision, _)| *revision < last)
-        && let Some(response) = responses.next().await
-    {
-        let rows = response?.events.into_iter().filter_map(|event| event.kv);
-        events.extend(rows.map(|row| (row.mod_revision, (text(&row.key), text(&row.value)))));
+    Survivor {
+        member,
+        serves: serves.await,
+        memory_bytes: cluster
+            .member(member)
+            .map_or(0, |member| member.process.memory()),
     }
-    Ok(events)
-}
-
-fn text(bytes: &[u8]) -> String {
-    String::from_utf8_lossy(bytes).into_owned()
 }

@@ -9,15 +9,17 @@
 //! Invariant: the seed and the calls of the threads decide everything.
 
 use std::{
-    collections::BTreeMap,
+    collections::BTreeSet,
     fmt,
-    hash::{DefaultHasher, Hash, Hasher},
+    hash::{Hash, Hasher},
     mem,
     ops::Range,
     time::Duration,
 };
 
-use rand::{Rng, RngCore, SeedableRng, rngs::SmallRng};
+use rand::{Rng, RngCore, SeedableRng, rngs::SmallRng, seq::IndexedRandom};
+use rustc_hash::FxHasher;
+use serde::{Deserialize, Serialize};
 
 /// Length of a turn, in nanoseconds.
 const TURN_NANOS: Range<u64> = 1_000..30_000;
@@ -25,6 +27,10 @@ const TURN_NANOS: Range<u64> = 1_000..30_000;
 const READ: Duration = Duration::from_nanos(20);
 /// One of this many wakes also ends the turn of the thread that wakes others.
 const INTERRUPTED: u32 = 8;
+/// One of this many interrupted threads waits for a processor, as on a busy machine.
+const DISPLACED: u32 = 64;
+/// Longest such wait.
+const DISPLACED_MAX: Duration = Duration::from_millis(20);
 
 /// A simulated thread. The first one has number 0.
 pub type ThreadId = usize;
@@ -32,7 +38,7 @@ pub type ThreadId = usize;
 pub type ProcessId = usize;
 
 /// What a thread can wait for, besides a deadline.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Event {
     /// A wake of the futex at this address.
     Futex(usize),
@@ -76,11 +82,14 @@ struct Thread {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum State {
     /// Runs, or could run.
-    Ready { deadline_passed: bool },
+    Ready {
+        deadline_passed: bool,
+    },
     Asleep {
         event: Option<Event>,
         deadline: Option<Duration>,
     },
+    Ended,
 }
 
 impl Hash for Event {
@@ -110,16 +119,18 @@ enum Step {
     Turn(ThreadId),
     Kill(ProcessId),
     Pause(ProcessId, bool),
+    /// The checksum of data that a thread has sent or written.
+    Output(u32),
 }
 
 /// What happened so far.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Summary {
     /// Simulated time since the start.
     pub time: Duration,
     /// Number of times that another thread got the turn.
     pub switches: u64,
-    /// Equal checksums mean equal runs: the same threads made the same calls at the same times.
+    /// Equal checksums mean equal runs: the same threads made the same calls at the same times, with the same data.
     pub checksum: u64,
 }
 
@@ -132,7 +143,7 @@ impl fmt::Display for Summary {
         } = self;
         write!(
             f,
-            "{time:?} simulated, {switches} changes of threads, checksum {checksum:016x}"
+            "{time:.0?} simulated, {switches} changes of threads, checksum {checksum:016x}"
         )
     }
 }
@@ -143,12 +154,15 @@ pub struct Scheduler {
     /// Simulated time since the start.
     now: Duration,
     running: ThreadId,
-    /// All threads that have not ended.
-    threads: BTreeMap<ThreadId, Thread>,
-    created: ThreadId,
+    threads: Vec<Thread>,
+    /// The threads that can run: they are ready, and their process is not paused.
+    ready: Vec<ThreadId>,
+    /// Sleeping threads, by what they wait for.
+    events: BTreeSet<(Event, ThreadId)>,
+    deadlines: BTreeSet<(Duration, ThreadId)>,
     processes: Vec<Process>,
     switches: u64,
-    steps: DefaultHasher,
+    steps: FxHasher,
     /// Whether to print each step.
     prints: bool,
 }
@@ -160,11 +174,13 @@ impl Scheduler {
             random: SmallRng::seed_from_u64(seed),
             now: Duration::ZERO,
             running: 0,
-            threads: BTreeMap::new(),
-            created: 0,
+            threads: Vec::new(),
+            ready: Vec::new(),
+            events: BTreeSet::new(),
+            deadlines: BTreeSet::new(),
             processes: vec![Process::default()],
             switches: 0,
-            steps: DefaultHasher::new(),
+            steps: FxHasher::default(),
             prints,
         };
         scheduler.create(0);
@@ -180,19 +196,16 @@ impl Scheduler {
 
     /// Adds a thread that can run.
     pub fn create(&mut self, process: ProcessId) -> ThreadId {
-        let id = self.created;
-        self.created += 1;
-        let state = State::Ready {
-            deadline_passed: false,
-        };
-        self.threads.insert(id, Thread { process, state });
+        let (id, state) = (self.threads.len(), State::Ended);
+        self.threads.push(Thread { process, state });
+        self.set(id, State::WOKEN);
         self.record(Step::Create(id));
         id
     }
 
     /// The process of the thread that has the turn.
     pub fn process(&self) -> ProcessId {
-        self.threads[&self.running].process
+        self.threads[self.running].process
     }
 
     /// The clock of the process that has the turn.
@@ -208,7 +221,7 @@ impl Scheduler {
     /// Ends all threads of another process.
     pub fn kill(&mut self, process: ProcessId) {
         assert_ne!(process, self.process(), "a process cannot kill itself");
-        self.threads.retain(|_, thread| thread.process != process);
+        self.set_all(process, |_| State::Ended);
         self.record(Step::Kill(process));
     }
 
@@ -216,6 +229,7 @@ impl Scheduler {
     pub fn pause(&mut self, process: ProcessId, is_paused: bool) {
         assert_ne!(process, self.process(), "a process cannot pause itself");
         self.processes[process].is_paused = is_paused;
+        self.set_all(process, |state| state);
         self.record(Step::Pause(process, is_paused));
     }
 
@@ -238,6 +252,11 @@ impl Scheduler {
         self.record(Step::Fill { bytes });
     }
 
+    /// Adds data to the checksum of the run.
+    pub fn output(&mut self, data: &[u8]) {
+        self.record(Step::Output(crc32c::crc32c(data)));
+    }
+
     /// Lets the running thread sleep until an event or a deadline. [`Scheduler::choose`] must follow.
     pub fn sleep(&mut self, event: Option<Event>, deadline: Option<Duration>) {
         self.set(self.running, State::Asleep { event, deadline });
@@ -246,66 +265,66 @@ impl Scheduler {
 
     /// Whether the deadline ended the last sleep of the running thread.
     pub fn deadline_passed(&self) -> bool {
-        let late = State::Ready {
-            deadline_passed: true,
-        };
-        self.threads[&self.running].state == late
+        self.threads[self.running].state == State::LATE
     }
 
     /// Wakes up to `count` threads that wait for this event. Returns their number.
     pub fn wake(&mut self, event: Event, count: usize) -> usize {
-        let mut waiting = self.threads_that(
-            |thread| matches!(thread.state, State::Asleep { event: Some(on), .. } if on == event),
-        );
-        let mut woken = 0;
-        while woken < count
-            && let Some(id) = self.draw(&waiting)
-        {
-            waiting.retain(|other| *other != id);
-            let ready = State::Ready {
-                deadline_passed: false,
-            };
-            self.set(id, ready);
-            woken += 1;
+        let waiting = self.waiting_for(event).count();
+        let woken = waiting.min(count);
+        for left in (waiting - woken + 1..=waiting).rev() {
+            let drawn = self.random.random_range(0..left);
+            let thread = self.waiting_for(event).nth(drawn);
+            self.set(thread.expect("so many threads wait"), State::WOKEN);
         }
         self.record(Step::Wake { event, woken });
         woken
     }
 
-    /// Whether the running thread loses its turn after it has woken others.
+    /// Ends the sleep of the thread that waits for this event at this time, or before.
+    pub fn wake_by(&mut self, event: Event, time: Duration) {
+        let waiting = self.waiting_for(event).next();
+        if let Some(thread) = waiting
+            && let State::Asleep { event, deadline } = self.threads[thread].state
+            && deadline.is_none_or(|deadline| time < deadline)
+        {
+            let deadline = Some(time);
+            self.set(thread, State::Asleep { event, deadline });
+        }
+    }
+
+    /// Whether the running thread loses its turn after it has woken others. If so, [`Scheduler::choose`] must follow.
     pub fn interrupts(&mut self) -> bool {
-        self.random.random_ratio(1, INTERRUPTED)
+        let interrupts = self.random.random_ratio(1, INTERRUPTED);
+        if interrupts && self.random.random_ratio(1, DISPLACED) {
+            let wait = DISPLACED_MAX.mul_f64(self.random.random());
+            self.sleep(None, Some(self.now + wait));
+        }
+        interrupts
     }
 
     /// Ends the running thread. [`Scheduler::choose`] must follow.
     pub fn end(&mut self) {
         self.record(Step::End);
-        self.threads.remove(&self.running);
+        self.set(self.running, State::Ended);
         self.wake(Event::End(self.running), usize::MAX);
     }
 
     /// Whether a thread has not ended.
     pub fn is_alive(&self, thread: ThreadId) -> bool {
-        self.threads.contains_key(&thread)
+        self.threads[thread].state != State::Ended
     }
 
     /// Ends the turn and chooses the next thread; it can be the same one. `None` means that all threads wait forever.
     pub fn choose(&mut self) -> Option<ThreadId> {
         self.now += Duration::from_nanos(self.random.random_range(TURN_NANOS));
-        if self.ready().is_empty() {
-            let awake = self.threads.values().filter(|thread| !self.rests(thread));
-            let deadlines = awake.filter_map(|thread| thread.state.deadline());
-            self.now = self.now.max(deadlines.min()?);
+        while let Some(&(deadline, thread)) = self.deadlines.first()
+            && (deadline <= self.now || self.ready.is_empty())
+        {
+            self.now = self.now.max(deadline);
+            self.set(thread, State::LATE);
         }
-        for thread in self.threads.values_mut() {
-            let deadline = thread.state.deadline();
-            if deadline.is_some_and(|deadline| deadline <= self.now) {
-                thread.state = State::Ready {
-                    deadline_passed: true,
-                };
-            }
-        }
-        let next = self.draw(&self.ready())?;
+        let next = *self.ready.choose(&mut self.random)?;
         self.switches += u64::from(next != self.running);
         self.record(Step::Turn(next));
         self.running = next;
@@ -328,50 +347,52 @@ impl Scheduler {
         (self.now, self.running, step).hash(&mut self.steps);
     }
 
-    fn set(&mut self, thread: ThreadId, state: State) {
-        if let Some(thread) = self.threads.get_mut(&thread) {
-            thread.state = state;
+    /// Changes the state of a thread, and the lists that contain it.
+    fn set(&mut self, id: ThreadId, state: State) {
+        match mem::replace(&mut self.threads[id].state, state) {
+            State::Ready { .. } => self.ready.retain(|other| *other != id),
+            State::Asleep { event, deadline } => {
+                if let Some(event) = event {
+                    self.events.remove(&(event, id));
+                }
+                if let Some(deadline) = deadline {
+                    self.deadlines.remove(&(deadline, id));
+                }
+            }
+            State::Ended => {}
+        }
+        match state {
+            State::Ready { .. } if self.processes[self.threads[id].process].is_paused => {}
+            State::Ready { .. } => self.ready.push(id),
+            State::Asleep { event, deadline } => {
+                self.events.extend(event.map(|event| (event, id)));
+                self.deadlines.extend(deadline.map(|time| (time, id)));
+            }
+            State::Ended => {}
         }
     }
 
-    /// Whether the process of a thread is paused.
-    fn rests(&self, thread: &Thread) -> bool {
-        self.processes[thread.process].is_paused
-    }
-
-    /// The threads that can run.
-    fn ready(&self) -> Vec<ThreadId> {
-        let is_ready = |thread: &Thread| matches!(thread.state, State::Ready { .. });
-        self.threads_that(|thread| is_ready(thread) && !self.rests(thread))
-    }
-
-    fn threads_that(&self, are: impl Fn(&Thread) -> bool) -> Vec<ThreadId> {
-        let found = self.threads.iter().filter(|(_, thread)| are(thread));
-        found.map(|(id, _)| *id).collect()
-    }
-
-    /// A random one of these threads.
-    fn draw(&mut self, threads: &[ThreadId]) -> Option<ThreadId> {
-        match threads.len() {
-            0 => None,
-            count => Some(threads[self.random.random_range(0..count)]),
+    fn set_all(&mut self, process: ProcessId, change: impl Fn(State) -> State) {
+        for id in 0..self.threads.len() {
+            if self.threads[id].process == process {
+                self.set(id, change(self.threads[id].state));
+            }
         }
     }
-}
 
-impl fmt::Debug for Scheduler {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_map().entries(&self.threads).finish()
+    fn waiting_for(&self, event: Event) -> impl Iterator<Item = ThreadId> {
+        let waiting = self.events.range((event, 0)..(event, ThreadId::MAX));
+        waiting.map(|(_, thread)| *thread)
     }
 }
 
 impl State {
-    fn deadline(&self) -> Option<Duration> {
-        match self {
-            State::Ready { .. } => None,
-            State::Asleep { deadline, .. } => *deadline,
-        }
-    }
+    const WOKEN: State = State::Ready {
+        deadline_passed: false,
+    };
+    const LATE: State = State::Ready {
+        deadline_passed: true,
+    };
 }
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! The functions of libc through which threads start, sleep, wake, read clocks and draw random numbers.
+//! The functions of libc through which threads start, sleep, wake, read clocks, draw random numbers and use files.
 //!
 //! The linker prefers the definitions in a program to those of libc, so std, tokio, parking_lot and the allocator all
 //! call these. For simulated threads the [`Scheduler`] answers; calls of other threads go on to libc.
@@ -16,16 +16,21 @@ use std::{
     sync::{Arc, Condvar, LazyLock, Mutex, MutexGuard, PoisonError},
     task::Waker,
     thread,
+    time::Duration,
 };
 
 use libc::pthread_t;
+use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
 
-use self::files::OpenFiles;
-pub use self::process::{Process, now};
-use crate::scheduler::{ProcessId, Scheduler, Summary, ThreadId};
+pub use self::process::{Process, now, output};
+use crate::{
+    disk::Drive,
+    scheduler::{ProcessId, Scheduler, Summary},
+};
 
 mod clock;
 mod files;
+mod memory;
 mod process;
 mod threads;
 
@@ -35,40 +40,42 @@ static SIMULATION: LazyLock<Mutex<Simulation>> =
 thread_local! {
     /// Whether calls of this thread go to the scheduler. Off while the scheduler itself runs.
     static SIMULATED: Cell<bool> = const { Cell::new(false) };
+    static PROCESS: Cell<ProcessId> = const { Cell::new(0) };
     static LEAVE: Leave = const { Leave };
 }
 
 struct Simulation {
     scheduler: Scheduler,
-    turns: BTreeMap<ThreadId, Arc<Turn>>,
+    /// For each thread that was created.
+    turns: Vec<Arc<Turn>>,
     /// The thread that had the turn before and has returned. The next one first waits until it is gone.
     returned: Option<pthread_t>,
     /// The process of the next new thread, if it is not that of its creator.
     starting: Option<ProcessId>,
-    /// Tasks of each process that others want to wake.
-    wakers: BTreeMap<ProcessId, Vec<Waker>>,
-    files: OpenFiles,
+    /// Tasks of each process that others want to wake, and when.
+    wakers: BTreeMap<ProcessId, Vec<(Duration, Waker)>>,
+    drives: BTreeMap<ProcessId, Arc<Drive>>,
 }
 
 impl Simulation {
     fn new(seed: u64, prints: bool) -> Simulation {
         Simulation {
             scheduler: Scheduler::new(seed, prints),
-            turns: BTreeMap::from([(0, Arc::default())]),
+            turns: vec![Arc::default()],
             returned: None,
             starting: None,
             wakers: BTreeMap::new(),
-            files: OpenFiles::default(),
+            drives: BTreeMap::new(),
         }
     }
 
     /// Lets the scheduler choose the next thread.
     fn next(&mut self) -> Arc<Turn> {
         let Some(next) = self.scheduler.choose() else {
-            eprintln!("deadlock: all threads wait forever: {:?}", self.scheduler);
+            eprintln!("deadlock: all threads wait forever");
             std::process::abort();
         };
-        self.turns[&next].clone()
+        self.turns[next].clone()
     }
 }
 
@@ -133,6 +140,32 @@ pub fn fix_addresses() -> io::Result<()> {
     }
 }
 
+/// Ends this program after so many real seconds: a thread that never waits stops simulated time.
+pub fn end_after(seconds: u32) {
+    // SAFETY: it has no pointers.
+    unsafe { libc::alarm(seconds) };
+}
+
+/// Keeps this thread, and the threads and programs that it starts, on one of its processors. A change of threads is
+/// several times faster there.
+pub fn use_one_processor(number: usize) -> io::Result<()> {
+    let (all, mut one) = (sched_getaffinity(None)?, CpuSet::new());
+    let mut allowed = (0..CpuSet::MAX_CPU).filter(|cpu| all.is_set(*cpu));
+    one.set(allowed.nth(number).ok_or(io::ErrorKind::NotFound)?);
+    // With this policy, a thread that is woken waits until the one that woke it sleeps. A failure costs only time.
+    // SAFETY: the parameters are integers, for which zero is valid, and live during the call.
+    unsafe { libc::sched_setscheduler(0, libc::SCHED_BATCH, &mem::zeroed()) };
+    Ok(sched_setaffinity(None, &one)?)
+}
+
+/// Runs work of the simulator on a member's thread. Its memory does not count as the member's. It must not wait.
+pub fn outside<T>(work: impl FnOnce() -> T) -> T {
+    let was = SIMULATED.replace(false);
+    let result = work();
+    SIMULATED.set(was);
+    result
+}
+
 fn simulation() -> MutexGuard<'static, Simulation> {
     SIMULATION.lock().unwrap_or_else(PoisonError::into_inner)
 }
@@ -145,12 +178,9 @@ fn ask<T>(question: impl FnOnce(&mut Scheduler) -> T) -> Option<T> {
 /// Uses the simulation; `None` if this thread is not simulated.
 fn within<T>(operation: impl FnOnce(&mut Simulation) -> T) -> Option<T> {
     // Its own calls, for example to allocate memory, must not come back here.
-    if !SIMULATED.replace(false) {
-        return None;
-    }
-    let result = operation(&mut simulation());
-    SIMULATED.set(true);
-    Some(result)
+    SIMULATED
+        .get()
+        .then(|| outside(|| operation(&mut simulation())))
 }
 
 /// Ends the turn of this thread. Returns when it has the turn again; `None` if this thread is not simulated.
@@ -160,7 +190,7 @@ fn end_turn(prepare: impl FnOnce(&mut Scheduler)) -> Option<()> {
     }
     let (mine, next) = {
         let mut simulation = simulation();
-        let mine = simulation.turns[&simulation.scheduler.running()].clone();
+        let mine = simulation.turns[simulation.scheduler.running()].clone();
         prepare(&mut simulation.scheduler);
         (mine, simulation.next())
     };
@@ -181,9 +211,7 @@ impl Drop for Leave {
         SIMULATED.set(false);
         let next = {
             let mut simulation = simulation();
-            let thread = simulation.scheduler.running();
             simulation.scheduler.end();
-            simulation.turns.remove(&thread);
             // SAFETY: it has no arguments and cannot fail.
             simulation.returned = Some(unsafe { libc::pthread_self() });
             simulation.next()

@@ -1,56 +1,220 @@
-//! Files, which a killed process leaves to the next one.
+//! The functions of libc for files. A simulated process finds all its files on its [`Drive`].
+//!
+//! So the server's own code for files runs in a simulation, with each sync and rename. The descriptors of a drive mean
+//! nothing to the kernel: a function that is missing here fails with `EBADF`.
 
-use std::ffi::{c_char, c_int};
+use std::{
+    cell::UnsafeCell,
+    ffi::{CStr, OsStr, c_char, c_int, c_uint, c_void},
+    io, mem,
+    os::unix::ffi::OsStrExt,
+    path::Path,
+    ptr, slice,
+    sync::Arc,
+};
 
-use libc::mode_t;
+use libc::{DIR, dirent64, mode_t, off64_t, size_t, ssize_t};
 
-use super::{next_function, within};
-use crate::scheduler::ProcessId;
+use super::{PROCESS, fail, next_function, output, outside, within};
+use crate::disk::{Drive, Kind};
 
-type Open = unsafe extern "C" fn(*const c_char, c_int, mode_t) -> c_int;
-type Close = unsafe extern "C" fn(c_int) -> c_int;
+/// Size of a block of the simulated file system.
+const BLOCK_BYTES: u64 = 4096;
 
-/// The open files of each process.
-#[derive(Default)]
-pub struct OpenFiles(Vec<(ProcessId, c_int)>);
+thread_local! {
+    /// The entry that `readdir64` has returned last.
+    // SAFETY: an entry consists of integers.
+    static ENTRY: UnsafeCell<dirent64> = const { UnsafeCell::new(unsafe { mem::zeroed() }) };
+}
 
-impl OpenFiles {
-    /// Closes the files of a process that never runs again. This also ends its locks.
-    pub fn close_all(&mut self, of: ProcessId) {
-        self.0.retain(|(process, file)| {
-            if *process == of {
-                // SAFETY: the threads that have opened it never run again, and it is no longer in the list.
-                unsafe { libc::syscall(libc::SYS_close, *file) };
-            }
-            *process != of
-        });
+/// Defines functions of libc. For a process with a drive, each runs the block after `before`, which may wait, and then
+/// its body, which returns an [`io::Result`]. Other calls go on to libc.
+///
+/// Some of libc's functions have a variable number of arguments; on Linux they are passed in the same registers.
+macro_rules! replace {
+    ($(fn $name:ident($drive:ident $(, $argument:ident: $type:ty)*) -> $result:ty
+        $(where $condition:expr)? $(, before $before:block)? => $body:block)*) => {$(
+        /// # Safety
+        /// As for libc's function.
+        #[unsafe(no_mangle)]
+        unsafe extern "C" fn $name($($argument: $type),*) -> $result {
+            let Some($drive) = drive()$(.filter(|_| $condition))? else {
+                let name = concat!(stringify!($name), "\0").as_bytes();
+                let name = CStr::from_bytes_with_nul(name).unwrap_or_default();
+                // SAFETY: this is the type of that function, and the arguments are those of the caller.
+                return unsafe { next_function::<unsafe extern "C" fn($($type),*) -> $result>(name)($($argument),*) };
+            };
+            $($before)?
+            outside(|| $body).unwrap_or_else(|error: io::Error| {
+                fail(number(&error));
+                Failure::VALUE
+            })
+        }
+    )*};
+}
+
+replace! {
+    fn open64(drive, name: *const c_char, flags: c_int, mode: mode_t) -> c_int => {
+        // SAFETY: the caller passes a name.
+        drive.open(unsafe { path(name) }, flags)
+    }
+    fn openat64(drive, dir: c_int, name: *const c_char, flags: c_int, mode: mode_t) -> c_int => {
+        // SAFETY: the caller passes a name.
+        drive.open(&drive.path(dir, unsafe { path(name) })?, flags)
+    }
+    fn close(drive, file: c_int) -> c_int => {
+        drive.close(file).map(|()| 0)
+    }
+    fn pread64(drive, file: c_int, buffer: *mut c_void, length: size_t, at: off64_t) -> ssize_t => {
+        // SAFETY: the caller passes a buffer of this length. Zeros first, because a slice must be initialised.
+        let buffer = unsafe {
+            buffer.write_bytes(0, length);
+            slice::from_raw_parts_mut(buffer.cast(), length)
+        };
+        drive.read(file, buffer, at as u64).map(|count| count as ssize_t)
+    }
+    fn pwrite64(drive, file: c_int, data: *const c_void, length: size_t, at: off64_t) -> ssize_t, before {
+        // SAFETY: the caller passes data of this length.
+        output(unsafe { slice::from_raw_parts(data.cast(), length) });
+    } => {
+        // SAFETY: as above.
+        let data = unsafe { slice::from_raw_parts(data.cast(), length) };
+        drive.change(file, |file| file.write_at(data, at as u64)).map(|()| length as ssize_t)
+    }
+    fn write(drive, file: c_int, data: *const c_void, length: size_t) -> ssize_t where file > libc::STDERR_FILENO => {
+        // SAFETY: the caller passes data of this length.
+        let data = unsafe { slice::from_raw_parts(data.cast(), length) };
+        // Members write without an offset only to new files.
+        drive.change(file, |file| file.write_at(data, file.size()?)).map(|()| length as ssize_t)
+    }
+    fn ftruncate64(drive, file: c_int, length: off64_t) -> c_int, before { drive.wait("truncate", file); } => {
+        drive.change(file, |file| file.truncate(length as u64)).map(|()| 0)
+    }
+    fn fallocate64(drive, file: c_int, mode: c_int, at: off64_t, length: off64_t) -> c_int => {
+        drive.change(file, |file| file.allocate((at + length) as u64)).map(|()| 0)
+    }
+    fn fsync(drive, file: c_int) -> c_int, before { drive.wait("sync", file); } => {
+        drive.sync(file).map(|()| 0)
+    }
+    fn fdatasync(drive, file: c_int) -> c_int, before { drive.wait("sync", file); } => {
+        drive.sync(file).map(|()| 0)
+    }
+    fn flock(drive, file: c_int, operation: c_int) -> c_int => {
+        drive.lock(file).map(|()| 0)
+    }
+    // Record locks exclude only other processes, and a drive has one.
+    fn fcntl(_drive, file: c_int, command: c_int, argument: usize) -> c_int => {
+        Ok(0)
+    }
+    fn mkdir(drive, name: *const c_char, mode: mode_t) -> c_int => {
+        // SAFETY: the caller passes a name.
+        drive.change_names(|disk| disk.create_dir(unsafe { path(name) })).map(|()| 0)
+    }
+    fn rename(drive, from: *const c_char, to: *const c_char) -> c_int, before { drive.wait("rename", -1); } => {
+        // SAFETY: the caller passes two names.
+        drive.change_names(|disk| unsafe { disk.rename(path(from), path(to)) }).map(|()| 0)
+    }
+    fn unlink(drive, name: *const c_char) -> c_int, before { drive.wait("remove", -1); } => {
+        // SAFETY: the caller passes a name.
+        drive.change_names(|disk| disk.remove(unsafe { path(name) })).map(|()| 0)
+    }
+    fn unlinkat(drive, dir: c_int, name: *const c_char, flags: c_int) -> c_int => {
+        // SAFETY: the caller passes a name.
+        let path = drive.path(dir, unsafe { path(name) })?;
+        drive.change_names(|disk| disk.remove_dir(&path)).map(|()| 0)
+    }
+    fn statx(drive, dir: c_int, name: *const c_char, flags: c_int, mask: c_uint, to: *mut libc::statx) -> c_int
+        // With null pointers, std asks whether the kernel has this call.
+        where !name.is_null() => {
+        // SAFETY: the caller passes a name, and room for the result, which consists of integers.
+        let (name, to) = unsafe { (path(name), zeroed(to)) };
+        (to.stx_mode, to.stx_size) = match drive.kind(dir, name)? {
+            Kind::Directory => (libc::S_IFDIR as u16 | 0o700, 0),
+            Kind::File(size) => (libc::S_IFREG as u16 | 0o600, size),
+        };
+        Ok(0)
+    }
+    fn statvfs64(drive, name: *const c_char, to: *mut libc::statvfs64) -> c_int => {
+        // SAFETY: the caller passes room for the result, which consists of integers.
+        let to = unsafe { zeroed(to) };
+        (to.f_frsize, to.f_bavail) = (BLOCK_BYTES, drive.free_bytes() / BLOCK_BYTES);
+        Ok(0)
+    }
+    // Callers never look into a `DIR`, so its address can be the descriptor.
+    fn opendir(drive, name: *const c_char) -> *mut DIR => {
+        // SAFETY: the caller passes a name.
+        drive.open(unsafe { path(name) }, libc::O_DIRECTORY).map(|dir| dir as *mut DIR)
+    }
+    fn fdopendir(_drive, dir: c_int) -> *mut DIR => {
+        Ok(dir as *mut DIR)
+    }
+    fn dirfd(_drive, dir: *mut DIR) -> c_int => {
+        Ok(dir as c_int)
+    }
+    fn closedir(drive, dir: *mut DIR) -> c_int => {
+        drive.close(dir as c_int).map(|()| 0)
+    }
+    fn readdir64(drive, dir: *mut DIR) -> *mut dirent64 => {
+        let Some(name) = drive.next_name(dir as c_int)? else {
+            return Ok(ptr::null_mut());
+        };
+        // SAFETY: the entry belongs to this thread, and std copies it before its next call.
+        let entry = unsafe { zeroed(ENTRY.with(UnsafeCell::get)) };
+        // The last byte stays zero.
+        let [letters @ .., _] = &mut entry.d_name;
+        letters.iter_mut().zip(name.bytes()).for_each(|(to, byte)| *to = byte as c_char);
+        Ok(ptr::from_mut(entry))
     }
 }
 
-/// Opens a file.
-///
-/// # Safety
-/// As for libc's function. It has a variable number of arguments; on Linux they are passed in the same registers.
-#[unsafe(no_mangle)]
-unsafe extern "C" fn open64(path: *const c_char, flags: c_int, mode: mode_t) -> c_int {
-    // SAFETY: `Open` is the type of this function, and the arguments are those of the caller.
-    let file = unsafe { next_function::<Open>(c"open64")(path, flags, mode) };
-    if file >= 0 {
-        within(|simulation| {
-            let process = simulation.scheduler.process();
-            simulation.files.0.push((process, file));
-        });
-    }
-    file
+/// The drive of this thread's process.
+fn drive() -> Option<Arc<Drive>> {
+    within(|simulation| simulation.drives.get(&PROCESS.get()).cloned())?
 }
 
-/// Closes a file.
-///
 /// # Safety
-/// As for libc's function.
-#[unsafe(no_mangle)]
-unsafe extern "C" fn close(file: c_int) -> c_int {
-    within(|simulation| simulation.files.0.retain(|(_, open)| *open != file));
-    // SAFETY: `Close` is the type of this function, and the argument is that of the caller.
-    unsafe { next_function::<Close>(c"close")(file) }
+/// `name` must end with a zero byte, and live as long as the result.
+unsafe fn path<'a>(name: *const c_char) -> &'a Path {
+    // SAFETY: the caller promises it.
+    OsStr::from_bytes(unsafe { CStr::from_ptr(name) }.to_bytes()).as_ref()
+}
+
+/// # Safety
+/// `place` must be valid for writes and not otherwise used, and zeros must be a valid `T`.
+unsafe fn zeroed<'a, T>(place: *mut T) -> &'a mut T {
+    // SAFETY: the caller promises it.
+    unsafe {
+        place.write_bytes(0, 1);
+        &mut *place
+    }
+}
+
+fn number(error: &io::Error) -> c_int {
+    match error.kind() {
+        io::ErrorKind::NotFound => libc::ENOENT,
+        io::ErrorKind::AlreadyExists => libc::EEXIST,
+        io::ErrorKind::NotADirectory => libc::ENOTDIR,
+        io::ErrorKind::IsADirectory => libc::EISDIR,
+        io::ErrorKind::StorageFull => libc::ENOSPC,
+        io::ErrorKind::WouldBlock => libc::EWOULDBLOCK,
+        _ => error.raw_os_error().unwrap_or(libc::EIO),
+    }
+}
+
+/// A result of libc.
+trait Failure {
+    /// The value that tells of an error.
+    const VALUE: Self;
+}
+
+impl Failure for c_int {
+    const VALUE: Self = -1;
+}
+
+impl Failure for ssize_t {
+    const VALUE: Self = -1;
+}
+
+impl<T> Failure for *mut T {
+    const VALUE: Self = ptr::null_mut();
 }

@@ -12,7 +12,9 @@ use std::{
 
 use libc::{cpu_set_t, pid_t, pthread_attr_t, pthread_t, size_t, timespec};
 
-use super::{Join, LEAVE, SIMULATED, Turn, ask, clock, end_turn, fail, next_function, simulation};
+use super::{
+    Join, LEAVE, PROCESS, SIMULATED, Turn, ask, clock, end_turn, fail, next_function, simulation,
+};
 use crate::scheduler::{Event, ThreadId};
 
 /// Ids of simulated threads are below this number; those of libc are addresses.
@@ -177,7 +179,7 @@ unsafe extern "C" fn pthread_create(
         let creator = simulation.scheduler.process();
         let process = simulation.starting.take().unwrap_or(creator);
         let thread = simulation.scheduler.create(process);
-        simulation.turns.insert(thread, turn);
+        simulation.turns.push(turn);
         // SAFETY: the caller passes a valid pointer.
         unsafe { id.write(thread as pthread_t) };
     }
@@ -191,6 +193,7 @@ extern "C" fn begin(start: *mut c_void) -> *mut c_void {
     let start = unsafe { Box::from_raw(start.cast::<Start>()) };
     start.turn.wait();
     let Start { main, argument, .. } = *start;
+    PROCESS.set(simulation().scheduler.process());
     SIMULATED.set(true);
     LEAVE.with(|_| {});
     main(argument)

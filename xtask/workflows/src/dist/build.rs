@@ -1,7 +1,7 @@
 //! The programs in the packages: static, without debug information, and the same bytes wherever they are built.
 
 use std::{
-    env, fs,
+    env,
     path::{Path, PathBuf},
 };
 
@@ -125,16 +125,4 @@ pub fn check_targets() -> Outcome {
             "the compiler lacks targets: `rustup target add{missing}` installs them"
         )),
     }
-}
-
-/// Copies the files of the workspace that git knows.
-pub fn copy_sources(to: &Path) -> Outcome {
-    let cannot = |error| format!("cannot copy the sources to {}: {error}", to.display());
-    for name in workspace::output_of(&mut workspace::command("git ls-files"))?.lines() {
-        let copy = to.join(name);
-        let copied = fs::create_dir_all(copy.parent().unwrap_or(to))
-            .and_then(|()| fs::copy(workspace::root().join(name), &copy));
-        copied.map_err(cannot)?;
-    }
-    Ok(())
 }

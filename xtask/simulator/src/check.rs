@@ -1,0 +1,53 @@
+//! Whether a history can be true.
+//!
+//! All members apply one log, and every answer has a revision. So a replay of the log finds every contradiction; no search
+//! for a possible order is needed.
+
+mod hashes;
+mod keys;
+mod leases;
+mod members;
+mod watches;
+
+use std::time::Duration;
+
+use crate::{history::History, model::Model};
+
+/// A broken rule.
+#[derive(Debug)]
+pub struct Violation {
+    /// The name of the check, and what is wrong.
+    pub rule: &'static str,
+    pub at: Duration,
+    /// The facts that contradict each other, a line for each.
+    pub evidence: String,
+}
+
+type Checked<T = ()> = Result<T, Violation>;
+
+fn broken<T>(rule: &'static str, at: Duration, evidence: String) -> Checked<T> {
+    Err(Violation { rule, at, evidence })
+}
+
+/// Finds a violation. Of several it returns the earliest, which mostly causes the others.
+pub fn check(history: &History) -> Checked {
+    let log = members::agreement(history)?;
+    let model = &Model::replay(&log);
+    let checked = [
+        members::liveness(history),
+        members::memory(history, model),
+        keys::answers(history, model),
+        keys::real_time(history),
+        watches::events(history, model),
+        leases::lives(history, model),
+        leases::holders(history, model),
+        hashes::equal(history, &log),
+    ];
+    let violations = checked.into_iter().filter_map(Result::err);
+    violations
+        .min_by_key(|violation| violation.at)
+        .map_or(Ok(()), Err)
+}
+
+#[cfg(test)]
+mod tests;

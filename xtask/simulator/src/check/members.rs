@@ -1,0 +1,117 @@
+//! Members agree, stay alive, and need no more memory than their data explains.
+
+use std::collections::BTreeMap;
+
+use prost::Message;
+
+use super::{Checked, broken};
+use crate::{
+    history::{Applied, History, Leader, Time, brief},
+    model::{Model, request_of},
+};
+
+/// Memory of a member without data: buffers, metrics and queues.
+const BASE_BYTES: usize = 16 << 20;
+/// The store's caches for pages and rows, which may keep data after its compaction.
+const CACHES_BYTES: usize = 96 << 20;
+
+/// Each term has one leader, and each index one entry. Returns the log: each entry as it was applied first.
+pub fn agreement(history: &History) -> Checked<Vec<&Applied>> {
+    let mut leaders = BTreeMap::new();
+    for leader in &history.leaders {
+        let first = *leaders.entry(leader.term).or_insert(leader);
+        if first.member != leader.member {
+            let line = |Leader { at, member, term }: &Leader| {
+                format!("{}  n{member} leads in term {term}\n", Time(*at))
+            };
+            return broken(
+                "agreement: a term has two leaders",
+                leader.at,
+                line(first) + &line(leader),
+            );
+        }
+    }
+    let line = |Applied {
+                    at,
+                    member,
+                    index,
+                    entry,
+                }: &Applied| {
+        let request = request_of(entry).map_or("no request".into(), |(request, _)| brief(&request));
+        format!(
+            "{}  n{member} applies entry {index} of term {}: {request}\n",
+            Time(*at),
+            entry.term
+        )
+    };
+    let mut log: Vec<&Applied> = Vec::new();
+    for applied in &history.applied {
+        match log.get((applied.index as usize).wrapping_sub(1)) {
+            Some(first) if first.entry == applied.entry => {}
+            Some(first) => {
+                return broken(
+                    "agreement: an index has two entries",
+                    applied.at,
+                    line(first) + &line(applied),
+                );
+            }
+            None if applied.index as usize == log.len() + 1 => log.push(applied),
+            None => return broken("agreement: an entry is skipped", applied.at, line(applied)),
+        }
+    }
+    Ok(log)
+}
+
+/// No member ends without a reason, and each serves clients after the faults.
+pub fn liveness(history: &History) -> Checked {
+    if let Some((at, rule, text)) = history.troubles.first() {
+        return broken(rule, *at, format!("{}  {text}", Time(*at)));
+    }
+    for survivor in &history.survivors {
+        if let Err(error) = &survivor.serves {
+            let evidence = format!(
+                "{}  n{} answers: {error}",
+                Time(history.end),
+                survivor.member
+            );
+            return broken(
+                "liveness: a member does not serve after the faults",
+                history.end,
+                evidence,
+            );
+        }
+    }
+    Ok(())
+}
+
+/// The memory of a member stays below a constant and three times the data that is not compacted.
+pub fn memory(history: &History, model: &Model) -> Checked {
+    let after = |revision| {
+        let versions = model.events.iter().flat_map(|event| &event.kv);
+        versions
+            .filter(|kv| kv.mod_revision > revision)
+            .map(Message::encoded_len)
+            .sum::<usize>()
+    };
+    let compacted = model.compacted(history.end);
+    let older = model.range(&"a".into(), &"z".into(), compacted);
+    let data = after(compacted) + older.iter().map(Message::encoded_len).sum::<usize>();
+    let most = BASE_BYTES + CACHES_BYTES.min(2 * after(0)) + 3 * data;
+    if std::env::var_os("MEM").is_some() {
+        println!("MEM {} {data} {most} {:?}", after(0), history.survivors);
+    }
+    match history
+        .survivors
+        .iter()
+        .find(|survivor| survivor.memory_bytes > most)
+    {
+        None => Ok(()),
+        Some(survivor) => {
+            let (member, used) = (survivor.member, survivor.memory_bytes);
+            let evidence = format!(
+                "n{member} uses {used} bytes\nits data has {data} bytes, which explain {most}"
+            );
+            broken("memory: a member uses too much", history.end, evidence)
+        }
+    }
+}

@@ -1,0 +1,193 @@
+//! Collects what happens in a run: the history, the members' logs, and the events that a report tells.
+
+use std::{
+    collections::BTreeMap,
+    fmt::{self, Write},
+    panic,
+    sync::Arc,
+    thread,
+    time::Duration,
+};
+
+use bytes::Bytes;
+use parking_lot::{Mutex, MutexGuard};
+use tracing::{
+    Event, Level, Metadata, Subscriber,
+    field::{Field, Visit},
+};
+use tracing_subscriber::{
+    Layer,
+    layer::{Context, SubscriberExt},
+};
+
+use crate::{
+    channel::{Receiver, Sender, channel},
+    history::{Applied, History, Leader},
+    system::{self, Process},
+};
+
+/// Longest rest of a thread that has given a cue. The fault hits it there, or a little later.
+const CUE_REST_MAX: Duration = Duration::from_micros(500);
+
+/// All processes of a run write to it. Clones share it.
+#[derive(Clone, Default)]
+pub struct Journal(Arc<Mutex<Pages>>);
+
+#[derive(Default)]
+pub struct Pages {
+    pub history: History,
+    pub lines: Vec<Line>,
+    /// How often something happened that a run should contain.
+    pub counts: BTreeMap<String, u64>,
+    /// The member that runs in each process.
+    pub members: BTreeMap<Process, usize>,
+    /// Faults that wait for a line with this text.
+    cues: Vec<(String, Sender<usize>)>,
+}
+
+/// A line of a member's log, or an event of the simulation.
+pub struct Line {
+    pub at: Duration,
+    /// `None` for an event.
+    pub member: Option<usize>,
+    pub text: String,
+}
+
+impl Journal {
+    /// A journal that gets the logs and panics of this program. Call it once.
+    pub fn install() -> Result<Journal, String> {
+        let journal = Journal::default();
+        let subscriber = tracing_subscriber::registry().with(journal.clone());
+        tracing::subscriber::set_global_default(subscriber).map_err(|error| error.to_string())?;
+        let (pages, default) = (journal.clone(), panic::take_hook());
+        panic::set_hook(Box::new(move |panic| {
+            // The simulator itself may panic while it has the lock.
+            let members = pages.0.try_lock().map(|pages| pages.members.clone());
+            match members.unwrap_or_default().get(&Process::current()) {
+                Some(member) => {
+                    pages.trouble("liveness: a member panics", format!("n{member} {panic}"))
+                }
+                None => system::outside(|| {
+                    default(panic);
+                    std::process::abort()
+                }),
+            }
+        }));
+        Ok(journal)
+    }
+
+    /// Do not wait for anything while you have the result.
+    pub fn open(&self) -> MutexGuard<'_, Pages> {
+        self.0.lock()
+    }
+
+    /// Records an event for the report.
+    pub fn tell(&self, text: String) {
+        self.open().tell(system::now(), text);
+    }
+
+    /// Records something that must not happen.
+    pub fn trouble(&self, rule: &'static str, text: String) {
+        self.open()
+            .history
+            .troubles
+            .push((system::now(), rule, text));
+    }
+
+    /// Returns a channel that gets the next member that logs this text.
+    pub fn cue(&self, text: &str) -> Receiver<usize> {
+        let (sender, receiver) = channel();
+        self.open().cues.push((text.into(), sender));
+        receiver
+    }
+}
+
+impl Pages {
+    pub fn count(&mut self, what: &str) {
+        *self.counts.entry(what.into()).or_default() += 1;
+    }
+
+    fn tell(&mut self, at: Duration, text: String) {
+        let member = None;
+        self.lines.push(Line { at, member, text });
+    }
+
+    /// Records what a member logs. Returns the faults that have waited for it.
+    fn logged(&mut self, at: Duration, member: usize, event: &Event<'_>) -> Vec<Sender<usize>> {
+        let (target, level) = (event.metadata().target(), event.metadata().level());
+        if target == "applied" {
+            let mut applied = Applied {
+                at,
+                member,
+                ..Applied::default()
+            };
+            event.record(&mut applied);
+            self.history.applied.push(applied);
+            return Vec::new();
+        }
+        let mut text = String::new();
+        event.record(&mut |field: &Field, value: &dyn fmt::Debug| {
+            // A string takes all text.
+            let _ = match field.name() {
+                "message" => write!(text, "{value:?}"),
+                "local_member_id" => Ok(()),
+                name => write!(text, " {name}={value:?}"),
+            };
+        });
+        let cued = self.cues.extract_if(.., |(cue, _)| text.contains(&**cue));
+        let cued = cued.map(|(_, fault)| fault).collect();
+        if target == "disk" {
+            return cued;
+        }
+        if let Some((_, term)) = text.split_once("became leader at term ")
+            && let Ok(term) = term.parse()
+        {
+            self.history.leaders.push(Leader { at, member, term });
+            self.tell(at, format!("n{member} leads in term {term}"));
+        } else if text.starts_with("applied snapshot") {
+            self.count("snapshot installs");
+            self.tell(at, format!("n{member} has installed a snapshot"));
+        }
+        let (member, text) = (Some(member), format!("{level} {text}"));
+        self.lines.push(Line { at, member, text });
+        cued
+    }
+}
+
+impl<S: Subscriber> Layer<S> for Journal {
+    fn enabled(&self, metadata: &Metadata<'_>, _: Context<'_, S>) -> bool {
+        let is_for_simulator = matches!(metadata.target(), "applied" | "disk");
+        metadata.is_event() && (*metadata.level() <= Level::INFO || is_for_simulator)
+    }
+
+    fn on_event(&self, event: &Event<'_>, _: Context<'_, S>) {
+        let Some(member) = self.open().members.get(&Process::current()).copied() else {
+            return;
+        };
+        let at = system::now();
+        for fault in system::outside(|| self.open().logged(at, member, event)) {
+            fault.send(member);
+            thread::sleep(CUE_REST_MAX.mul_f64(rand::random()));
+        }
+    }
+}
+
+/// Reads the event of raft-node's apply loop.
+impl Visit for Applied {
+    fn record_u64(&mut self, field: &Field, value: u64) {
+        match field.name() {
+            "index" => self.index = value,
+            _ => self.entry.term = value,
+        }
+    }
+
+    fn record_i64(&mut self, _: &Field, entry_type: i64) {
+        self.entry.changes_members = entry_type != 0;
+    }
+
+    fn record_bytes(&mut self, _: &Field, data: &[u8]) {
+        self.entry.data = Bytes::copy_from_slice(data);
+    }
+
+    fn record_debug(&mut self, _: &Field, _: &dyn fmt::Debug) {}
+}

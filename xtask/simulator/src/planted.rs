@@ -1,0 +1,102 @@
+//! `--planted`: shows that the simulator finds bugs, by planting known ones in a copy of the server.
+//!
+//! Each patch in `planted/` makes its mistake only if the variable `PLANTED` has its name. So one build serves for all.
+
+use std::{
+    fs,
+    ops::{ControlFlow, Range},
+    path::PathBuf,
+};
+
+use xtask::workspace::{self, Outcome};
+
+use crate::{
+    plan::Plan,
+    runner::{Runner, run_all},
+};
+
+/// Looks for each bug whose name contains `wanted`, until a seed finds it.
+pub fn planted(wanted: &str, seeds: Range<u64>) -> Outcome {
+    let patches = workspace::planted_bugs()?;
+    let names = patches
+        .iter()
+        .filter_map(|patch| patch.file_stem()?.to_str());
+    let names: Vec<_> = names.filter(|name| name.contains(wanted)).collect();
+    if names.is_empty() {
+        return Err(format!(
+            "no patch in xtask/simulator/planted has `{wanted}` in its name"
+        ));
+    }
+    let program = build(&patches)?;
+    let runner = |bug: Option<&str>| Runner {
+        program: program.clone(),
+        bug: bug.map(Into::into),
+    };
+    let mut missed = Vec::new();
+    for name in names {
+        let run = |plan: &Plan| {
+            let verdict = runner(Some(name)).run(plan)?;
+            match verdict.failure.is_some() && runner(None).run(plan)?.failure.is_some() {
+                true => Err(format!(
+                    "seed {} also fails without a planted bug",
+                    plan.settings.seed
+                )),
+                false => Ok(verdict),
+            }
+        };
+        let found = run_all(seeds.clone().map(Plan::of), run, |plan, verdict| {
+            let seed = plan.settings.seed;
+            if seed % 100 == 99 {
+                println!("{name:<28} seed {seed:<4} not yet");
+            }
+            verdict
+                .failure
+                .map_or(ControlFlow::Continue(()), |failure| {
+                    ControlFlow::Break((seed, failure.rule))
+                })
+        })?;
+        match found {
+            Some((seed, rule)) => println!("{name:<28} seed {seed:<4} {rule}"),
+            None => missed.push(name),
+        }
+    }
+    match missed.is_empty() {
+        true => Ok(()),
+        false => Err(format!(
+            "the seeds {seeds:?} do not find {}",
+            missed.join(", ")
+        )),
+    }
+}
+
+/// Builds the simulator from a copy of the workspace with all patches.
+fn build(patches: &[PathBuf]) -> Outcome<PathBuf> {
+    let copy = workspace::folder("planted")?;
+    workspace::copy_sources(&copy)?;
+    // Outside of a repository, git patches the files below its working directory.
+    let mut apply = workspace::command("git apply");
+    workspace::run(
+        apply
+            .args(patches)
+            .current_dir(&copy)
+            .env("GIT_CEILING_DIRECTORIES", workspace::target()),
+    )?;
+    // With a version of their own, these crates can share the target directory, and the libraries in it.
+    let (manifest, version) = (copy.join("Cargo.toml"), env!("CARGO_PKG_VERSION"));
+    let text = workspace::read(&manifest)?;
+    workspace::write(
+        &manifest,
+        text.replacen(version, &format!("{version}+planted"), 1),
+    )?;
+    let mut cargo = workspace::cargo(workspace::BUILD_SIMULATOR);
+    cargo
+        .current_dir(&copy)
+        .env("CARGO_TARGET_DIR", workspace::target());
+    let (built, program) = (
+        workspace::executable(&mut cargo, "simulator")?,
+        copy.join("simulator"),
+    );
+    fs::rename(built, &program)
+        .map_err(|error| format!("cannot create {}: {error}", program.display()))?;
+    Ok(program)
+}

@@ -1,0 +1,124 @@
+//! Runs many plans, adds up what they contained, and explains the first failure.
+
+use std::{
+    collections::BTreeMap,
+    ops::ControlFlow,
+    time::{Duration, Instant},
+};
+
+use xtask::workspace::{self, Outcome};
+
+use crate::{
+    plan::Plan,
+    report::{Failure, Verdict},
+    runner::{Runner, run_all},
+    shrink::shrink,
+};
+
+/// Longest time for shortening a plan.
+const SHRINK_MAX: Duration = Duration::from_secs(120);
+
+pub struct Search {
+    pub twice: bool,
+    pub prints_log: bool,
+    pub shrinks: bool,
+    /// After this time, no further run begins.
+    pub time_max: Option<Duration>,
+}
+
+impl Search {
+    /// Runs all plans, also after a failure. Prints a line for each.
+    pub fn run(&self, plans: impl Iterator<Item = Plan> + Send) -> Outcome {
+        let (runner, begun) = (Runner::this(), Instant::now());
+        let plans = plans.take_while(|_| self.time_max.is_none_or(|most| begun.elapsed() < most));
+        let run = |plan: &Plan| {
+            if self.prints_log {
+                println!("{plan}{}", runner.printing(plan, "log")?.1);
+            }
+            if self.twice {
+                runner.twice(plan)
+            } else {
+                runner.run(plan)
+            }
+        };
+        let (mut runs, mut failed, mut first) = (0, 0, None);
+        let (mut time, mut sums) = (Duration::ZERO, BTreeMap::new());
+        run_all::<()>(
+            plans,
+            run,
+            |plan,
+             Verdict {
+                 summary,
+                 counts,
+                 failure,
+             }| {
+                let seed = plan.settings.seed;
+                match failure {
+                    None => println!("seed {seed}: {summary}; {}", listed(&counts)),
+                    Some(failure) => {
+                        let first_line = failure.page.lines().next().unwrap_or_default().trim();
+                        println!("seed {seed} FAILS: {}: {first_line:.200}", failure.rule);
+                        failed += 1;
+                        first.get_or_insert((plan, failure));
+                    }
+                }
+                (runs, time) = (runs + 1, time + summary.time);
+                counts
+                    .into_iter()
+                    .for_each(|(what, count)| *sums.entry(what).or_default() += count);
+                ControlFlow::Continue(())
+            },
+        )?;
+        let (hours, took) = (time.as_secs_f64() / 3600.0, begun.elapsed());
+        println!(
+            "\n{hours:.2} simulated hours in {took:.0?}; {}",
+            listed(&sums)
+        );
+        println!("{} passed, {failed} failed", runs - failed);
+        first.map_or(Ok(()), |(plan, failure)| {
+            self.explain(&runner, plan, failure)
+        })
+    }
+
+    /// Prints the report of a failure, and saves its plan.
+    fn explain(&self, runner: &Runner, mut plan: Plan, mut failure: Failure) -> Outcome {
+        let (seed, begun) = (plan.settings.seed, Instant::now());
+        if self.shrinks && !self.prints_log {
+            eprint!(
+                "\nShortening the plan of seed {seed}; its steps: {}",
+                plan.steps.len()
+            );
+            plan = shrink(plan, |plans| {
+                let plans = plans
+                    .into_iter()
+                    .take_while(|_| begun.elapsed() < SHRINK_MAX);
+                run_all(
+                    plans,
+                    |plan| runner.run(plan),
+                    |plan, verdict| match verdict.failure {
+                        Some(again) if again.rule == failure.rule => {
+                            eprint!(" {}", plan.steps.len());
+                            failure = again;
+                            ControlFlow::Break(plan)
+                        }
+                        _ => ControlFlow::Continue(()),
+                    },
+                )
+            })?;
+            eprintln!();
+        }
+        let Failure { rule, page } = failure;
+        let file = workspace::folder("plans")?.join(format!("{seed}.plan"));
+        workspace::write(&file, format!("# {rule}\n{plan}"))?;
+        println!("\n{rule}\n{page}\nThe plan:\n{plan}");
+        Err(format!(
+            "`cargo xtask simulate --plan {} --log` repeats this run with all logs",
+            file.display()
+        ))
+    }
+}
+
+fn listed(counts: &BTreeMap<String, u64>) -> String {
+    let counts = counts.iter().map(|(what, count)| format!("{what} {count}"));
+    counts.collect::<Vec<_>>().join(", ")
+}

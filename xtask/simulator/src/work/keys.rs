@@ -1,0 +1,87 @@
+//! Requests for a few keys, which all clients share.
+
+use bytes::Bytes;
+use kvstore::pb::etcdserverpb::{
+    Compare, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest,
+    compare::{CompareResult, CompareTarget, TargetUnion},
+    request_op::Request,
+};
+use node_bin::grpc::error::Result;
+use rand::Rng;
+
+use crate::client::Client;
+
+const KEYS: u32 = 8;
+
+/// Sends a random request, with values of up to `bytes`.
+pub async fn any(client: &mut Client, bytes: usize) -> Result<()> {
+    let (key, bytes) = (key(client), client.random.random_range(0..=bytes));
+    let mut read = RangeRequest {
+        key: key.clone(),
+        ..Default::default()
+    };
+    let recently = (client.revision - client.random.random_range(0..20)).max(1);
+    match client.random.random_range(0..20) {
+        0..6 => {
+            let request = put(client, key, bytes);
+            return client.call(request).await.map(drop);
+        }
+        6 => {
+            let request = DeleteRangeRequest {
+                range_end: [self::key(client), client.unique(0)].concat().into(),
+                key,
+                prev_kv: true,
+            };
+            return client.call(request).await.map(drop);
+        }
+        7..9 => {
+            let unchanged = Compare {
+                key: key.clone(),
+                result: CompareResult::Less as i32,
+                target: CompareTarget::Mod as i32,
+                target_union: Some(TargetUnion::ModRevision(recently)),
+                range_end: Bytes::new(),
+            };
+            let operation = |request| RequestOp {
+                request: Some(request),
+            };
+            let puts = [key, "last".into()]
+                .map(|key| operation(Request::RequestPut(put(client, key, bytes))));
+            let request = TxnRequest {
+                compare: vec![unchanged],
+                success: puts.into(),
+                failure: vec![operation(Request::RequestRange(read))],
+            };
+            return client.call(request).await.map(drop);
+        }
+        9 => read = read_all(),
+        10..12 => read.revision = recently,
+        12..15 => read.serializable = true,
+        _ => {}
+    }
+    client.call(read).await.map(drop)
+}
+
+/// One of the shared keys.
+pub fn key(client: &mut Client) -> Bytes {
+    format!("key-{}", client.random.random_range(0..KEYS)).into()
+}
+
+/// A put of a new value.
+pub fn put(client: &mut Client, key: Bytes, bytes: usize) -> PutRequest {
+    PutRequest {
+        key,
+        value: client.unique(bytes),
+        prev_kv: client.random.random(),
+        ..Default::default()
+    }
+}
+
+/// A linearizable read of all keys.
+pub fn read_all() -> RangeRequest {
+    RangeRequest {
+        key: "a".into(),
+        range_end: "z".into(),
+        ..Default::default()
+    }
+}
