@@ -27,8 +27,8 @@ pub struct Model {
     pub revision: i64,
     /// All changes, in order.
     pub events: Vec<Event>,
-    /// The results of writes, by their encoded requests. Each has the index of its entry.
-    pub writes: HashMap<Vec<u8>, Vec<(u64, Result<Answer, ApplyError>)>>,
+    /// The entries of writes, by their encoded requests.
+    pub writes: HashMap<Vec<u8>, Vec<Written>>,
     /// The revisions of compactions, and when the first member applied them.
     pub compactions: Vec<(Duration, i64)>,
     pub leases: Vec<Lease>,
@@ -36,6 +36,9 @@ pub struct Model {
     versions: BTreeMap<Bytes, Vec<KeyValue>>,
     needs_user: bool,
 }
+
+/// The index of a write's entry, and its result.
+type Written = (u64, Result<Answer, ApplyError>);
 
 /// What an answer of the KV service says.
 #[derive(Clone, Debug, Default, PartialEq)]

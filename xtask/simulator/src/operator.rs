@@ -45,10 +45,7 @@ impl Operator {
         let (cluster, fault) = (&self.cluster, strike.fault);
         let journal = &cluster.journal;
         let cued = match &strike.cue {
-            Some(cue) => timeout(CUE_MAX, journal.cue(cue).receive())
-                .await
-                .ok()
-                .flatten(),
+            Some((text, ms)) => self.wait_for(text, Duration::from_millis(*ms)).await,
             None => None,
         };
         let (mut hit, origin) = (cluster.numbers(), cued.unwrap_or_else(|| cluster.leader()));
@@ -81,7 +78,9 @@ impl Operator {
             }
             _ => {
                 let names: Vec<_> = hit.iter().map(|number| format!("n{number}")).collect();
-                let cue = cued.and(strike.cue).map(|cue| format!(", at \"{cue}\""));
+                let cue = cued
+                    .and(strike.cue)
+                    .map(|(text, ms)| format!(", {ms} ms after {text:?}"));
                 let (names, cue) = (names.join(" "), cue.unwrap_or_default());
                 journal.tell(format!("{names}: {fault:?} for {time:?}{cue}"));
                 match fault {
@@ -96,6 +95,18 @@ impl Operator {
         let mut pages = journal.open();
         pages.count("faults");
         pages.history.faults.push(begun..system::now());
+    }
+
+    /// Waits for a line in a log, and a time after it. Returns the member that has logged it.
+    async fn wait_for(&self, text: &str, delay: Duration) -> Option<usize> {
+        let member = timeout(CUE_MAX, self.cluster.journal.cue(text).receive())
+            .await
+            .ok()?;
+        // The shortest sleep takes a millisecond.
+        if !delay.is_zero() {
+            sleep(delay).await;
+        }
+        member
     }
 
     async fn move_leader(&self, client: &mut Client, to: usize) {

@@ -59,9 +59,9 @@ pub enum What {
 #[serde(deny_unknown_fields)]
 pub struct Strike {
     pub fault: Fault,
-    /// The fault waits for a line with this text in a member's log, to hit a moment that matters.
+    /// The fault waits for a line with this text in a member's log, and then so many milliseconds.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub cue: Option<String>,
+    pub cue: Option<(String, u64)>,
     /// The first member that it hits, counted from the one that gave the cue, or else from the leader.
     pub first: usize,
     /// Number of members that it hits.

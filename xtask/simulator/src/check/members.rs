@@ -97,9 +97,6 @@ pub fn memory(history: &History, model: &Model) -> Checked {
     let older = model.range(&"a".into(), &"z".into(), compacted);
     let data = after(compacted) + older.iter().map(Message::encoded_len).sum::<usize>();
     let most = BASE_BYTES + CACHES_BYTES.min(2 * after(0)) + 3 * data;
-    if std::env::var_os("MEM").is_some() {
-        println!("MEM {} {data} {most} {:?}", after(0), history.survivors);
-    }
     match history
         .survivors
         .iter()

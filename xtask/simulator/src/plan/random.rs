@@ -1,7 +1,7 @@
 //! The plan of a seed.
 //!
 //! Each plan uses few kinds of faults, and these often. A bug that needs the same two faults at once is found sooner
-//! that way than with all kinds in each run.
+//! that way than with all kinds in each run. Part of the plans have a theme: a situation that chance alone seldom makes.
 
 use rand::{Rng, SeedableRng, rngs::StdRng};
 
@@ -13,20 +13,19 @@ const LENGTH_MS: u64 = 60_000;
 const FAULT_MS: u64 = 10_000;
 /// Requests for keys in a run. Clients try until so many are answered.
 const REQUESTS: u32 = 1000;
-/// One of this many runs writes more data than a member may keep in memory.
-const LARGE: u32 = 200;
-/// Lines in the log of a member at moments when a fault is most dangerous.
-const CUES: [&str; 14] = [
-    "became candidate",
-    "became follower",
-    "became leader",
+
+// Cues: lines in the log of a member at moments when a fault is most dangerous.
+const ELECTION: [&str; 3] = ["became candidate", "became follower", "became leader"];
+const SNAPSHOT: [&str; 4] = [
     "sending database snapshot",
     "received and saved database snapshot",
     "applying snapshot",
     "saved snapshot",
-    "added member",
-    "removed member",
+];
+const MEMBERSHIP: [&str; 3] = ["added member", "promote member", "removed member"];
+const STORAGE: [&str; 6] = [
     "starting defragment",
+    "starting an etcd server",
     "disk: sync /data/member/wal",
     "disk: sync /data/member/snap/db",
     "disk: rename",
@@ -40,14 +39,16 @@ impl Plan {
             random: StdRng::seed_from_u64(seed),
             steps: Vec::new(),
         };
-        let mut settings = draft.settings(seed);
-        if draft.random.random_ratio(1, LARGE) {
-            settings.members = 1;
-            draft.large();
-        } else {
-            draft.clients();
-            draft.faults();
-        }
+        let members = match draft.random.random_range(0..200) {
+            0 => draft.large(),
+            1..15 => draft.handovers(),
+            15..35 => draft.elections(),
+            35..55 => draft.only_voter(),
+            55..75 => draft.one_or_two(),
+            75..95 => draft.snapshots(),
+            _ => draft.anything(),
+        };
+        let settings = draft.settings(seed, members);
         let mut steps = draft.steps;
         steps.sort_by_key(|step| step.at_ms);
         Plan { settings, steps }
@@ -59,13 +60,120 @@ struct Draft {
     steps: Vec<Step>,
 }
 
+/// The themes. Each adds its steps, and returns the number of members.
+impl Draft {
+    fn anything(&mut self) -> usize {
+        self.usual();
+        let kinds: Vec<_> = (0..self.random.random_range(2..6))
+            .map(|_| self.fault())
+            .collect();
+        let count = self.one_of(&[6, 10, 20]);
+        self.faults(
+            count,
+            &kinds,
+            &[&ELECTION[..], &SNAPSHOT, &MEMBERSHIP, &STORAGE].concat(),
+        );
+        self.one_of(&[1, 1, 2, 2, 3, 3, 3, 3, 3, 3, 4, 5])
+    }
+
+    /// More data than a member may keep in memory, beside watchers that do not read. No fault ends the process.
+    fn large(&mut self) -> usize {
+        for _ in 0..4 {
+            self.client(Task::Keys { bytes: 700_000 }, REQUESTS / 4);
+        }
+        self.client(Task::UnreadWatch, 20);
+        self.client(Task::Compact, 100);
+        self.faults(
+            5,
+            &[Fault::Pause, Fault::FullDisk, Fault::SlowDisk { ms: 50 }],
+            &[],
+        );
+        1
+    }
+
+    /// Leases end while the leadership moves over a slow network.
+    fn handovers(&mut self) -> usize {
+        self.usual();
+        self.client(Task::Lease, 200);
+        let slow = Fault::SlowNetwork {
+            ms: self.one_of(&[100, 200]),
+        };
+        self.strike(
+            0,
+            LENGTH_MS - FAULT_MS,
+            Strike {
+                members: 3,
+                ..alone(slow)
+            },
+        );
+        self.faults(25, &[Fault::MoveLeader], &[]);
+        3
+    }
+
+    /// Members lose power in elections.
+    fn elections(&mut self) -> usize {
+        self.usual();
+        let kinds = [
+            Fault::PowerLoss,
+            Fault::PowerLoss,
+            Fault::SlowDisk { ms: 400 },
+            Fault::Split,
+        ];
+        self.faults(24, &kinds, &ELECTION);
+        3
+    }
+
+    /// Members fail while they send, receive and install snapshots.
+    fn snapshots(&mut self) -> usize {
+        self.usual();
+        for turn in 0..6 {
+            self.strike(
+                turn * 8000,
+                6000,
+                Strike {
+                    first: 1,
+                    ..alone(Fault::Cut)
+                },
+            );
+        }
+        let kinds = [
+            Fault::PowerLoss,
+            Fault::SlowDisk { ms: 3000 },
+            self.fault(),
+            self.fault(),
+        ];
+        self.faults(12, &kinds, &SNAPSHOT);
+        3
+    }
+
+    /// The only voter has a learner, as when kubeadm adds a node.
+    fn only_voter(&mut self) -> usize {
+        self.usual();
+        self.strike(0, LENGTH_MS - FAULT_MS, alone(Fault::Learner));
+        self.faults(
+            20,
+            &[Fault::PowerLoss, Fault::SlowDisk { ms: 3000 }],
+            &["became leader"],
+        );
+        1
+    }
+
+    /// A cluster grows to two members and shrinks to one, where no third can help.
+    fn one_or_two(&mut self) -> usize {
+        self.usual();
+        self.faults(10, &[Fault::Replace], &[]);
+        let kinds = [Fault::PowerLoss, self.fault()];
+        self.faults(6, &kinds, &MEMBERSHIP);
+        2
+    }
+}
+
 impl Draft {
     fn one_of<T: Copy>(&mut self, all: &[T]) -> T {
         all[self.random.random_range(0..all.len())]
     }
 
-    fn settings(&mut self, seed: u64) -> Settings {
-        let members = self.one_of(&[1, 1, 2, 2, 3, 3, 3, 3, 3, 3, 4, 5]);
+    fn settings(&mut self, seed: u64, members: usize) -> Settings {
         let mut flags = vec![
             format!("--snapshot-count={}", self.random.random_range(10..60)),
             format!("--snapshot-catchup-entries={}", self.one_of(&[1, 10])),
@@ -116,7 +224,19 @@ impl Draft {
         }
     }
 
-    fn clients(&mut self) {
+    /// Adds clients, a kill, and a cut that is mostly long enough for a snapshot.
+    fn usual(&mut self) {
+        for (fault, for_ms) in [(Fault::Kill, self.length()), (Fault::Cut, FAULT_MS)] {
+            let (at_ms, first) = (self.time(), self.random.random_range(0..3));
+            self.strike(
+                at_ms,
+                for_ms,
+                Strike {
+                    first,
+                    ..alone(fault)
+                },
+            );
+        }
         let (clients, bytes) = (self.one_of(&[4, 8]), self.one_of(&[0, 200, 3000]));
         for _ in 0..clients {
             self.client(Task::Keys { bytes }, REQUESTS / clients);
@@ -136,49 +256,24 @@ impl Draft {
         }
     }
 
-    /// Large values that are soon compacted, beside watchers that do not read. No fault ends the process.
-    fn large(&mut self) {
-        for _ in 0..4 {
-            self.client(Task::Keys { bytes: 600_000 }, REQUESTS / 4);
-        }
-        self.client(Task::UnreadWatch, 20);
-        self.client(Task::Compact, 60);
-        for _ in 0..5 {
-            let fault = self.one_of(&[Fault::Pause, Fault::FullDisk, Fault::SlowDisk { ms: 100 }]);
-            let at_ms = self.time();
-            self.strike(at_ms, 2000, alone(fault));
-        }
-    }
-
-    fn faults(&mut self) {
-        // Each run has a kill, and a cut that is mostly long enough for a snapshot.
-        for (fault, for_ms) in [(Fault::Kill, self.length()), (Fault::Cut, FAULT_MS)] {
-            let (at_ms, first) = (self.time(), self.random.random_range(0..3));
-            self.strike(
-                at_ms,
-                for_ms,
-                Strike {
-                    first,
-                    ..alone(fault)
-                },
-            );
-        }
-        let kinds: Vec<_> = (0..self.random.random_range(2..6))
-            .map(|_| self.fault())
-            .collect();
-        let together = self.one_of(&[0.0, 0.4, 0.7]);
+    /// Adds faults of these kinds, some of them at once. Some wait for one of the cues.
+    fn faults(&mut self, count: usize, kinds: &[Fault], cues: &[&str]) {
+        let (together, cued) = (self.one_of(&[0.0, 0.4, 0.7]), self.one_of(&[0.3, 0.7]));
         let mut at_ms = self.time();
-        for _ in 0..self.one_of(&[4, 8, 16]) {
+        for _ in 0..count {
             at_ms = match self.random.random_bool(together) {
                 true => at_ms + self.length() / 4,
                 false => self.time(),
             };
+            let is_cued = !cues.is_empty() && self.random.random_bool(cued);
             let strike = Strike {
-                fault: self.one_of(&kinds),
-                cue: self
-                    .random
-                    .random_ratio(1, 3)
-                    .then(|| self.one_of(&CUES).into()),
+                fault: self.one_of(kinds),
+                cue: is_cued.then(|| {
+                    (
+                        self.one_of(cues).into(),
+                        self.one_of(&[0, 0, 0, 2, 20, 300]),
+                    )
+                }),
                 first: self.one_of(&[0, 0, 0, 1, 2]),
                 members: self.one_of(&[1, 1, 1, 2, 2, 5]),
             };
