@@ -20,6 +20,8 @@ pub struct History {
     /// Values of [`Call`], for all methods.
     calls: Vec<Box<dyn Any + Send>>,
     pub watches: Vec<Watch>,
+    /// Number of watches whose events are never read.
+    pub unread_watches: usize,
     pub holds: Vec<Hold>,
     /// When faults were at work.
     pub faults: Vec<Range<Duration>>,

@@ -28,6 +28,7 @@ mod work;
 use std::{io, ops::Range, path::PathBuf, process::ExitCode, time::Duration};
 
 use plan::Plan;
+use runner::Runner;
 use search::Search;
 use xtask::{
     arguments::Arguments,
@@ -57,18 +58,22 @@ fn simulate(mut args: Arguments) -> Outcome {
         .map_err(|error| format!("cannot switch off random addresses: {error}"))?;
     let seeds = seeds(&mut args)?;
     if args.flag("--planted") {
-        let wanted = args.word().unwrap_or_default();
         args.end()?;
-        return planted::planted(&wanted, seeds.unwrap_or(PLANTED_SEEDS));
+        return planted::find_all(seeds.unwrap_or(PLANTED_SEEDS));
     }
     let file: Option<PathBuf> = args.option("--plan")?;
-    let search = Search {
+    let bug = args.option("--bug")?;
+    let mut search = Search {
+        runner: Runner::this(),
         twice: args.flag("--twice"),
         prints_log: args.flag("--log"),
         shrinks: file.is_none(),
         time_max: args.option("--seconds")?.map(Duration::from_secs),
     };
     args.end()?;
+    if let Some(bug) = bug {
+        search.runner = planted::runner(bug)?;
+    }
     let Some(file) = file else {
         let new = u64::from(rand::random::<u32>());
         let seeds = seeds.unwrap_or(new..search.time_max.map_or(new + 1, |_| u64::MAX));

@@ -15,25 +15,30 @@ use crate::{
     runner::{Runner, run_all},
 };
 
-/// Looks for each bug whose name contains `wanted`, until a seed finds it.
-pub fn planted(wanted: &str, seeds: Range<u64>) -> Outcome {
+/// A simulator whose server has this bug.
+pub fn runner(bug: String) -> Outcome<Runner> {
     let patches = workspace::planted_bugs()?;
-    let names = patches
-        .iter()
-        .filter_map(|patch| patch.file_stem()?.to_str());
-    let names: Vec<_> = names.filter(|name| name.contains(wanted)).collect();
-    if names.is_empty() {
+    let names = names(&patches);
+    if !names.contains(&&*bug) {
+        let names = names.join(", ");
         return Err(format!(
-            "no patch in xtask/simulator/planted has `{wanted}` in its name"
+            "no planted bug is called `{bug}`; there are {names}"
         ));
     }
+    let (program, bug) = (build(&patches)?, Some(bug));
+    Ok(Runner { program, bug })
+}
+
+/// Looks for each bug until a seed finds it.
+pub fn find_all(seeds: Range<u64>) -> Outcome {
+    let patches = workspace::planted_bugs()?;
     let program = build(&patches)?;
     let runner = |bug: Option<&str>| Runner {
         program: program.clone(),
         bug: bug.map(Into::into),
     };
     let mut missed = Vec::new();
-    for name in names {
+    for name in names(&patches) {
         let run = |plan: &Plan| {
             let verdict = runner(Some(name)).run(plan)?;
             match verdict.failure.is_some() && runner(None).run(plan)?.failure.is_some() {
@@ -67,6 +72,11 @@ pub fn planted(wanted: &str, seeds: Range<u64>) -> Outcome {
             missed.join(", ")
         )),
     }
+}
+
+fn names(patches: &[PathBuf]) -> Vec<&str> {
+    let names = patches.iter().map(|patch| patch.file_stem()?.to_str());
+    names.flatten().collect()
 }
 
 /// Builds the simulator from a copy of the workspace with all patches.

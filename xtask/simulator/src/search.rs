@@ -10,7 +10,7 @@ use xtask::workspace::{self, Outcome};
 
 use crate::{
     plan::Plan,
-    report::{Failure, Verdict},
+    report::Failure,
     runner::{Runner, run_all},
     shrink::shrink,
 };
@@ -19,6 +19,7 @@ use crate::{
 const SHRINK_MAX: Duration = Duration::from_secs(120);
 
 pub struct Search {
+    pub runner: Runner,
     pub twice: bool,
     pub prints_log: bool,
     pub shrinks: bool,
@@ -29,7 +30,7 @@ pub struct Search {
 impl Search {
     /// Runs all plans, also after a failure. Prints a line for each.
     pub fn run(&self, plans: impl Iterator<Item = Plan> + Send) -> Outcome {
-        let (runner, begun) = (Runner::this(), Instant::now());
+        let (runner, begun) = (&self.runner, Instant::now());
         let plans = plans.take_while(|_| self.time_max.is_none_or(|most| begun.elapsed() < most));
         let run = |plan: &Plan| {
             if self.prints_log {
@@ -43,46 +44,35 @@ impl Search {
         };
         let (mut runs, mut failed, mut first) = (0, 0, None);
         let (mut time, mut sums) = (Duration::ZERO, BTreeMap::new());
-        run_all::<()>(
-            plans,
-            run,
-            |plan,
-             Verdict {
-                 summary,
-                 counts,
-                 failure,
-             }| {
-                let seed = plan.settings.seed;
-                match failure {
-                    None => println!("seed {seed}: {summary}; {}", listed(&counts)),
-                    Some(failure) => {
-                        let first_line = failure.page.lines().next().unwrap_or_default().trim();
-                        println!("seed {seed} FAILS: {}: {first_line:.200}", failure.rule);
-                        failed += 1;
-                        first.get_or_insert((plan, failure));
-                    }
+        run_all::<()>(plans, run, |plan, verdict| {
+            let (seed, summary, counts) = (plan.settings.seed, verdict.summary, verdict.counts);
+            match verdict.failure {
+                None => println!("seed {seed}: {summary}; {}", listed(&counts)),
+                Some(failure) => {
+                    let first_line = failure.page.lines().next().unwrap_or_default().trim();
+                    println!("seed {seed} FAILS: {}: {first_line:.200}", failure.rule);
+                    failed += 1;
+                    first.get_or_insert((plan, failure));
                 }
-                (runs, time) = (runs + 1, time + summary.time);
-                counts
-                    .into_iter()
-                    .for_each(|(what, count)| *sums.entry(what).or_default() += count);
-                ControlFlow::Continue(())
-            },
-        )?;
+            }
+            (runs, time) = (runs + 1, time + summary.time);
+            for (what, count) in counts {
+                *sums.entry(what).or_default() += count;
+            }
+            ControlFlow::Continue(())
+        })?;
         let (hours, took) = (time.as_secs_f64() / 3600.0, begun.elapsed());
         println!(
             "\n{hours:.2} simulated hours in {took:.0?}; {}",
             listed(&sums)
         );
         println!("{} passed, {failed} failed", runs - failed);
-        first.map_or(Ok(()), |(plan, failure)| {
-            self.explain(&runner, plan, failure)
-        })
+        first.map_or(Ok(()), |(plan, failure)| self.explain(plan, failure))
     }
 
     /// Prints the report of a failure, and saves its plan.
-    fn explain(&self, runner: &Runner, mut plan: Plan, mut failure: Failure) -> Outcome {
-        let (seed, begun) = (plan.settings.seed, Instant::now());
+    fn explain(&self, mut plan: Plan, mut failure: Failure) -> Outcome {
+        let (runner, seed, begun) = (&self.runner, plan.settings.seed, Instant::now());
         if self.shrinks && !self.prints_log {
             eprint!(
                 "\nShortening the plan of seed {seed}; its steps: {}",
@@ -111,9 +101,11 @@ impl Search {
         let file = workspace::folder("plans")?.join(format!("{seed}.plan"));
         workspace::write(&file, format!("# {rule}\n{plan}"))?;
         println!("\n{rule}\n{page}\nThe plan:\n{plan}");
+        let bug = runner.bug.as_ref().map(|bug| format!(" --bug {bug}"));
         Err(format!(
-            "`cargo xtask simulate --plan {} --log` repeats this run with all logs",
-            file.display()
+            "`cargo xtask simulate --plan {}{} --log` repeats this run with all logs",
+            file.display(),
+            bug.unwrap_or_default()
         ))
     }
 }

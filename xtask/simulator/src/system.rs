@@ -13,7 +13,7 @@ use std::{
     collections::BTreeMap,
     ffi::{CStr, c_int, c_long, c_ulong, c_void},
     io, mem, ptr,
-    sync::{Arc, Condvar, LazyLock, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, LazyLock, Mutex, MutexGuard, PoisonError},
     task::Waker,
     thread,
     time::Duration,
@@ -23,6 +23,7 @@ use libc::pthread_t;
 use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
 
 pub use self::process::{Process, now, output};
+use self::turn::Turn;
 use crate::{
     disk::Drive,
     scheduler::{ProcessId, Scheduler, Summary},
@@ -33,6 +34,7 @@ mod files;
 mod memory;
 mod process;
 mod threads;
+mod turn;
 
 static SIMULATION: LazyLock<Mutex<Simulation>> =
     LazyLock::new(|| Mutex::new(Simulation::new(0, false)));
@@ -49,7 +51,7 @@ struct Simulation {
     /// For each thread that was created.
     turns: Vec<Arc<Turn>>,
     /// The thread that had the turn before and has returned. The next one first waits until it is gone.
-    returned: Option<pthread_t>,
+    returned: Option<(pthread_t, Arc<Turn>)>,
     /// The process of the next new thread, if it is not that of its creator.
     starting: Option<ProcessId>,
     /// Tasks of each process that others want to wake, and when.
@@ -79,27 +81,15 @@ impl Simulation {
     }
 }
 
-/// Where a thread waits for its turn.
-#[derive(Default)]
-struct Turn {
-    given: Mutex<bool>,
-    changed: Condvar,
-}
-
-impl Turn {
-    fn give(&self) {
-        *self.given.lock().unwrap_or_else(PoisonError::into_inner) = true;
-        self.changed.notify_one();
-    }
-
-    fn wait(&self) {
-        let given = self.given.lock().unwrap_or_else(PoisonError::into_inner);
-        let waited = self.changed.wait_while(given, |given| !*given);
-        *waited.unwrap_or_else(PoisonError::into_inner) = false;
-        let returned = simulation().returned.take();
-        if let Some(thread) = returned {
-            // SAFETY: `pthread_create` below makes only joinable threads, and only this place joins them, each once.
-            unsafe { next_function::<Join>(c"pthread_join")(thread, ptr::null_mut()) };
+/// The first call in each turn: lets the thread end that has returned, and waits until it is gone.
+fn join_returned() {
+    let returned = simulation().returned.take();
+    if let Some((thread, turn)) = returned {
+        // SAFETY: the thread has passed on its last turn. `pthread_create` makes only joinable threads, and only this
+        // place joins them, each once.
+        unsafe {
+            turn.release();
+            next_function::<Join>(c"pthread_join")(thread, ptr::null_mut());
         }
     }
 }
@@ -195,8 +185,9 @@ fn end_turn(prepare: impl FnOnce(&mut Scheduler)) -> Option<()> {
         (mine, simulation.next())
     };
     if !Arc::ptr_eq(&mine, &next) {
-        next.give();
-        mine.wait();
+        // SAFETY: this thread had the turn, and the scheduler never chooses one that has ended.
+        unsafe { mine.pass(&next) };
+        join_returned();
     }
     SIMULATED.set(true);
     Some(())
@@ -209,14 +200,16 @@ struct Leave;
 impl Drop for Leave {
     fn drop(&mut self) {
         SIMULATED.set(false);
-        let next = {
+        let (mine, next) = {
             let mut simulation = simulation();
+            let mine = simulation.turns[simulation.scheduler.running()].clone();
             simulation.scheduler.end();
             // SAFETY: it has no arguments and cannot fail.
-            simulation.returned = Some(unsafe { libc::pthread_self() });
-            simulation.next()
+            simulation.returned = Some((unsafe { libc::pthread_self() }, mine.clone()));
+            (mine, simulation.next())
         };
-        next.give();
+        // SAFETY: this thread had the turn, and the scheduler never chooses one that has ended.
+        unsafe { mine.pass(&next) };
     }
 }
 

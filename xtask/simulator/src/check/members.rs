@@ -14,6 +14,8 @@ use crate::{
 const BASE_BYTES: usize = 16 << 20;
 /// The store's caches for pages and rows, which may keep data after its compaction.
 const CACHES_BYTES: usize = 96 << 20;
+/// The queue of a watch that is not read, and the 16 responses that `LocalClient` keeps for it.
+const UNREAD_WATCH_BYTES: usize = 20 << 20;
 
 /// Each term has one leader, and each index one entry. Returns the log: each entry as it was applied first.
 pub fn agreement(history: &History) -> Checked<Vec<&Applied>> {
@@ -96,7 +98,8 @@ pub fn memory(history: &History, model: &Model) -> Checked {
     let compacted = model.compacted(history.end);
     let older = model.range(&"a".into(), &"z".into(), compacted);
     let data = after(compacted) + older.iter().map(Message::encoded_len).sum::<usize>();
-    let most = BASE_BYTES + CACHES_BYTES.min(2 * after(0)) + 3 * data;
+    let buffers = CACHES_BYTES + history.unread_watches * UNREAD_WATCH_BYTES;
+    let most = BASE_BYTES + buffers.min(2 * after(0)) + 3 * data;
     match history
         .survivors
         .iter()

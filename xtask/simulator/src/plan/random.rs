@@ -76,12 +76,12 @@ impl Draft {
         self.one_of(&[1, 1, 2, 2, 3, 3, 3, 3, 3, 3, 4, 5])
     }
 
-    /// More data than a member may keep in memory, beside watchers that do not read. No fault ends the process.
+    /// More data than a member may keep in memory, beside a watcher that does not read. No fault ends the process.
     fn large(&mut self) -> usize {
         for _ in 0..4 {
             self.client(Task::Keys { bytes: 700_000 }, REQUESTS / 4);
         }
-        self.client(Task::UnreadWatch, 20);
+        self.client_in(1000, 0, Task::UnreadWatch, 1);
         self.client(Task::Compact, 100);
         self.faults(
             5,
@@ -208,13 +208,16 @@ impl Draft {
 
     /// Adds a client that works during the whole run.
     fn client(&mut self, client: Task, times: u32) {
+        self.client_in(0, LENGTH_MS, client, times);
+    }
+
+    fn client_in(&mut self, at_ms: u64, for_ms: u64, client: Task, times: u32) {
         let seed = self.random.random_range(0..10_000);
         let what = What::Client(Work {
             client,
             times,
             seed,
         });
-        let (at_ms, for_ms) = (0, LENGTH_MS);
         if times > 0 {
             self.steps.push(Step {
                 at_ms,

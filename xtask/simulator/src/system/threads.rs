@@ -13,7 +13,8 @@ use std::{
 use libc::{cpu_set_t, pid_t, pthread_attr_t, pthread_t, size_t, timespec};
 
 use super::{
-    Join, LEAVE, PROCESS, SIMULATED, Turn, ask, clock, end_turn, fail, next_function, simulation,
+    Join, LEAVE, PROCESS, SIMULATED, Turn, ask, clock, end_turn, fail, join_returned,
+    next_function, simulation,
 };
 use crate::scheduler::{Event, ThreadId};
 
@@ -191,7 +192,8 @@ unsafe extern "C" fn pthread_create(
 extern "C" fn begin(start: *mut c_void) -> *mut c_void {
     // SAFETY: `pthread_create` has made this pointer from a box, for this thread alone.
     let start = unsafe { Box::from_raw(start.cast::<Start>()) };
-    start.turn.wait();
+    start.turn.begin();
+    join_returned();
     let Start { main, argument, .. } = *start;
     PROCESS.set(simulation().scheduler.process());
     SIMULATED.set(true);

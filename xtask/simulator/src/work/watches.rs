@@ -81,6 +81,7 @@ impl Watcher {
 
 /// Opens a watch of all keys that stays for ever, and never reads its events.
 pub fn leave_unread(client: &Client) {
+    client.cluster.journal.open().history.unread_watches += 1;
     mem::forget(client.open(|connection, _| async move {
         let member = connection.lock().clone();
         let _responses = member.watch(watch_all()).await?;
