@@ -13,7 +13,7 @@ use tokio::time::{sleep, timeout};
 use crate::{
     channel::{Receiver, Sender},
     cluster::Cluster,
-    history::Call,
+    history::{Call, is_refusal},
     member::{Connection, Member},
     system,
 };
@@ -58,6 +58,11 @@ impl Answers {
         let encoded = next.flatten().ok_or(ServerError::Stopped)??;
         A::decode(&encoded[..]).map_err(|error| ServerError::Other(error.to_string()))
     }
+}
+
+/// Whether a request with this error may still have reached the log.
+pub fn may_have_worked(error: &ServerError) -> bool {
+    !is_refusal(error) && *error != ServerError::Unhealthy && error.to_string() != NO_CONNECTION
 }
 
 impl Client {

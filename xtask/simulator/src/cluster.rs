@@ -91,7 +91,7 @@ impl Cluster {
             .map_or(0, |leader| leader.member)
     }
 
-    /// Adds a machine with an empty disk, and starts its member.
+    /// Adds a machine with an empty disk, and starts its member. A second call has no effect.
     pub fn add(self: &Arc<Self>, number: usize, initial: Vec<usize>) {
         let machine = Machine {
             disk: FaultDisk::new(rand::random()),
@@ -100,7 +100,7 @@ impl Cluster {
             is_leaving: false,
             was_slow: false,
         };
-        self.state.lock().machines.insert(number, machine);
+        self.state.lock().machines.entry(number).or_insert(machine);
         self.update();
     }
 

@@ -117,6 +117,15 @@ impl<M: Method> fmt::Display for Call<M> {
     }
 }
 
+/// Whether an error promises that nothing was changed.
+pub fn is_refusal(error: &ServerError) -> bool {
+    use ServerError::*;
+    matches!(
+        error,
+        Apply(_) | RequestTooLarge | TooManyRequests | NotSupportedForLearner | NoLeader
+    )
+}
+
 /// A simulated time at the start of a line.
 pub struct Time(pub Duration);
 

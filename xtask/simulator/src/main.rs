@@ -54,8 +54,10 @@ fn simulate(mut args: Arguments) -> Outcome {
     if let Some(printed) = args.option::<String>("--here")? {
         return here(&printed);
     }
-    system::fix_addresses()
-        .map_err(|error| format!("cannot switch off random addresses: {error}"))?;
+    // Containers often forbid it.
+    if let Err(error) = system::fix_addresses() {
+        eprintln!("Runs may not repeat, because random addresses cannot be switched off: {error}");
+    }
     let seeds = seeds(&mut args)?;
     if args.flag("--planted") {
         args.end()?;

@@ -16,7 +16,7 @@ use tokio::{
 };
 
 use crate::{
-    client::Client,
+    client::{Client, may_have_worked},
     cluster::Cluster,
     network::url,
     plan::{Fault, MEMBERS_MAX, Strike},
@@ -131,18 +131,22 @@ impl Operator {
             peer_urls: vec![url(number)],
             is_learner: learns.is_some(),
         };
+        let initial = [self.cluster.numbers(), vec![number]].concat();
         let id = loop {
             // A request without an answer may have worked, so the list decides.
-            let _ = client.call(request.clone()).await;
-            match find(client, number).await {
+            let answer = client.call(request.clone()).await;
+            let found = find(client, number).await;
+            // If it has, the cluster may need the new voter before it can answer again.
+            if found.is_some() || answer.is_err_and(|error| may_have_worked(&error)) {
+                self.cluster.add(number, initial.clone());
+            }
+            match found {
                 Some(member) => break member.id,
                 None => sleep(RETRY).await,
             }
         };
         let role = learns.map_or("voter", |_| "learner");
         self.changed(format!("n{number} is added as a {role}"));
-        self.cluster
-            .add(number, [self.cluster.numbers(), vec![number]].concat());
         while !self
             .cluster
             .member(number)

@@ -17,7 +17,7 @@ use node_bin::grpc::error::ServerError;
 
 use super::{Checked, broken};
 use crate::{
-    history::{Call, History, brief},
+    history::{Call, History, brief, is_refusal},
     model::{Answer, Model},
 };
 
@@ -120,15 +120,6 @@ fn write<M: Kv>(call: &Call<M>, model: &Model) -> Checked {
             "{call}\nits entries in the log, with their results: {}",
             brief(&entries)
         ),
-    )
-}
-
-/// Whether an error promises that nothing was changed.
-fn is_refusal(error: &ServerError) -> bool {
-    use ServerError::*;
-    matches!(
-        error,
-        Apply(_) | RequestTooLarge | TooManyRequests | NotSupportedForLearner | NoLeader
     )
 }
 
