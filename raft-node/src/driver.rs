@@ -196,7 +196,7 @@ impl Driver {
         match event {
             Event::Persisted { number } => self.persisted(now, number),
             Event::Applied { index, bytes } => self.applied(index, bytes),
-            Event::ConfChange(change) => self.conf_change(now, change),
+            Event::ConfChange(change) => self.conf_change(change),
             Event::SnapshotTaken(snapshot) => self.snapshot_taken(snapshot),
             Event::SnapshotFile(snapshot) => self.snapshot_written(now, snapshot.map(|s| *s)),
             Event::SnapshotSaved { index } => self.snapshot_saved(now, index),
@@ -244,7 +244,7 @@ impl Driver {
     pub fn settle(&mut self, now: Duration) -> Effects {
         loop {
             self.report_failed_sends();
-            self.continue_change(now);
+            self.continue_change();
             self.handle_deferred_timeout_now(now);
             self.flush_proposals(now);
             self.flush_reads(now);

@@ -3,20 +3,17 @@
 //! Once a cluster of two has shrunk to one, the remaining member can ask no other what was committed. If it still counted
 //! the removed one, it would never elect a leader again.
 //!
-//! Invariants: a change takes effect, and its proposer gets a result, only after its commit is durable here. A member
-//! leaves a cluster of two only after the other one knows of it.
-
-use std::time::Duration;
+//! Invariants: a change takes effect, its proposer gets a result, and a removed member hears of it, only after its commit
+//! is durable here. A member leaves a cluster of two only after the other one has confirmed that commit.
+//!
+//! That wait has no deadline, because nothing can be committed without the other member. If that member has completed the
+//! removal and its confirmation is lost, it refuses all connections of this one, and the transport reports that.
 
 use raft::eraftpb::{Entry, EntryType};
 use transport_core::raftpb::{ConfChange, ConfChangeType, Message, MessageType};
 
 use super::Driver;
-use crate::{conf_change, exchange::ApplyTask};
-
-/// After this many election timeouts, a member leaves even if no other confirms that it knows: members that have removed
-/// this one may refuse its messages, and Go's members never confirm it.
-const PATIENCE: u32 = 3;
+use crate::{admit::parse_conf_change, conf_change, exchange::ApplyTask};
 
 /// The newest configuration change.
 #[derive(Default)]
@@ -25,27 +22,34 @@ pub(super) struct Changes {
     index: u64,
     /// The Ready that writes its commit.
     committed_in: u64,
+    /// The member of the newest removal, and the Ready that writes its commit.
+    removal: (u64, u64),
     /// Set while the state machine waits for the answer.
-    waiting: Option<Waiting>,
+    waiting: Option<ConfChange>,
     /// The highest commit index that another voter knows.
     known: u64,
 }
 
-struct Waiting {
-    change: ConfChange,
-    since: Duration,
-}
-
 impl Changes {
-    /// Notices a configuration change among the committed entries of the Ready `number`. Returns whether there is one;
+    /// Notices configuration changes among the committed entries of the Ready `number`. Returns whether there is one;
     /// the commit index must then be synced.
     pub fn committed(&mut self, number: u64, entries: &[Entry]) -> bool {
         let is_change = |entry: &&Entry| entry.get_entry_type() == EntryType::EntryConfChange;
-        let Some(last) = entries.iter().rfind(is_change) else {
-            return false;
-        };
-        (self.index, self.committed_in) = (last.index, number);
-        true
+        for entry in entries.iter().filter(is_change) {
+            (self.index, self.committed_in) = (entry.index, number);
+            if let Some(change) = parse_conf_change(&entry.data)
+                && change.kind() == Some(ConfChangeType::RemoveNode)
+            {
+                self.removal = (change.node_id, number);
+            }
+        }
+        self.committed_in == number
+    }
+
+    /// The member whose removal is committed, but not durable with the Ready `durable`. It must not hear of that yet.
+    pub fn unsynced_removal(&self, durable: u64) -> Option<u64> {
+        let (member, committed_in) = self.removal;
+        (committed_in > durable).then_some(member)
     }
 
     /// Whether a change waits for the disk or for another member.
@@ -68,20 +72,26 @@ impl Changes {
 
 impl Driver {
     /// The state machine has validated a committed change, and waits for raft's configuration.
-    pub(super) fn conf_change(&mut self, now: Duration, change: ConfChange) {
-        self.changes.waiting = Some(Waiting { change, since: now });
+    pub(super) fn conf_change(&mut self, change: ConfChange) {
+        self.changes.waiting = Some(change);
     }
 
     /// Applies the change that waits, if it may take effect now.
-    pub(super) fn continue_change(&mut self, now: Duration) {
+    pub(super) fn continue_change(&mut self) {
         let durable = self.durable() >= self.changes.committed_in;
-        let Some(waiting) = self.changes.waiting.take_if(|_| durable) else {
+        let Some(change) = self.changes.waiting.take_if(|_| durable) else {
             return;
         };
-        if self.leaves_one_behind(&waiting.change) && !self.other_knows(now, &waiting) {
-            self.changes.waiting = Some(waiting);
-        } else {
-            self.configure(&waiting.change);
+        if !self.leaves_one_behind(&change) || self.changes.known >= self.changes.index {
+            return self.configure(&change);
+        }
+        self.changes.waiting = Some(change);
+        // This member may have to lead again to tell the other one, but raft-rs does not campaign before all changes are
+        // applied. The old configuration is safe: its only majority contains the remaining member.
+        let log = &self.raw.raft.raft_log;
+        let index = log.committed.min(log.persisted);
+        if !self.is_leader() && index > log.applied {
+            self.raw.advance_apply_to(index);
         }
     }
 
@@ -91,12 +101,6 @@ impl Driver {
         let leaves =
             change.kind() == Some(ConfChangeType::RemoveNode) && change.node_id == self.id.0;
         leaves && voters.len() == 2 && voters.contains(&self.id.0)
-    }
-
-    /// Whether the other voter knows of the change, or has had enough time.
-    fn other_knows(&self, now: Duration, waiting: &Waiting) -> bool {
-        self.changes.known >= self.changes.index
-            || now.saturating_sub(waiting.since) >= self.config.election_timeout() * PATIENCE
     }
 
     /// Applies a change to raft, and answers the state machine.

@@ -27,8 +27,10 @@ impl Driver {
             self.read_confirmed(&state.request_ctx, state.index);
         }
         let committed = ready.take_committed_entries();
+        // The commit of a configuration change is synced, too.
+        let sync = self.changes.committed(self.number, &committed) || ready.must_sync();
         let promises = self.send(now, &mut ready);
-        self.persist(now, &mut ready, promises, &committed);
+        self.persist(now, &mut ready, promises, sync);
         self.apply(committed);
         self.advance(ready);
     }
@@ -48,13 +50,7 @@ impl Driver {
 
     /// Adds snapshot and entries to the log in memory, and passes them to the WAL loop. It sends `promises` once
     /// everything is durable.
-    fn persist(
-        &mut self,
-        now: Duration,
-        ready: &mut Ready,
-        promises: Vec<Message>,
-        committed: &[eraftpb::Entry],
-    ) {
+    fn persist(&mut self, now: Duration, ready: &mut Ready, promises: Vec<Message>, sync: bool) {
         let snapshot = (!ready.snapshot().is_empty()).then(|| ready.snapshot().clone());
         let entries = ready.take_entries();
         let store = self.raw.mut_store();
@@ -71,8 +67,6 @@ impl Driver {
         if let Some(state) = ready.hs() {
             self.lazy_state = Some(state.clone().into());
         }
-        // The commit of a configuration change is synced, too.
-        let sync = self.changes.committed(self.number, committed) || ready.must_sync();
         if !sync && self.jobs.is_empty() {
             self.dispatch(now, promises);
             return;

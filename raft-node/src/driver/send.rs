@@ -21,7 +21,12 @@ impl Driver {
     /// durability wait. raft-rs would hold back all messages of a follower, and delay every linearizable read by an
     /// fsync.
     pub(super) fn send(&mut self, now: Duration, ready: &mut Ready) -> Vec<Message> {
-        let leaders: Vec<Message> = self.convert(ready.take_messages());
+        // The write of this Ready is not among the jobs yet.
+        let durable = self.durable().min(self.number - 1);
+        let removed = self.changes.unsynced_removal(durable);
+        let tells_removal = |m: &Message| Some(m.to) == removed && m.commit > 0;
+        let mut leaders: Vec<Message> = self.convert(ready.take_messages());
+        let mut waiting: Vec<_> = leaders.extract_if(.., |m| tells_removal(m)).collect();
         if self.ballot.is_durable() {
             self.dispatch(now, leaders);
         } else {
@@ -32,9 +37,8 @@ impl Driver {
             let unsent = unsent.filter(|m| m.kind() != Some(MessageType::Heartbeat));
             self.unsent.extend(unsent);
         }
-        let persisted = self.convert(ready.take_persisted_messages());
-        let (waiting, free): (Vec<_>, Vec<_>) =
-            persisted.into_iter().partition(promises_durability);
+        let mut free: Vec<Message> = self.convert(ready.take_persisted_messages());
+        waiting.extend(free.extract_if(.., |m| promises_durability(m) || tells_removal(m)));
         self.dispatch(now, free);
         waiting
     }

@@ -223,7 +223,11 @@ fn a_configuration_change_waits_until_its_commit_is_durable() {
     assert_eq!((harness.jobs[0].sync, commit), (true, Some(3)));
     assert!(harness.conf_states.is_empty(), "member 2 is still needed");
     assert!(harness.driver.awaits_disk());
+    harness.tick();
+    let tells = |harness: &Harness| harness.sent.iter().any(|message| message.commit == 3);
+    assert!(!tells(&harness), "member 2 would leave");
     harness.persist();
+    assert!(tells(&harness));
     assert_eq!(harness.conf_states[0].voters, [1]);
 }
 
@@ -247,10 +251,14 @@ fn a_leader_leaves_a_cluster_of_two_only_after_the_other_member_knows() {
     assert_eq!(known.conf_states[0].voters, [2]);
 
     let mut alone = leaving();
-    for _ in 0..3 * alone.driver.config.election_ticks {
+    for _ in 0..10 * alone.driver.config.election_ticks {
         alone.tick();
     }
-    assert_eq!(alone.conf_states[0].voters, [2]);
+    assert!(alone.conf_states.is_empty() && !alone.driver.is_leader());
+    let mut again = alone.elect();
+    again.persist();
+    again.tick();
+    assert_eq!(again.sent(MessageType::Heartbeat).len(), 1);
 }
 
 #[test]
