@@ -104,6 +104,9 @@ impl<R: Send + 'static> Node<R> {
     }
 
     /// Proposes a configuration change, with the change's own id as request id; see [`propose`](Node::propose).
+    ///
+    /// A member that is removed from a cluster of two completes its removal only when the other one confirms it. End it
+    /// also when that member refuses it as removed.
     pub async fn propose_conf_change(&self, change: ConfChange) -> Result<R, ProposeError> {
         if change.kind().is_none() {
             return Err(ProposeError::InvalidConfChange(change.change_type));

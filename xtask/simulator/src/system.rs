@@ -13,7 +13,10 @@ use std::{
     collections::BTreeMap,
     ffi::{CStr, c_int, c_long, c_ulong, c_void},
     io, mem, ptr,
-    sync::{Arc, LazyLock, Mutex, MutexGuard, PoisonError},
+    sync::{
+        Arc, LazyLock, Mutex, MutexGuard, PoisonError,
+        atomic::{AtomicPtr, Ordering::Relaxed},
+    },
     task::Waker,
     thread,
     time::Duration,
@@ -226,6 +229,22 @@ unsafe fn next_function<F: Copy>(name: &CStr) -> F {
     assert!(!function.is_null(), "libc has no {name:?}");
     // SAFETY: the caller has chosen the type of this function, and a function pointer has the size of a pointer.
     unsafe { mem::transmute_copy(&function) }
+}
+
+/// Runs a system call through libc's function.
+///
+/// # Safety
+/// The arguments must fit the system call.
+unsafe fn kernel(number: c_long, [a, b, c, d, e, f]: [usize; 6]) -> c_long {
+    type Syscall = unsafe extern "C" fn(c_long, ...) -> c_long;
+    // Looked up once. A lock cannot guard it, because locks call this function.
+    static NEXT: AtomicPtr<c_void> = AtomicPtr::new(ptr::null_mut());
+    if NEXT.load(Relaxed).is_null() {
+        // SAFETY: the result is only stored.
+        NEXT.store(unsafe { next_function(c"syscall") }, Relaxed);
+    }
+    // SAFETY: `Syscall` is the type of this function, and the caller has chosen the arguments.
+    unsafe { mem::transmute::<*mut c_void, Syscall>(NEXT.load(Relaxed))(number, a, b, c, d, e, f) }
 }
 
 /// Sets the error number of this thread and returns what functions of libc return then.

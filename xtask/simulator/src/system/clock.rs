@@ -8,7 +8,7 @@ use std::{
 
 use libc::{clockid_t, size_t, ssize_t, timespec};
 
-use super::{ask, end_turn, fail, next_function, threads::syscall};
+use super::{ask, end_turn, fail, kernel, next_function};
 use crate::scheduler::Scheduler;
 
 /// The monotonic clock at the start. Programs subtract durations from it.
@@ -41,14 +41,9 @@ unsafe extern "C" fn clock_gettime(clock: clockid_t, time: *mut timespec) -> c_i
     let Some((now, process)) = read else {
         // SAFETY: the arguments are those of the caller.
         return unsafe {
-            syscall(
+            kernel(
                 libc::SYS_clock_gettime,
-                clock as usize,
-                time as usize,
-                0,
-                0,
-                0,
-                0,
+                [clock as usize, time as usize, 0, 0, 0, 0],
             )
         } as c_int;
     };
@@ -84,14 +79,9 @@ pub unsafe extern "C" fn getrandom(buffer: *mut c_void, length: size_t, flags: c
     });
     // SAFETY: the arguments are those of the caller.
     filled.unwrap_or_else(|| unsafe {
-        syscall(
+        kernel(
             libc::SYS_getrandom,
-            buffer as usize,
-            length,
-            flags as usize,
-            0,
-            0,
-            0,
+            [buffer as usize, length, flags as usize, 0, 0, 0],
         ) as ssize_t
     })
 }

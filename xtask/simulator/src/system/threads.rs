@@ -2,10 +2,9 @@
 
 use std::{
     ffi::{c_int, c_long, c_void},
-    mem, ptr,
     sync::{
         Arc,
-        atomic::{AtomicPtr, AtomicU32, Ordering},
+        atomic::{AtomicU32, Ordering},
     },
     time::Duration,
 };
@@ -13,7 +12,7 @@ use std::{
 use libc::{cpu_set_t, pid_t, pthread_attr_t, pthread_t, size_t, timespec};
 
 use super::{
-    Join, LEAVE, PROCESS, SIMULATED, Turn, ask, clock, end_turn, fail, join_returned,
+    Join, LEAVE, PROCESS, SIMULATED, Turn, ask, clock, end_turn, fail, join_returned, kernel,
     next_function, simulation,
 };
 use crate::scheduler::{Event, ThreadId};
@@ -26,7 +25,6 @@ type Main = extern "C" fn(*mut c_void) -> *mut c_void;
 type Create =
     unsafe extern "C" fn(*mut pthread_t, *const pthread_attr_t, Main, *mut c_void) -> c_int;
 type Detach = unsafe extern "C" fn(pthread_t) -> c_int;
-type Syscall = unsafe extern "C" fn(c_long, usize, usize, usize, usize, usize, usize) -> c_long;
 
 /// Runs system calls. Futexes and random numbers are simulated.
 ///
@@ -34,7 +32,7 @@ type Syscall = unsafe extern "C" fn(c_long, usize, usize, usize, usize, usize, u
 /// The arguments must fit the system call, as for libc's function. That one has a variable number of arguments; on Linux
 /// they are passed in the same registers, and those that the caller has not set are ignored.
 #[unsafe(no_mangle)]
-pub unsafe extern "C" fn syscall(
+unsafe extern "C" fn syscall(
     number: c_long,
     a: usize,
     b: usize,
@@ -68,18 +66,8 @@ pub unsafe extern "C" fn syscall(
             _ => {}
         }
     }
-    // Looked up once: each turn needs it.
-    static NEXT: AtomicPtr<c_void> = AtomicPtr::new(ptr::null_mut());
-    if NEXT.load(Ordering::Relaxed).is_null() {
-        // SAFETY: `Syscall` describes it, see above.
-        let found = unsafe { next_function::<Syscall>(c"syscall") };
-        NEXT.store(found as *mut c_void, Ordering::Relaxed);
-    }
-    // SAFETY: `NEXT` is this function, and the arguments are those of the caller.
-    unsafe {
-        let next: Syscall = mem::transmute(NEXT.load(Ordering::Relaxed));
-        next(number, a, b, c, d, e, f)
-    }
+    // SAFETY: the arguments are those of the caller.
+    unsafe { kernel(number, [a, b, c, d, e, f]) }
 }
 
 /// Sleeps if the futex has this value. The timeout is a time of the monotonic clock or a duration.
@@ -119,7 +107,7 @@ extern "C" fn sched_yield() -> c_int {
     match end_turn(|_| {}) {
         Some(()) => 0,
         // SAFETY: it has no arguments.
-        None => unsafe { syscall(libc::SYS_sched_yield, 0, 0, 0, 0, 0, 0) as c_int },
+        None => unsafe { kernel(libc::SYS_sched_yield, [0; 6]) as c_int },
     }
 }
 

@@ -1,0 +1,21 @@
+//! The saved plans: each has shown a bug.
+
+use std::{fs, process::Command};
+
+/// Each change of the code changes the order of threads, so a plan is tried with several orders.
+const SEEDS: &str = "0..12";
+
+#[test]
+fn no_saved_plan_fails() {
+    let plans: Vec<_> = fs::read_dir("plans").unwrap().collect();
+    assert!(!plans.is_empty());
+    for plan in plans {
+        let mut simulator = Command::new(env!("CARGO_BIN_EXE_simulator"));
+        simulator.args(["--seeds", SEEDS, "--plan"]);
+        let plan = plan.unwrap().path();
+        let output = simulator.arg(&plan).output().unwrap();
+        let printed = [output.stdout, output.stderr].concat();
+        let printed = String::from_utf8_lossy(&printed);
+        assert!(output.status.success(), "{}\n{printed}", plan.display());
+    }
+}
