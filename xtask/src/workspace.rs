@@ -56,14 +56,16 @@ pub fn read(path: &Path) -> Outcome<String> {
     }
 }
 
-/// Copies the files of the workspace that git knows.
-pub fn copy_sources(to: &Path) -> Outcome {
+/// Copies the files that git knows from the workspace, or from a copy of it. Equal files keep their time, so that cargo
+/// does not build them again.
+pub fn copy_sources(from: &Path, to: &Path) -> Outcome {
     let cannot = |error| format!("cannot copy the sources to {}: {error}", to.display());
     for name in output_of(&mut command("git ls-files"))?.lines() {
-        let copy = to.join(name);
-        let copied = fs::create_dir_all(copy.parent().unwrap_or(to))
-            .and_then(|()| fs::copy(root().join(name), &copy));
-        copied.map_err(cannot)?;
+        let (source, copy) = (from.join(name), to.join(name));
+        if fs::read(&copy).ok() != Some(fs::read(&source).map_err(cannot)?) {
+            fs::create_dir_all(copy.parent().unwrap_or(to)).map_err(cannot)?;
+            fs::copy(source, copy).map_err(cannot)?;
+        }
     }
     Ok(())
 }

@@ -16,7 +16,9 @@ pub const RECOVERY_MAX: Duration = Duration::from_secs(10);
 #[derive(Default)]
 pub struct History {
     pub applied: Vec<Applied>,
-    pub leaders: Vec<Leader>,
+    pub leaders: Vec<Leadership>,
+    /// When members first heard from the leader of a term.
+    pub followers: Vec<Leadership>,
     /// Values of [`Call`], for all methods.
     calls: Vec<Box<dyn Any + Send>>,
     pub watches: Vec<Watch>,
@@ -48,9 +50,9 @@ pub struct Entry {
     pub data: Bytes,
 }
 
-/// A member has become the leader.
+/// A member leads or follows in a term.
 #[derive(Clone, Copy, Debug)]
-pub struct Leader {
+pub struct Leadership {
     pub at: Duration,
     pub member: usize,
     pub term: u64,

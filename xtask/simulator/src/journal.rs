@@ -22,7 +22,7 @@ use tracing_subscriber::{
 
 use crate::{
     channel::{Receiver, Sender, channel},
-    history::{Applied, History, Leader},
+    history::{Applied, History, Leadership},
     system::{self, Process},
 };
 
@@ -139,11 +139,24 @@ impl Pages {
         if target == "disk" {
             return cued;
         }
-        if let Some((_, term)) = text.split_once("became leader at term ")
-            && let Ok(term) = term.parse()
-        {
-            self.history.leaders.push(Leader { at, member, term });
-            self.tell(at, format!("n{member} leads in term {term}"));
+        let term = text
+            .rsplit_once(" at term ")
+            .and_then(|(_, term)| term.parse().ok());
+        if let Some(term) = term {
+            let (leadership, words) = (
+                Leadership { at, member, term },
+                Vec::from_iter(text.split(' ')),
+            );
+            match words[..] {
+                [_, "became", "leader", ..] => {
+                    self.history.leaders.push(leadership);
+                    self.tell(at, format!("n{member} leads in term {term}"));
+                }
+                [_, id, "elected", "leader", leader, ..] if id != leader => {
+                    self.history.followers.push(leadership)
+                }
+                _ => {}
+            }
         } else if text.starts_with("applied snapshot") {
             self.count("snapshot installs");
             self.tell(at, format!("n{member} has installed a snapshot"));

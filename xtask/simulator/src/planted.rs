@@ -81,23 +81,19 @@ fn names(patches: &[PathBuf]) -> Vec<&str> {
 
 /// Builds the simulator from a copy of the workspace with all patches.
 fn build(patches: &[PathBuf]) -> Outcome<PathBuf> {
-    let copy = workspace::folder("planted")?;
-    workspace::copy_sources(&copy)?;
+    let draft = workspace::folder("planted-draft")?;
+    workspace::copy_sources(&workspace::root(), &draft)?;
     // Outside of a repository, git patches the files below its working directory.
     let mut apply = workspace::command("git apply");
-    workspace::run(
-        apply
-            .args(patches)
-            .current_dir(&copy)
-            .env("GIT_CEILING_DIRECTORIES", workspace::target()),
-    )?;
+    apply.env("GIT_CEILING_DIRECTORIES", workspace::target());
+    workspace::run(apply.args(patches).current_dir(&draft))?;
     // With a version of their own, these crates can share the target directory, and the libraries in it.
-    let (manifest, version) = (copy.join("Cargo.toml"), env!("CARGO_PKG_VERSION"));
-    let text = workspace::read(&manifest)?;
-    workspace::write(
-        &manifest,
-        text.replacen(version, &format!("{version}+planted"), 1),
-    )?;
+    let (manifest, version) = (draft.join("Cargo.toml"), env!("CARGO_PKG_VERSION"));
+    let text = workspace::read(&manifest)?.replacen(version, &format!("{version}+planted"), 1);
+    workspace::write(&manifest, text)?;
+    // Only real changes arrive here, so a second build has nothing to do.
+    let copy = workspace::folder("planted")?;
+    workspace::copy_sources(&draft, &copy)?;
     let mut cargo = workspace::cargo(workspace::BUILD_SIMULATOR);
     cargo
         .current_dir(&copy)

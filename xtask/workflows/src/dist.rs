@@ -74,7 +74,7 @@ pub fn dist(mut args: Arguments) -> Outcome {
     trials::run(&packages)?;
     // Neither the sources nor the other files of this build are where those of the first build are.
     let again = workspace::folder("dist/again")?;
-    workspace::copy_sources(&again)?;
+    workspace::copy_sources(&workspace::root(), &again)?;
     if make(&again, &again)? != sums {
         let other = again.join("packages");
         return Err(format!(

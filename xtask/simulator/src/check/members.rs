@@ -1,12 +1,10 @@
 //! Members agree, stay alive, and need no more memory than their data explains.
 
-use std::collections::BTreeMap;
-
 use prost::Message;
 
 use super::{Checked, broken};
 use crate::{
-    history::{Applied, History, Leader, Time, brief},
+    history::{Applied, History, Leadership, Time, brief},
     model::{Model, request_of},
 };
 
@@ -19,30 +17,17 @@ const UNREAD_WATCH_BYTES: usize = 20 << 20;
 
 /// Each term has one leader, and each index one entry. Returns the log: each entry as it was applied first.
 pub fn agreement(history: &History) -> Checked<Vec<&Applied>> {
-    let mut leaders = BTreeMap::new();
-    for leader in &history.leaders {
-        let first = *leaders.entry(leader.term).or_insert(leader);
-        if first.member != leader.member {
-            let line = |Leader { at, member, term }: &Leader| {
-                format!("{}  n{member} leads in term {term}\n", Time(*at))
-            };
-            return broken(
-                "agreement: a term has two leaders",
-                leader.at,
-                line(first) + &line(leader),
-            );
-        }
-    }
-    let line = |Applied {
-                    at,
-                    member,
-                    index,
-                    entry,
-                }: &Applied| {
+    terms(history)?;
+    let line = |applied: &Applied| {
+        let (at, member, index, entry) = (
+            Time(applied.at),
+            applied.member,
+            applied.index,
+            &applied.entry,
+        );
         let request = request_of(entry).map_or("no request".into(), |(request, _)| brief(&request));
         format!(
-            "{}  n{member} applies entry {index} of term {}: {request}\n",
-            Time(*at),
+            "{at}  n{member} applies entry {index} of term {}: {request}\n",
             entry.term
         )
     };
@@ -62,6 +47,27 @@ pub fn agreement(history: &History) -> Checked<Vec<&Applied>> {
         }
     }
     Ok(log)
+}
+
+/// An only voter may lead again in a term after a power loss, but only if no other member has heard of that term.
+fn terms(history: &History) -> Checked {
+    let line = |Leadership { at, member, term }: &Leadership, verb| {
+        format!("{}  n{member} {verb} in term {term}\n", Time(*at))
+    };
+    for leader in &history.leaders {
+        let is_before = |other: &&Leadership| other.term == leader.term && other.at < leader.at;
+        let mut leaders = history.leaders.iter().filter(is_before);
+        let (rule, first) = if let Some(other) = leaders.find(|other| other.member != leader.member)
+        {
+            ("agreement: a term has two leaders", line(other, "leads"))
+        } else if let Some(follower) = history.followers.iter().find(is_before) {
+            ("agreement: a term begins twice", line(follower, "follows"))
+        } else {
+            continue;
+        };
+        return broken(rule, leader.at, first + &line(leader, "leads"));
+    }
+    Ok(())
 }
 
 /// No member ends without a reason, and each serves clients after the faults.

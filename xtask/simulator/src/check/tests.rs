@@ -12,7 +12,7 @@ use kvstore::{
 use node_bin::grpc::error::ServerError;
 
 use super::*;
-use crate::history::{Applied, Call, Entry, Hold, Leader, Survivor, Watch};
+use crate::history::{Applied, Call, Entry, Hold, Leadership, Survivor, Watch};
 
 const LEASE: i64 = 7;
 
@@ -185,7 +185,7 @@ fn history() -> History {
         Request::LeaseGrant(LeaseGrantRequest { id: LEASE, ttl: 5 }),
     );
     history.apply(12, Request::LeaseRevoke(LeaseRevokeRequest { id: LEASE }));
-    history.leaders.push(Leader {
+    history.leaders.push(Leadership {
         at: s(1),
         member: 0,
         term: 1,
@@ -221,11 +221,21 @@ fn members_agree() {
     accepts(|h| h.applied.push(again(1)));
     rejects("two entries", |h| h.applied.push(again(2)));
     rejects("skipped", |h| h.applied.push(again(9)));
-    rejects("two leaders", |h| {
-        h.leaders.push(Leader {
-            member: 1,
-            ..h.leaders[0]
-        })
+}
+
+#[test]
+fn a_term_has_one_leader() {
+    let at = |time, member| Leadership {
+        at: s(time),
+        member,
+        term: 1,
+    };
+    rejects("two leaders", |h| h.leaders.push(at(3, 1)));
+    accepts(|h| h.leaders.push(at(3, 0)));
+    accepts(|h| h.followers.push(at(2, 1)));
+    rejects("begins twice", |h| {
+        h.followers.push(at(2, 1));
+        h.leaders.push(at(3, 0));
     });
 }
 
