@@ -79,7 +79,7 @@ impl Draft {
     /// More data than a member may keep in memory, beside a watcher that does not read. No fault ends the process.
     fn large(&mut self) -> usize {
         for _ in 0..4 {
-            self.client(Task::Keys { bytes: 700_000 }, REQUESTS / 4);
+            self.client(Task::Keys { bytes: 1_200_000 }, REQUESTS / 4);
         }
         self.client_in(1000, 0, Task::UnreadWatch, 1);
         self.client(Task::Compact, 100);
@@ -119,7 +119,10 @@ impl Draft {
             Fault::SlowDisk { ms: 400 },
             Fault::Split,
         ];
-        self.faults(24, &kinds, &ELECTION);
+        self.faults(18, &kinds, &ELECTION);
+        for _ in 0..3 {
+            self.power_loss_after(Fault::Kill, "became leader", 3);
+        }
         3
     }
 
@@ -161,7 +164,10 @@ impl Draft {
     /// A cluster grows to two members and shrinks to one, where no third can help.
     fn one_or_two(&mut self) -> usize {
         self.usual();
-        self.faults(10, &[Fault::Replace], &[]);
+        self.faults(6, &[Fault::Replace], &[]);
+        for _ in 0..4 {
+            self.power_loss_after(Fault::Replace, "removed member", 1);
+        }
         let kinds = [Fault::PowerLoss, self.fault()];
         self.faults(6, &kinds, &MEMBERSHIP);
         2
@@ -283,6 +289,27 @@ impl Draft {
             let for_ms = self.length();
             self.strike(at_ms, for_ms, strike);
         }
+    }
+
+    /// Adds a fault, and a power loss of so many members that waits for a line which this fault causes.
+    fn power_loss_after(&mut self, cause: Fault, cue: &str, members: usize) {
+        let (at_ms, first) = (self.time(), self.one_of(&[0, 0, 1]));
+        let loss = Strike {
+            fault: Fault::PowerLoss,
+            cue: Some((cue.into(), self.one_of(&[0, 0, 1, 20]))),
+            first: self.one_of(&[0, 1]),
+            members,
+        };
+        let (cause_ms, loss_ms) = (self.length(), self.length());
+        self.strike(at_ms, loss_ms, loss);
+        self.strike(
+            at_ms + 1,
+            cause_ms,
+            Strike {
+                first,
+                ..alone(cause)
+            },
+        );
     }
 
     fn fault(&mut self) -> Fault {
