@@ -91,10 +91,10 @@ impl Draft {
         1
     }
 
-    /// Leases end while the leadership moves over a slow network.
+    /// Leases end while the leadership moves over a slow network, and the last messages of former leaders come late.
     fn handovers(&mut self) -> usize {
         self.usual();
-        self.client(Task::Lease, 200);
+        self.client(Task::Lease, 400);
         let slow = Fault::SlowNetwork {
             ms: self.one_of(&[100, 200]),
         };
@@ -106,7 +106,13 @@ impl Draft {
                 ..alone(slow)
             },
         );
-        self.faults(25, &[Fault::MoveLeader], &[]);
+        for _ in 0..20 {
+            self.pair(
+                (Fault::MoveLeader, 1),
+                "became follower",
+                alone(Fault::Mute),
+            );
+        }
         3
     }
 
@@ -121,7 +127,11 @@ impl Draft {
         ];
         self.faults(18, &kinds, &ELECTION);
         for _ in 0..3 {
-            self.power_loss_after(Fault::Kill, "became leader", 3);
+            let all = Strike {
+                members: 3,
+                ..alone(Fault::PowerLoss)
+            };
+            self.pair((Fault::Kill, 0), "became leader", all);
         }
         3
     }
@@ -165,8 +175,12 @@ impl Draft {
     fn one_or_two(&mut self) -> usize {
         self.usual();
         self.faults(6, &[Fault::Replace], &[]);
-        for _ in 0..4 {
-            self.power_loss_after(Fault::Replace, "removed member", 1);
+        for (removed, first) in [(0, 0), (0, 1), (1, 0), (1, 1)] {
+            let one = Strike {
+                first,
+                ..alone(Fault::PowerLoss)
+            };
+            self.pair((Fault::Replace, removed), "removed member", one);
         }
         let kinds = [Fault::PowerLoss, self.fault()];
         self.faults(6, &kinds, &MEMBERSHIP);
@@ -291,17 +305,11 @@ impl Draft {
         }
     }
 
-    /// Adds a fault, and a power loss of so many members that waits for a line which this fault causes.
-    fn power_loss_after(&mut self, cause: Fault, cue: &str, members: usize) {
-        let (at_ms, first) = (self.time(), self.one_of(&[0, 0, 1]));
-        let loss = Strike {
-            fault: Fault::PowerLoss,
-            cue: Some((cue.into(), self.one_of(&[0, 0, 1, 20]))),
-            first: self.one_of(&[0, 1]),
-            members,
-        };
-        let (cause_ms, loss_ms) = (self.length(), self.length());
-        self.strike(at_ms, loss_ms, loss);
+    /// Adds two faults. The second waits for a line that the first one causes.
+    fn pair(&mut self, (cause, first): (Fault, usize), cue: &str, second: Strike) {
+        let (at_ms, cause_ms, second_ms) = (self.time(), self.length(), self.length());
+        let cue = Some((cue.into(), self.one_of(&[0, 0, 1, 20])));
+        self.strike(at_ms, second_ms, Strike { cue, ..second });
         self.strike(
             at_ms + 1,
             cause_ms,
