@@ -4,7 +4,8 @@
 //! the removed one, it would never elect a leader again.
 //!
 //! Invariants: a change takes effect, its proposer gets a result, and a removed member hears of it, only after its commit
-//! is durable here. A member leaves a cluster of two only after the other one has confirmed that commit.
+//! is durable here. A member leaves a cluster of two only after the other one has confirmed that commit, unless that
+//! is one of Go's.
 //!
 //! That wait has no deadline, because nothing can be committed without the other member. If that member has completed the
 //! removal and its confirmation is lost, it refuses all connections of this one, and the transport reports that.
@@ -28,6 +29,8 @@ pub(super) struct Changes {
     waiting: Option<ConfChange>,
     /// The highest commit index that another voter knows.
     known: u64,
+    /// Whether the voter that acknowledged entries last is one of Go's, which never tell their commit index.
+    never_confirms: bool,
 }
 
 impl Changes {
@@ -64,9 +67,18 @@ impl Changes {
             kind,
             T::Append | T::Heartbeat | T::AppendResponse | T::HeartbeatResponse
         );
-        if tells && message.commit > self.known && voters.contains(&message.from) {
-            self.known = message.commit;
+        if tells && voters.contains(&message.from) {
+            self.known = self.known.max(message.commit);
+            // Without an index, the response only tells of a newer term.
+            if kind == T::AppendResponse && !message.reject && message.index > 0 {
+                self.never_confirms = message.commit == 0;
+            }
         }
+    }
+
+    /// Whether the other voter of two has nothing more to confirm.
+    fn is_confirmed(&self) -> bool {
+        self.known >= self.index || self.never_confirms
     }
 }
 
@@ -82,7 +94,7 @@ impl Driver {
         let Some(change) = self.changes.waiting.take_if(|_| durable) else {
             return;
         };
-        if !self.leaves_one_behind(&change) || self.changes.known >= self.changes.index {
+        if !self.leaves_one_behind(&change) || self.changes.is_confirmed() {
             return self.configure(&change);
         }
         self.changes.waiting = Some(change);

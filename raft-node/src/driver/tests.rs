@@ -211,7 +211,12 @@ fn removing(node: u64) -> Harness {
     harness.driver.propose(harness.now, vec![removal]);
     harness.settle();
     harness.persist();
-    harness.acknowledge(2, 3);
+    let term = harness.driver.status().term;
+    harness.receive(Message {
+        index: 3,
+        commit: 2,
+        ..from(2, MessageType::AppendResponse, term)
+    });
     harness.event(Event::ConfChange(change(1, node)));
     harness
 }
@@ -250,7 +255,12 @@ fn a_leader_leaves_a_cluster_of_two_only_after_the_other_member_knows() {
     });
     assert_eq!(known.conf_states[0].voters, [2]);
 
+    let mut beside_go = leaving();
+    beside_go.acknowledge(2, 3);
+    assert_eq!(beside_go.conf_states[0].voters, [2]);
+
     let mut alone = leaving();
+    alone.receive(from(2, MessageType::AppendResponse, term));
     for _ in 0..10 * alone.driver.config.election_ticks {
         alone.tick();
     }
