@@ -39,6 +39,12 @@ impl<T> Mailbox<T> {
         self.state.lock().queue.append(items);
     }
 
+    /// Returns items that were taken but not done to the front of the queue.
+    pub fn put_back(&self, items: &mut Vec<T>) {
+        self.state.lock().queue.splice(..0, items.drain(..));
+        self.wake();
+    }
+
     /// Wakes the thread; costs only a comparison if it does not wait.
     pub fn wake(&self) {
         self.wake.notify_one();

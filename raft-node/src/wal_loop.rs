@@ -44,9 +44,9 @@ pub(crate) struct WalLoop<R> {
     pub mailbox: Arc<Mailbox<WalTask>>,
     pub store: LogStore,
     pub send: SendMessages,
-    /// Between iterations: tasks that did not fit on the disk.
+    /// Empty between iterations; kept for its capacity.
     pub tasks: Vec<WalTask>,
-    /// Failed attempts to write the first of them.
+    /// Attempts to write the first task of the mailbox that found the disk full.
     pub tries: u32,
 }
 
@@ -54,7 +54,7 @@ impl<R> WalLoop<R> {
     /// Waits for tasks, without the lock. Returns false once the mailbox is closed and empty.
     pub fn wait(wal: &Mutex<Self>) -> bool {
         let locked = wal.lock();
-        let (mailbox, is_full) = (locked.mailbox.clone(), !locked.tasks.is_empty());
+        let (mailbox, is_full) = (locked.mailbox.clone(), locked.tries > 0);
         drop(locked);
         if is_full {
             // Tasks that are left at a stop are dropped; nothing has promised that they are durable.
@@ -75,7 +75,7 @@ impl<R> WalLoop<R> {
     /// Whether no task is queued.
     #[cfg(test)]
     pub fn is_idle(&self) -> bool {
-        self.tasks.is_empty() && self.mailbox.sum(|_| 1) == 0
+        self.mailbox.is_empty()
     }
 
     /// Writes all queued tasks, syncs them once, and reports.
@@ -86,6 +86,8 @@ impl<R> WalLoop<R> {
         failpoint!("raftAfterSave");
         if !self.tasks.is_empty() || self.tries > 0 {
             self.report_full_disk();
+            // If this is a lone write, the log thread must wake and try again: no new task comes while the disk is full.
+            self.mailbox.put_back(&mut self.tasks);
         }
         if !durable.messages.is_empty() {
             failpoint!("raftBeforeFollowerSend");
