@@ -39,7 +39,8 @@ pub const WORKFLOWS: &[(&str, &str)] = &[
     (
         "bench",
         "measure puts and ranges, or one of these, against Go's server; \
-         [tls | transport | ranges | watch | lease | store [--keys N]] [--case TEXT] [--against PROGRAM] [--json FILE]",
+         [tls | generator | transport | ranges | watch | lease | tools | store [--keys N]] [--case TEXT] \
+         [--server PROGRAM] [--against PROGRAM] [--json FILE]",
     ),
     (
         "pgo",

@@ -3,6 +3,7 @@
 //! | argument | measures | module |
 //! |---|---|---|
 //! | none, or `tls` | puts and ranges of one key | `calls` |
+//! | `generator` | the same with etcd's own load generator | `generator` |
 //! | `transport` | messages between two transports | `transport` |
 //! | `ranges` | puts during reads of all keys | `ranges` |
 //! | `watch` | watches | `watch` |
@@ -10,14 +11,16 @@
 //! | `store` | one member with many keys | `store` |
 //! | `tools` | commands of `etcdctl` and `etcdutl` | `tools` |
 //!
-//! With `--against PROGRAM` it compares our server with another one, such as an earlier build of it. `--case TEXT`
-//! selects the cases whose names contain the text.
+//! With `--against PROGRAM` it compares our server with another one, such as an earlier build of it. `--server PROGRAM`
+//! measures a server that is already built, such as that of `pgo` or `dist`. `--case TEXT` selects the cases whose names
+//! contain the text.
 //!
 //! Both servers take turns, so that other load on the machine slows both. The figures are medians over the rounds and
 //! ratios of these medians. A ratio to Go's server that is clearly worse than in the docs is marked.
 
 mod calls;
 mod clients;
+mod generator;
 mod lease;
 mod page;
 mod ranges;
@@ -35,6 +38,7 @@ use std::{path::PathBuf, time::Duration};
 use serde_json::Value;
 pub use training::train;
 
+use self::rounds::Programs;
 use crate::{
     arguments::Arguments,
     workspace::{self, Outcome},
@@ -43,21 +47,26 @@ use crate::{
 /// Runs the workflow.
 pub fn bench(mut args: Arguments) -> Outcome {
     let json: Option<PathBuf> = args.option("--json")?;
-    let against: Option<PathBuf> = args.option("--against")?;
+    let programs = Programs {
+        server: args.option("--server")?,
+        against: args.option("--against")?,
+    };
+    let is_usual = programs.server.is_none() && programs.against.is_none();
     let case: Option<String> = args.option("--case")?;
     let (keys, what) = (args.option("--keys")?, args.word());
     args.end()?;
     let part = case.as_deref().unwrap_or_default();
-    let measure = |cases, secure| rounds::measure(cases, part, secure, against.clone());
+    let measure = |cases, secure| rounds::measure(cases, part, secure, &programs);
     let results = match what.as_deref() {
         None => measure(calls::CASES, false),
         Some("tls") => measure(calls::CASES, true),
+        Some("generator") => measure(generator::CASES, false),
         Some("ranges") => measure(ranges::CASES, false),
         Some("watch") => measure(watch::CASES, false),
         Some("lease") => measure(lease::CASES, false),
-        Some("store") if case.is_none() => store::bench(keys, against),
-        Some("tools") if case.is_none() && against.is_none() => tools::bench(),
-        Some("transport") if case.is_none() && against.is_none() => transport::bench(),
+        Some("store") if case.is_none() => store::bench(keys, &programs),
+        Some("tools") if case.is_none() && is_usual => tools::bench(),
+        Some("transport") if case.is_none() && is_usual => transport::bench(),
         Some(other) => Err(format!(
             "does not take `{other}`, or not with these options"
         )),

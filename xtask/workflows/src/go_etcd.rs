@@ -87,6 +87,15 @@ pub fn build_peer(name: &str) -> Outcome<PathBuf> {
     Ok(program)
 }
 
+/// Builds etcd's own load generator.
+pub fn load_generator() -> Outcome<PathBuf> {
+    let program = workspace::folder("go-etcd/3.7.3")?.join("benchmark");
+    if !program.is_file() {
+        build("etcd-3.7.3", "go.etcd.io/etcd/v3/tools/benchmark", &program)?;
+    }
+    Ok(program)
+}
+
 /// Builds a package with the Go module in `xtask/peers/MODULE`.
 fn build(module: &str, package: &str, program: &Path) -> Outcome {
     workspace::run(go(module, "build -o")?.arg(program).arg(package))

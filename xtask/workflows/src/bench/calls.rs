@@ -15,9 +15,9 @@ const ROUND: Duration = Duration::from_secs(3);
 /// Time at the start of a round that is not measured.
 const WARM_UP: Duration = Duration::from_millis(500);
 /// Size of a value.
-const VALUE_BYTES: usize = 256;
+pub const VALUE_BYTES: usize = 256;
 /// Number of connections and of clients for each, if there are many.
-const MANY: (usize, usize) = (100, 10);
+pub const MANY: (usize, usize) = (100, 10);
 
 /// The figures of each case, as the benchmark prints them.
 pub const FIGURES: [&str; 4] = [

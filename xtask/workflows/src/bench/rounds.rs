@@ -120,10 +120,21 @@ pub struct Baseline {
     pub program: PathBuf,
 }
 
-impl Baseline {
-    /// This program, or else Go's server.
-    pub fn new(program: Option<PathBuf>) -> Outcome<Baseline> {
-        Ok(match program {
+/// The programs that the command line names.
+pub struct Programs {
+    pub server: Option<PathBuf>,
+    pub against: Option<PathBuf>,
+}
+
+impl Programs {
+    /// The named server, or else that of the workspace.
+    pub fn server(&self) -> Outcome<PathBuf> {
+        self.server.clone().map_or_else(workspace::build_server, Ok)
+    }
+
+    /// The named program to compare with, or else Go's server.
+    pub fn baseline(&self) -> Outcome<Baseline> {
+        Ok(match self.against.clone() {
             Some(program) => Baseline {
                 name: "other",
                 program,
@@ -141,7 +152,7 @@ pub fn measure(
     cases: &[Case],
     part: &str,
     secure: bool,
-    against: Option<PathBuf>,
+    programs: &Programs,
 ) -> Outcome<Vec<Value>> {
     let cases: Vec<&Case> = cases
         .iter()
@@ -150,8 +161,8 @@ pub fn measure(
     if cases.is_empty() {
         return Err(format!("no case contains `{part}`"));
     }
-    let (server, clients) = (workspace::build_server()?, Clients::build()?);
-    let baseline = Baseline::new(against)?;
+    let (server, clients) = (programs.server()?, Clients::build()?);
+    let baseline = programs.baseline()?;
     let files = tempfile::tempdir().map_err(|error| format!("no temporary folder: {error}"))?;
     let certificates = secure
         .then(|| Certificates::new(files.path()))

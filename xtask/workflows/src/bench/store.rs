@@ -6,7 +6,7 @@
 use std::{
     fs,
     os::unix::fs::MetadataExt,
-    path::{Path, PathBuf},
+    path::Path,
     thread::sleep,
     time::{Duration, Instant},
 };
@@ -19,7 +19,7 @@ use super::{
     clients::Clients,
     median,
     reading::{READ_DEADLINE, bytes},
-    rounds::{Baseline, Figure, report, resident_bytes},
+    rounds::{Figure, Programs, report, resident_bytes},
     writing::{load, puts_beside},
 };
 use crate::{
@@ -49,14 +49,14 @@ const START_DEADLINE: Duration = Duration::from_secs(300);
 
 /// Runs the workflow with this number of keys. With more than the default, it measures our server only, because Go's
 /// would take hours.
-pub fn bench(keys: Option<u64>, against: Option<PathBuf>) -> Outcome<Vec<Value>> {
+pub fn bench(keys: Option<u64>, programs: &Programs) -> Outcome<Vec<Value>> {
     let keys = keys.unwrap_or(KEYS);
-    let (server, clients) = (workspace::build_server()?, Clients::build()?);
+    let (server, clients) = (programs.server()?, Clients::build()?);
     let ours = measure(&server, keys, &clients)?;
     let (name, theirs) = if keys > KEYS {
         ("", Vec::new())
     } else {
-        let baseline = Baseline::new(against)?;
+        let baseline = programs.baseline()?;
         let theirs = measure(&baseline.program, keys, &clients)?;
         (baseline.name, vec![theirs])
     };
