@@ -303,10 +303,12 @@ impl<B: ServerBackend> Port<B> {
         E: Into<EarlyEnd>,
     {
         let mut connection = pin!(connection);
+        // Each turn of the connection locks the token, so it has its own.
+        let stop = self.stop.child_token();
         let (deadline, late) = tokio::select! {
             biased;
             ended = connection.as_mut() => return ended.map_err(Into::into),
-            () = self.stop.cancelled() => (self.options.shutdown_deadline, "calls were still open at the shutdown deadline"),
+            () = stop.cancelled() => (self.options.shutdown_deadline, "calls were still open at the shutdown deadline"),
             () = place.overdue() => (GOODBYE_DEADLINE, NO_REQUEST),
         };
         shut_down(connection.as_mut());

@@ -27,6 +27,7 @@ pub mod log;
 pub mod member;
 pub mod metrics;
 pub mod open_files;
+mod per_thread;
 mod schema;
 pub mod start;
 pub mod systemd;

@@ -19,6 +19,7 @@ pub mod bootstrap {
     pub mod v2_data;
 }
 
+pub mod deadlines;
 pub mod error;
 
 /// Leases of the running member: renewal and expiry on the leader, and forwarding to the leader.

@@ -156,6 +156,7 @@ pub async fn start_on(
         watch_hub,
         transport: raft.transport,
         offload,
+        deadlines: Default::default(),
         authentication: Authentication {
             tokens,
             passwords: Passwords::new(config.bcrypt_cost, config.request_timeout()),

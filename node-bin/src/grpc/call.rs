@@ -58,17 +58,17 @@ impl<B: ServerBackend> Call<'_, B> {
         record.received(message, &request);
         let handled = async {
             services.admit(method, caller, || is_for_learners(&request))?;
-            let deadline = caller.deadline();
-            // The timer is too coarse for a deadline that has passed: the service would finish first.
-            if deadline.is_some_and(|deadline| deadline <= Instant::now()) {
-                return Err(ServerError::DeadlineExceeded);
-            }
-            let mut served = pin!(service(request));
-            let response = match deadline {
+            let served = pin!(service(request));
+            let response = match caller.deadline().map(|deadline| (Instant::now(), deadline)) {
                 None => served.await?,
-                Some(deadline) => tokio::time::timeout_at(deadline, served.as_mut())
-                    .await
-                    .map_err(|_| ServerError::DeadlineExceeded)??,
+                // A timer is too coarse for a deadline that has passed: the service would finish first.
+                Some((now, deadline)) if deadline <= now => {
+                    return Err(ServerError::DeadlineExceeded);
+                }
+                Some((now, deadline)) => {
+                    let in_time = self.backend.deadlines().wait(now, deadline, served);
+                    in_time.await.ok_or(ServerError::DeadlineExceeded)??
+                }
             };
             let summary = response.summary();
             let message = if response.is_large() {
@@ -147,7 +147,8 @@ impl<B: ServerBackend> Services<B> {
     /// Resolves when a stream must end although its client and service would continue.
     fn interruption(&self, caller: &Caller) -> impl Future<Output = ServerError> + Send + use<B> {
         let (deadline, requires_leader) = (caller.deadline(), caller.requires_leader());
-        let stop = self.stop.clone();
+        // Each poll of the stream locks the token, so it has its own.
+        let stop = self.stop.child_token();
         let (backend, pause) = (Arc::clone(&self.backend), self.options.election_timeout);
         async move {
             let expired = async {

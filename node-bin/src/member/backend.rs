@@ -26,6 +26,7 @@ use super::{
         Authentication, Tokens,
         simple::{SimpleTokens, index_of},
     },
+    deadlines::Deadlines,
     error::Result,
     offload::Offload,
 };
@@ -69,6 +70,9 @@ pub trait ServerBackend: LeaseBackend + MembershipBackend + Sized + Send + Sync 
 
     /// The threads for long computations.
     fn offload(&self) -> &Offload;
+
+    /// The deadlines of calls.
+    fn deadlines(&self) -> &Deadlines;
 
     /// The watchers of the store.
     fn watch_hub(&self) -> &WatchHub;

@@ -2,7 +2,11 @@
 //!
 //! Invariant: every wait ends after the request timeout, and its error says whether the request may still be applied.
 
-use std::{sync::Arc, time::Instant};
+use std::{
+    pin::{Pin, pin},
+    sync::Arc,
+    time::Instant,
+};
 
 use bytes::Bytes;
 use kvstore::{
@@ -17,6 +21,7 @@ use transport_core::MemberId;
 use super::{
     auth::Authentication,
     backend::ServerBackend,
+    deadlines::Deadlines,
     error::{MemberError, ProposalResult, Result},
     lease_timers::LeaseTimers,
     offload::Offload,
@@ -42,6 +47,8 @@ pub struct RunningMember {
     pub reader: Reader,
     /// Threads for long computations.
     pub offload: Offload,
+    /// The deadlines of calls.
+    pub deadlines: Deadlines,
     /// Distributes events to watchers.
     pub watch_hub: WatchHub,
     /// Connections to the other members.
@@ -97,11 +104,21 @@ impl RunningMember {
         F: Future<Output = Result<ProposalResult, ProposeError>>,
     {
         let begun = Instant::now();
-        match timeout(self.config.request_timeout(), propose()).await {
-            Ok(Ok(result)) => result,
-            Ok(Err(error)) => Err(self.propose_error(&error, begun)),
-            Err(_) => Err(self.timed_out(begun)),
+        match self.in_time(begun, pin!(propose())).await {
+            Some(Ok(result)) => result,
+            Some(Err(error)) => Err(self.propose_error(&error, begun)),
+            None => Err(self.timed_out(begun)),
         }
+    }
+
+    /// Waits for a request that has just begun, at most for the request timeout.
+    fn in_time<F: Future>(
+        &self,
+        begun: Instant,
+        request: Pin<&mut F>,
+    ) -> impl Future<Output = Option<F::Output>> {
+        let deadline = begun + self.config.request_timeout();
+        self.deadlines.wait(begun.into(), deadline.into(), request)
     }
 
     fn propose_error(&self, error: &ProposeError, begun: Instant) -> MemberError {
@@ -195,6 +212,10 @@ impl ServerBackend for RunningMember {
         &self.offload
     }
 
+    fn deadlines(&self) -> &Deadlines {
+        &self.deadlines
+    }
+
     fn watch_hub(&self) -> &WatchHub {
         &self.watch_hub
     }
@@ -215,8 +236,8 @@ impl ServerBackend for RunningMember {
 
     async fn linearizable(&self) -> Result<()> {
         let begun = Instant::now();
-        match timeout(self.config.request_timeout(), self.node.read_index()).await {
-            Ok(Ok(index)) => {
+        match self.in_time(begun, pin!(self.node.read_index())).await {
+            Some(Ok(index)) => {
                 let spent = begun.elapsed();
                 if spent > TRACED_AFTER {
                     let applied = self.node.status().applied;
@@ -225,9 +246,9 @@ impl ServerBackend for RunningMember {
                 }
                 Ok(())
             }
-            Ok(Err(ReadError::TooManyRequests)) => Err(MemberError::TooManyRequests),
-            Ok(Err(ReadError::Stopped)) => Err(MemberError::Stopped),
-            Ok(Err(_)) | Err(_) => Err(self.timed_out(begun)),
+            Some(Err(ReadError::TooManyRequests)) => Err(MemberError::TooManyRequests),
+            Some(Err(ReadError::Stopped)) => Err(MemberError::Stopped),
+            Some(Err(_)) | None => Err(self.timed_out(begun)),
         }
     }
 

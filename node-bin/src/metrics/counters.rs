@@ -4,12 +4,9 @@
 //!
 //! Invariant: a rendering contains everything that was counted before it.
 
-use std::{
-    sync::{
-        Arc, OnceLock, Weak,
-        atomic::{AtomicU64, AtomicUsize, Ordering::Relaxed},
-    },
-    thread::available_parallelism,
+use std::sync::{
+    Arc, OnceLock, Weak,
+    atomic::{AtomicU64, Ordering::Relaxed},
 };
 
 use metrics::{
@@ -17,8 +14,7 @@ use metrics::{
 };
 use parking_lot::Mutex;
 
-/// Threads share a cell if there are more of them than this many for each core.
-const CELLS_PER_CORE: usize = 2;
+use crate::per_thread::PerThread;
 
 /// A recorder whose counters have a cell for each thread.
 pub(super) struct CountingRecorder<R> {
@@ -42,18 +38,13 @@ impl Counters {
 
 struct ThreadCounter {
     /// Created by the first increment: most counters, such as those of rare errors, stay at zero.
-    cells: OnceLock<Box<[Cell]>>,
+    cells: OnceLock<PerThread<AtomicU64>>,
     exported: Counter,
 }
 
-/// A cell has cache lines of its own. Processors load them in pairs.
-#[derive(Default)]
-#[repr(align(128))]
-struct Cell(AtomicU64);
-
 impl ThreadCounter {
     fn collect(&self) {
-        for Cell(count) in self.cells.get().into_iter().flatten() {
+        for count in self.cells.get().into_iter().flat_map(PerThread::all) {
             match count.swap(0, Relaxed) {
                 0 => {}
                 count => self.exported.increment(count),
@@ -64,16 +55,8 @@ impl ThreadCounter {
 
 impl CounterFn for ThreadCounter {
     fn increment(&self, value: u64) {
-        static THREADS: AtomicUsize = AtomicUsize::new(0);
-        thread_local!(static THREAD: usize = THREADS.fetch_add(1, Relaxed));
-        let cells = self.cells.get_or_init(|| {
-            let cores = available_parallelism().map_or(1, usize::from);
-            (0..cores * CELLS_PER_CORE)
-                .map(|_| Cell::default())
-                .collect()
-        });
-        let thread = THREAD.with(|thread| *thread);
-        cells[thread % cells.len()].0.fetch_add(value, Relaxed);
+        let cells = self.cells.get_or_init(PerThread::default);
+        cells.own().fetch_add(value, Relaxed);
     }
 
     fn absolute(&self, value: u64) {

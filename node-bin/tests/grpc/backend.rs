@@ -30,6 +30,7 @@ use node_bin::{
     member::{
         auth::{Authentication, Tokens, passwords::Passwords},
         backend::{LeaseBackend, MembershipBackend, ServerBackend},
+        deadlines::Deadlines,
         error::MemberError,
         offload::Offload,
         upkeep::watchers,
@@ -56,6 +57,7 @@ pub struct TestMember {
     store: Mutex<(Store, u64)>,
     reader: Reader,
     offload: Offload,
+    deadlines: Deadlines,
     watch_hub: WatchHub,
     lessor: Mutex<Lessor>,
     pub leader: AtomicU64,
@@ -102,6 +104,7 @@ impl TestMember {
             store: Mutex::new((store, 2)),
             reader,
             offload: Offload::start().unwrap(),
+            deadlines: Deadlines::default(),
             watch_hub,
             leader: AtomicU64::new(MEMBER.0),
             learner: AtomicBool::new(false),
@@ -277,6 +280,10 @@ impl ServerBackend for TestMember {
 
     fn reader(&self) -> &Reader {
         &self.reader
+    }
+
+    fn deadlines(&self) -> &Deadlines {
+        &self.deadlines
     }
 
     fn offload(&self) -> &Offload {

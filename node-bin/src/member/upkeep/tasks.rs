@@ -56,9 +56,10 @@ pub enum Ended {
 
 /// Starts the tasks that run until `stop` is cancelled.
 pub fn spawn(member: &Arc<RunningMember>, tasks: &TaskTracker, stop: &CancellationToken) {
-    let all: [BoxFuture<'static, ()>; 10] = [
+    let all: [BoxFuture<'static, ()>; 11] = [
         Box::pin(advance_election(member.clone())),
         Box::pin(watch_leader(member.clone())),
+        Box::pin(tick_deadlines(member.clone())),
         Box::pin(watch_disk(member.clone())),
         Box::pin(versions::keep_cluster_version(member.clone())),
         Box::pin(versions::keep_storage_version(member.clone())),
@@ -71,6 +72,10 @@ pub fn spawn(member: &Arc<RunningMember>, tasks: &TaskTracker, stop: &Cancellati
     for task in all {
         tasks.spawn(stop.clone().run_until_cancelled_owned(task));
     }
+}
+
+async fn tick_deadlines(member: Arc<RunningMember>) {
+    member.deadlines.tick().await;
 }
 
 /// The encoding in which this member may publish itself. Asks the other members only while the cluster version is
