@@ -11,6 +11,7 @@ mod downgrade;
 mod installation;
 mod lease;
 mod members;
+mod pairs;
 mod sockets;
 mod swap;
 pub mod transport;
@@ -66,6 +67,12 @@ const SCENARIOS: &[Scenario] = &[
         members::mixed,
     ),
     scenario("members", "exchanged logs", MIXED, members::exchanged_logs),
+    scenario(
+        "pairs",
+        "a leader leaves one other member",
+        MIXED,
+        pairs::pairs,
+    ),
     scenario(
         "transport",
         "our transport and Go's rafthttp",

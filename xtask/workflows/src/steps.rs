@@ -19,7 +19,7 @@ use crate::{
 const WORKERS: usize = 32;
 /// Longest time until a change of the members or the leader is done. Members refuse a change until they have been
 /// connected to the others for five seconds.
-const CHANGE_DEADLINE: Duration = Duration::from_secs(20);
+pub const CHANGE_DEADLINE: Duration = Duration::from_secs(20);
 /// Longest time until all members have applied the same entries.
 const CATCH_UP_DEADLINE: Duration = Duration::from_secs(60);
 
@@ -78,7 +78,7 @@ pub fn same_everywhere(cluster: &Cluster) -> Outcome {
 }
 
 /// The id of the member with this peer URL.
-fn member_id(client: &Client, peer_url: &str) -> Outcome<Option<u64>> {
+pub fn member_id(client: &Client, peer_url: &str) -> Outcome<Option<u64>> {
     let list = block_on(client.call(MemberListRequest { linearizable: true }))?;
     let mut members = list.members.iter();
     let member = members.find(|member| member.peer_urls.iter().any(|url| url == peer_url));

@@ -1,0 +1,42 @@
+//! The leader of two members removes itself, and the other one is of the other kind.
+//!
+//! Our member stays until one of ours confirms the removal. Go's members never do, so it must not wait for them.
+
+use std::path::Path;
+
+use kvstore::pb::etcdserverpb::MemberRemoveRequest;
+
+use crate::{
+    client::{Client, block_on},
+    cluster::Cluster,
+    go_etcd::GoEtcd,
+    process::eventually,
+    steps::{CHANGE_DEADLINE, member_id, move_leader},
+    workspace::Outcome,
+};
+
+/// Lets our leader leave, and then Go's.
+pub fn pairs(server: &Path, go: &GoEtcd) -> Outcome {
+    Cluster::new(&[server, &go.etcd], &[])?.run(first_leaves)?;
+    println!("our leader left, and the Go member takes writes");
+    Cluster::new(&[&go.etcd, server], &[])?.run(first_leaves)?;
+    println!("Go's leader left, and our member takes writes");
+    Ok(())
+}
+
+fn first_leaves(cluster: &mut Cluster) -> Outcome {
+    move_leader(cluster, 0)?;
+    let staying = Client::lazy(&cluster.members[1].client_url)?;
+    let leader = &mut cluster.members[0];
+    let client = Client::lazy(&leader.client_url)?;
+    let id = member_id(&client, &leader.peer_url)?.ok_or("the leader is no member")?;
+    // It is refused at first, and Go's leader may end before it has answered.
+    eventually(CHANGE_DEADLINE, || {
+        let answer = block_on(client.call(MemberRemoveRequest { id })).map(drop);
+        match leader.is_running() {
+            true => Err(format!("the leader still runs, and answers {answer:?}")),
+            false => Ok(()),
+        }
+    })?;
+    eventually(CHANGE_DEADLINE, || block_on(staying.put("alone", ""))).map(drop)
+}
