@@ -47,7 +47,7 @@ const ROOMS: &[(&str, &str)] = &[
         listen open_files systemd tls go_http grpc_client schema
         log metrics
         config
-        version",
+        per_thread version",
     ),
     (
         "node-bin/src/member",
@@ -59,7 +59,7 @@ const ROOMS: &[(&str, &str)] = &[
         bootstrap
         peers
         auth lease_timers request
-        offload
+        deadlines offload
         error",
     ),
     (
