@@ -7,6 +7,8 @@
 //! * The applied index only rises, and reaches a snapshot only when that is durable.
 //! * Elections start only while everything is durable.
 
+#[cfg(test)]
+mod change_tests;
 mod changes;
 mod commits;
 mod disk_stall;

@@ -1,0 +1,197 @@
+//! Changes of the configuration: members that are added or removed.
+
+use bytes::Bytes;
+use transport_core::raftpb::{Entry, MessageType, Snapshot, SnapshotMetadata};
+
+use super::{
+    harness::{Harness, append, change, from, proposal},
+    *,
+};
+use crate::exchange::Proposal;
+
+#[test]
+fn a_leader_survives_its_own_removal() {
+    let mut harness = Harness::new(3).lead();
+    harness.propose(1);
+    harness.event(Event::ConfChange(change(1, 1)));
+    assert_eq!(harness.conf_states[0].voters, [2, 3]);
+    // Its entry becomes durable, and is then committed by the others. raft-rs needs the leader's own progress both
+    // times.
+    harness.persist();
+    harness.acknowledge(2, 3);
+    harness.acknowledge(3, 3);
+    assert_eq!(harness.driver.status().committed, 3);
+    harness.propose(2);
+    assert_eq!(harness.failed, [(2, ProposeError::Removed)]);
+    harness.driver.read(harness.now, 1);
+    harness.settle();
+    assert!(harness.reads.is_empty(), "it can no longer answer alone");
+    assert!(harness.driver.progress().iter().all(|(id, _)| id.0 != 1));
+}
+
+/// The leader of two members. The removal of `node` is committed, but that is not durable.
+fn removing(node: u64) -> Harness {
+    let mut harness = Harness::new(2).lead();
+    let removal = Proposal {
+        kind: transport_core::raftpb::EntryType::ConfChange,
+        data: change(1, node).encode_gogo(),
+        ..proposal(9)
+    };
+    harness.driver.propose(harness.now, vec![removal]);
+    harness.settle();
+    harness.persist();
+    let term = harness.driver.status().term;
+    harness.receive(Message {
+        index: 3,
+        commit: 2,
+        ..from(2, MessageType::AppendResponse, term)
+    });
+    harness.event(Event::ConfChange(change(1, node)));
+    harness
+}
+
+#[test]
+fn a_configuration_change_waits_until_its_commit_is_durable() {
+    let mut harness = removing(2);
+    let commit = harness.jobs[0].hard_state.map(|state| state.commit);
+    assert_eq!((harness.jobs[0].sync, commit), (true, Some(3)));
+    assert!(harness.conf_states.is_empty(), "member 2 is still needed");
+    assert!(harness.driver.awaits_disk());
+    harness.tick();
+    let tells = |harness: &Harness| harness.sent.iter().any(|message| message.commit == 3);
+    assert!(!tells(&harness), "member 2 would leave");
+    harness.persist();
+    assert!(tells(&harness));
+    assert_eq!(harness.conf_states[0].voters, [1]);
+}
+
+#[test]
+fn a_leader_leaves_a_cluster_of_two_only_after_the_other_member_knows() {
+    let leaving = || {
+        let mut harness = removing(1);
+        harness.persist();
+        assert!(harness.conf_states.is_empty(), "member 2 cannot lead alone");
+        harness
+    };
+    let mut known = leaving();
+    let term = known.driver.status().term;
+    known.receive(from(2, MessageType::HeartbeatResponse, term));
+    assert!(known.conf_states.is_empty());
+    known.receive(Message {
+        index: 3,
+        commit: 3,
+        ..from(2, MessageType::AppendResponse, term)
+    });
+    assert_eq!(known.conf_states[0].voters, [2]);
+
+    let mut beside_go = leaving();
+    beside_go.acknowledge(2, 3);
+    assert_eq!(beside_go.conf_states[0].voters, [2]);
+
+    let mut alone = leaving();
+    alone.receive(from(2, MessageType::AppendResponse, term));
+    for _ in 0..10 * alone.driver.config.election_ticks {
+        alone.tick();
+    }
+    assert!(alone.conf_states.is_empty() && !alone.driver.is_leader());
+    let mut again = alone.elect();
+    again.persist();
+    again.tick();
+    assert_eq!(again.sent(MessageType::Heartbeat).len(), 1);
+}
+
+#[test]
+fn configuration_changes_have_etcds_numbers() {
+    let mut harness = Harness::new(3).lead();
+    let learner = change(3, 4);
+    harness.receive(Message {
+        entries: vec![Entry {
+            entry_type: 1,
+            data: learner.encode_gogo(),
+            ..Entry::default()
+        }],
+        ..from(2, MessageType::Propose, 0)
+    });
+    let appended = &harness.jobs[0].entries[0];
+    assert_eq!(
+        (appended.entry_type, &appended.data),
+        (1, &learner.encode_gogo())
+    );
+    harness.event(Event::ConfChange(learner));
+    harness.event(Event::ConfChange(change(2, 3)));
+    let state = harness.conf_states.last().expect("two answers");
+    assert_eq!(
+        (&state.voters[..], &state.learners[..]),
+        (&[1, 2, 3][..], &[4][..])
+    );
+
+    // A second change before the first is applied: a local one is refused, a remote one is replaced by an empty
+    // entry.
+    let another = Proposal {
+        kind: transport_core::raftpb::EntryType::ConfChange,
+        data: change(1, 2).encode_gogo(),
+        ..proposal(5)
+    };
+    harness.driver.propose(harness.now, vec![another]);
+    harness.settle();
+    assert_eq!(harness.failed, [(5, ProposeError::ConfChangePending)]);
+    harness.jobs.clear();
+    harness.receive(Message {
+        entries: vec![Entry {
+            entry_type: 1,
+            data: change(1, 2).encode_gogo(),
+            ..Entry::default()
+        }],
+        ..from(2, MessageType::Propose, 0)
+    });
+    assert_eq!(
+        harness.jobs[0].entries[0],
+        Entry {
+            index: 4,
+            term: 2,
+            ..Entry::default()
+        }
+    );
+}
+
+#[test]
+fn a_change_before_a_snapshot_does_not_alter_its_configuration() {
+    let mut harness = Harness::new(3);
+    harness.receive(Message {
+        commit: 3,
+        ..append(2, 1, 1, 2)
+    });
+    harness.persist();
+    let conf_state = ConfState {
+        voters: vec![1, 2],
+        ..ConfState::default()
+    };
+    harness.receive(Message {
+        snapshot: Some(Box::new(Snapshot {
+            data: Bytes::new(),
+            metadata: Some(SnapshotMetadata {
+                conf_state: Some(conf_state),
+                index: 50,
+                term: 2,
+            }),
+        })),
+        ..from(2, MessageType::Snapshot, 2)
+    });
+    // The state machine applies the change at index 3 only now; the snapshot is already past it.
+    harness.event(Event::ConfChange(change(0, 4)));
+    assert_eq!(
+        harness.conf_states[0].voters,
+        [1, 2, 3, 4],
+        "the configuration at that index"
+    );
+    assert!(!harness.driver.raw.raft.prs().conf().voters().contains(4));
+    harness.persist();
+    harness.event(Event::Applied { index: 3, bytes: 0 });
+    harness.event(Event::Applied {
+        index: 50,
+        bytes: 0,
+    });
+    harness.event(Event::ConfChange(change(0, 5)));
+    assert_eq!(harness.conf_states[1].voters, [1, 2, 5]);
+    assert!(harness.driver.raw.raft.prs().conf().voters().contains(5));
+}
