@@ -1,4 +1,4 @@
-//! The leader of two members removes itself, and the other one is of the other kind.
+//! A cluster of one Go member and one of ours, whose leader removes itself.
 //!
 //! Our member stays until one of ours confirms the removal. Go's members never do, so it must not wait for them.
 
@@ -17,26 +17,33 @@ use crate::{
 
 /// Lets our leader leave, and then Go's.
 pub fn pairs(server: &Path, go: &GoEtcd) -> Outcome {
-    Cluster::new(&[server, &go.etcd], &[])?.run(first_leaves)?;
+    if !Cluster::new(&[server, &go.etcd], &[])?.run(first_leaves)? {
+        return Err("our leader left, but did not report success".into());
+    }
     println!("our leader left, and the Go member takes writes");
+    // Go's leader may end before it has answered.
     Cluster::new(&[&go.etcd, server], &[])?.run(first_leaves)?;
     println!("Go's leader left, and our member takes writes");
     Ok(())
 }
 
-fn first_leaves(cluster: &mut Cluster) -> Outcome {
+/// Removes the first member while it leads. Returns whether it reported success.
+fn first_leaves(cluster: &mut Cluster) -> Outcome<bool> {
     move_leader(cluster, 0)?;
     let staying = Client::lazy(&cluster.members[1].client_url)?;
     let leader = &mut cluster.members[0];
     let client = Client::lazy(&leader.client_url)?;
     let id = member_id(&client, &leader.peer_url)?.ok_or("the leader is no member")?;
-    // It is refused at first, and Go's leader may end before it has answered.
+    let mut has_succeeded = false;
+    // Members refuse changes during their first seconds.
     eventually(CHANGE_DEADLINE, || {
         let answer = block_on(client.call(MemberRemoveRequest { id })).map(drop);
+        has_succeeded |= answer.is_ok();
         match leader.is_running() {
             true => Err(format!("the leader still runs, and answers {answer:?}")),
             false => Ok(()),
         }
     })?;
-    eventually(CHANGE_DEADLINE, || block_on(staying.put("alone", ""))).map(drop)
+    eventually(CHANGE_DEADLINE, || block_on(staying.put("alone", "")))?;
+    Ok(has_succeeded)
 }
