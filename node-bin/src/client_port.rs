@@ -303,7 +303,7 @@ impl<B: ServerBackend> Port<B> {
         E: Into<EarlyEnd>,
     {
         let mut connection = pin!(connection);
-        // Each turn of the connection locks the token, so it has its own.
+        // Each poll locks the token. With a child token, connections do not share that lock.
         let stop = self.stop.child_token();
         let (deadline, late) = tokio::select! {
             biased;

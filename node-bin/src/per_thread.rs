@@ -1,14 +1,14 @@
-//! A value for each thread, so that threads which use theirs at the same time write to no common memory.
+//! One value per thread, so that threads do not contend for a cache line.
 
 use std::{
     sync::atomic::{AtomicUsize, Ordering::Relaxed},
     thread::available_parallelism,
 };
 
-/// Threads share a value if there are more of them than about this many for each core.
+/// Values per core. Additional threads share values.
 const VALUES_PER_CORE: usize = 2;
 
-/// The values. Their number is a power of two, because a division takes longer than to count.
+/// The values. Their number is a power of two, so that a mask replaces a slow division.
 pub(crate) struct PerThread<T>(Box<[Padded<T>]>);
 
 /// A value has cache lines of its own. Processors load them in pairs.

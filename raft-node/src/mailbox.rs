@@ -39,7 +39,7 @@ impl<T> Mailbox<T> {
         self.state.lock().queue.append(items);
     }
 
-    /// Returns items that were taken but not done to the front of the queue.
+    /// Moves unfinished `items` back to the front of the queue, and wakes the thread.
     pub fn put_back(&self, items: &mut Vec<T>) {
         self.state.lock().queue.splice(..0, items.drain(..));
         self.wake();

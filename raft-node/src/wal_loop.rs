@@ -46,7 +46,7 @@ pub(crate) struct WalLoop<R> {
     pub send: SendMessages,
     /// Empty between iterations; kept for its capacity.
     pub tasks: Vec<WalTask>,
-    /// Attempts to write the first task of the mailbox that found the disk full.
+    /// Successive writes that found the disk full.
     pub tries: u32,
 }
 
@@ -86,7 +86,7 @@ impl<R> WalLoop<R> {
         failpoint!("raftAfterSave");
         if !self.tasks.is_empty() || self.tries > 0 {
             self.report_full_disk();
-            // If this is a lone write, the log thread must wake and try again: no new task comes while the disk is full.
+            // Wakes the log thread after a lone write. Nothing else would, because proposals are refused now.
             self.mailbox.put_back(&mut self.tasks);
         }
         if !durable.messages.is_empty() {

@@ -147,7 +147,7 @@ impl<B: ServerBackend> Services<B> {
     /// Resolves when a stream must end although its client and service would continue.
     fn interruption(&self, caller: &Caller) -> impl Future<Output = ServerError> + Send + use<B> {
         let (deadline, requires_leader) = (caller.deadline(), caller.requires_leader());
-        // Each poll of the stream locks the token, so it has its own.
+        // Each poll locks the token. With a child token, streams do not share that lock.
         let stop = self.stop.child_token();
         let (backend, pause) = (Arc::clone(&self.backend), self.options.election_timeout);
         async move {

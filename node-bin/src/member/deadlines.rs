@@ -1,9 +1,9 @@
-//! Deadlines of calls, most of which need no timer.
+//! Deadlines of calls, without a timer for each call.
 //!
-//! tokio keeps all timers under one lock, which each call would take twice for each deadline. But nearly all calls end
-//! long before that. So a call waits for the next tick first, on a list of its thread, and sets a timer only then.
+//! tokio keeps all timers under one lock, and each timer takes it twice. Nearly all calls end long before their deadline.
+//! So a call first waits for the next tick, in a per-thread list. It sets a timer only if it still runs at that tick.
 //!
-//! Invariant: a call ends at its deadline exactly as with a timer, also while nothing ticks.
+//! Invariant: a call ends at its deadline exactly as with a timer, even if the ticks have stopped.
 
 use std::{
     future::poll_fn,
@@ -41,14 +41,14 @@ impl Deadlines {
         }
     }
 
-    /// Waits for a call that has begun at about `now`. `None` if it has not ended by `deadline`.
+    /// Returns the result of `call`, or `None` at `deadline`. The caller passes `now` to save a read of the clock.
     pub async fn wait<F: Future>(
         &self,
         now: Instant,
         deadline: Instant,
         mut call: Pin<&mut F>,
     ) -> Option<F::Output> {
-        // It hears of all ticks from here on, the last one included.
+        // Created before the flag is read, so that it cannot miss the last tick.
         let mut tick = pin!(self.ticks.own().notified());
         if self.is_ticking.load(SeqCst) && deadline >= now + 2 * TICK {
             let until_tick = poll_fn(|cx| match call.as_mut().poll(cx) {
@@ -64,7 +64,7 @@ impl Deadlines {
     }
 }
 
-/// Ticks once more when it is dropped.
+/// Wakes all waiting calls when the ticks stop, so that they set timers.
 struct Ticking<'a>(&'a Deadlines);
 
 impl Ticking<'_> {
@@ -86,8 +86,8 @@ mod tests {
 
     use super::*;
 
-    /// Whether a call of `takes` ms ends within its `limit`, and after how many ms. It begins 100 ms after the ticks, which
-    /// end after `ticks` ms.
+    /// Runs a call that `takes` some time and has a `limit`. Returns whether it finished, and when the wait ended. The
+    /// ticks start 100 ms before the call and stop after `ticks`. All times are in ms.
     async fn outcome(ticks: u64, takes: u64, limit: u64) -> (bool, u128) {
         let (deadlines, ms) = (Deadlines::default(), Duration::from_millis);
         let call = async {

@@ -51,7 +51,7 @@ pub fn bench(mut args: Arguments) -> Outcome {
         server: args.option("--server")?,
         against: args.option("--against")?,
     };
-    let is_usual = programs.server.is_none() && programs.against.is_none();
+    let names_no_program = programs.server.is_none() && programs.against.is_none();
     let case: Option<String> = args.option("--case")?;
     let (keys, what) = (args.option("--keys")?, args.word());
     args.end()?;
@@ -65,8 +65,8 @@ pub fn bench(mut args: Arguments) -> Outcome {
         Some("watch") => measure(watch::CASES, false),
         Some("lease") => measure(lease::CASES, false),
         Some("store") if case.is_none() => store::bench(keys, &programs),
-        Some("tools") if case.is_none() && is_usual => tools::bench(),
-        Some("transport") if case.is_none() && is_usual => transport::bench(),
+        Some("tools") if case.is_none() && names_no_program => tools::bench(),
+        Some("transport") if case.is_none() && names_no_program => transport::bench(),
         Some(other) => Err(format!(
             "does not take `{other}`, or not with these options"
         )),
