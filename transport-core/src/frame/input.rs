@@ -36,6 +36,14 @@ impl Element<'_> {
         Ok(raftpb::message_in(self.buffer, self.start, self.end)?)
     }
 
+    /// The element without its first `before` and its last `after` bytes.
+    #[inline]
+    pub(super) fn trimmed(mut self, before: usize, after: usize) -> Self {
+        self.start += before;
+        self.end -= after;
+        self
+    }
+
     /// Decodes it into an empty entry.
     #[inline]
     pub(super) fn entry(self, into: &mut Entry) -> Result<(), FrameError> {

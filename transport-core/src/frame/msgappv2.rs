@@ -153,17 +153,14 @@ fn head(tag: u8, number: usize) -> [u8; 9] {
 /// The bytes before the entry of a compact frame with one entry: type, number of entries, length of the entry.
 const SINGLE_HEAD_BYTES: usize = 17;
 
-/// Length of the entry, if `bytes` begin with a complete compact frame of one entry.
+/// Length of the entry and the commit index, if `bytes` begin with a complete compact frame of one entry.
 #[inline]
-fn single_entry_len(bytes: &[u8]) -> Option<usize> {
-    let (start, rest) = bytes.split_first_chunk::<9>()?;
-    let (length, rest) = rest.split_first_chunk::<8>()?;
-    // The commit index follows the entry.
-    let room = checked_len(rest.len() as u64, FRAME_BYTES_MAX)
-        .ok()?
-        .checked_sub(8)?;
-    let length = u64::from_be_bytes(*length);
-    (*start == head(COMPACT, 1) && length <= room as u64).then_some(length as usize)
+fn single_entry_frame(bytes: &[u8]) -> Option<(usize, u64)> {
+    let rest = bytes.strip_prefix(&head(COMPACT, 1))?;
+    let (length, rest) = rest.split_first_chunk()?;
+    let length = checked_len(u64::from_be_bytes(*length), FRAME_BYTES_MAX - 8).ok()?;
+    let commit = rest.get(length..)?.first_chunk()?;
+    Some((length, u64::from_be_bytes(*commit)))
 }
 
 /// The next part of a frame.
@@ -275,14 +272,12 @@ impl MsgAppDecoder {
         let FramePart::Tag = self.expect else {
             return None;
         };
-        let length = single_entry_len(self.input.current())?;
-        self.input.take(SINGLE_HEAD_BYTES)?;
-        let element = self.input.take(length)?;
-        self.entries = Vec::with_capacity(1);
-        let decoded = element.entry(self.entries.push_mut(Entry::default()));
+        let (length, commit) = single_entry_frame(self.input.current())?;
+        let frame = self.input.take(SINGLE_HEAD_BYTES + length + 8)?;
+        let mut entries = vec![Entry::default()];
+        let decoded = frame.trimmed(SINGLE_HEAD_BYTES, 8).entry(&mut entries[0]);
         self.checked(decoded)?;
-        let commit = self.input.take_u64()?;
-        self.restore(message, commit);
+        self.restore(message, entries, commit);
         Some(append_form_len(message, nested_len(length)))
     }
 
@@ -344,7 +339,8 @@ impl MsgAppDecoder {
                 FramePart::Commit => {
                     let commit = self.input.take_u64()?;
                     self.expect = FramePart::Tag;
-                    self.restore(message, commit);
+                    let entries = std::mem::take(&mut self.entries);
+                    self.restore(message, entries, commit);
                     return Some(append_form_len(message, self.nested));
                 }
             }
@@ -403,7 +399,7 @@ impl MsgAppDecoder {
 
     /// Restores the append from a compact frame.
     #[inline]
-    fn restore(&mut self, message: &mut Message, commit: u64) {
+    fn restore(&mut self, message: &mut Message, entries: Vec<Entry>, commit: u64) {
         let Position { term, index } = self.position;
         message.msg_type = MessageType::Append as i32;
         message.to = self.local.0;
@@ -411,7 +407,7 @@ impl MsgAppDecoder {
         message.term = term;
         message.log_term = term;
         message.index = index;
-        message.entries = std::mem::take(&mut self.entries);
+        message.entries = entries;
         message.commit = commit;
         self.position.index = index.wrapping_add(message.entries.len() as u64);
     }

@@ -148,8 +148,29 @@ pub(crate) fn entry_into(
     merge_entry(entry, Reader::new(buffer, start, end))
 }
 
+/// Expects the fields in ascending order, which is faster than to branch on each key.
 #[inline]
 fn merge_entry(entry: &mut Entry, mut reader: Reader<'_>) -> Result<(), DecodeError> {
+    if reader.take_key(0x08) {
+        entry.entry_type = reader.varint()? as i32;
+    }
+    if reader.take_key(0x10) {
+        entry.term = reader.varint()?;
+    }
+    if reader.take_key(0x18) {
+        entry.index = reader.varint()?;
+    }
+    if reader.take_key(0x22) {
+        entry.data = reader.payload()?;
+    }
+    if reader.remaining() == 0 {
+        return Ok(());
+    }
+    merge_entry_in_any_order(entry, reader)
+}
+
+#[cold]
+fn merge_entry_in_any_order(entry: &mut Entry, mut reader: Reader<'_>) -> Result<(), DecodeError> {
     while let Some(key) = reader.key()? {
         match key {
             0x08 => entry.entry_type = reader.varint()? as i32,
@@ -274,6 +295,23 @@ mod tests {
             ..Message::default()
         };
         assert_eq!(message, expected);
+    }
+
+    #[test]
+    fn fields_of_an_entry_may_have_any_order_and_the_last_one_counts() {
+        let expected = Entry {
+            entry_type: 1,
+            term: 2,
+            index: 300,
+            data: "x".into(),
+        };
+        for bytes in [
+            &b"\x08\x01\x10\x02\x18\xac\x02\x22\x01x"[..],
+            b"\x22\x01x\x18\xac\x02\x10\x02\x08\x01",
+            b"\x08\x01\x10\x09\x22\x01y\x28\x07\x10\x02\x18\xac\x02\x22\x01x",
+        ] {
+            assert_eq!(decode_entry(bytes.into()).as_ref(), Ok(&expected));
+        }
     }
 
     #[test]

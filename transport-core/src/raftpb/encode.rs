@@ -180,7 +180,7 @@ pub(crate) fn encode_prefixed_entry(entry: &Entry, to: &mut impl Target) {
 
 /// Length of an append as a full message. `entries` is the size of its entries, including their keys and lengths. etcd
 /// counts this length as sent for a compact frame too.
-#[inline]
+#[inline(always)] // callers know several of the fields
 pub(crate) fn append_form_len(message: &Message, entries: usize) -> usize {
     uint_len(message.msg_type as u64)
         + uint_len(message.to)

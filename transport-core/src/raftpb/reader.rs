@@ -54,6 +54,7 @@ pub(super) struct Reader<'a> {
 
 impl<'a> Reader<'a> {
     /// Reads `owner[start..end]`.
+    #[inline]
     pub(super) fn new(owner: &'a Bytes, start: usize, end: usize) -> Self {
         debug_assert!(start <= end);
         Reader {
@@ -77,35 +78,26 @@ impl<'a> Reader<'a> {
         self.varint().map(Some)
     }
 
+    /// Takes the key of the next field if it is `key`.
     #[inline]
-    pub(super) fn varint(&mut self) -> Result<u64, DecodeError> {
-        match self.bytes.get(self.at) {
-            Some(&byte) if byte < 0x80 => {
-                self.at += 1;
-                Ok(u64::from(byte))
-            }
-            _ => self.long_varint(),
-        }
+    pub(super) fn take_key(&mut self, key: u8) -> bool {
+        let is_next = self.bytes.get(self.at) == Some(&key);
+        self.at += usize::from(is_next);
+        is_next
     }
 
-    fn long_varint(&mut self) -> Result<u64, DecodeError> {
-        let mut value = 0u64;
-        for (position, &byte) in self.bytes[self.at..].iter().take(10).enumerate() {
-            // The tenth byte contains only the 64th bit.
-            if position == 9 && byte > 1 {
-                return Err(DecodeError::VarintOverflow);
-            }
-            value |= u64::from(byte & 0x7f) << (7 * position);
-            if byte < 0x80 {
-                self.at += position + 1;
-                return Ok(value);
-            }
-        }
-        Err(DecodeError::Truncated)
+    #[inline(always)] // keeps the reader in registers
+    pub(super) fn varint(&mut self) -> Result<u64, DecodeError> {
+        let (value, length) = match self.bytes.get(self.at) {
+            Some(&byte) if byte < 0x80 => (u64::from(byte), 1),
+            _ => long_varint(&self.bytes[self.at..])?,
+        };
+        self.at += length;
+        Ok(value)
     }
 
     /// Reads a length, and returns the position at which the field ends.
-    #[inline]
+    #[inline(always)] // keeps the reader in registers
     fn delimited(&mut self) -> Result<usize, DecodeError> {
         let length = self.varint()?;
         match usize::try_from(length) {
@@ -115,7 +107,7 @@ impl<'a> Reader<'a> {
     }
 
     /// A `bytes` field. An empty one does not refer to the buffer.
-    #[inline]
+    #[inline(always)] // keeps the reader in registers
     pub(super) fn payload(&mut self) -> Result<Bytes, DecodeError> {
         let end = self.delimited()?;
         let start = std::mem::replace(&mut self.at, end);
@@ -166,6 +158,22 @@ impl<'a> Reader<'a> {
         self.at = end;
         Ok(())
     }
+}
+
+/// The varint at the start of `bytes`, and its length.
+fn long_varint(bytes: &[u8]) -> Result<(u64, usize), DecodeError> {
+    let mut value = 0u64;
+    for (position, &byte) in bytes.iter().take(10).enumerate() {
+        value |= u64::from(byte & 0x7f) << (7 * position);
+        // The tenth byte contains only the 64th bit.
+        if position == 9 && byte > 1 {
+            return Err(DecodeError::VarintOverflow);
+        }
+        if byte < 0x80 {
+            return Ok((value, position + 1));
+        }
+    }
+    Err(DecodeError::Truncated)
 }
 
 #[cfg(test)]
