@@ -114,8 +114,9 @@ pub struct Lane<T = Message> {
 
 #[derive(Debug)]
 struct Queue<T> {
-    /// Each message with its footprint.
-    messages: VecDeque<(usize, T)>,
+    messages: VecDeque<T>,
+    /// One for each message. A list of pairs would cost another move of each message.
+    footprints: VecDeque<usize>,
     bytes: usize,
     bytes_max: usize,
 }
@@ -243,8 +244,8 @@ impl<T: Queued> Lane<T> {
 
     /// Frees unused memory.
     pub fn shrink(&mut self) {
-        self.control.messages.shrink_to(QUEUE_MESSAGES_KEPT);
-        self.bulk.messages.shrink_to(QUEUE_MESSAGES_KEPT);
+        self.control.shrink();
+        self.bulk.shrink();
     }
 
     /// Whether no message is queued.
@@ -306,6 +307,7 @@ impl<T> Queue<T> {
     fn new(bytes_max: usize) -> Self {
         Queue {
             messages: VecDeque::new(),
+            footprints: VecDeque::new(),
             bytes: 0,
             bytes_max,
         }
@@ -318,32 +320,40 @@ impl<T> Queue<T> {
     #[inline(always)] // saves a move of the message
     fn push(&mut self, message: T, bytes: usize) {
         self.bytes += bytes;
-        self.messages.push_back((bytes, message));
+        self.footprints.push_back(bytes);
+        self.messages.push_back(message);
     }
 
     /// Moves messages to `into` until `bytes_max` is reached, including the `taken` bytes from other queues. Returns
     /// the bytes moved.
     fn drain(&mut self, taken: usize, bytes_max: usize, into: &mut Vec<T>) -> usize {
         let mut bytes = 0;
-        while taken + bytes == 0 || taken + bytes < bytes_max {
-            let Some((footprint, message)) = self.messages.pop_front() else {
-                break;
-            };
+        while taken + bytes < bytes_max.max(1)
+            && let Some(footprint) = self.footprints.pop_front()
+        {
             bytes += footprint;
-            into.push(message);
         }
+        let count = self.messages.len() - self.footprints.len();
+        into.extend(self.messages.drain(..count));
         self.bytes -= bytes;
         bytes
     }
 
     fn clear(&mut self) {
         self.messages.clear();
+        self.footprints.clear();
         self.bytes = 0;
+    }
+
+    fn shrink(&mut self) {
+        self.messages.shrink_to(QUEUE_MESSAGES_KEPT);
+        self.footprints.shrink_to(QUEUE_MESSAGES_KEPT);
     }
 }
 
 /// Memory of a message in bytes, including its payloads. A payload that several messages share counts in full for each,
 /// because any of them may be the last to refer to it.
+#[inline]
 pub fn footprint(message: &Message) -> usize {
     let entries: usize = message
         .entries

@@ -82,49 +82,35 @@ impl Peer {
         let PeerContext { id, env, .. } = &*self.context;
         let paused = self.context.is_paused();
         let (mut msgapp, mut other) = (self.msgapp.is_attached(), self.message.is_attached());
-        let mut returned = None;
-        while let Some(message) = returned
-            .take()
-            .or_else(|| messages.next_if(|message| message.to == id.0))
-        {
-            if paused {
-                self.message.dropped(DropReason::Paused);
-                env.report_if_snapshot(*id, message.as_ref());
-                continue;
-            }
-            let Some(kind) = message.as_ref().kind() else {
-                self.message.dropped(DropReason::UnknownType);
-                continue;
-            };
-            let channel = pick(kind, msgapp, other);
-            let outbox = match channel {
-                Channel::MsgAppV2 => &self.msgapp,
-                Channel::Message => &self.message,
-                Channel::Pipeline => {
-                    if let Err(refused) = self.pipeline.send(message) {
-                        self.not_queued(channel, &refused);
+        while let Some(first) = messages.first().filter(|first| first.to == id.0) {
+            let channel_of = |message: &Message| Some(pick(message.kind()?, msgapp, other));
+            let channel = channel_of(first);
+            let belongs = |next: &Message| next.to == id.0 && channel_of(next) == channel;
+            let run = iter::from_fn(|| messages.next_if(belongs));
+            match channel {
+                _ if paused => run.for_each(|message| {
+                    self.message.dropped(DropReason::Paused);
+                    env.report_if_snapshot(*id, message.as_ref());
+                }),
+                None => run.for_each(|_| self.message.dropped(DropReason::UnknownType)),
+                Some(Channel::Pipeline) => run
+                    .filter_map(|message| self.pipeline.send(message).err())
+                    .for_each(|refused| self.not_queued(Channel::Pipeline, &refused)),
+                Some(stream) => {
+                    let is_msgapp = stream == Channel::MsgAppV2;
+                    let outbox = if is_msgapp {
+                        &self.msgapp
+                    } else {
+                        &self.message
+                    };
+                    match outbox.push_all(run, pending_writes) {
+                        Ok(refused) => refused
+                            .iter()
+                            .for_each(|back| self.not_queued(stream, back)),
+                        // The stream has ended since the channel was picked, so the messages take another one.
+                        Err(NotAttached) if is_msgapp => msgapp = false,
+                        Err(NotAttached) => other = false,
                     }
-                    continue;
-                }
-            };
-            let same_channel = |next: &Message| {
-                next.to == id.0
-                    && next
-                        .kind()
-                        .is_some_and(|kind| pick(kind, msgapp, other) == channel)
-            };
-            let run = iter::from_fn(|| messages.next_if(same_channel));
-            match outbox.push_all(message, run, pending_writes) {
-                Ok(refused) => refused
-                    .iter()
-                    .for_each(|back| self.not_queued(channel, back)),
-                // The stream has ended since the channel was picked, so the message takes another one.
-                Err(NotAttached(back)) => {
-                    match channel {
-                        Channel::MsgAppV2 => msgapp = false,
-                        _ => other = false,
-                    }
-                    returned = Some(back);
                 }
             }
         }

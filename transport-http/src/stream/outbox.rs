@@ -3,7 +3,7 @@
 //! etcd: server/etcdserver/api/rafthttp/stream.go, `streamWriter`.
 
 use std::{
-    fmt, iter,
+    fmt,
     sync::{
         Arc, Weak,
         atomic::{AtomicU64, Ordering},
@@ -77,8 +77,8 @@ impl OutboxState {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct ConnectionEnd(pub(crate) CancellationToken);
 
-/// No connection is attached, so the message must take another channel.
-pub(crate) struct NotAttached(pub(crate) EncodedMessage);
+/// No connection is attached, so the messages must take another channel.
+pub(crate) struct NotAttached;
 
 /// How much a connection may write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -142,20 +142,17 @@ impl Outbox {
     }
 
     /// Queues messages, and returns those that do not fit. If the connection waits for messages, it is added to
-    /// `pending_writes`.
-    #[allow(clippy::result_large_err)] // the message is returned by move
+    /// `pending_writes`. Without a connection, no message is taken.
     pub(crate) fn push_all(
         &self,
-        first: EncodedMessage,
-        others: impl Iterator<Item = EncodedMessage>,
+        messages: impl Iterator<Item = EncodedMessage>,
         pending_writes: &mut PendingWrites,
     ) -> Result<Vec<NotQueued<EncodedMessage>>, NotAttached> {
         let mut refused = Vec::new();
         let mut state = self.state.lock();
         if !self.is_attached() {
-            return Err(NotAttached(first));
+            return Err(NotAttached);
         }
-        let messages = iter::once(first).chain(others);
         if state.lane.push_all(messages, |back| refused.push(back))
             && let Some(task) = state.waiting.take()
         {
