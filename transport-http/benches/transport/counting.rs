@@ -4,24 +4,40 @@
 
 use std::{
     alloc::{GlobalAlloc, Layout},
-    sync::atomic::{AtomicU64, Ordering::Relaxed},
+    sync::atomic::{AtomicU64, AtomicUsize, Ordering::Relaxed},
 };
 
 use mimalloc::MiMalloc;
 
 pub struct Counting;
 
-static COUNT: AtomicU64 = AtomicU64::new(0);
+/// The allocations of one thread, in a cache line of their own. A shared counter would add to the measured time.
+#[repr(align(128))]
+struct Count(AtomicU64);
+
+/// Beyond this many threads, some share a counter and may lose counts.
+const THREADS_MAX: usize = 512;
+
+static COUNTS: [Count; THREADS_MAX] = [const { Count(AtomicU64::new(0)) }; THREADS_MAX];
+static THREADS: AtomicUsize = AtomicUsize::new(0);
+
+thread_local! {
+    static OWN: &'static Count = &COUNTS[THREADS.fetch_add(1, Relaxed) % THREADS_MAX];
+}
+
+fn count() {
+    OWN.with(|Count(own)| own.store(own.load(Relaxed) + 1, Relaxed));
+}
 
 /// Number of allocations of the process. A reallocation counts as one.
 pub fn allocations() -> u64 {
-    COUNT.load(Relaxed)
+    COUNTS.iter().map(|Count(count)| count.load(Relaxed)).sum()
 }
 
 // SAFETY: every call is passed unchanged to the inner allocator, and the counter does not touch the memory.
 unsafe impl GlobalAlloc for Counting {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
-        COUNT.fetch_add(1, Relaxed);
+        count();
         // SAFETY: the caller fulfils the contract of `alloc`.
         unsafe { MiMalloc.alloc(layout) }
     }
@@ -32,13 +48,13 @@ unsafe impl GlobalAlloc for Counting {
     }
 
     unsafe fn alloc_zeroed(&self, layout: Layout) -> *mut u8 {
-        COUNT.fetch_add(1, Relaxed);
+        count();
         // SAFETY: the caller fulfils the contract of `alloc_zeroed`.
         unsafe { MiMalloc.alloc_zeroed(layout) }
     }
 
     unsafe fn realloc(&self, pointer: *mut u8, layout: Layout, size: usize) -> *mut u8 {
-        COUNT.fetch_add(1, Relaxed);
+        count();
         // SAFETY: the caller fulfils the contract of `realloc`.
         unsafe { MiMalloc.realloc(pointer, layout, size) }
     }

@@ -34,10 +34,11 @@ struct Shared {
 }
 
 impl Shared {
-    /// The next append of the log.
-    fn next(&self, data: Bytes) -> Message {
-        let index = self.index.fetch_add(1, Relaxed);
-        Message {
+    /// The next appends of the log.
+    fn next(&self, count: u64) -> Vec<Message> {
+        let first = self.index.fetch_add(count, Relaxed);
+        let data = self.data.lock();
+        let append = |index| Message {
             msg_type: MessageType::Append as i32,
             from: SENDER,
             to: RECEIVER,
@@ -48,11 +49,12 @@ impl Shared {
             entries: vec![Entry {
                 term: 1,
                 index: index + 1,
-                data,
+                data: data.clone(),
                 ..Entry::default()
             }],
             ..Message::default()
-        }
+        };
+        (first..first + count).map(append).collect()
     }
 }
 
@@ -79,8 +81,7 @@ impl Member {
                 }]);
             }
         } else if load.answered() {
-            let data = self.shared.data.lock().clone();
-            own.send(vec![self.shared.next(data)]);
+            own.send(self.shared.next(1));
         }
     }
 }
@@ -167,9 +168,7 @@ impl Carrier for TransportPair {
     }
 
     async fn send(&self, messages: u64) {
-        let data = self.shared.data.lock().clone();
-        let batch = (0..messages).map(|_| self.shared.next(data.clone()));
-        self.sender.send(batch.collect());
+        self.sender.send(self.shared.next(messages));
     }
 
     fn own_allocations(&self, messages: u64, batches: u64) -> u64 {
