@@ -37,9 +37,9 @@ use crate::{
     yielding::YieldPolicy,
 };
 
-/// The raft loop yields first if at least this many entries are not applied. With fewer, the clients wait for each
-/// other's writes, and a yield adds nothing.
-const UNAPPLIED_MIN: usize = 32;
+/// The raft loop yields first if at least this many entries are not applied or reads are open. With fewer, the clients
+/// wait for each other's requests, and a yield adds nothing.
+const IN_PROGRESS_MIN: usize = 32;
 /// The WAL loop yields first if at least this many entries wait to be written.
 const UNWRITTEN_MIN: usize = 8;
 
@@ -148,7 +148,7 @@ async fn write_lone<R>(wal: Weak<Mutex<WalLoop<R>>>, shutdown: Arc<Shutdown<R>>)
 async fn run<R>(mut raft: RaftLoop<R>) {
     let epoch = Instant::now();
     let shared = raft.shared().clone();
-    let mut policy = YieldPolicy::new(UNAPPLIED_MIN);
+    let mut policy = YieldPolicy::new(IN_PROGRESS_MIN);
     let mut next = raft.next();
     let mut timer = pin!(sleep_until(epoch + next.at));
     loop {
@@ -165,7 +165,7 @@ async fn run<R>(mut raft: RaftLoop<R>) {
             // Tasks that are ready to add messages run first, so that one iteration handles them all.
             yield_now().await;
         }
-        if policy.yield_if_useful(shared.unapplied()) {
+        if policy.yield_if_useful(shared.unapplied() + shared.reads.taken()) {
             // Other threads have written to the sockets in the meantime.
             yield_now().await;
         }

@@ -2,7 +2,7 @@
 //!
 //! With many clients, a thread that starts at once finds only a few entries. Each iteration then costs packets,
 //! wake-ups and an fsync on every member. After a yield, clients and sockets on the same core have added more
-//! entries.
+//! entries. Linearizable reads count as entries here: each batch of them costs packets too.
 //!
 //! Invariant: a thread yields only with many entries in progress, and pauses once its yields take more than
 //! [`MEAN_MAX`] on average.

@@ -9,6 +9,9 @@ use transport_core::MemberId;
 
 /// Requests without an answer; further readers wait for the next request.
 const REQUESTS_MAX: usize = 2;
+/// A request overlaps the one before only if that has waited this long. Between near members, more requests cost up to
+/// six messages each and save no time.
+const OVERLAP_AFTER: Duration = Duration::from_millis(10);
 /// Contexts that a repeated request remembers; an answer to an older one is ignored.
 const CONTEXTS_MAX: usize = 8;
 /// Requests of other members that wait at a leader. Further ones are dropped, and their senders repeat them.
@@ -98,7 +101,7 @@ impl ReadIndex {
                 request.numbers.remove(0);
             }
             request.numbers.push(number);
-        } else if !self.waiting.is_empty() && self.requests.len() < REQUESTS_MAX {
+        } else if !self.waiting.is_empty() && self.may_ask(now) {
             self.requests.push_back(Request {
                 numbers: vec![number],
                 waiting: mem::take(&mut self.waiting),
@@ -157,6 +160,11 @@ impl ReadIndex {
         let slow =
             self.repeat(|r| r.sent_at != Duration::MAX && now.saturating_sub(r.sent_at) >= retry);
         (expired, slow)
+    }
+
+    fn may_ask(&self, now: Duration) -> bool {
+        let is_slow = |last: &Request| now.saturating_sub(last.sent_at) >= OVERLAP_AFTER;
+        self.requests.len() < REQUESTS_MAX && self.requests.back().is_none_or(is_slow)
     }
 
     fn repeat(&mut self, which: impl Fn(&Request) -> bool) -> usize {
@@ -218,17 +226,18 @@ mod tests {
         reads.add(at(0), remote(2, b"theirs"));
         let first = reads.next_request(at(0)).expect("two wait");
         reads.add(at(1), Origin::Local(2));
-        let second = reads.next_request(at(1)).expect("one waits");
+        assert_eq!(reads.next_request(at(9)), None, "the answer may be near");
+        let second = reads.next_request(at(10)).expect("one waits");
         assert_ne!(first, second);
-        reads.add(at(2), Origin::Local(3));
-        assert_eq!(reads.next_request(at(2)), None, "two are under way");
+        reads.add(at(11), Origin::Local(3));
+        assert_eq!(reads.next_request(at(30)), None, "two are under way");
         let done = reads.answered(&second);
         assert_eq!(
             done,
             [Origin::Local(1), remote(2, b"theirs"), Origin::Local(2)]
         );
         assert!(reads.answered(&first).is_empty(), "covered already");
-        let third = reads.next_request(at(3)).expect("the last");
+        let third = reads.next_request(at(30)).expect("the last");
         assert_eq!(reads.answered(&third), [Origin::Local(3)]);
     }
 
