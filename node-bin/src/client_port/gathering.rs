@@ -33,7 +33,7 @@ const COPIED_BYTES: usize = 2 << 10;
 const FULL_FRAME_BYTES: usize = 16 << 10;
 
 /// Longest time that the answer to a ping waits for a response.
-const PONG_DELAY_MAX: Duration = Duration::from_millis(20);
+const PONG_DELAY_MAX: Duration = Duration::from_millis(100);
 /// First bytes of the frame that answers a ping: length of its data, type and flags.
 const PONG: [u8; 5] = [0, 0, 8, 6, 1];
 /// Length of this frame.
@@ -59,6 +59,8 @@ struct BufferedOutput<T> {
     has_more: bool,
     /// Whether `io` may buffer data itself, as TLS does while the socket is full.
     is_unflushed: bool,
+    /// Whether the last write to the socket had more than the answer to a ping.
+    is_responding: bool,
     last_read: Instant,
 }
 
@@ -70,6 +72,7 @@ pub(super) fn gather<T>(io: T) -> (Gathering<T>, Output<T>) {
         has_written: false,
         has_more: false,
         is_unflushed: false,
+        is_responding: false,
         last_read: Instant::now(),
     }));
     let gathering = Gathering(Arc::clone(&output));
@@ -88,11 +91,11 @@ impl<T: AsyncWrite + Unpin> Output<T> {
 
     /// Sends what the connection has written. Wakes the task if there is more.
     ///
-    /// The answer to a ping may wait for a response, if there will be one soon. gRPC for Go pings after nearly every
-    /// response, and would otherwise cost a system call more for each.
-    pub(super) fn end_turn(&mut self, cx: &mut Context<'_>, responds_soon: bool) {
+    /// gRPC for Go pings after each response, unless its last ping is still open. The answer to such a ping waits for the
+    /// next response, which saves both sides a system call. Further pings of an idle client are answered at once.
+    pub(super) fn end_turn(&mut self, cx: &mut Context<'_>) {
         let output = &mut *self.shared.lock();
-        if responds_soon && output.is_pong() {
+        if output.is_responding && output.is_pong() {
             // Answers share the timer that runs. Nearly all leave with a response before it ends.
             let timer = self
                 .pong_timer
@@ -100,7 +103,10 @@ impl<T: AsyncWrite + Unpin> Output<T> {
             if timer.as_mut().poll(cx).is_pending() {
                 return;
             }
-            self.pong_timer = None;
+        }
+        self.pong_timer.take_if(|timer| timer.is_elapsed());
+        if !output.unsent.is_empty() {
+            output.is_responding = !output.is_pong();
         }
         // The connection gets an error at its next read or write. A full socket wakes it when there is space again.
         if output.poll_send(cx).is_ready() && mem::take(&mut output.has_more) {
@@ -242,34 +248,30 @@ mod tests {
             io.flush().await.unwrap();
         }
         assert_eq!(received(&mut far), b"");
-        output.end_turn(&mut cx, true);
+        output.end_turn(&mut cx);
         assert_eq!(received(&mut far), b"onetwo");
     }
 
     #[tokio::test(start_paused = true)]
-    async fn the_answer_to_a_ping_waits_for_a_response() {
+    async fn the_answer_to_a_ping_after_a_response_waits_for_the_next_one() {
         let (near, mut far) = tokio::io::duplex(1000);
         let (mut io, mut output) = gather(near);
-        let mut cx = Context::from_waker(Waker::noop());
-        io.write_all(&ANSWER).await.unwrap();
-        output.end_turn(&mut cx, true);
-        assert_eq!(received(&mut far), b"");
-        io.write_all(b"response").await.unwrap();
-        output.end_turn(&mut cx, true);
-        assert_eq!(received(&mut far), [&ANSWER[..], b"response"].concat());
-        // Without a response it leaves in time, and at once if none is expected.
-        io.write_all(&ANSWER).await.unwrap();
-        let late = poll_fn(|cx| {
-            output.end_turn(cx, true);
-            match received(&mut far) {
-                bytes if bytes.is_empty() => Poll::Pending,
-                bytes => Poll::Ready(bytes),
-            }
-        });
-        assert_eq!(late.await, ANSWER);
-        io.write_all(&ANSWER).await.unwrap();
-        output.end_turn(&mut cx, false);
-        assert_eq!(received(&mut far), ANSWER);
+        let mut turn = |written: &[u8]| {
+            io.write_all(written).now_or_never().unwrap().unwrap();
+            output.end_turn(&mut Context::from_waker(Waker::noop()));
+            received(&mut far)
+        };
+        assert_eq!(turn(b"one"), b"one");
+        assert_eq!(turn(&ANSWER), b"");
+        assert_eq!(turn(b"two"), [&ANSWER[..], b"two"].concat());
+        // The timer of that answer does not cut the wait of a later one short.
+        sleep(2 * PONG_DELAY_MAX).await;
+        assert_eq!(turn(b""), b"");
+        assert_eq!(turn(&ANSWER), b"");
+        // Without a response it leaves in time, and the next one at once.
+        sleep(2 * PONG_DELAY_MAX).await;
+        assert_eq!(turn(b""), ANSWER);
+        assert_eq!(turn(&ANSWER), ANSWER);
     }
 
     #[tokio::test]
@@ -289,7 +291,7 @@ mod tests {
             turns += 1;
             output.begin_turn();
             is_written = response.as_mut().now_or_never().is_some();
-            output.end_turn(&mut Context::from_waker(Waker::noop()), false);
+            output.end_turn(&mut Context::from_waker(Waker::noop()));
         }
         assert_eq!(turns, TURNS);
         drop((response, output));

@@ -169,7 +169,7 @@ where
                 break None;
             }
         };
-        this.output.end_turn(cx, !this.calls.is_empty());
+        this.output.end_turn(cx);
         if let Some(outcome) = ended {
             return Poll::Ready(outcome);
         }
