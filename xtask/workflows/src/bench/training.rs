@@ -5,7 +5,7 @@ use std::{path::Path, thread::sleep, time::Duration};
 use super::{
     calls,
     clients::Clients,
-    lease,
+    generator, lease,
     rounds::{Case, round},
     watch,
 };
@@ -13,6 +13,7 @@ use crate::{
     certificates::Certificates,
     client::block_on,
     cluster::Cluster,
+    go_etcd,
     load::Load,
     workspace::{self, Outcome},
 };
@@ -31,13 +32,19 @@ const CHANGES: Duration = Duration::from_secs(5);
 /// Runs the load against three members, and stops them so that they can write their records.
 pub fn train(program: &Path) -> Outcome {
     let clients = Clients::build()?;
+    let mut cases = CASES.to_vec();
+    // Most users have Go's client, whose pings and metadata take paths that ours leave out.
+    match go_etcd::load_generator() {
+        Ok(_) => cases.push((generator::CASES, false)),
+        Err(reason) => eprintln!("without Go's client: {reason}"),
+    }
     let files = tempfile::tempdir().map_err(|error| format!("no temporary folder: {error}"))?;
     let certificates = Certificates::new(files.path())?;
     let authority = workspace::read(&certificates.authority)?;
     let mut cluster = Cluster::new(&[program; 3], &[])?;
     cluster.secure_clients(&certificates.certificate, &certificates.key)?;
     cluster.run(|cluster| {
-        for (cases, secure) in CASES {
+        for (cases, secure) in cases {
             let authority = secure.then_some(&*authority);
             let members = cluster.members.len();
             let short = |case: &&Case| !case.once && case.members == members;
