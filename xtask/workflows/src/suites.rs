@@ -29,7 +29,9 @@ const SUITES: [&str; 2] = ["common", "e2e"];
 /// The releases of the tests, each with the release before it.
 const RELEASES: [(&str, &str); 2] = [("3.6.14", "3.5.35"), ("3.7.3", "3.6.16")];
 /// Number of tests that run at the same time. Most of their time they wait.
-const AT_ONCE: usize = 3;
+const AT_ONCE: usize = 4;
+/// Tests that take minutes. They start first, so that the others run meanwhile.
+const LONGEST: [&str; 2] = ["TestMemberAdd", "TestMemberRemove"];
 /// Longest time for one test. Go then ends it and shows what it waits for.
 const DEADLINE: Duration = Duration::from_secs(600);
 
@@ -123,10 +125,11 @@ fn run(tests: &Release, page: &str, suite: &str, filter: &str) -> Outcome<Vec<Ve
     let mut list = workspace::program(&program);
     list.args(["-test.list", &format!("{filter}.*")]);
     let names = workspace::output_of(list.current_dir(&tests.dir))?;
-    let names: Vec<_> = names
+    let mut names: Vec<_> = names
         .lines()
         .filter(|name| name.starts_with("Test"))
         .collect();
+    names.sort_by_key(|name| !LONGEST.contains(name));
     let run_and_print = |(at, name): (usize, &str)| {
         let begun = Instant::now();
         let (verdict, why) = match not_applicable(page, name) {
