@@ -38,6 +38,9 @@ use crate::{
 /// Most messages that are passed to the inbox at once. Beyond it, there are more batches.
 const BATCH_MESSAGES_MAX: usize = 32;
 
+/// After this many bytes without a wait, the reader yields. Tasks that it has woken, such as raft's, wait for its thread.
+const TURN_BYTES: usize = 128 << 10;
+
 /// An idle stream keeps room for this many messages.
 const IDLE_BATCH: usize = 4;
 
@@ -165,12 +168,20 @@ impl StreamReader {
         let mut batch = Vec::new();
         let mut last_byte = Instant::now();
         let mut pieces = 0_u32;
+        let mut in_turn = 0;
         let mut timer = pin!(sleep_until(last_byte + read_timeout));
         loop {
             let piece = poll_fn(|cx| {
+                if in_turn >= TURN_BYTES {
+                    in_turn = 0;
+                    // Unlike `yield_now`, this lets an idle thread take the reader over.
+                    cx.waker().wake_by_ref();
+                    return Poll::Pending;
+                }
                 if let Poll::Ready(piece) = response.poll_chunk(cx) {
                     return Poll::Ready(Some(piece));
                 }
+                in_turn = 0;
                 // The timer is reset when it fires, not with each piece.
                 while timer.as_mut().poll(cx).is_ready() {
                     let deadline = last_byte + read_timeout;
@@ -191,6 +202,7 @@ impl StreamReader {
                 Some(Some(Ok(piece))) => piece,
             };
             last_byte = Instant::now();
+            in_turn += piece.len();
             decoder.feed(piece);
             pieces = pieces.wrapping_add(1);
             let timed = pieces.is_multiple_of(TIMED_EVERY).then(time::Instant::now);
