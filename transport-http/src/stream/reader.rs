@@ -38,7 +38,8 @@ use crate::{
 /// Most messages that are passed to the inbox at once. Beyond it, there are more batches.
 const BATCH_MESSAGES_MAX: usize = 32;
 
-/// After this many bytes without a wait, the reader yields. Tasks that it has woken, such as raft's, wait for its thread.
+/// The reader yields after it has filled this much memory without a wait. Tasks that it has woken, such as raft's, wait
+/// for its thread.
 const TURN_BYTES: usize = 128 << 10;
 
 /// An idle stream keeps room for this many messages.
@@ -210,24 +211,25 @@ impl StreamReader {
             if let Some(begun) = timed {
                 self.metrics.decode_seconds.record(begun.elapsed());
             }
-            if let Err(error) = delivered {
-                return error.into();
+            match delivered {
+                Ok(messages) => in_turn += messages * size_of::<Message>(),
+                Err(error) => return error.into(),
             }
         }
     }
 
-    /// Passes all complete messages to the inbox.
+    /// Passes all complete messages to the inbox, and returns their number.
     fn deliver_all(
         &self,
         decoder: &mut StreamDecoder,
         batch: &mut Vec<Message>,
-    ) -> Result<(), FrameError> {
-        let (mut received, mut heartbeats) = (0, 0);
+    ) -> Result<usize, FrameError> {
+        let (mut messages, mut received, mut heartbeats) = (0, 0, 0);
         let paused = self.peer.is_paused();
         let outcome = loop {
             let bytes = match decoder.next_into(batch) {
                 Ok(Some(next)) => next,
-                Ok(None) => break Ok(()),
+                Ok(None) => break Ok(messages),
                 Err(error) => break Err(error),
             };
             if batch.last().is_some_and(Message::is_link_heartbeat) {
@@ -235,6 +237,7 @@ impl StreamReader {
                 heartbeats += bytes as u64;
                 continue;
             }
+            messages += 1;
             received += bytes as u64;
             if paused {
                 batch.pop();
