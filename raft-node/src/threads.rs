@@ -37,7 +37,7 @@ use crate::{
     yielding::YieldPolicy,
 };
 
-/// The raft loop yields first if at least this many entries are not applied or reads are open. With fewer, the clients
+/// The raft loop yields first if unapplied entries and open reads add up to at least this number. With fewer, the clients
 /// wait for each other's requests, and a yield adds nothing.
 const IN_PROGRESS_MIN: usize = 32;
 /// The WAL loop yields first if at least this many entries wait to be written.

@@ -115,7 +115,7 @@ pub struct Lane<T = Message> {
 #[derive(Debug)]
 struct Queue<T> {
     messages: VecDeque<T>,
-    /// One for each message. A list of pairs would cost another move of each message.
+    /// The footprint of each message. Storing pairs instead would copy each message once more.
     footprints: VecDeque<usize>,
     bytes: usize,
     bytes_max: usize,

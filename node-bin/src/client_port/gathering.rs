@@ -264,7 +264,7 @@ mod tests {
         assert_eq!(turn(b"one"), b"one");
         assert_eq!(turn(&ANSWER), b"");
         assert_eq!(turn(b"two"), [&ANSWER[..], b"two"].concat());
-        // The timer of that answer does not cut the wait of a later one short.
+        // An expired timer does not shorten the wait of the next answer.
         sleep(2 * PONG_DELAY_MAX).await;
         assert_eq!(turn(b""), b"");
         assert_eq!(turn(&ANSWER), b"");

@@ -9,8 +9,8 @@ use transport_core::MemberId;
 
 /// Requests without an answer; further readers wait for the next request.
 const REQUESTS_MAX: usize = 2;
-/// A request overlaps the one before only if that has waited this long. Between near members, more requests cost up to
-/// six messages each and save no time.
+/// A second request is sent only after the first has waited this long. Each request costs up to six messages, and on a
+/// fast network a second one saves no time.
 const OVERLAP_AFTER: Duration = Duration::from_millis(10);
 /// Contexts that a repeated request remembers; an answer to an older one is ignored.
 const CONTEXTS_MAX: usize = 8;

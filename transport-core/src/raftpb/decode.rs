@@ -148,7 +148,7 @@ pub(crate) fn entry_into(
     merge_entry(entry, Reader::new(buffer, start, end))
 }
 
-/// Expects the fields in ascending order, which is faster than to branch on each key.
+/// Tries the fields in their usual order first. This is faster than a `match` on each key.
 #[inline]
 fn merge_entry(entry: &mut Entry, mut reader: Reader<'_>) -> Result<(), DecodeError> {
     if reader.take_key(0x08) {

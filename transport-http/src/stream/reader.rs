@@ -38,8 +38,8 @@ use crate::{
 /// Most messages that are passed to the inbox at once. Beyond it, there are more batches.
 const BATCH_MESSAGES_MAX: usize = 32;
 
-/// The reader yields after it has filled this much memory without a wait. Tasks that it has woken, such as raft's, wait
-/// for its thread.
+/// The reader yields after this many bytes without a wait, counting the memory of decoded messages too. Otherwise the
+/// raft task would wait for the reader's thread.
 const TURN_BYTES: usize = 128 << 10;
 
 /// An idle stream keeps room for this many messages.
@@ -175,7 +175,7 @@ impl StreamReader {
             let piece = poll_fn(|cx| {
                 if in_turn >= TURN_BYTES {
                     in_turn = 0;
-                    // Unlike `yield_now`, this lets an idle thread take the reader over.
+                    // Unlike `yield_now`, this lets an idle thread steal the task.
                     cx.waker().wake_by_ref();
                     return Poll::Pending;
                 }
