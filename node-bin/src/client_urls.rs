@@ -17,7 +17,11 @@ use crate::{
         gateway, profiles,
     },
     listen::ClientListener,
-    member::{bootstrap::boot::BootError, server::RunningMember, upkeep::tasks},
+    member::{
+        bootstrap::boot::BootError,
+        server::RunningMember,
+        upkeep::{founder, tasks},
+    },
     metrics::Metrics,
     open_files::ConnectionShares,
 };
@@ -32,6 +36,8 @@ pub(crate) struct ClientUrls {
     pub(crate) tls: Option<Tls>,
     pub(crate) tasks: TaskTracker,
     pub(crate) stop: CancellationToken,
+    /// Whether this start founds a cluster of one member.
+    pub(crate) founds_alone: bool,
     /// Set to true once clients are served.
     pub(crate) ready: watch::Sender<bool>,
 }
@@ -55,6 +61,10 @@ impl ClientUrls {
     ) -> Result<(), BootError> {
         let router = self.router();
         let options = self.options("client", self.shares.clients);
+        if self.founds_alone {
+            let listening = founder::listen(&self.member);
+            self.stop.run_until_cancelled(listening).await;
+        }
         tasks::publish(&self.member, &self.stop).await?;
         if self.stop.is_cancelled() {
             return Ok(());

@@ -13,6 +13,7 @@ pub mod bootstrap {
     pub mod boot;
     pub mod cluster_version;
     pub mod join;
+    pub(crate) mod lost_data;
     pub mod publish;
     pub mod registry;
     pub mod srv;
@@ -64,6 +65,7 @@ pub mod upkeep {
     pub mod auto_compaction;
     pub mod corruption;
     pub mod election;
+    pub(crate) mod founder;
     pub mod tasks;
     pub mod versions;
     pub mod watchers;

@@ -29,7 +29,10 @@ use crate::{
     log::starting,
     member::{
         auth::{Authentication, Tokens, passwords::Passwords},
-        bootstrap::boot::{self, Boot},
+        bootstrap::{
+            boot::{self, Boot, BootError},
+            lost_data,
+        },
         error::ProposalResult,
         lease_timers::LeaseTimers,
         offload::Offload,
@@ -113,6 +116,9 @@ pub async fn start_on(
     } = boot::boot(&config, &options, &peers).await?;
     let metadata = log.metadata();
     let (id, cluster_id) = (metadata.node_id, metadata.cluster_id);
+    lost_data::check(&config, id).map_err(|lost| BootError::LostData(lost.to_string()))?;
+    // A new cluster's log begins with an entry for each member.
+    let founds_alone = !restarted && log.last_index() == 1;
 
     let ended = Arc::new(watch::Sender::new(None));
     let opening = Instant::now();
@@ -180,6 +186,7 @@ pub async fn start_on(
         tls: ports.client_tls,
         tasks: TaskTracker::new(),
         stop,
+        founds_alone,
         ready: watch::Sender::new(false),
     };
     let running = Running {

@@ -20,6 +20,7 @@ mod harness;
 mod inbound;
 mod jobs;
 pub(crate) mod logger;
+mod lost_log;
 mod proposals;
 mod read_index;
 mod ready;

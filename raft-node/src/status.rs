@@ -47,6 +47,7 @@ pub struct Status {
     pub last_index: u64,
     /// Index of the last snapshot on disk.
     pub snapshot_index: u64,
-    /// This member has lost entries that the leader counts as stored here. Remove the member and add it again.
+    /// This member has lost entries or votes, so the node [has ended](crate::Node::fatal). Do not start it again: remove
+    /// the member and add a new one.
     pub log_lost: bool,
 }

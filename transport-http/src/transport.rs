@@ -255,6 +255,13 @@ impl<R: Raft> Transport<R> {
         self.roster().peers.keys().copied().map(MemberId).collect()
     }
 
+    /// Ids of the remotes, in ascending order. Besides those that were [added](Self::add_remote), these are members of the
+    /// same cluster that have sent a request while they were not peers.
+    pub fn remotes(&self) -> Vec<MemberId> {
+        let roster = self.roster();
+        roster.remotes.keys().copied().map(MemberId).collect()
+    }
+
     /// Waits for an error after which the owner must stop the member.
     pub fn critical_error(&self) -> impl Future<Output = CriticalError> + Send + use<R> {
         let critical = Arc::clone(&self.0.owner.critical);

@@ -1,8 +1,12 @@
 //! A member that runs, with its tasks.
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
-use tokio::sync::{mpsc, watch};
+use tokio::{
+    sync::{mpsc, watch},
+    task::spawn_blocking,
+    time::timeout,
+};
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 use crate::{
@@ -10,16 +14,21 @@ use crate::{
     listen::Listeners,
     local_client::LocalClient,
     member::{
+        bootstrap::lost_data,
         peer_port::PeerSecurity,
         server::RunningMember,
         state_machine::Followup,
         upkeep::{
+            founder,
             tasks::{self, Ended},
             watchers,
         },
     },
     metrics::Metrics,
 };
+
+/// Longest wait for the disk before a member that has lost its data ends.
+const RECORDING_MAX: Duration = Duration::from_secs(5);
 
 /// A running member. A member that is only dropped keeps running.
 pub struct Running {
@@ -43,15 +52,25 @@ pub(super) fn report_end(ended: &watch::Sender<Option<Ended>>, end: Ended) {
     });
 }
 
-/// Waits until the raft node fails or a peer reports that this member was removed.
-async fn failure_or_removal(member: &RunningMember) -> Ended {
-    tokio::select! {
-        reason = member.node.fatal() => Ended::Fatal(reason.to_string()),
+/// Waits until the raft node fails, the member learns that it has lost its data, or a peer reports that it was removed.
+async fn failure_or_removal(member: &RunningMember, founds_alone: bool) -> Ended {
+    let loss = tokio::select! {
+        reason = member.node.fatal() => match member.node.status().log_lost {
+            true => reason.to_string(),
+            false => return Ended::Fatal(reason.to_string()),
+        },
+        old = founder::old_member(member), if founds_alone => {
+            format!("this member has lost data: it started empty, but member {old} of its cluster is running")
+        }
         error = member.transport.critical_error() => {
             tracing::warn!(%error, "a peer reports that this member was removed from the cluster");
-            Ended::Removed
+            return Ended::Removed;
         }
-    }
+    };
+    let (config, id, reason) = (member.config.clone(), member.id(), loss.clone());
+    let recording = spawn_blocking(move || lost_data::record(&config, id, reason).to_string());
+    let recorded = timeout(RECORDING_MAX, recording).await;
+    Ended::Fatal(recorded.ok().and_then(Result::ok).unwrap_or(loss))
 }
 
 impl Running {
@@ -70,8 +89,9 @@ impl Running {
         self.ends_with(async { Some(Ended::Fatal(watching.await?.to_string())) });
         self.ends_with(tasks::follow_up(member.clone(), followups, stop.clone()));
         let (watched, stop_watching) = (member.clone(), stop.clone());
+        let founds_alone = clients.founds_alone;
         self.ends_with(async move {
-            let end = failure_or_removal(&watched);
+            let end = failure_or_removal(&watched, founds_alone);
             stop_watching.run_until_cancelled(end).await
         });
         clients.serve_metrics(listeners.metrics);

@@ -19,6 +19,7 @@ mod http_client;
 mod last_voter;
 mod lease;
 mod life;
+mod lost_data;
 mod member;
 mod ports;
 mod profiles;

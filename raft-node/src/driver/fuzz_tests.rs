@@ -32,6 +32,7 @@ struct Fuzz {
     now: Duration,
     loops: Loops<Machine, Outbox>,
     machine: MachineDisk,
+    steps: usize,
     admitted: usize,
     roles: [usize; 4],
 }
@@ -64,6 +65,7 @@ impl Fuzz {
             now: Duration::ZERO,
             loops: assembled.expect("a new log"),
             machine,
+            steps: 0,
             admitted: 0,
             roles: [0; 4],
         }
@@ -236,7 +238,11 @@ impl Fuzz {
 
     fn receive(&mut self) {
         let message = self.message();
-        self.admitted += usize::from(self.driver().admit(&message).is_ok());
+        let verdict = self.driver().admit(&message);
+        if self.driver().sign_of_lost_log(&message, verdict).is_some() {
+            return;
+        }
+        self.admitted += usize::from(verdict.is_ok());
         let inbox = &self.loops.raft.shared().inbox;
         assert!(inbox.try_message(&mut Some(message)).is_ok());
         // Mostly alone, so that it meets the state it was made for.
@@ -246,6 +252,7 @@ impl Fuzz {
     }
 
     fn step(&mut self) {
+        self.steps += 1;
         match self.rng.random_range(0..100) {
             0..=79 => self.receive(),
             80..=84 => self.now += Duration::from_millis(10),
@@ -312,7 +319,9 @@ impl Fuzz {
     fn run_once(&mut self) {
         self.loops.raft.run_once(self.now);
         let shared = self.loops.raft.shared();
-        assert_eq!(shared.watch_fatal().borrow().as_deref(), None);
+        // A message that has waited may prove a lost log in the state that it meets.
+        let has_failed = shared.watch_fatal().borrow().is_some();
+        assert_eq!(has_failed, self.driver().status().log_lost);
         self.roles[self.driver().status().role as usize] += 1;
     }
 
@@ -337,17 +346,17 @@ fn no_admitted_message_ends_the_driver() {
     for seed in 0..1000 * crate::sim::seeds_factor() {
         let run = std::panic::catch_unwind(|| {
             let mut fuzz = Fuzz::new(seed);
-            for _ in 0..500 {
+            while fuzz.steps < 500 && !fuzz.driver().status().log_lost {
                 fuzz.step();
             }
             fuzz
         });
         let fuzz = run.unwrap_or_else(|_| panic!("seed {seed}"));
-        messages += 400;
+        messages += fuzz.steps * 4 / 5;
         admitted += fuzz.admitted;
         (0..4).for_each(|role| roles[role] += fuzz.roles[role]);
     }
     println!("about {messages} messages, {admitted} admitted, iterations per role {roles:?}");
-    assert!(messages >= 400_000 && admitted > 50_000);
+    assert!(messages >= 200_000 && admitted > 50_000);
     assert!(roles.iter().all(|loops| *loops > 1000), "{roles:?}");
 }

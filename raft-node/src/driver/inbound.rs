@@ -28,7 +28,10 @@ pub(super) struct DeferredTimeoutNow {
 impl Driver {
     /// Steps a received message if the rules admit it.
     pub fn message(&mut self, now: Duration, message: Message) {
-        match self.admit(&message) {
+        let verdict = self.admit(&message);
+        self.notice_lost_log(&message, verdict);
+        match verdict {
+            Ok(_) if self.log_lost => {}
             Ok(kind) => {
                 self.changes
                     .received(kind, &message, &self.configuration.voters);
@@ -117,20 +120,7 @@ impl Driver {
         self.metrics.message_dropped(reason);
         let from = MemberId(message.from);
         match reason {
-            DropReason::LogLost if !self.log_lost => {
-                self.log_lost = true;
-                tracing::error!(
-                    local_member_id = %self.id,
-                    remote_peer_id = %from,
-                    commit = message.commit,
-                    last_index = self.raw.raft.raft_log.last_index(),
-                    "this member has lost entries that the leader counts as stored here; \
-                     remove the member and add it again"
-                );
-            }
-            DropReason::ConflictsCommitted
-            | DropReason::JointConsensus
-            | DropReason::InvalidConfChange
+            DropReason::JointConsensus | DropReason::InvalidConfChange
                 if now >= self.conflict_quiet_until =>
             {
                 self.conflict_quiet_until = now + Duration::from_secs(10);

@@ -1,0 +1,97 @@
+//! Members that come back with an empty directory, or with an old copy of it.
+
+use std::{fs, path::Path, process::Command};
+
+use kvstore::pb::etcdserverpb::{MemberAddRequest, MemberAddResponse};
+use serde_json::Value;
+
+use crate::{
+    cluster::{Cluster, leader_first},
+    member::{MemberProcess, SERVING, command, eventually, refusal, url},
+};
+
+/// The command of a member whose flags name itself and those before it, as kubeadm writes them.
+fn grown(cluster: &Cluster, at: usize) -> Command {
+    let list = cluster.list();
+    let list: Vec<&str> = list.split(',').take(at + 1).collect();
+    let state = if at == 0 { "new" } else { "existing" };
+    let mut command = command(&format!("n{at}"), &cluster.path(at), cluster.ports[at]);
+    command.args(["--initial-cluster", &list.join(",")]);
+    command.args(["--initial-cluster-state", state]);
+    command
+}
+
+/// Starts the first member, and adds the others one by one.
+fn grow(cluster: &Cluster) -> Vec<MemberProcess> {
+    let mut members: Vec<MemberProcess> = Vec::new();
+    for (at, ports) in cluster.ports.iter().enumerate() {
+        if let Some(first) = members.first() {
+            eventually("added", || {
+                let request = MemberAddRequest {
+                    peer_urls: vec![url(ports.peer)],
+                    is_learner: false,
+                };
+                let method = "/etcdserverpb.Cluster/MemberAdd";
+                first.call::<_, MemberAddResponse>(method, request).is_ok()
+            });
+        }
+        let mut member = MemberProcess::spawn(grown(cluster, at), *ports);
+        member.until(SERVING);
+        members.push(member);
+    }
+    members
+}
+
+fn assert_names_the_way_out(reason: &str) {
+    assert!(reason.contains("this member has lost data"), "{reason}");
+    assert!(reason.contains("etcdctl member remove"), "{reason}");
+}
+
+fn wiped_first_member_stays_down(size: usize) {
+    let cluster = Cluster::new(size, &[]);
+    let mut members = grow(&cluster);
+    assert_eq!(members[0].terminate().code(), Some(0));
+    fs::remove_dir_all(cluster.path(0)).unwrap();
+    assert_names_the_way_out(&refusal(grown(&cluster, 0)));
+
+    // No other member tells it this time.
+    drop(members);
+    let (log, code) = MemberProcess::spawn(grown(&cluster, 0), cluster.ports[0]).end();
+    let serves = |line: &Value| line["msg"] == SERVING;
+    assert!(code == Some(1) && !log.iter().any(serves), "{log:#?}");
+    assert_names_the_way_out(log.last().unwrap()["error"].as_str().unwrap());
+}
+
+#[test]
+fn a_wiped_first_member_does_not_found_a_second_cluster() {
+    wiped_first_member_stays_down(3);
+}
+
+#[test]
+fn a_wiped_first_member_notices_a_cluster_without_a_leader() {
+    wiped_first_member_stays_down(2);
+}
+
+fn copy(from: &Path, to: &Path) {
+    let copied = Command::new("cp").arg("-a").arg(from).arg(to).status();
+    assert!(copied.unwrap().success());
+}
+
+#[test]
+fn a_member_on_an_old_copy_of_its_directory_ends() {
+    let cluster = Cluster::new(3, &["--unsafe-wal-segment-bytes=65536"]);
+    let mut members = cluster.start();
+    leader_first(&mut members);
+    let mut follower = members.pop().unwrap();
+    let at = cluster.position(follower.ports);
+    let (path, old) = (cluster.path(at), cluster.path(9));
+    assert_eq!(follower.terminate().code(), Some(0));
+    copy(&path, &old);
+    follower = cluster.restart(at);
+    // The answer proves that the follower has the entry.
+    follower.put("key", "value").unwrap();
+    assert_eq!(follower.terminate().code(), Some(0));
+    fs::remove_dir_all(&path).unwrap();
+    fs::rename(&old, &path).unwrap();
+    assert_names_the_way_out(&refusal(cluster.command(at)));
+}

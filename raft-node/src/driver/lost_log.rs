@@ -1,0 +1,133 @@
+//! Signs that this member's log is not the one that the cluster knows: its directory was wiped, or an old copy was put back.
+//!
+//! Such a member has forgotten votes and acknowledgements. It could help to elect a leader that lacks committed entries,
+//! or lead a second cluster. Invariant: after the first sign, raft handles no further message.
+
+use transport_core::{
+    MemberId,
+    raftpb::{Message, MessageType},
+};
+
+use super::Driver;
+use crate::admit::DropReason;
+
+impl Driver {
+    /// Ends the node if a message proves that the log is lost. `verdict` is that of the rules for messages.
+    pub(super) fn notice_lost_log(
+        &mut self,
+        message: &Message,
+        verdict: Result<MessageType, DropReason>,
+    ) {
+        if let Some(sign) = self.sign_of_lost_log(message, verdict) {
+            self.log_lost = true;
+            self.fatal(format!("this member has lost data: {sign}"));
+        }
+    }
+
+    /// How a message proves that the log is lost, if it does.
+    pub(super) fn sign_of_lost_log(
+        &self,
+        message: &Message,
+        verdict: Result<MessageType, DropReason>,
+    ) -> Option<String> {
+        let from = MemberId(message.from);
+        Some(match verdict {
+            Err(DropReason::LogLost) => format!(
+                "leader {from} counts entry {} as stored here, but the log ends at {}",
+                message.commit,
+                self.raw.raft.raft_log.last_index()
+            ),
+            Err(DropReason::ConflictsCommitted) => {
+                format!("leader {from} has other entries than those that are committed here")
+            }
+            Ok(MessageType::Append | MessageType::Heartbeat | MessageType::Snapshot)
+                if self.excludes_leader_in(message.term) =>
+            {
+                format!("{from} also leads this cluster, in term {}", message.term)
+            }
+            _ => return None,
+        })
+    }
+
+    /// Whether no other member can lead in `term`. A term has one leader, and the only voter has no successor.
+    fn excludes_leader_in(&self, term: u64) -> bool {
+        let raft = &self.raw.raft;
+        let is_alone = || {
+            self.configuration.voters == [self.id.0]
+                && !raft.has_pending_conf()
+                && raft.commit_to_current_term()
+        };
+        self.is_leader() && (term == raft.term || (term > raft.term && is_alone()))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::driver::harness::{Harness, append, from};
+
+    fn heartbeat(term: u64, commit: u64) -> Message {
+        Message {
+            commit,
+            ..from(2, MessageType::Heartbeat, term)
+        }
+    }
+
+    /// Why the node ends after this message, if it does.
+    fn end_after(mut harness: Harness, message: Message) -> Option<String> {
+        harness.driver.message(harness.now, message);
+        let fatal = harness.driver.settle(harness.now).fatal;
+        assert_eq!(harness.driver.status().log_lost, fatal.is_some());
+        fatal
+    }
+
+    fn alone() -> Harness {
+        let mut harness = Harness::new(1);
+        harness.tick();
+        harness.persist();
+        harness.apply();
+        assert!(harness.driver.is_leader());
+        harness
+    }
+
+    #[test]
+    fn a_member_ends_if_the_leader_counts_on_entries_that_it_lacks() {
+        assert_eq!(end_after(Harness::new(3), heartbeat(2, 1)), None);
+        let reason = end_after(Harness::new(3), heartbeat(2, 9)).expect("the end");
+        assert!(reason.ends_with("counts entry 9 as stored here, but the log ends at 1"));
+    }
+
+    #[test]
+    fn a_member_ends_if_the_leader_contradicts_its_committed_entries() {
+        assert!(end_after(Harness::new(3), append(2, 1, 2, 1)).is_some());
+    }
+
+    #[test]
+    fn the_only_voter_ends_if_another_member_leads_too() {
+        let term = alone().driver.status().term;
+        assert_eq!(end_after(alone(), heartbeat(term - 1, 0)), None, "late");
+        assert!(end_after(alone(), heartbeat(term, 0)).is_some());
+        assert!(end_after(alone(), heartbeat(term + 3, 0)).is_some());
+    }
+
+    #[test]
+    fn a_leader_of_several_ends_only_for_a_second_leader_in_its_term() {
+        let leader = || Harness::new(3).lead();
+        let term = leader().driver.status().term;
+        assert_eq!(end_after(leader(), heartbeat(term + 1, 0)), None);
+        assert!(end_after(leader(), heartbeat(term, 0)).is_some());
+    }
+
+    #[test]
+    fn a_member_that_has_lost_its_log_does_not_vote() {
+        let mut harness = Harness::new(3);
+        harness.driver.message(harness.now, heartbeat(2, 9));
+        let request = Message {
+            index: 1,
+            log_term: 1,
+            ..from(3, MessageType::RequestVote, 5)
+        };
+        harness.driver.message(harness.now, request);
+        assert_eq!(harness.driver.raw.raft.vote, 0);
+    }
+}
