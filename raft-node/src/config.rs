@@ -53,7 +53,8 @@ pub struct NodeConfig {
     pub catch_up_entries: u64,
     /// Bytes of such entries.
     pub catch_up_bytes: u64,
-    /// How long a disk write of the leader may take before it transfers leadership.
+    /// A write of the log that takes longer is a [trouble](crate::Trouble). A member with a trouble is
+    /// [behind](crate::Health::Behind) once it has lacked a committed entry for as long.
     pub disk_stall_max: Duration,
     /// How long a proposal waits for a leader, and a read for its index.
     pub request_timeout: Duration,
@@ -94,7 +95,7 @@ impl NodeConfig {
             snapshot_bytes: 128 * MIB as u64,
             catch_up_entries: 5_000,
             catch_up_bytes: 64 * MIB as u64,
-            disk_stall_max: Duration::from_secs(2),
+            disk_stall_max: Duration::from_secs(1),
             request_timeout: Duration::from_secs(7),
             read_retry: Duration::from_millis(500),
             commit_delay: Duration::from_millis(2),

@@ -11,16 +11,17 @@
 mod change_tests;
 mod changes;
 mod commits;
-mod disk_stall;
 mod election;
 #[cfg(test)]
 mod fuzz_tests;
+mod hand_over;
 #[cfg(test)]
 mod harness;
 mod inbound;
 mod jobs;
 pub(crate) mod logger;
 mod lost_log;
+mod monitor;
 mod proposals;
 mod read_index;
 mod ready;
@@ -48,17 +49,18 @@ use transport_core::{
 use self::{
     changes::Changes,
     commits::Commits,
-    disk_stall::StallPolicy,
     election::Election,
+    hand_over::HandOvers,
     inbound::DeferredTimeoutNow,
     jobs::{Ballot, Jobs},
+    monitor::{Facts, Monitor},
     proposals::{Appended, Forwarded, ProposalQueue},
     read_index::ReadIndex,
     send::Heartbeats,
     snapshots::Snapshots,
 };
 use crate::{
-    Leadership, NodeConfig, ProposeError, ReadError, Role, Status, TransferError,
+    Health, Leadership, NodeConfig, ProposeError, ReadError, Role, Status, TransferError, Trouble,
     admit::DropReason,
     conf_change,
     exchange::{ApplyTask, Event, FileTask, WalTask},
@@ -82,6 +84,7 @@ pub(crate) struct Effects {
     pub confirmed_reads: Vec<(u64, u64)>,
     pub failed_reads: Vec<(u64, ReadError)>,
     pub leadership: Option<Leadership>,
+    pub health: Option<Health>,
     /// Why the node cannot continue.
     pub fatal: Option<String>,
 }
@@ -104,7 +107,8 @@ pub(crate) struct Driver {
     commits: Commits,
     changes: Changes,
     jobs: Jobs,
-    stall_policy: StallPolicy,
+    monitor: Monitor,
+    hand_overs: HandOvers,
     snapshots: Snapshots,
     /// Number of the last Ready.
     number: u64,
@@ -121,6 +125,8 @@ pub(crate) struct Driver {
     /// The last entry published by the state machine. While a snapshot is being installed, raft's applied index is
     /// higher.
     published: u64,
+    /// The highest commit index that a leader has told. raft's own never passes the end of the log here.
+    leaders_commit: u64,
     /// Size of the committed entries that are not applied yet.
     unapplied_bytes: usize,
     leadership: Leadership,
@@ -171,7 +177,8 @@ impl Driver {
             commits: Commits::default(),
             changes: Changes::default(),
             jobs: Jobs::default(),
-            stall_policy: StallPolicy::new(config.disk_stall_max),
+            monitor: Monitor::new(&config),
+            hand_overs: HandOvers::default(),
             snapshots,
             number: 0,
             lazy_state: None,
@@ -181,6 +188,7 @@ impl Driver {
             configuration,
             deferred_timeout_now: None,
             published: applied,
+            leaders_commit: 0,
             unapplied_bytes: 0,
             leadership: Leadership::default(),
             unannounced: false,
@@ -219,8 +227,8 @@ impl Driver {
         self.election.settle(&mut self.raw.raft);
     }
 
-    /// Advances raft's clock by one tick. `disk_is_full` says whether the log or the state machine waits for space.
-    pub fn tick(&mut self, now: Duration, disk_is_full: bool) {
+    /// Advances raft's clock by one tick. `reported` is a trouble that another thread or the owner has found.
+    pub fn tick(&mut self, now: Duration, reported: Option<Trouble>) {
         if self.is_leader() || self.may_campaign() {
             self.election.advance_alone(&mut self.raw.raft);
             self.raw.tick();
@@ -230,16 +238,17 @@ impl Driver {
             // or this member would refuse its vote to others.
             self.raw.raft.election_elapsed += 1;
         }
-        self.watch_disk(now, disk_is_full);
+        self.check_health(reported);
+        self.hand_over(now);
         self.notice_backlog();
         self.expire(now);
-        self.flush_lazy_state(now);
+        self.flush_lazy_state();
         self.tick_snapshots(now);
     }
 
     /// Returns the remaining writes when the node stops.
-    pub fn stop(&mut self, now: Duration) -> Effects {
-        self.write_lazy_state(now);
+    pub fn stop(&mut self) -> Effects {
+        self.write_lazy_state();
         mem::take(&mut self.effects)
     }
 
@@ -273,35 +282,19 @@ impl Driver {
         Ok(())
     }
 
-    /// Transfers leadership if the disk is full or has not finished a write for too long.
-    fn watch_disk(&mut self, now: Duration, is_full: bool) {
-        let since = self.jobs.oldest_sync();
-        if !self.is_leader() || (since.is_none() && !is_full) {
-            self.stall_policy.disk_advanced();
-            return;
-        }
-        let stalled = now.saturating_sub(since.unwrap_or(now));
-        let raft = &self.raw.raft;
-        // Without a write in progress, only the state machine lacks space.
-        let log = &raft.raft_log;
-        let enough = since.map_or(log.last_index(), |_| log.persisted + 1);
-        let enough = is_full.then_some(enough);
-        let voters = raft.prs().conf().voters();
-        let followers = raft
-            .prs()
-            .iter()
-            .filter(|(id, p)| **id != raft.id && p.recent_active && voters.contains(**id))
-            .map(|(id, p)| (*id, p.matched));
-        let successor = self.stall_policy.successor(now, stalled, enough, followers);
-        if let Some(successor) = successor.filter(|_| raft.lead_transferee.is_none()) {
-            tracing::warn!(
-                local_member_id = %self.id,
-                transferee = %MemberId(successor),
-                stalled = ?stalled,
-                is_full,
-                "the disk has stalled or is full; transferring leadership"
-            );
-            self.raw.transfer_leader(successor);
+    /// Reports a change of this member's health.
+    fn check_health(&mut self, reported: Option<Trouble>) {
+        let changed = self.monitor.tick(Facts {
+            reported,
+            syncing: self.jobs.oldest_sync(),
+            committed: self.leaders_commit.max(self.raw.raft.raft_log.committed),
+            applied: self.published,
+            has_leader: self.leader().is_some(),
+        });
+        if let Some(health) = changed {
+            logger::health(self.id, health);
+            self.metrics.show(health);
+            self.effects.health = changed;
         }
     }
 
@@ -349,9 +342,9 @@ impl Driver {
         (leader != raft::INVALID_ID).then_some(MemberId(leader))
     }
 
-    /// Whether the state machine is too far behind for new proposals.
+    /// Whether the state machine or its snapshots are too far behind for new entries.
     pub fn is_backlogged(&self) -> bool {
-        self.unapplied_bytes > self.config.apply_backlog_bytes_max
+        self.unapplied_bytes > self.config.apply_backlog_bytes_max || self.snapshot_is_overdue()
     }
 
     /// At a leader, the index up to which each member's log matches; otherwise empty.

@@ -2,6 +2,8 @@
 
 use transport_core::MemberId;
 
+use crate::Trouble;
+
 /// Why a proposal has no result. Each variant says whether the entry may still be applied. That is also open after
 /// the caller drops the future, for example at a deadline.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -17,8 +19,11 @@ pub enum ProposeError {
     #[error("unknown kind of configuration change: {0}")]
     InvalidConfChange(i32),
     /// The disk of this member is full. The entry may still be applied.
-    #[error("no space left on the disk of this member")]
+    #[error("{}", Trouble::DiskFull)]
     DiskFull,
+    /// This member is [behind](crate::Health::Behind) for another reason than a full disk. The entry may still be applied.
+    #[error("{0}")]
+    Behind(Trouble),
     /// Another configuration change is not applied yet. This one was never proposed.
     #[error("another configuration change is in progress")]
     ConfChangePending,
@@ -45,6 +50,15 @@ pub enum ProposeError {
     Stopped,
 }
 
+impl From<Trouble> for ProposeError {
+    fn from(trouble: Trouble) -> Self {
+        match trouble {
+            Trouble::DiskFull => ProposeError::DiskFull,
+            other => ProposeError::Behind(other),
+        }
+    }
+}
+
 /// Why a linearizable read got no index. The read can be repeated.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
@@ -52,6 +66,9 @@ pub enum ReadError {
     /// No leader confirmed an index in time.
     #[error("no leader confirmed the read in time")]
     Timeout,
+    /// This member is [behind](crate::Health::Behind).
+    #[error("{0}")]
+    Behind(Trouble),
     /// Too many reads are waiting.
     #[error("too many requests")]
     TooManyRequests,

@@ -13,7 +13,7 @@
 //!
 //! * Nothing is acknowledged before it is durable: no proposal to a client, no entry to a leader, no vote.
 //! * Raft never waits for the disk or the state machine. Ticks, heartbeats and step-down continue while either stalls.
-//!   A leader with a stalled disk hands leadership over.
+//!   A member that falls behind says so in its [`Health`], and hands leadership over.
 //! * Every queue has a bound in [`NodeConfig`].
 //! * This crate does not know what an entry means, and speaks no HTTP.
 
@@ -34,6 +34,7 @@ mod driver;
 mod durable_log;
 mod error;
 mod exchange;
+mod health;
 mod inbox;
 mod log;
 mod lone_writes;
@@ -60,6 +61,7 @@ mod yielding;
 pub use config::NodeConfig;
 pub use durable_log::{DurableLog, DurableLogError, DurableLogOptions};
 pub use error::{ProposeError, ReadError, SnapshotError, StepError, TransferError};
+pub use health::{Health, Trouble};
 pub use lone_writes::lend_thread;
 pub use node::Node;
 pub use recovery::StartError;

@@ -2,7 +2,7 @@
 
 use transport_core::metrics::{Counter, Gauge, Kind, SharedRecorder};
 
-use crate::admit::DropReason;
+use crate::{Health, Trouble, admit::DropReason};
 
 /// Metric handles of a node, resolved once.
 pub(crate) struct Metrics {
@@ -17,6 +17,8 @@ pub(crate) struct Metrics {
     pub read_indexes_failed: Counter,
     pub slow_read_indexes: Counter,
     pub snapshot_applying: Gauge,
+    behind: Gauge,
+    troubles: [Gauge; Trouble::ALL.len()],
     dropped: [Counter; DropReason::ALL.len()],
 }
 
@@ -38,7 +40,10 @@ impl Metrics {
         let dropped = "raft_node_messages_dropped_total";
         let text = "Received messages that were not handed to raft, by reason.";
         recorder.describe(Kind::Counter, dropped, text);
-        Metrics {
+        let trouble = "raft_node_trouble";
+        let text = "1 while this member has a trouble of this cause, 0 otherwise.";
+        recorder.describe(Kind::Gauge, trouble, text);
+        let metrics = Metrics {
             has_leader: gauge(
                 "etcd_server_has_leader",
                 "1 while a leader is known, 0 otherwise.",
@@ -83,8 +88,24 @@ impl Metrics {
                 "etcd_server_snapshot_apply_in_progress_total",
                 "1 while a received snapshot is being installed.",
             ),
+            behind: gauge(
+                "raft_node_behind",
+                "1 while a trouble keeps this member behind what is committed, 0 otherwise.",
+            ),
+            troubles: Trouble::ALL
+                .map(|cause| recorder.gauge(trouble, &[("cause", cause.as_str())])),
             dropped: DropReason::ALL
                 .map(|reason| recorder.counter(dropped, &[("reason", reason.as_str())])),
+        };
+        metrics.show(Health::Well);
+        metrics
+    }
+
+    /// Sets the gauges of this member's health.
+    pub fn show(&self, health: Health) {
+        self.behind.set(f64::from(health.behind().is_some()));
+        for (gauge, cause) in self.troubles.iter().zip(Trouble::ALL) {
+            gauge.set(f64::from(health.trouble() == Some(cause)));
         }
     }
 
@@ -149,7 +170,9 @@ mod tests {
             ("etcd_server_read_indexes_failed_total", 'c'),
             ("etcd_server_slow_read_indexes_total", 'c'),
             ("etcd_server_snapshot_apply_in_progress_total", 'g'),
+            ("raft_node_behind", 'g'),
             ("raft_node_messages_dropped_total", 'c'),
+            ("raft_node_trouble", 'g'),
         ]
         .map(|(name, kind)| (name.into(), kind))
         .into();

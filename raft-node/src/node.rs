@@ -21,11 +21,11 @@ use transport_core::{
 };
 
 use crate::{
-    DurableLog, Leadership, NodeConfig, ProposeError, ReadError, StartError, StateMachine, Status,
-    StepError, TransferError, Transport,
+    DurableLog, Health, Leadership, NodeConfig, ProposeError, ReadError, StartError, StateMachine,
+    Status, StepError, TransferError, Transport, Trouble,
     exchange::{Event, Proposal},
     metrics::Metrics,
-    shared::Shared,
+    shared::{Shared, Space},
     start::assemble,
     threads::{self, Running},
     waiters::ReadWaiter,
@@ -89,10 +89,18 @@ impl<R: Send + 'static> Node<R> {
     /// Waits for a leader if there is none, as etcd does. The caller should set a deadline. After that, the entry may
     /// still be applied.
     pub async fn propose(&self, id: u64, data: Bytes) -> Result<R, ProposeError> {
-        self.submit(id, EntryType::Normal, data, None).await
+        self.submit(id, EntryType::Normal, data, None, Space::Needed)
+            .await
     }
 
-    /// As [`propose`](Node::propose), but only if this member leads in `term`; otherwise it fails with
+    /// As [`propose`](Node::propose), for an entry that does not make the state larger, such as a deletion. It is taken on
+    /// a [full disk](Node::disk_is_full), too, as long as the log has space.
+    pub async fn propose_on_full_disk(&self, id: u64, data: Bytes) -> Result<R, ProposeError> {
+        self.submit(id, EntryType::Normal, data, None, Space::NotNeeded)
+            .await
+    }
+
+    /// As [`propose_on_full_disk`](Node::propose_on_full_disk), but only if this member leads in `term`; otherwise it fails with
     /// [`ProposeError::TermOver`]. For decisions that a new leader may take differently, such as the end of a lease.
     pub async fn propose_in_term(
         &self,
@@ -100,7 +108,8 @@ impl<R: Send + 'static> Node<R> {
         data: Bytes,
         term: u64,
     ) -> Result<R, ProposeError> {
-        self.submit(id, EntryType::Normal, data, Some(term)).await
+        self.submit(id, EntryType::Normal, data, Some(term), Space::NotNeeded)
+            .await
     }
 
     /// Proposes a configuration change, with the change's own id as request id; see [`propose`](Node::propose).
@@ -112,8 +121,14 @@ impl<R: Send + 'static> Node<R> {
             return Err(ProposeError::InvalidConfChange(change.change_type));
         }
         let data = change.encode_gogo();
-        self.submit(change.id, EntryType::ConfChange, data, None)
-            .await
+        self.submit(
+            change.id,
+            EntryType::ConfChange,
+            data,
+            None,
+            Space::NotNeeded,
+        )
+        .await
     }
 
     async fn submit(
@@ -122,9 +137,10 @@ impl<R: Send + 'static> Node<R> {
         kind: EntryType,
         data: Bytes,
         term: Option<u64>,
+        space: Space,
     ) -> Result<R, ProposeError> {
         let shared = &self.inner.shared;
-        shared.admits_proposals()?;
+        shared.admits_proposals(space)?;
         let full = || ProposeError::TooManyRequests;
         let _seat = shared.proposals.take(1).ok_or_else(full)?;
         // An empty entry also needs space.
@@ -149,10 +165,23 @@ impl<R: Send + 'static> Node<R> {
     /// here on return, so a read of the local state is linearizable. Concurrent calls share a request to the leader.
     /// After an error, the call can be repeated.
     pub async fn read_index(&self) -> Result<u64, ReadError> {
+        if let Some(trouble) = self.inner.shared.behind() {
+            return Err(ReadError::Behind(trouble));
+        }
         self.wait(|shared, reader| shared.inbox.read(reader)).await
     }
 
-    /// Waits until `index` is applied and visible to readers.
+    /// Returns when a majority has confirmed the leader since this call began. It waits for no disk and not for the state
+    /// machine, so the local state may be older.
+    pub async fn confirm_leader(&self) -> Result<(), ReadError> {
+        let confirmed = self.wait(|shared, mut reader| {
+            reader.needs_state = false;
+            shared.inbox.read(reader);
+        });
+        confirmed.await.map(drop)
+    }
+
+    /// Waits until `index` is applied and visible to readers. Fails if this member is [behind](Health::Behind).
     pub async fn wait_applied(&self, index: u64) -> Result<(), ReadError> {
         let applied = self.wait(|shared, reader| shared.when_applied(index, vec![reader]));
         applied.await.map(|_| ())
@@ -218,17 +247,27 @@ impl<R: Send + 'static> Node<R> {
         self.event(Event::SnapshotReport { to: id, ok });
     }
 
-    /// Whether the disk of this member is full. Proposals at this member then fail at once, and a leader hands over to a
-    /// member with space. Everything continues when there is space again.
+    /// The health of this member and its changes. It is at most a tick old.
+    pub fn health(&self) -> watch::Receiver<Health> {
+        self.inner.shared.health.subscribe()
+    }
+
+    /// Whether the disk of this member is full. [`propose`](Node::propose) then fails at once. Everything continues when
+    /// there is space again.
     pub fn disk_is_full(&self) -> bool {
         self.inner.shared.disk_is_full()
     }
 
-    /// Reports whether the state machine waits for free space on the disk. The node notices a full disk of the log by
+    /// Reports a trouble of the state machine's disk, or its end. The node watches the log and its snapshot files by
     /// itself.
+    pub fn report_trouble(&self, trouble: Option<Trouble>) {
+        let reported = &self.inner.shared.numbers.machine_trouble;
+        reported.store(Trouble::encode(trouble), Ordering::Relaxed);
+    }
+
+    /// As [`report_trouble`](Node::report_trouble), for a state machine that only notices a full disk.
     pub fn report_full_disk(&self, is_full: bool) {
-        let machine_is_full = &self.inner.shared.numbers.machine_is_full;
-        machine_is_full.store(is_full, Ordering::Relaxed);
+        self.report_trouble(is_full.then_some(Trouble::DiskFull));
     }
 
     /// Requests a snapshot that contains `index`. It is taken as soon as the state machine has made that entry

@@ -106,8 +106,8 @@ impl<R> RaftLoop<R> {
     }
 
     /// Passes the remaining writes to the WAL loop.
-    pub fn stop(&mut self, now: Duration) {
-        let mut last = self.driver.stop(now);
+    pub fn stop(&mut self) {
+        let mut last = self.driver.stop();
         self.outputs.wal.push_all(&mut last.wal);
     }
 
@@ -131,13 +131,17 @@ impl<R> RaftLoop<R> {
 
     fn tick(&mut self, now: Duration) {
         let shared = self.shutdown.shared();
-        self.driver.tick(now, shared.disk_is_full());
+        self.driver.tick(now, shared.reported_trouble());
         *shared.progress.lock() = self.driver.progress();
         shared.forget_readers_that_gave_up();
         for readers in self.tickets.values_mut() {
             readers.retain(ReadWaiter::is_waiting);
         }
         self.settle(now);
+        // At each tick, because a caller may have been admitted just before the change.
+        if let Some(trouble) = self.shared().behind() {
+            self.shared().send_callers_away(trouble);
+        }
     }
 
     /// Lets raft work, and carries out the effects.
@@ -179,6 +183,9 @@ impl<R> RaftLoop<R> {
         if let Some(leadership) = effects.leadership {
             *shared.progress.lock() = self.driver.progress();
             shared.leadership.send_replace(leadership);
+        }
+        if let Some(health) = effects.health {
+            shared.set_health(health);
         }
         if let Some(reason) = effects.fatal {
             shared.fatal(reason);

@@ -16,7 +16,7 @@ use tokio::sync::watch;
 use transport_core::MemberId;
 
 use crate::{
-    Leadership, NodeConfig, ProposeError, Role, Status,
+    Health, Leadership, NodeConfig, ProposeError, ReadError, Role, Status, Trouble,
     backpressure::Budget,
     inbox::Inbox,
     lone_writes::LoneWrites,
@@ -28,6 +28,14 @@ use crate::{
 /// Entries in progress for one request: one at a leader; at a follower also the next one, which arrived with the commit
 /// index.
 pub(crate) const CALM_UNAPPLIED_MAX: usize = 2;
+
+/// Whether a proposal makes the state larger.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Space {
+    Needed,
+    /// It only needs space in the log.
+    NotNeeded,
+}
 
 pub(crate) struct Shared<R> {
     pub id: MemberId,
@@ -41,6 +49,7 @@ pub(crate) struct Shared<R> {
     pub proposals: Budget,
     pub reads: Budget,
     pub leadership: watch::Sender<Leadership>,
+    pub health: watch::Sender<Health>,
     pub progress: Mutex<Vec<(MemberId, u64)>>,
     /// See [`NodeConfig::commit_gap_max`].
     commit_gap_max: u64,
@@ -64,8 +73,12 @@ pub(crate) struct Numbers {
     pub backlogged: AtomicBool,
     /// Whether the log waits for free space. Written by the WAL thread.
     pub log_is_full: AtomicBool,
-    /// Whether the state machine waits for free space; see [`Node::report_full_disk`](crate::Node::report_full_disk).
-    pub machine_is_full: AtomicBool,
+    /// Whether the last `.snap` file found no space. Written by the thread for snapshot files.
+    pub snapshot_is_full: AtomicBool,
+    /// The state machine's trouble, encoded; see [`Node::report_trouble`](crate::Node::report_trouble).
+    pub machine_trouble: AtomicU8,
+    /// The trouble that keeps this member behind, encoded. Each request reads it, so it takes no lock.
+    behind: AtomicU8,
 }
 
 impl<R> Shared<R> {
@@ -82,6 +95,7 @@ impl<R> Shared<R> {
             proposals: Budget::new(config.proposals_max),
             reads: Budget::new(config.reads_max),
             leadership: watch::Sender::new(Leadership::default()),
+            health: watch::Sender::new(Health::Well),
             progress: Mutex::default(),
             commit_gap_max: config.commit_gap_max,
             applied_waits: Mutex::new(Some(BTreeMap::new())),
@@ -111,20 +125,42 @@ impl<R> Shared<R> {
         }
     }
 
-    /// Whether the log or the state machine waits for free space.
-    pub fn disk_is_full(&self) -> bool {
+    /// The trouble that the threads or the owner have reported.
+    pub fn reported_trouble(&self) -> Option<Trouble> {
         let numbers = &self.numbers;
-        numbers.log_is_full.load(Ordering::Relaxed)
-            || numbers.machine_is_full.load(Ordering::Relaxed)
+        let is_full = numbers.log_is_full.load(Ordering::Relaxed)
+            || numbers.snapshot_is_full.load(Ordering::Relaxed);
+        let of_machine = Trouble::decode(numbers.machine_trouble.load(Ordering::Relaxed));
+        is_full.then_some(Trouble::DiskFull).or(of_machine)
     }
 
-    /// Whether this member takes proposals now. etcd: server/etcdserver/v3_server.go,
+    /// Whether the log, a snapshot file or the state machine waits for free space.
+    pub fn disk_is_full(&self) -> bool {
+        self.reported_trouble() == Some(Trouble::DiskFull)
+    }
+
+    pub fn set_health(&self, health: Health) {
+        let behind = Trouble::encode(health.behind());
+        self.numbers.behind.store(behind, Ordering::Relaxed);
+        self.health.send_replace(health);
+    }
+
+    /// The trouble that keeps this member behind, if one does.
+    pub fn behind(&self) -> Option<Trouble> {
+        Trouble::decode(self.numbers.behind.load(Ordering::Relaxed))
+    }
+
+    /// Whether this member takes a proposal now. etcd: server/etcdserver/v3_server.go,
     /// `processInternalRaftRequestOnce`.
-    pub fn admits_proposals(&self) -> Result<(), ProposeError> {
-        if self.disk_is_full() {
-            return Err(ProposeError::DiskFull);
-        }
+    pub fn admits_proposals(&self, space: Space) -> Result<(), ProposeError> {
         let numbers = &self.numbers;
+        let lacks_space = match space {
+            Space::Needed => self.disk_is_full(),
+            Space::NotNeeded => numbers.log_is_full.load(Ordering::Relaxed),
+        };
+        if let Some(trouble) = lacks_space.then_some(Trouble::DiskFull).or(self.behind()) {
+            return Err(trouble.into());
+        }
         let committed = numbers.committed.load(Ordering::Relaxed);
         let applied = numbers.applied.load(Ordering::Relaxed);
         let behind = committed.saturating_sub(applied) > self.commit_gap_max;
@@ -150,8 +186,11 @@ impl<R> Shared<R> {
     }
 
     /// Answers the readers with `index` as soon as that is applied.
-    pub fn when_applied(&self, index: u64, waiters: Vec<ReadWaiter>) {
+    pub fn when_applied(&self, index: u64, mut waiters: Vec<ReadWaiter>) {
         if self.numbers.applied.load(Ordering::Acquire) < index {
+            for waiter in waiters.extract_if(.., |waiter| !waiter.needs_state) {
+                waiter.answer(Ok(index));
+            }
             let mut waits = self.applied_waits.lock();
             // Checked again under the lock: the apply thread raises the index first and then takes the lock.
             if self.numbers.applied.load(Ordering::Acquire) < index {
@@ -164,6 +203,19 @@ impl<R> Shared<R> {
         }
         for waiter in waiters {
             waiter.answer(Ok(index));
+        }
+    }
+
+    /// Fails the callers that wait for the state machine, because this member is behind.
+    pub fn send_callers_away(&self, trouble: Trouble) {
+        self.waiters.fail_all(&trouble.into());
+        let readers = self.applied_waits.lock().as_mut().map(mem::take);
+        for reader in readers
+            .into_iter()
+            .flat_map(BTreeMap::into_values)
+            .flatten()
+        {
+            reader.answer(Err(ReadError::Behind(trouble)));
         }
     }
 
@@ -307,7 +359,11 @@ mod tests {
         ] {
             numbers.committed.store(committed, Ordering::Relaxed);
             numbers.backlogged.store(backlogged, Ordering::Relaxed);
-            assert_eq!(shared.admits_proposals(), verdict, "{committed}");
+            assert_eq!(
+                shared.admits_proposals(Space::Needed),
+                verdict,
+                "{committed}"
+            );
         }
     }
 }

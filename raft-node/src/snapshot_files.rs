@@ -1,11 +1,16 @@
 //! Writes `.snap` files of this member's own snapshots, and removes old ones.
 //!
-//! This takes several syncs, so it has a thread of its own and never delays a commit. A failure is only logged: the
-//! next start then takes longer. Invariant: the log records a snapshot only after its file is durable.
+//! This takes several syncs, so it has a thread of its own and never delays a commit. Without these files the log grows
+//! for ever. So a full disk is a trouble of the member, and another failure that lasts ends it.
+//!
+//! Invariant: the log records a snapshot only after its file is durable.
 
-use std::sync::Arc;
+use std::sync::{Arc, atomic::Ordering};
+
+use transport_core::raftpb::Snapshot;
 
 use crate::{
+    disk::is_full,
     exchange::{Event, FileTask},
     mailbox::Mailbox,
     shared::Shared,
@@ -13,6 +18,8 @@ use crate::{
 };
 
 const CANNOT_REMOVE: &str = "failed to remove old snapshot files; trying again later";
+/// Successive files that may fail for another reason than a full disk, such as a lack of file descriptors.
+const FAILURES_MAX: u32 = 30;
 
 /// Runs the tasks and reports to the raft loop.
 pub(crate) struct SnapshotFileLoop<R> {
@@ -20,6 +27,8 @@ pub(crate) struct SnapshotFileLoop<R> {
     pub mailbox: Arc<Mailbox<FileTask>>,
     pub snapshotter: Snapshotter,
     pub snapshots_max: usize,
+    /// Successive files that could not be written.
+    pub failures: u32,
 }
 
 impl<R> SnapshotFileLoop<R> {
@@ -30,12 +39,12 @@ impl<R> SnapshotFileLoop<R> {
         for task in tasks {
             match task {
                 FileTask::Save(snapshot) => {
-                    let saved = self.snapshotter.save(&snapshot);
-                    let written = saved.is_ok().then_some(snapshot);
-                    warn(saved, "failed to write a snapshot file; trying again later");
+                    let written = self.save(&snapshot).then_some(snapshot);
                     self.shared.inbox.event(Event::SnapshotFile(written));
                 }
                 FileTask::Release(index) => {
+                    // A snapshot from the leader makes the failed file needless.
+                    self.report_full_disk(false);
                     let released = self.snapshotter.release_dbs(index);
                     warn(released, CANNOT_REMOVE);
                 }
@@ -45,6 +54,30 @@ impl<R> SnapshotFileLoop<R> {
                 }
             }
         }
+    }
+
+    /// Writes a file. Returns whether it is durable.
+    fn save(&mut self, snapshot: &Snapshot) -> bool {
+        let Err(error) = self.snapshotter.save(snapshot) else {
+            self.failures = 0;
+            self.report_full_disk(false);
+            return true;
+        };
+        let lacks_space = matches!(&error, SnapError::Io { source, .. } if is_full(source));
+        if self.failures == 0 {
+            tracing::warn!(%error, "failed to write a snapshot file; trying again later");
+        }
+        self.report_full_disk(lacks_space);
+        self.failures = if lacks_space { 1 } else { self.failures + 1 };
+        if self.failures > FAILURES_MAX {
+            self.shared.fatal(error);
+        }
+        false
+    }
+
+    fn report_full_disk(&self, is_full: bool) {
+        let snapshot_is_full = &self.shared.numbers.snapshot_is_full;
+        snapshot_is_full.store(is_full, Ordering::Relaxed);
     }
 }
 

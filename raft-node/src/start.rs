@@ -83,6 +83,7 @@ pub(crate) fn assemble<S: StateMachine, T: Transport<S::Image>>(
             mailbox: outputs.files.clone(),
             snapshotter,
             snapshots_max: storage.snapshots_max,
+            failures: 0,
         },
         raft: RaftLoop::new(shutdown.clone(), driver, outputs, tick, now),
         shutdown,

@@ -183,5 +183,5 @@ async fn run<R>(mut raft: RaftLoop<R>) {
             timer.as_mut().reset(due);
         }
     }
-    raft.stop(epoch.elapsed());
+    raft.stop();
 }

@@ -84,6 +84,8 @@ impl<R> Drop for Registered<'_, R> {
 /// A caller that waits for an index.
 pub(crate) struct ReadWaiter {
     answer: oneshot::Sender<Result<u64, ReadError>>,
+    /// Whether the caller also waits until the index is applied.
+    pub needs_state: bool,
     /// Its share of the budget for reads.
     _reservation: Reservation,
 }
@@ -93,6 +95,7 @@ impl ReadWaiter {
         let (answer, waiting) = oneshot::channel();
         let reader = ReadWaiter {
             answer,
+            needs_state: true,
             _reservation,
         };
         (reader, waiting)

@@ -93,7 +93,8 @@ const ROOMS: &[(&str, &str)] = &[
         snap
         wal conf_change metrics
         admit append_responses backpressure bootstrap config disk log mailbox state_machine status transport yielding
-        error",
+        error
+        health",
     ),
     (
         "transport-core/src",

@@ -21,7 +21,7 @@ pub(super) struct Harness {
     pub conf_states: Vec<ConfState>,
     pub files: Vec<FileTask>,
     pub durable: Arc<AtomicU64>,
-    pub disk_is_full: bool,
+    pub trouble: Option<Trouble>,
 }
 
 impl Harness {
@@ -75,7 +75,7 @@ impl Harness {
             conf_states: Vec::new(),
             files: Vec::new(),
             durable,
-            disk_is_full: false,
+            trouble: None,
         }
     }
 
@@ -101,7 +101,7 @@ impl Harness {
 
     pub fn tick(&mut self) {
         self.now += self.driver.config.tick;
-        self.driver.tick(self.now, self.disk_is_full);
+        self.driver.tick(self.now, self.trouble);
         self.settle();
     }
 

@@ -30,6 +30,7 @@ impl Driver {
     pub fn message(&mut self, now: Duration, message: Message) {
         let verdict = self.admit(&message);
         self.notice_lost_log(&message, verdict);
+        self.notice_commit(&message, verdict);
         match verdict {
             Ok(_) if self.log_lost => {}
             Ok(kind) => {
@@ -38,6 +39,22 @@ impl Driver {
                 self.step(now, kind, message);
             }
             Err(reason) => self.dropped(now, reason, &message),
+        }
+    }
+
+    /// Notices what the leader has committed, also if this member cannot take the entries.
+    fn notice_commit(&mut self, message: &Message, verdict: Result<MessageType, DropReason>) {
+        let committed = match verdict {
+            Ok(MessageType::Append) | Err(DropReason::ApplyBacklog | DropReason::WalBacklog)
+                if message.kind() == Some(MessageType::Append) =>
+            {
+                message.commit
+            }
+            Ok(MessageType::ReadIndexResponse) => message.index,
+            _ => return,
+        };
+        if message.term >= self.raw.raft.term {
+            self.leaders_commit = self.leaders_commit.max(committed);
         }
     }
 

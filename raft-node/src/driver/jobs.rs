@@ -2,7 +2,7 @@
 //!
 //! Invariant: the numbers of Readys ascend, and a Ready is durable only with all earlier ones.
 
-use std::{collections::VecDeque, time::Duration};
+use std::collections::VecDeque;
 
 use transport_core::raftpb::Snapshot;
 
@@ -13,8 +13,6 @@ struct InFlight {
     /// Number of its Ready.
     number: u64,
     sync: bool,
-    /// When the WAL loop got it.
-    since: Duration,
     /// Size of its entries.
     bytes: usize,
     /// A received snapshot, to be installed when durable.
@@ -65,14 +63,13 @@ pub(crate) struct Jobs {
 }
 
 impl Jobs {
-    pub fn add(&mut self, now: Duration, job: &Job) {
+    pub fn add(&mut self, job: &Job) {
         let sizes = job.entries.iter().map(|e| e.data.len() + ENTRY_BYTES);
         let bytes = sizes.sum();
         self.bytes += bytes;
         self.queue.push_back(InFlight {
             number: job.number,
             sync: job.sync,
-            since: now,
             bytes,
             snapshot: job.snapshot.clone(),
         });
@@ -92,9 +89,9 @@ impl Jobs {
         self.queue.front().map(|job| job.number)
     }
 
-    /// When the oldest write that needs a sync began.
-    pub fn oldest_sync(&self) -> Option<Duration> {
-        self.queue.iter().find(|job| job.sync).map(|job| job.since)
+    /// The oldest Ready that needs a sync.
+    pub fn oldest_sync(&self) -> Option<u64> {
+        self.queue.iter().find(|job| job.sync).map(|job| job.number)
     }
 
     pub fn is_empty(&self) -> bool {

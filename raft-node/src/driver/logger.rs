@@ -9,7 +9,20 @@ use raft::StateRole;
 use slog::{Drain, KV, Level, Logger, Never, OwnedKVList, Record, Serializer};
 use transport_core::MemberId;
 
-use crate::Leadership;
+use crate::{Health, Leadership};
+
+/// Logs a change of this member's health.
+pub(crate) fn health(id: MemberId, health: Health) {
+    match health {
+        Health::Well => tracing::info!(local_member_id = %id, "this member is well again"),
+        Health::Unwell(reason) => {
+            tracing::warn!(local_member_id = %id, %reason, "this member is unwell; it still answers reads");
+        }
+        Health::Behind(reason) => {
+            tracing::error!(local_member_id = %id, %reason, "this member cannot follow the cluster; it sends clients away");
+        }
+    }
+}
 
 /// Logs a change of this member's role or term, and of its leader.
 pub(crate) fn leadership(id: MemberId, role: StateRole, before: Leadership, now: Leadership) {

@@ -86,29 +86,29 @@ impl Driver {
             sync,
             messages,
         };
-        self.write(now, job);
+        self.write(job);
     }
 
-    fn write(&mut self, now: Duration, job: Job) {
-        self.jobs.add(now, &job);
+    fn write(&mut self, job: Job) {
+        self.jobs.add(&job);
         self.effects.wal.push(WalTask::Ready(job));
     }
 
     /// Writes the commit index if no other write took it along for a tick.
-    pub(super) fn flush_lazy_state(&mut self, now: Duration) {
+    pub(super) fn flush_lazy_state(&mut self) {
         if self.jobs.is_empty() {
-            self.write_lazy_state(now);
+            self.write_lazy_state();
         }
     }
 
-    pub(super) fn write_lazy_state(&mut self, now: Duration) {
+    pub(super) fn write_lazy_state(&mut self) {
         if let Some(hard_state) = self.lazy_state.take() {
             let job = Job {
                 number: self.number,
                 hard_state: Some(hard_state),
                 ..Job::default()
             };
-            self.write(now, job);
+            self.write(job);
         }
     }
 
@@ -141,7 +141,6 @@ impl Driver {
 
     /// The WAL thread has finished all Readys up to `number`.
     pub(super) fn persisted(&mut self, now: Duration, number: u64) {
-        self.stall_policy.disk_advanced();
         let snapshots = self.jobs.finish(number);
         let durable = self.durable();
         self.raw.on_persist_ready(durable);

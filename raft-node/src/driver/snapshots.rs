@@ -56,6 +56,8 @@ pub(crate) struct Snapshots {
     unsaved: usize,
     /// A snapshot that is newer than the durable state. Its file waits for it.
     early: Option<Box<Snapshot>>,
+    /// When the last `.snap` file could not be written; `None` once there is a newer snapshot.
+    failed_at: Option<Duration>,
     /// When old `.snap` files are removed; `None` if there is no new one.
     purge_at: Option<Duration>,
     /// The index up to which the state machine is durable; no `.snap` file is newer.
@@ -82,6 +84,7 @@ impl Snapshots {
             wanted: 0,
             unsaved: 0,
             early: None,
+            failed_at: None,
             purge_at: None,
             bytes: log.bytes() as u64,
             sending: HashMap::new(),
@@ -110,6 +113,7 @@ impl Snapshots {
             self.last = index;
             self.taken = self.taken.max(index);
             self.bytes = 0;
+            self.failed_at = None;
         }
     }
 
@@ -130,12 +134,20 @@ impl Driver {
                 .push(FileTask::Purge(self.snapshots.last));
         }
         let Snapshots { last, taken, .. } = self.snapshots;
-        if self.snapshots.unsaved == 0 && taken > last {
+        let pause = self.config.election_timeout();
+        let may_repeat = self.snapshots.failed_at.is_none_or(|at| now >= at + pause);
+        if self.snapshots.unsaved == 0 && taken > last && may_repeat {
             // It failed, and is tried again.
             self.snapshots.force(taken);
             self.snapshots.taken = last;
         }
         self.maybe_snapshot();
+    }
+
+    /// Whether the log must not grow any more, because no snapshot can be written.
+    pub(super) fn snapshot_is_overdue(&self) -> bool {
+        let bytes_max = self.config.snapshot_bytes.saturating_mul(2);
+        self.snapshots.failed_at.is_some() && self.raw.store().bytes() as u64 > bytes_max
     }
 
     /// Asks the state machine for a snapshot if enough entries were applied since the last one.
@@ -193,6 +205,7 @@ impl Driver {
 
     /// The `.snap` file is durable, and the log can record it.
     pub(super) fn snapshot_written(&mut self, now: Duration, snapshot: Option<Snapshot>) {
+        self.snapshots.failed_at = snapshot.is_none().then_some(now);
         let metadata = snapshot.and_then(|s| s.metadata).unwrap_or_default();
         if metadata.index <= self.snapshots.last {
             // Writing failed, or the leader has sent a newer snapshot.
@@ -200,7 +213,7 @@ impl Driver {
             return;
         }
         // A start ignores the record unless a hard state before it commits its index.
-        self.write_lazy_state(now);
+        self.write_lazy_state();
         self.effects.wal.push(WalTask::Snapshot(metadata.into()));
     }
 

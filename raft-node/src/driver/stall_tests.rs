@@ -146,76 +146,102 @@ fn a_deferred_timeout_now_expires_with_its_transfer() {
     assert_eq!(in_time.driver.status().role, Role::Candidate);
 }
 
-/// Runs a leader of three with a stalled disk, with one proposal per second. `acknowledges` returns the indexes that
-/// members 2 and 3 have reached at a given second. Returns the second and the target of each leadership transfer.
-fn transfers(seconds: u64, acknowledges: impl Fn(u64) -> [u64; 2]) -> Vec<(u64, u64)> {
-    let mut harness = Harness::new(3).lead();
-    let (first, term) = (
-        harness.driver.status().last_index,
-        harness.driver.status().term,
-    );
-    let started = harness.now;
+/// Runs a leader whose disk hangs in its only write. The members `working` store that entry; all answer heartbeats.
+/// Returns the tick and the target of each transfer of leadership.
+fn transfers(members: u64, working: &[u64], ticks: u64) -> Vec<(u64, u64)> {
+    let mut harness = Harness::new(members).lead();
+    harness.propose(1);
+    let Status {
+        term, last_index, ..
+    } = harness.driver.status();
+    for member in working {
+        harness.acknowledge(*member, last_index);
+    }
     let mut done = Vec::new();
-    let mut since = None;
-    for second in 0..seconds {
-        harness.propose(second);
-        for _ in 0..10 {
-            harness.tick();
-            harness.receive(from(2, MessageType::HeartbeatResponse, term));
-            harness.receive(from(3, MessageType::HeartbeatResponse, term));
-            if harness.driver.raw.raft.lead_transferee != since {
-                since = harness.driver.raw.raft.lead_transferee;
-                done.extend(since.map(|to| ((harness.now - started).as_secs(), to)));
-            }
+    for tick in 0..ticks {
+        harness.tick();
+        let calls = harness.sent(MessageType::TimeoutNow);
+        done.extend(calls.iter().map(|call| (tick, call.to)));
+        for member in 2..=members {
+            harness.receive(from(member, MessageType::HeartbeatResponse, term));
         }
-        for (member, index) in [2, 3].into_iter().zip(acknowledges(second)) {
-            let index = (first + index).min(harness.driver.status().last_index);
-            harness.acknowledge(member, index);
-        }
+        harness.sent.clear();
     }
     done
 }
 
 #[test]
-fn leadership_is_transferred_only_to_a_member_with_a_working_disk() {
-    assert_eq!(transfers(60, |_| [0, 0]), [], "all disks are slow");
-    let stopped = transfers(60, |second| [0, second.min(1)]);
-    assert_eq!(stopped, [], "the other disk stalls after one write");
-    let works = transfers(10, |second| [0, second]);
-    assert_eq!(works.first().map(|(_, to)| *to), Some(3));
+fn a_leader_whose_disk_hangs_hands_over_after_an_election_timeout_in_a_quiet_cluster() {
+    let done = transfers(3, &[2, 3], 13);
+    assert!(matches!(done[..], [(10..=11, 2..=3)]), "{done:?}");
+    let done = transfers(5, &[2, 3, 4], 13);
+    assert!(matches!(done[..], [(10..=11, 2..=4)]), "{done:?}");
 }
 
 #[test]
-fn a_leader_with_a_full_disk_hands_over_at_once_to_a_member_with_space() {
-    let mut harness = Harness::new(3).lead();
-    harness.propose(1);
-    harness.disk_is_full = true;
-    let term = harness.driver.status().term;
-    let tick = |harness: &mut Harness| {
-        harness.tick();
-        harness.receive(from(2, MessageType::HeartbeatResponse, term));
-        harness.receive(from(3, MessageType::HeartbeatResponse, term));
-        harness.sent(MessageType::TimeoutNow)
-    };
-    for _ in 0..50 {
-        assert_eq!(tick(&mut harness), [], "all disks are full");
-    }
-    harness.acknowledge(3, harness.driver.status().last_index);
-    let calls = tick(&mut harness);
-    assert_eq!(calls.iter().map(|m| m.to).collect::<Vec<_>>(), [3]);
+fn leadership_is_transferred_only_if_a_majority_works_without_the_leader() {
+    assert_eq!(transfers(3, &[], 600), [], "all disks hang");
+    assert_eq!(transfers(3, &[3], 600), [], "two of three hang");
+    assert_eq!(transfers(2, &[2], 600), [], "its own vote is needed");
 }
 
 #[test]
 fn failed_transfers_are_repeated_less_and_less_often() {
-    let at: Vec<u64> = transfers(300, |second| [0, second])
-        .into_iter()
-        .map(|(at, _)| at)
-        .collect();
-    assert!((3..=6).contains(&at.len()), "{at:?}");
-    let pauses: Vec<u64> = at.windows(2).map(|pair| pair[1] - pair[0]).collect();
-    assert!(pauses[0] >= 10, "{pauses:?}");
+    let done = transfers(3, &[2, 3], 1000);
+    let pauses: Vec<u64> = done.windows(2).map(|pair| pair[1].0 - pair[0].0).collect();
+    assert!((3..=6).contains(&pauses.len()), "{done:?}");
+    let doubles = |two: &[u64]| two[1] * 2 >= two[0] * 3;
     assert!(
-        pauses.windows(2).all(|two| two[1] * 2 >= two[0] * 3),
-        "{pauses:?}"
+        pauses[0] >= 20 && pauses.windows(2).all(doubles),
+        "{done:?}"
     );
+}
+
+#[test]
+fn a_leader_that_lacks_space_but_keeps_up_stays() {
+    let mut harness = Harness::new(3).lead();
+    harness.trouble = Some(Trouble::DiskFull);
+    let term = harness.driver.status().term;
+    for _ in 0..50 {
+        harness.tick();
+        harness.receive(from(2, MessageType::HeartbeatResponse, term));
+    }
+    let unwell = Health::Unwell(Trouble::DiskFull);
+    assert_eq!(harness.driver.monitor.health(), unwell);
+    assert_eq!(harness.sent(MessageType::TimeoutNow), []);
+}
+
+#[test]
+fn a_follower_knows_that_it_is_behind_from_entries_that_it_cannot_take() {
+    let mut harness = Harness::new(3);
+    harness.trouble = Some(Trouble::DiskFull);
+    harness.receive(Message {
+        commit: 70,
+        ..append(2, 70, 2, 0)
+    });
+    for _ in 0..=10 {
+        harness.receive(from(2, MessageType::Heartbeat, 2));
+        harness.tick();
+    }
+    assert_eq!(harness.driver.status().committed, 1);
+    let behind = Health::Behind(Trouble::DiskFull);
+    assert_eq!(harness.driver.monitor.health(), behind);
+}
+
+#[test]
+fn the_log_stops_growing_while_no_snapshot_file_can_be_written() {
+    let mut harness = Harness::with(3, |config| config.snapshot_bytes = 1000);
+    harness
+        .durable
+        .store(u64::MAX, std::sync::atomic::Ordering::SeqCst);
+    harness.receive(Message {
+        commit: 101,
+        ..append(2, 1, 1, 100)
+    });
+    harness.persist();
+    harness.apply();
+    harness.event(Event::SnapshotFile(None));
+    harness.receive(append(2, 101, 2, 1));
+    assert_eq!(harness.driver.status().last_index, 101);
+    assert!(harness.driver.is_backlogged());
 }

@@ -173,19 +173,20 @@ impl Process {
     }
 
     /// Stops in order: writes everything that is left.
-    pub fn stop(self, now: Duration) -> Result<State, DurableLogError> {
+    pub fn stop(self) -> Result<State, DurableLogError> {
         let state = self.state().clone();
         let Loops { mut raft, wal, .. } = self.loops;
-        raft.stop(now);
+        raft.stop();
         drop(raft);
         let wal = Mutex::new(wal);
         while WalLoop::wait(&wal) {
             wal.lock().run_once()?;
         }
-        if self.node.disk_is_full() {
+        let mut wal = wal.into_inner();
+        if wal.tries > 0 {
             return Err(WalError::Failed.into());
         }
-        wal.into_inner().stop().map(|()| state)
+        wal.stop().map(|()| state)
     }
 }
 

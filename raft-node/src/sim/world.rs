@@ -213,14 +213,13 @@ impl World {
 
     /// Stops the process in order. Its log must then contain the commit index of all applied entries.
     fn stop(&mut self, id: u64) {
-        let now = self.now;
         let Some(member) = self.members.get_mut(&id) else {
             return;
         };
         let Some(process) = member.process.take() else {
             return;
         };
-        if let Ok(state) = process.stop(now) {
+        if let Ok(state) = process.stop() {
             member.stopped_at = state.applied.0;
         }
         member.disk.crash();

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use raft_node::{Node, ProposeError};
+use raft_node::{Health, Node, ProposeError, ReadError, Trouble};
 
 use super::harness::{Cluster, fault_disks, until};
 
@@ -37,9 +37,12 @@ async fn a_leader_with_a_full_disk_refuses_writes_and_hands_over_until_there_is_
     })
     .await;
     cluster.put_surely(1 + id % 3).await;
+    let behind = Err(ReadError::Behind(Trouble::DiskFull));
+    assert_eq!(full.read_index().await, behind);
+    full.confirm_leader().await.expect("it needs no disk");
 
     disks[&id].set_capacity(None);
-    until("space", || !full.disk_is_full()).await;
+    until("well", || *full.health().borrow() == Health::Well).await;
     cluster.put_surely(id).await;
     cluster.agreed().await;
     cluster.stop_all().await;
@@ -53,6 +56,9 @@ async fn a_state_machine_without_space_stops_writes_too() {
     node.report_full_disk(true);
     assert_eq!(cluster.put(1).await, Err(ProposeError::DiskFull));
     node.read_index().await.expect("reads go on");
+    let request = cluster.request();
+    let deletion = node.propose_on_full_disk(request, request.to_be_bytes().to_vec().into());
+    deletion.await.expect("the log has space");
     node.report_full_disk(false);
     cluster.put(1).await.expect("a result");
     cluster.stop_all().await;

@@ -1,4 +1,4 @@
-//! Trouble with snapshot files neither stops nor delays a member.
+//! Snapshot files that cannot be written.
 
 use std::{
     io,
@@ -11,7 +11,10 @@ use std::{
     time::Duration,
 };
 
-use raft_node::disk::{Access, Disk, DiskFile, RealDisk};
+use raft_node::{
+    Health, ProposeError, Trouble,
+    disk::{Access, Disk, DiskFile, RealDisk},
+};
 
 use crate::harness::{Cluster, until};
 
@@ -61,18 +64,34 @@ impl Disk for NoSnapshots {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_member_continues_if_its_snapshot_file_cannot_be_written() {
-    let disk = NoSnapshots::default();
-    for trouble in [FAILS, HANGS] {
-        disk.0.store(trouble, Ordering::SeqCst);
-        let mut cluster = Cluster::with(1, 20, &|_| Arc::new(disk.clone()));
-        for _ in 0..100 {
-            cluster.put(1).await.expect("commits do not wait for it");
-        }
-        let node = cluster.node(1);
-        assert_eq!(node.status().snapshot_index, 0);
-        disk.0.store(WORKS, Ordering::SeqCst);
-        until("a snapshot", || node.status().snapshot_index > 20).await;
-        cluster.stop_all().await;
+async fn commits_do_not_wait_for_a_snapshot_file() {
+    let disk = NoSnapshots(Arc::new(HANGS.into()));
+    let mut cluster = Cluster::with(1, 20, &|_| Arc::new(disk.clone()));
+    for _ in 0..100 {
+        cluster.put(1).await.expect("a result");
     }
+    let node = cluster.node(1);
+    assert_eq!(node.status().snapshot_index, 0);
+    disk.0.store(WORKS, Ordering::SeqCst);
+    until("a snapshot", || node.status().snapshot_index > 20).await;
+    cluster.stop_all().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn no_space_for_a_snapshot_file_is_a_full_disk() {
+    let disk = NoSnapshots(Arc::new(FAILS.into()));
+    let mut cluster = Cluster::with(1, 20, &|_| Arc::new(disk.clone()));
+    let mut results = Vec::new();
+    while results.last().is_none_or(Result::is_ok) {
+        assert!(results.len() < 10_000, "the log grows without a limit");
+        results.push(cluster.put(1).await);
+    }
+    assert_eq!(results.pop(), Some(Err(ProposeError::DiskFull)));
+    let node = cluster.node(1);
+    let health = || *node.health().borrow();
+    until("unwell", || health() == Health::Unwell(Trouble::DiskFull)).await;
+    disk.0.store(WORKS, Ordering::SeqCst);
+    until("well", || health() == Health::Well).await;
+    cluster.put(1).await.expect("a result");
+    cluster.stop_all().await;
 }

@@ -96,7 +96,12 @@ impl World {
                     assert_eq!(before, None, "acknowledged once");
                 }
                 // The entry may or may not be applied.
-                Err(ProposeError::LeaderLost | ProposeError::Stopped | ProposeError::DiskFull) => {}
+                Err(
+                    ProposeError::LeaderLost
+                    | ProposeError::Stopped
+                    | ProposeError::DiskFull
+                    | ProposeError::Behind(_),
+                ) => {}
                 Err(_) => {
                     self.failed.insert(request);
                 }

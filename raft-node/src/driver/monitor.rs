@@ -1,0 +1,199 @@
+//! Finds out whether this member is [well](Health), once per tick.
+//!
+//! Durations are counted in ticks, so a pause of the whole process is not mistaken for a disk that hangs.
+//!
+//! Invariant: a member is behind only if it has a trouble of its own, and others have committed what it lacks.
+
+use std::{collections::VecDeque, time::Duration};
+
+use crate::{Health, NodeConfig, Trouble};
+
+/// What the driver knows at a tick.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Facts {
+    /// A trouble that another thread or the owner has reported.
+    pub reported: Option<Trouble>,
+    /// The oldest Ready that waits for a sync.
+    pub syncing: Option<u64>,
+    /// The highest index that is known to be committed, also if its entry is missing here.
+    pub committed: u64,
+    pub applied: u64,
+    pub has_leader: bool,
+}
+
+/// Turns the facts of successive ticks into a [`Health`].
+pub(super) struct Monitor {
+    /// Ticks that a sync may take, and that the state machine may lag with a trouble.
+    stall_ticks: u64,
+    /// Ticks without an applied entry after which the member is stuck.
+    stuck_ticks: u64,
+    ticks: u64,
+    /// The sync in progress, and the tick that first saw it.
+    syncing: Option<(u64, u64)>,
+    /// Commit indexes that are not applied yet, each with the tick that first saw it.
+    unapplied: VecDeque<(u64, u64)>,
+    applied: u64,
+    /// The last tick at which the state machine advanced, or could not be expected to.
+    advanced_at: u64,
+    health: Health,
+}
+
+impl Monitor {
+    pub fn new(config: &NodeConfig) -> Self {
+        let ticks = |time: Duration| time.div_duration_f64(config.tick).round().max(1.0) as u64;
+        Monitor {
+            stall_ticks: ticks(config.disk_stall_max),
+            stuck_ticks: ticks(config.request_timeout),
+            ticks: 0,
+            syncing: None,
+            unapplied: VecDeque::new(),
+            applied: 0,
+            advanced_at: 0,
+            health: Health::Well,
+        }
+    }
+
+    pub fn health(&self) -> Health {
+        self.health
+    }
+
+    /// Returns the new health if it has changed.
+    pub fn tick(&mut self, facts: Facts) -> Option<Health> {
+        self.ticks += 1;
+        let is_stalled = self.sync_ticks(facts.syncing) >= self.stall_ticks;
+        let is_stuck = self.idle_ticks(facts) >= self.stuck_ticks;
+        let lag = self.lag_ticks(facts);
+        let trouble = (facts.reported)
+            .or(is_stalled.then_some(Trouble::DiskStalled))
+            .or(is_stuck.then_some(Trouble::Stuck));
+        let health = match (trouble, self.health) {
+            // Clients return only when the member has caught up.
+            (_, Health::Behind(before)) if lag > self.stall_ticks / 2 => {
+                Health::Behind(trouble.unwrap_or(before))
+            }
+            (Some(trouble), _) if lag >= self.stall_ticks => Health::Behind(trouble),
+            (Some(trouble), _) => Health::Unwell(trouble),
+            (None, _) => Health::Well,
+        };
+        (health != self.health).then(|| {
+            self.health = health;
+            health
+        })
+    }
+
+    /// For how long no sync has ended.
+    fn sync_ticks(&mut self, syncing: Option<u64>) -> u64 {
+        if self.syncing.map(|(number, _)| number) != syncing {
+            self.syncing = syncing.map(|number| (number, self.ticks));
+        }
+        self.syncing.map_or(0, |(_, since)| self.ticks - since)
+    }
+
+    /// For how long committed entries have waited while none was applied.
+    fn idle_ticks(&mut self, facts: Facts) -> u64 {
+        if facts.applied > self.applied || facts.applied >= facts.committed || !facts.has_leader {
+            (self.applied, self.advanced_at) = (facts.applied, self.ticks);
+        }
+        self.ticks - self.advanced_at
+    }
+
+    /// For how long the oldest unapplied entry has been committed.
+    fn lag_ticks(&mut self, facts: Facts) -> u64 {
+        let unapplied = &mut self.unapplied;
+        if unapplied
+            .back()
+            .is_none_or(|(index, _)| *index < facts.committed)
+        {
+            unapplied.push_back((facts.committed, self.ticks));
+        }
+        // Samples that are older than the limit say no more than the newest of them.
+        let is_old = |(_, at): &(u64, u64)| self.ticks - at >= self.stall_ticks;
+        while unapplied
+            .front()
+            .is_some_and(|(index, _)| *index <= facts.applied)
+            || unapplied.get(1).is_some_and(is_old)
+        {
+            unapplied.pop_front();
+        }
+        unapplied.front().map_or(0, |(_, at)| self.ticks - at)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use transport_core::{ClusterId, MemberId};
+
+    use super::*;
+
+    const WELL: Facts = Facts {
+        reported: None,
+        syncing: None,
+        committed: 0,
+        applied: 0,
+        has_leader: true,
+    };
+
+    /// The changes of health in 100 ticks, each with its tick.
+    fn changes(facts: impl Fn(u64) -> Facts) -> Vec<(u64, Health)> {
+        let mut monitor = Monitor::new(&NodeConfig::new(MemberId(1), ClusterId(1)));
+        let change = |tick| {
+            let changed = monitor.tick(facts(tick));
+            assert!(monitor.unapplied.len() <= 11, "the samples are bounded");
+            Some((tick, changed?))
+        };
+        (0..100).filter_map(change).collect()
+    }
+
+    #[test]
+    fn slow_disks_and_a_slow_state_machine_are_no_trouble() {
+        let slow = |tick| Facts {
+            syncing: Some(tick / 9),
+            committed: tick * 10,
+            applied: tick / 20,
+            ..WELL
+        };
+        assert_eq!(changes(slow), []);
+    }
+
+    #[test]
+    fn a_member_that_has_all_committed_entries_is_not_behind() {
+        let hangs = |tick| Facts {
+            syncing: (tick < 50).then_some(1),
+            ..WELL
+        };
+        let unwell = Health::Unwell(Trouble::DiskStalled);
+        assert_eq!(changes(hangs), [(10, unwell), (50, Health::Well)]);
+        let full = |tick| Facts {
+            reported: Some(Trouble::DiskFull),
+            committed: tick + 1,
+            applied: tick,
+            ..WELL
+        };
+        assert_eq!(changes(full), [(0, Health::Unwell(Trouble::DiskFull))]);
+    }
+
+    #[test]
+    fn a_member_stays_behind_until_it_has_caught_up() {
+        // The disk hangs for 30 ticks. Then the member applies twice as fast as the others commit.
+        let hangs = |tick: u64| Facts {
+            syncing: (tick < 30).then_some(1),
+            committed: tick + 1,
+            applied: (tick.saturating_sub(30) * 2).min(tick + 1),
+            ..WELL
+        };
+        let behind = Health::Behind(Trouble::DiskStalled);
+        assert_eq!(changes(hangs), [(10, behind), (55, Health::Well)]);
+    }
+
+    #[test]
+    fn a_member_that_applies_nothing_is_stuck_only_while_it_has_a_leader() {
+        let idle = |has_leader| Facts {
+            committed: 1,
+            has_leader,
+            ..WELL
+        };
+        let stuck = Health::Behind(Trouble::Stuck);
+        assert_eq!(changes(|_| idle(true)), [(69, stuck)]);
+        assert_eq!(changes(|_| idle(false)), []);
+    }
+}
