@@ -6,11 +6,10 @@ use transport_core::{MemberId, metrics::SharedRecorder};
 
 use crate::error::FatalError;
 
-/// Default delay of a change before it is written to the backend. Each commit syncs the disk that the log may be on,
-/// and a put at that moment takes several times as long. With etcd's 100 ms this affects more than one put in a
-/// hundred. A longer delay loses nothing in a crash; more entries of the log are applied again. At 10 puts a second,
-/// commits every 2 s would be a fifth of all bytes written.
-const FLUSH_INTERVAL: Duration = Duration::from_secs(5);
+/// Default delay of a change under a steady load. Each commit syncs the disk that the log may be on, and a put at that
+/// moment takes several times as long. With etcd's 100 ms this affects more than one put in a hundred. A crash loses
+/// nothing, because the log has the rest. But people restore the database file alone, so it is never a second old.
+const FLUSH_INTERVAL: Duration = Duration::from_millis(800);
 
 /// Settings of a [`Store`](crate::Store). Begin with [`StoreConfig::new`] and change what you need.
 #[derive(Clone)]
@@ -32,7 +31,8 @@ pub struct StoreConfig {
     pub min_lease_ttl_s: i64,
     /// Whether checkpoints of leases are stored even if the cluster version is below 3.6.
     pub persist_lease_checkpoints: bool,
-    /// Longest delay of a change before it is written to the backend; `--backend-batch-interval`.
+    /// Longest delay of a change before it is written to the backend; `--backend-batch-interval`. Changes are written
+    /// earlier when no other one follows for 100 ms, or for an eighth of this time if that is longer.
     pub flush_interval: Duration,
     /// Changes of this many bytes are written at once.
     pub flush_bytes: usize,

@@ -21,6 +21,8 @@ use crate::{
 const OP_OVERHEAD_BYTES: usize = 128;
 /// Longest delay of a compaction's deletes. etcd pauses as long between two of its batches.
 const DELETES_INTERVAL: Duration = Duration::from_millis(10);
+/// Time without a further change after which a batch is written; etcd's batch interval.
+const QUIET_INTERVAL: Duration = Duration::from_millis(100);
 /// Most compactions that wait. If there are more, a new one is merged with the last, which deletes the same rows.
 const COMPACTIONS_MAX: usize = 64;
 
@@ -53,6 +55,8 @@ struct State {
     pending: Pending,
     /// When the flush thread first saw the pending batch.
     since: Option<Instant>,
+    /// When the last changes were handed over.
+    changed: Option<Instant>,
     /// Whether the pending batch must be written at once.
     urgent: bool,
     in_flight_bytes: usize,
@@ -106,7 +110,9 @@ impl Backlog {
         jobs: &mut Vec<Job>,
     ) {
         let bytes = batch.bytes() + batch.len() * OP_OVERHEAD_BYTES;
+        let now = Instant::now();
         let mut state = self.state.lock();
+        state.changed = Some(now);
         let was_idle = state.pending.position.is_none();
         let was_full = state.pending.is_full(config);
         // A snapshot contains the last commit. A new member waits for one that names it.
@@ -330,11 +336,15 @@ impl State {
                 Some(_) => config.flush_interval.min(DELETES_INTERVAL),
                 None => config.flush_interval,
             };
-            if waited >= interval || self.pending.is_full(config) || self.urgent || closing {
+            let quiet_for = self.changed.map_or(waited, |at| now.duration_since(at));
+            let quiet_interval = QUIET_INTERVAL.max(interval / 8);
+            let left =
+                (interval.saturating_sub(waited)).min(quiet_interval.saturating_sub(quiet_for));
+            if left.is_zero() || self.pending.is_full(config) || self.urgent || closing {
                 self.since = None;
                 return Action::Commit;
             }
-            wait = Some(interval - waited);
+            wait = Some(left);
         } else if closing {
             return Action::Stop;
         }
@@ -352,6 +362,22 @@ impl State {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn by_default_only_a_steady_load_delays_a_change_beyond_100_ms() {
+        let (start, config) = (Instant::now(), StoreConfig::new("unused"));
+        let at = |ms| start + Duration::from_millis(ms);
+        // The time of the commit, with a change every 20 ms until `last`.
+        let committed = |last| {
+            let mut state = State::default();
+            state.pending.position = Some(Position::default());
+            (0..).step_by(20).find(|ms| {
+                state.changed = Some(at(u64::min(*ms, last)));
+                state.decide(at(*ms), &config, start, false) == Action::Commit
+            })
+        };
+        assert_eq!([0, 200, 5000].map(committed), [100, 300, 800].map(Some));
+    }
 
     #[test]
     fn a_batch_is_due_after_the_interval_or_when_it_is_full_or_wanted() {
