@@ -56,7 +56,10 @@ impl Shared {
         }
     }
 
-    pub fn replace(&self, published: Published) {
+    /// Publishes auth, membership and alarms of the member `local`.
+    pub fn replace(&self, published: Published, local: MemberId) {
+        let state = &published.state;
+        self.metrics.metadata(local, &state.membership, &state.auth);
         self.published.store(Arc::new(published));
     }
 

@@ -64,10 +64,20 @@ pub struct Store {
     /// Index of the last entry whose changes were handed over to the flush thread.
     handed_over: u64,
     pending_bytes: usize,
+    /// Changes of auth, membership or alarms in the current batch after which keys have changed again.
+    steps: Vec<Step>,
     /// Rows of a configuration change that is not complete. They must not be stored with the index of the entry before.
     staged: Batch,
     /// The membership during a replay; see [`Store::begin_replay`].
     replayed: Membership,
+}
+
+/// A state in the middle of a batch. Readers load keys and permissions one after the other, so [`Store::publish`] shows the
+/// states of a batch in order. Otherwise a reader could combine new keys with old permissions, or old keys with new ones.
+struct Step {
+    current: i64,
+    compacted: i64,
+    published: Published,
 }
 
 impl Store {
@@ -100,6 +110,7 @@ impl Store {
             handed_over: position.index,
             position,
             pending_bytes: 0,
+            steps: Vec::new(),
             staged: Batch::default(),
             replayed: Membership::default(),
             config,
@@ -139,7 +150,17 @@ impl Store {
             return Ok(Applied::nothing(index, self.machine.writer.current));
         }
         self.expect_next(index)?;
+        let (current, compacted) = (self.machine.writer.current, self.machine.writer.compacted);
         let applied = self.machine.apply(index, data)?;
+        if self.machine.metadata_changed && self.machine.writer.current != current {
+            self.machine.metadata_changed = false;
+            let published = published(&self.machine, &self.threads, &self.position);
+            self.steps.push(Step {
+                current,
+                compacted,
+                published,
+            });
+        }
         (self.position.index, self.position.term) = (index, term);
         self.pending_bytes += data.len();
         if self.pending_bytes >= HAND_OVER_BYTES {
@@ -222,14 +243,16 @@ impl Store {
         metrics.changed(&std::mem::take(&mut machine.changes));
         let (current, compacted) = (machine.writer.current, machine.writer.compacted);
         failpoint!("beforeWritebackBuf");
+        for step in self.steps.drain(..) {
+            machine.state.keyspace.publish(step.current, step.compacted);
+            self.shared.replace(step.published, self.config.member_id);
+        }
         machine.state.keyspace.publish(current, compacted);
         failpoint!("afterWritebackBuf");
         if machine.metadata_changed {
             machine.metadata_changed = false;
-            let state = &machine.state;
-            metrics.metadata(self.config.member_id, &state.membership, &state.auth);
-            self.shared
-                .replace(published(machine, &self.threads, &self.position));
+            let published = published(machine, &self.threads, &self.position);
+            self.shared.replace(published, self.config.member_id);
         }
         self.watch.publish();
         self.hand_over();

@@ -215,3 +215,49 @@ fn a_count_over_a_million_keys_does_not_hold_up_puts() {
     assert!(at(0.5) < alone / 10, "median {:?} of {alone:?}", at(0.5));
     assert!(at(0.9) < alone / 2, "p90 {:?} of {alone:?}", at(0.9));
 }
+
+/// Each batch adds a role, writes a key, and adds another role.
+#[test]
+fn a_reader_never_combines_keys_and_permissions_of_different_entries() {
+    use kvstore::pb::etcdserverpb::{AuthRoleAddRequest, InternalRaftRequest};
+    use prost::Message;
+
+    let mut store = Log::new().store;
+    let (reader, done) = (store.reader(), AtomicBool::new(false));
+    let first = reader.auth().revision();
+    let roles = || reader.auth().revision() - first;
+    std::thread::scope(|scope| {
+        scope.spawn(|| {
+            while !done.load(Acquire) {
+                let (before, puts, after) = (roles(), reader.revision() as u64 - 1, roles());
+                // Put number n follows 2n - 1 roles and precedes the next one.
+                assert!(
+                    2 * puts <= after + 1 && before <= 2 * puts + 1,
+                    "{before} {puts} {after}"
+                );
+            }
+        });
+        for index in 1..=1500 {
+            let role = AuthRoleAddRequest {
+                name: index.to_string().into(),
+            };
+            let request = match index % 3 {
+                2 => internal(put("key", "value")),
+                _ => InternalRaftRequest {
+                    auth_role_add: Some(role),
+                    ..Default::default()
+                },
+            };
+            let request = InternalRaftRequest {
+                header: Some(Default::default()),
+                ..request
+            };
+            let applied = store.apply(index, 1, &request.encode_to_vec().into());
+            assert!(applied.is_ok_and(|applied| applied.outcome.is_ok()));
+            if index % 30 == 0 {
+                store.publish().unwrap();
+            }
+        }
+        done.store(true, Release);
+    });
+}

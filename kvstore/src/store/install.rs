@@ -53,6 +53,7 @@ impl Store {
             load(&self.config, backend, &self.shared.metrics, &self.durable)?;
         (self.machine, self.threads) = (machine, threads);
         self.staged = Batch::default();
+        self.steps.clear();
         self.pending_bytes = 0;
         // A database of etcd 3.4 has neither term nor configuration. The first batch stores those of the snapshot.
         self.position = Position {

@@ -74,8 +74,13 @@ impl<B: ServerBackend> Call<'_, B> {
 
     /// Fails if users or permissions changed during the read, because the user may have lost the permission.
     pub fn confirm_read(&self, user: &Identity) -> Result<()> {
-        let revision = || self.backend.reader().auth().revision();
-        if user.auth_revision != 0 && user.auth_revision != revision() {
+        let reader = self.backend.reader();
+        // The caller has no revision if auth was off when the read began.
+        let has_changed = match user.auth_revision {
+            0 => reader.auth_enabled(),
+            revision => revision != reader.auth().revision(),
+        };
+        if has_changed {
             return Err(ApplyError::AuthOldRevision.into());
         }
         Ok(())
