@@ -9,6 +9,7 @@
 //! so the thread stops and reports it.
 
 mod backlog;
+mod commit;
 
 use std::{
     sync::{
@@ -22,6 +23,7 @@ use transport_core::failpoint;
 
 pub(crate) use self::backlog::{Backlog, Deletes};
 use self::backlog::{Pending, Work};
+pub use self::commit::PendingCommit;
 use crate::{
     backend::{Backend, BackendError, Batch, Bucket, Defragmentation, Op},
     config::StoreConfig,
@@ -32,6 +34,10 @@ use crate::{
 
 /// Delay before a commit is repeated on a full disk.
 const SPACE_POLL: Duration = Duration::from_secs(1);
+/// Longest wait of a defragmentation for backups and snapshots that read old pages.
+const READERS_WAIT_MAX: Duration = Duration::from_secs(60);
+/// Delay before a defragmentation checks again for such readers.
+const READERS_POLL: Duration = Duration::from_millis(20);
 /// A full disk is logged once a minute.
 const TRIES_PER_REPORT: u32 = 60;
 
@@ -43,6 +49,24 @@ pub(crate) struct Background {
     pub backlog: Arc<Backlog>,
     pub durable: Arc<AtomicU64>,
     pub metrics: Arc<StoreMetrics>,
+}
+
+/// A defragmentation in progress.
+struct Defragmenting {
+    progress: Defragmentation,
+    began: Instant,
+    /// When it last did a step without waiting for readers.
+    advanced: Instant,
+}
+
+impl Defragmenting {
+    /// The pause before the next step. The disk rests as long as it worked, because puts need it, too.
+    fn rest(&self) -> Duration {
+        match self.progress.waits_for_readers() {
+            true => READERS_POLL,
+            false => self.progress.disk_time,
+        }
+    }
 }
 
 impl Background {
@@ -60,9 +84,8 @@ impl Background {
                 Work::Commit(pending) => self.commit(pending)?,
                 Work::Defragment => {
                     self.defragment(&mut defragmentation)?;
-                    let disk_time = defragmentation.as_ref().map(|(step, _)| step.disk_time);
-                    // The disk rests as long as it worked, because puts need it, too.
-                    rest_until = Instant::now() + disk_time.unwrap_or_default();
+                    let rest = defragmentation.as_ref().map(Defragmenting::rest);
+                    rest_until = Instant::now() + rest.unwrap_or_default();
                 }
             }
         }
@@ -149,18 +172,30 @@ impl Background {
 
     /// Does one step of a defragmentation, while no batch is due. Writes continue between the steps. `running` is `None`
     /// before the first step and after the last.
-    fn defragment(
-        &self,
-        running: &mut Option<(Defragmentation, Instant)>,
-    ) -> Result<(), FatalError> {
-        let (progress, began) = running.get_or_insert_with(|| {
+    fn defragment(&self, running: &mut Option<Defragmenting>) -> Result<(), FatalError> {
+        let Defragmenting {
+            progress,
+            began,
+            advanced,
+        } = running.get_or_insert_with(|| {
             self.log_sizes("defragmenting");
             self.metrics.defragmenting.set(1.0);
             failpoint!("defragBeforeCopy");
-            (Defragmentation::default(), Instant::now())
+            Defragmenting {
+                progress: Defragmentation::patient(),
+                began: Instant::now(),
+                advanced: Instant::now(),
+            }
         });
         let outcome = match self.backend.defragment(progress) {
-            Ok(false) => None,
+            Ok(false) if !progress.waits_for_readers() => {
+                *advanced = Instant::now();
+                None
+            }
+            Ok(false) => (advanced.elapsed() > READERS_WAIT_MAX).then(|| {
+                let reason = "a backup or a snapshot for another member still reads the old pages; try again later";
+                Err(FatalError::Commit(reason.into()))
+            }),
             Ok(true) => {
                 failpoint!("defragBeforeRename");
                 Some(Ok(()))

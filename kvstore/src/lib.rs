@@ -39,6 +39,7 @@ pub use alarm::Alarms;
 pub use config::StoreConfig;
 pub use convert::convert_store;
 pub use error::{ApplyError, Code, FatalError, ImageError, OpenError};
+pub use flush::PendingCommit;
 pub use image::Image;
 pub use mvcc::{
     Event, EventKind, KeyInterval, KeySet, KeyValueHash, Revision, RowKey, is_read_only,

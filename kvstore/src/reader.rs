@@ -5,7 +5,7 @@
 
 use std::{
     sync::{Arc, atomic::Ordering::Relaxed},
-    time::Instant,
+    time::{Duration, Instant},
 };
 
 use arc_swap::{ArcSwap, Guard};
@@ -17,7 +17,7 @@ use crate::{
     auth::{AuthStore, Identity},
     backend::{BackendError, View},
     error::{ApplyError, FatalError, ImageError},
-    flush::Backlog,
+    flush::{Backlog, PendingCommit},
     image::Image,
     lease::Leases,
     membership::{Member, Membership},
@@ -273,6 +273,11 @@ impl Reader {
             .load(Relaxed)
     }
 
+    /// How long the commit in progress has taken so far; zero if there is none.
+    pub fn commit_duration(&self) -> Duration {
+        self.shared.load().backlog.commit_duration()
+    }
+
     /// The current raft configuration.
     pub fn conf_state(&self) -> Arc<ConfState> {
         self.shared.load().conf_state.clone()
@@ -283,7 +288,13 @@ impl Reader {
         Image::new(self.last_commit(), self.shared.metrics.clone())
     }
 
-    /// As [`image`](Self::image), but with all published changes. Waits until they are committed.
+    /// Begins to commit all published changes, and returns at once.
+    pub fn begin_flush(&self) -> PendingCommit {
+        PendingCommit::begin(self.shared.load().backlog.clone())
+    }
+
+    /// As [`image`](Self::image), but with all published changes. Blocks until they are committed, also on a full disk; see
+    /// [`begin_flush`](Self::begin_flush).
     pub fn flushed_image(&self) -> Result<Image, ImageError> {
         let flushed = self.shared.load().backlog.flush();
         flushed.map_err(|error| ImageError::Backend(BackendError::Other(error.to_string())))?;
@@ -291,7 +302,7 @@ impl Reader {
     }
 
     /// Defragments the backend while reads and writes continue. `ended` is called with the result on a thread of the
-    /// store.
+    /// store. An [`Image`] keeps its pages, so the defragmentation waits for it, and fails after a minute.
     pub fn defragment(&self, ended: impl FnOnce(Result<(), FatalError>) + Send + 'static) {
         self.shared.load().backlog.defragment(Box::new(ended));
     }

@@ -31,7 +31,7 @@ const PAGE: usize = 4096;
 /// etcd's database file, open for writing.
 pub struct Database {
     pub(super) file: Arc<PageFile>,
-    readers: Arc<Readers>,
+    pub(super) readers: Arc<Readers>,
     pub(super) writer: Mutex<Writer>,
     size: AtomicU64,
     size_in_use: AtomicU64,

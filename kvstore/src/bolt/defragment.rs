@@ -2,7 +2,7 @@
 //!
 //! First, leaves that waste space are packed again. Then pages near the end of the file move to free pages before them.
 //! That takes two rounds, because pages freed by the first one are pending for a while. Finally the file is truncated.
-//! A long-lived view keeps its pages, so less space is gained; nothing waits for it.
+//! A long-lived view keeps its pages. The store waits for such views after each phase; other callers gain less space.
 
 use std::time::Duration;
 
@@ -29,11 +29,33 @@ const TRUNCATE_BYTES: u64 = 32 << 20;
 #[derive(Clone, Debug, Default)]
 pub struct Defragmentation {
     phase: Phase,
+    /// Whether the phase has made its first commit.
+    has_begun: bool,
     /// The current bucket, and the key in it to continue at.
     bucket: usize,
     from: Bytes,
     /// How long the disk worked for the last step.
     pub(crate) disk_time: Duration,
+    /// Whether each phase waits until the pages that the one before it has left are free.
+    is_patient: bool,
+    /// The views of states before this transaction must end first.
+    awaited: Option<u64>,
+    is_waiting: bool,
+}
+
+impl Defragmentation {
+    /// A defragmentation whose steps do nothing while views of older states hold pages.
+    pub(crate) fn patient() -> Self {
+        Defragmentation {
+            is_patient: true,
+            ..Defragmentation::default()
+        }
+    }
+
+    /// Whether the last step did nothing, because of such a view.
+    pub(crate) fn waits_for_readers(&self) -> bool {
+        self.is_waiting
+    }
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
@@ -54,6 +76,17 @@ enum Phase {
 impl Database {
     /// Does one step of a defragmentation, at most one commit. Returns true when it is complete.
     pub fn defragment(&self, progress: &mut Defragmentation) -> Result<bool, BoltError> {
+        let is_read = |txid| {
+            self.readers
+                .now()
+                .1
+                .first()
+                .is_some_and(|oldest| *oldest < txid)
+        };
+        progress.is_waiting = progress.awaited.is_some_and(is_read);
+        if progress.is_waiting {
+            return Ok(false);
+        }
         let before = self.writer.lock().disk_time;
         let is_complete = self.defragment_some(progress)?;
         progress.disk_time = self.writer.lock().disk_time - before;
@@ -62,6 +95,12 @@ impl Database {
 
     fn defragment_some(&self, progress: &mut Defragmentation) -> Result<bool, BoltError> {
         match progress.phase {
+            // The pages that the last commit has left, perhaps a whole compaction's, are free only after another one.
+            _ if !progress.has_begun => {
+                self.commit(&[])?;
+                progress.has_begun = true;
+                Ok(false)
+            }
             Phase::Pack | Phase::Move { .. } => {
                 if !self.rewrite_some(progress)? {
                     progress.phase = match progress.phase {
@@ -72,6 +111,8 @@ impl Database {
                         _ => self.moving(1),
                     };
                     (progress.bucket, progress.from) = (0, Bytes::new());
+                    progress.has_begun = false;
+                    progress.awaited = progress.is_patient.then(|| self.readers.now().0.txid);
                 }
                 Ok(false)
             }

@@ -60,6 +60,8 @@ struct State {
     /// Whether the pending batch must be written at once.
     urgent: bool,
     in_flight_bytes: usize,
+    /// When the flush thread began the work that it has not finished.
+    working_since: Option<Instant>,
     /// The raft configuration of the last position.
     configuration: Option<Arc<ConfState>>,
     /// Number of batches that the flush thread has taken, and of those that it has committed.
@@ -167,17 +169,33 @@ impl Backlog {
         self.wait_for_commit(state)
     }
 
+    /// As [`flush`](Self::flush), but returns the number of the last batch instead of waiting for it.
+    pub fn begin_flush(&self) -> u64 {
+        let mut state = self.state.lock();
+        state.urgent |= !state.pending.is_empty();
+        self.work.notify_one();
+        state.last_batch()
+    }
+
+    /// Whether the batch with this number is in the backend.
+    pub fn is_committed(&self, batch: u64) -> Result<bool, FatalError> {
+        self.state.lock().is_committed(batch, self.is_closing())
+    }
+
+    /// How long the flush thread has been busy with one commit; zero if it is idle.
+    pub fn commit_duration(&self) -> Duration {
+        let since = self.state.lock().working_since;
+        since.map_or(Duration::ZERO, |since| since.elapsed())
+    }
+
     /// Waits until nothing is left of what is pending or being written now.
     fn wait_for_commit(&self, mut state: MutexGuard<'_, State>) -> Result<(), FatalError> {
-        let last = state.taken + u64::from(!state.pending.is_empty());
+        let last = state.last_batch();
         self.work.notify_one();
-        while state.failed.is_none() && state.committed < last {
-            if self.is_closing() && state.taken < last {
-                return Err(FatalError::Closed);
-            }
+        while !state.is_committed(last, self.is_closing())? {
             self.progress.wait(&mut state);
         }
-        state.check()
+        Ok(())
     }
 
     /// Requests a defragmentation and returns at once. `ended` is called with the result. A request that arrives during
@@ -247,7 +265,10 @@ impl Backlog {
         let mut state = self.state.lock();
         loop {
             let now = Instant::now();
-            match state.decide(now, config, rest_until, self.is_closing()) {
+            let action = state.decide(now, config, rest_until, self.is_closing());
+            state.working_since =
+                matches!(action, Action::Commit | Action::Defragment).then_some(now);
+            match action {
                 Action::Wait(None) => self.work.wait(&mut state),
                 Action::Wait(Some(time)) => drop(self.work.wait_for(&mut state, time)),
                 Action::Commit => {
@@ -318,6 +339,19 @@ impl State {
 
     fn check(&self) -> Result<(), FatalError> {
         self.failed.clone().map_or(Ok(()), Err)
+    }
+
+    /// Number of the batch after which nothing is left of what is pending or being written now.
+    fn last_batch(&self) -> u64 {
+        self.taken + u64::from(!self.pending.is_empty())
+    }
+
+    fn is_committed(&self, batch: u64, closing: bool) -> Result<bool, FatalError> {
+        self.check()?;
+        if closing && self.taken < batch {
+            return Err(FatalError::Closed);
+        }
+        Ok(self.committed >= batch)
     }
 
     /// Decides what the flush thread does at time `now`.

@@ -205,6 +205,11 @@ impl Lessor {
             .collect()
     }
 
+    /// Whether any lease has a timer.
+    pub fn has_timers(&self) -> bool {
+        !self.timers.is_empty()
+    }
+
     /// Whether there are leases to revoke or checkpoints to propose.
     pub fn is_due(&self, now: Instant) -> bool {
         let first = [self.revocations.first(), self.due_checkpoints.first()];

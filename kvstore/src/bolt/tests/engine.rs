@@ -131,6 +131,16 @@ fn a_defragmentation_changes_no_row_and_shortens_the_file_beside_writers_and_rea
 }
 
 #[test]
+fn a_defragmentation_frees_what_the_last_commit_has_deleted() {
+    let (_, database) = on(Vec::new());
+    put(&database, (0..100).map(|key| (key, 100_000)));
+    delete(&database, 0..100);
+    let mut progress = Defragmentation::default();
+    while !database.defragment(&mut progress).unwrap() {}
+    assert!(database.size() < 100_000, "{}", database.size());
+}
+
+#[test]
 fn an_image_is_the_file_as_it_was() {
     let (disk, database) = on(Vec::new());
     put(&database, (0..3000).map(|key| (key, 300)));
