@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use kvstore::{
     LeaseChange,
-    lease::{LeaseTimes, Lessor, Renewal},
+    lease::{LeaseTimes, Lessor, Renewal, SCAN_INTERVAL},
     pb::etcdserverpb::LeaseCheckpoint,
 };
 use parking_lot::Mutex;
@@ -23,6 +23,48 @@ struct State {
     lessor: Lessor,
     /// When this member was last confirmed as the leader.
     confirmed: Option<Instant>,
+    clock: QuorumClock,
+}
+
+/// The time of leases. It stands while the leader does not hear from a quorum, or is paused itself, because no client can
+/// renew a lease then.
+///
+/// Invariant: it never runs backwards or faster than real time.
+struct QuorumClock {
+    /// How long it runs on after a sign of the quorum.
+    grace: Duration,
+    /// The real time at which it stops without a further sign.
+    runs_until: Instant,
+    /// How long it has stood before the last sign.
+    stood: Duration,
+}
+
+impl QuorumClock {
+    fn new(now: Instant, grace: Duration) -> Self {
+        QuorumClock {
+            grace,
+            runs_until: now + grace,
+            stood: Duration::ZERO,
+        }
+    }
+
+    /// The time of leases at the real time `now`.
+    fn at(&self, now: Instant) -> Instant {
+        now.min(self.runs_until) - self.stood
+    }
+
+    /// There is a quorum at the real time `now`.
+    fn heard(&mut self, now: Instant) {
+        self.stood += now.saturating_duration_since(self.runs_until);
+        self.runs_until = now + self.grace;
+    }
+}
+
+impl State {
+    /// The lessor, and its time.
+    fn now(&mut self) -> (&mut Lessor, Instant) {
+        (&mut self.lessor, self.clock.at(Instant::now()))
+    }
 }
 
 impl LeaseTimers {
@@ -32,6 +74,7 @@ impl LeaseTimers {
             state: Mutex::new(State {
                 lessor: Lessor::new(election_timeout, checkpoints),
                 confirmed: None,
+                clock: QuorumClock::new(Instant::now(), election_timeout / 2 + SCAN_INTERVAL),
             }),
             term: watch::Sender::new(None),
         }
@@ -39,8 +82,12 @@ impl LeaseTimers {
 
     /// Applies a lease change from the log.
     pub fn applied(&self, change: &LeaseChange) {
-        let now = Instant::now();
-        let lessor = &mut self.state.lock().lessor;
+        let mut state = self.state.lock();
+        if !state.lessor.has_timers() {
+            // Without leases nothing asks for the quorum, but it has just committed this entry.
+            state.clock.heard(Instant::now());
+        }
+        let (lessor, now) = state.now();
         match change {
             LeaseChange::Granted { id, ttl_s } => lessor.granted(now, *id, *ttl_s),
             LeaseChange::Revoked(id) => lessor.revoked(*id),
@@ -56,7 +103,9 @@ impl LeaseTimers {
     pub fn promote(&self, term: u64, leases: impl IntoIterator<Item = (i64, LeaseTimes)>) {
         let mut state = self.state.lock();
         state.confirmed = None;
-        state.lessor.promote(Instant::now(), term, leases);
+        state.clock.heard(Instant::now());
+        let (lessor, now) = state.now();
+        lessor.promote(now, term, leases);
         drop(state);
         self.term.send_replace(Some(term));
     }
@@ -83,6 +132,7 @@ impl LeaseTimers {
         let mut state = self.state.lock();
         if state.lessor.term() == Some(term) {
             state.confirmed = state.confirmed.max(Some(at));
+            state.clock.heard(Instant::now());
         }
     }
 
@@ -92,13 +142,25 @@ impl LeaseTimers {
         confirmed.is_some_and(|at| at.elapsed() <= within)
     }
 
+    /// Whether this member leads and there is a lease.
+    pub(super) fn any(&self) -> bool {
+        self.state.lock().lessor.has_timers()
+    }
+
+    /// Calls the lessor with its time.
+    fn with<T>(&self, call: impl FnOnce(&mut Lessor, Instant) -> T) -> T {
+        let mut state = self.state.lock();
+        let (lessor, now) = state.now();
+        call(lessor, now)
+    }
+
     pub(super) fn renew(&self, id: i64) -> Renewal {
-        self.state.lock().lessor.renew(Instant::now(), id)
+        self.with(|lessor, now| lessor.renew(now, id))
     }
 
     /// Remaining time of a lease; `None` if this member does not lead or the lease is unknown.
     pub(super) fn remaining(&self, id: i64) -> Option<Duration> {
-        self.state.lock().lessor.remaining(Instant::now(), id)
+        self.with(|lessor, now| lessor.remaining(now, id))
     }
 
     /// Ids of all leases, the next to expire first; `None` if this member does not lead.
@@ -112,14 +174,32 @@ impl LeaseTimers {
     }
 
     pub(super) fn is_due(&self) -> bool {
-        self.state.lock().lessor.is_due(Instant::now())
+        self.with(|lessor, now| lessor.is_due(now))
     }
 
     pub(super) fn take_expired(&self) -> Vec<i64> {
-        self.state.lock().lessor.take_expired(Instant::now())
+        self.with(Lessor::take_expired)
     }
 
     pub(super) fn take_checkpoints(&self) -> Vec<LeaseCheckpoint> {
-        self.state.lock().lessor.take_checkpoints(Instant::now())
+        self.with(Lessor::take_checkpoints)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn time_without_a_quorum_does_not_count() {
+        let start = Instant::now();
+        let real = |ms| start + Duration::from_millis(ms);
+        let mut clock = QuorumClock::new(start, Duration::from_millis(600));
+        clock.heard(real(500));
+        assert_eq!(clock.at(real(1000)), real(1000));
+        assert_eq!(clock.at(real(9000)), real(1100));
+        clock.heard(real(9000));
+        assert_eq!(clock.at(real(9000)), real(1100));
+        assert_eq!(clock.at(real(9200)), real(1300));
     }
 }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use futures_util::{StreamExt, stream};
 use kvstore::lease::SCAN_INTERVAL;
-use tokio::time::{MissedTickBehavior, interval};
+use tokio::time::{MissedTickBehavior, interval, sleep};
 
 use crate::member::server::RunningMember;
 
@@ -22,6 +22,19 @@ pub async fn end_leases(member: Arc<RunningMember>) {
         if member.leases.is_due() {
             end_due(&member).await;
         }
+    }
+}
+
+/// Confirms this member's leadership often enough that the time of leases runs, while there is a quorum.
+pub(crate) async fn keep_lease_clock(member: Arc<RunningMember>) {
+    let age = member.config.election_timeout() / 5;
+    loop {
+        member.leases.promoted().await;
+        if member.leases.any() {
+            // After a failure the time stands, until a later attempt succeeds.
+            let _ = member.confirm_leadership_within(age).await;
+        }
+        sleep(SCAN_INTERVAL).await;
     }
 }
 

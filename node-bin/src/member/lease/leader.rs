@@ -17,7 +17,6 @@ use kvstore::{
 use tokio::time::timeout;
 
 use crate::member::{
-    backend::ServerBackend,
     error::{MemberError, Result},
     peers::lease::LeaderLeases,
     server::RunningMember,
@@ -94,21 +93,22 @@ impl LeaderLeases for RunningMember {
 impl RunningMember {
     /// Confirms that this member leads and knows every lease. Returns its term.
     pub(super) async fn confirm_leadership(&self) -> Result<u64> {
+        self.confirm_leadership_within(CONFIRMED_HEARTBEATS * self.config.tick())
+            .await
+    }
+
+    /// As [`confirm_leadership`](Self::confirm_leadership); trusts a confirmation that is at most `age` old. It needs no
+    /// disk, so renewals go on while one hangs.
+    pub(super) async fn confirm_leadership_within(&self, age: Duration) -> Result<u64> {
         let leads_in = |term| {
             let status = self.node.status();
             status.leader == Some(self.id()) && status.term == term
         };
         let term = self.leases.term().filter(|term| leads_in(*term));
         let term = term.ok_or(MemberError::NotLeader)?;
-        if !self
-            .leases
-            .is_confirmed(CONFIRMED_HEARTBEATS * self.config.tick())
-        {
+        if !self.leases.is_confirmed(age) {
             let begun = Instant::now();
-            self.linearizable()
-                .await
-                .map_err(|_| MemberError::NotLeader)?;
-            if !leads_in(term) {
+            if self.node.confirm_leader().await.is_err() || !leads_in(term) {
                 return Err(MemberError::NotLeader);
             }
             self.leases.confirm(term, begun);
