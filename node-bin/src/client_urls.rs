@@ -2,7 +2,7 @@
 //!
 //! Invariant: all URLs of one type share a connection limit, and probes have a limit of their own.
 
-use std::sync::Arc;
+use std::{pin::pin, sync::Arc};
 
 use axum::Router;
 use tokio::sync::watch;
@@ -38,7 +38,7 @@ pub(crate) struct ClientUrls {
     pub(crate) stop: CancellationToken,
     /// Whether this start founds a cluster of one member.
     pub(crate) founds_alone: bool,
-    /// Set to true once clients are served.
+    /// Set to true once the member has published itself.
     pub(crate) ready: watch::Sender<bool>,
 }
 
@@ -53,48 +53,81 @@ impl ClientUrls {
     }
 
     /// Serves `--listen-client-urls` and `--listen-client-http-urls` after this member has published itself. Until
-    /// then, every request would fail.
+    /// then, its data may be old. Without a quorum it serves them earlier, so that an operator can take a backup.
     pub(crate) async fn serve_clients(
         self: Arc<Self>,
         clients: Vec<ClientListener>,
         http_only: Vec<ClientListener>,
     ) -> Result<(), BootError> {
-        let router = self.router();
-        let options = self.options("client", self.shares.clients);
+        let traffic = if http_only.is_empty() {
+            "grpc+http"
+        } else {
+            "grpc"
+        };
+        let shared = clients
+            .iter()
+            .map(|listener| Announcement::of(listener, traffic));
+        let separate = http_only
+            .iter()
+            .map(|listener| Announcement::of(listener, "http"));
+        let announcements: Vec<_> = shared.chain(separate).collect();
         if self.founds_alone {
             let listening = founder::listen(&self.member);
             self.stop.run_until_cancelled(listening).await;
         }
-        tasks::publish(&self.member, &self.stop).await?;
-        if self.stop.is_cancelled() {
-            return Ok(());
+        let mut publishing = pin!(tasks::publish(&self.member, &self.stop));
+        tokio::select! {
+            published = &mut publishing => {
+                published?;
+                self.open(clients, http_only);
+            }
+            () = tasks::left_alone(&self.member) => {
+                tracing::warn!("there is no leader; answering only status, backups and serializable reads");
+                self.open(clients, http_only);
+                publishing.await?;
+            }
         }
-        tracing::info!("ready to serve client requests");
-        tracing::info!(
-            service = "",
-            status = "SERVING",
-            "grpc service status changed"
-        );
-        let (shared_router, traffic) = if http_only.is_empty() {
-            (router.clone(), "grpc+http")
+        if !self.stop.is_cancelled() {
+            tracing::info!("ready to serve client requests");
+            // Before the lines that callers wait for.
+            self.services
+                .set_health(true, *self.member.node.health().borrow());
+            announcements.iter().for_each(Announcement::log);
+            self.ready.send_replace(true);
+        }
+        Ok(())
+    }
+
+    fn open(&self, clients: Vec<ClientListener>, http_only: Vec<ClientListener>) {
+        let router = self.router();
+        let options = self.options("client", self.shares.clients);
+        let shared_router = if http_only.is_empty() {
+            router.clone()
         } else {
-            (Router::new(), "grpc")
+            Router::new()
         };
         for listener in clients {
-            announce(&listener, traffic);
-            self.serve(
-                listener,
-                Some(Arc::clone(&self.services)),
-                shared_router.clone(),
-                &options,
-            );
+            let services = Some(Arc::clone(&self.services));
+            self.serve(listener, services, shared_router.clone(), &options);
         }
         for listener in http_only {
-            announce(&listener, "http");
             self.serve(listener, None, router.clone(), &options);
         }
-        self.ready.send_replace(true);
-        Ok(())
+    }
+
+    /// Passes each change of the member's state on to the services, until it is dropped.
+    pub(crate) async fn show_health(self: Arc<Self>) {
+        let (mut ready, mut health) = (self.ready.subscribe(), self.member.node.health());
+        loop {
+            let is_ready = *ready.borrow_and_update();
+            self.services
+                .set_health(is_ready, *health.borrow_and_update());
+            // Neither fails: `self` keeps both senders.
+            tokio::select! {
+                _ = ready.changed() => {}
+                _ = health.changed() => {}
+            }
+        }
     }
 
     fn serve(
@@ -157,17 +190,36 @@ impl ClientUrls {
     }
 }
 
-/// Logs where clients are served, in the words that etcd's test harnesses wait for.
-fn announce(listener: &ClientListener, traffic: &str) {
-    let address = listener.socket.address();
-    if listener.is_plain {
-        tracing::info!(
+/// Where clients are served.
+struct Announcement {
+    traffic: &'static str,
+    address: String,
+    is_plain: bool,
+    is_secure: bool,
+}
+
+impl Announcement {
+    fn of(listener: &ClientListener, traffic: &'static str) -> Self {
+        Announcement {
             traffic,
-            address,
-            "serving client traffic insecurely; this is strongly discouraged!"
-        );
+            address: listener.socket.address(),
+            is_plain: listener.is_plain,
+            is_secure: listener.is_secure,
+        }
     }
-    if listener.is_secure {
-        tracing::info!(traffic, address, "serving client traffic securely");
+
+    /// Logs it in the words that etcd's test harnesses wait for.
+    fn log(&self) {
+        let (traffic, address) = (self.traffic, &self.address);
+        if self.is_plain {
+            tracing::info!(
+                traffic,
+                address,
+                "serving client traffic insecurely; this is strongly discouraged!"
+            );
+        }
+        if self.is_secure {
+            tracing::info!(traffic, address, "serving client traffic securely");
+        }
     }
 }

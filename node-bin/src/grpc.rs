@@ -4,7 +4,7 @@
 //! The modules with the names of etcd's services have their methods. [`member::backend`](crate::member::backend) is the
 //! interface to the running member.
 //!
-//! Invariant: every error status has a text and code from etcd's table.
+//! Invariant: an error that etcd has, too, has etcd's text and code.
 
 pub mod auth;
 pub mod call;
@@ -17,6 +17,7 @@ mod election;
 pub mod error;
 pub mod frames;
 pub mod health;
+mod interruption;
 pub mod kv;
 pub mod lease;
 mod lock;
@@ -34,5 +35,6 @@ pub mod response;
 pub mod services;
 mod snapshot;
 mod space;
+mod storage;
 pub mod stream;
 pub mod watch;

@@ -64,6 +64,7 @@ pub mod state_machine;
 pub mod upkeep {
     pub mod auto_compaction;
     pub mod corruption;
+    mod disk;
     pub mod election;
     pub(crate) mod founder;
     pub mod tasks;

@@ -5,7 +5,7 @@
 //! the JSON gateway can use this module as well. Invariant: a call that is refused by a check is recorded like any
 //! other.
 
-use std::{any::Any, pin::pin, sync::Arc, time::Duration};
+use std::{any::Any, pin::pin, sync::Arc};
 
 use bytes::Bytes;
 use kvstore::pb::etcdserverpb::{RangeRequest, StatusRequest};
@@ -16,6 +16,7 @@ use super::{
     caller::Caller,
     error::{Result, ServerError},
     frames::{self, PREFIX_BYTES, RequestMessages},
+    interruption::WhenBehind,
     long_work::UnaryResponse,
     metrics::MethodMetrics,
     record::Record,
@@ -26,8 +27,6 @@ use crate::member::backend::ServerBackend;
 
 /// The only streaming method that a learner serves.
 const SNAPSHOT: &str = "/etcdserverpb.Maintenance/Snapshot";
-/// Number of successive checks without a leader after which a stream that requires one ends.
-const LEADERLESS_MAX: u32 = 3;
 
 /// The result of a successful call. Messages include their gRPC prefix ([`PREFIX_BYTES`]).
 pub enum Reply {
@@ -91,6 +90,25 @@ impl<B: ServerBackend> Call<'_, B> {
             }
         }
     }
+
+    /// Runs a call that waits for changes of the store, unless the member is or falls behind.
+    pub(super) async fn while_following<A>(
+        &self,
+        call: impl Future<Output = Result<A>>,
+    ) -> Result<A> {
+        let interruptions = &self.services.interruptions;
+        if let Some(error) = interruptions.refusal(WhenBehind::Ends) {
+            return Err(error);
+        }
+        // At a stop, calls in progress may finish.
+        let behind = interruptions.ended(WhenBehind::Ends);
+        let behind = async { Some(behind.await).filter(|error| *error != ServerError::Stopped) };
+        tokio::select! {
+            biased;
+            outcome = call => outcome,
+            Some(error) = behind => Err(error),
+        }
+    }
 }
 
 impl<B: ServerBackend> Services<B> {
@@ -107,11 +125,14 @@ impl<B: ServerBackend> Services<B> {
     {
         let record = Record::begin(method, caller.remote(), self.options.slow);
         let mut record = record.with(caller.span());
-        if let Err(error) = self.admit(method, &caller, || method.path == SNAPSHOT) {
+        let rule = WhenBehind::of_stream(method.path);
+        let admitted = self.admit(method, &caller, || method.path == SNAPSHOT);
+        if let Some(error) = admitted.err().or_else(|| self.interruptions.refusal(rule)) {
             record.failed(&error);
             return Err(error);
         }
-        let interrupted = self.interruption(&caller);
+        let (backend, pause) = (Arc::clone(&self.backend), self.options.election_timeout);
+        let interrupted = self.interruptions.of_stream(rule, &caller, backend, pause);
         let run = |responses| {
             let service = serve(caller, responses);
             async move {
@@ -143,27 +164,6 @@ impl<B: ServerBackend> Services<B> {
         }
         Ok(())
     }
-
-    /// Resolves when a stream must end although its client and service would continue.
-    fn interruption(&self, caller: &Caller) -> impl Future<Output = ServerError> + Send + use<B> {
-        let (deadline, requires_leader) = (caller.deadline(), caller.requires_leader());
-        // Each poll locks the token. With a child token, streams do not share that lock.
-        let stop = self.stop.child_token();
-        let (backend, pause) = (Arc::clone(&self.backend), self.options.election_timeout);
-        async move {
-            let expired = async {
-                match deadline {
-                    Some(deadline) => tokio::time::sleep_until(deadline).await,
-                    None => std::future::pending().await,
-                }
-            };
-            tokio::select! {
-                () = stop.cancelled() => ServerError::Stopped,
-                () = expired => ServerError::DeadlineExceeded,
-                () = leader_lost(&*backend, pause), if requires_leader => ServerError::NoLeader,
-            }
-        }
-    }
 }
 
 /// Whether a learner serves this unary request.
@@ -171,18 +171,5 @@ fn is_for_learners(request: &dyn Any) -> bool {
     match request.downcast_ref::<RangeRequest>() {
         Some(range) => range.serializable,
         None => request.is::<StatusRequest>(),
-    }
-}
-
-/// Resolves after several successive checks without a leader. A short election does not count, because reopening
-/// streams costs clients more.
-async fn leader_lost(backend: &impl ServerBackend, pause: Duration) {
-    let mut leaderless = 0;
-    while leaderless < LEADERLESS_MAX {
-        tokio::time::sleep(pause).await;
-        leaderless = match backend.status().leader {
-            Some(_) => 0,
-            None => leaderless + 1,
-        };
     }
 }

@@ -89,7 +89,7 @@ pub enum ServerError {
     /// The client's deadline passed.
     #[error("context deadline exceeded")]
     DeadlineExceeded,
-    /// An error of the gRPC protocol or of the health service.
+    /// An error with a code of its own: of the gRPC protocol, of the health service, or of a member that is unwell.
     #[error("{1}")]
     Grpc(Code, String),
     /// Any other error, with its own text.
@@ -141,6 +141,9 @@ impl From<MemberError> for ServerError {
             MemberError::RequestTooLarge => ServerError::RequestTooLarge,
             MemberError::TooManyRequests => ServerError::TooManyRequests,
             MemberError::DiskFull => ServerError::DiskFull,
+            error @ MemberError::Unwell(_) => {
+                ServerError::Grpc(Code::Unavailable, error.to_string())
+            }
             MemberError::NoLeader => ServerError::NoLeader,
             MemberError::NotLeader => ServerError::NotLeader,
             MemberError::LeaderChanged => ServerError::LeaderChanged,

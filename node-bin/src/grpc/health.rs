@@ -1,8 +1,7 @@
 //! The standard health service `grpc.health.v1`, which load balancers and clients use to choose members (etcd:
 //! v3rpc/health.go).
 //!
-//! Invariant: only the server as a whole has a status, under the empty name. It is "serving" until
-//! `Services::is_serving` changes.
+//! Invariant: only the server as a whole has a status, under the empty name. It is "serving" while the member is ready and well.
 
 use std::collections::HashMap;
 

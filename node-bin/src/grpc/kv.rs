@@ -28,13 +28,12 @@ use super::{
     long_work::{MaybeEncoded, Summary},
     outcome::completed,
     services::Call,
+    storage::SPACE_PATIENCE,
 };
 use crate::member::backend::ServerBackend;
 
 /// Largest number of keys that a transaction reads on the threads that serve sockets.
 const READS_AT_ONCE: usize = 4;
-/// Interval at which a client's compaction checks its progress.
-const COMPACTION_POLL: Duration = Duration::from_millis(10);
 /// Longest wait of a client for the end of a compaction.
 const COMPACTION_DEADLINE: Duration = Duration::from_secs(30 * 60);
 
@@ -188,18 +187,13 @@ impl<B: ServerBackend> Call<'_, B> {
         let response = self.propose_as(user, proposal).await?;
         let response = completed!(self.backend, response, Compaction)?;
         if request.physical {
-            let done = self.compacted(request.revision);
+            let is_done = || Ok(self.backend.reader().finished_compaction() >= request.revision);
+            let done = self.until_stored(SPACE_PATIENCE, is_done);
             tokio::time::timeout(COMPACTION_DEADLINE, done)
                 .await
-                .map_err(|_| ServerError::Timeout)?;
+                .map_err(|_| ServerError::Timeout)??;
         }
         Ok(response)
-    }
-
-    async fn compacted(&self, revision: i64) {
-        while self.backend.reader().finished_compaction() < revision {
-            tokio::time::sleep(COMPACTION_POLL).await;
-        }
     }
 }
 

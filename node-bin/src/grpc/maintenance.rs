@@ -3,6 +3,8 @@
 //! All methods except `Alarm` concern only the member that responds. Hashes read the whole store on the offload
 //! threads.
 
+use std::time::Duration;
+
 use kvstore::{
     Reader, Request,
     pb::etcdserverpb::{
@@ -13,7 +15,7 @@ use kvstore::{
     },
     version::storage_version,
 };
-use tokio::sync::oneshot;
+use tokio::sync::oneshot::{self, error::TryRecvError};
 use transport_core::MemberId;
 
 use super::{
@@ -21,9 +23,10 @@ use super::{
     outcome::completed,
     services::Call,
     snapshot::send_database,
+    storage::SPACE_PATIENCE,
     stream::Responses,
 };
-use crate::member::backend::ServerBackend;
+use crate::member::{backend::ServerBackend, error::MemberError};
 
 impl<B: ServerBackend> Call<'_, B> {
     /// Returns the status of this member.
@@ -36,6 +39,8 @@ impl<B: ServerBackend> Call<'_, B> {
         if raft.leader.is_none() {
             errors.push(ServerError::NoLeader.to_string());
         }
+        let trouble = self.backend.trouble();
+        errors.extend(trouble.map(|trouble| MemberError::from(trouble).to_string()));
         errors.extend(reader.alarms().iter().map(alarm_text));
         Ok(StatusResponse {
             header: self.current_header(),
@@ -62,16 +67,18 @@ impl<B: ServerBackend> Call<'_, B> {
     pub async fn defragment(&self, _: DefragmentRequest) -> Result<DefragmentResponse> {
         self.admin().await?;
         tracing::info!("starting defragment");
-        let (ended, end) = oneshot::channel();
+        let (ended, mut end) = oneshot::channel();
         self.backend.reader().defragment(|outcome| {
             // Fails only if the caller has cancelled the call.
             let _ = ended.send(outcome);
         });
-        match end.await {
-            Ok(Ok(())) => {}
-            Ok(Err(error)) => return Err(ServerError::Other(error.to_string())),
-            Err(_) => return Err(ServerError::Stopped),
-        }
+        let has_ended = || match end.try_recv() {
+            Ok(Ok(())) => Ok(true),
+            Ok(Err(error)) => Err(ServerError::Other(error.to_string())),
+            Err(TryRecvError::Empty) => Ok(false),
+            Err(TryRecvError::Closed) => Err(ServerError::Stopped),
+        };
+        self.until_stored(SPACE_PATIENCE, has_ended).await?;
         tracing::info!("finished defragment");
         Ok(DefragmentResponse { header: None })
     }
@@ -84,8 +91,11 @@ impl<B: ServerBackend> Call<'_, B> {
     ) -> Result<()> {
         self.admin().await?;
         let (reader, offload) = (self.backend.reader(), self.backend.offload());
+        let commit = reader.begin_flush();
+        let is_done = || (commit.is_done()).map_err(|error| ServerError::Other(error.to_string()));
+        self.until_stored(Duration::ZERO, is_done).await?;
         let imaging = reader.clone();
-        let image = offload.compute(move || imaging.flushed_image()).await?;
+        let image = offload.compute(move || imaging.image()).await?;
         let image = image.map_err(|error| ServerError::Other(error.to_string()))?;
         let version = storage_version(reader.cluster_version());
         let version = version.map_or_else(String::new, |version| version.to_string());

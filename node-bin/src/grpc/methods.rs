@@ -8,7 +8,7 @@
 //! To add a **streaming** method, write `async fn name(&self, requests: Requests<Q>, responses: Responses<A>) ->
 //! Result<()>`. A `ServerStream` takes `request: Q` in place of `requests`. Read with `requests.next()` and write with
 //! `responses.send(&response)`, which waits for slow clients. The returned result ends the stream. The stream also ends
-//! when the server stops or a required leader is lost.
+//! when the server stops or a required leader is lost; `interruption` says which streams end when the member is behind.
 //!
 //! `call` handles what all methods have in common, such as metrics and the check for a leader. Each method checks the
 //! permissions of its caller with the methods of [`Call`].
@@ -70,7 +70,10 @@ macro_rules! serve {
     // Errors of locks and elections have no code.
     (Unary ($services:ident, $method:ident, $caller:ident, $requests:ident) [uncoded] $function:ident) => {{
         let call = Call::new($services, $caller);
-        let function = async |request| call.$function(request).await.map_err(uncoded);
+        let function = async |request| {
+            let served = async { call.$function(request).await.map_err(uncoded) };
+            call.while_following(served).await
+        };
         Box::pin(call.unary($method, $requests, function)).await
     }};
     (Unary ($services:ident, $method:ident, $caller:ident, $requests:ident) $function:ident) => {{

@@ -6,10 +6,14 @@ use kvstore::{
     Operation, Request, Response, auth::Identity, pb::etcdserverpb::ResponseHeader, quota::Quota,
 };
 use parking_lot::Mutex;
+use raft_node::Health;
 use tokio::{sync::watch, task::JoinSet};
 use tokio_util::sync::CancellationToken;
 
-use super::{caller::Caller, error::Result, metrics::GrpcMetrics, record::SlowAfter};
+use super::{
+    caller::Caller, error::Result, interruption::Interruptions, metrics::GrpcMetrics,
+    record::SlowAfter,
+};
 use crate::{
     member::{backend::ServerBackend, error::MemberError},
     metrics::ServerMetrics,
@@ -46,6 +50,7 @@ pub struct Services<B> {
     pub(super) server: Arc<ServerMetrics>,
     /// Ends all streams and waits when it is cancelled.
     pub(super) stop: CancellationToken,
+    pub(super) interruptions: Arc<Interruptions>,
     /// Running deletions of the keys of callers that stopped waiting for a lock or an election.
     pub(super) withdrawals: Mutex<JoinSet<()>>,
     /// What the health service reports.
@@ -80,11 +85,23 @@ impl<B: ServerBackend> Services<B> {
             options,
             metrics,
             server,
+            interruptions: Interruptions::new(stop.clone()),
             stop,
             withdrawals: Mutex::default(),
             is_serving: watch::Sender::new(true),
             tracer,
         })
+    }
+
+    /// Shows the member's state in the health service, and ends the streams of a member that is behind.
+    pub(crate) fn set_health(&self, is_ready: bool, health: Health) {
+        self.interruptions.set_behind(health.behind());
+        let is_serving = is_ready && health == Health::Well;
+        let change = |shown: &mut bool| std::mem::replace(shown, is_serving) != is_serving;
+        if self.is_serving.send_if_modified(change) && is_ready {
+            let status = if is_serving { "SERVING" } else { "NOT_SERVING" };
+            tracing::info!(service = "", status, "grpc service status changed");
+        }
     }
 }
 

@@ -1,4 +1,4 @@
-//! The space quota, checked before a request is proposed (etcd: v3rpc/quota.go).
+//! The space quota and the free space on the disk, checked before a request is proposed (etcd: v3rpc/quota.go).
 //!
 //! Invariant: a request that exceeds the quota raises the alarm, so that all members refuse requests that need space.
 
@@ -7,12 +7,18 @@ use kvstore::{
     pb::etcdserverpb::{AlarmMember, AlarmType},
 };
 
-use super::{error::Result, services::Call};
+use super::{
+    error::{Result, ServerError},
+    services::Call,
+};
 use crate::member::backend::ServerBackend;
 
 impl<B: ServerBackend> Call<'_, B> {
-    /// Checks that the quota has room for `cost` bytes. Raises the alarm if it has not.
+    /// Checks that disk and quota have room for `cost` bytes. Raises the alarm if the quota has not.
     pub async fn reserve(&self, cost: u64) -> Result<()> {
+        if cost > 0 && self.backend.disk_is_full() {
+            return Err(ServerError::DiskFull);
+        }
         let reader = self.backend.reader();
         if self.services.options.quota.has_room(reader.size(), cost) {
             return Ok(());

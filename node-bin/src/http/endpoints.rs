@@ -70,8 +70,8 @@ impl ClientState for RunningMember {
     async fn read(&self, serializable: bool) -> Result<(), String> {
         if !serializable {
             // A local read stays possible, and a restart would not help.
-            if self.node.disk_is_full() {
-                return Err(MemberError::DiskFull.to_string());
+            if let Some(trouble) = self.trouble() {
+                return Err(MemberError::from(trouble).to_string());
             }
             self.linearizable()
                 .await

@@ -19,6 +19,7 @@ use kvstore::{
     version::{Version, reported_storage_version},
     watch::WatchHub,
 };
+use raft_node::Trouble;
 use transport_core::MemberId;
 
 use super::{
@@ -55,6 +56,16 @@ pub trait ServerBackend: LeaseBackend + MembershipBackend + Sized + Send + Sync 
 
     /// The status of raft. Read for every response, so it must be lock-free.
     fn status(&self) -> raft_node::Status;
+
+    /// What is wrong with this member, if anything.
+    fn trouble(&self) -> Option<Trouble> {
+        None
+    }
+
+    /// Whether requests that make the store larger are refused. Checked for each of them, so it must be lock-free.
+    fn disk_is_full(&self) -> bool {
+        false
+    }
 
     /// Whether this member is a learner. Checked for every request, so it must be cheap.
     fn is_learner(&self) -> bool;

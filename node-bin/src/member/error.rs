@@ -1,6 +1,7 @@
 //! Why a member did not do what was asked of it. The texts are etcd's, because clients tell errors apart by them.
 
 use kvstore::{ApplyError, Response};
+use raft_node::Trouble;
 
 /// The result of a request to the running member.
 pub type Result<T, E = MemberError> = std::result::Result<T, E>;
@@ -27,8 +28,11 @@ pub enum MemberError {
     #[error("etcdserver: too many requests")]
     TooManyRequests,
     /// The disk of this member is full. etcd has no such error: its server ends.
-    #[error("etcdserver: no space left on the disk of this member")]
+    #[error("etcdserver: {}", Trouble::DiskFull)]
     DiskFull,
+    /// This member has another trouble. A proposal may still be applied.
+    #[error("etcdserver: {0}")]
+    Unwell(Trouble),
     /// There is no leader.
     #[error("etcdserver: no leader")]
     NoLeader,
@@ -65,4 +69,13 @@ pub enum MemberError {
     /// Any other error, with its own text.
     #[error("{0}")]
     Other(String),
+}
+
+impl From<Trouble> for MemberError {
+    fn from(trouble: Trouble) -> Self {
+        match trouble {
+            Trouble::DiskFull => MemberError::DiskFull,
+            other => MemberError::Unwell(other),
+        }
+    }
 }

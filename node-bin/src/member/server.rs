@@ -14,7 +14,7 @@ use kvstore::{
     version::reported_storage_version, watch::WatchHub,
 };
 use parking_lot::Mutex;
-use raft_node::{Node, ProposeError, ReadError, Status, TransferError, wal::Metadata};
+use raft_node::{Node, ProposeError, ReadError, Status, TransferError, Trouble, wal::Metadata};
 use tokio::{sync::Notify, time::timeout};
 use transport_core::MemberId;
 
@@ -77,10 +77,12 @@ impl RunningMember {
         self.ids.node_id
     }
 
-    /// Proposes an entry whose request id is `id` and waits until it is applied.
+    /// Proposes an entry whose request id is `id` and waits until it is applied. On a full disk it is taken as long as the
+    /// log has space: the services refuse what makes the store larger.
     pub async fn submit(&self, id: u64, data: Bytes) -> ProposalResult {
         self.may_propose(data.len())?;
-        self.result_of(|| self.node.propose(id, data)).await
+        self.result_of(|| self.node.propose_on_full_disk(id, data))
+            .await
     }
 
     /// Like [`submit`](RunningMember::submit), for decisions that only the leader of `term` may make: in a later term
@@ -127,6 +129,7 @@ impl RunningMember {
             ProposeError::NoLeader => self.timed_out(begun),
             ProposeError::TooManyRequests => MemberError::TooManyRequests,
             ProposeError::DiskFull => MemberError::DiskFull,
+            ProposeError::Behind(trouble) => (*trouble).into(),
             ProposeError::LastVoter => MemberError::NotEnoughStartedMembers,
             ProposeError::Superseded | ProposeError::TermOver => MemberError::LeaderChanged,
             ProposeError::LeaderLost => MemberError::TimeoutDueToLeaderFail,
@@ -137,8 +140,8 @@ impl RunningMember {
 
     /// The error for a request that started at `begun` and timed out.
     pub(super) fn timed_out(&self, begun: Instant) -> MemberError {
-        if self.node.disk_is_full() {
-            return MemberError::DiskFull;
+        if let Some(trouble) = self.trouble() {
+            return trouble.into();
         }
         let since = begun.elapsed();
         let connected = |id: MemberId| {
@@ -190,6 +193,14 @@ impl ServerBackend for RunningMember {
 
     fn status(&self) -> Status {
         self.node.status()
+    }
+
+    fn trouble(&self) -> Option<Trouble> {
+        self.node.health().borrow().trouble()
+    }
+
+    fn disk_is_full(&self) -> bool {
+        self.node.disk_is_full()
     }
 
     fn is_learner(&self) -> bool {
@@ -247,6 +258,7 @@ impl ServerBackend for RunningMember {
                 Ok(())
             }
             Some(Err(ReadError::TooManyRequests)) => Err(MemberError::TooManyRequests),
+            Some(Err(ReadError::Behind(trouble))) => Err(trouble.into()),
             Some(Err(ReadError::Stopped)) => Err(MemberError::Stopped),
             Some(Err(_)) | None => Err(self.timed_out(begun)),
         }

@@ -94,6 +94,10 @@ impl Running {
             let end = failure_or_removal(&watched, founds_alone);
             stop_watching.run_until_cancelled(end).await
         });
+        tasks.spawn(
+            stop.clone()
+                .run_until_cancelled_owned(clients.clone().show_health()),
+        );
         clients.serve_metrics(listeners.metrics);
         let serving = clients.clone();
         let serving = serving.serve_clients(listeners.clients, listeners.client_http);

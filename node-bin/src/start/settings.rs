@@ -1,6 +1,6 @@
 //! The settings of the log, the transport, the raft node and the gRPC services, from the member's flags.
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
 use kvstore::quota::Quota;
 use raft_node::{
@@ -27,6 +27,9 @@ use crate::{
     metrics::SharedRecorder,
     traces::{Exporter, Tracer},
 };
+
+/// A sound disk may take this long for a write, however short the election timeout is.
+const DISK_STALL_MIN: Duration = Duration::from_secs(1);
 
 /// The log's settings.
 pub(super) fn log_options(config: &Config, recorder: SharedRecorder) -> DurableLogOptions {
@@ -81,7 +84,7 @@ pub(super) fn node_config(
     node.snapshot_count = config.snapshot_count;
     node.catch_up_entries = config.snapshot_catchup_entries;
     node.request_timeout = config.request_timeout();
-    node.disk_stall_max = 2 * config.election_timeout();
+    node.disk_stall_max = config.election_timeout().max(DISK_STALL_MIN);
     node
 }
 

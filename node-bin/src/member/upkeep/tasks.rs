@@ -1,4 +1,4 @@
-//! Background tasks of a member: publish its name and URLs, compact history, advance the first election, watch the disk.
+//! Background tasks of a member: publish its name and URLs, compact history, advance the first election.
 //!
 //! Tasks without an end of their own are dropped at the stop. The decisions are pure functions in the modules beside this one.
 
@@ -15,7 +15,7 @@ use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 use super::{
     auto_compaction::AutoCompactor,
-    corruption,
+    corruption, disk,
     election::{self, Advance},
     versions,
 };
@@ -28,7 +28,7 @@ use crate::{
             publish::{self, Form},
         },
         error::MemberError,
-        lease::expiry::end_leases,
+        lease::expiry::{end_leases, keep_lease_clock},
         server::RunningMember,
         state_machine::Followup,
     },
@@ -38,8 +38,8 @@ use crate::{
 const PUBLISH_RETRY: Duration = Duration::from_millis(100);
 /// How long this member waits for the versions of silent members before it publishes itself.
 const PUBLISH_PATIENCE: Duration = Duration::from_secs(10);
-/// Interval between two checks for a full disk.
-const DISK_INTERVAL: Duration = Duration::from_secs(1);
+/// Election timeouts without a leader after which a starting member counts as alone. With a leader it catches up first.
+const ALONE_AFTER_TIMEOUTS: u32 = 2;
 /// How long a removed member keeps running, so that the other members receive its acknowledgement.
 const REMOVED_GRACE: Duration = Duration::from_secs(1);
 
@@ -56,11 +56,11 @@ pub enum Ended {
 
 /// Starts the tasks that run until `stop` is cancelled.
 pub fn spawn(member: &Arc<RunningMember>, tasks: &TaskTracker, stop: &CancellationToken) {
-    let all: [BoxFuture<'static, ()>; 11] = [
+    let all: [BoxFuture<'static, ()>; 12] = [
         Box::pin(advance_election(member.clone())),
         Box::pin(watch_leader(member.clone())),
         Box::pin(tick_deadlines(member.clone())),
-        Box::pin(watch_disk(member.clone())),
+        Box::pin(disk::watch(member.clone())),
         Box::pin(versions::keep_cluster_version(member.clone())),
         Box::pin(versions::keep_storage_version(member.clone())),
         Box::pin(versions::end_downgrades(member.clone())),
@@ -68,6 +68,7 @@ pub fn spawn(member: &Arc<RunningMember>, tasks: &TaskTracker, stop: &Cancellati
         Box::pin(corruption::compare_periodically(member.clone())),
         Box::pin(corruption::compare_compactions(member.clone())),
         Box::pin(end_leases(member.clone())),
+        Box::pin(keep_lease_clock(member.clone())),
     ];
     for task in all {
         tasks.spawn(stop.clone().run_until_cancelled_owned(task));
@@ -98,6 +99,9 @@ pub async fn publish(member: &RunningMember, stop: &CancellationToken) -> Result
     let client_urls = url::strings(&member.config.advertise_client_urls);
     let attempts = async {
         loop {
+            // Attempts would fail at once. The node has logged why.
+            let mut health = member.node.health();
+            let _ = health.wait_for(|health| health.behind().is_none()).await;
             let patience_over = Instant::now() > patient_until;
             if publish_once(member, patience_over, &client_urls).await? {
                 return Ok::<(), BootError>(());
@@ -115,8 +119,26 @@ pub async fn publish(member: &RunningMember, stop: &CancellationToken) -> Result
     Ok(())
 }
 
-/// One attempt to publish; returns whether the entry was committed. Failures are logged, because the client URLs stay
-/// closed until an attempt succeeds.
+/// Resolves when a member that is not ready may answer from its own data: it has served clients before, has applied all
+/// that its log shows as committed, and has found no leader for a while.
+pub(crate) async fn left_alone(member: &RunningMember) {
+    let mut leadership = member.node.leadership();
+    loop {
+        let _ = leadership.wait_for(|now| now.leader.is_none()).await;
+        let elected = leadership.wait_for(|now| now.leader.is_some());
+        let patience = ALONE_AFTER_TIMEOUTS * member.config.election_timeout();
+        let is_alone = tokio::time::timeout(patience, elected).await.is_err();
+        let own = member.reader.member(member.id());
+        let has_served = own.is_some_and(|own| !own.client_urls.is_empty());
+        let status = member.node.status();
+        if is_alone && has_served && status.applied >= status.committed {
+            return;
+        }
+    }
+}
+
+/// One attempt to publish; returns whether the entry was committed. Failures are logged, because the member is not
+/// ready until an attempt succeeds.
 async fn publish_once(
     member: &RunningMember,
     patience_over: bool,
@@ -244,15 +266,5 @@ pub async fn follow_up(
                 Duty::Compacted(_) | Duty::RememberToken { .. } | Duty::ForgetTokens(_),
             ) => {}
         }
-    }
-}
-
-/// Tells the raft node when the database waits for free space, so that this member refuses writes.
-///
-/// There is no alarm: it would stop the writes of the whole cluster, and stay until an operator clears it.
-async fn watch_disk(member: Arc<RunningMember>) {
-    loop {
-        tokio::time::sleep(DISK_INTERVAL).await;
-        member.node.report_full_disk(member.reader.disk_is_full());
     }
 }
