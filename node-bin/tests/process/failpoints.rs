@@ -1,10 +1,11 @@
 //! Failpoints are set over HTTP, as etcd's own tests do it.
 
-use std::{path::Path, time::Duration};
+use std::{path::Path, process::Command, time::Duration};
 
 use kvstore::pb::etcdserverpb::{DefragmentRequest, DefragmentResponse};
 
 use crate::{
+    cluster::Cluster,
     member::{MemberProcess, Ports, SERVING, command, eventually, get, request, url},
     ports::free_port,
 };
@@ -17,12 +18,18 @@ struct Member {
 
 impl Member {
     fn start(data: &Path, set: &str) -> Member {
-        let (ports, port) = (Ports::free(), free_port());
+        let ports = Ports::free();
         let mut command = command("m", data, ports);
-        command.env("GOFAIL_HTTP", &url(port)["http://".len()..]);
         command.env("GOFAIL_FAILPOINTS", set);
-        let mut process = MemberProcess::spawn(command, ports);
-        process.until(SERVING);
+        let mut member = Member::spawn(command, ports);
+        member.process.until(SERVING);
+        member
+    }
+
+    fn spawn(mut command: Command, ports: Ports) -> Member {
+        let port = free_port();
+        command.env("GOFAIL_HTTP", &url(port)["http://".len()..]);
+        let process = MemberProcess::spawn(command, ports);
         Member { process, port }
     }
 
@@ -111,4 +118,38 @@ fn a_read_that_waits_for_a_slow_member_is_in_the_log() {
         let slow = slow.unwrap_or_else(|| panic!("no {operation} in {log:#?}"));
         assert!(slow["detail"].as_str().unwrap().contains(':'), "{slow}");
     }
+}
+
+#[test]
+fn a_leader_whose_disk_hangs_in_a_quiet_cluster_hands_over_and_sends_its_clients_away() {
+    const HANGS: &str = "etcdserver: the disk of this member does not complete a write";
+    let cluster = Cluster::new(3, &[]);
+    let mut members = [0, 1, 2].map(|at| Member::spawn(cluster.command(at), cluster.ports[at]));
+    for member in &mut members {
+        member.process.until(SERVING);
+    }
+    eventually("led", || {
+        members.rotate_left(1);
+        members[0].process.leads()
+    });
+    let (leader, other) = (&members[0].process, &members[1].process);
+    let (renewed, abandoned, ttl) = (1, 2, 3);
+    other.grant(renewed, ttl);
+    other.grant(abandoned, ttl);
+    members[0].set("raftBeforeSave", "1*sleep(12000)");
+    let ports = leader.ports;
+    let watcher = std::thread::spawn(move || MemberProcess::watch_to_the_end(ports));
+    let writer = std::thread::spawn(move || ports.put("key", "value"));
+    eventually("without the abandoned lease", || {
+        // Also through the member that hangs.
+        assert_eq!(leader.renew_again(renewed), ttl);
+        other
+            .time_to_live(abandoned)
+            .is_ok_and(|lease| lease.ttl == -1)
+    });
+    assert!(!leader.leads());
+    assert_eq!(leader.probes(), [false; 3]);
+    assert_eq!(watcher.join().unwrap().message(), HANGS);
+    assert_eq!(writer.join().unwrap().unwrap_err().message(), HANGS);
+    eventually("well", || leader.probes() == [true; 3]);
 }

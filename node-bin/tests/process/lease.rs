@@ -1,4 +1,4 @@
-//! Tests of leases in a cluster whose leader is killed or paused.
+//! Tests of leases in a cluster whose members are killed or paused.
 
 use std::time::{Duration, Instant};
 
@@ -17,7 +17,7 @@ use crate::{
 
 impl MemberProcess {
     /// Grants a lease and attaches a key of the same name.
-    fn grant(&self, id: i64, ttl: i64) {
+    pub fn grant(&self, id: i64, ttl: i64) {
         let request = LeaseGrantRequest { id, ttl };
         let granted: LeaseGrantResponse = self
             .call("/etcdserverpb.Lease/LeaseGrant", request)
@@ -42,7 +42,13 @@ impl MemberProcess {
         Ok(renewed.iter().map(|renewed| renewed.ttl).collect())
     }
 
-    fn time_to_live(&self, id: i64) -> Result<LeaseTimeToLiveResponse, Status> {
+    /// Renews a lease, and tries again if the stream ends. Returns its time to live.
+    #[cfg(feature = "failpoints")]
+    pub fn renew_again(&self, id: i64) -> i64 {
+        self.renew(&[id]).or_else(|_| self.renew(&[id])).unwrap()[0]
+    }
+
+    pub fn time_to_live(&self, id: i64) -> Result<LeaseTimeToLiveResponse, Status> {
         let request = LeaseTimeToLiveRequest { id, keys: true };
         self.call("/etcdserverpb.Lease/LeaseTimeToLive", request)
     }
@@ -112,4 +118,21 @@ fn a_resumed_leader_does_not_revoke_leases_renewed_by_its_successor() {
         assert_eq!(members[1].renew(&leases).unwrap(), whole);
     }
     assert_eq!(members[0].count(), leases.len() as i64);
+}
+
+#[test]
+fn a_pause_of_all_members_does_not_end_a_lease() {
+    let members = Cluster::new(3, &[]).start();
+    let ttl = 3;
+    members[1].grant(7, ttl);
+    assert_eq!(members[1].renew(&[7]).unwrap(), [ttl]);
+    members
+        .iter()
+        .for_each(|member| member.signal(Signal::STOP));
+    std::thread::sleep(Duration::from_secs(ttl as u64 + 1));
+    members
+        .iter()
+        .for_each(|member| member.signal(Signal::CONT));
+    assert_eq!(members[1].renew(&[7]).unwrap(), [ttl]);
+    eventually("ended without renewals", || members[0].count() == 0);
 }

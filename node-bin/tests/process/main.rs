@@ -31,4 +31,5 @@ mod scrape;
 mod tls;
 mod traces;
 mod unix_sockets;
+mod unwell;
 mod users;

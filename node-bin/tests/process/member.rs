@@ -71,6 +71,22 @@ impl Ports {
         })
     }
 
+    /// Calls a method with a stream of requests. Returns all responses.
+    pub fn stream<Q, A>(self, path: &'static str, requests: Vec<Q>) -> Result<Vec<A>, tonic::Status>
+    where
+        Q: Message + 'static,
+        A: Message + Default + 'static,
+    {
+        block_on(async {
+            let mut client = self.grpc().await?;
+            let codec = tonic_prost::ProstCodec::<Q, A>::default();
+            let path = http::uri::PathAndQuery::from_static(path);
+            let requests = tonic::Request::new(futures_util::stream::iter(requests));
+            let responses = client.streaming(requests, path, codec).await?;
+            responses.into_inner().try_collect().await
+        })
+    }
+
     async fn grpc(self) -> Result<tonic::client::Grpc<Channel>, tonic::Status> {
         let endpoint = Endpoint::from_shared(url(self.client)).unwrap();
         let channel = endpoint.connect().await;
@@ -202,6 +218,10 @@ impl MemberProcess {
         kill_process(Pid::from_child(&self.child), signal).unwrap();
     }
 
+    pub fn pid(&self) -> u32 {
+        self.child.id()
+    }
+
     pub fn is_running(&mut self) -> bool {
         self.child.try_wait().unwrap().is_none()
     }
@@ -245,14 +265,7 @@ impl MemberProcess {
         Q: Message + 'static,
         A: Message + Default + 'static,
     {
-        block_on(async {
-            let mut client = self.ports.grpc().await?;
-            let codec = tonic_prost::ProstCodec::<Q, A>::default();
-            let path = http::uri::PathAndQuery::from_static(path);
-            let requests = tonic::Request::new(futures_util::stream::iter(requests));
-            let responses = client.streaming(requests, path, codec).await?;
-            responses.into_inner().try_collect().await
-        })
+        self.ports.stream(path, requests)
     }
 
     pub fn put(&self, key: &str, value: &str) -> Result<PutResponse, tonic::Status> {

@@ -13,7 +13,7 @@ use std::{
 const RELEASE: &str = "3.6.16";
 
 /// Reports a skipped test; panics in CI.
-fn skip(reason: &str) {
+pub fn skip(reason: &str) {
     let in_ci = env::var_os("CI").is_some_and(|value| !value.is_empty() && value != "false");
     assert!(!in_ci, "{reason}");
     eprintln!("skipped: {reason}");

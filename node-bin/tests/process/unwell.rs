@@ -1,0 +1,245 @@
+//! Members whose disk is full or hangs, and members without a quorum: what they say, and whom they still serve.
+
+use std::{
+    fs::{self, File},
+    io::Write,
+    path::{Path, PathBuf},
+    process::{Command, Stdio},
+    thread,
+};
+
+use kvstore::pb::etcdserverpb::{
+    CompactionRequest, CompactionResponse, DefragmentRequest, DefragmentResponse,
+    DeleteRangeRequest, DeleteRangeResponse, RangeRequest, RangeResponse, SnapshotRequest,
+    SnapshotResponse, StatusRequest, StatusResponse, WatchCreateRequest, WatchRequest,
+    WatchResponse, watch_request::RequestUnion,
+};
+use node_bin::grpc::health::{HealthCheckRequest, HealthCheckResponse, ServingStatus};
+use tonic::{Code, Status};
+
+use crate::{
+    cluster::Cluster,
+    member::{MemberProcess, Ports, SERVING, command, eventually, get},
+    real_clients::skip,
+};
+
+const NO_SPACE: &str = "etcdserver: no space left on the disk of this member";
+const SMALL_SEGMENTS: &str = "--unsafe-wal-segment-bytes=1048576";
+
+/// Runs a command in a mount namespace of its own, with a volume of this size at `dir`. `None` if that is not permitted.
+fn on_volume(server: &Command, dir: &Path, megabytes: u32) -> Option<Command> {
+    fs::create_dir_all(dir).unwrap();
+    let mounted = || {
+        let script = format!("mount -t tmpfs -o size={megabytes}m none \"$0\" && exec \"$@\"");
+        let mut command = Command::new("unshare");
+        command.args(["--mount", "--map-root-user", "sh", "-c", &script]);
+        command
+            .arg(dir)
+            .stdout(Stdio::null())
+            .stderr(Stdio::piped());
+        command
+    };
+    if !(mounted().arg("true").output()).is_ok_and(|tried| tried.status.success()) {
+        skip("`unshare` cannot mount a small volume here");
+        return None;
+    }
+    let mut command = mounted();
+    command.arg(server.get_program()).args(server.get_args());
+    Some(command)
+}
+
+impl MemberProcess {
+    /// Takes all free space of this member's volume. Returns the file that has it.
+    fn fill(&self, dir: &Path) -> PathBuf {
+        let filler = PathBuf::from(format!("/proc/{}/root{}/filler", self.pid(), dir.display()));
+        let mut file = File::options()
+            .create(true)
+            .append(true)
+            .open(&filler)
+            .unwrap();
+        while file.write_all(&[0; 4096]).is_ok() {}
+        filler
+    }
+
+    fn read(&self, serializable: bool) -> Result<i64, Status> {
+        let request = RangeRequest {
+            key: "k".into(),
+            range_end: "l".into(),
+            count_only: true,
+            serializable,
+            ..Default::default()
+        };
+        let found: RangeResponse = self.call("/etcdserverpb.KV/Range", request)?;
+        Ok(found.count)
+    }
+
+    /// Watches a key that never changes. Returns why the stream has ended.
+    pub fn watch_to_the_end(ports: Ports) -> Status {
+        let create = WatchCreateRequest {
+            key: "quiet".into(),
+            ..Default::default()
+        };
+        let request = WatchRequest {
+            request_union: Some(RequestUnion::CreateRequest(create)),
+        };
+        let responses =
+            ports.stream::<_, WatchResponse>("/etcdserverpb.Watch/Watch", vec![request]);
+        responses.unwrap_err()
+    }
+
+    fn backup(&self) -> Result<Vec<SnapshotResponse>, Status> {
+        self.stream(
+            "/etcdserverpb.Maintenance/Snapshot",
+            vec![SnapshotRequest {}],
+        )
+    }
+
+    fn status(&self) -> StatusResponse {
+        let status = self.call("/etcdserverpb.Maintenance/Status", StatusRequest {});
+        status.unwrap()
+    }
+
+    /// Whether `/health`, `/readyz` and the gRPC health service pass. `/livez` must always pass.
+    pub fn probes(&self) -> [bool; 3] {
+        let passes = |path| get(self.ports.client, path).0 == 200;
+        assert!(passes("/livez"));
+        let check = self.call(
+            "/grpc.health.v1.Health/Check",
+            HealthCheckRequest::default(),
+        );
+        let check: HealthCheckResponse = check.unwrap();
+        [
+            passes("/health"),
+            passes("/readyz"),
+            check.status() == ServingStatus::Serving,
+        ]
+    }
+}
+
+#[test]
+fn a_follower_with_a_full_disk_sends_its_clients_away_and_comes_back() {
+    let cluster = Cluster::new(3, &[SMALL_SEGMENTS]);
+    let Some(small) = on_volume(&cluster.command(2), &cluster.path(2), 32) else {
+        return;
+    };
+    let mut others = [0, 1].map(|at| MemberProcess::spawn(cluster.command(at), cluster.ports[at]));
+    others[0].until(SERVING);
+    let mut full = MemberProcess::spawn(small, cluster.ports[2]);
+    full.until(SERVING);
+    let ports = full.ports;
+    let watcher = thread::spawn(move || MemberProcess::watch_to_the_end(ports));
+    eventually("watched", || {
+        full.metric("etcd_debugging_mvcc_watcher_total") == Some(1.0)
+    });
+
+    let value = "v".repeat(500_000);
+    eventually("behind", || {
+        // The log gives back space, which is taken too.
+        full.fill(&cluster.path(2));
+        others[0].put("key", &value).unwrap();
+        full.metric("raft_node_behind") == Some(1.0)
+    });
+    let ended = watcher.join().unwrap();
+    assert_eq!(
+        (ended.code(), ended.message()),
+        (Code::Unavailable, NO_SPACE)
+    );
+    assert_eq!(MemberProcess::watch_to_the_end(ports).message(), NO_SPACE);
+    assert_eq!(full.read(false).unwrap_err().message(), NO_SPACE);
+    full.read(true).unwrap();
+    assert_eq!(full.probes(), [false; 3]);
+    assert_eq!(full.status().errors, [NO_SPACE]);
+    full.until("this member cannot follow the cluster; it sends clients away");
+
+    fs::remove_file(full.fill(&cluster.path(2))).unwrap();
+    eventually("well", || full.probes() == [true; 3]);
+    full.put("key", "value").unwrap();
+}
+
+/// The only member of a cluster on a small volume.
+fn alone_on_volume(data: &Path, megabytes: u32, flags: &[&str]) -> Option<MemberProcess> {
+    let ports = Ports::free();
+    let mut server = command("m", data, ports);
+    server.arg(SMALL_SEGMENTS).args(flags);
+    let mut member = MemberProcess::spawn(on_volume(&server, data, megabytes)?, ports);
+    member.until(SERVING);
+    Some(member)
+}
+
+#[test]
+fn a_volume_full_of_history_is_freed_by_compaction_and_defragmentation() {
+    let data = tempfile::tempdir().unwrap();
+    let Some(member) = alone_on_volume(data.path(), 64, &[]) else {
+        return;
+    };
+    let value = "v".repeat(100_000);
+    // Puts pass again whenever the log has given back space, until the database has nearly all of it.
+    eventually("full of history", || match member.put("key", &value) {
+        Ok(_) => false,
+        Err(refusal) => {
+            assert_eq!(refusal.message(), NO_SPACE);
+            member.status().db_size > 40 << 20
+        }
+    });
+    assert_eq!(member.read(false).unwrap(), 1, "it has all committed data");
+    let deletion = DeleteRangeRequest {
+        key: "key".into(),
+        ..Default::default()
+    };
+    let deleted = member.call("/etcdserverpb.KV/DeleteRange", deletion);
+    let _: DeleteRangeResponse = deleted.unwrap();
+    let compaction = CompactionRequest {
+        revision: member.revision(),
+        physical: true,
+    };
+    let compacted = member.call("/etcdserverpb.KV/Compact", compaction);
+    let _: CompactionResponse = compacted.unwrap();
+    let packed = member.call("/etcdserverpb.Maintenance/Defragment", DefragmentRequest {});
+    let _: DefragmentResponse = packed.unwrap();
+    assert!(member.status().db_size < 1 << 20);
+    eventually("well", || member.probes() == [true; 3]);
+    member.put("key", &value).unwrap();
+}
+
+#[test]
+fn backups_fail_at_once_while_the_database_lacks_space() {
+    let data = tempfile::tempdir().unwrap();
+    let (volume, wal) = (data.path().join("m"), data.path().join("wal"));
+    let wal = format!("--wal-dir={}", wal.display());
+    let Some(member) = alone_on_volume(&volume, 32, &[&wal, "--backend-batch-interval=1h"]) else {
+        return;
+    };
+    member.put("key", &"v".repeat(1_000_000)).unwrap();
+    let filler = member.fill(&volume);
+    for _ in 0..20 {
+        assert_eq!(member.backup().unwrap_err().message(), NO_SPACE);
+    }
+    assert_eq!(member.read(false).unwrap(), 1);
+    fs::remove_file(filler).unwrap();
+    eventually("backed up", || member.backup().is_ok());
+}
+
+#[test]
+fn the_last_member_gives_status_and_backup_after_a_restart() {
+    let cluster = Cluster::new(3, &["--heartbeat-interval=20", "--election-timeout=200"]);
+    let mut members = cluster.start();
+    let mut last = members.pop().unwrap();
+    last.put("key", "value").unwrap();
+    drop(members);
+    assert_eq!(last.terminate().code(), Some(0));
+
+    let mut last = MemberProcess::spawn(cluster.command(2), cluster.ports[2]);
+    let log =
+        last.until("there is no leader; answering only status, backups and serializable reads");
+    assert!(
+        log.iter()
+            .all(|line| line["msg"] != "ready to serve client requests")
+    );
+    assert_eq!(last.status().errors, ["etcdserver: no leader"]);
+    assert_eq!(last.read(true).unwrap(), 1);
+    assert!(!last.backup().unwrap().is_empty());
+    assert_eq!(last.probes(), [false; 3]);
+    let _second = MemberProcess::spawn(cluster.command(1), cluster.ports[1]);
+    last.until("ready to serve client requests");
+    eventually("well", || last.probes() == [true; 3]);
+}
