@@ -19,6 +19,7 @@ mod hand_over;
 mod harness;
 mod inbound;
 mod jobs;
+mod leaders_commit;
 pub(crate) mod logger;
 mod lost_log;
 mod monitor;
@@ -53,6 +54,7 @@ use self::{
     hand_over::HandOvers,
     inbound::DeferredTimeoutNow,
     jobs::{Ballot, Jobs},
+    leaders_commit::LeadersCommit,
     monitor::{Facts, Monitor},
     proposals::{Appended, Forwarded, ProposalQueue},
     read_index::ReadIndex,
@@ -125,8 +127,7 @@ pub(crate) struct Driver {
     /// The last entry published by the state machine. While a snapshot is being installed, raft's applied index is
     /// higher.
     published: u64,
-    /// The highest commit index that a leader has told. raft's own never passes the end of the log here.
-    leaders_commit: u64,
+    leaders_commit: LeadersCommit,
     /// Size of the committed entries that are not applied yet.
     unapplied_bytes: usize,
     leadership: Leadership,
@@ -188,7 +189,7 @@ impl Driver {
             configuration,
             deferred_timeout_now: None,
             published: applied,
-            leaders_commit: 0,
+            leaders_commit: LeadersCommit::default(),
             unapplied_bytes: 0,
             leadership: Leadership::default(),
             unannounced: false,
@@ -238,6 +239,7 @@ impl Driver {
             // or this member would refuse its vote to others.
             self.raw.raft.election_elapsed += 1;
         }
+        self.ask_for_commit();
         self.check_health(reported);
         self.hand_over(now);
         self.notice_backlog();
@@ -287,7 +289,10 @@ impl Driver {
         let changed = self.monitor.tick(Facts {
             reported,
             syncing: self.jobs.oldest_sync(),
-            committed: self.leaders_commit.max(self.raw.raft.raft_log.committed),
+            committed: self
+                .leaders_commit
+                .index
+                .max(self.raw.raft.raft_log.committed),
             applied: self.published,
             has_leader: self.leader().is_some(),
         });

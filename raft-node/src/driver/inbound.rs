@@ -42,22 +42,6 @@ impl Driver {
         }
     }
 
-    /// Notices what the leader has committed, also if this member cannot take the entries.
-    fn notice_commit(&mut self, message: &Message, verdict: Result<MessageType, DropReason>) {
-        let committed = match verdict {
-            Ok(MessageType::Append) | Err(DropReason::ApplyBacklog | DropReason::WalBacklog)
-                if message.kind() == Some(MessageType::Append) =>
-            {
-                message.commit
-            }
-            Ok(MessageType::ReadIndexResponse) => message.index,
-            _ => return,
-        };
-        if message.term >= self.raw.raft.term {
-            self.leaders_commit = self.leaders_commit.max(committed);
-        }
-    }
-
     pub(super) fn admit(&self, message: &Message) -> Result<MessageType, DropReason> {
         let raft = &self.raw.raft;
         let log = &raft.raft_log;

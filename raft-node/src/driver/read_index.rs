@@ -113,6 +113,12 @@ impl ReadIndex {
         Some(self.context(number))
     }
 
+    /// A context for a request that no reader waits for.
+    pub fn unused_context(&mut self) -> Vec<u8> {
+        self.counter += 1;
+        self.context(self.counter)
+    }
+
     /// Returns the readers that can use the answer to `context`: those of that request and of all earlier ones. Returns
     /// none for an unknown context.
     pub fn answered(&mut self, context: &[u8]) -> Vec<Origin> {

@@ -245,3 +245,23 @@ fn the_log_stops_growing_while_no_snapshot_file_can_be_written() {
     assert_eq!(harness.driver.status().last_index, 101);
     assert!(harness.driver.is_backlogged());
 }
+
+#[test]
+fn a_follower_that_gets_only_heartbeats_finds_out_that_it_is_stuck() {
+    let mut harness = Harness::new(3);
+    for _ in 0..100 {
+        harness.receive(from(2, MessageType::Heartbeat, 2));
+        harness.persist();
+        harness.tick();
+        for question in harness.sent(MessageType::ReadIndex) {
+            harness.receive(Message {
+                index: 70,
+                entries: question.entries,
+                ..from(2, MessageType::ReadIndexResponse, 2)
+            });
+        }
+    }
+    let stuck = Health::Behind(Trouble::Stuck);
+    assert_eq!(harness.driver.monitor.health(), stuck);
+    assert_eq!(harness.reads, [], "no reader has asked");
+}
