@@ -155,9 +155,14 @@ impl Harness {
             self.persist();
         }
         let term = self.driver.status().term;
-        self.receive(from(2, MessageType::RequestPreVoteResponse, term + 1));
+        let supporters = 2..=(self.driver.configuration.voters.len() as u64 / 2 + 1).max(2);
+        for peer in supporters.clone() {
+            self.receive(from(peer, MessageType::RequestPreVoteResponse, term + 1));
+        }
         self.persist();
-        self.receive(from(2, MessageType::RequestVoteResponse, term + 1));
+        for peer in supporters {
+            self.receive(from(peer, MessageType::RequestVoteResponse, term + 1));
+        }
         assert!(self.driver.is_leader());
         self.sent.clear();
         self

@@ -160,17 +160,19 @@ fn a_commit_index_waits_for_the_next_write_or_tick() {
 #[test]
 fn a_leader_with_a_stalled_disk_sends_heartbeats_and_transfers_leadership() {
     let mut harness = Harness::new(3).lead();
-    let mut successors = Vec::new();
+    let (began, mut successors) = (harness.now, Vec::new());
     while successors.is_empty() {
         harness.propose(1);
         harness.sent.clear();
         harness.tick();
-        harness.acknowledge(3, harness.driver.status().last_index);
+        let last_index = harness.driver.status().last_index;
+        harness.acknowledge(2, last_index - 1);
+        harness.acknowledge(3, last_index);
         assert_eq!(harness.sent(MessageType::Heartbeat).len(), 2);
         let term = harness.driver.status().term;
         harness.receive(from(3, MessageType::HeartbeatResponse, term));
         successors = harness.sent(MessageType::TimeoutNow);
-        assert!(harness.now < 4 * harness.driver.config.disk_stall_max);
+        assert!(harness.now < began + 2 * harness.driver.config.disk_stall_max);
     }
     assert_eq!(successors[0].to, 3, "its log is complete");
     harness.propose(2);
@@ -372,6 +374,10 @@ fn a_snapshot_file_that_cannot_be_written_is_tried_again() {
         let taken = snapshot(&harness, 12);
         harness.event(Event::SnapshotTaken(Some(taken)));
         harness.event(Event::SnapshotFile(None));
+        for _ in 1..harness.driver.config.election_ticks {
+            harness.tick();
+        }
+        assert!(harness.tasks.is_empty(), "not at once");
     }
 }
 
