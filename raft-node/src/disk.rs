@@ -108,7 +108,7 @@ impl<T> During<T> for io::Result<T> {
     }
 }
 
-/// Number of zeros that are written between two syncs.
+/// Largest number of zeros that are written between two syncs.
 pub(crate) const ZERO_STEP_BYTES: usize = 1 << 20;
 
 /// Zeros for one write. Linux keeps what is written at once in one piece of its cache, and counts the whole piece as

@@ -223,6 +223,7 @@ impl Driver {
                 let _ = reply.send(self.progress());
             }
             Event::ForceSnapshot { index } => self.snapshots.force(index),
+            Event::GiveBackSpace => self.give_back_space(),
             Event::AdvanceElection { ticks } => self.election.advance(&mut self.raw.raft, ticks),
         }
         self.election.settle(&mut self.raw.raft);

@@ -1,6 +1,6 @@
 //! A member's log on disk: the write-ahead log and the `.snap` files, opened together.
 //!
-//! Invariant: a start uses a snapshot only if its file is intact and the log records it.
+//! Invariants: a start uses a snapshot only if the log records it. Opening changes no file.
 
 use std::{fmt, path::PathBuf, sync::Arc};
 
@@ -8,7 +8,7 @@ use bytes::Bytes;
 use transport_core::{
     MemberId,
     metrics::SharedRecorder,
-    raftpb::{Entry, EntryType, HardState, Snapshot},
+    raftpb::{ConfState, Entry, EntryType, HardState, Snapshot, SnapshotMetadata},
 };
 
 use crate::{
@@ -16,6 +16,7 @@ use crate::{
     bootstrap::{bootstrap_entries, sole_member_entries},
     conf_change::next_conf_state,
     disk::{Disk, is_full},
+    error::WAY_OUT,
     snap::{self, SnapError, SnapMetrics, Snapshotter},
     wal::{self, Metadata, Prepare, Wal, WalError, WalMetrics, WalOptions, WalSnapshot},
 };
@@ -25,7 +26,7 @@ use crate::{
 pub struct DurableLogOptions {
     /// The file system.
     pub disk: Arc<dyn Disk>,
-    /// Directory of the WAL segments; etcd: `member/wal`. Its parent must exist.
+    /// Directory of the WAL segments; etcd: `member/wal`.
     pub wal_dir: PathBuf,
     /// Directory of the `.snap` and `.snap.db` files; etcd: `member/snap`. It must exist.
     pub snap_dir: PathBuf,
@@ -88,8 +89,8 @@ pub enum DurableLogError {
     Snap(#[from] SnapError),
     /// The snapshot that the log starts from cannot be read, and no older one can replace it.
     #[error(
-        "{} is needed to start, and it cannot be read: {reason} ({source}); put the file back, or remove this \
-         member from the cluster and add it again", path.display()
+        "{} is needed to start, and it cannot be read: {reason} ({source}); put the file back; or, {WAY_OUT}",
+        path.display()
     )]
     SnapshotLost {
         /// The `.snap` file.
@@ -98,6 +99,17 @@ pub enum DurableLogError {
         reason: String,
         /// The error of the log.
         source: WalError,
+    },
+    /// The log and the state machine's database are not from one history, or one of them has lost a part.
+    #[error(
+        "the log in {} and the database do not belong together: {reason}. If one of them was replaced or moved, use \
+         the one that belongs to the other. If one is damaged: {WAY_OUT}", dir.display()
+    )]
+    Unrelated {
+        /// The log's directory.
+        dir: PathBuf,
+        /// How they differ.
+        reason: String,
     },
     /// [`DurableLog::bootstrap`] needs an empty log.
     #[error("the log of member {0} is not empty")]
@@ -143,6 +155,8 @@ pub struct DurableLog {
     pub(crate) snapshots_max: usize,
     pub(crate) metadata: Metadata,
     pub(crate) contents: Contents,
+    /// Names of the invalid snapshot files, until the repair.
+    broken: Option<Vec<String>>,
 }
 
 /// The contents of a log.
@@ -175,33 +189,56 @@ impl DurableLog {
     pub fn read_entries(options: &DurableLogOptions) -> Result<Vec<Entry>, DurableLogError> {
         let recorded = wal::snapshots(&*options.disk, &options.wal_dir)?;
         let (snapshot, _) = options.snapshotter().find_newest(&recorded)?;
+        let snapshot = newest_record(&recorded, &snapshot).or(snapshot);
         let log = wal::read(&*options.disk, &options.wal_dir, start(&snapshot))?;
         Ok(log.entries)
     }
 
-    /// Opens a log and replays it from the newest snapshot that is intact and recorded.
+    /// Opens a log and replays it from the newest snapshot that is intact and recorded. Changes no file; see
+    /// [`repair`](DurableLog::repair).
     pub fn open(options: &DurableLogOptions) -> Result<Self, DurableLogError> {
+        DurableLog::open_from(options, false)
+    }
+
+    /// As [`open`](DurableLog::open), for a state machine that keeps its own state on disk. The log starts from the
+    /// newest snapshot that it records. If the `.snap` file is missing or invalid, the snapshot has no data.
+    pub fn open_from_record(options: &DurableLogOptions) -> Result<Self, DurableLogError> {
+        DurableLog::open_from(options, true)
+    }
+
+    fn open_from(options: &DurableLogOptions, any_record: bool) -> Result<Self, DurableLogError> {
         let snapshotter = options.snapshotter();
         let recorded = wal::snapshots(&*options.disk, &options.wal_dir)?;
         let (snapshot, broken) = snapshotter.find_newest(&recorded)?;
+        let newer = newest_record(&recorded, &snapshot).filter(|_| any_record);
+        let snapshot = newer.or(snapshot);
         let start = start(&snapshot);
         let disk = options.disk.clone();
-        let (wal, replay) = Wal::open(disk, &options.wal_dir, start, options.wal())
+        let (wal, replay) = Wal::open_unrepaired(disk, &options.wal_dir, start, options.wal())
             .map_err(|error| name_lost_snapshot(options, &snapshotter, error))?;
-        // The log is locked now, so no other process uses these files.
-        snapshotter.mark_broken(&broken)?;
-        snapshotter.remove_temporaries()?;
         let contents = Contents {
             snapshot,
             hard_state: replay.hard_state,
             entries: replay.entries,
         };
-        Ok(DurableLog::assemble(
-            options,
-            wal,
-            replay.metadata,
-            contents,
-        ))
+        Ok(DurableLog {
+            broken: Some(broken),
+            ..DurableLog::assemble(options, wal, replay.metadata, contents)
+        })
+    }
+
+    /// Cleans up after the last process: moves a torn write and invalid snapshot files to `.broken`, removes temporary
+    /// files, and makes the contents durable. Call it when all checks of a start have passed.
+    ///
+    /// [`Node::start`](crate::Node::start) and the methods that write do this themselves.
+    pub fn repair(&mut self) -> Result<(), DurableLogError> {
+        self.store.wal.repair()?;
+        if let Some(broken) = self.broken.take() {
+            // The log is locked, so no other process uses these files.
+            self.store.snapshotter.mark_broken(&broken)?;
+            self.store.snapshotter.remove_temporaries()?;
+        }
+        Ok(())
     }
 
     fn assemble(
@@ -216,6 +253,7 @@ impl DurableLog {
             snapshots_max: options.snapshots_max,
             metadata,
             contents,
+            broken: None,
         }
     }
 
@@ -225,6 +263,7 @@ impl DurableLog {
         if !self.is_empty() {
             return Err(DurableLogError::NotEmpty(self.metadata.node_id));
         }
+        self.repair()?;
         let (entries, hard_state) = bootstrap_entries(members);
         self.store.wal.append(Some(&hard_state), &entries)?;
         self.store.wal.sync()?;
@@ -236,6 +275,7 @@ impl DurableLog {
     /// Records a snapshot that covers the whole log, for a cluster restored from a backup. The state machine must
     /// already contain the snapshot.
     pub fn begin_with(&mut self, snapshot: Snapshot) -> Result<(), DurableLogError> {
+        self.repair()?;
         self.store.save_snapshot(&snapshot)?;
         self.contents.entries.clear();
         self.contents.snapshot = Some(snapshot);
@@ -257,30 +297,13 @@ impl DurableLog {
         applied: u64,
         context: &Bytes,
     ) -> Result<(), DurableLogError> {
-        let contents = &mut self.contents;
-        let base = contents.snapshot.as_ref().and_then(|s| s.metadata.as_ref());
-        let (base, start) = base.map_or_else(Default::default, |metadata| {
-            let state = metadata.conf_state.clone().unwrap_or_default();
-            ((metadata.index, metadata.term), state)
-        });
-        let own = self.metadata.node_id;
-        let committed = contents.hard_state.commit.max(applied);
-        let (mut state, mut kept) = (start, 0);
-        for entry in &contents.entries {
-            // What the only voter has stored is committed, even if its commit index was lost.
-            if entry.index > committed && state.voters != [own.0] {
-                break;
-            }
-            kept += 1;
-            if entry.kind() == Some(EntryType::ConfChange)
-                && let Some(change) = parse_conf_change(&entry.data)
-            {
-                state = next_conf_state(&state, &change);
-            }
-        }
-        contents.entries.truncate(kept);
-        let last = contents.entries.last().map_or(base, |e| (e.index, e.term));
+        self.repair()?;
+        let (kept, state) = self.committed(applied);
+        self.contents.entries.truncate(kept);
+        let index = self.last_index();
+        let last = (index, self.term(index).unwrap_or_default());
 
+        let (own, contents) = (self.metadata.node_id, &mut self.contents);
         let term = contents.hard_state.term.max(last.1);
         let entries = sole_member_entries(&state, own, context, (last.0, term));
         let hard_state = HardState {
@@ -293,6 +316,32 @@ impl DurableLog {
         contents.entries.extend(entries);
         contents.hard_state = hard_state;
         Ok(())
+    }
+
+    /// The entries after the snapshot that [`force_new_cluster`](DurableLog::force_new_cluster) keeps.
+    pub fn committed_entries(&self, applied: u64) -> &[Entry] {
+        &self.contents.entries[..self.committed(applied).0]
+    }
+
+    /// The number of committed entries after the snapshot, and the configuration after them.
+    fn committed(&self, applied: u64) -> (usize, ConfState) {
+        let base = self.snapshot().and_then(|s| s.metadata.as_ref());
+        let mut state = base.and_then(|m| m.conf_state.clone()).unwrap_or_default();
+        let committed = self.contents.hard_state.commit.max(applied);
+        let mut kept = 0;
+        for entry in &self.contents.entries {
+            // What the only voter has stored is committed, even if its commit index was lost.
+            if entry.index > committed && state.voters != [self.metadata.node_id.0] {
+                break;
+            }
+            kept += 1;
+            if entry.kind() == Some(EntryType::ConfChange)
+                && let Some(change) = parse_conf_change(&entry.data)
+            {
+                state = next_conf_state(&state, &change);
+            }
+        }
+        (kept, state)
     }
 
     /// The member and cluster that the log belongs to.
@@ -331,6 +380,22 @@ impl DurableLog {
         let of_snapshot = metadata.filter(|metadata| metadata.index == index);
         entry.map(|e| e.term).or(of_snapshot.map(|m| m.term))
     }
+}
+
+/// The newest recorded snapshot, without data, if it is newer than the one `of_file`. Records of etcd 3.4 have no
+/// configuration, and need their file.
+fn newest_record(recorded: &[WalSnapshot], of_file: &Option<Snapshot>) -> Option<Snapshot> {
+    let after = of_file.as_ref().map_or(0, Snapshot::index);
+    let usable = |record: &&WalSnapshot| record.index > after && record.conf_state.is_some();
+    let newest = recorded.iter().filter(usable).max_by_key(|r| r.index)?;
+    Some(Snapshot {
+        data: Bytes::new(),
+        metadata: Some(SnapshotMetadata {
+            conf_state: newest.conf_state.clone(),
+            index: newest.index,
+            term: newest.term,
+        }),
+    })
 }
 
 /// Where the log after a snapshot begins.
@@ -372,90 +437,4 @@ impl fmt::Debug for DurableLog {
 }
 
 #[cfg(test)]
-mod tests {
-    use std::path::Path;
-
-    use transport_core::ClusterId;
-
-    use super::*;
-    use crate::disk::fault::{FaultDisk, Plan};
-
-    fn options(disk: &FaultDisk) -> DurableLogOptions {
-        DurableLogOptions {
-            segment_bytes: 16 << 10,
-            prepare: Prepare::Inline,
-            ..DurableLogOptions::new(Arc::new(disk.clone()), "member/wal", "member/snap")
-        }
-    }
-
-    #[test]
-    fn opening_a_log_in_use_changes_nothing() {
-        let metadata = Metadata {
-            node_id: MemberId(1),
-            cluster_id: ClusterId(2),
-        };
-        let disk = FaultDisk::new(1);
-        disk.create_dir(Path::new("member/snap")).expect("create");
-        let mut first = DurableLog::create(&options(&disk), metadata).expect("create");
-        first
-            .bootstrap(&[(MemberId(1), Bytes::from_static(b"{}"))])
-            .expect("bootstrap");
-        let planted = [
-            "member/snap/tmp-x",
-            "member/snap/0000000000000001-0000000000000001.snap",
-        ];
-        for path in planted {
-            disk.set_content(Path::new(path), b"being written")
-                .expect("plant");
-        }
-        let second = DurableLog::open(&options(&disk)).expect_err("locked");
-        assert!(second.to_string().contains("is locked"), "{second}");
-        for path in planted {
-            let content = disk.content(Path::new(path)).expect("still there");
-            assert_eq!(content, b"being written");
-        }
-        drop(first);
-        DurableLog::open(&options(&disk)).expect("open");
-        let left = disk.list(Path::new("member/snap")).expect("list");
-        assert_eq!(left, ["0000000000000001-0000000000000001.snap.broken"]);
-    }
-
-    #[test]
-    fn an_interrupted_bootstrap_can_be_repeated() {
-        let metadata = Metadata {
-            node_id: MemberId(1),
-            cluster_id: ClusterId(2),
-        };
-        // Together longer than a sector, so that any part of them may survive.
-        let members = [1, 2, 3].map(|id| (MemberId(id), Bytes::from(vec![b'x'; 300])));
-        let (mut torn, mut whole) = (0, 0);
-        for seed in 0..400 {
-            let disk = FaultDisk::new(seed);
-            disk.create_dir(Path::new("member/snap")).expect("create");
-            let mut storage = DurableLog::create(&options(&disk), metadata).expect("create");
-            disk.plan(Plan {
-                stop_at: Some(disk.operations() + 1 + seed % 2),
-                ..Plan::default()
-            });
-            storage
-                .bootstrap(&members)
-                .expect_err("the disk has stopped");
-            drop(storage);
-
-            let disk = disk.crash();
-            let mut storage = DurableLog::open(&options(&disk)).expect("open");
-            if storage.is_empty() {
-                torn += u32::from(!storage.contents.entries.is_empty());
-                storage.bootstrap(&members).expect("bootstrap");
-                drop(storage);
-                storage = DurableLog::open(&options(&disk)).expect("open");
-            } else {
-                whole += 1;
-            }
-            let (entries, hard_state) = bootstrap_entries(&members);
-            assert_eq!(storage.contents.entries, entries);
-            assert_eq!(storage.contents.hard_state, hard_state);
-        }
-        assert!(torn > 50 && whole > 5, "{torn} torn, {whole} whole");
-    }
-}
+mod tests;

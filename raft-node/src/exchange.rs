@@ -54,6 +54,8 @@ pub(crate) enum Event {
     Progress(oneshot::Sender<Vec<(MemberId, u64)>>),
     /// Take a snapshot that contains `index`.
     ForceSnapshot { index: u64 },
+    /// The disk is full or nearly so: free what the log can spare.
+    GiveBackSpace,
     /// Shorten the time to the first election.
     AdvanceElection { ticks: usize },
 }
@@ -64,6 +66,8 @@ pub(crate) enum WalTask {
     Ready(Job),
     /// Record a snapshot of this member; its file is durable.
     Snapshot(WalSnapshot),
+    /// Free the space that the log does not need now.
+    GiveBackSpace,
 }
 
 /// The writes of one Ready.

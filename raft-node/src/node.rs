@@ -276,6 +276,15 @@ impl<R: Send + 'static> Node<R> {
         self.event(Event::ForceSnapshot { index });
     }
 
+    /// Makes the log free the disk space that it can spare, for a state machine that waits for space. Returns at once,
+    /// and may be called every second.
+    ///
+    /// The log removes the segments that a snapshot covers, unless it is to keep all, and the space that it has
+    /// reserved in advance. It takes a snapshot if that frees more. For half a minute, it reserves little at a time.
+    pub fn give_back_space(&self) {
+        self.event(Event::GiveBackSpace);
+    }
+
     /// Shortens the time to the first election by some ticks, at most to one tick before the shortest timeout. Call
     /// it when a starting member has met its peers; etcd leaves two ticks.
     pub fn advance_election(&self, ticks: usize) {

@@ -3,12 +3,13 @@
 //! Invariant: raft starts at the state machine's applied index, with the configuration stored there. A snapshot newer
 //! than the state machine is installed first.
 
-use transport_core::raftpb::{ConfState, HardState};
+use transport_core::raftpb::HardState;
 
 use crate::{
     DurableLogError, SnapshotError, StateMachine,
     admit::{is_plain, is_usable},
     durable_log::Contents,
+    error::WAY_OUT,
     log::Log,
     wal::Metadata,
 };
@@ -36,8 +37,7 @@ pub enum StartError {
     },
     /// The log ends before the last committed or applied entry.
     #[error(
-        "the log ends at index {last}, but index {needed} was already {what}: its tail was lost; remove this member \
-         from the cluster and add it again"
+        "the log ends at index {last}, but index {needed} was already {what}: its tail was lost; {WAY_OUT}"
     )]
     LogLost {
         /// Last index of the log.
@@ -49,7 +49,8 @@ pub enum StartError {
     },
     /// Log and state machine do not belong together.
     #[error(
-        "the state machine has applied index {index} in term {applied}, the log has term {logged} there"
+        "the state machine has applied index {index} in term {applied}, the log has term {logged} there; \
+         {WAY_OUT}"
     )]
     Mismatch {
         /// Last index in the state machine.
@@ -80,60 +81,86 @@ pub(crate) struct Initial {
     pub applied: u64,
 }
 
-/// Checks that log and state machine fit together, and returns what raft starts with.
-pub(crate) fn recover<S: StateMachine>(
-    contents: Contents,
-    machine: &mut S,
-) -> Result<Initial, StartError> {
-    let Contents {
-        snapshot,
-        mut hard_state,
-        entries,
-    } = contents;
-    let mut base = (0, 0);
-    let mut base_state = ConfState::default();
-    if let Some(snapshot) = snapshot {
-        let metadata = snapshot.metadata.clone().unwrap_or_default();
-        if !is_usable(&snapshot) {
-            let text = format!(
-                "the snapshot at index {} has no configuration",
-                metadata.index
-            );
-            return Err(StartError::Damaged(text));
-        }
-        base = (metadata.index, metadata.term);
-        base_state = metadata.conf_state.unwrap_or_default();
-        if machine.applied().0 < metadata.index {
-            tracing::info!(
-                index = metadata.index,
-                "installing a snapshot newer than the state machine"
-            );
-            machine.install(&snapshot)?;
-            let (reached, needed) = (machine.applied().0, metadata.index);
-            if reached < needed {
-                let text = format!("installing it only reached index {reached}");
-                let action = format!("the snapshot at index {needed}");
-                return Err(SnapshotError::new(action, text).into());
-            }
-        }
+/// Checks that the log is usable, and fits a state machine that has applied this index and term. Changes nothing.
+pub(crate) fn check(contents: &Contents, (index, term): (u64, u64)) -> Result<(), StartError> {
+    let mut last = base(contents);
+    if contents.snapshot.as_ref().is_some_and(|s| !is_usable(s)) {
+        let text = format!("the snapshot at index {} has no configuration", last.0);
+        return Err(StartError::Damaged(text));
     }
-    let mut last = base;
-    for entry in &entries {
+    let mut logged = (last.0 == index).then_some(last.1);
+    for entry in &contents.entries {
         if entry.index != last.0 + 1 || entry.term < last.1 {
             let text = format!("entry {} follows entry {}", entry.index, last.0);
             return Err(StartError::Damaged(text));
         }
         last = (entry.index, entry.term);
+        logged = logged.or((entry.index == index).then_some(entry.term));
     }
-    let (contained, contained_term) = machine.applied();
-    complete(&mut hard_state, last, base.0, contained)?;
+    let commit = contents.hard_state.commit;
+    for (needed, what) in [(index, "applied"), (commit, "committed")] {
+        if needed > last.0 {
+            let last = last.0;
+            return Err(StartError::LogLost { last, needed, what });
+        }
+    }
+    match logged {
+        Some(logged) if term != 0 && logged != term => Err(StartError::Mismatch {
+            index,
+            applied: term,
+            logged,
+        }),
+        _ => Ok(()),
+    }
+}
+
+/// Index and term of the snapshot that the log starts from.
+fn base(contents: &Contents) -> (u64, u64) {
+    let metadata = contents.snapshot.as_ref().and_then(|s| s.metadata.as_ref());
+    metadata.map_or((0, 0), |metadata| (metadata.index, metadata.term))
+}
+
+/// Brings the state machine up to the log's snapshot, and returns what raft starts with. The log must have passed
+/// [`check`] and be durable.
+pub(crate) fn recover<S: StateMachine>(
+    contents: Contents,
+    machine: &mut S,
+) -> Result<Initial, StartError> {
+    let base = base(&contents);
+    if let Some(snapshot) = &contents.snapshot
+        && machine.applied().0 < base.0
+    {
+        tracing::info!(
+            index = base.0,
+            "installing a snapshot newer than the state machine"
+        );
+        machine.install(snapshot)?;
+        let reached = machine.applied().0;
+        if reached < base.0 {
+            let text = format!("installing it only reached index {reached}");
+            let action = format!("the snapshot at index {}", base.0);
+            return Err(SnapshotError::new(action, text).into());
+        }
+        check(&contents, machine.applied())?;
+    }
+    let Contents {
+        snapshot,
+        mut hard_state,
+        entries,
+    } = contents;
+    let contained = machine.applied().0;
+    let last_term = entries.last().map_or(base.1, |entry| entry.term);
+    complete(&mut hard_state, last_term, contained);
 
     // Index and configuration come from the state machine. Without a stored configuration (etcd 3.4), raft starts at
     // the snapshot and applies all later configuration changes again.
     let stored = machine.stored_conf_state().filter(is_plain);
     let (applied, conf_state) = match stored {
         Some(stored) if contained > 0 => (contained, stored),
-        _ => (base.0, base_state),
+        _ => {
+            let of_snapshot = snapshot.and_then(|snapshot| snapshot.metadata?.conf_state);
+            (base.0, of_snapshot.unwrap_or_default())
+        }
     };
     let entries = entries
         .into_iter()
@@ -141,43 +168,19 @@ pub(crate) fn recover<S: StateMachine>(
         .collect::<Result<Vec<_>, _>>()
         .map_err(|error| StartError::Damaged(error.to_string()))?;
     let log = Log::new(base, entries, hard_state.into(), conf_state.into());
-    match log.term_at(contained) {
-        Some(logged) if contained_term != 0 && logged != contained_term => {
-            Err(StartError::Mismatch {
-                index: contained,
-                applied: contained_term,
-                logged,
-            })
-        }
-        _ => Ok(Initial { log, applied }),
-    }
+    Ok(Initial { log, applied })
 }
 
-/// Corrects the hard state with what snapshot, state machine and entries prove.
+/// Corrects the hard state with what state machine and entries prove.
 ///
 /// The commit index is written without a sync, so it may be older than the applied index. The term may be missing if
 /// only the entries of a torn write survived. This member has not voted in that term, or there would be a hard state.
-fn complete(
-    state: &mut HardState,
-    last: (u64, u64),
-    snapshot: u64,
-    contained: u64,
-) -> Result<(), StartError> {
-    for (needed, what) in [(contained, "applied"), (state.commit, "committed")] {
-        if needed > last.0 {
-            return Err(StartError::LogLost {
-                last: last.0,
-                needed,
-                what,
-            });
-        }
-    }
-    state.commit = state.commit.max(snapshot).max(contained);
-    if state.term < last.1 {
-        state.term = last.1;
+fn complete(state: &mut HardState, last_term: u64, contained: u64) {
+    state.commit = state.commit.max(contained);
+    if state.term < last_term {
+        state.term = last_term;
         state.vote = 0;
     }
-    Ok(())
 }
 
 #[cfg(test)]

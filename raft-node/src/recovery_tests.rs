@@ -1,6 +1,6 @@
 //! Each way in which a log and a state machine can fit together or not.
 
-use transport_core::raftpb::{ConfChange, Entry, Snapshot, SnapshotMetadata};
+use transport_core::raftpb::{ConfChange, ConfState, Entry, Snapshot, SnapshotMetadata};
 
 use super::*;
 use crate::ConfChangeVerdict;
@@ -81,6 +81,7 @@ fn start(
     contents: Contents,
     mut machine: FixedMachine,
 ) -> Result<(u64, ConfState, [u64; 3]), StartError> {
+    check(&contents, machine.applied())?;
     let Initial { log, applied } = recover(contents, &mut machine)?;
     let state = raft::Storage::initial_state(&log).expect("in memory");
     let hard = state.hard_state;

@@ -8,7 +8,7 @@ use crate::{
     driver::Driver,
     mailbox::Mailbox,
     raft_loop::{Outputs, RaftLoop},
-    recovery::{Initial, recover},
+    recovery::{Initial, check, recover},
     shared::{Shared, Shutdown},
     snapshot_files::SnapshotFileLoop,
     transport::{IsRemoved, SendMessages},
@@ -29,7 +29,7 @@ pub(crate) struct Loops<S: StateMachine, T> {
 /// Combines log and state machine, and connects the loops. The raft loop's clock starts at `now`.
 pub(crate) fn assemble<S: StateMachine, T: Transport<S::Image>>(
     config: NodeConfig,
-    storage: DurableLog,
+    mut storage: DurableLog,
     mut machine: S,
     transport: Arc<T>,
     now: Duration,
@@ -44,6 +44,8 @@ pub(crate) fn assemble<S: StateMachine, T: Transport<S::Image>>(
             expected,
         });
     }
+    check(&storage.contents, machine.applied())?;
+    storage.repair()?;
     let Initial { log, applied } = recover(storage.contents, &mut machine)?;
 
     let (sender, removals) = (transport.clone(), transport.clone());

@@ -13,15 +13,17 @@ use transport_core::{
     raftpb::{ConfState, Entry, HardState, SnapshotMetadata},
 };
 
-use crate::disk::{DiskError, is_full};
+use crate::{disk::DiskError, error::WAY_OUT};
 
 mod frame;
 mod metrics;
 mod open;
 mod prepare;
+mod remains;
 mod replay;
 mod segment;
 mod writer;
+mod zeros;
 
 pub use metrics::WalMetrics;
 pub(crate) use replay::read;
@@ -34,7 +36,7 @@ pub const SEGMENT_BYTES: u64 = 64 * 1000 * 1000;
 /// Segments to keep: etcd's default for `--max-wals`.
 pub const SEGMENTS_MAX: usize = 5;
 
-/// Shortest time between two equal warnings about a slow or full disk.
+/// Shortest time between two equal warnings about a slow disk.
 const WARNING_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The owner of a log; stored at the start of every segment (etcd: etcdserverpb.Metadata).
@@ -119,7 +121,8 @@ pub struct Replay {
     pub repaired: Option<Repair>,
 }
 
-/// A torn write that [`Wal::open`] removed from the end of the last segment. It was never acknowledged.
+/// A torn write that [`Wal::open`] moved from the end of the last segment to a `.broken` file. It was never
+/// acknowledged.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Repair {
     /// The segment.
@@ -157,7 +160,7 @@ pub enum WalError {
         dir: PathBuf,
     },
     /// No segment is old enough to contain the start snapshot.
-    #[error("wal: no segment in {} reaches back to index {index}", dir.display())]
+    #[error("wal: no segment in {} reaches back to index {index}; {WAY_OUT}", dir.display())]
     SegmentNotFound {
         /// The directory.
         dir: PathBuf,
@@ -165,7 +168,7 @@ pub enum WalError {
         index: u64,
     },
     /// There is a gap in the sequence of segments.
-    #[error("wal: the segment after {} is missing", file.display())]
+    #[error("wal: the segment after {} is missing; {WAY_OUT}", file.display())]
     SegmentMissing {
         /// The last segment before the gap.
         file: PathBuf,
@@ -177,7 +180,7 @@ pub enum WalError {
         file: PathBuf,
     },
     /// The content is invalid, and not because of a crash. Nothing was changed.
-    #[error("wal: {} is corrupt at offset {offset}: {reason}", file.display())]
+    #[error("wal: {} is corrupt at offset {offset}: {reason}; {WAY_OUT}", file.display())]
     Corrupt {
         /// The segment.
         file: PathBuf,
@@ -223,17 +226,6 @@ pub enum WalError {
     /// An earlier write or sync failed. The log must be opened again to find out what is on disk.
     #[error("wal: an earlier write failed; the log must be reopened")]
     Failed,
-}
-
-impl WalError {
-    /// Whether the reason is a full disk.
-    pub(crate) fn is_full(&self) -> bool {
-        match self {
-            WalError::Full { .. } => true,
-            WalError::Io { source, .. } => is_full(source),
-            _ => false,
-        }
-    }
 }
 
 impl From<DiskError> for WalError {

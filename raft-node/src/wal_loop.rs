@@ -4,7 +4,6 @@
 //! and is never repeated. If the disk is full, writes wait for space, and proposers get an error.
 
 use std::{
-    mem,
     sync::{Arc, atomic::Ordering},
     time::Duration,
 };
@@ -34,8 +33,8 @@ pub(crate) struct Durable {
     pub number: Option<u64>,
     /// Messages to send now.
     pub messages: Vec<Message>,
-    /// The newest own snapshot that the log records now.
-    pub snapshot: Option<u64>,
+    /// Own snapshots that the log records now.
+    pub snapshots: Vec<u64>,
 }
 
 /// Writes the log and reports to the raft loop.
@@ -68,7 +67,7 @@ impl<R> WalLoop<R> {
     pub fn unwritten(&self) -> usize {
         self.mailbox.sum(|task| match task {
             WalTask::Ready(job) => job.entries.len(),
-            WalTask::Snapshot(_) => 0,
+            WalTask::Snapshot(_) | WalTask::GiveBackSpace => 0,
         })
     }
 
@@ -93,7 +92,7 @@ impl<R> WalLoop<R> {
             failpoint!("raftBeforeFollowerSend");
             (self.send)(durable.messages);
         }
-        if let Some(index) = durable.snapshot {
+        for index in durable.snapshots {
             self.shared.inbox.event(Event::SnapshotSaved { index });
         }
         if let Some(number) = durable.number {
@@ -114,6 +113,7 @@ impl<R> WalLoop<R> {
         }
         // Nothing can be applied before this member has stored it.
         self.shared.waiters.fail_all(&ProposeError::DiskFull);
+        self.shared.inbox.event(Event::GiveBackSpace);
         if self.tries.is_multiple_of(TRIES_PER_REPORT) {
             tracing::error!(
                 "no space left on the disk for the log; this member refuses writes until there is free space"
@@ -128,37 +128,40 @@ impl<R> WalLoop<R> {
     }
 }
 
-/// Writes tasks, syncs them once and removes them. If the disk is full, the rest of the tasks stays.
+/// Writes tasks, syncs them once and removes them. If the disk is full, the rest of the Readys stays, in order. The other
+/// tasks do not wait behind them, because they free space.
 fn persist(store: &mut LogStore, tasks: &mut Vec<WalTask>) -> Result<Durable, DurableLogError> {
     let mut durable = Durable::default();
-    let (mut sync, mut newest, mut written) = (false, None, 0);
-    for task in &mut *tasks {
-        match write(store, task) {
-            Err(error) if error.is_full() => break,
-            outcome => outcome?,
+    let (mut sync, mut newest) = (false, None);
+    let mut waiting = Vec::new();
+    for task in tasks.drain(..) {
+        let must_wait = !waiting.is_empty() && matches!(task, WalTask::Ready(_));
+        if must_wait || !write(store, &task)? {
+            waiting.push(task);
+            continue;
         }
-        written += 1;
         match task {
             WalTask::Ready(job) => {
                 sync |= job.sync;
                 let received = job.snapshot.as_ref().and_then(|s| s.metadata.as_ref());
                 newest = newest.max(received.map(|m| m.index));
                 durable.number = Some(job.number);
-                durable.messages.extend(mem::take(&mut job.messages));
+                durable.messages.extend(job.messages);
             }
             WalTask::Snapshot(record) => {
                 sync = true;
-                durable.snapshot = durable.snapshot.max(Some(record.index));
+                durable.snapshots.push(record.index);
             }
+            WalTask::GiveBackSpace => {}
         }
     }
-    tasks.drain(..written);
+    tasks.append(&mut waiting);
     if sync {
         store.wal.sync()?;
     }
     failpoint!("raftBeforeApplySnap", if newest.is_some());
     failpoint!("raftAfterApplySnap", if newest.is_some());
-    if let Some(index) = newest.max(durable.snapshot) {
+    if let Some(index) = newest.max(durable.snapshots.iter().copied().max()) {
         store.wal.release_to(index)?;
         failpoint!("raftAfterWALRelease", if newest.is_some());
     }
@@ -166,7 +169,15 @@ fn persist(store: &mut LogStore, tasks: &mut Vec<WalTask>) -> Result<Durable, Du
     Ok(durable)
 }
 
-fn write(store: &mut LogStore, task: &WalTask) -> Result<(), DurableLogError> {
+/// Returns false if the disk is full.
+fn write(store: &mut LogStore, task: &WalTask) -> Result<bool, DurableLogError> {
+    match try_write(store, task) {
+        Err(error) if error.is_full() => Ok(false),
+        written => written.map(|()| true),
+    }
+}
+
+fn try_write(store: &mut LogStore, task: &WalTask) -> Result<(), DurableLogError> {
     match task {
         WalTask::Ready(job) => {
             if let Some(snapshot) = &job.snapshot {
@@ -177,6 +188,7 @@ fn write(store: &mut LogStore, task: &WalTask) -> Result<(), DurableLogError> {
             store.wal.append(job.hard_state.as_ref(), &job.entries)?;
         }
         WalTask::Snapshot(record) => store.wal.save_snapshot(record)?,
+        WalTask::GiveBackSpace => store.wal.give_back_space()?,
     }
     Ok(())
 }
@@ -325,7 +337,7 @@ mod tests {
         tasks.push(WalTask::Ready(received));
         tasks.push(WalTask::Snapshot(own.into()));
         let durable = persist(&mut store, &mut tasks).expect("nothing fails");
-        assert_eq!((durable.number, durable.snapshot), (Some(51), Some(51)));
+        assert_eq!((durable.number, durable.snapshots), (Some(51), vec![51]));
         let segments = disk.list(Path::new("wal")).expect("a directory");
         assert_eq!(segments.len(), 1, "the others are released");
         assert_eq!(survivors(&disk), (Some(50), vec![51]));
@@ -344,6 +356,60 @@ mod tests {
             assert!(persist(&mut store, &mut tasks).is_err());
             assert_eq!(disk.operations(), at, "and nothing is tried again");
         }
+    }
+
+    fn record(index: u64) -> WalTask {
+        let metadata = SnapshotMetadata {
+            conf_state: Some(ConfState::default()),
+            index,
+            term: 1,
+        };
+        WalTask::Snapshot(metadata.into())
+    }
+
+    #[test]
+    fn a_snapshot_overtakes_entries_that_wait_and_frees_their_space() {
+        let (disk, mut store) = log();
+        let entries = (1..=5).map(|number| WalTask::Ready(entry(number, 10 << 10)));
+        let mut tasks: Vec<_> = entries.collect();
+        disk.set_capacity(Some(49 << 10));
+        tasks.extend([record(3), record(4)]);
+        let durable = persist(&mut store, &mut tasks).expect("no failure");
+        assert_eq!((durable.number, durable.snapshots), (Some(4), vec![3, 4]));
+        let durable = persist(&mut store, &mut tasks).expect("no failure");
+        assert_eq!((durable.number, tasks.len()), (Some(5), 0));
+    }
+
+    #[test]
+    fn spare_space_is_given_back_on_request() {
+        const MIB: usize = 1 << 20;
+        let disk = FaultDisk::new(1);
+        let options = DurableLogOptions {
+            segment_bytes: 8 << 20,
+            segments_max: 5,
+            ..options(&disk)
+        };
+        let metadata = Metadata {
+            node_id: MemberId(1),
+            cluster_id: ClusterId(1),
+        };
+        let mut store = DurableLog::create(&options, metadata)
+            .expect("create")
+            .store;
+        let mut sizes_after = |mut tasks: Vec<WalTask>| {
+            persist(&mut store, &mut tasks).expect("no failure");
+            let names = disk.list(Path::new("wal")).expect("list");
+            let content = |name| disk.content(&Path::new("wal").join(name)).expect("read");
+            let sizes = names.iter().map(|name| content(name).len() / MIB);
+            sizes.collect::<Vec<_>>()
+        };
+        let ready = |number, bytes| WalTask::Ready(entry(number, bytes));
+        let tasks = vec![ready(1, 7 * MIB), ready(2, MIB), ready(3, 1), record(3)];
+        assert_eq!(sizes_after(tasks), [7, 8]);
+        assert_eq!(sizes_after(vec![WalTask::GiveBackSpace]), [5]);
+        // The next segment is small, and a covered one is not kept.
+        let tasks = vec![ready(4, 3 * MIB), ready(5, 2 * MIB), ready(6, 1), record(6)];
+        assert_eq!(sizes_after(tasks), [4]);
     }
 
     #[test]

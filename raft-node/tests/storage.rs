@@ -119,6 +119,21 @@ fn a_missing_snapshot_that_replaced_the_log_is_named() {
 }
 
 #[test]
+fn the_record_of_a_snapshot_is_enough_for_a_state_machine_on_disk() {
+    let (disk, shared, mut wal) = log();
+    save(&shared, &mut wal, &snapshot(30, 3));
+    wal.append(None, &entries(3, 31..=33, 10)).expect("append");
+    wal.close().expect("close");
+    let newest = Path::new(SNAP).join("0000000000000003-000000000000001e.snap");
+    disk.remove(&newest).expect("remove");
+    let storage = DurableLog::open_from_record(&options(&shared)).expect("open");
+    assert_eq!(storage.snapshot(), Some(&recorded_as(&snapshot(30, 3))));
+    assert_eq!(storage.last_index(), 33);
+    let read = DurableLog::read_entries(&options(&shared)).expect("read");
+    assert_eq!(read, storage.entries());
+}
+
+#[test]
 fn a_restored_cluster_starts_from_a_snapshot_of_its_first_entries() {
     let (disk, shared) = memory();
     disk.create_dir(Path::new(SNAP)).expect("create");

@@ -285,11 +285,11 @@ fn a_failed_preparation_of_a_segment_is_repeated_when_needed() {
             std::thread::yield_now();
         }
         if full_at_the_cut {
-            // First the full segment is synced, then the new one is tried again.
-            full_after(2);
+            disk.set_capacity(Some(4096));
             let error = wal.append(None, &entries(1, 2..=2, 3000));
             let error = error.expect_err("no segment");
             assert!(matches!(&error, WalError::Full { .. }), "{error}");
+            disk.set_capacity(None);
         }
         wal.append(None, &entries(1, 2..=2, 3000))
             .expect("there is space again");
@@ -368,6 +368,40 @@ fn a_log_is_not_created_over_other_files() {
     disk.remove(&path_of("0.wal.broken")).expect("remove");
     create(&shared, 4096).expect("create");
     assert_eq!(names(&shared).len(), 1);
+}
+
+#[test]
+fn a_log_is_created_inside_a_mount_point_or_a_linked_directory() {
+    use std::os::unix::fs::{MetadataExt, symlink};
+    let home = tempfile::tempdir().expect("tempdir");
+    let (volume, link) = (home.path().join("volume"), home.path().join("link"));
+    fs::create_dir_all(volume.join("lost+found")).expect("create");
+    symlink(&volume, &link).expect("link");
+    let inode = || fs::metadata(&volume).expect("metadata").ino();
+    let before = inode();
+    Wal::create(Arc::new(RealDisk), &link, METADATA, options(4096)).expect("create");
+    assert!(link.is_symlink() && inode() == before);
+    let names = RealDisk.list(&volume).expect("list");
+    assert_eq!(
+        names,
+        ["0000000000000000-0000000000000000.wal", "lost+found"]
+    );
+}
+
+/// On NFS, flock is a record lock too, and the two kinds exclude each other.
+#[cfg(target_os = "linux")]
+#[test]
+fn a_segment_has_a_record_lock_and_no_other() {
+    use rustix::fs::{FlockOperation::NonBlockingLockExclusive, fcntl_lock, flock};
+    let home = tempfile::tempdir().expect("tempdir");
+    let _wal =
+        Wal::create(Arc::new(RealDisk), home.path(), METADATA, options(4096)).expect("create");
+    // Closing another handle does not release the lock.
+    wal::verify(&RealDisk, home.path(), None).expect("verify");
+    let path = home.path().join("0000000000000000-0000000000000000.wal");
+    let file = fs::File::options().write(true).open(path).expect("open");
+    assert!(fcntl_lock(&file, NonBlockingLockExclusive).is_err());
+    flock(&file, NonBlockingLockExclusive).expect("free");
 }
 
 #[test]
@@ -452,5 +486,7 @@ fn writes_and_syncs_are_measured_under_etcds_names() {
     let count = |name: &str| seen.get(name).copied().unwrap_or_default();
     assert_eq!(count("etcd_disk_wal_write_duration_seconds").0, 3);
     assert_eq!(count("etcd_disk_wal_fsync_duration_seconds").0, 1);
-    assert_eq!(count("etcd_disk_wal_write_bytes_total"), (3, 3.0 * 128.0));
+    // With one sync mark.
+    let bytes = 16.0 + 3.0 * 128.0;
+    assert_eq!(count("etcd_disk_wal_write_bytes_total"), (3, bytes));
 }

@@ -36,7 +36,8 @@ fn sample() -> Sample {
         let end = content.iter().rposition(|b| *b != 0).expect("records") + 1;
         end.next_multiple_of(8)
     };
-    let begin = used(&disk);
+    // After the sync mark.
+    let begin = used(&disk) + 16;
     wal.append(None, &entries[19..]).expect("append");
     let end = used(&disk);
     wal.close().expect("close");
@@ -112,6 +113,61 @@ fn a_repair_removes_everything_after_a_torn_record() {
     let content = sample.disk.crash().content(&sample.last).expect("content");
     assert!(content[begin..].iter().all(|byte| *byte == 0));
     assert_eq!(content.len(), 2048);
+}
+
+/// A log of one segment with 30 entries of 400 bytes, of which the first `synced` were synced one by one. A sector in
+/// the tenth is then zeroed. Returns the disk and the segment.
+fn with_hole(synced: u64, at_frame: bool) -> (FaultDisk, PathBuf) {
+    let (disk, shared) = memory();
+    let mut wal = create(&shared, 32 << 10).expect("create");
+    for index in 1..=30 {
+        wal.append(Some(&state(1, 1, index)), &entries(1, index..=index, 400))
+            .expect("append");
+        if index <= synced {
+            wal.sync().expect("sync");
+        }
+    }
+    drop(wal);
+    let path = path_of(&names(&shared)[0]);
+    let mut content = disk.content(&path).expect("content");
+    let tenth = content.windows(3).position(|bytes| bytes == [24, 10, 34]);
+    let tenth = tenth.expect("its index");
+    let frame = (tenth - 20) / 8 * 8;
+    let end = frame.next_multiple_of(512) + 512;
+    content[if at_frame { frame } else { end - 512 }..end].fill(0);
+    disk.set_content(&path, &content).expect("write");
+    (disk, path)
+}
+
+#[test]
+fn a_hole_in_synced_records_is_refused_and_nothing_is_erased() {
+    for at_frame in [false, true] {
+        let (disk, path) = with_hole(20, at_frame);
+        let (shared, before): (Arc<dyn Disk>, _) = (Arc::new(disk.clone()), disk.operations());
+        let refused = Wal::open(shared, dir(), None, options(32 << 10)).expect_err("a hole");
+        assert!(matches!(&refused, WalError::Corrupt { file, .. } if *file == path));
+        let text = refused.to_string();
+        assert!(
+            text.contains("has a hole") && text.contains("restore a backup"),
+            "{text}"
+        );
+        assert_eq!(disk.operations(), before);
+    }
+}
+
+#[test]
+fn a_hole_after_the_last_sync_is_a_torn_write_and_its_remains_are_kept() {
+    for at_frame in [false, true] {
+        let (disk, path) = with_hole(5, at_frame);
+        let before = disk.content(&path).expect("content");
+        let (_, replay) = open(&(Arc::new(disk.clone()) as _), 32 << 10).expect("open");
+        assert!((9..=10).contains(&replay.entries.len()));
+        let offset = replay.repaired.expect("torn").offset as usize;
+        let aside = format!("{}.{offset}.broken", path.display());
+        let kept = disk.crash().content(aside.as_ref()).expect("kept");
+        let (moved, rest) = before[offset..].split_at(kept.len());
+        assert!(moved == kept && rest.iter().all(|byte| *byte == 0));
+    }
 }
 
 fn copy(from: &FaultDisk, to: &FaultDisk) {

@@ -1,9 +1,14 @@
-//! The log on a disk that gets full.
+//! The log on a disk that gets full or is slow.
 
 mod support;
 
-use raft_node::wal::{Wal, WalError};
-use support::{create, entries, memory, names, open};
+use std::sync::Arc;
+
+use raft_node::{
+    disk::RealDisk,
+    wal::{Wal, WalError, WalOptions},
+};
+use support::{METADATA, create, dir, entries, memory, names, open, options, snapshot};
 
 const MIB: u64 = 1 << 20;
 
@@ -59,4 +64,64 @@ fn a_batch_larger_than_a_segment_waits_for_space_and_damages_nothing() {
     wal.close().expect("close");
     let (_, replay) = open(&shared, MIB).expect("open");
     assert_eq!(replay.entries, batch);
+}
+
+#[test]
+fn small_entries_get_through_when_no_segment_fits() {
+    let (disk, shared) = memory();
+    let mut wal = create(&shared, MIB).expect("create");
+    disk.set_capacity(Some(MIB + 300_000));
+    let last = fill(&mut wal, 0);
+    assert_eq!((last, names(&shared).len()), (13, 1));
+    wal.append(None, &entries(1, 14..=14, 100)).expect("append");
+}
+
+#[test]
+fn covered_segments_make_room_on_a_full_disk() {
+    let (disk, shared) = memory();
+    disk.set_capacity(Some(4 * MIB));
+    let keeping = WalOptions {
+        segments_max: 5,
+        ..options(MIB)
+    };
+    let mut wal = Wal::create(shared, dir(), METADATA, keeping).expect("create");
+    wal.append(None, &entries(1, 1..=10, 100_000))
+        .expect("append");
+    wal.append(None, &entries(1, 11..=20, 100_000))
+        .expect("append");
+    wal.save_snapshot(&snapshot(20, 1)).expect("save");
+    wal.sync().expect("sync");
+    wal.release_to(20).expect("release");
+    // The disk has room for 41 entries.
+    assert_eq!(fill(&mut wal, 20), 51);
+}
+
+/// Bytes that this thread has written to files.
+#[cfg(target_os = "linux")]
+fn written() -> u64 {
+    let io = std::fs::read_to_string("/proc/thread-self/io").expect("the kernel counts I/O");
+    let count = io.lines().find_map(|line| line.strip_prefix("wchar: "));
+    count.expect("a line").parse().expect("a number")
+}
+
+#[cfg(target_os = "linux")]
+#[test]
+fn a_start_writes_little_and_zeros_follow_the_use() {
+    let home = tempfile::tempdir().expect("tempdir");
+    let (disk, dir) = (Arc::new(RealDisk), home.path());
+    let before = written();
+    let mut wal = Wal::create(disk.clone(), dir, METADATA, WalOptions::default()).expect("create");
+    assert!(written() - before < 100_000);
+    for index in 1..=200 {
+        wal.append(None, &entries(1, index..=index, 10_000))
+            .expect("append");
+        wal.sync().expect("sync");
+    }
+    // The records, and as many zeros ahead of them.
+    let bytes = written() - before;
+    assert!((3_000_000..4_500_000).contains(&bytes), "{bytes}");
+    wal.close().expect("close");
+    let before = written();
+    Wal::open(disk, dir, None, WalOptions::default()).expect("open");
+    assert!(written() - before < 100_000);
 }

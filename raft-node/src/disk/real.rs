@@ -10,7 +10,7 @@ use std::{
 };
 
 use rustix::{
-    fs::{FallocateFlags, FlockOperation, fallocate},
+    fs::{FallocateFlags, FlockOperation, fallocate, flock},
     io::{Errno, retry_on_intr},
 };
 
@@ -19,21 +19,33 @@ use super::{Access, Disk, DiskFile, parent};
 const FILE_MODE: u32 = 0o600;
 const DIR_MODE: u32 = 0o700;
 
+/// Repeats a call that a signal has interrupted. On network file systems and FUSE, that can happen to any call. The
+/// standard library repeats only some: open, sync, truncate, and complete reads and writes.
+fn uninterrupted<T>(mut call: impl FnMut() -> io::Result<T>) -> io::Result<T> {
+    loop {
+        match call() {
+            Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
+            result => return result,
+        }
+    }
+}
+
 /// The operating system's file system.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct RealDisk;
 
 impl Disk for RealDisk {
     fn create_dir(&self, path: &Path) -> io::Result<()> {
-        if path.is_dir() {
+        let is_dir = || uninterrupted(|| path.metadata()).is_ok_and(|found| found.is_dir());
+        if is_dir() {
             return Ok(());
         }
         let above = parent(path);
-        if !above.exists() {
+        if !self.exists(&above)? {
             self.create_dir(&above)?;
         }
-        match DirBuilder::new().mode(DIR_MODE).create(path) {
-            Err(e) if e.kind() == io::ErrorKind::AlreadyExists && path.is_dir() => {}
+        match uninterrupted(|| DirBuilder::new().mode(DIR_MODE).create(path)) {
+            Err(e) if e.kind() == io::ErrorKind::AlreadyExists && is_dir() => {}
             other => other?,
         }
         self.sync_dir(&above)
@@ -59,34 +71,36 @@ impl Disk for RealDisk {
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
-        fs::rename(from, to)
+        uninterrupted(|| fs::rename(from, to))
     }
 
     fn remove(&self, path: &Path) -> io::Result<()> {
-        fs::remove_file(path)
+        uninterrupted(|| fs::remove_file(path))
     }
 
     fn remove_dir(&self, path: &Path) -> io::Result<()> {
-        fs::remove_dir_all(path)
+        uninterrupted(|| fs::remove_dir_all(path))
     }
 
     fn list(&self, dir: &Path) -> io::Result<Vec<String>> {
-        let mut names = Vec::new();
-        for entry in fs::read_dir(dir)? {
-            if let Ok(name) = entry?.file_name().into_string() {
-                names.push(name);
-            }
-        }
+        let entries: Vec<_> = uninterrupted(|| fs::read_dir(dir)?.collect())?;
+        let names = entries.iter().map(|entry| entry.file_name().into_string());
+        let mut names: Vec<_> = names.flatten().collect();
         names.sort_unstable();
         Ok(names)
     }
 
     fn exists(&self, path: &Path) -> io::Result<bool> {
-        path.try_exists()
+        uninterrupted(|| path.try_exists())
     }
 
     fn sync_dir(&self, dir: &Path) -> io::Result<()> {
-        File::open(dir)?.sync_all()
+        use io::ErrorKind::{InvalidInput, Unsupported};
+        match File::open(dir)?.sync_all() {
+            // Some file systems, such as SMB and shared folders of virtual machines, cannot sync a directory.
+            Err(error) if matches!(error.kind(), InvalidInput | Unsupported) => Ok(()),
+            synced => synced,
+        }
     }
 }
 
@@ -95,16 +109,11 @@ struct RealFile(File);
 
 impl DiskFile for RealFile {
     fn size(&self) -> io::Result<u64> {
-        Ok(self.0.metadata()?.len())
+        Ok(uninterrupted(|| self.0.metadata())?.len())
     }
 
     fn read_at(&self, buf: &mut [u8], offset: u64) -> io::Result<usize> {
-        loop {
-            match self.0.read_at(buf, offset) {
-                Err(e) if e.kind() == io::ErrorKind::Interrupted => {}
-                other => return other,
-            }
-        }
+        uninterrupted(|| self.0.read_at(buf, offset))
     }
 
     fn write_at(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
@@ -131,21 +140,47 @@ impl DiskFile for RealFile {
         self.0.sync_data()
     }
 
-    /// Takes two locks. The flock excludes other handles of this program. The record lock over the whole file
-    /// excludes Go etcd, which takes open-file-description locks on its segments. Closing *any* handle of the file in
-    /// this process releases the record lock.
+    /// Takes the one lock that Go etcd takes: a record lock of the open file, or flock where the system has none
+    /// (etcd: client/pkg/fileutil/lock_linux.go). On NFS, two kinds of lock on one file would exclude each other.
     fn try_lock(&self) -> io::Result<bool> {
-        match rustix::fs::flock(&self.0, FlockOperation::NonBlockingLockExclusive) {
-            Ok(()) => {}
-            Err(Errno::WOULDBLOCK) => return Ok(false),
-            Err(e) => return Err(e.into()),
-        }
-        match rustix::fs::fcntl_lock(&self.0, FlockOperation::NonBlockingLockExclusive) {
+        let locked = retry_on_intr(|| match lock_records(&self.0) {
+            Err(Errno::INVAL | Errno::OPNOTSUPP | Errno::NOSYS) => {
+                flock(&self.0, FlockOperation::NonBlockingLockExclusive)
+            }
+            locked => locked,
+        });
+        match locked {
             Ok(()) => Ok(true),
             Err(Errno::AGAIN | Errno::ACCESS) => Ok(false),
-            // Some network file systems support only one kind of lock. The flock holds already.
-            Err(Errno::NOLCK | Errno::OPNOTSUPP | Errno::NOSYS | Errno::INVAL) => Ok(true),
-            Err(e) => Err(e.into()),
+            Err(error) => Err(error.into()),
         }
     }
+}
+
+/// Locks the whole file for this handle (an open file description lock). rustix has no such call.
+#[cfg(target_os = "linux")]
+fn lock_records(file: &File) -> Result<(), Errno> {
+    use std::os::fd::AsRawFd;
+
+    use nix::{
+        fcntl::{FcntlArg, fcntl},
+        libc,
+    };
+
+    let whole = libc::flock {
+        l_type: libc::F_WRLCK as _,
+        l_whence: libc::SEEK_SET as _,
+        l_start: 0,
+        l_len: 0,
+        l_pid: 0,
+    };
+    let locked = fcntl(file.as_raw_fd(), FcntlArg::F_OFD_SETLK(&whole));
+    locked
+        .map(drop)
+        .map_err(|error| Errno::from_raw_os_error(error as i32))
+}
+
+#[cfg(not(target_os = "linux"))]
+fn lock_records(_: &File) -> Result<(), Errno> {
+    Err(Errno::NOSYS)
 }

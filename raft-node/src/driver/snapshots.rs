@@ -4,7 +4,7 @@
 //! next entry that a member with a new snapshot needs.
 
 use std::{
-    collections::HashMap,
+    collections::{BTreeMap, HashMap},
     mem,
     sync::{
         Arc,
@@ -43,6 +43,15 @@ const UNSAVED_MAX: usize = 3;
 /// Above this size of the log in memory, entries are compacted even if a member still needs them.
 const LOG_BYTES_MAX: usize = 512 << 20;
 
+/// On a full disk, this many bytes of entries are worth a snapshot, which lets the log remove them.
+const SHORTAGE_BYTES: u64 = 4 << 20;
+
+/// Pause after the second snapshot in a row that failed to reach a member. It doubles with each further one.
+const RETRY_PAUSE: Duration = Duration::from_millis(250);
+const RETRY_PAUSE_MAX: Duration = Duration::from_secs(8);
+/// Failures are forgotten after this time without another one.
+const FAILURES_KEPT: Duration = Duration::from_secs(60);
+
 /// What the driver knows of snapshots.
 pub(crate) struct Snapshots {
     /// Index of the last snapshot on disk.
@@ -66,6 +75,18 @@ pub(crate) struct Snapshots {
     bytes: u64,
     sending: HashMap<MemberId, Sending>,
     failed: Vec<MemberId>,
+    retries: BTreeMap<MemberId, Retry>,
+}
+
+/// Snapshots in a row that failed to reach a member. raft sends the next one as soon as it learns of a failure, so the
+/// report is held back.
+#[derive(Default)]
+struct Retry {
+    /// The pause after the next failure.
+    pause: Duration,
+    /// The end of the last pause.
+    at: Duration,
+    is_held: bool,
 }
 
 struct Sending {
@@ -89,6 +110,7 @@ impl Snapshots {
             bytes: log.bytes() as u64,
             sending: HashMap::new(),
             failed: Vec::new(),
+            retries: BTreeMap::new(),
         }
     }
 
@@ -128,6 +150,7 @@ impl Driver {
         self.snapshots
             .sending
             .retain(|_, sending| sending.until.is_none_or(|until| until > now));
+        self.report_due_failures(now);
         if self.snapshots.purge_at.take_if(|at| *at <= now).is_some() {
             self.effects
                 .files
@@ -148,6 +171,13 @@ impl Driver {
     pub(super) fn snapshot_is_overdue(&self) -> bool {
         let bytes_max = self.config.snapshot_bytes.saturating_mul(2);
         self.snapshots.failed_at.is_some() && self.raw.store().bytes() as u64 > bytes_max
+    }
+
+    pub(super) fn give_back_space(&mut self) {
+        self.effects.wal.push(WalTask::GiveBackSpace);
+        if self.snapshots.bytes > SHORTAGE_BYTES {
+            self.snapshots.force(self.snapshots.taken + 1);
+        }
     }
 
     /// Asks the state machine for a snapshot if enough entries were applied since the last one.
@@ -251,6 +281,10 @@ impl Driver {
     /// Passes a snapshot message to the state machine, which sends it with an image.
     pub(super) fn send_snapshot(&mut self, message: Message) {
         let to = MemberId(message.to);
+        if let Some(retry) = self.snapshots.retries.get_mut(&to) {
+            // raft no longer waits for that report, and would take it for the outcome of this snapshot.
+            retry.is_held = false;
+        }
         if self.snapshots.on_the_way() >= SENDING_MAX {
             self.snapshots.failed.push(to);
             return;
@@ -266,10 +300,27 @@ impl Driver {
             if let Some(sending) = self.snapshots.sending.get_mut(&to) {
                 sending.until = Some(now + GRACE);
             }
-        } else {
-            self.snapshots.sending.remove(&to);
+            self.snapshots.retries.remove(&to);
+            return self.report(to, true);
         }
-        self.report(to, ok);
+        self.snapshots.sending.remove(&to);
+        let retry = self.snapshots.retries.entry(to).or_default();
+        *retry = Retry {
+            pause: (retry.pause * 2).clamp(RETRY_PAUSE, RETRY_PAUSE_MAX),
+            at: now + retry.pause,
+            is_held: true,
+        };
+        self.report_due_failures(now);
+    }
+
+    fn report_due_failures(&mut self, now: Duration) {
+        let raw = &mut self.raw;
+        self.snapshots.retries.retain(|to, retry| {
+            if retry.at <= now && mem::take(&mut retry.is_held) {
+                raw.report_snapshot(to.0, SnapshotStatus::Failure);
+            }
+            now < retry.at + FAILURES_KEPT
+        });
     }
 
     /// Reports the snapshots that were never sent. Otherwise raft would wait for their outcome.

@@ -410,3 +410,47 @@ fn only_durable_entries_are_compacted() {
     );
     assert_eq!(harness.driver.status().snapshot_index, 8);
 }
+
+#[test]
+fn the_pause_after_a_failed_snapshot_grows() {
+    let mut harness = Harness::new(3).lead();
+    let to = MemberId(2);
+    let mut ticks_until_retry = |ok| {
+        let progress = harness.driver.raw.raft.mut_prs().get_mut(2);
+        progress.expect("a member").become_snapshot(2);
+        harness.event(Event::SnapshotReport { to, ok });
+        let mut ticks = 0;
+        while harness
+            .driver
+            .raw
+            .raft
+            .prs()
+            .get(2)
+            .expect("a member")
+            .pending_snapshot
+            > 0
+        {
+            let term = harness.driver.status().term;
+            harness.receive(from(3, MessageType::HeartbeatResponse, term));
+            harness.tick();
+            harness.persist();
+            ticks += 1;
+        }
+        ticks
+    };
+    let pauses = [false; 8].map(&mut ticks_until_retry);
+    assert_eq!(pauses, [0, 3, 5, 10, 20, 40, 80, 80]);
+    assert_eq!([true, false].map(ticks_until_retry), [0, 0]);
+}
+
+#[test]
+fn a_full_disk_asks_for_a_snapshot_if_that_frees_much() {
+    let mut harness = applied(5, |_| {});
+    harness.durable.store(5, Ordering::SeqCst);
+    for (bytes, snapshots) in [(1 << 20, 0), (4 << 20, 1)] {
+        harness.driver.snapshots.applied(bytes);
+        harness.event(Event::GiveBackSpace);
+        harness.tick();
+        assert_eq!(harness.tasks.len(), snapshots);
+    }
+}

@@ -1,4 +1,4 @@
-//! Encodes and decodes the frames and records of a segment. Pure; decoding never allocates.
+//! Encodes and decodes the frames and records of a segment. Pure; decoding a record never allocates.
 //!
 //! A frame is an 8-byte little-endian length, a protobuf record {1 type, 2 crc, 3 data}, and zeros up to the next
 //! multiple of 8. With padding, the top byte of the length is `0x80 | padding`. The crc is the CRC-32C of the data of
@@ -13,6 +13,9 @@ use transport_core::raftpb::{Entry, HardState};
 use super::{Metadata, WalSnapshot};
 
 pub(crate) const LENGTH_BYTES: usize = 8;
+
+/// Size of a sync mark, or of any other crc record, with its frame.
+pub(crate) const MARK_BYTES: usize = 16;
 
 /// Largest size of a frame without its record's data.
 pub(crate) const FRAME_OVERHEAD_BYTES: usize = LENGTH_BYTES + 2 + 6 + 11 + 7;
@@ -68,10 +71,23 @@ fn padding_of(record_len: u64) -> u64 {
     (8 - record_len % 8) % 8
 }
 
-/// Appends the first record of a segment: the crc at the end of the previous one.
+/// Appends a record of the running crc. It is the first record of a segment, and elsewhere a sync mark.
 pub(crate) fn put_crc(out: &mut Vec<u8>, crc: u32) {
     let head = Fields::new([RecordType::Crc as u64, u64::from(crc)]);
     put_frame(out, head.bytes(), &[]);
+}
+
+/// Whether `frame` is exactly what [`put_crc`] writes for some crc.
+pub(crate) fn is_mark(frame: &[u8]) -> bool {
+    let Some([0x08, 0x04, 0x10, ..]) = frame.get(LENGTH_BYTES..) else {
+        return false;
+    };
+    let crc = varint(frame, &mut (LENGTH_BYTES + 3)).and_then(|crc| u32::try_from(crc).ok());
+    crc.is_some_and(|crc| {
+        let mut mark = Vec::with_capacity(MARK_BYTES);
+        put_crc(&mut mark, crc);
+        mark == frame
+    })
 }
 
 pub(crate) fn put_metadata(out: &mut Vec<u8>, crc: &mut u32, raw: &[u8]) {
@@ -348,6 +364,15 @@ mod tests {
                 prop_assert!(record.data.end <= bytes.len());
             }
             let _ = record_len(&bytes);
+        }
+
+        #[test]
+        fn a_mark_is_recognised_and_no_other_record_is(crc: u32, shift in 0..32u32) {
+            let (mut mark, mut other) = (Vec::new(), Vec::new());
+            put_crc(&mut mark, crc >> shift);
+            prop_assert!(mark.len() == MARK_BYTES && is_mark(&mark));
+            put_state(&mut other, &mut (crc >> shift), &HardState::default());
+            prop_assert!(!is_mark(&other[..MARK_BYTES]));
         }
 
         #[test]

@@ -4,6 +4,8 @@
 //! returns only durable data. etcd: server/storage/wal/wal.go, `Create`, `Open`, `ReadAll`; repair.go.
 
 use std::{
+    io::ErrorKind,
+    ops::Range,
     path::{Path, PathBuf},
     sync::Arc,
 };
@@ -12,37 +14,37 @@ use transport_core::raftpb::HardState;
 
 use super::{
     Metadata, Repair, Replay, Wal, WalError, WalOptions, WalSnapshot, frame,
-    prepare::NextSegment,
+    prepare::Spare,
+    remains,
     replay::{self, LogView},
     segment::{self, Segment, SegmentName},
     writer::Position,
 };
-use crate::disk::{
-    Access, Disk, DiskError, DiskFile, During, ZERO_STEP_BYTES, is_full, parent, read_full,
-    zero_fill,
-};
+use crate::disk::{Access, Disk, DiskError, During, parent};
 
 impl Wal {
-    /// Creates a durable log in `dir`, which must be empty or missing. The parent of `dir` must exist.
+    /// Creates a durable log in `dir`, which must be empty or missing. It may be a mount point or a link to a directory.
     pub fn create(
         disk: Arc<dyn Disk>,
         dir: &Path,
         metadata: Metadata,
         options: WalOptions,
     ) -> Result<Wal, WalError> {
-        if !is_unused(&*disk, dir)? {
+        disk.create_dir(dir).during("create", dir)?;
+        let names = disk.list(dir).during("list", dir)?;
+        if !names.iter().all(|name| is_ignored(name)) {
             return Err(WalError::Exists {
                 dir: dir.to_path_buf(),
             });
         }
-        let building = with_suffix(dir, ".tmp");
-        for leftover in [dir, &building] {
-            remove_dir_if_there(&*disk, leftover)?;
+        remove_temporaries(&*disk, dir)?;
+        // Go etcd builds a log beside `dir`, and may have been interrupted.
+        let beside = with_suffix(dir, ".tmp");
+        if disk.exists(&beside).during("look for", &beside)? {
+            disk.remove_dir(&beside).during("remove", beside)?;
         }
-        disk.create_dir(&building).during("create", &building)?;
         let name = SegmentName { seq: 0, index: 0 };
-        let path = building.join(name.to_string());
-        let file = NextSegment::new(disk.clone(), path.clone(), options.segment_bytes).finish()?;
+        let Spare { path, file, .. } = Spare::create(&*disk, dir, 0, options.segment_bytes)?;
         let mut segment = Segment { name, path, file };
         segment.lock()?;
         let raw = frame::encode_metadata(&metadata);
@@ -53,11 +55,10 @@ impl Wal {
         let Segment { path, file, .. } = &segment;
         file.write_at(&head, 0).during("write", path)?;
         file.sync_data().during("sync", path)?;
-        disk.sync_dir(&building).during("sync", &building)?;
-        disk.rename(&building, dir).during("rename to", dir)?;
-        let above = parent(dir);
-        disk.sync_dir(&above).during("sync", &above)?;
-        segment.path = dir.join(name.to_string());
+        let named = dir.join(name.to_string());
+        disk.rename(path, &named).during("rename to", &named)?;
+        sync_names(&*disk, dir)?;
+        segment.path = named;
         let position = Position {
             metadata: raw.into(),
             hard_state: HardState::default(),
@@ -65,15 +66,31 @@ impl Wal {
             crc,
             offset: head.len() as u64,
             released: Vec::new(),
+            unrepaired: None,
         };
-        Wal::assemble(disk, dir, options, vec![segment], position)
+        let mut wal = Wal::assemble(disk, dir, options, vec![segment], position)?;
+        wal.fill_ahead(0)?;
+        Ok(wal)
     }
 
     /// Opens the log and replays it from `start`, a snapshot that the log records; `None` is the beginning.
     ///
-    /// Removes a torn write at the end. Makes everything durable that it returns, including unsynced data of an
-    /// earlier process. An error leaves the log unchanged, unless a write has failed.
+    /// Moves a torn write at the end to a `.broken` file. Makes everything durable that it returns, including unsynced
+    /// data of an earlier process. An error leaves the log unchanged, unless a write has failed.
     pub fn open(
+        disk: Arc<dyn Disk>,
+        dir: &Path,
+        start: Option<WalSnapshot>,
+        options: WalOptions,
+    ) -> Result<(Wal, Replay), WalError> {
+        let (mut wal, replay) = Wal::open_unrepaired(disk, dir, start, options)?;
+        wal.repair()?;
+        wal.fill_ahead(0)?;
+        Ok((wal, replay))
+    }
+
+    /// As [`Wal::open`], but changes nothing. The contents may not be durable before [`Wal::repair`].
+    pub(crate) fn open_unrepaired(
         disk: Arc<dyn Disk>,
         dir: &Path,
         start: Option<WalSnapshot>,
@@ -87,15 +104,6 @@ impl Wal {
         let mut log = LogView::new(start);
         let tail = replay::scan(dir, &segments, &mut |kind, data| log.record(kind, data))?;
         log.check()?;
-        if let Some(Repair {
-            file,
-            offset,
-            reason,
-        }) = &tail.torn
-        {
-            tracing::warn!(path = %file.display(), offset, reason, "repairing a torn WAL");
-        }
-        make_appendable(&*disk, dir, &segments, tail.offset, options.segment_bytes)?;
         let released = &names[..first];
         let position = Position {
             metadata: tail.raw_metadata,
@@ -104,6 +112,11 @@ impl Wal {
             crc: tail.crc,
             offset: tail.offset,
             released: released.iter().map(|n| dir.join(n.to_string())).collect(),
+            unrepaired: Some(Unrepaired {
+                unsure: tail.synced..tail.offset,
+                remains: tail.offset..tail.end,
+                torn: tail.torn.clone(),
+            }),
         };
         let wal = Wal::assemble(disk, dir, options, segments, position)?;
         let replay = Replay {
@@ -123,81 +136,53 @@ fn with_suffix(path: &Path, suffix: &str) -> PathBuf {
     PathBuf::from(name)
 }
 
-/// Whether the directory is missing, or contains only temporary files.
-fn is_unused(disk: &dyn Disk, dir: &Path) -> Result<bool, DiskError> {
-    if !disk.exists(dir).during("look for", dir)? {
-        return Ok(true);
-    }
-    let names = disk.list(dir).during("list", dir)?;
-    Ok(names.iter().all(|name| name.ends_with(".tmp")))
+/// Whether a directory with this name in it still counts as empty. File systems create `lost+found` and hidden files.
+fn is_ignored(name: &str) -> bool {
+    name.ends_with(".tmp") || name == "lost+found" || name.starts_with('.')
 }
 
-fn remove_dir_if_there(disk: &dyn Disk, dir: &Path) -> Result<(), DiskError> {
-    if disk.exists(dir).during("look for", dir)? {
-        disk.remove_dir(dir).during("remove", dir)?;
-    }
-    Ok(())
+/// The end of the last segment as an earlier process has left it.
+#[derive(Debug)]
+pub(super) struct Unrepaired {
+    /// The valid records from the last sync mark on.
+    unsure: Range<u64>,
+    /// The data behind them.
+    remains: Range<u64>,
+    torn: Option<Repair>,
 }
 
-/// Prepares the log for appending and makes all of it durable. An earlier process may have ended before a sync, or
-/// left temporary files.
-fn make_appendable(
-    disk: &dyn Disk,
-    dir: &Path,
-    segments: &[Segment],
-    records: u64,
-    segment_bytes: u64,
-) -> Result<(), DiskError> {
-    if let Some(last) = segments.last() {
-        make_segment_appendable(&*last.file, &last.path, records, segment_bytes)?;
+impl Unrepaired {
+    /// Prepares the log for appending and makes all of it durable. The earlier process may have ended before a sync, or
+    /// left temporary files.
+    pub fn repair(self, disk: &dyn Disk, dir: &Path, last: &Segment) -> Result<(), DiskError> {
+        let Segment { path, file, .. } = last;
+        if let Some(Repair { offset, reason, .. }) = self.torn {
+            tracing::warn!(path = %path.display(), offset, reason, "repairing a torn WAL");
+        }
+        remove_temporaries(disk, dir)?;
+        if !self.remains.is_empty() {
+            remains::set_aside(disk, last, self.remains)?;
+        }
+        // If an fdatasync has failed, these records may be clean in the page cache but missing on disk. Only a new
+        // write makes the next sync store them.
+        last.each_block(self.unsure, |block, at| {
+            file.write_at(block, at).during("write", path)
+        })?;
+        file.sync_data().during("sync", path)?;
+        sync_names(disk, dir)
     }
-    for renamed_in in [parent(dir), dir.to_path_buf()] {
-        disk.sync_dir(&renamed_in).during("sync", renamed_in)?;
-    }
-    remove_temporaries(disk, dir)
 }
 
-/// Fills the space after the `records` bytes of valid records with zeros, so that new records cannot mix with old data.
-///
-/// Also writes the valid records again. If an fdatasync of an earlier process failed, they may be clean in the page
-/// cache but missing on disk. Only a new write makes the next sync store them.
-fn make_segment_appendable(
-    file: &dyn DiskFile,
-    path: &Path,
-    records: u64,
-    segment_bytes: u64,
-) -> Result<(), DiskError> {
-    let size = file.size().during("measure", path)?;
-    let mut block = vec![0; ZERO_STEP_BYTES];
-    let mut offset = 0;
-    while offset < size {
-        let used = offset < records;
-        let end = if used { records } else { size };
-        let want = (end - offset).min(ZERO_STEP_BYTES as u64) as usize;
-        let read = read_full(file, &mut block[..want], offset).during("read", path)?;
-        if read == 0 {
-            break;
-        }
-        let block = &mut block[..read];
-        if used || block.iter().any(|byte| *byte != 0) {
-            if !used {
-                block.fill(0);
-            }
-            file.write_at(block, offset).during("write", path)?;
-        }
-        offset += read as u64;
+/// Makes the names in `dir` durable, and its own name.
+fn sync_names(disk: &dyn Disk, dir: &Path) -> Result<(), DiskError> {
+    use ErrorKind::{PermissionDenied, ReadOnlyFilesystem};
+    disk.sync_dir(dir).during("sync", dir)?;
+    let above = parent(dir);
+    match disk.sync_dir(&above) {
+        // The directory above a mount point may be closed to this user. Then no member has created `dir` in it.
+        Err(error) if matches!(error.kind(), PermissionDenied | ReadOnlyFilesystem) => Ok(()),
+        synced => synced.during("sync", above),
     }
-    if size < segment_bytes {
-        match file.allocate(segment_bytes) {
-            // The log continues in the space that it has.
-            Err(error) if is_full(&error) => file.truncate(size).during("truncate", path)?,
-            reserved => {
-                reserved.during("reserve space for", path)?;
-                zero_fill(file, size, segment_bytes).during("zero", path)?;
-            }
-        }
-    }
-    file.sync_data().during("sync", path)
 }
 
 /// Removes temporary files of an earlier process: our next segment, or `0.tmp` and `1.tmp` of Go etcd.

@@ -1,88 +1,76 @@
-//! Prepares segments in advance, and truncates and removes old ones.
+//! Prepares the next segment in advance, and truncates and removes old ones.
 //!
-//! An fdatasync into zero-filled space is cheap, because the file system allocates no blocks. Invariant: at most one
-//! prepared segment exists, named `%016x.tmp` after its sequence number. etcd: server/storage/wal/file_pipeline.go.
+//! The next segment is filled with zeros as far as the writer asks for, in steps that leave most of the disk's time to
+//! the log. Invariant: at most one prepared segment exists, named `%016x.tmp` after its sequence number. etcd:
+//! server/storage/wal/file_pipeline.go.
 
 use std::{
     io,
     path::{Path, PathBuf},
     sync::{
         Arc,
-        atomic::{AtomicU8, Ordering},
-        mpsc::{Receiver, SyncSender, sync_channel},
+        atomic::{AtomicU64, Ordering::Relaxed},
+        mpsc::{Receiver, RecvTimeoutError, SyncSender, sync_channel},
     },
     thread::{self, JoinHandle},
     time::{Duration, Instant},
 };
 
-use super::{Prepare, WARNING_INTERVAL, WalError};
-use crate::disk::{Disk, DiskFile, During, ZERO_STEP_BYTES, is_full, zero_fill};
+use parking_lot::Mutex;
 
-/// Pause between steps while no writer waits: 64 MB take about 0.7 s.
-const PACE: Duration = Duration::from_millis(10);
+use super::{Prepare, WalError, zeros::ZeroStep};
+use crate::disk::{Disk, DiskError, DiskFile, During, ZERO_STEP_BYTES, is_full, zero_fill};
+
+/// Shortest pause between two steps: 64 MB take at least 0.7 s.
+const PAUSE_MIN: Duration = Duration::from_millis(10);
+/// A pause is this many times as long as the step before it.
+const PAUSE_PER_STEP: u32 = 4;
 
 /// On a disk that is almost full, segments become smaller, but not smaller than this.
 const SEGMENT_BYTES_MIN: u64 = 1 << 20;
 
-/// Longest queue of jobs; a further job blocks the caller. A new segment makes two jobs, a release one per segment.
+/// Longest queue of jobs; a further job blocks the caller. A new segment makes one job, a release one per segment.
 const JOBS_MAX: usize = 64;
 
-/// A segment in preparation.
-///
-/// Each step creates the file, or writes 1 MiB of zeros and syncs it. Small steps keep the log's own fdatasync fast.
-/// An unfinished segment can be used, too: its reserved space also reads as zeros, but is slower to write.
-pub(crate) struct NextSegment {
-    disk: Arc<dyn Disk>,
-    path: PathBuf,
-    size: u64,
-    file: Option<Arc<dyn DiskFile>>,
-    filled: u64,
+/// The file of a segment that has no name yet. All of it reads as zeros.
+#[derive(Debug)]
+pub(super) struct Spare {
+    pub path: PathBuf,
+    pub file: Arc<dyn DiskFile>,
+    pub size: u64,
+    /// The zeros are written up to here. The rest is only reserved, and slower to sync.
+    pub filled: u64,
 }
 
-impl NextSegment {
-    pub(crate) fn new(disk: Arc<dyn Disk>, path: PathBuf, size: u64) -> Self {
-        NextSegment {
-            disk,
-            path,
-            size,
-            file: None,
-            filled: 0,
-        }
-    }
-
-    /// Does one step. Returns the file when all steps are done.
-    fn step(&mut self) -> Result<Option<Arc<dyn DiskFile>>, WalError> {
-        let Some(file) = &self.file else {
-            let file = self.disk.create(&self.path).during("create", &self.path)?;
-            let file: Arc<dyn DiskFile> = Arc::from(file);
-            self.size = reserve(&*file, self.size).during("reserve space for", &self.path)?;
-            self.file = Some(file);
-            return Ok(None);
+impl Spare {
+    /// Creates the file of segment `seq`, with `size` bytes or fewer if the disk is almost full.
+    pub fn create(disk: &dyn Disk, dir: &Path, seq: u64, size: u64) -> Result<Spare, DiskError> {
+        let path = dir.join(format!("{seq:016x}.tmp"));
+        let create = || {
+            let file: Arc<dyn DiskFile> = disk.create(&path).during("create", &path)?.into();
+            let size = reserve(&*file, size).during("reserve space for", &path)?;
+            Ok(Spare {
+                path: path.clone(),
+                file,
+                size,
+                filled: 0,
+            })
         };
-        if self.filled >= self.size {
-            return Ok(Some(file.clone()));
-        }
-        let to = self.size.min(self.filled + ZERO_STEP_BYTES as u64);
-        zero_fill(&**file, self.filled, to).during("zero", &self.path)?;
-        file.sync_data().during("sync", &self.path)?;
+        create().inspect_err(|_| {
+            // The file may not exist. If it stays, the next attempt truncates it.
+            let _ = disk.remove(&path);
+        })
+    }
+
+    /// Writes more zeros and syncs them.
+    fn fill(&mut self, step: &mut ZeroStep) -> Result<(), DiskError> {
+        let to = self.size.min(self.filled + step.bytes());
+        zero_fill(&*self.file, self.filled, to).during("zero", &self.path)?;
+        let start = Instant::now();
+        self.file.sync_data().during("sync", &self.path)?;
+        step.synced(start.elapsed());
         self.filled = to;
-        Ok(None)
-    }
-
-    /// Removes a segment that cannot be finished, to free its space.
-    fn abandon(&mut self) {
-        self.file = None;
-        // The file may not exist. If it stays, the next attempt truncates it.
-        let _ = self.disk.remove(&self.path);
-    }
-
-    /// Does all remaining steps.
-    pub(crate) fn finish(&mut self) -> Result<Arc<dyn DiskFile>, WalError> {
-        loop {
-            if let Some(file) = self.step()? {
-                return Ok(file);
-            }
-        }
+        Ok(())
     }
 }
 
@@ -105,12 +93,9 @@ fn reserve(file: &dyn DiskFile, size: u64) -> io::Result<u64> {
     Ok(reserved)
 }
 
-pub(crate) fn temporary_path(dir: &Path, seq: u64) -> PathBuf {
-    dir.join(format!("{seq:016x}.tmp"))
-}
-
 enum Job {
-    Make(NextSegment),
+    /// More of the next segment is wanted.
+    Fill,
     Tidy(Tidy),
 }
 
@@ -123,7 +108,7 @@ pub(super) enum Tidy {
 
 impl Tidy {
     /// A failure costs only disk space: zeros after the records count as the end.
-    fn run(self, disk: &dyn Disk) {
+    pub fn run(self, disk: &dyn Disk) {
         let (path, result) = match &self {
             Tidy::Trim(path, file, used) => (path, file.truncate(*used)),
             Tidy::Remove(path) => (path, disk.remove(path)),
@@ -134,212 +119,173 @@ impl Tidy {
     }
 }
 
-type Made = Result<Arc<dyn DiskFile>, WalError>;
-
 /// Runs the jobs, in the caller's thread or in one of its own (see [`Prepare`]).
 #[derive(Debug)]
-pub(crate) struct Preparer {
+pub(super) struct Preparer {
+    shared: Arc<Shared>,
+    thread: Option<(SyncSender<Job>, JoinHandle<()>)>,
+}
+
+/// What the writer shares with the thread.
+#[derive(Debug)]
+struct Shared {
     disk: Arc<dyn Disk>,
     dir: PathBuf,
-    size: u64,
-    seq: u64,
-    thread: Option<Thread>,
-    /// Whether the thread is preparing a segment or has one ready.
-    is_requested: bool,
+    segment_bytes: u64,
+    /// Bytes of the next segment that should be filled; 0 while it should not exist.
+    wanted: AtomicU64,
+    /// Locked during a step.
+    next: Mutex<Next>,
 }
 
+/// The next segment.
 #[derive(Debug)]
-struct Thread {
-    jobs: SyncSender<Job>,
-    made: Receiver<Made>,
-    pace: Arc<AtomicU8>,
-    handle: JoinHandle<()>,
+struct Next {
+    seq: u64,
+    spare: Option<Spare>,
+    /// Whether the thread has given up. The writer tries again when it needs the segment.
+    has_failed: bool,
 }
-
-/// How the thread prepares a segment: in small steps.
-const CALM: u8 = 0;
-/// A writer waits for it.
-const HURRY: u8 = 1;
-/// The log is being closed.
-const STOP: u8 = 2;
 
 impl Preparer {
     /// `seq` is the sequence number of the next segment.
-    pub(crate) fn start(
+    pub fn start(
         disk: Arc<dyn Disk>,
-        dir: PathBuf,
-        size: u64,
+        dir: &Path,
+        segment_bytes: u64,
         seq: u64,
         prepare: Prepare,
-    ) -> Result<Self, WalError> {
-        let thread = match prepare {
-            Prepare::Inline => None,
-            Prepare::Background => Some(Thread::spawn(disk.clone(), &dir)?),
-        };
-        Ok(Preparer {
+    ) -> Result<Self, DiskError> {
+        let shared = Arc::new(Shared {
             disk,
-            dir,
-            size,
-            seq,
-            thread,
-            is_requested: false,
-        })
-    }
-
-    fn next_segment(&self) -> NextSegment {
-        let path = temporary_path(&self.dir, self.seq);
-        NextSegment::new(self.disk.clone(), path, self.size)
-    }
-
-    /// Starts to prepare the next segment, if this has not happened yet.
-    pub(crate) fn prepare(&mut self) -> Result<(), WalError> {
-        if let Some(thread) = &self.thread
-            && !self.is_requested
-        {
-            thread.submit(Job::Make(self.next_segment()))?;
-            self.is_requested = true;
-        }
-        Ok(())
-    }
-
-    /// Returns the prepared segment and its temporary path. Waits for at most one step of the thread. If the
-    /// preparation has failed, tries once more, because the disk may have space again.
-    ///
-    /// # Errors `Full` if the disk is still full; the call can be repeated.
-    pub(crate) fn take(&mut self) -> Result<(PathBuf, Arc<dyn DiskFile>), WalError> {
-        let made = match self.made() {
-            Err(WalError::Io { .. }) if self.thread.is_some() => self.made(),
-            made => made,
-        };
-        match made {
-            Ok(file) => Ok((temporary_path(&self.dir, self.seq), file)),
-            Err(error) if error.is_full() => Err(WalError::Full {
-                dir: self.dir.clone(),
+            dir: dir.to_path_buf(),
+            segment_bytes,
+            wanted: AtomicU64::new(0),
+            next: Mutex::new(Next {
+                seq,
+                spare: None,
+                has_failed: false,
             }),
-            Err(error) => Err(error),
+        });
+        let mut thread = None;
+        if prepare == Prepare::Background {
+            let (jobs, queue) = sync_channel(JOBS_MAX);
+            let theirs = shared.clone();
+            let handle = thread::Builder::new()
+                .name("wal-prepare".into())
+                .spawn(move || theirs.run(&queue))
+                .during("start a thread for", dir)?;
+            thread = Some((jobs, handle));
+        }
+        Ok(Preparer { shared, thread })
+    }
+
+    /// Asks for the next segment, with at least `bytes` of zeros. Never waits.
+    pub fn prepare(&self, bytes: u64) {
+        if let Some((jobs, _)) = &self.thread
+            && bytes > self.shared.wanted.load(Relaxed)
+        {
+            let wanted = bytes.next_multiple_of(ZERO_STEP_BYTES as u64);
+            self.shared.wanted.store(wanted, Relaxed);
+            // If the queue is full, its jobs wake the thread.
+            let _ = jobs.try_send(Job::Fill);
         }
     }
 
-    fn made(&mut self) -> Made {
-        self.prepare()?;
-        self.is_requested = false;
-        match &self.thread {
-            Some(thread) => thread.wait(),
-            None => self.next_segment().finish(),
-        }
+    /// Returns the next segment as far as it is prepared, or a new one of `size` bytes. Waits for at most one step of
+    /// the thread. After an error, the call can be repeated.
+    pub fn take(&self, size: u64) -> Result<Spare, DiskError> {
+        let Shared { disk, dir, .. } = &*self.shared;
+        self.shared.wanted.store(0, Relaxed);
+        let mut next = self.shared.next.lock();
+        let spare = match next.spare.take() {
+            Some(spare) => spare,
+            None => Spare::create(&**disk, dir, next.seq, size)?,
+        };
+        next.seq += 1;
+        next.has_failed = false;
+        Ok(spare)
     }
 
-    /// Call it when the segment from [`Preparer::take`] has its final name.
-    pub(crate) fn advance(&mut self) {
-        self.seq += 1;
+    /// Removes the next segment, if there is one. Waits for at most one step of the thread.
+    pub fn discard(&self) {
+        self.shared.wanted.store(0, Relaxed);
+        self.shared.remove_spare(&mut self.shared.next.lock());
     }
 
     /// Truncates or removes a segment, possibly later.
-    pub(crate) fn tidy(&self, work: Tidy) -> Result<(), WalError> {
+    pub fn tidy(&self, work: Tidy) -> Result<(), WalError> {
         match &self.thread {
-            None => {
-                work.run(&*self.disk);
-                Ok(())
-            }
-            Some(thread) => thread.submit(Job::Tidy(work)),
+            None => work.run(&*self.shared.disk),
+            Some((jobs, _)) => jobs.send(Job::Tidy(work)).map_err(|_| WalError::Failed)?,
         }
+        Ok(())
     }
 }
 
 impl Drop for Preparer {
     fn drop(&mut self) {
-        let Some(thread) = self.thread.take() else {
-            return;
-        };
-        thread.set_pace(STOP);
-        drop(thread.jobs);
-        // The log is being closed, so a panic there needs no handling.
-        let _ = thread.handle.join();
         // It contains only zeros, and the next start makes a new one.
-        let _ = self.disk.remove(&temporary_path(&self.dir, self.seq));
-    }
-}
-
-impl Thread {
-    fn spawn(disk: Arc<dyn Disk>, dir: &Path) -> Result<Self, WalError> {
-        let (jobs, queue) = sync_channel(JOBS_MAX);
-        let (done, made) = sync_channel(1);
-        let pace = Arc::new(AtomicU8::new(CALM));
-        let theirs = pace.clone();
-        let handle = thread::Builder::new()
-            .name("wal-prepare".into())
-            .spawn(move || run(&*disk, &queue, &done, &theirs))
-            .during("start a thread for", dir)?;
-        Ok(Thread {
-            jobs,
-            made,
-            pace,
-            handle,
-        })
-    }
-
-    fn submit(&self, job: Job) -> Result<(), WalError> {
-        self.jobs.send(job).map_err(|_| WalError::Failed)
-    }
-
-    fn set_pace(&self, pace: u8) {
-        self.pace.store(pace, Ordering::Release);
-        self.handle.thread().unpark();
-    }
-
-    /// Waits until the current step is done and returns the segment.
-    fn wait(&self) -> Made {
-        self.set_pace(HURRY);
-        let made = self.made.recv().unwrap_or(Err(WalError::Failed));
-        self.set_pace(CALM);
-        made
-    }
-}
-
-fn run(disk: &dyn Disk, queue: &Receiver<Job>, done: &SyncSender<Made>, pace: &AtomicU8) {
-    // When a failure was logged last. A full disk causes one at every attempt.
-    let mut logged: Option<Instant> = None;
-    // After a stop, the remaining segments are still truncated and removed. The loop ends when the sender is dropped.
-    while let Ok(job) = queue.recv() {
-        match job {
-            Job::Make(mut next) => {
-                if let Some(made) = make_paced(&mut next, pace) {
-                    if let Err(error) = &made
-                        && logged.is_none_or(|at| at.elapsed() > WARNING_INTERVAL)
-                    {
-                        logged = Some(Instant::now());
-                        tracing::warn!(
-                            path = %next.path.display(), %error,
-                            "failed to prepare a WAL segment; trying again when it is needed"
-                        );
-                    }
-                    // Fails only if the log is closed.
-                    let _ = done.send(made);
-                }
-            }
-            Job::Tidy(work) => work.run(disk),
+        self.discard();
+        if let Some((jobs, handle)) = self.thread.take() {
+            drop(jobs);
+            // The log is being closed, so a panic there needs no handling.
+            let _ = handle.join();
         }
     }
 }
 
-/// Returns `None` at a stop.
-fn make_paced(next: &mut NextSegment, pace: &AtomicU8) -> Option<Made> {
-    loop {
-        match next.step() {
-            Ok(None) => {}
-            Ok(Some(file)) => return Some(Ok(file)),
-            Err(error) => {
-                next.abandon();
-                return Some(Err(error));
+impl Shared {
+    /// Returns when the sender is dropped and all jobs are done.
+    fn run(&self, queue: &Receiver<Job>) {
+        let mut step = ZeroStep::up_to(ZERO_STEP_BYTES as u64);
+        // The end of the pause after a step.
+        let mut due: Option<Instant> = None;
+        loop {
+            let job = match due {
+                Some(at) => queue.recv_timeout(at.saturating_duration_since(Instant::now())),
+                None => queue.recv().map_err(RecvTimeoutError::from),
+            };
+            match job {
+                Ok(Job::Tidy(work)) => work.run(&*self.disk),
+                Ok(Job::Fill) => {}
+                Err(RecvTimeoutError::Timeout) => due = None,
+                Err(RecvTimeoutError::Disconnected) => return,
+            }
+            let start = Instant::now();
+            if due.is_none() && self.step(&mut step) {
+                let pause = PAUSE_MIN.max(start.elapsed() * PAUSE_PER_STEP);
+                due = Some(Instant::now() + pause);
             }
         }
-        if pace.load(Ordering::Acquire) == CALM {
-            thread::park_timeout(PACE);
+    }
+
+    /// Creates the next segment or fills a part of it. Returns false if no more is wanted.
+    fn step(&self, step: &mut ZeroStep) -> bool {
+        let next = &mut *self.next.lock();
+        let wanted = self.wanted.load(Relaxed);
+        let done = match &mut next.spare {
+            Some(spare) if spare.filled < wanted.min(spare.size) => spare.fill(step),
+            None if wanted > 0 && !next.has_failed => {
+                Spare::create(&*self.disk, &self.dir, next.seq, self.segment_bytes)
+                    .map(|spare| next.spare = Some(spare))
+            }
+            _ => return false,
+        };
+        if let Err(DiskError { path, source, .. }) = done {
+            tracing::warn!(
+                path = %path.display(), error = %source,
+                "failed to prepare a WAL segment; trying again when it is needed"
+            );
+            next.has_failed = true;
+            self.remove_spare(next);
         }
-        match (pace.load(Ordering::Acquire), &next.file) {
-            (STOP, _) => return None,
-            (HURRY, Some(file)) => return Some(Ok(file.clone())),
-            _ => {}
+        true
+    }
+
+    fn remove_spare(&self, next: &mut Next) {
+        if let Some(spare) = next.spare.take() {
+            Tidy::Remove(spare.path).run(&*self.disk);
         }
     }
 }

@@ -15,6 +15,7 @@ use transport_core::{
 use super::{
     Metadata, Repair, WalError, WalSnapshot,
     frame::RecordType,
+    remains,
     segment::{self, Segment, SegmentReader, Step},
 };
 use crate::disk::{Access, Disk};
@@ -29,9 +30,6 @@ pub fn exists(disk: &dyn Disk, dir: &Path) -> Result<bool, WalError> {
 }
 
 /// The log's records of committed snapshots, in order. A snapshot file without such a record must not be used.
-///
-/// Call this before [`super::Wal::open`]. It opens and closes the segments, which releases the lock that excludes Go
-/// etcd. The lock that excludes other processes of ours stays.
 pub fn snapshots(disk: &dyn Disk, dir: &Path) -> Result<Vec<WalSnapshot>, WalError> {
     let names = segment::list(disk, dir)?;
     // A removal of old segments may have been interrupted. Segments before the gap are not needed.
@@ -54,8 +52,7 @@ pub fn snapshots(disk: &dyn Disk, dir: &Path) -> Result<Vec<WalSnapshot>, WalErr
     Ok(found)
 }
 
-/// Checks the log from `start` on without changing it; `None` is the beginning. Returns the last hard state. Affects
-/// locks as [`snapshots`] does.
+/// Checks the log from `start` on without changing it; `None` is the beginning. Returns the last hard state.
 pub fn verify(
     disk: &dyn Disk,
     dir: &Path,
@@ -84,7 +81,12 @@ pub(crate) fn read(
 #[derive(Debug)]
 pub(crate) struct Tail {
     pub(crate) crc: u32,
+    /// Position of the last sync mark; 0 if there is none.
+    pub(crate) synced: u64,
+    /// End of the valid records.
     pub(crate) offset: u64,
+    /// End of the data behind them.
+    pub(crate) end: u64,
     pub(crate) torn: Option<Repair>,
     pub(crate) metadata: Metadata,
     /// The bytes of the metadata record, which all segments must repeat.
@@ -121,7 +123,7 @@ fn scan_segment(
         None => (false, 0, None),
     };
     let mut reader = SegmentReader::new(segment, last, crc)?;
-    let mut number = 0u64;
+    let (mut number, mut synced) = (0u64, 0);
     loop {
         let record = match reader.next()? {
             Step::End { offset, torn } => {
@@ -129,6 +131,12 @@ fn scan_segment(
                 let Some((metadata, raw_metadata)) = metadata.filter(|_| number >= 2) else {
                     return Err(reader.corrupt(offset, "the segment has no head"));
                 };
+                // The head of the next segment shows whether an earlier one is complete.
+                let end = match last {
+                    true => remains::measure(segment, offset)?,
+                    false => offset,
+                };
+                let torn = torn.or((end > offset).then_some("a frame was never written"));
                 let torn = torn.map(|reason| Repair {
                     file: segment.path.clone(),
                     offset,
@@ -136,7 +144,9 @@ fn scan_segment(
                 });
                 return Ok(Tail {
                     crc: reader.crc,
+                    synced,
                     offset,
+                    end,
                     torn,
                     metadata,
                     raw_metadata,
@@ -150,7 +160,10 @@ fn scan_segment(
                 reader.crc = crc;
                 Ok(())
             }
-            (_, RecordType::Crc) if crc == reader.crc => Ok(()),
+            (_, RecordType::Crc) if crc == reader.crc => {
+                synced = record.offset;
+                Ok(())
+            }
             (0, RecordType::Crc) => Err("the crc of the segments before does not match".into()),
             (_, RecordType::Crc) => Err("crc mismatch".into()),
             (0, _) | (1, RecordType::Entry | RecordType::State | RecordType::Snapshot) => {
@@ -163,6 +176,10 @@ fn scan_segment(
                     metadata = Some((decoded, Bytes::copy_from_slice(&data)));
                 }),
             },
+            // The crc does not cover the type, and one flipped bit turns a sync mark into this.
+            (3.., RecordType::Snapshot) if data.is_empty() => {
+                Err("an empty snapshot record".into())
+            }
             (_, kind) => visit(kind, data),
         };
         checked.map_err(|reason: String| reader.corrupt(record.offset, reason))?;

@@ -7,10 +7,12 @@
 //! * Its end was never written, and only zeros follow.
 //! * The file ends within the frame.
 //!
-//! Everything else is corruption. etcd: server/storage/wal/decoder.go, `isTornEntry`; util.go.
+//! Everything else is corruption, and so is such a frame before a sync mark (see `remains`).
+//! etcd: server/storage/wal/decoder.go, `isTornEntry`; util.go.
 
 use std::{
     fmt,
+    ops::Range,
     path::{Path, PathBuf},
     sync::Arc,
 };
@@ -74,6 +76,22 @@ impl Segment {
         Err(WalError::Locked {
             file: self.path.clone(),
         })
+    }
+
+    /// Reads a range of the file, and passes each block with its offset to `visit`.
+    pub(crate) fn each_block(
+        &self,
+        range: Range<u64>,
+        mut visit: impl FnMut(&[u8], u64) -> Result<(), DiskError>,
+    ) -> Result<(), DiskError> {
+        let mut block = vec![0; CHUNK_BYTES];
+        for at in range.clone().step_by(CHUNK_BYTES) {
+            // At most the size of the block, so it fits.
+            let want = (range.end - at).min(CHUNK_BYTES as u64) as usize;
+            let read = read_full(&*self.file, &mut block[..want], at).during("read", &self.path)?;
+            visit(&block[..read], at)?;
+        }
+        Ok(())
     }
 }
 

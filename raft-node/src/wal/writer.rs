@@ -1,10 +1,13 @@
-//! Appends to the log, syncs it, and changes segments.
+//! Appends to the log and syncs it.
 //!
 //! Invariant: after a failed write or sync, every further call returns [`WalError::Failed`]. Only [`WalError::Full`]
 //! allows another attempt. etcd: server/storage/wal/wal.go.
 
+mod space;
+
 use std::{
     collections::VecDeque,
+    mem,
     path::{Path, PathBuf},
     sync::Arc,
     time::{Duration, Instant},
@@ -14,13 +17,15 @@ use bytes::Bytes;
 use transport_core::raftpb::{Entry, HardState};
 
 use super::{
-    WARNING_INTERVAL, WalError, WalOptions, WalSnapshot,
+    Prepare, WARNING_INTERVAL, WalError, WalOptions, WalSnapshot,
     frame::{self, ENTRY_OVERHEAD_BYTES, FRAME_OVERHEAD_BYTES},
-    prepare::{Preparer, Tidy},
+    open::Unrepaired,
+    prepare::Preparer,
     replay,
-    segment::{Segment, SegmentName},
+    segment::Segment,
+    zeros::ZeroStep,
 };
-use crate::disk::{Disk, DiskFile, During, is_full};
+use crate::disk::{Disk, DiskFile, During};
 
 /// A slower fdatasync is logged (etcd: warnSyncDuration).
 const SLOW_SYNC: Duration = Duration::from_secs(1);
@@ -51,9 +56,22 @@ pub struct Wal {
     released: VecDeque<PathBuf>,
     /// End of the records in the last segment.
     offset: u64,
-    /// Prepared size of the last segment.
+    /// Reserved size of the last segment.
     capacity: u64,
+    /// End of the zeros that were written ahead of the records.
+    filled: u64,
+    step: ZeroStep,
+    /// Whether the next sync carries a step of zeros.
+    has_new_zeros: bool,
+    /// Bytes that this process has written to the second half of the last segment.
+    late_bytes: u64,
+    /// Until then the disk counts as almost full.
+    short_until: Option<Instant>,
+    /// What an earlier process has left, until the first change.
+    unrepaired: Option<Unrepaired>,
     unsynced: bool,
+    /// Whether the next write begins with a sync mark.
+    is_mark_due: bool,
     failed: bool,
     buffer: Vec<u8>,
     preparer: Preparer,
@@ -70,6 +88,7 @@ pub(super) struct Position {
     pub(super) crc: u32,
     pub(super) offset: u64,
     pub(super) released: Vec<PathBuf>,
+    pub(super) unrepaired: Option<Unrepaired>,
 }
 
 impl Wal {
@@ -82,10 +101,11 @@ impl Wal {
     ) -> Result<Wal, WalError> {
         let last = segments.last().ok_or(WalError::Failed)?;
         let next = last.name.seq + 1;
-        let capacity = capacity(last, &options)?;
+        let size = last.file.size().during("measure", &last.path)?;
+        let capacity = size.min(options.segment_bytes);
         let preparer = Preparer::start(
             disk.clone(),
-            dir.to_path_buf(),
+            dir,
             options.segment_bytes,
             next,
             options.prepare,
@@ -102,12 +122,31 @@ impl Wal {
             released: position.released.into(),
             offset: position.offset,
             capacity,
+            filled: 0,
+            step: ZeroStep::up_to(space::FILL_BYTES_MAX),
+            has_new_zeros: false,
+            late_bytes: 0,
+            short_until: None,
+            unrepaired: position.unrepaired,
             unsynced: false,
+            is_mark_due: false,
             failed: false,
             buffer: Vec::new(),
             preparer,
             slow_sync_logged: None,
         })
+    }
+
+    /// Removes a torn write and makes the log durable, if that was not done yet. Every write does this first.
+    pub(crate) fn repair(&mut self) -> Result<(), WalError> {
+        self.usable()?;
+        if let Some(unrepaired) = self.unrepaired.take() {
+            let repaired = unrepaired.repair(&*self.disk, &self.dir, self.tail()?);
+            self.failed |= repaired.is_err();
+            repaired?;
+            self.is_mark_due = true;
+        }
+        Ok(())
     }
 
     /// Appends entries and then the hard state, in one write. Call [`Wal::sync`] to make them durable.
@@ -194,39 +233,11 @@ impl Wal {
         }
         let tail = self.tail()?;
         let (file, path) = (tail.file.clone(), tail.path.clone());
-        self.sync_file(&*file, &path)?;
-        self.unsynced = false;
-        Ok(())
-    }
-
-    /// Releases the segments that no start from a snapshot at or after `index` needs, and removes those released
-    /// before. So a start from the previous snapshot stays possible, unless this would take more than
-    /// [`WalOptions::segments_max`] segments.
-    ///
-    /// The file and the record of that snapshot must be durable.
-    pub fn release_to(&mut self, index: u64) -> Result<(), WalError> {
-        self.usable()?;
-        let max = self.options.segments_max;
-        let mut removed: Vec<_> = match max {
-            0 => Vec::new(),
-            _ => self.released.drain(..).collect(),
-        };
-        let kept_from = match self.segments.iter().position(|s| s.name.index >= index) {
-            Some(i) => i.saturating_sub(1),
-            None => self.segments.len() - 1,
-        };
-        // Dropping the handle releases the lock.
-        self.released
-            .extend(self.segments.drain(..kept_from).map(|segment| segment.path));
-        while max > 0 && self.segments.len() + self.released.len() > max {
-            let Some(oldest) = self.released.pop_front() else {
-                break;
-            };
-            removed.push(oldest);
-        }
-        for path in removed {
-            tracing::info!(path = %path.display(), "removing a released WAL segment");
-            self.preparer.tidy(Tidy::Remove(path))?;
+        let took = self.sync_file(&*file, &path)?;
+        (self.unsynced, self.is_mark_due) = (false, true);
+        // Without a thread, no operation may depend on the clock.
+        if mem::take(&mut self.has_new_zeros) && self.options.prepare == Prepare::Background {
+            self.step.synced(took);
         }
         Ok(())
     }
@@ -284,8 +295,11 @@ impl Wal {
 
     /// Writes the records that `encode` appends to a buffer, and with which it updates the running crc.
     fn write(&mut self, encode: impl FnOnce(&mut Vec<u8>, &mut u32)) -> Result<(), WalError> {
-        let mut buffer = std::mem::take(&mut self.buffer);
+        let mut buffer = mem::take(&mut self.buffer);
         let mut crc = self.crc;
+        if mem::take(&mut self.is_mark_due) {
+            frame::put_crc(&mut buffer, crc);
+        }
         encode(&mut buffer, &mut crc);
         let tail = self.tail()?;
         let start = Instant::now();
@@ -305,16 +319,13 @@ impl Wal {
         buffer.clear();
         buffer.shrink_to(BUFFER_KEPT_BYTES);
         self.buffer = buffer;
-        if self.offset > self.capacity / 2 {
-            // The next segment takes as much disk space as this one, so it is prepared late.
-            let requested = self.preparer.prepare();
-            self.failed |= requested.is_err();
-            requested?;
-        }
-        Ok(())
+        let filled = self.fill_ahead(bytes);
+        self.failed |= filled.is_err();
+        filled
     }
 
-    fn sync_file(&mut self, file: &dyn DiskFile, path: &Path) -> Result<(), WalError> {
+    /// Returns how long the sync took.
+    fn sync_file(&mut self, file: &dyn DiskFile, path: &Path) -> Result<Duration, WalError> {
         let start = Instant::now();
         let synced = file.sync_data().during("sync", path);
         let took = start.elapsed();
@@ -328,99 +339,7 @@ impl Wal {
             tracing::warn!(path = %path.display(), ?took, expected_duration = ?SLOW_SYNC, "slow fdatasync");
         }
         self.failed |= synced.is_err();
-        Ok(synced?)
+        synced?;
+        Ok(took)
     }
-
-    /// Starts a new segment if `bytes` more do not fit into the prepared space.
-    fn ensure_space(&mut self, bytes: usize) -> Result<(), WalError> {
-        self.usable()?;
-        let bytes = bytes as u64;
-        if self.offset.saturating_add(bytes) <= self.capacity {
-            return Ok(());
-        }
-        let made = self.make_space(bytes);
-        self.failed |= matches!(&made, Err(error) if !matches!(error, WalError::Full { .. }));
-        made
-    }
-
-    fn make_space(&mut self, bytes: u64) -> Result<(), WalError> {
-        let mut head = Vec::new();
-        self.put_head(&mut head);
-        if self.offset > head.len() as u64 {
-            self.cut()?;
-        }
-        let end = self.offset.saturating_add(bytes);
-        if end <= self.capacity {
-            return Ok(());
-        }
-        // The batch is larger than a whole segment. The segment grows.
-        let tail = self.tail()?;
-        let grown = tail.file.allocate(end);
-        match grown.during("reserve space for", &tail.path) {
-            Err(error) if is_full(&error.source) => Err(WalError::Full {
-                dir: self.dir.clone(),
-            }),
-            grown => Ok(grown?),
-        }
-    }
-
-    /// Writes the head of the next segment: crc, metadata, hard state. Returns the crc after it.
-    fn put_head(&self, head: &mut Vec<u8>) -> u32 {
-        let mut crc = self.crc;
-        frame::put_crc(head, crc);
-        frame::put_metadata(head, &mut crc, &self.metadata);
-        if self.hard_state != HardState::default() {
-            frame::put_state(head, &mut crc, &self.hard_state);
-        }
-        crc
-    }
-
-    /// Starts the next segment. This segment and the head of the next one are durable before the next one gets its
-    /// name, so only the last segment can be torn.
-    fn cut(&mut self) -> Result<(), WalError> {
-        self.sync()?;
-        let full = self.tail()?;
-        let name = SegmentName {
-            seq: full.name.seq + 1,
-            index: self.last_index + 1,
-        };
-        let (full_path, full_file) = (full.path.clone(), full.file.clone());
-        let path = self.dir.join(name.to_string());
-        let (temporary, file) = self.preparer.take()?;
-        let mut next = Segment {
-            name,
-            path: temporary.clone(),
-            file: file.clone(),
-        };
-        next.lock()?;
-        let mut head = Vec::new();
-        let crc = self.put_head(&mut head);
-        file.write_at(&head, 0).during("write", &temporary)?;
-        self.sync_file(&*file, &temporary)?;
-        self.disk
-            .rename(&temporary, &path)
-            .during("rename to", &path)?;
-        self.disk.sync_dir(&self.dir).during("sync", &self.dir)?;
-        self.options
-            .metrics
-            .write_bytes
-            .increment(head.len() as f64);
-        self.preparer
-            .tidy(Tidy::Trim(full_path, full_file, self.offset))?;
-        self.preparer.advance();
-        tracing::info!(path = %path.display(), "created a new WAL segment");
-        next.path = path;
-        self.capacity = capacity(&next, &self.options)?;
-        self.segments.push_back(next);
-        self.offset = head.len() as u64;
-        self.crc = crc;
-        Ok(())
-    }
-}
-
-/// How far a segment can be filled. On a disk that is almost full, this is less than usual.
-fn capacity(segment: &Segment, options: &WalOptions) -> Result<u64, WalError> {
-    let size = segment.file.size();
-    let size = size.during("measure", &segment.path)?;
-    Ok(size.min(options.segment_bytes))
 }

@@ -1,0 +1,89 @@
+//! Opening a log that is in use, or whose bootstrap was interrupted.
+
+use std::path::Path;
+
+use transport_core::ClusterId;
+
+use super::*;
+use crate::disk::fault::{FaultDisk, Plan};
+
+fn options(disk: &FaultDisk) -> DurableLogOptions {
+    DurableLogOptions {
+        segment_bytes: 16 << 10,
+        prepare: Prepare::Inline,
+        ..DurableLogOptions::new(Arc::new(disk.clone()), "member/wal", "member/snap")
+    }
+}
+
+#[test]
+fn opening_a_log_in_use_changes_nothing() {
+    let metadata = Metadata {
+        node_id: MemberId(1),
+        cluster_id: ClusterId(2),
+    };
+    let disk = FaultDisk::new(1);
+    disk.create_dir(Path::new("member/snap")).expect("create");
+    let mut first = DurableLog::create(&options(&disk), metadata).expect("create");
+    first
+        .bootstrap(&[(MemberId(1), Bytes::from_static(b"{}"))])
+        .expect("bootstrap");
+    let planted = [
+        "member/snap/tmp-x",
+        "member/snap/0000000000000001-0000000000000001.snap",
+    ];
+    for path in planted {
+        disk.set_content(Path::new(path), b"being written")
+            .expect("plant");
+    }
+    let second = DurableLog::open(&options(&disk)).expect_err("locked");
+    assert!(second.to_string().contains("is locked"), "{second}");
+    for path in planted {
+        let content = disk.content(Path::new(path)).expect("still there");
+        assert_eq!(content, b"being written");
+    }
+    drop(first);
+    let mut log = DurableLog::open(&options(&disk)).expect("open");
+    assert_eq!(disk.list(Path::new("member/snap")).expect("list").len(), 2);
+    log.repair().expect("repair");
+    let left = disk.list(Path::new("member/snap")).expect("list");
+    assert_eq!(left, ["0000000000000001-0000000000000001.snap.broken"]);
+}
+
+#[test]
+fn an_interrupted_bootstrap_can_be_repeated() {
+    let metadata = Metadata {
+        node_id: MemberId(1),
+        cluster_id: ClusterId(2),
+    };
+    // Together longer than a sector, so that any part of them may survive.
+    let members = [1, 2, 3].map(|id| (MemberId(id), Bytes::from(vec![b'x'; 300])));
+    let (mut torn, mut whole) = (0, 0);
+    for seed in 0..400 {
+        let disk = FaultDisk::new(seed);
+        disk.create_dir(Path::new("member/snap")).expect("create");
+        let mut storage = DurableLog::create(&options(&disk), metadata).expect("create");
+        disk.plan(Plan {
+            stop_at: Some(disk.operations() + 1 + seed % 2),
+            ..Plan::default()
+        });
+        storage
+            .bootstrap(&members)
+            .expect_err("the disk has stopped");
+        drop(storage);
+
+        let disk = disk.crash();
+        let mut storage = DurableLog::open(&options(&disk)).expect("open");
+        if storage.is_empty() {
+            torn += u32::from(!storage.contents.entries.is_empty());
+            storage.bootstrap(&members).expect("bootstrap");
+            drop(storage);
+            storage = DurableLog::open(&options(&disk)).expect("open");
+        } else {
+            whole += 1;
+        }
+        let (entries, hard_state) = bootstrap_entries(&members);
+        assert_eq!(storage.contents.entries, entries);
+        assert_eq!(storage.contents.hard_state, hard_state);
+    }
+    assert!(torn > 50 && whole > 5, "{torn} torn, {whole} whole");
+}

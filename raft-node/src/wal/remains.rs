@@ -1,0 +1,87 @@
+//! What lies behind the valid records of the last segment: the remains of a torn write, or records behind a hole.
+//!
+//! A power loss may keep any sectors of the writes since the last sync, so intact records behind a gap prove nothing.
+//! A sync mark does: the first write after a sync begins with one. It is a crc record, which every etcd accepts
+//! anywhere in a segment. Go etcd writes none; in its logs only the state machine can show a hole.
+//!
+//! Invariant: everything before a sync mark was durable before the mark was written.
+
+use std::{ops::Range, path::PathBuf};
+
+use super::{
+    WalError, frame,
+    segment::{SECTOR_BYTES, Segment},
+};
+use crate::disk::{
+    Disk, DiskError, During, ZERO_STEP_BYTES, is_full, parent, read_full, zero_fill,
+};
+
+/// Returns the end of the data behind the valid records, which end at `offset`. That is `offset` if only zeros follow.
+///
+/// # Errors
+/// `Corrupt` if there is a sync mark: the missing records were durable, and may have been acknowledged.
+pub(super) fn measure(segment: &Segment, offset: u64) -> Result<u64, WalError> {
+    // The chunks overlap, so that one of them contains each mark completely.
+    let mut chunk = vec![0; ZERO_STEP_BYTES + frame::MARK_BYTES];
+    let zeros = chunk.clone();
+    let (mut at, mut end) = (offset, offset);
+    loop {
+        let read = read_full(&*segment.file, &mut chunk, at).during("read", &segment.path)?;
+        let bytes = &chunk[..read];
+        if bytes != &zeros[..read] {
+            let mut frames = bytes.windows(frame::MARK_BYTES).step_by(8);
+            if let Some(words) = frames.position(frame::is_mark) {
+                let mark = at + 8 * words as u64;
+                return Err(WalError::Corrupt {
+                    file: segment.path.clone(),
+                    offset,
+                    reason: format!(
+                        "the log has a hole: it was synced at least up to offset {mark}"
+                    ),
+                });
+            }
+            let mut sectors = bytes.chunks(SECTOR_BYTES);
+            let last = sectors.rposition(|sector| sector != &zeros[..sector.len()]);
+            end = at + read.min(last.map_or(0, |last| (last + 1) * SECTOR_BYTES)) as u64;
+        }
+        if read < chunk.len() {
+            return Ok(end);
+        }
+        at += ZERO_STEP_BYTES as u64;
+    }
+}
+
+/// Moves the remains of a torn write to `<segment>.<offset>.broken`. Zeros replace them, so that new records cannot mix
+/// with them. The caller must sync the segment.
+pub(super) fn set_aside(
+    disk: &dyn Disk,
+    segment: &Segment,
+    remains: Range<u64>,
+) -> Result<(), DiskError> {
+    let mut name = segment.path.clone().into_os_string();
+    name.push(format!(".{}.broken", remains.start));
+    let (aside, temporary) = (PathBuf::from(name), segment.path.with_extension("tmp"));
+    let copy = || {
+        let file = disk.create(&temporary).during("create", &temporary)?;
+        segment.each_block(remains.clone(), |block, at| {
+            let written = file.write_at(block, at - remains.start);
+            written.during("write", &temporary)
+        })?;
+        file.sync_data().during("sync", &temporary)?;
+        disk.rename(&temporary, &aside)
+            .during("rename to", &aside)?;
+        let dir = parent(&aside);
+        disk.sync_dir(&dir).during("sync", dir)
+    };
+    match copy() {
+        Ok(()) => tracing::info!(path = %aside.display(), "kept the torn end of the WAL"),
+        // The remains were never acknowledged, and a member must start on a full disk.
+        Err(error) if is_full(&error.source) => {
+            // The file may not exist. If it stays, the next start removes it.
+            let _ = disk.remove(&temporary);
+            tracing::warn!(path = %aside.display(), "no space to keep the torn end of the WAL");
+        }
+        Err(error) => return Err(error),
+    }
+    zero_fill(&*segment.file, remains.start, remains.end).during("zero", &segment.path)
+}
