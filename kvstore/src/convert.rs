@@ -4,7 +4,7 @@
 //! again.
 
 use std::{
-    fs, io,
+    io,
     panic::{AssertUnwindSafe, catch_unwind},
     path::Path,
 };
@@ -14,7 +14,7 @@ use redb::{Builder, ReadableDatabase, TableDefinition};
 
 use crate::{
     backend::{Backend, Batch, Bucket, bolt::BoltBackend},
-    files::{beside, remove_if_there, sync_parent},
+    files::{beside, exists, remove_if_there, rename, sync_parent},
 };
 
 /// Pages of each file kept in memory. The rows are copied in order, so few pages are needed twice.
@@ -28,20 +28,20 @@ const BATCH_BYTES: usize = 16 << 20;
 /// # Errors
 /// Both files are unchanged.
 pub fn convert_store(from: &Path, to: &Path) -> io::Result<()> {
-    if !from.try_exists()? {
+    if !exists(from)? {
         return Ok(());
     }
-    if !to.try_exists()? {
+    if !exists(to)? {
         tracing::info!(from = %from.display(), to = %to.display(), "converting the store to etcd's format");
         let unfinished = beside(to, ".tmp.converted");
         remove_if_there(&unfinished)?;
         // redb panics on some damaged files. Its state is not used afterwards.
         catch_unwind(AssertUnwindSafe(|| copy(from, &unfinished)))
             .unwrap_or_else(|_| Err(io::Error::other("the store is damaged")))?;
-        fs::rename(&unfinished, to)?;
+        rename(&unfinished, to)?;
         sync_parent(to)?;
     }
-    fs::remove_file(from)
+    remove_if_there(from)
 }
 
 fn copy(from: &Path, to: &Path) -> io::Result<()> {
@@ -72,6 +72,8 @@ fn copy(from: &Path, to: &Path) -> io::Result<()> {
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
+
     use super::*;
 
     #[test]

@@ -22,8 +22,27 @@ pub(crate) fn create_private(path: &Path) -> io::Result<File> {
     options.open(path)
 }
 
+/// Repeats a call that a signal has interrupted. On network file systems and FUSE, that can happen to any call. The
+/// standard library repeats only some: open, sync, truncate, and complete reads and writes.
+pub(crate) fn uninterrupted<T>(mut call: impl FnMut() -> io::Result<T>) -> io::Result<T> {
+    loop {
+        match call() {
+            Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
+            result => return result,
+        }
+    }
+}
+
+pub(crate) fn exists(path: &Path) -> io::Result<bool> {
+    uninterrupted(|| path.try_exists())
+}
+
+pub(crate) fn rename(from: &Path, to: &Path) -> io::Result<()> {
+    uninterrupted(|| fs::rename(from, to))
+}
+
 pub(crate) fn remove_if_there(path: &Path) -> io::Result<()> {
-    match fs::remove_file(path) {
+    match uninterrupted(|| fs::remove_file(path)) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
         other => other,
     }
@@ -31,8 +50,11 @@ pub(crate) fn remove_if_there(path: &Path) -> io::Result<()> {
 
 /// Syncs the directory of `path`, which makes the file's name durable. Syncing the file itself does not.
 pub(crate) fn sync_parent(path: &Path) -> io::Result<()> {
-    match path.parent() {
-        Some(dir) if !dir.as_os_str().is_empty() => File::open(dir)?.sync_all(),
-        _ => File::open(".")?.sync_all(),
+    use io::ErrorKind::{InvalidInput, Unsupported};
+    let dir = path.parent().filter(|dir| !dir.as_os_str().is_empty());
+    match File::open(dir.unwrap_or(Path::new(".")))?.sync_all() {
+        // Some file systems, such as SMB and shared folders of virtual machines, cannot sync a directory.
+        Err(error) if matches!(error.kind(), InvalidInput | Unsupported) => Ok(()),
+        synced => synced,
     }
 }

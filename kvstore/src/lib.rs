@@ -51,5 +51,5 @@ pub use reader::Reader;
 pub use received::{ReceivedError, prepare_received};
 pub use request::Request;
 pub use response::{Applied, Duty, LeaseChange, Response};
-pub use store::Store;
+pub use store::{Store, Stored};
 pub use transport_core::metrics::SharedRecorder;

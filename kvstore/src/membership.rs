@@ -3,7 +3,7 @@
 //! Every member validates a configuration change when it applies it. For raft, a refused change is a no-op. [`json`]
 //! encodes members as they are exchanged and stored.
 //!
-//! Invariant: the id of a removed member is never used again, no two members share a peer URL, and all members decide
+//! Invariant: the id of a removed member is never used again in its cluster, no two members share a peer URL, and all members decide
 //! alike on the same entry (etcd: server/etcdserver/api/membership/cluster.go).
 
 pub mod json;
@@ -383,6 +383,15 @@ impl Membership {
             member.client_urls = client_urls;
         });
         Ok(())
+    }
+
+    /// Lets a removed member be added again. Returns whether it was removed.
+    pub(crate) fn forget_removal(&mut self, id: MemberId, batch: &mut Batch) -> bool {
+        let was_removed = self.removed.remove(&id);
+        if was_removed {
+            batch.delete(Bucket::MembersRemoved, row_key(id));
+        }
+        was_removed
     }
 
     /// Sets the cluster version.

@@ -7,9 +7,11 @@
 //! applies the later entries again; earlier ones are recognised and skipped.
 
 mod corrections;
+mod forced;
 mod install;
 mod load;
 mod logged;
+mod stored;
 mod threads;
 
 use std::{
@@ -26,6 +28,7 @@ use transport_core::{
     raftpb::{ConfChange, ConfState, Snapshot},
 };
 
+pub use self::stored::Stored;
 use self::{
     load::{load, open_error},
     threads::Threads,
@@ -84,7 +87,7 @@ impl Store {
     /// Opens the store at `config.path` or creates it. Reads all keys once to build the index.
     pub fn open(config: StoreConfig) -> Result<Store, OpenError> {
         let backend = BoltBackend::open(&config.path, config.backend_cache_bytes)
-            .map_err(|error| open_error(&config, error.into()))?;
+            .map_err(|error| open_error(&config.path, error.into()))?;
         Store::open_on(config, Arc::new(backend))
     }
 

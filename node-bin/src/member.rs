@@ -12,6 +12,7 @@ pub mod backend;
 pub mod bootstrap {
     pub mod boot;
     pub mod cluster_version;
+    pub(crate) mod history;
     pub mod join;
     pub(crate) mod lost_data;
     pub mod publish;
@@ -46,6 +47,7 @@ pub mod peers {
     pub mod peer_client;
     pub mod raft_transport;
     pub mod received_databases;
+    pub(crate) mod snapshot_space;
     pub mod versions;
 }
 

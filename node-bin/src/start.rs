@@ -15,7 +15,7 @@ use std::{
     time::{Duration, Instant, SystemTime},
 };
 
-use kvstore::{Store, version::detect_downgrade};
+use kvstore::Store;
 use raft_node::{DurableLog, Node};
 use tokio::sync::{Notify, mpsc, watch};
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
@@ -110,7 +110,7 @@ pub async fn start_on(
     let peers = PeerClient::new(client.clone(), None);
     store::check_log(&config, &options)?;
     let Boot {
-        mut log,
+        log,
         restarted,
         remotes,
     } = boot::boot(&config, &options, &peers).await?;
@@ -122,7 +122,7 @@ pub async fn start_on(
 
     let ended = Arc::new(watch::Sender::new(None));
     let opening = Instant::now();
-    let store = open_store(&config, &recorder, &ended, &mut log, restarted).await?;
+    let (log, store) = open_store(&config, &recorder, &ended, log, restarted).await?;
     let (reader, watch_hub) = (store.reader(), store.watch_hub());
     let ids = (id, cluster_id);
     starting::restored(&config, ids, &reader, opening.elapsed(), restarted);
@@ -292,34 +292,18 @@ fn start_raft(
     })
 }
 
-/// Opens the store and brings store and log in line with each other and with the flags.
+/// Opens the store on a blocking thread.
 async fn open_store(
     config: &Arc<Config>,
     recorder: &SharedRecorder,
     ended: &Arc<watch::Sender<Option<Ended>>>,
-    log: &mut DurableLog,
+    mut log: DurableLog,
     restarted: bool,
-) -> Result<Store, StartError> {
-    let id = log.metadata().node_id;
-    store::check_exists(config, log.snapshot())?;
-    let (settings, recorder, ended) = (config.clone(), recorder.clone(), ended.clone());
-    // Reads every row once, so it blocks.
-    let mut store = boot::blocking(move || store::open(&settings, id, recorder, ended)).await??;
-    store.correct_membership(log.snapshot(), log.entries())?;
-    let reader = store.reader();
-    boot::check_owner(config, id, &reader.members())?;
-    if let Some(term) = log.term(store.applied().0) {
-        store.correct_term(term)?;
-    }
-    if let Some(target) = reader.membership().downgrade() {
-        tracing::info!(
-            target_cluster_version = target, current_server_version = %config.server_version,
-            "cluster is downgrading to target version"
-        );
-    }
-    detect_downgrade(config.server_version, reader.cluster_version())?;
-    if config.force_new_cluster && restarted {
-        boot::force_new_cluster(config, log, store.applied().0, reader.member(id).as_ref())?;
-    }
-    Ok(store)
+) -> Result<(DurableLog, Store), StartError> {
+    let (config, recorder, ended) = (config.clone(), recorder.clone(), ended.clone());
+    boot::blocking(move || {
+        let store = store::open(&config, &mut log, restarted, recorder, ended)?;
+        Ok((log, store))
+    })
+    .await?
 }

@@ -23,7 +23,7 @@ use super::{
     tree::{self, Change, Edit, Root},
     view::FileView,
 };
-use crate::files::{beside, sync_parent};
+use crate::files::{beside, exists, rename, sync_parent};
 
 /// Page size of new files. Existing files keep theirs.
 const PAGE: usize = 4096;
@@ -45,12 +45,12 @@ impl Database {
     ///
     /// A new file gets its name only when it is complete. A crash before that leaves a temporary file.
     pub fn open(path: &Path, cache_bytes: usize) -> Result<Database, BoltError> {
-        if !path.try_exists()? {
+        if !exists(path)? {
             let unfinished = beside(path, ".tmp.new");
             let file = DatabaseFile::create(&unfinished)?;
             create(&file, PAGE)?;
             drop(file);
-            std::fs::rename(&unfinished, path)?;
+            rename(&unfinished, path)?;
         }
         // Needed for an existing file too: the process that renamed it may have been killed before the name was
         // durable.

@@ -3,7 +3,7 @@
 //! Invariant: a read sees every earlier write. A write survives a power loss after the next [`Disk::sync`].
 
 use std::{
-    fs::{File, OpenOptions, TryLockError},
+    fs::{File, OpenOptions},
     io,
     os::unix::fs::{FileExt, OpenOptionsExt},
     path::Path,
@@ -11,11 +11,12 @@ use std::{
 
 use parking_lot::RwLock;
 use rustix::{
-    fs::{FallocateFlags, fallocate},
-    io::Errno,
+    fs::{FallocateFlags, FlockOperation, fallocate, flock},
+    io::{Errno, retry_on_intr},
 };
 
 use super::BoltError;
+use crate::files::uninterrupted;
 
 /// etcd's file mode: readable and writable by the owner only.
 const FILE_MODE: u32 = 0o600;
@@ -57,7 +58,7 @@ impl DatabaseFile {
     /// Opens an existing file for reading. Other readers are allowed, writers are locked out.
     pub fn open_to_read(path: &Path) -> Result<Self, BoltError> {
         let file = File::open(path)?;
-        locked(file.try_lock_shared())?;
+        lock(&file, FlockOperation::NonBlockingLockShared)?;
         Ok(DatabaseFile(file))
     }
 
@@ -72,21 +73,22 @@ impl DatabaseFile {
     }
 
     fn lock(file: File) -> Result<Self, BoltError> {
-        locked(file.try_lock())?;
+        lock(&file, FlockOperation::NonBlockingLockExclusive)?;
         Ok(DatabaseFile(file))
     }
 }
 
-fn locked(tried: Result<(), TryLockError>) -> Result<(), BoltError> {
-    tried.map_err(|error| match error {
-        TryLockError::WouldBlock => BoltError::Locked,
-        TryLockError::Error(error) => error.into(),
+fn lock(file: &File, operation: FlockOperation) -> Result<(), BoltError> {
+    retry_on_intr(|| flock(file, operation)).map_err(|error| match error {
+        // On NFS and SMB it is a record lock, which may fail with either.
+        Errno::WOULDBLOCK | Errno::ACCESS => BoltError::Locked,
+        error => io::Error::from(error).into(),
     })
 }
 
 impl Disk for DatabaseFile {
     fn size(&self) -> io::Result<u64> {
-        Ok(self.0.metadata()?.len())
+        Ok(uninterrupted(|| self.0.metadata())?.len())
     }
 
     fn read(&self, at: u64, buffer: &mut [u8]) -> io::Result<()> {
@@ -106,8 +108,8 @@ impl Disk for DatabaseFile {
         if from >= len {
             return Ok(());
         }
-        match fallocate(&self.0, FallocateFlags::empty(), from, len - from) {
-            Err(Errno::OPNOTSUPP | Errno::NOSYS) => write_zeros(self, from, len),
+        match retry_on_intr(|| fallocate(&self.0, FallocateFlags::empty(), from, len - from)) {
+            Err(Errno::OPNOTSUPP | Errno::NOSYS | Errno::INVAL) => write_zeros(self, from, len),
             reserved => Ok(reserved?),
         }
     }

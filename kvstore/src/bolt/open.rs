@@ -24,16 +24,13 @@ const BUCKETS_MAX: usize = 1024;
 pub(super) fn open(file: &PageFile) -> Result<(State, Writer), BoltError> {
     let (newest, older) = read_metas(|at, buffer| file.disk.read(at, buffer))?;
     let reserved = file.disk.size()?;
-    newest.check_length(reserved)?;
-    let mut walk = Walk {
-        file,
-        high_water: newest.high_water,
-        space: Space::vacant(newest.high_water),
-        list: Vec::new(),
-    };
-    // The metas.
-    walk.space.occupy(0, newest.high_water.min(2));
+    let mut walk = Walk::new(file, &newest, reserved)?;
     let state = walk.state(&newest)?;
+    for bucket in &state.buckets {
+        if let Root::Tree(root) = bucket.root {
+            walk.tree(&mut Tree::default(), root)?;
+        }
+    }
     let ends = (older.map_or(0, |older| older.high_water), newest.high_water);
     let mut writer = Writer::new(walk.list, reserved, ends);
     // The freelist that Go stored belongs to this meta, which may become the newest again after a crash.
@@ -63,6 +60,12 @@ pub(super) fn open(file: &PageFile) -> Result<(State, Writer), BoltError> {
     }
     writer.space = space;
     Ok((state, writer))
+}
+
+/// Reads the newest state of a file, but checks only the list of its buckets.
+pub(super) fn peek(file: &PageFile) -> Result<State, BoltError> {
+    let (newest, _) = read_metas(|at, buffer| file.disk.read(at, buffer))?;
+    Walk::new(file, &newest, file.disk.size()?)?.state(&newest)
 }
 
 fn freelist_pages(file: &PageFile, meta: &Meta) -> Result<u64, BoltError> {
@@ -101,7 +104,21 @@ struct Tree {
     list: Option<Vec<Bucket>>,
 }
 
-impl Walk<'_> {
+impl<'f> Walk<'f> {
+    fn new(file: &'f PageFile, meta: &Meta, length: u64) -> Result<Self, BoltError> {
+        meta.check_length(length)?;
+        let mut space = Space::vacant(meta.high_water);
+        // The metas.
+        space.occupy(0, meta.high_water.min(2));
+        Ok(Walk {
+            file,
+            high_water: meta.high_water,
+            space,
+            list: Vec::new(),
+        })
+    }
+
+    /// Checks the list of buckets, with the buckets that are stored in it.
     fn state(&mut self, meta: &Meta) -> Result<State, BoltError> {
         let mut list = Tree {
             list: Some(Vec::new()),
@@ -110,9 +127,8 @@ impl Walk<'_> {
         self.tree(&mut list, meta.root)?;
         let buckets = list.list.unwrap_or_default();
         for bucket in &buckets {
-            match &bucket.root {
-                Root::Inline(page) => rows_of(page, &mut Tree::default())?,
-                Root::Tree(root) => self.tree(&mut Tree::default(), *root)?,
+            if let Root::Inline(page) = &bucket.root {
+                rows_of(page, &mut Tree::default())?;
             }
         }
         Ok(State {

@@ -21,7 +21,7 @@ use super::{
 use crate::{
     apply::check_rows,
     backend::{Backend, BackendError, Batch, Bucket, View, bolt::BoltBackend},
-    files::create_private,
+    files::{create_private, uninterrupted},
     membership::{Member, Membership},
     mvcc::{
         Revision,
@@ -92,7 +92,7 @@ fn copy(from: &Path, to: &Path, skip_hash_check: bool) -> Result<(), OfflineErro
     let mut sum = RunningSum::default();
     let mut buffer = vec![0; COPY_BYTES];
     loop {
-        let read = source.read(&mut buffer).map_err(io_error("read", from))?;
+        let read = uninterrupted(|| source.read(&mut buffer)).map_err(io_error("read", from))?;
         if read == 0 {
             break;
         }

@@ -45,24 +45,14 @@ impl Store {
         snapshot: Option<&Snapshot>,
         entries: &[Entry],
     ) -> Result<(), OpenError> {
-        let metadata = snapshot.and_then(|snapshot| snapshot.metadata.as_ref());
-        let first = metadata.map_or(0, |metadata| metadata.index);
-        let contained = self.position.index.checked_sub(first);
-        let contained = contained.and_then(|count| entries.get(..usize::try_from(count).ok()?));
-        let Some(contained) = contained.filter(|_| self.position.index > 0) else {
-            return Ok(());
-        };
         let stored = &self.machine.state.membership;
-        let logged = Logged::replay(snapshot, contained, stored).map_err(damaged)?;
         let Some(Logged {
-            membership,
+            membership: corrected,
             conf_state,
-        }) = logged
+        }) = corrected(self.position.index, stored, snapshot, entries)?
         else {
             return Ok(());
         };
-        let mut corrected = Membership::merge((**stored).clone(), Some(membership));
-        corrected.promote(&conf_state);
         // A change of no node only sorts the ids.
         let sorted = |state: &ConfState| state.after(&ConfChange::default());
         let stored_conf_state = self.position.conf_state.clone().unwrap_or_default();
@@ -82,6 +72,26 @@ impl Store {
         self.handed_over = 0;
         Ok(self.flush()?)
     }
+}
+
+/// The members and the configuration at `index`, from the `stored` members and the log. `None` if the log cannot tell.
+pub(super) fn corrected(
+    index: u64,
+    stored: &Membership,
+    snapshot: Option<&Snapshot>,
+    entries: &[Entry],
+) -> Result<Option<Logged>, OpenError> {
+    let contained = index.checked_sub(snapshot.map_or(0, Snapshot::index));
+    let contained = contained.and_then(|count| entries.get(..usize::try_from(count).ok()?));
+    let Some(contained) = contained.filter(|_| index > 0) else {
+        return Ok(None);
+    };
+    let logged = Logged::replay(snapshot, contained, stored).map_err(damaged)?;
+    Ok(logged.map(|mut logged| {
+        logged.membership = Membership::merge(stored.clone(), Some(logged.membership));
+        logged.membership.promote(&logged.conf_state);
+        logged
+    }))
 }
 
 fn damaged(error: V2StoreError) -> OpenError {

@@ -15,7 +15,7 @@ use crate::{
     backend::{Backend, Batch, bolt::BoltBackend},
     config::StoreConfig,
     error::OpenError,
-    files::sync_parent,
+    files::{rename, sync_parent},
     position::Position,
 };
 
@@ -32,7 +32,7 @@ impl Store {
         metadata: &SnapshotMetadata,
     ) -> Result<(), OpenError> {
         let backend = BoltBackend::open_existing(received, self.config.backend_cache_bytes)
-            .map_err(|error| open_error(&self.config, error.into()))?;
+            .map_err(|error| open_error(&self.config.path, error.into()))?;
         failpoint!("applyAfterOpenSnapshot");
         check_index(&self.config, &backend, metadata.index)?;
         // The snapshot contains everything that was not written yet.
@@ -73,7 +73,7 @@ fn check_index(
     expected: u64,
 ) -> Result<(), OpenError> {
     let view = backend.view();
-    let view = view.map_err(|error| open_error(config, error.into()))?;
+    let view = view.map_err(|error| open_error(&config.path, error.into()))?;
     let found = Position::read(&*view).map_or(0, |position| position.index);
     if found != expected {
         return Err(OpenError::IndexMismatch { expected, found });
@@ -87,7 +87,6 @@ fn put_in_place(received: &Path, path: &Path) -> Result<(), OpenError> {
         doing: format!("{doing} {}", path.display()),
         source,
     };
-    std::fs::rename(received, path)
-        .map_err(|error| io("renaming the received database to", error))?;
+    rename(received, path).map_err(|error| io("renaming the received database to", error))?;
     sync_parent(path).map_err(|error| io("syncing the directory of", error))
 }

@@ -1,6 +1,9 @@
 //! Loads the state machine from a backend, when a store is opened or a snapshot installed.
 
-use std::sync::{Arc, atomic::AtomicU64};
+use std::{
+    path::Path,
+    sync::{Arc, atomic::AtomicU64},
+};
 
 use super::threads::Threads;
 use crate::{
@@ -25,7 +28,7 @@ pub(super) fn load(
         let position = Position::read(&*view)?;
         Ok((Machine::load(view, config, metrics.clone())?, position))
     };
-    let (mut machine, mut position) = restore().map_err(|error| open_error(config, error))?;
+    let (mut machine, mut position) = restore().map_err(|error| open_error(&config.path, error))?;
     if position.conf_state.is_none() && machine.state.membership.members().len() > 0 {
         position.conf_state = Some(machine.state.membership.conf_state().into());
         position.write(&mut machine.batch);
@@ -43,10 +46,10 @@ pub(super) fn load(
     Ok((machine, threads, position))
 }
 
-pub(super) fn open_error(config: &StoreConfig, error: RestoreError) -> OpenError {
+pub(super) fn open_error(path: &Path, error: RestoreError) -> OpenError {
     match error {
         RestoreError::Backend(source) => OpenError::Backend {
-            path: config.path.clone(),
+            path: path.into(),
             source,
         },
         RestoreError::Damaged { bucket, reason } => OpenError::Damaged {

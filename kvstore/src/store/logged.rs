@@ -77,6 +77,10 @@ impl Logged {
         if was_refused {
             return;
         }
+        if stored.member(id).is_some() {
+            // After its removal, it was forced to become a cluster of its own.
+            self.membership.forget_removal(id, &mut Batch::default());
+        }
         let Ok(event) = self.membership.apply(change, &mut Batch::default()) else {
             return;
         };

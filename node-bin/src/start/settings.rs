@@ -20,7 +20,10 @@ use crate::{
         services::{ServiceOptions, Services},
     },
     member::{
-        peers::inbound::{Inbound, PeerTransport},
+        peers::{
+            inbound::{Inbound, PeerTransport},
+            snapshot_space::SnapshotSpace,
+        },
         request::limits,
         server::RunningMember,
     },
@@ -59,7 +62,10 @@ pub(super) fn start_transport(
 ) -> Result<PeerTransport, StartError> {
     let mut settings = TransportConfig::new(id, cluster_id);
     settings.recorder = recorder.clone();
-    settings.snapshot_sink = Arc::new(SnapDir::new(config.snap_dir(), recorder));
+    settings.snapshot_sink = Arc::new(SnapshotSpace {
+        dir: SnapDir::new(config.snap_dir(), recorder),
+        node: inbound.node.clone(),
+    });
     settings.advertise_urls = url::strings(&config.advertise_peer_urls);
     settings.server_version = config.server_version;
     settings.dial_timeout = config.peer_dial_timeout();

@@ -1,4 +1,4 @@
-//! Opens the store with the settings from the flags.
+//! Opens the store with the settings from the flags, once it is known to fit the log.
 
 use std::{
     path::PathBuf,
@@ -6,22 +6,125 @@ use std::{
 };
 
 use kvstore::{
-    Reader, SharedRecorder, Store, StoreConfig, bolt::FileView, convert_store, quota::Quota,
+    OpenError, Reader, SharedRecorder, Store, StoreConfig, Stored, convert_store, quota::Quota,
+    version::detect_downgrade,
 };
-use raft_node::{DurableLog, DurableLogOptions};
+use raft_node::{DurableLog, DurableLogOptions, disk::RealDisk};
 use tokio::sync::watch;
-use transport_core::{MemberId, raftpb::Snapshot};
+use transport_core::raftpb::{Snapshot, SnapshotMetadata};
 use transport_http::SnapDir;
 
 use super::{StartError, running::report_end};
-use crate::{config::Config, member::upkeep::tasks::Ended};
+use crate::{
+    config::Config,
+    member::{
+        bootstrap::{boot, history},
+        peers::received_databases::ReceivedDatabases,
+        upkeep::tasks::Ended,
+    },
+};
 
-/// Pages kept in memory while a single row is read.
-const CHECK_CACHE_BYTES: usize = 1 << 20;
+/// Opens the store, and brings store and log in line with each other and with the flags. Reads every row once, so it
+/// blocks.
+pub(super) fn open(
+    config: &Config,
+    log: &mut DurableLog,
+    restarted: bool,
+    recorder: SharedRecorder,
+    ended: Arc<watch::Sender<Option<Ended>>>,
+) -> Result<Store, StartError> {
+    let stored = check(config, log)?;
+    let mut settings = settings(config, recorder, ended);
+    settings.member_id = log.metadata().node_id;
+    log_quota(config.quota_backend_bytes);
+    // The last check: it reads the whole file before it writes.
+    let mut store = Store::open(settings)?;
+    history::note_start(config, &RealDisk, &stored).map_err(|source| OpenError::Io {
+        doing: format!("writing to {}", config.snap_dir().display()),
+        source,
+    })?;
+    match config.bootstrap_defrag_threshold_megabytes {
+        0 => {}
+        megabytes => defragment(&store.reader(), megabytes.saturating_mul(1 << 20)),
+    }
+    store.correct_membership(log.snapshot(), log.entries())?;
+    if let Some(term) = log.term(store.applied().0) {
+        store.correct_term(term)?;
+    }
+    if config.force_new_cluster && restarted {
+        force_new_cluster(config, log, &mut store)?;
+    }
+    Ok(store)
+}
+
+/// Checks the database against the log and the flags. Changes no file, except to convert the store of an earlier release.
+fn check(config: &Config, log: &DurableLog) -> Result<Stored, StartError> {
+    check_exists(config, log.snapshot())?;
+    convert_store(&earlier_store(config), &config.database_path())
+        .map_err(StartError::Conversion)?;
+    let stored = Stored::read(&config.database_path())?;
+    history::check(config, log, &stored)?;
+    let membership = stored.corrected_membership(log.snapshot(), log.entries())?;
+    let members: Vec<_> = membership.members().cloned().collect();
+    boot::check_owner(config, log.metadata().node_id, &members)?;
+    if let Some(target) = membership.downgrade() {
+        tracing::info!(
+            target_cluster_version = target, current_server_version = %config.server_version,
+            "cluster is downgrading to target version"
+        );
+    }
+    detect_downgrade(config.server_version, membership.cluster_version())?;
+    to_install(config, log, stored.applied().0)?;
+    Ok(stored)
+}
+
+/// Checks and returns the received database that must replace one which has `applied` this index.
+fn to_install(
+    config: &Config,
+    log: &DurableLog,
+    applied: u64,
+) -> Result<Option<(PathBuf, SnapshotMetadata)>, raft_node::StartError> {
+    let Some(snapshot) = log.snapshot().filter(|snapshot| snapshot.index() > applied) else {
+        return Ok(None);
+    };
+    let database = ReceivedDatabases::new(config.snap_dir()).to_install(snapshot)?;
+    Ok(Some((
+        database,
+        snapshot.metadata.clone().unwrap_or_default(),
+    )))
+}
+
+/// Makes this member the only one of its cluster, whether it is a voter, a learner or a removed member.
+fn force_new_cluster(
+    config: &Config,
+    log: &mut DurableLog,
+    store: &mut Store,
+) -> Result<(), StartError> {
+    let id = log.metadata().node_id;
+    let catch_up = |store: &mut Store, log: &DurableLog| {
+        let entries = log.committed_entries(store.applied().0);
+        store.apply_alone(id, entries).map_err(OpenError::from)
+    };
+    // The store must contain only what is durable in the log.
+    log.repair()?;
+    if let Some((database, metadata)) = to_install(config, log, store.applied().0)? {
+        store.install(&database, &metadata)?;
+    }
+    // The last entries may add, promote or remove this member.
+    let mut is_readmitted = catch_up(store, log)?;
+    let known = store.reader().member(id);
+    boot::force_new_cluster(config, log, store.applied().0, known.as_ref())?;
+    is_readmitted |= catch_up(store, log)?;
+    if let Some(snapshot) = store.snapshot().filter(|_| is_readmitted) {
+        log.begin_with(snapshot)?;
+    }
+    let cluster_version = store.reader().cluster_version();
+    Ok(detect_downgrade(config.server_version, cluster_version)?)
+}
 
 /// Checks that there is a database with the state of `snapshot`, from which the log starts: the member's own, or the one
 /// received with the snapshot. Opening the store would create an empty one.
-pub(super) fn check_exists(config: &Config, snapshot: Option<&Snapshot>) -> Result<(), StartError> {
+fn check_exists(config: &Config, snapshot: Option<&Snapshot>) -> Result<(), StartError> {
     let Some(metadata) = snapshot.and_then(|snapshot| snapshot.metadata.as_ref()) else {
         return Ok(());
     };
@@ -43,15 +146,7 @@ pub(super) fn check_log(config: &Config, options: &DurableLogOptions) -> Result<
     if DurableLog::exists(options)? {
         return Ok(());
     }
-    // A file that is missing or cannot be read is handled when the store is opened.
-    let index = FileView::open(&config.database_path(), CHECK_CACHE_BYTES)
-        .ok()
-        .and_then(|view| view.get(b"meta", b"consistent_index").ok()?)
-        .and_then(|index| Some(u64::from_be_bytes(index[..].try_into().ok()?)));
-    let index = index.unwrap_or_default();
-    // A new log begins with an entry for each member, as that of a restored database.
-    let members = config.initial_cluster.split(',').count() as u64;
-    if index > members {
+    if let Some(index) = history::beyond_new_log(config)? {
         let wal_dir = config.wal_dir();
         return Err(StartError::LogLost { index, wal_dir });
     }
@@ -63,17 +158,12 @@ fn earlier_store(config: &Config) -> PathBuf {
     config.member_dir().join("store.redb")
 }
 
-/// Opens the store of member `id`. Converts the store of an earlier release first.
-pub(super) fn open(
+fn settings(
     config: &Config,
-    id: MemberId,
     recorder: SharedRecorder,
     ended: Arc<watch::Sender<Option<Ended>>>,
-) -> Result<Store, StartError> {
-    convert_store(&earlier_store(config), &config.database_path())
-        .map_err(StartError::Conversion)?;
+) -> StoreConfig {
     let mut store = StoreConfig::new(config.database_path());
-    store.member_id = id;
     store.quota_bytes = config.quota_backend_bytes;
     store.max_learners = config.max_learners;
     store.persist_lease_checkpoints = config.features.enabled("LeaseCheckpointPersist");
@@ -91,13 +181,7 @@ pub(super) fn open(
     store.on_fatal = Arc::new(move |error| {
         report_end(&ended, Ended::Fatal(error.to_string()));
     });
-    log_quota(config.quota_backend_bytes);
-    let store = Store::open(store)?;
-    match config.bootstrap_defrag_threshold_megabytes {
-        0 => {}
-        megabytes => defragment(&store.reader(), megabytes.saturating_mul(1 << 20)),
-    }
-    Ok(store)
+    store
 }
 
 /// The shortest TTL of a lease: 1.5 election timeouts in whole ticks, rounded up to seconds. It is replicated, so it must

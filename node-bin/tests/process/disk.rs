@@ -21,7 +21,7 @@ use transport_core::{
 use crate::member::{MemberProcess, Ports, SERVING, arguments, command, eventually, get, refusal};
 
 /// Every file below a directory, with its content.
-fn contents(dir: &Path) -> Vec<(PathBuf, Vec<u8>)> {
+pub fn contents(dir: &Path) -> Vec<(PathBuf, Vec<u8>)> {
     let mut files = Vec::new();
     for entry in fs::read_dir(dir).unwrap() {
         let path = entry.unwrap().path();
@@ -157,9 +157,46 @@ fn a_damaged_store_is_reported_and_not_changed() {
     let before = contents(&path);
     let error = refusal(command("m", &path, Ports::free()));
     assert!(error.contains(&store.display().to_string()), "{error}");
-    let after = contents(&path);
-    let named = |file: &(PathBuf, Vec<u8>)| file.0 == store;
-    assert!(after.iter().find(|file| named(file)) == before.iter().find(|file| named(file)));
+    assert!(contents(&path) == before);
+}
+
+#[test]
+fn a_member_works_where_system_calls_are_interrupted_or_unsupported() {
+    let probe = Command::new("strace")
+        .args(["-o/dev/null", "true"])
+        .status();
+    if !probe.is_ok_and(|status| status.success()) {
+        // Not with `eprintln`, whose output the harness hides.
+        let text = b"skipped: interrupted system calls need strace\n";
+        return std::io::Write::write_all(&mut std::io::stderr(), text).unwrap();
+    }
+    let calls = "fallocate,flock,fsync,fdatasync,ftruncate,?rename,?renameat,?unlink,?mkdir";
+    for fault in [
+        format!("{calls}:error=EINTR:when=1+2"),
+        // The member syncs only directories with fsync.
+        "fallocate,fsync:error=EINVAL".into(),
+        "fallocate,fsync:error=EOPNOTSUPP".into(),
+    ] {
+        let data = tempfile::tempdir().unwrap();
+        for start in 0..2 {
+            let ports = Ports::free();
+            let mut traced = Command::new("strace");
+            traced
+                .args(["-D", "-f", "--seccomp-bpf", "-o/dev/null"])
+                .args([format!("--trace={calls}"), format!("--inject={fault}")])
+                .arg(env!("CARGO_BIN_EXE_node-bin"))
+                .args(arguments("m", &data.path().join("m"), ports))
+                .arg("--unsafe-wal-segment-bytes=65536")
+                .stderr(Stdio::piped());
+            let mut member = MemberProcess::spawn(traced, ports);
+            member.until(SERVING);
+            for _ in 0..4 {
+                member.put("key", &"v".repeat(30_000)).unwrap();
+            }
+            assert_eq!(member.revision(), 5 + 4 * start, "{fault}");
+            assert_eq!(member.terminate().code(), Some(0), "{fault}");
+        }
+    }
 }
 
 #[test]

@@ -15,6 +15,7 @@ mod etcdctl;
 #[cfg(feature = "failpoints")]
 mod failpoints;
 mod gateway;
+mod history;
 mod http_client;
 mod last_voter;
 mod lease;

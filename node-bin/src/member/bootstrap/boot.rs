@@ -9,6 +9,7 @@ use raft_node::{DurableLog, DurableLogError, DurableLogOptions, wal::Metadata};
 use transport_core::{ClusterId, MemberId};
 
 use super::{
+    history,
     join::{self, JoinError, MEMBERS_TIME},
     registry::{self, RegistryError},
     srv::{self, SrvError},
@@ -141,7 +142,7 @@ pub async fn boot(
         return first_start(config, peers, None, options).await;
     }
     let opened = options.clone();
-    let log = blocking(move || DurableLog::open(&opened)).await??;
+    let log = blocking(move || DurableLog::open_from_record(&opened)).await??;
     let Metadata {
         node_id,
         cluster_id,
@@ -149,6 +150,11 @@ pub async fn boot(
     check_owner(config, node_id, &initial_members(config))?;
     v2_data::check(config.drop_v2_data, log.snapshot(), log.entries())?;
     if log.is_empty() {
+        // A database that cannot be read is reported when the store is opened.
+        if let Ok(Some(index)) = history::beyond_new_log(config) {
+            let reason = format!("the log is empty, but the database has applied index {index}");
+            return Err(history::unrelated(config, reason).into());
+        }
         return first_start(config, peers, Some(log), options).await;
     }
     if matches!(config.discovery, Some(Discovery::Service(_))) {
