@@ -198,7 +198,7 @@ impl Default for Limits {
             snapshot_sends: 4,
             snapshot_bytes_per_second: 0,
             snapshot_chunk_timeout: Duration::from_secs(30),
-            snapshot_disk_reserve_bytes: 128 << 20,
+            snapshot_disk_reserve_bytes: 2 << 20,
             snapshot_receives: 2,
             snapshot_answer_timeout: Duration::from_secs(600),
             remotes: 64,

@@ -24,7 +24,7 @@ use crate::{
 };
 
 /// The free space is checked each time this many bytes have been received.
-const SPACE_CHECK_BYTES: usize = 16 << 20;
+const SPACE_CHECK_BYTES: usize = 1 << 20;
 /// Most pieces between socket and disk, and most that are written at once. A piece is at most hyper's read buffer.
 /// Beyond it, the socket waits.
 const PIECES_AHEAD_MAX: usize = 4;
@@ -112,7 +112,7 @@ async fn feed(
     pieces.send(None).await.map_err(gone)
 }
 
-/// Fails if fewer than `reserve` bytes are free. The raft log needs that space.
+/// Fails if fewer than `reserve` bytes are free. The raft log needs that space to record the snapshot.
 fn check_space(sink: &dyn SnapshotSink, reserve: u64) -> io::Result<()> {
     match sink.free_bytes()? {
         Some(free) if free < reserve => Err(io::Error::new(

@@ -98,8 +98,10 @@ impl SnapshotSink for SnapDir {
 
     #[cfg(unix)]
     fn free_bytes(&self) -> io::Result<Option<u64>> {
-        let space = rustix::fs::statvfs(&self.dir)?;
-        Ok(Some(space.f_bavail.saturating_mul(space.f_frsize)))
+        // Some file systems cannot tell, or report nothing but zeros. A write then finds out.
+        let space = rustix::io::retry_on_intr(|| rustix::fs::statvfs(&self.dir)).ok();
+        let known = space.filter(|space| space.f_blocks > 0 || space.f_bavail > 0);
+        Ok(known.map(|space| space.f_bavail.saturating_mul(space.f_frsize)))
     }
 }
 
@@ -109,7 +111,7 @@ struct TemporaryFile(Option<PathBuf>);
 impl Drop for TemporaryFile {
     fn drop(&mut self) {
         if let Some(path) = self.0.take()
-            && let Err(error) = fs::remove_file(&path)
+            && let Err(error) = uninterrupted(|| fs::remove_file(&path))
         {
             tracing::warn!(path = %path.display(), %error, "failed to remove temporary snapshot file");
         }
@@ -137,10 +139,10 @@ impl SnapshotWriter for DatabaseFile {
         let sync = Instant::now();
         self.file.sync_all()?;
         self.times.fsync.record(sync.elapsed());
-        if !self.target.try_exists()?
+        if !uninterrupted(|| self.target.try_exists())?
             && let Some(path) = &self.temporary.0
         {
-            fs::rename(path, &self.target)?;
+            uninterrupted(|| fs::rename(path, &self.target))?;
             self.temporary.0 = None;
             failpoint!("snapDBRenameBeforeDirSync");
         }
@@ -159,7 +161,22 @@ fn sync_dir(dir: &Path) -> io::Result<()> {
     failpoint!("snapDBDirSyncError", |text| {
         return Err(io::Error::other(text));
     });
-    File::open(dir)?.sync_all()
+    use io::ErrorKind::{InvalidInput, Unsupported};
+    match File::open(dir)?.sync_all() {
+        // Some file systems, such as SMB and shared folders of virtual machines, cannot sync a directory.
+        Err(error) if matches!(error.kind(), InvalidInput | Unsupported) => Ok(()),
+        synced => synced,
+    }
+}
+
+/// Repeats a call that a signal has interrupted, as can happen on network file systems.
+fn uninterrupted<T>(mut call: impl FnMut() -> io::Result<T>) -> io::Result<T> {
+    loop {
+        match call() {
+            Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
+            result => return result,
+        }
+    }
 }
 
 /// A sink that refuses all databases, for members that receive no snapshots.

@@ -211,9 +211,23 @@ async fn a_full_disk_takes_no_snapshot_and_is_not_filled_by_one() {
         let (out, done) = outgoing(snapshot(1, 2, 7), Database::of(bytes));
         a.transport.send_snapshot(out);
         assert_eq!(accepted(done).await, is_accepted, "{before} {bytes}");
-        // The free space is checked every 16 MiB, so the transfer fails long before its end.
-        assert!(*free.lock().unwrap() + (16 << 20) > RESERVE - 10);
+        // The free space is checked every MiB, so the transfer fails long before its end.
+        assert!(*free.lock().unwrap() + (1 << 20) > RESERVE - 10);
     }
+    a.stop().await;
+    b.stop().await;
+}
+
+#[tokio::test]
+async fn a_snapshot_needs_little_more_space_than_its_size() {
+    let filling = Filling(Arc::new(Mutex::new(24 << 20)));
+    let a = Member::start(1).await;
+    let b = Member::start_full(2, |_| {}, Arc::new(filling)).await;
+    a.add(&b);
+    b.add(&a);
+    let (out, done) = outgoing(snapshot(1, 2, 7), Database::of(20 << 20));
+    a.transport.send_snapshot(out);
+    assert!(accepted(done).await);
     a.stop().await;
     b.stop().await;
 }
