@@ -47,7 +47,9 @@ impl LogDisk {
     /// Opens the log in a new process.
     pub fn open(&self) -> DurableLog {
         let storage = DurableLog::open(&options(&self.0.lock()));
-        storage.expect("a crash never makes a log unusable")
+        let mut storage = storage.expect("a crash never makes a log unusable");
+        storage.repair().expect("no fault is planned yet");
+        storage
     }
 
     /// Sometimes lets a write or sync of this process fail.
