@@ -21,8 +21,8 @@ pub const WORKFLOWS: &[(&str, &str)] = &[
     ),
     (
         "compare",
-        "send the same random calls, certificates or settings to Go's server and to ours; \
-         [certificates | settings [PART]] [--seed N] [--sequences N]",
+        "give the same random calls, certificates, settings or faults to Go's server and to ours; \
+         [--seed N] [--sequences N] | certificates | settings [TEXT] | faults [TEXT] [--short] [--server PROGRAM]",
     ),
     (
         "clients",

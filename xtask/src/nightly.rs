@@ -14,7 +14,7 @@ use xtask::{
 };
 
 /// The workflows with their arguments.
-const RUNS: [&str; 27] = [
+const RUNS: [&str; 28] = [
     "interop",
     "crash --seed 1",
     "crash --seed 2",
@@ -30,6 +30,7 @@ const RUNS: [&str; 27] = [
     "compare",
     "compare certificates",
     "compare settings",
+    "compare faults",
     "failover",
     "api",
     "fuzz --seconds 20",

@@ -88,6 +88,7 @@ pub struct Client {
     pub endpoint: String,
     channel: Channel,
     token: Option<MetadataValue<Ascii>>,
+    requires_leader: bool,
 }
 
 impl Client {
@@ -113,6 +114,7 @@ impl Client {
             endpoint,
             channel,
             token: None,
+            requires_leader: false,
         };
         Ok(client.by(Some(token).filter(|token| !token.is_empty())))
     }
@@ -122,6 +124,14 @@ impl Client {
         let token = token.and_then(|token| token.parse().ok());
         Client {
             token,
+            ..self.clone()
+        }
+    }
+
+    /// The same connection for calls and streams that fail if the member has no leader.
+    pub fn requiring_leader(&self) -> Client {
+        Client {
+            requires_leader: true,
             ..self.clone()
         }
     }
@@ -186,6 +196,10 @@ impl Client {
         let mut request = Request::new(message);
         if let Some(token) = &self.token {
             request.metadata_mut().insert("token", token.clone());
+        }
+        if self.requires_leader {
+            let yes = MetadataValue::from_static("true");
+            request.metadata_mut().insert("hasleader", yes);
         }
         request
     }

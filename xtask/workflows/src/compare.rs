@@ -8,6 +8,7 @@
 mod callers;
 mod calls;
 pub mod certificates;
+mod faults;
 mod keys;
 pub mod settings;
 mod users;
@@ -46,11 +47,15 @@ const GO_FLAGS: &[&str] = &[FLAGS[0], FLAGS[1], "--unsafe-no-fsync"];
 /// One in this many sequences has users.
 const WITH_USERS: u32 = 3;
 
-/// Runs a comparison: of certificates, of settings, or of random calls until the first difference.
+/// Runs a comparison: of faults, of certificates, of settings, or of random calls until the first difference.
 pub fn compare(mut args: Arguments) -> Outcome {
     let seed = crate::seed(&mut args)?;
     let sequences = args.option("--sequences")?.unwrap_or(SEQUENCES);
-    let (what, part) = (args.word(), args.word().unwrap_or_default());
+    let what = args.word();
+    if what.as_deref() == Some("faults") {
+        return faults::compare(args);
+    }
+    let part = args.word().unwrap_or_default();
     args.end()?;
     let Some(go) = workspace::or_skip(GoEtcd::obtain(COMPARED))? else {
         return Ok(());

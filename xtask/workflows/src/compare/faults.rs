@@ -1,0 +1,231 @@
+//! `cargo xtask compare faults`: who is served while one of three members has a fault, at ours and at Go's.
+//!
+//! Each row of the table is a fault, the role of the faulty member, and a load. It runs with a new cluster of Go's
+//! server and then with one of ours, both with their default settings. [`fault`] makes and heals the fault, [`observe`]
+//! has the clients, and [`verdict`] compares what they saw.
+//!
+//! Elections are random and cores are shared, so a row with longer waits runs a second time, and the output says so.
+//! A lost write or a wrong answer fails at once.
+
+mod fault;
+mod observe;
+mod probes;
+mod relay;
+mod sandbox;
+mod verdict;
+
+use std::{
+    fmt,
+    path::Path,
+    sync::atomic::{AtomicUsize, Ordering},
+    thread::{self, sleep},
+    time::{Duration, Instant},
+};
+
+use tokio::runtime::Handle;
+
+use self::{
+    fault::{Fault, FaultyCluster, Role},
+    observe::{Load, Observers},
+    verdict::Seen,
+};
+use crate::{
+    arguments::Arguments,
+    go_etcd::{COMPARED, GoEtcd},
+    workspace::{self, Outcome},
+};
+
+/// How long a fault lasts: a wait until its end is longer than any that [`verdict`] tolerates.
+const FAULT_TIME: Duration = Duration::from_secs(16);
+/// Rows that run at the same time. They mostly wait.
+const AT_ONCE: usize = 3;
+/// The rows of `--short`: one of each fault.
+const SHORT: [&str; 6] = [
+    "full follower quiet",
+    "slow leader busy",
+    "hang leader quiet",
+    "pause leader busy",
+    "cut follower busy",
+    "wipe follower quiet",
+];
+
+#[derive(Clone, Copy)]
+struct Row {
+    fault: Fault,
+    role: Role,
+    load: Load,
+}
+
+/// How a row ended.
+enum Ending {
+    Passed,
+    PassedSecondTry,
+    Failed(String),
+}
+
+/// Runs the rows whose names contain a text.
+pub fn compare(mut args: Arguments) -> Outcome {
+    let is_short = args.flag("--short");
+    let server: Option<String> = args.option("--server")?;
+    let text = args.word().unwrap_or_default();
+    args.end()?;
+    let rows = select(&text, is_short)?;
+    let needed = sandbox::check().and_then(|()| GoEtcd::obtain(COMPARED));
+    let Some(go) = workspace::or_skip(needed)? else {
+        return Ok(());
+    };
+    let server = match server {
+        // Members run in another folder.
+        Some(path) => std::path::absolute(&path).map_err(|error| format!("{path}: {error}"))?,
+        None => workspace::build_server()?,
+    };
+    if sandbox::is_inside() {
+        sandbox::set_up()?;
+        return run_table(rows, &server, &go);
+    }
+    let mut again = sandbox::command()?;
+    again.args(["compare", "faults", &text, "--server"]);
+    sandbox::run(again.arg(server).args(is_short.then_some("--short")))
+}
+
+/// The rows whose names contain `text`. Neighbours have different faults, so the costly ones do not run together.
+fn select(text: &str, is_short: bool) -> Outcome<Vec<Row>> {
+    let mut rows = Vec::new();
+    for load in [Load::Quiet, Load::Busy] {
+        for role in [Role::Leader, Role::Follower] {
+            rows.extend(Fault::ALL.map(|fault| Row { fault, role, load }));
+        }
+    }
+    rows.retain(|row| {
+        let name = row.to_string();
+        name.contains(text) && (!is_short || SHORT.contains(&&*name))
+    });
+    if rows.is_empty() {
+        return Err(format!(
+            "no row contains `{text}`; rows have names like `{}`",
+            SHORT[0]
+        ));
+    }
+    Ok(rows)
+}
+
+fn run_table(all: Vec<Row>, server: &Path, go: &GoEtcd) -> Outcome {
+    let mut rows = Vec::new();
+    for row in all {
+        let possible = row.fault.check().map_err(|why| format!("{row}: {why}"));
+        rows.extend(workspace::or_skip(possible)?.map(|()| row));
+    }
+    let count = rows.len();
+    println!(
+        "== {count} faults at Go {} and at ours, {AT_ONCE} at a time; each takes about a minute",
+        go.version
+    );
+    let (next, done) = (AtomicUsize::new(0), AtomicUsize::new(0));
+    let (runtime, begun) = (Handle::current(), Instant::now());
+    let work = || {
+        let _entered = runtime.enter();
+        let mut endings = Vec::new();
+        while let Some(&row) = rows.get(next.fetch_add(1, Ordering::Relaxed)) {
+            let ending = run_row(row, server, &go.etcd);
+            endings.push((row, ending.unwrap_or_else(Ending::Failed)));
+            let done = done.fetch_add(1, Ordering::Relaxed) + 1;
+            println!("{done} of {count}, {} s", begun.elapsed().as_secs());
+        }
+        endings
+    };
+    let endings: Result<Vec<_>, _> = thread::scope(|threads| {
+        let workers: Vec<_> = (0..AT_ONCE).map(|_| threads.spawn(work)).collect();
+        workers.into_iter().map(|worker| worker.join()).collect()
+    });
+    let endings = endings.map_err(|_| "a row panicked")?;
+    summarize(endings.into_iter().flatten().collect())
+}
+
+fn summarize(mut endings: Vec<(Row, Ending)>) -> Outcome {
+    endings.sort_by_key(|(row, _)| row.to_string());
+    println!();
+    let mut failed = 0;
+    for (row, ending) in &endings {
+        let result = match ending {
+            Ending::Passed => "no worse than Go's".into(),
+            Ending::PassedSecondTry => "no worse than Go's at the second try".into(),
+            Ending::Failed(why) => {
+                failed += 1;
+                format!("FAILED: {why}")
+            }
+        };
+        println!("{:<22} {result}", row.to_string());
+    }
+    match failed {
+        0 => Ok(()),
+        _ => Err(format!(
+            "{failed} of {} rows failed; the logs of the members are in {}",
+            endings.len(),
+            workspace::folder("faults")?.display()
+        )),
+    }
+}
+
+fn run_row(row: Row, server: &Path, go: &Path) -> Outcome<Ending> {
+    let mut worse = Vec::new();
+    for (attempt, passed) in [(1, Ending::Passed), (2, Ending::PassedSecondTry)] {
+        let at = |program, name| {
+            let logs = format!("faults/{row}/{name}-{attempt}").replace(' ', "-");
+            let seen = run(row, program, &workspace::folder(&logs)?);
+            seen.map_err(|error| format!("the run with {name} broke off: {error}"))
+        };
+        let (theirs, own) = (at(go, "go")?, at(server, "ours")?);
+        let title = format!("{row}, try {attempt}");
+        println!("\n{}", verdict::table(&title, &own, &theirs));
+        worse = verdict::worse(&own, &theirs);
+        if worse.is_empty() {
+            return Ok(passed);
+        }
+        if !own.wrong.is_empty() {
+            break;
+        }
+    }
+    Ok(Ending::Failed(worse.join("; ")))
+}
+
+/// Takes a new cluster of one server through the fault of a row.
+fn run(row: Row, program: &Path, logs: &Path) -> Outcome<Seen> {
+    let mut cluster = FaultyCluster::start(program, row.fault, row.role, logs)?;
+    let mut observers = Observers::start(&cluster.endpoints(), row.load)?;
+    cluster.make_fault()?;
+    observers.fault_is_made();
+    sleep(FAULT_TIME / 2);
+    let ended = cluster.restart_if_ended()?;
+    sleep(FAULT_TIME / 2);
+    observers.stop_probes();
+    cluster.heal()?;
+    let recovery = cluster.recover();
+    let mut seen = observers.finish(recovery.is_ok())?;
+    seen.ended = ended;
+    match recovery {
+        Ok(took) => seen.recovery = took,
+        Err(why) => seen.wrong.push(why),
+    }
+    Ok(seen)
+}
+
+impl fmt::Display for Row {
+    fn fmt(&self, out: &mut fmt::Formatter) -> fmt::Result {
+        let name = format!("{:?} {:?} {:?}", self.fault, self.role, self.load);
+        out.write_str(&name.to_lowercase())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_text_selects_rows() {
+        let count = |text, is_short| select(text, is_short).map(|rows| rows.len());
+        assert_eq!(count("", false), Ok(24));
+        assert_eq!(count("hang leader", false), Ok(2));
+        assert_eq!(count("", true), Ok(SHORT.len()));
+        assert!(count("flood", false).is_err());
+    }
+}

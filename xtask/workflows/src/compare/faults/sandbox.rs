@@ -1,0 +1,102 @@
+//! Runs this program again with a network, mounts and process ids of its own.
+//!
+//! The program is process 1 there. When it ends, the kernel kills all members and tracers, also stopped ones, and
+//! frees their disks. So nothing is left after a failure or Ctrl-C. The data is in memory, so the real disk adds no
+//! noise.
+
+use std::{
+    env, io,
+    path::{Path, PathBuf},
+    process::{self, Command, Stdio},
+    sync::atomic::{AtomicU16, Ordering},
+    thread,
+};
+
+use crate::{
+    process::Process,
+    workspace::{self, Outcome},
+};
+
+const UNSHARE: &str = "unshare --net --pid --mount-proc --fork --kill-child --map-root-user";
+/// Set for the program inside.
+const INSIDE: &str = "COMPARE_FAULTS_INSIDE";
+
+/// Says what is missing, if this system cannot make a sandbox.
+pub fn check() -> Outcome {
+    let tried = workspace::output_of(&mut workspace::command(&format!(
+        "{UNSHARE} ip link set lo up"
+    )));
+    tried.map(drop).map_err(|error| {
+        format!("faults need Linux, `unshare`, `ip`, and root or user namespaces: {error}")
+    })
+}
+
+/// This program in a new sandbox, without arguments.
+pub fn command() -> Outcome<Command> {
+    let this = env::current_exe().map_err(|error| format!("cannot find this program: {error}"))?;
+    let mut command = workspace::command(UNSHARE);
+    command.arg(this).env(INSIDE, "1");
+    Ok(command)
+}
+
+/// Runs a [`command`]. If it fails, it has printed why, and this process exits with its code.
+pub fn run(command: &mut Command) -> Outcome {
+    let mut inside = Process::start(command.stdin(Stdio::piped()))?;
+    // Process 1 ignores Ctrl-C. It ends when this pipe closes, which `wait` would do.
+    let _pipe = inside.child.stdin.take();
+    let status = inside.child.wait();
+    let status = status.map_err(|error| format!("cannot wait for the sandbox: {error}"))?;
+    match status.code() {
+        Some(0) => Ok(()),
+        Some(code) => process::exit(code),
+        None => Err(format!("the sandbox ended with {status}")),
+    }
+}
+
+/// Whether this process is the program in a sandbox.
+pub fn is_inside() -> bool {
+    env::var_os(INSIDE).is_some() && process::id() == 1
+}
+
+/// Makes the sandbox ready for clusters. Call it first inside.
+pub fn set_up() -> Outcome {
+    thread::spawn(|| {
+        // An error also means that the process outside is gone.
+        let _ = io::copy(&mut io::stdin(), &mut io::sink());
+        process::exit(1);
+    });
+    workspace::run(&mut workspace::command("ip link set lo up"))?;
+    mount(&workspace::folder("clusters")?, "50%")
+}
+
+/// A port that no other caller gets. It is below those of outgoing connections, so it stays free during a restart.
+pub fn port() -> u16 {
+    static NEXT: AtomicU16 = AtomicU16::new(10_000);
+    NEXT.fetch_add(1, Ordering::Relaxed)
+}
+
+/// A file system of a fixed size. Dropping it frees its memory.
+pub struct Volume {
+    pub path: PathBuf,
+}
+
+impl Volume {
+    /// Mounts one. The size is written as for tmpfs.
+    pub fn mount(name: &str, size: &str) -> Outcome<Volume> {
+        let path = workspace::folder(&format!("clusters/{name}"))?;
+        mount(&path, size)?;
+        Ok(Volume { path })
+    }
+}
+
+impl Drop for Volume {
+    fn drop(&mut self) {
+        // Otherwise it ends with the sandbox.
+        let _ = workspace::run(workspace::command("umount --lazy").arg(&self.path));
+    }
+}
+
+fn mount(path: &Path, size: &str) -> Outcome {
+    let mut mount = workspace::command(&format!("mount -t tmpfs -o size={size} none"));
+    workspace::run(mount.arg(path))
+}
