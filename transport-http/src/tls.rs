@@ -11,14 +11,18 @@ mod authorities;
 mod auto;
 mod certificate;
 mod connection;
+mod elements;
 mod end_entity;
 mod error;
+mod fields;
 mod files;
 mod origin;
+mod policies;
 mod refusal;
 mod reload;
 mod settings;
 mod signing;
+mod syntax;
 mod verify;
 
 pub use self::{

@@ -1,12 +1,13 @@
 //! The trusted certificates, and the rules by which another certificate leads to one of them.
 //!
 //! webpki builds and checks the chain. For webpki an authority is only a name and a key, so the limits in the
-//! authority's own certificate are checked here: its dates, its usage, and how many authorities may follow it.
+//! authority's own certificate are checked here: its dates, its usage, and how many authorities may follow it. So are
+//! the limits that webpki ignores in all certificates: key usage, policies, and constraints of an unknown kind.
 //!
 //! Invariant: the rules are those of Go's `crypto/x509`. A trusted certificate may identify its owner without a chain. It
 //! signs others only if it is marked as an authority.
 
-use std::time::Duration;
+use std::{cell::Cell, iter::once, time::Duration};
 
 use rustls::{
     DistinguishedName,
@@ -17,12 +18,31 @@ use webpki::{
     RequiredEkuNotFoundContext, VerifiedPath, anchor_from_trusted_cert,
 };
 use x509_cert::{
-    certificate::Version,
-    der::{self, Decode, asn1::ObjectIdentifier},
-    ext::pkix::{BasicConstraints, ExtendedKeyUsage, KeyUsage as Operations},
+    der::{self, Decode},
+    ext::pkix::{BasicConstraints, ExtendedKeyUsage},
 };
 
-use super::{algorithms::ALGORITHMS, certificate::Certificate, end_entity::EndEntity};
+use super::{
+    algorithms::ALGORITHMS, certificate::Certificate, end_entity::EndEntity, fields::Fields,
+    policies,
+};
+
+/// Why a certificate is not trusted.
+#[derive(Debug, PartialEq)]
+pub(super) enum ChainError {
+    /// A reason that webpki has a name for.
+    Invalid(Error),
+    /// One of the certificates that the other side has sent cannot be read.
+    Unreadable(String),
+    /// An authority requires a policy that the chain does not have.
+    Policies,
+}
+
+impl From<Error> for ChainError {
+    fn from(error: Error) -> Self {
+        ChainError::Invalid(error)
+    }
+}
 
 /// What a certificate is used for.
 #[derive(Clone, Copy, Debug)]
@@ -58,22 +78,6 @@ impl Purpose {
 
 /// The usage that stands for all.
 const ANY_USAGE: &[usize] = &[2, 5, 29, 37, 0];
-/// The extensions that Go or webpki checks, or that limit nothing.
-const KNOWN: [ObjectIdentifier; 13] = [
-    ObjectIdentifier::new_unwrap("1.3.6.1.5.5.7.1.1"),
-    ObjectIdentifier::new_unwrap("2.5.29.14"),
-    ObjectIdentifier::new_unwrap("2.5.29.15"),
-    ObjectIdentifier::new_unwrap("2.5.29.17"),
-    ObjectIdentifier::new_unwrap("2.5.29.19"),
-    ObjectIdentifier::new_unwrap("2.5.29.30"),
-    ObjectIdentifier::new_unwrap("2.5.29.31"),
-    ObjectIdentifier::new_unwrap("2.5.29.32"),
-    ObjectIdentifier::new_unwrap("2.5.29.33"),
-    ObjectIdentifier::new_unwrap("2.5.29.35"),
-    ObjectIdentifier::new_unwrap("2.5.29.36"),
-    ObjectIdentifier::new_unwrap("2.5.29.37"),
-    ObjectIdentifier::new_unwrap("2.5.29.54"),
-];
 
 impl ExtendedKeyUsageValidator for Purpose {
     fn validate(&self, usages: KeyPurposeIdIter<'_, '_>) -> Result<(), Error> {
@@ -94,6 +98,7 @@ pub(super) struct Authorities {
 
 impl Authorities {
     pub(super) fn add(&mut self, certificate: CertificateDer<'static>) -> Result<(), String> {
+        Fields::read(&certificate)?;
         let anchor = anchor_from_trusted_cert(&certificate).map_err(|error| error.to_string())?;
         let root = anchor.to_owned();
         let trusted = Trusted::read(certificate).map_err(|error| error.to_string())?;
@@ -117,36 +122,89 @@ impl Authorities {
         own: &CertificateDer<'_>,
         others: &[CertificateDer<'_>],
         now: UnixTime,
-    ) -> Result<(), Error> {
+    ) -> Result<(), ChainError> {
+        let own_fields = read(own)?;
+        // Go also refuses a malformed certificate that the chain does not need.
+        let sent = others.iter().map(|other| Ok((other, read(other)?)));
+        let sent = sent.collect::<Result<Vec<_>, ChainError>>()?;
+        if own_fields.has_unknown_limit {
+            return Err(Error::UnsupportedCriticalExtension.into());
+        }
         if let Some(trusted) = self
             .trusted
             .iter()
             .find(|trusted| trusted.certificate == *own)
         {
-            return trusted.permits(purpose, now);
+            return Ok(trusted.permits(purpose, now)?);
         }
+        let check = |path: &VerifiedPath<'_>| {
+            let mut pairs = self.roots.iter().zip(&self.trusted);
+            let found = pairs.find(|(root, _)| std::ptr::eq(*root, path.anchor()));
+            let (_, root) = found.ok_or(Error::UnknownIssuer)?;
+            let intermediates = path.intermediate_certificates().map(|used| {
+                let found = sent.iter().find(|(other, _)| **other == used.der());
+                found.map(|(_, fields)| fields).ok_or(Error::UnknownIssuer)
+            });
+            let intermediates = intermediates.collect::<Result<Vec<_>, _>>()?;
+            check_chain(&own_fields, &intermediates, &read(&root.certificate)?)?;
+            root.allows_between(intermediates.len())?;
+            Ok::<_, ChainError>(root.permits(purpose, now)?)
+        };
+        // webpki tries the next chain after an error. It has no name for some of these reasons.
+        let refusal = Cell::new(None);
+        let within_limits = |path: &VerifiedPath<'_>| {
+            check(path).map_err(|error| {
+                refusal.set(Some(error));
+                Error::UnknownIssuer
+            })
+        };
         let end_entity = EndEntity::new(own);
         let of_original = end_entity.algorithms(&ALGORITHMS);
         let algorithms: Vec<_> = of_original.iter().map(|algorithm| algorithm as _).collect();
-        let within_limits = |path: &VerifiedPath<'_>| {
-            let mut pairs = self.roots.iter().zip(&self.trusted);
-            let Some((_, issuer)) = pairs.find(|(root, _)| std::ptr::eq(*root, path.anchor()))
-            else {
-                return Err(Error::UnknownIssuer);
-            };
-            issuer.signs(path.intermediate_certificates().count())?;
-            issuer.permits(purpose, now)
-        };
-        EndEntityCert::try_from(&*end_entity.certificate)?.verify_for_usage(
-            &algorithms,
-            &self.roots,
-            others,
-            now,
-            purpose,
-            None,
-            Some(&within_limits),
-        )?;
+        EndEntityCert::try_from(&*end_entity.certificate)?
+            .verify_for_usage(
+                &algorithms,
+                &self.roots,
+                others,
+                now,
+                purpose,
+                None,
+                Some(&within_limits),
+            )
+            .map_err(|error| refusal.take().unwrap_or(error.into()))?;
         Ok(())
+    }
+}
+
+fn read(certificate: &[u8]) -> Result<Fields<'_>, ChainError> {
+    Fields::read(certificate).map_err(ChainError::Unreadable)
+}
+
+/// Checks the rules of Go that webpki lacks. The `intermediates` begin with the issuer of `own`.
+fn check_chain(
+    own: &Fields<'_>,
+    intermediates: &[&Fields<'_>],
+    root: &Fields<'_>,
+) -> Result<(), ChainError> {
+    let mut below = vec![own];
+    for issuer in intermediates.iter().copied().chain(once(root)) {
+        if !issuer.may_sign() {
+            return Err(Error::EndEntityUsedAsCa.into());
+        }
+        if issuer.has_unknown_limit {
+            return Err(Error::UnsupportedCriticalExtension.into());
+        }
+        if below.iter().any(|signed| signed.owner == issuer.owner) {
+            return Err(Error::UnknownIssuer.into());
+        }
+        if issuer.has_name_constraints && below.iter().any(|signed| signed.has_incomparable_name) {
+            return Err(Error::NameConstraintViolation.into());
+        }
+        below.push(issuer);
+    }
+    match policies::are_valid(own, intermediates) {
+        true => Ok(()),
+        false => Err(ChainError::Policies),
     }
 }
 
@@ -156,11 +214,8 @@ struct Trusted {
     certificate: CertificateDer<'static>,
     /// The first and the last moment at which it is valid, since 1970.
     valid: (Duration, Duration),
-    /// Whether all critical extensions are known.
-    is_understood: bool,
     /// Empty permits any usage.
     usages: Vec<Vec<usize>>,
-    may_sign: bool,
     /// Most authorities between this one and the certificate of a client or server.
     path_length: Option<u8>,
 }
@@ -170,31 +225,18 @@ impl Trusted {
         let parsed = Certificate::from_der(&certificate)?;
         let fields = parsed.tbs_certificate();
         let marks = fields.get_extension::<BasicConstraints>()?;
-        let operations = fields.get_extension::<Operations>()?;
         let usages = fields.get_extension::<ExtendedKeyUsage>()?;
-        let is_authority = match &marks {
-            Some((_, marks)) => marks.ca,
-            // Older versions have no place for the mark.
-            None => fields.version() != Version::V3,
-        };
         let validity = fields.validity();
         Ok(Trusted {
             valid: (
                 validity.not_before.to_unix_duration(),
                 validity.not_after.to_unix_duration(),
             ),
-            is_understood: fields
-                .extensions()
-                .into_iter()
-                .flatten()
-                .all(|extension| !extension.critical || KNOWN.contains(&extension.extn_id)),
             usages: usages
                 .into_iter()
                 .flat_map(|(_, usages)| usages.0)
                 .map(|usage| usage.arcs().map(|arc| arc as usize).collect())
                 .collect(),
-            may_sign: is_authority
-                && operations.is_none_or(|(_, operations)| operations.key_cert_sign()),
             path_length: marks.and_then(|(_, marks)| marks.path_len_constraint),
             certificate,
         })
@@ -210,17 +252,11 @@ impl Trusted {
         if time > not_after {
             return Err(Error::CertExpired { time, not_after });
         }
-        if !self.is_understood {
-            return Err(Error::UnsupportedCriticalExtension);
-        }
         purpose.is_among(self.usages.clone())
     }
 
-    /// Whether the certificate may sign others, with this many authorities in between.
-    fn signs(&self, between: usize) -> Result<(), Error> {
-        if !self.may_sign {
-            return Err(Error::EndEntityUsedAsCa);
-        }
+    /// Whether this many authorities may follow the certificate.
+    fn allows_between(&self, between: usize) -> Result<(), Error> {
         if self.path_length.is_some_and(|most| between > most.into()) {
             return Err(Error::PathLenConstraintViolated);
         }

@@ -8,14 +8,14 @@ use rustls::pki_types::{CertificateRevocationListDer, pem::PemObject};
 use x509_cert::{
     certificate::{CertificateInner, Raw},
     crl::CertificateList,
-    der::{self, Decode, Encode, asn1::ObjectIdentifier},
-    ext::pkix::{SubjectAltName, name::GeneralName},
+    der::{self, Decode, Encode},
 };
+
+use super::fields::Fields;
 
 /// A certificate whose serial number may have any length, as in Go.
 pub(super) type Certificate = CertificateInner<Raw>;
 
-const COMMON_NAME: ObjectIdentifier = ObjectIdentifier::new_unwrap("2.5.4.3");
 /// Every PEM file contains this text.
 const PEM_BEGIN: &[u8] = b"-----BEGIN ";
 
@@ -31,32 +31,13 @@ pub(super) struct CertificateNames {
 impl CertificateNames {
     /// Reads a certificate in DER.
     pub(super) fn read(certificate: &[u8]) -> Result<CertificateNames, String> {
-        let parsed = Certificate::from_der(certificate).map_err(|error| error.to_string())?;
-        let certificate = parsed.tbs_certificate();
-        let mut names = CertificateNames::default();
-        for attribute in certificate.subject().iter() {
-            if attribute.oid == COMMON_NAME {
-                names.common_name = String::from_utf8_lossy(attribute.value.value()).into_owned();
-            }
-        }
-        let alternative = certificate
-            .get_extension::<SubjectAltName>()
-            .map_err(|error| error.to_string())?;
-        for name in alternative.into_iter().flat_map(|(_, names)| names.0) {
-            match name {
-                GeneralName::DnsName(name) => names.dns.push(name.to_string()),
-                GeneralName::IpAddress(octets) => names.ips.extend(address(octets.as_bytes())),
-                _ => {}
-            }
-        }
-        Ok(names)
+        let fields = Fields::read(certificate)?;
+        Ok(CertificateNames {
+            common_name: fields.common_name,
+            dns: fields.dns.into_iter().map(str::to_owned).collect(),
+            ips: fields.ips,
+        })
     }
-}
-
-fn address(octets: &[u8]) -> Option<IpAddr> {
-    let v4 = <[u8; 4]>::try_from(octets).map(IpAddr::from);
-    let v6 = <[u8; 16]>::try_from(octets).map(IpAddr::from);
-    v4.or(v6).ok()
 }
 
 /// The public key in a certificate, both in DER.

@@ -8,7 +8,11 @@ use rustls::{pki_types::ServerName, server};
 use tokio::net::TcpListener;
 use tokio_rustls::LazyConfigAcceptor;
 
-use super::{certificate::CertificateNames, refusal::explained, reload::Tls, verify::unreadable};
+use super::{
+    certificate::CertificateNames,
+    refusal::{explained, unreadable},
+    reload::Tls,
+};
 use crate::{
     error::{HandshakeCause, HandshakeError},
     net::{Accepted, Acceptor, BoxFuture, BoxIo, Connector, Dialled, PeerUrl, TcpConnector},

@@ -8,10 +8,32 @@ use rustls::{
     pki_types::UnixTime,
 };
 
+use super::authorities::ChainError;
 use crate::error::{HandshakeCause, HandshakeError};
 
-/// The error of a certificate that webpki refuses. It determines the alert that the other side receives.
-pub(super) fn of_certificate(error: webpki::Error) -> Error {
+pub(super) fn unreadable(reason: String) -> HandshakeError {
+    HandshakeError::new(
+        HandshakeCause::BadCertificate,
+        format!("the certificate of the other side cannot be read: {reason}"),
+    )
+}
+
+/// The error of a certificate that is not trusted. It determines the alert that the other side receives.
+pub(super) fn of_certificate(error: ChainError) -> Error {
+    match error {
+        ChainError::Invalid(error) => of_invalid(error),
+        ChainError::Unreadable(reason) => of_rules(unreadable(reason)),
+        ChainError::Policies => of_rules(HandshakeError::new(
+            HandshakeCause::BadCertificate,
+            format!(
+                "{UNVERIFIED}x509: no valid chains built: invalid policies; issue the certificate with a policy that \
+                 its authorities allow"
+            ),
+        )),
+    }
+}
+
+fn of_invalid(error: webpki::Error) -> Error {
     use webpki::Error as Reason;
     let other = error.to_string();
     let (cause, message) = match error {

@@ -22,7 +22,7 @@ use super::{
     authorities::{Authorities, Purpose},
     certificate::{CertificateNames, RevokedSerials, serial},
     end_entity::EndEntity,
-    refusal::{of_certificate, of_rules},
+    refusal::{of_certificate, of_rules, unreadable},
 };
 use crate::{
     error::{HandshakeCause, HandshakeError},
@@ -90,13 +90,6 @@ fn is_for(certificate: &CertificateDer<'_>, names: &CertificateNames, host: &str
             .is_ok(),
         Err(_) => names.dns.iter().any(|name| name.eq_ignore_ascii_case(host)),
     }
-}
-
-pub(super) fn unreadable(reason: String) -> HandshakeError {
-    HandshakeError::new(
-        HandshakeCause::BadCertificate,
-        format!("the certificate of the other side cannot be read: {reason}"),
-    )
 }
 
 /// The methods that are the same for clients and servers.

@@ -2,6 +2,7 @@
 
 use std::{io, sync::Arc};
 
+use rcgen::{CertificateParams, DnType, DnValue, KeyPair};
 use transport_http::{
     HandshakeError, SharedRecorder,
     net::{Acceptor, BoxIo, Connector, PeerUrl, memory::MemoryNetwork},
@@ -76,4 +77,28 @@ async fn the_same_certificates_as_go_s_are_accepted() {
         }
     }
     assert!(wrong.is_empty(), "{}", wrong.join("\n"));
+}
+
+#[tokio::test]
+async fn a_common_name_is_decoded_by_its_tag() {
+    let files = Files::new(&Authority::new("usual"), LEAF);
+    // In UCS-2, the bytes of the second name are those of "root" in ASCII.
+    for (name, is_root) in [("root", true), ("\u{726f}\u{6f74}", false)] {
+        let (mut params, key) = (CertificateParams::default(), KeyPair::generate().unwrap());
+        let value = DnValue::BmpString(name.try_into().unwrap());
+        params.distinguished_name.push(DnType::CommonName, value);
+        let certificate = files.write("form.pem", params.self_signed(&key).unwrap().pem());
+        let client = TlsSettings {
+            cert_file: Some(certificate.clone()),
+            key_file: Some(files.write("form-key.pem", key.serialize_pem())),
+            ..files.settings()
+        };
+        let server = TlsSettings {
+            trusted_ca_file: Some(certificate),
+            allowed_cns: vec!["root".into()],
+            ..files.settings()
+        };
+        let (_, accepted) = shake(client, server).await;
+        assert_eq!(accepted.is_ok(), is_root, "{name}: {:?}", accepted.err());
+    }
 }

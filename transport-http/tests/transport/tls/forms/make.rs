@@ -186,6 +186,25 @@ impl Holder {
         }
     }
 
+    /// Signs another certificate for its own key.
+    pub fn renew(&self, params: CertificateParams) -> Vec<u8> {
+        certificate(&params, &self.key, (&self.params, &self.key), USUAL)
+    }
+
+    /// Signs the certificate of another holder after `change` has altered its fields, from the version on.
+    pub fn issue_changed(
+        &self,
+        params: CertificateParams,
+        change: impl FnOnce(&mut [Any]),
+    ) -> Holder {
+        let mut holder = self.issue(params, USUAL);
+        let parts = Vec::<Any>::from_der(&holder.certificate).unwrap();
+        let mut fields = Vec::<Any>::from_der(&parts[0].to_der().unwrap()).unwrap();
+        change(&mut fields);
+        holder.certificate = signed(fields, &self.key, USUAL.hash);
+        holder
+    }
+
     /// The key in PEM.
     pub fn key(&self) -> String {
         self.key.pem()
@@ -203,17 +222,20 @@ fn certificate(
     let written = params.signed_by(&placeholder, &issuer).unwrap();
     let parts = Vec::<Any>::from_der(written.der()).unwrap();
     let mut fields = Vec::<Any>::from_der(&parts[0].to_der().unwrap()).unwrap();
-    let algorithm = issuer_key.algorithm(style.hash);
-    fields[2] = algorithm.clone();
+    fields[2] = issuer_key.algorithm(style.hash);
     fields[6] = Any::from_der(&key.public()).unwrap();
     if style.version == 1 {
         // Without the version and the extensions.
         fields.truncate(7);
         fields.remove(0);
     }
-    let signature = issuer_key.sign(style.hash, &fields.to_der().unwrap());
+    signed(fields, issuer_key, style.hash)
+}
+
+fn signed(fields: Vec<Any>, key: &Key, hash: Hash) -> Vec<u8> {
+    let signature = key.sign(hash, &fields.to_der().unwrap());
     let signature = BitString::from_bytes(&signature).unwrap();
-    vec![any(&fields), algorithm, any(&signature)]
+    vec![any(&fields), key.algorithm(hash), any(&signature)]
         .to_der()
         .unwrap()
 }

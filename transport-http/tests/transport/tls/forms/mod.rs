@@ -2,6 +2,7 @@
 //!
 //! `cargo xtask compare certificates` checks the answers against Go's programs, and a test checks ours without them.
 
+mod extensions;
 mod make;
 
 use rcgen::{
@@ -85,6 +86,7 @@ pub fn all() -> Vec<Form> {
     names(&mut forms);
     chains(&mut forms);
     dates_and_revocation(&mut forms);
+    extensions::add(&mut forms);
     forms.0
 }
 

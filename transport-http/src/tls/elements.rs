@@ -1,0 +1,96 @@
+//! Walks through the elements of a value in DER.
+//!
+//! The types of `x509_cert` do not fit the rules of Go: they refuse long object identifiers, which the policies of
+//! company authorities have, and they sort the parts of a name.
+
+use x509_cert::der::{Decode, asn1::AnyRef};
+
+pub(super) const BOOLEAN: u8 = 1;
+pub(super) const INTEGER: u8 = 2;
+pub(super) const BIT_STRING: u8 = 3;
+pub(super) const OCTET_STRING: u8 = 4;
+const OBJECT_IDENTIFIER: u8 = 6;
+pub(super) const SEQUENCE: u8 = 0x30;
+pub(super) const SET: u8 = 0x31;
+/// Added to the number of a field that holds a plain value.
+pub(super) const FIELD: u8 = 0x80;
+/// Added to the number of a field that holds elements.
+pub(super) const NESTED_FIELD: u8 = 0xa0;
+
+/// The elements that have not been read. A method returns `None` if they are malformed.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Elements<'a>(pub(super) &'a [u8]);
+
+impl<'a> Elements<'a> {
+    pub(super) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    pub(super) fn is_at(&self, tag: u8) -> bool {
+        self.0.first() == Some(&tag)
+    }
+
+    /// Reads the tag and the content of the next element.
+    pub(super) fn any(&mut self) -> Option<(u8, &'a [u8])> {
+        let tag = *self.0.first()?;
+        let (element, rest) = AnyRef::from_der_partial(self.0).ok()?;
+        self.0 = rest;
+        Some((tag, element.value()))
+    }
+
+    /// Reads the next element, which must have this tag.
+    pub(super) fn read(&mut self, tag: u8) -> Option<Elements<'a>> {
+        let (found, content) = self.any()?;
+        (found == tag).then_some(Elements(content))
+    }
+
+    /// Reads the next element if it has this tag. Otherwise the content is empty.
+    pub(super) fn optional(&mut self, tag: u8) -> Option<Elements<'a>> {
+        match self.is_at(tag) {
+            true => self.read(tag),
+            false => Some(Elements::default()),
+        }
+    }
+
+    /// Reads a boolean, which is false if it is absent.
+    pub(super) fn flag(&mut self) -> Option<bool> {
+        if !self.is_at(BOOLEAN) {
+            return Some(false);
+        }
+        match self.read(BOOLEAN)?.0 {
+            [0] => Some(false),
+            [0xff] => Some(true),
+            _ => None,
+        }
+    }
+
+    /// Reads an integer of any length. It must have its shortest form.
+    pub(super) fn big_integer(&mut self, tag: u8) -> Option<&'a [u8]> {
+        match self.read(tag)?.0 {
+            [] | [0, 0..=0x7f, ..] | [0xff, 0x80..=0xff, ..] => None,
+            bytes => Some(bytes),
+        }
+    }
+
+    pub(super) fn integer(&mut self, tag: u8) -> Option<i64> {
+        let bytes = self.big_integer(tag).filter(|bytes| bytes.len() <= 8)?;
+        let sign = -i64::from(bytes[0] >> 7);
+        let append = |number: i64, byte: &u8| number << 8 | i64::from(*byte);
+        Some(bytes.iter().fold(sign, append))
+    }
+
+    /// Reads an object identifier, and returns its bytes.
+    pub(super) fn identifier(&mut self) -> Option<&'a [u8]> {
+        let bytes = self.read(OBJECT_IDENTIFIER)?.0;
+        let mut arcs = bytes.split_inclusive(|byte| *byte < 0x80);
+        (*bytes.last()? < 0x80 && arcs.all(|arc| arc[0] != 0x80)).then_some(bytes)
+    }
+
+    /// Calls `read` until no element is left.
+    pub(super) fn each(mut self, mut read: impl FnMut(&mut Self) -> Option<()>) -> Option<()> {
+        while !self.is_empty() {
+            read(&mut self)?;
+        }
+        Some(())
+    }
+}

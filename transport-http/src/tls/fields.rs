@@ -1,0 +1,391 @@
+//! Reads the fields of a certificate that webpki ignores, or checks less strictly than Go.
+//!
+//! Invariant: names and extensions that Go's `x509.ParseCertificate` refuses are an error here. Dates, keys and
+//! signatures are left to webpki.
+
+use std::{collections::BTreeSet, net::IpAddr};
+
+use super::{
+    elements::{BIT_STRING, Elements, FIELD, INTEGER, NESTED_FIELD, OCTET_STRING, SEQUENCE, SET},
+    syntax,
+};
+
+// Object identifiers in DER.
+const COMMON_NAME: &[u8] = &[0x55, 4, 3];
+const ELLIPTIC_KEY: &[u8] = &[0x2a, 0x86, 0x48, 0xce, 0x3d, 2, 1];
+const SUBJECT_KEY_ID: &[u8] = &[0x55, 29, 14];
+const KEY_USAGE: &[u8] = &[0x55, 29, 15];
+const ALTERNATIVE_NAMES: &[u8] = &[0x55, 29, 17];
+const BASIC_CONSTRAINTS: &[u8] = &[0x55, 29, 19];
+const NAME_CONSTRAINTS: &[u8] = &[0x55, 29, 30];
+const CRL_POINTS: &[u8] = &[0x55, 29, 31];
+const POLICIES: &[u8] = &[0x55, 29, 32];
+const POLICY_MAPPINGS: &[u8] = &[0x55, 29, 33];
+const AUTHORITY_KEY_ID: &[u8] = &[0x55, 29, 35];
+const POLICY_CONSTRAINTS: &[u8] = &[0x55, 29, 36];
+const EXTENDED_KEY_USAGE: &[u8] = &[0x55, 29, 37];
+const INHIBIT_ANY_POLICY: &[u8] = &[0x55, 29, 54];
+const AUTHORITY_ACCESS: &[u8] = &[0x2b, 6, 1, 5, 5, 7, 1, 1];
+
+// The tags of the kinds of names that Go knows.
+const EMAIL: u8 = FIELD + 1;
+const DNS: u8 = FIELD + 2;
+const URI: u8 = FIELD + 6;
+const IP: u8 = FIELD + 7;
+
+/// The bit keyCertSign in the first byte of a key usage.
+const SIGNS_CERTIFICATES: u8 = 0x04;
+
+/// What a certificate says about its owner and its limits.
+#[derive(Debug, Default)]
+pub(super) struct Fields<'a> {
+    /// The last common name, as in Go, or empty.
+    pub(super) common_name: String,
+    pub(super) dns: Vec<&'a str>,
+    pub(super) ips: Vec<IpAddr>,
+    /// Subject, key and alternative names in DER. A chain must not have the same ones twice.
+    pub(super) owner: [&'a [u8]; 3],
+    /// Whether issuer and subject have the same name.
+    pub(super) is_self_issued: bool,
+    /// Whether a critical extension, or a part of one, is unknown.
+    pub(super) has_unknown_limit: bool,
+    pub(super) has_name_constraints: bool,
+    /// Whether an alternative name cannot be compared with name constraints.
+    pub(super) has_incomparable_name: bool,
+    pub(super) policies: Policies<'a>,
+    is_authority: bool,
+    /// Whether it has a key usage that lacks keyCertSign.
+    is_for_other_use: bool,
+}
+
+/// The extensions about policies. A policy is an object identifier in DER.
+#[derive(Debug, Default)]
+pub(super) struct Policies<'a> {
+    pub(super) asserted: BTreeSet<&'a [u8]>,
+    /// Pairs of a policy of the issuer, and one of the subject that counts as the same.
+    pub(super) mappings: Vec<(&'a [u8], &'a [u8])>,
+    /// Number of further certificates after which the chain needs a policy.
+    pub(super) require_explicit: Option<usize>,
+    /// Number of further certificates that may map policies.
+    pub(super) inhibit_mapping: Option<usize>,
+    /// Number of further certificates that may assert anyPolicy.
+    pub(super) inhibit_any: Option<usize>,
+}
+
+impl<'a> Fields<'a> {
+    /// Reads a certificate in DER. The error names the invalid part.
+    pub(super) fn read(certificate: &'a [u8]) -> Result<Fields<'a>, String> {
+        let invalid = |part: &str| format!("x509: invalid {part}");
+        let mut whole = Elements(certificate);
+        let signed = whole.read(SEQUENCE).filter(|_| whole.is_empty());
+        let signed = signed.and_then(|mut parts| parts.read(SEQUENCE));
+        let mut signed = signed.ok_or_else(|| invalid("certificate"))?;
+        let version = version(&mut signed).ok_or_else(|| invalid("version"))?;
+        let serial = signed.big_integer(INTEGER);
+        if serial.ok_or_else(|| invalid("serial number"))?[0] >= 0x80 {
+            return Err("x509: negative serial number".into());
+        }
+        let mut next = |part| signed.read(SEQUENCE).ok_or_else(|| invalid(part));
+        let (_, issuer, _) = (next("algorithm")?, next("issuer")?, next("validity")?);
+        let (subject, key) = (next("subject")?, next("public key")?);
+        common_name(issuer).ok_or_else(|| invalid("text in the name of the issuer"))?;
+        check_key(key).ok_or_else(|| invalid("public key"))?;
+        let mut fields = Fields {
+            common_name: common_name(subject).ok_or_else(|| invalid("text in the subject"))?,
+            owner: [subject.0, key.0, &[]],
+            is_self_issued: issuer.0 == subject.0,
+            // Older versions have no place for the mark.
+            is_authority: version < 3,
+            ..Fields::default()
+        };
+        if version < 3 {
+            return Ok(fields);
+        }
+        let mut extensions = extensions(signed).ok_or_else(|| invalid("extensions"))?;
+        let mut seen = BTreeSet::new();
+        while !extensions.is_empty() {
+            let read = extension(&mut extensions).ok_or_else(|| invalid("extension"))?;
+            let (id, is_critical, value) = read;
+            if !seen.insert(id) {
+                return Err("x509: certificate contains duplicate extension".into());
+            }
+            let is_known = fields.add(id, is_critical, value).map_err(invalid)?;
+            fields.has_unknown_limit |= is_critical && !is_known;
+        }
+        Ok(fields)
+    }
+
+    /// Whether its key may sign certificates.
+    pub(super) fn may_sign(&self) -> bool {
+        self.is_authority && !self.is_for_other_use
+    }
+
+    /// Reads an extension. Returns whether all of it is known, or its name if it is invalid.
+    fn add(
+        &mut self,
+        id: &[u8],
+        is_critical: bool,
+        value: Elements<'a>,
+    ) -> Result<bool, &'static str> {
+        let (name, read) = match id {
+            ALTERNATIVE_NAMES => return self.add_names(value).ok_or("subject alternative name"),
+            NAME_CONSTRAINTS => {
+                self.has_name_constraints = true;
+                return name_constraints(value).ok_or("name constraints");
+            }
+            SUBJECT_KEY_ID | AUTHORITY_KEY_ID | AUTHORITY_ACCESS if is_critical => {
+                return Err("critical mark on a key identifier or on authority info access");
+            }
+            KEY_USAGE => ("key usage", self.add_usage(value)),
+            BASIC_CONSTRAINTS => ("basic constraints", self.add_mark(value)),
+            POLICIES => ("certificate policies", self.policies.add_asserted(value)),
+            POLICY_MAPPINGS => ("policy mappings", self.policies.add_mappings(value)),
+            POLICY_CONSTRAINTS => ("policy constraints", self.policies.add_constraints(value)),
+            INHIBIT_ANY_POLICY => ("inhibit any policy", self.policies.add_inhibit_any(value)),
+            SUBJECT_KEY_ID => ("subject key identifier", check_subject_key_id(value)),
+            AUTHORITY_KEY_ID => ("authority key identifier", check_authority_key_id(value)),
+            EXTENDED_KEY_USAGE => ("extended key usage", check_usages(value)),
+            CRL_POINTS => ("CRL distribution points", check_crl_points(value)),
+            AUTHORITY_ACCESS => ("authority info access", check_access(value)),
+            _ => return Ok(false),
+        };
+        read.map(|()| true).ok_or(name)
+    }
+
+    /// Returns whether one of the names is of a known kind.
+    fn add_names(&mut self, mut value: Elements<'a>) -> Option<bool> {
+        self.owner[2] = value.0;
+        let mut is_known = false;
+        value.read(SEQUENCE)?.each(|names| {
+            let (kind, name) = names.any()?;
+            let is_comparable = match kind {
+                EMAIL => syntax::is_mailbox(ascii(name)?),
+                URI => syntax::is_named_host(syntax::uri_host(ascii(name)?)?),
+                DNS => {
+                    let name = ascii(name)?;
+                    self.dns.push(name);
+                    syntax::is_domain(name)
+                }
+                IP => {
+                    self.ips.push(address(name)?);
+                    true
+                }
+                _ => return Some(()),
+            };
+            is_known = true;
+            self.has_incomparable_name |= !is_comparable;
+            Some(())
+        })?;
+        Some(is_known)
+    }
+
+    fn add_usage(&mut self, mut value: Elements<'_>) -> Option<()> {
+        let (unused, bits) = value.read(BIT_STRING)?.0.split_first()?;
+        let last = bits.last().copied().unwrap_or(u8::MAX);
+        if *unused > 7 || last.trailing_zeros() < u32::from(*unused) {
+            return None;
+        }
+        // There are nine usages. As in Go, a key without any is not limited.
+        let byte = |at| bits.get(at).copied().unwrap_or(0);
+        let is_limited = byte(0) != 0 || byte(1) >= 0x80;
+        self.is_for_other_use = is_limited && byte(0) & SIGNS_CERTIFICATES == 0;
+        Some(())
+    }
+
+    fn add_mark(&mut self, mut value: Elements<'_>) -> Option<()> {
+        let mut mark = value.read(SEQUENCE)?;
+        self.is_authority = mark.flag()?;
+        (!mark.is_at(INTEGER) || mark.integer(INTEGER)? >= 0).then_some(())
+    }
+}
+
+impl<'a> Policies<'a> {
+    fn add_asserted(&mut self, mut value: Elements<'a>) -> Option<()> {
+        value.read(SEQUENCE)?.each(|policies| {
+            let policy = policies.read(SEQUENCE)?.identifier()?;
+            self.asserted.insert(policy).then_some(())
+        })
+    }
+
+    fn add_mappings(&mut self, mut value: Elements<'a>) -> Option<()> {
+        value.read(SEQUENCE)?.each(|mappings| {
+            let mut pair = mappings.read(SEQUENCE)?;
+            self.mappings.push((pair.identifier()?, pair.identifier()?));
+            Some(())
+        })
+    }
+
+    fn add_constraints(&mut self, mut value: Elements<'_>) -> Option<()> {
+        let mut limits = value.read(SEQUENCE)?;
+        // Go ignores a negative number.
+        if limits.is_at(FIELD) {
+            self.require_explicit = limits.integer(FIELD)?.try_into().ok();
+        }
+        if limits.is_at(FIELD + 1) {
+            self.inhibit_mapping = limits.integer(FIELD + 1)?.try_into().ok();
+        }
+        Some(())
+    }
+
+    fn add_inhibit_any(&mut self, mut value: Elements<'_>) -> Option<()> {
+        self.inhibit_any = value.integer(INTEGER)?.try_into().ok();
+        Some(())
+    }
+}
+
+fn version(signed: &mut Elements<'_>) -> Option<i64> {
+    if !signed.is_at(NESTED_FIELD) {
+        return Some(1);
+    }
+    let stored = signed.read(NESTED_FIELD)?.integer(INTEGER)?;
+    (0..3).contains(&stored).then(|| stored + 1)
+}
+
+/// The last common name in a name, or empty. `None` if any text in the name is invalid.
+fn common_name(name: Elements<'_>) -> Option<String> {
+    let mut found = String::new();
+    name.each(|sets| {
+        sets.read(SET)?.each(|attributes| {
+            let mut attribute = attributes.read(SEQUENCE)?;
+            let (id, (tag, bytes)) = (attribute.identifier()?, attribute.any()?);
+            let text = syntax::text(tag, bytes)?;
+            if id == COMMON_NAME {
+                found = text;
+            }
+            Some(())
+        })
+    })?;
+    Some(found)
+}
+
+/// Go refuses compressed points, which RustCrypto accepts.
+fn check_key(mut key: Elements<'_>) -> Option<()> {
+    let (kind, bits) = (key.read(SEQUENCE)?.identifier()?, key.read(BIT_STRING)?);
+    (kind != ELLIPTIC_KEY || bits.0.starts_with(&[0, 4])).then_some(())
+}
+
+/// The list of extensions, from the fields after the key.
+fn extensions(mut rest: Elements<'_>) -> Option<Elements<'_>> {
+    // The unique ids of issuer and subject.
+    rest.optional(FIELD + 1)?;
+    rest.optional(FIELD + 2)?;
+    match rest.is_at(NESTED_FIELD + 3) {
+        true => rest.read(NESTED_FIELD + 3)?.read(SEQUENCE),
+        false => Some(Elements::default()),
+    }
+}
+
+/// Reads the id of the next extension, whether it is critical, and its value.
+fn extension<'a>(list: &mut Elements<'a>) -> Option<(&'a [u8], bool, Elements<'a>)> {
+    let mut parts = list.read(SEQUENCE)?;
+    Some((
+        parts.identifier()?,
+        parts.flag()?,
+        parts.read(OCTET_STRING)?,
+    ))
+}
+
+fn ascii(bytes: &[u8]) -> Option<&str> {
+    str::from_utf8(bytes).ok().filter(|text| text.is_ascii())
+}
+
+fn address(octets: &[u8]) -> Option<IpAddr> {
+    let v4 = <[u8; 4]>::try_from(octets).map(IpAddr::from);
+    let v6 = <[u8; 16]>::try_from(octets).map(IpAddr::from);
+    v4.or(v6).ok()
+}
+
+/// Checks the syntax of name constraints, which webpki applies. Returns whether all are of a known kind.
+fn name_constraints(mut value: Elements<'_>) -> Option<bool> {
+    let mut both = value.read(SEQUENCE)?;
+    let permitted = both.optional(NESTED_FIELD)?;
+    let excluded = both.optional(NESTED_FIELD + 1)?;
+    if !value.is_empty() || !both.is_empty() || (permitted.is_empty() && excluded.is_empty()) {
+        return None;
+    }
+    let mut is_known = true;
+    let mut check = |list: &mut Elements<'_>| {
+        let (kind, name) = list.read(SEQUENCE)?.any()?;
+        let is_valid = match kind {
+            EMAIL if name.contains(&b'@') => syntax::is_mailbox(ascii(name)?),
+            URI if syntax::is_address(ascii(name)?) => false,
+            DNS | EMAIL | URI => syntax::is_domain_constraint(ascii(name)?),
+            IP => is_network(name),
+            _ => {
+                is_known = false;
+                true
+            }
+        };
+        is_valid.then_some(())
+    };
+    permitted.each(&mut check)?;
+    excluded.each(&mut check)?;
+    Some(is_known)
+}
+
+/// Whether the bytes are an address and a mask whose ones come first.
+fn is_network(bytes: &[u8]) -> bool {
+    let mask = bytes[bytes.len() / 2..].iter();
+    let bits = mask.flat_map(|byte| (0..8).rev().map(move |at| byte >> at & 1));
+    matches!(bytes.len(), 8 | 32) && bits.skip_while(|bit| *bit == 1).all(|bit| bit == 0)
+}
+
+fn check_subject_key_id(mut value: Elements<'_>) -> Option<()> {
+    value.read(OCTET_STRING).map(drop)
+}
+
+fn check_authority_key_id(mut value: Elements<'_>) -> Option<()> {
+    value.read(SEQUENCE)?.optional(FIELD).map(drop)
+}
+
+fn check_usages(mut value: Elements<'_>) -> Option<()> {
+    let usages = value.read(SEQUENCE)?;
+    usages.each(|usages| usages.identifier().map(drop))
+}
+
+fn check_crl_points(mut value: Elements<'_>) -> Option<()> {
+    value.read(SEQUENCE)?.each(|points| {
+        let mut point = points.read(SEQUENCE)?;
+        if point.is_at(NESTED_FIELD) {
+            // Go knows only full names, not those relative to the issuer.
+            let mut names = point.read(NESTED_FIELD)?.read(NESTED_FIELD)?;
+            while names.is_at(URI) {
+                names.any()?;
+            }
+        }
+        Some(())
+    })
+}
+
+fn check_access(mut value: Elements<'_>) -> Option<()> {
+    value.read(SEQUENCE)?.each(|places| {
+        let mut place = places.read(SEQUENCE)?;
+        place.identifier()?;
+        place.optional(URI).map(drop)
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use rcgen::{BasicConstraints, CertificateParams, IsCa, KeyPair, KeyUsagePurpose};
+
+    use super::*;
+
+    #[test]
+    fn no_changed_byte_causes_a_panic() {
+        let mut params = CertificateParams::new(["a.example".into(), "::1".into()]).unwrap();
+        params.is_ca = IsCa::Ca(BasicConstraints::Constrained(1));
+        params.key_usages = vec![KeyUsagePurpose::KeyCertSign];
+        let certificate = params.self_signed(&KeyPair::generate().unwrap()).unwrap();
+        assert!(Fields::read(certificate.der()).unwrap().may_sign());
+        let mut refused = 0;
+        for at in 0..certificate.der().len() {
+            let mut changed = certificate.der().to_vec();
+            for byte in 0..=u8::MAX {
+                changed[at] = byte;
+                refused += usize::from(Fields::read(&changed).is_err());
+            }
+        }
+        assert!(refused > 0);
+    }
+}
