@@ -1,9 +1,11 @@
 //! The two proxies in front of a member.
 
 use std::{
+    fs,
     net::TcpListener,
     os::unix::process::ExitStatusExt,
     process::{Command, Stdio},
+    thread,
 };
 
 use kvstore::pb::etcdserverpb::{
@@ -14,6 +16,7 @@ use tonic::Code;
 
 use crate::{
     authority::{Authority, Files, LEAF, Leaf},
+    backup::error_of,
     cluster::Cluster,
     member::{MemberProcess, Ports, eventually, get},
     ports::free_port,
@@ -147,14 +150,53 @@ fn the_grpc_proxy_finds_the_other_members() {
     });
 }
 
+/// Writes one file with a key and then its certificate. Returns the flags for it.
+fn key_first(files: &Files, authority: &Authority, common_name: &'static str) -> [String; 2] {
+    let (certificate, key) = authority.issue(Leaf {
+        common_name,
+        ..LEAF
+    });
+    let path = files.path("both.pem");
+    fs::rename(files.write("next.pem", key + &certificate), &path).unwrap();
+    ["cert", "key"].map(|flag| format!("--{flag}={}", path.display()))
+}
+
+#[test]
+fn the_grpc_proxy_refuses_a_certificate_with_a_name_or_one_that_it_cannot_read() {
+    let authority = Authority::new("ca");
+    let files = Files::new(&authority, LEAF);
+    let [cert, key] = key_first(&files, &authority, "root");
+    let listen = format!("--listen-addr=127.0.0.1:{}", free_port());
+    let members = format!("--endpoints=127.0.0.1:{}", free_port());
+    let refusal = || error_of(&["grpc-proxy", "start", &listen, &members, &cert, &key]);
+    assert!(refusal().starts_with("cert has non empty Common Name (root)"));
+    let unreadable = "-----BEGIN CERTIFICATE-----\nMAA=\n-----END CERTIFICATE-----\n";
+    files.write("both.pem", authority.issue(LEAF).1 + unreadable);
+    assert!(refusal().contains("both.pem cannot be used"));
+}
+
+#[test]
+fn the_grpc_proxy_does_not_reload_a_certificate_with_a_name() {
+    let authority = Authority::new("ca");
+    let files = Files::new(&authority, LEAF);
+    let [cert, key] = key_first(&files, &authority, "");
+    // Each handshake checks the files first, whether it succeeds or not.
+    let member = TcpListener::bind("127.0.0.1:0").unwrap();
+    let port = member.local_addr().unwrap().port();
+    thread::spawn(move || member.incoming().for_each(drop));
+    let flags = [&cert, &key, "--endpoints-auto-sync-interval=100ms"];
+    let mut proxy = proxy("grpc-proxy", &[port], &flags);
+    proxy.until("started gRPC proxy");
+    key_first(&files, &authority, "");
+    proxy.until("reloaded changed TLS files");
+    key_first(&files, &authority, "root");
+    let log = proxy.until("changed TLS files cannot be used; the old ones stay in use");
+    let error = log.last().unwrap()["error"].as_str().unwrap();
+    assert!(error.contains("Common Name (root)"), "{error}");
+}
+
 #[test]
 fn a_proxy_says_what_is_wrong_with_its_flags() {
-    let named = Leaf {
-        common_name: "root",
-        ..LEAF
-    };
-    let named = Files::new(&Authority::new("ca"), named);
-    let named = format!("--cert={}", named.path("cert.pem").display());
     for (kind, flag, reason) in [
         (
             "gateway",
@@ -165,11 +207,6 @@ fn a_proxy_says_what_is_wrong_with_its_flags() {
             "grpc-proxy",
             "--namespace=a/",
             "passes keys and members on as they are",
-        ),
-        (
-            "grpc-proxy",
-            &named,
-            "cert has non empty Common Name (root)",
         ),
         (
             "grpc-proxy",

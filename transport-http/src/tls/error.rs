@@ -122,6 +122,14 @@ pub enum TlsError {
         /// The key's file.
         key: String,
     },
+    /// The certificate for servers has a common name, and [`Tls::load_nameless`](super::Tls::load_nameless) allows none.
+    #[error("cert has non empty Common Name ({name}): {path}")]
+    CommonName {
+        /// The name.
+        name: String,
+        /// The file.
+        path: String,
+    },
     /// The revocation list cannot be read.
     #[error("the revocation list {path} cannot be used: {reason}")]
     Crl {

@@ -19,7 +19,7 @@ use rustls::{
 
 use super::{
     authorities::Authorities,
-    certificate::{RevokedSerials, public_key},
+    certificate::{CertificateNames, RevokedSerials, public_key},
     error::TlsError,
     settings::TlsSettings,
     signing,
@@ -47,6 +47,20 @@ impl FileContents {
         let given = paths.into_iter().flatten();
         let files = given.map(|path| Ok((path.clone(), read(path)?)));
         Ok(FileContents(files.collect::<Result<_, TlsError>>()?))
+    }
+
+    /// Fails if the certificate that servers get has a common name, or cannot be read.
+    pub(super) fn check_nameless(&self, settings: &TlsSettings) -> Result<(), TlsError> {
+        let shown = self.file(&settings.client_cert_file);
+        let Some((path, bytes)) = shown.or_else(|| self.file(&settings.cert_file)) else {
+            return Ok(());
+        };
+        let names = CertificateNames::read(&certificates(&path, bytes)?[0]);
+        let name = names.map_err(|reason| unusable(&path, reason))?.common_name;
+        match name.is_empty() {
+            true => Ok(()),
+            false => Err(TlsError::CommonName { name, path }),
+        }
     }
 
     /// The path and the contents of a file, if it is set.

@@ -32,6 +32,8 @@ pub struct Tls(Arc<TlsState>);
 struct TlsState {
     settings: TlsSettings,
     reload_interval: Option<Duration>,
+    /// Whether the certificate for servers must have no common name.
+    is_nameless: bool,
     loaded: Mutex<LoadedFiles>,
     origins: OriginChecker,
     dial_failures: HandshakeFailures,
@@ -60,12 +62,34 @@ impl Tls {
         recorder: &SharedRecorder,
         reload_interval: Option<Duration>,
     ) -> Result<Tls, TlsError> {
+        Tls::new(settings, recorder, reload_interval, false)
+    }
+
+    /// Like [`load`](Tls::load), for a proxy: the certificate for servers must have no common name, also after a reload.
+    /// A server would take all clients of the proxy for the user with that name.
+    pub fn load_nameless(
+        settings: TlsSettings,
+        recorder: &SharedRecorder,
+    ) -> Result<Tls, TlsError> {
+        Tls::new(settings, recorder, Some(RELOAD_INTERVAL), true)
+    }
+
+    fn new(
+        settings: TlsSettings,
+        recorder: &SharedRecorder,
+        reload_interval: Option<Duration>,
+        is_nameless: bool,
+    ) -> Result<Tls, TlsError> {
         settings.check()?;
         let contents = FileContents::read(&settings)?;
+        if is_nameless {
+            contents.check_nameless(&settings)?;
+        }
         let configs = Arc::new(TlsConfigs::build(&settings, &contents)?);
         Ok(Tls(Arc::new(TlsState {
             settings,
             reload_interval,
+            is_nameless,
             loaded: Mutex::new(LoadedFiles {
                 contents,
                 configs,
@@ -148,6 +172,9 @@ impl TlsState {
         let contents = FileContents::read(&self.settings)?;
         if contents == self.loaded.lock().contents {
             return Ok(None);
+        }
+        if self.is_nameless {
+            contents.check_nameless(&self.settings)?;
         }
         let configs = TlsConfigs::build(&self.settings, &contents)?;
         Ok(Some((contents, configs)))

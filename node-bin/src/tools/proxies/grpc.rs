@@ -3,7 +3,7 @@
 //!
 //! Unlike Go's, it has no cache, so every answer comes from a member. The port for clients is that of a member.
 
-use std::{fs, future::pending, path::Path, sync::Arc, time::Duration};
+use std::{future::pending, sync::Arc, time::Duration};
 
 use axum::{Router, body::Body, extract::Request, response::Response};
 use clap::Args;
@@ -18,11 +18,10 @@ use tokio_util::sync::CancellationToken;
 use tonic::{Code, Status, client::Grpc};
 use tonic_prost::ProstCodec;
 use transport_http::{
-    ConnectionLimit, HandshakeFailures, client::Client, net::PeerUrl, tls::TlsSettings,
-};
-use x509_cert::{
-    Certificate,
-    der::{Decode, asn1::ObjectIdentifier},
+    ConnectionLimit, HandshakeFailures,
+    client::Client,
+    net::PeerUrl,
+    tls::{Tls, TlsConnector, TlsSettings},
 };
 
 use super::{flags::MemberFlags, ready, upstream::Upstream};
@@ -59,7 +58,6 @@ const DIAL_TIMEOUT: Duration = Duration::from_secs(5);
 const PING_INTERVAL: Duration = Duration::from_secs(10);
 /// Time after which a member that acknowledges nothing loses its connection.
 const SILENCE_MAX: Duration = Duration::from_secs(60);
-const COMMON_NAME: ObjectIdentifier = ObjectIdentifier::new_unwrap("2.5.4.3");
 /// Counters of Go's cache, which is never used here. Dashboards read them.
 const CACHE_COUNTERS: [&str; 5] = [
     "etcd_grpc_proxy_cache_hits_total",
@@ -132,12 +130,6 @@ impl GrpcProxy {
             format!("--listen-metrics-urls={}", self.metrics_addr),
         ]);
         let config = config.map_err(|error| ToolError::Proxy(error.to_string()))?;
-        if let Some(file) = &self.cert
-            && let Some(name) = common_name(Path::new(file))
-        {
-            let reason = format!("cert has non empty Common Name ({name}): {file}");
-            return Err(ToolError::Proxy(reason));
-        }
         let metrics = Metrics::new().map_err(|error| ToolError::Start(error.to_string()))?;
         let recorder = metrics.recorder();
         let tls = tls::load(&config, Audience::Clients, &recorder);
@@ -215,9 +207,14 @@ impl GrpcProxy {
             keepalive_timeout: self.dial_keepalive_timeout,
             token: None,
         };
-        let connector = |protocol| {
-            let connector = options.connector(protocol, &metrics.recorder());
-            connector.map_err(CallError::from)
+        let connector = |protocol: &str| {
+            let settings = TlsSettings {
+                protocols: vec![protocol.into()],
+                ..options.tls.clone()
+            };
+            // A member with `--client-cert-auth` would take all clients of the proxy for the user in its certificate.
+            let tls = Tls::load_nameless(settings, &metrics.recorder());
+            tls.map(TlsConnector::new).map_err(CallError::from)
         };
         for name in CACHE_COUNTERS {
             metrics.recorder().counter(name, &[]).increment(0);
@@ -231,15 +228,6 @@ impl GrpcProxy {
             metrics,
         })
     }
-}
-
-/// The name in a certificate. A member with `--client-cert-auth` would take all clients of the proxy for this user.
-fn common_name(file: &Path) -> Option<String> {
-    let der = tls::first_pem(&fs::read(file).ok()?)?;
-    let certificate = Certificate::from_der(&der).ok()?;
-    let mut names = certificate.tbs_certificate().subject().iter();
-    let name = names.find(|name| name.oid == COMMON_NAME && !name.value.value().is_empty())?;
-    Some(String::from_utf8_lossy(name.value.value()).into_owned())
 }
 
 struct Proxy {
