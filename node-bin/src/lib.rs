@@ -14,6 +14,7 @@
 pub mod client_port;
 mod client_urls;
 pub mod config;
+mod contest;
 pub mod embed;
 #[cfg(feature = "failpoints")]
 pub mod failpoints;

@@ -44,7 +44,7 @@ const ROOMS: &[(&str, &str)] = &[
         grpc
          member traces
          failpoints
-        listen open_files systemd tls go_http grpc_client schema
+        listen open_files systemd tls go_http grpc_client schema contest
         log metrics
         config
         per_thread version",

@@ -1,8 +1,7 @@
-//! Ownership of a name, the basis of locks and elections (etcd: client/v3/concurrency).
+//! The steps that the Lock and Election services share. [`contest`] has their rules.
 //!
-//! Each contender has a key below the name, attached to a lease. The oldest key owns the name; the other contenders
-//! wait until all older keys are deleted. Every step uses the KV service with the permissions of the caller. Invariant:
-//! the key of a caller that stops waiting is deleted, at the latest when its lease expires.
+//! Every step uses the KV service with the permissions of the caller. Invariant: the key of a caller that stops waiting
+//! is deleted, at the latest when its lease expires.
 
 use std::sync::Arc;
 
@@ -10,14 +9,7 @@ use bytes::Bytes;
 use kvstore::{
     EventKind,
     pb::{
-        etcdserverpb::{
-            Compare, DeleteRangeRequest, LeaseGrantRequest, PutRequest, RangeRequest, RequestOp,
-            ResponseHeader, TxnRequest, WatchCreateRequest,
-            compare::{CompareResult, CompareTarget, TargetUnion},
-            range_request::{SortOrder, SortTarget},
-            request_op::Request,
-            response_op::Response,
-        },
+        etcdserverpb::{LeaseGrantRequest, ResponseHeader, WatchCreateRequest},
         mvccpb::KeyValue,
         v3electionpb::LeaderKey,
     },
@@ -29,23 +21,14 @@ use super::{
     error::{Result, ServerError},
     services::Call,
 };
-use crate::member::backend::ServerBackend;
+use crate::{
+    contest::{self, Entry, Place},
+    member::backend::ServerBackend,
+};
 
 /// Time to live in seconds of a lease that is granted for the caller (etcd: client/v3/concurrency/session.go,
 /// `defaultSessionTTL`).
 const LEASE_S: i64 = 60;
-
-/// Result of entering a contest.
-pub struct Entry {
-    /// The caller's key.
-    pub own: LeaderKey,
-    /// Header of the transaction that created or found the key.
-    pub header: Option<ResponseHeader>,
-    /// Previous value of the key, if it existed.
-    pub found: Option<Bytes>,
-    /// Whether the caller already owns the name.
-    pub is_owner: bool,
-}
 
 impl<B: ServerBackend> Call<'_, B> {
     /// Enters the contest for a name, or finds the key that this lease created earlier. If `lease` is 0, a new lease is
@@ -61,67 +44,51 @@ impl<B: ServerBackend> Call<'_, B> {
             }
             lease => lease,
         };
-        let key = key_of(&name, lease);
-        let request = TxnRequest {
-            compare: vec![created_at(&key, 0)],
-            success: vec![put(&key, lease, value), get(oldest(&name))],
-            failure: vec![get(range(key.clone())), get(oldest(&name))],
-        };
+        let request = Entry::request(&name, lease, value);
         let response = self.txn(request).await?.into_message()?;
-        let header = response.header;
-        let mut found = response
-            .responses
-            .into_iter()
-            .map(|result| match result.response {
-                Some(Response::ResponseRange(range)) => range.kvs.into_iter().next(),
-                _ => None,
-            });
-        let (own, oldest) = (found.next().flatten(), found.next().flatten());
-        let created = own.as_ref().map(|own| own.create_revision);
-        let rev = created.unwrap_or(header.unwrap_or_default().revision);
-        Ok(Entry {
-            own: LeaderKey {
-                name,
-                key,
-                rev,
-                lease,
-            },
-            header,
-            found: own.map(|own| own.value),
-            is_owner: oldest.is_none_or(|oldest| oldest.create_revision == rev),
-        })
+        Ok(Entry::read(name, lease, response))
     }
 
-    /// Waits until all older contenders are gone. If the caller stops waiting or an error occurs, its key is deleted.
-    /// If this member stops, the key stays, so that the caller can continue at another member.
+    /// Waits until the caller leads an election. Fails if its key is gone.
     pub async fn win_contest(&self, own: &LeaderKey) -> Result<()> {
+        self.wait_for_turn(own, "election").await.map(drop)
+    }
+
+    /// Waits until all older contenders are gone, and returns the header of the read that showed it. Fails in the name of
+    /// `service` if the caller's key is gone.
+    ///
+    /// If the caller stops waiting or an error occurs, its key is deleted. If this member stops, the key stays, so that
+    /// the caller can continue at another member.
+    pub(super) async fn wait_for_turn(
+        &self,
+        own: &LeaderKey,
+        service: &str,
+    ) -> Result<Option<ResponseHeader>> {
         let mut guard = WaitGuard {
             call: self,
             own: Some(own),
         };
-        let outlasting = self.outlast(own);
+        let outlasting = self.outlast(own, service);
         let outcome = self.services.stop.run_until_cancelled(outlasting).await;
         let outcome = outcome.unwrap_or(Err(ServerError::Stopped));
-        if matches!(outcome, Ok(()) | Err(ServerError::Stopped)) {
+        if matches!(outcome, Ok(_) | Err(ServerError::Stopped)) {
             guard.own = None;
         }
         outcome
     }
 
-    /// Waits until all keys below the name that were created before `own` are deleted.
-    async fn outlast(&self, own: &LeaderKey) -> Result<()> {
+    async fn outlast(&self, own: &LeaderKey, service: &str) -> Result<Option<ResponseHeader>> {
         loop {
-            let next_older = RangeRequest {
-                max_create_revision: own.rev - 1,
-                sort_order: SortOrder::Descend as i32,
-                ..oldest(&own.name)
+            let found = self.txn(Place::request(own)).await?.into_message()?;
+            let mut changes = match Place::read(found) {
+                Place::First(header) => return Ok(header),
+                Place::Behind(older) => {
+                    self.changes(older.key, older.range_end, older.start_revision - 1)
+                }
+                Place::Lost => {
+                    return Err(ServerError::Other(format!("{service}: session is expired")));
+                }
             };
-            let found = self.range(next_older).await?.into_message()?;
-            let seen = found.header.map_or(0, |header| header.revision);
-            let Some(older) = found.kvs.into_iter().next() else {
-                return Ok(());
-            };
-            let mut changes = self.changes(older.key, Bytes::new(), seen);
             while let Some(batch) = changes.next().await {
                 let mut events = batch.events().iter();
                 if events.any(|event| event.kind() == EventKind::Delete) {
@@ -133,22 +100,13 @@ impl<B: ServerBackend> Call<'_, B> {
 
     /// Deletes a contender's key if it still exists.
     pub async fn withdraw(&self, own: LeaderKey) -> Result<Option<ResponseHeader>> {
-        let compare = vec![created_at(&own.key, own.rev)];
-        let delete = DeleteRangeRequest {
-            key: own.key,
-            ..Default::default()
-        };
-        let request = TxnRequest {
-            compare,
-            success: vec![operation(Request::RequestDeleteRange(delete))],
-            failure: Vec::new(),
-        };
+        let request = contest::withdrawal(&own);
         Ok(self.txn(request).await?.into_message()?.header)
     }
 
     /// The key that owns a name.
     pub async fn owner(&self, name: &[u8]) -> Result<(Option<ResponseHeader>, Option<KeyValue>)> {
-        let found = self.range(oldest(name)).await?.into_message()?;
+        let found = self.range(contest::owner(name)).await?.into_message()?;
         Ok((found.header, found.kvs.into_iter().next()))
     }
 
@@ -218,69 +176,5 @@ pub fn uncoded(error: ServerError) -> ServerError {
     match error {
         ServerError::Stopped => error,
         other => ServerError::Other(other.to_string()),
-    }
-}
-
-/// Prefix of the keys of all contenders for a name.
-pub fn prefix(name: &[u8]) -> Bytes {
-    [name, b"/"].concat().into()
-}
-
-/// End of the key range that begins with [`prefix`].
-pub fn prefix_end(name: &[u8]) -> Bytes {
-    // The byte after the slash.
-    [name, b"0"].concat().into()
-}
-
-/// The key for a lease. etcd writes the lease id as a signed hexadecimal number.
-fn key_of(name: &[u8], lease: i64) -> Bytes {
-    let sign = if lease < 0 { "-" } else { "" };
-    let lease = format!("{sign}{:x}", lease.unsigned_abs());
-    [&prefix(name), lease.as_bytes()].concat().into()
-}
-
-fn range(key: Bytes) -> RangeRequest {
-    RangeRequest {
-        key,
-        ..Default::default()
-    }
-}
-
-fn oldest(name: &[u8]) -> RangeRequest {
-    RangeRequest {
-        range_end: prefix_end(name),
-        limit: 1,
-        sort_order: SortOrder::Ascend as i32,
-        sort_target: SortTarget::Create as i32,
-        ..range(prefix(name))
-    }
-}
-
-pub fn created_at(key: &Bytes, revision: i64) -> Compare {
-    Compare {
-        key: key.clone(),
-        result: CompareResult::Equal as i32,
-        target: CompareTarget::Create as i32,
-        target_union: Some(TargetUnion::CreateRevision(revision)),
-        ..Default::default()
-    }
-}
-
-fn get(request: RangeRequest) -> RequestOp {
-    operation(Request::RequestRange(request))
-}
-
-pub fn put(key: &Bytes, lease: i64, value: Bytes) -> RequestOp {
-    operation(Request::RequestPut(PutRequest {
-        key: key.clone(),
-        value,
-        lease,
-        ..Default::default()
-    }))
-}
-
-fn operation(request: Request) -> RequestOp {
-    RequestOp {
-        request: Some(request),
     }
 }

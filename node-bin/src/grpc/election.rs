@@ -5,7 +5,7 @@
 
 use bytes::Bytes;
 use kvstore::pb::{
-    etcdserverpb::{ResponseHeader, TxnRequest},
+    etcdserverpb::ResponseHeader,
     mvccpb::event::EventType,
     v3electionpb::{
         CampaignRequest, CampaignResponse, LeaderKey, LeaderRequest, LeaderResponse,
@@ -14,12 +14,12 @@ use kvstore::pb::{
 };
 
 use super::{
-    concurrency::{Changes, created_at, prefix, prefix_end, put},
+    concurrency::Changes,
     error::{Result, ServerError},
     services::Call,
     stream::Responses,
 };
-use crate::member::backend::ServerBackend;
+use crate::{contest, member::backend::ServerBackend};
 
 impl<B: ServerBackend> Call<'_, B> {
     /// Waits until the caller leads. The response has the header of the transaction that created its key, as in etcd.
@@ -45,11 +45,7 @@ impl<B: ServerBackend> Call<'_, B> {
         own: &LeaderKey,
         value: Bytes,
     ) -> Result<Option<ResponseHeader>> {
-        let request = TxnRequest {
-            compare: vec![created_at(&own.key, own.rev)],
-            success: vec![put(&own.key, own.lease, value)],
-            failure: Vec::new(),
-        };
+        let request = contest::proclamation(own, value);
         let written = self.txn(request).await?.into_message()?;
         if !written.succeeded {
             return Err(ServerError::Other("election: not leader".into()));
@@ -88,14 +84,12 @@ impl<B: ServerBackend> Call<'_, B> {
     ) -> Result<()> {
         let name = request.name;
         while let Ok((header, kv)) = self.owner(&name).await {
-            let revision = header.map_or(0, |header| header.revision);
+            let keys = contest::observation(&name, kv.as_ref(), header);
+            let mut changes = self.changes(keys.key, keys.range_end, keys.start_revision - 1);
             let Some(leader) = kv else {
-                let all = (prefix(&name), prefix_end(&name));
-                // Any event may have changed the leader.
-                self.changes(all.0, all.1, revision).next().await;
+                changes.next().await;
                 continue;
             };
-            let changes = self.changes(leader.key.clone(), Bytes::new(), revision);
             let response = LeaderResponse {
                 header,
                 kv: Some(leader),

@@ -5,34 +5,21 @@
 
 use bytes::Bytes;
 use kvstore::pb::{
-    etcdserverpb::{DeleteRangeRequest, RangeRequest},
+    etcdserverpb::DeleteRangeRequest,
     v3lockpb::{LockRequest, LockResponse, UnlockRequest, UnlockResponse},
 };
 
-use super::{
-    error::{Result, ServerError},
-    services::Call,
-};
+use super::{error::Result, services::Call};
 use crate::member::backend::ServerBackend;
 
 impl<B: ServerBackend> Call<'_, B> {
     /// Waits until the caller holds the lock. A repeated call with the same lease returns at once.
     pub async fn lock(&self, LockRequest { name, lease }: LockRequest) -> Result<LockResponse> {
         let entry = self.enter_contest(name, lease, Bytes::new()).await?;
-        let mut header = entry.header;
-        if !entry.is_owner {
-            self.win_contest(&entry.own).await?;
-            // The lease may have expired in the meantime.
-            let request = RangeRequest {
-                key: entry.own.key.clone(),
-                ..Default::default()
-            };
-            let own = self.range(request).await?.into_message()?;
-            if own.kvs.is_empty() {
-                return Err(ServerError::Other("mutex: session is expired".into()));
-            }
-            header = own.header;
-        }
+        let header = match entry.is_owner {
+            true => entry.header,
+            false => self.wait_for_turn(&entry.own, "mutex").await?,
+        };
         Ok(LockResponse {
             header,
             key: entry.own.key,

@@ -8,10 +8,11 @@ use bytes::Bytes;
 use kvstore::{
     methods::Method,
     pb::etcdserverpb::{
-        AuthenticateRequest, WatchCreateRequest, WatchProgressRequest, WatchRequest, WatchResponse,
-        watch_request::RequestUnion,
+        AuthenticateRequest, TxnRequest, TxnResponse, WatchCreateRequest, WatchProgressRequest,
+        WatchRequest, WatchResponse, watch_request::RequestUnion,
     },
 };
+use prost::Message;
 use tokio::{
     sync::mpsc,
     time::{sleep, timeout},
@@ -133,7 +134,14 @@ impl Cluster {
 
     /// Sends a request, to the next member if one cannot be reached.
     pub async fn call<R: Method>(&mut self, request: R) -> Result<R::Response, ClientError> {
-        let response = self.call_encoded(R::PATH, request.encode_to_vec().into());
+        let is_read = READS.iter().any(|read| R::PATH.ends_with(read));
+        let response = self.call_encoded(R::PATH, request.encode_to_vec().into(), is_read);
+        Ok(decode(response.await?)?)
+    }
+
+    /// Sends a transaction that changes nothing. Like other reads, it is repeated if its member ends.
+    pub async fn read(&mut self, request: TxnRequest) -> Result<TxnResponse, ClientError> {
+        let response = self.call_encoded(TxnRequest::PATH, request.encode_to_vec().into(), true);
         Ok(decode(response.await?)?)
     }
 
@@ -141,12 +149,18 @@ impl Cluster {
         &mut self,
         path: &'static str,
         request: Bytes,
+        is_read: bool,
     ) -> Result<Bytes, ClientError> {
-        let done = timeout(self.options.limit, self.attempts(path, request)).await;
+        let done = timeout(self.options.limit, self.attempts(path, request, is_read)).await;
         done.unwrap_or_else(|_| Err(ClientError::Late(self.failed.take())))
     }
 
-    async fn attempts(&mut self, path: &'static str, request: Bytes) -> Result<Bytes, ClientError> {
+    async fn attempts(
+        &mut self,
+        path: &'static str,
+        request: Bytes,
+        is_read: bool,
+    ) -> Result<Bytes, ClientError> {
         let mut has_new_token = false;
         loop {
             let member = self.connection().await?;
@@ -165,8 +179,7 @@ impl Cluster {
                 // A certificate names the user, so there is no token to renew. The next attempt uses the new revision.
                 CallError::Refused(text)
                     if text == OLD_REVISION && self.options.client.token.is_none() => {}
-                CallError::Unavailable(_) | CallError::Broken(_)
-                    if READS.iter().any(|read| path.ends_with(read)) => {}
+                CallError::Unavailable(_) | CallError::Broken(_) if is_read => {}
                 _ => return Err(error.into()),
             }
             self.open = None;

@@ -93,6 +93,24 @@ async fn candidates_lead_in_order_and_observers_see_each() {
 }
 
 #[tokio::test]
+async fn a_candidate_whose_lease_expired_does_not_lead() {
+    let server = Server::start().await;
+    let client = server.client().await;
+    client.grant(1, 100).await.unwrap();
+    client.grant(2, 100).await.unwrap();
+    let first = client.campaign(1, "one").await.unwrap().leader;
+    let next = client.clone();
+    let next = tokio::spawn(async move { next.campaign(2, "two").await });
+    client.until_exists("e/2", true).await;
+    client.revoke(2).await.unwrap();
+    client.resign(first).await.unwrap();
+    let refused = timeout(DEADLINE, next).await.unwrap().unwrap();
+    let expired = (Code::Unknown, "election: session is expired".to_string());
+    assert_eq!(refusal(refused), expired);
+    server.stop().await;
+}
+
+#[tokio::test]
 async fn a_repeated_campaign_updates_the_value() {
     let server = Server::start().await;
     let client = server.client().await;

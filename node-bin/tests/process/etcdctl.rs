@@ -67,6 +67,37 @@ fn a_watch_goes_on_after_the_end_of_its_member() {
 }
 
 #[test]
+fn a_waiter_whose_lease_has_ended_gets_no_lock_and_does_not_lead() {
+    let dir = tempfile::tempdir().unwrap();
+    let member = MemberProcess::alone(dir.path(), &[]);
+    let endpoint = url(member.ports.client);
+    let etcdctl = ["etcdctl", "--endpoints", &endpoint];
+    let run = |words: &[&str]| output_of(&[&etcdctl[..], words].concat());
+    for waiter in [
+        &["lock", "--ttl=600", "job", "echo", "ran"][..],
+        &["lock", "--ttl=600", "job"],
+        &["elect", "job", "me"],
+    ] {
+        run(&["put", "job/holder", ""]);
+        let mut tool = Command::new(env!("CARGO_BIN_EXE_node-bin"));
+        tool.args(etcdctl).args(waiter);
+        let waiting = tool.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn();
+        // The hexadecimal id of the lease sorts before "holder".
+        let own = || run(&["get", "job/", "job/holder", "--keys-only"]);
+        eventually("the waiter has its key", || !own().is_empty());
+        run(&["lease", "revoke", &own().trim_end()["job/".len()..]]);
+        run(&["del", "job/holder"]);
+        let ended = waiting.unwrap().wait_with_output().unwrap();
+        assert_eq!(
+            (ended.status.code(), &*ended.stdout, &*ended.stderr),
+            (Some(1), &b""[..], &b"Error: session expired\n"[..]),
+            "{waiter:?}"
+        );
+    }
+    assert_eq!(run(&["lock", "job", "echo", "ran"]), "ran\n");
+}
+
+#[test]
 fn a_token_takes_the_place_of_a_user() {
     let dir = tempfile::tempdir().unwrap();
     let member = MemberProcess::alone(dir.path(), &["--bcrypt-cost=4"]);

@@ -1,35 +1,35 @@
 //! `lock` and `elect`.
 //!
-//! Each candidate has a key `NAME/LEASE`. The one whose key was created first has the lock; the others wait until the
-//! keys before theirs are gone (etcd: client/v3/concurrency). Clients of etcd that use the same name take part.
+//! [`contest`] has the rules, so clients of etcd that use the same name take part. Each candidate has a lease of its
+//! own. Invariant: a command starts only after a read has shown that the candidate's key exists and is the oldest.
 
 use bytes::Bytes;
 use kvstore::{
     methods::Method,
     pb::{
         etcdserverpb::{
-            LeaseGrantRequest, LeaseRevokeRequest, PutRequest, RangeRequest, RangeResponse,
-            ResponseHeader, WatchCreateRequest,
-            range_request::{SortOrder, SortTarget},
+            LeaseGrantRequest, LeaseRevokeRequest, RangeRequest, RangeResponse, ResponseHeader,
+            WatchCreateRequest,
         },
         mvccpb::{KeyValue, event::EventType},
+        v3electionpb::LeaderKey,
     },
 };
 use tokio::time::{Instant, sleep, timeout_at};
 
 use super::{Context, Failure, Outcome, keys, leases, run_program};
-use crate::tools::{cluster::Cluster, interruption};
+use crate::{
+    contest::{self, Entry, Place},
+    tools::{cluster::Cluster, interruption},
+};
 
 /// Seconds after which the candidate of a dead process is out.
 const ELECTION_TTL: i64 = 60;
 
 /// A key among those of other candidates.
 struct Candidate {
-    key: Bytes,
-    lease: i64,
+    own: LeaderKey,
     ttl: i64,
-    /// The revision that created it.
-    revision: i64,
 }
 
 pub async fn lock(cx: Context) -> Outcome {
@@ -60,15 +60,17 @@ async fn hold(mut cx: Context, value: Bytes, ttl: i64, command: &[Bytes]) -> Out
     let lost = mine.renew(&mut renewals);
     tokio::pin!(signal, lost);
     let revision = tokio::select! {
-        turn = mine.turn(&mut cx) => turn?,
-        () = &mut lost => return Err(Failure::new(1, "session expired")),
+        // After a pause of this process, the answer of `turn` may be older than the end of the lease.
+        biased;
+        () = &mut lost => return Err(expired()),
+        turn = mine.turn(&mut cx.cluster) => turn?,
         () = &mut signal => {
             mine.leave(&mut cx.cluster).await?;
             return Err(Failure::new(1, "context canceled"));
         }
     };
     if !command.is_empty() {
-        let key = String::from_utf8_lossy(&mine.key).into_owned();
+        let key = String::from_utf8_lossy(&mine.own.key).into_owned();
         let revision = revision.to_string();
         let variables = [("ETCD_LOCK_KEY", key), ("ETCD_LOCK_REV", revision)];
         let program = run_program(command, variables);
@@ -84,8 +86,12 @@ async fn hold(mut cx: Context, value: Bytes, ttl: i64, command: &[Bytes]) -> Out
     mine.show(&mut cx).await?;
     tokio::select! {
         () = signal => mine.leave(&mut cx.cluster).await,
-        () = lost => Err(Failure::new(1, "session expired")),
+        () = lost => Err(expired()),
     }
+}
+
+fn expired() -> Failure {
+    Failure::new(1, "session expired")
 }
 
 impl Candidate {
@@ -93,24 +99,10 @@ impl Candidate {
     async fn enter(cx: &mut Context, value: Bytes, ttl: i64) -> Outcome<Candidate> {
         let (name, cluster) = (cx.given.word(0), &mut cx.cluster);
         let lease = cluster.call(LeaseGrantRequest { ttl, id: 0 }).await?;
-        let key = Bytes::from([&name[..], format!("/{:x}", lease.id).as_bytes()].concat());
-        // The key contains the id of the new lease, so no other candidate has it.
-        let put = PutRequest {
-            key: key.clone(),
-            value,
-            lease: lease.id,
-            ..PutRequest::default()
-        };
-        let revision = cluster
-            .call(put)
-            .await?
-            .header
-            .map_or(0, |header| header.revision);
+        let entered = cluster.call(Entry::request(&name, lease.id, value)).await?;
         Ok(Candidate {
-            key,
-            lease: lease.id,
+            own: Entry::read(name, lease.id, entered).own,
             ttl: lease.ttl,
-            revision,
         })
     }
 
@@ -120,7 +112,7 @@ impl Candidate {
         loop {
             sleep(leases::interval(self.ttl)).await;
             let asked = Instant::now();
-            match timeout_at(end, leases::renew(cluster, self.lease)).await {
+            match timeout_at(end, leases::renew(cluster, self.own.lease)).await {
                 Ok(Ok(renewed)) if renewed.ttl > 0 => {
                     end = asked + leases::interval(renewed.ttl) * 3;
                 }
@@ -131,18 +123,12 @@ impl Candidate {
     }
 
     /// Waits until no older key is left. Returns the revision at which that was known.
-    async fn turn(&self, cx: &mut Context) -> Outcome<i64> {
-        let (name, cluster) = (cx.given.word(0), &mut cx.cluster);
+    async fn turn(&self, cluster: &mut Cluster) -> Outcome<i64> {
         loop {
-            let before = RangeRequest {
-                max_create_revision: self.revision - 1,
-                ..first(&name, SortOrder::Descend)
-            };
-            let found = cluster.call(before).await?;
-            let revision = found.header.map_or(0, |header| header.revision);
-            match found.kvs.into_iter().next() {
-                None => return Ok(revision),
-                Some(before) => deleted(cluster, before.key, revision).await?,
+            match Place::read(cluster.read(Place::request(&self.own)).await?) {
+                Place::First(header) => return Ok(header.unwrap_or_default().revision),
+                Place::Behind(older) => deleted(cluster, older).await?,
+                Place::Lost => return Err(expired()),
             }
         }
     }
@@ -150,41 +136,28 @@ impl Candidate {
     /// Prints the key and its value.
     async fn show(&self, cx: &mut Context) -> Outcome {
         let request = RangeRequest {
-            key: self.key.clone(),
+            key: self.own.key.clone(),
             ..RangeRequest::default()
         };
-        let is_hex = cx.is_hex;
-        cx.call(request, |found| keys::pairs(&found.kvs, is_hex, false))
-            .await
+        let found = cx.cluster.call(request).await?;
+        if found.kvs.is_empty() {
+            return Err(expired());
+        }
+        print(cx, &found)
     }
 
     /// Ends the lease, and the key with it.
     async fn leave(&self, cluster: &mut Cluster) -> Outcome {
-        cluster.call(LeaseRevokeRequest { id: self.lease }).await?;
+        cluster
+            .call(LeaseRevokeRequest { id: self.own.lease })
+            .await?;
         Ok(())
     }
 }
 
-/// The key among those of the candidates that was created first, or last.
-fn first(name: &[u8], order: SortOrder) -> RangeRequest {
-    let prefix = [name, b"/"].concat();
-    RangeRequest {
-        range_end: keys::prefix_end(&prefix),
-        key: prefix.into(),
-        limit: 1,
-        sort_order: order.into(),
-        sort_target: SortTarget::Create.into(),
-        ..RangeRequest::default()
-    }
-}
-
-/// Waits until a key is deleted that existed at this revision.
-async fn deleted(cluster: &Cluster, key: Bytes, revision: i64) -> Outcome {
-    let mut watch = cluster.watch(WatchCreateRequest {
-        key,
-        start_revision: revision + 1,
-        ..WatchCreateRequest::default()
-    });
+/// Waits until a watched key is deleted.
+async fn deleted(cluster: &Cluster, request: WatchCreateRequest) -> Outcome {
+    let mut watch = cluster.watch(request);
     loop {
         let response = watch.next().await?;
         // A compacted watch ends, too. The caller then looks again.
@@ -203,25 +176,11 @@ async fn deleted(cluster: &Cluster, key: Bytes, revision: i64) -> Outcome {
 async fn observe(cx: &mut Context) -> Outcome {
     let name = cx.given.word(0);
     loop {
-        let found = cx.cluster.call(first(&name, SortOrder::Ascend)).await?;
+        let found = cx.cluster.call(contest::owner(&name)).await?;
         let header = found.header.unwrap_or_default();
         let leader = found.kvs.into_iter().next();
-        let mut watch = cx.cluster.watch(match &leader {
-            Some(leader) => WatchCreateRequest {
-                key: leader.key.clone(),
-                start_revision: header.revision + 1,
-                ..WatchCreateRequest::default()
-            },
-            None => {
-                let all = first(&name, SortOrder::None);
-                WatchCreateRequest {
-                    key: all.key,
-                    range_end: all.range_end,
-                    start_revision: header.revision,
-                    ..WatchCreateRequest::default()
-                }
-            }
-        });
+        let request = contest::observation(&name, leader.as_ref(), found.header);
+        let mut watch = cx.cluster.watch(request);
         let is_led = leader.is_some();
         if let Some(leader) = leader {
             won(cx, header, leader)?;
@@ -250,7 +209,11 @@ fn won(cx: &Context, header: ResponseHeader, leader: KeyValue) -> Outcome {
         kvs: vec![leader],
         ..RangeResponse::default()
     };
-    cx.show(RangeRequest::PATH, &found, |found| {
+    print(cx, &found)
+}
+
+fn print(cx: &Context, found: &RangeResponse) -> Outcome {
+    cx.show(RangeRequest::PATH, found, |found| {
         keys::pairs(&found.kvs, cx.is_hex, false)
     })
 }
