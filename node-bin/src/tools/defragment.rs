@@ -63,7 +63,8 @@ impl Defragment {
     }
 }
 
-fn stopped_member(data_dir: &Path) -> Result<(), ToolError> {
+/// Defragments the database in a data directory.
+pub fn stopped_member(data_dir: &Path) -> Result<(), ToolError> {
     let (before, after) = offline::defragment(&data_dir.join("member/snap/db"))?;
     println!(
         "Finished defragmenting {}: {} before, {} after",

@@ -6,6 +6,7 @@
 
 mod check;
 mod endpoints;
+mod files;
 mod keys;
 mod leases;
 mod locks;
@@ -341,6 +342,7 @@ fn started(args: &[OsString]) -> Outcome {
     match entry.run {
         Run::Alone(run) => run(Given::new(entry, matches)?),
         Run::WithMembers(run) => run(context(entry, matches)?),
+        Run::OfEtcdutl(_, run) => run(&matches),
     }
 }
 

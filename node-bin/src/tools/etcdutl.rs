@@ -68,14 +68,17 @@ enum Utility {
 #[derive(Subcommand)]
 pub enum Snapshot {
     Restore(Restore),
-    /// Checks a snapshot file and prints hash, revision, number of keys, size and version
-    Status {
-        /// The file
-        filename: PathBuf,
-        /// Output format
-        #[arg(short, long, default_value = "simple")]
-        write_out: Format,
-    },
+    Status(Status),
+}
+
+/// Checks a snapshot file and prints hash, revision, number of keys, size and version
+#[derive(Args)]
+pub struct Status {
+    /// The file
+    filename: PathBuf,
+    /// Output format
+    #[arg(short, long, default_value = "simple")]
+    write_out: Format,
 }
 
 /// Prints the hash of a database file that members compare
@@ -95,10 +98,10 @@ impl Snapshot {
     pub fn run(self) -> Result<(), ToolError> {
         match self {
             Snapshot::Restore(restore) => restore.run()?,
-            Snapshot::Status {
+            Snapshot::Status(Status {
                 filename,
                 write_out,
-            } => output::status(&offline::status(&filename)?, write_out),
+            }) => output::status(&offline::status(&filename)?, write_out),
         }
         Ok(())
     }

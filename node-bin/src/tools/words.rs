@@ -4,11 +4,27 @@
 
 use std::ffi::OsString;
 
-use clap::{ArgMatches, Command};
+use clap::{ArgMatches, Command, error::ErrorKind};
+
+/// The arguments of a program, taken apart.
+struct Parts<'a> {
+    /// The name of the program, and the words that name commands.
+    words: Vec<OsString>,
+    /// The command that the last of the words names.
+    command: &'a Command,
+    /// The options among the words.
+    options: Vec<OsString>,
+    rest: &'a [OsString],
+}
 
 /// Returns the arguments with the words of the command first, or `None` if they name no tool. `args` starts with the
 /// program name.
 pub fn first(tools: &Command, args: &[OsString]) -> Option<Vec<OsString>> {
+    let parts = split(tools, args).filter(|parts| parts.words.len() > 1)?;
+    Some([&parts.words, &parts.options, parts.rest].concat())
+}
+
+fn split<'a>(tools: &'a Command, args: &'a [OsString]) -> Option<Parts<'a>> {
     let (program, mut rest) = args.split_first()?;
     let (mut command, mut words, mut options) = (tools, vec![program.clone()], Vec::new());
     while command.has_subcommands()
@@ -26,31 +42,57 @@ pub fn first(tools: &Command, args: &[OsString]) -> Option<Vec<OsString>> {
             match takes_next(tools, text) {
                 Some(true) if !after.is_empty() => end = 2,
                 Some(_) => {}
-                // clap explains the mistake if a tool is named already.
-                None if words.len() > 1 => break,
-                None => return None,
+                // A flag of a member, a question for help, or a mistake that clap explains.
+                None => break,
             }
             options.extend_from_slice(&rest[..end]);
         }
         rest = &rest[end..];
     }
-    (words.len() > 1).then(|| [&words, &options, rest].concat())
+    Some(Parts {
+        words,
+        command,
+        options,
+        rest,
+    })
 }
 
-/// Parses the arguments of one of etcd's tools. There, a group without one of its commands is a question for help.
+/// Parses the arguments of one of etcd's tools. The name of a group alone is a question for help.
+///
+/// An unknown command is an error. Go's tools print the help of its group and succeed, so a script would go on.
 pub fn parse(tool: Command, args: &[OsString]) -> Result<ArgMatches, clap::Error> {
-    let mut words = first(&tool, args).unwrap_or_else(|| args.to_vec());
-    let group = words.get(1).and_then(|word| tool.find_subcommand(word));
-    let is_command = |word| group.is_some_and(|group| group.find_subcommand(word).is_some());
-    if group.is_some_and(Command::has_subcommands) && !words.get(2).is_some_and(is_command) {
-        words.truncate(2);
-        words.push("--help".into());
-    }
-    tool.try_get_matches_from(words)
+    let Some(Parts {
+        words,
+        command,
+        options,
+        rest,
+    }) = split(&tool, args)
+    else {
+        return tool.try_get_matches_from(args);
+    };
+    let sorted = match (command.has_subcommands(), options.is_empty(), rest) {
+        (false, _, _) => [&words, &options, rest].concat(),
+        (true, true, []) => [words, vec!["--help".into()]].concat(),
+        (true, false, []) => {
+            let names: Vec<_> = command.get_subcommands().map(Command::get_name).collect();
+            let text = format!(
+                "{} needs a command: {}\n",
+                command.get_name(),
+                names.join(", ")
+            );
+            return Err(clap::Error::raw(ErrorKind::MissingSubcommand, text));
+        }
+        // Without the options, the error is about the word that names no command.
+        (true, _, _) => [&words, rest].concat(),
+    };
+    tool.try_get_matches_from(sorted)
 }
 
 /// The command with this name, or the only one that begins so.
 fn named<'a>(command: &'a Command, word: &str) -> Option<&'a Command> {
+    if let Some(exact) = command.find_subcommand(word) {
+        return Some(exact);
+    }
     let mut found = command
         .get_subcommands()
         .filter(|inner| inner.get_name().starts_with(word));

@@ -1,4 +1,4 @@
-//! Tests of `etcdctl` with members that end, of the exit statuses of `etcdutl`, and of its migration.
+//! Tests of `etcdctl` with members and leases that end, of the tools' exit statuses, and of their work on files.
 
 use std::{
     io::{BufRead, BufReader},
@@ -132,7 +132,7 @@ fn etcdutl_has_the_exit_statuses_of_gos_tool_for_wrong_arguments() {
         ("defrag", 1),
         ("completion x", 1),
         ("nonsense", 1),
-        ("snapshot nonsense", 0),
+        ("snapshot", 0),
         ("version x -w x", 0),
         ("migrate --data-dir=d --target-version=3.4", 128),
     ] {
@@ -140,6 +140,82 @@ fn etcdutl_has_the_exit_statuses_of_gos_tool_for_wrong_arguments() {
         let ended = tool.arg("etcdutl").args(line.split(' ')).output().unwrap();
         assert_eq!(ended.status.code(), Some(expected), "{line}");
     }
+}
+
+#[test]
+fn an_unknown_or_missing_command_fails_in_every_tool() {
+    let status = |line: &str| {
+        let mut tool = Command::new(env!("CARGO_BIN_EXE_node-bin"));
+        let ended = tool.args(line.split_whitespace()).output().unwrap();
+        (
+            ended.status.success(),
+            String::from_utf8(ended.stderr).unwrap(),
+        )
+    };
+    let groups = "snapshot lease member endpoint alarm downgrade auth user role check";
+    let groups = groups.split(' ').map(|group| format!("etcdctl {group}"));
+    let others = ["etcdctl", "etcdutl", "etcdutl snapshot"].map(String::from);
+    for group in groups.chain(others) {
+        for wrong in [
+            "nonsense",
+            "nonsense a --data-dir d",
+            "-w json nonsense",
+            "nonsense --help",
+        ] {
+            let (is_done, errors) = status(&format!("{group} {wrong}"));
+            let is_named = errors.contains("nonsense");
+            assert!(!is_done && is_named, "{group} {wrong}: {errors}");
+        }
+        for wrong in ["--nonsense", "--user enable"] {
+            assert!(!status(&format!("{group} {wrong}")).0, "{group} {wrong}");
+        }
+        for help in ["", "--help", "-w json -h"] {
+            assert!(status(&format!("{group} {help}")).0, "{group} {help}");
+        }
+    }
+    for group in ["snapshot", "gateway", "grpc-proxy"] {
+        for wrong in ["", "nonsense", "nonsense --data-dir d", "-w json nonsense"] {
+            assert!(!status(&format!("{group} {wrong}")).0, "{group} {wrong}");
+        }
+    }
+}
+
+#[test]
+fn etcdctl_works_on_files_as_until_3_5() {
+    let dir = tempfile::tempdir().unwrap();
+    let path = |name| dir.path().join(name).display().to_string();
+    let (file, restored) = (path("backup.db"), path("restored"));
+    let member = MemberProcess::alone(&dir.path().join("old"), &[]);
+    member.put("k", "v").unwrap();
+    let endpoint = url(member.ports.client);
+    // Scripts give the options of the connection to every command.
+    let etcdctl = ["etcdctl", "--endpoints", &endpoint];
+    let run = |words: &[&str]| output_of(&[&etcdctl[..], words].concat());
+    let fail = |words: &[&str]| error_of(&[&etcdctl[..], words].concat());
+    run(&["snapshot", "save", &file]);
+    assert!(fail(&["defrag", "--data-dir", &path("old")]).starts_with("Failed to defragment"));
+    drop(member);
+
+    let status = ["-w", "json", "snapshot", "status", &file];
+    assert_eq!(
+        run(&status),
+        output_of(&[&["etcdutl"], &status[..]].concat())
+    );
+    let restore = ["--data-dir", &restored, "snapshot", "restore", &file];
+    run(&restore);
+    assert!(fail(&restore).contains("not empty"));
+    assert!(run(&["defrag", "--data-dir", &restored]).starts_with("Finished defragmenting"));
+    fail(&["defrag", "--data-dir", &path("missing")]);
+    fail(&["snapshot", "status", &path("missing")]);
+    let member = MemberProcess::alone(restored.as_ref(), &[]);
+    let get = [
+        "etcdctl",
+        "--endpoints",
+        &url(member.ports.client),
+        "get",
+        "k",
+    ];
+    assert_eq!(output_of(&get), "k\nv\n");
 }
 
 #[test]

@@ -1,18 +1,20 @@
-//! The table of all commands. Names, options and defaults are those of etcdctl 3.6.
+//! The table of all commands. Names, options and defaults are those of etcdctl 3.6; [`files`] adds those of 3.5.
 
 use std::{ffi::OsString, future::Future, ops::RangeInclusive};
 
-use clap::{Arg, ArgAction, Args, Command, value_parser};
+use clap::{Arg, ArgAction, ArgMatches, Args, Command, value_parser};
 use futures_util::future::LocalBoxFuture;
 
 use super::{
     Context,
     Format::{self, Fields, Json, Protobuf, Simple, Table},
-    Given, Outcome, check, completion, endpoints, help, keys, leases, locks, manual, members,
-    mirror, txn, users, version, watch,
+    Given, Outcome, check, completion, endpoints, files, help, keys, leases, locks, manual,
+    members, mirror, txn, users, version, watch,
 };
-use crate::tools::{client::Connection, reference::SHARED, runtime};
-use Run::{Alone, WithMembers};
+use crate::tools::{
+    client::Connection, etcdutl::Status, reference::SHARED, restore::Restore, runtime,
+};
+use Run::{Alone, OfEtcdutl, WithMembers};
 
 /// A command.
 pub struct Entry {
@@ -34,6 +36,8 @@ pub enum Run {
     /// It needs no member, so that the options for the connection have no effect.
     Alone(fn(Given) -> Outcome),
     WithMembers(fn(Context) -> Outcome),
+    /// It has the arguments and options of the same command in `etcdutl`. The first function adds them to a parser.
+    OfEtcdutl(fn(Command) -> Command, fn(&ArgMatches) -> Outcome),
 }
 
 struct Opt {
@@ -123,9 +127,13 @@ impl Entry {
     pub fn command(&self, name: &'static str) -> Command {
         let words = Arg::new("words").num_args(0..).hide(true);
         let usage = format!("etcdctl {} [OPTIONS] {}", self.name, self.arguments);
-        let mut own = Command::new(name)
+        let own = Command::new(name)
             .override_usage(usage.trim_end().to_owned())
-            .args_override_self(true)
+            .args_override_self(true);
+        if let OfEtcdutl(with_options, _) = self.run {
+            return with_options(own).about(self.about);
+        }
+        let mut own = own
             .arg(words.value_parser(value_parser!(OsString)))
             .args(self.options.iter().map(Opt::argument));
         if self.name == "watch" {
@@ -149,6 +157,13 @@ fn wait<F: Future<Output = Outcome> + 'static>(mut cx: Context, work: fn(Context
     // Boxed, because the runtime would have its own code for each command.
     let work: LocalBoxFuture<Outcome> = Box::pin(work(cx));
     runtime.block_on(work)
+}
+
+fn defragment(cx: Context) -> Outcome {
+    match cx.given.option("data-dir") {
+        "" => wait(cx, endpoints::defragment),
+        data_dir => files::defragment(data_dir),
+    }
 }
 
 /// The command of `watch`, which follows two dashes.
@@ -295,8 +310,14 @@ pub const COMMANDS: &[Entry] = &[
     entry("move-leader", MEMBER, NO_FIELDS, wait!(members::move_leader), "Makes a member the leader", &[]),
     entry("alarm list", NONE, MOST, wait!(members::alarms), "Lists the alarms", &[]),
     entry("alarm disarm", NONE, MOST, wait!(members::disarm), "Ends all alarms", &[]),
-    entry("defrag", UNREAD, ALL, wait!(endpoints::defragment), "Frees unused disk space of members", &[CLUSTER]),
+    entry("defrag", UNREAD, ALL, WithMembers(defragment), "Frees unused disk space of members", &[
+        CLUSTER, text("data-dir", "", "Data directory of a stopped member, in place of --endpoints"),
+    ]),
     entry("snapshot save", ("FILE", 1..=1), ALL, WithMembers(members::snapshot), "Saves the data of a member to a file", &[]),
+    entry("snapshot restore", ("FILE", 1..=1), ALL, OfEtcdutl(Restore::augment_args, files::restore),
+        "Creates the data directory of a new cluster's member from a snapshot file", &[]),
+    entry("snapshot status", ("FILE", 1..=1), ALL, OfEtcdutl(Status::augment_args, files::status),
+        "Checks a snapshot file and prints hash, revision, number of keys, size and version", &[]),
     entry("downgrade validate", ("VERSION", 1..=1), NO_FIELDS, wait!(members::downgrade_validate),
         "Checks whether the cluster can go back to an older version", &[]),
     entry("downgrade enable", ("VERSION", 1..=1), NO_FIELDS, wait!(members::downgrade_enable),

@@ -71,9 +71,7 @@ fn record(data: &Path, etcdutl: &Path) -> Outcome<Vec<Printed>> {
     ];
     lines.extend(plain.map(|line| (Bytes, line.into())));
     // Their texts for help differ.
-    lines.extend(
-        ["snapshot nonsense", "nonsense", "help migrate"].map(|line| (Status, line.into())),
-    );
+    lines.extend(["snapshot", "nonsense", "help migrate"].map(|line| (Status, line.into())));
     // Go's tool changes the file.
     lines.push((Bytes, format!("hashkv {DATABASE}")));
     let lines = lines.into_iter();

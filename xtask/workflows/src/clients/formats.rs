@@ -197,7 +197,7 @@ const LINES: &[(Compared, &str, &[Line])] = &[
     ]),
     // The first word of an error may be a text for help.
     (Status, SIMPLE, &[
-        ("get a --nonsense", ""), ("nonsense", ""), ("get a --limit=x", ""), ("get -h", ""), ("snapshot nonsense", ""),
+        ("get a --nonsense", ""), ("nonsense", ""), ("get a --limit=x", ""), ("get -h", ""), ("snapshot", ""),
         ("help --endpoints=:::", ""), ("completion x", ""),
     ]),
     (Words, "simple json", &[("member add n1 --learner --peer-urls=http://127.0.0.1:1", ""), ("member list", "")]),
