@@ -12,6 +12,10 @@ pub(crate) mod http_connection;
 #[cfg(feature = "test-util")]
 pub mod memory;
 pub(crate) mod race;
+// For the server only: its result is a type of a dependency.
+#[cfg(feature = "tls")]
+#[doc(hidden)]
+pub mod resolv_conf;
 pub(crate) mod resolver;
 pub(crate) mod tcp;
 #[cfg(unix)]

@@ -10,7 +10,7 @@ use futures_util::{StreamExt, stream};
 use super::certificate::CertificateNames;
 use crate::{
     error::{HandshakeCause, HandshakeError},
-    net::{BoxFuture, resolver::Resolver},
+    net::{BoxFuture, resolv_conf::system_resolver, resolver::Resolver},
 };
 
 /// Most lookups for a certificate at once. Beyond it, the others wait.
@@ -35,7 +35,7 @@ impl OriginChecker {
                     // The files are read each time, because they may change.
                     let settings = tokio::task::spawn_blocking(move || {
                         let hosts = fs::read_to_string("/etc/hosts").unwrap_or_default();
-                        (names_in(&hosts, address), StubResolver::new())
+                        (names_in(&hosts, address), system_resolver())
                     });
                     let (names, resolver) = settings.await?;
                     if !names.is_empty() {

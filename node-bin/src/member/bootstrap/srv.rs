@@ -13,6 +13,7 @@ use domain::{
         stub::conf::{ResolvConf, ServerConf, Transport},
     },
 };
+use transport_http::net::resolv_conf::system_resolver;
 
 use crate::config::{
     Url,
@@ -60,7 +61,7 @@ type Target = (String, u16);
 /// Looks up the records of both services.
 pub(crate) async fn lookup(dns: &DnsDiscovery, services: Services) -> Result<Vec<Url>, SrvError> {
     let resolver = match dns.server {
-        None => StubResolver::new(),
+        None => system_resolver(),
         Some(address) => {
             let mut settings = ResolvConf::new();
             let server = ServerConf::new(address, Transport::UdpTcp);
