@@ -22,7 +22,7 @@ pub const MEMBERS_TIME: Duration = Duration::from_secs(10);
 /// Timeout for asking whether a running cluster already knows this member.
 pub const BOOTSTRAP_TIME: Duration = Duration::from_secs(1);
 
-/// Why joining a cluster failed. The texts are etcd's.
+/// Why joining a cluster failed. The texts begin like etcd's.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum JoinError {
     /// No member responded.
@@ -36,7 +36,7 @@ pub enum JoinError {
     )]
     NoMembers,
     /// This member's version does not fit the cluster.
-    #[error("incompatible with current running cluster")]
+    #[error("incompatible with current running cluster: {0}")]
     Incompatible(#[source] Incompatible),
     /// The cluster has more learners than `--max-learners`.
     #[error("membership: too many learner members in cluster")]
@@ -286,6 +286,9 @@ mod tests {
             .with("http://b/version", &version("3.7.0"))
             .with("http://b/downgrade/enabled", "true");
         assert_eq!(check(down).await, Ok(()));
-        assert!(check(Net::default()).await.is_err());
+        assert_eq!(
+            check(Net::default()).await.unwrap_err().to_string(),
+            "incompatible with current running cluster: no member reported the cluster version"
+        );
     }
 }
