@@ -140,6 +140,39 @@ mod tests {
     use super::*;
 
     #[test]
+    fn the_unit_does_not_start_empty_beside_the_data_of_the_other_package() {
+        let unit = workspace::root().join(FILES).join("node-bin.service");
+        // As systemd reads it.
+        let unit = workspace::read(&unit).unwrap().replace("\\\n", " ");
+        let is_check = |line| str::strip_prefix(line, "ExecStartPre=/bin/sh -c '");
+        let check = unit.lines().find_map(is_check).unwrap();
+        let check = check.trim_end_matches('\'').replace("$$", "$");
+        for (present, wanted, arguments, starts) in [
+            (&[][..], "", "", true),
+            (&[""], "", "", true),
+            (&["/default"], "/default", "", true),
+            (&["", "/default"], "", "", true),
+            (&["/default"], "", "", false),
+            (&[""], "/default", "", false),
+            (&["/default"], "/elsewhere", "", true),
+            (&[""], "/default", "--config-file=a.yml", true),
+        ] {
+            let dir = tempfile::tempdir().unwrap();
+            let dir = dir.path().to_str().unwrap();
+            for data in present {
+                fs::create_dir_all(format!("{dir}{data}/member")).unwrap();
+            }
+            let mut shell = workspace::command("sh -c");
+            shell.arg(check.replace("/var/lib/etcd", dir));
+            shell.env("ETCD_DATA_DIR", format!("{dir}{wanted}"));
+            let ended = shell.env("DAEMON_ARGS", arguments).output().unwrap();
+            let advises = String::from_utf8_lossy(&ended.stderr).contains("set ETCD_DATA_DIR=");
+            let found = (ended.status.success(), advises);
+            assert_eq!(found, (starts, !starts), "{present:?} {wanted}");
+        }
+    }
+
+    #[test]
     fn pages_of_the_server_have_the_name_etcd() {
         let page = format!(".TH node-bin 1 node-bin-{VERSION}\n\\fBnode\\-bin\\fR man");
         let expected = format!(".TH etcd 1 node-bin-{VERSION}\n\\fBetcd\\fR man");

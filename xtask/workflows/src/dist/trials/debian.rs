@@ -86,6 +86,15 @@ const STEPS: &[(&str, &str)] = &[
         "cat /etc/default/etcd | head -n 1 | cut -c 1-30",
         "# Settings of the etcd server,",
     ),
+    // The data has a volume of its own.
+    (
+        "systemctl stop etcd && mount -t tmpfs data /var/lib/etcd && touch /var/lib/etcd/file",
+        "",
+    ),
+    (
+        "dpkg --purge etcd-server >/dev/null 2>&1 && ls /var/lib/etcd && echo purged",
+        "purged",
+    ),
 ];
 
 /// Tries a package.
