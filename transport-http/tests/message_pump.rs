@@ -13,11 +13,11 @@ mod example;
 const END: &str = "MESSAGE_PUMP_END";
 
 #[tokio::test]
+#[ignore = "the test below runs it in two processes"]
 async fn one_end() {
-    if let Ok(arguments) = env::var(END) {
-        let arguments: Vec<String> = arguments.split(' ').map(str::to_owned).collect();
-        println!("{}", example::pump(&arguments).await.unwrap());
-    }
+    let arguments = env::var(END).unwrap();
+    let arguments: Vec<String> = arguments.split(' ').map(str::to_owned).collect();
+    println!("{}", example::pump(&arguments).await.unwrap());
 }
 
 #[test]
@@ -31,7 +31,7 @@ fn two_processes_exchange_a_thousand_messages_each_way() {
     ];
     let processes = ends.map(|arguments| {
         Command::new(env::current_exe().unwrap())
-            .args(["--exact", "one_end", "--nocapture"])
+            .args(["--exact", "one_end", "--ignored", "--nocapture"])
             .env(END, arguments)
             .stdout(Stdio::piped())
             .spawn()

@@ -5,6 +5,7 @@
 //! the examples in the documentation, and the simulated crashes. A filter leaves out the examples, too.
 
 use std::{
+    collections::BTreeMap,
     fs::File,
     path::{Path, PathBuf},
     process::{Command, Stdio},
@@ -100,16 +101,25 @@ pub fn test(mut args: Arguments) -> Outcome {
     if !failed.is_empty() {
         return Err(format!("failed: {}", failed.join(", ")));
     }
-    let passed: usize = results.iter().flatten().sum();
-    if let (0, Some(filter)) = (passed, filter) {
+    let counts = || results.iter().flatten();
+    let passed: usize = counts().map(|counts| counts.passed).sum();
+    let skipped: usize = counts().map(|counts| counts.skipped).sum();
+    if let (0, Some(filter)) = (passed + skipped, filter) {
         return Err(format!("no test has `{filter}` in its name"));
     }
-    println!("{passed} tests passed in {} s", begun.elapsed().as_secs());
+    let seconds = begun.elapsed().as_secs();
+    println!("{passed} tests passed in {seconds} s, {skipped} were skipped");
     Ok(())
 }
 
-/// Runs the programs. Returns for each the number of passed tests, or its name if it failed.
-fn run_all(programs: Vec<Program>) -> Vec<Result<usize, String>> {
+/// The tests of a program that has not failed.
+struct Counts {
+    passed: usize,
+    skipped: usize,
+}
+
+/// Runs the programs. Returns for each its counts, or its name if it failed.
+fn run_all(programs: Vec<Program>) -> Vec<Result<Counts, String>> {
     let queue = Mutex::new(programs.into_iter());
     // No thread panics while it holds the lock.
     let next = || queue.lock().ok()?.next();
@@ -154,22 +164,28 @@ impl Program {
         })
     }
 
-    /// Runs it and prints the result. Returns the number of passed tests, or the name if it failed.
-    fn run(mut self) -> Result<usize, String> {
+    /// Runs it and prints the result. Returns its counts, or the name if it failed.
+    fn run(mut self) -> Result<Counts, String> {
         let begun = Instant::now();
         let status = self.status();
         let seconds = begun.elapsed().as_secs_f64();
         let output = workspace::read(&self.log).unwrap_or_default();
         match status {
             Ok(()) => {
-                let (passed, ignored) = (count(&output, "passed"), count(&output, "ignored"));
-                if passed + ignored > 0 {
+                let (reasons, ignored) = (skips(&output), count(&output, "ignored"));
+                let skipped = reasons.len();
+                // libtest counts them as passed.
+                let passed = count(&output, "passed").saturating_sub(skipped);
+                if passed + skipped + ignored > 0 {
                     println!(
-                        "{seconds:6.1} s  {}: {passed} passed, {ignored} ignored",
+                        "{seconds:6.1} s  {}: {passed} passed, {skipped} skipped, {ignored} ignored",
                         self.name
                     );
                 }
-                Ok(passed)
+                for (test, reason) in reasons {
+                    println!("          skipped: {test}: {reason}");
+                }
+                Ok(Counts { passed, skipped })
             }
             Err(problem) => {
                 println!(
@@ -198,6 +214,14 @@ impl Program {
     }
 }
 
+/// The tests that could not run on this machine, each with its reason.
+fn skips(output: &str) -> BTreeMap<&str, &str> {
+    let lines = output.lines();
+    lines
+        .filter_map(|line| line.strip_prefix("skipped: ")?.split_once(": "))
+        .collect()
+}
+
 /// The sum of the numbers before `what` in the results of libtest.
 fn count(output: &str, what: &str) -> usize {
     let results = output
@@ -221,6 +245,12 @@ mod tests {
             (count(&results, "passed"), count(&results, "ignored")),
             (24, 6)
         );
+    }
+
+    #[test]
+    fn a_test_that_lacks_two_programs_is_skipped_once() {
+        let output = "test a::b ... \nskipped: a::b: no go\n\nskipped: a::b: no curl\nok\n";
+        assert_eq!(skips(output), [("a::b", "no curl")].into());
     }
 
     #[test]

@@ -29,6 +29,8 @@ mod real_clients;
 #[allow(dead_code, reason = "each test uses its part")]
 #[path = "../common/scrape.rs"]
 mod scrape;
+#[path = "../../../transport-http/tests/common/skip.rs"]
+mod skip;
 mod tls;
 mod traces;
 mod unix_sockets;

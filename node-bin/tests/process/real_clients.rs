@@ -1,30 +1,24 @@
 //! Real clients for the tests: curl and etcdctl.
 //!
-//! Without the client a test reports that it is skipped and passes, except in CI.
+//! Without the client a test is skipped; in CI it fails.
 
 use std::{
-    env, fs,
+    fs,
     path::{Path, PathBuf},
     process::{Command, Output},
     sync::OnceLock,
 };
 
+use crate::skip::skip;
+
 /// The release of etcdctl, built from the same module as in `cargo xtask interop`.
 const RELEASE: &str = "3.6.16";
 
-/// Reports a skipped test; panics in CI.
-pub fn skip(reason: &str) {
-    let in_ci = env::var_os("CI").is_some_and(|value| !value.is_empty() && value != "false");
-    assert!(!in_ci, "{reason}");
-    eprintln!("skipped: {reason}");
-}
-
-fn is_installed(program: &str) -> bool {
-    let found = Command::new(program).arg("--help").output().is_ok();
-    if !found {
-        skip(&format!("{program} is not installed"));
-    }
+fn installed(program: &str) -> Result<(), String> {
+    let found = Command::new(program).arg("--help").output();
     found
+        .map(drop)
+        .map_err(|_| format!("{program} is not installed"))
 }
 
 /// A response to curl.
@@ -41,7 +35,10 @@ pub struct Curl(());
 
 impl Curl {
     pub fn find() -> Option<Curl> {
-        is_installed("curl").then_some(Curl(()))
+        installed("curl")
+            .map(Curl)
+            .inspect_err(|why| skip(why))
+            .ok()
     }
 
     /// The response, or curl's error if the connection failed.
@@ -73,8 +70,9 @@ pub struct Etcdctl(PathBuf);
 
 impl Etcdctl {
     pub fn find() -> Option<Etcdctl> {
-        static FOUND: OnceLock<Option<PathBuf>> = OnceLock::new();
-        FOUND.get_or_init(build).clone().map(Etcdctl)
+        static FOUND: OnceLock<Result<PathBuf, String>> = OnceLock::new();
+        let found = FOUND.get_or_init(build).clone();
+        found.map(Etcdctl).inspect_err(|why| skip(why)).ok()
     }
 
     /// Runs a command. Returns its output, or its error.
@@ -89,18 +87,17 @@ impl Etcdctl {
     }
 }
 
-fn build() -> Option<PathBuf> {
+fn build() -> Result<PathBuf, String> {
     let target = Path::new(env!("CARGO_BIN_EXE_node-bin"))
         .ancestors()
-        .nth(2)?;
+        .nth(2)
+        .unwrap();
     let dir = target.join("go-etcd").join(RELEASE);
     let program = dir.join("etcdctl");
     if program.exists() {
-        return Some(program);
+        return Ok(program);
     }
-    if !is_installed("go") {
-        return None;
-    }
+    installed("go")?;
     fs::create_dir_all(&dir).unwrap();
     // Other processes may build it as well, so it is renamed when it is complete.
     let unfinished = dir.join(format!("etcdctl.{}", std::process::id()));
@@ -114,9 +111,8 @@ fn build() -> Option<PathBuf> {
         .unwrap();
     if !built.status.success() {
         let reason = String::from_utf8_lossy(&built.stderr);
-        skip(&format!("etcdctl {RELEASE} cannot be built: {reason}"));
-        return None;
+        return Err(format!("etcdctl {RELEASE} cannot be built: {reason}"));
     }
     fs::rename(&unfinished, &program).unwrap();
-    Some(program)
+    Ok(program)
 }

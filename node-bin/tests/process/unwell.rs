@@ -20,7 +20,7 @@ use tonic::{Code, Status};
 use crate::{
     cluster::Cluster,
     member::{MemberProcess, Ports, SERVING, command, eventually, get},
-    real_clients::skip,
+    skip::skip,
 };
 
 const NO_SPACE: &str = "etcdserver: no space left on the disk of this member";

@@ -6,6 +6,7 @@ pub mod authority;
 pub mod memory;
 pub mod raw;
 pub mod recorder;
+pub mod skip;
 
 use std::{
     future::Future,

@@ -7,7 +7,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use crate::common::{Member, message, raw::open_stream, soon};
+use crate::common::{Member, message, raw::open_stream, skip::skip, soon};
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     net::{
@@ -159,32 +159,32 @@ fn runs(program: &str, arguments: &[&str]) -> bool {
 
 #[test]
 fn a_stream_whose_bytes_nobody_acknowledges_ends_by_tcp_user_timeout() {
-    const NAME: &str = "a_stream_whose_bytes_nobody_acknowledges_ends_by_tcp_user_timeout";
+    const NAME: &str =
+        "liveness::a_stream_whose_bytes_nobody_acknowledges_ends_by_tcp_user_timeout";
     if std::env::var_os(INSIDE).is_some() {
         return inside_a_network_of_its_own();
     }
-    if !cfg!(target_os = "linux") || !runs("unshare", &["--net", "true"]) {
-        eprintln!("skipped: no network namespace can be made here (needs Linux, unshare and root)");
-        return;
+    let alone = ["--net", "--map-root-user"];
+    if !runs("unshare", &[alone[0], alone[1], "true"]) {
+        return skip("`unshare` cannot make a network namespace here");
     }
     if !runs("ip", &["-V"]) {
-        assert!(
-            std::env::var_os("CI").is_none(),
-            "install iproute2 for this test"
-        );
-        eprintln!("skipped: this test needs the program ip (iproute2)");
-        return;
+        return skip("the program ip (iproute2) is not installed");
     }
     let test = std::env::current_exe().unwrap();
     let inside = Command::new("unshare")
-        .arg("--net")
+        .args(alone)
         .arg(test)
         .args(["--exact", NAME, "--nocapture"])
         .env(INSIDE, "1")
         .output()
         .unwrap();
     let text = String::from_utf8_lossy(&inside.stdout) + String::from_utf8_lossy(&inside.stderr);
-    assert!(inside.status.success(), "{text}");
+    // The harness also succeeds if no test has this name.
+    assert!(
+        inside.status.success() && text.contains(" 1 passed"),
+        "{text}"
+    );
 }
 
 /// Switches off the loopback device, so that packets are lost silently. The stream writes so little that the socket's
