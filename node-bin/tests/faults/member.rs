@@ -147,8 +147,13 @@ impl SimulatedMember {
         let mut store =
             Store::open_on(store, Arc::new(backend)).map_err(text("opening the store"))?;
         store
-            .begin_replay(storage.snapshot())
-            .map_err(text("preparing the replay"))?;
+            .correct_membership(storage.snapshot(), storage.entries())
+            .map_err(text("correcting the members"))?;
+        if let Some(term) = storage.term(store.applied().0) {
+            store
+                .correct_term(term)
+                .map_err(text("correcting the term"))?;
+        }
         let (reader, durable, opened_at) = (store.reader(), store.durable(), store.applied().0);
 
         let node = Arc::new(OnceLock::new());
@@ -347,6 +352,10 @@ impl StateMachine for Watched {
     fn set_conf_state(&mut self, index: u64, term: u64, conf_state: ConfState) {
         self.ledger.conf_state(index, &conf_state);
         self.state_machine.set_conf_state(index, term, conf_state);
+    }
+
+    fn applies_quickly(&self, entry: &Entry) -> bool {
+        self.state_machine.applies_quickly(entry)
     }
 
     fn publish(&mut self) {
