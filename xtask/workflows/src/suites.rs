@@ -11,6 +11,7 @@ mod replay;
 mod robustness;
 
 use std::{
+    fs,
     path::Path,
     sync::Mutex,
     thread,
@@ -39,6 +40,8 @@ const DEADLINE: Duration = Duration::from_secs(600);
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Verdict {
     Passed,
+    /// It failed beside other tests, and passed alone.
+    PassedAtSecondTry,
     Failed,
     /// The test ended itself, because this machine or this build of Go's programs lacks something.
     Skipped,
@@ -93,7 +96,8 @@ pub fn suites(mut args: Arguments) -> Outcome {
     tests.link("etcdutl", &etcdutl)?;
     tests.link("etcd-last-release", &GoEtcd::obtain(before)?.etcd)?;
 
-    let mut table = vec!["          passed  failed  skipped  not applicable".to_string()];
+    let mut table =
+        vec!["          passed  at second try  failed  skipped  not applicable".to_string()];
     let mut failures = 0;
     for suite in SUITES {
         if only.as_ref().is_some_and(|only| only != suite) {
@@ -103,8 +107,9 @@ pub fn suites(mut args: Arguments) -> Outcome {
         let count = |verdict| verdicts.iter().filter(|other| **other == verdict).count();
         let (passed, failed) = (count(Verdict::Passed), count(Verdict::Failed));
         let (skipped, others) = (count(Verdict::Skipped), count(Verdict::NotApplicable));
+        let late = count(Verdict::PassedAtSecondTry);
         table.push(format!(
-            "{suite:<8}{passed:>8}{failed:>8}{skipped:>9}{others:>16}"
+            "{suite:<8}{passed:>8}{late:>15}{failed:>8}{skipped:>9}{others:>16}"
         ));
         failures += failed;
     }
@@ -151,10 +156,26 @@ fn run(tests: &Release, page: &str, suite: &str, filter: &str) -> Outcome<Vec<Ve
     })?;
     // Some tests wait only for seconds, which may be too short while others run.
     let alone = |(at, verdict): (usize, Verdict)| match verdict {
-        Verdict::Failed => run_and_print((at, names[at])).1,
+        Verdict::Failed => second_try(tests, names[at], || run_and_print((at, names[at])).1),
         _ => verdict,
     };
     Ok(verdicts.concat().into_iter().map(alone).collect())
+}
+
+/// Runs a failed test again, and keeps the output of its first try.
+fn second_try(tests: &Release, name: &str, run: impl FnOnce() -> Verdict) -> Verdict {
+    let log = tests.dir.join(format!("{name}.log"));
+    let first = log.with_extension("first.log");
+    // There is none if the test could not start.
+    let _ = fs::rename(log, &first);
+    if run() != Verdict::Passed {
+        return Verdict::Failed;
+    }
+    println!(
+        "{name} passed only at the second try; the first is in {}",
+        first.display()
+    );
+    Verdict::PassedAtSecondTry
 }
 
 /// Runs a test. The second value is what a failed test says.
@@ -180,6 +201,20 @@ fn not_applicable(page: &str, name: &str) -> Option<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_second_try_does_not_hide_the_first() {
+        let dir = tempfile::tempdir().unwrap();
+        let tests = Release {
+            version: "",
+            dir: dir.path().into(),
+        };
+        fs::write(tests.dir.join("TestA.log"), "why").unwrap();
+        let again = |verdict| second_try(&tests, "TestA", || verdict);
+        assert_eq!(again(Verdict::Passed), Verdict::PassedAtSecondTry);
+        assert_eq!(again(Verdict::Skipped), Verdict::Failed);
+        assert_eq!(fs::read(tests.dir.join("TestA.first.log")).unwrap(), b"why");
+    }
 
     #[test]
     fn a_test_is_left_out_only_if_the_page_names_it() {

@@ -24,15 +24,16 @@ const ALONE: &str = "unshare --net --pid --fork --kill-child --map-root-user";
 /// Switches the loopback device of that network on, and becomes the program.
 const START: &str = "ip link set lo up && exec \"$@\"";
 
-/// Variables for the tests and the servers that they start.
-const SETTINGS: [(&str, &str); 3] = [
-    // Adds the output of all programs to that of the test.
-    ("EXPECT_DEBUG", "true"),
-    // Some tests log in fifty times within 15 s, which is too much for a debug build.
-    ("ETCD_BCRYPT_COST", "4"),
-    // Some tests read the database of a killed member, and Go's server writes it as often by default.
-    ("ETCD_BACKEND_BATCH_INTERVAL", "100ms"),
-];
+/// Adds the output of all programs to that of the test.
+const VERBOSE: (&str, &str) = ("EXPECT_DEBUG", "true");
+
+/// The settings of the servers that are not their defaults. The compatibility page has the reason for each.
+fn settings(version: &str) -> [(&str, &str); 2] {
+    [
+        ("ETCD_BCRYPT_COST", "4"),
+        ("ETCD_ANNOUNCED_SERVER_VERSION", version),
+    ]
+}
 
 /// A release of the tests.
 pub struct Release {
@@ -103,9 +104,8 @@ impl Release {
         alone.arg("-bin-dir").arg(self.dir.join("bin"));
         alone
             .env("TMPDIR", data.path())
-            .envs(SETTINGS)
-            // Some tests ask the server for exactly their release.
-            .env("ETCD_ANNOUNCED_SERVER_VERSION", self.version)
+            .envs([VERBOSE])
+            .envs(settings(self.version))
             .env("RESULTS_DIR", self.dir.join(FAILED))
             .current_dir(&dir)
             .stdout(stdout)
@@ -142,6 +142,15 @@ pub fn reason(output: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_page_names_each_setting() {
+        let page = workspace::root().join("node-bin/docs/compatibility.md");
+        let page = workspace::read(&page).unwrap();
+        for (name, value) in settings("RELEASE") {
+            assert!(page.contains(&format!("| `{name}={value}` |")), "{name}");
+        }
+    }
 
     #[test]
     fn the_reason_of_a_failure_is_one_line() {
