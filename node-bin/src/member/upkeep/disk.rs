@@ -86,11 +86,7 @@ pub(super) async fn watch(member: Arc<RunningMember>) {
             && reclaimed.is_none_or(|at| at.elapsed() >= IDLE_INTERVAL)
         {
             reclaimed = Some(Instant::now());
-            if is_full {
-                // The log needs no segment that a snapshot covers.
-                member.node.force_snapshot(applied);
-            }
-            // GIVE_BACK
+            member.node.give_back_space();
         }
         sleep(BUSY_INTERVAL).await;
     }
