@@ -20,6 +20,7 @@ mod metrics;
 mod open;
 mod prepare;
 mod remains;
+mod repair;
 mod replay;
 mod segment;
 mod writer;

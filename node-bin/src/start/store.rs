@@ -9,7 +9,7 @@ use kvstore::{
     OpenError, Reader, SharedRecorder, Store, StoreConfig, Stored, convert_store, quota::Quota,
     version::detect_downgrade,
 };
-use raft_node::{DurableLog, DurableLogOptions, disk::RealDisk};
+use raft_node::{DurableLog, DurableLogOptions};
 use tokio::sync::watch;
 use transport_core::raftpb::{Snapshot, SnapshotMetadata};
 use transport_http::SnapDir;
@@ -39,7 +39,7 @@ pub(super) fn open(
     log_quota(config.quota_backend_bytes);
     // The last check: it reads the whole file before it writes.
     let mut store = Store::open(settings)?;
-    history::note_start(config, &RealDisk, &stored).map_err(|source| OpenError::Io {
+    history::note_start(config, &stored).map_err(|source| OpenError::Io {
         doing: format!("writing to {}", config.snap_dir().display()),
         source,
     })?;

@@ -1,11 +1,9 @@
-//! Creates a log, or opens, replays and repairs one.
+//! Creates a log, or opens and replays one.
 //!
 //! Invariant: [`Wal::create`] leaves a complete log or none. [`Wal::open`] validates everything before it writes, and
-//! returns only durable data. etcd: server/storage/wal/wal.go, `Create`, `Open`, `ReadAll`; repair.go.
+//! returns only durable data. etcd: server/storage/wal/wal.go, `Create`, `Open`, `ReadAll`.
 
 use std::{
-    io::ErrorKind,
-    ops::Range,
     path::{Path, PathBuf},
     sync::Arc,
 };
@@ -13,14 +11,14 @@ use std::{
 use transport_core::raftpb::HardState;
 
 use super::{
-    Metadata, Repair, Replay, Wal, WalError, WalOptions, WalSnapshot, frame,
+    Metadata, Replay, Wal, WalError, WalOptions, WalSnapshot, frame,
     prepare::Spare,
-    remains,
+    repair::{Unrepaired, remove_temporaries, sync_names},
     replay::{self, LogView},
     segment::{self, Segment, SegmentName},
     writer::Position,
 };
-use crate::disk::{Access, Disk, DiskError, During, parent};
+use crate::disk::{Access, Disk, During};
 
 impl Wal {
     /// Creates a durable log in `dir`, which must be empty or missing. It may be a mount point or a link to a directory.
@@ -139,59 +137,4 @@ fn with_suffix(path: &Path, suffix: &str) -> PathBuf {
 /// Whether a directory with this name in it still counts as empty. File systems create `lost+found` and hidden files.
 fn is_ignored(name: &str) -> bool {
     name.ends_with(".tmp") || name == "lost+found" || name.starts_with('.')
-}
-
-/// The end of the last segment as an earlier process has left it.
-#[derive(Debug)]
-pub(super) struct Unrepaired {
-    /// The valid records from the last sync mark on.
-    unsure: Range<u64>,
-    /// The data behind them.
-    remains: Range<u64>,
-    torn: Option<Repair>,
-}
-
-impl Unrepaired {
-    /// Prepares the log for appending and makes all of it durable. The earlier process may have ended before a sync, or
-    /// left temporary files.
-    pub fn repair(self, disk: &dyn Disk, dir: &Path, last: &Segment) -> Result<(), DiskError> {
-        let Segment { path, file, .. } = last;
-        if let Some(Repair { offset, reason, .. }) = self.torn {
-            tracing::warn!(path = %path.display(), offset, reason, "repairing a torn WAL");
-        }
-        remove_temporaries(disk, dir)?;
-        if !self.remains.is_empty() {
-            remains::set_aside(disk, last, self.remains)?;
-        }
-        // If an fdatasync has failed, these records may be clean in the page cache but missing on disk. Only a new
-        // write makes the next sync store them.
-        last.each_block(self.unsure, |block, at| {
-            file.write_at(block, at).during("write", path)
-        })?;
-        file.sync_data().during("sync", path)?;
-        sync_names(disk, dir)
-    }
-}
-
-/// Makes the names in `dir` durable, and its own name.
-fn sync_names(disk: &dyn Disk, dir: &Path) -> Result<(), DiskError> {
-    use ErrorKind::{PermissionDenied, ReadOnlyFilesystem};
-    disk.sync_dir(dir).during("sync", dir)?;
-    let above = parent(dir);
-    match disk.sync_dir(&above) {
-        // The directory above a mount point may be closed to this user. Then no member has created `dir` in it.
-        Err(error) if matches!(error.kind(), PermissionDenied | ReadOnlyFilesystem) => Ok(()),
-        synced => synced.during("sync", above),
-    }
-}
-
-/// Removes temporary files of an earlier process: our next segment, or `0.tmp` and `1.tmp` of Go etcd.
-fn remove_temporaries(disk: &dyn Disk, dir: &Path) -> Result<(), DiskError> {
-    for name in disk.list(dir).during("list", dir)? {
-        if name.ends_with(".tmp") {
-            let path = dir.join(&name);
-            disk.remove(&path).during("remove", path)?;
-        }
-    }
-    Ok(())
 }

@@ -19,8 +19,8 @@ use transport_core::raftpb::{Entry, HardState};
 use super::{
     Prepare, WARNING_INTERVAL, WalError, WalOptions, WalSnapshot,
     frame::{self, ENTRY_OVERHEAD_BYTES, FRAME_OVERHEAD_BYTES},
-    open::Unrepaired,
     prepare::Preparer,
+    repair::Unrepaired,
     replay,
     segment::Segment,
     zeros::ZeroStep,

@@ -5,7 +5,10 @@
 use std::{io, path::PathBuf};
 
 use kvstore::{OpenError, Stored};
-use raft_node::{DurableLog, DurableLogError, disk::Disk};
+use raft_node::{
+    DurableLog, DurableLogError,
+    disk::{Disk, RealDisk},
+};
 use transport_core::{
     MemberId,
     raftpb::{EntryType, Snapshot, decode_conf_change},
@@ -39,7 +42,7 @@ fn difference(config: &Config, log: &DurableLog, stored: &Stored) -> Option<Stri
     let (index, term) = stored.applied();
     let (first, last) = (log.snapshot().map_or(0, Snapshot::index), log.last_index());
     // A file that cannot be examined is reported when it is opened.
-    let exists = |path: &PathBuf| path.try_exists().unwrap_or(true);
+    let exists = |path: &PathBuf| RealDisk.exists(path).unwrap_or(true);
     if index < first {
         let received = config.snap_dir().join(SnapDir::file_name(first));
         // The first words are etcd's.
@@ -104,13 +107,13 @@ fn started_path(config: &Config) -> PathBuf {
 }
 
 /// Records that a restored database has passed [`check`]. The record is removed once the database has moved on.
-pub fn note_start(config: &Config, disk: &dyn Disk, stored: &Stored) -> io::Result<()> {
+pub fn note_start(config: &Config, stored: &Stored) -> io::Result<()> {
     let path = started_path(config);
     if stored.is_restored() {
-        disk.create(&path)?.sync_data()?;
-        disk.sync_dir(&config.snap_dir())?;
-    } else if disk.exists(&path)? {
-        disk.remove(&path)?;
+        RealDisk.create(&path)?.sync_data()?;
+        RealDisk.sync_dir(&config.snap_dir())?;
+    } else if RealDisk.exists(&path)? {
+        RealDisk.remove(&path)?;
     }
     Ok(())
 }
