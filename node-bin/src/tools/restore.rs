@@ -155,7 +155,8 @@ impl Target {
             return Err(RestoreError::DataDir(data_dir));
         }
         match wal_dir {
-            Some(dir) if fs::symlink_metadata(&dir).is_ok() => Err(RestoreError::WalDir(dir)),
+            // An empty one may be the mount point of the log's own disk.
+            Some(dir) if !is_vacant(&dir) => Err(RestoreError::WalDir(dir)),
             wal_dir => Ok(Target { data_dir, wal_dir }),
         }
     }
@@ -176,9 +177,11 @@ impl Target {
 
     /// Deletes the files of a failed restore.
     fn remove(&self) {
-        for made in self.wal_dir.iter().chain([&self.unfinished()]) {
-            // The directory may not exist yet.
-            let _ = fs::remove_dir_all(made);
+        // The directories may not exist yet. That of the log stays: it may be a mount point or a link.
+        let _ = fs::remove_dir_all(self.unfinished());
+        let of_log = self.wal_dir.iter().flat_map(fs::read_dir).flatten();
+        for file in of_log.flatten() {
+            let _ = fs::remove_file(file.path());
         }
     }
 }

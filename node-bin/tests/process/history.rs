@@ -146,6 +146,8 @@ fn a_log_that_ends_before_the_database_is_not_repaired() {
 #[test]
 fn an_old_log_is_not_applied_to_a_restored_database() {
     let split = Split::used(&[]);
+    // As the mount point of a new disk.
+    fs::create_dir_all(split.path("new/lost+found")).unwrap();
     split.restore("new");
     split.is_refused("the database was restored from a backup");
 

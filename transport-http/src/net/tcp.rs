@@ -50,7 +50,8 @@ impl Connector for TcpConnector {
             // The resolver returns at least one address or an error.
             let none = || Err(io::ErrorKind::NotFound.into());
             let stream = race(attempts.collect()).await.unwrap_or_else(none)?;
-            tune(&stream, user_timeout)?;
+            // Some systems lack an option. The connection works without it.
+            let _ = tune(&stream, user_timeout);
             Ok(Box::new(stream) as BoxIo)
         })
     }
