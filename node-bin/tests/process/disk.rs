@@ -18,7 +18,10 @@ use transport_core::{
     raftpb::{ConfState, Snapshot, SnapshotMetadata},
 };
 
-use crate::member::{MemberProcess, Ports, SERVING, arguments, command, eventually, get, refusal};
+use crate::{
+    member::{MemberProcess, Ports, SERVING, arguments, command, eventually, get, refusal},
+    skip::skip,
+};
 
 /// Every file below a directory, with its content.
 pub fn contents(dir: &Path) -> Vec<(PathBuf, Vec<u8>)> {
@@ -166,9 +169,7 @@ fn a_member_works_where_system_calls_are_interrupted_or_unsupported() {
         .args(["-o/dev/null", "true"])
         .status();
     if !probe.is_ok_and(|status| status.success()) {
-        // Not with `eprintln`, whose output the harness hides.
-        let text = b"skipped: interrupted system calls need strace\n";
-        return std::io::Write::write_all(&mut std::io::stderr(), text).unwrap();
+        return skip("strace cannot run here");
     }
     let calls = "fallocate,flock,fsync,fdatasync,ftruncate,?rename,?renameat,?unlink,?mkdir";
     for fault in [
