@@ -256,7 +256,7 @@ fn open_log(disk: &WatchedDisk, settings: &SeedSettings) -> Result<DurableLog, S
         ..DurableLogOptions::new(Arc::new(disk.clone()), WAL_DIR, SNAP_DIR)
     };
     let mut storage = if DurableLog::exists(&options).map_err(text("looking for the log"))? {
-        DurableLog::open(&options).map_err(text("opening the log"))?
+        DurableLog::open_from_record(&options).map_err(text("opening the log"))?
     } else {
         let metadata = Metadata {
             node_id: ID,
