@@ -116,6 +116,9 @@ fn run_table(all: Vec<Row>, server: &Path, go: &GoEtcd) -> Outcome {
         rows.extend(workspace::or_skip(possible)?.map(|()| row));
     }
     let count = rows.len();
+    if count == 0 {
+        return Ok(());
+    }
     println!(
         "== {count} faults at Go {} and at ours, {AT_ONCE} at a time; each takes about a minute",
         go.version
@@ -175,6 +178,13 @@ fn run_row(row: Row, server: &Path, go: &Path) -> Outcome<Ending> {
             seen.map_err(|error| format!("the run with {name} broke off: {error}"))
         };
         let (theirs, own) = (at(go, "go")?, at(server, "ours")?);
+        if theirs.put >= FAULT_TIME.mul_f32(0.75) {
+            // Then ours could not be worse.
+            let took = theirs.put;
+            return Err(format!(
+                "a put at Go's took {took:?}: its majority did not work"
+            ));
+        }
         let title = format!("{row}, try {attempt}");
         println!("\n{}", verdict::table(&title, &own, &theirs));
         worse = verdict::worse(&own, &theirs);

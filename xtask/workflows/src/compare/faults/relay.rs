@@ -3,7 +3,7 @@
 //! A cut is silent: connections stay open, and their bytes wait until it is healed. It covers the connections to the
 //! member and those that the member opens. Not every request names its sender, so `/proc` tells who has dialed.
 
-use std::{fs, io, time::Duration};
+use std::{fs, io, net::Ipv4Addr};
 
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
@@ -11,15 +11,14 @@ use tokio::{
         TcpListener, TcpStream,
         tcp::{ReadHalf, WriteHalf},
     },
-    sync::watch,
-    task::JoinSet,
-    time::timeout,
+    sync::{OnceCell, watch},
+    task::{JoinSet, spawn_blocking},
 };
 
 use crate::{client::block_on, workspace::Outcome};
 
-/// Time after which a held connection is looked up again: `/proc/net/tcp` can skip a line while sockets change.
-const LOOKUP_PAUSE: Duration = Duration::from_millis(500);
+/// Tries to find a socket: `/proc/net/tcp` can skip a line while other sockets change.
+const LOOKUPS: usize = 3;
 
 /// The relays of a cluster. Dropping them closes their connections.
 #[derive(Default)]
@@ -37,16 +36,15 @@ pub struct Cut {
     pub processes: Vec<u32>,
 }
 
-/// One direction of a connection.
-#[derive(Clone)]
+/// A connection.
 struct Link {
     /// The ports of the dialer, of the relay and of the member.
     from: u16,
     through: u16,
     to: u16,
     cut: watch::Receiver<Option<Cut>>,
-    /// Whether this link is known to be outside of the cut.
-    is_spared: bool,
+    /// Whether the cut leaves it open.
+    is_spared: OnceCell<bool>,
 }
 
 impl Relays {
@@ -63,7 +61,7 @@ impl Relays {
                     through,
                     to,
                     cut: cut.clone(),
-                    is_spared: false,
+                    is_spared: OnceCell::new(),
                 };
                 connections.spawn(link.relay(dialer));
                 while connections.try_join_next().is_some() {}
@@ -83,17 +81,17 @@ impl Relays {
 }
 
 impl Link {
-    async fn relay(mut self, mut dialer: TcpStream) -> io::Result<()> {
+    async fn relay(self, mut dialer: TcpStream) -> io::Result<()> {
         self.wait_until_open().await;
         let mut member = TcpStream::connect(("127.0.0.1", self.to)).await?;
         dialer.set_nodelay(true)?;
         member.set_nodelay(true)?;
         let ((requests, to_dialer), (responses, to_member)) = (dialer.split(), member.split());
-        let forth = self.clone().copy(requests, to_member);
+        let forth = self.copy(requests, to_member);
         tokio::try_join!(forth, self.copy(responses, to_dialer)).map(drop)
     }
 
-    async fn copy(mut self, mut source: ReadHalf<'_>, mut sink: WriteHalf<'_>) -> io::Result<()> {
+    async fn copy(&self, mut source: ReadHalf<'_>, mut sink: WriteHalf<'_>) -> io::Result<()> {
         let mut bytes = vec![0; 16 << 10];
         loop {
             let read = source.read(&mut bytes).await;
@@ -106,42 +104,48 @@ impl Link {
         }
     }
 
-    async fn wait_until_open(&mut self) {
-        while !self.is_spared {
-            let Some(cut) = self.cut.borrow_and_update().clone() else {
-                return;
-            };
-            self.is_spared = cut.ports.contains(&self.to) && self.is_dialed_by(&cut.processes);
-            if !self.is_spared {
-                let _ = timeout(LOOKUP_PAUSE, self.cut.changed()).await;
-            }
-        }
-    }
-
-    fn is_dialed_by(&self, processes: &[u32]) -> bool {
-        let sockets = fs::read_to_string("/proc/net/tcp").unwrap_or_default();
-        let Some(inode) = inode_of(&sockets, self.from, self.through) else {
-            return false;
+    async fn wait_until_open(&self) {
+        let Some(cut) = self.cut.borrow().clone() else {
+            return;
         };
-        let socket = format!("socket:[{inode}]");
-        let folders = processes.iter().map(|id| format!("/proc/{id}/fd"));
-        let mut files = folders.flat_map(fs::read_dir).flatten().flatten();
-        files.any(|file| fs::read_link(file.path()).is_ok_and(|open| open.as_os_str() == &*socket))
+        let (from, through, to) = (self.from, self.through, self.to);
+        let look_up = move || cut.ports.contains(&to) && has_dialed(&cut.processes, from, through);
+        // The lookup reads all sockets. Repeated, or on the runtime, it would delay the other members and the clients.
+        let is_spared = self
+            .is_spared
+            .get_or_init(|| async move { spawn_blocking(look_up).await.unwrap_or(false) });
+        if !*is_spared.await {
+            // An error means that the relays are dropped.
+            let _ = self.cut.clone().wait_for(Option::is_none).await;
+        }
     }
 }
 
-/// The inode of the socket between two ports, from the text of `/proc/net/tcp`.
-fn inode_of(sockets: &str, local: u16, remote: u16) -> Option<&str> {
-    let (local, remote) = (format!(":{local:04X}"), format!(":{remote:04X}"));
-    sockets.lines().find_map(|line| {
-        let mut fields = line.split_whitespace().skip(1);
-        let is_wanted = fields.next()?.ends_with(&local) && fields.next()?.ends_with(&remote);
-        fields.nth(6).filter(|_| is_wanted)
-    })
+/// Whether one of these processes has the socket between two ports.
+fn has_dialed(processes: &[u32], local: u16, remote: u16) -> bool {
+    let Some(inode) = (0..LOOKUPS).find_map(|_| inode_of(local, remote)) else {
+        return false;
+    };
+    let socket = format!("socket:[{inode}]");
+    let folders = processes.iter().map(|id| format!("/proc/{id}/fd"));
+    let mut files = folders.flat_map(fs::read_dir).flatten().flatten();
+    files.any(|file| fs::read_link(file.path()).is_ok_and(|open| open.as_os_str() == &*socket))
+}
+
+fn inode_of(local: u16, remote: u16) -> Option<String> {
+    let host = u32::from_ne_bytes(Ipv4Addr::LOCALHOST.octets());
+    let addresses = format!("{host:08X}:{local:04X} {host:08X}:{remote:04X}");
+    let sockets = fs::read_to_string("/proc/net/tcp").ok()?;
+    let (_, fields) = sockets.split_once(&addresses)?;
+    fields.split_whitespace().nth(6).map(String::from)
 }
 
 #[cfg(all(test, target_os = "linux"))]
 mod tests {
+    use std::time::Duration;
+
+    use tokio::time::timeout;
+
     use super::*;
     use crate::cluster::free_ports;
 
