@@ -336,6 +336,40 @@ fn members_and_configuration_are_corrected_from_the_log() {
     }
 }
 
+/// `etcdutl snapshot restore` leaves the configuration of the old cluster in the database.
+#[test]
+fn the_configuration_comes_from_the_log_even_if_its_snapshot_has_no_document() {
+    let log = entries();
+    for cut in 1..=log.len() {
+        let backend = Arc::new(MemoryBackend::default());
+        let mut store = Store::open_on(quick(), backend.clone()).unwrap();
+        run(&mut store, &log);
+        let right = store.reader().conf_state();
+        store.close().unwrap();
+        let mut stale = Batch::default();
+        stale.put(
+            Bucket::Meta,
+            "confState",
+            r#"{"voters":[77],"auto_leave":false}"#,
+        );
+        backend.commit(&stale).unwrap();
+
+        let mut store = Store::open_on(quick(), backend).unwrap();
+        assert_eq!(store.reader().conf_state().voters, [77]);
+        let mut snapshot = snapshot_after(&log[..cut]).unwrap();
+        snapshot.data.clear();
+        let logged: Vec<_> = (1..).zip(&log).map(|(at, entry)| entry.at(at)).collect();
+        let corrected = store.correct_membership(Some(&snapshot), &logged[cut..]);
+        corrected.unwrap();
+        let found = store.reader().conf_state();
+        assert_eq!(
+            (&found.voters, &found.learners),
+            (&right.voters, &right.learners),
+            "{cut}"
+        );
+    }
+}
+
 /// The snapshot of a store with these entries; `None` without entries.
 fn snapshot_after(entries: &[Entry]) -> Option<Snapshot> {
     let mut store = Store::open_on(quick(), Arc::new(MemoryBackend::default())).unwrap();

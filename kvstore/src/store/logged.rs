@@ -5,7 +5,7 @@
 //! learner there, and has its first URLs. A backup restored by 3.4 still has rows of the old cluster's members.
 
 use transport_core::raftpb::{
-    ConfChange, ConfState, Entry, EntryType, Snapshot, decode_conf_change,
+    ConfChange, ConfChangeType, ConfState, Entry, EntryType, Snapshot, decode_conf_change,
 };
 
 use crate::{
@@ -22,7 +22,7 @@ pub(crate) struct Logged {
 }
 
 impl Logged {
-    /// Applies `entries`, which follow `snapshot`. Returns `None` if the snapshot has no document, as those of 3.8.
+    /// Applies `entries`, which follow `snapshot`. Returns `None` if the snapshot has neither document nor configuration.
     ///
     /// `stored` is the membership in the database after the last entry. It shows which additions were accepted: that
     /// depended on `--max-learners`, which may have changed since.
@@ -37,7 +37,7 @@ impl Logged {
         };
         if let Some(snapshot) = snapshot {
             if snapshot.data.is_empty() {
-                return Ok(None);
+                return Ok(Logged::without_document(snapshot, entries, stored));
             }
             let metadata = snapshot.metadata.clone().unwrap_or_default();
             logged.conf_state = metadata.conf_state.unwrap_or_default();
@@ -67,6 +67,37 @@ impl Logged {
             }
         }
         Ok(Some(logged))
+    }
+
+    /// For a snapshot of 3.8, or one whose file is gone. The members are the stored ones, but the configuration still comes
+    /// from the log: after `etcdutl snapshot restore`, the database has that of the old cluster.
+    fn without_document(
+        snapshot: &Snapshot,
+        entries: &[Entry],
+        stored: &Membership,
+    ) -> Option<Logged> {
+        let mut conf_state = snapshot.metadata.as_ref()?.conf_state.clone()?;
+        let changes = entries
+            .iter()
+            .filter(|entry| entry.kind() == Some(EntryType::ConfChange))
+            .filter_map(|entry| decode_conf_change(entry.data.clone()).ok());
+        for change in changes {
+            let is_member = stored.member(change.node_id.into()).is_some();
+            let was_accepted = match change.kind() {
+                Some(ConfChangeType::RemoveNode) => !is_member,
+                Some(ConfChangeType::AddLearnerNode) => {
+                    is_member && !conf_state.voters.contains(&change.node_id)
+                }
+                _ => is_member,
+            };
+            if was_accepted {
+                conf_state = conf_state.after(&change);
+            }
+        }
+        Some(Logged {
+            membership: stored.clone(),
+            conf_state,
+        })
     }
 
     fn change(&mut self, change: &ConfChange, stored: &Membership) {
