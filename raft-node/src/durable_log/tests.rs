@@ -41,6 +41,16 @@ fn opening_a_log_in_use_changes_nothing() {
         let content = disk.content(Path::new(path)).expect("still there");
         assert_eq!(content, b"being written");
     }
+    // A reader may see the writer's next sync mark behind what it took for the end.
+    let segment = Path::new("member/wal/0000000000000000-0000000000000000.wal");
+    let whole = disk.content(segment).expect("a segment");
+    let mut growing = whole.clone();
+    growing[1024..1040].copy_from_slice(&whole[..16]);
+    disk.set_content(segment, &growing).expect("plant");
+    let second = DurableLog::open(&options(&disk)).expect_err("locked");
+    assert!(second.to_string().contains("is locked"), "{second}");
+    disk.set_content(segment, &whole).expect("plant");
+
     drop(first);
     let mut log = DurableLog::open(&options(&disk)).expect("open");
     assert_eq!(disk.list(Path::new("member/snap")).expect("list").len(), 2);

@@ -40,16 +40,32 @@ pub fn snapshots(disk: &dyn Disk, dir: &Path) -> Result<Vec<WalSnapshot>, WalErr
     let segments = segment::open(disk, dir, &names[first..], Access::Read)?;
     let mut found: Vec<WalSnapshot> = Vec::new();
     let mut commit = 0;
-    scan(dir, &segments, &mut |kind, data| {
+    let scanned = scan(dir, &segments, &mut |kind, data| {
         match kind {
             RecordType::Snapshot => found.push(decode_snapshot(data)?),
             RecordType::State => commit = decode_state(data)?.commit,
             _ => {}
         }
         Ok(())
-    })?;
+    });
+    scanned.map_err(|error| unless_in_use(disk, dir, error))?;
     found.retain(|snapshot| snapshot.index <= commit);
     Ok(found)
+}
+
+/// Turns damage into [`WalError::Locked`] if another process has the log open. A log that grows while it is read without
+/// its lock seems to have a hole.
+fn unless_in_use(disk: &dyn Disk, dir: &Path, error: WalError) -> WalError {
+    let lock = || {
+        let names = segment::list(disk, dir)?;
+        let last = &names[names.len().saturating_sub(1)..];
+        let last = segment::open(disk, dir, last, Access::ReadWrite)?;
+        last.iter().try_for_each(Segment::lock)
+    };
+    match matches!(error, WalError::Corrupt { .. }).then(lock) {
+        Some(Err(locked @ WalError::Locked { .. })) => locked,
+        _ => error,
+    }
 }
 
 /// Checks the log from `start` on without changing it; `None` is the beginning. Returns the last hard state.
@@ -72,7 +88,8 @@ pub(crate) fn read(
     let first = segment::select(&names, dir, start.index)?;
     let segments = segment::open(disk, dir, &names[first..], Access::Read)?;
     let mut log = LogView::new(start);
-    scan(dir, &segments, &mut |kind, data| log.record(kind, data))?;
+    let scanned = scan(dir, &segments, &mut |kind, data| log.record(kind, data));
+    scanned.map_err(|error| unless_in_use(disk, dir, error))?;
     log.check()?;
     Ok(log)
 }
