@@ -79,8 +79,16 @@ impl<'a> Elements<'a> {
         Some(bytes.iter().fold(sign, append))
     }
 
-    /// Reads an object identifier, and returns its bytes.
+    /// Reads an object identifier whose numbers have at most 31 bits, and returns its bytes.
     pub(super) fn identifier(&mut self) -> Option<&'a [u8]> {
+        let bytes = self.long_identifier()?;
+        let fits = |arc: &[u8]| arc.len() < 5 || (arc.len() == 5 && arc[0] <= 0x87);
+        let mut arcs = bytes.split_inclusive(|byte| *byte < 0x80);
+        arcs.all(fits).then_some(bytes)
+    }
+
+    /// Reads an object identifier with numbers of any size. Go accepts those only for policies.
+    pub(super) fn long_identifier(&mut self) -> Option<&'a [u8]> {
         let bytes = self.read(OBJECT_IDENTIFIER)?.0;
         let mut arcs = bytes.split_inclusive(|byte| *byte < 0x80);
         (*bytes.last()? < 0x80 && arcs.all(|arc| arc[0] != 0x80)).then_some(bytes)
@@ -92,5 +100,19 @@ impl<'a> Elements<'a> {
             read(&mut self)?;
         }
         Some(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_long_identifier_has_numbers_beyond_31_bits() {
+        let largest = Elements(&[6, 6, 0x69, 0x87, 0xff, 0xff, 0xff, 0x7f]);
+        let beyond = Elements(&[6, 6, 0x69, 0x88, 0x80, 0x80, 0x80, 0]);
+        assert!({ largest }.identifier().is_some());
+        assert!({ beyond }.identifier().is_none());
+        assert!({ beyond }.long_identifier().is_some());
     }
 }

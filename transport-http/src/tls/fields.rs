@@ -202,7 +202,7 @@ impl<'a> Fields<'a> {
 impl<'a> Policies<'a> {
     fn add_asserted(&mut self, mut value: Elements<'a>) -> Option<()> {
         value.read(SEQUENCE)?.each(|policies| {
-            let policy = policies.read(SEQUENCE)?.identifier()?;
+            let policy = policies.read(SEQUENCE)?.long_identifier()?;
             self.asserted.insert(policy).then_some(())
         })
     }
@@ -210,7 +210,8 @@ impl<'a> Policies<'a> {
     fn add_mappings(&mut self, mut value: Elements<'a>) -> Option<()> {
         value.read(SEQUENCE)?.each(|mappings| {
             let mut pair = mappings.read(SEQUENCE)?;
-            self.mappings.push((pair.identifier()?, pair.identifier()?));
+            self.mappings
+                .push((pair.long_identifier()?, pair.long_identifier()?));
             Some(())
         })
     }
