@@ -24,9 +24,9 @@ impl Store {
     }
 
     /// Corrects the stored term of the last entry from the log, and waits until it is stored. etcd 3.4 does not store a
-    /// term.
+    /// term, and when it restores a newer backup it keeps the old one. A restored log is in term 1.
     pub fn correct_term(&mut self, logged: u64) -> Result<(), OpenError> {
-        if logged > self.position.term {
+        if logged > self.position.term || (logged == 1 && self.position.term > 1) {
             self.position.term = logged;
             self.handed_over = 0;
             self.flush()?;

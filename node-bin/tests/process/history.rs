@@ -163,6 +163,16 @@ fn an_old_log_is_not_applied_to_a_restored_database() {
 }
 
 #[test]
+fn the_start_of_one_restored_database_does_not_vouch_for_the_next() {
+    let split = Split::used(&[]);
+    fs::remove_dir_all(split.path("wal")).unwrap();
+    split.restore("wal");
+    let _member = split.start(&[NO_FLUSH]);
+    let record = split.path("data/member/snap/db.started");
+    eventually("forgotten", || !record.exists());
+}
+
+#[test]
 fn an_old_log_with_snapshots_is_not_applied_to_a_restored_database() {
     let split = Split::used(&[]);
     take_snapshots(split.start(&OFTEN), &split.path("data"));

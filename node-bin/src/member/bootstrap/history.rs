@@ -59,15 +59,23 @@ fn difference(config: &Config, log: &DurableLog, stored: &Stored) -> Option<Stri
             "the log ends at index {last}, but the database has applied index {index}"
         ));
     }
-    // A lower term is corrected: etcd 3.4 does not update it.
-    if let Some(logged) = log.term(index).filter(|logged| *logged < term) {
+    // A restore writes both: a log that begins with a snapshot in term 1, and a database at that index.
+    let begin_together = index == first && log.term(index) == Some(1);
+    // A lower term is corrected, and so is any after a restore: etcd 3.4 does not update it.
+    if let Some(logged) = log
+        .term(index)
+        .filter(|logged| *logged < term && !begin_together)
+    {
         return Some(format!(
             "entry {index} has term {logged} in the log, but term {term} in the database"
         ));
     }
     if stored.is_restored() {
         let started = started_path(config);
-        return (stored.lacks_requests(log.entries()) && !exists(&started)).then(|| {
+        // Go's server leaves no record of its start. But a log in the data directory was restored with it.
+        let is_its_own = begin_together && config.wal_dir().starts_with(config.member_dir());
+        let is_known = is_its_own || exists(&started);
+        return (stored.lacks_requests(log.entries()) && !is_known).then(|| {
             format!(
                 "the database was restored from a backup, but the log has requests up to index {last}, which would be \
                  applied to it (if they were made after the restore, create the file {})",
@@ -106,14 +114,24 @@ fn started_path(config: &Config) -> PathBuf {
     config.snap_dir().join("db.started")
 }
 
-/// Records that a restored database has passed [`check`]. The record is removed once the database has moved on.
+/// Records that a restored database has passed [`check`].
 pub fn note_start(config: &Config, stored: &Stored) -> io::Result<()> {
-    let path = started_path(config);
-    if stored.is_restored() {
-        RealDisk.create(&path)?.sync_data()?;
-        RealDisk.sync_dir(&config.snap_dir())?;
-    } else if RealDisk.exists(&path)? {
-        RealDisk.remove(&path)?;
+    if !stored.is_restored() {
+        return forget_start(config);
     }
-    Ok(())
+    RealDisk.create(&started_path(config))?.sync_data()?;
+    RealDisk.sync_dir(&config.snap_dir())
+}
+
+/// Whether there is such a record.
+pub fn is_start_noted(config: &Config) -> bool {
+    RealDisk.exists(&started_path(config)).unwrap_or(false)
+}
+
+/// Removes the record once the database has moved on. Otherwise it would vouch for the next restored database, too.
+pub fn forget_start(config: &Config) -> io::Result<()> {
+    match is_start_noted(config) {
+        true => RealDisk.remove(&started_path(config)),
+        false => Ok(()),
+    }
 }

@@ -25,6 +25,7 @@ use crate::{
         backend::ServerBackend,
         bootstrap::{
             boot::{self, BootError},
+            history,
             publish::{self, Form},
         },
         error::MemberError,
@@ -36,6 +37,8 @@ use crate::{
 
 /// Pause after a failed attempt to publish.
 const PUBLISH_RETRY: Duration = Duration::from_millis(100);
+/// Interval at which a task checks whether the database has committed.
+const COMMIT_POLL: Duration = Duration::from_millis(10);
 /// How long this member waits for the versions of silent members before it publishes itself.
 const PUBLISH_PATIENCE: Duration = Duration::from_secs(10);
 /// Election timeouts without a leader after which a starting member counts as alone. With a leader it catches up first.
@@ -56,9 +59,10 @@ pub enum Ended {
 
 /// Starts the tasks that run until `stop` is cancelled.
 pub fn spawn(member: &Arc<RunningMember>, tasks: &TaskTracker, stop: &CancellationToken) {
-    let all: [BoxFuture<'static, ()>; 12] = [
+    let all: [BoxFuture<'static, ()>; 13] = [
         Box::pin(advance_election(member.clone())),
         Box::pin(watch_leader(member.clone())),
+        Box::pin(complete_restore(member.clone())),
         Box::pin(tick_deadlines(member.clone())),
         Box::pin(disk::watch(member.clone())),
         Box::pin(versions::keep_cluster_version(member.clone())),
@@ -77,6 +81,25 @@ pub fn spawn(member: &Arc<RunningMember>, tasks: &TaskTracker, stop: &Cancellati
 
 async fn tick_deadlines(member: Arc<RunningMember>) {
     member.deadlines.tick().await;
+}
+
+/// After the first start of a restored database, removes the record of that start as soon as the file has a newer entry.
+async fn complete_restore(member: Arc<RunningMember>) {
+    if !history::is_start_noted(&member.config) {
+        return;
+    }
+    // The read waits for the first entry of a leader.
+    while member.linearizable().await.is_err() {
+        tokio::time::sleep(PUBLISH_RETRY).await;
+    }
+    let commit = member.reader.begin_flush();
+    while commit.is_done() == Ok(false) {
+        tokio::time::sleep(COMMIT_POLL).await;
+    }
+    if commit.is_done().is_ok() {
+        // After a failure, the next start removes it.
+        let _ = boot::blocking(move || history::forget_start(&member.config)).await;
+    }
 }
 
 /// The encoding in which this member may publish itself. Asks the other members only while the cluster version is
