@@ -170,6 +170,8 @@ pub(crate) fn stand_by(runtime: &Handle, writes: Arc<LoneWrites>) -> Option<Join
             if !writes.watch() {
                 break;
             }
+            // Another thread may have taken this one's place in the runtime, and sleep without watching the sockets.
+            drop(runtime.spawn(async {}));
             writes.ended.notified().await;
         }
     }))
