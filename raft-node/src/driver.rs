@@ -232,7 +232,10 @@ impl Driver {
     /// Advances raft's clock by one tick. `reported` is a trouble that another thread or the owner has found.
     pub fn tick(&mut self, now: Duration, reported: Option<Trouble>) {
         if self.is_leader() || self.may_campaign() {
-            self.election.advance_alone(&mut self.raw.raft);
+            // A member that replays an old configuration, or has lost its log, must not depose a working leader.
+            if self.leader().is_none_or(|leader| (self.is_removed)(leader)) {
+                self.election.advance_alone(&mut self.raw.raft);
+            }
             self.raw.tick();
             self.election.settle(&mut self.raw.raft);
         } else if self.raw.raft.state == StateRole::Follower {
@@ -295,7 +298,9 @@ impl Driver {
                 .index
                 .max(self.raw.raft.raft_log.committed),
             applied: self.published,
-            has_leader: self.leader().is_some(),
+            has_others: self
+                .leader()
+                .is_some_and(|leader| leader != self.id || self.configuration.voters.len() > 1),
         });
         if let Some(health) = changed {
             logger::health(self.id, health);

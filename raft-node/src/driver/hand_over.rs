@@ -1,7 +1,8 @@
 //! A leader that is [behind](crate::Health::Behind) transfers leadership.
 //!
 //! The followers commit without it, but it applies nothing: its clients wait, and leases do not end. It is behind only if
-//! the others are faster, so a cluster in which all disks are slow keeps its leader.
+//! the others are faster, so a cluster in which all disks hang keeps its leader. A leader whose log must not grow any more
+//! hands over too, because nothing is committed while it leads.
 
 use std::time::Duration;
 
@@ -34,9 +35,11 @@ impl HandOvers {
 }
 
 impl Driver {
-    /// Transfers leadership if this member leads and is behind.
+    /// Transfers leadership if this member leads, and is behind or takes no entries.
     pub(super) fn hand_over(&mut self, now: Duration) {
-        let Some(trouble) = self.monitor.health().behind() else {
+        let health = self.monitor.health();
+        let refuses = health.trouble().filter(|_| self.snapshot_is_overdue());
+        let Some(trouble) = health.behind().or(refuses) else {
             return;
         };
         if self.is_leader()
@@ -48,7 +51,7 @@ impl Driver {
                 local_member_id = %self.id,
                 transferee = %MemberId(successor),
                 reason = %trouble,
-                "this member is behind its followers; transferring leadership"
+                "this member holds up the cluster; transferring leadership"
             );
             self.announce_commit_now();
             self.raw.transfer_leader(successor);

@@ -111,6 +111,17 @@ mod tests {
     }
 
     #[test]
+    fn the_only_voter_does_not_campaign_while_it_hears_a_leader() {
+        let mut harness = Harness::new(1);
+        for _ in 0..30 {
+            harness.receive(heartbeat(3, 0));
+            harness.persist();
+            harness.tick();
+        }
+        assert_eq!(harness.driver.status().term, 3);
+    }
+
+    #[test]
     fn a_leader_of_several_ends_only_for_a_second_leader_in_its_term() {
         let leader = || Harness::new(3).lead();
         let term = leader().driver.status().term;

@@ -18,7 +18,8 @@ pub(super) struct Facts {
     /// The highest index that is known to be committed, also if its entry is missing here.
     pub committed: u64,
     pub applied: u64,
-    pub has_leader: bool,
+    /// Whether there is a leader, and another member that clients could use.
+    pub has_others: bool,
 }
 
 /// Turns the facts of successive ticks into a [`Health`].
@@ -35,6 +36,8 @@ pub(super) struct Monitor {
     applied: u64,
     /// The last tick at which the state machine advanced, or could not be expected to.
     advanced_at: u64,
+    /// What was committed when the trouble last held the member back. Clients return once that is applied.
+    missed: u64,
     health: Health,
 }
 
@@ -49,6 +52,7 @@ impl Monitor {
             unapplied: VecDeque::new(),
             applied: 0,
             advanced_at: 0,
+            missed: 0,
             health: Health::Well,
         }
     }
@@ -67,11 +71,11 @@ impl Monitor {
             .or(is_stalled.then_some(Trouble::DiskStalled))
             .or(is_stuck.then_some(Trouble::Stuck));
         let health = match (trouble, self.health) {
-            // Clients return only when the member has caught up.
-            (_, Health::Behind(before)) if lag > self.stall_ticks / 2 => {
-                Health::Behind(trouble.unwrap_or(before))
+            (Some(trouble), _) if lag >= self.stall_ticks => {
+                self.missed = facts.committed;
+                Health::Behind(trouble)
             }
-            (Some(trouble), _) if lag >= self.stall_ticks => Health::Behind(trouble),
+            (_, Health::Behind(before)) if facts.applied < self.missed => Health::Behind(before),
             (Some(trouble), _) => Health::Unwell(trouble),
             (None, _) => Health::Well,
         };
@@ -91,7 +95,7 @@ impl Monitor {
 
     /// For how long committed entries have waited while none was applied.
     fn idle_ticks(&mut self, facts: Facts) -> u64 {
-        if facts.applied > self.applied || facts.applied >= facts.committed || !facts.has_leader {
+        if facts.applied > self.applied || facts.applied >= facts.committed || !facts.has_others {
             (self.applied, self.advanced_at) = (facts.applied, self.ticks);
         }
         self.ticks - self.advanced_at
@@ -130,7 +134,7 @@ mod tests {
         syncing: None,
         committed: 0,
         applied: 0,
-        has_leader: true,
+        has_others: true,
     };
 
     /// The changes of health in 100 ticks, each with its tick.
@@ -182,14 +186,26 @@ mod tests {
             ..WELL
         };
         let behind = Health::Behind(Trouble::DiskStalled);
-        assert_eq!(changes(hangs), [(10, behind), (55, Health::Well)]);
+        assert_eq!(changes(hangs), [(10, behind), (45, Health::Well)]);
     }
 
     #[test]
-    fn a_member_that_applies_nothing_is_stuck_only_while_it_has_a_leader() {
-        let idle = |has_leader| Facts {
+    fn a_member_that_always_lags_comes_back_too() {
+        let hangs = |tick: u64| Facts {
+            syncing: (tick < 30).then_some(1),
+            committed: tick + 15,
+            applied: if tick < 30 { 0 } else { tick },
+            ..WELL
+        };
+        let behind = Health::Behind(Trouble::DiskStalled);
+        assert_eq!(changes(hangs), [(10, behind), (44, Health::Well)]);
+    }
+
+    #[test]
+    fn a_member_that_applies_nothing_is_stuck_only_if_clients_can_go_elsewhere() {
+        let idle = |has_others| Facts {
             committed: 1,
-            has_leader,
+            has_others,
             ..WELL
         };
         let stuck = Health::Behind(Trouble::Stuck);

@@ -247,6 +247,19 @@ fn the_log_stops_growing_while_no_snapshot_file_can_be_written() {
 }
 
 #[test]
+fn a_leader_hands_over_when_its_log_must_not_grow() {
+    let mut harness = Harness::with(3, |config| config.snapshot_bytes = 1).lead();
+    harness
+        .durable
+        .store(u64::MAX, std::sync::atomic::Ordering::SeqCst);
+    harness.tick();
+    harness.event(Event::SnapshotFile(None));
+    harness.trouble = Some(Trouble::DiskFull);
+    harness.tick();
+    assert_eq!(harness.sent(MessageType::TimeoutNow).len(), 1);
+}
+
+#[test]
 fn a_follower_that_gets_only_heartbeats_finds_out_that_it_is_stuck() {
     let mut harness = Harness::new(3);
     for _ in 0..100 {
