@@ -2,7 +2,9 @@
 
 use std::{path::Path, process::Command, time::Duration};
 
-use kvstore::pb::etcdserverpb::{DefragmentRequest, DefragmentResponse};
+use kvstore::pb::etcdserverpb::{
+    DefragmentRequest, DefragmentResponse, LeaseRevokeRequest, LeaseRevokeResponse,
+};
 
 use crate::{
     cluster::Cluster,
@@ -133,13 +135,22 @@ fn a_leader_whose_disk_hangs_in_a_quiet_cluster_hands_over_and_sends_its_clients
         members[0].process.leads()
     });
     let (leader, other) = (&members[0].process, &members[1].process);
-    let (renewed, abandoned, ttl) = (1, 2, 3);
+    let (renewed, abandoned, revoked, ttl) = (1, 2, 3, 3);
+    other.grant(revoked, 60);
     other.grant(renewed, ttl);
     other.grant(abandoned, ttl);
     members[0].set("raftBeforeSave", "1*sleep(12000)");
     let ports = leader.ports;
     let watcher = std::thread::spawn(move || MemberProcess::watch_to_the_end(ports));
     let writer = std::thread::spawn(move || ports.put("key", "value"));
+    let revocation = LeaseRevokeRequest { id: revoked };
+    let answer = other.call("/etcdserverpb.Lease/LeaseRevoke", revocation);
+    let _: LeaseRevokeResponse = answer.unwrap();
+    assert_eq!(
+        other.renew_again(revoked),
+        0,
+        "the leader has not applied that"
+    );
     eventually("without the abandoned lease", || {
         // Also through the member that hangs.
         assert_eq!(leader.renew_again(renewed), ttl);

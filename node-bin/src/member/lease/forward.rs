@@ -112,7 +112,11 @@ impl RunningMember {
                     _ = leadership.wait_for(|now| now.leader != leader) => continue,
                 };
                 match outcome {
-                    Err(MemberError::NotLeader | MemberError::Other(_)) => sleep(RETRY).await,
+                    Err(
+                        MemberError::NotLeader
+                        | MemberError::TimeoutWaitAppliedIndex
+                        | MemberError::Other(_),
+                    ) => sleep(RETRY).await,
                     outcome => return outcome,
                 }
             }

@@ -41,6 +41,11 @@ impl LeaderLeases for RunningMember {
             crate::failpoints::reached("beforeCheckpointInLeaseRenew").await;
             match self.leases.renew(id) {
                 Renewal::Renewed { ttl_s } => {
+                    // The lease lives on even if the disk hangs. But a revocation may be committed and not applied yet.
+                    self.catch_up().await?;
+                    if self.leases.remaining(id).is_none() {
+                        continue;
+                    }
                     self.metrics.leases_renewed.increment(1);
                     return Ok(ttl_s);
                 }
@@ -98,7 +103,7 @@ impl RunningMember {
     }
 
     /// As [`confirm_leadership`](Self::confirm_leadership); trusts a confirmation that is at most `age` old. It needs no
-    /// disk, so renewals go on while one hangs.
+    /// disk, so leases are renewed while one hangs.
     pub(super) async fn confirm_leadership_within(&self, age: Duration) -> Result<u64> {
         let leads_in = |term| {
             let status = self.node.status();
