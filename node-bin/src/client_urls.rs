@@ -18,7 +18,7 @@ use crate::{
     },
     listen::ClientListener,
     member::{
-        bootstrap::boot::BootError,
+        bootstrap::{boot::BootError, lost_data::Origin},
         server::RunningMember,
         upkeep::{founder, tasks},
     },
@@ -36,8 +36,7 @@ pub(crate) struct ClientUrls {
     pub(crate) tls: Option<Tls>,
     pub(crate) tasks: TaskTracker,
     pub(crate) stop: CancellationToken,
-    /// Whether this start founds a cluster of one member.
-    pub(crate) founds_alone: bool,
+    pub(crate) origin: Origin,
     /// Set to true once the member has published itself.
     pub(crate) ready: watch::Sender<bool>,
 }
@@ -53,7 +52,7 @@ impl ClientUrls {
     }
 
     /// Serves `--listen-client-urls` and `--listen-client-http-urls` after this member has published itself. Until
-    /// then, its data may be old. Without a quorum it serves them earlier, so that an operator can take a backup.
+    /// then, its data may be old. A member that cannot get ready serves them earlier, for an operator's status and backup.
     pub(crate) async fn serve_clients(
         self: Arc<Self>,
         clients: Vec<ClientListener>,
@@ -71,7 +70,7 @@ impl ClientUrls {
             .iter()
             .map(|listener| Announcement::of(listener, "http"));
         let announcements: Vec<_> = shared.chain(separate).collect();
-        if self.founds_alone {
+        if self.origin == Origin::Founded {
             let listening = founder::listen(&self.member);
             self.stop.run_until_cancelled(listening).await;
         }
@@ -81,8 +80,8 @@ impl ClientUrls {
                 published?;
                 self.open(clients, http_only);
             }
-            () = tasks::left_alone(&self.member) => {
-                tracing::warn!("there is no leader; answering only status, backups and serializable reads");
+            () = tasks::cannot_get_ready(&self.member) => {
+                tracing::warn!("this member is not ready; answering only status, backups and serializable reads");
                 self.open(clients, http_only);
                 publishing.await?;
             }

@@ -31,7 +31,7 @@ use crate::{
         auth::{Authentication, Tokens, passwords::Passwords},
         bootstrap::{
             boot::{self, Boot, BootError},
-            lost_data,
+            lost_data::{self, Origin},
         },
         error::ProposalResult,
         lease_timers::LeaseTimers,
@@ -117,8 +117,7 @@ pub async fn start_on(
     let metadata = log.metadata();
     let (id, cluster_id) = (metadata.node_id, metadata.cluster_id);
     lost_data::check(&config, id).map_err(|lost| BootError::LostData(lost.to_string()))?;
-    // A new cluster's log begins with an entry for each member.
-    let founds_alone = !restarted && log.last_index() == 1;
+    let origin = Origin::of(&log);
 
     let ended = Arc::new(watch::Sender::new(None));
     let opening = Instant::now();
@@ -186,7 +185,7 @@ pub async fn start_on(
         tls: ports.client_tls,
         tasks: TaskTracker::new(),
         stop,
-        founds_alone,
+        origin,
         ready: watch::Sender::new(false),
     };
     let running = Running {

@@ -16,6 +16,7 @@ use kvstore::{
     version::storage_version,
 };
 use tokio::sync::oneshot::{self, error::TryRecvError};
+use tonic::Code;
 use transport_core::MemberId;
 
 use super::{
@@ -93,7 +94,9 @@ impl<B: ServerBackend> Call<'_, B> {
         let (reader, offload) = (self.backend.reader(), self.backend.offload());
         let commit = reader.begin_flush();
         let is_done = || (commit.is_done()).map_err(|error| ServerError::Other(error.to_string()));
-        self.until_stored(Duration::ZERO, is_done).await?;
+        let stored = self.until_stored(Duration::ZERO, is_done).await;
+        // Go's client would repeat the call for ever after `Unavailable`.
+        stored.map_err(|error| ServerError::Grpc(Code::FailedPrecondition, error.to_string()))?;
         let imaging = reader.clone();
         let image = offload.compute(move || imaging.image()).await?;
         let image = image.map_err(|error| ServerError::Other(error.to_string()))?;

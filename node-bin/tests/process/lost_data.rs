@@ -6,8 +6,9 @@ use kvstore::pb::etcdserverpb::{MemberAddRequest, MemberAddResponse};
 use serde_json::Value;
 
 use crate::{
+    backup::output_of,
     cluster::{Cluster, leader_first},
-    member::{MemberProcess, SERVING, command, eventually, refusal, url},
+    member::{MemberProcess, Ports, SERVING, command, eventually, refusal, url},
 };
 
 /// The command of a member whose flags name itself and those before it, as kubeadm writes them.
@@ -70,6 +71,45 @@ fn a_wiped_first_member_does_not_found_a_second_cluster() {
 #[test]
 fn a_wiped_first_member_notices_a_cluster_without_a_leader() {
     wiped_first_member_stays_down(2);
+}
+
+#[test]
+fn a_wiped_first_member_notices_its_cluster_after_a_restart_too() {
+    let cluster = Cluster::new(2, &[]);
+    drop(grow(&cluster));
+    fs::remove_dir_all(cluster.path(0)).unwrap();
+    let start = |at| MemberProcess::spawn(grown(&cluster, at), cluster.ports[at]);
+    start(0).until(SERVING);
+    let _other = start(1);
+    assert_names_the_way_out(&refusal(grown(&cluster, 0)));
+}
+
+#[test]
+fn a_restored_member_ends_beside_its_old_cluster_and_starts_without_it() {
+    let cluster = Cluster::new(3, &[]);
+    let mut members = grow(&cluster);
+    let (backup, data) = (cluster.path(9), cluster.path(0));
+    let [backup, data] = [&backup, &data].map(|path| path.to_str().unwrap());
+    let Ports { client, peer, .. } = cluster.ports[0];
+    output_of(&["snapshot", "save", "--endpoints", &url(client), backup]);
+    assert_eq!(members[0].terminate().code(), Some(0));
+    fs::remove_dir_all(data).unwrap();
+    let (list, peer) = (format!("--initial-cluster=n0={}", url(peer)), url(peer));
+    let urls = format!("--initial-advertise-peer-urls={peer}");
+    output_of(&[
+        "snapshot",
+        "restore",
+        backup,
+        "--data-dir",
+        data,
+        "--name=n0",
+        &list,
+        &urls,
+    ]);
+    let reason = refusal(grown(&cluster, 0));
+    assert!(reason.contains("restored from a backup"), "{reason}");
+    drop(members);
+    MemberProcess::spawn(grown(&cluster, 0), cluster.ports[0]).until(SERVING);
 }
 
 fn copy(from: &Path, to: &Path) {

@@ -212,7 +212,11 @@ fn backups_fail_at_once_while_the_database_lacks_space() {
     member.put("key", &"v".repeat(1_000_000)).unwrap();
     let filler = member.fill(&volume);
     for _ in 0..20 {
-        assert_eq!(member.backup().unwrap_err().message(), NO_SPACE);
+        let refusal = member.backup().unwrap_err();
+        assert_eq!(
+            (refusal.code(), refusal.message()),
+            (Code::FailedPrecondition, NO_SPACE)
+        );
     }
     assert_eq!(member.read(false).unwrap(), 1);
     fs::remove_file(filler).unwrap();
@@ -229,8 +233,8 @@ fn the_last_member_gives_status_and_backup_after_a_restart() {
     assert_eq!(last.terminate().code(), Some(0));
 
     let mut last = MemberProcess::spawn(cluster.command(2), cluster.ports[2]);
-    let log =
-        last.until("there is no leader; answering only status, backups and serializable reads");
+    let log = last
+        .until("this member is not ready; answering only status, backups and serializable reads");
     assert!(
         log.iter()
             .all(|line| line["msg"] != "ready to serve client requests")

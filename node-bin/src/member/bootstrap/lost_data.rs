@@ -10,7 +10,11 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use transport_core::MemberId;
+use raft_node::DurableLog;
+use transport_core::{
+    MemberId,
+    raftpb::{EntryType, decode_conf_change},
+};
 
 use crate::config::Config;
 
@@ -18,6 +22,39 @@ use crate::config::Config;
 const WAY_OUT: &str = "If its volume is only not mounted, mount it. Otherwise, run `etcdctl member remove` and `etcdctl \
     member add` against another member, empty this member's directories, and start it with \
     --initial-cluster-state=existing. To begin a new cluster instead, stop all old members and empty the directories";
+
+/// Where a member's log comes from, as far as its beginning tells.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Origin {
+    /// This member has founded its cluster alone, and has never added another one.
+    Founded,
+    /// A restore has written it.
+    Restored,
+    Other,
+}
+
+impl Origin {
+    pub(crate) fn of(log: &DurableLog) -> Origin {
+        let Some(snapshot) = log.snapshot() else {
+            let entries = log.entries().iter();
+            let changes = entries.filter(|entry| entry.kind() == Some(EntryType::ConfChange));
+            // A new cluster's log begins with an entry for each member. One that joins may have received only the first.
+            let own = log.metadata().node_id.0;
+            let added = changes.map(|entry| decode_conf_change(entry.data.clone()).ok());
+            let is_alone = added.map(|change| Some(change?.node_id)).eq([Some(own)]);
+            return if is_alone {
+                Origin::Founded
+            } else {
+                Origin::Other
+            };
+        };
+        // Leaders begin in term 2.
+        match log.term(snapshot.index()) {
+            Some(1) => Origin::Restored,
+            _ => Origin::Other,
+        }
+    }
+}
 
 /// A member has lost its data.
 #[derive(Debug, thiserror::Error)]

@@ -1,4 +1,4 @@
-//! A member that founds a cluster alone watches for signs that this cluster exists already.
+//! A member that has founded a cluster alone watches for signs that this cluster exists already.
 //!
 //! kubeadm and similar tools name only the first member in its flags. With an empty directory, it cannot know of the
 //! members that were added later. But they ask it for their streams ten times a second, with the id of its cluster.

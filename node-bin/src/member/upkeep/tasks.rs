@@ -10,6 +10,7 @@ use kvstore::{
     auth::Identity,
     pb::etcdserverpb::{AlarmType, CompactionRequest},
 };
+use raft_node::Trouble;
 use tokio::{sync::mpsc, time::Instant};
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
@@ -142,19 +143,25 @@ pub async fn publish(member: &RunningMember, stop: &CancellationToken) -> Result
     Ok(())
 }
 
-/// Resolves when a member that is not ready may answer from its own data: it has served clients before, has applied all
-/// that its log shows as committed, and has found no leader for a while.
-pub(crate) async fn left_alone(member: &RunningMember) {
-    let mut leadership = member.node.leadership();
+/// Resolves when a member that is not ready may answer from its own data. It has served clients before, and has applied
+/// all that its log shows as committed. And it has found no leader for a while, or cannot follow that leader.
+pub(crate) async fn cannot_get_ready(member: &RunningMember) {
+    let committed = member.node.status().committed;
+    let patience = ALONE_AFTER_TIMEOUTS * member.config.election_timeout();
+    let mut led_at = Instant::now();
     loop {
-        let _ = leadership.wait_for(|now| now.leader.is_none()).await;
-        let elected = leadership.wait_for(|now| now.leader.is_some());
-        let patience = ALONE_AFTER_TIMEOUTS * member.config.election_timeout();
-        let is_alone = tokio::time::timeout(patience, elected).await.is_err();
+        tokio::time::sleep(PUBLISH_RETRY).await;
+        let status = member.node.status();
+        if status.leader.is_some() {
+            led_at = Instant::now();
+        }
+        let is_alone = led_at.elapsed() >= patience && status.applied >= status.committed;
+        let behind = member.node.health().borrow().behind();
+        // A member that only waits for a snapshot will get ready.
+        let lacks_disk = behind.is_some_and(|trouble| trouble != Trouble::Stuck);
         let own = member.reader.member(member.id());
         let has_served = own.is_some_and(|own| !own.client_urls.is_empty());
-        let status = member.node.status();
-        if is_alone && has_served && status.applied >= status.committed {
+        if (is_alone || lacks_disk) && has_served && status.applied >= committed {
             return;
         }
     }
