@@ -222,8 +222,12 @@ fn start_log(format: LogFormat) -> Result<(), ToolError> {
         format,
         ..LogConfig::default()
     };
-    log::init(&log).map_err(|error| ToolError::Start(error.to_string()))?;
-    log::log_panics();
+    match log::init(&log) {
+        Ok(()) => log::log_panics(),
+        // The program that runs this tool has a log of its own.
+        Err(log::InitError::Twice) => {}
+        Err(error) => return Err(ToolError::Start(error.to_string())),
+    }
     Ok(())
 }
 

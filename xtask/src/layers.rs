@@ -130,13 +130,15 @@ const ROOMS: &[(&str, &str)] = &[
         "planted search
         run runner shrink
         operator report work
+        restore
         check client
         cluster model
         journal member
         network
         channel
         system
-        disk history plan scheduler",
+        disk history
+        plan scheduler",
     ),
     (
         "xtask/workflows/src",

@@ -3,14 +3,18 @@
 //! All members apply one log, and every answer has a revision. So a replay of the log finds every contradiction; no search
 //! for a possible order is needed.
 
+mod admin;
 mod hashes;
 mod keys;
 mod leases;
 mod members;
+mod service;
 mod watches;
+mod wellness;
 
 use std::time::Duration;
 
+pub use self::wellness::watched_seconds;
 use crate::{history::History, model::Model};
 
 /// A broken rule.
@@ -42,6 +46,15 @@ pub fn check(history: &History) -> Checked {
         leases::lives(history, model),
         leases::holders(history, model),
         hashes::equal(history, &log),
+        admin::roles(history, model),
+        admin::alarms(history, model),
+        admin::backups(history, model),
+        service::errands(history),
+        service::probes(history),
+        service::watches(history, model),
+        service::renewed_leases(history, model),
+        service::abandoned_leases(history, model),
+        service::full_disks(history),
     ];
     let violations = checked.into_iter().filter_map(Result::err);
     violations

@@ -40,6 +40,8 @@ pub struct Client {
     pub patience: Duration,
     /// Whether its connections are slow or break now and then.
     pub is_unlucky: bool,
+    /// Whether it turns to the next member after an error, and not to a random one.
+    pub goes_in_order: bool,
 }
 
 /// The answers to a call. They are encoded, so that a client keeps no memory of a member.
@@ -74,6 +76,7 @@ impl Client {
             revision: 1,
             patience: Duration::from_millis(random.random_range(500..8000)),
             is_unlucky: true,
+            goes_in_order: false,
             random,
         };
         client.change_member();
@@ -87,6 +90,12 @@ impl Client {
             .numbers()
             .choose(&mut self.random)
             .unwrap_or(&0);
+    }
+
+    fn next_member(&mut self) {
+        let numbers = self.cluster.numbers();
+        let next = numbers.iter().find(|number| **number > self.member);
+        self.member = *next.or(numbers.first()).unwrap_or(&0);
     }
 
     /// Waits for a random time up to `most`.
@@ -184,7 +193,10 @@ impl Client {
         let is = |known: ApplyError| error.to_string().contains(&known.to_string());
         let needs_login = is(ApplyError::UserEmpty) || is(ApplyError::InvalidAuthToken);
         if !(needs_login && self.log_in().await.is_ok()) {
-            self.change_member();
+            match self.goes_in_order {
+                true => self.next_member(),
+                false => self.change_member(),
+            }
             sleep(BACKOFF).await;
         }
     }

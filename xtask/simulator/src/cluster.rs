@@ -1,4 +1,4 @@
-//! The machines of a run, each with its disk and its member, and the faults that are at work on them.
+//! The machines of a run, each with its disks and its member, and the faults that are at work on them.
 //!
 //! The state of links, disks and clocks follows from the list of faults, so faults may overlap in any way. As under
 //! systemd, a member that has ended is started again.
@@ -12,12 +12,14 @@ use tokio::time::sleep;
 
 use crate::{
     channel::Receiver,
-    disk::{Drive, Health},
+    disk::{Disks, Drive, Health, LOG_MOUNT, empty_disks},
+    history::Harm,
     journal::Journal,
     member::{Exit, Member},
-    network::{Link, Network, url},
-    plan::{Fault, Settings},
+    network::{Link, Network, second_url, url},
+    plan::{Fault, Settings, Volume},
     scheduler::Clock,
+    system,
 };
 
 /// Pause before a member that has ended by itself is started again.
@@ -40,25 +42,38 @@ pub struct Cluster {
 #[derive(Default)]
 struct State {
     machines: BTreeMap<usize, Machine>,
-    /// The faults at work, with the members that they hit.
-    faults: Vec<(Fault, Vec<usize>)>,
+    /// The faults at work.
+    faults: Vec<Harm>,
 }
 
 struct Machine {
-    disk: FaultDisk,
+    disks: Disks,
     member: Option<Arc<Member>>,
-    /// The members in its `--initial-cluster`.
-    initial: Vec<usize>,
+    /// The members in its `--initial-cluster`, with their URLs.
+    initial: Vec<(usize, String)>,
+    /// The URL at which the others reach it.
+    url: String,
+    loss: Loss,
     /// Whether the operator has asked for its removal.
     is_leaving: bool,
     /// Whether a fault has paused it or slowed its disk since its member started.
     was_slow: bool,
 }
 
+/// Whether a machine has lost files that were synced.
+#[derive(Clone, Copy, PartialEq)]
+enum Loss {
+    None,
+    Unnoticed,
+    /// Its member has failed since, and must not start again.
+    Noticed,
+}
+
 impl Cluster {
     /// Starts the first members.
     pub fn start(settings: Settings, journal: Journal) -> Arc<Cluster> {
         let first: Vec<_> = (0..settings.members).collect();
+        journal.open().history.settings = settings.clone();
         let cluster = Arc::new(Cluster {
             journal,
             network: Network::default(),
@@ -91,17 +106,54 @@ impl Cluster {
             .map_or(0, |leader| leader.member)
     }
 
-    /// Adds a machine with an empty disk, and starts its member. A second call has no effect.
+    /// Adds a machine with empty disks, and starts its member. A second call has no effect.
     pub fn add(self: &Arc<Self>, number: usize, initial: Vec<usize>) {
+        let mut state = self.state.lock();
+        let with_url = |number| {
+            let known = state.machines.get(&number);
+            (
+                number,
+                known.map_or_else(|| url(number), |machine| machine.url.clone()),
+            )
+        };
         let machine = Machine {
-            disk: FaultDisk::new(rand::random()),
+            disks: empty_disks(),
             member: None,
-            initial,
+            initial: initial.into_iter().map(with_url).collect(),
+            url: url(number),
+            loss: Loss::None,
             is_leaving: false,
             was_slow: false,
         };
-        self.state.lock().machines.entry(number).or_insert(machine);
+        state.machines.entry(number).or_insert(machine);
+        drop(state);
+        self.record_machines();
         self.update();
+    }
+
+    /// Notes that the other members know a member by its second URL.
+    pub fn use_second_url(&self, number: usize) {
+        if let Some(machine) = self.state.lock().machines.get_mut(&number) {
+            machine.url = second_url(number);
+        }
+    }
+
+    /// A copy of the disks of a machine whose member is down.
+    pub fn copy_disks(&self, number: usize) -> Disks {
+        let copy = self.state.lock().machines[&number]
+            .disks
+            .each_ref()
+            .map(FaultDisk::kill);
+        // A disk that was copied has stopped.
+        self.end_process(number, FaultDisk::kill);
+        copy
+    }
+
+    /// Gives other disks to a machine whose member is down.
+    pub fn swap_disks(&self, number: usize, disks: Disks) {
+        if let Some(machine) = self.state.lock().machines.get_mut(&number) {
+            (machine.disks, machine.loss) = (disks, Loss::Unnoticed);
+        }
     }
 
     /// Allows a member to end because it was removed.
@@ -115,12 +167,18 @@ impl Cluster {
     pub fn remove(&self, number: usize) {
         self.kill(number);
         self.state.lock().machines.remove(&number);
+        self.record_machines();
     }
 
-    /// Lets a fault of network, disk, clock or process work for a time.
-    pub async fn suffer(self: &Arc<Self>, fault: Fault, hit: Vec<usize>, time: Duration) {
-        for number in hit.iter().copied() {
-            match fault {
+    fn record_machines(&self) {
+        let machines = (system::now(), self.numbers());
+        self.journal.open().history.machines.push(machines);
+    }
+
+    /// Lets a fault of network, disk, clock or process work until `during` has ended.
+    pub async fn suffer<T>(self: &Arc<Self>, harm: &Harm, during: impl Future<Output = T>) -> T {
+        for number in harm.members.iter().copied() {
+            match harm.fault {
                 Fault::Reset => self.network.reset(number),
                 Fault::Kill => self.kill(number),
                 // The others notice nothing until the machine is back.
@@ -129,16 +187,16 @@ impl Cluster {
                 _ => {}
             }
         }
-        let this = (fault, hit);
-        self.state.lock().faults.push(this.clone());
+        self.state.lock().faults.push(harm.clone());
         self.update();
-        sleep(time).await;
+        let result = during.await;
         self.state
             .lock()
             .faults
-            .extract_if(.., |other| *other == this)
+            .extract_if(.., |other| other == harm)
             .next();
         self.update();
+        result
     }
 
     fn kill(&self, number: usize) {
@@ -148,7 +206,7 @@ impl Cluster {
 
     fn end_process(&self, number: usize, remains: fn(&FaultDisk) -> FaultDisk) {
         if let Some(machine) = self.state.lock().machines.get_mut(&number) {
-            machine.disk = remains(&machine.disk);
+            machine.disks = machine.disks.each_ref().map(remains);
             if let Some(member) = machine.member.take() {
                 member.process.kill();
                 member.gone.cancel();
@@ -165,23 +223,22 @@ impl Cluster {
                 self.network
                     .set_link(*number, *to, self.link(faults, number, to));
             }
-            let (mut health, mut clock) = (Health::default(), Clock::default());
-            health.delay = Duration::from_micros(self.settings.disk_us);
-            clock.rate = f64::from(*self.settings.clock_rates.get(*number).unwrap_or(&100)) / 100.0;
+            let percent = *self.settings.clock_rates.get(*number).unwrap_or(&100);
+            let mut clock = Clock {
+                rate: f64::from(percent) / 100.0,
+                ..Clock::default()
+            };
             let (mut is_down, mut is_paused, mut is_slow) = (false, false, false);
-            for (fault, _) in faults.iter().filter(|(_, hit)| hit.contains(number)) {
-                match *fault {
+            let own = || faults.iter().filter(|harm| harm.members.contains(number));
+            for harm in own() {
+                match harm.fault {
                     Fault::Kill | Fault::PowerLoss | Fault::Stop => is_down = true,
                     Fault::Pause => is_paused = true,
                     Fault::Clock { seconds } => {
                         let wall = clock.wall.as_secs().saturating_add_signed(seconds.into());
                         clock.wall = Duration::from_secs(wall);
                     }
-                    Fault::SlowDisk { ms } => {
-                        (health.delay, is_slow) = (Duration::from_millis(ms), true)
-                    }
-                    Fault::FullDisk => health.is_full = true,
-                    Fault::DiskErrors { percent } => health.errors = share(percent),
+                    Fault::SlowDisk { .. } | Fault::HungDisk { .. } => is_slow = true,
                     _ => {}
                 }
             }
@@ -190,20 +247,45 @@ impl Cluster {
             }
             machine.was_slow |= is_slow || is_paused;
             if let Some(member) = &machine.member {
-                member.drive.set_health(health);
+                let health = |volume| self.health(own().filter(|harm| harm.hits_disk(volume)));
+                member
+                    .drive
+                    .set_health([Volume::Data, Volume::Log].map(health));
                 member.process.pause(is_paused);
                 member.process.set_wall_clock(clock.wall);
             }
         }
     }
 
-    fn link(&self, faults: &[(Fault, Vec<usize>)], from: &usize, to: &usize) -> Link {
+    /// The state of a disk with these faults.
+    fn health<'a>(&self, faults: impl Iterator<Item = &'a Harm>) -> Health {
+        let mut health = Health {
+            delay: Duration::from_micros(self.settings.disk_us),
+            ..Health::default()
+        };
+        for harm in faults {
+            match harm.fault {
+                Fault::SlowDisk { ms } => health.delay = Duration::from_millis(ms),
+                Fault::HungDisk { writes } => {
+                    health.hangs = true;
+                    health.is_frozen |= writes;
+                }
+                Fault::FullDisk => (health.is_full, health.looks_full) = (true, true),
+                Fault::UsedQuota => health.is_full = true,
+                Fault::DiskErrors { percent } => health.errors = share(percent),
+                _ => {}
+            }
+        }
+        health
+    }
+
+    fn link(&self, faults: &[Harm], from: &usize, to: &usize) -> Link {
         let mut link = Link {
             delay: Duration::from_micros(self.settings.network_us),
             ..Link::default()
         };
-        for (fault, hit) in faults {
-            let (from, to) = (hit.contains(from), hit.contains(to));
+        for Harm { fault, members, .. } in faults {
+            let (from, to) = (members.contains(from), members.contains(to));
             match *fault {
                 Fault::Cut => link.is_closed |= from != to,
                 Fault::Split => link.is_closed |= from && to,
@@ -223,7 +305,10 @@ impl Cluster {
             .name(format!("n{number}"))
             .data_dir("/data")
             .listen_peer_urls([url(number)])
-            .initial_cluster(initial.map(|number| (format!("n{number}"), url(*number))));
+            .initial_cluster(initial.map(|(number, url)| (format!("n{number}"), url)));
+        if self.settings.log_disk {
+            builder = builder.flag(format!("--wal-dir={LOG_MOUNT}/wal"));
+        }
         if number >= self.settings.members {
             builder = builder.initial_cluster_state(ClusterState::Existing);
         }
@@ -235,9 +320,15 @@ impl Cluster {
         }
         // Ends the connections from before a power loss.
         self.network.leave(number);
-        let drive = Arc::new(Drive::new(machine.disk.clone()));
+        let drive = Arc::new(Drive::new(machine.disks.clone()));
         let (member, exits) = Member::start(number, builder, (clock, drive), self.network.clone());
-        self.journal.open().members.insert(member.process, number);
+        let mut pages = self.journal.open();
+        pages.members.insert(member.process, number);
+        if machine.loss != Loss::None && machine.initial.len() == 1 {
+            pages.founders.insert(member.process);
+        }
+        pages.history.starts.push((system::now(), number));
+        drop(pages);
         let member = machine.member.insert(Arc::new(member));
         machine.was_slow = false;
         tokio::spawn(self.clone().supervise(number, member.clone(), exits));
@@ -257,17 +348,32 @@ impl Cluster {
             return;
         }
         let text = format!("n{number} {exit}");
-        match self.state.lock().machines[&number].excuses(&exit, &member.drive) {
-            true => self.journal.tell(text),
-            false => self
-                .journal
-                .trouble("liveness: a member ends by itself", text),
+        let judge = |machine: &mut Machine| machine.judge(&exit, &member.drive);
+        let broken = self.state.lock().machines.get_mut(&number).and_then(judge);
+        match broken {
+            None => self.journal.tell(text),
+            Some(rule) => self.journal.trouble(rule, text),
         }
-        self.suffer(Fault::Kill, vec![number], RESTART_PAUSE).await;
+        let down = Harm::new(Fault::Kill, vec![number]);
+        self.suffer(&down, sleep(RESTART_PAUSE)).await;
     }
 }
 
 impl Machine {
+    /// The rule that the end of its member breaks.
+    fn judge(&mut self, exit: &Exit, drive: &Drive) -> Option<&'static str> {
+        match (exit, self.loss) {
+            (Exit::Failed(_), Loss::Unnoticed) => self.loss = Loss::Noticed,
+            (Exit::Failed(_), Loss::Noticed) => {
+                return Some("liveness: a member that has lost entries starts again");
+            }
+            (Exit::CannotStart(_), Loss::Unnoticed | Loss::Noticed) => {}
+            _ if self.excuses(exit, drive) => {}
+            _ => return Some("liveness: a member ends by itself"),
+        }
+        None
+    }
+
     /// Whether a fault explains the end of its member.
     fn excuses(&self, exit: &Exit, drive: &Drive) -> bool {
         match exit {

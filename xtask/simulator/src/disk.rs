@@ -1,4 +1,4 @@
-//! The disk of a member as its process sees it: descriptors, delays and errors.
+//! The disks of a member as its process sees them: descriptors, delays and errors.
 //!
 //! raft-node's [`FaultDisk`] holds the data, and decides what survives a power loss.
 
@@ -17,22 +17,39 @@ use raft_node::disk::{
     fault::{FaultDisk, Plan},
 };
 
+use crate::plan::Volume;
+
+/// Where the disk for the log is mounted.
+pub const LOG_MOUNT: &str = "/log";
+/// The size that each disk reports.
+pub const DISK_BYTES: u64 = 1 << 40;
+/// How often a hanging operation looks whether its disk is back.
+const HANG_STEP: Duration = Duration::from_millis(50);
 /// Descriptors of the kernel are below this number.
 const FIRST_DESCRIPTOR: c_int = 1 << 30;
 
-/// A disk with the open files of one process.
+/// The disks of a machine, in the order of [`Volume`].
+pub type Disks = [FaultDisk; 2];
+
+/// The disks of a machine with the open files of one process.
 pub struct Drive {
-    pub disk: FaultDisk,
+    disks: Disks,
     state: Mutex<State>,
 }
 
-/// How well a drive works.
+/// How well a disk works.
 #[derive(Clone, Copy, Default)]
 pub struct Health {
     /// Longest time of a sync.
     pub delay: Duration,
+    /// Operations that wait for the disk do not return.
+    pub hangs: bool,
+    /// Writes do not return either, as in a frozen file system.
+    pub is_frozen: bool,
     /// No file can grow.
     pub is_full: bool,
+    /// The file system reports no free space.
+    pub looks_full: bool,
     /// Share of the changes and syncs that fail, half done.
     pub errors: f64,
 }
@@ -48,9 +65,11 @@ pub enum Kind {
 struct State {
     open: BTreeMap<c_int, (PathBuf, Open)>,
     opened: c_int,
-    health: Health,
-    /// The next operation fails when this reaches 1.
-    wear: f64,
+    health: [Health; 2],
+    /// The next operation on a disk fails when this reaches 1.
+    wear: [f64; 2],
+    /// Where the next read without an offset begins.
+    cursors: BTreeMap<c_int, u64>,
     has_failed: bool,
     was_full: bool,
 }
@@ -62,16 +81,18 @@ enum Open {
 }
 
 impl Drive {
-    pub fn new(disk: FaultDisk) -> Drive {
+    pub fn new(disks: Disks) -> Drive {
         let state = Mutex::default();
-        Drive { disk, state }
+        Drive { disks, state }
     }
 
-    pub fn set_health(&self, health: Health) {
-        self.disk.set_capacity(health.is_full.then_some(0));
+    pub fn set_health(&self, health: [Health; 2]) {
         let mut state = self.state.lock();
         state.health = health;
-        state.was_full |= health.is_full;
+        for (disk, health) in self.disks.iter().zip(health) {
+            disk.set_capacity(health.is_full.then_some(0));
+            state.was_full |= health.is_full;
+        }
     }
 
     /// Whether the process has got an I/O error.
@@ -84,32 +105,46 @@ impl Drive {
         self.state.lock().was_full
     }
 
-    pub fn free_bytes(&self) -> u64 {
-        match self.state.lock().health.is_full {
+    pub fn free_bytes(&self, path: &Path) -> u64 {
+        match self.health(path).looks_full {
             true => 0,
-            false => 1 << 40,
+            false => DISK_BYTES,
         }
     }
 
     /// Takes the time of a slow operation. Faults can wait for its line, such as `disk: sync /data/member/snap/db`.
-    pub fn wait(&self, operation: &str, file: c_int) {
+    pub fn wait(&self, operation: &str, path: &Path) {
+        tracing::trace!(target: "disk", "disk: {operation} {}", path.display());
+        thread::sleep(self.health(path).delay.mul_f64(rand::random()));
+        while self.health(path).hangs {
+            thread::sleep(HANG_STEP);
+        }
+    }
+
+    /// Waits until an open file can be written.
+    pub fn wait_for_write(&self, file: c_int) {
+        while self.health_of(file).is_frozen {
+            thread::sleep(HANG_STEP);
+        }
+    }
+
+    /// The path with which a descriptor was opened.
+    pub fn name(&self, file: c_int) -> PathBuf {
         let path = self.state.lock().get(file).map(|(path, _)| path.clone());
-        tracing::trace!(target: "disk", "disk: {operation} {}", path.unwrap_or_default().display());
-        let delay = self.state.lock().health.delay;
-        thread::sleep(delay.mul_f64(rand::random()));
+        path.unwrap_or_default()
     }
 
     /// Opens a file or directory, with the flags of `open`.
     pub fn open(&self, path: &Path, flags: c_int) -> io::Result<c_int> {
         let has = |flag| flags & flag != 0;
-        let create = || self.change_names(|disk| disk.create(path));
-        let open = match self.disk.open(path, Access::ReadWrite) {
+        let create = || self.change_names(path, |disk| disk.create(path));
+        let open = match self.disk(path).open(path, Access::ReadWrite) {
             Ok(_) if has(libc::O_DIRECTORY) => return Err(ErrorKind::NotADirectory.into()),
             Ok(_) if has(libc::O_EXCL) => return Err(ErrorKind::AlreadyExists.into()),
             Ok(_) if has(libc::O_TRUNC) => Open::File(create()?),
             Ok(file) => Open::File(file),
             Err(error) => match error.kind() {
-                ErrorKind::IsADirectory => Open::Directory(self.disk.list(path)?),
+                ErrorKind::IsADirectory => Open::Directory(self.disk(path).list(path)?),
                 ErrorKind::NotFound if has(libc::O_CREAT) => Open::File(create()?),
                 _ => return Err(error),
             },
@@ -139,7 +174,8 @@ impl Drive {
         if let Ok(file) = self.state.lock().file(open) {
             return file.size().map(Kind::File);
         }
-        match self.disk.open(&self.path(open, name)?, Access::Read) {
+        let path = self.path(open, name)?;
+        match self.disk(&path).open(&path, Access::Read) {
             Err(error) if error.kind() == ErrorKind::IsADirectory => Ok(Kind::Directory),
             file => file?.size().map(Kind::File),
         }
@@ -156,6 +192,14 @@ impl Drive {
         self.state.lock().file(file)?.read_at(buffer, at)
     }
 
+    /// Reads what follows the last such read.
+    pub fn read_on(&self, file: c_int, buffer: &mut [u8]) -> io::Result<usize> {
+        let at = *self.state.lock().cursors.entry(file).or_default();
+        let count = self.read(file, buffer, at)?;
+        self.state.lock().cursors.insert(file, at + count as u64);
+        Ok(count)
+    }
+
     pub fn lock(&self, file: c_int) -> io::Result<()> {
         match self.state.lock().file(file)?.try_lock()? {
             true => Ok(()),
@@ -168,37 +212,76 @@ impl Drive {
         file: c_int,
         change: impl FnOnce(&dyn DiskFile) -> io::Result<()>,
     ) -> io::Result<()> {
-        self.wear();
+        self.wear(self.volume_of(file));
         change(self.state.lock().file(file)?)
     }
 
     pub fn change_names<T>(
         &self,
+        path: &Path,
         change: impl FnOnce(&dyn Disk) -> io::Result<T>,
     ) -> io::Result<T> {
-        self.wear();
-        change(&self.disk)
+        self.wear(volume(path));
+        change(self.disk(path))
+    }
+
+    pub fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
+        if volume(from) != volume(to) {
+            return Err(ErrorKind::CrossesDevices.into());
+        }
+        self.change_names(from, |disk| disk.rename(from, to))
     }
 
     pub fn sync(&self, file: c_int) -> io::Result<()> {
-        self.wear();
+        self.wear(self.volume_of(file));
         match self.state.lock().get(file)? {
-            (path, Open::Directory(_)) => self.disk.sync_dir(path),
+            (path, Open::Directory(_)) => self.disk(path).sync_dir(path),
             (_, Open::File(file)) => file.sync_data(),
         }
     }
 
-    /// Lets the next operation fail, if it is its turn.
-    fn wear(&self) {
+    fn disk(&self, path: &Path) -> &FaultDisk {
+        &self.disks[volume(path)]
+    }
+
+    fn health(&self, path: &Path) -> Health {
+        self.state.lock().health[volume(path)]
+    }
+
+    fn health_of(&self, file: c_int) -> Health {
+        let volume = self.volume_of(file);
+        self.state.lock().health[volume]
+    }
+
+    fn volume_of(&self, file: c_int) -> usize {
         let mut state = self.state.lock();
-        state.wear += state.health.errors;
-        if state.wear >= 1.0 {
-            (state.wear, state.has_failed) = (0.0, true);
-            self.disk.plan(Plan {
-                fail_at: Some((self.disk.operations() + 1, ErrorKind::Other)),
+        state.get(file).map_or(0, |(path, _)| volume(path))
+    }
+
+    /// Lets the next operation on a disk fail, if it is its turn.
+    fn wear(&self, volume: usize) {
+        let (state, disk) = (&mut *self.state.lock(), &self.disks[volume]);
+        state.wear[volume] += state.health[volume].errors;
+        if state.wear[volume] >= 1.0 {
+            (state.wear[volume], state.has_failed) = (0.0, true);
+            disk.plan(Plan {
+                fail_at: Some((disk.operations() + 1, ErrorKind::Other)),
                 stop_at: None,
             });
         }
+    }
+}
+
+/// Disks without files.
+pub fn empty_disks() -> Disks {
+    [Volume::Data, Volume::Log].map(|_| FaultDisk::new(rand::random()))
+}
+
+/// The number of the disk that has a path.
+fn volume(path: &Path) -> usize {
+    match path.starts_with(LOG_MOUNT) {
+        true => Volume::Log as usize,
+        false => Volume::Data as usize,
     }
 }
 

@@ -5,9 +5,11 @@ use std::{any::Any, fmt, ops::Range, time::Duration};
 use bytes::Bytes;
 use kvstore::{
     methods::Method,
-    pb::etcdserverpb::{WatchCreateRequest, WatchResponse},
+    pb::etcdserverpb::{RangeResponse, WatchCreateRequest, WatchResponse},
 };
 use node_bin::grpc::error::ServerError;
+
+use crate::plan::{Fault, Settings, Volume};
 
 /// After the last fault, all members must serve clients within this time.
 pub const RECOVERY_MAX: Duration = Duration::from_secs(10);
@@ -15,18 +17,34 @@ pub const RECOVERY_MAX: Duration = Duration::from_secs(10);
 /// The input of all checks. Each list is in the order of time.
 #[derive(Default)]
 pub struct History {
+    pub settings: Settings,
+    /// The numbers of all machines, from each change on.
+    pub machines: Vec<(Duration, Vec<usize>)>,
+    /// When the process of a member has started.
+    pub starts: Vec<(Duration, usize)>,
+    /// When the cluster had learned the versions of all its members. Before that, a member that starts waits for silent
+    /// ones, because an entry in the wrong form can crash them.
+    pub formed: Option<Duration>,
     pub applied: Vec<Applied>,
     pub leaders: Vec<Leadership>,
     /// When members first heard from the leader of a term.
     pub followers: Vec<Leadership>,
+    /// When members began an election, joined a new term without leading it, or gave up their leadership.
+    pub unrest: Vec<(Duration, usize)>,
     /// Values of [`Call`], for all methods.
     calls: Vec<Box<dyn Any + Send>>,
     pub watches: Vec<Watch>,
     /// Number of watches whose events are never read.
     pub unread_watches: usize,
     pub holds: Vec<Hold>,
-    /// When faults were at work.
-    pub faults: Vec<Range<Duration>>,
+    /// For each request that a client has taken from member to member, the tries that have failed.
+    pub errands: Vec<Vec<Miss>>,
+    /// Leases that a client has renewed each second, and until when.
+    pub renewed: Vec<(i64, Duration)>,
+    pub probes: Vec<Probe>,
+    pub backups: Vec<Backup>,
+    /// When faults were at work, in the order of their ends.
+    pub faults: Vec<(Range<Duration>, Harm)>,
     /// Panics, members that have ended without a reason, and work that was not done in time: the rule, and what happened.
     pub troubles: Vec<(Duration, &'static str, String)>,
     /// The members at the end.
@@ -72,6 +90,8 @@ pub struct Call<M: Method> {
 #[derive(Clone, Debug)]
 pub struct Watch {
     pub member: usize,
+    /// From the request until the stream has ended, or the client has left.
+    pub time: Range<Duration>,
     pub request: WatchCreateRequest,
     pub responses: Vec<(Duration, WatchResponse)>,
 }
@@ -85,11 +105,66 @@ pub struct Hold {
     pub time: Range<Duration>,
 }
 
+/// A fault, with the members and the disk that it hits.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Harm {
+    pub fault: Fault,
+    pub members: Vec<usize>,
+    /// `None` for all disks.
+    pub disk: Option<Volume>,
+}
+
+impl Harm {
+    pub fn new(fault: Fault, members: Vec<usize>) -> Harm {
+        let disk = None;
+        Harm {
+            fault,
+            members,
+            disk,
+        }
+    }
+
+    pub fn hits_disk(&self, volume: Volume) -> bool {
+        self.disk.is_none_or(|disk| disk == volume)
+    }
+}
+
+/// A request that a member has not served.
+#[derive(Clone, Debug)]
+pub struct Miss {
+    pub member: usize,
+    pub time: Range<Duration>,
+    /// The path of the method.
+    pub method: &'static str,
+    pub error: ServerError,
+}
+
+/// A member is asked whether it is ready.
+#[derive(Clone, Debug)]
+pub struct Probe {
+    pub member: usize,
+    pub time: Range<Duration>,
+    /// The error of a linearizable read, if the member has said yes and then not served it.
+    pub lie: Option<ServerError>,
+}
+
+/// A snapshot that a client has saved and restored.
+#[derive(Clone, Debug)]
+pub struct Backup {
+    pub member: usize,
+    /// When the client had the whole file.
+    pub at: Duration,
+    /// The revision that this member had answered before.
+    pub known: i64,
+    /// All keys of the restored member.
+    pub restored: Result<RangeResponse, String>,
+}
+
 /// A member after all faults.
 #[derive(Clone, Debug)]
 pub struct Survivor {
     pub member: usize,
-    /// The result of a put and a linearizable read.
+    /// The result of a put, a linearizable read and a health check.
     pub serves: Result<(), ServerError>,
     pub memory_bytes: usize,
 }
@@ -97,6 +172,13 @@ pub struct Survivor {
 impl History {
     pub fn add<M: Method>(&mut self, call: Call<M>) {
         self.calls.push(Box::new(call));
+    }
+
+    /// When the last fault has ended.
+    pub fn calm(&self) -> Duration {
+        self.faults
+            .last()
+            .map_or(Duration::ZERO, |(time, _)| time.end)
     }
 
     /// All calls of a method.
@@ -116,6 +198,22 @@ impl<M: Method> fmt::Display for Call<M> {
         let (member, sent, ended) = (self.member, Time(self.sent), Time(self.ended));
         writeln!(f, "{sent}  n{member} is asked {}", brief(&self.request))?;
         write!(f, "{ended}  n{member} answers {}", brief(&self.answer))
+    }
+}
+
+impl fmt::Display for Miss {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Miss {
+            member,
+            time,
+            method,
+            error,
+        } = self;
+        let (sent, took) = (Time(time.start), time.end - time.start);
+        write!(
+            f,
+            "{sent}  n{member} fails {method} after {took:.0?}: {error}"
+        )
     }
 }
 

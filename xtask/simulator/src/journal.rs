@@ -1,7 +1,7 @@
 //! Collects what happens in a run: the history, the members' logs, and the events that a report tells.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     fmt::{self, Write},
     panic,
     sync::Arc,
@@ -41,6 +41,9 @@ pub struct Pages {
     pub counts: BTreeMap<String, u64>,
     /// The member that runs in each process.
     pub members: BTreeMap<Process, usize>,
+    /// Processes that may found a second cluster, because their flags name only themselves and their files are lost.
+    /// Their terms and entries are in no history. Their answers are, so they must end before they serve.
+    pub founders: BTreeSet<Process>,
     /// Faults that wait for a line with this text.
     cues: Vec<(String, Sender<usize>)>,
 }
@@ -115,6 +118,7 @@ impl Pages {
     /// Records what a member logs. Returns the faults that have waited for it.
     fn logged(&mut self, at: Duration, member: usize, event: &Event<'_>) -> Vec<Sender<usize>> {
         let (target, level) = (event.metadata().target(), event.metadata().level());
+        let is_founder = self.founders.contains(&Process::current());
         if target == "applied" {
             let mut applied = Applied {
                 at,
@@ -122,7 +126,9 @@ impl Pages {
                 ..Applied::default()
             };
             event.record(&mut applied);
-            self.history.applied.push(applied);
+            self.history
+                .applied
+                .extend((!is_founder).then_some(applied));
             return Vec::new();
         }
         let mut text = String::new();
@@ -134,6 +140,13 @@ impl Pages {
                 name => write!(text, " {name}={value:?}"),
             };
         });
+        if *level == Level::DEBUG {
+            // The server itself logs no pre-vote.
+            if text.contains("became pre-candidate") {
+                self.history.unrest.push((at, member));
+            }
+            return Vec::new();
+        }
         let cued = self.cues.extract_if(.., |(cue, _)| text.contains(&**cue));
         let cued = cued.map(|(_, fault)| fault).collect();
         if target == "disk" {
@@ -142,7 +155,7 @@ impl Pages {
         let term = text
             .rsplit_once(" at term ")
             .and_then(|(_, term)| term.parse().ok());
-        if let Some(term) = term {
+        if let Some(term) = term.filter(|_| !is_founder) {
             let (leadership, words) = (
                 Leadership { at, member, term },
                 Vec::from_iter(text.split(' ')),
@@ -152,11 +165,14 @@ impl Pages {
                     self.history.leaders.push(leadership);
                     self.tell(at, format!("n{member} leads in term {term}"));
                 }
+                [_, "became", ..] => self.history.unrest.push((at, member)),
                 [_, id, "elected", "leader", leader, ..] if id != leader => {
                     self.history.followers.push(leadership)
                 }
                 _ => {}
             }
+        } else if text.starts_with("cluster version is updated") && !text.ends_with("\"3.0\"") {
+            self.history.formed.get_or_insert(at);
         } else if text.starts_with("applied snapshot") {
             self.count("snapshot installs");
             self.tell(at, format!("n{member} has installed a snapshot"));
@@ -169,7 +185,10 @@ impl Pages {
 
 impl<S: Subscriber> Layer<S> for Journal {
     fn enabled(&self, metadata: &Metadata<'_>, _: Context<'_, S>) -> bool {
-        let is_for_simulator = matches!(metadata.target(), "applied" | "disk");
+        let is_for_simulator = matches!(
+            (metadata.target(), *metadata.level()),
+            ("applied" | "disk", _) | ("raft", Level::DEBUG)
+        );
         metadata.is_event() && (*metadata.level() <= Level::INFO || is_for_simulator)
     }
 

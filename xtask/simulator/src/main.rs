@@ -17,6 +17,7 @@ mod operator;
 mod plan;
 mod planted;
 mod report;
+mod restore;
 mod run;
 mod runner;
 mod scheduler;

@@ -1,7 +1,10 @@
 //! A plain model of etcd's keys and leases, which shares no code with the store. It replays the log and forgets nothing.
 
+mod auth;
+
 use std::{
     collections::{BTreeMap, HashMap},
+    ops::Range,
     time::Duration,
 };
 
@@ -10,7 +13,8 @@ use kvstore::{
     ApplyError, Request,
     pb::{
         etcdserverpb::{
-            Compare, DeleteRangeRequest, InternalRaftRequest, PutRequest, RequestOp,
+            Compare, DeleteRangeRequest, InternalRaftRequest, PutRequest, RequestHeader, RequestOp,
+            alarm_request::AlarmAction,
             compare::{CompareResult, TargetUnion},
             request_op::Request as Operation,
         },
@@ -19,6 +23,7 @@ use kvstore::{
 };
 use prost::Message;
 
+use self::auth::Auth;
 use crate::history::{Applied, Entry};
 
 /// The state after each entry of a log.
@@ -32,9 +37,38 @@ pub struct Model {
     /// The revisions of compactions, and when the first member applied them.
     pub compactions: Vec<(Duration, i64)>,
     pub leases: Vec<Lease>,
+    /// When the first member applied each revision, from the second on.
+    revised: Vec<Duration>,
+    /// Whether the alarm `NOSPACE` is raised.
+    pub alarm: Timeline<bool>,
+    pub auth: Auth,
     /// All versions of each key. A deletion has version 0.
     versions: BTreeMap<Bytes, Vec<KeyValue>>,
-    needs_user: bool,
+}
+
+/// The values of something, with the times at which the first member applied them. It begins with the default.
+#[derive(Default)]
+pub struct Timeline<T>(Vec<(Duration, T)>);
+
+impl<T: Copy + Default> Timeline<T> {
+    fn set(&mut self, at: Duration, value: T) {
+        self.0.push((at, value));
+    }
+
+    fn last(&self) -> T {
+        self.0.last().map_or_else(T::default, |(_, value)| *value)
+    }
+
+    /// The values that a linearizable read in this time may see.
+    pub fn during(&self, time: Range<Duration>) -> Vec<T> {
+        let before = self.0.iter().rfind(|(at, _)| *at < time.start);
+        let before = before.map_or_else(T::default, |(_, value)| *value);
+        let within = self.0.iter().filter(|(at, _)| time.contains(at));
+        [before]
+            .into_iter()
+            .chain(within.map(|(_, value)| *value))
+            .collect()
+    }
 }
 
 /// The index of a write's entry, and its result.
@@ -59,16 +93,13 @@ pub struct Lease {
     pub revoked: Option<Duration>,
 }
 
-/// The request in an entry, and whether it has a user.
-pub fn request_of(entry: &Entry) -> Option<(Request, bool)> {
+/// The request in an entry, with its header.
+pub fn request_of(entry: &Entry) -> Option<(Request, RequestHeader)> {
     let message = InternalRaftRequest::decode(entry.data.clone())
         .ok()
         .filter(|_| !entry.changes_members)?;
-    let has_user = message
-        .header
-        .as_ref()
-        .is_some_and(|header| !header.username.is_empty());
-    Some((Request::new(message)?, has_user))
+    let header = message.header.clone().unwrap_or_default();
+    Some((Request::new(message)?, header))
 }
 
 /// Whether a key is in a range of a request.
@@ -86,9 +117,12 @@ impl Model {
             ..Model::default()
         };
         for applied in log {
-            if let Some((request, has_user)) = request_of(&applied.entry) {
-                model.apply(applied, request, has_user || !model.needs_user);
+            if let Some((request, header)) = request_of(&applied.entry) {
+                model.apply(applied, request, &header);
             }
+            model
+                .revised
+                .resize(model.revision as usize - 1, applied.at);
         }
         model
     }
@@ -105,6 +139,11 @@ impl Model {
         found.filter(|kv| kv.version > 0).cloned().collect()
     }
 
+    /// When the first member applied a revision that has an event.
+    pub fn time_of(&self, revision: i64) -> Duration {
+        self.revised[revision as usize - 2]
+    }
+
     /// The highest compaction that any member had applied at a time.
     pub fn compacted(&self, at: Duration) -> i64 {
         let last = self.compactions.iter().rfind(|(applied, _)| *applied <= at);
@@ -118,8 +157,16 @@ impl Model {
             .rfind(|lease| lease.id == id && lease.granted <= at)
     }
 
-    fn apply(&mut self, applied: &Applied, request: Request, may_write: bool) {
+    fn apply(&mut self, applied: &Applied, request: Request, header: &RequestHeader) {
         let at = applied.at;
+        let is_put =
+            |operation: &RequestOp| matches!(operation.request, Some(Operation::RequestPut(_)));
+        let needs_space = match &request {
+            Request::Put(_) | Request::LeaseGrant(_) => true,
+            Request::Txn(txn) => txn.success.iter().chain(&txn.failure).any(is_put),
+            _ => false,
+        };
+        let lacks_space = needs_space && self.alarm.last();
         let (encoded, operations) = match request {
             Request::Put(put) => (put.encode_to_vec(), vec![Operation::RequestPut(put)]),
             Request::DeleteRange(delete) => (
@@ -139,7 +186,7 @@ impl Model {
             {
                 return self.compactions.push((at, to.revision));
             }
-            Request::LeaseGrant(grant) if self.living(grant.id).is_none() => {
+            Request::LeaseGrant(grant) if self.living(grant.id).is_none() && !lacks_space => {
                 let (id, ttl) = (grant.id, Duration::from_secs(grant.ttl as u64));
                 return self.leases.push(Lease {
                     id,
@@ -148,13 +195,20 @@ impl Model {
                     revoked: None,
                 });
             }
-            Request::LeaseRevoke(revoke) => return self.revoke(revoke.id, at, may_write),
-            Request::AuthEnable(_) => return self.needs_user = true,
-            _ => return,
+            Request::LeaseRevoke(revoke) => {
+                return self.revoke(revoke.id, at, self.auth.is_root(header));
+            }
+            Request::Alarm(alarm) if alarm.action() != AlarmAction::Get => {
+                return self.alarm.set(at, alarm.action() == AlarmAction::Activate);
+            }
+            other => return self.auth.apply(at, other, header),
         };
-        let result = match may_write {
-            true => self.write(operations),
-            false => Err(ApplyError::UserEmpty),
+        let result = match lacks_space {
+            true => Err(ApplyError::NoSpace),
+            false => self
+                .auth
+                .permit(header)
+                .and_then(|()| self.write(operations)),
         };
         self.writes
             .entry(encoded)

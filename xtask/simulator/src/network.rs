@@ -2,6 +2,7 @@
 //!
 //! Members see TCP, which hides lost packets: while a direction is closed, its bytes wait, and members notice it only by
 //! their timeouts. Member 0 has the address 10.0.0.1:2380, member 1 has 10.0.0.2:2380, and so on.
+//! All ports of an address lead to its member.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -178,9 +179,19 @@ async fn accept(mut connections: Receiver<End>, accepted: mpsc::Sender<Accepted>
     }
 }
 
-/// The URL of a member.
+/// The first URL of a member.
 pub fn url(member: usize) -> String {
-    format!("http://10.0.0.{}:2380", member + 1)
+    format!("http://{}2380", address(member))
+}
+
+/// The URL of a member after an update.
+pub fn second_url(member: usize) -> String {
+    format!("http://{}2381", address(member))
+}
+
+/// What all URLs of a member have before the port.
+pub fn address(member: usize) -> String {
+    format!("10.0.0.{}:", member + 1)
 }
 
 /// Where a member opens its connections.
@@ -196,7 +207,8 @@ impl Connector for Port {
             let mut state = network.0.lock();
             let refused = io::Error::from(io::ErrorKind::ConnectionRefused);
             let mut members = state.listening.keys().copied();
-            let Some(peer) = members.find(|peer| url(*peer).ends_with(to.authority())) else {
+            let Some(peer) = members.find(|peer| to.authority().starts_with(&address(*peer)))
+            else {
                 return Poll::Ready(Err(refused));
             };
             if state.link(*member, peer).is_closed || state.link(peer, *member).is_closed {

@@ -1,4 +1,7 @@
 //! Lets the faults of a plan happen, and adds and removes members as etcd's guides say: one at a time.
+//!
+//! Invariant: a member loses files only while no other fault is at work, and while the others have all committed
+//! entries. Raft promises nothing otherwise.
 
 use std::{sync::Arc, time::Duration};
 
@@ -6,19 +9,21 @@ use kvstore::{
     ApplyError,
     pb::etcdserverpb::{
         Member, MemberAddRequest, MemberListRequest, MemberPromoteRequest, MemberRemoveRequest,
-        MoveLeaderRequest,
+        MemberUpdateRequest, MoveLeaderRequest,
     },
 };
 use node_bin::grpc::error::ServerError;
 use tokio::{
-    sync::Mutex,
+    sync::{Mutex, RwLock},
     time::{sleep, timeout},
 };
 
 use crate::{
     client::{Client, may_have_worked},
     cluster::Cluster,
-    network::url,
+    disk::empty_disks,
+    history::{Harm, RECOVERY_MAX},
+    network::{address, second_url, url},
     plan::{Fault, MEMBERS_MAX, Strike},
     system,
 };
@@ -27,74 +32,164 @@ use crate::{
 const CUE_MAX: Duration = Duration::from_secs(8);
 /// Pause before a refused change is tried again.
 const RETRY: Duration = Duration::from_millis(300);
+/// Time from the loss of a member's files until the operator replaces it. It starts several times meanwhile.
+const LOSS_UNSEEN: Duration = Duration::from_secs(8);
 
 pub struct Operator {
     cluster: Arc<Cluster>,
     /// The number of the next new machine. Locked during a change of the members.
     next: Mutex<usize>,
+    /// All faults share it, except the loss of files.
+    turn: RwLock<()>,
 }
 
 impl Operator {
     pub fn new(cluster: Arc<Cluster>) -> Operator {
         let next = Mutex::new(cluster.numbers().len());
-        Operator { cluster, next }
+        let turn = RwLock::new(());
+        Operator {
+            cluster,
+            next,
+            turn,
+        }
     }
 
     /// Lets a fault happen, and ends it after `time`.
     pub async fn strike(&self, strike: Strike, time: Duration) {
         let (cluster, fault) = (&self.cluster, strike.fault);
-        let journal = &cluster.journal;
+        let client = &mut Client::new(cluster.clone(), rand::random());
+        if fault.loses_data() {
+            return self.lose_data(client, &strike, time).await;
+        }
+        let _shared = self.turn.read().await;
         let cued = match &strike.cue {
             Some((text, ms)) => self.wait_for(text, Duration::from_millis(*ms)).await,
             None => None,
         };
-        let (mut hit, origin) = (cluster.numbers(), cued.unwrap_or_else(|| cluster.leader()));
-        let size = hit.len();
-        let origin = hit
-            .iter()
-            .position(|number| *number == origin)
-            .unwrap_or_default();
-        hit.rotate_left((origin + strike.first) % size);
-        hit.truncate(match fault {
+        let harm = self.aim(&strike, cued);
+        if fault == Fault::MoveLeader {
+            let moving = self.move_leader(client, harm.members[0]);
+            self.record(&harm, moving).await;
+        } else if fault.changes_members() {
+            self.change_members(client, &harm, time).await;
+        } else {
+            let cue = cued.and(strike.cue);
+            let cue = cue.map(|(text, ms)| format!(", {ms} ms after {text:?}"));
+            self.tell(&harm, &format!(" for {time:?}{}", cue.unwrap_or_default()));
+            self.record(&harm, cluster.suffer(&harm, sleep(time))).await;
+        }
+    }
+
+    /// Chooses the members that a fault hits.
+    fn aim(&self, strike: &Strike, cued: Option<usize>) -> Harm {
+        let cluster = &self.cluster;
+        let (mut members, origin) = (cluster.numbers(), cued.unwrap_or_else(|| cluster.leader()));
+        let origin = members.iter().position(|number| *number == origin);
+        let first = (origin.unwrap_or_default() + strike.first) % members.len();
+        members.rotate_left(first);
+        members.truncate(match strike.fault {
             Fault::Split => strike.members.max(2),
+            Fault::Wipe | Fault::Rollback => 1,
             _ => strike.members.max(1),
         });
-        let begun = system::now();
-        let client = &mut Client::new(cluster.clone(), rand::random());
-        match fault {
-            Fault::MoveLeader => self.move_leader(client, hit[0]).await,
-            Fault::Add | Fault::Learner | Fault::Remove | Fault::Replace => {
-                let Ok(mut next) = self.next.try_lock() else {
-                    return;
-                };
-                if matches!(fault, Fault::Remove | Fault::Replace) && size > 1 {
-                    self.remove(client, hit[0]).await;
-                }
-                if fault != Fault::Remove && cluster.numbers().len() < MEMBERS_MAX {
-                    self.add(client, *next, (fault != Fault::Add).then_some(time))
-                        .await;
-                    *next += 1;
-                }
-            }
-            _ => {
-                let names: Vec<_> = hit.iter().map(|number| format!("n{number}")).collect();
-                let cue = cued
-                    .and(strike.cue)
-                    .map(|(text, ms)| format!(", {ms} ms after {text:?}"));
-                let (names, cue) = (names.join(" "), cue.unwrap_or_default());
-                journal.tell(format!("{names}: {fault:?} for {time:?}{cue}"));
-                match fault {
-                    Fault::Kill => journal.open().count("kills"),
-                    Fault::PowerLoss => journal.open().count("power losses"),
-                    Fault::Cut if hit.len() < size => journal.open().count("partitions"),
-                    _ => {}
-                }
-                cluster.suffer(fault, hit, time).await;
-            }
+        let has_two_disks = cluster.journal.open().history.settings.log_disk;
+        Harm {
+            fault: strike.fault,
+            members,
+            disk: strike
+                .disk
+                .filter(|_| has_two_disks && strike.fault.hits_disk()),
         }
-        let mut pages = journal.open();
+    }
+
+    /// Tells of a fault in the report, and counts it.
+    fn tell(&self, harm: &Harm, more: &str) {
+        let Harm {
+            fault,
+            members,
+            disk,
+        } = harm;
+        let names: Vec<_> = members.iter().map(|number| format!("n{number}")).collect();
+        let disk = disk.map(|disk| format!(" ({disk:?})")).unwrap_or_default();
+        let journal = &self.cluster.journal;
+        journal.tell(format!("{}: {fault:?}{disk}{more}", names.join(" ")));
+        let kind = match fault {
+            Fault::Kill => "kills",
+            Fault::PowerLoss => "power losses",
+            Fault::Cut if members.len() < self.cluster.numbers().len() => "partitions",
+            Fault::HungDisk { .. } => "hung disks",
+            Fault::Wipe | Fault::Rollback => "lost directories",
+            _ => return,
+        };
+        journal.open().count(kind);
+    }
+
+    /// Records that a fault is at work until `during` has ended.
+    async fn record<T>(&self, harm: &Harm, during: impl Future<Output = T>) -> T {
+        let begun = system::now();
+        let result = during.await;
+        let mut pages = self.cluster.journal.open();
         pages.count("faults");
-        pages.history.faults.push(begun..system::now());
+        let time = begun..system::now();
+        pages.history.faults.push((time, harm.clone()));
+        result
+    }
+
+    /// Changes the members, unless another change is under way.
+    async fn change_members(&self, client: &mut Client, harm: &Harm, time: Duration) {
+        let Ok(mut next) = self.next.try_lock() else {
+            return;
+        };
+        let (fault, member, size) = (harm.fault, harm.members[0], || self.cluster.numbers().len());
+        let changing = async {
+            if fault == Fault::Update {
+                return self.update(client, member).await;
+            }
+            if matches!(fault, Fault::Remove | Fault::Replace) && size() > 1 {
+                self.remove(client, member).await;
+            }
+            if fault != Fault::Remove && size() < MEMBERS_MAX {
+                let learns = (fault != Fault::Add).then_some(time);
+                self.add(client, *next, learns).await;
+                *next += 1;
+            }
+        };
+        self.record(harm, changing).await;
+    }
+
+    /// Wipes a member or rolls it back, and replaces it later. Fewer than three members cannot survive that.
+    async fn lose_data(&self, client: &mut Client, strike: &Strike, time: Duration) {
+        let (cluster, _alone) = (&self.cluster, self.turn.write().await);
+        let calm = cluster.journal.open().history.calm();
+        sleep((calm + RECOVERY_MAX).saturating_sub(system::now())).await;
+        if cluster.numbers().len() < 3 {
+            return;
+        }
+        let harm = self.aim(strike, None);
+        let (member, down) = (
+            harm.members[0],
+            Harm::new(Fault::Kill, harm.members.clone()),
+        );
+        let mut disks = empty_disks();
+        if harm.fault == Fault::Rollback {
+            self.tell(&down, ", and its files are copied");
+            let copying = cluster.suffer(&down, async { cluster.copy_disks(member) });
+            disks = self.record(&down, copying).await;
+            sleep(time).await;
+        }
+        self.tell(&down, "");
+        let swapping = async {
+            let others = cluster.numbers().into_iter();
+            for other in others.filter(|other| *other != member) {
+                catch_up(client, other).await;
+            }
+            cluster.swap_disks(member, disks);
+        };
+        self.record(&down, cluster.suffer(&down, swapping)).await;
+        self.tell(&harm, "");
+        self.record(&harm, sleep(LOSS_UNSEEN)).await;
+        let replacement = Harm::new(Fault::Replace, harm.members);
+        self.change_members(client, &replacement, RETRY).await;
     }
 
     /// Waits for a line in a log, and a time after it. Returns the member that has logged it.
@@ -166,13 +261,23 @@ impl Operator {
         }
     }
 
-    async fn remove(&self, client: &mut Client, number: usize) {
-        let id = loop {
-            match find(client, number).await {
-                Some(member) => break member.id,
-                None => sleep(RETRY).await,
-            }
+    async fn update(&self, client: &mut Client, number: usize) {
+        let request = MemberUpdateRequest {
+            id: id_of(client, number).await,
+            peer_urls: vec![second_url(number)],
         };
+        while !is_done(
+            client.call(request.clone()).await,
+            ApplyError::PeerUrlExists,
+        ) {
+            sleep(RETRY).await;
+        }
+        self.cluster.use_second_url(number);
+        self.changed(format!("n{number} has another URL"));
+    }
+
+    async fn remove(&self, client: &mut Client, number: usize) {
+        let id = id_of(client, number).await;
         self.cluster.expect_removal(number);
         self.cluster
             .journal
@@ -197,9 +302,30 @@ impl Operator {
 /// Looks for the member on a machine in the list of the client's member.
 async fn find(client: &mut Client, number: usize) -> Option<Member> {
     let list = client.call(MemberListRequest::default()).await.ok()?;
+    let is_its = |url: &String| url.contains(&address(number));
     list.members
         .into_iter()
-        .find(|member| member.peer_urls == [url(number)])
+        .find(|member| member.peer_urls.iter().any(is_its))
+}
+
+async fn id_of(client: &mut Client, number: usize) -> u64 {
+    loop {
+        match find(client, number).await {
+            Some(member) => return member.id,
+            None => sleep(RETRY).await,
+        }
+    }
+}
+
+/// Waits until a member has applied all that is committed now.
+async fn catch_up(client: &mut Client, member: usize) {
+    let request = MemberListRequest { linearizable: true };
+    loop {
+        client.member = member;
+        if client.call(request).await.is_ok() {
+            return;
+        }
+    }
 }
 
 /// Whether a change is made. An earlier request may have made it; the answer is `already` then.

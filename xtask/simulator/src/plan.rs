@@ -4,7 +4,7 @@
 
 mod random;
 
-use std::{fmt, str::FromStr, time::Duration};
+use std::{fmt, ops::Not, str::FromStr, time::Duration};
 
 use serde::{Deserialize, Serialize};
 
@@ -21,7 +21,7 @@ pub struct Plan {
 }
 
 /// The members and their machines.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Settings {
     /// Decides the order of threads, and all random numbers of members, disks and network.
@@ -36,6 +36,9 @@ pub struct Settings {
     pub clock_rates: Vec<u32>,
     /// Flags of etcd, the same for all members.
     pub flags: Vec<String>,
+    /// Whether each member has a second disk for its log (`--wal-dir`).
+    #[serde(default, skip_serializing_if = "Not::not")]
+    pub log_disk: bool,
 }
 
 /// A fault or a client, with its time.
@@ -66,6 +69,17 @@ pub struct Strike {
     pub first: usize,
     /// Number of members that it hits.
     pub members: usize,
+    /// The only disk that it hits, if members have two.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub disk: Option<Volume>,
+}
+
+/// One of the disks of a machine.
+#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Volume {
+    Data,
+    Log,
 }
 
 /// What can happen to members.
@@ -103,7 +117,13 @@ pub enum Fault {
     SlowDisk {
         ms: u64,
     },
+    /// No sync, rename or removal returns. With `writes`, no write returns either.
+    HungDisk {
+        writes: bool,
+    },
     FullDisk,
+    /// Like a full disk, but the file system reports free space.
+    UsedQuota,
     /// Writes and syncs fail.
     DiskErrors {
         percent: u8,
@@ -118,6 +138,36 @@ pub enum Fault {
     Remove,
     /// A removal, and then a learner.
     Replace,
+    /// The operator gives the first of these members another peer URL.
+    Update,
+    /// The first of these members starts with empty disks. The operator replaces it later.
+    Wipe,
+    /// Like a wipe, but the member gets its files back as they were at the start of this step.
+    Rollback,
+}
+
+impl Fault {
+    /// Whether it is a change of the members by the operator.
+    pub fn changes_members(self) -> bool {
+        use Fault::*;
+        matches!(self, Add | Learner | Remove | Replace | Update)
+    }
+
+    /// Whether it makes a disk work badly.
+    pub fn hits_disk(self) -> bool {
+        use Fault::*;
+        matches!(self, SlowDisk { .. } | HungDisk { .. } | DiskErrors { .. }) || self.fills_disk()
+    }
+
+    /// Whether no file can grow.
+    pub fn fills_disk(self) -> bool {
+        matches!(self, Fault::FullDisk | Fault::UsedQuota)
+    }
+
+    /// Whether a member loses files that it had synced.
+    pub fn loses_data(self) -> bool {
+        matches!(self, Fault::Wipe | Fault::Rollback)
+    }
 }
 
 /// What a client does.
@@ -151,6 +201,24 @@ pub enum Task {
     Hash,
     /// Adds a user and turns auth on. All clients must log in from then on.
     Auth,
+    /// Adds a role with a permission, reads it, and deletes it.
+    Roles,
+    /// Raises the alarm `NOSPACE`, reads it, and clears it.
+    Alarm,
+    /// Begins a downgrade, and cancels it. No member can join meanwhile.
+    Downgrade,
+    /// Saves a snapshot, restores it on another machine, and reads all keys there.
+    Backup,
+    /// A put or a linearizable read with a short deadline, which goes from member to member until one answers.
+    Errand {
+        writes: bool,
+    },
+    /// A lease that is renewed like an errand each second, and abandoned after this time.
+    Renewer {
+        seconds: u64,
+    },
+    /// Asks each member whether it is ready, and then for a linearizable read.
+    Probe,
 }
 
 impl Plan {
@@ -159,6 +227,14 @@ impl Plan {
         let mut plan = self.clone();
         plan.settings.seed = seed;
         plan
+    }
+}
+
+impl Settings {
+    /// The value of a flag, such as `--pre-vote`.
+    pub fn flag(&self, name: &str) -> Option<&str> {
+        let mut flags = self.flags.iter().rev();
+        flags.find_map(|flag| flag.strip_prefix(name)?.strip_prefix('='))
     }
 }
 

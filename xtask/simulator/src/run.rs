@@ -3,8 +3,7 @@
 use std::{mem, sync::Arc, thread, time::Duration};
 
 use kvstore::pb::etcdserverpb::HashKvRequest;
-use node_bin::metrics::Metrics;
-use raft_node::disk::fault::FaultDisk;
+use node_bin::{grpc::error::ServerError, metrics::Metrics};
 use tokio::{
     runtime::Builder,
     task::JoinSet,
@@ -13,10 +12,10 @@ use tokio::{
 use xtask::workspace::Outcome;
 
 use crate::{
-    check::check,
+    check::{check, watched_seconds},
     client::Client,
     cluster::Cluster,
-    disk::Drive,
+    disk::{Drive, empty_disks},
     history::{RECOVERY_MAX, Survivor},
     journal::Journal,
     operator::Operator,
@@ -24,7 +23,7 @@ use crate::{
     report::{self, Verdict},
     scheduler::Clock,
     system::{self, Process},
-    work::{put, read_all, work},
+    work::{clear_alarm, is_ready, put, read_all, work},
 };
 
 /// Time for clients and the operator to finish after the end of the plan.
@@ -42,10 +41,13 @@ pub fn run(plan: Plan, prints_steps: bool, prints_log: bool) -> Outcome<Verdict>
         runtime.block_on(play(plan, journal.clone()));
         journal.open().history.end = system::now();
     });
-    let pages = mem::take(&mut *journal.open());
+    let mut pages = mem::take(&mut *journal.open());
     if prints_log {
         pages.lines.iter().for_each(|line| println!("{line}"));
     }
+    let watched = Some(watched_seconds(&pages.history)).filter(|seconds| *seconds > 0);
+    let watched = watched.map(|seconds| ("seconds of service beside a fault".into(), seconds));
+    pages.counts.extend(watched);
     let failure = check(&pages.history).err();
     let failure = failure.map(|violation| report::failure(violation, &pages.lines));
     Ok(Verdict {
@@ -62,7 +64,7 @@ fn calibrate() {
         rate: 1e8,
         ..Clock::default()
     };
-    let drive = Arc::new(Drive::new(FaultDisk::new(0)));
+    let drive = Arc::new(Drive::new(empty_disks()));
     Process::start(clock, drive, || drop(Metrics::new()));
     thread::sleep(Duration::from_millis(1));
 }
@@ -93,25 +95,31 @@ async fn play(plan: Plan, journal: Journal) {
         });
     }
     steps.join_all().await;
-    let calm = journal.open().history.faults.last().map(|fault| fault.end);
-    sleep((calm.unwrap_or_default() + RECOVERY_MAX).saturating_sub(system::now())).await;
+    let calm = journal.open().history.calm();
+    sleep((calm + RECOVERY_MAX).saturating_sub(system::now())).await;
     for member in cluster.numbers() {
         let survivor = examine(&cluster, member).await;
         journal.open().history.survivors.push(survivor);
     }
 }
 
-/// Asks a member for a put, all keys and their hash.
+/// Asks a member for a put, all keys, their hash, and whether it is ready.
 async fn examine(cluster: &Arc<Cluster>, member: usize) -> Survivor {
     let client = &mut Client::new(cluster.clone(), 0);
     (client.member, client.patience, client.is_unlucky) = (member, PATIENCE, false);
     let serves = async {
         // Fails if auth is off.
         let _ = client.log_in().await;
+        // A request without an answer may have raised it late.
+        clear_alarm(client).await?;
         let request = put(client, "last".into(), 0);
         client.call(request).await?;
         client.call(read_all()).await?;
-        client.call(HashKvRequest { revision: 0 }).await.map(drop)
+        client.call(HashKvRequest { revision: 0 }).await?;
+        match is_ready(client).await? {
+            true => Ok(()),
+            false => Err(ServerError::Other("it says that it is not ready".into())),
+        }
     };
     Survivor {
         member,

@@ -1,28 +1,27 @@
 //! What clients do: the tasks of a plan.
 
+mod admin;
 mod keys;
 mod leases;
+mod service;
 mod watches;
 
 use std::{sync::Arc, time::Duration};
 
-use kvstore::{
-    methods::Method,
-    pb::etcdserverpb::{
-        AuthEnableRequest, AuthUserAddRequest, AuthUserGrantRoleRequest, CompactionRequest,
-        DefragmentRequest, HashKvRequest, StatusRequest,
-    },
-};
-use node_bin::grpc::error::{Result, ServerError};
+use kvstore::pb::etcdserverpb::DefragmentRequest;
 use rand::Rng;
 use tokio::{
     task::JoinSet,
     time::{Instant, sleep_until},
 };
 
-pub use self::keys::{put, read_all};
+pub use self::{
+    admin::clear_alarm,
+    keys::{put, read_all},
+    service::is_ready,
+};
 use crate::{
-    client::{Client, ROOT},
+    client::Client,
     cluster::Cluster,
     plan::{Task, Work},
 };
@@ -52,58 +51,25 @@ pub async fn work(cluster: Arc<Cluster>, work: Work, time: Duration) {
                 let client = Client::new(cluster.clone(), client.random.random());
                 sessions.spawn(leases::session(client, work.client));
             }
+            Task::Renewer { seconds } => {
+                let client = Client::new(cluster.clone(), client.random.random());
+                sessions.spawn(service::renew(client, Duration::from_secs(seconds)));
+            }
+            Task::Errand { writes } => service::put_or_read(client, writes).await,
+            Task::Probe => service::probe_all(&cluster).await,
             // The history has their errors.
-            Task::Compact => drop(compact(client).await),
+            Task::Compact => drop(admin::compact(client).await),
             Task::Defragment => drop(client.call(DefragmentRequest {}).await),
-            Task::Hash => drop(hash(client).await),
-            Task::Auth => enable_auth(client).await,
+            Task::Hash => drop(admin::hash(client).await),
+            Task::Auth => admin::enable_auth(client).await,
+            Task::Roles => drop(admin::use_role(client).await),
+            Task::Alarm => admin::raise_alarm(client).await,
+            Task::Downgrade => admin::downgrade(client).await,
+            Task::Backup => drop(admin::back_up(client).await),
         }
     }
     if work.client == Task::Watch {
         watcher.catch_up(client).await;
     }
     sessions.join_all().await;
-}
-
-async fn compact(client: &mut Client) -> Result<()> {
-    client.call(StatusRequest {}).await?;
-    let revision = (client.revision - client.random.random_range(0..10)).max(1);
-    let physical = client.random.random();
-    client
-        .call(CompactionRequest { revision, physical })
-        .await
-        .map(drop)
-}
-
-/// Asks all members for their hash at the same revision.
-async fn hash(client: &mut Client) -> Result<()> {
-    client.call(StatusRequest {}).await?;
-    let revision = (client.revision - client.random.random_range(0..10)).max(1);
-    for member in client.cluster.numbers() {
-        client.member = member;
-        drop(client.call(HashKvRequest { revision }).await);
-    }
-    Ok(())
-}
-
-async fn enable_auth(client: &mut Client) {
-    /// A refusal means that an earlier try has worked.
-    async fn insist<M: Method<Response: Clone>>(client: &mut Client, request: M) {
-        while !matches!(
-            client.call(request.clone()).await,
-            Ok(_) | Err(ServerError::Apply(_))
-        ) {}
-    }
-    let (name, password, user, role) = (ROOT.into(), ROOT.into(), ROOT.into(), ROOT.into());
-    insist(
-        client,
-        AuthUserAddRequest {
-            name,
-            password,
-            ..Default::default()
-        },
-    )
-    .await;
-    insist(client, AuthUserGrantRoleRequest { user, role }).await;
-    insist(client, AuthEnableRequest {}).await;
 }

@@ -19,3 +19,15 @@ fn no_saved_plan_fails() {
         assert!(output.status.success(), "{}\n{printed}", plan.display());
     }
 }
+
+/// These rules learn from lines of the log when they apply. If a line changes, they would pass each run.
+#[test]
+fn the_rules_of_service_apply_beside_a_hanging_disk() {
+    let mut simulator = Command::new(env!("CARGO_BIN_EXE_simulator"));
+    simulator.args(["--plan", "plans/quiet-leader-hangs.plan"]);
+    let printed = String::from_utf8(simulator.output().unwrap().stdout).unwrap();
+    assert!(
+        printed.contains("seconds of service beside a fault"),
+        "{printed}"
+    );
+}

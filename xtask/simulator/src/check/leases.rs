@@ -12,7 +12,7 @@ use crate::{
 };
 
 /// Longest time from the end of a lease to its revocation. A new leader adds an election timeout.
-const REVOCATION_MAX: Duration = Duration::from_secs(3);
+pub const REVOCATION_MAX: Duration = Duration::from_secs(3);
 
 pub fn lives(history: &History, model: &Model) -> Checked {
     let promised = |call: &dyn Display, (sent, ended), id, ttl: i64| {
@@ -70,7 +70,7 @@ fn expires(history: &History, lease: &Lease) -> Checked {
     let renewed = renewals.fold(lease.granted, |last, call| last.max(call.ended));
     let time = lease.ttl * 100 / CLOCK_RATES[0] + REVOCATION_MAX;
     // A fault may bring a new leader, which gives each lease its whole time again.
-    let mut faults = history.faults.clone();
+    let mut faults: Vec<_> = history.faults.iter().map(|(time, _)| time).collect();
     faults.sort_by_key(|fault| fault.start);
     let deadline = faults.iter().fold(renewed + time, |deadline, fault| {
         match fault.start < deadline {

@@ -1,5 +1,8 @@
 //! Each test spoils a true history in a few ways, and names the rule that must find it.
 
+mod admin;
+mod service;
+
 use bytes::Bytes;
 use kvstore::{
     ApplyError, Request,
@@ -12,7 +15,10 @@ use kvstore::{
 use node_bin::grpc::error::ServerError;
 
 use super::*;
-use crate::history::{Applied, Call, Entry, Hold, Leadership, Survivor, Watch};
+use crate::{
+    history::{Applied, Call, Entry, Harm, Hold, Leadership, Survivor, Watch},
+    plan::Fault,
+};
 
 const LEASE: i64 = 7;
 
@@ -124,6 +130,7 @@ impl History {
         };
         self.watches.push(Watch {
             member: 0,
+            time: s(9)..s(9),
             request,
             responses: vec![(s(9), events), (s(9), last)],
         });
@@ -164,6 +171,11 @@ impl History {
             hash_revision: 4,
         };
         self.call(9, HashKvRequest { revision: 4 }, Ok(response));
+    }
+
+    fn fault(&mut self, fault: Fault, members: &[usize], from: u64, to: u64) {
+        let harm = Harm::new(fault, members.into());
+        self.faults.push((s(from)..s(to), harm));
     }
 
     fn survive(&mut self, serves: Result<(), ServerError>, memory_bytes: usize) {
@@ -327,7 +339,7 @@ fn a_lease_lives_for_its_time() {
     rejects("does not expire", |h| drop(h.applied.pop()));
     accepts(|h| {
         h.applied.pop();
-        h.faults.push(s(9)..s(50));
+        h.fault(Fault::Kill, &[0], 9, 50);
     });
 }
 

@@ -1,6 +1,6 @@
 //! A watcher gets each event of its keys once, in order, and a revision in one piece.
 
-use kvstore::pb::mvccpb::Event;
+use kvstore::pb::{etcdserverpb::WatchCreateRequest, mvccpb::Event};
 
 use super::{Checked, broken};
 use crate::{
@@ -16,18 +16,15 @@ pub fn events(history: &History, model: &Model) -> Checked {
         .try_for_each(|watch| connection(watch, model))
 }
 
-fn revision(event: &Event) -> i64 {
+pub fn revision(event: &Event) -> i64 {
     event.kv.as_ref().map_or(0, |kv| kv.mod_revision)
 }
 
-fn connection(
-    Watch {
-        member,
-        request,
-        responses,
-    }: &Watch,
-    model: &Model,
-) -> Checked {
+/// The events that a watch must get, in order.
+pub fn due<'a>(
+    request: &'a WatchCreateRequest,
+    model: &'a Model,
+) -> impl Iterator<Item = &'a Event> {
     let is_watched = |event: &&Event| {
         event
             .kv
@@ -38,7 +35,19 @@ fn connection(
         .events
         .iter()
         .filter(|event| revision(event) >= request.start_revision);
-    let mut due = due.filter(is_watched).peekable();
+    due.filter(is_watched)
+}
+
+fn connection(
+    Watch {
+        member,
+        request,
+        responses,
+        ..
+    }: &Watch,
+    model: &Model,
+) -> Checked {
+    let mut due = due(request, model).peekable();
     let mut reached = request.start_revision - 1;
     for (at, response) in responses {
         let compacted = model.compacted(*at);

@@ -5,14 +5,19 @@
 
 use rand::{Rng, SeedableRng, rngs::StdRng};
 
-use super::{CLOCK_RATES, Fault, Plan, Settings, Step, Strike, Task, What, Work};
+use super::{CLOCK_RATES, Fault, Plan, Settings, Step, Strike, Task, Volume, What, Work};
 
 /// Length of the part of a run in which clients work and faults happen.
 const LENGTH_MS: u64 = 60_000;
 /// Longest time of a fault.
 const FAULT_MS: u64 = 10_000;
+/// Time of a fault in the theme where it is the only one.
+const LONG_FAULT_MS: u64 = 30_000;
+/// After this time, the members of a new cluster count as well.
+const SETTLED_MS: u64 = 11_000;
 /// Requests for keys in a run. Clients try until so many are answered.
 const REQUESTS: u32 = 1000;
+const FULL: [Fault; 2] = [Fault::FullDisk, Fault::UsedQuota];
 
 // Cues: lines in the log of a member at moments when a fault is most dangerous.
 const ELECTION: [&str; 3] = ["became candidate", "became follower", "became leader"];
@@ -23,10 +28,11 @@ const SNAPSHOT: [&str; 4] = [
     "saved snapshot",
 ];
 const MEMBERSHIP: [&str; 3] = ["added member", "promote member", "removed member"];
-const STORAGE: [&str; 6] = [
+const STORAGE: [&str; 7] = [
     "starting defragment",
     "starting an etcd server",
     "disk: sync /data/member/wal",
+    "disk: sync /log/wal",
     "disk: sync /data/member/snap/db",
     "disk: rename",
     "disk: remove",
@@ -35,8 +41,10 @@ const STORAGE: [&str; 6] = [
 impl Plan {
     /// The plan of a seed.
     pub fn of(seed: u64) -> Plan {
+        let mut random = StdRng::seed_from_u64(seed);
         let mut draft = Draft {
-            random: StdRng::seed_from_u64(seed),
+            log_disk: random.random_ratio(1, 3),
+            random,
             steps: Vec::new(),
         };
         let members = match draft.random.random_range(0..200) {
@@ -46,8 +54,12 @@ impl Plan {
             35..55 => draft.only_voter(),
             55..75 => draft.one_or_two(),
             75..95 => draft.snapshots(),
+            95..125 => draft.one_unwell(),
+            125..130 => draft.full_data_disk(),
+            130..142 => draft.lost_data(),
             _ => draft.anything(),
         };
+        draft.downgrade();
         let settings = draft.settings(seed, members);
         let mut steps = draft.steps;
         steps.sort_by_key(|step| step.at_ms);
@@ -58,6 +70,7 @@ impl Plan {
 struct Draft {
     random: StdRng,
     steps: Vec<Step>,
+    log_disk: bool,
 }
 
 /// The themes. Each adds its steps, and returns the number of members.
@@ -186,6 +199,85 @@ impl Draft {
         self.faults(6, &kinds, &MEMBERSHIP);
         2
     }
+
+    /// A minority has one long fault, in a quiet or a busy cluster.
+    fn one_unwell(&mut self) -> usize {
+        let (is_quiet, members) = (self.random.random_bool(0.5), self.one_of(&[3, 3, 3, 5]));
+        self.witnesses(!is_quiet);
+        let (clients, times, leases) = match is_quiet {
+            true => (1, self.one_of(&[2, 4, 8]), self.one_of(&[0, 0, 1])),
+            false => (2, REQUESTS / 4, 10),
+        };
+        for _ in 0..clients {
+            self.client(Task::Keys { bytes: 3000 }, times);
+        }
+        self.client(Task::Lease, leases);
+        let (hung, any) = (
+            Fault::HungDisk {
+                writes: self.random.random(),
+            },
+            self.fault(),
+        );
+        let full = self.one_of(&FULL);
+        let strike = Strike {
+            first: self.one_of(&[0, 0, 1]),
+            members: self.one_of(&[1, members / 2]),
+            disk: self.volume(),
+            ..alone(self.one_of(&[hung, hung, full, any, any]))
+        };
+        let at_ms = SETTLED_MS + self.length();
+        // This lease is abandoned at about the start of the fault.
+        self.client_in(at_ms - 2000, 0, Task::Renewer { seconds: 0 }, 1);
+        self.strike(at_ms, LONG_FAULT_MS, strike);
+        members
+    }
+
+    /// The disk of the database is full, but its file has free pages, and the log has room on a disk of its own.
+    fn full_data_disk(&mut self) -> usize {
+        self.log_disk = true;
+        self.witnesses(true);
+        self.client_in(0, 3000, Task::Keys { bytes: 100_000 }, 60);
+        self.client_in(4000, 2000, Task::Errand { writes: true }, 60);
+        self.client_in(7000, LENGTH_MS - 7000, Task::Compact, 30);
+        let strike = Strike {
+            first: self.one_of(&[0, 1]),
+            disk: Some(Volume::Data),
+            ..alone(self.one_of(&FULL))
+        };
+        self.strike(SETTLED_MS + 5000, LONG_FAULT_MS + FAULT_MS, strike);
+        self.one_of(&[1, 3])
+    }
+
+    /// A member loses its files. Half of these clusters have grown as kubeadm builds them: the flags of the first member
+    /// name only itself.
+    fn lost_data(&mut self) -> usize {
+        let writes = self.random.random();
+        self.witnesses(writes);
+        let times = self.one_of(&[10, REQUESTS / 4]);
+        self.client(Task::Keys { bytes: 200 }, times);
+        self.client(Task::Hash, 3);
+        let loss = alone(self.one_of(&[Fault::Wipe, Fault::Wipe, Fault::Rollback]));
+        let for_ms = self.length();
+        if self.random.random() {
+            let first = self.one_of(&[0, 1]);
+            self.strike(SETTLED_MS, for_ms, Strike { first, ..loss });
+            return self.one_of(&[3, 3, 5]);
+        }
+        self.strike(1000, 0, alone(Fault::Learner));
+        self.strike(12_000, 0, alone(Fault::Learner));
+        // The first member is the leader, or the third one after it.
+        let (to, first) = self.one_of(&[(0, 0), (1, 2)]);
+        self.strike(
+            20_000,
+            0,
+            Strike {
+                first: to,
+                ..alone(Fault::MoveLeader)
+            },
+        );
+        self.strike(21_000, for_ms, Strike { first, ..loss });
+        1
+    }
 }
 
 impl Draft {
@@ -223,6 +315,7 @@ impl Draft {
                 .map(|_| self.random.random_range(slowest..=fastest))
                 .collect(),
             flags,
+            log_disk: self.log_disk,
         }
     }
 
@@ -273,10 +366,41 @@ impl Draft {
             (Task::Defragment, [0, 0, 3, 10]),
             (Task::Hash, [3, 3, 10, 10]),
             (Task::Auth, [0, 0, 0, 1]),
+            (Task::Roles, [0, 0, 3, 10]),
+            (Task::Alarm, [0, 0, 0, 2]),
+            (Task::Backup, [0, 0, 1, 3]),
         ] {
             let times = self.one_of(&times);
             self.client(task, times);
         }
+        if self.random.random_ratio(1, 4) {
+            self.witnesses(true);
+        }
+    }
+
+    /// Adds the clients that show who is served. Without `writes`, they add nothing to the log but a lease.
+    fn witnesses(&mut self, writes: bool) {
+        let seconds = (LENGTH_MS - FAULT_MS) / 1000;
+        self.client_in(3000, 0, Task::Renewer { seconds }, 1);
+        self.client(Task::Errand { writes }, 120);
+        self.client(Task::Probe, 100);
+        for _ in 0..2 {
+            self.client(Task::Watch, 6);
+        }
+    }
+
+    /// Adds a downgrade to some of the plans in which no member joins.
+    fn downgrade(&mut self) {
+        let joins = |step: &Step| matches!(&step.what, What::Fault(strike) if strike.fault.changes_members() || strike.fault.loses_data());
+        if !self.steps.iter().any(joins) && self.random.random_ratio(1, 6) {
+            self.client_in(0, LENGTH_MS - FAULT_MS, Task::Downgrade, 1);
+        }
+    }
+
+    /// The disk that a fault hits: both, or one of them.
+    fn volume(&mut self) -> Option<Volume> {
+        let volume = self.one_of(&[None, Some(Volume::Data), Some(Volume::Log)]);
+        volume.filter(|_| self.log_disk)
     }
 
     /// Adds faults of these kinds, some of them at once. Some wait for one of the cues.
@@ -299,6 +423,7 @@ impl Draft {
                 }),
                 first: self.one_of(&[0, 0, 0, 1, 2]),
                 members: self.one_of(&[1, 1, 1, 2, 2, 5]),
+                disk: self.volume(),
             };
             let for_ms = self.length();
             self.strike(at_ms, for_ms, strike);
@@ -323,6 +448,7 @@ impl Draft {
     fn fault(&mut self) -> Fault {
         let (ms, percent) = (self.one_of(&[50, 400, 3000]), self.one_of(&[5, 30, 100]));
         let seconds = self.one_of(&[-3600, -20, -2, 2, 20, 3600]);
+        let (writes, full) = (self.random.random(), self.one_of(&FULL));
         self.one_of(&[
             Fault::Cut,
             Fault::Split,
@@ -340,13 +466,15 @@ impl Draft {
             Fault::Clock { seconds },
             Fault::SlowDisk { ms },
             Fault::SlowDisk { ms },
-            Fault::FullDisk,
+            Fault::HungDisk { writes },
+            full,
             Fault::DiskErrors { percent },
             Fault::MoveLeader,
             Fault::Add,
             Fault::Learner,
             Fault::Remove,
             Fault::Replace,
+            Fault::Update,
         ])
     }
 
@@ -376,5 +504,6 @@ fn alone(fault: Fault) -> Strike {
         cue: None,
         first: 0,
         members: 1,
+        disk: None,
     }
 }

@@ -16,7 +16,7 @@ use std::{
 use libc::{DIR, dirent64, mode_t, off64_t, size_t, ssize_t};
 
 use super::{PROCESS, fail, next_function, output, outside, within};
-use crate::disk::{Drive, Kind};
+use crate::disk::{DISK_BYTES, Drive, Kind};
 
 /// Size of a block of the simulated file system.
 const BLOCK_BYTES: u64 = 4096;
@@ -66,37 +66,39 @@ replace! {
         drive.close(file).map(|()| 0)
     }
     fn pread64(drive, file: c_int, buffer: *mut c_void, length: size_t, at: off64_t) -> ssize_t => {
-        // SAFETY: the caller passes a buffer of this length. Zeros first, because a slice must be initialised.
-        let buffer = unsafe {
-            buffer.write_bytes(0, length);
-            slice::from_raw_parts_mut(buffer.cast(), length)
-        };
-        drive.read(file, buffer, at as u64).map(|count| count as ssize_t)
+        // SAFETY: the caller passes a buffer of this length.
+        drive.read(file, unsafe { zeroed_bytes(buffer, length) }, at as u64).map(|count| count as ssize_t)
+    }
+    fn read(drive, file: c_int, buffer: *mut c_void, length: size_t) -> ssize_t => {
+        // SAFETY: the caller passes a buffer of this length.
+        drive.read_on(file, unsafe { zeroed_bytes(buffer, length) }).map(|count| count as ssize_t)
     }
     fn pwrite64(drive, file: c_int, data: *const c_void, length: size_t, at: off64_t) -> ssize_t, before {
         // SAFETY: the caller passes data of this length.
         output(unsafe { slice::from_raw_parts(data.cast(), length) });
+        drive.wait_for_write(file);
     } => {
         // SAFETY: as above.
         let data = unsafe { slice::from_raw_parts(data.cast(), length) };
         drive.change(file, |file| file.write_at(data, at as u64)).map(|()| length as ssize_t)
     }
-    fn write(drive, file: c_int, data: *const c_void, length: size_t) -> ssize_t where file > libc::STDERR_FILENO => {
+    fn write(drive, file: c_int, data: *const c_void, length: size_t) -> ssize_t
+        where file > libc::STDERR_FILENO, before { drive.wait_for_write(file); } => {
         // SAFETY: the caller passes data of this length.
         let data = unsafe { slice::from_raw_parts(data.cast(), length) };
         // Members write without an offset only to new files.
         drive.change(file, |file| file.write_at(data, file.size()?)).map(|()| length as ssize_t)
     }
-    fn ftruncate64(drive, file: c_int, length: off64_t) -> c_int, before { drive.wait("truncate", file); } => {
+    fn ftruncate64(drive, file: c_int, length: off64_t) -> c_int, before { drive.wait("truncate", &drive.name(file)); } => {
         drive.change(file, |file| file.truncate(length as u64)).map(|()| 0)
     }
     fn fallocate64(drive, file: c_int, mode: c_int, at: off64_t, length: off64_t) -> c_int => {
         drive.change(file, |file| file.allocate((at + length) as u64)).map(|()| 0)
     }
-    fn fsync(drive, file: c_int) -> c_int, before { drive.wait("sync", file); } => {
+    fn fsync(drive, file: c_int) -> c_int, before { drive.wait("sync", &drive.name(file)); } => {
         drive.sync(file).map(|()| 0)
     }
-    fn fdatasync(drive, file: c_int) -> c_int, before { drive.wait("sync", file); } => {
+    fn fdatasync(drive, file: c_int) -> c_int, before { drive.wait("sync", &drive.name(file)); } => {
         drive.sync(file).map(|()| 0)
     }
     fn flock(drive, file: c_int, operation: c_int) -> c_int => {
@@ -108,20 +110,28 @@ replace! {
     }
     fn mkdir(drive, name: *const c_char, mode: mode_t) -> c_int => {
         // SAFETY: the caller passes a name.
-        drive.change_names(|disk| disk.create_dir(unsafe { path(name) })).map(|()| 0)
+        let path = unsafe { path(name) };
+        drive.change_names(path, |disk| disk.create_dir(path)).map(|()| 0)
     }
-    fn rename(drive, from: *const c_char, to: *const c_char) -> c_int, before { drive.wait("rename", -1); } => {
+    fn rename(drive, from: *const c_char, to: *const c_char) -> c_int, before {
         // SAFETY: the caller passes two names.
-        drive.change_names(|disk| unsafe { disk.rename(path(from), path(to)) }).map(|()| 0)
+        drive.wait("rename", unsafe { path(from) });
+    } => {
+        // SAFETY: as above.
+        unsafe { drive.rename(path(from), path(to)) }.map(|()| 0)
     }
-    fn unlink(drive, name: *const c_char) -> c_int, before { drive.wait("remove", -1); } => {
+    fn unlink(drive, name: *const c_char) -> c_int, before {
         // SAFETY: the caller passes a name.
-        drive.change_names(|disk| disk.remove(unsafe { path(name) })).map(|()| 0)
+        drive.wait("remove", unsafe { path(name) });
+    } => {
+        // SAFETY: as above.
+        let path = unsafe { path(name) };
+        drive.change_names(path, |disk| disk.remove(path)).map(|()| 0)
     }
     fn unlinkat(drive, dir: c_int, name: *const c_char, flags: c_int) -> c_int => {
         // SAFETY: the caller passes a name.
         let path = drive.path(dir, unsafe { path(name) })?;
-        drive.change_names(|disk| disk.remove_dir(&path)).map(|()| 0)
+        drive.change_names(&path, |disk| disk.remove_dir(&path)).map(|()| 0)
     }
     fn statx(drive, dir: c_int, name: *const c_char, flags: c_int, mask: c_uint, to: *mut libc::statx) -> c_int
         // With null pointers, std asks whether the kernel has this call.
@@ -135,9 +145,10 @@ replace! {
         Ok(0)
     }
     fn statvfs64(drive, name: *const c_char, to: *mut libc::statvfs64) -> c_int => {
-        // SAFETY: the caller passes room for the result, which consists of integers.
-        let to = unsafe { zeroed(to) };
-        (to.f_frsize, to.f_bavail) = (BLOCK_BYTES, drive.free_bytes() / BLOCK_BYTES);
+        // SAFETY: the caller passes a name, and room for the result, which consists of integers.
+        let (name, to) = unsafe { (path(name), zeroed(to)) };
+        let free = drive.free_bytes(name) / BLOCK_BYTES;
+        (to.f_frsize, to.f_blocks, to.f_bfree, to.f_bavail) = (BLOCK_BYTES, DISK_BYTES / BLOCK_BYTES, free, free);
         Ok(0)
     }
     // Callers never look into a `DIR`, so its address can be the descriptor.
@@ -189,6 +200,18 @@ unsafe fn zeroed<'a, T>(place: *mut T) -> &'a mut T {
     }
 }
 
+/// Fills a buffer with zeros, because a slice must be initialised.
+///
+/// # Safety
+/// `buffer` must be valid for writes of `length` bytes, and not otherwise used.
+unsafe fn zeroed_bytes<'a>(buffer: *mut c_void, length: size_t) -> &'a mut [u8] {
+    // SAFETY: the caller promises it.
+    unsafe {
+        buffer.write_bytes(0, length);
+        slice::from_raw_parts_mut(buffer.cast(), length)
+    }
+}
+
 fn number(error: &io::Error) -> c_int {
     match error.kind() {
         io::ErrorKind::NotFound => libc::ENOENT,
@@ -196,6 +219,7 @@ fn number(error: &io::Error) -> c_int {
         io::ErrorKind::NotADirectory => libc::ENOTDIR,
         io::ErrorKind::IsADirectory => libc::EISDIR,
         io::ErrorKind::StorageFull => libc::ENOSPC,
+        io::ErrorKind::CrossesDevices => libc::EXDEV,
         io::ErrorKind::WouldBlock => libc::EWOULDBLOCK,
         _ => error.raw_os_error().unwrap_or(libc::EIO),
     }

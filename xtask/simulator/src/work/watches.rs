@@ -37,10 +37,12 @@ impl Watcher {
     pub async fn follow(&mut self, client: &mut Client, time: Duration) {
         let mut watch = Watch {
             member: client.member,
+            time: system::now()..Duration::MAX,
             request: self.0.clone(),
             responses: Vec::new(),
         };
         let ended = timeout(time, self.read(client, &mut watch)).await;
+        watch.time.end = system::now();
         client.cluster.journal.open().history.watches.push(watch);
         match ended {
             Ok(Err(error)) => client.recover(&error).await,

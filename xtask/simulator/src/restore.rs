@@ -1,0 +1,86 @@
+//! Restores a backup on a machine of its own, as an operator does after the loss of a cluster.
+//!
+//! The restored member is in no history: it begins a new log.
+
+use std::{ffi::OsString, path::Path, process::ExitCode, sync::Arc, time::Duration};
+
+use kvstore::pb::etcdserverpb::{RangeRequest, RangeResponse};
+use prost::Message;
+use raft_node::disk::fault::FaultDisk;
+use tokio::time::{sleep, timeout};
+
+use crate::{
+    channel::channel,
+    client::ROOT,
+    disk::{Disks, Drive, empty_disks},
+    history::RECOVERY_MAX,
+    member::Member,
+    network::{Network, url},
+    plan::Volume,
+    scheduler::Clock,
+    system::Process,
+};
+
+/// Pause between two looks at a member that starts.
+const POLL: Duration = Duration::from_millis(50);
+
+/// Restores a snapshot file, cuts the power, starts a member, and reads from it.
+pub async fn read_restored(file: &[u8], request: RangeRequest) -> Result<RangeResponse, String> {
+    let disks = restore(file).await?;
+    let drive = Arc::new(Drive::new(disks.each_ref().map(FaultDisk::crash)));
+    let builder = node_bin::Member::builder()
+        .name("restored")
+        .data_dir("/data")
+        .listen_peer_urls([url(0)])
+        .flag("--unsafe-wal-segment-bytes=65536");
+    let (member, mut exits) =
+        Member::start(0, builder, (Clock::default(), drive), Network::default());
+    let reading = async {
+        tokio::select! {
+            Some(exit) = exits.receive() => Err(format!("the restored member {exit}")),
+            response = read(&member, request) => response,
+        }
+    };
+    let response = timeout(RECOVERY_MAX, reading).await;
+    member.process.kill();
+    response.map_err(|_| "the restored member does not answer")?
+}
+
+/// Runs `etcdutl snapshot restore` on empty disks.
+async fn restore(file: &[u8]) -> Result<Disks, String> {
+    let (disks, url) = (empty_disks(), url(0));
+    let saved = disks[Volume::Data as usize].set_content(Path::new("/backup"), file);
+    saved.map_err(|error| error.to_string())?;
+    let command = format!(
+        "etcdutl snapshot restore /backup --data-dir=/data --name=restored \
+         --initial-cluster=restored={url} --initial-advertise-peer-urls={url}"
+    );
+    let words: Vec<_> = command.split(' ').map(OsString::from).collect();
+    let ((status, mut ended), drive) = (channel(), Arc::new(Drive::new(disks.clone())));
+    let tool = Process::start(Clock::default(), drive, move || {
+        status.send(node_bin::tools::run(&words));
+    });
+    let status = timeout(RECOVERY_MAX, ended.receive()).await;
+    tool.kill();
+    match status {
+        Ok(Some(status)) if status == Some(ExitCode::SUCCESS) => Ok(disks),
+        Ok(_) => Err(format!("`{command}` fails")),
+        Err(_) => Err(format!("`{command}` does not end")),
+    }
+}
+
+async fn read(member: &Member, request: RangeRequest) -> Result<RangeResponse, String> {
+    while !member.is_ready() {
+        sleep(POLL).await;
+    }
+    let mut answers = member.call(|connection, _| async move {
+        let client = connection.lock().clone();
+        // Fails if auth is off.
+        let client = client.log_in(ROOT, ROOT).await.unwrap_or(client);
+        let response = client.range(request).await;
+        response.map(|response| response.encode_to_vec())
+    });
+    let answer = answers.receive().await.ok_or("the call has no answer")?;
+    let encoded = answer.map_err(|error| format!("the restored member answers: {error}"))?;
+    RangeResponse::decode(&encoded[..]).map_err(|error| error.to_string())
+}

@@ -1,0 +1,169 @@
+//! What an administrator does beside the other clients: upkeep, auth, alarms, downgrades and backups.
+
+use std::time::Duration;
+
+use futures_util::TryStreamExt;
+use kvstore::{
+    methods::Method,
+    pb::{
+        authpb::Permission,
+        etcdserverpb::{
+            AlarmRequest, AlarmType, AuthEnableRequest, AuthRoleAddRequest, AuthRoleDeleteRequest,
+            AuthRoleGetRequest, AuthRoleGrantPermissionRequest, AuthUserAddRequest,
+            AuthUserGrantRoleRequest, CompactionRequest, DowngradeRequest, HashKvRequest,
+            SnapshotRequest, SnapshotResponse, StatusRequest, alarm_request::AlarmAction,
+            downgrade_request::DowngradeAction,
+        },
+    },
+};
+use node_bin::grpc::error::{Result, ServerError};
+use prost::Message;
+use rand::Rng;
+use tokio::time::timeout;
+
+use super::keys::{key, read_all};
+use crate::{
+    client::{Client, ROOT},
+    history::Backup,
+    restore::read_restored,
+    system,
+};
+
+/// Longest time until an alarm is cleared.
+const ALARM_MAX: Duration = Duration::from_secs(3);
+/// Longest time until a downgrade is cancelled. The leader lowers the cluster's version within 4 s.
+const DOWNGRADE_MAX: Duration = Duration::from_secs(12);
+
+pub async fn compact(client: &mut Client) -> Result<()> {
+    client.call(StatusRequest {}).await?;
+    let revision = (client.revision - client.random.random_range(0..10)).max(1);
+    let physical = client.random.random();
+    client
+        .call(CompactionRequest { revision, physical })
+        .await
+        .map(drop)
+}
+
+/// Asks all members for their hash at the same revision.
+pub async fn hash(client: &mut Client) -> Result<()> {
+    client.call(StatusRequest {}).await?;
+    let revision = (client.revision - client.random.random_range(0..10)).max(1);
+    for member in client.cluster.numbers() {
+        client.member = member;
+        drop(client.call(HashKvRequest { revision }).await);
+    }
+    Ok(())
+}
+
+pub async fn enable_auth(client: &mut Client) {
+    /// A refusal means that an earlier try has worked.
+    async fn insist<M: Method<Response: Clone>>(client: &mut Client, request: M) {
+        while !matches!(
+            client.call(request.clone()).await,
+            Ok(_) | Err(ServerError::Apply(_))
+        ) {}
+    }
+    let (name, password, user, role) = (ROOT.into(), ROOT.into(), ROOT.into(), ROOT.into());
+    insist(
+        client,
+        AuthUserAddRequest {
+            name,
+            password,
+            ..Default::default()
+        },
+    )
+    .await;
+    insist(client, AuthUserGrantRoleRequest { user, role }).await;
+    insist(client, AuthEnableRequest {}).await;
+}
+
+/// Adds a role with a permission, and deletes it. After each of the two, a random member is asked for the role.
+pub async fn use_role(client: &mut Client) -> Result<()> {
+    let role = client.unique(0);
+    let (name, get) = (role.clone(), AuthRoleGetRequest { role: role.clone() });
+    client
+        .call(AuthRoleAddRequest { name: name.clone() })
+        .await?;
+    let perm = Some(Permission {
+        key: key(client),
+        ..Default::default()
+    });
+    client
+        .call(AuthRoleGrantPermissionRequest { name, perm })
+        .await?;
+    client.change_member();
+    drop(client.call(get.clone()).await);
+    client.call(AuthRoleDeleteRequest { role }).await?;
+    client.change_member();
+    client.call(get).await.map(drop)
+}
+
+/// Raises the alarm `NOSPACE` for a time.
+pub async fn raise_alarm(client: &mut Client) {
+    drop(client.call(alarm(AlarmAction::Activate)).await);
+    client.change_member();
+    drop(client.call(alarm(AlarmAction::Get)).await);
+    client.rest(ALARM_MAX).await;
+    while clear_alarm(client).await.is_err() {}
+    client.change_member();
+    drop(client.call(alarm(AlarmAction::Get)).await);
+}
+
+pub async fn clear_alarm(client: &mut Client) -> Result<()> {
+    client.call(alarm(AlarmAction::Deactivate)).await.map(drop)
+}
+
+fn alarm(action: AlarmAction) -> AlarmRequest {
+    AlarmRequest {
+        action: action as i32,
+        member_id: 1,
+        alarm: AlarmType::Nospace as i32,
+    }
+}
+
+pub async fn downgrade(client: &mut Client) {
+    let request = |action| DowngradeRequest {
+        action: action as i32,
+        version: "3.5".into(),
+    };
+    drop(client.call(request(DowngradeAction::Enable)).await);
+    client.rest(DOWNGRADE_MAX).await;
+    drop(client.call(request(DowngradeAction::Cancel)).await);
+}
+
+/// Saves a snapshot of the client's member, and restores it.
+pub async fn back_up(client: &mut Client) -> Result<()> {
+    client.call(read_all()).await?;
+    let (member, known) = (client.member, client.revision);
+    let mut answers = client.open(|connection, _| async move {
+        let member = connection.lock().clone();
+        let pieces = member.stream(SnapshotRequest::PATH, SnapshotRequest {});
+        let pieces = pieces.map_ok(|piece: SnapshotResponse| piece.blob);
+        let whole = SnapshotResponse {
+            blob: pieces.try_collect::<Vec<_>>().await?.concat().into(),
+            ..Default::default()
+        };
+        Ok(whole.encode_to_vec())
+    })?;
+    let saved = timeout(client.patience, answers.next::<SnapshotResponse>()).await;
+    let file = saved.unwrap_or(Err(ServerError::DeadlineExceeded))?.blob;
+    // The streams of a `LocalClient` end without an error when its member stops.
+    let is_up = client
+        .cluster
+        .member(member)
+        .is_some_and(|member| member.is_ready());
+    if !is_up {
+        return Err(ServerError::Stopped);
+    }
+    let at = system::now();
+    let restored = read_restored(&file, read_all()).await;
+    let mut pages = client.cluster.journal.open();
+    pages.count("restores");
+    pages.history.backups.push(Backup {
+        member,
+        at,
+        known,
+        restored,
+    });
+    Ok(())
+}
