@@ -107,7 +107,7 @@ impl Draft {
     /// Leases end while the leadership moves over a slow network, and the last messages of former leaders come late.
     fn handovers(&mut self) -> usize {
         self.usual();
-        self.client(Task::Lease, 400);
+        self.client(Task::Lease, 800);
         let slow = Fault::SlowNetwork {
             ms: self.one_of(&[100, 200]),
         };
@@ -119,12 +119,22 @@ impl Draft {
                 ..alone(slow)
             },
         );
-        for _ in 0..20 {
-            self.pair(
-                (Fault::MoveLeader, 1),
-                "became follower",
-                alone(Fault::Mute),
+        // Each former leader is mute for about as long as a lease lives.
+        for at_ms in (4000..LENGTH_MS - FAULT_MS).step_by(3000) {
+            let (cue, for_ms) = (
+                ("became follower".into(), 0),
+                self.one_of(&[700, 1500, 2200]),
             );
+            let mute = Strike {
+                cue: Some(cue),
+                ..alone(Fault::Mute)
+            };
+            self.strike(at_ms, for_ms, mute);
+            let hand_over = Strike {
+                first: 1,
+                ..alone(Fault::MoveLeader)
+            };
+            self.strike(at_ms + 1, 0, hand_over);
         }
         3
     }
