@@ -163,7 +163,8 @@ impl<B: ServerBackend> Call<'_, B> {
         let operation = Operation::Txn(&request);
         let user = self.authorize_read(operation).await?;
         let mut compares = request.compare.iter();
-        let is_short = ranges().count() + request.compare.len() <= READS_AT_ONCE
+        let reads = ranges().count() + request.compare.len();
+        let is_short = reads <= READS_AT_ONCE
             && all(|range| !may_be_long(range))
             && compares.all(|compare| compare.range_end.is_empty());
         let response = if is_short {
@@ -175,7 +176,10 @@ impl<B: ServerBackend> Call<'_, B> {
             self.read_offloaded(read, |response| &mut response.header)
                 .await?
         };
-        self.confirm_read(&user)?;
+        // An empty transaction needs no permission, and no user.
+        if reads > 0 {
+            self.confirm_read(&user)?;
+        }
         Ok(response)
     }
 
