@@ -70,20 +70,20 @@ pub fn parse(tool: Command, args: &[OsString]) -> Result<ArgMatches, clap::Error
     else {
         return tool.try_get_matches_from(args);
     };
-    let sorted = match (command.has_subcommands(), options.is_empty(), rest) {
-        (false, _, _) => [&words, &options, rest].concat(),
-        (true, true, []) => [words, vec!["--help".into()]].concat(),
-        (true, false, []) => {
-            let names: Vec<_> = command.get_subcommands().map(Command::get_name).collect();
+    let is_command = |word: &OsString| command.find_subcommand(word).is_some();
+    let sorted = match (command.has_subcommands(), rest) {
+        (false, _) => [&words, &options, rest].concat(),
+        // As in `auth --user $EMPTY enable`.
+        (true, []) if options.iter().any(is_command) => {
             let text = format!(
-                "{} needs a command: {}\n",
-                command.get_name(),
-                names.join(", ")
+                "{} needs a command, but an option has taken it as its value\n",
+                command.get_name()
             );
             return Err(clap::Error::raw(ErrorKind::MissingSubcommand, text));
         }
+        (true, []) => [words, vec!["--help".into()]].concat(),
         // Without the options, the error is about the word that names no command.
-        (true, _, _) => [&words, rest].concat(),
+        (true, _) => [&words, rest].concat(),
     };
     tool.try_get_matches_from(sorted)
 }

@@ -166,13 +166,12 @@ fn an_unknown_or_missing_command_fails_in_every_tool() {
             let is_named = errors.contains("nonsense");
             assert!(!is_done && is_named, "{group} {wrong}: {errors}");
         }
-        for wrong in ["--nonsense", "--user enable"] {
-            assert!(!status(&format!("{group} {wrong}")).0, "{group} {wrong}");
-        }
-        for help in ["", "--help", "-w json -h"] {
+        assert!(!status(&format!("{group} --nonsense")).0, "{group}");
+        for help in ["", "--help", "-w json", "-w json -h"] {
             assert!(status(&format!("{group} {help}")).0, "{group} {help}");
         }
     }
+    assert!(!status("etcdctl auth --user enable").0);
     for group in ["snapshot", "gateway", "grpc-proxy"] {
         for wrong in ["", "nonsense", "nonsense --data-dir d", "-w json nonsense"] {
             assert!(!status(&format!("{group} {wrong}")).0, "{group} {wrong}");
