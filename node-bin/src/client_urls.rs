@@ -18,7 +18,7 @@ use crate::{
     },
     listen::ClientListener,
     member::{
-        bootstrap::{boot::BootError, lost_data::Origin},
+        bootstrap::boot::BootError,
         server::RunningMember,
         upkeep::{founder, tasks},
     },
@@ -36,7 +36,8 @@ pub(crate) struct ClientUrls {
     pub(crate) tls: Option<Tls>,
     pub(crate) tasks: TaskTracker,
     pub(crate) stop: CancellationToken,
-    pub(crate) origin: Origin,
+    /// Whether this member has founded its cluster, and has always been alone in it.
+    pub(crate) founded_alone: bool,
     /// Set to true once the member has published itself.
     pub(crate) ready: watch::Sender<bool>,
 }
@@ -70,7 +71,7 @@ impl ClientUrls {
             .iter()
             .map(|listener| Announcement::of(listener, "http"));
         let announcements: Vec<_> = shared.chain(separate).collect();
-        if self.origin == Origin::Founded {
+        if self.founded_alone {
             let listening = founder::listen(&self.member);
             self.stop.run_until_cancelled(listening).await;
         }

@@ -31,7 +31,7 @@ use crate::{
         auth::{Authentication, Tokens, passwords::Passwords},
         bootstrap::{
             boot::{self, Boot, BootError},
-            lost_data::{self, Origin},
+            lost_data,
         },
         error::ProposalResult,
         lease_timers::LeaseTimers,
@@ -117,7 +117,7 @@ pub async fn start_on(
     let metadata = log.metadata();
     let (id, cluster_id) = (metadata.node_id, metadata.cluster_id);
     lost_data::check(&config, id).map_err(|lost| BootError::LostData(lost.to_string()))?;
-    let origin = Origin::of(&log);
+    let founded_alone = lost_data::has_founded_alone(&log);
 
     let ended = Arc::new(watch::Sender::new(None));
     let opening = Instant::now();
@@ -185,7 +185,7 @@ pub async fn start_on(
         tls: ports.client_tls,
         tasks: TaskTracker::new(),
         stop,
-        origin,
+        founded_alone,
         ready: watch::Sender::new(false),
     };
     let running = Running {

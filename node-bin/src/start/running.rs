@@ -14,7 +14,7 @@ use crate::{
     listen::Listeners,
     local_client::LocalClient,
     member::{
-        bootstrap::lost_data::{self, Origin},
+        bootstrap::lost_data,
         peer_port::PeerSecurity,
         server::RunningMember,
         state_machine::Followup,
@@ -53,13 +53,13 @@ pub(super) fn report_end(ended: &watch::Sender<Option<Ended>>, end: Ended) {
 }
 
 /// Waits until the raft node fails, the member learns that it has lost its data, or a peer reports that it was removed.
-async fn failure_or_removal(member: &RunningMember, origin: Origin) -> Ended {
+async fn failure_or_removal(member: &RunningMember, founded_alone: bool) -> Ended {
     let loss = tokio::select! {
         reason = member.node.fatal() => match member.node.status().log_lost {
             true => reason.to_string(),
             false => return Ended::Fatal(reason.to_string()),
         },
-        old = founder::old_member(member), if origin == Origin::Founded => {
+        old = founder::old_member(member), if founded_alone => {
             format!("this member has lost data: it started empty, but member {old} of its cluster is running")
         }
         error = member.transport.critical_error() => {
@@ -67,13 +67,6 @@ async fn failure_or_removal(member: &RunningMember, origin: Origin) -> Ended {
             return Ended::Removed;
         }
     };
-    if origin == Origin::Restored {
-        // The operator has chosen this data, so no note keeps the member down.
-        return Ended::Fatal(format!(
-            "{loss}. It was restored from a backup, and members of the old cluster may still run. Stop all of them, and \
-             start this one again"
-        ));
-    }
     let (config, id, reason) = (member.config.clone(), member.id(), loss.clone());
     let recording = spawn_blocking(move || lost_data::record(&config, id, reason).to_string());
     let recorded = timeout(RECORDING_MAX, recording).await;
@@ -96,9 +89,9 @@ impl Running {
         self.ends_with(async { Some(Ended::Fatal(watching.await?.to_string())) });
         self.ends_with(tasks::follow_up(member.clone(), followups, stop.clone()));
         let (watched, stop_watching) = (member.clone(), stop.clone());
-        let origin = clients.origin;
+        let founded_alone = clients.founded_alone;
         self.ends_with(async move {
-            let end = failure_or_removal(&watched, origin);
+            let end = failure_or_removal(&watched, founded_alone);
             stop_watching.run_until_cancelled(end).await
         });
         tasks.spawn(

@@ -167,9 +167,15 @@ fn the_start_of_one_restored_database_does_not_vouch_for_the_next() {
     let split = Split::used(&[]);
     fs::remove_dir_all(split.path("wal")).unwrap();
     split.restore("wal");
-    let _member = split.start(&[NO_FLUSH]);
+    let (database, restored) = (split.path("data/member/snap/db"), split.path("restored"));
+    fs::copy(&database, &restored).unwrap();
+    let member = split.start(&[NO_FLUSH]);
     let record = split.path("data/member/snap/db.started");
-    eventually("forgotten", || !record.exists());
+    eventually("moved on", || fs::metadata(&record).unwrap().len() > 0);
+    put_keys(&member, 10..12);
+    drop(member);
+    fs::rename(restored, database).unwrap();
+    split.is_refused("the database was restored from a backup");
 }
 
 #[test]

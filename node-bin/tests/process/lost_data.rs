@@ -85,7 +85,7 @@ fn a_wiped_first_member_notices_its_cluster_after_a_restart_too() {
 }
 
 #[test]
-fn a_restored_member_ends_beside_its_old_cluster_and_starts_without_it() {
+fn a_restored_member_stays_down_once_it_has_met_its_old_cluster() {
     let cluster = Cluster::new(3, &[]);
     let mut members = grow(&cluster);
     let (backup, data) = (cluster.path(9), cluster.path(0));
@@ -108,8 +108,9 @@ fn a_restored_member_ends_beside_its_old_cluster_and_starts_without_it() {
     ]);
     let reason = refusal(grown(&cluster, 0));
     assert!(reason.contains("restored from a backup"), "{reason}");
+    // A new leader of the old cluster would apply its log to the backup.
     drop(members);
-    MemberProcess::spawn(grown(&cluster, 0), cluster.ports[0]).until(SERVING);
+    assert_names_the_way_out(&refusal(grown(&cluster, 0)));
 }
 
 fn copy(from: &Path, to: &Path) {

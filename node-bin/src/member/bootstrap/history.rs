@@ -2,7 +2,7 @@
 //!
 //! Invariant: the checks change no file.
 
-use std::{io, path::PathBuf};
+use std::{fs, io, path::PathBuf};
 
 use kvstore::{OpenError, Stored};
 use raft_node::{
@@ -41,12 +41,11 @@ pub fn check(config: &Config, log: &DurableLog, stored: &Stored) -> Result<(), D
 fn difference(config: &Config, log: &DurableLog, stored: &Stored) -> Option<String> {
     let (index, term) = stored.applied();
     let (first, last) = (log.snapshot().map_or(0, Snapshot::index), log.last_index());
-    // A file that cannot be examined is reported when it is opened.
-    let exists = |path: &PathBuf| RealDisk.exists(path).unwrap_or(true);
     if index < first {
         let received = config.snap_dir().join(SnapDir::file_name(first));
         // The first words are etcd's.
-        return (!exists(&received)).then(|| {
+        // A file that cannot be examined is reported when it is opened.
+        return (!RealDisk.exists(&received).unwrap_or(true)).then(|| {
             format!(
                 "failed to find database snapshot file {}, and the database ends at index {index}, before the log's \
                  snapshot at index {first}",
@@ -72,13 +71,15 @@ fn difference(config: &Config, log: &DurableLog, stored: &Stored) -> Option<Stri
     }
     if stored.is_restored() {
         let started = started_path(config);
-        // Go's server leaves no record of its start. But a log in the data directory was restored with it.
-        let is_its_own = begin_together && config.wal_dir().starts_with(config.member_dir());
-        let is_known = is_its_own || exists(&started);
+        let is_known = match record(config) {
+            Some(record) => record == Record::Started,
+            // Go's server leaves no record. But a log in the data directory was restored with it.
+            None => begin_together && config.wal_dir().starts_with(config.member_dir()),
+        };
         return (stored.lacks_requests(log.entries()) && !is_known).then(|| {
             format!(
                 "the database was restored from a backup, but the log has requests up to index {last}, which would be \
-                 applied to it (if they were made after the restore, create the file {})",
+                 applied to it (if they were made after the restore, make {} an empty file)",
                 started.display()
             )
         });
@@ -108,30 +109,43 @@ fn logged_members(log: &DurableLog, index: u64) -> Vec<MemberId> {
     first.chain(changed).map(MemberId).collect()
 }
 
-/// This file says that a restored database was started with its log. The old log of a cluster has the same ids and the
-/// same first entries as the new one. So nothing else tells it from a new log that is ahead after a crash.
+/// This file has the [`Record`] of a restored database. The old log of a cluster has the same ids and the same first entries
+/// as the new one. So nothing else tells it from a new log that is ahead after a crash.
 fn started_path(config: &Config) -> PathBuf {
     config.snap_dir().join("db.started")
 }
 
-/// Records that a restored database has passed [`check`].
-pub fn note_start(config: &Config, stored: &Stored) -> io::Result<()> {
-    if !stored.is_restored() {
-        return forget_start(config);
+/// What has become of the last restored database in this directory.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Record {
+    /// It was started with the log. The file is empty.
+    Started,
+    /// It has stored later entries. So a database that is as a restore has left it is another one.
+    MovedOn,
+}
+
+/// The record of this directory, if a restored database was ever started in it.
+pub fn record(config: &Config) -> Option<Record> {
+    Some(match fs::metadata(started_path(config)).ok()?.len() {
+        0 => Record::Started,
+        _ => Record::MovedOn,
+    })
+}
+
+/// Replaces the record.
+pub fn set_record(config: &Config, record: Record) -> io::Result<()> {
+    let file = RealDisk.create(&started_path(config))?;
+    if record == Record::MovedOn {
+        file.write_at(b"The restored database has stored later entries.\n", 0)?;
     }
-    RealDisk.create(&started_path(config))?.sync_data()?;
+    file.sync_data()?;
     RealDisk.sync_dir(&config.snap_dir())
 }
 
-/// Whether there is such a record.
-pub fn is_start_noted(config: &Config) -> bool {
-    RealDisk.exists(&started_path(config)).unwrap_or(false)
-}
-
-/// Removes the record once the database has moved on. Otherwise it would vouch for the next restored database, too.
-pub fn forget_start(config: &Config) -> io::Result<()> {
-    match is_start_noted(config) {
-        true => RealDisk.remove(&started_path(config)),
+/// Records that a restored database has passed [`check`].
+pub fn note_start(config: &Config, stored: &Stored) -> io::Result<()> {
+    match stored.is_restored() {
+        true => set_record(config, Record::Started),
         false => Ok(()),
     }
 }

@@ -19,41 +19,18 @@ use transport_core::{
 use crate::config::Config;
 
 /// What an operator can do.
-const WAY_OUT: &str = "If its volume is only not mounted, mount it. Otherwise, run `etcdctl member remove` and `etcdctl \
-    member add` against another member, empty this member's directories, and start it with \
-    --initial-cluster-state=existing. To begin a new cluster instead, stop all old members and empty the directories";
+const WAY_OUT: &str = "If its volume is only not mounted, mount it. If it was just restored from a backup, or is to begin a \
+    new cluster, first stop all members of the old cluster, then empty its directories and begin again. Otherwise, run \
+    `etcdctl member remove` and `etcdctl member add` against another member, empty this member's directories, and start \
+    it with --initial-cluster-state=existing";
 
-/// Where a member's log comes from, as far as its beginning tells.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Origin {
-    /// This member has founded its cluster alone, and has never added another one.
-    Founded,
-    /// A restore has written it.
-    Restored,
-    Other,
-}
-
-impl Origin {
-    pub(crate) fn of(log: &DurableLog) -> Origin {
-        let Some(snapshot) = log.snapshot() else {
-            let entries = log.entries().iter();
-            let changes = entries.filter(|entry| entry.kind() == Some(EntryType::ConfChange));
-            // A new cluster's log begins with an entry for each member. One that joins may have received only the first.
-            let own = log.metadata().node_id.0;
-            let added = changes.map(|entry| decode_conf_change(entry.data.clone()).ok());
-            let is_alone = added.map(|change| Some(change?.node_id)).eq([Some(own)]);
-            return if is_alone {
-                Origin::Founded
-            } else {
-                Origin::Other
-            };
-        };
-        // Leaders begin in term 2.
-        match log.term(snapshot.index()) {
-            Some(1) => Origin::Restored,
-            _ => Origin::Other,
-        }
-    }
+/// Whether the log shows that its member has founded the cluster alone, and has never added another one. A restored log
+/// begins with a snapshot, and so does one that is long.
+pub(crate) fn has_founded_alone(log: &DurableLog) -> bool {
+    let entries = log.entries().iter();
+    let changes = entries.filter(|entry| entry.kind() == Some(EntryType::ConfChange));
+    let changed = changes.map(|entry| Some(decode_conf_change(entry.data.clone()).ok()?.node_id));
+    log.snapshot().is_none() && changed.eq([Some(log.metadata().node_id.0)])
 }
 
 /// A member has lost its data.

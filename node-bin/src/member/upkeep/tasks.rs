@@ -26,7 +26,7 @@ use crate::{
         backend::ServerBackend,
         bootstrap::{
             boot::{self, BootError},
-            history,
+            history::{self, Record},
             publish::{self, Form},
         },
         error::MemberError,
@@ -84,9 +84,9 @@ async fn tick_deadlines(member: Arc<RunningMember>) {
     member.deadlines.tick().await;
 }
 
-/// After the first start of a restored database, removes the record of that start as soon as the file has a newer entry.
+/// After the first start of a restored database, records that it has moved on as soon as the file has a newer entry.
 async fn complete_restore(member: Arc<RunningMember>) {
-    if !history::is_start_noted(&member.config) {
+    if history::record(&member.config) != Some(Record::Started) {
         return;
     }
     // The read waits for the first entry of a leader.
@@ -98,8 +98,8 @@ async fn complete_restore(member: Arc<RunningMember>) {
         tokio::time::sleep(COMMIT_POLL).await;
     }
     if commit.is_done().is_ok() {
-        // After a failure, the next start removes it.
-        let _ = boot::blocking(move || history::forget_start(&member.config)).await;
+        // After a failure, the next start tries again.
+        let _ = boot::blocking(move || history::set_record(&member.config, Record::MovedOn)).await;
     }
 }
 
