@@ -31,8 +31,8 @@ pub struct StoreConfig {
     pub min_lease_ttl_s: i64,
     /// Whether checkpoints of leases are stored even if the cluster version is below 3.6.
     pub persist_lease_checkpoints: bool,
-    /// Longest delay of a change before it is written to the backend; `--backend-batch-interval`. Changes are written
-    /// earlier when no other one follows for 100 ms, or for an eighth of this time if that is longer.
+    /// Longest delay of a change before it is written to the backend; `--backend-batch-interval`. Only a steady load
+    /// reaches it. Otherwise the delay is 100 ms, or an eighth of this time if that is longer.
     pub flush_interval: Duration,
     /// Changes of this many bytes are written at once.
     pub flush_bytes: usize,

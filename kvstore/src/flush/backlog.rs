@@ -21,7 +21,7 @@ use crate::{
 const OP_OVERHEAD_BYTES: usize = 128;
 /// Longest delay of a compaction's deletes. etcd pauses as long between two of its batches.
 const DELETES_INTERVAL: Duration = Duration::from_millis(10);
-/// Time without a further change after which a batch is written; etcd's batch interval.
+/// Delay of the first changes after a pause, and the length of such a pause; etcd's batch interval.
 const QUIET_INTERVAL: Duration = Duration::from_millis(100);
 /// Most compactions that wait. If there are more, a new one is merged with the last, which deletes the same rows.
 const COMPACTIONS_MAX: usize = 64;
@@ -57,6 +57,8 @@ struct State {
     since: Option<Instant>,
     /// When the last changes were handed over.
     changed: Option<Instant>,
+    /// When changes began to arrive without a pause.
+    busy_since: Option<Instant>,
     /// Whether the pending batch must be written at once.
     urgent: bool,
     in_flight_bytes: usize,
@@ -114,7 +116,7 @@ impl Backlog {
         let bytes = batch.bytes() + batch.len() * OP_OVERHEAD_BYTES;
         let now = Instant::now();
         let mut state = self.state.lock();
-        state.changed = Some(now);
+        state.note_change(now);
         let was_idle = state.pending.position.is_none();
         let was_full = state.pending.is_full(config);
         // A snapshot contains the last commit. A new member waits for one that names it.
@@ -354,6 +356,13 @@ impl State {
         Ok(self.committed >= batch)
     }
 
+    fn note_change(&mut self, now: Instant) {
+        let last = self.changed.replace(now);
+        if last.is_none_or(|last| now.duration_since(last) >= QUIET_INTERVAL) {
+            self.busy_since = Some(now);
+        }
+    }
+
     /// Decides what the flush thread does at time `now`.
     fn decide(
         &mut self,
@@ -364,7 +373,8 @@ impl State {
     ) -> Action {
         let mut wait = None;
         if !self.pending.is_empty() {
-            let waited = now.duration_since(*self.since.get_or_insert(now));
+            let since = *self.since.get_or_insert(now);
+            let waited = now.duration_since(since);
             // The compaction thread waits for its deletes.
             let interval = match self.pending.deletes {
                 Some(_) => config.flush_interval.min(DELETES_INTERVAL),
@@ -372,8 +382,10 @@ impl State {
             };
             let quiet_for = self.changed.map_or(waited, |at| now.duration_since(at));
             let quiet_interval = QUIET_INTERVAL.max(interval / 8);
-            let left =
-                (interval.saturating_sub(waited)).min(quiet_interval.saturating_sub(quiet_for));
+            // A batch waits as long as the load has lasted before it, so a short burst is not delayed.
+            let busy_for = since.duration_since(self.busy_since.unwrap_or(since));
+            let delay = interval.min(busy_for.max(quiet_interval));
+            let left = (delay.saturating_sub(waited)).min(quiet_interval.saturating_sub(quiet_for));
             if left.is_zero() || self.pending.is_full(config) || self.urgent || closing {
                 self.since = None;
                 return Action::Commit;
@@ -401,16 +413,22 @@ mod tests {
     fn by_default_only_a_steady_load_delays_a_change_beyond_100_ms() {
         let (start, config) = (Instant::now(), StoreConfig::new("unused"));
         let at = |ms| start + Duration::from_millis(ms);
-        // The time of the commit, with a change every 20 ms until `last`.
-        let committed = |last| {
+        // The times of the commits, with a change every 20 ms until `last`.
+        let commits = |last| {
             let mut state = State::default();
-            state.pending.position = Some(Position::default());
-            (0..).step_by(20).find(|ms| {
-                state.changed = Some(at(u64::min(*ms, last)));
-                state.decide(at(*ms), &config, start, false) == Action::Commit
-            })
+            let commits = (0..4000).step_by(20).filter(|ms| {
+                if *ms <= last {
+                    state.note_change(at(*ms));
+                    state.pending.position = Some(Position::default());
+                }
+                let commits = state.decide(at(*ms), &config, start, false) == Action::Commit;
+                state.pending.position.take_if(|_| commits).is_some()
+            });
+            commits.collect::<Vec<u64>>()
         };
-        assert_eq!([0, 200, 5000].map(committed), [100, 300, 800].map(Some));
+        assert_eq!(commits(0), [100]);
+        assert_eq!(commits(300), [100, 240, 400]);
+        assert_eq!(commits(3000), [100, 240, 520, 1080, 1900, 2720, 3100]);
     }
 
     #[test]

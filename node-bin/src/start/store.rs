@@ -3,6 +3,7 @@
 use std::{
     path::PathBuf,
     sync::{Arc, mpsc},
+    time::Duration,
 };
 
 use kvstore::{
@@ -172,6 +173,9 @@ fn settings(
     store.recorder = recorder;
     if let Some(interval) = config.backend_batch_interval {
         store.flush_interval = interval;
+    } else if config.snapshot_count < 1000 {
+        // A snapshot waits for the database, so frequent ones need etcd's interval to be on time.
+        store.flush_interval = Duration::from_millis(100);
     }
     if let Some(limit) = config.backend_batch_limit {
         store.flush_rows = limit;

@@ -47,8 +47,8 @@ fn difference(config: &Config, log: &DurableLog, stored: &Stored) -> Option<Stri
         // A file that cannot be examined is reported when it is opened.
         return (!RealDisk.exists(&received).unwrap_or(true)).then(|| {
             format!(
-                "failed to find database snapshot file {}, and the database ends at index {index}, before the log's \
-                 snapshot at index {first}",
+                "failed to find database snapshot file (snap: snapshot file doesn't exist): {}, and the database ends \
+                 at index {index}, before the log's snapshot at index {first}",
                 received.display()
             )
         });
