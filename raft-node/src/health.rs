@@ -33,7 +33,7 @@ impl Health {
     }
 }
 
-/// What is wrong with a member. It recovers by itself when the cause is gone.
+/// The reason why a member is not well. The member recovers by itself when the cause is gone.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Trouble {

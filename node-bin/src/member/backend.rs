@@ -57,7 +57,7 @@ pub trait ServerBackend: LeaseBackend + MembershipBackend + Sized + Send + Sync 
     /// The status of raft. Read for every response, so it must be lock-free.
     fn status(&self) -> raft_node::Status;
 
-    /// What is wrong with this member, if anything.
+    /// Returns the trouble of this member, or `None` if the member is well.
     fn trouble(&self) -> Option<Trouble> {
         None
     }

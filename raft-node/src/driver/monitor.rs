@@ -36,7 +36,7 @@ pub(super) struct Monitor {
     applied: u64,
     /// The last tick at which the state machine advanced, or could not be expected to.
     advanced_at: u64,
-    /// What was committed when the trouble last held the member back. Clients return once that is applied.
+    /// The commit index when a trouble last held the member back. The member is behind until it has applied this index.
     missed: u64,
     health: Health,
 }

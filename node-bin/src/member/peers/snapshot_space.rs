@@ -11,7 +11,7 @@ use transport_http::{SnapDir, SnapshotSink, SnapshotWriter};
 
 use crate::member::error::ProposalResult;
 
-/// With less free space, the log is asked for more. A transfer needs a while to use this much.
+/// Below this much free space, a transfer asks the log to give space back. The margin gives the log time to do so.
 const LOW_BYTES: u64 = 16 << 20;
 
 /// The snapshot directory of a member.

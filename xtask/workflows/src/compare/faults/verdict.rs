@@ -1,7 +1,10 @@
 //! What the clients saw during a fault, and the rule for "ours is worse than Go's".
 //!
-//! Ours is worse if it loses a write or answers wrongly, whatever Go's does. It is also worse if it loses a lease that
-//! Go's keeps, or if a time is longer than Go's by more than chance explains.
+//! Our cluster is worse than Go's in three cases:
+//!
+//! - It loses a write or answers wrongly, even if Go's does too.
+//! - It loses a lease that Go's keeps.
+//! - It takes longer than Go's by more than the noise of a run.
 
 use std::time::Duration;
 
