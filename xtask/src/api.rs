@@ -1,253 +1,158 @@
-//! `cargo xtask api [--since REVISION]`: shows how the public API of the crates has changed.
+//! `cargo xtask api [--since REVISION] [--new]`: fails if a change of the public API breaks callers.
 //!
-//! `cargo public-api` lists the API of the older revision and of the working tree, one item on each line. The workflow
-//! fails if an item was removed or changed, because that breaks callers. New items are only shown. Look at them too: a
-//! required method of a trait, or a variant of an enum without `#[non_exhaustive]`, also breaks callers.
-//!
-//! Of node-bin only the embedded member counts. What has moved and is exported again from its old path counts as
-//! unchanged, also if the documentation hides that path.
+//! Rustdoc describes the published crates of the older revision and of the working tree, with all features. Each
+//! description becomes a list of facts, and every old fact must still hold. An item may move, also to another crate, if
+//! its old paths still lead to it. Paths that the documentation hides count too.
+
+mod crates;
+mod facts;
+#[cfg(test)]
+mod tests;
 
 use std::{
     collections::BTreeSet,
+    fs,
     path::{Path, PathBuf},
 };
 
+use serde_json::Value;
 use xtask::{
     arguments::Arguments,
     workspace::{self, Outcome},
 };
 
-/// The library crates.
-const CRATES: [&str; 5] = [
-    "transport-core",
-    "transport-http",
-    "raft-node",
-    "kvstore",
-    "node-bin",
-];
+use self::{crates::Crates, facts::facts};
 
-/// What callers use of node-bin, besides the types that these items name.
-const EMBEDDED: [&str; 3] = [
-    "node_bin::Member",
-    "node_bin::LocalClient",
-    "node_bin::embed",
-];
-
-/// Items that callers cannot name or do not call: traits that depend on private fields, and hidden parts of derived code.
-const IGNORED: [&str; 6] = [
-    "core::marker::Freeze ",
-    "core::marker::UnsafeUnpin ",
-    "core::clone::TrivialClone ",
-    "::assert_fields_are_eq(",
-    "::encode_raw(",
-    "::merge_field(",
+/// The script that cargo runs in place of rustdoc.
+const RUSTDOC: &str = "xtask/src/api/rustdoc.sh";
+/// The beginnings of old facts that may break. These errors have got a variant since 0.1.0, which breaks only a `match`
+/// without a wildcard.
+const ACCEPTED: [&str; 2] = [
+    "node_bin::member::bootstrap::boot::BootError consists of",
+    "node_bin::member::error::MemberError consists of",
 ];
 
 /// Compares the working tree with a revision: by default the last tag, or `origin/main` if there is no tag.
 pub fn api(mut args: Arguments) -> Outcome {
-    let since: Option<String> = args.option("--since")?;
+    let (since, shows_new) = (args.option::<String>("--since")?, args.flag("--new"));
     args.end()?;
-    let last_tag = || git(&workspace::root(), "describe --tags --abbrev=0");
+    let root = workspace::root();
     let since = since
-        .or(last_tag().ok())
+        .or_else(|| git(&root, "describe --tags --abbrev=0").ok())
         .unwrap_or_else(|| "origin/main".into());
-    find_tools()?;
-    let before = check_out(since.trim())?;
-    let mut broken = 0;
-    for name in CRATES {
-        let old = public_api(&before, "before", name, "")?;
-        // Hidden items keep old callers working.
-        let hidden = "-Z unstable-options --document-hidden-items";
-        let new = public_api(&workspace::root(), "now", name, hidden)?;
-        let counted = |list: &str| match name {
-            "node-bin" => about(list, &EMBEDDED),
-            _ => list.to_owned(),
-        };
-        let (old_counted, new_counted) = (counted(&old), counted(&new));
-        let (removed, added) = (missing(&old_counted, &new), missing(&new_counted, &old));
-        println!(
-            "== {name} since {since}: {} removed or changed, {} new",
-            removed.len(),
-            added.len()
-        );
-        removed.iter().for_each(|item| println!("- {item}"));
-        added.iter().for_each(|item| println!("+ {item}"));
-        broken += removed.len();
+    let commit = git(&root, &format!("rev-parse --verify {since}^{{commit}}"))?;
+
+    // Paths in the standard library differ between compilers, so each compiler has its own description.
+    let compiler = workspace::output_of(&mut workspace::command("rustc --version"))?;
+    let compiler = compiler.split(' ').nth(1).unwrap_or_default();
+    let old = workspace::folder("api")?.join(format!("{commit}-{compiler}"));
+    if !old.is_dir() {
+        describe(&check_out(&commit)?, &old)?;
     }
-    match broken {
-        0 => Ok(()),
-        _ => Err(format!("{broken} public item(s) were removed or changed")),
+    let new = workspace::folder("api")?.join("now");
+    describe(&root, &new)?;
+
+    let (old, new) = compare(&read(&old)?, &read(&new)?);
+    let (mut broken, added) = (&old - &new, &new - &old);
+    for start in ACCEPTED {
+        for fact in broken.extract_if(.., |fact| fact.starts_with(start)) {
+            println!("accepted: {} has new variants", subject(&fact));
+        }
     }
+    broken.iter().for_each(|fact| println!("- {fact}"));
+    // A changed item is on both sides.
+    let changed: BTreeSet<&str> = broken.iter().map(|fact| subject(fact)).collect();
+    let is_shown = |fact: &&String| shows_new || changed.contains(subject(fact));
+    for fact in added.iter().filter(is_shown) {
+        println!("+ {fact}");
+    }
+    let (all, added) = (old.len(), added.len());
+    match broken.len() {
+        0 => println!("no change breaks the {all} facts of the API at {since}; {added} are new"),
+        count => return Err(format!("{count} of {all} facts at {since} no longer hold")),
+    }
+    Ok(())
 }
 
-/// Fails if `cargo public-api` or the nightly compiler that it needs is missing, and says how to install it.
-fn find_tools() -> Outcome {
-    if !workspace::is_installed("cargo-public-api") {
-        return Err("needs cargo-public-api: cargo install cargo-public-api --locked".into());
-    }
-    let nightly = workspace::output_of(&mut workspace::command(
-        "rustup run nightly rustc --version",
-    ));
-    nightly.map(drop).map_err(|_| {
-        "needs a nightly compiler: rustup toolchain install nightly --profile minimal".into()
-    })
+/// The facts of both sides, with the same names for the same items.
+fn compare(old: &[Value], new: &[Value]) -> (BTreeSet<String>, BTreeSet<String>) {
+    let (old, new) = (Crates::new(old), Crates::new(new));
+    (facts(&old, &old), facts(&new, &old))
 }
 
-/// Checks out a revision in the target directory and returns the folder. The working tree is not touched.
-fn check_out(revision: &str) -> Outcome<PathBuf> {
-    let commit = git(
-        &workspace::root(),
-        &format!("rev-parse --verify {revision}^{{commit}}"),
-    )?;
+/// The path with which a fact begins.
+fn subject(fact: &str) -> &str {
+    fact.split(' ').next().unwrap_or(fact)
+}
+
+/// Checks out a commit in the target directory and returns the folder. The working tree is not touched.
+fn check_out(commit: &str) -> Outcome<PathBuf> {
     let folder = workspace::target().join("api/source");
     if !folder.is_dir() {
         let mut clone = workspace::command("git clone --quiet --shared --no-checkout .");
         workspace::run(clone.arg(&folder))?;
     }
-    git(
-        &folder,
-        &format!("checkout --quiet --force --detach {}", commit.trim()),
-    )?;
+    git(&folder, &format!("checkout -q --force --detach {commit}"))?;
     Ok(folder)
 }
 
-/// The public items of a crate with all its features, one on each line.
-///
-/// Each `build` has a target directory of its own. In a shared one, cargo would take the documentation of one source
-/// tree for that of the other.
-fn public_api(source: &Path, build: &str, name: &str, flags: &str) -> Outcome<String> {
-    let list = format!("public-api --omit blanket-impls --all-features --package {name}");
-    let target = workspace::target().join("api").join(build);
-    let mut list = workspace::cargo(&list);
-    list.current_dir(source)
-        .env("CARGO_TARGET_DIR", target)
-        .env("RUSTDOCFLAGS", flags);
-    workspace::output_of(&mut list)
+/// Fills a folder with rustdoc's JSON for each published library of a workspace, with the package's features added.
+/// The folder exists only if it is complete.
+fn describe(source: &Path, folder: &Path) -> Outcome {
+    let libraries: Vec<_> = workspace::packages(source)?
+        .into_iter()
+        .filter(|package| package.is_published)
+        .filter_map(|package| Some((package.library?, package.features)))
+        .collect();
+    let (output, partial) = (
+        workspace::target().join("doc"),
+        folder.with_file_name("partial"),
+    );
+    // None of these exists before the first run. Cargo runs rustdoc again for a crate whose pages are missing.
+    let pages = libraries.iter().map(|(name, _)| output.join(name));
+    for stale in pages.chain([folder.into(), partial.clone()]) {
+        let _ = fs::remove_dir_all(stale);
+    }
+
+    let mut cargo = workspace::cargo(workspace::DOCUMENT);
+    cargo
+        .current_dir(source)
+        .env("CARGO_TARGET_DIR", workspace::target())
+        .env("RUSTDOC", workspace::root().join(RUSTDOC));
+    if source != workspace::root() {
+        // Both trees share the builds of dependencies. Cargo keeps builds of the workspace's own crates apart by their
+        // wrapper; without one, it would take those of one tree for the other.
+        cargo.env("RUSTC_WORKSPACE_WRAPPER", "env");
+    }
+    workspace::run(&mut cargo)?;
+
+    let cannot = |error| format!("cannot create {}: {error}", folder.display());
+    fs::create_dir(&partial).map_err(cannot)?;
+    for (name, features) in libraries {
+        let file = format!("{name}.json");
+        let (json, features) = (workspace::read(&output.join(&file))?, Value::from(features));
+        let rest = json.strip_prefix('{').unwrap_or_default();
+        let json = format!(r#"{{"features":{features},{rest}"#);
+        workspace::write(&partial.join(file), json)?;
+    }
+    fs::rename(partial, folder).map_err(cannot)
 }
 
-/// The items of `list` that `other` does not have.
-fn missing<'a>(list: &'a str, other: &str) -> Vec<&'a str> {
-    let other: BTreeSet<String> = other.lines().map(signature).collect();
-    list.lines()
-        .filter(|item| !other.contains(&signature(item)))
-        .filter(|item| !IGNORED.iter().any(|name| item.contains(name)))
+/// Reads the descriptions in a folder.
+fn read(folder: &Path) -> Outcome<Vec<Value>> {
+    let cannot =
+        |error: &dyn std::error::Error| format!("cannot read {}: {error}", folder.display());
+    let files = fs::read_dir(folder).map_err(|error| cannot(&error))?;
+    files
+        .map(|file| {
+            let json = workspace::read(&file.map_err(|error| cannot(&error))?.path())?;
+            serde_json::from_str(&json).map_err(|error| cannot(&error))
+        })
         .collect()
 }
 
-/// An item without the modules of the types that it names: a type may move if its old path still leads to it. The path of
-/// a definition stays.
-fn signature(item: &str) -> String {
-    let mut is_own = item.starts_with("pub");
-    // A struct with private fields may become a tuple of such fields.
-    let item = match item.starts_with("pub struct") {
-        true => item.trim_end_matches(['(', '_', ',', ' ', ')']),
-        false => item,
-    };
-    let shortened = item
-        .split_inclusive(|letter| !is_in_path(letter))
-        .map(|piece| {
-            if !piece.contains("::") {
-                return piece;
-            }
-            let (is_first, (_, name)) = (std::mem::take(&mut is_own), split(piece));
-            let keeps_path = name.is_empty() || is_first && !name.contains("::");
-            if keeps_path { piece } else { name }
-        });
-    shortened.collect()
-}
-
-/// The items under these paths, and about the types that these items name.
-fn about(list: &str, paths: &[&str]) -> String {
-    let mut wanted: BTreeSet<&str> = paths.iter().copied().collect();
-    loop {
-        let is_wanted = |item: &&str| {
-            // An implementation belongs to its type, which comes last.
-            let about = if item.starts_with("impl") {
-                item.rsplit(" for ").next()
-            } else {
-                None
-            };
-            let own = types(about.unwrap_or(item)).next().unwrap_or_default();
-            let is_below = |path: &&str| {
-                own.strip_prefix(path)
-                    .is_some_and(|rest| rest.is_empty() || rest.starts_with("::"))
-            };
-            wanted.iter().any(is_below)
-        };
-        let items: Vec<&str> = list.lines().filter(is_wanted).collect();
-        let named: BTreeSet<&str> = items.iter().flat_map(|item| types(item)).collect();
-        if named.is_subset(&wanted) {
-            return items.join("\n");
-        }
-        wanted.extend(named);
-    }
-}
-
-/// The types of node-bin that an item names, with their modules.
-fn types(item: &str) -> impl Iterator<Item = &str> {
-    let paths = item
-        .split(|letter| !is_in_path(letter))
-        .filter(|path| path.starts_with("node_bin::"));
-    paths.map(|path| {
-        let (modules, name) = split(path);
-        &path[..modules.len() + name.find("::").unwrap_or(name.len())]
-    })
-}
-
-fn is_in_path(letter: char) -> bool {
-    letter.is_alphanumeric() || letter == '_' || letter == ':'
-}
-
-/// Splits a path into its modules and the rest, which begins with a capital letter.
-fn split(path: &str) -> (&str, &str) {
-    let modules = path
-        .split_inclusive("::")
-        .take_while(|part| !part.starts_with(char::is_uppercase));
-    path.split_at(modules.map(str::len).sum())
-}
-
-/// Runs git in a folder and returns what it printed.
+/// Runs git in a folder and returns the line that it printed.
 fn git(folder: &Path, words: &str) -> Outcome<String> {
-    workspace::output_of(workspace::command(&format!("git {words}")).current_dir(folder))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_changed_item_is_missing_on_both_sides() {
-        let old = "pub fn a::f()\npub fn a::g(u8)\npub fn a::h()";
-        let new = "pub fn a::f()\npub fn a::g(u16)\npub fn a::i()";
-        assert_eq!(missing(old, new), ["pub fn a::g(u8)", "pub fn a::h()"]);
-        assert_eq!(missing(new, old), ["pub fn a::g(u16)", "pub fn a::i()"]);
-        assert_eq!(missing(old, old), [""; 0]);
-    }
-
-    #[test]
-    fn a_type_may_move_if_its_old_path_is_still_there() {
-        let old = "pub struct a::old::A\npub fn a::old::A::f(&a::b::B)\npub fn a::g() -> a::old::A";
-        let moved = old.replace("a::old::A", "a::new::A");
-        assert_eq!(missing(old, &moved), ["pub struct a::old::A"]);
-        let exported = format!("{moved}\npub struct a::old::A(_, _)");
-        assert_eq!(missing(old, &exported), [""; 0]);
-    }
-
-    #[test]
-    fn types_that_a_wanted_item_names_are_wanted() {
-        let list = "pub fn node_bin::embed::M::f() -> node_bin::x::X\npub struct node_bin::x::X\n\
-                    impl core::convert::From<node_bin::y::Y> for node_bin::x::X\npub struct node_bin::y::Y\n\
-                    pub struct node_bin::z::Z\nimpl core::convert::From<node_bin::x::X> for node_bin::z::Z";
-        let wanted = about(list, &["node_bin::embed"]);
-        assert_eq!(wanted.lines().count(), 4, "{wanted}");
-        assert!(!wanted.contains("Z"), "{wanted}");
-    }
-
-    #[test]
-    fn only_traits_that_callers_can_name_count() {
-        let old = "impl core::marker::Freeze for a::A\nimpl core::marker::Send for a::A";
-        let new = "impl !core::marker::Freeze for a::A\nimpl !core::marker::Send for a::A";
-        assert_eq!(missing(old, new), ["impl core::marker::Send for a::A"]);
-        assert_eq!(missing(new, old), ["impl !core::marker::Send for a::A"]);
-    }
+    let mut git = workspace::command(&format!("git {words}"));
+    workspace::output_of(git.current_dir(folder)).map(|line| line.trim().into())
 }

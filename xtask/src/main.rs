@@ -51,7 +51,7 @@ const VERBS: &[(&str, Verb, &str)] = &[
     (
         "api",
         api::api,
-        "show changes to the public API, and fail if they break callers; [--since REVISION]",
+        "fail if a change of the public API breaks callers; [--since REVISION] [--new]",
     ),
     (
         "nightly",

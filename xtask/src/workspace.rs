@@ -18,6 +18,11 @@ pub type Outcome<T = ()> = Result<T, String>;
 /// The words with which cargo builds an optimised simulator.
 pub const BUILD_SIMULATOR: &str = "build --profile simulation --package simulator";
 
+/// The words with which cargo documents all libraries. With an example, it counts the features of dev-dependencies, so it
+/// uses the dependencies that clippy has checked.
+pub const DOCUMENT: &str =
+    "doc --workspace --no-deps --all-features --quiet --lib --example raft_over_transport";
+
 /// The workspace's root folder.
 pub fn root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR"))
@@ -68,6 +73,43 @@ pub fn copy_sources(from: &Path, to: &Path) -> Outcome {
         }
     }
     Ok(())
+}
+
+/// A member of a workspace.
+pub struct Package {
+    /// Its name in `Cargo.toml`.
+    pub name: String,
+    /// Its folder, relative to the workspace's root.
+    pub folder: String,
+    /// The name of its library in Rust code, if it has one.
+    pub library: Option<String>,
+    /// The names of its features.
+    pub features: Vec<String>,
+    /// False for the crates of xtask.
+    pub is_published: bool,
+}
+
+/// The members of the workspace in this folder, nested ones too.
+pub fn packages(root: &Path) -> Outcome<Vec<Package>> {
+    let metadata = output_of(cargo("metadata --no-deps --format-version 1").current_dir(root))?;
+    let metadata: Value = serde_json::from_str(&metadata).unwrap_or_default();
+    let package = |json: &Value| {
+        let manifest = Path::new(json["manifest_path"].as_str()?);
+        let folder = manifest.strip_prefix(metadata["workspace_root"].as_str()?);
+        let mut targets = json["targets"].as_array()?.iter();
+        let library = targets.find(|target| target["kind"][0] == "lib");
+        Some(Package {
+            name: json["name"].as_str()?.into(),
+            folder: folder.ok()?.parent()?.to_str()?.into(),
+            library: library.and_then(|target| Some(target["name"].as_str()?.into())),
+            features: json["features"].as_object()?.keys().cloned().collect(),
+            is_published: json["publish"].is_null(),
+        })
+    };
+    let packages = metadata["packages"].as_array();
+    packages
+        .and_then(|packages| packages.iter().map(package).collect())
+        .ok_or_else(|| "cannot read the output of `cargo metadata`".into())
 }
 
 /// The patches that plant bugs for the simulator to find.

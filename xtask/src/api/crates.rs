@@ -1,0 +1,175 @@
+//! The public paths of some crates, from rustdoc's JSON. Re-exports are followed, also into another of these crates.
+//!
+//! The documentation of the crate `rustdoc-types` describes the format.
+
+use std::collections::{BTreeMap, HashMap};
+
+use serde_json::Value;
+
+/// An item, with the description of the crate that defines it. Ids in the item refer to that description.
+#[derive(Clone, Copy)]
+pub struct Item<'a> {
+    pub home: &'a Value,
+    pub json: &'a Value,
+}
+
+impl<'a> Item<'a> {
+    /// The item with this id, if that crate defines it.
+    pub fn local(home: &'a Value, id: &Value) -> Option<Item<'a>> {
+        let json = home["index"].get(id.to_string())?;
+        (json["crate_id"] == 0).then_some(Item { home, json })
+    }
+
+    /// Differs for any two items.
+    pub fn key(self) -> *const Value {
+        self.json
+    }
+
+    pub fn name(self) -> &'a str {
+        text(&self.json["name"])
+    }
+
+    /// Its kind, such as `struct`, and what belongs to that kind.
+    pub fn inner(self) -> (&'a str, &'a Value) {
+        variant(&self.json["inner"])
+    }
+
+    /// The items of a list of ids, without the private ones.
+    pub fn parts(self, ids: &'a Value) -> impl Iterator<Item = Item<'a>> {
+        list(ids).filter_map(move |id| Item::local(self.home, id))
+    }
+}
+
+/// Where a path or an id leads.
+#[derive(Clone)]
+pub enum Target<'a> {
+    Own(Item<'a>),
+    /// An item of a dependency, by the path of its definition.
+    Foreign(String),
+}
+
+/// Rust lets a type, a value and a macro share a name.
+type Namespace = &'static str;
+
+/// The published crates of one revision.
+pub struct Crates<'a> {
+    pub descriptions: &'a [Value],
+    /// Items by the kind and path of their definition. Other crates name them so.
+    defined: HashMap<String, Item<'a>>,
+    /// Every path that a caller can write.
+    pub paths: BTreeMap<(String, Namespace), Target<'a>>,
+}
+
+impl<'a> Crates<'a> {
+    pub fn new(descriptions: &'a [Value]) -> Crates<'a> {
+        let mut crates = Crates {
+            descriptions,
+            defined: HashMap::new(),
+            paths: BTreeMap::new(),
+        };
+        for home in descriptions {
+            for item in items(home) {
+                if let Some(summary) = home["paths"].get(item.json["id"].to_string()) {
+                    crates.defined.insert(definition(summary), item);
+                }
+            }
+        }
+        for home in descriptions {
+            if let Some(root) = Item::local(home, &home["root"]) {
+                crates.add(root.name().into(), Target::Own(root), &[]);
+            }
+        }
+        crates
+    }
+
+    /// Where an id in the description of a crate leads.
+    pub fn resolve(&self, home: &'a Value, id: &Value) -> Target<'a> {
+        let summary = &home["paths"][id.to_string()];
+        let elsewhere = || self.defined.get(&definition(summary)).copied();
+        match Item::local(home, id).or_else(elsewhere) {
+            Some(item) => Target::Own(item),
+            None => Target::Foreign(path(summary)),
+        }
+    }
+
+    /// Adds a path, and the paths below it. `above` has the modules on the way there.
+    fn add(&mut self, path: String, target: Target<'a>, above: &[*const Value]) {
+        let kind = match &target {
+            Target::Own(item) => item.inner().0,
+            Target::Foreign(_) => "",
+        };
+        let namespace = match kind {
+            "function" | "constant" | "static" => "value",
+            "macro" => "macro",
+            _ => "type",
+        };
+        let key = (path.clone(), namespace);
+        if self.paths.contains_key(&key) {
+            return;
+        }
+        self.paths.insert(key, target.clone());
+        if let (Target::Own(module), "module") = (target, kind) {
+            self.add_contents(&path, module, above);
+        }
+    }
+
+    /// Adds what a module or an enum contains, below a path.
+    fn add_contents(&mut self, path: &str, parent: Item<'a>, above: &[*const Value]) {
+        // Re-exports may form a circle.
+        if above.contains(&parent.key()) {
+            return;
+        }
+        let (above, (_, inner)) = ([above, &[parent.key()]].concat(), parent.inner());
+        let mut items: Vec<_> = parent.parts(&inner["items"]).collect();
+        items.retain(|item| item.json["visibility"] == "public");
+        items.extend(parent.parts(&inner["variants"]));
+        // A name hides the same name from a glob.
+        items.sort_by_key(|item| item.inner().1["is_glob"] == true);
+        for item in items {
+            let (kind, inner) = item.inner();
+            let (name, target) = match kind {
+                "use" => (text(&inner["name"]), self.resolve(item.home, &inner["id"])),
+                _ => (item.name(), Target::Own(item)),
+            };
+            match (inner["is_glob"] == true, target) {
+                (true, Target::Own(source)) => self.add_contents(path, source, &above),
+                (true, source) => self.add(format!("{path}::*{name}"), source, &above),
+                (false, target) => self.add(format!("{path}::{name}"), target, &above),
+            }
+        }
+    }
+}
+
+/// All items of a crate that a caller can reach.
+pub fn items(home: &Value) -> impl Iterator<Item = Item<'_>> {
+    let all = home["index"].as_object().into_iter().flatten();
+    all.map(move |(_, json)| Item { home, json })
+        .filter(|item| item.json["crate_id"] == 0)
+}
+
+fn definition(summary: &Value) -> String {
+    format!("{} {}", summary["kind"], path(summary))
+}
+
+fn path(summary: &Value) -> String {
+    let parts: Vec<_> = list(&summary["path"]).map(text).collect();
+    parts.join("::")
+}
+
+/// The name and the content of an enum's value, as serde writes it.
+pub fn variant(value: &Value) -> (&str, &Value) {
+    match value.as_object().and_then(|map| map.iter().next()) {
+        Some((name, content)) => (name, content),
+        None => (text(value), &Value::Null),
+    }
+}
+
+/// The elements of an array. Other values have none.
+pub fn list(value: &Value) -> impl Iterator<Item = &Value> {
+    value.as_array().into_iter().flatten()
+}
+
+/// A string. Other values are empty.
+pub fn text(value: &Value) -> &str {
+    value.as_str().unwrap_or_default()
+}

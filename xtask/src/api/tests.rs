@@ -1,0 +1,151 @@
+//! The real rustdoc describes small crates before and after a change.
+
+use std::sync::LazyLock;
+
+use super::*;
+
+const OLD: &str = "
+    pub mod shape {
+        pub struct Point { pub x: u8 }
+        pub enum Side { Left, Right(u8) }
+        #[derive(Clone)]
+        pub struct Line(u8);
+        impl Line {
+            pub fn end(&self, side: Side) -> Point { loop {} }
+            pub fn walk(&self) -> steps::Steps { loop {} }
+        }
+        mod steps {
+            pub struct Steps { pub count: u8, left: u8 }
+        }
+        pub trait Draw { fn draw(&self); }
+        pub fn origin() {}
+    }
+    pub use shape::Line;";
+
+/// Describes the crate `top`, which depends on `low`.
+fn described(folder: &str, low: &str, top: &str) -> Vec<Value> {
+    let dir = workspace::folder(&format!("api-tests/{folder}")).unwrap();
+    let run = |program: &Path, words: &str| {
+        let mut command = workspace::program(program);
+        command.args(["--edition=2024", "--crate-type=lib"]);
+        workspace::output_of(command.args(words.split(' ')).current_dir(&dir)).unwrap();
+    };
+    workspace::write(&dir.join("low.rs"), low).unwrap();
+    workspace::write(&dir.join("top.rs"), top).unwrap();
+    let rustdoc = workspace::root().join(RUSTDOC);
+    run("rustc".as_ref(), "low.rs --emit=metadata");
+    run(&rustdoc, "low.rs");
+    run(&rustdoc, "top.rs --extern=low=liblow.rmeta");
+    read(&dir.join("doc")).unwrap()
+}
+
+/// The facts of [`OLD`] in `top` that these crates break.
+fn broken(folder: &str, low: &str, top: &str) -> Vec<String> {
+    static BEFORE: LazyLock<Vec<Value>> = LazyLock::new(|| described("old", "", OLD));
+    let (old, new) = compare(&BEFORE, &described(folder, low, top));
+    (&old - &new).into_iter().collect()
+}
+
+/// The same, after all has moved to `low` and was changed there.
+fn broken_by(folder: &str, changes: &[(&str, &str)]) -> Vec<String> {
+    let change = |source: String, (from, to): &(&str, &str)| {
+        assert!(source.contains(from), "{from}");
+        source.replace(from, to)
+    };
+    let low = changes.iter().fold(OLD.into(), change);
+    broken(folder, &low, "#[doc(hidden)] pub use low::*;")
+}
+
+#[test]
+fn an_item_may_move_to_another_crate_if_its_old_paths_lead_to_it() {
+    let low = OLD
+        .replace("pub mod shape", "mod inner")
+        .replace("shape::Line", "inner::*");
+    let top = "#[doc(hidden)] pub mod shape { pub use low::{Draw, Line, Point, Side, origin}; }";
+    assert_eq!(
+        broken("move", &low, &format!("{top} pub use low::Line;")),
+        [""; 0]
+    );
+    let lost = broken("move", &low, top);
+    assert!(lost.contains(&"top::Line struct".into()), "{lost:?}");
+}
+
+#[test]
+fn a_path_must_lead_to_the_same_item_as_before() {
+    let other = "pub use low::Line; pub mod shape { pub use low::shape::*; pub struct Line; }";
+    assert_eq!(broken("same", OLD, other), ["top::shape::Line = top::Line"]);
+}
+
+#[test]
+fn removals_are_found_behind_a_re_export() {
+    let changes = [
+        ("pub fn origin", "fn origin"),
+        ("pub fn end", "fn end"),
+        ("pub count", "count"),
+        ("#[derive(Clone)]", ""),
+    ];
+    let expected = [
+        "_::Steps.count struct_field u8",
+        "top::Line implements core::clone::Clone",
+        "top::Line::end function (&Self, top::shape::Side) -> top::shape::Point",
+        "top::shape::origin function () ->",
+    ];
+    assert_eq!(broken_by("removals", &changes), expected);
+}
+
+#[test]
+fn changed_types_are_found() {
+    let changes = [
+        ("x: u8", "x: u16"),
+        ("Right(u8)", "Right(i8)"),
+        ("draw(&self", "draw(&mut self"),
+    ];
+    let expected = [
+        "top::shape::Draw::draw function (&Self) ->",
+        "top::shape::Point.x struct_field u8",
+        "top::shape::Side::Right.0 struct_field u8",
+    ];
+    assert_eq!(broken_by("types", &changes), expected);
+}
+
+#[test]
+fn only_traits_that_callers_can_name_count() {
+    let changes = [("Line(u8)", "Line(std::cell::Cell<u8>)")];
+    let expected = [
+        "top::Line implements core::marker::Sync",
+        "top::Line implements core::panic::unwind_safe::RefUnwindSafe",
+    ];
+    assert_eq!(broken_by("traits", &changes), expected);
+}
+
+#[test]
+fn an_addition_breaks_callers_that_must_name_all_parts() {
+    let harmless = [
+        ("Line(u8);", "Line { length: u8, pub width: u8 }"),
+        ("fn draw(&self);", "fn draw(&self); fn clear(&self) {}"),
+        ("pub fn origin", "pub const fn origin"),
+        ("side: Side", "which: Side"),
+    ];
+    assert_eq!(broken_by("additions", &harmless), [""; 0]);
+    let breaking = [
+        ("x: u8", "x: u8, y: u8"),
+        ("Left,", "Left, Top,"),
+        ("fn draw(&self);", "fn draw(&self); fn clear(&self);"),
+    ];
+    let expected = [
+        "top::shape::Draw consists of {draw}",
+        "top::shape::Point consists of plain {x}",
+        "top::shape::Side consists of {Left, Right}",
+    ];
+    assert_eq!(broken_by("additions", &breaking), expected);
+}
+
+#[test]
+fn a_feature_must_stay() {
+    let new = described("features", "", "");
+    let mut old = new.clone();
+    old.iter_mut()
+        .for_each(|json| json["features"] = ["tls"].into());
+    let (old, new) = compare(&old, &new);
+    assert!((&old - &new).contains(r#"top feature "tls""#), "{old:?}");
+}
