@@ -1,11 +1,12 @@
 //! `cargo xtask layers [--at REVISION]`: checks that the parts of the workspace depend only downwards.
 //!
 //! 1. A crate does not depend on packages that its layer must not know ([`NEVER`]).
-//! 2. The parts of a folder, which are files or folders themselves, import only from parts below them ([`ROOMS`]).
+//! 2. The parts of a folder, which are files or folders themselves, import only from parts below them ([`ORDERS`]).
 //! 3. In other folders, parts do not import each other in a circle.
 //! 4. The top level holds the crates and a few well-known files, nothing else. The module file of `foo/` is `foo.rs`
 //!    beside it; in tests it may be `foo/mod.rs`, where cargo needs that.
 //! 5. The lock file of the fuzz targets, which are a workspace of their own, is up to date.
+//! 6. `cargo xtask test CRATE` builds dependencies with the features that they have in the whole workspace.
 //!
 //! With a revision, only the imports of that revision are checked.
 
@@ -20,21 +21,8 @@ use xtask::{
 
 use self::modules::{Arrow, Modules};
 
-/// The crates whose imports are checked.
-const CRATES: [&str; 9] = [
-    "node-bin",
-    "kvstore",
-    "raft-node",
-    "transport-http",
-    "transport-core",
-    "xtask",
-    "xtask/codegen",
-    "xtask/simulator",
-    "xtask/workflows",
-];
-
 /// The parts of some folders, from top to bottom. Parts on the same line do not import each other.
-const ROOMS: &[(&str, &str)] = &[
+const ORDERS: &[(&str, &str)] = &[
     (
         "node-bin/src",
         "notify embed
@@ -121,7 +109,7 @@ const ROOMS: &[(&str, &str)] = &[
         "xtask/src",
         "verify
         api layers nightly test_programs up
-        cluster
+        cluster go_etcd
         arguments http_client process
         workspace",
     ),
@@ -148,32 +136,24 @@ const ROOMS: &[(&str, &str)] = &[
         crash
         load steps
         etcdctl history
-        background certificates go_etcd watching
+        background certificates watching
         client",
     ),
 ];
 
-/// Packages that must not be in the tree of a crate with default features, from the top crate down.
+/// Packages that must not be in the tree of a crate with default features, from the top crate down. Cargo itself
+/// refuses a dependency on a crate that depends on this one.
 const NEVER: &[(&str, &str)] = &[
     // Every workflow must first build this crate.
-    ("xtask", "syn tokio transport-core workflows"),
-    (
-        "kvstore",
-        "raft hyper tonic axum transport-http raft-node node-bin",
-    ),
-    (
-        "raft-node",
-        "hyper tonic axum transport-http kvstore node-bin",
-    ),
+    ("xtask", "syn tokio transport-core"),
+    ("kvstore", "raft hyper tonic axum transport-http raft-node"),
+    ("raft-node", "hyper tonic axum transport-http kvstore"),
     // rustls uses ring here. Its default features would add aws-lc-rs as a second cryptography library.
     (
         "transport-http",
-        "raft tonic axum raft-node kvstore node-bin aws-lc-rs",
+        "raft tonic axum raft-node kvstore aws-lc-rs",
     ),
-    (
-        "transport-core",
-        "tokio hyper raft tonic transport-http raft-node kvstore node-bin",
-    ),
+    ("transport-core", "tokio hyper raft tonic"),
 ];
 
 /// What the top level holds besides dotfiles.
@@ -188,10 +168,10 @@ pub fn layers(mut args: Arguments) -> Outcome {
         None => fs::read_to_string(workspace::root().join(path)).ok(),
     };
     let mut problems = Vec::new();
-    for name in CRATES {
+    for package in workspace::packages(&workspace::root())? {
         for root in ["lib.rs", "main.rs"] {
-            let modules = Modules::read(&format!("{name}/src/{root}"), &source);
-            problems.extend(import_problems(ROOMS, &modules.arrows()));
+            let modules = Modules::read(&format!("{}/src/{root}", package.folder), &source);
+            problems.extend(import_problems(ORDERS, &modules.arrows()));
         }
     }
     if revision.is_none() {
@@ -199,6 +179,11 @@ pub fn layers(mut args: Arguments) -> Outcome {
             let tree = ask(&format!("cargo tree -p {package} -e normal --prefix none"))?;
             problems.extend(package_problems(package, never, &tree));
         }
+        let tree = "cargo tree -e normal,build,dev --prefix none --format {p}:{f}";
+        problems.extend(feature_problems(
+            &ask(&format!("{tree} --workspace --all-features"))?,
+            &ask(&format!("{tree} {}", workspace::WORKSPACE_FEATURES))?,
+        ));
         problems.extend(place_problems(&ask("git ls-files")?));
         // No other build updates this file.
         let lock = "cargo update --workspace --locked --manifest-path xtask/fuzz/Cargo.toml";
@@ -214,16 +199,16 @@ pub fn layers(mut args: Arguments) -> Outcome {
 }
 
 /// The imports that do not go down, and in folders without a list those in a circle.
-fn import_problems(rooms: &[(&str, &str)], arrows: &BTreeSet<Arrow>) -> Vec<String> {
+fn import_problems(orders: &[(&str, &str)], arrows: &BTreeSet<Arrow>) -> Vec<String> {
     let (mut problems, mut others) = (Vec::new(), Vec::new());
     for arrow in arrows {
-        let Some((_, rooms)) = rooms.iter().find(|(folder, _)| *folder == arrow.folder) else {
+        let Some((_, order)) = orders.iter().find(|(folder, _)| *folder == arrow.folder) else {
             others.push(arrow);
             continue;
         };
-        let level = |room: &str| {
-            let mut levels = rooms.lines();
-            levels.position(|level| level.split_whitespace().any(|name| name == room))
+        let level = |part: &str| {
+            let mut levels = order.lines();
+            levels.position(|level| level.split_whitespace().any(|name| name == part))
         };
         let Arrow {
             folder,
@@ -276,6 +261,20 @@ fn package_problems(package: &str, never: &str, tree: &str) -> Vec<String> {
         .collect()
 }
 
+/// The packages that have other features in a part of the workspace than in the whole, from the output of `cargo tree`.
+fn feature_problems(whole: &str, part: &str) -> Vec<String> {
+    fn lines(tree: &str) -> BTreeSet<&str> {
+        tree.lines()
+            .map(|line| line.trim_end_matches(" (*)"))
+            .collect()
+    }
+    let (whole, part) = (lines(whole), lines(part));
+    let advice = "add what it lacks to the dev-dependencies in xtask/workflows/Cargo.toml";
+    part.difference(&whole)
+        .map(|package| format!("`xtask test CRATE` would build {package} with fewer features than the workspace; {advice}"))
+        .collect()
+}
+
 /// Files that do not belong where they are, from the output of `git ls-files`.
 fn place_problems(tracked: &str) -> Vec<String> {
     let entries: BTreeSet<&str> = tracked
@@ -319,9 +318,9 @@ mod tests {
     }
 
     #[test]
-    fn rooms_import_only_from_rooms_below_them() {
-        let rooms = [("src", "top\nleft right\nlow")];
-        let problems = |from, to| import_problems(&rooms, &[arrow("src", from, to)].into());
+    fn parts_import_only_from_parts_below_them() {
+        let orders = [("src", "top\nleft right\nlow")];
+        let problems = |from, to| import_problems(&orders, &[arrow("src", from, to)].into());
         assert_eq!(problems("top", "low"), [""; 0]);
         assert_eq!(
             problems("low", "top"),
@@ -335,11 +334,11 @@ mod tests {
     #[test]
     fn other_parts_do_not_import_each_other_in_a_circle() {
         let ways = [("a", "b"), ("b", "c"), ("c", "d"), ("z", "a")];
-        let mut arrows: BTreeSet<_> = ways.map(|(from, to)| arrow("room", from, to)).into();
+        let mut arrows: BTreeSet<_> = ways.map(|(from, to)| arrow("folder", from, to)).into();
         assert_eq!(import_problems(&[], &arrows), [""; 0]);
         arrows.insert(arrow("other", "c", "a"));
         assert_eq!(import_problems(&[], &arrows), [""; 0]);
-        arrows.insert(arrow("room", "c", "a"));
+        arrows.insert(arrow("folder", "c", "a"));
         let imports = [
             "a.rs imports from b",
             "b.rs imports from c",
@@ -360,6 +359,17 @@ mod tests {
         assert!(
             far.len() == 1 && far[0].starts_with("low depends on high"),
             "{far:?}"
+        );
+    }
+
+    #[test]
+    fn a_part_may_lack_packages_but_no_features() {
+        let whole = "a v1:std\nb v1:fs,net\nb v1:fs,net (*)\n";
+        assert_eq!(feature_problems(whole, "a v1:std (*)\n"), [""; 0]);
+        let problems = feature_problems(whole, "a v1:std\nb v1:fs\n");
+        assert!(
+            problems.len() == 1 && problems[0].contains("b v1:fs "),
+            "{problems:?}"
         );
     }
 

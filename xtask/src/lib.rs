@@ -5,6 +5,7 @@
 
 pub mod arguments;
 pub mod cluster;
+pub mod go_etcd;
 pub mod http_client;
 pub mod process;
 pub mod workspace;
@@ -34,7 +35,7 @@ pub const WORKFLOWS: &[(&str, &str)] = &[
     ),
     (
         "suites",
-        "run etcd's own tests against our server; [common | e2e] [TEST] [--release VERSION] [--go]",
+        "run etcd's own tests against our server; [common | e2e] [TEST] [--release VERSION] [--sample SEED] [--go]",
     ),
     (
         "bench",

@@ -15,6 +15,7 @@ use std::{os::unix::process::CommandExt, path::Path, process::ExitCode};
 use xtask::{
     WORKFLOWS,
     arguments::Arguments,
+    go_etcd,
     workspace::{self, Outcome},
 };
 
@@ -36,7 +37,12 @@ const VERBS: &[(&str, Verb, &str)] = &[
     (
         "verify",
         verify::verify,
-        "check format, lints, documentation, layers, generated code and tests",
+        "check format, lints, documentation, layers, generated code and tests; [--no-tests]",
+    ),
+    (
+        "alone",
+        verify::alone,
+        "check that each crate builds by itself; [CRATE …] [--minimal]",
     ),
     (
         "fix",
@@ -57,6 +63,11 @@ const VERBS: &[(&str, Verb, &str)] = &[
         "nightly",
         nightly::nightly,
         "run all long workflows and print a table of their results",
+    ),
+    (
+        "go",
+        |args| args.end().and_then(|()| go_etcd::build_for_ci()),
+        "build the Go programs that CI runs",
     ),
     (
         "codegen",

@@ -14,7 +14,7 @@ use xtask::{
 };
 
 /// The workflows with their arguments.
-const RUNS: [&str; 28] = [
+const RUNS: [&str; 30] = [
     "interop",
     "crash --seed 1",
     "crash --seed 2",
@@ -33,6 +33,8 @@ const RUNS: [&str; 28] = [
     "compare faults",
     "failover",
     "api",
+    "alone",
+    "alone --minimal",
     "fuzz --seconds 20",
     "bench",
     "bench tls",

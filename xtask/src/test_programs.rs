@@ -3,6 +3,9 @@
 //! `cargo test` would run them one after the other, but most of them wait for timers, disks and other processes. The
 //! output goes to `target/test-output` and is printed if a program fails. `--fast` leaves out the folders `tests`,
 //! the examples in the documentation, and the simulated crashes. A filter leaves out the examples, too.
+//!
+//! CRATE is the name or the folder of a package. Its dependencies get the features that they have in the whole workspace,
+//! so they are not built again.
 
 use std::{
     collections::BTreeMap,
@@ -18,7 +21,7 @@ use serde_json::Value;
 use xtask::{
     arguments::Arguments,
     process::Process,
-    workspace::{self, Outcome},
+    workspace::{self, Outcome, Package},
 };
 
 /// Number of programs that run at a time. Each also runs its own tests in parallel.
@@ -42,28 +45,23 @@ const ALONE: &str = "node-bin/tests/heartbeats.rs";
 /// Runs the tests of a crate or of all, and of these the ones whose names contain the filter.
 pub fn test(mut args: Arguments) -> Outcome {
     let fast = args.flag("--fast");
-    let first = args.word().unwrap_or_default();
-    let folders = [&first, &format!("xtask/{first}")].map(|path| workspace::root().join(path));
-    let has = |file| folders.iter().any(|folder| folder.join(file).is_file());
-    let is_crate = !first.is_empty() && has("Cargo.toml");
-    // Cargo refuses to test the library of a crate that has none.
-    let has_library = !is_crate || has("src/lib.rs");
-    let (packages, filter) = match is_crate {
-        true => (format!("--package {first}"), args.word()),
-        false => (
-            "--workspace".into(),
-            Some(first).filter(|first| !first.is_empty()),
-        ),
+    let first = args.word();
+    let all = workspace::packages(&workspace::root())?;
+    let wanted = first.as_deref().map(|word| word.trim_end_matches('/'));
+    let package = all
+        .iter()
+        .find(|package| [Some(&*package.name), Some(&*package.folder)].contains(&wanted));
+    let filter = if package.is_some() {
+        args.word()
+    } else {
+        first
     };
     args.end()?;
 
-    let targets = match fast {
-        true if has_library => " --lib --bins",
-        true => " --bins",
-        false => "",
-    };
-    let build = format!("test --no-run {packages} --all-features{targets}");
+    let (packages, targets) = selection(package, fast);
+    let build = format!("test --no-run {packages}{targets}");
     let artifacts = workspace::artifacts(&mut workspace::cargo(&build))?;
+    let has_library = package.is_none_or(|package| package.library.is_some());
     let logs = workspace::folder("test-output")?;
     let mut programs: Vec<_> = artifacts
         .iter()
@@ -81,7 +79,7 @@ pub fn test(mut args: Arguments) -> Outcome {
         // Only cargo can build the examples.
         programs.push(Program {
             name: "documentation".into(),
-            command: workspace::cargo(&format!("test --doc {packages} --all-features")),
+            command: workspace::cargo(&format!("test --doc {packages}")),
             log: logs.join("documentation.log"),
         });
     }
@@ -110,6 +108,26 @@ pub fn test(mut args: Arguments) -> Outcome {
     let seconds = begun.elapsed().as_secs();
     println!("{passed} tests passed in {seconds} s, {skipped} were skipped");
     Ok(())
+}
+
+/// Cargo's options for the packages, and those for their targets with a space before each.
+fn selection(package: Option<&Package>, fast: bool) -> (String, String) {
+    let Some(package) = package else {
+        let targets = if fast { " --lib --bins" } else { "" };
+        return ("--workspace --all-features".into(), targets.into());
+    };
+    let library = package.library.as_ref().map(|_| "--lib");
+    let others = package.targets.iter().map(String::as_str);
+    let targets = library.into_iter().chain(others);
+    let targets = targets.filter(|target| !(fast && target.starts_with("--test")));
+    (
+        format!(
+            "{} --package {}",
+            workspace::WORKSPACE_FEATURES,
+            package.name
+        ),
+        targets.map(|target| format!(" {target}")).collect(),
+    )
 }
 
 /// The tests of a program that has not failed.
@@ -236,6 +254,19 @@ fn count(output: &str, what: &str) -> usize {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_the_targets_of_a_nested_crate_are_built() {
+        let all = workspace::packages(&workspace::root()).unwrap();
+        let simulator = all
+            .iter()
+            .find(|package| package.folder == "xtask/simulator");
+        assert_eq!(
+            selection(simulator, false).1,
+            " --bin simulator --test plans"
+        );
+        assert_eq!(selection(simulator, true).1, " --bin simulator");
+    }
 
     #[test]
     fn results_of_all_packages_are_added_up() {

@@ -1,7 +1,7 @@
 //! `cargo xtask up`: starts three members on loopback, with a put, a get and a watch at each.
 //!
-//! It starts the debug build of the server that the tests also use; with `--release`, an optimised one. With `--check` it
-//! also checks the JSON gateway, the streams between members and a clean exit on SIGTERM, and then ends.
+//! It builds only the server, without optimisation unless `--release` is given. With `--check` it also checks the JSON
+//! gateway, the streams between members and a clean exit on SIGTERM, and then ends.
 
 mod gateway;
 
@@ -30,11 +30,7 @@ pub fn up(mut args: Arguments) -> Outcome {
     let (checks, release) = (args.flag("--check"), args.flag("--release"));
     args.end()?;
     println!("building the server; the first time this takes some minutes");
-    let server = if release {
-        workspace::build_release_server()?
-    } else {
-        workspace::build("node-bin")?
-    };
+    let server = workspace::build_server_with(if release { "release" } else { "dev" })?;
     let begun = Instant::now();
     Cluster::new(&[server.as_path(); MEMBERS], &[])?.run(|cluster| {
         println!(

@@ -1,4 +1,4 @@
-//! `cargo xtask verify` and `cargo xtask fix`: the checks for every change, and the fixes that need no person.
+//! `cargo xtask verify`, `alone` and `fix`: the checks for every change, and the fixes that need no person.
 
 use std::time::Instant;
 
@@ -9,32 +9,19 @@ use xtask::{
 
 use crate::{layers, test_programs};
 
-/// The checks that cargo does itself.
-const CHECKS: [(&str, &str); 5] = [
-    ("format", "fmt --all --check"),
-    (
-        "lints",
-        "clippy --workspace --all-targets --all-features --quiet -- -D warnings",
-    ),
-    // Each by itself: together, one crate may use a feature that only the other one asks for.
-    (
-        "transport-http alone",
-        "clippy -p transport-http --no-default-features --quiet -- -D warnings",
-    ),
-    (
-        "raft-node alone",
-        "clippy -p raft-node --no-default-features --quiet -- -D warnings",
-    ),
-    (
-        "documentation",
-        "doc --workspace --no-deps --all-features --quiet",
-    ),
-];
-
-/// Runs all checks. Changes no file.
-pub fn verify(args: Arguments) -> Outcome {
+/// Runs all checks, with `--no-tests` all but the tests. Changes no file.
+pub fn verify(mut args: Arguments) -> Outcome {
+    let skips_tests = args.flag("--no-tests");
     args.end()?;
-    for (name, words) in CHECKS {
+    let lints = "clippy --workspace --all-targets --all-features --quiet -- -D warnings";
+    // Not `--bins`: a program with the name of a library would overwrite its pages.
+    let programs = "--bin codegen --bin simulator --bin workflows";
+    let documentation = format!("{} {programs}", workspace::DOCUMENT);
+    for (name, words) in [
+        ("format", "fmt --all --check"),
+        ("lints", lints),
+        ("documentation", &documentation),
+    ] {
         let mut check = workspace::cargo(words);
         timed(name, || {
             workspace::run(check.env("RUSTDOCFLAGS", "-D warnings"))
@@ -48,7 +35,34 @@ pub fn verify(args: Arguments) -> Outcome {
     timed("generated code", || {
         workspace::run(workspace::program(codegen).arg("--check"))
     })?;
+    if skips_tests {
+        return Ok(());
+    }
     timed("tests", || test_programs::test("".into()))
+}
+
+/// Checks these crates, or all published ones, each by itself: in the workspace, a crate may use a feature that only
+/// another one asks for. With `--minimal` their default features are off.
+pub fn alone(mut args: Arguments) -> Outcome {
+    let minimal = args.flag("--minimal").then_some("--no-default-features");
+    let mut names: Vec<String> = std::iter::from_fn(|| args.word()).collect();
+    args.end()?;
+    if names.is_empty() {
+        let all = workspace::packages(&workspace::root())?.into_iter();
+        names.extend(
+            all.filter(|package| package.is_published)
+                .map(|package| package.name),
+        );
+    }
+    for name in names {
+        let mut check = workspace::cargo("clippy --quiet --package");
+        check
+            .arg(&name)
+            .args(minimal)
+            .args(["--", "-D", "warnings"]);
+        timed(&name, || workspace::run(&mut check))?;
+    }
+    Ok(())
 }
 
 /// Formats, and applies the fixes that lints suggest.

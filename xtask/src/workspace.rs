@@ -23,6 +23,11 @@ pub const BUILD_SIMULATOR: &str = "build --profile simulation --package simulato
 pub const DOCUMENT: &str =
     "doc --workspace --no-deps --all-features --quiet --lib --example raft_over_transport";
 
+/// The words with which cargo gives dependencies the features that they have in the whole workspace. These packages
+/// have no library, so they add nothing to a build that names its targets. `cargo xtask layers` checks the features.
+pub const WORKSPACE_FEATURES: &str =
+    "--all-features --package workflows --package simulator --package codegen";
+
 /// The workspace's root folder.
 pub fn root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR"))
@@ -83,6 +88,8 @@ pub struct Package {
     pub folder: String,
     /// The name of its library in Rust code, if it has one.
     pub library: Option<String>,
+    /// Its programs and integration tests, as cargo's options: `--bin NAME` and `--test NAME`.
+    pub targets: Vec<String>,
     /// The names of its features.
     pub features: Vec<String>,
     /// False for the crates of xtask.
@@ -96,12 +103,17 @@ pub fn packages(root: &Path) -> Outcome<Vec<Package>> {
     let package = |json: &Value| {
         let manifest = Path::new(json["manifest_path"].as_str()?);
         let folder = manifest.strip_prefix(metadata["workspace_root"].as_str()?);
-        let mut targets = json["targets"].as_array()?.iter();
-        let library = targets.find(|target| target["kind"][0] == "lib");
+        let targets = json["targets"].as_array()?;
+        let library = targets.iter().find(|target| target["kind"][0] == "lib");
+        let option = |target: &Value| match target["kind"][0].as_str()? {
+            kind @ ("bin" | "test") => Some(format!("--{kind} {}", target["name"].as_str()?)),
+            _ => None,
+        };
         Some(Package {
             name: json["name"].as_str()?.into(),
             folder: folder.ok()?.parent()?.to_str()?.into(),
             library: library.and_then(|target| Some(target["name"].as_str()?.into())),
+            targets: targets.iter().filter_map(option).collect(),
             features: json["features"].as_object()?.keys().cloned().collect(),
             is_published: json["publish"].is_null(),
         })
@@ -211,38 +223,53 @@ pub fn is_installed(program: &str) -> bool {
 ///
 /// Only the crates that the program needs are built, with the same features as `cargo xtask test` builds them: neither
 /// builds again what the other has built.
+///
+/// With `XTASK_BUILT` set, the program is taken as it is. CI builds once, and then no step waits for cargo's lock.
 pub fn build(program: &str) -> Outcome<PathBuf> {
+    if env::var_os("XTASK_BUILT").is_some() {
+        return Ok(target().join("debug").join(program));
+    }
     // `--workspace` selects the features, `--bin` the program. Cargo counts the features of dev-dependencies only if it
     // builds a test, so this builds a small one.
-    let features = "build --workspace --all-features --test verbs --bin";
+    let features = "build --profile test --workspace --all-features --test verbs --bin";
     executable(&mut cargo(&format!("{features} {program}")), program)
 }
 
-/// Builds the server in release mode and returns its path.
-pub fn build_release_server() -> Outcome<PathBuf> {
-    executable(&mut cargo("build --release --package node-bin"), "node-bin")
+/// Whether workflows run the builds of the tests instead of optimised ones. `SERVER_PROFILE=dev` asks for that.
+pub fn uses_test_builds() -> bool {
+    env::var("SERVER_PROFILE").as_deref() == Ok("dev")
 }
 
-/// Builds the server for a workflow and returns its path. With `SERVER_PROFILE=dev` this is the debug build that the
-/// tests also use, otherwise a release build.
-pub fn build_server() -> Outcome<PathBuf> {
-    match env::var("SERVER_PROFILE").as_deref() {
-        Ok("dev") => build("node-bin"),
-        _ => build_release_server(),
+/// Builds only the server, with its default features and this profile of cargo, unless [`uses_test_builds`].
+pub fn build_server_with(profile: &str) -> Outcome<PathBuf> {
+    if uses_test_builds() {
+        return build("node-bin");
     }
+    let build = format!("build --profile {profile} --package node-bin");
+    executable(&mut cargo(&build), "node-bin")
 }
 
-/// Builds the simulator and returns its path. It is optimised, except with `SERVER_PROFILE=dev`.
+/// Builds the server for a workflow that checks it.
+pub fn build_server() -> Outcome<PathBuf> {
+    build_server_with("release")
+}
+
+/// Builds the server for a workflow that measures it.
+pub fn build_measured_server() -> Outcome<PathBuf> {
+    build_server_with("dist")
+}
+
+/// Builds the simulator and returns its path. It is optimised, unless [`uses_test_builds`].
 pub fn build_simulator() -> Outcome<PathBuf> {
-    match env::var("SERVER_PROFILE").as_deref() {
-        Ok("dev") => build("simulator"),
-        _ => executable(&mut cargo(BUILD_SIMULATOR), "simulator"),
+    match uses_test_builds() {
+        true => build("simulator"),
+        false => executable(&mut cargo(BUILD_SIMULATOR), "simulator"),
     }
 }
 
 /// Builds a bench target and returns the path of its program.
 pub fn build_bench(package: &str, name: &str) -> Outcome<PathBuf> {
-    let build = format!("build --release --quiet --package {package} --bench {name}");
+    let build = format!("build --profile dist --quiet --package {package} --bench {name}");
     executable(&mut cargo(&build), name)
 }
 

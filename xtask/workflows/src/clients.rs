@@ -50,7 +50,7 @@ pub fn clients(mut args: Arguments) -> Outcome {
         }
     }
     on_three(&server, |endpoints| {
-        for program in ["clientv3", "clientv3-3.5.0"] {
+        for program in go_etcd::CLIENTS {
             if let Some(built) = workspace::or_skip(go_etcd::build_peer(program))? {
                 run(Command::new(built), endpoints)?;
             }

@@ -63,7 +63,7 @@ const SCENARIOS: &[Scenario] = &[
     scenario(
         "members",
         "a mixed cluster",
-        &[COMPARED, "3.5.1"],
+        &[COMPARED, "3.5.4"],
         members::mixed,
     ),
     scenario("members", "exchanged logs", MIXED, members::exchanged_logs),
@@ -82,7 +82,7 @@ const SCENARIOS: &[Scenario] = &[
     scenario(
         "transport",
         "our transport as a member",
-        &[DEBIAN, "3.5.1", "3.5.35", COMPARED, "3.7.3"],
+        &[DEBIAN, "3.5.4", "3.5.35", COMPARED, "3.7.3"],
         transport::members_of_two,
     ),
     scenario(
@@ -131,7 +131,7 @@ const SCENARIOS: &[Scenario] = &[
     scenario(
         "upgrade",
         "an upgrade",
-        &[DEBIAN, "3.5.1", "3.5.4", "3.5.35"],
+        &[DEBIAN, "3.5.4", "3.5.35"],
         upgrade::upgrade,
     ),
     scenario(

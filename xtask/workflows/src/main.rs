@@ -14,7 +14,6 @@ mod dist;
 mod etcdctl;
 mod failover;
 mod fuzz;
-mod go_etcd;
 mod history;
 mod interop;
 mod load;
@@ -27,7 +26,7 @@ use std::process::ExitCode;
 
 use arguments::Arguments;
 use workspace::Outcome;
-use xtask::{arguments, cluster, http_client, process, workspace};
+use xtask::{arguments, cluster, go_etcd, http_client, process, workspace};
 
 /// A workflow. It gets the arguments after the verb.
 type Verb = fn(Arguments) -> Outcome;

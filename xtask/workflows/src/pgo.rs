@@ -68,7 +68,7 @@ fn build(dir: &Path, option: &str, path: &Path) -> Outcome<PathBuf> {
     let option = format!("-C{option}={}", path.display());
     let flags: Vec<&str> = given.split_whitespace().chain([&*option]).collect();
     // With a target, the flags are not used for build scripts.
-    let mut cargo = workspace::cargo("build --release --package node-bin --target");
+    let mut cargo = workspace::cargo("build --profile dist --package node-bin --target");
     cargo
         .args([host.trim(), "--target-dir"])
         .arg(dir)

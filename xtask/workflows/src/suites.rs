@@ -1,5 +1,5 @@
-//! `cargo xtask suites [common | e2e | robustness] [TEST] [--release VERSION] [--rounds N] [--go] [--tools]`: runs
-//! etcd's own tests against our server.
+//! `cargo xtask suites [common | e2e | robustness] [TEST] [--release VERSION] [--rounds N] [--sample SEED] [--go]
+//! [--tools]`: runs etcd's own tests against our server.
 //!
 //! The tests are in the Go module `go.etcd.io/etcd/tests/v3`. They start the programs of a folder: our server as `etcd`
 //! (with `--go`, Go's), Go's `etcdctl` and `etcdutl` (with `--tools`, ours), and the server of the release before. Each
@@ -18,20 +18,20 @@ use std::{
     time::{Duration, Instant},
 };
 
+use rand::{SeedableRng, rngs::StdRng, seq::SliceRandom};
+
 use self::release::{Release, reason};
 use crate::{
     arguments::Arguments,
-    go_etcd::GoEtcd,
+    go_etcd::{GoEtcd, SUITE_RELEASES},
     workspace::{self, Outcome},
 };
 
 /// The suites that run without a name. `robustness` runs alone, because it has rounds.
 const SUITES: [&str; 2] = ["common", "e2e"];
-/// The releases of the tests, each with the release before it.
-const RELEASES: [(&str, &str); 2] = [("3.6.14", "3.5.35"), ("3.7.3", "3.6.16")];
 /// Number of tests that run at the same time. Most of their time they wait.
 const AT_ONCE: usize = 4;
-/// Tests that take minutes. They start first, so that the others run meanwhile.
+/// Tests that take minutes. They start first, so that the others run meanwhile. A sample leaves them out.
 const LONGEST: [&str; 2] = ["TestMemberAdd", "TestMemberRemove"];
 /// Longest time for one test. Go then ends it and shows what it waits for.
 const DEADLINE: Duration = Duration::from_secs(600);
@@ -52,23 +52,23 @@ enum Verdict {
 /// Runs the tests whose names contain TEST, and prints how many passed.
 pub fn suites(mut args: Arguments) -> Outcome {
     let (with_go, wanted) = (args.flag("--go"), args.option::<String>("--release")?);
-    let rounds = args.option("--rounds")?;
+    let (rounds, sample) = (args.option("--rounds")?, args.option("--sample")?);
     let with_tools = args.flag("--tools");
     let (first, second) = (args.word(), args.word());
     args.end()?;
-    let mut releases = RELEASES.into_iter();
+    let mut releases = SUITE_RELEASES.into_iter();
     let (release, before) = releases
         .find(|(release, _)| wanted.as_ref().is_none_or(|wanted| wanted == release))
         .ok_or_else(|| {
             format!(
                 "--release takes one of {:?}",
-                RELEASES.map(|(name, _)| name)
+                SUITE_RELEASES.map(|(name, _)| name)
             )
         })?;
 
     if first.as_deref() == Some("robustness") {
-        if with_tools {
-            return Err("the suite `robustness` does not take --tools".into());
+        if with_tools || sample.is_some() {
+            return Err("the suite `robustness` takes neither --tools nor --sample".into());
         }
         return robustness::robustness((release, before), second, rounds, with_go);
     }
@@ -103,7 +103,8 @@ pub fn suites(mut args: Arguments) -> Outcome {
         if only.as_ref().is_some_and(|only| only != suite) {
             continue;
         }
-        let verdicts = run(&tests, &page, suite, filter.as_deref().unwrap_or_default())?;
+        let filter = filter.as_deref().unwrap_or_default();
+        let verdicts = run(&tests, &page, suite, filter, sample)?;
         let count = |verdict| verdicts.iter().filter(|other| **other == verdict).count();
         let (passed, failed) = (count(Verdict::Passed), count(Verdict::Failed));
         let (skipped, others) = (count(Verdict::Skipped), count(Verdict::NotApplicable));
@@ -124,7 +125,13 @@ pub fn suites(mut args: Arguments) -> Outcome {
 }
 
 /// Builds a suite and runs its tests.
-fn run(tests: &Release, page: &str, suite: &str, filter: &str) -> Outcome<Vec<Verdict>> {
+fn run(
+    tests: &Release,
+    page: &str,
+    suite: &str,
+    filter: &str,
+    sample: Option<u64>,
+) -> Outcome<Vec<Verdict>> {
     let program = tests.build(suite)?;
     // An empty pattern would run the tests.
     let mut list = workspace::program(&program);
@@ -134,6 +141,9 @@ fn run(tests: &Release, page: &str, suite: &str, filter: &str) -> Outcome<Vec<Ve
         .lines()
         .filter(|name| name.starts_with("Test"))
         .collect();
+    if let Some(seed) = sample {
+        names = sampled(names, seed);
+    }
     names.sort_by_key(|name| !LONGEST.contains(name));
     let run_and_print = |(at, name): (usize, &str)| {
         let begun = Instant::now();
@@ -160,6 +170,14 @@ fn run(tests: &Release, page: &str, suite: &str, filter: &str) -> Outcome<Vec<Ve
         _ => verdict,
     };
     Ok(verdicts.concat().into_iter().map(alone).collect())
+}
+
+/// Half of the tests, without those that take minutes.
+fn sampled(mut names: Vec<&str>, seed: u64) -> Vec<&str> {
+    names.retain(|name| !LONGEST.contains(name));
+    names.shuffle(&mut StdRng::seed_from_u64(seed));
+    names.truncate(names.len().div_ceil(2));
+    names
 }
 
 /// Runs a failed test again, and keeps the output of its first try.
@@ -214,6 +232,15 @@ mod tests {
         assert_eq!(again(Verdict::Passed), Verdict::PassedAtSecondTry);
         assert_eq!(again(Verdict::Skipped), Verdict::Failed);
         assert_eq!(fs::read(tests.dir.join("TestA.first.log")).unwrap(), b"why");
+    }
+
+    #[test]
+    fn a_seed_repeats_its_sample_and_other_seeds_reach_the_other_tests() {
+        let names = vec!["TestA", LONGEST[0], "TestB", "TestC"];
+        let sample = |seed| sampled(names.clone(), seed);
+        assert_eq!((sample(7).len(), sample(7)), (2, sample(7)));
+        let reached: std::collections::BTreeSet<_> = (0..20).flat_map(sample).collect();
+        assert_eq!(reached, ["TestA", "TestB", "TestC"].into());
     }
 
     #[test]

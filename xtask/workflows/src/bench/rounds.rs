@@ -129,7 +129,9 @@ pub struct Programs {
 impl Programs {
     /// The named server, or else that of the workspace.
     pub fn server(&self) -> Outcome<PathBuf> {
-        self.server.clone().map_or_else(workspace::build_server, Ok)
+        self.server
+            .clone()
+            .map_or_else(workspace::build_measured_server, Ok)
     }
 
     /// The named program to compare with, or else Go's server.

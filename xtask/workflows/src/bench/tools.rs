@@ -25,7 +25,10 @@ const RUNS: usize = 20;
 
 /// Runs the workflow.
 pub fn bench() -> Outcome<Vec<Value>> {
-    let (server, go) = (workspace::build_server()?, GoEtcd::obtain(COMPARED)?);
+    let (server, go) = (
+        workspace::build_measured_server()?,
+        GoEtcd::obtain(COMPARED)?,
+    );
     let etcdutl = go.etcdutl()?;
     let mut cluster = Cluster::new(&[&server], FLAGS)?;
     cluster.start_all()?;

@@ -92,8 +92,8 @@ impl Architecture {
             .arg(self.target())
             .current_dir(sources)
             .env("CARGO_ENCODED_RUSTFLAGS", flags.join("\x1f"));
-        if env::var("SERVER_PROFILE").as_deref() != Ok("dev") {
-            cargo.arg("--release");
+        if !workspace::uses_test_builds() {
+            cargo.args(["--profile", "dist"]);
         }
         if sources != workspace::root() {
             cargo.env("CARGO_TARGET_DIR", sources.join("target"));

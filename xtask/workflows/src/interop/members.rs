@@ -32,11 +32,11 @@ const RECONNECT_DEADLINE: Duration = Duration::from_secs(30);
 /// Puts at each member, leadership to Go and back, snapshots both ways, equal hashes.
 pub fn mixed(server: &Path, go: &GoEtcd) -> Outcome {
     let mut cluster = mixed_cluster(server, go, FLAGS)?;
-    if go.version == "3.5.1" {
+    if go.version == "3.5.4" {
         // Without this flag the cluster version would rise to 3.6 while the Go member is removed. A member of 3.5 could
         // then not join again.
         for member in &mut cluster.members[..GO] {
-            member.extra.push("--announced-server-version=3.5.1".into());
+            member.extra.push("--announced-server-version=3.5.4".into());
         }
     }
     cluster.run(|cluster| {

@@ -61,17 +61,12 @@ impl Release {
 
     /// Builds the test program of a suite.
     pub fn build(&self, suite: &str) -> Outcome<PathBuf> {
-        let program = self.dir.join(suite).with_extension("test");
         let (module, package) = (
             format!("etcd-{}", self.version),
             format!("go.etcd.io/etcd/tests/v3/{suite}"),
         );
         println!("== {suite}, etcd {}", self.version);
-        workspace::run(
-            go_etcd::go(&module, "test -c -tags e2e -o")?
-                .arg(&program)
-                .arg(&package),
-        )?;
+        let program = go_etcd::build_suite(self.version, suite, &self.dir)?;
         let sources =
             workspace::output_of(go_etcd::go(&module, "list -f {{.Dir}}")?.arg(&package))?;
         // The tests look for certificates beside the folder in which they run.

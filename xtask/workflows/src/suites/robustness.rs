@@ -6,7 +6,7 @@
 
 use std::{
     collections::BTreeMap,
-    env, fs,
+    fs,
     path::{Path, PathBuf},
     time::{Duration, Instant},
 };
@@ -148,7 +148,7 @@ pub fn robustness(
 
 /// Builds our server with failpoints. The debug build has all features anyway.
 fn build_server() -> Outcome<PathBuf> {
-    if env::var("SERVER_PROFILE").as_deref() == Ok("dev") {
+    if workspace::uses_test_builds() {
         return workspace::build_server();
     }
     let build = "build --release --package node-bin --features failpoints";
