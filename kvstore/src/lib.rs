@@ -17,13 +17,11 @@ mod flush;
 mod image;
 pub mod lease;
 pub mod membership;
-pub mod methods;
 mod metrics;
 pub mod mvcc;
 pub mod offline;
 mod operation;
 mod pace;
-pub mod pb;
 mod position;
 pub mod quota;
 mod reader;
@@ -41,6 +39,10 @@ pub use convert::convert_store;
 pub use error::{ApplyError, Code, FatalError, ImageError, OpenError};
 pub use flush::PendingCommit;
 pub use image::Image;
+#[doc(inline)]
+pub use kvstore_pb as pb;
+#[doc(hidden)]
+pub use kvstore_pb::methods;
 pub use mvcc::{
     Event, EventKind, KeyInterval, KeySet, KeyValueHash, Revision, RowKey, is_read_only,
     is_valid_sort,

@@ -64,8 +64,7 @@ const ORDERS: &[(&str, &str)] = &[
         convert error
         backend operation
         bolt quota request
-        cache fields files methods version
-        pb",
+        cache fields files version",
     ),
     (
         "raft-node/src",

@@ -1,4 +1,4 @@
-//! `cargo xtask codegen [--check]`: generates Rust code from the .proto files in `kvstore/proto`.
+//! `cargo xtask codegen [--check]`: generates Rust code from the .proto files in `kvstore/pb/proto`.
 //!
 //! The generated files are checked in, so a build of the product needs neither this crate nor protoc. All files are
 //! first written to a temporary directory with the workspace's layout. `--check` compares them and changes nothing.
@@ -19,9 +19,9 @@ use xtask::{
 };
 
 /// The .proto files, from the workspace root.
-const PROTO_DIR: &str = "kvstore/proto";
+const PROTO_DIR: &str = "kvstore/pb/proto";
 /// The messages, from the workspace root.
-const MESSAGES_DIR: &str = "kvstore/src/pb";
+const MESSAGES_DIR: &str = "kvstore/pb/src/generated";
 /// The schema of the messages.
 const SCHEMA_DIR: &str = "node-bin/src/schema/generated";
 

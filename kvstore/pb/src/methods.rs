@@ -4,7 +4,7 @@ use std::fmt::Debug;
 
 use prost::Message;
 
-use crate::pb::{etcdserverpb::*, v3lockpb::*};
+use crate::{etcdserverpb::*, v3lockpb::*};
 
 /// A request, with its method.
 pub trait Method: Message + Clone + Debug + Default + 'static {

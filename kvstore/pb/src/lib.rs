@@ -1,32 +1,15 @@
-//! The protobuf messages of etcd's API and log, with one module per package.
-//!
-//! The modules are generated from `kvstore/proto` by `cargo xtask codegen`; do not edit them. Field names are in snake
-//! case (`ID` is `id`, `peerURLs` is `peer_urls`). Fields of type `bytes` are [`bytes::Bytes`] and share the buffer they
-//! were decoded from. Encoding is byte for byte that of Go: ascending fields, without zero values, but with empty messages
-//! that are present.
-//!
-//! Decoding refuses more than 100 levels of nesting (log entries may have more) and strings that are not UTF-8. Unknown
-//! enum values are kept as numbers.
+#![doc = include_str!("../README.md")]
+#![forbid(unsafe_code)]
 
 #[allow(missing_docs, clippy::all)]
-pub mod authpb;
-#[allow(missing_docs, clippy::all)]
-pub mod etcdserverpb;
-#[allow(missing_docs, clippy::all)]
-pub mod leasepb;
-#[allow(missing_docs, clippy::all)]
-pub mod membershippb;
-#[allow(missing_docs, clippy::all)]
-pub mod mvccpb;
-#[allow(missing_docs, clippy::all)]
-pub mod v3electionpb;
-#[allow(missing_docs, clippy::all)]
-pub mod v3lockpb;
+mod generated;
+pub mod methods;
+
+pub use generated::{authpb, etcdserverpb, leasepb, membershippb, mvccpb, v3electionpb, v3lockpb};
 
 #[cfg(test)]
 mod tests {
-    use bytes::Bytes;
-    use prost::Message;
+    use prost::{Message, bytes::Bytes};
 
     use super::authpb::{User, UserAddOptions};
     use super::etcdserverpb::{
