@@ -5,15 +5,13 @@
 
 use std::{fmt::Display, path::Path};
 
-use crate::{
-    config::{self, ClusterState},
-    local_client::LocalClient,
-    log,
-    member::upkeep::tasks::Ended,
-    metrics::Metrics,
-    start::{self, Running},
-};
-pub use crate::{listen::PeerNetwork, start::EmbedError};
+pub use crate::start::EmbedError;
+use crate::start::{self, Running};
+use node_api::local_client::LocalClient;
+use node_config::ClusterState;
+pub use node_host::listen::PeerNetwork;
+use node_member::upkeep::tasks::Ended;
+use node_telemetry::{log, metrics::Metrics};
 
 /// The settings of an embedded member. Those without a method of their own are etcd's flags; see [`flag`](Self::flag).
 #[derive(Clone, Debug, Default)]
@@ -98,7 +96,7 @@ impl MemberBuilder {
     pub async fn start_on(self, network: PeerNetwork) -> Result<Member, EmbedError> {
         let flags = self.into_flags();
         let mut notes = Vec::new();
-        let config = config::embedded(&flags, &mut notes)?;
+        let config = node_config::embedded(&flags, &mut notes)?;
         log::announce(&notes, &flags);
         let running = start::start_on(config, Metrics::new()?, network).await?;
         Ok(Member { running })
@@ -172,11 +170,13 @@ impl Member {
 
 #[cfg(test)]
 mod tests {
+    use node_config::Config;
+    use node_go::url;
+
     use super::*;
-    use crate::config::{Config, url};
 
     fn config(builder: MemberBuilder) -> Config {
-        config::embedded(&builder.into_flags(), &mut Vec::new()).unwrap()
+        node_config::embedded(&builder.into_flags(), &mut Vec::new()).unwrap()
     }
 
     #[test]

@@ -9,13 +9,12 @@ use std::{env, ffi::OsString, fmt::Display, io, path::Path, pin::pin, process::E
 use node_bin::{
     config::{self, Config, Outcome},
     embed::EmbedError,
-    log,
-    member::upkeep::tasks::Ended,
-    metrics::Metrics,
-    open_files,
     start::{self, STOP_MAX},
     tools,
 };
+use node_host::open_files;
+use node_member::upkeep::tasks::Ended;
+use node_telemetry::{log, metrics::Metrics};
 use tokio::{
     signal::unix::{SignalKind, signal},
     time::timeout,
@@ -53,7 +52,7 @@ fn main() -> ExitCode {
     log::log_panics();
     log::announce(&notes, &args);
     #[cfg(feature = "failpoints")]
-    let _listener = match node_bin::failpoints::start() {
+    let _listener = match node_failpoints::start() {
         Ok(listener) => listener,
         Err(error) => return failed("cannot set up the failpoints", error),
     };

@@ -4,11 +4,9 @@
 
 use std::{env, time::Duration};
 
-use node_bin::{
-    member::{server::RunningMember, upkeep::tasks::Ended},
-    start::Running,
-    systemd,
-};
+use node_bin::start::Running;
+use node_host::systemd;
+use node_member::{server::RunningMember, upkeep::tasks::Ended};
 use tokio::time::timeout;
 
 /// Interval at which the status is brought up to date.

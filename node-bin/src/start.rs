@@ -16,43 +16,44 @@ use std::{
 };
 
 use kvstore::Store;
+use node_api::client_urls::ClientUrls;
+use node_config::{Audience, Config, discovery::Discovery};
+use node_host::{
+    listen::{Listeners, PeerNetwork},
+    open_files::ConnectionShares,
+    tls,
+};
+use node_member::{
+    auth::{Authentication, Tokens, passwords::Passwords},
+    bootstrap::{
+        boot::{self, Boot, BootError},
+        lost_data,
+    },
+    error::ProposalResult,
+    lease_timers::LeaseTimers,
+    offload::Offload,
+    peer_port::PeerSecurity,
+    peers::{
+        inbound::{Inbound, PeerTransport},
+        peer_client::PeerClient,
+        raft_transport::RaftTransport,
+        received_databases::ReceivedDatabases,
+    },
+    request::id::RequestIds,
+    server::RunningMember,
+    state_machine::{FOLLOWUPS_MAX, Followup, KvStateMachine, StateMachineOptions},
+    upkeep::{corruption, tasks::Ended, versions},
+};
+use node_telemetry::{
+    log::starting,
+    metrics::{Metrics, ServerMetrics, SharedRecorder},
+    traces::Exporter,
+};
 use raft_node::{DurableLog, Node};
 use tokio::sync::{Notify, mpsc, watch};
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use transport_core::MemberId;
 use transport_http::{client::Client, tls::Tls};
-
-use crate::{
-    client_urls::ClientUrls,
-    config::{Audience, Config, discovery::Discovery},
-    listen::{Listeners, PeerNetwork},
-    log::starting,
-    member::{
-        auth::{Authentication, Tokens, passwords::Passwords},
-        bootstrap::{
-            boot::{self, Boot, BootError},
-            lost_data,
-        },
-        error::ProposalResult,
-        lease_timers::LeaseTimers,
-        offload::Offload,
-        peer_port::PeerSecurity,
-        peers::{
-            inbound::{Inbound, PeerTransport},
-            peer_client::PeerClient,
-            raft_transport::RaftTransport,
-            received_databases::ReceivedDatabases,
-        },
-        request::id::RequestIds,
-        server::RunningMember,
-        state_machine::{FOLLOWUPS_MAX, Followup, KvStateMachine, StateMachineOptions},
-        upkeep::{corruption, tasks::Ended, versions},
-    },
-    metrics::{Metrics, ServerMetrics, SharedRecorder},
-    open_files::ConnectionShares,
-    tls,
-    traces::Exporter,
-};
 
 pub use self::{
     error::{EmbedError, StartError},

@@ -24,21 +24,7 @@ use self::modules::{Arrow, Modules};
 /// The parts of some folders, from top to bottom. Parts on the same line do not import each other.
 const ORDERS: &[(&str, &str)] = &[
     (
-        "node-bin/src",
-        "notify embed
-        start tools
-        local_client client_urls
-        client_port http
-        grpc
-         member traces
-         failpoints
-        listen open_files systemd tls go_http grpc_client schema contest
-        log metrics
-        config
-        per_thread version",
-    ),
-    (
-        "node-bin/src/member",
+        "node-bin/member/src",
         "upkeep
         peer_port
         lease membership

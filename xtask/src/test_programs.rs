@@ -32,7 +32,7 @@ const DEADLINE: Duration = Duration::from_secs(600);
 const LONGEST: [&str; 6] = [
     "node-bin/tests/process/main.rs",
     "raft-node/src/lib.rs",
-    "node-bin/tests/faults/main.rs",
+    "node-bin/member/tests/faults/main.rs",
     "transport-http/tests/simulation/main.rs",
     "raft-node/tests/wal_crash.rs",
     "raft-node/tests/cluster/main.rs",

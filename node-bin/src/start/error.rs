@@ -4,14 +4,10 @@ use std::{io, path::PathBuf};
 
 use kvstore::version::Downgraded;
 use metrics_exporter_prometheus::BuildError;
+use node_config::LoadError;
+use node_host::{listen::ListenError, open_files::TooFewFiles};
+use node_member::{auth::TokenError, bootstrap::boot::BootError, upkeep::corruption::Inconsistent};
 use transport_http::tls::TlsError;
-
-use crate::{
-    config::LoadError,
-    listen::ListenError,
-    member::{auth::TokenError, bootstrap::boot::BootError, upkeep::corruption::Inconsistent},
-    open_files::TooFewFiles,
-};
 
 /// Why a member cannot start.
 #[derive(Debug, thiserror::Error)]

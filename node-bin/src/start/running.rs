@@ -2,30 +2,26 @@
 
 use std::{sync::Arc, time::Duration};
 
+use node_api::{client_urls::ClientUrls, local_client::LocalClient};
+use node_host::listen::Listeners;
+use node_member::{
+    bootstrap::lost_data,
+    peer_port::PeerSecurity,
+    server::RunningMember,
+    state_machine::Followup,
+    upkeep::{
+        founder,
+        tasks::{self, Ended},
+        watchers,
+    },
+};
+use node_telemetry::metrics::Metrics;
 use tokio::{
     sync::{mpsc, watch},
     task::spawn_blocking,
     time::timeout,
 };
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
-
-use crate::{
-    client_urls::ClientUrls,
-    listen::Listeners,
-    local_client::LocalClient,
-    member::{
-        bootstrap::lost_data,
-        peer_port::PeerSecurity,
-        server::RunningMember,
-        state_machine::Followup,
-        upkeep::{
-            founder,
-            tasks::{self, Ended},
-            watchers,
-        },
-    },
-    metrics::Metrics,
-};
 
 /// Longest wait for the disk before a member that has lost its data ends.
 const RECORDING_MAX: Duration = Duration::from_secs(5);

@@ -3,6 +3,26 @@
 use std::{sync::Arc, time::Duration};
 
 use kvstore::quota::Quota;
+use node_api::grpc::{
+    methods::METHODS,
+    metrics::GrpcMetrics,
+    record::SlowAfter,
+    services::{ServiceOptions, Services},
+};
+use node_config::Config;
+use node_go::url;
+use node_member::{
+    peers::{
+        inbound::{Inbound, PeerTransport},
+        snapshot_space::SnapshotSpace,
+    },
+    request::limits,
+    server::RunningMember,
+};
+use node_telemetry::{
+    metrics::SharedRecorder,
+    traces::{Exporter, Tracer},
+};
 use raft_node::{
     DurableLogOptions, NodeConfig,
     disk::{Disk, RealDisk, Unsynced},
@@ -10,26 +30,6 @@ use raft_node::{
 use tokio_util::sync::CancellationToken;
 use transport_core::{ClusterId, MemberId};
 use transport_http::{SnapDir, StartError, Transport, TransportConfig, net::Connector};
-
-use crate::{
-    config::{Config, url},
-    grpc::{
-        methods::METHODS,
-        metrics::GrpcMetrics,
-        record::SlowAfter,
-        services::{ServiceOptions, Services},
-    },
-    member::{
-        peers::{
-            inbound::{Inbound, PeerTransport},
-            snapshot_space::SnapshotSpace,
-        },
-        request::limits,
-        server::RunningMember,
-    },
-    metrics::SharedRecorder,
-    traces::{Exporter, Tracer},
-};
 
 /// A sound disk may take this long for a write, however short the election timeout is.
 const DISK_STALL_MIN: Duration = Duration::from_secs(1);

@@ -6,16 +6,14 @@ use std::{
 };
 
 use futures_util::FutureExt;
+use node_go::url;
+use node_member::{
+    backend::ServerBackend,
+    error::MemberError,
+    upkeep::{election::transferee, tasks::Ended},
+};
 
 use super::{EmbedError, Running};
-use crate::{
-    config::url,
-    member::{
-        backend::ServerBackend,
-        error::MemberError,
-        upkeep::{election::transferee, tasks::Ended},
-    },
-};
 
 /// Time for transferring leadership before a stop.
 const HAND_OVER_MAX: Duration = Duration::from_secs(5);

@@ -10,20 +10,18 @@ use kvstore::{
     OpenError, Reader, SharedRecorder, Store, StoreConfig, Stored, convert_store, quota::Quota,
     version::detect_downgrade,
 };
+use node_config::Config;
+use node_member::{
+    bootstrap::{boot, history},
+    peers::received_databases::ReceivedDatabases,
+    upkeep::tasks::Ended,
+};
 use raft_node::{DurableLog, DurableLogOptions};
 use tokio::sync::watch;
 use transport_core::raftpb::{Snapshot, SnapshotMetadata};
 use transport_http::SnapDir;
 
 use super::{StartError, running::report_end};
-use crate::{
-    config::Config,
-    member::{
-        bootstrap::{boot, history},
-        peers::received_databases::ReceivedDatabases,
-        upkeep::tasks::Ended,
-    },
-};
 
 /// Opens the store, and brings store and log in line with each other and with the flags. Reads every row once, so it
 /// blocks.

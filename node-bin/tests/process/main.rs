@@ -6,11 +6,13 @@ mod authority;
 mod backup;
 mod client_tls;
 mod cluster;
+mod command_line;
 mod connections;
 mod corruption;
 mod discovery;
 mod disk;
 mod downgrade;
+mod embedded;
 mod etcdctl;
 #[cfg(feature = "failpoints")]
 mod failpoints;
@@ -22,10 +24,12 @@ mod lease;
 mod life;
 mod lost_data;
 mod member;
+mod parsers;
 mod ports;
 mod profiles;
 mod proxies;
 mod real_clients;
+mod restart;
 #[allow(dead_code, reason = "each test uses its part")]
 #[path = "../common/scrape.rs"]
 mod scrape;

@@ -121,7 +121,10 @@ fn etcdctl_logs_in_where_tokens_are_signed() {
         return;
     };
     let data = tempfile::tempdir().unwrap();
-    let key = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fixtures/jwt/rsa.pem");
+    let key = concat!(
+        env!("CARGO_MANIFEST_DIR"),
+        "/member/tests/fixtures/jwt/rsa.pem"
+    );
     let tokens = format!("--auth-token=jwt,sign-method=RS256,priv-key={key}");
     let member = MemberProcess::alone(data.path(), &[CHEAP_HASHES, &tokens]);
     let ctl = Ctl {

@@ -23,7 +23,7 @@ const PROTO_DIR: &str = "kvstore/pb/proto";
 /// The messages, from the workspace root.
 const MESSAGES_DIR: &str = "kvstore/pb/src/generated";
 /// The schema of the messages.
-const SCHEMA_DIR: &str = "node-bin/src/schema/generated";
+const SCHEMA_DIR: &str = "node-bin/schema/src/generated";
 
 fn main() -> ExitCode {
     match run(Arguments::of_program()) {

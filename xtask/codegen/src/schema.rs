@@ -53,7 +53,7 @@ pub fn generate(files: &FileDescriptorSet) -> Outcome<String> {
     let tables: String = tables.into_values().collect();
     let entry = constant(ENTRY);
     Ok(format!(
-        "use crate::schema::{{Enum, Kind, Message, Method, field, method}};\n\n\
+        "use crate::{{Enum, Kind, Message, Method, field, method}};\n\n\
          /// Every method of every service.\n\
          pub static METHODS: &[Method] = &[\n{methods}];\n\n\
          /// The request in a log entry.\n\

@@ -1,0 +1,428 @@
+//! The client port: gRPC over HTTP/2 and HTTP/1.1 on one port or Unix socket, in plain text or over TLS.
+//!
+//! The first bytes of a connection select the protocol, as in etcd's cmux. hyper serves HTTP/1.1, and `http2` serves
+//! HTTP/2 on the library below hyper, `h2`: compared with hyper's server, a put costs a fifth less CPU time.
+//!
+//! Invariant: [`serve`] joins the tasks of all connections and streams, and they end within the shutdown deadline. A
+//! connection without a request is closed when its place is needed or its deadline passes.
+
+mod answer;
+mod authority;
+mod gathering;
+mod hpack;
+mod http2;
+mod keepalive;
+mod opening;
+mod security;
+
+use std::{
+    convert::Infallible,
+    future::{Future, pending},
+    io,
+    net::SocketAddr,
+    pin::{Pin, pin},
+    sync::Arc,
+    time::Duration,
+};
+
+use axum::Router;
+use bytes::Bytes;
+use futures_util::future::BoxFuture;
+use h2::{
+    RecvStream,
+    server::{self, SendResponse},
+};
+use http::{Request, Response, Version, header::CONTENT_TYPE};
+use hyper::{body::Incoming, server::conn::http1, service::service_fn};
+use hyper_util::rt::{TokioIo, TokioTimer};
+use node_config::Config;
+use node_host::listen::ListeningSocket;
+use node_member::backend::ServerBackend;
+use socket2::{SockRef, TcpKeepalive};
+use tokio::{
+    net::TcpStream,
+    time::{Instant, sleep_until, timeout, timeout_at},
+};
+use tokio_util::{sync::CancellationToken, task::TaskTracker};
+use tower::Service;
+use transport_http::{ConnectionLimit, ConnectionPermit, HandshakeFailures, net::BoxIo};
+
+use self::{answer::answer, http2::Http2, keepalive::Keepalive, security::HttpConnection};
+use crate::grpc::{
+    caller::ClientInfo, methods::GrpcRequest, request::RequestBody, response::ResponseBody,
+    services::Services,
+};
+
+pub use self::security::Security;
+
+/// Time for the first request of a connection; gRPC for Go waits as long for the preface.
+const FIRST_REQUEST_DEADLINE: Duration = Duration::from_secs(120);
+/// Time for open calls to finish after a stop.
+const SHUTDOWN_DEADLINE: Duration = Duration::from_secs(5);
+/// Time for a client without a request to close its connection after it was asked to.
+const GOODBYE_DEADLINE: Duration = Duration::from_secs(1);
+/// Time for the head of an HTTP/1.1 request, and for an idle HTTP/1.1 connection.
+const HEAD_DEADLINE: Duration = Duration::from_secs(120);
+/// Largest HTTP/2 header list, in bytes: metadata holds tokens.
+const HEADERS_BYTES_MAX: u32 = 64 * 1024;
+/// Limit against floods: calls of a connection that the client cancels before they are started, and calls that end because
+/// the client violates the protocol. h2's defaults are 20 and 1024. The first one is less than what a client cancels
+/// together, and the second one counts for as long as the connection lives. Beyond it, the connection is closed.
+const ABORTED_CALLS_MAX: usize = 10_000;
+/// Largest number of bytes that the server holds for a call which has not read them yet.
+const CALL_UNREAD_BYTES_MAX: u32 = 1 << 20;
+/// The same for all calls of a connection together.
+///
+/// h2 closes a connection with too many small unread messages, and derives that limit from this one. With 1 MiB, a client
+/// with 2200 leases could lose its connection when it renews them. With 32 MiB, a full MiB of renewals fits.
+const UNREAD_BYTES_MAX: u32 = 32 << 20;
+/// Interval of TCP keepalive probes on idle connections.
+const TCP_KEEPALIVE: Duration = Duration::from_secs(30);
+/// First and longest pause after accepting a connection has failed.
+const ACCEPT_PAUSES: (Duration, Duration) = (Duration::from_millis(5), Duration::from_secs(1));
+
+/// Settings of a listener.
+#[derive(Clone)]
+pub struct ServerOptions {
+    /// Largest number of concurrent calls on one connection.
+    pub max_concurrent_streams: u32,
+    /// Silence after which an HTTP/2 client is pinged, and the time for its response; without one the connection is
+    /// closed. `None` means that nobody is pinged.
+    pub keepalive: Option<(Duration, Duration)>,
+    /// Limit of open connections. Several listeners may share it.
+    pub connections: ConnectionLimit,
+    /// Counts and logs connections that fail before their first request.
+    pub failures: Arc<HandshakeFailures>,
+    /// Time for the first request of a connection.
+    pub first_request_deadline: Duration,
+    /// Time for open calls to finish after a stop.
+    pub shutdown_deadline: Duration,
+}
+
+impl ServerOptions {
+    /// The settings from the flags. As in etcd, 0 for either time disables the pings.
+    pub fn new(
+        config: &Config,
+        connections: ConnectionLimit,
+        failures: Arc<HandshakeFailures>,
+    ) -> ServerOptions {
+        let (interval, timeout) = (
+            config.grpc_keepalive_interval,
+            config.grpc_keepalive_timeout,
+        );
+        ServerOptions {
+            max_concurrent_streams: config.max_concurrent_streams,
+            keepalive: interval.zip(timeout),
+            connections,
+            failures,
+            first_request_deadline: FIRST_REQUEST_DEADLINE,
+            shutdown_deadline: SHUTDOWN_DEADLINE,
+        }
+    }
+}
+
+/// The services of a listener.
+pub struct Endpoint<B> {
+    /// The gRPC services; `None` on an HTTP-only listener.
+    pub grpc: Option<Arc<Services<B>>>,
+    /// The HTTP endpoints; an empty router responds with 404.
+    pub http: Router,
+    /// Plain text, TLS or both.
+    pub security: Security,
+}
+
+/// Serves a listener until `stop` is cancelled. Then it accepts no more connections, asks clients to disconnect, and
+/// returns when all calls have finished or the shutdown deadline has passed.
+pub async fn serve<B: ServerBackend>(
+    listener: impl Into<ListeningSocket>,
+    endpoint: Endpoint<B>,
+    options: ServerOptions,
+    stop: CancellationToken,
+) {
+    let tasks = TaskTracker::new();
+    let port = Arc::new(Port {
+        endpoint,
+        options,
+        stop,
+        tasks: tasks.clone(),
+    });
+    let listener = listener.into();
+    port.accept(&listener).await;
+    drop(listener);
+    tasks.close();
+    tasks.wait().await;
+}
+
+/// State shared by the connections of a listener.
+struct Port<B> {
+    endpoint: Endpoint<B>,
+    options: ServerOptions,
+    stop: CancellationToken,
+    tasks: TaskTracker,
+}
+
+impl<B: ServerBackend> Port<B> {
+    async fn accept(self: &Arc<Self>, listener: &ListeningSocket) {
+        let mut pause = ACCEPT_PAUSES.0;
+        while let Some(accepted) = self
+            .stop
+            .run_until_cancelled(self.next_connection(listener))
+            .await
+        {
+            match accepted {
+                Ok((stream, remote, permit)) => {
+                    pause = ACCEPT_PAUSES.0;
+                    let port = Arc::clone(self);
+                    self.tasks.spawn(async move {
+                        let ended = tokio::select! {
+                            ended = Arc::clone(&port).connection(stream, remote, permit.clone()) => ended,
+                            () = permit.evicted() => Err("closed because there are too many connections".into()),
+                        };
+                        if let Err(error) = ended {
+                            tracing::debug!(%remote, %error, "client connection ended");
+                        }
+                    });
+                }
+                // The client disconnected before it was accepted.
+                Err(error) if is_client_error(&error) => {}
+                Err(error) => {
+                    tracing::warn!(%error, ?pause, "accepting client connections failed");
+                    self.stop
+                        .run_until_cancelled(tokio::time::sleep(pause))
+                        .await;
+                    pause = (pause * 2).min(ACCEPT_PAUSES.1);
+                }
+            }
+        }
+    }
+
+    /// Accepts a connection, then waits until the limit admits it.
+    async fn next_connection(
+        &self,
+        listener: &ListeningSocket,
+    ) -> io::Result<(BoxIo, SocketAddr, ConnectionPermit)> {
+        let (stream, remote): (BoxIo, _) = match listener {
+            ListeningSocket::Tcp(listener) => {
+                let (stream, mut remote) = listener.accept().await?;
+                // An IPv6 socket shows IPv4 clients as `::ffff:10.0.0.1`.
+                remote.set_ip(remote.ip().to_canonical());
+                // Fails only if the client has closed the connection; the first read will notice.
+                let _ = tune(&stream);
+                (Box::new(stream), remote)
+            }
+            ListeningSocket::Unix(socket) => {
+                let (stream, remote) = socket.accept().await?;
+                (Box::new(stream), remote)
+            }
+        };
+        Ok((stream, remote, self.options.connections.admit().await))
+    }
+
+    async fn connection(
+        self: Arc<Self>,
+        stream: BoxIo,
+        remote: SocketAddr,
+        permit: ConnectionPermit,
+    ) -> Result<(), EarlyEnd> {
+        let place = Place {
+            due: Instant::now() + self.options.first_request_deadline,
+            permit,
+        };
+        let opening = self.endpoint.security.open(stream, remote);
+        let opening = self.options.failures.watch(remote, opening);
+        let opening = timeout_at(place.due, opening);
+        let Some(opened) = self.stop.run_until_cancelled(opening).await else {
+            return Ok(());
+        };
+        let HttpConnection {
+            io,
+            is_http2,
+            client,
+        } = opened.map_err(|_| NO_REQUEST)??;
+        let (port, permit) = (Arc::clone(&self), place.permit.clone());
+        if is_http2 {
+            let start = move |request: Request<RecvStream>, reply: SendResponse<Bytes>| {
+                permit.activate();
+                let mut opened = port.open(request.map(RequestBody), client.clone());
+                let port = Arc::clone(&port);
+                async move {
+                    let opened = &mut opened;
+                    if let Err(error) = answer(move || opened.respond(), reply, &port.tasks).await {
+                        tracing::debug!(%error, "a response was not sent");
+                    }
+                }
+            };
+            let keepalive = self.options.keepalive.map(Keepalive::new);
+            let io = io.with_valid_authorities();
+            let connection = Http2::new(io, &self.http2(), keepalive, self.tasks.clone(), start);
+            self.drive(connection, place, |connection| {
+                connection.get_mut().graceful_shutdown()
+            })
+            .await
+        } else {
+            let service = service_fn(move |request: Request<Incoming>| {
+                permit.activate();
+                let (port, client) = (Arc::clone(&port), client.clone());
+                let request = request.map(axum::body::Body::new);
+                async move { Ok::<_, Infallible>(port.http(request, client).await) }
+            });
+            let connection = http1::Builder::new()
+                .timer(TokioTimer::new())
+                .header_read_timeout(HEAD_DEADLINE)
+                .serve_connection(TokioIo::new(io), service);
+            self.drive(connection, place, |connection| {
+                connection.graceful_shutdown()
+            })
+            .await
+        }
+    }
+
+    fn http2(&self) -> server::Builder {
+        let mut options = server::Builder::new();
+        options
+            .max_concurrent_streams(self.options.max_concurrent_streams)
+            .max_header_list_size(HEADERS_BYTES_MAX)
+            .initial_window_size(CALL_UNREAD_BYTES_MAX)
+            .initial_connection_window_size(UNREAD_BYTES_MAX)
+            .max_pending_accept_reset_streams(ABORTED_CALLS_MAX)
+            .max_local_error_reset_streams(Some(ABORTED_CALLS_MAX));
+        options
+    }
+
+    /// Drives a connection until it ends, or until a deadline after a stop. Dropping the connection ends its streams.
+    async fn drive<C, E>(
+        &self,
+        connection: C,
+        place: Place,
+        shut_down: impl FnOnce(Pin<&mut C>),
+    ) -> Result<(), EarlyEnd>
+    where
+        C: Future<Output = Result<(), E>>,
+        E: Into<EarlyEnd>,
+    {
+        let mut connection = pin!(connection);
+        // Each poll locks the token. With a child token, connections do not share that lock.
+        let stop = self.stop.child_token();
+        let (deadline, late) = tokio::select! {
+            biased;
+            ended = connection.as_mut() => return ended.map_err(Into::into),
+            () = stop.cancelled() => (self.options.shutdown_deadline, "calls were still open at the shutdown deadline"),
+            () = place.overdue() => (GOODBYE_DEADLINE, NO_REQUEST),
+        };
+        shut_down(connection.as_mut());
+        match timeout(deadline, connection).await {
+            Ok(ended) => ended.map_err(Into::into),
+            Err(_) => Err(late.into()),
+        }
+    }
+
+    fn open(self: &Arc<Self>, request: Request<RequestBody>, client: ClientInfo) -> Opened<B> {
+        match &self.endpoint.grpc {
+            Some(services) if is_grpc(&request) => Opened::Grpc(
+                Arc::clone(services),
+                Box::new(services.open(request, client)),
+            ),
+            _ => {
+                let (port, request) = (Arc::clone(self), request.map(axum::body::Body::new));
+                Opened::Http(Box::pin(async move { port.http(request, client).await }))
+            }
+        }
+    }
+
+    /// Passes the request to the router. Handlers find the [`ClientInfo`] in the request's extensions.
+    async fn http(
+        &self,
+        mut request: Request<axum::body::Body>,
+        client: ClientInfo,
+    ) -> Response<ResponseBody> {
+        request.extensions_mut().insert(client);
+        match self.endpoint.http.clone().call(request).await {
+            Ok(response) => response.map(ResponseBody::Http),
+            Err(never) => match never {},
+        }
+    }
+}
+
+/// An HTTP/2 call that has not begun.
+enum Opened<B> {
+    Grpc(Arc<Services<B>>, Box<GrpcRequest>),
+    Http(BoxFuture<'static, Response<ResponseBody>>),
+}
+
+impl<B: ServerBackend> Opened<B> {
+    async fn respond(&mut self) -> Response<ResponseBody> {
+        match self {
+            Opened::Grpc(services, request) => services.grpc(request).await,
+            Opened::Http(response) => response.await,
+        }
+    }
+}
+
+/// Sets the options of a TCP connection: small writes leave at once, and a client that is gone is noticed.
+pub fn tune(stream: &TcpStream) -> io::Result<()> {
+    stream.set_nodelay(true)?;
+    let keepalive = TcpKeepalive::new()
+        .with_time(TCP_KEEPALIVE)
+        .with_interval(TCP_KEEPALIVE);
+    SockRef::from(stream).set_tcp_keepalive(&keepalive)
+}
+
+/// Why a connection was closed early, for the log.
+type EarlyEnd = Box<dyn std::error::Error + Send + Sync>;
+
+const NO_REQUEST: &str = "no request within the deadline";
+
+/// A connection's place within the limit, and the deadline for its first request.
+struct Place {
+    permit: ConnectionPermit,
+    due: Instant,
+}
+
+impl Place {
+    /// Resolves at the deadline if there was no request; otherwise never.
+    async fn overdue(&self) {
+        sleep_until(self.due).await;
+        if !self.permit.is_pending() {
+            pending().await
+        }
+    }
+}
+
+fn is_client_error(error: &io::Error) -> bool {
+    use io::ErrorKind::{ConnectionAborted, ConnectionRefused, ConnectionReset, Interrupted};
+    matches!(
+        error.kind(),
+        ConnectionAborted | ConnectionRefused | ConnectionReset | Interrupted
+    )
+}
+
+/// Whether this is a gRPC call.
+pub fn is_grpc<T>(request: &Request<T>) -> bool {
+    let content_type = request.headers().get(CONTENT_TYPE);
+    request.version() == Version::HTTP_2
+        && content_type.is_some_and(|value| value.as_bytes().starts_with(b"application/grpc"))
+}
+
+#[cfg(test)]
+mod tests {
+    use node_telemetry::metrics::SharedRecorder;
+
+    use super::*;
+
+    #[test]
+    fn keepalive_is_off_if_one_of_its_times_is_zero() {
+        let options = |flags: &[&str]| {
+            let config = Config::from_flags(flags).unwrap();
+            let failures = HandshakeFailures::of_clients(SharedRecorder::default());
+            ServerOptions::new(
+                &config,
+                ConnectionLimit::new("client", 1),
+                Arc::new(failures),
+            )
+        };
+        let defaults = (Duration::from_secs(7200), Duration::from_secs(20));
+        assert_eq!(options(&[]).keepalive, Some(defaults));
+        assert_eq!(options(&["--grpc-keepalive-interval=0"]).keepalive, None);
+        assert_eq!(options(&["--grpc-keepalive-timeout=0"]).keepalive, None);
+    }
+}

@@ -1,0 +1,250 @@
+//! The services on the client, HTTP and metrics URLs (etcd: server/embed/etcd.go, `serveClients` and `serveMetrics`).
+//!
+//! Invariant: all URLs of one type share a connection limit, and probes have a limit of their own.
+
+use std::{pin::pin, sync::Arc};
+
+use axum::Router;
+use futures_util::{FutureExt, future::BoxFuture};
+use node_host::{
+    listen::{ClientListener, ListeningSocket},
+    open_files::ConnectionShares,
+};
+use node_member::{
+    bootstrap::boot::BootError,
+    server::RunningMember,
+    upkeep::{founder, tasks},
+};
+use node_telemetry::{metrics::Metrics, profiles};
+use tokio::{net::TcpListener, sync::watch};
+use tokio_util::{sync::CancellationToken, task::TaskTracker};
+use transport_http::{ConnectionLimit, HandshakeFailures, tls::Tls};
+
+use crate::{
+    client_port::{self, Endpoint, Security, ServerOptions},
+    grpc::services::Services,
+    http::{
+        endpoints::{Access, Endpoints},
+        gateway,
+    },
+};
+
+/// Everything that the listeners for clients and probes share.
+pub struct ClientUrls {
+    /// The member that answers.
+    pub member: Arc<RunningMember>,
+    /// Its gRPC services.
+    pub services: Arc<Services<RunningMember>>,
+    /// The source of `/metrics`.
+    pub metrics: Metrics,
+    /// The limits of connections.
+    pub shares: ConnectionShares,
+    /// Required for https URLs.
+    pub tls: Option<Tls>,
+    /// The tasks of listeners and calls.
+    pub tasks: TaskTracker,
+    /// Ends these tasks.
+    pub stop: CancellationToken,
+    /// Whether this member has founded its cluster, and has always been alone in it.
+    pub founded_alone: bool,
+    /// Set to true once the member has published itself.
+    pub ready: watch::Sender<bool>,
+}
+
+impl ClientUrls {
+    /// Serves `--listen-metrics-urls` at once, so that probes work during the start.
+    pub fn serve_metrics(&self, listeners: Vec<ClientListener>) {
+        let router = self.endpoints().metrics_router();
+        let options = self.options("metrics", self.shares.monitoring);
+        for listener in listeners {
+            self.serve(listener, None, router.clone(), &options);
+        }
+    }
+
+    /// Serves `--listen-client-urls` and `--listen-client-http-urls` after this member has published itself. Until
+    /// then, its data may be old. A member that cannot get ready serves them earlier, for an operator's status and backup.
+    pub async fn serve_clients(
+        self: Arc<Self>,
+        clients: Vec<ClientListener>,
+        http_only: Vec<ClientListener>,
+    ) -> Result<(), BootError> {
+        let traffic = if http_only.is_empty() {
+            "grpc+http"
+        } else {
+            "grpc"
+        };
+        let shared = clients
+            .iter()
+            .map(|listener| Announcement::of(listener, traffic));
+        let separate = http_only
+            .iter()
+            .map(|listener| Announcement::of(listener, "http"));
+        let announcements: Vec<_> = shared.chain(separate).collect();
+        if self.founded_alone {
+            let listening = founder::listen(&self.member);
+            self.stop.run_until_cancelled(listening).await;
+        }
+        let mut publishing = pin!(tasks::publish(&self.member, &self.stop));
+        tokio::select! {
+            published = &mut publishing => {
+                published?;
+                self.open(clients, http_only);
+            }
+            () = tasks::cannot_get_ready(&self.member) => {
+                tracing::warn!("this member is not ready; answering only status, backups and serializable reads");
+                self.open(clients, http_only);
+                publishing.await?;
+            }
+        }
+        if !self.stop.is_cancelled() {
+            tracing::info!("ready to serve client requests");
+            // Before the lines that callers wait for.
+            self.services
+                .set_health(true, *self.member.node.health().borrow());
+            announcements.iter().for_each(Announcement::log);
+            self.ready.send_replace(true);
+        }
+        Ok(())
+    }
+
+    fn open(&self, clients: Vec<ClientListener>, http_only: Vec<ClientListener>) {
+        let router = self.router();
+        let options = self.options("client", self.shares.clients);
+        let shared_router = if http_only.is_empty() {
+            router.clone()
+        } else {
+            Router::new()
+        };
+        for listener in clients {
+            let services = Some(Arc::clone(&self.services));
+            self.serve(listener, services, shared_router.clone(), &options);
+        }
+        for listener in http_only {
+            self.serve(listener, None, router.clone(), &options);
+        }
+    }
+
+    /// Passes each change of the member's state on to the services, until it is dropped.
+    pub async fn show_health(self: Arc<Self>) {
+        let (mut ready, mut health) = (self.ready.subscribe(), self.member.node.health());
+        loop {
+            let is_ready = *ready.borrow_and_update();
+            self.services
+                .set_health(is_ready, *health.borrow_and_update());
+            // Neither fails: `self` keeps both senders.
+            tokio::select! {
+                _ = ready.changed() => {}
+                _ = health.changed() => {}
+            }
+        }
+    }
+
+    fn serve(
+        &self,
+        listener: ClientListener,
+        grpc: Option<Arc<Services<RunningMember>>>,
+        http: Router,
+        options: &ServerOptions,
+    ) {
+        let security = match &self.tls {
+            Some(tls) if listener.is_secure && listener.is_plain => Security::Either(tls.clone()),
+            Some(tls) if listener.is_secure => Security::Tls(tls.clone()),
+            _ => Security::Plain,
+        };
+        let endpoint = Endpoint {
+            grpc,
+            http,
+            security,
+        };
+        self.tasks.spawn(client_port::serve(
+            listener.socket,
+            endpoint,
+            options.clone(),
+            self.stop.clone(),
+        ));
+    }
+
+    fn endpoints(&self) -> Endpoints<RunningMember> {
+        Endpoints {
+            state: self.member.clone(),
+            metrics: self.metrics.clone(),
+            server: self.member.metrics.clone(),
+        }
+    }
+
+    fn options(&self, endpoint: &'static str, connections: usize) -> ServerOptions {
+        let limit = ConnectionLimit::new(endpoint, connections);
+        let failures = HandshakeFailures::of_clients(self.metrics.recorder());
+        ServerOptions::new(&self.member.config, limit, Arc::new(failures))
+    }
+
+    fn router(&self) -> Router {
+        let config = &self.member.config;
+        let gateway = if config.enable_grpc_gateway {
+            gateway::router(Arc::clone(&self.services))
+        } else {
+            Router::new()
+        };
+        let more = if config.enable_pprof {
+            tracing::info!(path = profiles::PATH, "pprof is enabled");
+            gateway.merge(profiles::router())
+        } else {
+            gateway
+        };
+        let access = Access {
+            origins: config.cors.clone(),
+            hosts: config.host_whitelist.clone(),
+        };
+        self.endpoints().client_router(access, more)
+    }
+}
+
+/// Serves only a router, for as long as the future lives. It is boxed, so that callers do not compile the port again.
+pub fn serve_router(
+    listener: TcpListener,
+    http: Router,
+    security: Security,
+    options: ServerOptions,
+) -> BoxFuture<'static, ()> {
+    let endpoint = Endpoint::<RunningMember> {
+        grpc: None,
+        http,
+        security,
+    };
+    let socket = ListeningSocket::from(listener);
+    client_port::serve(socket, endpoint, options, CancellationToken::new()).boxed()
+}
+
+/// Where clients are served.
+struct Announcement {
+    traffic: &'static str,
+    address: String,
+    is_plain: bool,
+    is_secure: bool,
+}
+
+impl Announcement {
+    fn of(listener: &ClientListener, traffic: &'static str) -> Self {
+        Announcement {
+            traffic,
+            address: listener.socket.address(),
+            is_plain: listener.is_plain,
+            is_secure: listener.is_secure,
+        }
+    }
+
+    /// Logs it in the words that etcd's test harnesses wait for.
+    fn log(&self) {
+        let (traffic, address) = (self.traffic, &self.address);
+        if self.is_plain {
+            tracing::info!(
+                traffic,
+                address,
+                "serving client traffic insecurely; this is strongly discouraged!"
+            );
+        }
+        if self.is_secure {
+            tracing::info!(traffic, address, "serving client traffic securely");
+        }
+    }
+}

@@ -1,0 +1,115 @@
+//! The Auth service: users, roles, permissions and login (etcd: v3rpc/auth.go).
+//!
+//! Changes go through the log. Reads are linearizable and come from the store; etcd logs them too, but members before
+//! 3.4.45 crash on a logged `AuthStatus`. Invariant: only hashed passwords reach the log, except while the cluster has
+//! members of 3.4, which need the plain text.
+
+use bytes::Bytes;
+use kvstore::{
+    Operation, Request, Response,
+    auth::Identity,
+    pb::etcdserverpb::{
+        AuthUserAddRequest, AuthUserAddResponse, AuthUserChangePasswordRequest,
+        AuthUserChangePasswordResponse, AuthenticateRequest, AuthenticateResponse,
+    },
+    version::{MIN_CLUSTER_VERSION, Version},
+};
+use node_member::backend::ServerBackend;
+
+use super::{
+    error::{Result, ServerError},
+    login::log_in,
+    outcome::completed,
+    services::Call,
+};
+
+/// First version that accepts hashed passwords.
+const HASHES_SINCE: Version = Version::new(3, 5, 0);
+/// From this cluster version on, everybody may ask whether auth is enabled.
+const OPEN_STATUS_SINCE: Version = Version::new(3, 7, 0);
+
+impl<B: ServerBackend> Call<'_, B> {
+    /// Reads users, roles or the status of auth.
+    pub async fn read_auth(&self, request: Request) -> Result<Response> {
+        self.backend.linearizable().await?;
+        let user = self.identify().await?;
+        let reader = self.backend.reader();
+        let auth = reader.auth();
+        let version = reader.cluster_version();
+        let is_open = matches!(request, Request::AuthStatus(_))
+            && version.is_some_and(|version| version >= OPEN_STATUS_SINCE);
+        if !is_open {
+            auth.check(&user, &Operation::from(&request), &|_| Vec::new())?;
+        }
+        match auth.read(&request, reader.revision()) {
+            Some(outcome) => Ok(outcome?),
+            None => Err(ServerError::Other(
+                "etcdserver: not a read of the auth store".into(),
+            )),
+        }
+    }
+
+    /// Checks a user's password and issues a token.
+    pub async fn authenticate(&self, request: AuthenticateRequest) -> Result<AuthenticateResponse> {
+        let mut response = log_in(self.backend, request).await?;
+        self.backend.fill(&mut response.header);
+        Ok(response)
+    }
+
+    /// Adds a user.
+    pub async fn user_add(&self, request: AuthUserAddRequest) -> Result<AuthUserAddResponse> {
+        let user = self.administrator().await?;
+        let has_password = !request.options.unwrap_or_default().no_password;
+        let (password, hashed_password) = if has_password {
+            self.to_log(request.password).await?
+        } else {
+            Default::default()
+        };
+        let proposal = Request::AuthUserAdd(AuthUserAddRequest {
+            password,
+            hashed_password,
+            ..request
+        });
+        let response = self.propose_as(user, proposal).await?;
+        completed!(self.backend, response, AuthUserAdd)
+    }
+
+    /// Changes a user's password. The request may contain a hash in place of the password.
+    pub async fn user_change_password(
+        &self,
+        mut request: AuthUserChangePasswordRequest,
+    ) -> Result<AuthUserChangePasswordResponse> {
+        let user = self.administrator().await?;
+        if !request.password.is_empty() {
+            (request.password, request.hashed_password) = self.to_log(request.password).await?;
+        }
+        let proposal = Request::AuthUserChangePassword(request);
+        let response = self.propose_as(user, proposal).await?;
+        completed!(self.backend, response, AuthUserChangePassword)
+    }
+
+    /// The caller, who must be an administrator. Checked before hashing, so that unauthorized callers cannot cause
+    /// expensive hashes.
+    async fn administrator(&self) -> Result<Identity> {
+        self.authorize(Operation::Administration).await
+    }
+
+    /// The plain and the hashed password for the log. The plain one is for members of 3.4, which ignore the hash and
+    /// would store an empty password.
+    async fn to_log(&self, password: Bytes) -> Result<(Bytes, Bytes)> {
+        let (offload, passwords) = (
+            self.backend.offload(),
+            &self.backend.authentication().passwords,
+        );
+        let hashed = passwords.hash(offload, password.clone()).await?;
+        let version = self.backend.reader().cluster_version();
+        // A new cluster has version 3.0 until its leader knows the versions of all members.
+        let of_3_4 = |version| version > MIN_CLUSTER_VERSION && version < HASHES_SINCE;
+        let plain = if version.is_some_and(of_3_4) {
+            password
+        } else {
+            Bytes::new()
+        };
+        Ok((plain, hashed))
+    }
+}

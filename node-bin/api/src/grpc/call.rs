@@ -1,0 +1,175 @@
+//! Handles every call: reads and decodes the request, records and checks the call, runs its service, encodes the
+//! response.
+//!
+//! The order is etcd's (etcd: v3rpc/grpc.go, v3rpc/interceptor.go). Requests and responses are protobuf messages, so
+//! the JSON gateway can use this module as well. Invariant: a call that is refused by a check is recorded like any
+//! other.
+
+use std::{any::Any, pin::pin, sync::Arc};
+
+use bytes::Bytes;
+use kvstore::pb::etcdserverpb::{RangeRequest, StatusRequest};
+use node_member::backend::ServerBackend;
+use prost::Message;
+use tokio::time::Instant;
+
+use super::{
+    caller::Caller,
+    error::{Result, ServerError},
+    frames::{self, PREFIX_BYTES, RequestMessages},
+    interruption::WhenBehind,
+    long_work::UnaryResponse,
+    metrics::MethodMetrics,
+    record::Record,
+    services::{Call, Services},
+    stream::{ReplyStream, Responses},
+};
+
+/// The only streaming method that a learner serves.
+const SNAPSHOT: &str = "/etcdserverpb.Maintenance/Snapshot";
+
+/// The result of a successful call. Messages include their gRPC prefix ([`PREFIX_BYTES`]).
+pub enum Reply {
+    /// The response of a unary call.
+    One(Bytes),
+    /// The responses of a streaming call, followed by its outcome.
+    Stream(Box<ReplyStream>),
+}
+
+impl<B: ServerBackend> Call<'_, B> {
+    /// Handles a call with one request and one response.
+    pub(super) async fn unary<Q, A, F>(
+        &self,
+        method: &Arc<MethodMetrics>,
+        requests: &mut RequestMessages,
+        service: impl FnOnce(Q) -> F,
+    ) -> Result<Reply>
+    where
+        Q: Message + Default + 'static,
+        A: UnaryResponse,
+        F: Future<Output = Result<A>>,
+    {
+        let (services, caller) = (self.services, self.caller);
+        let message = requests.only().await?;
+        let request: Q = frames::decode(message.clone())?;
+        let record = Record::begin(method, caller.remote(), services.options.slow);
+        let mut record = record.with(caller.span());
+        record.received(message, &request);
+        let handled = async {
+            services.admit(method, caller, || is_for_learners(&request))?;
+            let served = pin!(service(request));
+            let response = match caller.deadline().map(|deadline| (Instant::now(), deadline)) {
+                None => served.await?,
+                // A timer is too coarse for a deadline that has passed: the service would finish first.
+                Some((now, deadline)) if deadline <= now => {
+                    return Err(ServerError::DeadlineExceeded);
+                }
+                Some((now, deadline)) => {
+                    let in_time = self.backend.deadlines().wait(now, deadline, served);
+                    in_time.await.ok_or(ServerError::DeadlineExceeded)??
+                }
+            };
+            let summary = response.summary();
+            let message = if response.is_large() {
+                // The response is also dropped there, because that takes as long as encoding.
+                let encoding = self.backend.offload().compute(move || response.encode());
+                Box::pin(encoding).await?
+            } else {
+                response.encode()
+            };
+            Ok((message, summary))
+        };
+        match handled.await {
+            Ok((message, summary)) => {
+                record.succeeded(message.len() - PREFIX_BYTES, summary);
+                Ok(Reply::One(message))
+            }
+            Err(error) => {
+                record.failed(&error);
+                Err(error)
+            }
+        }
+    }
+
+    /// Runs a call that waits for changes of the store, unless the member is or falls behind.
+    pub(super) async fn while_following<A>(
+        &self,
+        call: impl Future<Output = Result<A>>,
+    ) -> Result<A> {
+        let interruptions = &self.services.interruptions;
+        if let Some(error) = interruptions.refusal(WhenBehind::Ends) {
+            return Err(error);
+        }
+        // At a stop, calls in progress may finish.
+        let behind = interruptions.ended(WhenBehind::Ends);
+        let behind = async { Some(behind.await).filter(|error| *error != ServerError::Stopped) };
+        tokio::select! {
+            biased;
+            outcome = call => outcome,
+            Some(error) = behind => Err(error),
+        }
+    }
+}
+
+impl<B: ServerBackend> Services<B> {
+    /// Handles a call whose service sends a stream of responses.
+    pub fn stream<A, F>(
+        &self,
+        method: &Arc<MethodMetrics>,
+        caller: Caller,
+        serve: impl FnOnce(Caller, Responses<A>) -> F,
+    ) -> Result<Reply>
+    where
+        A: Message,
+        F: Future<Output = Result<()>> + Send + 'static,
+    {
+        let record = Record::begin(method, caller.remote(), self.options.slow);
+        let mut record = record.with(caller.span());
+        let rule = WhenBehind::of_stream(method.path);
+        let admitted = self.admit(method, &caller, || method.path == SNAPSHOT);
+        if let Some(error) = admitted.err().or_else(|| self.interruptions.refusal(rule)) {
+            record.failed(&error);
+            return Err(error);
+        }
+        let (backend, pause) = (Arc::clone(&self.backend), self.options.election_timeout);
+        let interrupted = self.interruptions.of_stream(rule, &caller, backend, pause);
+        let run = |responses| {
+            let service = serve(caller, responses);
+            async move {
+                tokio::select! {
+                    biased;
+                    outcome = service => outcome,
+                    error = interrupted => Err(error),
+                }
+            }
+        };
+        let stream = ReplyStream::new(record, Arc::clone(method), run);
+        Ok(Reply::Stream(Box::new(stream)))
+    }
+
+    /// The checks for every call.
+    fn admit(
+        &self,
+        method: &MethodMetrics,
+        caller: &Caller,
+        is_for_learners: impl FnOnce() -> bool,
+    ) -> Result<()> {
+        if self.backend.is_learner() && !is_for_learners() {
+            return Err(ServerError::NotSupportedForLearner);
+        }
+        let version = caller.api_version()?;
+        self.server.request(method.flow.kind(), version);
+        if caller.requires_leader() && self.backend.status().leader.is_none() {
+            return Err(ServerError::NoLeader);
+        }
+        Ok(())
+    }
+}
+
+/// Whether a learner serves this unary request.
+fn is_for_learners(request: &dyn Any) -> bool {
+    match request.downcast_ref::<RangeRequest>() {
+        Some(range) => range.serializable,
+        None => request.is::<StatusRequest>(),
+    }
+}

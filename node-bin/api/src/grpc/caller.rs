@@ -1,0 +1,244 @@
+//! The caller of a gRPC method: its connection and the metadata of the call.
+//!
+//! Invariant: nothing here trusts the client. Token and common name are only what it presents; `auth` verifies them.
+
+use std::{
+    net::{Ipv4Addr, SocketAddr},
+    sync::Arc,
+    time::Duration,
+};
+
+use http::{HeaderMap, HeaderName, HeaderValue, header::AUTHORIZATION};
+use node_member::backend::bare_token;
+use node_telemetry::traces::{CallSpan, Tracer};
+use tokio::time::Instant;
+use tonic::Code;
+
+use super::error::{Result, ServerError};
+
+// These keys are `HeaderName`s because the map would parse a text again for each call.
+
+/// Metadata key of calls that require a leader, if its value is `true`.
+static REQUIRE_LEADER: HeaderName = HeaderName::from_static("hasleader");
+/// Metadata key of the client's API version.
+static CLIENT_VERSION: HeaderName = HeaderName::from_static("client-api-version");
+/// Metadata key of the token. Older clients use `authorization`.
+static TOKEN: HeaderName = HeaderName::from_static("token");
+/// Metadata key that an etcd gateway adds. The certificate of such a call is the gateway's, not the user's.
+static GATEWAY: HeaderName = HeaderName::from_static("grpcgateway-accept");
+/// Metadata key of the call's timeout.
+static TIMEOUT: HeaderName = HeaderName::from_static("grpc-timeout");
+/// Largest number of digits in a timeout.
+const TIMEOUT_DIGITS_MAX: usize = 8;
+
+/// The client of a connection.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ClientInfo {
+    /// Its address.
+    pub remote: SocketAddr,
+    /// Whether the connection uses TLS.
+    pub is_secure: bool,
+    /// Common name of its certificate with `--client-cert-auth`; empty if the certificate has none.
+    pub common_name: Option<Arc<str>>,
+}
+
+/// The caller of a method: its client and metadata.
+///
+/// A call that is cancelled or past its deadline needs no check: its future is dropped.
+#[derive(Clone)]
+pub struct Caller {
+    client: ClientInfo,
+    metadata: HeaderMap,
+    deadline: Option<Instant>,
+    /// Set if the call is recorded.
+    span: Option<Arc<CallSpan>>,
+}
+
+impl Caller {
+    /// Creates a caller from gRPC metadata. Its timeout starts now.
+    ///
+    /// # Errors
+    /// When the timeout is malformed.
+    pub fn new(client: ClientInfo, metadata: HeaderMap) -> Result<Caller> {
+        let deadline = match metadata.get(&TIMEOUT) {
+            None => None,
+            Some(value) => Some(Instant::now() + timeout(value).ok_or_else(malformed_timeout)?),
+        };
+        Ok(Caller {
+            client,
+            metadata,
+            deadline,
+            span: None,
+        })
+    }
+
+    /// The caller of a call within the process. Its user is that of `token`.
+    pub(crate) fn local(token: Option<HeaderValue>) -> Caller {
+        Caller {
+            client: ClientInfo {
+                // Only for the log of slow calls.
+                remote: (Ipv4Addr::UNSPECIFIED, 0).into(),
+                is_secure: false,
+                common_name: None,
+            },
+            metadata: token
+                .map(|token| (TOKEN.clone(), token))
+                .into_iter()
+                .collect(),
+            deadline: None,
+            span: None,
+        }
+    }
+
+    /// Starts the span of a call of this method, if it is to be recorded.
+    pub(super) fn trace(&mut self, tracer: &Tracer, method: &'static str) {
+        self.span = tracer.call(method, self.client.remote, &self.metadata);
+    }
+
+    /// The span of a recorded call.
+    pub(super) fn span(&self) -> Option<&Arc<CallSpan>> {
+        self.span.as_ref()
+    }
+
+    /// The client's address.
+    pub fn remote(&self) -> SocketAddr {
+        self.client.remote
+    }
+
+    /// The user that the client's certificate names. A call through a gateway has none.
+    pub fn common_name(&self) -> Option<&str> {
+        let name = self.client.common_name.as_deref()?;
+        (!self.metadata.contains_key(&GATEWAY)).then_some(name)
+    }
+
+    /// The token without its optional prefix.
+    pub fn token(&self) -> Option<&[u8]> {
+        let token = self.metadata.get(&TOKEN);
+        let token = token.or_else(|| self.metadata.get(AUTHORIZATION))?;
+        Some(bare_token(token.as_bytes()))
+    }
+
+    /// When the client stops waiting. The call is cancelled at that time.
+    pub fn deadline(&self) -> Option<Instant> {
+        self.deadline
+    }
+
+    /// Whether the call must fail, and its streams end, while there is no leader.
+    pub fn requires_leader(&self) -> bool {
+        let required = self.metadata.get(&REQUIRE_LEADER);
+        required.is_some_and(|required| required == "true")
+    }
+
+    /// The client's API version.
+    ///
+    /// # Errors
+    /// `InvalidClientApiVersion` if it is not valid UTF-8.
+    pub fn api_version(&self) -> Result<&str> {
+        match self.metadata.get(&CLIENT_VERSION) {
+            None => Ok("unknown"),
+            Some(version) => std::str::from_utf8(version.as_bytes())
+                .map_err(|_| ServerError::InvalidClientApiVersion),
+        }
+    }
+}
+
+fn malformed_timeout() -> ServerError {
+    ServerError::Grpc(Code::Internal, "malformed grpc-timeout".into())
+}
+
+/// Parses a timeout in gRPC's format: up to eight digits and a unit.
+fn timeout(value: &HeaderValue) -> Option<Duration> {
+    let (unit, digits) = value.as_bytes().split_last()?;
+    if digits.len() > TIMEOUT_DIGITS_MAX || !digits.iter().all(u8::is_ascii_digit) {
+        return None;
+    }
+    let number: u64 = std::str::from_utf8(digits).ok()?.parse().ok()?;
+    Some(match unit {
+        b'H' => Duration::from_secs(number * 60 * 60),
+        b'M' => Duration::from_secs(number * 60),
+        b'S' => Duration::from_secs(number),
+        b'm' => Duration::from_millis(number),
+        b'u' => Duration::from_micros(number),
+        b'n' => Duration::from_nanos(number),
+        _ => return None,
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn caller(metadata: &[(&'static str, &str)]) -> Result<Caller, ServerError> {
+        let metadata = metadata
+            .iter()
+            .map(|(name, value)| (name.parse().unwrap(), value.parse().unwrap()));
+        let client = ClientInfo {
+            remote: ([127, 0, 0, 1], 9).into(),
+            is_secure: false,
+            common_name: None,
+        };
+        Caller::new(client, metadata.collect())
+    }
+
+    #[test]
+    fn timeouts_are_parsed_in_every_unit() {
+        let read = |text: &str| timeout(&text.parse().unwrap());
+        let cases = [
+            ("2H", 7200.0),
+            ("2M", 120.0),
+            ("2S", 2.0),
+            ("500m", 0.5),
+            ("99999999u", 99.999_999),
+            ("1000n", 0.000_001),
+        ];
+        for (text, seconds) in cases {
+            assert_eq!(read(text), Some(Duration::from_secs_f64(seconds)), "{text}");
+        }
+        for text in ["", "S", "5", "-1S", "+1S", "1.5S", "123456789S", "1s"] {
+            assert_eq!(read(text), None, "{text}");
+        }
+        assert!(read("99999999H").is_some());
+        assert_eq!(
+            caller(&[("grpc-timeout", "soon")]).err(),
+            Some(malformed_timeout())
+        );
+    }
+
+    #[test]
+    fn a_token_is_read_from_two_headers_and_may_have_a_prefix() {
+        let token = |metadata| caller(metadata).unwrap().token().map(<[u8]>::to_vec);
+        assert_eq!(token(&[]), None);
+        assert_eq!(token(&[("token", "a.1")]), Some(b"a.1".to_vec()));
+        assert_eq!(
+            token(&[("authorization", "Bearer a.1")]),
+            Some(b"a.1".to_vec())
+        );
+        assert_eq!(
+            token(&[("authorization", "bearer a.1")]),
+            Some(b"bearer a.1".to_vec())
+        );
+        let both = [("authorization", "b"), ("token", "a")];
+        assert_eq!(token(&both), Some(b"a".to_vec()));
+    }
+
+    #[test]
+    fn the_certificate_of_a_gateway_names_no_user() {
+        let client = ClientInfo {
+            remote: ([127, 0, 0, 1], 9).into(),
+            is_secure: true,
+            common_name: Some("root".into()),
+        };
+        let direct = Caller::new(client.clone(), HeaderMap::new()).unwrap();
+        assert_eq!(direct.common_name(), Some("root"));
+        let metadata = HeaderMap::from_iter([(GATEWAY.clone(), HeaderValue::from(1))]);
+        let relayed = Caller::new(client, metadata).unwrap();
+        assert_eq!(relayed.common_name(), None);
+    }
+
+    #[test]
+    fn only_the_value_true_requires_a_leader() {
+        let requires = |value| caller(&[("hasleader", value)]).unwrap().requires_leader();
+        assert!(requires("true") && !requires("True") && !requires("1"));
+        assert!(!caller(&[]).unwrap().requires_leader());
+    }
+}

@@ -1,0 +1,178 @@
+//! The steps that the Lock and Election services share. [`contest`] has their rules.
+//!
+//! Every step uses the KV service with the permissions of the caller. Invariant: the key of a caller that stops waiting
+//! is deleted, at the latest when its lease expires.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use kvstore::{
+    EventKind,
+    pb::{
+        etcdserverpb::{LeaseGrantRequest, ResponseHeader, WatchCreateRequest},
+        mvccpb::KeyValue,
+        v3electionpb::LeaderKey,
+    },
+    watch::{Content, EventBatch, WatchStream},
+};
+use node_client::contest::{self, Entry, Place};
+use node_member::backend::ServerBackend;
+use tokio::runtime::Handle;
+
+use super::{
+    error::{Result, ServerError},
+    services::Call,
+};
+
+/// Time to live in seconds of a lease that is granted for the caller (etcd: client/v3/concurrency/session.go,
+/// `defaultSessionTTL`).
+const LEASE_S: i64 = 60;
+
+impl<B: ServerBackend> Call<'_, B> {
+    /// Enters the contest for a name, or finds the key that this lease created earlier. If `lease` is 0, a new lease is
+    /// granted. The caller must keep the lease alive.
+    pub async fn enter_contest(&self, name: Bytes, lease: i64, value: Bytes) -> Result<Entry> {
+        let lease = match lease {
+            0 => {
+                let request = LeaseGrantRequest {
+                    id: 0,
+                    ttl: LEASE_S,
+                };
+                self.lease_grant(request).await?.id
+            }
+            lease => lease,
+        };
+        let request = Entry::request(&name, lease, value);
+        let response = self.txn(request).await?.into_message()?;
+        Ok(Entry::read(name, lease, response))
+    }
+
+    /// Waits until the caller leads an election. Fails if its key is gone.
+    pub async fn win_contest(&self, own: &LeaderKey) -> Result<()> {
+        self.wait_for_turn(own, "election").await.map(drop)
+    }
+
+    /// Waits until all older contenders are gone, and returns the header of the read that showed it. Fails in the name of
+    /// `service` if the caller's key is gone.
+    ///
+    /// If the caller stops waiting or an error occurs, its key is deleted. If this member stops, the key stays, so that
+    /// the caller can continue at another member.
+    pub(super) async fn wait_for_turn(
+        &self,
+        own: &LeaderKey,
+        service: &str,
+    ) -> Result<Option<ResponseHeader>> {
+        let mut guard = WaitGuard {
+            call: self,
+            own: Some(own),
+        };
+        let outlasting = self.outlast(own, service);
+        let outcome = self.services.stop.run_until_cancelled(outlasting).await;
+        let outcome = outcome.unwrap_or(Err(ServerError::Stopped));
+        if matches!(outcome, Ok(_) | Err(ServerError::Stopped)) {
+            guard.own = None;
+        }
+        outcome
+    }
+
+    async fn outlast(&self, own: &LeaderKey, service: &str) -> Result<Option<ResponseHeader>> {
+        loop {
+            let found = self.txn(Place::request(own)).await?.into_message()?;
+            let mut changes = match Place::read(found) {
+                Place::First(header) => return Ok(header),
+                Place::Behind(older) => {
+                    self.changes(older.key, older.range_end, older.start_revision - 1)
+                }
+                Place::Lost => {
+                    return Err(ServerError::Other(format!("{service}: session is expired")));
+                }
+            };
+            while let Some(batch) = changes.next().await {
+                let mut events = batch.events().iter();
+                if events.any(|event| event.kind() == EventKind::Delete) {
+                    break;
+                }
+            }
+        }
+    }
+
+    /// Deletes a contender's key if it still exists.
+    pub async fn withdraw(&self, own: LeaderKey) -> Result<Option<ResponseHeader>> {
+        let request = contest::withdrawal(&own);
+        Ok(self.txn(request).await?.into_message()?.header)
+    }
+
+    /// The key that owns a name.
+    pub async fn owner(&self, name: &[u8]) -> Result<(Option<ResponseHeader>, Option<KeyValue>)> {
+        let found = self.range(contest::owner(name)).await?.into_message()?;
+        Ok((found.header, found.kvs.into_iter().next()))
+    }
+
+    /// Watches keys after `revision`. The caller must have been allowed to read them at that revision.
+    pub fn changes(&self, key: Bytes, range_end: Bytes, revision: i64) -> Changes {
+        let stream = self.backend.watch_hub().open();
+        let request = WatchCreateRequest {
+            key,
+            range_end,
+            start_revision: revision + 1,
+            ..Default::default()
+        };
+        stream.create(request, |_, _| Ok(()));
+        Changes(stream)
+    }
+}
+
+/// The events of a watched key or range.
+pub struct Changes(WatchStream);
+
+impl Changes {
+    /// The next events; `None` if history was compacted beyond them.
+    pub async fn next(&mut self) -> Option<Arc<EventBatch>> {
+        loop {
+            match self.0.next().await.content {
+                Content::Events { batch, .. } => return Some(batch),
+                Content::Created | Content::Progress => {}
+                Content::Compacted(_) | Content::Canceled | Content::Refused(_) => return None,
+            }
+        }
+    }
+}
+
+/// Deletes the contender's key on drop, unless `own` was taken.
+struct WaitGuard<'a, B: ServerBackend> {
+    call: &'a Call<'a, B>,
+    own: Option<&'a LeaderKey>,
+}
+
+impl<B: ServerBackend> Drop for WaitGuard<'_, B> {
+    fn drop(&mut self) {
+        // Without a runtime the member has ended, and the lease will delete the key.
+        let (Some(own), Ok(runtime)) = (self.own, Handle::try_current()) else {
+            return;
+        };
+        let (services, caller, own) = (
+            self.call.services.clone(),
+            self.call.caller.clone(),
+            own.clone(),
+        );
+        let withdrawal = async move {
+            let call = Call::new(&services, &caller);
+            let withdrawn = call.withdraw(own);
+            if let Some(Err(error)) = services.stop.run_until_cancelled(withdrawn).await {
+                tracing::debug!(%error, "failed to delete the key of a caller that stopped waiting; it expires with its lease");
+            }
+        };
+        let mut withdrawals = self.call.services.withdrawals.lock();
+        while withdrawals.try_join_next().is_some() {}
+        withdrawals.spawn_on(withdrawal, &runtime);
+    }
+}
+
+/// Removes the gRPC code of an error, as these services do in etcd. `Stopped` keeps its code, so that clients change to
+/// another member.
+pub fn uncoded(error: ServerError) -> ServerError {
+    match error {
+        ServerError::Stopped => error,
+        other => ServerError::Other(other.to_string()),
+    }
+}

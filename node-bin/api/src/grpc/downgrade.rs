@@ -1,0 +1,105 @@
+//! The method `Maintenance/Downgrade` (etcd: etcdserver/v3_server.go, `Downgrade`).
+//!
+//! A downgrade goes back one minor version. This service only records that it begins or is cancelled. The leader then
+//! lowers the cluster version, and ends the downgrade once all members run the older version.
+
+use kvstore::{
+    ApplyError, Request,
+    auth::Identity,
+    pb::{
+        etcdserverpb::{DowngradeRequest, DowngradeResponse, downgrade_request::DowngradeAction},
+        membershippb::DowngradeInfoSetRequest,
+    },
+    version::may_start_downgrade,
+};
+use node_config::version::{Version, short};
+use node_member::backend::ServerBackend;
+
+use super::{
+    error::{Result, ServerError},
+    services::Call,
+};
+
+impl<B: ServerBackend> Call<'_, B> {
+    /// Checks, starts or cancels a downgrade. The response has the cluster version before it.
+    pub async fn downgrade(&self, request: DowngradeRequest) -> Result<DowngradeResponse> {
+        let admin = self.admin().await?;
+        let version = match DowngradeAction::try_from(request.action) {
+            Ok(DowngradeAction::Validate) => self.check_downgrade(&request.version).await?.0,
+            Ok(DowngradeAction::Enable) => {
+                let enabled = self.enable_downgrade(admin, &request.version).await;
+                enabled.inspect_err(|error| tracing::warn!(%error, "reject downgrade request"))?
+            }
+            Ok(DowngradeAction::Cancel) => self.cancel_downgrade(admin).await?,
+            Err(_) => return Err(ServerError::Other("etcdserver: unknown method".into())),
+        };
+        Ok(DowngradeResponse {
+            header: self.current_header(),
+            version: short(version),
+        })
+    }
+
+    /// Checks whether a downgrade to this version may begin. Returns the cluster version and the target.
+    async fn check_downgrade(&self, version: &str) -> Result<(Version, Version)> {
+        let target = target(version).ok_or(ApplyError::WrongDowngradeVersionFormat)?;
+        self.cluster_version()?;
+        self.backend.linearizable().await?;
+        let current = self.cluster_version()?;
+        if !may_start_downgrade(current, target) {
+            return Err(ApplyError::InvalidDowngradeTargetVersion.into());
+        }
+        if self.backend.reader().membership().downgrade().is_some() {
+            return Err(ApplyError::DowngradeInProcess.into());
+        }
+        Ok((current, target))
+    }
+
+    async fn enable_downgrade(&self, admin: Identity, version: &str) -> Result<Version> {
+        let (current, target) = self.check_downgrade(version).await?;
+        let begin = DowngradeInfoSetRequest {
+            enabled: true,
+            ver: target.to_string(),
+        };
+        let proposal = Request::DowngradeInfoSet(begin);
+        self.propose_as(admin, proposal).await?;
+        Ok(current)
+    }
+
+    /// Without a downgrade there is nothing to do, which is no error since 3.6.
+    async fn cancel_downgrade(&self, admin: Identity) -> Result<Version> {
+        self.backend.linearizable().await?;
+        if self.backend.reader().membership().downgrade().is_some() {
+            let end = Request::DowngradeInfoSet(DowngradeInfoSetRequest::default());
+            self.propose_as(admin, end).await?;
+        } else {
+            tracing::warn!(error = %ApplyError::NoInflightDowngrade, "failed to cancel downgrade");
+        }
+        self.cluster_version()
+    }
+
+    fn cluster_version(&self) -> Result<Version> {
+        let version = self.backend.reader().cluster_version();
+        version.ok_or(ServerError::ClusterVersionUnavailable)
+    }
+}
+
+/// Parses the target of a downgrade. The patch number may be missing and does not matter.
+fn target(text: &str) -> Option<Version> {
+    let version = text.parse().or_else(|_| format!("{text}.0").parse());
+    version.ok().map(Version::to_minor)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_target_may_lack_the_patch_number() {
+        for text in ["3.5", "3.5.0", "3.5.7", "3.5.0-rc.1"] {
+            assert_eq!(target(text), Some(Version::new(3, 5, 0)), "{text}");
+        }
+        for text in ["", "x", "3", "v3.5.0", "3.5.0.0"] {
+            assert_eq!(target(text), None, "{text}");
+        }
+    }
+}

@@ -1,0 +1,130 @@
+//! The Election service (etcd: server/etcdserver/api/v3election/election.go).
+//!
+//! The owner of a name is the leader, and the value of its key is its proclamation. A leader is not notified when its
+//! lease expires. Invariant: errors have etcd's texts and the code `Unknown`, as in etcd.
+
+use bytes::Bytes;
+use kvstore::pb::{
+    etcdserverpb::ResponseHeader,
+    mvccpb::event::EventType,
+    v3electionpb::{
+        CampaignRequest, CampaignResponse, LeaderKey, LeaderRequest, LeaderResponse,
+        ProclaimRequest, ProclaimResponse, ResignRequest, ResignResponse,
+    },
+};
+use node_client::contest;
+use node_member::backend::ServerBackend;
+
+use super::{
+    concurrency::Changes,
+    error::{Result, ServerError},
+    services::Call,
+    stream::Responses,
+};
+
+impl<B: ServerBackend> Call<'_, B> {
+    /// Waits until the caller leads. The response has the header of the transaction that created its key, as in etcd.
+    pub async fn campaign(
+        &self,
+        CampaignRequest { name, lease, value }: CampaignRequest,
+    ) -> Result<CampaignResponse> {
+        let entry = self.enter_contest(name, lease, value.clone()).await?;
+        if entry.found.is_some_and(|found| found != value) {
+            self.write_proclamation(&entry.own, value).await?;
+        }
+        if !entry.is_owner {
+            self.win_contest(&entry.own).await?;
+        }
+        Ok(CampaignResponse {
+            header: entry.header,
+            leader: Some(entry.own),
+        })
+    }
+
+    async fn write_proclamation(
+        &self,
+        own: &LeaderKey,
+        value: Bytes,
+    ) -> Result<Option<ResponseHeader>> {
+        let request = contest::proclamation(own, value);
+        let written = self.txn(request).await?.into_message()?;
+        if !written.succeeded {
+            return Err(ServerError::Other("election: not leader".into()));
+        }
+        Ok(written.header)
+    }
+
+    /// Changes the proclamation of the leader.
+    pub async fn proclaim(&self, request: ProclaimRequest) -> Result<ProclaimResponse> {
+        let own = request.leader.ok_or_else(no_leader_key)?;
+        let header = self.write_proclamation(&own, request.value).await?;
+        Ok(ProclaimResponse { header })
+    }
+
+    /// Resigns leadership. Succeeds if it is lost already.
+    pub async fn resign(&self, request: ResignRequest) -> Result<ResignResponse> {
+        let own = request.leader.ok_or_else(no_leader_key)?;
+        let header = self.withdraw(own).await?;
+        Ok(ResignResponse { header })
+    }
+
+    /// Returns the current leader.
+    pub async fn leader(&self, request: LeaderRequest) -> Result<LeaderResponse> {
+        match self.owner(&request.name).await? {
+            (_, None) => Err(ServerError::Other("election: no leader".into())),
+            (header, kv) => Ok(LeaderResponse { header, kv }),
+        }
+    }
+
+    /// Sends the current leader, then every change of the leader or its proclamation. As in etcd, the stream ends
+    /// without an error when the name cannot be read.
+    pub async fn observe(
+        &self,
+        request: LeaderRequest,
+        responses: Responses<LeaderResponse>,
+    ) -> Result<()> {
+        let name = request.name;
+        while let Ok((header, kv)) = self.owner(&name).await {
+            let keys = contest::observation(&name, kv.as_ref(), header);
+            let mut changes = self.changes(keys.key, keys.range_end, keys.start_revision - 1);
+            let Some(leader) = kv else {
+                changes.next().await;
+                continue;
+            };
+            let response = LeaderResponse {
+                header,
+                kv: Some(leader),
+            };
+            responses.send(&response).await?;
+            follow(changes, header, &responses).await?;
+        }
+        Ok(())
+    }
+}
+
+/// Sends the changes of one leader's key until the key is deleted.
+async fn follow(
+    mut changes: Changes,
+    header: Option<ResponseHeader>,
+    responses: &Responses<LeaderResponse>,
+) -> Result<()> {
+    while let Some(batch) = changes.next().await {
+        for event in batch.events() {
+            let event = event.to_pb(false);
+            if event.r#type == EventType::Delete as i32 {
+                return Ok(());
+            }
+            let revision = event.kv.as_ref().map_or(0, |kv| kv.mod_revision);
+            let response = LeaderResponse {
+                header: header.map(|header| ResponseHeader { revision, ..header }),
+                kv: event.kv,
+            };
+            responses.send(&response).await?;
+        }
+    }
+    Ok(())
+}
+
+fn no_leader_key() -> ServerError {
+    ServerError::Other("\"leader\" field must be provided".into())
+}

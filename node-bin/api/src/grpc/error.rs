@@ -1,0 +1,322 @@
+//! The errors of gRPC calls, with etcd's texts and codes (etcd: api/v3rpc/rpctypes/error.go, v3rpc/util.go).
+//!
+//! Errors of the state machine are in kvstore. Invariant: the texts are identical to etcd's, because clients tell
+//! errors apart by them.
+
+use kvstore::ApplyError;
+use node_member::error::MemberError;
+use tonic::{Code, Status};
+
+/// The result of a call, or of a step of it.
+pub type Result<T, E = ServerError> = std::result::Result<T, E>;
+
+/// Why a call failed.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum ServerError {
+    /// The state machine refused the request, or would refuse it.
+    #[error(transparent)]
+    Apply(#[from] ApplyError),
+    /// Too few members were ever started for a safe membership change.
+    #[error("{}", MemberError::NotEnoughStartedMembers)]
+    NotEnoughStartedMembers,
+    /// The learner's log is too far behind the leader's.
+    #[error("{}", MemberError::LearnerNotReady)]
+    LearnerNotReady,
+    /// The request is for another cluster.
+    #[error("etcdserver: cluster ID mismatch")]
+    ClusterIdMismatch,
+    /// The request exceeds `--max-request-bytes`.
+    #[error("{}", MemberError::RequestTooLarge)]
+    RequestTooLarge,
+    /// Too many committed entries are not applied yet.
+    #[error("{}", MemberError::TooManyRequests)]
+    TooManyRequests,
+    /// The disk of this member is full. etcd has no such error: its server ends.
+    #[error("{}", MemberError::DiskFull)]
+    DiskFull,
+    /// There is no leader.
+    #[error("{}", MemberError::NoLeader)]
+    NoLeader,
+    /// Only the leader can handle the request.
+    #[error("{}", MemberError::NotLeader)]
+    NotLeader,
+    /// The leader changed during the request.
+    #[error("{}", MemberError::LeaderChanged)]
+    LeaderChanged,
+    /// The cluster version is too low for this feature.
+    #[error("etcdserver: not capable")]
+    NotCapable,
+    /// The member is stopping.
+    #[error("{}", MemberError::Stopped)]
+    Stopped,
+    /// The request timed out.
+    #[error("{}", MemberError::Timeout)]
+    Timeout,
+    /// The request timed out, and the leader was lost meanwhile.
+    #[error("{}", MemberError::TimeoutDueToLeaderFail)]
+    TimeoutDueToLeaderFail,
+    /// The request timed out, and members were unreachable.
+    #[error("{}", MemberError::TimeoutDueToConnectionLost)]
+    TimeoutDueToConnectionLost,
+    /// The request timed out while this member applied entries.
+    #[error("{}", MemberError::TimeoutWaitAppliedIndex)]
+    TimeoutWaitAppliedIndex,
+    /// The leadership transfer timed out.
+    #[error("{}", MemberError::TimeoutLeaderTransfer)]
+    TimeoutLeaderTransfer,
+    /// Too few members are connected for a safe membership change.
+    #[error("{}", MemberError::Unhealthy)]
+    Unhealthy,
+    /// A learner does not serve this method.
+    #[error("etcdserver: rpc not supported for learner")]
+    NotSupportedForLearner,
+    /// The member cannot become leader.
+    #[error("{}", MemberError::BadLeaderTransferee)]
+    BadLeaderTransferee,
+    /// A downgrade needs a cluster version.
+    #[error("etcdserver: cluster version not found during downgrade")]
+    ClusterVersionUnavailable,
+    /// The client's API version is not text.
+    #[error("etcdserver: invalid client api version")]
+    InvalidClientApiVersion,
+    /// The watch was cancelled.
+    #[error("etcdserver: watch canceled")]
+    WatchCanceled,
+    /// The client cancelled the call. The texts of this error and the next two are grpc-go's.
+    #[error("context canceled")]
+    Canceled,
+    /// The client's deadline passed.
+    #[error("context deadline exceeded")]
+    DeadlineExceeded,
+    /// An error with a code of its own: of the gRPC protocol, of the health service, or of a member that is unwell.
+    #[error("{1}")]
+    Grpc(Code, String),
+    /// Any other error, with its own text.
+    #[error("{0}")]
+    Other(String),
+}
+
+impl ServerError {
+    /// The gRPC code that etcd returns for this error.
+    pub fn code(&self) -> Code {
+        use ServerError::*;
+        match self {
+            Apply(error) => Code::from_i32(error.code() as i32),
+            RequestTooLarge | InvalidClientApiVersion => Code::InvalidArgument,
+            LearnerNotReady
+            | ClusterIdMismatch
+            | NotLeader
+            | NotCapable
+            | NotSupportedForLearner
+            | BadLeaderTransferee
+            | ClusterVersionUnavailable => Code::FailedPrecondition,
+            DiskFull
+            | NoLeader
+            | LeaderChanged
+            | Stopped
+            | Timeout
+            | TimeoutDueToLeaderFail
+            | TimeoutDueToConnectionLost
+            | TimeoutWaitAppliedIndex
+            | Unhealthy => Code::Unavailable,
+            WatchCanceled | Canceled => Code::Cancelled,
+            DeadlineExceeded => Code::DeadlineExceeded,
+            Grpc(code, _) => *code,
+            // etcd's table has better codes for the first two, but its server returns the clients' error values for
+            // them, which have no code.
+            NotEnoughStartedMembers | TooManyRequests | TimeoutLeaderTransfer | Other(_) => {
+                Code::Unknown
+            }
+        }
+    }
+}
+
+impl From<MemberError> for ServerError {
+    fn from(error: MemberError) -> ServerError {
+        match error {
+            MemberError::Apply(error) => ServerError::Apply(error),
+            MemberError::NotEnoughStartedMembers => ServerError::NotEnoughStartedMembers,
+            MemberError::LearnerNotReady => ServerError::LearnerNotReady,
+            MemberError::RequestTooLarge => ServerError::RequestTooLarge,
+            MemberError::TooManyRequests => ServerError::TooManyRequests,
+            MemberError::DiskFull => ServerError::DiskFull,
+            error @ MemberError::Unwell(_) => {
+                ServerError::Grpc(Code::Unavailable, error.to_string())
+            }
+            MemberError::NoLeader => ServerError::NoLeader,
+            MemberError::NotLeader => ServerError::NotLeader,
+            MemberError::LeaderChanged => ServerError::LeaderChanged,
+            MemberError::Stopped => ServerError::Stopped,
+            MemberError::Timeout => ServerError::Timeout,
+            MemberError::TimeoutDueToLeaderFail => ServerError::TimeoutDueToLeaderFail,
+            MemberError::TimeoutDueToConnectionLost => ServerError::TimeoutDueToConnectionLost,
+            MemberError::TimeoutWaitAppliedIndex => ServerError::TimeoutWaitAppliedIndex,
+            MemberError::TimeoutLeaderTransfer => ServerError::TimeoutLeaderTransfer,
+            MemberError::Unhealthy => ServerError::Unhealthy,
+            MemberError::BadLeaderTransferee => ServerError::BadLeaderTransferee,
+            MemberError::Other(text) => ServerError::Other(text),
+        }
+    }
+}
+
+impl From<ServerError> for Status {
+    fn from(error: ServerError) -> Status {
+        Status::new(error.code(), error.to_string())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{ServerError::*, *};
+
+    #[test]
+    fn texts_and_codes_are_etcd_s() {
+        let table = [
+            (
+                Apply(ApplyError::EmptyKey),
+                Code::InvalidArgument,
+                "etcdserver: key is not provided",
+            ),
+            (
+                Apply(ApplyError::LeaseNotFound),
+                Code::NotFound,
+                "etcdserver: requested lease not found",
+            ),
+            (
+                Apply(ApplyError::Compacted),
+                Code::OutOfRange,
+                "etcdserver: mvcc: required revision has been compacted",
+            ),
+            (
+                Apply(ApplyError::NoSpace),
+                Code::ResourceExhausted,
+                "etcdserver: mvcc: database space exceeded",
+            ),
+            (
+                Apply(ApplyError::PermissionDenied),
+                Code::PermissionDenied,
+                "etcdserver: permission denied",
+            ),
+            (
+                Apply(ApplyError::InvalidAuthToken),
+                Code::Unauthenticated,
+                "etcdserver: invalid auth token",
+            ),
+            (
+                Apply(ApplyError::Corrupt),
+                Code::DataLoss,
+                "etcdserver: corrupt cluster",
+            ),
+            (
+                Apply(ApplyError::MemberExists),
+                Code::FailedPrecondition,
+                "etcdserver: member ID already exist",
+            ),
+            (
+                NotEnoughStartedMembers,
+                Code::Unknown,
+                "etcdserver: re-configuration failed due to not enough started members",
+            ),
+            (
+                LearnerNotReady,
+                Code::FailedPrecondition,
+                "etcdserver: can only promote a learner member which is in sync with leader",
+            ),
+            (
+                ClusterIdMismatch,
+                Code::FailedPrecondition,
+                "etcdserver: cluster ID mismatch",
+            ),
+            (
+                RequestTooLarge,
+                Code::InvalidArgument,
+                "etcdserver: request is too large",
+            ),
+            (
+                TooManyRequests,
+                Code::Unknown,
+                "etcdserver: too many requests",
+            ),
+            (NoLeader, Code::Unavailable, "etcdserver: no leader"),
+            (
+                NotLeader,
+                Code::FailedPrecondition,
+                "etcdserver: not leader",
+            ),
+            (
+                LeaderChanged,
+                Code::Unavailable,
+                "etcdserver: leader changed",
+            ),
+            (
+                NotCapable,
+                Code::FailedPrecondition,
+                "etcdserver: not capable",
+            ),
+            (Stopped, Code::Unavailable, "etcdserver: server stopped"),
+            (Timeout, Code::Unavailable, "etcdserver: request timed out"),
+            (
+                TimeoutDueToLeaderFail,
+                Code::Unavailable,
+                "etcdserver: request timed out, possibly due to previous leader failure",
+            ),
+            (
+                TimeoutDueToConnectionLost,
+                Code::Unavailable,
+                "etcdserver: request timed out, possibly due to connection lost",
+            ),
+            (
+                TimeoutWaitAppliedIndex,
+                Code::Unavailable,
+                "etcdserver: request timed out, waiting for the applied index took too long",
+            ),
+            (
+                TimeoutLeaderTransfer,
+                Code::Unknown,
+                "etcdserver: request timed out, leader transfer took too long",
+            ),
+            (
+                Unhealthy,
+                Code::Unavailable,
+                "etcdserver: unhealthy cluster",
+            ),
+            (
+                NotSupportedForLearner,
+                Code::FailedPrecondition,
+                "etcdserver: rpc not supported for learner",
+            ),
+            (
+                BadLeaderTransferee,
+                Code::FailedPrecondition,
+                "etcdserver: bad leader transferee",
+            ),
+            (
+                ClusterVersionUnavailable,
+                Code::FailedPrecondition,
+                "etcdserver: cluster version not found during downgrade",
+            ),
+            (
+                InvalidClientApiVersion,
+                Code::InvalidArgument,
+                "etcdserver: invalid client api version",
+            ),
+            (WatchCanceled, Code::Cancelled, "etcdserver: watch canceled"),
+            (Canceled, Code::Cancelled, "context canceled"),
+            (
+                DeadlineExceeded,
+                Code::DeadlineExceeded,
+                "context deadline exceeded",
+            ),
+            (
+                Grpc(Code::NotFound, "unknown service".into()),
+                Code::NotFound,
+                "unknown service",
+            ),
+            (Other("lost".into()), Code::Unknown, "lost"),
+        ];
+        for (error, code, text) in table {
+            let status = Status::from(error);
+            assert_eq!((status.code(), status.message()), (code, text));
+        }
+    }
+}

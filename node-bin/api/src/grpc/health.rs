@@ -1,0 +1,118 @@
+//! The standard health service `grpc.health.v1`, which load balancers and clients use to choose members (etcd:
+//! v3rpc/health.go).
+//!
+//! Invariant: only the server as a whole has a status, under the empty name. It is "serving" while the member is ready and well.
+
+use std::collections::HashMap;
+
+use node_member::backend::ServerBackend;
+use tonic::Code;
+
+use super::{
+    error::{Result, ServerError},
+    services::Call,
+    stream::Responses,
+};
+
+/// Service name for the server as a whole.
+const WHOLE: &str = "";
+
+/// Request for the status of one service.
+#[derive(Clone, PartialEq, prost::Message)]
+pub struct HealthCheckRequest {
+    /// Name of the service.
+    #[prost(string, tag = "1")]
+    pub service: String,
+}
+
+/// The status of one service.
+#[derive(Clone, PartialEq, prost::Message)]
+pub struct HealthCheckResponse {
+    /// The status.
+    #[prost(enumeration = "ServingStatus", tag = "1")]
+    pub status: i32,
+}
+
+/// Request for the status of all services.
+#[derive(Clone, PartialEq, prost::Message)]
+pub struct HealthListRequest {}
+
+/// The status of all services.
+#[derive(Clone, PartialEq, prost::Message)]
+pub struct HealthListResponse {
+    /// Status by service name.
+    #[prost(map = "string, message", tag = "1")]
+    pub statuses: HashMap<String, HealthCheckResponse>,
+}
+
+/// Status of a service.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, prost::Enumeration)]
+#[repr(i32)]
+pub enum ServingStatus {
+    /// Unknown; never sent.
+    Unknown = 0,
+    /// The service accepts calls.
+    Serving = 1,
+    /// The service does not accept calls.
+    NotServing = 2,
+    /// The service does not exist; used only in streams.
+    ServiceUnknown = 3,
+}
+
+impl From<ServingStatus> for HealthCheckResponse {
+    fn from(status: ServingStatus) -> Self {
+        HealthCheckResponse {
+            status: status.into(),
+        }
+    }
+}
+
+fn whole(is_serving: bool) -> HealthCheckResponse {
+    let status = if is_serving {
+        ServingStatus::Serving
+    } else {
+        ServingStatus::NotServing
+    };
+    status.into()
+}
+
+impl<B: ServerBackend> Call<'_, B> {
+    /// The current status of a service.
+    pub async fn health_check(&self, request: HealthCheckRequest) -> Result<HealthCheckResponse> {
+        if request.service == WHOLE {
+            Ok(whole(*self.services.is_serving.borrow()))
+        } else {
+            let text = "unknown service".into();
+            Err(ServerError::Grpc(Code::NotFound, text))
+        }
+    }
+
+    /// The current status of all services.
+    pub async fn health_list(&self, _: HealthListRequest) -> Result<HealthListResponse> {
+        let status = whole(*self.services.is_serving.borrow());
+        Ok(HealthListResponse {
+            statuses: HashMap::from([(WHOLE.into(), status)]),
+        })
+    }
+
+    /// Sends the current status of a service, then every change.
+    pub async fn health_watch(
+        &self,
+        request: HealthCheckRequest,
+        responses: Responses<HealthCheckResponse>,
+    ) -> Result<()> {
+        if request.service != WHOLE {
+            responses
+                .send(&ServingStatus::ServiceUnknown.into())
+                .await?;
+            // By the protocol, the service may appear later; here it never does.
+            return std::future::pending().await;
+        }
+        let mut changes = self.services.is_serving.subscribe();
+        loop {
+            let status = whole(*changes.borrow_and_update());
+            responses.send(&status).await?;
+            changes.changed().await.map_err(|_| ServerError::Stopped)?;
+        }
+    }
+}

@@ -1,0 +1,130 @@
+//! The Lease service (etcd: v3rpc/lease.go, v3_server.go).
+//!
+//! Grants and revocations go through the log; renewals and remaining times come from the leader. Invariant: a renewal
+//! of an unknown lease gets a response, not an error, so the stream continues for the client's other leases.
+
+use kvstore::{
+    ApplyError, Request,
+    auth::Access,
+    pb::etcdserverpb::{
+        LeaseGrantRequest, LeaseGrantResponse, LeaseKeepAliveRequest, LeaseKeepAliveResponse,
+        LeaseLeasesRequest, LeaseLeasesResponse, LeaseRevokeRequest, LeaseRevokeResponse,
+        LeaseStatus, LeaseTimeToLiveRequest, LeaseTimeToLiveResponse,
+    },
+    quota::LEASE_COST,
+};
+use node_member::{backend::ServerBackend, error::MemberError};
+
+use super::{
+    error::Result,
+    outcome::completed,
+    services::Call,
+    stream::{Requests, Responses},
+};
+
+/// Time to live in the response for an unknown lease.
+const NO_LEASE: i64 = -1;
+
+impl<B: ServerBackend> Call<'_, B> {
+    /// Grants a lease. Chooses an id if the client gives none.
+    pub async fn lease_grant(&self, mut request: LeaseGrantRequest) -> Result<LeaseGrantResponse> {
+        self.reserve(LEASE_COST).await?;
+        if request.id == 0 {
+            request.id = self.backend.next_lease_id();
+        }
+        let _step = self.step(&request);
+        let user = self.user().await?;
+        let proposal = Request::LeaseGrant(request);
+        let response = self.propose_as(user, proposal).await?;
+        completed!(self.backend, response, LeaseGrant)
+    }
+
+    /// Revokes a lease and deletes its keys.
+    pub async fn lease_revoke(&self, request: LeaseRevokeRequest) -> Result<LeaseRevokeResponse> {
+        let _step = self.step(&request);
+        // Any user may revoke a lease without keys, but a call without a user may not.
+        self.user().await?;
+        let response = self.propose(Request::LeaseRevoke(request)).await?;
+        completed!(self.backend, response, LeaseRevoke)
+    }
+
+    /// Renews leases until the client closes the stream.
+    pub async fn lease_keep_alive(
+        &self,
+        mut requests: Requests<LeaseKeepAliveRequest>,
+        responses: Responses<LeaseKeepAliveResponse>,
+    ) -> Result<()> {
+        while let Some(request) = requests.next().await? {
+            let LeaseKeepAliveRequest { id } = request;
+            self.check_renewal(id).await?;
+            // Read the revision before the renewal: a response must not combine a successful renewal with a revision at
+            // which the lease had expired.
+            let header = self.current_header();
+            let step = self.step(&request);
+            let ttl = match self.backend.renew_lease(id).await {
+                Err(MemberError::Apply(ApplyError::LeaseNotFound)) => 0,
+                renewed => renewed?,
+            };
+            drop(step);
+            responses
+                .send(&LeaseKeepAliveResponse { header, id, ttl })
+                .await?;
+        }
+        Ok(())
+    }
+
+    /// Checks that the caller may renew a lease: it must have write permission for all its keys.
+    async fn check_renewal(&self, id: i64) -> Result<()> {
+        let user = self.user().await?;
+        let reader = self.backend.reader();
+        if reader.auth_enabled() {
+            let keys = reader.leases().read().keys(id);
+            let auth = reader.auth();
+            auth.check_keys(&user, Access::Write, keys.iter())?;
+        }
+        Ok(())
+    }
+
+    /// Returns the remaining time of a lease.
+    pub async fn lease_time_to_live(
+        &self,
+        request: LeaseTimeToLiveRequest,
+    ) -> Result<LeaseTimeToLiveResponse> {
+        let user = self.user().await?;
+        let mut response = match self.backend.lease_time_to_live(request).await {
+            Err(MemberError::Apply(ApplyError::LeaseNotFound)) => LeaseTimeToLiveResponse {
+                id: request.id,
+                ttl: NO_LEASE,
+                ..Default::default()
+            },
+            times => times?,
+        };
+        let auth = self.backend.reader().auth();
+        auth.check_keys(&user, Access::Read, response.keys.iter())?;
+        self.backend.fill(&mut response.header);
+        Ok(response)
+    }
+
+    /// Lists all leases. The caller must have read permission for all their keys.
+    pub async fn leases(&self, _: LeaseLeasesRequest) -> Result<LeaseLeasesResponse> {
+        let user = self.user().await?;
+        let reader = self.backend.reader();
+        let auth = reader.auth();
+        if auth.check_admin(&user).is_err() {
+            let leases = reader.leases();
+            let check = move || {
+                let ids: Vec<i64> = leases.read().iter().map(|(id, _)| id).collect();
+                ids.into_iter().try_for_each(|id| {
+                    let keys = leases.read().keys(id);
+                    auth.check_keys(&user, Access::Read, keys.iter())
+                })
+            };
+            self.backend.offload().compute(check).await??;
+        }
+        let leases = self.backend.lease_ids().into_iter();
+        Ok(LeaseLeasesResponse {
+            header: self.current_header(),
+            leases: leases.map(|id| LeaseStatus { id }).collect(),
+        })
+    }
+}

@@ -1,0 +1,111 @@
+//! Login with a password (etcd: etcdserver/v3_server.go, `Authenticate`).
+//!
+//! Invariant: the password of a login never reaches the log.
+
+use std::time::SystemTime;
+
+use bytes::Bytes;
+use kvstore::{
+    ApplyError, Request, Response,
+    auth::{Identity, has_no_password},
+    pb::{
+        authpb::User,
+        etcdserverpb::{AuthenticateRequest, AuthenticateResponse, InternalAuthenticateRequest},
+    },
+};
+use node_member::{
+    auth::{Tokens, jwt::Claims, simple::SimpleTokens},
+    backend::ServerBackend,
+};
+
+use super::{
+    error::{Result, ServerError},
+    outcome::unexpected,
+};
+
+/// Checks a password and issues a token.
+///
+/// # Errors
+/// `AuthNotEnabled`, `AuthFailed`, `NoPasswordUser`; `TooManyRequests` if too many passwords are waiting for the check;
+/// the errors of a proposal.
+pub async fn log_in(
+    backend: &impl ServerBackend,
+    request: AuthenticateRequest,
+) -> Result<AuthenticateResponse> {
+    backend.linearizable().await?;
+    loop {
+        let auth = backend.reader().auth();
+        if !auth.enabled() {
+            return Err(ApplyError::AuthNotEnabled.into());
+        }
+        let checked = check_password(backend, auth.user(&request.name), &request.password).await;
+        checked.inspect_err(|error| {
+            let user = String::from_utf8_lossy(&request.name);
+            tracing::warn!(%user, %error, "invalid authentication was requested");
+        })?;
+        let mut response = propose(backend, request.name.clone()).await?;
+        if backend.reader().auth().revision() != auth.revision() {
+            tracing::info!("revision when password checked became stale; retrying");
+            continue;
+        }
+        if let Tokens::Jwt(_) = &*backend.authentication().tokens {
+            response.token = sign(backend, &request.name, auth.revision()).await?;
+        }
+        return Ok(response);
+    }
+}
+
+async fn check_password(
+    backend: &impl ServerBackend,
+    user: Option<&User>,
+    password: &Bytes,
+) -> Result<()> {
+    let user = user.ok_or(ApplyError::AuthFailed)?;
+    if has_no_password(user) {
+        return Err(ApplyError::NoPasswordUser.into());
+    }
+    let passwords = &backend.authentication().passwords;
+    let stored = user.password.clone();
+    let matches = passwords.matches(backend.offload(), stored, password.clone());
+    if matches.await? {
+        Ok(())
+    } else {
+        Err(ApplyError::AuthFailed.into())
+    }
+}
+
+/// Proposes the login. JWT does not need this, but Go members log those logins, too.
+async fn propose(backend: &impl ServerBackend, name: Bytes) -> Result<AuthenticateResponse> {
+    let refused = |text: &str| Err(ServerError::Other(text.into()));
+    let simple_token = match &*backend.authentication().tokens {
+        Tokens::Simple(_) => SimpleTokens::prefix(),
+        Tokens::Jwt(tokens) if tokens.can_sign() => Bytes::new(),
+        Tokens::Jwt(_) => return refused("auth: token signing attempted with verify-only key"),
+        Tokens::None => return refused("auth: invalid auth options"),
+    };
+    let login = InternalAuthenticateRequest {
+        name,
+        simple_token,
+        ..Default::default()
+    };
+    let proposal = Request::Authenticate(login);
+    match backend.propose_as(Identity::default(), proposal).await? {
+        Response::Authenticate(response) => Ok(response),
+        other => Err(unexpected(&other)),
+    }
+}
+
+/// Signs a token on an offload thread, because a long RSA key takes milliseconds.
+async fn sign(backend: &impl ServerBackend, name: &Bytes, revision: u64) -> Result<Bytes> {
+    let claims = Claims {
+        username: String::from_utf8_lossy(name).into_owned(),
+        revision,
+    };
+    let tokens = backend.authentication().tokens.clone();
+    let signed = backend.offload().compute(move || match &*tokens {
+        Tokens::Jwt(tokens) => tokens.sign(&claims, SystemTime::now()),
+        Tokens::Simple(_) | Tokens::None => None,
+    });
+    let token = signed.await?.map(Bytes::from);
+    token.ok_or_else(|| ServerError::Other("auth: signing a token failed".into()))
+}

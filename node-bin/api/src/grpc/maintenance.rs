@@ -1,0 +1,192 @@
+//! The Maintenance service: status, hashes, alarms, leadership (etcd: v3rpc/maintenance.go).
+//!
+//! All methods except `Alarm` concern only the member that responds. Hashes read the whole store on the offload
+//! threads.
+
+use std::time::Duration;
+
+use kvstore::{
+    Reader, Request,
+    pb::etcdserverpb::{
+        AlarmMember, AlarmRequest, AlarmResponse, AlarmType, DefragmentRequest, DefragmentResponse,
+        DowngradeInfo, HashKvRequest, HashKvResponse, HashRequest, HashResponse, MoveLeaderRequest,
+        MoveLeaderResponse, SnapshotRequest, SnapshotResponse, StatusRequest, StatusResponse,
+        alarm_request::AlarmAction,
+    },
+    version::storage_version,
+};
+use node_member::{backend::ServerBackend, error::MemberError};
+use tokio::sync::oneshot::{self, error::TryRecvError};
+use tonic::Code;
+use transport_core::MemberId;
+
+use super::{
+    error::{Result, ServerError},
+    outcome::completed,
+    services::Call,
+    snapshot::send_database,
+    storage::SPACE_PATIENCE,
+    stream::Responses,
+};
+
+impl<B: ServerBackend> Call<'_, B> {
+    /// Returns the status of this member.
+    pub async fn status(&self, _: StatusRequest) -> Result<StatusResponse> {
+        self.user().await?;
+        let (raft, reader) = (self.backend.status(), self.backend.reader());
+        let membership = reader.membership();
+        let storage_version = self.backend.storage_version();
+        let mut errors = Vec::new();
+        if raft.leader.is_none() {
+            errors.push(ServerError::NoLeader.to_string());
+        }
+        let trouble = self.backend.trouble();
+        errors.extend(trouble.map(|trouble| MemberError::from(trouble).to_string()));
+        errors.extend(reader.alarms().iter().map(alarm_text));
+        Ok(StatusResponse {
+            header: self.current_header(),
+            version: self.services.options.version.to_string(),
+            db_size: signed(reader.size()),
+            leader: raft.leader.map_or(0, |leader| leader.0),
+            raft_index: raft.committed,
+            raft_term: raft.term,
+            raft_applied_index: raft.applied,
+            errors,
+            db_size_in_use: signed(reader.size_in_use()),
+            is_learner: self.backend.is_learner(),
+            storage_version: storage_version
+                .map_or_else(String::new, |version| version.to_string()),
+            db_size_quota: self.services.options.quota.limit().map_or(-1, signed),
+            downgrade_info: Some(DowngradeInfo {
+                enabled: membership.downgrade().is_some(),
+                target_version: membership.downgrade().unwrap_or_default().into(),
+            }),
+        })
+    }
+
+    /// Defragments the database of this member. Reads and writes continue meanwhile.
+    pub async fn defragment(&self, _: DefragmentRequest) -> Result<DefragmentResponse> {
+        self.admin().await?;
+        tracing::info!("starting defragment");
+        let (ended, mut end) = oneshot::channel();
+        self.backend.reader().defragment(|outcome| {
+            // Fails only if the caller has cancelled the call.
+            let _ = ended.send(outcome);
+        });
+        let has_ended = || match end.try_recv() {
+            Ok(Ok(())) => Ok(true),
+            Ok(Err(error)) => Err(ServerError::Other(error.to_string())),
+            Err(TryRecvError::Empty) => Ok(false),
+            Err(TryRecvError::Closed) => Err(ServerError::Stopped),
+        };
+        self.until_stored(SPACE_PATIENCE, has_ended).await?;
+        tracing::info!("finished defragment");
+        Ok(DefragmentResponse { header: None })
+    }
+
+    /// Sends the database file, followed by its SHA-256.
+    pub async fn snapshot(
+        &self,
+        _: SnapshotRequest,
+        responses: Responses<SnapshotResponse>,
+    ) -> Result<()> {
+        self.admin().await?;
+        let (reader, offload) = (self.backend.reader(), self.backend.offload());
+        let commit = reader.begin_flush();
+        let is_done = || (commit.is_done()).map_err(|error| ServerError::Other(error.to_string()));
+        let stored = self.until_stored(Duration::ZERO, is_done).await;
+        // Go's client would repeat the call for ever after `Unavailable`.
+        stored.map_err(|error| ServerError::Grpc(Code::FailedPrecondition, error.to_string()))?;
+        let imaging = reader.clone();
+        let image = offload.compute(move || imaging.image()).await?;
+        let image = image.map_err(|error| ServerError::Other(error.to_string()))?;
+        let version = storage_version(reader.cluster_version());
+        let version = version.map_or_else(String::new, |version| version.to_string());
+        send_database(offload, reader, image, version, &responses).await
+    }
+
+    /// Hashes the whole backend. The hash is not comparable between members.
+    pub async fn hash(&self, _: HashRequest) -> Result<HashResponse> {
+        self.admin().await?;
+        let reader = self.backend.reader();
+        let hashing = self.backend.offload().read(reader, Reader::hash);
+        let (hash, revision) = hashing.await?;
+        Ok(HashResponse {
+            header: self.header_at(revision),
+            hash,
+        })
+    }
+
+    /// Hashes the history of the keys up to a revision. Members with the same compaction have the same hash.
+    pub async fn hash_kv(&self, request: HashKvRequest) -> Result<HashKvResponse> {
+        self.admin().await?;
+        let reader = self.backend.reader();
+        let hash = move |reader: &Reader| reader.hash_kv(request.revision);
+        let (hash, revision) = self.backend.offload().read(reader, hash).await?;
+        Ok(HashKvResponse {
+            header: self.header_at(revision),
+            hash: hash.hash,
+            compact_revision: hash.compact_revision,
+            hash_revision: hash.revision,
+        })
+    }
+
+    /// Reads, raises or clears alarms. All three go through the log.
+    pub async fn alarm(&self, request: AlarmRequest) -> Result<AlarmResponse> {
+        let user = if request.action == AlarmAction::Get as i32 {
+            self.user().await?
+        } else {
+            self.admin().await?
+        };
+        let proposal = Request::Alarm(request);
+        let response = self.propose_as(user, proposal).await?;
+        completed!(self.backend, response, Alarm)
+    }
+
+    /// Transfers leadership to another member. Only the leader can do this.
+    pub async fn move_leader(&self, request: MoveLeaderRequest) -> Result<MoveLeaderResponse> {
+        self.admin().await?;
+        let raft = self.backend.status();
+        if raft.leader != Some(raft.id) {
+            return Err(ServerError::NotLeader);
+        }
+        let target = MemberId(request.target_id);
+        self.backend.move_leader(target).await?;
+        Ok(MoveLeaderResponse { header: None })
+    }
+}
+
+/// Sizes are signed on the wire.
+fn signed(bytes: u64) -> i64 {
+    i64::try_from(bytes).unwrap_or(i64::MAX)
+}
+
+/// Formats an alarm as Go prints the message.
+fn alarm_text(alarm: &AlarmMember) -> String {
+    let mut text = String::new();
+    if alarm.member_id != 0 {
+        text += &format!("memberID:{} ", alarm.member_id);
+    }
+    match AlarmType::try_from(alarm.alarm) {
+        Ok(AlarmType::None) => {}
+        Ok(kind) => text += &format!("alarm:{} ", kind.as_str_name()),
+        Err(_) => text += &format!("alarm:{} ", alarm.alarm),
+    }
+    text
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn alarms_are_printed_as_in_go() {
+        let text = |member_id, alarm| alarm_text(&AlarmMember { member_id, alarm });
+        assert_eq!(
+            text(9_372_538_179_322_589_801, 1),
+            "memberID:9372538179322589801 alarm:NOSPACE "
+        );
+        assert_eq!(text(0, 2), "alarm:CORRUPT ");
+        assert_eq!(text(1, 7), "memberID:1 alarm:7 ");
+    }
+}

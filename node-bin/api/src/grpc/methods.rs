@@ -1,0 +1,270 @@
+//! The table of all gRPC methods, and the way of a call to its method.
+//!
+//! To add a **unary** method, write `async fn name(&self, request: Q) -> Result<A>` for [`Call`] in the module of its
+//! service, and name it in its row of [the table](METHODS). `Q` and `A` are messages of `kvstore::pb`. The future is
+//! dropped when the client cancels the call or its deadline passes. A row with `propose(Kind)` proposes its request as it
+//! is.
+//!
+//! To add a **streaming** method, write `async fn name(&self, requests: Requests<Q>, responses: Responses<A>) ->
+//! Result<()>`. A `ServerStream` takes `request: Q` in place of `requests`. Read with `requests.next()` and write with
+//! `responses.send(&response)`, which waits for slow clients. The returned result ends the stream. The stream also ends
+//! when the server stops or a required leader is lost; `interruption` says which streams end when the member is behind.
+//!
+//! `call` handles what all methods have in common, such as metrics and the check for a leader. Each method checks the
+//! permissions of its caller with the methods of [`Call`].
+
+use std::sync::Arc;
+
+use http::{Request, Response, Uri};
+use node_member::backend::ServerBackend;
+use tonic::Code;
+
+use super::{
+    call::Reply,
+    caller::{Caller, ClientInfo},
+    concurrency::uncoded,
+    error::{Result, ServerError},
+    frames::{FrameReader, RequestMessages},
+    long_work::is_large_request,
+    metrics::{Flow, MethodMetrics},
+    outcome::completed,
+    request::RequestBody,
+    response::{self, ResponseBody},
+    services::{Call, Services},
+    stream::Requests,
+};
+
+/// Generates the table of methods and the dispatch from each row to its function.
+macro_rules! methods {
+    ($($flow:ident $path:literal => $([$mode:ident])? $function:ident $(($kind:ident))?;)*) => {
+        /// All methods by path, the most frequent first.
+        pub const METHODS: &[(&str, Flow)] = &[$(($path, Flow::$flow)),*];
+
+        impl<B: ServerBackend> Services<B> {
+            async fn serve(
+                self: &Arc<Self>,
+                method: &Arc<MethodMetrics>,
+                caller: &Caller,
+                requests: &mut RequestMessages,
+            ) -> Result<Reply> {
+                let services = self;
+                match method.path {
+                    $($path => serve!(
+                        $flow (services, method, caller, requests) $([$mode])? $function $(($kind))?
+                    ),)*
+                    path => Err(unknown(path)),
+                }
+            }
+        }
+    };
+}
+
+/// Handles a call with one row of the table.
+macro_rules! serve {
+    // Frequent methods avoid the allocation of a boxed future.
+    (Unary ($services:ident, $method:ident, $caller:ident, $requests:ident) [often] $function:ident) => {{
+        let call = Call::new($services, $caller);
+        let function = |request| call.$function(request);
+        call.unary($method, $requests, function).await
+    }};
+    // Errors of locks and elections have no code.
+    (Unary ($services:ident, $method:ident, $caller:ident, $requests:ident) [uncoded] $function:ident) => {{
+        let call = Call::new($services, $caller);
+        let function = async |request| {
+            let served = async { call.$function(request).await.map_err(uncoded) };
+            call.while_following(served).await
+        };
+        Box::pin(call.unary($method, $requests, function)).await
+    }};
+    (Unary ($services:ident, $method:ident, $caller:ident, $requests:ident) $function:ident) => {{
+        let call = Call::new($services, $caller);
+        let function = |request| call.$function(request);
+        Box::pin(call.unary($method, $requests, function)).await
+    }};
+    (Unary ($services:ident, $method:ident, $caller:ident, $requests:ident) $function:ident($kind:ident)) => {{
+        let call = Call::new($services, $caller);
+        let function = async |request| {
+            let response = call.$function(kvstore::Request::$kind(request)).await?;
+            completed!(call.backend, response, $kind)
+        };
+        Box::pin(call.unary($method, $requests, function)).await
+    }};
+    (ServerStream ($services:ident, $method:ident, $caller:ident, $requests:ident) $function:ident) => {{
+        let services = Arc::clone($services);
+        let mut requests = Requests::new($requests.take(), Arc::clone($method));
+        $services.stream($method, $caller.clone(), |caller, responses| async move {
+            let request = requests.only().await?;
+            let call = Call::new(&services, &caller);
+            call.$function(request, responses).await
+        })
+    }};
+    (BidiStream ($services:ident, $method:ident, $caller:ident, $requests:ident) $function:ident) => {{
+        let services = Arc::clone($services);
+        let requests = Requests::new($requests.take(), Arc::clone($method));
+        $services.stream($method, $caller.clone(), |caller, responses| async move {
+            let call = Call::new(&services, &caller);
+            call.$function(requests, responses).await
+        })
+    }};
+}
+
+methods! {
+    Unary "/etcdserverpb.KV/Put" => [often] put;
+    Unary "/etcdserverpb.KV/Range" => [often] range;
+    Unary "/etcdserverpb.KV/Txn" => [often] txn;
+    Unary "/etcdserverpb.KV/DeleteRange" => delete_range;
+    Unary "/etcdserverpb.KV/Compact" => compact;
+    ServerStream "/etcdserverpb.KV/RangeStream" => range_stream;
+
+    BidiStream "/etcdserverpb.Watch/Watch" => watch;
+
+    BidiStream "/etcdserverpb.Lease/LeaseKeepAlive" => lease_keep_alive;
+    Unary "/etcdserverpb.Lease/LeaseGrant" => lease_grant;
+    Unary "/etcdserverpb.Lease/LeaseRevoke" => lease_revoke;
+    Unary "/etcdserverpb.Lease/LeaseTimeToLive" => lease_time_to_live;
+    Unary "/etcdserverpb.Lease/LeaseLeases" => leases;
+
+    Unary "/etcdserverpb.Cluster/MemberAdd" => member_add;
+    Unary "/etcdserverpb.Cluster/MemberRemove" => member_remove;
+    Unary "/etcdserverpb.Cluster/MemberUpdate" => member_update;
+    Unary "/etcdserverpb.Cluster/MemberList" => member_list;
+    Unary "/etcdserverpb.Cluster/MemberPromote" => member_promote;
+
+    Unary "/etcdserverpb.Maintenance/Alarm" => alarm;
+    Unary "/etcdserverpb.Maintenance/Status" => status;
+    Unary "/etcdserverpb.Maintenance/Hash" => hash;
+    Unary "/etcdserverpb.Maintenance/HashKV" => hash_kv;
+    Unary "/etcdserverpb.Maintenance/MoveLeader" => move_leader;
+    Unary "/etcdserverpb.Maintenance/Defragment" => defragment;
+    Unary "/etcdserverpb.Maintenance/Downgrade" => downgrade;
+    ServerStream "/etcdserverpb.Maintenance/Snapshot" => snapshot;
+
+    Unary "/etcdserverpb.Auth/AuthEnable" => propose(AuthEnable);
+    Unary "/etcdserverpb.Auth/AuthDisable" => propose(AuthDisable);
+    Unary "/etcdserverpb.Auth/AuthStatus" => read_auth(AuthStatus);
+    Unary "/etcdserverpb.Auth/Authenticate" => authenticate;
+    Unary "/etcdserverpb.Auth/UserAdd" => user_add;
+    Unary "/etcdserverpb.Auth/UserGet" => read_auth(AuthUserGet);
+    Unary "/etcdserverpb.Auth/UserList" => read_auth(AuthUserList);
+    Unary "/etcdserverpb.Auth/UserDelete" => propose(AuthUserDelete);
+    Unary "/etcdserverpb.Auth/UserChangePassword" => user_change_password;
+    Unary "/etcdserverpb.Auth/UserGrantRole" => propose(AuthUserGrantRole);
+    Unary "/etcdserverpb.Auth/UserRevokeRole" => propose(AuthUserRevokeRole);
+    Unary "/etcdserverpb.Auth/RoleAdd" => propose(AuthRoleAdd);
+    Unary "/etcdserverpb.Auth/RoleGet" => read_auth(AuthRoleGet);
+    Unary "/etcdserverpb.Auth/RoleList" => read_auth(AuthRoleList);
+    Unary "/etcdserverpb.Auth/RoleDelete" => propose(AuthRoleDelete);
+    Unary "/etcdserverpb.Auth/RoleGrantPermission" => propose(AuthRoleGrantPermission);
+    Unary "/etcdserverpb.Auth/RoleRevokePermission" => propose(AuthRoleRevokePermission);
+
+    Unary "/v3lockpb.Lock/Lock" => [uncoded] lock;
+    Unary "/v3lockpb.Lock/Unlock" => [uncoded] unlock;
+
+    Unary "/v3electionpb.Election/Campaign" => [uncoded] campaign;
+    Unary "/v3electionpb.Election/Proclaim" => [uncoded] proclaim;
+    Unary "/v3electionpb.Election/Leader" => [uncoded] leader;
+    Unary "/v3electionpb.Election/Resign" => [uncoded] resign;
+    ServerStream "/v3electionpb.Election/Observe" => observe;
+
+    Unary "/grpc.health.v1.Health/Check" => health_check;
+    Unary "/grpc.health.v1.Health/List" => health_list;
+    ServerStream "/grpc.health.v1.Health/Watch" => health_watch;
+}
+
+/// A gRPC request whose messages were not read yet.
+pub struct GrpcRequest {
+    path: Uri,
+    caller: Result<Caller>,
+    messages: RequestMessages,
+}
+
+impl<B: ServerBackend> Services<B> {
+    /// Reads the head of a request. The timeout of the call starts now.
+    pub fn open(&self, request: Request<RequestBody>, client: ClientInfo) -> GrpcRequest {
+        let (head, body) = request.into_parts();
+        GrpcRequest {
+            path: head.uri,
+            caller: Caller::new(client, head.headers),
+            messages: RequestMessages::Grpc(FrameReader::new(body, self.options.receive_max)),
+        }
+    }
+
+    /// Serves one gRPC request.
+    ///
+    /// All functions of a call borrow the request. A function that owned it would add a copy to the size of the call's
+    /// future, and the whole future is copied when the call begins.
+    pub async fn grpc(self: &Arc<Self>, request: &mut GrpcRequest) -> Response<ResponseBody> {
+        response::grpc(match &mut request.caller {
+            Ok(caller) => {
+                let path = request.path.path();
+                self.call(path, caller, &mut request.messages).await
+            }
+            Err(error) => Err(error.clone()),
+        })
+    }
+
+    /// Handles one call from gRPC or from the JSON gateway. `path` is the gRPC path.
+    pub async fn call(
+        self: &Arc<Self>,
+        path: &str,
+        caller: &mut Caller,
+        requests: &mut RequestMessages,
+    ) -> Result<Reply> {
+        let method = self.metrics.method(path).ok_or_else(|| unknown(path))?;
+        if let Some(tracer) = &self.tracer {
+            caller.trace(tracer, method.path);
+        }
+        if method.flow == Flow::Unary {
+            let message = requests.only().await?;
+            let is_large = is_large_request(path, &message);
+            *requests = RequestMessages::Read(message);
+            if is_large {
+                let (services, method) = (Arc::clone(self), Arc::clone(method));
+                let (caller, mut requests) = (caller.clone(), requests.take());
+                let call = async move { services.serve(&method, &caller, &mut requests).await };
+                // Boxed, because the space for it would be part of every call.
+                return Box::pin(self.backend.offload().serve(call)).await?;
+            }
+        }
+        self.serve(method, caller, requests).await
+    }
+}
+
+/// The error for a method that etcd does not have, in grpc-go's words.
+fn unknown(path: &str) -> ServerError {
+    let text = match path
+        .strip_prefix('/')
+        .and_then(|path| path.rsplit_once('/'))
+    {
+        Some((service, method)) => {
+            let mut services = METHODS.iter().filter_map(|(path, _)| path.rsplit_once('/'));
+            if services.any(|(known, _)| known[1..] == *service) {
+                format!("unknown method {method} for service {service}")
+            } else {
+                format!("unknown service {service}")
+            }
+        }
+        None => format!("malformed method name: {path:?}"),
+    };
+    ServerError::Grpc(Code::Unimplemented, text)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn unknown_methods_are_unimplemented() {
+        let cases = [
+            (
+                unknown("/etcdserverpb.KV/Nope"),
+                "unknown method Nope for service etcdserverpb.KV",
+            ),
+            (unknown("/some.Thing/Do"), "unknown service some.Thing"),
+            (unknown("/nothing"), "malformed method name: \"/nothing\""),
+        ];
+        for (error, text) in cases {
+            assert_eq!(error, ServerError::Grpc(Code::Unimplemented, text.into()));
+        }
+    }
+}

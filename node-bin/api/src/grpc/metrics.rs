@@ -1,0 +1,350 @@
+//! The metrics of gRPC calls, with the names of go-grpc-middleware.
+//!
+//! Invariant: every method has all its series from the start, at zero, so that a rate never misses the first call.
+
+use std::{
+    borrow::Cow,
+    sync::{Arc, OnceLock},
+    time::Duration,
+};
+
+use kvstore::watch::{Content, Notification};
+use node_config::MetricsDetail;
+use node_telemetry::metrics::RequestKind;
+use tonic::Code;
+use transport_core::metrics::{Counter, Histogram, Kind, SharedRecorder};
+
+/// Number of messages in each direction.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Flow {
+    /// One request, one response.
+    Unary,
+    /// One request, any number of responses.
+    ServerStream,
+    /// Any number of both.
+    BidiStream,
+}
+
+impl Flow {
+    fn as_str(self) -> &'static str {
+        match self {
+            Flow::Unary => "unary",
+            Flow::ServerStream => "server_stream",
+            Flow::BidiStream => "bidi_stream",
+        }
+    }
+
+    /// The type under which etcd counts the client's request.
+    pub fn kind(self) -> RequestKind {
+        match self {
+            Flow::Unary => RequestKind::Unary,
+            Flow::ServerStream | Flow::BidiStream => RequestKind::Stream,
+        }
+    }
+}
+
+/// Number of gRPC status codes.
+const CODES: usize = 17;
+
+/// The label value of a status code: its name in Go.
+fn code_name(number: usize) -> String {
+    match Code::from_i32(number as i32) {
+        Code::Ok => "OK".into(),
+        Code::Cancelled => "Canceled".into(),
+        other => format!("{other:?}"),
+    }
+}
+
+/// The durations of requests of one type. Their series exist from the first request on, as in etcd.
+struct RequestSeconds {
+    recorder: SharedRecorder,
+    kind: Cow<'static, str>,
+    failed: OnceLock<Histogram>,
+    succeeded: OnceLock<Histogram>,
+}
+
+impl RequestSeconds {
+    fn new(recorder: &SharedRecorder, kind: Cow<'static, str>) -> RequestSeconds {
+        RequestSeconds {
+            recorder: recorder.clone(),
+            kind,
+            failed: OnceLock::new(),
+            succeeded: OnceLock::new(),
+        }
+    }
+
+    fn record(&self, is_success: bool, after: Duration) {
+        let (seconds, success) = match is_success {
+            true => (&self.succeeded, "true"),
+            false => (&self.failed, "false"),
+        };
+        let register = || {
+            let labels = [("type", &*self.kind), ("success", success)];
+            self.recorder.histogram(REQUEST_SECONDS, &labels)
+        };
+        seconds.get_or_init(register).record(after.as_secs_f64());
+    }
+}
+
+/// The types under which etcd 3.7 counts a method: for requests that go through the log, and for reads (etcd:
+/// etcdserver/v3_server.go, `getRequestType`).
+fn request_types(path: &'static str) -> [Option<Cow<'static, str>>; 2] {
+    let (service, method) = path.rsplit_once('/').unwrap_or_default();
+    let logged: Cow<'static, str> = match (service, method) {
+        ("/etcdserverpb.KV", "Range") => return [None, Some("Range".into())],
+        ("/etcdserverpb.KV", "Txn") => return [Some("Txn".into()), Some("ReadonlyTxn".into())],
+        ("/etcdserverpb.KV", "Compact") => "Compaction".into(),
+        ("/etcdserverpb.KV", "Put" | "DeleteRange")
+        | ("/etcdserverpb.Lease", "LeaseGrant" | "LeaseRevoke")
+        | ("/etcdserverpb.Maintenance", "Alarm") => method.into(),
+        ("/etcdserverpb.Auth", _) if method.starts_with("Auth") => method.into(),
+        ("/etcdserverpb.Auth", _) => format!("Auth{method}").into(),
+        _ => return [None, None],
+    };
+    [Some(logged), None]
+}
+
+/// The durations of sending to watchers, with extensive metrics.
+pub struct WatchSeconds {
+    events: Histogram,
+    event: Histogram,
+    control: Histogram,
+    progress: Histogram,
+}
+
+impl WatchSeconds {
+    fn register(recorder: &SharedRecorder) -> WatchSeconds {
+        let histogram = |(name, text)| {
+            recorder.describe(Kind::Histogram, name, text);
+            recorder.histogram(name, &[])
+        };
+        let [events, event, control, progress] = WATCH_SECONDS.map(histogram);
+        WatchSeconds {
+            events,
+            event,
+            control,
+            progress,
+        }
+    }
+
+    /// Records how long sending a notification took.
+    pub fn sent(&self, notification: &Notification, took: Duration) {
+        let seconds = took.as_secs_f64();
+        match notification.content {
+            Content::Events { .. } => {
+                self.events.record(seconds);
+                let count = notification.event_count().max(1);
+                self.event.record(seconds / count as f64);
+            }
+            Content::Progress => self.progress.record(seconds),
+            _ => self.control.record(seconds),
+        }
+    }
+}
+
+/// A gRPC method and its metrics.
+pub struct MethodMetrics {
+    /// `/package.Service/Method`.
+    pub path: &'static str,
+    /// Number of messages in each direction.
+    pub flow: Flow,
+    started: Counter,
+    received: Counter,
+    received_bytes: Counter,
+    sent: Counter,
+    sent_bytes: Counter,
+    handled: [Counter; CODES],
+    /// Reads that took longer than `--warning-apply-duration`. The store counts the writes.
+    pub slow_reads: Counter,
+    seconds: Option<Histogram>,
+    /// For requests that go through the log, and for reads.
+    requests: [Option<RequestSeconds>; 2],
+}
+
+impl MethodMetrics {
+    /// Records the start of a call.
+    pub fn started(&self) {
+        self.started.increment(1);
+    }
+
+    /// Records a message from the client.
+    pub fn received(&self, bytes: usize) {
+        self.received.increment(1);
+        self.received_bytes.increment(bytes as u64);
+    }
+
+    /// Records messages to the client and their total size.
+    pub fn sent(&self, messages: u64, bytes: usize) {
+        self.sent.increment(messages);
+        self.sent_bytes.increment(bytes as u64);
+    }
+
+    /// Records the end of a call.
+    pub fn handled(&self, code: Code, after: Duration) {
+        self.handled[(code as usize).min(CODES - 1)].increment(1);
+        if let Some(seconds) = &self.seconds {
+            seconds.record(after.as_secs_f64());
+        }
+    }
+
+    /// Records a unary request that was not refused as invalid.
+    pub fn requested(&self, is_read: bool, is_success: bool, after: Duration) {
+        if let Some(requests) = &self.requests[usize::from(is_read)] {
+            requests.record(is_success, after);
+        }
+    }
+
+    fn register(
+        recorder: &SharedRecorder,
+        detail: MetricsDetail,
+        path: &'static str,
+        flow: Flow,
+    ) -> MethodMetrics {
+        let (service, method) = path[1..].split_once('/').unwrap_or_default();
+        let labels = [
+            ("grpc_type", flow.as_str()),
+            ("grpc_service", service),
+            ("grpc_method", method),
+        ];
+        let [grpc_type, grpc_service, grpc_method] = labels;
+        let handled = |code| {
+            let code = code_name(code);
+            let labels = [grpc_type, grpc_service, grpc_method, ("grpc_code", &code)];
+            recorder.counter("grpc_server_handled_total", &labels)
+        };
+        let seconds =
+            (detail == MetricsDetail::Extensive).then(|| recorder.histogram(SECONDS, &labels));
+        MethodMetrics {
+            path,
+            flow,
+            started: recorder.counter("grpc_server_started_total", &labels),
+            received: recorder.counter("grpc_server_msg_received_total", &labels),
+            received_bytes: recorder.counter("etcd_network_client_grpc_received_bytes_total", &[]),
+            sent: recorder.counter("grpc_server_msg_sent_total", &labels),
+            sent_bytes: recorder.counter("etcd_network_client_grpc_sent_bytes_total", &[]),
+            handled: std::array::from_fn(handled),
+            slow_reads: recorder.counter("etcd_server_slow_apply_total", &[]),
+            seconds,
+            requests: request_types(path)
+                .map(|kind| kind.map(|kind| RequestSeconds::new(recorder, kind))),
+        }
+    }
+}
+
+/// The metrics of all methods.
+pub struct GrpcMetrics {
+    methods: Vec<Arc<MethodMetrics>>,
+    /// Set with extensive metrics.
+    pub watch: Option<WatchSeconds>,
+}
+
+impl GrpcMetrics {
+    /// Registers the metrics of these methods. The durations of calls and of sending to watchers exist only with
+    /// extensive metrics.
+    pub fn register(
+        recorder: &SharedRecorder,
+        methods: &[(&'static str, Flow)],
+        detail: MetricsDetail,
+    ) -> GrpcMetrics {
+        for (name, text) in HELP {
+            recorder.describe(Kind::Counter, name, text);
+        }
+        recorder.describe(Kind::Histogram, SECONDS, "Duration of gRPC calls.");
+        let text = "Duration of requests, by type and success.";
+        recorder.describe(Kind::Histogram, REQUEST_SECONDS, text);
+        let methods = methods.iter().map(|(path, flow)| {
+            let method = MethodMetrics::register(recorder, detail, path, *flow);
+            Arc::new(method)
+        });
+        GrpcMetrics {
+            methods: methods.collect(),
+            watch: (detail == MetricsDetail::Extensive).then(|| WatchSeconds::register(recorder)),
+        }
+    }
+
+    /// Finds a method by its path. Frequent methods come first in the list.
+    pub fn method(&self, path: &str) -> Option<&Arc<MethodMetrics>> {
+        self.methods.iter().find(|method| method.path == path)
+    }
+}
+
+const SECONDS: &str = "grpc_server_handling_seconds";
+const REQUEST_SECONDS: &str = "etcd_server_request_duration_seconds";
+
+const WATCH_SECONDS: [(&str, &str); 4] = [
+    (
+        "etcd_debugging_server_watch_send_loop_watch_stream_duration_seconds",
+        "Duration of sending events to a watcher.",
+    ),
+    (
+        "etcd_debugging_server_watch_send_loop_watch_stream_duration_per_event_seconds",
+        "Duration of sending events to a watcher, divided by their number.",
+    ),
+    (
+        "etcd_debugging_server_watch_send_loop_control_stream_duration_seconds",
+        "Duration of telling a client that a watcher was created or canceled.",
+    ),
+    (
+        "etcd_debugging_server_watch_send_loop_progress_duration_seconds",
+        "Duration of sending a progress notification.",
+    ),
+];
+
+const HELP: [(&str, &str); 6] = [
+    ("grpc_server_started_total", "Started gRPC calls."),
+    (
+        "grpc_server_handled_total",
+        "Finished gRPC calls, by status code.",
+    ),
+    (
+        "grpc_server_msg_received_total",
+        "Messages received in gRPC calls.",
+    ),
+    ("grpc_server_msg_sent_total", "Messages sent in gRPC calls."),
+    (
+        "etcd_network_client_grpc_received_bytes_total",
+        "Bytes of messages received from gRPC clients.",
+    ),
+    (
+        "etcd_network_client_grpc_sent_bytes_total",
+        "Bytes of messages sent to gRPC clients.",
+    ),
+];
+
+#[cfg(test)]
+mod tests {
+    use crate::scrape::Scrape;
+    use node_telemetry::metrics::Metrics;
+
+    use super::*;
+    use crate::grpc::methods::METHODS;
+
+    #[test]
+    fn every_method_starts_with_a_series_of_zero() {
+        let metrics = Metrics::new().unwrap();
+        let grpc = GrpcMetrics::register(&metrics.recorder(), METHODS, MetricsDetail::Basic);
+        let scrape = Scrape::parse(&metrics.render()).unwrap();
+        let series = |name| scrape.values(name).count();
+        assert_eq!(series("grpc_server_started_total"), METHODS.len());
+        assert_eq!(series("grpc_server_handled_total"), METHODS.len() * CODES);
+        assert!(!scrape.families.contains_key(SECONDS));
+        assert!(grpc.method("/etcdserverpb.KV/Put").is_some() && grpc.method("/x.Y/Z").is_none());
+    }
+
+    #[test]
+    fn codes_are_counted_under_their_names() {
+        let metrics = Metrics::new().unwrap();
+        let grpc = GrpcMetrics::register(&metrics.recorder(), METHODS, MetricsDetail::Extensive);
+        let put = grpc.method("/etcdserverpb.KV/Put").unwrap();
+        put.handled(Code::Unauthenticated, Duration::from_millis(3));
+        let scrape = Scrape::parse(&metrics.render()).unwrap();
+        let counted = scrape
+            .values("grpc_server_handled_total")
+            .find(|sample| sample.value == 1.0)
+            .unwrap();
+        assert_eq!(
+            (counted.label("grpc_code"), counted.label("grpc_method")),
+            (Some("Unauthenticated"), Some("Put"))
+        );
+    }
+}

@@ -1,0 +1,273 @@
+//! `RangeStream`: a range sent in several parts; since 3.7 (etcd: etcdserver/v3_server.go, `RangeStream`).
+//!
+//! Invariant: all parts are read at the revision of the first, and only one part is in memory at a time.
+
+use bytes::Bytes;
+use kvstore::{
+    Operation, Reader,
+    pb::etcdserverpb::{
+        RangeRequest, RangeResponse, RangeStreamResponse, ResponseHeader,
+        range_request::{SortOrder, SortTarget},
+    },
+};
+use node_member::backend::ServerBackend;
+use node_telemetry::traces::Streamed;
+use prost::Message;
+use tonic::Code;
+
+use super::{
+    check,
+    error::{Result, ServerError},
+    services::Call,
+    stream::Responses,
+};
+
+/// Number of keys in the first part, before the size of the values is known.
+const FIRST_KEYS: i64 = 10;
+/// Target size of a part in bytes.
+const PART_BYTES: usize = 1 << 20;
+
+impl<B: ServerBackend> Call<'_, B> {
+    /// Reads keys and sends them in parts.
+    pub async fn range_stream(
+        &self,
+        request: RangeRequest,
+        responses: Responses<RangeStreamResponse>,
+    ) -> Result<()> {
+        check::range(&request)?;
+        check_order(&request)?;
+        let _step = self.step(&Streamed(&request));
+        if !request.serializable {
+            self.backend.linearizable().await?;
+        }
+        let user = self.authorize_read(Operation::Range(&request)).await?;
+        let mut parts = Parts::new(request);
+        while let Some(part) = parts.next_request() {
+            let read = move |reader: &Reader| {
+                if part.count_only {
+                    reader.range(&part)
+                } else {
+                    reader.range_part(&part)
+                }
+            };
+            let offload = self.backend.offload();
+            let mut response = offload.read(self.backend.reader(), read).await?;
+            if let Some(rest) = parts.take(&mut response) {
+                let count = move |reader: &Reader| reader.range(&rest);
+                let rest = offload.read(self.backend.reader(), count).await?;
+                response.count += rest.count;
+            }
+            self.confirm_read(&user)?;
+            if response.header.is_some() {
+                let revision = parts.revision;
+                self.backend.fill(&mut response.header);
+                if let Some(header) = &mut response.header {
+                    header.revision = revision;
+                }
+            }
+            let range_response = Some(response);
+            responses
+                .send(&RangeStreamResponse { range_response })
+                .await?;
+        }
+        Ok(())
+    }
+}
+
+/// Refuses requests whose order or filters do not allow streaming: parts come in key order.
+fn check_order(request: &RangeRequest) -> Result<()> {
+    let by_key = request.sort_order == SortOrder::None as i32
+        || (request.sort_order == SortOrder::Ascend as i32
+            && request.sort_target == SortTarget::Key as i32);
+    let bounds = [
+        request.min_mod_revision,
+        request.max_mod_revision,
+        request.min_create_revision,
+        request.max_create_revision,
+    ];
+    let unsupported = match (by_key, bounds == [0; 4]) {
+        (true, true) => return Ok(()),
+        (false, _) => "custom sort orders",
+        (true, false) => "revision filters",
+    };
+    let text = format!("RangeStream does not support {unsupported}");
+    Err(ServerError::Grpc(Code::Unimplemented, text))
+}
+
+/// Progress of a streamed range.
+struct Parts {
+    /// Request for the next part; `None` after the last.
+    next: Option<RangeRequest>,
+    /// Number of keys that may still be sent.
+    left: i64,
+    sent: i64,
+    /// Revision of the store when the first part was read.
+    revision: i64,
+}
+
+impl Parts {
+    fn new(mut request: RangeRequest) -> Parts {
+        let left = if request.limit > 0 {
+            request.limit
+        } else {
+            i64::MAX
+        };
+        request.limit = FIRST_KEYS.min(left);
+        Parts {
+            next: Some(request),
+            left,
+            sent: 0,
+            revision: 0,
+        }
+    }
+
+    fn next_request(&self) -> Option<RangeRequest> {
+        self.next.clone()
+    }
+
+    /// Turns a response of the store into the next part. For the last part, returns a request that counts the keys
+    /// beyond the limit, if there are any.
+    fn take(&mut self, response: &mut RangeResponse) -> Option<RangeRequest> {
+        let request = self.next.take()?;
+        if self.revision == 0 {
+            self.revision = response.header.map_or(0, |header| header.revision);
+        }
+        if request.count_only {
+            return None;
+        }
+        let keys = response.kvs.len() as i64;
+        self.sent += keys;
+        self.left -= keys;
+        let rest = response.kvs.last().filter(|_| response.more);
+        let rest = rest.map(|last| RangeRequest {
+            key: Bytes::from([&last.key, &[0][..]].concat()),
+            revision: match request.revision {
+                0 => self.revision,
+                revision => revision,
+            },
+            ..request.clone()
+        });
+        if let Some(rest) = rest.clone().filter(|_| self.left > 0) {
+            let keys = keys_of_next(request.limit, response.encoded_len());
+            self.next = Some(RangeRequest {
+                limit: keys.min(self.left),
+                ..rest
+            });
+            *response = RangeResponse {
+                kvs: std::mem::take(&mut response.kvs),
+                ..Default::default()
+            };
+            return None;
+        }
+        response.header = Some(ResponseHeader::default());
+        response.count = self.sent;
+        rest.map(|rest| RangeRequest {
+            limit: 0,
+            count_only: true,
+            ..rest
+        })
+    }
+}
+
+/// Number of keys for the next part, from the number and size in bytes of the previous part.
+fn keys_of_next(keys: i64, bytes: usize) -> i64 {
+    if bytes < PART_BYTES / 2 {
+        keys.saturating_mul(2)
+    } else if bytes > PART_BYTES * 2 {
+        (keys / 2).max(1)
+    } else {
+        keys
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use kvstore::pb::mvccpb::KeyValue;
+
+    use super::*;
+
+    /// Simulates reading `keys` keys from a store at revision 9. Returns the number of keys in each part, and the last
+    /// part.
+    fn read(keys: usize, mut parts: Parts) -> (Vec<usize>, RangeResponse) {
+        let names: Vec<Bytes> = (0..keys).map(|at| format!("k{at:04}").into()).collect();
+        let mut sizes = Vec::new();
+        loop {
+            let request = parts.next_request().unwrap();
+            let rest = names.iter().filter(|name| **name >= request.key);
+            let rest: Vec<&Bytes> = rest.collect();
+            let kvs = rest.iter().take(request.limit as usize);
+            let mut response = RangeResponse {
+                header: Some(ResponseHeader {
+                    revision: 9 + sizes.len() as i64,
+                    ..Default::default()
+                }),
+                kvs: kvs
+                    .map(|key| KeyValue {
+                        key: (*key).clone(),
+                        ..Default::default()
+                    })
+                    .collect(),
+                more: rest.len() > request.limit as usize,
+                count: 0,
+            };
+            if let Some(count) = parts.take(&mut response) {
+                assert!(count.count_only && count.revision == 9 && count.limit == 0);
+                response.count += names.iter().filter(|name| **name >= count.key).count() as i64;
+            }
+            sizes.push(response.kvs.len());
+            if parts.next.is_none() {
+                assert_eq!(parts.revision, 9, "that of the first part");
+                return (sizes, response);
+            }
+            assert_eq!((response.header, response.count), (None, 0));
+        }
+    }
+
+    fn keys(limit: i64) -> RangeRequest {
+        RangeRequest {
+            key: "k".into(),
+            range_end: "l".into(),
+            limit,
+            ..Default::default()
+        }
+    }
+
+    #[test]
+    fn parts_grow_and_the_last_one_counts_all() {
+        let (sizes, last) = read(100, Parts::new(keys(0)));
+        assert_eq!(sizes, [10, 20, 40, 30]);
+        assert!(last.header.is_some() && last.count == 100 && !last.more);
+        let (sizes, last) = read(100, Parts::new(keys(25)));
+        assert_eq!(sizes, [10, 15]);
+        assert!(last.count == 100 && last.more);
+        let (sizes, last) = read(0, Parts::new(keys(5)));
+        assert!(sizes == [0] && last.count == 0 && last.header.is_some());
+    }
+
+    #[test]
+    fn the_size_of_parts_is_bounded() {
+        assert_eq!(keys_of_next(100, PART_BYTES), 100);
+        assert_eq!(keys_of_next(100, 10), 200);
+        assert_eq!(keys_of_next(100, PART_BYTES * 3), 50);
+        assert_eq!(keys_of_next(1, PART_BYTES * 3), 1);
+    }
+
+    #[test]
+    fn only_the_order_of_keys_can_be_streamed() {
+        assert!(check_order(&keys(0)).is_ok());
+        let sorted = RangeRequest {
+            sort_order: SortOrder::Descend as i32,
+            ..keys(0)
+        };
+        let filtered = RangeRequest {
+            min_mod_revision: 1,
+            ..keys(0)
+        };
+        for refused in [sorted, filtered] {
+            assert!(matches!(
+                check_order(&refused),
+                Err(ServerError::Grpc(Code::Unimplemented, _))
+            ));
+        }
+    }
+}

@@ -1,0 +1,119 @@
+//! Streams the database file, for `etcdctl snapshot save` (etcd: v3rpc/maintenance.go, `Snapshot`).
+//!
+//! A piece is read, hashed and encoded while the previous one is sent. Invariant: at most three pieces are in memory.
+
+use std::{io, thread::available_parallelism, time::Duration};
+
+use bytes::{Bytes, BytesMut};
+use kvstore::{Image, Reader, pb::etcdserverpb::SnapshotResponse};
+use node_member::offload::Offload;
+use prost::{
+    Message,
+    encoding::{WireType, encode_key, encode_varint, encoded_len_varint, key_len},
+};
+use ring::digest::{Context, SHA256};
+use tokio::time::{Instant, sleep_until};
+
+use super::{
+    error::{Result, ServerError},
+    frames,
+    stream::Responses,
+};
+
+/// Bytes of the file that are read at a time.
+const PIECE_BYTES: u64 = 1 << 20;
+/// Bytes of the file per message. Clients accept at least 4 MiB; small messages keep progress bars smooth, and a
+/// message stays in the CPU's cache until it is hashed.
+const MESSAGE_BYTES: u64 = 128 << 10;
+/// Shortest time for a piece while clients write, divided by the number of cores. Server and client need about 4 ms of
+/// CPU time for a piece, so a snapshot takes a twentieth of the CPU.
+const PIECE_TIME_BESIDE_WRITES: Duration = Duration::from_millis(80);
+/// Number of the field `blob` in [`SnapshotResponse`].
+const BLOB_FIELD: u32 = 3;
+
+/// Sends the whole file and then its SHA-256. `version` is the version of the database schema. `reader` tells whether
+/// clients write meanwhile.
+pub async fn send_database(
+    offload: &Offload,
+    reader: &Reader,
+    image: Image,
+    version: String,
+    responses: &Responses<SnapshotResponse>,
+) -> Result<()> {
+    let mut reading = Reading {
+        image,
+        at: 0,
+        sum: Context::new(&SHA256),
+        fields: SnapshotResponse {
+            version,
+            ..SnapshotResponse::default()
+        },
+    };
+    let cores = available_parallelism().map_or(1, |cores| cores.get() as u32);
+    let piece_time = PIECE_TIME_BESIDE_WRITES / cores;
+    let mut piece;
+    (reading, piece) = reading.next(offload).await?;
+    while !piece.is_empty() {
+        let (began, revision) = (Instant::now(), reader.revision());
+        let sending = responses.send_encoded(piece);
+        let (next, ()) = tokio::try_join!(reading.next(offload), sending)?;
+        (reading, piece) = next;
+        if reader.revision() != revision {
+            sleep_until(began + piece_time).await;
+        }
+    }
+    let sum = SnapshotResponse {
+        blob: Bytes::copy_from_slice(reading.sum.finish().as_ref()),
+        remaining_bytes: 0,
+        ..reading.fields
+    };
+    responses.send(&sum).await
+}
+
+/// Progress of reading the file.
+struct Reading {
+    image: Image,
+    at: u64,
+    sum: Context,
+    /// The next response without its blob.
+    fields: SnapshotResponse,
+}
+
+impl Reading {
+    /// Reads the next piece on the offload threads, and returns its responses, each with its prefix; none at the end.
+    async fn next(self, offload: &Offload) -> Result<(Reading, BytesMut)> {
+        let read = offload.compute(move || self.read()).await?;
+        read.map_err(|error| ServerError::Other(format!("reading the database: {error}")))
+    }
+
+    fn read(mut self) -> io::Result<(Reading, BytesMut)> {
+        let end = self.image.bytes();
+        let piece_end = end.min(self.at + PIECE_BYTES);
+        let bytes = (piece_end - self.at) as usize;
+        // With space for the other fields of each response.
+        let mut piece = BytesMut::with_capacity(bytes + bytes / 64);
+        while self.at < piece_end {
+            let length = MESSAGE_BYTES.min(end - self.at);
+            self.fields.remaining_bytes = end - self.at - length;
+            self.append(length as usize, &mut piece)?;
+            self.at += length;
+        }
+        Ok((self, piece))
+    }
+
+    /// Appends a response. The file is read into its final place, because copies would take as long as the hash.
+    fn append(&mut self, length: usize, piece: &mut BytesMut) -> io::Result<()> {
+        let field = key_len(BLOB_FIELD) + encoded_len_varint(length as u64) + length;
+        let encode = |piece: &mut BytesMut| {
+            self.fields.encode_raw(piece);
+            encode_key(BLOB_FIELD, WireType::LengthDelimited, piece);
+            encode_varint(length as u64, piece);
+        };
+        frames::append(self.fields.encoded_len() + field, encode, piece);
+        let blob = piece.len();
+        piece.resize(blob + length, 0);
+        self.image.read(self.at, &mut piece[blob..])?;
+        self.sum.update(&piece[blob..]);
+        Ok(())
+    }
+}

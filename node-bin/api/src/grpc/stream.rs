@@ -1,0 +1,412 @@
+//! The requests and responses of a streaming call.
+//!
+//! The service runs inside the response body: polling the body drives it, and dropping the body ends it. Responses are
+//! encoded directly into the send buffer. Invariant: the buffer holds at most `UNSENT_BYTES_MAX` plus one response, or
+//! what one call of `send_encoded` brought.
+
+use std::{
+    iter::Peekable,
+    marker::PhantomData,
+    pin::Pin,
+    sync::Arc,
+    task::{Context, Poll},
+};
+
+use bytes::{Bytes, BytesMut};
+use futures_util::task::AtomicWaker;
+use parking_lot::Mutex;
+use prost::Message;
+use tokio::sync::Notify;
+
+use super::{
+    error::{Result, ServerError},
+    frames::{self, RequestMessages},
+    metrics::MethodMetrics,
+    record::Record,
+};
+
+/// Size of the send buffer, in bytes, at which senders wait.
+const UNSENT_BYTES_MAX: usize = 64 << 10;
+
+/// The requests of a streaming call.
+pub struct Requests<Q> {
+    messages: RequestMessages,
+    method: Arc<MethodMetrics>,
+    message: PhantomData<fn() -> Q>,
+}
+
+impl<Q: Message + Default> Requests<Q> {
+    pub(super) fn new(messages: RequestMessages, method: Arc<MethodMetrics>) -> Requests<Q> {
+        Requests {
+            messages,
+            method,
+            message: PhantomData,
+        }
+    }
+
+    /// The next request; `None` after the client's last one. Cancel-safe.
+    ///
+    /// # Errors
+    /// When the client cancelled the stream or sent a malformed request. The service should return this error.
+    pub async fn next(&mut self) -> Result<Option<Q>> {
+        let Some(message) = self.messages.next().await? else {
+            return Ok(None);
+        };
+        self.read(message).map(Some)
+    }
+
+    /// The request of a call with a single request.
+    pub(super) async fn only(&mut self) -> Result<Q> {
+        let message = self.messages.only().await?;
+        self.read(message)
+    }
+
+    fn read(&self, message: Bytes) -> Result<Q> {
+        self.method.received(message.len());
+        frames::decode(message)
+    }
+}
+
+/// Sends the responses of a streaming call.
+pub struct Responses<A> {
+    outbox: Arc<Outbox>,
+    message: PhantomData<fn(A)>,
+}
+
+impl<A: Message> Responses<A> {
+    /// Sends a response. Waits while the client is slow to read.
+    ///
+    /// # Errors
+    /// `Canceled` when the call has ended. Only a task that outlives the call can see this.
+    pub async fn send(&self, response: &A) -> Result<()> {
+        self.send_all(std::iter::once(response)).await
+    }
+
+    /// Like [`Self::send`], for several responses.
+    ///
+    /// # Errors
+    /// `Canceled` when the call has ended.
+    pub async fn send_all(&self, responses: impl Iterator<Item = impl Encode>) -> Result<()> {
+        let mut responses = responses.peekable();
+        loop {
+            self.outbox.append(&mut responses)?;
+            if responses.peek().is_none() {
+                break;
+            }
+            self.outbox.body.wake();
+            let room = self.outbox.room.notified();
+            // The buffer may have been emptied in the meantime.
+            if self.outbox.is_full() {
+                room.await;
+            }
+        }
+        self.outbox.body.wake();
+        Ok(())
+    }
+
+    /// Sends encoded responses, each with its prefix. Does not copy them, and therefore waits until the buffer is empty.
+    ///
+    /// # Errors
+    /// `Canceled` when the call has ended.
+    pub async fn send_encoded(&self, frames: BytesMut) -> Result<()> {
+        loop {
+            let room = self.outbox.room.notified();
+            if let Some(unsent) = &mut *self.outbox.unsent.lock() {
+                if unsent.is_empty() {
+                    let (count, bytes) = frames::measure(&frames);
+                    self.outbox.method.sent(count, bytes);
+                    *unsent = frames;
+                    break;
+                }
+            } else {
+                return Err(ServerError::Canceled);
+            }
+            room.await;
+        }
+        self.outbox.body.wake();
+        Ok(())
+    }
+}
+
+/// A response that encodes itself directly into the send buffer.
+pub trait Encode {
+    /// Number of bytes that [`Self::encode`] writes.
+    fn encoded_len(&self) -> usize;
+    /// Writes the response.
+    fn encode(&self, to: &mut BytesMut);
+}
+
+impl<A: Message> Encode for &A {
+    fn encoded_len(&self) -> usize {
+        Message::encoded_len(*self)
+    }
+
+    fn encode(&self, to: &mut BytesMut) {
+        self.encode_raw(to);
+    }
+}
+
+/// The send buffer between a service and the response body.
+struct Outbox {
+    /// Encoded messages with their prefixes; `None` after the call has ended.
+    unsent: Mutex<Option<BytesMut>>,
+    /// Wakes the body. Not set while the body itself polls the service.
+    body: AtomicWaker,
+    /// Wakes senders that wait for space.
+    room: Notify,
+    method: Arc<MethodMetrics>,
+}
+
+impl Outbox {
+    /// Appends responses until the buffer is full.
+    fn append(&self, responses: &mut Peekable<impl Iterator<Item = impl Encode>>) -> Result<()> {
+        let mut unsent = self.unsent.lock();
+        let frames = unsent.as_mut().ok_or(ServerError::Canceled)?;
+        let (mut count, mut bytes) = (0, 0);
+        while frames.len() < UNSENT_BYTES_MAX
+            && let Some(response) = responses.next()
+        {
+            let length = response.encoded_len();
+            if frames.is_empty() && responses.peek().is_some() {
+                // Reserve once instead of growing several times.
+                frames.reserve(UNSENT_BYTES_MAX + length);
+            }
+            frames::append(length, |frames| response.encode(frames), frames);
+            count += 1;
+            bytes += length;
+        }
+        self.method.sent(count, bytes);
+        Ok(())
+    }
+
+    /// Whether senders must wait.
+    fn is_full(&self) -> bool {
+        let unsent = self.unsent.lock();
+        unsent
+            .as_ref()
+            .is_some_and(|frames| frames.len() >= UNSENT_BYTES_MAX)
+    }
+
+    /// Takes the whole buffer.
+    fn take(&self) -> Bytes {
+        let frames = self.unsent.lock().as_mut().map(std::mem::take);
+        let frames = frames.unwrap_or_default().freeze();
+        if !frames.is_empty() {
+            self.room.notify_waiters();
+        }
+        frames
+    }
+}
+
+/// The running service of a streaming call.
+type ServiceFuture = Pin<Box<dyn Future<Output = Result<()>> + Send>>;
+
+/// A running streaming call. Poll it for its responses and its outcome.
+pub struct ReplyStream {
+    service: Option<ServiceFuture>,
+    outcome: Result<()>,
+    outbox: Arc<Outbox>,
+    record: Record,
+}
+
+/// The next item of a streaming call.
+#[derive(Debug, PartialEq, Eq)]
+pub enum Next {
+    /// One or more responses, each with its prefix.
+    Messages(Bytes),
+    /// The outcome. The stream must not be polled again.
+    End(Result<()>),
+}
+
+impl ReplyStream {
+    /// Starts the service with the responses that it can send.
+    pub(crate) fn new<A, F>(
+        record: Record,
+        method: Arc<MethodMetrics>,
+        serve: impl FnOnce(Responses<A>) -> F,
+    ) -> ReplyStream
+    where
+        F: Future<Output = Result<()>> + Send + 'static,
+    {
+        let outbox = Arc::new(Outbox {
+            unsent: Mutex::new(Some(BytesMut::new())),
+            body: AtomicWaker::new(),
+            room: Notify::new(),
+            method,
+        });
+        let responses = Responses {
+            outbox: Arc::clone(&outbox),
+            message: PhantomData,
+        };
+        ReplyStream {
+            service: Some(Box::pin(serve(responses))),
+            outcome: Ok(()),
+            outbox,
+            record,
+        }
+    }
+
+    /// Polls the service until it has sent something or ended.
+    pub fn poll_next(&mut self, context: &mut Context<'_>) -> Poll<Next> {
+        // Responses sent during this poll need no wake-up.
+        self.outbox.body.take();
+        if let Some(service) = &mut self.service
+            && let Poll::Ready(outcome) = service.as_mut().poll(context)
+        {
+            self.service = None;
+            self.outcome = outcome;
+        }
+        let mut frames = self.outbox.take();
+        if frames.is_empty() && self.service.is_some() {
+            self.outbox.body.register(context.waker());
+            // Another task of the service may have sent something before the waker was registered.
+            frames = self.outbox.take();
+            if frames.is_empty() {
+                return Poll::Pending;
+            }
+        }
+        if !frames.is_empty() {
+            return Poll::Ready(Next::Messages(frames));
+        }
+        let outcome = std::mem::replace(&mut self.outcome, Ok(()));
+        self.record.ended(&outcome);
+        Poll::Ready(Next::End(outcome))
+    }
+}
+
+impl Drop for ReplyStream {
+    fn drop(&mut self) {
+        *self.outbox.unsent.lock() = None;
+        self.outbox.room.notify_waiters();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::{future::poll_fn, net::SocketAddr, time::Duration};
+
+    use futures_util::{FutureExt, StreamExt, stream};
+    use kvstore::pb::etcdserverpb::WatchRequest;
+    use node_config::MetricsDetail;
+    use node_telemetry::metrics::Metrics;
+    use tonic::Code;
+
+    use super::*;
+    use crate::grpc::{
+        frames::PREFIX_BYTES, methods::METHODS, metrics::GrpcMetrics, record::SlowAfter,
+    };
+
+    fn method() -> Arc<MethodMetrics> {
+        let metrics = Metrics::new().unwrap();
+        let grpc = GrpcMetrics::register(&metrics.recorder(), METHODS, MetricsDetail::Basic);
+        grpc.method("/etcdserverpb.Watch/Watch").unwrap().clone()
+    }
+
+    fn served<F>(serve: impl FnOnce(Responses<Bytes>) -> F) -> ReplyStream
+    where
+        F: Future<Output = Result<(), ServerError>> + Send + 'static,
+    {
+        let remote = SocketAddr::from(([127, 0, 0, 1], 9));
+        let record = Record::begin(&method(), remote, SlowAfter::NEVER);
+        ReplyStream::new(record, method(), serve)
+    }
+
+    async fn next(stream: &mut ReplyStream) -> Next {
+        let next = poll_fn(|context| stream.poll_next(context));
+        tokio::time::timeout(Duration::from_secs(20), next)
+            .await
+            .expect("nothing came")
+    }
+
+    fn length(next: Next) -> usize {
+        match next {
+            Next::Messages(frames) => frames.len(),
+            Next::End(outcome) => panic!("ended with {outcome:?}"),
+        }
+    }
+
+    /// Length of a response of `Bytes` with its prefix, field key and length.
+    fn framed(bytes: usize) -> usize {
+        PREFIX_BYTES + prost::Message::encoded_len(&Bytes::from(vec![1; bytes]))
+    }
+
+    #[tokio::test]
+    async fn responses_are_sent_in_one_frame_and_the_status_follows() {
+        let mut stream = served(|responses| async move {
+            responses.send(&Bytes::from_static(b"one")).await?;
+            responses.send(&Bytes::from_static(b"three")).await?;
+            Err(ServerError::NoLeader)
+        });
+        assert_eq!(length(next(&mut stream).await), framed(3) + framed(5));
+        assert_eq!(
+            next(&mut stream).await,
+            Next::End(Err(ServerError::NoLeader))
+        );
+    }
+
+    #[tokio::test]
+    async fn a_service_waits_for_a_client_that_does_not_read() {
+        const RESPONSE: usize = 10_000;
+        let mut stream = served(|responses| async move {
+            loop {
+                responses.send(&Bytes::from(vec![1; RESPONSE])).await?;
+            }
+        });
+        for _ in 0..3 {
+            let unsent = length(next(&mut stream).await);
+            assert!(unsent >= UNSENT_BYTES_MAX);
+            assert!(unsent < UNSENT_BYTES_MAX + framed(RESPONSE));
+        }
+    }
+
+    #[tokio::test]
+    async fn encoded_responses_wait_until_the_client_has_read_the_others() {
+        let mut stream = served(|responses| async move {
+            responses.send(&Bytes::from_static(b"one")).await?;
+            for length in [200_000, 7] {
+                let response = frames::encode(&Bytes::from(vec![1; length]));
+                responses.send_encoded(response.into()).await?;
+            }
+            Ok(())
+        });
+        for expected in [3, 200_000, 7] {
+            assert_eq!(length(next(&mut stream).await), framed(expected));
+        }
+        assert_eq!(next(&mut stream).await, Next::End(Ok(())));
+    }
+
+    #[tokio::test]
+    async fn a_task_of_the_service_can_send_until_the_call_ends() {
+        let (handle, tasks) = tokio::sync::oneshot::channel();
+        let mut stream = served(|responses| async move {
+            let sending = tokio::spawn(async move {
+                tokio::task::yield_now().await;
+                while responses.send(&Bytes::from_static(b"x")).await.is_ok() {}
+            });
+            handle.send(sending).unwrap();
+            std::future::pending().await
+        });
+        assert!(length(next(&mut stream).await) >= framed(1));
+        drop(stream);
+        let ended = tokio::time::timeout(Duration::from_secs(20), tasks.await.unwrap());
+        ended.await.expect("the task goes on").unwrap();
+    }
+
+    #[tokio::test]
+    async fn requests_end_after_the_last_or_an_invalid_one() {
+        let requests = |messages: Vec<Result<Bytes, ServerError>>| {
+            let messages = RequestMessages::Messages(stream::iter(messages).boxed());
+            Requests::<WatchRequest>::new(messages, method())
+        };
+        let mut two = requests(vec![Ok(Bytes::new()), Ok(Bytes::new())]);
+        assert_eq!(two.next().await, Ok(Some(WatchRequest::default())));
+        assert_eq!(two.next().await, Ok(Some(WatchRequest::default())));
+        assert_eq!(two.next().await, Ok(None));
+
+        let mut cut = requests(vec![Err(ServerError::Canceled)]);
+        assert_eq!(cut.next().await, Err(ServerError::Canceled));
+        let mut wrong = requests(vec![Ok(Bytes::from_static(&[0xff]))]);
+        let refused = wrong.next().now_or_never().unwrap().unwrap_err();
+        assert_eq!(refused.code(), Code::Internal);
+    }
+}

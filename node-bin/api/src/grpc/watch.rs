@@ -1,0 +1,124 @@
+//! The Watch service (etcd: v3rpc/watch.go).
+//!
+//! kvstore selects the events of each watcher; this module writes them to the stream. Events are encoded directly from
+//! the store's rows. Invariant: requests are read only while the stream's queue has room for their responses.
+
+use bytes::{Bytes, BytesMut};
+use kvstore::{
+    auth::{Access, Identity},
+    pb::etcdserverpb::{WatchRequest, WatchResponse, watch_request::RequestUnion},
+    watch::{Notification, WatchMessage, WatchStream},
+};
+use node_member::backend::ServerBackend;
+use tokio::time::{Instant, Interval, MissedTickBehavior, interval_at};
+
+use super::{
+    error::{Result, ServerError},
+    services::Call,
+    stream::{Encode, Requests, Responses},
+};
+
+/// Largest number of messages sent before the client's requests are checked again.
+const MESSAGES_PER_TURN: usize = 256;
+/// Random share that is added to each stream's progress interval, so that the reports are spread over time.
+const PROGRESS_SPREAD: f64 = 0.1;
+
+impl<B: ServerBackend> Call<'_, B> {
+    /// Handles one stream. After the client's last request, the stream stays open while it has watchers.
+    pub async fn watch(
+        &self,
+        mut requests: Requests<WatchRequest>,
+        responses: Responses<WatchResponse>,
+    ) -> Result<()> {
+        let stream = self.backend.watch_hub().open();
+        let mut progress = self.progress_ticks();
+        let mut listening = true;
+        while listening || !stream.is_idle() {
+            tokio::select! {
+                biased;
+                request = requests.next(), if listening && !stream.is_full() => match request? {
+                    Some(request) => self.watch_request(&stream, request).await,
+                    None => listening = false,
+                },
+                notification = stream.next() => {
+                    self.send_events(&stream, notification, &responses).await?;
+                }
+                _ = progress.tick() => stream.report_progress(),
+            }
+        }
+        Ok(())
+    }
+
+    async fn watch_request(&self, stream: &WatchStream, request: WatchRequest) {
+        match request.request_union {
+            Some(RequestUnion::CreateRequest(request)) => {
+                let user = self.identify().await;
+                let _step = self.step(&request);
+                stream.create(request, |key, range_end| {
+                    self.may_watch(user, key, range_end).map_err(reason)
+                });
+            }
+            Some(RequestUnion::CancelRequest(request)) => stream.cancel(request.watch_id),
+            Some(RequestUnion::ProgressRequest(_)) => stream.request_progress(),
+            None => {}
+        }
+    }
+
+    /// Checks that the user may read these keys. Checked only once: a watcher keeps working when its user loses the
+    /// permission.
+    fn may_watch(&self, user: Result<Identity>, key: &[u8], range_end: &[u8]) -> Result<()> {
+        let (user, auth) = (user?, self.backend.reader().auth());
+        let bytes = Bytes::copy_from_slice;
+        Ok(auth.check_range(&user, Access::Read, &bytes(key), &bytes(range_end))?)
+    }
+
+    /// Sends a notification and those queued behind it.
+    async fn send_events(
+        &self,
+        stream: &WatchStream,
+        first: Notification,
+        responses: &Responses<WatchResponse>,
+    ) -> Result<()> {
+        let header = self.backend.header();
+        let (mut next, mut sent) = (Some(first), 0);
+        while let Some(notification) = next {
+            let messages = notification.messages(&header, self.services.options.receive_max);
+            let seconds = self.services.metrics.watch.as_ref();
+            let timed = seconds.map(|seconds| (seconds, std::time::Instant::now()));
+            #[cfg(feature = "failpoints")]
+            node_failpoints::reached("beforeSendWatchResponse").await;
+            responses.send_all(messages.iter()).await?;
+            if let Some((seconds, begun)) = timed {
+                seconds.sent(&notification, begun.elapsed());
+            }
+            sent += 1 + notification.others.len();
+            next = (sent < MESSAGES_PER_TURN)
+                .then(|| stream.try_next())
+                .flatten();
+        }
+        Ok(())
+    }
+
+    fn progress_ticks(&self) -> Interval {
+        let interval = self.services.options.watch_progress_interval;
+        let interval = interval.mul_f64(1.0 + PROGRESS_SPREAD * rand::random::<f64>());
+        let mut ticks = interval_at(Instant::now() + interval, interval);
+        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        ticks
+    }
+}
+
+impl Encode for WatchMessage<'_> {
+    fn encoded_len(&self) -> usize {
+        WatchMessage::encoded_len(self)
+    }
+
+    fn encode(&self, to: &mut BytesMut) {
+        WatchMessage::encode(self, to);
+    }
+}
+
+/// Formats an error as etcd does when it refuses a watcher.
+fn reason(error: ServerError) -> String {
+    format!("rpc error: code = {:?} desc = {error}", error.code())
+}

@@ -1,0 +1,249 @@
+//! Responses of the gateway: one JSON document for a unary call, one line per response for a streaming call.
+//!
+//! Invariant: each line is a separate HTTP chunk, because clients parse chunk by chunk.
+
+use std::{
+    convert::Infallible,
+    future::poll_fn,
+    pin::Pin,
+    task::{Context, Poll, ready},
+};
+
+use axum::body::Body;
+use bytes::{Buf, Bytes};
+use http::{HeaderName, HeaderValue, Response, StatusCode, header};
+use http_body::Frame;
+use node_go::http::{JSON, build_response};
+use node_member::offload::Offload;
+use node_schema::Message;
+use serde_json::json;
+use tonic::Code;
+
+use super::{SMALL_BYTES_MAX, to_json};
+use crate::grpc::{
+    error::ServerError,
+    frames::{self, PREFIX_BYTES},
+    stream::{Next, ReplyStream},
+};
+
+/// The HTTP status for a gRPC code.
+fn status(code: Code) -> StatusCode {
+    match code {
+        Code::Ok => StatusCode::OK,
+        // nginx's code for a client that has disconnected; `http` has no constant for it.
+        Code::Cancelled => StatusCode::from_u16(499).unwrap_or(StatusCode::BAD_REQUEST),
+        Code::Unknown | Code::Internal | Code::DataLoss => StatusCode::INTERNAL_SERVER_ERROR,
+        Code::InvalidArgument | Code::FailedPrecondition | Code::OutOfRange => {
+            StatusCode::BAD_REQUEST
+        }
+        Code::DeadlineExceeded => StatusCode::GATEWAY_TIMEOUT,
+        Code::NotFound => StatusCode::NOT_FOUND,
+        Code::AlreadyExists | Code::Aborted => StatusCode::CONFLICT,
+        Code::PermissionDenied => StatusCode::FORBIDDEN,
+        Code::ResourceExhausted => StatusCode::TOO_MANY_REQUESTS,
+        Code::Unimplemented => StatusCode::NOT_IMPLEMENTED,
+        Code::Unavailable => StatusCode::SERVICE_UNAVAILABLE,
+        Code::Unauthenticated => StatusCode::UNAUTHORIZED,
+    }
+}
+
+/// An error as a JSON object.
+fn error_json(error: &ServerError) -> String {
+    json!({"code": error.code() as i32, "message": error.to_string()}).to_string()
+}
+
+/// The response for a unary call that failed.
+pub fn unary_error(error: &ServerError) -> Response<Body> {
+    let mut response = json_response(status(error.code()), error_json(error).into());
+    if error.code() == Code::Unauthenticated
+        && let Ok(text) = HeaderValue::from_str(&error.to_string())
+    {
+        let headers = response.headers_mut();
+        headers.insert(header::WWW_AUTHENTICATE, text);
+    }
+    response
+}
+
+/// The response for a streaming call that failed before its first message.
+pub fn stream_error(error: &ServerError) -> Response<Body> {
+    json_response(status(error.code()), failure_line(error).into())
+}
+
+fn failure_line(error: &ServerError) -> Vec<u8> {
+    format!("{{\"error\":{}}}\n", error_json(error)).into()
+}
+
+/// The response for a successful unary call. `framed` is the message with its gRPC prefix.
+pub async fn unary(
+    offload: &Offload,
+    message: &'static Message,
+    mut framed: Bytes,
+) -> Response<Body> {
+    framed.advance(PREFIX_BYTES);
+    let size = framed.len();
+    let convert = move || {
+        let mut json = Vec::with_capacity(size + size / 2);
+        to_json::write(message, &framed, &mut json).map(|()| json)
+    };
+    let converted = if size <= SMALL_BYTES_MAX {
+        Ok(convert())
+    } else {
+        offload.compute(convert).await
+    };
+    match converted {
+        Ok(Ok(text)) => succeeded(json_response(StatusCode::OK, text.into())),
+        Ok(Err(malformed)) => unary_error(&internal(malformed)),
+        Err(error) => unary_error(&error.into()),
+    }
+}
+
+/// The response for a streaming call. Waits for the first message, because an earlier failure needs an HTTP status of
+/// its own.
+pub async fn stream(message: &'static Message, mut reply: Box<ReplyStream>) -> Response<Body> {
+    let frames = match poll_fn(|context| reply.poll_next(context)).await {
+        Next::Messages(frames) => frames,
+        Next::End(Ok(())) => return Response::new(Body::new(Lines::default())),
+        Next::End(Err(error)) => return stream_error(&error),
+    };
+    let lines = Lines {
+        reply: Some((message, reply)),
+        frames,
+    };
+    let mut response = Response::new(Body::new(lines));
+    response.headers_mut().insert(header::CONTENT_TYPE, JSON);
+    succeeded(response)
+}
+
+fn internal(malformed: to_json::Malformed) -> ServerError {
+    ServerError::Grpc(Code::Internal, malformed.to_string())
+}
+
+fn json_response(status: StatusCode, text: Bytes) -> Response<Body> {
+    build_response(status, JSON, text)
+}
+
+/// Adds the header that marks the response of a service.
+fn succeeded(mut response: Response<Body>) -> Response<Body> {
+    const CONTENT_TYPE: HeaderName = HeaderName::from_static("grpc-metadata-content-type");
+    let grpc = HeaderValue::from_static("application/grpc");
+    response.headers_mut().insert(CONTENT_TYPE, grpc);
+    response
+}
+
+/// The body of a streaming response: one line per message.
+#[derive(Default)]
+struct Lines {
+    /// The call and the type of its responses; `None` once it has ended.
+    reply: Option<(&'static Message, Box<ReplyStream>)>,
+    /// Messages that are not written yet, each with its gRPC prefix.
+    frames: Bytes,
+}
+
+impl http_body::Body for Lines {
+    type Data = Bytes;
+    type Error = Infallible;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
+        let lines = &mut *self;
+        let Some((message, reply)) = &mut lines.reply else {
+            return Poll::Ready(None);
+        };
+        if lines.frames.is_empty() {
+            match ready!(reply.poll_next(context)) {
+                Next::Messages(frames) => lines.frames = frames,
+                Next::End(outcome) => {
+                    lines.reply = None;
+                    let line = outcome.err().map(|error| failure_line(&error));
+                    return Poll::Ready(line.map(|line| Ok(Frame::data(line.into()))));
+                }
+            }
+        }
+        let line = result_line(message, &mut lines.frames).unwrap_or_else(|malformed| {
+            lines.reply = None;
+            failure_line(&internal(malformed))
+        });
+        Poll::Ready(Some(Ok(Frame::data(line.into()))))
+    }
+}
+
+/// Removes the first message from `frames` and converts it.
+fn result_line(message: &Message, frames: &mut Bytes) -> Result<Vec<u8>, to_json::Malformed> {
+    let result = frames::split_first(frames).ok_or(to_json::Malformed)?;
+    let mut line = b"{\"result\":".to_vec();
+    to_json::write(message, &result, &mut line)?;
+    line.extend_from_slice(b"}\n");
+    Ok(line)
+}
+
+#[cfg(test)]
+mod tests {
+    use http_body_util::BodyExt;
+    use kvstore::pb::etcdserverpb::LeaseKeepAliveResponse;
+    use node_config::MetricsDetail;
+    use node_telemetry::metrics::Metrics;
+
+    use super::*;
+    use crate::{
+        grpc::{
+            methods::METHODS,
+            metrics::GrpcMetrics,
+            record::{Record, SlowAfter},
+            stream::Responses,
+        },
+        http::gateway::routes::method,
+    };
+
+    /// A keep-alive call that responds with these ids and ends with this outcome.
+    fn reply(ids: &'static [i64], outcome: Result<(), ServerError>) -> Box<ReplyStream> {
+        let metrics = Metrics::new().unwrap();
+        let grpc = GrpcMetrics::register(&metrics.recorder(), METHODS, MetricsDetail::Basic);
+        let method = grpc.method("/etcdserverpb.Lease/LeaseKeepAlive").unwrap();
+        let remote = ([127, 0, 0, 1], 9).into();
+        let record = Record::begin(method, remote, SlowAfter::NEVER);
+        let serve = |responses: Responses<LeaseKeepAliveResponse>| async move {
+            for id in ids {
+                let response = LeaseKeepAliveResponse {
+                    id: *id,
+                    ..Default::default()
+                };
+                responses.send(&response).await?;
+            }
+            outcome
+        };
+        Box::new(ReplyStream::new(record, method.clone(), serve))
+    }
+
+    async fn frames(response: Response<Body>) -> Vec<String> {
+        let (mut body, mut frames) = (response.into_body(), Vec::new());
+        while let Some(frame) = body.frame().await {
+            let data = frame.unwrap().into_data().unwrap();
+            frames.push(String::from_utf8(data.into()).unwrap());
+        }
+        frames
+    }
+
+    #[tokio::test]
+    async fn each_response_is_a_frame_and_a_late_error_is_the_last_one() {
+        let message = method("lease/keepalive").unwrap().response;
+        let response = stream(message, reply(&[1, 2], Err(ServerError::NoLeader))).await;
+        assert_eq!(response.status(), 200);
+        let expected = [
+            "{\"result\":{\"ID\":\"1\"}}\n",
+            "{\"result\":{\"ID\":\"2\"}}\n",
+            "{\"error\":{\"code\":14,\"message\":\"etcdserver: no leader\"}}\n",
+        ];
+        assert_eq!(frames(response).await, expected);
+
+        let response = stream(message, reply(&[], Err(ServerError::NoLeader))).await;
+        assert_eq!(response.status(), 503);
+        assert_eq!(frames(response).await, [expected[2]]);
+        let response = stream(message, reply(&[], Ok(()))).await;
+        assert_eq!(
+            (response.status(), frames(response).await),
+            (StatusCode::OK, vec![])
+        );
+    }
+}

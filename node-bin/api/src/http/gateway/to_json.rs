@@ -1,0 +1,123 @@
+//! Converts protobuf messages to the JSON of etcd's gateway.
+//!
+//! Field names are those of the .proto files, 64-bit integers are strings, bytes are base64, and zero values are
+//! omitted. Invariant: the fields keep their order.
+
+use std::io::Write;
+
+use base64::{Engine, engine::general_purpose::STANDARD};
+use bytes::Buf;
+use node_schema::{Field, Kind, Message};
+use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, skip_field};
+
+/// The bytes are not a message of the expected type.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("malformed message")]
+pub struct Malformed;
+
+impl From<prost::DecodeError> for Malformed {
+    fn from(_: prost::DecodeError) -> Self {
+        Malformed
+    }
+}
+
+/// Decodes `bytes` as a `message` and appends it to `json`.
+///
+/// # Errors
+/// `Malformed`; `json` may then contain a part of the message.
+pub fn write(message: &Message, mut bytes: &[u8], json: &mut Vec<u8>) -> Result<(), Malformed> {
+    let mut before: Option<&Field> = None;
+    json.push(b'{');
+    while !bytes.is_empty() {
+        let (number, wire_type) = decode_key(&mut bytes)?;
+        let Some(field) = message.0.iter().find(|field| field.number == number) else {
+            skip_field(wire_type, number, &mut bytes, DecodeContext::default())?;
+            continue;
+        };
+        let goes_on = field.is_repeated && before.is_some_and(|before| before.number == number);
+        if !goes_on {
+            end_list(before, json);
+        }
+        if before.is_some() {
+            json.push(b',');
+        }
+        if !goes_on {
+            // Names need no escaping: they consist of letters, digits and underscores.
+            json.push(b'"');
+            json.extend_from_slice(field.name.as_bytes());
+            json.extend_from_slice(if field.is_repeated { b"\":[" } else { b"\":" });
+        }
+        before = Some(field);
+        values(field, wire_type, &mut bytes, json)?;
+    }
+    end_list(before, json);
+    json.push(b'}');
+    Ok(())
+}
+
+fn end_list(field: Option<&Field>, json: &mut Vec<u8>) {
+    if field.is_some_and(|field| field.is_repeated) {
+        json.push(b']');
+    }
+}
+
+/// Writes the value after one key: a single element or a packed list of numbers.
+fn values(
+    field: &Field,
+    wire_type: WireType,
+    bytes: &mut &[u8],
+    json: &mut Vec<u8>,
+) -> Result<(), Malformed> {
+    if wire_type == WireType::Varint {
+        number(field, decode_varint(bytes)?, json);
+        return Ok(());
+    }
+    if wire_type != WireType::LengthDelimited {
+        return Err(Malformed);
+    }
+    let length = usize::try_from(decode_varint(bytes)?).map_err(|_| Malformed)?;
+    let (mut value, rest) = bytes.split_at_checked(length).ok_or(Malformed)?;
+    *bytes = rest;
+    match field.kind {
+        Kind::Message(message) => write(message, value, json)?,
+        Kind::Bytes => base64(value, json),
+        Kind::String => {
+            let text = std::str::from_utf8(value).map_err(|_| Malformed)?;
+            // Writing to memory cannot fail.
+            let _ = serde_json::to_writer(json, text);
+        }
+        _ => {
+            while value.has_remaining() {
+                number(field, decode_varint(&mut value)?, json);
+                if value.has_remaining() {
+                    json.push(b',');
+                }
+            }
+        }
+    }
+    Ok(())
+}
+
+fn number(field: &Field, value: u64, json: &mut Vec<u8>) {
+    // Writing to memory cannot fail.
+    let _ = match field.kind {
+        Kind::Bool => write!(json, "{}", value != 0),
+        Kind::Uint32 => write!(json, "{}", value as u32),
+        Kind::Int64 => write!(json, "\"{}\"", value as i64),
+        Kind::Enum(choice) => match choice.name(value as i32) {
+            Some(name) => write!(json, "\"{name}\""),
+            None => write!(json, "{}", value as i32),
+        },
+        _ => write!(json, "\"{value}\""),
+    };
+}
+
+fn base64(bytes: &[u8], json: &mut Vec<u8>) {
+    json.push(b'"');
+    let begin = json.len();
+    // Base64 has four characters for three bytes; the last group is padded.
+    json.resize(begin + bytes.len().div_ceil(3) * 4, b'=');
+    let written = STANDARD.encode_slice(bytes, &mut json[begin..]);
+    debug_assert_eq!(written, Ok(json.len() - begin));
+    json.push(b'"');
+}

@@ -1,0 +1,291 @@
+//! Calls a member of this process without a socket (etcd: server/etcdserver/api/v3client).
+//!
+//! Each call is a task of the member and goes through [`Services::call`], like a call from the network. Invariant: the
+//! member's `stop` joins these tasks, and a client keeps no part of a stopped member.
+
+use std::{
+    future::poll_fn,
+    sync::{Arc, Weak},
+};
+
+use bytes::Bytes;
+use futures_util::{StreamExt, TryStreamExt, stream, stream::BoxStream};
+use http::HeaderValue;
+use kvstore::pb::etcdserverpb::{
+    AuthenticateRequest, AuthenticateResponse, CompactionRequest, CompactionResponse,
+    DeleteRangeRequest, DeleteRangeResponse, LeaseGrantRequest, LeaseGrantResponse,
+    LeaseKeepAliveRequest, LeaseKeepAliveResponse, LeaseRevokeRequest, LeaseRevokeResponse,
+    LeaseTimeToLiveRequest, LeaseTimeToLiveResponse, MemberListRequest, MemberListResponse,
+    PutRequest, PutResponse, RangeRequest, RangeResponse, StatusRequest, StatusResponse,
+    TxnRequest, TxnResponse, WatchCreateRequest, WatchRequest, WatchResponse,
+    watch_request::RequestUnion,
+};
+use node_member::{offload, server::RunningMember};
+use prost::Message;
+use tokio::sync::mpsc;
+use tokio_stream::wrappers::ReceiverStream;
+use tokio_util::{sync::CancellationToken, task::TaskTracker};
+
+use crate::grpc::{
+    call::Reply,
+    caller::Caller,
+    error::ServerError,
+    frames::{self, RequestMessages},
+    services::Services,
+    stream::Next,
+};
+
+/// Responses of a stream that may wait for their reader. When there are more, the member stops sending.
+const UNREAD_MAX: usize = 16;
+
+/// The responses of a streaming call. Dropping it ends the call.
+pub type ResponseStream<A> = BoxStream<'static, Result<A, ServerError>>;
+
+/// A client of a member in the same process; cheap to clone.
+///
+/// Requests, responses, checks, limits, errors and metrics are those of the gRPC API. To cancel a call, drop its future; a
+/// write may still be applied. Calls fail with [`ServerError::Stopped`] once the member stops.
+///
+/// If auth is on, a call needs a user, as with Go's `v3client`: being in the same process gives no permissions.
+/// [`log_in`](Self::log_in) returns a client that acts as a user.
+#[derive(Clone)]
+pub struct LocalClient {
+    services: Weak<Services<RunningMember>>,
+    tasks: TaskTracker,
+    stop: CancellationToken,
+    token: Option<HeaderValue>,
+}
+
+impl LocalClient {
+    /// Creates a client without a user. Cancel `stop` before you wait for `tasks`.
+    pub fn new(
+        services: &Arc<Services<RunningMember>>,
+        tasks: TaskTracker,
+        stop: CancellationToken,
+    ) -> LocalClient {
+        LocalClient {
+            services: Arc::downgrade(services),
+            tasks,
+            stop,
+            token: None,
+        }
+    }
+
+    /// Checks a password and returns a client that acts as this user.
+    ///
+    /// A token that is not used for `--auth-token-ttl` expires. Calls then fail with `InvalidAuthToken`; log in again.
+    pub async fn log_in(&self, name: &str, password: &str) -> Result<LocalClient, ServerError> {
+        let request = AuthenticateRequest {
+            name: name.to_owned().into(),
+            password: password.to_owned().into(),
+        };
+        let response: AuthenticateResponse = self
+            .call("/etcdserverpb.Auth/Authenticate", request)
+            .await?;
+        let token = HeaderValue::from_maybe_shared(response.token)
+            .map_err(|error| ServerError::Other(error.to_string()))?;
+        Ok(LocalClient {
+            token: Some(token),
+            ..self.clone()
+        })
+    }
+
+    /// Puts a key.
+    pub async fn put(&self, request: PutRequest) -> Result<PutResponse, ServerError> {
+        self.call("/etcdserverpb.KV/Put", request).await
+    }
+
+    /// Reads keys. The read is linearizable unless the request is `serializable`.
+    pub async fn range(&self, request: RangeRequest) -> Result<RangeResponse, ServerError> {
+        self.call("/etcdserverpb.KV/Range", request).await
+    }
+
+    /// Deletes keys.
+    pub async fn delete_range(
+        &self,
+        request: DeleteRangeRequest,
+    ) -> Result<DeleteRangeResponse, ServerError> {
+        self.call("/etcdserverpb.KV/DeleteRange", request).await
+    }
+
+    /// Compares keys, then runs one of two lists of operations.
+    pub async fn txn(&self, request: TxnRequest) -> Result<TxnResponse, ServerError> {
+        self.call("/etcdserverpb.KV/Txn", request).await
+    }
+
+    /// Deletes the history before a revision.
+    pub async fn compact(
+        &self,
+        request: CompactionRequest,
+    ) -> Result<CompactionResponse, ServerError> {
+        self.call("/etcdserverpb.KV/Compact", request).await
+    }
+
+    /// Grants a lease.
+    pub async fn lease_grant(
+        &self,
+        request: LeaseGrantRequest,
+    ) -> Result<LeaseGrantResponse, ServerError> {
+        self.call("/etcdserverpb.Lease/LeaseGrant", request).await
+    }
+
+    /// Revokes a lease and deletes its keys.
+    pub async fn lease_revoke(
+        &self,
+        request: LeaseRevokeRequest,
+    ) -> Result<LeaseRevokeResponse, ServerError> {
+        self.call("/etcdserverpb.Lease/LeaseRevoke", request).await
+    }
+
+    /// Renews a lease once. The `ttl` of the response is 0 if the lease does not exist.
+    pub async fn lease_keep_alive(
+        &self,
+        request: LeaseKeepAliveRequest,
+    ) -> Result<LeaseKeepAliveResponse, ServerError> {
+        let responses: ResponseStream<LeaseKeepAliveResponse> =
+            self.stream("/etcdserverpb.Lease/LeaseKeepAlive", request);
+        // One response for one request.
+        let responses: Vec<_> = responses.try_collect().await?;
+        responses.into_iter().next().ok_or(ServerError::Stopped)
+    }
+
+    /// Returns the remaining time of a lease.
+    pub async fn lease_time_to_live(
+        &self,
+        request: LeaseTimeToLiveRequest,
+    ) -> Result<LeaseTimeToLiveResponse, ServerError> {
+        self.call("/etcdserverpb.Lease/LeaseTimeToLive", request)
+            .await
+    }
+
+    /// Lists the members of the cluster.
+    pub async fn member_list(
+        &self,
+        request: MemberListRequest,
+    ) -> Result<MemberListResponse, ServerError> {
+        self.call("/etcdserverpb.Cluster/MemberList", request).await
+    }
+
+    /// Returns the status of this member, with the id of the leader.
+    pub async fn status(&self) -> Result<StatusResponse, ServerError> {
+        let request = StatusRequest::default();
+        self.call("/etcdserverpb.Maintenance/Status", request).await
+    }
+
+    /// Watches keys. The stream has every event after this call, or from `start_revision` on.
+    ///
+    /// If the member cancels the watch, for example because `start_revision` is compacted, the last response is
+    /// `canceled` and says why.
+    ///
+    /// # Errors
+    /// The reason, if the watch is refused.
+    pub async fn watch(
+        &self,
+        request: WatchCreateRequest,
+    ) -> Result<ResponseStream<WatchResponse>, ServerError> {
+        let request = WatchRequest {
+            request_union: Some(RequestUnion::CreateRequest(request)),
+        };
+        let mut responses: ResponseStream<WatchResponse> =
+            self.stream("/etcdserverpb.Watch/Watch", request);
+        // The first response says whether the watch was created.
+        let first = responses.next().await.ok_or(ServerError::Stopped)??;
+        if first.canceled {
+            let reason = String::from_utf8_lossy(first.cancel_reason.as_ref());
+            return Err(ServerError::Other(reason.into_owned()));
+        }
+        Ok(responses)
+    }
+
+    /// Calls any unary method. `path` is its gRPC path, such as `/etcdserverpb.Auth/UserAdd`.
+    pub async fn call<Q, A>(&self, path: &'static str, request: Q) -> Result<A, ServerError>
+    where
+        Q: Message,
+        A: Message + Default,
+    {
+        let requests = RequestMessages::Read(request.encode_to_vec().into());
+        let call = self.tasks.spawn(self.clone().serve(path, requests));
+        match offload::joined(call).await?? {
+            Reply::One(mut response) => decode_first(&mut response).ok_or_else(|| flow(path))?,
+            Reply::Stream(_) => Err(flow(path)),
+        }
+    }
+
+    /// Calls any method with a stream of responses, such as `/etcdserverpb.Maintenance/Snapshot`.
+    pub fn stream<Q, A>(&self, path: &'static str, request: Q) -> ResponseStream<A>
+    where
+        Q: Message,
+        A: Message + Default + 'static,
+    {
+        let request = stream::iter([Ok(request.encode_to_vec().into())]);
+        let requests = RequestMessages::Messages(request.boxed());
+        let (sender, responses) = mpsc::channel(UNREAD_MAX);
+        let (client, stop) = (self.clone(), self.stop.clone());
+        self.tasks.spawn(async move {
+            let forwarding = async {
+                if let Err(error) = client.forward(path, requests, &sender).await {
+                    // Fails if the reader is gone.
+                    let _ = sender.send(Err(error)).await;
+                }
+            };
+            tokio::select! {
+                // The reader gets the last error if there is room for it.
+                biased;
+                () = forwarding => {}
+                () = sender.closed() => {}
+                () = stop.cancelled() => {}
+            }
+        });
+        ReceiverStream::new(responses).boxed()
+    }
+
+    async fn serve(
+        self,
+        path: &'static str,
+        mut requests: RequestMessages,
+    ) -> Result<Reply, ServerError> {
+        // A stop cancels the token before it waits for the tasks. If it is not cancelled, the stop waits for this task.
+        if self.stop.is_cancelled() {
+            return Err(ServerError::Stopped);
+        }
+        let services = self.services.upgrade().ok_or(ServerError::Stopped)?;
+        let mut caller = Caller::local(self.token);
+        services.call(path, &mut caller, &mut requests).await
+    }
+
+    /// Sends the responses of a streaming call to their reader.
+    async fn forward<A: Message + Default>(
+        self,
+        path: &'static str,
+        requests: RequestMessages,
+        reader: &mpsc::Sender<Result<A, ServerError>>,
+    ) -> Result<(), ServerError> {
+        let Reply::Stream(mut reply) = self.serve(path, requests).await? else {
+            return Err(flow(path));
+        };
+        loop {
+            match poll_fn(|context| reply.poll_next(context)).await {
+                Next::Messages(mut frames) => {
+                    while let Some(response) = decode_first(&mut frames) {
+                        if reader.send(response).await.is_err() {
+                            return Ok(());
+                        }
+                    }
+                }
+                Next::End(outcome) => return outcome,
+            }
+        }
+    }
+}
+
+/// Removes the first response from `frames` and decodes it.
+fn decode_first<A: Message + Default>(frames: &mut Bytes) -> Option<Result<A, ServerError>> {
+    frames::split_first(frames).map(frames::decode)
+}
+
+/// The error for a unary method that is called as a streaming one, or the reverse.
+fn flow(path: &str) -> ServerError {
+    ServerError::Other(format!(
+        "{path} has the other kind of response: one, or a stream"
+    ))
+}

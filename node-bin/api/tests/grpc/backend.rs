@@ -1,0 +1,415 @@
+//! A member without raft: proposals are applied to a real store at once, and tests can inject failures.
+
+use std::{
+    collections::VecDeque,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering::SeqCst},
+    },
+    time::{Duration, Instant},
+};
+
+use bytes::Bytes;
+use kvstore::{
+    ApplyError, LeaseChange, Reader, Request, Response, SharedRecorder, Store, StoreConfig,
+    auth::{Identity, password::COST_MIN},
+    backend::memory::MemoryBackend,
+    lease::{Lessor, Renewal},
+    membership::{Member, json},
+    pb::{
+        etcdserverpb::{
+            InternalRaftRequest, LeaseTimeToLiveRequest, LeaseTimeToLiveResponse, RequestHeader,
+            ResponseHeader,
+        },
+        membershippb::ClusterVersionSetRequest,
+    },
+    watch::WatchHub,
+};
+use node_config::{AuthToken, Url};
+use node_member::{
+    auth::{Authentication, Tokens, passwords::Passwords},
+    backend::{LeaseBackend, MembershipBackend, ServerBackend},
+    deadlines::Deadlines,
+    error::MemberError,
+    offload::Offload,
+    upkeep::watchers,
+};
+use parking_lot::Mutex;
+use prost::Message;
+use raft_node::{Role, Status};
+use tokio::sync::Semaphore;
+use tokio_util::sync::CancellationToken;
+use transport_core::{
+    ClusterId, MemberId,
+    raftpb::{ConfChange, ConfChangeType, ConfState},
+};
+
+pub const CLUSTER: ClusterId = ClusterId(0xc1);
+pub const MEMBER: MemberId = MemberId(0xa1);
+pub const TERM: u64 = 4;
+
+/// Largest entry in bytes; larger ones fail with `RequestTooLarge`.
+pub const REQUEST_MAX: usize = 100_000;
+
+pub struct TestMember {
+    store: Mutex<(Store, u64)>,
+    reader: Reader,
+    offload: Offload,
+    deadlines: Deadlines,
+    watch_hub: WatchHub,
+    lessor: Mutex<Lessor>,
+    pub leader: AtomicU64,
+    pub learner: AtomicBool,
+    /// Errors for the next proposals, reads and leadership transfers.
+    pub failures: Mutex<VecDeque<MemberError>>,
+    /// Each proposal needs a permit.
+    pub gate: Semaphore,
+    waiting: AtomicUsize,
+    pub waiting_max: AtomicUsize,
+    pub reads: AtomicUsize,
+    pub authentication: Authentication,
+    last_entry: Mutex<Bytes>,
+}
+
+impl TestMember {
+    pub fn new() -> Arc<TestMember> {
+        TestMember::with(SharedRecorder::default(), "simple")
+    }
+
+    /// `recorder` gets the metrics of the store; `tokens` is the value of `--auth-token`.
+    pub fn with(recorder: SharedRecorder, tokens: &str) -> Arc<TestMember> {
+        let tokens = AuthToken::parse(tokens).unwrap();
+        let tokens = Tokens::new(&tokens, Duration::from_secs(300)).unwrap();
+        let config = StoreConfig {
+            member_id: MEMBER,
+            recorder,
+            ..StoreConfig::new("unused")
+        };
+        let mut store = Store::open_on(config, Arc::new(MemoryBackend::default())).unwrap();
+        let founder = Member {
+            id: MEMBER,
+            name: "first".into(),
+            peer_urls: vec!["http://127.0.0.1:2380".into()],
+            client_urls: vec![],
+            is_learner: false,
+        };
+        add(&mut store, 1, &founder).unwrap();
+        let (reader, watch_hub) = (store.reader(), store.watch_hub());
+        let mut lessor = Lessor::new(Duration::ZERO, false);
+        lessor.promote(Instant::now(), TERM, []);
+        let member = Arc::new(TestMember {
+            lessor: Mutex::new(lessor),
+            store: Mutex::new((store, 2)),
+            reader,
+            offload: Offload::start().unwrap(),
+            deadlines: Deadlines::default(),
+            watch_hub,
+            leader: AtomicU64::new(MEMBER.0),
+            learner: AtomicBool::new(false),
+            failures: Mutex::default(),
+            gate: Semaphore::new(Semaphore::MAX_PERMITS),
+            waiting: AtomicUsize::new(0),
+            waiting_max: AtomicUsize::new(0),
+            reads: AtomicUsize::new(0),
+            authentication: Authentication {
+                tokens: Arc::new(tokens),
+                passwords: Passwords::new(COST_MIN, Duration::from_secs(20)),
+            },
+            last_entry: Mutex::default(),
+        });
+        tokio::spawn(watchers::drive(member.clone(), CancellationToken::new()));
+        member
+    }
+
+    pub fn status_applied(&self) -> u64 {
+        self.store.lock().1 - 1
+    }
+
+    pub fn waiting(&self) -> usize {
+        self.waiting.load(SeqCst)
+    }
+
+    /// Applies a request that no gRPC service proposes.
+    pub fn apply(&self, request: InternalRaftRequest) -> Result<Response, ApplyError> {
+        let header = RequestHeader {
+            id: 1,
+            ..request.header.clone().unwrap_or_default()
+        };
+        let request = InternalRaftRequest {
+            header: Some(header),
+            ..request
+        };
+        self.apply_data(request.encode_to_vec().into())
+    }
+
+    pub fn set_cluster_version(&self, version: &str) {
+        let set = ClusterVersionSetRequest {
+            ver: version.into(),
+        };
+        let request = InternalRaftRequest {
+            cluster_version_set: Some(set),
+            ..Default::default()
+        };
+        self.apply(request).unwrap();
+    }
+
+    /// The data of the last applied entry.
+    pub fn last_entry(&self) -> Bytes {
+        self.last_entry.lock().clone()
+    }
+
+    fn apply_data(&self, data: Bytes) -> Result<Response, ApplyError> {
+        *self.last_entry.lock() = data.clone();
+        let (store, index) = &mut *self.store.lock();
+        let applied = store.apply(*index, TERM, &data).unwrap();
+        *index += 1;
+        if let Some(duty) = &applied.duty {
+            self.authentication.tokens.apply(duty);
+        }
+        store.publish().unwrap();
+        let mut lessor = self.lessor.lock();
+        match applied.leases {
+            Some(LeaseChange::Granted { id, ttl_s }) => lessor.granted(Instant::now(), id, ttl_s),
+            Some(LeaseChange::Revoked(id)) => lessor.revoked(id),
+            _ => {}
+        }
+        applied.outcome
+    }
+
+    pub fn flush(&self) {
+        self.store.lock().0.flush().unwrap();
+    }
+
+    fn fail(&self) -> Result<(), MemberError> {
+        self.failures.lock().pop_front().map_or(Ok(()), Err)
+    }
+
+    fn change(
+        &self,
+        kind: ConfChangeType,
+        id: MemberId,
+        context: Vec<u8>,
+    ) -> Result<Vec<Member>, MemberError> {
+        self.fail()?;
+        let (store, index) = &mut *self.store.lock();
+        let outcome = change(store, *index, kind, id, context);
+        *index += 1;
+        outcome.map_err(MemberError::Apply)?;
+        Ok(store.reader().members())
+    }
+}
+
+fn add(store: &mut Store, index: u64, member: &Member) -> Result<(), ApplyError> {
+    let kind = if member.is_learner {
+        ConfChangeType::AddLearnerNode
+    } else {
+        ConfChangeType::AddNode
+    };
+    change(store, index, kind, member.id, json::member(member))
+}
+
+fn change(
+    store: &mut Store,
+    index: u64,
+    kind: ConfChangeType,
+    id: MemberId,
+    context: Vec<u8>,
+) -> Result<(), ApplyError> {
+    let change = ConfChange {
+        change_type: kind as i32,
+        node_id: id.0,
+        context: context.into(),
+        ..Default::default()
+    };
+    let outcome = store.conf_change(index, &change);
+    store
+        .set_conf_state(index, TERM, &ConfState::default())
+        .unwrap();
+    store.publish().unwrap();
+    outcome.map(drop).map_err(|error| error.refusal().unwrap())
+}
+
+/// Counts a proposal as waiting until this is dropped.
+struct Waiting<'a>(&'a TestMember);
+
+impl<'a> Waiting<'a> {
+    fn begin(member: &'a TestMember) -> Self {
+        let now = member.waiting.fetch_add(1, SeqCst) + 1;
+        member.waiting_max.fetch_max(now, SeqCst);
+        Waiting(member)
+    }
+}
+
+impl Drop for Waiting<'_> {
+    fn drop(&mut self) {
+        self.0.waiting.fetch_sub(1, SeqCst);
+    }
+}
+
+impl ServerBackend for TestMember {
+    fn header(&self) -> ResponseHeader {
+        ResponseHeader {
+            cluster_id: CLUSTER.0,
+            member_id: MEMBER.0,
+            revision: 0,
+            raft_term: TERM,
+        }
+    }
+
+    fn status(&self) -> Status {
+        let leader = self.leader.load(SeqCst);
+        let applied = self.store.lock().1 - 1;
+        Status {
+            id: MEMBER,
+            leader: (leader != 0).then_some(MemberId(leader)),
+            term: TERM,
+            role: Role::Leader,
+            committed: applied,
+            applied,
+            last_index: applied,
+            snapshot_index: 0,
+            log_lost: false,
+        }
+    }
+
+    fn is_learner(&self) -> bool {
+        self.learner.load(SeqCst)
+    }
+
+    fn reader(&self) -> &Reader {
+        &self.reader
+    }
+
+    fn deadlines(&self) -> &Deadlines {
+        &self.deadlines
+    }
+
+    fn offload(&self) -> &Offload {
+        &self.offload
+    }
+
+    fn watch_hub(&self) -> &WatchHub {
+        &self.watch_hub
+    }
+
+    fn authentication(&self) -> &Authentication {
+        &self.authentication
+    }
+
+    async fn propose_as(&self, user: Identity, proposal: Request) -> Result<Response, MemberError> {
+        self.fail()?;
+        let _waiting = Waiting::begin(self);
+        drop(self.gate.acquire().await.unwrap());
+        let data = proposal.encode(&user.header(7));
+        if data.len() > REQUEST_MAX {
+            return Err(MemberError::RequestTooLarge);
+        }
+        Ok(self.apply_data(data)?)
+    }
+
+    async fn linearizable(&self) -> Result<(), MemberError> {
+        self.reads.fetch_add(1, SeqCst);
+        self.fail()
+    }
+
+    async fn move_leader(&self, to: MemberId) -> Result<(), MemberError> {
+        self.fail()?;
+        if self
+            .reader
+            .member(to)
+            .is_none_or(|member| member.is_learner)
+        {
+            return Err(MemberError::BadLeaderTransferee);
+        }
+        self.leader.store(to.0, SeqCst);
+        Ok(())
+    }
+}
+
+impl LeaseBackend for TestMember {
+    async fn renew_lease(&self, id: i64) -> Result<i64, MemberError> {
+        self.fail()?;
+        match self.lessor.lock().renew(Instant::now(), id) {
+            Renewal::Renewed { ttl_s } => Ok(ttl_s),
+            _ => Err(ApplyError::LeaseNotFound.into()),
+        }
+    }
+
+    async fn lease_time_to_live(
+        &self,
+        request: LeaseTimeToLiveRequest,
+    ) -> Result<LeaseTimeToLiveResponse, MemberError> {
+        let LeaseTimeToLiveRequest { id, keys } = request;
+        self.fail()?;
+        let table = self.reader.leases();
+        let table = table.read();
+        let remaining = self.lessor.lock().remaining(Instant::now(), id);
+        Ok(LeaseTimeToLiveResponse {
+            header: None,
+            id,
+            ttl: remaining.ok_or(ApplyError::LeaseNotFound)?.as_secs() as i64,
+            granted_ttl: table.get(id).unwrap().granted_s,
+            keys: if keys { table.keys(id) } else { Vec::new() },
+        })
+    }
+
+    fn lease_ids(&self) -> Vec<i64> {
+        let mut expiries = self.lessor.lock().expiries();
+        expiries.sort_unstable();
+        expiries.into_iter().map(|(_, id)| id).collect()
+    }
+
+    fn next_lease_id(&self) -> i64 {
+        77
+    }
+}
+
+impl MembershipBackend for TestMember {
+    async fn member_add(
+        &self,
+        peer_urls: Vec<Url>,
+        is_learner: bool,
+    ) -> Result<(Member, Vec<Member>), MemberError> {
+        let member = Member {
+            id: MemberId(0xb0 + peer_urls.len() as u64),
+            peer_urls: peer_urls.iter().map(Url::to_string).collect(),
+            is_learner,
+            name: String::new(),
+            client_urls: vec![],
+        };
+        let kind = if is_learner {
+            ConfChangeType::AddLearnerNode
+        } else {
+            ConfChangeType::AddNode
+        };
+        let members = self.change(kind, member.id, json::member(&member))?;
+        Ok((member, members))
+    }
+
+    async fn member_remove(&self, id: MemberId) -> Result<Vec<Member>, MemberError> {
+        self.change(ConfChangeType::RemoveNode, id, vec![])
+    }
+
+    async fn member_update(
+        &self,
+        id: MemberId,
+        peer_urls: Vec<Url>,
+    ) -> Result<Vec<Member>, MemberError> {
+        let member = Member {
+            id,
+            peer_urls: peer_urls.iter().map(Url::to_string).collect(),
+            is_learner: false,
+            name: String::new(),
+            client_urls: vec![],
+        };
+        self.change(ConfChangeType::UpdateNode, id, json::member(&member))
+    }
+
+    async fn member_promote(
+        &self,
+        id: MemberId,
+        _: Option<&[u8]>,
+    ) -> Result<Vec<Member>, MemberError> {
+        self.change(ConfChangeType::AddNode, id, json::promotion(id))
+    }
+}

@@ -1,0 +1,196 @@
+//! Tests of the Lease service.
+
+use futures_util::{FutureExt, stream};
+use kvstore::pb::etcdserverpb::{
+    LeaseGrantRequest, LeaseGrantResponse, LeaseKeepAliveRequest, LeaseKeepAliveResponse,
+    LeaseLeasesRequest, LeaseLeasesResponse, LeaseRevokeRequest, LeaseRevokeResponse,
+    LeaseTimeToLiveRequest, LeaseTimeToLiveResponse, PutRequest, PutResponse,
+};
+use node_member::error::MemberError;
+use tokio::sync::mpsc;
+use tokio_stream::wrappers::UnboundedReceiverStream;
+use tonic::{Code, Status};
+
+use super::{Client, Server, put_of, refusal};
+
+const KEEP_ALIVE: &str = "etcdserverpb.Lease/LeaseKeepAlive";
+
+impl Client {
+    pub async fn grant(&self, id: i64, ttl: i64) -> Result<LeaseGrantResponse, Status> {
+        let request = LeaseGrantRequest { id, ttl };
+        self.call("etcdserverpb.Lease/LeaseGrant", request).await
+    }
+
+    pub async fn revoke(&self, id: i64) -> Result<LeaseRevokeResponse, Status> {
+        let request = LeaseRevokeRequest { id };
+        self.call("etcdserverpb.Lease/LeaseRevoke", request).await
+    }
+
+    pub async fn time_to_live(&self, id: i64) -> LeaseTimeToLiveResponse {
+        let request = LeaseTimeToLiveRequest { id, keys: true };
+        let lease = self.call("etcdserverpb.Lease/LeaseTimeToLive", request);
+        lease.await.unwrap()
+    }
+
+    async fn attach(&self, key: &str, lease: i64) -> Result<PutResponse, Status> {
+        let request = PutRequest {
+            lease,
+            ..put_of(key, "")
+        };
+        self.call("etcdserverpb.KV/Put", request).await
+    }
+}
+
+#[tokio::test]
+async fn a_lease_gets_at_least_the_minimum_ttl_and_an_id() {
+    let server = Server::start().await;
+    let client = server.client().await;
+    let granted = client.grant(0, -5).await.unwrap();
+    assert_eq!(
+        (granted.id, granted.ttl, granted.error.as_str()),
+        (77, 2, "")
+    );
+    assert_eq!(granted.header.unwrap().revision, 1, "a grant takes none");
+    let granted = client.grant(-3, 9_000_000_000).await.unwrap();
+    assert_eq!((granted.id, granted.ttl), (-3, 9_000_000_000));
+    assert_eq!(
+        refusal(client.grant(-3, 10).await),
+        (
+            Code::FailedPrecondition,
+            "etcdserver: lease already exists".into()
+        )
+    );
+    // Permission is checked before existence.
+    assert_eq!(
+        refusal(client.grant(-3, 9_000_000_001).await),
+        (Code::OutOfRange, "etcdserver: too large lease TTL".into())
+    );
+    server.stop().await;
+}
+
+#[tokio::test]
+async fn the_time_to_live_is_rounded_down_and_minus_one_without_a_lease() {
+    let server = Server::start().await;
+    let client = server.client().await;
+    client.grant(5, 100).await.unwrap();
+    client.attach("b", 5).await.unwrap();
+    client.attach("a", 5).await.unwrap();
+    let lease = client.time_to_live(5).await;
+    assert_eq!((lease.id, lease.ttl, lease.granted_ttl), (5, 99, 100));
+    assert_eq!(lease.keys, ["a", "b"]);
+    assert_eq!(lease.header.unwrap().revision, 3);
+    let lease = client.time_to_live(6).await;
+    assert_eq!((lease.id, lease.ttl, lease.granted_ttl), (6, -1, 0));
+    assert!(lease.header.is_some());
+    server.stop().await;
+}
+
+#[tokio::test]
+async fn a_revoked_lease_deletes_its_keys() {
+    let server = Server::start().await;
+    let client = server.client().await;
+    client.grant(5, 100).await.unwrap();
+    client.grant(6, 50).await.unwrap();
+    client.attach("a", 5).await.unwrap();
+    let leases = async || -> Vec<i64> {
+        let listed: LeaseLeasesResponse = client
+            .call("etcdserverpb.Lease/LeaseLeases", LeaseLeasesRequest {})
+            .await
+            .unwrap();
+        listed.leases.iter().map(|lease| lease.id).collect()
+    };
+    assert_eq!(leases().await, [6, 5], "the one that ends first in front");
+    let revoked = client.revoke(5).await.unwrap();
+    assert_eq!(revoked.header.unwrap().revision, 3);
+    assert_eq!(client.get("a").await.unwrap().count, 0);
+    assert_eq!(leases().await, [6]);
+    let not_found = (
+        Code::NotFound,
+        "etcdserver: requested lease not found".to_string(),
+    );
+    assert_eq!(refusal(client.revoke(5).await), not_found);
+    assert_eq!(refusal(client.attach("a", 5).await), not_found);
+    server.stop().await;
+}
+
+#[tokio::test]
+async fn renewals_are_answered_in_order_even_for_unknown_leases() {
+    let server = Server::start().await;
+    let client = server.client().await;
+    client.grant(5, 100).await.unwrap();
+    let (requests, sent) = mpsc::unbounded_channel();
+    let keep = |id| requests.send(LeaseKeepAliveRequest { id }).unwrap();
+    keep(5);
+    keep(6);
+    let sent = UnboundedReceiverStream::new(sent);
+    let mut renewals = client
+        .open::<_, LeaseKeepAliveResponse>(KEEP_ALIVE, sent)
+        .await
+        .unwrap();
+    let mut next = async || {
+        let renewed = renewals.message().await.unwrap();
+        renewed.map(|renewed| (renewed.id, renewed.ttl, renewed.header.unwrap().revision))
+    };
+    assert_eq!(next().await, Some((5, 100, 1)));
+    assert_eq!(next().await, Some((6, 0, 1)));
+    assert!(next().now_or_never().is_none(), "nothing unasked");
+    client.put("k", "v").await.unwrap();
+    keep(5);
+    assert_eq!(next().await, Some((5, 100, 2)));
+    // The client sends no more requests.
+    drop(requests);
+    assert_eq!(next().await, None);
+    server.stop().await;
+}
+
+#[tokio::test]
+async fn a_renewal_stream_ends_with_the_error_of_the_leader() {
+    let server = Server::start().await;
+    let client = server.client().await;
+    server
+        .member
+        .failures
+        .lock()
+        .push_back(MemberError::NoLeader);
+    let requests = stream::iter([LeaseKeepAliveRequest { id: 5 }]);
+    let renewals = client.open::<_, LeaseKeepAliveResponse>(KEEP_ALIVE, requests);
+    let outcome = match renewals.await {
+        Ok(mut renewals) => renewals.message().await,
+        Err(status) => Err(status),
+    };
+    let no_leader = (Code::Unavailable, "etcdserver: no leader".into());
+    assert_eq!(refusal(outcome), no_leader);
+    server.stop().await;
+}
+
+#[tokio::test]
+async fn a_lease_is_renewed_only_for_users_who_may_write_its_keys() {
+    let server = Server::with_users("simple").await;
+    let token = async |user| server.log_in(user, user).await.unwrap().token.unwrap();
+    let (u, root) = (token("u").await, token("root").await);
+    let nobody = server.client().await;
+    let (u, root) = (nobody.with("token", &u), nobody.with("token", &root));
+    for (id, key) in [(5, "w"), (6, "r")] {
+        root.grant(id, 100).await.unwrap();
+        root.attach(key, id).await.unwrap();
+    }
+    for (client, id, outcome) in [
+        (&u, 5, Ok(100)),
+        (&u, 6, Err("etcdserver: permission denied")),
+        (&nobody, 5, Err("etcdserver: user name is empty")),
+        (&root, 6, Ok(100)),
+    ] {
+        let requests = stream::iter([LeaseKeepAliveRequest { id }]);
+        let renewals = client.open::<_, LeaseKeepAliveResponse>(KEEP_ALIVE, requests);
+        let renewed = match renewals.await {
+            Ok(mut renewals) => renewals.message().await,
+            Err(status) => Err(status),
+        };
+        let renewed = renewed.map(|renewed| renewed.unwrap().ttl);
+        assert_eq!(
+            renewed.as_ref().map_err(Status::message),
+            outcome.as_ref().map_err(|text| *text)
+        );
+    }
+    server.stop().await;
+}

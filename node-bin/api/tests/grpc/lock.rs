@@ -1,0 +1,145 @@
+//! Tests of the Lock service.
+
+use std::time::Duration;
+
+use kvstore::pb::v3lockpb::{LockRequest, LockResponse, UnlockRequest, UnlockResponse};
+use node_member::backend::ServerBackend;
+use tokio::{task::JoinHandle, time::timeout};
+use tonic::{Code, Status};
+
+use super::{Client, Server, range_of, refusal};
+
+const DEADLINE: Duration = Duration::from_secs(20);
+
+impl Client {
+    async fn lock(&self, name: &str, lease: i64) -> Result<LockResponse, Status> {
+        let name = name.to_string().into();
+        self.call("v3lockpb.Lock/Lock", LockRequest { name, lease })
+            .await
+    }
+
+    async fn unlock(&self, key: &str) -> Result<UnlockResponse, Status> {
+        let key = key.to_string().into();
+        self.call("v3lockpb.Lock/Unlock", UnlockRequest { key })
+            .await
+    }
+
+    /// Requests a lock that another lease holds. Returns once the request waits.
+    async fn wait_for_lock(
+        &self,
+        name: &'static str,
+        lease: i64,
+    ) -> JoinHandle<Result<LockResponse, Status>> {
+        let client = self.clone();
+        let waiting = tokio::spawn(async move { client.lock(name, lease).await });
+        self.until_exists(&format!("{name}/{lease:x}"), true).await;
+        assert!(!waiting.is_finished());
+        waiting
+    }
+
+    /// Waits until a key exists, or until it does not.
+    pub async fn until_exists(&self, key: &str, exists: bool) {
+        let changed = async {
+            while (self.get(key).await.unwrap().count == 1) != exists {
+                tokio::time::sleep(Duration::from_millis(1)).await;
+            }
+        };
+        timeout(DEADLINE, changed).await.expect(key);
+    }
+}
+
+#[tokio::test]
+async fn a_released_lock_goes_to_the_next_caller() {
+    let server = Server::start().await;
+    let client = server.client().await;
+    client.grant(0x1f, 100).await.unwrap();
+    client.grant(-2, 100).await.unwrap();
+    let first = client.lock("l", 0x1f).await.unwrap();
+    assert_eq!(first.key, "l/1f");
+    assert_eq!(client.lock("l", 0x1f).await.unwrap().key, "l/1f");
+    let next = client.clone();
+    let next = tokio::spawn(async move { next.lock("l", -2).await });
+    client.until_exists("l/-2", true).await;
+    let given_up = client.unlock("l/1f").await.unwrap().header.unwrap();
+    let second = timeout(DEADLINE, next).await.unwrap().unwrap().unwrap();
+    assert_eq!(second.key, "l/-2");
+    assert!(second.header.unwrap().revision >= given_up.revision);
+    client.unlock("l/1f").await.unwrap();
+    server.stop().await;
+}
+
+#[tokio::test]
+async fn a_cancelled_lock_call_deletes_its_key() {
+    let server = Server::start().await;
+    let client = server.client().await;
+    client.grant(1, 100).await.unwrap();
+    client.grant(2, 100).await.unwrap();
+    client.lock("l", 1).await.unwrap();
+    client.wait_for_lock("l", 2).await.abort();
+    client.until_exists("l/2", false).await;
+    assert_eq!(client.get("l/1").await.unwrap().count, 1);
+    server.stop().await;
+}
+
+#[tokio::test]
+async fn a_caller_whose_lease_expired_gets_no_lock() {
+    let server = Server::start().await;
+    let client = server.client().await;
+    client.grant(1, 100).await.unwrap();
+    client.grant(2, 100).await.unwrap();
+    client.lock("l", 1).await.unwrap();
+    let waiting = client.wait_for_lock("l", 2).await;
+    client.revoke(2).await.unwrap();
+    client.unlock("l/1").await.unwrap();
+    let refused = timeout(DEADLINE, waiting).await.unwrap().unwrap();
+    let expired = (Code::Unknown, "mutex: session is expired".to_string());
+    assert_eq!(refusal(refused), expired);
+    server.stop().await;
+}
+
+#[tokio::test]
+async fn a_stopping_member_keeps_the_keys_of_waiting_callers() {
+    let server = Server::start().await;
+    let client = server.client().await;
+    client.grant(1, 100).await.unwrap();
+    client.grant(2, 100).await.unwrap();
+    client.lock("l", 1).await.unwrap();
+    let waiting = client.wait_for_lock("l", 2).await;
+    let member = server.member.clone();
+    server.stop().await;
+    let stopped = (Code::Unavailable, "etcdserver: server stopped".to_string());
+    assert_eq!(refusal(waiting.await.unwrap()), stopped);
+    let place = member.reader().range(&range_of("l/2")).unwrap();
+    assert_eq!(place.count, 1);
+}
+
+#[tokio::test]
+async fn errors_have_texts_but_no_code() {
+    let server = Server::start().await;
+    let client = server.client().await;
+    let unknown = |text: &str| (Code::Unknown, text.to_string());
+    assert_eq!(
+        refusal(client.lock("l", 9).await),
+        unknown("etcdserver: requested lease not found")
+    );
+    assert_eq!(
+        refusal(client.unlock("").await),
+        unknown("etcdserver: key is not provided")
+    );
+    server.stop().await;
+}
+
+#[tokio::test]
+async fn a_caller_without_a_lease_gets_one() {
+    let server = Server::start().await;
+    let client = server.client().await;
+    let locked = client.lock("l", 0).await.unwrap();
+    // The lease id that the member generated.
+    assert_eq!(locked.key, "l/4d");
+    let lease = client.time_to_live(0x4d).await;
+    assert_eq!(
+        (lease.granted_ttl, &*lease.keys),
+        (60, &["l/4d".into()][..])
+    );
+    server.stop().await;
+}

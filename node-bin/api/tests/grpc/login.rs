@@ -1,0 +1,192 @@
+//! Tests of login and of the lifetime of tokens.
+
+use std::sync::atomic::Ordering::SeqCst;
+
+use futures_util::FutureExt;
+use kvstore::{
+    ApplyError::{AuthFailed, AuthOldRevision, InvalidAuthToken},
+    pb::{
+        authpb::{UserAddOptions, permission::Type},
+        etcdserverpb::*,
+    },
+};
+use node_api::grpc::error::ServerError;
+use prost::Message;
+
+use super::{
+    Server,
+    auth::{Credentials, permit, refused, user},
+    put_of,
+};
+
+#[tokio::test]
+async fn simple_tokens_are_revoked_with_password_user_and_auth() {
+    let server = Server::with_users("simple").await;
+    let root = server.log_in("root", "root").await.unwrap();
+    let admin = |method: &'static str, request: Vec<u8>| {
+        let server = &server;
+        let method = format!("etcdserverpb.Auth/{method}");
+        let root = root.clone();
+        async move { server.raw(&root, &method, request).await.unwrap() }
+    };
+    let u = server.log_in("u", "u").await.unwrap();
+    let (prefix, index) = u.token.as_ref().unwrap().split_once('.').unwrap();
+    assert_eq!(
+        (prefix.len(), index),
+        (16, &*(server.member.status_applied() - 1).to_string())
+    );
+    admin(
+        "RoleGrantPermission",
+        permit(Type::Read, "q", "").encode_to_vec(),
+    )
+    .await;
+    assert!(server.get(&u).await.is_ok());
+    let change = AuthUserChangePasswordRequest {
+        name: "u".into(),
+        password: "new".into(),
+        ..Default::default()
+    };
+    admin("UserChangePassword", change.encode_to_vec()).await;
+    assert_eq!(server.get(&u).await, refused(InvalidAuthToken));
+    assert_eq!(server.log_in("u", "u").await.err(), Some(AuthFailed.into()));
+
+    let u = server.log_in("u", "new").await.unwrap();
+    assert!(server.get(&u).await.is_ok());
+    admin(
+        "UserDelete",
+        AuthUserDeleteRequest { name: "u".into() }.encode_to_vec(),
+    )
+    .await;
+    assert_eq!(server.get(&u).await, refused(InvalidAuthToken));
+
+    admin("AuthDisable", vec![]).await;
+    // Tokens are not checked while auth is off.
+    assert!(server.get(&u).await.is_ok());
+    server
+        .by(&u, "etcdserverpb.Auth/AuthEnable", AuthEnableRequest {})
+        .await
+        .unwrap();
+    assert_eq!(server.get(&root).await, refused(InvalidAuthToken));
+    server.stop().await;
+}
+
+#[tokio::test]
+async fn a_token_with_a_future_index_is_refused_at_once() {
+    let server = Server::with_users("simple").await;
+    let reads = server.member.reads.load(SeqCst);
+    let client = Credentials {
+        token: Some("aaa.99999999".into()),
+        common_name: None,
+    };
+    let put = server.by(&client, "etcdserverpb.KV/Put", put_of("w", ""));
+    assert_eq!(put.now_or_never(), Some(refused(InvalidAuthToken)));
+    assert_eq!(server.member.reads.load(SeqCst), reads + 1);
+    server.stop().await;
+}
+
+#[tokio::test]
+async fn signed_tokens_are_valid_until_the_auth_revision_changes() {
+    let key = concat!(
+        env!("CARGO_MANIFEST_DIR"),
+        "/../member/tests/fixtures/jwt/ec256.pem"
+    );
+    let server = Server::with_users(&format!("jwt,sign-method=ES256,priv-key={key}")).await;
+    let (u, root) = (
+        server.log_in("u", "u").await,
+        server.log_in("root", "root").await,
+    );
+    let (u, root) = (u.unwrap(), root.unwrap());
+    let put = |client| server.by(client, "etcdserverpb.KV/Put", put_of("w", ""));
+    assert!(server.get(&u).await.is_ok() && put(&u).await.is_ok());
+    let role = AuthRoleAddRequest {
+        name: "more".into(),
+    };
+    server
+        .by(&root, "etcdserverpb.Auth/RoleAdd", role)
+        .await
+        .unwrap();
+    assert_eq!(server.get(&u).await, refused(AuthOldRevision));
+    assert_eq!(put(&u).await, refused(AuthOldRevision));
+    // These methods need a user or an administrator, but no permission for a key.
+    let status = server.by(&u, "etcdserverpb.Maintenance/Status", StatusRequest {});
+    assert!(status.await.is_ok());
+    let list = server.by(&root, "etcdserverpb.Auth/UserList", AuthUserListRequest {});
+    assert!(list.await.is_ok());
+    assert!(
+        server
+            .get(&server.log_in("u", "u").await.unwrap())
+            .await
+            .is_ok()
+    );
+    server.stop().await;
+}
+
+#[tokio::test]
+async fn authentication_errors_are_those_of_etcd() {
+    let server = Server::start().await;
+    let failed = |outcome: Result<Credentials, ServerError>| outcome.err().unwrap().to_string();
+    let off = failed(server.log_in("u", "u").await);
+    assert_eq!(off, "etcdserver: authentication is not enabled");
+    server.stop().await;
+
+    let server = Server::with_users("simple").await;
+    let root = server.log_in("root", "root").await.unwrap();
+    let certified = AuthUserAddRequest {
+        name: "cert".into(),
+        password: "left out".into(),
+        options: Some(UserAddOptions { no_password: true }),
+        ..Default::default()
+    };
+    server
+        .by(&root, "etcdserverpb.Auth/UserAdd", certified)
+        .await
+        .unwrap();
+    let wrong = "etcdserver: authentication failed, invalid user ID or password";
+    for (name, password, text) in [
+        ("u", "x", wrong),
+        ("u", "", wrong),
+        ("nobody", "x", wrong),
+        (
+            "cert",
+            "x",
+            "auth: authentication failed, password was given for no password user",
+        ),
+    ] {
+        assert_eq!(failed(server.log_in(name, password).await), text, "{name}");
+    }
+    server.stop().await;
+
+    let server = Server::with_users("").await;
+    assert_eq!(
+        failed(server.log_in("u", "u").await),
+        "auth: invalid auth options"
+    );
+    server.stop().await;
+}
+
+/// Members of 3.4 ignore the hash and would store the hash of an empty password.
+#[tokio::test]
+async fn passwords_are_in_the_log_only_for_old_members() {
+    for (version, logged) in [(None, false), (Some("3.4.0"), true), (Some("3.6.0"), false)] {
+        let server = Server::start().await;
+        if let Some(version) = version {
+            server.member.set_cluster_version(version);
+        }
+        server
+            .by(
+                &Credentials::default(),
+                "etcdserverpb.Auth/UserAdd",
+                user("secret"),
+            )
+            .await
+            .unwrap();
+        let entry = server.member.last_entry();
+        let password = InternalRaftRequest::decode(entry)
+            .unwrap()
+            .auth_user_add
+            .unwrap()
+            .password;
+        assert_eq!(!password.is_empty(), logged, "{version:?}");
+        server.stop().await;
+    }
+}

@@ -1,0 +1,246 @@
+//! Tests of the gRPC services over real sockets, with a real store.
+
+mod auth;
+#[allow(dead_code, reason = "each test uses its part")]
+#[path = "../../../../transport-http/tests/common/authority.rs"]
+mod authority;
+mod backend;
+mod cluster;
+mod election;
+mod kv;
+mod lease;
+mod lock;
+mod login;
+mod maintenance;
+mod metrics;
+mod rules;
+#[allow(dead_code, reason = "each test uses its part")]
+#[path = "../../../tests/common/scrape.rs"]
+mod scrape;
+mod security;
+mod server;
+mod streams;
+mod transactions;
+mod watch;
+
+use std::{net::SocketAddr, sync::Arc, time::Duration};
+
+use axum::{Router, routing::get};
+use futures_util::Stream;
+use kvstore::{
+    pb::etcdserverpb::{PutRequest, PutResponse, RangeRequest, RangeResponse},
+    quota::Quota,
+};
+use node_api::{
+    client_port::{Endpoint, Security, ServerOptions, serve},
+    grpc::{
+        methods::METHODS,
+        metrics::GrpcMetrics,
+        record::SlowAfter,
+        services::{ServiceOptions, Services},
+    },
+};
+use node_config::{Config, FeatureGates, MetricsDetail, version::ANNOUNCED};
+use node_telemetry::metrics::{Metrics, ServerMetrics};
+use prost::Message;
+use tokio::{net::TcpListener, task::JoinHandle};
+use tokio_util::sync::CancellationToken;
+use tonic::{
+    Code, Request, Status, Streaming,
+    transport::{Channel, Endpoint as ChannelEndpoint},
+};
+
+use backend::{REQUEST_MAX, TestMember};
+use transport_http::{ConnectionLimit, HandshakeFailures, SharedRecorder};
+
+/// Largest request message of the test server, in bytes.
+const RECEIVE_MAX: usize = 200_000;
+
+/// A test server on a loopback port.
+struct Server {
+    member: Arc<TestMember>,
+    services: Arc<Services<TestMember>>,
+    metrics: Metrics,
+    address: SocketAddr,
+    stop: CancellationToken,
+    task: JoinHandle<()>,
+}
+
+fn service_options() -> ServiceOptions {
+    ServiceOptions {
+        receive_max: RECEIVE_MAX,
+        slow: SlowAfter::NEVER,
+        election_timeout: Duration::from_millis(10),
+        request_bytes_max: REQUEST_MAX as u64,
+        watch_progress_interval: Duration::from_millis(50),
+        txn_ops_max: 4,
+        quota: Quota::new(0),
+        version: ANNOUNCED,
+    }
+}
+
+fn server_options() -> ServerOptions {
+    let failures = HandshakeFailures::of_clients(SharedRecorder::default());
+    let (config, limit) = (Config::from_flags(&[]), ConnectionLimit::new("client", 100));
+    ServerOptions::new(&config.unwrap(), limit, Arc::new(failures))
+}
+
+impl Server {
+    async fn start() -> Server {
+        Server::with(service_options(), server_options()).await
+    }
+
+    async fn with(services: ServiceOptions, options: ServerOptions) -> Server {
+        Server::issuing("simple", services, options).await
+    }
+
+    /// `tokens` is the value of `--auth-token`.
+    async fn issuing(tokens: &str, services: ServiceOptions, options: ServerOptions) -> Server {
+        let metrics = Metrics::new().unwrap();
+        let member = TestMember::with(metrics.recorder(), tokens);
+        let grpc = GrpcMetrics::register(&metrics.recorder(), METHODS, MetricsDetail::Extensive);
+        let server =
+            ServerMetrics::register(metrics.recorder(), ANNOUNCED, &FeatureGates::default());
+        let stop = CancellationToken::new();
+        let server = Arc::new(server);
+        let services = Services::new(Arc::clone(&member), grpc, server, services, stop.clone());
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = listener.local_addr().unwrap();
+        let endpoint = Endpoint {
+            grpc: Some(services.clone()),
+            security: Security::Plain,
+            http: Router::new().route("/version", get(|| async { "three" })),
+        };
+        let task = tokio::spawn(serve(listener, endpoint, options, stop.clone()));
+        Server {
+            member,
+            services,
+            metrics,
+            address,
+            stop,
+            task,
+        }
+    }
+
+    async fn client(&self) -> Client {
+        let endpoint = ChannelEndpoint::from_shared(format!("http://{}", self.address)).unwrap();
+        Client {
+            channel: endpoint.connect().await.unwrap(),
+            metadata: vec![("client-api-version", "3.6".into())],
+        }
+    }
+
+    /// The value of a series in the rendered metrics.
+    fn metric(&self, series: &str) -> f64 {
+        let text = self.metrics.render();
+        let line = text
+            .lines()
+            .find_map(|line| line.strip_prefix(series)?.strip_prefix(' '));
+        line.unwrap_or_else(|| panic!("{series} in\n{text}"))
+            .parse()
+            .unwrap()
+    }
+
+    async fn stop(self) {
+        self.stop.cancel();
+        self.task.await.unwrap();
+    }
+}
+
+#[derive(Clone)]
+struct Client {
+    channel: Channel,
+    metadata: Vec<(&'static str, String)>,
+}
+
+impl Client {
+    fn with(&self, key: &'static str, value: &str) -> Client {
+        let mut client = self.clone();
+        client.metadata.push((key, value.into()));
+        client
+    }
+
+    /// Calls `package.Service/Method`.
+    async fn call<Q, A>(&self, method: &str, request: Q) -> Result<A, Status>
+    where
+        Q: Message + Default + 'static,
+        A: Message + Default + 'static,
+    {
+        let mut client =
+            tonic::client::Grpc::new(self.channel.clone()).max_decoding_message_size(usize::MAX);
+        client.ready().await.unwrap();
+        let mut request = Request::new(request);
+        for (key, value) in &self.metadata {
+            request.metadata_mut().insert(*key, value.parse().unwrap());
+        }
+        let path = format!("/{method}").parse().unwrap();
+        let codec = tonic_prost::ProstCodec::<Q, A>::default();
+        client
+            .unary(request, path, codec)
+            .await
+            .map(|response| response.into_inner())
+    }
+
+    /// Calls a method with a stream of requests. Returns `Err` if it is refused at once.
+    async fn open<Q, A>(
+        &self,
+        method: &str,
+        requests: impl Stream<Item = Q> + Send + 'static,
+    ) -> Result<Streaming<A>, Status>
+    where
+        Q: Message + Default + 'static,
+        A: Message + Default + 'static,
+    {
+        let mut client = tonic::client::Grpc::new(self.channel.clone());
+        client.ready().await.unwrap();
+        let path = format!("/{method}").parse().unwrap();
+        let codec = tonic_prost::ProstCodec::<Q, A>::default();
+        let mut request = Request::new(requests);
+        for (key, value) in &self.metadata {
+            request.metadata_mut().insert(*key, value.parse().unwrap());
+        }
+        let opened = client.streaming(request, path, codec).await;
+        opened.map(|response| response.into_inner())
+    }
+
+    async fn put(&self, key: &str, value: &str) -> Result<PutResponse, Status> {
+        self.call("etcdserverpb.KV/Put", put_of(key, value)).await
+    }
+
+    async fn get(&self, key: &str) -> Result<RangeResponse, Status> {
+        self.call("etcdserverpb.KV/Range", range_of(key)).await
+    }
+}
+
+fn put_of(key: &str, value: &str) -> PutRequest {
+    PutRequest {
+        key: key.to_string().into(),
+        value: value.to_string().into(),
+        ..Default::default()
+    }
+}
+
+fn range_of(key: &str) -> RangeRequest {
+    RangeRequest {
+        key: key.to_string().into(),
+        ..Default::default()
+    }
+}
+
+/// Code and text of a failed call.
+fn refusal<A: std::fmt::Debug>(result: Result<A, Status>) -> (Code, String) {
+    let status = result.unwrap_err();
+    (status.code(), status.message().to_string())
+}
+
+/// Waits until a condition is true.
+async fn until(what: impl Fn() -> bool) {
+    let happens = async {
+        while !what() {
+            tokio::time::sleep(Duration::from_millis(1)).await;
+        }
+    };
+    tokio::time::timeout(Duration::from_secs(20), happens)
+        .await
+        .expect("it never happened");
+}

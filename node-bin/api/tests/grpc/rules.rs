@@ -1,0 +1,241 @@
+//! Tests of the rules for all calls.
+
+use std::sync::atomic::Ordering::SeqCst;
+
+use bytes::Bytes;
+use kvstore::{
+    ApplyError,
+    pb::etcdserverpb::{
+        MemberListRequest, MemberListResponse, PutRequest, RangeRequest, RangeResponse,
+        ResponseHeader, StatusRequest, StatusResponse,
+    },
+};
+use node_member::{
+    backend::ServerBackend,
+    error::MemberError::{self, *},
+};
+use tonic::Code;
+
+use super::{
+    RECEIVE_MAX, Server,
+    backend::{CLUSTER, MEMBER, TERM, TestMember},
+    range_of, refusal, until,
+};
+
+const PUT: &str = "grpc_method=\"Put\",grpc_service=\"etcdserverpb.KV\",grpc_type=\"unary\"";
+
+#[tokio::test]
+async fn server_errors_reach_the_client_with_etcd_s_text() {
+    let server = Server::start().await;
+    let client = server.client().await;
+    let errors: [(MemberError, Code); 9] = [
+        (TooManyRequests, Code::Unknown),
+        (Stopped, Code::Unavailable),
+        (Timeout, Code::Unavailable),
+        (TimeoutDueToLeaderFail, Code::Unavailable),
+        (TimeoutDueToConnectionLost, Code::Unavailable),
+        (LeaderChanged, Code::Unavailable),
+        (TimeoutWaitAppliedIndex, Code::Unavailable),
+        (Apply(ApplyError::Corrupt), Code::DataLoss),
+        (Apply(ApplyError::AuthOldRevision), Code::InvalidArgument),
+    ];
+    for (error, code) in errors {
+        let text = error.to_string();
+        server.member.failures.lock().extend([error.clone(), error]);
+        assert_eq!(refusal(client.put("a", "1").await), (code, text.clone()));
+        assert_eq!(refusal(client.get("a").await), (code, text));
+    }
+    server.stop().await;
+}
+
+#[tokio::test]
+async fn a_call_that_requires_a_leader_fails_without_one() {
+    let server = Server::start().await;
+    let client = server.client().await;
+    let demanding = client.with("hasleader", "true");
+    assert!(demanding.put("a", "1").await.is_ok());
+    server.member.leader.store(0, SeqCst);
+    assert_eq!(
+        refusal(demanding.put("a", "1").await),
+        (Code::Unavailable, "etcdserver: no leader".into())
+    );
+    assert!(
+        client
+            .with("hasleader", "false")
+            .put("a", "1")
+            .await
+            .is_ok()
+    );
+    let refused = format!("grpc_server_handled_total{{grpc_code=\"Unavailable\",{PUT}}}");
+    assert_eq!(server.metric(&refused), 1.0);
+    server.stop().await;
+}
+
+#[tokio::test]
+async fn a_learner_serves_few_methods() {
+    let server = Server::start().await;
+    let client = server.client().await;
+    server.member.learner.store(true, SeqCst);
+    let refused = (
+        Code::FailedPrecondition,
+        "etcdserver: rpc not supported for learner".to_string(),
+    );
+    assert_eq!(refusal(client.put("a", "1").await), refused);
+    assert_eq!(refusal(client.get("a").await), refused);
+    let list = client.call::<_, MemberListResponse>(
+        "etcdserverpb.Cluster/MemberList",
+        MemberListRequest::default(),
+    );
+    assert_eq!(refusal(list.await), refused);
+
+    let serializable = RangeRequest {
+        serializable: true,
+        ..range_of("a")
+    };
+    let range: RangeResponse = client
+        .call("etcdserverpb.KV/Range", serializable)
+        .await
+        .unwrap();
+    assert_eq!(range.count, 0);
+    let status: StatusResponse = client
+        .call("etcdserverpb.Maintenance/Status", StatusRequest {})
+        .await
+        .unwrap();
+    assert!(status.is_learner);
+    server.stop().await;
+}
+
+#[tokio::test]
+async fn only_requests_have_a_size_limit() {
+    let server = Server::start().await;
+    let client = server.client().await;
+    let value = Bytes::from(vec![7; RECEIVE_MAX]);
+    let put = PutRequest {
+        key: "a".into(),
+        value,
+        ..Default::default()
+    };
+    let refused = refusal(
+        client
+            .call::<_, RangeResponse>("etcdserverpb.KV/Put", put.clone())
+            .await,
+    );
+    let size = prost::Message::encoded_len(&put);
+    let text = format!("grpc: received message larger than max ({size} vs. {RECEIVE_MAX})");
+    assert_eq!(refused, (Code::ResourceExhausted, text));
+
+    for number in 0..60 {
+        client
+            .put(&format!("k{number}"), &"x".repeat(90_000))
+            .await
+            .unwrap();
+    }
+    let all = RangeRequest {
+        range_end: "z".into(),
+        ..range_of("k")
+    };
+    let range: RangeResponse = client.call("etcdserverpb.KV/Range", all).await.unwrap();
+    assert!(prost::Message::encoded_len(&range) > 5 << 20);
+    server.stop().await;
+}
+
+#[tokio::test]
+async fn unknown_methods_are_unimplemented() {
+    let server = Server::start().await;
+    let client = server.client().await;
+    let (code, text) = refusal(
+        client
+            .call::<_, RangeResponse>("a.B/C", RangeRequest::default())
+            .await,
+    );
+    assert_eq!((code, &*text), (Code::Unimplemented, "unknown service a.B"));
+    server.stop().await;
+}
+
+#[tokio::test]
+async fn an_invalid_message_is_refused() {
+    let server = Server::start().await;
+    let client = server.client().await;
+    // A key whose announced length exceeds the message.
+    #[derive(Clone, PartialEq, prost::Message)]
+    struct Wrong {
+        #[prost(uint64, tag = "1")]
+        key: u64,
+    }
+    let refused = refusal(
+        client
+            .call::<_, RangeResponse>("etcdserverpb.KV/Put", Wrong { key: 1 })
+            .await,
+    );
+    assert_eq!(refused.0, Code::Internal);
+    assert!(
+        refused.1.starts_with("grpc: error unmarshalling request: "),
+        "{}",
+        refused.1
+    );
+    server.stop().await;
+}
+
+#[tokio::test]
+async fn calls_are_counted_by_method_code_and_client() {
+    let server = Server::start().await;
+    let client = server.client().await;
+    client.put("a", "1").await.unwrap();
+    client.put("", "1").await.unwrap_err();
+    let handled = |code: &str| {
+        server.metric(&format!(
+            "grpc_server_handled_total{{grpc_code=\"{code}\",{PUT}}}"
+        ))
+    };
+    assert_eq!((handled("OK"), handled("InvalidArgument")), (1.0, 1.0));
+    assert_eq!(
+        server.metric(&format!("grpc_server_started_total{{{PUT}}}")),
+        2.0
+    );
+    assert_eq!(
+        server.metric(&format!("grpc_server_msg_sent_total{{{PUT}}}")),
+        1.0
+    );
+    assert_eq!(
+        server.metric("etcd_network_client_grpc_received_bytes_total"),
+        6.0 + 3.0
+    );
+    assert!(server.metric("etcd_network_client_grpc_sent_bytes_total") > 0.0);
+    let requests = "etcd_server_client_requests_total{client_api_version=\"3.6\",type=\"unary\"}";
+    assert_eq!(server.metric(requests), 2.0);
+
+    // A client that disconnects cancels its call.
+    server
+        .member
+        .gate
+        .forget_permits(tokio::sync::Semaphore::MAX_PERMITS);
+    let waits = tokio::spawn(async move { client.put("b", "1").await });
+    until(|| server.member.waiting() == 1).await;
+    waits.abort();
+    until(|| server.member.waiting() == 0).await;
+    assert_eq!(handled("Canceled"), 1.0);
+    server.stop().await;
+}
+
+#[tokio::test]
+async fn a_revision_that_is_already_set_is_kept() {
+    let member = TestMember::new();
+    let mut header = Some(ResponseHeader {
+        revision: 7,
+        ..Default::default()
+    });
+    member.fill(&mut header);
+    assert_eq!(
+        header,
+        Some(ResponseHeader {
+            cluster_id: CLUSTER.0,
+            member_id: MEMBER.0,
+            revision: 7,
+            raft_term: TERM
+        })
+    );
+    let mut header = None;
+    member.fill(&mut header);
+    let current = member.reader().revision();
+    assert_eq!(header.map(|header| header.revision), Some(current));
+}

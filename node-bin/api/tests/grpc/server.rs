@@ -1,0 +1,322 @@
+//! Tests of the client port: protocols, limits and shutdown.
+
+use std::{
+    sync::atomic::Ordering::SeqCst,
+    time::{Duration, Instant},
+};
+
+use node_api::client_port::ServerOptions;
+use tokio::{
+    io::{AsyncReadExt, AsyncWriteExt},
+    net::TcpStream,
+    sync::Semaphore,
+    task::JoinSet,
+};
+
+use transport_http::ConnectionLimit;
+
+use super::{Server, server_options, service_options, until};
+
+/// Sends `request` in pieces of `size` bytes and reads until the connection is closed.
+async fn exchange(server: &Server, request: &str, size: usize) -> String {
+    let mut stream = TcpStream::connect(server.address).await.unwrap();
+    for piece in request.as_bytes().chunks(size) {
+        stream.write_all(piece).await.unwrap();
+        tokio::task::yield_now().await;
+    }
+    let mut response = String::new();
+    let read = stream.read_to_string(&mut response);
+    tokio::time::timeout(Duration::from_secs(20), read)
+        .await
+        .unwrap()
+        .unwrap();
+    response
+}
+
+#[tokio::test]
+async fn http_and_grpc_share_the_port() {
+    let server = Server::start().await;
+    let request = "GET /version HTTP/1.1\r\nhost: a\r\nconnection: close\r\n\r\n";
+    for size in [1, request.len()] {
+        let response = exchange(&server, request, size).await;
+        assert!(
+            response.starts_with("HTTP/1.1 200 OK\r\n") && response.ends_with("\r\n\r\nthree"),
+            "{response}"
+        );
+    }
+    let missing = exchange(
+        &server,
+        "PUT /v2/keys HTTP/1.1\r\nhost: a\r\nconnection: close\r\n\r\n",
+        100,
+    )
+    .await;
+    assert!(missing.starts_with("HTTP/1.1 404 "), "{missing}");
+    assert!(server.client().await.put("a", "1").await.is_ok());
+    server.stop().await;
+}
+
+#[tokio::test]
+async fn concurrent_streams_of_a_client_are_limited() {
+    let options = ServerOptions {
+        max_concurrent_streams: 2,
+        ..server_options()
+    };
+    let server = Server::with(service_options(), options).await;
+    let client = server.client().await;
+    client.get("a").await.unwrap(); // so that the client knows the server's settings
+    let member = &server.member;
+    member.gate.forget_permits(Semaphore::MAX_PERMITS);
+    let mut calls = JoinSet::new();
+    for number in 0..10 {
+        let client = client.clone();
+        calls.spawn(async move { client.put(&format!("k{number}"), "1").await });
+    }
+    until(|| member.waiting() == 2).await;
+    member.gate.add_permits(1);
+    for done in calls.join_all().await {
+        done.unwrap();
+    }
+    assert_eq!(member.waiting_max.load(SeqCst), 2);
+    server.stop().await;
+}
+
+const DATA: u8 = 0;
+const HEADERS: u8 = 1;
+const RST_STREAM: u8 = 3;
+const SETTINGS: u8 = 4;
+/// Flags of a HEADERS frame: the headers are complete, and the request has no body.
+const END_HEADERS: u8 = 4;
+const END_STREAM: u8 = 1;
+/// Headers of a GET for `/version`.
+const GET_VERSION: &[u8] = b"\x82\x86\x04\x08/version\x01\x01a";
+
+/// Encodes an HTTP/2 frame.
+fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
+    let mut frame = (payload.len() as u32).to_be_bytes()[1..].to_vec();
+    frame.extend([kind, flags]);
+    frame.extend(stream.to_be_bytes());
+    frame.extend(payload);
+    frame
+}
+
+/// Sends the frames and then a request, and waits for its response. No client lets a test choose its frames.
+async fn serves_after(server: &Server, frames: Vec<u8>, stream: u32) {
+    let preface = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n".to_vec();
+    let settings = frame(SETTINGS, 0, 0, &[]);
+    let request = frame(HEADERS, END_HEADERS | END_STREAM, stream, GET_VERSION);
+    let mut client = begin(server, &[preface, settings, frames, request].concat()).await;
+    let answered = async {
+        loop {
+            let mut head = [0; 9];
+            client.read_exact(&mut head).await.unwrap();
+            let length = u32::from_be_bytes([0, head[0], head[1], head[2]]);
+            let mut payload = vec![0; length as usize];
+            client.read_exact(&mut payload).await.unwrap();
+            if head[3] == HEADERS && head[5..] == stream.to_be_bytes() {
+                return;
+            }
+        }
+    };
+    let answered = tokio::time::timeout(Duration::from_secs(20), answered).await;
+    assert!(answered.is_ok(), "no response");
+}
+
+#[tokio::test]
+async fn calls_that_a_client_cancels_together_end_alone() {
+    const CANCELLED: u32 = 2000;
+    const CANCEL: [u8; 4] = [0, 0, 0, 8];
+    let server = Server::start().await;
+    let mut frames = Vec::new();
+    for number in 0..CANCELLED {
+        let stream = 2 * number + 1;
+        let flags = END_HEADERS | END_STREAM;
+        frames.extend(frame(HEADERS, flags, stream, GET_VERSION));
+        frames.extend(frame(RST_STREAM, 0, stream, &CANCEL));
+    }
+    serves_after(&server, frames, 2 * CANCELLED + 1).await;
+    server.stop().await;
+}
+
+#[tokio::test]
+async fn a_client_may_renew_thousands_of_leases_together() {
+    const LEASES: usize = 9000;
+    let server = Server::start().await;
+    let mut headers = b"\x83\x86\x01\x01a\x0f\x10\x10application/grpc\x04\x22".to_vec();
+    headers.extend(b"/etcdserverpb.Lease/LeaseKeepAlive");
+    // Each renewal is a frame of its own, as Go's client sends it.
+    let renewal = frame(DATA, 0, 1, b"\0\0\0\0\x02\x08\x05");
+    let mut frames = frame(HEADERS, END_HEADERS, 1, &headers);
+    frames.extend(renewal.repeat(LEASES));
+    serves_after(&server, frames, 3).await;
+    server.stop().await;
+}
+
+#[tokio::test]
+async fn connections_beyond_the_limit_wait() {
+    let options = ServerOptions {
+        connections: ConnectionLimit::new("client", 1),
+        ..server_options()
+    };
+    let server = Server::with(service_options(), options).await;
+    let first = server.client().await;
+    first.put("a", "1").await.unwrap();
+    let mut second = TcpStream::connect(server.address).await.unwrap();
+    second
+        .write_all(b"GET /version HTTP/1.1\r\nhost: a\r\n\r\n")
+        .await
+        .unwrap();
+    let mut response = [0; 12];
+    let early = tokio::time::timeout(Duration::from_millis(50), second.read(&mut response)).await;
+    assert!(early.is_err(), "served beside the first");
+    drop(first);
+    let read = tokio::time::timeout(Duration::from_secs(20), second.read_exact(&mut response));
+    read.await.unwrap().unwrap();
+    assert_eq!(&response, b"HTTP/1.1 200");
+    drop(second);
+    server.stop().await;
+}
+
+/// Sends `bytes` on a new connection and leaves it open.
+async fn begin(server: &Server, bytes: &[u8]) -> TcpStream {
+    let mut stream = TcpStream::connect(server.address).await.unwrap();
+    stream.write_all(bytes).await.unwrap();
+    stream
+}
+
+/// Reads the response to a request for the version.
+async fn read_version(stream: &mut TcpStream) {
+    let mut response = Vec::new();
+    while !response.ends_with(b"three") {
+        response.push(stream.read_u8().await.unwrap());
+    }
+}
+
+#[tokio::test]
+async fn idle_connections_are_closed_for_new_ones() {
+    let options = ServerOptions {
+        connections: ConnectionLimit::new("client", 5),
+        ..server_options()
+    };
+    let server = Server::with(service_options(), options).await;
+    let client = server.client().await;
+    client.put("a", "1").await.unwrap();
+    let mut silent = Vec::new();
+    for bytes in [&b""[..], b"P", b"PRI", b"PRI * HTTP/2.0\r\n", b"GET / HT"] {
+        for _ in 0..4 {
+            silent.push(begin(&server, bytes).await);
+        }
+    }
+    let request = "GET /version HTTP/1.1\r\nhost: a\r\nconnection: close\r\n\r\n";
+    let response = exchange(&server, request, request.len()).await;
+    assert!(response.starts_with("HTTP/1.1 200 OK"), "{response}");
+    client.put("a", "2").await.unwrap();
+    server.stop().await;
+}
+
+#[tokio::test]
+async fn a_connection_ends_when_no_request_comes() {
+    let options = ServerOptions {
+        first_request_deadline: Duration::from_millis(100),
+        ..server_options()
+    };
+    let server = Server::with(service_options(), options).await;
+    let request = b"GET /version HTTP/1.1\r\nhost: a\r\n\r\n";
+    let mut active = begin(&server, request).await;
+    read_version(&mut active).await;
+    for bytes in [&b""[..], b"P", b"PRI", b"GET / HT"] {
+        let mut silent = begin(&server, bytes).await;
+        let mut rest = Vec::new();
+        let ending = silent.read_to_end(&mut rest);
+        let ended = tokio::time::timeout(Duration::from_secs(20), ending).await;
+        assert!(ended.is_ok(), "{bytes:?} stays");
+    }
+    active.write_all(request).await.unwrap();
+    read_version(&mut active).await;
+    server.stop().await;
+}
+
+#[tokio::test]
+async fn connections_with_one_byte_do_not_wake_the_server() {
+    let server = Server::start().await;
+    let mut silent = Vec::new();
+    for _ in 0..90 {
+        silent.push(begin(&server, b"P").await);
+    }
+    // Once a later connection is served, all earlier ones are accepted.
+    assert!(server.client().await.put("a", "1").await.is_ok());
+    let wakeups = || {
+        tokio::runtime::Handle::current()
+            .metrics()
+            .worker_park_count(0)
+    };
+    let before = wakeups();
+    tokio::time::sleep(Duration::from_millis(200)).await;
+    let count = wakeups() - before;
+    assert!(count < 20, "woken {count} times in 200 ms");
+    server.stop().await;
+}
+
+#[tokio::test]
+async fn a_stop_lets_calls_finish_and_closes_idle_connections() {
+    let server = Server::start().await;
+    let (busy, idle) = (server.client().await, server.client().await);
+    idle.put("a", "1").await.unwrap();
+    let silent = TcpStream::connect(server.address).await.unwrap();
+    let mut kept_alive = TcpStream::connect(server.address).await.unwrap();
+    kept_alive
+        .write_all(b"GET /version HTTP/1.1\r\nhost: a\r\n\r\n")
+        .await
+        .unwrap();
+    kept_alive.read_u8().await.unwrap();
+
+    server.member.gate.forget_permits(Semaphore::MAX_PERMITS);
+    let call = tokio::spawn(async move { busy.put("b", "1").await });
+    until(|| server.member.waiting() == 1).await;
+    server.stop.cancel();
+    // The call continues while new connections are refused.
+    let refused = async { while TcpStream::connect(server.address).await.is_ok() {} };
+    tokio::time::timeout(Duration::from_secs(20), refused)
+        .await
+        .unwrap();
+    assert!(!server.task.is_finished());
+    server.member.gate.add_permits(1);
+    assert_eq!(
+        call.await
+            .unwrap()
+            .unwrap()
+            .header
+            .map(|header| header.revision),
+        Some(3)
+    );
+    let began = Instant::now();
+    server.task.await.unwrap();
+    assert!(began.elapsed() < server_options().shutdown_deadline);
+    drop((idle, silent, kept_alive));
+}
+
+#[tokio::test]
+async fn a_stop_aborts_unfinished_calls_at_the_deadline() {
+    let options = ServerOptions {
+        shutdown_deadline: Duration::from_millis(200),
+        ..server_options()
+    };
+    let server = Server::with(service_options(), options).await;
+    let client = server.client().await;
+    server.member.gate.forget_permits(Semaphore::MAX_PERMITS);
+    let calls: Vec<_> = (0..20)
+        .map(|number| {
+            let client = client.clone();
+            tokio::spawn(async move { client.put(&format!("k{number}"), "1").await })
+        })
+        .collect();
+    until(|| server.member.waiting() == 20).await;
+    server.stop.cancel();
+    tokio::time::timeout(Duration::from_secs(20), server.task)
+        .await
+        .unwrap()
+        .unwrap();
+    assert_eq!(server.member.waiting(), 0, "every call was dropped");
+    for call in calls {
+        assert!(call.await.unwrap().is_err());
+    }
+}

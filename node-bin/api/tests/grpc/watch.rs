@@ -1,0 +1,301 @@
+//! Tests of the Watch service over sockets. The rules of watchers are tested in kvstore.
+
+use std::time::Duration;
+
+use kvstore::pb::{
+    authpb::UserAddOptions,
+    etcdserverpb::{
+        AuthEnableRequest, AuthRoleAddRequest, AuthUserAddRequest, AuthUserGrantRoleRequest,
+        DeleteRangeRequest, DeleteRangeResponse, InternalRaftRequest, RequestHeader,
+        WatchCancelRequest, WatchCreateRequest, WatchProgressRequest, WatchRequest, WatchResponse,
+        watch_request::RequestUnion,
+    },
+};
+use node_member::backend::ServerBackend;
+use tokio::{sync::mpsc, time::timeout};
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::{Request, Status, Streaming};
+
+use super::{
+    Client, Server,
+    backend::{CLUSTER, MEMBER, TERM},
+    put_of,
+};
+
+const DEADLINE: Duration = Duration::from_secs(20);
+
+struct Watching {
+    requests: mpsc::Sender<WatchRequest>,
+    responses: Streaming<WatchResponse>,
+}
+
+impl Watching {
+    async fn open(client: &Client) -> Watching {
+        let (requests, sent) = mpsc::channel(16);
+        let mut grpc =
+            tonic::client::Grpc::new(client.channel.clone()).max_decoding_message_size(usize::MAX);
+        grpc.ready().await.unwrap();
+        let path = "/etcdserverpb.Watch/Watch".parse().unwrap();
+        let codec = tonic_prost::ProstCodec::<WatchRequest, WatchResponse>::default();
+        let mut request = Request::new(ReceiverStream::new(sent));
+        for (key, value) in &client.metadata {
+            request.metadata_mut().insert(*key, value.parse().unwrap());
+        }
+        let opened = grpc.streaming(request, path, codec).await.unwrap();
+        Watching {
+            requests,
+            responses: opened.into_inner(),
+        }
+    }
+
+    async fn request(&self, union: RequestUnion) {
+        let request = WatchRequest {
+            request_union: Some(union),
+        };
+        self.requests.send(request).await.unwrap();
+    }
+
+    async fn create(&mut self, request: WatchCreateRequest) -> WatchResponse {
+        self.request(RequestUnion::CreateRequest(request)).await;
+        let created = self.next().await;
+        assert!(created.created);
+        created
+    }
+
+    async fn message(&mut self) -> Result<Option<WatchResponse>, Status> {
+        let message = timeout(DEADLINE, self.responses.message());
+        message.await.expect("nothing came")
+    }
+
+    async fn next(&mut self) -> WatchResponse {
+        self.message().await.unwrap().expect("the stream has ended")
+    }
+}
+
+fn watch(key: &str, range_end: &str) -> WatchCreateRequest {
+    WatchCreateRequest {
+        key: key.to_string().into(),
+        range_end: range_end.to_string().into(),
+        ..Default::default()
+    }
+}
+
+fn values(response: &WatchResponse) -> Vec<String> {
+    let values = response.events.iter().map(|event| {
+        let kv = event.kv.as_ref().unwrap();
+        String::from_utf8(kv.value.to_vec()).unwrap()
+    });
+    values.collect()
+}
+
+#[tokio::test]
+async fn events_continue_after_the_client_s_last_request() {
+    let server = Server::start().await;
+    let client = server.client().await;
+    let mut watching = Watching::open(&client).await;
+    let created = watching.create(watch("k", "")).await;
+    let header = created.header.unwrap();
+    assert_eq!(
+        (header.cluster_id, header.member_id, header.raft_term),
+        (CLUSTER.0, MEMBER.0, TERM)
+    );
+    let Watching {
+        requests,
+        responses,
+    } = watching;
+    drop(requests);
+    let mut watching = Watching {
+        requests: mpsc::channel(1).0,
+        responses,
+    };
+    for value in ["1", "2"] {
+        let put = client.put("k", value).await.unwrap();
+        let seen = watching.next().await;
+        assert_eq!(values(&seen), [value]);
+        assert_eq!(seen.header, put.header);
+    }
+}
+
+#[tokio::test]
+async fn a_stream_without_watches_ends_after_the_last_request() {
+    let server = Server::start().await;
+    let mut watching = Watching::open(&server.client().await).await;
+    watching.create(watch("k", "")).await;
+    let cancel = WatchCancelRequest { watch_id: 0 };
+    watching.request(RequestUnion::CancelRequest(cancel)).await;
+    assert!(watching.next().await.canceled);
+    watching.requests = mpsc::channel(1).0;
+    assert_eq!(watching.message().await.unwrap(), None);
+}
+
+#[tokio::test]
+async fn a_large_revision_is_sent_in_fragments_on_request() {
+    let server = Server::start().await;
+    let client = server.client().await;
+    for key in ["a", "b", "c", "d"] {
+        client.put(key, &"v".repeat(90_000)).await.unwrap();
+    }
+    let request = |fragment| WatchCreateRequest {
+        prev_kv: true,
+        fragment,
+        ..watch("a", "z")
+    };
+    let mut whole = Watching::open(&client).await;
+    whole.create(request(false)).await;
+    let mut parted = Watching::open(&client).await;
+    parted.create(request(true)).await;
+    let everything = DeleteRangeRequest {
+        key: "a".into(),
+        range_end: "z".into(),
+        ..Default::default()
+    };
+    let deleted = client.call::<_, DeleteRangeResponse>("etcdserverpb.KV/DeleteRange", everything);
+    assert_eq!(deleted.await.unwrap().deleted, 4);
+    let response = whole.next().await;
+    assert_eq!((response.events.len(), response.fragment), (4, false));
+    let (first, second) = (parted.next().await, parted.next().await);
+    assert_eq!((first.events.len(), first.fragment), (2, true));
+    assert_eq!((second.events.len(), second.fragment), (2, false));
+}
+
+#[tokio::test]
+async fn progress_is_reported_periodically_and_on_request() {
+    let server = Server::start().await;
+    let client = server.client().await;
+    let mut watching = Watching::open(&client).await;
+    let notified = WatchCreateRequest {
+        progress_notify: true,
+        ..watch("k", "")
+    };
+    watching.create(notified).await;
+    let put = client.put("other", "v").await.unwrap().header.unwrap();
+    loop {
+        let progress = watching.next().await;
+        assert_eq!((progress.watch_id, progress.events.len()), (0, 0));
+        if progress.header.unwrap().revision == put.revision {
+            break;
+        }
+    }
+    let request = RequestUnion::ProgressRequest(WatchProgressRequest {});
+    watching.request(request).await;
+    loop {
+        let progress = watching.next().await;
+        assert_eq!(progress.header.unwrap().revision, put.revision);
+        if progress.watch_id == -1 {
+            break;
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_slow_client_delays_no_other_and_gets_all_events() {
+    const PUTS: usize = 3000;
+    let server = Server::start().await;
+    let client = server.client().await;
+    let mut stopped = Watching::open(&server.client().await).await;
+    stopped.create(watch("k", "")).await;
+    let mut reading = Watching::open(&client).await;
+    reading.create(watch("k", "")).await;
+    let value = "v".repeat(2000);
+    for _ in 0..PUTS {
+        client.put("k", &value).await.unwrap();
+        assert_eq!(reading.next().await.events.len(), 1);
+    }
+    let slow = server.metric("etcd_debugging_mvcc_slow_watcher_total");
+    assert_eq!(slow, 1.0);
+    let mut last = 0;
+    let mut seen = 0;
+    while seen < PUTS {
+        for event in stopped.next().await.events {
+            let revision = event.kv.unwrap().mod_revision;
+            assert!(revision > last);
+            (last, seen) = (revision, seen + 1);
+        }
+    }
+    let sent = server.metric("etcd_debugging_mvcc_events_total");
+    assert_eq!(sent, 2.0 * PUTS as f64);
+    assert_eq!(
+        server.metric("etcd_debugging_mvcc_pending_events_total"),
+        0.0
+    );
+}
+
+#[tokio::test]
+async fn permissions_are_checked_only_when_a_watch_is_created() {
+    let server = Server::start().await;
+    let client = server.client().await;
+    let mut watching = Watching::open(&client).await;
+    watching.create(watch("k", "")).await;
+    enable_auth(&server);
+    let refused = watching.create(watch("k", "")).await;
+    assert_eq!((refused.watch_id, refused.canceled), (-1, true));
+    assert_eq!(
+        refused.cancel_reason,
+        "rpc error: code = InvalidArgument desc = etcdserver: user name is empty"
+    );
+    let mut other = Watching::open(&client.with("token", "what.1")).await;
+    assert_eq!(
+        other.create(watch("k", "")).await.cancel_reason,
+        "rpc error: code = Unauthenticated desc = etcdserver: invalid auth token"
+    );
+    let header = RequestHeader {
+        username: "root".into(),
+        auth_revision: server.member.reader().auth().revision(),
+        ..Default::default()
+    };
+    let put = InternalRaftRequest {
+        header: Some(header),
+        put: Some(put_of("k", "seen")),
+        ..Default::default()
+    };
+    server.member.apply(put).unwrap();
+    assert_eq!(values(&watching.next().await), ["seen"]);
+}
+
+#[tokio::test]
+async fn a_user_watches_only_keys_it_may_read() {
+    let server = Server::with_users("simple").await;
+    let token = server.log_in("u", "u").await.unwrap().token.unwrap();
+    let client = server.client().await.with("token", &token);
+    let mut watching = Watching::open(&client).await;
+    assert!(!watching.create(watch("r", "s")).await.canceled);
+    for (key, range_end) in [("w", ""), ("r", "t"), ("r", "\0")] {
+        assert_eq!(
+            watching.create(watch(key, range_end)).await.cancel_reason,
+            "rpc error: code = PermissionDenied desc = etcdserver: permission denied"
+        );
+    }
+}
+
+/// Turns auth on; root is the only user.
+fn enable_auth(server: &Server) {
+    let root = || "root".into();
+    let requests = [
+        InternalRaftRequest {
+            auth_user_add: Some(AuthUserAddRequest {
+                name: root(),
+                options: Some(UserAddOptions { no_password: true }),
+                ..Default::default()
+            }),
+            ..Default::default()
+        },
+        InternalRaftRequest {
+            auth_role_add: Some(AuthRoleAddRequest { name: root() }),
+            ..Default::default()
+        },
+        InternalRaftRequest {
+            auth_user_grant_role: Some(AuthUserGrantRoleRequest {
+                user: root(),
+                role: root(),
+            }),
+            ..Default::default()
+        },
+        InternalRaftRequest {
+            auth_enable: Some(AuthEnableRequest {}),
+            ..Default::default()
+        },
+    ];
+    for request in requests {
+        server.member.apply(request).unwrap();
+    }
+}

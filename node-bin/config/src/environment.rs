@@ -1,0 +1,165 @@
+//! Settings from environment variables: `ETCD_FOO_BAR` sets `--foo-bar` (etcd: pkg/flags/flag.go, `SetFlagsFromEnv`).
+//!
+//! Invariant: a setting given by a flag and by a variable is an error, never a silent choice.
+
+use super::{
+    LoadError, advice,
+    flags::ENV_PREFIX,
+    settings::{Note, Settings},
+    table::flags,
+    value,
+};
+
+/// Container images set this variable; it is no setting.
+const RESERVED: &str = "ETCD_VERSION";
+/// `DEFAULT_ETCD_FOO_BAR` counts if neither `ETCD_FOO_BAR` nor any flag is given. Container images need it: flags in an
+/// image would be in conflict with the variables of its user.
+const DEFAULT: &str = "DEFAULT_";
+
+/// Adds the settings from `variables` to those of the command line.
+pub fn apply(
+    settings: &mut Settings,
+    variables: &[(String, String)],
+) -> Result<Vec<Note>, LoadError> {
+    let mut notes = Vec::new();
+    let mut invalid = None;
+    let find = |name: &str| variables.iter().find(|(variable, _)| variable == name);
+    if let Some((_, value)) = find(RESERVED).filter(|(_, value)| !value.is_empty()) {
+        notes.push(Note::VariableReserved {
+            name: RESERVED,
+            value: value.clone(),
+        });
+    }
+    let has_flags = flags().any(|flag| settings.is_given(flag.name));
+    for flag in flags() {
+        let name = flag.variable();
+        let default = || find(&format!("{DEFAULT}{name}")).filter(|_| !has_flags);
+        let given = find(&name).filter(|_| name != RESERVED);
+        let Some((name, text)) = given.or_else(default) else {
+            continue;
+        };
+        if settings.is_given(flag.name) {
+            return Err(LoadError::Conflict {
+                variable: name.clone(),
+            });
+        }
+        if text.is_empty() {
+            continue;
+        }
+        match value::parse(flag.kind, text) {
+            Ok(value) => {
+                settings.insert_from(name.clone(), flag, value);
+                let (name, value) = (name.clone(), text.clone());
+                notes.push(Note::VariableUsed { name, value });
+            }
+            Err(reason) => {
+                let reason = advice::explain(flag, text, &reason);
+                invalid.get_or_insert(format!("invalid value {text:?} for {name}: {reason}"));
+            }
+        }
+    }
+    if let Some(message) = invalid {
+        return Err(LoadError::Invalid(message));
+    }
+    for (name, value) in variables {
+        let is_setting = || flags().any(|flag| flag.variable() == *name);
+        if name.starts_with(ENV_PREFIX) && (value.is_empty() || !is_setting()) {
+            notes.push(Note::VariableUnknown(format!("{name}={value}")));
+        }
+    }
+    Ok(notes)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::command_line;
+
+    fn variables(pairs: &[(&str, &str)]) -> Vec<(String, String)> {
+        pairs
+            .iter()
+            .map(|(name, value)| (name.to_string(), value.to_string()))
+            .collect()
+    }
+
+    #[test]
+    fn variables_set_flags_that_are_not_on_the_command_line() {
+        let mut settings = Settings::default();
+        let notes = apply(
+            &mut settings,
+            &variables(&[
+                ("ETCD_NAME", "x"),
+                ("ETCD_PRE_VOTE", "false"),
+                ("ETCD_FOO", "1"),
+                ("PATH", "/"),
+                ("ETCD_DATA_DIR", ""),
+            ]),
+        );
+        assert_eq!(settings.text("name"), "x");
+        assert!(!settings.get::<bool>("pre-vote"));
+        assert!(!settings.is_given("data-dir"));
+        let unknown = |text: &str| Note::VariableUnknown(text.into());
+        let notes = notes.unwrap();
+        assert!(
+            notes.contains(&unknown("ETCD_FOO=1")) && notes.contains(&unknown("ETCD_DATA_DIR="))
+        );
+        assert_eq!(notes.len(), 4);
+    }
+
+    #[test]
+    fn a_variable_for_a_given_flag_is_a_conflict_even_if_empty() {
+        for value in ["x", ""] {
+            let mut settings = command_line::parse(&["--name=y".to_string()])
+                .unwrap()
+                .settings;
+            let result = apply(&mut settings, &variables(&[("ETCD_NAME", value)]));
+            assert_eq!(
+                result,
+                Err(LoadError::Conflict {
+                    variable: "ETCD_NAME".into()
+                })
+            );
+        }
+    }
+
+    #[test]
+    fn the_defaults_of_an_image_count_without_flags_and_variables() {
+        let name = |args: &[&str], more: &[(&str, &str)]| {
+            let args: Vec<String> = args.iter().map(ToString::to_string).collect();
+            let mut settings = command_line::parse(&args).unwrap().settings;
+            let image = [("DEFAULT_ETCD_NAME", "image")];
+            apply(&mut settings, &variables(&[&image[..], more].concat())).unwrap();
+            settings.text("name").to_string()
+        };
+        assert_eq!(name(&[], &[("ETCD_DATA_DIR", "x")]), "image");
+        assert_eq!(name(&[], &[("ETCD_NAME", "own")]), "own");
+        assert_eq!(name(&["--data-dir=x"], &[]), "");
+    }
+
+    #[test]
+    fn bad_values_name_the_variable() {
+        let result = apply(
+            &mut Settings::default(),
+            &variables(&[("ETCD_HEARTBEAT_INTERVAL", "100 # ms")]),
+        );
+        let message = "invalid value \"100 # ms\" for ETCD_HEARTBEAT_INTERVAL: parse error; \
+                       it must be a whole number, 0 or more";
+        assert_eq!(result, Err(LoadError::Invalid(message.into())));
+    }
+
+    #[test]
+    fn the_version_variable_of_images_is_ignored() {
+        let notes = apply(
+            &mut Settings::default(),
+            &variables(&[("ETCD_VERSION", "v3.6.1")]),
+        )
+        .unwrap();
+        assert_eq!(
+            notes,
+            [Note::VariableReserved {
+                name: "ETCD_VERSION",
+                value: "v3.6.1".into()
+            }]
+        );
+    }
+}

@@ -1,0 +1,353 @@
+//! The configuration file in YAML or JSON (etcd: server/embed/config.go, `configFromFile`). Keys are flag names; TLS
+//! settings and those of the v3 discovery service have sections of their own.
+//!
+//! Invariant: a value of the wrong type is refused, never converted. Exception: durations and lists may be texts like
+//! those of the flags; Go accepts only nanoseconds and lists.
+
+use std::{
+    collections::HashMap,
+    fs,
+    io::{self, Read},
+    path::Path,
+};
+
+use serde_json::{Map, Value as Json};
+
+use super::{
+    LoadError, advice,
+    flags::Flag,
+    invalid,
+    settings::{Note, Settings},
+    table::find,
+    value::{self, Kind},
+    yaml,
+};
+
+/// Largest configuration file in bytes.
+const BYTES_MAX: u64 = 1 << 20;
+
+/// Prefix of the flags for the v3 discovery service. Their section has sections itself.
+const DISCOVERY: &str = "discovery-";
+
+/// Flags that have no effect in a file. Those for the v3 discovery service have one in their section only.
+const FLAGS_ONLY: [&str; 3] = ["config-file", "discovery-fallback", "version"];
+
+/// Flags with the prefix `discovery-` that are keys of a file.
+const DISCOVERY_KEYS: [&str; 3] = ["discovery-proxy", "discovery-srv", "discovery-srv-name"];
+
+/// Sections, and the prefix that turns their keys into flag names.
+const SECTIONS: [(&str, &str); 4] = [
+    ("client-transport-security", ""),
+    ("discovery-config", DISCOVERY),
+    ("peer-transport-security", "peer-"),
+    ("socket-options", "socket-"),
+];
+
+/// Keys that differ from their flag names.
+const RENAMED: [(&str, &str); 7] = [
+    ("allowed-cn", "cert-allowed-cn"),
+    ("allowed-hostname", "cert-allowed-hostname"),
+    ("allowed-hostnames", "cert-allowed-hostname"),
+    ("username", "user"),
+    ("reuseport", "reuse-port"),
+    ("reuseaddress", "reuse-address"),
+    (
+        "experimental-snapshot-catch-up-entries",
+        "experimental-snapshot-catchup-entries",
+    ),
+];
+
+/// Reads and parses a file.
+pub fn read(path: &Path) -> Result<(Settings, Vec<Note>), LoadError> {
+    let unreadable = |error: io::Error| {
+        let reason = match error.kind() {
+            io::ErrorKind::NotFound => "no such file or directory".into(),
+            io::ErrorKind::PermissionDenied => "permission denied".into(),
+            _ => error.to_string(),
+        };
+        LoadError::Invalid(format!("open {}: {reason}", path.display()))
+    };
+    let mut bytes = Vec::new();
+    fs::File::open(path)
+        .map_err(unreadable)?
+        .take(BYTES_MAX + 1)
+        .read_to_end(&mut bytes)
+        .map_err(unreadable)?;
+    if bytes.len() as u64 > BYTES_MAX {
+        return invalid(format!(
+            "{} is larger than {BYTES_MAX} bytes",
+            path.display()
+        ));
+    }
+    parse(&path.display().to_string(), &bytes)
+}
+
+/// Parses the contents of a file. `name` is for error messages.
+pub fn parse(name: &str, bytes: &[u8]) -> Result<(Settings, Vec<Note>), LoadError> {
+    let document =
+        yaml::parse(bytes).map_err(|error| LoadError::Invalid(format!("{name}: {error}")))?;
+    let mut reader = Reader {
+        name,
+        lines: document.lines,
+        settings: Settings::default(),
+        notes: Vec::new(),
+    };
+    match document.value {
+        Json::Null => {}
+        Json::Object(map) => reader.section("", "", &map)?,
+        _ => {
+            return invalid(format!("{name} must have lines of the form `name: value`"));
+        }
+    }
+    Ok((reader.settings, reader.notes))
+}
+
+struct Reader<'a> {
+    name: &'a str,
+    lines: HashMap<String, usize>,
+    settings: Settings,
+    notes: Vec<Note>,
+}
+
+impl Reader<'_> {
+    /// Reads the keys of a section. `prefix` turns them into flag names; `path` is the section's key.
+    fn section(
+        &mut self,
+        prefix: &str,
+        path: &str,
+        map: &Map<String, Json>,
+    ) -> Result<(), LoadError> {
+        for (key, json) in map {
+            let inner = yaml::key_path(path, key);
+            let key = key.to_ascii_lowercase();
+            let section = SECTIONS
+                .iter()
+                .find(|(name, _)| path.is_empty() && *name == key);
+            match (section, json) {
+                (Some((_, prefix)), Json::Object(map)) => self.section(prefix, &inner, map)?,
+                (Some(_), Json::Null) => {}
+                (Some(_), _) => {
+                    let place = self.place(&inner);
+                    return invalid(format!(
+                        "{place}: invalid {key}; it must have keys of its own"
+                    ));
+                }
+                (None, Json::Object(map)) if prefix == DISCOVERY => {
+                    self.section(prefix, &inner, map)?;
+                }
+                (None, _) => self.insert(&format!("{prefix}{}", renamed(&key)), &inner, json)?,
+            }
+        }
+        Ok(())
+    }
+
+    fn place(&self, key: &str) -> String {
+        let line = self.lines.get(key).copied().unwrap_or_default();
+        format!("{}, line {line}", self.name)
+    }
+
+    fn insert(&mut self, name: &str, key: &str, json: &Json) -> Result<(), LoadError> {
+        // The flags about client certificates have the prefix `client-`, which the keys lack.
+        let name = match name {
+            "cert-allowed-cn" => "client-cert-allowed-cn",
+            "cert-allowed-hostname" => "client-cert-allowed-hostname",
+            name => name,
+        };
+        let is_outside =
+            key == name && name.starts_with(DISCOVERY) && !DISCOVERY_KEYS.contains(&name);
+        let flag = find(name).filter(|flag| !matches!(flag.kind, Kind::Anything));
+        let Some(flag) = flag.filter(|flag| !is_outside && !FLAGS_ONLY.contains(&flag.name)) else {
+            self.notes.push(Note::KeyUnknown(key.into()));
+            return Ok(());
+        };
+        if json.is_null() {
+            return Ok(());
+        }
+        let place = self.place(key);
+        match convert(flag, json) {
+            Ok(value) => {
+                self.settings.insert_from(place, flag, value);
+                Ok(())
+            }
+            Err(reason) if flag.kind == Kind::Urls => Err(LoadError::Terminal(format!(
+                "unexpected error setting up {name}: {reason} ({place})"
+            ))),
+            Err(reason) => invalid(format!("{place}: {key}: {reason}")),
+        }
+    }
+}
+
+fn renamed(key: &str) -> &str {
+    RENAMED
+        .iter()
+        .find(|(from, _)| *from == key)
+        .map_or(key, |(_, to)| to)
+}
+
+/// Converts the value of one key. The error says what would be right.
+fn convert(flag: &Flag, json: &Json) -> Result<Json, String> {
+    let is_right = match (flag.kind, json) {
+        (Kind::Bool, json) => json.is_boolean(),
+        // Nanoseconds.
+        (Kind::Duration, Json::Number(number)) => number.is_u64(),
+        (Kind::Uint, json) => json.is_u64(),
+        (Kind::Uint32, json) => json.as_u64().is_some_and(|n| n <= u64::from(u32::MAX)),
+        (Kind::Int, json) => json.is_i64(),
+        (Kind::List | Kind::Set, Json::Array(words)) => words.iter().all(Json::is_string),
+        // Validated later, with etcd's error text.
+        (Kind::OneOf(_) | Kind::SomeOf(_), json) => json.is_string(),
+        (kind, Json::String(text)) => {
+            return value::parse(kind, text).map_err(|reason| advice::explain(flag, text, &reason));
+        }
+        _ => false,
+    };
+    match json {
+        _ if !is_right => Err(wrong_type(flag, json)),
+        Json::Array(words) if flag.kind == Kind::Set => {
+            Ok(value::set(words.iter().filter_map(Json::as_str)))
+        }
+        json => Ok(json.clone()),
+    }
+}
+
+fn wrong_type(flag: &Flag, json: &Json) -> String {
+    let reason = format!("invalid value {json}");
+    match json {
+        Json::String(text) if value::parse(flag.kind, text).is_ok() => {
+            format!("{reason}; remove the quotes")
+        }
+        Json::String(text) => advice::explain(flag, text, &reason),
+        Json::Number(_) | Json::Bool(_) if convert(flag, &json.to_string().into()).is_ok() => {
+            format!("{reason}; put quotes around it")
+        }
+        _ => match advice::expected(flag.kind) {
+            "" => format!("{reason}; it must be a text"),
+            expected => format!("{reason}; it must be {expected}"),
+        },
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+
+    fn read_text(text: &str) -> Result<(Settings, Vec<Note>), LoadError> {
+        parse("f.yml", text.as_bytes())
+    }
+
+    #[test]
+    fn keys_are_flag_names_and_sections_are_prefixes() {
+        let text = "Name: foo\nlisten-client-urls: http://127.0.0.1:1,http://127.0.0.1:2\nelection-timeout: 5000\n\
+                    log-outputs: [stderr, stdout]\ngrpc-keepalive-interval: 5s\nwarning-apply-duration: 1000000\n\
+                    peer-transport-security:\n  cert-file: x\n\
+                    client-transport-security:\n  allowed-cn: [a]\n  allowed-hostname: [b, c]\nunknown: 1\nhost-whitelist: a,b\n\
+                    discovery-config:\n  token: t\n  client:\n    endpoints: [e]\n    auth:\n      username: u\n\
+                    experimental-snapshot-catch-up-entries: 7\n";
+        let (settings, notes) = read_text(text).unwrap();
+        assert_eq!(settings.text("name"), "foo");
+        assert_eq!(settings.urls("listen-client-urls").len(), 2);
+        assert_eq!(settings.get::<u64>("election-timeout"), 5000);
+        assert_eq!(settings.list("log-outputs").len(), 2);
+        assert_eq!(
+            settings.duration("grpc-keepalive-interval"),
+            Duration::from_secs(5)
+        );
+        assert_eq!(
+            settings.duration("warning-apply-duration"),
+            Duration::from_millis(1)
+        );
+        assert_eq!(settings.text("peer-cert-file"), "x");
+        assert_eq!(settings.list("client-cert-allowed-cn"), ["a"]);
+        assert_eq!(settings.list("client-cert-allowed-hostname"), ["b", "c"]);
+        assert_eq!(settings.list("host-whitelist").len(), 2);
+        assert_eq!(
+            settings.get::<u64>("experimental-snapshot-catchup-entries"),
+            7
+        );
+        assert_eq!(settings.text("discovery-token"), "t");
+        assert_eq!(settings.text("discovery-user"), "u");
+        assert_eq!(notes, [Note::KeyUnknown("unknown".into())]);
+    }
+
+    #[test]
+    fn keys_that_etcd_ignores_have_no_effect() {
+        let (settings, notes) = read_text(
+            "discovery-fallback: proxy\nversion: 3\ndiscovery-token: t\nv: 1\nproxy: off\n",
+        )
+        .unwrap();
+        assert_eq!((settings, notes.len()), (Settings::default(), 5));
+    }
+
+    #[test]
+    fn an_error_names_the_line_and_the_right_value() {
+        for (text, message) in [
+            (
+                "name: x\nsnapshot-count: \"5\"",
+                "f.yml, line 2: snapshot-count: invalid value \"5\"; remove the quotes",
+            ),
+            (
+                "name: 5",
+                "f.yml, line 1: name: invalid value 5; put quotes around it",
+            ),
+            (
+                "quota-backend-bytes: 8GB",
+                "f.yml, line 1: quota-backend-bytes: invalid value \"8GB\"; did you mean \"8589934592\"?",
+            ),
+            (
+                "a: 1\npeer-transport-security:\n  client-cert-auth: 1",
+                "f.yml, line 3: peer-transport-security.client-cert-auth: invalid value 1; it must be true or false",
+            ),
+        ] {
+            assert_eq!(read_text(text), Err(LoadError::Invalid(message.into())));
+        }
+    }
+
+    #[test]
+    fn wrong_types_are_refused() {
+        for text in [
+            "heartbeat-interval: \"abc\"",
+            "snapshot-count: 1.5",
+            "name: 5",
+            "log-outputs: stderr: x",
+            "[1]",
+            "pre-vote: \"true\"",
+            "grpc-keepalive-min-time: 5x",
+            "max-txn-ops: -1",
+            "peer-transport-security: x",
+        ] {
+            assert!(
+                matches!(read_text(text), Err(LoadError::Invalid(_))),
+                "{text}"
+            );
+        }
+        let Err(LoadError::Terminal(message)) = read_text("listen-peer-urls: foo") else {
+            panic!("a URL without scheme is accepted");
+        };
+        let reason = "unexpected error setting up listen-peer-urls: URL scheme must be http, https, unix, or unixs: foo";
+        assert!(
+            message.starts_with(reason) && message.ends_with("(f.yml, line 1)"),
+            "{message}"
+        );
+    }
+
+    #[test]
+    fn an_empty_list_of_outputs_is_the_default() {
+        let (settings, _) = read_text("log-outputs: []").unwrap();
+        let log = crate::log_settings::read(&settings, &mut Vec::new()).unwrap();
+        assert_eq!(log, crate::LogConfig::default());
+    }
+
+    #[test]
+    fn a_missing_file_is_named() {
+        let error = read(Path::new("/nonexistent/etcd.yaml")).unwrap_err();
+        let LoadError::Invalid(message) = error else {
+            panic!("{error:?}")
+        };
+        assert!(
+            message.starts_with("open /nonexistent/etcd.yaml: "),
+            "{message}"
+        );
+    }
+}

@@ -1,0 +1,353 @@
+//! Configuration: flags, environment variables or a file become one checked [`Config`].
+//!
+//! [`load()`] is the entry point. The table of settings (`table`) describes all three sources and the help text;
+//! `validate` holds etcd's rules, and `cluster` those for `--initial-cluster`. Invariant: a `Config` has passed every
+//! check that needs neither disk nor network.
+
+#![forbid(unsafe_code)]
+
+mod advice;
+mod auth_token;
+pub mod cluster;
+mod command_line;
+pub mod discovery;
+mod effective;
+mod environment;
+pub mod features;
+mod file;
+mod flags;
+pub mod help;
+mod load;
+mod log_settings;
+mod resolve;
+mod settings;
+pub mod srv;
+mod table;
+mod tls;
+mod validate;
+mod value;
+pub mod version;
+mod yaml;
+
+use std::{collections::BTreeSet, path::PathBuf, time::Duration};
+
+pub use node_go::{duration, url, url::Url};
+
+pub use self::load::embedded;
+pub use self::validate::SAMPLING_RATE_MAX;
+pub use self::{
+    auth_token::AuthToken,
+    features::FeatureGates,
+    help::usage,
+    load::{Outcome, load},
+    settings::Note,
+    tls::TlsConfig,
+};
+use self::{discovery::Discovery, settings::Settings};
+use crate::version::Version;
+
+/// Value of `--initial-cluster-state`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ClusterState {
+    /// Bootstrap a new cluster.
+    New,
+    /// Join a running cluster that has added this member.
+    Existing,
+}
+
+/// Automatic compaction of history.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum AutoCompaction {
+    /// No automatic compaction.
+    Off,
+    /// Compact revisions older than this.
+    Periodic(Duration),
+    /// Keep this many revisions.
+    Revisions(u64),
+}
+
+/// Value of `--metrics`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum MetricsDetail {
+    /// No histograms of gRPC calls.
+    Basic,
+    /// All metrics.
+    Extensive,
+}
+
+/// Lowest level that is logged.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum LogLevel {
+    /// Details for debugging.
+    Debug,
+    /// Normal operation.
+    Info,
+    /// Conditions that an operator should check.
+    Warn,
+    /// Failures.
+    Error,
+    /// Errors that end the process.
+    Fatal,
+}
+
+/// Who connects to a port.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Audience {
+    /// Other members.
+    Peers,
+    /// Clients and probes.
+    Clients,
+}
+
+/// Format of log lines.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum LogFormat {
+    /// One JSON object per line.
+    Json,
+    /// Text for a terminal.
+    Console,
+}
+
+/// Destination of log lines.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum LogOutput {
+    /// Standard error.
+    Stderr,
+    /// Standard output.
+    Stdout,
+    /// Appended to a file.
+    File(PathBuf),
+}
+
+/// Rotation of log files.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct LogRotation {
+    /// Size in bytes at which a new file is started.
+    pub size_max: u64,
+    /// Days to keep old files; 0 means forever.
+    pub days_max: u64,
+    /// Number of old files to keep; 0 means all.
+    pub files_max: u64,
+}
+
+/// Settings of the log.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct LogConfig {
+    /// Lowest level that is logged.
+    pub level: LogLevel,
+    /// Format of log lines.
+    pub format: LogFormat,
+    /// Destinations; an empty list discards the log.
+    pub outputs: Vec<LogOutput>,
+    /// Rotation of the output file.
+    pub rotation: Option<LogRotation>,
+}
+
+impl Default for LogConfig {
+    fn default() -> Self {
+        LogConfig {
+            level: LogLevel::Info,
+            format: LogFormat::Json,
+            outputs: vec![LogOutput::Stderr],
+            rotation: None,
+        }
+    }
+}
+
+/// Where traces go, and how many.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct TracingConfig {
+    /// Address of the collector.
+    pub address: String,
+    /// The name of this service in its spans.
+    pub service_name: String,
+    /// May be empty.
+    pub instance_id: String,
+    /// Recorded calls per million, of those whose callers have no trace.
+    pub sampling_rate: u32,
+}
+
+/// All settings of a member. Each field has the name of its flag.
+///
+/// The fields are private, so the compiler warns about a setting that is never read. For the same reason there is no
+/// `PartialEq`.
+#[derive(Clone, Debug)]
+#[allow(missing_docs)] // each field is the flag of its name, documented in `table`
+pub struct Config {
+    pub name: String,
+    pub data_dir: PathBuf,
+    pub(crate) dedicated_wal_dir: Option<PathBuf>,
+    pub listen_peer_urls: Vec<Url>,
+    pub listen_client_urls: Vec<Url>,
+    pub listen_client_http_urls: Vec<Url>,
+    pub listen_metrics_urls: Vec<Url>,
+    pub advertise_peer_urls: Vec<Url>,
+    pub advertise_client_urls: Vec<Url>,
+    pub initial_cluster: String,
+    /// What a new member uses instead of `initial_cluster`.
+    pub discovery: Option<Discovery>,
+    pub initial_cluster_state: ClusterState,
+    pub initial_cluster_token: String,
+    pub heartbeat_ms: u64,
+    pub(crate) election_ms: u64,
+    pub initial_election_tick_advance: bool,
+    pub snapshot_count: u64,
+    pub snapshot_catchup_entries: u64,
+    pub max_snapshots: usize,
+    pub max_wals: usize,
+    pub quota_backend_bytes: i64,
+    pub backend_batch_interval: Option<Duration>,
+    /// `None` means no limit.
+    pub backend_batch_limit: Option<usize>,
+    pub bootstrap_defrag_threshold_megabytes: u64,
+    pub compaction_batch_limit: usize,
+    pub compaction_sleep_interval: Duration,
+    pub corrupt_check_time: Option<Duration>,
+    pub downgrade_check_time: Option<Duration>,
+    pub compact_hash_check_time: Duration,
+    pub max_request_bytes: u64,
+    pub max_txn_ops: usize,
+    pub max_concurrent_streams: u32,
+    pub enable_grpc_gateway: bool,
+    pub enable_pprof: bool,
+    pub max_learners: usize,
+    pub grpc_keepalive_interval: Option<Duration>,
+    pub grpc_keepalive_timeout: Option<Duration>,
+    pub socket_reuse_port: bool,
+    pub peer_tls: TlsConfig,
+    pub client_tls: TlsConfig,
+    pub raft_read_timeout: Duration,
+    pub raft_write_timeout: Duration,
+    pub strict_reconfig_check: bool,
+    pub pre_vote: bool,
+    pub force_new_cluster: bool,
+    /// Whether to start even if that loses data of the v2 API.
+    pub drop_v2_data: bool,
+    pub unsafe_no_fsync: bool,
+    pub auto_compaction: AutoCompaction,
+    pub auth_token: AuthToken,
+    pub auth_token_ttl: Duration,
+    pub bcrypt_cost: u32,
+    pub warning_apply_duration: Duration,
+    pub warning_unary_request_duration: Duration,
+    pub watch_progress_interval: Duration,
+    pub cors: BTreeSet<String>,
+    pub host_whitelist: BTreeSet<String>,
+    pub metrics: MetricsDetail,
+    /// `None` without `--enable-distributed-tracing`.
+    pub tracing: Option<TracingConfig>,
+    pub features: FeatureGates,
+    pub log: LogConfig,
+    /// The version that this member reports to others.
+    pub server_version: Version,
+    /// Size of a segment of the write-ahead log; `None` means the default.
+    pub wal_segment_bytes: Option<u64>,
+    /// The settings as the user wrote them, for the log.
+    pub(crate) given: Settings,
+}
+
+/// Request timeout without the time for two elections: queues, computation, disk (etcd: server/config/config.go).
+const REQUEST_TIME: Duration = Duration::from_secs(5);
+
+impl Config {
+    /// Number of heartbeat intervals in an election timeout.
+    pub fn election_ticks(&self) -> u64 {
+        self.election_ms / self.heartbeat_ms
+    }
+
+    /// Duration of one tick.
+    pub fn tick(&self) -> Duration {
+        Duration::from_millis(self.heartbeat_ms)
+    }
+
+    /// The election timeout, rounded down to whole ticks.
+    pub fn election_timeout(&self) -> Duration {
+        Duration::from_millis(self.election_ticks() * self.heartbeat_ms)
+    }
+
+    /// Time after which a request fails with a timeout.
+    pub fn request_timeout(&self) -> Duration {
+        REQUEST_TIME + 2 * self.election_timeout()
+    }
+
+    /// Timeout for connecting to another member.
+    pub fn peer_dial_timeout(&self) -> Duration {
+        Duration::from_secs(1) + self.election_timeout()
+    }
+
+    /// The `member` directory in the data directory.
+    pub fn member_dir(&self) -> PathBuf {
+        self.data_dir.join("member")
+    }
+
+    /// The directory of the write-ahead log.
+    pub fn wal_dir(&self) -> PathBuf {
+        self.dedicated_wal_dir
+            .clone()
+            .unwrap_or_else(|| self.member_dir().join("wal"))
+    }
+
+    /// The directory of the snapshots.
+    pub fn snap_dir(&self) -> PathBuf {
+        self.member_dir().join("snap")
+    }
+
+    /// The database file.
+    pub fn database_path(&self) -> PathBuf {
+        self.snap_dir().join("db")
+    }
+
+    /// Builds a configuration from flags only.
+    pub fn from_flags(flags: &[&str]) -> Result<Config, LoadError> {
+        let flags: Vec<String> = flags.iter().map(ToString::to_string).collect();
+        match load(&flags, &[], &mut Vec::new())? {
+            Outcome::Run(config) => Ok(*config),
+            Outcome::Print(text) => Err(LoadError::Usage(text)),
+        }
+    }
+}
+
+/// Why a configuration is refused.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum LoadError {
+    /// The command line is invalid. Printed on the terminal together with [`usage`].
+    #[error("{0}")]
+    Usage(String),
+    /// The file contains an error that etcd prints on the terminal.
+    #[error("{0}")]
+    Terminal(String),
+    /// The same setting is given by a flag and by an environment variable.
+    #[error(
+        "conflicting environment variable is shadowed by corresponding command-line flag \
+         (either unset environment variable or disable flag))"
+    )]
+    Conflict {
+        /// The variable.
+        variable: String,
+    },
+    /// A setting is invalid, or two settings exclude each other.
+    #[error("{0}")]
+    Invalid(String),
+}
+
+fn invalid<T>(message: impl Into<String>) -> Result<T, LoadError> {
+    Err(LoadError::Invalid(message.into()))
+}
+
+/// `--listen-client-urls` without `--advertise-client-urls`.
+pub const ADVERTISE_UNSET: &str =
+    "--advertise-client-urls is required when --listen-client-urls is set explicitly";
+
+impl LoadError {
+    /// The exit code, as etcd's.
+    pub fn exit_code(&self) -> u8 {
+        if matches!(self, LoadError::Usage(_)) {
+            2
+        } else {
+            1
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,93 @@
+//! From the command line, the environment or a file to a [`Config`].
+
+use super::{Config, LoadError, Note, advice, command_line, environment, file, help, validate};
+
+/// Result of reading a command line.
+#[derive(Debug)]
+pub enum Outcome {
+    /// Run a member.
+    Run(Box<Config>),
+    /// Print this text and exit with code 0.
+    Print(String),
+}
+
+/// Reads the command line (without the program name), the environment, and the configuration file if one is named.
+///
+/// `notes` receives the messages for the log, which does not exist yet; those about an error stand there, too.
+pub fn load(
+    args: &[String],
+    variables: &[(String, String)],
+    notes: &mut Vec<Note>,
+) -> Result<Outcome, LoadError> {
+    let line = command_line::parse(args).map_err(LoadError::Usage)?;
+    if line.help {
+        return Ok(Outcome::Print(help::help()));
+    }
+    if let Some(stray) = &line.stray {
+        let advice = advice::about_stray(stray, line.before_stray.as_deref());
+        return Err(LoadError::Invalid(format!(
+            "{stray:?} is not a valid flag{advice}"
+        )));
+    }
+    let mut settings = line.settings;
+    if settings.get("version") {
+        // An invalid variable stops only a server.
+        let _ = environment::apply(&mut settings, variables);
+        let announced = settings.text("announced-server-version");
+        return Ok(Outcome::Print(help::version(announced)));
+    }
+    let variable = variables
+        .iter()
+        .find(|(name, _)| name == "ETCD_CONFIG_FILE");
+    let variable = variable.map_or("", |(_, path)| path);
+    let path = match settings.text("config-file") {
+        "" => variable,
+        path => path,
+    };
+    let advertise_unset = if path.is_empty() {
+        notes.extend(environment::apply(&mut settings, variables)?);
+        settings.is_given("listen-client-urls") && !settings.is_given("advertise-client-urls")
+    } else {
+        let (read, more) = file::read(path.as_ref())?;
+        notes.push(Note::FileUsed(path.into()));
+        notes.extend(more);
+        settings = read;
+        false
+    };
+    let config = match settings.resolve() {
+        Ok(more) => {
+            notes.extend(more);
+            validate::build(&settings, advertise_unset, notes)
+        }
+        Err(message) => Err(LoadError::Invalid(message)),
+    };
+    match config {
+        Ok(config) => Ok(Outcome::Run(Box::new(config))),
+        Err(LoadError::Invalid(message)) => Err(LoadError::Invalid(settings.locate(message))),
+        Err(other) => Err(other),
+    }
+}
+
+/// Builds the configuration of an embedded member. Unlike the server, it has no URLs by default.
+pub fn embedded(flags: &[String], notes: &mut Vec<Note>) -> Result<Config, LoadError> {
+    let given = command_line::parse(flags)
+        .map_err(LoadError::Usage)?
+        .settings;
+    let mut config = match load(flags, &[], notes)? {
+        Outcome::Run(config) => *config,
+        Outcome::Print(text) => return Err(LoadError::Usage(text)),
+    };
+    for (flag, urls) in [
+        ("listen-peer-urls", &mut config.listen_peer_urls),
+        ("listen-client-urls", &mut config.listen_client_urls),
+        ("advertise-client-urls", &mut config.advertise_client_urls),
+    ] {
+        if !given.is_given(flag) && !given.is_given("config-file") {
+            urls.clear();
+        }
+    }
+    if config.listen_client_urls.is_empty() {
+        notes.retain(|note| *note != Note::SharedPort);
+    }
+    Ok(config)
+}

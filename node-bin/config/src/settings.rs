@@ -1,0 +1,417 @@
+//! The settings that were given by flags, variables or a file, and the messages about them.
+//!
+//! Invariant: every value is stored under the name of an existing flag and has its type.
+
+use std::{collections::BTreeMap, path::PathBuf, time::Duration};
+
+use serde::de::DeserializeOwned;
+use serde_json::Value;
+
+use super::{
+    Audience,
+    features::FeatureGates,
+    flags::{Effect, Flag},
+    table::{find, flags},
+    url::Url,
+    value::{self, Kind},
+};
+
+/// Flags that a later release of etcd removes, with etcd's text. `write-only-skip-check` still has an effect.
+const LEAVING: [(&str, &str); 2] = [
+    (
+        "max-snapshots",
+        "--max-snapshots is deprecated in 3.6 and will be decommissioned in 3.8.",
+    ),
+    (
+        "v2-deprecation",
+        "--v2-deprecation is deprecated and scheduled for removal in v3.8. The default value is enforced, ignoring user \
+         input.",
+    ),
+];
+
+/// The given settings. A setting that was not given has the default of the table.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct Settings {
+    given: BTreeMap<&'static str, Value>,
+    /// The variable, or the line of the file, that set a value. Empty for the command line.
+    places: BTreeMap<&'static str, String>,
+}
+
+/// A message about the settings. It is collected because the log does not exist yet.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Note {
+    /// An environment variable was used.
+    VariableUsed {
+        /// Its name.
+        name: String,
+        /// Its value.
+        value: String,
+    },
+    /// A variable has our prefix but is no setting.
+    VariableUnknown(String),
+    /// `ETCD_VERSION` was found, which is no setting.
+    VariableReserved {
+        /// Its name.
+        name: &'static str,
+        /// Its value.
+        value: String,
+    },
+    /// The settings come from this file.
+    FileUsed(String),
+    /// This key in the file is no setting.
+    KeyUnknown(String),
+    /// A setting without effect was given.
+    Ignored {
+        /// Its name.
+        name: &'static str,
+        /// The reason.
+        reason: &'static str,
+    },
+    /// An old name was used.
+    Deprecated {
+        /// The old name.
+        name: &'static str,
+        /// What to write instead.
+        instead: String,
+    },
+    /// A flag was used that a later release of etcd removes. The text is etcd's.
+    Leaving(&'static str),
+    /// This timeout was raised to its minimum.
+    Raised(&'static str),
+    /// This bcrypt cost is invalid; the default is used.
+    BcryptCost(u32),
+    /// HTTP and gRPC clients share a port.
+    SharedPort,
+    /// The member has the default name.
+    DefaultName(String),
+    /// This feature gate was changed without effect.
+    GateWithoutEffect(&'static str),
+    /// `--quota-backend-bytes` is above the recommended size.
+    LargeQuota {
+        /// The configured quota, in bytes.
+        bytes: i64,
+        /// The recommended maximum, in bytes.
+        recommended: i64,
+    },
+    /// Lease checkpoints are enabled without being persisted.
+    CheckpointWithoutPersist,
+    /// `--auto-tls` is ignored because a certificate was given.
+    AutoTlsIgnored(Audience),
+    /// There is a certificate, but this URL does not use TLS.
+    CertificateUnused(Audience, String),
+    /// Client certificates are required, but this URL does not use TLS.
+    CertAuthUnused(Audience, String),
+    /// This cipher suite is not supported and left out.
+    SuiteIgnored(String),
+    /// The address of this host replaced a default.
+    DefaultHost(String),
+    /// The default data directory is used.
+    DefaultDataDir(String),
+}
+
+impl Settings {
+    /// Sets a value; a later one replaces an earlier one. As in etcd, an empty list of URLs keeps the earlier one, and
+    /// feature gates add up.
+    pub fn insert(&mut self, flag: &'static Flag, value: Value) {
+        match (self.given.get_mut(flag.name), value) {
+            (Some(_), Value::Null) => {}
+            (Some(Value::String(gates)), Value::String(more)) if flag.kind == Kind::Gates => {
+                *gates += &format!(",{more}");
+            }
+            (_, value) => {
+                self.given.insert(flag.name, value);
+            }
+        }
+    }
+
+    /// Sets a value from an environment variable or a file. `place` is for error messages.
+    pub fn insert_from(&mut self, place: String, flag: &'static Flag, value: Value) {
+        self.insert(flag, value);
+        self.places.insert(flag.name, place);
+    }
+
+    /// Adds to an error message where the settings in it come from.
+    pub fn locate(&self, message: String) -> String {
+        let is_end = |c: char| !(c.is_ascii_alphanumeric() || c == '-');
+        let is_named = |name: &str| {
+            let mut places = message.match_indices(name);
+            places.any(|(at, _)| {
+                message[..at].ends_with("--")
+                    && message[at + name.len()..].chars().next().is_none_or(is_end)
+            })
+        };
+        let named = self.places.iter().filter(|(name, _)| is_named(name));
+        let places: Vec<String> = named
+            .map(|(name, place)| format!("--{name} is from {place}"))
+            .collect();
+        if places.is_empty() {
+            return message;
+        }
+        format!("{message} ({})", places.join(", "))
+    }
+
+    /// Replaces old names by the current ones, merges old switches into the feature gates, and reports settings without
+    /// effect. Errors about a setting that is given under two names are etcd's.
+    pub fn resolve(&mut self) -> Result<Vec<Note>, String> {
+        let mut notes = Vec::new();
+        let gates = self.text("feature-gates").to_owned();
+        for flag in flags() {
+            let Some(value) = self.given.get(flag.name).cloned() else {
+                continue;
+            };
+            let (target, value, instead) = match flag.effect {
+                Effect::Alias(target) if self.is_given(target) => {
+                    return Err(both_spellings(flag.name, target));
+                }
+                Effect::Alias(target) => {
+                    if let Some(place) = self.places.remove(flag.name) {
+                        self.places.insert(target, place);
+                    }
+                    (target, value, format!("--{target}"))
+                }
+                Effect::Gate(gate) if gates.contains(gate) => {
+                    let enabled = self.gates().enabled(gate);
+                    return Err(switch_and_gate(flag.name, &value, gate, enabled));
+                }
+                Effect::Gate(gate) => {
+                    let gate = format!("{gate}={value}");
+                    let instead = format!("--feature-gates={gate}");
+                    ("feature-gates", gate.into(), instead)
+                }
+                Effect::Used | Effect::Ignored(_) | Effect::Refused(_) => continue,
+            };
+            self.given.remove(flag.name);
+            if let Some(target) = find(target) {
+                self.insert(target, value);
+            }
+            let name = flag.name;
+            notes.push(Note::Deprecated { name, instead });
+        }
+        for (name, message) in LEAVING {
+            if self.is_given(name) && self.value(name) != "write-only-skip-check" {
+                notes.push(Note::Leaving(message));
+            }
+        }
+        for flag in flags() {
+            let (Effect::Ignored(reason) | Effect::Refused(reason)) = flag.effect else {
+                continue;
+            };
+            let given = self.given.get(flag.name);
+            if given.is_some_and(|value| value.is_null() || *value != default_of(flag)) {
+                let name = flag.name;
+                notes.push(Note::Ignored { name, reason });
+            }
+        }
+        Ok(notes)
+    }
+
+    /// Whether a setting was given.
+    pub fn is_given(&self, name: &str) -> bool {
+        self.given.contains_key(name)
+    }
+
+    /// The given value, or the default from the table.
+    pub fn value(&self, name: &str) -> Value {
+        let flag = find(name);
+        debug_assert!(flag.is_some(), "{name} is not in the table");
+        let given = self.given.get(name).filter(|value| !value.is_null());
+        given.cloned().or(flag.map(default_of)).unwrap_or_default()
+    }
+
+    /// A setting as the type that its kind suggests. A number that the type lacks is 0.
+    pub fn get<T: DeserializeOwned + Default>(&self, name: &str) -> T {
+        serde_json::from_value(self.value(name)).unwrap_or_default()
+    }
+
+    /// As [`get`](Settings::get), but 0 means the default, and so does a negative number.
+    pub fn positive<T: DeserializeOwned + Default + PartialEq>(&self, name: &str) -> T {
+        let given = Some(self.get(name)).filter(|value| *value != T::default());
+        given.unwrap_or_else(|| Settings::default().get(name))
+    }
+
+    /// A duration.
+    pub fn duration(&self, name: &str) -> Duration {
+        Duration::from_nanos(self.get(name))
+    }
+
+    /// A text; empty if it was not given.
+    pub fn text(&self, name: &str) -> &str {
+        let given = self.given.get(name).and_then(Value::as_str);
+        given.unwrap_or_default()
+    }
+
+    /// A text, or its default.
+    pub fn text_or_default(&self, name: &str) -> &str {
+        match find(name) {
+            Some(flag) if !self.is_given(name) => flag.default,
+            _ => self.text(name),
+        }
+    }
+
+    /// A path; `None` if it is empty or was not given.
+    pub fn path(&self, name: &str) -> Option<PathBuf> {
+        Some(self.text(name).into()).filter(|path: &PathBuf| !path.as_os_str().is_empty())
+    }
+
+    /// A list of texts without empty entries.
+    pub fn list(&self, name: &str) -> Vec<String> {
+        let mut list: Vec<String> = self.get(name);
+        list.retain(|word| !word.is_empty());
+        list
+    }
+
+    /// A list of URLs.
+    pub fn urls(&self, name: &str) -> Vec<Url> {
+        let urls: Vec<String> = self.get(name);
+        urls.iter().filter_map(|url| url.parse().ok()).collect()
+    }
+
+    /// The feature gates.
+    pub fn gates(&self) -> FeatureGates {
+        // Cannot fail: the text was checked when it was set.
+        FeatureGates::parse(self.text("feature-gates")).unwrap_or_default()
+    }
+}
+
+fn default_of(flag: &Flag) -> Value {
+    let text = match (flag.kind, flag.unshown.unwrap_or(flag.default)) {
+        (Kind::Bool, "") => "false",
+        (Kind::Uint | Kind::Duration, "") => "0",
+        (_, text) => text,
+    };
+    value::parse(flag.kind, text).unwrap_or_default()
+}
+
+fn both_spellings(old: &str, new: &str) -> String {
+    if new == "warning-unary-request-duration" {
+        return format!("both --{old} and --{new} flags are set. Use only --{new}");
+    }
+    format!("cannot set --{old} and --{new} at the same time, please use --{new} only")
+}
+
+fn switch_and_gate(switch: &str, on: &Value, gate: &str, enabled: bool) -> String {
+    let instead = format!("--feature-gates={gate}={enabled}");
+    format!(
+        "cannot specify both flags: --{switch}={on} and {instead} at the same time, please just use {instead}"
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::command_line;
+
+    fn resolved(words: &[impl ToString]) -> Result<(Settings, Vec<Note>), String> {
+        let words: Vec<String> = words.iter().map(|word| word.to_string()).collect();
+        let mut settings = command_line::parse(&words)?.settings;
+        let notes = settings.resolve()?;
+        Ok((settings, notes))
+    }
+
+    #[test]
+    fn old_names_set_the_new_flags() {
+        let (settings, notes) = resolved(&[
+            "--experimental-watch-progress-notify-interval=5s",
+            "--experimental-initial-corrupt-check",
+        ])
+        .unwrap();
+        let interval = settings.duration("watch-progress-notify-interval");
+        assert_eq!(interval, Duration::from_secs(5));
+        assert!(settings.gates().enabled("InitialCorruptCheck"));
+        let old = notes
+            .iter()
+            .filter(|note| matches!(note, Note::Deprecated { .. }));
+        assert_eq!(old.count(), 2);
+    }
+
+    #[test]
+    fn flags_that_a_later_release_removes_are_reported() {
+        let count = |word: &str| {
+            let (_, notes) = resolved(&[word]).unwrap();
+            notes
+                .iter()
+                .filter(|note| matches!(note, Note::Leaving(_)))
+                .count()
+        };
+        assert_eq!(count("--max-snapshots=10"), 1);
+        assert_eq!(count("--v2-deprecation=gone"), 1);
+        assert_eq!(count("--v2-deprecation=write-only-skip-check"), 0);
+    }
+
+    #[test]
+    fn old_and_new_name_together_are_refused() {
+        let refused = |words: &[&str]| resolved(words).unwrap_err();
+        assert_eq!(
+            refused(&[
+                "--experimental-corrupt-check-time=1s",
+                "--corrupt-check-time=1s"
+            ]),
+            "cannot set --experimental-corrupt-check-time and --corrupt-check-time at the same time, \
+             please use --corrupt-check-time only"
+        );
+        assert_eq!(
+            refused(&[
+                "--experimental-initial-corrupt-check=false",
+                "--feature-gates=InitialCorruptCheck=true"
+            ]),
+            "cannot specify both flags: --experimental-initial-corrupt-check=false and \
+             --feature-gates=InitialCorruptCheck=true at the same time, please just use \
+             --feature-gates=InitialCorruptCheck=true"
+        );
+    }
+
+    #[test]
+    fn flags_without_effect_are_reported_except_their_default() {
+        let (_, notes) = resolved(&["--memory-mlock"]).unwrap();
+        assert!(
+            notes
+                .iter()
+                .any(|note| matches!(note, Note::Ignored { .. }))
+        );
+        let (_, notes) = resolved(&["--discovery-srv=", "--max-wals=5"]).unwrap();
+        assert_eq!(notes, []);
+    }
+
+    #[test]
+    fn feature_gates_of_several_flags_add_up() {
+        let gates = [
+            "InitialCorruptCheck=true,CompactHashCheck=true",
+            "CompactHashCheck=false",
+        ];
+        let (settings, _) =
+            resolved(&gates.map(|gates| format!("--feature-gates={gates}"))).unwrap();
+        assert!(settings.gates().enabled("InitialCorruptCheck"));
+        assert!(!settings.gates().enabled("CompactHashCheck"));
+    }
+
+    #[test]
+    fn an_error_says_where_a_setting_comes_from() {
+        let mut settings = Settings::default();
+        let flag = find("heartbeat-interval").unwrap();
+        settings.insert_from("ETCD_HEARTBEAT_INTERVAL".into(), flag, 0.into());
+        let located = settings.locate("--heartbeat-interval must be >0".into());
+        assert_eq!(
+            located,
+            "--heartbeat-interval must be >0 (--heartbeat-interval is from ETCD_HEARTBEAT_INTERVAL)"
+        );
+        for other in ["--heartbeat-interval-x", "heartbeat-interval", "--name"] {
+            assert_eq!(settings.locate(other.into()), other);
+        }
+    }
+
+    #[test]
+    fn flags_without_effect_are_reported() {
+        let (_, notes) = resolved(&["--memory-mlock", "--socket-reuse-address", "--v"]).unwrap();
+        let names: Vec<_> = notes
+            .iter()
+            .map(|note| {
+                if let Note::Ignored { name, .. } = note {
+                    *name
+                } else {
+                    ""
+                }
+            })
+            .collect();
+        assert_eq!(names, ["memory-mlock", "socket-reuse-address", "v"]);
+    }
+}

@@ -1,0 +1,259 @@
+//! Finds the members of a new cluster in the SRV records of a domain (etcd: client/pkg/srv/srv.go, `GetCluster`).
+//!
+//! The records have hosts and ports, but no names of members. Only this member's name matters at the start: its record
+//! is the one that leads to the same address as one of its advertised URLs.
+
+use std::{collections::BTreeSet, io, net::SocketAddr};
+
+use domain::{
+    base::{Name, Rtype, iana::Rcode},
+    rdata::Srv,
+    resolv::{
+        StubResolver,
+        stub::conf::{ResolvConf, ServerConf, Transport},
+    },
+};
+use node_go::url;
+use transport_http::net::resolv_conf::system_resolver;
+
+use crate::{
+    Url,
+    cluster::{ClusterError, InitialCluster, Resolver},
+    discovery::DnsDiscovery,
+};
+
+/// Scheme of the peer URLs, and the service with their records.
+pub const PEERS: Services = [("https", "etcd-server-ssl"), ("http", "etcd-server")];
+/// The same for the client URLs.
+pub const CLIENTS: Services = [("https", "etcd-client-ssl"), ("http", "etcd-client")];
+
+type Services = [(&'static str, &'static str); 2];
+
+/// Why the records describe no cluster. The texts are etcd's.
+#[derive(Debug, thiserror::Error)]
+pub enum SrvError {
+    /// There are no records, or they cannot be read.
+    #[error("error setting up initial cluster: error querying DNS SRV records for {0}")]
+    Lookup(String),
+    /// No record leads to this member.
+    #[error(
+        "error setting up initial cluster: cannot find local etcd member {name:?} in SRV records {found}; one of them \
+         must lead to an address in --initial-advertise-peer-urls={advertised}{reason}"
+    )]
+    LocalMissing {
+        /// The name of this member.
+        name: String,
+        /// The peer URLs in the records.
+        found: String,
+        /// The URLs of this member.
+        advertised: String,
+        /// What else may be wrong.
+        reason: String,
+    },
+    /// A record has an invalid host.
+    #[error(transparent)]
+    Cluster(#[from] ClusterError),
+}
+
+/// Host and port of a record.
+type Target = (String, u16);
+
+/// Looks up the records of both services.
+pub async fn lookup(dns: &DnsDiscovery, services: Services) -> Result<Vec<Url>, SrvError> {
+    let resolver = match dns.server {
+        None => system_resolver(),
+        Some(address) => {
+            let mut settings = ResolvConf::new();
+            let server = ServerConf::new(address, Transport::UdpTcp);
+            settings.servers.push(server);
+            StubResolver::from_conf(settings)
+        }
+    };
+    let suffix = match &*dns.service_name {
+        "" => String::new(),
+        name => format!("-{name}"),
+    };
+    let (mut urls, mut errors) = (Vec::new(), Vec::new());
+    for (scheme, service) in services {
+        let name = format!("_{service}{suffix}._tcp.{}", dns.domain);
+        let found = targets(&resolver, &name).await;
+        let error = found.as_ref().err().map(ToString::to_string);
+        let found = found.unwrap_or_default();
+        let mut found: Vec<Url> = found
+            .iter()
+            .filter_map(|(host, port)| format!("{scheme}://{host}:{port}").parse().ok())
+            .collect();
+        found.sort();
+        found.dedup();
+        tracing::info!(
+            service_scheme = scheme,
+            service_name = format!("{service}{suffix}"),
+            discovery_srv = dns.domain,
+            found_cluster = ?url::strings(&found),
+            error,
+            "get cluster for {service} SRV"
+        );
+        errors.extend(error.map(|error| format!("{name}: {error}")));
+        urls.extend(found);
+    }
+    if urls.is_empty() {
+        return Err(SrvError::Lookup(errors.join(", ")));
+    }
+    Ok(urls)
+}
+
+/// Looks up a name as it is, and if it has no records, below the search domains of the system.
+async fn targets(resolver: &StubResolver, name: &str) -> io::Result<Vec<Target>> {
+    let search = resolver.options().search.as_slice().iter();
+    let search = search.map(|domain| format!("{}.{domain}", name.trim_end_matches('.')));
+    let names = std::iter::once(name.to_owned()).chain(search.filter(|_| !name.ends_with('.')));
+    let mut first = None;
+    for name in names {
+        match records(resolver, &name).await {
+            Ok(found) => return Ok(found),
+            Err(error) => {
+                first.get_or_insert(error);
+            }
+        }
+    }
+    Err(first.unwrap_or_else(|| io::ErrorKind::NotFound.into()))
+}
+
+async fn records(resolver: &StubResolver, name: &str) -> io::Result<Vec<Target>> {
+    let question = Name::vec_from_str(name).map_err(io::Error::other)?;
+    let answer = resolver.query((question, Rtype::SRV)).await?.into_message();
+    let missing = |reason: &str| io::Error::new(io::ErrorKind::NotFound, reason);
+    match answer.header().rcode() {
+        Rcode::NOERROR => {}
+        Rcode::NXDOMAIN => return Err(missing("no such host")),
+        code => return Err(io::Error::other(format!("the name server answers {code}"))),
+    }
+    let records = answer.answer().map_err(io::Error::other)?;
+    let mut targets = Vec::new();
+    for record in records.limit_to_in::<Srv<_>>() {
+        let record = record.map_err(io::Error::other)?.into_data();
+        targets.push((record.target().to_string(), record.port()));
+    }
+    if targets.is_empty() {
+        return Err(missing("there are no such records"));
+    }
+    Ok(targets)
+}
+
+/// Gives this member's URL its name, and the others numbers. Blocking.
+pub fn initial_cluster(
+    name: &str,
+    advertised: &[Url],
+    found: &[Url],
+    resolver: &impl Resolver,
+) -> Result<InitialCluster, SrvError> {
+    let mut reason = String::new();
+    let mut addresses = |url: &Url| {
+        let found = resolver.resolve(url.address());
+        found.unwrap_or_else(|error| {
+            reason += &format!("; {url}: {error}");
+            BTreeSet::new()
+        })
+    };
+    let own = advertised.iter().filter(|url| !url.is_unix());
+    let own: Vec<_> = own.map(|url| (url, addresses(url))).collect();
+    let found = found.iter().map(|url| (url, addresses(url)));
+    let found: Vec<_> = found.collect();
+
+    let mut numbers = (0..).map(|number: u64| number.to_string());
+    let mut list = Vec::new();
+    for (url, places) in &found {
+        let is_here = |(_, own): &&(&Url, BTreeSet<SocketAddr>)| !own.is_disjoint(places);
+        let member = match own.iter().find(is_here) {
+            Some((own, _)) if own.scheme() != url.scheme() => {
+                reason += &format!(
+                    "; bootstrap at {url} from DNS has scheme mismatch with expected peer {own}"
+                );
+                continue;
+            }
+            Some(_) => Some(name.to_owned()),
+            // A name that is a number belongs to this member.
+            None => numbers.find(|number| number != name),
+        };
+        let node = format!("{}={url}", member.unwrap_or_default());
+        tracing::info!(node, "got bootstrap from DNS for etcd-server");
+        list.push(node);
+    }
+    let cluster = InitialCluster::parse(&list.join(","))?;
+    if cluster.verify_join(name).is_err() {
+        return Err(SrvError::LocalMissing {
+            name: name.to_owned(),
+            found: found
+                .iter()
+                .map(|(url, _)| url.to_string())
+                .collect::<Vec<_>>()
+                .join(","),
+            advertised: url::strings(advertised).join(","),
+            reason,
+        });
+    }
+    Ok(cluster)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Host `aN` has the address 10.0.0.N, and `name` that of `a1`.
+    struct Hosts;
+
+    impl Resolver for Hosts {
+        fn resolve(&self, host_port: &str) -> io::Result<BTreeSet<SocketAddr>> {
+            let address = host_port.replace("name", "a1").replace('a', "10.0.0.");
+            let address = address.parse().map_err(|_| io::Error::other("unknown"))?;
+            Ok(BTreeSet::from([address]))
+        }
+
+        fn pause(&self) -> bool {
+            false
+        }
+    }
+
+    fn list(advertised: &str, found: &str) -> Result<String, String> {
+        let parsed = |text| Url::parse_list(text).unwrap();
+        let cluster = initial_cluster("0", &parsed(advertised), &parsed(found), &Hosts);
+        cluster
+            .map(|cluster| cluster.to_string())
+            .map_err(|error| error.to_string())
+    }
+
+    #[test]
+    fn the_record_with_an_own_address_gets_the_name_of_this_member() {
+        let found = "http://a1:1,http://a2:1,https://a3:1,http://a1:2";
+        for advertised in ["http://name:1", "http://10.0.0.1:1"] {
+            assert_eq!(
+                list(advertised, found).unwrap(),
+                "0=http://a1:1,1=http://a1:2,2=http://a2:1,3=https://a3:1"
+            );
+        }
+    }
+
+    #[test]
+    fn a_member_that_is_not_found_is_told_why() {
+        for (advertised, found, reason) in [
+            (
+                "http://name:1",
+                "http://a2:1",
+                "cannot find local etcd member \"0\" in SRV records",
+            ),
+            (
+                "http://name:1",
+                "http://a2:1,http://x:1",
+                "http://x:1: unknown",
+            ),
+            (
+                "http://name:1",
+                "https://a1:1",
+                "has scheme mismatch with expected peer http://name:1",
+            ),
+        ] {
+            let error = list(advertised, found).unwrap_err();
+            assert!(error.contains(reason), "{error}");
+        }
+    }
+}

@@ -1,0 +1,169 @@
+//! Tests of the table of settings, against etcd's lists of flags and against what each flag does.
+
+use std::collections::BTreeSet;
+
+use crate::{
+    Outcome,
+    flags::{Effect, Flag},
+    load,
+    settings::{Note, Settings},
+    table::{find, flags},
+    value::{self, Kind},
+};
+
+#[test]
+fn names_are_unique_and_aliases_have_a_target() {
+    let names: BTreeSet<_> = flags().map(|flag| flag.name).collect();
+    assert_eq!(names.len(), flags().count());
+    for flag in flags() {
+        if let Effect::Alias(target) = flag.effect {
+            let target = find(target).unwrap_or_else(|| panic!("{} leads nowhere", flag.name));
+            assert_eq!(target.kind, flag.kind, "{}", flag.name);
+        }
+    }
+}
+
+#[test]
+fn printed_defaults_are_values_of_their_kind() {
+    for flag in flags() {
+        let special = flag.default.is_empty() || flag.default == "math.MaxUint32";
+        assert!(
+            special || value::parse(flag.kind, flag.default).is_ok(),
+            "{}",
+            flag.name
+        );
+    }
+}
+
+#[test]
+fn every_flag_of_etcd_is_known_with_its_default() {
+    for fixture in ["flags-3.6.16.txt", "flags-3.7.3.txt"] {
+        let path = format!("{}/tests/fixtures/{fixture}", env!("CARGO_MANIFEST_DIR"));
+        for line in std::fs::read_to_string(path).unwrap().lines() {
+            let (name, default) = line.split_once(' ').unwrap_or((line, ""));
+            let name = name.strip_prefix("--").unwrap();
+            let flag = find(name).unwrap_or_else(|| panic!("{name} of {fixture} is unknown"));
+            let ours = if flag.default.is_empty() && !default.contains('\'') {
+                ""
+            } else {
+                flag.default
+            };
+            assert_eq!(ours, default.trim_matches('\''), "{name} of {fixture}");
+        }
+    }
+}
+
+/// Flags whose type does not suggest a valid value other than the default: name, value, and further flags that the
+/// value requires.
+const OTHERS: &[(&str, &str, &[&str])] = &[
+    ("auth-token", "jwt", &[]),
+    (
+        "auto-compaction-mode",
+        "revision",
+        &["--auto-compaction-retention=5"],
+    ),
+    ("auto-compaction-retention", "5h", &[]),
+    ("announced-server-version", "3.5.0", &[]),
+    ("config-file", "/nonexistent", &[]),
+    ("election-timeout", "2000", &[]),
+    ("discovery-token", "t", &["--discovery-endpoints=e"]),
+    ("discovery-endpoints", "e", &["--discovery-token=t"]),
+    (
+        "discovery-srv-server",
+        "127.0.0.1:53",
+        &["--discovery-srv=d"],
+    ),
+    ("enable-grpc-gateway", "false", &[]),
+    ("enable-log-rotation", "true", &["--log-outputs=/f"]),
+    ("feature-gates", "AllBeta=false", &[]),
+    (
+        "listen-client-urls",
+        "http://127.0.0.1:1",
+        &["--advertise-client-urls=http://h:1"],
+    ),
+    ("log-level", "warn", &[]),
+    ("log-format", "console", &[]),
+    ("log-outputs", "stdout", &[]),
+    (
+        "log-rotation-config-json",
+        "{\"maxsize\":7}",
+        &["--enable-log-rotation", "--log-outputs=/f"],
+    ),
+    ("logger", "capnslog", &[]),
+    ("metrics", "extensive", &[]),
+    ("unsafe-wal-segment-bytes", "8192", &[]),
+    ("v2-deprecation", "write-only-skip-check", &[]),
+    ("version", "true", &[]),
+];
+
+/// Flags without which this one has no effect: those for certificates of clients need a client URL with TLS, those of a
+/// discovery service its endpoints, and those of traces their switch.
+fn required(flag: &str) -> &'static [&'static str] {
+    match flag {
+        "discovery" | "discovery-fallback" | "discovery-proxy" | "discovery-srv" => &[],
+        "discovery-srv-name" => &["--discovery-srv=d"],
+        "auto-tls" => &["--listen-metrics-urls=https://127.0.0.1:7"],
+        "cert-file" | "key-file" | "trusted-ca-file" => CLIENT_TLS,
+        _ if flag.starts_with("client-") => CLIENT_TLS,
+        _ if flag.starts_with("distributed-tracing-") => &["--enable-distributed-tracing"],
+        _ if flag.starts_with("discovery-") => &["--discovery-token=t", "--discovery-endpoints=e"],
+        _ => &[],
+    }
+}
+
+const CLIENT_TLS: &[&str] = &["--auto-tls", "--listen-metrics-urls=https://127.0.0.1:7"];
+
+fn another(flag: &Flag) -> String {
+    match flag.kind {
+        Kind::Bool => (flag.default != "true").to_string(),
+        Kind::Uint | Kind::Uint32 | Kind::Int => match flag.default.parse::<i64>() {
+            Ok(default) => (default + 1).to_string(),
+            Err(_) => "7".into(),
+        },
+        Kind::Duration => "7s".into(),
+        Kind::OneOf(words) => {
+            let other = words.iter().find(|word| **word != flag.default);
+            other.unwrap().to_string()
+        }
+        Kind::Urls | Kind::Origins => "http://127.0.0.1:7".into(),
+        _ => "other".into(),
+    }
+}
+
+/// Checks the `effect` column of the table. The compiler finds fields of `Config` that are never read.
+#[test]
+fn a_flag_changes_the_configuration_or_is_reported() {
+    let outcome = |words: &[String]| {
+        let mut notes = Vec::new();
+        match load(words, &[], &mut notes) {
+            Ok(Outcome::Run(mut config)) => {
+                config.given = Settings::default();
+                (format!("{config:?}"), notes)
+            }
+            other => (format!("{other:?}"), Vec::new()),
+        }
+    };
+    for flag in flags() {
+        let special = OTHERS.iter().find(|(name, ..)| *name == flag.name);
+        let value = special.map_or_else(|| another(flag), |(_, value, _)| value.to_string());
+        let with = special.map_or_else(|| required(flag.name), |(.., with)| with);
+        let mut words: Vec<String> = with.iter().map(ToString::to_string).collect();
+        let without = outcome(&words);
+        words.push(format!("--{}={value}", flag.name));
+        let with = outcome(&words);
+        let ignored = with
+            .1
+            .iter()
+            .any(|note| matches!(note, Note::Ignored { name, .. } if *name == flag.name));
+        match flag.effect {
+            Effect::Used => assert_ne!(with.0, without.0, "{}", flag.name),
+            Effect::Ignored(_) => {
+                assert!(ignored && with.0 == without.0, "{}: {with:?}", flag.name);
+            }
+            Effect::Refused(_) => {
+                assert!(ignored && with.0 != without.0, "{}: {with:?}", flag.name);
+            }
+            Effect::Alias(_) | Effect::Gate(_) => {}
+        }
+    }
+}

@@ -1,0 +1,208 @@
+//! The TLS flags for members and for clients (etcd: server/embed/etcd.go, `configurePeerListeners`,
+//! `configureClientListeners` and `createMetricsListener`).
+//!
+//! Invariant: every https URL to listen on has a certificate. The files are read later, those for clients only if there
+//! is such a URL.
+
+use transport_http::tls::{TlsError, TlsSettings, TlsVersion};
+
+use super::{
+    Audience, Config, LoadError, invalid,
+    settings::{Note, Settings},
+    url::Url,
+};
+
+/// ALPN protocols of the client port. Members do not use ALPN.
+const CLIENT_PROTOCOLS: [&str; 2] = ["h2", "http/1.1"];
+
+/// TLS settings of the peer port or the client port.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct TlsConfig {
+    /// The values of the flags.
+    pub settings: TlsSettings,
+    /// Whether this member generates its certificate.
+    pub auto: bool,
+    /// Validity of a generated certificate, in years.
+    pub self_signed_years: u64,
+}
+
+impl TlsConfig {
+    /// Whether there is a certificate, given or generated.
+    pub(crate) fn has_certificate(&self) -> bool {
+        !self.settings.is_empty() || self.auto
+    }
+
+    /// Whether TLS is used at all. A CA file alone is enough to dial https URLs of other members.
+    pub fn is_wanted(&self) -> bool {
+        self.has_certificate() || self.settings.trusted_ca_file.is_some()
+    }
+}
+
+/// Reads the TLS settings of the peer port and checks them against the URLs to listen on.
+pub(super) fn read_peers(
+    settings: &Settings,
+    config: &Config,
+    notes: &mut Vec<Note>,
+) -> Result<TlsConfig, LoadError> {
+    let listen = &config.listen_peer_urls;
+    let uses_tls = settings.path("peer-cert-file").is_some() || is_any_secure([listen]);
+    let tls = TlsSettings {
+        skip_client_san_verification: settings.get("peer-skip-client-san-verification"),
+        ..read(settings, ["peer-", "peer-"], uses_tls, notes)?
+    };
+    let auto = settings.get("peer-auto-tls");
+    let tls = checked(settings, tls, auto, Audience::Peers, notes)?;
+    if let Some(url) = without_certificate(&tls, listen) {
+        return invalid(format!(
+            "cannot listen on TLS for {}: KeyFile and CertFile are not presented",
+            url.address()
+        ));
+    }
+    warn_of_plain(&tls, listen, Audience::Peers, notes);
+    Ok(tls)
+}
+
+/// Reads the TLS settings of the client port and checks them against the URLs to listen on.
+pub(super) fn read_clients(
+    settings: &Settings,
+    config: &Config,
+    notes: &mut Vec<Note>,
+) -> Result<TlsConfig, LoadError> {
+    let urls = [
+        &config.listen_client_urls,
+        &config.listen_client_http_urls,
+        &config.listen_metrics_urls,
+    ];
+    let uses_tls = is_any_secure(urls);
+    let tls = TlsSettings {
+        // Clients may connect from any address.
+        skip_client_san_verification: true,
+        protocols: CLIENT_PROTOCOLS.map(Into::into).into(),
+        ..read(settings, ["", "client-"], uses_tls, &mut Vec::new())?
+    };
+    let auto = settings.get("auto-tls");
+    if !uses_tls {
+        let tls = TlsConfig {
+            settings: tls,
+            auto,
+            ..TlsConfig::default()
+        };
+        for listen in &urls[..2] {
+            warn_of_plain(&tls, listen, Audience::Clients, notes);
+        }
+        return Ok(TlsConfig::default());
+    }
+    let tls = checked(settings, tls, auto, Audience::Clients, notes)?;
+    for listen in &urls[..2] {
+        if let Some(url) = without_certificate(&tls, listen) {
+            return invalid(format!(
+                "TLS key/cert (--cert-file, --key-file) must be provided for client url {url} with HTTPS scheme"
+            ));
+        }
+        warn_of_plain(&tls, listen, Audience::Clients, notes);
+    }
+    if without_certificate(&tls, &config.listen_metrics_urls).is_some() {
+        return invalid(
+            "client TLS key/cert (--cert-file, --key-file) must be provided for metrics secure url",
+        );
+    }
+    Ok(tls)
+}
+
+fn is_any_secure<const N: usize>(urls: [&Vec<Url>; N]) -> bool {
+    urls.into_iter().flatten().any(|url| url.is_secure())
+}
+
+/// Reads the flags that both ports have, and those that apply to both. The names of a port's flags begin with `own`;
+/// those about the certificates of its clients begin with `clients`, except `OWNclient-cert-auth`.
+fn read(
+    settings: &Settings,
+    [own, clients]: [&str; 2],
+    uses_tls: bool,
+    notes: &mut Vec<Note>,
+) -> Result<TlsSettings, LoadError> {
+    let file = |name: &str| settings.path(&format!("{own}{name}"));
+    let version = |name| {
+        TlsVersion::parse(settings.text_or_default(name))
+            .map_err(|error| LoadError::Invalid(error.to_string()))
+    };
+    let tls = TlsSettings {
+        cert_file: file("cert-file"),
+        key_file: file("key-file"),
+        client_cert_file: file("client-cert-file"),
+        client_key_file: file("client-key-file"),
+        trusted_ca_file: file("trusted-ca-file"),
+        crl_file: settings.path(&format!("{clients}crl-file")),
+        client_cert_auth: settings.get(&format!("{own}client-cert-auth")),
+        allowed_cns: settings.list(&format!("{clients}cert-allowed-cn")),
+        allowed_hostnames: settings.list(&format!("{clients}cert-allowed-hostname")),
+        min_version: version("tls-min-version")?,
+        max_version: version("tls-max-version")?,
+        cipher_suites: settings.list("cipher-suites"),
+        ..TlsSettings::default()
+    };
+    let (cipher_suites, unsupported) = supported(&tls.cipher_suites);
+    if cipher_suites.is_empty() && uses_tls {
+        // The check refuses them.
+        return Ok(tls);
+    }
+    notes.extend(unsupported.into_iter().map(Note::SuiteIgnored));
+    Ok(TlsSettings {
+        cipher_suites,
+        ..tls
+    })
+}
+
+/// Separates the cipher suites that etcd accepts but this server does not support. Templates list them with others.
+fn supported(names: &[String]) -> (Vec<String>, Vec<String>) {
+    names.iter().cloned().partition(|name| {
+        let alone = TlsSettings {
+            cipher_suites: vec![name.clone()],
+            ..TlsSettings::default()
+        };
+        !matches!(alone.check(), Err(TlsError::SuiteUnsupported { .. }))
+    })
+}
+
+fn checked(
+    settings: &Settings,
+    tls: TlsSettings,
+    auto: bool,
+    audience: Audience,
+    notes: &mut Vec<Note>,
+) -> Result<TlsConfig, LoadError> {
+    tls.check().map_err(|error| {
+        let names = match &error {
+            TlsError::Suite(_) => {
+                "; --cipher-suites has names such as TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256, without spaces"
+            }
+            _ => "",
+        };
+        LoadError::Invalid(format!("{error}{names}"))
+    })?;
+    if auto && !tls.is_empty() {
+        notes.push(Note::AutoTlsIgnored(audience));
+    }
+    Ok(TlsConfig {
+        auto: auto && tls.is_empty(),
+        self_signed_years: settings.get("self-signed-cert-validity"),
+        settings: tls,
+    })
+}
+
+/// The first https URL, if there is no certificate.
+fn without_certificate<'a>(tls: &TlsConfig, listen: &'a [Url]) -> Option<&'a Url> {
+    let mut secure = listen.iter().filter(|url| url.is_secure());
+    secure.next().filter(|_| !tls.has_certificate())
+}
+
+fn warn_of_plain(tls: &TlsConfig, listen: &[Url], audience: Audience, notes: &mut Vec<Note>) {
+    for url in listen.iter().filter(|url| !url.is_secure()) {
+        if tls.has_certificate() {
+            notes.push(Note::CertificateUnused(audience, url.to_string()));
+        }
+        if tls.settings.client_cert_auth {
+            notes.push(Note::CertAuthUnused(audience, url.to_string()));
+        }
+    }
+}

@@ -1,0 +1,378 @@
+//! Failpoints, with the names and the protocol of Go's etcd when it is built with gofail. A test sets them in the variable
+//! `GOFAIL_FAILPOINTS`, or over HTTP at the address in `GOFAIL_HTTP`.
+//!
+//! Invariant: a process that a failpoint ends writes nothing more, and first sends the HTTP answers that are under way.
+
+#![forbid(unsafe_code)]
+
+mod listener;
+mod terms;
+
+use std::{
+    collections::BTreeMap,
+    env,
+    sync::{
+        LazyLock,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
+    thread,
+    time::Duration,
+};
+
+use http::{Method, StatusCode};
+use parking_lot::{Condvar, Mutex};
+use transport_core::failpoint;
+
+pub use self::listener::Listener;
+use self::terms::{Action, Terms};
+
+/// All points.
+const NAMES: [&str; 36] = [
+    "afterCommit",
+    "afterStartDBTxn",
+    "afterWritebackBuf",
+    "applyAfterOpenSnapshot",
+    "applyBeforeOpenSnapshot",
+    "beforeApplyOneConfChange",
+    "beforeApplyOneEntryNormal",
+    "beforeCheckpointInLeaseRenew",
+    "beforeCommit",
+    "beforeSendWatchResponse",
+    "beforeStartDBTxn",
+    "beforeWritebackBuf",
+    "commitAfterPreCommitHook",
+    "commitBeforePreCommitHook",
+    "compactAfterAcquiredBatchTxLock",
+    "compactAfterCommitBatch",
+    "compactAfterCommitScheduledCompact",
+    "compactAfterSetFinishedCompact",
+    "compactBeforeCommitBatch",
+    "compactBeforeCommitScheduledCompact",
+    "compactBeforeSetFinishedCompact",
+    "defragBeforeCopy",
+    "defragBeforeRename",
+    "defragOpenFileError",
+    "defragdbFail",
+    "raftAfterApplySnap",
+    "raftAfterSave",
+    "raftAfterSaveSnap",
+    "raftAfterWALRelease",
+    "raftBeforeApplySnap",
+    "raftBeforeFollowerSend",
+    "raftBeforeLeaderSend",
+    "raftBeforeSave",
+    "raftBeforeSaveSnap",
+    "snapDBDirSyncError",
+    "snapDBRenameBeforeDirSync",
+];
+/// Longest delay of a panic until the HTTP answers are sent.
+const ANSWERS_MAX: Duration = Duration::from_secs(1);
+
+static FAILPOINTS: LazyLock<Failpoints> = LazyLock::new(Failpoints::default);
+
+/// Why the failpoints cannot be used.
+#[derive(Debug, thiserror::Error)]
+pub enum FailpointError {
+    /// A name is unknown, or its terms are invalid.
+    #[error("GOFAIL_FAILPOINTS: {0}")]
+    Invalid(String),
+    /// Nothing can listen at the address.
+    #[error("listening at {address}, the address in GOFAIL_HTTP: {source}")]
+    Listen {
+        /// The address.
+        address: String,
+        /// The error of the system.
+        source: std::io::Error,
+    },
+}
+
+/// Reads the variables, and sets what they ask for. The failpoints can be changed until the listener is dropped.
+pub fn start() -> Result<Option<Listener>, FailpointError> {
+    failpoint::install(&*FAILPOINTS);
+    let variable = |name| env::var(name).ok().filter(|value| !value.is_empty());
+    if let Some(list) = variable("GOFAIL_FAILPOINTS") {
+        FAILPOINTS.set_all(&list).map_err(FailpointError::Invalid)?;
+    }
+    let Some(address) = variable("GOFAIL_HTTP") else {
+        return Ok(None);
+    };
+    match Listener::start(&address, &FAILPOINTS) {
+        Ok(listener) => Ok(Some(listener)),
+        Err(source) => Err(FailpointError::Listen { address, source }),
+    }
+}
+
+/// As [`failpoint!`], for a task: while it waits, its thread serves others.
+pub async fn reached(name: &'static str) {
+    if let Action::Sleep(time) = FAILPOINTS.run(name) {
+        tokio::time::sleep(time).await;
+    }
+}
+
+/// The points with their terms.
+struct Failpoints {
+    points: BTreeMap<&'static str, Mutex<Option<Terms>>>,
+    may_wait: AtomicBool,
+    /// Number of HTTP answers that are under way.
+    answers: Mutex<usize>,
+    answered: Condvar,
+}
+
+impl Default for Failpoints {
+    fn default() -> Self {
+        Failpoints {
+            points: NAMES.map(|name| (name, Mutex::default())).into(),
+            may_wait: AtomicBool::default(),
+            answers: Mutex::default(),
+            answered: Condvar::default(),
+        }
+    }
+}
+
+impl failpoint::Failpoints for Failpoints {
+    fn reached(&self, name: &'static str) -> Option<String> {
+        match self.run(name) {
+            Action::Sleep(time) => thread::sleep(time),
+            Action::Fail(text) => return Some(text),
+            _ => {}
+        }
+        None
+    }
+
+    fn may_wait(&self) -> bool {
+        self.may_wait.load(Relaxed)
+    }
+}
+
+impl Failpoints {
+    /// Runs the terms of a point, but leaves it to the caller to wait or to fail.
+    fn run(&self, name: &'static str) -> Action {
+        let mut terms = self.points[name].lock();
+        let action = terms.as_mut().map_or(Action::Nothing, Terms::next);
+        drop(terms);
+        match action {
+            Action::Print => println!("failpoint print: {name}"),
+            Action::Panic => self.end_process(name),
+            _ => {}
+        }
+        action
+    }
+
+    fn end_process(&self, name: &str) -> ! {
+        let mut answers = self.answers.lock();
+        let is_answering = |answers: &mut usize| *answers > 0;
+        self.answered
+            .wait_while_for(&mut answers, is_answering, ANSWERS_MAX);
+        tracing::error!(name, "failpoint panic");
+        // Unlike `exit`, this runs no destructor.
+        std::process::abort()
+    }
+
+    /// Sets the terms of a point, or switches it off. Returns false if it was off.
+    fn set(&self, name: &str, terms: Option<Terms>) -> Result<bool, String> {
+        let point = self.points.get(name);
+        let point = point.ok_or_else(|| format!("there is no failpoint {name:?}"))?;
+        let before = std::mem::replace(&mut *point.lock(), terms);
+        let may_sleep =
+            |point: &Mutex<Option<Terms>>| point.lock().as_ref().is_some_and(Terms::may_sleep);
+        let may_wait = self.points.values().any(may_sleep);
+        self.may_wait.store(may_wait, Relaxed);
+        Ok(before.is_some())
+    }
+
+    fn set_terms(&self, name: &str, text: &str) -> Result<(), String> {
+        let terms = Terms::parse(text);
+        let terms = terms.ok_or_else(|| format!("{name} has invalid terms: {text:?}"))?;
+        self.set(name, Some(terms)).map(drop)
+    }
+
+    /// Sets points from a list such as `raftBeforeSave=panic;beforeCommit=sleep(10)`.
+    fn set_all(&self, list: &str) -> Result<(), String> {
+        let points = list.split(';').filter(|point| !point.is_empty());
+        for point in points {
+            let (name, terms) = point
+                .split_once('=')
+                .ok_or_else(|| format!("{point:?} has no terms"))?;
+            self.set_terms(name, terms)?;
+        }
+        Ok(())
+    }
+
+    /// Answers an HTTP request (gofail: runtime/http.go).
+    fn answer(&self, method: &Method, path: &str, body: &str) -> (StatusCode, String) {
+        let name = path.strip_prefix('/').unwrap_or(path);
+        let refused = |why: String| (StatusCode::BAD_REQUEST, why + "\n");
+        let done = |()| (StatusCode::NO_CONTENT, String::new());
+        match *method {
+            Method::PUT if name.eq_ignore_ascii_case("failpoints") => {
+                self.set_all(body).map_or_else(refused, done)
+            }
+            Method::PUT => self.set_terms(name, body).map_or_else(refused, done),
+            Method::DELETE => match self.set(name, None) {
+                Ok(true) => done(()),
+                Ok(false) => refused(format!("{name} is off")),
+                Err(why) => refused(why),
+            },
+            Method::GET if name.is_empty() => {
+                let line = |(name, terms): (&&str, &Mutex<Option<Terms>>)| {
+                    format!("{name}={}\n", terms.lock().as_ref().map_or("", Terms::text))
+                };
+                (StatusCode::OK, self.points.iter().map(line).collect())
+            }
+            Method::GET => self.answer_about(name),
+            _ => (
+                StatusCode::METHOD_NOT_ALLOWED,
+                "Method not allowed\n".into(),
+            ),
+        }
+    }
+
+    /// Answers `GET /NAME` and `GET /NAME/count`.
+    fn answer_about(&self, path: &str) -> (StatusCode, String) {
+        let counted = path.strip_suffix("/count");
+        let Some(point) = self.points.get(counted.unwrap_or(path)) else {
+            return (StatusCode::NOT_FOUND, "there is no such failpoint\n".into());
+        };
+        match (&*point.lock(), counted) {
+            (Some(terms), Some(_)) => (StatusCode::OK, terms.runs().to_string()),
+            (Some(terms), None) => (StatusCode::OK, format!("{}\n", terms.text())),
+            (None, Some(_)) => (
+                StatusCode::INTERNAL_SERVER_ERROR,
+                "the failpoint is off\n".into(),
+            ),
+            (None, None) => (StatusCode::NOT_FOUND, "the failpoint is off\n".into()),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::{collections::BTreeSet, fs, path::Path};
+
+    use transport_core::failpoint::Failpoints as _;
+
+    use super::*;
+
+    /// The names of all points in the source files of a folder.
+    fn names_in(dir: &Path, names: &mut BTreeSet<String>) {
+        for entry in fs::read_dir(dir).unwrap() {
+            let path = entry.unwrap().path();
+            if path.is_dir() {
+                names_in(&path, names);
+                continue;
+            }
+            if path.extension().is_none_or(|extension| extension != "rs") {
+                continue;
+            }
+            let text = fs::read_to_string(&path).unwrap();
+            for call in ["failpoint!(\"", "failpoints::reached(\""] {
+                let points = text.split(call).skip(1);
+                names.extend(points.map(|rest| rest.split('"').next().unwrap().to_string()));
+            }
+        }
+    }
+
+    #[test]
+    fn the_list_names_exactly_the_points_in_the_code() {
+        let mut names = BTreeSet::new();
+        for name in ["node-bin", "kvstore", "raft-node", "transport-http"] {
+            let workspace = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
+            names_in(&workspace.join(name), &mut names);
+        }
+        assert_eq!(names.into_iter().collect::<Vec<_>>(), NAMES);
+    }
+
+    #[test]
+    fn requests_have_the_answers_of_gofail() {
+        let failpoints = Failpoints::default();
+        for (method, path, body, status, answer) in [
+            ("GET", "/beforeCommit", "", 404, "the failpoint is off\n"),
+            (
+                "GET",
+                "/beforeCommit/count",
+                "",
+                500,
+                "the failpoint is off\n",
+            ),
+            ("DELETE", "/beforeCommit", "", 400, "beforeCommit is off\n"),
+            ("PUT", "/beforeCommit", "1*off", 204, ""),
+            ("GET", "/beforeCommit", "", 200, "1*off\n"),
+            ("GET", "/beforeCommit/count", "", 200, "0"),
+            (
+                "PUT",
+                "/beforeCommit",
+                "explode",
+                400,
+                "beforeCommit has invalid terms: \"explode\"\n",
+            ),
+            ("DELETE", "/beforeCommit", "", 204, ""),
+            (
+                "PUT",
+                "/failpoints",
+                "afterCommit=off;;raftAfterSave=print",
+                204,
+                "",
+            ),
+            ("GET", "/raftAfterSave", "", 200, "print\n"),
+            (
+                "PUT",
+                "/failpoints",
+                "afterCommit",
+                400,
+                "\"afterCommit\" has no terms\n",
+            ),
+            (
+                "PUT",
+                "/unknown",
+                "off",
+                400,
+                "there is no failpoint \"unknown\"\n",
+            ),
+            (
+                "DELETE",
+                "/unknown",
+                "",
+                400,
+                "there is no failpoint \"unknown\"\n",
+            ),
+            (
+                "GET",
+                "/unknown/count",
+                "",
+                404,
+                "there is no such failpoint\n",
+            ),
+            ("POST", "/beforeCommit", "off", 405, "Method not allowed\n"),
+        ] {
+            let method: Method = method.parse().unwrap();
+            let (code, text) = failpoints.answer(&method, path, body);
+            assert_eq!(
+                (code.as_u16(), &*text),
+                (status, answer),
+                "{method} {path} {body}"
+            );
+        }
+        let (_, list) = failpoints.answer(&Method::GET, "/", "");
+        assert!(
+            list.starts_with("afterCommit=off\nafterStartDBTxn=\n"),
+            "{list}"
+        );
+        assert_eq!(list.lines().count(), NAMES.len());
+    }
+
+    #[test]
+    fn a_point_does_what_its_terms_say() {
+        let failpoints = Failpoints::default();
+        assert_eq!(failpoints.reached("defragdbFail"), None);
+        failpoints
+            .set_terms("defragdbFail", r#"1*return("no luck")"#)
+            .unwrap();
+        assert!(!failpoints.may_wait());
+        assert_eq!(failpoints.reached("defragdbFail"), Some("no luck".into()));
+        assert_eq!(failpoints.reached("defragdbFail"), None);
+        failpoints.set_terms("beforeCommit", "sleep(1)").unwrap();
+        assert!(failpoints.may_wait());
+        failpoints.set("beforeCommit", None).unwrap();
+        assert!(!failpoints.may_wait());
+    }
+}

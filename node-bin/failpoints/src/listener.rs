@@ -1,0 +1,135 @@
+//! Answers HTTP requests about failpoints on a thread of its own, also while points block all others.
+
+use std::{
+    convert::Infallible,
+    io,
+    net::TcpListener,
+    sync::OnceLock,
+    thread::{Builder, JoinHandle},
+    time::Duration,
+};
+
+use bytes::Bytes;
+use http::{Request, Response, StatusCode};
+use http_body_util::{BodyExt, Full, Limited};
+use hyper::{body::Incoming, server::conn::http1, service::service_fn};
+use hyper_util::rt::TokioIo;
+use node_go::http::{TEXT, build_response, error};
+use tokio::{
+    net::TcpStream,
+    runtime,
+    task::JoinSet,
+    time::{sleep, timeout},
+};
+use tokio_util::sync::{CancellationToken, DropGuard};
+
+use super::Failpoints;
+
+/// Largest body of a request, in bytes.
+const BODY_MAX: usize = 64 << 10;
+const CONNECTIONS_MAX: usize = 64;
+/// Longest time for a connection, which carries one request.
+const CONNECTION_MAX: Duration = Duration::from_secs(5);
+/// Delay after a connection could not be accepted.
+const ACCEPT_DELAY: Duration = Duration::from_millis(100);
+
+/// The running listener. It ends when dropped.
+pub struct Listener {
+    stop: Option<DropGuard>,
+    thread: Option<JoinHandle<()>>,
+}
+
+impl Listener {
+    /// Listens at an address such as `127.0.0.1:22381`.
+    pub(super) fn start(address: &str, failpoints: &'static Failpoints) -> io::Result<Listener> {
+        let listener = TcpListener::bind(address)?;
+        listener.set_nonblocking(true)?;
+        let runtime = runtime::Builder::new_current_thread()
+            .enable_all()
+            .build()?;
+        let stop = CancellationToken::new();
+        let stopped = stop.clone();
+        let thread = Builder::new().name("failpoints".into()).spawn(move || {
+            runtime.block_on(stopped.run_until_cancelled(accept(listener, failpoints)));
+        })?;
+        Ok(Listener {
+            stop: Some(stop.drop_guard()),
+            thread: Some(thread),
+        })
+    }
+}
+
+impl Drop for Listener {
+    fn drop(&mut self) {
+        self.stop = None;
+        if let Some(thread) = self.thread.take() {
+            // A panic has already been logged.
+            let _ = thread.join();
+        }
+    }
+}
+
+async fn accept(listener: TcpListener, failpoints: &'static Failpoints) -> io::Result<Infallible> {
+    let listener = tokio::net::TcpListener::from_std(listener)?;
+    let mut connections = JoinSet::new();
+    loop {
+        tokio::select! {
+            Some(_) = connections.join_next() => {}
+            accepted = listener.accept(), if connections.len() < CONNECTIONS_MAX => match accepted {
+                Ok((stream, _)) => {
+                    connections.spawn(timeout(CONNECTION_MAX, serve(stream, failpoints)));
+                }
+                Err(_) => sleep(ACCEPT_DELAY).await,
+            },
+        }
+    }
+}
+
+/// Serves one request. The process does not panic before the answer is sent.
+async fn serve(stream: TcpStream, failpoints: &'static Failpoints) {
+    let answering = OnceLock::new();
+    let service = service_fn(|request: Request<Incoming>| {
+        answering.get_or_init(|| Answering::begin(failpoints));
+        respond(request, failpoints)
+    });
+    let mut server = http1::Builder::new();
+    let connection = server
+        .keep_alive(false)
+        .serve_connection(TokioIo::new(stream), service);
+    // The client may be gone.
+    let _ = connection.await;
+}
+
+async fn respond(
+    request: Request<Incoming>,
+    failpoints: &Failpoints,
+) -> Result<Response<Full<Bytes>>, Infallible> {
+    let (head, body) = request.into_parts();
+    let Ok(body) = Limited::new(body, BODY_MAX).collect().await else {
+        return Ok(error(StatusCode::BAD_REQUEST, "the body cannot be read"));
+    };
+    let body = body.to_bytes();
+    let (status, text) = failpoints.answer(
+        &head.method,
+        head.uri.path(),
+        &String::from_utf8_lossy(&body),
+    );
+    Ok(build_response(status, TEXT, text))
+}
+
+/// An answer that is under way.
+struct Answering(&'static Failpoints);
+
+impl Answering {
+    fn begin(failpoints: &'static Failpoints) -> Answering {
+        *failpoints.answers.lock() += 1;
+        Answering(failpoints)
+    }
+}
+
+impl Drop for Answering {
+    fn drop(&mut self) {
+        *self.0.answers.lock() -= 1;
+        self.0.answered.notify_all();
+    }
+}

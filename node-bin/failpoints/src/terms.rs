@@ -1,0 +1,230 @@
+//! The terms of a failpoint, such as `2*sleep("1s")->50.0%panic` (gofail: runtime/terms.go).
+//!
+//! Each time the point is reached, the first term whose conditions are met runs.
+
+use std::time::Duration;
+
+use node_go::duration;
+use serde_json::{Deserializer, Value};
+
+/// What happens at a point.
+#[derive(Clone, Debug, PartialEq)]
+pub enum Action {
+    Nothing,
+    /// Ends the process.
+    Panic,
+    Print,
+    Sleep(Duration),
+    /// Makes the step fail with this text, if it can fail.
+    Fail(String),
+}
+
+/// A list of terms.
+#[derive(Debug)]
+pub struct Terms {
+    text: String,
+    terms: Vec<Term>,
+    runs: u64,
+}
+
+#[derive(Debug)]
+struct Term {
+    conditions: Vec<Condition>,
+    action: Action,
+}
+
+#[derive(Debug)]
+enum Condition {
+    /// Met with this probability.
+    Chance(f64),
+    /// Met so many times.
+    Times(u64),
+}
+
+impl Terms {
+    /// Parses terms; `None` if they are invalid.
+    pub fn parse(text: &str) -> Option<Terms> {
+        let (mut terms, mut rest) = (Vec::new(), text);
+        loop {
+            let (term, after) = term(rest)?;
+            terms.push(term);
+            if after.is_empty() {
+                break;
+            }
+            rest = after.strip_prefix("->")?;
+        }
+        Some(Terms {
+            text: text.into(),
+            terms,
+            runs: 0,
+        })
+    }
+
+    /// The text from which they were parsed.
+    pub fn text(&self) -> &str {
+        &self.text
+    }
+
+    /// How many times a term has run.
+    pub fn runs(&self) -> u64 {
+        self.runs
+    }
+
+    pub fn may_sleep(&self) -> bool {
+        let mut actions = self.terms.iter().map(|term| &term.action);
+        actions.any(|action| matches!(action, Action::Sleep(_)))
+    }
+
+    /// Selects what happens now.
+    pub fn next(&mut self) -> Action {
+        let mut terms = self.terms.iter_mut();
+        match terms.find_map(|term| term.is_due().then(|| term.action.clone())) {
+            Some(action) => {
+                self.runs += 1;
+                action
+            }
+            None => Action::Nothing,
+        }
+    }
+}
+
+impl Term {
+    fn is_due(&mut self) -> bool {
+        self.conditions.iter_mut().all(|condition| match condition {
+            Condition::Chance(chance) => rand::random::<f64>() < *chance,
+            Condition::Times(left) => {
+                let is_left = *left > 0;
+                *left = left.saturating_sub(1);
+                is_left
+            }
+        })
+    }
+}
+
+/// Parses the first term. Also returns the text after it.
+fn term(text: &str) -> Option<(Term, &str)> {
+    let (mut conditions, mut rest) = (Vec::new(), text);
+    while rest.starts_with(|first: char| first.is_ascii_digit()) {
+        let end = rest.find(|next: char| !next.is_ascii_digit() && next != '.')?;
+        let (number, after) = rest.split_at(end);
+        let condition = match after.strip_prefix('%') {
+            // gofail refuses `50%`.
+            Some(_) if !number.contains('.') => return None,
+            Some(_) => Condition::Chance(number.parse::<f64>().ok()? / 100.0),
+            None => Condition::Times(number.parse().ok()?),
+        };
+        conditions.push(condition);
+        rest = after.strip_prefix(['%', '*'])?;
+    }
+    let mut names = ["off", "return", "sleep", "panic", "print"].into_iter();
+    let (name, rest) = names.find_map(|name| Some((name, rest.strip_prefix(name)?)))?;
+    let (value, rest) = value(rest)?;
+    let action = match (name, value) {
+        ("panic", _) => Action::Panic,
+        ("print", _) => Action::Print,
+        ("sleep", Value::String(time)) => Action::Sleep(duration::parse(&time)?),
+        ("sleep", time) => Action::Sleep(Duration::from_millis(time.as_u64()?)),
+        ("return", Value::String(text)) => Action::Fail(text),
+        _ => Action::Nothing,
+    };
+    Some((Term { conditions, action }, rest))
+}
+
+/// Parses a value in brackets, if there is one. Also returns the text after it.
+fn value(text: &str) -> Option<(Value, &str)> {
+    let Some(inner) = text.strip_prefix('(') else {
+        return Some((Value::Null, text));
+    };
+    let end = if inner.starts_with('"') {
+        // The text may contain brackets.
+        let mut texts = Deserializer::from_str(inner).into_iter::<String>();
+        texts.next()?.ok()?;
+        texts.byte_offset()
+    } else {
+        inner.find(')')?
+    };
+    let (value, rest) = inner.split_at(end);
+    let value = match value {
+        "" => Value::Null,
+        value => serde_json::from_str(value).ok()?,
+    };
+    Some((value, rest.strip_prefix(')')?))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn actions(text: &str, count: usize) -> Vec<Action> {
+        let mut terms = Terms::parse(text).unwrap_or_else(|| panic!("{text} is refused"));
+        assert_eq!(terms.text(), text);
+        (0..count).map(|_| terms.next()).collect()
+    }
+
+    #[test]
+    fn each_action_is_read_with_its_value() {
+        let fail = |text: &str| Action::Fail(text.into());
+        for (text, action) in [
+            ("off", Action::Nothing),
+            ("panic", Action::Panic),
+            (r#"panic("why")"#, Action::Panic),
+            ("print()", Action::Print),
+            ("sleep(100)", Action::Sleep(Duration::from_millis(100))),
+            (
+                r#"sleep("1m2.5s")"#,
+                Action::Sleep(Duration::from_millis(62_500)),
+            ),
+            (r#"return("no space")"#, fail("no space")),
+            (r#"return("a) -> \"b\"")"#, fail(r#"a) -> "b""#)),
+            ("return", Action::Nothing),
+            ("return(3)", Action::Nothing),
+            ("return(true)", Action::Nothing),
+        ] {
+            assert_eq!(actions(text, 1), [action], "{text}");
+        }
+    }
+
+    #[test]
+    fn the_first_term_that_is_due_runs() {
+        use Action::*;
+        assert_eq!(actions("2*print->panic", 3), [Print, Print, Panic]);
+        assert_eq!(actions("1*off->1*panic", 3), [Nothing, Panic, Nothing]);
+        assert_eq!(actions("0.0%panic->100.0%1*print", 2), [Print, Nothing]);
+        let sometimes = actions("50.0%panic", 1000);
+        let count = sometimes.iter().filter(|action| **action == Panic).count();
+        assert!((300..700).contains(&count), "{count}");
+    }
+
+    #[test]
+    fn only_terms_that_run_are_counted() {
+        let mut terms = Terms::parse("2*off").unwrap();
+        for expected in [1, 2, 2] {
+            terms.next();
+            assert_eq!(terms.runs(), expected);
+        }
+    }
+
+    #[test]
+    fn invalid_terms_are_refused() {
+        for text in [
+            "",
+            "explode",
+            "panic->",
+            "panic,off",
+            "panic off",
+            "3panic",
+            "50%panic",
+            "1.5*panic",
+            "1.2.3%panic",
+            "3*",
+            "sleep",
+            "sleep(-1)",
+            r#"sleep("soon")"#,
+            "sleep(100",
+            r#"return("open)"#,
+            "return(text)",
+        ] {
+            assert!(Terms::parse(text).is_none(), "{text:?}");
+        }
+    }
+}

@@ -1,0 +1,308 @@
+//! Listening sockets for the URLs of a configuration.
+//!
+//! Invariant: an address in use is reported by name, before anything else of the member has started.
+//!
+//! As in Go, `0.0.0.0` and `[::]` both mean all addresses of the machine, IPv4 and IPv6.
+
+mod socket;
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    io,
+    net::{Ipv6Addr, SocketAddr, ToSocketAddrs},
+    sync::Arc,
+};
+
+use socket2::{Domain, Protocol, Socket, Type};
+use tokio::{net::TcpListener, sync::mpsc};
+use transport_http::net::{Accepted, Connector, TcpConnector, UnixSocket};
+
+pub use self::socket::{ListeningSocket, PeerListener};
+use node_config::{Config, Url};
+
+/// Length of the queue of connections that are not accepted yet.
+const BACKLOG: i32 = 4096;
+
+/// Why listening on a URL failed, in Go's words.
+#[derive(Debug, thiserror::Error)]
+#[error("listen {network} {address}: {source}")]
+pub struct ListenError {
+    /// `tcp` or `unix`.
+    pub network: &'static str,
+    /// `host:port`, or the path of the socket.
+    pub address: String,
+    /// The error of the operating system.
+    pub source: io::Error,
+}
+
+/// How a member reaches the others and is reached by them. The default is TCP.
+pub struct PeerNetwork {
+    /// Opens connections to other members. TLS is added to them if the flags ask for it.
+    pub connector: Arc<dyn Connector>,
+    /// Connections from other members, instead of listening on `--listen-peer-urls`.
+    pub accepted: Option<mpsc::Receiver<Accepted>>,
+}
+
+impl Default for PeerNetwork {
+    fn default() -> Self {
+        PeerNetwork {
+            connector: Arc::new(TcpConnector::default()),
+            accepted: None,
+        }
+    }
+}
+
+/// The listening sockets of a member. They are bound first, so that a port in use is detected before the data directory
+/// is changed.
+pub struct Listeners {
+    /// For `--listen-peer-urls`.
+    pub peers: Vec<PeerListener>,
+    /// For `--listen-client-urls`.
+    pub clients: Vec<ClientListener>,
+    /// For `--listen-client-http-urls`.
+    pub client_http: Vec<ClientListener>,
+    /// For `--listen-metrics-urls`.
+    pub metrics: Vec<ClientListener>,
+}
+
+/// A socket for clients or probes.
+pub struct ClientListener {
+    /// The socket.
+    pub socket: ListeningSocket,
+    /// Whether a URL without TLS uses this address.
+    pub is_plain: bool,
+    /// Whether a URL with TLS uses this address; both may.
+    pub is_secure: bool,
+}
+
+impl Listeners {
+    /// Binds all sockets, except the one for other members if the program accepts their connections. Call it inside a
+    /// tokio runtime.
+    pub fn bind(
+        config: &Config,
+        accepted: Option<mpsc::Receiver<Accepted>>,
+    ) -> Result<Listeners, ListenError> {
+        let all = [
+            &config.listen_peer_urls,
+            &config.listen_client_urls,
+            &config.listen_client_http_urls,
+            &config.listen_metrics_urls,
+        ];
+        let rules = BindRules {
+            reuse_port: config.socket_reuse_port,
+            ipv6_ports: ipv6_ports(all.into_iter().flatten()),
+        };
+        let peers = config.listen_peer_urls.iter();
+        Ok(Listeners {
+            peers: match accepted {
+                Some(accepted) => vec![PeerListener::Given(accepted)],
+                None => peers
+                    .map(|url| listen(url, &rules).map(PeerListener::Socket))
+                    .collect::<Result<_, _>>()?,
+            },
+            clients: listen_for_clients(&config.listen_client_urls, &rules)?,
+            client_http: listen_for_clients(&config.listen_client_http_urls, &rules)?,
+            metrics: listen_for_clients(&config.listen_metrics_urls, &rules)?,
+        })
+    }
+}
+
+/// What the sockets of a member have in common.
+#[derive(Default)]
+struct BindRules {
+    /// Whether other processes may listen on the same addresses.
+    reuse_port: bool,
+    /// Ports with a URL for an IPv6 address. On these, `0.0.0.0` means IPv4 only: the two sockets would conflict.
+    ipv6_ports: BTreeSet<String>,
+}
+
+fn ipv6_ports<'a>(urls: impl Iterator<Item = &'a Url>) -> BTreeSet<String> {
+    let hosts = urls.filter_map(Url::host_port);
+    hosts
+        .filter(|(host, _)| host.parse::<Ipv6Addr>().is_ok())
+        .map(|(_, port)| port.to_owned())
+        .collect()
+}
+
+/// Listens on the address of each URL. An http and an https URL may share an address.
+fn listen_for_clients(urls: &[Url], rules: &BindRules) -> Result<Vec<ClientListener>, ListenError> {
+    let mut sockets: BTreeMap<(bool, &str), Vec<&Url>> = BTreeMap::new();
+    for url in urls {
+        let socket = sockets.entry((url.is_unix(), url.address()));
+        socket.or_default().push(url);
+    }
+    let listening = |urls: Vec<&Url>| {
+        Ok(ClientListener {
+            socket: listen(urls[0], rules)?,
+            is_plain: urls.iter().any(|url| !url.is_secure()),
+            is_secure: urls.iter().any(|url| url.is_secure()),
+        })
+    };
+    sockets.into_values().map(listening).collect()
+}
+
+/// Listens on `host:port`. Call it inside a tokio runtime.
+pub fn listen_on(address: &str) -> Result<TcpListener, ListenError> {
+    bind(address, &BindRules::default()).map_err(|source| ListenError {
+        network: "tcp",
+        address: address.to_owned(),
+        source,
+    })
+}
+
+fn listen(url: &Url, rules: &BindRules) -> Result<ListeningSocket, ListenError> {
+    let address = url.address();
+    let (network, bound) = if url.is_unix() {
+        let socket = UnixSocket::bind(address.as_ref());
+        ("unix", socket.map(ListeningSocket::Unix))
+    } else {
+        ("tcp", bind(address, rules).map(ListeningSocket::Tcp))
+    };
+    bound.map_err(|source| ListenError {
+        network,
+        address: address.to_owned(),
+        source,
+    })
+}
+
+fn bind(address: &str, rules: &BindRules) -> io::Result<TcpListener> {
+    // If a name has IPv4 and IPv6 addresses, IPv4 is used, as in Go.
+    let mut addresses: Vec<SocketAddr> = address.to_socket_addrs()?.collect();
+    addresses.sort_by_key(SocketAddr::is_ipv6);
+    let first = addresses
+        .first()
+        .ok_or_else(|| io::Error::other("no such host"))?;
+    let is_any_ipv4 = first.is_ipv4() && first.ip().is_unspecified();
+    if is_any_ipv4 && !rules.ipv6_ports.contains(&first.port().to_string()) {
+        let all = SocketAddr::from((Ipv6Addr::UNSPECIFIED, first.port()));
+        match bind_to(all, rules.reuse_port) {
+            Ok(listener) => return Ok(listener),
+            // The machine has no IPv6, or another program uses the port there.
+            Err(error) => tracing::info!(address, %error, "listening on IPv4 only"),
+        }
+    }
+    bind_to(*first, rules.reuse_port)
+}
+
+/// Binds one socket. The IPv6 address `[::]` accepts IPv4 connections too.
+fn bind_to(address: SocketAddr, reuse_port: bool) -> io::Result<TcpListener> {
+    let domain = Domain::for_address(address);
+    let socket = Socket::new(domain, Type::STREAM, Some(Protocol::TCP))?;
+    if address.is_ipv6() {
+        // The system's default depends on its configuration.
+        socket.set_only_v6(false)?;
+    }
+    socket.set_nonblocking(true)?;
+    // Allows a restart while connections of the previous process are still closing.
+    socket.set_reuse_address(true)?;
+    if reuse_port {
+        socket.set_reuse_port(true)?;
+    }
+    socket.bind(&address.into())?;
+    socket.listen(BACKLOG)?;
+    TcpListener::from_std(socket.into())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::{IpAddr, Ipv4Addr};
+
+    use tokio::net::TcpStream;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn an_address_in_use_is_named() {
+        let rules = BindRules::default();
+        let first = listen(&Url::http("127.0.0.1:0"), &rules).unwrap();
+        let address = first.address();
+        let error = listen(&Url::http(&address), &rules)
+            .unwrap_err()
+            .to_string();
+        assert!(
+            error.starts_with(&format!("listen tcp {address}: Address already in use")),
+            "{error}"
+        );
+    }
+
+    #[tokio::test]
+    async fn http_and_https_urls_may_share_an_address() {
+        let urls = Url::parse_list("http://127.0.0.1:0,https://127.0.0.1:0").unwrap();
+        let listeners = listen_for_clients(&urls, &BindRules::default()).unwrap();
+        let [listener] = &listeners[..] else {
+            panic!("{} listeners", listeners.len());
+        };
+        assert!(listener.is_plain && listener.is_secure);
+    }
+
+    #[tokio::test]
+    async fn a_unix_socket_may_have_two_schemes_and_one_listener() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("etcd.sock").display().to_string();
+        let urls = format!("http://127.0.0.1:0,unix://{path},unixs://{path}");
+        let listeners = listen_for_clients(&Url::parse_list(&urls).unwrap(), &BindRules::default());
+        let listeners = listeners.unwrap();
+        let [tcp, unix] = &listeners[..] else {
+            panic!("{} listeners", listeners.len());
+        };
+        assert!(tcp.is_plain && !tcp.is_secure && unix.is_plain && unix.is_secure);
+        assert_eq!(unix.socket.address(), path);
+        let error = listen(
+            &format!("unix://{path}").parse().unwrap(),
+            &BindRules::default(),
+        );
+        let error = error.unwrap_err().to_string();
+        assert!(
+            error.starts_with(&format!("listen unix {path}: ")),
+            "{error}"
+        );
+    }
+
+    /// Whether a connection to `port` of this loopback address is accepted.
+    async fn accepts(listener: &TcpListener, loopback: IpAddr) -> bool {
+        let port = listener.local_addr().unwrap().port();
+        let connected = TcpStream::connect((loopback, port)).await.is_ok();
+        connected && listener.accept().await.is_ok()
+    }
+
+    const IPV4: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
+    const IPV6: IpAddr = IpAddr::V6(Ipv6Addr::LOCALHOST);
+
+    #[tokio::test]
+    async fn unspecified_addresses_accept_ipv4_and_ipv6() {
+        let has_ipv6 = std::net::TcpListener::bind((IPV6, 0)).is_ok();
+        let any: &[&str] = if has_ipv6 {
+            &["0.0.0.0:0", "[::]:0"]
+        } else {
+            &["0.0.0.0:0"]
+        };
+        for address in any {
+            let listener = bind(address, &BindRules::default()).unwrap();
+            assert!(accepts(&listener, IPV4).await, "{address}");
+            assert_eq!(accepts(&listener, IPV6).await, has_ipv6, "{address}");
+        }
+    }
+
+    #[tokio::test]
+    async fn ipv4_is_enough_if_there_is_no_ipv6_socket() {
+        let Ok(other) = Socket::new(Domain::IPV6, Type::STREAM, None) else {
+            // The test above has shown the same.
+            return;
+        };
+        other.set_only_v6(true).unwrap();
+        let any = SocketAddr::from((Ipv6Addr::UNSPECIFIED, 0));
+        if other.bind(&any.into()).is_err() {
+            return;
+        }
+        other.listen(1).unwrap();
+        let port = other.local_addr().unwrap().as_socket().unwrap().port();
+        let listener = bind(&format!("0.0.0.0:{port}"), &BindRules::default()).unwrap();
+        assert!(accepts(&listener, IPV4).await);
+    }
+
+    #[test]
+    fn an_ipv6_url_keeps_its_port_beside_0_0_0_0() {
+        let urls = Url::parse_list("http://0.0.0.0:1,http://[::1]:1,http://127.0.0.1:2").unwrap();
+        assert_eq!(ipv6_ports(urls.iter()), BTreeSet::from(["1".to_owned()]));
+    }
+}

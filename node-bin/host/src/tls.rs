@@ -1,0 +1,64 @@
+//! Loads the TLS certificates, or generates them for `--auto-tls` and `--peer-auto-tls` (etcd: server/embed/config.go,
+//! `PeerSelfCert` and `ClientSelfCert`).
+
+use std::path::Path;
+
+use base64::{Engine, engine::general_purpose::STANDARD};
+use node_config::{Audience, Config, TlsConfig, Url};
+use transport_http::{
+    SharedRecorder,
+    tls::{Tls, TlsError, TlsSettings},
+};
+
+/// Loads the certificates for one type of port; `None` if no flag asks for TLS.
+pub fn load(
+    config: &Config,
+    audience: Audience,
+    recorder: &SharedRecorder,
+) -> Result<Option<Tls>, TlsError> {
+    let (wanted, urls, name): (_, [&[Url]; 2], _) = match audience {
+        Audience::Peers => (&config.peer_tls, [&config.listen_peer_urls, &[]], "peer"),
+        Audience::Clients => (
+            &config.client_tls,
+            [&config.listen_client_urls, &config.listen_client_http_urls],
+            "client",
+        ),
+    };
+    if !wanted.is_wanted() {
+        return Ok(None);
+    }
+    let settings = if wanted.auto {
+        let dir = config.data_dir.join("fixtures").join(name);
+        make_certificate(wanted, &dir, urls.into_iter().flatten())?
+    } else {
+        wanted.settings.clone()
+    };
+    if !settings.is_empty() {
+        tracing::info!(tls_info = ?settings, "starting with {name} TLS");
+    }
+    Tls::load(settings, recorder).map(Some)
+}
+
+fn make_certificate<'a>(
+    wanted: &TlsConfig,
+    dir: &Path,
+    urls: impl Iterator<Item = &'a Url>,
+) -> Result<TlsSettings, TlsError> {
+    let hosts = urls.filter_map(Url::host_port);
+    let mut hosts: Vec<String> = hosts.map(|(host, _)| host.to_owned()).collect();
+    hosts.sort();
+    hosts.dedup();
+    let settings = wanted.settings.clone();
+    settings.with_self_signed(dir, &hosts, wanted.self_signed_years)
+}
+
+/// Decodes the first block of a PEM file.
+pub fn first_pem(file: &[u8]) -> Option<Vec<u8>> {
+    const DASHES: &str = "-----";
+    let text = std::str::from_utf8(file).ok()?;
+    let (_, block) = text.split_once("-----BEGIN ")?;
+    let (_, block) = block.split_once(DASHES)?;
+    let (block, _) = block.split_once(DASHES)?;
+    let letters: String = block.split_ascii_whitespace().collect();
+    STANDARD.decode(letters).ok()
+}

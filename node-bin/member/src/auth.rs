@@ -1,0 +1,77 @@
+//! Authentication of callers by token, password or certificate.
+//!
+//! Users, roles and permissions are replicated state and live in kvstore. This module holds the tokens that this member
+//! accepts and the threads that hash passwords.
+//!
+//! Invariant: hashing and signing never block the threads that serve sockets.
+
+pub mod jwt;
+pub mod passwords;
+pub mod simple;
+
+use std::{
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use kvstore::Duty;
+use node_config::AuthToken;
+
+use self::{jwt::JwtTokens, passwords::Passwords, simple::SimpleTokens};
+
+/// Tokens and passwords of one member.
+pub struct Authentication {
+    /// Issues and checks tokens.
+    pub tokens: Arc<Tokens>,
+    /// Hashes and verifies passwords.
+    pub passwords: Passwords,
+}
+
+/// The tokens that a member issues and accepts. All members need the same `--auth-token`.
+pub enum Tokens {
+    /// Random tokens, stored by every member.
+    Simple(SimpleTokens),
+    /// Signed tokens.
+    Jwt(Box<JwtTokens>),
+    /// No tokens; callers are identified by certificate only.
+    None,
+}
+
+/// `--auth-token` is invalid, or its key files cannot be read.
+#[derive(Debug, thiserror::Error)]
+#[error("--auth-token: {0}")]
+pub struct TokenError(String);
+
+impl Tokens {
+    /// Creates the tokens and reads the key files of JWT. `ttl` applies to simple tokens.
+    pub fn new(kind: &AuthToken, ttl: Duration) -> Result<Tokens, TokenError> {
+        Ok(match kind {
+            AuthToken::Simple => Tokens::Simple(SimpleTokens::new(ttl, Instant::now())),
+            AuthToken::Jwt(options) => {
+                let tokens = JwtTokens::from_options(options).map_err(TokenError)?;
+                Tokens::Jwt(Box::new(tokens))
+            }
+            AuthToken::None => Tokens::None,
+        })
+    }
+
+    /// Adds or revokes tokens after an entry was applied. Ignores duties that are not about tokens.
+    pub fn apply(&self, duty: &Duty) {
+        let Tokens::Simple(tokens) = self else {
+            return;
+        };
+        match duty {
+            Duty::RememberToken { token, username } => {
+                tokens.add(token.clone(), username.clone(), Instant::now());
+            }
+            Duty::ForgetTokens(Some(username)) => tokens.revoke(username),
+            Duty::ForgetTokens(None) => tokens.revoke_all(),
+            _ => {}
+        }
+    }
+
+    /// Revokes all tokens. Needed after a snapshot, because the entries that it replaces may have revoked some.
+    pub fn forget_all(&self) {
+        self.apply(&Duty::ForgetTokens(None));
+    }
+}

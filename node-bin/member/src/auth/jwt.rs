@@ -1,0 +1,152 @@
+//! JSON web tokens. A member signs them at login, and every member with the key can verify them; they are not stored
+//! (etcd: server/auth/jwt.go).
+//!
+//! Invariant: only tokens signed with the configured method are accepted.
+
+mod keys;
+
+use std::{
+    fs,
+    time::{Duration, SystemTime, UNIX_EPOCH},
+};
+
+use base64::{
+    Engine,
+    alphabet::URL_SAFE,
+    engine::general_purpose::{GeneralPurpose, NO_PAD},
+};
+use node_go::duration;
+use serde::Deserialize;
+use serde_json::{Value, json};
+
+use self::keys::{Keys, SigningMethod};
+
+/// Options of `--auth-token=jwt`.
+const OPTIONS: [&str; 4] = ["sign-method", "pub-key", "priv-key", "ttl"];
+
+/// Time to live without the option `ttl`.
+const TTL_DEFAULT: Duration = Duration::from_secs(300);
+
+const BASE64: GeneralPurpose =
+    GeneralPurpose::new(&URL_SAFE, NO_PAD.with_decode_allow_trailing_bits(true));
+
+/// Signs and verifies tokens.
+pub struct JwtTokens {
+    method: &'static str,
+    keys: Keys,
+    ttl: Duration,
+}
+
+/// The contents of a token.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Claims {
+    /// The user that it was issued to.
+    pub username: String,
+    /// The auth revision at login.
+    pub revision: u64,
+}
+
+#[derive(Deserialize)]
+struct JwtHeader {
+    alg: String,
+}
+
+#[derive(Deserialize)]
+struct StoredClaims {
+    exp: Option<f64>,
+    nbf: Option<f64>,
+    revision: f64,
+    username: String,
+}
+
+impl JwtTokens {
+    /// Reads the options of `--auth-token jwt,…` and the key files.
+    ///
+    /// # Errors
+    /// The reason in one line.
+    pub fn from_options(options: &[(String, String)]) -> Result<JwtTokens, String> {
+        let option = |name| {
+            let given = options.iter().find(|(given, _)| given == name);
+            given
+                .map(|(_, value)| &value[..])
+                .filter(|value| !value.is_empty())
+        };
+        let unknown = options.iter().map(|(name, _)| &name[..]);
+        let unknown: Vec<&str> = unknown.filter(|name| !OPTIONS.contains(name)).collect();
+        if !unknown.is_empty() {
+            tracing::warn!(keys = ?unknown, "unknown JWT options");
+        }
+        let file = |name| {
+            let read =
+                |path: &str| fs::read(path).map_err(|error| format!("{name} {path}: {error}"));
+            // An empty file is treated as missing: with an empty secret, anyone could sign tokens.
+            let contents = option(name).map(read).transpose()?;
+            Ok::<_, String>(contents.filter(|contents| !contents.is_empty()))
+        };
+        let ttl = match option("ttl") {
+            Some(text) => duration::parse(text).ok_or(format!("invalid ttl {text:?}"))?,
+            None => TTL_DEFAULT,
+        };
+        let (private, public) = (file("priv-key")?, file("pub-key")?);
+        let name = option("sign-method").ok_or("sign-method is missing")?;
+        let method =
+            SigningMethod::find(name).ok_or(format!("sign-method {name:?} is not supported"))?;
+        let keys = Keys::new(method, private.as_deref(), public.as_deref())
+            .map_err(|error| format!("sign-method {name}: {error}"))?;
+        Ok(JwtTokens {
+            method: method.name,
+            keys,
+            ttl,
+        })
+    }
+
+    /// Whether this member can sign tokens. A public key alone only verifies them.
+    pub fn can_sign(&self) -> bool {
+        self.keys.can_sign()
+    }
+
+    /// Signs a token; `None` without a private key.
+    pub fn sign(&self, claims: &Claims, now: SystemTime) -> Option<String> {
+        // The fields are in Go's order, which is that of the alphabet.
+        let header = json!({"alg": self.method, "typ": "JWT"});
+        let claims = json!({
+            "exp": seconds(now + self.ttl) as u64,
+            "revision": claims.revision,
+            "username": claims.username,
+        });
+        let part = |json: Value| BASE64.encode(json.to_string());
+        let message = format!("{}.{}", part(header), part(claims));
+        let signature = BASE64.encode(self.keys.sign(message.as_bytes())?);
+        Some(format!("{message}.{signature}"))
+    }
+
+    /// The claims of a token; `None` if it is invalid or expired.
+    pub fn verify(&self, token: &[u8], now: SystemTime) -> Option<Claims> {
+        let token = std::str::from_utf8(token).ok()?;
+        let (message, signature) = token.rsplit_once('.')?;
+        let (header, claims) = message.split_once('.')?;
+        let header = BASE64.decode(header).ok()?;
+        let header: JwtHeader = serde_json::from_slice(&header).ok()?;
+        let signature = BASE64.decode(signature).ok()?;
+        if header.alg != self.method || !self.keys.verify(message.as_bytes(), &signature) {
+            return None;
+        }
+        let claims: StoredClaims = serde_json::from_slice(&BASE64.decode(claims).ok()?).ok()?;
+        let now = seconds(now);
+        let begun = claims.nbf.is_none_or(|begins| begins <= now);
+        let ended = claims.exp.is_some_and(|ends| ends <= now);
+        (begun && !ended).then_some(Claims {
+            username: claims.username,
+            revision: claims.revision as u64,
+        })
+    }
+}
+
+fn seconds(time: SystemTime) -> f64 {
+    time.duration_since(UNIX_EPOCH)
+        .unwrap_or_default()
+        .as_secs_f64()
+}
+
+#[cfg(test)]
+mod tests;

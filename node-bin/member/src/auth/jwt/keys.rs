@@ -1,0 +1,317 @@
+//! Keys for signing and verifying tokens, read from the files in `--auth-token`.
+//!
+//! As in etcd, a private key may be PKCS#8 or in the older format of its type, and a public key may be inside a
+//! certificate (etcd: server/auth/options.go). Invariant: a private and a public key that do not match are refused.
+
+use node_host::tls::first_pem;
+use p521::{
+    ecdsa::{
+        Signature as P521Signature, SigningKey as P521SigningKey, VerifyingKey as P521VerifyingKey,
+        signature::{Signer as _, Verifier as _},
+    },
+    pkcs8::PrivateKeyInfoRef,
+};
+use ring::{
+    hmac,
+    rand::SystemRandom,
+    signature::{self, EcdsaKeyPair, Ed25519KeyPair, KeyPair, RsaKeyPair, UnparsedPublicKey},
+};
+use sec1::EcPrivateKey;
+use x509_cert::{
+    Certificate,
+    der::{Decode, asn1::ObjectIdentifier, referenced::OwnedToRef},
+    spki::{AlgorithmIdentifierRef, SubjectPublicKeyInfoRef},
+};
+
+/// The key files are unusable.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub enum KeyError {
+    /// A required file is missing or empty.
+    #[error("the method needs {0}")]
+    Missing(&'static str),
+    /// A file contains no key for the method.
+    #[error("{0} contains no key for the method")]
+    Unusable(&'static str),
+    /// The public key does not belong to the private key.
+    #[error("the public and the private key do not match")]
+    Mismatch,
+}
+
+const PRIVATE: &str = "priv-key";
+const PUBLIC: &str = "pub-key";
+
+/// A signing method, as named in `sign-method`.
+#[derive(Clone, Copy)]
+pub struct SigningMethod {
+    pub name: &'static str,
+    kind: Algorithm,
+}
+
+#[derive(Clone, Copy)]
+enum Algorithm {
+    Hmac(hmac::Algorithm),
+    Rsa(
+        &'static dyn signature::RsaEncoding,
+        &'static signature::RsaParameters,
+    ),
+    Ecdsa(
+        &'static signature::EcdsaSigningAlgorithm,
+        &'static signature::EcdsaVerificationAlgorithm,
+        Curve,
+    ),
+    /// ECDSA with the curve that `ring` lacks.
+    P521,
+    Ed25519,
+}
+
+#[derive(Clone, Copy)]
+struct Curve {
+    id: ObjectIdentifier,
+    scalar_bytes: usize,
+}
+
+const P256: Curve = Curve {
+    id: ObjectIdentifier::new_unwrap("1.2.840.10045.3.1.7"),
+    scalar_bytes: 32,
+};
+const P384: Curve = Curve {
+    id: ObjectIdentifier::new_unwrap("1.3.132.0.34"),
+    scalar_bytes: 48,
+};
+const P521: Curve = Curve {
+    id: ObjectIdentifier::new_unwrap("1.3.132.0.35"),
+    scalar_bytes: 66,
+};
+const RSA: ObjectIdentifier = ObjectIdentifier::new_unwrap("1.2.840.113549.1.1.1");
+const ED25519: ObjectIdentifier = ObjectIdentifier::new_unwrap("1.3.101.112");
+
+const fn method(name: &'static str, kind: Algorithm) -> SigningMethod {
+    SigningMethod { name, kind }
+}
+
+#[rustfmt::skip]
+static METHODS: [SigningMethod; 13] = [
+    method("HS256", Algorithm::Hmac(hmac::HMAC_SHA256)),
+    method("HS384", Algorithm::Hmac(hmac::HMAC_SHA384)),
+    method("HS512", Algorithm::Hmac(hmac::HMAC_SHA512)),
+    method("RS256", Algorithm::Rsa(&signature::RSA_PKCS1_SHA256, &signature::RSA_PKCS1_2048_8192_SHA256)),
+    method("RS384", Algorithm::Rsa(&signature::RSA_PKCS1_SHA384, &signature::RSA_PKCS1_2048_8192_SHA384)),
+    method("RS512", Algorithm::Rsa(&signature::RSA_PKCS1_SHA512, &signature::RSA_PKCS1_2048_8192_SHA512)),
+    method("PS256", Algorithm::Rsa(&signature::RSA_PSS_SHA256, &signature::RSA_PSS_2048_8192_SHA256)),
+    method("PS384", Algorithm::Rsa(&signature::RSA_PSS_SHA384, &signature::RSA_PSS_2048_8192_SHA384)),
+    method("PS512", Algorithm::Rsa(&signature::RSA_PSS_SHA512, &signature::RSA_PSS_2048_8192_SHA512)),
+    method("ES256", Algorithm::Ecdsa(&signature::ECDSA_P256_SHA256_FIXED_SIGNING, &signature::ECDSA_P256_SHA256_FIXED, P256)),
+    method("ES384", Algorithm::Ecdsa(&signature::ECDSA_P384_SHA384_FIXED_SIGNING, &signature::ECDSA_P384_SHA384_FIXED, P384)),
+    method("ES512", Algorithm::P521),
+    method("EdDSA", Algorithm::Ed25519),
+];
+
+impl SigningMethod {
+    /// Finds a method by name.
+    pub fn find(name: &str) -> Option<SigningMethod> {
+        METHODS.iter().find(|method| method.name == name).copied()
+    }
+}
+
+/// The keys for signing and verifying.
+pub struct Keys {
+    signer: Option<Signer>,
+    verifier: Verifier,
+}
+
+enum Signer {
+    Hmac(hmac::Key),
+    Rsa(Box<RsaKeyPair>, &'static dyn signature::RsaEncoding),
+    Ecdsa(EcdsaKeyPair),
+    P521(P521SigningKey),
+    Ed25519(Ed25519KeyPair),
+}
+
+enum Verifier {
+    Hmac(hmac::Key),
+    Public(UnparsedPublicKey<Vec<u8>>),
+    P521(P521VerifyingKey),
+}
+
+impl Keys {
+    /// Parses the contents of the two files. A public key alone can only verify tokens.
+    pub fn new(
+        method: SigningMethod,
+        private: Option<&[u8]>,
+        public: Option<&[u8]>,
+    ) -> Result<Keys, KeyError> {
+        if let Algorithm::Hmac(algorithm) = method.kind {
+            // The whole file is the secret, including a final line feed.
+            let secret = private.ok_or(KeyError::Missing(PRIVATE))?;
+            let key = hmac::Key::new(algorithm, secret);
+            return Ok(Keys {
+                signer: Some(Signer::Hmac(key.clone())),
+                verifier: Verifier::Hmac(key),
+            });
+        }
+        let public = public
+            .map(|file| public_key(method.kind, file).ok_or(KeyError::Unusable(PUBLIC)))
+            .transpose()?;
+        let signer = private
+            .map(|file| {
+                signer(method.kind, file, public.as_deref()).ok_or(KeyError::Unusable(PRIVATE))
+            })
+            .transpose()?;
+        let of_signer = signer.as_ref().map(Signer::public);
+        if let (Some(given), Some(own)) = (&public, &of_signer)
+            && given != own
+        {
+            return Err(KeyError::Mismatch);
+        }
+        let key = of_signer
+            .or(public)
+            .ok_or(KeyError::Missing("priv-key or pub-key"))?;
+        let verifier = Verifier::new(method.kind, key).ok_or(KeyError::Unusable(PUBLIC))?;
+        Ok(Keys { signer, verifier })
+    }
+
+    /// Whether there is a private key.
+    pub fn can_sign(&self) -> bool {
+        self.signer.is_some()
+    }
+
+    /// Signs a message; `None` without a private key.
+    pub fn sign(&self, message: &[u8]) -> Option<Vec<u8>> {
+        self.signer.as_ref()?.sign(message)
+    }
+
+    /// Whether a signature is valid.
+    pub fn verify(&self, message: &[u8], signature: &[u8]) -> bool {
+        match &self.verifier {
+            Verifier::Hmac(key) => hmac::verify(key, message, signature).is_ok(),
+            Verifier::Public(key) => key.verify(message, signature).is_ok(),
+            Verifier::P521(key) => P521Signature::from_slice(signature)
+                .is_ok_and(|signature| key.verify(message, &signature).is_ok()),
+        }
+    }
+}
+
+impl Verifier {
+    /// Returns `None` if a P-521 key is not on its curve. `ring` checks other keys at the first signature.
+    fn new(kind: Algorithm, key: Vec<u8>) -> Option<Verifier> {
+        Some(Verifier::Public(match kind {
+            Algorithm::Rsa(_, algorithm) => UnparsedPublicKey::new(algorithm, key),
+            Algorithm::Ecdsa(_, algorithm, _) => UnparsedPublicKey::new(algorithm, key),
+            Algorithm::P521 => {
+                let key = P521VerifyingKey::from_sec1_bytes(&key).ok()?;
+                return Some(Verifier::P521(key));
+            }
+            Algorithm::Ed25519 => UnparsedPublicKey::new(&signature::ED25519, key),
+            Algorithm::Hmac(algorithm) => {
+                return Some(Verifier::Hmac(hmac::Key::new(algorithm, &key)));
+            }
+        }))
+    }
+}
+
+impl Signer {
+    fn public(&self) -> Vec<u8> {
+        match self {
+            Signer::Hmac(_) => Vec::new(),
+            Signer::Rsa(pair, _) => pair.public_key().as_ref().to_vec(),
+            Signer::Ecdsa(pair) => pair.public_key().as_ref().to_vec(),
+            Signer::P521(key) => key.verifying_key().to_sec1_point(false).as_bytes().to_vec(),
+            Signer::Ed25519(pair) => pair.public_key().as_ref().to_vec(),
+        }
+    }
+
+    fn sign(&self, message: &[u8]) -> Option<Vec<u8>> {
+        let random = SystemRandom::new();
+        match self {
+            Signer::Hmac(key) => Some(hmac::sign(key, message).as_ref().to_vec()),
+            Signer::Rsa(pair, encoding) => {
+                let mut signature = vec![0; pair.public().modulus_len()];
+                let signed = pair.sign(*encoding, &random, message, &mut signature);
+                signed.ok().map(|()| signature)
+            }
+            Signer::Ecdsa(pair) => {
+                let signature = pair.sign(&random, message).ok()?;
+                Some(signature.as_ref().to_vec())
+            }
+            Signer::P521(key) => {
+                let signature: P521Signature = key.sign(message);
+                Some(signature.to_bytes().to_vec())
+            }
+            Signer::Ed25519(pair) => Some(pair.sign(message).as_ref().to_vec()),
+        }
+    }
+}
+
+/// Parses a private key. An EC key may lack its public half, which `public` must then provide.
+fn signer(kind: Algorithm, file: &[u8], public: Option<&[u8]>) -> Option<Signer> {
+    let der = first_pem(file)?;
+    Some(match kind {
+        Algorithm::Hmac(_) => return None,
+        Algorithm::Rsa(encoding, _) => {
+            let pair = RsaKeyPair::from_pkcs8(&der).or_else(|_| RsaKeyPair::from_der(&der));
+            Signer::Rsa(Box::new(pair.ok()?), encoding)
+        }
+        Algorithm::Ecdsa(algorithm, _, curve) => {
+            let (scalar, own_public) = ec_private_key(&der, curve)?;
+            let pair = EcdsaKeyPair::from_private_key_and_public_key(
+                algorithm,
+                &scalar,
+                own_public.or(public)?,
+                &SystemRandom::new(),
+            );
+            Signer::Ecdsa(pair.ok()?)
+        }
+        Algorithm::P521 => {
+            let (scalar, _) = ec_private_key(&der, P521)?;
+            Signer::P521(P521SigningKey::from_slice(&scalar).ok()?)
+        }
+        Algorithm::Ed25519 => {
+            Signer::Ed25519(Ed25519KeyPair::from_pkcs8_maybe_unchecked(&der).ok()?)
+        }
+    })
+}
+
+/// Parses a public key into the form that `ring` takes.
+fn public_key(kind: Algorithm, file: &[u8]) -> Option<Vec<u8>> {
+    let der = first_pem(file)?;
+    if let Ok(info) = SubjectPublicKeyInfoRef::from_der(&der) {
+        return key_of(kind, &info.algorithm, info.subject_public_key.as_bytes()?);
+    }
+    if let Ok(certificate) = Certificate::from_der(&der) {
+        let info = certificate.tbs_certificate().subject_public_key_info();
+        let algorithm = info.algorithm.owned_to_ref();
+        return key_of(kind, &algorithm, info.subject_public_key.as_bytes()?);
+    }
+    // The older format of an RSA key is already the one that `ring` takes.
+    matches!(kind, Algorithm::Rsa(..)).then_some(der)
+}
+
+fn key_of(kind: Algorithm, algorithm: &AlgorithmIdentifierRef<'_>, key: &[u8]) -> Option<Vec<u8>> {
+    let fits = match kind {
+        Algorithm::Hmac(_) => false,
+        Algorithm::Rsa(..) => algorithm.oid == RSA,
+        Algorithm::Ecdsa(_, _, Curve { id, .. }) => algorithm.parameters_oid() == Ok(id),
+        Algorithm::P521 => algorithm.parameters_oid() == Ok(P521.id),
+        Algorithm::Ed25519 => algorithm.oid == ED25519,
+    };
+    fits.then(|| key.to_vec())
+}
+
+/// Parses an EC key in the format of RFC 5915, alone or inside PKCS#8. Returns its scalar and its public half.
+fn ec_private_key(der: &[u8], curve: Curve) -> Option<(Vec<u8>, Option<&[u8]>)> {
+    let (id, der) = match PrivateKeyInfoRef::from_der(der) {
+        Ok(outer) => (
+            outer.algorithm.parameters_oid().ok(),
+            outer.private_key.as_bytes(),
+        ),
+        Err(_) => (None, der),
+    };
+    let key = EcPrivateKey::from_der(der).ok()?;
+    let own_id = key
+        .parameters
+        .and_then(|parameters| parameters.named_curve());
+    // Some programs omit leading zeroes.
+    let padding = curve.scalar_bytes.checked_sub(key.private_key.len())?;
+    let scalar = [&vec![0; padding], key.private_key].concat();
+    (own_id.or(id)? == curve.id).then_some((scalar, key.public_key))
+}

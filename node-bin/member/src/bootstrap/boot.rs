@@ -1,0 +1,395 @@
+//! First steps of a start: find out this member's id and cluster, then open or create its log.
+//!
+//! Invariant: nothing is written before every possible check has passed, and an existing log is never overwritten.
+
+use std::io;
+
+use kvstore::membership::{Member, json};
+use node_config::{
+    ClusterState, Config,
+    cluster::{ClusterError, InitialCluster, SystemResolver},
+    discovery::Discovery,
+    srv::{self, SrvError},
+};
+use node_go::url;
+use raft_node::{DurableLog, DurableLogError, DurableLogOptions, wal::Metadata};
+use transport_core::{ClusterId, MemberId};
+
+use super::{
+    history,
+    join::{self, JoinError, MEMBERS_TIME},
+    registry::{self, RegistryError},
+    v2_data::{self, V2DataError},
+};
+use crate::peers::peer_client::PeerClient;
+
+/// Identity and log of a member that starts.
+pub struct Boot {
+    /// Its log, which names the member and its cluster.
+    pub log: DurableLog,
+    /// Whether the log existed before this start.
+    pub restarted: bool,
+    /// For a member that joins: the other members, until the log describes them.
+    pub remotes: Vec<(MemberId, Vec<String>)>,
+}
+
+/// Why a member cannot start.
+#[derive(Debug, thiserror::Error)]
+pub enum BootError {
+    /// `--initial-cluster` is invalid.
+    #[error(transparent)]
+    Cluster(#[from] ClusterError),
+    /// The running cluster cannot be reached, or this member does not fit it.
+    #[error(transparent)]
+    Join(#[from] JoinError),
+    /// The discovery service does not tell the members.
+    #[error(transparent)]
+    Registry(#[from] RegistryError),
+    /// DNS does not tell the members.
+    #[error(transparent)]
+    Srv(#[from] SrvError),
+    /// The new cluster is running already and knows this member.
+    #[error("member {0} has already been bootstrapped")]
+    Bootstrapped(MemberId),
+    /// An earlier run has found that this member's data is not the cluster's.
+    #[error("{0}")]
+    LostData(String),
+    /// The running cluster has no member of this name.
+    #[error("couldn't find local name {0:?} among the members of the cluster")]
+    Unlisted(String),
+    /// The data directory belongs to a member with another name.
+    #[error(
+        "data directory {path} belongs to member {found}, {}, but the member named {given_name:?} is {own}",
+        called(.name)
+    )]
+    OtherMember {
+        /// The data directory.
+        path: String,
+        /// The member that the directory belongs to.
+        found: MemberId,
+        /// The name of that member; empty if it never published one.
+        name: String,
+        /// The name given with `--name`.
+        given_name: String,
+        /// The member that has this name in the cluster.
+        own: MemberId,
+    },
+    /// The data directory contains data that this server would lose.
+    #[error(transparent)]
+    V2Data(#[from] V2DataError),
+    /// An interrupted earlier start created the log for another member id.
+    #[error(
+        "data directory {path} holds the empty log of member {found}, but the flags describe member {own}; \
+         delete it if member {found} is not needed"
+    )]
+    LogOfOtherMember {
+        /// The data directory.
+        path: String,
+        /// The member id in the log.
+        found: MemberId,
+        /// The member id that follows from the flags.
+        own: MemberId,
+    },
+    /// A blocking operation panicked.
+    #[error("a task of the start panicked: {0}")]
+    Interrupted(#[from] tokio::task::JoinError),
+    /// The log cannot be opened or created.
+    #[error(transparent)]
+    Log(#[from] DurableLogError),
+    /// A directory cannot be created.
+    #[error("cannot access data directory {path}: {source}")]
+    Directory {
+        /// The directory.
+        path: String,
+        /// The error of the operating system.
+        source: io::Error,
+    },
+}
+
+fn called(name: &str) -> String {
+    if name.is_empty() {
+        "which has no name yet".into()
+    } else {
+        format!("named {name:?}")
+    }
+}
+
+/// Runs a long operation, such as name resolution, on a blocking thread, so that signals are still handled.
+pub async fn blocking<T: Send + 'static>(
+    work: impl FnOnce() -> T + Send + 'static,
+) -> Result<T, BootError> {
+    Ok(tokio::task::spawn_blocking(work).await?)
+}
+
+/// Determines this member's identity and opens or creates its log.
+pub async fn boot(
+    config: &Config,
+    options: &DurableLogOptions,
+    peers: &PeerClient,
+) -> Result<Boot, BootError> {
+    for dir in [&config.data_dir, &config.member_dir(), &config.snap_dir()] {
+        options
+            .disk
+            .create_dir(dir)
+            .map_err(|source| BootError::Directory {
+                path: dir.display().to_string(),
+                source,
+            })?;
+    }
+    if !DurableLog::exists(options)? {
+        return first_start(config, peers, None, options).await;
+    }
+    let opened = options.clone();
+    let log = blocking(move || DurableLog::open_from_record(&opened)).await??;
+    let Metadata {
+        node_id,
+        cluster_id,
+    } = log.metadata();
+    check_owner(config, node_id, &initial_members(config))?;
+    v2_data::check(config.drop_v2_data, log.snapshot(), log.entries())?;
+    if log.is_empty() {
+        // A database that cannot be read is reported when the store is opened.
+        if let Ok(Some(index)) = history::beyond_new_log(config) {
+            let reason = format!("the log is empty, but the database has applied index {index}");
+            return Err(history::unrelated(config, reason).into());
+        }
+        return first_start(config, peers, Some(log), options).await;
+    }
+    if matches!(config.discovery, Some(Discovery::Service(_))) {
+        let wal_dir = config.wal_dir();
+        tracing::warn!(
+            wal_dir = %wal_dir.display(),
+            "discovery token is ignored since cluster already initialized; valid logs are found"
+        );
+    }
+    tracing::info!(
+        local_member_id = %node_id, %cluster_id, last_index = log.last_index(), "restarting local member"
+    );
+    Ok(Boot {
+        log,
+        restarted: true,
+        remotes: Vec::new(),
+    })
+}
+
+/// The first start of a member: bootstraps a cluster or joins one. `interrupted` is the empty log of an earlier
+/// attempt.
+async fn first_start(
+    config: &Config,
+    peers: &PeerClient,
+    interrupted: Option<DurableLog>,
+    options: &DurableLogOptions,
+) -> Result<Boot, BootError> {
+    let initial = match &config.discovery {
+        Some(Discovery::Dns(dns)) => {
+            let found = srv::lookup(dns, srv::PEERS).await?;
+            let (name, advertised) = (config.name.clone(), config.advertise_peer_urls.clone());
+            blocking(move || {
+                srv::initial_cluster(&name, &advertised, &found, &SystemResolver::start())
+            })
+            .await??
+        }
+        _ => InitialCluster::parse(&config.initial_cluster)?,
+    };
+    let (mut members, mut remotes) = (Vec::new(), Vec::new());
+    let metadata;
+    match config.initial_cluster_state {
+        ClusterState::New => {
+            (metadata, members) = bootstrap_new(config, initial, peers).await?;
+        }
+        ClusterState::Existing => {
+            (metadata, remotes) = join_existing(config, &initial, peers).await?;
+        }
+    }
+    let mut log = match interrupted {
+        Some(log) if log.metadata() == metadata => log,
+        Some(log) => {
+            return Err(BootError::LogOfOtherMember {
+                path: config.data_dir.display().to_string(),
+                found: log.metadata().node_id,
+                own: metadata.node_id,
+            });
+        }
+        None => DurableLog::create(options, metadata)?,
+    };
+    if !members.is_empty() {
+        let contexts = members
+            .iter()
+            .map(|member| (member.id, json::member(member).into()));
+        log.bootstrap(&contexts.collect::<Vec<_>>())?;
+    }
+    Ok(Boot {
+        log,
+        restarted: false,
+        remotes,
+    })
+}
+
+/// Makes this member the only one of its cluster, for `--force-new-cluster`. `known` is this member as the store has it
+/// at index `applied`.
+pub fn force_new_cluster(
+    config: &Config,
+    log: &mut DurableLog,
+    applied: u64,
+    known: Option<&Member>,
+) -> Result<(), DurableLogError> {
+    let id = log.metadata().node_id;
+    let context = if known.is_some_and(|member| member.is_learner) {
+        json::promotion(id)
+    } else {
+        json::member(&Member {
+            id,
+            name: config.name.clone(),
+            peer_urls: url::strings(&config.advertise_peer_urls),
+            ..Member::default()
+        })
+    };
+    log.force_new_cluster(applied, &context.into())?;
+    tracing::warn!(
+        local_member_id = %id, cluster_id = %log.metadata().cluster_id, commit_index = log.last_index(),
+        "forcing restart member"
+    );
+    Ok(())
+}
+
+/// Bootstraps a new cluster: checks `--initial-cluster` and that no other member has started it already. With a discovery
+/// service, `initial` has this member only.
+async fn bootstrap_new(
+    config: &Config,
+    mut initial: InitialCluster,
+    peers: &PeerClient,
+) -> Result<(Metadata, Vec<Member>), BootError> {
+    let (listed, name, advertised) = (
+        initial.clone(),
+        config.name.clone(),
+        config.advertise_peer_urls.clone(),
+    );
+    blocking(move || listed.verify_bootstrap(&name, &advertised, &SystemResolver::start()))
+        .await??;
+    let mut members = initial.members(&config.initial_cluster_token)?;
+    let node_id = own_id(&members, &config.name)?;
+    if let Some(Discovery::Service(service)) = &config.discovery {
+        initial = registry::join(service, node_id, &initial.to_string()).await?;
+        initial.verify_join(&config.name)?;
+        members = initial.members(&config.initial_cluster_token)?;
+    }
+    if join::is_bootstrapped(peers, &initial.remote_urls(&config.name), node_id).await {
+        return Err(BootError::Bootstrapped(node_id));
+    }
+    let cluster_id = InitialCluster::cluster_id(&members);
+    tracing::info!(local_member_id = %node_id, %cluster_id, members = members.len(), "starting local member");
+    Ok((
+        Metadata {
+            node_id,
+            cluster_id,
+        },
+        members,
+    ))
+}
+
+/// Joins a running cluster: returns this member's id and the other members.
+async fn join_existing(
+    config: &Config,
+    initial: &InitialCluster,
+    peers: &PeerClient,
+) -> Result<(Metadata, Vec<(MemberId, Vec<String>)>), BootError> {
+    initial.verify_join(&config.name)?;
+    let cluster =
+        join::remote_cluster(peers, &initial.remote_urls(&config.name), MEMBERS_TIME).await?;
+    let (listed, members) = (initial.clone(), cluster.peers());
+    let members = blocking(move || listed.join(&members, &SystemResolver::start())).await??;
+    let node_id = own_id(&members, &config.name)?;
+    let own_version = config.server_version;
+    join::check_versions(
+        peers,
+        &cluster,
+        node_id,
+        own_version,
+        config.request_timeout(),
+    )
+    .await?;
+    cluster.check_learners(config.max_learners)?;
+    let cluster_id: ClusterId = cluster.id;
+    tracing::info!(local_member_id = %node_id, %cluster_id, "joining an existing cluster");
+    let remotes = cluster
+        .peers()
+        .into_iter()
+        .filter(|(id, _)| *id != node_id)
+        .collect();
+    Ok((
+        Metadata {
+            node_id,
+            cluster_id,
+        },
+        remotes,
+    ))
+}
+
+fn own_id(members: &[Member], name: &str) -> Result<MemberId, BootError> {
+    let own = members.iter().find(|member| member.name == name);
+    own.map(|member| member.id)
+        .ok_or_else(|| BootError::Unlisted(name.into()))
+}
+
+/// The members of `--initial-cluster`; empty if the flag is invalid, because a restart does not need it.
+fn initial_members(config: &Config) -> Vec<Member> {
+    InitialCluster::parse(&config.initial_cluster)
+        .and_then(|initial| initial.members(&config.initial_cluster_token))
+        .unwrap_or_default()
+}
+
+/// Checks that the data directory was not mixed up with that of another member.
+///
+/// The log decides which member this is, and `--name` may change. But if another member already has the name, two
+/// processes would run as the same member. Call this with the members of `--initial-cluster`, and again with those of
+/// the store, which include members added later.
+pub fn check_owner(config: &Config, found: MemberId, members: &[Member]) -> Result<(), BootError> {
+    // The flags may be older or newer than the member's URLs, so a missing member is no error.
+    let Some(member) = members.iter().find(|member| member.id == found) else {
+        return Ok(());
+    };
+    let namesake = members.iter().find(|member| member.name == config.name);
+    match namesake {
+        Some(other) if member.name != config.name => Err(BootError::OtherMember {
+            path: config.data_dir.display().to_string(),
+            found,
+            name: member.name.clone(),
+            given_name: config.name.clone(),
+            own: other.id,
+        }),
+        _ => Ok(()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_directory_belongs_to_another_member_if_a_second_one_has_this_name() {
+        let config = Config::from_flags(&["--name=n2", "--data-dir=/d"]).unwrap();
+        let member = |id, name: &str| Member {
+            id: MemberId(id),
+            name: name.into(),
+            ..Member::default()
+        };
+        let ours = |found, members: &[Member]| check_owner(&config, MemberId(found), members);
+        let cluster = [member(1, "n1"), member(2, "n2"), member(4, "")];
+        assert!(ours(2, &cluster).is_ok());
+        let error = ours(1, &cluster).unwrap_err().to_string();
+        assert_eq!(
+            error,
+            "data directory /d belongs to member 1, named \"n1\", but the member named \"n2\" is 2"
+        );
+        let error = ours(4, &cluster).unwrap_err().to_string();
+        assert!(
+            error.contains("member 4, which has no name yet, but"),
+            "{error}"
+        );
+        // A new name, no name before, a shared name: all accepted, as in etcd.
+        assert!(ours(1, &cluster[..1]).is_ok());
+        assert!(ours(4, &[member(1, "n1"), member(4, "")]).is_ok());
+        assert!(ours(3, &[member(1, "n2"), member(3, "n2")]).is_ok());
+        assert!(ours(9, &cluster).is_ok());
+    }
+}

@@ -1,0 +1,294 @@
+//! HTTP requests to other members before this one bootstraps or joins a cluster (etcd: etcdserver/cluster_util.go).
+//!
+//! Requests go through [`HttpGet`], so the rules can be tested without a network. Invariant: a malformed response is
+//! treated like no response.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use http::{Response, StatusCode};
+use kvstore::{
+    membership::{Member, json},
+    version::Version,
+};
+use transport_core::{ClusterId, MemberId};
+
+use super::cluster_version::{self, Incompatible};
+use crate::peers::{endpoints::CLUSTER_ID, peer_client::HttpGet, versions::Versions};
+
+/// Timeout for the request that lists the members of a running cluster.
+pub const MEMBERS_TIME: Duration = Duration::from_secs(10);
+
+/// Timeout for asking whether a running cluster already knows this member.
+pub const BOOTSTRAP_TIME: Duration = Duration::from_secs(1);
+
+/// Why joining a cluster failed. The texts begin like etcd's.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum JoinError {
+    /// No member responded.
+    #[error(
+        "cannot fetch cluster info from peer urls: could not retrieve cluster information from the given URLs"
+    )]
+    NoAnswer,
+    /// The first member that responded has an empty member list.
+    #[error(
+        "cannot fetch cluster info from peer urls: failed to get raft cluster member(s) from the given URLs"
+    )]
+    NoMembers,
+    /// This member's version does not fit the cluster.
+    #[error("incompatible with current running cluster: {0}")]
+    Incompatible(#[source] Incompatible),
+    /// The cluster has more learners than `--max-learners`.
+    #[error("membership: too many learner members in cluster")]
+    TooManyLearners,
+}
+
+/// A running cluster as described by one of its members.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct RemoteCluster {
+    /// Its id.
+    pub id: ClusterId,
+    /// Its members.
+    pub members: Vec<Member>,
+}
+
+impl RemoteCluster {
+    /// Id and peer URLs of each member, in the form that `InitialCluster::join` takes.
+    pub fn peers(&self) -> Vec<(MemberId, Vec<String>)> {
+        self.members
+            .iter()
+            .map(|member| (member.id, member.peer_urls.clone()))
+            .collect()
+    }
+
+    /// Checks the number of learners against `--max-learners`.
+    pub fn check_learners(&self, max_learners: usize) -> Result<(), JoinError> {
+        let learners = self
+            .members
+            .iter()
+            .filter(|member| member.is_learner)
+            .count();
+        if learners > max_learners {
+            Err(JoinError::TooManyLearners)
+        } else {
+            Ok(())
+        }
+    }
+}
+
+/// Requests the member list from the URLs in order and returns the first usable response.
+pub async fn remote_cluster(
+    peers: &impl HttpGet,
+    urls: &[String],
+    within: Duration,
+) -> Result<RemoteCluster, JoinError> {
+    for url in urls {
+        let address = format!("{url}/members");
+        match peers
+            .get(&address, within)
+            .await
+            .and_then(|response| members_of(&response))
+        {
+            Ok(cluster) if cluster.members.is_empty() => return Err(JoinError::NoMembers),
+            Ok(cluster) => return Ok(cluster),
+            Err(error) => tracing::warn!(address, error, "failed to get cluster response"),
+        }
+    }
+    Err(JoinError::NoAnswer)
+}
+
+fn members_of(response: &Response<Bytes>) -> Result<RemoteCluster, String> {
+    let members = json::parse_members(response.body())
+        .map_err(|error| format!("status {}: {error}", response.status().as_u16()))?;
+    let id = response.headers().get(CLUSTER_ID);
+    let id = id.and_then(|id| id.to_str().ok()).unwrap_or_default();
+    let id = id
+        .parse()
+        .map_err(|error| format!("cluster id {id:?}: {error}"))?;
+    Ok(RemoteCluster { id, members })
+}
+
+/// Whether the running cluster lists this member with client URLs, which means that it has run before. No response
+/// counts as no.
+pub async fn is_bootstrapped(peers: &impl HttpGet, urls: &[String], own: MemberId) -> bool {
+    for url in urls {
+        let response = peers.get(&format!("{url}/members"), BOOTSTRAP_TIME).await;
+        if let Ok(cluster) = response.and_then(|response| members_of(&response)) {
+            return cluster
+                .members
+                .iter()
+                .any(|member| member.id == own && !member.client_urls.is_empty());
+        }
+    }
+    false
+}
+
+/// Requests the versions of one member. Its URLs are tried in order.
+pub async fn versions(
+    peers: &impl HttpGet,
+    member: MemberId,
+    peer_urls: &[String],
+    within: Duration,
+) -> Option<Versions> {
+    for url in peer_urls {
+        let address = format!("{url}/version");
+        let response = peers.get(&address, within).await;
+        match response.and_then(|response| {
+            Versions::parse(response.body()).map_err(|error| error.to_string())
+        }) {
+            Ok(versions) => return Some(versions),
+            Err(error) => {
+                tracing::warn!(address, remote_member_id = %member, error, "failed to get version");
+            }
+        }
+    }
+    None
+}
+
+/// Checks whether this member's version fits the cluster that it is joining.
+pub async fn check_versions(
+    peers: &impl HttpGet,
+    cluster: &RemoteCluster,
+    own: MemberId,
+    own_version: Version,
+    within: Duration,
+) -> Result<(), JoinError> {
+    let others = || cluster.members.iter().filter(|member| member.id != own);
+    let mut responses = Vec::new();
+    for member in others() {
+        responses.push(versions(peers, member.id, &member.peer_urls, within).await);
+    }
+    let mut downgrade = false;
+    'members: for member in others() {
+        for url in &member.peer_urls {
+            // Every member knows the state of a downgrade, so the first response decides.
+            let response = peers.get(&format!("{url}/downgrade/enabled"), within).await;
+            if let Some(response) = response
+                .ok()
+                .filter(|response| response.status() == StatusCode::OK)
+            {
+                downgrade = response.body() == "true";
+                break 'members;
+            }
+        }
+    }
+    cluster_version::may_join(own_version, responses, downgrade).map_err(JoinError::Incompatible)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::HashMap;
+
+    use super::*;
+
+    /// Responses by URL; all other URLs fail.
+    #[derive(Default)]
+    struct Net(HashMap<String, Response<Bytes>>);
+
+    fn response(body: &str) -> Response<Bytes> {
+        Response::builder()
+            .header(CLUSTER_ID, "e4118c23a9498efd")
+            .body(body.to_owned().into())
+            .unwrap()
+    }
+
+    impl Net {
+        fn with(mut self, url: &str, body: &str) -> Net {
+            self.0.insert(url.into(), response(body));
+            self
+        }
+    }
+
+    impl HttpGet for Net {
+        async fn get(&self, url: &str, _: Duration) -> Result<Response<Bytes>, String> {
+            self.0
+                .get(url)
+                .cloned()
+                .ok_or_else(|| "connection refused".into())
+        }
+    }
+
+    const MEMBERS: &str = "[{\"id\":7,\"peerURLs\":[\"http://b\"],\"name\":\"b\",\"clientURLs\":[\"http://c\"]},\
+                           {\"id\":8,\"peerURLs\":[\"http://a\"],\"isLearner\":true}]\n";
+
+    fn urls(list: &[&str]) -> Vec<String> {
+        list.iter().map(|url| url.to_string()).collect()
+    }
+
+    #[tokio::test]
+    async fn the_first_valid_response_describes_the_cluster() {
+        let net = Net::default()
+            .with("http://a/members", "404 page not found")
+            .with("http://b/members", MEMBERS);
+        let cluster = remote_cluster(
+            &net,
+            &urls(&["http://x", "http://a", "http://b"]),
+            MEMBERS_TIME,
+        )
+        .await
+        .unwrap();
+        assert_eq!(cluster.id.to_string(), "e4118c23a9498efd");
+        assert_eq!(
+            cluster.peers(),
+            [
+                (MemberId(7), urls(&["http://b"])),
+                (MemberId(8), urls(&["http://a"]))
+            ]
+        );
+        assert_eq!(cluster.check_learners(1), Ok(()));
+        assert_eq!(cluster.check_learners(0), Err(JoinError::TooManyLearners));
+
+        assert_eq!(
+            remote_cluster(&net, &urls(&["http://x"]), MEMBERS_TIME).await,
+            Err(JoinError::NoAnswer)
+        );
+        let empty = Net::default().with("http://a/members", "[]");
+        assert_eq!(
+            remote_cluster(&empty, &urls(&["http://a"]), MEMBERS_TIME).await,
+            Err(JoinError::NoMembers)
+        );
+    }
+
+    #[tokio::test]
+    async fn a_member_with_client_urls_was_started_before() {
+        let net = Net::default().with("http://b/members", MEMBERS);
+        let list = urls(&["http://x", "http://b"]);
+        assert!(is_bootstrapped(&net, &list, MemberId(7)).await);
+        assert!(!is_bootstrapped(&net, &list, MemberId(8)).await);
+        assert!(!is_bootstrapped(&Net::default(), &list, MemberId(7)).await);
+    }
+
+    #[tokio::test]
+    async fn incompatible_versions_cannot_join() {
+        let cluster = members_of(&response(MEMBERS)).unwrap();
+        let check = async |net: Net| {
+            check_versions(
+                &net,
+                &cluster,
+                MemberId(8),
+                Version::new(3, 6, 16),
+                MEMBERS_TIME,
+            )
+            .await
+        };
+        let version =
+            |cluster: &str| format!("{{\"etcdserver\":\"3.7.1\",\"etcdcluster\":\"{cluster}\"}}");
+        assert_eq!(
+            check(Net::default().with("http://b/version", &version("3.6.0"))).await,
+            Ok(())
+        );
+        let up = Net::default().with("http://b/version", &version("3.7.0"));
+        assert!(matches!(
+            check(up).await,
+            Err(JoinError::Incompatible(Incompatible::TooHigh { .. }))
+        ));
+        let down = Net::default()
+            .with("http://b/version", &version("3.7.0"))
+            .with("http://b/downgrade/enabled", "true");
+        assert_eq!(check(down).await, Ok(()));
+        assert_eq!(
+            check(Net::default()).await.unwrap_err().to_string(),
+            "incompatible with current running cluster: no member reported the cluster version"
+        );
+    }
+}

@@ -1,0 +1,98 @@
+//! Keeps a member down once it is known that its data is not the cluster's.
+//!
+//! A wiped member whose flags name only itself would found a second cluster at each start, and the real one may not reach
+//! it in time. So the member leaves a note in its directory. Invariant: the note names a member id, so it does not hinder
+//! a member that was added anew.
+
+use std::{
+    fs::{self, File},
+    io::{self, Write},
+    path::{Path, PathBuf},
+};
+
+use node_config::Config;
+use raft_node::DurableLog;
+use transport_core::{
+    MemberId,
+    raftpb::{EntryType, decode_conf_change},
+};
+
+/// What an operator can do.
+const WAY_OUT: &str = "If its volume is only not mounted, mount it. If it was just restored from a backup, or is to begin a \
+    new cluster, first stop all members of the old cluster, then empty its directories and begin again. Otherwise, run \
+    `etcdctl member remove` and `etcdctl member add` against another member, empty this member's directories, and start \
+    it with --initial-cluster-state=existing";
+
+/// Whether the log shows that its member has founded the cluster alone, and has never added another one. A restored log
+/// begins with a snapshot, and so does one that is long.
+pub fn has_founded_alone(log: &DurableLog) -> bool {
+    let entries = log.entries().iter();
+    let changes = entries.filter(|entry| entry.kind() == Some(EntryType::ConfChange));
+    let changed = changes.map(|entry| Some(decode_conf_change(entry.data.clone()).ok()?.node_id));
+    log.snapshot().is_none() && changed.eq([Some(log.metadata().node_id.0)])
+}
+
+/// A member has lost its data.
+#[derive(Debug, thiserror::Error)]
+#[error("{reason}. Member {id} stays down while {} exists. {WAY_OUT}", note.display())]
+pub struct LostData {
+    id: MemberId,
+    reason: String,
+    note: PathBuf,
+}
+
+fn note_of(config: &Config, id: MemberId) -> PathBuf {
+    config.member_dir().join(format!("{id}.lost"))
+}
+
+/// Leaves the note for the next start. Blocks.
+pub fn record(config: &Config, id: MemberId, reason: String) -> LostData {
+    let note = note_of(config, id);
+    if let Err(error) = write_durably(&note, &reason) {
+        tracing::error!(path = %note.display(), %error, "failed to note that this member has lost data; do not start it again");
+    }
+    LostData { id, reason, note }
+}
+
+fn write_durably(note: &Path, reason: &str) -> io::Result<()> {
+    let mut file = File::create(note)?;
+    // The name counts, and needs less space than the text.
+    let written = writeln!(file, "{reason}").and_then(|()| file.sync_all());
+    File::open(note.parent().unwrap_or(note))?.sync_all()?;
+    written
+}
+
+/// Refuses a start if there is a note. With `--force-new-cluster`, the operator has chosen this data, and the note goes.
+pub fn check(config: &Config, id: MemberId) -> Result<(), LostData> {
+    let note = note_of(config, id);
+    let Ok(text) = fs::read(&note) else {
+        return Ok(());
+    };
+    if config.force_new_cluster && fs::remove_file(&note).is_ok() {
+        return Ok(());
+    }
+    let reason = match String::from_utf8_lossy(&text).trim() {
+        "" => "this member has lost data".into(),
+        reason => reason.into(),
+    };
+    Err(LostData { id, reason, note })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_note_stops_only_its_member_and_yields_to_a_forced_start() {
+        let data = tempfile::tempdir().unwrap();
+        let flag = format!("--data-dir={}", data.path().display());
+        let config = Config::from_flags(&[&flag]).unwrap();
+        fs::create_dir(config.member_dir()).unwrap();
+        let first = record(&config, MemberId(1), "why".into()).to_string();
+        assert_eq!(check(&config, MemberId(1)).unwrap_err().to_string(), first);
+        assert!(check(&config, MemberId(2)).is_ok());
+        let forced = Config::from_flags(&[&flag, "--force-new-cluster"]).unwrap();
+        assert!(check(&forced, MemberId(1)).is_ok());
+        assert!(check(&config, MemberId(1)).is_ok());
+    }
+}

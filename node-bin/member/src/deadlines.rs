@@ -1,0 +1,113 @@
+//! Deadlines of calls, without a timer for each call.
+//!
+//! tokio keeps all timers under one lock, and each timer takes it twice. Nearly all calls end long before their deadline.
+//! So a call first waits for the next tick, in a per-thread list. It sets a timer only if it still runs at that tick.
+//!
+//! Invariant: a call ends at its deadline exactly as with a timer, even if the ticks have stopped.
+
+use std::{
+    future::poll_fn,
+    pin::{Pin, pin},
+    sync::atomic::{AtomicBool, Ordering::SeqCst},
+    task::Poll,
+    time::Duration,
+};
+
+use node_telemetry::per_thread::PerThread;
+use tokio::{
+    sync::Notify,
+    time::{Instant, sleep, timeout_at},
+};
+
+/// Time between two ticks. A call of 5 ms sees one with a chance of 1 %.
+const TICK: Duration = Duration::from_millis(500);
+
+/// The calls that wait for the next tick.
+#[derive(Default)]
+pub struct Deadlines {
+    is_ticking: AtomicBool,
+    ticks: PerThread<Notify>,
+}
+
+impl Deadlines {
+    /// Ticks until it is dropped.
+    pub async fn tick(&self) {
+        let ticking = Ticking(self);
+        self.is_ticking.store(true, SeqCst);
+        loop {
+            sleep(TICK).await;
+            ticking.wake_calls();
+        }
+    }
+
+    /// Returns the result of `call`, or `None` at `deadline`. The caller passes `now` to save a read of the clock.
+    pub async fn wait<F: Future>(
+        &self,
+        now: Instant,
+        deadline: Instant,
+        mut call: Pin<&mut F>,
+    ) -> Option<F::Output> {
+        // Created before the flag is read, so that it cannot miss the last tick.
+        let mut tick = pin!(self.ticks.own().notified());
+        if self.is_ticking.load(SeqCst) && deadline >= now + 2 * TICK {
+            let until_tick = poll_fn(|cx| match call.as_mut().poll(cx) {
+                Poll::Ready(output) => Poll::Ready(Some(output)),
+                Poll::Pending => tick.as_mut().poll(cx).map(|()| None),
+            });
+            if let Some(output) = until_tick.await {
+                return Some(output);
+            }
+        }
+        // Boxed, because the space for it would be part of every call.
+        Box::pin(timeout_at(deadline, call)).await.ok()
+    }
+}
+
+/// Wakes all waiting calls when the ticks stop, so that they set timers.
+struct Ticking<'a>(&'a Deadlines);
+
+impl Ticking<'_> {
+    fn wake_calls(&self) {
+        self.0.ticks.all().for_each(Notify::notify_waiters);
+    }
+}
+
+impl Drop for Ticking<'_> {
+    fn drop(&mut self) {
+        self.0.is_ticking.store(false, SeqCst);
+        self.wake_calls();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::time::timeout;
+
+    use super::*;
+
+    /// Runs a call that `takes` some time and has a `limit`. Returns whether it finished, and when the wait ended. The
+    /// ticks start 100 ms before the call and stop after `ticks`. All times are in ms.
+    async fn outcome(ticks: u64, takes: u64, limit: u64) -> (bool, u128) {
+        let (deadlines, ms) = (Deadlines::default(), Duration::from_millis);
+        let call = async {
+            sleep(ms(100)).await;
+            let now = Instant::now();
+            let call = pin!(sleep(ms(takes)));
+            let ended = deadlines.wait(now, now + ms(limit), call).await;
+            (ended.is_some(), now.elapsed().as_millis())
+        };
+        tokio::join!(timeout(ms(ticks), deadlines.tick()), call).1
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_call_ends_with_its_result_or_at_its_deadline_whenever_the_ticks_end() {
+        for ticks in [0, 200, 700, 20_000] {
+            for takes in [1, 399, 401, 6000] {
+                assert_eq!(outcome(ticks, takes, 7003).await, (true, takes.into()));
+            }
+            for limit in [0, 30, 999, 1000, 7003] {
+                assert_eq!(outcome(ticks, 9000, limit).await, (false, limit.into()));
+            }
+        }
+    }
+}

@@ -1,0 +1,60 @@
+//! The task that revokes expired leases and checkpoints remaining times while this member leads (etcd:
+//! etcdserver/server.go, `revokeExpiredLeases`; lease/lessor.go, `runLoop`).
+
+use std::sync::Arc;
+
+use futures_util::{StreamExt, stream};
+use kvstore::lease::SCAN_INTERVAL;
+use tokio::time::{MissedTickBehavior, interval, sleep};
+
+use crate::server::RunningMember;
+
+/// Largest number of concurrent revocations (etcd: `maxPendingRevokes`).
+const REVOKES_MAX: usize = 16;
+
+/// Revokes expired leases while this member leads.
+pub async fn end_leases(member: Arc<RunningMember>) {
+    let mut scan = interval(SCAN_INTERVAL);
+    scan.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    loop {
+        member.leases.promoted().await;
+        scan.tick().await;
+        if member.leases.is_due() {
+            end_due(&member).await;
+        }
+    }
+}
+
+/// Confirms this member's leadership often enough that the time of leases runs, while there is a quorum.
+pub(crate) async fn keep_lease_clock(member: Arc<RunningMember>) {
+    let age = member.config.election_timeout() / 5;
+    loop {
+        member.leases.promoted().await;
+        if member.leases.any() {
+            // After a failure the time stands, until a later attempt succeeds.
+            let _ = member.confirm_leadership_within(age).await;
+        }
+        sleep(SCAN_INTERVAL).await;
+    }
+}
+
+async fn end_due(member: &RunningMember) {
+    // A member that was suspended may not know that another leader was elected.
+    let Ok(term) = member.confirm_leadership().await else {
+        return;
+    };
+    let expired = stream::iter(member.leases.take_expired());
+    let revoked = expired.for_each_concurrent(REVOKES_MAX, |id| async move {
+        if let Err(error) = member.revoke_ended(id, term).await {
+            let lease_id = format!("{id:016x}");
+            tracing::warn!(lease_id, %error, "failed to revoke lease");
+        }
+    });
+    revoked.await;
+    let checkpoints = member.leases.take_checkpoints();
+    if !checkpoints.is_empty()
+        && let Err(error) = member.checkpoint(checkpoints, term).await
+    {
+        tracing::warn!(%error, "failed to checkpoint leases");
+    }
+}

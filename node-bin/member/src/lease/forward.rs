@@ -1,0 +1,152 @@
+//! Forwards lease requests to the leader (etcd: server/lease/leasehttp/http.go, `RenewHTTP`, `TimeToLiveHTTP`).
+//!
+//! Renewals do not go through the log, so only the leader can handle them. Invariant: only "lease not found" is final;
+//! after any other error another URL or another leader is tried.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use http::{Request, Response};
+use kvstore::pb::etcdserverpb::{LeaseTimeToLiveRequest, LeaseTimeToLiveResponse};
+use tokio::time::{Instant, sleep, timeout_at};
+
+use crate::{
+    backend::LeaseBackend,
+    error::{MemberError, Result},
+    peers::lease::{self, LeaderLeases},
+    server::RunningMember,
+};
+
+/// Pause before the leader is asked again.
+const RETRY: Duration = Duration::from_millis(50);
+
+/// Largest response: a lease may have many keys (etcd: rafthttp, `ReadAll` with 100 MiB).
+const RESPONSE_MAX: usize = 100 << 20;
+
+impl LeaseBackend for RunningMember {
+    async fn renew_lease(&self, id: i64) -> Result<i64> {
+        self.on_leader(
+            || self.renew_here(id),
+            |url, within| async move {
+                let (url, body) = (url + lease::RENEWALS, lease::renewal_request(id));
+                let response = self.post_to_leader(url, body, within).await?;
+                lease::read_renewal(id, &response)
+            },
+        )
+        .await
+    }
+
+    async fn lease_time_to_live(
+        &self,
+        request: LeaseTimeToLiveRequest,
+    ) -> Result<LeaseTimeToLiveResponse> {
+        self.on_leader(
+            || self.time_to_live_here(request),
+            |url, within| async move {
+                let url = url + lease::TIMES_TO_LIVE;
+                let body = lease::time_to_live_request(request);
+                let response = self.post_to_leader(url, body, within).await?;
+                lease::read_time_to_live(request.id, &response)
+            },
+        )
+        .await
+    }
+
+    fn lease_ids(&self) -> Vec<i64> {
+        let known = || {
+            self.reader
+                .leases()
+                .read()
+                .iter()
+                .map(|(id, _)| id)
+                .collect()
+        };
+        self.leases.by_expiry().unwrap_or_else(known)
+    }
+
+    fn next_lease_id(&self) -> i64 {
+        self.request_ids.next_lease()
+    }
+}
+
+impl RunningMember {
+    async fn post_to_leader(
+        &self,
+        url: String,
+        body: Bytes,
+        within: Duration,
+    ) -> Result<Response<Bytes>> {
+        let response = self
+            .peers
+            .send(Request::post(url), body, within, RESPONSE_MAX);
+        response.await.map_err(MemberError::Other)
+    }
+
+    /// Asks the leader, which may be this member, until it responds or the request times out. When the leader changes,
+    /// the pending request is abandoned, because the old leader may never respond.
+    async fn on_leader<T, H, R>(
+        &self,
+        here: impl Fn() -> H,
+        there: impl Fn(String, Duration) -> R,
+    ) -> Result<T>
+    where
+        H: Future<Output = Result<T>>,
+        R: Future<Output = Result<T>>,
+    {
+        let deadline = Instant::now() + self.config.request_timeout();
+        let mut leadership = self.node.leadership();
+        let attempts = async {
+            loop {
+                let known = leadership.wait_for(|now| now.leader.is_some()).await;
+                let leader = known.map_err(|_| MemberError::Stopped)?.leader;
+                let outcome = async {
+                    match leader.and_then(|leader| self.reader.member(leader)) {
+                        Some(other) if other.id != self.id() => {
+                            try_each(&other.peer_urls, deadline, &there).await
+                        }
+                        _ => here().await,
+                    }
+                };
+                let outcome = tokio::select! {
+                    outcome = outcome => outcome,
+                    _ = leadership.wait_for(|now| now.leader != leader) => continue,
+                };
+                match outcome {
+                    Err(
+                        MemberError::NotLeader
+                        | MemberError::TimeoutWaitAppliedIndex
+                        | MemberError::Other(_),
+                    ) => sleep(RETRY).await,
+                    outcome => return outcome,
+                }
+            }
+        };
+        match timeout_at(deadline, attempts).await {
+            Ok(outcome) => outcome,
+            Err(_) if self.node.status().leader.is_none() => Err(MemberError::NoLeader),
+            Err(_) => Err(MemberError::Timeout),
+        }
+    }
+}
+
+/// Tries the URLs in order until one returns the lease or reports that it does not exist.
+async fn try_each<T, R>(
+    urls: &[String],
+    deadline: Instant,
+    send: impl Fn(String, Duration) -> R,
+) -> Result<T>
+where
+    R: Future<Output = Result<T>>,
+{
+    for url in urls {
+        let left = deadline.saturating_duration_since(Instant::now());
+        match send(url.clone(), left).await {
+            Err(MemberError::NotLeader | MemberError::TimeoutWaitAppliedIndex) => {}
+            Err(MemberError::Other(error)) => {
+                tracing::debug!(url, error, "the leader did not respond to a lease request");
+            }
+            outcome => return outcome,
+        }
+    }
+    Err(MemberError::NotLeader)
+}

@@ -1,0 +1,179 @@
+//! Lease requests that only the leader can answer: renewal and remaining time (etcd: server/etcdserver/v3_server.go,
+//! `LeaseRenew`, `LeaseTimeToLive`).
+//!
+//! Invariant: a member never renews a lease when another leader may have been elected.
+
+use std::time::{Duration, Instant};
+
+use kvstore::{
+    ApplyError, Request,
+    auth::Identity,
+    lease::Renewal,
+    pb::etcdserverpb::{
+        LeaseCheckpoint, LeaseCheckpointRequest, LeaseRevokeRequest, LeaseTimeToLiveRequest,
+        LeaseTimeToLiveResponse,
+    },
+};
+use tokio::time::timeout;
+
+use crate::{
+    error::{MemberError, Result},
+    peers::lease::LeaderLeases,
+    server::RunningMember,
+};
+
+/// Longest wait for committed entries to be applied (etcd: etcdserver/server.go, `applyTimeout`).
+const APPLY_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Number of heartbeat intervals for which confirmed leadership is trusted. They are shorter than an election timeout:
+/// until it has passed, the followers that confirmed the leader vote for no other.
+const CONFIRMED_HEARTBEATS: u32 = 3;
+
+/// User that revokes expired leases when auth is enabled.
+const ROOT: &str = "root";
+
+impl LeaderLeases for RunningMember {
+    async fn renew_here(&self, id: i64) -> Result<i64> {
+        let mut is_caught_up = false;
+        loop {
+            let term = self.confirm_leadership().await?;
+            #[cfg(feature = "failpoints")]
+            node_failpoints::reached("beforeCheckpointInLeaseRenew").await;
+            match self.leases.renew(id) {
+                Renewal::Renewed { ttl_s } => {
+                    // The lease lives on even if the disk hangs. But a revocation may be committed and not applied yet.
+                    self.catch_up().await?;
+                    if self.leases.remaining(id).is_none() {
+                        continue;
+                    }
+                    self.metrics.leases_renewed.increment(1);
+                    return Ok(ttl_s);
+                }
+                Renewal::NotPrimary => return Err(MemberError::NotLeader),
+                Renewal::Unknown if is_caught_up => return Err(ApplyError::LeaseNotFound.into()),
+                // Another member may have granted the lease in an entry that is not applied here yet.
+                Renewal::Unknown => {
+                    self.catch_up().await?;
+                    is_caught_up = true;
+                }
+                // The client treats "not found" as expired, so the keys must be deleted before it is told.
+                Renewal::Ended => self.revoke_ended(id, term).await.map_err(retry_later)?,
+                Renewal::Checkpointed => {
+                    let whole = LeaseCheckpoint {
+                        id,
+                        remaining_ttl: 0,
+                    };
+                    self.checkpoint(vec![whole], term)
+                        .await
+                        .map_err(retry_later)?;
+                }
+            }
+        }
+    }
+
+    async fn time_to_live_here(
+        &self,
+        request: LeaseTimeToLiveRequest,
+    ) -> Result<LeaseTimeToLiveResponse> {
+        let LeaseTimeToLiveRequest { id, keys } = request;
+        self.confirm_leadership().await?;
+        self.catch_up().await?;
+        let table = self.reader.leases();
+        let table = table.read();
+        let times = table.get(id).ok_or(ApplyError::LeaseNotFound)?;
+        let keys = if keys { table.keys(id) } else { Vec::new() };
+        drop(table);
+        // The timers are gone when this member has lost leadership.
+        let remaining = self.leases.remaining(id).ok_or(MemberError::NotLeader)?;
+        Ok(LeaseTimeToLiveResponse {
+            header: None,
+            id,
+            ttl: i64::try_from(remaining.as_secs()).unwrap_or(i64::MAX),
+            granted_ttl: times.granted_s,
+            keys,
+        })
+    }
+}
+
+impl RunningMember {
+    /// Confirms that this member leads and knows every lease. Returns its term.
+    pub(super) async fn confirm_leadership(&self) -> Result<u64> {
+        self.confirm_leadership_within(CONFIRMED_HEARTBEATS * self.config.tick())
+            .await
+    }
+
+    /// As [`confirm_leadership`](Self::confirm_leadership); trusts a confirmation that is at most `age` old. It needs no
+    /// disk, so leases are renewed while one hangs.
+    pub(super) async fn confirm_leadership_within(&self, age: Duration) -> Result<u64> {
+        let leads_in = |term| {
+            let status = self.node.status();
+            status.leader == Some(self.id()) && status.term == term
+        };
+        let term = self.leases.term().filter(|term| leads_in(*term));
+        let term = term.ok_or(MemberError::NotLeader)?;
+        if !self.leases.is_confirmed(age) {
+            let begun = Instant::now();
+            if self.node.confirm_leader().await.is_err() || !leads_in(term) {
+                return Err(MemberError::NotLeader);
+            }
+            self.leases.confirm(term, begun);
+        }
+        Ok(term)
+    }
+
+    /// Waits until all committed entries are applied.
+    async fn catch_up(&self) -> Result<()> {
+        let status = self.node.status();
+        if status.applied >= status.committed {
+            return Ok(());
+        }
+        match timeout(APPLY_TIMEOUT, self.node.wait_applied(status.committed)).await {
+            Ok(Ok(())) => Ok(()),
+            _ => Err(MemberError::TimeoutWaitAppliedIndex),
+        }
+    }
+
+    /// Revokes an expired lease, unless `term` is over. Succeeds if the lease is already gone.
+    pub(super) async fn revoke_ended(&self, id: i64, term: u64) -> Result<()> {
+        let revocation = Request::LeaseRevoke(LeaseRevokeRequest { id });
+        match self.propose_as_leader(revocation, term).await {
+            Ok(()) => self.metrics.leases_expired.increment(1),
+            Err(MemberError::Apply(ApplyError::LeaseNotFound)) => {}
+            Err(error) => return Err(error),
+        }
+        Ok(())
+    }
+
+    /// Writes the remaining times of leases to the log, unless `term` is over.
+    pub(super) async fn checkpoint(
+        &self,
+        checkpoints: Vec<LeaseCheckpoint>,
+        term: u64,
+    ) -> Result<()> {
+        let request = LeaseCheckpointRequest { checkpoints };
+        self.propose_as_leader(Request::LeaseCheckpoint(request), term)
+            .await
+    }
+
+    /// Proposes a decision of the leader about leases. The entry is not applied if `term` is over, because the next
+    /// leader may have renewed the leases.
+    async fn propose_as_leader(&self, proposal: Request, term: u64) -> Result<()> {
+        let (auth, id) = (self.reader.auth(), self.request_ids.next());
+        let user = if auth.enabled() {
+            Identity {
+                username: ROOT.into(),
+                auth_revision: auth.revision(),
+            }
+        } else {
+            Identity::default()
+        };
+        let data = proposal.encode(&user.header(id));
+        self.submit_in_term(id, data, term).await.map(drop)
+    }
+}
+
+/// Maps a failed proposal to an error that makes the caller retry with the current leader.
+fn retry_later(error: MemberError) -> MemberError {
+    tracing::debug!(%error, "lease proposal failed; the client's request is retried");
+    MemberError::NotLeader
+}

@@ -1,0 +1,270 @@
+//! Threads for long computations: large requests, reads of many keys, large responses.
+//!
+//! raft shares its threads with the sockets, so long computations have a runtime of their own. Invariant: the number of
+//! concurrent long reads is limited, and a read stops as soon as its caller is gone.
+
+use std::{
+    io,
+    sync::{
+        Arc,
+        atomic::{AtomicUsize, Ordering::Relaxed},
+    },
+    thread::available_parallelism,
+};
+
+use kvstore::{ApplyError, Pace, Reader};
+use tokio::{
+    runtime::{Builder, Runtime},
+    sync::Semaphore,
+    task::JoinHandle,
+};
+use tokio_util::task::AbortOnDropHandle;
+
+use super::error::{MemberError, Result};
+
+/// Blocking threads per core; some of them may wait for the disk.
+const THREADS_PER_CORE: usize = 2;
+/// Bytes that a read may visit before it counts as long; about 1 ms of work.
+const SHORT_READ_BYTES: usize = 1 << 20;
+
+/// A runtime for long computations. Dropping it does not wait for them.
+pub struct Offload {
+    /// `None` only during `drop`.
+    runtime: Option<Runtime>,
+    /// Permits for long reads. They also limit the memory of concurrent reads.
+    long_reads: Semaphore,
+}
+
+impl Offload {
+    /// Starts the threads.
+    ///
+    /// # Errors
+    /// Those of the system.
+    pub fn start() -> io::Result<Offload> {
+        let cores = available_parallelism().map_or(1, usize::from);
+        let runtime = Builder::new_multi_thread()
+            .thread_name("requests")
+            .worker_threads(cores.div_ceil(2))
+            .max_blocking_threads(THREADS_PER_CORE * cores)
+            .enable_time()
+            .build()?;
+        Ok(Offload {
+            runtime: Some(runtime),
+            long_reads: Semaphore::new(cores.div_ceil(2)),
+        })
+    }
+
+    fn runtime(&self) -> Result<&Runtime> {
+        self.runtime.as_ref().ok_or(MemberError::Stopped)
+    }
+
+    /// Runs a future that computes between its waits.
+    ///
+    /// # Errors
+    /// `Other` if the future panicked, `Stopped` if the runtime has ended.
+    pub async fn serve<T: Send + 'static>(
+        &self,
+        call: impl Future<Output = T> + Send + 'static,
+    ) -> Result<T> {
+        joined(self.runtime()?.spawn(call)).await
+    }
+
+    /// Runs a blocking computation.
+    ///
+    /// # Errors
+    /// As [`serve`](Self::serve).
+    pub async fn compute<T: Send + 'static>(
+        &self,
+        work: impl FnOnce() -> T + Send + 'static,
+    ) -> Result<T> {
+        joined(self.runtime()?.spawn_blocking(work)).await
+    }
+
+    /// Reads the store. A read that turns out to be long is restarted once it has a permit, so short reads never wait
+    /// for long ones.
+    ///
+    /// # Errors
+    /// Those of `read` and of [`serve`](Self::serve).
+    pub async fn read<T: Send + 'static>(
+        &self,
+        reader: &Reader,
+        read: impl Fn(&Reader) -> Result<T, ApplyError> + Send + Sync + 'static,
+    ) -> Result<T> {
+        let read = Arc::new(read);
+        let short = self.read_within(SHORT_READ_BYTES, reader, Arc::clone(&read));
+        match short.await {
+            Err(MemberError::Apply(ApplyError::Interrupted)) => {}
+            outcome => return outcome,
+        }
+        let place = self.long_reads.acquire().await;
+        let _place = place.map_err(|_| MemberError::Stopped)?;
+        self.read_within(usize::MAX, reader, read).await
+    }
+
+    /// Reads until the read is complete, has visited `bytes_max` bytes, or this future is dropped.
+    async fn read_within<T: Send + 'static>(
+        &self,
+        bytes_max: usize,
+        reader: &Reader,
+        read: Arc<impl Fn(&Reader) -> Result<T, ApplyError> + Send + Sync + 'static>,
+    ) -> Result<T> {
+        let caller = Arc::new(());
+        let (waits, seen) = (Arc::downgrade(&caller), AtomicUsize::new(0));
+        let reader = reader.paced(Pace::new(move |bytes| {
+            let seen = seen.fetch_add(bytes, Relaxed).saturating_add(bytes);
+            waits.strong_count() > 0 && seen <= bytes_max
+        }));
+        let outcome = self.compute(move || read(&reader)).await?;
+        drop(caller);
+        Ok(outcome?)
+    }
+}
+
+impl Drop for Offload {
+    fn drop(&mut self) {
+        if let Some(runtime) = self.runtime.take() {
+            runtime.shutdown_background();
+        }
+    }
+}
+
+/// Waits for a task, and aborts it when this future is dropped.
+pub async fn joined<T>(task: JoinHandle<T>) -> Result<T> {
+    AbortOnDropHandle::new(task).await.map_err(|error| {
+        if error.is_panic() {
+            MemberError::Other("etcdserver: the request handler panicked".into())
+        } else {
+            MemberError::Stopped
+        }
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use std::{sync::mpsc, thread, time::Duration};
+
+    use kvstore::{
+        Store, StoreConfig,
+        backend::memory::MemoryBackend,
+        pb::etcdserverpb::{InternalRaftRequest, PutRequest, RangeRequest},
+    };
+    use prost::Message;
+
+    use super::*;
+
+    const DEADLINE: Duration = Duration::from_secs(20);
+
+    /// A store with a range of this many bytes.
+    fn store(bytes: usize) -> (Store, RangeRequest) {
+        let mut store = Store::open_on(
+            StoreConfig::new("unused"),
+            Arc::new(MemoryBackend::default()),
+        )
+        .unwrap();
+        for key in 0..4_u8 {
+            let put = PutRequest {
+                key: vec![b'k', key].into(),
+                value: vec![7; bytes / 4].into(),
+                ..Default::default()
+            };
+            let request = InternalRaftRequest {
+                id: 1,
+                put: Some(put),
+                ..Default::default()
+            };
+            let index = u64::from(key) + 1;
+            let applied = store.apply(index, 1, &request.encode_to_vec().into());
+            applied.unwrap().outcome.unwrap();
+        }
+        store.publish().unwrap();
+        let range = RangeRequest {
+            key: "k".into(),
+            range_end: "l".into(),
+            ..Default::default()
+        };
+        (store, range)
+    }
+
+    #[tokio::test]
+    async fn a_cancelled_read_ends_at_once() {
+        let offload = Offload::start().unwrap();
+        let (store, range) = store(1000);
+        let (begun, has_begun) = mpsc::channel();
+        let (ended, has_ended) = mpsc::channel();
+        let reader = store.reader();
+        let reading = offload.read(&reader, move |reader| {
+            begun.send(()).unwrap();
+            let outcome = loop {
+                if let Err(error) = reader.range(&range) {
+                    break error;
+                }
+            };
+            ended.send(outcome.clone()).unwrap();
+            Err::<(), _>(outcome)
+        });
+        // The read runs twice: the first run is stopped because it is long.
+        let second_run = async {
+            for _ in 0..2 {
+                while has_begun.try_recv().is_err() {
+                    tokio::task::yield_now().await;
+                }
+            }
+        };
+        tokio::select! {
+            _ = reading => panic!("it ended by itself"),
+            () = second_run => {}
+        }
+        for _ in 0..2 {
+            let ended = has_ended.recv_timeout(DEADLINE);
+            assert_eq!(ended, Ok(ApplyError::Interrupted));
+        }
+    }
+
+    #[tokio::test]
+    async fn concurrent_long_reads_are_limited_and_do_not_delay_short_ones() {
+        let offload = Offload::start().unwrap();
+        let places = offload.long_reads.available_permits();
+        let (large, large_range) = store(2 * SHORT_READ_BYTES);
+        let (small, small_range) = store(1000);
+        let (running, runs) = mpsc::channel();
+        let (release, released) = mpsc::channel::<()>();
+        let released = Arc::new(parking_lot::Mutex::new(released));
+        let reader = large.reader();
+        let long = || {
+            let (running, released, range) =
+                (running.clone(), Arc::clone(&released), large_range.clone());
+            offload.read(&reader, move |reader| {
+                let found = reader.range(&range)?;
+                running.send(()).unwrap();
+                // Returns when the channel is closed.
+                let _ = released.lock().recv();
+                Ok(found.count)
+            })
+        };
+        let all = futures_util::future::join_all((0..places + 2).map(|_| long()));
+        let short = async {
+            while runs.try_recv().is_err() {
+                tokio::task::yield_now().await;
+            }
+            let reader = small.reader();
+            let read = offload.read(&reader, move |reader| reader.range(&small_range));
+            let found = tokio::time::timeout(DEADLINE, read).await.unwrap();
+            assert_eq!(found.unwrap().count, 4);
+            assert!(runs.try_iter().count() < places);
+            drop(release);
+        };
+        let (counts, ()) = tokio::join!(all, short);
+        assert!(counts.iter().all(|count| *count == Ok(4)));
+    }
+
+    #[tokio::test]
+    async fn a_panic_fails_only_its_request() {
+        let offload = Offload::start().unwrap();
+        let failed = offload.compute(|| panic!("on purpose")).await;
+        let text = "etcdserver: the request handler panicked".into();
+        assert_eq!(failed, Err::<(), _>(MemberError::Other(text)));
+        let here = thread::current().id();
+        let there = offload.serve(async { thread::current().id() }).await;
+        assert_ne!(there, Ok(here));
+    }
+}

@@ -1,0 +1,128 @@
+//! The peer port and its TLS certificates.
+//!
+//! Invariant: a URL is served with TLS exactly if its scheme ends with `s`, and such a URL is never dialled in plain text.
+
+use std::sync::Arc;
+
+use kvstore::membership::Member;
+use node_config::{Audience, Config};
+use node_host::{listen::PeerListener, tls};
+use node_telemetry::metrics::SharedRecorder;
+use tokio_util::{sync::CancellationToken, task::TaskTracker};
+use transport_core::{ClusterId, MemberId};
+use transport_http::{
+    PeerBody,
+    net::Connector,
+    serve_peers,
+    tls::{Tls, TlsAcceptor, TlsConnector, TlsError},
+};
+
+use super::{
+    backend::{bare_token, identify},
+    error::Result,
+    peers::{
+        endpoints::{self, PeerState},
+        hash::{HashHeader, HashKv},
+        versions::Versions,
+    },
+    server::RunningMember,
+};
+
+/// TLS between members, over their network. Used for accepting, for dialling, and for the requests before the transport
+/// exists.
+#[derive(Clone)]
+pub struct PeerSecurity {
+    /// `None` if no flag asks for it.
+    tls: Option<Tls>,
+    network: Arc<dyn Connector>,
+}
+
+impl PeerSecurity {
+    /// Reads the certificate files.
+    pub fn load(
+        config: &Config,
+        recorder: &SharedRecorder,
+        network: Arc<dyn Connector>,
+    ) -> Result<Self, TlsError> {
+        let tls = tls::load(config, Audience::Peers, recorder)?;
+        Ok(PeerSecurity { tls, network })
+    }
+
+    /// The connector that dials other members.
+    pub fn connector(&self) -> Arc<dyn Connector> {
+        match &self.tls {
+            Some(tls) => Arc::new(TlsConnector::over(self.network.clone(), tls.clone())),
+            None => self.network.clone(),
+        }
+    }
+
+    /// Serves other members on each socket, in plain text or TLS according to its URL.
+    pub fn serve(
+        &self,
+        member: &Arc<RunningMember>,
+        listeners: Vec<PeerListener>,
+        tasks: &TaskTracker,
+        stop: &CancellationToken,
+    ) {
+        let urls = &member.config.listen_peer_urls;
+        for (listener, url) in listeners.into_iter().zip(urls) {
+            let answering = member.clone();
+            let fallback = move |request| {
+                let member = answering.clone();
+                async move {
+                    endpoints::handle(&*member, request)
+                        .await
+                        .map(PeerBody::from)
+                }
+            };
+            let (transport, stop) = (member.transport.clone(), stop.clone());
+            match &self.tls {
+                Some(tls) if url.is_secure() => {
+                    let acceptor = TlsAcceptor::new(listener, tls.clone());
+                    tasks.spawn(serve_peers(acceptor, transport, fallback, stop));
+                }
+                _ => {
+                    tasks.spawn(serve_peers(listener, transport, fallback, stop));
+                }
+            }
+        }
+    }
+}
+
+impl PeerState for RunningMember {
+    fn cluster_id(&self) -> ClusterId {
+        self.ids.cluster_id
+    }
+
+    fn members(&self) -> Vec<Member> {
+        self.reader.members()
+    }
+
+    fn versions(&self) -> Versions {
+        self.versions()
+    }
+
+    fn is_downgrading(&self) -> bool {
+        self.reader.membership().downgrade().is_some()
+    }
+
+    async fn promote(&self, id: MemberId, authorization: Option<&[u8]>) -> Result<Vec<Member>> {
+        let user = identify(self, authorization.map(bare_token), None).await?;
+        self.reader.auth().check_admin(&user)?;
+        self.promote_here(id).await
+    }
+
+    async fn hash_kv(&self, revision: i64) -> Result<HashKv, String> {
+        let hashed = self.offload.read(&self.reader, move |reader| {
+            let (hash, current) = reader.hash_kv(revision)?;
+            let hash_revision = if revision == 0 { current } else { revision };
+            Ok(HashKv {
+                header: HashHeader { revision: current },
+                hash: hash.hash,
+                compact_revision: hash.compact_revision,
+                hash_revision,
+            })
+        });
+        hashed.await.map_err(|error| error.to_string())
+    }
+}

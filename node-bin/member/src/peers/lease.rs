@@ -1,0 +1,314 @@
+//! The two endpoints where members ask the leader about leases (etcd: server/lease/leasehttp/http.go).
+//!
+//! This module has both sides: the leader's responses and how followers parse them. Requests carry no user; the member
+//! that received the client's call checks permissions. Invariant: 404 means that the lease does not exist; members
+//! treat that as final.
+
+use bytes::Bytes;
+use http::{HeaderValue, Method, Response, StatusCode};
+use http_body::Body;
+use http_body_util::{BodyExt, LengthLimitError, Limited};
+use kvstore::{
+    ApplyError,
+    pb::{
+        etcdserverpb::{
+            LeaseKeepAliveRequest, LeaseKeepAliveResponse, LeaseTimeToLiveRequest,
+            LeaseTimeToLiveResponse, ResponseHeader,
+        },
+        leasepb::{LeaseInternalRequest, LeaseInternalResponse},
+    },
+};
+use node_go::http::{BoxError, build_response, error, method_not_allowed};
+use prost::Message;
+
+use crate::error::{MemberError, Result};
+
+/// Largest request body on the peer port, in bytes.
+pub(super) const BODY_MAX: usize = 64 * 1024;
+
+/// Path for renewing a lease.
+pub const RENEWALS: &str = "/leases";
+/// Path for the remaining time of a lease.
+pub const TIMES_TO_LIVE: &str = "/leases/internal";
+
+const PROTOBUF: HeaderValue = HeaderValue::from_static("application/protobuf");
+
+/// Lease requests that a member answers only if it leads.
+pub trait LeaderLeases: Send + Sync + 'static {
+    /// Renews a lease and returns its time to live in seconds.
+    fn renew_here(&self, id: i64) -> impl Future<Output = Result<i64>> + Send;
+    /// Returns the remaining time of a lease, and its keys if asked for. The time is 0 in the last second and during the
+    /// revocation.
+    fn time_to_live_here(
+        &self,
+        request: LeaseTimeToLiveRequest,
+    ) -> impl Future<Output = Result<LeaseTimeToLiveResponse>> + Send;
+}
+
+/// Handles a request to one of the two paths.
+pub(super) async fn handle<S, B>(state: &S, method: &Method, path: &str, body: B) -> Response<Bytes>
+where
+    S: LeaderLeases,
+    B: Body,
+    B::Error: Into<BoxError>,
+{
+    if method != Method::POST {
+        return method_not_allowed("POST");
+    }
+    let body = match Limited::new(body, BODY_MAX).collect().await {
+        Ok(body) => body.to_bytes(),
+        Err(failure) if failure.is::<LengthLimitError>() => {
+            return error(StatusCode::PAYLOAD_TOO_LARGE, "request body too large");
+        }
+        Err(_) => return error(StatusCode::BAD_REQUEST, "error reading body"),
+    };
+    let (outcome, not_leader) = if path == RENEWALS {
+        (renew(state, body).await, StatusCode::BAD_REQUEST)
+    } else {
+        (
+            time_to_live(state, body).await,
+            StatusCode::INTERNAL_SERVER_ERROR,
+        )
+    };
+    match outcome {
+        Some(Ok(message)) => build_response(StatusCode::OK, PROTOBUF, message),
+        Some(Err(MemberError::Apply(ApplyError::LeaseNotFound))) => {
+            error(StatusCode::NOT_FOUND, "lease not found")
+        }
+        Some(Err(MemberError::TimeoutWaitAppliedIndex)) => error(
+            StatusCode::REQUEST_TIMEOUT,
+            "waiting for node to catch up its applied index has timed out",
+        ),
+        Some(Err(_)) => error(not_leader, "not a primary lessor"),
+        None => error(StatusCode::BAD_REQUEST, "error unmarshalling request"),
+    }
+}
+
+async fn renew<S: LeaderLeases>(state: &S, body: Bytes) -> Option<Result<Vec<u8>>> {
+    let LeaseKeepAliveRequest { id } = LeaseKeepAliveRequest::decode(body).ok()?;
+    let renewed = state.renew_here(id).await.map(|ttl| {
+        let header = None;
+        LeaseKeepAliveResponse { header, id, ttl }.encode_to_vec()
+    });
+    Some(renewed)
+}
+
+async fn time_to_live<S: LeaderLeases>(state: &S, body: Bytes) -> Option<Result<Vec<u8>>> {
+    let request = LeaseInternalRequest::decode(body).ok()?;
+    let times = state.time_to_live_here(request.lease_time_to_live_request?);
+    let response = times.await.map(|mut times| {
+        times.header = Some(ResponseHeader::default());
+        let lease_time_to_live_response = Some(times);
+        LeaseInternalResponse {
+            lease_time_to_live_response,
+        }
+        .encode_to_vec()
+    });
+    Some(response)
+}
+
+/// The request body for a renewal.
+pub fn renewal_request(id: i64) -> Bytes {
+    LeaseKeepAliveRequest { id }.encode_to_vec().into()
+}
+
+/// Parses the response to [`renewal_request`]: the time to live in seconds.
+pub fn read_renewal(id: i64, response: &Response<Bytes>) -> Result<i64> {
+    let renewed = LeaseKeepAliveResponse::decode(accepted(response)?).map_err(malformed)?;
+    same_lease(id, renewed.id)?;
+    Ok(renewed.ttl)
+}
+
+/// The request body for the remaining time of a lease.
+pub fn time_to_live_request(request: LeaseTimeToLiveRequest) -> Bytes {
+    let lease_time_to_live_request = Some(request);
+    LeaseInternalRequest {
+        lease_time_to_live_request,
+    }
+    .encode_to_vec()
+    .into()
+}
+
+/// Parses the response to [`time_to_live_request`].
+pub fn read_time_to_live(id: i64, response: &Response<Bytes>) -> Result<LeaseTimeToLiveResponse> {
+    let response = LeaseInternalResponse::decode(accepted(response)?).map_err(malformed)?;
+    let times = response.lease_time_to_live_response.unwrap_or_default();
+    same_lease(id, times.id)?;
+    Ok(times)
+}
+
+fn accepted(response: &Response<Bytes>) -> Result<Bytes> {
+    match response.status() {
+        StatusCode::OK => Ok(response.body().clone()),
+        StatusCode::NOT_FOUND => Err(ApplyError::LeaseNotFound.into()),
+        StatusCode::REQUEST_TIMEOUT => Err(MemberError::TimeoutWaitAppliedIndex),
+        status => {
+            let text = String::from_utf8_lossy(response.body());
+            Err(MemberError::Other(format!("{status}: {}", text.trim())))
+        }
+    }
+}
+
+fn malformed(error: prost::DecodeError) -> MemberError {
+    MemberError::Other(format!("malformed response: {error}"))
+}
+
+fn same_lease(requested: i64, received: i64) -> Result<()> {
+    if requested == received {
+        return Ok(());
+    }
+    let text = format!("the response is about lease {received:x}, not {requested:x}");
+    Err(MemberError::Other(text))
+}
+
+#[cfg(test)]
+mod tests {
+    use http_body_util::Full;
+
+    use super::*;
+
+    /// A leader with the lease [`ID`], or one that fails with this error.
+    struct Leader(Option<MemberError>);
+
+    impl Leader {
+        fn look_up(&self, id: i64) -> Result<(), MemberError> {
+            match &self.0 {
+                Some(error) => Err(error.clone()),
+                None if id == ID => Ok(()),
+                None => Err(MemberError::Apply(ApplyError::LeaseNotFound)),
+            }
+        }
+    }
+
+    impl LeaderLeases for Leader {
+        async fn renew_here(&self, id: i64) -> Result<i64, MemberError> {
+            self.look_up(id).map(|()| 600)
+        }
+
+        async fn time_to_live_here(
+            &self,
+            LeaseTimeToLiveRequest { id, keys }: LeaseTimeToLiveRequest,
+        ) -> Result<LeaseTimeToLiveResponse> {
+            let keys = if keys { vec!["hk".into()] } else { Vec::new() };
+            self.look_up(id).map(|()| times(keys))
+        }
+    }
+
+    fn times(keys: Vec<Bytes>) -> LeaseTimeToLiveResponse {
+        LeaseTimeToLiveResponse {
+            header: None,
+            id: ID,
+            ttl: 599,
+            granted_ttl: 600,
+            keys,
+        }
+    }
+
+    fn question(keys: bool) -> Bytes {
+        time_to_live_request(LeaseTimeToLiveRequest { id: ID, keys })
+    }
+
+    async fn send(leader: Leader, path: &str, body: Bytes) -> (u16, Bytes) {
+        let body = Full::new(body);
+        let response = handle(&leader, &Method::POST, path, body).await;
+        (response.status().as_u16(), response.into_body())
+    }
+
+    #[tokio::test]
+    async fn the_leader_s_responses_have_the_bytes_of_go() {
+        let renewed = send(Leader(None), RENEWALS, renewal_request(ID)).await;
+        assert_eq!(renewed, (200, Bytes::from_static(RENEWED)));
+        let response = send(Leader(None), TIMES_TO_LIVE, question(true)).await;
+        assert_eq!(response, (200, Bytes::from_static(TIMES)));
+    }
+
+    #[tokio::test]
+    async fn errors_have_etcd_s_status() {
+        let cases = [
+            (
+                MemberError::Apply(ApplyError::LeaseNotFound),
+                404,
+                404,
+                "lease not found\n",
+            ),
+            (MemberError::NotLeader, 400, 500, "not a primary lessor\n"),
+            (
+                MemberError::TimeoutWaitAppliedIndex,
+                408,
+                408,
+                "waiting for node to catch up its applied index has timed out\n",
+            ),
+        ];
+        for (failure, renewal_status, ttl_status, text) in cases {
+            let leader = || Leader(Some(failure.clone()));
+            let response = send(leader(), RENEWALS, renewal_request(ID)).await;
+            assert_eq!(response, (renewal_status, text.into()));
+            let response = send(leader(), TIMES_TO_LIVE, question(false)).await;
+            assert_eq!(response, (ttl_status, text.into()));
+        }
+    }
+
+    #[tokio::test]
+    async fn malformed_requests_are_refused() {
+        for path in [RENEWALS, TIMES_TO_LIVE] {
+            let long = Bytes::from(vec![0; BODY_MAX + 1]);
+            let (status, text) = send(Leader(None), path, long).await;
+            assert_eq!((status, text), (413, "request body too large\n".into()));
+            let (status, text) = send(Leader(None), path, Bytes::from_static(b"\xff")).await;
+            assert_eq!(
+                (status, text),
+                (400, "error unmarshalling request\n".into())
+            );
+            let get = Full::new(Bytes::new());
+            let refused = handle(&Leader(None), &Method::GET, path, get).await;
+            assert_eq!(refused.status(), StatusCode::METHOD_NOT_ALLOWED);
+        }
+        // An empty body is a valid renewal of lease 0, but no valid request for its remaining time.
+        let (renewal_status, _) = send(Leader(None), RENEWALS, Bytes::new()).await;
+        let (ttl_status, _) = send(Leader(None), TIMES_TO_LIVE, Bytes::new()).await;
+        assert_eq!((renewal_status, ttl_status), (404, 400));
+    }
+
+    fn response(status: u16, body: &'static [u8]) -> Response<Bytes> {
+        let mut response = Response::new(Bytes::from_static(body));
+        *response.status_mut() = StatusCode::from_u16(status).unwrap();
+        response
+    }
+
+    /// Recorded from a member of etcd 3.6.16.
+    const ID: i64 = 9_014_414_811_421_377_100;
+    const RENEWED: &[u8] = b"\x10\xcc\x84\xaa\xa6\xab\xd0\xe8\x8c\x7d\x18\xd8\x04";
+    const TIMES: &[u8] = b"\x0a\x16\x0a\x00\x10\xcc\x84\xaa\xa6\xab\xd0\xe8\x8c\x7d\x18\xd7\x04\x20\xd8\x04\x2a\x02hk";
+
+    #[test]
+    fn responses_of_a_go_leader_are_parsed() {
+        assert_eq!(read_renewal(ID, &response(200, RENEWED)), Ok(600));
+        let times = LeaseTimeToLiveResponse {
+            header: Some(ResponseHeader::default()),
+            ..times(vec!["hk".into()])
+        };
+        assert_eq!(read_time_to_live(ID, &response(200, TIMES)), Ok(times));
+    }
+
+    #[test]
+    fn only_status_404_means_lease_not_found() {
+        let read = |status, body| read_renewal(ID, &response(status, body));
+        assert_eq!(
+            read(404, b"lease not found\n"),
+            Err(MemberError::Apply(ApplyError::LeaseNotFound))
+        );
+        assert_eq!(read(408, b""), Err(MemberError::TimeoutWaitAppliedIndex));
+        for (status, body) in [
+            (400, &b"not a primary lessor\n"[..]),
+            (500, b""),
+            (200, b"\x10\x05\x18\x05"),
+            (200, b"\xff"),
+        ] {
+            let outcome = read(status, body);
+            assert!(
+                matches!(outcome, Err(MemberError::Other(_))),
+                "{status} {body:?}"
+            );
+        }
+    }
+}

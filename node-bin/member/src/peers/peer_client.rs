@@ -1,0 +1,105 @@
+//! HTTP client for the endpoints of other members: member list, versions, hashes, promotion of a learner.
+//!
+//! Invariant: every response is limited in time and size.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use http::{Request, Response, header::AUTHORIZATION, request::Builder};
+use kvstore::membership::Member;
+use transport_core::{ClusterId, MemberId};
+use transport_http::client::Client;
+
+use super::{
+    endpoints::{CLUSTER_ID, read_promotion},
+    hash::{HashError, HashKv},
+};
+use crate::error::{MemberError, Result};
+
+/// Largest response body in bytes; the list of members takes some hundred bytes for each.
+const RESPONSE_MAX: usize = 1 << 20;
+
+/// Sends GET requests to other members. The error says why there is no response.
+pub trait HttpGet {
+    /// Sends one request; redirects are not followed.
+    fn get(
+        &self,
+        url: &str,
+        within: Duration,
+    ) -> impl Future<Output = Result<Response<Bytes>, String>> + Send;
+}
+
+/// Sends HTTP requests to other members over the transport's client.
+#[derive(Clone)]
+pub struct PeerClient {
+    client: Client,
+    cluster_id: Option<ClusterId>,
+}
+
+impl PeerClient {
+    /// `cluster_id` is sent as a header once it is known.
+    pub fn new(client: Client, cluster_id: Option<ClusterId>) -> PeerClient {
+        PeerClient { client, cluster_id }
+    }
+
+    /// Sends a request to another member. The error says why there is no response.
+    pub async fn send(
+        &self,
+        mut request: Builder,
+        body: impl Into<Bytes>,
+        within: Duration,
+        response_max: usize,
+    ) -> Result<Response<Bytes>, String> {
+        if let Some(id) = self.cluster_id {
+            request = request.header(CLUSTER_ID, id.to_string());
+        }
+        let request = request.body(body.into());
+        let request = request.map_err(|error| error.to_string())?;
+        let response = self.client.send(request, within, response_max).await;
+        response.map_err(|error| error.to_string())
+    }
+
+    /// Requests the hash of the data at `revision` from the member at `url` (etcd: etcdserver/corrupt.go, `HashByRev`).
+    pub async fn hash_kv(
+        &self,
+        url: &str,
+        revision: i64,
+        within: Duration,
+    ) -> Result<HashKv, HashError> {
+        let request = Request::get(format!("{url}/members/hashkv"));
+        let body = format!("{{\"revision\":{revision}}}");
+        let response = self.send(request, body, within, RESPONSE_MAX).await;
+        let response = response.map_err(HashError::Other)?;
+        HashKv::parse(response.status(), response.body())
+    }
+
+    /// Asks the leader at `url` to promote a learner, on behalf of the user with this token. `None` means that the
+    /// caller should try another URL (etcd: etcdserver/cluster_util.go, `promoteMemberHTTP`).
+    pub async fn promote(
+        &self,
+        url: &str,
+        id: MemberId,
+        token: Option<&[u8]>,
+        within: Duration,
+    ) -> Option<Result<Vec<Member>>> {
+        let mut request = Request::post(format!("{url}/members/promote/{}", id.0));
+        if let Some(token) = token {
+            request = request.header(AUTHORIZATION, token);
+        }
+        let response = self.send(request, "", within, RESPONSE_MAX).await;
+        let outcome = response
+            .map_err(MemberError::Other)
+            .and_then(|response| read_promotion(response.status(), response.body()));
+        if let Err(MemberError::Other(error)) = outcome {
+            tracing::warn!(url, error, "failed to forward a promotion");
+            return None;
+        }
+        Some(outcome)
+    }
+}
+
+impl HttpGet for PeerClient {
+    async fn get(&self, url: &str, within: Duration) -> Result<Response<Bytes>, String> {
+        self.send(Request::get(url), "", within, RESPONSE_MAX).await
+    }
+}

@@ -1,0 +1,39 @@
+//! Makes room for a database that arrives with a snapshot: the log gives back its spare space when the disk gets full.
+
+use std::{
+    io,
+    sync::{Arc, OnceLock, Weak},
+};
+
+use raft_node::Node;
+use transport_core::raftpb::Message;
+use transport_http::{SnapDir, SnapshotSink, SnapshotWriter};
+
+use crate::error::ProposalResult;
+
+/// Below this much free space, a transfer asks the log to give space back. The margin gives the log time to do so.
+const LOW_BYTES: u64 = 16 << 20;
+
+/// The snapshot directory of a member.
+pub struct SnapshotSpace {
+    /// The folder for received databases.
+    pub dir: SnapDir,
+    /// Set once the node runs.
+    pub node: Arc<OnceLock<Weak<Node<ProposalResult>>>>,
+}
+
+impl SnapshotSink for SnapshotSpace {
+    fn create(&self, message: &Message) -> io::Result<Box<dyn SnapshotWriter>> {
+        self.dir.create(message)
+    }
+
+    fn free_bytes(&self) -> io::Result<Option<u64>> {
+        let free = self.dir.free_bytes()?;
+        if free.is_some_and(|free| free < LOW_BYTES)
+            && let Some(node) = self.node.get().and_then(Weak::upgrade)
+        {
+            node.give_back_space();
+        }
+        Ok(free)
+    }
+}

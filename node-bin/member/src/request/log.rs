@@ -1,0 +1,105 @@
+//! Log lines about entries that were applied slowly or refused (etcd: etcdserver/txn/util.go).
+
+use std::time::{Duration, Instant};
+
+use kvstore::{ApplyError, Response};
+use node_go::duration;
+use node_schema::text;
+use prost::Message;
+
+/// While there is no space, a refusal is logged once in this time; every write is refused.
+const NO_SPACE_INTERVAL: Duration = Duration::from_secs(10);
+
+/// Logs entries that were refused or slow.
+pub struct ApplyLog {
+    /// Entries that take longer are slow.
+    expected: Duration,
+    /// When a refusal for lack of space was logged last.
+    no_space: Option<Instant>,
+}
+
+impl ApplyLog {
+    /// `expected` is `--warning-apply-duration`.
+    pub fn new(expected: Duration) -> ApplyLog {
+        ApplyLog {
+            expected,
+            no_space: None,
+        }
+    }
+
+    /// Logs the entry `data` if necessary. `took` is the time for applying it.
+    pub fn applied(&mut self, data: &[u8], outcome: &Result<Response, ApplyError>, took: Duration) {
+        let error = outcome.as_ref().err();
+        // A new leader's first entry has no request.
+        if took > self.expected && !data.is_empty() {
+            tracing::warn!(
+                took = duration::format(took),
+                expected_duration = duration::format(self.expected),
+                prefix = "",
+                request = text::entry(data),
+                response = size(outcome),
+                error = error.map(ToString::to_string),
+                "apply request took too long"
+            );
+        }
+        if let Some(error) = error
+            && self.is_notable(error)
+        {
+            tracing::warn!(
+                took = duration::format(took),
+                request = text::entry(data),
+                response = "",
+                %error,
+                "failed to apply request"
+            );
+        }
+    }
+
+    fn is_notable(&mut self, error: &ApplyError) -> bool {
+        match error {
+            // An ordinary answer, not a failure.
+            ApplyError::Compacted => false,
+            ApplyError::NoSpace => {
+                let is_due = self
+                    .no_space
+                    .is_none_or(|last| last.elapsed() > NO_SPACE_INTERVAL);
+                if is_due {
+                    self.no_space = Some(Instant::now());
+                }
+                is_due
+            }
+            _ => true,
+        }
+    }
+}
+
+/// The size of the response. Responses without keys have only a header.
+fn size(outcome: &Result<Response, ApplyError>) -> String {
+    let bytes = match outcome {
+        Ok(Response::Range(response)) => response.encoded_len(),
+        Ok(Response::Put(response)) => response.encoded_len(),
+        Ok(Response::DeleteRange(response)) => response.encoded_len(),
+        Ok(Response::Txn(response)) => response.encoded_len(),
+        _ => return String::new(),
+    };
+    format!("size:{bytes}")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_full_disk_is_not_logged_for_each_write() {
+        let mut log = ApplyLog::new(Duration::MAX);
+        let errors = [
+            ApplyError::NoSpace,
+            ApplyError::NoSpace,
+            ApplyError::LeaseNotFound,
+            ApplyError::LeaseNotFound,
+            ApplyError::Compacted,
+        ];
+        let logged = errors.map(|error| log.is_notable(&error));
+        assert_eq!(logged, [true, false, true, true, false]);
+    }
+}

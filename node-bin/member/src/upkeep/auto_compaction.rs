@@ -1,0 +1,200 @@
+//! Decides when to compact history automatically (etcd: etcdserver/api/v3compactor).
+//!
+//! Pure functions; the task around them is in `tasks`. Every member samples revisions, so a new leader can continue at
+//! once. Invariant: no revision is compacted that must be kept, and none twice.
+
+use std::{
+    collections::VecDeque,
+    time::{Duration, Instant},
+};
+
+use node_config::AutoCompaction;
+
+/// Longest interval between two periodic compactions.
+const PERIOD_MAX: Duration = Duration::from_secs(60 * 60);
+/// Samples taken in one such interval.
+const SAMPLES: u32 = 10;
+/// Shortest time between two samples.
+const SAMPLE_INTERVAL_MIN: Duration = Duration::from_millis(10);
+/// Interval between two compactions by number of revisions.
+const REVISIONS_INTERVAL: Duration = Duration::from_secs(5 * 60);
+
+/// Decides about compactions; call [`sample`](AutoCompactor::sample) after each [`pause`](AutoCompactor::pause).
+#[derive(Debug)]
+pub struct AutoCompactor {
+    mode: Mode,
+    /// The revision of the last compaction.
+    last: i64,
+}
+
+#[derive(Debug)]
+enum Mode {
+    Periodic {
+        /// Time between two compactions.
+        interval: Duration,
+        /// One revision per sample, oldest first. The oldest is as old as the retention period.
+        samples: VecDeque<i64>,
+        samples_max: usize,
+        /// Earliest time of the next compaction; `None` for never.
+        due: Option<Instant>,
+    },
+    Revisions {
+        kept: i64,
+    },
+}
+
+impl AutoCompactor {
+    /// Starts at time `now` and `revision`; `None` if auto compaction is off.
+    pub fn new(mode: AutoCompaction, now: Instant, revision: i64) -> Option<AutoCompactor> {
+        let mode = match mode {
+            AutoCompaction::Off => return None,
+            AutoCompaction::Periodic(period) => {
+                let interval = period.min(PERIOD_MAX);
+                let intervals = period.as_nanos() / sample_interval(interval).as_nanos();
+                Mode::Periodic {
+                    interval,
+                    samples: VecDeque::from([revision]),
+                    samples_max: usize::try_from(intervals + 1).unwrap_or(usize::MAX),
+                    // The first compaction waits for one whole retention period.
+                    due: now.checked_add(period),
+                }
+            }
+            AutoCompaction::Revisions(kept) => Mode::Revisions {
+                kept: i64::try_from(kept).unwrap_or(i64::MAX),
+            },
+        };
+        Some(AutoCompactor { mode, last: 0 })
+    }
+
+    /// Time until the next sample.
+    pub fn pause(&self) -> Duration {
+        match &self.mode {
+            Mode::Periodic { interval, .. } => sample_interval(*interval),
+            Mode::Revisions { .. } => REVISIONS_INTERVAL,
+        }
+    }
+
+    /// Takes a sample. Returns the revision to compact at, if a compaction is due and this member leads.
+    pub fn sample(&mut self, now: Instant, revision: i64, leads: bool) -> Option<i64> {
+        let at = match &mut self.mode {
+            Mode::Periodic {
+                samples,
+                samples_max,
+                due,
+                ..
+            } => {
+                let oldest = samples.front().copied();
+                samples.push_back(revision);
+                if samples.len() > *samples_max {
+                    samples.pop_front();
+                }
+                oldest.filter(|_| due.is_some_and(|due| now >= due))
+            }
+            Mode::Revisions { kept } => Some(revision.saturating_sub(*kept)),
+        };
+        at.filter(|at| leads && *at > 0 && *at != self.last)
+    }
+
+    /// Records that `revision` is compacted, by this member or by a client.
+    pub fn compacted(&mut self, now: Instant, revision: i64) {
+        self.last = revision;
+        if let Mode::Periodic { interval, due, .. } = &mut self.mode {
+            *due = Some(now + *interval);
+        }
+    }
+}
+
+fn sample_interval(interval: Duration) -> Duration {
+    (interval / SAMPLES).max(SAMPLE_INTERVAL_MIN)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const MINUTE: Duration = Duration::from_secs(60);
+
+    /// Simulates a leader for some minutes while the revision equals the minute. Returns (minute, revision) of each
+    /// compaction.
+    fn compactions(mode: AutoCompaction, minutes: u64) -> Vec<(u64, i64)> {
+        let begun = Instant::now();
+        let mut compactor = AutoCompactor::new(mode, begun, 0).unwrap();
+        let mut done = Vec::new();
+        let mut time = Duration::ZERO;
+        loop {
+            time += compactor.pause();
+            let minute = time.as_secs() / 60;
+            if minute > minutes {
+                return done;
+            }
+            if let Some(at) = compactor.sample(begun + time, minute as i64, true) {
+                compactor.compacted(begun + time, at);
+                done.push((minute, at));
+            }
+        }
+    }
+
+    #[test]
+    fn revisions_older_than_the_period_are_compacted() {
+        let mode = AutoCompaction::Periodic(10 * MINUTE);
+        assert_eq!(compactions(mode, 40), [(12, 1), (22, 11), (32, 21)]);
+    }
+
+    #[test]
+    fn with_a_long_period_compaction_runs_every_hour() {
+        let mode = AutoCompaction::Periodic(180 * MINUTE);
+        let done = compactions(mode, 400);
+        assert_eq!(done[0], (192, 6));
+        for (pair, (minute, at)) in done.windows(2).zip(&done[1..]) {
+            assert_eq!(pair[1].0 - pair[0].0, 60);
+            let age = minute - *at as u64;
+            assert!((180..=186).contains(&age), "{age}");
+        }
+    }
+
+    #[test]
+    fn by_revision_the_newest_are_kept_every_five_minutes() {
+        let mode = AutoCompaction::Revisions(7);
+        assert_eq!(compactions(mode, 20), [(10, 3), (15, 8), (20, 13)]);
+    }
+
+    #[test]
+    fn only_the_leader_proposes_and_a_new_leader_knows_earlier_revisions() {
+        let begun = Instant::now();
+        let mode = AutoCompaction::Periodic(10 * MINUTE);
+        let mut compactor = AutoCompactor::new(mode, begun, 1).unwrap();
+        for minute in 1..=15 {
+            let now = begun + minute * MINUTE;
+            assert_eq!(compactor.sample(now, 1 + i64::from(minute), false), None);
+        }
+        // After 16 minutes, the oldest of the eleven samples is from minute 5.
+        assert_eq!(compactor.sample(begun + 16 * MINUTE, 17, true), Some(6));
+    }
+
+    #[test]
+    fn a_failed_compaction_is_retried_and_an_unchanged_revision_is_skipped() {
+        let begun = Instant::now();
+        let mode = AutoCompaction::Periodic(10 * MINUTE);
+        let mut compactor = AutoCompactor::new(mode, begun, 5).unwrap();
+        let at = |minute: u32| begun + minute * MINUTE;
+        let tries: Vec<_> = (1..=12)
+            .filter_map(|minute| compactor.sample(at(minute), 5, true))
+            .collect();
+        assert_eq!(tries, [5, 5, 5]);
+        compactor.compacted(at(12), 5);
+        assert!((13..60).all(|minute| compactor.sample(at(minute), 5, true).is_none()));
+        assert_eq!(compactor.sample(at(60), 9, true), None);
+    }
+
+    #[test]
+    fn extreme_periods_do_not_panic() {
+        let now = Instant::now();
+        assert!(AutoCompactor::new(AutoCompaction::Off, now, 0).is_none());
+        let endless = AutoCompaction::Periodic(Duration::MAX);
+        let mut compactor = AutoCompactor::new(endless, now, 1).unwrap();
+        assert_eq!(compactor.sample(now + 600 * MINUTE, 9, true), None);
+        let tiny = AutoCompaction::Periodic(Duration::from_nanos(1));
+        let compactor = AutoCompactor::new(tiny, now, 0).unwrap();
+        assert_eq!(compactor.pause(), SAMPLE_INTERVAL_MIN);
+    }
+}

@@ -1,0 +1,121 @@
+//! Watches the disk of the data directory, and tells the raft node of its troubles.
+//!
+//! The database copies a page before it changes it, so even a compaction needs space. Writes of clients therefore stop
+//! while a reserve is still free. There is no alarm: it would stop the writes of the whole cluster, and stay until an
+//! operator clears it.
+
+use std::{io, path::Path, sync::Arc, time::Duration};
+
+use raft_node::Trouble;
+use tokio::{
+    task::spawn_blocking,
+    time::{Instant, sleep},
+};
+
+use crate::server::RunningMember;
+
+/// Interval between two checks. Clients can write some tens of megabytes in this time.
+const BUSY_INTERVAL: Duration = Duration::from_millis(100);
+/// Interval between two measurements of the free space while no entry is applied, and between two attempts to gain some.
+const IDLE_INTERVAL: Duration = Duration::from_secs(1);
+/// The reserve is this share of the file system, and at most as much as Go's server needs for its next log segment.
+const RESERVE_SHARE: u64 = 8;
+const RESERVE_BYTES_MAX: u64 = 64 << 20;
+/// A commit of the database that takes longer counts as a disk that hangs. A large one takes seconds on a slow disk.
+const COMMIT_MAX: Duration = Duration::from_secs(10);
+
+/// How much space is left.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Room {
+    /// Less than the reserve.
+    Full,
+    /// Less than twice the reserve: the log gives back what it does not need.
+    Tight,
+    Ample,
+}
+
+/// Sizes of a file system in bytes. Both are 0 if it does not tell them.
+#[derive(Clone, Copy, Debug, Default)]
+struct Space {
+    total: u64,
+    free: u64,
+}
+
+impl Space {
+    fn of(dir: &Path) -> io::Result<Space> {
+        let sizes = rustix::io::retry_on_intr(|| rustix::fs::statvfs(dir))?;
+        // File systems keep some blocks for root.
+        let blocks = match rustix::process::geteuid().is_root() {
+            true => sizes.f_bfree.max(sizes.f_bavail),
+            false => sizes.f_bavail,
+        };
+        Ok(Space {
+            total: sizes.f_blocks.saturating_mul(sizes.f_frsize),
+            free: blocks.saturating_mul(sizes.f_frsize),
+        })
+    }
+
+    fn room(self) -> Room {
+        let reserve = (self.total / RESERVE_SHARE).min(RESERVE_BYTES_MAX);
+        match self.free {
+            free if free < reserve => Room::Full,
+            free if free < 2 * reserve => Room::Tight,
+            _ => Room::Ample,
+        }
+    }
+}
+
+/// Runs until it is dropped.
+pub(super) async fn watch(member: Arc<RunningMember>) {
+    let (mut room, mut measured) = (Room::Ample, None);
+    let mut reclaimed: Option<Instant> = None;
+    loop {
+        let applied = member.node.status().applied;
+        let is_due =
+            |(index, at): (u64, Instant)| index != applied || at.elapsed() >= IDLE_INTERVAL;
+        if room == Room::Full || measured.is_none_or(is_due) {
+            room = measure(&member).await.room();
+            measured = Some((applied, Instant::now()));
+        }
+        let is_full = room == Room::Full || member.reader.disk_is_full();
+        let is_stalled = member.reader.commit_duration() > COMMIT_MAX;
+        let trouble = is_full.then_some(Trouble::DiskFull);
+        let trouble = trouble.or(is_stalled.then_some(Trouble::DiskStalled));
+        member.node.report_trouble(trouble);
+        if (is_full || room == Room::Tight)
+            && reclaimed.is_none_or(|at| at.elapsed() >= IDLE_INTERVAL)
+        {
+            reclaimed = Some(Instant::now());
+            member.node.give_back_space();
+        }
+        sleep(BUSY_INTERVAL).await;
+    }
+}
+
+/// Measures on a blocking thread, because a network file system may hang. Without a result, only a failed write shows that
+/// the disk is full.
+async fn measure(member: &RunningMember) -> Space {
+    let dir = member.config.snap_dir();
+    let measured = spawn_blocking(move || Space::of(&dir)).await;
+    measured.ok().and_then(Result::ok).unwrap_or_default()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_reserve_is_an_eighth_of_a_small_volume_and_64_mib_of_a_large_one() {
+        for (total, free, room) in [
+            (400, 49, Room::Full),
+            (400, 50, Room::Tight),
+            (400, 100, Room::Ample),
+            (100_000, 63, Room::Full),
+            (100_000, 128, Room::Ample),
+            (0, 0, Room::Ample),
+        ] {
+            let [total, free] = [total, free].map(|mib: u64| mib << 20);
+            assert_eq!(Space { total, free }.room(), room, "{free} of {total}");
+        }
+    }
+}

@@ -1,0 +1,172 @@
+//! `gateway start`: passes TCP connections to the members of a cluster (etcd: server/proxy/tcpproxy/userspace.go).
+//!
+//! It reads nothing of what it passes, so TLS goes through it. Invariant: a member that could not be reached is the last
+//! choice until `--retry-delay` has passed.
+
+use std::{
+    io,
+    sync::{
+        Arc,
+        atomic::{AtomicUsize, Ordering},
+    },
+    time::{Duration, Instant},
+};
+
+use clap::Args;
+use node_api::client_port::tune;
+use node_go::duration;
+use node_host::listen::listen_on;
+use parking_lot::Mutex;
+use tokio::{
+    io::copy_bidirectional_with_sizes,
+    net::TcpStream,
+    time::{sleep, timeout},
+};
+
+use crate::{ProxyError, ready};
+
+/// Timeout for connecting to a member.
+const DIAL_DEADLINE: Duration = Duration::from_secs(5);
+/// Pause after accepting a connection has failed, for example because there are too many open files.
+const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
+/// Bytes that a connection may hold in each direction.
+const BUFFER_BYTES: usize = 32 << 10;
+
+#[derive(Args)]
+pub struct Gateway {
+    /// Address to listen on
+    #[arg(long, default_value = "127.0.0.1:23790")]
+    listen_addr: String,
+    /// Addresses of the members, separated by commas
+    #[arg(long, value_delimiter = ',', default_value = "127.0.0.1:2379")]
+    endpoints: Vec<String>,
+    /// Time for which a member that cannot be reached gets no connections
+    #[arg(long, value_parser = duration::flag, default_value = "1m")]
+    retry_delay: Duration,
+}
+
+impl Gateway {
+    /// Passes connections on until the process ends.
+    pub async fn serve(self) -> Result<(), ProxyError> {
+        let mut members = Vec::new();
+        for endpoint in &self.endpoints {
+            let address = address(endpoint)
+                .ok_or_else(|| ProxyError::Flag(format!("error parsing endpoint {endpoint:?}")))?;
+            if address == self.listen_addr {
+                let message = format!("the endpoint {endpoint} is the gateway itself");
+                return Err(ProxyError::Flag(message));
+            }
+            members.push(Member {
+                address: address.into(),
+                failed: Mutex::default(),
+            });
+        }
+        let listener = listen_on(&self.listen_addr)?;
+        tracing::info!(endpoints = ?self.endpoints, "ready to proxy client requests");
+        ready();
+        let members = Arc::new(Members {
+            members,
+            retry_delay: self.retry_delay,
+            next: AtomicUsize::new(0),
+        });
+        loop {
+            match listener.accept().await {
+                Ok((client, _)) => {
+                    let members = Arc::clone(&members);
+                    tokio::spawn(async move {
+                        if let Err(error) = members.pass(client).await {
+                            tracing::debug!(%error, "a connection ended");
+                        }
+                    });
+                }
+                Err(error) => {
+                    tracing::warn!(%error, "accepting client connections failed");
+                    sleep(ACCEPT_PAUSE).await;
+                }
+            }
+        }
+    }
+}
+
+/// The `host:port` of an endpoint, which may be a URL.
+fn address(endpoint: &str) -> Option<&str> {
+    let endpoint = endpoint.trim().trim_end_matches('/');
+    let address = ["http://", "https://"]
+        .iter()
+        .find_map(|scheme| endpoint.strip_prefix(scheme));
+    let address = address.unwrap_or(endpoint);
+    let (_, port) = address.rsplit_once(':')?;
+    port.parse::<u16>().is_ok().then_some(address)
+}
+
+struct Member {
+    address: String,
+    /// When it could not be reached, if it was not reached since.
+    failed: Mutex<Option<Instant>>,
+}
+
+struct Members {
+    members: Vec<Member>,
+    retry_delay: Duration,
+    /// Counts connections, so that each goes to the next member.
+    next: AtomicUsize,
+}
+
+impl Members {
+    async fn pass(&self, mut client: TcpStream) -> io::Result<()> {
+        let mut member = self.connect().await?;
+        for socket in [&client, &member] {
+            tune(socket)?;
+        }
+        copy_bidirectional_with_sizes(&mut client, &mut member, BUFFER_BYTES, BUFFER_BYTES)
+            .await
+            .map(drop)
+    }
+
+    /// Connects to the next member that can be reached.
+    async fn connect(&self) -> io::Result<TcpStream> {
+        let (before, after) = self
+            .members
+            .split_at(self.next.fetch_add(1, Ordering::Relaxed) % self.members.len());
+        let (alive, failed): (Vec<&Member>, Vec<&Member>) =
+            after.iter().chain(before).partition(|member| {
+                let failed = *member.failed.lock();
+                failed.is_none_or(|since| since.elapsed() >= self.retry_delay)
+            });
+        for member in alive.into_iter().chain(failed) {
+            let address = &member.address;
+            let connected = timeout(DIAL_DEADLINE, TcpStream::connect(address)).await;
+            match connected.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into())) {
+                Ok(stream) => {
+                    if member.failed.lock().take().is_some() {
+                        tracing::info!(address, "activated");
+                    }
+                    return Ok(stream);
+                }
+                Err(error) => {
+                    *member.failed.lock() = Some(Instant::now());
+                    tracing::warn!(address, interval = ?self.retry_delay, %error, "deactivated endpoint");
+                }
+            }
+        }
+        Err(io::Error::other("no member can be reached"))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_endpoint_needs_a_port() {
+        for (endpoint, expected) in [
+            ("10.0.0.1:2379", Some("10.0.0.1:2379")),
+            ("https://m1.example:2379/", Some("m1.example:2379")),
+            ("http://[::1]:2379", Some("[::1]:2379")),
+            ("10.0.0.1", None),
+            ("http://[::1]", None),
+        ] {
+            assert_eq!(address(endpoint), expected, "{endpoint}");
+        }
+    }
+}

@@ -1,0 +1,80 @@
+//! `gateway start` and `grpc-proxy start`: programs between clients and a cluster, without a member.
+
+#![forbid(unsafe_code)]
+
+mod error;
+mod flags;
+mod gateway;
+mod grpc;
+mod upstream;
+
+use std::{io, process};
+
+use clap::Subcommand;
+use node_host::{open_files, systemd};
+use tokio::{
+    runtime::Runtime,
+    signal::unix::{SignalKind, signal},
+};
+
+pub use self::error::ProxyError;
+use self::{gateway::Gateway, grpc::GrpcProxy};
+
+/// The command line of a proxy.
+#[derive(Subcommand)]
+pub enum Proxy {
+    /// Passes TCP connections to a cluster
+    #[command(subcommand)]
+    Gateway(GatewayCommand),
+    /// Passes gRPC calls to a cluster
+    #[command(subcommand)]
+    GrpcProxy(GrpcProxyCommand),
+}
+
+/// The commands of `gateway`.
+#[derive(Subcommand)]
+pub enum GatewayCommand {
+    /// Passes TCP connections to the members of a cluster
+    Start(Gateway),
+}
+
+/// The commands of `grpc-proxy`.
+#[derive(Subcommand)]
+pub enum GrpcProxyCommand {
+    /// Passes gRPC calls to a cluster, and publishes its metrics and health
+    Start(Box<GrpcProxy>),
+}
+
+impl Proxy {
+    /// Runs the proxy until a signal ends the process.
+    pub fn run(self) -> Result<(), ProxyError> {
+        match self {
+            Proxy::Gateway(GatewayCommand::Start(gateway)) => serve(gateway.serve()),
+            Proxy::GrpcProxy(GrpcProxyCommand::Start(proxy)) => serve(proxy.serve()),
+        }
+    }
+}
+
+/// Runs a proxy until it fails. A signal ends the process at once, with the status that a shell shows for that signal.
+fn serve(proxy: impl Future<Output = Result<(), ProxyError>>) -> Result<(), ProxyError> {
+    open_files::raise_limit();
+    let cannot_start = |error: io::Error| ProxyError::Start(error.to_string());
+    let runtime = Runtime::new().map_err(cannot_start)?;
+    runtime.block_on(async {
+        let mut terminate = signal(SignalKind::terminate()).map_err(cannot_start)?;
+        let mut interrupt = signal(SignalKind::interrupt()).map_err(cannot_start)?;
+        let ended_by = tokio::select! {
+            ended = proxy => return ended,
+            _ = terminate.recv() => SignalKind::terminate(),
+            _ = interrupt.recv() => SignalKind::interrupt(),
+        };
+        process::exit(128 + ended_by.as_raw_value())
+    })
+}
+
+/// Tells systemd that clients are served.
+fn ready() {
+    if let Err(error) = systemd::notify("READY=1") {
+        tracing::error!(%error, "failed to notify systemd for readiness");
+    }
+}

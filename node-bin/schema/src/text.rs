@@ -1,0 +1,252 @@
+//! Protobuf messages as text for the log, in the form of Go's etcd: `key:"foo" value_size:3`.
+//!
+//! Invariant: values, passwords and tokens are never shown, only their sizes, and a text has a limited length.
+
+use std::fmt::Write;
+
+use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, skip_field};
+
+use super::{Field, Kind, Message, generated::api};
+
+/// Length at which a text ends. The last value can exceed it a little, because of escapes.
+const TEXT_MAX: usize = 4096;
+/// Ends a text that is not complete.
+const CUT: &str = "...";
+
+/// The request of a gRPC method.
+pub fn request(path: &str, message: &[u8]) -> String {
+    let method = api::METHODS.iter().find(|method| method.path == path);
+    method.map_or_else(String::new, |method| text(method.request, message))
+}
+
+/// The request in a log entry.
+pub fn entry(data: &[u8]) -> String {
+    text(api::ENTRY, data)
+}
+
+fn text(message: &Message, bytes: &[u8]) -> String {
+    let mut text = String::new();
+    if fields(message, bytes, &mut text).is_none() {
+        text.push_str(CUT);
+    }
+    text.truncate(text.trim_end().len());
+    text
+}
+
+/// Writes each field with a space after it, the header first. Returns `None` if the text is full or the bytes end within
+/// a field.
+fn fields(message: &Message, mut bytes: &[u8], text: &mut String) -> Option<()> {
+    let begin = text.len();
+    while !bytes.is_empty() {
+        let end = text.len();
+        let (number, wire_type) = decode_key(&mut bytes).ok()?;
+        let Some(field) = message.0.iter().find(|field| field.number == number) else {
+            skip_field(wire_type, number, &mut bytes, DecodeContext::default()).ok()?;
+            continue;
+        };
+        if text.len() > TEXT_MAX {
+            return None;
+        }
+        match wire_type {
+            WireType::Varint => number_field(field, decode_varint(&mut bytes).ok()?, text),
+            WireType::LengthDelimited => {
+                let length = usize::try_from(decode_varint(&mut bytes).ok()?).ok()?;
+                let (value, rest) = match bytes.split_at_checked(length) {
+                    Some((value, rest)) => (value, Some(rest)),
+                    None => (bytes, None),
+                };
+                if is_secret(field.name) {
+                    // Writing to a string cannot fail.
+                    let _ = write!(text, "{}_size:{length} ", field.name);
+                } else {
+                    value_field(field, value, text)?;
+                }
+                bytes = rest?;
+            }
+            _ => return None,
+        }
+        if field.name == "header" {
+            let header = text.split_off(end);
+            text.insert_str(begin, &header);
+        }
+    }
+    Some(())
+}
+
+/// Whether a field holds data of users, or a secret.
+fn is_secret(name: &str) -> bool {
+    // `Val` and `PrevValue` belong to v2 requests.
+    ["value", "Val", "PrevValue"].contains(&name)
+        || name.ends_with("assword")
+        || name.ends_with("token")
+}
+
+fn number_field(field: &Field, value: u64, text: &mut String) {
+    let name = field.name;
+    let _ = match field.kind {
+        Kind::Bool => write!(text, "{name}:{} ", value != 0),
+        Kind::Int64 => write!(text, "{name}:{} ", value as i64),
+        Kind::Enum(choice) => match choice.name(value as i32) {
+            Some(value) => write!(text, "{name}:{value} "),
+            None => write!(text, "{name}:{} ", value as i32),
+        },
+        _ => write!(text, "{name}:{value} "),
+    };
+}
+
+fn value_field(field: &Field, mut value: &[u8], text: &mut String) -> Option<()> {
+    match field.kind {
+        Kind::Message(message) => {
+            let _ = write!(text, "{}:<", field.name);
+            let complete = fields(message, value, text);
+            text.push_str("> ");
+            complete?;
+        }
+        Kind::Bytes | Kind::String => {
+            let _ = write!(text, "{}:\"", field.name);
+            let shown = value.get(..TEXT_MAX);
+            quote(shown.unwrap_or(value), text);
+            text.push_str(if shown.is_some() { "...\" " } else { "\" " });
+        }
+        // A packed list.
+        _ => {
+            while !value.is_empty() {
+                number_field(field, decode_varint(&mut value).ok()?, text);
+            }
+        }
+    }
+    Some(())
+}
+
+/// Escapes bytes as Go's protobuf text does.
+fn quote(bytes: &[u8], text: &mut String) {
+    for byte in bytes {
+        match byte {
+            b'\n' => text.push_str("\\n"),
+            b'\r' => text.push_str("\\r"),
+            b'\t' => text.push_str("\\t"),
+            b'"' | b'\\' => text.extend(['\\', char::from(*byte)]),
+            b' '..=b'~' => text.push(char::from(*byte)),
+            _ => {
+                let _ = write!(text, "\\{byte:03o}");
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use kvstore_pb::etcdserverpb::{
+        AuthUserAddRequest, Compare, InternalAuthenticateRequest, InternalRaftRequest, PutRequest,
+        RangeRequest, RequestHeader, RequestOp, TxnRequest, compare::TargetUnion,
+        request_op::Request,
+    };
+    use prost::Message;
+
+    use super::*;
+
+    fn put(key: &'static [u8], value: &'static str) -> PutRequest {
+        PutRequest {
+            key: key.into(),
+            value: value.into(),
+            ..Default::default()
+        }
+    }
+
+    #[test]
+    fn keys_are_shown_and_values_are_not() {
+        let range = RangeRequest {
+            key: "/a\"\n\u{e9}".into(),
+            range_end: "/b".into(),
+            limit: 500,
+            serializable: true,
+            ..Default::default()
+        };
+        let txn = TxnRequest {
+            compare: vec![Compare {
+                target: 3,
+                key: "k".into(),
+                target_union: Some(TargetUnion::Value("secret".into())),
+                ..Default::default()
+            }],
+            success: vec![RequestOp {
+                request: Some(Request::RequestPut(put(b"k", "secret"))),
+            }],
+            failure: vec![],
+        };
+        let cases = [
+            (
+                request("/etcdserverpb.KV/Range", &range.encode_to_vec()),
+                r#"key:"/a\"\n\303\251" range_end:"/b" limit:500 serializable:true"#,
+            ),
+            (
+                request("/etcdserverpb.KV/Txn", &txn.encode_to_vec()),
+                r#"compare:<target:VALUE key:"k" value_size:6 > success:<request_put:<key:"k" value_size:6 > >"#,
+            ),
+            (request("/grpc.health.v1.Health/Check", b"\x0a\x01x"), ""),
+        ];
+        for (text, expected) in cases {
+            assert_eq!(text, expected);
+        }
+    }
+
+    #[test]
+    fn an_entry_names_its_user_and_no_secret() {
+        let header = Some(RequestHeader {
+            id: 7,
+            username: "root".into(),
+            ..Default::default()
+        });
+        let entries = [
+            InternalRaftRequest {
+                header: header.clone(),
+                put: Some(put(b"k", "secret")),
+                ..Default::default()
+            },
+            InternalRaftRequest {
+                header: header.clone(),
+                authenticate: Some(InternalAuthenticateRequest {
+                    name: "u".into(),
+                    simple_token: "secret".into(),
+                    ..Default::default()
+                }),
+                ..Default::default()
+            },
+            InternalRaftRequest {
+                header,
+                auth_user_add: Some(AuthUserAddRequest {
+                    name: "u".into(),
+                    password: "secret".into(),
+                    hashed_password: "secret".into(),
+                    ..Default::default()
+                }),
+                ..Default::default()
+            },
+        ];
+        let texts = entries.map(|request| entry(&request.encode_to_vec()));
+        for text in &texts {
+            let shown = text.starts_with(r#"header:<ID:7 username:"root" > "#);
+            assert!(shown && !text.contains("secret"), "{text}");
+        }
+        assert!(texts[0].ends_with(r#" put:<key:"k" value_size:6 >"#));
+        assert!(texts[2].contains("hashedPassword_size:6"), "{}", texts[2]);
+    }
+
+    #[test]
+    fn a_long_or_cut_message_has_a_short_text() {
+        let mut large = put(b"k", "").encode_to_vec();
+        // The value is announced with 1000 bytes, of which two have arrived.
+        large.extend([0x12, 0xe8, 0x07, b'x', b'x']);
+        let text = request("/etcdserverpb.KV/Put", &large);
+        assert_eq!(text, r#"key:"k" value_size:1000 ..."#);
+
+        let range = RangeRequest {
+            key: vec![0; 1 << 20].into(),
+            range_end: vec![0; 1 << 20].into(),
+            ..Default::default()
+        };
+        let text = request("/etcdserverpb.KV/Range", &range.encode_to_vec());
+        assert!(text.len() < 5 * TEXT_MAX && text.ends_with("...\" ..."));
+        assert_eq!(entry(b"\xff\xff"), CUT);
+    }
+}

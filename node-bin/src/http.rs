@@ -1,6 +1,0 @@
-//! HTTP endpoints for clients and probes.
-
-mod access;
-pub mod endpoints;
-pub mod gateway;
-pub(crate) mod profiles;

@@ -1,0 +1,11 @@
+//! What a server tells about itself: its log, metrics, traces and profiles, each in the form of etcd's.
+//!
+//! Invariant: nothing here changes what a member does.
+
+#![forbid(unsafe_code)]
+
+pub mod log;
+pub mod metrics;
+pub mod per_thread;
+pub mod profiles;
+pub mod traces;

@@ -1,0 +1,122 @@
+//! Logs messages about the configuration and the errors in it, in etcd's words (etcd: server/etcdmain).
+
+use node_config::{ADVERTISE_UNSET, Audience, LoadError, Note, usage};
+
+/// Logs the messages that were collected while the configuration was read. Call it after the log is set up.
+pub fn announce(notes: &[Note], args: &[String]) {
+    notes.iter().for_each(note);
+    tracing::info!(?args, "Running: ");
+}
+
+/// Reports an invalid configuration on the terminal or in the log, and returns the exit code. Sets up the default log
+/// if necessary.
+pub fn report(error: &LoadError, notes: &[Note], args: &[String]) -> u8 {
+    if matches!(error, LoadError::Conflict { .. } | LoadError::Invalid(_)) {
+        // Fails only if the log exists already.
+        let _ = super::init_default();
+    }
+    match error {
+        LoadError::Usage(message) => eprintln!("{message}\n{}", usage()),
+        LoadError::Terminal(message) => eprintln!("{message}"),
+        LoadError::Conflict { variable } => {
+            notes.iter().for_each(note);
+            tracing::error!(fatal = true, environment_variable = variable, "{error}");
+        }
+        LoadError::Invalid(message) => {
+            announce(notes, args);
+            tracing::warn!(error = message, "failed to verify flags");
+            if message.starts_with(ADVERTISE_UNSET) {
+                tracing::warn!(error = message, "advertise client URLs are not set");
+            }
+        }
+    }
+    error.exit_code()
+}
+
+fn note(note: &Note) {
+    match note {
+        Note::VariableUsed { name, value } => tracing::info!(
+            variable_name = name,
+            variable_value = value,
+            "recognized and used environment variable"
+        ),
+        Note::VariableUnknown(variable) => {
+            tracing::warn!(
+                environment_variable = variable,
+                "unrecognized environment variable"
+            );
+        }
+        Note::VariableReserved { name, value } => {
+            tracing::warn!(key = name, value, "cannot set special environment variable");
+        }
+        Note::FileUsed(path) => tracing::info!(
+            path,
+            "loaded server configuration; command line and environment are not used"
+        ),
+        Note::KeyUnknown(key) => tracing::warn!(key, "unrecognized key in the configuration file"),
+        Note::Ignored { name, reason } => tracing::warn!(flag = name, reason, "flag has no effect"),
+        Note::GateWithoutEffect(name) => {
+            tracing::warn!(feature_gate = name, "feature gate has no effect");
+        }
+        Note::LargeQuota { bytes, recommended } => tracing::warn!(
+            quota_size_bytes = bytes,
+            quota_maximum_size_bytes = recommended,
+            "the quota of the database exceeds the recommended maximum"
+        ),
+        Note::SuiteIgnored(name) => {
+            tracing::warn!(
+                cipher_suite = name,
+                "cipher suite is not supported and left out"
+            );
+        }
+        Note::Deprecated { name, instead } => {
+            tracing::warn!(
+                "--{name} is deprecated in v3.6 and will be decommissioned in v3.7. Use '{instead}' instead."
+            );
+        }
+        Note::Leaving(message) => tracing::warn!("{message}"),
+        Note::BcryptCost(given) => tracing::warn!(
+            given_cost = given,
+            "use default bcrypt cost instead of the invalid given cost"
+        ),
+        Note::Raised(name) => tracing::info!("{name} increased to minimum value: 5s"),
+        Note::SharedPort => {
+            tracing::warn!(
+                "Running http and grpc server on single port. This is not recommended for production."
+            );
+        }
+        Note::DefaultName(name) => tracing::warn!(
+            name,
+            "the member has the default name; set --name, because members with the same name are taken for one"
+        ),
+        Note::CheckpointWithoutPersist => tracing::warn!(
+            "lease checkpoints are not persisted; enable LeaseCheckpointPersist to keep them"
+        ),
+        Note::AutoTlsIgnored(Audience::Peers) => {
+            tracing::warn!("ignoring peer auto TLS since certs given");
+        }
+        Note::AutoTlsIgnored(Audience::Clients) => {
+            tracing::warn!("ignoring client auto TLS since certs given");
+        }
+        Note::CertificateUnused(Audience::Peers, url) => tracing::warn!(
+            peer_url = url,
+            "scheme is HTTP while key and cert files are present; ignoring key and cert files"
+        ),
+        Note::CertificateUnused(Audience::Clients, url) => tracing::warn!(
+            client_url = url,
+            "scheme is http or unix while key and cert files are present; ignoring key and cert files"
+        ),
+        Note::CertAuthUnused(Audience::Clients, url) => tracing::warn!(
+            client_url = url,
+            "scheme is http or unix while --client-cert-auth is enabled; ignoring client cert auth for this URL"
+        ),
+        Note::CertAuthUnused(Audience::Peers, url) => tracing::warn!(
+            peer_url = url,
+            "scheme is HTTP while --peer-client-cert-auth is enabled; ignoring client cert auth for this URL"
+        ),
+        Note::DefaultHost(host) => tracing::info!(host, "detected default host for advertise"),
+        Note::DefaultDataDir(dir) => {
+            tracing::warn!(data_dir = dir, "'data-dir' was empty; using default")
+        }
+    }
+}

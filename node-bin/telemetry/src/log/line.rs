@@ -1,0 +1,195 @@
+//! Formats a log line as JSON or console text.
+//!
+//! Invariant: a line contains exactly one line break, at its end.
+
+use std::{fmt, fmt::Write};
+
+use jiff::Timestamp;
+use node_config::LogFormat;
+use serde_json::Value;
+use tracing::{
+    Event, Level, Metadata,
+    field::{Field, Visit},
+};
+
+/// Lines of this target carry a logger name, like those of go.etcd.io/raft.
+const RAFT: &str = "raft";
+
+/// A field with a JSON object, whose keys become fields of the line. The fields of an event must be known when this
+/// crate is built, those of a configuration are in a table.
+const SETTINGS: &str = "settings";
+
+/// The contents of a line.
+pub(super) struct LogLine<'a> {
+    level: &'static str,
+    at: Timestamp,
+    metadata: &'a Metadata<'a>,
+    message: String,
+    fields: Vec<(String, Value)>,
+}
+
+impl<'a> LogLine<'a> {
+    pub(super) fn new(event: &Event<'a>, at: Timestamp) -> LogLine<'a> {
+        let mut fields = LogFields {
+            message: String::new(),
+            fatal: false,
+            fields: Vec::new(),
+        };
+        event.record(&mut fields);
+        let level = match *event.metadata().level() {
+            _ if fields.fatal => "fatal",
+            Level::ERROR => "error",
+            Level::WARN => "warn",
+            Level::INFO => "info",
+            Level::DEBUG | Level::TRACE => "debug",
+        };
+        LogLine {
+            level,
+            at,
+            metadata: event.metadata(),
+            message: fields.message,
+            fields: fields.fields,
+        }
+    }
+
+    /// Whether the line has level `fatal`.
+    pub(super) fn is_fatal(&self) -> bool {
+        self.level == "fatal"
+    }
+
+    pub(super) fn encode(&self, format: LogFormat) -> String {
+        match format {
+            LogFormat::Json => self.json(),
+            LogFormat::Console => self.console(),
+        }
+    }
+
+    fn json(&self) -> String {
+        let mut text = format!("{{\"level\":\"{}\",\"ts\":\"{}\"", self.level, self.time());
+        if self.metadata.target() == RAFT {
+            text += ",\"logger\":\"raft\"";
+        }
+        // Writing to a string cannot fail.
+        let _ = write!(
+            text,
+            ",\"caller\":{},\"msg\":{}",
+            quoted(&self.caller()),
+            quoted(&self.message)
+        );
+        for (name, value) in &self.fields {
+            let _ = write!(text, ",{}:{value}", quoted(name));
+        }
+        text += "}\n";
+        text
+    }
+
+    fn console(&self) -> String {
+        let mut text = format!("{}\t{}\t", self.time(), self.level);
+        if self.metadata.target() == RAFT {
+            text += "raft\t";
+        }
+        text += &format!("{}\t{}", self.caller(), one_line(&self.message));
+        for (at, (name, value)) in self.fields.iter().enumerate() {
+            let before = if at == 0 { "\t{" } else { ", " };
+            text += &format!("{before}{}: {value}", quoted(name));
+        }
+        if !self.fields.is_empty() {
+            text.push('}');
+        }
+        text.push('\n');
+        text
+    }
+
+    fn time(&self) -> impl fmt::Display {
+        self.at.strftime("%Y-%m-%dT%H:%M:%S.%6fZ")
+    }
+
+    /// Directory and file of the event, shortened like zap's. For a file directly in `src`, the crate directory is
+    /// used.
+    fn caller(&self) -> String {
+        let file = self.metadata.file().unwrap_or("unknown");
+        let mut parts: Vec<&str> = file.rsplit(['/', '\\']).take(3).collect();
+        if parts.get(1) == Some(&"src") {
+            parts.remove(1);
+        }
+        parts.truncate(2);
+        parts.reverse();
+        format!("{}:{}", parts.join("/"), self.metadata.line().unwrap_or(0))
+    }
+}
+
+struct LogFields {
+    message: String,
+    fatal: bool,
+    fields: Vec<(String, Value)>,
+}
+
+impl LogFields {
+    fn push(&mut self, field: &Field, value: Value) {
+        if field.name() == "message" {
+            self.message = match value {
+                Value::String(text) => text,
+                other => other.to_string(),
+            };
+        } else {
+            self.fields.push((field.name().replace('_', "-"), value));
+        }
+    }
+}
+
+impl Visit for LogFields {
+    fn record_debug(&mut self, field: &Field, value: &dyn fmt::Debug) {
+        let text = format!("{value:?}");
+        // A list of strings has the same form in JSON; zap also writes lists.
+        let list = text.starts_with('[') && field.name() != "message";
+        let list = if list {
+            serde_json::from_str(&text).ok()
+        } else {
+            None
+        };
+        self.push(field, list.unwrap_or(Value::String(text)));
+    }
+
+    fn record_str(&mut self, field: &Field, value: &str) {
+        if field.name() == SETTINGS
+            && let Ok(Value::Object(settings)) = serde_json::from_str(value)
+        {
+            self.fields.extend(settings);
+            return;
+        }
+        self.push(field, value.into());
+    }
+
+    fn record_i64(&mut self, field: &Field, value: i64) {
+        self.push(field, value.into());
+    }
+
+    fn record_u64(&mut self, field: &Field, value: u64) {
+        self.push(field, value.into());
+    }
+
+    fn record_f64(&mut self, field: &Field, value: f64) {
+        self.push(field, value.into());
+    }
+
+    fn record_bool(&mut self, field: &Field, value: bool) {
+        if field.name() == "fatal" {
+            self.fatal = value;
+        } else {
+            self.push(field, value.into());
+        }
+    }
+}
+
+fn quoted(text: &str) -> String {
+    Value::from(text).to_string()
+}
+
+/// Escapes line breaks, so that a message from outside cannot forge a second line.
+fn one_line(text: &str) -> String {
+    if text.contains(['\n', '\r']) {
+        text.replace('\n', "\\n").replace('\r', "\\r")
+    } else {
+        text.into()
+    }
+}

@@ -1,0 +1,97 @@
+//! The log lines of a start that harnesses and operators look for (etcd: server/embed/etcd.go, `StartEtcd`).
+
+use std::time::Duration;
+
+use kvstore::Reader;
+use node_config::{
+    Config,
+    version::{Version, short},
+};
+use node_go::{duration, url};
+use serde_json::Value;
+use transport_core::{ClusterId, MemberId};
+
+/// Before the sockets are opened. `has_member` tells whether the data directory has the folder of a member.
+pub fn configuring(config: &Config, has_member: bool) {
+    let data_dir = config.data_dir.display();
+    if has_member {
+        tracing::info!(%data_dir, dir_type = "member", "server has already been initialized");
+    } else {
+        tracing::info!(%data_dir, dir_type = "empty", "Initialize and start etcd server");
+    }
+    let (peers, clients) = (&config.listen_peer_urls, &config.listen_client_urls);
+    tracing::info!(listen_peer_urls = ?url::strings(peers), "configuring peer listeners");
+    tracing::info!(listen_client_urls = ?url::strings(clients), "configuring client listeners");
+}
+
+/// The settings, before the member starts. `is_initialized` tells whether the data directory has a member.
+pub fn starting(config: &Config, is_initialized: bool) {
+    let settings = Value::Object(config.logged(is_initialized)).to_string();
+    tracing::info!(settings, "starting an etcd server");
+}
+
+/// The database is open. `restarted` tells whether the member has run before.
+pub fn restored(
+    config: &Config,
+    (local_member_id, cluster_id): (MemberId, ClusterId),
+    reader: &Reader,
+    took: Duration,
+    restarted: bool,
+) {
+    tracing::info!(
+        path = %config.database_path().display(), took = duration::format(took), "opened backend db"
+    );
+    for member in reader.members().iter().filter(|_| restarted) {
+        tracing::info!(
+            %cluster_id,
+            %local_member_id,
+            recovered_remote_peer_id = %member.id,
+            recovered_remote_peer_urls = ?member.peer_urls,
+            recovered_remote_peer_is_learner = member.is_learner,
+            "recovered/added member from store"
+        );
+    }
+    let cluster_version = reader.cluster_version();
+    if let Some(version) = cluster_version.filter(|_| restarted) {
+        tracing::info!(
+            cluster_version = short(version),
+            "set cluster version from store"
+        );
+        enabled_capabilities(version);
+    }
+    tracing::info!(current_rev = reader.revision(), "kvstore restored");
+    tracing::info!(
+        %local_member_id,
+        local_server_version = %config.server_version,
+        %cluster_id,
+        cluster_version = cluster_version.map_or_else(|| "to_be_decided".into(), short),
+        "starting etcd server"
+    );
+}
+
+/// The cluster version has changed, and with it what the members may send each other.
+pub fn enabled_capabilities(version: Version) {
+    tracing::info!(
+        cluster_version = short(version),
+        "enabled capabilities for version"
+    );
+}
+
+/// The ports are open. The member may not have found its cluster yet.
+pub fn serving(config: &Config, id: MemberId) {
+    tracing::info!(
+        local_member_id = %id,
+        initial_advertise_peer_urls = ?url::strings(&config.advertise_peer_urls),
+        listen_peer_urls = ?url::strings(&config.listen_peer_urls),
+        advertise_client_urls = ?url::strings(&config.advertise_client_urls),
+        listen_client_urls = ?url::strings(&config.listen_client_urls),
+        listen_metrics_urls = ?url::strings(&config.listen_metrics_urls),
+        "now serving peer/client/metrics"
+    );
+    for url in &config.listen_peer_urls {
+        tracing::info!(address = url.address(), "serving peer traffic");
+    }
+    for url in &config.listen_metrics_urls {
+        tracing::info!(address = %url, "serving metrics");
+    }
+}

@@ -1,0 +1,138 @@
+//! The metrics of a member: the recorder that all crates register on, and the text of `/metrics`.
+//!
+//! Names, types, labels and buckets are etcd's, because dashboards and alerts depend on them. Invariant: every
+//! histogram has buckets; without them the exporter would write a summary.
+
+mod buckets;
+mod counters;
+mod process;
+#[cfg(test)]
+#[allow(dead_code, reason = "each test uses its part")]
+#[path = "../../tests/common/scrape.rs"]
+mod scrape;
+mod server;
+
+use std::{
+    sync::{Arc, OnceLock},
+    time::Duration,
+};
+
+use metrics_exporter_prometheus::{BuildError, Matcher, PrometheusBuilder, PrometheusHandle};
+use tokio_util::sync::CancellationToken;
+pub use transport_core::metrics::SharedRecorder;
+use transport_http::EndedSeries;
+
+use self::counters::{Counters, CountingRecorder};
+pub use self::server::{HealthCheck, RequestKind, ServerMetrics};
+
+/// Interval of the exporter's upkeep. Until then it keeps every histogram sample: at 10^6 samples a second, one run
+/// frees about 40 MB.
+const UPKEEP: Duration = Duration::from_secs(2);
+
+/// The metrics of one member; cheap to clone.
+#[derive(Clone)]
+pub struct Metrics {
+    recorder: SharedRecorder,
+    counters: Arc<Counters>,
+    handle: PrometheusHandle,
+    /// Series of removed peers. The exporter keeps them, so they are removed from the rendered text.
+    ended: Arc<OnceLock<EndedSeries>>,
+}
+
+impl Metrics {
+    /// Creates a separate recorder, so that several members in one process do not share metrics.
+    pub fn new() -> Result<Metrics, BuildError> {
+        let mut builder = PrometheusBuilder::new().set_buckets(&buckets::default())?;
+        for (name, buckets) in buckets::table() {
+            builder = builder.set_buckets_for_metric(Matcher::Full(name.into()), &buckets)?;
+        }
+        let exporter = builder.build_recorder();
+        let (handle, counters) = (exporter.handle(), Arc::<Counters>::default());
+        let recorder = CountingRecorder {
+            exporter,
+            counters: counters.clone(),
+        };
+        Ok(Metrics {
+            recorder: SharedRecorder::new(recorder),
+            counters,
+            handle,
+            ended: Arc::default(),
+        })
+    }
+
+    /// The recorder for registering metrics.
+    pub fn recorder(&self) -> SharedRecorder {
+        self.recorder.clone()
+    }
+
+    /// Omits the series of removed peers from now on. Only the first call has an effect.
+    pub fn leave_out(&self, ended: EndedSeries) {
+        // A member has one transport.
+        let _ = self.ended.set(ended);
+    }
+
+    /// The text of `/metrics`. Takes about 50 µs per KB, so the caller chooses the thread.
+    pub fn render(&self) -> String {
+        self.counters.collect();
+        let mut text = self.handle.render();
+        if let Some(ended) = self.ended.get() {
+            text = ended.strip(text);
+        }
+        process::render(&mut text);
+        text
+    }
+
+    /// Runs the exporter's upkeep until `stop` is cancelled, so that histograms stay small.
+    pub async fn upkeep(self, stop: CancellationToken) {
+        let mut timer = tokio::time::interval(UPKEEP);
+        timer.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+        while stop.run_until_cancelled(timer.tick()).await.is_some() {
+            self.counters.collect();
+            self.handle.run_upkeep();
+        }
+    }
+}
+
+/// The content type of `/metrics`.
+pub const CONTENT_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
+
+#[cfg(test)]
+mod tests {
+
+    use super::{scrape::Scrape, *};
+
+    const FIXTURE: &str = include_str!("../../tests/fixtures/metrics-3.6.16.txt");
+
+    #[test]
+    fn every_histogram_of_etcd_has_its_buckets() {
+        let metrics = Metrics::new().unwrap();
+        let histograms: Vec<_> = scrape::parse_families(FIXTURE)
+            .unwrap()
+            .into_iter()
+            .filter(|family| family.kind == "histogram")
+            .map(|family| scrape::Family {
+                labels: Default::default(),
+                ..family
+            })
+            .collect();
+        for family in &histograms {
+            let name = family.name.clone().leak();
+            metrics.recorder.histogram(name, &[]).record(1.0);
+        }
+        assert!(histograms.len() > 20);
+        assert_eq!(
+            Scrape::parse(&metrics.render())
+                .unwrap()
+                .differences(&histograms),
+            [""; 0]
+        );
+    }
+
+    #[tokio::test]
+    async fn upkeep_ends_with_its_token() {
+        let stop = CancellationToken::new();
+        let task = tokio::spawn(Metrics::new().unwrap().upkeep(stop.clone()));
+        stop.cancel();
+        task.await.unwrap();
+    }
+}

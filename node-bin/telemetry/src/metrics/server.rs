@@ -1,0 +1,325 @@
+//! The metrics of the server itself: versions, features, health checks, client requests.
+//!
+//! Invariant: the label whose values come from clients has a limited number of values.
+
+use arc_swap::ArcSwap;
+use node_config::{
+    FeatureGates,
+    features::GATES,
+    version::{self, Version},
+};
+use transport_core::{
+    MemberId,
+    metrics::{Counter, Kind, SharedRecorder},
+};
+
+/// Largest number of client versions with a series of their own; the others share `other`.
+const CLIENT_VERSIONS_MAX: usize = 32;
+
+/// Longest client version with a series of its own.
+const CLIENT_VERSION_LEN_MAX: usize = 32;
+
+/// The version of the series that the rest shares.
+const OTHER_VERSION: &str = "other";
+
+/// Counts the calls of one type from clients with one version.
+#[derive(Clone)]
+struct Requests {
+    kind: RequestKind,
+    client_version: String,
+    counter: Counter,
+}
+
+const CLIENT_REQUESTS: &str = "etcd_server_client_requests_total";
+
+/// The two types of gRPC calls that etcd counts.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub enum RequestKind {
+    /// One request and one response.
+    Unary,
+    /// All other calls.
+    Stream,
+}
+
+impl RequestKind {
+    fn as_str(self) -> &'static str {
+        match self {
+            RequestKind::Unary => "unary",
+            RequestKind::Stream => "stream",
+        }
+    }
+}
+
+/// The checks behind `/livez` and `/readyz`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum HealthCheck {
+    /// There is no corruption alarm.
+    DataCorruption,
+    /// A local read succeeds.
+    SerializableRead,
+    /// A linearizable read succeeds.
+    LinearizableRead,
+    /// This member is a voter.
+    NonLearner,
+}
+
+impl HealthCheck {
+    /// All checks in the order in which they run.
+    pub const ALL: [HealthCheck; 4] = [
+        HealthCheck::DataCorruption,
+        HealthCheck::SerializableRead,
+        HealthCheck::LinearizableRead,
+        HealthCheck::NonLearner,
+    ];
+
+    /// Its name in paths, texts and labels.
+    pub fn as_str(self) -> &'static str {
+        match self {
+            HealthCheck::DataCorruption => "data_corruption",
+            HealthCheck::SerializableRead => "serializable_read",
+            HealthCheck::LinearizableRead => "linearizable_read",
+            HealthCheck::NonLearner => "non_learner",
+        }
+    }
+}
+
+/// The server's metrics. Frequent metrics are registered once, rare ones when they occur.
+pub struct ServerMetrics {
+    recorder: SharedRecorder,
+    /// Successful responses of `/health`.
+    pub health_success: Counter,
+    /// Failed responses of `/health`.
+    pub health_failures: Counter,
+    /// Learners promoted while this member led.
+    pub learner_promote_successes: Counter,
+    /// Leases renewed while this member led.
+    pub leases_renewed: Counter,
+    /// Leases that expired while this member led.
+    pub leases_expired: Counter,
+    /// Most servers have one or two of them, which are found faster in a list than in a map.
+    requests: ArcSwap<Vec<Requests>>,
+}
+
+impl ServerMetrics {
+    /// Registers the metrics that have a value from the start.
+    pub fn register(
+        recorder: SharedRecorder,
+        version: Version,
+        features: &FeatureGates,
+    ) -> ServerMetrics {
+        for (name, text) in COUNTERS {
+            recorder.describe(Kind::Counter, name, text);
+        }
+        for (name, text) in GAUGES {
+            recorder.describe(Kind::Gauge, name, text);
+        }
+        let metrics = ServerMetrics {
+            health_success: recorder.counter("etcd_server_health_success", &[]),
+            health_failures: recorder.counter("etcd_server_health_failures", &[]),
+            learner_promote_successes: recorder
+                .counter("etcd_server_learner_promote_successes", &[]),
+            // The store describes these together with the other lease metrics.
+            leases_renewed: recorder.counter("etcd_debugging_lease_renewed_total", &[]),
+            leases_expired: recorder.counter("etcd_debugging_server_lease_expired_total", &[]),
+            requests: ArcSwap::default(),
+            recorder,
+        };
+        metrics.set(
+            "etcd_server_version",
+            &[("server_version", &version.to_string())],
+            1.0,
+        );
+        let compiler = format!("rust{}", version::COMPILER);
+        let labels = [("server_go_version", &*compiler)];
+        metrics.set("etcd_server_go_version", &labels, 1.0);
+        for gate in &GATES {
+            let labels = [("name", gate.name), ("stage", gate.stage)];
+            let is_on = f64::from(features.in_effect(gate));
+            metrics.set("etcd_server_feature_enabled", &labels, is_on);
+        }
+        metrics
+    }
+
+    fn set(&self, gauge: &'static str, labels: &[(&'static str, &str)], value: f64) {
+        self.recorder.gauge(gauge, labels).set(value);
+    }
+
+    /// Sets the metric with this member's id.
+    pub fn identify(&self, id: MemberId) {
+        self.set("etcd_server_id", &[("server_id", &id.to_string())], 1.0);
+    }
+
+    /// Counts a call from a client with this API version.
+    pub fn request(&self, kind: RequestKind, client_version: &str) {
+        let requests = self.requests.load();
+        if let Some(known) = find(&requests, kind, series(&requests, kind, client_version)) {
+            return known.counter.increment(1);
+        }
+        self.requests.rcu(|requests| {
+            let mut requests = Vec::clone(requests);
+            let version = series(&requests, kind, client_version);
+            let labels = [("type", kind.as_str()), ("client_api_version", version)];
+            if find(&requests, kind, version).is_none() {
+                requests.push(Requests {
+                    kind,
+                    client_version: version.into(),
+                    counter: self.recorder.counter(CLIENT_REQUESTS, &labels),
+                });
+            }
+            requests
+        });
+        self.request(kind, client_version);
+    }
+
+    /// Records the result of a check for `livez` or `readyz`.
+    pub fn checked(&self, endpoint: &'static str, check: HealthCheck, passed: bool) {
+        let (kind, name) = (("type", endpoint), ("name", check.as_str()));
+        self.set("etcd_server_healthcheck", &[kind, name], f64::from(passed));
+        let status = ("status", if passed { "success" } else { "error" });
+        self.recorder
+            .counter("etcd_server_healthchecks_total", &[kind, name, status])
+            .increment(1);
+    }
+
+    /// Counts a failed promotion.
+    pub fn learner_promote_failed(&self, reason: &str) {
+        self.recorder
+            .counter(
+                "etcd_server_learner_promote_failures",
+                &[("Reason", reason)],
+            )
+            .increment(1);
+    }
+
+    /// Counts a broken stream. `direction` is `send` or `receive`; `api` is `watch`, `lease-keepalive` or `snapshot`.
+    pub fn stream_failed(&self, direction: &'static str, api: &'static str) {
+        let labels = [("Type", direction), ("API", api)];
+        self.recorder
+            .counter("etcd_network_server_stream_failures_total", &labels)
+            .increment(1);
+    }
+}
+
+fn find<'r>(requests: &'r [Requests], kind: RequestKind, version: &str) -> Option<&'r Requests> {
+    let mut of_kind = requests.iter().filter(|requests| requests.kind == kind);
+    of_kind.find(|requests| requests.client_version == version)
+}
+
+/// The client version under which a call is counted.
+fn series<'v>(requests: &[Requests], kind: RequestKind, version: &'v str) -> &'v str {
+    if find(requests, kind, version).is_some() {
+        return version;
+    }
+    let of_kind = requests.iter().filter(|requests| requests.kind == kind);
+    if of_kind.count() >= CLIENT_VERSIONS_MAX || version.len() > CLIENT_VERSION_LEN_MAX {
+        OTHER_VERSION
+    } else {
+        version
+    }
+}
+
+const COUNTERS: [(&str, &str); 7] = [
+    (
+        "etcd_server_health_success",
+        "Successful responses of /health.",
+    ),
+    (
+        "etcd_server_health_failures",
+        "Failed responses of /health.",
+    ),
+    (
+        "etcd_server_learner_promote_successes",
+        "Learners promoted while this member led.",
+    ),
+    (
+        "etcd_server_learner_promote_failures",
+        "Failed promotions while this member led, by reason.",
+    ),
+    (
+        "etcd_server_healthchecks_total",
+        "Health checks of /livez and /readyz, by result.",
+    ),
+    (
+        "etcd_network_server_stream_failures_total",
+        "Broken client streams, by direction and API.",
+    ),
+    (
+        CLIENT_REQUESTS,
+        "gRPC calls, by type and client API version.",
+    ),
+];
+
+const GAUGES: [(&str, &str); 5] = [
+    ("etcd_server_id", "1 for this member's id."),
+    ("etcd_server_version", "1 for the version of this member."),
+    (
+        "etcd_server_go_version",
+        "1 for the compiler version; Go's server shows Go's version.",
+    ),
+    (
+        "etcd_server_feature_enabled",
+        "1 for a feature that is on, 0 for one that is off.",
+    ),
+    (
+        "etcd_server_healthcheck",
+        "Result of the last run of each check: 1 passed, 0 failed.",
+    ),
+];
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::metrics::{Metrics, scrape::Scrape};
+
+    #[test]
+    fn the_number_of_client_versions_is_limited() {
+        let metrics = Metrics::new().unwrap();
+        let server = ServerMetrics::register(
+            metrics.recorder(),
+            version::ANNOUNCED,
+            &FeatureGates::default(),
+        );
+        for number in 0..100 {
+            server.request(RequestKind::Unary, &format!("3.{number}"));
+        }
+        server.request(RequestKind::Unary, "3.0");
+        server.request(RequestKind::Stream, &"x".repeat(1000));
+        let scrape = Scrape::parse(&metrics.render()).unwrap();
+        let values: Vec<_> = scrape.values(CLIENT_REQUESTS).collect();
+        assert!(
+            values.len() <= 2 * (CLIENT_VERSIONS_MAX + 1),
+            "{}",
+            values.len()
+        );
+        assert_eq!(values.iter().map(|sample| sample.value).sum::<f64>(), 102.0);
+        let of = |version| {
+            values
+                .iter()
+                .find(|sample| sample.label("client_api_version") == Some(version))
+                .unwrap()
+        };
+        assert_eq!(of("3.0").value, 2.0);
+    }
+
+    #[test]
+    fn checks_and_failures_have_etcd_s_labels() {
+        let metrics = Metrics::new().unwrap();
+        let server = ServerMetrics::register(
+            metrics.recorder(),
+            version::ANNOUNCED,
+            &FeatureGates::default(),
+        );
+        server.checked("readyz", HealthCheck::NonLearner, false);
+        server.learner_promote_failed("not ready");
+        server.stream_failed("send", "watch");
+        let text = metrics.render();
+        for line in [
+            "etcd_server_healthcheck{name=\"non_learner\",type=\"readyz\"} 0",
+            "etcd_server_healthchecks_total{name=\"non_learner\",status=\"error\",type=\"readyz\"} 1",
+            "etcd_server_learner_promote_failures{Reason=\"not ready\"} 1",
+            "etcd_network_server_stream_failures_total{API=\"watch\",Type=\"send\"} 1",
+        ] {
+            assert!(text.contains(line), "{line}\n{text}");
+        }
+    }
+}

@@ -1,0 +1,40 @@
+//! One value per thread, so that threads do not contend for a cache line.
+
+use std::{
+    sync::atomic::{AtomicUsize, Ordering::Relaxed},
+    thread::available_parallelism,
+};
+
+/// Values per core. Additional threads share values.
+const VALUES_PER_CORE: usize = 2;
+
+/// The values. Their number is a power of two, so that a mask replaces a slow division.
+pub struct PerThread<T>(Box<[Padded<T>]>);
+
+/// A value has cache lines of its own. Processors load them in pairs.
+#[derive(Default)]
+#[repr(align(128))]
+struct Padded<T>(T);
+
+impl<T: Default> Default for PerThread<T> {
+    fn default() -> Self {
+        let cores = available_parallelism().map_or(1, usize::from);
+        let count = (cores * VALUES_PER_CORE).next_power_of_two();
+        PerThread((0..count).map(|_| Padded::default()).collect())
+    }
+}
+
+impl<T> PerThread<T> {
+    /// The value of this thread.
+    pub fn own(&self) -> &T {
+        static THREADS: AtomicUsize = AtomicUsize::new(0);
+        thread_local!(static THREAD: usize = THREADS.fetch_add(1, Relaxed));
+        let thread = THREAD.with(|thread| *thread);
+        &self.0[thread & (self.0.len() - 1)].0
+    }
+
+    /// The values of all threads.
+    pub fn all(&self) -> impl Iterator<Item = &T> {
+        self.0.iter().map(|Padded(value)| value)
+    }
+}

@@ -1,0 +1,228 @@
+//! Traces: spans of recorded calls, sent to a collector by OTLP (etcd: embed/config_tracing.go).
+//!
+//! A call is recorded if its caller records it. Calls without a trace are recorded at random, at the rate of
+//! `--distributed-tracing-sampling-rate`. A recorded call has a [`CallSpan`], and a [`StepSpan`] for what the member does
+//! for it, as in etcd 3.7. Invariant: no call waits for the collector.
+
+mod context;
+mod exporter;
+mod steps;
+
+use std::{
+    net::SocketAddr,
+    sync::Arc,
+    time::{Instant, SystemTime, UNIX_EPOCH},
+};
+
+use http::HeaderMap;
+use node_config::{SAMPLING_RATE_MAX, TracingConfig};
+use opentelemetry_proto::tonic::{
+    common::v1::KeyValue,
+    trace::v1::{
+        Span, Status,
+        span::{Event, SpanKind},
+        status::StatusCode,
+    },
+};
+use parking_lot::Mutex;
+use tonic::Code;
+
+use self::{
+    context::Parent,
+    exporter::SpanQueue,
+    steps::{number, text},
+};
+pub use self::{
+    exporter::Exporter,
+    steps::{Step, Streamed},
+};
+
+/// Largest number of events in a span, as in the libraries of OpenTelemetry.
+const EVENTS_MAX: usize = 128;
+/// The caller records the trace.
+const SAMPLED: u32 = 1;
+/// It is known whether the parent is in another process.
+const HAS_IS_REMOTE: u32 = 0x100;
+/// The parent is in another process.
+const IS_REMOTE: u32 = 0x200;
+
+/// Decides which calls are recorded.
+pub struct Tracer {
+    queue: Arc<SpanQueue>,
+    /// Trace IDs whose last 63 bits are below this are recorded.
+    recorded_below: u64,
+}
+
+impl Tracer {
+    /// Creates a tracer that passes its spans to this exporter.
+    pub fn new(config: &TracingConfig, exporter: &Exporter) -> Tracer {
+        let share = u128::from(config.sampling_rate) << 63;
+        Tracer {
+            queue: exporter.queue(),
+            // At most 2^63.
+            recorded_below: (share / u128::from(SAMPLING_RATE_MAX)) as u64,
+        }
+    }
+
+    /// Starts the span of a call, if the call is recorded.
+    pub fn call(
+        &self,
+        path: &'static str,
+        remote: SocketAddr,
+        metadata: &HeaderMap,
+    ) -> Option<Arc<CallSpan>> {
+        let parent = match Parent::read(metadata) {
+            Some(parent) => parent.is_recorded.then_some(parent)?,
+            None if self.recorded_below == 0 => return None,
+            None => {
+                let trace_id: u128 = rand::random();
+                let is_recorded = trace_id as u64 >> 1 < self.recorded_below;
+                is_recorded.then(|| Parent::none(trace_id))?
+            }
+        };
+        Some(Arc::new(CallSpan {
+            queue: Arc::clone(&self.queue),
+            path,
+            remote,
+            parent,
+            id: rand::random(),
+            clock: Clock::start(),
+            events: Mutex::default(),
+        }))
+    }
+}
+
+/// The span of a recorded call.
+pub struct CallSpan {
+    queue: Arc<SpanQueue>,
+    path: &'static str,
+    remote: SocketAddr,
+    parent: Parent,
+    id: u64,
+    clock: Clock,
+    /// Events of the current step.
+    events: Mutex<Vec<Event>>,
+}
+
+impl CallSpan {
+    /// Records that something happened now.
+    pub fn event(&self, name: &str) {
+        let mut events = self.events.lock();
+        if events.len() < EVENTS_MAX {
+            events.push(Event {
+                time_unix_nano: self.clock.now(),
+                name: name.into(),
+                ..Default::default()
+            });
+        }
+    }
+
+    /// Starts a step. It ends when it is dropped.
+    pub fn step(self: &Arc<Self>, request: &impl Step) -> StepSpan {
+        let (name, attributes) = request.describe();
+        StepSpan {
+            call: Arc::clone(self),
+            name,
+            attributes,
+            begun: self.clock.now(),
+        }
+    }
+
+    /// Ends the span with the outcome of the call.
+    pub fn end(&self, code: Code, error: Option<&impl ToString>) {
+        let name = self.path.trim_start_matches('/');
+        let (service, method) = name.split_once('/').unwrap_or((name, ""));
+        let attributes = vec![
+            text("rpc.system", b"grpc"),
+            text("rpc.service", service.as_bytes()),
+            text("rpc.method", method.as_bytes()),
+            text(
+                "net.sock.peer.addr",
+                self.remote.ip().to_string().as_bytes(),
+            ),
+            number("net.sock.peer.port", self.remote.port().into()),
+            number("rpc.grpc.status_code", code as i64),
+        ];
+        let fault = error.filter(|_| is_fault(code)).map(|error| Status {
+            message: error.to_string(),
+            code: StatusCode::Error as i32,
+        });
+        self.queue.push(Span {
+            span_id: self.id.to_be_bytes().into(),
+            parent_span_id: self.parent.span_id.clone(),
+            flags: SAMPLED | HAS_IS_REMOTE | IS_REMOTE,
+            kind: SpanKind::Server as i32,
+            start_time_unix_nano: self.clock.begun,
+            status: Some(fault.unwrap_or_default()),
+            ..self.span(name, attributes)
+        });
+    }
+
+    /// A span that ends now, with the events since the last one.
+    fn span(&self, name: &str, attributes: Vec<KeyValue>) -> Span {
+        Span {
+            trace_id: self.parent.trace_id.to_be_bytes().into(),
+            trace_state: self.parent.state.clone(),
+            name: name.into(),
+            end_time_unix_nano: self.clock.now(),
+            attributes,
+            events: std::mem::take(&mut *self.events.lock()),
+            ..Default::default()
+        }
+    }
+}
+
+/// Whether the server is to blame for an error with this code.
+fn is_fault(code: Code) -> bool {
+    matches!(
+        code,
+        Code::Unknown
+            | Code::DeadlineExceeded
+            | Code::Unimplemented
+            | Code::Internal
+            | Code::Unavailable
+            | Code::DataLoss
+    )
+}
+
+/// The span of a step within a call.
+pub struct StepSpan {
+    call: Arc<CallSpan>,
+    name: &'static str,
+    attributes: Vec<KeyValue>,
+    begun: u64,
+}
+
+impl Drop for StepSpan {
+    fn drop(&mut self) {
+        let attributes = std::mem::take(&mut self.attributes);
+        self.call.queue.push(Span {
+            span_id: rand::random::<u64>().to_be_bytes().into(),
+            parent_span_id: self.call.id.to_be_bytes().into(),
+            flags: SAMPLED | HAS_IS_REMOTE,
+            kind: SpanKind::Internal as i32,
+            start_time_unix_nano: self.begun,
+            ..self.call.span(self.name, attributes)
+        });
+    }
+}
+
+/// The times of a call, in nanoseconds since 1970. They never go back, even if the system's clock does.
+struct Clock {
+    begun: u64,
+    since: Instant,
+}
+
+impl Clock {
+    fn start() -> Clock {
+        let begun = SystemTime::now().duration_since(UNIX_EPOCH);
+        Clock {
+            begun: begun.map_or(0, |begun| begun.as_nanos() as u64),
+            since: Instant::now(),
+        }
+    }
+
+    fn now(&self) -> u64 {
+        self.begun + self.since.elapsed().as_nanos() as u64
+    }
+}

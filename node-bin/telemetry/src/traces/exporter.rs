@@ -1,0 +1,268 @@
+//! Sends spans to the collector.
+//!
+//! Spans wait in a queue until there are enough for a batch, or for a few seconds. Invariant: the queue and a batch have
+//! a limit in bytes, and each dropped span is counted.
+
+use std::{mem, sync::Arc, time::Duration};
+
+use node_client::{CallError, ClientOptions, GrpcClient, endpoint};
+use node_config::TracingConfig;
+use opentelemetry_proto::tonic::{
+    collector::trace::v1::{ExportTraceServiceRequest, ExportTraceServiceResponse},
+    common::v1::InstrumentationScope,
+    resource::v1::Resource,
+    trace::v1::{ResourceSpans, ScopeSpans, Span},
+};
+use parking_lot::Mutex;
+use prost::Message;
+use tokio::{sync::Notify, time};
+use tokio_util::sync::CancellationToken;
+use transport_core::metrics::{Counter, Kind, SharedRecorder};
+use transport_http::{UrlError, net::PeerUrl, tls::TlsSettings};
+
+use super::steps::text;
+
+/// Size of the spans that are sent together. Collectors accept 4 MiB.
+const BATCH_BYTES: usize = 512 << 10;
+/// Size of the spans that may wait; further ones are dropped.
+const QUEUE_BYTES_MAX: usize = 8 << 20;
+/// Longest time that a span waits for others.
+const INTERVAL: Duration = Duration::from_secs(5);
+/// Time for connecting to the collector, and for its response.
+const EXPORT_DEADLINE: Duration = Duration::from_secs(10);
+/// Time for sending what is left when the member stops.
+const STOP_DEADLINE: Duration = Duration::from_secs(2);
+/// Interval of pings while an export takes long. More frequent ones are refused by servers in Go.
+const PING_INTERVAL: Duration = Duration::from_secs(300);
+
+const EXPORT: &str = "/opentelemetry.proto.collector.trace.v1.TraceService/Export";
+const DROPPED: &str = "node_bin_dropped_spans_total";
+
+/// Spans that wait for the exporter.
+pub(super) struct SpanQueue {
+    waiting: Mutex<Waiting>,
+    /// Signals that there is a batch.
+    is_batch: Notify,
+    dropped: Counter,
+}
+
+#[derive(Default)]
+struct Waiting {
+    spans: Vec<Span>,
+    bytes: usize,
+}
+
+impl SpanQueue {
+    /// Adds a span, or drops it if there is no room.
+    pub(super) fn push(&self, span: Span) {
+        let bytes = span.encoded_len();
+        let mut waiting = self.waiting.lock();
+        if waiting.bytes + bytes > QUEUE_BYTES_MAX {
+            return self.dropped.increment(1);
+        }
+        waiting.bytes += bytes;
+        waiting.spans.push(span);
+        if waiting.bytes >= BATCH_BYTES {
+            self.is_batch.notify_one();
+        }
+    }
+
+    /// Takes the spans of the next batch, the oldest first.
+    fn take_batch(&self) -> Vec<Span> {
+        let mut waiting = self.waiting.lock();
+        if waiting.bytes <= BATCH_BYTES {
+            return mem::take(&mut *waiting).spans;
+        }
+        let mut bytes = 0;
+        let fits = |span: &&Span| {
+            bytes += span.encoded_len();
+            bytes <= BATCH_BYTES
+        };
+        let count = waiting.spans.iter().take_while(fits).count().max(1);
+        let batch: Vec<Span> = waiting.spans.drain(..count).collect();
+        waiting.bytes -= batch.iter().map(Span::encoded_len).sum::<usize>();
+        batch
+    }
+}
+
+/// Sends the spans of a member.
+pub struct Exporter {
+    queue: Arc<SpanQueue>,
+    url: PeerUrl,
+    resource: Resource,
+    client: Option<GrpcClient>,
+    /// The current batch. It is sent again if the collector could not be reached.
+    unsent: Vec<Span>,
+}
+
+impl Exporter {
+    /// Prepares the exporter. It connects when it has something to send.
+    ///
+    /// # Errors
+    /// If the address is invalid.
+    pub fn new(config: &TracingConfig, recorder: &SharedRecorder) -> Result<Exporter, UrlError> {
+        // gRPC's long form of an address.
+        let address = config.address.trim_start_matches("dns:///");
+        let url = endpoint(address, false)?;
+        recorder.describe(
+            Kind::Counter,
+            DROPPED,
+            "Spans that the collector did not get.",
+        );
+        let queue = SpanQueue {
+            waiting: Mutex::default(),
+            is_batch: Notify::new(),
+            dropped: recorder.counter(DROPPED, &[]),
+        };
+        let mut attributes = vec![text("service.name", config.service_name.as_bytes())];
+        if !config.instance_id.is_empty() {
+            attributes.push(text("service.instance.id", config.instance_id.as_bytes()));
+        }
+        Ok(Exporter {
+            queue: Arc::new(queue),
+            url,
+            resource: Resource {
+                attributes,
+                ..Default::default()
+            },
+            client: None,
+            unsent: Vec::new(),
+        })
+    }
+
+    pub(super) fn queue(&self) -> Arc<SpanQueue> {
+        Arc::clone(&self.queue)
+    }
+
+    /// Sends spans until `stop` is cancelled, and then the rest.
+    pub async fn run(mut self, stop: CancellationToken) {
+        let mut is_reachable = true;
+        let exporting = async {
+            loop {
+                let full = self.queue.is_batch.notified();
+                // Both a full batch and the end of the interval begin an export.
+                let _ = time::timeout(INTERVAL, full).await;
+                let exported = self.export_all().await;
+                if let Err(error) = &exported
+                    && is_reachable
+                {
+                    tracing::warn!(address = self.url.as_str(), %error, "traces cannot be sent");
+                } else if exported.is_ok() && !is_reachable {
+                    tracing::info!(address = self.url.as_str(), "traces are sent again");
+                }
+                is_reachable = exported.is_ok();
+                if !is_reachable {
+                    time::sleep(INTERVAL).await;
+                }
+            }
+        };
+        stop.run_until_cancelled(exporting).await;
+        let rest = time::timeout(STOP_DEADLINE, self.export_all()).await;
+        if !matches!(rest, Ok(Ok(()))) {
+            tracing::warn!(address = self.url.as_str(), "the last traces were not sent");
+        }
+    }
+
+    /// Sends all waiting spans. Keeps a batch if the collector cannot be reached.
+    async fn export_all(&mut self) -> Result<(), CallError> {
+        loop {
+            if self.unsent.is_empty() {
+                self.unsent = self.queue.take_batch();
+            }
+            if self.unsent.is_empty() {
+                return Ok(());
+            }
+            let exported = self.export(self.request()).await;
+            match &exported {
+                Ok(()) => self.unsent.clear(),
+                // It would be refused again.
+                Err(CallError::Refused(_)) => {
+                    self.queue.dropped.increment(self.unsent.len() as u64);
+                    self.unsent.clear();
+                }
+                Err(_) => self.client = None,
+            }
+            exported?;
+        }
+    }
+
+    /// The request that sends the current batch.
+    fn request(&self) -> ExportTraceServiceRequest {
+        let scope = InstrumentationScope {
+            name: "go.etcd.io/etcd".into(),
+            ..Default::default()
+        };
+        let spans = ScopeSpans {
+            scope: Some(scope),
+            spans: self.unsent.clone(),
+            schema_url: String::new(),
+        };
+        ExportTraceServiceRequest {
+            resource_spans: vec![ResourceSpans {
+                resource: Some(self.resource.clone()),
+                scope_spans: vec![spans],
+                schema_url: String::new(),
+            }],
+        }
+    }
+
+    async fn export(&mut self, request: ExportTraceServiceRequest) -> Result<(), CallError> {
+        if self.client.is_none() {
+            let options = ClientOptions {
+                tls: TlsSettings::default(),
+                dial_timeout: EXPORT_DEADLINE,
+                response_timeout: EXPORT_DEADLINE,
+                keepalive_time: PING_INTERVAL,
+                keepalive_timeout: EXPORT_DEADLINE,
+                token: None,
+            };
+            self.client = Some(GrpcClient::connect(options, &self.url, None).await?);
+        }
+        if let Some(client) = &mut self.client {
+            let response: ExportTraceServiceResponse = client.unary(EXPORT, request).await?;
+            let rejected = response
+                .partial_success
+                .map_or(0, |part| part.rejected_spans);
+            let rejected = u64::try_from(rejected).unwrap_or_default();
+            self.queue.dropped.increment(rejected);
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn queue_and_batches_are_limited_and_dropped_spans_are_counted() {
+        let metrics = crate::metrics::Metrics::new().unwrap();
+        let config = TracingConfig {
+            address: "localhost:4317".into(),
+            service_name: "etcd".into(),
+            instance_id: String::new(),
+            sampling_rate: 0,
+        };
+        let queue = Exporter::new(&config, &metrics.recorder()).unwrap().queue();
+        let span = Span {
+            name: "x".repeat(1000),
+            ..Default::default()
+        };
+        let fitting = QUEUE_BYTES_MAX / span.encoded_len();
+        for _ in 0..fitting + 3 {
+            queue.push(span.clone());
+        }
+        let dropped = format!("{DROPPED} 3\n");
+        assert!(metrics.render().contains(&dropped));
+
+        let batches = std::iter::from_fn(|| Some(queue.take_batch()).filter(|b| !b.is_empty()));
+        let sizes: Vec<usize> = batches.map(|batch| batch.len()).collect();
+        assert_eq!(sizes.iter().sum::<usize>(), fitting);
+        assert!(
+            sizes
+                .iter()
+                .all(|size| size * span.encoded_len() <= BATCH_BYTES)
+        );
+        assert_eq!(queue.waiting.lock().bytes, 0);
+    }
+}

@@ -1,0 +1,254 @@
+//! Tests of members inside this process, and of the client that calls them without a socket.
+
+use std::{path::Path, time::Duration};
+
+use futures_util::StreamExt;
+use kvstore::{
+    ApplyError,
+    pb::etcdserverpb::{
+        AuthEnableRequest, AuthEnableResponse, AuthRoleAddRequest, AuthRoleAddResponse,
+        AuthUserAddRequest, AuthUserAddResponse, AuthUserGrantRoleRequest,
+        AuthUserGrantRoleResponse, CompactionRequest, LeaseGrantRequest, LeaseKeepAliveRequest,
+        LeaseRevokeRequest, LeaseTimeToLiveRequest, MemberListRequest, PutRequest, RangeRequest,
+        WatchCreateRequest, WatchResponse,
+    },
+};
+use node_bin::{
+    LocalClient, Member, config::LoadError, embed::EmbedError, grpc::error::ServerError,
+    local_client::ResponseStream,
+};
+
+use crate::ports;
+
+use ports::free_port;
+
+const DEADLINE: Duration = Duration::from_secs(60);
+
+async fn soon<T>(future: impl Future<Output = T>) -> T {
+    let future = tokio::time::timeout(DEADLINE, future);
+    future.await.expect("not done in time")
+}
+
+fn put(key: &'static str, value: &'static str) -> PutRequest {
+    PutRequest {
+        key: key.into(),
+        value: value.into(),
+        ..Default::default()
+    }
+}
+
+fn watch(key: &'static str) -> WatchCreateRequest {
+    WatchCreateRequest {
+        key: key.into(),
+        ..Default::default()
+    }
+}
+
+async fn value(client: &LocalClient, key: &'static str) -> String {
+    let range = RangeRequest {
+        key: key.into(),
+        ..Default::default()
+    };
+    let kvs = client.range(range).await.unwrap().kvs;
+    String::from_utf8(kvs[0].value.to_vec()).unwrap()
+}
+
+/// The values in the next response of a watch.
+async fn watched(responses: &mut ResponseStream<WatchResponse>) -> Vec<String> {
+    let response = soon(responses.next()).await.unwrap().unwrap();
+    let values = response.events.into_iter().map(|event| event.kv.unwrap());
+    let values = values.map(|kv| String::from_utf8(kv.value.to_vec()).unwrap());
+    values.collect()
+}
+
+/// A ready member without any port.
+async fn alone(dir: &Path) -> Member {
+    let member = Member::builder().name("m").data_dir(dir).start().await;
+    let member = member.unwrap();
+    soon(member.ready()).await.unwrap();
+    member
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn three_members_in_one_process_survive_the_stop_of_one() {
+    let dir = tempfile::tempdir().unwrap();
+    let cluster =
+        ["n1", "n2", "n3"].map(|name| (name, format!("http://127.0.0.1:{}", free_port())));
+    let start = |index: usize| {
+        let (name, url) = &cluster[index];
+        let member = Member::builder()
+            .name(name)
+            .data_dir(dir.path().join(name))
+            .listen_peer_urls([url])
+            .initial_cluster(cluster.iter().map(|(name, url)| (name, url)));
+        // The future must be able to move to another thread.
+        tokio::spawn(member.start())
+    };
+    let mut members = Vec::new();
+    for index in 0..cluster.len() {
+        members.push(start(index).await.unwrap().unwrap());
+    }
+    for member in &members {
+        soon(member.ready()).await.unwrap();
+    }
+    let [first, second] = [0, 1].map(|index: usize| members[index].client());
+
+    let mut events = second.watch(watch("k")).await.unwrap();
+    first.put(put("k", "1")).await.unwrap();
+    assert_eq!(watched(&mut events).await, ["1"]);
+    for member in &members {
+        assert_eq!(value(&member.client(), "k").await, "1");
+    }
+    let list = first.member_list(MemberListRequest::default()).await;
+    assert_eq!(list.unwrap().members.len(), 3);
+
+    let stopped = members.pop().unwrap();
+    let third = stopped.client();
+    soon(stopped.stop()).await.unwrap();
+    assert_eq!(third.put(put("k", "x")).await, Err(ServerError::Stopped));
+    first.put(put("k", "2")).await.unwrap();
+    assert_eq!(watched(&mut events).await, ["2"]);
+
+    // `third` still exists, but it must not keep the files locked.
+    let restarted = start(2).await.unwrap().unwrap();
+    soon(restarted.ready()).await.unwrap();
+    assert_eq!(value(&restarted.client(), "k").await, "2");
+    members.push(restarted);
+    for member in members {
+        soon(member.stop()).await.unwrap();
+    }
+}
+
+#[tokio::test]
+async fn a_client_uses_leases_and_compacts() {
+    let dir = tempfile::tempdir().unwrap();
+    let member = alone(dir.path()).await;
+    let client = member.client();
+    let grant = LeaseGrantRequest { ttl: 100, id: 7 };
+    assert_eq!(client.lease_grant(grant).await.unwrap().ttl, 100);
+    let renewed = client.lease_keep_alive(LeaseKeepAliveRequest { id: 7 });
+    assert_eq!(renewed.await.unwrap().ttl, 100);
+    let lease = LeaseTimeToLiveRequest { id: 7, keys: false };
+    assert_eq!(
+        client.lease_time_to_live(lease).await.unwrap().granted_ttl,
+        100
+    );
+    client
+        .lease_revoke(LeaseRevokeRequest { id: 7 })
+        .await
+        .unwrap();
+    let unknown = client.lease_keep_alive(LeaseKeepAliveRequest { id: 7 });
+    assert_eq!(unknown.await.unwrap().ttl, 0);
+
+    for value in ["1", "2"] {
+        client.put(put("k", value)).await.unwrap();
+    }
+    let status = client.status().await.unwrap();
+    assert_eq!(status.leader, status.header.as_ref().unwrap().member_id);
+    let revision = status.header.unwrap().revision;
+    let compaction = CompactionRequest {
+        revision,
+        physical: true,
+    };
+    client.compact(compaction).await.unwrap();
+    let early = WatchCreateRequest {
+        start_revision: 1,
+        ..watch("k")
+    };
+    let mut events = client.watch(early).await.unwrap();
+    let last = soon(events.next()).await.unwrap().unwrap();
+    assert!(last.canceled && last.compact_revision == revision);
+    assert!(soon(events.next()).await.is_none());
+    member.stop().await.unwrap();
+}
+
+#[tokio::test]
+async fn a_call_needs_a_user_if_auth_is_on() {
+    let dir = tempfile::tempdir().unwrap();
+    let member = alone(dir.path()).await;
+    let client = member.client();
+    let (name, role) = ("root", "root");
+    let user = AuthUserAddRequest {
+        name: name.into(),
+        password: "secret".into(),
+        ..Default::default()
+    };
+    let _: AuthUserAddResponse = client
+        .call("/etcdserverpb.Auth/UserAdd", user)
+        .await
+        .unwrap();
+    let role_add = AuthRoleAddRequest { name: role.into() };
+    let _: AuthRoleAddResponse = client
+        .call("/etcdserverpb.Auth/RoleAdd", role_add)
+        .await
+        .unwrap();
+    let grant = AuthUserGrantRoleRequest {
+        user: name.into(),
+        role: role.into(),
+    };
+    let _: AuthUserGrantRoleResponse = client
+        .call("/etcdserverpb.Auth/UserGrantRole", grant)
+        .await
+        .unwrap();
+    let enable = AuthEnableRequest::default();
+    let _: AuthEnableResponse = client
+        .call("/etcdserverpb.Auth/AuthEnable", enable)
+        .await
+        .unwrap();
+
+    let refused = client.put(put("k", "v")).await;
+    assert_eq!(refused, Err(ApplyError::UserEmpty.into()));
+    let refused = client.watch(watch("k")).await.err().unwrap();
+    assert!(
+        refused.to_string().contains("user name is empty"),
+        "{refused}"
+    );
+    let wrong = client.log_in(name, "guess").await.err();
+    assert_eq!(wrong, Some(ApplyError::AuthFailed.into()));
+
+    let root = client.log_in(name, "secret").await.unwrap();
+    root.put(put("k", "v")).await.unwrap();
+    drop(root.watch(watch("k")).await.unwrap());
+    member.stop().await.unwrap();
+}
+
+#[tokio::test]
+async fn a_watch_ends_when_it_is_dropped_and_when_the_member_stops() {
+    let dir = tempfile::tempdir().unwrap();
+    let member = alone(dir.path()).await;
+    let (client, metrics) = (member.client(), member.metrics().clone());
+    let handled = |code: &str| {
+        let text = metrics.render();
+        let mut series = text.lines().filter(|line| {
+            line.starts_with("grpc_server_handled_total{")
+                && line.contains("grpc_method=\"Watch\"")
+                && line.contains("grpc_service=\"etcdserverpb.Watch\"")
+                && line.contains(&format!("grpc_code=\"{code}\""))
+        });
+        let series = series.next().unwrap();
+        series.rsplit(' ').next().unwrap().parse::<u64>().unwrap()
+    };
+    drop(client.watch(watch("k")).await.unwrap());
+    // This runtime has one thread, so the watch notices the drop before the next call runs.
+    client.status().await.unwrap();
+    assert_eq!((handled("Canceled"), handled("Unavailable")), (1, 0));
+
+    let mut read = client.watch(watch("k")).await.unwrap();
+    let _unread = client.watch(watch("k")).await.unwrap();
+    for _ in 0..100 {
+        client.put(put("k", "v")).await.unwrap();
+        watched(&mut read).await;
+    }
+    soon(member.stop()).await.unwrap();
+    assert_eq!(soon(read.next()).await, Some(Err(ServerError::Stopped)));
+    assert_eq!(soon(read.next()).await, None);
+}
+
+#[tokio::test]
+async fn an_invalid_setting_is_an_error() {
+    let started = Member::builder().flag("--nosuch=1").start().await;
+    let Err(EmbedError::Config(LoadError::Usage(reason))) = started else {
+        panic!("no error about the flag");
+    };
+    assert_eq!(reason, "flag provided but not defined: -nosuch");
+}

@@ -1,0 +1,100 @@
+//! `defrag`: frees unused disk space of a stopped member (`--data-dir`) or of running ones (`--endpoints`).
+//!
+//! etcd: etcdutl/defrag_command.go and etcdctl/ctlv3/command/defrag_command.go.
+
+use std::{
+    io::{self, Write},
+    path::Path,
+    time::Instant,
+};
+
+use clap::Args;
+use kvstore::{
+    offline,
+    pb::etcdserverpb::{DefragmentRequest, MemberListRequest},
+};
+use node_go::duration;
+
+use super::{
+    ToolError,
+    client::{Connection, RESPONSE_TIMEOUT},
+    cluster::Cluster,
+    output, path, runtime,
+};
+
+/// Defragments the database of a stopped member, or of running ones, to free disk space
+#[derive(Args)]
+pub struct Defragment {
+    /// Data directory of a stopped member
+    #[arg(long)]
+    data_dir: Option<String>,
+    /// Defragment all members of the cluster
+    #[arg(long)]
+    cluster: bool,
+    #[command(flatten)]
+    connection: Connection,
+}
+
+impl Defragment {
+    /// Runs the command.
+    pub fn run(&self) -> Result<(), ToolError> {
+        match path(&self.data_dir) {
+            Some(data_dir) => stopped_member(&data_dir),
+            None => runtime()?.block_on(self.running_members()),
+        }
+    }
+
+    async fn running_members(&self) -> Result<(), ToolError> {
+        let connection = &self.connection;
+        let mut cluster = Cluster::new(connection, RESPONSE_TIMEOUT)?;
+        cluster.log_in(connection.user()?);
+        let mut urls = connection.given_endpoints().to_vec();
+        if self.cluster {
+            let listed = cluster.call(MemberListRequest::default()).await?;
+            let members = listed.members.into_iter();
+            urls = members
+                .filter_map(|member| member.client_urls.into_iter().next())
+                .collect();
+        }
+        match defragment_all(cluster.members(connection, urls)?).await {
+            0 => Ok(()),
+            failed => Err(ToolError::Members(failed)),
+        }
+    }
+}
+
+/// Defragments the database in a data directory.
+pub fn stopped_member(data_dir: &Path) -> Result<(), ToolError> {
+    let (before, after) = offline::defragment(&data_dir.join("member/snap/db"))?;
+    println!(
+        "Finished defragmenting {}: {} before, {} after",
+        data_dir.display(),
+        output::bytes(before),
+        output::bytes(after)
+    );
+    Ok(())
+}
+
+/// Defragments one member after the other. Returns how many have failed, which does not stop the rest.
+pub async fn defragment_all(members: Vec<(String, Cluster)>) -> usize {
+    let mut failed = 0;
+    for (url, mut member) in members {
+        let began = Instant::now();
+        let done = member.call(DefragmentRequest {}).await;
+        let took = duration::format(began.elapsed());
+        match done {
+            Ok(_) => {
+                // The work goes on if nobody reads about it.
+                let _ = writeln!(
+                    io::stdout(),
+                    "Finished defragmenting etcd member[{url}]. took {took}"
+                );
+            }
+            Err(error) => {
+                eprintln!("Failed to defragment etcd member[{url}]. took {took}. ({error})");
+                failed += 1;
+            }
+        }
+    }
+    failed
+}

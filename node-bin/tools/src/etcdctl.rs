@@ -1,0 +1,485 @@
+//! `etcdctl`: commands for a running cluster.
+//!
+//! [`table`] has every command with its arguments, options and output formats. The parser, the help texts, completions
+//! and the manual page are made from it. A command builds its request from [`Given`] and prints the answer through
+//! [`Context::call`]. Invariant: a command that cannot print in the wanted format sends nothing.
+
+mod check;
+mod endpoints;
+mod files;
+mod keys;
+mod leases;
+mod locks;
+mod members;
+mod mirror;
+mod table;
+mod txn;
+mod users;
+mod watch;
+
+use std::{
+    env,
+    ffi::{OsStr, OsString},
+    io::{self, Write},
+    os::unix::ffi::{OsStrExt, OsStringExt},
+    process::{self, ExitCode, Stdio},
+    time::Duration,
+};
+
+use bytes::Bytes;
+use clap::{
+    ArgMatches, Args, Command, FromArgMatches, ValueEnum,
+    error::{ContextKind, ContextValue, ErrorKind},
+    parser::ValueSource,
+};
+use clap_complete::Shell;
+use kvstore::methods::Method;
+use node_config::{
+    discovery::DnsDiscovery,
+    srv,
+    version::{announced, short},
+};
+use prost::Message;
+use tokio::task::spawn_blocking;
+
+use self::table::{AFTER_DASHES, COMMANDS, Entry, Run};
+use super::{
+    ToolError,
+    client::{ClientError, Connection},
+    cluster::Cluster,
+    lenient, message, reference, words,
+};
+
+/// Status of a process whose output nobody reads: that of the signal SIGPIPE in a shell.
+const NO_READER: u8 = 141;
+
+/// Longest time for a call unless `--command-timeout` is given.
+const SHORT: Duration = Duration::from_secs(5);
+/// The same for the commands that have no timeout in etcdctl.
+const LONG: Duration = Duration::from_secs(60);
+const PATIENT: [&str; 9] = [
+    "user ",
+    "role ",
+    "lease timetolive",
+    "lease list",
+    "lease keep-alive",
+    "lock",
+    "elect",
+    "txn",
+    "check ",
+];
+
+/// Why a command failed, and the exit status for it.
+#[derive(Debug)]
+pub struct Failure {
+    status: u8,
+    text: String,
+}
+
+pub type Outcome<T = ()> = Result<T, Failure>;
+
+impl Failure {
+    pub fn new(status: u8, text: impl Into<String>) -> Failure {
+        let text = text.into();
+        Failure { status, text }
+    }
+
+    /// The arguments are wrong.
+    pub fn arguments(text: impl Into<String>) -> Failure {
+        Failure::new(128, text)
+    }
+
+    /// An option has a value that it does not support.
+    pub fn unsupported(text: impl Into<String>) -> Failure {
+        Failure::new(4, text)
+    }
+
+    /// The same failure, with what was being done.
+    fn within(self, doing: &str) -> Failure {
+        let text = format!("{doing} ({})", self.text);
+        Failure { text, ..self }
+    }
+
+    /// The standard input cannot be understood.
+    pub fn input(text: impl Into<String>) -> Failure {
+        Failure::new(3, text)
+    }
+}
+
+impl From<ClientError> for Failure {
+    fn from(error: ClientError) -> Failure {
+        let status = match error {
+            ClientError::Login(_) | ClientError::Url(_) => 2,
+            _ => 1,
+        };
+        Failure::new(status, error.explained())
+    }
+}
+
+impl From<ToolError> for Failure {
+    fn from(error: ToolError) -> Failure {
+        Failure::new(1, error.to_string())
+    }
+}
+
+/// Output format.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub enum Format {
+    Simple,
+    Fields,
+    Json,
+    Protobuf,
+    Table,
+}
+
+/// The arguments and options of a command.
+pub struct Given {
+    matches: ArgMatches,
+    /// The arguments without the options.
+    pub words: Vec<Bytes>,
+}
+
+impl Given {
+    fn new(entry: &Entry, matches: ArgMatches) -> Outcome<Given> {
+        let words = matches.get_many::<OsString>("words").unwrap_or_default();
+        let words: Vec<Bytes> = words.map(|word| word.clone().into_vec().into()).collect();
+        if !entry.arity.contains(&words.len()) {
+            let usage = entry.arguments;
+            let needs = if usage.is_empty() {
+                "no arguments"
+            } else {
+                usage
+            };
+            return Err(Failure::arguments(format!("{} needs {needs}", entry.name)));
+        }
+        Ok(Given { matches, words })
+    }
+
+    /// Whether a switch is on.
+    pub fn is(&self, name: &str) -> bool {
+        self.matches.get_one(name).copied().unwrap_or_default()
+    }
+
+    pub fn number(&self, name: &str) -> i64 {
+        self.matches.get_one(name).copied().unwrap_or_default()
+    }
+
+    pub fn option(&self, name: &str) -> &str {
+        self.matches
+            .get_one::<String>(name)
+            .map_or("", String::as_str)
+    }
+
+    /// An argument; empty if it is absent.
+    pub fn word(&self, at: usize) -> Bytes {
+        self.words.get(at).cloned().unwrap_or_default()
+    }
+
+    /// The words after `--`, for a command that has its own.
+    fn command(&self) -> Vec<Bytes> {
+        let words = self
+            .matches
+            .get_many::<OsString>(AFTER_DASHES)
+            .unwrap_or_default();
+        words.map(|word| word.clone().into_vec().into()).collect()
+    }
+
+    /// An argument as text.
+    pub fn text(&self, at: usize) -> String {
+        String::from_utf8_lossy(&self.word(at)).into_owned()
+    }
+
+    /// An argument that is the id of a member.
+    pub fn member_id(&self, at: usize) -> Outcome<u64> {
+        u64::from_str_radix(&self.text(at), 16).map_err(|error| {
+            Failure::arguments(format!("bad member ID arg ({error}), expecting ID in Hex"))
+        })
+    }
+}
+
+/// The id of a lease.
+pub fn lease_id(text: &str) -> Outcome<i64> {
+    i64::from_str_radix(text, 16)
+        .map_err(|error| Failure::arguments(format!("bad lease ID ({error}), expecting ID in Hex")))
+}
+
+/// What a command works with.
+pub struct Context {
+    pub given: Given,
+    pub connection: Connection,
+    pub cluster: Cluster,
+    pub format: Format,
+    /// Whether keys, values and ids are printed in hexadecimal.
+    pub is_hex: bool,
+    /// Longest time for a call, unless the command line has one.
+    patience: Duration,
+}
+
+impl Context {
+    /// Finds the endpoints in the records of `--discovery-srv`, if it is given.
+    async fn discover(&mut self) -> Outcome {
+        let dns = DnsDiscovery {
+            domain: self.given.option("discovery-srv").into(),
+            service_name: self.given.option("discovery-srv-name").into(),
+            server: None,
+        };
+        if dns.domain.is_empty() {
+            return Ok(());
+        }
+        let found = srv::lookup(&dns, srv::CLIENTS).await;
+        let mut found = found.map_err(|error| Failure::new(1, error.to_string()))?;
+        if !self.given.is("insecure-discovery") {
+            found.retain(|url| url.is_secure());
+        }
+        if found.is_empty() {
+            return Ok(());
+        }
+        let found = found.iter().map(ToString::to_string).collect();
+        self.connection.set_endpoints(found);
+        self.cluster = Cluster::new(&self.connection, self.patience)?;
+        Ok(())
+    }
+
+    /// Sends a request and prints the answer. `simple` is for the simple format.
+    pub async fn call<R: Method, T: Into<Vec<u8>>>(
+        &mut self,
+        request: R,
+        simple: impl FnOnce(&R::Response) -> T,
+    ) -> Outcome {
+        let answer = self.cluster.call(request).await?;
+        self.show(R::PATH, &answer, simple)
+    }
+
+    /// Prints the answer of a method.
+    pub fn show<A: Message, T: Into<Vec<u8>>>(
+        &self,
+        path: &str,
+        answer: &A,
+        simple: impl FnOnce(&A) -> T,
+    ) -> Outcome {
+        let bytes = || answer.encode_to_vec();
+        let output = match self.format {
+            Format::Simple | Format::Table => Some(simple(answer).into()),
+            Format::Protobuf => Some(message::protobuf(path, bytes())),
+            Format::Json => {
+                message::json(path, &bytes(), self.is_hex).map(|json| format!("{json}\n").into())
+            }
+            Format::Fields => message::fields(path, &bytes(), self.is_hex).map(Into::into),
+        };
+        print(output.ok_or_else(|| Failure::new(1, "the answer cannot be decoded"))?)
+    }
+}
+
+/// Writes to the standard output. If nobody reads it, the command ends without a message.
+pub fn print(output: impl AsRef<[u8]>) -> Outcome {
+    let mut stdout = io::stdout().lock();
+    let written = stdout
+        .write_all(output.as_ref())
+        .and_then(|()| stdout.flush());
+    written.map_err(|error| match error.kind() {
+        io::ErrorKind::BrokenPipe => Failure::new(NO_READER, ""),
+        _ => Failure::new(1, format!("cannot write the output: {error}")),
+    })
+}
+
+/// Parses a line of a transaction, or of a watch, as a command. Its first word is the name.
+fn given(words: Vec<Vec<u8>>) -> Outcome<(&'static str, Given)> {
+    let name = words
+        .first()
+        .map(|name| String::from_utf8_lossy(name).into_owned());
+    let name = name.unwrap_or_default();
+    let entry = COMMANDS.iter().find(|entry| entry.name == name);
+    let entry = entry.ok_or_else(|| Failure::input(format!("unknown command {name:?}")))?;
+    let command = lenient(entry.command(entry.name));
+    let matches = command.try_get_matches_from(words.into_iter().map(OsString::from_vec));
+    Ok((
+        entry.name,
+        Given::new(entry, matches.map_err(misunderstood)?)?,
+    ))
+}
+
+/// Runs a program with these variables. Returns its status, and what is wrong if it failed.
+async fn run_program<const N: usize>(
+    words: &[Bytes],
+    variables: [(&'static str, String); N],
+) -> (u8, Option<String>) {
+    let mut words = words.iter().map(|word| OsStr::from_bytes(word));
+    let mut program = process::Command::new(words.next().unwrap_or_default());
+    program.args(words).envs(variables).stdin(Stdio::null());
+    let ended = spawn_blocking(move || program.status()).await;
+    match ended.map_err(io::Error::from).and_then(|ended| ended) {
+        Ok(status) if status.success() => (0, None),
+        Ok(status) => match status.code() {
+            Some(code) => (code as u8, Some(format!("exit status {code}"))),
+            None => (u8::MAX, Some(status.to_string())),
+        },
+        Err(error) => (1, Some(error.to_string())),
+    }
+}
+
+/// Runs a command. `args` starts with the name of the program.
+pub fn run(args: &[OsString]) -> ExitCode {
+    let Err(failure) = started(args) else {
+        return ExitCode::SUCCESS;
+    };
+    if !failure.text.is_empty() {
+        eprintln!("Error: {}", failure.text);
+    }
+    ExitCode::from(failure.status)
+}
+
+fn started(args: &[OsString]) -> Outcome {
+    let matches = words::parse(command(), args);
+    let (mut matches, mut name) = (matches.map_err(misunderstood)?, String::new());
+    while let Some((word, inner)) = matches.remove_subcommand() {
+        name += if name.is_empty() { "" } else { " " };
+        name += &word;
+        matches = inner;
+    }
+    let entry = COMMANDS.iter().find(|entry| entry.name == name);
+    // The parser knows the same commands.
+    let entry = entry.ok_or_else(|| Failure::new(1, format!("unknown command {name:?}")))?;
+    match entry.run {
+        Run::Alone(run) => run(Given::new(entry, matches)?),
+        Run::WithMembers(run) => run(context(entry, matches)?),
+        Run::OfEtcdutl(_, run) => run(&matches),
+    }
+}
+
+fn context(entry: &Entry, matches: ArgMatches) -> Outcome<Context> {
+    for option in Connection::augment_args(Command::new("")).get_arguments() {
+        let name = option.get_id().as_str();
+        let variable = option
+            .get_env()
+            .filter(|variable| env::var_os(variable).is_some());
+        if let Some(variable) = variable
+            && matches.value_source(name) == Some(ValueSource::CommandLine)
+        {
+            let (long, variable) = (option.get_long().unwrap_or_default(), variable.display());
+            eprintln!("Warning: --{long} is given, so {variable} has no effect");
+        }
+    }
+    for name in ["cert", "key", "cacert"] {
+        let is_given = matches.value_source(name) == Some(ValueSource::CommandLine);
+        if is_given
+            && matches
+                .get_one::<String>(name)
+                .is_some_and(String::is_empty)
+        {
+            let text = format!("empty string is passed to --{name} option");
+            return Err(Failure::arguments(text));
+        }
+    }
+    let connection = Connection::from_arg_matches(&matches);
+    let connection = connection.map_err(|error| Failure::new(1, error.to_string()))?;
+    let given = Given::new(entry, matches)?;
+    let wanted = given.option("write-out");
+    let format = Format::from_str(wanted, false)
+        .map_err(|_| Failure::unsupported("unsupported output format"))?;
+    if !entry.formats.contains(&format) {
+        let text = format!("{wanted} not supported as output format");
+        return Err(Failure::unsupported(text));
+    }
+    let is_patient = PATIENT.iter().any(|name| entry.name.starts_with(name));
+    let patience = if is_patient { LONG } else { SHORT };
+    Ok(Context {
+        cluster: Cluster::new(&connection, patience)?,
+        connection,
+        patience,
+        format,
+        is_hex: given.is("hex"),
+        given,
+    })
+}
+
+/// The commands within a command.
+fn names_in(group: &str) -> String {
+    let names = COMMANDS
+        .iter()
+        .filter_map(|entry| entry.name.split_once(' '));
+    let names = names.filter(|(first, _)| *first == group);
+    names.map(|(_, name)| name).collect::<Vec<_>>().join(", ")
+}
+
+/// The parser of the whole table.
+pub fn command() -> Command {
+    let mut root = Command::new("etcdctl")
+        .about("Reads and changes what is in a cluster of etcd, and its members")
+        .disable_help_subcommand(true)
+        .subcommand_required(true)
+        .arg_required_else_help(true);
+    for entry in COMMANDS {
+        let leaf = |name: &'static str| entry.command(name);
+        root = match entry.name.split_once(' ') {
+            None => root.subcommand(leaf(entry.name)),
+            Some((group, name)) if root.find_subcommand(group).is_some() => {
+                root.mut_subcommand(group, |inner| inner.subcommand(leaf(name)))
+            }
+            Some((group, name)) => root.subcommand(
+                Command::new(group)
+                    .about(names_in(group))
+                    .subcommand_required(true)
+                    .arg_required_else_help(true)
+                    .subcommand(leaf(name)),
+            ),
+        };
+    }
+    lenient(root)
+}
+
+/// What the parser does not understand, in etcdctl's words. Help is printed at once.
+fn misunderstood(error: clap::Error) -> Failure {
+    let context = |kind| match error.get(kind) {
+        Some(ContextValue::String(text)) => text.clone(),
+        _ => String::new(),
+    };
+    match error.kind() {
+        ErrorKind::DisplayHelp | ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand => {
+            let printed = print(error.to_string());
+            printed.err().unwrap_or_else(|| Failure::new(0, ""))
+        }
+        ErrorKind::UnknownArgument => Failure::new(
+            1,
+            format!("unknown flag: {}", context(ContextKind::InvalidArg)),
+        ),
+        ErrorKind::InvalidSubcommand => {
+            let name = context(ContextKind::InvalidSubcommand);
+            let text = format!(
+                "unknown command {name:?} for \"etcdctl\"\nRun 'etcdctl --help' for usage."
+            );
+            Failure::new(1, text)
+        }
+        _ => {
+            let text = error.to_string();
+            Failure::new(1, text.strip_prefix("error: ").unwrap_or(&text).trim_end())
+        }
+    }
+}
+
+fn version(_: Given) -> Outcome {
+    let (version, api) = (announced(), short(announced()));
+    print(format!("etcdctl version: {version}\nAPI version: {api}\n"))
+}
+
+/// Prints the help text of the command that the arguments name. Unlike the parser's own `help`, it accepts options.
+fn help(given: Given) -> Outcome {
+    let mut named = command();
+    named.build();
+    for word in &given.words {
+        let Some(inner) = named.find_subcommand(OsStr::from_bytes(word)).cloned() else {
+            let word = String::from_utf8_lossy(word);
+            return Err(Failure::new(1, format!("unknown command {word:?}")));
+        };
+        named = inner;
+    }
+    print(named.render_help().to_string())
+}
+
+fn completion(given: Given) -> Outcome {
+    let shell = Shell::from_str(&given.text(0), true).map_err(|text| Failure::new(1, text))?;
+    print(reference::script(shell, command(), "etcdctl"))
+}
+
+fn manual(_: Given) -> Outcome {
+    print(reference::page(command()))
+}

@@ -1,0 +1,258 @@
+//! `endpoint` and `defrag`, which ask every member on its own.
+
+use std::{fmt::Display, time::Instant};
+
+use futures_util::{StreamExt, stream::FuturesUnordered};
+use kvstore::{
+    methods::Method,
+    pb::etcdserverpb::{
+        AlarmRequest, AlarmResponse, HashKvRequest, MemberListRequest, RangeRequest, StatusRequest,
+    },
+};
+use node_go::duration;
+use prost::Message;
+
+use super::{Context, Failure, Format, Outcome, print};
+use crate::{cluster::Cluster, defragment::defragment_all, message, output, quotes::quoted};
+
+/// The URLs that these commands are about: the given ones, or with `--cluster` those of all members.
+async fn endpoints(cx: &mut Context) -> Outcome<Vec<(String, Cluster)>> {
+    let mut urls = cx.connection.given_endpoints().to_vec();
+    if cx.given.is("cluster") {
+        let request = MemberListRequest { linearizable: true };
+        let listed = cx.cluster.call(request).await.map_err(|error| {
+            Failure::from(error).within("failed to fetch endpoints from etcd cluster member list")
+        })?;
+        let members = listed.members.into_iter();
+        urls = members.flat_map(|member| member.client_urls).collect();
+    }
+    Ok(cx.cluster.members(&cx.connection, urls)?)
+}
+
+/// The output for one endpoint, in every format.
+struct Found {
+    json: String,
+    fields: String,
+    cells: Vec<String>,
+}
+
+impl Found {
+    /// The answer to a request, as `name` in JSON. The lines begin with its header.
+    fn new<R: Method>(
+        cx: &Context,
+        (endpoint, name): (&str, &str),
+        mut answer: R::Response,
+        lines: &[(&str, &dyn Display)],
+        cells: &[&dyn Display],
+    ) -> Found {
+        let json = message::json(R::PATH, &answer.encode_to_vec(), false).unwrap_or_default();
+        let endpoint = message::quoted_json(endpoint);
+        // Every answer begins with the header, so this type stands for all of them.
+        let header = AlarmResponse {
+            header: *R::header(&mut answer),
+            alarms: Vec::new(),
+        };
+        let header = message::fields(AlarmRequest::PATH, &header.encode_to_vec(), cx.is_hex);
+        Found {
+            json: format!("{{\"Endpoint\":{endpoint},\"{name}\":{json}}}"),
+            fields: header.unwrap_or_default() + &fields(lines),
+            cells: texts(cells),
+        }
+    }
+}
+
+/// A line for each field, and an empty one.
+fn fields(lines: &[(&str, &dyn Display)]) -> String {
+    let lines = lines
+        .iter()
+        .map(|(name, value)| format!("\"{name}\" : {value}\n"));
+    lines.collect::<String>() + "\n"
+}
+
+fn texts(cells: &[&dyn Display]) -> Vec<String> {
+    cells.iter().map(ToString::to_string).collect()
+}
+
+fn show(cx: &Context, headings: &str, found: Vec<Found>) -> Outcome {
+    print(match cx.format {
+        Format::Json | Format::Protobuf if found.is_empty() => "null\n".into(),
+        Format::Json | Format::Protobuf => {
+            let all: Vec<String> = found.into_iter().map(|one| one.json).collect();
+            format!("[{}]\n", all.join(","))
+        }
+        Format::Fields => found.into_iter().map(|one| one.fields).collect(),
+        Format::Simple | Format::Table => {
+            let rows: Vec<_> = found.into_iter().map(|one| one.cells).collect();
+            output::rows(headings, &rows, cx.format == Format::Table)
+        }
+    })
+}
+
+pub async fn health(mut cx: Context) -> Outcome {
+    let checks = endpoints(&mut cx).await?.into_iter().map(check);
+    let checks: FuturesUnordered<_> = checks.collect();
+    let (mut found, mut are_all_healthy) = (Vec::new(), true);
+    for (endpoint, took, error) in checks.collect::<Vec<_>>().await {
+        let is_healthy = error.is_empty();
+        are_all_healthy &= is_healthy;
+        if cx.format == Format::Simple {
+            if is_healthy {
+                print(format!(
+                    "{endpoint} is healthy: successfully committed proposal: took = {took}\n"
+                ))?;
+            } else {
+                eprintln!("{endpoint} is unhealthy: failed to commit proposal: {error}");
+            }
+        }
+        let [url, time, text] = [&endpoint, &took, &error].map(|text| message::quoted_json(text));
+        let text = match is_healthy {
+            true => String::new(),
+            false => format!(",\"error\":{text}"),
+        };
+        found.push(Found {
+            json: format!("{{\"endpoint\":{url},\"health\":{is_healthy},\"took\":{time}{text}}}"),
+            fields: fields(&[
+                ("Endpoint", &quoted(endpoint.as_bytes())),
+                ("Health", &is_healthy),
+                ("Took", &took),
+                ("Error", &error),
+            ]),
+            cells: texts(&[&endpoint, &is_healthy, &took, &error]),
+        });
+    }
+    if cx.format != Format::Simple {
+        show(&cx, "endpoint, health, took, error", found)?;
+    }
+    match are_all_healthy {
+        true => Ok(()),
+        false => Err(Failure::new(1, "unhealthy cluster")),
+    }
+}
+
+/// Reads a key, which needs a majority of the members, and the alarms. Returns the endpoint, the time for the key, and
+/// what is wrong.
+async fn check((endpoint, mut member): (String, Cluster)) -> (String, String, String) {
+    let (key, began) = ("health".into(), Instant::now());
+    let read = member.call(RangeRequest {
+        key,
+        ..RangeRequest::default()
+    });
+    let read = read.await.map_err(|error| error.to_string());
+    let took = duration::format(began.elapsed());
+    let error = match read {
+        // A member refuses a read only after a majority has confirmed it.
+        Err(error) if error != "etcdserver: permission denied" => error,
+        _ => match member.call(AlarmRequest::default()).await {
+            Err(_) => "Unable to fetch the alarm list".into(),
+            Ok(AlarmResponse { alarms, .. }) if alarms.is_empty() => String::new(),
+            Ok(AlarmResponse { alarms, .. }) => {
+                let names = alarms.iter().map(|alarm| alarm.alarm().as_str_name());
+                format!("Active Alarm(s): {} ", names.collect::<Vec<_>>().join(" "))
+            }
+        },
+    };
+    (endpoint, took, error)
+}
+
+/// Asks each endpoint and prints the errors. The second value is an error if one of them failed.
+async fn ask<R: Method>(
+    cx: &mut Context,
+    what: &str,
+    request: R,
+) -> Outcome<(Vec<(String, R::Response)>, Outcome)> {
+    let (mut answers, mut all) = (Vec::new(), Ok(()));
+    for (endpoint, mut member) in endpoints(cx).await? {
+        match member.call(request.clone()).await {
+            Ok(answer) => answers.push((endpoint, answer)),
+            Err(error) => {
+                let error = error.explained();
+                eprintln!("Failed to get the {what} of endpoint {endpoint} ({error})");
+                all = Err(Failure::new(1, ""));
+            }
+        }
+    }
+    Ok((answers, all))
+}
+
+const STATUS: &str = "endpoint, ID, version, storage version, db size, in use, percentage not in use, quota, \
+     is leader, is learner, raft term, raft index, raft applied index, errors, downgrade target version, \
+     downgrade enabled";
+
+pub async fn status(mut cx: Context) -> Outcome {
+    let (answers, all) = ask(&mut cx, "status", StatusRequest {}).await?;
+    let text = |text: &str| quoted(text.as_bytes());
+    let size = |size: i64| output::bytes(size.max(0) as u64);
+    let found = answers.into_iter().map(|(endpoint, status)| {
+        let id = status.header.unwrap_or_default().member_id;
+        let downgrade = status.downgrade_info.clone().unwrap_or_default();
+        let in_use = (status.db_size_in_use * 100).checked_div(status.db_size);
+        Found::new::<StatusRequest>(
+            &cx,
+            (&endpoint, "Status"),
+            status.clone(),
+            &[
+                ("Version", &text(&status.version)),
+                ("StorageVersion", &text(&status.storage_version)),
+                ("DBSize", &status.db_size),
+                ("DBSizeInUse", &status.db_size_in_use),
+                ("DBSizeQuota", &status.db_size_quota),
+                ("Leader", &status.leader),
+                ("IsLearner", &status.is_learner),
+                ("RaftIndex", &status.raft_index),
+                ("RaftAppliedIndex", &status.raft_applied_index),
+                ("Errors", &format!("[{}]", status.errors.join(" "))),
+                ("Endpoint", &text(&endpoint)),
+                ("DowngradeTargetVersion", &text(&downgrade.target_version)),
+                ("DowngradeEnabled", &downgrade.enabled),
+            ],
+            &[
+                &endpoint,
+                &format!("{id:x}"),
+                &status.version,
+                &status.storage_version,
+                &size(status.db_size),
+                &size(status.db_size_in_use),
+                &format!("{}%", 100 - in_use.unwrap_or(100)),
+                &size(status.db_size_quota),
+                &(status.leader == id),
+                &status.is_learner,
+                &status.raft_term,
+                &status.raft_index,
+                &status.raft_applied_index,
+                &status.errors.join(", "),
+                &downgrade.target_version,
+                &downgrade.enabled,
+            ],
+        )
+    });
+    show(&cx, STATUS, found.collect())?;
+    all
+}
+
+pub async fn hash(mut cx: Context) -> Outcome {
+    let revision = cx.given.number("rev");
+    let (answers, all) = ask(&mut cx, "hash", HashKvRequest { revision }).await?;
+    let found = answers.into_iter().map(|(endpoint, answer)| {
+        let (hash, revision) = (answer.hash, answer.hash_revision);
+        Found::new::<HashKvRequest>(
+            &cx,
+            (&endpoint, "HashKV"),
+            answer,
+            &[
+                ("Endpoint", &quoted(endpoint.as_bytes())),
+                ("Hash", &hash),
+                ("HashRevision", &revision),
+            ],
+            &[&endpoint, &hash, &revision],
+        )
+    });
+    show(&cx, "endpoint, hash, hash_revision", found.collect())?;
+    all
+}
+
+pub async fn defragment(mut cx: Context) -> Outcome {
+    match defragment_all(endpoints(&mut cx).await?).await {
+        0 => Ok(()),
+        _ => Err(Failure::new(1, "")),
+    }
+}

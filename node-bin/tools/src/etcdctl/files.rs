@@ -1,0 +1,30 @@
+//! `snapshot restore`, `snapshot status` and `defrag --data-dir`, which work on files.
+//!
+//! Go has moved them to `etcdutl` in 3.6. Scripts for the etcdctl of 3.4 and 3.5 still call them here.
+
+use std::path::Path;
+
+use clap::{ArgMatches, FromArgMatches};
+use node_config::LogFormat;
+
+use super::{Failure, Outcome, misunderstood};
+use crate::{defragment::stopped_member, etcdutl::Snapshot, start_log};
+
+pub fn restore(matches: &ArgMatches) -> Outcome {
+    run(FromArgMatches::from_arg_matches(matches).map(Snapshot::Restore))
+}
+
+pub fn status(matches: &ArgMatches) -> Outcome {
+    run(FromArgMatches::from_arg_matches(matches).map(Snapshot::Status))
+}
+
+fn run(command: Result<Snapshot, clap::Error>) -> Outcome {
+    let command = command.map_err(misunderstood)?;
+    start_log(LogFormat::Console)?;
+    Ok(command.run()?)
+}
+
+pub fn defragment(data_dir: &str) -> Outcome {
+    let failed = |error| format!("Failed to defragment etcd data[{data_dir}] ({error})");
+    stopped_member(Path::new(data_dir)).map_err(|error| Failure::new(1, failed(error)))
+}

@@ -1,0 +1,187 @@
+//! `member`, `move-leader`, `alarm`, `snapshot save` and `downgrade`.
+
+use std::mem;
+
+use kvstore::{
+    methods::Method,
+    pb::etcdserverpb::{
+        AlarmMember, AlarmRequest, DowngradeRequest, MemberAddRequest, MemberListRequest,
+        MemberPromoteRequest, MemberRemoveRequest, MemberUpdateRequest, MoveLeaderRequest,
+        ResponseHeader, StatusRequest, alarm_request::AlarmAction,
+        downgrade_request::DowngradeAction,
+    },
+};
+use node_config::LogFormat;
+
+use super::{Context, Failure, Format, Outcome, keys::is_serializable};
+use crate::{output, quotes::quoted, save::Save, start_log};
+
+pub async fn list(mut cx: Context) -> Outcome {
+    let linearizable = !is_serializable(&cx.given)?;
+    let is_table = cx.format == Format::Table;
+    cx.call(MemberListRequest { linearizable }, |found| {
+        let rows = found.members.iter().map(|member| {
+            let is_started = !member.name.is_empty();
+            vec![
+                format!("{:x}", member.id),
+                if is_started { "started" } else { "unstarted" }.into(),
+                member.name.clone(),
+                member.peer_urls.join(","),
+                member.client_urls.join(","),
+                member.is_learner.to_string(),
+            ]
+        });
+        let headings = "ID, Status, Name, Peer Addrs, Client Addrs, Is Learner";
+        output::rows(headings, &rows.collect::<Vec<_>>(), is_table)
+    })
+    .await
+}
+
+pub async fn add(mut cx: Context) -> Outcome {
+    let (name, urls) = (cx.given.text(0), cx.given.option("peer-urls").to_owned());
+    let request = MemberAddRequest {
+        peer_urls: peer_urls(&cx)?,
+        is_learner: cx.given.is("learner"),
+    };
+    cx.call(request, |added| {
+        let new = added.member.clone().unwrap_or_default();
+        let list = added.members.iter().flat_map(|member| {
+            let is_new = member.id == new.id;
+            let name = if is_new { &name } else { &member.name };
+            let urls = member.peer_urls.iter();
+            urls.map(move |url| format!("{name}={url}"))
+        });
+        let list = list.collect::<Vec<_>>().join(",");
+        let role = if new.is_learner { " as learner" } else { "" };
+        let done = changed(new.id, &format!("added{role} to"), &added.header);
+        let [name, list, urls] = [&name, &list, &urls].map(|text| quoted(text.as_bytes()));
+        format!(
+            "{done}\nETCD_NAME={name}\nETCD_INITIAL_CLUSTER={list}\n\
+             ETCD_INITIAL_ADVERTISE_PEER_URLS={urls}\nETCD_INITIAL_CLUSTER_STATE=\"existing\"\n"
+        )
+    })
+    .await
+}
+
+pub async fn remove(mut cx: Context) -> Outcome {
+    let id = cx.given.member_id(0)?;
+    cx.call(MemberRemoveRequest { id }, |done| {
+        changed(id, "removed from", &done.header)
+    })
+    .await
+}
+
+pub async fn update(mut cx: Context) -> Outcome {
+    let (id, peer_urls) = (cx.given.member_id(0)?, peer_urls(&cx)?);
+    cx.call(MemberUpdateRequest { id, peer_urls }, |done| {
+        changed(id, "updated in", &done.header)
+    })
+    .await
+}
+
+pub async fn promote(mut cx: Context) -> Outcome {
+    let id = cx.given.member_id(0)?;
+    cx.call(MemberPromoteRequest { id }, |done| {
+        changed(id, "promoted in", &done.header)
+    })
+    .await
+}
+
+fn changed(id: u64, how: &str, header: &Option<ResponseHeader>) -> String {
+    let cluster = header.map_or(0, |header| header.cluster_id);
+    format!("Member {id:16x} {how} cluster {cluster:16x}\n")
+}
+
+fn peer_urls(cx: &Context) -> Outcome<Vec<String>> {
+    match cx.given.option("peer-urls") {
+        "" => Err(Failure::arguments("member peer urls not provided")),
+        urls => Ok(urls.split(',').map(Into::into).collect()),
+    }
+}
+
+pub async fn move_leader(mut cx: Context) -> Outcome {
+    let target_id = cx.given.member_id(0)?;
+    let given = cx.connection.given_endpoints().to_vec();
+    for endpoint in &given {
+        let mut member = cx.cluster.member(cx.connection.endpoint(endpoint)?);
+        let status = member.call(StatusRequest {}).await?;
+        let leader = status.leader;
+        if status.header.unwrap_or_default().member_id == leader {
+            cx.cluster = member;
+            let text = format!("Leadership transferred from {leader:x} to {target_id:x}\n");
+            return cx.call(MoveLeaderRequest { target_id }, |_| text).await;
+        }
+    }
+    let text = format!("no leader endpoint given at [{}]", given.join(" "));
+    Err(Failure::arguments(text))
+}
+
+pub async fn alarms(cx: Context) -> Outcome {
+    alarm(cx, AlarmAction::Get).await
+}
+
+pub async fn disarm(cx: Context) -> Outcome {
+    alarm(cx, AlarmAction::Deactivate).await
+}
+
+async fn alarm(mut cx: Context, action: AlarmAction) -> Outcome {
+    let mut answer = cx.cluster.call(AlarmRequest::default()).await?;
+    if action == AlarmAction::Deactivate {
+        // As in Go's client, this answer has no header.
+        let listed = mem::take(&mut answer);
+        for AlarmMember { member_id, alarm } in listed.alarms {
+            let request = AlarmRequest {
+                action: action.into(),
+                member_id,
+                alarm,
+            };
+            answer.alarms.extend(cx.cluster.call(request).await?.alarms);
+        }
+    }
+    cx.show(AlarmRequest::PATH, &answer, |found| {
+        let lines = found.alarms.iter().map(|alarm| {
+            let (id, name) = (alarm.member_id, alarm.alarm().as_str_name());
+            format!("memberID:{id} alarm:{name} \n")
+        });
+        lines.collect::<String>()
+    })
+}
+
+pub fn snapshot(cx: Context) -> Outcome {
+    let (filename, connection) = (cx.given.text(0).into(), cx.connection);
+    start_log(LogFormat::Console)?;
+    let save = Save {
+        filename,
+        connection,
+    };
+    save.run()
+        .map_err(|error| Failure::new(5, error.to_string()))
+}
+
+pub async fn downgrade_validate(cx: Context) -> Outcome {
+    downgrade(cx, DowngradeAction::Validate, "validate").await
+}
+
+pub async fn downgrade_enable(cx: Context) -> Outcome {
+    downgrade(cx, DowngradeAction::Enable, "enable").await
+}
+
+pub async fn downgrade_cancel(cx: Context) -> Outcome {
+    downgrade(cx, DowngradeAction::Cancel, "cancel").await
+}
+
+async fn downgrade(mut cx: Context, action: DowngradeAction, name: &str) -> Outcome {
+    let version = match action {
+        DowngradeAction::Cancel => String::new(),
+        _ => cx.given.text(0),
+    };
+    let request = DowngradeRequest {
+        action: action.into(),
+        version,
+    };
+    cx.call(request, |done| {
+        let version = &done.version;
+        format!("Downgrade {name} success, cluster version {version}\n")
+    })
+    .await
+}

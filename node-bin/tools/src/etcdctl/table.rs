@@ -1,0 +1,373 @@
+//! The table of all commands. Names, options and defaults are those of etcdctl 3.6; [`files`] adds those of 3.5.
+
+use std::{ffi::OsString, future::Future, ops::RangeInclusive};
+
+use clap::{Arg, ArgAction, ArgMatches, Args, Command, value_parser};
+use futures_util::future::LocalBoxFuture;
+
+use super::{
+    Context,
+    Format::{self, Fields, Json, Protobuf, Simple, Table},
+    Given, Outcome, check, completion, endpoints, files, help, keys, leases, locks, manual,
+    members, mirror, txn, users, version, watch,
+};
+use crate::{client::Connection, etcdutl::Status, reference::SHARED, restore::Restore, runtime};
+use Run::{Alone, OfEtcdutl, WithMembers};
+
+/// A command.
+pub struct Entry {
+    /// Its words.
+    pub name: &'static str,
+    /// Its arguments, as the help text shows them.
+    pub arguments: &'static str,
+    /// Possible numbers of arguments.
+    pub arity: RangeInclusive<usize>,
+    about: &'static str,
+    options: &'static [Opt],
+    /// The formats in which it can print.
+    pub formats: &'static [Format],
+    pub run: Run,
+}
+
+/// Runs a command.
+pub enum Run {
+    /// It needs no member, so that the options for the connection have no effect.
+    Alone(fn(Given) -> Outcome),
+    WithMembers(fn(Context) -> Outcome),
+    /// It has the arguments and options of the same command in `etcdutl`. The first function adds them to a parser.
+    OfEtcdutl(fn(Command) -> Command, fn(&ArgMatches) -> Outcome),
+}
+
+struct Opt {
+    name: &'static str,
+    short: Option<char>,
+    takes: Takes,
+    help: &'static str,
+}
+
+enum Takes {
+    Switch(&'static str),
+    Number(&'static str),
+    Text(&'static str),
+}
+
+const fn entry(
+    name: &'static str,
+    (arguments, arity): (&'static str, RangeInclusive<usize>),
+    formats: &'static [Format],
+    run: Run,
+    about: &'static str,
+    options: &'static [Opt],
+) -> Entry {
+    Entry {
+        name,
+        arguments,
+        arity,
+        about,
+        options,
+        formats,
+        run,
+    }
+}
+
+const fn option(name: &'static str, takes: Takes, help: &'static str) -> Opt {
+    Opt {
+        name,
+        short: None,
+        takes,
+        help,
+    }
+}
+
+const fn switch(name: &'static str, help: &'static str) -> Opt {
+    option(name, Takes::Switch("false"), help)
+}
+
+const fn number(name: &'static str, help: &'static str) -> Opt {
+    option(name, Takes::Number("0"), help)
+}
+
+const fn text(name: &'static str, default: &'static str, help: &'static str) -> Opt {
+    option(name, Takes::Text(default), help)
+}
+
+impl Opt {
+    const fn short(self, letter: char) -> Opt {
+        Opt {
+            short: Some(letter),
+            ..self
+        }
+    }
+
+    fn argument(&self) -> Arg {
+        let arg = Arg::new(self.name)
+            .long(self.name)
+            .short(self.short)
+            .help(self.help);
+        // A value may begin with a dash.
+        let arg = arg.allow_hyphen_values(true);
+        match self.takes {
+            Takes::Switch("true") => arg.action(ArgAction::SetTrue).default_value("true"),
+            Takes::Switch(_) => arg
+                .action(ArgAction::SetTrue)
+                .hide_possible_values(true)
+                .hide_default_value(true)
+                .allow_hyphen_values(false),
+            Takes::Number(default) => arg.value_parser(value_parser!(i64)).default_value(default),
+            Takes::Text("") => arg,
+            Takes::Text(default) => arg.default_value(default),
+        }
+    }
+}
+
+impl Entry {
+    /// Its parser, under its last word.
+    pub fn command(&self, name: &'static str) -> Command {
+        let words = Arg::new("words").num_args(0..).hide(true);
+        let usage = format!("etcdctl {} [OPTIONS] {}", self.name, self.arguments);
+        let own = Command::new(name)
+            .override_usage(usage.trim_end().to_owned())
+            .args_override_self(true);
+        if let OfEtcdutl(with_options, _) = self.run {
+            return with_options(own).about(self.about);
+        }
+        let mut own = own
+            .arg(words.value_parser(value_parser!(OsString)))
+            .args(self.options.iter().map(Opt::argument));
+        if self.name == "watch" {
+            let command = Arg::new(AFTER_DASHES).last(true).num_args(1..).hide(true);
+            own = own.arg(command.value_parser(value_parser!(OsString)));
+        }
+        let own = own.next_help_heading(SHARED);
+        let common = COMMON
+            .iter()
+            .map(|(option, variable)| option.argument().env(variable));
+        // The description of the options would take the place of that of the command.
+        Connection::augment_args(own.args(common)).about(self.about)
+    }
+}
+
+/// Runs a command that talks to members. Asks for the password if necessary.
+fn wait<F: Future<Output = Outcome> + 'static>(mut cx: Context, work: fn(Context) -> F) -> Outcome {
+    let runtime = runtime()?;
+    runtime.block_on(cx.discover())?;
+    cx.cluster.log_in(cx.connection.user()?);
+    // Boxed, because the runtime would have its own code for each command.
+    let work: LocalBoxFuture<Outcome> = Box::pin(work(cx));
+    runtime.block_on(work)
+}
+
+fn defragment(cx: Context) -> Outcome {
+    match cx.given.option("data-dir") {
+        "" => wait(cx, endpoints::defragment),
+        data_dir => files::defragment(data_dir),
+    }
+}
+
+/// The command of `watch`, which follows two dashes.
+pub const AFTER_DASHES: &str = "command";
+/// Arguments of commands that ignore further ones, as etcdctl does.
+const MANY: usize = usize::MAX;
+const NONE: (&str, RangeInclusive<usize>) = ("", 0..=0);
+const UNREAD: (&str, RangeInclusive<usize>) = ("", 0..=MANY);
+const NAME: (&str, RangeInclusive<usize>) = ("NAME", 1..=1);
+const MEMBER: (&str, RangeInclusive<usize>) = ("MEMBER_ID", 1..=1);
+const LEASE: (&str, RangeInclusive<usize>) = ("LEASE_ID", 1..=1);
+const USER_ROLE: (&str, RangeInclusive<usize>) = ("USER ROLE", 2..=2);
+
+/// Formats of most answers.
+const MOST: &[Format] = &[Simple, Fields, Json, Protobuf];
+const NO_FIELDS: &[Format] = &[Simple, Json, Protobuf];
+const NO_PROTOBUF: &[Format] = &[Simple, Fields, Json, Table];
+/// Also for commands that print the same text in every format.
+const ALL: &[Format] = &[Simple, Fields, Json, Protobuf, Table];
+
+#[rustfmt::skip]
+const COMMON: &[(Opt, &str)] = &[
+    (text("write-out", "simple", "Output format: simple, fields, json, protobuf or table").short('w'), "ETCDCTL_WRITE_OUT"),
+    (switch("hex", "Print keys, values and ids in hexadecimal"), "ETCDCTL_HEX"),
+    (text("discovery-srv", "", "Domain whose SRV records name the endpoints").short('d'), "ETCDCTL_DISCOVERY_SRV"),
+    (text("discovery-srv-name", "", "End of the name of its service"), "ETCDCTL_DISCOVERY_SRV_NAME"),
+    (option("insecure-discovery", Takes::Switch("true"), "Also use found endpoints without TLS"), "ETCDCTL_INSECURE_DISCOVERY"),
+];
+
+const PREFIX: Opt = switch("prefix", "All keys that begin with KEY");
+const FROM_KEY: Opt = switch("from-key", "All keys from KEY on");
+const PREV_KV: Opt = switch(
+    "prev-kv",
+    "Also print the keys and values before the change",
+);
+const CONSISTENCY: Opt = text(
+    "consistency",
+    "l",
+    "l: the newest data; s: what the member has",
+);
+const CLUSTER: Opt = switch("cluster", "Use all members of the cluster, not --endpoints");
+const PEER_URLS: Opt = text(
+    "peer-urls",
+    "",
+    "URLs of the member for the other members, separated by commas",
+);
+const INTERACTIVE: Opt = option(
+    "interactive",
+    Takes::Switch("true"),
+    "Ask for the password; otherwise read one word from the standard input",
+);
+
+const PERF_PREFIX: &str = "/etcdctl-check-perf/";
+const DATASCALE_PREFIX: &str = "/etcdctl-check-datascale/";
+const LOAD: Opt = text("load", "s", "s, m, l or xl: how much to write");
+const AUTO_COMPACT: Opt = switch("auto-compact", "Forget the old revisions afterwards");
+const AUTO_DEFRAG: Opt = switch("auto-defrag", "Free the disk space afterwards");
+
+/// Runs a command that talks to members in a runtime.
+macro_rules! wait {
+    ($work:path) => {
+        WithMembers(|cx| wait(cx, $work))
+    };
+}
+
+/// Every command.
+#[rustfmt::skip]
+pub const COMMANDS: &[Entry] = &[
+    entry("get", ("KEY [END]", 1..=MANY), MOST, wait!(keys::get),
+        "Prints a key and its value, or those from KEY up to END", &[
+            PREFIX, FROM_KEY, CONSISTENCY,
+            number("limit", "Largest number of keys; 0 for all"),
+            number("rev", "The revision to read; 0 for the newest"),
+            text("order", "", "ASCEND or DESCEND"),
+            text("sort-by", "", "CREATE, KEY, MODIFY, VALUE or VERSION"),
+            switch("keys-only", "Only the keys"),
+            switch("count-only", "Only the number of keys, with --write-out=fields"),
+            switch("print-value-only", "Only the values, with --write-out=simple"),
+            number("min-create-rev", "Only keys created at this revision or later"),
+            number("max-create-rev", "Only keys created at this revision or earlier"),
+            number("min-mod-rev", "Only keys changed at this revision or later"),
+            number("max-mod-rev", "Only keys changed at this revision or earlier"),
+        ]),
+    entry("put", ("KEY [VALUE]", 1..=MANY), MOST, wait!(keys::put),
+        "Sets a key. Without VALUE, the value is the standard input", &[
+            text("lease", "0", "Lease that the key belongs to"), PREV_KV,
+            switch("ignore-value", "Keep the value"),
+            switch("ignore-lease", "Keep the lease"),
+        ]),
+    entry("del", ("KEY [END]", 1..=2), MOST, wait!(keys::delete),
+        "Deletes a key, or those from KEY up to END", &[
+            PREFIX, FROM_KEY, PREV_KV,
+            switch("range", "Do not wait two seconds before a range is deleted"),
+        ]),
+    entry("txn", NONE, MOST, wait!(txn::txn),
+        "Runs requests from the standard input as one transaction", &[
+            switch("interactive", "Say what comes next").short('i'),
+        ]),
+    entry("watch", ("[KEY [END]] [-- COMMAND...]", 0..=MANY), MOST, wait!(watch::watch),
+        "Prints changes as they happen, or runs COMMAND for each", &[
+            PREFIX, PREV_KV,
+            number("rev", "The first revision; 0 for those to come"),
+            switch("progress-notify", "Also print reports of progress"),
+            switch("interactive", "Read watches from the standard input").short('i'),
+        ]),
+    entry("compaction", ("REVISION", 1..=1), ALL, wait!(keys::compaction),
+        "Forgets everything before a revision", &[
+            switch("physical", "Wait until the space is free"),
+        ]),
+    entry("lease grant", ("SECONDS", 1..=1), MOST, wait!(leases::grant), "Creates a lease", &[]),
+    entry("lease revoke", LEASE, MOST, wait!(leases::revoke), "Ends a lease and deletes its keys", &[]),
+    entry("lease timetolive", LEASE, MOST, wait!(leases::time_to_live), "Prints how long a lease lasts", &[
+        switch("keys", "Also print its keys"),
+    ]),
+    entry("lease list", UNREAD, MOST, wait!(leases::list), "Lists all leases", &[]),
+    entry("lease keep-alive", LEASE, MOST, wait!(leases::keep_alive), "Renews a lease until it ends", &[
+        switch("once", "Renew it once"),
+    ]),
+    entry("lock", ("NAME [COMMAND...]", 1..=MANY), MOST, wait!(locks::lock),
+        "Holds a lock until a signal arrives, or while COMMAND runs", &[
+            option("ttl", Takes::Number("10"), "Seconds after which the lock of a dead process is free"),
+        ]),
+    entry("elect", ("NAME [VALUE]", 1..=2), MOST, wait!(locks::elect),
+        "Takes part in an election, or prints who wins", &[
+            switch("listen", "Only print the winners").short('l'),
+        ]),
+    entry("member list", UNREAD, ALL, wait!(members::list), "Lists the members", &[CONSISTENCY]),
+    entry("member add", ("NAME", 1..=1), NO_FIELDS, wait!(members::add),
+        "Adds a member, and prints the settings for its start", &[
+            PEER_URLS, switch("learner", "It has no vote until it is promoted"),
+        ]),
+    entry("member remove", MEMBER, NO_FIELDS, wait!(members::remove), "Removes a member", &[]),
+    entry("member update", MEMBER, NO_FIELDS, wait!(members::update),
+        "Changes the URLs of a member", &[PEER_URLS]),
+    entry("member promote", MEMBER, NO_FIELDS, wait!(members::promote), "Gives a learner its vote", &[]),
+    entry("endpoint health", UNREAD, NO_PROTOBUF, wait!(endpoints::health),
+        "Checks whether members serve requests", &[CLUSTER]),
+    entry("endpoint status", UNREAD, NO_PROTOBUF, wait!(endpoints::status),
+        "Prints version, size, leader and position of members", &[CLUSTER]),
+    entry("endpoint hashkv", UNREAD, NO_PROTOBUF, wait!(endpoints::hash),
+        "Prints the hash of the data, which is the same on all members", &[
+            CLUSTER, number("rev", "The last revision of the data; 0 for the newest"),
+        ]),
+    entry("move-leader", MEMBER, NO_FIELDS, wait!(members::move_leader), "Makes a member the leader", &[]),
+    entry("alarm list", NONE, MOST, wait!(members::alarms), "Lists the alarms", &[]),
+    entry("alarm disarm", NONE, MOST, wait!(members::disarm), "Ends all alarms", &[]),
+    entry("defrag", UNREAD, ALL, WithMembers(defragment), "Frees unused disk space of members", &[
+        CLUSTER, text("data-dir", "", "Data directory of a stopped member, in place of --endpoints"),
+    ]),
+    entry("snapshot save", ("FILE", 1..=1), ALL, WithMembers(members::snapshot), "Saves the data of a member to a file", &[]),
+    entry("snapshot restore", ("FILE", 1..=1), ALL, OfEtcdutl(Restore::augment_args, files::restore),
+        "Creates the data directory of a new cluster's member from a snapshot file", &[]),
+    entry("snapshot status", ("FILE", 1..=1), ALL, OfEtcdutl(Status::augment_args, files::status),
+        "Checks a snapshot file and prints hash, revision, number of keys, size and version", &[]),
+    entry("downgrade validate", ("VERSION", 1..=1), NO_FIELDS, wait!(members::downgrade_validate),
+        "Checks whether the cluster can go back to an older version", &[]),
+    entry("downgrade enable", ("VERSION", 1..=1), NO_FIELDS, wait!(members::downgrade_enable),
+        "Begins to go back to an older version", &[]),
+    entry("downgrade cancel", UNREAD, NO_FIELDS, wait!(members::downgrade_cancel), "Ends a downgrade", &[]),
+    entry("auth enable", NONE, ALL, wait!(users::enable), "Turns authentication on", &[]),
+    entry("auth disable", NONE, ALL, wait!(users::disable), "Turns authentication off", &[]),
+    entry("auth status", NONE, NO_FIELDS, wait!(users::status), "Prints whether authentication is on", &[]),
+    entry("user add", ("NAME[:PASSWORD]", 1..=1), MOST, wait!(users::add_user), "Adds a user", &[
+        INTERACTIVE,
+        text("new-user-password", "", "The password"),
+        switch("no-password", "The user logs in with a certificate only"),
+    ]),
+    entry("user delete", NAME, MOST, wait!(users::delete_user), "Deletes a user", &[]),
+    entry("user get", NAME, NO_FIELDS, wait!(users::get_user), "Prints the roles of a user", &[
+        switch("detail", "Also print the permissions of each role"),
+    ]),
+    entry("user list", NONE, NO_FIELDS, wait!(users::list_users), "Lists all users", &[]),
+    entry("user passwd", NAME, MOST, wait!(users::change_password), "Changes a password", &[INTERACTIVE]),
+    entry("user grant-role", USER_ROLE, MOST, wait!(users::grant_role), "Gives a role to a user", &[]),
+    entry("user revoke-role", USER_ROLE, MOST, wait!(users::revoke_role), "Takes a role from a user", &[]),
+    entry("role add", NAME, MOST, wait!(users::add_role), "Adds a role", &[]),
+    entry("role delete", NAME, MOST, wait!(users::delete_role), "Deletes a role", &[]),
+    entry("role get", NAME, MOST, wait!(users::get_role), "Prints the permissions of a role", &[]),
+    entry("role list", NONE, MOST, wait!(users::list_roles), "Lists all roles", &[]),
+    entry("role grant-permission", ("ROLE TYPE KEY [END]", 3..=MANY), MOST, wait!(users::grant_permission),
+        "Permits a role to read or write keys; TYPE is read, write or readwrite", &[PREFIX, FROM_KEY]),
+    entry("role revoke-permission", ("ROLE KEY [END]", 2..=MANY), MOST, wait!(users::revoke_permission),
+        "Takes a permission from a role", &[PREFIX, FROM_KEY]),
+    entry("make-mirror", ("DESTINATION", 1..=1), ALL, wait!(mirror::make_mirror),
+        "Copies keys to another cluster, and goes on with each change", &[
+            text("prefix", "", "Only the keys that begin so"),
+            number("rev", "Copy only the changes since this revision"),
+            option("max-txn-ops", Takes::Number("128"), "Largest number of changes in one transaction"),
+            text("dest-prefix", "", "Takes the place of --prefix at the destination"),
+            switch("no-dest-prefix", "Leave --prefix out at the destination"),
+            text("dest-cert", "", "Client certificate for the destination"),
+            text("dest-key", "", "Key of that certificate"),
+            text("dest-cacert", "", "CA file that verifies the certificate of the destination"),
+            option("dest-insecure-transport", Takes::Switch("true"), "Use plain HTTP for a destination without a scheme"),
+            text("dest-user", "", "User at the destination, as NAME or NAME:PASSWORD"),
+            text("dest-password", "", "Password of that user"),
+        ]),
+    entry("check perf", UNREAD, ALL, wait!(check::perf), "Measures how fast the cluster writes, for a minute", &[
+        LOAD, AUTO_COMPACT, AUTO_DEFRAG, text("prefix", PERF_PREFIX, "Begin of the keys"),
+    ]),
+    entry("check datascale", UNREAD, ALL, wait!(check::datascale),
+        "Measures the memory of the first endpoint for many keys", &[
+            LOAD, AUTO_COMPACT, AUTO_DEFRAG, text("prefix", DATASCALE_PREFIX, "Begin of the keys"),
+        ]),
+    entry("help", ("[COMMAND]", 0..=2), ALL, Alone(help), "Prints the help text of a command", &[]),
+    entry("version", UNREAD, ALL, Alone(version), "Prints the version", &[]),
+    entry("completion", ("SHELL", 0..=1), ALL, Alone(completion), "Prints the completions for bash, zsh, fish or powershell", &[]),
+    entry("man", NONE, ALL, Alone(manual), "Prints the manual page, for `man -l -`", &[]),
+];

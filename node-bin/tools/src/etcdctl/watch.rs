@@ -1,0 +1,216 @@
+//! `watch`: prints changes, or runs a command for each.
+
+use std::{
+    env,
+    io::{self, BufRead},
+    thread,
+};
+
+use bytes::Bytes;
+use futures_util::{StreamExt, stream::FuturesUnordered};
+use kvstore::{
+    methods::Method,
+    pb::{
+        etcdserverpb::{WatchCreateRequest, WatchRequest, WatchResponse},
+        mvccpb::Event,
+    },
+};
+use tokio::sync::{mpsc, watch};
+
+use super::{Context, Failure, Given, Outcome, given, keys, print, run_program};
+use crate::{
+    cluster::Watch,
+    quotes::{quoted, words},
+};
+
+/// Largest number of lines that are read before they are handled.
+const LINES_MAX: usize = 16;
+
+pub async fn watch(cx: Context) -> Outcome {
+    let named = ["ETCDCTL_WATCH_KEY", "ETCDCTL_WATCH_RANGE_END"];
+    let named = named.map(|name| env::var(name).unwrap_or_default());
+    if named[0].is_empty() && !named[1].is_empty() {
+        let text = format!(
+            "ETCDCTL_WATCH_KEY is empty but got ETCDCTL_WATCH_RANGE_END={:?}",
+            named[1]
+        );
+        return Err(Failure::arguments(text));
+    }
+    if cx.given.is("interactive") {
+        return interactive(cx, &named).await;
+    }
+    let (request, command) = request(&cx.given, &named)?;
+    // Never changes: nobody asks for reports.
+    let (_reports, asked) = watch::channel(());
+    follow(&cx, cx.cluster.watch(request), &command, asked).await?;
+    Err(Failure::new(5, "watch is canceled by the server"))
+}
+
+/// The watch that the arguments describe, and the command for each event.
+fn request(given: &Given, named: &[String; 2]) -> Outcome<(WatchCreateRequest, Vec<Bytes>)> {
+    let mut keys = given.words.clone();
+    if !named[0].is_empty() {
+        if !keys.is_empty() {
+            let text = "bad number of arguments (found conflicting environment key)";
+            return Err(Failure::arguments(text));
+        }
+        keys = named
+            .iter()
+            .filter(|key| !key.is_empty())
+            .cloned()
+            .map(Bytes::from)
+            .collect();
+    }
+    let is_prefix = given.is("prefix");
+    let (key, range_end) = match &keys[..] {
+        [key] if is_prefix && key.is_empty() => (keys::OPEN_END.into(), keys::OPEN_END.into()),
+        [key] if is_prefix => (key.clone(), keys::prefix_end(key)),
+        [key] => (key.clone(), Bytes::new()),
+        [_, _] if is_prefix => {
+            let text = "`range_end` and `--prefix` are mutually exclusive";
+            return Err(Failure::arguments(text));
+        }
+        [key, end, ..] => (key.clone(), end.clone()),
+        [] => return Err(Failure::arguments("bad number of arguments")),
+    };
+    let request = WatchCreateRequest {
+        key,
+        range_end,
+        start_revision: given.number("rev"),
+        progress_notify: given.is("progress-notify"),
+        prev_kv: given.is("prev-kv"),
+        ..WatchCreateRequest::default()
+    };
+    Ok((request, given.command()))
+}
+
+/// Prints events until the server ends the watch. Whenever `reports` changes, it asks for a report of progress.
+async fn follow(
+    cx: &Context,
+    mut watch: Watch,
+    command: &[Bytes],
+    mut reports: watch::Receiver<()>,
+) -> Outcome {
+    loop {
+        let mut response = tokio::select! {
+            response = watch.next() => response?,
+            Ok(()) = reports.changed() => {
+                watch.report_progress();
+                continue;
+            }
+        };
+        if response.canceled {
+            eprintln!("watch was canceled ({})", why(&response));
+        } else if response.events.is_empty() {
+            let revision = response.header.map_or(0, |header| header.revision);
+            print(format!("progress notify: {revision}\n"))?;
+        }
+        // Go's client does not pass these on.
+        (response.watch_id, response.cancel_reason, response.fragment) = (0, String::new(), false);
+        cx.show(WatchRequest::PATH, &response, |response| {
+            text(response, cx.is_hex)
+        })?;
+        if response.canceled {
+            return Ok(());
+        }
+        if !command.is_empty() {
+            let revision = response.header.map_or(0, |header| header.revision);
+            for event in &response.events {
+                run_for(event, revision, command).await?;
+            }
+        }
+    }
+}
+
+fn why(response: &WatchResponse) -> &str {
+    match (response.compact_revision, &*response.cancel_reason) {
+        (0, "") => "etcdserver: mvcc: required revision is a future revision",
+        (0, reason) => reason,
+        _ => "etcdserver: mvcc: required revision has been compacted",
+    }
+}
+
+fn text(response: &WatchResponse, is_hex: bool) -> Vec<u8> {
+    let events = response.events.iter().flat_map(|event| {
+        let kind = format!("{}\n", event.r#type().as_str_name()).into_bytes();
+        [
+            kind,
+            keys::pairs(event.prev_kv.iter().chain(&event.kv), is_hex, false),
+        ]
+        .concat()
+    });
+    events.collect()
+}
+
+/// Runs the command for an event, which is in its environment.
+async fn run_for(event: &Event, revision: i64, command: &[Bytes]) -> Outcome {
+    let pair = event.kv.clone().unwrap_or_default();
+    let kind = event.r#type().as_str_name();
+    let variables = [
+        ("ETCD_WATCH_REVISION", revision.to_string()),
+        ("ETCD_WATCH_EVENT_TYPE", format!("{kind:?}")),
+        ("ETCD_WATCH_KEY", quoted(&pair.key)),
+        ("ETCD_WATCH_VALUE", quoted(&pair.value)),
+    ];
+    let (_, error) = run_program(command, variables).await;
+    match error {
+        None => Ok(()),
+        Some(error) => {
+            let words: Vec<String> = command.iter().map(|word| quoted(word)).collect();
+            eprintln!("command [{}] error ({error})", words.join(" "));
+            Err(Failure::new(1, ""))
+        }
+    }
+}
+
+/// Begins a watch for each line of the standard input.
+async fn interactive(cx: Context, named: &[String; 2]) -> Outcome {
+    let (to_handle, mut lines) = mpsc::channel(LINES_MAX);
+    // Nothing can interrupt a read of the standard input. It ends with the process.
+    thread::spawn(move || {
+        for line in io::stdin().lock().lines().map_while(Result::ok) {
+            if to_handle.blocking_send(line).is_err() {
+                return;
+            }
+        }
+    });
+    let (reports, asked) = watch::channel(());
+    let mut watches = FuturesUnordered::new();
+    loop {
+        let line: String = tokio::select! {
+            line = lines.recv() => {
+                line.ok_or_else(|| Failure::input("error reading watch request line: EOF"))?
+            }
+            Some(ended) = watches.next() => match ended {
+                Ok(()) => continue,
+                Err(failure) => return Err(failure),
+            },
+        };
+        let invalid = |why: &str| eprintln!("Invalid command {line} ({why})");
+        let Some(words) = words(&line).filter(|words| !words.is_empty()) else {
+            eprintln!("Invalid command: {line} (watch and progress supported)");
+            continue;
+        };
+        match &words[0][..] {
+            b"watch" if words.len() < 2 && named[0].is_empty() => {
+                invalid("command type or key is not provided");
+            }
+            b"watch" => {
+                let parsed = given(words).and_then(|(_, given)| request(&given, named));
+                match parsed {
+                    Ok((request, command)) => {
+                        let (cx, asked) = (&cx, asked.clone());
+                        let watch = cx.cluster.watch(request);
+                        watches.push(async move { follow(cx, watch, &command, asked).await });
+                    }
+                    Err(failure) => invalid(&failure.text),
+                }
+            }
+            b"progress" => {
+                // There is a receiver: `asked`.
+                let _ = reports.send(());
+            }
+            _ => invalid("only support watch"),
+        }
+    }
+}

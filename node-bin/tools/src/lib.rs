@@ -1,0 +1,253 @@
+//! Command-line tools for operators: `etcdctl`, `etcdutl`, `node-bin snapshot save|restore|status`, `node-bin defrag`
+//! and `node-bin hashkv`.
+//!
+//! The name under which the program is called, or its first argument, selects `etcdctl` or `etcdutl`.
+//!
+//! Options and output are those of `etcdutl`, `etcdctl` and `etcd`, whose scripts work with them. [`kvstore::offline`] does
+//! the work on files. Invariant: no tool changes the files of a running member.
+
+#![forbid(unsafe_code)]
+
+mod client;
+mod cluster;
+mod defragment;
+mod etcdctl;
+mod etcdutl;
+mod message;
+mod migrate;
+mod output;
+mod progress;
+mod quotes;
+mod reference;
+mod restore;
+mod save;
+mod words;
+
+use std::{
+    env,
+    ffi::{OsStr, OsString},
+    io,
+    path::{Path, PathBuf},
+    process::ExitCode,
+};
+
+use clap::{
+    Arg, ArgAction, Command, CommandFactory, FromArgMatches, Parser, Subcommand,
+    builder::{BoolishValueParser, Resettable},
+};
+use clap_complete::Shell;
+use futures_util::future::select_all;
+use kvstore::offline::OfflineError;
+use node_config::{LogConfig, LogFormat};
+use node_telemetry::log;
+use tokio::{
+    runtime::Runtime,
+    signal::unix::{SignalKind, signal},
+};
+
+use self::{
+    client::ClientError, defragment::Defragment, migrate::MigrateError, restore::RestoreError,
+    save::Save,
+};
+
+/// Why a tool failed.
+#[derive(Debug, thiserror::Error)]
+enum ToolError {
+    /// A database file is invalid or in use.
+    #[error(transparent)]
+    File(#[from] OfflineError),
+    /// A data directory cannot be restored.
+    #[error(transparent)]
+    Restore(#[from] RestoreError),
+    /// A data directory cannot be migrated.
+    #[error(transparent)]
+    Migrate(#[from] MigrateError),
+    /// A request to a member failed.
+    #[error(transparent)]
+    Client(#[from] ClientError),
+    /// A proxy cannot start.
+    #[error("{0}")]
+    Proxy(String),
+    /// Some members could not be defragmented; their errors are printed.
+    #[error("{0} of the members could not be defragmented")]
+    Members(usize),
+    /// The runtime or the log cannot start.
+    #[error("cannot start: {0}")]
+    Start(String),
+}
+
+/// Tools for snapshot files and for the data directory of a stopped member, and proxies
+#[derive(Parser)]
+#[command(name = "node-bin")]
+struct Tools<P: Subcommand> {
+    #[command(subcommand)]
+    tool: Tool<P>,
+}
+
+#[derive(Subcommand)]
+enum Tool<P: Subcommand> {
+    /// Saves, checks and restores snapshots
+    #[command(subcommand, arg_required_else_help = false)]
+    Snapshot(Snapshot),
+    Defrag(Defragment),
+    Hashkv(etcdutl::Hash),
+    #[command(flatten)]
+    Proxy(P),
+    /// Prints the completions for a shell
+    Completion {
+        /// The shell
+        shell: Shell,
+    },
+    /// Prints the manual page, for `man -l -`
+    Man,
+}
+
+#[derive(Subcommand)]
+enum Snapshot {
+    Save(Save),
+    #[command(flatten)]
+    File(etcdutl::Snapshot),
+}
+
+/// The tool of etcd that the name of this process selects, or its first argument. The arguments start with that name.
+fn tool(args: &[OsString]) -> Option<(&'static str, &[OsString])> {
+    let named = |word: &OsString| {
+        let name = Path::new(word).file_name()?;
+        ["etcdctl", "etcdutl"]
+            .into_iter()
+            .find(|tool| name == *tool)
+    };
+    let (own, rest) = args.split_first()?;
+    let selected = named(own).map(|name| (name, args));
+    selected.or_else(|| Some((rest.first().and_then(named)?, rest)))
+}
+
+/// Runs a tool if the arguments name one. Returns `None` if a member should start instead. `args` starts with the
+/// program name.
+///
+/// `P` has the commands of the proxies, and `serve` runs one. So the tools do not depend on the server's port.
+pub fn run<P: Subcommand, E: ToString>(
+    args: &[OsString],
+    serve: fn(P) -> Result<(), E>,
+) -> Option<ExitCode> {
+    match tool(args) {
+        Some(("etcdctl", args)) => return Some(etcdctl::run(args)),
+        Some(("etcdutl", args)) => return Some(etcdutl::run(args)),
+        _ => {}
+    }
+    let command = lenient(Tools::<P>::command());
+    let args = words::first(&command, args)?;
+    let matches = command.try_get_matches_from(args);
+    let tools = match matches.and_then(|matches| Tools::from_arg_matches(&matches)) {
+        Ok(tools) => tools,
+        Err(error) => {
+            // If the terminal is gone, the error cannot be shown.
+            let _ = error.print();
+            return Some(ExitCode::from(error.exit_code() as u8));
+        }
+    };
+    Some(match tools.run(serve) {
+        Ok(()) => ExitCode::SUCCESS,
+        Err(error) => {
+            eprintln!("Error: {error}");
+            ExitCode::FAILURE
+        }
+    })
+}
+
+/// Accepts what the scripts of etcd's tools give: a value after a switch, as in Go (`--cluster=true`), and options for
+/// connections where none is needed. A variable without a value counts as absent.
+fn lenient(command: Command) -> Command {
+    relaxed(command, &client::all_options())
+}
+
+fn relaxed(command: Command, options: &[Arg]) -> Command {
+    if command.has_subcommands() {
+        return command.mut_subcommands(|inner| relaxed(inner, options));
+    }
+    let own: Vec<_> = command.get_arguments().map(Arg::get_long).collect();
+    let more = options.iter().filter(|arg| !own.contains(&arg.get_long()));
+    let more: Vec<Arg> = more.map(|arg| arg.clone().hide(true)).collect();
+    let is_empty = |variable: &OsStr| env::var_os(variable).is_some_and(|value| value.is_empty());
+    let without_empty = |arg: Arg| match arg.get_env().is_some_and(is_empty) {
+        true => arg.env(Resettable::Reset),
+        false => arg,
+    };
+    let command = command.args(more).mut_args(without_empty);
+    command.mut_args(|arg| match arg.get_action() {
+        ArgAction::SetTrue => {
+            let is_on = !arg.get_default_values().is_empty();
+            arg.action(ArgAction::Set)
+                .num_args(0..=1)
+                .require_equals(true)
+                .default_value(if is_on { "true" } else { "false" })
+                .default_missing_value("true")
+                .value_parser(BoolishValueParser::new())
+        }
+        _ => arg,
+    })
+}
+
+impl<P: Subcommand> Tools<P> {
+    fn run<E: ToString>(self, serve: fn(P) -> Result<(), E>) -> Result<(), ToolError> {
+        start_log(match self.tool {
+            Tool::Proxy(_) => LogFormat::Json,
+            _ => LogFormat::Console,
+        })?;
+        match self.tool {
+            Tool::Snapshot(Snapshot::Save(save)) => save.run()?,
+            Tool::Snapshot(Snapshot::File(command)) => command.run()?,
+            Tool::Defrag(defragment) => defragment.run()?,
+            Tool::Hashkv(hash) => hash.run()?,
+            Tool::Proxy(proxy) => {
+                serve(proxy).map_err(|error| ToolError::Proxy(error.to_string()))?
+            }
+            Tool::Completion { shell } => {
+                print!("{}", reference::completions(shell, Self::command()))
+            }
+            Tool::Man => print!("{}", reference::manual(Self::command())),
+        }
+        Ok(())
+    }
+}
+
+/// Sends the log of this process to the standard error.
+fn start_log(format: LogFormat) -> Result<(), ToolError> {
+    let log = LogConfig {
+        format,
+        ..LogConfig::default()
+    };
+    match log::init(&log) {
+        Ok(()) => log::log_panics(),
+        // The program that runs this tool has a log of its own.
+        Err(log::InitError::Twice) => {}
+        Err(error) => return Err(ToolError::Start(error.to_string())),
+    }
+    Ok(())
+}
+
+/// A runtime for the tools that talk to members.
+fn runtime() -> Result<Runtime, ToolError> {
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build();
+    runtime.map_err(|error| ToolError::Start(error.to_string()))
+}
+
+/// Resolves when the user or the system ends the program, or at one of these other signals.
+fn interruption(others: &[SignalKind]) -> Result<impl Future<Output = ()> + use<>, ToolError> {
+    let usual = [SignalKind::interrupt(), SignalKind::terminate()];
+    let kinds = usual.iter().chain(others).copied();
+    let signals: io::Result<Vec<_>> = kinds.map(signal).collect();
+    let mut signals = signals.map_err(|error| ToolError::Start(error.to_string()))?;
+    Ok(async move {
+        let received = signals.iter_mut().map(|signal| Box::pin(signal.recv()));
+        select_all(received).await;
+    })
+}
+
+/// A path; `None` if it is empty, as in scripts with unset variables.
+fn path(given: &Option<String>) -> Option<PathBuf> {
+    let given = given.as_ref().filter(|path| !path.is_empty());
+    given.map(PathBuf::from)
+}

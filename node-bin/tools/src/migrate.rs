@@ -1,0 +1,224 @@
+//! `etcdutl migrate`: prepares the database of a stopped member for another version of etcd.
+//!
+//! It changes the storage version and nothing else, as Go's tool does (etcd: etcdutl/migrate_command.go). The online
+//! downgrade does it by itself.
+
+use std::{path::PathBuf, sync::Arc};
+
+use clap::Args;
+use kvstore::{
+    offline::{self, OfflineError},
+    pb::etcdserverpb::InternalRaftRequest,
+    version::{STORAGE_VERSION_SINCE, Version},
+};
+use node_config::version::{announced, short};
+use prost::Message;
+use raft_node::{DurableLog, DurableLogError, DurableLogOptions, disk::RealDisk};
+use transport_core::raftpb::{Entry, EntryType};
+
+/// The oldest version that a database can have.
+const OLDEST: Version = Version::new(3, 5, 0);
+
+/// Why a database was not migrated.
+#[derive(Debug, thiserror::Error)]
+pub enum MigrateError {
+    /// The target is invalid.
+    #[error("{0}")]
+    Target(String),
+    /// There is no way from one version to the other.
+    #[error("cannot create migration plan: {0}")]
+    Plan(String),
+    /// The log needs a newer version than the target.
+    #[error(
+        "cannot downgrade storage, WAL contains newer entries, as the target version ({target}) is lower than the \
+         version ({needed}) detected from WAL logs"
+    )]
+    Log { target: Version, needed: Version },
+    /// The log cannot be read.
+    #[error("failed to read wal: {0}")]
+    Unreadable(#[from] DurableLogError),
+    /// The database is invalid or in use.
+    #[error(transparent)]
+    File(#[from] OfflineError),
+}
+
+/// Changes the storage version of a stopped member's database
+#[derive(Args)]
+pub struct Migrate {
+    /// Data directory of the member
+    #[arg(long)]
+    data_dir: PathBuf,
+    /// The new version, as X.Y; at least 3.5
+    #[arg(long)]
+    target_version: String,
+    /// Change the version even if etcd of this version may not understand the data
+    #[arg(long)]
+    force: bool,
+}
+
+impl Migrate {
+    /// Runs the command.
+    pub fn run(&self) -> Result<(), MigrateError> {
+        let target = target(&self.target_version)?;
+        let (member, mut is_forced) = (self.data_dir.join("member"), false);
+        let before = offline::migrate(&member.join("snap/db"), |present| {
+            if present == target {
+                return Ok(target);
+            }
+            let disk = Arc::new(RealDisk);
+            let log = DurableLogOptions::new(disk, member.join("wal"), member.join("snap"));
+            let entries = DurableLog::read_entries(&log)?;
+            match check(present, target, announced(), &entries) {
+                Err(error) if self.force => {
+                    tracing::info!(%error, "normal migrate failed, trying with force");
+                    is_forced = true;
+                }
+                checked => checked?,
+            }
+            Ok::<_, MigrateError>(target)
+        })?;
+        let storage_version = short(target);
+        if before == target {
+            tracing::info!(storage_version, "storage version up-to-date");
+        } else if !is_forced {
+            tracing::info!(new_storage_version = %target, "updated storage version");
+        } else if target < STORAGE_VERSION_SINCE {
+            tracing::warn!("forcefully cleared storage version");
+        } else {
+            tracing::warn!(storage_version, "forcefully set storage version");
+        }
+        Ok(())
+    }
+}
+
+/// Parses X.Y. The messages are Go's.
+fn target(text: &str) -> Result<Version, MigrateError> {
+    let number = |word: &str| {
+        let invalid = format!(
+            "failed to parse target version: strconv.ParseInt: parsing {word:?}: invalid syntax"
+        );
+        word.parse().map_err(|_| MigrateError::Target(invalid))
+    };
+    let version = match text.split('.').collect::<Vec<_>>()[..] {
+        [major, minor] => Version::new(number(major)?, number(minor)?, 0),
+        _ => {
+            let text = format!("wrong target version format, expected \"X.Y\", got {text:?}");
+            return Err(MigrateError::Target(text));
+        }
+    };
+    if version < OLDEST {
+        let text = format!("target version {text:?} not supported. Minimal \"3.5\"");
+        return Err(MigrateError::Target(text));
+    }
+    Ok(version)
+}
+
+/// Checks that the rules of version `newest` have a way between the versions, and that etcd of the target version
+/// understands the entries after the newest snapshot.
+fn check(
+    present: Version,
+    target: Version,
+    newest: Version,
+    entries: &[Entry],
+) -> Result<(), MigrateError> {
+    if present.major != target.major {
+        let text = "changing major storage version is not supported";
+        return Err(MigrateError::Plan(text.into()));
+    }
+    if present.max(target) > newest.to_minor() {
+        // The first version on the way that is too new.
+        let unknown = match present < target {
+            true => Version::new(newest.major, newest.minor.max(present.minor) + 1, 0),
+            false => present,
+        };
+        let text = format!("version \"{unknown}\" is not supported");
+        return Err(MigrateError::Plan(text));
+    }
+    match entries.iter().filter_map(needed).max() {
+        Some(needed) if target < present && target < needed => {
+            Err(MigrateError::Log { target, needed })
+        }
+        _ => Ok(()),
+    }
+}
+
+/// The oldest version that understands an entry, if that is newer than [`OLDEST`]. Only one request is: that of etcd's
+/// tests, which names the version.
+fn needed(entry: &Entry) -> Option<Version> {
+    if entry.kind() != Some(EntryType::Normal) {
+        return None;
+    }
+    let request = InternalRaftRequest::decode(entry.data.clone()).ok()?;
+    let named = request.downgrade_version_test?.ver.parse();
+    Some(STORAGE_VERSION_SINCE.max(named.unwrap_or(OLDEST)))
+}
+
+#[cfg(test)]
+mod tests {
+    use kvstore::pb::etcdserverpb::{DowngradeVersionTestRequest, PutRequest};
+
+    use super::*;
+
+    #[test]
+    fn the_target_is_a_minor_version() {
+        assert_eq!(target("3.6").unwrap(), Version::new(3, 6, 0));
+        for (text, expected) in [
+            (
+                "3.6.0",
+                r#"wrong target version format, expected "X.Y", got "3.6.0""#,
+            ),
+            (
+                "3.a",
+                r#"failed to parse target version: strconv.ParseInt: parsing "a": invalid syntax"#,
+            ),
+            (
+                "3.4",
+                r#"target version "3.4" not supported. Minimal "3.5""#,
+            ),
+        ] {
+            assert_eq!(target(text).unwrap_err().to_string(), expected);
+        }
+    }
+
+    #[test]
+    fn a_migration_needs_known_versions_and_a_log_that_the_target_understands() {
+        let v = |minor| Version::new(3, minor, 0);
+        let entry = |request: InternalRaftRequest| Entry {
+            data: request.encode_to_vec().into(),
+            ..Entry::default()
+        };
+        let put = entry(InternalRaftRequest {
+            put: Some(PutRequest::default()),
+            ..InternalRaftRequest::default()
+        });
+        let test = |ver: &str| {
+            let ver = ver.into();
+            entry(InternalRaftRequest {
+                downgrade_version_test: Some(DowngradeVersionTestRequest { ver }),
+                ..InternalRaftRequest::default()
+            })
+        };
+        let refused = |present, target, entry: &Entry| {
+            let checked = check(v(present), v(target), v(7), std::slice::from_ref(entry));
+            checked.err().map(|error| error.to_string())
+        };
+        for (present, target) in [(5, 6), (6, 5), (5, 7), (7, 6)] {
+            assert_eq!(refused(present, target, &put), None);
+        }
+        for (present, target, unknown) in [(7, 8, 8), (5, 9, 8), (8, 9, 9), (8, 7, 8)] {
+            let expected =
+                format!("cannot create migration plan: version \"3.{unknown}.0\" is not supported");
+            assert_eq!(refused(present, target, &put), Some(expected));
+        }
+        for (target, ver, needed) in [
+            (5, "3.6.0", "3.6.0"),
+            (5, "3.5.0", "3.6.0"),
+            (6, "3.7.0", "3.7.0"),
+        ] {
+            let error = refused(7, target, &test(ver)).unwrap();
+            assert!(error.contains(&format!("({needed}) detected")), "{error}");
+        }
+        assert_eq!(refused(6, 7, &test("3.9.0")), None);
+        assert_eq!(refused(7, 6, &test("3.6.0")), None);
+    }
+}

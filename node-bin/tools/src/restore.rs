@@ -1,0 +1,274 @@
+//! `snapshot restore`: creates the data directory of a new cluster's member from a snapshot file.
+//!
+//! Every member of the new cluster is restored from the same file with the same `--initial-cluster` and then started
+//! with those flags. Its log starts with a snapshot at the entries that add the members (etcd:
+//! etcdutl/snapshot/v3_snapshot.go, `saveWALAndSnap`). Invariant: the directory `member` appears only when it is
+//! complete.
+
+use std::{
+    fs, io,
+    path::{Path, PathBuf},
+    sync::Arc,
+};
+
+use clap::Args;
+use kvstore::{
+    membership::{Member, json},
+    offline::{self, OfflineError, RestoreOptions},
+};
+use node_config::{
+    Url,
+    cluster::{ClusterError, InitialCluster, SystemResolver},
+};
+use node_go::url::UrlError;
+use raft_node::{
+    DurableLog, DurableLogError, DurableLogOptions,
+    bootstrap::bootstrap_entries,
+    disk::{Disk, RealDisk},
+    wal::Metadata,
+};
+use transport_core::raftpb::{ConfState, SnapshotMetadata};
+
+use super::{path, progress};
+
+/// Name of the `member` directory until it is complete.
+const UNFINISHED: &str = "member.part";
+
+/// Why a restore failed.
+#[derive(Debug, thiserror::Error)]
+pub enum RestoreError {
+    /// One of two flags is missing that need each other.
+    #[error("--mark-compacted required if --bump-revision > 0")]
+    BumpAlone,
+    /// `--initial-advertise-peer-urls` is invalid.
+    #[error(transparent)]
+    Url(#[from] UrlError),
+    /// `--initial-cluster` is invalid.
+    #[error(transparent)]
+    Cluster(#[from] ClusterError),
+    /// The data directory is not empty.
+    #[error("data-dir {0:?} not empty or could not be read")]
+    DataDir(PathBuf),
+    /// The directory for the log exists.
+    #[error("wal-dir {0:?} exists")]
+    WalDir(PathBuf),
+    /// The snapshot file has no checksum.
+    #[error("{0}; if the file was copied from a data directory, add --skip-hash-check")]
+    Unsigned(OfflineError),
+    /// The snapshot file is invalid, or the database cannot be written.
+    #[error(transparent)]
+    File(#[from] OfflineError),
+    /// The log cannot be created.
+    #[error(transparent)]
+    Log(#[from] DurableLogError),
+    /// A directory cannot be changed.
+    #[error("cannot {doing} {}: {source}", path.display())]
+    Directory {
+        /// The failed operation.
+        doing: &'static str,
+        /// The directory.
+        path: PathBuf,
+        /// The error of the operating system.
+        source: io::Error,
+    },
+}
+
+/// Creates the data directory of a new cluster's member from a snapshot file
+#[derive(Args)]
+pub struct Restore {
+    /// The file
+    filename: PathBuf,
+    /// Data directory to create; default: NAME.etcd
+    #[arg(long)]
+    data_dir: Option<String>,
+    /// Separate directory for the write-ahead log
+    #[arg(long)]
+    wal_dir: Option<String>,
+    /// Name of this member
+    #[arg(long, default_value = "default")]
+    name: String,
+    /// Members of the new cluster: NAME=URL,…
+    #[arg(long, default_value = "default=http://localhost:2380")]
+    initial_cluster: String,
+    /// Token of the new cluster
+    #[arg(long, default_value = "etcd-cluster")]
+    initial_cluster_token: String,
+    /// Peer URLs of this member for the other members
+    #[arg(long, default_value = "http://localhost:2380")]
+    initial_advertise_peer_urls: String,
+    /// Accept a file without a valid checksum, such as a database copied from a data directory
+    #[arg(long)]
+    skip_hash_check: bool,
+    /// Amount to add to the latest revision, so that revisions never decrease for clients
+    #[arg(long, default_value = "0", allow_negative_numbers = true)]
+    bump_revision: u64,
+    /// Mark the latest revision as compacted; required with --bump-revision
+    #[arg(long)]
+    mark_compacted: bool,
+    /// Has no effect: files are not mapped into memory
+    #[arg(
+        long = "initial-memory-map-size",
+        default_value = "0",
+        allow_negative_numbers = true
+    )]
+    _initial_memory_map_size: u64,
+}
+
+impl Restore {
+    /// Runs the command.
+    pub fn run(&self) -> Result<(), RestoreError> {
+        if self.mark_compacted != (self.bump_revision > 0) {
+            return Err(RestoreError::BumpAlone);
+        }
+        let options = RestoreOptions {
+            skip_hash_check: self.skip_hash_check,
+            bump_revision: self.bump_revision,
+        };
+        let advertised = Url::parse_list(&self.initial_advertise_peer_urls)?;
+        let initial = InitialCluster::parse(&self.initial_cluster)?;
+        initial.verify_bootstrap(&self.name, &advertised, &SystemResolver::start())?;
+        let members = initial.members(&self.initial_cluster_token)?;
+        let data_dir = path(&self.data_dir);
+        let data_dir = data_dir.unwrap_or_else(|| format!("{}.etcd", self.name).into());
+        let target = Target::new(data_dir, path(&self.wal_dir))?;
+        let (file, data_dir) = (self.filename.display(), target.data_dir.display());
+        tracing::info!(path = %file, %data_dir, "restoring snapshot");
+        let made = make_member(&self.filename, &target, &self.name, members, options);
+        made.and_then(|()| target.finish())
+            .inspect_err(|_| target.remove())?;
+        tracing::info!(path = %file, %data_dir, "restored snapshot");
+        Ok(())
+    }
+}
+
+/// The directories of the new member.
+struct Target {
+    data_dir: PathBuf,
+    /// A separate directory for the log, if requested.
+    wal_dir: Option<PathBuf>,
+}
+
+impl Target {
+    /// Checks that the directories are empty.
+    fn new(data_dir: PathBuf, wal_dir: Option<PathBuf>) -> Result<Target, RestoreError> {
+        if !is_vacant(&data_dir) {
+            return Err(RestoreError::DataDir(data_dir));
+        }
+        match wal_dir {
+            // An empty one may be the mount point of the log's own disk.
+            Some(dir) if !is_vacant(&dir) => Err(RestoreError::WalDir(dir)),
+            wal_dir => Ok(Target { data_dir, wal_dir }),
+        }
+    }
+
+    fn unfinished(&self) -> PathBuf {
+        self.data_dir.join(UNFINISHED)
+    }
+
+    /// Renames the complete directory to `member`.
+    fn finish(&self) -> Result<(), RestoreError> {
+        let member = self.data_dir.join("member");
+        fs::rename(self.unfinished(), &member)
+            .map_err(directory("rename a directory to", &member))?;
+        RealDisk
+            .sync_dir(&self.data_dir)
+            .map_err(directory("sync", &self.data_dir))
+    }
+
+    /// Deletes the files of a failed restore.
+    fn remove(&self) {
+        // The directories may not exist yet. That of the log stays: it may be a mount point or a link.
+        let _ = fs::remove_dir_all(self.unfinished());
+        let of_log = self.wal_dir.iter().flat_map(fs::read_dir).flatten();
+        for file in of_log.flatten() {
+            let _ = fs::remove_file(file.path());
+        }
+    }
+}
+
+/// Whether the directory is missing or empty. Files of an interrupted restore do not count, nor does the directory that
+/// ext4 creates on every disk.
+fn is_vacant(dir: &Path) -> bool {
+    let ignored = [UNFINISHED, "lost+found"];
+    match fs::read_dir(dir) {
+        Ok(mut entries) => entries.all(|entry| {
+            entry.is_ok_and(|entry| ignored.iter().any(|name| entry.file_name() == *name))
+        }),
+        Err(error) => error.kind() == io::ErrorKind::NotFound,
+    }
+}
+
+fn directory(doing: &'static str, path: &Path) -> impl Fn(io::Error) -> RestoreError {
+    move |source| RestoreError::Directory {
+        doing,
+        path: path.into(),
+        source,
+    }
+}
+
+fn make_member(
+    snapshot: &Path,
+    target: &Target,
+    name: &str,
+    members: Vec<Member>,
+    options: RestoreOptions,
+) -> Result<(), RestoreError> {
+    let unfinished = target.unfinished();
+    if unfinished.exists() {
+        fs::remove_dir_all(&unfinished).map_err(directory("remove", &unfinished))?;
+    }
+    let snap_dir = unfinished.join("snap");
+    RealDisk
+        .create_dir(&snap_dir)
+        .map_err(directory("create", &snap_dir))?;
+    let metadata = Metadata {
+        // Always found: the list was checked before.
+        node_id: members
+            .iter()
+            .find(|member| member.name == name)
+            .map(|member| member.id)
+            .unwrap_or_default(),
+        cluster_id: InitialCluster::cluster_id(&members),
+    };
+    for member in &members {
+        tracing::info!(
+            cluster_id = %metadata.cluster_id, added_peer_id = %member.id,
+            added_peer_peer_urls = ?member.peer_urls, "added member"
+        );
+    }
+    let described: Vec<_> = members
+        .iter()
+        .map(|member| (member.id, json::member(member).into()))
+        .collect();
+    let (_, hard_state) = bootstrap_entries(&described);
+    let begins_at = SnapshotMetadata {
+        index: hard_state.commit,
+        term: hard_state.term,
+        conf_state: Some(ConfState {
+            voters: members.iter().map(|member| member.id.0).collect(),
+            ..ConfState::default()
+        }),
+    };
+    let database = snap_dir.join("db");
+    let bytes = fs::metadata(snapshot).map_or(0, |file| file.len());
+    let state = progress::while_writing(&database, bytes, || {
+        offline::restore(snapshot, &database, members, begins_at, options)
+    });
+    let state = state.map_err(|error| match error {
+        OfflineError::Unsigned(_) => RestoreError::Unsigned(error),
+        _ => error.into(),
+    })?;
+    let wal_dir = target
+        .wal_dir
+        .clone()
+        .unwrap_or_else(|| unfinished.join("wal"));
+    if let Some(above) = wal_dir.parent().filter(|dir| !dir.as_os_str().is_empty()) {
+        RealDisk
+            .create_dir(above)
+            .map_err(directory("create", above))?;
+    }
+    let storage = DurableLogOptions::new(Arc::new(RealDisk), wal_dir, snap_dir);
+    let mut log = DurableLog::create(&storage, metadata)?;
+    log.bootstrap(&described)?;
+    Ok(log.begin_with(state)?)
+}
