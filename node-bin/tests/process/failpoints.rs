@@ -1,6 +1,12 @@
 //! Failpoints are set over HTTP, as etcd's own tests do it.
 
-use std::{path::Path, process::Command, time::Duration};
+use std::{
+    path::Path,
+    process::Command,
+    sync::atomic::{AtomicBool, Ordering::Relaxed},
+    thread,
+    time::{Duration, Instant},
+};
 
 use kvstore::pb::etcdserverpb::{
     DefragmentRequest, DefragmentResponse, LeaseRevokeRequest, LeaseRevokeResponse,
@@ -122,10 +128,8 @@ fn a_read_that_waits_for_a_slow_member_is_in_the_log() {
     }
 }
 
-#[test]
-fn a_leader_whose_disk_hangs_in_a_quiet_cluster_hands_over_and_sends_its_clients_away() {
-    const HANGS: &str = "etcdserver: the disk of this member does not complete a write";
-    let cluster = Cluster::new(3, &[]);
+/// Starts three members, and returns the leader first.
+fn three(cluster: &Cluster) -> [Member; 3] {
     let mut members = [0, 1, 2].map(|at| Member::spawn(cluster.command(at), cluster.ports[at]));
     for member in &mut members {
         member.process.until(SERVING);
@@ -134,6 +138,40 @@ fn a_leader_whose_disk_hangs_in_a_quiet_cluster_hands_over_and_sends_its_clients
         members.rotate_left(1);
         members[0].process.leads()
     });
+    members
+}
+
+#[test]
+fn a_leader_with_a_slow_disk_renews_leases_beside_puts() {
+    // With this election timeout, a write of 1.5 s is slow and does not hang.
+    let cluster = Cluster::new(3, &["--election-timeout=3000"]);
+    let members = three(&cluster);
+    let other = &members[1].process;
+    let (lease, ttl) = (1, 60);
+    other.grant(lease, ttl);
+    members[0].set("raftBeforeSave", "sleep(1500)");
+    let (ports, renewed) = (other.ports, AtomicBool::new(false));
+    thread::scope(|scope| {
+        scope.spawn(|| {
+            let deadline = Instant::now() + Duration::from_secs(20);
+            while !renewed.load(Relaxed) && Instant::now() < deadline {
+                ports.put("key", "value").unwrap();
+                thread::sleep(Duration::from_millis(10));
+            }
+        });
+        let revision = other.revision();
+        eventually("written", || other.revision() > revision + 1);
+        assert_eq!(other.renew_again(lease), ttl);
+        renewed.store(true, Relaxed);
+    });
+    assert!(members[0].process.leads());
+}
+
+#[test]
+fn a_leader_whose_disk_hangs_in_a_quiet_cluster_hands_over_and_sends_its_clients_away() {
+    const HANGS: &str = "etcdserver: the disk of this member does not complete a write";
+    let cluster = Cluster::new(3, &[]);
+    let members = three(&cluster);
     let (leader, other) = (&members[0].process, &members[1].process);
     let (renewed, abandoned, revoked, ttl) = (1, 2, 3, 3);
     other.grant(revoked, 60);
@@ -141,8 +179,8 @@ fn a_leader_whose_disk_hangs_in_a_quiet_cluster_hands_over_and_sends_its_clients
     other.grant(abandoned, ttl);
     members[0].set("raftBeforeSave", "1*sleep(12000)");
     let ports = leader.ports;
-    let watcher = std::thread::spawn(move || MemberProcess::watch_to_the_end(ports));
-    let writer = std::thread::spawn(move || ports.put("key", "value"));
+    let watcher = thread::spawn(move || MemberProcess::watch_to_the_end(ports));
+    let writer = thread::spawn(move || ports.put("key", "value"));
     let revocation = LeaseRevokeRequest { id: revoked };
     let answer = other.call("/etcdserverpb.Lease/LeaseRevoke", revocation);
     let _: LeaseRevokeResponse = answer.unwrap();

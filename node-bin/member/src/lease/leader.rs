@@ -22,9 +22,6 @@ use crate::{
     server::RunningMember,
 };
 
-/// Longest wait for committed entries to be applied (etcd: etcdserver/server.go, `applyTimeout`).
-const APPLY_TIMEOUT: Duration = Duration::from_secs(1);
-
 /// Number of heartbeat intervals for which confirmed leadership is trusted. They are shorter than an election timeout:
 /// until it has passed, the followers that confirmed the leader vote for no other.
 const CONFIRMED_HEARTBEATS: u32 = 3;
@@ -121,15 +118,23 @@ impl RunningMember {
         Ok(term)
     }
 
-    /// Waits until all committed entries are applied.
+    /// Waits until the entries that are committed now are applied, or this member no longer leads.
+    ///
+    /// A leader applies an entry only after its own sync, so on a slow disk this takes up to two syncs. A shorter
+    /// deadline would never be met under load, because each new attempt waits for newer entries.
     async fn catch_up(&self) -> Result<()> {
         let status = self.node.status();
         if status.applied >= status.committed {
             return Ok(());
         }
-        match timeout(APPLY_TIMEOUT, self.node.wait_applied(status.committed)).await {
-            Ok(Ok(())) => Ok(()),
-            _ => Err(MemberError::TimeoutWaitAppliedIndex),
+        let applied = self.node.wait_applied(status.committed);
+        let mut leadership = self.node.leadership();
+        tokio::select! {
+            applied = timeout(self.config.request_timeout(), applied) => match applied {
+                Ok(Ok(())) => Ok(()),
+                _ => Err(MemberError::TimeoutWaitAppliedIndex),
+            },
+            _ = leadership.wait_for(|now| now.leader != Some(self.id())) => Err(MemberError::NotLeader),
         }
     }
 
