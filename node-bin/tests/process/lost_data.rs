@@ -85,7 +85,7 @@ fn a_wiped_first_member_notices_its_cluster_after_a_restart_too() {
 }
 
 #[test]
-fn a_restored_member_stays_down_once_it_has_met_its_old_cluster() {
+fn a_restored_member_that_has_met_its_old_cluster_stays_down_until_its_note_is_deleted() {
     let cluster = Cluster::new(3, &[]);
     let mut members = grow(&cluster);
     let (backup, data) = (cluster.path(9), cluster.path(0));
@@ -110,7 +110,11 @@ fn a_restored_member_stays_down_once_it_has_met_its_old_cluster() {
     assert!(reason.contains("restored from a backup"), "{reason}");
     // A new leader of the old cluster would apply its log to the backup.
     drop(members);
-    assert_names_the_way_out(&refusal(grown(&cluster, 0)));
+    let reason = refusal(grown(&cluster, 0));
+    assert!(reason.contains("delete that file"), "{reason}");
+    let note = reason.split(' ').find(|word| word.ends_with(".lost"));
+    fs::remove_file(note.expect("the file")).unwrap();
+    MemberProcess::spawn(grown(&cluster, 0), cluster.ports[0]).until(SERVING);
 }
 
 fn copy(from: &Path, to: &Path) {
