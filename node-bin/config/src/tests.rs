@@ -1,10 +1,9 @@
 //! Tests of whole command lines: values, error texts and exit codes.
 
-use transport_http::tls::{TlsSettings, TlsVersion};
-
 use super::*;
 
 mod flag_table;
+mod tls;
 
 fn load_words(
     words: &str,
@@ -320,15 +319,6 @@ fn a_discovery_service_replaces_the_initial_cluster() {
 }
 
 #[test]
-fn certificates_of_plain_client_urls_are_not_read() {
-    let Loaded { config, notes } = loaded("--cert-file=missing --client-cert-auth");
-    assert!(!config.client_tls.is_wanted());
-    let url = || "http://localhost:2379".to_string();
-    assert!(notes.contains(&Note::CertificateUnused(Audience::Clients, url())));
-    assert!(notes.contains(&Note::CertAuthUnused(Audience::Clients, url())));
-}
-
-#[test]
 fn revisions_can_be_written_as_a_duration() {
     for (words, expected) in [
         (
@@ -373,72 +363,6 @@ fn the_logged_settings_are_the_effective_ones() {
             .contains("secret")
     );
     assert_eq!(config.logged(true)["initial-cluster"], "");
-}
-
-#[test]
-fn flags_of_peer_tls_reach_the_transport() {
-    let Loaded { config, notes } = loaded(
-        "--listen-peer-urls https://127.0.0.1:1,http://127.0.0.1:2 --peer-cert-file=c --peer-key-file=k \
-         --peer-client-cert-auth --peer-trusted-ca-file=ca --peer-cert-allowed-cn=a,b --peer-auto-tls \
-         --experimental-peer-skip-client-san-verification --tls-max-version=TLS1.2",
-    );
-    let tls = &config.peer_tls.settings;
-    assert_eq!(tls.trusted_ca_file.as_deref(), Some("ca".as_ref()));
-    assert_eq!(tls.allowed_cns, ["a", "b"]);
-    assert!(tls.client_cert_auth && tls.skip_client_san_verification);
-    assert_eq!(tls.max_version, Some(TlsVersion::V1_2));
-    assert!(!config.peer_tls.auto);
-    for note in [
-        Note::AutoTlsIgnored(Audience::Peers),
-        Note::CertificateUnused(Audience::Peers, "http://127.0.0.1:2".into()),
-        Note::CertAuthUnused(Audience::Peers, "http://127.0.0.1:2".into()),
-    ] {
-        assert!(notes.contains(&note), "{note:?} is not in {notes:?}");
-    }
-    let own = loaded(
-        "--listen-peer-urls https://127.0.0.1:1 --peer-auto-tls --self-signed-cert-validity=3",
-    )
-    .config;
-    assert_eq!(
-        (own.peer_tls.auto, own.peer_tls.self_signed_years),
-        (true, 3)
-    );
-    assert!(!loaded("").config.peer_tls.is_wanted());
-}
-
-#[test]
-fn flags_of_client_tls_reach_the_listeners() {
-    let Loaded { config, notes } = loaded(
-        "--listen-client-urls https://127.0.0.1:1,http://127.0.0.1:2 --advertise-client-urls https://h:1 \
-         --cert-file=c --key-file=k --client-cert-file=cc --client-key-file=ck --client-cert-auth --auto-tls \
-         --trusted-ca-file=ca --client-crl-file=r --client-cert-allowed-hostname=a,b --tls-min-version=TLS1.3",
-    );
-    let file = |name: &str| Some(name.into());
-    let expected = TlsSettings {
-        cert_file: file("c"),
-        key_file: file("k"),
-        client_cert_file: file("cc"),
-        client_key_file: file("ck"),
-        trusted_ca_file: file("ca"),
-        crl_file: file("r"),
-        client_cert_auth: true,
-        allowed_hostnames: vec!["a".into(), "b".into()],
-        skip_client_san_verification: true,
-        min_version: Some(TlsVersion::V1_3),
-        protocols: vec!["h2".into(), "http/1.1".into()],
-        ..TlsSettings::default()
-    };
-    assert_eq!(config.client_tls.settings, expected);
-    assert!(!config.client_tls.auto && !config.peer_tls.is_wanted());
-    for note in [
-        Note::AutoTlsIgnored(Audience::Clients),
-        Note::CertificateUnused(Audience::Clients, "http://127.0.0.1:2".into()),
-        Note::CertAuthUnused(Audience::Clients, "http://127.0.0.1:2".into()),
-    ] {
-        assert!(notes.contains(&note), "{note:?} is not in {notes:?}");
-    }
-    let own = loaded("--listen-metrics-urls https://127.0.0.1:1 --auto-tls").config;
-    assert!(own.client_tls.auto && own.client_tls.has_certificate());
 }
 
 #[test]
