@@ -5,14 +5,11 @@ mod alarm;
 mod apply;
 pub mod auth;
 pub mod backend;
-pub mod bolt;
-mod cache;
 mod compaction;
 mod config;
 mod convert;
 mod error;
 mod fields;
-mod files;
 mod flush;
 mod image;
 pub mod lease;
@@ -33,12 +30,16 @@ pub mod v2store;
 pub mod version;
 pub mod watch;
 
+use kvstore_bolt::{cache, files};
+
 pub use alarm::Alarms;
 pub use config::StoreConfig;
 pub use convert::convert_store;
 pub use error::{ApplyError, Code, FatalError, ImageError, OpenError};
 pub use flush::PendingCommit;
 pub use image::Image;
+#[doc(inline)]
+pub use kvstore_bolt as bolt;
 #[doc(inline)]
 pub use kvstore_pb as pb;
 #[doc(hidden)]

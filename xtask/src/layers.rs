@@ -49,8 +49,8 @@ const ORDERS: &[(&str, &str)] = &[
         alarm config lease membership pace position response
         convert error
         backend operation
-        bolt quota request
-        cache fields files version",
+        quota request
+        fields version",
     ),
     (
         "raft-node/src",
@@ -131,6 +131,8 @@ const ORDERS: &[(&str, &str)] = &[
 const NEVER: &[(&str, &str)] = &[
     // Every workflow must first build this crate.
     ("xtask", "syn tokio transport-core"),
+    ("kvstore-pb", "kvstore-bolt transport-core"),
+    ("kvstore-bolt", "prost transport-core"),
     ("kvstore", "raft hyper tonic axum transport-http raft-node"),
     ("raft-node", "hyper tonic axum transport-http kvstore"),
     // rustls uses ring here. Its default features would add aws-lc-rs as a second cryptography library.

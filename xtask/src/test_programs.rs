@@ -38,7 +38,7 @@ const LONGEST: [&str; 6] = [
     "raft-node/tests/cluster/main.rs",
 ];
 /// Unit tests that simulate thousands of crashes.
-const CRASHES: [&str; 2] = ["bolt::tests::crashes", "sim::"];
+const CRASHES: [&str; 2] = ["tests::crashes::", "sim::"];
 /// This program measures times. No other program runs beside it.
 const ALONE: &str = "node-bin/tests/heartbeats.rs";
 

@@ -50,7 +50,7 @@ impl FileView {
     }
 
     /// As [`Self::open`], for a few rows: a page is checked only when it is read.
-    pub(crate) fn peek(path: &Path, cache_bytes: usize) -> Result<FileView, BoltError> {
+    pub fn peek(path: &Path, cache_bytes: usize) -> Result<FileView, BoltError> {
         let file = PageFile::new(DatabaseFile::open_to_read(path)?, cache_bytes)?;
         let state = open::peek(&file)?;
         Ok(FileView::new(Arc::new(file), Arc::new(Readers::new(state))))

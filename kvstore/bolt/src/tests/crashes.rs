@@ -1,14 +1,14 @@
 //! The engine on a disk on which any call can fail. Afterwards the file holds the state before the batch or after it.
 
-use std::{collections::BTreeMap, ops::ControlFlow};
+use std::{
+    collections::BTreeMap,
+    ops::{Bound::Unbounded, ControlFlow},
+};
 
 use rand::{Rng, SeedableRng, rngs::SmallRng};
 
 use super::simulated::{Fault, SimulatedDisk};
-use crate::{
-    backend::WHOLE,
-    bolt::{BoltError, Change, Database, Edit, FileView, database},
-};
+use crate::{BoltError, Change, Database, Edit, FileView, database};
 
 const BUCKETS: [&[u8]; 3] = [b"key", b"meta", b"other"];
 
@@ -88,7 +88,8 @@ fn rows_of(view: &FileView) -> Rows {
             rows.insert((number, key.to_vec()), value.to_vec());
             ControlFlow::Continue(())
         };
-        view.scan(bucket, WHOLE, &mut visit).unwrap();
+        view.scan(bucket, (Unbounded, Unbounded), &mut visit)
+            .unwrap();
     }
     rows
 }

@@ -35,7 +35,7 @@ pub struct Defragmentation {
     bucket: usize,
     from: Bytes,
     /// How long the disk worked for the last step.
-    pub(crate) disk_time: Duration,
+    pub disk_time: Duration,
     /// Whether each phase waits until the pages that the one before it has left are free.
     is_patient: bool,
     /// The views of states before this transaction must end first.
@@ -45,15 +45,15 @@ pub struct Defragmentation {
 
 impl Defragmentation {
     /// A defragmentation whose steps do nothing while views of older states hold pages.
-    pub(crate) fn patient() -> Self {
+    pub fn patient() -> Self {
         Defragmentation {
             is_patient: true,
             ..Defragmentation::default()
         }
     }
 
-    /// Whether the last step did nothing, because of such a view.
-    pub(crate) fn waits_for_readers(&self) -> bool {
+    /// Whether the last step did nothing, because a view of an older state holds pages.
+    pub fn waits_for_readers(&self) -> bool {
         self.is_waiting
     }
 }

@@ -17,7 +17,7 @@ const SHARDS: usize = 16;
 const OVERHEAD_BYTES: usize = 128;
 
 /// The key of a cached value.
-pub(crate) trait Key: Copy + Eq + Hash {
+pub trait Key: Copy + Eq + Hash {
     /// A number whose low bits are spread evenly over the keys in use.
     fn spread(self) -> u64;
 }
@@ -29,7 +29,7 @@ impl Key for u64 {
 }
 
 /// A cache with limited memory, for any number of threads.
-pub(crate) struct Cache<K, V> {
+pub struct Cache<K, V> {
     shards: Vec<Mutex<Shard<K, V>>>,
 }
 
@@ -124,9 +124,6 @@ mod tests {
     use bytes::Bytes;
 
     use super::*;
-    use crate::mvcc::Revision;
-
-    type RowCache = Cache<Revision, Bytes>;
 
     fn bytes<K>(cache: &Cache<K, Bytes>) -> usize {
         let weigh = |map: &Generation<K, Bytes>| -> usize { map.values().map(weight).sum() };
@@ -139,29 +136,26 @@ mod tests {
     #[test]
     fn never_heavier_than_its_budget() {
         let budget = 64 * 1024;
-        let cache = RowCache::new(budget);
-        for main in 0..10_000 {
-            cache.insert(
-                Revision::new(main, 0),
-                vec![0; (main % 500) as usize].into(),
-            );
-            if main % 3 == 0 {
-                cache.get(Revision::new(main / 2, 0));
+        let cache = Cache::<u64, Bytes>::new(budget);
+        for key in 0..10_000 {
+            cache.insert(key, vec![0; (key % 500) as usize].into());
+            if key % 3 == 0 {
+                cache.get(key / 2);
             }
         }
         assert!(bytes(&cache) <= budget);
         assert!(bytes(&cache) > budget / 4);
-        assert!(cache.get(Revision::new(9_999, 0)).is_some());
-        assert!(cache.get(Revision::new(1, 0)).is_none());
+        assert!(cache.get(9_999).is_some());
+        assert!(cache.get(1).is_none());
     }
 
     #[test]
     fn rows_that_are_read_stay() {
-        let cache = RowCache::new(64 * 1024);
-        let hot = Revision::new(1, 0);
+        let cache = Cache::<u64, Bytes>::new(64 * 1024);
+        let hot = 1;
         cache.insert(hot, "hot".into());
-        for main in 2..10_000 {
-            cache.insert(Revision::new(main, 0), "cold".into());
+        for key in 2..10_000 {
+            cache.insert(key, "cold".into());
             assert!(cache.get(hot).is_some());
         }
     }
@@ -181,11 +175,11 @@ mod tests {
 
     #[test]
     fn too_heavy_rows_and_empty_budgets_cache_nothing() {
-        let cache = RowCache::new(16 * 1024);
-        cache.insert(Revision::new(1, 0), vec![0; 16 * 1024].into());
-        assert!(cache.get(Revision::new(1, 0)).is_none());
-        let none = RowCache::new(0);
-        none.insert(Revision::new(1, 0), "x".into());
+        let cache = Cache::<u64, Bytes>::new(16 * 1024);
+        cache.insert(1, vec![0; 16 * 1024].into());
+        assert!(cache.get(1).is_none());
+        let none = Cache::<u64, Bytes>::new(0);
+        none.insert(1, "x".into());
         assert_eq!(bytes(&none), 0);
     }
 }

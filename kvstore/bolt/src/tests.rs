@@ -11,9 +11,9 @@ use proptest::prelude::*;
 
 use super::{disk::MemoryDisk, *};
 
-const GO_3_4: &[u8] = include_bytes!("../../tests/fixtures/go34.db");
-const GO_3_6: &[u8] = include_bytes!("../../tests/fixtures/go36-snapshot.db");
-const BULK: &[u8] = include_bytes!("../../tests/fixtures/bulk.db");
+const GO_3_4: &[u8] = include_bytes!("../tests/fixtures/go34.db");
+const GO_3_6: &[u8] = include_bytes!("../tests/fixtures/go36-snapshot.db");
+const BULK: &[u8] = include_bytes!("../tests/fixtures/bulk.db");
 
 type Rows = Vec<(Vec<u8>, Vec<u8>)>;
 type Buckets = Vec<(Vec<u8>, Rows)>;

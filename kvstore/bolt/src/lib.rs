@@ -1,16 +1,24 @@
-//! etcd's database file format (bbolt). [`Database`] changes a file in place while [`FileView`]s read it.
+#![doc = include_str!("../README.md")]
+//! # The format
 //!
 //! A file consists of pages: two metas, and B+ trees of branches and leaves (go.etcd.io/bbolt: page.go, node.go,
 //! bucket.go). The current meta points to the bucket list, a tree whose rows point to the tree of each bucket. A small
 //! bucket lies within its row of the list ("inline"). All numbers are little-endian.
 //!
-//! Invariant: this module does not know what the rows mean.
+//! Invariant: this crate does not know what the rows mean.
 
+#![forbid(unsafe_code)]
+
+// `cache` and `files` are shared with `kvstore`. They are not part of the API.
+#[doc(hidden)]
+pub mod cache;
 mod commit;
 mod database;
 mod defragment;
 pub mod disk;
 mod file;
+#[doc(hidden)]
+pub mod files;
 mod meta;
 mod node;
 mod open;

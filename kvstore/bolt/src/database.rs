@@ -28,7 +28,7 @@ use crate::files::{beside, exists, rename, sync_parent};
 /// Page size of new files. Existing files keep theirs.
 const PAGE: usize = 4096;
 
-/// etcd's database file, open for writing.
+/// A database file, open for writing.
 pub struct Database {
     pub(super) file: Arc<PageFile>,
     pub(super) readers: Arc<Readers>,

@@ -11,7 +11,7 @@ use std::{
 
 use rand::{Rng, SeedableRng, rngs::SmallRng};
 
-use crate::bolt::disk::Disk;
+use crate::disk::Disk;
 
 const SECTOR: usize = 512;
 
