@@ -1,7 +1,5 @@
 //! Compares HashKV with a second implementation that, like etcd, computes it from the rows alone.
 
-mod common;
-
 use std::{
     collections::{BTreeMap, BTreeSet},
     ops::{Bound, ControlFlow},
@@ -12,7 +10,6 @@ use std::{
     time::Duration,
 };
 
-use common::*;
 use kvstore::{
     ApplyError, StoreConfig,
     backend::{Backend, Bucket, memory::MemoryBackend},
@@ -21,6 +18,8 @@ use kvstore::{
 };
 use prost::Message;
 use rand::{Rng, SeedableRng, rngs::SmallRng};
+
+use crate::common::*;
 
 const NEVER: i64 = -1;
 

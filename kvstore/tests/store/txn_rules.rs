@@ -1,8 +1,5 @@
 //! The rules of transactions: compares, order of changes, refusals, and which transactions are read-only.
 
-mod common;
-
-use common::*;
 use kvstore::{
     ApplyError, Event, EventKind,
     pb::etcdserverpb::{
@@ -12,6 +9,8 @@ use kvstore::{
         response_op,
     },
 };
+
+use crate::common::*;
 
 fn compare(key: &str, of: Of, is: Is, target: TargetUnion) -> Compare {
     Compare {

@@ -1,7 +1,5 @@
 //! Readers running in parallel with the apply, flush and compaction threads.
 
-mod common;
-
 use std::{
     sync::{
         Arc,
@@ -10,12 +8,13 @@ use std::{
     time::{Duration, Instant},
 };
 
-use common::*;
 use kvstore::{
     ApplyError, Reader, StoreConfig,
     backend::bolt::BoltBackend,
     pb::etcdserverpb::{RangeRequest, TxnRequest, response_op::Response},
 };
+
+use crate::common::*;
 
 fn everything(revision: i64) -> RangeRequest {
     RangeRequest {

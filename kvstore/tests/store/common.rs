@@ -1,5 +1,4 @@
 //! Helpers of the integration tests: a store with its log, and short forms of requests.
-#![allow(dead_code)]
 
 use std::sync::Arc;
 

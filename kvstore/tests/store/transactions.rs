@@ -1,7 +1,5 @@
 //! Transactions that only other members would propose. They may be in the log, so they need a defined result.
 
-mod common;
-
 use bytes::Bytes;
 use kvstore::{
     ApplyError, FatalError, Response,
@@ -10,7 +8,7 @@ use kvstore::{
     },
 };
 
-use common::{Log, delete, five, internal, op, put, put_request, range_request, txn};
+use crate::common::{Log, delete, five, internal, op, put, put_request, range_request, txn};
 
 fn keep(key: &str) -> RequestOp {
     op(Request::RequestPut(PutRequest {

@@ -1,7 +1,5 @@
 //! The background threads: a panic stops the store with its reason, and a defragmentation waits for readers.
 
-mod common;
-
 use std::{
     ops::Bound,
     sync::{
@@ -12,11 +10,12 @@ use std::{
     time::Duration,
 };
 
-use common::*;
 use kvstore::{
     FatalError, StoreConfig,
     backend::{Backend, BackendError, Batch, Bucket, View, Visit, memory::MemoryBackend},
 };
+
+use crate::common::*;
 
 const COMMIT: u8 = 1;
 const VIEW: u8 = 2;

@@ -1,10 +1,7 @@
 //! Whole databases: images for other members, and databases of Go members.
 
-mod common;
-
 use std::{fs::File, path::Path, sync::Arc};
 
-use common::*;
 use kvstore::{
     ApplyError, OpenError, Store, StoreConfig,
     backend::{bolt::BoltBackend, memory::MemoryBackend},
@@ -12,6 +9,8 @@ use kvstore::{
     prepare_received,
 };
 use transport_core::raftpb::{ConfState, SnapshotMetadata};
+
+use crate::common::*;
 
 const FIXTURES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fixtures");
 

@@ -1,14 +1,11 @@
 //! Configuration changes and published attributes from the log, with crashes and replays.
 
-mod common;
-
 use std::{
     sync::{Arc, atomic::Ordering::Acquire},
     time::{Duration, Instant},
 };
 
 use bytes::Bytes;
-use common::*;
 use kvstore::{
     Duty, FatalError, Response, Store, StoreConfig,
     backend::{Backend, Batch, Bucket, memory::MemoryBackend},
@@ -81,6 +78,8 @@ enum Entry {
     Change(ConfChange),
 }
 use Entry::{Change, Normal};
+
+use crate::common::*;
 
 impl Entry {
     /// As the log has it.

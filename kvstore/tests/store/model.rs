@@ -1,8 +1,6 @@
 //! Compares the store with a model that keeps every past state: at all revisions, after compactions, and after crashes
 //! that lose everything not yet in the backend.
 
-mod common;
-
 use std::{
     collections::BTreeMap,
     sync::{
@@ -11,7 +9,6 @@ use std::{
     },
 };
 
-use common::*;
 use kvstore::{
     ApplyError, Store, StoreConfig,
     backend::{Backend, BackendError, Batch, View, memory::MemoryBackend},
@@ -23,6 +20,8 @@ use kvstore::{
     },
 };
 use proptest::prelude::*;
+
+use crate::common::*;
 
 /// A backend that can lose its last commits in a crash.
 #[derive(Default)]

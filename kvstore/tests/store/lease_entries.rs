@@ -1,10 +1,7 @@
 //! Changes of leases: what is stored, and what the timers learn.
 
-mod common;
-
 use std::sync::Arc;
 
-use common::*;
 use kvstore::{
     ApplyError, LeaseChange, StoreConfig,
     backend::{Backend, memory::MemoryBackend},
@@ -14,6 +11,8 @@ use kvstore::{
         LeaseRevokeRequest,
     },
 };
+
+use crate::common::*;
 
 fn grant(id: i64, ttl: i64) -> InternalRaftRequest {
     InternalRaftRequest {

@@ -1,8 +1,5 @@
 //! The rules of revisions, put, delete, range, leases and compaction.
 
-mod common;
-
-use common::*;
 use kvstore::{
     ApplyError, Response,
     pb::etcdserverpb::{
@@ -11,6 +8,8 @@ use kvstore::{
         request_op::Request,
     },
 };
+
+use crate::common::*;
 
 #[test]
 fn revisions_begin_at_one_and_count_transactions_with_a_change() {

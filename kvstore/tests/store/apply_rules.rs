@@ -1,11 +1,8 @@
 //! The contents of entries, who may refuse them, and what the member must do afterwards.
 
-mod common;
-
 use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
-use common::*;
 use kvstore::{
     ApplyError, Code, Duty, FatalError, Response, SharedRecorder, StoreConfig,
     backend::memory::MemoryBackend,
@@ -20,6 +17,8 @@ use kvstore::{
     version::Version,
 };
 use prost::Message;
+
+use crate::common::*;
 
 fn fatal(data: &[u8]) -> String {
     let mut log = Log::new();

@@ -1,12 +1,9 @@
 //! Alarms: raising and clearing them, and the requests they forbid.
 
-mod common;
-
 use std::sync::Arc;
 
 use AlarmAction::{Activate, Deactivate, Get};
 use AlarmType::{Corrupt, None as All, Nospace};
-use common::*;
 use kvstore::{
     ApplyError, Code, Duty, Response, StoreConfig,
     backend::memory::MemoryBackend,
@@ -16,6 +13,8 @@ use kvstore::{
         TxnRequest, alarm_request::AlarmAction, request_op::Request,
     },
 };
+
+use crate::common::*;
 
 fn alarms(log: &mut Log, request: InternalRaftRequest) -> Vec<(u64, i32)> {
     match log.ok(request) {

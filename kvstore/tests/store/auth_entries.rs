@@ -1,7 +1,5 @@
 //! Users and roles in the encoding of other members.
 
-mod common;
-
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -13,7 +11,7 @@ use kvstore::{
     },
 };
 
-use common::{Log, config};
+use crate::common::{Log, config};
 
 /// Members up to 3.6 accept such names from any client while auth is disabled.
 #[test]

@@ -1,7 +1,5 @@
 //! The batches that reach the backend, and errors of the backend.
 
-mod common;
-
 use std::{
     sync::{
         Arc, Condvar, Mutex,
@@ -11,13 +9,14 @@ use std::{
     time::Duration,
 };
 
-use common::*;
 use kvstore::{
     FatalError, Store, StoreConfig,
     backend::{Backend, BackendError, Batch, Bucket, Op, View, memory::MemoryBackend},
     pb::etcdserverpb::TxnRequest,
 };
 use transport_core::raftpb::ConfState;
+
+use crate::common::*;
 
 /// Records commits. Waits before each one while the gate is closed.
 #[derive(Default)]

@@ -1,0 +1,20 @@
+//! The store through its public API.
+
+mod alarm_rules;
+mod apply_rules;
+mod auth_entries;
+mod background_threads;
+mod bolt_exchange;
+mod common;
+mod concurrency;
+mod durability;
+mod go_log;
+mod hash_kv;
+mod lease_entries;
+mod membership_entries;
+mod model;
+mod mvcc_rules;
+mod received;
+mod snapshot;
+mod transactions;
+mod txn_rules;
