@@ -15,10 +15,9 @@ use crate::{
     admit::parse_conf_change,
     bootstrap::{bootstrap_entries, sole_member_entries},
     conf_change::next_conf_state,
-    disk::{Disk, is_full},
-    error::WAY_OUT,
+    disk::Disk,
     snap::{self, SnapError, SnapMetrics, Snapshotter},
-    wal::{self, Metadata, Prepare, Wal, WalError, WalMetrics, WalOptions, WalSnapshot},
+    wal::{self, Metadata, Prepare, WAY_OUT, Wal, WalError, WalMetrics, WalOptions, WalSnapshot},
 };
 
 /// Where and how a member keeps its log.
@@ -121,8 +120,7 @@ impl DurableLogError {
     pub(crate) fn is_full(&self) -> bool {
         match self {
             DurableLogError::Wal(WalError::Full { .. }) => true,
-            // An incomplete file never gets its final name.
-            DurableLogError::Snap(SnapError::Io { source, .. }) => is_full(source),
+            DurableLogError::Snap(error) => error.is_full(),
             _ => false,
         }
     }
@@ -190,8 +188,8 @@ impl DurableLog {
         let recorded = wal::snapshots(&*options.disk, &options.wal_dir)?;
         let (snapshot, _) = options.snapshotter().find_newest(&recorded)?;
         let snapshot = newest_record(&recorded, &snapshot).or(snapshot);
-        let log = wal::read(&*options.disk, &options.wal_dir, start(&snapshot))?;
-        Ok(log.entries)
+        let start = start(&snapshot);
+        Ok(wal::entries(&*options.disk, &options.wal_dir, start)?)
     }
 
     /// Opens a log and replays it from the newest snapshot that is intact and recorded. Changes no file; see
@@ -418,6 +416,7 @@ fn name_lost_snapshot(
         Ok(_) => return error.into(),
         Err(SnapError::Broken { reason, .. }) => reason.into(),
         Err(SnapError::Io { source, .. }) => source.to_string(),
+        Err(other) => other.to_string(),
     };
     DurableLogError::SnapshotLost {
         path,

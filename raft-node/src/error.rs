@@ -4,10 +4,6 @@ use transport_core::MemberId;
 
 use crate::Trouble;
 
-/// What to do about a member whose files are damaged.
-pub(crate) const WAY_OUT: &str = "if the other members have a quorum, remove this member from the cluster and add it \
-    again; otherwise restore a backup";
-
 /// Why a proposal has no result. Each variant says whether the entry may still be applied. That is also open after
 /// the caller drops the future, for example at a deadline.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]

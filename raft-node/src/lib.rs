@@ -29,7 +29,6 @@ mod backpressure;
 pub mod bootstrap;
 mod conf_change;
 mod config;
-pub mod disk;
 mod driver;
 mod durable_log;
 mod error;
@@ -46,7 +45,6 @@ mod recovery;
 mod shared;
 #[cfg(test)]
 mod sim;
-pub mod snap;
 mod snapshot_files;
 mod start;
 mod state_machine;
@@ -54,7 +52,6 @@ mod status;
 mod threads;
 mod transport;
 mod waiters;
-pub mod wal;
 mod wal_loop;
 mod yielding;
 
@@ -64,6 +61,8 @@ pub use error::{ProposeError, ReadError, SnapshotError, StepError, TransferError
 pub use health::{Health, Trouble};
 pub use lone_writes::lend_thread;
 pub use node::Node;
+#[doc(inline)]
+pub use raft_node_wal::{self as wal, disk, snap};
 pub use recovery::StartError;
 pub use state_machine::{ConfChangeVerdict, StateMachine};
 pub use status::{Leadership, Role, Status};

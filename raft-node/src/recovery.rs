@@ -9,9 +9,8 @@ use crate::{
     DurableLogError, SnapshotError, StateMachine,
     admit::{is_plain, is_usable},
     durable_log::Contents,
-    error::WAY_OUT,
     log::Log,
-    wal::Metadata,
+    wal::{Metadata, WAY_OUT},
 };
 
 /// Why a node does not start.

@@ -10,7 +10,6 @@ use std::sync::{Arc, atomic::Ordering};
 use transport_core::raftpb::Snapshot;
 
 use crate::{
-    disk::is_full,
     exchange::{Event, FileTask},
     mailbox::Mailbox,
     shared::Shared,
@@ -63,7 +62,7 @@ impl<R> SnapshotFileLoop<R> {
             self.report_full_disk(false);
             return true;
         };
-        let lacks_space = matches!(&error, SnapError::Io { source, .. } if is_full(source));
+        let lacks_space = error.is_full();
         if self.failures == 0 {
             tracing::warn!(%error, "failed to write a snapshot file; trying again later");
         }

@@ -1,30 +1,74 @@
 //! Log and snapshot files together: which snapshot a start uses.
 
-mod support;
-
-use std::{path::Path, sync::Arc};
+use std::{ops::RangeInclusive, path::Path, sync::Arc};
 
 use bytes::Bytes;
 use raft_node::{
     DurableLog, DurableLogError, DurableLogOptions,
     disk::{Disk, fault::FaultDisk},
     snap::{SnapMetrics, Snapshotter},
-    wal::{Prepare, Wal, WalSnapshot},
+    wal::{Metadata, Prepare, Wal, WalOptions, WalSnapshot},
 };
-use support::{METADATA, create, dir, entries, memory, snapshot, state};
 use transport_core::{
-    MemberId,
-    raftpb::{Snapshot, SnapshotMetadata},
+    ClusterId, MemberId,
+    raftpb::{ConfState, Entry, HardState, Snapshot, SnapshotMetadata},
 };
 
 const SNAP: &str = "member/snap";
+const WAL: &str = "member/wal";
+const METADATA: Metadata = Metadata {
+    node_id: MemberId(7),
+    cluster_id: ClusterId(1),
+};
+
+/// A disk with an empty directory for snapshots, and the same disk as a trait object.
+fn memory() -> (FaultDisk, Arc<dyn Disk>) {
+    let disk = FaultDisk::new(7);
+    disk.create_dir(Path::new(SNAP)).expect("create");
+    (disk.clone(), Arc::new(disk))
+}
+
+fn wal_options() -> WalOptions {
+    WalOptions {
+        segment_bytes: 16 << 10,
+        prepare: Prepare::Inline,
+        ..WalOptions::default()
+    }
+}
+
+fn entries(term: u64, indexes: RangeInclusive<u64>) -> Vec<Entry> {
+    let entry = |index| Entry {
+        term,
+        index,
+        data: vec![index as u8; 10].into(),
+        ..Entry::default()
+    };
+    indexes.map(entry).collect()
+}
+
+fn snapshot(index: u64, term: u64) -> WalSnapshot {
+    let conf_state = Some(ConfState {
+        voters: vec![1, 2, 3],
+        ..ConfState::default()
+    });
+    WalSnapshot {
+        index,
+        term,
+        conf_state,
+    }
+}
 
 /// A log of 20 entries of term 1, with 10 committed and a snapshot at 5.
 fn log() -> (FaultDisk, Arc<dyn Disk>, Wal) {
     let (disk, shared) = memory();
-    disk.create_dir(Path::new(SNAP)).expect("create");
-    let mut wal = create(&shared, 16 << 10).expect("create");
-    wal.append(Some(&state(1, 1, 10)), &entries(1, 1..=20, 10))
+    let mut wal =
+        Wal::create(shared.clone(), Path::new(WAL), METADATA, wal_options()).expect("create");
+    let state = HardState {
+        term: 1,
+        vote: 1,
+        commit: 10,
+    };
+    wal.append(Some(&state), &entries(1, 1..=20))
         .expect("append");
     save(&shared, &mut wal, &snapshot(5, 1));
     (disk, shared, wal)
@@ -54,7 +98,7 @@ fn options(disk: &Arc<dyn Disk>) -> DurableLogOptions {
     DurableLogOptions {
         segment_bytes: 16 << 10,
         prepare: Prepare::Inline,
-        ..DurableLogOptions::new(disk.clone(), dir(), SNAP)
+        ..DurableLogOptions::new(disk.clone(), WAL, SNAP)
     }
 }
 
@@ -85,7 +129,7 @@ fn a_missing_snapshot_that_replaced_the_log_is_named() {
         let (disk, shared, mut wal) = log();
         save(&shared, &mut wal, &snapshot(index, 3));
         if more > 0 {
-            wal.append(None, &entries(3, index + 1..=index + more, 10))
+            wal.append(None, &entries(3, index + 1..=index + more))
                 .expect("append");
             wal.sync().expect("sync");
         }
@@ -122,7 +166,7 @@ fn a_missing_snapshot_that_replaced_the_log_is_named() {
 fn the_record_of_a_snapshot_is_enough_for_a_state_machine_on_disk() {
     let (disk, shared, mut wal) = log();
     save(&shared, &mut wal, &snapshot(30, 3));
-    wal.append(None, &entries(3, 31..=33, 10)).expect("append");
+    wal.append(None, &entries(3, 31..=33)).expect("append");
     wal.close().expect("close");
     let newest = Path::new(SNAP).join("0000000000000003-000000000000001e.snap");
     disk.remove(&newest).expect("remove");
@@ -135,8 +179,7 @@ fn the_record_of_a_snapshot_is_enough_for_a_state_machine_on_disk() {
 
 #[test]
 fn a_restored_cluster_starts_from_a_snapshot_of_its_first_entries() {
-    let (disk, shared) = memory();
-    disk.create_dir(Path::new(SNAP)).expect("create");
+    let (_, shared) = memory();
     let members = [1, 2].map(|id| (MemberId(id), Bytes::from_static(b"{}")));
     let mut storage = DurableLog::create(&options(&shared), METADATA).expect("create");
     storage.bootstrap(&members).expect("bootstrap");
@@ -152,16 +195,16 @@ fn a_restored_cluster_starts_from_a_snapshot_of_its_first_entries() {
 fn a_forced_new_cluster_keeps_all_entries_of_an_only_voter() {
     let own = METADATA.node_id;
     for (members, last) in [(vec![own], 1 + 3), (vec![own, MemberId(2)], 2 + 1)] {
-        let (disk, shared) = memory();
-        disk.create_dir(Path::new(SNAP)).expect("create");
+        let (_, shared) = memory();
         let count = members.len() as u64;
         let members: Vec<_> = members.into_iter().map(|id| (id, Bytes::new())).collect();
         let mut storage = DurableLog::create(&options(&shared), METADATA).expect("create");
         storage.bootstrap(&members).expect("bootstrap");
         drop(storage);
         // Acknowledged by the only voter; the commit index was lost with the power.
-        let (mut wal, _) = support::open(&shared, 16 << 10).expect("open");
-        wal.append(None, &entries(1, count + 1..=count + 3, 10))
+        let (mut wal, _) =
+            Wal::open(shared.clone(), Path::new(WAL), None, wal_options()).expect("open");
+        wal.append(None, &entries(1, count + 1..=count + 3))
             .expect("append");
         wal.close().expect("close");
 

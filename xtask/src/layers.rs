@@ -63,9 +63,8 @@ const ORDERS: &[(&str, &str)] = &[
         inbox driver
         exchange lone_writes waiters recovery
         durable_log
-        snap
-        wal conf_change metrics
-        admit append_responses backpressure bootstrap config disk log mailbox state_machine status transport yielding
+        conf_change metrics
+        admit append_responses backpressure bootstrap config log mailbox state_machine status transport yielding
         error
         health",
     ),

@@ -34,7 +34,7 @@ const LONGEST: [&str; 6] = [
     "raft-node/src/lib.rs",
     "node-bin/member/tests/faults/main.rs",
     "transport-http/tests/simulation/main.rs",
-    "raft-node/tests/wal_crash.rs",
+    "raft-node/wal/tests/wal/main.rs",
     "raft-node/tests/cluster/main.rs",
 ];
 /// Unit tests that simulate thousands of crashes.

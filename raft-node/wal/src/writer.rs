@@ -138,7 +138,7 @@ impl Wal {
     }
 
     /// Removes a torn write and makes the log durable, if that was not done yet. Every write does this first.
-    pub(crate) fn repair(&mut self) -> Result<(), WalError> {
+    pub fn repair(&mut self) -> Result<(), WalError> {
         self.usable()?;
         if let Some(unrepaired) = self.unrepaired.take() {
             let repaired = unrepaired.repair(&*self.disk, &self.dir, self.tail()?);

@@ -1,7 +1,5 @@
 //! Helpers for tests of the log, and a simple model to compare it with.
 
-#![allow(dead_code)] // Each test binary uses its part.
-
 use std::{
     collections::BTreeMap,
     path::{Path, PathBuf},
@@ -9,9 +7,9 @@ use std::{
 };
 
 use bytes::Bytes;
-use raft_node::{
+use raft_node_wal::{
+    self as wal, Metadata, Prepare, Replay, Wal, WalError, WalMetrics, WalOptions, WalSnapshot,
     disk::{Disk, fault::FaultDisk},
-    wal::{self, Metadata, Prepare, Replay, Wal, WalError, WalMetrics, WalOptions, WalSnapshot},
 };
 use transport_core::{
     ClusterId, MemberId,

@@ -8,12 +8,11 @@ use transport_core::raftpb::HardState;
 
 use super::Wal;
 use crate::{
+    WalError,
     disk::{During, is_full, zero_fill},
-    wal::{
-        WalError, frame,
-        prepare::Tidy,
-        segment::{Segment, SegmentName},
-    },
+    frame,
+    prepare::Tidy,
+    segment::{Segment, SegmentName},
 };
 
 /// Largest number of zeros that one sync of the log carries.
@@ -33,7 +32,7 @@ const GROWTH_BYTES: u64 = 64 << 10;
 impl Wal {
     /// Releases the segments that no start from a snapshot at or after `index` needs, and removes those released
     /// before. So a start from the previous snapshot stays possible, unless this would take more than
-    /// [`WalOptions::segments_max`](crate::wal::WalOptions::segments_max) segments or the disk is almost full.
+    /// [`WalOptions::segments_max`](crate::WalOptions::segments_max) segments or the disk is almost full.
     ///
     /// The file and the record of that snapshot must be durable.
     pub fn release_to(&mut self, index: u64) -> Result<(), WalError> {
@@ -68,7 +67,7 @@ impl Wal {
 
     /// Frees the space that the log does not need now: released segments, the next segment, and most of the unused
     /// part of the last one. For a while, new segments are small and are not prepared in advance.
-    pub(crate) fn give_back_space(&mut self) -> Result<(), WalError> {
+    pub fn give_back_space(&mut self) -> Result<(), WalError> {
         self.begin_shortage();
         let kept = self.offset + SHORTAGE_BYTES;
         if kept < self.capacity {
@@ -105,7 +104,7 @@ impl Wal {
     }
 
     /// Writes zeros ahead of the records, after a write of `bytes`: here if none are left, and in the next segment.
-    pub(in crate::wal) fn fill_ahead(&mut self, bytes: u64) -> Result<(), WalError> {
+    pub(crate) fn fill_ahead(&mut self, bytes: u64) -> Result<(), WalError> {
         let is_small = bytes < SMALL_WRITE_BYTES.min(self.step.bytes());
         if self.offset >= self.filled && is_small {
             let to = self.capacity.min(self.offset + self.step.bytes());

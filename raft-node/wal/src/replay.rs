@@ -77,12 +77,16 @@ pub fn verify(
     Ok(read(disk, dir, start)?.hard_state)
 }
 
-/// As [`verify`], with all that the log contains.
-pub(crate) fn read(
+/// As [`verify`], but returns the entries after `start`.
+pub fn entries(
     disk: &dyn Disk,
     dir: &Path,
     start: Option<WalSnapshot>,
-) -> Result<LogView, WalError> {
+) -> Result<Vec<Entry>, WalError> {
+    Ok(read(disk, dir, start)?.entries)
+}
+
+fn read(disk: &dyn Disk, dir: &Path, start: Option<WalSnapshot>) -> Result<LogView, WalError> {
     let start = start.unwrap_or_default();
     let names = segment::list(disk, dir)?;
     let first = segment::select(&names, dir, start.index)?;

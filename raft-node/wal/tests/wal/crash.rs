@@ -1,21 +1,20 @@
 //! Random operations on a disk that loses power and fails. No acknowledged record is lost, and the log can always be
 //! opened after a crash.
 
-mod support;
-
 use std::{io, path::Path, sync::Arc};
 
 use bytes::Bytes;
-use raft_node::{
+use raft_node_wal::{
+    self as wal, Prepare, Wal, WalError, WalMetrics, WalOptions, WalSnapshot,
     disk::{
         Disk,
         fault::{FaultDisk, Plan},
     },
-    wal::{self, Prepare, Wal, WalError, WalMetrics, WalOptions, WalSnapshot},
 };
 use rand::{Rng, SeedableRng, rngs::StdRng};
-use support::{Found, METADATA, Model, Origin, dir, entry, snapshot, state};
 use transport_core::raftpb::{Entry, HardState};
+
+use crate::support::{Found, METADATA, Model, Origin, dir, entry, snapshot, state};
 
 const SEEDS: u64 = 1500;
 const LIVES: usize = 4;

@@ -1,7 +1,5 @@
 //! The write-ahead log through its public API.
 
-mod support;
-
 use std::{
     collections::BTreeMap,
     fs, io,
@@ -15,13 +13,13 @@ use metrics::{
     Counter, Gauge, GaugeFn, Histogram, HistogramFn, Key, KeyName, Metadata, Recorder,
     SharedString, Unit,
 };
-
-use raft_node::{
-    SharedRecorder,
+use raft_node_wal::{
+    self as wal, Prepare, Wal, WalError, WalMetrics, WalOptions,
     disk::{Disk, RealDisk, fault::Plan},
-    wal::{self, Prepare, Wal, WalError, WalMetrics, WalOptions},
 };
-use support::{
+use transport_core::metrics::SharedRecorder;
+
+use crate::support::{
     METADATA, create, dir, entries, entry, memory, names, open, options, path_of, snapshot, state,
 };
 

@@ -1,21 +1,20 @@
 //! Logs of real etcd members: all records are read, and written again with the same bytes.
 
-mod support;
-
 use std::{path::PathBuf, sync::Arc};
 
-use raft_node::{
+use raft_node_wal::{
+    self as wal, Metadata, Wal,
     disk::{Disk, fault::FaultDisk},
-    wal::{self, Metadata, Wal},
 };
-use support::{METADATA, create, dir, entry, open, options, state};
 use transport_core::{
     ClusterId, MemberId,
     raftpb::{ConfState, Entry, HardState},
 };
 
+use crate::support::{METADATA, create, dir, entry, open, options, state};
+
 /// The log of a single etcd 3.6.16 member after 14 puts, a delete and `kill -9`, without the trailing zeros.
-const GO_WAL: &[u8] = include_bytes!("fixtures/go-3.6.16.wal");
+const GO_WAL: &[u8] = include_bytes!("../fixtures/go-3.6.16.wal");
 const GO_MEMBER: u64 = 0xf126_b6fd_81b7_974f;
 
 fn first_segment() -> PathBuf {
@@ -103,7 +102,7 @@ fn the_records_of_an_etcd_member_survive_a_round_trip() {
     let mut wal = create(&disk, 4096).expect("create");
     let mut all: Vec<Entry> = Vec::new();
     let mut last_state = HardState::default();
-    for line in include_str!("fixtures/entries.txt").lines() {
+    for line in include_str!("../fixtures/entries.txt").lines() {
         let word = line.split(' ').next().expect("a word");
         match word {
             "METADATA" => {

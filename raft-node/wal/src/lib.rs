@@ -1,10 +1,12 @@
-//! The write-ahead log, in etcd's own format.
+#![doc = include_str!("../README.md")]
+//! # The format
 //!
-//! It is a directory of segments `%016x-%016x.wal` (sequence number, index of the next entry). Depends only on
-//! [`crate::disk`].
+//! A log is a directory of segments `%016x-%016x.wal` (sequence number, index of the next entry).
 //!
 //! Invariants: [`Wal::open`] finds everything that [`Wal::sync`] made durable. After a failed write or sync, the log
 //! refuses further writes. Only the last segment may end in a torn write. etcd: server/storage/wal.
+
+#![forbid(unsafe_code)]
 
 use std::{io, path::PathBuf, time::Duration};
 
@@ -13,8 +15,9 @@ use transport_core::{
     raftpb::{ConfState, Entry, HardState, SnapshotMetadata},
 };
 
-use crate::{disk::DiskError, error::WAY_OUT};
+use crate::disk::DiskError;
 
+pub mod disk;
 mod frame;
 mod metrics;
 mod open;
@@ -23,12 +26,12 @@ mod remains;
 mod repair;
 mod replay;
 mod segment;
+pub mod snap;
 mod writer;
 mod zeros;
 
 pub use metrics::WalMetrics;
-pub(crate) use replay::read;
-pub use replay::{exists, snapshots, verify};
+pub use replay::{entries, exists, snapshots, verify};
 pub use writer::Wal;
 
 /// etcd's segment size: 64 MB.
@@ -36,6 +39,11 @@ pub const SEGMENT_BYTES: u64 = 64 * 1000 * 1000;
 
 /// Segments to keep: etcd's default for `--max-wals`.
 pub const SEGMENTS_MAX: usize = 5;
+
+/// What to do about a member whose files are damaged.
+#[doc(hidden)]
+pub const WAY_OUT: &str = "if the other members have a quorum, remove this member from the cluster and add it \
+    again; otherwise restore a backup";
 
 /// Shortest time between two equal warnings about a slow disk.
 const WARNING_INTERVAL: Duration = Duration::from_secs(10);

@@ -1,14 +1,10 @@
 //! The log on a disk that gets full or is slow.
 
-mod support;
-
 use std::sync::Arc;
 
-use raft_node::{
-    disk::RealDisk,
-    wal::{Wal, WalError, WalOptions},
-};
-use support::{METADATA, create, dir, entries, memory, names, open, options, snapshot};
+use raft_node_wal::{Wal, WalError, WalOptions, disk::RealDisk};
+
+use crate::support::{METADATA, create, dir, entries, memory, names, open, options, snapshot};
 
 const MIB: u64 = 1 << 20;
 

@@ -88,7 +88,7 @@ impl Wal {
     }
 
     /// As [`Wal::open`], but changes nothing. The contents may not be durable before [`Wal::repair`].
-    pub(crate) fn open_unrepaired(
+    pub fn open_unrepaired(
         disk: Arc<dyn Disk>,
         dir: &Path,
         start: Option<WalSnapshot>,

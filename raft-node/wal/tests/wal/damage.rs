@@ -1,17 +1,16 @@
 //! Damaged logs: a torn write is repaired, and everything else is refused.
 
-mod support;
-
 use std::{path::PathBuf, sync::Arc};
 
 use proptest::prelude::*;
 
-use raft_node::{
+use raft_node_wal::{
+    self as wal, Wal, WalError,
     disk::{Disk, fault::FaultDisk},
-    wal::{self, Wal, WalError},
 };
-use support::{create, dir, entries, entry, memory, names, open, options, path_of, state};
 use transport_core::raftpb::Entry;
+
+use crate::support::{create, dir, entries, entry, memory, names, open, options, path_of, state};
 
 /// A closed log of two segments. `last_entry` is the position of its last entry in the second segment.
 struct Sample {

@@ -1,19 +1,18 @@
 //! Snapshot files in etcd's format: saved atomically, and renamed if they are broken.
 
-mod support;
-
 use std::{io, path::Path, sync::Arc};
 
-use raft_node::{
+use raft_node_wal::{
+    WalSnapshot,
     disk::{
         Disk, RealDisk,
         fault::{FaultDisk, Plan},
     },
     snap::{self, SnapError, SnapMetrics, Snapshotter},
-    wal::WalSnapshot,
 };
-use support::snapshot as recorded;
 use transport_core::raftpb::{ConfState, Snapshot, SnapshotMetadata};
+
+use crate::support::snapshot as recorded;
 
 fn snapshot(index: u64, term: u64, data: &str) -> Snapshot {
     Snapshot {
@@ -50,7 +49,7 @@ fn newest(snapshotter: &Snapshotter, recorded: &[WalSnapshot]) -> Option<Snapsho
 /// A file of etcd 3.5.30, after members were removed.
 #[test]
 fn a_snapshot_file_of_etcd_is_read() {
-    let bytes = include_bytes!("fixtures/member.snap");
+    let bytes = include_bytes!("../fixtures/member.snap");
     let (disk, snapshotter) = memory();
     let path = Path::new("snap/0000000000000002-000000000000003e.snap");
     disk.set_content(path, bytes).expect("write");

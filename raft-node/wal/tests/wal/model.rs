@@ -1,15 +1,14 @@
 //! Any sequence of calls, restarts and crashes gives the same log as the model.
 
-mod support;
-
 use std::sync::Arc;
 
 use proptest::prelude::*;
-use raft_node::{
+use raft_node_wal::{
+    self as wal, Wal,
     disk::{Disk, fault::FaultDisk},
-    wal::{self, Wal},
 };
-use support::{Found, Model, Origin, create, dir, entries, options, snapshot, state};
+
+use crate::support::{Found, Model, Origin, create, dir, entries, options, snapshot, state};
 
 #[derive(Clone, Debug)]
 enum Action {

@@ -19,8 +19,8 @@ use transport_core::{
 };
 
 use crate::{
-    disk::{Access, Disk, DiskError, During, read_full},
-    wal::WalSnapshot,
+    WalSnapshot,
+    disk::{Access, Disk, DiskError, During, is_full, read_full},
 };
 
 /// Snapshot files to keep: etcd's default for `--max-snapshots`.
@@ -51,6 +51,13 @@ pub enum SnapError {
         /// What is wrong with the file.
         reason: &'static str,
     },
+}
+
+impl SnapError {
+    /// Whether the disk is full. An incomplete file never gets its final name, so the call may be repeated.
+    pub fn is_full(&self) -> bool {
+        matches!(self, SnapError::Io { source, .. } if is_full(source))
+    }
 }
 
 impl From<DiskError> for SnapError {
@@ -133,7 +140,7 @@ impl Snapshotter {
         synced.during("sync", path)
     }
 
-    /// The newest snapshot among `recorded`, the result of [`crate::wal::snapshots`]. Also returns the names of invalid
+    /// The newest snapshot among `recorded`, the result of [`crate::snapshots`]. Also returns the names of invalid
     /// files, for [`mark_broken`](Snapshotter::mark_broken).
     pub fn find_newest(
         &self,
@@ -193,7 +200,7 @@ impl Snapshotter {
 
     /// As [`purge`](Snapshotter::purge), but ignores snapshots after `index`: the log may not record them yet, and
     /// then a start needs an older one.
-    pub(crate) fn purge_up_to(&self, index: u64, max: usize) -> Result<(), SnapError> {
+    pub fn purge_up_to(&self, index: u64, max: usize) -> Result<(), SnapError> {
         if max == 0 {
             return Ok(());
         }

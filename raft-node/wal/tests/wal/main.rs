@@ -1,0 +1,10 @@
+//! The log and the snapshot files through the public API.
+
+mod calls;
+mod crash;
+mod damage;
+mod go;
+mod model;
+mod snap;
+mod space;
+mod support;
