@@ -58,7 +58,11 @@ pub(crate) struct State {
 impl State {
     /// Checks whether a request may be executed: first alarms, then permissions. The order decides which error a client
     /// gets if both fail (etcd: server/etcdserver/apply/uber_applier.go).
-    pub fn permit(&self, user: &Identity, operation: &Operation<'_>) -> Result<(), ApplyError> {
+    pub(crate) fn permit(
+        &self,
+        user: &Identity,
+        operation: &Operation<'_>,
+    ) -> Result<(), ApplyError> {
         self.alarms.permit(operation)?;
         let keys = |lease| self.leases.read().keys(lease);
         self.auth.check(user, operation, &keys)
@@ -91,7 +95,7 @@ impl Clock {
     }
 
     /// The batch has ended.
-    pub fn pause(&mut self) {
+    pub(crate) fn pause(&mut self) {
         self.last = None;
     }
 }
@@ -118,7 +122,7 @@ pub(crate) struct Machine {
 
 impl Machine {
     /// Loads the state from a backend view.
-    pub fn load(
+    pub(crate) fn load(
         view: Arc<dyn View>,
         config: &StoreConfig,
         metrics: Arc<StoreMetrics>,
@@ -170,7 +174,7 @@ impl Machine {
     }
 
     /// Applies a normal entry.
-    pub fn apply(&mut self, index: u64, data: &Bytes) -> Result<Applied, FatalError> {
+    pub(crate) fn apply(&mut self, index: u64, data: &Bytes) -> Result<Applied, FatalError> {
         self.clock.begin();
         let decoded =
             decode(data).map_err(|reason| FatalError::UnknownRequest { index, reason })?;

@@ -243,18 +243,18 @@ pub(crate) struct Sizes {
 
 impl Sizes {
     /// Copies the sizes from the backend.
-    pub fn measure(&self, backend: &dyn Backend) {
+    pub(crate) fn measure(&self, backend: &dyn Backend) {
         self.total.store(backend.size(), Relaxed);
         self.in_use.store(backend.size_in_use(), Relaxed);
     }
 
     /// Size of the backend in bytes.
-    pub fn total(&self) -> u64 {
+    pub(crate) fn total(&self) -> u64 {
         self.total.load(Relaxed)
     }
 
     /// Bytes of the backend that are in use.
-    pub fn in_use(&self) -> u64 {
+    pub(crate) fn in_use(&self) -> u64 {
         self.in_use.load(Relaxed)
     }
 }

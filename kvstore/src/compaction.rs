@@ -24,7 +24,7 @@ const READER_POLL: Duration = Duration::from_millis(10);
 
 impl Background {
     /// Carries out compactions until the backlog is closed or the backend fails.
-    pub fn compact(&self) -> Result<(), FatalError> {
+    pub(crate) fn compact(&self) -> Result<(), FatalError> {
         let backlog = self.backlog.clone();
         let until_closed = Pace::new(move |_| !backlog.is_closing());
         while let Some(job) = self.backlog.next_compaction() {

@@ -326,7 +326,7 @@ pub(crate) enum RestoreError {
 
 impl RestoreError {
     /// The value of this row is malformed.
-    pub fn row(bucket: Bucket, name: &str, row: &[u8]) -> RestoreError {
+    pub(crate) fn row(bucket: Bucket, name: &str, row: &[u8]) -> RestoreError {
         let reason = format!("{name} is {row:02x?}");
         RestoreError::Damaged { bucket, reason }
     }

@@ -71,7 +71,7 @@ impl Defragmenting {
 
 impl Background {
     /// Commits batches until the backlog is closed or a commit fails.
-    pub fn flush(&self) -> Result<(), FatalError> {
+    pub(crate) fn flush(&self) -> Result<(), FatalError> {
         let ended = self.work();
         self.backlog.defragmented(&Err(FatalError::Closed));
         ended

@@ -84,7 +84,7 @@ struct Labelled {
 impl StoreMetrics {
     /// Registers all metrics.
     #[rustfmt::skip] // one metric a line
-    pub fn new(recorder: SharedRecorder, slow_after: Duration) -> Self {
+    pub(crate) fn new(recorder: SharedRecorder, slow_after: Duration) -> Self {
         let describe = |kind, name: &'static str, help| {
             recorder.describe(kind, name, help);
             name
@@ -149,7 +149,7 @@ impl StoreMetrics {
         }
     }
 
-    pub fn applied(&self, op: &'static str, success: bool, took: Duration) {
+    pub(crate) fn applied(&self, op: &'static str, success: bool, took: Duration) {
         let mut histograms = self.apply.lock();
         match histograms.iter().find(|(key, _)| *key == (op, success)) {
             Some((_, histogram)) => histogram.record(took),
@@ -170,7 +170,7 @@ impl StoreMetrics {
         self.recorder.histogram(APPLY, &labels)
     }
 
-    pub fn changed(&self, changes: &Changes) {
+    pub(crate) fn changed(&self, changes: &Changes) {
         if changes.puts > 0 {
             self.puts.increment(u64::from(changes.puts));
             self.put_bytes.increment(changes.put_bytes as f64);
@@ -183,43 +183,49 @@ impl StoreMetrics {
         }
     }
 
-    pub fn published(&self, current: i64, compacted: i64, keys: usize, backlog_bytes: usize) {
+    pub(crate) fn published(
+        &self,
+        current: i64,
+        compacted: i64,
+        keys: usize,
+        backlog_bytes: usize,
+    ) {
         self.current_revision.set(current as f64);
         self.compact_revision.set(compacted as f64);
         self.keys.set(keys as f64);
         self.backlog_bytes.set(backlog_bytes as f64);
     }
 
-    pub fn ranged(&self, success: bool, took: Duration) {
+    pub(crate) fn ranged(&self, success: bool, took: Duration) {
         self.ranges.increment(1);
         self.range_time[usize::from(success)].record(took);
     }
 
-    pub fn committed(&self, took: Duration) {
+    pub(crate) fn committed(&self, took: Duration) {
         self.commit.record(took);
         self.commit_write.record(took);
         self.commit_rebalance.record(0.0);
         self.commit_spill.record(0.0);
     }
 
-    pub fn sized(&self, sizes: &Sizes) {
+    pub(crate) fn sized(&self, sizes: &Sizes) {
         self.db_size.set(sizes.total() as f64);
         self.db_in_use.set(sizes.in_use() as f64);
     }
 
-    pub fn waited(&self, took: Duration) {
+    pub(crate) fn waited(&self, took: Duration) {
         self.backlog_waits.increment(1);
         self.backlog_wait.record(took);
     }
 
-    pub fn compacted(&self, rows: usize, took: Duration) {
+    pub(crate) fn compacted(&self, rows: usize, took: Duration) {
         self.compaction_keys.increment(rows as u64);
         let ms = took.as_secs_f64() * 1e3;
         self.compaction_pause.record(ms);
         self.index_pause.record(ms);
     }
 
-    pub fn compaction_finished(&self, took: Duration) {
+    pub(crate) fn compaction_finished(&self, took: Duration) {
         self.compaction_total.record(took.as_secs_f64() * 1e3);
         // The wall clock is allowed here, because it only affects the metric.
         let now = SystemTime::now()
@@ -228,48 +234,48 @@ impl StoreMetrics {
         self.compaction_last.set(now.as_secs() as f64);
     }
 
-    pub fn lease_granted(&self, ttl_s: i64) {
+    pub(crate) fn lease_granted(&self, ttl_s: i64) {
         self.lease_granted.increment(1);
         self.lease_ttl.record(ttl_s as f64);
     }
 
-    pub fn snapshot_began(&self) {
+    pub(crate) fn snapshot_began(&self) {
         self.open_reads.increment(1.0);
     }
 
-    pub fn snapshot_ended(&self, took: Duration) {
+    pub(crate) fn snapshot_ended(&self, took: Duration) {
         self.open_reads.decrement(1.0);
         self.snapshot.record(took);
     }
 
-    pub fn watching(&self, streams: usize, watchers: usize, unsynced: usize) {
+    pub(crate) fn watching(&self, streams: usize, watchers: usize, unsynced: usize) {
         self.watch_streams.set(streams as f64);
         self.watchers.set(watchers as f64);
         self.slow_watchers.set(unsynced as f64);
     }
 
-    pub fn watch_events_queued(&self, events: usize) {
+    pub(crate) fn watch_events_queued(&self, events: usize) {
         if events > 0 {
             self.watch_pending.increment(events as f64);
         }
     }
 
-    pub fn watch_events_sent(&self, events: usize) {
+    pub(crate) fn watch_events_sent(&self, events: usize) {
         if events > 0 {
             self.watch_pending.decrement(events as f64);
             self.watch_events.increment(events as u64);
         }
     }
 
-    pub fn watch_events_dropped(&self, events: usize) {
+    pub(crate) fn watch_events_dropped(&self, events: usize) {
         self.watch_pending.decrement(events as f64);
     }
 
-    pub fn quota(&self, bytes: Option<u64>) {
+    pub(crate) fn quota(&self, bytes: Option<u64>) {
         self.quota.set(bytes.map_or(-1.0, |bytes| bytes as f64));
     }
 
-    pub fn alarm(&self, member: u64, alarm: &str, raised: bool) {
+    pub(crate) fn alarm(&self, member: u64, alarm: &str, raised: bool) {
         let gauge = self.recorder.gauge(
             ALARMS,
             &[
@@ -281,7 +287,7 @@ impl StoreMetrics {
     }
 
     /// The members, the cluster version or auth have changed.
-    pub fn metadata(&self, local: MemberId, membership: &Membership, auth: &AuthStore) {
+    pub(crate) fn metadata(&self, local: MemberId, membership: &Membership, auth: &AuthStore) {
         self.auth_revision.set(auth.revision() as f64);
         let member = membership.member(local);
         let is_learner = member.is_some_and(|member| member.is_learner);

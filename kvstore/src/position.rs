@@ -48,7 +48,7 @@ struct Fields {
 
 impl Position {
     /// Reads the position from bucket `meta`.
-    pub fn read(view: &dyn View) -> Result<Position, RestoreError> {
+    pub(crate) fn read(view: &dyn View) -> Result<Position, RestoreError> {
         let number = |name: &str| -> Result<u64, RestoreError> {
             let Some(row) = view.get(Bucket::Meta, name.as_bytes())? else {
                 return Ok(0);
@@ -73,7 +73,7 @@ impl Position {
     }
 
     /// Adds the rows that store the position.
-    pub fn write(&self, batch: &mut Batch) {
+    pub(crate) fn write(&self, batch: &mut Batch) {
         write_index(self.index, batch);
         batch.put(Bucket::Meta, TERM, self.term.to_be_bytes().to_vec());
         if let Some(state) = &self.conf_state {

@@ -49,7 +49,7 @@ pub(crate) struct Shared {
 }
 
 impl Shared {
-    pub fn new(published: Published, metrics: Arc<StoreMetrics>) -> Self {
+    pub(crate) fn new(published: Published, metrics: Arc<StoreMetrics>) -> Self {
         Shared {
             published: ArcSwap::from_pointee(published),
             metrics,
@@ -57,13 +57,13 @@ impl Shared {
     }
 
     /// Publishes auth, membership and alarms of the member `local`.
-    pub fn replace(&self, published: Published, local: MemberId) {
+    pub(crate) fn replace(&self, published: Published, local: MemberId) {
         let state = &published.state;
         self.metrics.metadata(local, &state.membership, &state.auth);
         self.published.store(Arc::new(published));
     }
 
-    pub fn load(&self) -> Guard<Arc<Published>> {
+    pub(crate) fn load(&self) -> Guard<Arc<Published>> {
         self.published.load()
     }
 }

@@ -70,7 +70,7 @@ pub(crate) enum ApplyError {
 }
 
 impl<S: StateMachine, T: Transport<S::Image>> ApplyLoop<S, T> {
-    pub fn new(shared: Arc<Shared<S::Response>>, machine: S, transport: Arc<T>) -> Self {
+    pub(crate) fn new(shared: Arc<Shared<S::Response>>, machine: S, transport: Arc<T>) -> Self {
         let contained = machine.applied().0;
         ApplyLoop {
             shared,
@@ -289,13 +289,13 @@ pub(crate) struct ApplyOwner<S: StateMachine, T> {
 pub(crate) type InlineApply = Box<dyn FnMut(&mut Vec<ApplyTask>) -> Result<(), ApplyError> + Send>;
 
 impl<S: StateMachine, T: Transport<S::Image>> ApplyOwner<S, T> {
-    pub fn new(mailbox: Arc<Mailbox<ApplyTask>>, apply: ApplyLoop<S, T>) -> Self {
+    pub(crate) fn new(mailbox: Arc<Mailbox<ApplyTask>>, apply: ApplyLoop<S, T>) -> Self {
         let apply = Arc::new(Mutex::new(apply));
         ApplyOwner { mailbox, apply }
     }
 
     /// For the raft loop.
-    pub fn inline(&self) -> InlineApply {
+    pub(crate) fn inline(&self) -> InlineApply {
         let (mailbox, apply) = (self.mailbox.clone(), Arc::downgrade(&self.apply));
         Box::new(move |tasks| {
             let Some(apply) = apply.upgrade() else {
@@ -313,25 +313,25 @@ impl<S: StateMachine, T: Transport<S::Image>> ApplyOwner<S, T> {
     }
 
     /// Waits for tasks. Returns false once the mailbox is closed and empty.
-    pub fn wait(&self) -> bool {
+    pub(crate) fn wait(&self) -> bool {
         self.mailbox.wait()
     }
 
     /// Works on all queued tasks.
-    pub fn run_once(&self) -> Result<(), ApplyError> {
+    pub(crate) fn run_once(&self) -> Result<(), ApplyError> {
         let mut apply = self.apply.lock();
         self.mailbox.take(&mut apply.queue);
         apply.run()
     }
 
     #[cfg(test)]
-    pub fn machine(&self) -> parking_lot::MappedMutexGuard<'_, S> {
+    pub(crate) fn machine(&self) -> parking_lot::MappedMutexGuard<'_, S> {
         parking_lot::MutexGuard::map(self.apply.lock(), |apply| &mut apply.machine)
     }
 
     /// Whether a snapshot waits to be installed.
     #[cfg(test)]
-    pub fn installs_next(&self) -> bool {
+    pub(crate) fn installs_next(&self) -> bool {
         let installs = |task: &ApplyTask| matches!(task, ApplyTask::Install(_));
         let waits = self.mailbox.sum(|task| usize::from(installs(task))) > 0;
         waits || self.apply.lock().queue.iter().any(installs)

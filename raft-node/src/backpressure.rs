@@ -24,7 +24,7 @@ pub(crate) struct Reservation {
 }
 
 impl Budget {
-    pub fn new(max: usize) -> Self {
+    pub(crate) fn new(max: usize) -> Self {
         Budget {
             taken: Arc::default(),
             max,
@@ -32,12 +32,12 @@ impl Budget {
     }
 
     /// The sum of all reservations.
-    pub fn taken(&self) -> usize {
+    pub(crate) fn taken(&self) -> usize {
         self.taken.load(Ordering::Relaxed)
     }
 
     /// Reserves `amount`, unless the budget is used up. The last reservation may exceed the budget.
-    pub fn take(&self, amount: usize) -> Option<Reservation> {
+    pub(crate) fn take(&self, amount: usize) -> Option<Reservation> {
         let reservation = Reservation {
             taken: self.taken.clone(),
             amount,

@@ -146,7 +146,7 @@ pub(crate) struct Driver {
 impl Driver {
     /// A driver for a log in which everything is durable. The state machine contains `applied`, and the log has the
     /// configuration at that index. `durable` is shared with the state machine.
-    pub fn new(
+    pub(crate) fn new(
         config: NodeConfig,
         log: Log,
         applied: u64,
@@ -204,7 +204,7 @@ impl Driver {
     }
 
     /// Handles an event.
-    pub fn event(&mut self, now: Duration, event: Event) {
+    pub(crate) fn event(&mut self, now: Duration, event: Event) {
         match event {
             Event::Persisted { number } => self.persisted(now, number),
             Event::Applied { index, bytes } => self.applied(index, bytes),
@@ -230,7 +230,7 @@ impl Driver {
     }
 
     /// Advances raft's clock by one tick. `reported` is a trouble that another thread or the owner has found.
-    pub fn tick(&mut self, now: Duration, reported: Option<Trouble>) {
+    pub(crate) fn tick(&mut self, now: Duration, reported: Option<Trouble>) {
         if self.is_leader() || self.may_campaign() {
             // A member that replays an old configuration, or has lost its log, must not depose a working leader.
             if self.leader().is_none_or(|leader| (self.is_removed)(leader)) {
@@ -253,13 +253,13 @@ impl Driver {
     }
 
     /// Returns the remaining writes when the node stops.
-    pub fn stop(&mut self) -> Effects {
+    pub(crate) fn stop(&mut self) -> Effects {
         self.write_lazy_state();
         mem::take(&mut self.effects)
     }
 
     /// Lets raft work until it has nothing left to do. Call it after each batch of inputs.
-    pub fn settle(&mut self, now: Duration) -> Effects {
+    pub(crate) fn settle(&mut self, now: Duration) -> Effects {
         loop {
             self.report_failed_sends();
             self.continue_change();
@@ -317,7 +317,7 @@ impl Driver {
             && log.unstable_snapshot().is_none()
     }
 
-    pub fn is_leader(&self) -> bool {
+    pub(crate) fn is_leader(&self) -> bool {
         self.raw.raft.state == StateRole::Leader
     }
 
@@ -328,7 +328,7 @@ impl Driver {
 
 impl Driver {
     /// The status of the node, as raft knows it.
-    pub fn status(&self) -> Status {
+    pub(crate) fn status(&self) -> Status {
         let raft = &self.raw.raft;
         Status {
             id: self.id,
@@ -354,12 +354,12 @@ impl Driver {
     }
 
     /// Whether the state machine or its snapshots are too far behind for new entries.
-    pub fn is_backlogged(&self) -> bool {
+    pub(crate) fn is_backlogged(&self) -> bool {
         self.unapplied_bytes > self.config.apply_backlog_bytes_max || self.snapshot_is_overdue()
     }
 
     /// At a leader, the index up to which each member's log matches; otherwise empty.
-    pub fn progress(&self) -> Vec<(MemberId, u64)> {
+    pub(crate) fn progress(&self) -> Vec<(MemberId, u64)> {
         if !self.is_leader() {
             return Vec::new();
         }

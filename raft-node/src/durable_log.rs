@@ -135,7 +135,7 @@ pub(crate) struct LogStore {
 
 impl LogStore {
     /// Saves a received snapshot and its record. Both are durable on return, with everything appended before.
-    pub fn save_snapshot(&mut self, snapshot: &Snapshot) -> Result<(), DurableLogError> {
+    pub(crate) fn save_snapshot(&mut self, snapshot: &Snapshot) -> Result<(), DurableLogError> {
         let metadata = snapshot.metadata.clone().unwrap_or_default();
         // The file comes first, so that each recorded snapshot has one.
         self.snapshotter.save(snapshot)?;

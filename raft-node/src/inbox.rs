@@ -56,7 +56,7 @@ pub(crate) enum Arrived {
 }
 
 impl Inbox {
-    pub fn new(bytes_max: usize) -> Self {
+    pub(crate) fn new(bytes_max: usize) -> Self {
         Inbox {
             state: Mutex::default(),
             space_freed: Notify::new(),
@@ -65,7 +65,7 @@ impl Inbox {
     }
 
     /// Adds a received message; waits while the inbox is full.
-    pub async fn message(&self, message: Message) -> Result<(), StepError> {
+    pub(crate) async fn message(&self, message: Message) -> Result<(), StepError> {
         let mut message = Some(message);
         loop {
             // Registered before the attempt, so that no notification is missed.
@@ -78,7 +78,7 @@ impl Inbox {
     }
 
     /// Adds a received message if there is space. An empty inbox takes a message of any size.
-    pub fn try_message(&self, message: &mut Option<Message>) -> Result<(), StepError> {
+    pub(crate) fn try_message(&self, message: &mut Option<Message>) -> Result<(), StepError> {
         let bytes = message.as_ref().map_or(0, footprint);
         let mut state = self.state.lock();
         if state.stopped {
@@ -93,7 +93,7 @@ impl Inbox {
         Ok(())
     }
 
-    pub fn proposal(&self, proposal: Proposal) -> Result<(), ProposeError> {
+    pub(crate) fn proposal(&self, proposal: Proposal) -> Result<(), ProposeError> {
         let mut state = self.state.lock();
         if state.stopped {
             return Err(ProposeError::Stopped);
@@ -104,7 +104,7 @@ impl Inbox {
     }
 
     /// Adds a reader. After a stop, the reader is dropped, which tells its caller.
-    pub fn read(&self, reader: ReadWaiter) {
+    pub(crate) fn read(&self, reader: ReadWaiter) {
         let mut state = self.state.lock();
         if !state.stopped {
             state.batch.reads.push(reader);
@@ -113,7 +113,7 @@ impl Inbox {
     }
 
     /// Adds an event. After a stop, the event is dropped, which tells a caller that waits for a reply.
-    pub fn event(&self, event: Event) {
+    pub(crate) fn event(&self, event: Event) {
         let mut state = self.state.lock();
         let is_lossy = matches!(event, Event::Unreachable(_) | Event::AdvanceElection { .. });
         if state.stopped || (is_lossy && state.batch.events.len() >= LOSSY_EVENTS_MAX) {
@@ -132,7 +132,7 @@ impl Inbox {
     }
 
     /// Moves everything that arrived into `batch`, which must be empty.
-    pub fn take(&self, batch: &mut Batch) {
+    pub(crate) fn take(&self, batch: &mut Batch) {
         let mut state = self.state.lock();
         mem::swap(&mut state.batch, batch);
         let is_freed = mem::take(&mut state.message_bytes) > 0;
@@ -144,7 +144,7 @@ impl Inbox {
 
     /// Registers the task to be woken, unless something has arrived already. `awaits_disk` says whether durable
     /// writes wake it.
-    pub fn wake_when_arrived(&self, cx: &Context<'_>, awaits_disk: bool) -> Arrived {
+    pub(crate) fn wake_when_arrived(&self, cx: &Context<'_>, awaits_disk: bool) -> Arrived {
         let mut state = self.state.lock();
         state.awaits_disk = awaits_disk;
         if state.stopped {
@@ -158,7 +158,7 @@ impl Inbox {
     }
 
     /// Closes the inbox and drops its contents.
-    pub fn close(&self) {
+    pub(crate) fn close(&self) {
         let mut state = self.state.lock();
         state.stopped = true;
         let batch = mem::take(&mut state.batch);

@@ -26,7 +26,7 @@ pub(crate) struct Log {
 
 impl Log {
     /// The log as found on disk. `conf_state` is the configuration at the applied index.
-    pub fn new(
+    pub(crate) fn new(
         base: (u64, u64),
         entries: Vec<Entry>,
         hard_state: HardState,
@@ -43,24 +43,24 @@ impl Log {
     }
 
     /// Term and vote that the log was opened with.
-    pub fn ballot(&self) -> (u64, u64) {
+    pub(crate) fn ballot(&self) -> (u64, u64) {
         (self.hard_state.term, self.hard_state.vote)
     }
 
-    pub fn first(&self) -> u64 {
+    pub(crate) fn first(&self) -> u64 {
         self.base.0 + 1
     }
 
-    pub fn last(&self) -> u64 {
+    pub(crate) fn last(&self) -> u64 {
         self.base.0 + self.entries.len() as u64
     }
 
     /// Size of all entries in memory.
-    pub fn bytes(&self) -> usize {
+    pub(crate) fn bytes(&self) -> usize {
         self.bytes
     }
 
-    pub fn term_at(&self, index: u64) -> Option<u64> {
+    pub(crate) fn term_at(&self, index: u64) -> Option<u64> {
         if index == self.base.0 {
             return Some(self.base.1);
         }
@@ -69,7 +69,7 @@ impl Log {
     }
 
     /// Appends entries. They replace all existing entries from the same index on.
-    pub fn append(&mut self, entries: &[Entry]) -> Result<(), String> {
+    pub(crate) fn append(&mut self, entries: &[Entry]) -> Result<(), String> {
         let Some(start) = entries.first().map(|e| e.index) else {
             return Ok(());
         };
@@ -85,23 +85,23 @@ impl Log {
     }
 
     /// Replaces all entries with a snapshot up to `position` (index and term).
-    pub fn restore(&mut self, position: (u64, u64)) {
+    pub(crate) fn restore(&mut self, position: (u64, u64)) {
         self.entries.clear();
         self.bytes = 0;
         self.base = position;
     }
 
-    pub fn conf_state(&self) -> transport_core::raftpb::ConfState {
+    pub(crate) fn conf_state(&self) -> transport_core::raftpb::ConfState {
         self.conf_state.clone().into()
     }
 
-    pub fn set_conf_state(&mut self, conf_state: ConfState) {
+    pub(crate) fn set_conf_state(&mut self, conf_state: ConfState) {
         self.conf_state = conf_state;
     }
 
     /// The index up to which the log can be compacted after a snapshot at `index`. At most `entries_max` entries and
     /// `bytes_max` bytes before `index` are kept for slow followers.
-    pub fn catch_up_from(&self, index: u64, entries_max: u64, bytes_max: u64) -> u64 {
+    pub(crate) fn catch_up_from(&self, index: u64, entries_max: u64, bytes_max: u64) -> u64 {
         let mut bytes = 0;
         let mut kept = 0;
         let before = index.min(self.last()).saturating_sub(self.base.0) as usize;
@@ -116,7 +116,7 @@ impl Log {
     }
 
     /// Removes entries up to and including `index`. Does nothing if they are gone already.
-    pub fn compact(&mut self, index: u64) -> Result<(), String> {
+    pub(crate) fn compact(&mut self, index: u64) -> Result<(), String> {
         if index <= self.base.0 {
             return Ok(());
         }

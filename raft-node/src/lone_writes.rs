@@ -64,7 +64,7 @@ struct State {
 }
 
 impl LoneWrites {
-    pub fn new() -> Self {
+    pub(crate) fn new() -> Self {
         let state = State {
             is_guarded: false,
             is_asleep: false,
@@ -82,24 +82,24 @@ impl LoneWrites {
     }
 
     /// Whether a lone write is possible now, and faster than one of the log thread.
-    pub fn pays_off(&self) -> bool {
+    pub(crate) fn pays_off(&self) -> bool {
         let state = self.state.lock();
         state.is_guarded && !state.is_writing && state.pauses.allows(Instant::now())
     }
 
     /// Asks for a lone write.
-    pub fn request(&self) {
+    pub(crate) fn request(&self) {
         self.requested.notify_one();
     }
 
     /// Waits for a request. Returns false after the end.
-    pub async fn requested(&self) -> bool {
+    pub(crate) async fn requested(&self) -> bool {
         self.requested.notified().await;
         !self.state.lock().is_closed
     }
 
     /// Calls `write`, if a thread stands by.
-    pub fn run<T>(&self, write: impl FnOnce() -> T) -> Option<T> {
+    pub(crate) fn run<T>(&self, write: impl FnOnce() -> T) -> Option<T> {
         let mut state = self.state.lock();
         if !state.is_guarded {
             return None;
@@ -124,7 +124,7 @@ impl LoneWrites {
     }
 
     /// Ends the waits of all threads and tasks.
-    pub fn close(&self) {
+    pub(crate) fn close(&self) {
         self.state.lock().is_closed = true;
         self.begun.notify_one();
         self.requested.notify_one();

@@ -16,7 +16,7 @@ struct State<T> {
 }
 
 impl<T> Mailbox<T> {
-    pub fn new() -> Self {
+    pub(crate) fn new() -> Self {
         Mailbox {
             state: Mutex::new(State {
                 queue: Vec::new(),
@@ -27,7 +27,7 @@ impl<T> Mailbox<T> {
     }
 
     /// Moves all `items` into the queue.
-    pub fn push_all(&self, items: &mut Vec<T>) {
+    pub(crate) fn push_all(&self, items: &mut Vec<T>) {
         if !items.is_empty() {
             self.add_all(items);
             self.wake();
@@ -35,27 +35,27 @@ impl<T> Mailbox<T> {
     }
 
     /// Moves all `items` into the queue, but does not wake the thread.
-    pub fn add_all(&self, items: &mut Vec<T>) {
+    pub(crate) fn add_all(&self, items: &mut Vec<T>) {
         self.state.lock().queue.append(items);
     }
 
     /// Moves unfinished `items` back to the front of the queue, and wakes the thread.
-    pub fn put_back(&self, items: &mut Vec<T>) {
+    pub(crate) fn put_back(&self, items: &mut Vec<T>) {
         self.state.lock().queue.splice(..0, items.drain(..));
         self.wake();
     }
 
     /// Wakes the thread; costs only a comparison if it does not wait.
-    pub fn wake(&self) {
+    pub(crate) fn wake(&self) {
         self.wake.notify_one();
     }
 
-    pub fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.state.lock().queue.is_empty()
     }
 
     /// Waits for items. Returns false once the queue is closed and empty.
-    pub fn wait(&self) -> bool {
+    pub(crate) fn wait(&self) -> bool {
         let mut state = self.state.lock();
         while state.queue.is_empty() {
             if state.closed {
@@ -68,7 +68,7 @@ impl<T> Mailbox<T> {
     }
 
     /// Waits for `time`. Returns false once the queue is closed.
-    pub fn pause(&self, time: Duration) -> bool {
+    pub(crate) fn pause(&self, time: Duration) -> bool {
         let until = Instant::now() + time;
         let mut state = self.state.lock();
         while !state.closed && !self.wake.wait_until(&mut state, until).timed_out() {}
@@ -76,17 +76,17 @@ impl<T> Mailbox<T> {
     }
 
     /// Moves all items of the queue to the end of `items`.
-    pub fn take(&self, items: &mut impl Extend<T>) {
+    pub(crate) fn take(&self, items: &mut impl Extend<T>) {
         items.extend(self.state.lock().queue.drain(..));
     }
 
     /// Sums up a number of each queued item.
-    pub fn sum(&self, of: impl FnMut(&T) -> usize) -> usize {
+    pub(crate) fn sum(&self, of: impl FnMut(&T) -> usize) -> usize {
         self.state.lock().queue.iter().map(of).sum()
     }
 
     /// Closes the queue. The consumer still gets the queued items.
-    pub fn close(&self) {
+    pub(crate) fn close(&self) {
         self.state.lock().closed = true;
         self.wake.notify_all();
     }

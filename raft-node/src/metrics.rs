@@ -24,7 +24,7 @@ pub(crate) struct Metrics {
 
 impl Metrics {
     /// Describes and registers all metrics.
-    pub fn register(recorder: &SharedRecorder) -> Self {
+    pub(crate) fn register(recorder: &SharedRecorder) -> Self {
         let gauge = |name, text| {
             recorder.describe(Kind::Gauge, name, text);
             let gauge = recorder.gauge(name, &[]);
@@ -102,7 +102,7 @@ impl Metrics {
     }
 
     /// Sets the gauges of this member's health.
-    pub fn show(&self, health: Health) {
+    pub(crate) fn show(&self, health: Health) {
         self.behind.set(f64::from(health.behind().is_some()));
         for (gauge, cause) in self.troubles.iter().zip(Trouble::ALL) {
             gauge.set(f64::from(health.trouble() == Some(cause)));
@@ -110,7 +110,7 @@ impl Metrics {
     }
 
     /// Counts a received message that was dropped.
-    pub fn message_dropped(&self, reason: DropReason) {
+    pub(crate) fn message_dropped(&self, reason: DropReason) {
         self.dropped[reason as usize].increment(1);
     }
 }

@@ -59,7 +59,7 @@ pub(crate) struct RaftLoop<R> {
 
 impl<R> RaftLoop<R> {
     /// The first tick is due one tick after `now`.
-    pub fn new(
+    pub(crate) fn new(
         shutdown: Arc<Shutdown<R>>,
         driver: Driver,
         outputs: Outputs,
@@ -80,11 +80,11 @@ impl<R> RaftLoop<R> {
         raft
     }
 
-    pub fn shared(&self) -> &Arc<Shared<R>> {
+    pub(crate) fn shared(&self) -> &Arc<Shared<R>> {
         self.shutdown.shared()
     }
 
-    pub fn next(&self) -> Next {
+    pub(crate) fn next(&self) -> Next {
         let due = self.driver.due();
         Next {
             at: due.map_or(self.next_tick, |due| due.min(self.next_tick)),
@@ -93,7 +93,7 @@ impl<R> RaftLoop<R> {
     }
 
     /// Handles everything that arrived, and a tick if one is due.
-    pub fn run_once(&mut self, now: Duration) -> Next {
+    pub(crate) fn run_once(&mut self, now: Duration) -> Next {
         self.shutdown.shared().inbox.take(&mut self.batch);
         self.take_batch(now);
         self.settle(now);
@@ -106,7 +106,7 @@ impl<R> RaftLoop<R> {
     }
 
     /// Passes the remaining writes to the WAL loop.
-    pub fn stop(&mut self) {
+    pub(crate) fn stop(&mut self) {
         let mut last = self.driver.stop();
         self.outputs.wal.push_all(&mut last.wal);
     }
@@ -227,7 +227,7 @@ impl<R> RaftLoop<R> {
     }
 
     #[cfg(test)]
-    pub fn driver(&self) -> &Driver {
+    pub(crate) fn driver(&self) -> &Driver {
         &self.driver
     }
 }

@@ -82,7 +82,7 @@ pub(crate) struct Numbers {
 }
 
 impl<R> Shared<R> {
-    pub fn new(config: &NodeConfig, is_removed: IsRemoved) -> Self {
+    pub(crate) fn new(config: &NodeConfig, is_removed: IsRemoved) -> Self {
         Shared {
             id: config.id,
             is_removed,
@@ -104,7 +104,7 @@ impl<R> Shared<R> {
         }
     }
 
-    pub fn status(&self) -> Status {
+    pub(crate) fn status(&self) -> Status {
         let n = &self.numbers;
         let leader = n.leader.load(Ordering::Relaxed);
         Status {
@@ -126,7 +126,7 @@ impl<R> Shared<R> {
     }
 
     /// The trouble that the threads or the owner have reported.
-    pub fn reported_trouble(&self) -> Option<Trouble> {
+    pub(crate) fn reported_trouble(&self) -> Option<Trouble> {
         let numbers = &self.numbers;
         let is_full = numbers.log_is_full.load(Ordering::Relaxed)
             || numbers.snapshot_is_full.load(Ordering::Relaxed);
@@ -135,24 +135,24 @@ impl<R> Shared<R> {
     }
 
     /// Whether the log, a snapshot file or the state machine waits for free space.
-    pub fn disk_is_full(&self) -> bool {
+    pub(crate) fn disk_is_full(&self) -> bool {
         self.reported_trouble() == Some(Trouble::DiskFull)
     }
 
-    pub fn set_health(&self, health: Health) {
+    pub(crate) fn set_health(&self, health: Health) {
         let behind = Trouble::encode(health.behind());
         self.numbers.behind.store(behind, Ordering::Relaxed);
         self.health.send_replace(health);
     }
 
     /// The trouble that keeps this member behind, if one does.
-    pub fn behind(&self) -> Option<Trouble> {
+    pub(crate) fn behind(&self) -> Option<Trouble> {
         Trouble::decode(self.numbers.behind.load(Ordering::Relaxed))
     }
 
     /// Whether this member takes a proposal now. etcd: server/etcdserver/v3_server.go,
     /// `processInternalRaftRequestOnce`.
-    pub fn admits_proposals(&self, space: Space) -> Result<(), ProposeError> {
+    pub(crate) fn admits_proposals(&self, space: Space) -> Result<(), ProposeError> {
         let numbers = &self.numbers;
         let lacks_space = match space {
             Space::Needed => self.disk_is_full(),
@@ -171,7 +171,7 @@ impl<R> Shared<R> {
     }
 
     /// Entries in the log that are not applied yet.
-    pub fn unapplied(&self) -> usize {
+    pub(crate) fn unapplied(&self) -> usize {
         let last = self.numbers.last_index.load(Ordering::Relaxed);
         let applied = self.numbers.applied.load(Ordering::Relaxed);
         usize::try_from(last.saturating_sub(applied)).unwrap_or(usize::MAX)
@@ -179,14 +179,14 @@ impl<R> Shared<R> {
 
     /// Whether at most one request is in progress, as far as this member knows. Then no others will arrive together
     /// with the next message.
-    pub fn is_calm(&self) -> bool {
+    pub(crate) fn is_calm(&self) -> bool {
         self.proposals.taken() <= 1
             && self.reads.taken() <= 1
             && self.unapplied() <= CALM_UNAPPLIED_MAX
     }
 
     /// Answers the readers with `index` as soon as that is applied.
-    pub fn when_applied(&self, index: u64, mut waiters: Vec<ReadWaiter>) {
+    pub(crate) fn when_applied(&self, index: u64, mut waiters: Vec<ReadWaiter>) {
         if self.numbers.applied.load(Ordering::Acquire) < index {
             for waiter in waiters.extract_if(.., |waiter| !waiter.needs_state) {
                 waiter.answer(Ok(index));
@@ -207,7 +207,7 @@ impl<R> Shared<R> {
     }
 
     /// Fails the callers that wait for the state machine, because this member is behind.
-    pub fn send_callers_away(&self, trouble: Trouble) {
+    pub(crate) fn send_callers_away(&self, trouble: Trouble) {
         self.waiters.fail_all(&trouble.into());
         let readers = self.applied_waits.lock().as_mut().map(mem::take);
         for reader in readers
@@ -220,7 +220,7 @@ impl<R> Shared<R> {
     }
 
     /// Removes readers whose callers gave up, and frees their share of the budget.
-    pub fn forget_readers_that_gave_up(&self) {
+    pub(crate) fn forget_readers_that_gave_up(&self) {
         if let Some(waits) = &mut *self.applied_waits.lock() {
             waits.retain(|_, readers| {
                 readers.retain(ReadWaiter::is_waiting);
@@ -230,7 +230,7 @@ impl<R> Shared<R> {
     }
 
     /// The state machine has published all entries up to `index`.
-    pub fn applied(&self, index: u64) {
+    pub(crate) fn applied(&self, index: u64) {
         self.numbers.applied.fetch_max(index, Ordering::AcqRel);
         let mut guard = self.applied_waits.lock();
         let ready = match &mut *guard {
@@ -249,7 +249,7 @@ impl<R> Shared<R> {
     }
 
     /// Ends the node because it cannot continue. Only the first reason is kept.
-    pub fn fatal(&self, reason: impl fmt::Display) {
+    pub(crate) fn fatal(&self, reason: impl fmt::Display) {
         self.fatal.send_if_modified(|fatal| {
             let first = fatal.is_none();
             fatal.get_or_insert_with(|| reason.to_string().into());
@@ -258,17 +258,17 @@ impl<R> Shared<R> {
         self.close();
     }
 
-    pub fn watch_fatal(&self) -> watch::Receiver<Option<Arc<str>>> {
+    pub(crate) fn watch_fatal(&self) -> watch::Receiver<Option<Arc<str>>> {
         self.fatal.subscribe()
     }
 
     /// Closes the inbox, which ends the raft task and then the threads.
-    pub fn close(&self) {
+    pub(crate) fn close(&self) {
         self.inbox.close();
     }
 
     /// Waits until all threads have ended and the files are closed.
-    pub async fn ended(&self) {
+    pub(crate) async fn ended(&self) {
         // Cannot fail: `self` owns the sender.
         let _ = self.ended.subscribe().wait_for(|ended| *ended).await;
     }
@@ -287,11 +287,11 @@ impl<R> Shared<R> {
 pub(crate) struct Shutdown<R>(Arc<Shared<R>>);
 
 impl<R> Shutdown<R> {
-    pub fn new(shared: Arc<Shared<R>>) -> Self {
+    pub(crate) fn new(shared: Arc<Shared<R>>) -> Self {
         Shutdown(shared)
     }
 
-    pub fn shared(&self) -> &Arc<Shared<R>> {
+    pub(crate) fn shared(&self) -> &Arc<Shared<R>> {
         &self.0
     }
 }

@@ -32,7 +32,7 @@ pub(crate) struct SnapshotFileLoop<R> {
 
 impl<R> SnapshotFileLoop<R> {
     /// Runs all queued tasks.
-    pub fn run_once(&mut self) {
+    pub(crate) fn run_once(&mut self) {
         let mut tasks = Vec::new();
         self.mailbox.take(&mut tasks);
         for task in tasks {

@@ -20,14 +20,14 @@ pub(crate) struct Waiters<R> {
 }
 
 impl<R> Waiters<R> {
-    pub fn new() -> Self {
+    pub(crate) fn new() -> Self {
         Waiters {
             shards: Default::default(),
         }
     }
 
     /// Registers a caller until the returned guard is dropped.
-    pub fn register(&self, id: u64) -> Result<Registered<'_, R>, ProposeError> {
+    pub(crate) fn register(&self, id: u64) -> Result<Registered<'_, R>, ProposeError> {
         let (sender, answer) = oneshot::channel();
         let mut shard = self.shard(id).lock();
         if shard.contains_key(&id) {
@@ -44,7 +44,7 @@ impl<R> Waiters<R> {
     }
 
     /// Sends the result to the caller, if it still waits.
-    pub fn answer(&self, id: u64, result: Result<R, ProposeError>) {
+    pub(crate) fn answer(&self, id: u64, result: Result<R, ProposeError>) {
         let waiting = self.shard(id).lock().remove(&id);
         if let Some(waiting) = waiting {
             // The caller may have given up.
@@ -53,7 +53,7 @@ impl<R> Waiters<R> {
     }
 
     /// Fails all callers.
-    pub fn fail_all(&self, error: &ProposeError) {
+    pub(crate) fn fail_all(&self, error: &ProposeError) {
         for shard in &self.shards {
             let all: Vec<_> = shard.lock().drain().collect();
             for (_, waiting) in all {
@@ -91,7 +91,9 @@ pub(crate) struct ReadWaiter {
 }
 
 impl ReadWaiter {
-    pub fn new(_reservation: Reservation) -> (Self, oneshot::Receiver<Result<u64, ReadError>>) {
+    pub(crate) fn new(
+        _reservation: Reservation,
+    ) -> (Self, oneshot::Receiver<Result<u64, ReadError>>) {
         let (answer, waiting) = oneshot::channel();
         let reader = ReadWaiter {
             answer,
@@ -102,11 +104,11 @@ impl ReadWaiter {
     }
 
     /// Whether the caller still waits.
-    pub fn is_waiting(&self) -> bool {
+    pub(crate) fn is_waiting(&self) -> bool {
         !self.answer.is_closed()
     }
 
-    pub fn answer(self, result: Result<u64, ReadError>) {
+    pub(crate) fn answer(self, result: Result<u64, ReadError>) {
         // The caller may have given up.
         let _ = self.answer.send(result);
     }

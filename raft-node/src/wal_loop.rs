@@ -51,7 +51,7 @@ pub(crate) struct WalLoop<R> {
 
 impl<R> WalLoop<R> {
     /// Waits for tasks, without the lock. Returns false once the mailbox is closed and empty.
-    pub fn wait(wal: &Mutex<Self>) -> bool {
+    pub(crate) fn wait(wal: &Mutex<Self>) -> bool {
         let locked = wal.lock();
         let (mailbox, is_full) = (locked.mailbox.clone(), locked.tries > 0);
         drop(locked);
@@ -64,7 +64,7 @@ impl<R> WalLoop<R> {
     }
 
     /// Entries that wait to be written.
-    pub fn unwritten(&self) -> usize {
+    pub(crate) fn unwritten(&self) -> usize {
         self.mailbox.sum(|task| match task {
             WalTask::Ready(job) => job.entries.len(),
             WalTask::Snapshot(_) | WalTask::GiveBackSpace => 0,
@@ -73,12 +73,12 @@ impl<R> WalLoop<R> {
 
     /// Whether no task is queued.
     #[cfg(test)]
-    pub fn is_idle(&self) -> bool {
+    pub(crate) fn is_idle(&self) -> bool {
         self.mailbox.is_empty()
     }
 
     /// Writes all queued tasks, syncs them once, and reports.
-    pub fn run_once(&mut self) -> Result<(), DurableLogError> {
+    pub(crate) fn run_once(&mut self) -> Result<(), DurableLogError> {
         self.mailbox.take(&mut self.tasks);
         failpoint!("raftBeforeSave");
         let durable = persist(&mut self.store, &mut self.tasks)?;
@@ -123,7 +123,7 @@ impl<R> WalLoop<R> {
     }
 
     /// Syncs the records that were written without a sync.
-    pub fn stop(&mut self) -> Result<(), DurableLogError> {
+    pub(crate) fn stop(&mut self) -> Result<(), DurableLogError> {
         Ok(self.store.wal.sync()?)
     }
 }

@@ -29,7 +29,7 @@ pub(crate) struct YieldPolicy {
 
 impl YieldPolicy {
     /// A yield pays off with at least `entries_min` entries in progress.
-    pub fn new(entries_min: usize) -> Self {
+    pub(crate) fn new(entries_min: usize) -> Self {
         YieldPolicy {
             entries_min,
             pauses: Pauses::new(MEAN_MAX),
@@ -37,7 +37,7 @@ impl YieldPolicy {
     }
 
     /// Yields if that pays off with this many entries in progress. Returns whether it did.
-    pub fn yield_if_useful(&mut self, entries: usize) -> bool {
+    pub(crate) fn yield_if_useful(&mut self, entries: usize) -> bool {
         let began = Instant::now();
         if !self.allows(began, entries) {
             return false;
@@ -61,7 +61,7 @@ pub(crate) struct Pauses {
 }
 
 impl Pauses {
-    pub fn new(mean_max: Duration) -> Self {
+    pub(crate) fn new(mean_max: Duration) -> Self {
         Pauses {
             mean_max,
             mean: Duration::ZERO,
@@ -70,12 +70,12 @@ impl Pauses {
         }
     }
 
-    pub fn allows(&self, now: Instant) -> bool {
+    pub(crate) fn allows(&self, now: Instant) -> bool {
         self.paused_until.is_none_or(|until| now >= until)
     }
 
     /// Records that it took from `began` to `ended`.
-    pub fn took(&mut self, began: Instant, ended: Instant) {
+    pub(crate) fn took(&mut self, began: Instant, ended: Instant) {
         let took = ended.saturating_duration_since(began);
         self.mean = (self.mean * (MEAN_OVER - 1) + took) / MEAN_OVER;
         if self.mean <= self.mean_max {

@@ -20,14 +20,14 @@ use crate::{
     error_text, percentiles,
 };
 
-pub const PUT: &str = "/etcdserverpb.KV/Put";
+pub(crate) const PUT: &str = "/etcdserverpb.KV/Put";
 const RANGE: &str = "/etcdserverpb.KV/Range";
 /// The key that all ranges read.
 const READ_KEY: &str = "bench/read";
 
 /// The servers and the number of clients.
 #[derive(Deserialize)]
-pub struct Load {
+pub(crate) struct Load {
     operation: Operation,
     /// URLs of the members. The connections are distributed over them.
     urls: Vec<String>,
@@ -51,7 +51,7 @@ enum Operation {
 }
 
 /// Runs the load. Returns the number and the latencies of the calls that ended during the measurement.
-pub async fn run(load: Load) -> Outcome<Value> {
+pub(crate) async fn run(load: Load) -> Outcome<Value> {
     let value = Bytes::from(vec![b'v'; load.value_bytes]);
     let range = framed(&RangeRequest {
         key: READ_KEY.into(),
@@ -89,7 +89,7 @@ pub async fn run(load: Load) -> Outcome<Value> {
 }
 
 /// The request of a put.
-pub fn put(key: Bytes, value: Bytes) -> Bytes {
+pub(crate) fn put(key: Bytes, value: Bytes) -> Bytes {
     framed(&PutRequest {
         key,
         value,
@@ -98,21 +98,21 @@ pub fn put(key: Bytes, value: Bytes) -> Bytes {
 }
 
 /// A completed call.
-pub struct Call {
+pub(crate) struct Call {
     pub ended: Instant,
     took: Duration,
 }
 
 /// Clients that call until they are stopped.
 #[derive(Default)]
-pub struct Clients {
+pub(crate) struct Clients {
     stop: Arc<AtomicBool>,
     tasks: JoinSet<Outcome<Vec<Call>>>,
 }
 
 impl Clients {
     /// Starts a client that puts. `key` maps the number of a put to its key.
-    pub fn put(
+    pub(crate) fn put(
         &mut self,
         connection: Connection,
         value: Bytes,
@@ -149,7 +149,7 @@ impl Clients {
     }
 
     /// Stops the clients after their last response. Returns all calls.
-    pub async fn stop(mut self) -> Outcome<Vec<Call>> {
+    pub(crate) async fn stop(mut self) -> Outcome<Vec<Call>> {
         self.stop.store(true, Ordering::Relaxed);
         let mut calls = Vec::new();
         while let Some(ended) = self.tasks.join_next().await {

@@ -33,20 +33,20 @@ const CONNECT_DEADLINE: Duration = Duration::from_secs(2);
 /// Timeout of one call.
 const CALL_DEADLINE: Duration = Duration::from_secs(8);
 /// Bytes before each gRPC message: one flag and four bytes of length.
-pub const PREFIX_BYTES: usize = 5;
+pub(crate) const PREFIX_BYTES: usize = 5;
 /// HTTP/2 window of streams and connection.
 const WINDOW_BYTES: u32 = 4 << 20;
 
 /// A connection. Clones share it.
 #[derive(Clone)]
-pub struct Connection {
+pub(crate) struct Connection {
     requests: SendRequest<Bytes>,
     url: Uri,
 }
 
 impl Connection {
     /// Connects to a member. `authority` is the PEM certificate of the server's authority; without it there is no TLS.
-    pub async fn open(url: &str, authority: Option<&str>) -> Outcome<Connection> {
+    pub(crate) async fn open(url: &str, authority: Option<&str>) -> Outcome<Connection> {
         let connected = timeout(CONNECT_DEADLINE, Connection::connect(url, authority)).await;
         let connected = connected.unwrap_or_else(|_| Err("it does not answer".into()));
         connected.map_err(|error| format!("cannot connect to {url}: {error}"))
@@ -71,7 +71,7 @@ impl Connection {
     }
 
     /// Starts a call. Does not wait for the response.
-    pub async fn call(&self, path: &str) -> Outcome<(ResponseFuture, SendStream<Bytes>)> {
+    pub(crate) async fn call(&self, path: &str) -> Outcome<(ResponseFuture, SendStream<Bytes>)> {
         let mut uri = self.url.clone().into_parts();
         uri.path_and_query = Some(path.parse().map_err(error_text)?);
         let request = Request::builder()
@@ -86,7 +86,7 @@ impl Connection {
     }
 
     /// Sends a request and waits for the end of the response.
-    pub async fn unary(&self, path: &str, request: Bytes) -> Outcome {
+    pub(crate) async fn unary(&self, path: &str, request: Bytes) -> Outcome {
         let call = async {
             let (response, mut body) = self.call(path).await?;
             body.send_data(request, true).map_err(error_text)?;
@@ -136,7 +136,7 @@ fn tls(authority: &str) -> Outcome<ClientConfig> {
 }
 
 /// A message with its gRPC prefix.
-pub fn framed(message: &impl Message) -> Bytes {
+pub(crate) fn framed(message: &impl Message) -> Bytes {
     let length = message.encoded_len();
     let mut frame = BytesMut::with_capacity(PREFIX_BYTES + length);
     frame.put_u8(0);
@@ -146,7 +146,7 @@ pub fn framed(message: &impl Message) -> Bytes {
 }
 
 /// Reads a response to its end. Returns its length in bytes, or the error of the call.
-pub async fn end(mut body: RecvStream) -> Outcome<usize> {
+pub(crate) async fn end(mut body: RecvStream) -> Outcome<usize> {
     let mut bytes = 0;
     while let Some(data) = body.data().await {
         let length = data.map_err(error_text)?.len();
@@ -162,7 +162,7 @@ pub async fn end(mut body: RecvStream) -> Outcome<usize> {
 }
 
 /// The status of a call, if the headers contain it.
-pub fn status(headers: &HeaderMap) -> Option<Outcome> {
+pub(crate) fn status(headers: &HeaderMap) -> Option<Outcome> {
     let status = headers.get("grpc-status")?;
     Some(match status.as_bytes() {
         b"0" => Ok(()),

@@ -31,7 +31,7 @@ const RESPONSE_DEADLINE: Duration = Duration::from_secs(10);
 
 /// One client that puts a key, and one that watches it.
 #[derive(Deserialize)]
-pub struct PutToEvent {
+pub(crate) struct PutToEvent {
     url: String,
     key: String,
     value_bytes: usize,
@@ -41,7 +41,7 @@ pub struct PutToEvent {
 
 /// Puts a key repeatedly, each time after the previous response and event. Returns the latencies of responses and
 /// events in microseconds.
-pub async fn put_to_event(load: PutToEvent) -> Outcome<Value> {
+pub(crate) async fn put_to_event(load: PutToEvent) -> Outcome<Value> {
     let putting = Connection::open(&load.url, None).await?;
     let mut watch = Watch::open(&Connection::open(&load.url, None).await?, &load.key, 1).await?;
     let value = vec![b'v'; load.value_bytes];
@@ -78,7 +78,7 @@ pub async fn put_to_event(load: PutToEvent) -> Outcome<Value> {
 
 /// Watchers of one key, and clients that put it.
 #[derive(Deserialize)]
-pub struct FanOut {
+pub(crate) struct FanOut {
     url: String,
     key: String,
     /// Each stream has its own connection.
@@ -92,7 +92,7 @@ pub struct FanOut {
 }
 
 /// Runs the load. Returns the number of events during the measurement.
-pub async fn fan_out(load: FanOut) -> Outcome<Value> {
+pub(crate) async fn fan_out(load: FanOut) -> Outcome<Value> {
     let (events, mut readers) = (Arc::new(AtomicU64::new(0)), JoinSet::<Outcome>::new());
     for _ in 0..load.streams {
         let connection = Connection::open(&load.url, None).await?;

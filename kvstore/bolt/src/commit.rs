@@ -69,7 +69,7 @@ struct Pending {
 impl Writer {
     /// The writer of a file of `reserved` bytes whose bucket list is in the pages `list`. `ends` are the file's lengths
     /// in pages according to its metas, the newer one last.
-    pub fn new(list: Vec<(u64, u64)>, reserved: u64, ends: (u64, u64)) -> Writer {
+    pub(crate) fn new(list: Vec<(u64, u64)>, reserved: u64, ends: (u64, u64)) -> Writer {
         Writer {
             list,
             reserved,
@@ -80,7 +80,7 @@ impl Writer {
 
     /// Marks pages as pending that the state of `reader` contains and the next one does not. `born` is the transaction that
     /// wrote them; 0 if that is long ago.
-    pub fn add_pending(&mut self, reader: u64, (page, pages): (u64, u64), born: u64) {
+    pub(crate) fn add_pending(&mut self, reader: u64, (page, pages): (u64, u64), born: u64) {
         let died = reader + 1;
         let pending = Pending {
             page,
@@ -128,7 +128,7 @@ impl Writer {
     }
 
     /// Removes up to `bytes` of the space reserved after the last page. Returns whether all of it is removed.
-    pub fn truncate(&mut self, file: &PageFile, bytes: u64) -> Result<bool, BoltError> {
+    pub(crate) fn truncate(&mut self, file: &PageFile, bytes: u64) -> Result<bool, BoltError> {
         // After a crash either meta may be the newest, so both ends count.
         let end = self.ends.0.max(self.ends.1) * file.page_size as u64;
         let to = end.max(self.reserved.saturating_sub(bytes));
@@ -152,7 +152,7 @@ impl Writer {
     }
 
     /// Bytes of the file, and bytes of its pages in use.
-    pub fn sizes(&self, page_size: usize) -> (u64, u64) {
+    pub(crate) fn sizes(&self, page_size: usize) -> (u64, u64) {
         let all = self.space.high_water();
         let used = all - self.space.free_pages() - self.pending_pages;
         (all * page_size as u64, used * page_size as u64)
@@ -176,7 +176,7 @@ pub(super) struct Transaction<'a> {
 
 impl<'a> Transaction<'a> {
     /// Begins transaction `txid`. `readers` are the states with readers.
-    pub fn begin(
+    pub(crate) fn begin(
         file: &'a PageFile,
         writer: &'a mut Writer,
         txid: u64,
@@ -195,24 +195,24 @@ impl<'a> Transaction<'a> {
         }
     }
 
-    pub fn page_size(&self) -> usize {
+    pub(crate) fn page_size(&self) -> usize {
         self.file.page_size
     }
 
     /// Whether leaves of several pages fit into free space, so that they do not make the file longer.
-    pub fn has_wide_places(&self) -> bool {
+    pub(crate) fn has_wide_places(&self) -> bool {
         !self.writer.space.lacks_run(WIDE_PAGES)
     }
 
     /// Reads a page and removes it from the new state.
-    pub fn remove_page(&mut self, number: u64) -> Result<Page, BoltError> {
+    pub(crate) fn remove_page(&mut self, number: u64) -> Result<Page, BoltError> {
         let page = self.read(number)?;
         self.discard(number, page.pages(self.page_size()));
         Ok(page)
     }
 
     /// Removes a run of pages from the new state.
-    pub fn discard(&mut self, number: u64, pages: u64) {
+    pub(crate) fn discard(&mut self, number: u64, pages: u64) {
         self.removed.push((number, pages));
     }
 
@@ -234,7 +234,7 @@ impl<'a> Transaction<'a> {
     }
 
     /// Writes a node to free pages and returns the number of the first.
-    pub fn write(&mut self, node: &Node) -> Result<u64, BoltError> {
+    pub(crate) fn write(&mut self, node: &Node) -> Result<u64, BoltError> {
         let page_size = self.page_size();
         let number = self.writer.space.take(node.pages(page_size) as u64);
         let behind = self.buffer_page + (self.buffer.len() / page_size) as u64;
@@ -283,13 +283,13 @@ impl<'a> Transaction<'a> {
     }
 
     /// Number of runs of pages written so far.
-    pub fn written(&self) -> usize {
+    pub(crate) fn written(&self) -> usize {
         self.writer.space.taken().len()
     }
 
     /// Makes the new state durable: first its pages, then the meta that points to them. `root` is the root page of its
     /// bucket list, which was written after the first `before` runs of pages.
-    pub fn commit(&mut self, root: u64, before: usize) -> Result<Meta, BoltError> {
+    pub(crate) fn commit(&mut self, root: u64, before: usize) -> Result<Meta, BoltError> {
         let list = self.writer.space.taken()[before..].to_vec();
         self.flush()?;
         self.sync()?;
@@ -337,7 +337,7 @@ impl<'a> Transaction<'a> {
     }
 
     /// Releases all pages that the transaction wrote. No state points to them.
-    pub fn roll_back(self) {
+    pub(crate) fn roll_back(self) {
         // After a failed write nothing will be written again, so the bookkeeping does not matter.
         if !self.writer.has_failed {
             self.writer.space.roll_back();

@@ -34,7 +34,7 @@ pub(super) struct PageFile {
 
 impl PageFile {
     /// `cache_bytes` limits the pages kept in memory.
-    pub fn new(disk: impl Disk, cache_bytes: usize) -> Result<PageFile, BoltError> {
+    pub(crate) fn new(disk: impl Disk, cache_bytes: usize) -> Result<PageFile, BoltError> {
         let (newest, _) = read_metas(|at, buffer| disk.read(at, buffer))?;
         Ok(PageFile {
             disk: Box::new(disk),
@@ -44,7 +44,7 @@ impl PageFile {
     }
 
     /// Reads a page of a state with `high_water` pages. Branches are cached.
-    pub fn page(&self, number: u64, high_water: u64) -> Result<Page, BoltError> {
+    pub(crate) fn page(&self, number: u64, high_water: u64) -> Result<Page, BoltError> {
         if let Some(page) = self.cache.get(number) {
             return Ok(page);
         }
@@ -56,7 +56,7 @@ impl PageFile {
     }
 
     /// Reads a page from the disk.
-    pub fn load(&self, number: u64, high_water: u64) -> Result<Page, BoltError> {
+    pub(crate) fn load(&self, number: u64, high_water: u64) -> Result<Page, BoltError> {
         // Pages 0 and 1 are the metas.
         if number < 2 || number >= high_water {
             return Err(damaged(number, "the page does not exist"));
@@ -75,7 +75,7 @@ impl PageFile {
     }
 
     /// Reads the child at `place` and those after it that lie within `ahead` pages, in one read.
-    pub fn load_children(
+    pub(crate) fn load_children(
         &self,
         branch: &Page,
         place: usize,
@@ -132,7 +132,7 @@ pub(super) struct Leaves<'f> {
 
 impl<'f> Leaves<'f> {
     /// The leaves of the tree with root page `root`, from the leaf on that could hold the key `from`.
-    pub fn new(
+    pub(crate) fn new(
         file: &'f PageFile,
         root: u64,
         high_water: u64,
@@ -163,7 +163,7 @@ impl<'f> Leaves<'f> {
     }
 
     /// The next leaf.
-    pub fn next(&mut self) -> Result<Option<Page>, BoltError> {
+    pub(crate) fn next(&mut self) -> Result<Option<Page>, BoltError> {
         if let Some(page) = self.ready.pop_front() {
             return Ok(Some(page));
         }

@@ -45,7 +45,7 @@ impl Meta {
     }
 
     /// The meta as page `number`, without padding.
-    pub fn render(&self, number: u64) -> Vec<u8> {
+    pub(crate) fn render(&self, number: u64) -> Vec<u8> {
         let mut page = Vec::with_capacity(PAGE_HEADER + META);
         header(&mut page, number, META_PAGE, 0, 0);
         for half in [MAGIC, VERSION, self.page_size, 0] {
@@ -59,7 +59,7 @@ impl Meta {
     }
 
     /// Both meta pages of a file with a single state, padded. The next transaction is `txid + 1`.
-    pub fn render_both(&self) -> Vec<u8> {
+    pub(crate) fn render_both(&self) -> Vec<u8> {
         let mut pages = Vec::new();
         for (number, txid) in [(0, self.txid), (1, self.txid.saturating_sub(1))] {
             let meta = Meta { txid, ..*self };
@@ -70,7 +70,7 @@ impl Meta {
     }
 
     /// Checks that a file of `len` bytes contains all pages.
-    pub fn check_length(&self, len: u64) -> Result<(), BoltError> {
+    pub(crate) fn check_length(&self, len: u64) -> Result<(), BoltError> {
         let expected = self.high_water.saturating_mul(u64::from(self.page_size));
         if len < expected {
             return Err(BoltError::Short { len, expected });

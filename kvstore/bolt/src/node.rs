@@ -53,36 +53,36 @@ struct Head {
 }
 
 impl Node {
-    pub fn len(&self) -> usize {
+    pub(crate) fn len(&self) -> usize {
         self.heads.len()
     }
 
-    pub fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.heads.is_empty()
     }
 
     /// Bytes of the page up to the end of its last element.
-    pub fn bytes(&self) -> usize {
+    pub(crate) fn bytes(&self) -> usize {
         PAGE_HEADER + self.heads.len() * ELEMENT + self.data.len()
     }
 
     /// Number of pages of `page_size` that the node needs.
-    pub fn pages(&self, page_size: usize) -> usize {
+    pub(crate) fn pages(&self, page_size: usize) -> usize {
         (self.bytes() + TRAILER).div_ceil(page_size)
     }
 
-    pub fn is_branch(&self) -> bool {
+    pub(crate) fn is_branch(&self) -> bool {
         let first = self.heads.first();
         first.is_some_and(|head| matches!(head.kind, Kind::Child(_)))
     }
 
     /// Whether a bucket with this root is stored inline, within the bucket list. As in bbolt, that is so up to a
     /// quarter of a page (bucket.go, `inlineable`).
-    pub fn is_inline(&self, page_size: usize) -> bool {
+    pub(crate) fn is_inline(&self, page_size: usize) -> bool {
         !self.is_branch() && self.bytes() <= page_size / 4
     }
 
-    pub fn push(&mut self, element: Element<'_>) {
+    pub(crate) fn push(&mut self, element: Element<'_>) {
         self.heads.push(Head {
             at: self.data.len(),
             key_len: element.key.len(),
@@ -93,7 +93,7 @@ impl Node {
         self.data.extend_from_slice(element.value);
     }
 
-    pub fn element(&self, place: usize) -> Element<'_> {
+    pub(crate) fn element(&self, place: usize) -> Element<'_> {
         let head = self.heads[place];
         let (key, rest) = self.data[head.at..].split_at(head.key_len);
         Element {
@@ -103,19 +103,21 @@ impl Node {
         }
     }
 
-    pub fn elements(&self) -> impl DoubleEndedIterator<Item = Element<'_>> + ExactSizeIterator {
+    pub(crate) fn elements(
+        &self,
+    ) -> impl DoubleEndedIterator<Item = Element<'_>> + ExactSizeIterator {
         (0..self.len()).map(|place| self.element(place))
     }
 
     /// The first key; empty if there is none.
-    pub fn first_key(&self) -> &[u8] {
+    pub(crate) fn first_key(&self) -> &[u8] {
         self.heads
             .first()
             .map_or(&[][..], |head| &self.data[..head.key_len])
     }
 
     /// Appends the elements of `other`, whose keys must be greater.
-    pub fn append(&mut self, other: &Node) {
+    pub(crate) fn append(&mut self, other: &Node) {
         other.elements().for_each(|element| self.push(element));
     }
 
@@ -131,7 +133,7 @@ impl Node {
     }
 
     /// Appends the rendered page to `out`, without padding. A node without elements is a leaf.
-    pub fn render(&self, number: u64, overflow: usize, out: &mut Vec<u8>) {
+    pub(crate) fn render(&self, number: u64, overflow: usize, out: &mut Vec<u8>) {
         let kind = if self.is_branch() { BRANCH } else { LEAF };
         // The packer limits both numbers.
         header(out, number, kind, self.len() as u16, overflow as u32);
@@ -153,7 +155,7 @@ impl Node {
     }
 
     /// Appends the rendered page to `out`, padded to whole pages and with its checksum.
-    pub fn render_pages(&self, number: u64, page_size: usize, out: &mut Vec<u8>) {
+    pub(crate) fn render_pages(&self, number: u64, page_size: usize, out: &mut Vec<u8>) {
         let (start, pages) = (out.len(), self.pages(page_size));
         self.render(number, pages - 1, out);
         out.resize(start + pages * page_size - TRAILER, 0);
@@ -180,7 +182,7 @@ pub(super) struct Packer {
 }
 
 impl Packer {
-    pub fn new(page_size: usize) -> Packer {
+    pub(crate) fn new(page_size: usize) -> Packer {
         Packer {
             page_size,
             full: None,
@@ -189,7 +191,7 @@ impl Packer {
     }
 
     /// Adds an element. Returns a node when it is complete. `wide` allows leaves of several pages.
-    pub fn push(&mut self, element: Element<'_>, wide: bool) -> Option<Node> {
+    pub(crate) fn push(&mut self, element: Element<'_>, wide: bool) -> Option<Node> {
         let complete = if self.has_room(&element, wide) {
             None
         } else {
@@ -218,7 +220,7 @@ impl Packer {
 
     /// The remaining nodes, at most two. They are balanced, unless `grows` says that more rows will soon follow the
     /// last one.
-    pub fn finish(mut self, grows: bool) -> impl Iterator<Item = Node> {
+    pub(crate) fn finish(mut self, grows: bool) -> impl Iterator<Item = Node> {
         if let Some(full) = &mut self.full {
             let is_branch = full.is_branch();
             let is_lonely = is_branch && self.filling.len() == 1;

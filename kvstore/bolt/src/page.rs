@@ -35,7 +35,7 @@ pub(super) struct Header {
 
 impl Header {
     /// Parses the header of page `number` in a file of `high_water` pages.
-    pub fn parse(
+    pub(crate) fn parse(
         number: u64,
         first: &[u8],
         page_size: usize,
@@ -72,7 +72,7 @@ impl Header {
 
 impl Page {
     /// Checks and wraps the bytes of a page, overflow included.
-    pub fn parse(number: u64, header: Header, bytes: Bytes) -> Result<Page, BoltError> {
+    pub(crate) fn parse(number: u64, header: Header, bytes: Bytes) -> Result<Page, BoltError> {
         let page = Page {
             number,
             is_leaf: header.is_leaf,
@@ -84,7 +84,7 @@ impl Page {
     }
 
     /// The page of an inline bucket, which lies within an element of page `number`.
-    pub fn inline(number: u64, image: Bytes) -> Result<Page, BoltError> {
+    pub(crate) fn inline(number: u64, image: Bytes) -> Result<Page, BoltError> {
         // Its own number means nothing, and it has no overflow.
         let (Some(LEAF), Some(count)) = (u16_at(&image, 8), u16_at(&image, 10)) else {
             return Err(damaged(number, "an inline bucket is not a leaf"));
@@ -153,12 +153,12 @@ impl Page {
         }
     }
 
-    pub fn len(&self) -> usize {
+    pub(crate) fn len(&self) -> usize {
         self.count
     }
 
     /// Number of pages of `page_size`.
-    pub fn pages(&self, page_size: usize) -> u64 {
+    pub(crate) fn pages(&self, page_size: usize) -> u64 {
         (self.bytes.len() / page_size) as u64
     }
 
@@ -173,40 +173,40 @@ impl Page {
         }
     }
 
-    pub fn key(&self, place: usize) -> &[u8] {
+    pub(crate) fn key(&self, place: usize) -> &[u8] {
         let (from, key, _) = self.extent(place);
         &self.bytes[from..from + key]
     }
 
     /// The key as a slice that keeps the page in memory.
-    pub fn shared_key(&self, place: usize) -> Bytes {
+    pub(crate) fn shared_key(&self, place: usize) -> Bytes {
         let (from, key, _) = self.extent(place);
         self.bytes.slice(from..from + key)
     }
 
     /// The value as a slice that keeps the page in memory.
-    pub fn shared_value(&self, place: usize) -> Bytes {
+    pub(crate) fn shared_value(&self, place: usize) -> Bytes {
         let (from, key, value) = self.extent(place);
         self.bytes.slice(from + key..from + key + value)
     }
 
     /// Page number of a child.
-    pub fn child(&self, place: usize) -> u64 {
+    pub(crate) fn child(&self, place: usize) -> u64 {
         u64_at(&self.bytes, PAGE_HEADER + place * ELEMENT + 8).unwrap_or_default()
     }
 
     /// Key and value of a row.
-    pub fn row(&self, place: usize) -> (&[u8], &[u8]) {
+    pub(crate) fn row(&self, place: usize) -> (&[u8], &[u8]) {
         let (from, key, value) = self.extent(place);
         self.bytes[from..from + key + value].split_at(key)
     }
 
     /// The bytes of the page up to the end of its last element.
-    pub fn image(&self) -> &[u8] {
+    pub(crate) fn image(&self) -> &[u8] {
         &self.bytes[..self.used()]
     }
 
-    pub fn element(&self, place: usize) -> Element<'_> {
+    pub(crate) fn element(&self, place: usize) -> Element<'_> {
         let (key, value) = self.row(place);
         let flags = u32_at(&self.bytes, PAGE_HEADER + place * ELEMENT).unwrap_or_default();
         let kind = match self.is_leaf {
@@ -217,12 +217,14 @@ impl Page {
         Element { key, value, kind }
     }
 
-    pub fn elements(&self) -> impl DoubleEndedIterator<Item = Element<'_>> + ExactSizeIterator {
+    pub(crate) fn elements(
+        &self,
+    ) -> impl DoubleEndedIterator<Item = Element<'_>> + ExactSizeIterator {
         (0..self.count).map(|place| self.element(place))
     }
 
     /// `Ok`: the place of a key. `Err`: the place where it would be inserted.
-    pub fn search(&self, key: &[u8]) -> Result<usize, usize> {
+    pub(crate) fn search(&self, key: &[u8]) -> Result<usize, usize> {
         let (mut from, mut to) = (0, self.count);
         while from < to {
             let middle = from + (to - from) / 2;
@@ -236,7 +238,7 @@ impl Page {
     }
 
     /// Place of the child that may hold a key. Keys before the first child belong to the first child.
-    pub fn child_of(&self, key: &[u8]) -> usize {
+    pub(crate) fn child_of(&self, key: &[u8]) -> usize {
         self.search(key)
             .unwrap_or_else(|place| place.saturating_sub(1))
     }

@@ -29,7 +29,7 @@ pub(super) struct Space {
 
 impl Space {
     /// A file of `high_water` pages, all in use.
-    pub fn full(high_water: u64) -> Self {
+    pub(crate) fn full(high_water: u64) -> Self {
         Space {
             free: vec![0; high_water.div_ceil(WORD) as usize],
             high_water,
@@ -39,14 +39,14 @@ impl Space {
     }
 
     /// A file of `high_water` pages, all free.
-    pub fn vacant(high_water: u64) -> Self {
+    pub(crate) fn vacant(high_water: u64) -> Self {
         let mut space = Space::full(high_water);
         space.release(0, high_water);
         space
     }
 
     /// Marks pages as used. Returns false if one of them is not free.
-    pub fn occupy(&mut self, page: u64, pages: u64) -> bool {
+    pub(crate) fn occupy(&mut self, page: u64, pages: u64) -> bool {
         let is_free = (page..page + pages).all(|page| self.is_free(page));
         if is_free {
             self.mark(page, pages, false);
@@ -55,24 +55,24 @@ impl Space {
     }
 
     /// Length of the file in pages.
-    pub fn high_water(&self) -> u64 {
+    pub(crate) fn high_water(&self) -> u64 {
         self.high_water
     }
 
     /// Number of free pages.
-    pub fn free_pages(&self) -> u64 {
+    pub(crate) fn free_pages(&self) -> u64 {
         self.free_pages
     }
 
     /// Begins a commit.
-    pub fn begin(&mut self) {
+    pub(crate) fn begin(&mut self) {
         (self.next_page, self.next_run, self.missing_run) = (0, 0, None);
         self.taken.clear();
         self.high_water_before = self.high_water;
     }
 
     /// Releases everything taken since [`Self::begin`].
-    pub fn roll_back(&mut self) {
+    pub(crate) fn roll_back(&mut self) {
         for (page, pages) in std::mem::take(&mut self.taken) {
             self.release(page, pages);
         }
@@ -80,17 +80,17 @@ impl Space {
     }
 
     /// Runs of pages taken since [`Self::begin`].
-    pub fn taken(&self) -> &[(u64, u64)] {
+    pub(crate) fn taken(&self) -> &[(u64, u64)] {
         &self.taken
     }
 
     /// Whether the file should not grow for a run of so many pages: no such run is free, but single pages are.
-    pub fn lacks_run(&self, pages: u64) -> bool {
+    pub(crate) fn lacks_run(&self, pages: u64) -> bool {
         self.free_pages > 0 && self.missing_run.is_some_and(|missing| missing <= pages)
     }
 
     /// Takes a run of pages and returns the first. The file grows if no such run is free.
-    pub fn take(&mut self, pages: u64) -> u64 {
+    pub(crate) fn take(&mut self, pages: u64) -> u64 {
         let found = if pages == 1 {
             self.find_page()
         } else {
@@ -150,7 +150,7 @@ impl Space {
         None
     }
 
-    pub fn release(&mut self, page: u64, pages: u64) {
+    pub(crate) fn release(&mut self, page: u64, pages: u64) {
         self.mark(page, pages, true);
     }
 
@@ -169,7 +169,7 @@ impl Space {
     }
 
     /// Shortens the file by the free pages at its end.
-    pub fn trim(&mut self) {
+    pub(crate) fn trim(&mut self) {
         let mut end = self.high_water;
         while end > 0 && self.is_free(end - 1) {
             end -= 1;
@@ -178,7 +178,7 @@ impl Space {
     }
 
     /// Whether a page is free.
-    pub fn is_free(&self, page: u64) -> bool {
+    pub(crate) fn is_free(&self, page: u64) -> bool {
         let word = self.free.get((page / WORD) as usize);
         word.is_some_and(|word| word >> (page % WORD) & 1 == 1)
     }

@@ -41,7 +41,7 @@ pub(super) struct Bucket {
 
 impl State {
     /// The root of a bucket.
-    pub fn root(&self, name: &[u8]) -> Option<&Root> {
+    pub(crate) fn root(&self, name: &[u8]) -> Option<&Root> {
         let found = self.buckets.binary_search_by(|b| b.name[..].cmp(name));
         found.ok().map(|place| &self.buckets[place].root)
     }
@@ -49,7 +49,7 @@ impl State {
 
 impl Bucket {
     /// Parses a row of the bucket list. `number` is the row's page, for errors.
-    pub fn parse(number: u64, name: Bytes, value: Bytes) -> Result<Bucket, BoltError> {
+    pub(crate) fn parse(number: u64, name: Bytes, value: Bytes) -> Result<Bucket, BoltError> {
         let (Some(root), Some(sequence)) = (u64_at(&value, 0), u64_at(&value, 8)) else {
             return Err(damaged(number, "a bucket without a root"));
         };
@@ -65,7 +65,7 @@ impl Bucket {
     }
 
     /// The value of the bucket's row in the list.
-    pub fn value(&self) -> Vec<u8> {
+    pub(crate) fn value(&self) -> Vec<u8> {
         let (root, image) = match &self.root {
             Root::Inline(page) => (0, page.image()),
             Root::Tree(page) => (*page, &[][..]),
@@ -78,7 +78,7 @@ impl Bucket {
     }
 
     /// The bucket's row in the list. `value` is [`Self::value`].
-    pub fn element<'a>(&'a self, value: &'a [u8]) -> Element<'a> {
+    pub(crate) fn element<'a>(&'a self, value: &'a [u8]) -> Element<'a> {
         Element {
             key: &self.name,
             value,
@@ -99,7 +99,7 @@ struct Reading {
 }
 
 impl Readers {
-    pub fn new(newest: State) -> Readers {
+    pub(crate) fn new(newest: State) -> Readers {
         Readers(Mutex::new(Reading {
             newest: Arc::new(newest),
             live: BTreeMap::new(),
@@ -107,14 +107,14 @@ impl Readers {
     }
 
     /// Returns the newest state and counts one more reader of it, until [`Readers::leave`].
-    pub fn enter(&self) -> Arc<State> {
+    pub(crate) fn enter(&self) -> Arc<State> {
         let mut reading = self.0.lock();
         let newest = reading.newest.clone();
         *reading.live.entry(newest.txid).or_default() += 1;
         newest
     }
 
-    pub fn leave(&self, txid: u64) {
+    pub(crate) fn leave(&self, txid: u64) {
         let mut reading = self.0.lock();
         if let Some(readers) = reading.live.get_mut(&txid) {
             *readers -= 1;
@@ -125,13 +125,13 @@ impl Readers {
     }
 
     /// The newest state, and the transactions whose states have readers.
-    pub fn now(&self) -> (Arc<State>, BTreeSet<u64>) {
+    pub(crate) fn now(&self) -> (Arc<State>, BTreeSet<u64>) {
         let reading = self.0.lock();
         let live = reading.live.keys().copied().collect();
         (reading.newest.clone(), live)
     }
 
-    pub fn publish(&self, newest: State) {
+    pub(crate) fn publish(&self, newest: State) {
         self.0.lock().newest = Arc::new(newest);
     }
 }

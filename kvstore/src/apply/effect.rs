@@ -39,7 +39,7 @@ pub(crate) enum Effect {
 
 impl Decoded {
     /// Returns the effect of the entry, or why its request is malformed.
-    pub fn effect(&self) -> Result<Effect, String> {
+    pub(crate) fn effect(&self) -> Result<Effect, String> {
         match self {
             Decoded::Empty => Ok(Effect::Nothing),
             Decoded::V2(request) => request.effect(),
@@ -68,7 +68,7 @@ impl From<&Request> for Effect {
 
 impl V2Request {
     /// Returns the effect of the request, or why it is malformed.
-    pub fn effect(&self) -> Result<Effect, String> {
+    pub(crate) fn effect(&self) -> Result<Effect, String> {
         let writes = [&b"PUT"[..], b"POST"].contains(&&self.method[..]);
         if !writes {
             return Ok(Effect::Nothing);

@@ -16,7 +16,7 @@ use crate::{
 
 /// Most levels of nested transactions, the outermost included. That is twice the default of Go members and fits into
 /// the stack of the apply thread.
-pub const NESTING_MAX: usize = 256;
+pub(super) const NESTING_MAX: usize = 256;
 
 const MALFORMED: &str = "its transaction is malformed";
 /// The field of a transaction in `InternalRaftRequest`.

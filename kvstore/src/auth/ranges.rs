@@ -19,7 +19,7 @@ pub(super) struct UserRanges {
 }
 
 impl UserRanges {
-    pub fn new<'a>(permissions: impl Iterator<Item = &'a Permission>) -> UserRanges {
+    pub(super) fn new<'a>(permissions: impl Iterator<Item = &'a Permission>) -> UserRanges {
         let (mut read, mut write) = (Vec::new(), Vec::new());
         for permission in permissions {
             let range = Range::new(&permission.key, &permission.range_end);
@@ -106,7 +106,7 @@ impl Ranges {
     }
 
     /// Whether the union contains all keys that `key` and `range_end` of a request name.
-    pub fn contain(&self, key: &Bytes, range_end: &Bytes) -> bool {
+    pub(super) fn contain(&self, key: &Bytes, range_end: &Bytes) -> bool {
         let wanted = Range::new(key, range_end);
         if range_end.is_empty() || order(&wanted.begin, &wanted.end).is_lt() {
             // Only the last range that begins at or before `key` can contain it.

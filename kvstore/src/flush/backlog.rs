@@ -106,7 +106,7 @@ pub(crate) struct Backlog {
 
 impl Backlog {
     /// Hands over the changes up to `position` and leaves `batch` and `jobs` empty. Never blocks.
-    pub fn hand_over(
+    pub(crate) fn hand_over(
         &self,
         config: &StoreConfig,
         batch: &mut Batch,
@@ -141,7 +141,7 @@ impl Backlog {
     }
 
     /// Waits while the backlog holds more than `bytes_max`. Returns how long that took, or `None` if it did not wait.
-    pub fn wait_for_room(&self, bytes_max: usize) -> Result<Option<Duration>, FatalError> {
+    pub(crate) fn wait_for_room(&self, bytes_max: usize) -> Result<Option<Duration>, FatalError> {
         let mut state = self.state.lock();
         let mut began = None;
         loop {
@@ -156,7 +156,7 @@ impl Backlog {
     }
 
     /// Hands over deletes of a compaction and waits until they are in the backend.
-    pub fn delete(&self, deletes: Deletes) -> Result<(), FatalError> {
+    pub(crate) fn delete(&self, deletes: Deletes) -> Result<(), FatalError> {
         let mut state = self.state.lock();
         // There is only one such batch at a time: the compaction thread waits for each.
         debug_assert!(state.pending.deletes.is_none());
@@ -165,14 +165,14 @@ impl Backlog {
     }
 
     /// Commits everything handed over so far and waits for it.
-    pub fn flush(&self) -> Result<(), FatalError> {
+    pub(crate) fn flush(&self) -> Result<(), FatalError> {
         let mut state = self.state.lock();
         state.urgent |= !state.pending.is_empty();
         self.wait_for_commit(state)
     }
 
     /// As [`flush`](Self::flush), but returns the number of the last batch instead of waiting for it.
-    pub fn begin_flush(&self) -> u64 {
+    pub(crate) fn begin_flush(&self) -> u64 {
         let mut state = self.state.lock();
         state.urgent |= !state.pending.is_empty();
         self.work.notify_one();
@@ -180,12 +180,12 @@ impl Backlog {
     }
 
     /// Whether the batch with this number is in the backend.
-    pub fn is_committed(&self, batch: u64) -> Result<bool, FatalError> {
+    pub(crate) fn is_committed(&self, batch: u64) -> Result<bool, FatalError> {
         self.state.lock().is_committed(batch, self.is_closing())
     }
 
     /// How long the flush thread has been busy with one commit; zero if it is idle.
-    pub fn commit_duration(&self) -> Duration {
+    pub(crate) fn commit_duration(&self) -> Duration {
         let since = self.state.lock().working_since;
         since.map_or(Duration::ZERO, |since| since.elapsed())
     }
@@ -202,7 +202,7 @@ impl Backlog {
 
     /// Requests a defragmentation and returns at once. `ended` is called with the result. A request that arrives during
     /// a defragmentation waits for its end.
-    pub fn defragment(&self, ended: OnDefragmented) {
+    pub(crate) fn defragment(&self, ended: OnDefragmented) {
         failpoint!("defragOpenFileError", |text| {
             return ended(Err(FatalError::Commit(text)));
         });
@@ -227,7 +227,7 @@ impl Backlog {
     }
 
     /// Ends the threads. Pending changes are written first, or dropped if `discard` is set.
-    pub fn close(&self, discard: bool) {
+    pub(crate) fn close(&self, discard: bool) {
         let mut state = self.state.lock();
         if discard {
             state.pending = Pending::default();
@@ -238,24 +238,24 @@ impl Backlog {
     }
 
     /// Whether the threads must end.
-    pub fn is_closing(&self) -> bool {
+    pub(crate) fn is_closing(&self) -> bool {
         self.closing.load(Relaxed)
     }
 
     /// Bytes that are handed over and not in the backend yet.
-    pub fn bytes(&self) -> usize {
+    pub(crate) fn bytes(&self) -> usize {
         self.state.lock().bytes()
     }
 
     /// Records that nothing can be written any more. The first error is kept.
-    pub fn fail(&self, error: FatalError) {
+    pub(crate) fn fail(&self, error: FatalError) {
         let mut state = self.state.lock();
         state.failed.get_or_insert(error);
         self.progress.notify_all();
     }
 
     /// Returns the error that stopped a thread, if any.
-    pub fn check(&self) -> Result<(), FatalError> {
+    pub(crate) fn check(&self) -> Result<(), FatalError> {
         self.state.lock().check()
     }
 }
@@ -303,7 +303,7 @@ impl Backlog {
     }
 
     /// Waits for the next compaction; `None` ends the thread.
-    pub fn next_compaction(&self) -> Option<Job> {
+    pub(crate) fn next_compaction(&self) -> Option<Job> {
         let mut state = self.state.lock();
         while !self.is_closing() {
             if let Some(job) = state.compactions.pop_front() {
@@ -315,7 +315,7 @@ impl Backlog {
     }
 
     /// Waits for `time`. Returns false if the thread must end.
-    pub fn pause(&self, time: Duration) -> bool {
+    pub(crate) fn pause(&self, time: Duration) -> bool {
         let until = Instant::now() + time;
         let mut state = self.state.lock();
         while !self.is_closing() && !self.progress.wait_until(&mut state, until).timed_out() {}

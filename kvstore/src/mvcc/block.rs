@@ -62,12 +62,12 @@ impl Record {
 
 impl Block {
     /// Number of keys.
-    pub fn len(&self) -> usize {
+    pub(crate) fn len(&self) -> usize {
         self.records.len()
     }
 
     /// The put that the key has at main revision `at`.
-    pub fn at(&self, place: usize, at: i64) -> Option<Revision> {
+    pub(crate) fn at(&self, place: usize, at: i64) -> Option<Revision> {
         match self.records[place].get() {
             Ok(index) => self.histories[index].at(at),
             Err((created, _)) => (created.main <= at).then_some(created),
@@ -75,7 +75,7 @@ impl Block {
     }
 
     /// As [`Self::at`], with everything else that is known about the put.
-    pub fn head_at(&self, place: usize, at: i64) -> Option<PutHead> {
+    pub(crate) fn head_at(&self, place: usize, at: i64) -> Option<PutHead> {
         match self.records[place].get() {
             Ok(index) => self.histories[index].head_at(at),
             Err((created, has_lease)) => (created.main <= at).then_some(PutHead {
@@ -86,7 +86,7 @@ impl Block {
         }
     }
 
-    pub fn history(&self, place: usize) -> Cow<'_, History> {
+    pub(crate) fn history(&self, place: usize) -> Cow<'_, History> {
         match self.records[place].get() {
             Ok(index) => Cow::Borrowed(&self.histories[index]),
             Err((created, has_lease)) => Cow::Owned(History::created(created, has_lease)),
@@ -94,7 +94,7 @@ impl Block {
     }
 
     /// Applies `change` to the history of a key.
-    pub fn change<T>(&mut self, place: usize, change: impl FnOnce(&mut History) -> T) -> T {
+    pub(crate) fn change<T>(&mut self, place: usize, change: impl FnOnce(&mut History) -> T) -> T {
         match self.records[place].get() {
             Ok(index) => change(&mut self.histories[index]),
             Err((created, has_lease)) => {
@@ -131,7 +131,12 @@ impl Block {
 impl Block {
     /// Inserts a key. If the block is then too large, the upper keys move into new blocks, which are returned. Each
     /// comes with a separator: greater than all keys before the block, not greater than its first key.
-    pub fn add(&mut self, place: usize, key: &[u8], history: History) -> Vec<(Vec<u8>, Block)> {
+    pub(crate) fn add(
+        &mut self,
+        place: usize,
+        key: &[u8],
+        history: History,
+    ) -> Vec<(Vec<u8>, Block)> {
         self.insert(place, key, history);
         let mut behind = Vec::new();
         if self.is_too_large() {
@@ -184,13 +189,13 @@ impl Block {
     }
 
     /// Whether the two blocks together stay well below the limits.
-    pub fn has_room_for(&self, next: &Block) -> bool {
+    pub(crate) fn has_room_for(&self, next: &Block) -> bool {
         self.len() + next.len() <= BLOCK_KEYS_MAX / 2
             && self.names.bytes_unshared() + next.names.bytes_unshared() <= BLOCK_BYTES_MAX / 2
     }
 
     /// Takes over the keys of the next block.
-    pub fn append(&mut self, mut next: Block) {
+    pub(crate) fn append(&mut self, mut next: Block) {
         for place in 0..next.len() {
             let key = next.names.get(place).to_vec();
             self.insert(self.len(), &key, next.take_history(place));
@@ -199,7 +204,7 @@ impl Block {
 
     /// Removes at most `limit` of the marks that a compaction at `at` supersedes, beginning with the key at place
     /// `from`. Returns the key to continue at if there are more.
-    pub fn compact(
+    pub(crate) fn compact(
         &mut self,
         from: usize,
         at: i64,

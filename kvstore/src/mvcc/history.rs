@@ -113,7 +113,7 @@ impl Generation {
     };
 
     /// The generation that a put at main revision `create` begins.
-    pub fn new(create: i64) -> Generation {
+    pub(crate) fn new(create: i64) -> Generation {
         Generation { create, version: 1 }
     }
 }
@@ -139,12 +139,12 @@ pub(crate) struct History {
 
 impl History {
     /// The history of a key that a put has just created.
-    pub fn created(at: Revision, has_lease: bool) -> Self {
+    pub(crate) fn created(at: Revision, has_lease: bool) -> Self {
         Self::restored(at, Generation::new(at.main), has_lease)
     }
 
     /// The history of a key whose first remaining row is a put at `at`.
-    pub fn restored(at: Revision, generation: Generation, has_lease: bool) -> Self {
+    pub(crate) fn restored(at: Revision, generation: Generation, has_lease: bool) -> Self {
         History {
             marks: Marks::One(Mark::put(at, has_lease)),
             generation,
@@ -152,7 +152,7 @@ impl History {
     }
 
     /// The history of a key whose first remaining row is a tombstone.
-    pub fn restored_tombstone(at: Revision) -> Self {
+    pub(crate) fn restored_tombstone(at: Revision) -> Self {
         History {
             marks: Marks::One(Mark::tombstone(at)),
             generation: Generation::NONE,
@@ -160,7 +160,7 @@ impl History {
     }
 
     /// If the key was created and never changed: the revision that created it, and whether its row names a lease.
-    pub fn as_created(&self) -> Option<(Revision, bool)> {
+    pub(crate) fn as_created(&self) -> Option<(Revision, bool)> {
         match &self.marks {
             Marks::One(mark) if self.generation == Generation::new(mark.main()) => {
                 Some((mark.revision(), mark.has_lease()))
@@ -170,7 +170,7 @@ impl History {
     }
 
     /// Records a put and returns the generation it belongs to.
-    pub fn put(&mut self, at: Revision, has_lease: bool) -> Generation {
+    pub(crate) fn put(&mut self, at: Revision, has_lease: bool) -> Generation {
         if self.is_alive() {
             self.generation.version += 1;
         } else {
@@ -181,7 +181,7 @@ impl History {
     }
 
     /// Records a tombstone. Returns false and records nothing if the key does not exist.
-    pub fn delete(&mut self, at: Revision) -> bool {
+    pub(crate) fn delete(&mut self, at: Revision) -> bool {
         let alive = self.is_alive();
         if alive {
             self.generation = Generation::NONE;
@@ -191,18 +191,18 @@ impl History {
     }
 
     /// Whether the key exists now.
-    pub fn is_alive(&self) -> bool {
+    pub(crate) fn is_alive(&self) -> bool {
         self.generation != Generation::NONE
     }
 
     /// The put that the key has at main revision `at`; `None` if the key does not exist then.
-    pub fn at(&self, at: i64) -> Option<Revision> {
+    pub(crate) fn at(&self, at: i64) -> Option<Revision> {
         let mark = self.marks.get(self.marks.up_to(at).checked_sub(1)?);
         (!mark.is_tombstone()).then(|| mark.revision())
     }
 
     /// As [`Self::at`], with everything else that is known about the put.
-    pub fn head_at(&self, at: i64) -> Option<PutHead> {
+    pub(crate) fn head_at(&self, at: i64) -> Option<PutHead> {
         let place = self.marks.up_to(at).checked_sub(1)?;
         let mark = self.marks.get(place);
         (!mark.is_tombstone()).then(|| PutHead {
@@ -243,20 +243,20 @@ impl History {
     }
 
     /// Whether the key was deleted at main revision `at` and did not exist after it.
-    pub fn ends_at(&self, at: i64) -> bool {
+    pub(crate) fn ends_at(&self, at: i64) -> bool {
         let last = self.marks.up_to(at).checked_sub(1);
         let last = last.map(|place| self.marks.get(place));
         last.is_some_and(|mark| mark.is_tombstone() && mark.main() == at)
     }
 
     /// Whether a compaction at `at` would remove anything.
-    pub fn is_compactable(&self, at: i64) -> bool {
+    pub(crate) fn is_compactable(&self, at: i64) -> bool {
         self.superseded(at) > 0
     }
 
     /// Removes at most `limit` of the marks that a compaction at `at` supersedes. Calls `dropped` for each with its
     /// revision and whether it is a tombstone. Returns true if the history is empty; the caller must then remove it.
-    pub fn compact(
+    pub(crate) fn compact(
         &mut self,
         at: i64,
         limit: usize,

@@ -45,7 +45,7 @@ pub(crate) struct BelowFloor;
 
 impl Index {
     /// An index over `tree`.
-    pub fn new(tree: Tree) -> Self {
+    pub(crate) fn new(tree: Tree) -> Self {
         Index {
             tree: RwLock::new(Guarded {
                 tree,
@@ -56,13 +56,13 @@ impl Index {
     }
 
     /// Records a put and returns the generation it belongs to. `has_lease` says whether its row names a lease.
-    pub fn put(&self, key: &[u8], at: Revision, has_lease: bool) -> Generation {
+    pub(crate) fn put(&self, key: &[u8], at: Revision, has_lease: bool) -> Generation {
         self.tree.write().tree.put(key, at, has_lease)
     }
 
     /// Deletes every live key of `interval` in key order. The first deletion is at revision `at`, each further one has
     /// the next sub revision. Calls `deleted` for each key, without the lock.
-    pub fn delete(
+    pub(crate) fn delete(
         &self,
         interval: KeyInterval<'_>,
         mut at: Revision,
@@ -85,7 +85,7 @@ impl Index {
     }
 
     /// The put that `key` has at revision `at`.
-    pub fn lookup(&self, key: &[u8], at: i64) -> Result<Option<Revision>, BelowFloor> {
+    pub(crate) fn lookup(&self, key: &[u8], at: i64) -> Result<Option<Revision>, BelowFloor> {
         let found = self
             .at(at)?
             .tree
@@ -96,7 +96,7 @@ impl Index {
     /// Calls `visit` for each key of `interval` that exists at revision `at`, in key order, until it breaks. The lock
     /// is held during `visit`. A scan that takes the lock several times is consistent only if the caller has pinned
     /// `at` or is the apply thread.
-    pub fn scan(
+    pub(crate) fn scan(
         &self,
         interval: KeyInterval<'_>,
         at: i64,
@@ -109,7 +109,7 @@ impl Index {
     }
 
     /// As [`Self::scan`], with everything the index knows about the puts.
-    pub fn scan_heads(
+    pub(crate) fn scan_heads(
         &self,
         interval: KeyInterval<'_>,
         at: i64,
@@ -125,7 +125,7 @@ impl Index {
 
     /// Whether any key exists at revision `at`. With `or_ends` a key that was deleted at exactly `at` counts, too: its
     /// tombstone is left by a compaction at `at`.
-    pub fn keeps_any(&self, at: i64, or_ends: bool) -> Result<bool, BelowFloor> {
+    pub(crate) fn keeps_any(&self, at: i64, or_ends: bool) -> Result<bool, BelowFloor> {
         let mut any = false;
         self.walk(KeyInterval::From(b""), at, |block, place| {
             any = block.at(place, at).is_some() || (or_ends && block.history(place).ends_at(at));
@@ -163,18 +163,18 @@ impl Index {
     }
 
     /// The revision below which compaction may have removed rows.
-    pub fn floor(&self) -> i64 {
+    pub(crate) fn floor(&self) -> i64 {
         self.tree.read().floor
     }
 
     /// Number of keys that exist now.
-    pub fn alive(&self) -> usize {
+    pub(crate) fn alive(&self) -> usize {
         self.tree.read().tree.alive()
     }
 
     /// Number of keys that have a history.
     #[cfg(test)]
-    pub fn len(&self) -> usize {
+    pub(crate) fn len(&self) -> usize {
         self.tree.read().tree.len()
     }
 }
@@ -183,7 +183,7 @@ impl Index {
 impl Index {
     /// Allows compaction to remove what is superseded at `at`. Returns false while a reader has pinned a lower
     /// revision.
-    pub fn raise_floor(&self, at: i64) -> bool {
+    pub(crate) fn raise_floor(&self, at: i64) -> bool {
         let pins = self.pins.held.lock();
         if pins
             .first_key_value()
@@ -198,7 +198,7 @@ impl Index {
 
     /// Removes the marks that a compaction at `at` supersedes, from key `resume` on. Stops after `limit` marks or
     /// [`SCAN_KEYS`](super::tree::SCAN_KEYS) keys and returns the key to continue at, or `None` at the end. Call [`Self::raise_floor`] first.
-    pub fn compact(
+    pub(crate) fn compact(
         &self,
         at: i64,
         resume: Option<Box<[u8]>>,
@@ -226,7 +226,7 @@ pub(crate) struct Pin {
 impl Index {
     /// Pins the revision that `at` returns. No compaction can pass between that call and the pin. The floor may already
     /// be above the revision; scans then return [`BelowFloor`].
-    pub fn pin(&self, at: impl FnOnce() -> i64) -> Pin {
+    pub(crate) fn pin(&self, at: impl FnOnce() -> i64) -> Pin {
         let mut held = self.pins.held.lock();
         let at = at();
         *held.entry(at).or_default() += 1;

@@ -53,7 +53,7 @@ pub(crate) struct Restored {
 
 impl Keyspace {
     /// The keys that `restored` and `view` hold.
-    pub fn new(restored: Restored, view: Arc<dyn View>, cache_bytes: usize) -> Self {
+    pub(crate) fn new(restored: Restored, view: Arc<dyn View>, cache_bytes: usize) -> Self {
         Keyspace {
             index: Index::new(restored.tree),
             read_states: ReadStates::new(view, restored.current),
@@ -67,22 +67,22 @@ impl Keyspace {
     }
 
     /// The newest revision that readers see.
-    pub fn current(&self) -> i64 {
+    pub(crate) fn current(&self) -> i64 {
         self.current.load(Acquire)
     }
 
     /// The revision of the last compaction that readers see.
-    pub fn compacted(&self) -> i64 {
+    pub(crate) fn compacted(&self) -> i64 {
         self.compacted.load(Acquire)
     }
 
     /// The last compaction whose rows are physically gone.
-    pub fn finished(&self) -> i64 {
+    pub(crate) fn finished(&self) -> i64 {
         self.finished.load(Acquire)
     }
 
     /// Makes a revision and a compaction visible to readers.
-    pub fn publish(&self, current: i64, compacted: i64) {
+    pub(crate) fn publish(&self, current: i64, compacted: i64) {
         // Readers load `compacted` first. A reader that sees the compaction therefore sees a revision that it can read
         // at.
         self.current.store(current, Release);
@@ -90,7 +90,7 @@ impl Keyspace {
     }
 
     /// Records that the rows of a compaction are deleted.
-    pub fn finish(&self, compacted: i64) {
+    pub(crate) fn finish(&self, compacted: i64) {
         self.finished.fetch_max(compacted, AcqRel);
     }
 }

@@ -36,34 +36,34 @@ pub(crate) struct NameRef<'n> {
 }
 
 impl NameRef<'_> {
-    pub fn to_vec(self) -> Vec<u8> {
+    pub(crate) fn to_vec(self) -> Vec<u8> {
         [self.prefix, self.rest].concat()
     }
 
     /// The common prefix and the rest.
-    pub fn parts(&self) -> [&[u8]; 2] {
+    pub(crate) fn parts(&self) -> [&[u8]; 2] {
         [self.prefix, self.rest]
     }
 }
 
 impl Names {
     /// Number of strings.
-    pub fn len(&self) -> usize {
+    pub(crate) fn len(&self) -> usize {
         self.ends.len()
     }
 
     /// Bytes in memory.
-    pub fn bytes(&self) -> usize {
+    pub(crate) fn bytes(&self) -> usize {
         self.bytes.len()
     }
 
     /// Bytes that the strings would take without a common prefix.
-    pub fn bytes_unshared(&self) -> usize {
+    pub(crate) fn bytes_unshared(&self) -> usize {
         self.bytes.len() + self.len() * self.prefix_len
     }
 
     /// The string at a place.
-    pub fn get(&self, place: usize) -> NameRef<'_> {
+    pub(crate) fn get(&self, place: usize) -> NameRef<'_> {
         NameRef {
             prefix: &self.bytes[..self.prefix_len],
             rest: &self.bytes[self.extent(place)],
@@ -82,7 +82,7 @@ impl Names {
     }
 
     /// `Ok`: the place of the string. `Err`: the place where it would be inserted.
-    pub fn search(&self, name: &[u8]) -> Result<usize, usize> {
+    pub(crate) fn search(&self, name: &[u8]) -> Result<usize, usize> {
         let prefix = &self.bytes[..self.prefix_len];
         let Some(rest) = name.strip_prefix(prefix) else {
             return Err(if name < prefix { 0 } else { self.len() });
@@ -119,7 +119,7 @@ impl Names {
     }
 
     /// The places of the strings between two bounds.
-    pub fn places(&self, from: Bound<&[u8]>, to: Bound<&[u8]>) -> Range<usize> {
+    pub(crate) fn places(&self, from: Bound<&[u8]>, to: Bound<&[u8]>) -> Range<usize> {
         let before = |name| self.search(name).unwrap_or_else(|place| place);
         let behind = |name| {
             self.search(name)
@@ -139,7 +139,7 @@ impl Names {
     }
 
     /// The place that splits the bytes in half. If there are two or more strings, neither side is empty.
-    pub fn middle(&self) -> usize {
+    pub(crate) fn middle(&self) -> usize {
         let half = (self.prefix_len + self.bytes.len()) / 2;
         let place = self.ends.partition_point(|end| (*end as usize) < half);
         place.min(self.len().saturating_sub(1)).max(1)
@@ -148,7 +148,7 @@ impl Names {
 
 impl Names {
     /// Inserts a string at the place that [`Self::search`] returned.
-    pub fn insert(&mut self, place: usize, name: &[u8]) {
+    pub(crate) fn insert(&mut self, place: usize, name: &[u8]) {
         if self.len() == 0 {
             self.bytes = name.to_vec();
             self.prefix_len = name.len();
@@ -185,7 +185,7 @@ impl Names {
     }
 
     /// A copy of some of the strings, without spare memory. The places must ascend.
-    pub fn pick(&self, places: impl Iterator<Item = usize> + Clone) -> Names {
+    pub(crate) fn pick(&self, places: impl Iterator<Item = usize> + Clone) -> Names {
         let (Some(first), Some(last)) = (places.clone().next(), places.clone().last()) else {
             return Names::default();
         };

@@ -77,13 +77,13 @@ pub(crate) struct ReadState {
 
 impl ReadState {
     /// The row at `revision`, if it is newer than the view.
-    pub fn pending(&self, revision: Revision) -> Option<&PendingRow> {
+    pub(crate) fn pending(&self, revision: Revision) -> Option<&PendingRow> {
         let at = self.chunks.partition_point(|chunk| chunk.first <= revision);
         self.chunks[at.checked_sub(1)?].find(revision)
     }
 
     /// The rows that are newer than the view, ascending, up to main revision `last`.
-    pub fn pending_rows(&self, last: i64) -> impl Iterator<Item = &PendingRow> {
+    pub(crate) fn pending_rows(&self, last: i64) -> impl Iterator<Item = &PendingRow> {
         self.pending_between(self.flushed + 1, last)
     }
 
@@ -102,7 +102,7 @@ impl ReadState {
 
     /// Visits the rows of main revisions `first..=last` in ascending order until `visit` breaks. Rows that compaction
     /// has deleted are missing; the caller must prevent that or tolerate it.
-    pub fn each_row(
+    pub(crate) fn each_row(
         &self,
         first: i64,
         last: i64,
@@ -148,7 +148,7 @@ pub(crate) enum FoundRow<'a> {
 }
 
 impl FoundRow<'_> {
-    pub fn as_slice(&self) -> &[u8] {
+    pub(crate) fn as_slice(&self) -> &[u8] {
         match self {
             FoundRow::Shared(row) => row,
             FoundRow::Borrowed(row) => row,
@@ -156,7 +156,7 @@ impl FoundRow<'_> {
     }
 
     /// The bytes as an owned value.
-    pub fn to_bytes(self) -> Bytes {
+    pub(crate) fn to_bytes(self) -> Bytes {
         match self {
             FoundRow::Shared(row) => row.clone(),
             FoundRow::Borrowed(row) => Bytes::copy_from_slice(row),
@@ -171,7 +171,7 @@ pub(crate) struct ReadStates {
 
 impl ReadStates {
     /// Starts with a view that holds every row up to `flushed`.
-    pub fn new(view: Arc<dyn View>, flushed: i64) -> Self {
+    pub(crate) fn new(view: Arc<dyn View>, flushed: i64) -> Self {
         ReadStates {
             current: ArcSwap::from_pointee(ReadState {
                 view,
@@ -182,12 +182,12 @@ impl ReadStates {
     }
 
     /// The current state.
-    pub fn load(&self) -> Guard<Arc<ReadState>> {
+    pub(crate) fn load(&self) -> Guard<Arc<ReadState>> {
         self.current.load()
     }
 
     /// Publishes a view that holds every row up to main revision `flushed`.
-    pub fn flushed(&self, view: Arc<dyn View>, flushed: i64) {
+    pub(crate) fn flushed(&self, view: Arc<dyn View>, flushed: i64) {
         let covered = |chunk: &&Arc<Chunk>| !chunk.is_covered(flushed);
         // The apply thread may add a chunk meanwhile; then this runs again.
         self.current.rcu(|current| ReadState {
@@ -221,7 +221,7 @@ pub(crate) struct Appender {
 
 impl Appender {
     /// Appends a row; revisions must ascend.
-    pub fn push(&mut self, read_states: &ReadStates, key: RowKey, value: Bytes) {
+    pub(crate) fn push(&mut self, read_states: &ReadStates, key: RowKey, value: Bytes) {
         let has_room = |chunk: &Arc<Chunk>| !chunk.sealed.load(Relaxed);
         let chunk = match self.chunk.take().filter(has_room) {
             Some(chunk) => chunk,

@@ -33,7 +33,7 @@ pub(crate) struct Put<'a> {
 
 impl Row {
     /// The row of a put at `at`.
-    pub fn put(at: RowKey, put: &Put<'_>) -> Row {
+    pub(crate) fn put(at: RowKey, put: &Put<'_>) -> Row {
         debug_assert!(!at.tombstone);
         let numbers = [put.create, at.revision.main, put.version, put.lease];
         let numbers: usize = numbers.into_iter().map(int_len).sum();
@@ -49,7 +49,7 @@ impl Row {
     }
 
     /// The row of a deletion at `at`.
-    pub fn tombstone(at: RowKey, key: &[u8]) -> Row {
+    pub(crate) fn tombstone(at: RowKey, key: &[u8]) -> Row {
         debug_assert!(at.tombstone);
         Row::build(at, ROW_KEY_LEN + 1 + bytes_len(key), |row| {
             write_bytes(row, 1, key)
@@ -120,7 +120,7 @@ pub(crate) struct RowHead<'a> {
 impl<'a> RowHead<'a> {
     /// Parses the value of a row; `None` if it is no `KeyValue`. An empty value is valid: `etcdutl snapshot restore
     /// --bump-revision` writes such a row.
-    pub fn parse(value: &'a [u8]) -> Option<RowHead<'a>> {
+    pub(crate) fn parse(value: &'a [u8]) -> Option<RowHead<'a>> {
         let mut head = RowHead::default();
         let mut rest = value;
         while !rest.is_empty() {

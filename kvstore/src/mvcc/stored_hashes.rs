@@ -24,7 +24,7 @@ pub(crate) struct StoredHashes {
 
 impl StoredHashes {
     /// Stores `hash`. Drops the oldest one if there are too many.
-    pub fn store(&self, hash: KeyValueHash) {
+    pub(crate) fn store(&self, hash: KeyValueHash) {
         let mut hashes = self.hashes.lock();
         let at = hashes.partition_point(|stored| stored.revision <= hash.revision);
         hashes.insert(at, hash);
@@ -34,12 +34,12 @@ impl StoredHashes {
     }
 
     /// All stored hashes.
-    pub fn newest_first(&self) -> Vec<KeyValueHash> {
+    pub(crate) fn newest_first(&self) -> Vec<KeyValueHash> {
         self.hashes.lock().iter().rev().copied().collect()
     }
 
     /// The hash at `revision`, if a compaction computed it.
-    pub fn at(&self, revision: i64) -> Option<KeyValueHash> {
+    pub(crate) fn at(&self, revision: i64) -> Option<KeyValueHash> {
         let hashes = self.hashes.lock();
         hashes
             .iter()

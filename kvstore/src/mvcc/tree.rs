@@ -35,26 +35,26 @@ type Place = (usize, usize);
 
 impl Tree {
     /// Number of keys that exist now.
-    pub fn alive(&self) -> usize {
+    pub(crate) fn alive(&self) -> usize {
         self.alive
     }
 
     /// Number of keys that have a history.
     #[cfg(test)]
-    pub fn len(&self) -> usize {
+    pub(crate) fn len(&self) -> usize {
         let blocks = self.shelves.children().iter().flat_map(Branch::children);
         blocks.map(Block::len).sum()
     }
 
     /// Calls `look` with the block and the place of a key, if the key has a history.
-    pub fn find<T>(&self, key: &[u8], look: impl FnOnce(&Block, usize) -> T) -> Option<T> {
+    pub(crate) fn find<T>(&self, key: &[u8], look: impl FnOnce(&Block, usize) -> T) -> Option<T> {
         let block = self.block(self.place_of(key));
         let place = block.names.search(key).ok()?;
         Some(look(block, place))
     }
 
     /// Records a put and returns the generation it belongs to. `has_lease` says whether its row names a lease.
-    pub fn put(&mut self, key: &[u8], at: Revision, has_lease: bool) -> Generation {
+    pub(crate) fn put(&mut self, key: &[u8], at: Revision, has_lease: bool) -> Generation {
         let block_place = self.place_of(key);
         let block = self.block_mut(block_place);
         let generation = match block.names.search(key) {
@@ -70,7 +70,7 @@ impl Tree {
 
     /// Adds rows found in the backend, in ascending key order. The rows of one key must ascend by revision over all
     /// calls.
-    pub fn restore<'r>(&mut self, rows: impl Iterator<Item = (RowKey, RowHead<'r>)>) {
+    pub(crate) fn restore<'r>(&mut self, rows: impl Iterator<Item = (RowKey, RowHead<'r>)>) {
         let mut block = (0, 0);
         // The first key of the next block. It begins as the empty key, so the first row searches for its block.
         let mut end = Some(Box::default());
@@ -116,7 +116,7 @@ impl Tree {
     }
 
     /// Visits keys in order until `visit` breaks or [`SCAN_KEYS`] keys were seen. Returns the key to continue at.
-    pub fn visit(
+    pub(crate) fn visit(
         &self,
         (from, to): Bounds<'_>,
         visit: &mut impl FnMut(&Block, usize) -> ControlFlow<()>,
@@ -145,7 +145,7 @@ impl Tree {
 
     /// Deletes live keys and appends them to `deleted`. The first deletion has revision `first`, each further one the
     /// next `sub`. Visits at most [`SCAN_KEYS`] keys and returns the key to continue at.
-    pub fn delete(
+    pub(crate) fn delete(
         &mut self,
         (from, to): Bounds<'_>,
         first: Revision,
@@ -178,7 +178,7 @@ impl Tree {
 
     /// Removes the marks that a compaction at `revision` supersedes, from key `resume` on. Stops after `limit` marks or
     /// [`SCAN_KEYS`] keys and returns the key to continue at.
-    pub fn compact(
+    pub(crate) fn compact(
         &mut self,
         revision: i64,
         resume: Option<Box<[u8]>>,

@@ -87,7 +87,7 @@ pub(crate) struct Path {
 
 impl Path {
     /// Evaluates every compare against `view`.
-    pub fn decide(view: &ReadView<'_>, request: &TxnRequest) -> Result<Path, ApplyError> {
+    pub(crate) fn decide(view: &ReadView<'_>, request: &TxnRequest) -> Result<Path, ApplyError> {
         let mut succeeded = true;
         for compare in &request.compare {
             if !holds(view, compare)? {

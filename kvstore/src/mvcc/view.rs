@@ -54,7 +54,7 @@ const ROWS_AT_ONCE: usize = 1024;
 impl Keyspace {
     /// What readers see now. While the view lives, compaction stops at `revision` (≤ 0: the current one). If that
     /// revision is compacted already, the view holds nothing back.
-    pub fn view(&self, revision: i64) -> ReadView<'_> {
+    pub(crate) fn view(&self, revision: i64) -> ReadView<'_> {
         self.view_above(revision, || self.compacted())
     }
 
@@ -82,7 +82,7 @@ impl Keyspace {
     }
 
     /// As [`Self::view`], but compaction is not held back. Good for one lookup, which may fail as below the floor.
-    pub fn unpinned_view(&self) -> ReadView<'_> {
+    pub(crate) fn unpinned_view(&self) -> ReadView<'_> {
         let compacted = self.compacted();
         ReadView::new(self, self.current(), compacted)
     }
@@ -90,7 +90,7 @@ impl Keyspace {
 
 impl<'k> ReadView<'k> {
     /// A view of `keyspace`. Every row up to `current` must be there already.
-    pub fn new(keyspace: &'k Keyspace, current: i64, compacted: i64) -> Self {
+    pub(crate) fn new(keyspace: &'k Keyspace, current: i64, compacted: i64) -> Self {
         ReadView {
             keyspace,
             read_state: keyspace.read_states.load(),
@@ -103,23 +103,23 @@ impl<'k> ReadView<'k> {
     }
 
     /// Sets the pace of reads.
-    pub fn paced(mut self, pace: &Pace) -> Self {
+    pub(crate) fn paced(mut self, pace: &Pace) -> Self {
         self.pace = pace.clone();
         self
     }
 
     /// Ends ranges at their limit; the keys beyond it are not counted.
-    pub fn within_limit(mut self) -> Self {
+    pub(crate) fn within_limit(mut self) -> Self {
         self.counts_all = false;
         self
     }
 
-    pub fn read_state(&self) -> &ReadState {
+    pub(crate) fn read_state(&self) -> &ReadState {
         &self.read_state
     }
 
     /// The revision at which a request for `revision` reads.
-    pub fn resolve(&self, revision: i64) -> Result<i64, ApplyError> {
+    pub(crate) fn resolve(&self, revision: i64) -> Result<i64, ApplyError> {
         let at = if revision <= 0 {
             self.current
         } else {
@@ -135,7 +135,7 @@ impl<'k> ReadView<'k> {
     }
 
     /// The record that `key` has at revision `at`.
-    pub fn get(&self, key: &[u8], at: i64) -> Result<Option<KeyValue>, ApplyError> {
+    pub(crate) fn get(&self, key: &[u8], at: i64) -> Result<Option<KeyValue>, ApplyError> {
         match self.keyspace.index.lookup(key, at)? {
             Some(revision) => self.fetch(revision, true).map(Some),
             None => Ok(None),
@@ -144,7 +144,7 @@ impl<'k> ReadView<'k> {
 
     /// The stored row that `key` has at revision `at`; `None` if there is none or compaction may have taken it. The row
     /// is not cached, because history is rarely read twice.
-    pub fn row_at(&self, key: &[u8], at: i64) -> Result<Option<Bytes>, ApplyError> {
+    pub(crate) fn row_at(&self, key: &[u8], at: i64) -> Result<Option<Bytes>, ApplyError> {
         match self.keyspace.index.lookup(key, at) {
             Ok(Some(revision)) => self.row(revision, false).map(Some),
             Ok(None) | Err(BelowFloor) => Ok(None),
@@ -152,13 +152,17 @@ impl<'k> ReadView<'k> {
     }
 
     /// The records of `interval` at revision `at`, in key order.
-    pub fn collect(&self, interval: KeyInterval<'_>, at: i64) -> Result<Vec<KeyValue>, ApplyError> {
+    pub(crate) fn collect(
+        &self,
+        interval: KeyInterval<'_>,
+        at: i64,
+    ) -> Result<Vec<KeyValue>, ApplyError> {
         let (revisions, _) = self.revisions(interval, at, usize::MAX)?;
         self.fetch_all(&revisions)
     }
 
     /// The first `limit` puts of `interval` at revision `at`, in key order, and the number of keys counted.
-    pub fn revisions(
+    pub(crate) fn revisions(
         &self,
         interval: KeyInterval<'_>,
         at: i64,
@@ -191,7 +195,7 @@ impl<'k> ReadView<'k> {
 
     /// As [`Self::revisions`], but returns records without their values. The index knows most of their other fields, so
     /// few rows are read.
-    pub fn heads(
+    pub(crate) fn heads(
         &self,
         interval: KeyInterval<'_>,
         at: i64,
@@ -230,7 +234,7 @@ impl<'k> ReadView<'k> {
     }
 
     /// Reads the records of these puts.
-    pub fn fetch_all(&self, revisions: &[Revision]) -> Result<Vec<KeyValue>, ApplyError> {
+    pub(crate) fn fetch_all(&self, revisions: &[Revision]) -> Result<Vec<KeyValue>, ApplyError> {
         if let [revision] = revisions {
             let record = self.fetch(*revision, true)?;
             self.pace.advance(KEY_BYTES + record.value.len())?;

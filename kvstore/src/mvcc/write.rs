@@ -42,7 +42,7 @@ pub(crate) struct Changes {
 
 impl Changes {
     /// Adds the changes of one transaction.
-    pub fn add(&mut self, txn: Changes) {
+    pub(crate) fn add(&mut self, txn: Changes) {
         self.puts += txn.puts;
         self.deletes += txn.deletes;
         self.put_bytes += txn.put_bytes;
@@ -62,18 +62,18 @@ pub(crate) struct WriteTxn<'a> {
 
 impl WriteTxn<'_> {
     /// The current revision. It is that of the transaction after the first change.
-    pub fn revision(&self) -> i64 {
+    pub(crate) fn revision(&self) -> i64 {
         self.writer.current + i64::from(self.changed() > 0)
     }
 
     /// The keys with the changes of this transaction. The view needs no pin, because compactions begin only after the
     /// apply thread decides them.
-    pub fn view(&self) -> ReadView<'_> {
+    pub(crate) fn view(&self) -> ReadView<'_> {
         ReadView::new(self.keyspace, self.revision(), self.writer.compacted)
     }
 
     /// Writes `key`.
-    pub fn put(&mut self, key: &[u8], value: &[u8], lease: i64) {
+    pub(crate) fn put(&mut self, key: &[u8], value: &[u8], lease: i64) {
         let at = RowKey {
             revision: self.next(),
             tombstone: false,
@@ -93,7 +93,7 @@ impl WriteTxn<'_> {
     }
 
     /// Deletes the keys of `interval` that exist. Returns their number.
-    pub fn delete(&mut self, interval: KeyInterval<'_>) -> usize {
+    pub(crate) fn delete(&mut self, interval: KeyInterval<'_>) -> usize {
         let first = self.next();
         let keyspace = self.keyspace;
         let before = self.changes.deletes;
@@ -110,7 +110,7 @@ impl WriteTxn<'_> {
     }
 
     /// Ends the transaction and returns what it changed.
-    pub fn end(self) -> Changes {
+    pub(crate) fn end(self) -> Changes {
         self.writer.current = self.revision();
         self.changes
     }

@@ -82,7 +82,7 @@ pub(super) struct RunningSum {
 }
 
 impl RunningSum {
-    pub fn add(&mut self, piece: &[u8]) {
+    pub(super) fn add(&mut self, piece: &[u8]) {
         let (before, end) = piece.split_at(piece.len().saturating_sub(CHECKSUM_BYTES));
         let kept = CHECKSUM_BYTES - end.len();
         let passed = self.last.len().saturating_sub(kept);
@@ -92,7 +92,7 @@ impl RunningSum {
         self.last.extend_from_slice(end);
     }
 
-    pub fn check(&mut self) -> Result<(), OfflineError> {
+    pub(super) fn check(&mut self) -> Result<(), OfflineError> {
         let found = self.sum.finalize_reset();
         if found[..] == self.last[..] {
             return Ok(());

@@ -26,7 +26,7 @@ impl Logged {
     ///
     /// `stored` is the membership in the database after the last entry. It shows which additions were accepted: that
     /// depended on `--max-learners`, which may have changed since.
-    pub fn replay(
+    pub(super) fn replay(
         snapshot: Option<&Snapshot>,
         entries: &[Entry],
         stored: &Membership,

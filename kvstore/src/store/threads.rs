@@ -25,7 +25,7 @@ pub(crate) struct Threads {
 
 impl Threads {
     /// Starts both threads.
-    pub fn start(background: Background) -> Result<Threads, OpenError> {
+    pub(super) fn start(background: Background) -> Result<Threads, OpenError> {
         let mut threads = Threads {
             backlog: background.backlog.clone(),
             background: Arc::new(background),
@@ -64,7 +64,7 @@ impl Threads {
     }
 
     /// Ends both threads. Pending changes are written first, or dropped if `discard` is set.
-    pub fn stop(&mut self, discard: bool) -> Result<(), FatalError> {
+    pub(super) fn stop(&mut self, discard: bool) -> Result<(), FatalError> {
         self.backlog.close(discard);
         for thread in self.handles.drain(..) {
             // `spawn` has caught and reported panics.

@@ -155,7 +155,7 @@ impl Registry {
     }
 
     /// Continues a watcher that was sent everything before `next`. Does nothing if its stream is full.
-    pub fn resume(&mut self, key: u32, next: i64) {
+    pub(super) fn resume(&mut self, key: u32, next: i64) {
         let delivered = self.head.as_ref().map_or(0, |head| head.delivered);
         let watcher = &mut self.watchers[key as usize];
         if watcher.sync_state != SyncState::Unsynced {
@@ -171,7 +171,7 @@ impl Registry {
     }
 
     /// Continues the watchers that were blocked because the queue of their stream was full.
-    pub fn unblock(&mut self, stream: u32) {
+    pub(super) fn unblock(&mut self, stream: u32) {
         for key in self.streams[stream as usize].watchers.values() {
             let watcher = &mut self.watchers[*key as usize];
             if watcher.sync_state == SyncState::Blocked {

@@ -34,7 +34,7 @@ pub(super) struct Delivery<'a> {
 impl Delivery<'_> {
     /// Sends events to those `members` of one interval that have this sync state. `hits` are the events of that
     /// interval. Returns false if the budget ran out; a repeated call sends only the rest.
-    pub fn deliver(
+    pub(super) fn deliver(
         &mut self,
         events: &[Event],
         hits: &[Hit],

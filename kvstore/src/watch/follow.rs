@@ -24,7 +24,7 @@ pub(super) struct Step {
 impl Registry {
     /// Sends the next published revisions to synced watchers. All watchers get a revision before any gets the next one.
     /// The exception are consecutive revisions that concern watchers of a single interval: they are sent together.
-    pub fn follow(
+    pub(super) fn follow(
         &mut self,
         keyspace: &Arc<Keyspace>,
         wakers: &mut Vec<Waker>,

@@ -21,7 +21,7 @@ pub(super) enum Interval {
 impl Interval {
     /// The interval that `key` and `range_end` of a request name; `None` if it can hold no key. The keys are copied,
     /// because a watcher must not keep the buffer of its request alive.
-    pub fn new(key: &[u8], range_end: &[u8]) -> Option<Interval> {
+    pub(super) fn new(key: &[u8], range_end: &[u8]) -> Option<Interval> {
         let interval = KeyInterval::new(key, range_end);
         let copy = Bytes::copy_from_slice;
         match interval {
@@ -44,7 +44,7 @@ pub(super) struct IntervalIndex {
 
 impl IntervalIndex {
     /// The value of `interval`. If it is not in the index, adds it with the value of `new`.
-    pub fn get_or_insert(&mut self, interval: &Interval, new: impl FnOnce() -> u32) -> u32 {
+    pub(super) fn get_or_insert(&mut self, interval: &Interval, new: impl FnOnce() -> u32) -> u32 {
         match interval {
             Interval::One(key) => *self.keys.entry(key.clone()).or_insert_with(new),
             Interval::Range(start, end) => self.ranges.get(start, end).unwrap_or_else(|| {
@@ -55,7 +55,7 @@ impl IntervalIndex {
         }
     }
 
-    pub fn remove(&mut self, interval: &Interval) {
+    pub(super) fn remove(&mut self, interval: &Interval) {
         match interval {
             Interval::One(key) => drop(self.keys.remove(key)),
             Interval::Range(start, end) => drop(self.ranges.remove(start, end)),
@@ -63,7 +63,7 @@ impl IntervalIndex {
     }
 
     /// Calls `found` with the value of each interval that holds `key`.
-    pub fn each_with(&self, key: &[u8], mut found: impl FnMut(u32)) {
+    pub(super) fn each_with(&self, key: &[u8], mut found: impl FnMut(u32)) {
         if let Some(value) = self.keys.get(key) {
             found(*value);
         }

@@ -16,7 +16,7 @@ pub(super) struct Options {
 }
 
 impl Options {
-    pub fn new(request: &WatchCreateRequest) -> Self {
+    pub(super) fn new(request: &WatchCreateRequest) -> Self {
         let filters = |filter: FilterType| request.filters.contains(&(filter as i32));
         Options {
             no_put: filters(FilterType::Noput),
@@ -28,7 +28,7 @@ impl Options {
     }
 
     /// Whether events of this kind are sent.
-    pub fn wants(self, kind: EventKind) -> bool {
+    pub(super) fn wants(self, kind: EventKind) -> bool {
         match kind {
             EventKind::Put => !self.no_put,
             EventKind::Delete => !self.no_delete,

@@ -41,7 +41,7 @@ pub(super) struct Piece {
 impl Piece {
     /// Reads from revision `first` at most to `last`. Looks up the previous record of an event if `wants_previous`
     /// holds for one of its intervals.
-    pub fn read(
+    pub(super) fn read(
         view: &ReadView<'_>,
         index: &IntervalIndex,
         wants_previous: impl Fn(u32) -> bool,

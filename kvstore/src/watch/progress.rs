@@ -13,7 +13,12 @@ impl Registry {
     /// The client of `stream` requests progress for all its watchers. The response follows once the revision
     /// `published` is delivered, so that it is not older than the request. As in etcd, there is no response if a
     /// watcher is behind or begins at a later revision.
-    pub fn request_progress(&mut self, stream: u32, published: i64, wakers: &mut Vec<Waker>) {
+    pub(super) fn request_progress(
+        &mut self,
+        stream: u32,
+        published: i64,
+        wakers: &mut Vec<Waker>,
+    ) {
         let entry = &mut self.streams[stream as usize];
         if !entry.watchers.is_empty() && !entry.progress_requested {
             entry.progress_requested = true;
@@ -23,7 +28,7 @@ impl Registry {
     }
 
     /// Responds to the requests whose revision is delivered.
-    pub fn answer_progress(&mut self, wakers: &mut Vec<Waker>) {
+    pub(super) fn answer_progress(&mut self, wakers: &mut Vec<Waker>) {
         let delivered = self.head.as_ref().map_or(0, |head| head.delivered);
         let mut requests = std::mem::take(&mut self.progress_requested);
         requests.retain(|(published, stream)| {
@@ -44,7 +49,7 @@ impl Registry {
     }
 
     /// Queues a report for each watcher of `stream` that asked for reports and was sent nothing since the last call.
-    pub fn report_progress(&mut self, stream: u32, wakers: &mut Vec<Waker>) {
+    pub(super) fn report_progress(&mut self, stream: u32, wakers: &mut Vec<Waker>) {
         let delivered = self.head.as_ref().map_or(0, |head| head.delivered);
         let entry = &self.streams[stream as usize];
         for (id, key) in &entry.watchers {

@@ -46,7 +46,7 @@ pub(super) struct Taken {
 
 impl Queue {
     /// An empty queue for `bytes_max` of events.
-    pub fn new(bytes_max: usize) -> Queue {
+    pub(super) fn new(bytes_max: usize) -> Queue {
         Queue(Mutex::new(State {
             bytes_max,
             entries: VecDeque::new(),
@@ -58,18 +58,18 @@ impl Queue {
 
     /// Adds a notification without events. If a sender is waiting, its waker is added to `wakers`; the caller wakes it
     /// after releasing its locks.
-    pub fn push(&self, notification: Notification, wakers: &mut Vec<Waker>) {
+    pub(super) fn push(&self, notification: Notification, wakers: &mut Vec<Waker>) {
         let mut state = self.0.lock();
         state.push(notification, size_of::<Entry>(), wakers);
     }
 
     /// Locks the queue, to add events.
-    pub fn lock(&self) -> MutexGuard<'_, State> {
+    pub(super) fn lock(&self) -> MutexGuard<'_, State> {
         self.0.lock()
     }
 
     /// Takes the oldest notification, or waits for one.
-    pub fn poll_take(&self, context: &mut Context<'_>) -> Poll<Taken> {
+    pub(super) fn poll_take(&self, context: &mut Context<'_>) -> Poll<Taken> {
         let mut state = self.0.lock();
         match state.take() {
             Some(taken) => Poll::Ready(taken),
@@ -81,21 +81,21 @@ impl Queue {
     }
 
     /// Takes the oldest notification, if there is one.
-    pub fn take(&self) -> Option<Taken> {
+    pub(super) fn take(&self) -> Option<Taken> {
         self.0.lock().take()
     }
 
-    pub fn is_empty(&self) -> bool {
+    pub(super) fn is_empty(&self) -> bool {
         self.0.lock().entries.is_empty()
     }
 
     /// Whether the queue is full.
-    pub fn is_full(&self) -> bool {
+    pub(super) fn is_full(&self) -> bool {
         self.0.lock().is_full()
     }
 
     /// Empties the queue and returns the number of events in it.
-    pub fn clear(&self) -> usize {
+    pub(super) fn clear(&self) -> usize {
         let mut state = self.0.lock();
         state.bytes = 0;
         let entries = std::mem::take(&mut state.entries);
@@ -106,14 +106,14 @@ impl Queue {
 
     /// Bytes in the queue.
     #[cfg(test)]
-    pub fn bytes(&self) -> usize {
+    pub(super) fn bytes(&self) -> usize {
         self.0.lock().bytes
     }
 }
 
 impl State {
     /// Adds events for a watcher; false if the queue is full. For `wakers` see [`Queue::push`].
-    pub fn push_events(
+    pub(super) fn push_events(
         &mut self,
         (watch_id, options): (i64, Options),
         batch: &Arc<EventBatch>,

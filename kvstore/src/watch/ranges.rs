@@ -57,7 +57,7 @@ pub(super) struct Ranges {
 
 impl Ranges {
     /// The value of a range.
-    pub fn get(&self, start: &[u8], end: &End) -> Option<u32> {
+    pub(super) fn get(&self, start: &[u8], end: &End) -> Option<u32> {
         let mut at = self.root;
         while let Some(link) = at {
             let node = &self.nodes[link as usize];
@@ -71,7 +71,7 @@ impl Ranges {
     }
 
     /// Adds a range. It must not be in the set.
-    pub fn insert(&mut self, start: Bytes, end: End, value: u32) {
+    pub(super) fn insert(&mut self, start: Bytes, end: End, value: u32) {
         self.inserted += 1;
         let (smaller, greater) = self.split(self.root, (&start, &end), false);
         let new = self.nodes.insert(Node {
@@ -88,7 +88,7 @@ impl Ranges {
         self.root = self.merge(left, greater);
     }
 
-    pub fn remove(&mut self, start: &[u8], end: &End) -> Option<u32> {
+    pub(super) fn remove(&mut self, start: &[u8], end: &End) -> Option<u32> {
         let (smaller, rest) = self.split(self.root, (start, end), false);
         let (removed, greater) = self.split(rest, (start, end), true);
         self.root = self.merge(smaller, greater);
@@ -96,7 +96,7 @@ impl Ranges {
     }
 
     /// Calls `found` with the value of each range that holds `key`.
-    pub fn each_with(&self, key: &[u8], found: &mut impl FnMut(u32)) {
+    pub(super) fn each_with(&self, key: &[u8], found: &mut impl FnMut(u32)) {
         self.each_below(self.root, key, found);
     }
 

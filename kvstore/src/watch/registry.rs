@@ -102,7 +102,7 @@ impl Head {
     }
 
     /// Moves the head forward.
-    pub fn advance(&mut self, delivered: i64) {
+    pub(super) fn advance(&mut self, delivered: i64) {
         if delivered > self.delivered {
             self.delivered = delivered;
             self._pin = self.keyspace.index.pin(|| delivered);
@@ -139,7 +139,7 @@ pub(super) struct Registry {
 impl Registry {
     /// The head for the currently published keys. When a snapshot was installed, all watchers become unsynced, because
     /// the revisions between were not published here.
-    pub fn head_on(&mut self, keyspace: &Arc<Keyspace>) -> &mut Head {
+    pub(super) fn head_on(&mut self, keyspace: &Arc<Keyspace>) -> &mut Head {
         let old = self.head.take();
         match old {
             Some(head) if Arc::ptr_eq(&head.keyspace, keyspace) => self.head.insert(head),
@@ -163,7 +163,7 @@ impl Registry {
     }
 
     /// The id for a new watcher of `stream`; `None` if the requested one is in use.
-    pub fn choose_id(&mut self, stream: u32, wanted: i64) -> Option<i64> {
+    pub(super) fn choose_id(&mut self, stream: u32, wanted: i64) -> Option<i64> {
         let stream = &mut self.streams[stream as usize];
         if wanted != 0 {
             return (!stream.watchers.contains_key(&wanted)).then_some(wanted);
@@ -176,7 +176,7 @@ impl Registry {
     }
 
     /// Adds a watcher that begins at revision `start`, or after `present` if that is 0. Call [`Self::head_on`] first.
-    pub fn add(
+    pub(super) fn add(
         &mut self,
         (stream, id): (u32, i64),
         interval: Interval,
@@ -216,7 +216,7 @@ impl Registry {
         self.resume(key, next);
     }
 
-    pub fn remove(&mut self, key: u32) {
+    pub(super) fn remove(&mut self, key: u32) {
         let watcher = self.watchers.remove(key as usize);
         self.unsynced -= usize::from(watcher.sync_state != SyncState::Synced);
         let stream = &mut self.streams[watcher.stream as usize];
@@ -234,21 +234,21 @@ impl Registry {
     }
 
     /// Allows compaction to remove everything. Call it when there are no watchers.
-    pub fn release(&mut self) {
+    pub(super) fn release(&mut self) {
         self.head = None;
         self.ready = VecDeque::new();
     }
 
     /// Cancels a watcher because its next revision was compacted at `compacted`. Its client may still cancel it and
     /// waits for a response, so the id is remembered.
-    pub fn end_compacted(&mut self, key: u32, compacted: i64, wakers: &mut Vec<Waker>) {
+    pub(super) fn end_compacted(&mut self, key: u32, compacted: i64, wakers: &mut Vec<Waker>) {
         let Watcher { id, stream, .. } = self.watchers[key as usize];
         self.remove(key);
         self.streams[stream as usize].end_compacted(id, compacted, wakers);
     }
 
     /// Removes a stream with its watchers.
-    pub fn remove_stream(&mut self, stream: u32) -> Stream {
+    pub(super) fn remove_stream(&mut self, stream: u32) -> Stream {
         let watchers = std::mem::take(&mut self.streams[stream as usize].watchers);
         for key in watchers.into_values() {
             self.remove(key);
@@ -261,13 +261,13 @@ impl Registry {
 
 impl Watcher {
     /// Whether the watcher was sent every event up to `delivered` and does not begin later.
-    pub fn is_up_to(&self, delivered: i64) -> bool {
+    pub(super) fn is_up_to(&self, delivered: i64) -> bool {
         let begun = self.start <= delivered && self.next <= delivered + 1;
         self.sync_state == SyncState::Synced && begun
     }
 
     /// A reference to this watcher; `key` is its key in the slab.
-    pub fn reference(&self, key: usize) -> WatcherRef {
+    pub(super) fn reference(&self, key: usize) -> WatcherRef {
         WatcherRef {
             key: key as u32,
             serial: self.serial,
@@ -276,7 +276,7 @@ impl Watcher {
 }
 
 impl Stream {
-    pub fn new(queue: Arc<Queue>) -> Stream {
+    pub(super) fn new(queue: Arc<Queue>) -> Stream {
         Stream {
             queue,
             watchers: HashMap::new(),
@@ -287,7 +287,7 @@ impl Stream {
     }
 
     /// Notifies the client that compaction canceled a watcher.
-    pub fn end_compacted(&mut self, id: i64, compacted: i64, wakers: &mut Vec<Waker>) {
+    pub(super) fn end_compacted(&mut self, id: i64, compacted: i64, wakers: &mut Vec<Waker>) {
         if self.ended.len() == ENDED_IDS_MAX {
             self.ended.pop_front();
         }
@@ -297,7 +297,7 @@ impl Stream {
     }
 
     /// Forgets a watcher that compaction canceled. Returns whether there was one with this id.
-    pub fn take_ended(&mut self, id: i64) -> bool {
+    pub(super) fn take_ended(&mut self, id: i64) -> bool {
         let at = self.ended.iter().position(|ended| *ended == id);
         at.is_some_and(|at| self.ended.remove(at).is_some())
     }

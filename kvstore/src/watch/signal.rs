@@ -24,7 +24,7 @@ struct State {
 
 impl Signal {
     /// Wakes the task, unless the signal is muted.
-    pub fn notify(&self) {
+    pub(super) fn notify(&self) {
         let mut state = self.state.lock();
         if state.muted {
             return;
@@ -38,12 +38,12 @@ impl Signal {
     }
 
     /// Mutes the signal or unmutes it. Unmuting wakes the task, because signals may have been missed.
-    pub fn mute(&self, muted: bool) {
+    pub(super) fn mute(&self, muted: bool) {
         self.state.lock().muted = muted;
         self.notify();
     }
 
-    pub async fn wait(&self) {
+    pub(super) async fn wait(&self) {
         poll_fn(|context| self.poll(context)).await;
     }
 

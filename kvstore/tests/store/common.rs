@@ -21,21 +21,21 @@ use kvstore::{
 use prost::Message;
 
 /// A store and the entries applied to it.
-pub struct Log {
+pub(crate) struct Log {
     pub store: Store,
     pub entries: Vec<Bytes>,
 }
 
 impl Log {
-    pub fn new() -> Self {
+    pub(crate) fn new() -> Self {
         Log::on(Arc::new(MemoryBackend::default()))
     }
 
-    pub fn on(backend: Arc<dyn Backend>) -> Self {
+    pub(crate) fn on(backend: Arc<dyn Backend>) -> Self {
         Log::with(config(), backend)
     }
 
-    pub fn with(config: StoreConfig, backend: Arc<dyn Backend>) -> Self {
+    pub(crate) fn with(config: StoreConfig, backend: Arc<dyn Backend>) -> Self {
         Log {
             store: Store::open_on(config, backend).unwrap(),
             entries: Vec::new(),
@@ -43,51 +43,54 @@ impl Log {
     }
 
     /// Applies a request as the next entry and publishes it.
-    pub fn apply(&mut self, request: InternalRaftRequest) -> Applied {
+    pub(crate) fn apply(&mut self, request: InternalRaftRequest) -> Applied {
         self.try_apply(request).unwrap()
     }
 
-    pub fn try_apply(&mut self, mut request: InternalRaftRequest) -> Result<Applied, FatalError> {
+    pub(crate) fn try_apply(
+        &mut self,
+        mut request: InternalRaftRequest,
+    ) -> Result<Applied, FatalError> {
         let index = self.entries.len() as u64 + 1;
         request.header.get_or_insert_with(RequestHeader::default).id = index;
         self.try_apply_bytes(request.encode_to_vec().into())
     }
 
-    pub fn try_apply_bytes(&mut self, data: Bytes) -> Result<Applied, FatalError> {
+    pub(crate) fn try_apply_bytes(&mut self, data: Bytes) -> Result<Applied, FatalError> {
         self.entries.push(data.clone());
         let applied = self.store.apply(self.entries.len() as u64, 1, &data)?;
         self.store.publish()?;
         Ok(applied)
     }
 
-    pub fn ok(&mut self, request: InternalRaftRequest) -> Response {
+    pub(crate) fn ok(&mut self, request: InternalRaftRequest) -> Response {
         self.apply(request).outcome.unwrap()
     }
 
-    pub fn err(&mut self, request: InternalRaftRequest) -> ApplyError {
+    pub(crate) fn err(&mut self, request: InternalRaftRequest) -> ApplyError {
         self.apply(request).outcome.unwrap_err()
     }
 
     /// Returns the main revision after the put.
-    pub fn put(&mut self, key: &str, value: &str) -> i64 {
+    pub(crate) fn put(&mut self, key: &str, value: &str) -> i64 {
         self.apply(internal(put(key, value))).revision
     }
 
-    pub fn delete(&mut self, key: &str, end: &str) -> i64 {
+    pub(crate) fn delete(&mut self, key: &str, end: &str) -> i64 {
         match self.ok(internal(delete(key, end))) {
             Response::DeleteRange(response) => response.deleted,
             other => panic!("{other:?}"),
         }
     }
 
-    pub fn grant(&mut self, id: i64) {
+    pub(crate) fn grant(&mut self, id: i64) {
         self.ok(InternalRaftRequest {
             lease_grant: Some(LeaseGrantRequest { id, ttl: 100 }),
             ..Default::default()
         });
     }
 
-    pub fn compact(&mut self, revision: i64) -> Result<Response, ApplyError> {
+    pub(crate) fn compact(&mut self, revision: i64) -> Result<Response, ApplyError> {
         self.apply(InternalRaftRequest {
             compaction: Some(CompactionRequest {
                 revision,
@@ -99,7 +102,7 @@ impl Log {
     }
 
     /// The events since `revision`, as watchers see them.
-    pub fn events(&self, revision: i64) -> Vec<Event> {
+    pub(crate) fn events(&self, revision: i64) -> Vec<Event> {
         let hub = self.store.watch_hub();
         let stream = hub.open();
         let everything = WatchCreateRequest {
@@ -119,7 +122,7 @@ impl Log {
         events
     }
 
-    pub fn set_cluster_version(&mut self, version: &str) {
+    pub(crate) fn set_cluster_version(&mut self, version: &str) {
         self.ok(InternalRaftRequest {
             cluster_version_set: Some(ClusterVersionSetRequest {
                 ver: version.into(),
@@ -129,7 +132,7 @@ impl Log {
     }
 
     /// The records of a range as `key=value`, separated by spaces.
-    pub fn show(&self, request: &RangeRequest) -> String {
+    pub(crate) fn show(&self, request: &RangeRequest) -> String {
         match self.store.reader().range(request) {
             Ok(response) => show_kvs(&response.kvs),
             Err(error) => error.to_string(),
@@ -137,11 +140,11 @@ impl Log {
     }
 }
 
-pub fn config() -> StoreConfig {
+pub(crate) fn config() -> StoreConfig {
     StoreConfig::new("unused")
 }
 
-pub fn show_kvs(kvs: &[kvstore::pb::mvccpb::KeyValue]) -> String {
+pub(crate) fn show_kvs(kvs: &[kvstore::pb::mvccpb::KeyValue]) -> String {
     let show = |kv: &kvstore::pb::mvccpb::KeyValue| {
         format!(
             "{}={}",
@@ -153,7 +156,7 @@ pub fn show_kvs(kvs: &[kvstore::pb::mvccpb::KeyValue]) -> String {
 }
 
 /// Wraps a request for the log.
-pub fn internal(request: impl Into<Request>) -> InternalRaftRequest {
+pub(crate) fn internal(request: impl Into<Request>) -> InternalRaftRequest {
     let mut internal = InternalRaftRequest::default();
     match request.into() {
         Request::RequestPut(put) => internal.put = Some(put),
@@ -164,13 +167,13 @@ pub fn internal(request: impl Into<Request>) -> InternalRaftRequest {
     internal
 }
 
-pub fn op(request: Request) -> RequestOp {
+pub(crate) fn op(request: Request) -> RequestOp {
     RequestOp {
         request: Some(request),
     }
 }
 
-pub fn put_request(key: &str, value: &str) -> PutRequest {
+pub(crate) fn put_request(key: &str, value: &str) -> PutRequest {
     PutRequest {
         key: Bytes::copy_from_slice(key.as_bytes()),
         value: Bytes::copy_from_slice(value.as_bytes()),
@@ -178,11 +181,11 @@ pub fn put_request(key: &str, value: &str) -> PutRequest {
     }
 }
 
-pub fn put(key: &str, value: &str) -> Request {
+pub(crate) fn put(key: &str, value: &str) -> Request {
     Request::RequestPut(put_request(key, value))
 }
 
-pub fn range_request(key: &str, end: &str) -> RangeRequest {
+pub(crate) fn range_request(key: &str, end: &str) -> RangeRequest {
     RangeRequest {
         key: Bytes::copy_from_slice(key.as_bytes()),
         range_end: Bytes::copy_from_slice(end.as_bytes()),
@@ -190,11 +193,11 @@ pub fn range_request(key: &str, end: &str) -> RangeRequest {
     }
 }
 
-pub fn range(key: &str, end: &str) -> Request {
+pub(crate) fn range(key: &str, end: &str) -> Request {
     Request::RequestRange(range_request(key, end))
 }
 
-pub fn delete(key: &str, end: &str) -> Request {
+pub(crate) fn delete(key: &str, end: &str) -> Request {
     Request::RequestDeleteRange(DeleteRangeRequest {
         key: Bytes::copy_from_slice(key.as_bytes()),
         range_end: Bytes::copy_from_slice(end.as_bytes()),
@@ -202,20 +205,20 @@ pub fn delete(key: &str, end: &str) -> Request {
     })
 }
 
-pub fn txn(request: TxnRequest) -> Request {
+pub(crate) fn txn(request: TxnRequest) -> Request {
     Request::RequestTxn(request)
 }
 
-pub fn range_of(log: &Log, request: &RangeRequest) -> RangeResponse {
+pub(crate) fn range_of(log: &Log, request: &RangeRequest) -> RangeResponse {
     log.store.reader().range(request).unwrap()
 }
 
 /// The record of an existing key.
-pub fn get(log: &Log, key: &str) -> KeyValue {
+pub(crate) fn get(log: &Log, key: &str) -> KeyValue {
     range_of(log, &range_request(key, "")).kvs.swap_remove(0)
 }
 
-pub fn run_txn(log: &mut Log, request: TxnRequest) -> TxnResponse {
+pub(crate) fn run_txn(log: &mut Log, request: TxnRequest) -> TxnResponse {
     match log.ok(internal(txn(request))) {
         Response::Txn(response) => response,
         other => panic!("{other:?}"),
@@ -223,7 +226,7 @@ pub fn run_txn(log: &mut Log, request: TxnRequest) -> TxnResponse {
 }
 
 /// a=1 (2), b=2 (3), c=3 (4), a=4 (5), d=0 (6): revisions and values are not in key order.
-pub fn five() -> Log {
+pub(crate) fn five() -> Log {
     let mut log = Log::new();
     for (key, value) in [("a", "1"), ("b", "2"), ("c", "3"), ("a", "4"), ("d", "0")] {
         log.put(key, value);
@@ -232,7 +235,7 @@ pub fn five() -> Log {
 }
 
 /// A request for an alarm of `member_id`.
-pub fn alarm(action: AlarmAction, member_id: u64, alarm: AlarmType) -> InternalRaftRequest {
+pub(crate) fn alarm(action: AlarmAction, member_id: u64, alarm: AlarmType) -> InternalRaftRequest {
     InternalRaftRequest {
         alarm: Some(AlarmRequest {
             action: action as i32,

@@ -36,7 +36,7 @@ pub(super) struct Changes {
 impl Changes {
     /// Notices configuration changes among the committed entries of the Ready `number`. Returns whether there is one;
     /// the commit index must then be synced.
-    pub fn committed(&mut self, number: u64, entries: &[Entry]) -> bool {
+    pub(super) fn committed(&mut self, number: u64, entries: &[Entry]) -> bool {
         let is_change = |entry: &&Entry| entry.get_entry_type() == EntryType::EntryConfChange;
         for entry in entries.iter().filter(is_change) {
             (self.index, self.committed_in) = (entry.index, number);
@@ -50,18 +50,18 @@ impl Changes {
     }
 
     /// The member whose removal is committed, but not durable with the Ready `durable`. It must not hear of that yet.
-    pub fn unsynced_removal(&self, durable: u64) -> Option<u64> {
+    pub(super) fn unsynced_removal(&self, durable: u64) -> Option<u64> {
         let (member, committed_in) = self.removal;
         (committed_in > durable).then_some(member)
     }
 
     /// Whether a change waits for the disk or for another member.
-    pub fn is_waiting(&self) -> bool {
+    pub(super) fn is_waiting(&self) -> bool {
         self.waiting.is_some()
     }
 
     /// Notices the commit index in a received message. Go's members send none with their responses.
-    pub fn received(&mut self, kind: MessageType, message: &Message, voters: &[u64]) {
+    pub(super) fn received(&mut self, kind: MessageType, message: &Message, voters: &[u64]) {
         use MessageType as T;
         let tells = matches!(
             kind,

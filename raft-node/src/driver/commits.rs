@@ -25,7 +25,7 @@ pub(super) struct Commits {
 
 impl Driver {
     /// When the next iteration is due even if nothing arrives.
-    pub fn due(&self) -> Option<Duration> {
+    pub(crate) fn due(&self) -> Option<Duration> {
         self.commits.due
     }
 
@@ -76,7 +76,7 @@ impl Driver {
     ///
     /// A follower mostly cannot: its other messages have left, and the commit index comes with a later message. A
     /// leader's own write mostly ends before that of the first follower, and completes no majority.
-    pub fn awaits_disk(&self) -> bool {
+    pub(crate) fn awaits_disk(&self) -> bool {
         let raft = &self.raw.raft;
         let log = &raft.raft_log;
         let waits = log.committed > log.persisted
@@ -91,7 +91,7 @@ impl Driver {
 
     /// Whether raft has nothing else to do while this member writes an entry. A leader hears from its followers in the
     /// meantime.
-    pub fn only_writes(&self) -> bool {
+    pub(crate) fn only_writes(&self) -> bool {
         let raft = &self.raw.raft;
         raft.state == StateRole::Follower || raft.prs().iter().all(|(id, _)| *id == raft.id)
     }

@@ -18,7 +18,7 @@ pub(crate) struct Election {
 
 impl Election {
     /// Timeouts are in `[ticks, 2 * ticks)`.
-    pub fn new(seed: Option<u64>, ticks: usize) -> Self {
+    pub(super) fn new(seed: Option<u64>, ticks: usize) -> Self {
         let rng = match seed {
             Some(seed) => SmallRng::seed_from_u64(seed),
             None => SmallRng::from_os_rng(),
@@ -32,12 +32,12 @@ impl Election {
     }
 
     /// A random number that identifies this run of the process.
-    pub fn nonce(&mut self) -> u64 {
+    pub(super) fn nonce(&mut self) -> u64 {
         self.rng.random()
     }
 
     /// Replaces raft's timeout. Call it after anything that may reset raft; each reset changes the term or the role.
-    pub fn settle(&mut self, raft: &mut Raft<Log>) {
+    pub(super) fn settle(&mut self, raft: &mut Raft<Log>) {
         let now = Some((raft.term, raft.state));
         if self.seen != now {
             self.seen = now;
@@ -50,7 +50,7 @@ impl Election {
     /// leader is known.
     ///
     /// etcd: server/etcdserver/raft.go, `advanceTicks`.
-    pub fn advance(&self, raft: &mut Raft<Log>, ticks: usize) {
+    pub(super) fn advance(&self, raft: &mut Raft<Log>, ticks: usize) {
         if raft.leader_id == raft::INVALID_ID && raft.state == StateRole::Follower {
             let latest = self.ticks.saturating_sub(1);
             raft.election_elapsed = raft
@@ -60,7 +60,7 @@ impl Election {
     }
 
     /// Lets the only voter start an election with the next tick.
-    pub fn advance_alone(&self, raft: &mut Raft<Log>) {
+    pub(super) fn advance_alone(&self, raft: &mut Raft<Log>) {
         if raft.state == StateRole::Follower && raft.promotable() && raft.prs().is_singleton() {
             raft.election_elapsed = raft.election_elapsed.max(self.timeout);
         }

@@ -25,11 +25,11 @@ pub(super) struct Harness {
 }
 
 impl Harness {
-    pub fn new(members: u64) -> Self {
+    pub(super) fn new(members: u64) -> Self {
         Harness::with(members, |_| {})
     }
 
-    pub fn with(members: u64, adjust: impl FnOnce(&mut NodeConfig)) -> Self {
+    pub(super) fn with(members: u64, adjust: impl FnOnce(&mut NodeConfig)) -> Self {
         let conf_state = ConfState {
             voters: (1..=members).collect(),
             ..ConfState::default()
@@ -37,7 +37,7 @@ impl Harness {
         Harness::of(conf_state, adjust)
     }
 
-    pub fn of(conf_state: ConfState, adjust: impl FnOnce(&mut NodeConfig)) -> Self {
+    pub(super) fn of(conf_state: ConfState, adjust: impl FnOnce(&mut NodeConfig)) -> Self {
         let mut config = NodeConfig {
             seed: Some(1),
             ..NodeConfig::new(MemberId(1), ClusterId(1))
@@ -79,7 +79,7 @@ impl Harness {
         }
     }
 
-    pub fn settle(&mut self) {
+    pub(super) fn settle(&mut self) {
         let effects = self.driver.settle(self.now);
         assert_eq!(effects.fatal, None);
         self.sent.extend(effects.send);
@@ -99,24 +99,24 @@ impl Harness {
         self.reads.extend(effects.confirmed_reads);
     }
 
-    pub fn tick(&mut self) {
+    pub(super) fn tick(&mut self) {
         self.now += self.driver.config.tick;
         self.driver.tick(self.now, self.trouble);
         self.settle();
     }
 
-    pub fn receive(&mut self, message: Message) {
+    pub(super) fn receive(&mut self, message: Message) {
         self.driver.message(self.now, Message { to: 1, ..message });
         self.settle();
     }
 
-    pub fn event(&mut self, event: Event) {
+    pub(super) fn event(&mut self, event: Event) {
         self.driver.event(self.now, event);
         self.settle();
     }
 
     /// Makes all jobs durable, and sends the messages that waited for them.
-    pub fn persist(&mut self) {
+    pub(super) fn persist(&mut self) {
         while let Some(last) = self.jobs.last().map(|job| job.number) {
             let deferred = self.jobs.drain(..).flat_map(|job| job.messages);
             self.sent.extend(deferred.collect::<Vec<_>>());
@@ -125,7 +125,7 @@ impl Harness {
     }
 
     /// Applies all committed entries.
-    pub fn apply(&mut self) {
+    pub(super) fn apply(&mut self) {
         for task in std::mem::take(&mut self.tasks) {
             if let ApplyTask::Entries { entries, bytes } = task
                 && let Some(last) = entries.last()
@@ -138,7 +138,7 @@ impl Harness {
         }
     }
 
-    pub fn sent(&mut self, kind: MessageType) -> Vec<Message> {
+    pub(super) fn sent(&mut self, kind: MessageType) -> Vec<Message> {
         let (wanted, others) = std::mem::take(&mut self.sent)
             .into_iter()
             .partition(|m| m.msg_type == kind as i32);
@@ -147,7 +147,7 @@ impl Harness {
     }
 
     /// Wins an election. The entry of the new term is neither durable nor committed.
-    pub fn elect(mut self) -> Self {
+    pub(super) fn elect(mut self) -> Self {
         let latest = self.now + 3 * self.driver.config.election_timeout();
         while self.sent(MessageType::RequestPreVote).is_empty() && !self.driver.is_leader() {
             assert!(self.now < latest, "it does not ask for votes");
@@ -169,7 +169,7 @@ impl Harness {
     }
 
     /// Leads, with the entry of its term committed and applied.
-    pub fn lead(self) -> Self {
+    pub(super) fn lead(self) -> Self {
         let mut harness = self.elect();
         harness.persist();
         let last = harness.driver.status().last_index;
@@ -183,7 +183,7 @@ impl Harness {
         harness
     }
 
-    pub fn acknowledge(&mut self, peer: u64, index: u64) {
+    pub(super) fn acknowledge(&mut self, peer: u64, index: u64) {
         let term = self.driver.status().term;
         self.receive(Message {
             index,
@@ -191,7 +191,7 @@ impl Harness {
         });
     }
 
-    pub fn propose(&mut self, id: u64) {
+    pub(super) fn propose(&mut self, id: u64) {
         self.driver.propose(self.now, vec![proposal(id)]);
         self.settle();
     }

@@ -27,7 +27,7 @@ pub(super) struct DeferredTimeoutNow {
 
 impl Driver {
     /// Steps a received message if the rules admit it.
-    pub fn message(&mut self, now: Duration, message: Message) {
+    pub(crate) fn message(&mut self, now: Duration, message: Message) {
         let verdict = self.admit(&message);
         self.notice_lost_log(&message, verdict);
         self.notice_commit(&message, verdict);

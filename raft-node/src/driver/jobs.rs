@@ -30,7 +30,7 @@ pub(crate) struct Ballot {
 
 impl Ballot {
     /// Term and vote of the log, which are durable.
-    pub fn new(term: u64, vote: u64) -> Self {
+    pub(super) fn new(term: u64, vote: u64) -> Self {
         Ballot {
             last: (term, vote),
             pending: None,
@@ -38,7 +38,7 @@ impl Ballot {
     }
 
     /// The Ready `number` writes this term and vote.
-    pub fn written(&mut self, number: u64, ballot: (u64, u64)) {
+    pub(super) fn written(&mut self, number: u64, ballot: (u64, u64)) {
         if ballot != self.last {
             self.last = ballot;
             self.pending = Some(number);
@@ -46,11 +46,11 @@ impl Ballot {
     }
 
     /// All Readys up to `number` are durable. Returns whether term and vote became durable.
-    pub fn durable(&mut self, number: u64) -> bool {
+    pub(super) fn durable(&mut self, number: u64) -> bool {
         self.pending.take_if(|pending| *pending <= number).is_some()
     }
 
-    pub fn is_durable(&self) -> bool {
+    pub(super) fn is_durable(&self) -> bool {
         self.pending.is_none()
     }
 }
@@ -63,7 +63,7 @@ pub(crate) struct Jobs {
 }
 
 impl Jobs {
-    pub fn add(&mut self, job: &Job) {
+    pub(super) fn add(&mut self, job: &Job) {
         let sizes = job.entries.iter().map(|e| e.data.len() + ENTRY_BYTES);
         let bytes = sizes.sum();
         self.bytes += bytes;
@@ -76,7 +76,7 @@ impl Jobs {
     }
 
     /// All Readys up to `number` are durable. Returns their snapshots.
-    pub fn finish(&mut self, number: u64) -> Vec<Snapshot> {
+    pub(super) fn finish(&mut self, number: u64) -> Vec<Snapshot> {
         let mut snapshots = Vec::new();
         while let Some(job) = self.queue.pop_front_if(|job| job.number <= number) {
             self.bytes -= job.bytes;
@@ -85,20 +85,20 @@ impl Jobs {
         snapshots
     }
 
-    pub fn oldest(&self) -> Option<u64> {
+    pub(super) fn oldest(&self) -> Option<u64> {
         self.queue.front().map(|job| job.number)
     }
 
     /// The oldest Ready that needs a sync.
-    pub fn oldest_sync(&self) -> Option<u64> {
+    pub(super) fn oldest_sync(&self) -> Option<u64> {
         self.queue.iter().find(|job| job.sync).map(|job| job.number)
     }
 
-    pub fn is_empty(&self) -> bool {
+    pub(super) fn is_empty(&self) -> bool {
         self.queue.is_empty()
     }
 
-    pub fn bytes(&self) -> usize {
+    pub(super) fn bytes(&self) -> usize {
         self.bytes
     }
 }

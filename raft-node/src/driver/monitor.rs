@@ -42,7 +42,7 @@ pub(super) struct Monitor {
 }
 
 impl Monitor {
-    pub fn new(config: &NodeConfig) -> Self {
+    pub(super) fn new(config: &NodeConfig) -> Self {
         let ticks = |time: Duration| time.div_duration_f64(config.tick).round().max(1.0) as u64;
         Monitor {
             stall_ticks: ticks(config.disk_stall_max),
@@ -57,12 +57,12 @@ impl Monitor {
         }
     }
 
-    pub fn health(&self) -> Health {
+    pub(super) fn health(&self) -> Health {
         self.health
     }
 
     /// Returns the new health if it has changed.
-    pub fn tick(&mut self, facts: Facts) -> Option<Health> {
+    pub(super) fn tick(&mut self, facts: Facts) -> Option<Health> {
         self.ticks += 1;
         let is_stalled = self.sync_ticks(facts.syncing) >= self.stall_ticks;
         let is_stuck = self.idle_ticks(facts) >= self.stuck_ticks;

@@ -24,17 +24,17 @@ pub(crate) struct ProposalQueue {
 }
 
 impl ProposalQueue {
-    pub fn add(&mut self, now: Duration, proposals: impl IntoIterator<Item = Proposal>) {
+    pub(super) fn add(&mut self, now: Duration, proposals: impl IntoIterator<Item = Proposal>) {
         self.queue.extend(proposals.into_iter().map(|p| (now, p)));
     }
 
-    pub fn is_empty(&self) -> bool {
+    pub(super) fn is_empty(&self) -> bool {
         self.queue.is_empty()
     }
 
     /// Takes proposals of at most [`MESSAGE_BYTES_MAX`] bytes together, but at least one. A configuration change is
     /// taken alone, because whether raft accepts it depends on the entries before it.
-    pub fn take_message(&mut self) -> Vec<Proposal> {
+    pub(super) fn take_message(&mut self) -> Vec<Proposal> {
         let mut bytes = 0;
         let mut taken = Vec::new();
         while let Some((_, next)) = self.queue.front() {
@@ -53,7 +53,7 @@ impl ProposalQueue {
 
     /// Removes proposals that are bound to another term than `leads_in`, the term in which this member leads. Returns
     /// their ids.
-    pub fn refuse(&mut self, leads_in: Option<u64>) -> Vec<u64> {
+    pub(super) fn refuse(&mut self, leads_in: Option<u64>) -> Vec<u64> {
         let mut refused = Vec::new();
         self.queue.retain(|(_, proposal)| {
             let stays = proposal.term.is_none() || proposal.term == leads_in;
@@ -66,7 +66,7 @@ impl ProposalQueue {
     }
 
     /// Removes proposals that were added before `since`. Returns their ids.
-    pub fn expire(&mut self, since: Duration) -> Vec<u64> {
+    pub(super) fn expire(&mut self, since: Duration) -> Vec<u64> {
         let mut expired = Vec::new();
         while let Some((arrived, proposal)) = self.queue.front()
             && *arrived < since
@@ -86,13 +86,13 @@ pub(crate) struct Appended {
 
 impl Appended {
     /// Records that `id` was appended at `index` in `term`.
-    pub fn add(&mut self, index: u64, term: u64, id: u64) {
+    pub(super) fn add(&mut self, index: u64, term: u64, id: u64) {
         self.queue.push_back((index, term, id));
     }
 
     /// Compares with committed entries. Returns the ids that will never be applied. Proposals that a snapshot skipped
     /// stay open.
-    pub fn committed(&mut self, entries: &[eraftpb::Entry]) -> Vec<u64> {
+    pub(super) fn committed(&mut self, entries: &[eraftpb::Entry]) -> Vec<u64> {
         let mut superseded = Vec::new();
         let (Some(first), Some(last)) = (entries.first(), entries.last()) else {
             return superseded;
@@ -124,14 +124,14 @@ pub(crate) struct Forwarded {
 
 impl Forwarded {
     /// Records proposals that were sent to the leader of `term`.
-    pub fn add(&mut self, now: Duration, term: u64, ids: impl IntoIterator<Item = u64>) {
+    pub(super) fn add(&mut self, now: Duration, term: u64, ids: impl IntoIterator<Item = u64>) {
         self.queue.extend(ids.into_iter().map(|id| (now, term, id)));
         let over = self.queue.len().saturating_sub(FORWARDED_MAX);
         self.queue.drain(..over);
     }
 
     /// An entry of `term` is applied. Returns the ids that were sent to earlier leaders.
-    pub fn lost_before(&mut self, term: u64) -> Vec<u64> {
+    pub(super) fn lost_before(&mut self, term: u64) -> Vec<u64> {
         let lost = self
             .queue
             .partition_point(|(_, forwarded, _)| *forwarded < term);
@@ -139,7 +139,7 @@ impl Forwarded {
     }
 
     /// Removes proposals from before `since`; their callers have given up.
-    pub fn forget(&mut self, since: Duration) {
+    pub(super) fn forget(&mut self, since: Duration) {
         let old = self.queue.partition_point(|(at, _, _)| *at < since);
         self.queue.drain(..old);
     }

@@ -58,7 +58,7 @@ pub(crate) struct ReadIndex {
 
 impl ReadIndex {
     /// `nonce` identifies this run of the process.
-    pub fn new(member: MemberId, nonce: u64, retry: Duration, timeout: Duration) -> Self {
+    pub(super) fn new(member: MemberId, nonce: u64, retry: Duration, timeout: Duration) -> Self {
         ReadIndex {
             member,
             nonce,
@@ -71,7 +71,7 @@ impl ReadIndex {
         }
     }
 
-    pub fn add(&mut self, now: Duration, origin: Origin) {
+    pub(super) fn add(&mut self, now: Duration, origin: Origin) {
         if matches!(origin, Origin::Remote { .. }) {
             let open = self.requests.iter().flat_map(|r| &r.waiting);
             let mut pending = open.chain(&self.waiting).filter(|w| w.is_remote());
@@ -85,7 +85,7 @@ impl ReadIndex {
 
     /// The context of the next request to send, if there is one. Call it until it returns `None`, but only while a
     /// leader can answer.
-    pub fn next_request(&mut self, now: Duration) -> Option<Vec<u8>> {
+    pub(super) fn next_request(&mut self, now: Duration) -> Option<Vec<u8>> {
         if mem::take(&mut self.repeat_all) {
             self.repeat(|_| true);
         }
@@ -114,14 +114,14 @@ impl ReadIndex {
     }
 
     /// A context for a request that no reader waits for.
-    pub fn unused_context(&mut self) -> Vec<u8> {
+    pub(super) fn unused_context(&mut self) -> Vec<u8> {
         self.counter += 1;
         self.context(self.counter)
     }
 
     /// Returns the readers that can use the answer to `context`: those of that request and of all earlier ones. Returns
     /// none for an unknown context.
-    pub fn answered(&mut self, context: &[u8]) -> Vec<Origin> {
+    pub(super) fn answered(&mut self, context: &[u8]) -> Vec<Origin> {
         let number = self.number(context);
         let at = number.and_then(|number| {
             self.requests
@@ -136,7 +136,7 @@ impl ReadIndex {
     }
 
     /// Leader or term changed: repeats open requests, and drops those of other members, which repeat them themselves.
-    pub fn leader_changed(&mut self) {
+    pub(super) fn leader_changed(&mut self) {
         self.waiting.retain(|w| !w.is_remote());
         for request in &mut self.requests {
             request.waiting.retain(|w| !w.is_remote());
@@ -147,7 +147,7 @@ impl ReadIndex {
 
     /// Removes expired readers, and marks slow requests for repetition. Returns the expired tickets and the number of
     /// slow requests.
-    pub fn tick(&mut self, now: Duration) -> (Vec<u64>, usize) {
+    pub(super) fn tick(&mut self, now: Duration) -> (Vec<u64>, usize) {
         let timeout = self.timeout;
         let mut expired = Vec::new();
         let mut keep = |w: &Waiting| {

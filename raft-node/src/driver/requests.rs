@@ -10,12 +10,12 @@ use crate::{ProposeError, ReadError, conf_change, exchange::Proposal};
 
 impl Driver {
     /// Queues local proposals. [`settle`](Driver::settle) passes them to raft in as few messages as possible.
-    pub fn propose(&mut self, now: Duration, proposals: impl IntoIterator<Item = Proposal>) {
+    pub(crate) fn propose(&mut self, now: Duration, proposals: impl IntoIterator<Item = Proposal>) {
         self.proposal_queue.add(now, proposals);
     }
 
     /// Adds the readers of one batch; the raft loop keeps them under `ticket`.
-    pub fn read(&mut self, now: Duration, ticket: u64) {
+    pub(crate) fn read(&mut self, now: Duration, ticket: u64) {
         self.reads.add(now, Origin::Local(ticket));
     }
 

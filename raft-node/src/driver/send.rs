@@ -112,7 +112,7 @@ pub(crate) struct Heartbeats {
 
 impl Heartbeats {
     /// A heartbeat is late after two intervals.
-    pub fn new(interval: Duration) -> Self {
+    pub(super) fn new(interval: Duration) -> Self {
         Heartbeats {
             late_after: interval * 2,
             last: HashMap::new(),
@@ -120,7 +120,7 @@ impl Heartbeats {
     }
 
     /// Leader or term changed: the next heartbeats cannot be late.
-    pub fn reset(&mut self) {
+    pub(super) fn reset(&mut self) {
         self.last.clear();
     }
 

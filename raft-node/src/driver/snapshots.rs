@@ -97,7 +97,7 @@ struct Sending {
 }
 
 impl Snapshots {
-    pub fn new(log: &Log, durable: Arc<AtomicU64>) -> Self {
+    pub(super) fn new(log: &Log, durable: Arc<AtomicU64>) -> Self {
         Snapshots {
             durable,
             last: log.first() - 1,
@@ -115,21 +115,21 @@ impl Snapshots {
     }
 
     /// Index of the last snapshot on disk.
-    pub fn last(&self) -> u64 {
+    pub(super) fn last(&self) -> u64 {
         self.last
     }
 
     /// Requests a snapshot that contains `index`.
-    pub fn force(&mut self, index: u64) {
+    pub(super) fn force(&mut self, index: u64) {
         self.wanted = self.wanted.max(index);
     }
 
-    pub fn applied(&mut self, bytes: usize) {
+    pub(super) fn applied(&mut self, bytes: usize) {
         self.bytes += bytes as u64;
     }
 
     /// A snapshot from the leader is on disk.
-    pub fn received(&mut self, snapshot: &Snapshot) {
+    pub(super) fn received(&mut self, snapshot: &Snapshot) {
         let index = snapshot.index();
         if index > self.last {
             self.last = index;

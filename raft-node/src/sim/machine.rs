@@ -41,7 +41,7 @@ pub(crate) struct Machine {
 
 impl Machine {
     /// Opens the state that the last crash left.
-    pub fn open(disk: MachineDisk) -> Self {
+    pub(crate) fn open(disk: MachineDisk) -> Self {
         let state = disk.state.lock().clone();
         disk.durable.store(state.applied.0, Ordering::SeqCst);
         *disk.removed.lock() = state.removed.clone();

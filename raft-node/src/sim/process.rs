@@ -66,7 +66,7 @@ pub(super) struct Process {
 }
 
 impl Process {
-    pub fn start(
+    pub(super) fn start(
         config: NodeConfig,
         storage: DurableLog,
         machine: Machine,
@@ -91,24 +91,24 @@ impl Process {
         }
     }
 
-    pub fn status(&self) -> Status {
+    pub(super) fn status(&self) -> Status {
         self.loops.raft.driver().status()
     }
 
     /// Locks the state machine.
-    pub fn state(&self) -> MappedMutexGuard<'_, State> {
+    pub(super) fn state(&self) -> MappedMutexGuard<'_, State> {
         MappedMutexGuard::map(self.loops.apply.machine(), |machine| &mut machine.state)
     }
 
     /// Whether the removal of `id` is complete here. From then on, the removed member may be gone for good.
-    pub fn has_left(&self, id: u64) -> bool {
+    pub(super) fn has_left(&self, id: u64) -> bool {
         let state = self.state();
         let gone = |c: &ConfState| !c.voters.contains(&id) && !c.learners.contains(&id);
         state.removed.contains(&id) && state.conf_state.as_ref().is_none_or(gone)
     }
 
     /// Runs the raft loop once, if it was woken or is due.
-    pub fn raft(&mut self, now: Duration) {
+    pub(super) fn raft(&mut self, now: Duration) {
         if !self.woken.0.swap(false, Ordering::SeqCst) && now < self.next.at {
             return;
         }
@@ -128,34 +128,34 @@ impl Process {
     }
 
     /// Whether the disk has work.
-    pub fn writes(&self) -> bool {
+    pub(super) fn writes(&self) -> bool {
         !self.loops.wal.is_idle()
     }
 
     /// Runs the WAL loop once. The process must end after an error.
-    pub fn write(&mut self) -> Result<(), DurableLogError> {
+    pub(super) fn write(&mut self) -> Result<(), DurableLogError> {
         self.loops.wal.run_once()
     }
 
-    pub fn write_files(&mut self) {
+    pub(super) fn write_files(&mut self) {
         self.loops.files.run_once();
     }
 
     /// Whether the next work of the apply loop is the installation of a snapshot.
-    pub fn installs_next(&self) -> bool {
+    pub(super) fn installs_next(&self) -> bool {
         self.loops.apply.installs_next()
     }
 
-    pub fn apply(&mut self) {
+    pub(super) fn apply(&mut self) {
         let applied = self.loops.apply.run_once();
         applied.expect("committed entries are valid");
     }
 
-    pub fn propose(&mut self, id: u64, call: Call<ProposeError>) {
+    pub(super) fn propose(&mut self, id: u64, call: Call<ProposeError>) {
         self.proposals.push(Waiting::new(id, call));
     }
 
-    pub fn read(&mut self, floor: u64) {
+    pub(super) fn read(&mut self, floor: u64) {
         let node = self.node.clone();
         let call = Box::pin(async move { node.read_index().await });
         self.reads.push(Waiting::new(floor, call));
@@ -163,7 +163,7 @@ impl Process {
 
     /// The results of proposals by request id, and of reads by their lowest valid index.
     #[expect(clippy::type_complexity, reason = "two lists of results")]
-    pub fn answers(
+    pub(super) fn answers(
         &mut self,
     ) -> (
         Vec<(u64, Result<u64, ProposeError>)>,
@@ -173,7 +173,7 @@ impl Process {
     }
 
     /// Stops in order: writes everything that is left.
-    pub fn stop(self) -> Result<State, DurableLogError> {
+    pub(super) fn stop(self) -> Result<State, DurableLogError> {
         let state = self.state().clone();
         let Loops { mut raft, wal, .. } = self.loops;
         raft.stop();

@@ -34,13 +34,13 @@ pub(crate) struct Received {
 }
 
 impl Received {
-    pub fn on(disk: LogDisk) -> Self {
+    pub(crate) fn on(disk: LogDisk) -> Self {
         let bodies = Arc::default();
         Received { disk, bodies }
     }
 
     /// Adds a body that has arrived.
-    pub fn add(&self, body: State) {
+    pub(crate) fn add(&self, body: State) {
         let disk = self.disk.0.lock();
         let written = disk.set_content(&path(body.applied.0), b"body");
         assert!(written.is_ok());
@@ -48,7 +48,7 @@ impl Received {
     }
 
     /// Removes the body at `index` to install it; `None` if its file was deleted.
-    pub fn take(&self, index: u64) -> Option<State> {
+    pub(crate) fn take(&self, index: u64) -> Option<State> {
         let there = self.disk.0.lock().content(&path(index)).is_ok();
         self.bodies.lock().remove(&index).filter(|_| there)
     }

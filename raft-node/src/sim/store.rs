@@ -28,7 +28,7 @@ impl Default for LogDisk {
 
 impl LogDisk {
     /// Creates the log of a new cluster of `members`, or an empty one for a member that joins.
-    pub fn new(id: u64, seed: u64, members: &[(MemberId, Bytes)]) -> Self {
+    pub(crate) fn new(id: u64, seed: u64, members: &[(MemberId, Bytes)]) -> Self {
         let disk = FaultDisk::new(seed);
         let made = disk.create_dir(Path::new("/member/snap"));
         assert!(made.is_ok());
@@ -45,7 +45,7 @@ impl LogDisk {
     }
 
     /// Opens the log in a new process.
-    pub fn open(&self) -> DurableLog {
+    pub(crate) fn open(&self) -> DurableLog {
         let storage = DurableLog::open(&options(&self.0.lock()));
         let mut storage = storage.expect("a crash never makes a log unusable");
         storage.repair().expect("no fault is planned yet");
@@ -53,7 +53,7 @@ impl LogDisk {
     }
 
     /// Sometimes lets a write or sync of this process fail.
-    pub fn fail_later(&self, rng: &mut SmallRng) {
+    pub(crate) fn fail_later(&self, rng: &mut SmallRng) {
         if rng.random_range(0..3) == 0 {
             let disk = self.0.lock();
             let at = disk.operations() + rng.random_range(1..300);
@@ -65,7 +65,7 @@ impl LogDisk {
     }
 
     /// The process will crash soon: only a part of its next writes arrives.
-    pub fn fail_soon(&self, rng: &mut SmallRng) {
+    pub(crate) fn fail_soon(&self, rng: &mut SmallRng) {
         let disk = self.0.lock();
         disk.plan(Plan {
             stop_at: Some(disk.operations() + rng.random_range(1..8)),
@@ -74,12 +74,12 @@ impl LogDisk {
     }
 
     /// Fills the disk, or frees space.
-    pub fn fill(&self, is_full: bool) {
+    pub(crate) fn fill(&self, is_full: bool) {
         self.0.lock().set_capacity(is_full.then_some(0));
     }
 
     /// The process has ended. Some or all unsynced data is lost.
-    pub fn crash(&self) {
+    pub(crate) fn crash(&self) {
         let mut disk = self.0.lock();
         *disk = disk.crash();
     }

@@ -23,16 +23,16 @@ use transport_core::{
 
 use super::machine::{Machine, MachineDisk, State};
 
-pub const CLUSTER: ClusterId = ClusterId(0xc1);
-pub const PATIENCE: Duration = Duration::from_secs(20);
+pub(crate) const CLUSTER: ClusterId = ClusterId(0xc1);
+pub(crate) const PATIENCE: Duration = Duration::from_secs(20);
 
-pub fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// The network: delivers messages between members.
 #[derive(Default)]
-pub struct Hub {
+pub(crate) struct Hub {
     nodes: Mutex<HashMap<u64, (Node<u64>, MachineDisk)>>,
     cuts: Mutex<BTreeSet<(u64, u64)>>,
     removed: Mutex<BTreeSet<u64>>,
@@ -48,7 +48,7 @@ impl Hub {
     }
 
     /// Cuts all links of a member, or restores them.
-    pub fn isolate(&self, id: u64, cut: bool) {
+    pub(crate) fn isolate(&self, id: u64, cut: bool) {
         let mut cuts = lock(&self.cuts);
         for other in (1..=9).filter(|other| *other != id) {
             let pair = (id.min(other), id.max(other));
@@ -62,7 +62,7 @@ impl Hub {
 }
 
 /// The transport of one member.
-pub struct Link {
+pub(crate) struct Link {
     hub: Arc<Hub>,
     own: OnceLock<Node<u64>>,
 }
@@ -94,7 +94,7 @@ impl Transport<State> for Link {
 }
 
 /// A member, running or stopped.
-pub struct Member {
+pub(crate) struct Member {
     pub id: u64,
     pub node: Node<u64>,
     pub machine: MachineDisk,
@@ -102,7 +102,7 @@ pub struct Member {
     dir: PathBuf,
 }
 
-pub struct Cluster {
+pub(crate) struct Cluster {
     pub hub: Arc<Hub>,
     pub members: BTreeMap<u64, Member>,
     pub snapshot_count: u64,
@@ -112,11 +112,15 @@ pub struct Cluster {
 
 impl Cluster {
     /// A new cluster of `members` members, on real files.
-    pub fn new(members: u64) -> Self {
+    pub(crate) fn new(members: u64) -> Self {
         Cluster::with(members, 1_000_000, &|_| Arc::new(raft_node::disk::RealDisk))
     }
 
-    pub fn with(members: u64, snapshot_count: u64, disk: &dyn Fn(u64) -> Arc<dyn Disk>) -> Self {
+    pub(crate) fn with(
+        members: u64,
+        snapshot_count: u64,
+        disk: &dyn Fn(u64) -> Arc<dyn Disk>,
+    ) -> Self {
         let mut cluster = Cluster {
             hub: Arc::default(),
             members: BTreeMap::new(),
@@ -144,7 +148,7 @@ impl Cluster {
     }
 
     /// Starts a member with an empty log, which joins the cluster.
-    pub fn join(&mut self, id: u64) {
+    pub(crate) fn join(&mut self, id: u64) {
         let disk: Arc<dyn Disk> = Arc::new(raft_node::disk::RealDisk);
         let dir = self.dir(id, &*disk);
         let storage = DurableLog::create(&options(disk.clone(), &dir), metadata(id));
@@ -194,7 +198,7 @@ impl Cluster {
     }
 
     /// Stops a member and removes it from the network.
-    pub async fn stop(&mut self, id: u64) -> Member {
+    pub(crate) async fn stop(&mut self, id: u64) -> Member {
         lock(&self.hub.nodes).remove(&id);
         let member = self.members.remove(&id).expect("it runs");
         member.node.stop().await;
@@ -202,13 +206,17 @@ impl Cluster {
     }
 
     /// Restarts a stopped member from its log on `disk`.
-    pub fn restart(&mut self, member: Member, disk: Arc<dyn Disk>) -> Result<(), StartError> {
+    pub(crate) fn restart(
+        &mut self,
+        member: Member,
+        disk: Arc<dyn Disk>,
+    ) -> Result<(), StartError> {
         let storage = DurableLog::open(&options(disk, &member.dir))?;
         self.run(member.id, storage, member.machine)
     }
 
     /// Restarts a stopped member as the only one of its cluster.
-    pub fn force_new(&mut self, member: Member) -> Result<(), StartError> {
+    pub(crate) fn force_new(&mut self, member: Member) -> Result<(), StartError> {
         let disk: Arc<dyn Disk> = Arc::new(raft_node::disk::RealDisk);
         let mut storage = DurableLog::open(&options(disk, &member.dir))?;
         let applied = lock(&member.machine.state).applied.0;
@@ -216,27 +224,27 @@ impl Cluster {
         self.run(member.id, storage, member.machine)
     }
 
-    pub async fn stop_all(&mut self) {
+    pub(crate) async fn stop_all(&mut self) {
         for id in self.members.keys().copied().collect::<Vec<_>>() {
             self.stop(id).await;
         }
     }
 
-    pub fn node(&self, id: u64) -> Node<u64> {
+    pub(crate) fn node(&self, id: u64) -> Node<u64> {
         self.members[&id].node.clone()
     }
 
-    pub fn request(&self) -> u64 {
+    pub(crate) fn request(&self) -> u64 {
         self.next_id.fetch_add(1, Ordering::Relaxed)
     }
 
     /// Proposes an entry through member `id`. Returns its index.
-    pub async fn put(&self, id: u64) -> Result<u64, ProposeError> {
+    pub(crate) async fn put(&self, id: u64) -> Result<u64, ProposeError> {
         put(&self.node(id), self.request()).await
     }
 
     /// Repeats a proposal until it has a result: one that was forwarded to a lost leader has none.
-    pub async fn put_surely(&self, id: u64) -> u64 {
+    pub(crate) async fn put_surely(&self, id: u64) -> u64 {
         let node = self.node(id);
         let start = Instant::now();
         loop {
@@ -250,7 +258,7 @@ impl Cluster {
     }
 
     /// Proposes a configuration change at the leader, the only member that reports a pending change.
-    pub async fn change(&self, kind: i32, node: u64, context: &'static [u8]) -> u64 {
+    pub(crate) async fn change(&self, kind: i32, node: u64, context: &'static [u8]) -> u64 {
         loop {
             let leader = self.leader().await;
             let change = ConfChange {
@@ -269,12 +277,12 @@ impl Cluster {
         }
     }
 
-    pub fn remove_from_transport(&self, id: u64) {
+    pub(crate) fn remove_from_transport(&self, id: u64) {
         lock(&self.hub.removed).insert(id);
     }
 
     /// The leader, once all running members agree on it.
-    pub async fn leader(&self) -> u64 {
+    pub(crate) async fn leader(&self) -> u64 {
         let mut found = 0;
         until("a leader", || {
             let leaders: BTreeSet<_> = self
@@ -292,7 +300,7 @@ impl Cluster {
     }
 
     /// The state, once all running members have the same.
-    pub async fn agreed(&self) -> State {
+    pub(crate) async fn agreed(&self) -> State {
         let mut state = State::default();
         until("agreement", || {
             let mut states = self.members.values().map(|m| lock(&m.published).clone());
@@ -304,14 +312,14 @@ impl Cluster {
     }
 }
 
-pub async fn put(node: &Node<u64>, request: u64) -> Result<u64, ProposeError> {
+pub(crate) async fn put(node: &Node<u64>, request: u64) -> Result<u64, ProposeError> {
     let mut data = request.to_be_bytes().to_vec();
     data.resize(256, 7);
     node.propose(request, data.into()).await
 }
 
 /// Polls `holds` until it returns true, for conditions without an event to wait for.
-pub async fn until(what: &str, mut holds: impl FnMut() -> bool) {
+pub(crate) async fn until(what: &str, mut holds: impl FnMut() -> bool) {
     let start = Instant::now();
     while !holds() {
         assert!(start.elapsed() < PATIENCE, "no {what} in time");
@@ -319,14 +327,14 @@ pub async fn until(what: &str, mut holds: impl FnMut() -> bool) {
     }
 }
 
-pub fn metadata(id: u64) -> Metadata {
+pub(crate) fn metadata(id: u64) -> Metadata {
     Metadata {
         node_id: MemberId(id),
         cluster_id: CLUSTER,
     }
 }
 
-pub fn options(disk: Arc<dyn Disk>, dir: &Path) -> DurableLogOptions {
+pub(crate) fn options(disk: Arc<dyn Disk>, dir: &Path) -> DurableLogOptions {
     DurableLogOptions {
         segment_bytes: 1 << 20,
         prepare: Prepare::Inline,
@@ -334,6 +342,6 @@ pub fn options(disk: Arc<dyn Disk>, dir: &Path) -> DurableLogOptions {
     }
 }
 
-pub fn fault_disks(count: u64) -> BTreeMap<u64, FaultDisk> {
+pub(crate) fn fault_disks(count: u64) -> BTreeMap<u64, FaultDisk> {
     (1..=count).map(|id| (id, FaultDisk::new(id))).collect()
 }

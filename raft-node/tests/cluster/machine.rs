@@ -21,7 +21,7 @@ const FLUSH_ENTRIES: u64 = 10;
 
 /// The replicated state: requests in order, and the members.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct State {
+pub(crate) struct State {
     pub applied: (u64, u64),
     pub conf_state: Option<ConfState>,
     pub requests: Vec<u64>,
@@ -32,7 +32,7 @@ pub struct State {
 
 /// The part of a state machine that survives its process.
 #[derive(Clone, Default)]
-pub struct MachineDisk {
+pub(crate) struct MachineDisk {
     pub state: Arc<Mutex<State>>,
     pub durable: Arc<AtomicU64>,
     pub bodies: Arc<Mutex<BTreeMap<u64, State>>>,
@@ -45,7 +45,7 @@ pub struct MachineDisk {
 }
 
 /// Records requests; the response is the index of the entry.
-pub struct Machine {
+pub(crate) struct Machine {
     state: State,
     disk: MachineDisk,
     /// The state that readers see, as of the last published batch.
@@ -59,7 +59,7 @@ impl Drop for Machine {
 }
 
 impl Machine {
-    pub fn open(disk: MachineDisk, published: Arc<Mutex<State>>) -> Self {
+    pub(crate) fn open(disk: MachineDisk, published: Arc<Mutex<State>>) -> Self {
         let state = lock(&disk.state).clone();
         *lock(&published) = state.clone();
         Machine {

@@ -44,7 +44,12 @@ pub(super) struct Spare {
 
 impl Spare {
     /// Creates the file of segment `seq`, with `size` bytes or fewer if the disk is almost full.
-    pub fn create(disk: &dyn Disk, dir: &Path, seq: u64, size: u64) -> Result<Spare, DiskError> {
+    pub(crate) fn create(
+        disk: &dyn Disk,
+        dir: &Path,
+        seq: u64,
+        size: u64,
+    ) -> Result<Spare, DiskError> {
         let path = dir.join(format!("{seq:016x}.tmp"));
         let create = || {
             let file: Arc<dyn DiskFile> = disk.create(&path).during("create", &path)?.into();
@@ -108,7 +113,7 @@ pub(super) enum Tidy {
 
 impl Tidy {
     /// A failure costs only disk space: zeros after the records count as the end.
-    pub fn run(self, disk: &dyn Disk) {
+    pub(crate) fn run(self, disk: &dyn Disk) {
         let (path, result) = match &self {
             Tidy::Trim(path, file, used) => (path, file.truncate(*used)),
             Tidy::Remove(path) => (path, disk.remove(path)),
@@ -149,7 +154,7 @@ struct Next {
 
 impl Preparer {
     /// `seq` is the sequence number of the next segment.
-    pub fn start(
+    pub(crate) fn start(
         disk: Arc<dyn Disk>,
         dir: &Path,
         segment_bytes: u64,
@@ -181,7 +186,7 @@ impl Preparer {
     }
 
     /// Asks for the next segment, with at least `bytes` of zeros. Never waits.
-    pub fn prepare(&self, bytes: u64) {
+    pub(crate) fn prepare(&self, bytes: u64) {
         if let Some((jobs, _)) = &self.thread
             && bytes > self.shared.wanted.load(Relaxed)
         {
@@ -194,7 +199,7 @@ impl Preparer {
 
     /// Returns the next segment as far as it is prepared, or a new one of `size` bytes. Waits for at most one step of
     /// the thread. After an error, the call can be repeated.
-    pub fn take(&self, size: u64) -> Result<Spare, DiskError> {
+    pub(crate) fn take(&self, size: u64) -> Result<Spare, DiskError> {
         let Shared { disk, dir, .. } = &*self.shared;
         self.shared.wanted.store(0, Relaxed);
         let mut next = self.shared.next.lock();
@@ -208,13 +213,13 @@ impl Preparer {
     }
 
     /// Removes the next segment, if there is one. Waits for at most one step of the thread.
-    pub fn discard(&self) {
+    pub(crate) fn discard(&self) {
         self.shared.wanted.store(0, Relaxed);
         self.shared.remove_spare(&mut self.shared.next.lock());
     }
 
     /// Truncates or removes a segment, possibly later.
-    pub fn tidy(&self, work: Tidy) -> Result<(), WalError> {
+    pub(crate) fn tidy(&self, work: Tidy) -> Result<(), WalError> {
         match &self.thread {
             None => work.run(&*self.shared.disk),
             Some((jobs, _)) => jobs.send(Job::Tidy(work)).map_err(|_| WalError::Failed)?,

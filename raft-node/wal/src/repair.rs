@@ -20,7 +20,12 @@ pub(super) struct Unrepaired {
 impl Unrepaired {
     /// Prepares the log for appending and makes all of it durable. The earlier process may have ended before a sync, or
     /// left temporary files.
-    pub fn repair(self, disk: &dyn Disk, dir: &Path, last: &Segment) -> Result<(), DiskError> {
+    pub(crate) fn repair(
+        self,
+        disk: &dyn Disk,
+        dir: &Path,
+        last: &Segment,
+    ) -> Result<(), DiskError> {
         let Segment { path, file, .. } = last;
         if let Some(Repair { offset, reason, .. }) = self.torn {
             tracing::warn!(path = %path.display(), offset, reason, "repairing a torn WAL");

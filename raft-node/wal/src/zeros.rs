@@ -21,19 +21,19 @@ pub(super) struct ZeroStep {
 }
 
 impl ZeroStep {
-    pub fn up_to(bytes_max: u64) -> Self {
+    pub(crate) fn up_to(bytes_max: u64) -> Self {
         ZeroStep {
             bytes: FIRST_BYTES,
             bytes_max,
         }
     }
 
-    pub fn bytes(self) -> u64 {
+    pub(crate) fn bytes(self) -> u64 {
         self.bytes
     }
 
     /// The sync of a step took this long.
-    pub fn synced(&mut self, took: Duration) {
+    pub(crate) fn synced(&mut self, took: Duration) {
         if took < FAST {
             self.bytes = (self.bytes * 2).min(self.bytes_max);
         } else if took > SLOW {

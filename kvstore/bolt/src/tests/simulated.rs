@@ -17,7 +17,7 @@ const SECTOR: usize = 512;
 
 /// What goes wrong.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub enum Fault {
+pub(super) enum Fault {
     /// The power fails during the call.
     PowerLoss,
     /// The call fails, perhaps half done. Later calls work. Data that a failed sync did not write is silently lost, as
@@ -29,7 +29,7 @@ pub enum Fault {
 
 /// The simulated disk. Clones share it.
 #[derive(Clone)]
-pub struct SimulatedDisk(Arc<Mutex<State>>);
+pub(super) struct SimulatedDisk(Arc<Mutex<State>>);
 
 struct State {
     content: Vec<u8>,
@@ -47,7 +47,7 @@ struct State {
 }
 
 impl SimulatedDisk {
-    pub fn new(seed: u64, content: Vec<u8>) -> Self {
+    pub(super) fn new(seed: u64, content: Vec<u8>) -> Self {
         SimulatedDisk(Arc::new(Mutex::new(State {
             durable: content.clone(),
             content,
@@ -67,20 +67,20 @@ impl SimulatedDisk {
     }
 
     /// Plans a fault for the `calls`-th call from now, or none.
-    pub fn plan(&self, fault: Option<(u64, Fault)>) {
+    pub(super) fn plan(&self, fault: Option<(u64, Fault)>) {
         let mut state = self.lock();
         state.plan = fault.map(|(calls, fault)| (state.calls + calls, fault));
     }
 
     /// From now on, every other sync does nothing, beginning with the next.
-    pub fn skip_every_other_sync(&self) {
+    pub(super) fn skip_every_other_sync(&self) {
         let mut state = self.lock();
         (state.skips_syncs, state.syncs) = (true, 0);
     }
 
     /// Simulates the kill of the process: the next process sees all writes, but a power loss may still undo those that
     /// were not synced. `None` if the power has failed already.
-    pub fn kill(&self) -> Option<SimulatedDisk> {
+    pub(super) fn kill(&self) -> Option<SimulatedDisk> {
         let mut state = self.lock();
         let next = State {
             content: state.content.clone(),
@@ -98,12 +98,12 @@ impl SimulatedDisk {
     }
 
     /// The current content of the file.
-    pub fn content(&self) -> Vec<u8> {
+    pub(super) fn content(&self) -> Vec<u8> {
         self.lock().content.clone()
     }
 
     /// The content after a power loss.
-    pub fn survivor(&self) -> Vec<u8> {
+    pub(super) fn survivor(&self) -> Vec<u8> {
         let state = &mut *self.lock();
         let mut survivor = state.durable.clone();
         if !state.lengths.is_empty() {

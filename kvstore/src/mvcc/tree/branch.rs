@@ -21,20 +21,20 @@ impl<T: Default> Default for Branch<T> {
 }
 
 impl<T> Branch<T> {
-    pub fn children(&self) -> &[T] {
+    pub(super) fn children(&self) -> &[T] {
         &self.children
     }
 
-    pub fn child_mut(&mut self, place: usize) -> &mut T {
+    pub(super) fn child_mut(&mut self, place: usize) -> &mut T {
         &mut self.children[place]
     }
 
-    pub fn len(&self) -> usize {
+    pub(super) fn len(&self) -> usize {
         self.children.len()
     }
 
     /// The child into which a key belongs.
-    pub fn place_of(&self, key: &[u8]) -> usize {
+    pub(super) fn place_of(&self, key: &[u8]) -> usize {
         match self.separators.search(key) {
             Ok(place) => place + 1,
             Err(place) => place,
@@ -42,20 +42,20 @@ impl<T> Branch<T> {
     }
 
     /// The separator before a child.
-    pub fn separator(&self, place: usize) -> Option<Vec<u8>> {
+    pub(super) fn separator(&self, place: usize) -> Option<Vec<u8>> {
         let before = place.checked_sub(1)?;
         Some(self.separators.get(before).to_vec())
     }
 
     /// Inserts a child that begins at `separator`. Its keys belonged to another child before.
-    pub fn insert(&mut self, separator: &[u8], child: T) {
+    pub(super) fn insert(&mut self, separator: &[u8], child: T) {
         let place = self.place_of(separator);
         self.separators.insert(place, separator);
         self.children.insert(place + 1, child);
     }
 
     /// Removes a child; there must be another. A neighbour becomes responsible for its keys.
-    pub fn remove(&mut self, place: usize) -> T {
+    pub(super) fn remove(&mut self, place: usize) -> T {
         debug_assert!(self.len() > 1);
         let separator = place.saturating_sub(1);
         let others = (0..self.separators.len()).filter(|other| *other != separator);
@@ -64,7 +64,7 @@ impl<T> Branch<T> {
     }
 
     /// Splits off the second half of the children. Returns it with the separator before it.
-    pub fn split(&mut self) -> (Vec<u8>, Branch<T>) {
+    pub(super) fn split(&mut self) -> (Vec<u8>, Branch<T>) {
         let middle = self.len() / 2;
         let separator = self.separators.get(middle - 1).to_vec();
         let right = Branch {

@@ -16,16 +16,16 @@ use transport_core::{
     raftpb::{ConfState, Entry, HardState},
 };
 
-pub const METADATA: Metadata = Metadata {
+pub(crate) const METADATA: Metadata = Metadata {
     node_id: MemberId(0xbab3_44ef_759b_e6ee),
     cluster_id: ClusterId(0xe411_8c23_a949_8efd),
 };
 
-pub fn dir() -> &'static Path {
+pub(crate) fn dir() -> &'static Path {
     Path::new("member/wal")
 }
 
-pub fn options(segment_bytes: u64) -> WalOptions {
+pub(crate) fn options(segment_bytes: u64) -> WalOptions {
     WalOptions {
         segment_bytes,
         segments_max: 0,
@@ -34,7 +34,7 @@ pub fn options(segment_bytes: u64) -> WalOptions {
     }
 }
 
-pub fn entry(term: u64, index: u64, data: impl Into<Bytes>) -> Entry {
+pub(crate) fn entry(term: u64, index: u64, data: impl Into<Bytes>) -> Entry {
     Entry {
         entry_type: 0,
         term,
@@ -43,11 +43,11 @@ pub fn entry(term: u64, index: u64, data: impl Into<Bytes>) -> Entry {
     }
 }
 
-pub fn state(term: u64, vote: u64, commit: u64) -> HardState {
+pub(crate) fn state(term: u64, vote: u64, commit: u64) -> HardState {
     HardState { term, vote, commit }
 }
 
-pub fn snapshot(index: u64, term: u64) -> WalSnapshot {
+pub(crate) fn snapshot(index: u64, term: u64) -> WalSnapshot {
     WalSnapshot {
         index,
         term,
@@ -59,27 +59,27 @@ pub fn snapshot(index: u64, term: u64) -> WalSnapshot {
 }
 
 /// An empty disk, and the same disk as a trait object.
-pub fn memory() -> (FaultDisk, Arc<dyn Disk>) {
+pub(crate) fn memory() -> (FaultDisk, Arc<dyn Disk>) {
     let disk = FaultDisk::new(7);
     (disk.clone(), Arc::new(disk))
 }
 
-pub fn names(disk: &Arc<dyn Disk>) -> Vec<String> {
+pub(crate) fn names(disk: &Arc<dyn Disk>) -> Vec<String> {
     disk.list(dir()).expect("list")
 }
 
-pub fn path_of(name: &str) -> PathBuf {
+pub(crate) fn path_of(name: &str) -> PathBuf {
     dir().join(name)
 }
 
-pub fn entries(term: u64, range: std::ops::RangeInclusive<u64>, len: usize) -> Vec<Entry> {
+pub(crate) fn entries(term: u64, range: std::ops::RangeInclusive<u64>, len: usize) -> Vec<Entry> {
     range
         .map(|index| entry(term, index, vec![index as u8 | 1; len]))
         .collect()
 }
 
 /// Creates a log and its parent directory.
-pub fn create(disk: &Arc<dyn Disk>, segment_bytes: u64) -> Result<Wal, WalError> {
+pub(crate) fn create(disk: &Arc<dyn Disk>, segment_bytes: u64) -> Result<Wal, WalError> {
     disk.create_dir(Path::new("member"))
         .map_err(|source| WalError::Io {
             action: "create",
@@ -90,13 +90,13 @@ pub fn create(disk: &Arc<dyn Disk>, segment_bytes: u64) -> Result<Wal, WalError>
 }
 
 /// Opens the log from its newest snapshot.
-pub fn open(disk: &Arc<dyn Disk>, segment_bytes: u64) -> Result<(Wal, Replay), WalError> {
+pub(crate) fn open(disk: &Arc<dyn Disk>, segment_bytes: u64) -> Result<(Wal, Replay), WalError> {
     let newest = wal::snapshots(&**disk, dir())?.pop();
     Wal::open(disk.clone(), dir(), newest, options(segment_bytes))
 }
 
 #[derive(Clone, Debug)]
-pub enum Record {
+pub(crate) enum Record {
     Entry(Entry),
     State(HardState),
     /// Taken of the log's own entries, or received to replace them.
@@ -104,28 +104,28 @@ pub enum Record {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub enum Origin {
+pub(crate) enum Origin {
     Taken,
     Received,
 }
 
 /// The records that were written. The first `acknowledged` of them are durable.
 #[derive(Clone, Debug, Default)]
-pub struct Model {
+pub(crate) struct Model {
     pub records: Vec<Record>,
     pub acknowledged: usize,
 }
 
 /// The state of a log after a start.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct Found {
+pub(crate) struct Found {
     pub start: WalSnapshot,
     pub hard_state: HardState,
     pub entries: Vec<Entry>,
 }
 
 impl Model {
-    pub fn append(&mut self, hard_state: Option<&HardState>, entries: &[Entry]) {
+    pub(crate) fn append(&mut self, hard_state: Option<&HardState>, entries: &[Entry]) {
         self.records
             .extend(entries.iter().cloned().map(Record::Entry));
         self.records.extend(
@@ -136,7 +136,7 @@ impl Model {
     }
 
     /// Adds a snapshot record, and the hard state that commits it.
-    pub fn save_snapshot(&mut self, snapshot: &WalSnapshot, origin: Origin) {
+    pub(crate) fn save_snapshot(&mut self, snapshot: &WalSnapshot, origin: Origin) {
         let before = fold(&self.records).hard_state;
         self.records
             .push(Record::Snapshot(snapshot.clone(), origin));
@@ -151,24 +151,24 @@ impl Model {
     }
 
     /// The last snapshot received, if the hard state after its record is missing.
-    pub fn half_received(&self) -> Option<WalSnapshot> {
+    pub(crate) fn half_received(&self) -> Option<WalSnapshot> {
         match self.records.last() {
             Some(Record::Snapshot(snapshot, Origin::Received)) => Some(snapshot.clone()),
             _ => None,
         }
     }
 
-    pub fn acknowledge(&mut self) {
+    pub(crate) fn acknowledge(&mut self) {
         self.acknowledged = self.records.len();
     }
 
-    pub fn found(&self) -> Found {
+    pub(crate) fn found(&self) -> Found {
         fold(&self.records)
     }
 
     /// Checks what a restart found: all acknowledged records, and possibly some of the later ones, in order. All of
     /// it is durable from now on.
-    pub fn restart(&mut self, found: &Found) -> Result<(), String> {
+    pub(crate) fn restart(&mut self, found: &Found) -> Result<(), String> {
         let survived = (self.acknowledged..=self.records.len())
             .rev()
             .find(|n| fold(&self.records[..*n]) == *found);
@@ -186,17 +186,17 @@ impl Model {
 }
 
 impl Found {
-    pub fn last_index(&self) -> u64 {
+    pub(crate) fn last_index(&self) -> u64 {
         self.entries.last().map_or(self.start.index, |e| e.index)
     }
 
     /// The highest term in the log.
-    pub fn last_term(&self) -> u64 {
+    pub(crate) fn last_term(&self) -> u64 {
         let of_log = self.entries.last().map_or(self.start.term, |e| e.term);
         of_log.max(self.hard_state.term)
     }
 
-    pub fn of(start: Option<WalSnapshot>, replay: &Replay) -> Found {
+    pub(crate) fn of(start: Option<WalSnapshot>, replay: &Replay) -> Found {
         Found {
             start: start.unwrap_or_default(),
             hard_state: replay.hard_state,
