@@ -134,6 +134,7 @@ const NEVER: &[(&str, &str)] = &[
     ("kvstore-bolt", "prost transport-core"),
     ("kvstore", "raft hyper tonic axum transport-http raft-node"),
     ("raft-node", "hyper tonic axum transport-http kvstore"),
+    ("raft-node-wal", "raft tokio"),
     // rustls uses ring here. Its default features would add aws-lc-rs as a second cryptography library.
     (
         "transport-http",
