@@ -2,7 +2,7 @@
 //!
 //! The documentation of the crate `rustdoc-types` describes the format.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, HashMap, HashSet};
 
 use serde_json::Value;
 
@@ -32,6 +32,10 @@ impl<'a> Item<'a> {
     /// Its kind, such as `struct`, and what belongs to that kind.
     pub fn inner(self) -> (&'a str, &'a Value) {
         variant(&self.json["inner"])
+    }
+
+    pub fn is_type(self) -> bool {
+        matches!(self.inner().0, "struct" | "enum" | "union" | "trait")
     }
 
     /// The items of a list of ids, without the private ones.
@@ -90,6 +94,22 @@ impl<'a> Crates<'a> {
             Some(item) => Target::Own(item),
             None => Target::Foreign(path(summary)),
         }
+    }
+
+    /// The names of the types that signatures use, but that no path leads to.
+    pub fn pathless_types(&self) -> HashSet<&'a str> {
+        let with_path: HashSet<_> = self
+            .paths
+            .values()
+            .filter_map(|target| match target {
+                Target::Own(item) => Some(item.key()),
+                Target::Foreign(_) => None,
+            })
+            .collect();
+        let all = self.descriptions.iter().flat_map(items);
+        all.filter(|item| item.is_type() && !with_path.contains(&item.key()))
+            .map(Item::name)
+            .collect()
     }
 
     /// Adds a path, and the paths below it. `above` has the modules on the way there.

@@ -21,13 +21,18 @@ const UNSTABLE: [&str; 4] = [
 pub fn facts(crates: &Crates, old: &Crates) -> BTreeSet<String> {
     let mut paths: Vec<_> = crates.paths.iter().collect();
     paths.sort_by_key(|(key, _)| (!old.paths.contains_key(key), key.0.len()));
+    // A type without a path may get one. It then keeps its old name.
+    let pathless = old.pathless_types();
     let mut writer = Writer {
         crates,
         names: HashMap::new(),
         facts: BTreeSet::new(),
     };
-    for ((path, _), target) in paths {
+    for (key @ (path, _), target) in paths {
         let name = match target {
+            Target::Own(item) if !old.paths.contains_key(key) && pathless.contains(item.name()) => {
+                continue;
+            }
             // A module may become another one with the same contents.
             Target::Own(item) if item.inner().0 == "module" => "mod",
             Target::Own(item) => writer.names.entry(item.key()).or_insert(path),
@@ -47,8 +52,7 @@ pub fn facts(crates: &Crates, old: &Crates) -> BTreeSet<String> {
                 "impl" => writer.implementation(item),
                 "module" => {}
                 // A type without a path can still be the result of a function. Rustdoc leaves out its methods.
-                "struct" | "enum" | "union" | "trait" => writer.item(&writer.name(item), item),
-                _ if writer.names.contains_key(&item.key()) => {
+                _ if item.is_type() || writer.names.contains_key(&item.key()) => {
                     writer.item(&writer.name(item), item)
                 }
                 _ => {}
@@ -172,6 +176,10 @@ impl<'a> Writer<'a> {
         };
         if let Some(id) = map.get("id") {
             let name = match self.crates.resolve(home, id) {
+                // An alias without parameters is only another way to write its type.
+                Target::Own(item) if item.inner().0 == "type_alias" && value["args"].is_null() => {
+                    self.show(item.home, &item.inner().1["type"])
+                }
                 Target::Own(item) => self.name(item),
                 Target::Foreign(name) => name,
             };

@@ -125,6 +125,8 @@ fn an_addition_breaks_callers_that_must_name_all_parts() {
         ("fn draw(&self);", "fn draw(&self); fn clear(&self) {}"),
         ("pub fn origin", "pub const fn origin"),
         ("side: Side", "which: Side"),
+        ("mod steps {", "pub type Byte = u8; pub mod steps {"),
+        ("x: u8", "x: Byte"),
     ];
     assert_eq!(broken_by("additions", &harmless), [""; 0]);
     let breaking = [
