@@ -130,6 +130,10 @@ const ORDERS: &[(&str, &str)] = &[
 const NEVER: &[(&str, &str)] = &[
     // Every workflow must first build this crate.
     ("xtask", "syn tokio transport-core"),
+    (
+        "node-client",
+        "kvstore kvstore-bolt raft raft-node node-member",
+    ),
     ("kvstore-pb", "kvstore-bolt transport-core"),
     ("kvstore-bolt", "prost transport-core"),
     ("kvstore", "raft hyper tonic axum transport-http raft-node"),
