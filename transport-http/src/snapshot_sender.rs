@@ -2,25 +2,22 @@
 //!
 //! etcd: server/etcdserver/api/rafthttp/snapshot_sender.go.
 
-use std::{
-    io::{self, Cursor},
-    sync::Arc,
-    time::Duration,
-};
+use std::{io, sync::Arc, time::Duration};
 
-use bytes::{Buf, Bytes, BytesMut};
+use bytes::{Bytes, BytesMut};
+use futures_util::{StreamExt, stream};
 use http::{HeaderValue, Method, header};
+use http_body::Frame;
+use http_body_util::StreamBody;
 use parking_lot::Mutex;
 use tokio::{
-    sync::{OwnedSemaphorePermit, Semaphore},
+    sync::{OwnedSemaphorePermit, Semaphore, mpsc},
     time::{Instant, sleep_until, timeout},
-    try_join,
 };
 use tokio_util::sync::CancellationToken;
 use transport_core::{
     frame::snapshot::encode_envelope,
     handshake::SNAPSHOT_PATH,
-    http1::body::{CHUNK_END, ChunkHead, LAST_CHUNK},
     raftpb::Message,
     status::{Action, Source},
 };
@@ -203,43 +200,62 @@ impl SnapshotSender {
         &self,
         connection: &mut HttpConnection,
         message: &Message,
-        mut database: Database,
+        database: Database,
     ) -> Result<(), SendError> {
         let env = &self.peer.env;
-        let limits = &env.config.limits;
         let mut headers = env.identity.request_headers(None);
         let octets = HeaderValue::from_static("application/octet-stream");
         headers.insert(header::CONTENT_TYPE, octets);
-        let chunked = HeaderValue::from_static("chunked");
-        headers.insert(header::TRANSFER_ENCODING, chunked);
-        let head = connection.request_head(&Method::POST, SNAPSHOT_PATH, headers);
-        let mut is_wanted = connection.write(head).await?;
-        let mut next = Some(encode_envelope(message));
-        // Each chunk is written while the next one is read. A receiver that refuses the snapshot answers at once.
-        while is_wanted && let Some(chunk) = next {
-            let size = Cursor::new(ChunkHead::new(chunk.len()));
-            let framed = size.chain(chunk).chain(CHUNK_END);
-            let writing = async { Ok::<_, SendError>(connection.write(framed).await?) };
-            let reading = async {
-                let read = timeout(limits.snapshot_chunk_timeout, database.next()).await;
-                let chunk =
-                    read.map_err(|_| SendError::Stalled(limits.snapshot_chunk_timeout))??;
-                if let Some(chunk) = &chunk
-                    && let Some(at) = env.snapshot_limiter.reserve(chunk.len())
-                {
-                    sleep_until(at).await;
-                }
-                Ok::<_, SendError>(chunk)
-            };
-            (is_wanted, next) = try_join!(writing, reading)?;
-        }
-        if is_wanted {
-            connection.write(LAST_CHUNK).await?;
-        }
-        let head = connection.head(limits.snapshot_answer_timeout).await?;
+        let (chunks, mut receiver) = mpsc::channel(1);
+        let body = stream::poll_fn(move |cx| receiver.poll_recv(cx));
+        let body = StreamBody::new(body.map(|chunk| Ok(Frame::data(chunk))));
+        // The request ends when this is dropped. An error must not end it, or it would look complete.
+        let mut chunks = Some(chunks);
+        let reading = async {
+            if let Some(chunks) = &chunks {
+                self.read(message, database, chunks).await?;
+            }
+            chunks = None;
+            Ok::<_, SendError>(())
+        };
+        let within = env.config.limits.snapshot_answer_timeout;
+        let head = tokio::select! {
+            biased;
+            Err(error) = reading => return Err(error),
+            // A receiver that refuses the snapshot answers at once.
+            head = connection.send_body(&Method::POST, SNAPSHOT_PATH, headers, body, within) => head?,
+        };
         let text = connection.collect(ANSWER_BODY_TIMEOUT, ANSWER_BYTES_MAX);
         // Without the text, the status is enough for the error.
         Ok(check_answer(env, &head, &text.await.unwrap_or_default())?)
+    }
+
+    /// Passes the message and the database to the connection. Each chunk is read while the one before is written.
+    async fn read(
+        &self,
+        message: &Message,
+        mut database: Database,
+        chunks: &mpsc::Sender<Bytes>,
+    ) -> Result<(), SendError> {
+        let env = &self.peer.env;
+        let within = env.config.limits.snapshot_chunk_timeout;
+        let mut envelope = Some(encode_envelope(message));
+        // The connection has a deadline for each write, and reports its own errors.
+        while let Ok(room) = chunks.reserve().await {
+            if let Some(envelope) = envelope.take() {
+                room.send(envelope);
+                continue;
+            }
+            let read = timeout(within, database.next()).await;
+            let Some(chunk) = read.map_err(|_| SendError::Stalled(within))?? else {
+                break;
+            };
+            if let Some(at) = env.snapshot_limiter.reserve(chunk.len()) {
+                sleep_until(at).await;
+            }
+            room.send(chunk);
+        }
+        Ok(())
     }
 }
 
@@ -272,8 +288,7 @@ impl Database {
         })
         .await?;
         self.source = rest;
-        // Only an empty database has an empty chunk, which would end the request.
-        Ok((!chunk.is_empty()).then_some(chunk))
+        Ok(Some(chunk))
     }
 }
 

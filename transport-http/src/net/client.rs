@@ -84,11 +84,7 @@ impl Client {
             };
             let sent = connection.send(&head.method, path, head.headers, body, within);
             let answer = sent.await?;
-            let body = match head.method {
-                // The headers announce a body that does not follow.
-                Method::HEAD => Bytes::new(),
-                _ => connection.collect(within, body_limit).await?,
-            };
+            let body = connection.collect(within, body_limit).await?;
             self.kept.keep(connection);
             let mut response = Response::new(body);
             *response.status_mut() = answer.status;

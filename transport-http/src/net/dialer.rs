@@ -62,6 +62,6 @@ impl Dialer {
             .map_err(|_| deadline(url, "TLS handshake", HANDSHAKE_TIMEOUT))?
             .map_err(failed)?;
         let io = WriteDeadline::new(io, self.write_timeout);
-        Ok(HttpConnection::new(Arc::clone(url), io))
+        HttpConnection::new(Arc::clone(url), io).await
     }
 }

@@ -1,63 +1,73 @@
-//! An HTTP/1.1 connection to another member.
-//!
-//! No HTTP library is used here, because its buffers would take more memory than an idle peer may cost.
+//! An HTTP/1.1 connection to another member, with deadlines and limits around hyper's client.
 
 use std::{
+    convert::Infallible,
+    error::Error,
     future::poll_fn,
-    io,
-    pin::Pin,
-    sync::Arc,
-    task::{Context, Poll, ready},
+    io, iter,
+    pin::{Pin, pin},
+    sync::{Arc, atomic::AtomicBool, atomic::Ordering::Relaxed},
+    task::{Context, Poll, Waker, ready},
     time::Duration,
 };
 
-use bytes::{Buf, Bytes, BytesMut};
-use http::{HeaderMap, HeaderValue, Method, header};
-use tokio::{io::AsyncWrite, time::timeout};
-use tokio_util::io::{poll_read_buf, poll_write_buf};
-use transport_core::http1::{
-    HttpError,
-    body::{BodyReader, Next},
-    head::{self, BodyLength, ResponseHead},
+use bytes::{Bytes, BytesMut};
+use http::{HeaderMap, Method, Request, header, response::Parts};
+use http_body::Body;
+use http_body_util::{BodyExt, Full, combinators::UnsyncBoxBody};
+use hyper::{
+    body::Incoming,
+    client::conn::http1::{Builder, Connection, SendRequest},
 };
+use hyper_util::rt::TokioIo;
+use tokio::time::{sleep, timeout};
+use transport_core::http1::{HEAD_BYTES_MAX, HttpError};
 
-use super::{url::PeerUrl, write_deadline::WriteDeadline};
+use super::{PeerUrl, write_deadline::WriteDeadline};
 use crate::error::ClientError;
 
 /// Longest answer to a stream, message or snapshot request, in bytes; an error text has a few dozen. Beyond it, the
 /// request has failed.
 pub(crate) const ANSWER_BYTES_MAX: usize = 64 << 10;
-/// Least room for a read, in bytes. An idle stream has this much.
-const READ_BYTES_MIN: usize = 1 << 10;
-/// Most room for a read, in bytes. Beyond it, the socket waits.
-const READ_BYTES_MAX: usize = 256 << 10;
-/// This many small reads in a row halve the room.
-const SMALL_READS: u8 = 4;
+/// Largest buffer of a connection, in bytes. hyper keeps it while the connection is idle. Beyond it, the socket waits.
+const BUFFER_BYTES_MAX: usize = 64 << 10;
 
-/// The dialler's end of a connection, on which requests are answered one after the other. Dropping it closes the socket.
+type RequestBody = UnsyncBoxBody<Bytes, Infallible>;
+
+/// The dialler's end of a connection, on which requests are answered one after the other.
 ///
-/// Invariant: the chunks it returns are slices of the read buffer, whose size follows the traffic.
+/// The connection has no task: the caller that waits for it drives it. Dropping it closes the socket.
+///
+/// Invariant: a request is never sent twice.
 pub(crate) struct HttpConnection {
     url: Arc<PeerUrl>,
-    io: WriteDeadline,
-    buffer: BytesMut,
-    room: ReadRoom,
-    /// The body of the current or last answer.
-    body: BodyReader,
-    /// Whether the other side has announced that it closes the connection after this answer.
-    is_last: bool,
+    sender: SendRequest<RequestBody>,
+    /// Reads and writes the socket. `None` after the connection has ended.
+    driver: Option<Box<Connection<TokioIo<WriteDeadline>, RequestBody>>>,
+    is_write_blocked: Arc<AtomicBool>,
+    /// The body of the last answer.
+    body: Option<Incoming>,
 }
 
 impl HttpConnection {
-    pub(crate) fn new(url: Arc<PeerUrl>, io: WriteDeadline) -> HttpConnection {
-        HttpConnection {
+    pub(crate) async fn new(url: Arc<PeerUrl>, io: WriteDeadline) -> Result<Self, ClientError> {
+        let is_write_blocked = io.is_blocked();
+        let handshake = Builder::new()
+            // As Go writes them.
+            .title_case_headers(true)
+            // Otherwise hyper may copy each body.
+            .writev(true)
+            .max_header_size(HEAD_BYTES_MAX)
+            .max_buf_size(BUFFER_BYTES_MAX)
+            .handshake(TokioIo::new(io));
+        let (sender, driver) = handshake.await.map_err(|error| failed(&url, error))?;
+        Ok(HttpConnection {
             url,
-            io,
-            buffer: BytesMut::new(),
-            room: ReadRoom::default(),
-            body: BodyReader::new(BodyLength::Exactly(0)),
-            is_last: false,
-        }
+            sender,
+            driver: Some(Box::new(driver)),
+            is_write_blocked,
+            body: None,
+        })
     }
 
     /// The URL it is connected to.
@@ -67,8 +77,11 @@ impl HttpConnection {
 
     /// Whether the connection takes another request: the last answer has ended, and the other side has not closed.
     pub(crate) async fn is_open(&mut self) -> bool {
-        let is_silent = poll_fn(|cx| Poll::Ready(self.poll_read(cx).is_pending())).await;
-        is_silent && self.buffer.is_empty() && self.body.is_over() && !self.is_last
+        poll_fn(|cx| {
+            self.drive(cx);
+            Poll::Ready(self.sender.is_ready())
+        })
+        .await
     }
 
     /// Takes the kept connection, if it leads to `url` and takes another request.
@@ -77,8 +90,7 @@ impl HttpConnection {
         (*connection.url == *url && connection.is_open().await).then_some(connection)
     }
 
-    /// Sends a request and reads the head of its answer. `path` must be a valid request target. The head must arrive
-    /// `within` this time after the last byte of the request.
+    /// [`send_body`](Self::send_body) for a body in one piece.
     pub(crate) async fn send(
         &mut self,
         method: &Method,
@@ -86,68 +98,64 @@ impl HttpConnection {
         mut headers: HeaderMap,
         body: Bytes,
         within: Duration,
-    ) -> Result<ResponseHead, ClientError> {
+    ) -> Result<Parts, ClientError> {
         if *method != Method::GET || !body.is_empty() {
             headers.insert(header::CONTENT_LENGTH, body.len().into());
         }
-        let head = self.request_head(method, path, headers);
-        self.write(head.chain(body)).await?;
-        self.head(within).await
+        (self.send_body(method, path, headers, Full::new(body), within)).await
     }
 
-    /// Encodes the head of a request on this connection.
-    pub(crate) fn request_head(
-        &self,
+    /// Sends a request and reads the head of its answer, which may come before the end of the request.
+    ///
+    /// Fails if the other side takes no bytes for the write timeout, or if the head does not arrive `within` this time
+    /// after the last byte of the request.
+    pub(crate) async fn send_body(
+        &mut self,
         method: &Method,
         path: &str,
         mut headers: HeaderMap,
-    ) -> Bytes {
-        // A parsed URL contains only letters, digits and `.-_:[]`, so this never fails.
-        if let Ok(host) = HeaderValue::from_str(self.url.authority()) {
-            headers.insert(header::HOST, host);
-        }
-        head::request(method, path, &headers)
-    }
-
-    /// Writes a part of a request. Fails if the other side takes no bytes for the write timeout. Returns false if it has
-    /// answered before the end of the request, and reads no more.
-    pub(crate) async fn write(&mut self, mut part: impl Buf) -> Result<bool, ClientError> {
-        let written = poll_fn(|cx| {
-            loop {
-                if !self.buffer.is_empty() || self.poll_read(cx)?.is_ready() {
-                    return Poll::Ready(Ok(false));
-                }
-                if !part.has_remaining() {
-                    return Pin::new(&mut self.io).poll_flush(cx).map_ok(|()| true);
-                }
-                if ready!(poll_write_buf(Pin::new(&mut self.io), cx, &mut part))? == 0 {
-                    return Poll::Ready(Err(io::ErrorKind::WriteZero.into()));
-                }
+        body: impl Body<Data = Bytes, Error = Infallible> + Send + 'static,
+        within: Duration,
+    ) -> Result<Parts, ClientError> {
+        // hyper drops the body when it has taken all of it. The count of this `Arc` shows that.
+        let unsent = Arc::new(());
+        let in_body = Arc::clone(&unsent);
+        let body = body.map_err(move |never| (never, &in_body).0);
+        let request = self.request(method, path, &mut headers, body.boxed_unsync());
+        let request = request.map_err(|source| ClientError::Request {
+            url: self.url.to_string(),
+            source,
+        })?;
+        let mut answer = pin!(self.sender.send_request(request));
+        let mut timer = pin!(None);
+        let answered = poll_fn(|cx| {
+            self.drive(cx);
+            if let Poll::Ready(answer) = answer.as_mut().poll(cx) {
+                return Poll::Ready(answer.map_err(|error| failed(&self.url, error)));
             }
+            let is_sent = Arc::strong_count(&unsent) == 1 && !self.is_write_blocked.load(Relaxed);
+            if is_sent && timer.is_none() {
+                timer.set(Some(sleep(within)));
+            }
+            let late = (timer.as_mut().as_pin_mut()).map_or(Poll::Pending, |timer| timer.poll(cx));
+            late.map(|()| Err(deadline(&self.url, "answer", within)))
         });
-        written.await.map_err(|source| self.broken(source))
+        let (head, body) = answered.await?.into_parts();
+        self.body = Some(body);
+        Ok(head)
     }
 
-    /// Reads the head of the answer.
-    pub(crate) async fn head(&mut self, within: Duration) -> Result<ResponseHead, ClientError> {
-        let reading = async {
-            loop {
-                let head = ResponseHead::take(&mut self.buffer);
-                if let Some(head) = head.map_err(|source| self.protocol(source))? {
-                    let connection = head.headers.get(header::CONNECTION);
-                    self.is_last = connection
-                        .is_some_and(|value| value.as_bytes().eq_ignore_ascii_case(b"close"));
-                    self.body = BodyReader::new(head.length);
-                    return Ok(head);
-                }
-                let read = poll_fn(|cx| self.poll_read(cx)).await;
-                if read.map_err(|source| self.broken(source))? == 0 {
-                    return Err(self.protocol(HttpError::Truncated));
-                }
-            }
-        };
-        let read = timeout(within, reading).await;
-        read.unwrap_or_else(|_| Err(deadline(&self.url, "answer", within)))
+    fn request(
+        &self,
+        method: &Method,
+        path: &str,
+        headers: &mut HeaderMap,
+        body: RequestBody,
+    ) -> http::Result<Request<RequestBody>> {
+        headers.insert(header::HOST, self.url.authority().try_into()?);
+        let mut request = Request::builder().method(method).uri(path).body(body)?;
+        std::mem::swap(request.headers_mut(), headers);
+        Ok(request)
     }
 
     /// Reads the body of the answer to its end. Fails if it exceeds `limit` bytes.
@@ -177,117 +185,57 @@ impl HttpConnection {
         &mut self,
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Bytes, ClientError>>> {
-        loop {
-            match self.body.next(&mut self.buffer) {
-                Ok(Next::Data(bytes)) => return Poll::Ready(Some(Ok(bytes))),
-                Ok(Next::End) => return Poll::Ready(None),
-                Ok(Next::More) => {}
-                Err(error) => return Poll::Ready(Some(Err(self.protocol(error)))),
-            }
-            match ready!(self.poll_read(cx)) {
-                Ok(0) => {
-                    let ended = self.body.finish().err();
-                    return Poll::Ready(ended.map(|error| Err(self.protocol(error))));
-                }
-                Ok(_) => {}
-                Err(source) => return Poll::Ready(Some(Err(self.broken(source)))),
-            }
+        // The driver and the body wake each other for each piece. They share this task, which would be scheduled again
+        // for nothing. So the task's waker is used only when there is no piece.
+        let quiet = &mut Context::from_waker(Waker::noop());
+        self.drive(quiet);
+        let mut frame = self.poll_body(quiet);
+        if frame.is_pending() {
+            self.drive(cx);
+            frame = self.poll_body(quiet);
         }
+        frame
     }
 
-    /// Reads from the socket into the buffer. Returns 0 at the end of the connection.
-    fn poll_read(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<usize>> {
-        self.room.make(&mut self.buffer);
-        let spare = self.buffer.capacity() - self.buffer.len();
-        let read = ready!(poll_read_buf(Pin::new(&mut self.io), cx, &mut self.buffer))?;
-        self.room.learn(read, spare);
-        Poll::Ready(Ok(read))
+    fn poll_body(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Bytes, ClientError>>> {
+        let Some(body) = &mut self.body else {
+            return Poll::Ready(None);
+        };
+        Poll::Ready(match ready!(Pin::new(body).poll_frame(cx)) {
+            // Trailers end the body.
+            Some(Ok(frame)) => frame.into_data().ok().map(Ok),
+            Some(Err(error)) => Some(Err(failed(&self.url, error))),
+            None => None,
+        })
     }
 
-    fn protocol(&self, source: HttpError) -> ClientError {
-        let url = self.url.to_string();
-        ClientError::Protocol { url, source }
+    /// Lets hyper read and write what it can. It passes an error to the answer or its body.
+    fn drive(&mut self, cx: &mut Context<'_>) {
+        (self.driver).take_if(|driver| driver.poll_without_shutdown(cx).is_ready());
     }
+}
 
-    fn broken(&self, source: io::Error) -> ClientError {
-        let url = self.url.to_string();
-        ClientError::Broken { url, source }
+/// Sorts an error of hyper by its cause.
+fn failed(url: &PeerUrl, error: hyper::Error) -> ClientError {
+    let url = url.to_string();
+    let causes = iter::successors(Some(&error as &dyn Error), |error| (*error).source());
+    for cause in causes {
+        if let Some(cause) = cause.downcast_ref::<io::Error>() {
+            let source = io::Error::new(cause.kind(), cause.to_string());
+            return ClientError::Broken { url, source };
+        }
+        let source = match cause.downcast_ref::<hyper::Error>() {
+            Some(cause) if cause.is_incomplete_message() => HttpError::Truncated,
+            Some(cause) if cause.is_parse_too_large() => HttpError::HeadTooLong,
+            _ => continue,
+        };
+        return ClientError::Protocol { url, source };
     }
+    ClientError::Http { url, source: error }
 }
 
 /// The error of a step that took too long.
 pub(crate) fn deadline(url: &PeerUrl, what: &'static str, after: Duration) -> ClientError {
     let url = url.to_string();
     ClientError::Deadline { url, what, after }
-}
-
-/// The size of the next read. It grows with full reads and shrinks with small ones.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct ReadRoom {
-    bytes: usize,
-    small_reads: u8,
-}
-
-impl Default for ReadRoom {
-    fn default() -> Self {
-        ReadRoom {
-            bytes: READ_BYTES_MIN,
-            small_reads: 0,
-        }
-    }
-}
-
-impl ReadRoom {
-    /// Reserves room if little is left. Frees an empty buffer that is much too large.
-    fn make(&self, buffer: &mut BytesMut) {
-        if buffer.is_empty() && buffer.capacity() > 2 * self.bytes {
-            *buffer = BytesMut::new();
-        }
-        if buffer.capacity() - buffer.len() < self.bytes / 4 {
-            buffer.reserve(self.bytes);
-        }
-    }
-
-    /// Adapts to a read that filled `read` of `spare` bytes.
-    fn learn(&mut self, read: usize, spare: usize) {
-        if read == spare && read >= self.bytes / 4 {
-            self.bytes = (4 * self.bytes).min(READ_BYTES_MAX);
-            self.small_reads = 0;
-        } else if read >= self.bytes / 8 {
-            self.small_reads = 0;
-        } else {
-            self.small_reads += 1;
-            if self.small_reads == SMALL_READS {
-                self.bytes = (self.bytes / 2).max(READ_BYTES_MIN);
-                self.small_reads = 0;
-            }
-        }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn room_grows_with_full_reads_and_shrinks_with_small_ones() {
-        let mut room = ReadRoom::default();
-        let mut buffer = BytesMut::new();
-        for _ in 0..10 {
-            room.make(&mut buffer);
-            let spare = buffer.capacity() - buffer.len();
-            assert!((room.bytes / 4..=2 * room.bytes).contains(&spare));
-            room.learn(spare, spare);
-            buffer = BytesMut::new();
-        }
-        assert_eq!(room.bytes, READ_BYTES_MAX);
-        let small = (READ_BYTES_MAX / READ_BYTES_MIN).ilog2() as usize * usize::from(SMALL_READS);
-        for _ in 0..small {
-            room.learn(1, room.bytes);
-        }
-        assert_eq!(room, ReadRoom::default());
-        buffer.reserve(READ_BYTES_MAX);
-        room.make(&mut buffer);
-        assert!(buffer.capacity() <= 2 * READ_BYTES_MIN, "given back");
-    }
 }

@@ -4,6 +4,10 @@ use std::{
     future::Future,
     io,
     pin::Pin,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
     task::{Context, Poll, ready},
     time::Duration,
 };
@@ -20,7 +24,7 @@ pub(crate) struct WriteDeadline {
     io: BoxIo,
     timeout: Duration,
     timer: Option<Pin<Box<Sleep>>>,
-    armed: bool,
+    is_blocked: Arc<AtomicBool>,
 }
 
 impl WriteDeadline {
@@ -29,8 +33,13 @@ impl WriteDeadline {
             io,
             timeout,
             timer: None,
-            armed: false,
+            is_blocked: Arc::default(),
         }
+    }
+
+    /// Tells whether the last write had to wait, also after the stream was moved into hyper.
+    pub(crate) fn is_blocked(&self) -> Arc<AtomicBool> {
+        Arc::clone(&self.is_blocked)
     }
 
     /// Returns the outcome of a write. A write that has been pending for the whole timeout becomes an error.
@@ -40,19 +49,18 @@ impl WriteDeadline {
         outcome: Poll<io::Result<T>>,
     ) -> Poll<io::Result<T>> {
         if outcome.is_ready() {
-            self.armed = false;
+            self.is_blocked.store(false, Relaxed);
             return outcome;
         }
         let deadline = Instant::now() + self.timeout;
         let timer = self
             .timer
             .get_or_insert_with(|| Box::pin(sleep_until(deadline)));
-        if !self.armed {
+        if !self.is_blocked.swap(true, Relaxed) {
             timer.as_mut().reset(deadline);
-            self.armed = true;
         }
         ready!(timer.as_mut().poll(cx));
-        self.armed = false;
+        self.is_blocked.store(false, Relaxed);
         Poll::Ready(Err(io::Error::new(
             io::ErrorKind::TimedOut,
             "the peer takes no bytes",

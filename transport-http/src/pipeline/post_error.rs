@@ -1,7 +1,7 @@
 //! Why a posted message or snapshot was not accepted.
 
-use http::StatusCode;
-use transport_core::{handshake::PostVerdict, http1::head::ResponseHead};
+use http::{StatusCode, response::Parts};
+use transport_core::handshake::PostVerdict;
 
 use crate::{environment::Environment, error::ClientError};
 
@@ -21,11 +21,7 @@ pub(crate) enum PostError {
 }
 
 /// Returns `Ok` if the peer's raft has accepted the message.
-pub(crate) fn check_answer(
-    env: &Environment,
-    head: &ResponseHead,
-    body: &[u8],
-) -> Result<(), PostError> {
+pub(crate) fn check_answer(env: &Environment, head: &Parts, body: &[u8]) -> Result<(), PostError> {
     let status = head.status;
     match PostVerdict::read(status, body) {
         PostVerdict::Delivered => Ok(()),
