@@ -84,8 +84,8 @@
 //!
 //! # Versions
 //!
-//! This crate reads what etcd 3.4 to 3.8 write, and writes what all of them read. `tests/captures.rs` and
-//! `tests/golden.rs` compare it with bytes of real members.
+//! This crate reads what etcd 3.4 to 3.8 write, and writes what all of them read. `tests/protocol/captures.rs` and
+//! `golden.rs` compare it with bytes of real members.
 
 #![forbid(unsafe_code)]
 

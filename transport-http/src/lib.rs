@@ -57,7 +57,8 @@
 //!
 //! The transport sees byte streams only. [`net::TcpConnector`] and tokio's `TcpListener` are plain TCP. With the
 //! feature `test-util`, `net::memory` connects the transports of one process. For another network, implement
-//! [`net::Connector`] and [`net::Acceptor`]: `tests/simulation` runs five transports for hours of virtual time on a simulated one.
+//! [`net::Connector`] and [`net::Acceptor`]: `tests/transport/simulation.rs` runs five transports for hours of virtual
+//! time on a simulated one.
 //!
 //! # Architecture invariants
 //!

@@ -33,7 +33,7 @@ const LONGEST: [&str; 6] = [
     "node-bin/tests/process/main.rs",
     "raft-node/src/lib.rs",
     "node-bin/member/tests/faults/main.rs",
-    "transport-http/tests/simulation/main.rs",
+    "transport-http/tests/transport/main.rs",
     "raft-node/wal/tests/wal/main.rs",
     "raft-node/tests/cluster/main.rs",
 ];

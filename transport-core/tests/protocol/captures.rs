@@ -1,7 +1,5 @@
 //! All captures of real etcd traffic can be decoded, and encode to the same messages again.
 
-mod support;
-
 use std::collections::BTreeMap;
 
 use bytes::{Bytes, BytesMut};
@@ -12,7 +10,7 @@ use transport_core::{
     raftpb::{Message, MessageType, decode_message, encode_message},
 };
 
-use support::{Exchange, exchanges, fixture, pieces, stream_body};
+use crate::support::{Exchange, exchanges, fixture, pieces, stream_body};
 
 /// The ways to feed a decoder: all at once, byte by byte, and in uneven pieces.
 const SIZES: [&[usize]; 4] = [&[usize::MAX >> 1], &[1], &[7, 1, 64, 3], &[4096]];

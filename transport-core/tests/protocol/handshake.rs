@@ -1,11 +1,9 @@
 //! The rules of the handshake, in tables and with the headers of captured requests.
 
-mod support;
-
 use http::{HeaderMap, HeaderValue, Method, StatusCode};
 use transport_core::{ClusterId, MemberId, handshake::*};
 
-use support::exchanges;
+use crate::support::exchanges;
 
 const LOCAL: MemberId = MemberId(0xb66b_2921_ec55_2136);
 const PEER: MemberId = MemberId(0x8129_e037_1791_2765);

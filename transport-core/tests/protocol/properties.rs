@@ -1,8 +1,6 @@
 //! Random messages survive every framing, for pieces of any size, and are the same as with prost's codec. Random bytes
 //! never cause a panic.
 
-mod support;
-
 use bytes::{Bytes, BytesMut};
 use proptest::{collection::vec, prelude::*};
 use prost::Message as _;
@@ -13,7 +11,7 @@ use transport_core::{
     raftpb::*,
 };
 
-use support::{appends, entry, message, pieces, snapshot};
+use crate::support::{appends, entry, message, pieces, snapshot};
 
 fn sizes() -> impl Strategy<Value = Vec<usize>> {
     vec(prop_oneof![1usize..20, 1000usize..50_000], 1..5)

@@ -6,10 +6,8 @@
 use rcgen::PKCS_ED25519;
 use transport_http::tls::TlsSettings;
 
-use super::{
-    authority::{Authority, Files, LEAF, Leaf},
-    message::Id,
-};
+use super::message::Id;
+use crate::common::authority::{Authority, Files, LEAF, Leaf};
 
 /// The host names of `network::host`, with the addresses that turmoil assigns.
 const NAMES: [&[&str]; 5] = [

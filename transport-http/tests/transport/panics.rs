@@ -1,10 +1,8 @@
 //! A panic of raft affects only the call in which it happens.
 
-mod common;
-
 use std::sync::atomic::Ordering::SeqCst;
 
-use common::{Member, append, message, pair, raw, soon};
+use crate::common::{Member, append, message, pair, raw, soon};
 use transport_core::{
     MemberId,
     raftpb::{MessageType, encode_message},

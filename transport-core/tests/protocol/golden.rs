@@ -1,7 +1,5 @@
 //! Golden bytes from the Go encoders of three generations.
 
-mod support;
-
 use bytes::{Bytes, BytesMut};
 use transport_core::{
     MemberId,
@@ -9,7 +7,7 @@ use transport_core::{
     raftpb::{Entry, Message, MessageType, decode_message},
 };
 
-use support::{fixture, hex};
+use crate::support::{fixture, hex};
 
 fn heartbeat() -> Message {
     Message {

@@ -9,12 +9,9 @@
 //! - The end of each snapshot transfer is reported exactly once.
 //! - Two runs of a seed are the same.
 //!
-//! `SIMULATION_SEEDS=100 cargo test -p transport-http --test simulation` runs 100 seeds instead of one, starting at
-//! `SIMULATION_FIRST_SEED`.
+//! `SIMULATION_SEEDS=100 cargo test -p transport-http --test transport simulation::` runs 100 seeds instead of one,
+//! starting at `SIMULATION_FIRST_SEED`.
 
-#[path = "../common/authority.rs"]
-#[allow(dead_code, reason = "each test uses its part")]
-mod authority;
 mod certificates;
 mod database;
 mod faults;

@@ -6,7 +6,7 @@ use std::{
     process::{Command, Stdio},
 };
 
-#[path = "../examples/message_pump.rs"]
+#[path = "../../examples/message_pump.rs"]
 mod example;
 
 /// The arguments of the example, separated by spaces. Set in the two processes.
@@ -31,7 +31,12 @@ fn two_processes_exchange_a_thousand_messages_each_way() {
     ];
     let processes = ends.map(|arguments| {
         Command::new(env::current_exe().unwrap())
-            .args(["--exact", "one_end", "--ignored", "--nocapture"])
+            .args([
+                "--exact",
+                "message_pump::one_end",
+                "--ignored",
+                "--nocapture",
+            ])
             .env(END, arguments)
             .stdout(Stdio::piped())
             .spawn()

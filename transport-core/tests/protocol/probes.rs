@@ -1,7 +1,5 @@
 //! The answers of these rules to probes of a peer port are the same as those of real members.
 
-mod support;
-
 use bytes::Bytes;
 use http::{HeaderMap, Method, StatusCode};
 use transport_core::{
@@ -11,7 +9,7 @@ use transport_core::{
     raftpb::decode_message,
 };
 
-use support::{find, fixture, header};
+use crate::support::{find, fixture, header};
 
 const LOCAL: MemberId = MemberId(0xb66b_2921_ec55_2136);
 const PEER: MemberId = MemberId(0x8129_e037_1791_2765);

@@ -1,9 +1,7 @@
 //! Runs the example `recorded_stream` on recordings of Go members.
 
-#[path = "../examples/recorded_stream.rs"]
+#[path = "../../examples/recorded_stream.rs"]
 mod example;
-
-mod support;
 
 use transport_core::{
     MemberId,
@@ -19,7 +17,7 @@ fn join(recording: &[u8], kind: StreamKind) -> Result<Vec<Message>, String> {
 #[test]
 fn recordings_of_go_members_are_joined_and_read_to_their_end() {
     let messages = join(
-        &support::fixture("message-from-3.6.16-leader.http"),
+        &crate::support::fixture("message-from-3.6.16-leader.http"),
         StreamKind::Message,
     )
     .unwrap();
@@ -28,7 +26,7 @@ fn recordings_of_go_members_are_joined_and_read_to_their_end() {
     let votes = |kind| messages.iter().filter(|m| m.kind() == Some(kind)).count();
     assert_eq!(votes(MessageType::RequestVote), 1);
     let messages = join(
-        &support::fixture("msgapp-from-3.6.16.http"),
+        &crate::support::fixture("msgapp-from-3.6.16.http"),
         StreamKind::MsgAppV2,
     )
     .unwrap();

@@ -1,15 +1,11 @@
 //! Conversions from and to the types of the `raft` crate lose no field and copy no payload.
 
-#![cfg(feature = "eraftpb")]
-
-mod support;
-
 use bytes::Bytes;
 use proptest::prelude::*;
 use raft::eraftpb as theirs;
 use transport_core::raftpb::*;
 
-use support::{entry, message, snapshot};
+use crate::support::{entry, message, snapshot};
 
 proptest! {
     #[test]

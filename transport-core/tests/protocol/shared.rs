@@ -1,7 +1,5 @@
 //! Entries from the cache have the same bytes as newly encoded ones, for all followers and all changes of the log.
 
-mod support;
-
 use bytes::{Bytes, BytesMut};
 use proptest::{collection::vec, prelude::*};
 use transport_core::{
@@ -9,7 +7,7 @@ use transport_core::{
     raftpb::*,
 };
 
-use support::entry;
+use crate::support::entry;
 
 fn entries(first: u64, term: u64, sizes: &[usize]) -> Vec<Entry> {
     let entries = (first..).zip(sizes).map(|(index, size)| Entry {
