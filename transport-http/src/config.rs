@@ -11,7 +11,7 @@ use transport_core::{
 };
 
 use crate::{
-    net::{client::Client, connector::Connector, dialer::Dialer, tcp::TcpConnector},
+    net::{Connector, TcpConnector, client::Client, dialer::Dialer},
     snapshot::{snap_dir::NoSnapshots, traits::SnapshotSink},
 };
 

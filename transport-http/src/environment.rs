@@ -16,14 +16,14 @@ use transport_core::{
     handshake::{Headers, Identity, Verdict, Version},
     raftpb::{Message, MessageType},
 };
+use transport_http_net::internal::LogGate;
 
 use crate::{
     config::TransportConfig,
     error::CriticalError,
-    net::{connection_limit::ConnectionLimit, dialer::Dialer, url::PeerUrl, url_picker::UrlPicker},
+    net::{PeerUrl, connection_limit::ConnectionLimit, dialer::Dialer, url_picker::UrlPicker},
     observe::{
         activity::Activity,
-        log_gate::LogGate,
         metrics::{Metrics, PeerMetrics},
     },
     queue::encoded_message::SentEntries,

@@ -3,6 +3,7 @@
 use std::{io, time::Duration};
 
 use transport_core::{MemberId, http1::HttpError};
+use transport_http_net::UrlError;
 
 /// Why a transport did not start.
 #[derive(Debug, thiserror::Error)]
@@ -17,24 +18,6 @@ pub enum StartError {
     /// The named setting is zero.
     #[error("{0} must be greater than zero")]
     Zero(&'static str),
-}
-
-/// Why a peer URL cannot be used.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[non_exhaustive]
-pub enum UrlError {
-    /// The list of URLs is empty.
-    #[error("a peer needs at least one URL")]
-    None,
-    /// Neither http nor https, nor the scheme of a Unix socket.
-    #[error("peer URL {0:?}: the scheme must be http, https, unix or unixs")]
-    Scheme(String),
-    /// Not `host:port`.
-    #[error("peer URL {0:?}: give host and port, as in http://10.0.0.1:2380")]
-    HostPort(String),
-    /// A path or query follows the port. etcd refuses such peer URLs too.
-    #[error("peer URL {0:?}: nothing may follow the port")]
-    Path(String),
 }
 
 /// An error after which the owner must stop the member.
@@ -114,94 +97,4 @@ pub enum ClientError {
         /// The part that is not valid HTTP.
         source: http::Error,
     },
-}
-
-/// Why a connection failed before its first request.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
-pub enum HandshakeCause {
-    /// The handshake took too long.
-    Timeout,
-    /// The other side closed the connection.
-    Closed,
-    /// The port had too many connections, and this one had sent no request.
-    Evicted,
-    /// One side speaks TLS and the other does not.
-    SchemeMismatch,
-    /// The other side showed no certificate.
-    NoCertificate,
-    /// No trusted authority has signed the other side's certificate.
-    UnknownAuthority,
-    /// The other side's certificate is expired or not valid yet.
-    Expired,
-    /// The other side's certificate was revoked.
-    Revoked,
-    /// The other side's certificate is for another name or address.
-    Name,
-    /// The other side's certificate cannot be used for another reason.
-    BadCertificate,
-    /// The two sides have no TLS version or cipher suite in common.
-    Incompatible,
-    /// The other side refused the handshake.
-    Refused,
-    /// Any other violation of TLS.
-    Protocol,
-}
-
-impl HandshakeCause {
-    /// All causes, in declaration order.
-    pub const ALL: [HandshakeCause; 13] = [
-        HandshakeCause::Timeout,
-        HandshakeCause::Closed,
-        HandshakeCause::Evicted,
-        HandshakeCause::SchemeMismatch,
-        HandshakeCause::NoCertificate,
-        HandshakeCause::UnknownAuthority,
-        HandshakeCause::Expired,
-        HandshakeCause::Revoked,
-        HandshakeCause::Name,
-        HandshakeCause::BadCertificate,
-        HandshakeCause::Incompatible,
-        HandshakeCause::Refused,
-        HandshakeCause::Protocol,
-    ];
-
-    /// The cause's name in metrics and logs.
-    pub fn as_str(self) -> &'static str {
-        match self {
-            HandshakeCause::Timeout => "timeout",
-            HandshakeCause::Closed => "closed",
-            HandshakeCause::Evicted => "evicted",
-            HandshakeCause::SchemeMismatch => "scheme_mismatch",
-            HandshakeCause::NoCertificate => "no_certificate",
-            HandshakeCause::UnknownAuthority => "unknown_authority",
-            HandshakeCause::Expired => "expired",
-            HandshakeCause::Revoked => "revoked",
-            HandshakeCause::Name => "name",
-            HandshakeCause::BadCertificate => "bad_certificate",
-            HandshakeCause::Incompatible => "incompatible",
-            HandshakeCause::Refused => "refused",
-            HandshakeCause::Protocol => "protocol",
-        }
-    }
-}
-
-/// Why a connection failed before its first request, with a message for the log.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{message}")]
-pub struct HandshakeError {
-    /// The cause, as it is counted.
-    pub cause: HandshakeCause,
-    /// The text for logs.
-    pub message: String,
-}
-
-impl HandshakeError {
-    /// An error with its cause.
-    pub fn new(cause: HandshakeCause, message: impl Into<String>) -> Self {
-        HandshakeError {
-            cause,
-            message: message.into(),
-        }
-    }
 }

@@ -93,20 +93,16 @@ mod roster;
 mod snapshot;
 mod snapshot_sender;
 mod stream;
-#[cfg(feature = "tls")]
-pub mod tls;
 mod transport;
 
 pub use config::{DEFAULT_SERVER_VERSION, Limits, TransportConfig};
-pub use error::{ClientError, CriticalError, HandshakeCause, HandshakeError, StartError, UrlError};
+pub use error::{ClientError, CriticalError, StartError};
 pub use events::{EVENT_MESSAGES_MAX, EventSender, RaftEvent, RaftEvents};
 pub use net::{
     client,
     connection_limit::{ConnectionLimit, ConnectionPermit},
 };
-pub use observe::{
-    ended_series::EndedSeries, handshakes::HandshakeFailures, registry::histogram_buckets,
-};
+pub use observe::{ended_series::EndedSeries, registry::histogram_buckets};
 pub use port::{
     listener::{serve_connection, serve_peers},
     response_body::PeerBody,
@@ -120,3 +116,7 @@ pub use snapshot::{
 };
 pub use transport::Transport;
 pub use transport_core::{ClusterId, MemberId, metrics::SharedRecorder};
+pub use transport_http_net::{HandshakeCause, HandshakeError, HandshakeFailures, UrlError};
+#[cfg(feature = "tls")]
+#[doc(inline)]
+pub use transport_http_tls as tls;

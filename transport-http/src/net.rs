@@ -6,29 +6,21 @@
 
 pub mod client;
 pub(crate) mod connection_limit;
-pub(crate) mod connector;
 pub(crate) mod dialer;
 pub(crate) mod http_connection;
 #[cfg(feature = "test-util")]
 pub mod memory;
-pub(crate) mod race;
-// For the server only: its result is a type of a dependency.
-#[cfg(feature = "tls")]
-#[doc(hidden)]
-pub mod resolv_conf;
-pub(crate) mod resolver;
-pub(crate) mod tcp;
-#[cfg(unix)]
-pub(crate) mod unix;
-pub(crate) mod url;
 pub(crate) mod url_picker;
 pub(crate) mod write_deadline;
 
 #[cfg(test)]
 mod tests;
 
-pub use connector::{Accepted, Acceptor, BoxFuture, BoxIo, Connector, Dialled, Io};
-pub use tcp::TcpConnector;
 #[cfg(unix)]
-pub use unix::UnixSocket;
-pub use url::PeerUrl;
+pub use transport_http_net::UnixSocket;
+pub use transport_http_net::{
+    Accepted, Acceptor, BoxFuture, BoxIo, Connector, Dialled, Io, PeerUrl, TcpConnector,
+};
+#[cfg(feature = "tls")]
+#[doc(hidden)]
+pub use transport_http_tls::resolv_conf;

@@ -11,11 +11,11 @@ use transport_core::{
     raftpb::Message,
     route::{Channel, pick},
 };
+use transport_http_net::internal::LogGate;
 
 use crate::{
     environment::{Environment, PeerContext},
-    net::{url::PeerUrl, url_picker::UrlPicker},
-    observe::log_gate::LogGate,
+    net::{PeerUrl, url_picker::UrlPicker},
     pipeline::Pipeline,
     prober::Prober,
     queue::encoded_message::{EncodedMessage, EncodedMessages},

@@ -15,7 +15,7 @@ use transport_core::handshake::PROBING_PATH;
 use crate::{
     environment::PeerContext,
     error::ClientError,
-    net::{http_connection::HttpConnection, url::PeerUrl, url_picker::UrlPicker},
+    net::{PeerUrl, http_connection::HttpConnection, url_picker::UrlPicker},
 };
 
 /// etcd's interval. It is shorter than the idle limit of the peer's server, so the connection stays open.

@@ -7,11 +7,11 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 use transport_core::{MemberId, lane::NotQueued};
+use transport_http_net::internal::LogGate;
 
 use crate::{
     environment::{Environment, PeerContext},
-    net::url::PeerUrl,
-    observe::log_gate::LogGate,
+    net::PeerUrl,
     pipeline::Pipeline,
     queue::encoded_message::EncodedMessage,
 };

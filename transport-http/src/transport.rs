@@ -17,14 +17,15 @@ use transport_core::{
     lane::{DropReason, SharedBudget},
     raftpb::Message,
 };
+use transport_http_net::{UrlError, internal::LogGate};
 
 use crate::{
     config::TransportConfig,
     environment::Environment,
-    error::{CriticalError, StartError, UrlError},
+    error::{CriticalError, StartError},
     events::{EventSender, RaftEvents, event_queue},
-    net::url::PeerUrl,
-    observe::{ended_series::EndedSeries, log_gate::LogGate},
+    net::PeerUrl,
+    observe::ended_series::EndedSeries,
     peer::Peer,
     queue::encoded_message::{EncodedMessages, has_appends},
     raft::{Owner, Raft, Reports, SnapshotStatus},

@@ -84,7 +84,7 @@ const ORDERS: &[(&str, &str)] = &[
         stream pipeline prober
         environment
         config
-        snapshot tls events
+        snapshot events
         net queue
         observe raft
         error",

@@ -5,16 +5,14 @@
 use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use http::{HeaderMap, Method, Request, Response, StatusCode, uri::InvalidUri};
+use http::{HeaderMap, Request, Response, StatusCode, uri::InvalidUri};
 use parking_lot::Mutex;
 use tokio::time::{Instant, timeout};
 
 use super::{
-    connector::Connector,
+    Connector, PeerUrl, TcpConnector,
     dialer::Dialer,
     http_connection::{HttpConnection, deadline},
-    tcp::TcpConnector,
-    url::PeerUrl,
 };
 use crate::error::ClientError;
 

@@ -11,8 +11,7 @@ use std::{
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio_util::sync::CancellationToken;
-
-use crate::observe::log_gate::LogGate;
+use transport_http_net::internal::LogGate;
 
 /// Limits the open connections of one port, or of several ports together. Clones share the limit.
 ///

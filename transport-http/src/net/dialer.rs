@@ -3,16 +3,15 @@
 use std::{sync::Arc, time::Duration};
 
 use tokio::time::timeout;
+use transport_http_net::{UrlError, internal::race};
 
 use super::{
-    connector::Connector,
+    Connector, PeerUrl,
     http_connection::{HttpConnection, deadline},
-    race::race,
-    url::PeerUrl,
     url_picker::UrlPicker,
     write_deadline::WriteDeadline,
 };
-use crate::error::{ClientError, UrlError};
+use crate::error::ClientError;
 
 /// Time for the TLS handshake after the connection is open (etcd: client/pkg/transport/transport.go, the same).
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);

@@ -23,10 +23,7 @@ use tokio::{
 };
 use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 
-use super::{
-    connector::{Accepted, Acceptor, BoxFuture, BoxIo, Connector},
-    url::PeerUrl,
-};
+use super::{Accepted, Acceptor, BoxFuture, BoxIo, Connector, PeerUrl};
 
 /// Most bytes in flight in one direction of a connection. Beyond it, the writer waits.
 pub const CONNECTION_BYTES_MAX: usize = 64 << 10;

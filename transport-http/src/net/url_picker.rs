@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 
-use super::url::PeerUrl;
+use super::PeerUrl;
 
 /// The URLs of a peer: the picked one first, then the others in the order of rotation. The peer's stream readers,
 /// pipeline and snapshot sender share it.

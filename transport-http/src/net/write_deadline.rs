@@ -17,7 +17,7 @@ use tokio::{
     time::{Instant, Sleep, sleep_until},
 };
 
-use super::connector::BoxIo;
+use super::BoxIo;
 
 /// A byte stream whose writes fail with `TimedOut` when the other side takes no bytes for the write timeout.
 pub(crate) struct WriteDeadline {

@@ -10,11 +10,11 @@ use transport_core::{
     lane::DropReason,
     metrics::{Counter, Gauge, Histogram, SharedRecorder},
 };
+use transport_http_net::{HandshakeFailures, internal::Side};
 
 use super::{
     counter_vec::CounterVec,
     ended_series::{EndedSeries, RemoteLabel},
-    handshakes::{HandshakeFailures, Side},
     registry::*,
 };
 

@@ -110,10 +110,6 @@ pub(crate) const STREAM_ATTACHED: Metric = Metric(
     "rafthttp_stream_attached",
     "Whether the peer reads this stream of ours (1) or not (0).",
 );
-pub(crate) const HANDSHAKE_FAILURES: Metric = Metric(
-    "rafthttp_handshake_failures_total",
-    "Connections of members and clients that failed before their first request, by side and cause.",
-);
 pub(crate) const QUEUE_WAIT_SECONDS: Metric = Metric(
     "rafthttp_queue_wait_seconds",
     "How long the oldest message of a batch waited in its queue.",

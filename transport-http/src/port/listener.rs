@@ -24,16 +24,14 @@ use tokio::{
     time::timeout,
 };
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
+use transport_http_net::{HandshakeCause, HandshakeError, internal::LogGate};
 
 use super::{handlers::not_found, response_body::PeerBody};
 use crate::{
-    error::{HandshakeCause, HandshakeError},
     net::{
-        connection_limit::ConnectionPermit,
-        connector::{Accepted, Acceptor, BoxIo},
+        Accepted, Acceptor, BoxIo, connection_limit::ConnectionPermit,
         write_deadline::WriteDeadline,
     },
-    observe::log_gate::LogGate,
     raft::Raft,
     stream::{outbox::ConnectionEnd, writer::StreamWriter},
     transport::Transport,

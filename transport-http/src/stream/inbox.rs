@@ -10,10 +10,11 @@ use transport_core::{
     lane::{Budget, DropReason, NotQueued},
     raftpb::{Message, MessageType},
 };
+use transport_http_net::internal::LogGate;
 
 use crate::{
     environment::PeerContext,
-    observe::{log_gate::LogGate, metrics::DroppedMessages},
+    observe::metrics::DroppedMessages,
     queue::{
         encoded_message::MessageBatch,
         metered_lane::{MeteredLane, TakenOut},

@@ -20,10 +20,11 @@ use transport_core::{
     route::Channel,
     status::Action,
 };
+use transport_http_net::internal::LogGate;
 
 use crate::{
     environment::PeerContext,
-    observe::{log_gate::LogGate, metrics::StreamOutMetrics},
+    observe::metrics::StreamOutMetrics,
     queue::{encoded_message::EncodedMessage, metered_lane::MeteredLane},
 };
 

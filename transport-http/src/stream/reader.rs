@@ -20,15 +20,13 @@ use transport_core::{
     route::Channel,
     status::Action,
 };
+use transport_http_net::internal::LogGate;
 
 use crate::{
     environment::PeerContext,
     error::ClientError,
     net::http_connection::HttpConnection,
-    observe::{
-        log_gate::LogGate,
-        metrics::{StreamInMetrics, TIMED_EVERY},
-    },
+    observe::metrics::{StreamInMetrics, TIMED_EVERY},
     stream::{
         dial::{DialError, DialPace, dial},
         inbox::Inbox,

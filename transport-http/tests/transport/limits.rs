@@ -42,8 +42,14 @@ fn check(dir: &Path, silent: &mut Vec<String>) -> usize {
 fn every_limit_says_what_happens_beyond_it() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap();
     let mut silent = Vec::new();
-    let limits = check(&root.join("transport-http/src"), &mut silent)
-        + check(&root.join("transport-core/src"), &mut silent);
+    let crates = [
+        "transport-core",
+        "transport-http",
+        "transport-http/net",
+        "transport-http/tls",
+    ];
+    let limits = crates.map(|name| check(&root.join(name).join("src"), &mut silent));
+    let limits: usize = limits.iter().sum();
     assert!(limits > 20, "{limits} limits");
     assert!(silent.is_empty(), "{silent:#?}");
 }

@@ -7,16 +7,15 @@ use std::{fmt, io, net::IpAddr, sync::Arc, time::Duration};
 use rustls::{pki_types::ServerName, server};
 use tokio::net::TcpListener;
 use tokio_rustls::LazyConfigAcceptor;
+use transport_http_net::{
+    Accepted, Acceptor, BoxFuture, BoxIo, Connector, Dialled, HandshakeCause, HandshakeError,
+    PeerUrl, TcpConnector, internal::Introduction,
+};
 
 use super::{
     certificate::CertificateNames,
     refusal::{explained, unreadable},
     reload::Tls,
-};
-use crate::{
-    error::{HandshakeCause, HandshakeError},
-    net::{Accepted, Acceptor, BoxFuture, BoxIo, Connector, Dialled, PeerUrl, TcpConnector},
-    observe::introduction::Introduction,
 };
 
 /// Opens connections to peers. It uses TLS for https URLs only.

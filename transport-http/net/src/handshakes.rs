@@ -1,26 +1,23 @@
 //! Counts and logs connections that failed before their first request.
 
-use std::{fmt, net::SocketAddr};
+use std::{fmt, net::SocketAddr, sync::OnceLock};
 
 use tracing::field;
-use transport_core::metrics::SharedRecorder;
+use transport_core::metrics::{Counter, Kind, SharedRecorder};
 
-use super::{
-    counter_vec::CounterVec, introduction::Introduction, log_gate::LogGate,
-    registry::HANDSHAKE_FAILURES,
-};
+use super::{introduction::Introduction, log_gate::LogGate};
 use crate::error::{HandshakeCause, HandshakeError};
+
+const METRIC: &str = "rafthttp_handshake_failures_total";
+const HELP: &str =
+    "Connections of members and clients that failed before their first request, by side and cause.";
 
 /// Which side of a connection this member was.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum Side {
+pub enum Side {
     /// It accepted a peer's connection.
     Accept,
     /// It dialled a peer.
-    #[cfg_attr(
-        not(feature = "tls"),
-        expect(dead_code, reason = "only TLS has a handshake when dialling")
-    )]
     Dial,
     /// It accepted a client's connection.
     Client,
@@ -39,16 +36,19 @@ impl Side {
 /// Counts failed handshakes by cause, and logs at most one line per cause every few seconds.
 pub struct HandshakeFailures {
     side: Side,
-    counters: CounterVec,
+    recorder: SharedRecorder,
+    /// The series of a cause is registered with its first failure.
+    counters: [OnceLock<Counter>; HandshakeCause::ALL.len()],
     gates: [LogGate; HandshakeCause::ALL.len()],
 }
 
 impl HandshakeFailures {
-    pub(crate) fn new(recorder: SharedRecorder, side: Side) -> Self {
-        let labels = [("side", side.name())];
+    #[doc(hidden)]
+    pub fn new(recorder: SharedRecorder, side: Side) -> Self {
         HandshakeFailures {
             side,
-            counters: CounterVec::new(&recorder, HANDSHAKE_FAILURES, &labels, "cause"),
+            recorder,
+            counters: Default::default(),
             gates: Default::default(),
         }
     }
@@ -101,11 +101,8 @@ impl HandshakeFailures {
     }
 
     /// Records a failed TLS handshake with a peer that this member dialled.
-    #[cfg_attr(
-        not(feature = "tls"),
-        expect(dead_code, reason = "only TLS has a handshake when dialling")
-    )]
-    pub(crate) fn dialled(&self, url: &dyn fmt::Display, error: &HandshakeError) {
+    #[doc(hidden)]
+    pub fn dialled(&self, url: &dyn fmt::Display, error: &HandshakeError) {
         if let Some(held_back) = self.record(error.cause) {
             tracing::warn!(
                 url = %url,
@@ -119,8 +116,13 @@ impl HandshakeFailures {
 
     /// Counts a failure. Returns what [`LogGate::open`] says for its cause.
     fn record(&self, cause: HandshakeCause) -> Option<u64> {
-        self.counters.count(cause.as_str(), 1);
         // `ALL` lists the causes in declaration order.
+        let counter = self.counters[cause as usize].get_or_init(|| {
+            self.recorder.describe(Kind::Counter, METRIC, HELP);
+            let labels = [("side", self.side.name()), ("cause", cause.as_str())];
+            self.recorder.counter(METRIC, &labels)
+        });
+        counter.increment(1);
         self.gates[cause as usize].open()
     }
 }

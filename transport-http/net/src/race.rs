@@ -17,7 +17,7 @@ const STAGGER: Duration = Duration::from_millis(250);
 
 /// Returns the first success and drops the other attempts. An attempt starts when the one before it has failed or has
 /// run for [`STAGGER`]. Returns the first error if all fail, and `None` if there are no attempts.
-pub(crate) async fn race<T, E, F>(attempts: Vec<F>) -> Option<Result<T, E>>
+pub async fn race<T, E, F>(attempts: Vec<F>) -> Option<Result<T, E>>
 where
     F: Future<Output = Result<T, E>>,
 {

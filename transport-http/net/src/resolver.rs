@@ -34,7 +34,7 @@ type Resolved = (Instant, Result<Arc<[IpAddr]>, Arc<io::Error>>);
 
 /// Looks up hosts with the system's resolver, which blocks a thread and cannot be cancelled. When a dial gives up, its
 /// lookup goes on, and the next dial to that host waits for the same lookup.
-pub(crate) struct Resolver {
+pub struct Resolver {
     hosts: Mutex<HashMap<String, Lookup>>,
     ask: Arc<Ask>,
 }
@@ -49,9 +49,8 @@ impl Default for Resolver {
 }
 
 impl Resolver {
-    pub(crate) fn new(
-        ask: impl Fn(&str) -> io::Result<Vec<IpAddr>> + Send + Sync + 'static,
-    ) -> Self {
+    /// A resolver that looks hosts up with `ask`, which may block.
+    pub fn new(ask: impl Fn(&str) -> io::Result<Vec<IpAddr>> + Send + Sync + 'static) -> Self {
         Resolver {
             hosts: Mutex::default(),
             ask: Arc::new(ask),
@@ -60,7 +59,7 @@ impl Resolver {
 
     /// The addresses of a host, in the order to try them: the system's order, with IPv4 and IPv6 alternating. An IP
     /// address needs no lookup. Cancel-safe.
-    pub(crate) async fn resolve(&self, host: &str) -> io::Result<Arc<[IpAddr]>> {
+    pub async fn resolve(&self, host: &str) -> io::Result<Arc<[IpAddr]>> {
         if let Ok(address) = host.parse::<IpAddr>() {
             return Ok(Arc::new([address]));
         }

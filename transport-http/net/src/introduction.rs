@@ -9,19 +9,18 @@ tokio::task_local! {
 
 /// The names in a TLS handshake. Empty without TLS.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Introduction {
+pub struct Introduction {
     /// The host name that the other side wants to reach.
-    pub(crate) server_name: String,
+    pub server_name: String,
     /// The addresses in its certificate, if it has shown one.
-    pub(crate) ip_addresses: Option<Vec<String>>,
+    pub ip_addresses: Option<Vec<String>>,
     /// The DNS names in its certificate, if it has shown one.
-    pub(crate) dns_names: Option<Vec<String>>,
+    pub dns_names: Option<Vec<String>>,
 }
 
 impl Introduction {
     /// Adds to the introduction of the current handshake, if there is one that would be logged.
-    #[cfg(feature = "tls")]
-    pub(crate) fn add(change: impl FnOnce(&mut Introduction)) {
+    pub fn add(change: impl FnOnce(&mut Introduction)) {
         let _ = INTRODUCTION.try_with(|introduction| change(&mut introduction.borrow_mut()));
     }
 

@@ -8,6 +8,7 @@ use std::{
 
 use parking_lot::Mutex;
 use transport_core::metrics::SharedRecorder;
+use transport_http_net::{HandshakeFailures, internal::Side};
 
 use super::{
     error::TlsError,
@@ -15,7 +16,6 @@ use super::{
     origin::OriginChecker,
     settings::TlsSettings,
 };
-use crate::observe::handshakes::{HandshakeFailures, Side};
 
 /// Least time between two checks of the files, so that many connections do not cause many reads.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(1);

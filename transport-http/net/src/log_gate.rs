@@ -9,11 +9,11 @@ const INTERVAL: Duration = Duration::from_secs(5);
 
 /// Guards a log line that a fault could repeat with every message.
 #[derive(Default)]
-pub(crate) struct LogGate(Mutex<(Option<Instant>, u64)>);
+pub struct LogGate(Mutex<(Option<Instant>, u64)>);
 
 impl LogGate {
     /// `Some` if the line may be logged now, with the number of lines held back since the last one.
-    pub(crate) fn open(&self) -> Option<u64> {
+    pub fn open(&self) -> Option<u64> {
         let mut state = self.0.lock();
         let now = Instant::now();
         if state.0.is_some_and(|last| now < last + INTERVAL) {

@@ -16,6 +16,7 @@ use rustls::{
         danger::{ClientCertVerified, ClientCertVerifier},
     },
 };
+use transport_http_net::{HandshakeCause, HandshakeError, internal::Introduction};
 
 use super::{
     algorithms::ALGORITHMS,
@@ -23,10 +24,6 @@ use super::{
     certificate::{CertificateNames, RevokedSerials, serial},
     end_entity::EndEntity,
     refusal::{of_certificate, of_rules, unreadable},
-};
-use crate::{
-    error::{HandshakeCause, HandshakeError},
-    observe::introduction::Introduction,
 };
 
 /// The rules for a certificate whose chain is valid.

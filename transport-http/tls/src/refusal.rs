@@ -7,9 +7,9 @@ use rustls::{
     AlertDescription, CertificateError, Error, InvalidMessage, PeerIncompatible,
     pki_types::UnixTime,
 };
+use transport_http_net::{HandshakeCause, HandshakeError};
 
 use super::authorities::ChainError;
-use crate::error::{HandshakeCause, HandshakeError};
 
 pub(super) fn unreadable(reason: String) -> HandshakeError {
     HandshakeError::new(

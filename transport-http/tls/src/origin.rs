@@ -6,12 +6,9 @@ use std::{fs, io, net::IpAddr};
 
 use domain::resolv::StubResolver;
 use futures_util::{StreamExt, stream};
+use transport_http_net::{BoxFuture, HandshakeCause, HandshakeError, internal::Resolver};
 
-use super::certificate::CertificateNames;
-use crate::{
-    error::{HandshakeCause, HandshakeError},
-    net::{BoxFuture, resolv_conf::system_resolver, resolver::Resolver},
-};
+use super::{certificate::CertificateNames, resolv_conf::system_resolver};
 
 /// Most lookups for a certificate at once. Beyond it, the others wait.
 const LOOKUPS_MAX: usize = 8;

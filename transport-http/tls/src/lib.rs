@@ -1,10 +1,14 @@
-//! TLS for connections between members, and for clients.
+//! TLS by etcd's rules, for connections between members and for clients.
 //!
 //! [`TlsSettings`] name the files, and [`Tls`] holds their contents. [`TlsConnector`] and [`TlsAcceptor`] add TLS to
-//! the connections of TCP or of any other [`Connector`](crate::net::Connector) and [`Acceptor`](crate::net::Acceptor).
-//! A port that does not belong to a transport calls [`Tls::accept`].
+//! the connections of TCP or of any other [`Connector`](transport_http_net::Connector) and
+//! [`Acceptor`](transport_http_net::Acceptor). A port that does not belong to a transport calls [`Tls::accept`].
+//!
+//! Users of the transport find these items in `transport_http::tls`, and do not need this crate.
 //!
 //! etcd: client/pkg/transport/listener.go, listener_tls.go.
+
+#![forbid(unsafe_code)]
 
 mod algorithms;
 mod authorities;
@@ -20,6 +24,9 @@ mod origin;
 mod policies;
 mod refusal;
 mod reload;
+// For the server only: its result is a type of a dependency.
+#[doc(hidden)]
+pub mod resolv_conf;
 mod settings;
 mod signing;
 mod syntax;
