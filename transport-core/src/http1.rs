@@ -1,7 +1,6 @@
 //! The part of HTTP/1.1 that a stream needs: one request, and one endless response.
 //!
-//! An HTTP library would keep buffers of 16 KiB at each end of the connection. With this module, an idle stream needs
-//! almost no memory.
+//! It is for users without an HTTP library. `transport-http` uses it only to write the responses of streams.
 //!
 //! Invariant: malformed input is an error and never a panic, and no memory is reserved for bytes that have not arrived.
 
@@ -39,4 +38,7 @@ pub enum HttpError {
     /// The connection ended before the body did.
     #[error("unexpected EOF")]
     Truncated,
+    /// An HTTP library has refused the answer with this text.
+    #[error("malformed HTTP response: {0}")]
+    Malformed(String),
 }

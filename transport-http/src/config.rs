@@ -11,7 +11,11 @@ use transport_core::{
 };
 
 use crate::{
-    net::{Connector, TcpConnector, client::Client, dialer::Dialer},
+    net::{
+        Connector, TcpConnector,
+        client::Client,
+        dialer::{Dialer, READ_BYTES},
+    },
     snapshot::{snap_dir::NoSnapshots, traits::SnapshotSink},
 };
 
@@ -90,6 +94,7 @@ impl TransportConfig {
             dial_timeout: self.dial_timeout,
             write_timeout: self.write_timeout,
             user_timeout: self.read_timeout,
+            read_bytes: READ_BYTES,
         }
     }
 

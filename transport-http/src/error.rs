@@ -57,7 +57,7 @@ pub enum ClientError {
         /// Its time limit.
         after: Duration,
     },
-    /// An error of hyper. The client has no hyper, so it never returns this.
+    /// Any other error of hyper, such as an answer without a request.
     #[error("{url}: {source}")]
     Http {
         /// The member's URL.

@@ -13,11 +13,12 @@
 //!
 //! `stream/reader.rs` reads the streams of the peers. Received messages wait in `stream/inbox.rs` for [`Raft::process`],
 //! unless raft accepts them at once with [`Raft::try_process`]. A snapshot is a POST of its own, with the database
-//! after the message.
+//! after the message. Streams, posts, snapshots and probes are requested with hyper's client, in
+//! `net/http_connection.rs`.
 //!
 //! # Memory and limits
 //!
-//! An idle peer takes less than 64 KiB, and a message in a batch one allocation; `tests/memory.rs` checks both.
+//! An idle peer takes less than 256 KiB, and a message in a batch one allocation; `tests/memory.rs` checks both.
 //! `cargo xtask bench transport` compares the speed with Go's transport and with bare TCP.
 //!
 //! Every queue, buffer and list has a limit: a field of [`Limits`], or a constant whose name ends in `_MAX`. Its

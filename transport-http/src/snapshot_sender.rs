@@ -207,21 +207,14 @@ impl SnapshotSender {
         let octets = HeaderValue::from_static("application/octet-stream");
         headers.insert(header::CONTENT_TYPE, octets);
         let (chunks, mut receiver) = mpsc::channel(1);
-        let body = stream::poll_fn(move |cx| receiver.poll_recv(cx));
+        let body = stream::iter([encode_envelope(message)]);
+        let body = body.chain(stream::poll_fn(move |cx| receiver.poll_recv(cx)));
         let body = StreamBody::new(body.map(|chunk| Ok(Frame::data(chunk))));
-        // The request ends when this is dropped. An error must not end it, or it would look complete.
-        let mut chunks = Some(chunks);
-        let reading = async {
-            if let Some(chunks) = &chunks {
-                self.read(message, database, chunks).await?;
-            }
-            chunks = None;
-            Ok::<_, SendError>(())
-        };
         let within = env.config.limits.snapshot_answer_timeout;
         let head = tokio::select! {
             biased;
-            Err(error) = reading => return Err(error),
+            // The connection is not polled after an error. It would end the request as if it were complete.
+            Err(error) = self.read(database, chunks) => return Err(error),
             // A receiver that refuses the snapshot answers at once.
             head = connection.send_body(&Method::POST, SNAPSHOT_PATH, headers, body, within) => head?,
         };
@@ -230,22 +223,16 @@ impl SnapshotSender {
         Ok(check_answer(env, &head, &text.await.unwrap_or_default())?)
     }
 
-    /// Passes the message and the database to the connection. Each chunk is read while the one before is written.
+    /// Passes the database to the connection. Each chunk is read while the one before is written.
     async fn read(
         &self,
-        message: &Message,
         mut database: Database,
-        chunks: &mpsc::Sender<Bytes>,
+        chunks: mpsc::Sender<Bytes>,
     ) -> Result<(), SendError> {
         let env = &self.peer.env;
         let within = env.config.limits.snapshot_chunk_timeout;
-        let mut envelope = Some(encode_envelope(message));
         // The connection has a deadline for each write, and reports its own errors.
         while let Ok(room) = chunks.reserve().await {
-            if let Some(envelope) = envelope.take() {
-                room.send(envelope);
-                continue;
-            }
             let read = timeout(within, database.next()).await;
             let Some(chunk) = read.map_err(|_| SendError::Stalled(within))?? else {
                 break;

@@ -1,4 +1,4 @@
-//! The memory of idle peers, and the allocations per message.
+//! The memory of idle peers and of kept messages, and the allocations per message.
 //!
 //! This binary has only one test, because the allocator counts for the whole process. The memory of the metrics
 //! recorder is not counted.
@@ -15,6 +15,7 @@ use std::{
 };
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use tokio::{sync::Notify, time::timeout};
 use transport_core::{
     ClusterId, MemberId,
@@ -50,7 +51,9 @@ static ALLOCATOR: Counting = Counting;
 const SPOKES: u64 = 8;
 /// A test that waits this long has failed.
 const PATIENCE: Duration = Duration::from_secs(30);
-const IDLE_PEER_BYTES_MAX: usize = 64 << 10;
+const IDLE_PEER_BYTES_MAX: usize = 256 << 10;
+/// For a payload of 256 bytes. A read buffer has at least 8 KiB.
+const KEPT_MESSAGE_BYTES_MAX: usize = 1 << 10;
 /// One for the list of a message's entries, and a part of one for buffers that many messages share.
 const ALLOCATIONS_MAX: f64 = 1.1;
 
@@ -59,6 +62,8 @@ const ALLOCATIONS_MAX: f64 = 1.1;
 struct Counter {
     messages: AtomicUsize,
     came: Notify,
+    /// Takes the messages, if it is set.
+    kept: Mutex<Option<Vec<Message>>>,
 }
 
 impl Counter {
@@ -73,7 +78,10 @@ impl Counter {
 }
 
 impl Raft for Counter {
-    async fn process(&self, _: Message) -> Result<(), ProcessError> {
+    async fn process(&self, message: Message) -> Result<(), ProcessError> {
+        if let Some(kept) = &mut *self.kept.lock() {
+            kept.push(message);
+        }
         self.messages.fetch_add(1, Relaxed);
         self.came.notify_one();
         Ok(())
@@ -184,6 +192,19 @@ async fn an_idle_peer_is_small_and_a_message_takes_one_allocation() {
         println!("{allocations:.3} allocations per message");
         assert!(allocations <= ALLOCATIONS_MAX);
     }
+    // hyper keeps the read buffers that have grown. So all streams get a burst, in both directions.
+    for (id, spoke) in &spokes {
+        spoke.reach(*id, 1, &hub).await;
+        for kind in [MessageType::Append, MessageType::Propose] {
+            let burst = |from, to| {
+                let mut messages = appends(from, to, MESSAGES / 2);
+                (messages.iter_mut()).for_each(|message| message.msg_type = kind as i32);
+                messages
+            };
+            hub.exchange(burst(1, *id), spoke).await;
+            spoke.exchange(burst(*id, 1), &hub).await;
+        }
+    }
     let shrunk = async {
         loop {
             let idle = LIVE.load(Relaxed).saturating_sub(without_peers) / peers;
@@ -197,4 +218,18 @@ async fn an_idle_peer_is_small_and_a_message_takes_one_allocation() {
         .await
         .expect("an idle peer gives back what it took");
     println!("{idle} bytes for an idle peer");
+
+    // Each message arrives in a read of its own, and raft keeps it.
+    const SINGLE: usize = 1000;
+    let (id, spoke) = &spokes[0];
+    *spoke.raft.kept.lock() = Some(Vec::with_capacity(SINGLE));
+    let before = LIVE.load(Relaxed);
+    for _ in 0..SINGLE {
+        hub.exchange(appends(1, *id, 1), spoke).await;
+    }
+    let kept = LIVE.load(Relaxed).saturating_sub(before) / SINGLE;
+    assert!(
+        kept <= KEPT_MESSAGE_BYTES_MAX,
+        "{kept} bytes for a kept message"
+    );
 }

@@ -11,7 +11,7 @@ use tokio::time::{Instant, timeout};
 
 use super::{
     Connector, PeerUrl, TcpConnector,
-    dialer::Dialer,
+    dialer::{Dialer, READ_BYTES},
     http_connection::{HttpConnection, deadline},
 };
 use crate::error::ClientError;
@@ -47,6 +47,7 @@ impl Client {
             dial_timeout: io_timeout,
             write_timeout: io_timeout,
             user_timeout: io_timeout,
+            read_bytes: READ_BYTES,
         })
     }
 

@@ -16,6 +16,9 @@ use crate::error::ClientError;
 /// Time for the TLS handshake after the connection is open (etcd: client/pkg/transport/transport.go, the same).
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 
+/// The usual [`Dialer::read_bytes`].
+pub(crate) const READ_BYTES: usize = 16 << 10;
+
 /// A connector with the deadlines of its connections.
 #[derive(Clone)]
 pub(crate) struct Dialer {
@@ -23,6 +26,8 @@ pub(crate) struct Dialer {
     pub(crate) dial_timeout: Duration,
     pub(crate) write_timeout: Duration,
     pub(crate) user_timeout: Duration,
+    /// Most room that hyper reserves for a read. Its buffer can grow to twice this size, and never shrinks.
+    pub(crate) read_bytes: usize,
 }
 
 impl Dialer {
@@ -61,6 +66,6 @@ impl Dialer {
             .map_err(|_| deadline(url, "TLS handshake", HANDSHAKE_TIMEOUT))?
             .map_err(failed)?;
         let io = WriteDeadline::new(io, self.write_timeout);
-        HttpConnection::new(Arc::clone(url), io).await
+        HttpConnection::new(Arc::clone(url), io, self.read_bytes).await
     }
 }

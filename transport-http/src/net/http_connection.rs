@@ -4,9 +4,16 @@ use std::{
     convert::Infallible,
     error::Error,
     future::poll_fn,
-    io, iter,
+    io::{
+        self,
+        ErrorKind::{InvalidData, InvalidInput, UnexpectedEof},
+    },
+    iter,
     pin::{Pin, pin},
-    sync::{Arc, atomic::AtomicBool, atomic::Ordering::Relaxed},
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
     task::{Context, Poll, Waker, ready},
     time::Duration,
 };
@@ -29,8 +36,6 @@ use crate::error::ClientError;
 /// Longest answer to a stream, message or snapshot request, in bytes; an error text has a few dozen. Beyond it, the
 /// request has failed.
 pub(crate) const ANSWER_BYTES_MAX: usize = 64 << 10;
-/// Largest buffer of a connection, in bytes. hyper keeps it while the connection is idle. Beyond it, the socket waits.
-const BUFFER_BYTES_MAX: usize = 64 << 10;
 
 type RequestBody = UnsyncBoxBody<Bytes, Infallible>;
 
@@ -50,7 +55,11 @@ pub(crate) struct HttpConnection {
 }
 
 impl HttpConnection {
-    pub(crate) async fn new(url: Arc<PeerUrl>, io: WriteDeadline) -> Result<Self, ClientError> {
+    pub(crate) async fn new(
+        url: Arc<PeerUrl>,
+        io: WriteDeadline,
+        read_bytes: usize,
+    ) -> Result<Self, ClientError> {
         let is_write_blocked = io.is_blocked();
         let handshake = Builder::new()
             // As Go writes them.
@@ -58,9 +67,11 @@ impl HttpConnection {
             // Otherwise hyper may copy each body.
             .writev(true)
             .max_header_size(HEAD_BYTES_MAX)
-            .max_buf_size(BUFFER_BYTES_MAX)
+            .max_buf_size(read_bytes)
             .handshake(TokioIo::new(io));
-        let (sender, driver) = handshake.await.map_err(|error| failed(&url, error))?;
+        let (sender, driver) = handshake
+            .await
+            .map_err(|error| failed(&url, error, false))?;
         Ok(HttpConnection {
             url,
             sender,
@@ -121,17 +132,20 @@ impl HttpConnection {
         let unsent = Arc::new(());
         let in_body = Arc::clone(&unsent);
         let body = body.map_err(move |never| (never, &in_body).0);
-        let request = self.request(method, path, &mut headers, body.boxed_unsync());
-        let request = request.map_err(|source| ClientError::Request {
-            url: self.url.to_string(),
-            source,
+        let request = Request::builder().method(method).uri(path);
+        let request = request.header(header::HOST, self.url.authority());
+        let mut request = (request.body(body.boxed_unsync())).map_err(|source| {
+            let url = self.url.to_string();
+            ClientError::Request { url, source }
         })?;
+        headers.remove(header::HOST);
+        request.headers_mut().extend(headers);
         let mut answer = pin!(self.sender.send_request(request));
         let mut timer = pin!(None);
         let answered = poll_fn(|cx| {
             self.drive(cx);
             if let Poll::Ready(answer) = answer.as_mut().poll(cx) {
-                return Poll::Ready(answer.map_err(|error| failed(&self.url, error)));
+                return Poll::Ready(answer.map_err(|error| failed(&self.url, error, false)));
             }
             let is_sent = Arc::strong_count(&unsent) == 1 && !self.is_write_blocked.load(Relaxed);
             if is_sent && timer.is_none() {
@@ -143,19 +157,6 @@ impl HttpConnection {
         let (head, body) = answered.await?.into_parts();
         self.body = Some(body);
         Ok(head)
-    }
-
-    fn request(
-        &self,
-        method: &Method,
-        path: &str,
-        headers: &mut HeaderMap,
-        body: RequestBody,
-    ) -> http::Result<Request<RequestBody>> {
-        headers.insert(header::HOST, self.url.authority().try_into()?);
-        let mut request = Request::builder().method(method).uri(path).body(body)?;
-        std::mem::swap(request.headers_mut(), headers);
-        Ok(request)
     }
 
     /// Reads the body of the answer to its end. Fails if it exceeds `limit` bytes.
@@ -204,7 +205,7 @@ impl HttpConnection {
         Poll::Ready(match ready!(Pin::new(body).poll_frame(cx)) {
             // Trailers end the body.
             Some(Ok(frame)) => frame.into_data().ok().map(Ok),
-            Some(Err(error)) => Some(Err(failed(&self.url, error))),
+            Some(Err(error)) => Some(Err(failed(&self.url, error, true))),
             None => None,
         })
     }
@@ -216,17 +217,23 @@ impl HttpConnection {
 }
 
 /// Sorts an error of hyper by its cause.
-fn failed(url: &PeerUrl, error: hyper::Error) -> ClientError {
+fn failed(url: &PeerUrl, error: hyper::Error, is_in_body: bool) -> ClientError {
     let url = url.to_string();
     let causes = iter::successors(Some(&error as &dyn Error), |error| (*error).source());
     for cause in causes {
-        if let Some(cause) = cause.downcast_ref::<io::Error>() {
-            let source = io::Error::new(cause.kind(), cause.to_string());
-            return ClientError::Broken { url, source };
-        }
-        let source = match cause.downcast_ref::<hyper::Error>() {
-            Some(cause) if cause.is_incomplete_message() => HttpError::Truncated,
-            Some(cause) if cause.is_parse_too_large() => HttpError::HeadTooLong,
+        let malformed = || HttpError::Malformed(cause.to_string());
+        let of_io = cause.downcast_ref().map(io::Error::kind);
+        let source = match (of_io, cause.downcast_ref::<hyper::Error>()) {
+            // hyper reports a malformed body as an error of I/O.
+            (Some(UnexpectedEof), _) if is_in_body => HttpError::Truncated,
+            (Some(InvalidInput | InvalidData), _) if is_in_body => malformed(),
+            (Some(kind), _) => {
+                let source = io::Error::new(kind, cause.to_string());
+                return ClientError::Broken { url, source };
+            }
+            (_, Some(cause)) if cause.is_incomplete_message() => HttpError::Truncated,
+            (_, Some(cause)) if cause.is_parse_too_large() => HttpError::HeadTooLong,
+            (_, Some(cause)) if cause.is_parse() => malformed(),
             _ => continue,
         };
         return ClientError::Protocol { url, source };

@@ -67,6 +67,7 @@ fn dialer(connector: impl Connector) -> Dialer {
         dial_timeout: LIMIT,
         write_timeout: LIMIT,
         user_timeout: LIMIT,
+        read_bytes: dialer::READ_BYTES,
     }
 }
 
@@ -125,6 +126,78 @@ async fn half_an_answer_is_an_error() {
         far.shutdown().await.unwrap();
     });
     assert!(broken.is_err() && !connection.is_open().await);
+}
+
+#[tokio::test]
+async fn errors_are_sorted_by_their_cause() {
+    let long = format!("HTTP/1.1 200 OK\r\nA: {}\r\n\r\n", "a".repeat(20_000));
+    let chunked = "HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n";
+    for (answer, text) in [
+        ("", "unexpected EOF"),
+        ("HTTP/1.1 200 OK\r\n", "unexpected EOF"),
+        ("SSH-2.0\r\n\r\n", "malformed HTTP response"),
+        (&long, "head of more than"),
+        (&format!("{chunked}5\r\nab"), "unexpected EOF"),
+        (&format!("{chunked}no size\r\n"), "malformed HTTP response"),
+    ] {
+        let (mut connection, mut far) = connected().await;
+        let (answered, ()) = tokio::join!(exchange(&mut connection), async {
+            serve(&mut far, Some(answer.as_bytes())).await;
+            far.shutdown().await.unwrap();
+        });
+        let error = answered.unwrap_err();
+        assert!(matches!(error, ClientError::Protocol { .. }), "{error:?}");
+        assert!(error.to_string().contains(text), "{error}");
+    }
+}
+
+/// Posts more than the pipe holds.
+async fn post_large(connection: &mut HttpConnection) -> Result<StatusCode, ClientError> {
+    let (headers, message) = (HeaderMap::new(), vec![0; 1 << 20].into());
+    let sent = connection.send(&Method::POST, "/raft", headers, message, LIMIT);
+    Ok(sent.await?.status)
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_answer_before_the_end_of_the_request_is_read() {
+    let (mut connection, mut far) = connected().await;
+    let begun = tokio::time::Instant::now();
+    let (status, ()) = tokio::join!(post_large(&mut connection), async {
+        far.read_u8().await.unwrap();
+        let answer = b"HTTP/1.1 412 Precondition Failed\r\nContent-Length: 2\r\n\r\nno";
+        far.write_all(answer).await.unwrap();
+    });
+    assert_eq!(status.unwrap(), StatusCode::PRECONDITION_FAILED);
+    assert_eq!(connection.collect(LIMIT, 1024).await.unwrap(), "no");
+    assert_eq!(begun.elapsed(), Duration::ZERO);
+    assert!(!connection.is_open().await, "half a request is left");
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_time_for_the_answer_begins_after_the_last_byte_of_the_request() {
+    let (mut connection, mut far) = connected().await;
+    let slow_reader = async {
+        let mut piece = vec![0; 64 << 10];
+        for _ in 0..16 {
+            tokio::time::sleep(LIMIT / 2).await;
+            far.read_exact(&mut piece).await.unwrap();
+        }
+        tokio::time::Instant::now()
+    };
+    let (status, taken) = tokio::join!(post_large(&mut connection), slow_reader);
+    assert!(
+        matches!(status, Err(ClientError::Deadline { .. })),
+        "{status:?}"
+    );
+    assert_eq!(taken.elapsed(), LIMIT);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_request_that_is_not_read_fails_after_the_write_timeout() {
+    let (mut connection, _far) = connected().await;
+    let error = post_large(&mut connection).await.unwrap_err();
+    let is_late = matches!(&error, ClientError::Broken { source, .. } if source.kind() == std::io::ErrorKind::TimedOut);
+    assert!(is_late, "{error:?}");
 }
 
 /// Collects the far end of each connection that is opened.

@@ -114,6 +114,9 @@ impl Clock for TokioClock {
     }
 }
 
+/// Room for a read of appends. Less costs throughput, and more lets an idle peer exceed 256 KiB.
+const APPEND_READ_BYTES: usize = 64 << 10;
+
 /// Requests a stream of this kind from `peer`. After a failure the picker moves to the peer's next URL. Cancel-safe:
 /// dropping the future closes the connection.
 pub(crate) async fn dial(
@@ -121,7 +124,11 @@ pub(crate) async fn dial(
     kind: StreamKind,
 ) -> Result<HttpConnection, DialError> {
     let picker = &peer.picker;
-    let connection = peer.env.dialer.connect_any(picker).await?;
+    let mut dialer = peer.env.dialer.clone();
+    if kind == StreamKind::MsgAppV2 {
+        dialer.read_bytes = APPEND_READ_BYTES;
+    }
+    let connection = dialer.connect_any(picker).await?;
     let url = Arc::clone(connection.url());
     let requested = request_stream(peer, kind, connection).await;
     requested.inspect_err(|_| picker.unreachable(&url))

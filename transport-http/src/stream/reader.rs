@@ -10,7 +10,7 @@ use std::{
     time::{self, Duration},
 };
 
-use bytes::Bytes;
+use bytes::{Bytes, BytesMut};
 use tokio::time::{Instant, sleep_until};
 use transport_core::{
     MemberId,
@@ -39,6 +39,10 @@ const BATCH_MESSAGES_MAX: usize = 32;
 /// The reader yields after this many bytes without a wait, counting the memory of decoded messages too. Otherwise the
 /// raft task would wait for the reader's thread.
 const TURN_BYTES: usize = 128 << 10;
+
+/// Smaller pieces are copied to a buffer that they share. Otherwise each queued message could keep a whole read buffer
+/// of hyper alive.
+const SMALL_PIECE_BYTES: usize = 2 << 10;
 
 /// An idle stream keeps room for this many messages.
 const IDLE_BATCH: usize = 4;
@@ -165,6 +169,7 @@ impl StreamReader {
         let read_timeout = config.read_timeout;
         let mut decoder = StreamDecoder::new(self.kind, config.id, self.peer.id);
         let mut batch = Vec::new();
+        let mut small = BytesMut::with_capacity(SMALL_PIECE_BYTES);
         let mut last_byte = Instant::now();
         let mut pieces = 0_u32;
         let mut in_turn = 0;
@@ -198,6 +203,10 @@ impl StreamReader {
                     return finished.map_or_else(StreamEnd::Frame, |()| StreamEnd::Ended);
                 }
                 Some(Some(Err(error))) => return error.into(),
+                Some(Some(Ok(piece))) if piece.len() < SMALL_PIECE_BYTES => {
+                    small.extend_from_slice(&piece);
+                    small.split().freeze()
+                }
                 Some(Some(Ok(piece))) => piece,
             };
             last_byte = Instant::now();
