@@ -30,7 +30,7 @@ const PIECE_BYTES: usize = 100;
 ///
 /// `to` is the member that requested the stream, and `from` is the sender. Compact frames of the append stream do not
 /// contain them.
-pub fn join(
+pub(crate) fn join(
     recording: &[u8],
     kind: StreamKind,
     to: MemberId,

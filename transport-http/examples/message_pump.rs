@@ -146,7 +146,7 @@ impl Pump {
 ///
 /// The arguments are the id and URL of this process, the id and URL of the other one, and the number of messages to
 /// send.
-pub async fn pump(arguments: &[String]) -> Result<String, Box<dyn Error>> {
+pub(crate) async fn pump(arguments: &[String]) -> Result<String, Box<dyn Error>> {
     let [local, local_url, remote, remote_url, count] = arguments else {
         return Err("usage: message_pump ID URL ID_OF_THE_OTHER URL_OF_THE_OTHER COUNT".into());
     };

@@ -12,7 +12,7 @@ use proptest::{collection::vec, option, prelude::*};
 use transport_core::raftpb::{ConfState, Entry, Message, MessageType, Snapshot, SnapshotMetadata};
 
 /// Reads a file in `tests/fixtures`.
-pub fn fixture(name: &str) -> Vec<u8> {
+pub(crate) fn fixture(name: &str) -> Vec<u8> {
     let path = PathBuf::from(env!("CARGO_MANIFEST_DIR"));
     let path = path.join("tests/fixtures").join(name);
     fs::read(&path).unwrap_or_else(|error| panic!("{}: {error}", path.display()))
@@ -20,7 +20,7 @@ pub fn fixture(name: &str) -> Vec<u8> {
 
 /// A request or answer in a capture.
 #[derive(Debug)]
-pub struct Exchange {
+pub(crate) struct Exchange {
     /// The request line or status line.
     pub start: String,
     pub headers: HeaderMap,
@@ -29,7 +29,7 @@ pub struct Exchange {
 }
 
 /// All requests and answers in a capture, in order.
-pub fn exchanges(name: &str) -> Vec<Exchange> {
+pub(crate) fn exchanges(name: &str) -> Vec<Exchange> {
     let raw = fixture(name);
     let mut rest = &raw[..];
     let mut found = Vec::new();
@@ -60,14 +60,14 @@ pub fn exchanges(name: &str) -> Vec<Exchange> {
 }
 
 /// The body of the only answer in the capture of a stream.
-pub fn stream_body(name: &str) -> Bytes {
+pub(crate) fn stream_body(name: &str) -> Bytes {
     let mut found = exchanges(name);
     assert_eq!(found.len(), 1, "{name}");
     found.remove(0).body
 }
 
 /// Splits `name: value`.
-pub fn header(line: &str) -> (HeaderName, HeaderValue) {
+pub(crate) fn header(line: &str) -> (HeaderName, HeaderValue) {
     let (name, value) = line.split_once(':').expect(line);
     (name.parse().unwrap(), value.trim().parse().unwrap())
 }
@@ -88,12 +88,12 @@ fn unchunk(rest: &mut &[u8]) -> Vec<u8> {
     body
 }
 
-pub fn find(bytes: &[u8], pattern: &[u8]) -> Option<usize> {
+pub(crate) fn find(bytes: &[u8], pattern: &[u8]) -> Option<usize> {
     bytes.windows(pattern.len()).position(|w| w == pattern)
 }
 
 /// Parses hexadecimal digits. Spaces and line breaks are ignored.
-pub fn hex(text: &str) -> Bytes {
+pub(crate) fn hex(text: &str) -> Bytes {
     let digits: Vec<u8> = text.bytes().filter(|b| !b.is_ascii_whitespace()).collect();
     let pairs = digits.chunks(2).map(|pair| str::from_utf8(pair).unwrap());
     pairs
@@ -117,7 +117,7 @@ fn payload() -> impl Strategy<Value = Bytes> {
     .prop_map(Bytes::from)
 }
 
-pub fn entry() -> impl Strategy<Value = Entry> {
+pub(crate) fn entry() -> impl Strategy<Value = Entry> {
     (any::<i32>(), number(), number(), payload()).prop_map(|(entry_type, term, index, data)| {
         Entry {
             entry_type,
@@ -141,7 +141,7 @@ fn conf_state() -> impl Strategy<Value = ConfState> {
     )
 }
 
-pub fn snapshot() -> impl Strategy<Value = Snapshot> {
+pub(crate) fn snapshot() -> impl Strategy<Value = Snapshot> {
     let metadata = (option::of(conf_state()), number(), number());
     let metadata = metadata.prop_map(|(conf_state, index, term)| SnapshotMetadata {
         conf_state,
@@ -152,7 +152,7 @@ pub fn snapshot() -> impl Strategy<Value = Snapshot> {
 }
 
 /// Any message that is the same after decoding. Only a snapshot message may have an empty snapshot.
-pub fn message() -> impl Strategy<Value = Message> {
+pub(crate) fn message() -> impl Strategy<Value = Message> {
     let kind = prop_oneof![8 => 0i32..24, 1 => any::<i32>()];
     let head = (kind, number(), number(), number(), number(), number());
     let tail = (
@@ -186,7 +186,7 @@ pub fn message() -> impl Strategy<Value = Message> {
 }
 
 /// The appends of one leader on a connection. Most of them continue after the last entry.
-pub fn appends() -> impl Strategy<Value = Vec<Message>> {
+pub(crate) fn appends() -> impl Strategy<Value = Vec<Message>> {
     let step = (vec(payload(), 0..5), 0u64..100, 0u32..10);
     vec(step, 1..20).prop_map(|steps| {
         let (mut term, mut index, mut commit) = (0, 0, 0);
@@ -231,7 +231,7 @@ pub fn appends() -> impl Strategy<Value = Vec<Message>> {
 }
 
 /// Cuts `bytes` into pieces whose sizes repeat `sizes`.
-pub fn pieces<'a>(bytes: &'a Bytes, sizes: &'a [usize]) -> impl Iterator<Item = Bytes> + 'a {
+pub(crate) fn pieces<'a>(bytes: &'a Bytes, sizes: &'a [usize]) -> impl Iterator<Item = Bytes> + 'a {
     let mut at = 0;
     let mut sizes = sizes.iter().cycle();
     std::iter::from_fn(move || {

@@ -9,7 +9,7 @@ use std::{
 
 use mimalloc::MiMalloc;
 
-pub struct Counting;
+pub(crate) struct Counting;
 
 /// The allocations of one thread, in a cache line of their own. A shared counter would add to the measured time.
 #[repr(align(128))]
@@ -30,7 +30,7 @@ fn count() {
 }
 
 /// Number of allocations of the process. A reallocation counts as one.
-pub fn allocations() -> u64 {
+pub(crate) fn allocations() -> u64 {
     COUNTS.iter().map(|Count(count)| count.load(Relaxed)).sum()
 }
 

@@ -17,13 +17,13 @@ use tokio::{sync::Notify, time::timeout};
 use crate::counting::allocations;
 
 /// Most messages per call of `send`.
-pub const BATCH_MAX: u64 = 64;
+pub(crate) const BATCH_MAX: u64 = 64;
 /// A run without progress for this long has failed.
 const STUCK: Duration = Duration::from_secs(10);
 
 /// The state that both ends of a run share.
 #[derive(Default)]
-pub struct Load {
+pub(crate) struct Load {
     pub sent: AtomicU64,
     done: AtomicU64,
     /// The sender waits until at most this many messages are in flight: half of the window, and none at the end.
@@ -37,7 +37,7 @@ pub struct Load {
 
 impl Load {
     /// Counts messages at the receiver.
-    pub fn arrived(&self, messages: u64) {
+    pub(crate) fn arrived(&self, messages: u64) {
         let before = self.done.fetch_add(messages, SeqCst);
         let (sent, limit) = (self.sent.load(SeqCst), self.limit.load(SeqCst));
         if sent > before + limit && sent <= before + messages + limit {
@@ -46,7 +46,7 @@ impl Load {
     }
 
     /// Counts an answer at the sender. Returns whether to send the next message.
-    pub fn answered(&self) -> bool {
+    pub(crate) fn answered(&self) -> bool {
         let over = self.over.load(SeqCst);
         if over {
             self.wake.notify_one();
@@ -62,7 +62,7 @@ impl Load {
 }
 
 /// Transports the messages of a run.
-pub trait Carrier: Send + Sync + 'static {
+pub(crate) trait Carrier: Send + Sync + 'static {
     /// The state of its runs.
     fn load(&self) -> &Load;
     /// Sets the size of the payloads.
@@ -74,7 +74,7 @@ pub trait Carrier: Send + Sync + 'static {
 }
 
 /// Runs once and returns the results as JSON.
-pub async fn run<C: Carrier>(
+pub(crate) async fn run<C: Carrier>(
     carrier: Arc<C>,
     size: usize,
     window: u64,

@@ -107,13 +107,13 @@ impl Raft for Member {
 }
 
 /// The two connected members.
-pub struct TransportPair {
+pub(crate) struct TransportPair {
     shared: Arc<Shared>,
     sender: Transport<Member>,
 }
 
 impl TransportPair {
-    pub async fn start() -> Result<TransportPair, String> {
+    pub(crate) async fn start() -> Result<TransportPair, String> {
         let shared = Arc::<Shared>::default();
         let mut members = Vec::new();
         for id in [SENDER, RECEIVER] {

@@ -28,7 +28,7 @@ const CHUNK_BYTES: usize = 256 << 10;
 /// Size of an answer: a length and a small message.
 const ANSWER_BYTES: usize = 22;
 
-pub struct Tcp {
+pub(crate) struct Tcp {
     shared: Arc<Shared>,
 }
 
@@ -88,7 +88,7 @@ impl Shared {
 }
 
 impl Tcp {
-    pub async fn start() -> io::Result<Tcp> {
+    pub(crate) async fn start() -> io::Result<Tcp> {
         let (there, from) = connected().await?;
         let (back, answers) = connected().await?;
         let shared = Arc::<Shared>::default();

@@ -9,11 +9,11 @@ use rcgen::{
 };
 use transport_http::tls::TlsSettings;
 
-pub struct Authority(CertifiedIssuer<'static, KeyPair>);
+pub(crate) struct Authority(CertifiedIssuer<'static, KeyPair>);
 
 /// The content of a certificate. The default is valid for a member on the loopback address.
 #[derive(Clone, Copy)]
-pub struct Leaf {
+pub(crate) struct Leaf {
     pub common_name: &'static str,
     pub names: &'static [&'static str],
     pub serial: u8,
@@ -21,7 +21,7 @@ pub struct Leaf {
     pub keys: &'static SignatureAlgorithm,
 }
 
-pub const LEAF: Leaf = Leaf {
+pub(crate) const LEAF: Leaf = Leaf {
     common_name: "member",
     names: &["127.0.0.1"],
     serial: 7,
@@ -30,12 +30,12 @@ pub const LEAF: Leaf = Leaf {
 };
 
 impl Authority {
-    pub fn new(name: &str) -> Authority {
+    pub(crate) fn new(name: &str) -> Authority {
         Authority::with_keys(name, LEAF.keys)
     }
 
     /// Uses a key of this type.
-    pub fn with_keys(name: &str, keys: &'static SignatureAlgorithm) -> Authority {
+    pub(crate) fn with_keys(name: &str, keys: &'static SignatureAlgorithm) -> Authority {
         let mut params = CertificateParams::default();
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         params.distinguished_name.push(DnType::CommonName, name);
@@ -45,7 +45,7 @@ impl Authority {
     }
 
     /// Certificate and key in PEM.
-    pub fn issue(&self, leaf: Leaf) -> (String, String) {
+    pub(crate) fn issue(&self, leaf: Leaf) -> (String, String) {
         let names: Vec<String> = leaf.names.iter().map(ToString::to_string).collect();
         let mut params = CertificateParams::new(names).unwrap();
         params
@@ -65,7 +65,7 @@ impl Authority {
     }
 
     /// A revocation list in PEM and in DER.
-    pub fn revoke(&self, serials: &[u8]) -> (String, Vec<u8>) {
+    pub(crate) fn revoke(&self, serials: &[u8]) -> (String, Vec<u8>) {
         let (begin, end) = (date_time_ymd(2020, 1, 1), date_time_ymd(2021, 1, 1));
         let entry = |serial: &u8| RevokedCertParams {
             serial_number: vec![*serial].into(),
@@ -87,36 +87,36 @@ impl Authority {
 }
 
 /// The files of one member.
-pub struct Files(tempfile::TempDir);
+pub(crate) struct Files(tempfile::TempDir);
 
 impl Files {
     /// Writes a certificate, and `authority` as the trusted one.
-    pub fn new(authority: &Authority, leaf: Leaf) -> Files {
+    pub(crate) fn new(authority: &Authority, leaf: Leaf) -> Files {
         let files = Files(tempfile::tempdir().unwrap());
         files.put(authority, leaf);
         files
     }
 
     /// Replaces the certificate, the key and the trusted authority.
-    pub fn put(&self, authority: &Authority, leaf: Leaf) {
+    pub(crate) fn put(&self, authority: &Authority, leaf: Leaf) {
         let (certificate, key) = authority.issue(leaf);
         self.write("cert.pem", certificate);
         self.write("key.pem", key);
         self.write("ca.pem", authority.0.pem());
     }
 
-    pub fn write(&self, name: &str, bytes: impl AsRef<[u8]>) -> PathBuf {
+    pub(crate) fn write(&self, name: &str, bytes: impl AsRef<[u8]>) -> PathBuf {
         let path = self.path(name);
         fs::write(&path, bytes).unwrap();
         path
     }
 
-    pub fn path(&self, name: &str) -> PathBuf {
+    pub(crate) fn path(&self, name: &str) -> PathBuf {
         self.0.path().join(name)
     }
 
     /// Settings with these files that require client certificates.
-    pub fn settings(&self) -> TlsSettings {
+    pub(crate) fn settings(&self) -> TlsSettings {
         TlsSettings {
             cert_file: Some(self.path("cert.pem")),
             key_file: Some(self.path("key.pem")),

@@ -10,12 +10,12 @@ use transport_http::{
 use super::Member;
 
 /// Listens at the address of member `id`.
-pub fn listen(net: &MemoryNetwork, id: u64) -> MemoryListener {
+pub(crate) fn listen(net: &MemoryNetwork, id: u64) -> MemoryListener {
     let address = SocketAddr::from(([127, 0, 0, 1], id as u16));
     net.listen(address).unwrap()
 }
 
-pub fn member(net: &MemoryNetwork, id: u64) -> Member {
+pub(crate) fn member(net: &MemoryNetwork, id: u64) -> Member {
     let listener = listen(net, id);
     let connector = Arc::new(net.clone());
     Member::start_on(
@@ -28,7 +28,7 @@ pub fn member(net: &MemoryNetwork, id: u64) -> Member {
 }
 
 /// Starts two members and waits for their streams.
-pub async fn pair(net: &MemoryNetwork) -> (Member, Member) {
+pub(crate) async fn pair(net: &MemoryNetwork) -> (Member, Member) {
     let (a, b) = (member(net, 1), member(net, 2));
     a.add(&b);
     b.add(&a);

@@ -2,11 +2,11 @@
 
 #![allow(dead_code, reason = "each test uses its part")]
 
-pub mod authority;
-pub mod memory;
-pub mod raw;
-pub mod recorder;
-pub mod skip;
+pub(crate) mod authority;
+pub(crate) mod memory;
+pub(crate) mod raw;
+pub(crate) mod recorder;
+pub(crate) mod skip;
 
 use std::{
     future::Future,
@@ -38,12 +38,12 @@ use transport_http::{
 
 use self::recorder::TestRecorder;
 
-pub const CLUSTER: ClusterId = ClusterId(0x5d94_8785_6336_506b);
+pub(crate) const CLUSTER: ClusterId = ClusterId(0x5d94_8785_6336_506b);
 /// A test that waits this long has failed.
-pub const PATIENCE: Duration = Duration::from_secs(30);
+pub(crate) const PATIENCE: Duration = Duration::from_secs(30);
 
 /// Awaits the future, and panics after [`PATIENCE`].
-pub async fn soon<F: Future>(what: &str, future: F) -> F::Output {
+pub(crate) async fn soon<F: Future>(what: &str, future: F) -> F::Output {
     match tokio::time::timeout(PATIENCE, future).await {
         Ok(output) => output,
         Err(_) => panic!("waited in vain for {what}"),
@@ -52,13 +52,13 @@ pub async fn soon<F: Future>(what: &str, future: F) -> F::Output {
 
 /// A report of the transport to raft.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Report {
+pub(crate) enum Report {
     Unreachable(MemberId),
     Snapshot(MemberId, SnapshotStatus),
 }
 
 /// A raft that passes all calls to the test.
-pub struct TestRaft {
+pub(crate) struct TestRaft {
     messages: mpsc::UnboundedSender<Message>,
     reports: mpsc::UnboundedSender<Report>,
     pub removed: Mutex<Vec<MemberId>>,
@@ -103,7 +103,7 @@ impl Raft for TestRaft {
 }
 
 /// A transport with its peer port.
-pub struct Member {
+pub(crate) struct Member {
     pub id: MemberId,
     pub address: SocketAddr,
     pub transport: Transport<TestRaft>,
@@ -116,15 +116,18 @@ pub struct Member {
 }
 
 impl Member {
-    pub async fn start(id: u64) -> Member {
+    pub(crate) async fn start(id: u64) -> Member {
         Member::start_with(id, |_| {}).await
     }
 
-    pub async fn start_with(id: u64, configure: impl FnOnce(&mut TransportConfig)) -> Member {
+    pub(crate) async fn start_with(
+        id: u64,
+        configure: impl FnOnce(&mut TransportConfig),
+    ) -> Member {
         Member::start_full(id, configure, Arc::new(NoSnapshots)).await
     }
 
-    pub async fn start_full(
+    pub(crate) async fn start_full(
         id: u64,
         configure: impl FnOnce(&mut TransportConfig),
         sink: Arc<dyn SnapshotSink>,
@@ -135,7 +138,7 @@ impl Member {
     }
 
     /// Starts a member on any network.
-    pub fn start_on(
+    pub(crate) fn start_on(
         id: u64,
         address: SocketAddr,
         acceptor: impl Acceptor,
@@ -179,26 +182,26 @@ impl Member {
         }
     }
 
-    pub fn urls(&self) -> Vec<String> {
+    pub(crate) fn urls(&self) -> Vec<String> {
         vec![format!("http://{}", self.address)]
     }
 
-    pub fn add(&self, other: &Member) {
+    pub(crate) fn add(&self, other: &Member) {
         self.transport.add_peer(other.id, &other.urls()).unwrap();
     }
 
     /// Waits for the next message to raft.
-    pub async fn message(&mut self) -> Message {
+    pub(crate) async fn message(&mut self) -> Message {
         soon("a message", self.messages.recv()).await.unwrap()
     }
 
     /// Waits for the next report to raft.
-    pub async fn report(&mut self) -> Report {
+    pub(crate) async fn report(&mut self) -> Report {
         soon("a report", self.reports.recv()).await.unwrap()
     }
 
     /// Waits for the first link heartbeat on both streams from `other`.
-    pub async fn streams_up(&self, count: usize) {
+    pub(crate) async fn streams_up(&self, count: usize) {
         // Each heartbeat has two bytes.
         let bytes = 2.0 * 2.0 * count as f64;
         self.recorder
@@ -208,7 +211,7 @@ impl Member {
             .await;
     }
 
-    pub async fn stop(mut self) {
+    pub(crate) async fn stop(mut self) {
         soon("the transport to stop", self.transport.stop()).await;
         self.shutdown.cancel();
         soon("the port to close", self.serving.take().unwrap())
@@ -218,7 +221,7 @@ impl Member {
 }
 
 /// Starts two members and waits for their streams.
-pub async fn pair() -> (Member, Member) {
+pub(crate) async fn pair() -> (Member, Member) {
     let (a, b) = (Member::start(1).await, Member::start(2).await);
     a.add(&b);
     b.add(&a);
@@ -236,7 +239,7 @@ async fn fallback(request: Request<Incoming>) -> Response<PeerBody> {
     response
 }
 
-pub fn message(kind: MessageType, from: u64, to: u64) -> Message {
+pub(crate) fn message(kind: MessageType, from: u64, to: u64) -> Message {
     Message {
         msg_type: kind as i32,
         from,
@@ -247,7 +250,7 @@ pub fn message(kind: MessageType, from: u64, to: u64) -> Message {
 }
 
 /// An append of one entry of `bytes` bytes at `index`.
-pub fn append(from: u64, to: u64, index: u64, bytes: usize) -> Message {
+pub(crate) fn append(from: u64, to: u64, index: u64, bytes: usize) -> Message {
     let entry = Entry {
         term: 5,
         index,
@@ -263,7 +266,7 @@ pub fn append(from: u64, to: u64, index: u64, bytes: usize) -> Message {
     }
 }
 
-pub fn snapshot(from: u64, to: u64, index: u64) -> Message {
+pub(crate) fn snapshot(from: u64, to: u64, index: u64) -> Message {
     let metadata = Some(SnapshotMetadata {
         index,
         term: 5,
@@ -280,7 +283,7 @@ pub fn snapshot(from: u64, to: u64, index: u64) -> Message {
 }
 
 /// Sets short timeouts, for tests that wait for them.
-pub fn hurried(config: &mut TransportConfig) {
+pub(crate) fn hurried(config: &mut TransportConfig) {
     config.read_timeout = Duration::from_millis(600);
     config.write_timeout = Duration::from_millis(600);
     config.limits.snapshot_chunk_timeout = Duration::from_millis(600);

@@ -10,14 +10,14 @@ use tokio::{
 use super::{CLUSTER, soon};
 
 /// A socket with a read buffer.
-pub struct Raw {
+pub(crate) struct Raw {
     pub socket: TcpStream,
     buffer: Vec<u8>,
 }
 
 /// Start line and headers. Header names are in lower case.
 #[derive(Debug)]
-pub struct Head {
+pub(crate) struct Head {
     pub start: String,
     pub headers: Vec<(String, String)>,
     /// The unchanged text.
@@ -25,7 +25,7 @@ pub struct Head {
 }
 
 impl Head {
-    pub fn header(&self, name: &str) -> Option<&str> {
+    pub(crate) fn header(&self, name: &str) -> Option<&str> {
         let name = name.to_ascii_lowercase();
         self.headers
             .iter()
@@ -33,24 +33,24 @@ impl Head {
             .map(|(_, value)| value.as_str())
     }
 
-    pub fn status(&self) -> u16 {
+    pub(crate) fn status(&self) -> u16 {
         self.start.split(' ').nth(1).unwrap().parse().unwrap()
     }
 
-    pub fn path(&self) -> &str {
+    pub(crate) fn path(&self) -> &str {
         self.start.split(' ').nth(1).unwrap()
     }
 }
 
 impl Raw {
-    pub fn new(socket: TcpStream) -> Raw {
+    pub(crate) fn new(socket: TcpStream) -> Raw {
         Raw {
             socket,
             buffer: Vec::new(),
         }
     }
 
-    pub async fn connect(address: SocketAddr) -> Raw {
+    pub(crate) async fn connect(address: SocketAddr) -> Raw {
         Raw::new(
             soon("a connection", TcpStream::connect(address))
                 .await
@@ -58,23 +58,23 @@ impl Raw {
         )
     }
 
-    pub async fn accept(listener: &TcpListener) -> Raw {
+    pub(crate) async fn accept(listener: &TcpListener) -> Raw {
         Raw::new(soon("a dial", listener.accept()).await.unwrap().0)
     }
 
-    pub async fn write(&mut self, bytes: impl AsRef<[u8]>) {
+    pub(crate) async fn write(&mut self, bytes: impl AsRef<[u8]>) {
         soon("a write", self.socket.write_all(bytes.as_ref()))
             .await
             .unwrap();
     }
 
     /// Closes the connection on this side.
-    pub async fn end(&mut self) {
+    pub(crate) async fn end(&mut self) {
         soon("an end", self.socket.shutdown()).await.unwrap();
     }
 
     /// Reads more bytes. Returns false at the end of the connection, also after a reset.
-    pub async fn fill(&mut self) -> bool {
+    pub(crate) async fn fill(&mut self) -> bool {
         let mut piece = [0; 16 << 10];
         match soon("bytes", self.socket.read(&mut piece)).await {
             Ok(0) | Err(_) => false,
@@ -86,7 +86,7 @@ impl Raw {
     }
 
     /// Reads the head of a request or answer. Returns `None` if the connection ends before it.
-    pub async fn head(&mut self) -> Option<Head> {
+    pub(crate) async fn head(&mut self) -> Option<Head> {
         loop {
             if let Some(end) = self.buffer.windows(4).position(|four| four == b"\r\n\r\n") {
                 let text = String::from_utf8(self.buffer.drain(..end + 4).collect()).unwrap();
@@ -108,7 +108,7 @@ impl Raw {
         }
     }
 
-    pub async fn exactly(&mut self, bytes: usize) -> Vec<u8> {
+    pub(crate) async fn exactly(&mut self, bytes: usize) -> Vec<u8> {
         while self.buffer.len() < bytes {
             assert!(self.fill().await, "the connection ended early");
         }
@@ -117,7 +117,7 @@ impl Raw {
 
     /// Reads one chunk of a chunked body. Returns `None` for the last one, and an error if the connection ends without
     /// it.
-    pub async fn chunk(&mut self) -> Result<Option<Vec<u8>>, &'static str> {
+    pub(crate) async fn chunk(&mut self) -> Result<Option<Vec<u8>>, &'static str> {
         loop {
             if let Some(end) = self.buffer.windows(2).position(|two| two == b"\r\n") {
                 let size = std::str::from_utf8(&self.buffer[..end]).unwrap();
@@ -135,7 +135,7 @@ impl Raw {
     }
 
     /// Reads a whole chunked body.
-    pub async fn chunked(&mut self) -> Result<Vec<u8>, &'static str> {
+    pub(crate) async fn chunked(&mut self) -> Result<Vec<u8>, &'static str> {
         let mut whole = Vec::new();
         while let Some(chunk) = self.chunk().await? {
             whole.extend_from_slice(&chunk);
@@ -144,7 +144,7 @@ impl Raw {
     }
 
     /// Reads the body after this head.
-    pub async fn body(&mut self, head: &Head) -> Vec<u8> {
+    pub(crate) async fn body(&mut self, head: &Head) -> Vec<u8> {
         if let Some(length) = head.header("content-length") {
             return self.exactly(length.parse().unwrap()).await;
         }
@@ -156,7 +156,7 @@ impl Raw {
 }
 
 /// The headers of a compatible peer.
-pub const PEER_HEADERS: [(&str, &str); 3] = [
+pub(crate) const PEER_HEADERS: [(&str, &str); 3] = [
     ("X-Server-Version", "3.6.0"),
     ("X-Min-Cluster-Version", "3.0.0"),
     ("X-Etcd-Cluster-ID", "5d9487856336506b"),
@@ -164,7 +164,7 @@ pub const PEER_HEADERS: [(&str, &str); 3] = [
 
 /// The head of a request with [`PEER_HEADERS`]. `headers` replace those of the same name, or remove them if the value
 /// is empty.
-pub fn request(method: &str, path: &str, headers: &[(&str, &str)]) -> String {
+pub(crate) fn request(method: &str, path: &str, headers: &[(&str, &str)]) -> String {
     assert_eq!(CLUSTER.to_string(), PEER_HEADERS[2].1);
     let mut text = format!("{method} {path} HTTP/1.1\r\nHost: test\r\n");
     let defaults = PEER_HEADERS
@@ -180,7 +180,12 @@ pub fn request(method: &str, path: &str, headers: &[(&str, &str)]) -> String {
 }
 
 /// Requests a stream from `address` as member `from`.
-pub async fn open_stream(address: SocketAddr, kind: &str, from: u64, to: u64) -> (Raw, Head) {
+pub(crate) async fn open_stream(
+    address: SocketAddr,
+    kind: &str,
+    from: u64,
+    to: u64,
+) -> (Raw, Head) {
     let mut raw = Raw::connect(address).await;
     let path = format!("/raft/stream/{kind}/{from:x}");
     let to = format!("{to:x}");
@@ -191,14 +196,14 @@ pub async fn open_stream(address: SocketAddr, kind: &str, from: u64, to: u64) ->
 }
 
 /// Listens as a peer that the test plays.
-pub async fn fake_peer() -> (TcpListener, Vec<String>) {
+pub(crate) async fn fake_peer() -> (TcpListener, Vec<String>) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let urls = vec![format!("http://{}", listener.local_addr().unwrap())];
     (listener, urls)
 }
 
 /// Accepts dials until one requests a stream of this kind. Other connections stay open without an answer.
-pub async fn accept_stream(
+pub(crate) async fn accept_stream(
     listener: &TcpListener,
     kind: &str,
     others: &mut Vec<Raw>,
@@ -216,10 +221,10 @@ pub async fn accept_stream(
 }
 
 /// The answer that accepts a stream.
-pub const STREAM_OK: &str = "HTTP/1.1 200 OK\r\nX-Server-Version: 3.6.0\r\nX-Etcd-Cluster-ID: 5d9487856336506b\r\nTransfer-Encoding: chunked\r\n\r\n";
+pub(crate) const STREAM_OK: &str = "HTTP/1.1 200 OK\r\nX-Server-Version: 3.6.0\r\nX-Etcd-Cluster-ID: 5d9487856336506b\r\nTransfer-Encoding: chunked\r\n\r\n";
 
 /// Encodes one chunk.
-pub fn chunk(bytes: &[u8]) -> Vec<u8> {
+pub(crate) fn chunk(bytes: &[u8]) -> Vec<u8> {
     let mut chunk = format!("{:x}\r\n", bytes.len()).into_bytes();
     chunk.extend_from_slice(bytes);
     chunk.extend_from_slice(b"\r\n");
@@ -227,7 +232,7 @@ pub fn chunk(bytes: &[u8]) -> Vec<u8> {
 }
 
 /// Encodes a short answer.
-pub fn answer(status: &str, headers: &str, body: &str) -> String {
+pub(crate) fn answer(status: &str, headers: &str, body: &str) -> String {
     format!(
         "HTTP/1.1 {status}\r\n{headers}Content-Length: {}\r\n\r\n{body}",
         body.len()

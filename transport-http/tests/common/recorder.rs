@@ -15,7 +15,7 @@ use super::soon;
 
 /// Values by name, as in `name{Label=value,…}`. The value of a histogram is its number of samples.
 #[derive(Clone)]
-pub struct TestRecorder(Arc<Shared>);
+pub(crate) struct TestRecorder(Arc<Shared>);
 
 struct Shared {
     values: Mutex<BTreeMap<String, f64>>,
@@ -32,7 +32,7 @@ impl Default for TestRecorder {
 }
 
 impl TestRecorder {
-    pub fn value(&self, name: &str) -> f64 {
+    pub(crate) fn value(&self, name: &str) -> f64 {
         self.0
             .values
             .lock()
@@ -42,12 +42,12 @@ impl TestRecorder {
             .unwrap_or(0.0)
     }
 
-    pub fn names(&self) -> Vec<String> {
+    pub(crate) fn names(&self) -> Vec<String> {
         self.0.values.lock().unwrap().keys().cloned().collect()
     }
 
     /// Waits until the value fulfils the condition.
-    pub async fn until(&self, name: &str, wanted: impl Fn(f64) -> bool) {
+    pub(crate) async fn until(&self, name: &str, wanted: impl Fn(f64) -> bool) {
         let mut changes = self.0.changed.subscribe();
         let waiting = async {
             while !wanted(self.value(name)) {

@@ -7,7 +7,7 @@ use std::{
 };
 
 /// Says that the current test is skipped; `cargo xtask test` then does not count it as passed. Panics in CI.
-pub fn skip(reason: &str) {
+pub(crate) fn skip(reason: &str) {
     let in_ci = env::var_os("CI").is_some_and(|value| !value.is_empty() && value != "false");
     assert!(!in_ci, "this test must run in CI: {reason}");
     let test = thread::current();

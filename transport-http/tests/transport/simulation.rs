@@ -30,7 +30,7 @@ use faults::Weather;
 use message::{Class, Id, Way};
 
 /// Number of members.
-pub const MEMBERS: Id = 5;
+pub(crate) const MEMBERS: Id = 5;
 
 /// Channels and classes that must occur, the rarest first.
 const EXPECTED: [(Way, Class); 9] = [

@@ -16,19 +16,19 @@ use transport_http::{
     PeerBody, RaftEvent, RaftEvents, StepError, Transport, TransportConfig, serve_peers,
 };
 
-pub const MEMBERS: [u64; 3] = [1, 2, 3];
-pub const TICK: Duration = Duration::from_millis(20);
-pub const ELECTION_TICKS: u32 = 10;
+pub(crate) const MEMBERS: [u64; 3] = [1, 2, 3];
+pub(crate) const TICK: Duration = Duration::from_millis(20);
+pub(crate) const ELECTION_TICKS: u32 = 10;
 
 /// The visible state of a member.
 #[derive(Clone, Default)]
-pub struct View {
+pub(crate) struct View {
     pub leader: u64,
     pub applied: BTreeSet<u64>,
 }
 
 /// The handle of a running member.
-pub struct Member {
+pub(crate) struct Member {
     pub id: u64,
     pub transport: Transport,
     pub proposals: mpsc::Sender<u64>,
@@ -39,7 +39,7 @@ pub struct Member {
 }
 
 impl Member {
-    pub async fn start(id: u64) -> Member {
+    pub(crate) async fn start(id: u64) -> Member {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let mut config = TransportConfig::new(MemberId(id), ClusterId(0xfeed));
         config.read_timeout = Duration::from_secs(1);
@@ -64,11 +64,11 @@ impl Member {
         member
     }
 
-    pub fn url(&self) -> String {
+    pub(crate) fn url(&self) -> String {
         format!("http://{}", self.listener.local_addr().unwrap())
     }
 
-    pub fn open_port(&mut self) {
+    pub(crate) fn open_port(&mut self) {
         let listener = TcpListener::from_std(self.listener.try_clone().unwrap()).unwrap();
         let closing = CancellationToken::new();
         let other = |_| async { Response::new(PeerBody::empty()) };
@@ -78,14 +78,14 @@ impl Member {
     }
 
     /// Closes all connections that the other members have opened, and so the streams that carry this member's messages.
-    pub async fn close_port(&mut self) {
+    pub(crate) async fn close_port(&mut self) {
         if let Some((closing, serving)) = self.port.take() {
             closing.cancel();
             serving.await.unwrap();
         }
     }
 
-    pub async fn stop(mut self) {
+    pub(crate) async fn stop(mut self) {
         self.transport.stop().await;
         // The node ends by itself, because there are no more events.
         self.node.await.unwrap();
@@ -96,7 +96,7 @@ impl Member {
     }
 }
 
-pub fn raft_node(id: u64) -> RawNode<MemStorage> {
+pub(crate) fn raft_node(id: u64) -> RawNode<MemStorage> {
     let config = raft::Config {
         id,
         election_tick: ELECTION_TICKS as usize,

@@ -11,7 +11,7 @@ use super::{
 /// A check in one of etcd's handlers, numbered from 1 in the handler's order. The number after the last check is the
 /// success.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Rule {
+pub(crate) enum Rule {
     /// Versions and cluster. Every handler checks them after the method.
     Compatibility(u8),
     /// GET `/raft/stream/…`.
@@ -28,7 +28,7 @@ pub enum Rule {
 
 impl Rule {
     /// This rule and the ones before it.
-    pub fn up_to(self) -> impl Iterator<Item = Rule> {
+    pub(crate) fn up_to(self) -> impl Iterator<Item = Rule> {
         let (rule, last): (fn(u8) -> Rule, u8) = match self {
             Rule::Compatibility(last) => (Rule::Compatibility, last),
             Rule::Stream(last) => (Rule::Stream, last),
@@ -42,7 +42,7 @@ impl Rule {
 }
 
 /// A request and its expected answer.
-pub struct Case {
+pub(crate) struct Case {
     pub rule: Rule,
     pub name: &'static str,
     method: &'static str,
@@ -74,11 +74,11 @@ enum Answer {
     Endless(&'static [u8]),
 }
 
-pub const PLAIN: (&str, &str) = ("content-type", "text/plain; charset=utf-8");
+pub(crate) const PLAIN: (&str, &str) = ("content-type", "text/plain; charset=utf-8");
 const NOSNIFF: (&str, &str) = ("x-content-type-options", "nosniff");
 
 /// A request of a compatible peer that is answered with an error text. The methods below change it.
-pub fn case(
+pub(crate) fn case(
     rule: Rule,
     name: &'static str,
     (method, path): (&'static str, impl ToString),
@@ -105,71 +105,71 @@ pub fn case(
 
 impl Case {
     /// Changes the headers of the request. An empty value removes a header.
-    pub fn header(mut self, name: &'static str, value: impl ToString) -> Self {
+    pub(crate) fn header(mut self, name: &'static str, value: impl ToString) -> Self {
         self.headers.push((name, value.to_string()));
         self
     }
 
-    pub fn body(mut self, body: impl Into<Vec<u8>>) -> Self {
+    pub(crate) fn body(mut self, body: impl Into<Vec<u8>>) -> Self {
         self.body = body.into();
         self
     }
 
-    pub fn missing(mut self, bytes: usize) -> Self {
+    pub(crate) fn missing(mut self, bytes: usize) -> Self {
         self.missing = bytes;
         self
     }
 
-    pub fn raft(mut self, answer: ProcessError) -> Self {
+    pub(crate) fn raft(mut self, answer: ProcessError) -> Self {
         self.raft = Err(answer);
         self
     }
 
-    pub fn around(mut self, begin: &'static str, end: &'static str) -> Self {
+    pub(crate) fn around(mut self, begin: &'static str, end: &'static str) -> Self {
         self.answer = Answer::Around(begin, end);
         self
     }
 
-    pub fn endless(mut self, first: &'static [u8]) -> Self {
+    pub(crate) fn endless(mut self, first: &'static [u8]) -> Self {
         self.answer = Answer::Endless(first);
         self
     }
 
     /// Expects these headers besides those of an error.
-    pub fn expect(mut self, expected: &[(&'static str, &'static str)]) -> Self {
+    pub(crate) fn expect(mut self, expected: &[(&'static str, &'static str)]) -> Self {
         self.expected.extend(expected);
         self
     }
 
     /// Expects these headers instead of those of an error.
-    pub fn only(mut self, expected: &[(&'static str, &'static str)]) -> Self {
+    pub(crate) fn only(mut self, expected: &[(&'static str, &'static str)]) -> Self {
         self.expected = expected.to_vec();
         self
     }
 
-    pub fn names(mut self, names: &[&'static str]) -> Self {
+    pub(crate) fn names(mut self, names: &[&'static str]) -> Self {
         self.names = Some(names.to_vec());
         self
     }
 
-    pub fn delivers(mut self, message: Message) -> Self {
+    pub(crate) fn delivers(mut self, message: Message) -> Self {
         self.delivered = Some(message);
         self
     }
 
-    pub fn introduces(mut self, id: u64) -> Self {
+    pub(crate) fn introduces(mut self, id: u64) -> Self {
         self.introduced = Some(id);
         self
     }
 
     /// The name for failed assertions.
-    pub fn what(&self) -> String {
+    pub(crate) fn what(&self) -> String {
         let Case { rule, name, .. } = self;
         format!("{rule:?}, {name} ({} {})", self.method, self.path)
     }
 
     /// Sends the request and checks the answer.
-    pub async fn check(&self, member: &Member) {
+    pub(crate) async fn check(&self, member: &Member) {
         let what = self.what();
         let mut raw = self.ask(member).await;
         let head = raw.head().await;

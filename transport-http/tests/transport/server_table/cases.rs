@@ -7,7 +7,7 @@ use super::{
 };
 
 /// The second check of each handler: versions and cluster.
-pub fn compatibility() -> Vec<Case> {
+pub(crate) fn compatibility() -> Vec<Case> {
     let mut cases = Vec::new();
     for (own, method, path, tells_version) in [
         (
@@ -50,7 +50,7 @@ pub fn compatibility() -> Vec<Case> {
     cases
 }
 
-pub fn probing() -> Vec<Case> {
+pub(crate) fn probing() -> Vec<Case> {
     let probe = |name, method| {
         case(Rule::Probing(1), name, (method, "/raft/probing"), 200, "")
             .around("{\"OK\":true,\"Now\":\"20", "Z\"}\n")
@@ -66,7 +66,7 @@ pub fn probing() -> Vec<Case> {
     ]
 }
 
-pub fn elsewhere() -> Vec<Case> {
+pub(crate) fn elsewhere() -> Vec<Case> {
     let unknown = |name, method, path| {
         case(
             Rule::Elsewhere(1),

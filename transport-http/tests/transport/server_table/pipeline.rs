@@ -14,7 +14,7 @@ use super::{
 };
 
 /// Test cases. A test listener accepts connections at `urls`.
-pub fn cases(urls: &str) -> Vec<Case> {
+pub(crate) fn cases(urls: &str) -> Vec<Case> {
     let mut cases = refused();
     cases.extend(refused_by_raft());
     cases.extend(delivered(urls));

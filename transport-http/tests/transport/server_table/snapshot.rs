@@ -14,7 +14,7 @@ const PATH: &str = "/raft/snapshot";
 const NOT_PROTOBUF: [u8; 10] = [0, 0, 0, 0, 0, 0, 0, 2, 0xff, 0xff];
 
 /// Test cases. A test listener accepts connections at `urls`.
-pub fn cases(urls: &str) -> Vec<Case> {
+pub(crate) fn cases(urls: &str) -> Vec<Case> {
     let mut cases = malformed();
     cases.extend(unsaved());
     cases.extend(refused_by_raft());

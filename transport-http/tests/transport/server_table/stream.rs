@@ -7,7 +7,7 @@ use super::{
 };
 
 /// Test cases. A test listener accepts connections at `urls`.
-pub fn cases(urls: &str) -> Vec<Case> {
+pub(crate) fn cases(urls: &str) -> Vec<Case> {
     let mut cases = refused_before_the_sender();
     cases.extend(refused_for_sender_or_receiver(urls));
     cases.extend(accepted());

@@ -19,10 +19,10 @@ const NAMES: [&[&str]; 5] = [
 ];
 
 /// The certificate files of all members, by number.
-pub struct Certificates(Vec<Files>);
+pub(crate) struct Certificates(Vec<Files>);
 
 impl Certificates {
-    pub fn new() -> Certificates {
+    pub(crate) fn new() -> Certificates {
         let authority = Authority::with_keys("simulation", &PKCS_ED25519);
         let keys = &PKCS_ED25519;
         let files = NAMES.map(|names| {
@@ -38,7 +38,7 @@ impl Certificates {
         Certificates(files.into())
     }
 
-    pub fn settings(&self, id: Id) -> TlsSettings {
+    pub(crate) fn settings(&self, id: Id) -> TlsSettings {
         self.0[id as usize - 1].settings()
     }
 }

@@ -25,7 +25,7 @@ const READ_BYTES: usize = 100_000;
 
 impl Stamp {
     /// Size of the database of this stamp: 0, small, about one or two chunks, or up to a few chunks.
-    pub fn database(&self) -> Bytes {
+    pub(crate) fn database(&self) -> Bytes {
         let mut random = self.random();
         let bytes = match random.random_range(0..8) {
             0 => 0,
@@ -39,7 +39,7 @@ impl Stamp {
     }
 
     /// Whether reading fails before the end.
-    pub fn breaks_off(&self) -> bool {
+    pub(crate) fn breaks_off(&self) -> bool {
         self.number.is_multiple_of(7)
     }
 
@@ -51,14 +51,14 @@ impl Stamp {
 }
 
 /// The source for the database of a stamp.
-pub struct Source {
+pub(crate) struct Source {
     length: u64,
     left: Bytes,
     fails: bool,
 }
 
 impl Source {
-    pub fn new(stamp: &Stamp) -> Source {
+    pub(crate) fn new(stamp: &Stamp) -> Source {
         let mut left = stamp.database();
         let length = left.len() as u64;
         if stamp.breaks_off() {
@@ -92,7 +92,7 @@ impl SnapshotSource for Source {
 }
 
 /// Compares a received database with the generated one.
-pub struct Shelf(pub Arc<Place>);
+pub(crate) struct Shelf(pub Arc<Place>);
 
 impl SnapshotSink for Shelf {
     fn create(&self, message: &Message) -> io::Result<Box<dyn SnapshotWriter>> {

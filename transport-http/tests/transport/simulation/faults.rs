@@ -38,7 +38,7 @@ const RECOVERY: Duration = Duration::from_millis(5000 + 100 + 4 * (50 + 20) + 10
 const RECOVERY_WITH_TLS: Duration = RECOVERY.saturating_add(Duration::from_millis(2 * (50 + 20)));
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub enum LinkState {
+pub(crate) enum LinkState {
     Well,
     Cut,
     /// From the first member to the second.
@@ -50,7 +50,7 @@ pub enum LinkState {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub enum MemberState {
+pub(crate) enum MemberState {
     Up,
     Killed,
     Off,
@@ -72,7 +72,7 @@ struct Member {
 }
 
 /// A running simulation.
-pub struct Weather {
+pub(crate) struct Weather {
     sim: Sim<'static>,
     random: SmallRng,
     network: Arc<Network>,
@@ -87,7 +87,7 @@ pub struct Weather {
 }
 
 impl Weather {
-    pub fn new(seed: u64, length: Duration, secure: bool) -> Weather {
+    pub(crate) fn new(seed: u64, length: Duration, secure: bool) -> Weather {
         let mut sim = turmoil::Builder::new()
             .rng_seed(seed)
             .simulation_duration(length * 2)
@@ -145,7 +145,7 @@ impl Weather {
     }
 
     /// Runs for `length` of virtual time, or until a guarantee is violated.
-    pub fn run(&mut self, length: Duration) {
+    pub(crate) fn run(&mut self, length: Duration) {
         while self.sim.elapsed() < length {
             for index in 0..self.links.len() {
                 if self.links[index].due <= self.sim.elapsed() {

@@ -18,7 +18,7 @@ use super::{
 type Flow = (Id, Id, Way, Class);
 
 #[derive(Default)]
-pub struct Ledger {
+pub(crate) struct Ledger {
     /// The newest message sent on each flow: run of the sender, and number.
     sent: HashMap<Flow, (u64, u64)>,
     /// The newest message received on each flow.
@@ -38,7 +38,15 @@ pub struct Ledger {
 
 impl Ledger {
     /// Creates the stamp for the next message of a flow.
-    pub fn send(&mut self, now: u64, from: Id, to: Id, life: u64, way: Way, class: Class) -> Stamp {
+    pub(crate) fn send(
+        &mut self,
+        now: u64,
+        from: Id,
+        to: Id,
+        life: u64,
+        way: Way,
+        class: Class,
+    ) -> Stamp {
         let newest = self.sent.entry((from, to, way, class)).or_default();
         *newest = match *newest {
             (of_life, number) if of_life == life => (life, number + 1),
@@ -60,7 +68,7 @@ impl Ledger {
     }
 
     /// Checks a message that reached the raft of `at`.
-    pub fn arrive(&mut self, now: u64, at: Id, message: &Message) {
+    pub(crate) fn arrive(&mut self, now: u64, at: Id, message: &Message) {
         let Some(stamp) = Stamp::read(message) else {
             return self.violation(now, at, "was never sent", message);
         };
@@ -106,7 +114,7 @@ impl Ledger {
     }
 
     /// Checks a snapshot whose database starts to arrive at `at`. Returns its stamp, if it has one.
-    pub fn begin(&mut self, now: u64, at: Id, message: &Message) -> Option<Stamp> {
+    pub(crate) fn begin(&mut self, now: u64, at: Id, message: &Message) -> Option<Stamp> {
         let stamp = Stamp::read(message).filter(|stamp| stamp.class == Class::Snapshot);
         match &stamp {
             None => self.violation(now, at, "was never sent", message),
@@ -119,7 +127,7 @@ impl Ledger {
     }
 
     /// Checks a complete database.
-    pub fn store(&mut self, now: u64, at: Id, stamp: &Stamp, bytes: &[u8]) {
+    pub(crate) fn store(&mut self, now: u64, at: Id, stamp: &Stamp, bytes: &[u8]) {
         (now, at, stamp, bytes).hash(&mut self.trace);
         if let Some(wrong) = self.snapshots.store(*stamp, bytes) {
             self.violation(now, at, wrong, stamp);
@@ -127,7 +135,7 @@ impl Ledger {
     }
 
     /// Checks a report about a snapshot to raft.
-    pub fn reported(&mut self, now: u64, from: Id, to: Id, life: u64, finished: bool) {
+    pub(crate) fn reported(&mut self, now: u64, from: Id, to: Id, life: u64, finished: bool) {
         (now, from, to, finished).hash(&mut self.trace);
         if let Some(wrong) = self.snapshots.reported((from, to, life), finished) {
             self.violation(now, from, wrong, &("a snapshot to", to));
@@ -135,14 +143,14 @@ impl Ledger {
     }
 
     /// Checks the result that the sender of a snapshot received.
-    pub fn ended(&mut self, now: u64, stamp: Stamp, accepted: bool) {
+    pub(crate) fn ended(&mut self, now: u64, stamp: Stamp, accepted: bool) {
         if let Some(wrong) = self.snapshots.ended(stamp, accepted) {
             self.violation(now, stamp.from, wrong, &stamp);
         }
     }
 
     /// A member was stopped normally.
-    pub fn stopped(&mut self, now: u64, id: Id, life: u64) {
+    pub(crate) fn stopped(&mut self, now: u64, id: Id, life: u64) {
         (now, id, "stopped").hash(&mut self.trace);
         for to in self.snapshots.unequal(id, life) {
             let which = ("snapshots to", to);
@@ -151,27 +159,27 @@ impl Ledger {
     }
 
     /// A member was killed.
-    pub fn killed(&mut self, id: Id) {
+    pub(crate) fn killed(&mut self, id: Id) {
         self.snapshots.forget(id);
     }
 
     /// From now on, a message from `from` must reach `to` within the limit.
-    pub fn owe(&mut self, now: u64, from: Id, to: Id) {
+    pub(crate) fn owe(&mut self, now: u64, from: Id, to: Id) {
         (now, from, to, "expected").hash(&mut self.trace);
         self.expected.insert((from, to), now);
     }
 
     /// The link has failed again, so no message is expected.
-    pub fn excuse(&mut self, from: Id, to: Id) {
+    pub(crate) fn excuse(&mut self, from: Id, to: Id) {
         self.expected.remove(&(from, to));
     }
 
-    pub fn is_owed(&self, from: Id, to: Id) -> bool {
+    pub(crate) fn is_owed(&self, from: Id, to: Id) -> bool {
         self.expected.contains_key(&(from, to))
     }
 
     /// Links that have delivered no message for longer than `limit`, and transfers whose end is overdue.
-    pub fn check_expected(&mut self, now: u64, limit: u64) {
+    pub(crate) fn check_expected(&mut self, now: u64, limit: u64) {
         for stamp in self.snapshots.overdue(now) {
             self.violation(now, stamp.from, "is not reported", &stamp);
         }
@@ -192,12 +200,12 @@ impl Ledger {
     }
 
     /// Records another event that must be the same in two runs of a seed.
-    pub fn note(&mut self, event: impl Hash) {
+    pub(crate) fn note(&mut self, event: impl Hash) {
         event.hash(&mut self.trace);
     }
 
     /// A hash of all events, to compare two runs.
-    pub fn trace(&self) -> u64 {
+    pub(crate) fn trace(&self) -> u64 {
         self.trace.finish()
     }
 

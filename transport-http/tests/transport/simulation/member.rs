@@ -47,7 +47,7 @@ const SNAPSHOT_ONE_IN: u32 = 4000;
 const SECOND_ONE_IN: u32 = 10;
 
 /// The state that a member shares with the simulation.
-pub struct Place {
+pub(crate) struct Place {
     pub id: Id,
     pub seed: u64,
     pub network: Arc<Network>,
@@ -63,12 +63,12 @@ pub struct Place {
 }
 
 /// Virtual time since the start of the simulation, in milliseconds.
-pub fn now() -> u64 {
+pub(crate) fn now() -> u64 {
     turmoil::sim_elapsed().unwrap().as_millis() as u64
 }
 
 /// Runs until `stop`, or until the simulation kills it.
-pub async fn live(place: Arc<Place>) -> turmoil::Result {
+pub(crate) async fn live(place: Arc<Place>) -> turmoil::Result {
     let life = place.life.fetch_add(1, Ordering::Relaxed) + 1;
     let stop = place.stop.lock().clone();
     let listener = turmoil::net::TcpListener::bind(("0.0.0.0", PORT)).await?;
@@ -138,7 +138,7 @@ fn serve(
     tokio::spawn(served)
 }
 
-pub fn others(id: Id) -> impl Iterator<Item = Id> {
+pub(crate) fn others(id: Id) -> impl Iterator<Item = Id> {
     (1..=MEMBERS).filter(move |other| *other != id)
 }
 

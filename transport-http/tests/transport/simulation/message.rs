@@ -6,11 +6,11 @@ use bytes::{BufMut, Bytes, BytesMut};
 use transport_core::raftpb::{Entry, Message, MessageType, Snapshot, SnapshotMetadata};
 
 /// Members are numbered from 1.
-pub type Id = u64;
+pub(crate) type Id = u64;
 
 /// The channel of a message. Messages on different channels may overtake each other.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum Way {
+pub(crate) enum Way {
     /// The append stream.
     MsgApp,
     /// The message stream.
@@ -24,7 +24,7 @@ pub enum Way {
 /// The class of a message. Only messages of the same class keep their order on a stream: heartbeats have their own
 /// slots, control messages overtake bulk messages, and proposals have a queue of their own.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum Class {
+pub(crate) enum Class {
     Append,
     Propose,
     Control,
@@ -43,11 +43,11 @@ const CLASSES: [Class; 6] = [
     Class::Snapshot,
 ];
 /// The classes of messages without a database.
-pub const SMALL_CLASSES: &[Class] = CLASSES.split_at(5).0;
+pub(crate) const SMALL_CLASSES: &[Class] = CLASSES.split_at(5).0;
 
 /// Identifies a message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Stamp {
+pub(crate) struct Stamp {
     pub from: Id,
     pub to: Id,
     /// Number of starts of the sender.
@@ -64,7 +64,7 @@ const STAMP_BYTES: usize = 8 * 7;
 
 impl Stamp {
     /// Generates the message of this stamp.
-    pub fn message(&self) -> Message {
+    pub(crate) fn message(&self) -> Message {
         let message = Message {
             msg_type: self.kind() as i32,
             from: self.from,
@@ -110,7 +110,7 @@ impl Stamp {
     }
 
     /// The stamp of a received message, if the message is exactly the generated one.
-    pub fn read(message: &Message) -> Option<Stamp> {
+    pub(crate) fn read(message: &Message) -> Option<Stamp> {
         let data = match (message.entries.first(), &message.snapshot) {
             (Some(entry), _) => &entry.data,
             (None, Some(snapshot)) => &snapshot.data,

@@ -23,22 +23,22 @@ use turmoil::net::{TcpListener, TcpStream};
 
 use super::{MEMBERS, message::Id};
 
-pub const PORT: u16 = 2380;
+pub(crate) const PORT: u16 = 2380;
 /// The bytes that a socket accepts per write, in turn: all, one segment, a few lines.
 const PIECES: [usize; 3] = [usize::MAX, 1460, 200];
 
-pub fn host(id: Id) -> String {
+pub(crate) fn host(id: Id) -> String {
     format!("m{id}")
 }
 
-pub fn url(id: Id, secure: bool) -> String {
+pub(crate) fn url(id: Id, secure: bool) -> String {
     let scheme = if secure { "https" } else { "http" };
     format!("{scheme}://{}:{PORT}", host(id))
 }
 
 /// The state of the network, which all connectors share.
 #[derive(Default)]
-pub struct Network {
+pub(crate) struct Network {
     state: Mutex<State>,
     changed: Notify,
 }
@@ -60,7 +60,7 @@ fn ordered(a: Id, b: Id) -> (Id, Id) {
 
 impl Network {
     /// Lets SYNs pass, or drops them.
-    pub fn set_open(&self, a: Id, b: Id, open: bool) {
+    pub(crate) fn set_open(&self, a: Id, b: Id, open: bool) {
         let mut state = self.state.lock();
         if open {
             state.closed.remove(&ordered(a, b));
@@ -72,7 +72,7 @@ impl Network {
     }
 
     /// Whether connections to a member are refused.
-    pub fn set_refusing(&self, id: Id, refusing: bool) {
+    pub(crate) fn set_refusing(&self, id: Id, refusing: bool) {
         let mut state = self.state.lock();
         if refusing {
             state.refusing.insert(id);
@@ -82,7 +82,7 @@ impl Network {
     }
 
     /// Resets the connections of `local` to `remote`. turmoil decides how the other end notices.
-    pub fn reset(&self, local: Id, remote: Id) {
+    pub(crate) fn reset(&self, local: Id, remote: Id) {
         if let Some(open) = self.state.lock().resets.remove(&(local, remote)) {
             open.cancel();
         }
@@ -118,7 +118,7 @@ impl Network {
 }
 
 /// The connector of one member.
-pub struct SimConnector {
+pub(crate) struct SimConnector {
     pub local: Id,
     pub network: Arc<Network>,
 }
@@ -136,7 +136,7 @@ impl Connector for SimConnector {
 }
 
 /// The acceptor of one member.
-pub struct SimAcceptor {
+pub(crate) struct SimAcceptor {
     pub local: Id,
     pub listener: TcpListener,
     pub network: Arc<Network>,

@@ -11,7 +11,7 @@ const REPORT_WITHIN_MS: u64 = 60_000;
 type Flow = (Id, Id, u64);
 
 #[derive(Default)]
-pub struct Snapshots {
+pub(crate) struct Snapshots {
     /// Databases that are complete at their receiver, and whose message has not reached raft yet.
     stored: HashSet<Stamp>,
     stepped: HashSet<Stamp>,
@@ -36,14 +36,14 @@ fn count(pair: &mut (u64, u64), good: bool) {
 }
 
 impl Snapshots {
-    pub fn sent(&mut self, stamp: Stamp) {
+    pub(crate) fn sent(&mut self, stamp: Stamp) {
         self.open.insert(stamp, stamp.sent_at);
         let flow = (stamp.from, stamp.to, stamp.life);
         self.tallies.entry(flow).or_default().sent += 1;
     }
 
     /// Checks a complete database. Returns what is wrong, if anything.
-    pub fn store(&mut self, stamp: Stamp, bytes: &[u8]) -> Option<&'static str> {
+    pub(crate) fn store(&mut self, stamp: Stamp, bytes: &[u8]) -> Option<&'static str> {
         if stamp.breaks_off() {
             Some("is complete, though its source broke off")
         } else if stamp.database() != bytes {
@@ -56,21 +56,21 @@ impl Snapshots {
     }
 
     /// Checks a snapshot message that reaches raft. Returns what is wrong, if anything.
-    pub fn step(&mut self, stamp: Stamp) -> Option<&'static str> {
+    pub(crate) fn step(&mut self, stamp: Stamp) -> Option<&'static str> {
         self.stepped.insert(stamp);
         let has_database = self.stored.remove(&stamp);
         (!has_database).then_some("was stepped without its database")
     }
 
     /// Checks a report to raft. Returns what is wrong, if anything.
-    pub fn reported(&mut self, flow: Flow, finished: bool) -> Option<&'static str> {
+    pub(crate) fn reported(&mut self, flow: Flow, finished: bool) -> Option<&'static str> {
         let tally = self.tallies.entry(flow).or_default();
         count(&mut tally.reported, finished);
         (tally.reported.0 + tally.reported.1 > tally.sent).then_some("was reported too often")
     }
 
     /// Checks the result that the sender of a snapshot received. Returns what is wrong, if anything.
-    pub fn ended(&mut self, stamp: Stamp, accepted: bool) -> Option<&'static str> {
+    pub(crate) fn ended(&mut self, stamp: Stamp, accepted: bool) -> Option<&'static str> {
         count(&mut self.ended, accepted);
         let flow = (stamp.from, stamp.to, stamp.life);
         count(&mut self.tallies.entry(flow).or_default().ended, accepted);
@@ -84,7 +84,7 @@ impl Snapshots {
     }
 
     /// Members that were stopped normally and did not get a report for each transfer.
-    pub fn unequal(&self, from: Id, life: u64) -> Vec<Id> {
+    pub(crate) fn unequal(&self, from: Id, life: u64) -> Vec<Id> {
         let of = self.tallies.iter().filter(|((whose, _, which), tally)| {
             let all = tally.ended.0 + tally.ended.1;
             (*whose, *which) == (from, life) && (tally.reported != tally.ended || all != tally.sent)
@@ -93,12 +93,12 @@ impl Snapshots {
     }
 
     /// The sender was killed, so no more reports are expected.
-    pub fn forget(&mut self, from: Id) {
+    pub(crate) fn forget(&mut self, from: Id) {
         self.open.retain(|stamp, _| stamp.from != from);
     }
 
     /// Transfers whose end is overdue.
-    pub fn overdue(&mut self, now: u64) -> Vec<Stamp> {
+    pub(crate) fn overdue(&mut self, now: u64) -> Vec<Stamp> {
         let late = self
             .open
             .iter()

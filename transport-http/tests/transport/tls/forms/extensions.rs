@@ -34,7 +34,7 @@ const TWO: &[u8] = &[0x2a, 3, 2];
 /// As long as those of Active Directory.
 const LONG: &[u8] = &[0x2a; 45];
 
-pub fn add(forms: &mut Forms) {
+pub(crate) fn add(forms: &mut Forms) {
     let root = Holder::alone(authority("limits"), USUAL);
     issuers(forms, &root);
     policies(forms, &root);

@@ -15,7 +15,7 @@ use x509_cert::der::{
 
 /// The kind of a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Kind {
+pub(crate) enum Kind {
     P256,
     P384,
     P521,
@@ -26,7 +26,7 @@ pub enum Kind {
 
 /// The hash of a signature.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Hash {
+pub(crate) enum Hash {
     Sha1,
     Sha256,
     Sha384,
@@ -143,20 +143,20 @@ fn any(part: &impl Encode) -> Any {
 
 /// How a certificate is signed.
 #[derive(Clone, Copy, Debug)]
-pub struct Style {
+pub(crate) struct Style {
     pub kind: Kind,
     pub hash: Hash,
     pub version: u8,
 }
 
-pub const USUAL: Style = Style {
+pub(crate) const USUAL: Style = Style {
     kind: Kind::P256,
     hash: Hash::Sha256,
     version: 3,
 };
 
 /// A certificate with its key.
-pub struct Holder {
+pub(crate) struct Holder {
     params: CertificateParams,
     key: Key,
     /// The certificate in DER.
@@ -165,7 +165,7 @@ pub struct Holder {
 
 impl Holder {
     /// Signs its own certificate.
-    pub fn alone(params: CertificateParams, style: Style) -> Holder {
+    pub(crate) fn alone(params: CertificateParams, style: Style) -> Holder {
         let key = Key::new(style.kind);
         let certificate = certificate(&params, &key, (&params, &key), style);
         Holder {
@@ -176,7 +176,7 @@ impl Holder {
     }
 
     /// Signs the certificate of another holder. `style.hash` is the hash of this signature.
-    pub fn issue(&self, params: CertificateParams, style: Style) -> Holder {
+    pub(crate) fn issue(&self, params: CertificateParams, style: Style) -> Holder {
         let key = Key::new(style.kind);
         let certificate = certificate(&params, &key, (&self.params, &self.key), style);
         Holder {
@@ -187,12 +187,12 @@ impl Holder {
     }
 
     /// Signs another certificate for its own key.
-    pub fn renew(&self, params: CertificateParams) -> Vec<u8> {
+    pub(crate) fn renew(&self, params: CertificateParams) -> Vec<u8> {
         certificate(&params, &self.key, (&self.params, &self.key), USUAL)
     }
 
     /// Signs the certificate of another holder after `change` has altered its fields, from the version on.
-    pub fn issue_changed(
+    pub(crate) fn issue_changed(
         &self,
         params: CertificateParams,
         change: impl FnOnce(&mut [Any]),
@@ -206,7 +206,7 @@ impl Holder {
     }
 
     /// The key in PEM.
-    pub fn key(&self) -> String {
+    pub(crate) fn key(&self) -> String {
         self.key.pem()
     }
 }

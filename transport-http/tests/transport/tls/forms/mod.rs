@@ -15,7 +15,7 @@ use rsa::pkcs8::{LineEnding, der::pem};
 use self::make::{Hash, Holder, Kind, Style, USUAL};
 
 /// A certificate with its key and chain.
-pub struct Form {
+pub(crate) struct Form {
     pub name: String,
     /// Whether Go accepts it on its client port.
     pub from_client: bool,
@@ -32,7 +32,7 @@ pub struct Form {
 }
 
 /// A file with these certificates.
-pub fn file<'a>(certificates: impl IntoIterator<Item = &'a Vec<u8>>) -> String {
+pub(crate) fn file<'a>(certificates: impl IntoIterator<Item = &'a Vec<u8>>) -> String {
     let certificates = certificates.into_iter();
     certificates
         .map(|der| pem::encode_string("CERTIFICATE", LineEnding::LF, der).unwrap())
@@ -40,7 +40,7 @@ pub fn file<'a>(certificates: impl IntoIterator<Item = &'a Vec<u8>>) -> String {
 }
 
 /// The serial number that the revocation list contains.
-pub const REVOKED: u8 = 99;
+pub(crate) const REVOKED: u8 = 99;
 
 /// The three answers of Go.
 type Answers = (bool, bool, bool);
@@ -78,7 +78,7 @@ impl Forms {
 }
 
 /// All forms. Each has authorities with names of their own, so that one file may contain all authorities.
-pub fn all() -> Vec<Form> {
+pub(crate) fn all() -> Vec<Form> {
     let mut forms = Forms::default();
     keys_and_hashes(&mut forms);
     versions_and_authorities(&mut forms);
