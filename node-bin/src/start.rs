@@ -49,7 +49,7 @@ use node_telemetry::{
     metrics::{Metrics, ServerMetrics, SharedRecorder},
     traces::Exporter,
 };
-use raft_node::{DurableLog, Node};
+use raft_node::{DurableLog, DurableLogError, Node};
 use tokio::sync::{Notify, mpsc, watch};
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use transport_core::MemberId;
@@ -117,7 +117,8 @@ pub async fn start_on(
     } = boot::boot(&config, &options, &peers).await?;
     let metadata = log.metadata();
     let (id, cluster_id) = (metadata.node_id, metadata.cluster_id);
-    lost_data::check(&config, id).map_err(|lost| BootError::LostData(lost.to_string()))?;
+    lost_data::check(&config, id)
+        .map_err(|lost| BootError::Log(DurableLogError::Lost(lost.to_string())))?;
     let founded_alone = lost_data::has_founded_alone(&log);
 
     let ended = Arc::new(watch::Sender::new(None));

@@ -110,6 +110,9 @@ pub enum DurableLogError {
         /// How they differ.
         reason: String,
     },
+    /// An earlier run has found that this log is not the cluster's; see [`Status::log_lost`](crate::Status::log_lost).
+    #[error("{0}")]
+    Lost(String),
     /// [`DurableLog::bootstrap`] needs an empty log.
     #[error("the log of member {0} is not empty")]
     NotEmpty(MemberId),

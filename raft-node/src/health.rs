@@ -46,7 +46,8 @@ pub enum Trouble {
 }
 
 impl Trouble {
-    pub(crate) const ALL: [Trouble; 3] = [Trouble::DiskFull, Trouble::DiskStalled, Trouble::Stuck];
+    /// Every trouble.
+    pub const ALL: &[Trouble] = &[Trouble::DiskFull, Trouble::DiskStalled, Trouble::Stuck];
 
     /// The value of the metric's `cause` label.
     pub(crate) fn as_str(self) -> &'static str {

@@ -92,8 +92,9 @@ impl Metrics {
                 "raft_node_behind",
                 "1 while a trouble keeps this member behind what is committed, 0 otherwise.",
             ),
-            troubles: Trouble::ALL
-                .map(|cause| recorder.gauge(trouble, &[("cause", cause.as_str())])),
+            troubles: std::array::from_fn(|at| {
+                recorder.gauge(trouble, &[("cause", Trouble::ALL[at].as_str())])
+            }),
             dropped: DropReason::ALL
                 .map(|reason| recorder.counter(dropped, &[("reason", reason.as_str())])),
         };
@@ -105,7 +106,7 @@ impl Metrics {
     pub(crate) fn show(&self, health: Health) {
         self.behind.set(f64::from(health.behind().is_some()));
         for (gauge, cause) in self.troubles.iter().zip(Trouble::ALL) {
-            gauge.set(f64::from(health.trouble() == Some(cause)));
+            gauge.set(f64::from(health.trouble() == Some(*cause)));
         }
     }
 

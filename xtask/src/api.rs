@@ -25,12 +25,6 @@ use self::{crates::Crates, facts::facts};
 
 /// The script that cargo runs in place of rustdoc.
 const RUSTDOC: &str = "xtask/src/api/rustdoc.sh";
-/// The beginnings of old facts that may break. These errors have got a variant since 0.1.0, which breaks only a `match`
-/// without a wildcard.
-const ACCEPTED: [&str; 2] = [
-    "node_bin::member::bootstrap::boot::BootError consists of",
-    "node_bin::member::error::MemberError consists of",
-];
 
 /// Compares the working tree with a revision: by default the last tag, or `origin/main` if there is no tag.
 pub fn api(mut args: Arguments) -> Outcome {
@@ -53,12 +47,7 @@ pub fn api(mut args: Arguments) -> Outcome {
     describe(&root, &new)?;
 
     let (old, new) = compare(&read(&old)?, &read(&new)?);
-    let (mut broken, added) = (&old - &new, &new - &old);
-    for start in ACCEPTED {
-        for fact in broken.extract_if(.., |fact| fact.starts_with(start)) {
-            println!("accepted: {} has new variants", subject(&fact));
-        }
-    }
+    let (broken, added) = (&old - &new, &new - &old);
     broken.iter().for_each(|fact| println!("- {fact}"));
     // A changed item is on both sides.
     let changed: BTreeSet<&str> = broken.iter().map(|fact| subject(fact)).collect();

@@ -30,9 +30,6 @@ pub enum MemberError {
     /// The disk of this member is full. etcd has no such error: its server ends.
     #[error("etcdserver: {}", Trouble::DiskFull)]
     DiskFull,
-    /// This member has another trouble. A proposal may still be applied.
-    #[error("etcdserver: {0}")]
-    Unwell(Trouble),
     /// There is no leader.
     #[error("etcdserver: no leader")]
     NoLeader,
@@ -71,11 +68,19 @@ pub enum MemberError {
     Other(String),
 }
 
+impl MemberError {
+    /// Whether a [`Trouble`] of this member is the cause, so that another member may serve the request.
+    pub fn is_trouble(&self) -> bool {
+        (Trouble::ALL.iter()).any(|trouble| MemberError::from(*trouble) == *self)
+    }
+}
+
 impl From<Trouble> for MemberError {
     fn from(trouble: Trouble) -> Self {
         match trouble {
             Trouble::DiskFull => MemberError::DiskFull,
-            other => MemberError::Unwell(other),
+            // A new variant would break the `match` of a caller.
+            other => MemberError::Other(format!("etcdserver: {other}")),
         }
     }
 }

@@ -140,8 +140,8 @@ impl From<MemberError> for ServerError {
             MemberError::RequestTooLarge => ServerError::RequestTooLarge,
             MemberError::TooManyRequests => ServerError::TooManyRequests,
             MemberError::DiskFull => ServerError::DiskFull,
-            error @ MemberError::Unwell(_) => {
-                ServerError::Grpc(Code::Unavailable, error.to_string())
+            MemberError::Other(ref text) if error.is_trouble() => {
+                ServerError::Grpc(Code::Unavailable, text.clone())
             }
             MemberError::NoLeader => ServerError::NoLeader,
             MemberError::NotLeader => ServerError::NotLeader,

@@ -51,9 +51,6 @@ pub enum BootError {
     /// The new cluster is running already and knows this member.
     #[error("member {0} has already been bootstrapped")]
     Bootstrapped(MemberId),
-    /// An earlier run has found that this member's data is not the cluster's.
-    #[error("{0}")]
-    LostData(String),
     /// The running cluster has no member of this name.
     #[error("couldn't find local name {0:?} among the members of the cluster")]
     Unlisted(String),
