@@ -16,7 +16,7 @@ const STATUS_INTERVAL: Duration = Duration::from_millis(500);
 ///
 /// # Errors
 /// The reason, if the member ends first.
-pub async fn ready(running: &Running) -> Result<(), Ended> {
+pub(crate) async fn ready(running: &Running) -> Result<(), Ended> {
     if env::var_os("NOTIFY_SOCKET").is_none() {
         return running.ready().await;
     }

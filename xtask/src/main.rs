@@ -3,6 +3,8 @@
 //! Each verb is a function that takes the arguments after it. If a workflow fails, it prints the error on stderr and
 //! exits with 1. An unknown verb prints the list of verbs and exits with 2. The product does not need this package.
 
+#![allow(unreachable_pub, reason = "a program exports nothing")]
+
 mod api;
 mod layers;
 mod nightly;

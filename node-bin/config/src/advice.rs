@@ -26,7 +26,7 @@ const REMOVED: [(&str, &str); 9] = [
 const ALIKE_MIN: f64 = 0.85;
 
 /// Adds to the reason why a value is refused what would be right.
-pub fn explain(flag: &Flag, text: &str, reason: &str) -> String {
+pub(crate) fn explain(flag: &Flag, text: &str, reason: &str) -> String {
     match correction(flag, text) {
         Some(right) => format!("{reason}; did you mean {right:?}?"),
         None => match expected(flag.kind) {
@@ -37,7 +37,7 @@ pub fn explain(flag: &Flag, text: &str, reason: &str) -> String {
 }
 
 /// The values that a setting accepts, in words. Empty if the reason of a refusal says it.
-pub fn expected(kind: Kind) -> &'static str {
+pub(crate) fn expected(kind: Kind) -> &'static str {
     match kind {
         Kind::Bool => "true or false",
         Kind::Uint | Kind::Uint32 => "a whole number, 0 or more",
@@ -138,7 +138,7 @@ fn with_port(flag: &Flag, url: &str) -> String {
 }
 
 /// What to write instead of an unknown flag; empty if nothing is known.
-pub fn instead_of(name: &str) -> String {
+pub(crate) fn instead_of(name: &str) -> String {
     if let Some((_, instead)) = REMOVED.iter().find(|(removed, _)| *removed == name) {
         return format!("; {instead}");
     }
@@ -153,7 +153,7 @@ pub fn instead_of(name: &str) -> String {
 }
 
 /// Why a word that is no flag may be on the command line, after `before`; empty if nothing is known.
-pub fn about_stray(word: &str, before: Option<&str>) -> String {
+pub(crate) fn about_stray(word: &str, before: Option<&str>) -> String {
     let before = before.unwrap_or_default();
     let flag = find(before.trim_start_matches('-'));
     if word.starts_with(['–', '—', '−']) {

@@ -12,7 +12,7 @@ use super::{
 
 /// A parsed command line.
 #[derive(Debug, Default, PartialEq)]
-pub struct CommandLine {
+pub(crate) struct CommandLine {
     /// The given settings.
     pub settings: Settings,
     /// The first argument that is no flag.
@@ -24,7 +24,7 @@ pub struct CommandLine {
 }
 
 /// Parses the arguments, without the program name. The error is a text for the terminal.
-pub fn parse(args: &[String]) -> Result<CommandLine, String> {
+pub(crate) fn parse(args: &[String]) -> Result<CommandLine, String> {
     let mut line = CommandLine::default();
     let mut before: Option<&String> = None;
     let mut args = args.iter();

@@ -17,7 +17,7 @@ const RESERVED: &str = "ETCD_VERSION";
 const DEFAULT: &str = "DEFAULT_";
 
 /// Adds the settings from `variables` to those of the command line.
-pub fn apply(
+pub(crate) fn apply(
     settings: &mut Settings,
     variables: &[(String, String)],
 ) -> Result<Vec<Note>, LoadError> {

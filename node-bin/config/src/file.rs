@@ -58,7 +58,7 @@ const RENAMED: [(&str, &str); 7] = [
 ];
 
 /// Reads and parses a file.
-pub fn read(path: &Path) -> Result<(Settings, Vec<Note>), LoadError> {
+pub(crate) fn read(path: &Path) -> Result<(Settings, Vec<Note>), LoadError> {
     let unreadable = |error: io::Error| {
         let reason = match error.kind() {
             io::ErrorKind::NotFound => "no such file or directory".into(),
@@ -83,7 +83,7 @@ pub fn read(path: &Path) -> Result<(Settings, Vec<Note>), LoadError> {
 }
 
 /// Parses the contents of a file. `name` is for error messages.
-pub fn parse(name: &str, bytes: &[u8]) -> Result<(Settings, Vec<Note>), LoadError> {
+pub(crate) fn parse(name: &str, bytes: &[u8]) -> Result<(Settings, Vec<Note>), LoadError> {
     let document =
         yaml::parse(bytes).map_err(|error| LoadError::Invalid(format!("{name}: {error}")))?;
     let mut reader = Reader {

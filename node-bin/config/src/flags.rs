@@ -39,7 +39,7 @@ pub struct Flag {
     pub log_name: Option<&'static str>,
 }
 
-pub const fn flag(
+pub(crate) const fn flag(
     name: &'static str,
     kind: Kind,
     default: &'static str,
@@ -58,18 +58,18 @@ pub const fn flag(
 }
 
 /// A setting that was `experimental` in etcd 3.5, under that name.
-pub const fn old(name: &'static str, kind: Kind, default: &'static str) -> Flag {
+pub(crate) const fn old(name: &'static str, kind: Kind, default: &'static str) -> Flag {
     let (_, target) = name.split_at("experimental-".len());
     flag(name, kind, default, Effect::Alias(target), "")
 }
 
 /// The switch of etcd 3.5 for a feature gate.
-pub const fn gate(name: &'static str, default: &'static str, gate: &'static str) -> Flag {
+pub(crate) const fn gate(name: &'static str, default: &'static str, gate: &'static str) -> Flag {
     flag(name, Kind::Bool, default, Effect::Gate(gate), "")
 }
 
 /// A flag that etcd accepts and ignores.
-pub const fn obsolete(name: &'static str) -> Flag {
+pub(crate) const fn obsolete(name: &'static str) -> Flag {
     let reason = "it has had no meaning since etcd 3.0";
     flag(name, Kind::Anything, "", Effect::Ignored(reason), "")
 }
@@ -101,4 +101,4 @@ impl Flag {
 }
 
 /// Prefix of all environment variables.
-pub const ENV_PREFIX: &str = "ETCD_";
+pub(crate) const ENV_PREFIX: &str = "ETCD_";

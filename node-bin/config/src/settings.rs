@@ -31,7 +31,7 @@ const LEAVING: [(&str, &str); 2] = [
 
 /// The given settings. A setting that was not given has the default of the table.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct Settings {
+pub(crate) struct Settings {
     given: BTreeMap<&'static str, Value>,
     /// The variable, or the line of the file, that set a value. Empty for the command line.
     places: BTreeMap<&'static str, String>,
@@ -112,7 +112,7 @@ pub enum Note {
 impl Settings {
     /// Sets a value; a later one replaces an earlier one. As in etcd, an empty list of URLs keeps the earlier one, and
     /// feature gates add up.
-    pub fn insert(&mut self, flag: &'static Flag, value: Value) {
+    pub(crate) fn insert(&mut self, flag: &'static Flag, value: Value) {
         match (self.given.get_mut(flag.name), value) {
             (Some(_), Value::Null) => {}
             (Some(Value::String(gates)), Value::String(more)) if flag.kind == Kind::Gates => {
@@ -125,13 +125,13 @@ impl Settings {
     }
 
     /// Sets a value from an environment variable or a file. `place` is for error messages.
-    pub fn insert_from(&mut self, place: String, flag: &'static Flag, value: Value) {
+    pub(crate) fn insert_from(&mut self, place: String, flag: &'static Flag, value: Value) {
         self.insert(flag, value);
         self.places.insert(flag.name, place);
     }
 
     /// Adds to an error message where the settings in it come from.
-    pub fn locate(&self, message: String) -> String {
+    pub(crate) fn locate(&self, message: String) -> String {
         let is_end = |c: char| !(c.is_ascii_alphanumeric() || c == '-');
         let is_named = |name: &str| {
             let mut places = message.match_indices(name);
@@ -152,7 +152,7 @@ impl Settings {
 
     /// Replaces old names by the current ones, merges old switches into the feature gates, and reports settings without
     /// effect. Errors about a setting that is given under two names are etcd's.
-    pub fn resolve(&mut self) -> Result<Vec<Note>, String> {
+    pub(crate) fn resolve(&mut self) -> Result<Vec<Note>, String> {
         let mut notes = Vec::new();
         let gates = self.text("feature-gates").to_owned();
         for flag in flags() {
@@ -206,12 +206,12 @@ impl Settings {
     }
 
     /// Whether a setting was given.
-    pub fn is_given(&self, name: &str) -> bool {
+    pub(crate) fn is_given(&self, name: &str) -> bool {
         self.given.contains_key(name)
     }
 
     /// The given value, or the default from the table.
-    pub fn value(&self, name: &str) -> Value {
+    pub(crate) fn value(&self, name: &str) -> Value {
         let flag = find(name);
         debug_assert!(flag.is_some(), "{name} is not in the table");
         let given = self.given.get(name).filter(|value| !value.is_null());
@@ -219,29 +219,29 @@ impl Settings {
     }
 
     /// A setting as the type that its kind suggests. A number that the type lacks is 0.
-    pub fn get<T: DeserializeOwned + Default>(&self, name: &str) -> T {
+    pub(crate) fn get<T: DeserializeOwned + Default>(&self, name: &str) -> T {
         serde_json::from_value(self.value(name)).unwrap_or_default()
     }
 
     /// As [`get`](Settings::get), but 0 means the default, and so does a negative number.
-    pub fn positive<T: DeserializeOwned + Default + PartialEq>(&self, name: &str) -> T {
+    pub(crate) fn positive<T: DeserializeOwned + Default + PartialEq>(&self, name: &str) -> T {
         let given = Some(self.get(name)).filter(|value| *value != T::default());
         given.unwrap_or_else(|| Settings::default().get(name))
     }
 
     /// A duration.
-    pub fn duration(&self, name: &str) -> Duration {
+    pub(crate) fn duration(&self, name: &str) -> Duration {
         Duration::from_nanos(self.get(name))
     }
 
     /// A text; empty if it was not given.
-    pub fn text(&self, name: &str) -> &str {
+    pub(crate) fn text(&self, name: &str) -> &str {
         let given = self.given.get(name).and_then(Value::as_str);
         given.unwrap_or_default()
     }
 
     /// A text, or its default.
-    pub fn text_or_default(&self, name: &str) -> &str {
+    pub(crate) fn text_or_default(&self, name: &str) -> &str {
         match find(name) {
             Some(flag) if !self.is_given(name) => flag.default,
             _ => self.text(name),
@@ -249,25 +249,25 @@ impl Settings {
     }
 
     /// A path; `None` if it is empty or was not given.
-    pub fn path(&self, name: &str) -> Option<PathBuf> {
+    pub(crate) fn path(&self, name: &str) -> Option<PathBuf> {
         Some(self.text(name).into()).filter(|path: &PathBuf| !path.as_os_str().is_empty())
     }
 
     /// A list of texts without empty entries.
-    pub fn list(&self, name: &str) -> Vec<String> {
+    pub(crate) fn list(&self, name: &str) -> Vec<String> {
         let mut list: Vec<String> = self.get(name);
         list.retain(|word| !word.is_empty());
         list
     }
 
     /// A list of URLs.
-    pub fn urls(&self, name: &str) -> Vec<Url> {
+    pub(crate) fn urls(&self, name: &str) -> Vec<Url> {
         let urls: Vec<String> = self.get(name);
         urls.iter().filter_map(|url| url.parse().ok()).collect()
     }
 
     /// The feature gates.
-    pub fn gates(&self) -> FeatureGates {
+    pub(crate) fn gates(&self) -> FeatureGates {
         // Cannot fail: the text was checked when it was set.
         FeatureGates::parse(self.text("feature-gates")).unwrap_or_default()
     }

@@ -14,24 +14,24 @@ use super::{
 };
 
 /// The section of the flags that the help text does not show.
-pub const HIDDEN: &str = "";
+pub(crate) const HIDDEN: &str = "";
 
 /// Why the v2 discovery service cannot be used.
-pub const NO_V2: &str = "there is no v2 discovery; use --discovery-token with --discovery-endpoints, or --initial-cluster";
+pub(crate) const NO_V2: &str = "there is no v2 discovery; use --discovery-token with --discovery-endpoints, or --initial-cluster";
 
 /// Every setting, in the order of every list of them.
-pub fn flags() -> impl Iterator<Item = &'static Flag> {
+pub(crate) fn flags() -> impl Iterator<Item = &'static Flag> {
     SECTIONS.iter().flat_map(|(_, flags)| *flags)
 }
 
 /// Finds a setting by its name.
-pub fn find(name: &str) -> Option<&'static Flag> {
+pub(crate) fn find(name: &str) -> Option<&'static Flag> {
     flags().find(|flag| flag.name == name)
 }
 
 /// The sections of the help text, each with its heading.
 #[rustfmt::skip]
-pub const SECTIONS: &[(&str, &[Flag])] = &[
+pub(crate) const SECTIONS: &[(&str, &[Flag])] = &[
     ("Member", &[
         flag("name", Text, "default", Used,
             "Name of this member.").logged(),

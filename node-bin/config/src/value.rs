@@ -48,7 +48,7 @@ pub enum Kind {
 
 /// Parses a value of the given type. Durations are stored in nanoseconds. Null means the default: an empty list of URLs,
 /// or an obsolete flag. The error is the reason in Go's words.
-pub fn parse(kind: Kind, text: &str) -> Result<Value, String> {
+pub(crate) fn parse(kind: Kind, text: &str) -> Result<Value, String> {
     match kind {
         Kind::Bool => Ok(parse_bool(text).ok_or(SYNTAX)?.into()),
         Kind::Uint => Ok(parse_uint(text, u64::MAX)?.into()),
@@ -86,7 +86,7 @@ pub fn parse(kind: Kind, text: &str) -> Result<Value, String> {
 }
 
 /// A set of texts as the value of a setting.
-pub fn set<'a>(words: impl IntoIterator<Item = &'a str>) -> Value {
+pub(crate) fn set<'a>(words: impl IntoIterator<Item = &'a str>) -> Value {
     words
         .into_iter()
         .collect::<BTreeSet<_>>()

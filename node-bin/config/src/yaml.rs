@@ -18,7 +18,7 @@ const DEPTH_MAX: usize = 64;
 
 /// The first document of a file.
 #[derive(Debug, PartialEq)]
-pub struct Document {
+pub(crate) struct Document {
     /// Its value; null if the file is empty.
     pub value: Value,
     /// The line of each key, from 1. Keys within a section are written `section.key`.
@@ -26,7 +26,7 @@ pub struct Document {
 }
 
 /// Parses the first document, in UTF-8 or UTF-16. The error names the line.
-pub fn parse(bytes: &[u8]) -> Result<Document, String> {
+pub(crate) fn parse(bytes: &[u8]) -> Result<Document, String> {
     let text = text(bytes)?;
     let mut reader = Reader {
         parser: Parser::new_from_str(&text),
@@ -218,7 +218,7 @@ fn size(value: &Value) -> usize {
 }
 
 /// The name of a key within the section `path`, as in [`Document::lines`].
-pub fn key_path(path: &str, key: &str) -> String {
+pub(crate) fn key_path(path: &str, key: &str) -> String {
     if path.is_empty() {
         key.into()
     } else {

@@ -9,7 +9,7 @@ use serde_json::{Deserializer, Value};
 
 /// What happens at a point.
 #[derive(Clone, Debug, PartialEq)]
-pub enum Action {
+pub(crate) enum Action {
     Nothing,
     /// Ends the process.
     Panic,
@@ -21,7 +21,7 @@ pub enum Action {
 
 /// A list of terms.
 #[derive(Debug)]
-pub struct Terms {
+pub(crate) struct Terms {
     text: String,
     terms: Vec<Term>,
     runs: u64,
@@ -43,7 +43,7 @@ enum Condition {
 
 impl Terms {
     /// Parses terms; `None` if they are invalid.
-    pub fn parse(text: &str) -> Option<Terms> {
+    pub(crate) fn parse(text: &str) -> Option<Terms> {
         let (mut terms, mut rest) = (Vec::new(), text);
         loop {
             let (term, after) = term(rest)?;
@@ -61,22 +61,22 @@ impl Terms {
     }
 
     /// The text from which they were parsed.
-    pub fn text(&self) -> &str {
+    pub(crate) fn text(&self) -> &str {
         &self.text
     }
 
     /// How many times a term has run.
-    pub fn runs(&self) -> u64 {
+    pub(crate) fn runs(&self) -> u64 {
         self.runs
     }
 
-    pub fn may_sleep(&self) -> bool {
+    pub(crate) fn may_sleep(&self) -> bool {
         let mut actions = self.terms.iter().map(|term| &term.action);
         actions.any(|action| matches!(action, Action::Sleep(_)))
     }
 
     /// Selects what happens now.
-    pub fn next(&mut self) -> Action {
+    pub(crate) fn next(&mut self) -> Action {
         let mut terms = self.terms.iter_mut();
         match terms.find_map(|term| term.is_due().then(|| term.action.clone())) {
             Some(action) => {

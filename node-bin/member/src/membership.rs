@@ -2,7 +2,7 @@
 //!
 //! `rules` decides whether a change endangers the quorum.
 
-pub mod rules;
+pub(crate) mod rules;
 
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 

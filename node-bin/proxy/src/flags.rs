@@ -34,17 +34,17 @@ const IGNORED_SWITCHES: [&str; 4] = [
 const REFUSED: [&str; 2] = ["namespace", "resolver-prefix"];
 
 /// The given flags of [`SHARED`], as a member's command line has them.
-pub struct MemberFlags(Vec<String>);
+pub(crate) struct MemberFlags(Vec<String>);
 
 impl MemberFlags {
     /// Whether a certificate or a key is given.
-    pub fn has_certificate(&self) -> bool {
+    pub(crate) fn has_certificate(&self) -> bool {
         let mut given = self.0.iter();
         given.any(|flag| flag.starts_with("--cert-file=") || flag.starts_with("--key-file="))
     }
 
     /// The configuration of a member with these flags and `more`.
-    pub fn config(&self, more: &[String]) -> Result<Config, LoadError> {
+    pub(crate) fn config(&self, more: &[String]) -> Result<Config, LoadError> {
         let flags: Vec<&str> = self.0.iter().chain(more).map(String::as_str).collect();
         Config::from_flags(&flags)
     }

@@ -13,7 +13,7 @@ use tokio::sync::Mutex;
 use transport_http::{net::PeerUrl, tls::TlsConnector};
 
 /// The members, and the connection to one of them.
-pub struct Upstream<B> {
+pub(crate) struct Upstream<B> {
     connector: TlsConnector,
     options: ClientOptions,
     /// Locked while a member is dialled, so that all calls wait for the same connection.
@@ -35,7 +35,11 @@ where
     B::Error: Into<Box<dyn std::error::Error + Send + Sync>>,
 {
     /// Connects with the first call.
-    pub fn new(members: Vec<PeerUrl>, connector: TlsConnector, options: ClientOptions) -> Self {
+    pub(crate) fn new(
+        members: Vec<PeerUrl>,
+        connector: TlsConnector,
+        options: ClientOptions,
+    ) -> Self {
         let current = Mutex::new(Current {
             members,
             open: None,
@@ -49,7 +53,10 @@ where
     }
 
     /// Sends a request to a member, with its path and headers.
-    pub async fn send(&self, mut request: Request<B>) -> Result<Response<Incoming>, CallError> {
+    pub(crate) async fn send(
+        &self,
+        mut request: Request<B>,
+    ) -> Result<Response<Incoming>, CallError> {
         let (origin, mut requests) = self.connection().await?;
         let mut target = origin.into_parts();
         target.path_and_query = request.uri().path_and_query().cloned();
@@ -61,7 +68,7 @@ where
 
     /// Replaces the members, and returns whether they differ. Calls to a member that is gone can still end; new ones go
     /// to another member.
-    pub async fn replace(&self, members: Vec<PeerUrl>) -> bool {
+    pub(crate) async fn replace(&self, members: Vec<PeerUrl>) -> bool {
         let mut current = self.current.lock().await;
         if current.members == members {
             return false;

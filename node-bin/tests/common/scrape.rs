@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// A metric: name, type, label names and bucket bounds.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Family {
+pub(crate) struct Family {
     /// Name.
     pub name: String,
     /// `counter`, `gauge`, `histogram` or `summary`.
@@ -19,7 +19,7 @@ pub struct Family {
 
 /// One value with its labels.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Sample {
+pub(crate) struct Sample {
     /// Name, including the suffix `_bucket`, `_sum` or `_count`.
     pub name: String,
     /// Labels in the order of the text.
@@ -30,7 +30,7 @@ pub struct Sample {
 
 impl Sample {
     /// The value of a label.
-    pub fn label(&self, name: &str) -> Option<&str> {
+    pub(crate) fn label(&self, name: &str) -> Option<&str> {
         self.labels
             .iter()
             .find(|(label, _)| label == name)
@@ -40,7 +40,7 @@ impl Sample {
 
 /// A parsed text of `/metrics`.
 #[derive(Clone, Debug, Default)]
-pub struct Scrape {
+pub(crate) struct Scrape {
     /// Metrics by name, including those without samples.
     pub families: BTreeMap<String, Family>,
     /// All samples.
@@ -50,7 +50,7 @@ pub struct Scrape {
 /// A line that is not in the text format of Prometheus.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("line {line} is not in the text format of Prometheus: {text}")]
-pub struct ScrapeError {
+pub(crate) struct ScrapeError {
     /// Number of the line, from 1.
     pub line: usize,
     /// The line.
@@ -59,7 +59,7 @@ pub struct ScrapeError {
 
 impl Scrape {
     /// Parses a text.
-    pub fn parse(text: &str) -> Result<Scrape, ScrapeError> {
+    pub(crate) fn parse(text: &str) -> Result<Scrape, ScrapeError> {
         let mut scrape = Scrape::default();
         for (at, line) in text.lines().enumerate() {
             let parsed = match line.strip_prefix("# TYPE ") {
@@ -80,7 +80,7 @@ impl Scrape {
     }
 
     /// Describes the expected metrics that are missing or different, one per line. Additional metrics are ignored.
-    pub fn differences(&self, expected: &[Family]) -> Vec<String> {
+    pub(crate) fn differences(&self, expected: &[Family]) -> Vec<String> {
         let mut differences = Vec::new();
         for family in expected {
             match self.families.get(&family.name) {
@@ -98,7 +98,7 @@ impl Scrape {
     }
 
     /// The samples with this name.
-    pub fn values<'a>(&'a self, name: &'a str) -> impl Iterator<Item = &'a Sample> {
+    pub(crate) fn values<'a>(&'a self, name: &'a str) -> impl Iterator<Item = &'a Sample> {
         self.samples
             .iter()
             .filter(move |sample| sample.name == name)
@@ -181,7 +181,7 @@ fn labels(mut rest: &str) -> Option<(Vec<(String, String)>, &str)> {
 }
 
 /// Parses a list of metrics. Each line has name, type, label names and bucket bounds; `-` means none.
-pub fn parse_families(text: &str) -> Result<Vec<Family>, ScrapeError> {
+pub(crate) fn parse_families(text: &str) -> Result<Vec<Family>, ScrapeError> {
     let family = |line: &str| {
         let mut words = line.split(' ');
         let (name, kind) = (words.next()?.to_string(), words.next()?.to_string());

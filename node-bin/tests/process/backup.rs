@@ -26,7 +26,7 @@ fn run(arguments: &[&str]) -> Output {
 }
 
 /// Runs a tool that must succeed, and returns its output.
-pub fn output_of(arguments: &[&str]) -> String {
+pub(crate) fn output_of(arguments: &[&str]) -> String {
     let Output {
         status,
         stdout,
@@ -38,7 +38,7 @@ pub fn output_of(arguments: &[&str]) -> String {
 }
 
 /// Runs a tool that must fail, and returns its error.
-pub fn error_of(arguments: &[&str]) -> String {
+pub(crate) fn error_of(arguments: &[&str]) -> String {
     let output = run(arguments);
     assert_eq!(output.status.code(), Some(1), "{arguments:?}");
     let errors = String::from_utf8(output.stderr).unwrap();

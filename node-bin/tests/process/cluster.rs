@@ -20,14 +20,14 @@ use crate::{
 };
 
 /// Members `n0`, `n1`, … of one cluster, below one directory.
-pub struct Cluster {
+pub(crate) struct Cluster {
     data: tempfile::TempDir,
     pub ports: Vec<Ports>,
     flags: Vec<String>,
 }
 
 impl Cluster {
-    pub fn new(members: usize, flags: &[&str]) -> Cluster {
+    pub(crate) fn new(members: usize, flags: &[&str]) -> Cluster {
         Cluster {
             data: tempfile::tempdir().unwrap(),
             ports: (0..members).map(|_| Ports::free()).collect(),
@@ -35,12 +35,12 @@ impl Cluster {
         }
     }
 
-    pub fn path(&self, at: usize) -> PathBuf {
+    pub(crate) fn path(&self, at: usize) -> PathBuf {
         self.data.path().join(format!("n{at}"))
     }
 
     /// The value of `--initial-cluster`.
-    pub fn list(&self) -> String {
+    pub(crate) fn list(&self) -> String {
         let members = self.ports.iter().enumerate();
         let members: Vec<String> = members
             .map(|(at, ports)| format!("n{at}={}", url(ports.peer)))
@@ -48,7 +48,7 @@ impl Cluster {
         members.join(",")
     }
 
-    pub fn command(&self, at: usize) -> Command {
+    pub(crate) fn command(&self, at: usize) -> Command {
         let mut command = command(&format!("n{at}"), &self.path(at), self.ports[at]);
         command
             .args(["--initial-cluster", &self.list()])
@@ -57,19 +57,19 @@ impl Cluster {
     }
 
     /// The index of the member with these ports.
-    pub fn position(&self, ports: Ports) -> usize {
+    pub(crate) fn position(&self, ports: Ports) -> usize {
         let has = |own: &Ports| own.client == ports.client;
         self.ports.iter().position(has).unwrap()
     }
 
     /// Restarts a member and waits until it serves clients. With a corruption alarm, it is never healthy.
-    pub fn restart(&self, at: usize) -> MemberProcess {
+    pub(crate) fn restart(&self, at: usize) -> MemberProcess {
         let mut member = MemberProcess::spawn(self.command(at), self.ports[at]);
         member.until(SERVING);
         member
     }
 
-    pub fn start(&self) -> Vec<MemberProcess> {
+    pub(crate) fn start(&self) -> Vec<MemberProcess> {
         let mut members: Vec<_> = (0..self.ports.len())
             .map(|at| MemberProcess::spawn(self.command(at), self.ports[at]))
             .collect();
@@ -83,7 +83,7 @@ impl Cluster {
 }
 
 /// Moves the leader to the front. There is one, because the members are healthy.
-pub fn leader_first(members: &mut [MemberProcess]) {
+pub(crate) fn leader_first(members: &mut [MemberProcess]) {
     let mut at = None;
     eventually("led", || {
         at = members.iter().position(MemberProcess::leads);

@@ -9,7 +9,7 @@ use std::{
 use crate::member::DEADLINE;
 
 /// A response whose body is not read yet.
-pub struct HttpResponse {
+pub(crate) struct HttpResponse {
     pub status: u16,
     /// Headers by lower-case name.
     pub headers: BTreeMap<String, String>,
@@ -17,7 +17,7 @@ pub struct HttpResponse {
 }
 
 /// Sends a request and reads the head of the response.
-pub fn send(
+pub(crate) fn send(
     port: u16,
     method: &str,
     path: &str,
@@ -61,7 +61,7 @@ fn line(reader: &mut impl BufRead) -> String {
 
 impl HttpResponse {
     /// The next chunk; `None` after the last.
-    pub fn chunk(&mut self) -> Option<String> {
+    pub(crate) fn chunk(&mut self) -> Option<String> {
         assert_eq!(self.headers["transfer-encoding"], "chunked");
         let length = usize::from_str_radix(&line(&mut self.body), 16).unwrap();
         let chunk = self.read(length);
@@ -70,7 +70,7 @@ impl HttpResponse {
     }
 
     /// The rest of the body.
-    pub fn text(&mut self) -> String {
+    pub(crate) fn text(&mut self) -> String {
         match self.headers.get("content-length") {
             Some(length) => self.read(length.parse().unwrap()),
             None => std::iter::from_fn(|| self.chunk()).collect(),

@@ -17,7 +17,7 @@ use crate::{
 
 impl MemberProcess {
     /// Grants a lease and attaches a key of the same name.
-    pub fn grant(&self, id: i64, ttl: i64) {
+    pub(crate) fn grant(&self, id: i64, ttl: i64) {
         let request = LeaseGrantRequest { id, ttl };
         let granted: LeaseGrantResponse = self
             .call("/etcdserverpb.Lease/LeaseGrant", request)
@@ -44,11 +44,11 @@ impl MemberProcess {
 
     /// Renews a lease, and tries again if the stream ends. Returns its time to live.
     #[cfg(feature = "failpoints")]
-    pub fn renew_again(&self, id: i64) -> i64 {
+    pub(crate) fn renew_again(&self, id: i64) -> i64 {
         self.renew(&[id]).or_else(|_| self.renew(&[id])).unwrap()[0]
     }
 
-    pub fn time_to_live(&self, id: i64) -> Result<LeaseTimeToLiveResponse, Status> {
+    pub(crate) fn time_to_live(&self, id: i64) -> Result<LeaseTimeToLiveResponse, Status> {
         let request = LeaseTimeToLiveRequest { id, keys: true };
         self.call("/etcdserverpb.Lease/LeaseTimeToLive", request)
     }

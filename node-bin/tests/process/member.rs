@@ -19,15 +19,15 @@ use tonic::transport::{Channel, Endpoint};
 
 use crate::ports::free_port;
 
-pub const DEADLINE: Duration = Duration::from_secs(30);
+pub(crate) const DEADLINE: Duration = Duration::from_secs(30);
 const POLL: Duration = Duration::from_millis(10);
 
 /// Log message of a member that serves clients.
-pub const SERVING: &str = "serving client traffic insecurely; this is strongly discouraged!";
+pub(crate) const SERVING: &str = "serving client traffic insecurely; this is strongly discouraged!";
 
 /// The ports of one member.
 #[derive(Clone, Copy)]
-pub struct Ports {
+pub(crate) struct Ports {
     pub peer: u16,
     pub client: u16,
     pub metrics: u16,
@@ -35,7 +35,7 @@ pub struct Ports {
 
 impl Ports {
     /// Finds free ports.
-    pub fn free() -> Ports {
+    pub(crate) fn free() -> Ports {
         Ports {
             peer: free_port(),
             client: free_port(),
@@ -44,7 +44,7 @@ impl Ports {
     }
 
     /// Calls a method.
-    pub fn call<Q, A>(self, path: &'static str, request: Q) -> Result<A, tonic::Status>
+    pub(crate) fn call<Q, A>(self, path: &'static str, request: Q) -> Result<A, tonic::Status>
     where
         Q: Message + 'static,
         A: Message + Default + 'static,
@@ -53,7 +53,7 @@ impl Ports {
     }
 
     /// Calls a method with metadata.
-    pub fn send<Q, A>(
+    pub(crate) fn send<Q, A>(
         self,
         path: &'static str,
         request: tonic::Request<Q>,
@@ -72,7 +72,11 @@ impl Ports {
     }
 
     /// Calls a method with a stream of requests. Returns all responses.
-    pub fn stream<Q, A>(self, path: &'static str, requests: Vec<Q>) -> Result<Vec<A>, tonic::Status>
+    pub(crate) fn stream<Q, A>(
+        self,
+        path: &'static str,
+        requests: Vec<Q>,
+    ) -> Result<Vec<A>, tonic::Status>
     where
         Q: Message + 'static,
         A: Message + Default + 'static,
@@ -96,7 +100,7 @@ impl Ports {
         Ok(client)
     }
 
-    pub fn put(self, key: &str, value: &str) -> Result<PutResponse, tonic::Status> {
+    pub(crate) fn put(self, key: &str, value: &str) -> Result<PutResponse, tonic::Status> {
         let request = PutRequest {
             key: key.to_string().into(),
             value: value.to_string().into(),
@@ -106,12 +110,12 @@ impl Ports {
     }
 }
 
-pub fn url(port: u16) -> String {
+pub(crate) fn url(port: u16) -> String {
     format!("http://127.0.0.1:{port}")
 }
 
 /// Command-line arguments of a member.
-pub fn arguments(name: &str, data: &Path, ports: Ports) -> Vec<OsString> {
+pub(crate) fn arguments(name: &str, data: &Path, ports: Ports) -> Vec<OsString> {
     let mut arguments: Vec<OsString> = ["--name", name, "--data-dir"].map(Into::into).into();
     arguments.push(data.into());
     for (flag, port) in [
@@ -127,7 +131,7 @@ pub fn arguments(name: &str, data: &Path, ports: Ports) -> Vec<OsString> {
 }
 
 /// The command that starts a member; without further flags, the only one of its cluster.
-pub fn command(name: &str, data: &Path, ports: Ports) -> Command {
+pub(crate) fn command(name: &str, data: &Path, ports: Ports) -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_node-bin"));
     command.args(arguments(name, data, ports));
     command.stdout(Stdio::null()).stderr(Stdio::piped());
@@ -135,7 +139,7 @@ pub fn command(name: &str, data: &Path, ports: Ports) -> Command {
 }
 
 /// Runs a member that refuses to start, and returns the reason.
-pub fn refusal(command: Command) -> String {
+pub(crate) fn refusal(command: Command) -> String {
     let (log, code) = MemberProcess::spawn(command, Ports::free()).end();
     // Closing connections may log more lines after the fatal one.
     let fatal = log.iter().rfind(|line| line["level"] == "fatal");
@@ -146,7 +150,7 @@ pub fn refusal(command: Command) -> String {
 }
 
 /// A member process.
-pub struct MemberProcess {
+pub(crate) struct MemberProcess {
     child: Child,
     /// The log lines; the channel closes with the process.
     log: mpsc::Receiver<Value>,
@@ -154,7 +158,7 @@ pub struct MemberProcess {
 }
 
 impl MemberProcess {
-    pub fn spawn(mut command: Command, ports: Ports) -> MemberProcess {
+    pub(crate) fn spawn(mut command: Command, ports: Ports) -> MemberProcess {
         let mut child = command.spawn().unwrap();
         let stderr = BufReader::new(child.stderr.take().unwrap());
         let (lines, log) = mpsc::channel();
@@ -169,7 +173,7 @@ impl MemberProcess {
     }
 
     /// Starts the only member of a cluster and waits until it serves clients.
-    pub fn alone(data: &Path, flags: &[&str]) -> MemberProcess {
+    pub(crate) fn alone(data: &Path, flags: &[&str]) -> MemberProcess {
         let ports = Ports::free();
         let mut command = command("m", data, ports);
         command.args(flags);
@@ -179,7 +183,7 @@ impl MemberProcess {
     }
 
     /// Reads log lines up to one with this message. Panics at the deadline.
-    pub fn until(&mut self, message: &str) -> Vec<Value> {
+    pub(crate) fn until(&mut self, message: &str) -> Vec<Value> {
         let mut lines: Vec<Value> = Vec::new();
         let begun = Instant::now();
         while lines.last().is_none_or(|line| line["msg"] != message) {
@@ -193,7 +197,7 @@ impl MemberProcess {
     }
 
     /// Waits until the process ends by itself. Returns the rest of the log and the exit code.
-    pub fn end(&mut self) -> (Vec<Value>, Option<i32>) {
+    pub(crate) fn end(&mut self) -> (Vec<Value>, Option<i32>) {
         let mut lines = Vec::new();
         loop {
             match self.log.recv_timeout(DEADLINE) {
@@ -205,29 +209,29 @@ impl MemberProcess {
         (lines, wait(&mut self.child).code())
     }
 
-    pub fn terminate(&mut self) -> ExitStatus {
+    pub(crate) fn terminate(&mut self) -> ExitStatus {
         self.signal_to_end();
         wait(&mut self.child)
     }
 
-    pub fn signal_to_end(&self) {
+    pub(crate) fn signal_to_end(&self) {
         self.signal(Signal::TERM);
     }
 
-    pub fn signal(&self, signal: Signal) {
+    pub(crate) fn signal(&self, signal: Signal) {
         kill_process(Pid::from_child(&self.child), signal).unwrap();
     }
 
-    pub fn pid(&self) -> u32 {
+    pub(crate) fn pid(&self) -> u32 {
         self.child.id()
     }
 
-    pub fn is_running(&mut self) -> bool {
+    pub(crate) fn is_running(&mut self) -> bool {
         self.child.try_wait().unwrap().is_none()
     }
 
     /// The value of a metric without labels; `None` if the member does not respond.
-    pub fn metric(&self, name: &str) -> Option<f64> {
+    pub(crate) fn metric(&self, name: &str) -> Option<f64> {
         let (status, text) = try_get(self.ports.metrics, "/metrics")?;
         let line = text
             .lines()
@@ -235,19 +239,19 @@ impl MemberProcess {
         (status == 200).then(|| line.unwrap()[name.len() + 1..].parse().unwrap())
     }
 
-    pub fn leads(&self) -> bool {
+    pub(crate) fn leads(&self) -> bool {
         self.metric("etcd_server_is_leader") == Some(1.0)
     }
 
     /// Waits until a linearizable read succeeds.
-    pub fn wait_healthy(&self) {
+    pub(crate) fn wait_healthy(&self) {
         eventually("healthy", || {
             try_get(self.ports.metrics, "/health").is_some_and(|(status, _)| status == 200)
         });
     }
 
     /// Calls a method.
-    pub fn call<Q, A>(&self, path: &'static str, request: Q) -> Result<A, tonic::Status>
+    pub(crate) fn call<Q, A>(&self, path: &'static str, request: Q) -> Result<A, tonic::Status>
     where
         Q: Message + 'static,
         A: Message + Default + 'static,
@@ -256,7 +260,7 @@ impl MemberProcess {
     }
 
     /// Calls a method with a stream of requests. Returns all responses.
-    pub fn stream<Q, A>(
+    pub(crate) fn stream<Q, A>(
         &self,
         path: &'static str,
         requests: Vec<Q>,
@@ -268,12 +272,12 @@ impl MemberProcess {
         self.ports.stream(path, requests)
     }
 
-    pub fn put(&self, key: &str, value: &str) -> Result<PutResponse, tonic::Status> {
+    pub(crate) fn put(&self, key: &str, value: &str) -> Result<PutResponse, tonic::Status> {
         self.ports.put(key, value)
     }
 
     /// The current revision of the store.
-    pub fn revision(&self) -> i64 {
+    pub(crate) fn revision(&self) -> i64 {
         let read = RangeRequest {
             key: "key".into(),
             ..Default::default()
@@ -308,7 +312,7 @@ fn wait(child: &mut Child) -> ExitStatus {
 }
 
 /// Waits until a condition is true. Panics at the deadline.
-pub fn eventually(what: &str, mut is_so: impl FnMut() -> bool) {
+pub(crate) fn eventually(what: &str, mut is_so: impl FnMut() -> bool) {
     let begun = Instant::now();
     while !is_so() {
         assert!(begun.elapsed() < DEADLINE, "never {what}");
@@ -317,7 +321,7 @@ pub fn eventually(what: &str, mut is_so: impl FnMut() -> bool) {
 }
 
 /// Sends a request without a body. Returns status and body, or `None` if the connection is refused.
-pub fn request(port: u16, method: &str, path: &str, headers: &str) -> Option<(u16, String)> {
+pub(crate) fn request(port: u16, method: &str, path: &str, headers: &str) -> Option<(u16, String)> {
     let mut stream = TcpStream::connect(("127.0.0.1", port)).ok()?;
     stream.set_read_timeout(Some(DEADLINE)).unwrap();
     write!(
@@ -331,10 +335,10 @@ pub fn request(port: u16, method: &str, path: &str, headers: &str) -> Option<(u1
     Some((head.split(' ').nth(1)?.parse().ok()?, body.into()))
 }
 
-pub fn try_get(port: u16, path: &str) -> Option<(u16, String)> {
+pub(crate) fn try_get(port: u16, path: &str) -> Option<(u16, String)> {
     request(port, "GET", path, "")
 }
 
-pub fn get(port: u16, path: &str) -> (u16, String) {
+pub(crate) fn get(port: u16, path: &str) -> (u16, String) {
     try_get(port, path).unwrap()
 }

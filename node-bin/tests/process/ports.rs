@@ -7,7 +7,7 @@ use std::{
 
 /// Finds a free port below the range that the system assigns automatically. It never returns a port twice, and other
 /// processes start at another port.
-pub fn free_port() -> u16 {
+pub(crate) fn free_port() -> u16 {
     const FIRST: u32 = 10_000;
     const PORTS: u32 = 22_000;
     const APART: u32 = 211;

@@ -23,7 +23,7 @@ fn installed(program: &str) -> Result<(), String> {
 
 /// A response to curl.
 #[derive(Debug, PartialEq, Eq)]
-pub struct CurlResponse {
+pub(crate) struct CurlResponse {
     pub status: u16,
     /// `1.1` or `2`.
     pub version: String,
@@ -31,10 +31,10 @@ pub struct CurlResponse {
 }
 
 /// curl, if it is installed.
-pub struct Curl(());
+pub(crate) struct Curl(());
 
 impl Curl {
-    pub fn find() -> Option<Curl> {
+    pub(crate) fn find() -> Option<Curl> {
         installed("curl")
             .map(Curl)
             .inspect_err(|why| skip(why))
@@ -42,7 +42,7 @@ impl Curl {
     }
 
     /// The response, or curl's error if the connection failed.
-    pub fn request(&self, url: &str, arguments: &[&str]) -> Result<CurlResponse, String> {
+    pub(crate) fn request(&self, url: &str, arguments: &[&str]) -> Result<CurlResponse, String> {
         let mut command = Command::new("curl");
         command.args(["--silent", "--show-error", "--max-time", "30"]);
         command.args(["--write-out", "\n%{http_code} %{http_version}"]);
@@ -66,17 +66,17 @@ impl Curl {
 }
 
 /// etcdctl, if it is installed or can be built.
-pub struct Etcdctl(PathBuf);
+pub(crate) struct Etcdctl(PathBuf);
 
 impl Etcdctl {
-    pub fn find() -> Option<Etcdctl> {
+    pub(crate) fn find() -> Option<Etcdctl> {
         static FOUND: OnceLock<Result<PathBuf, String>> = OnceLock::new();
         let found = FOUND.get_or_init(build).clone();
         found.map(Etcdctl).inspect_err(|why| skip(why)).ok()
     }
 
     /// Runs a command. Returns its output, or its error.
-    pub fn run(&self, arguments: &[&str]) -> Result<String, String> {
+    pub(crate) fn run(&self, arguments: &[&str]) -> Result<String, String> {
         let output = Command::new(&self.0).args(arguments).output().unwrap();
         let text = |bytes| String::from_utf8(bytes).unwrap();
         if output.status.success() {

@@ -74,7 +74,7 @@ impl MemberProcess {
     }
 
     /// Watches a key that never changes. Returns why the stream has ended.
-    pub fn watch_to_the_end(ports: Ports) -> Status {
+    pub(crate) fn watch_to_the_end(ports: Ports) -> Status {
         let create = WatchCreateRequest {
             key: "quiet".into(),
             ..Default::default()
@@ -100,7 +100,7 @@ impl MemberProcess {
     }
 
     /// Whether `/health`, `/readyz` and the gRPC health service pass. `/livez` must always pass.
-    pub fn probes(&self) -> [bool; 3] {
+    pub(crate) fn probes(&self) -> [bool; 3] {
         let passes = |path| get(self.ports.client, path).0 == 200;
         assert!(passes("/livez"));
         let check = self.call(

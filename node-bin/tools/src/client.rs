@@ -16,14 +16,14 @@ use transport_http::{
 };
 
 /// Longest wait for the next message of a response, unless `--command-timeout` is longer.
-pub const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
+pub(crate) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Largest request and response, unless other sizes are given.
 const REQUEST_BYTES_MAX: usize = 2 << 20;
 const RESPONSE_BYTES_MAX: usize = i32::MAX as usize;
 
 /// Why a request to a member failed.
 #[derive(Debug, thiserror::Error)]
-pub enum ClientError {
+pub(crate) enum ClientError {
     /// A snapshot must come from a single member.
     #[error("snapshot must be requested to one selected node, not multiple [{0}]")]
     Endpoints(String),
@@ -55,7 +55,7 @@ pub enum ClientError {
 
 impl ClientError {
     /// The message with what led to it.
-    pub fn explained(&self) -> String {
+    pub(crate) fn explained(&self) -> String {
         match self {
             ClientError::Late(Some(reason)) => format!("{self}: {reason}"),
             _ => self.to_string(),
@@ -65,7 +65,7 @@ impl ClientError {
 
 /// The options that select members and the credentials. The environment variables are those of `etcdctl`.
 #[derive(Args, Clone)]
-pub struct Connection {
+pub(crate) struct Connection {
     /// URLs of the members, separated by commas
     #[arg(
         long,
@@ -126,7 +126,7 @@ fn no_discovery(domain: &str) -> Result<String, &'static str> {
 }
 
 /// The options of every command of `etcdctl`, with those that have no effect here.
-pub fn all_options() -> Vec<Arg> {
+pub(crate) fn all_options() -> Vec<Arg> {
     let texts = ["discovery-srv-name", "timeout"];
     let switches = ["hex", "insecure-discovery", "debug"];
     let discovery = Arg::new("discovery-srv").long("discovery-srv").short('d');
@@ -143,23 +143,23 @@ impl Connection {
     ///
     /// # Errors
     /// `Url` if one is invalid.
-    pub fn endpoints(&self) -> Result<Vec<PeerUrl>, ClientError> {
+    pub(crate) fn endpoints(&self) -> Result<Vec<PeerUrl>, ClientError> {
         let given = self.endpoints.iter();
         given.map(|given| self.endpoint(given)).collect()
     }
 
     /// The given endpoints as they are.
-    pub fn given_endpoints(&self) -> &[String] {
+    pub(crate) fn given_endpoints(&self) -> &[String] {
         &self.endpoints
     }
 
     /// Puts other endpoints in the place of the given ones.
-    pub fn set_endpoints(&mut self, endpoints: Vec<String>) {
+    pub(crate) fn set_endpoints(&mut self, endpoints: Vec<String>) {
         self.endpoints = endpoints;
     }
 
     /// The connection to the destination of a copy, from options that begin with `dest-`.
-    pub fn destination(
+    pub(crate) fn destination(
         &self,
         endpoint: String,
         option: impl Fn(&str) -> Option<String>,
@@ -183,7 +183,7 @@ impl Connection {
     ///
     /// # Errors
     /// `Url`.
-    pub fn endpoint(&self, given: &str) -> Result<PeerUrl, ClientError> {
+    pub(crate) fn endpoint(&self, given: &str) -> Result<PeerUrl, ClientError> {
         let tls = self.tls();
         let is_secure = tls.self_signed
             || tls.trusted_ca_file.is_some()
@@ -193,12 +193,12 @@ impl Connection {
     }
 
     /// Longest time for a call, if one is given.
-    pub fn limit(&self) -> Option<Duration> {
+    pub(crate) fn limit(&self) -> Option<Duration> {
         self.command_timeout
     }
 
     /// Largest size of a request and of a response, in bytes.
-    pub fn bytes_max(&self) -> (usize, usize) {
+    pub(crate) fn bytes_max(&self) -> (usize, usize) {
         let given = |given: usize, default| if given == 0 { default } else { given };
         (
             given(self.max_request_bytes, REQUEST_BYTES_MAX),
@@ -210,14 +210,14 @@ impl Connection {
     ///
     /// # Errors
     /// `Call` if the certificate files are invalid.
-    pub fn connector(&self, protocol: &str) -> Result<TlsConnector, ClientError> {
+    pub(crate) fn connector(&self, protocol: &str) -> Result<TlsConnector, ClientError> {
         let options = self.options(RESPONSE_TIMEOUT);
         let connector = options.connector(protocol, &SharedRecorder::default());
         Ok(connector.map_err(CallError::from)?)
     }
 
     /// The settings of a connection.
-    pub fn options(&self, response_timeout: Duration) -> ClientOptions {
+    pub(crate) fn options(&self, response_timeout: Duration) -> ClientOptions {
         ClientOptions {
             tls: self.tls(),
             dial_timeout: self.dial_timeout,
@@ -232,7 +232,7 @@ impl Connection {
     ///
     /// # Errors
     /// `Call`.
-    pub async fn connect(
+    pub(crate) async fn connect(
         &self,
         url: &PeerUrl,
         user: Option<AuthenticateRequest>,
@@ -247,7 +247,7 @@ impl Connection {
     ///
     /// # Errors
     /// `Timeout`, or the error of `work`.
-    pub async fn in_time<T>(
+    pub(crate) async fn in_time<T>(
         &self,
         work: impl Future<Output = Result<T, ClientError>>,
     ) -> Result<T, ClientError> {
@@ -273,7 +273,7 @@ impl Connection {
     }
 
     /// The user and the password; none if there is a token. Asks for the password if necessary.
-    pub fn user(&self) -> Result<Option<AuthenticateRequest>, ClientError> {
+    pub(crate) fn user(&self) -> Result<Option<AuthenticateRequest>, ClientError> {
         let text = |option: &Option<String>| option.clone().unwrap_or_default();
         let (user, secret) = (text(&self.user), text(&self.password));
         if user.is_empty() || self.token().is_some() {
@@ -295,7 +295,7 @@ impl Connection {
 }
 
 /// Asks for a password. Without a terminal it is the next line of standard input.
-pub fn password(prompt: &str) -> io::Result<String> {
+pub(crate) fn password(prompt: &str) -> io::Result<String> {
     let terminal = Term::stderr();
     let password = if terminal.is_term() {
         terminal.write_str(prompt)?;

@@ -63,7 +63,7 @@ struct Options {
 }
 
 /// Calls members in turn. One connection is open at a time.
-pub struct Cluster {
+pub(crate) struct Cluster {
     options: Options,
     /// Index of the member to which the next connection goes.
     next: usize,
@@ -78,7 +78,7 @@ impl Cluster {
     ///
     /// # Errors
     /// `Url` if an endpoint is invalid.
-    pub fn new(connection: &Connection, limit: Duration) -> Result<Cluster, ClientError> {
+    pub(crate) fn new(connection: &Connection, limit: Duration) -> Result<Cluster, ClientError> {
         let limit = connection.limit().unwrap_or(limit);
         Ok(Cluster::with(Options {
             client: connection.options(limit),
@@ -99,17 +99,17 @@ impl Cluster {
     }
 
     /// Sets the user of the connections.
-    pub fn log_in(&mut self, user: Option<AuthenticateRequest>) {
+    pub(crate) fn log_in(&mut self, user: Option<AuthenticateRequest>) {
         self.options.user = user;
     }
 
     /// The same cluster with a connection of its own.
-    pub fn again(&self) -> Cluster {
+    pub(crate) fn again(&self) -> Cluster {
         Cluster::with(self.options.clone())
     }
 
     /// Only this member.
-    pub fn member(&self, endpoint: PeerUrl) -> Cluster {
+    pub(crate) fn member(&self, endpoint: PeerUrl) -> Cluster {
         Cluster::with(Options {
             endpoints: vec![endpoint],
             ..self.options.clone()
@@ -120,7 +120,7 @@ impl Cluster {
     ///
     /// # Errors
     /// `Url` if one is invalid.
-    pub fn members(
+    pub(crate) fn members(
         &self,
         connection: &Connection,
         urls: Vec<String>,
@@ -133,14 +133,14 @@ impl Cluster {
     }
 
     /// Sends a request, to the next member if one cannot be reached.
-    pub async fn call<R: Method>(&mut self, request: R) -> Result<R::Response, ClientError> {
+    pub(crate) async fn call<R: Method>(&mut self, request: R) -> Result<R::Response, ClientError> {
         let is_read = READS.iter().any(|read| R::PATH.ends_with(read));
         let response = self.call_encoded(R::PATH, request.encode_to_vec().into(), is_read);
         Ok(decode(response.await?)?)
     }
 
     /// Sends a transaction that changes nothing. Like other reads, it is repeated if its member ends.
-    pub async fn read(&mut self, request: TxnRequest) -> Result<TxnResponse, ClientError> {
+    pub(crate) async fn read(&mut self, request: TxnRequest) -> Result<TxnResponse, ClientError> {
         let response = self.call_encoded(TxnRequest::PATH, request.encode_to_vec().into(), true);
         Ok(decode(response.await?)?)
     }
@@ -226,7 +226,7 @@ impl Cluster {
     }
 
     /// Begins a watch. It has a connection of its own.
-    pub fn watch(&self, request: WatchCreateRequest) -> Watch {
+    pub(crate) fn watch(&self, request: WatchCreateRequest) -> Watch {
         Watch {
             cluster: self.again(),
             request,
@@ -236,7 +236,7 @@ impl Cluster {
 }
 
 /// The events of a range, also after the end of the member that sent them.
-pub struct Watch {
+pub(crate) struct Watch {
     cluster: Cluster,
     /// Begins with the first revision that has not arrived.
     request: WatchCreateRequest,
@@ -245,7 +245,7 @@ pub struct Watch {
 
 impl Watch {
     /// The next events, a progress report, or the end of the watch (`canceled`). Can be dropped at any time.
-    pub async fn next(&mut self) -> Result<WatchResponse, ClientError> {
+    pub(crate) async fn next(&mut self) -> Result<WatchResponse, ClientError> {
         loop {
             let received = match &mut self.open {
                 Some((_, responses)) => responses.message().await.map_err(CallError::from),
@@ -298,7 +298,7 @@ impl Watch {
     }
 
     /// Asks for a progress report. Does nothing if one is asked for already.
-    pub fn report_progress(&self) {
+    pub(crate) fn report_progress(&self) {
         if let Some((requests, _)) = &self.open {
             let report = RequestUnion::ProgressRequest(WatchProgressRequest {});
             // The connection may have ended, too.

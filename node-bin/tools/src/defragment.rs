@@ -24,7 +24,7 @@ use super::{
 
 /// Defragments the database of a stopped member, or of running ones, to free disk space
 #[derive(Args)]
-pub struct Defragment {
+pub(crate) struct Defragment {
     /// Data directory of a stopped member
     #[arg(long)]
     data_dir: Option<String>,
@@ -37,7 +37,7 @@ pub struct Defragment {
 
 impl Defragment {
     /// Runs the command.
-    pub fn run(&self) -> Result<(), ToolError> {
+    pub(crate) fn run(&self) -> Result<(), ToolError> {
         match path(&self.data_dir) {
             Some(data_dir) => stopped_member(&data_dir),
             None => runtime()?.block_on(self.running_members()),
@@ -64,7 +64,7 @@ impl Defragment {
 }
 
 /// Defragments the database in a data directory.
-pub fn stopped_member(data_dir: &Path) -> Result<(), ToolError> {
+pub(crate) fn stopped_member(data_dir: &Path) -> Result<(), ToolError> {
     let (before, after) = offline::defragment(&data_dir.join("member/snap/db"))?;
     println!(
         "Finished defragmenting {}: {} before, {} after",
@@ -76,7 +76,7 @@ pub fn stopped_member(data_dir: &Path) -> Result<(), ToolError> {
 }
 
 /// Defragments one member after the other. Returns how many have failed, which does not stop the rest.
-pub async fn defragment_all(members: Vec<(String, Cluster)>) -> usize {
+pub(crate) async fn defragment_all(members: Vec<(String, Cluster)>) -> usize {
     let mut failed = 0;
     for (url, mut member) in members {
         let began = Instant::now();

@@ -71,26 +71,26 @@ const PATIENT: [&str; 9] = [
 
 /// Why a command failed, and the exit status for it.
 #[derive(Debug)]
-pub struct Failure {
+pub(crate) struct Failure {
     status: u8,
     text: String,
 }
 
-pub type Outcome<T = ()> = Result<T, Failure>;
+pub(crate) type Outcome<T = ()> = Result<T, Failure>;
 
 impl Failure {
-    pub fn new(status: u8, text: impl Into<String>) -> Failure {
+    pub(crate) fn new(status: u8, text: impl Into<String>) -> Failure {
         let text = text.into();
         Failure { status, text }
     }
 
     /// The arguments are wrong.
-    pub fn arguments(text: impl Into<String>) -> Failure {
+    pub(crate) fn arguments(text: impl Into<String>) -> Failure {
         Failure::new(128, text)
     }
 
     /// An option has a value that it does not support.
-    pub fn unsupported(text: impl Into<String>) -> Failure {
+    pub(crate) fn unsupported(text: impl Into<String>) -> Failure {
         Failure::new(4, text)
     }
 
@@ -101,7 +101,7 @@ impl Failure {
     }
 
     /// The standard input cannot be understood.
-    pub fn input(text: impl Into<String>) -> Failure {
+    pub(crate) fn input(text: impl Into<String>) -> Failure {
         Failure::new(3, text)
     }
 }
@@ -124,7 +124,7 @@ impl From<ToolError> for Failure {
 
 /// Output format.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-pub enum Format {
+pub(crate) enum Format {
     Simple,
     Fields,
     Json,
@@ -133,7 +133,7 @@ pub enum Format {
 }
 
 /// The arguments and options of a command.
-pub struct Given {
+pub(crate) struct Given {
     matches: ArgMatches,
     /// The arguments without the options.
     pub words: Vec<Bytes>,
@@ -156,22 +156,22 @@ impl Given {
     }
 
     /// Whether a switch is on.
-    pub fn is(&self, name: &str) -> bool {
+    pub(crate) fn is(&self, name: &str) -> bool {
         self.matches.get_one(name).copied().unwrap_or_default()
     }
 
-    pub fn number(&self, name: &str) -> i64 {
+    pub(crate) fn number(&self, name: &str) -> i64 {
         self.matches.get_one(name).copied().unwrap_or_default()
     }
 
-    pub fn option(&self, name: &str) -> &str {
+    pub(crate) fn option(&self, name: &str) -> &str {
         self.matches
             .get_one::<String>(name)
             .map_or("", String::as_str)
     }
 
     /// An argument; empty if it is absent.
-    pub fn word(&self, at: usize) -> Bytes {
+    pub(crate) fn word(&self, at: usize) -> Bytes {
         self.words.get(at).cloned().unwrap_or_default()
     }
 
@@ -185,12 +185,12 @@ impl Given {
     }
 
     /// An argument as text.
-    pub fn text(&self, at: usize) -> String {
+    pub(crate) fn text(&self, at: usize) -> String {
         String::from_utf8_lossy(&self.word(at)).into_owned()
     }
 
     /// An argument that is the id of a member.
-    pub fn member_id(&self, at: usize) -> Outcome<u64> {
+    pub(crate) fn member_id(&self, at: usize) -> Outcome<u64> {
         u64::from_str_radix(&self.text(at), 16).map_err(|error| {
             Failure::arguments(format!("bad member ID arg ({error}), expecting ID in Hex"))
         })
@@ -198,13 +198,13 @@ impl Given {
 }
 
 /// The id of a lease.
-pub fn lease_id(text: &str) -> Outcome<i64> {
+pub(crate) fn lease_id(text: &str) -> Outcome<i64> {
     i64::from_str_radix(text, 16)
         .map_err(|error| Failure::arguments(format!("bad lease ID ({error}), expecting ID in Hex")))
 }
 
 /// What a command works with.
-pub struct Context {
+pub(crate) struct Context {
     pub given: Given,
     pub connection: Connection,
     pub cluster: Cluster,
@@ -241,7 +241,7 @@ impl Context {
     }
 
     /// Sends a request and prints the answer. `simple` is for the simple format.
-    pub async fn call<R: Method, T: Into<Vec<u8>>>(
+    pub(crate) async fn call<R: Method, T: Into<Vec<u8>>>(
         &mut self,
         request: R,
         simple: impl FnOnce(&R::Response) -> T,
@@ -251,7 +251,7 @@ impl Context {
     }
 
     /// Prints the answer of a method.
-    pub fn show<A: Message, T: Into<Vec<u8>>>(
+    pub(crate) fn show<A: Message, T: Into<Vec<u8>>>(
         &self,
         path: &str,
         answer: &A,
@@ -271,7 +271,7 @@ impl Context {
 }
 
 /// Writes to the standard output. If nobody reads it, the command ends without a message.
-pub fn print(output: impl AsRef<[u8]>) -> Outcome {
+pub(crate) fn print(output: impl AsRef<[u8]>) -> Outcome {
     let mut stdout = io::stdout().lock();
     let written = stdout
         .write_all(output.as_ref())
@@ -318,7 +318,7 @@ async fn run_program<const N: usize>(
 }
 
 /// Runs a command. `args` starts with the name of the program.
-pub fn run(args: &[OsString]) -> ExitCode {
+pub(crate) fn run(args: &[OsString]) -> ExitCode {
     let Err(failure) = started(args) else {
         return ExitCode::SUCCESS;
     };
@@ -402,7 +402,7 @@ fn names_in(group: &str) -> String {
 }
 
 /// The parser of the whole table.
-pub fn command() -> Command {
+pub(crate) fn command() -> Command {
     let mut root = Command::new("etcdctl")
         .about("Reads and changes what is in a cluster of etcd, and its members")
         .disable_help_subcommand(true)

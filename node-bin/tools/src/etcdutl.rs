@@ -66,14 +66,14 @@ enum Utility {
 }
 
 #[derive(Subcommand)]
-pub enum Snapshot {
+pub(crate) enum Snapshot {
     Restore(Restore),
     Status(Status),
 }
 
 /// Checks a snapshot file and prints hash, revision, number of keys, size and version
 #[derive(Args)]
-pub struct Status {
+pub(crate) struct Status {
     /// The file
     filename: PathBuf,
     /// Output format
@@ -83,7 +83,7 @@ pub struct Status {
 
 /// Prints the hash of a database file that members compare
 #[derive(Args)]
-pub struct Hash {
+pub(crate) struct Hash {
     /// The file
     filename: PathBuf,
     /// Last revision to hash; 0 is the newest
@@ -95,7 +95,7 @@ pub struct Hash {
 }
 
 impl Snapshot {
-    pub fn run(self) -> Result<(), ToolError> {
+    pub(crate) fn run(self) -> Result<(), ToolError> {
         match self {
             Snapshot::Restore(restore) => restore.run()?,
             Snapshot::Status(Status {
@@ -108,14 +108,14 @@ impl Snapshot {
 }
 
 impl Hash {
-    pub fn run(self) -> Result<(), ToolError> {
+    pub(crate) fn run(self) -> Result<(), ToolError> {
         output::hash(&offline::hash_kv(&self.filename, self.rev)?, self.write_out);
         Ok(())
     }
 }
 
 /// Runs a command. `args` starts with the name of the program.
-pub fn run(args: &[OsString]) -> ExitCode {
+pub(crate) fn run(args: &[OsString]) -> ExitCode {
     let given = match words::parse(command(), args)
         .and_then(|matches| Etcdutl::from_arg_matches(&matches))
     {
@@ -159,7 +159,7 @@ fn refused(error: &clap::Error, is_snapshot: bool) -> u8 {
     }
 }
 
-pub fn command() -> Command {
+pub(crate) fn command() -> Command {
     lenient(Etcdutl::command())
 }
 

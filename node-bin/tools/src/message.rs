@@ -112,7 +112,7 @@ fn decoded<'a>(path: &str, bytes: &'a [u8]) -> Option<(&'static Message, Decoded
 }
 
 /// The answer of a method as one JSON object. `None` if there is no such method or the bytes are not its answer.
-pub fn json(path: &str, bytes: &[u8], is_hex: bool) -> Option<String> {
+pub(crate) fn json(path: &str, bytes: &[u8], is_hex: bool) -> Option<String> {
     let (message, decoded) = decoded(path, bytes)?;
     let names = match is_hex && path == MemberListRequest::PATH {
         true => HEX_MEMBERS,
@@ -125,7 +125,7 @@ pub fn json(path: &str, bytes: &[u8], is_hex: bool) -> Option<String> {
 }
 
 /// The answer of a method in the protobuf format of etcdctl.
-pub fn protobuf(path: &str, bytes: Vec<u8>) -> Vec<u8> {
+pub(crate) fn protobuf(path: &str, bytes: Vec<u8>) -> Vec<u8> {
     if !names(path).contains(&("header", "")) {
         return bytes;
     }
@@ -237,7 +237,7 @@ fn number(kind: Kind, value: u64) -> String {
 }
 
 /// A text in JSON as Go writes it: safe within HTML.
-pub fn quoted_json(text: &str) -> String {
+pub(crate) fn quoted_json(text: &str) -> String {
     let mut json = serde_json::Value::from(text).to_string();
     for letter in ['<', '>', '&', '\u{2028}', '\u{2029}'] {
         if json.contains(letter) {
@@ -248,7 +248,7 @@ pub fn quoted_json(text: &str) -> String {
 }
 
 /// The answer of a method as lines of fields, with ids in hexadecimal if `is_hex`. `None` as for [`json`].
-pub fn fields(path: &str, bytes: &[u8], is_hex: bool) -> Option<String> {
+pub(crate) fn fields(path: &str, bytes: &[u8], is_hex: bool) -> Option<String> {
     let (message, decoded) = decoded(path, bytes)?;
     let mut lines = String::new();
     write_fields(message, &decoded, "", is_hex, &mut lines);

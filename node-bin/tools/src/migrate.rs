@@ -21,7 +21,7 @@ const OLDEST: Version = Version::new(3, 5, 0);
 
 /// Why a database was not migrated.
 #[derive(Debug, thiserror::Error)]
-pub enum MigrateError {
+pub(crate) enum MigrateError {
     /// The target is invalid.
     #[error("{0}")]
     Target(String),
@@ -44,7 +44,7 @@ pub enum MigrateError {
 
 /// Changes the storage version of a stopped member's database
 #[derive(Args)]
-pub struct Migrate {
+pub(crate) struct Migrate {
     /// Data directory of the member
     #[arg(long)]
     data_dir: PathBuf,
@@ -58,7 +58,7 @@ pub struct Migrate {
 
 impl Migrate {
     /// Runs the command.
-    pub fn run(&self) -> Result<(), MigrateError> {
+    pub(crate) fn run(&self) -> Result<(), MigrateError> {
         let target = target(&self.target_version)?;
         let (member, mut is_forced) = (self.data_dir.join("member"), false);
         let before = offline::migrate(&member.join("snap/db"), |present| {

@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 
 /// Output format.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-pub enum Format {
+pub(crate) enum Format {
     // Doc comments would appear in the help text.
     Simple,
     Table,
@@ -17,7 +17,7 @@ pub enum Format {
 }
 
 /// Prints the status of a snapshot file.
-pub fn status(status: &SnapshotStatus, format: Format) {
+pub(crate) fn status(status: &SnapshotStatus, format: Format) {
     print!("{}", render_status(status, format));
 }
 
@@ -49,7 +49,7 @@ fn render_status(status: &SnapshotStatus, format: Format) -> String {
 }
 
 /// Prints the hash of a database file.
-pub fn hash(hash: &KeyValueHash, format: Format) {
+pub(crate) fn hash(hash: &KeyValueHash, format: Format) {
     print!("{}", render_hash(hash, format));
 }
 
@@ -101,7 +101,7 @@ fn render<const N: usize>(
 }
 
 /// A line for each row, or a table. Commas separate the headings.
-pub fn rows(headings: &str, rows: &[Vec<String>], is_table: bool) -> String {
+pub(crate) fn rows(headings: &str, rows: &[Vec<String>], is_table: bool) -> String {
     if !is_table {
         return rows.iter().map(|row| row.join(", ") + "\n").collect();
     }
@@ -134,7 +134,7 @@ pub fn rows(headings: &str, rows: &[Vec<String>], is_table: bool) -> String {
 }
 
 /// Formats a size with decimal units.
-pub fn bytes(size: u64) -> String {
+pub(crate) fn bytes(size: u64) -> String {
     let mut value = size as f64;
     let mut unit = "B";
     for larger in ["kB", "MB", "GB", "TB", "PB", "EB"] {

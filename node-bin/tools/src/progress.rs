@@ -8,7 +8,7 @@ use indicatif::{ProgressBar, ProgressStyle};
 const STEP: Duration = Duration::from_millis(100);
 
 /// A bar for this number of bytes.
-pub fn bar(bytes: u64) -> ProgressBar {
+pub(crate) fn bar(bytes: u64) -> ProgressBar {
     let line =
         "{wide_bar} {decimal_bytes} of {decimal_total_bytes}, {decimal_bytes_per_sec}, {eta} left";
     let style = ProgressStyle::with_template(line);
@@ -16,7 +16,7 @@ pub fn bar(bytes: u64) -> ProgressBar {
 }
 
 /// Runs `work`, which writes `file`, and shows how much of `bytes` is written.
-pub fn while_writing<T>(file: &Path, bytes: u64, work: impl FnOnce() -> T) -> T {
+pub(crate) fn while_writing<T>(file: &Path, bytes: u64, work: impl FnOnce() -> T) -> T {
     let (done, end) = mpsc::channel::<()>();
     thread::scope(|scope| {
         scope.spawn(move || {

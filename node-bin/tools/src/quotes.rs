@@ -3,7 +3,7 @@
 use std::{fmt::Write, iter};
 
 /// A text in quotation marks, with the escapes of Go's `%q`.
-pub fn quoted(mut bytes: &[u8]) -> String {
+pub(crate) fn quoted(mut bytes: &[u8]) -> String {
     let mut text = String::from("\"");
     while !bytes.is_empty() {
         let chunk = bytes.utf8_chunks().next();
@@ -49,7 +49,7 @@ fn is_printable(letter: char) -> bool {
 }
 
 /// Reads a text in quotation marks with Go's escapes at the begin of `text`. Returns it with the rest.
-pub fn unquoted(text: &str) -> Option<(Vec<u8>, &str)> {
+pub(crate) fn unquoted(text: &str) -> Option<(Vec<u8>, &str)> {
     let mut rest = text.strip_prefix('"')?;
     let mut bytes = Vec::new();
     loop {
@@ -88,7 +88,7 @@ pub fn unquoted(text: &str) -> Option<(Vec<u8>, &str)> {
 }
 
 /// Splits a line into words. A word in single quotation marks is taken as it is, and one in double ones has escapes.
-pub fn words(line: &str) -> Option<Vec<Vec<u8>>> {
+pub(crate) fn words(line: &str) -> Option<Vec<Vec<u8>>> {
     let mut rest = line.trim_start();
     let words = iter::from_fn(|| {
         if rest.is_empty() {

@@ -9,7 +9,7 @@ use clap_mangen::{
 use node_config::{help, version};
 
 /// Heading of the options that a program has for each command.
-pub const SHARED: &str = "Options of every command";
+pub(crate) const SHARED: &str = "Options of every command";
 
 /// Faults in the scripts of clap_complete 4.6, and their repair.
 const REPAIRS: [(&str, &str); 3] = [
@@ -25,13 +25,13 @@ const REPAIRS: [(&str, &str); 3] = [
 ];
 
 /// The completions for a shell: the tools, and the flags of a member that have an effect.
-pub fn completions(shell: Shell, tools: Command) -> String {
+pub(crate) fn completions(shell: Shell, tools: Command) -> String {
     let flags = help::used_flags().map(help::argument);
     script(shell, tools.args(flags), "node-bin")
 }
 
 /// The completions for all commands and options of a program.
-pub fn script(shell: Shell, mut command: Command, program: &str) -> String {
+pub(crate) fn script(shell: Shell, mut command: Command, program: &str) -> String {
     let mut bytes = Vec::new();
     clap_complete::generate(shell, &mut command, program, &mut bytes);
     let script = String::from_utf8_lossy(&bytes).into_owned();
@@ -40,7 +40,7 @@ pub fn script(shell: Shell, mut command: Command, program: &str) -> String {
 }
 
 /// The manual page, for `man` and `groff -man`.
-pub fn manual(tools: Command) -> String {
+pub(crate) fn manual(tools: Command) -> String {
     // The ways to call the program, without their meaning.
     let calls = help::usage().lines().map(str::trim);
     let calls: Vec<&str> = calls.filter(|line| line.starts_with("node-bin")).collect();
@@ -64,7 +64,7 @@ pub fn manual(tools: Command) -> String {
 }
 
 /// The manual page of a program that consists of commands. The options under [`SHARED`] stand once, at its end.
-pub fn page(program: Command) -> String {
+pub(crate) fn page(program: Command) -> String {
     let (mut page, name) = (Vec::new(), program.get_name());
     let usage = format!("{name} COMMAND [OPTIONS]");
     let head = Man::new(program.clone().override_usage(usage)).source(version::BUILD);

@@ -36,7 +36,7 @@ const UNFINISHED: &str = "member.part";
 
 /// Why a restore failed.
 #[derive(Debug, thiserror::Error)]
-pub enum RestoreError {
+pub(crate) enum RestoreError {
     /// One of two flags is missing that need each other.
     #[error("--mark-compacted required if --bump-revision > 0")]
     BumpAlone,
@@ -75,7 +75,7 @@ pub enum RestoreError {
 
 /// Creates the data directory of a new cluster's member from a snapshot file
 #[derive(Args)]
-pub struct Restore {
+pub(crate) struct Restore {
     /// The file
     filename: PathBuf,
     /// Data directory to create; default: NAME.etcd
@@ -116,7 +116,7 @@ pub struct Restore {
 
 impl Restore {
     /// Runs the command.
-    pub fn run(&self) -> Result<(), RestoreError> {
+    pub(crate) fn run(&self) -> Result<(), RestoreError> {
         if self.mark_compacted != (self.bump_revision > 0) {
             return Err(RestoreError::BumpAlone);
         }

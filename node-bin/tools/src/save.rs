@@ -24,7 +24,7 @@ const PIECES_MAX: usize = 32;
 
 /// Saves the database of a running member to a file
 #[derive(Args)]
-pub struct Save {
+pub(crate) struct Save {
     /// The file
     pub filename: PathBuf,
     #[command(flatten)]
@@ -33,7 +33,7 @@ pub struct Save {
 
 impl Save {
     /// Runs the command.
-    pub fn run(&self) -> Result<(), ToolError> {
+    pub(crate) fn run(&self) -> Result<(), ToolError> {
         let runtime = runtime()?;
         let (path, connection) = (&self.filename, &self.connection);
         let endpoints = connection.endpoints()?;

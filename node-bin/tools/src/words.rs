@@ -19,7 +19,7 @@ struct Parts<'a> {
 
 /// Returns the arguments with the words of the command first, or `None` if they name no tool. `args` starts with the
 /// program name.
-pub fn first(tools: &Command, args: &[OsString]) -> Option<Vec<OsString>> {
+pub(crate) fn first(tools: &Command, args: &[OsString]) -> Option<Vec<OsString>> {
     let parts = split(tools, args).filter(|parts| parts.words.len() > 1)?;
     Some([&parts.words, &parts.options, parts.rest].concat())
 }
@@ -60,7 +60,7 @@ fn split<'a>(tools: &'a Command, args: &'a [OsString]) -> Option<Parts<'a>> {
 /// Parses the arguments of one of etcd's tools. The name of a group alone is a question for help.
 ///
 /// An unknown command is an error. Go's tools print the help of its group and succeed, so a script would go on.
-pub fn parse(tool: Command, args: &[OsString]) -> Result<ArgMatches, clap::Error> {
+pub(crate) fn parse(tool: Command, args: &[OsString]) -> Result<ArgMatches, clap::Error> {
     let Some(Parts {
         words,
         command,

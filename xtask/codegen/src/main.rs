@@ -3,6 +3,8 @@
 //! The generated files are checked in, so a build of the product needs neither this crate nor protoc. All files are
 //! first written to a temporary directory with the workspace's layout. `--check` compares them and changes nothing.
 
+#![allow(unreachable_pub, reason = "a program exports nothing")]
+
 mod schema;
 
 use std::{

@@ -3,6 +3,8 @@
 //! A seed decides the plan of a run, which thread runs, and what time it is. So a run can be repeated exactly.
 //! `README.md` beside this folder has the options.
 
+#![allow(unreachable_pub, reason = "a program exports nothing")]
+
 mod channel;
 mod check;
 mod client;

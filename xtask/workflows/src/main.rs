@@ -3,6 +3,8 @@
 //! `cargo xtask` builds and runs this program for the verbs in [`VERBS`]. Each verb is a module with a function that
 //! takes the arguments after the verb. If a workflow fails, it prints the error on stderr and exits with 1.
 
+#![allow(unreachable_pub, reason = "a program exports nothing")]
+
 mod background;
 mod bench;
 mod certificates;

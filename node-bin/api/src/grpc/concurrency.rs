@@ -170,7 +170,7 @@ impl<B: ServerBackend> Drop for WaitGuard<'_, B> {
 
 /// Removes the gRPC code of an error, as these services do in etcd. `Stopped` keeps its code, so that clients change to
 /// another member.
-pub fn uncoded(error: ServerError) -> ServerError {
+pub(crate) fn uncoded(error: ServerError) -> ServerError {
     match error {
         ServerError::Stopped => error,
         other => ServerError::Other(other.to_string()),

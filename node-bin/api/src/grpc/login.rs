@@ -28,7 +28,7 @@ use super::{
 /// # Errors
 /// `AuthNotEnabled`, `AuthFailed`, `NoPasswordUser`; `TooManyRequests` if too many passwords are waiting for the check;
 /// the errors of a proposal.
-pub async fn log_in(
+pub(crate) async fn log_in(
     backend: &impl ServerBackend,
     request: AuthenticateRequest,
 ) -> Result<AuthenticateResponse> {

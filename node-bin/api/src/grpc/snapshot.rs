@@ -33,7 +33,7 @@ const BLOB_FIELD: u32 = 3;
 
 /// Sends the whole file and then its SHA-256. `version` is the version of the database schema. `reader` tells whether
 /// clients write meanwhile.
-pub async fn send_database(
+pub(crate) async fn send_database(
     offload: &Offload,
     reader: &Reader,
     image: Image,

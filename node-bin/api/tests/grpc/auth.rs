@@ -23,20 +23,25 @@ use super::{Server, put_of, range_of, server_options, service_options};
 
 /// How a client identifies itself.
 #[derive(Clone, Default)]
-pub struct Credentials {
+pub(crate) struct Credentials {
     pub token: Option<String>,
     pub common_name: Option<&'static str>,
 }
 
-pub type Outcome = Result<Bytes, ServerError>;
+pub(crate) type Outcome = Result<Bytes, ServerError>;
 
-pub fn refused(error: ApplyError) -> Outcome {
+pub(crate) fn refused(error: ApplyError) -> Outcome {
     Err(ServerError::Apply(error))
 }
 
 impl Server {
     /// Calls `package.Service/Method` with an encoded request.
-    pub async fn raw(&self, client: &Credentials, method: &str, request: Vec<u8>) -> Outcome {
+    pub(crate) async fn raw(
+        &self,
+        client: &Credentials,
+        method: &str,
+        request: Vec<u8>,
+    ) -> Outcome {
         let connection = ClientInfo {
             remote: ([127, 0, 0, 1], 9).into(),
             is_secure: client.common_name.is_some(),
@@ -60,11 +65,20 @@ impl Server {
         }
     }
 
-    pub async fn by(&self, client: &Credentials, method: &str, request: impl Message) -> Outcome {
+    pub(crate) async fn by(
+        &self,
+        client: &Credentials,
+        method: &str,
+        request: impl Message,
+    ) -> Outcome {
         self.raw(client, method, request.encode_to_vec()).await
     }
 
-    pub async fn log_in(&self, name: &str, password: &str) -> Result<Credentials, ServerError> {
+    pub(crate) async fn log_in(
+        &self,
+        name: &str,
+        password: &str,
+    ) -> Result<Credentials, ServerError> {
         let request = AuthenticateRequest {
             name: name.to_owned().into(),
             password: password.to_owned().into(),
@@ -79,13 +93,13 @@ impl Server {
     }
 
     /// Reads a key for which user u has read permission.
-    pub async fn get(&self, client: &Credentials) -> Outcome {
+    pub(crate) async fn get(&self, client: &Credentials) -> Outcome {
         self.by(client, "etcdserverpb.KV/Range", range_of("r"))
             .await
     }
 
     /// A server with the users root and u; their passwords are their names. u may read [r, s) and write [w, x).
-    pub async fn with_users(tokens: &str) -> Server {
+    pub(crate) async fn with_users(tokens: &str) -> Server {
         let server = Server::issuing(tokens, service_options(), server_options()).await;
         let requests = [
             ("UserAdd", user("root").encode_to_vec()),
@@ -115,7 +129,7 @@ impl Server {
     }
 }
 
-pub fn user(name: &'static str) -> AuthUserAddRequest {
+pub(crate) fn user(name: &'static str) -> AuthUserAddRequest {
     AuthUserAddRequest {
         name: name.into(),
         password: name.into(),
@@ -123,14 +137,18 @@ pub fn user(name: &'static str) -> AuthUserAddRequest {
     }
 }
 
-pub fn grant(user: &'static str, role: &'static str) -> AuthUserGrantRoleRequest {
+pub(crate) fn grant(user: &'static str, role: &'static str) -> AuthUserGrantRoleRequest {
     AuthUserGrantRoleRequest {
         user: user.into(),
         role: role.into(),
     }
 }
 
-pub fn permit(kind: Type, key: &'static str, end: &'static str) -> AuthRoleGrantPermissionRequest {
+pub(crate) fn permit(
+    kind: Type,
+    key: &'static str,
+    end: &'static str,
+) -> AuthRoleGrantPermissionRequest {
     AuthRoleGrantPermissionRequest {
         name: "r".into(),
         perm: Some(Permission {

@@ -44,14 +44,14 @@ use transport_core::{
     raftpb::{ConfChange, ConfChangeType, ConfState},
 };
 
-pub const CLUSTER: ClusterId = ClusterId(0xc1);
-pub const MEMBER: MemberId = MemberId(0xa1);
-pub const TERM: u64 = 4;
+pub(crate) const CLUSTER: ClusterId = ClusterId(0xc1);
+pub(crate) const MEMBER: MemberId = MemberId(0xa1);
+pub(crate) const TERM: u64 = 4;
 
 /// Largest entry in bytes; larger ones fail with `RequestTooLarge`.
-pub const REQUEST_MAX: usize = 100_000;
+pub(crate) const REQUEST_MAX: usize = 100_000;
 
-pub struct TestMember {
+pub(crate) struct TestMember {
     store: Mutex<(Store, u64)>,
     reader: Reader,
     offload: Offload,
@@ -72,12 +72,12 @@ pub struct TestMember {
 }
 
 impl TestMember {
-    pub fn new() -> Arc<TestMember> {
+    pub(crate) fn new() -> Arc<TestMember> {
         TestMember::with(SharedRecorder::default(), "simple")
     }
 
     /// `recorder` gets the metrics of the store; `tokens` is the value of `--auth-token`.
-    pub fn with(recorder: SharedRecorder, tokens: &str) -> Arc<TestMember> {
+    pub(crate) fn with(recorder: SharedRecorder, tokens: &str) -> Arc<TestMember> {
         let tokens = AuthToken::parse(tokens).unwrap();
         let tokens = Tokens::new(&tokens, Duration::from_secs(300)).unwrap();
         let config = StoreConfig {
@@ -121,16 +121,16 @@ impl TestMember {
         member
     }
 
-    pub fn status_applied(&self) -> u64 {
+    pub(crate) fn status_applied(&self) -> u64 {
         self.store.lock().1 - 1
     }
 
-    pub fn waiting(&self) -> usize {
+    pub(crate) fn waiting(&self) -> usize {
         self.waiting.load(SeqCst)
     }
 
     /// Applies a request that no gRPC service proposes.
-    pub fn apply(&self, request: InternalRaftRequest) -> Result<Response, ApplyError> {
+    pub(crate) fn apply(&self, request: InternalRaftRequest) -> Result<Response, ApplyError> {
         let header = RequestHeader {
             id: 1,
             ..request.header.clone().unwrap_or_default()
@@ -142,7 +142,7 @@ impl TestMember {
         self.apply_data(request.encode_to_vec().into())
     }
 
-    pub fn set_cluster_version(&self, version: &str) {
+    pub(crate) fn set_cluster_version(&self, version: &str) {
         let set = ClusterVersionSetRequest {
             ver: version.into(),
         };
@@ -154,7 +154,7 @@ impl TestMember {
     }
 
     /// The data of the last applied entry.
-    pub fn last_entry(&self) -> Bytes {
+    pub(crate) fn last_entry(&self) -> Bytes {
         self.last_entry.lock().clone()
     }
 
@@ -176,7 +176,7 @@ impl TestMember {
         applied.outcome
     }
 
-    pub fn flush(&self) {
+    pub(crate) fn flush(&self) {
         self.store.lock().0.flush().unwrap();
     }
 

@@ -16,17 +16,17 @@ use super::{Client, Server, put_of, refusal};
 const KEEP_ALIVE: &str = "etcdserverpb.Lease/LeaseKeepAlive";
 
 impl Client {
-    pub async fn grant(&self, id: i64, ttl: i64) -> Result<LeaseGrantResponse, Status> {
+    pub(crate) async fn grant(&self, id: i64, ttl: i64) -> Result<LeaseGrantResponse, Status> {
         let request = LeaseGrantRequest { id, ttl };
         self.call("etcdserverpb.Lease/LeaseGrant", request).await
     }
 
-    pub async fn revoke(&self, id: i64) -> Result<LeaseRevokeResponse, Status> {
+    pub(crate) async fn revoke(&self, id: i64) -> Result<LeaseRevokeResponse, Status> {
         let request = LeaseRevokeRequest { id };
         self.call("etcdserverpb.Lease/LeaseRevoke", request).await
     }
 
-    pub async fn time_to_live(&self, id: i64) -> LeaseTimeToLiveResponse {
+    pub(crate) async fn time_to_live(&self, id: i64) -> LeaseTimeToLiveResponse {
         let request = LeaseTimeToLiveRequest { id, keys: true };
         let lease = self.call("etcdserverpb.Lease/LeaseTimeToLive", request);
         lease.await.unwrap()

@@ -38,7 +38,7 @@ impl Client {
     }
 
     /// Waits until a key exists, or until it does not.
-    pub async fn until_exists(&self, key: &str, exists: bool) {
+    pub(crate) async fn until_exists(&self, key: &str, exists: bool) {
         let changed = async {
             while (self.get(key).await.unwrap().count == 1) != exists {
                 tokio::time::sleep(Duration::from_millis(1)).await;

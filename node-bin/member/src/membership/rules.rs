@@ -10,7 +10,7 @@ use transport_core::MemberId;
 use crate::error::{MemberError, Result};
 
 /// A connection counts as healthy after this time (etcd: etcdserver/server.go, `HealthInterval`).
-pub const HEALTHY_AFTER: Duration = Duration::from_secs(5);
+pub(crate) const HEALTHY_AFTER: Duration = Duration::from_secs(5);
 
 /// Share of the leader's log that a learner must have before it can be promoted.
 const READY_SHARE: f64 = 0.9;
@@ -38,7 +38,7 @@ fn quorum(members: usize) -> usize {
 }
 
 /// Checks whether a member may be added. The new member counts as down.
-pub fn may_add(voters: &[Voter], learner: bool) -> Result<()> {
+pub(crate) fn may_add(voters: &[Voter], learner: bool) -> Result<()> {
     let (members, started) = (
         voters.len(),
         voters.iter().filter(|voter| voter.started).count(),
@@ -59,7 +59,7 @@ pub fn may_add(voters: &[Voter], learner: bool) -> Result<()> {
 ///
 /// Runs even without `--strict-reconfig-check`: raft refuses to remove the last voter, but a follower would not learn
 /// the reason.
-pub fn leaves_a_voter(voters: &[Voter], id: MemberId) -> Result<()> {
+pub(crate) fn leaves_a_voter(voters: &[Voter], id: MemberId) -> Result<()> {
     match voters {
         [last] if last.id == id => Err(MemberError::NotEnoughStartedMembers),
         _ => Ok(()),
@@ -68,7 +68,12 @@ pub fn leaves_a_voter(voters: &[Voter], id: MemberId) -> Result<()> {
 
 /// Checks whether a member may be removed. A learner always may. An unreachable voter may if enough started voters
 /// remain.
-pub fn may_remove(voters: &[Voter], own: MemberId, id: MemberId, is_learner: bool) -> Result<()> {
+pub(crate) fn may_remove(
+    voters: &[Voter],
+    own: MemberId,
+    id: MemberId,
+    is_learner: bool,
+) -> Result<()> {
     if is_learner {
         return Ok(());
     }
@@ -88,7 +93,7 @@ pub fn may_remove(voters: &[Voter], own: MemberId, id: MemberId, is_learner: boo
 }
 
 /// Checks whether a learner may be promoted, considering only the voters.
-pub fn may_promote(voters: &[Voter]) -> Result<()> {
+pub(crate) fn may_promote(voters: &[Voter]) -> Result<()> {
     // The learner counts as a started member.
     let started = 1 + voters.iter().filter(|voter| voter.started).count();
     if started < quorum(voters.len() + 1) {
@@ -100,7 +105,7 @@ pub fn may_promote(voters: &[Voter]) -> Result<()> {
 
 /// Checks whether a learner has enough of the leader's log. `progress` holds the last log index known to match on each
 /// member; only a leader has it.
-pub fn is_learner_ready(
+pub(crate) fn is_learner_ready(
     progress: &[(MemberId, u64)],
     own: MemberId,
     learner: MemberId,

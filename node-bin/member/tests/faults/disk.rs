@@ -17,15 +17,15 @@ use raft_node::disk::{
 };
 
 /// Directory of the log segments.
-pub const WAL_DIR: &str = "member/wal";
+pub(crate) const WAL_DIR: &str = "member/wal";
 /// Directory of the snapshot files.
-pub const SNAP_DIR: &str = "member/snap";
+pub(crate) const SNAP_DIR: &str = "member/snap";
 /// File of the backend.
-pub const STORE_FILE: &str = "member/snap/db";
+pub(crate) const STORE_FILE: &str = "member/snap/db";
 
 /// The part of the member that owns a file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub enum Area {
+pub(crate) enum Area {
     Wal,
     Snap,
     Store,
@@ -45,7 +45,7 @@ impl Area {
 
 /// Type of a disk operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub enum Operation {
+pub(crate) enum Operation {
     Name,
     Length,
     Write,
@@ -55,7 +55,7 @@ pub enum Operation {
 
 /// Type of a disk fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub enum FaultKind {
+pub(crate) enum FaultKind {
     /// The power fails during the operation.
     Stop,
     /// The operation fails, possibly after a part of it.
@@ -64,7 +64,7 @@ pub enum FaultKind {
 
 /// The fault of one run: the `nth` operation of one area, or of all areas.
 #[derive(Clone, Copy, Debug)]
-pub struct FaultPlan {
+pub(crate) struct FaultPlan {
     pub area: Option<Area>,
     pub nth: u64,
     pub fault_kind: FaultKind,
@@ -72,7 +72,7 @@ pub struct FaultPlan {
 
 /// The operation that failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub struct InjectedFault {
+pub(crate) struct InjectedFault {
     pub area: Area,
     pub kind: Operation,
     pub fault_kind: FaultKind,
@@ -80,7 +80,7 @@ pub struct InjectedFault {
 
 /// Counters of disk operations.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Events {
+pub(crate) struct Events {
     /// Log segments created after the first.
     pub cuts: u64,
     /// Completed snapshot files.
@@ -102,7 +102,7 @@ struct State {
 
 /// The disk of one member process. Clones share it.
 #[derive(Clone)]
-pub struct WatchedDisk {
+pub(crate) struct WatchedDisk {
     disk: FaultDisk,
     state: Arc<Mutex<State>>,
 }
@@ -114,7 +114,7 @@ impl fmt::Debug for WatchedDisk {
 }
 
 impl WatchedDisk {
-    pub fn new(disk: FaultDisk, plan: Option<FaultPlan>) -> Self {
+    pub(crate) fn new(disk: FaultDisk, plan: Option<FaultPlan>) -> Self {
         let state = State {
             plan,
             ..State::default()
@@ -126,23 +126,23 @@ impl WatchedDisk {
     }
 
     /// The failed operation; `None` if the fault has not occurred yet.
-    pub fn injected(&self) -> Option<InjectedFault> {
+    pub(crate) fn injected(&self) -> Option<InjectedFault> {
         self.state.lock().injected
     }
 
-    pub fn events(&self) -> Events {
+    pub(crate) fn events(&self) -> Events {
         self.state.lock().events
     }
 
     /// Cuts the power, unless it has failed already. Returns what the next start finds on the disk.
-    pub fn lose_power(&self) -> FaultDisk {
+    pub(crate) fn lose_power(&self) -> FaultDisk {
         // The lock ensures that no operation is running. A planned power failure occurs during one.
         let _between = self.state.lock();
         self.disk.crash()
     }
 
     /// Kills the process. Returns what the next start finds on the disk.
-    pub fn kill(&self) -> FaultDisk {
+    pub(crate) fn kill(&self) -> FaultDisk {
         let _between = self.state.lock();
         self.disk.kill()
     }
@@ -305,7 +305,7 @@ impl DiskFile for WatchedFile {
 
 /// A file of this disk, for the backend.
 #[derive(Debug)]
-pub struct StoreFile(pub Box<dyn DiskFile>);
+pub(crate) struct StoreFile(pub Box<dyn DiskFile>);
 
 impl kvstore::bolt::disk::Disk for StoreFile {
     fn size(&self) -> io::Result<u64> {

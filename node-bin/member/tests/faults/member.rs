@@ -55,7 +55,7 @@ const CLUSTER: ClusterId = ClusterId(0xcdf8_18e1_94e3_a8ba);
 
 /// Settings that are constant for a seed.
 #[derive(Clone, Copy, Debug)]
-pub struct SeedSettings {
+pub(crate) struct SeedSettings {
     segment_bytes: u64,
     segments_max: usize,
     snapshots_max: usize,
@@ -67,7 +67,7 @@ pub struct SeedSettings {
 }
 
 impl SeedSettings {
-    pub fn of(random: &mut StdRng) -> Self {
+    pub(crate) fn of(random: &mut StdRng) -> Self {
         SeedSettings {
             segment_bytes: [1024, 2048, 4096, 16384][random.random_range(0..4)],
             segments_max: random.random_range(1..4),
@@ -86,7 +86,7 @@ impl SeedSettings {
 
 /// Settings that vary between processes.
 #[derive(Clone, Copy, Debug)]
-pub struct Pace {
+pub(crate) struct Pace {
     flush_interval: Duration,
     flush_bytes: usize,
     backlog_bytes_max: usize,
@@ -94,7 +94,7 @@ pub struct Pace {
 }
 
 impl Pace {
-    pub fn of(random: &mut StdRng) -> Self {
+    pub(crate) fn of(random: &mut StdRng) -> Self {
         let millis = [0, 0, 1, 3, 1000][random.random_range(0..5)];
         let flush_bytes = [1, 1000, 1 << 20][random.random_range(0..3)];
         Pace {
@@ -108,7 +108,7 @@ impl Pace {
 }
 
 /// A running member.
-pub struct SimulatedMember {
+pub(crate) struct SimulatedMember {
     pub node: Arc<Node<ProposalResult>>,
     pub reader: Reader,
     /// The last index that survives a crash, as reported by the store.
@@ -123,7 +123,7 @@ pub struct SimulatedMember {
 
 impl SimulatedMember {
     /// Starts a member on the data of the disk, or bootstraps the cluster if the disk is empty.
-    pub async fn start(
+    pub(crate) async fn start(
         disk: &WatchedDisk,
         settings: &SeedSettings,
         pace: &Pace,
@@ -218,7 +218,7 @@ impl SimulatedMember {
     }
 
     /// The error that ended the member, if any.
-    pub fn failure(&self) -> Option<String> {
+    pub(crate) fn failure(&self) -> Option<String> {
         let node = self
             .node
             .fatal()
@@ -227,12 +227,12 @@ impl SimulatedMember {
         node.or_else(|| self.store_failed.lock().clone())
     }
 
-    pub fn durable(&self) -> u64 {
+    pub(crate) fn durable(&self) -> u64 {
         self.durable.load(Ordering::Acquire)
     }
 
     /// Stops all threads.
-    pub async fn stop(self) {
+    pub(crate) async fn stop(self) {
         self.node.stop().await;
         self.transport.stop().await;
         self.tasks.close();

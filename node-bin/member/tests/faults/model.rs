@@ -27,7 +27,7 @@ use transport_core::raftpb::{ConfState, Entry, decode_conf_change};
 
 /// The applied entries by index, starting with 1.
 #[derive(Default)]
-pub struct Ledger(Mutex<Pages>);
+pub(crate) struct Ledger(Mutex<Pages>);
 
 #[derive(Default)]
 struct Pages {
@@ -38,7 +38,7 @@ struct Pages {
 
 impl Ledger {
     /// Records an applied entry.
-    pub fn applied(&self, entry: &Entry) {
+    pub(crate) fn applied(&self, entry: &Entry) {
         let pages = &mut *self.0.lock();
         let next = pages.entries.len() as u64 + 1;
         let found = match entry.index.cmp(&next) {
@@ -64,23 +64,23 @@ impl Ledger {
     }
 
     /// Records raft's configuration after the entry at `index`.
-    pub fn conf_state(&self, index: u64, state: &ConfState) {
+    pub(crate) fn conf_state(&self, index: u64, state: &ConfState) {
         self.0.lock().conf_states.insert(index, state.clone());
     }
 
     /// The first contradiction between two applications of an entry.
-    pub fn broken(&self) -> Option<String> {
+    pub(crate) fn broken(&self) -> Option<String> {
         self.0.lock().broken.clone()
     }
 
     /// Index of the last applied entry.
-    pub fn last(&self) -> u64 {
+    pub(crate) fn last(&self) -> u64 {
         self.0.lock().entries.len() as u64
     }
 }
 
 /// The effect of a request on the keys.
-pub struct Done {
+pub(crate) struct Done {
     /// The revision after the request.
     pub revision: i64,
     /// The written keys with their values; `None` for deleted keys.
@@ -88,7 +88,7 @@ pub struct Done {
 }
 
 /// The key space after a number of entries.
-pub struct Model {
+pub(crate) struct Model {
     rows: BTreeMap<Bytes, KeyValue>,
     revision: i64,
     pub compacted: i64,
@@ -98,7 +98,7 @@ pub struct Model {
 }
 
 impl Model {
-    pub fn new() -> Self {
+    pub(crate) fn new() -> Self {
         let twin = Store::open_on(
             StoreConfig::new("unused"),
             Arc::new(MemoryBackend::default()),
@@ -114,7 +114,7 @@ impl Model {
     }
 
     /// Applies the entries that were added to the ledger.
-    pub fn follow(&mut self, ledger: &Ledger) -> Result<(), String> {
+    pub(crate) fn follow(&mut self, ledger: &Ledger) -> Result<(), String> {
         let (new, conf_states) = {
             let pages = ledger.0.lock();
             (
@@ -229,28 +229,28 @@ impl Model {
         }
     }
 
-    pub fn revision(&self) -> i64 {
+    pub(crate) fn revision(&self) -> i64 {
         self.revision
     }
 
     /// The current keys and values.
-    pub fn rows(&self) -> impl Iterator<Item = &KeyValue> {
+    pub(crate) fn rows(&self) -> impl Iterator<Item = &KeyValue> {
         self.rows.values()
     }
 
     /// The effect of the request with this id; `None` if it was not applied.
-    pub fn done(&self, id: u64) -> Option<&Done> {
+    pub(crate) fn done(&self, id: u64) -> Option<&Done> {
         self.done.get(&id)
     }
 
     /// The expected hash at `revision`.
-    pub fn hash(&self, revision: i64) -> Result<KeyValueHash, String> {
+    pub(crate) fn hash(&self, revision: i64) -> Result<KeyValueHash, String> {
         hash(&self.twin.reader(), revision)
     }
 }
 
 /// The hash of a store at `revision`.
-pub fn hash(reader: &Reader, revision: i64) -> Result<KeyValueHash, String> {
+pub(crate) fn hash(reader: &Reader, revision: i64) -> Result<KeyValueHash, String> {
     reader
         .hash_kv(revision)
         .map(|(hash, _)| hash)

@@ -23,7 +23,7 @@ const STUCK: Duration = Duration::from_secs(60);
 
 /// Coverage counters of all seeds.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Seen {
+pub(crate) struct Seen {
     pub processes: u64,
     pub acknowledged: u64,
     /// Requests without a response that were applied.
@@ -44,7 +44,7 @@ pub struct Seen {
 
 /// Coverage of one disk area.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct AreaSeen {
+pub(crate) struct AreaSeen {
     pub operations: u64,
     pub stops: u64,
     pub fails: u64,
@@ -54,7 +54,7 @@ pub struct AreaSeen {
 }
 
 impl Seen {
-    pub fn add(&mut self, other: Seen) {
+    pub(crate) fn add(&mut self, other: Seen) {
         let Seen { areas, .. } = other;
         for (to, from) in self.areas.iter_mut().zip(areas) {
             to.operations += from.operations;
@@ -114,7 +114,7 @@ enum Outcome {
 }
 
 /// A member under one seed.
-pub struct Seed {
+pub(crate) struct Seed {
     random: StdRng,
     settings: SeedSettings,
     disk: FaultDisk,
@@ -131,7 +131,7 @@ pub struct Seed {
 }
 
 impl Seed {
-    pub fn new(seed: u64) -> Self {
+    pub(crate) fn new(seed: u64) -> Self {
         let mut random = StdRng::seed_from_u64(seed);
         Seed {
             settings: SeedSettings::of(&mut random),
@@ -148,7 +148,7 @@ impl Seed {
     }
 
     /// Runs all processes, each on the disk that the previous one left.
-    pub fn run(mut self, seen: &mut Seen) -> Result<(), String> {
+    pub(crate) fn run(mut self, seen: &mut Seen) -> Result<(), String> {
         let runtime = Builder::new_current_thread()
             .enable_all()
             .build()

@@ -15,17 +15,17 @@ use rand::{Rng, rngs::StdRng};
 const KEYS: usize = 12;
 
 /// Generates requests with unique ids.
-pub struct Workload {
+pub(crate) struct Workload {
     next_id: u64,
 }
 
 impl Workload {
-    pub fn new() -> Self {
+    pub(crate) fn new() -> Self {
         Workload { next_id: 1 }
     }
 
     /// The next request: its id and the data of the entry. `revision` is close to the current revision.
-    pub fn next(&mut self, random: &mut StdRng, revision: i64) -> (u64, Bytes) {
+    pub(crate) fn next(&mut self, random: &mut StdRng, revision: i64) -> (u64, Bytes) {
         let id = self.next_id;
         self.next_id += 1;
         let proposal = match random.random_range(0..100) {
@@ -138,7 +138,7 @@ fn ops(random: &mut StdRng, id: u64) -> Vec<RequestOp> {
 }
 
 /// The revision in a response; `None` if it does not show when the request was applied.
-pub fn revision(response: &Response) -> Option<i64> {
+pub(crate) fn revision(response: &Response) -> Option<i64> {
     let header = match response {
         Response::Put(put) => &put.header,
         Response::DeleteRange(delete) => &delete.header,

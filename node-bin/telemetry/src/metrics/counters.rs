@@ -28,7 +28,7 @@ pub(super) struct Counters(Mutex<Vec<Weak<ThreadCounter>>>);
 
 impl Counters {
     /// Passes what was counted on to the exporter.
-    pub fn collect(&self) {
+    pub(crate) fn collect(&self) {
         self.0.lock().retain(|counter| {
             let counter = counter.upgrade();
             counter.inspect(|counter| counter.collect()).is_some()

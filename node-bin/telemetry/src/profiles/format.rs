@@ -11,7 +11,7 @@ use prost::Message;
 
 /// A profile before it is encoded.
 #[derive(Default)]
-pub struct Recorded {
+pub(crate) struct Recorded {
     pub began: Option<SystemTime>,
     pub length: Duration,
     /// CPU time between two samples.
@@ -20,7 +20,7 @@ pub struct Recorded {
 }
 
 /// A stack, and how often it was seen.
-pub struct Stack {
+pub(crate) struct Stack {
     /// The function that ran, its caller, and so on.
     pub functions: Vec<String>,
     pub count: i64,
@@ -95,7 +95,7 @@ const SAMPLES: ValueType = ValueType { kind: 1, unit: 2 };
 const CPU: ValueType = ValueType { kind: 3, unit: 4 };
 
 /// Encodes a profile, without compression. Each function is one location.
-pub fn encode(recorded: &Recorded) -> Vec<u8> {
+pub(crate) fn encode(recorded: &Recorded) -> Vec<u8> {
     let mut ids: HashMap<&str, u64> = HashMap::new();
     let mut string_table = STRINGS.map(String::from).to_vec();
     let period = nanoseconds(recorded.period);

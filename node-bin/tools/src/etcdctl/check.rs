@@ -55,7 +55,7 @@ struct Load<'a> {
     bar: ProgressBar,
 }
 
-pub async fn perf(mut cx: Context) -> Outcome {
+pub(crate) async fn perf(mut cx: Context) -> Outcome {
     let (_, rate, clients, ..) = begin(&mut cx).await?;
     let began = Instant::now();
     let load = Load {
@@ -124,7 +124,7 @@ pub async fn perf(mut cx: Context) -> Outcome {
     }
 }
 
-pub async fn datascale(mut cx: Context) -> Outcome {
+pub(crate) async fn datascale(mut cx: Context) -> Outcome {
     let (.., keys, clients) = begin(&mut cx).await?;
     let before = memory(&cx).await?;
     print(format!(

@@ -88,7 +88,7 @@ fn show(cx: &Context, headings: &str, found: Vec<Found>) -> Outcome {
     })
 }
 
-pub async fn health(mut cx: Context) -> Outcome {
+pub(crate) async fn health(mut cx: Context) -> Outcome {
     let checks = endpoints(&mut cx).await?.into_iter().map(check);
     let checks: FuturesUnordered<_> = checks.collect();
     let (mut found, mut are_all_healthy) = (Vec::new(), true);
@@ -178,7 +178,7 @@ const STATUS: &str = "endpoint, ID, version, storage version, db size, in use, p
      is leader, is learner, raft term, raft index, raft applied index, errors, downgrade target version, \
      downgrade enabled";
 
-pub async fn status(mut cx: Context) -> Outcome {
+pub(crate) async fn status(mut cx: Context) -> Outcome {
     let (answers, all) = ask(&mut cx, "status", StatusRequest {}).await?;
     let text = |text: &str| quoted(text.as_bytes());
     let size = |size: i64| output::bytes(size.max(0) as u64);
@@ -229,7 +229,7 @@ pub async fn status(mut cx: Context) -> Outcome {
     all
 }
 
-pub async fn hash(mut cx: Context) -> Outcome {
+pub(crate) async fn hash(mut cx: Context) -> Outcome {
     let revision = cx.given.number("rev");
     let (answers, all) = ask(&mut cx, "hash", HashKvRequest { revision }).await?;
     let found = answers.into_iter().map(|(endpoint, answer)| {
@@ -250,7 +250,7 @@ pub async fn hash(mut cx: Context) -> Outcome {
     all
 }
 
-pub async fn defragment(mut cx: Context) -> Outcome {
+pub(crate) async fn defragment(mut cx: Context) -> Outcome {
     match defragment_all(endpoints(&mut cx).await?).await {
         0 => Ok(()),
         _ => Err(Failure::new(1, "")),

@@ -10,11 +10,11 @@ use node_config::LogFormat;
 use super::{Failure, Outcome, misunderstood};
 use crate::{defragment::stopped_member, etcdutl::Snapshot, start_log};
 
-pub fn restore(matches: &ArgMatches) -> Outcome {
+pub(crate) fn restore(matches: &ArgMatches) -> Outcome {
     run(FromArgMatches::from_arg_matches(matches).map(Snapshot::Restore))
 }
 
-pub fn status(matches: &ArgMatches) -> Outcome {
+pub(crate) fn status(matches: &ArgMatches) -> Outcome {
     run(FromArgMatches::from_arg_matches(matches).map(Snapshot::Status))
 }
 
@@ -24,7 +24,7 @@ fn run(command: Result<Snapshot, clap::Error>) -> Outcome {
     Ok(command.run()?)
 }
 
-pub fn defragment(data_dir: &str) -> Outcome {
+pub(crate) fn defragment(data_dir: &str) -> Outcome {
     let failed = |error| format!("Failed to defragment etcd data[{data_dir}] ({error})");
     stopped_member(Path::new(data_dir)).map_err(|error| Failure::new(1, failed(error)))
 }

@@ -22,9 +22,9 @@ use crate::quotes::quoted;
 /// Time to interrupt the deletion of a range.
 const SECOND_THOUGHTS: Duration = Duration::from_secs(2);
 /// The end of a range that includes all keys.
-pub const OPEN_END: &[u8] = b"\0";
+pub(crate) const OPEN_END: &[u8] = b"\0";
 
-pub async fn get(mut cx: Context) -> Outcome {
+pub(crate) async fn get(mut cx: Context) -> Outcome {
     let (values_only, counts_only) = (cx.given.is("print-value-only"), cx.given.is("count-only"));
     if counts_only && cx.format != Format::Fields {
         let text = "--count-only is only for `--write-out=fields`";
@@ -39,12 +39,12 @@ pub async fn get(mut cx: Context) -> Outcome {
         .await
 }
 
-pub async fn put(mut cx: Context) -> Outcome {
+pub(crate) async fn put(mut cx: Context) -> Outcome {
     let (request, is_hex) = (put_request(&cx.given)?, cx.is_hex);
     cx.call(request, |done| put_text(done, is_hex)).await
 }
 
-pub async fn delete(mut cx: Context) -> Outcome {
+pub(crate) async fn delete(mut cx: Context) -> Outcome {
     let (request, is_hex) = (deletion(&cx.given)?, cx.is_hex);
     if cx.given.words.len() > 1 && !cx.given.is("range") {
         let [first, end] = [0, 1].map(|at| quoted(&cx.given.word(at)));
@@ -57,7 +57,7 @@ pub async fn delete(mut cx: Context) -> Outcome {
     cx.call(request, |done| deleted_text(done, is_hex)).await
 }
 
-pub async fn compaction(mut cx: Context) -> Outcome {
+pub(crate) async fn compaction(mut cx: Context) -> Outcome {
     let given = cx.given.text(0);
     let revision = given
         .parse()
@@ -69,7 +69,7 @@ pub async fn compaction(mut cx: Context) -> Outcome {
 }
 
 /// The request of `get`.
-pub fn range(given: &Given) -> Outcome<RangeRequest> {
+pub(crate) fn range(given: &Given) -> Outcome<RangeRequest> {
     if given.is("keys-only") && given.is("count-only") {
         return Err(exclusive("keys-only", "count-only"));
     }
@@ -130,7 +130,7 @@ fn exclusive(one: &str, other: &str) -> Failure {
 }
 
 /// Whether the member may answer with the data it has.
-pub fn is_serializable(given: &Given) -> Outcome<bool> {
+pub(crate) fn is_serializable(given: &Given) -> Outcome<bool> {
     match given.option("consistency") {
         "s" => Ok(true),
         "l" => Ok(false),
@@ -141,7 +141,7 @@ pub fn is_serializable(given: &Given) -> Outcome<bool> {
 }
 
 /// The request of `put`. Reads the value from the standard input if it is absent.
-pub fn put_request(given: &Given) -> Outcome<PutRequest> {
+pub(crate) fn put_request(given: &Given) -> Outcome<PutRequest> {
     let ignore_value = given.is("ignore-value");
     let value = match (given.words.get(1), ignore_value) {
         (Some(_), true) => {
@@ -171,7 +171,7 @@ pub fn put_request(given: &Given) -> Outcome<PutRequest> {
 }
 
 /// The request of `del`.
-pub fn deletion(given: &Given) -> Outcome<DeleteRangeRequest> {
+pub(crate) fn deletion(given: &Given) -> Outcome<DeleteRangeRequest> {
     let (key, range_end) = key_range(given)?;
     Ok(DeleteRangeRequest {
         key,
@@ -199,7 +199,7 @@ fn key_range(given: &Given) -> Outcome<(Bytes, Bytes)> {
 }
 
 /// The end of the keys that begin with `prefix`.
-pub fn prefix_end(prefix: &[u8]) -> Bytes {
+pub(crate) fn prefix_end(prefix: &[u8]) -> Bytes {
     let last = prefix.iter().rposition(|byte| *byte < 0xff);
     last.map_or(OPEN_END.into(), |last| {
         let mut end = prefix[..=last].to_vec();
@@ -209,7 +209,7 @@ pub fn prefix_end(prefix: &[u8]) -> Bytes {
 }
 
 /// Pairs in the simple format: the key and the value on a line each.
-pub fn pairs<'a>(
+pub(crate) fn pairs<'a>(
     pairs: impl IntoIterator<Item = &'a KeyValue>,
     is_hex: bool,
     values_only: bool,
@@ -235,12 +235,12 @@ pub fn pairs<'a>(
 }
 
 /// The answer to a put in the simple format.
-pub fn put_text(done: &PutResponse, is_hex: bool) -> Vec<u8> {
+pub(crate) fn put_text(done: &PutResponse, is_hex: bool) -> Vec<u8> {
     [b"OK\n", &pairs(&done.prev_kv, is_hex, false)[..]].concat()
 }
 
 /// The answer to a deletion in the simple format.
-pub fn deleted_text(done: &DeleteRangeResponse, is_hex: bool) -> Vec<u8> {
+pub(crate) fn deleted_text(done: &DeleteRangeResponse, is_hex: bool) -> Vec<u8> {
     let count = format!("{}\n", done.deleted).into_bytes();
     [count, pairs(&done.prev_kvs, is_hex, false)].concat()
 }

@@ -14,7 +14,7 @@ use tokio::time::sleep;
 use super::{Context, Failure, Format, Outcome, lease_id, print};
 use crate::{client::ClientError, cluster::Cluster};
 
-pub async fn grant(mut cx: Context) -> Outcome {
+pub(crate) async fn grant(mut cx: Context) -> Outcome {
     let ttl = cx.given.text(0).parse();
     let ttl = ttl.map_err(|error| Failure::arguments(format!("bad TTL ({error})")))?;
     let done = cx.call(LeaseGrantRequest { ttl, id: 0 }, |lease| {
@@ -24,7 +24,7 @@ pub async fn grant(mut cx: Context) -> Outcome {
         .map_err(|failure| failure.within("failed to grant lease"))
 }
 
-pub async fn revoke(mut cx: Context) -> Outcome {
+pub(crate) async fn revoke(mut cx: Context) -> Outcome {
     let id = lease_id(&cx.given.text(0))?;
     let text = format!("lease {id:016x} revoked\n");
     let done = cx.call(LeaseRevokeRequest { id }, |_| text);
@@ -32,7 +32,7 @@ pub async fn revoke(mut cx: Context) -> Outcome {
         .map_err(|failure| failure.within("failed to revoke lease"))
 }
 
-pub async fn time_to_live(mut cx: Context) -> Outcome {
+pub(crate) async fn time_to_live(mut cx: Context) -> Outcome {
     let (id, keys) = (lease_id(&cx.given.text(0))?, cx.given.is("keys"));
     let done = cx.call(LeaseTimeToLiveRequest { id, keys }, |lease| {
         let (granted, left) = (lease.granted_ttl, lease.ttl);
@@ -50,7 +50,7 @@ pub async fn time_to_live(mut cx: Context) -> Outcome {
     done.await.map_err(no_connection)
 }
 
-pub async fn list(mut cx: Context) -> Outcome {
+pub(crate) async fn list(mut cx: Context) -> Outcome {
     let done = cx.call(LeaseLeasesRequest {}, |found| {
         let (count, ids) = (found.leases.len(), found.leases.iter());
         let ids: String = ids.map(|lease| format!("{:016x}\n", lease.id)).collect();
@@ -59,7 +59,7 @@ pub async fn list(mut cx: Context) -> Outcome {
     done.await.map_err(no_connection)
 }
 
-pub async fn keep_alive(mut cx: Context) -> Outcome {
+pub(crate) async fn keep_alive(mut cx: Context) -> Outcome {
     let id = lease_id(&cx.given.text(0))?;
     loop {
         let renewed = renew(&mut cx.cluster, id)
@@ -88,12 +88,15 @@ pub async fn keep_alive(mut cx: Context) -> Outcome {
 }
 
 /// Renews a lease. The answer has no TTL if the lease has ended.
-pub async fn renew(cluster: &mut Cluster, id: i64) -> Result<LeaseKeepAliveResponse, ClientError> {
+pub(crate) async fn renew(
+    cluster: &mut Cluster,
+    id: i64,
+) -> Result<LeaseKeepAliveResponse, ClientError> {
     cluster.call(LeaseKeepAliveRequest { id }).await
 }
 
 /// Time between two renewals of a lease with this TTL in seconds.
-pub fn interval(ttl: i64) -> Duration {
+pub(crate) fn interval(ttl: i64) -> Duration {
     Duration::from_secs(ttl.unsigned_abs()) / 3
 }
 

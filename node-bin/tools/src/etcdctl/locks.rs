@@ -30,12 +30,12 @@ struct Candidate {
     ttl: i64,
 }
 
-pub async fn lock(cx: Context) -> Outcome {
+pub(crate) async fn lock(cx: Context) -> Outcome {
     let (ttl, command) = (cx.given.number("ttl"), cx.given.words[1..].to_vec());
     hold(cx, Bytes::new(), ttl, &command).await
 }
 
-pub async fn elect(mut cx: Context) -> Outcome {
+pub(crate) async fn elect(mut cx: Context) -> Outcome {
     match (cx.given.words.get(1).cloned(), cx.given.is("listen")) {
         (Some(_), true) => Err(Failure::arguments("proposal given but -l is set")),
         (None, false) => Err(Failure::arguments("no proposal argument but -l not set")),

@@ -16,7 +16,7 @@ use node_config::LogFormat;
 use super::{Context, Failure, Format, Outcome, keys::is_serializable};
 use crate::{output, quotes::quoted, save::Save, start_log};
 
-pub async fn list(mut cx: Context) -> Outcome {
+pub(crate) async fn list(mut cx: Context) -> Outcome {
     let linearizable = !is_serializable(&cx.given)?;
     let is_table = cx.format == Format::Table;
     cx.call(MemberListRequest { linearizable }, |found| {
@@ -37,7 +37,7 @@ pub async fn list(mut cx: Context) -> Outcome {
     .await
 }
 
-pub async fn add(mut cx: Context) -> Outcome {
+pub(crate) async fn add(mut cx: Context) -> Outcome {
     let (name, urls) = (cx.given.text(0), cx.given.option("peer-urls").to_owned());
     let request = MemberAddRequest {
         peer_urls: peer_urls(&cx)?,
@@ -63,7 +63,7 @@ pub async fn add(mut cx: Context) -> Outcome {
     .await
 }
 
-pub async fn remove(mut cx: Context) -> Outcome {
+pub(crate) async fn remove(mut cx: Context) -> Outcome {
     let id = cx.given.member_id(0)?;
     cx.call(MemberRemoveRequest { id }, |done| {
         changed(id, "removed from", &done.header)
@@ -71,7 +71,7 @@ pub async fn remove(mut cx: Context) -> Outcome {
     .await
 }
 
-pub async fn update(mut cx: Context) -> Outcome {
+pub(crate) async fn update(mut cx: Context) -> Outcome {
     let (id, peer_urls) = (cx.given.member_id(0)?, peer_urls(&cx)?);
     cx.call(MemberUpdateRequest { id, peer_urls }, |done| {
         changed(id, "updated in", &done.header)
@@ -79,7 +79,7 @@ pub async fn update(mut cx: Context) -> Outcome {
     .await
 }
 
-pub async fn promote(mut cx: Context) -> Outcome {
+pub(crate) async fn promote(mut cx: Context) -> Outcome {
     let id = cx.given.member_id(0)?;
     cx.call(MemberPromoteRequest { id }, |done| {
         changed(id, "promoted in", &done.header)
@@ -99,7 +99,7 @@ fn peer_urls(cx: &Context) -> Outcome<Vec<String>> {
     }
 }
 
-pub async fn move_leader(mut cx: Context) -> Outcome {
+pub(crate) async fn move_leader(mut cx: Context) -> Outcome {
     let target_id = cx.given.member_id(0)?;
     let given = cx.connection.given_endpoints().to_vec();
     for endpoint in &given {
@@ -116,11 +116,11 @@ pub async fn move_leader(mut cx: Context) -> Outcome {
     Err(Failure::arguments(text))
 }
 
-pub async fn alarms(cx: Context) -> Outcome {
+pub(crate) async fn alarms(cx: Context) -> Outcome {
     alarm(cx, AlarmAction::Get).await
 }
 
-pub async fn disarm(cx: Context) -> Outcome {
+pub(crate) async fn disarm(cx: Context) -> Outcome {
     alarm(cx, AlarmAction::Deactivate).await
 }
 
@@ -147,7 +147,7 @@ async fn alarm(mut cx: Context, action: AlarmAction) -> Outcome {
     })
 }
 
-pub fn snapshot(cx: Context) -> Outcome {
+pub(crate) fn snapshot(cx: Context) -> Outcome {
     let (filename, connection) = (cx.given.text(0).into(), cx.connection);
     start_log(LogFormat::Console)?;
     let save = Save {
@@ -158,15 +158,15 @@ pub fn snapshot(cx: Context) -> Outcome {
         .map_err(|error| Failure::new(5, error.to_string()))
 }
 
-pub async fn downgrade_validate(cx: Context) -> Outcome {
+pub(crate) async fn downgrade_validate(cx: Context) -> Outcome {
     downgrade(cx, DowngradeAction::Validate, "validate").await
 }
 
-pub async fn downgrade_enable(cx: Context) -> Outcome {
+pub(crate) async fn downgrade_enable(cx: Context) -> Outcome {
     downgrade(cx, DowngradeAction::Enable, "enable").await
 }
 
-pub async fn downgrade_cancel(cx: Context) -> Outcome {
+pub(crate) async fn downgrade_cancel(cx: Context) -> Outcome {
     downgrade(cx, DowngradeAction::Cancel, "cancel").await
 }
 

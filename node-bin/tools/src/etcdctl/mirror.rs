@@ -24,7 +24,7 @@ const REPORT: Duration = Duration::from_secs(30);
 /// Number of keys in one request.
 const KEYS_MAX: i64 = 1000;
 
-pub async fn make_mirror(mut cx: Context) -> Outcome {
+pub(crate) async fn make_mirror(mut cx: Context) -> Outcome {
     let given = |name| Bytes::copy_from_slice(cx.given.option(name).as_bytes());
     let (prefix, new_prefix) = (given("prefix"), given("dest-prefix"));
     let new_prefix = match (cx.given.is("no-dest-prefix"), new_prefix.is_empty()) {

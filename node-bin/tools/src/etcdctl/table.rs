@@ -15,7 +15,7 @@ use crate::{client::Connection, etcdutl::Status, reference::SHARED, restore::Res
 use Run::{Alone, OfEtcdutl, WithMembers};
 
 /// A command.
-pub struct Entry {
+pub(crate) struct Entry {
     /// Its words.
     pub name: &'static str,
     /// Its arguments, as the help text shows them.
@@ -30,7 +30,7 @@ pub struct Entry {
 }
 
 /// Runs a command.
-pub enum Run {
+pub(crate) enum Run {
     /// It needs no member, so that the options for the connection have no effect.
     Alone(fn(Given) -> Outcome),
     WithMembers(fn(Context) -> Outcome),
@@ -122,7 +122,7 @@ impl Opt {
 
 impl Entry {
     /// Its parser, under its last word.
-    pub fn command(&self, name: &'static str) -> Command {
+    pub(crate) fn command(&self, name: &'static str) -> Command {
         let words = Arg::new("words").num_args(0..).hide(true);
         let usage = format!("etcdctl {} [OPTIONS] {}", self.name, self.arguments);
         let own = Command::new(name)
@@ -165,7 +165,7 @@ fn defragment(cx: Context) -> Outcome {
 }
 
 /// The command of `watch`, which follows two dashes.
-pub const AFTER_DASHES: &str = "command";
+pub(crate) const AFTER_DASHES: &str = "command";
 /// Arguments of commands that ignore further ones, as etcdctl does.
 const MANY: usize = usize::MAX;
 const NONE: (&str, RangeInclusive<usize>) = ("", 0..=0);
@@ -229,7 +229,7 @@ macro_rules! wait {
 
 /// Every command.
 #[rustfmt::skip]
-pub const COMMANDS: &[Entry] = &[
+pub(crate) const COMMANDS: &[Entry] = &[
     entry("get", ("KEY [END]", 1..=MANY), MOST, wait!(keys::get),
         "Prints a key and its value, or those from KEY up to END", &[
             PREFIX, FROM_KEY, CONSISTENCY,

@@ -12,7 +12,7 @@ use kvstore::pb::etcdserverpb::{
 use super::{Context, Failure, Outcome, given, keys, print};
 use crate::quotes::{unquoted, words};
 
-pub async fn txn(mut cx: Context) -> Outcome {
+pub(crate) async fn txn(mut cx: Context) -> Outcome {
     let head = |text: &str| match cx.given.is("interactive") {
         true => print(format!("{text}\n")),
         false => Ok(()),

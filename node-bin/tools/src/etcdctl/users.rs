@@ -24,7 +24,7 @@ use crate::client::{ClientError, password};
 
 const ROOT: &str = "root";
 
-pub async fn enable(mut cx: Context) -> Outcome {
+pub(crate) async fn enable(mut cx: Context) -> Outcome {
     match cx.cluster.call(AuthEnableRequest {}).await {
         Err(ClientError::Call(CallError::Refused(text)))
             if text == "etcdserver: root user does not have root role" =>
@@ -41,12 +41,12 @@ pub async fn enable(mut cx: Context) -> Outcome {
     print("Authentication Enabled\n")
 }
 
-pub async fn disable(mut cx: Context) -> Outcome {
+pub(crate) async fn disable(mut cx: Context) -> Outcome {
     cx.cluster.call(AuthDisableRequest {}).await?;
     print("Authentication Disabled\n")
 }
 
-pub async fn status(mut cx: Context) -> Outcome {
+pub(crate) async fn status(mut cx: Context) -> Outcome {
     cx.call(AuthStatusRequest {}, |status| {
         let (is_on, revision) = (status.enabled, status.auth_revision);
         format!("Authentication Status: {is_on}\nAuthRevision: {revision}\n")
@@ -54,7 +54,7 @@ pub async fn status(mut cx: Context) -> Outcome {
     .await
 }
 
-pub async fn add_user(mut cx: Context) -> Outcome {
+pub(crate) async fn add_user(mut cx: Context) -> Outcome {
     let (given, no_password) = (cx.given.text(0), cx.given.is("no-password"));
     let option = cx.given.option("new-user-password");
     let (name, password) = match given.split_once(':') {
@@ -74,7 +74,7 @@ pub async fn add_user(mut cx: Context) -> Outcome {
     cx.call(request, |_| done).await
 }
 
-pub async fn change_password(mut cx: Context) -> Outcome {
+pub(crate) async fn change_password(mut cx: Context) -> Outcome {
     let request = AuthUserChangePasswordRequest {
         name: cx.given.word(0),
         password: new_password(&cx.given, &cx.given.text(0))?.into(),
@@ -105,13 +105,13 @@ fn new_password(given: &Given, user: &str) -> Outcome<String> {
     }
 }
 
-pub async fn delete_user(mut cx: Context) -> Outcome {
+pub(crate) async fn delete_user(mut cx: Context) -> Outcome {
     let (name, text) = (cx.given.word(0), cx.given.text(0));
     let done = format!("User {text} deleted\n");
     cx.call(AuthUserDeleteRequest { name }, |_| done).await
 }
 
-pub async fn get_user(mut cx: Context) -> Outcome {
+pub(crate) async fn get_user(mut cx: Context) -> Outcome {
     let (name, text) = (cx.given.word(0), cx.given.text(0));
     let request = AuthUserGetRequest { name };
     if cx.given.is("detail") {
@@ -131,7 +131,7 @@ pub async fn get_user(mut cx: Context) -> Outcome {
     .await
 }
 
-pub async fn list_users(mut cx: Context) -> Outcome {
+pub(crate) async fn list_users(mut cx: Context) -> Outcome {
     cx.call(AuthUserListRequest {}, |found| lines(&found.users))
         .await
 }
@@ -141,7 +141,7 @@ fn lines(names: &[Bytes]) -> Vec<u8> {
     lines.flatten().collect()
 }
 
-pub async fn grant_role(mut cx: Context) -> Outcome {
+pub(crate) async fn grant_role(mut cx: Context) -> Outcome {
     let [user, role] = [0, 1].map(|at| cx.given.text(at));
     let done = format!("Role {role} is granted to user {user}\n");
     let (user, role) = (cx.given.word(0), cx.given.word(1));
@@ -149,7 +149,7 @@ pub async fn grant_role(mut cx: Context) -> Outcome {
         .await
 }
 
-pub async fn revoke_role(mut cx: Context) -> Outcome {
+pub(crate) async fn revoke_role(mut cx: Context) -> Outcome {
     let [user, role] = [0, 1].map(|at| cx.given.text(at));
     let done = format!("Role {role} is revoked from user {user}\n");
     let (name, role) = (cx.given.word(0), cx.given.word(1));
@@ -157,24 +157,24 @@ pub async fn revoke_role(mut cx: Context) -> Outcome {
         .await
 }
 
-pub async fn add_role(mut cx: Context) -> Outcome {
+pub(crate) async fn add_role(mut cx: Context) -> Outcome {
     let (name, text) = (cx.given.word(0), cx.given.text(0));
     let done = format!("Role {text} created\n");
     cx.call(AuthRoleAddRequest { name }, |_| done).await
 }
 
-pub async fn delete_role(mut cx: Context) -> Outcome {
+pub(crate) async fn delete_role(mut cx: Context) -> Outcome {
     let (role, text) = (cx.given.word(0), cx.given.text(0));
     let done = format!("Role {text} deleted\n");
     cx.call(AuthRoleDeleteRequest { role }, |_| done).await
 }
 
-pub async fn list_roles(mut cx: Context) -> Outcome {
+pub(crate) async fn list_roles(mut cx: Context) -> Outcome {
     cx.call(AuthRoleListRequest {}, |found| lines(&found.roles))
         .await
 }
 
-pub async fn get_role(mut cx: Context) -> Outcome {
+pub(crate) async fn get_role(mut cx: Context) -> Outcome {
     let role = cx.given.word(0);
     print_role(&mut cx, role).await
 }
@@ -212,7 +212,7 @@ fn keys(permission: &Permission) -> String {
     }
 }
 
-pub async fn grant_permission(mut cx: Context) -> Outcome {
+pub(crate) async fn grant_permission(mut cx: Context) -> Outcome {
     let kind = match &*cx.given.text(1).to_uppercase() {
         "READ" => Type::Read,
         "WRITE" => Type::Write,
@@ -234,7 +234,7 @@ pub async fn grant_permission(mut cx: Context) -> Outcome {
         .await
 }
 
-pub async fn revoke_permission(mut cx: Context) -> Outcome {
+pub(crate) async fn revoke_permission(mut cx: Context) -> Outcome {
     let (role, name, first) = (cx.given.word(0), cx.given.text(0), cx.given.text(1));
     let (key, range_end) = permitted(&cx.given, 1)?;
     let keys = match &*String::from_utf8_lossy(&range_end) {

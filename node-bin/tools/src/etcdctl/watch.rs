@@ -26,7 +26,7 @@ use crate::{
 /// Largest number of lines that are read before they are handled.
 const LINES_MAX: usize = 16;
 
-pub async fn watch(cx: Context) -> Outcome {
+pub(crate) async fn watch(cx: Context) -> Outcome {
     let named = ["ETCDCTL_WATCH_KEY", "ETCDCTL_WATCH_RANGE_END"];
     let named = named.map(|name| env::var(name).unwrap_or_default());
     if named[0].is_empty() && !named[1].is_empty() {

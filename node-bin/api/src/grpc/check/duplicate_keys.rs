@@ -15,7 +15,7 @@ use kvstore::{
 ///
 /// # Errors
 /// `DuplicateKey`
-pub fn check(outcome: &[RequestOp]) -> Result<(), ApplyError> {
+pub(crate) fn check(outcome: &[RequestOp]) -> Result<(), ApplyError> {
     Walk::default().list(outcome).map(drop)
 }
 

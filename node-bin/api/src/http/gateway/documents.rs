@@ -7,7 +7,7 @@ use bytes::{Buf, Bytes, BytesMut};
 
 /// Splits one body. Every document must be an object.
 #[derive(Debug)]
-pub struct Documents {
+pub(crate) struct Documents {
     /// Bytes not yet returned as a document.
     received: BytesMut,
     /// Largest document, in bytes.
@@ -30,7 +30,7 @@ enum Within {
 
 /// Why a body is refused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum NoDocument {
+pub(crate) enum NoDocument {
     /// The document is not an object.
     #[error("expected a JSON object")]
     NoObject,
@@ -44,7 +44,7 @@ pub enum NoDocument {
 
 impl Documents {
     /// Starts a body whose documents may have up to `bytes_max` bytes.
-    pub fn new(bytes_max: usize) -> Documents {
+    pub(crate) fn new(bytes_max: usize) -> Documents {
         Documents {
             received: BytesMut::new(),
             bytes_max,
@@ -55,7 +55,7 @@ impl Documents {
     }
 
     /// Adds a piece of the body.
-    pub fn push(&mut self, piece: &[u8]) {
+    pub(crate) fn push(&mut self, piece: &[u8]) {
         self.received.extend_from_slice(piece);
     }
 
@@ -63,7 +63,7 @@ impl Documents {
     ///
     /// # Errors
     /// `NoObject` and `TooLarge`. The rest of the body cannot be read after that.
-    pub fn next(&mut self) -> Result<Option<Bytes>, NoDocument> {
+    pub(crate) fn next(&mut self) -> Result<Option<Bytes>, NoDocument> {
         if self.depth == 0 {
             let blank = self.received.len() - self.received.trim_ascii_start().len();
             self.received.advance(blank);
@@ -105,7 +105,7 @@ impl Documents {
     ///
     /// # Errors
     /// `CutShort`.
-    pub fn finish(&self) -> Result<(), NoDocument> {
+    pub(crate) fn finish(&self) -> Result<(), NoDocument> {
         if self.received.is_empty() {
             Ok(())
         } else {

@@ -21,7 +21,7 @@ use serde::de::{
 ///
 /// # Errors
 /// The reason, with line and column.
-pub fn read(message: &'static Message, json: &[u8]) -> Result<Bytes, serde_json::Error> {
+pub(crate) fn read(message: &'static Message, json: &[u8]) -> Result<Bytes, serde_json::Error> {
     let mut to = Writer::default();
     if !json.trim_ascii().is_empty() {
         let mut json = serde_json::Deserializer::from_slice(json);

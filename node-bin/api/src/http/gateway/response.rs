@@ -53,7 +53,7 @@ fn error_json(error: &ServerError) -> String {
 }
 
 /// The response for a unary call that failed.
-pub fn unary_error(error: &ServerError) -> Response<Body> {
+pub(crate) fn unary_error(error: &ServerError) -> Response<Body> {
     let mut response = json_response(status(error.code()), error_json(error).into());
     if error.code() == Code::Unauthenticated
         && let Ok(text) = HeaderValue::from_str(&error.to_string())
@@ -65,7 +65,7 @@ pub fn unary_error(error: &ServerError) -> Response<Body> {
 }
 
 /// The response for a streaming call that failed before its first message.
-pub fn stream_error(error: &ServerError) -> Response<Body> {
+pub(crate) fn stream_error(error: &ServerError) -> Response<Body> {
     json_response(status(error.code()), failure_line(error).into())
 }
 
@@ -74,7 +74,7 @@ fn failure_line(error: &ServerError) -> Vec<u8> {
 }
 
 /// The response for a successful unary call. `framed` is the message with its gRPC prefix.
-pub async fn unary(
+pub(crate) async fn unary(
     offload: &Offload,
     message: &'static Message,
     mut framed: Bytes,
@@ -99,7 +99,10 @@ pub async fn unary(
 
 /// The response for a streaming call. Waits for the first message, because an earlier failure needs an HTTP status of
 /// its own.
-pub async fn stream(message: &'static Message, mut reply: Box<ReplyStream>) -> Response<Body> {
+pub(crate) async fn stream(
+    message: &'static Message,
+    mut reply: Box<ReplyStream>,
+) -> Response<Body> {
     let frames = match poll_fn(|context| reply.poll_next(context)).await {
         Next::Messages(frames) => frames,
         Next::End(Ok(())) => return Response::new(Body::new(Lines::default())),

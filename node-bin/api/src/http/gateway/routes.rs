@@ -60,7 +60,7 @@ const ROUTES: &[(&str, &str)] = &[
 ];
 
 /// The method of a path below `/v3/`.
-pub fn method(path: &str) -> Option<&'static Method> {
+pub(crate) fn method(path: &str) -> Option<&'static Method> {
     let (_, method) = ROUTES.iter().find(|(route, _)| *route == path)?;
     METHODS.iter().find(|known| {
         let (_, name) = known.path.split_once('.').unwrap_or_default();

@@ -13,7 +13,7 @@ use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, skip_f
 /// The bytes are not a message of the expected type.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("malformed message")]
-pub struct Malformed;
+pub(crate) struct Malformed;
 
 impl From<prost::DecodeError> for Malformed {
     fn from(_: prost::DecodeError) -> Self {
@@ -25,7 +25,11 @@ impl From<prost::DecodeError> for Malformed {
 ///
 /// # Errors
 /// `Malformed`; `json` may then contain a part of the message.
-pub fn write(message: &Message, mut bytes: &[u8], json: &mut Vec<u8>) -> Result<(), Malformed> {
+pub(crate) fn write(
+    message: &Message,
+    mut bytes: &[u8],
+    json: &mut Vec<u8>,
+) -> Result<(), Malformed> {
     let mut before: Option<&Field> = None;
     json.push(b'{');
     while !bytes.is_empty() {

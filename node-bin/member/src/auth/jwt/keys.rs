@@ -25,7 +25,7 @@ use x509_cert::{
 
 /// The key files are unusable.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
-pub enum KeyError {
+pub(crate) enum KeyError {
     /// A required file is missing or empty.
     #[error("the method needs {0}")]
     Missing(&'static str),
@@ -42,7 +42,7 @@ const PUBLIC: &str = "pub-key";
 
 /// A signing method, as named in `sign-method`.
 #[derive(Clone, Copy)]
-pub struct SigningMethod {
+pub(crate) struct SigningMethod {
     pub name: &'static str,
     kind: Algorithm,
 }
@@ -108,13 +108,13 @@ static METHODS: [SigningMethod; 13] = [
 
 impl SigningMethod {
     /// Finds a method by name.
-    pub fn find(name: &str) -> Option<SigningMethod> {
+    pub(crate) fn find(name: &str) -> Option<SigningMethod> {
         METHODS.iter().find(|method| method.name == name).copied()
     }
 }
 
 /// The keys for signing and verifying.
-pub struct Keys {
+pub(crate) struct Keys {
     signer: Option<Signer>,
     verifier: Verifier,
 }
@@ -135,7 +135,7 @@ enum Verifier {
 
 impl Keys {
     /// Parses the contents of the two files. A public key alone can only verify tokens.
-    pub fn new(
+    pub(crate) fn new(
         method: SigningMethod,
         private: Option<&[u8]>,
         public: Option<&[u8]>,
@@ -171,17 +171,17 @@ impl Keys {
     }
 
     /// Whether there is a private key.
-    pub fn can_sign(&self) -> bool {
+    pub(crate) fn can_sign(&self) -> bool {
         self.signer.is_some()
     }
 
     /// Signs a message; `None` without a private key.
-    pub fn sign(&self, message: &[u8]) -> Option<Vec<u8>> {
+    pub(crate) fn sign(&self, message: &[u8]) -> Option<Vec<u8>> {
         self.signer.as_ref()?.sign(message)
     }
 
     /// Whether a signature is valid.
-    pub fn verify(&self, message: &[u8], signature: &[u8]) -> bool {
+    pub(crate) fn verify(&self, message: &[u8], signature: &[u8]) -> bool {
         match &self.verifier {
             Verifier::Hmac(key) => hmac::verify(key, message, signature).is_ok(),
             Verifier::Public(key) => key.verify(message, signature).is_ok(),
