@@ -34,22 +34,20 @@ impl LeaderLeases for RunningMember {
         let mut is_caught_up = false;
         loop {
             let term = self.confirm_leadership().await?;
+            let status = self.node.status();
+            is_caught_up |= status.applied >= status.committed;
             #[cfg(feature = "failpoints")]
             node_failpoints::reached("beforeCheckpointInLeaseRenew").await;
             match self.leases.renew(id) {
-                Renewal::Renewed { ttl_s } => {
-                    // The lease lives on even if the disk hangs. But a revocation may be committed and not applied yet.
-                    self.catch_up().await?;
-                    if self.leases.remaining(id).is_none() {
-                        continue;
-                    }
+                Renewal::Renewed { ttl_s } if is_caught_up => {
                     self.metrics.leases_renewed.increment(1);
                     return Ok(ttl_s);
                 }
                 Renewal::NotPrimary => return Err(MemberError::NotLeader),
                 Renewal::Unknown if is_caught_up => return Err(ApplyError::LeaseNotFound.into()),
-                // Another member may have granted the lease in an entry that is not applied here yet.
-                Renewal::Unknown => {
+                // A revocation or a grant may be committed and not applied yet. The first renewal keeps the lease alive
+                // meanwhile. The client counts its time from the answer, so the lease is renewed again after the wait.
+                Renewal::Renewed { .. } | Renewal::Unknown => {
                     self.catch_up().await?;
                     is_caught_up = true;
                 }
