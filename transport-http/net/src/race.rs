@@ -16,7 +16,7 @@ const ATTEMPTS_MAX: usize = 8;
 const STAGGER: Duration = Duration::from_millis(250);
 
 /// Returns the first success and drops the other attempts. An attempt starts when the one before it has failed or has
-/// run for [`STAGGER`]. Returns the first error if all fail, and `None` if there are no attempts.
+/// run for 250 ms. Returns the first error if all fail, and `None` if there are no attempts.
 pub async fn race<T, E, F>(attempts: Vec<F>) -> Option<Result<T, E>>
 where
     F: Future<Output = Result<T, E>>,
