@@ -22,6 +22,7 @@
 #[cfg(feature = "test-util")]
 pub mod admit;
 #[cfg(not(feature = "test-util"))]
+#[allow(unreachable_pub, reason = "public with the feature")]
 mod admit;
 mod append_responses;
 mod apply;
