@@ -1,4 +1,4 @@
-//! Paths of earlier releases, for modules that are now in the nested crates. They stay for ever.
+//! Paths of earlier releases, for modules that are now in the nested crates. Callers use them, so they stay.
 
 pub use node_api::{client_port, grpc, http, local_client};
 pub use node_config::version;

@@ -1,4 +1,4 @@
-//! The other programs in this one: `etcdctl`, `etcdutl`, their commands under the name `node-bin`, and the two proxies.
+//! This program also runs as `etcdctl`, as `etcdutl` and as the two proxies. This module selects them.
 
 use std::{ffi::OsString, process::ExitCode};
 
