@@ -234,7 +234,8 @@ impl LowestBranch {
         }
         let (mut place, mut used, mut all) = (0, 0, 0);
         while place < self.page.len() {
-            let leaves = file.load_children(&self.page, place, 64, state.high_water)?;
+            let leaves =
+                file.load_children(&self.page, place..self.page.len(), 64, state.high_water)?;
             place += leaves.len();
             for leaf in leaves {
                 used += leaf.image().len();

@@ -6,7 +6,7 @@
 //! Invariant: a page is in the cache only while some state that can be read contains it. After that, its number may
 //! belong to other content.
 
-use std::collections::VecDeque;
+use std::{collections::VecDeque, ops::Range};
 
 use bytes::Bytes;
 
@@ -74,18 +74,18 @@ impl PageFile {
         Page::parse(number, header, bytes.into())
     }
 
-    /// Reads the child at `place` and those after it that lie within `ahead` pages, in one read.
+    /// Reads the first of the children at `places`, and those after it that lie within `ahead` pages, in one read.
     pub(crate) fn load_children(
         &self,
         branch: &Page,
-        place: usize,
+        places: Range<usize>,
         ahead: u64,
         high_water: u64,
     ) -> Result<VecDeque<Page>, BoltError> {
-        let first = branch.child(place);
+        let first = branch.child(places.start);
         let mut numbers = vec![first];
         let mut gap = 1;
-        for place in place + 1..branch.len() {
+        for place in places.skip(1) {
             let (before, next) = (numbers[numbers.len() - 1], branch.child(place));
             let is_near = next > before && next - before <= GAP_PAGES_MAX;
             if !is_near || next >= (first + ahead).min(high_water) {
@@ -128,15 +128,18 @@ pub(super) struct Leaves<'f> {
     height: usize,
     ready: VecDeque<Page>,
     ahead: u64,
+    /// No leaf after the one that could hold this key is read ahead.
+    last: Option<&'f [u8]>,
 }
 
 impl<'f> Leaves<'f> {
-    /// The leaves of the tree with root page `root`, from the leaf on that could hold the key `from`.
+    /// The leaves of the tree with root page `root`, from the leaf on that could hold the key `from`. The caller needs
+    /// none after the key `last`.
     pub(crate) fn new(
         file: &'f PageFile,
         root: u64,
         high_water: u64,
-        from: Option<&[u8]>,
+        (from, last): (Option<&[u8]>, Option<&'f [u8]>),
     ) -> Result<Self, BoltError> {
         let mut branches = Vec::new();
         let mut page = file.page(root, high_water)?;
@@ -159,6 +162,7 @@ impl<'f> Leaves<'f> {
             branches,
             ready: [page].into(),
             ahead: 1,
+            last,
         })
     }
 
@@ -184,9 +188,12 @@ impl<'f> Leaves<'f> {
             }
             // Reads twice as far each time, so that a short scan reads little more than it needs.
             self.ahead = (self.ahead * 2).min(AHEAD_PAGES_MAX);
-            let leaves = self
-                .file
-                .load_children(branch, *next, self.ahead, self.high_water)?;
+            let end = self
+                .last
+                .map_or(branch.len(), |key| branch.child_of(key) + 1);
+            let leaves =
+                self.file
+                    .load_children(branch, *next..end, self.ahead, self.high_water)?;
             *next += leaves.len();
             if let Some(page) = leaves.iter().find(|page| !page.is_leaf) {
                 return Err(damaged(page.number, "a branch in place of a leaf"));

@@ -192,7 +192,7 @@ impl<'f> Walk<'f> {
             let children = if tree.height == Some(depth + 1) {
                 let ahead = AHEAD_PAGES;
                 self.file
-                    .load_children(page, place, ahead, self.high_water)?
+                    .load_children(page, place..page.len(), ahead, self.high_water)?
             } else {
                 [self.load(page.child(place))?].into()
             };

@@ -106,17 +106,14 @@ impl FileView {
         (from, to): (Bound<&[u8]>, Bound<&[u8]>),
         visit: &mut Visit<'_>,
     ) -> Result<(), BoltError> {
-        let start = match from {
-            Bound::Unbounded => None,
-            Bound::Included(key) | Bound::Excluded(key) => Some(key),
-        };
+        let keys = (key_of(from), key_of(to));
         let mut leaves = match self.state.root(bucket) {
             None => return Ok(()),
             Some(Root::Inline(page)) => {
                 let _ = visit_leaf(page, from, to, visit);
                 return Ok(());
             }
-            Some(Root::Tree(root)) => Leaves::new(&self.file, *root, self.state.high_water, start)?,
+            Some(Root::Tree(root)) => Leaves::new(&self.file, *root, self.state.high_water, keys)?,
         };
         let mut from = from;
         while let Some(leaf) = leaves.next()? {
@@ -162,6 +159,13 @@ impl FileView {
                 read => return Ok(read?),
             }
         }
+    }
+}
+
+fn key_of(bound: Bound<&[u8]>) -> Option<&[u8]> {
+    match bound {
+        Bound::Unbounded => None,
+        Bound::Included(key) | Bound::Excluded(key) => Some(key),
     }
 }
 
