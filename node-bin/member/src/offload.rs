@@ -1,7 +1,9 @@
 //! Threads for long computations: large requests, reads of many keys, large responses.
 //!
-//! raft shares its threads with the sockets, so long computations have a runtime of their own. Invariant: the number of
-//! concurrent long reads is limited, and a read stops as soon as its caller is gone.
+//! The threads that serve sockets must not compute for long or wait for the disk, so such work has a runtime of its own.
+//!
+//! Invariants: the number of concurrent long reads is limited, and a read stops as soon as its caller is gone. Reads that
+//! hang in the disk leave threads for computations.
 
 use std::{
     io,
@@ -10,20 +12,27 @@ use std::{
         atomic::{AtomicUsize, Ordering::Relaxed},
     },
     thread::available_parallelism,
+    time::Duration,
 };
 
 use kvstore::{ApplyError, Pace, Reader};
+use raft_node::Trouble;
 use tokio::{
-    runtime::{Builder, Runtime},
+    runtime::{Builder, Handle, Runtime},
     sync::Semaphore,
     task::JoinHandle,
+    time::timeout,
 };
 use tokio_util::task::AbortOnDropHandle;
 
 use super::error::{MemberError, Result};
 
-/// Blocking threads per core; some of them may wait for the disk.
+/// Blocking threads per core that are left for computations.
 const THREADS_PER_CORE: usize = 2;
+/// Blocking threads per core that may wait for the disk. Long reads and pieces of answers take half of them.
+const DISK_THREADS_PER_CORE: usize = 3;
+/// Longest wait for one of those.
+const DISK_WAIT_MAX: Duration = Duration::from_secs(60);
 /// Bytes that a read may visit before it counts as long; about 1 ms of work.
 const SHORT_READ_BYTES: usize = 1 << 20;
 
@@ -33,6 +42,7 @@ pub struct Offload {
     runtime: Option<Runtime>,
     /// Permits for long reads. They also limit the memory of concurrent reads.
     long_reads: Semaphore,
+    disk: DiskThreads,
 }
 
 impl Offload {
@@ -45,10 +55,14 @@ impl Offload {
         let runtime = Builder::new_multi_thread()
             .thread_name("requests")
             .worker_threads(cores.div_ceil(2))
-            .max_blocking_threads(THREADS_PER_CORE * cores)
+            .max_blocking_threads((THREADS_PER_CORE + DISK_THREADS_PER_CORE) * cores)
             .enable_time()
             .build()?;
         Ok(Offload {
+            disk: DiskThreads {
+                runtime: runtime.handle().clone(),
+                permits: Arc::new(Semaphore::new(DISK_THREADS_PER_CORE * cores)),
+            },
             runtime: Some(runtime),
             long_reads: Semaphore::new(cores.div_ceil(2)),
         })
@@ -69,7 +83,7 @@ impl Offload {
         joined(self.runtime()?.spawn(call)).await
     }
 
-    /// Runs a blocking computation.
+    /// Runs a blocking computation. Use [`disk`](Self::disk) for one that reads the database.
     ///
     /// # Errors
     /// As [`serve`](Self::serve).
@@ -80,14 +94,32 @@ impl Offload {
         joined(self.runtime()?.spawn_blocking(work)).await
     }
 
+    /// The threads that may wait for the disk.
+    pub fn disk(&self) -> &DiskThreads {
+        &self.disk
+    }
+
     /// Reads the store. A read that turns out to be long is restarted once it has a permit, so short reads never wait
     /// for long ones.
     ///
     /// # Errors
-    /// Those of `read` and of [`serve`](Self::serve).
+    /// Those of `read` and of [`DiskThreads::run`].
     pub async fn read<T: Send + 'static>(
         &self,
         reader: &Reader,
+        read: impl Fn(&Reader) -> Result<T, ApplyError> + Send + Sync + 'static,
+    ) -> Result<T> {
+        self.read_in_turn(reader, async { Ok(()) }, read).await
+    }
+
+    /// As [`read`](Self::read), but a long read first waits for `turn`, and keeps its result until the end.
+    ///
+    /// # Errors
+    /// Those of `turn` and of [`read`](Self::read).
+    pub async fn read_in_turn<T: Send + 'static, Turn>(
+        &self,
+        reader: &Reader,
+        turn: impl Future<Output = Result<Turn>>,
         read: impl Fn(&Reader) -> Result<T, ApplyError> + Send + Sync + 'static,
     ) -> Result<T> {
         let read = Arc::new(read);
@@ -96,6 +128,7 @@ impl Offload {
             Err(MemberError::Apply(ApplyError::Interrupted)) => {}
             outcome => return outcome,
         }
+        let _turn = turn.await?;
         let place = self.long_reads.acquire().await;
         let _place = place.map_err(|_| MemberError::Stopped)?;
         self.read_within(usize::MAX, reader, read).await
@@ -114,9 +147,38 @@ impl Offload {
             let seen = seen.fetch_add(bytes, Relaxed).saturating_add(bytes);
             waits.strong_count() > 0 && seen <= bytes_max
         }));
-        let outcome = self.compute(move || read(&reader)).await?;
+        let outcome = self.disk.run(move || read(&reader)).await?;
         drop(caller);
         Ok(outcome?)
+    }
+}
+
+/// The offload threads that may wait for the disk; cheap to clone.
+#[derive(Clone)]
+pub struct DiskThreads {
+    runtime: Handle,
+    permits: Arc<Semaphore>,
+}
+
+impl DiskThreads {
+    /// Runs work that reads the database. While all threads are busy it waits without one, and leaves nothing behind if
+    /// it is cancelled.
+    ///
+    /// # Errors
+    /// Those of [`Offload::serve`]; that of a stalled disk if no thread becomes free for a minute.
+    pub async fn run<T: Send + 'static>(
+        &self,
+        work: impl FnOnce() -> T + Send + 'static,
+    ) -> Result<T> {
+        let permit = timeout(DISK_WAIT_MAX, Arc::clone(&self.permits).acquire_owned());
+        let permit = permit.await.map_err(|_| Trouble::DiskStalled)?;
+        let permit = permit.map_err(|_| MemberError::Stopped)?;
+        // The thread keeps the permit, because it may hang after its caller is gone.
+        let work = move || {
+            let _permit = permit;
+            work()
+        };
+        joined(self.runtime.spawn_blocking(work)).await
     }
 }
 
@@ -141,7 +203,7 @@ pub async fn joined<T>(task: JoinHandle<T>) -> Result<T> {
 
 #[cfg(test)]
 mod tests {
-    use std::{sync::mpsc, thread, time::Duration};
+    use std::{sync::mpsc, thread};
 
     use kvstore::{
         Store, StoreConfig,
@@ -255,6 +317,49 @@ mod tests {
         };
         let (counts, ()) = tokio::join!(all, short);
         assert!(counts.iter().all(|count| *count == Ok(4)));
+    }
+
+    #[tokio::test]
+    async fn reads_that_hang_leave_threads_for_computations() {
+        let offload = Offload::start().unwrap();
+        let threads = offload.disk.permits.available_permits();
+        let (disk, begun) = (
+            Arc::new(parking_lot::RwLock::new(())),
+            Arc::new(AtomicUsize::new(0)),
+        );
+        let (release, released) = mpsc::channel::<()>();
+        let (locked, is_locked) = mpsc::channel();
+        let hanging = Arc::clone(&disk);
+        let fault = thread::spawn(move || {
+            let _hangs = hanging.write();
+            locked.send(()).unwrap();
+            // Returns when the channel is closed.
+            let _ = released.recv();
+        });
+        is_locked.recv().unwrap();
+        // Each caller gives up, as clients with a deadline do.
+        for caller in 1..=10 * threads {
+            let (disk, count) = (Arc::clone(&disk), Arc::clone(&begun));
+            let read = offload.disk().run(move || {
+                count.fetch_add(1, Relaxed);
+                drop(disk.read());
+            });
+            let has_begun = async {
+                while begun.load(Relaxed) < caller.min(threads) {
+                    tokio::task::yield_now().await;
+                }
+            };
+            tokio::select! {
+                biased;
+                _ = read => panic!("the disk hangs"),
+                () = has_begun => {}
+            }
+        }
+        assert_eq!(timeout(DEADLINE, offload.compute(|| 7)).await, Ok(Ok(7)));
+        drop(release);
+        fault.join().unwrap();
+        assert_eq!(offload.disk().run(|| 7).await, Ok(7));
+        assert_eq!(begun.load(Relaxed), threads);
     }
 
     #[tokio::test]

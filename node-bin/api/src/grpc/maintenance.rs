@@ -98,7 +98,7 @@ impl<B: ServerBackend> Call<'_, B> {
         // Go's client would repeat the call for ever after `Unavailable`.
         stored.map_err(|error| ServerError::Grpc(Code::FailedPrecondition, error.to_string()))?;
         let imaging = reader.clone();
-        let image = offload.compute(move || imaging.image()).await?;
+        let image = offload.disk().run(move || imaging.image()).await?;
         let image = image.map_err(|error| ServerError::Other(error.to_string()))?;
         let version = storage_version(reader.cluster_version());
         let version = version.map_or_else(String::new, |version| version.to_string());

@@ -77,7 +77,8 @@ impl ClientState for RunningMember {
         let request = RangeRequest {
             // It need not exist.
             key: "health".into(),
-            limit: 1,
+            // Only the index is read, so a probe never waits for the disk.
+            count_only: true,
             ..Default::default()
         };
         self.reader
