@@ -35,6 +35,7 @@ use crate::{
     metrics::StoreMetrics,
     mvcc::{
         compact::Job,
+        deferred::SharedKeyspace,
         keyspace::{Keyspace, NEVER_COMPACTED},
         restore::{check_compactions, restore},
         write::{Changes, Writer},
@@ -45,10 +46,18 @@ use crate::{
     version::{Version, storage_version},
 };
 
+/// Bytes of records that an entry reads for a caller who waits, if reads may be deferred. That takes about 0.1 ms.
+const READ_BYTES_MAX: usize = 128 << 10;
+
+/// Tells by its request id whether a caller at this member waits for the response of an entry.
+pub(crate) type IsAwaited = dyn Fn(u64) -> bool + Send + Sync;
+
 /// The replicated state, as readers see it. Keys and leases advance in place; the rest is copied before it changes.
 #[derive(Clone)]
 pub(crate) struct State {
     pub keyspace: Arc<Keyspace>,
+    /// The same keys, for answers that are sent in pieces.
+    pub answered: Arc<SharedKeyspace>,
     pub leases: Arc<RwLock<Leases>>,
     pub auth: Arc<AuthStore>,
     pub membership: Arc<Membership>,
@@ -115,6 +124,8 @@ pub(crate) struct Machine {
     /// Puts and deletes since the last publication, for metrics.
     pub changes: Changes,
     pub clock: Clock,
+    /// How many bytes of records the current entry reads for its response; it defers the rest. `None`: all.
+    read_bytes_max: Option<usize>,
     persist_checkpoints: bool,
     /// Whether data of a v2 client was dropped since the start.
     v2_data_dropped: bool,
@@ -148,18 +159,25 @@ impl Machine {
                 hash: false,
             });
         }
+        let writer = Writer {
+            current: restored.current,
+            compacted: restored.compacted,
+            ..Writer::default()
+        };
+        let keyspace = Arc::new(Keyspace::new(
+            restored,
+            view.clone(),
+            config.row_cache_bytes,
+        ));
         Ok(Machine {
-            writer: Writer {
-                current: restored.current,
-                compacted: restored.compacted,
-                ..Writer::default()
-            },
+            writer,
             state: State {
                 auth: Arc::new(auth),
                 membership: Arc::new(membership),
                 alarms: Arc::new(Alarms::load(&*view)?),
                 leases: Arc::new(RwLock::new(leases)),
-                keyspace: Arc::new(Keyspace::new(restored, view, config.row_cache_bytes)),
+                answered: SharedKeyspace::new(keyspace.clone()),
+                keyspace,
             },
             quota: Quota::new(config.quota_bytes),
             metrics,
@@ -168,13 +186,19 @@ impl Machine {
             metadata_changed: true,
             changes: Changes::default(),
             clock: Clock::default(),
+            read_bytes_max: None,
             persist_checkpoints: config.persist_lease_checkpoints,
             v2_data_dropped: false,
         })
     }
 
-    /// Applies a normal entry.
-    pub(crate) fn apply(&mut self, index: u64, data: &Bytes) -> Result<Applied, FatalError> {
+    /// Applies a normal entry. With `is_awaited`, large reads are deferred, and all those that no caller waits for.
+    pub(crate) fn apply(
+        &mut self,
+        index: u64,
+        data: &Bytes,
+        is_awaited: Option<&IsAwaited>,
+    ) -> Result<Applied, FatalError> {
         self.clock.begin();
         let decoded =
             decode(data).map_err(|reason| FatalError::UnknownRequest { index, reason })?;
@@ -190,6 +214,8 @@ impl Machine {
             }
             Decoded::V3 { id, user, request } => {
                 applied.request_id = Some(id).filter(|id| *id != 0);
+                let bytes_max = |is_awaited| if is_awaited { READ_BYTES_MAX } else { 0 };
+                self.read_bytes_max = is_awaited.map(|is_awaited| bytes_max(is_awaited(id)));
                 applied.outcome = self.dispatch(&mut applied, &user, &request)?;
                 // etcd's metric counts reads of compacted revisions as successes.
                 let success = matches!(applied.outcome, Ok(_) | Err(ApplyError::Compacted));

@@ -11,6 +11,11 @@ use crate::error::FatalError;
 /// nothing, because the log has the rest. But people restore the database file alone, so it is never a second old.
 const FLUSH_INTERVAL: Duration = Duration::from_millis(800);
 
+/// The default caches and backlog are for a process that may use this much memory or more.
+const AMPLE_MEMORY_BYTES: u64 = 2 << 30;
+/// With less memory than this they shrink no further.
+const SCARCE_MEMORY_BYTES: u64 = 64 << 20;
+
 /// Settings of a [`Store`](crate::Store). Begin with [`StoreConfig::new`] and change what you need.
 #[derive(Clone)]
 pub struct StoreConfig {
@@ -79,5 +84,39 @@ impl StoreConfig {
             recorder: SharedRecorder::default(),
             on_fatal: Arc::new(|error| tracing::error!(%error, "the store has failed")),
         }
+    }
+
+    /// Shrinks the caches and the backlog in proportion to a memory limit below 2 GiB. The defaults then take at most
+    /// a ninth of it.
+    pub fn fit_into(&mut self, memory_bytes: u64) {
+        let memory = memory_bytes.clamp(SCARCE_MEMORY_BYTES, AMPLE_MEMORY_BYTES);
+        let shrink = |bytes: &mut usize| {
+            *bytes =
+                (*bytes as u128 * u128::from(memory) / u128::from(AMPLE_MEMORY_BYTES)) as usize;
+        };
+        shrink(&mut self.backend_cache_bytes);
+        shrink(&mut self.row_cache_bytes);
+        shrink(&mut self.backlog_bytes_max);
+        // One batch is written while the next ones fill.
+        self.flush_bytes = self.flush_bytes.min(self.backlog_bytes_max / 4);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn caches_and_backlog_follow_a_memory_limit() {
+        let mebibytes = |memory: u64| {
+            let mut config = StoreConfig::new("unused");
+            config.fit_into(memory << 20);
+            let caches = [config.backend_cache_bytes, config.row_cache_bytes];
+            [caches, [config.backlog_bytes_max, config.flush_bytes]]
+                .map(|two| two.map(|bytes| bytes >> 20))
+        };
+        assert_eq!(mebibytes(64 << 10), [[64, 32], [128, 8]]);
+        assert_eq!(mebibytes(512), [[16, 8], [32, 8]]);
+        assert_eq!(mebibytes(1), [[2, 1], [4, 1]]);
     }
 }

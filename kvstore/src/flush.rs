@@ -10,6 +10,7 @@
 
 mod backlog;
 mod commit;
+mod row_cache;
 
 use std::{
     sync::{
@@ -22,14 +23,17 @@ use std::{
 use transport_core::failpoint;
 
 pub(crate) use self::backlog::{Backlog, Deletes};
-use self::backlog::{Pending, Work};
 pub use self::commit::PendingCommit;
+use self::{
+    backlog::{Pending, Work},
+    row_cache::cache_rows,
+};
 use crate::{
-    backend::{Backend, BackendError, Batch, Bucket, Defragmentation, Op},
+    backend::{Backend, BackendError, Batch, Defragmentation},
     config::StoreConfig,
     error::FatalError,
     metrics::StoreMetrics,
-    mvcc::{keyspace::Keyspace, revision::RowKey},
+    mvcc::keyspace::Keyspace,
 };
 
 /// Delay before a commit is repeated on a full disk.
@@ -106,7 +110,7 @@ impl Background {
         self.write(&pending.batch)?;
         failpoint!("compactAfterCommitScheduledCompact", if !pending.jobs.is_empty());
         self.metrics.committed(began.elapsed());
-        self.cache_rows(&pending.batch);
+        cache_rows(&self.keyspace, &pending.batch);
         self.publish(pending.revision)?;
         if let Some(position) = &pending.position {
             self.durable.store(position.index, Release);
@@ -139,22 +143,6 @@ impl Background {
             // If the store is closed meanwhile, the missing entries are in the log.
             if !self.backlog.pause(SPACE_POLL) {
                 return Err(FatalError::Closed);
-            }
-        }
-    }
-
-    /// Caches the rows of the batch. They leave the pending rows with the next read state, and recent rows are read
-    /// most.
-    fn cache_rows(&self, batch: &Batch) {
-        for op in &batch.ops {
-            if let Op::Put {
-                bucket: Bucket::Key,
-                key,
-                value,
-            } = op
-                && let Some(at) = RowKey::parse(key).filter(|at| !at.tombstone)
-            {
-                self.keyspace.cache.insert(at.revision, value.clone());
             }
         }
     }

@@ -45,8 +45,8 @@ pub use kvstore_pb as pb;
 #[doc(hidden)]
 pub use kvstore_pb::methods;
 pub use mvcc::{
-    Event, EventKind, KeyInterval, KeySet, KeyValueHash, Revision, RowKey, is_read_only,
-    is_valid_sort,
+    Answer, Deferred, Event, EventKind, KeyInterval, KeySet, KeyValueHash, Revision, RowKey,
+    is_read_only, is_valid_sort,
 };
 pub use operation::Operation;
 pub use pace::Pace;

@@ -2,12 +2,16 @@
 //!
 //! `keyspace` holds the state that the apply thread and readers share. Its key `index` is a lock around a `tree` of
 //! `block`s. `view` reads the keys at one revision, `write` changes them. `range`, `txn`, `hash` and `compact` are
-//! etcd's operations on top; `restore` builds the index from a backend.
+//! etcd's operations on top; `restore` builds the index from a backend. A large response is `deferred`: its records
+//! are read later, as an `answer` in pieces.
 //!
 //! Invariant: one thread writes. Readers see a revision whole or not at all, and never wait for a commit.
 
+pub(crate) mod answer;
+pub(crate) mod answer_pins;
 pub(crate) mod block;
 pub(crate) mod compact;
+pub(crate) mod deferred;
 pub mod event;
 pub(crate) mod hash;
 pub(crate) mod history;
@@ -27,6 +31,8 @@ pub(crate) mod txn;
 pub(crate) mod view;
 pub(crate) mod write;
 
+pub use answer::Answer;
+pub use deferred::Deferred;
 pub use event::{Event, EventKind};
 pub use interval::KeyInterval;
 pub use intervals::KeySet;

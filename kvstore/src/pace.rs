@@ -2,7 +2,10 @@
 //!
 //! Invariant: an interrupted read returns no partial result.
 
-use std::sync::Arc;
+use std::sync::{
+    Arc,
+    atomic::{AtomicUsize, Ordering::Relaxed},
+};
 
 use crate::error::ApplyError;
 
@@ -19,6 +22,12 @@ impl Pace {
         Pace {
             goes_on: Some(Arc::new(goes_on)),
         }
+    }
+
+    /// A pace that interrupts all reads once they have read more than `bytes_max` together.
+    pub(crate) fn within(bytes_max: usize) -> Pace {
+        let seen = AtomicUsize::new(0);
+        Pace::new(move |bytes| seen.fetch_add(bytes, Relaxed) + bytes <= bytes_max)
     }
 
     /// Reports progress. Long reads call it regularly.

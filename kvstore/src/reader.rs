@@ -23,14 +23,19 @@ use crate::{
     membership::{Member, Membership},
     metrics::StoreMetrics,
     mvcc::{
-        KeyValueHash,
+        Answer, Deferred, KeyInterval, KeyValueHash, Revision,
+        deferred::Reads,
         hash::{hash_backend, hash_kv},
-        range::range,
+        range::{limit, range},
         txn::{self, txn_read_only},
+        view::ReadView,
     },
     operation::Operation,
     pace::Pace,
-    pb::etcdserverpb::{AlarmMember, RangeRequest, RangeResponse, TxnRequest, TxnResponse},
+    pb::etcdserverpb::{
+        AlarmMember, RangeRequest, RangeResponse, TxnRequest, TxnResponse,
+        response_op::Response as Op,
+    },
     version::Version,
 };
 
@@ -97,8 +102,21 @@ impl Reader {
     /// # Errors
     /// `FutureRevision`, `Compacted`, `Interrupted`; `Backend` if the store is damaged.
     pub fn range(&self, request: &RangeRequest) -> Result<RangeResponse, ApplyError> {
+        self.timed(|| self.range_in(request, |view| view))
+    }
+
+    /// As [`range`](Self::range), within microseconds: `None` if that would read the backend or scan many keys.
+    pub fn range_in_memory(
+        &self,
+        request: &RangeRequest,
+    ) -> Option<Result<RangeResponse, ApplyError>> {
+        uninterrupted(self.timed(|| self.range_in(request, |view| view.in_memory())))
+    }
+
+    /// Counts a range in the metrics.
+    fn timed<T>(&self, range: impl FnOnce() -> Result<T, ApplyError>) -> Result<T, ApplyError> {
         let began = Instant::now();
-        let outcome = self.range_unmeasured(request);
+        let outcome = range();
         // Interrupted reads would distort the metric.
         if !matches!(outcome, Err(ApplyError::Interrupted)) {
             self.shared.metrics.ranged(outcome.is_ok(), began.elapsed());
@@ -106,17 +124,35 @@ impl Reader {
         outcome
     }
 
-    fn range_unmeasured(&self, request: &RangeRequest) -> Result<RangeResponse, ApplyError> {
+    fn range_in(
+        &self,
+        request: &RangeRequest,
+        limited: impl Fn(ReadView<'_>) -> ReadView<'_>,
+    ) -> Result<RangeResponse, ApplyError> {
         let published = self.shared.load();
         if request.range_end.is_empty() {
             // A single lookup needs no pin, but a compaction may have overtaken it.
-            match range(&published.state.keyspace.unpinned_view(), request) {
+            match range(&limited(published.state.keyspace.unpinned_view()), request) {
                 Err(ApplyError::Compacted) => {}
                 other => return other,
             }
         }
         let view = published.state.keyspace.view(request.revision);
-        range(&view.paced(&self.pace), request)
+        range(&limited(view.paced(&self.pace)), request)
+    }
+
+    /// Decides the revision of a range, and reads nothing yet. Continue with [`answer`](Self::answer).
+    ///
+    /// # Errors
+    /// `FutureRevision`, `Compacted`.
+    pub fn defer_range(&self, request: &RangeRequest) -> Result<Deferred, ApplyError> {
+        let (published, mut reads) = (self.shared.load(), Reads::within(0));
+        let mut view = published.state.keyspace.view(request.revision);
+        let end = Revision::after(view.current);
+        let response = reads.range(&mut view, end, request);
+        let response =
+            response.inspect_err(|_| self.shared.metrics.ranged(false, Duration::ZERO))?;
+        Ok(reads.defer(Op::ResponseRange(response), &published.state.answered))
     }
 
     /// As [`range`](Self::range), but stops at the limit: `count` is the number of keys visited, at most one more than
@@ -130,11 +166,73 @@ impl Reader {
         range(&view.within_limit().paced(&self.pace), request)
     }
 
+    /// As [`range_part`](Self::range_part), but the part also ends with the record that makes it `bytes` long.
+    ///
+    /// # Errors
+    /// Those of [`range`](Self::range).
+    pub fn range_part_within(
+        &self,
+        request: &RangeRequest,
+        bytes: usize,
+    ) -> Result<RangeResponse, ApplyError> {
+        let published = self.shared.load();
+        let view = published.state.keyspace.view(request.revision);
+        let interval = KeyInterval::new(&request.key, &request.range_end);
+        let limit = limit(request).unwrap_or(usize::MAX);
+        let keys = view.keys_within(interval, view.resolve(request.revision)?, (limit, bytes))?;
+        let request = RangeRequest {
+            limit: i64::try_from(keys).unwrap_or(i64::MAX),
+            ..request.clone()
+        };
+        range(&view.within_limit().paced(&self.pace), &request)
+    }
+
     /// Executes a transaction that consists only of ranges (see [`is_read_only`](crate::is_read_only)) at the current
     /// revision.
     pub fn txn_read_only(&self, request: &TxnRequest) -> Result<TxnResponse, ApplyError> {
         let published = self.shared.load();
-        txn_read_only(&published.state.keyspace.view(0).paced(&self.pace), request)
+        let mut view = published.state.keyspace.view(0).paced(&self.pace);
+        txn_read_only(&mut view, request, &mut Reads::at_once())
+    }
+
+    /// As [`txn_read_only`](Self::txn_read_only); `None` if that would read the backend or scan many keys.
+    pub fn txn_in_memory(&self, request: &TxnRequest) -> Option<Result<TxnResponse, ApplyError>> {
+        let published = self.shared.load();
+        let mut view = published.state.keyspace.view(0).in_memory();
+        uninterrupted(txn_read_only(&mut view, request, &mut Reads::at_once()))
+    }
+
+    /// Evaluates the compares of a read-only transaction, and reads none of its ranges yet. Continue with
+    /// [`answer`](Self::answer).
+    ///
+    /// # Errors
+    /// Those of [`range`](Self::range).
+    pub fn defer_txn(&self, request: &TxnRequest) -> Result<Deferred, ApplyError> {
+        let (published, mut reads) = (self.shared.load(), Reads::within(0));
+        let mut view = published.state.keyspace.view(0).paced(&self.pace);
+        let response = txn_read_only(&mut view, request, &mut reads)?;
+        Ok(reads.defer(Op::ResponseTxn(response), &published.state.answered))
+    }
+
+    /// Most bytes that [`answer`](Self::answer) needs to sort the ranges of a response; 0 if all are in key order.
+    ///
+    /// # Errors
+    /// Those of [`answer`](Self::answer).
+    pub fn bytes_to_sort(&self, deferred: &Deferred) -> Result<usize, ApplyError> {
+        Answer::bytes_to_sort(deferred, &self.pace)
+    }
+
+    /// Finds the length of a deferred response, and prepares to read it in pieces. That needs only the key index,
+    /// unless values decide the order, or keys with leases are returned without their values.
+    ///
+    /// # Errors
+    /// `Compacted`, `Interrupted`; `Backend` if the store is damaged.
+    pub fn answer(&self, deferred: &Deferred) -> Result<Answer, ApplyError> {
+        let plan = || Answer::plan(deferred, &self.pace);
+        match deferred.is_range() {
+            true => self.timed(plan),
+            false => plan(),
+        }
     }
 
     /// Checks whether a transaction could be executed now. Call it before proposing a transaction that writes and also
@@ -312,4 +410,8 @@ impl Reader {
         let published = self.shared.load();
         published.state.keyspace.read_states.load().view.clone()
     }
+}
+
+fn uninterrupted<T>(outcome: Result<T, ApplyError>) -> Option<Result<T, ApplyError>> {
+    Some(outcome).filter(|outcome| !matches!(outcome, Err(ApplyError::Interrupted)))
 }

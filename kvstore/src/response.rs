@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 
-use crate::{error::ApplyError, pb::etcdserverpb as pb, version::Version};
+use crate::{error::ApplyError, mvcc::Deferred, pb::etcdserverpb as pb, version::Version};
 
 /// The response to a request, as its gRPC method returns it. The header contains only the revision; the member that
 /// responds to the client fills in the rest.
@@ -38,6 +38,9 @@ pub enum Response {
     AuthRoleGrantPermission(pb::AuthRoleGrantPermissionResponse),
     AuthRoleRevokePermission(pb::AuthRoleRevokePermissionResponse),
     AuthRoleList(pb::AuthRoleListResponse),
+    /// The response of a range, a delete or a transaction whose records are not read yet; only after
+    /// [`Store::defer_reads`](crate::Store::defer_reads).
+    Deferred(Box<Deferred>),
 }
 
 /// The result of applying an entry.
@@ -69,14 +72,6 @@ impl Applied {
             leases: None,
         }
     }
-}
-
-/// The header of a response, as far as the store knows it.
-pub(crate) fn header(revision: i64) -> Option<pb::ResponseHeader> {
-    Some(pb::ResponseHeader {
-        revision,
-        ..Default::default()
-    })
 }
 
 /// How an entry has changed leases.

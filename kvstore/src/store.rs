@@ -34,13 +34,14 @@ use self::{
     threads::Threads,
 };
 use crate::{
-    apply::{Machine, is_put},
+    apply::{IsAwaited, Machine, is_put},
     backend::{Backend, Batch, bolt::BoltBackend},
     config::StoreConfig,
     error::{FatalError, ImageError, OpenError},
     image::{Image, snapshot_at, snapshot_of},
     membership::{Membership, MembershipError, MembershipEvent},
     metrics::StoreMetrics,
+    mvcc::deferred::Replaced,
     position::Position,
     reader::{Published, Reader, Shared},
     response::Applied,
@@ -73,6 +74,10 @@ pub struct Store {
     staged: Batch,
     /// The membership during a replay; see [`Store::begin_replay`].
     replayed: Membership,
+    /// See [`Store::defer_reads`].
+    is_awaited: Option<Box<IsAwaited>>,
+    /// The keys that the last snapshot has replaced.
+    replaced: Option<Replaced>,
 }
 
 /// A state in the middle of a batch. Readers load keys and permissions one after the other, so [`Store::publish`] shows the
@@ -116,6 +121,8 @@ impl Store {
             steps: Vec::new(),
             staged: Batch::default(),
             replayed: Membership::default(),
+            is_awaited: None,
+            replaced: None,
             config,
         };
         store.publish()?;
@@ -143,6 +150,13 @@ impl Store {
         self.watch.clone()
     }
 
+    /// Limits what [`Store::apply`] reads for a response. A range, a delete or a transaction with many records then has
+    /// a [`Response::Deferred`](crate::Response::Deferred), and so has one with any records if `is_awaited` is false for
+    /// its request id. The entry changes the store in the same way.
+    pub fn defer_reads(&mut self, is_awaited: impl Fn(u64) -> bool + Send + Sync + 'static) {
+        self.is_awaited = Some(Box::new(is_awaited));
+    }
+
     /// Applies a normal entry. An entry that the store already contains changes nothing and has an empty response.
     /// Readers see the change after [`Store::publish`].
     ///
@@ -154,7 +168,9 @@ impl Store {
         }
         self.expect_next(index)?;
         let (current, compacted) = (self.machine.writer.current, self.machine.writer.compacted);
-        let applied = self.machine.apply(index, data)?;
+        let applied = self
+            .machine
+            .apply(index, data, self.is_awaited.as_deref())?;
         if self.machine.metadata_changed && self.machine.writer.current != current {
             self.machine.metadata_changed = false;
             let published = published(&self.machine, &self.threads, &self.position);
@@ -258,6 +274,7 @@ impl Store {
             self.shared.replace(published, self.config.member_id);
         }
         self.watch.publish();
+        self.replaced.take_if(|replaced| replaced.is_overdue());
         self.hand_over();
         self.wait_for_room()?;
         let keys = self.machine.state.keyspace.index.alive();

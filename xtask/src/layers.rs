@@ -45,8 +45,10 @@ const ORDERS: &[(&str, &str)] = &[
         compaction v2store
         apply flush
         metrics
-        auth mvcc
-        alarm config lease membership pace position response
+        auth
+        response
+        mvcc
+        alarm config lease membership pace position
         convert error
         backend operation
         quota request

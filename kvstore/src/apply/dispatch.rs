@@ -13,15 +13,18 @@ use crate::{
     mvcc::{
         KeyInterval,
         compact::Job,
-        range::range,
+        deferred::Reads,
+        range::header,
         restore::{SCHEDULED_COMPACT, compact_row},
         txn,
         write::{Changes, WriteTxn},
     },
-    pb::etcdserverpb::{self as pb, AlarmType, alarm_request::AlarmAction},
+    pb::etcdserverpb::{
+        self as pb, AlarmType, alarm_request::AlarmAction, response_op::Response as Op,
+    },
     quota::{LEASE_COST, cost_of_put, cost_of_txn},
     request::Request,
-    response::{Applied, Duty, LeaseChange, Response, header},
+    response::{Applied, Duty, LeaseChange, Response},
     version::storage_version,
 };
 
@@ -61,16 +64,22 @@ impl Machine {
 
     fn execute(&mut self, entry: &mut Applied, request: &Request) -> Result<Outcome, FatalError> {
         Ok(match request {
-            Request::Range(request) => self
-                .write(|txn| range(&txn.view(), request))
-                .map(Response::Range),
+            Request::Range(request) => {
+                let mut reads = self.reads();
+                let response = self.write(|txn| txn::range(txn, request, &mut reads));
+                response.map(|response| self.respond(Op::ResponseRange(response), reads))
+            }
             Request::Put(request) => {
-                let outcome = self.write(|txn| txn::put(txn, request).map(Response::Put));
+                // It returns one record at most.
+                let put = |txn: &mut WriteTxn<'_>| txn::put(txn, request, &mut Reads::at_once());
+                let outcome = self.write(put).map(Response::Put);
                 self.within_quota(entry, cost_of_put(request), outcome)
             }
-            Request::DeleteRange(request) => self
-                .write(|txn| txn::delete_range(txn, request))
-                .map(Response::DeleteRange),
+            Request::DeleteRange(request) => {
+                let mut reads = self.reads();
+                let response = self.write(|txn| txn::delete_range(txn, request, &mut reads));
+                response.map(|response| self.respond(Op::ResponseDeleteRange(response), reads))
+            }
             Request::Txn(request) => {
                 let outcome = self.txn(entry, request)?;
                 self.within_quota(entry, cost_of_txn(request), outcome)
@@ -110,6 +119,25 @@ impl Machine {
         Ok(response)
     }
 
+    /// How the entry reads the records of its response.
+    fn reads(&self) -> Reads {
+        self.read_bytes_max
+            .map_or_else(Reads::at_once, Reads::within)
+    }
+
+    /// The response of an operation whose records were read, or deferred, by `reads`.
+    fn respond(&self, response: Op, reads: Reads) -> Response {
+        match response {
+            _ if reads.has_deferred() => {
+                Response::Deferred(Box::new(reads.defer(response, &self.state.answered)))
+            }
+            Op::ResponseRange(response) => Response::Range(response),
+            Op::ResponsePut(response) => Response::Put(response),
+            Op::ResponseDeleteRange(response) => Response::DeleteRange(response),
+            Op::ResponseTxn(response) => Response::Txn(response),
+        }
+    }
+
     /// Runs `run` in a write transaction.
     fn write<T>(&mut self, run: impl FnOnce(&mut WriteTxn<'_>) -> T) -> T {
         let mut txn = WriteTxn {
@@ -129,23 +157,24 @@ impl Machine {
         entry: &mut Applied,
         request: &pb::TxnRequest,
     ) -> Result<Outcome, FatalError> {
-        let index = entry.index;
-        self.write(|txn| {
+        let (index, mut reads) = (entry.index, self.reads());
+        let response = self.write(|txn| {
             let path = match txn::prepare(txn, request) {
                 Ok(path) => path,
                 Err(refused) => return Ok(Err(refused)),
             };
-            match txn::execute(txn, &path, request) {
-                Ok(response) => Ok(Ok(Response::Txn(pb::TxnResponse {
+            match txn::execute(txn, &path, request, &mut reads) {
+                Ok(response) => Ok(Ok(pb::TxnResponse {
                     header: header(txn.revision()),
                     ..response
-                }))),
+                })),
                 Err(error) => Err(FatalError::Impossible {
                     index,
                     reason: format!("a transaction failed after it was checked: {error}"),
                 }),
             }
-        })
+        })?;
+        Ok(response.map(|response| self.respond(Op::ResponseTxn(response), reads)))
     }
 
     /// Responds "no space" if the executed request exceeded this member's quota, and requests the alarm.

@@ -9,12 +9,13 @@ use super::{AuthStore, ROOT_ROLE, ROOT_USER, has_no_password, has_root_role, pas
 use crate::{
     backend::{Batch, Bucket},
     error::ApplyError,
+    mvcc::range::header,
     pb::{
         authpb::{Permission, Role, User, permission::Type},
         etcdserverpb as pb,
     },
     request::Request,
-    response::{Response, header},
+    response::Response,
 };
 
 type Done = Result<(), ApplyError>;

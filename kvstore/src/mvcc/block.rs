@@ -1,13 +1,13 @@
 //! A run of neighbouring keys with their histories, in few allocations.
 //!
-//! A key that was created and never changed takes 12 bytes beside its name. Any other key has a [`History`].
+//! A key that was created and never changed takes 16 bytes beside its name. Any other key has a [`History`].
 //!
 //! Invariant: `records[n]` belongs to the nth key; each element of `histories` belongs to exactly one record.
 
 use std::borrow::Cow;
 
 use super::{
-    history::{Generation, History, PutHead},
+    history::{Generation, History, PutHead, RowShape},
     names::{Names, common_len, insert},
     revision::{Revision, RowKey},
 };
@@ -25,9 +25,11 @@ pub(crate) struct Block {
     histories: Vec<History>,
 }
 
-/// Either the whole history of a key that was created and never changed, or the index of its [`History`].
+/// Either the whole history of a key that was created and never changed, or the index of its [`History`]. The
+/// second number is the length of the row.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Record(u64);
+#[repr(C, packed(4))]
+struct Record(u64, u32);
 
 impl Record {
     const INDIRECT: u64 = 1 << 63;
@@ -37,26 +39,29 @@ impl Record {
     const MAIN_MAX: i64 = (1 << Self::SUB_SHIFT) - 1;
 
     fn indirect(index: usize) -> Record {
-        Record(Self::INDIRECT | index as u64)
+        Record(Self::INDIRECT | index as u64, 0)
     }
 
     /// The record of a key that was only created. `None` if the numbers do not fit.
-    fn created(at: Revision, has_lease: bool) -> Option<Record> {
+    fn created(at: Revision, shape: RowShape) -> Option<Record> {
         let fits = (0..=Self::MAIN_MAX).contains(&at.main) && at.sub <= Self::SUB_MAX;
-        let lease = if has_lease { Self::LEASED } else { 0 };
+        let lease = if shape.has_lease { Self::LEASED } else { 0 };
         let sub = u64::from(at.sub) << Self::SUB_SHIFT;
-        fits.then_some(Record(lease | sub | at.main as u64))
+        fits.then_some(Record(lease | sub | at.main as u64, shape.bytes))
     }
 
-    /// `Ok`: the index of the key's history. `Err`: the revision that created the key, and whether its row names a
-    /// lease.
-    fn get(self) -> Result<usize, (Revision, bool)> {
+    /// `Ok`: the index of the key's history. `Err`: the revision that created the key, and the shape of its row.
+    fn get(self) -> Result<usize, (Revision, RowShape)> {
         if self.0 & Self::INDIRECT != 0 {
             return Ok((self.0 & !Self::INDIRECT) as usize);
         }
         let main = self.0 as i64 & Self::MAIN_MAX;
         let sub = (self.0 >> Self::SUB_SHIFT) as u32 & Self::SUB_MAX;
-        Err((Revision::new(main, sub), self.0 & Self::LEASED != 0))
+        let shape = RowShape {
+            bytes: self.1,
+            has_lease: self.0 & Self::LEASED != 0,
+        };
+        Err((Revision::new(main, sub), shape))
     }
 }
 
@@ -74,14 +79,22 @@ impl Block {
         }
     }
 
-    /// As [`Self::at`], with everything else that is known about the put.
-    pub(crate) fn head_at(&self, place: usize, at: i64) -> Option<PutHead> {
+    /// Whether the key exists just before the change `end`.
+    pub(crate) fn exists_before(&self, place: usize, end: Revision) -> bool {
         match self.records[place].get() {
-            Ok(index) => self.histories[index].head_at(at),
-            Err((created, has_lease)) => (created.main <= at).then_some(PutHead {
+            Ok(index) => self.histories[index].exists_before(end),
+            Err((created, _)) => created < end,
+        }
+    }
+
+    /// Everything that is known about the put that the key has just before the change `end`.
+    pub(crate) fn head_before(&self, place: usize, end: Revision) -> Option<PutHead> {
+        match self.records[place].get() {
+            Ok(index) => self.histories[index].head_before(end),
+            Err((created, shape)) => (created < end).then_some(PutHead {
                 revision: created,
                 generation: Some(Generation::new(created.main)),
-                has_lease,
+                shape,
             }),
         }
     }
@@ -89,7 +102,7 @@ impl Block {
     pub(crate) fn history(&self, place: usize) -> Cow<'_, History> {
         match self.records[place].get() {
             Ok(index) => Cow::Borrowed(&self.histories[index]),
-            Err((created, has_lease)) => Cow::Owned(History::created(created, has_lease)),
+            Err((created, shape)) => Cow::Owned(History::created(created, shape)),
         }
     }
 
@@ -97,8 +110,8 @@ impl Block {
     pub(crate) fn change<T>(&mut self, place: usize, change: impl FnOnce(&mut History) -> T) -> T {
         match self.records[place].get() {
             Ok(index) => change(&mut self.histories[index]),
-            Err((created, has_lease)) => {
-                let mut history = History::created(created, has_lease);
+            Err((created, shape)) => {
+                let mut history = History::created(created, shape);
                 let outcome = change(&mut history);
                 self.records[place] = self.record(history);
                 outcome
@@ -108,7 +121,7 @@ impl Block {
 
     fn record(&mut self, history: History) -> Record {
         let created = history.as_created();
-        let record = created.and_then(|(at, has_lease)| Record::created(at, has_lease));
+        let record = created.and_then(|(at, shape)| Record::created(at, shape));
         record.unwrap_or_else(|| {
             let index = self.histories.len();
             insert(&mut self.histories, index, history);
@@ -122,7 +135,7 @@ impl Block {
                 let moved = History::restored_tombstone(Revision::default());
                 std::mem::replace(&mut self.histories[index], moved)
             }
-            Err((created, has_lease)) => History::created(created, has_lease),
+            Err((created, shape)) => History::created(created, shape),
         }
     }
 }

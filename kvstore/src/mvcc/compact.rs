@@ -80,6 +80,7 @@ mod tests {
     use crate::{
         backend::{Backend, Op, memory::MemoryBackend},
         mvcc::{
+            history::any_row,
             keyspace::{FIRST_REVISION, NEVER_COMPACTED, Restored},
             revision::Revision,
             tree::Tree,
@@ -97,7 +98,7 @@ mod tests {
         let keyspace = Keyspace::new(restored, MemoryBackend::default().view().unwrap(), 0);
         for main in 2..2 + 2 * keys as i64 {
             let key = (u64::MAX - main as u64 % keys).to_be_bytes();
-            keyspace.index.put(&key, Revision::new(main, 0), false);
+            keyspace.index.put(&key, Revision::new(main, 0), any_row);
         }
         keyspace.publish(1 + 2 * keys as i64, 1 + 2 * keys as i64);
         keyspace

@@ -5,7 +5,7 @@
 //!
 //! Invariant: marks ascend strictly.
 
-use std::collections::VecDeque;
+use std::{collections::VecDeque, num::NonZeroU32};
 
 use super::revision::{MAX_SUB, Revision};
 
@@ -17,32 +17,46 @@ const SLACK_SHARE: usize = 4;
 const GROWTH_SHARE: usize = 4;
 const GROWTH_MIN: usize = 3;
 
-/// One change of the key in 12 bytes: the revision, whether it is a tombstone, and whether its row names a lease.
+/// What the index keeps of a put's row. With it, the length of an answer is known before any row is read.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct RowShape {
+    /// Length of the row's value: the encoded record.
+    pub bytes: u32,
+    /// Whether the row names a lease.
+    pub has_lease: bool,
+}
+
+/// One change of the key in 16 bytes: the revision, whether it is a tombstone, and the shape of its row. The length is
+/// stored plus one, so that [`Marks`] needs no tag.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Mark([u32; 3]);
+struct Mark([u32; 3], NonZeroU32);
 
 /// Neither number is negative, so their top bits are free for flags.
 const TOMBSTONE: u32 = MAX_SUB + 1;
 const LEASED: u32 = 1 << 31;
 
 impl Mark {
-    fn put(at: Revision, has_lease: bool) -> Mark {
+    fn put(at: Revision, shape: RowShape) -> Mark {
         debug_assert!(at.main >= 0 && at.sub <= MAX_SUB);
-        let lease = if has_lease { LEASED } else { 0 };
-        Mark([(at.main >> 32) as u32 | lease, at.main as u32, at.sub])
+        let lease = if shape.has_lease { LEASED } else { 0 };
+        let words = [(at.main >> 32) as u32 | lease, at.main as u32, at.sub];
+        Mark(words, NonZeroU32::MIN.saturating_add(shape.bytes))
     }
 
     fn tombstone(at: Revision) -> Mark {
-        let Mark([high, low, sub]) = Mark::put(at, false);
-        Mark([high, low, sub | TOMBSTONE])
+        let Mark([high, low, sub], bytes) = Mark::put(at, RowShape::default());
+        Mark([high, low, sub | TOMBSTONE], bytes)
     }
 
     fn is_tombstone(self) -> bool {
         self.0[2] & TOMBSTONE != 0
     }
 
-    fn has_lease(self) -> bool {
-        self.0[0] & LEASED != 0
+    fn shape(self) -> RowShape {
+        RowShape {
+            bytes: self.1.get() - 1,
+            has_lease: self.0[0] & LEASED != 0,
+        }
     }
 
     fn main(self) -> i64 {
@@ -86,12 +100,21 @@ impl Marks {
 
     /// Number of marks at or before main revision `at`.
     fn up_to(&self, at: i64) -> usize {
-        if self.last().main() <= at {
+        self.leading(|mark| mark.main() <= at)
+    }
+
+    /// Number of marks before the change `end`.
+    fn before(&self, end: Revision) -> usize {
+        self.leading(|mark| mark.revision() < end)
+    }
+
+    fn leading(&self, is_early: impl Fn(&Mark) -> bool) -> usize {
+        if is_early(&self.last()) {
             return self.len();
         }
         match self {
             Marks::One(_) => 0,
-            Marks::Many(marks) => marks.partition_point(|mark| mark.main() <= at),
+            Marks::Many(marks) => marks.partition_point(is_early),
         }
     }
 }
@@ -124,8 +147,7 @@ pub(crate) struct PutHead {
     pub revision: Revision,
     /// `None` if the row must be read to know it.
     pub generation: Option<Generation>,
-    /// Whether the row names a lease.
-    pub has_lease: bool,
+    pub shape: RowShape,
 }
 
 /// The history of one key; never empty.
@@ -139,14 +161,14 @@ pub(crate) struct History {
 
 impl History {
     /// The history of a key that a put has just created.
-    pub(crate) fn created(at: Revision, has_lease: bool) -> Self {
-        Self::restored(at, Generation::new(at.main), has_lease)
+    pub(crate) fn created(at: Revision, shape: RowShape) -> Self {
+        Self::restored(at, Generation::new(at.main), shape)
     }
 
     /// The history of a key whose first remaining row is a put at `at`.
-    pub(crate) fn restored(at: Revision, generation: Generation, has_lease: bool) -> Self {
+    pub(crate) fn restored(at: Revision, generation: Generation, shape: RowShape) -> Self {
         History {
-            marks: Marks::One(Mark::put(at, has_lease)),
+            marks: Marks::One(Mark::put(at, shape)),
             generation,
         }
     }
@@ -159,24 +181,28 @@ impl History {
         }
     }
 
-    /// If the key was created and never changed: the revision that created it, and whether its row names a lease.
-    pub(crate) fn as_created(&self) -> Option<(Revision, bool)> {
+    /// If the key was created and never changed: the revision that created it, and the shape of its row.
+    pub(crate) fn as_created(&self) -> Option<(Revision, RowShape)> {
         match &self.marks {
             Marks::One(mark) if self.generation == Generation::new(mark.main()) => {
-                Some((mark.revision(), mark.has_lease()))
+                Some((mark.revision(), mark.shape()))
             }
             _ => None,
         }
     }
 
-    /// Records a put and returns the generation it belongs to.
-    pub(crate) fn put(&mut self, at: Revision, has_lease: bool) -> Generation {
+    /// Records a put and returns the generation it belongs to. `shape` describes the row, which names that generation.
+    pub(crate) fn put(
+        &mut self,
+        at: Revision,
+        shape: impl FnOnce(Generation) -> RowShape,
+    ) -> Generation {
         if self.is_alive() {
             self.generation.version += 1;
         } else {
             self.generation = Generation::new(at.main);
         }
-        self.push(Mark::put(at, has_lease));
+        self.push(Mark::put(at, shape(self.generation)));
         self.generation
     }
 
@@ -201,14 +227,20 @@ impl History {
         (!mark.is_tombstone()).then(|| mark.revision())
     }
 
-    /// As [`Self::at`], with everything else that is known about the put.
-    pub(crate) fn head_at(&self, at: i64) -> Option<PutHead> {
-        let place = self.marks.up_to(at).checked_sub(1)?;
+    /// Whether the key exists just before the change `end`.
+    pub(crate) fn exists_before(&self, end: Revision) -> bool {
+        let last = self.marks.before(end).checked_sub(1);
+        last.is_some_and(|place| !self.marks.get(place).is_tombstone())
+    }
+
+    /// Everything that is known about the put that the key has just before the change `end`.
+    pub(crate) fn head_before(&self, end: Revision) -> Option<PutHead> {
+        let place = self.marks.before(end).checked_sub(1)?;
         let mark = self.marks.get(place);
         (!mark.is_tombstone()).then(|| PutHead {
             revision: mark.revision(),
             generation: self.generation_of(place),
-            has_lease: mark.has_lease(),
+            shape: mark.shape(),
         })
     }
 
@@ -301,6 +333,12 @@ impl History {
     }
 }
 
+/// The shape of a row that a test does not read.
+#[cfg(test)]
+pub(super) fn any_row(_: Generation) -> RowShape {
+    RowShape::default()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -311,10 +349,10 @@ mod tests {
 
     /// put 2, put 4, delete 6, put 8, delete 10.
     fn sample() -> History {
-        let mut history = History::created(rev(2), false);
-        history.put(rev(4), false);
+        let mut history = History::created(rev(2), RowShape::default());
+        history.put(rev(4), any_row);
         history.delete(rev(6));
-        history.put(rev(8), false);
+        history.put(rev(8), any_row);
         history.delete(rev(10));
         history
     }
@@ -326,9 +364,9 @@ mod tests {
 
     #[test]
     fn generations_count_versions_from_one() {
-        let mut history = History::created(rev(2), false);
+        let mut history = History::created(rev(2), RowShape::default());
         assert_eq!(
-            history.put(rev(3), false),
+            history.put(rev(3), any_row),
             Generation {
                 create: 2,
                 version: 2
@@ -338,14 +376,14 @@ mod tests {
         assert!(!history.delete(rev(5)));
         assert!(!history.is_alive());
         assert_eq!(
-            history.put(rev(7), false),
+            history.put(rev(7), any_row),
             Generation {
                 create: 7,
                 version: 1
             }
         );
         assert_eq!(
-            history.put(rev(8), false),
+            history.put(rev(8), any_row),
             Generation {
                 create: 7,
                 version: 2
@@ -417,10 +455,12 @@ mod tests {
 
     #[test]
     fn several_changes_of_one_transaction() {
-        let mut history = History::created(Revision::new(5, 0), false);
+        let mut history = History::created(Revision::new(5, 0), RowShape::default());
         history.delete(Revision::new(7, 0));
-        history.put(Revision::new(7, 1), false);
+        history.put(Revision::new(7, 1), any_row);
         assert_eq!(history.at(7), Some(Revision::new(7, 1)));
         assert_eq!(history.at(6), Some(Revision::new(5, 0)));
+        let exists = [0, 1, 2].map(|sub| history.exists_before(Revision::new(7, sub)));
+        assert_eq!(exists, [true, false, true]);
     }
 }

@@ -5,19 +5,21 @@
 //! never passes a pinned revision.
 //!
 //! Invariant: at every revision ≥ `floor` the histories answer as if there had been no compaction. `floor` never rises
-//! above a pinned revision.
+//! above a pinned revision, except that of an answer whose client is too slow (see `answer_pins`).
 
 use std::{
     collections::BTreeMap,
     ops::{Bound, ControlFlow},
     sync::Arc,
+    time::Instant,
 };
 
 use parking_lot::{Mutex, RwLock, RwLockReadGuard};
 
 use super::{
+    answer_pins::{AnswerPin, AnswerPins},
     block::Block,
-    history::{Generation, PutHead},
+    history::{Generation, PutHead, RowShape},
     interval::KeyInterval,
     names::NameRef,
     revision::{Revision, RowKey},
@@ -28,6 +30,7 @@ use super::{
 pub(crate) struct Index {
     tree: RwLock<Guarded>,
     pins: Arc<Pins>,
+    answers: Arc<AnswerPins>,
 }
 
 struct Guarded {
@@ -52,12 +55,18 @@ impl Index {
                 floor: NO_FLOOR,
             }),
             pins: Arc::default(),
+            answers: Arc::default(),
         }
     }
 
-    /// Records a put and returns the generation it belongs to. `has_lease` says whether its row names a lease.
-    pub(crate) fn put(&self, key: &[u8], at: Revision, has_lease: bool) -> Generation {
-        self.tree.write().tree.put(key, at, has_lease)
+    /// Records a put and returns the generation it belongs to. `shape` describes its row.
+    pub(crate) fn put(
+        &self,
+        key: &[u8],
+        at: Revision,
+        shape: impl FnOnce(Generation) -> RowShape,
+    ) -> Generation {
+        self.tree.write().tree.put(key, at, shape)
     }
 
     /// Deletes every live key of `interval` in key order. The first deletion is at revision `at`, each further one has
@@ -108,19 +117,48 @@ impl Index {
         })
     }
 
-    /// As [`Self::scan`], with everything the index knows about the puts.
+    /// As [`Self::scan`], with everything the index knows about the puts. It sees the keys just before the change `end`,
+    /// which may be in the middle of a transaction. The revision before that transaction must be pinned.
     pub(crate) fn scan_heads(
         &self,
         interval: KeyInterval<'_>,
-        at: i64,
+        end: Revision,
         mut visit: impl FnMut(NameRef<'_>, PutHead) -> ControlFlow<()>,
     ) -> Result<(), BelowFloor> {
-        self.walk(interval, at, |block, place| {
-            match block.head_at(place, at) {
+        self.walk(interval, end.main - 1, |block, place| {
+            match block.head_before(place, end) {
                 Some(head) => visit(block.names.get(place), head),
                 None => ControlFlow::Continue(()),
             }
         })
+    }
+
+    /// As [`Self::scan_heads`], for counting.
+    pub(crate) fn count(
+        &self,
+        interval: KeyInterval<'_>,
+        end: Revision,
+        mut one_more: impl FnMut() -> ControlFlow<()>,
+    ) -> Result<(), BelowFloor> {
+        self.walk(interval, end.main - 1, |block, place| {
+            match block.exists_before(place, end) {
+                true => one_more(),
+                false => ControlFlow::Continue(()),
+            }
+        })
+    }
+
+    /// Whether a scan of `interval` looks at no more than `keys` keys. Deleted keys count until they are compacted.
+    pub(crate) fn spans_at_most(&self, interval: KeyInterval<'_>, keys: usize) -> bool {
+        let mut seen = 0;
+        let walked = self.walk(interval, i64::MAX, |_, _| {
+            seen += 1;
+            match seen > keys {
+                true => ControlFlow::Break(()),
+                false => ControlFlow::Continue(()),
+            }
+        });
+        walked.is_ok() && seen <= keys
     }
 
     /// Whether any key exists at revision `at`. With `or_ends` a key that was deleted at exactly `at` counts, too: its
@@ -184,11 +222,20 @@ impl Index {
     /// Allows compaction to remove what is superseded at `at`. Returns false while a reader has pinned a lower
     /// revision.
     pub(crate) fn raise_floor(&self, at: i64) -> bool {
+        self.raise_floor_at(at, Instant::now())
+    }
+
+    /// As [`Self::raise_floor`], at the time `now`.
+    pub(crate) fn raise_floor_at(&self, at: i64, now: Instant) -> bool {
         let pins = self.pins.held.lock();
         if pins
             .first_key_value()
             .is_some_and(|(pinned, _)| *pinned < at)
         {
+            return false;
+        }
+        // An answer is pinned while a view pins its revision, or before its compaction is decided. So none is missed.
+        if self.answers.holds_any(self.floor()..at, now) {
             return false;
         }
         let mut guarded = self.tree.write();
@@ -235,6 +282,11 @@ impl Index {
             at,
         }
     }
+
+    /// Pins revision `at` for an answer, whose pace the client decides.
+    pub(crate) fn pin_answer(&self, at: i64) -> AnswerPin {
+        self.answers.pin(at, Instant::now())
+    }
 }
 
 impl Drop for Pin {
@@ -252,12 +304,12 @@ impl Drop for Pin {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::mvcc::tree::SCAN_KEYS;
+    use crate::mvcc::{history::any_row, tree::SCAN_KEYS};
 
     fn index_of(keys: usize) -> Index {
         let index = Index::new(Tree::default());
         for n in 0..keys {
-            index.put(&key(n), Revision::new(2 + n as i64, 0), false);
+            index.put(&key(n), Revision::new(2 + n as i64, 0), any_row);
         }
         index
     }
@@ -339,7 +391,7 @@ mod tests {
         for limit in [1, 7, usize::MAX] {
             let index = index_of(count);
             for n in 0..count {
-                index.put(&key(n), Revision::new(1000, n as u32), false);
+                index.put(&key(n), Revision::new(1000, n as u32), any_row);
             }
             index.delete(KeyInterval::One(&key(3)), Revision::new(1001, 0), |_, _| {});
             assert!(index.raise_floor(1002));

@@ -8,7 +8,7 @@
 //! chunk.
 
 use std::{
-    ops::{Bound, ControlFlow},
+    ops::{Bound, ControlFlow, Range},
     sync::{
         Arc, OnceLock,
         atomic::{AtomicBool, Ordering::*},
@@ -108,11 +108,18 @@ impl ReadState {
         last: i64,
         visit: &mut VisitRow<'_>,
     ) -> Result<(), ApplyError> {
-        if first <= last.min(self.flushed) {
-            let (from, to) = (
-                Revision::new(first, 0).row_key(),
-                Revision::new(last.min(self.flushed) + 1, 0).row_key(),
-            );
+        self.each_row_of(Revision::new(first, 0)..Revision::after(last), visit)
+    }
+
+    /// As [`Self::each_row`], for a range of changes. Pending rows of its first and last main revision are all visited.
+    pub(crate) fn each_row_of(
+        &self,
+        changes: Range<Revision>,
+        visit: &mut VisitRow<'_>,
+    ) -> Result<(), ApplyError> {
+        let end = changes.end.min(Revision::after(self.flushed));
+        if changes.start < end {
+            let (from, to) = (changes.start.row_key(), end.row_key());
             let range = (Bound::Included(&from[..]), Bound::Excluded(&to[..]));
             let mut outcome = Ok(ControlFlow::Continue(()));
             self.view.scan(Bucket::Key, range, &mut |key, value| {
@@ -126,7 +133,8 @@ impl ReadState {
                 return Ok(());
             }
         }
-        for row in self.pending_between(first, last) {
+        let last = changes.end.main - i64::from(changes.end.sub == 0);
+        for row in self.pending_between(changes.start.main, last) {
             if visit(row.key, FoundRow::Shared(&row.value))?.is_break() {
                 break;
             }

@@ -2,18 +2,27 @@
 //!
 //! etcd: server/etcdserver/txn/range.go (3.6).
 
+use std::cmp::Ordering;
+
 use super::{interval::KeyInterval, view::ReadView};
 use crate::{
     error::ApplyError,
     pb::{
         etcdserverpb::{
-            RangeRequest, RangeResponse,
+            RangeRequest, RangeResponse, ResponseHeader,
             range_request::{SortOrder, SortTarget},
         },
         mvccpb::KeyValue,
     },
-    response::header,
 };
+
+/// The header of a response, as far as the store knows it.
+pub(crate) fn header(revision: i64) -> Option<ResponseHeader> {
+    Some(ResponseHeader {
+        revision,
+        ..Default::default()
+    })
+}
 
 /// Executes `request` on `view`. The header holds the view's current revision, as in etcd.
 pub(crate) fn range(
@@ -39,7 +48,10 @@ pub(crate) fn range(
     };
     response.count = count as i64;
     if has_filters(request) {
-        kvs.retain(|kv| passes_filters(request, kv));
+        kvs.retain(|kv| {
+            passes_mod_filter(request, kv.mod_revision)
+                && passes_create_filter(request, kv.create_revision)
+        });
     }
     sort(request, &mut kvs);
     if let Some(limit) = limit(request)
@@ -60,14 +72,14 @@ fn reads_values(request: &RangeRequest) -> bool {
     !request.keys_only || request.sort_target == SortTarget::Value as i32
 }
 
-fn limit(request: &RangeRequest) -> Option<usize> {
+pub(crate) fn limit(request: &RangeRequest) -> Option<usize> {
     (request.limit > 0).then(|| usize::try_from(request.limit).unwrap_or(usize::MAX))
 }
 
 /// How many records must be read. One more than the limit shows whether there are more. With filters or an explicit
 /// order, any record may be part of the result. Order NONE with another target than the key sorts only the records
 /// within the limit, as etcd does.
-fn fetch_limit(request: &RangeRequest) -> usize {
+pub(super) fn fetch_limit(request: &RangeRequest) -> usize {
     let by_key = request.sort_order == SortOrder::None as i32
         || (request.sort_order == SortOrder::Ascend as i32
             && request.sort_target == SortTarget::Key as i32);
@@ -88,39 +100,61 @@ fn has_filters(request: &RangeRequest) -> bool {
     min_mod_revision | max_mod_revision | min_create_revision | max_create_revision != 0
 }
 
-fn passes_filters(request: &RangeRequest, kv: &KeyValue) -> bool {
-    let is_from = |value: i64, min: i64| min == 0 || value >= min;
-    let is_until = |value: i64, max: i64| max == 0 || value <= max;
-    is_from(kv.mod_revision, request.min_mod_revision)
-        && is_until(kv.mod_revision, request.max_mod_revision)
-        && is_from(kv.create_revision, request.min_create_revision)
-        && is_until(kv.create_revision, request.max_create_revision)
+pub(super) fn passes_mod_filter(request: &RangeRequest, revision: i64) -> bool {
+    is_within(revision, request.min_mod_revision, request.max_mod_revision)
 }
 
-/// Sorts records that are in key order; the sort is stable. Unknown orders and targets change nothing: an old proposer
-/// did not check them, so the log may hold such a request.
+pub(super) fn passes_create_filter(request: &RangeRequest, revision: i64) -> bool {
+    is_within(
+        revision,
+        request.min_create_revision,
+        request.max_create_revision,
+    )
+}
+
+/// A bound of 0 is none.
+fn is_within(revision: i64, min: i64, max: i64) -> bool {
+    (min == 0 || revision >= min) && (max == 0 || revision <= max)
+}
+
+/// An order other than that of ascending keys.
+#[derive(Clone, Copy)]
+pub(super) struct Order {
+    pub target: SortTarget,
+    descending: bool,
+}
+
+impl Order {
+    /// `None` for the order of the keys. Unknown orders and targets change nothing: an old proposer did not check them,
+    /// so the log may hold such a request.
+    pub(super) fn of(request: &RangeRequest) -> Option<Order> {
+        let target = SortTarget::try_from(request.sort_target).ok()?;
+        let descending = SortOrder::try_from(request.sort_order).ok()? == SortOrder::Descend;
+        (descending || target != SortTarget::Key).then_some(Order { target, descending })
+    }
+
+    /// Turns the ascending order of two records into this one.
+    pub(super) fn apply(self, ascending: Ordering) -> Ordering {
+        match self.descending {
+            true => ascending.reverse(),
+            false => ascending,
+        }
+    }
+}
+
+/// Sorts records that are in key order; the sort is stable.
 fn sort(request: &RangeRequest, kvs: &mut [KeyValue]) {
-    let Ok(target) = SortTarget::try_from(request.sort_target) else {
+    let Some(order) = Order::of(request) else {
         return;
     };
-    let descending = match SortOrder::try_from(request.sort_order) {
-        Ok(SortOrder::None) if target == SortTarget::Key => return,
-        Ok(SortOrder::None | SortOrder::Ascend) => false,
-        Ok(SortOrder::Descend) => true,
-        Err(_) => return,
-    };
     kvs.sort_by(|a, b| {
-        let ascending = match target {
+        order.apply(match order.target {
             SortTarget::Key => a.key.cmp(&b.key),
             SortTarget::Version => a.version.cmp(&b.version),
             SortTarget::Create => a.create_revision.cmp(&b.create_revision),
             SortTarget::Mod => a.mod_revision.cmp(&b.mod_revision),
             SortTarget::Value => a.value.cmp(&b.value),
-        };
-        match descending {
-            true => ascending.reverse(),
-            false => ascending,
-        }
+        })
     });
 }
 

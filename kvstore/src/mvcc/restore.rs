@@ -110,6 +110,7 @@ struct RunRow {
     create: i64,
     version: i64,
     lease: i64,
+    bytes: u32,
 }
 
 impl Run {
@@ -124,6 +125,7 @@ impl Run {
             create: row.create,
             version: row.version,
             lease: row.lease,
+            bytes: row.bytes,
         });
         self.keys.extend_from_slice(row.key);
     }
@@ -165,6 +167,7 @@ impl Run {
                 create: row.create,
                 version: row.version,
                 lease: row.lease,
+                bytes: row.bytes,
             };
             (row.at, head)
         });

@@ -23,6 +23,11 @@ impl Revision {
         Revision { main, sub }
     }
 
+    /// The first change after main revision `main`.
+    pub(crate) const fn after(main: i64) -> Self {
+        Revision::new(main.saturating_add(1), 0)
+    }
+
     /// The key of the row that a put at this revision writes.
     pub fn row_key(self) -> [u8; ROW_KEY_LEN] {
         let mut key = [b'_'; ROW_KEY_LEN];

@@ -11,7 +11,7 @@ use prost::{
 
 use super::revision::{ROW_KEY_LEN, RowKey};
 use crate::{
-    fields::{Value, field_len, next},
+    fields::{Value, field_len, fields, next},
     pb::mvccpb::KeyValue,
 };
 
@@ -31,21 +31,31 @@ pub(crate) struct Put<'a> {
     pub lease: i64,
 }
 
+impl Put<'_> {
+    /// Length of the encoded record of a put at main revision `main`.
+    pub(crate) fn len(&self, main: i64) -> usize {
+        let numbers = [self.create, main, self.version, self.lease];
+        let numbers: usize = numbers.into_iter().map(int_len).sum();
+        numbers + bytes_len(self.key) + bytes_len(self.value)
+    }
+
+    /// Appends that record.
+    pub(crate) fn write(&self, main: i64, to: &mut Vec<u8>) {
+        write_bytes(to, 1, self.key);
+        write_int(to, 2, self.create);
+        write_int(to, 3, main);
+        write_int(to, 4, self.version);
+        write_bytes(to, 5, self.value);
+        write_int(to, 6, self.lease);
+    }
+}
+
 impl Row {
     /// The row of a put at `at`.
     pub(crate) fn put(at: RowKey, put: &Put<'_>) -> Row {
         debug_assert!(!at.tombstone);
-        let numbers = [put.create, at.revision.main, put.version, put.lease];
-        let numbers: usize = numbers.into_iter().map(int_len).sum();
-        let capacity = ROW_KEY_LEN + numbers + bytes_len(put.key) + bytes_len(put.value);
-        Row::build(at, capacity, |row| {
-            write_bytes(row, 1, put.key);
-            write_int(row, 2, put.create);
-            write_int(row, 3, at.revision.main);
-            write_int(row, 4, put.version);
-            write_bytes(row, 5, put.value);
-            write_int(row, 6, put.lease);
-        })
+        let main = at.revision.main;
+        Row::build(at, ROW_KEY_LEN + put.len(main), |row| put.write(main, row))
     }
 
     /// The row of a deletion at `at`.
@@ -103,6 +113,15 @@ pub(crate) fn decode(value: Bytes) -> Result<KeyValue, prost::DecodeError> {
     KeyValue::decode(value)
 }
 
+/// The value that the row of a put gives its key.
+pub(crate) fn value_of(row: &[u8]) -> &[u8] {
+    let value = fields(row).flatten().find_map(|field| match field.value {
+        Value::Bytes(value) if field.number == 5 => Some(value),
+        _ => None,
+    });
+    value.unwrap_or_default()
+}
+
 /// The size of a put as etcd's metrics count it.
 pub(crate) fn put_bytes(key: &[u8], value: &[u8]) -> usize {
     field_len(key.len()) + field_len(value.len())
@@ -115,13 +134,18 @@ pub(crate) struct RowHead<'a> {
     pub create: i64,
     pub version: i64,
     pub lease: i64,
+    /// Length of the whole row.
+    pub bytes: u32,
 }
 
 impl<'a> RowHead<'a> {
     /// Parses the value of a row; `None` if it is no `KeyValue`. An empty value is valid: `etcdutl snapshot restore
     /// --bump-revision` writes such a row.
     pub(crate) fn parse(value: &'a [u8]) -> Option<RowHead<'a>> {
-        let mut head = RowHead::default();
+        let mut head = RowHead {
+            bytes: u32::try_from(value.len()).ok()?,
+            ..RowHead::default()
+        };
         let mut rest = value;
         while !rest.is_empty() {
             match next(&mut rest)? {
@@ -182,7 +206,9 @@ mod tests {
                 lease,
             };
             prop_assert_eq!(&row.value[..], &kv.encode_to_vec()[..]);
-            prop_assert_eq!(RowHead::parse(&row.value), Some(RowHead { key: &key, create, version, lease }));
+            let bytes = put.len(main) as u32;
+            prop_assert_eq!(RowHead::parse(&row.value), Some(RowHead { key: &key, create, version, lease, bytes }));
+            prop_assert_eq!(value_of(&row.value), &value[..]);
             prop_assert_eq!(decode(row.value).unwrap(), kv);
         }
 

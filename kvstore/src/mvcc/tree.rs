@@ -10,7 +10,7 @@ use std::ops::{Bound, ControlFlow};
 use self::branch::Branch;
 use super::{
     block::Block,
-    history::{Generation, History},
+    history::{Generation, History, RowShape},
     revision::{Revision, RowKey},
     row::RowHead,
 };
@@ -53,15 +53,26 @@ impl Tree {
         Some(look(block, place))
     }
 
-    /// Records a put and returns the generation it belongs to. `has_lease` says whether its row names a lease.
-    pub(crate) fn put(&mut self, key: &[u8], at: Revision, has_lease: bool) -> Generation {
+    /// Records a put and returns the generation it belongs to. `shape` describes its row.
+    pub(crate) fn put(
+        &mut self,
+        key: &[u8],
+        at: Revision,
+        shape: impl FnOnce(Generation) -> RowShape,
+    ) -> Generation {
         let block_place = self.place_of(key);
         let block = self.block_mut(block_place);
         let generation = match block.names.search(key) {
-            Ok(place) => block.change(place, |history| history.put(at, has_lease)),
+            Ok(place) => block.change(place, |history| history.put(at, shape)),
             Err(place) => {
-                self.insert(block_place, place, key, History::created(at, has_lease));
-                Generation::new(at.main)
+                let generation = Generation::new(at.main);
+                self.insert(
+                    block_place,
+                    place,
+                    key,
+                    History::created(at, shape(generation)),
+                );
+                generation
             }
         };
         self.alive += usize::from(generation.version == 1);
@@ -87,7 +98,10 @@ impl Tree {
 
     /// Adds a row whose key belongs into the given block. Returns whether blocks were added.
     fn restore_row(&mut self, block_place: Place, at: RowKey, row: &RowHead<'_>) -> bool {
-        let has_lease = row.lease != 0;
+        let shape = RowShape {
+            bytes: row.bytes,
+            has_lease: row.lease != 0,
+        };
         let block = self.block_mut(block_place);
         let (place, history) = match block.names.search(row.key) {
             // etcd ignores a second tombstone in succession, too.
@@ -97,7 +111,7 @@ impl Tree {
                 return false;
             }
             Ok(place) => {
-                let put = block.change(place, |history| history.put(at.revision, has_lease));
+                let put = block.change(place, |history| history.put(at.revision, |_| shape));
                 self.alive += usize::from(put.version == 1);
                 return false;
             }
@@ -108,7 +122,7 @@ impl Tree {
                     version: row.version,
                 };
                 self.alive += 1;
-                let history = History::restored(at.revision, generation, has_lease);
+                let history = History::restored(at.revision, generation, shape);
                 (place, history)
             }
         };

@@ -4,8 +4,11 @@
 //! the state before it, the chosen branches are validated, then they are executed. After the validation the request
 //! itself cannot cause an error.
 
+use bytes::Bytes;
+
 use super::{
-    interval::KeyInterval, intervals::KeySet, range::range, view::ReadView, write::WriteTxn,
+    deferred::Reads, interval::KeyInterval, intervals::KeySet, range::header, revision::Revision,
+    view::ReadView, write::WriteTxn,
 };
 use crate::{
     error::ApplyError,
@@ -13,27 +16,30 @@ use crate::{
     pb::{
         etcdserverpb::{
             Compare, DeleteRangeRequest, DeleteRangeResponse, PutRequest, PutResponse,
-            RangeRequest, RequestOp, ResponseHeader, ResponseOp, TxnRequest, TxnResponse,
+            RangeRequest, RangeResponse, RequestOp, ResponseHeader, ResponseOp, TxnRequest,
+            TxnResponse,
             compare::{CompareResult, CompareTarget, TargetUnion},
             request_op::Request,
             response_op::Response,
         },
         mvccpb::KeyValue,
     },
-    response::header,
 };
 
 /// Checks and executes a put.
-pub(crate) fn put(txn: &mut WriteTxn<'_>, request: &PutRequest) -> Result<PutResponse, ApplyError> {
+pub(crate) fn put(
+    txn: &mut WriteTxn<'_>,
+    request: &PutRequest,
+    reads: &mut Reads,
+) -> Result<PutResponse, ApplyError> {
     check_lease(request, |lease| txn.leases.read().exists(lease))?;
-    let previous = if ignores(request) || request.prev_kv {
-        txn.view().get(&request.key, txn.revision())?
-    } else {
-        None
+    let kept = match ignores(request) {
+        true => txn.view().get(&request.key, txn.revision())?,
+        false => None,
     };
     let (mut value, mut lease) = (&request.value, request.lease);
     if ignores(request) {
-        let kept = previous.as_ref().ok_or(ApplyError::KeyNotFound)?;
+        let kept = kept.as_ref().ok_or(ApplyError::KeyNotFound)?;
         if request.ignore_value {
             value = &kept.value;
         }
@@ -41,10 +47,14 @@ pub(crate) fn put(txn: &mut WriteTxn<'_>, request: &PutRequest) -> Result<PutRes
             lease = kept.lease;
         }
     }
+    let prev_kv = match request.prev_kv {
+        true => previous(txn, &request.key, &Bytes::new(), reads)?.pop(),
+        false => None,
+    };
     txn.put(&request.key, value, lease);
     Ok(PutResponse {
         header: header(txn.revision()),
-        prev_kv: previous.filter(|_| request.prev_kv),
+        prev_kv,
     })
 }
 
@@ -52,11 +62,11 @@ pub(crate) fn put(txn: &mut WriteTxn<'_>, request: &PutRequest) -> Result<PutRes
 pub(crate) fn delete_range(
     txn: &mut WriteTxn<'_>,
     request: &DeleteRangeRequest,
+    reads: &mut Reads,
 ) -> Result<DeleteRangeResponse, ApplyError> {
     let interval = KeyInterval::new(&request.key, &request.range_end);
     let prev_kvs = if request.prev_kv {
-        let view = txn.view();
-        view.collect(interval, view.current)?
+        previous(txn, &request.key, &request.range_end, reads)?
     } else {
         Vec::new()
     };
@@ -66,6 +76,30 @@ pub(crate) fn delete_range(
         deleted,
         prev_kvs,
     })
+}
+
+/// The records that the next change replaces or deletes.
+fn previous(
+    txn: &WriteTxn<'_>,
+    key: &Bytes,
+    range_end: &Bytes,
+    reads: &mut Reads,
+) -> Result<Vec<KeyValue>, ApplyError> {
+    let request = RangeRequest {
+        key: key.clone(),
+        range_end: range_end.clone(),
+        ..Default::default()
+    };
+    Ok(range(txn, &request, reads)?.kvs)
+}
+
+/// Executes a range on the keys with the changes so far.
+pub(crate) fn range(
+    txn: &WriteTxn<'_>,
+    request: &RangeRequest,
+    reads: &mut Reads,
+) -> Result<RangeResponse, ApplyError> {
+    reads.range(&mut txn.view(), txn.next(), request)
 }
 
 fn ignores(request: &PutRequest) -> bool {
@@ -187,20 +221,24 @@ pub(crate) fn execute(
     txn: &mut WriteTxn<'_>,
     path: &Path,
     request: &TxnRequest,
+    reads: &mut Reads,
 ) -> Result<TxnResponse, ApplyError> {
     let mut nested = path.nested.iter();
     let mut responses = Vec::with_capacity(path.branch(request).len());
     for op in path.branch(request) {
+        reads.begin_operation();
         let response = match &op.request {
             Some(Request::RequestRange(request)) => {
-                Some(Response::ResponseRange(range(&txn.view(), request)?))
+                Some(Response::ResponseRange(range(txn, request, reads)?))
             }
-            Some(Request::RequestPut(request)) => Some(Response::ResponsePut(put(txn, request)?)),
-            Some(Request::RequestDeleteRange(request)) => {
-                Some(Response::ResponseDeleteRange(delete_range(txn, request)?))
+            Some(Request::RequestPut(request)) => {
+                Some(Response::ResponsePut(put(txn, request, reads)?))
             }
+            Some(Request::RequestDeleteRange(request)) => Some(Response::ResponseDeleteRange(
+                delete_range(txn, request, reads)?,
+            )),
             Some(Request::RequestTxn(request)) => match nested.next() {
-                Some(path) => Some(Response::ResponseTxn(execute(txn, path, request)?)),
+                Some(path) => Some(Response::ResponseTxn(execute(txn, path, request, reads)?)),
                 None => None,
             },
             None => None,
@@ -216,8 +254,9 @@ pub(crate) fn execute(
 
 /// Executes a transaction for which [`is_read_only`] holds. Any other operation gets an empty response.
 pub(crate) fn txn_read_only(
-    view: &ReadView<'_>,
+    view: &mut ReadView<'_>,
     request: &TxnRequest,
+    reads: &mut Reads,
 ) -> Result<TxnResponse, ApplyError> {
     let path = Path::decide(view, request)?;
     for op in path.branch(request) {
@@ -225,17 +264,20 @@ pub(crate) fn txn_read_only(
             check_range(view, range)?;
         }
     }
+    let current = view.current;
     let run = |op: &RequestOp| {
+        reads.begin_operation();
         let response = match &op.request {
             Some(Request::RequestRange(request)) => {
-                Some(Response::ResponseRange(range(view, request)?))
+                let response = reads.range(view, Revision::after(current), request)?;
+                Some(Response::ResponseRange(response))
             }
             _ => None,
         };
         Ok(ResponseOp { response })
     };
     Ok(TxnResponse {
-        header: header(view.current),
+        header: header(current),
         succeeded: path.succeeded,
         responses: path
             .branch(request)

@@ -10,11 +10,11 @@ use bytes::{Bytes, BytesMut};
 
 use super::{
     history::Generation,
-    index::{BelowFloor, NO_FLOOR, Pin},
+    index::{BelowFloor, Index, NO_FLOOR, Pin},
     interval::KeyInterval,
     keyspace::Keyspace,
     names::NameRef,
-    pending::ReadState,
+    pending::{FoundRow, ReadState},
     revision::Revision,
     row,
 };
@@ -39,13 +39,15 @@ pub(crate) struct ReadView<'k> {
     pace: Pace,
     /// Whether a range counts the keys beyond its limit.
     counts_all: bool,
+    /// Whether the view may read the backend and scan many keys.
+    may_wait: bool,
 }
 
 /// Reads of more rows than this bypass the cache, so that they do not evict rows in frequent use.
-const CACHED_READ_ROWS: usize = 64;
+pub(super) const CACHED_READ_ROWS: usize = 64;
 /// Keys between two calls to the [`Pace`], and the bytes that are reported for each.
 const KEYS_AT_ONCE: usize = 64;
-const KEY_BYTES: usize = 64;
+pub(super) const KEY_BYTES: usize = 64;
 /// Rows whose main revisions differ by at most this are read in one scan, together with the rows between them.
 const GAP_REVISIONS_MAX: i64 = 8;
 /// Rows per read when the index lacks a generation or lease.
@@ -99,19 +101,48 @@ impl<'k> ReadView<'k> {
             _pin: None,
             pace: Pace::default(),
             counts_all: true,
+            may_wait: true,
         }
     }
 
     /// Sets the pace of reads.
     pub(crate) fn paced(mut self, pace: &Pace) -> Self {
-        self.pace = pace.clone();
+        self.set_pace(pace);
         self
+    }
+
+    pub(super) fn set_pace(&mut self, pace: &Pace) {
+        self.pace = pace.clone();
     }
 
     /// Ends ranges at their limit; the keys beyond it are not counted.
     pub(crate) fn within_limit(mut self) -> Self {
         self.counts_all = false;
         self
+    }
+
+    /// Ends a read with `Interrupted` before it reads the backend or scans many keys.
+    pub(crate) fn in_memory(mut self) -> Self {
+        self.may_wait = false;
+        self
+    }
+
+    fn check_may_wait(&self) -> Result<(), ApplyError> {
+        self.may_wait.then_some(()).ok_or(ApplyError::Interrupted)
+    }
+
+    fn check_span(&self, interval: KeyInterval<'_>) -> Result<(), ApplyError> {
+        let is_few = || self.index().spans_at_most(interval, CACHED_READ_ROWS);
+        let may_scan = self.may_wait || is_few();
+        may_scan.then_some(()).ok_or(ApplyError::Interrupted)
+    }
+
+    pub(super) fn index(&self) -> &'k Index {
+        &self.keyspace.index
+    }
+
+    pub(super) fn pace(&self) -> &Pace {
+        &self.pace
     }
 
     pub(crate) fn read_state(&self) -> &ReadState {
@@ -151,16 +182,6 @@ impl<'k> ReadView<'k> {
         }
     }
 
-    /// The records of `interval` at revision `at`, in key order.
-    pub(crate) fn collect(
-        &self,
-        interval: KeyInterval<'_>,
-        at: i64,
-    ) -> Result<Vec<KeyValue>, ApplyError> {
-        let (revisions, _) = self.revisions(interval, at, usize::MAX)?;
-        self.fetch_all(&revisions)
-    }
-
     /// The first `limit` puts of `interval` at revision `at`, in key order, and the number of keys counted.
     pub(crate) fn revisions(
         &self,
@@ -173,6 +194,7 @@ impl<'k> ReadView<'k> {
             let count = usize::from(found.is_some());
             return Ok((found.into_iter().take(limit).collect(), count));
         }
+        self.check_span(interval)?;
         let (mut revisions, mut counter) = (Vec::new(), self.counter(limit));
         self.keyspace.index.scan(interval, at, |_, revision| {
             if counter.count < limit {
@@ -181,6 +203,36 @@ impl<'k> ReadView<'k> {
             counter.next()
         })?;
         counter.outcome.map(|()| (revisions, counter.count))
+    }
+
+    /// The number of keys in `interval` just before the change `end`.
+    pub(super) fn count(
+        &self,
+        interval: KeyInterval<'_>,
+        end: Revision,
+    ) -> Result<usize, ApplyError> {
+        let mut counter = self.counter(usize::MAX);
+        self.index().count(interval, end, || counter.next())?;
+        counter.outcome.map(|()| counter.count)
+    }
+
+    /// How many of the first `limit` keys of `interval` at revision `at` it takes until their rows have `bytes`.
+    pub(crate) fn keys_within(
+        &self,
+        interval: KeyInterval<'_>,
+        at: i64,
+        (limit, bytes): (usize, usize),
+    ) -> Result<usize, ApplyError> {
+        let (mut keys, mut seen) = (0, 0);
+        self.index()
+            .scan_heads(interval, Revision::after(at), |_, head| {
+                (keys, seen) = (keys + 1, seen + head.shape.bytes as usize);
+                match keys < limit && seen < bytes {
+                    true => ControlFlow::Continue(()),
+                    false => ControlFlow::Break(()),
+                }
+            })?;
+        Ok(if seen < bytes { limit } else { keys })
     }
 
     fn counter(&self, limit: usize) -> Counter<'_> {
@@ -201,12 +253,14 @@ impl<'k> ReadView<'k> {
         at: i64,
         limit: usize,
     ) -> Result<(Vec<KeyValue>, usize), ApplyError> {
+        self.check_span(interval)?;
         let (mut heads, mut counter) = (Vec::new(), self.counter(limit));
         let mut incomplete = Vec::new();
         let mut names = KeyBuffer::default();
-        self.keyspace.index.scan_heads(interval, at, |key, head| {
+        let end = Revision::after(at);
+        self.index().scan_heads(interval, end, |key, head| {
             if counter.count < limit {
-                if head.has_lease || head.generation.is_none() {
+                if head.shape.has_lease || head.generation.is_none() {
                     incomplete.push((counter.count, head.revision));
                 }
                 let Generation { create, version } = head.generation.unwrap_or_default();
@@ -242,11 +296,30 @@ impl<'k> ReadView<'k> {
         }
         let cached = revisions.len() <= CACHED_READ_ROWS;
         let mut records = vec![KeyValue::default(); revisions.len()];
+        self.each_put(revisions.iter().copied(), cached, &mut |place, row| {
+            records[place] = decode(revisions[place], row.to_bytes())?;
+            Ok(())
+        })?;
+        Ok(records)
+    }
+
+    /// Calls `visit` with the row of each put and its place among `revisions`, in any order. `cached` says whether the
+    /// cache is used and filled.
+    pub(super) fn each_put(
+        &self,
+        revisions: impl Iterator<Item = Revision>,
+        cached: bool,
+        visit: &mut VisitPut<'_>,
+    ) -> Result<(), ApplyError> {
+        let mut visit = |place, row: FoundRow<'_>| {
+            self.pace.advance(KEY_BYTES + row.as_slice().len())?;
+            visit(place, row)
+        };
         let mut missing = Vec::new();
-        for (place, revision) in revisions.iter().enumerate() {
-            match cached.then(|| self.row_in_memory(*revision)).flatten() {
-                Some(row) => self.keep(&mut records[place], *revision, row)?,
-                None => missing.push((*revision, place)),
+        for (place, revision) in revisions.enumerate() {
+            match cached.then(|| self.row_in_memory(revision)).flatten() {
+                Some(row) => visit(place, FoundRow::Shared(&row))?,
+                None => missing.push((revision, place)),
             }
         }
         // Ascending revisions are neighbours in the backend, so each page is read once.
@@ -255,45 +328,44 @@ impl<'k> ReadView<'k> {
             |a: &(Revision, usize), b: &(Revision, usize)| b.0.main - a.0.main <= GAP_REVISIONS_MAX;
         for run in missing.chunk_by(is_near) {
             if let [(revision, place)] = run {
-                let row = self.row(*revision, cached)?;
-                self.keep(&mut records[*place], *revision, row)?;
+                visit(*place, FoundRow::Shared(&self.row(*revision, cached)?))?;
             } else {
-                self.fetch_run(run, cached, &mut records)?;
+                self.each_of_run(run, cached, &mut visit)?;
             }
         }
-        Ok(records)
+        Ok(())
     }
 
-    fn keep(&self, record: &mut KeyValue, at: Revision, row: Bytes) -> Result<(), ApplyError> {
-        *record = decode(at, row)?;
-        self.pace.advance(KEY_BYTES + record.value.len())
-    }
-
-    /// Reads neighbouring rows into their places among the records.
-    fn fetch_run(
+    /// Visits neighbouring rows.
+    fn each_of_run(
         &self,
         run: &[(Revision, usize)],
         cached: bool,
-        records: &mut [KeyValue],
+        visit: &mut VisitPut<'_>,
     ) -> Result<(), ApplyError> {
         let (Some((first, _)), Some((last, _))) = (run.first(), run.last()) else {
             return Ok(());
         };
+        self.check_may_wait()?;
         let mut wanted = run.iter().peekable();
-        self.read_state
-            .each_row(first.main, last.main, &mut |key, found| {
-                if let Some((revision, place)) = wanted.next_if(|next| next.0 == key.revision) {
-                    let row = found.to_bytes();
-                    if cached {
+        self.read_state.each_row_of(
+            *first..Revision::new(last.main, last.sub + 1),
+            &mut |key, found| {
+                match wanted.next_if(|next| next.0 == key.revision) {
+                    Some((revision, place)) if cached => {
+                        let row = found.to_bytes();
                         self.keyspace.cache.insert(*revision, row.clone());
+                        visit(*place, FoundRow::Shared(&row))?;
                     }
-                    self.keep(&mut records[*place], *revision, row)?;
+                    Some((_, place)) => visit(*place, found)?,
+                    None => {}
                 }
                 Ok(match wanted.peek() {
                     Some(_) => ControlFlow::Continue(()),
                     None => ControlFlow::Break(()),
                 })
-            })?;
+            },
+        )?;
         let missed = wanted.next();
         missed.map_or(Ok(()), |(revision, _)| Err(missing(*revision)))
     }
@@ -315,6 +387,7 @@ impl<'k> ReadView<'k> {
         if let Some(row) = self.row_in_memory(revision) {
             return Ok(row);
         }
+        self.check_may_wait()?;
         let found = self.read_state.view.get(Bucket::Key, &revision.row_key())?;
         let value = Bytes::from(found.ok_or_else(|| missing(revision))?);
         if cached {
@@ -323,6 +396,9 @@ impl<'k> ReadView<'k> {
         Ok(value)
     }
 }
+
+/// The callback of [`ReadView::each_put`].
+type VisitPut<'a> = dyn FnMut(usize, FoundRow<'_>) -> Result<(), ApplyError> + 'a;
 
 fn decode(revision: Revision, row: Bytes) -> Result<KeyValue, ApplyError> {
     row::decode(row)
@@ -389,6 +465,7 @@ mod tests {
     use crate::{
         backend::{Backend, memory::MemoryBackend},
         mvcc::{
+            history::any_row,
             keyspace::{FIRST_REVISION, NEVER_COMPACTED, Restored},
             tree::Tree,
         },
@@ -405,7 +482,7 @@ mod tests {
         let backend = MemoryBackend::default();
         let keyspace = Keyspace::new(restored, backend.view().unwrap(), 0);
         for main in 2..=20 {
-            keyspace.index.put(b"k", Revision::new(main, 0), false);
+            keyspace.index.put(b"k", Revision::new(main, 0), any_row);
         }
         keyspace.publish(20, 5);
         assert!(keyspace.index.raise_floor(5));

@@ -8,6 +8,7 @@
 use parking_lot::RwLock;
 
 use super::{
+    history::{Generation, RowShape},
     interval::KeyInterval,
     keyspace::Keyspace,
     pending::Appender,
@@ -78,18 +79,23 @@ impl WriteTxn<'_> {
             revision: self.next(),
             tombstone: false,
         };
-        let generation = self.keyspace.index.put(key, at.revision, lease != 0);
-        let put = Put {
+        let put = |generation: Generation| Put {
             key,
             value,
             create: generation.create,
             version: generation.version,
             lease,
         };
+        let shape = |generation| RowShape {
+            // The backend refuses rows of more than 512 MiB.
+            bytes: put(generation).len(at.revision.main) as u32,
+            has_lease: lease != 0,
+        };
+        let generation = self.keyspace.index.put(key, at.revision, shape);
         self.changes.puts += 1;
         self.changes.put_bytes += row::put_bytes(key, value) as u64;
         self.attach(key, lease, generation.version > 1);
-        self.note(at, Row::put(at, &put));
+        self.note(at, Row::put(at, &put(generation)));
     }
 
     /// Deletes the keys of `interval` that exist. Returns their number.
@@ -119,7 +125,8 @@ impl WriteTxn<'_> {
         self.changes.puts + self.changes.deletes
     }
 
-    fn next(&self) -> Revision {
+    /// The revision that the next change gets.
+    pub(crate) fn next(&self) -> Revision {
         Revision::new(self.writer.current + 1, self.changed())
     }
 

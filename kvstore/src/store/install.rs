@@ -16,13 +16,14 @@ use crate::{
     config::StoreConfig,
     error::OpenError,
     files::{rename, sync_parent},
+    mvcc::deferred::Replaced,
     position::Position,
 };
 
 impl Store {
     /// Replaces the whole state by the database file `received` of a snapshot. Call
     /// [`prepare_received`](crate::prepare_received) on it first. The file replaces this store's file. Readers continue
-    /// with the new state.
+    /// with the new state. An [`Answer`](crate::Answer) that has begun continues with the old one.
     ///
     /// # Errors
     /// The old state is still in place, unless loading the new state has failed.
@@ -51,6 +52,7 @@ impl Store {
         drop(self.threads.stop(true));
         let (machine, threads, _) =
             load(&self.config, backend, &self.shared.metrics, &self.durable)?;
+        self.replaced = Some(Replaced::new(&self.machine.state.answered));
         (self.machine, self.threads) = (machine, threads);
         self.staged = Batch::default();
         self.steps.clear();

@@ -1,6 +1,7 @@
 //! The store through its public API.
 
 mod alarm_rules;
+mod answers;
 mod apply_rules;
 mod auth_entries;
 mod background_threads;

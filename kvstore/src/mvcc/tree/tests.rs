@@ -15,7 +15,7 @@ use crate::{
     mvcc::{
         KeyInterval, Revision, RowKey,
         block::BLOCK_KEYS_MAX,
-        history::{Generation, PutHead},
+        history::{Generation, PutHead, RowShape, any_row},
         index::Index,
         restore::Run,
         row::RowHead,
@@ -24,6 +24,12 @@ use crate::{
 
 /// What a row says about its put; `None` for a tombstone.
 type Put = Option<(Generation, bool)>;
+
+/// The shape of a row. Its length differs from that of its neighbours in the history and in the block.
+fn shape(at: Revision, generation: Generation, has_lease: bool) -> RowShape {
+    let bytes = (at.main * 1000 + generation.version) as u32 + 7 * at.sub;
+    RowShape { bytes, has_lease }
+}
 
 /// Every change ever made, by key and revision.
 #[derive(Default)]
@@ -168,6 +174,7 @@ fn restored(model: &Model, rows_at_once: usize) -> Index {
                 create: generation.create,
                 version: generation.version,
                 lease: i64::from(has_lease),
+                bytes: shape(at.revision, generation, has_lease).bytes,
             };
             run.push(*at, &row);
         }
@@ -184,7 +191,7 @@ fn run(index: &mut Index, model: &mut Model, step: &Step) {
         Step::Put(key, has_lease) => {
             let at = Revision::new(main, 0);
             assert_eq!(
-                index.put(key, at, *has_lease),
+                index.put(key, at, |generation| shape(at, generation, *has_lease)),
                 model.put(key, at, *has_lease)
             );
             model.current = main;
@@ -192,7 +199,8 @@ fn run(index: &mut Index, model: &mut Model, step: &Step) {
         Step::PutMany(prefix, count, apart) => {
             for sub in 0..*count {
                 let (key, at) = (name(prefix, sub * apart), Revision::new(main, sub));
-                assert_eq!(index.put(&key, at, false), model.put(&key, at, false));
+                let put = index.put(&key, at, |generation| shape(at, generation, false));
+                assert_eq!(put, model.put(&key, at, false));
             }
             model.current = main;
         }
@@ -243,14 +251,14 @@ fn check(index: &Index, model: &Model, interval: KeyInterval<'_>, at: i64) {
     let revisions = expected.iter().map(|(key, put)| (key.clone(), put.0));
     assert_eq!(seen, revisions.collect::<Vec<_>>());
     let mut place = 0;
-    let scanned = index.scan_heads(interval, at, |key, head| {
+    let scanned = index.scan_heads(interval, Revision::after(at), |key, head| {
         let (name, (revision, generation, has_lease)) = &expected[place];
         assert_eq!(key.to_vec(), *name);
         let expected = PutHead {
             revision: *revision,
             // The generation may be unknown. If it is known, it must be right.
             generation: head.generation.and(Some(*generation)),
-            has_lease: *has_lease,
+            shape: shape(*revision, *generation, *has_lease),
         };
         assert_eq!(head, expected);
         // The current generation is always known.
@@ -269,7 +277,7 @@ fn keys_that_are_gone_leave_nothing() {
     let count = (2 * SHELF_BLOCKS_MAX * BLOCK_KEYS_MAX) as u32;
     let mut tree = Tree::default();
     for key in 0..count {
-        tree.put(&key.to_be_bytes(), Revision::new(2, key), false);
+        tree.put(&key.to_be_bytes(), Revision::new(2, key), any_row);
     }
     assert!(tree.shelves.len() > 1);
     let (mut deleted, mut resume) = (Vec::new(), Some(Box::default()));

@@ -34,6 +34,11 @@ impl RequestIds {
         }
     }
 
+    /// Whether `member` may have generated this id.
+    pub fn is_of(member: MemberId, id: u64) -> bool {
+        id & !SUFFIX_MASK == member.0 << SUFFIX_BITS
+    }
+
     /// The next id.
     pub fn next(&self) -> u64 {
         let suffix = self.suffix.fetch_add(1, Ordering::Relaxed).wrapping_add(1);
@@ -63,6 +68,8 @@ mod tests {
         let ids = RequestIds::new(MemberId(0x12), UNIX_EPOCH + Duration::from_millis(0x3456));
         assert_eq!(ids.next(), 0x0012_0000_0034_5601);
         assert_eq!(ids.next(), 0x0012_0000_0034_5602);
+        assert!(RequestIds::is_of(MemberId(0x7_0012), ids.next()));
+        assert!(!RequestIds::is_of(MemberId(0x13), ids.next()));
     }
 
     #[test]

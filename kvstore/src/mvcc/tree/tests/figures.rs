@@ -7,7 +7,10 @@ use std::{collections::BTreeMap, fs, hint::black_box, time::Instant};
 use rand::{Rng, SeedableRng, rngs::SmallRng, seq::SliceRandom};
 
 use super::Tree;
-use crate::mvcc::{Revision, history::History};
+use crate::mvcc::{
+    Revision,
+    history::{History, RowShape, any_row},
+};
 
 const KEYS: usize = 1_000_000;
 
@@ -19,7 +22,7 @@ trait Map: Default {
 
 impl Map for Tree {
     fn put(&mut self, key: &[u8], at: Revision) {
-        Tree::put(self, key, at, false);
+        Tree::put(self, key, at, any_row);
     }
 
     fn lookup(&self, key: &[u8]) -> Option<Revision> {
@@ -30,9 +33,9 @@ impl Map for Tree {
 impl Map for BTreeMap<Box<[u8]>, History> {
     fn put(&mut self, key: &[u8], at: Revision) {
         if let Some(history) = self.get_mut(key) {
-            history.put(at, false);
+            history.put(at, any_row);
         } else {
-            self.insert(key.into(), History::created(at, false));
+            self.insert(key.into(), History::created(at, RowShape::default()));
         }
     }
 

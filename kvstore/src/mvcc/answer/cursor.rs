@@ -1,0 +1,226 @@
+//! Finds the records of a deferred range in key order, batch by batch.
+//!
+//! Invariant: a cursor holds only the key at which it continues. Two cursors of one read find the same records, however
+//! their batches are cut.
+
+use std::ops::{ControlFlow, Range};
+
+use bytes::Bytes;
+use prost::encoding::encode_varint;
+
+use crate::{
+    error::ApplyError,
+    fields::field_len,
+    mvcc::{
+        deferred::Read,
+        history::Generation,
+        interval::KeyInterval,
+        range::{passes_create_filter, passes_mod_filter},
+        revision::Revision,
+        row::{Put, RowHead},
+        view::{CACHED_READ_ROWS, KEY_BYTES, ReadView},
+    },
+    pb::etcdserverpb::{RangeRequest, range_request::SortTarget},
+};
+
+/// The work of a batch whose records are only measured or sorted, in bytes.
+pub(super) const BATCH_WORK: usize = if cfg!(test) { 512 } else { 256 << 10 };
+/// Most records of such a batch.
+pub(super) const BATCH_RECORDS: usize = BATCH_WORK / KEY_BYTES;
+
+/// The row of a put and its length, in 16 bytes.
+#[derive(Clone, Copy)]
+pub(super) struct RowRef {
+    main: i64,
+    sub: u32,
+    bytes: u32,
+}
+
+impl RowRef {
+    pub(super) fn revision(&self) -> Revision {
+        Revision::new(self.main, self.sub)
+    }
+
+    pub(super) fn len(&self) -> usize {
+        self.bytes as usize
+    }
+}
+
+/// A record that passes the filters.
+pub(super) struct Found {
+    pub row: RowRef,
+    /// Valid if the request returns it without the row, filters by it or sorts by it.
+    pub generation: Generation,
+    /// The lease and the place of the key in its batch; valid with `keys_only`.
+    lease: i64,
+    key: Range<usize>,
+}
+
+/// Records that follow each other.
+#[derive(Default)]
+pub(super) struct Batch {
+    pub found: Vec<Found>,
+    /// Bytes that are read to return them, and some for each key that was visited.
+    pub work: usize,
+    /// Whether the whole range has few enough records for the cache.
+    pub is_few: bool,
+    is_keys_only: bool,
+    keys: Vec<u8>,
+}
+
+impl Batch {
+    fn head(&self, found: &Found) -> Put<'_> {
+        Put {
+            key: &self.keys[found.key.clone()],
+            value: &[],
+            create: found.generation.create,
+            version: found.generation.version,
+            lease: found.lease,
+        }
+    }
+
+    /// Bytes of a record as a field of the response.
+    pub(super) fn sent_len(&self, found: &Found) -> usize {
+        field_len(match self.is_keys_only {
+            true => self.head(found).len(found.row.main),
+            false => found.row.len(),
+        })
+    }
+
+    /// Appends a record without its value, as a field. Only with `keys_only`.
+    pub(super) fn write_head(&self, field: u8, found: &Found, to: &mut Vec<u8>) {
+        let head = self.head(found);
+        to.push(field);
+        encode_varint(head.len(found.row.main) as u64, to);
+        head.write(found.row.main, to);
+    }
+}
+
+/// A place in a range.
+pub(super) struct Cursor {
+    /// Its `key` is the first one that is not visited yet.
+    request: RangeRequest,
+    end: Revision,
+    /// How many more records are wanted.
+    pub wanted: usize,
+    visited: usize,
+    is_at_end: bool,
+}
+
+impl Cursor {
+    /// A cursor for the first `wanted` records.
+    pub(super) fn new(read: &Read, wanted: usize) -> Cursor {
+        Cursor {
+            request: read.request.clone(),
+            end: read.end,
+            wanted,
+            visited: 0,
+            is_at_end: false,
+        }
+    }
+
+    pub(super) fn is_done(&self) -> bool {
+        self.is_at_end || self.wanted == 0
+    }
+
+    pub(super) fn is_keys_only(&self) -> bool {
+        self.request.keys_only
+    }
+
+    fn interval(&self) -> KeyInterval<'_> {
+        KeyInterval::new(&self.request.key, &self.request.range_end)
+    }
+
+    /// The number of keys in the whole range, whatever the filters and the limit.
+    pub(super) fn count_all(&self, view: &ReadView<'_>) -> Result<usize, ApplyError> {
+        Ok(match self.is_at_end {
+            true => self.visited,
+            false => self.visited + view.count(self.interval(), self.end)?,
+        })
+    }
+
+    /// Visits keys until their work reaches `work`, which must not be 0. The filters may leave none of them.
+    pub(super) fn next(&mut self, view: &ReadView<'_>, work: usize) -> Result<Batch, ApplyError> {
+        let request = &self.request;
+        let mut batch = Batch {
+            is_keys_only: request.keys_only,
+            ..Batch::default()
+        };
+        let needs_generation = needs_generation(request);
+        let (mut incomplete, mut visited, mut resume) = (Vec::new(), 0, None);
+        let index = view.index();
+        index.scan_heads(self.interval(), self.end, |key, head| {
+            if batch.work >= work || batch.found.len() == self.wanted {
+                resume = Some(key.to_vec());
+                return ControlFlow::Break(());
+            }
+            visited += 1;
+            batch.work += KEY_BYTES;
+            let Revision { main, sub } = head.revision;
+            if !passes_mod_filter(request, main) {
+                return ControlFlow::Continue(());
+            }
+            let needs_row = (request.keys_only && head.shape.has_lease)
+                || (needs_generation && head.generation.is_none());
+            if needs_row {
+                incomplete.push(batch.found.len());
+            }
+            let (bytes, key_begin) = (head.shape.bytes, batch.keys.len());
+            if request.keys_only {
+                let parts = key.parts().into_iter();
+                parts.for_each(|part| batch.keys.extend_from_slice(part));
+            }
+            batch.work += match request.keys_only && !needs_row {
+                true => batch.keys.len() - key_begin,
+                false => bytes as usize,
+            };
+            batch.found.push(Found {
+                row: RowRef { main, sub, bytes },
+                generation: head.generation.unwrap_or_default(),
+                lease: 0,
+                key: key_begin..batch.keys.len(),
+            });
+            ControlFlow::Continue(())
+        })?;
+        view.pace().advance(visited * KEY_BYTES)?;
+        let records_max = match resume {
+            Some(_) => self.visited.saturating_add(self.wanted),
+            None => self.visited + visited,
+        };
+        batch.is_few = records_max <= CACHED_READ_ROWS;
+        complete(view, &mut batch, &incomplete)?;
+        let passes = |found: &Found| passes_create_filter(request, found.generation.create);
+        batch.found.retain(passes);
+        self.wanted -= batch.found.len();
+        self.visited += visited;
+        match resume {
+            Some(key) => self.request.key = Bytes::from(key),
+            None => self.is_at_end = true,
+        }
+        Ok(batch)
+    }
+}
+
+fn needs_generation(request: &RangeRequest) -> bool {
+    let by_generation = [SortTarget::Create as i32, SortTarget::Version as i32];
+    request.keys_only
+        || request.min_create_revision | request.max_create_revision != 0
+        || by_generation.contains(&request.sort_target)
+}
+
+/// Reads what the index does not know about the records at these places.
+fn complete(view: &ReadView<'_>, batch: &mut Batch, places: &[usize]) -> Result<(), ApplyError> {
+    let revision = |place: &usize| batch.found[*place].row.revision();
+    let revisions: Vec<Revision> = places.iter().map(revision).collect();
+    view.each_put(revisions.iter().copied(), batch.is_few, &mut |at, row| {
+        let damaged = || ApplyError::Backend(format!("row {} is damaged", revisions[at]));
+        let head = RowHead::parse(row.as_slice()).ok_or_else(damaged)?;
+        let found = &mut batch.found[places[at]];
+        found.lease = head.lease;
+        found.generation = Generation {
+            create: head.create,
+            version: head.version,
+        };
+        Ok(())
+    })
+}

@@ -1,0 +1,231 @@
+//! Lays a deferred response out as parts, and measures it.
+//!
+//! Protobuf writes the fields of a message in the order of their numbers. So a message is what prost encodes for the
+//! fields before the records, then the records, then what it encodes for the fields after them.
+
+use std::{collections::VecDeque, iter::Peekable, slice};
+
+use prost::Message;
+
+use super::{
+    Part,
+    cursor::{BATCH_WORK, Cursor},
+    field_head,
+    sorted::sort,
+};
+use crate::{
+    error::ApplyError,
+    fields::field_len,
+    mvcc::{
+        deferred::{Deferred, Read},
+        range::{Order, limit},
+        view::{CACHED_READ_ROWS, ReadView},
+    },
+    pb::etcdserverpb::{RangeResponse, TxnResponse, response_op::Response},
+};
+
+/// Bytes of records without values that are kept from measuring, so that a short range is not read twice.
+const KEPT_BYTES_MAX: usize = if cfg!(test) { 256 } else { 256 << 10 };
+
+/// The key of a field that holds a message.
+const fn field(number: u8) -> u8 {
+    number << 3 | 2
+}
+
+const RANGE_KVS: u8 = field(2);
+const PUT_PREV_KV: u8 = field(2);
+const DELETE_PREV_KVS: u8 = field(3);
+const TXN_RESPONSES: u8 = field(3);
+
+/// The field of `ResponseOp` that holds this response.
+fn field_of(response: &Response) -> u8 {
+    field(match response {
+        Response::ResponseRange(_) => 1,
+        Response::ResponsePut(_) => 2,
+        Response::ResponseDeleteRange(_) => 3,
+        Response::ResponseTxn(_) => 4,
+    })
+}
+
+/// The parts of a message, or of some of its fields.
+#[derive(Default)]
+pub(super) struct Layout {
+    pub parts: VecDeque<Part>,
+    pub bytes: u64,
+    /// See [`Answer::counts`](super::Answer::counts).
+    pub counts: (usize, i64),
+}
+
+impl Layout {
+    fn of(encoded: Vec<u8>) -> Layout {
+        let bytes = encoded.len();
+        Layout::of_part(Part::Encoded(encoded.into()), bytes as u64)
+    }
+
+    fn of_part(part: Part, bytes: u64) -> Layout {
+        Layout {
+            parts: (bytes > 0).then_some(part).into_iter().collect(),
+            bytes,
+            counts: (0, 0),
+        }
+    }
+
+    fn append(&mut self, mut next: Layout) {
+        self.parts.append(&mut next.parts);
+        self.bytes += next.bytes;
+    }
+
+    /// This message as a field of another one.
+    fn into_field(mut self, field: u8) -> Layout {
+        let head = field_head(field, self.bytes);
+        self.bytes += head.len() as u64;
+        self.parts.push_front(Part::Encoded(head.into()));
+        self
+    }
+}
+
+/// The records of a read, and what a range says about them.
+#[derive(Default)]
+struct Records {
+    layout: Layout,
+    returned: usize,
+    more: bool,
+    count: usize,
+}
+
+/// Walks through the results of a response in the order of their operations.
+pub(super) struct Planner<'p> {
+    view: &'p ReadView<'p>,
+    reads: Peekable<slice::Iter<'p, Read>>,
+    operation: usize,
+    /// What is left of [`KEPT_BYTES_MAX`].
+    room: usize,
+}
+
+impl<'p> Planner<'p> {
+    pub(super) fn new(view: &'p ReadView<'p>, deferred: &'p Deferred) -> Planner<'p> {
+        Planner {
+            view,
+            reads: deferred.reads.iter().peekable(),
+            operation: 0,
+            room: KEPT_BYTES_MAX,
+        }
+    }
+
+    /// Lays out the result of the current operation. If its read is deferred, `response` has only the fields before the
+    /// records.
+    pub(super) fn message(&mut self, response: &Response) -> Result<Layout, ApplyError> {
+        let (encoded, field, counts) = match response {
+            Response::ResponseTxn(txn) => return self.txn(txn),
+            Response::ResponseRange(range) => (range.encode_to_vec(), RANGE_KVS, (0, 0)),
+            Response::ResponsePut(put) => (put.encode_to_vec(), PUT_PREV_KV, (0, 0)),
+            Response::ResponseDeleteRange(delete) => {
+                (delete.encode_to_vec(), DELETE_PREV_KVS, (0, delete.deleted))
+            }
+        };
+        let mut layout = Layout::of(encoded);
+        layout.counts = counts;
+        let Some(read) = self.reads.next_if(|read| read.operation == self.operation) else {
+            return Ok(layout);
+        };
+        let records = self.records(read, field)?;
+        layout.append(records.layout);
+        if let Response::ResponseRange(_) = response {
+            let rest = RangeResponse {
+                more: records.more,
+                count: records.count as i64,
+                ..Default::default()
+            };
+            layout.append(Layout::of(rest.encode_to_vec()));
+            layout.counts = (records.returned, rest.count);
+        }
+        Ok(layout)
+    }
+
+    fn txn(&mut self, txn: &TxnResponse) -> Result<Layout, ApplyError> {
+        let head = TxnResponse {
+            header: txn.header,
+            succeeded: txn.succeeded,
+            responses: Vec::new(),
+        };
+        let mut layout = Layout::of(head.encode_to_vec());
+        layout.counts = (txn.responses.len(), 0);
+        for op in &txn.responses {
+            self.operation += 1;
+            let result = match &op.response {
+                Some(response) => self.message(response)?.into_field(field_of(response)),
+                None => Layout::default(),
+            };
+            layout.append(result.into_field(TXN_RESPONSES));
+        }
+        Ok(layout)
+    }
+
+    fn records(&mut self, read: &Read, field: u8) -> Result<Records, ApplyError> {
+        if read.request.count_only {
+            return Ok(Records {
+                count: Cursor::new(read, 0).count_all(self.view)?,
+                ..Records::default()
+            });
+        }
+        match Order::of(&read.request) {
+            Some(order) => self.sorted(read, order, field),
+            None => self.in_key_order(read, field),
+        }
+    }
+
+    fn in_key_order(&mut self, read: &Read, field: u8) -> Result<Records, ApplyError> {
+        let mut cursor = Cursor::new(read, limit(&read.request).unwrap_or(usize::MAX));
+        let (mut returned, mut bytes) = (0, 0);
+        let mut kept = read.request.keys_only.then(Vec::new);
+        while !cursor.is_done() {
+            let batch = cursor.next(self.view, BATCH_WORK)?;
+            returned += batch.found.len();
+            let lengths = batch.found.iter().map(|found| batch.sent_len(found) as u64);
+            bytes += lengths.sum::<u64>();
+            kept = kept.filter(|_| bytes <= self.room as u64);
+            if let Some(kept) = &mut kept {
+                (batch.found.iter()).for_each(|found| batch.write_head(field, found, kept));
+            }
+        }
+        // One more record shows that the limit has left some out.
+        cursor.wanted = 1;
+        while !cursor.is_done() {
+            cursor.next(self.view, BATCH_WORK)?;
+        }
+        let part = match kept {
+            Some(kept) => {
+                self.room -= kept.len();
+                Part::Encoded(kept.into())
+            }
+            None => Part::Scanned(field, Box::new(Cursor::new(read, returned))),
+        };
+        Ok(Records {
+            layout: Layout::of_part(part, bytes),
+            returned,
+            more: cursor.wanted == 0,
+            count: cursor.count_all(self.view)?,
+        })
+    }
+
+    fn sorted(&self, read: &Read, order: Order, field: u8) -> Result<Records, ApplyError> {
+        let sorted = sort(self.view, read, order, field)?;
+        let records = sorted.records.iter();
+        let layout = if read.request.keys_only {
+            let mut heads = Vec::with_capacity(records.clone().map(|one| one.head.len()).sum());
+            records.for_each(|record| heads.extend_from_slice(&record.head));
+            Layout::of(heads)
+        } else {
+            let rows: VecDeque<_> = records.map(|record| record.row).collect();
+            let bytes = rows.iter().map(|row| field_len(row.len()) as u64).sum();
+            let is_few = rows.len() <= CACHED_READ_ROWS;
+            Layout::of_part(Part::Listed(field, rows, is_few), bytes)
+        };
+        Ok(Records {
+            layout,
+            returned: sorted.records.len(),
+            more: sorted.more,
+            count: sorted.count,
+        })
+    }
+}

@@ -1,0 +1,319 @@
+//! Compares answers in pieces with whole responses. Batches and windows are tiny in unit tests, so a few keys fill many.
+
+use std::{sync::Arc, time::Instant};
+
+use bytes::Bytes;
+use proptest::{collection::vec, prelude::*};
+use prost::Message;
+
+use crate::{
+    Answer, ApplyError, Deferred, Response, Store, StoreConfig,
+    backend::{Backend, memory::MemoryBackend},
+    mvcc::answer_pins::IDLE_MAX,
+    pb::etcdserverpb::{
+        Compare, DeleteRangeRequest, InternalRaftRequest, LeaseGrantRequest, PutRequest,
+        RangeRequest, RequestOp, TxnRequest, request_op::Request,
+    },
+};
+
+/// Their encodings have different lengths.
+const LEASES: [i64; 2] = [1, i64::MAX];
+
+struct Member {
+    store: Store,
+    backend: Arc<dyn Backend>,
+}
+
+impl Member {
+    fn open(backend: Arc<dyn Backend>) -> Member {
+        let store = Store::open_on(StoreConfig::new("unused"), backend.clone()).unwrap();
+        Member { store, backend }
+    }
+
+    fn after(history: &[Step]) -> Member {
+        let mut member = Member::open(Arc::new(MemoryBackend::default()));
+        for id in LEASES {
+            let grant = InternalRaftRequest {
+                lease_grant: Some(LeaseGrantRequest { id, ttl: 100 }),
+                ..Default::default()
+            };
+            member.apply_entry(grant).unwrap();
+        }
+        for step in history {
+            match step {
+                Step::Write(request, times) => {
+                    (0..*times).for_each(|_| drop(member.apply(request)))
+                }
+                Step::Flush => member.store.flush().unwrap(),
+                Step::Restart => {
+                    member.store.close().unwrap();
+                    member = Member::open(member.backend);
+                }
+            }
+        }
+        member
+    }
+
+    fn apply(&mut self, request: &Request) -> Result<Response, ApplyError> {
+        let mut entry = InternalRaftRequest::default();
+        match request.clone() {
+            Request::RequestRange(range) => entry.range = Some(range),
+            Request::RequestPut(put) => entry.put = Some(put),
+            Request::RequestDeleteRange(delete) => entry.delete_range = Some(delete),
+            Request::RequestTxn(txn) => entry.txn = Some(txn),
+        }
+        self.apply_entry(entry)
+    }
+
+    fn apply_entry(&mut self, entry: InternalRaftRequest) -> Result<Response, ApplyError> {
+        let index = self.store.applied().0 + 1;
+        let data = InternalRaftRequest { id: index, ..entry }.encode_to_vec();
+        let applied = self.store.apply(index, 1, &data.into()).unwrap();
+        self.store.publish().unwrap();
+        applied.outcome
+    }
+
+    /// Reads an answer in pieces of `size`. One of the `later` requests is applied before each of the first steps.
+    fn send(&mut self, deferred: &Deferred, size: usize, later: &[Request]) -> Vec<u8> {
+        let mut later = later.iter().fuse();
+        let mut disturb = |member: &mut Member| {
+            if let Some(request) = later.next() {
+                drop(member.apply(request));
+                member.store.flush().unwrap();
+            }
+        };
+        disturb(self);
+        let mut answer = self.store.reader().answer(deferred).unwrap();
+        let (length, mut sent) = (answer.bytes_left(), Vec::new());
+        while answer.bytes_left() > 0 {
+            disturb(self);
+            let before = sent.len();
+            answer.read(size, &mut sent).unwrap();
+            assert!(sent.len() > before);
+        }
+        assert_eq!(sent.len() as u64, length);
+        sent
+    }
+
+    fn encoded(&mut self, response: Response, size: usize, later: &[Request]) -> Vec<u8> {
+        match response {
+            Response::Range(response) => response.encode_to_vec(),
+            Response::Put(response) => response.encode_to_vec(),
+            Response::DeleteRange(response) => response.encode_to_vec(),
+            Response::Txn(response) => response.encode_to_vec(),
+            Response::Deferred(deferred) => self.send(&deferred, size, later),
+            other => panic!("{other:?}"),
+        }
+    }
+}
+
+#[derive(Clone, Debug)]
+enum Step {
+    /// Applies a request so many times.
+    Write(Request, usize),
+    Flush,
+    Restart,
+}
+
+fn key() -> impl Strategy<Value = Bytes> {
+    (0..40_u8).prop_map(|number| format!("k{number}").into())
+}
+
+fn interval() -> impl Strategy<Value = (Bytes, Bytes)> {
+    prop_oneof![
+        3 => Just(("k".into(), "\0".into())),
+        2 => (key(), key()),
+        1 => (key(), Just(Bytes::new())),
+    ]
+}
+
+/// Many values have long prefixes in common. Two of the large ones are more than an entry reads at once.
+fn value() -> impl Strategy<Value = Bytes> {
+    let common =
+        prop_oneof![8 => Just(0), 8 => 0..20_usize, 8 => 125..130_usize, 1 => Just(70_000)];
+    (common, vec(0..2_u8, 0..3)).prop_map(|(common, end)| [vec![1; common], end].concat().into())
+}
+
+fn put() -> impl Strategy<Value = Request> {
+    let lease = prop::sample::select(vec![0, 0, LEASES[0], LEASES[1]]);
+    (key(), value(), lease, any::<bool>()).prop_map(|(key, value, lease, prev_kv)| {
+        Request::RequestPut(PutRequest {
+            key,
+            value,
+            lease,
+            prev_kv,
+            ..Default::default()
+        })
+    })
+}
+
+fn delete(interval: impl Strategy<Value = (Bytes, Bytes)>) -> impl Strategy<Value = Request> {
+    (interval, any::<bool>()).prop_map(|((key, range_end), prev_kv)| {
+        Request::RequestDeleteRange(DeleteRangeRequest {
+            key,
+            range_end,
+            prev_kv,
+        })
+    })
+}
+
+fn range() -> impl Strategy<Value = RangeRequest> {
+    let rarely = |most: i64| prop_oneof![4 => Just(0), 1 => -1..most];
+    let limit = prop_oneof![Just(0), -1..6_i64, 0..40_i64];
+    // The last order and the last target do not exist.
+    let order = (0..4, prop_oneof![Just(0), 0..6]);
+    let forms = (any::<bool>(), prop::bool::weighted(0.05));
+    let filters = [(); 4].map(|()| rarely(100));
+    (interval(), limit, rarely(100), order, forms, filters).prop_map(
+        |((key, range_end), limit, revision, order, forms, filters)| RangeRequest {
+            key,
+            range_end,
+            limit,
+            revision,
+            sort_order: order.0,
+            sort_target: order.1,
+            serializable: false,
+            keys_only: forms.0,
+            count_only: forms.1,
+            min_mod_revision: filters[0],
+            max_mod_revision: filters[1],
+            min_create_revision: filters[2],
+            max_create_revision: filters[3],
+        },
+    )
+}
+
+fn txn(op: BoxedStrategy<Option<Request>>) -> impl Strategy<Value = TxnRequest> {
+    let ops = || vec(op.clone().prop_map(|request| RequestOp { request }), 0..6);
+    // It holds if the key does not exist.
+    let compare = key().prop_map(|key| Compare {
+        key,
+        ..Default::default()
+    });
+    (vec(compare, 0..2), ops(), ops()).prop_map(|(compare, success, failure)| TxnRequest {
+        compare,
+        success,
+        failure,
+    })
+}
+
+/// Any request, also transactions that change one key several times.
+fn request() -> impl Strategy<Value = Request> {
+    let range = range().prop_map(Request::RequestRange);
+    let simple = prop_oneof![2 => put(), 1 => delete(interval()), 3 => range];
+    simple.prop_recursive(3, 30, 6, |inner| {
+        txn(prop::option::weighted(0.95, inner).boxed()).prop_map(Request::RequestTxn)
+    })
+}
+
+fn history() -> impl Strategy<Value = Vec<Step>> {
+    let once = |request| Step::Write(request, 1);
+    let small = put().prop_filter("large", |put| put.encoded_len() < 1000);
+    let step = prop_oneof![
+        40 => put().prop_map(once),
+        // The index does not know the generation of a put that so many others follow.
+        1 => small.prop_map(|put| Step::Write(put, 70)),
+        4 => delete((key(), Just(Bytes::new()))).prop_map(once),
+        4 => txn(put().prop_map(Some).boxed()).prop_map(Request::RequestTxn).prop_map(once),
+        2 => Just(Step::Flush),
+        1 => Just(Step::Restart),
+    ];
+    vec(step, 0..100)
+}
+
+fn piece_size() -> impl Strategy<Value = usize> {
+    prop_oneof![1..20_usize, 20..2000_usize, Just(1 << 20)]
+}
+
+fn later() -> impl Strategy<Value = Vec<Request>> {
+    vec(prop_oneof![3 => put(), 1 => delete(interval())], 0..3)
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::with_cases(48) })]
+
+    #[test]
+    fn the_pieces_of_a_range_are_its_whole_response(
+        history in history(),
+        reads in vec((range(), piece_size(), later()), 20),
+    ) {
+        let mut member = Member::after(&history);
+        let reader = member.store.reader();
+        for (request, size, later) in &reads {
+            let whole = reader.range(request);
+            prop_assert!(reader.range_in_memory(request).is_none_or(|found| found == whole));
+            let sent = reader.defer_range(request).map(|deferred| member.send(&deferred, *size, later));
+            prop_assert_eq!(sent, whole.map(|whole| whole.encode_to_vec()), "{:?}", request);
+        }
+    }
+
+    #[test]
+    fn the_pieces_of_a_transaction_that_reads_are_its_whole_response(
+        history in history(),
+        reads in vec((txn(range().prop_map(Request::RequestRange).prop_map(Some).boxed()), piece_size(), later()), 5),
+    ) {
+        let mut member = Member::after(&history);
+        let reader = member.store.reader();
+        for (request, size, later) in &reads {
+            let whole = reader.txn_read_only(request);
+            prop_assert!(reader.txn_in_memory(request).is_none_or(|found| found == whole));
+            let sent = reader.defer_txn(request).map(|deferred| member.send(&deferred, *size, later));
+            prop_assert_eq!(sent, whole.map(|whole| whole.encode_to_vec()), "{:?}", request);
+        }
+    }
+
+    #[test]
+    fn an_entry_with_deferred_reads_has_the_same_response_and_effect(
+        history in history(),
+        is_awaited in any::<bool>(),
+        entries in vec((request(), piece_size(), later()), 8),
+    ) {
+        let (mut whole, mut deferring) = (Member::after(&history), Member::after(&history));
+        deferring.store.defer_reads(move |_| is_awaited);
+        for (request, size, later) in &entries {
+            let expected = whole.apply(request).map(|response| whole.encoded(response, 0, &[]));
+            let response = deferring.apply(request);
+            for request in later {
+                drop((whole.apply(request), deferring.apply(request)));
+            }
+            let sent = response.map(|response| deferring.encoded(response, *size, &[]));
+            prop_assert_eq!(sent, expected, "{:?}", request);
+        }
+        prop_assert_eq!(deferring.store.reader().hash_kv(0), whole.store.reader().hash_kv(0));
+    }
+}
+
+#[test]
+fn an_answer_fails_as_compacted_once_a_compaction_has_stopped_waiting_for_it() {
+    let put = Request::RequestPut(PutRequest {
+        key: "k".into(),
+        ..Default::default()
+    });
+    for sort_order in [0, 2] {
+        let mut member = Member::after(&[Step::Write(put.clone(), 1)]);
+        let (reader, request) = (
+            member.store.reader(),
+            RangeRequest {
+                key: "k".into(),
+                sort_order,
+                ..Default::default()
+            },
+        );
+        let deferred = reader.defer_range(&request).unwrap();
+        let mut answer: Answer = reader.answer(&deferred).unwrap();
+        member.apply(&put).unwrap();
+        let raise = |now| {
+            let raised = |view: &super::ReadView<'_>| Ok(view.index().raise_floor_at(3, now));
+            deferred
+                .hold
+                .with_view(&Default::default(), raised)
+                .unwrap()
+        };
+        assert!(!raise(Instant::now()));
+        assert!(raise(Instant::now() + 2 * IDLE_MAX));
+        assert_eq!(
+            answer.read(100, &mut Vec::new()),
+            Err(ApplyError::Compacted)
+        );
+    }
+}

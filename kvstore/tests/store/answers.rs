@@ -1,0 +1,315 @@
+//! Answers in pieces: what they read and hold, and what may happen to the store meanwhile.
+
+use std::{
+    io,
+    sync::{
+        Arc,
+        atomic::{AtomicUsize, Ordering::SeqCst},
+        mpsc,
+    },
+    time::{Duration, Instant},
+};
+
+use kvstore::{
+    Answer, ApplyError, Reader, Response,
+    backend::bolt::BoltBackend,
+    bolt::disk::{Disk, MemoryDisk},
+    pb::etcdserverpb::{
+        DeleteRangeRequest, RangeRequest, TxnRequest,
+        range_request::{SortOrder, SortTarget},
+        request_op::Request,
+    },
+};
+use prost::Message;
+use transport_core::raftpb::SnapshotMetadata;
+
+use crate::common::*;
+
+const KEYS: usize = 400;
+const VALUE_BYTES: usize = 10_000;
+const PIECE_BYTES: usize = 256 << 10;
+const DEADLINE: Duration = Duration::from_secs(60);
+
+/// A file in memory that counts the bytes that are read.
+struct CountingDisk(MemoryDisk, Arc<AtomicUsize>);
+
+impl Disk for CountingDisk {
+    fn size(&self) -> io::Result<u64> {
+        self.0.size()
+    }
+
+    fn read(&self, at: u64, buffer: &mut [u8]) -> io::Result<()> {
+        self.1.fetch_add(buffer.len(), SeqCst);
+        self.0.read(at, buffer)
+    }
+
+    fn write(&self, at: u64, bytes: &[u8]) -> io::Result<()> {
+        self.0.write(at, bytes)
+    }
+
+    fn sync(&self) -> io::Result<()> {
+        self.0.sync()
+    }
+
+    fn reserve(&self, len: u64) -> io::Result<()> {
+        self.0.reserve(len)
+    }
+
+    fn truncate(&self, len: u64) -> io::Result<()> {
+        self.0.truncate(len)
+    }
+}
+
+/// A store whose rows are only in its file, and the bytes that are read from that.
+fn cold_store() -> (Log, Arc<AtomicUsize>) {
+    let read = Arc::new(AtomicUsize::new(0));
+    let disk = CountingDisk(MemoryDisk::default(), read.clone());
+    let backend = Arc::new(BoltBackend::on(disk, 1 << 20).unwrap());
+    let mut log = Log::on(backend.clone());
+    fill(&mut log, "v");
+    log.store.close().unwrap();
+    let (entries, store) = (log.entries, Log::on(backend).store);
+    read.store(0, SeqCst);
+    (Log { store, entries }, read)
+}
+
+fn fill(log: &mut Log, letter: &str) {
+    for key in 0..KEYS {
+        log.put(&format!("k{key:04}"), &letter.repeat(VALUE_BYTES));
+    }
+}
+
+fn all() -> RangeRequest {
+    range_request("k", "l")
+}
+
+fn answer(reader: &Reader, request: &RangeRequest) -> Answer {
+    let deferred = reader.defer_range(request).unwrap();
+    reader.answer(&deferred).unwrap()
+}
+
+/// Appends the remaining pieces. None may be much longer than asked for.
+fn finish(mut answer: Answer, mut sent: Vec<u8>) -> Result<Vec<u8>, ApplyError> {
+    while answer.bytes_left() > 0 {
+        let mut piece = Vec::new();
+        answer.read(PIECE_BYTES, &mut piece)?;
+        assert!(piece.len() < PIECE_BYTES + VALUE_BYTES + 100);
+        sent.extend(piece);
+    }
+    Ok(sent)
+}
+
+/// An answer with all keys, its first piece, and the whole response.
+fn begun(reader: &Reader) -> (Answer, Vec<u8>, Vec<u8>) {
+    let (mut answer, mut sent) = (answer(reader, &all()), Vec::new());
+    answer.read(PIECE_BYTES, &mut sent).unwrap();
+    (answer, sent, reader.range(&all()).unwrap().encode_to_vec())
+}
+
+#[test]
+fn the_length_needs_no_row_and_the_pieces_read_each_row_about_once() {
+    let (log, read) = cold_store();
+    let reader = log.store.reader();
+    let answer = answer(&reader, &all());
+    assert_eq!(read.load(SeqCst), 0);
+    assert!(answer.bytes_held() < 1000);
+    let sent = finish(answer, Vec::new()).unwrap();
+    let in_pieces = read.swap(0, SeqCst);
+    assert!(sent == reader.range(&all()).unwrap().encode_to_vec());
+    let whole = read.load(SeqCst);
+    assert!(in_pieces < whole + whole / 8, "{in_pieces} {whole}");
+}
+
+#[test]
+fn a_transaction_that_reads_everything_many_times_holds_little() {
+    let (log, read) = cold_store();
+    let reader = log.store.reader();
+    let request = TxnRequest {
+        success: vec![op(Request::RequestRange(all())); 1000],
+        ..Default::default()
+    };
+    let answer = reader.answer(&reader.defer_txn(&request).unwrap()).unwrap();
+    assert!(answer.bytes_left() > (1000 * KEYS * VALUE_BYTES) as u64);
+    assert!(answer.bytes_held() < 1000 * 1000);
+    assert_eq!(read.load(SeqCst), 0);
+}
+
+#[test]
+fn a_sorted_range_holds_no_values() {
+    let (log, read) = cold_store();
+    let reader = log.store.reader();
+    for target in [SortTarget::Key, SortTarget::Mod, SortTarget::Value] {
+        let request = RangeRequest {
+            sort_order: SortOrder::Descend as i32,
+            sort_target: target as i32,
+            ..all()
+        };
+        read.store(0, SeqCst);
+        let answer = answer(&reader, &request);
+        assert_eq!(read.load(SeqCst) > 0, target == SortTarget::Value);
+        let announced = reader.bytes_to_sort(&reader.defer_range(&request).unwrap());
+        assert!(answer.bytes_held() < announced.unwrap().min(16 * KEYS + 1000));
+        let whole = reader.range(&request).unwrap().encode_to_vec();
+        assert!(finish(answer, Vec::new()).unwrap() == whole);
+    }
+}
+
+#[test]
+fn a_part_ends_at_its_bytes() {
+    let (log, _) = cold_store();
+    let part = log
+        .store
+        .reader()
+        .range_part_within(&all(), 3 * VALUE_BYTES);
+    assert_eq!(part.map(|part| (part.kvs.len(), part.more)), Ok((3, true)));
+}
+
+#[test]
+fn a_compaction_takes_effect_at_once_and_deletes_its_rows_after_the_answer() {
+    let (mut log, _) = cold_store();
+    let reader = log.store.reader();
+    let (answer, sent, whole) = begun(&reader);
+    let old = RangeRequest {
+        revision: reader.revision(),
+        ..all()
+    };
+    fill(&mut log, "w");
+    log.compact(reader.revision()).unwrap();
+    log.store.flush().unwrap();
+    assert_eq!(reader.range(&old), Err(ApplyError::Compacted));
+    // Its hash is the last step before the deletion.
+    eventually(|| !reader.compaction_hashes().is_empty());
+    defragment(&reader);
+    assert_eq!(reader.finished_compaction(), -1);
+    assert!(finish(answer, sent).unwrap() == whole);
+    eventually(|| reader.finished_compaction() == reader.revision());
+}
+
+fn eventually(is_so: impl Fn() -> bool) {
+    let began = Instant::now();
+    while !is_so() {
+        assert!(began.elapsed() < DEADLINE);
+        std::thread::sleep(Duration::from_millis(1));
+    }
+}
+
+fn defragment(reader: &Reader) {
+    let (ended, end) = mpsc::channel();
+    reader.defragment(move |outcome| ended.send(outcome).unwrap());
+    assert_eq!(end.recv_timeout(DEADLINE), Ok(Ok(())));
+}
+
+#[test]
+fn a_defragmentation_moves_the_rows_of_an_answer_and_frees_all_space() {
+    let (mut log, _) = cold_store();
+    let reader = log.store.reader();
+    fill(&mut log, "w");
+    log.compact(reader.revision()).unwrap();
+    eventually(|| reader.finished_compaction() > 0);
+    let (answer, sent, whole) = begun(&reader);
+    let before = reader.size();
+    defragment(&reader);
+    assert!(reader.size() < before * 2 / 3);
+    assert!(finish(answer, sent).unwrap() == whole);
+}
+
+#[test]
+fn an_answer_outlives_one_snapshot_but_not_two() {
+    let (mut log, read) = cold_store();
+    let reader = log.store.reader();
+    let ((first, sent, whole), (second, ..)) = (begun(&reader), begun(&reader));
+    let mut install = || {
+        let backend = Arc::new(kvstore::backend::memory::MemoryBackend::default());
+        let mut leader = Log::on(backend.clone());
+        leader.put("k", "other");
+        leader.store.close().unwrap();
+        let metadata = SnapshotMetadata {
+            index: 1,
+            term: 1,
+            conf_state: None,
+        };
+        log.store.install_on(backend, &metadata).unwrap();
+    };
+    install();
+    assert_eq!(reader.range(&all()).unwrap().count, 1);
+    assert!(finish(first, sent).unwrap() == whole);
+    assert_eq!(Arc::strong_count(&read), 2, "the old file is open");
+    install();
+    assert_eq!(Arc::strong_count(&read), 1, "the old file is closed");
+    assert_eq!(finish(second, Vec::new()), Err(ApplyError::Compacted));
+}
+
+#[test]
+fn an_entry_reads_little_for_its_response_and_nothing_if_no_caller_waits() {
+    for (is_awaited, bytes_max) in [(true, 512 << 10), (false, 0)] {
+        let (mut log, read) = cold_store();
+        log.store.defer_reads(move |_| is_awaited);
+        let mut success = vec![op(Request::RequestRange(all())); 100];
+        success.push(op(Request::RequestDeleteRange(DeleteRangeRequest {
+            key: "k".into(),
+            range_end: "l".into(),
+            prev_kv: true,
+        })));
+        let request = TxnRequest {
+            success,
+            ..Default::default()
+        };
+        // Not published, so the flush thread reads nothing either.
+        let mut entry = internal(txn(request));
+        entry.id = 1;
+        let data = entry.encode_to_vec().into();
+        let applied = log.store.apply(KEYS as u64 + 1, 1, &data).unwrap();
+        assert!(read.load(SeqCst) <= bytes_max);
+        let Ok(Response::Deferred(deferred)) = applied.outcome else {
+            panic!("it is whole");
+        };
+        log.store.publish().unwrap();
+        assert_eq!(range_of(&log, &all()).count, 0);
+        let answer = log.store.reader().answer(&deferred).unwrap();
+        assert!(answer.bytes_left() > (101 * KEYS * VALUE_BYTES) as u64);
+    }
+}
+
+#[test]
+fn a_read_in_memory_reads_no_row_from_the_file_and_scans_few_keys() {
+    let (mut log, read) = cold_store();
+    let reader = log.store.reader();
+    for request in [range_request("k0001", ""), range_request("k0002", "k0009")] {
+        let txn = TxnRequest {
+            success: vec![op(Request::RequestRange(request.clone()))],
+            ..Default::default()
+        };
+        read.store(0, SeqCst);
+        assert_eq!(reader.range_in_memory(&request), None);
+        assert_eq!(reader.txn_in_memory(&txn), None);
+        assert_eq!(read.load(SeqCst), 0);
+        // A short answer fills the cache.
+        finish(answer(&reader, &request), Vec::new()).unwrap();
+        assert!(reader.range_in_memory(&request) == Some(reader.range(&request)));
+        assert!(reader.txn_in_memory(&txn) == Some(reader.txn_read_only(&txn)));
+    }
+    log.delete("k", "l");
+    assert_eq!(reader.range_in_memory(&all()), None, "deleted keys count");
+}
+
+#[test]
+fn writes_leave_only_the_newest_row_of_a_key_in_the_cache() {
+    let mut log = Log::new();
+    let reader = log.store.reader();
+    let is_cached = |key, revision| {
+        let request = RangeRequest {
+            revision,
+            ..range_request(key, "")
+        };
+        reader.range_in_memory(&request).is_some()
+    };
+    let (first, deleted) = (log.put("a", "1"), log.put("b", "1"));
+    log.store.flush().unwrap();
+    assert!(is_cached("a", first) && is_cached("b", deleted));
+    let (second, third) = (log.put("a", "2"), log.put("a", "3"));
+    log.delete("b", "");
+    let again = log.put("b", "2");
+    log.store.flush().unwrap();
+    assert!(is_cached("a", third) && is_cached("b", again));
+    assert!(!is_cached("a", first) && !is_cached("a", second) && !is_cached("b", deleted));
+}
