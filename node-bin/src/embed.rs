@@ -75,7 +75,8 @@ impl MemberBuilder {
     }
 
     /// Any flag of etcd with its value, such as `--snapshot-count=1000`. Flags about log output have no effect: the member
-    /// logs with `tracing`.
+    /// logs with `tracing`, from all its threads. A subscriber that blocks can therefore cost an election;
+    /// [`log::init_queued`] sets up one that does not.
     pub fn flag(mut self, flag: impl Into<String>) -> Self {
         self.flags.push(flag.into());
         self

@@ -24,6 +24,12 @@ use tokio::{
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 fn main() -> ExitCode {
+    let code = run_program();
+    log::flush();
+    code
+}
+
+fn run_program() -> ExitCode {
     let mut args: Vec<_> = env::args_os().collect();
     // The first argument can select a program of etcd, of which this is the server. In containers it often has a path.
     if args.get(1).and_then(|word| Path::new(word).file_name()) == Some("etcd".as_ref()) {
@@ -45,7 +51,7 @@ fn main() -> ExitCode {
         }
         Err(error) => return ExitCode::from(log::report(&error, &notes, &args)),
     };
-    if let Err(error) = log::init(&config.log) {
+    if let Err(error) = log::init_queued(&config.log) {
         eprintln!("{error}");
         return ExitCode::FAILURE;
     }

@@ -163,7 +163,8 @@ impl Failpoints {
         let is_answering = |answers: &mut usize| *answers > 0;
         self.answered
             .wait_while_for(&mut answers, is_answering, ANSWERS_MAX);
-        tracing::error!(name, "failpoint panic");
+        // The log writes a fatal line before it returns.
+        tracing::error!(fatal = true, name, "failpoint panic");
         // Unlike `exit`, this runs no destructor.
         std::process::abort()
     }

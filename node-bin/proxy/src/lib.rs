@@ -68,6 +68,7 @@ fn serve(proxy: impl Future<Output = Result<(), ProxyError>>) -> Result<(), Prox
             _ = terminate.recv() => SignalKind::terminate(),
             _ = interrupt.recv() => SignalKind::interrupt(),
         };
+        node_telemetry::log::flush();
         process::exit(128 + ended_by.as_raw_value())
     })
 }

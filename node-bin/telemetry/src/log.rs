@@ -1,16 +1,21 @@
 //! The log, in the format of etcd's zap logger, because test harnesses and log shippers parse it.
 //!
 //! Events come through `tracing`: the message becomes `msg`, and field names get dashes for underscores. A field `fatal
-//! = true` sets the level `fatal`. Invariant: each line is written in one write, before the logging call returns.
+//! = true` sets the level `fatal`. Invariant: each line is written in one write.
 
 mod announce;
 mod layer;
 mod line;
 mod output;
+mod queue;
 pub mod starting;
 mod trace;
+mod writer;
 
-use std::{io, panic};
+use std::{
+    io, panic,
+    sync::{Arc, OnceLock},
+};
 
 use tracing_subscriber::{layer::SubscriberExt, registry};
 
@@ -18,7 +23,10 @@ pub use self::announce::{announce, report};
 pub use self::trace::{TRACED_AFTER, trace};
 use node_config::LogConfig;
 
-use self::{layer::ZapLayer, output::Outputs};
+use self::{layer::ZapLayer, output::Output, queue::Queue, writer::Writer};
+
+/// The queues of this process's log, if it has any.
+static QUEUES: OnceLock<Vec<Arc<Queue>>> = OnceLock::new();
 
 /// Why the log cannot be set up.
 #[derive(Debug, thiserror::Error)]
@@ -36,10 +44,46 @@ pub enum InitError {
     Twice,
 }
 
-/// Sets up the log of this process.
+/// Sets up the log of a command. Each line is written before the logging call returns, so it keeps its place in the
+/// command's other output. A program that runs a member takes [`init_queued`].
 pub fn init(config: &LogConfig) -> Result<(), InitError> {
-    let layer = ZapLayer::new(config, Outputs::open(config)?);
-    tracing::subscriber::set_global_default(registry().with(layer)).map_err(|_| InitError::Twice)
+    install(config, Writer::direct(Output::open_all(config)?))
+}
+
+/// Sets up the log of a server. Call [`flush`] before the process ends.
+///
+/// Each output gets a thread, for which up to 8 MiB of lines wait. Further lines are dropped; a metric counts them, and a
+/// warning takes their place. Only a line of level `fatal` makes its caller wait, as [`flush`] does.
+pub fn init_queued(config: &LogConfig) -> Result<(), InitError> {
+    let outputs = Output::open_all(config)?.into_iter();
+    let queues = outputs.map(|output| writer::queue(output, config.format));
+    let queues: io::Result<Vec<_>> = queues.collect();
+    // The error has no variant for a thread, and a new one would break its users.
+    let queues = queues.map_err(|source| InitError::Open {
+        path: "the thread of the log".into(),
+        source,
+    })?;
+    install(config, Writer::Queued(queues.clone()))?;
+    QUEUES.set(queues).map_err(|_| InitError::Twice)
+}
+
+fn install(config: &LogConfig, writer: Writer) -> Result<(), InitError> {
+    let subscriber = registry().with(ZapLayer::new(config, writer));
+    tracing::subscriber::set_global_default(subscriber).map_err(|_| InitError::Twice)
+}
+
+/// Waits until the lines of [`init_queued`] are written, for at most two seconds.
+pub fn flush() {
+    if let Some(queues) = QUEUES.get() {
+        writer::flush(queues);
+    }
+}
+
+/// The bytes that wait for the outputs and the number of dropped lines, if the log has queues.
+pub(crate) fn backlog() -> Option<(usize, u64)> {
+    let queues = QUEUES.get()?;
+    let bytes = queues.iter().map(|queue| queue.bytes()).sum();
+    Some((bytes, queues.iter().map(|queue| queue.dropped()).sum()))
 }
 
 /// Sets up the default log: JSON lines of level info and above on standard error.

@@ -64,7 +64,9 @@ fn a_member_that_ends_at_a_failpoint_keeps_all_acknowledged_writes() {
         // The answer may be on its way when the process ends.
         let _ = member.process.put("key", "lost or not");
         let (log, code) = member.process.end();
-        let last = log.last().expect("a reason");
+        // Other threads log until the line is written.
+        let last = log.iter().rfind(|line| line["level"] == "fatal");
+        let last = last.expect("a reason");
         assert_eq!(
             (&last["msg"], &last["name"]),
             (&"failpoint panic".into(), &point.into())

@@ -22,6 +22,7 @@ mod http_client;
 mod last_voter;
 mod lease;
 mod life;
+mod log;
 mod lost_data;
 mod member;
 mod parsers;

@@ -10,10 +10,7 @@ use clap::{
 };
 use clap_complete::Shell;
 use kvstore::offline;
-use node_config::{
-    LogFormat,
-    version::{announced, short},
-};
+use node_config::version::{announced, short};
 
 use super::{
     ToolError, lenient,
@@ -165,7 +162,7 @@ pub(crate) fn command() -> Command {
 
 impl Etcdutl {
     fn run(self) -> Result<(), ToolError> {
-        start_log(LogFormat::Console)?;
+        start_log()?;
         match self.command {
             Utility::Snapshot(snapshot) => snapshot.run()?,
             Utility::Hashkv(hash) => hash.run()?,

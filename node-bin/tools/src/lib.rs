@@ -190,17 +190,19 @@ fn relaxed(command: Command, options: &[Arg]) -> Command {
 
 impl<P: Subcommand> Tools<P> {
     fn run<E: ToString>(self, serve: fn(P) -> Result<(), E>) -> Result<(), ToolError> {
-        start_log(match self.tool {
-            Tool::Proxy(_) => LogFormat::Json,
-            _ => LogFormat::Console,
-        })?;
+        match self.tool {
+            Tool::Proxy(_) => keep_log(log::init_queued(&LogConfig::default()))?,
+            _ => start_log()?,
+        }
         match self.tool {
             Tool::Snapshot(Snapshot::Save(save)) => save.run()?,
             Tool::Snapshot(Snapshot::File(command)) => command.run()?,
             Tool::Defrag(defragment) => defragment.run()?,
             Tool::Hashkv(hash) => hash.run()?,
             Tool::Proxy(proxy) => {
-                serve(proxy).map_err(|error| ToolError::Proxy(error.to_string()))?
+                let served = serve(proxy);
+                log::flush();
+                served.map_err(|error| ToolError::Proxy(error.to_string()))?
             }
             Tool::Completion { shell } => {
                 print!("{}", reference::completions(shell, Self::command()))
@@ -212,12 +214,17 @@ impl<P: Subcommand> Tools<P> {
 }
 
 /// Sends the log of this process to the standard error.
-fn start_log(format: LogFormat) -> Result<(), ToolError> {
+fn start_log() -> Result<(), ToolError> {
     let log = LogConfig {
-        format,
+        format: LogFormat::Console,
         ..LogConfig::default()
     };
-    match log::init(&log) {
+    keep_log(log::init(&log))
+}
+
+/// Logs panics too, if the log is the tool's own.
+fn keep_log(started: Result<(), log::InitError>) -> Result<(), ToolError> {
+    match started {
         Ok(()) => log::log_panics(),
         // The program that runs this tool has a log of its own.
         Err(log::InitError::Twice) => {}

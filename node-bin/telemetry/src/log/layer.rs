@@ -7,7 +7,7 @@ use node_config::{LogConfig, LogFormat, LogLevel};
 use tracing::{Event, Level, Metadata, Subscriber, level_filters::LevelFilter};
 use tracing_subscriber::layer::{Context, Layer};
 
-use super::{line::LogLine, output::Outputs};
+use super::{line::LogLine, writer::Writer};
 
 /// The first words in the names of our own crates. Other crates are logged only from level warn on; at debug level they
 /// would log every frame.
@@ -16,15 +16,15 @@ const OWN: [&str; 4] = ["node", "kvstore", "raft", "transport"];
 pub(super) struct ZapLayer {
     level: LogLevel,
     format: LogFormat,
-    outputs: Outputs,
+    writer: Writer,
 }
 
 impl ZapLayer {
-    pub(super) fn new(config: &LogConfig, outputs: Outputs) -> Self {
+    pub(super) fn new(config: &LogConfig, writer: Writer) -> Self {
         ZapLayer {
             level: config.level,
             format: config.format,
-            outputs,
+            writer,
         }
     }
 
@@ -59,7 +59,8 @@ impl<S: Subscriber> Layer<S> for ZapLayer {
     fn on_event(&self, event: &Event<'_>, _: Context<'_, S>) {
         let line = LogLine::new(event, Timestamp::now());
         if self.level < LogLevel::Fatal || line.is_fatal() {
-            self.outputs.write(line.encode(self.format).as_bytes());
+            self.writer
+                .write(&line.encode(self.format), line.is_fatal());
         }
     }
 }
@@ -73,6 +74,7 @@ mod tests {
     use tracing_subscriber::{layer::SubscriberExt, registry};
 
     use super::*;
+    use crate::log::output::Output;
 
     fn logged(level: LogLevel, format: LogFormat, events: fn()) -> String {
         let dir = tempfile::tempdir().unwrap();
@@ -83,7 +85,8 @@ mod tests {
             outputs: vec![LogOutput::File(path.clone())],
             rotation: None,
         };
-        let layer = ZapLayer::new(&config, Outputs::open(&config).unwrap());
+        let writer = Writer::direct(Output::open_all(&config).unwrap());
+        let layer = ZapLayer::new(&config, writer);
         tracing::subscriber::with_default(registry().with(layer), events);
         fs::read_to_string(path).unwrap()
     }

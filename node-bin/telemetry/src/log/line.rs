@@ -8,7 +8,7 @@ use jiff::Timestamp;
 use node_config::LogFormat;
 use serde_json::Value;
 use tracing::{
-    Event, Level, Metadata,
+    Event, Level,
     field::{Field, Visit},
 };
 
@@ -23,7 +23,9 @@ const SETTINGS: &str = "settings";
 pub(super) struct LogLine<'a> {
     level: &'static str,
     at: Timestamp,
-    metadata: &'a Metadata<'a>,
+    target: &'a str,
+    /// File and line of the event.
+    place: (&'a str, u32),
     message: String,
     fields: Vec<(String, Value)>,
 }
@@ -36,7 +38,8 @@ impl<'a> LogLine<'a> {
             fields: Vec::new(),
         };
         event.record(&mut fields);
-        let level = match *event.metadata().level() {
+        let metadata = event.metadata();
+        let level = match *metadata.level() {
             _ if fields.fatal => "fatal",
             Level::ERROR => "error",
             Level::WARN => "warn",
@@ -46,9 +49,25 @@ impl<'a> LogLine<'a> {
         LogLine {
             level,
             at,
-            metadata: event.metadata(),
+            target: metadata.target(),
+            place: (
+                metadata.file().unwrap_or("unknown"),
+                metadata.line().unwrap_or(0),
+            ),
             message: fields.message,
             fields: fields.fields,
+        }
+    }
+
+    /// The warning that stands in the place of dropped lines.
+    pub(super) fn dropped(lines: u64) -> LogLine<'static> {
+        LogLine {
+            level: "warn",
+            at: Timestamp::now(),
+            target: module_path!(),
+            place: (file!(), line!()),
+            message: "dropped log lines, because the output was too slow or failed".into(),
+            fields: vec![("dropped-lines".into(), lines.into())],
         }
     }
 
@@ -66,7 +85,7 @@ impl<'a> LogLine<'a> {
 
     fn json(&self) -> String {
         let mut text = format!("{{\"level\":\"{}\",\"ts\":\"{}\"", self.level, self.time());
-        if self.metadata.target() == RAFT {
+        if self.target == RAFT {
             text += ",\"logger\":\"raft\"";
         }
         // Writing to a string cannot fail.
@@ -85,7 +104,7 @@ impl<'a> LogLine<'a> {
 
     fn console(&self) -> String {
         let mut text = format!("{}\t{}\t", self.time(), self.level);
-        if self.metadata.target() == RAFT {
+        if self.target == RAFT {
             text += "raft\t";
         }
         text += &format!("{}\t{}", self.caller(), one_line(&self.message));
@@ -107,14 +126,14 @@ impl<'a> LogLine<'a> {
     /// Directory and file of the event, shortened like zap's. For a file directly in `src`, the crate directory is
     /// used.
     fn caller(&self) -> String {
-        let file = self.metadata.file().unwrap_or("unknown");
+        let (file, line) = self.place;
         let mut parts: Vec<&str> = file.rsplit(['/', '\\']).take(3).collect();
         if parts.get(1) == Some(&"src") {
             parts.remove(1);
         }
         parts.truncate(2);
         parts.reverse();
-        format!("{}:{}", parts.join("/"), self.metadata.line().unwrap_or(0))
+        format!("{}:{line}", parts.join("/"))
     }
 }
 

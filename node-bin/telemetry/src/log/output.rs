@@ -1,40 +1,38 @@
 //! Destinations of log lines: standard streams and files, one of which may be rotated.
-//!
-//! Invariant: a failing output never stops the member; its lines are lost.
 
 use std::{
     fs::{self, File, OpenOptions},
     io::{self, Write},
     path::{Path, PathBuf},
+    thread,
     time::Duration,
 };
 
 use jiff::Timestamp;
 use node_config::{LogConfig, LogOutput, LogRotation};
-use parking_lot::Mutex;
 
 use super::InitError;
 
-/// All outputs of a log.
-pub(super) struct Outputs(Vec<Output>);
+/// Pause before the next attempt at a full pipe that does not block.
+const FULL_PAUSE: Duration = Duration::from_millis(10);
 
-enum Output {
+/// One output of a log.
+pub(super) enum Output {
     Stderr,
     Stdout,
     File(File),
-    Rotated(Mutex<Rotated>),
+    Rotated(Rotated),
 }
 
-impl Outputs {
-    pub(super) fn open(config: &LogConfig) -> Result<Outputs, InitError> {
+impl Output {
+    /// Opens all outputs of a log.
+    pub(super) fn open_all(config: &LogConfig) -> Result<Vec<Output>, InitError> {
         let open = |output: &LogOutput| match (output, config.rotation) {
             (LogOutput::Stderr, _) => Ok(Output::Stderr),
             (LogOutput::Stdout, _) => Ok(Output::Stdout),
             (LogOutput::File(path), rotation) => {
                 let opened = match rotation {
-                    Some(rotation) => {
-                        Rotated::open(path, rotation).map(|file| Output::Rotated(Mutex::new(file)))
-                    }
+                    Some(rotation) => Rotated::open(path, rotation).map(Output::Rotated),
                     None => append(path).map(Output::File),
                 };
                 opened.map_err(|source| InitError::Open {
@@ -43,25 +41,32 @@ impl Outputs {
                 })
             }
         };
-        config
-            .outputs
-            .iter()
-            .map(open)
-            .collect::<Result<_, _>>()
-            .map(Outputs)
+        config.outputs.iter().map(open).collect()
     }
 
-    pub(super) fn write(&self, line: &[u8]) {
-        for output in &self.0 {
-            // A failing log has no place to report the failure.
-            let _ = match output {
-                Output::Stderr => io::stderr().lock().write_all(line),
-                Output::Stdout => io::stdout().lock().write_all(line),
-                Output::File(file) => (&*file).write_all(line),
-                Output::Rotated(file) => file.lock().write(line),
-            };
+    /// Writes a line. Blocks while the output is full.
+    pub(super) fn write(&mut self, line: &[u8]) -> io::Result<()> {
+        match self {
+            Output::Stderr => write_whole(io::stderr().lock(), line),
+            Output::Stdout => write_whole(io::stdout().lock(), line),
+            Output::File(file) => file.write_all(line),
+            Output::Rotated(file) => file.write(line),
         }
     }
+}
+
+/// Like `write_all`, also for a stream that the parent process has made non-blocking.
+fn write_whole(mut stream: impl Write, mut line: &[u8]) -> io::Result<()> {
+    while !line.is_empty() {
+        match stream.write(line) {
+            Ok(0) => return Err(io::ErrorKind::WriteZero.into()),
+            Ok(written) => line = &line[written..],
+            Err(error) if error.kind() == io::ErrorKind::WouldBlock => thread::sleep(FULL_PAUSE),
+            Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
+            Err(error) => return Err(error),
+        }
+    }
+    Ok(())
 }
 
 fn append(path: &Path) -> io::Result<File> {
@@ -69,7 +74,7 @@ fn append(path: &Path) -> io::Result<File> {
 }
 
 /// A file that is renamed when it is full. The new name contains the time before the extension.
-struct Rotated {
+pub(super) struct Rotated {
     path: PathBuf,
     rotation: LogRotation,
     file: File,
@@ -207,9 +212,19 @@ mod tests {
     }
 
     #[test]
+    fn a_stream_that_does_not_block_gets_whole_lines() {
+        let (writer, reader) = std::os::unix::net::UnixStream::pair().unwrap();
+        writer.set_nonblocking(true).unwrap();
+        let line = "x".repeat(1 << 20);
+        let read = thread::spawn(|| io::read_to_string(reader).unwrap());
+        write_whole(writer, line.as_bytes()).unwrap();
+        assert!(read.join().unwrap() == line);
+    }
+
+    #[test]
     fn a_file_that_cannot_be_opened_is_named() {
         let outputs = vec![LogOutput::File("/nonexistent/etcd.log".into())];
-        let error = Outputs::open(&LogConfig {
+        let error = Output::open_all(&LogConfig {
             outputs,
             ..LogConfig::default()
         })

@@ -1,5 +1,5 @@
 //! The `process_*` and `os_fd_*` metrics of Go's client library and of etcd, read from /proc for each scrape. Other
-//! systems lack them.
+//! systems lack them. The metrics of the log are here too, because all members of a process share it.
 
 use std::{fmt::Write, fs};
 
@@ -34,7 +34,20 @@ pub(super) fn render(text: &mut String) {
             .map(|kib| kib * 1024.0)
     };
     let octets = |name| network.as_deref().and_then(|text| ip_ext(text, name));
+    let log = crate::log::backlog();
     let metrics = [
+        (
+            "node_bin_dropped_log_lines_total",
+            "counter",
+            "Log lines that were dropped, because an output was too slow or failed.",
+            log.map(|(_, dropped)| dropped as f64),
+        ),
+        (
+            "node_bin_log_backlog_bytes",
+            "gauge",
+            "Log lines that wait for an output.",
+            log.map(|(bytes, _)| bytes as f64),
+        ),
         (
             "os_fd_limit",
             "gauge",

@@ -5,7 +5,6 @@
 use std::path::Path;
 
 use clap::{ArgMatches, FromArgMatches};
-use node_config::LogFormat;
 
 use super::{Failure, Outcome, misunderstood};
 use crate::{defragment::stopped_member, etcdutl::Snapshot, start_log};
@@ -20,7 +19,7 @@ pub(crate) fn status(matches: &ArgMatches) -> Outcome {
 
 fn run(command: Result<Snapshot, clap::Error>) -> Outcome {
     let command = command.map_err(misunderstood)?;
-    start_log(LogFormat::Console)?;
+    start_log()?;
     Ok(command.run()?)
 }
 

@@ -11,7 +11,6 @@ use kvstore::{
         downgrade_request::DowngradeAction,
     },
 };
-use node_config::LogFormat;
 
 use super::{Context, Failure, Format, Outcome, keys::is_serializable};
 use crate::{output, quotes::quoted, save::Save, start_log};
@@ -149,7 +148,7 @@ async fn alarm(mut cx: Context, action: AlarmAction) -> Outcome {
 
 pub(crate) fn snapshot(cx: Context) -> Outcome {
     let (filename, connection) = (cx.given.text(0).into(), cx.connection);
-    start_log(LogFormat::Console)?;
+    start_log()?;
     let save = Save {
         filename,
         connection,
