@@ -42,6 +42,8 @@ pub struct Member {
     pub log: PathBuf,
     /// Additional flags.
     pub extra: Vec<String>,
+    /// A command that prepares the process and then becomes the server, such as `env NAME=VALUE`.
+    pub launcher: Vec<String>,
     state: &'static str,
     process: Option<Process>,
 }
@@ -73,6 +75,7 @@ impl Cluster {
             data_dir: dir.join(format!("n{at}.etcd")),
             log: dir.join(format!("n{at}.log")),
             extra: extra.iter().map(ToString::to_string).collect(),
+            launcher: Vec::new(),
             state: "new",
             process: None,
         });
@@ -149,8 +152,11 @@ impl Cluster {
         } else {
             &self.discovery
         };
-        let mut command = workspace::program(&member.program);
+        let launcher = member.launcher.iter().map(Path::new);
+        let words: Vec<&Path> = launcher.chain([&*member.program]).collect();
+        let mut command = workspace::program(words[0]);
         command
+            .args(&words[1..])
             .args(flags.map(|(name, value)| format!("--{name}={value}")))
             .args(found)
             .args(&member.extra)
@@ -189,6 +195,13 @@ impl Cluster {
                 .position(leads)
                 .ok_or("no member leads".into())
         })
+    }
+
+    /// Starts a member that the running cluster has just added; does not wait for it.
+    pub fn join(&mut self, mut member: Member) -> Outcome {
+        member.state = "existing";
+        self.members.push(member);
+        self.start(self.members.len() - 1)
     }
 
     /// Deletes the data of a stopped member. At its next start it joins the existing cluster.

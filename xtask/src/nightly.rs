@@ -14,7 +14,7 @@ use xtask::{
 };
 
 /// The workflows with their arguments.
-const RUNS: [&str; 30] = [
+const RUNS: [&str; 31] = [
     "interop",
     "crash --seed 1",
     "crash --seed 2",
@@ -43,6 +43,7 @@ const RUNS: [&str; 30] = [
     "bench watch",
     "bench lease",
     "bench store",
+    "bench storms",
     "pgo",
     "dist",
 ];

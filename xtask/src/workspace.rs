@@ -267,10 +267,16 @@ pub fn build_simulator() -> Outcome<PathBuf> {
     }
 }
 
-/// Builds a bench target and returns the path of its program.
+/// Builds a bench target and returns the path of its program. It is optimised, unless [`uses_test_builds`].
 pub fn build_bench(package: &str, name: &str) -> Outcome<PathBuf> {
-    let build = format!("build --profile dist --quiet --package {package} --bench {name}");
-    executable(&mut cargo(&build), name)
+    let how = match uses_test_builds() {
+        true => "--profile test --workspace --all-features".into(),
+        false => format!("--profile dist --package {package}"),
+    };
+    executable(
+        &mut cargo(&format!("build {how} --quiet --bench {name}")),
+        name,
+    )
 }
 
 /// Runs a build and returns the path of the program with this name.

@@ -21,7 +21,7 @@ use crate::{
 };
 
 pub(crate) const PUT: &str = "/etcdserverpb.KV/Put";
-const RANGE: &str = "/etcdserverpb.KV/Range";
+pub(crate) const RANGE: &str = "/etcdserverpb.KV/Range";
 /// The key that all ranges read.
 const READ_KEY: &str = "bench/read";
 

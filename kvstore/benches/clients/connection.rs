@@ -26,7 +26,7 @@ use tokio_rustls::{
     },
 };
 
-use crate::{Outcome, error_text};
+use crate::{Outcome, error_text, socket::Socket};
 
 /// Timeout of connecting.
 const CONNECT_DEADLINE: Duration = Duration::from_secs(2);
@@ -50,6 +50,14 @@ impl Connection {
         let connected = timeout(CONNECT_DEADLINE, Connection::connect(url, authority)).await;
         let connected = connected.unwrap_or_else(|_| Err("it does not answer".into()));
         connected.map_err(|error| format!("cannot connect to {url}: {error}"))
+    }
+
+    /// Speaks to a member over a socket that is connected already.
+    pub(crate) async fn over(url: &str, socket: Socket) -> Outcome<Connection> {
+        Ok(Connection {
+            url: url.parse().map_err(error_text)?,
+            requests: start(socket).await?,
+        })
     }
 
     async fn connect(url: &str, authority: Option<&str>) -> Outcome<Connection> {
@@ -85,21 +93,28 @@ impl Connection {
         requests.send_request(request, false).map_err(error_text)
     }
 
+    /// Whether the connection takes further calls.
+    pub(crate) async fn is_open(&self) -> bool {
+        self.requests.clone().ready().await.is_ok()
+    }
+
     /// Sends a request and waits for the end of the response.
     pub(crate) async fn unary(&self, path: &str, request: Bytes) -> Outcome {
-        let call = async {
-            let (response, mut body) = self.call(path).await?;
-            body.send_data(request, true).map_err(error_text)?;
-            let response = response.await.map_err(error_text)?;
-            // An error has its status in the first headers.
-            match status(response.headers()) {
-                Some(status) => status,
-                None => end(response.into_body()).await.map(drop),
-            }
-        };
-        match timeout(CALL_DEADLINE, call).await {
+        match timeout(CALL_DEADLINE, self.exchange(path, request, true)).await {
             Ok(outcome) => outcome,
             Err(_) => Err(format!("a call took longer than {CALL_DEADLINE:?}")),
+        }
+    }
+
+    /// Sends a request and reads all responses, without a deadline. Unless `is_last`, the stream of requests stays open.
+    pub(crate) async fn exchange(&self, path: &str, request: Bytes, is_last: bool) -> Outcome {
+        let (response, mut body) = self.call(path).await?;
+        body.send_data(request, is_last).map_err(error_text)?;
+        let response = response.await.map_err(error_text)?;
+        // An error has its status in the first headers.
+        match status(response.headers()) {
+            Some(status) => status,
+            None => end(response.into_body()).await.map(drop),
         }
     }
 }

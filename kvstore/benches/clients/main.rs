@@ -6,6 +6,8 @@
 
 mod calls;
 mod connection;
+mod socket;
+mod storm;
 mod watches;
 
 use std::{
@@ -32,6 +34,8 @@ enum Load {
     PutToEvent(watches::PutToEvent),
     /// Watch one key with many watchers while others put it.
     FanOut(watches::FanOut),
+    /// Ask for more than the server can give.
+    Storm(storm::Load),
     /// Receive one snapshot.
     Snapshot { url: String },
 }
@@ -65,6 +69,7 @@ fn main() -> Outcome {
     // For a single client, more threads would only wake each other.
     let mut runtime = match &load {
         Load::Calls(load) if load.connections > 1 => runtime::Builder::new_multi_thread(),
+        Load::Storm(_) => runtime::Builder::new_multi_thread(),
         _ => runtime::Builder::new_current_thread(),
     };
     let runtime = runtime.enable_all().build().map_err(error_text)?;
@@ -73,6 +78,7 @@ fn main() -> Outcome {
             Load::Calls(load) => calls::run(load).await,
             Load::PutToEvent(load) => watches::put_to_event(load).await,
             Load::FanOut(load) => watches::fan_out(load).await,
+            Load::Storm(load) => storm::run(load).await,
             Load::Snapshot { url } => snapshot(&url).await,
         }
     })?;

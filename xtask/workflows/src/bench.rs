@@ -9,6 +9,7 @@
 //! | `watch` | watches | `watch` |
 //! | `lease` | leases | `lease` |
 //! | `store` | one member with many keys | `store` |
+//! | `storms` | busy clients that ask for too much | `storms` |
 //! | `tools` | commands of `etcdctl` and `etcdutl` | `tools` |
 //!
 //! With `--against PROGRAM` it compares our server with another one, such as an earlier build of it. `--server PROGRAM`
@@ -27,9 +28,11 @@ mod ranges;
 mod reading;
 mod rounds;
 mod store;
+mod storms;
 mod tools;
 mod training;
 mod transport;
+mod usage;
 mod watch;
 mod writing;
 
@@ -53,9 +56,24 @@ pub fn bench(mut args: Arguments) -> Outcome {
     };
     let names_no_program = programs.server.is_none() && programs.against.is_none();
     let case: Option<String> = args.option("--case")?;
-    let (keys, what) = (args.option("--keys")?, args.word());
-    args.end()?;
     let part = case.as_deref().unwrap_or_default();
+    if args.flag("storms") {
+        let options = storms::Options::take(&mut args)?;
+        args.end()?;
+        let (results, missed) = storms::bench(&options, part, &programs)?;
+        save(json, results)?;
+        return match missed.is_empty() {
+            true => Ok(()),
+            false => Err(format!("our server missed limits:\n{}", missed.join("\n"))),
+        };
+    }
+    if case.is_none() && args.flag("store") {
+        let options = store::Options::take(&mut args)?;
+        args.end()?;
+        return save(json, store::bench(&options, &programs)?);
+    }
+    let what = args.word();
+    args.end()?;
     let measure = |cases, secure| rounds::measure(cases, part, secure, &programs);
     let results = match what.as_deref() {
         None => measure(calls::CASES, false),
@@ -64,13 +82,17 @@ pub fn bench(mut args: Arguments) -> Outcome {
         Some("ranges") => measure(ranges::CASES, false),
         Some("watch") => measure(watch::CASES, false),
         Some("lease") => measure(lease::CASES, false),
-        Some("store") if case.is_none() => store::bench(keys, &programs),
         Some("tools") if case.is_none() && names_no_program => tools::bench(),
         Some("transport") if case.is_none() && names_no_program => transport::bench(),
         Some(other) => Err(format!(
             "does not take `{other}`, or not with these options"
         )),
     }?;
+    save(json, results)
+}
+
+/// Writes the figures to the file of `--json`.
+fn save(json: Option<PathBuf>, results: Vec<Value>) -> Outcome {
     match json {
         Some(path) => workspace::write(&path, format!("{:#}\n", Value::from(results))),
         None => Ok(()),

@@ -9,11 +9,14 @@ use crate::{
     workspace::{self, Outcome},
 };
 
-/// Longest time for a load. A snapshot of ten million keys beside puts takes minutes.
-const LOAD_DEADLINE: Duration = Duration::from_secs(600);
+/// Longest time for a load. A snapshot of many GB beside puts takes minutes.
+const LOAD_DEADLINE: Duration = Duration::from_secs(3600);
 
-/// The program, built with optimisation like the servers.
+/// The program, built like the servers.
 pub struct Clients(PathBuf);
+
+/// A load whose measured time has begun. Dropping it ends the clients.
+pub struct Started(Background);
 
 /// The result of a load.
 pub struct Measured {
@@ -31,19 +34,31 @@ impl Clients {
 
     /// Runs a load. `cpu_seconds` returns the CPU time of the servers so far.
     pub fn run(&self, load: &Value, cpu_seconds: impl Fn() -> Outcome<f64>) -> Outcome<Measured> {
+        let mut started = self.start(load)?;
+        let before = cpu_seconds()?;
+        let figures = started.figures()?;
+        Ok(Measured {
+            figures,
+            cpu_seconds: cpu_seconds()? - before,
+        })
+    }
+
+    /// Starts a load, and waits until its measured time begins.
+    pub fn start(&self, load: &Value) -> Outcome<Started> {
         let mut clients = Background::start(&mut Command::new(&self.0))?;
         clients.say(&load.to_string())?;
         // It prints one line at the start of the measured time and one at its end.
         clients.line()?;
-        let before = cpu_seconds()?;
-        let figures = clients.line_within(LOAD_DEADLINE)?;
-        let cpu_seconds = cpu_seconds()? - before;
-        let figures = serde_json::from_str(&figures)
-            .map_err(|error| format!("invalid figures `{figures}`: {error}"))?;
-        Ok(Measured {
-            figures,
-            cpu_seconds,
-        })
+        Ok(Started(clients))
+    }
+}
+
+impl Started {
+    /// Waits for the end of the measured time.
+    pub fn figures(&mut self) -> Outcome<Value> {
+        let figures = self.0.line_within(LOAD_DEADLINE)?;
+        serde_json::from_str(&figures)
+            .map_err(|error| format!("invalid figures `{figures}`: {error}"))
     }
 }
 

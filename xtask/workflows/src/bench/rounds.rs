@@ -10,6 +10,7 @@ use xtask::cluster::Member;
 use super::{
     clients::{Clients, Measured},
     median, page,
+    usage::{cpu_seconds, forget_peaks, peak_mb},
 };
 use crate::{
     certificates::Certificates,
@@ -26,6 +27,9 @@ const MEMBERS: usize = 3;
 pub const GO: &str = "Go";
 /// Largest number of attempts at a round in which the leader changes.
 const ROUND_TRIES_MAX: usize = 3;
+
+/// The figure that every case has: of the member with the most memory, and the largest of all rounds.
+pub const PEAK: &str = "peak memory, MB";
 
 /// One figure of a round: its name and value.
 pub type Figure = (&'static str, f64);
@@ -211,7 +215,9 @@ pub fn round(
 ) -> Outcome<Vec<Figure>> {
     for _ in 0..ROUND_TRIES_MAX {
         let leader = cluster.leader()?;
-        let figures = (case.run)(&Server::new(cluster, leader, authority, clients))?;
+        forget_peaks(&cluster.members)?;
+        let mut figures = (case.run)(&Server::new(cluster, leader, authority, clients))?;
+        figures.push((PEAK, peak_mb(&cluster.members)?));
         if case.once || cluster.leader()? == leader {
             return Ok(figures);
         }
@@ -227,13 +233,21 @@ pub fn report(case: &str, ours: &[Vec<Figure>], baseline: &str, theirs: &[Vec<Fi
     println!("{case}:");
     let names = ours[0].iter().map(|(name, _)| *name).enumerate();
     let figures = names.map(|(at, name)| {
-        let of = |rounds: &[Vec<Figure>]| median(rounds.iter().map(|round| round[at].1).collect());
+        let of = |rounds: &[Vec<Figure>]| {
+            let values = rounds.iter().map(|round| round[at].1);
+            match name {
+                PEAK => values.fold(0.0, f64::max),
+                _ => median(values.collect()),
+            }
+        };
         let us = of(ours);
         if theirs.is_empty() {
             println!("  {name:<44} ours {us:>12.2}");
             return json!({ "figure": name, "ours": us });
         }
-        let (them, ratio) = (of(theirs), us / of(theirs));
+        let them = of(theirs);
+        // Both may be zero.
+        let ratio = if us == them { 1.0 } else { us / them };
         let worse = match page::ratio(&page, case, name) {
             Some(documented) if baseline == GO && page::is_worse(name, ratio, documented) => {
                 format!("  WORSE than {documented} in the docs")
@@ -244,46 +258,4 @@ pub fn report(case: &str, ours: &[Vec<Figure>], baseline: &str, theirs: &[Vec<Fi
         json!({ "figure": name, "ours": us, baseline.to_lowercase(): them, "ratio": ratio })
     });
     json!({ "case": case, "figures": figures.collect::<Vec<_>>() })
-}
-
-/// CPU time of a member so far, user and system.
-fn cpu_seconds(member: &Member) -> Outcome<f64> {
-    /// Linux reports CPU times in ticks of this length.
-    const TICKS_PER_SECOND: f64 = 100.0;
-    let stat = proc_file(member, "stat")?;
-    let ticks = process_ticks(&stat).ok_or_else(|| format!("no times in {stat}"))?;
-    Ok(ticks / TICKS_PER_SECOND)
-}
-
-/// Memory of a member, in bytes.
-pub fn resident_bytes(member: &Member) -> Outcome<f64> {
-    let status = proc_file(member, "status")?;
-    let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:"));
-    let kib = line.and_then(|line| line.trim().strip_suffix(" kB")?.parse::<f64>().ok());
-    Ok(kib.ok_or_else(|| format!("cannot read the memory of {}", member.name))? * 1024.0)
-}
-
-/// A file of Linux about the member's process.
-fn proc_file(member: &Member, name: &str) -> Outcome<String> {
-    let pid = member.process()?.child.id();
-    workspace::read(Path::new(&format!("/proc/{pid}/{name}")))
-}
-
-/// The sum of fields 14 and 15 of `/proc/PID/stat`. The name in field 2 may contain blanks and parentheses.
-fn process_ticks(stat: &str) -> Option<f64> {
-    let mut fields = stat.rsplit_once(") ")?.1.split(' ').skip(11);
-    let user: f64 = fields.next()?.parse().ok()?;
-    let system: f64 = fields.next()?.parse().ok()?;
-    Some(user + system)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn process_times_are_found_behind_an_odd_name() {
-        let stat = "7 (a) b) S 1 7 7 0 -1 4194560 100 0 0 0 250 50 0 0 20 0 1 0 5 6 7";
-        assert_eq!(process_ticks(stat), Some(300.0));
-    }
 }

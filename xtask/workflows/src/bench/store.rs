@@ -1,7 +1,8 @@
 //! `cargo xtask bench store`: one member with many keys, ours and Go's in turn.
 //!
-//! Both run the same steps: put the keys, read them, send a snapshot, put the keys again, compact and defragment; then
-//! kill and restart the member. Puts during a step are compared with the same puts alone.
+//! Both run the same steps, and each step is a row: put the keys, read them, send snapshots to a client, kill and restart
+//! the member, add a learner, put the keys again, compact and defragment. Puts during a step are compared with the same
+//! puts alone.
 
 use std::{
     fs,
@@ -11,24 +12,31 @@ use std::{
     time::{Duration, Instant},
 };
 
-use kvstore::pb::etcdserverpb::{CompactionRequest, DefragmentRequest, RangeRequest};
+use kvstore::pb::etcdserverpb::{
+    CompactionRequest, DefragmentRequest, MemberAddRequest, MemberRemoveRequest, RangeRequest,
+    StatusRequest,
+};
 use serde_json::{Value, json};
 use tokio::task::block_in_place;
+use xtask::cluster::Member;
 
 use super::{
     clients::Clients,
     median,
-    reading::{READ_DEADLINE, bytes},
-    rounds::{Figure, Programs, report, resident_bytes},
-    writing::{load, puts_beside},
+    reading::bytes,
+    rounds::{Figure, PEAK, Programs, report},
+    usage::{forget_peaks, peak_mb, resident_bytes},
+    writing::{Puts, load, puts_beside},
 };
 use crate::{
+    arguments::Arguments,
     client::{Client, block_on},
     cluster::Cluster,
+    process::eventually,
     workspace::{self, Outcome},
 };
 
-/// Default number of keys.
+/// Default number of keys, and size of a value.
 const KEYS: u64 = 1_000_000;
 const VALUE_BYTES: usize = 256;
 /// Flags for a database that is large enough.
@@ -44,136 +52,272 @@ const SETTLING: Duration = Duration::from_secs(5);
 /// Number of puts to a nearly idle member.
 const IDLE_PAUSE: Duration = Duration::from_millis(100);
 const IDLE_PUTS: u32 = 100;
-/// Longest time for a member to start.
-const START_DEADLINE: Duration = Duration::from_secs(300);
+/// Longest time for a step.
+const STEP_DEADLINE: Duration = Duration::from_secs(3600);
+/// After this many entries, both servers have cut their logs. A new member then needs a snapshot.
+const ENTRIES_UNTIL_CUT: u64 = 20_000;
 
-/// Runs the workflow with this number of keys. With more than the default, it measures our server only, because Go's
-/// would take hours.
-pub fn bench(keys: Option<u64>, programs: &Programs) -> Outcome<Vec<Value>> {
-    let keys = keys.unwrap_or(KEYS);
-    let (server, clients) = (programs.server()?, Clients::build()?);
-    let ours = measure(&server, keys, &clients)?;
-    let (name, theirs) = if keys > KEYS {
-        ("", Vec::new())
-    } else {
-        let baseline = programs.baseline()?;
-        let theirs = measure(&baseline.program, keys, &clients)?;
-        (baseline.name, vec![theirs])
-    };
-    let title = format!("{keys} keys with {VALUE_BYTES} bytes each");
-    Ok(vec![report(&title, &[ours], name, &theirs)])
+/// The figure that most steps have.
+const SECONDS: &str = "time, s";
+
+/// The options of the workflow.
+pub struct Options {
+    keys: u64,
+    value_bytes: usize,
+    only_ours: bool,
 }
 
-fn measure(program: &Path, keys: u64, clients: &Clients) -> Outcome<Vec<Figure>> {
-    let mut cluster = Cluster::new(&[program], FLAGS)?;
-    cluster.start_all()?;
-    let url = cluster.members[0].client_url.clone();
-    let resident_mb =
-        |cluster: &Cluster| Ok::<_, String>(resident_bytes(&cluster.members[0])? / 1e6);
-    let mut figures = Vec::new();
-    let begun = Instant::now();
-    block_on(load(&url, 0..keys, VALUE_BYTES))?;
-    figures.push(("loading, s", begun.elapsed().as_secs_f64()));
-    sleep(SETTLING);
-    figures.push(("resident memory, MB", resident_mb(&cluster)?));
-    figures.push(("data directory, MB", disk_mb(&cluster)?));
-    block_on(reads(&url, &mut figures))?;
-    let snapshots = (0..ROUNDS).map(|_| snapshot(clients, &url));
-    let snapshots = snapshots.collect::<Outcome<_>>()?;
-    figures.push(("snapshot, s", median(snapshots)));
-    let mut starts = Vec::new();
-    for _ in 0..ROUNDS {
-        cluster.members[0].kill();
-        let begun = Instant::now();
-        cluster.start(0)?;
-        cluster.members[0].wait_healthy(START_DEADLINE)?;
-        starts.push(begun.elapsed().as_secs_f64());
+impl Options {
+    pub fn take(args: &mut Arguments) -> Outcome<Options> {
+        let keys = args.option("--keys")?.unwrap_or(KEYS);
+        Ok(Options {
+            keys,
+            value_bytes: args.option("--value-bytes")?.unwrap_or(VALUE_BYTES),
+            // With more keys, Go's server would take hours.
+            only_ours: args.flag("--only-ours") || keys > KEYS,
+        })
     }
-    figures.push(("start after kill -9, s", median(starts)));
-    figures.push(("resident memory after it, MB", resident_mb(&cluster)?));
-    block_on(beside_puts(&url, keys, clients, &mut figures))?;
-    sleep(SETTLING);
-    // What the steps before have left in the cache would count, too.
-    rustix::fs::sync();
-    let before = written_bytes(&cluster)?;
-    let begun = Instant::now();
-    block_on(nearly_idle(&url))?;
-    let written = (written_bytes(&cluster)? - before) / begun.elapsed().as_secs_f64();
-    figures.push(("written with 10 puts/s, KB/s", written / 1e3));
-    Ok(figures)
 }
 
-/// Receives a snapshot and returns the seconds that it took.
-fn snapshot(clients: &Clients, url: &str) -> Outcome<f64> {
+/// A step, and its figures.
+type Row = (&'static str, Vec<Figure>);
+
+/// Runs the workflow.
+pub fn bench(options: &Options, programs: &Programs) -> Outcome<Vec<Value>> {
+    let (server, clients) = (programs.server()?, Clients::build()?);
+    let ours = measure(&server, options, &clients)?;
+    let (mut name, mut theirs) = ("", Vec::new());
+    if !options.only_ours {
+        let baseline = programs.baseline()?;
+        (name, theirs) = (
+            baseline.name,
+            measure(&baseline.program, options, &clients)?,
+        );
+    }
+    println!(
+        "{} keys with {} bytes each",
+        options.keys, options.value_bytes
+    );
+    let mut theirs = theirs.into_iter().map(|(_, figures)| figures);
+    let print = |(step, ours): Row| report(step, &[ours], name, theirs.next().as_slice());
+    Ok(ours.into_iter().map(print).collect())
+}
+
+fn measure(program: &Path, options: &Options, clients: &Clients) -> Outcome<Vec<Row>> {
+    let mut cluster = Cluster::new(&[program; 2], FLAGS)?;
+    let learner = cluster.members.remove(1);
+    cluster.run(|cluster| {
+        let url = &cluster.members[0].client_url.clone();
+        let client = &Client::patient(url, STEP_DEADLINE)?;
+        let mut steps = Steps {
+            cluster,
+            client,
+            rows: Vec::new(),
+        };
+        let put_all = || block_on(load(url, 0..options.keys, options.value_bytes));
+        steps.run("load", |cluster| {
+            let begun = Instant::now();
+            put_all()?;
+            let seconds = begun.elapsed().as_secs_f64();
+            sleep(SETTLING);
+            Ok(vec![
+                (SECONDS, seconds),
+                memory_afterwards(cluster)?,
+                ("data directory, MB", disk_mb(cluster)?),
+            ])
+        })?;
+        steps.run("all keys with --keys-only", |_| timed(|| read_keys(client)))?;
+        steps.run("snapshot to a client", |_| timed(|| snapshot(clients, url)))?;
+        steps.restart()?;
+
+        let pause = async {
+            tokio::time::sleep(ALONE).await;
+            Ok(())
+        };
+        let alone = &block_on(puts_beside(url, PUTTERS, pause))?;
+        steps.run("snapshot to a client beside puts", |_| {
+            beside_puts(url, alone, || snapshot(clients, url))
+        })?;
+        block_on(puts_beside(url, PUTTERS, log_is_cut(client)))?;
+        steps.run("snapshot to a learner beside puts", |cluster| {
+            teach(cluster, learner, client, alone)
+        })?;
+
+        put_all()?;
+        let compaction = CompactionRequest {
+            revision: block_on(client.revision())?,
+            physical: true,
+        };
+        steps.run("compaction of half the data beside puts", |_| {
+            beside_puts(url, alone, || {
+                Ok(block_on(client.call(compaction)).map(drop)?)
+            })
+        })?;
+        steps.run("defragmentation beside puts", |cluster| {
+            let defragment = || Ok(block_on(client.call(DefragmentRequest {})).map(drop)?);
+            let mut figures = beside_puts(url, alone, defragment)?;
+            figures.push(("data directory, MB", disk_mb(cluster)?));
+            Ok(figures)
+        })?;
+        sleep(SETTLING);
+        steps.run("10 puts a second", |cluster| nearly_idle(cluster, client))?;
+        Ok(steps.rows)
+    })
+}
+
+/// The member, and the rows so far.
+struct Steps<'a> {
+    cluster: &'a mut Cluster,
+    client: &'a Client,
+    rows: Vec<Row>,
+}
+
+impl Steps<'_> {
+    /// Runs a step. Adds the member's peak of memory and the elections to its figures.
+    fn run(
+        &mut self,
+        name: &'static str,
+        step: impl FnOnce(&mut Cluster) -> Outcome<Vec<Figure>>,
+    ) -> Outcome {
+        let term = || Ok::<_, String>(block_on(self.client.call(StatusRequest {}))?.raft_term);
+        forget_peaks(&self.cluster.members)?;
+        let before = term()?;
+        let mut figures = step(self.cluster).map_err(|error| format!("{name}: {error}"))?;
+        figures.push((PEAK, peak_mb(&self.cluster.members)?));
+        figures.push(("elections", (term()? - before) as f64));
+        self.rows.push((name, figures));
+        Ok(())
+    }
+
+    /// Kills and starts the member. Each start has an election, so this row counts none.
+    fn restart(&mut self) -> Outcome {
+        let (cluster, mut times, mut peak) = (&mut *self.cluster, Vec::new(), 0.0_f64);
+        for _ in 0..ROUNDS {
+            cluster.members[0].kill();
+            let begun = Instant::now();
+            cluster.start(0)?;
+            cluster.members[0].wait_healthy(STEP_DEADLINE)?;
+            times.push(begun.elapsed().as_secs_f64());
+            peak = peak.max(peak_mb(&cluster.members)?);
+        }
+        let figures = vec![
+            (SECONDS, median(times)),
+            memory_afterwards(cluster)?,
+            (PEAK, peak),
+        ];
+        self.rows.push(("start after kill -9", figures));
+        // The first call may still find the old connection.
+        eventually(SETTLING, || block_on(self.client.revision()).map(drop))
+    }
+}
+
+fn memory_afterwards(cluster: &Cluster) -> Outcome<Figure> {
+    Ok((
+        "memory afterwards, MB",
+        resident_bytes(&cluster.members[0])? / 1e6,
+    ))
+}
+
+/// The median time of some work.
+fn timed(work: impl Fn() -> Outcome) -> Outcome<Vec<Figure>> {
+    let round = |_| {
+        let begun = Instant::now();
+        work().map(|()| begun.elapsed().as_secs_f64())
+    };
+    let times = (0..ROUNDS).map(round).collect::<Outcome<_>>()?;
+    Ok(vec![(SECONDS, median(times))])
+}
+
+/// The time of some work, and how it slows down puts.
+fn beside_puts(url: &str, alone: &Puts, work: impl FnOnce() -> Outcome) -> Outcome<Vec<Figure>> {
+    let beside = block_on(puts_beside(url, PUTTERS, async { block_in_place(work) }))?;
+    Ok(vec![
+        (SECONDS, beside.seconds),
+        (
+            "puts per second, relative to alone",
+            beside.puts_per_second / alone.puts_per_second,
+        ),
+        (
+            "p99 of the puts, relative to alone",
+            beside.p99_us / alone.p99_us,
+        ),
+    ])
+}
+
+/// Receives a snapshot.
+fn snapshot(clients: &Clients, url: &str) -> Outcome {
     let load = json!({ "load": "snapshot", "url": url });
-    clients.run(&load, || Ok(0.0))?.figure("/seconds")
+    clients.start(&load)?.figures().map(drop)
 }
 
-/// Measures reads of all keys.
-async fn reads(url: &str, figures: &mut Vec<Figure>) -> Outcome {
-    let client = Client::patient(url, READ_DEADLINE)?;
+fn read_keys(client: &Client) -> Outcome {
     let everything = RangeRequest {
         key: b"\0".as_slice().into(),
         range_end: b"\0".as_slice().into(),
         keys_only: true,
         ..Default::default()
     };
-    let mut reads = Vec::new();
-    for _ in 0..ROUNDS {
-        let begun = Instant::now();
-        client.call_with(everything.clone(), bytes()).await?;
-        reads.push(begun.elapsed().as_secs_f64());
-    }
-    figures.push(("all keys with --keys-only, s", median(reads)));
-    Ok(())
+    Ok(block_on(client.call_with(everything, bytes())).map(drop)?)
 }
 
-/// Measures puts alone, and during a snapshot, a defragmentation, and a compaction that removes one revision of every
-/// key.
-async fn beside_puts(
-    url: &str,
-    keys: u64,
-    clients: &Clients,
-    figures: &mut Vec<Figure>,
-) -> Outcome {
-    let client = Client::patient(url, READ_DEADLINE)?;
-    let pause = async {
-        tokio::time::sleep(ALONE).await;
-        Ok(())
-    };
-    let alone = puts_beside(url, PUTTERS, pause).await?;
-    let receiving = async { block_in_place(|| snapshot(clients, url).map(drop)) };
-    let beside = puts_beside(url, PUTTERS, receiving).await?;
-    let rate = beside.puts_per_second / alone.puts_per_second;
-    figures.push(("puts beside a snapshot, to alone", rate));
-
-    load(url, 0..keys, VALUE_BYTES).await?;
-    let revision = client.revision().await?;
-    let compaction = CompactionRequest {
-        revision,
-        physical: true,
-    };
-    let compacting = async { Ok(client.call(compaction).await.map(drop)?) };
-    let beside = puts_beside(url, PUTTERS, compacting).await?;
-    figures.push(("compaction, s", beside.seconds));
-    figures.push(("put p99 beside it, to alone", beside.p99_us / alone.p99_us));
-    let packing = async { Ok(client.call(DefragmentRequest {}).await.map(drop)?) };
-    let beside = puts_beside(url, PUTTERS, packing).await?;
-    figures.push(("defragmentation, s", beside.seconds));
-    figures.push((
-        "put p99 during that, relative to alone",
-        beside.p99_us / alone.p99_us,
-    ));
-    Ok(())
-}
-
-async fn nearly_idle(url: &str) -> Outcome {
-    let client = Client::lazy(url)?;
-    for _ in 0..IDLE_PUTS {
-        client.put("idle", "v").await?;
+/// Waits until other clients have put [`ENTRIES_UNTIL_CUT`] entries into the log.
+async fn log_is_cut(client: &Client) -> Outcome {
+    while client.call(StatusRequest {}).await?.raft_index < ENTRIES_UNTIL_CUT {
         tokio::time::sleep(IDLE_PAUSE).await;
     }
     Ok(())
+}
+
+/// Adds a learner, waits until it has the keys, and removes it.
+fn teach(
+    cluster: &mut Cluster,
+    learner: Member,
+    client: &Client,
+    alone: &Puts,
+) -> Outcome<Vec<Figure>> {
+    let add = MemberAddRequest {
+        peer_urls: vec![learner.peer_url.clone()],
+        is_learner: true,
+    };
+    let (revision, pupil) = (
+        block_on(client.revision())?,
+        Client::lazy(&learner.client_url)?,
+    );
+    let id = block_on(client.call(add))?.member.unwrap_or_default().id;
+    let mut figures = beside_puts(&client.endpoint, alone, || {
+        cluster.join(learner)?;
+        eventually(STEP_DEADLINE, || match block_on(pupil.revision()) {
+            Ok(own) if own >= revision => Ok(Ok(())),
+            _ if !cluster.members[1].is_running() => Ok(Err("the learner has ended".to_string())),
+            other => Err(format!("the learner is at {other:?}, not at {revision}")),
+        })?
+    })?;
+    figures.push((
+        "the learner's peak memory, MB",
+        peak_mb([&cluster.members[1]])?,
+    ));
+    let received = cluster.members[1].metric("etcd_network_snapshot_receive_success");
+    figures.push((
+        "snapshots that it has received",
+        received.unwrap_or_default(),
+    ));
+    cluster.members[1].kill();
+    cluster.wipe(1)?;
+    cluster.members.truncate(1);
+    block_on(client.call(MemberRemoveRequest { id }))?;
+    Ok(figures)
+}
+
+fn nearly_idle(cluster: &Cluster, client: &Client) -> Outcome<Vec<Figure>> {
+    // What the steps before have left in the cache would count, too.
+    rustix::fs::sync();
+    let (before, begun) = (written_bytes(cluster)?, Instant::now());
+    for _ in 0..IDLE_PUTS {
+        block_on(client.put("idle", "v"))?;
+        sleep(IDLE_PAUSE);
+    }
+    let written = (written_bytes(cluster)? - before) / begun.elapsed().as_secs_f64();
+    Ok(vec![("written to the disk, KB/s", written / 1e3)])
 }
 
 /// Bytes written so far to the disk of the data directory, by all processes. The kernel's figure for one process counts

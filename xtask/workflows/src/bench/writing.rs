@@ -17,22 +17,24 @@ use crate::{
 
 /// Number of clients that put many keys.
 const LOADERS: u64 = 16;
-/// Number of keys in one transaction.
-const KEYS_PER_TXN: u64 = 100;
+/// Largest number of keys in one transaction, and of bytes in their values.
+const TXN_KEYS_MAX: u64 = 100;
+const TXN_BYTES_MAX: u64 = 1 << 20;
 /// Size of a single value.
 const VALUE_BYTES: usize = 256;
 
 /// Puts the keys with these numbers.
 pub async fn load(endpoint: &str, keys: Range<u64>, value_bytes: usize) -> Outcome {
     let client = Client::lazy(endpoint)?;
+    let per_txn = (TXN_BYTES_MAX / value_bytes.max(1) as u64).clamp(1, TXN_KEYS_MAX);
     let mut loaders = JoinSet::new();
     for loader in 0..LOADERS {
         let (client, keys) = (client.clone(), keys.clone());
-        let firsts = (keys.start + loader * KEYS_PER_TXN..keys.end)
-            .step_by((LOADERS * KEYS_PER_TXN) as usize);
+        let firsts =
+            (keys.start + loader * per_txn..keys.end).step_by((LOADERS * per_txn) as usize);
         loaders.spawn(async move {
             for first in firsts {
-                let keys = first..keys.end.min(first + KEYS_PER_TXN);
+                let keys = first..keys.end.min(first + per_txn);
                 let puts = keys.map(|key| {
                     let request = put(format!("bench/{key:08}"), vec![b'v'; value_bytes]);
                     RequestOp {

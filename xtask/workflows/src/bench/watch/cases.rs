@@ -14,7 +14,8 @@ use crate::{
     bench::{
         clients::Measured,
         median,
-        rounds::{Case, Figure, Server, once, resident_bytes, rounds},
+        rounds::{Case, Figure, Server, once, rounds},
+        usage::resident_bytes,
     },
     client::{Client, block_on},
     watching::watch_request,

@@ -1,0 +1,223 @@
+//! `cargo xtask bench storms`: busy clients ask one of three members for more than it can give.
+//!
+//! Each row starts a new cluster with 100 MB of data. Beside the busy clients, a quiet one renews a lease, puts and reads,
+//! and probes ask every member for `/livez` and at its peer port. The workflow fails if our server misses a limit of
+//! [`report`].
+
+mod container;
+mod observers;
+mod report;
+mod rows;
+
+use std::{
+    path::Path,
+    thread::sleep,
+    time::{Duration, Instant},
+};
+
+use kvstore::pb::etcdserverpb::StatusRequest;
+use serde_json::{Value, json};
+
+use self::{
+    container::Container,
+    observers::Observers,
+    report::{Rule, Weathered},
+    rows::{Place, Row},
+};
+use super::{
+    clients::Clients,
+    rounds::{GO, Programs},
+    usage::{forget_peaks, peak_mb},
+    writing::load,
+};
+use crate::{
+    arguments::Arguments,
+    client::{Client, block_on},
+    cluster::Cluster,
+    workspace::{self, Outcome},
+};
+
+/// The members have their default settings, but large puts would soon fill the default quota.
+const FLAGS: &[&str] = &["--quota-backend-bytes=-1"];
+/// A member with more memory is killed, so that the machine survives.
+const KILLED_ABOVE_MB: f64 = 2000.0;
+/// Time between two looks at the members' memory.
+const LOOK_PAUSE: Duration = Duration::from_millis(20);
+/// The limit of `--container`.
+const CONTAINER_BYTES: u64 = 512 << 20;
+/// Default length of a storm, and that with `--short`.
+const SECONDS: u64 = 20;
+const SHORT_SECONDS: u64 = 3;
+/// With `--short`, data and crowds are this many times smaller.
+const SHORT_DIVISOR: usize = 10;
+
+/// The options of the workflow.
+pub struct Options {
+    is_short: bool,
+    only_ours: bool,
+    in_container: bool,
+    length: Duration,
+    /// Number of our server's threads for clients.
+    workers: Option<usize>,
+}
+
+impl Options {
+    pub fn take(args: &mut Arguments) -> Outcome<Options> {
+        let is_short = args.flag("--short");
+        let usual = if is_short { SHORT_SECONDS } else { SECONDS };
+        Ok(Options {
+            is_short,
+            only_ours: args.flag("--only-ours") || is_short,
+            in_container: args.flag("--container"),
+            length: Duration::from_secs(args.option("--seconds")?.unwrap_or(usual)),
+            workers: args.option("--workers")?,
+        })
+    }
+
+    fn rule(&self) -> Rule {
+        match (self.is_short, self.in_container) {
+            (true, _) => Rule::Short,
+            (false, true) => Rule::Survival,
+            (false, false) => Rule::Full,
+        }
+    }
+}
+
+/// Runs the rows whose names contain `part`. Returns their figures, and the limits that our server has missed.
+pub fn bench(
+    options: &Options,
+    part: &str,
+    programs: &Programs,
+) -> Outcome<(Vec<Value>, Vec<String>)> {
+    let mut rows = rows::all(options.is_short);
+    rows.retain(|row| row.name().contains(part));
+    if rows.is_empty() {
+        return Err(format!("no case contains `{part}`"));
+    }
+    if options.in_container && workspace::or_skip(Container::new(CONTAINER_BYTES))?.is_none() {
+        return Ok(Default::default());
+    }
+    raise_limit_of_files();
+    let (server, clients) = (programs.server()?, Clients::build()?);
+    let baseline = (!options.only_ours).then(|| programs.baseline());
+    let baseline = baseline.transpose()?;
+    let (mut results, mut missed) = (Vec::new(), Vec::new());
+    for row in rows {
+        let name = row.name();
+        println!("{name}:");
+        let run = |label: &str, program: &Path| {
+            let weathered = weather(program, &row, options, &clients);
+            let weathered = weathered.map_err(|error| format!("{name}, {label}: {error}"))?;
+            println!("  {label:<5} {weathered}");
+            Ok::<_, String>(weathered)
+        };
+        let ours = run("ours", &server)?;
+        let mut result = json!({ "case": name, "ours": ours.json() });
+        let mut misses = ours.misses(options.rule());
+        if let Some(baseline) = &baseline {
+            let theirs = run(baseline.name, &baseline.program)?;
+            result[baseline.name.to_lowercase()] = theirs.json();
+            if baseline.name != GO && options.rule() == Rule::Full {
+                misses.extend(ours.is_behind(&theirs));
+            }
+        }
+        for miss in misses {
+            println!("  MISSED: {miss}");
+            missed.push(format!("{name}: {miss}"));
+        }
+        results.push(result);
+    }
+    Ok((results, missed))
+}
+
+/// The busy clients inherit the limit, and need a socket each at the gateway.
+fn raise_limit_of_files() {
+    use rustix::process::{Resource, getrlimit, setrlimit};
+    let mut limit = getrlimit(Resource::Nofile);
+    limit.current = limit.maximum;
+    // Otherwise the errors of the clients tell of it.
+    let _ = setrlimit(Resource::Nofile, limit);
+}
+
+/// Runs one storm on a new cluster.
+fn weather(program: &Path, row: &Row, options: &Options, clients: &Clients) -> Outcome<Weathered> {
+    // Declared first, so that the members end before their containers are removed.
+    let mut containers = Vec::new();
+    let mut cluster = Cluster::new(&[program; 3], FLAGS)?;
+    for member in &mut cluster.members {
+        if let Some(workers) = options.workers {
+            member.launcher = vec!["env".into(), format!("TOKIO_WORKER_THREADS={workers}")];
+        }
+        if options.in_container {
+            let container = Container::new(CONTAINER_BYTES)?;
+            member.launcher.extend(container.launcher());
+            containers.push(container);
+        }
+    }
+    cluster.run(|cluster| {
+        let divisor = if options.is_short { SHORT_DIVISOR } else { 1 };
+        let (keys, value_bytes) = row.data();
+        let first = &cluster.members[0].client_url;
+        block_on(load(first, 0..(keys / divisor) as u64, value_bytes))?;
+        // A linearizable read at each member waits until it has all keys.
+        cluster.wait_healthy()?;
+        let called = (cluster.leader()? + usize::from(row.place == Place::Follower)) % 3;
+        let url = cluster.members[called].client_url.clone();
+        let term_before = highest_term(cluster)?;
+        forget_peaks(&cluster.members)?;
+
+        let observers = Observers::start(cluster, &url)?;
+        let mut clients = clients.start(&row.load(&url, divisor, options.length))?;
+        let (peak_mb, mut lost) = look_after(cluster, options.length);
+        let busy = lost.is_none().then(|| clients.figures()).transpose()?;
+        drop(clients);
+        let observed = observers.finish()?;
+        let mut elections = 0;
+        if lost.is_none() {
+            match highest_term(cluster) {
+                Ok(term) => elections = term - term_before,
+                Err(error) => lost = Some(format!("a member does not answer afterwards: {error}")),
+            }
+        }
+        Ok(Weathered {
+            peak_mb,
+            lost,
+            elections,
+            observed,
+            busy: busy.unwrap_or_default(),
+        })
+    })
+}
+
+/// Watches the members for this long. Returns their peak of memory, and what happened if one of them was lost.
+fn look_after(cluster: &mut Cluster, length: Duration) -> (f64, Option<String>) {
+    let (begun, mut peak) = (Instant::now(), 0.0_f64);
+    while begun.elapsed() < length {
+        sleep(LOOK_PAUSE);
+        let ended = cluster
+            .members
+            .iter()
+            .find_map(|member| match peak_mb([member]) {
+                Ok(own) => {
+                    peak = peak.max(own);
+                    (own > KILLED_ABOVE_MB).then_some("was killed for its memory")
+                }
+                Err(_) => Some("ended"),
+            });
+        if let Some(how) = ended {
+            // The observers then fail at once.
+            cluster.members.iter_mut().for_each(|member| member.kill());
+            let after = begun.elapsed();
+            return (peak, Some(format!("a member {how} after {after:.1?}")));
+        }
+    }
+    (peak, None)
+}
+
+/// Each election raises the term, also one that the old leader wins.
+fn highest_term(cluster: &Cluster) -> Outcome<u64> {
+    cluster.members.iter().try_fold(0, |highest, member| {
+        let status = block_on(Client::lazy(&member.client_url)?.call(StatusRequest {}))?;
+        Ok(status.raft_term.max(highest))
+    })
+}

@@ -1,0 +1,221 @@
+//! The figures of a storm, and the limits for them.
+
+use std::fmt;
+
+use serde_json::{Value, json};
+
+use super::observers::Observed;
+
+/// Largest memory of a member.
+const MEMORY_MB_MAX: f64 = 1000.0;
+/// Longest time for 99 % of the quiet client's calls.
+const QUIET_MS_MAX: f64 = 250.0;
+/// Longest answer of a peer port, and that with `--short`.
+const PEER_PORT_MS_MAX: f64 = 100.0;
+const SHORT_PEER_PORT_MS_MAX: f64 = 1000.0;
+/// Longest answer of `/livez`.
+const LIVEZ_MS_MAX: f64 = 1000.0;
+/// The least that busy clients get, relative to what another build of ours gives them.
+const BUSY_SHARE_MIN: f64 = 0.8;
+
+/// Which limits count. Under each rule, no member ends and no election happens.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Rule {
+    /// No other.
+    Survival,
+    /// The peer ports answer within a second. This holds for an unoptimised server on a busy machine, too.
+    Short,
+    /// All.
+    Full,
+}
+
+/// How a cluster has come through a storm.
+#[derive(Default)]
+pub struct Weathered {
+    /// Of the member with the most memory.
+    pub peak_mb: f64,
+    /// What has happened, if a member was lost. The storm ends then.
+    pub lost: Option<String>,
+    pub elections: u64,
+    pub observed: Observed,
+    /// The figures of the busy clients.
+    pub busy: Value,
+}
+
+impl Weathered {
+    /// The limits that were missed.
+    pub fn misses(&self, rule: Rule) -> Vec<String> {
+        if let Some(lost) = &self.lost {
+            return vec![lost.clone()];
+        }
+        let Observed {
+            quiet,
+            peer_port,
+            livez,
+        } = &self.observed;
+        // Who calls, which part of the calls counts, and the longest time for them.
+        let timed = match rule {
+            Rule::Survival => vec![],
+            Rule::Short => vec![("a peer port", peer_port, 1.0, SHORT_PEER_PORT_MS_MAX)],
+            Rule::Full => vec![
+                (
+                    "99 % of the quiet client's calls",
+                    quiet,
+                    0.99,
+                    QUIET_MS_MAX,
+                ),
+                ("a peer port", peer_port, 1.0, PEER_PORT_MS_MAX),
+                ("/livez", livez, 1.0, LIVEZ_MS_MAX),
+            ],
+        };
+        let mut misses = Vec::new();
+        if self.elections > 0 {
+            misses.push(format!("{} elections", self.elections));
+        }
+        if rule == Rule::Full && self.peak_mb > MEMORY_MB_MAX {
+            misses.push(format!("{:.0} MB, more than {MEMORY_MB_MAX}", self.peak_mb));
+        }
+        for (what, calls, part, ms_max) in timed {
+            let ms = calls.ms(part);
+            if ms > ms_max {
+                misses.push(format!("{what} took {ms:.0} ms, more than {ms_max}"));
+            }
+            if calls.errors > 0 {
+                misses.push(format!(
+                    "{} errors, such as: {}",
+                    calls.errors, calls.last_error
+                ));
+            }
+        }
+        misses
+    }
+
+    /// Says so if the busy clients got clearly less than from another server that has survived.
+    pub fn is_behind(&self, other: &Weathered) -> Option<String> {
+        let share = self.busy_mb_per_second() / other.busy_mb_per_second();
+        let is_comparable = self.lost.is_none() && other.lost.is_none();
+        (is_comparable && share < BUSY_SHARE_MIN)
+            .then(|| format!("the busy clients got {share:.2} of what the other server gave them"))
+    }
+
+    /// What the busy clients have put or read.
+    fn busy_mb_per_second(&self) -> f64 {
+        let figure = |name: &str| self.busy[name].as_f64().unwrap_or_default();
+        figure("bytes") / 1e6 / figure("seconds")
+    }
+
+    pub fn json(&self) -> Value {
+        let Observed {
+            quiet,
+            peer_port,
+            livez,
+        } = &self.observed;
+        json!({
+            "peak_mb": self.peak_mb,
+            "lost": self.lost,
+            "elections": self.elections,
+            "quiet": { "calls": quiet.times.len(), "errors": quiet.errors, "p99_ms": quiet.ms(0.99) },
+            "peer_port": { "errors": peer_port.errors, "longest_ms": peer_port.ms(1.0) },
+            "livez": { "errors": livez.errors, "longest_ms": livez.ms(1.0) },
+            "busy": self.busy,
+        })
+    }
+}
+
+impl fmt::Display for Weathered {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(out, "peak {:4.0} MB; ", self.peak_mb)?;
+        if let Some(lost) = &self.lost {
+            return write!(out, "{lost}");
+        }
+        let Observed {
+            quiet,
+            peer_port,
+            livez,
+        } = &self.observed;
+        write!(
+            out,
+            "{} elections; quiet: {} errors, 99 % {:.0} ms; longest: peer port {:.0} ms, /livez {:.0} ms; \
+             busy: {:.1} MB/s, {} done, {} failed",
+            self.elections,
+            quiet.errors,
+            quiet.ms(0.99),
+            peer_port.ms(1.0),
+            livez.ms(1.0),
+            self.busy_mb_per_second(),
+            self.busy["done"],
+            self.busy["failed"],
+        )?;
+        match self.busy["last_error"].as_str() {
+            None | Some("") => Ok(()),
+            Some(error) => write!(out, " ({:.120})", error.trim()),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+
+    fn ms(ms: u64) -> Vec<Duration> {
+        vec![Duration::from_millis(ms)]
+    }
+
+    #[test]
+    fn each_rule_counts_its_own_limits() {
+        type Change = fn(&mut Weathered);
+        // Whether it misses the rules `Survival`, `Short` and `Full`.
+        let cases: [(Change, [bool; 3]); 10] = [
+            (|_| {}, [false; 3]),
+            (|row| row.lost = Some("ended".into()), [true; 3]),
+            (|row| row.elections = 1, [true; 3]),
+            (
+                |row| row.observed.peer_port.times = ms(1001),
+                [false, true, true],
+            ),
+            (|row| row.observed.peer_port.errors = 1, [false, true, true]),
+            (
+                |row| row.observed.peer_port.times = ms(101),
+                [false, false, true],
+            ),
+            (
+                |row| row.observed.livez.times = ms(1001),
+                [false, false, true],
+            ),
+            (
+                |row| row.observed.quiet.times = ms(251),
+                [false, false, true],
+            ),
+            (|row| row.observed.quiet.errors = 1, [false, false, true]),
+            (|row| row.peak_mb = 1001.0, [false, false, true]),
+        ];
+        for (number, (change, expected)) in cases.into_iter().enumerate() {
+            let mut row = Weathered::default();
+            change(&mut row);
+            let rules = [Rule::Survival, Rule::Short, Rule::Full];
+            assert_eq!(
+                rules.map(|rule| !row.misses(rule).is_empty()),
+                expected,
+                "{number}"
+            );
+        }
+    }
+
+    #[test]
+    fn busy_clients_are_compared_only_with_a_server_that_survives() {
+        let gave = |bytes: u64| Weathered {
+            busy: json!({ "bytes": bytes, "seconds": 1 }),
+            ..Weathered::default()
+        };
+        assert!(gave(79).is_behind(&gave(100)).is_some());
+        assert!(gave(81).is_behind(&gave(100)).is_none());
+        assert!(gave(0).is_behind(&gave(0)).is_none());
+        let killed = Weathered {
+            lost: Some("killed".into()),
+            ..gave(100)
+        };
+        assert!(gave(1).is_behind(&killed).is_none());
+    }
+}

@@ -1,0 +1,63 @@
+//! The CPU time and the memory of a member's process, as Linux reports them.
+
+use std::path::PathBuf;
+
+use xtask::cluster::Member;
+
+use crate::workspace::{self, Outcome};
+
+/// CPU time so far, user and system.
+pub fn cpu_seconds(member: &Member) -> Outcome<f64> {
+    /// Linux reports CPU times in ticks of this length.
+    const TICKS_PER_SECOND: f64 = 100.0;
+    let stat = workspace::read(&proc_file(member, "stat")?)?;
+    let ticks = process_ticks(&stat).ok_or_else(|| format!("no times in {stat}"))?;
+    Ok(ticks / TICKS_PER_SECOND)
+}
+
+/// Memory in use, in bytes.
+pub fn resident_bytes(member: &Member) -> Outcome<f64> {
+    status_bytes(member, "VmRSS:")
+}
+
+/// The most memory that one of the members has used since its start or [`forget_peaks`], in MB.
+pub fn peak_mb<'a>(members: impl IntoIterator<Item = &'a Member>) -> Outcome<f64> {
+    let larger = |peak: f64, member| Ok(peak.max(status_bytes(member, "VmHWM:")? / 1e6));
+    members.into_iter().try_fold(0.0, larger)
+}
+
+/// Lets the peaks begin again at the memory in use.
+pub fn forget_peaks<'a>(members: impl IntoIterator<Item = &'a Member>) -> Outcome {
+    let forget = |member| workspace::write(&proc_file(member, "clear_refs")?, "5");
+    members.into_iter().try_for_each(forget)
+}
+
+fn status_bytes(member: &Member, key: &str) -> Outcome<f64> {
+    let status = workspace::read(&proc_file(member, "status")?)?;
+    let line = status.lines().find_map(|line| line.strip_prefix(key));
+    let kib = line.and_then(|line| line.trim().strip_suffix(" kB")?.parse::<f64>().ok());
+    Ok(kib.ok_or_else(|| format!("cannot read the memory of {}", member.name))? * 1024.0)
+}
+
+fn proc_file(member: &Member, name: &str) -> Outcome<PathBuf> {
+    Ok(format!("/proc/{}/{name}", member.process()?.child.id()).into())
+}
+
+/// The sum of fields 14 and 15 of `/proc/PID/stat`. The name in field 2 may contain blanks and parentheses.
+fn process_ticks(stat: &str) -> Option<f64> {
+    let mut fields = stat.rsplit_once(") ")?.1.split(' ').skip(11);
+    let user: f64 = fields.next()?.parse().ok()?;
+    let system: f64 = fields.next()?.parse().ok()?;
+    Some(user + system)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn process_times_are_found_behind_an_odd_name() {
+        let stat = "7 (a) b) S 1 7 7 0 -1 4194560 100 0 0 0 250 50 0 0 20 0 1 0 5 6 7";
+        assert_eq!(process_ticks(stat), Some(300.0));
+    }
+}
