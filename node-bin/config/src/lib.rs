@@ -206,6 +206,8 @@ pub struct Config {
     pub downgrade_check_time: Option<Duration>,
     pub compact_hash_check_time: Duration,
     pub max_request_bytes: u64,
+    /// `None` means a default that follows the memory limit.
+    pub max_in_flight_bytes: Option<u64>,
     pub max_txn_ops: usize,
     pub max_concurrent_streams: u32,
     pub enable_grpc_gateway: bool,

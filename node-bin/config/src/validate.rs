@@ -41,6 +41,9 @@ const QUOTA_RECOMMENDED: i64 = 8 << 30;
 /// Smallest segment of the write-ahead log; the header records of a segment do not fit into less.
 const SEGMENT_BYTES_MIN: u64 = 4096;
 
+/// Smallest budget for all that is in flight. A smaller number was probably meant as MiB.
+const IN_FLIGHT_BYTES_MIN: u64 = 8 << 20;
+
 /// Checks the settings and builds the configuration. With `advertise_unset`, the default of `--advertise-client-urls`
 /// must not be used.
 pub(super) fn build(
@@ -89,6 +92,7 @@ pub(super) fn build(
         downgrade_check_time: given("downgrade-check-time"),
         compact_hash_check_time: settings.duration("compact-hash-check-time"),
         max_request_bytes: settings.get("max-request-bytes"),
+        max_in_flight_bytes: Some(settings.get("max-in-flight-bytes")).filter(|bytes| *bytes > 0),
         max_txn_ops: settings.get("max-txn-ops"),
         enable_grpc_gateway: settings.get("enable-grpc-gateway"),
         // As in etcd, the profiles belong to the log level too.
@@ -362,6 +366,11 @@ fn check_rest(
     }
     if config.name == Settings::default().text_or_default("name") {
         notes.push(Note::DefaultName(config.name.clone()));
+    }
+    if (config.max_in_flight_bytes).is_some_and(|bytes| bytes < IN_FLIGHT_BYTES_MIN) {
+        return invalid(format!(
+            "--max-in-flight-bytes must be 0 or at least {IN_FLIGHT_BYTES_MIN}"
+        ));
     }
     match config.wal_segment_bytes {
         Some(bytes) if bytes < SEGMENT_BYTES_MIN => invalid(format!(

@@ -90,6 +90,7 @@ const OTHERS: &[(&str, &str, &[&str])] = &[
         &["--enable-log-rotation", "--log-outputs=/f"],
     ),
     ("logger", "capnslog", &[]),
+    ("max-in-flight-bytes", "8388608", &[]),
     ("metrics", "extensive", &[]),
     ("unsafe-wal-segment-bytes", "8192", &[]),
     ("v2-deprecation", "write-only-skip-check", &[]),

@@ -1,0 +1,115 @@
+//! The memory limit of this process, from its control group: that of a container or of a systemd unit.
+//!
+//! Invariant: a limit that cannot be read counts as none.
+
+use std::{
+    fs,
+    path::{Path, PathBuf},
+};
+
+use node_config::Config;
+
+/// Default of `--max-in-flight-bytes` without a memory limit.
+pub const IN_FLIGHT_BYTES: u64 = 512 << 20;
+
+/// Control groups of version 1 show "no limit" as a number just below 2^63.
+const NO_LIMIT: u64 = 1 << 62;
+
+/// The lowest memory limit of this process's control group and the groups above it, in bytes.
+pub fn limit() -> Option<u64> {
+    limit_below(Path::new("/"))
+}
+
+/// `--max-in-flight-bytes`, or its default: 512 MiB or a quarter of the memory limit, whichever is less.
+pub fn in_flight_bytes(config: &Config) -> u64 {
+    (config.max_in_flight_bytes).unwrap_or_else(|| default_in_flight_bytes(limit()))
+}
+
+fn default_in_flight_bytes(limit: Option<u64>) -> u64 {
+    limit.map_or(IN_FLIGHT_BYTES, |limit| IN_FLIGHT_BYTES.min(limit / 4))
+}
+
+fn limit_below(root: &Path) -> Option<u64> {
+    let groups = fs::read_to_string(root.join("proc/self/cgroup")).ok()?;
+    let mounts = root.join("sys/fs/cgroup");
+    let files = groups.lines().flat_map(|line| limit_files(&mounts, line));
+    // Version 2 shows "no limit" as `max`.
+    let limits = files.filter_map(|file| fs::read_to_string(file).ok()?.trim().parse().ok());
+    limits.filter(|limit| *limit < NO_LIMIT).min()
+}
+
+/// The files that may limit the group of a line of `/proc/self/cgroup`. A container often sees its own group at the top of
+/// the mount, under whatever name, so the top is always among them.
+fn limit_files(mounts: &Path, line: &str) -> Vec<PathBuf> {
+    let mut fields = line.splitn(3, ':').skip(1);
+    let (Some(controllers), Some(group)) = (fields.next(), fields.next()) else {
+        return Vec::new();
+    };
+    let (mount, file) = if controllers.is_empty() {
+        (mounts.to_owned(), "memory.max")
+    } else if controllers.split(',').any(|name| name == "memory") {
+        (mounts.join("memory"), "memory.limit_in_bytes")
+    } else {
+        return Vec::new();
+    };
+    let groups = Path::new(group.trim_start_matches('/')).ancestors();
+    groups.map(|group| mount.join(group).join(file)).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn limit_with(groups: &str, files: &[(&str, &str)]) -> Option<u64> {
+        let root = tempfile::tempdir().unwrap();
+        let write = |path: PathBuf, text: &str| {
+            fs::create_dir_all(path.parent().unwrap()).unwrap();
+            fs::write(path, format!("{text}\n")).unwrap();
+        };
+        write(root.path().join("proc/self/cgroup"), groups);
+        for (path, text) in files {
+            write(root.path().join("sys/fs/cgroup").join(path), text);
+        }
+        limit_below(root.path())
+    }
+
+    #[test]
+    fn version_2_has_the_lowest_limit_on_the_way_up() {
+        assert_eq!(limit_with("0::/", &[("memory.max", "500")]), Some(500));
+        assert_eq!(limit_with("0::/", &[("memory.max", "max")]), None);
+        let files = [
+            ("pods/one/etcd/memory.max", "max"),
+            ("pods/one/memory.max", "700"),
+            ("pods/two/memory.max", "1"),
+            ("pods/memory.max", "900"),
+        ];
+        assert_eq!(limit_with("0::/pods/one/etcd", &files), Some(700));
+    }
+
+    #[test]
+    fn version_1_is_read_in_and_outside_a_container() {
+        let groups = "5:cpu,cpuacct:/other\n4:memory:/docker/a:b\n0::/";
+        let top = "memory/memory.limit_in_bytes";
+        assert_eq!(limit_with(groups, &[(top, "500")]), Some(500));
+        let none = (top, "9223372036854771712");
+        assert_eq!(limit_with(groups, &[none]), None);
+        let own = ("memory/docker/a:b/memory.limit_in_bytes", "300");
+        assert_eq!(limit_with(groups, &[none, own]), Some(300));
+    }
+
+    #[test]
+    fn a_system_without_control_groups_has_no_limit() {
+        assert_eq!(limit_below(tempfile::tempdir().unwrap().path()), None);
+        assert_eq!(limit_with("nonsense", &[("memory.max", "5")]), None);
+    }
+
+    #[test]
+    fn the_budget_is_the_flag_or_a_quarter_of_a_low_limit() {
+        assert_eq!(default_in_flight_bytes(None), 512 << 20);
+        assert_eq!(default_in_flight_bytes(Some(8 << 30)), 512 << 20);
+        assert_eq!(default_in_flight_bytes(Some(512 << 20)), 128 << 20);
+        let config = Config::from_flags(&["--max-in-flight-bytes=4294967296"]).unwrap();
+        assert_eq!(in_flight_bytes(&config), 4 << 30);
+        assert!(Config::from_flags(&["--max-in-flight-bytes=512"]).is_err());
+    }
+}
