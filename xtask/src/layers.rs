@@ -33,7 +33,7 @@ const ORDERS: &[(&str, &str)] = &[
         bootstrap
         peers
         auth lease_timers request
-        deadlines offload
+        deadlines in_flight offload
         error",
     ),
     (

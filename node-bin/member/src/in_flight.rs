@@ -1,0 +1,319 @@
+//! The budget for all that is in flight between clients and this member, and the turns that clients take at it.
+//!
+//! Each connection has an [`Account`]. Its calls hold [`Share`]s of several [`Kind`]s, and each kind has a limit of its
+//! own. Beyond that limit calls wait, and connections take turns by bytes.
+//!
+//! Invariants:
+//! - A kind lets a call in while it is below its limit, whatever the call's size. So a kind exceeds its limit by at most
+//!   one share that was waited for, and no share is too large.
+//! - A call waits only for a kind that comes later in [`Kind`] than all kinds that it holds. So waits form no circle.
+//! - The first few KiB of each kind of an account are not counted. They never wait and take no lock.
+
+mod gate;
+mod line;
+mod metrics;
+mod stall;
+mod window;
+
+use std::{
+    net::{Ipv4Addr, SocketAddr},
+    sync::{
+        Arc,
+        atomic::{AtomicU64, AtomicUsize, Ordering::Relaxed},
+    },
+    thread::available_parallelism,
+    time::Duration,
+};
+
+use parking_lot::Mutex;
+use tokio::time::Instant;
+use transport_core::metrics::{Counter, SharedRecorder};
+
+use self::{
+    gate::{Gate, Rules},
+    metrics::OnceAMinute,
+    window::Window,
+};
+pub use self::{
+    gate::{Share, Taking},
+    stall::Stall,
+};
+use crate::error::Result;
+
+/// Bytes of each kind of memory that an account holds without being counted.
+pub const QUIET_BYTES: usize = 64 << 10;
+/// Usual size of a piece of a large answer.
+pub const PIECE_BYTES: usize = 256 << 10;
+
+/// Cost of a proposal beside its bytes. A small put takes the cluster as long as 4 KiB of a large one.
+const PROPOSAL_BYTES: usize = 4 << 10;
+/// Cost of the proposals that an account makes without being counted: three small ones, or one of 12 KiB.
+const QUIET_PROPOSAL_BYTES: usize = 16 << 10;
+
+/// What a share is for, in the order in which a call takes them.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Kind {
+    /// Calls that have arrived, and what their clients have sent ahead. These bytes cannot wait: they are here.
+    Arrived,
+    /// Large requests, from their announcement until their call ends.
+    Request,
+    /// What a call keeps in memory while its answer is sent, such as a sorted range. Take it before the call returns its
+    /// body, because the port holds an [`Answer`](Kind::Answer) while it polls that.
+    Whole,
+    /// Proposals that are on their way through raft.
+    Proposal,
+    /// The same for proposals that must not wait behind others, such as the revocation of a lease.
+    UrgentProposal,
+    /// Answers and their pieces, until the socket has them.
+    Answer,
+    /// Turns at long reads. Hold one while a piece is read, never while the client is waited for.
+    Read,
+}
+
+const KINDS: [Kind; 7] = [
+    Kind::Arrived,
+    Kind::Request,
+    Kind::Whole,
+    Kind::Proposal,
+    Kind::UrgentProposal,
+    Kind::Answer,
+    Kind::Read,
+];
+
+/// The kinds that divide the budget between them. A proposal's memory is that of its request.
+const MEMORY: [Kind; 4] = [Kind::Arrived, Kind::Request, Kind::Whole, Kind::Answer];
+
+/// Settings of the budget.
+#[derive(Clone, Copy, Debug)]
+#[non_exhaustive]
+pub struct InFlightOptions {
+    /// `--max-in-flight-bytes`.
+    pub bytes: usize,
+    /// Longest wait of a request for memory, and again for its turn at raft.
+    pub patience: Duration,
+    /// Time after which a client that takes nothing loses its call, if others wait.
+    pub stall: Duration,
+}
+
+impl Default for InFlightOptions {
+    fn default() -> Self {
+        InFlightOptions {
+            bytes: node_host::memory::IN_FLIGHT_BYTES as usize,
+            patience: Duration::from_secs(7),
+            stall: Duration::from_secs(60),
+        }
+    }
+}
+
+impl InFlightOptions {
+    fn rules(&self, kind: Kind) -> Rules {
+        let eighth = self.bytes / 8;
+        // An answer outwaits the clients that stall.
+        let long = 2 * self.stall + self.patience;
+        let cores = available_parallelism().map_or(1, usize::from);
+        let (limit, account_max, patience) = match kind {
+            Kind::Arrived => (3 * eighth, eighth / 4 * 9, self.patience),
+            Kind::Request => (eighth, eighth / 2, self.patience),
+            Kind::Whole | Kind::Answer => (2 * eighth, eighth, long),
+            Kind::Proposal => (self.window().bytes(), usize::MAX, self.patience),
+            Kind::UrgentProposal => (window::BYTES_MIN, usize::MAX, self.patience),
+            Kind::Read => (cores * PIECE_BYTES, usize::MAX, long),
+        };
+        let step = match kind {
+            Kind::Proposal | Kind::UrgentProposal => QUIET_PROPOSAL_BYTES,
+            _ => QUIET_BYTES,
+        };
+        Rules {
+            limit,
+            account_max,
+            step,
+            patience,
+        }
+    }
+
+    fn window(&self) -> Window {
+        Window::new(self.bytes / 32)
+    }
+}
+
+/// The budget of a member; cheap to clone.
+#[derive(Clone)]
+pub struct InFlight(Arc<Budget>);
+
+struct Budget {
+    options: InFlightOptions,
+    gates: [Gate; KINDS.len()],
+    window: Mutex<Window>,
+    accounts: AtomicU64,
+    stalls: Counter,
+    stall_logged: OnceAMinute,
+}
+
+impl InFlight {
+    /// Creates a budget and registers its metrics.
+    pub fn new(options: InFlightOptions, recorder: &SharedRecorder) -> InFlight {
+        let gate = |kind| Gate::new(options.rules(kind), metrics::of_kind(recorder, kind));
+        InFlight(Arc::new(Budget {
+            stalls: metrics::register(recorder),
+            stall_logged: OnceAMinute::default(),
+            gates: KINDS.map(gate),
+            window: Mutex::new(options.window()),
+            accounts: AtomicU64::new(0),
+            options,
+        }))
+    }
+
+    /// Opens the account of a connection. The log names it by `remote`.
+    pub fn account(&self, remote: SocketAddr) -> Account {
+        Account(Arc::new(Holder {
+            budget: Arc::clone(&self.0),
+            id: self.0.accounts.fetch_add(1, Relaxed),
+            remote,
+            held: Default::default(),
+            next_turns: Default::default(),
+        }))
+    }
+
+    /// Opens an account for calls within the process.
+    pub fn local_account(&self) -> Account {
+        self.account((Ipv4Addr::UNSPECIFIED, 0).into())
+    }
+
+    /// The size of the budget.
+    pub fn bytes(&self) -> usize {
+        self.0.options.bytes
+    }
+}
+
+/// A budget of the default size that reports to no metrics.
+impl Default for InFlight {
+    fn default() -> Self {
+        let recorder = SharedRecorder::new(::metrics::NoopRecorder);
+        InFlight::new(InFlightOptions::default(), &recorder)
+    }
+}
+
+/// What one connection has in flight; cheap to clone.
+#[derive(Clone)]
+pub struct Account(Arc<Holder>);
+
+struct Holder {
+    budget: Arc<Budget>,
+    id: u64,
+    remote: SocketAddr,
+    /// Bytes of all shares, by kind.
+    held: [AtomicUsize; KINDS.len()],
+    /// The place at which the account joins each line again.
+    next_turns: [AtomicU64; KINDS.len()],
+}
+
+impl Account {
+    /// Waits for a share. Dropping the future gives up its place. It fails with `TooManyRequests` when the wait is over.
+    pub fn take(&self, kind: Kind, bytes: usize) -> Taking {
+        Taking::new(self, kind, bytes)
+    }
+
+    /// A share, if that needs no wait.
+    pub fn try_take(&self, kind: Kind, bytes: usize) -> Option<Share> {
+        self.gate(kind).try_take(self, kind, bytes)
+    }
+
+    /// Counts bytes that are in memory already, even beyond the limit. Others then wait for longer.
+    pub fn charge(&self, kind: Kind, bytes: usize) -> Share {
+        let mut share = Share::counted(self, kind, 0);
+        share.resize(bytes);
+        share
+    }
+
+    /// Whether the account holds so little of a kind that it is not counted.
+    pub fn is_quiet(&self, kind: Kind) -> bool {
+        self.held(kind).load(Relaxed) < self.gate(kind).step()
+    }
+
+    /// Whether the account is counted, and it or the whole kind is at the limit.
+    pub fn is_full(&self, kind: Kind) -> bool {
+        !self.is_quiet(kind) && !self.gate(kind).has_room_for(self, kind)
+    }
+
+    /// Whether charges have made the kind as large as the whole budget.
+    pub fn is_overdrawn(&self, kind: Kind) -> bool {
+        self.gate(kind).used() >= self.0.budget.options.bytes
+    }
+
+    /// Whether the client has left so many answers unread that they alone fill the limit of all clients.
+    pub fn is_hoarding(&self) -> bool {
+        self.held(Kind::Answer).load(Relaxed) >= self.gate(Kind::Answer).limit()
+    }
+
+    /// Counts a call that is refused without a wait, because it has no room to wait in.
+    pub fn refused(&self, kind: Kind) {
+        self.gate(kind).refused(self, Duration::ZERO);
+    }
+
+    /// Waits until a proposal of `bytes` may go to raft. Keep the turn until raft is done with the proposal.
+    ///
+    /// # Errors
+    /// `TooManyRequests` when the wait is over.
+    pub async fn proposal_turn(&self, bytes: usize, is_urgent: bool) -> Result<ProposalTurn> {
+        let kind = if is_urgent {
+            Kind::UrgentProposal
+        } else {
+            Kind::Proposal
+        };
+        let is_alone = self.gate(kind).used() == 0;
+        let share = self.take(kind, bytes + PROPOSAL_BYTES).await?;
+        Ok(ProposalTurn {
+            begun: (!self.is_quiet(kind)).then(Instant::now),
+            is_alone,
+            share,
+        })
+    }
+
+    fn gate(&self, kind: Kind) -> &Gate {
+        &self.0.budget.gates[kind as usize]
+    }
+
+    fn held(&self, kind: Kind) -> &AtomicUsize {
+        &self.0.held[kind as usize]
+    }
+}
+
+/// The right to have one proposal on its way through raft.
+pub struct ProposalTurn {
+    share: Share,
+    /// `None` for a proposal that is not counted.
+    begun: Option<Instant>,
+    /// Whether no counted proposal was ahead.
+    is_alone: bool,
+}
+
+impl ProposalTurn {
+    /// Whether the proposal is one of the few of a quiet client, which keep no others waiting.
+    pub fn is_quiet(&self) -> bool {
+        self.begun.is_none()
+    }
+
+    /// Ends the turn of a proposal that was applied. Its time decides how many proposals may be on their way.
+    pub fn applied(self) {
+        let (Some(begun), Kind::Proposal) = (self.begun, self.share.kind) else {
+            return;
+        };
+        let account = &self.share.account;
+        // If another thread adds its sample, this one is not needed.
+        let Some(mut window) = account.0.budget.window.try_lock() else {
+            return;
+        };
+        let gate = account.gate(Kind::Proposal);
+        window.applied(window::Sample {
+            bytes: self.share.bytes(),
+            took: begun.elapsed(),
+            was_alone: self.is_alone,
+            others_wait: gate.has_waiters(),
+        });
+        gate.set_limit(window.bytes());
+    }
+}
+
+#[cfg(test)]
+mod tests;

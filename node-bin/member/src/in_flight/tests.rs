@@ -1,0 +1,136 @@
+//! Tests of the budget through its accounts.
+
+use std::{future::poll_fn, pin::pin};
+
+use futures_util::FutureExt;
+use proptest::prelude::*;
+use tokio::time::timeout;
+
+use super::*;
+use crate::error::MemberError;
+
+const MIB: usize = 1 << 20;
+
+/// Accounts of a budget with 2 MiB for answers, of which one account may hold half.
+fn accounts<const N: usize>() -> [Account; N] {
+    let options = InFlightOptions {
+        bytes: 8 * MIB,
+        ..InFlightOptions::default()
+    };
+    let budget = InFlight::new(options, &SharedRecorder::default());
+    [(); N].map(|()| budget.local_account())
+}
+
+fn granted(taking: &mut Taking) -> Option<Share> {
+    taking.now_or_never().map(Result::unwrap)
+}
+
+#[tokio::test]
+async fn one_account_cannot_hold_it_all() {
+    let [greedy, other] = accounts();
+    let first = greedy.try_take(Kind::Answer, MIB).unwrap();
+    let mut second = greedy.take(Kind::Answer, MIB);
+    assert!(granted(&mut second).is_none());
+    assert!(other.try_take(Kind::Answer, MIB).is_some());
+    drop(first);
+    assert!(granted(&mut second).is_some());
+}
+
+#[tokio::test]
+async fn a_share_beyond_the_budget_is_granted_and_small_ones_pass_it() {
+    let [large, other, quiet] = accounts();
+    let huge = large.try_take(Kind::Answer, 100 * MIB).unwrap();
+    let mut waiting = other.take(Kind::Answer, MIB);
+    assert!(granted(&mut waiting).is_none());
+    let small = quiet.try_take(Kind::Answer, QUIET_BYTES - 1).unwrap();
+    assert!(quiet.try_take(Kind::Answer, 1).is_none());
+    assert!(other.try_take(Kind::Request, MIB).is_some());
+    assert!(large.is_overdrawn(Kind::Answer) && !quiet.is_full(Kind::Answer));
+    drop((huge, small));
+    assert!(granted(&mut waiting).is_some());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_wait_ends_with_too_many_requests() {
+    let [first, second] = accounts();
+    let _all = first.charge(Kind::Request, MIB);
+    let begun = Instant::now();
+    let refused = second.take(Kind::Request, MIB).await;
+    assert_eq!(refused.err(), Some(MemberError::TooManyRequests));
+    assert_eq!(begun.elapsed(), InFlightOptions::default().patience);
+    assert!(!second.gate(Kind::Request).has_waiters());
+}
+
+#[tokio::test]
+async fn a_cancelled_wait_passes_on_its_place_or_its_share() {
+    let [holder, early, late, last] = accounts();
+    let all = holder.charge(Kind::Request, MIB);
+    let [early, late, mut last] = [early, late, last].map(|one| one.take(Kind::Request, MIB));
+    drop(early);
+    drop(all);
+    assert!(granted(&mut last).is_none());
+    drop(late);
+    assert!(granted(&mut last).is_some());
+}
+
+#[tokio::test]
+async fn urgent_and_quiet_proposals_pass_a_full_window() {
+    let [busy, quiet] = accounts();
+    let turn = |account: &Account, bytes, is_urgent| {
+        let turn = account.proposal_turn(bytes, is_urgent).now_or_never();
+        turn.map(Result::unwrap)
+    };
+    let _window = [(); 2].map(|()| turn(&busy, MIB, false).unwrap());
+    assert!(turn(&busy, 10_000, false).is_none() && turn(&quiet, MIB, false).is_none());
+    assert!(turn(&quiet, 1000, false).unwrap().is_quiet());
+    let urgent: Vec<_> = (0..100).map_while(|_| turn(&busy, 10, true)).collect();
+    assert_eq!(urgent.len(), 100);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_client_stalls_only_if_it_takes_nothing_while_others_wait() {
+    const MINUTE: Duration = Duration::from_secs(60);
+    let [holder, other] = accounts();
+    let _all = holder.charge(Kind::Answer, 2 * MIB);
+    let mut stall = Stall::default();
+    let mut stalls_within = async |time, progress: &dyn Fn() -> Option<u64>| {
+        let stalled = pin!(poll_fn(|cx| stall.poll(&holder, progress(), cx)));
+        timeout(time, stalled).await.is_ok()
+    };
+    assert!(!stalls_within(10 * MINUTE, &|| Some(1)).await);
+    assert!(!stalls_within(MINUTE, &|| None).await);
+    let _waiting = other.take(Kind::Answer, MIB);
+    let begun = Instant::now();
+    assert!(!stalls_within(10 * MINUTE, &|| Some(begun.elapsed().as_secs() / 50)).await);
+    assert!(!stalls_within(10 * MINUTE, &|| None).await);
+    assert!(!stalls_within(MINUTE - Duration::from_secs(1), &|| Some(1)).await);
+    assert!(stalls_within(Duration::from_secs(2), &|| Some(1)).await);
+}
+
+proptest! {
+    /// Each step takes a share, or drops a share or a wait.
+    #[test]
+    fn the_limit_holds_and_every_wait_is_served(
+        steps in prop::collection::vec((0..4_usize, 0..600_000_usize, any::<bool>()), 0..200),
+    ) {
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().unwrap();
+        let _runtime = runtime.enter();
+        let accounts = accounts::<4>();
+        let gate = accounts[0].gate(Kind::Answer);
+        let mut takings = Vec::new();
+        for (account, number, drops) in steps {
+            if drops && account > 0 && !takings.is_empty() {
+                drop(takings.swap_remove(number % takings.len()));
+            } else {
+                takings.push(accounts[account].take(Kind::Answer, number));
+            }
+            prop_assert!(gate.used() < 2 * MIB + 600_000 + QUIET_BYTES);
+        }
+        while !takings.is_empty() {
+            let before = takings.len();
+            takings.retain_mut(|taking| granted(taking).is_none());
+            prop_assert!(takings.len() < before);
+        }
+        prop_assert_eq!((gate.used(), gate.has_waiters()), (0, false));
+    }
+}
