@@ -13,7 +13,10 @@ mod hpack;
 mod http2;
 mod keepalive;
 mod opening;
+mod outgoing;
 mod security;
+mod socket;
+mod windows;
 
 use std::{
     convert::Infallible,
@@ -26,7 +29,6 @@ use std::{
 };
 
 use axum::Router;
-use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use h2::{
     RecvStream,
@@ -37,7 +39,10 @@ use hyper::{body::Incoming, server::conn::http1, service::service_fn};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use node_config::Config;
 use node_host::listen::ListeningSocket;
-use node_member::backend::ServerBackend;
+use node_member::{
+    backend::ServerBackend,
+    in_flight::{Account, InFlight},
+};
 use socket2::{SockRef, TcpKeepalive};
 use tokio::{
     net::TcpStream,
@@ -47,10 +52,25 @@ use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use tower::Service;
 use transport_http::{ConnectionLimit, ConnectionPermit, HandshakeFailures, net::BoxIo};
 
-use self::{answer::answer, http2::Http2, keepalive::Keepalive, security::HttpConnection};
-use crate::grpc::{
-    caller::ClientInfo, methods::GrpcRequest, request::RequestBody, response::ResponseBody,
-    services::Services,
+use self::{
+    answer::{Arrival, answer},
+    http2::Http2,
+    keepalive::Keepalive,
+    outgoing::{Outgoing, Piece},
+    security::HttpConnection,
+    socket::Watched,
+};
+use crate::{
+    grpc::{
+        caller::ClientInfo,
+        error::ServerError,
+        intake::Received,
+        methods::GrpcRequest,
+        response::{self, ResponseBody},
+        services::Services,
+        traffic::Traffic,
+    },
+    http::gateway,
 };
 
 pub use self::security::Security;
@@ -69,13 +89,6 @@ const HEADERS_BYTES_MAX: u32 = 64 * 1024;
 /// the client violates the protocol. h2's defaults are 20 and 1024. The first one is less than what a client cancels
 /// together, and the second one counts for as long as the connection lives. Beyond it, the connection is closed.
 const ABORTED_CALLS_MAX: usize = 10_000;
-/// Largest number of bytes that the server holds for a call which has not read them yet.
-const CALL_UNREAD_BYTES_MAX: u32 = 1 << 20;
-/// The same for all calls of a connection together.
-///
-/// h2 closes a connection with too many small unread messages, and derives that limit from this one. With 1 MiB, a client
-/// with 2200 leases could lose its connection when it renews them. With 32 MiB, a full MiB of renewals fits.
-const UNREAD_BYTES_MAX: u32 = 32 << 20;
 /// Interval of TCP keepalive probes on idle connections.
 const TCP_KEEPALIVE: Duration = Duration::from_secs(30);
 /// First and longest pause after accepting a connection has failed.
@@ -133,8 +146,23 @@ pub struct Endpoint<B> {
 
 /// Serves a listener until `stop` is cancelled. Then it accepts no more connections, asks clients to disconnect, and
 /// returns when all calls have finished or the shutdown deadline has passed.
+///
+/// The calls count on the budget of the gRPC services. A listener without them has a budget of the default size.
 pub async fn serve<B: ServerBackend>(
     listener: impl Into<ListeningSocket>,
+    endpoint: Endpoint<B>,
+    options: ServerOptions,
+    stop: CancellationToken,
+) {
+    let in_flight = endpoint.grpc.as_ref().map(|grpc| grpc.in_flight.clone());
+    let in_flight = in_flight.unwrap_or_default();
+    serve_within(in_flight, listener.into(), endpoint, options, stop).await;
+}
+
+/// As [`serve`], with this budget.
+pub(crate) async fn serve_within<B: ServerBackend>(
+    in_flight: InFlight,
+    listener: ListeningSocket,
     endpoint: Endpoint<B>,
     options: ServerOptions,
     stop: CancellationToken,
@@ -143,10 +171,10 @@ pub async fn serve<B: ServerBackend>(
     let port = Arc::new(Port {
         endpoint,
         options,
+        in_flight,
         stop,
         tasks: tasks.clone(),
     });
-    let listener = listener.into();
     port.accept(&listener).await;
     drop(listener);
     tasks.close();
@@ -157,6 +185,7 @@ pub async fn serve<B: ServerBackend>(
 struct Port<B> {
     endpoint: Endpoint<B>,
     options: ServerOptions,
+    in_flight: InFlight,
     stop: CancellationToken,
     tasks: TaskTracker,
 }
@@ -240,33 +269,51 @@ impl<B: ServerBackend> Port<B> {
             client,
         } = opened.map_err(|_| NO_REQUEST)??;
         let (port, permit) = (Arc::clone(&self), place.permit.clone());
+        let account = self.in_flight.account(remote);
         if is_http2 {
-            let start = move |request: Request<RecvStream>, reply: SendResponse<Bytes>| {
+            let of_calls = account.clone();
+            let start = move |request: Request<RecvStream>, reply: SendResponse<Piece>| {
                 permit.activate();
-                let mut opened = port.open(request.map(RequestBody), client.clone());
+                let request = request.map(|body| Received::new(body, &of_calls));
+                let (arrival, refusal, mut opened) = port.open(request, client.clone(), &of_calls);
                 let port = Arc::clone(&port);
                 async move {
                     let opened = &mut opened;
-                    if let Err(error) = answer(move || opened.respond(), reply, &port.tasks).await {
+                    let answered = answer(
+                        arrival,
+                        move || opened.respond(),
+                        refusal,
+                        reply,
+                        &port.tasks,
+                    );
+                    if let Err(error) = answered.await {
                         tracing::debug!(%error, "a response was not sent");
                     }
                 }
             };
             let keepalive = self.options.keepalive.map(Keepalive::new);
-            let io = io.with_valid_authorities();
-            let connection = Http2::new(io, &self.http2(), keepalive, self.tasks.clone(), start);
+            let io = Watched::new(io.with_valid_authorities(), account.clone());
+            let tasks = self.tasks.clone();
+            let connection = Http2::new(io, &self.http2(), keepalive, tasks, &account, start);
             self.drive(connection, place, |connection| {
                 connection.get_mut().graceful_shutdown()
             })
             .await
         } else {
+            let io = Watched::new(io, account.clone());
             let service = service_fn(move |request: Request<Incoming>| {
                 permit.activate();
-                let (port, client) = (Arc::clone(&port), client.clone());
+                let (port, client, account) = (Arc::clone(&port), client.clone(), account.clone());
+                let traffic = gateway::traffic(request.uri().path());
                 let request = request.map(axum::body::Body::new);
-                async move { Ok::<_, Infallible>(port.http(request, client).await) }
+                async move {
+                    let response = port.http(request, client, account.clone()).await;
+                    Ok::<_, Infallible>(response.map(|body| Outgoing::new(body, traffic, account)))
+                }
             });
             let connection = http1::Builder::new()
+                // Otherwise hyper may copy a piece, and drop its share before the socket has it.
+                .writev(true)
                 .timer(TokioTimer::new())
                 .header_read_timeout(HEAD_DEADLINE)
                 .serve_connection(TokioIo::new(io), service);
@@ -282,10 +329,9 @@ impl<B: ServerBackend> Port<B> {
         options
             .max_concurrent_streams(self.options.max_concurrent_streams)
             .max_header_list_size(HEADERS_BYTES_MAX)
-            .initial_window_size(CALL_UNREAD_BYTES_MAX)
-            .initial_connection_window_size(UNREAD_BYTES_MAX)
             .max_pending_accept_reset_streams(ABORTED_CALLS_MAX)
             .max_local_error_reset_streams(Some(ABORTED_CALLS_MAX));
+        windows::set(&mut options, self.in_flight.bytes());
         options
     }
 
@@ -316,32 +362,56 @@ impl<B: ServerBackend> Port<B> {
         }
     }
 
-    fn open(self: &Arc<Self>, request: Request<RequestBody>, client: ClientInfo) -> Opened<B> {
+    fn open(
+        self: &Arc<Self>,
+        request: Request<Received>,
+        client: ClientInfo,
+        account: &Account,
+    ) -> (Arrival, Refusal, Opened<B>) {
+        let (is_grpc, path) = (is_grpc(&request), request.uri().path());
+        let refusal: Refusal = if is_grpc {
+            || response::grpc(Err(ServerError::TooManyRequests))
+        } else {
+            || gateway::refusal().map(ResponseBody::Http)
+        };
         match &self.endpoint.grpc {
-            Some(services) if is_grpc(&request) => Opened::Grpc(
-                Arc::clone(services),
-                Box::new(services.open(request, client)),
-            ),
+            Some(services) if is_grpc => {
+                let arrival = Arrival::new(&request, Traffic::of(path), account);
+                let request = Box::new(services.open_on(request, client, account));
+                (
+                    arrival,
+                    refusal,
+                    Opened::Grpc(Arc::clone(services), request),
+                )
+            }
             _ => {
-                let (port, request) = (Arc::clone(self), request.map(axum::body::Body::new));
-                Opened::Http(Box::pin(async move { port.http(request, client).await }))
+                let arrival = Arrival::new(&request, gateway::traffic(path), account);
+                let (port, account) = (Arc::clone(self), account.clone());
+                let request = request.map(axum::body::Body::new);
+                let response = async move { port.http(request, client, account).await };
+                (arrival, refusal, Opened::Http(Box::pin(response)))
             }
         }
     }
 
-    /// Passes the request to the router. Handlers find the [`ClientInfo`] in the request's extensions.
+    /// Passes the request to the router. Handlers find the [`ClientInfo`] and the account in the request's extensions.
     async fn http(
         &self,
         mut request: Request<axum::body::Body>,
         client: ClientInfo,
+        account: Account,
     ) -> Response<ResponseBody> {
         request.extensions_mut().insert(client);
+        request.extensions_mut().insert(account);
         match self.endpoint.http.clone().call(request).await {
             Ok(response) => response.map(ResponseBody::Http),
             Err(never) => match never {},
         }
     }
 }
+
+/// Makes the response for a call that has no room to wait in.
+type Refusal = fn() -> Response<ResponseBody>;
 
 /// An HTTP/2 call that has not begun.
 enum Opened<B> {

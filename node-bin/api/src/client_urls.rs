@@ -156,7 +156,8 @@ impl ClientUrls {
             http,
             security,
         };
-        self.tasks.spawn(client_port::serve(
+        self.tasks.spawn(client_port::serve_within(
+            self.services.in_flight.clone(),
             listener.socket,
             endpoint,
             options.clone(),

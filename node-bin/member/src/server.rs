@@ -80,7 +80,12 @@ impl RunningMember {
     /// Proposes an entry whose request id is `id` and waits until it is applied. On a full disk it is taken as long as the
     /// log has space: the services refuse what makes the store larger.
     pub async fn submit(&self, id: u64, data: Bytes) -> ProposalResult {
-        self.may_propose(data.len())?;
+        self.submit_as(id, data, false).await
+    }
+
+    /// As [`submit`](RunningMember::submit). An urgent proposal is taken even when others are refused.
+    async fn submit_as(&self, id: u64, data: Bytes, is_urgent: bool) -> ProposalResult {
+        self.may_propose(data.len(), is_urgent)?;
         self.result_of(|| self.node.propose_on_full_disk(id, data))
             .await
     }
@@ -88,16 +93,21 @@ impl RunningMember {
     /// Like [`submit`](RunningMember::submit), for decisions that only the leader of `term` may make: in a later term
     /// the entry is not applied.
     pub async fn submit_in_term(&self, id: u64, data: Bytes, term: u64) -> ProposalResult {
-        self.may_propose(data.len())?;
+        self.may_propose(data.len(), true)?;
         let propose = || self.node.propose_in_term(id, data, term);
         self.result_of(propose).await
     }
 
     /// Checks that a proposal of `bytes` may be made now.
-    fn may_propose(&self, bytes: usize) -> Result<()> {
+    fn may_propose(&self, bytes: usize, is_urgent: bool) -> Result<()> {
         let status = self.node.status();
         let bytes_max = self.config.max_request_bytes;
-        limits::may_propose(bytes, bytes_max, status.committed, status.applied)
+        let check = if is_urgent {
+            limits::may_propose_urgent
+        } else {
+            limits::may_propose
+        };
+        check(bytes, bytes_max, status.committed, status.applied)
     }
 
     /// Waits for the result of a proposal, at most for the request timeout.
@@ -242,7 +252,8 @@ impl ServerBackend for RunningMember {
         proposal: Request,
     ) -> impl Future<Output = Result<Response>> + Send {
         let id = self.request_ids.next();
-        self.submit(id, proposal.encode(&user.header(id)))
+        let is_urgent = limits::is_urgent(&proposal);
+        self.submit_as(id, proposal.encode(&user.header(id)), is_urgent)
     }
 
     async fn linearizable(&self) -> Result<()> {

@@ -11,7 +11,9 @@ use node_api::grpc::{
 };
 use node_config::Config;
 use node_go::url;
+use node_host::memory;
 use node_member::{
+    in_flight::{InFlight, InFlightOptions},
     peers::{
         inbound::{Inbound, PeerTransport},
         snapshot_space::SnapshotSpace,
@@ -89,6 +91,8 @@ pub(super) fn node_config(
     node.pre_vote = config.pre_vote;
     node.snapshot_count = config.snapshot_count;
     node.catch_up_entries = config.snapshot_catchup_entries;
+    // The member refuses other proposals earlier.
+    node.commit_gap_max = limits::URGENT_APPLY_GAP_MAX;
     node.request_timeout = config.request_timeout();
     node.disk_stall_max = config.election_timeout().max(DISK_STALL_MIN);
     node
@@ -116,12 +120,20 @@ pub(super) fn services(
         version: config.server_version,
     };
     let tracer = config.tracing.as_ref().zip(exporter);
-    Services::traced(
+    let mut in_flight = InFlightOptions::default();
+    in_flight.bytes = usize::try_from(memory::in_flight_bytes(config)).unwrap_or(usize::MAX);
+    in_flight.patience = config.request_timeout();
+    tracing::info!(
+        max_in_flight_bytes = in_flight.bytes,
+        "limiting the memory of requests and answers"
+    );
+    Services::budgeted(
         member.clone(),
         GrpcMetrics::register(recorder, METHODS, config.metrics),
         member.metrics.clone(),
         options,
         stop,
         tracer.map(|(config, exporter)| Tracer::new(config, exporter)),
+        InFlight::new(in_flight, recorder),
     )
 }

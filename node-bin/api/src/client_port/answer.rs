@@ -1,36 +1,90 @@
-//! Sends the response of an HTTP/2 call.
+//! Takes an HTTP/2 call from its arrival to the end of its response.
+//!
+//! Invariant: whatever a call waits for, it counts what its client sends, and ends when the client cancels it.
 
 use std::{
     future::{Future, poll_fn},
     pin::{Pin, pin},
-    task::Poll,
+    task::{Context, Poll},
 };
 
 use bytes::Bytes;
 use h2::{Reason, SendStream, server::SendResponse};
-use http::{Response, header::CONTENT_LENGTH};
+use http::{Request, Response, header::CONTENT_LENGTH};
 use http_body::Body;
+use node_member::in_flight::{Account, Kind, Share};
 use tokio_util::task::TaskTracker;
 
-use crate::grpc::response::{ResponseBody, success};
+use super::outgoing::{Outgoing, Piece};
+use crate::grpc::{
+    intake::{Intake, Received},
+    response::{ResponseBody, success},
+    traffic::Traffic,
+};
+
+/// Memory of a call beside its headers and its request: its future, and its stream in h2.
+const CALL_BYTES: usize = 4 << 10;
+
+/// A call that has arrived.
+pub(super) struct Arrival {
+    share: Share,
+    intake: Option<Intake>,
+    traffic: Traffic,
+}
+
+impl Arrival {
+    pub(super) fn new(request: &Request<Received>, traffic: Traffic, account: &Account) -> Arrival {
+        let headers: usize = request.headers().values().map(|value| value.len()).sum();
+        let bytes = CALL_BYTES + headers + request.body().uncounted();
+        Arrival {
+            share: account.charge(Kind::Arrived, bytes),
+            intake: request.body().intake().cloned(),
+            traffic,
+        }
+    }
+
+    /// Whether the call has no room to wait in. The refusal is counted.
+    fn is_refused(&self) -> bool {
+        let account = self.share.account();
+        let is_refused = account.is_full(Kind::Arrived)
+            && (self.traffic != Traffic::Urgent || account.is_overdrawn(Kind::Arrived));
+        if is_refused {
+            account.refused(Kind::Arrived);
+        }
+        is_refused
+    }
+
+    /// Counts what the client has sent ahead. Returns whether the call is refused for it.
+    fn overflows(&self, cx: &mut Context<'_>) -> bool {
+        self.intake.as_ref().is_some_and(|intake| intake.fill(cx)) && self.is_refused()
+    }
+}
 
 /// Waits for a response and sends it. If the client cancels the call before, its future is dropped. A body that may take
-/// long is sent by a task of its own.
+/// long is sent by a task of its own. A call that has no room to wait in gets the response of `refusal`.
 pub(super) async fn answer<F>(
+    mut arrival: Arrival,
     respond: impl FnOnce() -> F,
-    mut reply: SendResponse<Bytes>,
+    refusal: fn() -> Response<ResponseBody>,
+    mut reply: SendResponse<Piece>,
     tasks: &TaskTracker,
 ) -> Result<(), h2::Error>
 where
     F: Future<Output = Response<ResponseBody>>,
 {
-    let mut responding = pin!(respond());
-    let response = poll_fn(|cx| match responding.as_mut().poll(cx) {
-        Poll::Ready(response) => Poll::Ready(Ok(response)),
-        Poll::Pending => reply.poll_reset(cx).map(Err),
-    });
-    let Ok(response) = response.await else {
-        return Ok(());
+    let response = if arrival.is_refused() {
+        refusal()
+    } else {
+        let mut responding = pin!(respond());
+        let response = poll_fn(|cx| match responding.as_mut().poll(cx) {
+            Poll::Ready(response) => Poll::Ready(Some(response)),
+            Poll::Pending if arrival.overflows(cx) => Poll::Ready(Some(refusal())),
+            Poll::Pending => reply.poll_reset(cx).map(|_| None),
+        });
+        match response.await {
+            Some(response) => response,
+            None => return Ok(()),
+        }
     };
     let (head, body) = response.into_parts();
     let mut head = Response::from_parts(head, ());
@@ -42,55 +96,96 @@ where
         headers.entry(CONTENT_LENGTH).or_insert(length.into());
     }
     let mut stream = reply.send_response(head, false)?;
+    // An open stream is not in flight.
+    arrival.share.resize(0);
     if let ResponseBody::Message(message) = body {
-        // h2 keeps it until the client has room.
-        stream.send_data(message, false)?;
-        return stream.send_trailers(success());
+        let piece = Piece::new(message, arrival.share.account());
+        if piece.is_quiet() {
+            // h2 keeps it until the client has room.
+            stream.send_data(piece, false)?;
+            return stream.send_trailers(success());
+        }
+        let mut sending = Sending::new(arrival, ResponseBody::Empty, stream);
+        sending
+            .stream
+            .send_data(sending.body.follow(piece), false)?;
+        sending.stream.send_trailers(success())?;
+        sending.has_ended = true;
+        return poll_fn(move |cx| sending.poll(cx)).await;
     }
+    let mut sending = Sending::new(arrival, body, stream);
     tasks.spawn(async move {
-        if let Err(error) = send(body, stream).await {
+        if let Err(error) = poll_fn(|cx| sending.poll(cx)).await {
             tracing::debug!(%error, "a response ended early");
         }
     });
     Ok(())
 }
 
-/// Sends a body piece by piece, whenever the client has room.
-async fn send(mut body: ResponseBody, mut stream: SendStream<Bytes>) -> Result<(), h2::Error> {
-    loop {
-        stream.reserve_capacity(1);
-        while stream.capacity() == 0 {
-            match poll_fn(|cx| stream.poll_capacity(cx)).await {
-                Some(room) => room.map(drop)?,
-                None => return Ok(()),
-            }
-        }
-        let next = poll_fn(|cx| match Pin::new(&mut body).poll_frame(cx) {
-            Poll::Ready(next) => Poll::Ready(Ok(next)),
-            Poll::Pending => stream.poll_reset(cx).map(Err),
-        });
-        let frame = match next.await {
-            // The client has cancelled the call.
-            Err(_) => return Ok(()),
-            Ok(None) => return stream.send_data(Bytes::new(), true),
-            Ok(Some(Err(error))) => {
-                tracing::debug!(%error, "a response failed");
-                stream.send_reset(Reason::INTERNAL_ERROR);
-                return Ok(());
-            }
-            Ok(Some(Ok(frame))) => frame,
-        };
-        match frame.into_data() {
-            Ok(data) => {
-                let is_last = body.is_end_stream();
-                stream.send_data(data, is_last)?;
-                if is_last {
-                    return Ok(());
+/// A response whose head was sent. It reserves nothing of the client's window: h2 does that for the pieces that it has.
+struct Sending {
+    arrival: Arrival,
+    body: Outgoing,
+    stream: SendStream<Piece>,
+    /// Whether h2 has the last frame.
+    has_ended: bool,
+}
+
+impl Sending {
+    /// Boxed, because the space for it would be part of every call.
+    fn new(arrival: Arrival, body: ResponseBody, stream: SendStream<Piece>) -> Box<Sending> {
+        Box::new(Sending {
+            body: Outgoing::new(body, arrival.traffic, arrival.share.account().clone()),
+            arrival,
+            stream,
+            has_ended: false,
+        })
+    }
+
+    /// Ready when the response is written, or the call is reset by either side.
+    fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), h2::Error>> {
+        while !self.has_ended
+            && let Poll::Ready(frame) = Pin::new(&mut self.body).poll_frame(cx)
+        {
+            match frame.map(|frame| frame.map(http_body::Frame::into_data)) {
+                Some(Ok(Ok(piece))) => {
+                    self.has_ended = self.body.is_end_stream();
+                    self.stream.send_data(piece, self.has_ended)?;
+                }
+                Some(Ok(Err(frame))) => {
+                    self.has_ended = true;
+                    let trailers = frame.into_trailers().unwrap_or_default();
+                    self.stream.send_trailers(trailers)?;
+                }
+                None => {
+                    self.has_ended = true;
+                    let last = Piece::new(Bytes::new(), self.body.account());
+                    self.stream.send_data(last, true)?;
+                }
+                Some(Err(error)) => {
+                    tracing::debug!(%error, "a response failed");
+                    return self.reset(Reason::INTERNAL_ERROR);
                 }
             }
-            Err(frame) => {
-                return stream.send_trailers(frame.into_trailers().unwrap_or_default());
+        }
+        if self.has_ended {
+            self.body.close();
+            if self.body.poll_written(cx).is_ready() {
+                return Poll::Ready(Ok(()));
             }
         }
+        if self.arrival.overflows(cx) {
+            return self.reset(Reason::ENHANCE_YOUR_CALM);
+        }
+        if self.body.poll_stalled(cx).is_ready() {
+            // After this code, etcd's client resumes its watchers.
+            return self.reset(Reason::INTERNAL_ERROR);
+        }
+        self.stream.poll_reset(cx).map(|_| Ok(()))
+    }
+
+    fn reset(&mut self, reason: Reason) -> Poll<Result<(), h2::Error>> {
+        self.stream.send_reset(reason);
+        Poll::Ready(Ok(()))
     }
 }

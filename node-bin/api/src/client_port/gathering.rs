@@ -89,11 +89,12 @@ impl<T: AsyncWrite + Unpin> Output<T> {
         self.shared.lock().has_written = false;
     }
 
-    /// Sends what the connection has written. Wakes the task if there is more.
+    /// Sends what the connection has written. Wakes the task if there is more. Returns the memory that stays in use
+    /// because the socket is full.
     ///
     /// gRPC for Go pings after each response, unless its last ping is still open. The answer to such a ping waits for the
     /// next response, which saves both sides a system call. Further pings of an idle client are answered at once.
-    pub(super) fn end_turn(&mut self, cx: &mut Context<'_>) {
+    pub(super) fn end_turn(&mut self, cx: &mut Context<'_>) -> usize {
         let output = &mut *self.shared.lock();
         if output.is_responding && output.is_pong() {
             // Answers share the timer that runs. Nearly all leave with a response before it ends.
@@ -101,7 +102,7 @@ impl<T: AsyncWrite + Unpin> Output<T> {
                 .pong_timer
                 .get_or_insert_with(|| Box::pin(sleep(PONG_DELAY_MAX)));
             if timer.as_mut().poll(cx).is_pending() {
-                return;
+                return 0;
             }
         }
         self.pong_timer.take_if(|timer| timer.is_elapsed());
@@ -112,6 +113,7 @@ impl<T: AsyncWrite + Unpin> Output<T> {
         if output.poll_send(cx).is_ready() && mem::take(&mut output.has_more) {
             cx.waker().wake_by_ref();
         }
+        output.unsent.capacity()
     }
 
     /// When the client was last heard.

@@ -18,7 +18,6 @@ use std::{
     task::{Context, Poll, Wake, Waker},
 };
 
-use bytes::Bytes;
 use futures_util::{
     FutureExt, StreamExt, future::CatchUnwind, stream::FuturesUnordered, task::AtomicWaker,
 };
@@ -27,12 +26,14 @@ use h2::{
     server::{self, Handshake, SendResponse},
 };
 use http::Request;
+use node_member::in_flight::{Account, Kind, Share};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_util::task::TaskTracker;
 
 use super::{
     gathering::{Gathering, Output, gather},
     keepalive::Keepalive,
+    outgoing::Piece,
 };
 
 /// Open calls of a connection up to which a new one runs in the connection's task.
@@ -42,6 +43,8 @@ const CALLS_MAX: usize = 64;
 pub(super) struct Http2<T, S, C> {
     state: State<Gathering<T>>,
     output: Output<T>,
+    /// For the buffer of `output`, while the socket is full.
+    unsent: Share,
     keepalive: Option<Keepalive>,
     is_closing: bool,
     start: S,
@@ -54,8 +57,8 @@ pub(super) struct Http2<T, S, C> {
 }
 
 enum State<T> {
-    Opening(Handshake<T, Bytes>),
-    Open(server::Connection<T, Bytes>),
+    Opening(Handshake<T, Piece>),
+    Open(server::Connection<T, Piece>),
 }
 
 /// What a connection has done until it waits.
@@ -68,7 +71,7 @@ enum Progress {
 impl<T, S, C> Http2<T, S, C>
 where
     T: AsyncRead + AsyncWrite + Unpin,
-    S: Fn(Request<RecvStream>, SendResponse<Bytes>) -> C,
+    S: Fn(Request<RecvStream>, SendResponse<Piece>) -> C,
     C: Future<Output = ()> + Send + 'static,
 {
     /// Serves HTTP/2 on `io`. `start` creates the future of a call; some of them are spawned on `tasks`.
@@ -77,6 +80,7 @@ where
         options: &server::Builder,
         keepalive: Option<Keepalive>,
         tasks: TaskTracker,
+        account: &Account,
         start: S,
     ) -> Self {
         let (io, output) = gather(io);
@@ -84,6 +88,7 @@ where
         Http2 {
             state: State::Opening(options.handshake(io)),
             output,
+            unsent: account.charge(Kind::Answer, 0),
             keepalive,
             is_closing: false,
             start,
@@ -149,7 +154,7 @@ where
 impl<T, S, C> Future for Http2<T, S, C>
 where
     T: AsyncRead + AsyncWrite + Unpin,
-    S: Fn(Request<RecvStream>, SendResponse<Bytes>) -> C + Unpin,
+    S: Fn(Request<RecvStream>, SendResponse<Piece>) -> C + Unpin,
     C: Future<Output = ()> + Send + 'static,
 {
     type Output = Result<(), h2::Error>;
@@ -169,7 +174,7 @@ where
                 break None;
             }
         };
-        this.output.end_turn(cx);
+        this.unsent.resize(this.output.end_turn(cx));
         if let Some(outcome) = ended {
             return Poll::Ready(outcome);
         }
@@ -226,15 +231,20 @@ impl Wake for Bell {
 mod tests {
     use std::{future::pending, sync::atomic::AtomicUsize, time::Duration};
 
+    use bytes::Bytes;
     use h2::client::{self, ResponseFuture, SendRequest};
     use http::Response;
+    use node_member::in_flight::InFlight;
     use tokio::{
         io::{BufWriter, DuplexStream, duplex},
         time::timeout,
     };
 
     use super::*;
-    use crate::{client_port::answer::answer, grpc::response::ResponseBody};
+    use crate::{
+        client_port::answer::{Arrival, answer},
+        grpc::{intake::Received, response::ResponseBody, traffic::Traffic},
+    };
 
     const PATIENCE: Duration = Duration::from_secs(20);
 
@@ -253,7 +263,11 @@ mod tests {
         }
         let tasks = TaskTracker::new();
         let of_calls = tasks.clone();
+        let account = InFlight::default().local_account();
+        let counted_on = account.clone();
         let start = move |request: Request<RecvStream>, reply| {
+            let request = request.map(|body| Received::new(body, &counted_on));
+            let arrival = Arrival::new(&request, Traffic::Plain, &counted_on);
             let (tasks, counted) = (of_calls.clone(), Counted(Arc::clone(&cancelled)));
             async move {
                 let respond = async || {
@@ -265,11 +279,20 @@ mod tests {
                         _ => Response::new(ResponseBody::Message("short".into())),
                     }
                 };
-                answer(respond, reply, &tasks).await.unwrap();
+                answer(arrival, respond, Response::default, reply, &tasks)
+                    .await
+                    .unwrap();
             }
         };
         let options = server::Builder::new();
-        tasks.spawn(Http2::new(io, &options, keepalive, tasks.clone(), start));
+        tasks.spawn(Http2::new(
+            io,
+            &options,
+            keepalive,
+            tasks.clone(),
+            &account,
+            start,
+        ));
         let (requests, connection) = client::handshake(far).await.unwrap();
         tokio::spawn(connection);
         (requests, tasks)
@@ -345,6 +368,7 @@ mod tests {
             &server::Builder::new(),
             Some(Keepalive::new(TIMES)),
             TaskTracker::new(),
+            &InFlight::default().local_account(),
             async |_, _| {},
         );
         // Only the preface and empty settings.

@@ -23,6 +23,7 @@ use super::{
     record::Record,
     services::{Call, Services},
     stream::{ReplyStream, Responses},
+    traffic::Traffic,
 };
 
 /// The only streaming method that a learner serves.
@@ -133,6 +134,8 @@ impl<B: ServerBackend> Services<B> {
         }
         let (backend, pause) = (Arc::clone(&self.backend), self.options.election_timeout);
         let interrupted = self.interruptions.of_stream(rule, &caller, backend, pause);
+        let is_events = Traffic::of(method.path) == Traffic::Events;
+        let account = is_events.then(|| caller.account().clone());
         let run = |responses| {
             let service = serve(caller, responses);
             async move {
@@ -144,6 +147,9 @@ impl<B: ServerBackend> Services<B> {
             }
         };
         let stream = ReplyStream::new(record, Arc::clone(method), run);
+        if let Some(account) = account {
+            stream.count_on(account);
+        }
         Ok(Reply::Stream(Box::new(stream)))
     }
 

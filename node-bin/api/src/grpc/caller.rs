@@ -4,12 +4,15 @@
 
 use std::{
     net::{Ipv4Addr, SocketAddr},
-    sync::Arc,
+    sync::{Arc, LazyLock},
     time::Duration,
 };
 
 use http::{HeaderMap, HeaderName, HeaderValue, header::AUTHORIZATION};
-use node_member::backend::bare_token;
+use node_member::{
+    backend::bare_token,
+    in_flight::{Account, InFlight},
+};
 use node_telemetry::traces::{CallSpan, Tracer};
 use tokio::time::Instant;
 use tonic::Code;
@@ -52,6 +55,7 @@ pub struct Caller {
     deadline: Option<Instant>,
     /// Set if the call is recorded.
     span: Option<Arc<CallSpan>>,
+    account: Option<Account>,
 }
 
 impl Caller {
@@ -69,6 +73,7 @@ impl Caller {
             metadata,
             deadline,
             span: None,
+            account: None,
         })
     }
 
@@ -87,7 +92,20 @@ impl Caller {
                 .collect(),
             deadline: None,
             span: None,
+            account: None,
         }
+    }
+
+    /// Counts the call on this account, unless it has one.
+    pub(crate) fn count_on(&mut self, account: &Account) {
+        self.account.get_or_insert_with(|| account.clone());
+    }
+
+    /// The account of the caller's connection.
+    pub fn account(&self) -> &Account {
+        /// For a caller that was not passed to `Services::call`.
+        static DETACHED: LazyLock<Account> = LazyLock::new(|| InFlight::default().local_account());
+        self.account.as_ref().unwrap_or_else(|| &DETACHED)
     }
 
     /// Starts the span of a call of this method, if it is to be recorded.

@@ -1,18 +1,20 @@
 //! gRPC framing: each message has a prefix of five bytes, the compression flag and the length.
 //!
-//! Invariant: memory is allocated for received bytes only, never for an announced length.
+//! Invariant: memory is allocated for an announced length only after the budget has granted it.
 
 use std::time::Duration;
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
-use futures_util::{FutureExt, StreamExt, stream::BoxStream};
-use http_body::Body;
+use futures_util::{FutureExt, StreamExt, future::OptionFuture, stream::BoxStream};
+use http_body::{Body, Frame};
 use http_body_util::BodyExt;
 use prost::Message;
+use tokio::time::timeout;
 use tonic::Code;
 
 use super::{
     error::{Result, ServerError},
+    intake::{Received, Room},
     request::RequestBody,
 };
 
@@ -21,6 +23,9 @@ pub const PREFIX_BYTES: usize = 5;
 
 /// Longest pause of a client within a message, or before the only request.
 const FRAME_DEADLINE: Duration = Duration::from_secs(60);
+
+/// Largest message that is joined from pieces without a share of the budget. The share of its call covers it.
+const UNCOUNTED_BYTES_MAX: usize = 4 << 10;
 
 const CUT_SHORT: &str = "the request ended within a message";
 
@@ -72,23 +77,62 @@ pub fn decode<Q: Message + Default>(message: Bytes) -> Result<Q> {
 
 /// Reads the messages of a request body. A message that arrives in one piece is not copied; nearly all do.
 pub struct FrameReader<B> {
-    body: B,
+    body: Source<B>,
     /// Largest message, in bytes.
     message_max: usize,
     /// The unread rest of the last piece of the body.
     piece: Bytes,
     /// Joined pieces of a message that arrived in several pieces. Replaces `piece` unless empty.
     joined: BytesMut,
+    /// The memory for a large message, from its prefix until the next message is asked for.
+    room: Option<Box<Room>>,
+    /// Whether the message of `room` was returned.
+    is_room_used: bool,
+}
+
+enum Source<B> {
+    /// A body that is not counted.
+    Body(B),
+    /// A body from the client port.
+    Port(Received),
+}
+
+impl<B: Body<Data = Bytes> + Unpin> Source<B> {
+    fn is_end_stream(&self) -> bool {
+        match self {
+            Source::Body(body) => body.is_end_stream(),
+            Source::Port(body) => body.is_end_stream(),
+        }
+    }
+
+    async fn frame(&mut self) -> Result<Option<Frame<Bytes>>> {
+        let frame = match self {
+            Source::Body(body) => body.frame().await.transpose().ok(),
+            Source::Port(body) => body.frame().await.transpose().ok(),
+        };
+        frame.ok_or(ServerError::Canceled)
+    }
 }
 
 impl<B: Body<Data = Bytes> + Unpin> FrameReader<B> {
     /// Reads messages of up to `message_max` bytes.
     pub fn new(body: B, message_max: usize) -> FrameReader<B> {
+        FrameReader::of(Source::Body(body), message_max)
+    }
+
+    /// As [`new`](Self::new), but a large message waits for memory before it is read.
+    pub(super) fn counted(body: Received, message_max: usize) -> FrameReader<B> {
+        FrameReader::of(Source::Port(body), message_max)
+    }
+
+    fn of(body: Source<B>, message_max: usize) -> FrameReader<B> {
         FrameReader {
             body,
             message_max,
             piece: Bytes::new(),
             joined: BytesMut::new(),
+            room: None,
+            is_room_used: false,
         }
     }
 
@@ -97,6 +141,11 @@ impl<B: Body<Data = Bytes> + Unpin> FrameReader<B> {
     /// # Errors
     /// With the codes and texts of grpc-go, which clients may check.
     pub async fn next(&mut self) -> Result<Option<Bytes>> {
+        if std::mem::take(&mut self.is_room_used) {
+            self.room = None;
+            // The rest would keep the buffer of the large message alive.
+            self.joined = BytesMut::from(&self.joined[..]);
+        }
         self.message(false).await
     }
 
@@ -118,8 +167,10 @@ impl<B: Body<Data = Bytes> + Unpin> FrameReader<B> {
     async fn message(&mut self, soon: bool) -> Result<Option<Bytes>> {
         loop {
             if let Some(message) = self.take()? {
+                self.is_room_used = self.room.is_some();
                 return Ok(Some(message));
             }
+            self.make_room().await?;
             let within = !self.received().is_empty();
             if !self.read(soon || within).await? {
                 return if within {
@@ -129,6 +180,21 @@ impl<B: Body<Data = Bytes> + Unpin> FrameReader<B> {
                 };
             }
         }
+    }
+
+    /// Waits for memory if the incomplete message is large.
+    async fn make_room(&mut self) -> Result<()> {
+        let prefix = self.received().get(1..PREFIX_BYTES);
+        let length = prefix.map_or(0, |mut prefix| prefix.get_u32() as usize);
+        if let Source::Port(Received::Open(intake)) = &self.body
+            && length > UNCOUNTED_BYTES_MAX
+        {
+            let room = || Box::new(Room::new(&intake.account(), length));
+            self.room.get_or_insert_with(room).granted().await?;
+            let missing = PREFIX_BYTES + length - self.received().len();
+            self.joined.reserve(self.piece.len() + missing);
+        }
+        Ok(())
     }
 
     fn received(&self) -> &[u8] {
@@ -175,20 +241,25 @@ impl<B: Body<Data = Bytes> + Unpin> FrameReader<B> {
         }
         let next = match self.body.frame().now_or_never() {
             Some(next) => next,
-            None if soon => tokio::time::timeout(FRAME_DEADLINE, self.body.frame())
-                .await
-                .map_err(|_| late())?,
+            // Boxed, because the space for it would be part of every call.
+            None if soon => Box::pin(self.frame_in_time()).await,
             None => self.body.frame().await,
         };
-        match next {
-            None => Ok(false),
-            Some(Err(_)) => Err(ServerError::Canceled),
-            Some(Ok(frame)) => {
-                if let Ok(data) = frame.into_data() {
-                    self.push(data);
-                }
-                Ok(true)
-            }
+        let Some(frame) = next? else {
+            return Ok(false);
+        };
+        if let Ok(data) = frame.into_data() {
+            self.push(data);
+        }
+        Ok(true)
+    }
+
+    async fn frame_in_time(&mut self) -> Result<Option<Frame<Bytes>>> {
+        let stalled = OptionFuture::from(self.room.as_deref_mut().map(Room::stalled));
+        tokio::select! {
+            biased;
+            frame = timeout(FRAME_DEADLINE, self.body.frame()) => frame.map_err(|_| late())?,
+            Some(()) = stalled => Err(late()),
         }
     }
 
@@ -265,7 +336,6 @@ mod tests {
     use std::convert::Infallible;
 
     use futures_util::stream;
-    use http_body::Frame;
     use http_body_util::StreamBody;
 
     use super::*;

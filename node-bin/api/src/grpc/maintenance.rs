@@ -15,7 +15,7 @@ use kvstore::{
     },
     version::storage_version,
 };
-use node_member::{backend::ServerBackend, error::MemberError};
+use node_member::{backend::ServerBackend, error::MemberError, in_flight::Kind};
 use tokio::sync::oneshot::{self, error::TryRecvError};
 use tonic::Code;
 use transport_core::MemberId;
@@ -24,7 +24,7 @@ use super::{
     error::{Result, ServerError},
     outcome::completed,
     services::Call,
-    snapshot::send_database,
+    snapshot::{HELD_BYTES, send_database},
     storage::SPACE_PATIENCE,
     stream::Responses,
 };
@@ -91,6 +91,7 @@ impl<B: ServerBackend> Call<'_, B> {
         responses: Responses<SnapshotResponse>,
     ) -> Result<()> {
         self.admin().await?;
+        let _share = self.caller.account().take(Kind::Whole, HELD_BYTES).await?;
         let (reader, offload) = (self.backend.reader(), self.backend.offload());
         let commit = reader.begin_flush();
         let is_done = || (commit.is_done()).map_err(|error| ServerError::Other(error.to_string()));

@@ -16,7 +16,10 @@
 use std::sync::Arc;
 
 use http::{Request, Response, Uri};
-use node_member::backend::ServerBackend;
+use node_member::{
+    backend::ServerBackend,
+    in_flight::{Account, Kind},
+};
 use tonic::Code;
 
 use super::{
@@ -25,6 +28,7 @@ use super::{
     concurrency::uncoded,
     error::{Result, ServerError},
     frames::{FrameReader, RequestMessages},
+    intake::Received,
     long_work::is_large_request,
     metrics::{Flow, MethodMetrics},
     outcome::completed,
@@ -32,6 +36,7 @@ use super::{
     response::{self, ResponseBody},
     services::{Call, Services},
     stream::Requests,
+    traffic::Traffic,
 };
 
 /// Generates the table of methods and the dispatch from each row to its function.
@@ -189,6 +194,25 @@ impl<B: ServerBackend> Services<B> {
         }
     }
 
+    /// As [`open`](Self::open), for a request that is counted on `account`.
+    pub(crate) fn open_on(
+        &self,
+        request: Request<Received>,
+        client: ClientInfo,
+        account: &Account,
+    ) -> GrpcRequest {
+        let (head, body) = request.into_parts();
+        let mut caller = Caller::new(client, head.headers);
+        if let Ok(caller) = &mut caller {
+            caller.count_on(account);
+        }
+        GrpcRequest {
+            path: head.uri,
+            caller,
+            messages: RequestMessages::Grpc(FrameReader::counted(body, self.options.receive_max)),
+        }
+    }
+
     /// Serves one gRPC request.
     ///
     /// All functions of a call borrow the request. A function that owned it would add a copy to the size of the call's
@@ -214,10 +238,24 @@ impl<B: ServerBackend> Services<B> {
         if let Some(tracer) = &self.tracer {
             caller.trace(tracer, method.path);
         }
+        caller.count_on(&self.local);
+        let account = caller.account();
+        // A client that leaves its answers unread gets no more of them.
+        if account.is_hoarding() && Traffic::of(path) != Traffic::Urgent {
+            drop(account.take(Kind::Answer, 0).await?);
+        }
+        // What keeps the request's share of the budget until the call ends.
+        let (_source, _share);
         if method.flow == Flow::Unary {
             let message = requests.only().await?;
-            let is_large = is_large_request(path, &message);
-            *requests = RequestMessages::Read(message);
+            let (is_large, length) = (is_large_request(path, &message), message.len());
+            let source = std::mem::replace(requests, RequestMessages::Read(message));
+            if Traffic::of(path) == Traffic::Contest {
+                _share = account.charge(Kind::Arrived, length);
+                drop(source);
+            } else {
+                _source = source;
+            }
             if is_large {
                 let (services, method) = (Arc::clone(self), Arc::clone(method));
                 let (caller, mut requests) = (caller.clone(), requests.take());

@@ -2,11 +2,12 @@
 
 use std::{sync::Arc, time::Duration};
 
-use kvstore::{
-    Operation, Request, Response, auth::Identity, pb::etcdserverpb::ResponseHeader, quota::Quota,
-};
+use kvstore::{Operation, Request, Response, pb::etcdserverpb::ResponseHeader, quota::Quota};
 use node_config::version::Version;
-use node_member::{backend::ServerBackend, error::MemberError};
+use node_member::{
+    backend::ServerBackend,
+    in_flight::{Account, InFlight},
+};
 use node_telemetry::{
     metrics::ServerMetrics,
     traces::{Step, StepSpan, Tracer},
@@ -51,7 +52,11 @@ pub struct Services<B> {
     /// Ends all streams and waits when it is cancelled.
     pub(super) stop: CancellationToken,
     pub(super) interruptions: Arc<Interruptions>,
-    /// Running deletions of the keys of callers that stopped waiting for a lock or an election.
+    /// The budget of all listeners.
+    pub(crate) in_flight: InFlight,
+    /// The account of calls that come from no connection.
+    pub(super) local: Account,
+    /// What goes on after its caller has stopped waiting: proposals, and deletions of the keys of locks and elections.
     pub(super) withdrawals: Mutex<JoinSet<()>>,
     /// What the health service reports.
     pub is_serving: watch::Sender<bool>,
@@ -80,7 +85,23 @@ impl<B: ServerBackend> Services<B> {
         stop: CancellationToken,
         tracer: Option<Tracer>,
     ) -> Arc<Services<B>> {
+        let in_flight = InFlight::default();
+        Services::budgeted(backend, metrics, server, options, stop, tracer, in_flight)
+    }
+
+    /// As [`traced`](Self::traced), but with this budget instead of one of the default size.
+    pub fn budgeted(
+        backend: Arc<B>,
+        metrics: GrpcMetrics,
+        server: Arc<ServerMetrics>,
+        options: ServiceOptions,
+        stop: CancellationToken,
+        tracer: Option<Tracer>,
+        in_flight: InFlight,
+    ) -> Arc<Services<B>> {
         Arc::new(Services {
+            local: in_flight.local_account(),
+            in_flight,
             backend,
             options,
             metrics,
@@ -129,25 +150,6 @@ impl<'a, B: ServerBackend> Call<'a, B> {
     pub async fn propose(&self, request: Request) -> Result<Response> {
         let user = self.authorize(Operation::from(&request)).await?;
         Ok(self.propose_as(user, request).await?)
-    }
-
-    /// As [`ServerBackend::propose_as`]. A recorded call has an event before and after the proposal.
-    pub async fn propose_as(
-        &self,
-        user: Identity,
-        request: Request,
-    ) -> Result<Response, MemberError> {
-        let span = self.caller.span();
-        if let Some(span) = span {
-            span.event("Send raft proposal");
-        }
-        let result = self.backend.propose_as(user, request).await;
-        if let Some(span) = span
-            && matches!(result, Ok(_) | Err(MemberError::Apply(_)))
-        {
-            span.event("Receive raft result");
-        }
-        result
     }
 
     /// Starts the span of a step, if the call is recorded. Boxed, because the space for it would be part of every call.

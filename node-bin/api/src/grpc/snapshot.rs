@@ -22,6 +22,8 @@ use super::{
 
 /// Bytes of the file that are read at a time.
 const PIECE_BYTES: u64 = 1 << 20;
+/// Memory for the two pieces that the port does not have yet.
+pub(crate) const HELD_BYTES: usize = 2 * PIECE_BYTES as usize;
 /// Bytes of the file per message. Clients accept at least 4 MiB; small messages keep progress bars smooth, and a
 /// message stays in the CPU's cache until it is hashed.
 const MESSAGE_BYTES: u64 = 128 << 10;

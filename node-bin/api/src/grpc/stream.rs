@@ -2,18 +2,19 @@
 //!
 //! The service runs inside the response body: polling the body drives it, and dropping the body ends it. Responses are
 //! encoded directly into the send buffer. Invariant: the buffer holds at most `UNSENT_BYTES_MAX` plus one response, or
-//! what one call of `send_encoded` brought.
+//! what one call of `send_encoded` brought. A stream of events begins a buffer only while the budget has room.
 
 use std::{
     iter::Peekable,
     marker::PhantomData,
     pin::Pin,
-    sync::Arc,
+    sync::{Arc, OnceLock},
     task::{Context, Poll},
 };
 
 use bytes::{Bytes, BytesMut};
 use futures_util::task::AtomicWaker;
+use node_member::in_flight::{Account, Kind, QUIET_BYTES, Share};
 use parking_lot::Mutex;
 use prost::Message;
 use tokio::sync::Notify;
@@ -57,7 +58,8 @@ impl<Q: Message + Default> Requests<Q> {
 
     /// The request of a call with a single request.
     pub(super) async fn only(&mut self) -> Result<Q> {
-        let message = self.messages.only().await?;
+        // Dropping the messages gives back their share of the budget.
+        let message = self.messages.take().only().await?;
         self.read(message)
     }
 
@@ -85,19 +87,29 @@ impl<A: Message> Responses<A> {
     /// Like [`Self::send`], for several responses.
     ///
     /// # Errors
-    /// `Canceled` when the call has ended.
+    /// `Canceled` when the call has ended; `TooManyRequests` when the wait for memory is over.
     pub async fn send_all(&self, responses: impl Iterator<Item = impl Encode>) -> Result<()> {
         let mut responses = responses.peekable();
+        let mut share = None;
         loop {
-            self.outbox.append(&mut responses)?;
-            if responses.peek().is_none() {
-                break;
-            }
-            self.outbox.body.wake();
-            let room = self.outbox.room.notified();
-            // The buffer may have been emptied in the meantime.
-            if self.outbox.is_full() {
-                room.await;
+            match self.outbox.append(&mut responses, share.take())? {
+                Appended::All => break,
+                Appended::Some => {
+                    self.outbox.body.wake();
+                    let room = self.outbox.room.notified();
+                    // The buffer may have been emptied in the meantime.
+                    if !self.outbox.is_empty() {
+                        room.await;
+                    }
+                }
+                // Other responses may join the first one.
+                Appended::None(account, length) => {
+                    share = Some(
+                        account
+                            .take(Kind::Answer, length + UNSENT_BYTES_MAX)
+                            .await?,
+                    );
+                }
             }
         }
         self.outbox.body.wake();
@@ -109,13 +121,17 @@ impl<A: Message> Responses<A> {
     /// # Errors
     /// `Canceled` when the call has ended.
     pub async fn send_encoded(&self, frames: BytesMut) -> Result<()> {
+        let share = match self.outbox.must_ask(frames.len()) {
+            Some(account) => Some(account.take(Kind::Answer, frames.len()).await?),
+            None => None,
+        };
         loop {
             let room = self.outbox.room.notified();
             if let Some(unsent) = &mut *self.outbox.unsent.lock() {
-                if unsent.is_empty() {
+                if unsent.frames.is_empty() {
                     let (count, bytes) = frames::measure(&frames);
                     self.outbox.method.sent(count, bytes);
-                    *unsent = frames;
+                    *unsent = Unsent { frames, share };
                     break;
                 }
             } else {
@@ -148,53 +164,92 @@ impl<A: Message> Encode for &A {
 
 /// The send buffer between a service and the response body.
 struct Outbox {
-    /// Encoded messages with their prefixes; `None` after the call has ended.
-    unsent: Mutex<Option<BytesMut>>,
+    /// `None` after the call has ended.
+    unsent: Mutex<Option<Unsent>>,
     /// Wakes the body. Not set while the body itself polls the service.
     body: AtomicWaker,
     /// Wakes senders that wait for space.
     room: Notify,
     method: Arc<MethodMetrics>,
+    /// Set for a stream that waits for memory before it encodes a response.
+    account: OnceLock<Account>,
+}
+
+#[derive(Default)]
+struct Unsent {
+    /// Encoded messages with their prefixes.
+    frames: BytesMut,
+    /// The memory that was granted for them, if the stream had to ask.
+    share: Option<Share>,
+}
+
+/// How many responses fitted into the buffer.
+enum Appended<'a> {
+    All,
+    /// The buffer is full.
+    Some,
+    /// The first one, of this length, needs a share of the account.
+    None(&'a Account, usize),
 }
 
 impl Outbox {
-    /// Appends responses until the buffer is full.
-    fn append(&self, responses: &mut Peekable<impl Iterator<Item = impl Encode>>) -> Result<()> {
-        let mut unsent = self.unsent.lock();
-        let frames = unsent.as_mut().ok_or(ServerError::Canceled)?;
-        let (mut count, mut bytes) = (0, 0);
-        while frames.len() < UNSENT_BYTES_MAX
-            && let Some(response) = responses.next()
-        {
-            let length = response.encoded_len();
-            if frames.is_empty() && responses.peek().is_some() {
-                // Reserve once instead of growing several times.
-                frames.reserve(UNSENT_BYTES_MAX + length);
-            }
-            frames::append(length, |frames| response.encode(frames), frames);
-            count += 1;
-            bytes += length;
-        }
-        self.method.sent(count, bytes);
-        Ok(())
+    /// The account, if a buffer that begins with `length` bytes needs a share. Otherwise the port counts the buffer when
+    /// it takes it.
+    fn must_ask(&self, length: usize) -> Option<&Account> {
+        let account = self.account.get()?;
+        (length >= QUIET_BYTES || account.is_full(Kind::Answer)).then_some(account)
     }
 
-    /// Whether senders must wait.
-    fn is_full(&self) -> bool {
+    /// Appends responses until the buffer is full. A large response begins a buffer of its own.
+    fn append(
+        &self,
+        responses: &mut Peekable<impl Iterator<Item = impl Encode>>,
+        granted: Option<Share>,
+    ) -> Result<Appended<'_>> {
+        let mut unsent = self.unsent.lock();
+        let Unsent { frames, share } = unsent.as_mut().ok_or(ServerError::Canceled)?;
+        *share = share.take().or(granted);
+        let (mut count, mut bytes) = (0, 0);
+        let appended = loop {
+            let Some(length) = responses.peek().map(Encode::encoded_len) else {
+                break Appended::All;
+            };
+            if !frames.is_empty() {
+                if frames.len().max(length) >= UNSENT_BYTES_MAX {
+                    break Appended::Some;
+                }
+            } else if let (None, Some(account)) = (&share, self.must_ask(length)) {
+                break Appended::None(account, length);
+            }
+            if let Some(response) = responses.next() {
+                if frames.is_empty() && length < UNSENT_BYTES_MAX && responses.peek().is_some() {
+                    // Reserve once instead of growing several times.
+                    frames.reserve(UNSENT_BYTES_MAX + length);
+                }
+                frames::append(length, |frames| response.encode(frames), frames);
+            }
+            count += 1;
+            bytes += length;
+        };
+        self.method.sent(count, bytes);
+        Ok(appended)
+    }
+
+    fn is_empty(&self) -> bool {
         let unsent = self.unsent.lock();
         unsent
             .as_ref()
-            .is_some_and(|frames| frames.len() >= UNSENT_BYTES_MAX)
+            .is_none_or(|unsent| unsent.frames.is_empty())
     }
 
     /// Takes the whole buffer.
-    fn take(&self) -> Bytes {
-        let frames = self.unsent.lock().as_mut().map(std::mem::take);
-        let frames = frames.unwrap_or_default().freeze();
-        if !frames.is_empty() {
+    fn take(&self) -> Unsent {
+        let unsent = self.unsent.lock().as_mut().map(std::mem::take);
+        let unsent = unsent.unwrap_or_default();
+        if !unsent.frames.is_empty() {
             self.room.notify_waiters();
         }
-        frames
+        unsent
     }
 }
 
@@ -206,6 +261,8 @@ pub struct ReplyStream {
     service: Option<ServiceFuture>,
     outcome: Result<()>,
     outbox: Arc<Outbox>,
+    /// The share of the last messages. It is kept until the next poll: by then the port has counted them.
+    share: Option<Share>,
     record: Record,
 }
 
@@ -229,10 +286,11 @@ impl ReplyStream {
         F: Future<Output = Result<()>> + Send + 'static,
     {
         let outbox = Arc::new(Outbox {
-            unsent: Mutex::new(Some(BytesMut::new())),
+            unsent: Mutex::new(Some(Unsent::default())),
             body: AtomicWaker::new(),
             room: Notify::new(),
             method,
+            account: OnceLock::new(),
         });
         let responses = Responses {
             outbox: Arc::clone(&outbox),
@@ -242,12 +300,19 @@ impl ReplyStream {
             service: Some(Box::pin(serve(responses))),
             outcome: Ok(()),
             outbox,
+            share: None,
             record,
         }
     }
 
+    /// Makes the service wait for memory of this account before it encodes a response.
+    pub(super) fn count_on(&self, account: Account) {
+        self.outbox.account.get_or_init(|| account);
+    }
+
     /// Polls the service until it has sent something or ended.
     pub fn poll_next(&mut self, context: &mut Context<'_>) -> Poll<Next> {
+        self.share = None;
         // Responses sent during this poll need no wake-up.
         self.outbox.body.take();
         if let Some(service) = &mut self.service
@@ -256,17 +321,18 @@ impl ReplyStream {
             self.service = None;
             self.outcome = outcome;
         }
-        let mut frames = self.outbox.take();
-        if frames.is_empty() && self.service.is_some() {
+        let mut unsent = self.outbox.take();
+        if unsent.frames.is_empty() && self.service.is_some() {
             self.outbox.body.register(context.waker());
             // Another task of the service may have sent something before the waker was registered.
-            frames = self.outbox.take();
-            if frames.is_empty() {
+            unsent = self.outbox.take();
+            if unsent.frames.is_empty() {
                 return Poll::Pending;
             }
         }
-        if !frames.is_empty() {
-            return Poll::Ready(Next::Messages(frames));
+        if !unsent.frames.is_empty() {
+            self.share = unsent.share;
+            return Poll::Ready(Next::Messages(unsent.frames.freeze()));
         }
         let outcome = std::mem::replace(&mut self.outcome, Ok(()));
         self.record.ended(&outcome);

@@ -1,11 +1,12 @@
 //! The JSON gateway: every gRPC method as a POST with a JSON body (etcd: grpc-gateway, server/embed/serve.go).
 //!
-//! `routes` maps paths to methods, `documents` splits streaming requests, `from_json` and `to_json` convert messages,
+//! `routes` maps paths to methods, `request` reads bodies, `documents` splits streaming ones, `from_json` and `to_json` convert messages,
 //! `response` writes responses. The call itself is handled like one over gRPC ([`Services::call`]). Invariant: every
 //! method that is served over gRPC is served here.
 
 mod documents;
 mod from_json;
+mod request;
 mod response;
 mod routes;
 mod to_json;
@@ -18,28 +19,22 @@ use axum::{
     extract::{Request, State},
     routing::any,
 };
-use bytes::Bytes;
-use futures_util::{StreamExt, stream};
 use http::{HeaderMap, HeaderName, Method, Response, StatusCode, header};
-use http_body_util::{BodyExt, LengthLimitError, Limited};
+use http_body_util::{BodyExt, Limited};
 use node_go::http::error;
-use node_member::{backend::ServerBackend, offload::Offload};
-use node_schema::Message;
+use node_member::{backend::ServerBackend, in_flight::Account};
 use tonic::Code;
 
-use self::documents::Documents;
 use crate::grpc::{
     call::Reply,
     caller::{Caller, ClientInfo},
-    error::{Result, ServerError},
-    frames::{RequestMessages, too_large},
+    error::ServerError,
     services::Services,
+    traffic::Traffic,
 };
 
 /// Prefixes of all paths. The second is an old name of the first.
 const PREFIXES: [&str; 2] = ["/v3/", "/v3beta/"];
-/// Largest ratio of a JSON document to its message: base64 adds a third; the rest is for escapes and spaces.
-const JSON_FACTOR: usize = 4;
 /// Time for the body of a unary request to arrive.
 const BODY_DEADLINE: Duration = Duration::from_secs(60);
 /// Larger documents and messages are converted on the offload threads.
@@ -58,6 +53,26 @@ pub fn router<B: ServerBackend>(services: Arc<Services<B>>) -> Router {
     router.with_state(services)
 }
 
+/// A path without its prefix; `None` if it is not one of the gateway.
+fn route(path: &str) -> Option<&str> {
+    PREFIXES.iter().find_map(|prefix| path.strip_prefix(prefix))
+}
+
+/// The class of an HTTP request with this path.
+pub(crate) fn traffic(path: &str) -> Traffic {
+    const PROBES: [&str; 5] = ["/health", "/livez", "/readyz", "/metrics", "/version"];
+    match route(path).and_then(routes::method) {
+        Some(method) => Traffic::of(method.path),
+        None if PROBES.iter().any(|probe| path.starts_with(probe)) => Traffic::Urgent,
+        None => Traffic::Plain,
+    }
+}
+
+/// The response for a request that has no room to wait in.
+pub(crate) fn refusal() -> Response<Body> {
+    response::unary_error(&ServerError::TooManyRequests)
+}
+
 async fn handle<B: ServerBackend>(
     State(services): State<Arc<Services<B>>>,
     Extension(client): Extension<ClientInfo>,
@@ -72,9 +87,7 @@ async fn handle<B: ServerBackend>(
         let text = "CommonName of client sending a request against gateway will be ignored and not used as expected";
         return error(StatusCode::BAD_REQUEST, text);
     }
-    let path = request.uri().path();
-    let path = PREFIXES.iter().find_map(|prefix| path.strip_prefix(prefix));
-    let Some(method) = path.and_then(routes::method) else {
+    let Some(method) = route(request.uri().path()).and_then(routes::method) else {
         drain(request.into_body()).await;
         return response::unary_error(&ServerError::Grpc(Code::NotFound, "Not Found".into()));
     };
@@ -92,12 +105,19 @@ async fn handle<B: ServerBackend>(
             ..client
         };
         let mut caller = Caller::new(client, metadata(&head.headers))?;
+        if let Some(account) = head.extensions.get::<Account>() {
+            caller.count_on(account);
+        }
+        let reader = request::Reader {
+            message: method.request,
+            bytes_max,
+            account: caller.account().clone(),
+        };
         let mut requests = if method.is_streaming {
-            messages(method.request, bytes_max, body)
+            reader.stream(body)
         } else {
-            let message =
-                only_message(services.backend.offload(), method.request, bytes_max, body).await?;
-            RequestMessages::Read(message)
+            let offload = services.backend.offload();
+            reader.only(offload, &head.headers, body).await?
         };
         services.call(method.path, &mut caller, &mut requests).await
     };
@@ -129,67 +149,4 @@ fn metadata(headers: &HeaderMap) -> HeaderMap {
         Some((name, value.clone()))
     });
     named.collect()
-}
-
-/// Converts a JSON document to a message of at most `bytes_max` bytes.
-fn convert(message: &'static Message, json: &[u8], bytes_max: usize) -> Result<Bytes> {
-    let read = from_json::read(message, json).map_err(|error| invalid(&error))?;
-    if read.len() > bytes_max {
-        return Err(too_large(read.len(), bytes_max));
-    }
-    Ok(read)
-}
-
-fn invalid(error: &dyn std::error::Error) -> ServerError {
-    ServerError::Grpc(Code::InvalidArgument, error.to_string())
-}
-
-/// Reads the message of a unary request.
-async fn only_message(
-    offload: &Offload,
-    message: &'static Message,
-    bytes_max: usize,
-    body: Body,
-) -> Result<Bytes> {
-    let json_max = bytes_max.saturating_mul(JSON_FACTOR);
-    let read = tokio::time::timeout(BODY_DEADLINE, Limited::new(body, json_max).collect());
-    let json = match read.await {
-        Ok(Ok(read)) => read.to_bytes(),
-        Ok(Err(error)) if error.is::<LengthLimitError>() => {
-            return Err(too_large(json_max, bytes_max));
-        }
-        Ok(Err(_)) => return Err(ServerError::Canceled),
-        Err(_) => return Err(ServerError::DeadlineExceeded),
-    };
-    if json.len() <= SMALL_BYTES_MAX {
-        return convert(message, &json, bytes_max);
-    }
-    offload
-        .compute(move || convert(message, &json, bytes_max))
-        .await?
-}
-
-/// Reads the messages of a streaming request as they arrive.
-fn messages(message: &'static Message, bytes_max: usize, body: Body) -> RequestMessages {
-    let state = (
-        body.into_data_stream(),
-        Documents::new(bytes_max.saturating_mul(JSON_FACTOR)),
-    );
-    let messages = stream::try_unfold(state, move |(mut body, mut documents)| async move {
-        loop {
-            if let Some(json) = documents.next().map_err(|error| invalid(&error))? {
-                let read = convert(message, &json, bytes_max)?;
-                return Ok(Some((read, (body, documents))));
-            }
-            match body.next().await {
-                Some(Ok(piece)) => documents.push(&piece),
-                Some(Err(_)) => return Err(ServerError::Canceled),
-                None => {
-                    documents.finish().map_err(|error| invalid(&error))?;
-                    return Ok(None);
-                }
-            }
-        }
-    });
-    RequestMessages::Messages(messages.boxed())
 }

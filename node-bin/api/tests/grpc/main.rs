@@ -5,6 +5,7 @@ mod auth;
 #[path = "../../../../transport-http/tests/common/authority.rs"]
 mod authority;
 mod backend;
+mod budget;
 mod cluster;
 mod election;
 mod kv;
@@ -25,7 +26,7 @@ mod watch;
 
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 
-use axum::{Router, routing::get};
+use axum::routing::get;
 use futures_util::Stream;
 use kvstore::{
     pb::etcdserverpb::{PutRequest, PutResponse, RangeRequest, RangeResponse},
@@ -39,8 +40,10 @@ use node_api::{
         record::SlowAfter,
         services::{ServiceOptions, Services},
     },
+    http::gateway,
 };
 use node_config::{Config, FeatureGates, MetricsDetail, version::ANNOUNCED};
+use node_member::in_flight::{InFlight, InFlightOptions};
 use node_telemetry::metrics::{Metrics, ServerMetrics};
 use prost::Message;
 use tokio::{net::TcpListener, task::JoinHandle};
@@ -56,10 +59,14 @@ use transport_http::{ConnectionLimit, HandshakeFailures, SharedRecorder};
 /// Largest request message of the test server, in bytes.
 const RECEIVE_MAX: usize = 200_000;
 
+/// Length of the response of `/large`. It exceeds the buffers of a socket.
+const LARGE_BYTES: usize = 64 << 20;
+
 /// A test server on a loopback port.
 struct Server {
     member: Arc<TestMember>,
     services: Arc<Services<TestMember>>,
+    in_flight: InFlight,
     metrics: Metrics,
     address: SocketAddr,
     stop: CancellationToken,
@@ -96,6 +103,15 @@ impl Server {
 
     /// `tokens` is the value of `--auth-token`.
     async fn issuing(tokens: &str, services: ServiceOptions, options: ServerOptions) -> Server {
+        Server::budgeted(tokens, services, options, InFlightOptions::default()).await
+    }
+
+    async fn budgeted(
+        tokens: &str,
+        services: ServiceOptions,
+        options: ServerOptions,
+        budget: InFlightOptions,
+    ) -> Server {
         let metrics = Metrics::new().unwrap();
         let member = TestMember::with(metrics.recorder(), tokens);
         let grpc = GrpcMetrics::register(&metrics.recorder(), METHODS, MetricsDetail::Extensive);
@@ -103,18 +119,30 @@ impl Server {
             ServerMetrics::register(metrics.recorder(), ANNOUNCED, &FeatureGates::default());
         let stop = CancellationToken::new();
         let server = Arc::new(server);
-        let services = Services::new(Arc::clone(&member), grpc, server, services, stop.clone());
+        let in_flight = InFlight::new(budget, &metrics.recorder());
+        let services = Services::budgeted(
+            Arc::clone(&member),
+            grpc,
+            server,
+            services,
+            stop.clone(),
+            None,
+            in_flight.clone(),
+        );
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         let endpoint = Endpoint {
             grpc: Some(services.clone()),
             security: Security::Plain,
-            http: Router::new().route("/version", get(|| async { "three" })),
+            http: gateway::router(services.clone())
+                .route("/version", get(|| async { "three" }))
+                .route("/large", get(|| async { vec![0_u8; LARGE_BYTES] })),
         };
         let task = tokio::spawn(serve(listener, endpoint, options, stop.clone()));
         Server {
             member,
             services,
+            in_flight,
             metrics,
             address,
             stop,

@@ -2,10 +2,15 @@
 //!
 //! Invariant: an accepted request fits into one raft entry and one gRPC message.
 
+use kvstore::Request;
+
 use crate::error::{MemberError, Result};
 
 /// Largest number of committed entries that are not yet applied; above it, proposals are refused.
 pub const APPLY_GAP_MAX: u64 = 5000;
+
+/// The same limit for [urgent](is_urgent) proposals (etcd 3.7: the feature gate `PriorityRequest`).
+pub const URGENT_APPLY_GAP_MAX: u64 = 2 * APPLY_GAP_MAX;
 
 /// Bytes that a gRPC message may have in addition to the request (etcd: server/config/config.go).
 const OVERHEAD: u64 = 512 * 1024;
@@ -13,6 +18,28 @@ const OVERHEAD: u64 = 512 * 1024;
 /// Largest gRPC message that a client may send, for a given `--max-request-bytes`.
 pub fn receive_max(max_request_bytes: u64) -> usize {
     usize::try_from(max_request_bytes.saturating_add(OVERHEAD)).unwrap_or(usize::MAX)
+}
+
+/// Whether a request relieves the cluster or protects it, so that it must get through when others do not.
+pub fn is_urgent(request: &Request) -> bool {
+    matches!(
+        request,
+        Request::LeaseRevoke(_)
+            | Request::LeaseCheckpoint(_)
+            | Request::Compaction(_)
+            | Request::Alarm(_)
+    )
+}
+
+/// As [`may_propose`], for an urgent request.
+pub(crate) fn may_propose_urgent(
+    encoded_len: usize,
+    max_request_bytes: u64,
+    committed: u64,
+    applied: u64,
+) -> Result<()> {
+    let committed = committed.saturating_sub(URGENT_APPLY_GAP_MAX - APPLY_GAP_MAX);
+    may_propose(encoded_len, max_request_bytes, committed, applied)
 }
 
 /// Checks whether a request of this size may be proposed now.
@@ -47,6 +74,11 @@ mod tests {
             Err(MemberError::TooManyRequests)
         );
         assert_eq!(may_propose(1, 100, 3, 7), Ok(()));
+        assert_eq!(may_propose_urgent(1, 100, 10_007, 7), Ok(()));
+        assert_eq!(
+            may_propose_urgent(1, 100, 10_008, 7),
+            Err(MemberError::TooManyRequests)
+        );
         assert_eq!(receive_max(1_572_864), 2 * 1024 * 1024);
         assert_eq!(receive_max(u64::MAX), usize::MAX);
     }

@@ -59,6 +59,16 @@ impl Documents {
         self.received.extend_from_slice(piece);
     }
 
+    /// Number of bytes that were not returned as a document yet.
+    pub(crate) fn unread(&self) -> usize {
+        self.received.len()
+    }
+
+    /// Frees the buffer of a large document, which the rest would keep alive.
+    pub(crate) fn shrink(&mut self) {
+        self.received = BytesMut::from(&self.received[..]);
+    }
+
     /// The next document; `None` until it has arrived completely.
     ///
     /// # Errors

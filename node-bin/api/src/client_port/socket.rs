@@ -1,0 +1,104 @@
+//! Closes a connection whose socket takes nothing for a minute, while others wait for memory.
+//!
+//! To end its calls would not be enough: a frame that is half written stays in memory, and HTTP/1.1 has no other way to
+//! end a call.
+
+use std::{
+    io,
+    pin::Pin,
+    task::{Context, Poll},
+};
+
+use node_member::in_flight::{Account, Stall};
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+
+/// A socket that fails for good once its client has stalled.
+pub(super) struct Watched<T> {
+    io: T,
+    account: Account,
+    stall: Stall,
+    /// Number of completed writes.
+    progress: u64,
+    has_stalled: bool,
+}
+
+impl<T: Unpin> Watched<T> {
+    pub(super) fn new(io: T, account: Account) -> Watched<T> {
+        Watched {
+            io,
+            account,
+            stall: Stall::default(),
+            progress: 0,
+            has_stalled: false,
+        }
+    }
+
+    fn check(&self) -> io::Result<()> {
+        if self.has_stalled {
+            let text = "the client took nothing while others waited";
+            return Err(io::Error::new(io::ErrorKind::TimedOut, text));
+        }
+        Ok(())
+    }
+
+    fn watch<R>(
+        &mut self,
+        cx: &mut Context<'_>,
+        write: impl FnOnce(Pin<&mut T>, &mut Context<'_>) -> Poll<io::Result<R>>,
+    ) -> Poll<io::Result<R>> {
+        self.check()?;
+        let written = write(Pin::new(&mut self.io), cx);
+        if written.is_pending()
+            && (self.stall.poll(&self.account, Some(self.progress), cx)).is_ready()
+        {
+            self.has_stalled = true;
+            cx.waker().wake_by_ref();
+        }
+        written
+    }
+}
+
+impl<T: AsyncRead + Unpin> AsyncRead for Watched<T> {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        self.check()?;
+        Pin::new(&mut self.io).poll_read(cx, buffer)
+    }
+}
+
+impl<T: AsyncWrite + Unpin> AsyncWrite for Watched<T> {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        let written = self.watch(cx, |io, cx| io.poll_write(cx, bytes));
+        self.progress += u64::from(written.is_ready());
+        written
+    }
+
+    fn poll_write_vectored(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        slices: &[io::IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        let written = self.watch(cx, |io, cx| io.poll_write_vectored(cx, slices));
+        self.progress += u64::from(written.is_ready());
+        written
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        self.io.is_write_vectored()
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.watch(cx, AsyncWrite::poll_flush)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.watch(cx, AsyncWrite::poll_shutdown)
+    }
+}

@@ -1,0 +1,109 @@
+//! A client's proposal waits for its turn, and keeps it until raft is done with the proposal.
+
+use std::{
+    pin::Pin,
+    sync::Arc,
+    task::{Context, Poll, ready},
+};
+
+use futures_util::future::BoxFuture;
+use kvstore::{Request, Response, auth::Identity};
+use node_member::{
+    backend::ServerBackend,
+    error::{MemberError, ProposalResult},
+    request::limits,
+};
+use prost::Message;
+use tokio::runtime::Handle;
+
+use super::services::{Call, Services};
+
+impl<B: ServerBackend> Call<'_, B> {
+    /// As [`ServerBackend::propose_as`], when it is the caller's turn. A recorded call has an event before and after the
+    /// proposal.
+    pub async fn propose_as(
+        &self,
+        user: Identity,
+        request: Request,
+    ) -> Result<Response, MemberError> {
+        let account = self.caller.account();
+        let turn = account.proposal_turn(size(&request), limits::is_urgent(&request));
+        let turn = turn.await.map_err(|error| self.cause_of(error))?;
+        let span = self.caller.span();
+        if let Some(span) = span {
+            span.event("Send raft proposal");
+        }
+        let result = if turn.is_quiet() {
+            self.backend.propose_as(user, request).await
+        } else {
+            let backend = Arc::clone(&self.services.backend);
+            let proposal = async move {
+                let result = backend.propose_as(user, request).await;
+                if is_applied(&result) {
+                    turn.applied();
+                }
+                result
+            };
+            OnItsWay(self.services, Some(Box::pin(proposal))).await
+        };
+        if let Some(span) = span
+            && is_applied(&result)
+        {
+            span.event("Receive raft result");
+        }
+        result
+    }
+
+    /// The error for a turn that never came. If raft stands still, the client learns that, and may try another member.
+    fn cause_of(&self, error: MemberError) -> MemberError {
+        match self.backend.trouble() {
+            Some(trouble) => trouble.into(),
+            None if self.backend.status().leader.is_none() => MemberError::Timeout,
+            None => error,
+        }
+    }
+}
+
+fn is_applied(result: &ProposalResult) -> bool {
+    matches!(result, Ok(_) | Err(MemberError::Apply(_)))
+}
+
+/// The bytes of a request that carries keys and values.
+fn size(request: &Request) -> usize {
+    match request {
+        Request::Put(put) => put.encoded_len(),
+        Request::Txn(txn) => txn.encoded_len(),
+        Request::DeleteRange(deletion) => deletion.encoded_len(),
+        _ => 0,
+    }
+}
+
+/// A proposal that is awaited even if its call is cancelled. raft still works on it. If its turn ended with the call,
+/// clients that give up early could fill raft's queues.
+struct OnItsWay<'a, B>(&'a Services<B>, Option<BoxFuture<'static, ProposalResult>>);
+
+impl<B> Future for OnItsWay<'_, B> {
+    type Output = ProposalResult;
+
+    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<ProposalResult> {
+        let Some(proposal) = &mut self.1 else {
+            return Poll::Pending;
+        };
+        let result = ready!(proposal.as_mut().poll(cx));
+        self.1 = None;
+        Poll::Ready(result)
+    }
+}
+
+impl<B> Drop for OnItsWay<'_, B> {
+    fn drop(&mut self) {
+        if let Some(proposal) = self.1.take()
+            && let Ok(runtime) = Handle::try_current()
+        {
+            let awaited = self.0.stop.clone().run_until_cancelled_owned(proposal);
+            let mut tasks = self.0.withdrawals.lock();
+            while tasks.try_join_next().is_some() {}
+            tasks.spawn_on(async { drop(awaited.await) }, &runtime);
+        }
+    }
+}

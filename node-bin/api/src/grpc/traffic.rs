@@ -1,0 +1,69 @@
+//! How the budget treats the calls of each method.
+
+/// The class of a call.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Traffic {
+    /// Keeps the cluster and its leases alive, or relieves it. Never waits behind other calls.
+    Urgent,
+    /// Its answer may come in pieces, each soon after it is asked for. The port reserves memory before it asks.
+    Pieces,
+    /// A stream that is idle most of the time. It waits for memory when it has something to send.
+    Events,
+    /// Waits for other clients, for any time. It must not keep a share that their calls need.
+    Contest,
+    /// Any other call.
+    Plain,
+}
+
+impl Traffic {
+    /// The class of the gRPC method with this path.
+    pub(crate) fn of(path: &str) -> Traffic {
+        if let Some(method) = path.strip_prefix("/etcdserverpb.KV/") {
+            return match method {
+                "Compact" => Traffic::Urgent,
+                _ => Traffic::Pieces,
+            };
+        }
+        match path {
+            "/etcdserverpb.Watch/Watch" | "/v3electionpb.Election/Observe" => Traffic::Events,
+            "/v3lockpb.Lock/Lock" | "/v3electionpb.Election/Campaign" => Traffic::Contest,
+            "/etcdserverpb.Lease/LeaseKeepAlive"
+            | "/etcdserverpb.Lease/LeaseRevoke"
+            | "/etcdserverpb.Maintenance/Alarm"
+            | "/etcdserverpb.Maintenance/Status"
+            | "/etcdserverpb.Maintenance/MoveLeader" => Traffic::Urgent,
+            _ if path.starts_with("/etcdserverpb.Cluster/") => Traffic::Urgent,
+            _ if path.starts_with("/grpc.health.v1.Health/") => Traffic::Urgent,
+            _ => Traffic::Plain,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::grpc::{methods::METHODS, metrics::Flow};
+
+    fn names(traffic: Traffic) -> String {
+        let paths = METHODS.iter().map(|(path, _)| *path);
+        let paths = paths.filter(|path| Traffic::of(path) == traffic);
+        let names: Vec<_> = paths.filter_map(|path| path.rsplit('/').next()).collect();
+        names.join(" ")
+    }
+
+    #[test]
+    fn the_classes_name_methods_that_exist() {
+        let urgent = "Compact LeaseKeepAlive LeaseRevoke MemberAdd MemberRemove MemberUpdate MemberList \
+                      MemberPromote Alarm Status MoveLeader Check List Watch";
+        assert_eq!(names(Traffic::Urgent), urgent);
+        assert_eq!(names(Traffic::Events), "Watch Observe");
+        assert_eq!(names(Traffic::Contest), "Lock Campaign");
+    }
+
+    #[test]
+    fn no_memory_is_reserved_for_a_stream_that_may_be_idle() {
+        for (path, flow) in METHODS {
+            assert!(*flow != Flow::BidiStream || Traffic::of(path) != Traffic::Pieces);
+        }
+    }
+}

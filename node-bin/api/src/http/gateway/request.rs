@@ -1,0 +1,175 @@
+//! Reads the body of a request, and converts its JSON documents to messages.
+//!
+//! Invariant: no more of a large document is read until the budget has granted its memory.
+
+use axum::body::{Body, BodyDataStream};
+use bytes::{Bytes, BytesMut};
+use futures_util::{StreamExt, future::OptionFuture, stream};
+use http::{HeaderMap, header::CONTENT_LENGTH};
+use node_member::{in_flight::Account, offload::Offload};
+use node_schema::Message;
+use tokio::time::timeout;
+use tonic::Code;
+
+use super::{BODY_DEADLINE, SMALL_BYTES_MAX, documents::Documents, from_json};
+use crate::grpc::{
+    error::{Result, ServerError},
+    frames::{RequestMessages, too_large},
+    intake::Room,
+};
+
+/// Largest ratio of a JSON document to its message: base64 adds a third; the rest is for escapes and spaces.
+const JSON_FACTOR: usize = 4;
+/// Largest document that is read without a share of the budget.
+const UNCOUNTED_BYTES_MAX: usize = 8 << 10;
+/// Assumed size of a large document whose length is not announced: the JSON of the largest request, by default.
+const UNKNOWN_BYTES: usize = 2 << 20;
+
+/// Reads the requests of one call.
+pub(super) struct Reader {
+    pub(super) message: &'static Message,
+    /// Largest message, in bytes.
+    pub(super) bytes_max: usize,
+    pub(super) account: Account,
+}
+
+impl Reader {
+    fn json_max(&self) -> usize {
+        self.bytes_max.saturating_mul(JSON_FACTOR)
+    }
+
+    /// Reads the message of a unary request.
+    pub(super) async fn only(
+        self,
+        offload: &Offload,
+        headers: &HeaderMap,
+        body: Body,
+    ) -> Result<RequestMessages> {
+        let announced = headers.get(CONTENT_LENGTH);
+        let announced = announced.and_then(|length| length.to_str().ok()?.parse().ok());
+        let read = timeout(BODY_DEADLINE, self.document(announced, body)).await;
+        let (json, room) = read.map_err(|_| ServerError::DeadlineExceeded)??;
+        let message = if json.len() <= SMALL_BYTES_MAX {
+            self.convert(&json)?
+        } else {
+            offload.compute(move || self.convert(&json)).await??
+        };
+        Ok(match room {
+            None => RequestMessages::Read(message),
+            // The stream keeps the room until the call drops it.
+            Some(room) => {
+                let message =
+                    stream::iter([message]).scan(room, |_, message| async { Some(Ok(message)) });
+                RequestMessages::Messages(message.boxed())
+            }
+        })
+    }
+
+    /// Reads a whole body.
+    async fn document(
+        &self,
+        announced: Option<usize>,
+        body: Body,
+    ) -> Result<(BytesMut, Option<Room>)> {
+        let mut body = body.into_data_stream();
+        let (mut json, mut room) = (BytesMut::new(), None);
+        let expected = announced.unwrap_or(UNKNOWN_BYTES).min(self.json_max());
+        loop {
+            if room.is_none() && announced.unwrap_or(json.len()) > UNCOUNTED_BYTES_MAX {
+                if let Err(error) = room
+                    .insert(Room::new(&self.account, expected))
+                    .granted()
+                    .await
+                {
+                    self.discard(body).await;
+                    return Err(error);
+                }
+                json.reserve(announced.map_or(0, |_| expected));
+            }
+            let Some(piece) = body.next().await else {
+                break;
+            };
+            let piece = piece.map_err(|_| ServerError::Canceled)?;
+            if json.len() + piece.len() > self.json_max() {
+                return Err(too_large(self.json_max(), self.bytes_max));
+            }
+            json.extend_from_slice(&piece);
+            if let Some(room) = &mut room {
+                room.resize(expected.max(json.len()));
+            }
+        }
+        if let Some(room) = &mut room {
+            room.resize(json.len());
+        }
+        Ok((json, room))
+    }
+
+    /// Reads the rest of a refused request. A client that cannot send its body reports that instead of the response.
+    async fn discard(&self, mut body: BodyDataStream) {
+        let mut left = self.json_max();
+        while left > 0
+            && let Some(Ok(piece)) = body.next().await
+        {
+            left = left.saturating_sub(piece.len());
+        }
+    }
+
+    /// Reads the messages of a streaming request as they arrive.
+    pub(super) fn stream(self, body: Body) -> RequestMessages {
+        let documents = Documents::new(self.json_max());
+        let state = (self, body.into_data_stream(), documents);
+        let messages = stream::try_unfold(state, |(reader, mut body, mut documents)| async {
+            let next = reader.next(&mut body, &mut documents).await?;
+            Ok(next.map(|message| (message, (reader, body, documents))))
+        });
+        RequestMessages::Messages(messages.boxed())
+    }
+
+    async fn next(
+        &self,
+        body: &mut BodyDataStream,
+        documents: &mut Documents,
+    ) -> Result<Option<Bytes>> {
+        let mut room: Option<Room> = None;
+        loop {
+            if let Some(json) = documents.next().map_err(|error| invalid(&error))? {
+                if room.is_some() {
+                    documents.shrink();
+                }
+                return self.convert(&json).map(Some);
+            }
+            if documents.unread() > UNCOUNTED_BYTES_MAX {
+                let room = room.get_or_insert_with(|| Room::new(&self.account, UNKNOWN_BYTES));
+                room.granted().await?;
+                room.resize(UNKNOWN_BYTES.max(documents.unread()));
+            }
+            let stalled = OptionFuture::from(room.as_mut().map(Room::stalled));
+            let piece = tokio::select! {
+                biased;
+                piece = body.next() => piece,
+                Some(()) = stalled => return Err(ServerError::DeadlineExceeded),
+            };
+            match piece {
+                Some(Ok(piece)) => documents.push(&piece),
+                Some(Err(_)) => return Err(ServerError::Canceled),
+                None => {
+                    documents.finish().map_err(|error| invalid(&error))?;
+                    return Ok(None);
+                }
+            }
+        }
+    }
+
+    /// Converts a JSON document to a message.
+    fn convert(&self, json: &[u8]) -> Result<Bytes> {
+        let read = from_json::read(self.message, json).map_err(|error| invalid(&error))?;
+        if read.len() > self.bytes_max {
+            return Err(too_large(read.len(), self.bytes_max));
+        }
+        Ok(read)
+    }
+}
+
+fn invalid(error: &dyn std::error::Error) -> ServerError {
+    ServerError::Grpc(Code::InvalidArgument, error.to_string())
+}

@@ -1,0 +1,390 @@
+//! Tests of the budget, with clients that send too much, send half, or read nothing.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use h2::{
+    Reason, RecvStream, SendStream,
+    client::{ResponseFuture, SendRequest},
+};
+use kvstore::pb::etcdserverpb::{
+    LeaseKeepAliveRequest, StatusRequest, StatusResponse, WatchCreateRequest, WatchRequest,
+    watch_request::RequestUnion,
+};
+use node_api::grpc::frames;
+use node_member::in_flight::{InFlightOptions, Kind};
+use tokio::{
+    io::{AsyncReadExt, AsyncWriteExt},
+    net::TcpStream,
+    sync::Semaphore,
+    task::JoinSet,
+    time::timeout,
+};
+
+use super::{LARGE_BYTES, Server, put_of, refusal, server_options, service_options, until};
+
+const PATIENCE: Duration = Duration::from_secs(30);
+const SHORT: Duration = Duration::from_millis(120);
+const NEVER: Duration = Duration::from_secs(3600);
+const PUT: &str = "/etcdserverpb.KV/Put";
+const WATCH: &str = "/etcdserverpb.Watch/Watch";
+const TOO_MANY: &str = "etcdserver: too many requests";
+
+/// Nearly three windows of a stream. A connection may receive three such requests at a time, and the server six.
+fn value() -> String {
+    "v".repeat(90_000)
+}
+
+impl Server {
+    /// A server with a budget of 8 MiB.
+    async fn small(patience: Duration, stall: Duration) -> Server {
+        let mut budget = InFlightOptions::default();
+        (budget.bytes, budget.patience, budget.stall) = (8 << 20, patience, stall);
+        Server::budgeted("simple", service_options(), server_options(), budget).await
+    }
+
+    fn in_flight(&self, metric: &str, kind: &str) -> usize {
+        self.metric(&format!("node_bin_in_flight_{metric}{{kind=\"{kind}\"}}")) as usize
+    }
+
+    fn stalls(&self) -> f64 {
+        self.metric("node_bin_in_flight_stalls_total")
+    }
+
+    fn hold_proposals(&self) {
+        self.member.gate.forget_permits(Semaphore::MAX_PERMITS);
+    }
+
+    /// Waits until nothing is in flight, and stops.
+    async fn stop_empty(self) {
+        for kind in ["arrived", "request", "proposal", "answer"] {
+            until(|| self.in_flight("bytes", kind) + self.in_flight("waiting", kind) == 0).await;
+        }
+        self.stop().await;
+    }
+
+    /// Starts puts on one new connection.
+    async fn puts(&self, count: usize, value: &str, calls: &mut JoinSet<Result<(), String>>) {
+        let client = self.client().await;
+        // So that the client knows the server's windows.
+        client.get("k").await.unwrap();
+        for _ in 0..count {
+            let (client, value) = (client.clone(), value.to_owned());
+            calls.spawn(async move {
+                let put = client.put("k", &value).await;
+                put.map(drop).map_err(|status| status.message().into())
+            });
+        }
+    }
+}
+
+/// A client that sends and reads only what the test says.
+struct Raw(SendRequest<Bytes>);
+
+impl Raw {
+    async fn connect(server: &Server) -> Raw {
+        let socket = TcpStream::connect(server.address).await.unwrap();
+        socket.set_nodelay(true).unwrap();
+        let (requests, connection) = h2::client::handshake(socket).await.unwrap();
+        tokio::spawn(connection);
+        Raw(requests)
+    }
+
+    /// Begins a gRPC call, and leaves it open.
+    fn open(&mut self, path: &str, sent: Bytes) -> (ResponseFuture, SendStream<Bytes>) {
+        let request = http::Request::post(format!("http://server{path}"));
+        let request = request.header("content-type", "application/grpc").body(());
+        let (response, mut stream) = self.0.send_request(request.unwrap(), false).unwrap();
+        stream.send_data(sent, false).unwrap();
+        (response, stream)
+    }
+
+    /// Watches `k`, and reads the confirmation.
+    async fn watch(&mut self) -> (RecvStream, SendStream<Bytes>) {
+        let create = WatchCreateRequest {
+            key: "k".into(),
+            ..Default::default()
+        };
+        let request = WatchRequest {
+            request_union: Some(RequestUnion::CreateRequest(create)),
+        };
+        let (response, stream) = self.open(WATCH, frames::encode(&request));
+        let mut events = response.await.unwrap().into_body();
+        read(&mut events, 1).await.unwrap();
+        (events, stream)
+    }
+
+    /// Begins three large puts, and sends half of each.
+    fn half_puts(&mut self) -> [(ResponseFuture, SendStream<Bytes>); 3] {
+        let half = frames::encode(&put_of("k", &value())).slice(..45_000);
+        [(); 3].map(|()| self.open(PUT, half.clone()))
+    }
+}
+
+/// Reads at least this many bytes.
+async fn read(body: &mut RecvStream, mut bytes: usize) -> Result<(), h2::Error> {
+    while bytes > 0 {
+        let data = timeout(PATIENCE, body.data()).await;
+        let length = data.expect("nothing came").expect("the body ended")?.len();
+        body.flow_control().release_capacity(length)?;
+        bytes = bytes.saturating_sub(length);
+    }
+    Ok(())
+}
+
+async fn succeed(calls: JoinSet<Result<(), String>>) {
+    let outcomes = timeout(PATIENCE, calls.join_all()).await.unwrap();
+    outcomes.into_iter().for_each(Result::unwrap);
+}
+
+#[tokio::test]
+async fn large_requests_wait_with_one_window_each_and_small_calls_pass() {
+    let server = Server::small(NEVER, NEVER).await;
+    server.hold_proposals();
+    let mut calls = JoinSet::new();
+    server.puts(40, &value(), &mut calls).await;
+    until(|| server.in_flight("waiting", "request") == 37 && server.member.waiting() == 3).await;
+    // The first client cannot hold it all.
+    server.puts(30, &value(), &mut calls).await;
+    until(|| server.member.waiting() >= 6).await;
+    assert!(server.in_flight("bytes", "request") < (1 << 20) + 200_000);
+    assert!(server.in_flight("bytes", "arrived") < 70 * (40 << 10));
+    server.client().await.get("k").await.unwrap();
+    server.member.gate.add_permits(1);
+    succeed(calls).await;
+    server.stop_empty().await;
+}
+
+#[tokio::test]
+async fn a_request_is_refused_when_its_wait_is_over() {
+    let server = Server::small(SHORT, NEVER).await;
+    let _all = (server.in_flight.local_account()).charge(Kind::Request, 1 << 20);
+    let client = server.client().await;
+    assert_eq!(refusal(client.put("k", &value()).await).1, TOO_MANY);
+    assert_eq!(server.in_flight("refused_total", "request"), 1);
+    client.put("k", "small").await.unwrap();
+    let response = gateway_put(&server, &value()).await;
+    assert!(response.contains(TOO_MANY), "{response}");
+    assert!(gateway_put(&server, "smal").await.contains(" 200 OK"));
+    server.stop().await;
+}
+
+#[tokio::test]
+async fn half_sent_requests_end_when_others_wait() {
+    let server = Server::small(NEVER, SHORT).await;
+    let mut halves = Vec::new();
+    for _ in 0..3 {
+        halves.extend(Raw::connect(&server).await.half_puts());
+    }
+    let mut calls = JoinSet::new();
+    until(|| server.stalls() > 0.0).await;
+    server.puts(10, &value(), &mut calls).await;
+    for outcome in calls.join_all().await {
+        // Under load, this client may itself be too slow for the test's short time.
+        assert!(outcome.is_ok() || outcome.unwrap_err().contains("in time"));
+    }
+    let responses = halves.iter_mut().map(|(response, _)| response);
+    let (first, ..) = futures_util::future::select_all(responses).await;
+    assert_eq!(first.unwrap().headers()["grpc-status"], "4");
+    drop(halves);
+    server.stop_empty().await;
+}
+
+#[tokio::test]
+async fn cancelled_waits_leave_nothing_and_cancelled_proposals_keep_their_turn() {
+    let server = Server::small(NEVER, NEVER).await;
+    server.hold_proposals();
+    let mut calls = JoinSet::new();
+    server.puts(20, &value(), &mut calls).await;
+    until(|| server.in_flight("waiting", "request") == 17 && server.member.waiting() == 3).await;
+    calls.shutdown().await;
+    for kind in ["arrived", "request"] {
+        until(|| server.in_flight("bytes", kind) + server.in_flight("waiting", kind) == 0).await;
+    }
+    assert!(server.member.waiting() >= 3);
+    assert!(server.in_flight("bytes", "proposal") >= 3 * 90_000 - (16 << 10));
+    server.member.gate.add_permits(1);
+    server.stop_empty().await;
+}
+
+#[tokio::test]
+async fn proposals_wait_for_the_window_except_quiet_and_urgent_ones() {
+    let server = Server::small(NEVER, NEVER).await;
+    server.hold_proposals();
+    let mut calls = JoinSet::new();
+    for _ in 0..2 {
+        server.puts(300, "v", &mut calls).await;
+    }
+    let waiting = || server.in_flight("waiting", "proposal");
+    until(|| server.member.waiting() + waiting() == 600).await;
+    let on_their_way = server.member.waiting();
+    assert!((500..530).contains(&on_their_way), "{on_their_way}");
+    server.puts(1, "quiet", &mut calls).await;
+    let revoking = server.client().await;
+    for _ in 0..20 {
+        let client = revoking.clone();
+        calls.spawn(async move {
+            client
+                .revoke(5)
+                .await
+                .map_or(Ok(()), |_| Err("found".into()))
+        });
+    }
+    until(|| server.member.waiting() == on_their_way + 21).await;
+    server.member.gate.add_permits(1);
+    succeed(calls).await;
+    server.stop_empty().await;
+}
+
+#[tokio::test]
+async fn a_client_without_room_to_wait_in_is_refused_except_for_urgent_calls() {
+    let server = Server::small(NEVER, NEVER).await;
+    server.hold_proposals();
+    let (client, mut calls) = (server.client().await, JoinSet::new());
+    for _ in 0..700 {
+        let client = client.clone();
+        calls.spawn(async move { client.put("k", "v").await });
+    }
+    assert_eq!(
+        refusal(calls.join_next().await.unwrap().unwrap()).1,
+        TOO_MANY
+    );
+    let status = client.call("etcdserverpb.Maintenance/Status", StatusRequest::default());
+    let _: StatusResponse = status.await.unwrap();
+    server.client().await.get("k").await.unwrap();
+    assert!(server.in_flight("bytes", "arrived") <= 3 << 20);
+    server.member.gate.add_permits(1);
+    let done = calls.join_all().await.into_iter().flatten().count();
+    assert!(done > 500, "{done}");
+    server.stop_empty().await;
+}
+
+#[tokio::test]
+async fn a_watcher_that_reads_nothing_loses_its_call_only_when_others_wait() {
+    let server = Server::small(NEVER, SHORT).await;
+    let mut raw = Raw::connect(&server).await;
+    let (mut events, mut requests) = raw.watch().await;
+    let client = server.client().await;
+    client.put("k", &value()).await.unwrap();
+    until(|| server.in_flight("bytes", "answer") > 0).await;
+    tokio::time::sleep(3 * SHORT).await;
+    read(&mut events, 90_000).await.unwrap();
+    assert_eq!(server.stalls(), 0.0);
+
+    client.put("k", &value()).await.unwrap();
+    until(|| server.in_flight("bytes", "answer") > 0).await;
+    let other = server.in_flight.local_account();
+    let waiting = (
+        other.charge(Kind::Answer, 2 << 20),
+        other.take(Kind::Answer, 1 << 20),
+    );
+    let reset = timeout(PATIENCE, std::future::poll_fn(|cx| requests.poll_reset(cx)));
+    assert_eq!(reset.await.unwrap().unwrap(), Reason::INTERNAL_ERROR);
+    drop((waiting, events, requests));
+    // The connection stays.
+    drop((raw.watch().await, raw));
+    server.stop_empty().await;
+}
+
+#[tokio::test]
+async fn events_wait_for_memory_and_then_all_arrive() {
+    let server = Server::small(NEVER, NEVER).await;
+    let mut watchers = Vec::new();
+    for _ in 0..50 {
+        watchers.push(Raw::connect(&server).await.watch().await);
+    }
+    let client = server.client().await;
+    client.put("k", &value()).await.unwrap();
+    until(|| server.in_flight("waiting", "answer") >= 25).await;
+    assert!(server.in_flight("bytes", "answer") < 4 << 20);
+    client.get("other").await.unwrap();
+    let reads = watchers.iter_mut().map(|(events, _)| read(events, 90_000));
+    futures_util::future::try_join_all(reads).await.unwrap();
+    drop(watchers);
+    server.stop_empty().await;
+}
+
+#[tokio::test]
+async fn a_socket_that_takes_nothing_is_closed_when_others_wait() {
+    let server = Server::small(NEVER, SHORT).await;
+    let mut socket = TcpStream::connect(server.address).await.unwrap();
+    let request = b"GET /large HTTP/1.1\r\nhost: a\r\n\r\n";
+    socket.write_all(request).await.unwrap();
+    until(|| server.in_flight("bytes", "answer") >= LARGE_BYTES).await;
+    let waiting = server.in_flight.local_account().take(Kind::Answer, 1 << 20);
+    drop(timeout(PATIENCE, waiting).await.unwrap().unwrap());
+    let mut received = Vec::new();
+    let _closed_or_reset = socket.read_to_end(&mut received).await;
+    assert!(received.len() < LARGE_BYTES);
+    server.stop_empty().await;
+}
+
+#[tokio::test]
+async fn idle_streams_take_nothing_of_the_window() {
+    let server = Server::start().await;
+    let mut raw = Raw::connect(&server).await;
+    let mut idle = Vec::new();
+    for _ in 0..100 {
+        let (response, requests) = raw.open(WATCH, Bytes::new());
+        idle.push((response.await.unwrap(), requests));
+    }
+    let request = http::Request::get("http://server/large").body(()).unwrap();
+    let (response, _) = raw.0.send_request(request, true).unwrap();
+    let mut body = response.await.unwrap().into_body();
+    let mut window = 65_535;
+    while window > 0 {
+        let data = timeout(PATIENCE, body.data()).await;
+        window -= data.expect("the window is held").unwrap().unwrap().len();
+    }
+    drop((idle, body, raw));
+    server.stop_empty().await;
+}
+
+#[tokio::test]
+async fn a_client_with_100_000_waiting_renewals_keeps_its_connection() {
+    const LEASES: usize = 100_000;
+    // With the largest window, all renewals arrive while the responses to the first ones are unread.
+    let mut budget = InFlightOptions::default();
+    budget.bytes = usize::MAX;
+    let server = Server::budgeted("simple", service_options(), server_options(), budget).await;
+    let mut raw = Raw::connect(&server).await;
+    let renewal = frames::encode(&LeaseKeepAliveRequest { id: 5 });
+    let (response, mut requests) = raw.open("/etcdserverpb.Lease/LeaseKeepAlive", renewal.clone());
+    let mut responses = response.await.unwrap().into_body();
+    let length = responses.data().await.unwrap().unwrap().len();
+    for _ in 0..LEASES {
+        requests.send_data(renewal.clone(), false).unwrap();
+    }
+    until(|| server.in_flight("bytes", "arrived") >= 512 << 10).await;
+    read(&mut responses, LEASES * length).await.unwrap();
+    drop((requests, responses, raw));
+    server.stop_empty().await;
+}
+
+/// Puts a value that is valid base64 through the gateway, and returns the whole response.
+async fn gateway_put(server: &Server, value: &str) -> String {
+    let mut socket = TcpStream::connect(server.address).await.unwrap();
+    let body = format!(r#"{{"key":"aw==","value":"{value}"}}"#);
+    let length = body.len();
+    let head = "POST /v3/kv/put HTTP/1.1\r\nhost: a\r\nconnection: close";
+    let request = format!("{head}\r\ncontent-length: {length}\r\n\r\n{body}");
+    socket.write_all(request.as_bytes()).await.unwrap();
+    let mut response = String::new();
+    socket.read_to_string(&mut response).await.unwrap();
+    response
+}
+
+#[tokio::test]
+async fn large_requests_of_the_gateway_wait_for_memory() {
+    let server = Server::small(NEVER, NEVER).await;
+    server.hold_proposals();
+    let value = value();
+    let puts = futures_util::future::join_all((0..20).map(|_| gateway_put(&server, &value)));
+    let (responses, ()) = tokio::join!(puts, async {
+        until(|| server.in_flight("waiting", "request") == 12).await;
+        until(|| server.member.waiting() == 8).await;
+        server.member.gate.add_permits(1);
+    });
+    assert!(responses.iter().all(|text| text.contains(" 200 OK")));
+    server.stop_empty().await;
+}
