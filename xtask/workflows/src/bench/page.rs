@@ -12,29 +12,22 @@ pub fn path() -> PathBuf {
     workspace::root().join("node-bin/docs/performance.md")
 }
 
-/// The ratio of a figure, if the page has it: in the column `FIGURE` of the row `CASE`, or in the column `ratio` of the
-/// row `CASE: FIGURE`. The names are those that the run prints, without the unit.
+/// The ratio of a figure, if the page has it: in the column `ratio` of the row `CASE: FIGURE`. The names are those that
+/// the run prints; the unit of the figure does not count.
 pub fn ratio(page: &str, case: &str, figure: &str) -> Option<f64> {
-    let figure = figure.split(", ").next()?;
-    let long_name = format!("{case}: {figure}");
-    for table in page.split("\n\n") {
-        let mut rows = table
-            .lines()
-            .map(|line| line.split('|').map(str::trim).collect::<Vec<_>>());
-        let columns = rows.next().unwrap_or_default();
-        for row in rows {
-            let column = match row.get(1) {
-                Some(name) if *name == case => figure,
-                Some(name) if *name == long_name => "ratio",
-                _ => continue,
-            };
-            let at = columns.iter().position(|name| *name == column);
-            if let Some(Ok(ratio)) = at.and_then(|at| row.get(at)).map(|cell| cell.parse()) {
-                return Some(ratio);
-            }
-        }
-    }
-    None
+    let name = format!("{case}: {}", figure.split(", ").next()?);
+    page.split("\n\n").find_map(|table| {
+        let column = cells(table.lines().next()?).position(|title| title == "ratio")?;
+        let is_named = |line: &&str| cells(line).nth(1) == Some(&name);
+        cells(table.lines().find(is_named)?)
+            .nth(column)?
+            .parse()
+            .ok()
+    })
+}
+
+fn cells(row: &str) -> impl Iterator<Item = &str> {
+    row.split('|').map(str::trim)
 }
 
 /// Whether a ratio is clearly worse than the one on the page. Only of figures per second, more is better.
@@ -67,21 +60,20 @@ mod tests {
     #[test]
     fn a_ratio_is_found_by_its_case_and_figure() {
         let page = "\
-| against Go | operations per second | p99 latency |
-|---|---|---|
-| put | 1.7 | 0.5 |
-
 | | ours | Go | ratio |
 |---|---|---|---|
-| put: memory | 10 MB | 20 MB | 0.51 |
-| reads | 5 | 6 | |
+| put: operations per second | 17 | 10 | 1.7 |
+| reads: p99 latency | 5 µs | 6 µs | |
+
+| | ratio | ours | Go |
+|---|---|---|---|
+| put: memory | 0.51 | 10 MB | 20 MB |
 ";
         for (case, figure, expected) in [
             ("put", "operations per second", Some(1.7)),
-            ("put", "p99 latency, µs", Some(0.5)),
             ("put", "memory, MB", Some(0.51)),
             ("put", "CPU", None),
-            ("reads", "ratio", None),
+            ("reads", "p99 latency, µs", None),
         ] {
             assert_eq!(ratio(page, case, figure), expected, "{case}: {figure}");
         }
