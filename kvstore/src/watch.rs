@@ -62,8 +62,10 @@ pub use self::notification::{
 };
 use self::{
     catch_up::catch_up,
+    follow::follow,
     interval_index::Interval,
     options::Options,
+    piece::Reach,
     queue::{Queue, Taken},
     registry::{Registry, Stream},
     signal::Signal,
@@ -82,8 +84,8 @@ const DUPLICATE_ID: &str = "mvcc: duplicate watch ID provided on the WatchStream
 ///
 /// It has no thread and no clock. The owner of the store drives it with two loops:
 ///
-/// - wait for [`published`](Self::published), then call [`deliver`](Self::deliver): short steps that send new events to
-///   synced watchers;
+/// - wait for [`published`](Self::published), then call [`deliver`](Self::deliver): steps that send new events to
+///   synced watchers. A thread that must not wait tries [`try_deliver`](Self::try_deliver) first;
 /// - wait for [`behind`](Self::behind), then call [`catch_up`](Self::catch_up): reads history for the other watchers
 ///   and may wait for the disk.
 ///
@@ -120,6 +122,12 @@ impl WatchHub {
         self.inner.published.notify();
     }
 
+    /// Sets how many bytes of events all streams together hold for slow clients; by default 64 MiB. Beyond that, a stream
+    /// takes only some KiB or one revision at a time.
+    pub fn limit_queues(&self, bytes: usize) {
+        self.inner.registry.lock().limits.total_bytes = bytes;
+    }
+
     /// Opens a stream without watchers.
     pub fn open(&self) -> WatchStream {
         let (queue, key) = self.inner.with(|registry, _, _| {
@@ -138,17 +146,32 @@ impl WatchHub {
         self.inner.published.wait().await;
     }
 
-    /// Sends published events to synced watchers. Returns whether there is more to send. A call takes microseconds
-    /// unless very many watchers are concerned.
+    /// Sends published events to synced watchers. Returns whether there is more to send. May wait for the disk, and a
+    /// revision with many keys takes long. Streams can be used meanwhile.
     ///
     /// # Errors
     /// The store is damaged; the member must stop.
     pub fn deliver(&self) -> Result<bool, ApplyError> {
+        Ok(self.follow(Reach::Disk)?.unwrap_or(true))
+    }
+
+    /// As [`deliver`](Self::deliver), if that takes well under a millisecond and needs no disk. Otherwise it does nothing
+    /// and returns `None`.
+    ///
+    /// # Errors
+    /// The store is damaged; the member must stop.
+    pub fn try_deliver(&self) -> Result<Option<bool>, ApplyError> {
+        self.follow(Reach::Memory)
+    }
+
+    fn follow(&self, reach: Reach) -> Result<Option<bool>, ApplyError> {
         let step = self
             .inner
-            .with(|registry, keyspace, wakers| registry.follow(keyspace, wakers))?;
-        self.inner.shared.metrics.watch_events_queued(step.queued);
-        Ok(step.more)
+            .with(|registry, keyspace, wakers| follow(registry, keyspace, wakers, reach))?;
+        Ok(step.map(|step| {
+            self.inner.shared.metrics.watch_events_queued(step.queued);
+            step.more
+        }))
     }
 
     /// Waits until [`catch_up`](Self::catch_up) may have work. Only one task may wait.

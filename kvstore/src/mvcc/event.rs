@@ -34,6 +34,8 @@ pub struct Event {
     row: Bytes,
     /// The row that this change replaced or deleted.
     previous: Option<Bytes>,
+    /// Whether `previous` is still to be looked up.
+    lacks_previous: bool,
 }
 
 /// Fields of `mvccpb.Event` and `mvccpb.KeyValue`, each with its wire type.
@@ -49,18 +51,42 @@ impl Event {
             revision,
             row,
             previous: None,
+            lacks_previous: true,
         }
     }
 
     /// Reads the row that this change replaced or deleted. A create has none, and compaction may have removed it.
-    pub(crate) fn find_previous(&mut self, view: &ReadView<'_>) -> Result<(), ApplyError> {
-        let (main, row) = (self.revision.main, self.row.clone());
-        if let Some(head) = RowHead::parse(&row)
-            && head.create != main
-        {
-            self.previous = view.row_at(head.key, main - 1)?;
+    /// Returns false if the row is not in memory, unless `may_wait`.
+    pub(crate) fn find_previous(
+        &mut self,
+        view: &ReadView<'_>,
+        may_wait: bool,
+    ) -> Result<bool, ApplyError> {
+        let main = self.revision.main;
+        let head = RowHead::parse(&self.row).filter(|head| head.create != main);
+        if let Some(previous) = head.and_then(|head| view.put_at(head.key, main - 1)) {
+            self.previous = match may_wait {
+                // Not cached, because history is rarely read twice.
+                true => Some(view.row(previous, false)?),
+                false => view.row_in_memory(previous),
+            };
+            if self.previous.is_none() {
+                return Ok(false);
+            }
         }
-        Ok(())
+        self.lacks_previous = false;
+        Ok(true)
+    }
+
+    /// Whether [`Self::find_previous`] has not succeeded yet.
+    pub(crate) fn lacks_previous(&self) -> bool {
+        self.lacks_previous
+    }
+
+    /// The key.
+    pub(crate) fn key(&self) -> &[u8] {
+        // The row was checked when it was read or written.
+        RowHead::parse(&self.row).map_or(&[], |head| head.key)
     }
 
     /// Whether it is a put or a delete.

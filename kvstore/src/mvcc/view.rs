@@ -173,13 +173,9 @@ impl<'k> ReadView<'k> {
         }
     }
 
-    /// The stored row that `key` has at revision `at`; `None` if there is none or compaction may have taken it. The row
-    /// is not cached, because history is rarely read twice.
-    pub(crate) fn row_at(&self, key: &[u8], at: i64) -> Result<Option<Bytes>, ApplyError> {
-        match self.keyspace.index.lookup(key, at) {
-            Ok(Some(revision)) => self.row(revision, false).map(Some),
-            Ok(None) | Err(BelowFloor) => Ok(None),
-        }
+    /// The put that `key` has at revision `at`; `None` if there is none or compaction may have taken it.
+    pub(super) fn put_at(&self, key: &[u8], at: i64) -> Option<Revision> {
+        self.keyspace.index.lookup(key, at).ok().flatten()
     }
 
     /// The first `limit` puts of `interval` at revision `at`, in key order, and the number of keys counted.
@@ -374,7 +370,7 @@ impl<'k> ReadView<'k> {
         decode(revision, self.row(revision, cached)?)
     }
 
-    fn row_in_memory(&self, revision: Revision) -> Option<Bytes> {
+    pub(super) fn row_in_memory(&self, revision: Revision) -> Option<Bytes> {
         if revision.main > self.read_state.flushed
             && let Some(row) = self.read_state.pending(revision)
         {
@@ -383,7 +379,7 @@ impl<'k> ReadView<'k> {
         self.keyspace.cache.get(revision)
     }
 
-    fn row(&self, revision: Revision, cached: bool) -> Result<Bytes, ApplyError> {
+    pub(super) fn row(&self, revision: Revision, cached: bool) -> Result<Bytes, ApplyError> {
         if let Some(row) = self.row_in_memory(revision) {
             return Ok(row);
         }

@@ -2,8 +2,8 @@
 //!
 //! They are served in rounds. A round takes the watcher that has waited longest and the others that need nearly the
 //! same revisions. They read one piece of the history together and queue up again. No view of the backend outlives a
-//! round. The last, short piece is read while the registry is locked, so that nothing is published to others in
-//! between.
+//! round. If the last, short piece is in memory, it is read while the registry is locked, so that nothing is published to
+//! others in between.
 
 use std::{sync::Arc, task::Waker};
 
@@ -12,7 +12,7 @@ use parking_lot::MutexGuard;
 use super::{
     delivery::Delivery,
     interval_index::IntervalIndex,
-    piece::Piece,
+    piece::{Piece, Reach},
     registry::{Registry, SyncState, WatcherRef},
 };
 use crate::{error::ApplyError, mvcc::keyspace::Keyspace};
@@ -46,21 +46,24 @@ pub(super) fn catch_up(
     let Some(round) = registry.begin_round() else {
         return Ok(None);
     };
-    let limits = registry.limits;
-    let read = || {
+    let limits = registry.limits_now();
+    let read = |reach| -> Result<_, ApplyError> {
         let view = keyspace.unpinned_view();
         // Loaded after the view: this way no compaction that removed rows of it is missed.
         let compacted = keyspace.compacted();
-        let wants_previous = |group: u32| round.groups[group as usize].prev_kv;
+        let watched = (&round.index, |group| round.groups[group as usize].prev_kv);
         let span = (round.first.max(compacted), last);
-        Piece::read(&view, &round.index, wants_previous, span, limits.round)
-            .map(|piece| (piece, compacted))
+        let piece = Piece::read(&view, watched, span, limits.round, reach)?;
+        Ok(piece.map(|piece| (piece, compacted)))
     };
-    let (piece, compacted) = if last - round.first < limits.locked_revisions {
-        read()?
-    } else {
-        MutexGuard::unlocked(registry, read)?
-    };
+    let mut found = None;
+    if last - round.first < limits.locked_revisions {
+        found = read(Reach::Memory)?;
+    }
+    if found.is_none() {
+        found = MutexGuard::unlocked(registry, || read(Reach::Disk))?;
+    }
+    let (piece, compacted) = found.expect("the disk has every piece");
     Ok(Some(registry.end_round(round, piece, compacted, wakers)))
 }
 
@@ -133,12 +136,14 @@ impl Registry {
             }
             members.push(remaining);
         }
+        let limits = self.limits_now();
         let mut delivery = Delivery {
             watchers: &mut self.watchers,
             streams: &self.streams,
             wakers,
             budget: usize::MAX,
-            batch_bytes: self.limits.batch_bytes,
+            limits,
+            batched: &self.batched,
             queued: 0,
             blocked: 0,
         };

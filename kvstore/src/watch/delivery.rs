@@ -8,7 +8,8 @@ use parking_lot::MutexGuard;
 use slab::Slab;
 
 use super::{
-    notification::EventBatch,
+    limits::Limits,
+    notification::{BatchedBytes, EventBatch},
     options::Options,
     piece::Hit,
     queue::State,
@@ -23,8 +24,8 @@ pub(super) struct Delivery<'a> {
     pub wakers: &'a mut Vec<Waker>,
     /// Notifications that may still be created.
     pub budget: usize,
-    /// Bytes of events per batch. A revision is never split.
-    pub batch_bytes: usize,
+    pub limits: Limits,
+    pub batched: &'a BatchedBytes,
     /// Events that were queued.
     pub queued: usize,
     /// Watchers that were blocked because the queue of their stream was full.
@@ -44,7 +45,8 @@ impl Delivery<'_> {
         let mut batches = Batches {
             events,
             hits,
-            bytes: self.batch_bytes,
+            bytes: self.limits.batch_bytes,
+            batched: self.batched,
             made: Default::default(),
         };
         let mut locked: Option<(u32, MutexGuard<'_, State>)> = None;
@@ -67,7 +69,8 @@ impl Delivery<'_> {
                     }
                 };
                 let (_, queue) = locked.insert((watcher.stream, queue));
-                if !queue.push_events((watcher.id, watcher.options), batch, self.wakers) {
+                let to = (watcher.id, watcher.options);
+                if !queue.push_events(to, batch, self.limits.queue_bytes, self.wakers) {
                     watcher.next = batch.first_revision();
                     watcher.sync_state = SyncState::Blocked;
                     self.blocked += 1;
@@ -87,6 +90,7 @@ struct Batches<'a> {
     events: &'a [Event],
     hits: &'a [Hit],
     bytes: usize,
+    batched: &'a BatchedBytes,
     /// One list of batches per filter, with the hit that it begins at.
     made: [Option<(usize, Vec<Arc<EventBatch>>)>; 4],
 }
@@ -102,13 +106,17 @@ impl Batches<'_> {
         if made.as_ref().is_none_or(|(from, _)| *from != start) {
             let wanted = hits[start..].iter().map(|hit| &events[hit.event as usize]);
             let wanted = wanted.filter(|event| options.wants(event.kind()));
-            *made = Some((start, batches(wanted.cloned(), self.bytes)));
+            *made = Some((start, batches(wanted.cloned(), self.bytes, self.batched)));
         }
         made.as_ref().map_or(&[], |(_, batches)| batches)
     }
 }
 
-fn batches(events: impl Iterator<Item = Event>, bytes: usize) -> Vec<Arc<EventBatch>> {
+fn batches(
+    events: impl Iterator<Item = Event>,
+    bytes: usize,
+    batched: &BatchedBytes,
+) -> Vec<Arc<EventBatch>> {
     let (mut batches, mut batch, mut weight) = (Vec::new(), Vec::<Event>::new(), 0);
     for event in events {
         let main = event.revision().main;
@@ -116,14 +124,17 @@ fn batches(events: impl Iterator<Item = Event>, bytes: usize) -> Vec<Arc<EventBa
             .last()
             .is_some_and(|last| last.revision().main != main);
         if weight >= bytes && ends_revision {
-            batches.push(Arc::new(EventBatch::new(std::mem::take(&mut batch))));
+            batches.push(Arc::new(EventBatch::new(
+                std::mem::take(&mut batch),
+                batched,
+            )));
             weight = 0;
         }
         weight += event.weight();
         batch.push(event);
     }
     if !batch.is_empty() {
-        batches.push(Arc::new(EventBatch::new(batch)));
+        batches.push(Arc::new(EventBatch::new(batch, batched)));
     }
     batches
 }

@@ -2,9 +2,11 @@
 
 use std::{sync::Arc, task::Waker};
 
+use parking_lot::MutexGuard;
+
 use super::{
     delivery::Delivery,
-    piece::{Hit, Piece},
+    piece::{Hit, Piece, Reach},
     registry::{Registry, SyncState},
 };
 use crate::{
@@ -21,37 +23,95 @@ pub(super) struct Step {
     pub queued: usize,
 }
 
+/// Sends the next published revisions to synced watchers. `None` if `reach` is not enough for them.
+pub(super) fn follow(
+    registry: &mut MutexGuard<'_, Registry>,
+    keyspace: &Arc<Keyspace>,
+    wakers: &mut Vec<Waker>,
+    reach: Reach,
+) -> Result<Option<Step>, ApplyError> {
+    if registry.watchers.is_empty() {
+        return Ok(Some(Step::default()));
+    }
+    let head = registry.head_on(keyspace);
+    let (delivered, published) = (head.delivered, keyspace.current());
+    if delivered >= published {
+        return Ok(Some(Step::default()));
+    }
+    let span = (delivered + 1, head.partly_delivered.unwrap_or(published));
+    let (view, limits) = (keyspace.unpinned_view(), registry.limits);
+    let watched = (&registry.index, |group| registry.wants_previous(group));
+    let (piece, notifications) =
+        match Piece::read(&view, watched, span, limits.step, Reach::Memory)? {
+            Some(piece) => (piece, limits.step_notifications),
+            None if reach == Reach::Memory => return Ok(None),
+            None => match read_unlocked(registry, keyspace, span)? {
+                // All watchers at once, so that the piece is not read again.
+                Some(piece) => (piece, usize::MAX),
+                None => {
+                    return Ok(Some(Step {
+                        more: true,
+                        queued: 0,
+                    }));
+                }
+            },
+        };
+    Ok(Some(registry.send(keyspace, piece, notifications, wakers)))
+}
+
+/// Reads a piece while others use the registry. Its hits and previous records are those for the watchers at the return.
+/// `None` if the synced watchers no longer need it.
+fn read_unlocked(
+    registry: &mut MutexGuard<'_, Registry>,
+    keyspace: &Arc<Keyspace>,
+    span: (i64, i64),
+) -> Result<Option<Piece>, ApplyError> {
+    let (view, limits) = (keyspace.unpinned_view(), registry.limits.step);
+    let read = || Piece::read_rows(&view, None, span, limits, Reach::Disk);
+    let Some(mut piece) = MutexGuard::unlocked(registry, read)? else {
+        return Ok(None);
+    };
+    // Each round looks up more records, or is the last.
+    loop {
+        let head = registry.head.as_ref();
+        if !head.is_some_and(|head| {
+            Arc::ptr_eq(&head.keyspace, keyspace) && head.delivered + 1 == span.0
+        }) {
+            return Ok(None);
+        }
+        piece.find_hits(&registry.index);
+        let lacking = piece.lacking_previous(|group| registry.wants_previous(group));
+        if lacking.is_empty() {
+            return Ok(Some(piece));
+        }
+        MutexGuard::unlocked(registry, || {
+            piece.add_previous(&view, &lacking, limits, Reach::Disk)
+        })?;
+    }
+}
+
 impl Registry {
-    /// Sends the next published revisions to synced watchers. All watchers get a revision before any gets the next one.
-    /// The exception are consecutive revisions that concern watchers of a single interval: they are sent together.
-    pub(super) fn follow(
+    fn wants_previous(&self, group: u32) -> bool {
+        self.groups[group as usize].prev_kv > 0
+    }
+
+    /// Sends a piece in at most `notifications`. All watchers get a revision before any gets the next one. The exception
+    /// are consecutive revisions that concern watchers of a single interval: they are sent together.
+    fn send(
         &mut self,
         keyspace: &Arc<Keyspace>,
+        mut piece: Piece,
+        notifications: usize,
         wakers: &mut Vec<Waker>,
-    ) -> Result<Step, ApplyError> {
-        if self.watchers.is_empty() {
-            return Ok(Step::default());
-        }
-        let head = self.head_on(keyspace);
-        let (delivered, published) = (head.delivered, keyspace.current());
-        let last = head.partly_delivered.unwrap_or(published);
-        if delivered >= published {
-            return Ok(Step::default());
-        }
-        let groups = &self.groups;
-        let mut piece = Piece::read(
-            &keyspace.unpinned_view(),
-            &self.index,
-            |group| groups[group as usize].prev_kv > 0,
-            (delivered + 1, last),
-            self.limits.step,
-        )?;
+    ) -> Step {
+        let (groups, limits) = (&self.groups, self.limits_now());
         let mut delivery = Delivery {
             watchers: &mut self.watchers,
             streams: &self.streams,
             wakers,
-            budget: self.limits.step_notifications,
-            batch_bytes: self.limits.batch_bytes,
+            budget: notifications,
+            limits,
+            batched: &self.batched,
             queued: 0,
             blocked: 0,
         };
@@ -75,15 +135,16 @@ impl Registry {
             }
         }
         let step = Step {
-            more: reached < published,
+            more: reached < keyspace.current(),
             queued: delivery.queued,
         };
         self.unsynced += delivery.blocked;
         let head = self.head_on(keyspace);
         head.advance(reached);
-        head.partly_delivered = partly_delivered;
+        let earlier = head.partly_delivered.filter(|last| *last > reached);
+        head.partly_delivered = partly_delivered.max(earlier);
         self.answer_progress(wakers);
-        Ok(step)
+        step
     }
 }
 

@@ -7,6 +7,8 @@ use super::piece::PieceLimits;
 pub(super) struct Limits {
     /// Bytes of events that one stream's queue holds. Its watchers read further events from the store later.
     pub queue_bytes: usize,
+    /// Bytes of events in all queues beyond which the limits are [tight](Limits::tight).
+    pub total_bytes: usize,
     /// What one delivery of published events reads. It runs on a thread that also serves sockets.
     pub step: PieceLimits,
     /// Notifications per delivery. A revision with more watchers takes several deliveries.
@@ -24,10 +26,29 @@ pub(super) struct Limits {
     pub batch_bytes: usize,
 }
 
+/// Bytes of events for each stream while all queues together are full.
+const TIGHT_BYTES: usize = 16 << 10;
+
+impl Limits {
+    /// The limits while all queues together are full. A client that reads goes on in small steps, and one that does not
+    /// holds little.
+    pub(super) fn tight(mut self) -> Limits {
+        for bytes in [
+            &mut self.queue_bytes,
+            &mut self.batch_bytes,
+            &mut self.round.bytes,
+        ] {
+            *bytes = TIGHT_BYTES.min(*bytes);
+        }
+        self
+    }
+}
+
 impl Default for Limits {
     fn default() -> Self {
         Limits {
             queue_bytes: 1 << 20,
+            total_bytes: 64 << 20,
             step: PieceLimits {
                 rows: 256,
                 bytes: 1 << 20,

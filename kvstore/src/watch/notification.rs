@@ -5,7 +5,10 @@
 //!
 //! Invariant: the encoding equals that of prost for the same `WatchResponse`.
 
-use std::sync::Arc;
+use std::sync::{
+    Arc,
+    atomic::{AtomicUsize, Ordering::Relaxed},
+};
 
 use bytes::BufMut;
 use prost::{
@@ -22,18 +25,41 @@ use crate::{
 /// The id in responses that concern no single watcher.
 pub const NO_WATCHER: i64 = -1;
 
+/// The bytes in all batches of a hub. A batch counts once, however many streams hold it.
+#[derive(Clone, Debug, Default)]
+pub(super) struct BatchedBytes(Arc<AtomicUsize>);
+
+impl BatchedBytes {
+    pub(super) fn get(&self) -> usize {
+        self.0.load(Relaxed)
+    }
+}
+
 /// Events that any number of watchers share.
 #[derive(Debug)]
 pub struct EventBatch {
     events: Vec<Event>,
     weight: usize,
+    batched: BatchedBytes,
+}
+
+impl Drop for EventBatch {
+    fn drop(&mut self) {
+        self.batched.0.fetch_sub(self.weight, Relaxed);
+    }
 }
 
 impl EventBatch {
     /// A batch of at least one event.
-    pub(super) fn new(events: Vec<Event>) -> Self {
+    pub(super) fn new(events: Vec<Event>, batched: &BatchedBytes) -> Self {
         let weight = events.iter().map(Event::weight).sum();
-        EventBatch { events, weight }
+        batched.0.fetch_add(weight, Relaxed);
+        let batched = batched.clone();
+        EventBatch {
+            events,
+            weight,
+            batched,
+        }
     }
 
     /// The events by revision.
@@ -42,7 +68,7 @@ impl EventBatch {
     }
 
     /// Bytes of memory that the batch keeps alive.
-    pub(super) fn weight(&self) -> usize {
+    pub fn weight(&self) -> usize {
         self.weight
     }
 
@@ -385,7 +411,7 @@ mod tests {
             .map(|(size, at)| event(at, *size))
             .collect();
         let content = Content::Events {
-            batch: Arc::new(EventBatch::new(events)),
+            batch: Arc::new(EventBatch::new(events, &BatchedBytes::default())),
             prev_kv: false,
             fragment,
         };

@@ -1,6 +1,6 @@
 //! A piece of history, read for a set of watched intervals.
 //!
-//! Both `follow` and `catch_up` read pieces; they differ only in the limits.
+//! Both `follow` and `catch_up` read pieces. Invariant: a piece ends with a whole revision.
 
 use std::ops::ControlFlow;
 
@@ -15,9 +15,20 @@ use crate::{
 pub(super) struct PieceLimits {
     /// Rows read.
     pub rows: usize,
-    /// Bytes of events found, without the previous records.
+    /// Bytes of events found, with their previous records.
     pub bytes: usize,
 }
+
+/// Where a read may get its rows from.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Reach {
+    /// It takes well under a millisecond and never waits, so it may hold the registry or a thread that serves sockets.
+    Memory,
+    Disk,
+}
+
+/// Rows of one revision beyond which [`Reach::Memory`] does not read it.
+const BRIEF_REVISION_ROWS: usize = 1024;
 
 /// An event and one interval that holds its key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -40,31 +51,57 @@ pub(super) struct Piece {
 
 impl Piece {
     /// Reads from revision `first` at most to `last`. Looks up the previous record of an event if `wants_previous`
-    /// holds for one of its intervals.
+    /// holds for one of its intervals. `None` if `reach` is not enough.
     pub(super) fn read(
         view: &ReadView<'_>,
-        index: &IntervalIndex,
-        wants_previous: impl Fn(u32) -> bool,
+        (index, wants_previous): (&IntervalIndex, impl Fn(u32) -> bool),
+        span: (i64, i64),
+        limits: PieceLimits,
+        reach: Reach,
+    ) -> Result<Option<Piece>, ApplyError> {
+        let Some(mut piece) = Piece::read_rows(view, Some(index), span, limits, reach)? else {
+            return Ok(None);
+        };
+        let lacking = piece.lacking_previous(wants_previous);
+        let is_whole = piece.add_previous(view, &lacking, limits, reach)?;
+        Ok(is_whole.then_some(piece))
+    }
+
+    /// Reads the events that hit `index`, without previous records. Without an index it reads all events, and no hits.
+    pub(super) fn read_rows(
+        view: &ReadView<'_>,
+        index: Option<&IntervalIndex>,
         (first, last): (i64, i64),
         limits: PieceLimits,
-    ) -> Result<Piece, ApplyError> {
+        reach: Reach,
+    ) -> Result<Option<Piece>, ApplyError> {
+        let is_brief = reach == Reach::Memory;
+        if is_brief && first <= view.read_state().flushed.min(last) {
+            return Ok(None);
+        }
         let (mut events, mut hits) = (Vec::new(), Vec::new());
-        let (mut left, mut revision, mut reached) = (limits, first, last);
+        let (mut left, mut revision, mut reached) = (limits, first, Some(last));
         view.read_state().each_row(first, last, &mut |at, row| {
             let main = at.revision.main;
             if main != revision {
                 if left.rows == 0 || left.bytes == 0 {
-                    reached = main - 1;
+                    reached = Some(main - 1);
                     return Ok(ControlFlow::Break(()));
                 }
                 revision = main;
+            }
+            if is_brief && at.revision.sub as usize >= BRIEF_REVISION_ROWS {
+                reached = None;
+                return Ok(ControlFlow::Break(()));
             }
             left.rows = left.rows.saturating_sub(1);
             let malformed = || ApplyError::Backend(format!("row {} is malformed", at.revision));
             let head = RowHead::parse(row.as_slice()).ok_or_else(malformed)?;
             let (event, known) = (events.len() as u32, hits.len());
-            index.each_with(head.key, |interval| hits.push(Hit { interval, event }));
-            if hits.len() > known {
+            if let Some(index) = index {
+                index.each_with(head.key, |interval| hits.push(Hit { interval, event }));
+            }
+            if hits.len() > known || index.is_none() {
                 let kind = match at.tombstone {
                     true => EventKind::Delete,
                     false => EventKind::Put,
@@ -75,15 +112,65 @@ impl Piece {
             }
             Ok(ControlFlow::Continue(()))
         })?;
-        for hits in hits.chunk_by(|a, b| a.event == b.event) {
-            if hits.iter().any(|hit| wants_previous(hit.interval)) {
-                events[hits[0].event as usize].find_previous(view)?;
-            }
-        }
-        Ok(Piece {
+        Ok(reached.map(|reached| Piece {
             events,
             hits,
             reached,
-        })
+        }))
+    }
+
+    /// Replaces the hits with those of `index`.
+    pub(super) fn find_hits(&mut self, index: &IntervalIndex) {
+        self.hits.clear();
+        for (event, found) in (0..).zip(&self.events) {
+            index.each_with(found.key(), |interval| {
+                self.hits.push(Hit { interval, event })
+            });
+        }
+    }
+
+    /// The events whose previous record is wanted and was not looked up, ascending.
+    pub(super) fn lacking_previous(&self, wants_previous: impl Fn(u32) -> bool) -> Vec<usize> {
+        let by_event = self.hits.chunk_by(|a, b| a.event == b.event);
+        by_event
+            .filter(|hits| hits.iter().any(|hit| wants_previous(hit.interval)))
+            .map(|hits| hits[0].event as usize)
+            .filter(|event| self.events[*event].lacks_previous())
+            .collect()
+    }
+
+    /// Looks up the previous records of the events `lacking`. The piece ends earlier if they fill it: a deletion is small,
+    /// but what it deleted may be large. Returns false if `reach` is not enough.
+    pub(super) fn add_previous(
+        &mut self,
+        view: &ReadView<'_>,
+        lacking: &[usize],
+        limits: PieceLimits,
+        reach: Reach,
+    ) -> Result<bool, ApplyError> {
+        let (mut bytes, mut revision) = (0, None);
+        for &at in lacking {
+            let main = self.events[at].revision().main;
+            if bytes >= limits.bytes && revision.is_some_and(|before| before != main) {
+                self.end_before(main);
+                break;
+            }
+            revision = Some(main);
+            let event = &mut self.events[at];
+            if !event.find_previous(view, reach == Reach::Disk)? {
+                return Ok(false);
+            }
+            bytes += event.weight();
+        }
+        Ok(true)
+    }
+
+    fn end_before(&mut self, main: i64) {
+        let kept = self
+            .events
+            .partition_point(|event| event.revision().main < main);
+        self.events.truncate(kept);
+        self.hits.retain(|hit| (hit.event as usize) < kept);
+        self.reached = main - 1;
     }
 }

@@ -29,8 +29,8 @@ pub(super) struct State {
     bytes_max: usize,
     entries: VecDeque<Entry>,
     bytes: usize,
-    /// Whether events were rejected since the queue last had room.
-    refused: bool,
+    /// The limit at which events were rejected, until the queue has room again.
+    refused_at: Option<usize>,
     waker: Option<Waker>,
 }
 
@@ -51,7 +51,7 @@ impl Queue {
             bytes_max,
             entries: VecDeque::new(),
             bytes: 0,
-            refused: false,
+            refused_at: None,
             waker: None,
         }))
     }
@@ -91,7 +91,8 @@ impl Queue {
 
     /// Whether the queue is full.
     pub(super) fn is_full(&self) -> bool {
-        self.0.lock().is_full()
+        let state = self.0.lock();
+        state.bytes >= state.bytes_max
     }
 
     /// Empties the queue and returns the number of events in it.
@@ -112,15 +113,16 @@ impl Queue {
 }
 
 impl State {
-    /// Adds events for a watcher; false if the queue is full. For `wakers` see [`Queue::push`].
+    /// Adds events for a watcher; false if the queue holds `bytes_max`. For `wakers` see [`Queue::push`].
     pub(super) fn push_events(
         &mut self,
         (watch_id, options): (i64, Options),
         batch: &Arc<EventBatch>,
+        bytes_max: usize,
         wakers: &mut Vec<Waker>,
     ) -> bool {
-        if self.is_full() {
-            self.refused = true;
+        if self.bytes >= bytes_max {
+            self.refused_at = Some(bytes_max);
             return false;
         }
         let mut weight = size_of::<Entry>() + batch.weight();
@@ -151,10 +153,6 @@ impl State {
         true
     }
 
-    fn is_full(&self) -> bool {
-        self.bytes >= self.bytes_max
-    }
-
     fn push(&mut self, notification: Notification, weight: usize, wakers: &mut Vec<Waker>) {
         self.bytes += weight;
         self.entries.push_back(Entry {
@@ -171,11 +169,10 @@ impl State {
         if self.entries.is_empty() && self.entries.capacity() > IDLE_CAPACITY {
             self.entries = VecDeque::new();
         }
-        let refill = self.refused && self.bytes <= self.bytes_max / 2;
-        self.refused &= !refill;
+        let has_room = self.refused_at.take_if(|limit| self.bytes <= *limit / 2);
         Some(Taken {
             notification: entry.notification,
-            refill,
+            refill: has_room.is_some(),
         })
     }
 }

@@ -14,7 +14,7 @@ use slab::Slab;
 use super::{
     interval_index::{Interval, IntervalIndex},
     limits::Limits,
-    notification::{Content, Notification},
+    notification::{BatchedBytes, Content, Notification},
     options::Options,
     queue::Queue,
 };
@@ -121,6 +121,7 @@ pub(super) struct WatcherRef {
 #[derive(Default)]
 pub(super) struct Registry {
     pub limits: Limits,
+    pub batched: BatchedBytes,
     /// `None` while there are no watchers.
     pub head: Option<Head>,
     pub index: IntervalIndex,
@@ -137,6 +138,14 @@ pub(super) struct Registry {
 }
 
 impl Registry {
+    /// The limits for what the queues hold now.
+    pub(super) fn limits_now(&self) -> Limits {
+        match self.batched.get() < self.limits.total_bytes {
+            true => self.limits,
+            false => self.limits.tight(),
+        }
+    }
+
     /// The head for the currently published keys. When a snapshot was installed, all watchers become unsynced, because
     /// the revisions between were not published here.
     pub(super) fn head_on(&mut self, keyspace: &Arc<Keyspace>) -> &mut Head {

@@ -14,6 +14,7 @@ const KEYS: u8 = 6;
 /// Limits that a few small events reach.
 const TIGHT: Limits = Limits {
     queue_bytes: 900,
+    total_bytes: usize::MAX,
     step: PieceLimits {
         rows: 3,
         bytes: 600,
@@ -36,6 +37,7 @@ enum Step {
     /// Puts of several keys in one transaction.
     Txn(u8),
     Publish,
+    Flush,
     Compact(Index),
     /// Replaces the store by a snapshot with this many additional entries.
     Install(u8),
@@ -62,6 +64,7 @@ fn step() -> impl Strategy<Value = Step> {
         2 => (key(), key()).prop_map(|(first, last)| Step::Delete(first, last)),
         2 => any::<u8>().prop_map(Step::Txn),
         8 => Just(Step::Publish),
+        1 => Just(Step::Flush),
         1 => any::<Index>().prop_map(Step::Compact),
         1 => (0..5_u8).prop_map(Step::Install),
         4 => (stream(), key(), key(), any::<Option<Index>>(), any::<bool>()).prop_map(
@@ -180,6 +183,7 @@ impl Run {
                 self.log(txn(puts.collect()), changes);
             }
             Step::Publish => self.watched.store.publish().unwrap(),
+            Step::Flush => self.watched.store.flush().unwrap(),
             Step::Compact(at) => {
                 let at = 1 + at.index(self.revision as usize) as i64;
                 if at > self.compacted {

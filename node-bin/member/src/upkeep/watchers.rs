@@ -1,4 +1,6 @@
-//! The tasks that deliver events to watchers: new events as they are published, old ones on the offload threads.
+//! The tasks that deliver events to watchers: new events as they are published, and old ones.
+//!
+//! Invariant: what needs the disk or takes long runs on the offload threads.
 
 use std::sync::Arc;
 
@@ -15,7 +17,7 @@ pub async fn drive(
     let hub = backend.watch_hub();
     let driving = async {
         tokio::select! {
-            error = deliver(hub) => error.into(),
+            error = deliver(hub, backend.offload()) => error,
             error = catch_up(hub, backend.offload()) => error,
         }
     };
@@ -23,17 +25,26 @@ pub async fn drive(
 }
 
 /// Delivers newly published events.
-async fn deliver(hub: &WatchHub) -> ApplyError {
+async fn deliver(hub: &WatchHub, offload: &Offload) -> MemberError {
     loop {
         hub.published().await;
         loop {
-            match hub.deliver() {
+            match deliver_some(hub, offload).await {
                 Ok(true) => tokio::task::yield_now().await,
                 Ok(false) => break,
                 Err(error) => return error,
             }
         }
     }
+}
+
+/// One step of a delivery. Returns whether there is more to deliver.
+async fn deliver_some(hub: &WatchHub, offload: &Offload) -> Result<bool, MemberError> {
+    if let Some(more) = hub.try_deliver()? {
+        return Ok(more);
+    }
+    let hub = hub.clone();
+    Ok(offload.compute(move || hub.deliver()).await??)
 }
 
 /// Delivers history to watchers that are behind.
