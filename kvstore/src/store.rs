@@ -200,6 +200,7 @@ impl Store {
 
     /// Whether an entry with this data is applied and published within microseconds and without waiting: a put, while
     /// the backlog of the flush thread has room.
+    #[deprecated(note = "a put may read the database; apply entries on a thread that may wait")]
     pub fn applies_quickly(&self, data: &[u8]) -> bool {
         is_put(data)
             && self.threads.backlog.bytes() + HAND_OVER_BYTES <= self.config.backlog_bytes_max

@@ -4,7 +4,7 @@
 
 mod notify;
 
-use std::{env, ffi::OsString, fmt::Display, io, path::Path, pin::pin, process::ExitCode};
+use std::{env, ffi::OsString, fmt::Display, io, path::Path, pin::pin, process::ExitCode, thread};
 
 use node_bin::{
     config::{self, Config, Outcome},
@@ -16,6 +16,7 @@ use node_host::open_files;
 use node_member::upkeep::tasks::Ended;
 use node_telemetry::{log, metrics::Metrics};
 use tokio::{
+    runtime::{Builder, Runtime},
     signal::unix::{SignalKind, signal},
     time::timeout,
 };
@@ -63,13 +64,8 @@ fn run_program() -> ExitCode {
         Err(error) => return failed("cannot set up the failpoints", error),
     };
     open_files::raise_limit();
-    match tokio::runtime::Builder::new_multi_thread()
-        .worker_threads(runtime_threads())
-        .enable_all()
-        .build()
-    {
+    match clients_runtime() {
         Ok(runtime) => {
-            raft_node::lend_thread(runtime.handle());
             let code = runtime.block_on(run(config));
             // Threads that still block have exceeded their deadline.
             runtime.shutdown_background();
@@ -79,11 +75,16 @@ fn run_program() -> ExitCode {
     }
 }
 
-/// Runtime threads: for sockets and raft one less than cores, because the log and apply threads need one; and one that
-/// is lent to the raft node.
-fn runtime_threads() -> usize {
-    let cores = std::thread::available_parallelism().map_or(1, usize::from);
-    cores.max(2)
+/// The runtime that serves clients. It leaves one core to raft, the log and the apply thread.
+fn clients_runtime() -> io::Result<Runtime> {
+    let cores = thread::available_parallelism().map_or(1, usize::from);
+    let wanted = env::var("TOKIO_WORKER_THREADS").ok();
+    let wanted = wanted.and_then(|threads| threads.parse().ok());
+    Builder::new_multi_thread()
+        .thread_name("clients")
+        .worker_threads(wanted.unwrap_or(cores - 1).max(1))
+        .enable_all()
+        .build()
 }
 
 async fn run(config: Config) -> ExitCode {

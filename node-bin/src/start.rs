@@ -39,6 +39,7 @@ use node_member::{
         raft_transport::RaftTransport,
         received_databases::ReceivedDatabases,
     },
+    raft_thread::RaftThread,
     request::id::RequestIds,
     server::RunningMember,
     state_machine::{FOLLOWUPS_MAX, Followup, KvStateMachine, StateMachineOptions},
@@ -67,6 +68,7 @@ pub const STOP_MAX: Duration = Duration::from_secs(15);
 
 /// Sockets for members and clients, with their TLS and connection limits.
 struct Ports {
+    raft_thread: RaftThread,
     listeners: Listeners,
     shares: ConnectionShares,
     security: PeerSecurity,
@@ -88,7 +90,8 @@ pub async fn start_on(
     let recorder = metrics.recorder();
     let shares = ConnectionShares::current()?;
     starting::configuring(&config, config.member_dir().exists());
-    let listeners = Listeners::bind(&config, network.accepted)?;
+    let raft_thread = RaftThread::start(&network).map_err(StartError::Threads)?;
+    let listeners = raft_thread.bind(&config, network.accepted)?;
     let security = PeerSecurity::load(&config, &recorder, network.connector)?;
     let client_tls = tls::load(&config, Audience::Clients, &recorder)?;
     let tokens = Arc::new(Tokens::new(&config.auth_token, config.auth_token_ttl)?);
@@ -135,6 +138,7 @@ pub async fn start_on(
             .inspect_err(|error| tracing::error!(%error, "checkInitialHashKV failed"))?;
     }
     let ports = Ports {
+        raft_thread,
         listeners,
         shares,
         security,
@@ -197,7 +201,8 @@ pub async fn start_on(
         tasks: TaskTracker::new(),
         ended,
     };
-    running.spawn(ports.listeners, &ports.security, raft.followups);
+    let peers = (ports.raft_thread, &ports.security);
+    running.spawn(ports.listeners, peers, raft.followups);
     if let Some(exporter) = exporter {
         tracing::info!("distributed tracing setup enabled");
         running
@@ -242,14 +247,10 @@ fn start_raft(
         node: later.clone(),
     };
     let connector = ports.security.connector();
-    let transport = settings::start_transport(
-        config,
-        ids,
-        &recorder,
-        inbound,
-        connector,
-        ports.shares.peers,
-    )?;
+    let (thread, connections) = (&ports.raft_thread, ports.shares.peers);
+    let transport =
+        settings::transport_config(config, ids, &recorder, &inbound, connector, connections);
+    let transport = thread.start_transport(transport, inbound)?;
     metrics.leave_out(transport.ended_series());
     for (remote, urls) in remotes {
         transport.add_remote(*remote, urls)?;
@@ -277,11 +278,11 @@ fn start_raft(
         transport: transport.clone(),
         reader,
     };
-    let node = Arc::new(Node::start(
+    let node = Arc::new(thread.start_node(
         settings::node_config(config, ids, recorder),
         log,
         state_machine,
-        Arc::new(raft_transport),
+        raft_transport,
     )?);
     // Set only here, so it cannot fail.
     let _ = later.set(Arc::downgrade(&node));

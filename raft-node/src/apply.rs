@@ -7,7 +7,6 @@
 
 use std::{collections::VecDeque, mem, sync::Arc};
 
-use parking_lot::Mutex;
 use transport_core::{
     MemberId,
     raftpb::{ConfState, Entry, EntryType, Message, Snapshot},
@@ -21,14 +20,12 @@ use crate::{
     shared::Shared,
 };
 
-/// Largest entry that the raft loop applies itself, in bytes.
-const INLINE_BYTES_MAX: usize = 16 << 10;
-
 /// Drives the state machine, and reports to the node.
 ///
 /// A configuration change stops it until raft has returned the new configuration.
 pub(crate) struct ApplyLoop<S: StateMachine, T> {
     shared: Arc<Shared<S::Response>>,
+    pub mailbox: Arc<Mailbox<ApplyTask>>,
     machine: S,
     transport: Arc<T>,
     /// Last entry in the state machine when the node started.
@@ -74,6 +71,7 @@ impl<S: StateMachine, T: Transport<S::Image>> ApplyLoop<S, T> {
         let contained = machine.applied().0;
         ApplyLoop {
             shared,
+            mailbox: Arc::new(Mailbox::new()),
             machine,
             transport,
             contained,
@@ -88,8 +86,9 @@ impl<S: StateMachine, T: Transport<S::Image>> ApplyLoop<S, T> {
         }
     }
 
-    /// Works on the queue until it is empty, or a configuration change waits for raft.
-    fn run(&mut self) -> Result<(), ApplyError> {
+    /// Works on all tasks until none is left, or a configuration change waits for raft.
+    pub(crate) fn run_once(&mut self) -> Result<(), ApplyError> {
+        self.mailbox.take(&mut self.queue);
         if self.waiting.is_some() {
             // Raft's answer overtakes the tasks that wait for it.
             let is_answer = |task: &ApplyTask| matches!(task, ApplyTask::ConfState(_));
@@ -111,21 +110,6 @@ impl<S: StateMachine, T: Transport<S::Image>> ApplyLoop<S, T> {
             }
         }
         Ok(())
-    }
-
-    /// Whether `tasks` is a single small entry that is applied at once, with no work before it.
-    fn applies_quickly(&self, tasks: &[ApplyTask]) -> bool {
-        let [ApplyTask::Entries { entries, bytes }] = tasks else {
-            return false;
-        };
-        let [entry] = &entries[..] else {
-            return false;
-        };
-        let is_idle = self.queue.is_empty() && self.waiting.is_none();
-        is_idle
-            && *bytes <= INLINE_BYTES_MAX
-            && entry.kind() == Some(EntryType::Normal)
-            && self.machine.applies_quickly(entry)
     }
 
     fn task(&mut self, task: ApplyTask) -> Result<(), ApplyError> {
@@ -274,59 +258,10 @@ impl<S: StateMachine, T: Transport<S::Image>> ApplyLoop<S, T> {
         self.transport.send_snapshot(message, image);
         true
     }
-}
-
-/// The apply thread's hold on the apply loop.
-///
-/// The raft loop uses the same [`ApplyLoop`] while the thread is idle: to apply a single put takes less time than to
-/// wake a thread. The thread drops the state machine, which may block.
-pub(crate) struct ApplyOwner<S: StateMachine, T> {
-    mailbox: Arc<Mailbox<ApplyTask>>,
-    apply: Arc<Mutex<ApplyLoop<S, T>>>,
-}
-
-/// Applies tasks on the caller's thread if they are quick; leaves them otherwise.
-pub(crate) type InlineApply = Box<dyn FnMut(&mut Vec<ApplyTask>) -> Result<(), ApplyError> + Send>;
-
-impl<S: StateMachine, T: Transport<S::Image>> ApplyOwner<S, T> {
-    pub(crate) fn new(mailbox: Arc<Mailbox<ApplyTask>>, apply: ApplyLoop<S, T>) -> Self {
-        let apply = Arc::new(Mutex::new(apply));
-        ApplyOwner { mailbox, apply }
-    }
-
-    /// For the raft loop.
-    pub(crate) fn inline(&self) -> InlineApply {
-        let (mailbox, apply) = (self.mailbox.clone(), Arc::downgrade(&self.apply));
-        Box::new(move |tasks| {
-            let Some(apply) = apply.upgrade() else {
-                return Ok(());
-            };
-            // The lock is taken while the apply thread works.
-            match apply.try_lock() {
-                Some(mut apply) if mailbox.is_empty() && apply.applies_quickly(tasks) => {
-                    apply.queue.extend(tasks.drain(..));
-                    apply.run()
-                }
-                _ => Ok(()),
-            }
-        })
-    }
-
-    /// Waits for tasks. Returns false once the mailbox is closed and empty.
-    pub(crate) fn wait(&self) -> bool {
-        self.mailbox.wait()
-    }
-
-    /// Works on all queued tasks.
-    pub(crate) fn run_once(&self) -> Result<(), ApplyError> {
-        let mut apply = self.apply.lock();
-        self.mailbox.take(&mut apply.queue);
-        apply.run()
-    }
 
     #[cfg(test)]
-    pub(crate) fn machine(&self) -> parking_lot::MappedMutexGuard<'_, S> {
-        parking_lot::MutexGuard::map(self.apply.lock(), |apply| &mut apply.machine)
+    pub(crate) fn machine(&self) -> &S {
+        &self.machine
     }
 
     /// Whether a snapshot waits to be installed.
@@ -334,7 +269,7 @@ impl<S: StateMachine, T: Transport<S::Image>> ApplyOwner<S, T> {
     pub(crate) fn installs_next(&self) -> bool {
         let installs = |task: &ApplyTask| matches!(task, ApplyTask::Install(_));
         let waits = self.mailbox.sum(|task| usize::from(installs(task))) > 0;
-        waits || self.apply.lock().queue.iter().any(installs)
+        waits || self.queue.iter().any(installs)
     }
 }
 

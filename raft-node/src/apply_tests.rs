@@ -1,5 +1,6 @@
 //! The apply loop, with a state machine that records its calls.
 
+use parking_lot::Mutex;
 use transport_core::{
     ClusterId,
     raftpb::{ConfChange, ConfChangeType, SnapshotMetadata},
@@ -7,9 +8,6 @@ use transport_core::{
 
 use super::*;
 use crate::{ConfChangeVerdict, NodeConfig, inbox::Batch};
-
-/// The request of an entry that is not applied quickly.
-const SLOW: u8 = 99;
 
 #[derive(Default)]
 struct CallRecorder {
@@ -75,9 +73,6 @@ impl StateMachine for CallRecorder {
         self.applied.0 = snapshot.index();
         self.calls.push(format!("install {}", self.applied.0));
         Ok(())
-    }
-    fn applies_quickly(&self, entry: &Entry) -> bool {
-        entry.data[..] != [SLOW]
     }
     fn leadership(&mut self, is_leader: bool, term: u64) {
         self.calls.push(format!("leader {is_leader} {term}"));
@@ -154,7 +149,7 @@ impl Harness {
     /// Works on these tasks. Returns the reports.
     fn run<const N: usize>(&mut self, tasks: [ApplyTask; N]) -> Vec<String> {
         self.apply.queue.extend(tasks);
-        self.apply.run().expect("sound");
+        self.apply.run_once().expect("sound");
         let mut batch = Batch::default();
         self.shared.inbox.take(&mut batch);
         let report = |event| match event {
@@ -177,24 +172,6 @@ fn conf_state(voters: &[u64]) -> ApplyTask {
         voters: voters.into(),
         ..ConfState::default()
     })
-}
-
-#[test]
-fn only_a_single_quick_entry_is_applied_on_the_raft_loop() {
-    let mut apply = Harness::new(CallRecorder::default()).apply;
-    let large = ApplyTask::Entries {
-        entries: vec![normal(1, 1)],
-        bytes: INLINE_BYTES_MAX + 1,
-    };
-    assert!(apply.applies_quickly(&[entries(vec![normal(1, 1)])]));
-    assert!(!apply.applies_quickly(&[entries(vec![normal(1, SLOW)])]));
-    assert!(!apply.applies_quickly(&[entries(vec![normal(1, 1), normal(2, 2)])]));
-    assert!(!apply.applies_quickly(&[entries(vec![change(1, 3)])]));
-    assert!(!apply.applies_quickly(&[entries(vec![normal(1, 1)]), ApplyTask::TakeSnapshot]));
-    assert!(!apply.applies_quickly(&[ApplyTask::TakeSnapshot]));
-    assert!(!apply.applies_quickly(&[large]));
-    apply.queue.push_back(entries(vec![normal(1, SLOW)]));
-    assert!(!apply.applies_quickly(&[entries(vec![normal(2, 2)])]));
 }
 
 #[test]
@@ -344,7 +321,7 @@ fn invalid_entries_are_errors() {
     ] {
         let mut apply = Harness::new(CallRecorder::default()).apply;
         apply.queue.push_back(entries(vec![entry]));
-        let error = apply.run().expect_err("an error").to_string();
+        let error = apply.run_once().expect_err("an error").to_string();
         assert!(error.contains(part), "{error}");
     }
     let machine = CallRecorder {
@@ -354,6 +331,6 @@ fn invalid_entries_are_errors() {
     let mut apply = Harness::new(machine).apply;
     let install = ApplyTask::Install(Box::new(at(5)));
     apply.queue.push_back(install);
-    let error = apply.run();
+    let error = apply.run_once();
     assert!(matches!(error, Err(ApplyError::Install { index: 5, .. })));
 }

@@ -37,7 +37,6 @@ mod exchange;
 mod health;
 mod inbox;
 mod log;
-mod lone_writes;
 mod mailbox;
 mod metrics;
 mod node;
@@ -60,12 +59,13 @@ pub use config::NodeConfig;
 pub use durable_log::{DurableLog, DurableLogError, DurableLogOptions};
 pub use error::{ProposeError, ReadError, SnapshotError, StepError, TransferError};
 pub use health::{Health, Trouble};
-pub use lone_writes::lend_thread;
 pub use node::Node;
 #[doc(inline)]
 pub use raft_node_wal::{self as wal, disk, snap};
 pub use recovery::StartError;
 pub use state_machine::{ConfChangeVerdict, StateMachine};
 pub use status::{Leadership, Role, Status};
+#[allow(deprecated, reason = "released")]
+pub use threads::lend_thread;
 pub use transport::Transport;
 pub use transport_core::metrics::SharedRecorder;

@@ -29,27 +29,17 @@ impl<T> Mailbox<T> {
     /// Moves all `items` into the queue.
     pub(crate) fn push_all(&self, items: &mut Vec<T>) {
         if !items.is_empty() {
-            self.add_all(items);
-            self.wake();
+            self.state.lock().queue.append(items);
+            self.wake.notify_one();
         }
     }
 
-    /// Moves all `items` into the queue, but does not wake the thread.
-    pub(crate) fn add_all(&self, items: &mut Vec<T>) {
-        self.state.lock().queue.append(items);
-    }
-
-    /// Moves unfinished `items` back to the front of the queue, and wakes the thread.
+    /// Moves unfinished `items` back to the front of the queue.
     pub(crate) fn put_back(&self, items: &mut Vec<T>) {
         self.state.lock().queue.splice(..0, items.drain(..));
-        self.wake();
     }
 
-    /// Wakes the thread; costs only a comparison if it does not wait.
-    pub(crate) fn wake(&self) {
-        self.wake.notify_one();
-    }
-
+    #[cfg(test)]
     pub(crate) fn is_empty(&self) -> bool {
         self.state.lock().queue.is_empty()
     }

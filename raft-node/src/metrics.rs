@@ -1,6 +1,6 @@
 //! Metrics of the node, with etcd's names. Those of the log and of snapshot files are defined beside them.
 
-use transport_core::metrics::{Counter, Gauge, Kind, SharedRecorder};
+use transport_core::metrics::{Counter, Gauge, Histogram, Kind, SharedRecorder};
 
 use crate::{Health, Trouble, admit::DropReason};
 
@@ -17,6 +17,7 @@ pub(crate) struct Metrics {
     pub read_indexes_failed: Counter,
     pub slow_read_indexes: Counter,
     pub snapshot_applying: Gauge,
+    pub tick_delay: Histogram,
     behind: Gauge,
     troubles: [Gauge; Trouble::ALL.len()],
     dropped: [Counter; DropReason::ALL.len()],
@@ -43,6 +44,9 @@ impl Metrics {
         let trouble = "raft_node_trouble";
         let text = "1 while this member has a trouble of this cause, 0 otherwise.";
         recorder.describe(Kind::Gauge, trouble, text);
+        let tick_delay = "raft_node_tick_delay_seconds";
+        let text = "How late raft's thread has run each tick. Delays near the election timeout cause elections.";
+        recorder.describe(Kind::Histogram, tick_delay, text);
         let metrics = Metrics {
             has_leader: gauge(
                 "etcd_server_has_leader",
@@ -88,6 +92,7 @@ impl Metrics {
                 "etcd_server_snapshot_apply_in_progress_total",
                 "1 while a received snapshot is being installed.",
             ),
+            tick_delay: recorder.histogram(tick_delay, &[]),
             behind: gauge(
                 "raft_node_behind",
                 "1 while a trouble keeps this member behind what is committed, 0 otherwise.",
@@ -120,7 +125,7 @@ impl Metrics {
 mod tests {
     use std::{collections::BTreeMap, sync::Arc};
 
-    use metrics::{Histogram, Key, KeyName, Metadata, Recorder, SharedString, Unit};
+    use metrics::{Key, KeyName, Metadata, Recorder, SharedString, Unit};
     use parking_lot::Mutex;
 
     use super::*;

@@ -55,8 +55,9 @@ impl<R: Send + 'static> Node<R> {
     /// Starts a node from its log. The state machine must belong to the same log: missing entries are applied to it,
     /// and a newer snapshot is installed first. That installation blocks the caller.
     ///
-    /// Call this within the tokio runtime that serves the sockets. Raft runs there as a task, so no other task may
-    /// block. With [`lend_thread`](crate::lend_thread), single small writes are faster.
+    /// Raft runs as a task on the current tokio runtime, and a task that blocks there can cost an election. So give raft
+    /// and the transport a runtime of their own, with one thread, and call this within its `enter`. The methods of the node
+    /// work on any runtime.
     pub fn start<S, T>(
         config: NodeConfig,
         storage: DurableLog,
@@ -335,10 +336,8 @@ impl<R: Send + 'static> Node<R> {
         let Some(running) = self.inner.running.lock().take() else {
             return;
         };
-        for task in running.tasks {
-            // The tasks report their panics themselves.
-            let _ = task.await;
-        }
+        // The task reports its panics itself.
+        let _ = running.task.await;
         for thread in running.threads {
             // The thread has finished its work and only has to return.
             let _ = thread.join();

@@ -12,18 +12,14 @@ use std::{
 use transport_core::failpoint;
 
 use crate::{
-    apply::InlineApply,
     driver::Driver,
     exchange::{ApplyTask, FileTask, WalTask},
     inbox::Batch,
     mailbox::Mailbox,
-    shared::{CALM_UNAPPLIED_MAX, Shared, Shutdown},
+    shared::{Shared, Shutdown},
     transport::SendMessages,
     waiters::ReadWaiter,
 };
-
-/// Largest entry that a thread of the runtime writes, in bytes.
-const LONE_BYTES_MAX: usize = 16 << 10;
 
 /// Where the raft loop sends its effects.
 pub(crate) struct Outputs {
@@ -31,7 +27,6 @@ pub(crate) struct Outputs {
     pub wal: Arc<Mailbox<WalTask>>,
     pub apply: Arc<Mailbox<ApplyTask>>,
     pub files: Arc<Mailbox<FileTask>>,
-    pub apply_inline: InlineApply,
 }
 
 /// When the next iteration is due if nothing arrives.
@@ -97,7 +92,8 @@ impl<R> RaftLoop<R> {
         self.shutdown.shared().inbox.take(&mut self.batch);
         self.take_batch(now);
         self.settle(now);
-        if now >= self.next_tick {
+        if let Some(delay) = now.checked_sub(self.next_tick) {
+            self.shared().metrics.tick_delay.record(delay.as_secs_f64());
             // Missed ticks are not repeated: they could end in an election at once.
             self.next_tick = (self.next_tick + self.tick).max(now);
             self.tick(now);
@@ -153,20 +149,10 @@ impl<R> RaftLoop<R> {
         if !effects.send.is_empty() {
             (self.outputs.send)(effects.send);
         }
-        if self.is_lone(&effects.wal) {
-            self.outputs.wal.add_all(&mut effects.wal);
-            self.shared().lone_writes.request();
-        }
         self.outputs.wal.push_all(&mut effects.wal);
-        let shared = self.shutdown.shared();
-        if !effects.apply.is_empty()
-            && shared.unapplied() <= CALM_UNAPPLIED_MAX
-            && let Err(error) = (self.outputs.apply_inline)(&mut effects.apply)
-        {
-            shared.fatal(format!("raft loop: {error}"));
-        }
         self.outputs.apply.push_all(&mut effects.apply);
         self.outputs.files.push_all(&mut effects.files);
+        let shared = self.shutdown.shared();
         for (id, error) in effects.failed_proposals {
             shared.waiters.answer(id, Err(error));
         }
@@ -190,21 +176,6 @@ impl<R> RaftLoop<R> {
         if let Some(reason) = effects.fatal {
             shared.fatal(reason);
         }
-    }
-
-    /// Whether this is a small write without company, so that a thread of the runtime may do it.
-    fn is_lone(&self, tasks: &[WalTask]) -> bool {
-        let [WalTask::Ready(job)] = tasks else {
-            return false;
-        };
-        let is_small = matches!(&job.entries[..], [entry] if entry.data.len() <= LONE_BYTES_MAX);
-        let shared = self.shared();
-        is_small
-            && job.snapshot.is_none()
-            && self.driver.only_writes()
-            && shared.is_calm()
-            && shared.lone_writes.pays_off()
-            && !failpoint::may_wait()
     }
 
     fn publish(&self) {
@@ -236,7 +207,6 @@ impl<R> RaftLoop<R> {
 impl<R> Drop for RaftLoop<R> {
     fn drop(&mut self) {
         self.shutdown.shared().close();
-        self.shutdown.shared().lone_writes.close();
         self.outputs.wal.close();
         self.outputs.apply.close();
         self.outputs.files.close();

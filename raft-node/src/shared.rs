@@ -19,7 +19,6 @@ use crate::{
     Health, Leadership, NodeConfig, ProposeError, ReadError, Role, Status, Trouble,
     backpressure::Budget,
     inbox::Inbox,
-    lone_writes::LoneWrites,
     metrics::Metrics,
     transport::IsRemoved,
     waiters::{ReadWaiter, Waiters},
@@ -27,7 +26,7 @@ use crate::{
 
 /// Entries in progress for one request: one at a leader; at a follower also the next one, which arrived with the commit
 /// index.
-pub(crate) const CALM_UNAPPLIED_MAX: usize = 2;
+const CALM_UNAPPLIED_MAX: usize = 2;
 
 /// Whether a proposal makes the state larger.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -43,7 +42,6 @@ pub(crate) struct Shared<R> {
     pub metrics: Arc<Metrics>,
     pub inbox: Inbox,
     pub waiters: Waiters<R>,
-    pub lone_writes: Arc<LoneWrites>,
     pub numbers: Numbers,
     pub proposal_bytes: Budget,
     pub proposals: Budget,
@@ -89,7 +87,6 @@ impl<R> Shared<R> {
             metrics: Arc::new(Metrics::register(&config.recorder)),
             inbox: Inbox::new(config.inbox_bytes_max),
             waiters: Waiters::new(),
-            lone_writes: Arc::new(LoneWrites::new()),
             numbers: Numbers::default(),
             proposal_bytes: Budget::new(config.proposal_bytes_max),
             proposals: Budget::new(config.proposals_max),

@@ -4,7 +4,7 @@ use std::{sync::Arc, time::Duration};
 
 use crate::{
     DurableLog, NodeConfig, StartError, StateMachine, Transport,
-    apply::{ApplyLoop, ApplyOwner},
+    apply::ApplyLoop,
     driver::Driver,
     mailbox::Mailbox,
     raft_loop::{Outputs, RaftLoop},
@@ -20,7 +20,7 @@ use crate::{
 pub(crate) struct Loops<S: StateMachine, T> {
     pub raft: RaftLoop<S::Response>,
     pub wal: WalLoop<S::Response>,
-    pub apply: ApplyOwner<S, T>,
+    pub apply: ApplyLoop<S, T>,
     pub files: SnapshotFileLoop<S::Response>,
     /// The node has ended when the last copy is dropped.
     pub shutdown: Arc<Shutdown<S::Response>>,
@@ -59,15 +59,12 @@ pub(crate) fn assemble<S: StateMachine, T: Transport<S::Image>>(
     let (durable, metrics) = (machine.durable(), shared.metrics.clone());
     let driver = Driver::new(config, log, applied, durable, is_removed, metrics)
         .map_err(|error| StartError::Config(error.to_string()))?;
-    let tasks = Arc::new(Mailbox::new());
     let apply = ApplyLoop::new(shared.clone(), machine, transport);
-    let apply = ApplyOwner::new(tasks.clone(), apply);
     let outputs = Outputs {
         send: send.clone(),
         wal: Arc::new(Mailbox::new()),
-        apply: tasks,
+        apply: apply.mailbox.clone(),
         files: Arc::new(Mailbox::new()),
-        apply_inline: apply.inline(),
     };
     let snapshotter = storage.store.snapshotter.clone();
     Ok(Loops {

@@ -49,9 +49,8 @@ pub trait StateMachine: Send + 'static {
     /// default, does nothing.
     fn publish(&mut self) {}
 
-    /// Whether [`apply`](StateMachine::apply) and [`publish`](StateMachine::publish) take only microseconds for this
-    /// entry, whatever is stored, and never block. Such an entry may be applied on the runtime's thread that serves the
-    /// sockets, instead of waking the apply thread. By default, false.
+    /// Is never called: the apply thread applies all entries.
+    #[deprecated(note = "raft's thread applies no entry; remove this method")]
     fn applies_quickly(&self, entry: &Entry) -> bool {
         let _ = entry;
         false

@@ -1,7 +1,7 @@
 //! Runs the loops of a node: the raft loop as a tokio task, the others as threads.
 //!
-//! The raft loop shares a runtime with the sockets, because passing messages between threads costs more than raft's
-//! own work.
+//! The raft loop is a task so that it can share a thread with the sockets to the other members: passing messages between
+//! threads costs more than raft's own work. It never touches the disk or the state machine.
 //!
 //! Invariants: an error or panic in one loop ends all of them, with one reason. When the raft loop ends, the threads
 //! finish the work they have from it.
@@ -13,12 +13,11 @@ use std::{
     io,
     panic::{AssertUnwindSafe, catch_unwind},
     pin::pin,
-    sync::{Arc, Weak},
+    sync::Arc,
     task::Poll,
     thread::{Builder, JoinHandle},
 };
 
-use parking_lot::Mutex;
 use tokio::{
     runtime::Handle,
     task::{self, yield_now},
@@ -26,15 +25,8 @@ use tokio::{
 };
 
 use crate::{
-    StateMachine, Transport,
-    apply::ApplyError,
-    inbox::Arrived,
-    lone_writes,
-    raft_loop::RaftLoop,
-    shared::{Shared, Shutdown},
-    start::Loops,
-    wal_loop::WalLoop,
-    yielding::YieldPolicy,
+    StateMachine, Transport, apply::ApplyError, inbox::Arrived, raft_loop::RaftLoop,
+    shared::Shutdown, start::Loops, yielding::YieldPolicy,
 };
 
 /// The raft loop yields first if unapplied entries and open reads add up to at least this number. With fewer, the clients
@@ -43,9 +35,13 @@ const IN_PROGRESS_MIN: usize = 32;
 /// The WAL loop yields first if at least this many entries wait to be written.
 const UNWRITTEN_MIN: usize = 8;
 
-/// The tasks and threads of a node, to be joined at a stop.
+/// Does nothing: the node writes only on a thread of its own.
+#[deprecated(note = "it has no effect; remove the call, and the extra thread of the runtime")]
+pub fn lend_thread(_runtime: &Handle) {}
+
+/// The task and the threads of a node, to be joined at a stop.
 pub(crate) struct Running {
-    pub tasks: Vec<task::JoinHandle<()>>,
+    pub task: task::JoinHandle<()>,
     pub threads: Vec<JoinHandle<()>>,
 }
 
@@ -56,26 +52,23 @@ pub(crate) fn spawn<S: StateMachine, T: Transport<S::Image>>(
 ) -> io::Result<Running> {
     let Loops {
         raft,
-        wal,
-        apply,
+        mut wal,
+        mut apply,
         mut files,
         shutdown,
     } = loops;
-    let wal = Arc::new(Mutex::new(wal));
-    let lone = write_lone(Arc::downgrade(&wal), shutdown.clone());
     // If one of them does not start, the raft loop is dropped, which ends the others.
     let threads = vec![
         guarded("raft-wal", &shutdown, move || {
             let mut policy = YieldPolicy::new(UNWRITTEN_MIN);
-            while WalLoop::wait(&wal) {
-                let mut wal = wal.lock();
+            while wal.wait() {
                 policy.yield_if_useful(wal.unwritten());
                 wal.run_once()?;
             }
-            wal.lock().stop()
+            wal.stop()
         })?,
         guarded("raft-apply", &shutdown, move || {
-            while apply.wait() {
+            while apply.mailbox.wait() {
                 apply.run_once()?;
             }
             Ok::<_, ApplyError>(())
@@ -87,10 +80,8 @@ pub(crate) fn spawn<S: StateMachine, T: Transport<S::Image>>(
             Ok::<_, Infallible>(())
         })?,
     ];
-    let writes = raft.shared().lone_writes.clone();
-    let mut tasks = vec![runtime.spawn(run(raft)), runtime.spawn(lone)];
-    tasks.extend(lone_writes::stand_by(runtime, writes));
-    Ok(Running { tasks, threads })
+    let task = runtime.spawn(run(raft));
+    Ok(Running { task, threads })
 }
 
 /// Starts a thread that ends the node when it ends. `body` drops everything it owns before the node counts as ended.
@@ -102,22 +93,12 @@ fn guarded<R: Send + 'static, E: ToString>(
     let shutdown = shutdown.clone();
     Builder::new().name(name.into()).spawn(move || {
         let shared = shutdown.shared();
-        run_guarded(name, shared, body);
-        shared.close();
+        match catch_unwind(AssertUnwindSafe(body)) {
+            Ok(Ok(())) => shared.close(),
+            Ok(Err(reason)) => shared.fatal(format!("{name} thread: {}", reason.to_string())),
+            Err(panic) => shared.fatal(format!("{name} thread panicked: {}", text(&*panic))),
+        }
     })
-}
-
-/// Runs `body`. An error or panic ends the node.
-fn run_guarded<R, E: ToString>(
-    name: &str,
-    shared: &Shared<R>,
-    body: impl FnOnce() -> Result<(), E>,
-) {
-    match catch_unwind(AssertUnwindSafe(body)) {
-        Ok(Ok(())) => {}
-        Ok(Err(reason)) => shared.fatal(format!("{name} thread: {}", reason.to_string())),
-        Err(panic) => shared.fatal(format!("{name} thread panicked: {}", text(&*panic))),
-    }
 }
 
 /// The message of a panic.
@@ -125,23 +106,6 @@ fn text(panic: &(dyn Any + Send)) -> &str {
     let owned = panic.downcast_ref::<String>().map(String::as_str);
     let fixed = panic.downcast_ref::<&str>().copied();
     owned.or(fixed).unwrap_or("without a message")
-}
-
-/// Does the lone writes of the log on a thread of the runtime. The log thread owns the log.
-async fn write_lone<R>(wal: Weak<Mutex<WalLoop<R>>>, shutdown: Arc<Shutdown<R>>) {
-    let shared = shutdown.shared();
-    while shared.lone_writes.requested().await {
-        let Some(wal) = wal.upgrade() else { break };
-        // The log thread holds the lock while it works. Then it also takes the new task.
-        let Some(mut wal) = wal.try_lock() else {
-            continue;
-        };
-        let write = || run_guarded("raft-wal", shared, || wal.run_once());
-        // If others have arrived, the raft loop may have yielded to this task, and would wait for the write.
-        if !shared.is_calm() || shared.lone_writes.run(write).is_none() {
-            wal.mailbox.wake();
-        }
-    }
 }
 
 /// Runs the raft loop until the inbox is closed.

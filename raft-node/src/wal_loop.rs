@@ -8,7 +8,6 @@ use std::{
     time::Duration,
 };
 
-use parking_lot::Mutex;
 use transport_core::{failpoint, raftpb::Message};
 
 use crate::{
@@ -50,16 +49,13 @@ pub(crate) struct WalLoop<R> {
 }
 
 impl<R> WalLoop<R> {
-    /// Waits for tasks, without the lock. Returns false once the mailbox is closed and empty.
-    pub(crate) fn wait(wal: &Mutex<Self>) -> bool {
-        let locked = wal.lock();
-        let (mailbox, is_full) = (locked.mailbox.clone(), locked.tries > 0);
-        drop(locked);
-        if is_full {
+    /// Waits for tasks. Returns false once the mailbox is closed and empty.
+    pub(crate) fn wait(&self) -> bool {
+        if self.tries > 0 {
             // Tasks that are left at a stop are dropped; nothing has promised that they are durable.
-            mailbox.pause(SPACE_POLL)
+            self.mailbox.pause(SPACE_POLL)
         } else {
-            mailbox.wait()
+            self.mailbox.wait()
         }
     }
 
@@ -85,7 +81,6 @@ impl<R> WalLoop<R> {
         failpoint!("raftAfterSave");
         if !self.tasks.is_empty() || self.tries > 0 {
             self.report_full_disk();
-            // Wakes the log thread after a lone write. Nothing else would, because proposals are refused now.
             self.mailbox.put_back(&mut self.tasks);
         }
         if !durable.messages.is_empty() {

@@ -1,4 +1,4 @@
-//! When a thread of the node yields its core before it starts to work, and [`Pauses`] for what takes too long.
+//! When a thread of the node yields its core before it starts to work.
 //!
 //! With many clients, a thread that starts at once finds only a few entries. Each iteration then costs packets,
 //! wake-ups and an fsync on every member. After a yield, clients and sockets on the same core have added more
@@ -24,7 +24,9 @@ const PAUSE_MAX: Duration = Duration::from_secs(16);
 /// Decides whether a thread should yield now.
 pub(crate) struct YieldPolicy {
     entries_min: usize,
-    pauses: Pauses,
+    mean: Duration,
+    paused_until: Option<Instant>,
+    pause: Duration,
 }
 
 impl YieldPolicy {
@@ -32,7 +34,9 @@ impl YieldPolicy {
     pub(crate) fn new(entries_min: usize) -> Self {
         YieldPolicy {
             entries_min,
-            pauses: Pauses::new(MEAN_MAX),
+            mean: Duration::ZERO,
+            paused_until: None,
+            pause: PAUSE_MIN,
         }
     }
 
@@ -43,42 +47,19 @@ impl YieldPolicy {
             return false;
         }
         thread::yield_now();
-        self.pauses.took(began, Instant::now());
+        self.took(began, Instant::now());
         true
     }
 
     fn allows(&self, now: Instant, entries: usize) -> bool {
-        entries >= self.entries_min && self.pauses.allows(now)
-    }
-}
-
-/// Pauses something that takes too long on average.
-pub(crate) struct Pauses {
-    mean_max: Duration,
-    mean: Duration,
-    paused_until: Option<Instant>,
-    pause: Duration,
-}
-
-impl Pauses {
-    pub(crate) fn new(mean_max: Duration) -> Self {
-        Pauses {
-            mean_max,
-            mean: Duration::ZERO,
-            paused_until: None,
-            pause: PAUSE_MIN,
-        }
+        entries >= self.entries_min && self.paused_until.is_none_or(|until| now >= until)
     }
 
-    pub(crate) fn allows(&self, now: Instant) -> bool {
-        self.paused_until.is_none_or(|until| now >= until)
-    }
-
-    /// Records that it took from `began` to `ended`.
-    pub(crate) fn took(&mut self, began: Instant, ended: Instant) {
+    /// Records a yield from `began` to `ended`.
+    fn took(&mut self, began: Instant, ended: Instant) {
         let took = ended.saturating_duration_since(began);
         self.mean = (self.mean * (MEAN_OVER - 1) + took) / MEAN_OVER;
-        if self.mean <= self.mean_max {
+        if self.mean <= MEAN_MAX {
             return;
         }
         // It was fast for longer than the pause would last, so this is a new problem.
@@ -109,10 +90,10 @@ mod tests {
     ) -> (u32, Duration) {
         for done in 0..times {
             if !policy.allows(*now, MIN) {
-                let until = policy.pauses.paused_until.expect("it pauses");
+                let until = policy.paused_until.expect("it pauses");
                 return (done, until - *now);
             }
-            policy.pauses.took(*now, *now + each);
+            policy.took(*now, *now + each);
             *now += each;
         }
         (times, Duration::ZERO)

@@ -44,7 +44,8 @@ macro_rules! failpoint {
     ($($point:tt)*) => {};
 }
 
-/// Whether a point may delay the thread that reaches it. Threads that must not wait then leave their work to others.
+/// Whether the installed failpoints say that a point may delay the thread that reaches it.
+#[deprecated(note = "no crate asks this, and the server no longer says it")]
 #[inline]
 pub fn may_wait() -> bool {
     #[cfg(feature = "failpoints")]
@@ -65,8 +66,10 @@ mod installed {
         /// step must fail.
         fn reached(&self, name: &'static str) -> Option<String>;
 
-        /// Whether [`Self::reached`] may wait.
-        fn may_wait(&self) -> bool;
+        /// Whether [`Self::reached`] may wait. By default, false.
+        fn may_wait(&self) -> bool {
+            false
+        }
     }
 
     /// Lets `failpoints` decide what happens at all points of the process. Only the first call has an effect.

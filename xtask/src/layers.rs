@@ -25,7 +25,7 @@ use self::modules::{Arrow, Modules};
 const ORDERS: &[(&str, &str)] = &[
     (
         "node-bin/member/src",
-        "upkeep
+        "raft_thread upkeep
         peer_port
         lease membership
         server state_machine
@@ -63,7 +63,7 @@ const ORDERS: &[(&str, &str)] = &[
         wal_loop apply snapshot_files
         shared
         inbox driver
-        exchange lone_writes waiters recovery
+        exchange waiters recovery
         durable_log
         conf_change metrics
         admit append_responses backpressure bootstrap config log mailbox state_machine status transport yielding

@@ -227,6 +227,7 @@ fn a_failed_commit_is_reported_once_and_never_retried() {
 }
 
 #[test]
+#[allow(deprecated, reason = "released")]
 fn a_put_is_applied_quickly_while_the_backlog_has_room() {
     let backend = Arc::new(Watched::default());
     let config = StoreConfig {

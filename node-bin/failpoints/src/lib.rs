@@ -8,16 +8,7 @@
 mod listener;
 mod terms;
 
-use std::{
-    collections::BTreeMap,
-    env,
-    sync::{
-        LazyLock,
-        atomic::{AtomicBool, Ordering::Relaxed},
-    },
-    thread,
-    time::Duration,
-};
+use std::{collections::BTreeMap, env, sync::LazyLock, thread, time::Duration};
 
 use http::{Method, StatusCode};
 use parking_lot::{Condvar, Mutex};
@@ -112,7 +103,6 @@ pub async fn reached(name: &'static str) {
 /// The points with their terms.
 struct Failpoints {
     points: BTreeMap<&'static str, Mutex<Option<Terms>>>,
-    may_wait: AtomicBool,
     /// Number of HTTP answers that are under way.
     answers: Mutex<usize>,
     answered: Condvar,
@@ -122,7 +112,6 @@ impl Default for Failpoints {
     fn default() -> Self {
         Failpoints {
             points: NAMES.map(|name| (name, Mutex::default())).into(),
-            may_wait: AtomicBool::default(),
             answers: Mutex::default(),
             answered: Condvar::default(),
         }
@@ -137,10 +126,6 @@ impl failpoint::Failpoints for Failpoints {
             _ => {}
         }
         None
-    }
-
-    fn may_wait(&self) -> bool {
-        self.may_wait.load(Relaxed)
     }
 }
 
@@ -174,10 +159,6 @@ impl Failpoints {
         let point = self.points.get(name);
         let point = point.ok_or_else(|| format!("there is no failpoint {name:?}"))?;
         let before = std::mem::replace(&mut *point.lock(), terms);
-        let may_sleep =
-            |point: &Mutex<Option<Terms>>| point.lock().as_ref().is_some_and(Terms::may_sleep);
-        let may_wait = self.points.values().any(may_sleep);
-        self.may_wait.store(may_wait, Relaxed);
         Ok(before.is_some())
     }
 
@@ -368,12 +349,7 @@ mod tests {
         failpoints
             .set_terms("defragdbFail", r#"1*return("no luck")"#)
             .unwrap();
-        assert!(!failpoints.may_wait());
         assert_eq!(failpoints.reached("defragdbFail"), Some("no luck".into()));
         assert_eq!(failpoints.reached("defragdbFail"), None);
-        failpoints.set_terms("beforeCommit", "sleep(1)").unwrap();
-        assert!(failpoints.may_wait());
-        failpoints.set("beforeCommit", None).unwrap();
-        assert!(!failpoints.may_wait());
     }
 }

@@ -70,11 +70,6 @@ impl Terms {
         self.runs
     }
 
-    pub(crate) fn may_sleep(&self) -> bool {
-        let mut actions = self.terms.iter().map(|term| &term.action);
-        actions.any(|action| matches!(action, Action::Sleep(_)))
-    }
-
     /// Selects what happens now.
     pub(crate) fn next(&mut self) -> Action {
         let mut terms = self.terms.iter_mut();

@@ -14,7 +14,7 @@ use std::{
 };
 
 use socket2::{Domain, Protocol, Socket, Type};
-use tokio::{net::TcpListener, sync::mpsc};
+use tokio::{net::TcpListener, runtime::Handle, sync::mpsc};
 use transport_http::net::{Accepted, Connector, TcpConnector, UnixSocket};
 
 pub use self::socket::{ListeningSocket, PeerListener};
@@ -82,6 +82,15 @@ impl Listeners {
         config: &Config,
         accepted: Option<mpsc::Receiver<Accepted>>,
     ) -> Result<Listeners, ListenError> {
+        Listeners::bind_with_peers_on(&Handle::current(), config, accepted)
+    }
+
+    /// As [`bind`](Self::bind); `runtime` watches the sockets for other members.
+    pub fn bind_with_peers_on(
+        runtime: &Handle,
+        config: &Config,
+        accepted: Option<mpsc::Receiver<Accepted>>,
+    ) -> Result<Listeners, ListenError> {
         let all = [
             &config.listen_peer_urls,
             &config.listen_client_urls,
@@ -93,12 +102,14 @@ impl Listeners {
             ipv6_ports: ipv6_ports(all.into_iter().flatten()),
         };
         let peers = config.listen_peer_urls.iter();
+        let listen_for_peers = |url| {
+            let _there = runtime.enter();
+            listen(url, &rules).map(PeerListener::Socket)
+        };
         Ok(Listeners {
             peers: match accepted {
                 Some(accepted) => vec![PeerListener::Given(accepted)],
-                None => peers
-                    .map(|url| listen(url, &rules).map(PeerListener::Socket))
-                    .collect::<Result<_, _>>()?,
+                None => peers.map(listen_for_peers).collect::<Result<_, _>>()?,
             },
             clients: listen_for_clients(&config.listen_client_urls, &rules)?,
             client_http: listen_for_clients(&config.listen_client_http_urls, &rules)?,

@@ -53,6 +53,8 @@ pub mod peers {
     pub mod versions;
 }
 
+pub mod raft_thread;
+
 /// Rules for one client request, as pure functions: its id, its limits, its timeout error, its log lines.
 pub mod request {
     pub mod id;

@@ -4,10 +4,13 @@
 
 use std::sync::Arc;
 
+use http::{Request, StatusCode};
 use kvstore::membership::Member;
 use node_config::{Audience, Config};
+use node_go::http::error;
 use node_host::{listen::PeerListener, tls};
 use node_telemetry::metrics::SharedRecorder;
+use tokio::runtime::Handle;
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use transport_core::{ClusterId, MemberId};
 use transport_http::{
@@ -19,7 +22,8 @@ use transport_http::{
 
 use super::{
     backend::{bare_token, identify},
-    error::Result,
+    error::{MemberError, Result},
+    offload::joined,
     peers::{
         endpoints::{self, PeerState},
         hash::{HashHeader, HashKv},
@@ -64,25 +68,43 @@ impl PeerSecurity {
         tasks: &TaskTracker,
         stop: &CancellationToken,
     ) {
+        self.serve_on(&Handle::current(), member, listeners, tasks, stop);
+    }
+
+    /// As [`serve`](Self::serve), with the connections on `runtime`. Requests that need the store run on the caller's.
+    pub(crate) fn serve_on(
+        &self,
+        runtime: &Handle,
+        member: &Arc<RunningMember>,
+        listeners: Vec<PeerListener>,
+        tasks: &TaskTracker,
+        stop: &CancellationToken,
+    ) {
         let urls = &member.config.listen_peer_urls;
         for (listener, url) in listeners.into_iter().zip(urls) {
-            let answering = member.clone();
-            let fallback = move |request| {
-                let member = answering.clone();
+            let (answering, callers, calls) = (member.clone(), Handle::current(), tasks.clone());
+            let fallback = move |request: Request<_>| {
+                let is_brief = endpoints::is_brief(request.uri().path());
+                let (member, callers, calls) = (answering.clone(), callers.clone(), calls.clone());
+                let answer = async move { endpoints::handle(&*member, request).await };
                 async move {
-                    endpoints::handle(&*member, request)
-                        .await
-                        .map(PeerBody::from)
+                    let response = match is_brief {
+                        true => Ok(answer.await),
+                        false => joined(calls.spawn_on(answer, &callers)).await,
+                    };
+                    let failed =
+                        |why: MemberError| error(StatusCode::SERVICE_UNAVAILABLE, &why.to_string());
+                    response.unwrap_or_else(failed).map(PeerBody::from)
                 }
             };
             let (transport, stop) = (member.transport.clone(), stop.clone());
             match &self.tls {
                 Some(tls) if url.is_secure() => {
                     let acceptor = TlsAcceptor::new(listener, tls.clone());
-                    tasks.spawn(serve_peers(acceptor, transport, fallback, stop));
+                    tasks.spawn_on(serve_peers(acceptor, transport, fallback, stop), runtime);
                 }
                 _ => {
-                    tasks.spawn(serve_peers(listener, transport, fallback, stop));
+                    tasks.spawn_on(serve_peers(listener, transport, fallback, stop), runtime);
                 }
             }
         }

@@ -226,10 +226,6 @@ impl StateMachine for KvStateMachine {
         ))
     }
 
-    fn applies_quickly(&self, entry: &Entry) -> bool {
-        self.store.applies_quickly(&entry.data) && !failpoint::may_wait()
-    }
-
     fn conf_change(
         &mut self,
         entry: &Entry,

@@ -63,8 +63,8 @@ pub enum StartError {
         /// Where the log should be.
         wal_dir: PathBuf,
     },
-    /// The offload threads cannot start.
-    #[error("cannot start the offload threads: {0}")]
+    /// A thread cannot start.
+    #[error("cannot start a thread: {0}")]
     Threads(io::Error),
     /// `--auth-token` is invalid.
     #[error(transparent)]

@@ -7,6 +7,7 @@ use node_host::listen::Listeners;
 use node_member::{
     bootstrap::lost_data,
     peer_port::PeerSecurity,
+    raft_thread::RaftThread,
     server::RunningMember,
     state_machine::Followup,
     upkeep::{
@@ -73,12 +74,12 @@ impl Running {
     pub(super) fn spawn(
         &self,
         listeners: Listeners,
-        security: &PeerSecurity,
+        (raft_thread, security): (RaftThread, &PeerSecurity),
         followups: mpsc::Receiver<Followup>,
     ) {
         let (member, clients, tasks) = (&self.member, &self.clients, &self.tasks);
         let stop = &clients.stop;
-        security.serve(member, listeners.peers, tasks, &self.stop_peers);
+        raft_thread.serve((member, security), listeners.peers, tasks, &self.stop_peers);
         tasks.spawn(clients.metrics.clone().upkeep(self.stop_peers.clone()));
         tasks::spawn(member, tasks, stop);
         let watching = watchers::drive(member.clone(), stop.clone());

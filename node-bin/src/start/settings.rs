@@ -14,10 +14,7 @@ use node_go::url;
 use node_host::memory;
 use node_member::{
     in_flight::{InFlight, InFlightOptions},
-    peers::{
-        inbound::{Inbound, PeerTransport},
-        snapshot_space::SnapshotSpace,
-    },
+    peers::{inbound::Inbound, snapshot_space::SnapshotSpace},
     request::limits,
     server::RunningMember,
 };
@@ -31,7 +28,7 @@ use raft_node::{
 };
 use tokio_util::sync::CancellationToken;
 use transport_core::{ClusterId, MemberId};
-use transport_http::{SnapDir, StartError, Transport, TransportConfig, net::Connector};
+use transport_http::{SnapDir, TransportConfig, net::Connector};
 
 /// A sound disk may take this long for a write, however short the election timeout is.
 const DISK_STALL_MIN: Duration = Duration::from_secs(1);
@@ -53,15 +50,15 @@ pub(super) fn log_options(config: &Config, recorder: SharedRecorder) -> DurableL
     options
 }
 
-/// Starts the transport to the other members.
-pub(super) fn start_transport(
+/// The settings of the transport to the other members.
+pub(super) fn transport_config(
     config: &Config,
     (id, cluster_id): (MemberId, ClusterId),
     recorder: &SharedRecorder,
-    inbound: Inbound,
+    inbound: &Inbound,
     connector: Arc<dyn Connector>,
     connections: usize,
-) -> Result<PeerTransport, StartError> {
+) -> TransportConfig {
     let mut settings = TransportConfig::new(id, cluster_id);
     settings.recorder = recorder.clone();
     settings.snapshot_sink = Arc::new(SnapshotSpace {
@@ -75,7 +72,7 @@ pub(super) fn start_transport(
     settings.write_timeout = config.raft_write_timeout;
     settings.connector = connector;
     settings.limits.connections = connections;
-    Transport::start(settings, Arc::new(inbound))
+    settings
 }
 
 /// The raft node's settings.

@@ -1,6 +1,6 @@
 //! Tests of members inside this process, and of the client that calls them without a socket.
 
-use std::{path::Path, time::Duration};
+use std::{path::Path, thread, time::Duration};
 
 use futures_util::StreamExt;
 use kvstore::{
@@ -18,7 +18,7 @@ use node_bin::{
     local_client::ResponseStream,
 };
 
-use crate::ports;
+use crate::{member::get, ports};
 
 use ports::free_port;
 
@@ -117,6 +117,75 @@ async fn three_members_in_one_process_survive_the_stop_of_one() {
     for member in members {
         soon(member.stop()).await.unwrap();
     }
+}
+
+/// The runtime of this test has one thread, which serves the clients of all members.
+#[tokio::test]
+async fn raft_and_the_peer_port_go_on_while_the_threads_of_clients_block() {
+    let dir = tempfile::tempdir().unwrap();
+    let ports = [(); 3].map(|()| free_port());
+    let cluster = ports.map(|port| (port, format!("http://127.0.0.1:{port}")));
+    let mut members = Vec::new();
+    for (name, url) in &cluster {
+        let member = Member::builder()
+            .name(name)
+            .data_dir(dir.path().join(name.to_string()))
+            .listen_peer_urls([url])
+            .initial_cluster(cluster.iter().map(|(name, url)| (name, url)));
+        members.push(member.start().await.unwrap());
+    }
+    for member in &members {
+        soon(member.ready()).await.unwrap();
+    }
+    let client = members[0].client();
+    let term = client.status().await.unwrap().raft_term;
+    // Three election timeouts.
+    for _ in 0..30 {
+        for port in ports {
+            assert_eq!(get(port, "/members").0, 200);
+        }
+        thread::sleep(Duration::from_millis(100));
+    }
+    client.put(put("k", "v")).await.unwrap();
+    assert_eq!(client.status().await.unwrap().raft_term, term);
+    let metrics = members[0].metrics().render();
+    let ticks = metrics
+        .lines()
+        .find_map(|line| line.strip_prefix("raft_node_tick_delay_seconds_count "));
+    assert!(ticks.unwrap().parse::<u64>().unwrap() >= 20, "{ticks:?}");
+    for member in members {
+        soon(member.stop()).await.unwrap();
+    }
+}
+
+#[test]
+fn a_member_ends_with_its_runtime() {
+    let dir = tempfile::tempdir().unwrap();
+    let runtime = tokio::runtime::Runtime::new().unwrap();
+    runtime.block_on(async {
+        let member = alone(dir.path()).await;
+        member.client().put(put("k", "v")).await.unwrap();
+    });
+    drop(runtime);
+    tokio::runtime::Runtime::new()
+        .unwrap()
+        .block_on(soon(async {
+            // The threads of the first member may still hold its files.
+            let member = loop {
+                match Member::builder()
+                    .name("m")
+                    .data_dir(dir.path())
+                    .start()
+                    .await
+                {
+                    Ok(member) => break member,
+                    Err(_) => tokio::time::sleep(Duration::from_millis(50)).await,
+                }
+            };
+            member.ready().await.unwrap();
+            assert_eq!(value(&member.client(), "k").await, "v");
+            member.stop().await.unwrap();
+        }));
 }
 
 #[tokio::test]

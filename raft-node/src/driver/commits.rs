@@ -89,13 +89,6 @@ impl Driver {
         }
     }
 
-    /// Whether raft has nothing else to do while this member writes an entry. A leader hears from its followers in the
-    /// meantime.
-    pub(crate) fn only_writes(&self) -> bool {
-        let raft = &self.raw.raft;
-        raft.state == StateRole::Follower || raft.prs().iter().all(|(id, _)| *id == raft.id)
-    }
-
     /// Whether more entries would be committed if all entries of this leader were durable.
     fn commits_with_own_write(&self) -> bool {
         let raft = &self.raw.raft;

@@ -117,10 +117,6 @@ impl StateMachine for Machine {
         (id != 0).then_some((id, entry.index))
     }
 
-    fn applies_quickly(&self, entry: &Entry) -> bool {
-        entry.index.is_multiple_of(2)
-    }
-
     fn conf_change(&mut self, entry: &Entry, change: &ConfChange) -> ConfChangeVerdict<u64> {
         self.record(entry, change.id);
         self.changing = Some(entry.index);

@@ -10,7 +10,6 @@ use std::{
     time::Duration,
 };
 
-use parking_lot::{MappedMutexGuard, Mutex};
 use transport_core::raftpb::ConfState;
 
 use super::{
@@ -24,7 +23,6 @@ use crate::{
     raft_loop::Next,
     start::{Loops, assemble},
     wal::WalError,
-    wal_loop::WalLoop,
 };
 
 type Call<E> = Pin<Box<dyn Future<Output = Result<u64, E>>>>;
@@ -96,8 +94,8 @@ impl Process {
     }
 
     /// Locks the state machine.
-    pub(super) fn state(&self) -> MappedMutexGuard<'_, State> {
-        MappedMutexGuard::map(self.loops.apply.machine(), |machine| &mut machine.state)
+    pub(super) fn state(&self) -> &State {
+        &self.loops.apply.machine().state
     }
 
     /// Whether the removal of `id` is complete here. From then on, the removed member may be gone for good.
@@ -175,14 +173,14 @@ impl Process {
     /// Stops in order: writes everything that is left.
     pub(super) fn stop(self) -> Result<State, DurableLogError> {
         let state = self.state().clone();
-        let Loops { mut raft, wal, .. } = self.loops;
+        let Loops {
+            mut raft, mut wal, ..
+        } = self.loops;
         raft.stop();
         drop(raft);
-        let wal = Mutex::new(wal);
-        while WalLoop::wait(&wal) {
-            wal.lock().run_once()?;
+        while wal.wait() {
+            wal.run_once()?;
         }
-        let mut wal = wal.into_inner();
         if wal.tries > 0 {
             return Err(WalError::Failed.into());
         }

@@ -3,10 +3,10 @@
 mod full_disk;
 mod harness;
 mod last_voter;
-mod lent_thread;
 mod limits;
 mod machine;
 mod snapshot_files;
+mod stalled_disk;
 
 use std::{
     sync::{Arc, atomic::Ordering},

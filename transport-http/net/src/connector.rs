@@ -42,6 +42,11 @@ pub trait Connector: Send + Sync + 'static {
             Ok(Box::pin(std::future::ready(Ok(io))) as Dialled<'a>)
         })
     }
+
+    /// Whether the connections need a runtime with an I/O driver. By default, true. A simulation has no such driver.
+    fn uses_sockets(&self) -> bool {
+        true
+    }
 }
 
 /// A new connection whose handshake is still to be done. The future makes it usable.

@@ -1,20 +1,13 @@
 //! A whole member in a simulated process of its own. This file does what `main` of the server does.
 
-use std::{
-    future::poll_fn,
-    pin::pin,
-    sync::{
-        Arc,
-        atomic::{AtomicBool, Ordering::Relaxed},
-    },
+use std::sync::{
+    Arc,
+    atomic::{AtomicBool, Ordering::Relaxed},
 };
 
 use node_bin::{LocalClient, embed::MemberBuilder, member::upkeep::tasks::Ended, start::STOP_MAX};
 use parking_lot::Mutex;
-use tokio::{
-    runtime::{Builder, Handle},
-    time::timeout,
-};
+use tokio::{runtime::Builder, time::timeout};
 use tokio_util::sync::CancellationToken;
 
 use crate::{
@@ -25,7 +18,7 @@ use crate::{
     system::Process,
 };
 
-/// Threads of a member that serve its tasks, as on a machine with two cores.
+/// Threads of a member that serve its clients.
 const WORKERS: usize = 2;
 
 /// The client through which all calls reach a member, with the token of the last login.
@@ -75,13 +68,7 @@ impl Member {
             let runtime = runtime.expect("a runtime without sockets needs nothing of the system");
             runtime.block_on(async {
                 let running = async move {
-                    let mut start = pin!(builder.start_on(network.join(number)));
-                    let start = poll_fn(|context| {
-                        // At each step, because all members of this program share one setting for it.
-                        raft_node::lend_thread(&Handle::current());
-                        start.as_mut().poll(context)
-                    });
-                    match start.await {
+                    match builder.start_on(network.join(number)).await {
                         Ok(member) => run(member, &ready, receiver).await,
                         Err(error) => Exit::CannotStart(error.to_string()),
                     }

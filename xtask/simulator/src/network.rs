@@ -232,6 +232,10 @@ impl Connector for Port {
             Poll::Ready(Ok(Box::new(end(peer, back, there)) as BoxIo))
         }))
     }
+
+    fn uses_sockets(&self) -> bool {
+        false
+    }
 }
 
 /// One end of a connection.

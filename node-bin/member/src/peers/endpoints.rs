@@ -76,6 +76,11 @@ pub trait PeerState: LeaderLeases {
     fn hash_kv(&self, revision: i64) -> impl Future<Output = Result<HashKv, String>> + Send;
 }
 
+/// Whether the answer for this path takes microseconds and never waits, so that raft's thread may give it.
+pub(crate) fn is_brief(path: &str) -> bool {
+    matches!(path, "/version" | "/members" | "/downgrade/enabled")
+}
+
 /// Handles a request that is not raft's.
 pub async fn handle<S, B>(state: &S, request: Request<B>) -> Response<Bytes>
 where

@@ -354,10 +354,6 @@ impl StateMachine for Watched {
         self.state_machine.set_conf_state(index, term, conf_state);
     }
 
-    fn applies_quickly(&self, entry: &Entry) -> bool {
-        self.state_machine.applies_quickly(entry)
-    }
-
     fn publish(&mut self) {
         self.state_machine.publish();
     }

@@ -1,15 +1,15 @@
-//! A node whose runtime lends it a thread.
+//! A node whose disk stalls.
 
 use std::sync::Arc;
 
-use raft_node::{disk::fault::FaultDisk, lend_thread};
-use tokio::{runtime::Handle, time::timeout};
+use raft_node::disk::fault::FaultDisk;
+use tokio::time::timeout;
 
 use super::harness::{Cluster, PATIENCE, put, until};
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+/// The runtime has one thread, so a single write on it would stop this test.
+#[tokio::test]
 async fn raft_and_its_runtime_go_on_while_the_disk_stalls() {
-    lend_thread(&Handle::current());
     let disk = FaultDisk::new(1);
     let mut cluster = Cluster::with(1, 1_000_000, &|_| Arc::new(disk.clone()));
     let node = cluster.node(1);

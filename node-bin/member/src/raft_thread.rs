@@ -1,0 +1,145 @@
+//! The thread that runs raft and the sockets to the other members.
+//!
+//! Whatever blocks this thread can cost an election. So [`RaftThread`] takes no task from outside: its methods start the
+//! transport, the raft node and the peer port, and nothing else gets there.
+//!
+//! Invariant: the thread serves no client, reads no database, and writes to no disk. Where the transport needs files or
+//! names, it waits for a blocking thread.
+
+use std::{io, sync::Arc, thread};
+
+use node_config::Config;
+use node_host::listen::{ListenError, Listeners, PeerListener, PeerNetwork};
+use raft_node::{DurableLog, Node, NodeConfig};
+use tokio::{
+    runtime::{Builder, Handle},
+    sync::{mpsc, oneshot},
+};
+use tokio_util::{sync::CancellationToken, task::TaskTracker};
+use transport_http::{Transport, TransportConfig, net::Accepted};
+
+use crate::{
+    error::ProposalResult,
+    peer_port::PeerSecurity,
+    peers::{
+        inbound::{Inbound, PeerTransport},
+        raft_transport::RaftTransport,
+    },
+    server::RunningMember,
+    state_machine::KvStateMachine,
+};
+
+/// The thread. When this is dropped, the thread drops its tasks and ends.
+pub struct RaftThread {
+    runtime: Handle,
+    thread: thread::JoinHandle<()>,
+    /// The thread ends when this is dropped.
+    runs: oneshot::Sender<()>,
+    /// Closed when the thread has dropped its tasks.
+    ended: oneshot::Receiver<()>,
+}
+
+impl RaftThread {
+    /// Starts the thread for a member on this network.
+    ///
+    /// # Errors
+    /// Those of the system.
+    pub fn start(network: &PeerNetwork) -> io::Result<RaftThread> {
+        let mut runtime = Builder::new_current_thread();
+        runtime.thread_name("raft-blocking").enable_time();
+        if network.accepted.is_none() || network.connector.uses_sockets() {
+            runtime.enable_io();
+        }
+        let (runs, dropped) = oneshot::channel();
+        let (ends, ended) = oneshot::channel();
+        let (built, handle) = std::sync::mpsc::sync_channel(1);
+        let thread = thread::Builder::new().name("raft".into()).spawn(move || {
+            // Built here, because a runtime must not be dropped within another.
+            let runtime = match runtime.build() {
+                Ok(runtime) => runtime,
+                Err(error) => return drop(built.send(Err(error))),
+            };
+            let _ = built.send(Ok(runtime.handle().clone()));
+            let _ = runtime.block_on(dropped);
+            // A look-up of a name cannot be cancelled.
+            runtime.shutdown_background();
+            drop(ends);
+        })?;
+        Ok(RaftThread {
+            runtime: handle.recv().map_err(io::Error::other)??,
+            thread,
+            runs,
+            ended,
+        })
+    }
+
+    /// Binds all sockets of a member. This thread watches those for other members.
+    ///
+    /// # Errors
+    /// An address is in use or not allowed.
+    pub fn bind(
+        &self,
+        config: &Config,
+        accepted: Option<mpsc::Receiver<Accepted>>,
+    ) -> Result<Listeners, ListenError> {
+        Listeners::bind_with_peers_on(&self.runtime, config, accepted)
+    }
+
+    /// Starts the transport, with its connections on this thread.
+    ///
+    /// # Errors
+    /// Those of [`Transport::start`].
+    pub fn start_transport(
+        &self,
+        config: TransportConfig,
+        inbound: Inbound,
+    ) -> Result<PeerTransport, transport_http::StartError> {
+        let _here = self.runtime.enter();
+        Transport::start(config, Arc::new(inbound))
+    }
+
+    /// Starts the raft node, with raft on this thread. The log and the state machine get threads of their own.
+    ///
+    /// # Errors
+    /// Those of [`Node::start`].
+    pub fn start_node(
+        &self,
+        config: NodeConfig,
+        log: DurableLog,
+        machine: KvStateMachine,
+        transport: RaftTransport,
+    ) -> Result<Node<ProposalResult>, raft_node::StartError> {
+        let _here = self.runtime.enter();
+        Node::start(config, log, machine, Arc::new(transport))
+    }
+
+    /// Serves the other members until `stop`, and then ends the thread. Stop the node and the transport first. `tasks`
+    /// waits for that end.
+    pub fn serve(
+        self,
+        (member, security): (&Arc<RunningMember>, &PeerSecurity),
+        listeners: Vec<PeerListener>,
+        tasks: &TaskTracker,
+        stop: &CancellationToken,
+    ) {
+        let port = TaskTracker::new();
+        security.serve_on(&self.runtime, member, listeners, &port, stop);
+        let stop = stop.clone();
+        // On the caller's runtime, so that the thread does not outlive it.
+        tasks.spawn(async move {
+            stop.cancelled().await;
+            port.close();
+            port.wait().await;
+            let RaftThread {
+                thread,
+                runs,
+                ended,
+                ..
+            } = self;
+            drop(runs);
+            let _ = ended.await;
+            // The thread only has to return.
+            let _ = thread.join();
+        });
+    }
+}
