@@ -111,7 +111,7 @@ fn a_restored_member_that_has_met_its_old_cluster_stays_down_until_its_note_is_d
     // A new leader of the old cluster would apply its log to the backup.
     drop(members);
     let reason = refusal(grown(&cluster, 0));
-    assert!(reason.contains("delete that file"), "{reason}");
+    assert!(reason.contains("restore each of them again"), "{reason}");
     let note = reason.split(' ').find(|word| word.ends_with(".lost"));
     fs::remove_file(note.expect("the file")).unwrap();
     MemberProcess::spawn(grown(&cluster, 0), cluster.ports[0]).until(SERVING);
