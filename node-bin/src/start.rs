@@ -283,6 +283,7 @@ fn start_raft(
         log,
         state_machine,
         raft_transport,
+        leases.clone(),
     )?);
     // Set only here, so it cannot fail.
     let _ = later.set(Arc::downgrade(&node));

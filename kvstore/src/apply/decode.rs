@@ -13,7 +13,7 @@ use super::nested;
 use crate::{
     auth::Identity,
     fields::{Value, fields},
-    pb::etcdserverpb::{InternalRaftRequest, PutRequest, RequestHeader},
+    pb::etcdserverpb::{InternalRaftRequest, LeaseRevokeRequest, PutRequest, RequestHeader},
     request::Request,
 };
 
@@ -108,6 +108,21 @@ pub(crate) fn is_put(data: &[u8]) -> bool {
     /// Field 4 of `InternalRaftRequest`, a message.
     const PUT: u8 = 4 << 3 | 2;
     data.first() == Some(&PUT)
+}
+
+/// The lease that an entry with this data asks to revoke. Costs little for all other entries.
+pub fn revoked_lease(data: &[u8]) -> Option<i64> {
+    /// Field of `InternalRaftRequest`.
+    const LEASE_REVOKE: u64 = 9;
+    if is_put(data) {
+        return None;
+    }
+    fields(data).flatten().find_map(|field| match field.value {
+        Value::Bytes(request) if field.number == LEASE_REVOKE => {
+            Some(LeaseRevokeRequest::decode(request).ok()?.id)
+        }
+        _ => None,
+    })
 }
 
 /// Whether an entry's data is a v2 request, or sets the cluster version or the attributes of a member. Costs little for

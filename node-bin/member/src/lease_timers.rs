@@ -1,5 +1,7 @@
 //! Lease timers: kvstore's lessor with a clock, shared by the apply thread and the requests that renew leases.
 
+mod revocations;
+
 use std::time::{Duration, Instant};
 
 use kvstore::{
@@ -10,6 +12,8 @@ use kvstore::{
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
+use self::revocations::SentRevocations;
+
 /// The timers of all leases.
 ///
 /// The apply thread reports lease changes in log order. The lock is held only for a few look-ups, except in
@@ -17,6 +21,7 @@ use tokio::sync::watch;
 pub struct LeaseTimers {
     state: Mutex<State>,
     term: watch::Sender<Option<u64>>,
+    pub(crate) revocations: SentRevocations,
 }
 
 struct State {
@@ -77,6 +82,7 @@ impl LeaseTimers {
                 clock: QuorumClock::new(Instant::now(), election_timeout / 2 + SCAN_INTERVAL),
             }),
             term: watch::Sender::new(None),
+            revocations: SentRevocations::default(),
         }
     }
 

@@ -20,10 +20,11 @@ use transport_http::{Transport, TransportConfig, net::Accepted};
 
 use crate::{
     error::ProposalResult,
+    lease_timers::LeaseTimers,
     peer_port::PeerSecurity,
     peers::{
         inbound::{Inbound, PeerTransport},
-        raft_transport::RaftTransport,
+        raft_transport::{Noting, RaftTransport},
     },
     server::RunningMember,
     state_machine::KvStateMachine,
@@ -108,9 +109,10 @@ impl RaftThread {
         log: DurableLog,
         machine: KvStateMachine,
         transport: RaftTransport,
+        leases: Arc<LeaseTimers>,
     ) -> Result<Node<ProposalResult>, raft_node::StartError> {
         let _here = self.runtime.enter();
-        Node::start(config, log, machine, Arc::new(transport))
+        Node::start(config, log, machine, Arc::new(Noting { transport, leases }))
     }
 
     /// Serves the other members until `stop`, and then ends the thread. Stop the node and the transport first. `tasks`

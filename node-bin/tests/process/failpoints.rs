@@ -163,13 +163,20 @@ fn a_leader_with_a_slow_disk_renews_leases_beside_puts() {
         });
         let revision = other.revision();
         eventually("written", || other.revision() > revision + 1);
-        assert_eq!(other.renew_again(lease), ttl);
-        let answered = Instant::now();
+        // A stream renews its leases one after the other, so they must not wait for a write each.
+        let applied = || {
+            members[0]
+                .process
+                .metric("etcd_server_proposals_applied_total")
+        };
+        let waits = |_: &u8| {
+            let before = applied();
+            assert_eq!(other.renew_again(lease), ttl);
+            applied() != before
+        };
+        let waited = (0..10).filter(waits).count();
         renewed.store(true, Relaxed);
-        // The time counts from the answer, not from before the wait. The rest is rounded down to seconds.
-        let left = other.time_to_live(lease).unwrap().ttl;
-        let promised = left as f64 + answered.elapsed().as_secs_f64();
-        assert!(promised > ttl as f64 - 1.45, "{promised}");
+        assert!(waited < 5, "{waited}");
     });
     assert!(members[0].process.leads());
 }

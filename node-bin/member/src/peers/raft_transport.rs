@@ -1,6 +1,6 @@
 //! raft messages that leave for other members; a snapshot takes its database along.
 
-use std::io;
+use std::{io, sync::Arc};
 
 use kvstore::{Image, Reader};
 use raft_node::Transport;
@@ -8,6 +8,7 @@ use transport_core::{MemberId, raftpb::Message};
 use transport_http::{OutgoingSnapshot, SnapshotSource};
 
 use super::inbound::PeerTransport;
+use crate::lease_timers::LeaseTimers;
 
 /// Sends raft's messages through the transport.
 pub struct RaftTransport {
@@ -37,6 +38,27 @@ impl Transport<Image> for RaftTransport {
 
     fn is_removed(&self, id: MemberId) -> bool {
         self.reader.is_removed(id)
+    }
+}
+
+/// Tells the timers of leases which revocations leave this member.
+pub(crate) struct Noting {
+    pub transport: RaftTransport,
+    pub leases: Arc<LeaseTimers>,
+}
+
+impl Transport<Image> for Noting {
+    fn send(&self, messages: Vec<Message>) {
+        self.leases.revocations.note(&messages);
+        self.transport.send(messages);
+    }
+
+    fn send_snapshot(&self, message: Message, image: Image) {
+        self.transport.send_snapshot(message, image);
+    }
+
+    fn is_removed(&self, id: MemberId) -> bool {
+        self.transport.is_removed(id)
     }
 }
 
