@@ -32,6 +32,11 @@ use transport_http::{SnapDir, TransportConfig, net::Connector};
 
 /// A sound disk may take this long for a write, however short the election timeout is.
 const DISK_STALL_MIN: Duration = Duration::from_secs(1);
+/// Each of raft's buffers takes at most this part of a container's memory, or `RAFT_SHARE_MIN` bytes.
+const RAFT_SHARES: u64 = 16;
+const RAFT_SHARE_MIN: u64 = 16 << 20;
+/// The queues of watchers hold this part of the budget, beside it.
+const WATCH_SHARES: usize = 8;
 
 /// The log's settings.
 pub(super) fn log_options(config: &Config, recorder: SharedRecorder) -> DurableLogOptions {
@@ -92,6 +97,19 @@ pub(super) fn node_config(
     node.commit_gap_max = limits::URGENT_APPLY_GAP_MAX;
     node.request_timeout = config.request_timeout();
     node.disk_stall_max = config.election_timeout().max(DISK_STALL_MIN);
+    if let Some(limit) = memory::limit() {
+        // The log since the last snapshot is in memory.
+        let share = (limit / RAFT_SHARES).max(RAFT_SHARE_MIN);
+        node.snapshot_bytes = share.min(node.snapshot_bytes);
+        node.catch_up_bytes = (share / 2).min(node.catch_up_bytes);
+        for bytes in [
+            &mut node.inbox_bytes_max,
+            &mut node.wal_backlog_bytes_max,
+            &mut node.apply_backlog_bytes_max,
+        ] {
+            *bytes = usize::try_from(share).map_or(*bytes, |share| share.min(*bytes));
+        }
+    }
     node
 }
 
@@ -119,6 +137,9 @@ pub(super) fn services(
     let tracer = config.tracing.as_ref().zip(exporter);
     let mut in_flight = InFlightOptions::default();
     in_flight.bytes = usize::try_from(memory::in_flight_bytes(config)).unwrap_or(usize::MAX);
+    member
+        .watch_hub
+        .limit_queues(in_flight.bytes / WATCH_SHARES);
     in_flight.patience = config.request_timeout();
     tracing::info!(
         max_in_flight_bytes = in_flight.bytes,

@@ -3,23 +3,28 @@
 //! kvstore selects the events of each watcher; this module writes them to the stream. Events are encoded directly from
 //! the store's rows. Invariant: requests are read only while the stream's queue has room for their responses.
 
+use std::iter;
+
 use bytes::{Bytes, BytesMut};
 use kvstore::{
     auth::{Access, Identity},
-    pb::etcdserverpb::{WatchRequest, WatchResponse, watch_request::RequestUnion},
-    watch::{Notification, WatchMessage, WatchStream},
+    pb::etcdserverpb::{ResponseHeader, WatchRequest, WatchResponse, watch_request::RequestUnion},
+    watch::{Content, Notification, WatchMessage, WatchStream},
 };
-use node_member::backend::ServerBackend;
+use node_member::{backend::ServerBackend, in_flight::Kind};
 use tokio::time::{Instant, Interval, MissedTickBehavior, interval_at};
 
 use super::{
     error::{Result, ServerError},
+    frames,
     services::Call,
     stream::{Encode, Requests, Responses},
 };
 
 /// Largest number of messages sent before the client's requests are checked again.
 const MESSAGES_PER_TURN: usize = 256;
+/// Events of more bytes are encoded on the offload threads. Only a single revision is so large.
+const LARGE_BYTES: usize = 2 << 20;
 /// Random share that is added to each stream's progress interval, so that the reports are spread over time.
 const PROGRESS_SPREAD: f64 = 0.1;
 
@@ -82,12 +87,21 @@ impl<B: ServerBackend> Call<'_, B> {
         let header = self.backend.header();
         let (mut next, mut sent) = (Some(first), 0);
         while let Some(notification) = next {
-            let messages = notification.messages(&header, self.services.options.receive_max);
             let seconds = self.services.metrics.watch.as_ref();
             let timed = seconds.map(|seconds| (seconds, std::time::Instant::now()));
             #[cfg(feature = "failpoints")]
             node_failpoints::reached("beforeSendWatchResponse").await;
-            responses.send_all(messages.iter()).await?;
+            match &notification.content {
+                Content::Events { batch, .. } if batch.weight() > LARGE_BYTES => {
+                    Box::pin(self.send_large(&notification, batch.weight(), header, responses))
+                        .await?;
+                }
+                _ => {
+                    let messages =
+                        notification.messages(&header, self.services.options.receive_max);
+                    responses.send_all(messages.iter()).await?;
+                }
+            }
             if let Some((seconds, begun)) = timed {
                 seconds.sent(&notification, begun.elapsed());
             }
@@ -95,6 +109,37 @@ impl<B: ServerBackend> Call<'_, B> {
             next = (sent < MESSAGES_PER_TURN)
                 .then(|| stream.try_next())
                 .flatten();
+        }
+        Ok(())
+    }
+
+    /// Sends about `bytes` of events to each watcher of a notification. Their copies wait for memory one after the other.
+    async fn send_large(
+        &self,
+        notification: &Notification,
+        bytes: usize,
+        header: ResponseHeader,
+        responses: &Responses<WatchResponse>,
+    ) -> Result<()> {
+        let fragment_bytes = self.services.options.receive_max;
+        for &watch_id in iter::once(&notification.watch_id).chain(&notification.others) {
+            let _share = self.caller.account().take(Kind::Whole, bytes).await?;
+            let single = Notification {
+                watch_id,
+                others: Vec::new(),
+                revision: notification.revision,
+                content: notification.content.clone(),
+            };
+            let encode = move || {
+                let mut encoded = BytesMut::new();
+                for message in single.messages(&header, fragment_bytes).iter() {
+                    frames::append(message.encoded_len(), |to| message.encode(to), &mut encoded);
+                }
+                encoded
+            };
+            responses
+                .send_encoded(self.backend.offload().compute(encode).await?)
+                .await?;
         }
         Ok(())
     }

@@ -159,6 +159,49 @@ async fn a_large_revision_is_sent_in_fragments_on_request() {
 }
 
 #[tokio::test]
+async fn a_revision_of_megabytes_reaches_each_watcher_of_a_stream_in_order() {
+    const KEYS: usize = 30;
+    let server = Server::start().await;
+    let client = server.client().await;
+    for key in 0..KEYS {
+        client
+            .put(&format!("k{key}"), &"v".repeat(90_000))
+            .await
+            .unwrap();
+    }
+    let mut watching = Watching::open(&client).await;
+    for fragment in [false, false, true] {
+        let request = WatchCreateRequest {
+            prev_kv: true,
+            fragment,
+            ..watch("k", "l")
+        };
+        watching.create(request).await;
+    }
+    let everything = DeleteRangeRequest {
+        key: "k".into(),
+        range_end: "l".into(),
+        ..Default::default()
+    };
+    let deleted = client.call::<_, DeleteRangeResponse>("etcdserverpb.KV/DeleteRange", everything);
+    assert_eq!(deleted.await.unwrap().deleted, KEYS as i64);
+    client.put("k", "later").await.unwrap();
+    // The sizes of the previous values, by watcher. The later put has none.
+    let mut got = [vec![], vec![], vec![]];
+    while got.iter().any(|sizes| sizes.len() <= KEYS) {
+        let response = watching.next().await;
+        assert!(!response.fragment || response.watch_id == 2);
+        let sizes = response
+            .events
+            .into_iter()
+            .map(|event| event.prev_kv.map(|kv| kv.value.len()));
+        got[response.watch_id as usize].extend(sizes);
+    }
+    let expected = [vec![Some(90_000); KEYS], vec![None]].concat();
+    assert!(got.iter().all(|sizes| *sizes == expected), "{got:?}");
+}
+
+#[tokio::test]
 async fn progress_is_reported_periodically_and_on_request() {
     let server = Server::start().await;
     let client = server.client().await;
