@@ -69,9 +69,12 @@ pub enum Kind {
     Answer,
     /// Turns at long reads. Hold one while a piece is read, never while the client is waited for.
     Read,
+    /// Turns at work on a whole range: counting, measuring or sorting many keys. Each counts as one piece. Pieces do not
+    /// wait for these.
+    Scan,
 }
 
-const KINDS: [Kind; 7] = [
+const KINDS: [Kind; 8] = [
     Kind::Arrived,
     Kind::Request,
     Kind::Whole,
@@ -79,6 +82,7 @@ const KINDS: [Kind; 7] = [
     Kind::UrgentProposal,
     Kind::Answer,
     Kind::Read,
+    Kind::Scan,
 ];
 
 /// The kinds that divide the budget between them. A proposal's memory is that of its request.
@@ -119,6 +123,7 @@ impl InFlightOptions {
             Kind::Proposal => (self.window().bytes(), usize::MAX, self.patience),
             Kind::UrgentProposal => (window::BYTES_MIN, usize::MAX, self.patience),
             Kind::Read => (cores * PIECE_BYTES, usize::MAX, long),
+            Kind::Scan => (cores.div_ceil(2) * PIECE_BYTES, usize::MAX, long),
         };
         let step = match kind {
             Kind::Proposal | Kind::UrgentProposal => QUIET_PROPOSAL_BYTES,

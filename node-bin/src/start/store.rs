@@ -11,9 +11,11 @@ use kvstore::{
     version::detect_downgrade,
 };
 use node_config::Config;
+use node_host::memory;
 use node_member::{
     bootstrap::{boot, history},
     peers::received_databases::ReceivedDatabases,
+    request::id::RequestIds,
     upkeep::tasks::Ended,
 };
 use raft_node::{DurableLog, DurableLogOptions};
@@ -38,6 +40,8 @@ pub(super) fn open(
     log_quota(config.quota_backend_bytes);
     // The last check: it reads the whole file before it writes.
     let mut store = Store::open(settings)?;
+    let id = log.metadata().node_id;
+    store.defer_reads(move |request| RequestIds::is_of(id, request));
     history::note_start(config, &stored).map_err(|source| OpenError::Io {
         doing: format!("writing to {}", config.snap_dir().display()),
         source,
@@ -163,6 +167,9 @@ fn settings(
     ended: Arc<watch::Sender<Option<Ended>>>,
 ) -> StoreConfig {
     let mut store = StoreConfig::new(config.database_path());
+    if let Some(bytes) = memory::limit() {
+        store.fit_into(bytes);
+    }
     store.quota_bytes = config.quota_backend_bytes;
     store.max_learners = config.max_learners;
     store.persist_lease_checkpoints = config.features.enabled("LeaseCheckpointPersist");

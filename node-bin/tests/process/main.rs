@@ -19,6 +19,7 @@ mod failpoints;
 mod gateway;
 mod history;
 mod http_client;
+mod large_reads;
 mod last_voter;
 mod lease;
 mod life;

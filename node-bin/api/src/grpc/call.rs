@@ -20,6 +20,7 @@ use super::{
     interruption::WhenBehind,
     long_work::UnaryResponse,
     metrics::MethodMetrics,
+    pieces::{Answered, IntoAnswered},
     record::Record,
     services::{Call, Services},
     stream::{ReplyStream, Responses},
@@ -44,10 +45,10 @@ impl<B: ServerBackend> Call<'_, B> {
         method: &Arc<MethodMetrics>,
         requests: &mut RequestMessages,
         service: impl FnOnce(Q) -> F,
-    ) -> Result<Reply>
+    ) -> Result<Answered<Reply>>
     where
         Q: Message + Default + 'static,
-        A: UnaryResponse,
+        A: IntoAnswered,
         F: Future<Output = Result<A>>,
     {
         let (services, caller) = (self.services, self.caller);
@@ -70,6 +71,13 @@ impl<B: ServerBackend> Call<'_, B> {
                     in_time.await.ok_or(ServerError::DeadlineExceeded)??
                 }
             };
+            let response = match response.into_answered() {
+                Answered::Whole(response) => response,
+                Answered::Pieces(pieces) => {
+                    let (length, summary) = (pieces.length(), pieces.summary());
+                    return Ok((Answered::Pieces(pieces), length, summary));
+                }
+            };
             let summary = response.summary();
             let message = if response.is_large() {
                 // The response is also dropped there, because that takes as long as encoding.
@@ -78,12 +86,14 @@ impl<B: ServerBackend> Call<'_, B> {
             } else {
                 response.encode()
             };
-            Ok((message, summary))
+            let length = message.len() - PREFIX_BYTES;
+            Ok((Answered::Whole(Reply::One(message)), length, summary))
         };
         match handled.await {
-            Ok((message, summary)) => {
-                record.succeeded(message.len() - PREFIX_BYTES, summary);
-                Ok(Reply::One(message))
+            // As in etcd, the time of a call does not include that of its client to read the response.
+            Ok((reply, length, summary)) => {
+                record.succeeded(length, summary);
+                Ok(reply)
             }
             Err(error) => {
                 record.failed(&error);

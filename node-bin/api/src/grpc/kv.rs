@@ -3,19 +3,19 @@
 //! Writes are validated and proposed. Reads come from the store, after a wait for committed entries unless they are
 //! serializable.
 //!
-//! Invariant: every proposed request can be applied by all members, and long reads never run on the threads that serve
-//! sockets.
+//! Invariant: every proposed request can be applied by all members, and the threads that serve sockets never read the
+//! disk.
 
-use std::{sync::Arc, time::Duration};
+use std::time::Duration;
 
 use kvstore::{
-    ApplyError, Operation, Reader, Request,
+    ApplyError, Operation, Request, Response,
     auth::Identity,
     is_read_only,
     pb::etcdserverpb::{
         CompactionRequest, CompactionResponse, DeleteRangeRequest, DeleteRangeResponse, PutRequest,
-        PutResponse, RangeRequest, RangeResponse, ResponseHeader, TxnRequest, TxnResponse,
-        request_op::Request as Op,
+        PutResponse, RangeRequest, RangeResponse, TxnRequest, TxnResponse,
+        range_request::SortTarget, request_op::Request as Op,
     },
     quota::{cost_of_put, cost_of_txn},
 };
@@ -25,14 +25,15 @@ use prost::Message;
 use super::{
     check,
     error::{Result, ServerError},
-    frames,
-    long_work::{MaybeEncoded, Summary},
+    long_work::MaybeEncoded,
     outcome::completed,
+    pieces::Answered,
+    reading::Records,
     services::Call,
     storage::SPACE_PATIENCE,
 };
 
-/// Largest number of keys that a transaction reads on the threads that serve sockets.
+/// Most ranges and compares of a transaction that is read on the threads that serve sockets.
 const READS_AT_ONCE: usize = 4;
 /// Longest wait of a client for the end of a compaction.
 const COMPACTION_DEADLINE: Duration = Duration::from_secs(30 * 60);
@@ -40,6 +41,14 @@ const COMPACTION_DEADLINE: Duration = Duration::from_secs(30 * 60);
 impl<B: ServerBackend> Call<'_, B> {
     /// Reads keys.
     pub async fn range(&self, request: RangeRequest) -> Result<MaybeEncoded<RangeResponse>> {
+        self.answer_range(request).await?.whole().await
+    }
+
+    /// As [`range`](Self::range); a long response comes in pieces.
+    pub(super) async fn answer_range(
+        &self,
+        request: RangeRequest,
+    ) -> Result<Records<RangeResponse>> {
         check::range(&request)?;
         let _step = self.step(&request);
         if !request.serializable {
@@ -47,14 +56,23 @@ impl<B: ServerBackend> Call<'_, B> {
         }
         let operation = Operation::Range(&request);
         let user = self.authorize_read(operation).await?;
-        let response = if may_be_long(&request) {
-            let read = move |reader: &Reader| reader.range(&request);
-            let reading = self.read_offloaded(read, |response| &mut response.header);
-            Box::pin(reading).await?
-        } else {
-            let mut response = self.backend.reader().range(&request)?;
+        let mut answered = None;
+        if !sorts_by_value(&request)
+            && let Some(mut response) = self
+                .backend
+                .reader()
+                .range_in_memory(&request)
+                .transpose()?
+        {
             self.backend.fill(&mut response.header);
-            MaybeEncoded::Message(response)
+            answered = self.answer_from_memory(response).await?;
+        }
+        let response = match answered {
+            Some(response) => response,
+            // Boxed, because the space for it would be part of every call.
+            None => {
+                Box::pin(self.answer_deferred(move |reader| reader.defer_range(&request))).await?
+            }
         };
         self.confirm_read(&user)?;
         Ok(response)
@@ -85,23 +103,6 @@ impl<B: ServerBackend> Call<'_, B> {
         Ok(())
     }
 
-    /// Reads the store and encodes the response, both on the offload threads.
-    async fn read_offloaded<A: Message + 'static>(
-        &self,
-        read: impl Fn(&Reader) -> Result<A, ApplyError> + Send + Sync + 'static,
-        header: fn(&mut A) -> &mut Option<ResponseHeader>,
-    ) -> Result<MaybeEncoded<A>> {
-        let backend = Arc::clone(&self.services.backend);
-        let encoded = move |reader: &Reader| {
-            let mut response = read(reader)?;
-            backend.fill(header(&mut response));
-            Ok((frames::encode(&response), Summary::of(&response)))
-        };
-        let reader = self.backend.reader();
-        let (frame, summary) = self.backend.offload().read(reader, encoded).await?;
-        Ok(MaybeEncoded::Encoded(frame, summary))
-    }
-
     /// Writes a key.
     pub async fn put(&self, request: PutRequest) -> Result<PutResponse> {
         self.reserve(cost_of_put(&request)).await?;
@@ -113,14 +114,30 @@ impl<B: ServerBackend> Call<'_, B> {
 
     /// Deletes keys.
     pub async fn delete_range(&self, request: DeleteRangeRequest) -> Result<DeleteRangeResponse> {
+        let response = self.answer_delete_range(request).await?;
+        response.whole().await?.into_message()
+    }
+
+    /// As [`delete_range`](Self::delete_range); a long response comes in pieces.
+    pub(super) async fn answer_delete_range(
+        &self,
+        request: DeleteRangeRequest,
+    ) -> Result<Records<DeleteRangeResponse>> {
         check::delete_range(&request)?;
         let _step = self.step(&request);
-        let response = self.propose(Request::DeleteRange(request)).await?;
-        completed!(self.backend, response, DeleteRange)
+        match self.propose(Request::DeleteRange(request)).await? {
+            Response::Deferred(deferred) => self.answer_applied(deferred).await,
+            response => completed!(self.backend, response, DeleteRange).map(whole),
+        }
     }
 
     /// Runs a transaction. A read-only transaction is not proposed.
     pub async fn txn(&self, request: TxnRequest) -> Result<MaybeEncoded<TxnResponse>> {
+        self.answer_txn(request).await?.whole().await
+    }
+
+    /// As [`txn`](Self::txn); a long response comes in pieces.
+    pub(super) async fn answer_txn(&self, request: TxnRequest) -> Result<Records<TxnResponse>> {
         let only_reads = is_read_only(&request);
         // Checked before the steps whose duration grows with the size.
         if !only_reads && request.encoded_len() as u64 > self.services.options.request_bytes_max {
@@ -139,8 +156,10 @@ impl<B: ServerBackend> Call<'_, B> {
         } else {
             request
         };
-        let response = self.propose_as(user, Request::Txn(request)).await?;
-        completed!(self.backend, response, Txn).map(MaybeEncoded::Message)
+        match self.propose_as(user, Request::Txn(request)).await? {
+            Response::Deferred(deferred) => Box::pin(self.answer_applied(deferred)).await,
+            response => completed!(self.backend, response, Txn).map(whole),
+        }
     }
 
     /// Refuses a writing transaction that reads unavailable revisions. If it were proposed, some members could apply it
@@ -149,10 +168,10 @@ impl<B: ServerBackend> Call<'_, B> {
         self.backend.linearizable().await?;
         let reader = self.backend.reader().clone();
         let checked = move || reader.check_txn(&request).map(|()| request);
-        Ok(self.backend.offload().compute(checked).await??)
+        Ok(self.backend.offload().disk().run(checked).await??)
     }
 
-    async fn txn_read_only(&self, request: TxnRequest) -> Result<MaybeEncoded<TxnResponse>> {
+    async fn txn_read_only(&self, request: TxnRequest) -> Result<Records<TxnResponse>> {
         let ranges = || request.success.iter().chain(&request.failure);
         let all = |holds: fn(&RangeRequest) -> bool| {
             ranges().all(|op| matches!(&op.request, Some(Op::RequestRange(range)) if holds(range)))
@@ -162,19 +181,21 @@ impl<B: ServerBackend> Call<'_, B> {
         }
         let operation = Operation::Txn(&request);
         let user = self.authorize_read(operation).await?;
-        let mut compares = request.compare.iter();
         let reads = ranges().count() + request.compare.len();
-        let is_short = reads <= READS_AT_ONCE
-            && all(|range| !may_be_long(range))
-            && compares.all(|compare| compare.range_end.is_empty());
-        let response = if is_short {
-            let mut response = self.backend.reader().txn_read_only(&request)?;
+        let mut answered = None;
+        if reads <= READS_AT_ONCE
+            && all(|range| !sorts_by_value(range))
+            && let Some(mut response) = self.backend.reader().txn_in_memory(&request).transpose()?
+        {
             self.backend.fill(&mut response.header);
-            MaybeEncoded::Message(response)
-        } else {
-            let read = move |reader: &Reader| reader.txn_read_only(&request);
-            self.read_offloaded(read, |response| &mut response.header)
-                .await?
+            answered = self.answer_from_memory(response).await?;
+        }
+        let response = match answered {
+            Some(response) => response,
+            None => {
+                self.answer_deferred(move |reader| reader.defer_txn(&request))
+                    .await?
+            }
         };
         // An empty transaction needs no permission, and no user.
         if reads > 0 {
@@ -207,8 +228,11 @@ fn reads_history(request: &TxnRequest) -> bool {
     ops.any(|op| matches!(&op.request, Some(Op::RequestRange(range)) if range.revision != 0))
 }
 
-/// Whether a range may take too long for the threads that serve sockets. All keys of an interval are counted, whatever
-/// the limit.
-fn may_be_long(request: &RangeRequest) -> bool {
-    !request.range_end.is_empty()
+/// Whether a range compares values, which takes long even for a few large ones.
+fn sorts_by_value(request: &RangeRequest) -> bool {
+    request.sort_target == SortTarget::Value as i32 && !request.range_end.is_empty()
+}
+
+fn whole<A>(response: A) -> Records<A> {
+    Answered::Whole(MaybeEncoded::Message(response))
 }

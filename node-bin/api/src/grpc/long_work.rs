@@ -1,6 +1,6 @@
 //! Finds requests and responses that take too long to handle on the threads that serve sockets.
 //!
-//! raft shares those threads, so a long computation delays heartbeats and all other requests. Invariant: the check
+//! A long computation on those threads delays the calls of all other clients. Invariant: the check
 //! takes no longer than handling the largest message that passes it.
 
 use std::any::Any;

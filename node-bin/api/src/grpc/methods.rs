@@ -32,6 +32,7 @@ use super::{
     long_work::is_large_request,
     metrics::{Flow, MethodMetrics},
     outcome::completed,
+    pieces::Answered,
     request::RequestBody,
     response::{self, ResponseBody},
     services::{Call, Services},
@@ -51,7 +52,7 @@ macro_rules! methods {
                 method: &Arc<MethodMetrics>,
                 caller: &Caller,
                 requests: &mut RequestMessages,
-            ) -> Result<Reply> {
+            ) -> Result<Answered<Reply>> {
                 let services = self;
                 match method.path {
                     $($path => serve!(
@@ -97,27 +98,31 @@ macro_rules! serve {
     (ServerStream ($services:ident, $method:ident, $caller:ident, $requests:ident) $function:ident) => {{
         let services = Arc::clone($services);
         let mut requests = Requests::new($requests.take(), Arc::clone($method));
-        $services.stream($method, $caller.clone(), |caller, responses| async move {
-            let request = requests.only().await?;
-            let call = Call::new(&services, &caller);
-            call.$function(request, responses).await
-        })
+        $services
+            .stream($method, $caller.clone(), |caller, responses| async move {
+                let request = requests.only().await?;
+                let call = Call::new(&services, &caller);
+                call.$function(request, responses).await
+            })
+            .map(Answered::Whole)
     }};
     (BidiStream ($services:ident, $method:ident, $caller:ident, $requests:ident) $function:ident) => {{
         let services = Arc::clone($services);
         let requests = Requests::new($requests.take(), Arc::clone($method));
-        $services.stream($method, $caller.clone(), |caller, responses| async move {
-            let call = Call::new(&services, &caller);
-            call.$function(requests, responses).await
-        })
+        $services
+            .stream($method, $caller.clone(), |caller, responses| async move {
+                let call = Call::new(&services, &caller);
+                call.$function(requests, responses).await
+            })
+            .map(Answered::Whole)
     }};
 }
 
 methods! {
     Unary "/etcdserverpb.KV/Put" => [often] put;
-    Unary "/etcdserverpb.KV/Range" => [often] range;
-    Unary "/etcdserverpb.KV/Txn" => [often] txn;
-    Unary "/etcdserverpb.KV/DeleteRange" => delete_range;
+    Unary "/etcdserverpb.KV/Range" => [often] answer_range;
+    Unary "/etcdserverpb.KV/Txn" => [often] answer_txn;
+    Unary "/etcdserverpb.KV/DeleteRange" => answer_delete_range;
     Unary "/etcdserverpb.KV/Compact" => compact;
     ServerStream "/etcdserverpb.KV/RangeStream" => range_stream;
 
@@ -218,22 +223,35 @@ impl<B: ServerBackend> Services<B> {
     /// All functions of a call borrow the request. A function that owned it would add a copy to the size of the call's
     /// future, and the whole future is copied when the call begins.
     pub async fn grpc(self: &Arc<Self>, request: &mut GrpcRequest) -> Response<ResponseBody> {
-        response::grpc(match &mut request.caller {
+        response::answered(match &mut request.caller {
             Ok(caller) => {
                 let path = request.path.path();
-                self.call(path, caller, &mut request.messages).await
+                self.answer(path, caller, &mut request.messages).await
             }
             Err(error) => Err(error.clone()),
         })
     }
 
-    /// Handles one call from gRPC or from the JSON gateway. `path` is the gRPC path.
+    /// Handles one call. `path` is the gRPC path. The response of a unary call is whole, however long it is.
     pub async fn call(
         self: &Arc<Self>,
         path: &str,
         caller: &mut Caller,
         requests: &mut RequestMessages,
     ) -> Result<Reply> {
+        match self.answer(path, caller, requests).await? {
+            Answered::Whole(reply) => Ok(reply),
+            Answered::Pieces(pieces) => pieces.whole().await.map(Reply::One),
+        }
+    }
+
+    /// Handles one call from gRPC or from the JSON gateway. A long response comes in pieces.
+    pub(crate) async fn answer(
+        self: &Arc<Self>,
+        path: &str,
+        caller: &mut Caller,
+        requests: &mut RequestMessages,
+    ) -> Result<Answered<Reply>> {
         let method = self.metrics.method(path).ok_or_else(|| unknown(path))?;
         if let Some(tracer) = &self.tracer {
             caller.trace(tracer, method.path);

@@ -46,15 +46,17 @@ impl<B: ServerBackend> Call<'_, B> {
             let read = move |reader: &Reader| {
                 if part.count_only {
                     reader.range(&part)
-                } else {
+                } else if part.keys_only {
                     reader.range_part(&part)
+                } else {
+                    // The number of keys is a guess from the part before, whose values may have been smaller.
+                    reader.range_part_within(&part, 2 * PART_BYTES)
                 }
             };
-            let offload = self.backend.offload();
-            let mut response = offload.read(self.backend.reader(), read).await?;
+            let mut response = self.read_in_turn(read).await?;
             if let Some(rest) = parts.take(&mut response) {
                 let count = move |reader: &Reader| reader.range(&rest);
-                let rest = offload.read(self.backend.reader(), count).await?;
+                let rest = self.read_in_turn(count).await?;
                 response.count += rest.count;
             }
             self.confirm_read(&user)?;

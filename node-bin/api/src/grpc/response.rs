@@ -3,19 +3,23 @@
 //! A successful call sends its messages and then the status in trailers. A failed unary call sends only headers.
 
 use std::{
+    convert::Infallible,
     pin::Pin,
     sync::LazyLock,
     task::{Context, Poll, ready},
 };
 
 use bytes::Bytes;
+use futures_util::{StreamExt, stream};
 use http::{HeaderMap, HeaderValue, Response, header::CONTENT_TYPE};
 use http_body::{Body, Frame, SizeHint};
+use http_body_util::StreamBody;
 use tonic::Status;
 
 use super::{
     call::Reply,
     error::{Result, ServerError},
+    pieces::{Answered, Pieces},
     stream::{Next, ReplyStream},
 };
 
@@ -35,9 +39,36 @@ pub fn grpc(outcome: Result<Reply>) -> Response<ResponseBody> {
         Ok(Reply::Stream(messages)) => ResponseBody::Stream(messages),
         Err(error) => return Status::from(error).into_http(),
     };
+    with_headers(body)
+}
+
+/// As [`grpc`], for a response that may come in pieces.
+pub(super) fn answered(outcome: Result<Answered<Reply>>) -> Response<ResponseBody> {
+    match outcome {
+        Ok(Answered::Pieces(pieces)) => with_headers(in_pieces(*pieces)),
+        Ok(Answered::Whole(reply)) => grpc(Ok(reply)),
+        Err(error) => grpc(Err(error)),
+    }
+}
+
+fn with_headers(body: ResponseBody) -> Response<ResponseBody> {
     let mut response = Response::new(body);
     *response.headers_mut() = HEADERS.clone();
     response
+}
+
+/// The pieces of a message, and then the trailers. After an error those follow an incomplete message.
+fn in_pieces(pieces: Pieces) -> ResponseBody {
+    let frames = stream::unfold(Some(pieces.framed().boxed()), |pieces| async move {
+        let mut pieces = pieces?;
+        Some(match pieces.next().await {
+            Some(Ok(piece)) => (Frame::data(piece), Some(pieces)),
+            Some(Err(error)) => (Frame::trailers(failure(error)), None),
+            None => (Frame::trailers(success()), None),
+        })
+    });
+    let body = StreamBody::new(frames.fuse().map(Ok::<_, Infallible>));
+    ResponseBody::Http(axum::body::Body::new(body))
 }
 
 /// The body of every response of the client port.
@@ -52,7 +83,7 @@ pub enum ResponseBody {
     Success,
     /// The messages of a streaming call, followed by the trailers of its outcome.
     Stream(Box<ReplyStream>),
-    /// The response body of an HTTP endpoint.
+    /// Any other body: that of an HTTP endpoint, or a message in pieces with its trailers.
     Http(axum::body::Body),
 }
 

@@ -1,9 +1,11 @@
 //! The JSON gateway: every gRPC method as a POST with a JSON body (etcd: grpc-gateway, server/embed/serve.go).
 //!
 //! `routes` maps paths to methods, `request` reads bodies, `documents` splits streaming ones, `from_json` and `to_json` convert messages,
-//! `response` writes responses. The call itself is handled like one over gRPC ([`Services::call`]). Invariant: every
+//! `converter` long ones piece by piece, `response` writes responses.
+//! The call itself is handled like one over gRPC ([`Services::call`]). Invariant: every
 //! method that is served over gRPC is served here.
 
+mod converter;
 mod documents;
 mod from_json;
 mod request;
@@ -29,6 +31,7 @@ use crate::grpc::{
     call::Reply,
     caller::{Caller, ClientInfo},
     error::ServerError,
+    pieces::Answered,
     services::Services,
     traffic::Traffic,
 };
@@ -119,13 +122,16 @@ async fn handle<B: ServerBackend>(
             let offload = services.backend.offload();
             reader.only(offload, &head.headers, body).await?
         };
-        services.call(method.path, &mut caller, &mut requests).await
+        services
+            .answer(method.path, &mut caller, &mut requests)
+            .await
     };
     match call.await {
-        Ok(Reply::One(framed)) => {
+        Ok(Answered::Pieces(pieces)) => response::in_pieces(method.response, *pieces),
+        Ok(Answered::Whole(Reply::One(framed))) => {
             response::unary(services.backend.offload(), method.response, framed).await
         }
-        Ok(Reply::Stream(reply)) => response::stream(method.response, reply).await,
+        Ok(Answered::Whole(Reply::Stream(reply))) => response::stream(method.response, reply).await,
         Err(error) if method.is_streaming => response::stream_error(&error),
         Err(error) => response::unary_error(&error),
     }

@@ -13,7 +13,7 @@ use bytes::Bytes;
 use kvstore::{
     ApplyError, LeaseChange, Reader, Request, Response, SharedRecorder, Store, StoreConfig,
     auth::{Identity, password::COST_MIN},
-    backend::memory::MemoryBackend,
+    backend::bolt::BoltBackend,
     lease::{Lessor, Renewal},
     membership::{Member, json},
     pb::{
@@ -44,6 +44,8 @@ use transport_core::{
     raftpb::{ConfChange, ConfChangeType, ConfState},
 };
 
+use super::disk::TestDisk;
+
 pub(crate) const CLUSTER: ClusterId = ClusterId(0xc1);
 pub(crate) const MEMBER: MemberId = MemberId(0xa1);
 pub(crate) const TERM: u64 = 4;
@@ -54,6 +56,7 @@ pub(crate) const REQUEST_MAX: usize = 100_000;
 pub(crate) struct TestMember {
     store: Mutex<(Store, u64)>,
     reader: Reader,
+    pub disk: TestDisk,
     offload: Offload,
     deadlines: Deadlines,
     watch_hub: WatchHub,
@@ -85,7 +88,10 @@ impl TestMember {
             recorder,
             ..StoreConfig::new("unused")
         };
-        let mut store = Store::open_on(config, Arc::new(MemoryBackend::default())).unwrap();
+        let disk = TestDisk::default();
+        let backend = BoltBackend::on(disk.clone(), 1 << 20).unwrap();
+        let mut store = Store::open_on(config, Arc::new(backend)).unwrap();
+        store.defer_reads(|_| true);
         let founder = Member {
             id: MEMBER,
             name: "first".into(),
@@ -101,6 +107,7 @@ impl TestMember {
             lessor: Mutex::new(lessor),
             store: Mutex::new((store, 2)),
             reader,
+            disk,
             offload: Offload::start().unwrap(),
             deadlines: Deadlines::default(),
             watch_hub,

@@ -37,13 +37,13 @@ fn value() -> String {
 
 impl Server {
     /// A server with a budget of 8 MiB.
-    async fn small(patience: Duration, stall: Duration) -> Server {
+    pub(super) async fn small(patience: Duration, stall: Duration) -> Server {
         let mut budget = InFlightOptions::default();
         (budget.bytes, budget.patience, budget.stall) = (8 << 20, patience, stall);
         Server::budgeted("simple", service_options(), server_options(), budget).await
     }
 
-    fn in_flight(&self, metric: &str, kind: &str) -> usize {
+    pub(super) fn in_flight(&self, metric: &str, kind: &str) -> usize {
         self.metric(&format!("node_bin_in_flight_{metric}{{kind=\"{kind}\"}}")) as usize
     }
 
@@ -56,7 +56,7 @@ impl Server {
     }
 
     /// Waits until nothing is in flight, and stops.
-    async fn stop_empty(self) {
+    pub(super) async fn stop_empty(self) {
         for kind in ["arrived", "request", "proposal", "answer"] {
             until(|| self.in_flight("bytes", kind) + self.in_flight("waiting", kind) == 0).await;
         }
@@ -79,10 +79,10 @@ impl Server {
 }
 
 /// A client that sends and reads only what the test says.
-struct Raw(SendRequest<Bytes>);
+pub(super) struct Raw(SendRequest<Bytes>);
 
 impl Raw {
-    async fn connect(server: &Server) -> Raw {
+    pub(super) async fn connect(server: &Server) -> Raw {
         let socket = TcpStream::connect(server.address).await.unwrap();
         socket.set_nodelay(true).unwrap();
         let (requests, connection) = h2::client::handshake(socket).await.unwrap();
@@ -91,7 +91,7 @@ impl Raw {
     }
 
     /// Begins a gRPC call, and leaves it open.
-    fn open(&mut self, path: &str, sent: Bytes) -> (ResponseFuture, SendStream<Bytes>) {
+    pub(super) fn open(&mut self, path: &str, sent: Bytes) -> (ResponseFuture, SendStream<Bytes>) {
         let request = http::Request::post(format!("http://server{path}"));
         let request = request.header("content-type", "application/grpc").body(());
         let (response, mut stream) = self.0.send_request(request.unwrap(), false).unwrap();

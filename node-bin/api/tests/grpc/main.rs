@@ -7,6 +7,7 @@ mod authority;
 mod backend;
 mod budget;
 mod cluster;
+mod disk;
 mod election;
 mod kv;
 mod lease;
@@ -14,6 +15,7 @@ mod lock;
 mod login;
 mod maintenance;
 mod metrics;
+mod pieces;
 mod rules;
 #[allow(dead_code, reason = "each test uses its part")]
 #[path = "../../../tests/common/scrape.rs"]

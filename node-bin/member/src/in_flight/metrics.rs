@@ -53,6 +53,7 @@ pub(super) fn of_kind(recorder: &SharedRecorder, kind: Kind) -> KindMetrics {
         Kind::UrgentProposal => "urgent_proposal",
         Kind::Answer => "answer",
         Kind::Read => "read",
+        Kind::Scan => "scan",
     };
     let labels = [("kind", name)];
     KindMetrics {

@@ -19,10 +19,11 @@ use node_schema::Message;
 use serde_json::json;
 use tonic::Code;
 
-use super::{SMALL_BYTES_MAX, to_json};
+use super::{SMALL_BYTES_MAX, converter::Converter, to_json};
 use crate::grpc::{
     error::ServerError,
     frames::{self, PREFIX_BYTES},
+    pieces::Pieces,
     stream::{Next, ReplyStream},
 };
 
@@ -95,6 +96,15 @@ pub(crate) async fn unary(
         Ok(Err(malformed)) => unary_error(&internal(malformed)),
         Err(error) => unary_error(&error.into()),
     }
+}
+
+/// The response for a unary call whose message comes in pieces. An error breaks it off, because its status is sent.
+pub(crate) fn in_pieces(message: &'static Message, pieces: Pieces) -> Response<Body> {
+    let mut converter = Converter::new(message, pieces.length());
+    let convert = move |piece: Vec<u8>| converter.convert(&piece).map_err(internal);
+    let mut response = Response::new(Body::from_stream(pieces.converted(Vec::new(), convert)));
+    response.headers_mut().insert(header::CONTENT_TYPE, JSON);
+    succeeded(response)
 }
 
 /// The response for a streaming call. Waits for the first message, because an earlier failure needs an HTTP status of

@@ -33,30 +33,53 @@ pub(crate) fn write(
     let mut before: Option<&Field> = None;
     json.push(b'{');
     while !bytes.is_empty() {
-        let (number, wire_type) = decode_key(&mut bytes)?;
-        let Some(field) = message.0.iter().find(|field| field.number == number) else {
-            skip_field(wire_type, number, &mut bytes, DecodeContext::default())?;
-            continue;
-        };
-        let goes_on = field.is_repeated && before.is_some_and(|before| before.number == number);
-        if !goes_on {
-            end_list(before, json);
-        }
-        if before.is_some() {
-            json.push(b',');
-        }
-        if !goes_on {
-            // Names need no escaping: they consist of letters, digits and underscores.
-            json.push(b'"');
-            json.extend_from_slice(field.name.as_bytes());
-            json.extend_from_slice(if field.is_repeated { b"\":[" } else { b"\":" });
-        }
-        before = Some(field);
-        values(field, wire_type, &mut bytes, json)?;
+        write_field(message, &mut before, &mut bytes, json)?;
     }
-    end_list(before, json);
-    json.push(b'}');
+    end_message(before, json);
     Ok(())
+}
+
+/// Takes the next field of a `message` from `bytes` and appends it. `before` is the field that was written last.
+pub(super) fn write_field<'m>(
+    message: &'m Message,
+    before: &mut Option<&'m Field>,
+    bytes: &mut &[u8],
+    json: &mut Vec<u8>,
+) -> Result<(), Malformed> {
+    let (number, wire_type) = decode_key(bytes)?;
+    let Some(field) = message.0.iter().find(|field| field.number == number) else {
+        return Ok(skip_field(
+            wire_type,
+            number,
+            bytes,
+            DecodeContext::default(),
+        )?);
+    };
+    begin_field(before.replace(field), field, json);
+    values(field, wire_type, bytes, json)
+}
+
+/// Appends all that comes between the value of the field `before` and that of `field`.
+pub(super) fn begin_field(before: Option<&Field>, field: &Field, json: &mut Vec<u8>) {
+    let goes_on = field.is_repeated && before.is_some_and(|before| before.number == field.number);
+    if !goes_on {
+        end_list(before, json);
+    }
+    if before.is_some() {
+        json.push(b',');
+    }
+    if !goes_on {
+        // Names need no escaping: they consist of letters, digits and underscores.
+        json.push(b'"');
+        json.extend_from_slice(field.name.as_bytes());
+        json.extend_from_slice(if field.is_repeated { b"\":[" } else { b"\":" });
+    }
+}
+
+/// Ends a message after its `last` field.
+pub(super) fn end_message(last: Option<&Field>, json: &mut Vec<u8>) {
+    end_list(last, json);
+    json.push(b'}');
 }
 
 fn end_list(field: Option<&Field>, json: &mut Vec<u8>) {

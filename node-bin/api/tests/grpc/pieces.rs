@@ -1,0 +1,229 @@
+//! Tests of long responses, and of reads that need the disk.
+
+use std::{sync::atomic::Ordering::SeqCst, time::Duration};
+
+use h2::RecvStream;
+use kvstore::pb::etcdserverpb::{
+    DeleteRangeRequest, DeleteRangeResponse, InternalRaftRequest, RangeRequest, RangeResponse,
+    RequestOp, StatusRequest, StatusResponse, TxnRequest, TxnResponse, range_request::SortOrder,
+    request_op::Request,
+};
+use node_api::grpc::frames;
+use node_member::{
+    backend::ServerBackend,
+    in_flight::{InFlightOptions, Kind, PIECE_BYTES},
+};
+use prost::Message;
+use tokio::task::JoinSet;
+use tonic::Code;
+
+use super::{
+    Server, budget::Raw, put_of, range_of, refusal, server_options, service_options, until,
+};
+
+const KEYS: usize = 400;
+const VALUE_BYTES: usize = 10_000;
+const NEVER: Duration = Duration::from_secs(3600);
+const RANGE: &str = "etcdserverpb.KV/Range";
+const TXN: &str = "etcdserverpb.KV/Txn";
+
+impl Server {
+    fn fill(&self, keys: usize, letter: &str) {
+        for key in 0..keys {
+            let put = InternalRaftRequest {
+                put: Some(put_of(&format!("k{key:04}"), &letter.repeat(VALUE_BYTES))),
+                ..Default::default()
+            };
+            self.member.apply(put).unwrap();
+        }
+        self.member.flush();
+    }
+
+    /// The response that the store builds in one piece.
+    fn whole(&self, request: &RangeRequest) -> RangeResponse {
+        let mut response = self.member.reader().range(request).unwrap();
+        self.member.fill(&mut response.header);
+        response
+    }
+
+    /// Begins a range on a new connection, and reads nothing but its headers.
+    async fn unread(&self, request: &RangeRequest) -> RecvStream {
+        let mut client = Raw::connect(self).await;
+        let (response, mut stream) = client.open(&format!("/{RANGE}"), frames::encode(request));
+        stream.send_data(Default::default(), true).unwrap();
+        response.await.unwrap().into_body()
+    }
+}
+
+fn all() -> RangeRequest {
+    RangeRequest {
+        range_end: "l".into(),
+        ..range_of("k")
+    }
+}
+
+fn txn(requests: impl IntoIterator<Item = Request>) -> TxnRequest {
+    let op = |request| RequestOp {
+        request: Some(request),
+    };
+    TxnRequest {
+        success: requests.into_iter().map(op).collect(),
+        ..Default::default()
+    }
+}
+
+async fn rest(mut body: RecvStream) -> Vec<u8> {
+    let mut received = Vec::new();
+    while let Some(data) = body.data().await {
+        let data = data.unwrap();
+        body.flow_control().release_capacity(data.len()).unwrap();
+        received.extend(data);
+    }
+    assert_eq!(body.trailers().await.unwrap().unwrap()["grpc-status"], "0");
+    received
+}
+
+#[tokio::test]
+async fn a_range_is_read_as_its_client_takes_it_and_from_one_revision() {
+    let server = Server::start().await;
+    server.fill(KEYS, "v");
+    let expected = frames::encode(&server.whole(&all()));
+    let before = server.member.disk.bytes_read();
+    let body = server.unread(&all()).await;
+    until(|| server.member.disk.bytes_read() > before).await;
+    let client = server.client().await;
+    client.get("other").await.unwrap();
+    assert!(server.member.disk.bytes_read() - before < 2 * PIECE_BYTES);
+    server.fill(KEYS + 1, "w");
+    assert!(rest(body).await == expected);
+    server.stop_empty().await;
+}
+
+#[tokio::test]
+async fn clients_that_read_nothing_stay_within_the_budget_and_are_answered_later() {
+    let server = Server::small(NEVER, NEVER).await;
+    server.fill(KEYS, "v");
+    let expected = frames::encode(&server.whole(&all()));
+    let before = server.member.disk.bytes_read();
+    let mut bodies = Vec::new();
+    for _ in 0..20 {
+        bodies.push(server.unread(&all()).await);
+    }
+    until(|| server.in_flight("waiting", "answer") >= 10).await;
+    assert!(server.member.disk.bytes_read() - before < 4 << 20);
+    server.client().await.get("k0001").await.unwrap();
+    for received in JoinSet::from_iter(bodies.into_iter().map(rest))
+        .join_all()
+        .await
+    {
+        assert!(received == expected);
+    }
+    server.stop_empty().await;
+}
+
+#[tokio::test]
+async fn a_sorted_range_waits_for_the_memory_of_its_list() {
+    let server = Server::small(NEVER, NEVER).await;
+    server.fill(3 * KEYS, "v");
+    let sorted = RangeRequest {
+        sort_order: SortOrder::Descend as i32,
+        ..all()
+    };
+    let everything = (server.in_flight.local_account()).charge(Kind::Whole, 8 << 20);
+    let (client, request) = (server.client().await, sorted.clone());
+    let call = tokio::spawn(async move { client.call(RANGE, request).await });
+    until(|| server.in_flight("waiting", "whole") == 1).await;
+    let unsorted: RangeResponse = server.client().await.call(RANGE, all()).await.unwrap();
+    assert_eq!(unsorted.kvs.len(), 3 * KEYS);
+    drop(everything);
+    let response: RangeResponse = call.await.unwrap().unwrap();
+    assert!(response == server.whole(&sorted));
+    server.stop_empty().await;
+}
+
+#[tokio::test]
+async fn a_response_that_is_too_long_is_refused_unread_but_its_writes_are_applied() {
+    let mut options = service_options();
+    options.txn_ops_max = 1000;
+    let budget = InFlightOptions::default();
+    let server = Server::budgeted("simple", options, server_options(), budget).await;
+    server.fill(KEYS, "v");
+    let client = server.client().await;
+    let reads = vec![Request::RequestRange(all()); 600];
+    let put = Request::RequestPut(put_of("written", "yes"));
+    for request in [txn(reads.clone()), txn(reads.into_iter().chain([put]))] {
+        let before = server.member.disk.bytes_read();
+        let (code, text) = refusal::<TxnResponse>(client.call(TXN, request).await);
+        assert!(server.member.disk.bytes_read() - before < 1 << 20);
+        assert_eq!(code, Code::ResourceExhausted);
+        let length = text.strip_prefix("grpc: trying to send message larger than max (");
+        let length = length.and_then(|rest| rest.strip_suffix(" vs. 2147483647)"));
+        let each = length.unwrap().parse::<usize>().unwrap() / 600;
+        assert!(each.abs_diff(server.whole(&all()).encoded_len()) < 100);
+    }
+    assert_eq!(client.get("written").await.unwrap().kvs[0].value, "yes");
+    server.stop_empty().await;
+}
+
+#[tokio::test]
+async fn a_large_delete_returns_its_previous_records() {
+    let server = Server::start().await;
+    server.fill(KEYS, "v");
+    let before = server.whole(&all());
+    let delete = DeleteRangeRequest {
+        key: "k".into(),
+        range_end: "l".into(),
+        prev_kv: true,
+    };
+    let client = server.client().await;
+    let deleted = client.call("etcdserverpb.KV/DeleteRange", delete).await;
+    let expected = DeleteRangeResponse {
+        header: server.whole(&all()).header,
+        deleted: KEYS as i64,
+        prev_kvs: before.kvs,
+    };
+    assert!(deleted.is_ok_and(|deleted: DeleteRangeResponse| deleted == expected));
+    server.stop_empty().await;
+}
+
+/// The server and its clients share the test's only thread, so a read of the disk on that thread would stop all of them.
+#[tokio::test]
+async fn a_disk_that_hangs_holds_up_only_the_reads_that_need_it() {
+    let server = Server::start().await;
+    server.fill(10, "v");
+    let revision = server.member.reader().revision();
+    // The cache keeps only the newest rows.
+    server.fill(10, "w");
+    let client = server.client().await;
+    let before = server.member.disk.bytes_read();
+    server.member.disk.set_hanging(true);
+    let mut misses = JoinSet::new();
+    for number in 0..200 {
+        let (client, key) = (client.clone(), format!("k{:04}", number % 10));
+        let old = RangeRequest {
+            revision,
+            ..range_of(&key)
+        };
+        misses.spawn(async move {
+            let length = match number % 2 {
+                0 => {
+                    (client.call(RANGE, old).await).map(|range: RangeResponse| range.encoded_len())
+                }
+                _ => (client.call(TXN, txn([Request::RequestRange(old)])).await)
+                    .map(|txn: TxnResponse| txn.encoded_len()),
+            };
+            assert!(length.unwrap() > VALUE_BYTES);
+        });
+    }
+    until(|| server.member.reads.load(SeqCst) == 200).await;
+    until(|| server.member.disk.bytes_read() > before).await;
+    assert_eq!(client.get("k0001").await.unwrap().kvs[0].value[0], b'w');
+    let few: RangeResponse = client.call(RANGE, all()).await.unwrap();
+    assert_eq!(few.kvs.len(), 10);
+    let status = client.call("etcdserverpb.Maintenance/Status", StatusRequest {});
+    let _: StatusResponse = status.await.unwrap();
+    assert!(misses.try_join_next().is_none());
+    server.member.disk.set_hanging(false);
+    misses.join_all().await;
+    server.stop_empty().await;
+}
