@@ -13,7 +13,7 @@ mod tests;
 
 use std::{collections::VecDeque, sync::Arc};
 
-use bytes::{Buf, Bytes};
+use bytes::{Buf, BufMut, Bytes};
 use prost::encoding::{encode_varint, encoded_len_varint};
 
 use self::{
@@ -197,14 +197,12 @@ fn write_rows(
     cached: bool,
     to: &mut Vec<u8>,
 ) -> Result<(), ApplyError> {
-    to.reserve(rows.iter().map(|row| field_len(row.len())).sum());
-    let mut places = Vec::with_capacity(rows.len());
+    let (mut begins, mut end) = (Vec::with_capacity(rows.len()), to.len());
     for row in rows {
-        to.push(field);
-        encode_varint(row.len() as u64, to);
-        places.push(to.len());
-        to.resize(to.len() + row.len(), 0);
+        begins.push(end);
+        end += field_len(row.len());
     }
+    to.reserve(end - to.len());
     let revisions = rows.iter().map(RowRef::revision);
     view.each_put(revisions, cached, &mut |place, found| {
         let (row, found) = (rows[place], found.as_slice());
@@ -213,9 +211,22 @@ fn write_rows(
             let text = format!("row {revision} has another length than the index says");
             return Err(ApplyError::Backend(text));
         }
-        to[places[place]..][..found.len()].copy_from_slice(found);
+        match to.get_mut(begins[place]..).filter(|gap| !gap.is_empty()) {
+            Some(mut gap) => write_field(field, found, &mut gap),
+            None => {
+                // Leaves a gap for the rows before it that are read later. Keys that were written in order leave none.
+                to.resize(begins[place], 0);
+                write_field(field, found, to);
+            }
+        }
         Ok(())
     })
+}
+
+fn write_field(field: u8, bytes: &[u8], to: &mut impl BufMut) {
+    to.put_u8(field);
+    encode_varint(bytes.len() as u64, to);
+    to.put_slice(bytes);
 }
 
 /// The key and the length of a field that holds `len` bytes.
