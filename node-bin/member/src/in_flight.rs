@@ -6,7 +6,7 @@
 //! Invariants:
 //! - A kind lets a call in while it is below its limit, whatever the call's size. So a kind exceeds its limit by at most
 //!   one share that was waited for, and no share is too large.
-//! - A call waits only for a kind that comes later in [`Kind`] than all kinds that it holds. So waits form no circle.
+//! - A call takes its shares in the order of [`Kind`], so waits form no circle. Every wait has a deadline as well.
 //! - The first few KiB of each kind of an account are not counted. They never wait and take no lock.
 
 mod gate;

@@ -21,7 +21,7 @@ use tokio::{
     time::{Instant, Sleep, sleep},
 };
 
-/// Bytes that a connection collects and sends before other tasks of the thread, raft among them, get their turn. With
+/// Bytes that a connection collects and sends before other tasks of the thread get their turn. With
 /// 64 KiB, 1000 watchers would get a sixth fewer events.
 const GATHERED_BYTES_MAX: usize = 240 << 10;
 

@@ -18,7 +18,7 @@ use std::sync::Arc;
 use http::{Request, Response, Uri};
 use node_member::{
     backend::ServerBackend,
-    in_flight::{Account, Kind},
+    in_flight::{Account, Kind, QUIET_BYTES},
 };
 use tonic::Code;
 
@@ -260,7 +260,7 @@ impl<B: ServerBackend> Services<B> {
         let account = caller.account();
         // A client that leaves its answers unread gets no more of them.
         if account.is_hoarding() && Traffic::of(path) != Traffic::Urgent {
-            drop(account.take(Kind::Answer, 0).await?);
+            drop(account.take(Kind::Answer, QUIET_BYTES).await?);
         }
         // What keeps the request's share of the budget until the call ends.
         let (_source, _share);

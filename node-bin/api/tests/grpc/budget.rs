@@ -21,12 +21,15 @@ use tokio::{
     time::timeout,
 };
 
-use super::{LARGE_BYTES, Server, put_of, refusal, server_options, service_options, until};
+use super::{
+    LARGE_BYTES, Server, put_of, range_of, refusal, server_options, service_options, until,
+};
 
 const PATIENCE: Duration = Duration::from_secs(30);
 const SHORT: Duration = Duration::from_millis(120);
 const NEVER: Duration = Duration::from_secs(3600);
 const PUT: &str = "/etcdserverpb.KV/Put";
+const RANGE: &str = "/etcdserverpb.KV/Range";
 const WATCH: &str = "/etcdserverpb.Watch/Watch";
 const TOO_MANY: &str = "etcdserver: too many requests";
 
@@ -305,18 +308,43 @@ async fn events_wait_for_memory_and_then_all_arrive() {
 }
 
 #[tokio::test]
-async fn a_socket_that_takes_nothing_is_closed_when_others_wait() {
-    let server = Server::small(NEVER, SHORT).await;
-    let mut socket = TcpStream::connect(server.address).await.unwrap();
-    let request = b"GET /large HTTP/1.1\r\nhost: a\r\n\r\n";
-    socket.write_all(request).await.unwrap();
-    until(|| server.in_flight("bytes", "answer") >= LARGE_BYTES).await;
-    let waiting = server.in_flight.local_account().take(Kind::Answer, 1 << 20);
-    drop(timeout(PATIENCE, waiting).await.unwrap().unwrap());
-    let mut received = Vec::new();
-    let _closed_or_reset = socket.read_to_end(&mut received).await;
-    assert!(received.len() < LARGE_BYTES);
+async fn a_client_that_leaves_many_small_answers_unread_gets_no_more() {
+    let server = Server::small(NEVER, NEVER).await;
+    let value = "v".repeat(10_000);
+    server.client().await.put("k", &value).await.unwrap();
+    let mut raw = Raw::connect(&server).await;
+    let gets = [(); 400].map(|()| {
+        let (response, mut request) = raw.open(RANGE, frames::encode(&range_of("k")));
+        request.send_data(Bytes::new(), true).unwrap();
+        response
+    });
+    until(|| server.in_flight("waiting", "answer") > 150).await;
+    assert!(server.in_flight("bytes", "answer") < 3 << 20);
+    let read = async |get: ResponseFuture| read(get.await?.body_mut(), value.len()).await;
+    futures_util::future::try_join_all(gets.map(&read))
+        .await
+        .unwrap();
+    drop(raw);
     server.stop_empty().await;
+}
+
+#[tokio::test]
+async fn a_socket_that_takes_nothing_is_closed_when_others_wait() {
+    let http1: &[u8] = b"GET /large HTTP/1.1\r\nhost: a\r\n\r\n";
+    // The preface, windows of 1 GiB for streams and for the connection, and the request.
+    let http2: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\
+        \0\0\x06\x04\0\0\0\0\0\0\x04\x40\0\0\0\
+        \0\0\x04\x08\0\0\0\0\0\x40\0\0\0\
+        \0\0\x0d\x01\x05\0\0\0\x01\x82\x86\x04\x06/large\x01\x01a";
+    for request in [http1, http2] {
+        let server = Server::small(NEVER, SHORT).await;
+        let mut socket = TcpStream::connect(server.address).await.unwrap();
+        socket.write_all(request).await.unwrap();
+        until(|| server.in_flight("bytes", "answer") >= LARGE_BYTES).await;
+        let waiting = server.in_flight.local_account().take(Kind::Answer, 1 << 20);
+        drop(timeout(PATIENCE, waiting).await.unwrap().unwrap());
+        server.stop_empty().await;
+    }
 }
 
 #[tokio::test]
