@@ -112,14 +112,15 @@ impl Default for InFlightOptions {
 
 impl InFlightOptions {
     fn rules(&self, kind: Kind) -> Rules {
-        let eighth = self.bytes / 8;
+        let sixteenth = self.bytes / 16;
         // An answer outwaits the clients that stall.
         let long = 2 * self.stall + self.patience;
         let cores = available_parallelism().map_or(1, usize::from);
         let (limit, account_max, patience) = match kind {
-            Kind::Arrived => (3 * eighth, eighth / 4 * 9, self.patience),
-            Kind::Request => (eighth, eighth / 2, self.patience),
-            Kind::Whole | Kind::Answer => (2 * eighth, eighth, long),
+            Kind::Arrived => (7 * sixteenth, 7 * sixteenth / 4 * 3, self.patience),
+            Kind::Request => (2 * sixteenth, sixteenth, self.patience),
+            Kind::Whole => (3 * sixteenth, 3 * sixteenth / 2, long),
+            Kind::Answer => (4 * sixteenth, 2 * sixteenth, long),
             Kind::Proposal => (self.window().bytes(), usize::MAX, self.patience),
             Kind::UrgentProposal => (window::BYTES_MIN, usize::MAX, self.patience),
             Kind::Read => (cores * PIECE_BYTES, usize::MAX, long),

@@ -6,7 +6,7 @@ use h2::server::Builder;
 
 /// Bounds of the window of a stream. It is what a large request holds while it waits, and what it sends in a round trip.
 const STREAM_BYTES: (usize, usize) = (32 << 10, 1 << 20);
-/// The budget has this many windows of streams. Three eighths of it are for calls that wait, so about 1500 can.
+/// The budget has this many windows of streams. Nearly half of it is for calls that wait, so about 1700 can.
 const STREAMS: usize = 4096;
 /// Largest window of HTTP/2.
 const WINDOW_MAX: usize = i32::MAX as usize;

@@ -244,7 +244,7 @@ async fn a_client_without_room_to_wait_in_is_refused_except_for_urgent_calls() {
     let server = Server::small(NEVER, NEVER).await;
     server.hold_proposals();
     let (client, mut calls) = (server.client().await, JoinSet::new());
-    for _ in 0..700 {
+    for _ in 0..800 {
         let client = client.clone();
         calls.spawn(async move { client.put("k", "v").await });
     }
