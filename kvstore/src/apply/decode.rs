@@ -13,7 +13,9 @@ use super::nested;
 use crate::{
     auth::Identity,
     fields::{Value, fields},
-    pb::etcdserverpb::{InternalRaftRequest, LeaseRevokeRequest, PutRequest, RequestHeader},
+    pb::etcdserverpb::{
+        InternalRaftRequest, LeaseGrantRequest, LeaseRevokeRequest, PutRequest, RequestHeader,
+    },
     request::Request,
 };
 
@@ -110,19 +112,19 @@ pub(crate) fn is_put(data: &[u8]) -> bool {
     data.first() == Some(&PUT)
 }
 
-/// The lease that an entry with this data asks to revoke. Costs little for all other entries.
-pub fn revoked_lease(data: &[u8]) -> Option<i64> {
-    /// Field of `InternalRaftRequest`.
-    const LEASE_REVOKE: u64 = 9;
+/// The lease that an entry with this data asks to grant or to revoke. Costs little for all other entries.
+pub fn granted_or_revoked_lease(data: &[u8]) -> Option<i64> {
     if is_put(data) {
         return None;
     }
-    fields(data).flatten().find_map(|field| match field.value {
-        Value::Bytes(request) if field.number == LEASE_REVOKE => {
-            Some(LeaseRevokeRequest::decode(request).ok()?.id)
-        }
-        _ => None,
-    })
+    // The numbers are those of `InternalRaftRequest`.
+    fields(data)
+        .flatten()
+        .find_map(|field| match (field.number, field.value) {
+            (8, Value::Bytes(grant)) => Some(LeaseGrantRequest::decode(grant).ok()?.id),
+            (9, Value::Bytes(revocation)) => Some(LeaseRevokeRequest::decode(revocation).ok()?.id),
+            _ => None,
+        })
 }
 
 /// Whether an entry's data is a v2 request, or sets the cluster version or the attributes of a member. Costs little for

@@ -1,6 +1,6 @@
 //! Lease timers: kvstore's lessor with a clock, shared by the apply thread and the requests that renew leases.
 
-mod revocations;
+mod sent_changes;
 
 use std::time::{Duration, Instant};
 
@@ -12,7 +12,7 @@ use kvstore::{
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
-use self::revocations::SentRevocations;
+use self::sent_changes::SentChanges;
 
 /// The timers of all leases.
 ///
@@ -21,7 +21,7 @@ use self::revocations::SentRevocations;
 pub struct LeaseTimers {
     state: Mutex<State>,
     term: watch::Sender<Option<u64>>,
-    pub(crate) revocations: SentRevocations,
+    pub(crate) sent: SentChanges,
 }
 
 struct State {
@@ -82,7 +82,7 @@ impl LeaseTimers {
                 clock: QuorumClock::new(Instant::now(), election_timeout / 2 + SCAN_INTERVAL),
             }),
             term: watch::Sender::new(None),
-            revocations: SentRevocations::default(),
+            sent: SentChanges::default(),
         }
     }
 

@@ -31,7 +31,9 @@ use super::error::{MemberError, Result};
 const THREADS_PER_CORE: usize = 2;
 /// Blocking threads per core that may wait for the disk. Long reads and pieces of answers take half of them.
 const DISK_THREADS_PER_CORE: usize = 3;
-/// Longest wait for one of those.
+/// Blocking threads for new and for old events of watchers. They may wait for the disk, too.
+const WATCH_THREADS: usize = 2;
+/// Longest wait for a thread that may read the disk.
 const DISK_WAIT_MAX: Duration = Duration::from_secs(60);
 /// Bytes that a read may visit before it counts as long; about 1 ms of work.
 const SHORT_READ_BYTES: usize = 1 << 20;
@@ -55,7 +57,9 @@ impl Offload {
         let runtime = Builder::new_multi_thread()
             .thread_name("requests")
             .worker_threads(cores.div_ceil(2))
-            .max_blocking_threads((THREADS_PER_CORE + DISK_THREADS_PER_CORE) * cores)
+            .max_blocking_threads(
+                (THREADS_PER_CORE + DISK_THREADS_PER_CORE) * cores + WATCH_THREADS,
+            )
             .enable_time()
             .build()?;
         Ok(Offload {

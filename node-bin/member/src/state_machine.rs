@@ -268,7 +268,7 @@ impl StateMachine for KvStateMachine {
         if let Err(error) = self.store.publish() {
             stop_applying(error);
         }
-        self.leases.revocations.applied(self.store.applied().0);
+        self.leases.sent.applied(self.store.applied().0);
     }
 
     fn image(&mut self) -> Result<(Snapshot, Image), SnapshotError> {

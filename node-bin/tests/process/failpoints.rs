@@ -172,9 +172,13 @@ fn a_leader_with_a_slow_disk_renews_leases_beside_puts() {
         let waits = |_: &u8| {
             let before = applied();
             assert_eq!(other.renew_again(lease), ttl);
+            assert_eq!(other.renew_again(lease + 1), 0);
             applied() != before
         };
         let waited = (0..10).filter(waits).count();
+        // The leader has not applied this grant yet.
+        other.grant(lease + 1, ttl);
+        assert_eq!(other.renew_again(lease + 1), ttl);
         renewed.store(true, Relaxed);
         assert!(waited < 5, "{waited}");
     });

@@ -38,15 +38,15 @@ impl LeaderLeases for RunningMember {
             is_caught_up |= status.applied >= status.committed;
             #[cfg(feature = "failpoints")]
             node_failpoints::reached("beforeCheckpointInLeaseRenew").await;
-            // Before the renewal: a revocation stops the timer before it is forgotten.
-            let is_in_doubt = !is_caught_up && self.leases.revocations.has(id);
+            // Before the renewal: a change reaches the timer before it is forgotten.
+            let is_in_doubt = !is_caught_up && self.leases.sent.has(id);
             match self.leases.renew(id) {
                 Renewal::Renewed { ttl_s } if !is_in_doubt => {
                     self.metrics.leases_renewed.increment(1);
                     return Ok(ttl_s);
                 }
                 Renewal::NotPrimary => return Err(MemberError::NotLeader),
-                Renewal::Unknown if is_caught_up => return Err(ApplyError::LeaseNotFound.into()),
+                Renewal::Unknown if !is_in_doubt => return Err(ApplyError::LeaseNotFound.into()),
                 // Its revocation or grant may be committed and not applied yet. The first renewal keeps the lease alive
                 // meanwhile. The client counts its time from the answer, so the lease is renewed again after the wait.
                 Renewal::Renewed { .. } | Renewal::Unknown => {

@@ -41,7 +41,7 @@ impl Transport<Image> for RaftTransport {
     }
 }
 
-/// Tells the timers of leases which revocations leave this member.
+/// Tells the timers of leases which grants and revocations leave this member.
 pub(crate) struct Noting {
     pub transport: RaftTransport,
     pub leases: Arc<LeaseTimers>,
@@ -49,7 +49,7 @@ pub(crate) struct Noting {
 
 impl Transport<Image> for Noting {
     fn send(&self, messages: Vec<Message>) {
-        self.leases.revocations.note(&messages);
+        self.leases.sent.note(&messages);
         self.transport.send(messages);
     }
 

@@ -1,28 +1,28 @@
-//! Revocations of leases that followers may have applied before their leader.
+//! Grants and revocations of leases that followers may have applied before their leader.
 //!
-//! A leader applies an entry only after its own sync, so a follower can tell a client first that its lease is gone. The leader
-//! must not renew that lease then. If all renewals waited for the disk, a client with many leases would lose them.
+//! A leader applies an entry only after its own sync, so a follower can tell a client first that its lease exists, or is gone.
+//! A renewal of that lease must wait then. If all renewals waited for the disk, a client with many leases would lose them.
 //!
-//! Invariant: a revocation is noted from before it leaves this member until this member has applied it.
+//! Invariant: a change is noted from before it leaves this member until this member has applied it.
 
 use std::collections::HashMap;
 
 use parking_lot::Mutex;
 use transport_core::raftpb::{EntryType, Message, MessageType};
 
-/// The index of the last revocation of each lease that was sent and is not applied. raft bounds the entries in between.
+/// The index of the last change of each lease that was sent and is not applied. raft bounds the entries in between.
 #[derive(Default)]
-pub(crate) struct SentRevocations(Mutex<HashMap<i64, u64>>);
+pub(crate) struct SentChanges(Mutex<HashMap<i64, u64>>);
 
-impl SentRevocations {
-    /// Notes the revocations in messages that are about to leave.
+impl SentChanges {
+    /// Notes the changes in messages that are about to leave.
     pub(crate) fn note(&self, messages: &[Message]) {
         let appends = messages
             .iter()
             .filter(|message| message.kind() == Some(MessageType::Append));
         for entry in appends.flat_map(|message| &message.entries) {
             if entry.kind() == Some(EntryType::Normal)
-                && let Some(id) = kvstore::revoked_lease(&entry.data)
+                && let Some(id) = kvstore::granted_or_revoked_lease(&entry.data)
             {
                 let mut sent = self.0.lock();
                 let last = sent.entry(id).or_default();
@@ -31,7 +31,7 @@ impl SentRevocations {
         }
     }
 
-    /// Whether another member may know that this lease is revoked.
+    /// Whether another member may know more about this lease.
     pub(crate) fn has(&self, id: i64) -> bool {
         self.0.lock().contains_key(&id)
     }
@@ -51,7 +51,7 @@ impl SentRevocations {
 mod tests {
     use kvstore::{
         Request,
-        pb::etcdserverpb::{LeaseRevokeRequest, PutRequest, RequestHeader},
+        pb::etcdserverpb::{LeaseGrantRequest, LeaseRevokeRequest, PutRequest, RequestHeader},
     };
     use transport_core::raftpb::Entry;
 
@@ -71,16 +71,16 @@ mod tests {
     }
 
     #[test]
-    fn a_lease_is_in_doubt_until_its_last_revocation_is_applied() {
+    fn a_lease_is_in_doubt_until_its_last_change_is_applied() {
         let revoke = |index, id| append(index, Request::LeaseRevoke(LeaseRevokeRequest { id }));
         let put = PutRequest {
             lease: 3,
             ..Default::default()
         };
-        let sent = SentRevocations::default();
+        let sent = SentChanges::default();
         // A follower that lags gets an older entry later.
         sent.note(&[
-            revoke(5, -1),
+            append(5, Request::LeaseGrant(LeaseGrantRequest { ttl: 3, id: -1 })),
             append(6, Request::Put(put)),
             revoke(9, 2),
             revoke(7, 2),
