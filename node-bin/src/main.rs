@@ -39,6 +39,10 @@ fn run_program() -> ExitCode {
     if let Some(code) = tools::run(&args) {
         return code;
     }
+    // Huge pages double the memory of a small member. mimalloc asks for none, but some systems give them unasked. If the
+    // system refuses this, the member is only larger.
+    #[cfg(target_os = "linux")]
+    let _ = rustix::thread::disable_transparent_huge_pages(true);
     let text = |word: OsString| word.to_string_lossy().into_owned();
     let args: Vec<String> = args.into_iter().map(text).collect();
     let variables = env::vars_os().map(|(name, value)| (text(name), text(value)));

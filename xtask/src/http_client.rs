@@ -21,6 +21,11 @@ pub fn get(url: &str) -> Outcome<String> {
     text(url, request("GET", url, "")?)
 }
 
+/// Sends `GET url` and returns after the headers of the response, for a body that is no text.
+pub fn download(url: &str) -> Outcome<Body> {
+    request("GET", url, "")
+}
+
 /// Body of the response to `POST url`, with the same errors as [`get`].
 pub fn post(url: &str, body: &str) -> Outcome<String> {
     text(url, open(url, body)?)

@@ -188,7 +188,8 @@ impl ClientUrls {
         };
         let more = if config.enable_pprof {
             tracing::info!(path = profiles::PATH, "pprof is enabled");
-            gateway.merge(profiles::router())
+            let spare = config.member_dir().join("profiler");
+            gateway.merge(profiles::router_with_folder(&spare))
         } else {
             gateway
         };

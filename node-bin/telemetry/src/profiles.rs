@@ -1,38 +1,34 @@
 //! Profiles below `/debug/pprof/`, which `go tool pprof` and scrapers read (etcd: pkg/debugutil/pprof.go).
 //!
-//! Only the CPU profile has samples: of Rust code, because the C library cannot be unwound safely from a signal. The others
-//! are valid and empty, because scrapers ask for them too.
+//! Only the CPU profile has samples. The others are valid and empty, because scrapers ask for them too.
 
 mod format;
+mod recording;
 
 use std::{
     collections::HashMap,
-    io,
-    time::{Duration, SystemTime},
+    path::Path,
+    sync::{Arc, mpsc},
+    time::Duration,
 };
 
 use axum::{
     Router,
-    extract::Query,
+    extract::{Query, State},
     response::{Html, Response},
     routing::{any, get},
 };
 use http::{HeaderValue, StatusCode, header};
 use node_go::http::{TEXT, build_response, error, gzip};
-use pprof::ProfilerGuardBuilder;
-use tokio::{task::spawn_blocking, time::sleep};
+use tokio::task::spawn_blocking;
 
-use self::format::{Recorded, Stack};
+use self::format::Recorded;
 
 /// The prefix of all paths.
 pub const PATH: &str = "/debug/pprof/";
-/// Samples per second of CPU time. Go takes 100; one less does not run in step with timers.
-const FREQUENCY: i32 = 99;
 /// Length of a profile if the request has none, as in Go.
 const SECONDS: u64 = 30;
 const SECONDS_MAX: u64 = 600;
-/// Libraries without samples.
-const NOT_UNWOUND: [&str; 4] = ["libc", "libgcc", "pthread", "vdso"];
 /// Profiles of Go's runtime.
 const EMPTY: [&str; 6] = [
     "allocs",
@@ -43,11 +39,21 @@ const EMPTY: [&str; 6] = [
     "threadcreate",
 ];
 
-/// The routes of the profiles.
+/// The routes of the profiles. A CPU profile needs the system's folder for temporary files.
 pub fn router() -> Router {
+    routes(None)
+}
+
+/// Like [`router`], also for a system without temporary files, such as a container. The first CPU profile then replaces
+/// the folder `spare` with an empty one.
+pub fn router_with_folder(spare: &Path) -> Router {
+    routes(Some(spare.into()))
+}
+
+fn routes(spare: Option<Arc<Path>>) -> Router {
     let routes = Router::new()
         .route(PATH, get(index))
-        .route(&path("profile"), get(cpu))
+        .route(&path("profile"), get(cpu).with_state(spare))
         .route(&path("cmdline"), get(command_line))
         .route(&path("symbol"), any(symbol));
     EMPTY.iter().fold(routes, |routes, name| {
@@ -78,43 +84,19 @@ async fn symbol() -> Response {
 }
 
 /// Records where the process spends CPU time. It ends early if the client leaves.
-async fn cpu(Query(query): Query<HashMap<String, String>>) -> Response {
+async fn cpu(
+    State(spare): State<Option<Arc<Path>>>,
+    Query(query): Query<HashMap<String, String>>,
+) -> Response {
     let seconds = query.get("seconds").and_then(|text| text.parse().ok());
     let seconds = seconds.filter(|seconds| *seconds > 0).unwrap_or(SECONDS);
     let length = Duration::from_secs(seconds.min(SECONDS_MAX));
-    let began = SystemTime::now();
-    let profiler = ProfilerGuardBuilder::default()
-        .frequency(FREQUENCY)
-        .blocklist(&NOT_UNWOUND)
-        .build();
-    let profiler = match profiler {
-        Ok(profiler) => profiler,
-        Err(reason) => return failed(&reason),
-    };
-    sleep(length).await;
-    // Finding the names of functions takes long.
-    let recorded = spawn_blocking(move || {
-        let report = profiler.report().build().map_err(io::Error::other)?;
-        let stacks = report.data.into_iter().map(|(frames, count)| Stack {
-            functions: frames
-                .frames
-                .iter()
-                .flatten()
-                .map(pprof::Symbol::name)
-                .collect(),
-            count: count as i64,
-        });
-        Ok(Recorded {
-            began: Some(began),
-            length,
-            period: Duration::from_secs(1) / FREQUENCY as u32,
-            stacks: stacks.collect(),
-        })
+    let (_wants, wanted) = mpsc::channel();
+    let answered = spawn_blocking(move || {
+        let recorded = recording::record(length, spare.as_deref(), &wanted);
+        recorded.map_or_else(|reason| failed(&reason), |recorded| answer(&recorded))
     });
-    match recorded.await.map_err(io::Error::other).flatten() {
-        Ok(recorded) => answer(&recorded),
-        Err(reason) => failed(&reason),
-    }
+    answered.await.unwrap_or_else(|reason| failed(&reason))
 }
 
 fn failed(reason: &dyn std::error::Error) -> Response {

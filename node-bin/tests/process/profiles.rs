@@ -1,14 +1,15 @@
-//! Profiles and compressed metrics of a member.
+//! Profiles, memory and compressed metrics of a member.
 
 use std::{
     io::{Read, Write},
     net::TcpStream,
     thread,
+    time::Duration,
 };
 
 use flate2::read::GzDecoder;
 
-use crate::member::{DEADLINE, MemberProcess, get};
+use crate::member::{DEADLINE, MemberProcess, Ports, SERVING, command, eventually, get};
 
 /// Returns the head of a response, and its body without compression.
 fn get_gzip(port: u16, path: &str) -> (String, Vec<u8>) {
@@ -28,8 +29,14 @@ fn get_gzip(port: u16, path: &str) -> (String, Vec<u8>) {
 #[test]
 fn a_cpu_profile_names_functions() {
     let data = tempfile::tempdir().unwrap();
-    let member = MemberProcess::alone(&data.path().join("m"), &["--enable-pprof"]);
-    let port = member.ports.client;
+    let ports = Ports::free();
+    let mut command = command("m", &data.path().join("m"), ports);
+    // As in the container image.
+    command.env("TMPDIR", data.path().join("missing"));
+    command.arg("--enable-pprof");
+    let mut member = MemberProcess::spawn(command, ports);
+    member.until(SERVING);
+    let port = ports.client;
     let profile = thread::scope(|scope| {
         let recording = scope.spawn(|| get_gzip(port, "/debug/pprof/profile?seconds=2").1);
         // A profile counts CPU time. A put mostly waits for the disk, which may leave no sample.
@@ -45,6 +52,50 @@ fn a_cpu_profile_names_functions() {
     assert_eq!(get(port, "/debug/pprof/trace").0, 404);
     // The metrics URLs are for everybody.
     assert_eq!(get(member.ports.metrics, "/debug/pprof/heap").0, 404);
+}
+
+#[test]
+#[cfg(target_os = "linux")]
+fn profiles_leave_little_memory_behind() {
+    let data = tempfile::tempdir().unwrap();
+    let member = MemberProcess::alone(&data.path().join("m"), &["--enable-pprof"]);
+    let resident = || member.metric("process_resident_memory_bytes").unwrap();
+    let before = resident();
+    for _ in 0..2 {
+        get_gzip(member.ports.client, "/debug/pprof/profile?seconds=1");
+    }
+    eventually("small again", || resident() < before + 64e6);
+}
+
+#[test]
+fn one_profile_runs_at_a_time_and_ends_when_its_client_leaves() {
+    let data = tempfile::tempdir().unwrap();
+    let member = MemberProcess::alone(&data.path().join("m"), &["--enable-pprof"]);
+    let ask = |seconds: u32| {
+        let mut stream = TcpStream::connect(("127.0.0.1", member.ports.client)).unwrap();
+        let path = format!("/debug/pprof/profile?seconds={seconds}");
+        write!(stream, "GET {path} HTTP/1.1\r\nhost: localhost\r\n\r\n").unwrap();
+        stream
+    };
+    let is_answered = |mut stream: &TcpStream, status: &str, patience| {
+        stream.set_read_timeout(Some(patience)).unwrap();
+        let mut start = [0; 12];
+        stream.read_exact(&mut start).is_ok() && start.ends_with(status.as_bytes())
+    };
+    let both = [ask(600), ask(600)];
+    let is_refused = |stream| is_answered(stream, "500", Duration::from_millis(10));
+    eventually("refused", || both.iter().any(is_refused));
+    drop(both);
+    eventually("free again", || is_answered(&ask(1), "200", DEADLINE));
+}
+
+#[test]
+#[cfg(target_os = "linux")]
+fn a_member_takes_no_huge_pages() {
+    let data = tempfile::tempdir().unwrap();
+    let member = MemberProcess::alone(&data.path().join("m"), &[]);
+    let status = std::fs::read_to_string(format!("/proc/{}/status", member.pid())).unwrap();
+    assert!(status.contains("THP_enabled:\t0"), "{status}");
 }
 
 #[test]

@@ -4,6 +4,7 @@
 
 use std::{
     collections::HashMap,
+    rc::Rc,
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
@@ -22,7 +23,7 @@ pub(crate) struct Recorded {
 /// A stack, and how often it was seen.
 pub(crate) struct Stack {
     /// The function that ran, its caller, and so on.
-    pub functions: Vec<String>,
+    pub functions: Vec<Rc<str>>,
     pub count: i64,
 }
 
@@ -104,7 +105,7 @@ pub(crate) fn encode(recorded: &Recorded) -> Vec<u8> {
         let location_id = stack.functions.iter().map(|name| {
             let next = ids.len() as u64 + 1;
             *ids.entry(name).or_insert_with(|| {
-                string_table.push(name.clone());
+                string_table.push(name.to_string());
                 next
             })
         });
@@ -153,7 +154,7 @@ mod tests {
     #[test]
     fn samples_name_their_functions_from_the_innermost_on() {
         let stack = |functions: &[&str], count| Stack {
-            functions: functions.iter().map(ToString::to_string).collect(),
+            functions: functions.iter().map(|name| (*name).into()).collect(),
             count,
         };
         let recorded = Recorded {

@@ -59,11 +59,11 @@ impl Architecture {
         format!("{}-unknown-linux-musl", self.name)
     }
 
-    /// Compiles what replaces slow functions of musl, and returns the object file.
-    fn compare(&self) -> Outcome<PathBuf> {
-        let object = workspace::folder("dist")?.join(format!("compare-{}.o", self.name));
+    /// Compiles a file that replaces slow functions of the C libraries, and returns the object file.
+    fn compile(&self, name: &str) -> Outcome<PathBuf> {
+        let object = workspace::folder("dist")?.join(format!("{name}-{}.o", self.name));
         let target = format!("-target {}-linux-musl", self.name);
-        let options = "-O3 -ffreestanding -c node-bin/dist/compare.c -o";
+        let options = format!("-O3 -ffreestanding -c node-bin/dist/{name}.c -o");
         let compile = format!("cargo-zigbuild zig cc -- {target} {options}");
         workspace::run(workspace::command(&compile).arg(&object))?;
         Ok(object)
@@ -78,7 +78,9 @@ impl Architecture {
         let mut flags = vec![
             format!("--remap-path-prefix={}=", crates.display()),
             format!("--remap-path-prefix={}=", sources.display()),
-            format!("-Clink-arg={}", self.compare()?.display()),
+            format!("-Clink-arg={}", self.compile("compare")?.display()),
+            format!("-Clink-arg={}", self.compile("unwind")?.display()),
+            "-Clink-arg=-Wl,--wrap=_Unwind_FindEnclosingFunction".into(),
             // The system then loads the program at a random address.
             "-Clink-arg=-pie".into(),
             // This linker would remove the names of functions, too, which profiles and backtraces show.

@@ -1,12 +1,13 @@
 //! The tarballs: unpacked outside of the workspace, the files are complete and the programs run. Those for arm64 run in
 //! `qemu-user`.
 
-use std::path::Path;
+use std::{fs::File, io, path::Path, thread};
 
 use crate::{
     cluster::Cluster,
     dist::{archive::place, build::Architecture, packages::NAMES},
     etcdctl::Etcdctl,
+    http_client,
     workspace::{self, Outcome},
 };
 
@@ -32,7 +33,11 @@ pub fn run(tarball: &Path, architecture: &Architecture) -> Outcome {
         }
         programs = emulated;
     }
-    Cluster::new(&[&programs.join("etcd")], &[])?.run(|cluster| {
+    let mut cluster = Cluster::new(&[&programs.join("etcd")], &["--enable-pprof"])?;
+    // The container image has no folder for temporary files.
+    cluster.members[0].launcher = vec!["env".into(), format!("TMPDIR={}/none", dir.display())];
+    cluster.run(|cluster| {
+        profile(&cluster.members[0].client_url, dir)?;
         let mut etcdctl = Etcdctl::new(&programs.join("etcdctl"), cluster.endpoints());
         etcdctl.expect_all(&[
             ("put greeting hello", "OK"),
@@ -43,4 +48,32 @@ pub fn run(tarball: &Path, architecture: &Architecture) -> Outcome {
         let mut etcdutl = workspace::program(programs.join("etcdutl"));
         workspace::output_of(etcdutl.args(["snapshot", "status"]).arg(backup)).map(drop)
     })
+}
+
+/// Takes a CPU profile of a busy member. It must name our functions, and the runtime that calls them.
+fn profile(url: &str, dir: &Path) -> Outcome {
+    let file = dir.join("profile.gz");
+    thread::scope(|scope| {
+        let download = scope.spawn(|| {
+            let mut body = http_client::download(&format!("{url}/debug/pprof/profile?seconds=3"))?;
+            let saved = File::create(&file).and_then(|mut file| io::copy(&mut body, &mut file));
+            saved.map_err(|error| format!("cannot save the profile: {error}"))
+        });
+        while !download.is_finished() {
+            http_client::get(&format!("{url}/metrics"))?;
+        }
+        download.join().map_err(|_| "the download has panicked")?
+    })?;
+    let unpacked =
+        workspace::output_of(workspace::command("gzip --decompress --stdout").arg(&file));
+    let text = unpacked
+        .map_err(|_| format!("no profile: {}", workspace::read(&file).unwrap_or_default()))?;
+    for name in ["node_telemetry::metrics", "tokio::runtime"] {
+        if !text.contains(name) {
+            return Err(format!(
+                "the CPU profile has no function of {name}: {text:?}"
+            ));
+        }
+    }
+    Ok(())
 }

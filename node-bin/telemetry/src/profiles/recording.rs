@@ -1,0 +1,160 @@
+//! Samples the stacks of the process, and names their functions.
+//!
+//! A signal interrupts the thread that uses the CPU, raft's too. The handler of `rpprof` unwinds that stack with tables
+//! read in advance: it does not allocate, and it skips the sample if its lock is taken. Invariant: everything here blocks,
+//! so it runs on a thread without sockets.
+
+use std::{
+    collections::HashMap,
+    fs, io,
+    path::Path,
+    ptr,
+    rc::Rc,
+    sync::mpsc::{Receiver, RecvTimeoutError},
+    thread,
+    time::{Duration, SystemTime},
+};
+
+use parking_lot::Mutex;
+use rpprof::ProfilerGuardBuilder;
+
+use super::format::{Recorded, Stack};
+
+/// Samples per second of CPU time. Go takes 100; one less does not run in step with timers.
+const FREQUENCY: u32 = 99;
+/// Shared libraries without samples. The handler looks up functions in libgcc, which with older versions of glibc takes
+/// a lock that the interrupted thread may be about to get.
+const NOT_SAMPLED: [&str; 5] = ["libc.", "libc-", "libgcc", "libpthread", "ld-linux"];
+/// Largest number of samples before the profiler's table is emptied. The handler writes to a file once 240 stacks have
+/// found no room in the table; of this many, about 20 do.
+const SAMPLES_MAX: u32 = 4000;
+/// Largest number of different stacks in a profile. Further ones count for their innermost function.
+const STACKS_MAX: usize = 10_000;
+
+/// The timer and the signal belong to the process, so it records one profile at a time.
+static RECORDING: Mutex<()> = Mutex::new(());
+
+/// Records for this long, or until the sender of `wanted` is dropped. `spare` is a folder for the case that the system has
+/// none for temporary files.
+pub(super) fn record(
+    length: Duration,
+    spare: Option<&Path>,
+    wanted: &Receiver<()>,
+) -> io::Result<Recorded> {
+    let in_use = || io::Error::other("cpu profiling already in use");
+    let _alone = RECORDING.try_lock().ok_or_else(in_use)?;
+    find_temporary_folder(spare)?;
+    let (began, mut stacks) = (SystemTime::now(), Stacks::default());
+    let sampled = sample(length, wanted, &mut stacks);
+    backtrace::clear_symbol_cache();
+    let stacks = stacks.counts.into_iter();
+    let stacks = stacks.map(|(functions, count)| Stack { functions, count });
+    sampled.map(|()| Recorded {
+        began: Some(began),
+        length,
+        period: Duration::from_secs(1) / FREQUENCY,
+        stacks: stacks.collect(),
+    })
+}
+
+/// Makes sure that the profiler can create its file, which stays empty. If its first attempt fails, it never works.
+fn find_temporary_folder(spare: Option<&Path>) -> io::Result<()> {
+    let usable = || tempfile::NamedTempFile::new().map(drop);
+    if let (Err(_), Some(spare)) = (usable(), spare) {
+        // The file of an earlier process is there.
+        let _ = fs::remove_dir_all(spare);
+        fs::create_dir_all(spare)?;
+        // This holds for the whole process, where temporary files have failed so far. Only the first call has an effect.
+        let _ = tempfile::env::override_temp_dir(spare);
+    }
+    usable()
+}
+
+fn sample(length: Duration, wanted: &Receiver<()>, stacks: &mut Stacks) -> io::Result<()> {
+    let cores = thread::available_parallelism().map_or(1, |cores| cores.get() as u32);
+    let part_max = Duration::from_secs(1) * SAMPLES_MAX / (FREQUENCY * cores);
+    let mut left = length;
+    while !left.is_zero() {
+        let builder = ProfilerGuardBuilder::default().frequency(FREQUENCY as i32);
+        let profiler = builder.blocklist(&NOT_SAMPLED).build();
+        let profiler = profiler.map_err(io::Error::other)?;
+        // The profiler has loaded symbols that it does not need. The second table, at its end, takes their memory.
+        backtrace::clear_symbol_cache();
+        let part = left.min(part_max);
+        if wanted.recv_timeout(part) != Err(RecvTimeoutError::Timeout) {
+            return Err(io::ErrorKind::Interrupted.into());
+        }
+        left -= part;
+        let report = profiler.report().build_unresolved();
+        drop(profiler);
+        for (stack, count) in report.map_err(io::Error::other)?.data {
+            let addresses = cfg_select! {
+                all(target_os = "linux", any(target_arch = "x86_64", target_arch = "aarch64")) => {
+                    stack.frames.iter().map(|frame| frame.ip)
+                }
+                _ => stack.frames.iter().map(|frame| frame.ip() as usize),
+            };
+            stacks.add(addresses, count as i64);
+        }
+    }
+    Ok(())
+}
+
+/// How often each stack was seen.
+#[derive(Default)]
+struct Stacks {
+    counts: HashMap<Vec<Rc<str>>, i64>,
+    /// The functions at each address; several if some are inlined.
+    names: HashMap<usize, Vec<Rc<str>>>,
+}
+
+impl Stacks {
+    /// Counts a stack: the address of the interrupted instruction, then return addresses.
+    fn add(&mut self, addresses: impl Iterator<Item = usize>, count: i64) {
+        let mut functions = Vec::new();
+        for (depth, address) in addresses.enumerate() {
+            // `resolve` looks at the byte before the address, because that is in the call.
+            let address = address.wrapping_add(usize::from(depth == 0));
+            let names = self.names.entry(address);
+            functions.extend_from_slice(names.or_insert_with(|| functions_at(address)));
+        }
+        if self.counts.len() >= STACKS_MAX && !self.counts.contains_key(&functions) {
+            functions.truncate(1);
+        }
+        functions.shrink_to_fit();
+        *self.counts.entry(functions).or_default() += count;
+    }
+}
+
+fn functions_at(address: usize) -> Vec<Rc<str>> {
+    let mut names = Vec::new();
+    backtrace::resolve(ptr::without_provenance_mut(address), |symbol| {
+        // The alternate form has no hash.
+        names.extend(symbol.name().map(|name| format!("{name:#}").into()));
+    });
+    if names.is_empty() {
+        names.push("unknown".into());
+    }
+    names
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn stacks_beyond_the_limit_count_for_their_innermost_function() {
+        let mut stacks = Stacks::default();
+        let numbered = |address: usize| (address, vec![address.to_string().into()]);
+        stacks.names = (0..STACKS_MAX + 2).map(numbered).collect();
+        for caller in (0..STACKS_MAX + 2).chain([0]) {
+            stacks.add([0, caller].into_iter(), 1);
+        }
+        let count = |names: &[&str]| {
+            let names: Vec<Rc<str>> = names.iter().map(|name| (*name).into()).collect();
+            stacks.counts[&names]
+        };
+        assert_eq!(stacks.counts.len(), STACKS_MAX + 1);
+        assert_eq!((count(&["1", "0"]), count(&["1"])), (2, 2));
+    }
+}
