@@ -45,7 +45,7 @@ macro_rules! failpoint {
 }
 
 /// Whether the installed failpoints say that a point may delay the thread that reaches it.
-#[deprecated(note = "no crate asks this, and the server no longer says it")]
+#[deprecated(note = "no thread of the server depends on this any more")]
 #[inline]
 pub fn may_wait() -> bool {
     #[cfg(feature = "failpoints")]
@@ -66,10 +66,8 @@ mod installed {
         /// step must fail.
         fn reached(&self, name: &'static str) -> Option<String>;
 
-        /// Whether [`Self::reached`] may wait. By default, false.
-        fn may_wait(&self) -> bool {
-            false
-        }
+        /// Whether [`Self::reached`] may wait.
+        fn may_wait(&self) -> bool;
     }
 
     /// Lets `failpoints` decide what happens at all points of the process. Only the first call has an effect.

@@ -9,6 +9,7 @@
 
 use std::{
     fmt,
+    panic::{RefUnwindSafe, UnwindSafe},
     sync::{Arc, Weak},
     time::Instant,
 };
@@ -40,6 +41,10 @@ pub struct Deferred {
     pub(super) reads: Vec<Read>,
     pub(super) hold: Arc<Hold>,
 }
+
+// A released `Response` is unwind safe. This only reads the store.
+impl UnwindSafe for Deferred {}
+impl RefUnwindSafe for Deferred {}
 
 impl Deferred {
     /// The header of the response. The store sets only its revision.

@@ -127,6 +127,10 @@ impl failpoint::Failpoints for Failpoints {
         }
         None
     }
+
+    fn may_wait(&self) -> bool {
+        true
+    }
 }
 
 impl Failpoints {

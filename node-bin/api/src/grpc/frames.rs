@@ -2,7 +2,10 @@
 //!
 //! Invariant: memory is allocated for an announced length only after the budget has granted it.
 
-use std::time::Duration;
+use std::{
+    panic::{RefUnwindSafe, UnwindSafe},
+    time::Duration,
+};
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use futures_util::{FutureExt, StreamExt, future::OptionFuture, stream::BoxStream};
@@ -96,6 +99,12 @@ enum Source<B> {
     /// A body from the client port.
     Port(Received),
 }
+
+// A released `FrameReader` is unwind safe. What it shares with the port is only counts and buffers behind locks.
+impl<B: UnwindSafe> UnwindSafe for Source<B> {}
+impl<B: RefUnwindSafe> RefUnwindSafe for Source<B> {}
+impl UnwindSafe for Room {}
+impl RefUnwindSafe for Room {}
 
 impl<B: Body<Data = Bytes> + Unpin> Source<B> {
     fn is_end_stream(&self) -> bool {

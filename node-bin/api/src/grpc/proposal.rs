@@ -16,7 +16,10 @@ use node_member::{
 use prost::Message;
 use tokio::runtime::Handle;
 
-use super::services::{Call, Services};
+use super::{
+    error::Result,
+    services::{Call, Services},
+};
 
 impl<B: ServerBackend> Call<'_, B> {
     /// As [`ServerBackend::propose_as`], when it is the caller's turn. A recorded call has an event before and after the
