@@ -21,7 +21,7 @@ use super::{
     services::{Call, Services},
 };
 
-impl<B: ServerBackend> Call<'_, B> {
+impl<'a, B: ServerBackend> Call<'a, B> {
     /// As [`ServerBackend::propose_as`], when it is the caller's turn. A recorded call has an event before and after the
     /// proposal.
     pub async fn propose_as(
