@@ -13,7 +13,7 @@ const FLUSH_INTERVAL: Duration = Duration::from_millis(800);
 
 /// The default caches and backlog are for a process that may use this much memory or more.
 const AMPLE_MEMORY_BYTES: u64 = 2 << 30;
-/// With less memory than this they shrink no further.
+/// The caches are smallest at this memory limit.
 const SCARCE_MEMORY_BYTES: u64 = 64 << 20;
 
 /// Settings of a [`Store`](crate::Store). Begin with [`StoreConfig::new`] and change what you need.

@@ -63,6 +63,7 @@ pub(super) fn catch_up(
     if found.is_none() {
         found = MutexGuard::unlocked(registry, || read(Reach::Disk))?;
     }
+    // Only `Reach::Memory` returns no piece.
     let (piece, compacted) = found.expect("the disk has every piece");
     Ok(Some(registry.end_round(round, piece, compacted, wakers)))
 }

@@ -98,7 +98,7 @@ pub(super) struct Planner<'p> {
     view: &'p ReadView<'p>,
     reads: Peekable<slice::Iter<'p, Read>>,
     operation: usize,
-    /// What is left of [`KEPT_BYTES_MAX`].
+    /// The unused bytes of [`KEPT_BYTES_MAX`].
     room: usize,
 }
 

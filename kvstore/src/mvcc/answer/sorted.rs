@@ -30,7 +30,7 @@ const VALUE_BYTES: usize = 96;
 
 /// A record that is being sorted.
 pub(super) struct Ranked {
-    /// What it is sorted by.
+    /// The sort key.
     rank: i64,
     pub row: RowRef,
     /// With `keys_only`: the record as a field of the response.

@@ -1,6 +1,6 @@
 //! Takes an HTTP/2 call from its arrival to the end of its response.
 //!
-//! Invariant: whatever a call waits for, it counts what its client sends, and ends when the client cancels it.
+//! Invariant: a waiting call counts the bytes that its client sends. It ends when the client cancels it.
 
 use std::{
     future::{Future, poll_fn},
