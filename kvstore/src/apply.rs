@@ -20,7 +20,7 @@ use std::{
 use bytes::Bytes;
 use parking_lot::RwLock;
 
-pub use self::decode::granted_or_revoked_lease;
+pub use self::decode::changed_leases;
 pub(crate) use self::{
     decode::{Decoded, concerns_cluster, decode, is_put},
     effect::Effect,

@@ -33,7 +33,7 @@ pub mod watch;
 use kvstore_bolt::{cache, files};
 
 pub use alarm::Alarms;
-pub use apply::granted_or_revoked_lease;
+pub use apply::changed_leases;
 pub use config::StoreConfig;
 pub use convert::convert_store;
 pub use error::{ApplyError, Code, FatalError, ImageError, OpenError};

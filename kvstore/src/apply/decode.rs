@@ -14,7 +14,8 @@ use crate::{
     auth::Identity,
     fields::{Value, fields},
     pb::etcdserverpb::{
-        InternalRaftRequest, LeaseGrantRequest, LeaseRevokeRequest, PutRequest, RequestHeader,
+        InternalRaftRequest, LeaseCheckpointRequest, LeaseGrantRequest, LeaseRevokeRequest,
+        PutRequest, RequestHeader,
     },
     request::Request,
 };
@@ -112,19 +113,22 @@ pub(crate) fn is_put(data: &[u8]) -> bool {
     data.first() == Some(&PUT)
 }
 
-/// The lease that an entry with this data asks to grant or to revoke. Costs little for all other entries.
-pub fn granted_or_revoked_lease(data: &[u8]) -> Option<i64> {
+/// The leases that an entry with this data asks to grant, revoke or checkpoint. Costs little for all other entries.
+pub fn changed_leases(data: &[u8]) -> Vec<i64> {
     if is_put(data) {
-        return None;
+        return Vec::new();
     }
     // The numbers are those of `InternalRaftRequest`.
-    fields(data)
-        .flatten()
-        .find_map(|field| match (field.number, field.value) {
-            (8, Value::Bytes(grant)) => Some(LeaseGrantRequest::decode(grant).ok()?.id),
-            (9, Value::Bytes(revocation)) => Some(LeaseRevokeRequest::decode(revocation).ok()?.id),
-            _ => None,
-        })
+    let found = (fields(data).flatten()).find_map(|field| match (field.number, field.value) {
+        (8, Value::Bytes(grant)) => Some(vec![LeaseGrantRequest::decode(grant).ok()?.id]),
+        (9, Value::Bytes(revoke)) => Some(vec![LeaseRevokeRequest::decode(revoke).ok()?.id]),
+        (11, Value::Bytes(times)) => {
+            let times = LeaseCheckpointRequest::decode(times).ok()?.checkpoints;
+            Some(times.iter().map(|time| time.id).collect())
+        }
+        _ => None,
+    });
+    found.unwrap_or_default()
 }
 
 /// Whether an entry's data is a v2 request, or sets the cluster version or the attributes of a member. Costs little for

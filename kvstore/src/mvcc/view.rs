@@ -48,8 +48,10 @@ pub(super) const CACHED_READ_ROWS: usize = 64;
 /// Keys between two calls to the [`Pace`], and the bytes that are reported for each.
 const KEYS_AT_ONCE: usize = 64;
 pub(super) const KEY_BYTES: usize = 64;
-/// Rows whose main revisions differ by at most this are read in one scan, together with the rows between them.
-const GAP_REVISIONS_MAX: i64 = 8;
+/// Rows that are at most this many revisions or changes apart are read in one scan, together with the rows between them.
+const GAP_MAX: i64 = 8;
+/// A revision may have any number of rows. After this many bytes of unwanted ones, a new scan seeks the next wanted row.
+const SKIPPED_BYTES_MAX: usize = 8 << 10;
 /// Rows per read when the index lacks a generation or lease.
 const ROWS_AT_ONCE: usize = 1024;
 
@@ -320,50 +322,57 @@ impl<'k> ReadView<'k> {
         }
         // Ascending revisions are neighbours in the backend, so each page is read once.
         missing.sort_unstable();
-        let is_near =
-            |a: &(Revision, usize), b: &(Revision, usize)| b.0.main - a.0.main <= GAP_REVISIONS_MAX;
-        for run in missing.chunk_by(is_near) {
+        for mut run in missing.chunk_by(|a, b| is_near(a.0, b.0)) {
+            while run.len() > 1 {
+                run = self.each_of_run(run, cached, &mut visit)?;
+            }
             if let [(revision, place)] = run {
                 visit(*place, FoundRow::Shared(&self.row(*revision, cached)?))?;
-            } else {
-                self.each_of_run(run, cached, &mut visit)?;
             }
         }
         Ok(())
     }
 
-    /// Visits neighbouring rows.
-    fn each_of_run(
+    /// Visits neighbouring rows, at least one. Returns those that have turned out to be far behind them.
+    fn each_of_run<'r>(
         &self,
-        run: &[(Revision, usize)],
+        run: &'r [(Revision, usize)],
         cached: bool,
         visit: &mut VisitPut<'_>,
-    ) -> Result<(), ApplyError> {
+    ) -> Result<&'r [(Revision, usize)], ApplyError> {
         let (Some((first, _)), Some((last, _))) = (run.first(), run.last()) else {
-            return Ok(());
+            return Ok(run);
         };
         self.check_may_wait()?;
-        let mut wanted = run.iter().peekable();
+        let (mut wanted, mut skipped) = (run, 0);
         self.read_state.each_row_of(
             *first..Revision::new(last.main, last.sub + 1),
             &mut |key, found| {
-                match wanted.next_if(|next| next.0 == key.revision) {
-                    Some((revision, place)) if cached => {
-                        let row = found.to_bytes();
-                        self.keyspace.cache.insert(*revision, row.clone());
-                        visit(*place, FoundRow::Shared(&row))?;
+                match wanted.split_first() {
+                    Some(((revision, place), rest)) if *revision == key.revision => {
+                        (wanted, skipped) = (rest, 0);
+                        if cached {
+                            let row = found.to_bytes();
+                            self.keyspace.cache.insert(*revision, row.clone());
+                            visit(*place, FoundRow::Shared(&row))?;
+                        } else {
+                            visit(*place, found)?;
+                        }
                     }
-                    Some((_, place)) => visit(*place, found)?,
-                    None => {}
+                    // Pending rows begin with the whole revision of the first one.
+                    _ if key.revision < *first => {}
+                    _ => skipped += found.as_slice().len(),
                 }
-                Ok(match wanted.peek() {
-                    Some(_) => ControlFlow::Continue(()),
-                    None => ControlFlow::Break(()),
+                Ok(match wanted.is_empty() || skipped > SKIPPED_BYTES_MAX {
+                    true => ControlFlow::Break(()),
+                    false => ControlFlow::Continue(()),
                 })
             },
         )?;
-        let missed = wanted.next();
-        missed.map_or(Ok(()), |(revision, _)| Err(missing(*revision)))
+        if wanted.len() == run.len() {
+            return Err(missing(*first));
+        }
+        Ok(wanted)
     }
 
     fn fetch(&self, revision: Revision, cached: bool) -> Result<KeyValue, ApplyError> {
@@ -390,6 +399,14 @@ impl<'k> ReadView<'k> {
             self.keyspace.cache.insert(revision, value.clone());
         }
         Ok(value)
+    }
+}
+
+/// Whether few rows may lie between two changes.
+fn is_near(earlier: Revision, later: Revision) -> bool {
+    match later.main - earlier.main {
+        0 => i64::from(later.sub - earlier.sub) <= GAP_MAX,
+        revisions => revisions + i64::from(later.sub) <= GAP_MAX,
     }
 }
 

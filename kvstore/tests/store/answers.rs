@@ -62,11 +62,15 @@ impl Disk for CountingDisk {
 
 /// A store whose rows are only in its file, and the bytes that are read from that.
 fn cold_store() -> (Log, Arc<AtomicUsize>) {
+    cold_store_after(|log| fill(log, "v"))
+}
+
+fn cold_store_after(write: impl FnOnce(&mut Log)) -> (Log, Arc<AtomicUsize>) {
     let read = Arc::new(AtomicUsize::new(0));
     let disk = CountingDisk(MemoryDisk::default(), read.clone());
     let backend = Arc::new(BoltBackend::on(disk, 1 << 20).unwrap());
     let mut log = Log::on(backend.clone());
-    fill(&mut log, "v");
+    write(&mut log);
     log.store.close().unwrap();
     let (entries, store) = (log.entries, Log::on(backend).store);
     read.store(0, SeqCst);
@@ -118,6 +122,27 @@ fn the_length_needs_no_row_and_the_pieces_read_each_row_about_once() {
     assert!(sent == reader.range(&all()).unwrap().encode_to_vec());
     let whole = read.load(SeqCst);
     assert!(in_pieces < whole + whole / 8, "{in_pieces} {whole}");
+}
+
+#[test]
+fn a_key_that_a_transaction_wrote_in_any_order_costs_about_one_leaf() {
+    const KEYS: usize = 10_000;
+    let (log, read) = cold_store_after(|log| {
+        let value = "v".repeat(1000);
+        for first in (0..KEYS).step_by(100) {
+            let scattered = |at| op(put(&format!("k{:05}", at * 7919 % KEYS), &value));
+            let request = TxnRequest {
+                success: (first..first + 100).map(scattered).collect(),
+                ..Default::default()
+            };
+            run_txn(log, request);
+        }
+    });
+    let reader = log.store.reader();
+    let sent = finish(answer(&reader, &all()), Vec::new()).unwrap();
+    let for_each_key = read.load(SeqCst) / KEYS;
+    assert!(for_each_key < 20 << 10, "{for_each_key}");
+    assert!(sent == reader.range(&all()).unwrap().encode_to_vec());
 }
 
 #[test]

@@ -53,7 +53,7 @@ use tower::Service;
 use transport_http::{ConnectionLimit, ConnectionPermit, HandshakeFailures, net::BoxIo};
 
 use self::{
-    answer::{Arrival, answer},
+    answer::{Arrival, Respond, answer},
     http2::Http2,
     keepalive::Keepalive,
     outgoing::{Outgoing, Piece},
@@ -63,7 +63,6 @@ use self::{
 use crate::{
     grpc::{
         caller::ClientInfo,
-        error::ServerError,
         intake::Received,
         methods::GrpcRequest,
         response::{self, ResponseBody},
@@ -275,17 +274,10 @@ impl<B: ServerBackend> Port<B> {
             let start = move |request: Request<RecvStream>, reply: SendResponse<Piece>| {
                 permit.activate();
                 let request = request.map(|body| Received::new(body, &of_calls));
-                let (arrival, refusal, mut opened) = port.open(request, client.clone(), &of_calls);
+                let (arrival, mut opened) = port.open(request, client.clone(), &of_calls);
                 let port = Arc::clone(&port);
                 async move {
-                    let opened = &mut opened;
-                    let answered = answer(
-                        arrival,
-                        move || opened.respond(),
-                        refusal,
-                        reply,
-                        &port.tasks,
-                    );
+                    let answered = answer(arrival, &mut opened, reply, &port.tasks);
                     if let Err(error) = answered.await {
                         tracing::debug!(%error, "a response was not sent");
                     }
@@ -367,29 +359,20 @@ impl<B: ServerBackend> Port<B> {
         request: Request<Received>,
         client: ClientInfo,
         account: &Account,
-    ) -> (Arrival, Refusal, Opened<B>) {
+    ) -> (Arrival, Opened<B>) {
         let (is_grpc, path) = (is_grpc(&request), request.uri().path());
-        let refusal: Refusal = if is_grpc {
-            || response::grpc(Err(ServerError::TooManyRequests))
-        } else {
-            || gateway::refusal().map(ResponseBody::Http)
-        };
         match &self.endpoint.grpc {
             Some(services) if is_grpc => {
                 let arrival = Arrival::new(&request, Traffic::of(path), account);
                 let request = Box::new(services.open_on(request, client, account));
-                (
-                    arrival,
-                    refusal,
-                    Opened::Grpc(Arc::clone(services), request),
-                )
+                (arrival, Opened::Grpc(Arc::clone(services), request))
             }
             _ => {
                 let arrival = Arrival::new(&request, gateway::traffic(path), account);
                 let (port, account) = (Arc::clone(self), account.clone());
                 let request = request.map(axum::body::Body::new);
                 let response = async move { port.http(request, client, account).await };
-                (arrival, refusal, Opened::Http(Box::pin(response)))
+                (arrival, Opened::Http(Box::pin(response)))
             }
         }
     }
@@ -410,20 +393,24 @@ impl<B: ServerBackend> Port<B> {
     }
 }
 
-/// Makes the response for a call that has no room to wait in.
-type Refusal = fn() -> Response<ResponseBody>;
-
 /// An HTTP/2 call that has not begun.
 enum Opened<B> {
     Grpc(Arc<Services<B>>, Box<GrpcRequest>),
     Http(BoxFuture<'static, Response<ResponseBody>>),
 }
 
-impl<B: ServerBackend> Opened<B> {
+impl<B: ServerBackend> Respond for Opened<B> {
     async fn respond(&mut self) -> Response<ResponseBody> {
         match self {
             Opened::Grpc(services, request) => services.grpc(request).await,
             Opened::Http(response) => response.await,
+        }
+    }
+
+    fn refuse(&self) -> Response<ResponseBody> {
+        match self {
+            Opened::Grpc(services, request) => response::grpc(Err(services.refuse(request.path()))),
+            Opened::Http(_) => gateway::refusal().map(ResponseBody::Http),
         }
     }
 }

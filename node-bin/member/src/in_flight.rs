@@ -4,8 +4,8 @@
 //! own. Beyond that limit calls wait, and connections take turns by bytes.
 //!
 //! Invariants:
-//! - A kind lets a call in while it is below its limit, whatever the call's size. So a kind exceeds its limit by at most
-//!   one share that was waited for, and no share is too large.
+//! - A kind lets a call in while it is below its limit, whatever the call's size, so no share is too large.
+//! - What an account holds beyond its own limit keeps only that account waiting. So one client cannot hold it all.
 //! - A call takes its shares in the order of [`Kind`], so waits form no circle. Every wait has a deadline as well.
 //! - The first few KiB of each kind of an account are not counted. They never wait and take no lock.
 
@@ -49,6 +49,8 @@ pub const PIECE_BYTES: usize = 256 << 10;
 const PROPOSAL_BYTES: usize = 4 << 10;
 /// Cost of the proposals that an account makes without being counted: three small ones, or one of 12 KiB.
 const QUIET_PROPOSAL_BYTES: usize = 16 << 10;
+/// An account may hold this part of [`Kind::Arrived`] although others have filled it.
+const MODEST_SHARES: usize = 64;
 
 /// What a share is for, in the order in which a call takes them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -65,6 +67,8 @@ pub enum Kind {
     Proposal,
     /// The same for proposals that must not wait behind others, such as the revocation of a lease.
     UrgentProposal,
+    /// Turns at beginning a very long answer. Each counts as one piece.
+    HeadStart,
     /// Answers and their pieces, until the socket has them.
     Answer,
     /// Turns at long reads. Hold one while a piece is read, never while the client is waited for.
@@ -74,12 +78,13 @@ pub enum Kind {
     Scan,
 }
 
-const KINDS: [Kind; 8] = [
+const KINDS: [Kind; 9] = [
     Kind::Arrived,
     Kind::Request,
     Kind::Whole,
     Kind::Proposal,
     Kind::UrgentProposal,
+    Kind::HeadStart,
     Kind::Answer,
     Kind::Read,
     Kind::Scan,
@@ -96,7 +101,8 @@ pub struct InFlightOptions {
     pub bytes: usize,
     /// Longest wait of a request for memory, and again for its turn at raft.
     pub patience: Duration,
-    /// Time after which a client that takes nothing loses its call, if others wait.
+    /// Time after which a client that takes nothing loses its call, if others wait. One that sends nothing of a large
+    /// request has at most half of `patience`, so that the requests behind it are not refused.
     pub stall: Duration,
 }
 
@@ -123,7 +129,7 @@ impl InFlightOptions {
             Kind::Answer => (4 * sixteenth, 2 * sixteenth, long),
             Kind::Proposal => (self.window().bytes(), usize::MAX, self.patience),
             Kind::UrgentProposal => (window::BYTES_MIN, usize::MAX, self.patience),
-            Kind::Read => (cores * PIECE_BYTES, usize::MAX, long),
+            Kind::Read | Kind::HeadStart => (cores * PIECE_BYTES, usize::MAX, long),
             Kind::Scan => (cores.div_ceil(2) * PIECE_BYTES, usize::MAX, long),
         };
         let step = match kind {
@@ -242,14 +248,34 @@ impl Account {
         !self.is_quiet(kind) && !self.gate(kind).has_room_for(self, kind)
     }
 
-    /// Whether charges have made the kind as large as the whole budget.
-    pub fn is_overdrawn(&self, kind: Kind) -> bool {
-        self.gate(kind).used() >= self.0.budget.options.bytes
+    /// Whether a call that has arrived may stay. The clients that have filled the room for that are refused first, and
+    /// urgent calls last.
+    pub fn may_wait(&self, is_urgent: bool) -> bool {
+        if !self.is_full(Kind::Arrived) {
+            return true;
+        }
+        let gate = self.gate(Kind::Arrived);
+        let (used, limit) = (gate.used(), gate.limit());
+        let is_modest = self.held(Kind::Arrived).load(Relaxed) < limit / MODEST_SHARES;
+        (is_modest && used < limit + limit / 4) || (is_urgent && used < self.0.budget.options.bytes)
     }
 
-    /// Whether the client has left so many answers unread that they alone fill the limit of all clients.
-    pub fn is_hoarding(&self) -> bool {
-        self.held(Kind::Answer).load(Relaxed) >= self.gate(Kind::Answer).limit()
+    /// Waits while the client leaves too many answers unread. Call it before work whose answer cannot wait for memory.
+    ///
+    /// # Errors
+    /// `TooManyRequests` when the wait is over.
+    pub async fn has_read_answers(&self) -> Result<()> {
+        if self.is_hoarding() {
+            drop(self.take(Kind::Answer, QUIET_BYTES).await?);
+        }
+        Ok(())
+    }
+
+    /// A kind that is merely full does not count: slow readers must not hold up the writes of other clients.
+    fn is_hoarding(&self) -> bool {
+        let gate = self.gate(Kind::Answer);
+        !self.is_quiet(Kind::Answer)
+            && (!gate.may_go(self, Kind::Answer) || gate.used_within_limits() >= 2 * gate.limit())
     }
 
     /// Counts a call that is refused without a wait, because it has no room to wait in.
@@ -268,7 +294,15 @@ impl Account {
             Kind::Proposal
         };
         let is_alone = self.gate(kind).used() == 0;
-        let share = self.take(kind, bytes + PROPOSAL_BYTES).await?;
+        let share = loop {
+            let share = self.take(kind, bytes + PROPOSAL_BYTES).await?;
+            // Checked with the turn, so that at most one window of answers is made beyond the limit.
+            if is_urgent || !self.is_hoarding() {
+                break share;
+            }
+            drop(share);
+            self.has_read_answers().await?;
+        };
         Ok(ProposalTurn {
             begun: (!self.is_quiet(kind)).then(Instant::now),
             is_alone,

@@ -3,7 +3,8 @@
 //! The threads that serve sockets must not compute for long or wait for the disk, so such work has a runtime of its own.
 //!
 //! Invariants: the number of concurrent long reads is limited, and a read stops as soon as its caller is gone. Reads that
-//! hang in the disk leave threads for computations.
+//! hang in the disk leave threads for computations. Permits are waited for in tasks: a stream whose client pauses is not
+//! polled, so it would keep a permit that it was granted.
 
 use std::{
     io,
@@ -19,7 +20,7 @@ use kvstore::{ApplyError, Pace, Reader};
 use raft_node::Trouble;
 use tokio::{
     runtime::{Builder, Handle, Runtime},
-    sync::Semaphore,
+    sync::{OwnedSemaphorePermit, Semaphore},
     task::JoinHandle,
     time::timeout,
 };
@@ -43,7 +44,7 @@ pub struct Offload {
     /// `None` only during `drop`.
     runtime: Option<Runtime>,
     /// Permits for long reads. They also limit the memory of concurrent reads.
-    long_reads: Semaphore,
+    long_reads: Arc<Semaphore>,
     disk: DiskThreads,
 }
 
@@ -68,7 +69,7 @@ impl Offload {
                 permits: Arc::new(Semaphore::new(DISK_THREADS_PER_CORE * cores)),
             },
             runtime: Some(runtime),
-            long_reads: Semaphore::new(cores.div_ceil(2)),
+            long_reads: Arc::new(Semaphore::new(cores.div_ceil(2))),
         })
     }
 
@@ -120,40 +121,28 @@ impl Offload {
     ///
     /// # Errors
     /// Those of `turn` and of [`read`](Self::read).
-    pub async fn read_in_turn<T: Send + 'static, Turn>(
+    pub async fn read_in_turn<T: Send + 'static, Turn: Send>(
         &self,
         reader: &Reader,
-        turn: impl Future<Output = Result<Turn>>,
+        turn: impl Future<Output = Result<Turn>> + Send + 'static,
         read: impl Fn(&Reader) -> Result<T, ApplyError> + Send + Sync + 'static,
     ) -> Result<T> {
         let read = Arc::new(read);
-        let short = self.read_within(SHORT_READ_BYTES, reader, Arc::clone(&read));
+        let short = self
+            .disk
+            .read_within(SHORT_READ_BYTES, reader, Arc::clone(&read));
         match short.await {
             Err(MemberError::Apply(ApplyError::Interrupted)) => {}
             outcome => return outcome,
         }
-        let _turn = turn.await?;
-        let place = self.long_reads.acquire().await;
-        let _place = place.map_err(|_| MemberError::Stopped)?;
-        self.read_within(usize::MAX, reader, read).await
-    }
-
-    /// Reads until the read is complete, has visited `bytes_max` bytes, or this future is dropped.
-    async fn read_within<T: Send + 'static>(
-        &self,
-        bytes_max: usize,
-        reader: &Reader,
-        read: Arc<impl Fn(&Reader) -> Result<T, ApplyError> + Send + Sync + 'static>,
-    ) -> Result<T> {
-        let caller = Arc::new(());
-        let (waits, seen) = (Arc::downgrade(&caller), AtomicUsize::new(0));
-        let reader = reader.paced(Pace::new(move |bytes| {
-            let seen = seen.fetch_add(bytes, Relaxed).saturating_add(bytes);
-            waits.strong_count() > 0 && seen <= bytes_max
-        }));
-        let outcome = self.disk.run(move || read(&reader)).await?;
-        drop(caller);
-        Ok(outcome?)
+        let (disk, reader) = (self.disk.clone(), reader.clone());
+        let places = Arc::clone(&self.long_reads);
+        let long = self.serve(async move {
+            let _turn = turn.await?;
+            let _place = places.acquire().await.map_err(|_| MemberError::Stopped)?;
+            disk.read_within(usize::MAX, &reader, read).await
+        });
+        long.await?
     }
 }
 
@@ -174,15 +163,41 @@ impl DiskThreads {
         &self,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T> {
-        let permit = timeout(DISK_WAIT_MAX, Arc::clone(&self.permits).acquire_owned());
-        let permit = permit.await.map_err(|_| Trouble::DiskStalled)?;
-        let permit = permit.map_err(|_| MemberError::Stopped)?;
+        let (runtime, permits) = (self.runtime.clone(), Arc::clone(&self.permits));
         // The thread keeps the permit, because it may hang after its caller is gone.
-        let work = move || {
-            let _permit = permit;
-            work()
+        let start = move |permit: OwnedSemaphorePermit| {
+            joined(runtime.spawn_blocking(move || {
+                let _permit = permit;
+                work()
+            }))
         };
-        joined(self.runtime.spawn_blocking(work)).await
+        if let Ok(permit) = Arc::clone(&permits).try_acquire_owned() {
+            return start(permit).await;
+        }
+        let waiting = self.runtime.spawn(async move {
+            let permit = timeout(DISK_WAIT_MAX, permits.acquire_owned());
+            let permit = permit.await.map_err(|_| Trouble::DiskStalled)?;
+            start(permit.map_err(|_| MemberError::Stopped)?).await
+        });
+        joined(waiting).await?
+    }
+
+    /// Reads until the read is complete, has visited `bytes_max` bytes, or this future is dropped.
+    async fn read_within<T: Send + 'static>(
+        &self,
+        bytes_max: usize,
+        reader: &Reader,
+        read: Arc<impl Fn(&Reader) -> Result<T, ApplyError> + Send + Sync + 'static>,
+    ) -> Result<T> {
+        let caller = Arc::new(());
+        let (waits, seen) = (Arc::downgrade(&caller), AtomicUsize::new(0));
+        let reader = reader.paced(Pace::new(move |bytes| {
+            let seen = seen.fetch_add(bytes, Relaxed).saturating_add(bytes);
+            waits.strong_count() > 0 && seen <= bytes_max
+        }));
+        let outcome = self.run(move || read(&reader)).await?;
+        drop(caller);
+        Ok(outcome?)
     }
 }
 
@@ -209,6 +224,7 @@ pub async fn joined<T>(task: JoinHandle<T>) -> Result<T> {
 mod tests {
     use std::{sync::mpsc, thread};
 
+    use futures_util::future::join_all;
     use kvstore::{
         Store, StoreConfig,
         backend::memory::MemoryBackend,
@@ -307,7 +323,7 @@ mod tests {
                 Ok(found.count)
             })
         };
-        let all = futures_util::future::join_all((0..places + 2).map(|_| long()));
+        let all = join_all((0..places + 2).map(|_| long()));
         let short = async {
             while runs.try_recv().is_err() {
                 tokio::task::yield_now().await;
@@ -360,10 +376,40 @@ mod tests {
             }
         }
         assert_eq!(timeout(DEADLINE, offload.compute(|| 7)).await, Ok(Ok(7)));
+        // The tasks of the callers that gave up end in the background.
+        while offload.disk.runtime.metrics().num_alive_tasks() > 0 {
+            tokio::task::yield_now().await;
+        }
         drop(release);
         fault.join().unwrap();
         assert_eq!(offload.disk().run(|| 7).await, Ok(7));
         assert_eq!(begun.load(Relaxed), threads);
+    }
+
+    #[tokio::test]
+    async fn reads_that_are_not_polled_keep_no_permit() {
+        let offload = Offload::start().unwrap();
+        let (store, range) = store(2 * SHORT_READ_BYTES);
+        let reader = store.reader();
+        let long = || {
+            let range = range.clone();
+            Box::pin(offload.read(&reader, move |reader| Ok(reader.range(&range)?.count)))
+        };
+        let pause = Duration::from_millis(50);
+        let places = offload.long_reads.available_permits();
+        let taken = offload.long_reads.acquire_many(places as u32).await;
+        let mut paused_long: Vec<_> = (0..places).map(|_| long()).collect();
+        assert!(timeout(pause, join_all(&mut paused_long)).await.is_err());
+        let threads = offload.disk.permits.available_permits();
+        let taken = (
+            taken,
+            offload.disk.permits.acquire_many(threads as u32).await,
+        );
+        let short = |_| Box::pin(offload.disk().run(|| ()));
+        let mut paused_short: Vec<_> = (0..threads).map(short).collect();
+        let _ = timeout(pause, join_all(&mut paused_short)).await;
+        drop(taken);
+        assert_eq!(timeout(DEADLINE, long()).await, Ok(Ok(4)));
     }
 
     #[tokio::test]

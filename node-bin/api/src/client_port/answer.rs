@@ -46,8 +46,7 @@ impl Arrival {
     /// Whether the call has no room to wait in. The refusal is counted.
     fn is_refused(&self) -> bool {
         let account = self.share.account();
-        let is_refused = account.is_full(Kind::Arrived)
-            && (self.traffic != Traffic::Urgent || account.is_overdrawn(Kind::Arrived));
+        let is_refused = !account.may_wait(self.traffic == Traffic::Urgent);
         if is_refused {
             account.refused(Kind::Arrived);
         }
@@ -60,32 +59,37 @@ impl Arrival {
     }
 }
 
+/// A call that has not begun.
+pub(super) trait Respond {
+    fn respond(&mut self) -> impl Future<Output = Response<ResponseBody>> + Send;
+
+    /// The response if the call has no room to wait in.
+    fn refuse(&self) -> Response<ResponseBody>;
+}
+
 /// Waits for a response and sends it. If the client cancels the call before, its future is dropped. A body that may take
-/// long is sent by a task of its own. A call that has no room to wait in gets the response of `refusal`.
-pub(super) async fn answer<F>(
+/// long is sent by a task of its own.
+pub(super) async fn answer(
     mut arrival: Arrival,
-    respond: impl FnOnce() -> F,
-    refusal: fn() -> Response<ResponseBody>,
+    call: &mut impl Respond,
     mut reply: SendResponse<Piece>,
     tasks: &TaskTracker,
-) -> Result<(), h2::Error>
-where
-    F: Future<Output = Response<ResponseBody>>,
-{
+) -> Result<(), h2::Error> {
     let response = if arrival.is_refused() {
-        refusal()
+        None
     } else {
-        let mut responding = pin!(respond());
-        let response = poll_fn(|cx| match responding.as_mut().poll(cx) {
-            Poll::Ready(response) => Poll::Ready(Some(response)),
-            Poll::Pending if arrival.overflows(cx) => Poll::Ready(Some(refusal())),
+        let mut responding = pin!(call.respond());
+        let ended = poll_fn(|cx| match responding.as_mut().poll(cx) {
+            Poll::Ready(response) => Poll::Ready(Some(Some(response))),
+            Poll::Pending if arrival.overflows(cx) => Poll::Ready(Some(None)),
             Poll::Pending => reply.poll_reset(cx).map(|_| None),
         });
-        match response.await {
+        match ended.await {
             Some(response) => response,
             None => return Ok(()),
         }
     };
+    let response = response.unwrap_or_else(|| call.refuse());
     let (head, body) = response.into_parts();
     let mut head = Response::from_parts(head, ());
     if body.is_end_stream() {
@@ -174,10 +178,7 @@ impl Sending {
                 return Poll::Ready(Ok(()));
             }
         }
-        if self.arrival.overflows(cx) {
-            return self.reset(Reason::ENHANCE_YOUR_CALM);
-        }
-        if self.body.poll_stalled(cx).is_ready() {
+        if self.arrival.overflows(cx) || self.body.poll_stalled(cx).is_ready() {
             // After this code, etcd's client resumes its watchers.
             return self.reset(Reason::INTERNAL_ERROR);
         }

@@ -242,25 +242,49 @@ mod tests {
 
     use super::*;
     use crate::{
-        client_port::answer::{Arrival, answer},
+        client_port::answer::{Arrival, Respond, answer},
         grpc::{intake::Received, response::ResponseBody, traffic::Traffic},
     };
 
     const PATIENCE: Duration = Duration::from_secs(20);
 
-    /// Serves a client. The path selects how a call behaves.
+    /// Counts that it is dropped.
+    struct Counted(Arc<AtomicUsize>);
+
+    impl Drop for Counted {
+        fn drop(&mut self) {
+            self.0.fetch_add(1, Ordering::SeqCst);
+        }
+    }
+
+    /// A call whose path selects how it behaves.
+    struct Scripted {
+        path: String,
+        _counted: Counted,
+    }
+
+    impl Respond for Scripted {
+        async fn respond(&mut self) -> Response<ResponseBody> {
+            match &*self.path {
+                "/wait" => pending().await,
+                "/panic" => panic!("on purpose"),
+                "/long" => Response::new(ResponseBody::Message(vec![7; 300_000].into())),
+                _ => Response::new(ResponseBody::Message("short".into())),
+            }
+        }
+
+        fn refuse(&self) -> Response<ResponseBody> {
+            Response::default()
+        }
+    }
+
+    /// Serves a client.
     async fn client(
         io: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
         far: DuplexStream,
         keepalive: Option<Keepalive>,
         cancelled: Arc<AtomicUsize>,
     ) -> (SendRequest<Bytes>, TaskTracker) {
-        struct Counted(Arc<AtomicUsize>);
-        impl Drop for Counted {
-            fn drop(&mut self) {
-                self.0.fetch_add(1, Ordering::SeqCst);
-            }
-        }
         let tasks = TaskTracker::new();
         let of_calls = tasks.clone();
         let account = InFlight::default().local_account();
@@ -268,21 +292,12 @@ mod tests {
         let start = move |request: Request<RecvStream>, reply| {
             let request = request.map(|body| Received::new(body, &counted_on));
             let arrival = Arrival::new(&request, Traffic::Plain, &counted_on);
-            let (tasks, counted) = (of_calls.clone(), Counted(Arc::clone(&cancelled)));
-            async move {
-                let respond = async || {
-                    let _counted = counted;
-                    match request.uri().path() {
-                        "/wait" => pending().await,
-                        "/panic" => panic!("on purpose"),
-                        "/long" => Response::new(ResponseBody::Message(vec![7; 300_000].into())),
-                        _ => Response::new(ResponseBody::Message("short".into())),
-                    }
-                };
-                answer(arrival, respond, Response::default, reply, &tasks)
-                    .await
-                    .unwrap();
-            }
+            let tasks = of_calls.clone();
+            let mut call = Scripted {
+                path: request.uri().path().into(),
+                _counted: Counted(Arc::clone(&cancelled)),
+            };
+            async move { answer(arrival, &mut call, reply, &tasks).await.unwrap() }
         };
         let options = server::Builder::new();
         tasks.spawn(Http2::new(

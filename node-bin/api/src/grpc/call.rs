@@ -144,14 +144,17 @@ impl<B: ServerBackend> Services<B> {
         }
         let (backend, pause) = (Arc::clone(&self.backend), self.options.election_timeout);
         let interrupted = self.interruptions.of_stream(rule, &caller, backend, pause);
-        let is_events = Traffic::of(method.path) == Traffic::Events;
-        let account = is_events.then(|| caller.account().clone());
+        let traffic = Traffic::of(method.path);
+        let account = (traffic == Traffic::Events).then(|| caller.account().clone());
         let run = |responses| {
             let service = serve(caller, responses);
             async move {
                 tokio::select! {
                     biased;
-                    outcome = service => outcome,
+                    outcome = service => outcome.map_err(|error| match error {
+                        ServerError::TooManyRequests => traffic.refusal(),
+                        error => error,
+                    }),
                     error = interrupted => Err(error),
                 }
             }

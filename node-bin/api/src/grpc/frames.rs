@@ -264,7 +264,8 @@ impl<B: Body<Data = Bytes> + Unpin> FrameReader<B> {
     }
 
     async fn frame_in_time(&mut self) -> Result<Option<Frame<Bytes>>> {
-        let stalled = OptionFuture::from(self.room.as_deref_mut().map(Room::stalled));
+        let received = self.received().len();
+        let stalled = OptionFuture::from(self.room.as_mut().map(|room| room.stalled(received)));
         tokio::select! {
             biased;
             frame = timeout(FRAME_DEADLINE, self.body.frame()) => frame.map_err(|_| late())?,

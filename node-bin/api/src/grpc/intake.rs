@@ -21,6 +21,9 @@ use parking_lot::Mutex;
 
 use super::error::Result;
 
+/// A client that sends less of a large request has made no progress.
+const PROGRESS_BYTES: usize = 8 << 10;
+
 /// The request body of an HTTP/2 call.
 pub(crate) enum Received {
     /// It came in one frame with the head, as nearly all do. `None` once it is read.
@@ -186,7 +189,7 @@ impl Room {
         Room {
             taking: account.take(Kind::Request, 2 * length),
             share: None,
-            stall: Stall::default(),
+            stall: Stall::of_request(),
         }
     }
 
@@ -205,10 +208,12 @@ impl Room {
         }
     }
 
-    /// Resolves when the request is still incomplete a minute after it was granted, and others wait. Cancel-safe.
-    pub(crate) async fn stalled(&mut self) {
+    /// Resolves when the client has sent next to nothing for seconds, while others wait. `received` is the length so far.
+    /// Cancel-safe.
+    pub(crate) async fn stalled(&mut self, received: usize) {
+        let progress = Some((received / PROGRESS_BYTES) as u64);
         poll_fn(|cx| match &self.share {
-            Some(share) => self.stall.poll(share.account(), Some(0), cx),
+            Some(share) => self.stall.poll(share.account(), progress, cx),
             None => Poll::Pending,
         })
         .await;

@@ -13,12 +13,12 @@
 //! `call` handles what all methods have in common, such as metrics and the check for a leader. Each method checks the
 //! permissions of its caller with the methods of [`Call`].
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
 use http::{Request, Response, Uri};
 use node_member::{
     backend::ServerBackend,
-    in_flight::{Account, Kind, QUIET_BYTES},
+    in_flight::{Account, Kind},
 };
 use tonic::Code;
 
@@ -188,6 +188,12 @@ pub struct GrpcRequest {
     messages: RequestMessages,
 }
 
+impl GrpcRequest {
+    pub(crate) fn path(&self) -> &str {
+        self.path.path()
+    }
+}
+
 impl<B: ServerBackend> Services<B> {
     /// Reads the head of a request. The timeout of the call starts now.
     pub fn open(&self, request: Request<RequestBody>, client: ClientInfo) -> GrpcRequest {
@@ -245,6 +251,16 @@ impl<B: ServerBackend> Services<B> {
         }
     }
 
+    /// Counts a call that the budget refuses before it begins, and returns its error.
+    pub(crate) fn refuse(&self, path: &str) -> ServerError {
+        let error = Traffic::of(path).refusal();
+        if let Some(method) = self.metrics.method(path) {
+            method.started();
+            method.handled(error.code(), Duration::ZERO);
+        }
+        error
+    }
+
     /// Handles one call from gRPC or from the JSON gateway. A long response comes in pieces.
     pub(crate) async fn answer(
         self: &Arc<Self>,
@@ -258,14 +274,18 @@ impl<B: ServerBackend> Services<B> {
         }
         caller.count_on(&self.local);
         let account = caller.account();
-        // A client that leaves its answers unread gets no more of them.
-        if account.is_hoarding() && Traffic::of(path) != Traffic::Urgent {
-            drop(account.take(Kind::Answer, QUIET_BYTES).await?);
+        let counted = |error: ServerError| match error {
+            ServerError::TooManyRequests => self.refuse(path),
+            error => error,
+        };
+        if !account.is_quiet(Kind::Answer) && Traffic::of(path) != Traffic::Urgent {
+            let has_read = Box::pin(account.has_read_answers()).await;
+            has_read.map_err(|error| counted(error.into()))?;
         }
         // What keeps the request's share of the budget until the call ends.
         let (_source, _share);
         if method.flow == Flow::Unary {
-            let message = requests.only().await?;
+            let message = requests.only().await.map_err(counted)?;
             let (is_large, length) = (is_large_request(path, &message), message.len());
             let source = std::mem::replace(requests, RequestMessages::Read(message));
             if Traffic::of(path) == Traffic::Contest {

@@ -6,15 +6,17 @@ use std::pin::pin;
 
 use bytes::{BufMut, Bytes};
 use futures_util::{Stream, StreamExt, stream};
-use kvstore::Answer;
+use kvstore::{Answer, ApplyError};
 use node_member::{
     in_flight::{Kind, PIECE_BYTES, Share},
     offload::DiskThreads,
 };
+use tonic::Code;
 
 use super::{
-    error::Result,
+    error::{Result, ServerError},
     frames::PREFIX_BYTES,
+    head_start::HeadStart,
     long_work::{Summary, UnaryResponse},
 };
 
@@ -53,12 +55,18 @@ pub(crate) struct Pieces {
     /// Counts what the answer holds between two pieces.
     share: Share,
     disk: DiskThreads,
+    head_start: Option<HeadStart>,
+    /// Whether the request has changed the store.
+    pub(super) is_applied: bool,
 }
 
 impl Pieces {
-    pub(super) fn new(answer: Answer, mut share: Share, disk: DiskThreads) -> Box<Pieces> {
+    /// A very long message first waits for its turn.
+    pub(super) async fn new(answer: Answer, mut share: Share, disk: DiskThreads) -> Box<Pieces> {
         share.resize(answer.bytes_held());
         Box::new(Pieces {
+            head_start: HeadStart::wait(share.account(), answer.bytes_left()).await,
+            is_applied: false,
             answer,
             share,
             disk,
@@ -90,9 +98,15 @@ impl Pieces {
             let Some((pieces, head, convert)) = state else {
                 return Ok(None);
             };
+            let is_applied = pieces.is_applied;
             let read = pieces.next(head, convert).await;
-            let (piece, rest) = read.inspect_err(|error| {
-                tracing::warn!(%error, "a large response failed after its first bytes");
+            let (piece, rest) = read.map_err(|error| {
+                tracing::warn!(%error, is_applied, "a large response failed while it was sent");
+                if is_applied {
+                    applied_but(error)
+                } else {
+                    error
+                }
             })?;
             let rest = rest.map(|(pieces, convert)| (pieces, Vec::new(), convert));
             Ok(Some((piece, rest)))
@@ -114,6 +128,9 @@ impl Pieces {
             self.answer.read(PIECE_BYTES, &mut piece)?;
             let piece = convert(piece)?;
             drop(turn);
+            if let Some(head_start) = &self.head_start {
+                head_start.advance(piece.len());
+            }
             // A finished answer is dropped here: it may be the last user of a database that a snapshot has replaced.
             let rest = (self.length() > 0).then_some((self, convert));
             Ok((piece.into(), rest))
@@ -129,6 +146,19 @@ impl Pieces {
             whole.extend_from_slice(&piece?);
         }
         Ok(whole.into())
+    }
+}
+
+/// The error for a request that has changed the store, and whose response has failed. Clients repeat a request after
+/// most errors, so this must not be one of them.
+pub(super) fn applied_but(error: ServerError) -> ServerError {
+    match error {
+        // etcd also applies a request whose response is too long.
+        ServerError::Grpc(Code::ResourceExhausted, _) => error,
+        ServerError::Apply(error) => ApplyError::AppliedUnread(Box::new(error)).into(),
+        error => ServerError::Other(format!(
+            "etcdserver: the transaction was applied, but its reads failed: {error}"
+        )),
     }
 }
 

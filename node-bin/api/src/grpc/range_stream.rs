@@ -71,6 +71,8 @@ impl<B: ServerBackend> Call<'_, B> {
             responses
                 .send(&RangeStreamResponse { range_response })
                 .await?;
+            // The next poll comes when the port has room for another part.
+            tokio::task::yield_now().await;
         }
         Ok(())
     }

@@ -18,13 +18,13 @@ use super::{
     error::{Result, ServerError},
     frames,
     long_work::{MaybeEncoded, Summary, UnaryResponse},
-    pieces::{Answered, Pieces, prefix, summary},
+    pieces::{Answered, Pieces, applied_but, prefix, summary},
     services::Call,
 };
 
 /// Longest message that etcd sends (etcd: v3rpc/grpc.go, `maxSendBytes`).
 const MESSAGE_BYTES_MAX: u64 = i32::MAX as u64;
-/// A response from memory up to this length does not ask the budget. Its call costs as much in other ways.
+/// A response from memory up to this length takes no share before it is encoded, unless the budget is full.
 const SMALL_BYTES: usize = 16 << 10;
 /// A response up to this length is read at once if the budget has room; about 1 ms of work.
 const AT_ONCE_BYTES: usize = 1 << 20;
@@ -57,16 +57,19 @@ enum Prepared {
 }
 
 impl<B: ServerBackend> Call<'_, B> {
-    /// Answers with a response that was found in memory. `None` if the budget has no room for it now.
+    /// Answers with a response that was found in memory. `None` if it is long, or the budget has no room for it now.
     pub(super) async fn answer_from_memory<A: Message + 'static>(
         &self,
         response: A,
     ) -> Result<Option<Records<A>>> {
-        let length = response.encoded_len();
-        if length <= SMALL_BYTES {
+        let (length, account) = (response.encoded_len(), self.caller.account());
+        if length > AT_ONCE_BYTES {
+            return Ok(None);
+        }
+        if length <= SMALL_BYTES && !account.is_full(Kind::Answer) {
             return Ok(Some(Answered::Whole(MaybeEncoded::Message(response))));
         }
-        let Some(_share) = self.caller.account().try_take(Kind::Answer, length) else {
+        let Some(_share) = account.try_take(Kind::Answer, length) else {
             return Ok(None);
         };
         let summary = Summary::of(&response);
@@ -107,20 +110,17 @@ impl<B: ServerBackend> Call<'_, B> {
             Prepared::Refused(error) => return Err(error),
         };
         let disk = self.backend.offload().disk().clone();
-        Ok(Answered::Pieces(Pieces::new(answer, share, disk)))
+        Ok(Answered::Pieces(Pieces::new(answer, share, disk).await))
     }
 
     /// Answers a request that has changed the store. An error must not look as if it had not.
     pub(super) async fn answer_applied<A>(&self, deferred: Box<Deferred>) -> Result<Records<A>> {
         let answer = self.answer_deferred(move |_| Ok(Deferred::clone(&deferred)));
-        answer.await.map_err(|error| match error {
-            ServerError::Apply(error) => ApplyError::AppliedUnread(Box::new(error)).into(),
-            // etcd also applies a request whose response is too long.
-            error @ ServerError::Grpc(Code::ResourceExhausted, _) => error,
-            error => ServerError::Other(format!(
-                "etcdserver: the transaction was applied, but its reads failed: {error}"
-            )),
-        })
+        let mut answer = answer.await.map_err(applied_but)?;
+        if let Answered::Pieces(pieces) = &mut answer {
+            pieces.is_applied = true;
+        }
+        Ok(answer)
     }
 
     /// Reads the store on the offload threads. Connections take turns at reads that are long.
@@ -128,7 +128,8 @@ impl<B: ServerBackend> Call<'_, B> {
         &self,
         read: impl Fn(&Reader) -> Result<T, ApplyError> + Send + Sync + 'static,
     ) -> Result<T> {
-        let turn = async { self.caller.account().take(Kind::Scan, PIECE_BYTES).await };
+        let account = self.caller.account().clone();
+        let turn = async move { account.take(Kind::Scan, PIECE_BYTES).await };
         let (offload, reader) = (self.backend.offload(), self.backend.reader());
         Ok(offload.read_in_turn(reader, turn, read).await?)
     }

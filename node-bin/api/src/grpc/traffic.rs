@@ -1,5 +1,9 @@
 //! How the budget treats the calls of each method.
 
+use tonic::Code;
+
+use super::error::ServerError;
+
 /// The class of a call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Traffic {
@@ -29,12 +33,23 @@ impl Traffic {
             "/v3lockpb.Lock/Lock" | "/v3electionpb.Election/Campaign" => Traffic::Contest,
             "/etcdserverpb.Lease/LeaseKeepAlive"
             | "/etcdserverpb.Lease/LeaseRevoke"
+            | "/v3lockpb.Lock/Unlock"
+            | "/v3electionpb.Election/Resign"
             | "/etcdserverpb.Maintenance/Alarm"
             | "/etcdserverpb.Maintenance/Status"
             | "/etcdserverpb.Maintenance/MoveLeader" => Traffic::Urgent,
             _ if path.starts_with("/etcdserverpb.Cluster/") => Traffic::Urgent,
             _ if path.starts_with("/grpc.health.v1.Health/") => Traffic::Urgent,
             _ => Traffic::Plain,
+        }
+    }
+
+    /// The error of a call that the budget refuses. After any code but `Unavailable`, etcd's client ends its watchers.
+    pub(crate) fn refusal(self) -> ServerError {
+        let error = ServerError::TooManyRequests;
+        match self {
+            Traffic::Events => ServerError::Grpc(Code::Unavailable, error.to_string()),
+            _ => error,
         }
     }
 }
@@ -54,7 +69,7 @@ mod tests {
     #[test]
     fn the_classes_name_methods_that_exist() {
         let urgent = "Compact LeaseKeepAlive LeaseRevoke MemberAdd MemberRemove MemberUpdate MemberList \
-                      MemberPromote Alarm Status MoveLeader Check List Watch";
+                      MemberPromote Alarm Status MoveLeader Unlock Resign Check List Watch";
         assert_eq!(names(Traffic::Urgent), urgent);
         assert_eq!(names(Traffic::Events), "Watch Observe");
         assert_eq!(names(Traffic::Contest), "Lock Campaign");

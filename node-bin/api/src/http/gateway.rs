@@ -120,7 +120,10 @@ async fn handle<B: ServerBackend>(
             reader.stream(body)
         } else {
             let offload = services.backend.offload();
-            reader.only(offload, &head.headers, body).await?
+            match reader.only(offload, &head.headers, body).await {
+                Err(ServerError::TooManyRequests) => return Err(services.refuse(method.path)),
+                read => read?,
+            }
         };
         services
             .answer(method.path, &mut caller, &mut requests)

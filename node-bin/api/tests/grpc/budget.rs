@@ -12,7 +12,7 @@ use kvstore::pb::etcdserverpb::{
     watch_request::RequestUnion,
 };
 use node_api::grpc::frames;
-use node_member::in_flight::{InFlightOptions, Kind};
+use node_member::in_flight::{InFlightOptions, Kind, Share};
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     net::TcpStream,
@@ -48,6 +48,18 @@ impl Server {
 
     pub(super) fn in_flight(&self, metric: &str, kind: &str) -> usize {
         self.metric(&format!("node_bin_in_flight_{metric}{{kind=\"{kind}\"}}")) as usize
+    }
+
+    /// Takes all memory of a kind. One account cannot.
+    pub(super) fn use_up(&self, kind: Kind) -> [Share; 2] {
+        [(); 2].map(|()| self.in_flight.local_account().charge(kind, 8 << 20))
+    }
+
+    fn handled(&self, method: &str, code: &str) -> f64 {
+        self.metric(&format!(
+            "grpc_server_handled_total{{grpc_code=\"{code}\",grpc_method=\"{method}\",\
+             grpc_service=\"etcdserverpb.KV\",grpc_type=\"unary\"}}"
+        ))
     }
 
     fn stalls(&self) -> f64 {
@@ -161,10 +173,11 @@ async fn large_requests_wait_with_one_window_each_and_small_calls_pass() {
 #[tokio::test]
 async fn a_request_is_refused_when_its_wait_is_over() {
     let server = Server::small(SHORT, NEVER).await;
-    let _all = (server.in_flight.local_account()).charge(Kind::Request, 1 << 20);
+    let _all = server.use_up(Kind::Request);
     let client = server.client().await;
     assert_eq!(refusal(client.put("k", &value()).await).1, TOO_MANY);
     assert_eq!(server.in_flight("refused_total", "request"), 1);
+    assert_eq!(server.handled("Put", "Unknown"), 1.0);
     client.put("k", "small").await.unwrap();
     let response = gateway_put(&server, &value()).await;
     assert!(response.contains(TOO_MANY), "{response}");
@@ -278,7 +291,7 @@ async fn a_watcher_that_reads_nothing_loses_its_call_only_when_others_wait() {
     until(|| server.in_flight("bytes", "answer") > 0).await;
     let other = server.in_flight.local_account();
     let waiting = (
-        other.charge(Kind::Answer, 2 << 20),
+        server.use_up(Kind::Answer),
         other.take(Kind::Answer, 1 << 20),
     );
     let reset = timeout(PATIENCE, std::future::poll_fn(|cx| requests.poll_reset(cx)));
@@ -341,8 +354,9 @@ async fn a_socket_that_takes_nothing_is_closed_when_others_wait() {
         let mut socket = TcpStream::connect(server.address).await.unwrap();
         socket.write_all(request).await.unwrap();
         until(|| server.in_flight("bytes", "answer") >= LARGE_BYTES).await;
+        let half = (server.in_flight.local_account()).charge(Kind::Answer, 1 << 20);
         let waiting = server.in_flight.local_account().take(Kind::Answer, 1 << 20);
-        drop(timeout(PATIENCE, waiting).await.unwrap().unwrap());
+        drop((timeout(PATIENCE, waiting).await.unwrap().unwrap(), half));
         server.stop_empty().await;
     }
 }

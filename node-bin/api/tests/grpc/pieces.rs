@@ -129,7 +129,7 @@ async fn a_sorted_range_waits_for_the_memory_of_its_list() {
         sort_order: SortOrder::Descend as i32,
         ..all()
     };
-    let everything = (server.in_flight.local_account()).charge(Kind::Whole, 8 << 20);
+    let everything = server.use_up(Kind::Whole);
     let (client, request) = (server.client().await, sorted.clone());
     let call = tokio::spawn(async move { client.call(RANGE, request).await });
     until(|| server.in_flight("waiting", "whole") == 1).await;
@@ -183,6 +183,27 @@ async fn a_large_delete_returns_its_previous_records() {
         prev_kvs: before.kvs,
     };
     assert!(deleted.is_ok_and(|deleted: DeleteRangeResponse| deleted == expected));
+    server.stop_empty().await;
+}
+
+#[tokio::test]
+async fn an_applied_delete_whose_records_cannot_be_read_says_that_it_was_applied() {
+    let server = Server::small(Duration::from_millis(50), Duration::ZERO).await;
+    server.fill(KEYS, "v");
+    let turns = server.use_up(Kind::Read);
+    let delete = DeleteRangeRequest {
+        key: "k".into(),
+        range_end: "l".into(),
+        prev_kv: true,
+    };
+    let client = server.client().await;
+    let deleted = client.call("etcdserverpb.KV/DeleteRange", delete).await;
+    let (code, text) = refusal::<DeleteRangeResponse>(deleted);
+    assert!(
+        code == Code::Unknown && text.contains("was applied"),
+        "{text}"
+    );
+    drop(turns);
     server.stop_empty().await;
 }
 

@@ -22,8 +22,8 @@ const WAY_OUT: &str = "If its volume is only not mounted, mount it. If the other
     `etcdctl member remove` and `etcdctl member add` against one of them, empty this member's directories, and start it \
     with --initial-cluster-state=existing. If it was restored from a backup and the whole cluster is to go back to that, \
     stop all members, move their directories to a safe place, and restore each of them again with one new \
-    --initial-cluster-token, the same for all. If this member has the right data and the others do not, stop them, and \
-    start it with --force-new-cluster. If it is to begin a new cluster, stop the old one, and empty this member's directories";
+    --initial-cluster-token, the same for all. If this member has the right data and the others do not, stop them, move their \
+    directories away, start it once with --force-new-cluster, and add them again. If it is to begin a new cluster, stop the old one, and empty this member's directories";
 
 /// Whether the log shows that its member has founded the cluster alone, and has never added another one. A restored log
 /// begins with a snapshot, and so does one that is long.

@@ -5,7 +5,10 @@
 
 use std::{
     pin::Pin,
-    sync::atomic::{AtomicIsize, AtomicU64, AtomicUsize, Ordering::Relaxed},
+    sync::{
+        Arc, Weak,
+        atomic::{AtomicIsize, AtomicU64, AtomicUsize, Ordering::Relaxed},
+    },
     task::{Context, Poll, ready},
     time::Duration,
 };
@@ -17,7 +20,7 @@ use tokio::{
 };
 
 use super::{
-    Account, Kind,
+    Account, Holder, Kind,
     line::{Line, Ticket},
     metrics::{KindMetrics, OnceAMinute},
 };
@@ -41,6 +44,10 @@ pub(super) struct Gate {
     limit: AtomicUsize,
     /// Below zero for a moment if one thread gives back a step before another has added it.
     used: AtomicIsize,
+    /// The part of `used` that accounts hold beyond their own limit.
+    excess: AtomicIsize,
+    /// The largest account that has grown while there was no room, for the log.
+    largest: Mutex<Weak<Holder>>,
     /// The length of the line.
     waiting: AtomicUsize,
     /// Number of waits and refusals so far.
@@ -62,6 +69,8 @@ impl Gate {
             limit: rules.limit.into(),
             rules,
             used: AtomicIsize::new(0),
+            excess: AtomicIsize::new(0),
+            largest: Mutex::default(),
             waiting: AtomicUsize::new(0),
             shortages: AtomicU64::new(0),
             line: Mutex::new(Line::new()),
@@ -80,6 +89,11 @@ impl Gate {
 
     pub(super) fn used(&self) -> usize {
         self.used.load(Relaxed).max(0) as usize
+    }
+
+    /// As [`used`](Self::used), but each account counts at most up to its own limit.
+    pub(super) fn used_within_limits(&self) -> usize {
+        (self.used.load(Relaxed) - self.excess.load(Relaxed)).max(0) as usize
     }
 
     pub(super) fn has_waiters(&self) -> bool {
@@ -102,10 +116,10 @@ impl Gate {
     }
 
     fn has_room(&self) -> bool {
-        self.used() < self.limit().max(1)
+        self.used_within_limits() < self.limit().max(1)
     }
 
-    fn may_go(&self, account: &Account, kind: Kind) -> bool {
+    pub(super) fn may_go(&self, account: &Account, kind: Kind) -> bool {
         self.counted(account.held(kind).load(Relaxed)) < self.rules.account_max.max(1)
     }
 
@@ -136,18 +150,31 @@ impl Gate {
     /// Adds a share while the line is locked.
     fn add(&self, account: &Account, kind: Kind, bytes: usize) -> Share {
         let before = account.held(kind).fetch_add(bytes, Relaxed);
-        let steps = self.counted(before + bytes) - self.counted(before);
-        self.used.fetch_add(steps as isize, Relaxed);
+        self.count(account, kind, before, before + bytes);
         Share::counted(account, kind, bytes)
     }
 
     /// Counts that the bytes of an account have changed.
-    fn changed(&self, kind: Kind, before: usize, after: usize) {
-        let steps = self.counted(after) as isize - self.counted(before) as isize;
-        if steps != 0 {
+    fn changed(&self, account: &Account, kind: Kind, before: usize, after: usize) {
+        if self.counted(after) != self.counted(before) {
             let line = self.line.lock();
-            self.used.fetch_add(steps, Relaxed);
+            self.count(account, kind, before, after);
             self.serve(line, kind);
+        }
+    }
+
+    /// As [`changed`](Self::changed), while the line is locked.
+    fn count(&self, account: &Account, kind: Kind, before: usize, after: usize) {
+        let (before, after) = (self.counted(before), self.counted(after));
+        let excess = |held: usize| held.saturating_sub(self.rules.account_max) as isize;
+        (self.used).fetch_add(after as isize - before as isize, Relaxed);
+        (self.excess).fetch_add(excess(after) - excess(before), Relaxed);
+        if after > before && !self.has_room_for(account, kind) {
+            let mut largest = self.largest.lock();
+            let held = |holder: Arc<Holder>| holder.held[kind as usize].load(Relaxed);
+            if largest.upgrade().map_or(0, held) < after {
+                *largest = Arc::downgrade(&account.0);
+            }
         }
     }
 
@@ -202,8 +229,10 @@ impl Gate {
         if !self.logged.is_due() {
             return;
         }
+        let largest = self.largest.lock().upgrade();
+        let holder = largest.map_or(account.0.remote, |largest| largest.remote);
         tracing::warn!(
-            remote = %account.0.remote, kind = self.metrics.name, waited = node_go::duration::format(waited),
+            remote = %account.0.remote, %holder, kind = self.metrics.name, waited = node_go::duration::format(waited),
             in_flight_bytes = self.used(), limit_bytes = self.limit(), waiting = self.waiting.load(Relaxed),
             "a client is held back because too much is in flight"
         );
@@ -245,7 +274,12 @@ impl Share {
             let change = bytes.wrapping_sub(old);
             let before = self.account.held(self.kind).fetch_add(change, Relaxed);
             let gate = self.account.gate(self.kind);
-            gate.changed(self.kind, before, before.wrapping_add(change));
+            gate.changed(
+                &self.account,
+                self.kind,
+                before,
+                before.wrapping_add(change),
+            );
         }
     }
 }

@@ -51,6 +51,7 @@ pub(super) fn of_kind(recorder: &SharedRecorder, kind: Kind) -> KindMetrics {
         Kind::Whole => "whole",
         Kind::Proposal => "proposal",
         Kind::UrgentProposal => "urgent_proposal",
+        Kind::HeadStart => "head_start",
         Kind::Answer => "answer",
         Kind::Read => "read",
         Kind::Scan => "scan",

@@ -1,4 +1,4 @@
-//! Finds a client that holds memory and takes nothing, while others wait for memory.
+//! Finds a client that holds memory and takes or sends nothing, while others wait for memory.
 
 use std::{
     pin::Pin,
@@ -7,14 +7,17 @@ use std::{
 
 use tokio::time::{Instant, Sleep, sleep};
 
-use super::{Account, MEMORY};
+use super::{Account, InFlightOptions, MEMORY};
 
 /// Checks within the time after which a client has stalled.
 const CHECKS: u32 = 12;
 
 /// Watches the progress of one call or connection. It has a timer only while the client is waited for.
 #[derive(Default)]
-pub struct Stall(Option<Box<Watching>>);
+pub struct Stall {
+    watching: Option<Box<Watching>>,
+    is_of_request: bool,
+}
 
 struct Watching {
     timer: Pin<Box<Sleep>>,
@@ -26,6 +29,14 @@ struct Watching {
 }
 
 impl Stall {
+    /// For a client that sends a request. The default is for one that takes an answer.
+    pub fn of_request() -> Stall {
+        Stall {
+            watching: None,
+            is_of_request: true,
+        }
+    }
+
     /// Ready when the client has stalled; the caller then ends its call. `progress` is a number that changes whenever the
     /// client moves, or `None` while nothing waits for the client.
     pub fn poll(
@@ -35,10 +46,18 @@ impl Stall {
         cx: &mut Context<'_>,
     ) -> Poll<()> {
         let budget = &account.0.budget;
-        let interval = budget.options.stall / CHECKS;
+        let InFlightOptions {
+            stall, patience, ..
+        } = budget.options;
+        let stall = if self.is_of_request {
+            stall.min(patience / 2)
+        } else {
+            stall
+        };
+        let interval = stall / CHECKS;
         let gates = || MEMORY.iter().map(|kind| account.gate(*kind));
         let shortages = || gates().map(|gate| gate.shortages()).sum();
-        let watching = match (&mut self.0, progress) {
+        let watching = match (&mut self.watching, progress) {
             (Some(watching), _) => watching,
             (None, None) => return Poll::Pending,
             (none, Some(progress)) => none.insert(Box::new(Watching {
@@ -51,7 +70,7 @@ impl Stall {
         loop {
             ready!(watching.timer.as_mut().poll(cx));
             let Some(progress) = progress else {
-                self.0 = None;
+                self.watching = None;
                 return Poll::Pending;
             };
             let has_moved = std::mem::replace(&mut watching.progress, progress) != progress;
@@ -63,7 +82,7 @@ impl Stall {
                 if budget.stall_logged.is_due() {
                     tracing::warn!(remote = %account.0.remote, "a client has stalled while others wait; ending its call");
                 }
-                self.0 = None;
+                self.watching = None;
                 return Poll::Ready(());
             }
             watching.timer.as_mut().reset(Instant::now() + interval);

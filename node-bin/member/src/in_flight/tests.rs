@@ -21,6 +21,14 @@ fn accounts<const N: usize>() -> [Account; N] {
     [(); N].map(|()| budget.local_account())
 }
 
+impl Account {
+    /// Fills a kind, together with another account.
+    fn charge_all(&self, kind: Kind) -> [Share; 2] {
+        let other = InFlight(Arc::clone(&self.0.budget)).local_account();
+        [self, &other].map(|account| account.charge(kind, 100 * MIB))
+    }
+}
+
 fn granted(taking: &mut Taking) -> Option<Share> {
     taking.now_or_never().map(Result::unwrap)
 }
@@ -40,20 +48,21 @@ async fn one_account_cannot_hold_it_all() {
 async fn a_share_beyond_the_budget_is_granted_and_small_ones_pass_it() {
     let [large, other, quiet] = accounts();
     let huge = large.try_take(Kind::Answer, 100 * MIB).unwrap();
+    let beside = other.try_take(Kind::Answer, 100 * MIB).unwrap();
     let mut waiting = other.take(Kind::Answer, MIB);
     assert!(granted(&mut waiting).is_none());
     let small = quiet.try_take(Kind::Answer, QUIET_BYTES - 1).unwrap();
     assert!(quiet.try_take(Kind::Answer, 1).is_none());
     assert!(other.try_take(Kind::Request, MIB).is_some());
-    assert!(large.is_overdrawn(Kind::Answer) && !quiet.is_full(Kind::Answer));
-    drop((huge, small));
+    assert!(large.is_full(Kind::Answer) && !quiet.is_full(Kind::Answer));
+    drop((huge, beside, small));
     assert!(granted(&mut waiting).is_some());
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_wait_ends_with_too_many_requests() {
     let [first, second] = accounts();
-    let _all = first.charge(Kind::Request, MIB);
+    let _all = first.charge_all(Kind::Request);
     let begun = Instant::now();
     let refused = second.take(Kind::Request, MIB).await;
     assert_eq!(refused.err(), Some(MemberError::TooManyRequests));
@@ -64,10 +73,11 @@ async fn a_wait_ends_with_too_many_requests() {
 #[tokio::test]
 async fn a_cancelled_wait_passes_on_its_place_or_its_share() {
     let [holder, early, late, last] = accounts();
-    let all = holder.charge(Kind::Request, MIB);
+    let all = holder.charge_all(Kind::Request);
     let [early, late, mut last] = [early, late, last].map(|one| one.take(Kind::Request, MIB));
     drop(early);
-    drop(all);
+    let [half, _rest] = all;
+    drop(half);
     assert!(granted(&mut last).is_none());
     drop(late);
     assert!(granted(&mut last).is_some());
@@ -91,7 +101,7 @@ async fn urgent_and_quiet_proposals_pass_a_full_window() {
 async fn a_client_stalls_only_if_it_takes_nothing_while_others_wait() {
     const MINUTE: Duration = Duration::from_secs(60);
     let [holder, other] = accounts();
-    let _all = holder.charge(Kind::Answer, 2 * MIB);
+    let _all = holder.charge_all(Kind::Answer);
     let mut stall = Stall::default();
     let mut stalls_within = async |time, progress: &dyn Fn() -> Option<u64>| {
         let stalled = pin!(poll_fn(|cx| stall.poll(&holder, progress(), cx)));
@@ -105,6 +115,54 @@ async fn a_client_stalls_only_if_it_takes_nothing_while_others_wait() {
     assert!(!stalls_within(10 * MINUTE, &|| None).await);
     assert!(!stalls_within(MINUTE - Duration::from_secs(1), &|| Some(1)).await);
     assert!(stalls_within(Duration::from_secs(2), &|| Some(1)).await);
+}
+
+#[test]
+fn a_full_waiting_room_refuses_large_accounts_first_and_urgent_calls_last() {
+    let budget = InFlight::default();
+    let [large, other, modest] = [(); 3].map(|()| budget.local_account());
+    let _full = [&large, &other].map(|account| account.charge(Kind::Arrived, 115 * MIB));
+    let _calls = modest.charge(Kind::Arrived, MIB);
+    let admitted = || {
+        [
+            large.may_wait(false),
+            modest.may_wait(false),
+            large.may_wait(true),
+        ]
+    };
+    assert_eq!(admitted(), [false, true, true]);
+    let _more = other.charge(Kind::Arrived, 100 * MIB);
+    assert_eq!(admitted(), [false, false, true]);
+    let _budget = other.charge(Kind::Arrived, 200 * MIB);
+    assert_eq!(admitted(), [false; 3]);
+}
+
+#[tokio::test]
+async fn only_the_client_that_leaves_answers_unread_gets_no_turn_at_raft() {
+    let [hoarder, slow, writer] = accounts();
+    let unread = [&hoarder, &slow].map(|account| account.charge(Kind::Answer, 100 * MIB));
+    let _some = writer.charge(Kind::Answer, 2 * QUIET_BYTES);
+    assert!(writer.proposal_turn(1, false).now_or_never().is_some());
+    assert!(hoarder.proposal_turn(1, true).now_or_never().is_some());
+    let mut turn = pin!(hoarder.proposal_turn(MIB, false));
+    assert!(turn.as_mut().now_or_never().is_none());
+    assert_eq!(hoarder.gate(Kind::Proposal).used(), 0);
+    drop(unread);
+    assert!(turn.now_or_never().unwrap().is_ok());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_request_stalls_before_those_behind_it_are_refused() {
+    let [holder, other] = accounts();
+    let all = holder.charge_all(Kind::Request);
+    let waiting = other.take(Kind::Request, MIB);
+    let mut stall = Stall::of_request();
+    poll_fn(|cx| stall.poll(&holder, Some(0), cx)).await;
+    tokio::time::sleep(Duration::from_secs(3)).await;
+    let mut waiting = pin!(waiting);
+    assert!(waiting.as_mut().now_or_never().is_none());
+    drop(all);
+    assert!(waiting.await.is_ok());
 }
 
 proptest! {
@@ -124,7 +182,7 @@ proptest! {
             } else {
                 takings.push(accounts[account].take(Kind::Answer, number));
             }
-            prop_assert!(gate.used() < 2 * MIB + 600_000 + QUIET_BYTES);
+            prop_assert!(gate.used_within_limits() < 2 * MIB + 600_000 + QUIET_BYTES);
         }
         while !takings.is_empty() {
             let before = takings.len();

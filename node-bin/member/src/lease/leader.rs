@@ -47,7 +47,7 @@ impl LeaderLeases for RunningMember {
                 }
                 Renewal::NotPrimary => return Err(MemberError::NotLeader),
                 Renewal::Unknown if !is_in_doubt => return Err(ApplyError::LeaseNotFound.into()),
-                // Its revocation or grant may be committed and not applied yet. The first renewal keeps the lease alive
+                // Its revocation, grant or checkpoint may be committed and not applied yet. The first renewal keeps the lease alive
                 // meanwhile. The client counts its time from the answer, so the lease is renewed again after the wait.
                 Renewal::Renewed { .. } | Renewal::Unknown => {
                     self.catch_up().await?;

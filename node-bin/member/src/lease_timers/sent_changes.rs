@@ -1,4 +1,4 @@
-//! Grants and revocations of leases that followers may have applied before their leader.
+//! Grants, revocations and checkpoints of leases that followers may have applied before their leader.
 //!
 //! A leader applies an entry only after its own sync, so a follower can tell a client first that its lease exists, or is gone.
 //! A renewal of that lease must wait then. If all renewals waited for the disk, a client with many leases would lose them.
@@ -20,10 +20,9 @@ impl SentChanges {
         let appends = messages
             .iter()
             .filter(|message| message.kind() == Some(MessageType::Append));
-        for entry in appends.flat_map(|message| &message.entries) {
-            if entry.kind() == Some(EntryType::Normal)
-                && let Some(id) = kvstore::granted_or_revoked_lease(&entry.data)
-            {
+        let entries = appends.flat_map(|message| &message.entries);
+        for entry in entries.filter(|entry| entry.kind() == Some(EntryType::Normal)) {
+            for id in kvstore::changed_leases(&entry.data) {
                 let mut sent = self.0.lock();
                 let last = sent.entry(id).or_default();
                 *last = entry.index.max(*last);
@@ -51,7 +50,10 @@ impl SentChanges {
 mod tests {
     use kvstore::{
         Request,
-        pb::etcdserverpb::{LeaseGrantRequest, LeaseRevokeRequest, PutRequest, RequestHeader},
+        pb::etcdserverpb::{
+            LeaseCheckpoint, LeaseCheckpointRequest, LeaseGrantRequest, LeaseRevokeRequest,
+            PutRequest, RequestHeader,
+        },
     };
     use transport_core::raftpb::Entry;
 
@@ -91,5 +93,16 @@ mod tests {
         assert_eq!(doubted(), [false, true, false]);
         sent.applied(9);
         assert_eq!(doubted(), [false; 3]);
+        let checkpoints = [2, 3]
+            .map(|id| LeaseCheckpoint {
+                id,
+                remaining_ttl: 1,
+            })
+            .into();
+        sent.note(&[append(
+            10,
+            Request::LeaseCheckpoint(LeaseCheckpointRequest { checkpoints }),
+        )]);
+        assert_eq!(doubted(), [false, true, true]);
     }
 }

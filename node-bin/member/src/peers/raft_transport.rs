@@ -41,7 +41,7 @@ impl Transport<Image> for RaftTransport {
     }
 }
 
-/// Tells the timers of leases which grants and revocations leave this member.
+/// Tells the timers of leases which changes of leases leave this member.
 pub(crate) struct Noting {
     pub transport: RaftTransport,
     pub leases: Arc<LeaseTimers>,

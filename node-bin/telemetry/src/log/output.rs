@@ -102,8 +102,10 @@ impl Rotated {
             // If the file cannot be renamed, it keeps growing, which is better than no log.
             let _ = self.rotate();
         }
+        // Counted only on success: on a full disk, empty files would take the place of the old ones.
+        self.file.write_all(line)?;
         self.size += line.len() as u64;
-        self.file.write_all(line)
+        Ok(())
     }
 
     fn rotate(&mut self) -> io::Result<()> {

@@ -104,6 +104,16 @@ impl Queue {
     fn run(&self, format: LogFormat, mut write: impl FnMut(&[u8]) -> io::Result<()>) {
         // Dropped lines that no warning has told of.
         let mut untold = 0;
+        // A write that has failed may have left a part of its line.
+        let mut is_torn = false;
+        let mut write = |line: &[u8]| {
+            let written = match is_torn {
+                true => write(&[b"\n", line].concat()),
+                false => write(line),
+            };
+            is_torn = written.is_err();
+            written
+        };
         loop {
             let Batch { lines, refused, .. } = self.take();
             let (count, mut failed) = (lines.len() as u64, 0);
@@ -221,7 +231,9 @@ mod tests {
         output.answer("lost", full());
         output.answer("1 dropped", full());
         output.queue.push("kept", false);
-        output.answer("1 dropped", Ok(()));
+        let warning = output.lines.recv().unwrap();
+        assert!(warning.starts_with("\n{") && warning.contains(r#""dropped-lines":1"#));
+        output.results.send(Ok(())).unwrap();
         output.answer("kept", Ok(()));
         output.queue.flush(far());
         assert_eq!(output.queue.dropped(), 1);

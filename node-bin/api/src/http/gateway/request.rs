@@ -86,10 +86,9 @@ impl Reader {
                 }
                 json.reserve(announced.map_or(0, |_| expected));
             }
-            let Some(piece) = body.next().await else {
+            let Some(piece) = next_piece(&mut body, &mut room, json.len()).await? else {
                 break;
             };
-            let piece = piece.map_err(|_| ServerError::Canceled)?;
             if json.len() + piece.len() > self.json_max() {
                 return Err(too_large(self.json_max(), self.bytes_max));
             }
@@ -143,15 +142,8 @@ impl Reader {
                 room.granted().await?;
                 room.resize(UNKNOWN_BYTES.max(documents.unread()));
             }
-            let stalled = OptionFuture::from(room.as_mut().map(Room::stalled));
-            let piece = tokio::select! {
-                biased;
-                piece = body.next() => piece,
-                Some(()) = stalled => return Err(ServerError::DeadlineExceeded),
-            };
-            match piece {
-                Some(Ok(piece)) => documents.push(&piece),
-                Some(Err(_)) => return Err(ServerError::Canceled),
+            match next_piece(body, &mut room, documents.unread()).await? {
+                Some(piece) => documents.push(&piece),
                 None => {
                     documents.finish().map_err(|error| invalid(&error))?;
                     return Ok(None);
@@ -167,6 +159,20 @@ impl Reader {
             return Err(too_large(read.len(), self.bytes_max));
         }
         Ok(read)
+    }
+}
+
+/// The next piece of a body. `received` is the length of the current document so far.
+async fn next_piece(
+    body: &mut BodyDataStream,
+    room: &mut Option<Room>,
+    received: usize,
+) -> Result<Option<Bytes>> {
+    let stalled = OptionFuture::from(room.as_mut().map(|room| room.stalled(received)));
+    tokio::select! {
+        biased;
+        piece = body.next() => piece.transpose().map_err(|_| ServerError::Canceled),
+        Some(()) = stalled => Err(ServerError::DeadlineExceeded),
     }
 }
 

@@ -1,0 +1,106 @@
+//! Very long answers begin one after the other, as long as their clients are fast.
+//!
+//! If forty such answers share the cores, all of them end late, and their clients need memory for all at once. In a row,
+//! the first one ends forty times sooner and the last one no later.
+//!
+//! Invariant: a slow client gives up its turn at once, and no answer waits longer than [`WAIT_MAX`].
+
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicUsize, Ordering::Relaxed},
+    },
+    time::Duration,
+};
+
+use node_member::in_flight::{Account, Kind, PIECE_BYTES};
+use tokio::time::{sleep, timeout};
+use tokio_util::task::AbortOnDropHandle;
+
+/// Shorter answers need no turn. A page of Kubernetes is among them.
+const ANSWER_BYTES_MIN: u64 = 16 << 20;
+/// After this time an answer begins without a turn.
+const WAIT_MAX: Duration = Duration::from_secs(10);
+/// An answer keeps its turn while it advances by `PACE_BYTES` in each such time.
+const PACE_TIME: Duration = Duration::from_millis(50);
+const PACE_BYTES: usize = 512 << 10;
+
+/// The turn of an answer. A task holds it, because an answer is not polled while its client pauses.
+pub(super) struct HeadStart {
+    advanced: Arc<AtomicUsize>,
+    _holder: AbortOnDropHandle<()>,
+}
+
+impl HeadStart {
+    /// Waits until an answer of this length may begin.
+    pub(super) async fn wait(account: &Account, length: u64) -> Option<HeadStart> {
+        if length < ANSWER_BYTES_MIN {
+            return None;
+        }
+        let turn = timeout(WAIT_MAX, account.take(Kind::HeadStart, PIECE_BYTES));
+        let turn = turn.await.ok()?.ok()?;
+        let advanced = Arc::new(AtomicUsize::new(PACE_BYTES));
+        let seen = Arc::clone(&advanced);
+        let holder = tokio::spawn(async move {
+            while seen.swap(0, Relaxed) >= PACE_BYTES {
+                sleep(PACE_TIME).await;
+            }
+            drop(turn);
+        });
+        Some(HeadStart {
+            advanced,
+            _holder: AbortOnDropHandle::new(holder),
+        })
+    }
+
+    /// Notes a piece.
+    pub(super) fn advance(&self, bytes: usize) {
+        self.advanced.fetch_add(bytes, Relaxed);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use node_member::in_flight::InFlight;
+    use tokio::time::Instant;
+
+    use super::*;
+
+    /// How long a new answer waits while all turns are taken by answers that advance by `bytes` in each `PACE_TIME`.
+    async fn wait_behind(bytes: usize, length: u64) -> Duration {
+        let budget = InFlight::default();
+        let mut running = Vec::new();
+        while (budget
+            .local_account()
+            .try_take(Kind::HeadStart, PIECE_BYTES))
+        .is_some()
+        {
+            running.extend(HeadStart::wait(&budget.local_account(), u64::MAX).await);
+        }
+        let advancing = async {
+            loop {
+                sleep(PACE_TIME / 5).await;
+                running.iter().for_each(|one| one.advance(bytes / 5));
+            }
+        };
+        let (begun, account) = (Instant::now(), budget.local_account());
+        tokio::select! {
+            _ = HeadStart::wait(&account, length) => begun.elapsed(),
+            () = advancing => unreachable!(),
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn only_a_long_answer_waits_and_only_behind_fast_clients() {
+        assert_eq!(
+            wait_behind(2 * PACE_BYTES, ANSWER_BYTES_MIN).await,
+            WAIT_MAX
+        );
+        assert!(wait_behind(PACE_BYTES / 4, ANSWER_BYTES_MIN).await <= 2 * PACE_TIME);
+        assert!(
+            wait_behind(2 * PACE_BYTES, ANSWER_BYTES_MIN - 1)
+                .await
+                .is_zero()
+        );
+    }
+}
