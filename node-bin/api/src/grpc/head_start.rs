@@ -3,7 +3,7 @@
 //! If forty such answers share the cores, all of them end late, and their clients need memory for all at once. In a row,
 //! the first one ends forty times sooner and the last one no later.
 //!
-//! Invariant: a slow client gives up its turn at once, and no answer waits longer than [`WAIT_MAX`].
+//! Invariant: a slow client soon loses its turn, and no answer waits longer than [`WAIT_MAX`].
 
 use std::{
     sync::{
@@ -21,9 +21,11 @@ use tokio_util::task::AbortOnDropHandle;
 const ANSWER_BYTES_MIN: u64 = 16 << 20;
 /// After this time an answer begins without a turn.
 const WAIT_MAX: Duration = Duration::from_secs(10);
-/// An answer keeps its turn while it advances by `PACE_BYTES` in each such time.
+/// An answer keeps its turn while it advances by `PACE_BYTES` in each such time: 40 MiB a second.
 const PACE_TIME: Duration = Duration::from_millis(50);
-const PACE_BYTES: usize = 512 << 10;
+const PACE_BYTES: usize = 2 << 20;
+/// A faster one may then pause for half a second, as a client does that collects its garbage.
+const LEAD_BYTES_MAX: usize = 10 * PACE_BYTES;
 
 /// The turn of an answer. A task holds it, because an answer is not polled while its client pauses.
 pub(super) struct HeadStart {
@@ -39,11 +41,13 @@ impl HeadStart {
         }
         let turn = timeout(WAIT_MAX, account.take(Kind::HeadStart, PIECE_BYTES));
         let turn = turn.await.ok()?.ok()?;
-        let advanced = Arc::new(AtomicUsize::new(PACE_BYTES));
+        let advanced = Arc::new(AtomicUsize::new(0));
         let seen = Arc::clone(&advanced);
         let holder = tokio::spawn(async move {
-            while seen.swap(0, Relaxed) >= PACE_BYTES {
+            let mut lead = PACE_BYTES;
+            while lead >= PACE_BYTES {
                 sleep(PACE_TIME).await;
+                lead = LEAD_BYTES_MAX.min(lead - PACE_BYTES + seen.swap(0, Relaxed));
             }
             drop(turn);
         });
