@@ -321,23 +321,24 @@ impl WatchStream {
 
     /// As [`Self::next`], for one task.
     pub fn poll_next(&self, context: &mut Context<'_>) -> Poll<Notification> {
-        self.queue
-            .poll_take(context)
-            .map(|taken| self.sending(taken))
+        (self.take(Some(context.waker()))).map_or(Poll::Pending, Poll::Ready)
     }
 
     /// The next notification, if there is one.
     pub fn try_next(&self) -> Option<Notification> {
-        self.queue.take().map(|taken| self.sending(taken))
+        self.take(None)
     }
 
-    fn sending(&self, taken: Taken) -> Notification {
-        if taken.refill {
+    fn take(&self, waker: Option<&Waker>) -> Option<Notification> {
+        let Taken {
+            notification,
+            refill,
+        } = self.queue.take(waker);
+        if refill {
             self.hub.with(|registry, _, _| registry.unblock(self.key));
         }
-        let events = taken.notification.event_count();
-        self.hub.shared.metrics.watch_events_sent(events);
-        taken.notification
+        let metrics = &self.hub.shared.metrics;
+        notification.inspect(|taken| metrics.watch_events_sent(taken.event_count()))
     }
 
     fn push(&self, watch_id: i64, revision: i64, content: Content, wakers: &mut Vec<Waker>) {

@@ -3,11 +3,7 @@
 //! Invariant: no events are accepted once the queue holds `bytes_max`; the last notification may exceed it. Responses
 //! to the client's own requests are always accepted, so the service must not read requests while the queue is full.
 
-use std::{
-    collections::VecDeque,
-    sync::Arc,
-    task::{Context, Poll, Waker},
-};
+use std::{collections::VecDeque, sync::Arc, task::Waker};
 
 use parking_lot::{Mutex, MutexGuard};
 
@@ -29,6 +25,8 @@ pub(super) struct State {
     bytes_max: usize,
     entries: VecDeque<Entry>,
     bytes: usize,
+    /// Weight of the notification that was taken last. Its sender has it until it asks for the next.
+    in_hand: usize,
     /// The limit at which events were rejected, until the queue has room again.
     refused_at: Option<usize>,
     waker: Option<Waker>,
@@ -37,9 +35,9 @@ pub(super) struct State {
 /// The queue between a stream's watchers and the task that sends to the client.
 pub(super) struct Queue(Mutex<State>);
 
-/// A notification taken from the queue.
+/// The outcome of asking for a notification.
 pub(super) struct Taken {
-    pub notification: Notification,
+    pub notification: Option<Notification>,
     /// Whether there is room again after events were rejected.
     pub refill: bool,
 }
@@ -51,6 +49,7 @@ impl Queue {
             bytes_max,
             entries: VecDeque::new(),
             bytes: 0,
+            in_hand: 0,
             refused_at: None,
             waker: None,
         }))
@@ -68,21 +67,14 @@ impl Queue {
         self.0.lock()
     }
 
-    /// Takes the oldest notification, or waits for one.
-    pub(super) fn poll_take(&self, context: &mut Context<'_>) -> Poll<Taken> {
+    /// Takes the oldest notification. If there is none, the next one wakes `waker`.
+    pub(super) fn take(&self, waker: Option<&Waker>) -> Taken {
         let mut state = self.0.lock();
-        match state.take() {
-            Some(taken) => Poll::Ready(taken),
-            None => {
-                state.waker = Some(context.waker().clone());
-                Poll::Pending
-            }
+        let taken = state.take();
+        if let (None, Some(waker)) = (&taken.notification, waker) {
+            state.waker = Some(waker.clone());
         }
-    }
-
-    /// Takes the oldest notification, if there is one.
-    pub(super) fn take(&self) -> Option<Taken> {
-        self.0.lock().take()
+        taken
     }
 
     pub(super) fn is_empty(&self) -> bool {
@@ -121,7 +113,7 @@ impl State {
         bytes_max: usize,
         wakers: &mut Vec<Waker>,
     ) -> bool {
-        if self.bytes >= bytes_max {
+        if self.held(bytes_max) >= bytes_max {
             self.refused_at = Some(bytes_max);
             return false;
         }
@@ -162,17 +154,48 @@ impl State {
         wakers.extend(self.waker.take());
     }
 
+    /// The bytes that count against a limit. Under a tight one, a slow client gets one large revision at a time.
+    fn held(&self, limit: usize) -> usize {
+        self.bytes
+            + if limit < self.bytes_max {
+                self.in_hand
+            } else {
+                0
+            }
+    }
+
     /// Takes the oldest notification. Rejected events may be retried once the queue is half empty.
-    fn take(&mut self) -> Option<Taken> {
-        let entry = self.entries.pop_front()?;
-        self.bytes -= entry.weight;
+    fn take(&mut self) -> Taken {
+        let entry = self.entries.pop_front();
+        self.in_hand = entry.as_ref().map_or(0, |entry| entry.weight);
+        self.bytes -= self.in_hand;
         if self.entries.is_empty() && self.entries.capacity() > IDLE_CAPACITY {
             self.entries = VecDeque::new();
         }
-        let has_room = self.refused_at.take_if(|limit| self.bytes <= *limit / 2);
-        Some(Taken {
-            notification: entry.notification,
-            refill: has_room.is_some(),
-        })
+        let refill = (self.refused_at).is_some_and(|limit| self.held(limit) <= limit / 2);
+        if refill {
+            self.refused_at = None;
+        }
+        Taken {
+            notification: entry.map(|entry| entry.notification),
+            refill,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn under_a_tight_limit_the_notification_that_is_being_sent_counts() {
+        let queue = Queue::new(1000);
+        let large = Notification::new(1, 1, Content::Progress);
+        queue.lock().push(large, 100, &mut Vec::new());
+        queue.lock().refused_at = Some(10);
+        assert!(!queue.take(None).refill);
+        let held = |limit| queue.lock().held(limit);
+        assert_eq!([held(10), held(1000)], [100, 0]);
+        assert!(queue.take(None).refill && held(10) == 0);
     }
 }

@@ -82,7 +82,7 @@ const SHUTDOWN_DEADLINE: Duration = Duration::from_secs(5);
 const GOODBYE_DEADLINE: Duration = Duration::from_secs(1);
 /// Time for the head of an HTTP/1.1 request, and for an idle HTTP/1.1 connection.
 const HEAD_DEADLINE: Duration = Duration::from_secs(120);
-/// Largest HTTP/2 header list, in bytes: metadata holds tokens.
+/// Largest head of a request, in bytes: metadata holds tokens.
 const HEADERS_BYTES_MAX: u32 = 64 * 1024;
 /// Limit against floods: calls of a connection that the client cancels before they are started, and calls that end because
 /// the client violates the protocol. h2's defaults are 20 and 1024. The first one is less than what a client cancels
@@ -306,6 +306,8 @@ impl<B: ServerBackend> Port<B> {
             let connection = http1::Builder::new()
                 // Otherwise hyper may copy a piece, and drop its share before the socket has it.
                 .writev(true)
+                // hyper reads this much ahead, beside the budget. Its default is 400 KiB.
+                .max_buf_size(HEADERS_BYTES_MAX as usize)
                 .timer(TokioTimer::new())
                 .header_read_timeout(HEAD_DEADLINE)
                 .serve_connection(TokioIo::new(io), service);

@@ -48,6 +48,11 @@ fn status(code: Code) -> StatusCode {
     }
 }
 
+/// The usual size of a message as JSON: base64 adds a third, and there are the names of the fields.
+fn json_bytes(message_bytes: usize) -> usize {
+    message_bytes + message_bytes / 2 + 128
+}
+
 /// An error as a JSON object.
 fn error_json(error: &ServerError) -> String {
     json!({"code": error.code() as i32, "message": error.to_string()}).to_string()
@@ -83,7 +88,7 @@ pub(crate) async fn unary(
     framed.advance(PREFIX_BYTES);
     let size = framed.len();
     let convert = move || {
-        let mut json = Vec::with_capacity(size + size / 2);
+        let mut json = Vec::with_capacity(json_bytes(size));
         to_json::write(message, &framed, &mut json).map(|()| json)
     };
     let converted = if size <= SMALL_BYTES_MAX {
@@ -185,7 +190,8 @@ impl http_body::Body for Lines {
 /// Removes the first message from `frames` and converts it.
 fn result_line(message: &Message, frames: &mut Bytes) -> Result<Vec<u8>, to_json::Malformed> {
     let result = frames::split_first(frames).ok_or(to_json::Malformed)?;
-    let mut line = b"{\"result\":".to_vec();
+    let mut line = Vec::with_capacity(json_bytes(result.len()));
+    line.extend_from_slice(b"{\"result\":");
     to_json::write(message, &result, &mut line)?;
     line.extend_from_slice(b"}\n");
     Ok(line)
