@@ -16,6 +16,7 @@ mod downgrade;
 mod election;
 pub mod error;
 pub mod frames;
+mod gzip;
 mod head_start;
 pub mod health;
 pub(crate) mod intake;

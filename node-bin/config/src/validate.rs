@@ -97,7 +97,11 @@ pub(super) fn build(
         enable_grpc_gateway: settings.get("enable-grpc-gateway"),
         // As in etcd, the profiles belong to the log level too.
         enable_pprof: settings.get("enable-pprof") || settings.text("log-level") == "debug",
-        max_concurrent_streams: settings.get("max-concurrent-streams"),
+        // As in grpc-go, 0 is no limit.
+        max_concurrent_streams: match settings.get("max-concurrent-streams") {
+            0 => u32::MAX,
+            given => given,
+        },
         max_learners: settings.get("max-learners"),
         grpc_keepalive_interval: given("grpc-keepalive-interval"),
         grpc_keepalive_timeout: given("grpc-keepalive-timeout"),

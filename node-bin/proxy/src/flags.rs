@@ -19,19 +19,13 @@ const SHARED: [&str; 12] = [
     "grpc-keepalive-timeout",
 ];
 /// Flags that need not do anything here: they tune a cache, limits or logs that this proxy does not have.
-const IGNORED: [&str; 3] = [
-    "max-send-bytes",
-    "resolver-ttl",
-    "experimental-leasing-prefix",
-];
+const IGNORED: [&str; 2] = ["max-send-bytes", "experimental-leasing-prefix"];
 const IGNORED_SWITCHES: [&str; 4] = [
     "permit-without-stream",
     "enable-pprof",
     "experimental-serializable-ordering",
     "experimental-enable-grpc-logging",
 ];
-/// Flags that would change what clients see.
-const REFUSED: [&str; 2] = ["namespace", "resolver-prefix"];
 
 /// The given flags of [`SHARED`], as a member's command line has them.
 pub(crate) struct MemberFlags(Vec<String>);
@@ -84,17 +78,9 @@ impl Args for MemberFlags {
             .args(shared)
             .args(IGNORED.map(|name| flag(name).hide(true)))
             .args(switches)
-            .args(REFUSED.map(|name| flag(name).value_parser(refuse).hide(true)))
     }
 
     fn augment_args_for_update(command: Command) -> Command {
         MemberFlags::augment_args(command)
-    }
-}
-
-fn refuse(value: &str) -> Result<String, &'static str> {
-    match value {
-        "" => Ok(String::new()),
-        _ => Err("this proxy passes keys and members on as they are"),
     }
 }

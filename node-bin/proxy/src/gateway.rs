@@ -43,13 +43,16 @@ pub struct Gateway {
     /// Time for which a member that cannot be reached gets no connections
     #[arg(long, value_parser = duration::flag, default_value = "1m")]
     retry_delay: Duration,
+    /// Has no effect: TLS goes through the gateway
+    #[arg(long, hide = true)]
+    trusted_ca_file: Option<String>,
 }
 
 impl Gateway {
     /// Passes connections on until the process ends.
     pub async fn serve(self) -> Result<(), ProxyError> {
         let mut members = Vec::new();
-        for endpoint in &self.endpoints {
+        for endpoint in &node_client::endpoint::split(&self.endpoints) {
             let address = address(endpoint)
                 .ok_or_else(|| ProxyError::Flag(format!("error parsing endpoint {endpoint:?}")))?;
             if address == self.listen_addr {

@@ -1,23 +1,33 @@
 //! `grpc-proxy start`: passes gRPC calls to a member, and publishes a cluster's metrics and health (etcd:
 //! server/etcdmain/grpc_proxy.go).
 //!
-//! Unlike Go's, it has no cache, so every answer comes from a member. The port for clients is that of a member.
+//! Unlike Go's, it has no cache, so every answer comes from a member. `relay` passes calls on, `watch` and `hub` join watches.
+//! The port for clients is that of a member.
 
-use std::{future::pending, sync::Arc, time::Duration};
+mod hub;
+mod members;
+mod namespace;
+mod outbox;
+mod relay;
+mod watch;
 
-use axum::{Router, body::Body, extract::Request, response::Response};
+use std::{sync::Arc, time::Duration};
+
+use axum::{Router, extract::Request, response::Response};
 use clap::Args;
-use http::{HeaderMap, HeaderValue, StatusCode, Uri, header::CONTENT_TYPE, uri::PathAndQuery};
-use kvstore::pb::etcdserverpb::{
-    Member, MemberListRequest, MemberListResponse, RangeRequest, RangeResponse,
+use futures_util::stream;
+use http::{HeaderMap, HeaderValue, StatusCode, header::CONTENT_TYPE};
+use kvstore::{
+    methods::Method,
+    pb::etcdserverpb::{MemberListRequest, WatchRequest},
 };
 use node_api::{
     client_port::{Security, ServerOptions, is_grpc},
     client_urls,
-    grpc::{call::Reply, frames, response::grpc},
+    grpc::frames,
     http::endpoints::health,
 };
-use node_client::{ClientOptions, endpoint, tls_flags};
+use node_client::{Client, Code, Config, Error, endpoint};
 use node_config::Audience;
 use node_go::{
     duration,
@@ -25,19 +35,20 @@ use node_go::{
 };
 use node_host::{listen::listen_on, open_files::ConnectionShares, tls};
 use node_telemetry::metrics::{self, Metrics};
-use prost::Message;
-use rustix::system::uname;
-use tokio::time::{sleep, timeout};
-use tonic::{Code, Status, client::Grpc};
-use tonic_prost::ProstCodec;
 use transport_http::{
-    ConnectionLimit, HandshakeFailures,
-    client::Client,
+    ConnectionLimit, HandshakeFailures, UrlError,
+    client::Client as HttpClient,
     net::PeerUrl,
-    tls::{Tls, TlsConnector, TlsSettings},
+    tls::{Tls, TlsConnector},
 };
 
-use crate::{ProxyError, flags::MemberFlags, ready, upstream::Upstream};
+use self::{
+    hub::Hub,
+    members::Advertised,
+    namespace::Namespace,
+    relay::{Incoming, relay, respond, status},
+};
+use crate::{ProxyError, flags::MemberFlags, ready};
 
 /// Timeout of the read that checks the cluster's health, as in Go.
 const HEALTH_DEADLINE: Duration = Duration::from_secs(1);
@@ -45,21 +56,17 @@ const HEALTH_DEADLINE: Duration = Duration::from_secs(1);
 const SCRAPE_DEADLINE: Duration = Duration::from_secs(10);
 /// Largest text of metrics.
 const SCRAPE_BYTES_MAX: usize = 64 << 20;
-/// Timeout for the list of members, as in Go.
-const SYNC_DEADLINE: Duration = Duration::from_secs(5);
 /// Timeout for connecting to a member.
 const DIAL_TIMEOUT: Duration = Duration::from_secs(5);
-/// Interval of pings to a member, unless the flag sets one. Without pings, calls would wait for a member that is gone.
-const PING_INTERVAL: Duration = Duration::from_secs(10);
-/// Time after which a member that acknowledges nothing loses its connection.
-const SILENCE_MAX: Duration = Duration::from_secs(60);
+/// Time for which a call tries other members. Its client decides how long it waits for an answer.
+const PATIENCE: Duration = Duration::from_secs(1);
+/// Largest request, unless `--max-recv-bytes` is larger. Members refuse far smaller ones by default.
+const REQUEST_BYTES_MIN: usize = 32 << 20;
 /// Counters of Go's cache, which is never used here. Dashboards read them.
-const CACHE_COUNTERS: [&str; 5] = [
+const CACHE_COUNTERS: [&str; 3] = [
     "etcd_grpc_proxy_cache_hits_total",
     "etcd_grpc_proxy_cache_keys_total",
     "etcd_grpc_proxy_cache_misses_total",
-    "etcd_grpc_proxy_events_coalescing_total",
-    "etcd_grpc_proxy_watchers_coalescing_total",
 ];
 
 #[derive(Args)]
@@ -79,6 +86,18 @@ pub struct GrpcProxy {
     /// Address that clients see as the only member; empty shows the members
     #[arg(long, default_value = "127.0.0.1:23790")]
     advertise_client_url: String,
+    /// Prefix of all keys of the clients; they do not see it, nor other keys
+    #[arg(long, default_value = "")]
+    namespace: String,
+    /// Prefix of the keys under which proxies register; clients see them all as the members
+    #[arg(long, default_value = "")]
+    resolver_prefix: String,
+    /// Seconds for which a proxy that has ended stays registered
+    #[arg(long, default_value = "0")]
+    resolver_ttl: i64,
+    /// Largest request of a client, if above 32 MiB
+    #[arg(long, default_value = "0")]
+    max_recv_bytes: usize,
     /// CA file that verifies the members' certificates
     #[arg(long)]
     cacert: Option<String>,
@@ -159,66 +178,81 @@ impl GrpcProxy {
         ready();
         tokio::select! {
             () = port(listener, router, security, shares.clients) => {}
-            () = proxy.follow_members(self.endpoints_auto_sync_interval) => {}
+            () = members::follow(&proxy.cluster, self.endpoints_auto_sync_interval) => {}
+            () = proxy.advertised.register(&proxy.cluster) => {}
         }
         Ok(())
     }
 
     fn proxy(&self, metrics: Metrics) -> Result<Proxy, ProxyError> {
-        let is_secure =
-            self.cacert.is_some() || self.cert.is_some() || self.insecure_skip_tls_verify;
-        let members = self
-            .endpoints
-            .iter()
-            .map(|given| endpoint(given, is_secure));
-        let members: Vec<PeerUrl> = members.collect::<Result<_, _>>()?;
-        let options = ClientOptions {
-            tls: tls_flags(
-                [&self.cacert, &self.cert, &self.key],
-                self.insecure_skip_tls_verify,
-            ),
-            dial_timeout: DIAL_TIMEOUT,
-            response_timeout: SILENCE_MAX,
-            keepalive_time: match self.dial_keepalive_time {
-                Duration::ZERO => PING_INTERVAL,
-                given => given,
-            },
-            keepalive_timeout: self.dial_keepalive_timeout,
-            token: None,
+        let recorder = metrics.recorder();
+        let mut config = Config::new(&self.endpoints.join(","));
+        config.set_tls_flags(
+            [&self.cacert, &self.cert, &self.key],
+            self.insecure_skip_tls_verify,
+        );
+        config.set_time_flags([
+            DIAL_TIMEOUT,
+            self.dial_keepalive_time,
+            self.dial_keepalive_timeout,
+        ]);
+        (config.timeout, config.request_bytes_max) = (Duration::MAX, usize::MAX);
+        // A member with `--client-cert-auth` would take all clients of the proxy for the user in its certificate.
+        let connector = |protocol| {
+            Tls::load_nameless(config.tls_for(protocol), &recorder).map(TlsConnector::new)
         };
-        let connector = |protocol: &str| {
-            let settings = TlsSettings {
-                protocols: vec![protocol.into()],
-                ..options.tls.clone()
-            };
-            // A member with `--client-cert-auth` would take all clients of the proxy for the user in its certificate.
-            let tls = Tls::load_nameless(settings, &metrics.recorder());
-            tls.map(TlsConnector::new)
-        };
+        let http = HttpClient::over(Arc::new(connector("http/1.1")?), DIAL_TIMEOUT);
+        config.connector = Some(Arc::new(connector("h2")?));
+        let first = config.endpoints.first().ok_or(UrlError::None)?;
+        let scraped = endpoint::parse(first, config.prefers_tls())?;
+        let cluster = Client::new(config).map_err(|error| ProxyError::Flag(error.to_string()))?;
         for name in CACHE_COUNTERS {
-            metrics.recorder().counter(name, &[]).increment(0);
+            recorder.counter(name, &[]).increment(0);
         }
+        let namespace = Namespace(self.namespace.clone().into());
         Ok(Proxy {
-            scraped: members[0].clone(),
-            http: Client::over(Arc::new(connector("http/1.1")?), DIAL_TIMEOUT),
-            upstream: Upstream::new(members, connector("h2")?, options),
-            is_secure,
-            advertised: self.advertise_client_url.clone(),
+            cluster: cluster.with_patience(PATIENCE),
+            hub: Hub::new(namespace.clone(), &recorder),
+            advertised: self.advertised(&namespace)?,
+            request_bytes_max: self.max_recv_bytes.max(REQUEST_BYTES_MIN),
+            namespace,
+            http,
+            scraped,
             metrics,
         })
+    }
+
+    fn advertised(&self, namespace: &Namespace) -> Result<Advertised, ProxyError> {
+        let (url, ttl) = (self.advertise_client_url.clone(), self.resolver_ttl);
+        if self.resolver_prefix.is_empty() {
+            return Ok(Advertised {
+                url,
+                resolver: None,
+            });
+        }
+        if ttl < 1 || url.is_empty() {
+            let text =
+                "--resolver-prefix needs --advertise-client-url, and a --resolver-ttl such as 60";
+            return Err(ProxyError::Flag(text.into()));
+        }
+        let mut prefix = format!("{}/", self.resolver_prefix).into();
+        namespace.add(&mut prefix);
+        let resolver = Some((prefix, ttl));
+        Ok(Advertised { url, resolver })
     }
 }
 
 struct Proxy {
-    upstream: Upstream<Body>,
-    /// Whether members without a scheme in their URL use TLS.
-    is_secure: bool,
+    cluster: Client,
+    hub: Arc<Hub>,
+    namespace: Namespace,
+    /// Its URL is empty if clients see the members.
+    advertised: Advertised,
+    request_bytes_max: usize,
     /// For the metrics of [`Proxy::scraped`]: members without TLS serve them over HTTP/1.1 only.
-    http: Client,
+    http: HttpClient,
     /// Always the same member: the counters of several would jump.
     scraped: PeerUrl,
-    /// Empty if clients see the members.
-    advertised: String,
     metrics: Metrics,
 }
 
@@ -227,28 +261,16 @@ impl Proxy {
         if !is_grpc(&request) {
             return self.answer_probe(request).await;
         }
-        if request.uri().path() == "/etcdserverpb.Cluster/MemberList" && !self.advertised.is_empty()
-        {
-            return self.members();
+        let call = Incoming::new(request, self.request_bytes_max);
+        match &*call.path {
+            WatchRequest::PATH => watch::serve(&self.cluster, &self.hub, &self.namespace, call),
+            MemberListRequest::PATH if !self.advertised.url.is_empty() => {
+                let listed = self.advertised.list(&self.cluster).await;
+                let listed = listed.map(|members| frames::encode(&members));
+                respond(stream::iter([listed.map_err(status)]))
+            }
+            _ => relay(&self.cluster, &self.namespace, call).await,
         }
-        match self.upstream.send(request).await {
-            Ok(response) => response.map(Body::new),
-            Err(error) => Status::unavailable(error.to_string()).into_http(),
-        }
-    }
-
-    /// The proxy as the only member.
-    fn members(&self) -> Response {
-        let member = Member {
-            name: uname().nodename().to_string_lossy().into_owned(),
-            client_urls: vec![self.advertised.clone()],
-            ..Member::default()
-        };
-        let response = MemberListResponse {
-            members: vec![member],
-            ..MemberListResponse::default()
-        };
-        grpc(Ok(Reply::One(frames::encode(&response)))).map(Body::new)
     }
 
     async fn answer_probe(self: Arc<Self>, request: Request) -> Response {
@@ -279,78 +301,17 @@ impl Proxy {
         }
     }
 
-    async fn health(&self) -> Response {
-        let read = timeout(HEALTH_DEADLINE, self.read()).await;
-        let reason = match read {
-            Ok(Ok(())) => String::new(),
-            // The member answers.
-            Ok(Err(status)) if status.code() == Code::PermissionDenied => String::new(),
-            Ok(Err(status)) => format!("GET ERROR:{}", status.message()),
-            Err(_) => "GET ERROR:context deadline exceeded".into(),
-        };
-        health(&reason)
-    }
-
     /// Reads a key, which need not exist.
-    async fn read(&self) -> Result<(), Status> {
-        let request = RangeRequest {
-            key: "a".into(),
-            ..RangeRequest::default()
-        };
-        let read = self.call::<_, RangeResponse>("/etcdserverpb.KV/Range", request);
-        read.await.map(drop)
-    }
-
-    /// Replaces the endpoints with the members of the cluster at every interval (etcd: client/v3/client.go,
-    /// `autoSync`).
-    async fn follow_members(&self, interval: Duration) {
-        if interval.is_zero() {
-            return pending().await;
+    async fn health(&self) -> Response {
+        let cluster = self.cluster.with_timeout(HEALTH_DEADLINE);
+        match cluster.get("a").await.as_ref().map_err(Error::cause) {
+            // The member answers.
+            Ok(_)
+            | Err(Error::Status {
+                code: Code::PermissionDenied,
+                ..
+            }) => health(""),
+            Err(error) => health(&format!("GET ERROR:{error}")),
         }
-        loop {
-            sleep(interval).await;
-            let request = MemberListRequest { linearizable: true };
-            let call = self.call("/etcdserverpb.Cluster/MemberList", request);
-            let listed = timeout(SYNC_DEADLINE, call).await;
-            match listed.unwrap_or_else(|_| Err(Status::deadline_exceeded("no answer"))) {
-                Ok(list) => self.members_listed(list).await,
-                Err(error) => tracing::info!(%error, "Auto sync endpoints failed."),
-            }
-        }
-    }
-
-    async fn members_listed(&self, list: MemberListResponse) {
-        // A member has no name before it has started, and learners refuse most calls.
-        let ready = list
-            .members
-            .iter()
-            .filter(|member| !member.name.is_empty() && !member.is_learner);
-        let endpoints: Vec<&String> = ready.flat_map(|member| &member.client_urls).collect();
-        let members = endpoints
-            .iter()
-            .filter_map(|url| endpoint(url, self.is_secure).ok());
-        let members: Vec<PeerUrl> = members.collect();
-        if !members.is_empty() && self.upstream.replace(members).await {
-            tracing::info!(?endpoints, "set etcd endpoints by autoSync");
-        }
-    }
-
-    /// Calls a member.
-    async fn call<Q, A>(&self, path: &'static str, request: Q) -> Result<A, Status>
-    where
-        Q: Message + 'static,
-        A: Message + Default + 'static,
-    {
-        let service = tower::service_fn(|request: http::Request<tonic::body::Body>| {
-            self.upstream.send(request.map(Body::new))
-        });
-        let (path, codec) = (
-            PathAndQuery::from_static(path),
-            ProstCodec::<Q, A>::default(),
-        );
-        // The upstream sets the authority.
-        let mut client = Grpc::with_origin(service, Uri::from_static("http://member"));
-        let response = client.unary(tonic::Request::new(request), path, codec);
-        Ok(response.await?.into_inner())
     }
 }

@@ -6,7 +6,6 @@ mod error;
 mod flags;
 mod gateway;
 mod grpc;
-mod upstream;
 
 use std::{io, process};
 

@@ -420,7 +420,7 @@ fn a_snapshot_is_saved_over_tls() {
     let save = ["snapshot", "save", &to, &endpoint, &authority];
     let reason = error_of(&save);
     assert!(
-        reason.contains("the connection to the member was closed"),
+        reason.contains("CertificateRequired"),
         "{reason}"
     );
     let certificate = flag("cert", &files.path("cert.pem"));

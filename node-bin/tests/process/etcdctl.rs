@@ -278,3 +278,41 @@ fn a_migration_needs_a_log_that_the_older_version_understands() {
     assert!(migrate("3.5", &["--force"]).contains("forcefully cleared storage version"));
     assert_eq!(version(), "");
 }
+
+#[test]
+fn a_lock_is_waited_for_only_so_long_and_its_loss_stops_the_command() {
+    let dir = tempfile::tempdir().unwrap();
+    let member = MemberProcess::alone(dir.path(), &[]);
+    let endpoint = format!("--endpoints=[:{}, ]", member.ports.client);
+    let etcdctl = [
+        "etcdctl",
+        &endpoint,
+        "--keepalive-time=0",
+        "--command-timeout=0",
+    ];
+    let words = |words: &[&'static str]| [&etcdctl[..], words].concat();
+    let script =
+        "trap 'echo stopped; exit 0' TERM; echo $ETCD_LOCK_KEY; while sleep 0.1; do :; done";
+    let mut tool = Command::new(env!("CARGO_BIN_EXE_node-bin"));
+    tool.args(words(&["lock", "--ttl=3", "job", "--", "sh", "-c", script]));
+    let mut holder = tool
+        .stdout(Stdio::piped())
+        .stderr(Stdio::null())
+        .spawn()
+        .unwrap();
+    let mut lines = BufReader::new(holder.stdout.take().unwrap()).lines();
+    let key = lines.next().unwrap().unwrap();
+    let late = error_of(&words(&["lock", "--timeout=1s", "job", "true"]));
+    assert_eq!(late, "the lock was not free within --timeout=1s");
+    let keys = output_of(&words(&[
+        "get",
+        "--stream",
+        "--prefix",
+        "--keys-only",
+        "job/",
+    ]));
+    assert_eq!(keys.trim(), key);
+    output_of(&[&etcdctl[..], &["lease", "revoke", &key["job/".len()..]]].concat());
+    assert_eq!(lines.next().unwrap().unwrap(), "stopped");
+    assert_eq!(holder.wait().unwrap().code(), Some(1));
+}

@@ -4,6 +4,7 @@
 #[path = "../../../transport-http/tests/common/authority.rs"]
 mod authority;
 mod backup;
+mod client;
 mod client_tls;
 mod cluster;
 mod command_line;
@@ -30,6 +31,7 @@ mod parsers;
 mod ports;
 mod profiles;
 mod proxies;
+mod proxy_watches;
 mod real_clients;
 mod restart;
 #[allow(dead_code, reason = "each test uses its part")]

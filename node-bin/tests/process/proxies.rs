@@ -24,7 +24,7 @@ use crate::{
 };
 
 /// Starts a proxy in front of these ports.
-fn proxy(kind: &str, members: &[u16], flags: &[&str]) -> MemberProcess {
+pub(crate) fn proxy(kind: &str, members: &[u16], flags: &[&str]) -> MemberProcess {
     let ports = Ports::free();
     let mut command = Command::new(env!("CARGO_BIN_EXE_node-bin"));
     let endpoints: Vec<String> = members
@@ -205,8 +205,8 @@ fn a_proxy_says_what_is_wrong_with_its_flags() {
         ),
         (
             "grpc-proxy",
-            "--namespace=a/",
-            "passes keys and members on as they are",
+            "--resolver-prefix=proxies",
+            "a --resolver-ttl such as 60",
         ),
         (
             "grpc-proxy",

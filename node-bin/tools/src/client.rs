@@ -1,25 +1,20 @@
 //! The options of `etcdctl` for the connection of a command-line tool.
 
-use std::{io, time::Duration};
+use std::{io, slice, time::Duration};
 
 use clap::{Arg, ArgAction, Args, Command};
-use console::Term;
-use kvstore::pb::etcdserverpb::AuthenticateRequest;
-use node_client::{CallError, ClientOptions, GrpcClient, endpoint, tls_flags};
+use http::HeaderValue;
+use node_client::{Client, Config, Error, User, endpoint};
 use node_go::duration;
 use tokio::time::timeout;
-use tonic::metadata::AsciiMetadataValue;
-use transport_http::{
-    SharedRecorder, UrlError,
-    net::PeerUrl,
-    tls::{TlsConnector, TlsSettings},
-};
+use transport_http::{net::PeerUrl, tls::TlsConnector};
 
-/// Longest wait for the next message of a response, unless `--command-timeout` is longer.
-pub(crate) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
-/// Largest request and response, unless other sizes are given.
-const REQUEST_BYTES_MAX: usize = 2 << 20;
-const RESPONSE_BYTES_MAX: usize = i32::MAX as usize;
+use crate::password::{Input, password};
+
+/// Longest time for a call unless `--command-timeout` is given.
+pub(crate) const SHORT: Duration = Duration::from_secs(5);
+/// The same for the commands that have no timeout in etcdctl, and the longest silence within a stream.
+pub(crate) const LONG: Duration = Duration::from_secs(60);
 
 /// Why a request to a member failed.
 #[derive(Debug, thiserror::Error)]
@@ -27,39 +22,31 @@ pub(crate) enum ClientError {
     /// A snapshot must come from a single member.
     #[error("snapshot must be requested to one selected node, not multiple [{0}]")]
     Endpoints(String),
-    /// The endpoint is no valid URL.
-    #[error(transparent)]
-    Url(#[from] UrlError),
     /// The connection cannot be established, or the request has failed.
-    #[error(transparent)]
-    Call(#[from] CallError),
+    #[error("{}", explained(.0))]
+    Call(#[from] Error),
     /// The user has no password.
     #[error("--user needs a password: NAME:PASSWORD, or --password")]
     Password,
     /// The password cannot be read from the terminal.
     #[error("cannot read the password: {0}")]
     Prompt(io::Error),
-    /// The user cannot log in.
-    #[error("{0}")]
-    Login(String),
     /// The time for the whole command is over.
     #[error("not finished within --command-timeout={}", duration::format(*.0))]
     Timeout(Duration),
-    /// The time for a call is over. The last attempt may have had an error. The text is that of etcdctl.
-    #[error("context deadline exceeded")]
-    Late(Option<CallError>),
+    /// The member stopped sending.
+    #[error("the member has sent nothing for {0:?}")]
+    Silent(Duration),
     /// The user or the system has ended the command.
     #[error("interrupted")]
     Interrupted,
 }
 
-impl ClientError {
-    /// The message with what led to it.
-    pub(crate) fn explained(&self) -> String {
-        match self {
-            ClientError::Late(Some(reason)) => format!("{self}: {reason}"),
-            _ => self.to_string(),
-        }
+/// The message of an error, with what led to it.
+pub(crate) fn explained(error: &Error) -> String {
+    match error {
+        Error::Timeout(Some(last)) => format!("{error}: {last}"),
+        _ => error.to_string(),
     }
 }
 
@@ -97,7 +84,7 @@ pub(crate) struct Connection {
     password: Option<String>,
     /// JWT token, in place of a user
     #[arg(long, env = "ETCDCTL_AUTH_JWT_TOKEN", hide_env_values = true)]
-    auth_jwt_token: Option<AsciiMetadataValue>,
+    auth_jwt_token: Option<HeaderValue>,
     /// Timeout for connecting
     #[arg(long, value_parser = duration::flag, default_value = "2s", env = "ETCDCTL_DIAL_TIMEOUT")]
     dial_timeout: Duration,
@@ -139,18 +126,9 @@ pub(crate) fn all_options() -> Vec<Arg> {
 }
 
 impl Connection {
-    /// The given endpoints as URLs.
-    ///
-    /// # Errors
-    /// `Url` if one is invalid.
-    pub(crate) fn endpoints(&self) -> Result<Vec<PeerUrl>, ClientError> {
-        let given = self.endpoints.iter();
-        given.map(|given| self.endpoint(given)).collect()
-    }
-
-    /// The given endpoints as they are.
-    pub(crate) fn given_endpoints(&self) -> &[String] {
-        &self.endpoints
+    /// The given endpoints.
+    pub(crate) fn endpoints(&self) -> Vec<String> {
+        endpoint::split(&self.endpoints)
     }
 
     /// Puts other endpoints in the place of the given ones.
@@ -158,122 +136,110 @@ impl Connection {
         self.endpoints = endpoints;
     }
 
-    /// The connection to the destination of a copy, from options that begin with `dest-`.
+    /// The connection to the destination of a copy.
     pub(crate) fn destination(
         &self,
         endpoint: String,
-        option: impl Fn(&str) -> Option<String>,
+        [cacert, cert, key, user, password]: [Option<String>; 5],
         insecure_transport: bool,
     ) -> Connection {
         Connection {
             endpoints: vec![endpoint],
-            cacert: option("dest-cacert"),
-            cert: option("dest-cert"),
-            key: option("dest-key"),
+            cacert,
+            cert,
+            key,
             insecure_skip_tls_verify: false,
             insecure_transport,
-            user: option("dest-user"),
-            password: option("dest-password"),
+            user,
+            password,
             auth_jwt_token: None,
             ..self.clone()
         }
     }
 
     /// An endpoint as URL.
-    ///
-    /// # Errors
-    /// `Url`.
-    pub(crate) fn endpoint(&self, given: &str) -> Result<PeerUrl, ClientError> {
-        let tls = self.tls();
-        let is_secure = tls.self_signed
-            || tls.trusted_ca_file.is_some()
-            || !tls.is_empty()
-            || !self.insecure_transport;
-        Ok(endpoint(given, is_secure)?)
-    }
-
-    /// Longest time for a call, if one is given.
-    pub(crate) fn limit(&self) -> Option<Duration> {
-        self.command_timeout
-    }
-
-    /// Largest size of a request and of a response, in bytes.
-    pub(crate) fn bytes_max(&self) -> (usize, usize) {
-        let given = |given: usize, default| if given == 0 { default } else { given };
-        (
-            given(self.max_request_bytes, REQUEST_BYTES_MAX),
-            given(self.max_recv_bytes, RESPONSE_BYTES_MAX),
-        )
+    pub(crate) fn url(&self, given: &str) -> Result<PeerUrl, Error> {
+        Ok(endpoint::parse(given, self.config().prefers_tls())?)
     }
 
     /// A connector for this protocol.
-    ///
-    /// # Errors
-    /// `Call` if the certificate files are invalid.
-    pub(crate) fn connector(&self, protocol: &str) -> Result<TlsConnector, ClientError> {
-        let options = self.options(RESPONSE_TIMEOUT);
-        let connector = options.connector(protocol, &SharedRecorder::default());
-        Ok(connector.map_err(CallError::from)?)
+    pub(crate) fn connector(&self, protocol: &str) -> Result<TlsConnector, Error> {
+        Ok(self.config().tls_connector(protocol)?)
     }
 
-    /// The settings of a connection.
-    pub(crate) fn options(&self, response_timeout: Duration) -> ClientOptions {
-        ClientOptions {
-            tls: self.tls(),
-            dial_timeout: self.dial_timeout,
-            response_timeout,
-            keepalive_time: self.keepalive_time,
-            keepalive_timeout: self.keepalive_timeout,
-            token: self.token().cloned(),
-        }
+    /// A client whose calls may take `usual` time, unless the command line has one. Asks for the password if necessary.
+    pub(crate) fn client(&self, usual: Duration, input: Input) -> Result<Client, ClientError> {
+        let mut config = self.config();
+        config.timeout = self.limit().unwrap_or(usual.max(config.dial_timeout));
+        config.user = self.user(input)?;
+        Ok(Client::new(config)?)
     }
 
-    /// Connects to a member and logs the [`user`](Self::user) in, if there is one.
-    ///
-    /// # Errors
-    /// `Call`.
-    pub(crate) async fn connect(
-        &self,
-        url: &PeerUrl,
-        user: Option<AuthenticateRequest>,
-    ) -> Result<GrpcClient, ClientError> {
-        let limit = self.command_timeout;
-        let options =
-            self.options(limit.map_or(RESPONSE_TIMEOUT, |limit| limit.max(RESPONSE_TIMEOUT)));
-        Ok(GrpcClient::connect(options, url, user).await?)
-    }
-
-    /// Runs `work` until `--command-timeout`.
-    ///
-    /// # Errors
-    /// `Timeout`, or the error of `work`.
-    pub(crate) async fn in_time<T>(
-        &self,
-        work: impl Future<Output = Result<T, ClientError>>,
-    ) -> Result<T, ClientError> {
-        match self.command_timeout {
-            None => work.await,
-            Some(limit) => {
-                let done = timeout(limit, work).await;
-                done.map_err(|_| ClientError::Timeout(limit))?
+    /// The same client for work that takes as long as it takes, unless the command line has a time. It still gives up on
+    /// a member that is down.
+    pub(crate) fn unhurried(&self, client: &Client) -> Client {
+        match self.limit() {
+            Some(limit) => client.with_timeout(limit),
+            None => {
+                (client.with_timeout(Duration::MAX)).with_patience(SHORT.max(self.dial_timeout))
             }
         }
     }
 
-    fn tls(&self) -> TlsSettings {
-        tls_flags(
-            [&self.cacert, &self.cert, &self.key],
-            self.insecure_skip_tls_verify,
-        )
+    /// Runs `work` until `--command-timeout`.
+    pub(crate) async fn in_time<T>(
+        &self,
+        work: impl Future<Output = Result<T, ClientError>>,
+    ) -> Result<T, ClientError> {
+        let limit = self.limit().unwrap_or(Duration::MAX);
+        let done = timeout(limit, work).await;
+        done.map_err(|_| ClientError::Timeout(limit))?
     }
 
-    fn token(&self) -> Option<&AsciiMetadataValue> {
+    /// Waits for the next message of a stream.
+    pub(crate) async fn soon<T>(
+        &self,
+        next: impl Future<Output = Result<T, Error>>,
+    ) -> Result<T, ClientError> {
+        let limit = LONG.max(self.limit().unwrap_or_default());
+        let next = timeout(limit, next).await;
+        Ok(next.map_err(|_| ClientError::Silent(limit))??)
+    }
+
+    /// `--command-timeout`. As in the other options, 0 means "not set".
+    fn limit(&self) -> Option<Duration> {
+        self.command_timeout.filter(|limit| !limit.is_zero())
+    }
+
+    fn config(&self) -> Config {
+        let mut config = Config::new(&self.endpoints.join(","));
+        config.set_tls_flags(
+            [&self.cacert, &self.cert, &self.key],
+            self.insecure_skip_tls_verify,
+        );
+        config.set_time_flags([
+            self.dial_timeout,
+            self.keepalive_time,
+            self.keepalive_timeout,
+        ]);
+        config.is_secure = !self.insecure_transport;
+        config.token = self.token().cloned();
+        if self.max_request_bytes > 0 {
+            config.request_bytes_max = self.max_request_bytes;
+        }
+        if self.max_recv_bytes > 0 {
+            config.response_bytes_max = self.max_recv_bytes;
+        }
+        config
+    }
+
+    fn token(&self) -> Option<&HeaderValue> {
         let given = self.auth_jwt_token.as_ref();
         given.filter(|token| !token.is_empty())
     }
 
-    /// The user and the password; none if there is a token. Asks for the password if necessary.
-    pub(crate) fn user(&self) -> Result<Option<AuthenticateRequest>, ClientError> {
+    /// The user; none if there is a token. Asks for the password if necessary.
+    fn user(&self, input: Input) -> Result<Option<User>, ClientError> {
         let text = |option: &Option<String>| option.clone().unwrap_or_default();
         let (user, secret) = (text(&self.user), text(&self.password));
         if user.is_empty() || self.token().is_some() {
@@ -281,29 +247,27 @@ impl Connection {
         }
         let (name, secret) = match (user.split_once(':'), &*secret) {
             (Some((name, secret)), "") => (name, secret.to_owned()),
-            (None, "") => (&*user, password("Password: ").map_err(ClientError::Prompt)?),
+            (None, "") => (
+                &*user,
+                password("Password: ", input).map_err(ClientError::Prompt)?,
+            ),
             _ => (&*user, secret),
         };
         if secret.is_empty() {
             return Err(ClientError::Password);
         }
-        Ok(Some(AuthenticateRequest {
-            name: name.to_owned().into(),
-            password: secret.into(),
-        }))
+        Ok(Some(User::new(name, secret)))
     }
 }
 
-/// Asks for a password. Without a terminal it is the next line of standard input.
-pub(crate) fn password(prompt: &str) -> io::Result<String> {
-    let terminal = Term::stderr();
-    let password = if terminal.is_term() {
-        terminal.write_str(prompt)?;
-        terminal.read_secure_line()?
-    } else {
-        let mut line = String::new();
-        io::stdin().read_line(&mut line)?;
-        line
-    };
-    Ok(password.trim_end_matches(['\r', '\n']).to_owned())
+/// A client for each of these endpoints alone.
+pub(crate) fn each_member(
+    client: &Client,
+    endpoints: Vec<String>,
+) -> Result<Vec<(String, Client)>, Error> {
+    let members = endpoints.into_iter().map(|endpoint| {
+        let member = client.with_endpoints(slice::from_ref(&endpoint))?;
+        Ok((endpoint, member))
+    });
+    members.collect()
 }

@@ -13,13 +13,15 @@ use kvstore::{
     offline,
     pb::etcdserverpb::{DefragmentRequest, MemberListRequest},
 };
+use node_client::Client;
 use node_go::duration;
 
 use super::{
     ToolError,
-    client::{Connection, RESPONSE_TIMEOUT},
-    cluster::Cluster,
-    output, path, runtime,
+    client::{Connection, LONG, each_member},
+    output,
+    password::Input,
+    path, runtime,
 };
 
 /// Defragments the database of a stopped member, or of running ones, to free disk space
@@ -46,9 +48,8 @@ impl Defragment {
 
     async fn running_members(&self) -> Result<(), ToolError> {
         let connection = &self.connection;
-        let mut cluster = Cluster::new(connection, RESPONSE_TIMEOUT)?;
-        cluster.log_in(connection.user()?);
-        let mut urls = connection.given_endpoints().to_vec();
+        let cluster = connection.client(LONG, Input::Unused)?;
+        let mut urls = connection.endpoints();
         if self.cluster {
             let listed = cluster.call(MemberListRequest::default()).await?;
             let members = listed.members.into_iter();
@@ -56,7 +57,7 @@ impl Defragment {
                 .filter_map(|member| member.client_urls.into_iter().next())
                 .collect();
         }
-        match defragment_all(cluster.members(connection, urls)?).await {
+        match defragment_all(connection, each_member(&cluster, urls)?).await {
             0 => Ok(()),
             failed => Err(ToolError::Members(failed)),
         }
@@ -76,11 +77,17 @@ pub(crate) fn stopped_member(data_dir: &Path) -> Result<(), ToolError> {
 }
 
 /// Defragments one member after the other. Returns how many have failed, which does not stop the rest.
-pub(crate) async fn defragment_all(members: Vec<(String, Cluster)>) -> usize {
+pub(crate) async fn defragment_all(
+    connection: &Connection,
+    members: Vec<(String, Client)>,
+) -> usize {
     let mut failed = 0;
-    for (url, mut member) in members {
+    for (url, member) in members {
         let began = Instant::now();
-        let done = member.call(DefragmentRequest {}).await;
+        let done = connection
+            .unhurried(&member)
+            .call(DefragmentRequest {})
+            .await;
         let took = duration::format(began.elapsed());
         match done {
             Ok(_) => {

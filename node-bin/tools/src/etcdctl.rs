@@ -12,6 +12,8 @@ mod leases;
 mod locks;
 mod members;
 mod mirror;
+mod options;
+mod program;
 mod table;
 mod txn;
 mod users;
@@ -21,9 +23,9 @@ use std::{
     env,
     ffi::{OsStr, OsString},
     io::{self, Write},
+    mem,
     os::unix::ffi::{OsStrExt, OsStringExt},
-    process::{self, ExitCode, Stdio},
-    time::Duration,
+    process::ExitCode,
 };
 
 use bytes::Bytes;
@@ -33,30 +35,32 @@ use clap::{
     parser::ValueSource,
 };
 use clap_complete::Shell;
+use futures_util::future::LocalBoxFuture;
 use kvstore::methods::Method;
+use node_client::{Client, Error};
 use node_config::{
     discovery::DnsDiscovery,
     srv,
     version::{announced, short},
 };
 use prost::Message;
-use tokio::task::spawn_blocking;
 
-use self::table::{AFTER_DASHES, COMMANDS, Entry, Run};
+use self::{
+    options::{Number, Switch, Text},
+    table::{AFTER_DASHES, COMMANDS, Entry, Run},
+};
 use super::{
     ToolError,
-    client::{ClientError, Connection},
-    cluster::Cluster,
-    lenient, message, reference, words,
+    client::{ClientError, Connection, LONG, SHORT},
+    lenient, message,
+    password::Input,
+    reference, runtime, words,
 };
 
 /// Status of a process whose output nobody reads: that of the signal SIGPIPE in a shell.
 const NO_READER: u8 = 141;
 
-/// Longest time for a call unless `--command-timeout` is given.
-const SHORT: Duration = Duration::from_secs(5);
-/// The same for the commands that have no timeout in etcdctl.
-const LONG: Duration = Duration::from_secs(60);
+/// The commands that have no timeout in etcdctl.
 const PATIENT: [&str; 9] = [
     "user ",
     "role ",
@@ -109,10 +113,16 @@ impl Failure {
 impl From<ClientError> for Failure {
     fn from(error: ClientError) -> Failure {
         let status = match error {
-            ClientError::Login(_) | ClientError::Url(_) => 2,
+            ClientError::Call(Error::Login(_) | Error::Endpoint(_)) => 2,
             _ => 1,
         };
-        Failure::new(status, error.explained())
+        Failure::new(status, error.to_string())
+    }
+}
+
+impl From<Error> for Failure {
+    fn from(error: Error) -> Failure {
+        ClientError::from(error).into()
     }
 }
 
@@ -156,17 +166,23 @@ impl Given {
     }
 
     /// Whether a switch is on.
-    pub(crate) fn is(&self, name: &str) -> bool {
-        self.matches.get_one(name).copied().unwrap_or_default()
-    }
-
-    pub(crate) fn number(&self, name: &str) -> i64 {
-        self.matches.get_one(name).copied().unwrap_or_default()
-    }
-
-    pub(crate) fn option(&self, name: &str) -> &str {
+    pub(crate) fn is(&self, switch: Switch) -> bool {
         self.matches
-            .get_one::<String>(name)
+            .get_one(switch.name())
+            .copied()
+            .unwrap_or_default()
+    }
+
+    pub(crate) fn number(&self, number: Number) -> i64 {
+        self.matches
+            .get_one(number.name())
+            .copied()
+            .unwrap_or_default()
+    }
+
+    pub(crate) fn option(&self, text: Text) -> &str {
+        self.matches
+            .get_one::<String>(text.name())
             .map_or("", String::as_str)
     }
 
@@ -207,20 +223,53 @@ pub(crate) fn lease_id(text: &str) -> Outcome<i64> {
 pub(crate) struct Context {
     pub given: Given,
     pub connection: Connection,
-    pub cluster: Cluster,
+    pub cluster: Client,
     pub format: Format,
     /// Whether keys, values and ids are printed in hexadecimal.
     pub is_hex: bool,
-    /// Longest time for a call, unless the command line has one.
-    patience: Duration,
 }
 
-impl Context {
+/// A command whose options are checked. It has not looked for members or asked for a password yet.
+pub(crate) struct Prepared {
+    name: &'static str,
+    pub given: Given,
+    pub connection: Connection,
+    format: Format,
+}
+
+impl Prepared {
+    /// Runs a command that talks to members.
+    fn run(mut self, work: fn(Context) -> LocalBoxFuture<'static, Outcome>) -> Outcome {
+        let runtime = runtime()?;
+        runtime.block_on(self.discover())?;
+        let is_patient = PATIENT.iter().any(|name| self.name.starts_with(name));
+        let time = if is_patient { LONG } else { SHORT };
+        runtime.block_on(work(Context {
+            cluster: self.connection.client(time, self.input())?,
+            is_hex: self.given.is(Switch::Hex),
+            connection: self.connection,
+            format: self.format,
+            given: self.given,
+        }))
+    }
+
+    fn input(&self) -> Input {
+        let given = &self.given;
+        let has_data = match self.name {
+            "txn" => true,
+            "put" => given.words.len() < 2 && !given.is(Switch::IgnoreValue),
+            "watch" => given.is(Switch::Interactive),
+            "user add" | "user passwd" => !given.is(Switch::Interactive),
+            _ => false,
+        };
+        if has_data { Input::Data } else { Input::Unused }
+    }
+
     /// Finds the endpoints in the records of `--discovery-srv`, if it is given.
     async fn discover(&mut self) -> Outcome {
         let dns = DnsDiscovery {
-            domain: self.given.option("discovery-srv").into(),
-            service_name: self.given.option("discovery-srv-name").into(),
+            domain: self.given.option(Text::DiscoverySrv).into(),
+            service_name: self.given.option(Text::DiscoverySrvName).into(),
             server: None,
         };
         if dns.domain.is_empty() {
@@ -228,21 +277,21 @@ impl Context {
         }
         let found = srv::lookup(&dns, srv::CLIENTS).await;
         let mut found = found.map_err(|error| Failure::new(1, error.to_string()))?;
-        if !self.given.is("insecure-discovery") {
+        if !self.given.is(Switch::InsecureDiscovery) {
             found.retain(|url| url.is_secure());
         }
-        if found.is_empty() {
-            return Ok(());
+        if !found.is_empty() {
+            let found = found.iter().map(ToString::to_string).collect();
+            self.connection.set_endpoints(found);
         }
-        let found = found.iter().map(ToString::to_string).collect();
-        self.connection.set_endpoints(found);
-        self.cluster = Cluster::new(&self.connection, self.patience)?;
         Ok(())
     }
+}
 
+impl Context {
     /// Sends a request and prints the answer. `simple` is for the simple format.
     pub(crate) async fn call<R: Method, T: Into<Vec<u8>>>(
-        &mut self,
+        &self,
         request: R,
         simple: impl FnOnce(&R::Response) -> T,
     ) -> Outcome {
@@ -282,6 +331,24 @@ pub(crate) fn print(output: impl AsRef<[u8]>) -> Outcome {
     })
 }
 
+/// The next item of a stream. While the cluster has trouble that `may_pass`, this says so once and goes on.
+async fn wait_out<T>(
+    mut next: impl AsyncFnMut() -> Result<T, Error>,
+    may_pass: fn(&Error) -> bool,
+) -> Outcome<T> {
+    let mut has_warned = false;
+    loop {
+        match next().await {
+            Err(error) if error.is_transient() && may_pass(&error) => {
+                if !mem::replace(&mut has_warned, true) {
+                    eprintln!("Warning: {}; trying again", error.cause());
+                }
+            }
+            outcome => return Ok(outcome?),
+        }
+    }
+}
+
 /// Parses a line of a transaction, or of a watch, as a command. Its first word is the name.
 fn given(words: Vec<Vec<u8>>) -> Outcome<(&'static str, Given)> {
     let name = words
@@ -296,25 +363,6 @@ fn given(words: Vec<Vec<u8>>) -> Outcome<(&'static str, Given)> {
         entry.name,
         Given::new(entry, matches.map_err(misunderstood)?)?,
     ))
-}
-
-/// Runs a program with these variables. Returns its status, and what is wrong if it failed.
-async fn run_program<const N: usize>(
-    words: &[Bytes],
-    variables: [(&'static str, String); N],
-) -> (u8, Option<String>) {
-    let mut words = words.iter().map(|word| OsStr::from_bytes(word));
-    let mut program = process::Command::new(words.next().unwrap_or_default());
-    program.args(words).envs(variables).stdin(Stdio::null());
-    let ended = spawn_blocking(move || program.status()).await;
-    match ended.map_err(io::Error::from).and_then(|ended| ended) {
-        Ok(status) if status.success() => (0, None),
-        Ok(status) => match status.code() {
-            Some(code) => (code as u8, Some(format!("exit status {code}"))),
-            None => (u8::MAX, Some(status.to_string())),
-        },
-        Err(error) => (1, Some(error.to_string())),
-    }
 }
 
 /// Runs a command. `args` starts with the name of the program.
@@ -341,12 +389,12 @@ fn started(args: &[OsString]) -> Outcome {
     let entry = entry.ok_or_else(|| Failure::new(1, format!("unknown command {name:?}")))?;
     match entry.run {
         Run::Alone(run) => run(Given::new(entry, matches)?),
-        Run::WithMembers(run) => run(context(entry, matches)?),
+        Run::WithMembers(run) => run(prepare(entry, matches)?),
         Run::OfEtcdutl(_, run) => run(&matches),
     }
 }
 
-fn context(entry: &Entry, matches: ArgMatches) -> Outcome<Context> {
+fn prepare(entry: &'static Entry, matches: ArgMatches) -> Outcome<Prepared> {
     for option in Connection::augment_args(Command::new("")).get_arguments() {
         let name = option.get_id().as_str();
         let variable = option
@@ -373,22 +421,18 @@ fn context(entry: &Entry, matches: ArgMatches) -> Outcome<Context> {
     let connection = Connection::from_arg_matches(&matches);
     let connection = connection.map_err(|error| Failure::new(1, error.to_string()))?;
     let given = Given::new(entry, matches)?;
-    let wanted = given.option("write-out");
+    let wanted = given.option(Text::WriteOut);
     let format = Format::from_str(wanted, false)
         .map_err(|_| Failure::unsupported("unsupported output format"))?;
     if !entry.formats.contains(&format) {
         let text = format!("{wanted} not supported as output format");
         return Err(Failure::unsupported(text));
     }
-    let is_patient = PATIENT.iter().any(|name| entry.name.starts_with(name));
-    let patience = if is_patient { LONG } else { SHORT };
-    Ok(Context {
-        cluster: Cluster::new(&connection, patience)?,
-        connection,
-        patience,
-        format,
-        is_hex: given.is("hex"),
+    Ok(Prepared {
+        name: entry.name,
         given,
+        connection,
+        format,
     })
 }
 

@@ -9,13 +9,13 @@
 #![forbid(unsafe_code)]
 
 mod client;
-mod cluster;
 mod defragment;
 mod etcdctl;
 mod etcdutl;
 mod message;
 mod migrate;
 mod output;
+mod password;
 mod progress;
 mod quotes;
 mod reference;
@@ -74,6 +74,12 @@ enum ToolError {
     /// The runtime or the log cannot start.
     #[error("cannot start: {0}")]
     Start(String),
+}
+
+impl From<node_client::Error> for ToolError {
+    fn from(error: node_client::Error) -> ToolError {
+        ClientError::from(error).into()
+    }
 }
 
 /// Tools for snapshot files and for the data directory of a stopped member, and proxies

@@ -7,16 +7,19 @@ use std::{io, path::PathBuf, thread, time::Instant};
 use bytes::Bytes;
 use clap::Args;
 use kvstore::{
+    methods::Method,
     offline::{OfflineError, SnapshotFile},
-    pb::etcdserverpb::{AuthenticateRequest, SnapshotRequest, SnapshotResponse},
+    pb::etcdserverpb::{SnapshotRequest, SnapshotResponse},
 };
+use node_client::Client;
 use tokio::{signal::unix::SignalKind, sync::mpsc};
-use transport_http::net::PeerUrl;
 
 use super::{
     ToolError,
-    client::{ClientError, Connection},
-    interruption, output, progress, runtime,
+    client::{ClientError, Connection, SHORT},
+    interruption, output,
+    password::Input,
+    progress, runtime,
 };
 
 /// Largest number of messages that wait to be written; members send up to 128 KiB in each.
@@ -36,10 +39,11 @@ impl Save {
     pub(crate) fn run(&self) -> Result<(), ToolError> {
         let runtime = runtime()?;
         let (path, connection) = (&self.filename, &self.connection);
-        let endpoints = connection.endpoints()?;
-        let [endpoint] = &endpoints[..] else {
-            let all: Vec<&str> = endpoints.iter().map(PeerUrl::as_str).collect();
-            return Err(ClientError::Endpoints(all.join(" ")).into());
+        let endpoints = connection.endpoints().into_iter();
+        let urls = endpoints.map(|given| Ok(connection.url(&given)?.to_string()));
+        let urls: Vec<String> = urls.collect::<Result<_, ToolError>>()?;
+        let [endpoint] = &urls[..] else {
+            return Err(ClientError::Endpoints(urls.join(" ")).into());
         };
         // Checked before the download: a file cannot replace a directory.
         if path.is_dir() {
@@ -50,7 +54,7 @@ impl Save {
             }
             .into());
         }
-        let user = connection.user()?;
+        let client = connection.unhurried(&connection.client(SHORT, Input::Unused)?);
         // Before the file exists: from now on, a signal must not end the process without removing it.
         let interrupted = {
             let _context = runtime.enter();
@@ -61,7 +65,7 @@ impl Save {
         let (pieces, to_write) = mpsc::channel(PIECES_MAX);
         let writer = thread::spawn(move || write(target, to_write));
         let received = runtime.block_on(async {
-            let received = connection.in_time(receive(connection, endpoint, user, pieces));
+            let received = connection.in_time(receive(connection, endpoint, &client, pieces));
             tokio::select! {
                 received = received => received,
                 // The writer then removes the incomplete file.
@@ -102,17 +106,19 @@ fn write(mut file: SnapshotFile, mut pieces: mpsc::Receiver<Bytes>) -> Result<u6
 /// Downloads the database and passes it to the writer. Returns the version of the database schema.
 async fn receive(
     connection: &Connection,
-    endpoint: &PeerUrl,
-    user: Option<AuthenticateRequest>,
+    endpoint: &str,
+    client: &Client,
     pieces: mpsc::Sender<Bytes>,
 ) -> Result<String, ClientError> {
-    let mut client = connection.connect(endpoint, user).await?;
-    tracing::info!(endpoint = endpoint.as_str(), "fetching snapshot");
-    let call = "/etcdserverpb.Maintenance/Snapshot";
-    let mut responses = client.stream(call, SnapshotRequest {}).await?;
+    let begun = client.stream(SnapshotRequest::PATH, Bytes::new());
+    let mut responses = connection.soon(begun).await?;
+    tracing::info!(endpoint, "fetching snapshot");
     let mut version = String::new();
     let bar = progress::bar(0);
-    while let Some(response) = client.next::<SnapshotResponse>(&mut responses).await? {
+    while let Some(response) = connection
+        .soon(responses.next::<SnapshotResponse>())
+        .await?
+    {
         let length = response.blob.len() as u64;
         if bar.position() == 0 {
             bar.set_length(length + response.remaining_bytes);

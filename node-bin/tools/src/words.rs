@@ -106,6 +106,11 @@ fn takes_next(tools: &Command, option: &str) -> Option<bool> {
         Some((name, _)) => (name, true),
         None => (option, false),
     };
+    // Only `-wjson`: a member's flags may have one dash, as `-wal-dir` and `-debug` do.
+    let is_format = |joined| ["simple", "fields", "json", "protobuf", "table"].contains(&joined);
+    if option.strip_prefix("-w").is_some_and(is_format) {
+        return Some(false);
+    }
     let mut commands = vec![tools];
     while let Some(command) = commands.pop() {
         commands.extend(command.get_subcommands());
@@ -148,6 +153,7 @@ mod tests {
                 "x snapshot save --endpoints u --insecure-skip-tls-verify --cacert c a.db -w json",
             ),
             ("x -w table snap stat f", "x snapshot status -w table f"),
+            ("x -wjson snap stat f", "x snapshot status -wjson f"),
             ("x --data-dir=d defrag", "x defrag --data-dir=d"),
             ("x snapshot --help", "x snapshot --help"),
             ("x snapshot s", "x snapshot s"),
@@ -164,6 +170,7 @@ mod tests {
             "x --name=n --data-dir defrag",
             "x -data-dir snapshot",
             "x --data-dir snapshot --name n",
+            "x -wal-dir snapshot",
             "x --version",
             "x unknown",
         ] {

@@ -9,14 +9,17 @@ use std::{
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use futures_util::{FutureExt, StreamExt, future::OptionFuture, stream::BoxStream};
+use http::HeaderMap;
 use http_body::{Body, Frame};
 use http_body_util::BodyExt;
+use node_member::in_flight::Account;
 use prost::Message;
 use tokio::time::timeout;
 use tonic::Code;
 
 use super::{
     error::{Result, ServerError},
+    gzip,
     intake::{Received, Room},
     request::RequestBody,
 };
@@ -91,13 +94,15 @@ pub struct FrameReader<B> {
     room: Option<Box<Room>>,
     /// Whether the message of `room` was returned.
     is_room_used: bool,
+    /// Whether messages may be compressed.
+    is_gzip: bool,
 }
 
 enum Source<B> {
     /// A body that is not counted.
     Body(B),
-    /// A body from the client port.
-    Port(Received),
+    /// A body from the client port. A compressed one has the account for its unpacked messages.
+    Port(Received, Option<Account>),
 }
 
 // A released `FrameReader` is unwind safe. What it shares with the port is only counts and buffers behind locks.
@@ -110,14 +115,14 @@ impl<B: Body<Data = Bytes> + Unpin> Source<B> {
     fn is_end_stream(&self) -> bool {
         match self {
             Source::Body(body) => body.is_end_stream(),
-            Source::Port(body) => body.is_end_stream(),
+            Source::Port(body, _) => body.is_end_stream(),
         }
     }
 
     async fn frame(&mut self) -> Result<Option<Frame<Bytes>>> {
         let frame = match self {
             Source::Body(body) => body.frame().await.transpose().ok(),
-            Source::Port(body) => body.frame().await.transpose().ok(),
+            Source::Port(body, _) => body.frame().await.transpose().ok(),
         };
         frame.ok_or(ServerError::Canceled)
     }
@@ -130,8 +135,23 @@ impl<B: Body<Data = Bytes> + Unpin> FrameReader<B> {
     }
 
     /// As [`new`](Self::new), but a large message waits for memory before it is read.
-    pub(super) fn counted(body: Received, message_max: usize) -> FrameReader<B> {
-        FrameReader::of(Source::Port(body), message_max)
+    pub(super) fn counted(
+        (headers, body): (&HeaderMap, Received),
+        message_max: usize,
+        account: &Account,
+    ) -> FrameReader<B> {
+        let is_gzip = gzip::is_announced(headers);
+        let source = Source::Port(body, is_gzip.then(|| account.clone()));
+        FrameReader {
+            is_gzip,
+            ..FrameReader::of(source, message_max)
+        }
+    }
+
+    /// Also reads messages in gzip, if the headers of the request announce that.
+    pub fn with_encoding(mut self, headers: &HeaderMap) -> FrameReader<B> {
+        self.is_gzip = gzip::is_announced(headers);
+        self
     }
 
     fn of(body: Source<B>, message_max: usize) -> FrameReader<B> {
@@ -142,6 +162,7 @@ impl<B: Body<Data = Bytes> + Unpin> FrameReader<B> {
             joined: BytesMut::new(),
             room: None,
             is_room_used: false,
+            is_gzip: false,
         }
     }
 
@@ -175,7 +196,12 @@ impl<B: Body<Data = Bytes> + Unpin> FrameReader<B> {
 
     async fn message(&mut self, soon: bool) -> Result<Option<Bytes>> {
         loop {
-            if let Some(message) = self.take()? {
+            if let Some((length, is_packed)) = self.complete()? {
+                let message = match is_packed {
+                    // Boxed, because the space for it would be part of every call.
+                    true => Box::pin(self.unpack(length)).await?,
+                    false => self.take(length),
+                };
                 self.is_room_used = self.room.is_some();
                 return Ok(Some(message));
             }
@@ -195,10 +221,16 @@ impl<B: Body<Data = Bytes> + Unpin> FrameReader<B> {
     async fn make_room(&mut self) -> Result<()> {
         let prefix = self.received().get(1..PREFIX_BYTES);
         let length = prefix.map_or(0, |mut prefix| prefix.get_u32() as usize);
-        if let Source::Port(Received::Open(intake)) = &self.body
+        if let Source::Port(Received::Open(intake), _) = &self.body
             && length > UNCOUNTED_BYTES_MAX
         {
-            let room = || Box::new(Room::new(&intake.account(), length));
+            // A compressed message tells its length at its end.
+            let unpacked = if self.is_gzip {
+                self.message_max
+            } else {
+                length
+            };
+            let room = || Box::new(Room::new(&intake.account(), unpacked));
             self.room.get_or_insert_with(room).granted().await?;
             let missing = PREFIX_BYTES + length - self.received().len();
             self.joined.reserve(self.piece.len() + missing);
@@ -214,14 +246,30 @@ impl<B: Body<Data = Bytes> + Unpin> FrameReader<B> {
         }
     }
 
-    /// Takes the first message if it is complete. Its prefix is checked as soon as it has arrived.
-    fn take(&mut self) -> Result<Option<Bytes>> {
+    /// Takes the first message, which is compressed to this length, when there is memory for it. Cancel-safe.
+    async fn unpack(&mut self, packed: usize) -> Result<Bytes> {
+        let length = gzip::length(&self.received()[PREFIX_BYTES..][..packed], self.message_max)?;
+        if let Source::Port(_, Some(account)) = &self.body
+            && length > UNCOUNTED_BYTES_MAX
+        {
+            let room = self
+                .room
+                .get_or_insert_with(|| Box::new(Room::new(account, length)));
+            room.granted().await?;
+        }
+        self.room.iter_mut().for_each(|room| room.resize(length));
+        gzip::unpack(&self.take(packed), length)
+    }
+
+    /// The length of the first message if it is complete, and whether it is compressed. Its prefix is checked as soon as it
+    /// has arrived.
+    fn complete(&self) -> Result<Option<(usize, bool)>> {
         let received = self.received();
         let Some((prefix, rest)) = received.split_at_checked(PREFIX_BYTES) else {
             return Ok(None);
         };
         let length = (&prefix[1..]).get_u32() as usize;
-        if prefix[0] != 0 {
+        if prefix[0] > u8::from(self.is_gzip) {
             return Err(ServerError::Grpc(
                 Code::Unimplemented,
                 "grpc: Decompressor is not installed for the encoding of the request".into(),
@@ -230,9 +278,11 @@ impl<B: Body<Data = Bytes> + Unpin> FrameReader<B> {
         if length > self.message_max {
             return Err(too_large(length, self.message_max));
         }
-        if rest.len() < length {
-            return Ok(None);
-        }
+        Ok((rest.len() >= length).then_some((length, prefix[0] == 1)))
+    }
+
+    /// Takes the first message, which has this length.
+    fn take(&mut self, length: usize) -> Bytes {
         let end = PREFIX_BYTES + length;
         let mut message = if self.joined.is_empty() {
             self.piece.split_to(end)
@@ -240,7 +290,7 @@ impl<B: Body<Data = Bytes> + Unpin> FrameReader<B> {
             self.joined.split_to(end).freeze()
         };
         message.advance(PREFIX_BYTES);
-        Ok(Some(message))
+        message
     }
 
     /// Reads the next piece of the body; false at the end. Starts a timer only if it has to wait.

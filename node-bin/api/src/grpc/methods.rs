@@ -198,10 +198,11 @@ impl<B: ServerBackend> Services<B> {
     /// Reads the head of a request. The timeout of the call starts now.
     pub fn open(&self, request: Request<RequestBody>, client: ClientInfo) -> GrpcRequest {
         let (head, body) = request.into_parts();
+        let frames = FrameReader::new(body, self.options.receive_max).with_encoding(&head.headers);
         GrpcRequest {
             path: head.uri,
             caller: Caller::new(client, head.headers),
-            messages: RequestMessages::Grpc(FrameReader::new(body, self.options.receive_max)),
+            messages: RequestMessages::Grpc(frames),
         }
     }
 
@@ -213,6 +214,7 @@ impl<B: ServerBackend> Services<B> {
         account: &Account,
     ) -> GrpcRequest {
         let (head, body) = request.into_parts();
+        let frames = FrameReader::counted((&head.headers, body), self.options.receive_max, account);
         let mut caller = Caller::new(client, head.headers);
         if let Ok(caller) = &mut caller {
             caller.count_on(account);
@@ -220,7 +222,7 @@ impl<B: ServerBackend> Services<B> {
         GrpcRequest {
             path: head.uri,
             caller,
-            messages: RequestMessages::Grpc(FrameReader::counted(body, self.options.receive_max)),
+            messages: RequestMessages::Grpc(frames),
         }
     }
 

@@ -430,3 +430,26 @@ async fn large_requests_of_the_gateway_wait_for_memory() {
     assert!(responses.iter().all(|text| text.contains(" 200 OK")));
     server.stop_empty().await;
 }
+
+#[tokio::test]
+async fn a_compressed_request_waits_for_the_memory_of_its_message() {
+    let server = Server::small(NEVER, NEVER).await;
+    let (all, raw) = (server.use_up(Kind::Request), Raw::connect(&server).await);
+    let put = frames::encode(&put_of("k", &value()));
+    let mut frame = vec![1, 0, 0, 0, 0];
+    let mut packed = flate2::read::GzEncoder::new(&put[5..], flate2::Compression::fast());
+    let length = std::io::Read::read_to_end(&mut packed, &mut frame).unwrap() as u32;
+    frame[1..5].copy_from_slice(&length.to_be_bytes());
+    let request = http::Request::post(format!("http://server{PUT}"));
+    let request = request.header("content-type", "application/grpc");
+    let request = request.header("grpc-encoding", "gzip").body(()).unwrap();
+    let (response, mut stream) = raw.0.clone().send_request(request, false).unwrap();
+    stream.send_data(frame.into(), true).unwrap();
+    until(|| server.in_flight("waiting", "request") == 1).await;
+    drop(all);
+    response.await.unwrap();
+    let found = server.client().await.get("k").await.unwrap();
+    assert!(found.kvs[0].value == value());
+    drop((stream, raw));
+    server.stop_empty().await;
+}

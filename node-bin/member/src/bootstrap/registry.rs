@@ -7,14 +7,12 @@
 use std::time::Duration;
 
 use kvstore::pb::{
-    etcdserverpb::{
-        AuthenticateRequest, PutRequest, PutResponse, RangeRequest, RangeResponse,
-        WatchCreateRequest, WatchRequest, WatchResponse, watch_request::RequestUnion,
-    },
+    etcdserverpb::{RangeRequest, WatchCreateRequest},
     mvccpb::KeyValue,
 };
-use node_client::{CallError, ClientOptions, GrpcClient, endpoint};
+use node_client::{Client, Config, Error, User, Watch, keys};
 use node_config::{cluster::InitialCluster, discovery::DiscoveryService};
+use tokio::time::{sleep, timeout};
 use transport_core::MemberId;
 use transport_http::{UrlError, tls::TlsError};
 
@@ -55,14 +53,15 @@ pub enum RegistryError {
 /// Why an attempt has ended.
 enum Failure {
     /// The service cannot be used now.
-    Retry(CallError),
+    Retry(Error),
     Final(RegistryError),
 }
 
-impl From<CallError> for Failure {
-    fn from(error: CallError) -> Self {
+impl From<Error> for Failure {
+    fn from(error: Error) -> Self {
         match error {
-            CallError::Tls(error) => Failure::Final(error.into()),
+            Error::Tls(error) => Failure::Final(error.into()),
+            Error::Endpoint(error) => Failure::Final(error.into()),
             error => Failure::Retry(error),
         }
     }
@@ -83,10 +82,11 @@ pub(crate) async fn join(
 ) -> Result<InitialCluster, RegistryError> {
     let folder = format!("/_etcd/registry/{}", service.token);
     let registration = Registration {
-        service,
+        client: client(service)?,
+        request_timeout: service.request_timeout,
         size_key: format!("{folder}/_config/size"),
         key: format!("{folder}/members/{id}"),
-        folder,
+        members: format!("{folder}/members/"),
         own,
     };
     let mut pause = PAUSES.0;
@@ -95,18 +95,43 @@ pub(crate) async fn join(
             Ok(cluster) => return Ok(cluster),
             Err(Failure::Final(error)) => return Err(error),
             Err(Failure::Retry(error)) => {
+                let error = error.cause();
                 tracing::warn!(%error, backoff = ?pause, "retry connecting to discovery service");
-                tokio::time::sleep(pause).await;
+                sleep(pause).await;
                 pause = (2 * pause).min(PAUSES.1);
             }
         }
     }
 }
 
+/// A client for the service. It makes one attempt for each call, because [`join`] logs them.
+fn client(service: &DiscoveryService) -> Result<Client, RegistryError> {
+    let (name, password) = match service.user.split_once(':') {
+        Some((name, password)) if service.password.is_empty() => (name, password),
+        _ => (&*service.user, &*service.password),
+    };
+    let mut config = Config::new(&service.endpoints.join(","));
+    config.user = (!name.is_empty()).then(|| User::new(name, password));
+    (config.tls, config.is_secure) = (service.tls.clone(), service.is_secure);
+    config.set_time_flags([
+        service.dial_timeout,
+        service.keepalive_time,
+        service.keepalive_timeout,
+    ]);
+    config.timeout = config.dial_timeout + service.request_timeout;
+    match Client::new(config) {
+        Ok(client) => Ok(client.with_patience(Duration::ZERO)),
+        Err(Error::Endpoint(error)) => Err(error.into()),
+        Err(_) => Err(UrlError::None.into()),
+    }
+}
+
 /// This member at the service.
 struct Registration<'a> {
-    service: &'a DiscoveryService,
-    folder: String,
+    client: Client,
+    request_timeout: Duration,
+    /// The prefix of the members' keys.
+    members: String,
     size_key: String,
     key: String,
     own: &'a str,
@@ -114,10 +139,9 @@ struct Registration<'a> {
 
 impl Registration<'_> {
     async fn attempt(&self, pause: &mut Duration) -> Result<InitialCluster, Failure> {
-        let mut client = self.connect().await?;
         loop {
-            let size = self.size(&mut client).await?;
-            let (members, revision) = self.members(&mut client).await?;
+            let size = self.size().await?;
+            let (members, revision) = self.members().await?;
             *pause = PAUSES.0;
             let first = &members[..size.min(members.len())];
             let registered = first.iter().find(|member| member.key == self.key);
@@ -125,7 +149,7 @@ impl Registration<'_> {
                 return Err(RegistryError::Full.into());
             }
             if registered.is_none_or(|member| member.value != self.own) {
-                self.register(&mut client).await?;
+                self.register().await?;
             } else if first.len() == size {
                 return Ok(cluster(first)?);
             } else {
@@ -135,50 +159,14 @@ impl Registration<'_> {
                     found_peers,
                     "waiting for peers from discovery service"
                 );
-                self.changed(&mut client, revision).await?;
+                self.changed(revision).await?;
             }
         }
-    }
-
-    /// Connects to the first endpoint that answers.
-    async fn connect(&self) -> Result<GrpcClient, Failure> {
-        let service = self.service;
-        let user = match service.user.split_once(':') {
-            Some((name, password)) if service.password.is_empty() => (name, password),
-            _ => (&*service.user, &*service.password),
-        };
-        let user = Some(user).filter(|(name, _)| !name.is_empty());
-        let user = user.map(|(name, password)| AuthenticateRequest {
-            name: name.to_owned().into(),
-            password: password.to_owned().into(),
-        });
-        let options = ClientOptions {
-            tls: service.tls.clone(),
-            dial_timeout: service.dial_timeout,
-            response_timeout: service.request_timeout,
-            keepalive_time: service.keepalive_time,
-            keepalive_timeout: service.keepalive_timeout,
-            token: None,
-        };
-        let mut failed = CallError::Refused("there is no endpoint".into());
-        for given in &service.endpoints {
-            let url = endpoint(given, service.is_secure).map_err(RegistryError::from)?;
-            match GrpcClient::connect(options.clone(), &url, user.clone()).await {
-                Ok(client) => return Ok(client),
-                Err(error) => failed = error,
-            }
-        }
-        Err(failed.into())
     }
 
     /// The number of members that the new cluster shall have.
-    async fn size(&self, client: &mut GrpcClient) -> Result<usize, Failure> {
-        let request = RangeRequest {
-            key: self.size_key.clone().into(),
-            ..RangeRequest::default()
-        };
-        let found: RangeResponse = client.unary("/etcdserverpb.KV/Range", request).await?;
-        let Some(found) = found.kvs.first() else {
+    async fn size(&self) -> Result<usize, Failure> {
+        let Some(found) = self.client.get(self.size_key.clone()).await? else {
             return Err(RegistryError::NoSize(self.size_key.clone()).into());
         };
         let size = std::str::from_utf8(&found.value).ok();
@@ -188,13 +176,14 @@ impl Registration<'_> {
     }
 
     /// The registered members, the first one first, and the revision at which they were read.
-    async fn members(&self, client: &mut GrpcClient) -> Result<(Vec<KeyValue>, i64), Failure> {
+    async fn members(&self) -> Result<(Vec<KeyValue>, i64), Failure> {
+        let (key, range_end) = keys::prefix(self.members.as_bytes());
         let request = RangeRequest {
-            key: format!("{}/members/", self.folder).into(),
-            range_end: format!("{}/members0", self.folder).into(),
+            key,
+            range_end,
             ..RangeRequest::default()
         };
-        let found: RangeResponse = client.unary("/etcdserverpb.KV/Range", request).await?;
+        let found = self.client.call(request).await?;
         let revision = found.header.unwrap_or_default().revision;
         let mut members = found.kvs;
         members.retain(|member| member.value.contains(&b'='));
@@ -202,13 +191,10 @@ impl Registration<'_> {
         Ok((members, revision))
     }
 
-    async fn register(&self, client: &mut GrpcClient) -> Result<(), CallError> {
-        let request = PutRequest {
-            key: self.key.clone().into(),
-            value: self.own.to_owned().into(),
-            ..PutRequest::default()
-        };
-        let _: PutResponse = client.unary("/etcdserverpb.KV/Put", request).await?;
+    async fn register(&self) -> Result<(), Error> {
+        self.client
+            .put(self.key.clone(), self.own.to_owned())
+            .await?;
         let (member_key, member_info) = (&self.key, self.own);
         tracing::info!(
             member_key,
@@ -219,25 +205,26 @@ impl Registration<'_> {
     }
 
     /// Waits until a member registers after `revision`, or until the request timeout, which finds a watch that hangs.
-    async fn changed(&self, client: &mut GrpcClient, revision: i64) -> Result<(), CallError> {
-        let create = WatchCreateRequest {
-            key: format!("{}/members/", self.folder).into(),
-            range_end: format!("{}/members0", self.folder).into(),
+    async fn changed(&self, revision: i64) -> Result<(), Error> {
+        let (key, range_end) = keys::prefix(self.members.as_bytes());
+        let request = WatchCreateRequest {
+            key,
+            range_end,
             start_revision: revision + 1,
             ..WatchCreateRequest::default()
         };
-        let request = WatchRequest {
-            request_union: Some(RequestUnion::CreateRequest(create)),
-        };
-        let watch = "/etcdserverpb.Watch/Watch";
-        let mut responses = client.open_stream(watch, request).await?;
-        loop {
-            match client.next::<WatchResponse>(&mut responses).await {
-                Ok(Some(response)) if response.events.is_empty() && !response.canceled => {}
-                Ok(_) | Err(CallError::Silent(_)) => return Ok(()),
-                Err(error) => return Err(error),
-            }
+        match timeout(
+            self.request_timeout,
+            Watch::new(&self.client, request).next(),
+        )
+        .await
+        {
+            // So that a watch that is refused is not repeated at once.
+            Ok(Ok(response)) if response.canceled => sleep(PAUSES.0).await,
+            Ok(response) => drop(response?),
+            Err(_) => {}
         }
+        Ok(())
     }
 }
 

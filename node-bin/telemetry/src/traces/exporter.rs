@@ -5,7 +5,7 @@
 
 use std::{mem, sync::Arc, time::Duration};
 
-use node_client::{CallError, ClientOptions, GrpcClient, endpoint};
+use node_client::{Client, Config, Error, endpoint};
 use node_config::TracingConfig;
 use opentelemetry_proto::tonic::{
     collector::trace::v1::{ExportTraceServiceRequest, ExportTraceServiceResponse},
@@ -18,7 +18,7 @@ use prost::Message;
 use tokio::{sync::Notify, time};
 use tokio_util::sync::CancellationToken;
 use transport_core::metrics::{Counter, Kind, SharedRecorder};
-use transport_http::{UrlError, net::PeerUrl, tls::TlsSettings};
+use transport_http::{UrlError, net::PeerUrl};
 
 use super::steps::text;
 
@@ -90,7 +90,7 @@ pub struct Exporter {
     queue: Arc<SpanQueue>,
     url: PeerUrl,
     resource: Resource,
-    client: Option<GrpcClient>,
+    client: Client,
     /// The current batch. It is sent again if the collector could not be reached.
     unsent: Vec<Span>,
 }
@@ -103,7 +103,13 @@ impl Exporter {
     pub fn new(config: &TracingConfig, recorder: &SharedRecorder) -> Result<Exporter, UrlError> {
         // gRPC's long form of an address.
         let address = config.address.trim_start_matches("dns:///");
-        let url = endpoint(address, false)?;
+        let url = endpoint::parse(address, false)?;
+        let mut settings = Config::new(url.as_str());
+        (settings.dial_timeout, settings.timeout) = (EXPORT_DEADLINE, 2 * EXPORT_DEADLINE);
+        settings.keepalive_time = PING_INTERVAL;
+        settings.request_bytes_max = QUEUE_BYTES_MAX + BATCH_BYTES;
+        // Only the address could be wrong, and it was parsed.
+        let client = Client::new(settings).map_err(|_| UrlError::HostPort(address.into()))?;
         recorder.describe(
             Kind::Counter,
             DROPPED,
@@ -125,7 +131,8 @@ impl Exporter {
                 attributes,
                 ..Default::default()
             },
-            client: None,
+            // The next interval is the next attempt.
+            client: client.with_patience(Duration::ZERO),
             unsent: Vec::new(),
         })
     }
@@ -164,7 +171,7 @@ impl Exporter {
     }
 
     /// Sends all waiting spans. Keeps a batch if the collector cannot be reached.
-    async fn export_all(&mut self) -> Result<(), CallError> {
+    async fn export_all(&mut self) -> Result<(), Error> {
         loop {
             if self.unsent.is_empty() {
                 self.unsent = self.queue.take_batch();
@@ -175,12 +182,12 @@ impl Exporter {
             let exported = self.export(self.request()).await;
             match &exported {
                 Ok(()) => self.unsent.clear(),
+                Err(error) if error.is_transient() => {}
                 // It would be refused again.
-                Err(CallError::Refused(_)) => {
+                Err(_) => {
                     self.queue.dropped.increment(self.unsent.len() as u64);
                     self.unsent.clear();
                 }
-                Err(_) => self.client = None,
             }
             exported?;
         }
@@ -206,26 +213,15 @@ impl Exporter {
         }
     }
 
-    async fn export(&mut self, request: ExportTraceServiceRequest) -> Result<(), CallError> {
-        if self.client.is_none() {
-            let options = ClientOptions {
-                tls: TlsSettings::default(),
-                dial_timeout: EXPORT_DEADLINE,
-                response_timeout: EXPORT_DEADLINE,
-                keepalive_time: PING_INTERVAL,
-                keepalive_timeout: EXPORT_DEADLINE,
-                token: None,
-            };
-            self.client = Some(GrpcClient::connect(options, &self.url, None).await?);
-        }
-        if let Some(client) = &mut self.client {
-            let response: ExportTraceServiceResponse = client.unary(EXPORT, request).await?;
-            let rejected = response
-                .partial_success
-                .map_or(0, |part| part.rejected_spans);
-            let rejected = u64::try_from(rejected).unwrap_or_default();
-            self.queue.dropped.increment(rejected);
-        }
+    async fn export(&self, request: ExportTraceServiceRequest) -> Result<(), Error> {
+        let sent = self
+            .client
+            .call_encoded(EXPORT, request.encode_to_vec().into());
+        let response = ExportTraceServiceResponse::decode(sent.await?).unwrap_or_default();
+        let rejected = response
+            .partial_success
+            .map_or(0, |part| part.rejected_spans);
+        (self.queue.dropped).increment(u64::try_from(rejected).unwrap_or_default());
         Ok(())
     }
 }

@@ -11,11 +11,16 @@ use futures_util::{StreamExt, stream::FuturesUnordered};
 use http::HeaderMap;
 use indicatif::ProgressBar;
 use kvstore::pb::etcdserverpb::{CompactionRequest, DeleteRangeRequest, PutRequest, RangeRequest};
+use node_client::{Client, keys::prefix_end};
 use tokio::time::{sleep_until, timeout};
-use transport_http::net::client::Client;
+use transport_http::net::client::Client as HttpClient;
 
-use super::{Context, Failure, Outcome, keys::prefix_end, print};
-use crate::{cluster::Cluster, defragment::defragment_all, interruption};
+use super::{
+    Context, Failure, Outcome,
+    options::{Switch, Text},
+    print,
+};
+use crate::{client::each_member, defragment::defragment_all, interruption};
 
 /// The kinds of load: names, puts a second and clients of `perf`, keys and clients of `datascale`.
 const LOADS: [(&[&str], u32, usize, u64, usize); 4] = [
@@ -46,7 +51,6 @@ struct Load<'a> {
     prefix: &'a str,
     key_bytes: usize,
     value_bytes: usize,
-    clients: usize,
     /// Time from one put to the next of all clients.
     pause: Duration,
     end: Option<Instant>,
@@ -55,14 +59,14 @@ struct Load<'a> {
     bar: ProgressBar,
 }
 
-pub(crate) async fn perf(mut cx: Context) -> Outcome {
-    let (_, rate, clients, ..) = begin(&mut cx).await?;
+pub(crate) async fn perf(cx: Context) -> Outcome {
+    let (_, rate, clients, ..) = begin(&cx).await?;
     let began = Instant::now();
+    let clients = connections(&cx, clients)?;
     let load = Load {
-        prefix: cx.given.option("prefix"),
+        prefix: cx.given.option(Text::Prefix),
         key_bytes: 256,
         value_bytes: 1024,
-        clients,
         pause: Duration::from_secs(1) / rate,
         end: Some(began + Duration::from_secs(PERF_SECONDS)),
         left: Cell::new(PERF_SECONDS * u64::from(rate)),
@@ -71,13 +75,13 @@ pub(crate) async fn perf(mut cx: Context) -> Outcome {
     let mut answers = Answers::default();
     let signal = interruption(&[])?;
     tokio::select! {
-        () = load.run(&cx.cluster, &mut answers) => {}
+        () = load.run(&clients, &mut answers) => {}
         // The results so far are printed.
         () = signal => {}
     }
     let elapsed = began.elapsed().as_secs_f64();
     load.bar.finish_and_clear();
-    finish(&mut cx).await?;
+    finish(&cx).await?;
     let Answers { seconds, errors } = answers;
     let count = seconds.len().max(1) as f64;
     let mean = seconds.iter().sum::<f64>() / count;
@@ -124,28 +128,28 @@ pub(crate) async fn perf(mut cx: Context) -> Outcome {
     }
 }
 
-pub(crate) async fn datascale(mut cx: Context) -> Outcome {
-    let (.., keys, clients) = begin(&mut cx).await?;
+pub(crate) async fn datascale(cx: Context) -> Outcome {
+    let (.., keys, clients) = begin(&cx).await?;
     let before = memory(&cx).await?;
     print(format!(
         "Start data scale check for work load [{keys} key-value pairs, 1024 bytes per key-value, {clients} concurrent \
          clients].\n"
     ))?;
+    let clients = connections(&cx, clients)?;
     let load = Load {
-        prefix: cx.given.option("prefix"),
+        prefix: cx.given.option(Text::Prefix),
         key_bytes: 512,
         value_bytes: 512,
-        clients,
         pause: Duration::ZERO,
         end: None,
         left: Cell::new(keys),
         bar: ProgressBar::new(keys),
     };
     let mut answers = Answers::default();
-    load.run(&cx.cluster, &mut answers).await;
+    load.run(&clients, &mut answers).await;
     load.bar.finish_and_clear();
     let after = memory(&cx).await?;
-    finish(&mut cx).await?;
+    finish(&cx).await?;
     if !answers.errors.is_empty() {
         print(error_lines(&answers.errors))?;
         return Err(Failure::new(1, ""));
@@ -169,8 +173,8 @@ fn error_lines(errors: &BTreeMap<String, u64>) -> String {
 }
 
 /// Finds the load. There must be no keys yet.
-async fn begin(cx: &mut Context) -> Outcome<(&'static [&'static str], u32, usize, u64, usize)> {
-    let (prefix, load) = (cx.given.option("prefix"), cx.given.option("load"));
+async fn begin(cx: &Context) -> Outcome<(&'static [&'static str], u32, usize, u64, usize)> {
+    let (prefix, load) = (cx.given.option(Text::Prefix), cx.given.option(Text::Load));
     let found = LOADS.into_iter().find(|(names, ..)| names.contains(&load));
     let found = found.ok_or_else(|| Failure::unsupported(format!("unknown load option {load}")))?;
     let request = RangeRequest {
@@ -188,16 +192,23 @@ async fn begin(cx: &mut Context) -> Outcome<(&'static [&'static str], u32, usize
     Ok(found)
 }
 
+/// Clients with a connection each.
+fn connections(cx: &Context, count: usize) -> Outcome<Vec<Client>> {
+    let endpoints = cx.connection.endpoints();
+    let clients = (0..count).map(|_| cx.cluster.with_endpoints(&endpoints));
+    Ok(clients.collect::<Result<_, _>>()?)
+}
+
 /// Deletes the keys. Frees their space if that is wanted.
-async fn finish(cx: &mut Context) -> Outcome {
-    let prefix = cx.given.option("prefix");
+async fn finish(cx: &Context) -> Outcome {
+    let prefix = cx.given.option(Text::Prefix);
     let request = DeleteRangeRequest {
         key: prefix.to_owned().into(),
         range_end: prefix_end(prefix.as_bytes()),
         prev_kv: false,
     };
     let deleted = cx.cluster.call(request).await?;
-    if cx.given.is("auto-compact") {
+    if cx.given.is(Switch::AutoCompact) {
         let revision = deleted.header.map_or(0, |header| header.revision);
         let request = CompactionRequest {
             revision,
@@ -206,18 +217,18 @@ async fn finish(cx: &mut Context) -> Outcome {
         cx.cluster.call(request).await?;
         print(format!("Compacted with revision {revision}\n"))?;
     }
-    if cx.given.is("auto-defrag") {
-        let given = cx.connection.given_endpoints().to_vec();
-        defragment_all(cx.cluster.members(&cx.connection, given)?).await;
+    if cx.given.is(Switch::AutoDefrag) {
+        let given = cx.connection.endpoints();
+        defragment_all(&cx.connection, each_member(&cx.cluster, given)?).await;
     }
     Ok(())
 }
 
 impl Load<'_> {
     /// Writes until the time is over or no put is left.
-    async fn run(&self, cluster: &Cluster, answers: &mut Answers) {
+    async fn run(&self, clients: &[Client], answers: &mut Answers) {
         let next = Cell::new(Instant::now());
-        let clients = (0..self.clients).map(|_| self.client(cluster.again(), &next));
+        let clients = clients.iter().map(|client| self.client(client, &next));
         // Each client returns after every put, so that an interruption loses no answer.
         let mut clients: FuturesUnordered<_> = clients.collect();
         while let Some(ended) = clients.next().await {
@@ -234,11 +245,11 @@ impl Load<'_> {
     }
 
     /// One put, when it is due. Returns `None` if there is no more to write.
-    async fn client(
+    async fn client<'c>(
         &self,
-        mut cluster: Cluster,
+        cluster: &'c Client,
         next: &Cell<Instant>,
-    ) -> Option<(Cluster, Result<Duration, String>)> {
+    ) -> Option<(&'c Client, Result<Duration, String>)> {
         // A slow server is not made to catch up.
         let due = next.get().max(Instant::now());
         next.set(due + self.pause);
@@ -266,14 +277,9 @@ impl Load<'_> {
 /// Bytes of memory that the first endpoint uses.
 async fn memory(cx: &Context) -> Outcome<f64> {
     let unknown = || Failure::new(1, "Could not read process_resident_memory_bytes");
-    let endpoint = cx
-        .connection
-        .given_endpoints()
-        .first()
-        .ok_or_else(unknown)?;
-    let url = cx.connection.endpoint(endpoint)?;
+    let url = (cx.connection).url(cx.connection.endpoints().first().ok_or_else(unknown)?)?;
     let connector = Arc::new(cx.connection.connector("http/1.1")?);
-    let client = Client::over(connector, METRICS_DEADLINE);
+    let client = HttpClient::over(connector, METRICS_DEADLINE);
     let metrics = format!("{}/metrics", url.as_str());
     let read = client.get(
         &metrics,

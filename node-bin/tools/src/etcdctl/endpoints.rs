@@ -9,16 +9,26 @@ use kvstore::{
         AlarmRequest, AlarmResponse, HashKvRequest, MemberListRequest, RangeRequest, StatusRequest,
     },
 };
+use node_client::Client;
 use node_go::duration;
 use prost::Message;
 
-use super::{Context, Failure, Format, Outcome, print};
-use crate::{cluster::Cluster, defragment::defragment_all, message, output, quotes::quoted};
+use super::{
+    Context, Failure, Format, Outcome,
+    options::{Number, Switch},
+    print,
+};
+use crate::{
+    client::{each_member, explained},
+    defragment::defragment_all,
+    message, output,
+    quotes::quoted,
+};
 
 /// The URLs that these commands are about: the given ones, or with `--cluster` those of all members.
-async fn endpoints(cx: &mut Context) -> Outcome<Vec<(String, Cluster)>> {
-    let mut urls = cx.connection.given_endpoints().to_vec();
-    if cx.given.is("cluster") {
+async fn endpoints(cx: &Context) -> Outcome<Vec<(String, Client)>> {
+    let mut urls = cx.connection.endpoints();
+    if cx.given.is(Switch::Cluster) {
         let request = MemberListRequest { linearizable: true };
         let listed = cx.cluster.call(request).await.map_err(|error| {
             Failure::from(error).within("failed to fetch endpoints from etcd cluster member list")
@@ -26,7 +36,7 @@ async fn endpoints(cx: &mut Context) -> Outcome<Vec<(String, Cluster)>> {
         let members = listed.members.into_iter();
         urls = members.flat_map(|member| member.client_urls).collect();
     }
-    Ok(cx.cluster.members(&cx.connection, urls)?)
+    Ok(each_member(&cx.cluster, urls)?)
 }
 
 /// The output for one endpoint, in every format.
@@ -88,8 +98,8 @@ fn show(cx: &Context, headings: &str, found: Vec<Found>) -> Outcome {
     })
 }
 
-pub(crate) async fn health(mut cx: Context) -> Outcome {
-    let checks = endpoints(&mut cx).await?.into_iter().map(check);
+pub(crate) async fn health(cx: Context) -> Outcome {
+    let checks = endpoints(&cx).await?.into_iter().map(check);
     let checks: FuturesUnordered<_> = checks.collect();
     let (mut found, mut are_all_healthy) = (Vec::new(), true);
     for (endpoint, took, error) in checks.collect::<Vec<_>>().await {
@@ -131,7 +141,7 @@ pub(crate) async fn health(mut cx: Context) -> Outcome {
 
 /// Reads a key, which needs a majority of the members, and the alarms. Returns the endpoint, the time for the key, and
 /// what is wrong.
-async fn check((endpoint, mut member): (String, Cluster)) -> (String, String, String) {
+async fn check((endpoint, member): (String, Client)) -> (String, String, String) {
     let (key, began) = ("health".into(), Instant::now());
     let read = member.call(RangeRequest {
         key,
@@ -156,16 +166,16 @@ async fn check((endpoint, mut member): (String, Cluster)) -> (String, String, St
 
 /// Asks each endpoint and prints the errors. The second value is an error if one of them failed.
 async fn ask<R: Method>(
-    cx: &mut Context,
+    cx: &Context,
     what: &str,
     request: R,
 ) -> Outcome<(Vec<(String, R::Response)>, Outcome)> {
     let (mut answers, mut all) = (Vec::new(), Ok(()));
-    for (endpoint, mut member) in endpoints(cx).await? {
+    for (endpoint, member) in endpoints(cx).await? {
         match member.call(request.clone()).await {
             Ok(answer) => answers.push((endpoint, answer)),
             Err(error) => {
-                let error = error.explained();
+                let error = explained(&error);
                 eprintln!("Failed to get the {what} of endpoint {endpoint} ({error})");
                 all = Err(Failure::new(1, ""));
             }
@@ -178,8 +188,8 @@ const STATUS: &str = "endpoint, ID, version, storage version, db size, in use, p
      is leader, is learner, raft term, raft index, raft applied index, errors, downgrade target version, \
      downgrade enabled";
 
-pub(crate) async fn status(mut cx: Context) -> Outcome {
-    let (answers, all) = ask(&mut cx, "status", StatusRequest {}).await?;
+pub(crate) async fn status(cx: Context) -> Outcome {
+    let (answers, all) = ask(&cx, "status", StatusRequest {}).await?;
     let text = |text: &str| quoted(text.as_bytes());
     let size = |size: i64| output::bytes(size.max(0) as u64);
     let found = answers.into_iter().map(|(endpoint, status)| {
@@ -229,9 +239,9 @@ pub(crate) async fn status(mut cx: Context) -> Outcome {
     all
 }
 
-pub(crate) async fn hash(mut cx: Context) -> Outcome {
-    let revision = cx.given.number("rev");
-    let (answers, all) = ask(&mut cx, "hash", HashKvRequest { revision }).await?;
+pub(crate) async fn hash(cx: Context) -> Outcome {
+    let revision = cx.given.number(Number::Rev);
+    let (answers, all) = ask(&cx, "hash", HashKvRequest { revision }).await?;
     let found = answers.into_iter().map(|(endpoint, answer)| {
         let (hash, revision) = (answer.hash, answer.hash_revision);
         Found::new::<HashKvRequest>(
@@ -250,8 +260,8 @@ pub(crate) async fn hash(mut cx: Context) -> Outcome {
     all
 }
 
-pub(crate) async fn defragment(mut cx: Context) -> Outcome {
-    match defragment_all(endpoints(&mut cx).await?).await {
+pub(crate) async fn defragment(cx: Context) -> Outcome {
+    match defragment_all(&cx.connection, endpoints(&cx).await?).await {
         0 => Ok(()),
         _ => Err(Failure::new(1, "")),
     }

@@ -6,26 +6,36 @@ use std::{
 };
 
 use bytes::Bytes;
+use kvstore::methods::Method;
 use kvstore::pb::{
     etcdserverpb::{
         CompactionRequest, DeleteRangeRequest, DeleteRangeResponse, PutRequest, PutResponse,
-        RangeRequest,
+        RangeRequest, RangeResponse, RangeStreamResponse,
         range_request::{SortOrder, SortTarget},
     },
     mvccpb::KeyValue,
 };
+use node_client::keys::{OPEN_END, prefix_end};
+use prost::Message;
 use tokio::time::sleep;
 
-use super::{Context, Failure, Format, Given, Outcome, lease_id, print};
+use super::{
+    Context, Failure, Format, Given, Outcome, lease_id,
+    options::{Number, Switch, Text},
+    print,
+};
 use crate::quotes::quoted;
 
 /// Time to interrupt the deletion of a range.
 const SECOND_THOUGHTS: Duration = Duration::from_secs(2);
-/// The end of a range that includes all keys.
-pub(crate) const OPEN_END: &[u8] = b"\0";
+/// The method of 3.7 that sends a range in parts.
+const RANGE_STREAM: &str = "/etcdserverpb.KV/RangeStream";
 
-pub(crate) async fn get(mut cx: Context) -> Outcome {
-    let (values_only, counts_only) = (cx.given.is("print-value-only"), cx.given.is("count-only"));
+pub(crate) async fn get(cx: Context) -> Outcome {
+    let (values_only, counts_only) = (
+        cx.given.is(Switch::PrintValueOnly),
+        cx.given.is(Switch::CountOnly),
+    );
     if counts_only && cx.format != Format::Fields {
         let text = "--count-only is only for `--write-out=fields`";
         return Err(Failure::arguments(text));
@@ -35,18 +45,43 @@ pub(crate) async fn get(mut cx: Context) -> Outcome {
         return Err(Failure::arguments(text));
     }
     let (request, is_hex) = (range(&cx.given)?, cx.is_hex);
-    cx.call(request, |found| pairs(&found.kvs, is_hex, values_only))
-        .await
+    let simple = |found: &RangeResponse| pairs(&found.kvs, is_hex, values_only);
+    if !cx.given.is(Switch::Stream) {
+        return cx.call(request, simple).await;
+    }
+    let mut parts = cx
+        .cluster
+        .stream(RANGE_STREAM, request.encode_to_vec().into())
+        .await?;
+    let mut whole = RangeResponse::default();
+    while let Some(part) = cx
+        .connection
+        .soon(parts.next::<RangeStreamResponse>())
+        .await?
+    {
+        let mut part = part.range_response.unwrap_or_default();
+        if cx.format == Format::Simple {
+            print(simple(&part))?;
+        } else {
+            // The last part has the other fields.
+            whole.kvs.append(&mut part.kvs);
+            whole = RangeResponse {
+                kvs: whole.kvs,
+                ..part
+            };
+        }
+    }
+    cx.show(RangeRequest::PATH, &whole, simple)
 }
 
-pub(crate) async fn put(mut cx: Context) -> Outcome {
+pub(crate) async fn put(cx: Context) -> Outcome {
     let (request, is_hex) = (put_request(&cx.given)?, cx.is_hex);
     cx.call(request, |done| put_text(done, is_hex)).await
 }
 
-pub(crate) async fn delete(mut cx: Context) -> Outcome {
+pub(crate) async fn delete(cx: Context) -> Outcome {
     let (request, is_hex) = (deletion(&cx.given)?, cx.is_hex);
-    if cx.given.words.len() > 1 && !cx.given.is("range") {
+    if cx.given.words.len() > 1 && !cx.given.is(Switch::Range) {
         let [first, end] = [0, 1].map(|at| quoted(&cx.given.word(at)));
         eprintln!(
             "Warning: all keys from {first} up to {end} will be deleted in {SECOND_THOUGHTS:?}. Interrupt this command \
@@ -57,12 +92,12 @@ pub(crate) async fn delete(mut cx: Context) -> Outcome {
     cx.call(request, |done| deleted_text(done, is_hex)).await
 }
 
-pub(crate) async fn compaction(mut cx: Context) -> Outcome {
+pub(crate) async fn compaction(cx: Context) -> Outcome {
     let given = cx.given.text(0);
     let revision = given
         .parse()
         .map_err(|error| Failure::new(1, format!("{given:?}: {error}")))?;
-    let physical = cx.given.is("physical");
+    let physical = cx.given.is(Switch::Physical);
     let request = CompactionRequest { revision, physical };
     cx.cluster.call(request).await?;
     print(format!("compacted revision {revision}\n"))
@@ -70,52 +105,49 @@ pub(crate) async fn compaction(mut cx: Context) -> Outcome {
 
 /// The request of `get`.
 pub(crate) fn range(given: &Given) -> Outcome<RangeRequest> {
-    if given.is("keys-only") && given.is("count-only") {
-        return Err(exclusive("keys-only", "count-only"));
+    if given.is(Switch::KeysOnly) && given.is(Switch::CountOnly) {
+        return Err(exclusive(Switch::KeysOnly, Switch::CountOnly));
     }
     let (key, range_end) = key_range(given)?;
-    let order = match &*given.option("order").to_uppercase() {
+    let order = match &*given.option(Text::Order).to_uppercase() {
         "" => SortOrder::None,
         "ASCEND" => SortOrder::Ascend,
         "DESCEND" => SortOrder::Descend,
-        _ => return Err(bad("order", given.option("order"))),
+        _ => return Err(bad("order", given.option(Text::Order))),
     };
-    let target = match &*given.option("sort-by").to_uppercase() {
+    let target = match &*given.option(Text::SortBy).to_uppercase() {
         "" | "KEY" => SortTarget::Key,
         "CREATE" => SortTarget::Create,
         "MODIFY" => SortTarget::Mod,
         "VALUE" => SortTarget::Value,
         "VERSION" => SortTarget::Version,
-        _ => return Err(bad("target", given.option("sort-by"))),
+        _ => return Err(bad("target", given.option(Text::SortBy))),
     };
     let bound = |name| given.number(name).max(0);
     for (min, max) in [
-        ("min-create-rev", "max-create-rev"),
-        ("min-mod-rev", "max-mod-rev"),
+        (Number::MinCreateRev, Number::MaxCreateRev),
+        (Number::MinModRev, Number::MaxModRev),
     ] {
         if bound(max) > 0 && bound(min) > bound(max) {
-            let text = format!(
-                "--{min}={} is larger than --{max}={}",
-                bound(min),
-                bound(max)
-            );
+            let [min, max] = [min, max].map(|one| format!("--{}={}", one.name(), bound(one)));
+            let text = format!("{min} is larger than {max}");
             return Err(Failure::unsupported(text));
         }
     }
     Ok(RangeRequest {
         key,
         range_end,
-        limit: given.number("limit"),
-        revision: bound("rev"),
+        limit: given.number(Number::Limit),
+        revision: bound(Number::Rev),
         sort_order: order.into(),
         sort_target: target.into(),
         serializable: is_serializable(given)?,
-        keys_only: given.is("keys-only"),
-        count_only: given.is("count-only"),
-        min_mod_revision: bound("min-mod-rev"),
-        max_mod_revision: bound("max-mod-rev"),
-        min_create_revision: bound("min-create-rev"),
-        max_create_revision: bound("max-create-rev"),
+        keys_only: given.is(Switch::KeysOnly),
+        count_only: given.is(Switch::CountOnly),
+        min_mod_revision: bound(Number::MinModRev),
+        max_mod_revision: bound(Number::MaxModRev),
+        min_create_revision: bound(Number::MinCreateRev),
+        max_create_revision: bound(Number::MaxCreateRev),
     })
 }
 
@@ -123,7 +155,8 @@ fn bad(what: &str, given: &str) -> Failure {
     Failure::unsupported(format!("bad sort {what} {given}"))
 }
 
-fn exclusive(one: &str, other: &str) -> Failure {
+fn exclusive(one: Switch, other: Switch) -> Failure {
+    let (one, other) = (one.name(), other.name());
     Failure::arguments(format!(
         "`--{one}` and `--{other}` cannot be set at the same time, choose one"
     ))
@@ -131,7 +164,7 @@ fn exclusive(one: &str, other: &str) -> Failure {
 
 /// Whether the member may answer with the data it has.
 pub(crate) fn is_serializable(given: &Given) -> Outcome<bool> {
-    match given.option("consistency") {
+    match given.option(Text::Consistency) {
         "s" => Ok(true),
         "l" => Ok(false),
         other => Err(Failure::unsupported(format!(
@@ -142,7 +175,7 @@ pub(crate) fn is_serializable(given: &Given) -> Outcome<bool> {
 
 /// The request of `put`. Reads the value from the standard input if it is absent.
 pub(crate) fn put_request(given: &Given) -> Outcome<PutRequest> {
-    let ignore_value = given.is("ignore-value");
+    let ignore_value = given.is(Switch::IgnoreValue);
     let value = match (given.words.get(1), ignore_value) {
         (Some(_), true) => {
             let text = "put command needs only 1 argument when 'ignore-value' is set";
@@ -163,10 +196,10 @@ pub(crate) fn put_request(given: &Given) -> Outcome<PutRequest> {
     Ok(PutRequest {
         key: given.word(0),
         value,
-        lease: lease_id(given.option("lease"))?,
-        prev_kv: given.is("prev-kv"),
+        lease: lease_id(given.option(Text::Lease))?,
+        prev_kv: given.is(Switch::PrevKv),
         ignore_value,
-        ignore_lease: given.is("ignore-lease"),
+        ignore_lease: given.is(Switch::IgnoreLease),
     })
 }
 
@@ -176,15 +209,15 @@ pub(crate) fn deletion(given: &Given) -> Outcome<DeleteRangeRequest> {
     Ok(DeleteRangeRequest {
         key,
         range_end,
-        prev_kv: given.is("prev-kv"),
+        prev_kv: given.is(Switch::PrevKv),
     })
 }
 
 /// The keys that the arguments, `--prefix` and `--from-key` select.
 fn key_range(given: &Given) -> Outcome<(Bytes, Bytes)> {
-    let (prefix, from_key) = (given.is("prefix"), given.is("from-key"));
+    let (prefix, from_key) = (given.is(Switch::Prefix), given.is(Switch::FromKey));
     if prefix && from_key {
-        return Err(exclusive("prefix", "from-key"));
+        return Err(exclusive(Switch::Prefix, Switch::FromKey));
     }
     let (key, end) = (given.word(0), given.words.get(1));
     match end {
@@ -196,16 +229,6 @@ fn key_range(given: &Given) -> Outcome<(Bytes, Bytes)> {
         _ if from_key => Ok((key, OPEN_END.into())),
         end => Ok((key, end.cloned().unwrap_or_default())),
     }
-}
-
-/// The end of the keys that begin with `prefix`.
-pub(crate) fn prefix_end(prefix: &[u8]) -> Bytes {
-    let last = prefix.iter().rposition(|byte| *byte < 0xff);
-    last.map_or(OPEN_END.into(), |last| {
-        let mut end = prefix[..=last].to_vec();
-        end[last] += 1;
-        end.into()
-    })
 }
 
 /// Pairs in the simple format: the key and the value on a line each.

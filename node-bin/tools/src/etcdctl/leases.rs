@@ -1,20 +1,18 @@
 //! `lease`: grants, renews and lists leases.
 
-use std::time::Duration;
-
 use kvstore::{
     methods::Method,
     pb::etcdserverpb::{
-        LeaseGrantRequest, LeaseKeepAliveRequest, LeaseKeepAliveResponse, LeaseLeasesRequest,
-        LeaseRevokeRequest, LeaseTimeToLiveRequest,
+        LeaseGrantRequest, LeaseKeepAliveRequest, LeaseLeasesRequest, LeaseRevokeRequest,
+        LeaseTimeToLiveRequest,
     },
 };
+use node_client::Lease;
 use tokio::time::sleep;
 
-use super::{Context, Failure, Format, Outcome, lease_id, print};
-use crate::{client::ClientError, cluster::Cluster};
+use super::{Context, Failure, Format, Outcome, lease_id, options::Switch, print};
 
-pub(crate) async fn grant(mut cx: Context) -> Outcome {
+pub(crate) async fn grant(cx: Context) -> Outcome {
     let ttl = cx.given.text(0).parse();
     let ttl = ttl.map_err(|error| Failure::arguments(format!("bad TTL ({error})")))?;
     let done = cx.call(LeaseGrantRequest { ttl, id: 0 }, |lease| {
@@ -24,7 +22,7 @@ pub(crate) async fn grant(mut cx: Context) -> Outcome {
         .map_err(|failure| failure.within("failed to grant lease"))
 }
 
-pub(crate) async fn revoke(mut cx: Context) -> Outcome {
+pub(crate) async fn revoke(cx: Context) -> Outcome {
     let id = lease_id(&cx.given.text(0))?;
     let text = format!("lease {id:016x} revoked\n");
     let done = cx.call(LeaseRevokeRequest { id }, |_| text);
@@ -32,8 +30,8 @@ pub(crate) async fn revoke(mut cx: Context) -> Outcome {
         .map_err(|failure| failure.within("failed to revoke lease"))
 }
 
-pub(crate) async fn time_to_live(mut cx: Context) -> Outcome {
-    let (id, keys) = (lease_id(&cx.given.text(0))?, cx.given.is("keys"));
+pub(crate) async fn time_to_live(cx: Context) -> Outcome {
+    let (id, keys) = (lease_id(&cx.given.text(0))?, cx.given.is(Switch::Keys));
     let done = cx.call(LeaseTimeToLiveRequest { id, keys }, |lease| {
         let (granted, left) = (lease.granted_ttl, lease.ttl);
         if (granted, left) == (0, -1) {
@@ -50,7 +48,7 @@ pub(crate) async fn time_to_live(mut cx: Context) -> Outcome {
     done.await.map_err(no_connection)
 }
 
-pub(crate) async fn list(mut cx: Context) -> Outcome {
+pub(crate) async fn list(cx: Context) -> Outcome {
     let done = cx.call(LeaseLeasesRequest {}, |found| {
         let (count, ids) = (found.leases.len(), found.leases.iter());
         let ids: String = ids.map(|lease| format!("{:016x}\n", lease.id)).collect();
@@ -59,45 +57,33 @@ pub(crate) async fn list(mut cx: Context) -> Outcome {
     done.await.map_err(no_connection)
 }
 
-pub(crate) async fn keep_alive(mut cx: Context) -> Outcome {
+pub(crate) async fn keep_alive(cx: Context) -> Outcome {
     let id = lease_id(&cx.given.text(0))?;
+    let mut ttl = 0;
     loop {
-        let renewed = renew(&mut cx.cluster, id)
-            .await
-            .map_err(|error| no_connection(error.into()))?;
-        if renewed.ttl <= 0 {
+        let renewed = cx.cluster.renew(id, ttl).await;
+        let renewed = renewed.map_err(|error| no_connection(error.into()))?;
+        ttl = renewed.ttl;
+        if ttl <= 0 {
             break;
         }
         cx.show(LeaseKeepAliveRequest::PATH, &renewed, |lease| {
             let (id, ttl) = (lease.id, lease.ttl);
             format!("lease {id:016x} keepalived with TTL({ttl})\n")
         })?;
-        if cx.given.is("once") {
+        if cx.given.is(Switch::Once) {
             return Ok(());
         }
-        sleep(interval(renewed.ttl)).await;
+        sleep(Lease::interval(ttl)).await;
     }
     match cx.format {
-        _ if cx.given.is("once") => {
+        _ if cx.given.is(Switch::Once) => {
             let text = "etcdserver: requested lease not found";
             Err(no_connection(Failure::new(1, text)))
         }
         Format::Simple => print(format!("lease {id:016x} expired or revoked.\n")),
         _ => Ok(()),
     }
-}
-
-/// Renews a lease. The answer has no TTL if the lease has ended.
-pub(crate) async fn renew(
-    cluster: &mut Cluster,
-    id: i64,
-) -> Result<LeaseKeepAliveResponse, ClientError> {
-    cluster.call(LeaseKeepAliveRequest { id }).await
-}
-
-/// Time between two renewals of a lease with this TTL in seconds.
-pub(crate) fn interval(ttl: i64) -> Duration {
-    Duration::from_secs(ttl.unsigned_abs()) / 3
 }
 
 /// The status that these commands have when their call fails.

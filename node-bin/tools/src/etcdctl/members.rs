@@ -2,6 +2,7 @@
 
 use std::mem;
 
+use futures_util::{StreamExt, stream::FuturesUnordered};
 use kvstore::{
     methods::Method,
     pb::etcdserverpb::{
@@ -11,11 +12,16 @@ use kvstore::{
         downgrade_request::DowngradeAction,
     },
 };
+use node_client::Client;
 
-use super::{Context, Failure, Format, Outcome, keys::is_serializable};
-use crate::{output, quotes::quoted, save::Save, start_log};
+use super::{
+    Context, Failure, Format, Outcome, Prepared,
+    keys::is_serializable,
+    options::{Switch, Text},
+};
+use crate::{client::each_member, output, quotes::quoted, save::Save, start_log};
 
-pub(crate) async fn list(mut cx: Context) -> Outcome {
+pub(crate) async fn list(cx: Context) -> Outcome {
     let linearizable = !is_serializable(&cx.given)?;
     let is_table = cx.format == Format::Table;
     cx.call(MemberListRequest { linearizable }, |found| {
@@ -36,11 +42,11 @@ pub(crate) async fn list(mut cx: Context) -> Outcome {
     .await
 }
 
-pub(crate) async fn add(mut cx: Context) -> Outcome {
-    let (name, urls) = (cx.given.text(0), cx.given.option("peer-urls").to_owned());
+pub(crate) async fn add(cx: Context) -> Outcome {
+    let (name, urls) = (cx.given.text(0), cx.given.option(Text::PeerUrls).to_owned());
     let request = MemberAddRequest {
         peer_urls: peer_urls(&cx)?,
-        is_learner: cx.given.is("learner"),
+        is_learner: cx.given.is(Switch::Learner),
     };
     cx.call(request, |added| {
         let new = added.member.clone().unwrap_or_default();
@@ -62,7 +68,7 @@ pub(crate) async fn add(mut cx: Context) -> Outcome {
     .await
 }
 
-pub(crate) async fn remove(mut cx: Context) -> Outcome {
+pub(crate) async fn remove(cx: Context) -> Outcome {
     let id = cx.given.member_id(0)?;
     cx.call(MemberRemoveRequest { id }, |done| {
         changed(id, "removed from", &done.header)
@@ -70,7 +76,7 @@ pub(crate) async fn remove(mut cx: Context) -> Outcome {
     .await
 }
 
-pub(crate) async fn update(mut cx: Context) -> Outcome {
+pub(crate) async fn update(cx: Context) -> Outcome {
     let (id, peer_urls) = (cx.given.member_id(0)?, peer_urls(&cx)?);
     cx.call(MemberUpdateRequest { id, peer_urls }, |done| {
         changed(id, "updated in", &done.header)
@@ -78,7 +84,7 @@ pub(crate) async fn update(mut cx: Context) -> Outcome {
     .await
 }
 
-pub(crate) async fn promote(mut cx: Context) -> Outcome {
+pub(crate) async fn promote(cx: Context) -> Outcome {
     let id = cx.given.member_id(0)?;
     cx.call(MemberPromoteRequest { id }, |done| {
         changed(id, "promoted in", &done.header)
@@ -92,24 +98,38 @@ fn changed(id: u64, how: &str, header: &Option<ResponseHeader>) -> String {
 }
 
 fn peer_urls(cx: &Context) -> Outcome<Vec<String>> {
-    match cx.given.option("peer-urls") {
+    match cx.given.option(Text::PeerUrls) {
         "" => Err(Failure::arguments("member peer urls not provided")),
         urls => Ok(urls.split(',').map(Into::into).collect()),
     }
 }
 
-pub(crate) async fn move_leader(mut cx: Context) -> Outcome {
+pub(crate) async fn move_leader(cx: Context) -> Outcome {
     let target_id = cx.given.member_id(0)?;
-    let given = cx.connection.given_endpoints().to_vec();
-    for endpoint in &given {
-        let mut member = cx.cluster.member(cx.connection.endpoint(endpoint)?);
-        let status = member.call(StatusRequest {}).await?;
-        let leader = status.leader;
-        if status.header.unwrap_or_default().member_id == leader {
-            cx.cluster = member;
-            let text = format!("Leadership transferred from {leader:x} to {target_id:x}\n");
-            return cx.call(MoveLeaderRequest { target_id }, |_| text).await;
+    let given = cx.connection.endpoints();
+    // All at once, so that a member that is down does not hide the leader.
+    let members = each_member(&cx.cluster, given.clone())?.into_iter();
+    let ask = async |(_, member): (_, Client)| (member.call(StatusRequest {}).await, member);
+    let (mut asked, mut failed): (FuturesUnordered<_>, _) = (members.map(ask).collect(), None);
+    while let Some((status, member)) = asked.next().await {
+        match status {
+            Ok(status) if status.header.unwrap_or_default().member_id == status.leader => {
+                let (leader, cx) = (
+                    status.leader,
+                    Context {
+                        cluster: member,
+                        ..cx
+                    },
+                );
+                let text = format!("Leadership transferred from {leader:x} to {target_id:x}\n");
+                return cx.call(MoveLeaderRequest { target_id }, |_| text).await;
+            }
+            Ok(_) => {}
+            Err(error) => failed = Some(error),
         }
+    }
+    if let Some(error) = failed {
+        return Err(error.into());
     }
     let text = format!("no leader endpoint given at [{}]", given.join(" "));
     Err(Failure::arguments(text))
@@ -123,7 +143,7 @@ pub(crate) async fn disarm(cx: Context) -> Outcome {
     alarm(cx, AlarmAction::Deactivate).await
 }
 
-async fn alarm(mut cx: Context, action: AlarmAction) -> Outcome {
+async fn alarm(cx: Context, action: AlarmAction) -> Outcome {
     let mut answer = cx.cluster.call(AlarmRequest::default()).await?;
     if action == AlarmAction::Deactivate {
         // As in Go's client, this answer has no header.
@@ -146,7 +166,7 @@ async fn alarm(mut cx: Context, action: AlarmAction) -> Outcome {
     })
 }
 
-pub(crate) fn snapshot(cx: Context) -> Outcome {
+pub(crate) fn snapshot(cx: Prepared) -> Outcome {
     let (filename, connection) = (cx.given.text(0).into(), cx.connection);
     start_log()?;
     let save = Save {
@@ -169,7 +189,7 @@ pub(crate) async fn downgrade_cancel(cx: Context) -> Outcome {
     downgrade(cx, DowngradeAction::Cancel, "cancel").await
 }
 
-async fn downgrade(mut cx: Context, action: DowngradeAction, name: &str) -> Outcome {
+async fn downgrade(cx: Context, action: DowngradeAction, name: &str) -> Outcome {
     let version = match action {
         DowngradeAction::Cancel => String::new(),
         _ => cx.given.text(0),

@@ -10,24 +10,25 @@ use kvstore::pb::{
     },
     mvccpb::{Event, event::EventType},
 };
+use node_client::{Client, Watch, keys::prefix};
 use tokio::time::{Instant, MissedTickBehavior, interval_at};
 
 use super::{
-    Context, Failure, Outcome, SHORT,
-    keys::{OPEN_END, prefix_end},
-    print,
+    Context, Failure, Outcome,
+    options::{Number, Switch, Text},
+    print, wait_out,
 };
-use crate::cluster::Cluster;
+use crate::{client::SHORT, password::Input};
 
 /// Interval at which the number of copied keys is printed.
 const REPORT: Duration = Duration::from_secs(30);
 /// Number of keys in one request.
 const KEYS_MAX: i64 = 1000;
 
-pub(crate) async fn make_mirror(mut cx: Context) -> Outcome {
+pub(crate) async fn make_mirror(cx: Context) -> Outcome {
     let given = |name| Bytes::copy_from_slice(cx.given.option(name).as_bytes());
-    let (prefix, new_prefix) = (given("prefix"), given("dest-prefix"));
-    let new_prefix = match (cx.given.is("no-dest-prefix"), new_prefix.is_empty()) {
+    let (prefix, new_prefix) = (given(Text::Prefix), given(Text::DestPrefix));
+    let new_prefix = match (cx.given.is(Switch::NoDestPrefix), new_prefix.is_empty()) {
         (true, false) => {
             let text =
                 "`--dest-prefix` and `--no-dest-prefix` cannot be set at the same time, choose one";
@@ -36,23 +37,28 @@ pub(crate) async fn make_mirror(mut cx: Context) -> Outcome {
         (false, true) => prefix.clone(),
         _ => new_prefix,
     };
-    let option =
-        |name: &str| Some(cx.given.option(name).to_owned()).filter(|value| !value.is_empty());
-    let is_insecure = cx.given.is("dest-insecure-transport");
+    let options = [
+        Text::DestCacert,
+        Text::DestCert,
+        Text::DestKey,
+        Text::DestUser,
+        Text::DestPassword,
+    ];
+    let options = options
+        .map(|name| Some(cx.given.option(name).to_owned()).filter(|value| !value.is_empty()));
+    let is_insecure = cx.given.is(Switch::DestInsecureTransport);
     let destination = cx
         .connection
-        .destination(cx.given.text(0), option, is_insecure);
-    let mut cluster = Cluster::new(&destination, SHORT)?;
-    cluster.log_in(destination.user()?);
+        .destination(cx.given.text(0), options, is_insecure);
     let mut mirror = Mirror {
-        destination: cluster,
+        destination: destination.client(SHORT, Input::Unused)?,
         prefix,
         new_prefix,
-        operations_max: cx.given.number("max-txn-ops").max(1) as usize,
+        operations_max: cx.given.number(Number::MaxTxnOps).max(1) as usize,
         copied: 0,
     };
-    let revision = match cx.given.number("rev") {
-        0 | 1 => mirror.copy_all(&mut cx.cluster).await?,
+    let revision = match cx.given.number(Number::Rev) {
+        0 | 1 => mirror.copy_all(&cx.cluster).await?,
         revision => revision - 1,
     };
     mirror.follow(&cx.cluster, revision).await
@@ -60,7 +66,7 @@ pub(crate) async fn make_mirror(mut cx: Context) -> Outcome {
 
 /// The copy of a range of keys.
 struct Mirror {
-    destination: Cluster,
+    destination: Client,
     prefix: Bytes,
     /// Stands in the place of `prefix` at the destination.
     new_prefix: Bytes,
@@ -70,21 +76,14 @@ struct Mirror {
 }
 
 impl Mirror {
-    fn range(&self) -> (Bytes, Bytes) {
-        match &*self.prefix {
-            b"" => (OPEN_END.into(), OPEN_END.into()),
-            prefix => (self.prefix.clone(), prefix_end(prefix)),
-        }
-    }
-
     fn new_key(&self, key: &[u8]) -> Bytes {
         let rest = key.strip_prefix(&*self.prefix).unwrap_or(key);
         [&self.new_prefix, rest].concat().into()
     }
 
     /// Copies all keys of the newest revision, and returns it.
-    async fn copy_all(&mut self, source: &mut Cluster) -> Outcome<i64> {
-        let (mut key, range_end) = self.range();
+    async fn copy_all(&mut self, source: &Client) -> Outcome<i64> {
+        let (mut key, range_end) = prefix(&self.prefix);
         let mut revision = 0;
         loop {
             let request = RangeRequest {
@@ -116,19 +115,22 @@ impl Mirror {
     }
 
     /// Repeats each change after a revision, with one transaction for those of one revision.
-    async fn follow(&mut self, source: &Cluster, revision: i64) -> Outcome {
-        let (key, range_end) = self.range();
-        let mut watch = source.watch(WatchCreateRequest {
-            key,
-            range_end,
-            start_revision: revision + 1,
-            ..WatchCreateRequest::default()
-        });
+    async fn follow(&mut self, source: &Client, revision: i64) -> Outcome {
+        let (key, range_end) = prefix(&self.prefix);
+        let mut watch = Watch::new(
+            source,
+            WatchCreateRequest {
+                key,
+                range_end,
+                start_revision: revision + 1,
+                ..WatchCreateRequest::default()
+            },
+        );
         let mut report = interval_at(Instant::now() + REPORT, REPORT);
         report.set_missed_tick_behavior(MissedTickBehavior::Skip);
         loop {
             let response = tokio::select! {
-                response = watch.next() => response?,
+                response = wait_out(async || watch.next().await, |_| true) => response?,
                 _ = report.tick() => {
                     print(format!("{}\n", self.copied))?;
                     continue;

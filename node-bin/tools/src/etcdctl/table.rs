@@ -1,17 +1,17 @@
 //! The table of all commands. Names, options and defaults are those of etcdctl 3.6; [`files`] adds those of 3.5.
 
-use std::{ffi::OsString, future::Future, ops::RangeInclusive};
+use std::{ffi::OsString, ops::RangeInclusive};
 
 use clap::{Arg, ArgAction, ArgMatches, Args, Command, value_parser};
-use futures_util::future::LocalBoxFuture;
 
 use super::{
-    Context,
     Format::{self, Fields, Json, Protobuf, Simple, Table},
-    Given, Outcome, check, completion, endpoints, files, help, keys, leases, locks, manual,
-    members, mirror, txn, users, version, watch,
+    Given, Outcome, Prepared, check, completion, endpoints, files, help, keys, leases, locks,
+    manual, members, mirror,
+    options::{Number, Switch, Text},
+    txn, users, version, watch,
 };
-use crate::{client::Connection, etcdutl::Status, reference::SHARED, restore::Restore, runtime};
+use crate::{client::Connection, etcdutl::Status, reference::SHARED, restore::Restore};
 use Run::{Alone, OfEtcdutl, WithMembers};
 
 /// A command.
@@ -33,7 +33,7 @@ pub(crate) struct Entry {
 pub(crate) enum Run {
     /// It needs no member, so that the options for the connection have no effect.
     Alone(fn(Given) -> Outcome),
-    WithMembers(fn(Context) -> Outcome),
+    WithMembers(fn(Prepared) -> Outcome),
     /// It has the arguments and options of the same command in `etcdutl`. The first function adds them to a parser.
     OfEtcdutl(fn(Command) -> Command, fn(&ArgMatches) -> Outcome),
 }
@@ -46,7 +46,7 @@ struct Opt {
 }
 
 enum Takes {
-    Switch(&'static str),
+    Switch { is_on: bool },
     Number(&'static str),
     Text(&'static str),
 }
@@ -79,16 +79,21 @@ const fn option(name: &'static str, takes: Takes, help: &'static str) -> Opt {
     }
 }
 
-const fn switch(name: &'static str, help: &'static str) -> Opt {
-    option(name, Takes::Switch("false"), help)
+const fn switch(name: Switch, help: &'static str) -> Opt {
+    option(name.name(), Takes::Switch { is_on: false }, help)
 }
 
-const fn number(name: &'static str, help: &'static str) -> Opt {
-    option(name, Takes::Number("0"), help)
+/// A switch that `=false` turns off.
+const fn switch_on(name: Switch, help: &'static str) -> Opt {
+    option(name.name(), Takes::Switch { is_on: true }, help)
 }
 
-const fn text(name: &'static str, default: &'static str, help: &'static str) -> Opt {
-    option(name, Takes::Text(default), help)
+const fn number(name: Number, default: &'static str, help: &'static str) -> Opt {
+    option(name.name(), Takes::Number(default), help)
+}
+
+const fn text(name: Text, default: &'static str, help: &'static str) -> Opt {
+    option(name.name(), Takes::Text(default), help)
 }
 
 impl Opt {
@@ -107,8 +112,8 @@ impl Opt {
         // A value may begin with a dash.
         let arg = arg.allow_hyphen_values(true);
         match self.takes {
-            Takes::Switch("true") => arg.action(ArgAction::SetTrue).default_value("true"),
-            Takes::Switch(_) => arg
+            Takes::Switch { is_on: true } => arg.action(ArgAction::SetTrue).default_value("true"),
+            Takes::Switch { .. } => arg
                 .action(ArgAction::SetTrue)
                 .hide_possible_values(true)
                 .hide_default_value(true)
@@ -147,19 +152,9 @@ impl Entry {
     }
 }
 
-/// Runs a command that talks to members. Asks for the password if necessary.
-fn wait<F: Future<Output = Outcome> + 'static>(mut cx: Context, work: fn(Context) -> F) -> Outcome {
-    let runtime = runtime()?;
-    runtime.block_on(cx.discover())?;
-    cx.cluster.log_in(cx.connection.user()?);
-    // Boxed, because the runtime would have its own code for each command.
-    let work: LocalBoxFuture<Outcome> = Box::pin(work(cx));
-    runtime.block_on(work)
-}
-
-fn defragment(cx: Context) -> Outcome {
-    match cx.given.option("data-dir") {
-        "" => wait(cx, endpoints::defragment),
+fn defragment(prepared: Prepared) -> Outcome {
+    match prepared.given.option(Text::DataDir) {
+        "" => prepared.run(|cx| Box::pin(endpoints::defragment(cx))),
         data_dir => files::defragment(data_dir),
     }
 }
@@ -184,46 +179,48 @@ const ALL: &[Format] = &[Simple, Fields, Json, Protobuf, Table];
 
 #[rustfmt::skip]
 const COMMON: &[(Opt, &str)] = &[
-    (text("write-out", "simple", "Output format: simple, fields, json, protobuf or table").short('w'), "ETCDCTL_WRITE_OUT"),
-    (switch("hex", "Print keys, values and ids in hexadecimal"), "ETCDCTL_HEX"),
-    (text("discovery-srv", "", "Domain whose SRV records name the endpoints").short('d'), "ETCDCTL_DISCOVERY_SRV"),
-    (text("discovery-srv-name", "", "End of the name of its service"), "ETCDCTL_DISCOVERY_SRV_NAME"),
-    (option("insecure-discovery", Takes::Switch("true"), "Also use found endpoints without TLS"), "ETCDCTL_INSECURE_DISCOVERY"),
+    (text(Text::WriteOut, "simple", "Output format: simple, fields, json, protobuf or table").short('w'), "ETCDCTL_WRITE_OUT"),
+    (switch(Switch::Hex, "Print keys, values and ids in hexadecimal"), "ETCDCTL_HEX"),
+    (text(Text::DiscoverySrv, "", "Domain whose SRV records name the endpoints").short('d'), "ETCDCTL_DISCOVERY_SRV"),
+    (text(Text::DiscoverySrvName, "", "End of the name of its service"), "ETCDCTL_DISCOVERY_SRV_NAME"),
+    (switch_on(Switch::InsecureDiscovery, "Also use found endpoints without TLS"), "ETCDCTL_INSECURE_DISCOVERY"),
 ];
 
-const PREFIX: Opt = switch("prefix", "All keys that begin with KEY");
-const FROM_KEY: Opt = switch("from-key", "All keys from KEY on");
+const PREFIX: Opt = switch(Switch::Prefix, "All keys that begin with KEY");
+const FROM_KEY: Opt = switch(Switch::FromKey, "All keys from KEY on");
 const PREV_KV: Opt = switch(
-    "prev-kv",
+    Switch::PrevKv,
     "Also print the keys and values before the change",
 );
 const CONSISTENCY: Opt = text(
-    "consistency",
+    Text::Consistency,
     "l",
     "l: the newest data; s: what the member has",
 );
-const CLUSTER: Opt = switch("cluster", "Use all members of the cluster, not --endpoints");
+const CLUSTER: Opt = switch(
+    Switch::Cluster,
+    "Use all members of the cluster, not --endpoints",
+);
 const PEER_URLS: Opt = text(
-    "peer-urls",
+    Text::PeerUrls,
     "",
     "URLs of the member for the other members, separated by commas",
 );
-const INTERACTIVE: Opt = option(
-    "interactive",
-    Takes::Switch("true"),
+const INTERACTIVE: Opt = switch_on(
+    Switch::Interactive,
     "Ask for the password; otherwise read one word from the standard input",
 );
 
 const PERF_PREFIX: &str = "/etcdctl-check-perf/";
 const DATASCALE_PREFIX: &str = "/etcdctl-check-datascale/";
-const LOAD: Opt = text("load", "s", "s, m, l or xl: how much to write");
-const AUTO_COMPACT: Opt = switch("auto-compact", "Forget the old revisions afterwards");
-const AUTO_DEFRAG: Opt = switch("auto-defrag", "Free the disk space afterwards");
+const LOAD: Opt = text(Text::Load, "s", "s, m, l or xl: how much to write");
+const AUTO_COMPACT: Opt = switch(Switch::AutoCompact, "Forget the old revisions afterwards");
+const AUTO_DEFRAG: Opt = switch(Switch::AutoDefrag, "Free the disk space afterwards");
 
-/// Runs a command that talks to members in a runtime.
+/// Runs a command that talks to members. Boxed, because the runtime would have its own code for each command.
 macro_rules! wait {
     ($work:path) => {
-        WithMembers(|cx| wait(cx, $work))
+        WithMembers(|prepared| prepared.run(|cx| Box::pin($work(cx))))
     };
 }
 
@@ -233,65 +230,67 @@ pub(crate) const COMMANDS: &[Entry] = &[
     entry("get", ("KEY [END]", 1..=MANY), MOST, wait!(keys::get),
         "Prints a key and its value, or those from KEY up to END", &[
             PREFIX, FROM_KEY, CONSISTENCY,
-            number("limit", "Largest number of keys; 0 for all"),
-            number("rev", "The revision to read; 0 for the newest"),
-            text("order", "", "ASCEND or DESCEND"),
-            text("sort-by", "", "CREATE, KEY, MODIFY, VALUE or VERSION"),
-            switch("keys-only", "Only the keys"),
-            switch("count-only", "Only the number of keys, with --write-out=fields"),
-            switch("print-value-only", "Only the values, with --write-out=simple"),
-            number("min-create-rev", "Only keys created at this revision or later"),
-            number("max-create-rev", "Only keys created at this revision or earlier"),
-            number("min-mod-rev", "Only keys changed at this revision or later"),
-            number("max-mod-rev", "Only keys changed at this revision or earlier"),
+            number(Number::Limit, "0", "Largest number of keys; 0 for all"),
+            number(Number::Rev, "0", "The revision to read; 0 for the newest"),
+            text(Text::Order, "", "ASCEND or DESCEND"),
+            text(Text::SortBy, "", "CREATE, KEY, MODIFY, VALUE or VERSION"),
+            switch(Switch::KeysOnly, "Only the keys"),
+            switch(Switch::CountOnly, "Only the number of keys, with --write-out=fields"),
+            switch(Switch::PrintValueOnly, "Only the values, with --write-out=simple"),
+            number(Number::MinCreateRev, "0", "Only keys created at this revision or later"),
+            number(Number::MaxCreateRev, "0", "Only keys created at this revision or earlier"),
+            number(Number::MinModRev, "0", "Only keys changed at this revision or later"),
+            number(Number::MaxModRev, "0", "Only keys changed at this revision or earlier"),
+            switch(Switch::Stream, "Receive the keys in parts; needs a server of 3.7, or ours"),
         ]),
     entry("put", ("KEY [VALUE]", 1..=MANY), MOST, wait!(keys::put),
         "Sets a key. Without VALUE, the value is the standard input", &[
-            text("lease", "0", "Lease that the key belongs to"), PREV_KV,
-            switch("ignore-value", "Keep the value"),
-            switch("ignore-lease", "Keep the lease"),
+            text(Text::Lease, "0", "Lease that the key belongs to"), PREV_KV,
+            switch(Switch::IgnoreValue, "Keep the value"),
+            switch(Switch::IgnoreLease, "Keep the lease"),
         ]),
     entry("del", ("KEY [END]", 1..=2), MOST, wait!(keys::delete),
         "Deletes a key, or those from KEY up to END", &[
             PREFIX, FROM_KEY, PREV_KV,
-            switch("range", "Do not wait two seconds before a range is deleted"),
+            switch(Switch::Range, "Do not wait two seconds before a range is deleted"),
         ]),
     entry("txn", NONE, MOST, wait!(txn::txn),
         "Runs requests from the standard input as one transaction", &[
-            switch("interactive", "Say what comes next").short('i'),
+            switch(Switch::Interactive, "Say what comes next").short('i'),
         ]),
     entry("watch", ("[KEY [END]] [-- COMMAND...]", 0..=MANY), MOST, wait!(watch::watch),
         "Prints changes as they happen, or runs COMMAND for each", &[
             PREFIX, PREV_KV,
-            number("rev", "The first revision; 0 for those to come"),
-            switch("progress-notify", "Also print reports of progress"),
-            switch("interactive", "Read watches from the standard input").short('i'),
+            number(Number::Rev, "0", "The first revision; 0 for those to come"),
+            switch(Switch::ProgressNotify, "Also print reports of progress"),
+            switch(Switch::Interactive, "Read watches from the standard input").short('i'),
         ]),
     entry("compaction", ("REVISION", 1..=1), ALL, wait!(keys::compaction),
         "Forgets everything before a revision", &[
-            switch("physical", "Wait until the space is free"),
+            switch(Switch::Physical, "Wait until the space is free"),
         ]),
     entry("lease grant", ("SECONDS", 1..=1), MOST, wait!(leases::grant), "Creates a lease", &[]),
     entry("lease revoke", LEASE, MOST, wait!(leases::revoke), "Ends a lease and deletes its keys", &[]),
     entry("lease timetolive", LEASE, MOST, wait!(leases::time_to_live), "Prints how long a lease lasts", &[
-        switch("keys", "Also print its keys"),
+        switch(Switch::Keys, "Also print its keys"),
     ]),
     entry("lease list", UNREAD, MOST, wait!(leases::list), "Lists all leases", &[]),
     entry("lease keep-alive", LEASE, MOST, wait!(leases::keep_alive), "Renews a lease until it ends", &[
-        switch("once", "Renew it once"),
+        switch(Switch::Once, "Renew it once"),
     ]),
     entry("lock", ("NAME [COMMAND...]", 1..=MANY), MOST, wait!(locks::lock),
-        "Holds a lock until a signal arrives, or while COMMAND runs", &[
-            option("ttl", Takes::Number("10"), "Seconds after which the lock of a dead process is free"),
+        "Holds a lock until a signal arrives, or while COMMAND runs. That gets SIGTERM if the lock is lost", &[
+            number(Number::Ttl, "10", "Seconds after which the lock of a dead process is free"),
+            text(Text::Timeout, "0", "Give up if the lock is not free within this time, such as 30s"),
         ]),
     entry("elect", ("NAME [VALUE]", 1..=2), MOST, wait!(locks::elect),
         "Takes part in an election, or prints who wins", &[
-            switch("listen", "Only print the winners").short('l'),
+            switch(Switch::Listen, "Only print the winners").short('l'),
         ]),
     entry("member list", UNREAD, ALL, wait!(members::list), "Lists the members", &[CONSISTENCY]),
     entry("member add", ("NAME", 1..=1), NO_FIELDS, wait!(members::add),
         "Adds a member, and prints the settings for its start", &[
-            PEER_URLS, switch("learner", "It has no vote until it is promoted"),
+            PEER_URLS, switch(Switch::Learner, "It has no vote until it is promoted"),
         ]),
     entry("member remove", MEMBER, NO_FIELDS, wait!(members::remove), "Removes a member", &[]),
     entry("member update", MEMBER, NO_FIELDS, wait!(members::update),
@@ -303,13 +302,13 @@ pub(crate) const COMMANDS: &[Entry] = &[
         "Prints version, size, leader and position of members", &[CLUSTER]),
     entry("endpoint hashkv", UNREAD, NO_PROTOBUF, wait!(endpoints::hash),
         "Prints the hash of the data, which is the same on all members", &[
-            CLUSTER, number("rev", "The last revision of the data; 0 for the newest"),
+            CLUSTER, number(Number::Rev, "0", "The last revision of the data; 0 for the newest"),
         ]),
     entry("move-leader", MEMBER, NO_FIELDS, wait!(members::move_leader), "Makes a member the leader", &[]),
     entry("alarm list", NONE, MOST, wait!(members::alarms), "Lists the alarms", &[]),
     entry("alarm disarm", NONE, MOST, wait!(members::disarm), "Ends all alarms", &[]),
     entry("defrag", UNREAD, ALL, WithMembers(defragment), "Frees unused disk space of members", &[
-        CLUSTER, text("data-dir", "", "Data directory of a stopped member, in place of --endpoints"),
+        CLUSTER, text(Text::DataDir, "", "Data directory of a stopped member, in place of --endpoints"),
     ]),
     entry("snapshot save", ("FILE", 1..=1), ALL, WithMembers(members::snapshot), "Saves the data of a member to a file", &[]),
     entry("snapshot restore", ("FILE", 1..=1), ALL, OfEtcdutl(Restore::augment_args, files::restore),
@@ -326,12 +325,12 @@ pub(crate) const COMMANDS: &[Entry] = &[
     entry("auth status", NONE, NO_FIELDS, wait!(users::status), "Prints whether authentication is on", &[]),
     entry("user add", ("NAME[:PASSWORD]", 1..=1), MOST, wait!(users::add_user), "Adds a user", &[
         INTERACTIVE,
-        text("new-user-password", "", "The password"),
-        switch("no-password", "The user logs in with a certificate only"),
+        text(Text::NewUserPassword, "", "The password"),
+        switch(Switch::NoPassword, "The user logs in with a certificate only"),
     ]),
     entry("user delete", NAME, MOST, wait!(users::delete_user), "Deletes a user", &[]),
     entry("user get", NAME, NO_FIELDS, wait!(users::get_user), "Prints the roles of a user", &[
-        switch("detail", "Also print the permissions of each role"),
+        switch(Switch::Detail, "Also print the permissions of each role"),
     ]),
     entry("user list", NONE, NO_FIELDS, wait!(users::list_users), "Lists all users", &[]),
     entry("user passwd", NAME, MOST, wait!(users::change_password), "Changes a password", &[INTERACTIVE]),
@@ -347,24 +346,24 @@ pub(crate) const COMMANDS: &[Entry] = &[
         "Takes a permission from a role", &[PREFIX, FROM_KEY]),
     entry("make-mirror", ("DESTINATION", 1..=1), ALL, wait!(mirror::make_mirror),
         "Copies keys to another cluster, and goes on with each change", &[
-            text("prefix", "", "Only the keys that begin so"),
-            number("rev", "Copy only the changes since this revision"),
-            option("max-txn-ops", Takes::Number("128"), "Largest number of changes in one transaction"),
-            text("dest-prefix", "", "Takes the place of --prefix at the destination"),
-            switch("no-dest-prefix", "Leave --prefix out at the destination"),
-            text("dest-cert", "", "Client certificate for the destination"),
-            text("dest-key", "", "Key of that certificate"),
-            text("dest-cacert", "", "CA file that verifies the certificate of the destination"),
-            option("dest-insecure-transport", Takes::Switch("true"), "Use plain HTTP for a destination without a scheme"),
-            text("dest-user", "", "User at the destination, as NAME or NAME:PASSWORD"),
-            text("dest-password", "", "Password of that user"),
+            text(Text::Prefix, "", "Only the keys that begin so"),
+            number(Number::Rev, "0", "Copy only the changes since this revision"),
+            number(Number::MaxTxnOps, "128", "Largest number of changes in one transaction"),
+            text(Text::DestPrefix, "", "Takes the place of --prefix at the destination"),
+            switch(Switch::NoDestPrefix, "Leave --prefix out at the destination"),
+            text(Text::DestCert, "", "Client certificate for the destination"),
+            text(Text::DestKey, "", "Key of that certificate"),
+            text(Text::DestCacert, "", "CA file that verifies the certificate of the destination"),
+            switch_on(Switch::DestInsecureTransport, "Use plain HTTP for a destination without a scheme"),
+            text(Text::DestUser, "", "User at the destination, as NAME or NAME:PASSWORD"),
+            text(Text::DestPassword, "", "Password of that user"),
         ]),
     entry("check perf", UNREAD, ALL, wait!(check::perf), "Measures how fast the cluster writes, for a minute", &[
-        LOAD, AUTO_COMPACT, AUTO_DEFRAG, text("prefix", PERF_PREFIX, "Begin of the keys"),
+        LOAD, AUTO_COMPACT, AUTO_DEFRAG, text(Text::Prefix, PERF_PREFIX, "Begin of the keys"),
     ]),
     entry("check datascale", UNREAD, ALL, wait!(check::datascale),
         "Measures the memory of the first endpoint for many keys", &[
-            LOAD, AUTO_COMPACT, AUTO_DEFRAG, text("prefix", DATASCALE_PREFIX, "Begin of the keys"),
+            LOAD, AUTO_COMPACT, AUTO_DEFRAG, text(Text::Prefix, DATASCALE_PREFIX, "Begin of the keys"),
         ]),
     entry("help", ("[COMMAND]", 0..=2), ALL, Alone(help), "Prints the help text of a command", &[]),
     entry("version", UNREAD, ALL, Alone(version), "Prints the version", &[]),

@@ -9,11 +9,11 @@ use kvstore::pb::etcdserverpb::{
     response_op::Response,
 };
 
-use super::{Context, Failure, Outcome, given, keys, print};
+use super::{Context, Failure, Outcome, given, keys, options::Switch, print};
 use crate::quotes::{unquoted, words};
 
-pub(crate) async fn txn(mut cx: Context) -> Outcome {
-    let head = |text: &str| match cx.given.is("interactive") {
+pub(crate) async fn txn(cx: Context) -> Outcome {
+    let head = |text: &str| match cx.given.is(Switch::Interactive) {
         true => print(format!("{text}\n")),
         false => Ok(()),
     };

@@ -13,22 +13,20 @@ use kvstore::pb::{
         AuthUserGrantRoleRequest, AuthUserListRequest, AuthUserRevokeRoleRequest,
     },
 };
-use node_client::CallError;
+use node_client::keys::{OPEN_END, prefix_end};
 
 use super::{
     Context, Failure, Given, Outcome,
-    keys::{OPEN_END, prefix_end},
+    options::{Switch, Text},
     print,
 };
-use crate::client::{ClientError, password};
+use crate::password::{Input, password};
 
 const ROOT: &str = "root";
 
-pub(crate) async fn enable(mut cx: Context) -> Outcome {
+pub(crate) async fn enable(cx: Context) -> Outcome {
     match cx.cluster.call(AuthEnableRequest {}).await {
-        Err(ClientError::Call(CallError::Refused(text)))
-            if text == "etcdserver: root user does not have root role" =>
-        {
+        Err(error) if error.to_string() == "etcdserver: root user does not have root role" => {
             let [name, user, role] = [ROOT; 3].map(Bytes::from);
             // The role may exist already.
             let _ = cx.cluster.call(AuthRoleAddRequest { name }).await;
@@ -41,12 +39,12 @@ pub(crate) async fn enable(mut cx: Context) -> Outcome {
     print("Authentication Enabled\n")
 }
 
-pub(crate) async fn disable(mut cx: Context) -> Outcome {
+pub(crate) async fn disable(cx: Context) -> Outcome {
     cx.cluster.call(AuthDisableRequest {}).await?;
     print("Authentication Disabled\n")
 }
 
-pub(crate) async fn status(mut cx: Context) -> Outcome {
+pub(crate) async fn status(cx: Context) -> Outcome {
     cx.call(AuthStatusRequest {}, |status| {
         let (is_on, revision) = (status.enabled, status.auth_revision);
         format!("Authentication Status: {is_on}\nAuthRevision: {revision}\n")
@@ -54,9 +52,9 @@ pub(crate) async fn status(mut cx: Context) -> Outcome {
     .await
 }
 
-pub(crate) async fn add_user(mut cx: Context) -> Outcome {
-    let (given, no_password) = (cx.given.text(0), cx.given.is("no-password"));
-    let option = cx.given.option("new-user-password");
+pub(crate) async fn add_user(cx: Context) -> Outcome {
+    let (given, no_password) = (cx.given.text(0), cx.given.is(Switch::NoPassword));
+    let option = cx.given.option(Text::NewUserPassword);
     let (name, password) = match given.split_once(':') {
         _ if no_password => (&*given, String::new()),
         _ if !option.is_empty() => (&*given, option.to_owned()),
@@ -74,7 +72,7 @@ pub(crate) async fn add_user(mut cx: Context) -> Outcome {
     cx.call(request, |_| done).await
 }
 
-pub(crate) async fn change_password(mut cx: Context) -> Outcome {
+pub(crate) async fn change_password(cx: Context) -> Outcome {
     let request = AuthUserChangePasswordRequest {
         name: cx.given.word(0),
         password: new_password(&cx.given, &cx.given.text(0))?.into(),
@@ -85,14 +83,14 @@ pub(crate) async fn change_password(mut cx: Context) -> Outcome {
 
 /// Asks twice for a password, or reads it once without a prompt.
 fn new_password(given: &Given, user: &str) -> Outcome<String> {
-    if !given.is("interactive") {
+    if !given.is(Switch::Interactive) {
         let mut line = String::new();
         let read = io::stdin().read_line(&mut line);
         read.map_err(|error| Failure::arguments(error.to_string()))?;
         return Ok(line.split_whitespace().next().unwrap_or_default().into());
     }
     let ask = |prompt: &str| {
-        password(prompt)
+        password(prompt, Input::Unused)
             .map_err(|error| Failure::arguments(format!("failed to ask password: {error}")))
     };
     let first = ask(&format!("Password of {user}: "))?;
@@ -105,21 +103,21 @@ fn new_password(given: &Given, user: &str) -> Outcome<String> {
     }
 }
 
-pub(crate) async fn delete_user(mut cx: Context) -> Outcome {
+pub(crate) async fn delete_user(cx: Context) -> Outcome {
     let (name, text) = (cx.given.word(0), cx.given.text(0));
     let done = format!("User {text} deleted\n");
     cx.call(AuthUserDeleteRequest { name }, |_| done).await
 }
 
-pub(crate) async fn get_user(mut cx: Context) -> Outcome {
+pub(crate) async fn get_user(cx: Context) -> Outcome {
     let (name, text) = (cx.given.word(0), cx.given.text(0));
     let request = AuthUserGetRequest { name };
-    if cx.given.is("detail") {
+    if cx.given.is(Switch::Detail) {
         let user = cx.cluster.call(request).await?;
         print(format!("User: {text}\n"))?;
         for role in user.roles {
             print("\n")?;
-            print_role(&mut cx, role).await?;
+            print_role(&cx, role).await?;
         }
         return Ok(());
     }
@@ -131,7 +129,7 @@ pub(crate) async fn get_user(mut cx: Context) -> Outcome {
     .await
 }
 
-pub(crate) async fn list_users(mut cx: Context) -> Outcome {
+pub(crate) async fn list_users(cx: Context) -> Outcome {
     cx.call(AuthUserListRequest {}, |found| lines(&found.users))
         .await
 }
@@ -141,7 +139,7 @@ fn lines(names: &[Bytes]) -> Vec<u8> {
     lines.flatten().collect()
 }
 
-pub(crate) async fn grant_role(mut cx: Context) -> Outcome {
+pub(crate) async fn grant_role(cx: Context) -> Outcome {
     let [user, role] = [0, 1].map(|at| cx.given.text(at));
     let done = format!("Role {role} is granted to user {user}\n");
     let (user, role) = (cx.given.word(0), cx.given.word(1));
@@ -149,7 +147,7 @@ pub(crate) async fn grant_role(mut cx: Context) -> Outcome {
         .await
 }
 
-pub(crate) async fn revoke_role(mut cx: Context) -> Outcome {
+pub(crate) async fn revoke_role(cx: Context) -> Outcome {
     let [user, role] = [0, 1].map(|at| cx.given.text(at));
     let done = format!("Role {role} is revoked from user {user}\n");
     let (name, role) = (cx.given.word(0), cx.given.word(1));
@@ -157,29 +155,29 @@ pub(crate) async fn revoke_role(mut cx: Context) -> Outcome {
         .await
 }
 
-pub(crate) async fn add_role(mut cx: Context) -> Outcome {
+pub(crate) async fn add_role(cx: Context) -> Outcome {
     let (name, text) = (cx.given.word(0), cx.given.text(0));
     let done = format!("Role {text} created\n");
     cx.call(AuthRoleAddRequest { name }, |_| done).await
 }
 
-pub(crate) async fn delete_role(mut cx: Context) -> Outcome {
+pub(crate) async fn delete_role(cx: Context) -> Outcome {
     let (role, text) = (cx.given.word(0), cx.given.text(0));
     let done = format!("Role {text} deleted\n");
     cx.call(AuthRoleDeleteRequest { role }, |_| done).await
 }
 
-pub(crate) async fn list_roles(mut cx: Context) -> Outcome {
+pub(crate) async fn list_roles(cx: Context) -> Outcome {
     cx.call(AuthRoleListRequest {}, |found| lines(&found.roles))
         .await
 }
 
-pub(crate) async fn get_role(mut cx: Context) -> Outcome {
+pub(crate) async fn get_role(cx: Context) -> Outcome {
     let role = cx.given.word(0);
-    print_role(&mut cx, role).await
+    print_role(&cx, role).await
 }
 
-async fn print_role(cx: &mut Context, role: Bytes) -> Outcome {
+async fn print_role(cx: &Context, role: Bytes) -> Outcome {
     let name = String::from_utf8_lossy(&role).into_owned();
     cx.call(AuthRoleGetRequest { role }, |found| {
         let part = |heading: &str, other: Type| {
@@ -212,7 +210,7 @@ fn keys(permission: &Permission) -> String {
     }
 }
 
-pub(crate) async fn grant_permission(mut cx: Context) -> Outcome {
+pub(crate) async fn grant_permission(cx: Context) -> Outcome {
     let kind = match &*cx.given.text(1).to_uppercase() {
         "READ" => Type::Read,
         "WRITE" => Type::Write,
@@ -234,7 +232,7 @@ pub(crate) async fn grant_permission(mut cx: Context) -> Outcome {
         .await
 }
 
-pub(crate) async fn revoke_permission(mut cx: Context) -> Outcome {
+pub(crate) async fn revoke_permission(cx: Context) -> Outcome {
     let (role, name, first) = (cx.given.word(0), cx.given.text(0), cx.given.text(1));
     let (key, range_end) = permitted(&cx.given, 1)?;
     let keys = match &*String::from_utf8_lossy(&range_end) {
@@ -253,7 +251,7 @@ pub(crate) async fn revoke_permission(mut cx: Context) -> Outcome {
 
 /// The keys that a permission is for: the argument at this place, and what follows it.
 fn permitted(given: &Given, at: usize) -> Outcome<(Bytes, Bytes)> {
-    let (prefix, from_key) = (given.is("prefix"), given.is("from-key"));
+    let (prefix, from_key) = (given.is(Switch::Prefix), given.is(Switch::FromKey));
     let (key, end) = (given.word(at), given.words.get(at + 1));
     let open = Bytes::from(OPEN_END);
     match end {

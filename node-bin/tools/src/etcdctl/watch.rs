@@ -1,7 +1,7 @@
 //! `watch`: prints changes, or runs a command for each.
 
 use std::{
-    env,
+    env, future,
     io::{self, BufRead},
     thread,
 };
@@ -15,13 +15,15 @@ use kvstore::{
         mvccpb::Event,
     },
 };
+use node_client::{Watch, keys::prefix};
 use tokio::sync::{mpsc, watch};
 
-use super::{Context, Failure, Given, Outcome, given, keys, print, run_program};
-use crate::{
-    cluster::Watch,
-    quotes::{quoted, words},
+use super::{
+    Context, Failure, Given, Outcome, given, keys,
+    options::{Number, Switch},
+    print, program, wait_out,
 };
+use crate::quotes::{quoted, words};
 
 /// Largest number of lines that are read before they are handled.
 const LINES_MAX: usize = 16;
@@ -36,13 +38,13 @@ pub(crate) async fn watch(cx: Context) -> Outcome {
         );
         return Err(Failure::arguments(text));
     }
-    if cx.given.is("interactive") {
+    if cx.given.is(Switch::Interactive) {
         return interactive(cx, &named).await;
     }
     let (request, command) = request(&cx.given, &named)?;
     // Never changes: nobody asks for reports.
     let (_reports, asked) = watch::channel(());
-    follow(&cx, cx.cluster.watch(request), &command, asked).await?;
+    follow(&cx, Watch::new(&cx.cluster, request), &command, asked).await?;
     Err(Failure::new(5, "watch is canceled by the server"))
 }
 
@@ -61,10 +63,9 @@ fn request(given: &Given, named: &[String; 2]) -> Outcome<(WatchCreateRequest, V
             .map(Bytes::from)
             .collect();
     }
-    let is_prefix = given.is("prefix");
+    let is_prefix = given.is(Switch::Prefix);
     let (key, range_end) = match &keys[..] {
-        [key] if is_prefix && key.is_empty() => (keys::OPEN_END.into(), keys::OPEN_END.into()),
-        [key] if is_prefix => (key.clone(), keys::prefix_end(key)),
+        [key] if is_prefix => prefix(key),
         [key] => (key.clone(), Bytes::new()),
         [_, _] if is_prefix => {
             let text = "`range_end` and `--prefix` are mutually exclusive";
@@ -76,9 +77,9 @@ fn request(given: &Given, named: &[String; 2]) -> Outcome<(WatchCreateRequest, V
     let request = WatchCreateRequest {
         key,
         range_end,
-        start_revision: given.number("rev"),
-        progress_notify: given.is("progress-notify"),
-        prev_kv: given.is("prev-kv"),
+        start_revision: given.number(Number::Rev),
+        progress_notify: given.is(Switch::ProgressNotify),
+        prev_kv: given.is(Switch::PrevKv),
         ..WatchCreateRequest::default()
     };
     Ok((request, given.command()))
@@ -92,8 +93,10 @@ async fn follow(
     mut reports: watch::Receiver<()>,
 ) -> Outcome {
     loop {
+        // As Go's tool, it waits for members that are down, but not for a leader: a script may have other endpoints.
+        let next = wait_out(async || watch.next().await, |error| !error.is_leaderless());
         let mut response = tokio::select! {
-            response = watch.next() => response?,
+            response = next => response?,
             Ok(()) = reports.changed() => {
                 watch.report_progress();
                 continue;
@@ -106,7 +109,7 @@ async fn follow(
             print(format!("progress notify: {revision}\n"))?;
         }
         // Go's client does not pass these on.
-        (response.watch_id, response.cancel_reason, response.fragment) = (0, String::new(), false);
+        (response.watch_id, response.cancel_reason) = (0, String::new());
         cx.show(WatchRequest::PATH, &response, |response| {
             text(response, cx.is_hex)
         })?;
@@ -152,15 +155,12 @@ async fn run_for(event: &Event, revision: i64, command: &[Bytes]) -> Outcome {
         ("ETCD_WATCH_KEY", quoted(&pair.key)),
         ("ETCD_WATCH_VALUE", quoted(&pair.value)),
     ];
-    let (_, error) = run_program(command, variables).await;
-    match error {
-        None => Ok(()),
-        Some(error) => {
-            let words: Vec<String> = command.iter().map(|word| quoted(word)).collect();
-            eprintln!("command [{}] error ({error})", words.join(" "));
-            Err(Failure::new(1, ""))
-        }
-    }
+    let ended = program::run(command, variables, future::pending()).await;
+    ended.map_err(|failure| {
+        let words: Vec<String> = command.iter().map(|word| quoted(word)).collect();
+        eprintln!("command [{}] error ({})", words.join(" "), failure.text);
+        Failure::new(1, "")
+    })
 }
 
 /// Begins a watch for each line of the standard input.
@@ -200,7 +200,7 @@ async fn interactive(cx: Context, named: &[String; 2]) -> Outcome {
                 match parsed {
                     Ok((request, command)) => {
                         let (cx, asked) = (&cx, asked.clone());
-                        let watch = cx.cluster.watch(request);
+                        let watch = Watch::new(&cx.cluster, request);
                         watches.push(async move { follow(cx, watch, &command, asked).await });
                     }
                     Err(failure) => invalid(&failure.text),

@@ -1,0 +1,213 @@
+//! A gRPC call on a connection, with messages that are encoded.
+//!
+//! All methods share this code. With a copy for each pair of messages, the program would be a megabyte larger.
+
+use std::{future::poll_fn, sync::Arc};
+
+use bytes::{Buf, BufMut, Bytes, BytesMut};
+use h2::{RecvStream, SendStream};
+use http::{HeaderMap, StatusCode};
+use prost::Message;
+use tonic::{Code, Status};
+
+use crate::{Config, Error, Result, connection::Connection};
+
+/// Each message has a prefix: whether it is compressed, and its length.
+const PREFIX_BYTES: usize = 5;
+
+/// A call that a member has accepted. Dropping both halves cancels it.
+#[non_exhaustive]
+pub struct Call {
+    /// For further requests, if the call is a stream of them.
+    pub requests: Requests,
+    /// The responses.
+    pub responses: Responses,
+}
+
+impl Call {
+    /// Sends the first request, and waits for the head of the response.
+    pub(crate) async fn begin(
+        connection: &Arc<Connection>,
+        config: &Config,
+        (path, headers): (&str, HeaderMap),
+        (request, is_last): (&[u8], bool),
+    ) -> Result<Call> {
+        let frame = frame(request, config.request_bytes_max)?;
+        let _counted = connection.count_call();
+        let (response, mut stream) = connection.open(path, headers).await?;
+        // If this fails, the response says why.
+        let _ = stream.send_data(frame, is_last);
+        let response = response.await;
+        let (head, body) = response
+            .map_err(|error| connection.failure(&error))?
+            .into_parts();
+        let has_ended = outcome(&head.headers).transpose()?.is_some();
+        if head.status != StatusCode::OK {
+            return Err(of_http(head.status));
+        }
+        Ok(Call {
+            requests: Requests {
+                stream,
+                bytes_max: config.request_bytes_max,
+            },
+            responses: Responses {
+                body: (!has_ended).then_some(body),
+                received: BytesMut::new(),
+                bytes_max: config.response_bytes_max,
+                connection: Arc::clone(connection),
+                _counted,
+            },
+        })
+    }
+}
+
+/// The sending half of a call. If the call has ended, requests are dropped; its [`Responses`] say why.
+pub struct Requests {
+    stream: SendStream<Bytes>,
+    bytes_max: usize,
+}
+
+impl Requests {
+    /// Sends an encoded request, as soon as the member has taken the earlier ones. Cancel-safe.
+    ///
+    /// # Errors
+    /// If the request is too large.
+    pub async fn send(&mut self, request: &[u8]) -> Result<()> {
+        let frame = frame(request, self.bytes_max)?;
+        self.stream.reserve_capacity(1);
+        while self.stream.capacity() == 0
+            && let Some(Ok(_)) = poll_fn(|cx| self.stream.poll_capacity(cx)).await
+        {}
+        let _ = self.stream.send_data(frame, false);
+        Ok(())
+    }
+
+    /// Tells the member that no more requests follow.
+    pub fn finish(&mut self) {
+        let _ = self.stream.send_data(Bytes::new(), true);
+    }
+}
+
+/// The receiving half of a call.
+pub struct Responses {
+    /// `None` after the end.
+    body: Option<RecvStream>,
+    /// The begin of the next message, with its prefix.
+    received: BytesMut,
+    bytes_max: usize,
+    pub(crate) connection: Arc<Connection>,
+    _counted: Arc<()>,
+}
+
+impl Responses {
+    /// The next response; `None` after the last one. Cancel-safe.
+    ///
+    /// # Errors
+    /// The status of a call that has failed, or `Broken`.
+    pub async fn next<A: Message + Default>(&mut self) -> Result<Option<A>> {
+        self.next_encoded().await?.map(decode).transpose()
+    }
+
+    /// As [`next`](Self::next), without decoding.
+    ///
+    /// # Errors
+    /// The same.
+    pub async fn next_encoded(&mut self) -> Result<Option<Bytes>> {
+        loop {
+            if let Some(message) = self.take()? {
+                return Ok(Some(message));
+            }
+            match self.next_bytes().await? {
+                Some(bytes) => self.received.extend_from_slice(&bytes),
+                None if self.received.is_empty() => return Ok(None),
+                None => return Err(Error::malformed("it ends within a message")),
+            }
+        }
+    }
+
+    /// The next bytes as they are in HTTP/2, for passing them on. Do not mix it with the other methods. Cancel-safe.
+    ///
+    /// # Errors
+    /// As [`next`](Self::next).
+    pub async fn next_bytes(&mut self) -> Result<Option<Bytes>> {
+        let Some(body) = &mut self.body else {
+            return Ok(None);
+        };
+        let trailers = match body.data().await {
+            Some(Ok(bytes)) => {
+                self.connection.heard();
+                // Fails only after the stream has ended.
+                let _ = body.flow_control().release_capacity(bytes.len());
+                return Ok(Some(bytes));
+            }
+            Some(Err(error)) => Err(error),
+            None => body.trailers().await,
+        };
+        self.body = None;
+        let trailers = trailers.map_err(|error| self.connection.broken(&error))?;
+        let outcome = trailers.as_ref().and_then(outcome);
+        let missing = || Err(Error::Broken("the response has no status".into()));
+        outcome.unwrap_or_else(missing).map(|()| None)
+    }
+
+    /// Takes the first message if it is complete.
+    fn take(&mut self) -> Result<Option<Bytes>> {
+        let Some((&[is_compressed, a, b, c, d], rest)) = self.received.split_first_chunk() else {
+            return Ok(None);
+        };
+        let (length, max) = (u32::from_be_bytes([a, b, c, d]) as usize, self.bytes_max);
+        if is_compressed != 0 {
+            return Err(Error::malformed("it is compressed"));
+        }
+        if length > max {
+            return Err(too_large("grpc: received", length, max));
+        }
+        if rest.len() < length {
+            self.received.reserve(length - rest.len());
+            return Ok(None);
+        }
+        self.received.advance(PREFIX_BYTES);
+        Ok(Some(self.received.split_to(length).freeze()))
+    }
+}
+
+pub(crate) fn decode<A: Message + Default>(response: Bytes) -> Result<A> {
+    A::decode(response).map_err(Error::malformed)
+}
+
+fn frame(request: &[u8], bytes_max: usize) -> Result<Bytes> {
+    let length = u32::try_from(request.len()).ok();
+    let length = length.filter(|_| request.len() <= bytes_max);
+    let length = length.ok_or_else(|| too_large("trying to send", request.len(), bytes_max))?;
+    let mut frame = BytesMut::with_capacity(PREFIX_BYTES + request.len());
+    frame.put_u8(0);
+    frame.put_u32(length);
+    frame.put_slice(request);
+    Ok(frame.freeze())
+}
+
+/// In grpc-go's words.
+fn too_large(doing: &str, length: usize, max: usize) -> Error {
+    let text = format!("{doing} message larger than max ({length} vs. {max})");
+    Error::status(Code::ResourceExhausted, text)
+}
+
+/// The outcome of a call, if these headers or trailers have one.
+fn outcome(headers: &HeaderMap) -> Option<Result<()>> {
+    Status::from_header_map(headers).map(|status| match status.code() {
+        Code::Ok => Ok(()),
+        code => Err(Error::status(code, status.message())),
+    })
+}
+
+/// The error of an HTTP server in front of the member, such as nginx.
+fn of_http(status: StatusCode) -> Error {
+    let code = match status.as_u16() {
+        429 | 502..=504 => Code::Unavailable,
+        _ => Code::Unknown,
+    };
+    Error::status(
+        code,
+        format!("the server has answered with the HTTP status {status}"),
+    )
+}

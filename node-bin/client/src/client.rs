@@ -1,0 +1,312 @@
+//! Calls to a cluster: logs in, chooses a member, and repeats what may be repeated.
+//!
+//! Invariant: while a member can serve a call, the call does not fail because another one cannot, unless that one may have
+//! applied it.
+
+use std::{sync::Arc, time::Duration};
+
+use bytes::Bytes;
+use http::{HeaderMap, HeaderName, HeaderValue};
+use kvstore_pb::{
+    etcdserverpb::{AuthenticateRequest, AuthenticateResponse},
+    methods::Method,
+};
+use prost::Message;
+use tokio::{
+    sync::Mutex,
+    time::{Instant, timeout},
+};
+
+use crate::{
+    Call, Config, Error, Responses, Result,
+    call::decode,
+    connection::Connection,
+    members::Members,
+    retry::{self, Backoff, Nature, OLD_REVISION, OLD_TOKEN},
+};
+
+const TOKEN: HeaderName = HeaderName::from_static("token");
+/// A member without a leader refuses a call with this header, and ends its stream.
+pub(crate) const HAS_LEADER: (HeaderName, HeaderValue) = (
+    HeaderName::from_static("hasleader"),
+    HeaderValue::from_static("true"),
+);
+const NO_AUTH: &str = "etcdserver: authentication is not enabled";
+
+/// A client of one cluster. Clones share the connection and the login.
+#[derive(Clone)]
+pub struct Client {
+    shared: Arc<Shared>,
+    pub(crate) timeout: Duration,
+    patience: Duration,
+    /// Time after which a member that has not answered is left.
+    pub(crate) attempt_timeout: Duration,
+    pub(crate) metadata: HeaderMap,
+}
+
+struct Shared {
+    config: Config,
+    members: Members,
+    /// Locked during a login. `Some(None)` while authentication is off.
+    token: Mutex<Option<Option<HeaderValue>>>,
+}
+
+/// What an attempt sends and waits for.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Flow {
+    /// One request, and the whole response.
+    Unary,
+    /// One request, and the head of the response.
+    Stream,
+    /// The first request, and the head of the response.
+    Duplex,
+}
+
+impl Client {
+    /// Creates a client. It connects with the first call, which needs a tokio runtime.
+    ///
+    /// # Errors
+    /// `Endpoint` if one is invalid, or there is none.
+    pub fn new(config: Config) -> Result<Client> {
+        Ok(Client {
+            timeout: config.timeout,
+            patience: Duration::MAX,
+            attempt_timeout: Duration::MAX,
+            metadata: HeaderMap::new(),
+            shared: Arc::new(Shared {
+                members: Members::new(&config)?,
+                token: Mutex::new(None),
+                config,
+            }),
+        })
+    }
+
+    /// A client with the same settings for other endpoints, such as one member. It has a connection of its own.
+    ///
+    /// # Errors
+    /// As [`new`](Self::new).
+    pub fn with_endpoints(&self, endpoints: &[String]) -> Result<Client> {
+        let mut config = self.shared.config.clone();
+        config.endpoints = endpoints.to_vec();
+        Ok(Client {
+            shared: Client::new(config)?.shared,
+            ..self.clone()
+        })
+    }
+
+    /// A clone whose calls may take this long, with all their attempts.
+    pub fn with_timeout(&self, timeout: Duration) -> Client {
+        Client {
+            timeout,
+            ..self.clone()
+        }
+    }
+
+    /// A clone that begins no further attempt after this time. With a long timeout, it waits for a member that works on
+    /// its call, but not for one that is down.
+    pub fn with_patience(&self, patience: Duration) -> Client {
+        Client {
+            patience,
+            ..self.clone()
+        }
+    }
+
+    /// A clone that sends these headers with each call.
+    pub fn with_metadata(&self, metadata: HeaderMap) -> Client {
+        Client {
+            metadata,
+            ..self.clone()
+        }
+    }
+
+    /// Replaces the endpoints of this client and its clones. Returns whether they differ from the earlier ones.
+    ///
+    /// # Errors
+    /// As [`new`](Self::new).
+    pub fn set_endpoints(&self, endpoints: &[String]) -> Result<bool> {
+        self.shared.members.replace(endpoints, &self.shared.config)
+    }
+
+    /// Sends any request of [`pb`](crate::pb) that has a single response.
+    ///
+    /// # Errors
+    /// `Status` with the cluster's refusal. After `Broken`, `Timeout` or the code `Unavailable`, a write may have been
+    /// applied.
+    pub async fn call<R: Method>(&self, request: R) -> Result<R::Response> {
+        decode(
+            self.call_encoded(R::PATH, request.encode_to_vec().into())
+                .await?,
+        )
+    }
+
+    /// As [`call`](Self::call), for encoded messages and any gRPC path.
+    ///
+    /// # Errors
+    /// The same.
+    pub async fn call_encoded(&self, path: &str, request: Bytes) -> Result<Bytes> {
+        Ok(self.exchange(path, request, Flow::Unary).await?.1)
+    }
+
+    /// Sends a request that has a stream of responses, such as that for a snapshot. The timeout ends when a member has
+    /// accepted it.
+    ///
+    /// # Errors
+    /// As [`call`](Self::call).
+    pub async fn stream(&self, path: &str, request: Bytes) -> Result<Responses> {
+        Ok(self
+            .exchange(path, request, Flow::Stream)
+            .await?
+            .0
+            .responses)
+    }
+
+    /// As [`stream`](Self::stream), for a call with further requests.
+    ///
+    /// # Errors
+    /// As [`call`](Self::call).
+    pub async fn duplex(&self, path: &str, first: Bytes) -> Result<Call> {
+        Ok(self.exchange(path, first, Flow::Duplex).await?.0)
+    }
+
+    pub(crate) fn has_other_members(&self) -> bool {
+        self.shared.members.count() > 1
+    }
+
+    /// Sends further calls to another member, if the one of this connection is to blame for the error.
+    pub(crate) fn blame(&self, connection: &Arc<Connection>, error: &Error) {
+        if retry::is_of_member(error) {
+            self.shared.members.leave(connection);
+        }
+    }
+
+    /// Whether the error asks for a new login, and there is a user for that. The next call then logs in.
+    pub(crate) async fn forgets_token(&self, text: &str) -> bool {
+        let is_old =
+            self.shared.config.user.is_some() && OLD_TOKEN.iter().any(|old| text.ends_with(old));
+        if is_old {
+            *self.shared.token.lock().await = None;
+        }
+        is_old
+    }
+
+    async fn exchange(&self, path: &str, request: Bytes, flow: Flow) -> Result<(Call, Bytes)> {
+        let mut last = None;
+        // Boxed, because the space for it would be part of every caller's future.
+        let attempts = Box::pin(self.attempts(path, request, flow, &mut last));
+        match timeout(self.timeout, attempts).await {
+            Ok(Some(outcome)) => outcome,
+            Ok(None) | Err(_) => Err(Error::Timeout(last.map(Box::new))),
+        }
+    }
+
+    /// Returns `None` when the patience is over.
+    async fn attempts(
+        &self,
+        path: &str,
+        request: Bytes,
+        flow: Flow,
+        last: &mut Option<Error>,
+    ) -> Option<Result<(Call, Bytes)>> {
+        let (begun, mut backoff) = (Instant::now(), Backoff::new());
+        let (nature, mut has_new_token) = (Nature::of(path, &request), false);
+        loop {
+            let (error, nature) = match self.token().await {
+                Ok(token) => match self.attempt((path, &request), nature, flow, token).await {
+                    Ok(done) => return Some(Ok(done)),
+                    Err(error) => (error, nature),
+                },
+                Err(error) => (error, Nature::of(AuthenticateRequest::PATH, &Bytes::new())),
+            };
+            let config = &self.shared.config;
+            let repeats = match &error {
+                Error::Status { message, .. }
+                    if !has_new_token && self.forgets_token(message).await =>
+                {
+                    has_new_token = true;
+                    true
+                }
+                // Without a token, a certificate names the user. The next attempt has the new revision.
+                _ if error.says(OLD_REVISION) => {
+                    config.token.is_none() && !self.metadata.contains_key(TOKEN)
+                }
+                _ => nature.repeats_after(&error, self.has_other_members()),
+            };
+            if !repeats {
+                return Some(Err(error));
+            }
+            *last = Some(error);
+            if begun.elapsed() >= self.patience {
+                return None;
+            }
+            backoff.pause().await;
+        }
+    }
+
+    async fn attempt(
+        &self,
+        (path, request): (&str, &Bytes),
+        nature: Nature,
+        flow: Flow,
+        token: Option<HeaderValue>,
+    ) -> Result<(Call, Bytes)> {
+        let Shared {
+            config, members, ..
+        } = &*self.shared;
+        let mut headers = self.metadata.clone();
+        headers.extend(token.map(|token| (TOKEN, token)));
+        // A lone member may as well wait for its leader. So may a stream, which would end at each long election.
+        if nature.needs_leader && flow != Flow::Duplex && self.has_other_members() {
+            headers.extend([HAS_LEADER]);
+        }
+        let connection = members.connection(config).await?;
+        let exchange = async {
+            let first = (&request[..], flow != Flow::Duplex);
+            let mut call = Call::begin(&connection, config, (path, headers), first).await?;
+            if flow != Flow::Unary {
+                return Ok((call, Bytes::new()));
+            }
+            let response = call.responses.next_encoded().await?;
+            match (response, call.responses.next_encoded().await?) {
+                (Some(response), None) => Ok((call, response)),
+                _ => Err(Error::malformed("it is not one message")),
+            }
+        };
+        let limit = self.attempt_timeout;
+        let outcome = timeout(limit, exchange).await;
+        let outcome =
+            outcome.unwrap_or_else(|_| Err(Error::Broken(format!("no answer within {limit:?}"))));
+        outcome.inspect_err(|error| self.blame(&connection, error))
+    }
+
+    /// The token for the next attempt. Logs in if there is none.
+    async fn token(&self) -> Result<Option<HeaderValue>> {
+        let config = &self.shared.config;
+        let Some(user) = config.user.as_ref().filter(|_| config.token.is_none()) else {
+            return Ok(config.token.clone());
+        };
+        let mut known = self.shared.token.lock().await;
+        if let Some(token) = &*known {
+            return Ok(token.clone());
+        }
+        let request = AuthenticateRequest {
+            name: user.name.clone().into(),
+            password: user.password.clone().into(),
+        };
+        let login = (AuthenticateRequest::PATH, &request.encode_to_vec().into());
+        let token = match self
+            .attempt(login, Nature::of(login.0, login.1), Flow::Unary, None)
+            .await
+        {
+            Ok((_, response)) => {
+                let token = decode::<AuthenticateResponse>(response)?.token;
+                Some(HeaderValue::from_maybe_shared(token).map_err(Error::malformed)?)
+            }
+            Err(error) if error.says(NO_AUTH) => None,
+            Err(error @ Error::Status { .. }) if !retry::is_of_member(&error) => {
+                return Err(Error::Login(error.to_string()));
+            }
+            Err(error) => return Err(error),
+        };
+        Ok(known.insert(token).clone())
+    }
+}

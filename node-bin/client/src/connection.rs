@@ -1,0 +1,207 @@
+//! One HTTP/2 connection to a member.
+//!
+//! Invariants: a connection exists only after the member has spoken on it, and ends if the member falls silent during a
+//! call. Streams that nobody reads cannot use up its window.
+
+use std::{
+    io::ErrorKind,
+    pin::pin,
+    sync::{
+        Arc, OnceLock,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
+    time::Duration,
+};
+
+use bytes::Bytes;
+use h2::{
+    Ping, PingPong, Reason, SendStream,
+    client::{Builder, ResponseFuture, SendRequest},
+};
+use http::{HeaderMap, HeaderValue, Request, header};
+use tokio::time::{sleep, timeout};
+use tokio_util::task::AbortOnDropHandle;
+use tonic::Code;
+use transport_http::net::{Connector, PeerUrl};
+
+use crate::{Config, Error, Result};
+
+/// Bytes that a member may send on a stream before they are read.
+const STREAM_WINDOW: u32 = 2 << 20;
+/// Streams of a connection. The largest window of HTTP/2 has room for all of theirs.
+const STREAMS_MAX: usize = 1000;
+/// h2 closes a connection at this weight of small frames that nobody has read. The windows bound them already.
+const SMALL_FRAMES_BYTES: usize = 1 << 30;
+/// Time after which the system closes a connection on which nothing is acknowledged.
+const UNACKNOWLEDGED_MAX: Duration = Duration::from_secs(60);
+
+pub(crate) struct Connection {
+    pub(crate) url: PeerUrl,
+    requests: SendRequest<Bytes>,
+    state: Arc<State>,
+    _driver: AbortOnDropHandle<()>,
+}
+
+#[derive(Default)]
+struct State {
+    /// Whether a call has read data since the last look.
+    has_heard: AtomicBool,
+    /// Each open call has a clone.
+    calls: Arc<()>,
+    /// Why the connection has ended.
+    ended: OnceLock<String>,
+}
+
+impl State {
+    fn calls(&self) -> usize {
+        Arc::strong_count(&self.calls) - 1
+    }
+}
+
+impl Connection {
+    pub(crate) async fn dial(
+        connector: &dyn Connector,
+        url: &PeerUrl,
+        config: &Config,
+    ) -> Result<Connection> {
+        let limit = config.dial_timeout;
+        let dialled = timeout(limit, Connection::greet(connector, url, config)).await;
+        let dialled = dialled.unwrap_or_else(|_| Err(format!("no answer within {limit:?}")));
+        dialled.map_err(|reason| Error::Connect {
+            endpoint: url.as_str().into(),
+            reason,
+        })
+    }
+
+    async fn greet(
+        connector: &dyn Connector,
+        url: &PeerUrl,
+        config: &Config,
+    ) -> Result<Connection, String> {
+        let io = connector.connect(url, UNACKNOWLEDGED_MAX).await;
+        let io = io.map_err(|error| match error.kind() {
+            // Go's words, which scripts and etcd's tests look for.
+            ErrorKind::ConnectionRefused => "connection refused".into(),
+            _ => error.to_string(),
+        })?;
+        let handshake = Builder::new()
+            .initial_window_size(STREAM_WINDOW)
+            .initial_connection_window_size(i32::MAX as u32)
+            .data_frame_budget(SMALL_FRAMES_BYTES)
+            .enable_push(false)
+            .handshake(io);
+        let (requests, mut frames) = handshake.await.map_err(|error| error.to_string())?;
+        let mut pings = frames.ping_pong().ok_or("no pings")?;
+        let mut closed = Box::pin(async {
+            let ended = frames.await;
+            ended.map_or_else(
+                |error| error.to_string(),
+                |()| "closed by the member".into(),
+            )
+        });
+        // The system accepts connections for a process that hangs.
+        tokio::select! {
+            biased;
+            reason = &mut closed => return Err(reason),
+            Ok(_) = pings.ping(Ping::opaque()) => {}
+        }
+        let state = Arc::new(State::default());
+        let of_driver = Arc::clone(&state);
+        let times = (config.keepalive_time, config.keepalive_timeout);
+        let driver = tokio::spawn(async move {
+            let reason = tokio::select! {
+                reason = &mut closed => reason,
+                () = silence(pings, &of_driver, times) => {
+                    format!("no answer to a ping within {:?}", times.1)
+                }
+            };
+            of_driver.ended.get_or_init(|| reason);
+        });
+        Ok(Connection {
+            url: url.clone(),
+            requests,
+            state,
+            _driver: AbortOnDropHandle::new(driver),
+        })
+    }
+
+    pub(crate) fn has_ended(&self) -> bool {
+        self.state.ended.get().is_some()
+    }
+
+    pub(crate) fn is_full(&self) -> bool {
+        self.state.calls() >= STREAMS_MAX
+    }
+
+    /// Counts a call until the result is dropped.
+    pub(crate) fn count_call(&self) -> Arc<()> {
+        Arc::clone(&self.state.calls)
+    }
+
+    pub(crate) fn heard(&self) {
+        self.state.has_heard.store(true, Relaxed);
+    }
+
+    /// Sends the head of a request.
+    pub(crate) async fn open(
+        &self,
+        path: &str,
+        mut headers: HeaderMap,
+    ) -> Result<(ResponseFuture, SendStream<Bytes>)> {
+        let scheme = if self.url.is_https() { "https" } else { "http" };
+        let request = |host| Request::post(format!("{scheme}://{host}{path}")).body(());
+        // Only a Unix socket can have a name that no host has.
+        let request = request(self.url.authority()).or_else(|_| request("localhost"));
+        let mut request =
+            request.map_err(|error| Error::status(Code::Internal, error.to_string()))?;
+        headers.insert(
+            header::CONTENT_TYPE,
+            HeaderValue::from_static("application/grpc"),
+        );
+        headers.insert(header::TE, HeaderValue::from_static("trailers"));
+        *request.headers_mut() = headers;
+        let ready = self.requests.clone().ready().await;
+        let opened = ready.and_then(|mut requests| requests.send_request(request, false));
+        opened.map_err(|error| self.unsent(&error))
+    }
+
+    /// The error of a call that was open. A member tells which calls it has not begun (RFC 9113, section 8.7): h2 reports
+    /// its GOAWAY only to those.
+    pub(crate) fn failure(&self, error: &h2::Error) -> Error {
+        let is_refused = error.is_go_away() || error.reason() == Some(Reason::REFUSED_STREAM);
+        if error.is_remote() && is_refused {
+            return self.unsent(error);
+        }
+        self.broken(error)
+    }
+
+    /// The error of a call that the member may have begun.
+    pub(crate) fn broken(&self, error: &h2::Error) -> Error {
+        let reason = self.state.ended.get().cloned();
+        Error::Broken(reason.unwrap_or_else(|| error.to_string()))
+    }
+
+    fn unsent(&self, error: &h2::Error) -> Error {
+        Error::Connect {
+            endpoint: self.url.as_str().into(),
+            reason: error.to_string(),
+        }
+    }
+}
+
+/// Resolves when the member has not answered a ping. Go's server closes an idle connection that is pinged.
+async fn silence(mut pings: PingPong, state: &State, (interval, patience): (Duration, Duration)) {
+    loop {
+        sleep(interval).await;
+        if state.has_heard.swap(false, Relaxed) || state.calls() == 0 {
+            continue;
+        }
+        let mut pong = pin!(pings.ping(Ping::opaque()));
+        while timeout(patience, &mut pong).await.is_err() {
+            // On a slow link, the answer waits behind the data.
+            if !state.has_heard.swap(false, Relaxed) {
+                return;
+            }
+        }
+    }
+}

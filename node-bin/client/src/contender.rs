@@ -1,0 +1,212 @@
+//! Locks and elections. [`contest`] has their rules, so other clients of etcd take part under the same name.
+//!
+//! Invariant: it is a contender's turn only after a read has shown that its key exists and is the oldest, and only while its
+//! lease is certain to exist.
+
+use std::collections::VecDeque;
+
+use bytes::Bytes;
+use kvstore_pb::{
+    etcdserverpb::{ResponseHeader, WatchCreateRequest},
+    mvccpb::{Event, KeyValue, event::EventType},
+    v3electionpb::LeaderKey,
+};
+
+use crate::{
+    Client, Error, Lease, Result, Watch,
+    contest::{self, Entry, Place},
+    retry::Backoff,
+};
+
+/// One of those who want a lock, or stand in an election. If it is dropped, the others wait until its lease has ended, so
+/// [`leave`](Contender::leave) instead.
+pub struct Contender {
+    client: Client,
+    lease: Lease,
+    own: LeaderKey,
+}
+
+impl Client {
+    /// Waits for a lock. If this process dies, the lock is free after `ttl` seconds.
+    ///
+    /// # Errors
+    /// As [`Contender::turn`].
+    pub async fn lock(&self, name: impl Into<Bytes>, ttl: i64) -> Result<Contender> {
+        let contender = self.contend(name, Bytes::new(), ttl).await?;
+        contender.turn().await?;
+        Ok(contender)
+    }
+
+    /// Joins the queue for a lock or an election. Observers see `value` when it is this contender's turn.
+    ///
+    /// # Errors
+    /// As [`call`](Self::call).
+    pub async fn contend(
+        &self,
+        name: impl Into<Bytes>,
+        value: impl Into<Bytes>,
+        ttl: i64,
+    ) -> Result<Contender> {
+        let (name, lease) = (name.into(), self.lease(ttl).await?);
+        let entered = self
+            .call(Entry::request(&name, lease.id(), value.into()))
+            .await?;
+        Ok(Contender {
+            client: self.clone(),
+            own: Entry::read(name, lease.id(), entered).own,
+            lease,
+        })
+    }
+
+    /// Follows the winners of an election.
+    pub fn observe(&self, name: impl Into<Bytes>) -> Observer {
+        Observer {
+            client: self.clone(),
+            name: name.into(),
+            term: None,
+        }
+    }
+}
+
+impl Contender {
+    /// Its key. A write that compares the key's creation with `rev` is applied only while the lock is held.
+    pub fn key(&self) -> &LeaderKey {
+        &self.own
+    }
+
+    /// Waits until no older contender is left, and returns the revision at which that was so. Cancel-safe.
+    ///
+    /// # Errors
+    /// `Expired`, or the cluster's refusal. Trouble with members is waited out as long as the lease lasts.
+    pub async fn turn(&self) -> Result<i64> {
+        let waiting = async {
+            let mut backoff = Backoff::new();
+            loop {
+                match self.look().await {
+                    Ok(Some(revision)) => return Ok(revision),
+                    Ok(None) => {}
+                    Err(error) if error.is_transient() => backoff.pause().await,
+                    Err(error) => return Err(error),
+                }
+            }
+        };
+        let revision = tokio::select! {
+            revision = waiting => revision?,
+            () = self.lost() => return Err(Error::Expired),
+        };
+        // After a pause of this process, the answer may be older than the end of the lease.
+        match self.lease.has_ended() {
+            true => Err(Error::Expired),
+            false => Ok(revision),
+        }
+    }
+
+    /// Returns the revision if it is this contender's turn. Otherwise waits until that may have changed.
+    async fn look(&self) -> Result<Option<i64>> {
+        match Place::read(self.client.call(Place::request(&self.own)).await?) {
+            Place::First(header) => Ok(Some(header.unwrap_or_default().revision)),
+            Place::Behind(older) => deleted(&self.client, older).await.map(|()| None),
+            Place::Lost => Err(Error::Expired),
+        }
+    }
+
+    /// Resolves when another one may have the lock, because the lease has ended. Cancel-safe.
+    pub async fn lost(&self) {
+        self.lease.ended().await;
+    }
+
+    /// Changes the value that observers see.
+    ///
+    /// # Errors
+    /// `Expired`, or as [`Client::call`].
+    pub async fn proclaim(&self, value: impl Into<Bytes>) -> Result<()> {
+        let done = self
+            .client
+            .call(contest::proclamation(&self.own, value.into()));
+        done.await?.succeeded.then_some(()).ok_or(Error::Expired)
+    }
+
+    /// Frees the lock, resigns, or leaves the queue.
+    ///
+    /// # Errors
+    /// As [`Client::call`].
+    pub async fn leave(self) -> Result<()> {
+        self.lease.revoke().await
+    }
+}
+
+/// Waits until a watched key is deleted, or the watch is compacted.
+async fn deleted(client: &Client, request: WatchCreateRequest) -> Result<()> {
+    let mut watch = Watch::new(client, request);
+    while let Some((_, events)) = changes(&mut watch).await? {
+        if events
+            .iter()
+            .any(|event| event.r#type() == EventType::Delete)
+        {
+            break;
+        }
+    }
+    Ok(())
+}
+
+/// The next events; `None` if they are compacted. A watch that is refused is an error: it would be refused again.
+async fn changes(watch: &mut Watch) -> Result<Option<(ResponseHeader, Vec<Event>)>> {
+    let response = watch.next().await?;
+    match (response.canceled, response.compact_revision) {
+        (false, _) => Ok(Some((response.header.unwrap_or_default(), response.events))),
+        (true, 0) => Err(Error::status(tonic::Code::Aborted, response.cancel_reason)),
+        (true, _) => Ok(None),
+    }
+}
+
+/// Follows the winners of an election.
+pub struct Observer {
+    client: Client,
+    name: Bytes,
+    term: Option<Term>,
+}
+
+/// The time of one winner, or that without a candidate.
+struct Term {
+    watch: Watch,
+    is_led: bool,
+    unread: VecDeque<(ResponseHeader, Event)>,
+}
+
+impl Observer {
+    /// The current winner, and later each new winner or value. Waits while there is no candidate. Cancel-safe.
+    ///
+    /// # Errors
+    /// As [`Watch::next`].
+    pub async fn next(&mut self) -> Result<(ResponseHeader, KeyValue)> {
+        loop {
+            let Some(term) = &mut self.term else {
+                let found = self.client.call(contest::owner(&self.name)).await?;
+                let leader = found.kvs.into_iter().next();
+                let request = contest::observation(&self.name, leader.as_ref(), found.header);
+                self.term = Some(Term {
+                    watch: Watch::new(&self.client, request),
+                    is_led: leader.is_some(),
+                    unread: VecDeque::new(),
+                });
+                match leader {
+                    Some(leader) => return Ok((found.header.unwrap_or_default(), leader)),
+                    None => continue,
+                }
+            };
+            match term.unread.pop_front() {
+                Some((header, event)) if term.is_led && event.r#type() == EventType::Put => {
+                    return Ok((header, event.kv.unwrap_or_default()));
+                }
+                // The first candidate, or the end of the term.
+                Some(_) => self.term = None,
+                None => match changes(&mut term.watch).await? {
+                    Some((header, events)) => {
+                        term.unread = events.into_iter().map(|event| (header, event)).collect();
+                    }
+                    None => self.term = None,
+                },
+            }
+        }
+    }
+}

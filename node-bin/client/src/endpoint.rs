@@ -1,0 +1,75 @@
+//! Endpoints as people type them.
+
+use std::net::Ipv6Addr;
+
+use node_go::url::Url;
+use transport_http::{UrlError, net::PeerUrl};
+
+/// The endpoints in lists that are separated by commas. Spaces, empty places and brackets around a list do not count.
+pub fn split(lists: &[impl AsRef<str>]) -> Vec<String> {
+    let given = lists.iter().flat_map(|list| list.as_ref().split(','));
+    let given = given.map(|given| {
+        let given = given.trim().trim_end_matches(']');
+        let is_address = |rest: &str| {
+            let inner = rest.split_once(']');
+            inner.is_some_and(|(inner, _)| inner.parse::<Ipv6Addr>().is_ok())
+        };
+        let rest = given.strip_prefix('[').filter(|rest| !is_address(rest));
+        rest.unwrap_or(given).trim()
+    });
+    let given = given.filter(|given| !given.is_empty());
+    given.map(Into::into).collect()
+}
+
+/// The URL of an endpoint, which may be a Unix socket. Without a scheme it is https if `is_secure`, and without a host it
+/// is this machine.
+///
+/// # Errors
+/// If it has no port, or is malformed.
+pub fn parse(given: &str, is_secure: bool) -> Result<PeerUrl, UrlError> {
+    let given = given.trim().trim_end_matches('/');
+    if let Ok(url) = given.parse::<Url>()
+        && url.is_unix()
+    {
+        return Ok(PeerUrl::of_socket(url.address().as_ref(), url.is_secure()));
+    }
+    let usual = if is_secure { "https" } else { "http" };
+    let (scheme, address) = given.split_once("://").unwrap_or((usual, given));
+    let is_port = |port: &str| port.parse::<u16>().is_ok();
+    let host = match address.strip_prefix(':').is_some_and(is_port) {
+        true => "localhost",
+        false => "",
+    };
+    PeerUrl::parse(&format!("{scheme}://{host}{address}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn lists_may_have_spaces_brackets_and_empty_places() {
+        for list in [
+            "a:1,[::1]:2",
+            " a:1, [::1]:2,",
+            "[a:1,[::1]:2]",
+            "[ a:1,,[::1]:2 ]",
+        ] {
+            assert_eq!(split(&[list]), ["a:1", "[::1]:2"], "{list}");
+        }
+        assert_eq!(split(&["[[::1]:2]", "", "[b:3]"]), ["[::1]:2", "b:3"]);
+    }
+
+    #[test]
+    fn scheme_and_host_may_be_left_out() {
+        for (given, is_secure, url) in [
+            (":2379", false, "http://localhost:2379"),
+            ("https://:2379/", false, "https://localhost:2379"),
+            ("a:1", true, "https://a:1"),
+            ("http://a:1", true, "http://a:1"),
+        ] {
+            assert_eq!(parse(given, is_secure).unwrap().as_str(), url);
+        }
+        assert!(parse("::1", false).is_err() && parse("a", false).is_err());
+    }
+}

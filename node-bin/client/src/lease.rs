@@ -1,0 +1,140 @@
+//! A lease that is renewed in the background.
+//!
+//! Invariant: its time counts from the moment at which a renewal was sent. So it ends here no later than in the cluster.
+
+use std::time::Duration;
+
+use kvstore_pb::etcdserverpb::{
+    LeaseGrantRequest, LeaseKeepAliveRequest, LeaseKeepAliveResponse, LeaseRevokeRequest,
+};
+use tokio::{
+    sync::watch,
+    time::{Instant, sleep, sleep_until, timeout_at},
+};
+use tokio_util::task::AbortOnDropHandle;
+
+use crate::{Client, Error, Result, retry::Backoff};
+
+/// Renewals within the time to live. Each can leave a member that does not answer.
+const RENEWALS: u32 = 3;
+const NOT_FOUND: &str = "etcdserver: requested lease not found";
+
+/// A lease that is renewed until it is dropped. Its keys then remain for the rest of its time, unless it is
+/// [revoked](Lease::revoke).
+pub struct Lease {
+    client: Client,
+    id: i64,
+    /// Until when it is certain to exist.
+    end: watch::Receiver<Instant>,
+    _renewals: AbortOnDropHandle<()>,
+}
+
+impl Client {
+    /// Creates a lease of at least this many seconds, and keeps it alive.
+    ///
+    /// # Errors
+    /// As [`call`](Self::call).
+    pub async fn lease(&self, ttl: i64) -> Result<Lease> {
+        let asked = Instant::now();
+        let granted = self.call(LeaseGrantRequest { ttl, id: 0 }).await?;
+        let (ends, end) = watch::channel(asked + time_to_live(granted.ttl));
+        let renewals = keep_alive(self.clone(), granted.id, granted.ttl, ends);
+        Ok(Lease {
+            client: self.clone(),
+            id: granted.id,
+            end,
+            _renewals: AbortOnDropHandle::new(tokio::spawn(renewals)),
+        })
+    }
+
+    /// Renews a lease once. The answer has no `ttl` if the lease has ended. `ttl` is its last known number of seconds, or 0:
+    /// a member that hangs is left in time for the lease.
+    ///
+    /// # Errors
+    /// As [`call`](Self::call).
+    pub async fn renew(&self, id: i64, ttl: i64) -> Result<LeaseKeepAliveResponse> {
+        let mut client = self.clone();
+        if ttl > 0 && self.has_other_members() {
+            client.attempt_timeout = Lease::interval(ttl) * 3 / 4;
+        }
+        client.call(LeaseKeepAliveRequest { id }).await
+    }
+}
+
+impl Lease {
+    /// Time between two renewals of a lease of this many seconds.
+    pub fn interval(ttl: i64) -> Duration {
+        time_to_live(ttl) / RENEWALS
+    }
+
+    /// Its id, for the `lease` of a put.
+    pub fn id(&self) -> i64 {
+        self.id
+    }
+
+    /// Whether it may have ended: it was revoked, or could not be renewed in time. That is final.
+    pub fn has_ended(&self) -> bool {
+        *self.end.borrow() <= Instant::now()
+    }
+
+    /// Resolves when it [has ended](Self::has_ended). Cancel-safe.
+    pub async fn ended(&self) {
+        let mut end = self.end.clone();
+        while !self.has_ended() {
+            let until = *end.borrow_and_update();
+            tokio::select! {
+                () = sleep_until(until) => {}
+                Ok(()) = end.changed() => {}
+            }
+        }
+    }
+
+    /// Ends the lease, and deletes its keys. One that has ended already is no error.
+    ///
+    /// # Errors
+    /// As [`Client::call`].
+    pub async fn revoke(self) -> Result<()> {
+        let revoke = || self.client.call(LeaseRevokeRequest { id: self.id });
+        let mut outcome = revoke().await;
+        if let Err(error @ (Error::Broken(_) | Error::Status { .. })) = &outcome
+            && error.is_transient()
+        {
+            outcome = revoke().await;
+        }
+        match outcome {
+            Err(error) if !error.says(NOT_FOUND) => Err(error),
+            _ => Ok(()),
+        }
+    }
+}
+
+fn time_to_live(ttl: i64) -> Duration {
+    Duration::from_secs(ttl.clamp(0, u32::MAX.into()).unsigned_abs())
+}
+
+async fn keep_alive(client: Client, id: i64, mut ttl: i64, end: watch::Sender<Instant>) {
+    loop {
+        sleep(Lease::interval(ttl)).await;
+        let (until, mut backoff) = (*end.borrow(), Backoff::new());
+        let renewal = async {
+            loop {
+                let asked = Instant::now();
+                match client.renew(id, ttl).await {
+                    Ok(renewed) => return (asked, renewed.ttl),
+                    Err(_) => backoff.pause().await,
+                }
+            }
+        };
+        match timeout_at(until, renewal).await {
+            // After a pause of this process, an answer may come after the end.
+            Ok((asked, renewed)) if renewed > 0 && Instant::now() < until => {
+                ttl = renewed;
+                end.send_replace(asked + time_to_live(ttl));
+            }
+            _ => {
+                end.send_replace(Instant::now());
+                return;
+            }
+        }
+    }
+}

@@ -1,0 +1,128 @@
+//! The members that a client knows, and its connection to one of them.
+//!
+//! Invariant: after a connection has been left, the next member is dialled first.
+
+use std::{sync::Arc, time::Duration};
+
+use futures_util::{StreamExt, stream::FuturesUnordered};
+use parking_lot::Mutex;
+use tokio::time::sleep;
+use transport_http::{
+    UrlError,
+    net::{Connector, PeerUrl, TcpConnector},
+};
+
+use crate::{Config, Result, connection::Connection, endpoint};
+
+/// If a member has not spoken after this time, the next one is dialled beside it.
+const HEAD_START: Duration = Duration::from_millis(250);
+
+pub(crate) struct Members {
+    state: Mutex<State>,
+    /// Locked while members are dialled, so that all calls wait for the same connection. Loading certificates takes as long
+    /// as a call, so this holds them from their first use on.
+    dialling: tokio::sync::Mutex<Option<Arc<dyn Connector>>>,
+}
+
+struct State {
+    /// Never empty. The first one is dialled first.
+    urls: Vec<PeerUrl>,
+    open: Option<Arc<Connection>>,
+}
+
+impl Members {
+    pub(crate) fn new(config: &Config) -> Result<Members> {
+        Ok(Members {
+            state: Mutex::new(State {
+                urls: urls(&config.endpoints, config)?,
+                open: None,
+            }),
+            dialling: config.connector.clone().into(),
+        })
+    }
+
+    pub(crate) fn count(&self) -> usize {
+        self.state.lock().urls.len()
+    }
+
+    /// Returns whether they differ from the earlier ones. Calls that are open go on.
+    pub(crate) fn replace(&self, endpoints: &[String], config: &Config) -> Result<bool> {
+        let urls = urls(endpoints, config)?;
+        let state = &mut *self.state.lock();
+        if urls.len() == state.urls.len() && urls.iter().all(|url| state.urls.contains(url)) {
+            return Ok(false);
+        }
+        state.open.take_if(|open| !urls.contains(&open.url));
+        state.urls = urls;
+        Ok(true)
+    }
+
+    /// New calls go to the next member, unless they do so already.
+    pub(crate) fn leave(&self, connection: &Arc<Connection>) {
+        let state = &mut *self.state.lock();
+        let left = state.open.take_if(|open| Arc::ptr_eq(open, connection));
+        let is_left = |url: &PeerUrl| left.as_ref().is_some_and(|left| left.url == *url);
+        if let Some(at) = state.urls.iter().position(is_left) {
+            state.urls.rotate_left(at + 1);
+        }
+    }
+
+    /// The open connection, or a new one to the first member that speaks.
+    pub(crate) async fn connection(&self, config: &Config) -> Result<Arc<Connection>> {
+        if let Some(open) = self.usable() {
+            return Ok(open);
+        }
+        let mut connector = self.dialling.lock().await;
+        if let Some(open) = self.usable() {
+            return Ok(open);
+        }
+        let urls = self.state.lock().urls.clone();
+        if connector.is_none() && (config.prefers_tls() || urls.iter().any(PeerUrl::is_https)) {
+            *connector = Some(Arc::new(config.tls_connector("h2")?));
+        }
+        let plain = TcpConnector::default();
+        let open = dial_first(connector.as_deref().unwrap_or(&plain), &urls, config).await?;
+        Ok(Arc::clone(self.state.lock().open.insert(Arc::new(open))))
+    }
+
+    fn usable(&self) -> Option<Arc<Connection>> {
+        let open = self.state.lock().open.clone()?;
+        if open.has_ended() {
+            self.leave(&open);
+            return None;
+        }
+        (!open.is_full()).then_some(open)
+    }
+}
+
+fn urls(endpoints: &[String], config: &Config) -> Result<Vec<PeerUrl>, UrlError> {
+    let given = endpoint::split(endpoints);
+    if given.is_empty() {
+        return Err(UrlError::None);
+    }
+    let url = |given: &String| endpoint::parse(given, config.prefers_tls());
+    given.iter().map(url).collect()
+}
+
+/// Dials members one after the other until one speaks. If none does, this returns the error of the last one.
+async fn dial_first(
+    connector: &dyn Connector,
+    urls: &[PeerUrl],
+    config: &Config,
+) -> Result<Connection> {
+    let (mut rest, mut dials) = (urls.iter(), FuturesUnordered::new());
+    let mut outcome = Err(UrlError::None.into());
+    while outcome.is_err() {
+        if let Some(url) = rest.next() {
+            dials.push(Connection::dial(connector, url, config));
+        }
+        tokio::select! {
+            dialled = dials.next() => match dialled {
+                Some(dialled) => outcome = dialled,
+                None => break,
+            },
+            () = sleep(HEAD_START), if rest.len() > 0 => {}
+        }
+    }
+    outcome
+}

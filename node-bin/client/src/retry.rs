@@ -1,0 +1,195 @@
+//! Which calls are repeated after which errors, and how soon.
+//!
+//! Invariant: a request that changes something is repeated only if it is certain that it was not applied.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use kvstore_pb::etcdserverpb::{
+    AlarmRequest, MemberListRequest, RangeRequest, TxnRequest, alarm_request::AlarmAction,
+    request_op::Request,
+};
+use prost::Message;
+use tokio::time::sleep;
+
+use crate::{Error, error::NO_LEADER};
+
+/// First and longest pause between two attempts.
+const PAUSES: (Duration, Duration) = (Duration::from_millis(10), Duration::from_millis(500));
+
+const FOR_LEARNER: &str = "etcdserver: rpc not supported for learner";
+/// The error for a call that was under way while users or roles were changed.
+pub(crate) const OLD_REVISION: &str = "etcdserver: revision of auth store is old";
+/// Errors after which a user has to log in again.
+pub(crate) const OLD_TOKEN: [&str; 3] = [
+    "etcdserver: invalid auth token",
+    OLD_REVISION,
+    "etcdserver: user name is empty",
+];
+
+/// What a request does.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Nature {
+    /// Whether it does no harm to apply it twice.
+    pub(crate) is_repeatable: bool,
+    /// Whether a member without a leader cannot answer it.
+    pub(crate) needs_leader: bool,
+}
+
+impl Nature {
+    const WRITE: Nature = Nature {
+        is_repeatable: false,
+        needs_leader: true,
+    };
+
+    fn read(needs_leader: bool) -> Nature {
+        Nature {
+            is_repeatable: true,
+            needs_leader,
+        }
+    }
+
+    pub(crate) fn of(path: &str, request: &Bytes) -> Nature {
+        fn read<Q: Message + Default>(request: &Bytes) -> Q {
+            // A member refuses a malformed request.
+            Q::decode(request.clone()).unwrap_or_default()
+        }
+        match path.rsplit_once('.').map_or(path, |(_, method)| method) {
+            "KV/Range" | "KV/RangeStream" => {
+                Nature::read(!read::<RangeRequest>(request).serializable)
+            }
+            "KV/Txn" => Nature::of_txn(&read(request)),
+            "Cluster/MemberList" => Nature::read(read::<MemberListRequest>(request).linearizable),
+            "Maintenance/Alarm" if read::<AlarmRequest>(request).action() == AlarmAction::Get => {
+                Nature::read(true)
+            }
+            "Maintenance/Status"
+            | "Maintenance/Hash"
+            | "Maintenance/HashKV"
+            | "Maintenance/Snapshot"
+            | "Lease/LeaseLeases"
+            | "Watch/Watch"
+            | "Health/Check" => Nature::read(false),
+            "Lease/LeaseKeepAlive"
+            | "Lease/LeaseTimeToLive"
+            | "Auth/Authenticate"
+            | "Auth/AuthStatus"
+            | "Auth/UserGet"
+            | "Auth/UserList"
+            | "Auth/RoleGet"
+            | "Auth/RoleList"
+            | "Election/Leader"
+            | "Election/Observe" => Nature::read(true),
+            "Maintenance/Defragment" => Nature {
+                needs_leader: false,
+                ..Nature::WRITE
+            },
+            _ => Nature::WRITE,
+        }
+    }
+
+    fn of_txn(txn: &TxnRequest) -> Nature {
+        let mut needs_leader = false;
+        for operation in txn.success.iter().chain(&txn.failure) {
+            match &operation.request {
+                Some(Request::RequestRange(range)) => needs_leader |= !range.serializable,
+                _ => return Nature::WRITE,
+            }
+        }
+        Nature::read(needs_leader)
+    }
+
+    /// Whether the request is sent again after this error. `has_others` says whether there is another member to ask.
+    pub(crate) fn repeats_after(self, error: &Error, has_others: bool) -> bool {
+        match error {
+            Error::Connect { .. } => true,
+            // A member checks both before it looks at the request.
+            _ if error.says(FOR_LEARNER) => has_others,
+            _ if error.says(NO_LEADER) => true,
+            _ => self.is_repeatable && error.is_transient(),
+        }
+    }
+}
+
+/// Whether other calls should go to another member after this error.
+pub(crate) fn is_of_member(error: &Error) -> bool {
+    error.is_transient() || error.says(FOR_LEARNER)
+}
+
+/// The pauses between attempts. They double.
+pub(crate) struct Backoff(Duration);
+
+impl Backoff {
+    pub(crate) fn new() -> Backoff {
+        Backoff(PAUSES.0)
+    }
+
+    pub(crate) async fn pause(&mut self) {
+        let pause = self.0;
+        self.0 = PAUSES.1.min(2 * pause);
+        sleep(pause).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use kvstore_pb::{
+        etcdserverpb::{PutRequest, RequestOp},
+        methods::Method,
+    };
+    use tonic::Code;
+
+    use super::*;
+
+    fn nature<R: Method>(request: R) -> Nature {
+        Nature::of(R::PATH, &request.encode_to_vec().into())
+    }
+
+    #[test]
+    fn a_transaction_is_repeatable_only_if_neither_branch_writes() {
+        let txn = |request| TxnRequest {
+            failure: vec![RequestOp {
+                request: Some(request),
+            }],
+            ..Default::default()
+        };
+        let local = RangeRequest {
+            serializable: true,
+            ..Default::default()
+        };
+        assert_eq!(
+            nature(txn(Request::RequestRange(local))),
+            Nature::read(false)
+        );
+        assert_eq!(nature(RangeRequest::default()), Nature::read(true));
+        let put = txn(Request::RequestPut(PutRequest::default()));
+        assert_eq!(nature(txn(Request::RequestTxn(put.clone()))), Nature::WRITE);
+        assert_eq!(nature(put), Nature::WRITE);
+    }
+
+    #[test]
+    fn a_write_is_repeated_only_if_no_member_has_begun_it() {
+        let unavailable = |text| Error::status(Code::Unavailable, text);
+        let unsent = Error::Connect {
+            endpoint: String::new(),
+            reason: String::new(),
+        };
+        for (error, write, read) in [
+            (unsent, true, true),
+            (unavailable(NO_LEADER), true, true),
+            (
+                Error::status(Code::FailedPrecondition, FOR_LEARNER),
+                true,
+                true,
+            ),
+            (unavailable("etcdserver: request timed out"), false, true),
+            (Error::Broken(String::new()), false, true),
+            (Error::status(Code::PermissionDenied, ""), false, false),
+        ] {
+            let repeats =
+                [Nature::WRITE, Nature::read(true)].map(|one| one.repeats_after(&error, true));
+            assert_eq!(repeats, [write, read], "{error:?}");
+        }
+        assert!(!Nature::read(true).repeats_after(&unavailable(FOR_LEARNER), false));
+    }
+}

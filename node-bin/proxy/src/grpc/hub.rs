@@ -1,0 +1,374 @@
+//! Joins equal watches of clients into one at the member.
+//!
+//! Each watcher begins with a watch of its own, so the member checks its rights. It joins a group as soon as that has all
+//! that it still needs. A group's watch goes on at another member when its own ends.
+//!
+//! Invariants: a group has watchers with the same credentials only. It waits for a client only if that is its only one.
+
+use std::{
+    collections::HashMap,
+    sync::{Arc, atomic::Ordering::SeqCst},
+    time::Duration,
+};
+
+use http::{HeaderMap, HeaderValue};
+use kvstore::pb::etcdserverpb::{WatchCreateRequest, WatchResponse};
+use node_client::{Error, Watch};
+use parking_lot::Mutex;
+use prost::Message;
+use tokio::{sync::Notify, time::sleep};
+use tokio_util::task::AbortOnDropHandle;
+use transport_core::metrics::{Counter, Gauge, SharedRecorder};
+
+use super::{
+    namespace::{Keys, Namespace},
+    outbox::{Encoded, Outbox},
+    relay::status,
+};
+
+/// The id in a report of progress for a whole stream.
+pub(super) const ALL_WATCHERS: i64 = -1;
+/// A quiet watch asks for a report this often. Otherwise it would go on from an old revision, which may be compacted.
+const REPORT_INTERVAL: Duration = Duration::from_secs(5);
+/// Size of a response for a client that accepts fragments.
+const FRAGMENT_BYTES: usize = 1 << 20;
+/// The headers that say who calls, and whether the call ends without a leader.
+const CREDENTIALS: [&str; 3] = ["token", "authorization", "hasleader"];
+
+/// What the watchers of a group have in common.
+#[derive(Clone, PartialEq, Eq, Hash)]
+pub(super) struct Subject {
+    /// The encoded request without id and revision.
+    request: Vec<u8>,
+    credentials: [Vec<HeaderValue>; 3],
+    in_fragments: bool,
+}
+
+impl Subject {
+    pub(super) fn new(request: &WatchCreateRequest, metadata: &HeaderMap) -> Subject {
+        let common = WatchCreateRequest {
+            start_revision: 0,
+            watch_id: 0,
+            ..request.clone()
+        };
+        Subject {
+            request: common.encode_to_vec(),
+            credentials: CREDENTIALS.map(|name| metadata.get_all(name).iter().cloned().collect()),
+            in_fragments: request.fragment,
+        }
+    }
+
+    /// Whether the watchers stay in spite of an error of their watch.
+    pub(super) fn outlasts(&self, error: &Error) -> bool {
+        let requires_leader = self.credentials[2].iter().any(|value| value == "true");
+        error.is_transient() && !(requires_leader && error.is_leaderless())
+    }
+}
+
+/// All groups of a proxy.
+pub(super) struct Hub {
+    namespace: Namespace,
+    state: Mutex<State>,
+    joined_watchers: Gauge,
+    joined_events: Counter,
+}
+
+#[derive(Default)]
+struct State {
+    /// A group has the number of its first watcher.
+    groups: HashMap<u64, Group>,
+    /// For each subject, a group that is up to date.
+    current: HashMap<Subject, u64>,
+    group_of: HashMap<u64, u64>,
+    numbers: u64,
+}
+
+struct Group {
+    subject: Subject,
+    /// The first revision that was not delivered.
+    next: i64,
+    watchers: HashMap<u64, Watcher>,
+    wants_report: Arc<Notify>,
+    _task: AbortOnDropHandle<()>,
+}
+
+struct Watcher {
+    id: i64,
+    outbox: Arc<Outbox>,
+    /// Its first revision. Its group may still deliver earlier ones.
+    first: i64,
+    wants_report: bool,
+}
+
+/// A watcher's place in the hub, until this is dropped.
+pub(super) struct Subscription {
+    hub: Arc<Hub>,
+    number: u64,
+}
+
+impl Hub {
+    pub(super) fn new(namespace: Namespace, recorder: &SharedRecorder) -> Arc<Hub> {
+        Arc::new(Hub {
+            namespace,
+            state: Mutex::default(),
+            joined_watchers: recorder.gauge("etcd_grpc_proxy_watchers_coalescing_total", &[]),
+            joined_events: recorder.counter("etcd_grpc_proxy_events_coalescing_total", &[]),
+        })
+    }
+
+    /// Adds a watcher whose watch a member has created at `revision`.
+    pub(super) fn subscribe(
+        self: &Arc<Self>,
+        subject: Subject,
+        (watch, revision): (Watch, i64),
+        (id, outbox): (i64, Arc<Outbox>),
+    ) -> Subscription {
+        let (next, wants_report) = (watch.next_revision(), Arc::new(Notify::new()));
+        let state = &mut *self.state.lock();
+        state.numbers += 1;
+        let number = state.numbers;
+        let follow = Arc::clone(self).follow(number, watch, Arc::clone(&wants_report));
+        let watcher = Watcher {
+            id,
+            outbox,
+            first: next,
+            wants_report: false,
+        };
+        let group = Group {
+            subject,
+            next,
+            watchers: [(number, watcher)].into(),
+            wants_report,
+            _task: AbortOnDropHandle::new(tokio::spawn(follow)),
+        };
+        state.groups.insert(number, group);
+        state.group_of.insert(number, number);
+        state.settle(number, next == revision + 1);
+        self.count(state);
+        Subscription {
+            hub: Arc::clone(self),
+            number,
+        }
+    }
+
+    /// Delivers the responses of a group's watch until the group ends.
+    async fn follow(self: Arc<Self>, number: u64, mut watch: Watch, wants_report: Arc<Notify>) {
+        loop {
+            // Not beside the requests for reports, which would interrupt it again and again.
+            let next = match watch.created().await {
+                Err(error) => Some(Err(error)),
+                Ok(_) => tokio::select! {
+                    next = watch.next() => Some(next),
+                    () = wants_report.notified() => None,
+                    () = sleep(REPORT_INTERVAL) => None,
+                },
+            };
+            match next {
+                None => watch.report_progress(),
+                Some(Ok(response)) => {
+                    if let Some(behind) = self.deliver(number, response, watch.next_revision()) {
+                        behind.room().await;
+                    }
+                }
+                Some(Err(error)) => self.fail(number, error),
+            }
+            // The task of a group that has ended is aborted at its next pause.
+            tokio::task::yield_now().await;
+        }
+    }
+
+    /// Returns the outbox that the group must wait for.
+    fn deliver(&self, number: u64, mut response: WatchResponse, next: i64) -> Option<Arc<Outbox>> {
+        response.translate(&self.namespace);
+        let state = &mut *self.state.lock();
+        let group = state.groups.get_mut(&number)?;
+        let (revision, has_ended) = (
+            response.header.unwrap_or_default().revision,
+            response.canceled,
+        );
+        let others = group.watchers.len() - 1;
+        (self.joined_events).increment((others * response.events.len()) as u64);
+        group.deliver(response);
+        group.next = next;
+        let only = group.watchers.values().next().filter(|_| others == 0);
+        let behind = only.filter(|only| !only.outbox.has_room());
+        let behind = behind.map(|only| Arc::clone(&only.outbox));
+        if has_ended {
+            state.remove(number);
+        } else {
+            state.settle(number, behind.is_none() && next == revision + 1);
+        }
+        self.count(state);
+        behind
+    }
+
+    /// Ends the streams of a group, unless the error may pass.
+    fn fail(&self, number: u64, error: Error) {
+        let state = &mut *self.state.lock();
+        let Some(group) = state.groups.get(&number) else {
+            return;
+        };
+        if !group.subject.outlasts(&error) {
+            let status = status(error);
+            (group.watchers.values()).for_each(|watcher| watcher.outbox.end(status.clone()));
+            state.remove(number);
+            self.count(state);
+        }
+    }
+
+    fn count(&self, state: &State) {
+        (self.joined_watchers).set((state.group_of.len() - state.groups.len()) as f64);
+    }
+}
+
+impl State {
+    /// Lets a group join the current one of its subject, if that has all that it needs. Otherwise notes whether others may
+    /// join it.
+    fn settle(&mut self, number: u64, is_up_to_date: bool) {
+        let Some(group) = self.groups.get(&number) else {
+            return;
+        };
+        match self.current.get(&group.subject).copied() {
+            None if is_up_to_date => _ = self.current.insert(group.subject.clone(), number),
+            Some(own) if own == number && !is_up_to_date => _ = self.current.remove(&group.subject),
+            Some(other) if other != number && self.groups[&other].next <= group.next => {
+                self.join(number, other);
+            }
+            _ => {}
+        }
+    }
+
+    fn join(&mut self, number: u64, other: u64) {
+        let Some((group, joined)) = self.groups.remove(&number).zip(self.groups.get_mut(&other))
+        else {
+            return;
+        };
+        for (watcher_number, mut watcher) in group.watchers {
+            watcher.first = watcher.first.max(group.next);
+            if watcher.wants_report {
+                joined.wants_report.notify_one();
+            }
+            joined.watchers.insert(watcher_number, watcher);
+            self.group_of.insert(watcher_number, other);
+        }
+    }
+
+    fn remove(&mut self, number: u64) {
+        let Some(group) = self.groups.remove(&number) else {
+            return;
+        };
+        if self.current.get(&group.subject) == Some(&number) {
+            self.current.remove(&group.subject);
+        }
+        for watcher in group.watchers.keys() {
+            self.group_of.remove(watcher);
+        }
+    }
+
+    fn group_of(&mut self, watcher: u64) -> Option<(u64, &mut Group)> {
+        let number = *self.group_of.get(&watcher)?;
+        Some((number, self.groups.get_mut(&number)?))
+    }
+}
+
+impl Group {
+    fn deliver(&mut self, response: WatchResponse) {
+        let (is_shared, in_fragments) = (self.watchers.len() > 1, self.subject.in_fragments);
+        let revisions = || {
+            response
+                .events
+                .iter()
+                .flat_map(|event| &event.kv)
+                .map(|kv| kv.mod_revision)
+        };
+        let oldest = revisions().next();
+        let (revision, is_report) = (
+            response.header.unwrap_or_default().revision,
+            response.watch_id == ALL_WATCHERS,
+        );
+        let whole = encode(response.clone(), in_fragments);
+        for watcher in self.watchers.values_mut() {
+            let mut id = watcher.id;
+            let own;
+            let parts = match oldest {
+                _ if response.canceled => &whole,
+                Some(oldest) if oldest >= watcher.first => &whole,
+                Some(_) => {
+                    let mut rest = response.clone();
+                    rest.events
+                        .drain(..revisions().take_while(|at| *at < watcher.first).count());
+                    if rest.events.is_empty() {
+                        continue;
+                    }
+                    own = encode(rest, in_fragments);
+                    &own
+                }
+                // A report must not take a client back.
+                None if revision + 1 < watcher.first => continue,
+                None if !is_report => &whole,
+                None if std::mem::take(&mut watcher.wants_report) => {
+                    // Other watchers of the stream may be at other revisions.
+                    if watcher.outbox.watchers.load(SeqCst) == 1 {
+                        id = ALL_WATCHERS;
+                    }
+                    &whole
+                }
+                None => continue,
+            };
+            if is_shared {
+                watcher.outbox.end_if_full();
+            }
+            watcher.outbox.push(id, parts);
+        }
+    }
+}
+
+/// A response, in several parts if it is large and the client accepts that.
+fn encode(mut response: WatchResponse, in_fragments: bool) -> Vec<Arc<Encoded>> {
+    let mut parts = Vec::new();
+    if in_fragments && response.encoded_len() > FRAGMENT_BYTES {
+        let mut bytes = 0;
+        for event in std::mem::take(&mut response.events) {
+            bytes += event.encoded_len();
+            if bytes > FRAGMENT_BYTES && !response.events.is_empty() {
+                let events = std::mem::take(&mut response.events);
+                parts.push(Encoded::new(WatchResponse {
+                    events,
+                    fragment: true,
+                    ..response.clone()
+                }));
+                bytes = event.encoded_len();
+            }
+            response.events.push(event);
+        }
+    }
+    parts.push(Encoded::new(response));
+    parts
+}
+
+impl Subscription {
+    /// Asks for a report of progress for this watcher.
+    pub(super) fn report_progress(&self) {
+        if let Some((_, group)) = self.hub.state.lock().group_of(self.number)
+            && let Some(watcher) = group.watchers.get_mut(&self.number)
+        {
+            watcher.wants_report = true;
+            group.wants_report.notify_one();
+        }
+    }
+}
+
+impl Drop for Subscription {
+    fn drop(&mut self) {
+        let state = &mut *self.hub.state.lock();
+        let Some((number, group)) = state.group_of(self.number) else {
+            return;
+        };
+        group.watchers.remove(&self.number);
+        if group.watchers.is_empty() {
+            state.remove(number);
+        }
+        state.group_of.remove(&self.number);
+        self.hub.count(state);
+    }
+}

@@ -1,0 +1,123 @@
+//! The members that the proxy calls, and those that it shows to its clients: itself, or all proxies that have registered
+//! (etcd: proxy/grpcproxy/register.go, cluster.go).
+
+use std::{future::pending, time::Duration};
+
+use bytes::Bytes;
+use kvstore::pb::etcdserverpb::{Member, MemberListRequest, MemberListResponse, PutRequest};
+use node_client::{Client, Error};
+use rustix::system::uname;
+use serde_json::{Value, json};
+use tokio::time::sleep;
+
+/// Timeout of the proxy's own calls, as in Go.
+const DEADLINE: Duration = Duration::from_secs(5);
+/// Pause after a registration has failed.
+const PAUSE: Duration = Duration::from_secs(1);
+
+/// How clients find proxies.
+pub(super) struct Advertised {
+    pub(super) url: String,
+    /// The prefix of the keys of all proxies, and the seconds for which such a key outlives its proxy.
+    pub(super) resolver: Option<(Bytes, i64)>,
+}
+
+impl Advertised {
+    /// The proxies, as members.
+    pub(super) async fn list(&self, cluster: &Client) -> Result<MemberListResponse, Error> {
+        let member = |name: &str, url: &str| Member {
+            name: name.into(),
+            client_urls: vec![url.into()],
+            ..Member::default()
+        };
+        let registered = |value: &[u8]| {
+            let entry: Value = serde_json::from_slice(value).ok()?;
+            let about: Value = serde_json::from_str(entry["Metadata"].as_str()?).ok()?;
+            Some(member(about["name"].as_str()?, entry["Addr"].as_str()?))
+        };
+        let members = match &self.resolver {
+            None => vec![member(&host_name(), &self.url)],
+            Some((prefix, _)) => {
+                let entries = cluster.with_timeout(DEADLINE).get_prefix(prefix).await?;
+                entries
+                    .iter()
+                    .filter_map(|entry| registered(&entry.value))
+                    .collect()
+            }
+        };
+        Ok(MemberListResponse {
+            members,
+            ..MemberListResponse::default()
+        })
+    }
+
+    /// Keeps this proxy registered, if it has a resolver.
+    pub(super) async fn register(&self, cluster: &Client) {
+        let Some((prefix, ttl)) = &self.resolver else {
+            return pending().await;
+        };
+        let cluster = cluster.with_timeout(DEADLINE);
+        let about = json!({ "name": host_name() }).to_string();
+        let entry = json!({ "Op": 0, "Addr": self.url, "Metadata": about }).to_string();
+        loop {
+            let registered = async {
+                let lease = cluster.lease(*ttl).await?;
+                let put = PutRequest {
+                    key: [prefix, self.url.as_bytes()].concat().into(),
+                    value: entry.clone().into(),
+                    lease: lease.id(),
+                    ..PutRequest::default()
+                };
+                cluster.call(put).await.map(|_| lease)
+            };
+            match registered.await {
+                Ok(lease) => {
+                    tracing::info!(
+                        addr = self.url,
+                        lease_ttl = ttl,
+                        "registered session with lease"
+                    );
+                    lease.ended().await;
+                    tracing::warn!("the lease of this proxy has ended; registering again");
+                }
+                Err(error) => {
+                    tracing::warn!(error = %error.cause(), "failed to register this proxy")
+                }
+            }
+            sleep(PAUSE).await;
+        }
+    }
+}
+
+fn host_name() -> String {
+    uname().nodename().to_string_lossy().into_owned()
+}
+
+/// Replaces the endpoints with the members of the cluster at every interval (etcd: client/v3/client.go, `autoSync`).
+pub(super) async fn follow(cluster: &Client, interval: Duration) {
+    if interval.is_zero() {
+        return pending().await;
+    }
+    loop {
+        sleep(interval).await;
+        if let Err(error) = sync(&cluster.with_timeout(DEADLINE)).await {
+            tracing::info!(error = %error.cause(), "Auto sync endpoints failed.");
+        }
+    }
+}
+
+async fn sync(cluster: &Client) -> Result<(), Error> {
+    let members = cluster
+        .call(MemberListRequest { linearizable: true })
+        .await?
+        .members;
+    // A member has no name before it has started, and learners refuse most calls.
+    let ready = members
+        .into_iter()
+        .filter(|member| !member.name.is_empty() && !member.is_learner);
+    let endpoints: Vec<String> = ready.flat_map(|member| member.client_urls).collect();
+    if cluster.set_endpoints(&endpoints)? {
+        tracing::info!(?endpoints, "set etcd endpoints by autoSync");
+    }
+    Ok(())
+}

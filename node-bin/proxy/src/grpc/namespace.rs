@@ -1,0 +1,223 @@
+//! `--namespace`: puts a prefix before each key on its way to the cluster, and takes it off on the way back (etcd:
+//! client/v3/namespace).
+//!
+//! Invariant: no request for keys reaches one without the prefix, and no response names one.
+
+use bytes::Bytes;
+use kvstore::pb::{
+    etcdserverpb::{
+        DeleteRangeRequest, DeleteRangeResponse, LeaseTimeToLiveResponse, PutRequest, PutResponse,
+        RangeRequest, RangeResponse, RangeStreamResponse, TxnRequest, TxnResponse,
+        WatchCreateRequest, WatchResponse, request_op::Request, response_op::Response,
+    },
+    mvccpb::KeyValue,
+    v3electionpb::{
+        CampaignRequest, CampaignResponse, LeaderKey, LeaderRequest, LeaderResponse,
+        ProclaimRequest, ResignRequest,
+    },
+    v3lockpb::{LockRequest, LockResponse, UnlockRequest},
+};
+use node_api::grpc::frames;
+use node_client::keys::{OPEN_END, prefix_end};
+use prost::Message;
+use tonic::Status;
+
+/// Changes an encoded message.
+type Rewrite = fn(&Namespace, Bytes) -> Result<Bytes, Status>;
+
+/// The prefix of all keys; empty for none.
+#[derive(Clone)]
+pub(super) struct Namespace(pub(super) Bytes);
+
+impl Namespace {
+    /// A request as the cluster gets it.
+    pub(super) fn request(&self, path: &str, request: Bytes) -> Result<Bytes, Status> {
+        match self.rewrites(path).0 {
+            Some(rewrite) => rewrite(self, request),
+            None => Ok(request),
+        }
+    }
+
+    /// A response as the client gets it.
+    pub(super) fn response(&self, path: &str, response: Bytes) -> Result<Bytes, Status> {
+        match self.rewrites(path).1 {
+            Some(rewrite) => rewrite(self, response),
+            None => Ok(response),
+        }
+    }
+
+    pub(super) fn changes_responses(&self, path: &str) -> bool {
+        self.rewrites(path).1.is_some()
+    }
+
+    /// The rewrites of a method's request and responses.
+    fn rewrites(&self, path: &str) -> (Option<Rewrite>, Option<Rewrite>) {
+        fn both<Q: Keys, A: Keys>() -> (Option<Rewrite>, Option<Rewrite>) {
+            (Some(rewrite::<Q>), Some(rewrite::<A>))
+        }
+        match path {
+            _ if self.0.is_empty() => (None, None),
+            "/etcdserverpb.KV/Range" => both::<RangeRequest, RangeResponse>(),
+            "/etcdserverpb.KV/RangeStream" => both::<RangeRequest, RangeStreamResponse>(),
+            "/etcdserverpb.KV/Put" => both::<PutRequest, PutResponse>(),
+            "/etcdserverpb.KV/DeleteRange" => both::<DeleteRangeRequest, DeleteRangeResponse>(),
+            "/etcdserverpb.KV/Txn" => both::<TxnRequest, TxnResponse>(),
+            "/etcdserverpb.Lease/LeaseTimeToLive" => {
+                (None, Some(rewrite::<LeaseTimeToLiveResponse>))
+            }
+            "/v3lockpb.Lock/Lock" => both::<LockRequest, LockResponse>(),
+            "/v3lockpb.Lock/Unlock" => (Some(rewrite::<UnlockRequest>), None),
+            "/v3electionpb.Election/Campaign" => both::<CampaignRequest, CampaignResponse>(),
+            "/v3electionpb.Election/Proclaim" => (Some(rewrite::<ProclaimRequest>), None),
+            "/v3electionpb.Election/Resign" => (Some(rewrite::<ResignRequest>), None),
+            "/v3electionpb.Election/Leader" | "/v3electionpb.Election/Observe" => {
+                both::<LeaderRequest, LeaderResponse>()
+            }
+            _ => (None, None),
+        }
+    }
+
+    pub(super) fn add(&self, key: &mut Bytes) {
+        *key = [&self.0[..], key].concat().into();
+    }
+
+    /// A request without any key stays as it is, so that the member refuses it.
+    fn add_to_range(&self, key: &mut Bytes, end: &mut Bytes) {
+        if self.0.is_empty() || (key.is_empty() && end.is_empty()) {
+            return;
+        }
+        self.add(key);
+        if *end == OPEN_END {
+            *end = prefix_end(&self.0);
+        } else if !end.is_empty() {
+            self.add(end);
+        }
+    }
+
+    fn add_to_leader(&self, leader: &mut Option<LeaderKey>) {
+        if let Some(leader) = leader {
+            self.add(&mut leader.name);
+            self.add(&mut leader.key);
+        }
+    }
+
+    fn strip(&self, key: &mut Bytes) {
+        if key.starts_with(&self.0) {
+            *key = key.slice(self.0.len()..);
+        }
+    }
+
+    fn strip_all<'a>(&self, pairs: impl IntoIterator<Item = &'a mut KeyValue>) {
+        pairs.into_iter().for_each(|pair| self.strip(&mut pair.key));
+    }
+}
+
+fn rewrite<M: Keys>(namespace: &Namespace, message: Bytes) -> Result<Bytes, Status> {
+    let mut message: M = frames::decode(message)?;
+    message.translate(namespace);
+    Ok(message.encode_to_vec().into())
+}
+
+/// A message with keys. A request gets the prefix, and a response loses it.
+pub(super) trait Keys: Message + Default {
+    fn translate(&mut self, namespace: &Namespace);
+}
+
+macro_rules! keys {
+    (|$namespace:ident, $message:ident| $($kind:ty => $translation:expr,)*) => {$(
+        impl Keys for $kind {
+            fn translate(&mut self, $namespace: &Namespace) {
+                let $message = self;
+                $translation
+            }
+        }
+    )*};
+}
+
+keys! { |namespace, it|
+    RangeRequest => namespace.add_to_range(&mut it.key, &mut it.range_end),
+    PutRequest => namespace.add_to_range(&mut it.key, &mut Bytes::new()),
+    DeleteRangeRequest => namespace.add_to_range(&mut it.key, &mut it.range_end),
+    WatchCreateRequest => {
+        // For a watch, a member reads an empty key as the first one.
+        if it.key.is_empty() {
+            it.key = OPEN_END.into();
+        }
+        namespace.add_to_range(&mut it.key, &mut it.range_end);
+    },
+    LockRequest => namespace.add(&mut it.name),
+    UnlockRequest => namespace.add(&mut it.key),
+    CampaignRequest => namespace.add(&mut it.name),
+    LeaderRequest => namespace.add(&mut it.name),
+    ProclaimRequest => namespace.add_to_leader(&mut it.leader),
+    ResignRequest => namespace.add_to_leader(&mut it.leader),
+
+    RangeResponse => namespace.strip_all(&mut it.kvs),
+    RangeStreamResponse => it.range_response.iter_mut().for_each(|part| part.translate(namespace)),
+    PutResponse => namespace.strip_all(&mut it.prev_kv),
+    DeleteRangeResponse => namespace.strip_all(&mut it.prev_kvs),
+    WatchResponse => for event in &mut it.events {
+        namespace.strip_all(event.kv.iter_mut().chain(&mut event.prev_kv));
+    },
+    LeaseTimeToLiveResponse => {
+        it.keys.retain(|key| key.starts_with(&namespace.0));
+        it.keys.iter_mut().for_each(|key| namespace.strip(key));
+    },
+    LockResponse => namespace.strip(&mut it.key),
+    CampaignResponse => if let Some(leader) = &mut it.leader {
+        namespace.strip(&mut leader.name);
+        namespace.strip(&mut leader.key);
+    },
+    LeaderResponse => namespace.strip_all(&mut it.kv),
+}
+
+impl Keys for TxnRequest {
+    fn translate(&mut self, namespace: &Namespace) {
+        for compare in &mut self.compare {
+            namespace.add_to_range(&mut compare.key, &mut compare.range_end);
+        }
+        for operation in self.success.iter_mut().chain(&mut self.failure) {
+            match &mut operation.request {
+                Some(Request::RequestRange(range)) => range.translate(namespace),
+                Some(Request::RequestPut(put)) => put.translate(namespace),
+                Some(Request::RequestDeleteRange(delete)) => delete.translate(namespace),
+                Some(Request::RequestTxn(txn)) => txn.translate(namespace),
+                None => {}
+            }
+        }
+    }
+}
+
+impl Keys for TxnResponse {
+    fn translate(&mut self, namespace: &Namespace) {
+        for result in &mut self.responses {
+            match &mut result.response {
+                Some(Response::ResponseRange(range)) => range.translate(namespace),
+                Some(Response::ResponsePut(put)) => put.translate(namespace),
+                Some(Response::ResponseDeleteRange(delete)) => delete.translate(namespace),
+                Some(Response::ResponseTxn(txn)) => txn.translate(namespace),
+                None => {}
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn no_range_leaves_the_namespace() {
+        for (range, expected) in [
+            (("a", ""), ("n/a", "")),
+            (("a", "b"), ("n/a", "n/b")),
+            (("\0", "\0"), ("n/\0", "n0")),
+            (("", "\0"), ("n/", "n0")),
+            (("", ""), ("", "")),
+        ] {
+            let (mut key, mut end) = (range.0.into(), range.1.into());
+            Namespace("n/".into()).add_to_range(&mut key, &mut end);
+            assert_eq!((key, end), (expected.0.into(), expected.1.into()));
+        }
+    }
+}

@@ -1,0 +1,169 @@
+//! A client's watch stream: its requests, and the ids of its watchers. [`Hub`] delivers their events.
+//!
+//! Invariant: requests are answered in their order, and read only while the client takes its responses.
+
+use std::{
+    collections::HashMap,
+    future::pending,
+    sync::{Arc, atomic::Ordering::SeqCst},
+};
+
+use axum::{body::Body, response::Response};
+use futures_util::{FutureExt, stream};
+use http::HeaderMap;
+use kvstore::pb::etcdserverpb::{
+    ResponseHeader, WatchCreateRequest, WatchRequest, WatchResponse, watch_request::RequestUnion,
+};
+use node_api::grpc::frames::{self, FrameReader};
+use node_client::{Client, Watch};
+use tonic::{Code, Status};
+
+use super::{
+    hub::{ALL_WATCHERS, Hub, Subject, Subscription},
+    namespace::{Keys, Namespace},
+    outbox::{Encoded, Outbox},
+    relay::{Incoming, respond, status},
+};
+
+struct WatchStream {
+    /// With the client's credentials.
+    cluster: Client,
+    metadata: HeaderMap,
+    hub: Arc<Hub>,
+    namespace: Namespace,
+    outbox: Arc<Outbox>,
+    watchers: HashMap<i64, Subscription>,
+    next_id: i64,
+    /// Of the last answer of a member.
+    header: Option<ResponseHeader>,
+}
+
+/// Answers a call of `Watch`.
+pub(super) fn serve(
+    cluster: &Client,
+    hub: &Arc<Hub>,
+    namespace: &Namespace,
+    mut call: Incoming,
+) -> Response {
+    // Other clients may come to depend on this one's watch.
+    call.metadata.remove("grpc-timeout");
+    let outbox = Arc::new(Outbox::default());
+    let stream = WatchStream {
+        cluster: cluster.with_metadata(call.metadata.clone()),
+        metadata: call.metadata,
+        hub: Arc::clone(hub),
+        namespace: namespace.clone(),
+        outbox: Arc::clone(&outbox),
+        watchers: HashMap::new(),
+        next_id: 0,
+        header: None,
+    };
+    let requests = stream.run(call.requests).boxed();
+    respond(stream::try_unfold(
+        (requests, outbox),
+        async |(mut requests, outbox)| {
+            let next = tokio::select! {
+                biased;
+                () = &mut requests => return Ok(None),
+                next = outbox.next() => next,
+            };
+            match next {
+                Ok(responses) => Ok(Some((responses, (requests, outbox)))),
+                Err(status) if status.code() == Code::Ok => Ok(None),
+                Err(status) => Err(status),
+            }
+        },
+    ))
+}
+
+impl WatchStream {
+    /// Handles the requests, and then keeps the watchers. The outbox ends the stream.
+    async fn run(mut self, requests: FrameReader<Body>) {
+        match self.read(requests).await {
+            Ok(()) if self.watchers.is_empty() => self.outbox.end(Status::ok("")),
+            Ok(()) => {}
+            Err(status) => self.outbox.end(status),
+        }
+        pending().await
+    }
+
+    async fn read(&mut self, mut requests: FrameReader<Body>) -> Result<(), Status> {
+        while let Some(request) = requests.next().await? {
+            match frames::decode::<WatchRequest>(request)?.request_union {
+                Some(RequestUnion::CreateRequest(request)) => self.create(request).await?,
+                Some(RequestUnion::CancelRequest(request)) => self.cancel(request.watch_id),
+                Some(RequestUnion::ProgressRequest(_)) => {
+                    self.watchers
+                        .values()
+                        .for_each(Subscription::report_progress);
+                }
+                None => {}
+            }
+            self.outbox.room().await;
+        }
+        Ok(())
+    }
+
+    async fn create(&mut self, mut request: WatchCreateRequest) -> Result<(), Status> {
+        let wanted = std::mem::take(&mut request.watch_id);
+        if wanted != 0 && self.watchers.contains_key(&wanted) {
+            let refusal = WatchResponse {
+                created: true,
+                cancel_reason: "mvcc: duplicate watch ID provided on the WatchStream".into(),
+                ..self.canceled()
+            };
+            self.send(ALL_WATCHERS, refusal);
+            return Ok(());
+        }
+        request.translate(&self.namespace);
+        let subject = Subject::new(&request, &self.metadata);
+        let mut watch = Watch::new(&self.cluster, request);
+        let created = loop {
+            match watch.created().await {
+                Ok(created) => break created.clone(),
+                Err(error) if subject.outlasts(&error) => {}
+                Err(error) => return Err(status(error)),
+            }
+        };
+        self.header = created.header;
+        if created.canceled {
+            self.send(created.watch_id, created);
+            return Ok(());
+        }
+        let id = if wanted == 0 { self.free_id() } else { wanted };
+        self.outbox.watchers.fetch_add(1, SeqCst);
+        self.send(id, created);
+        let revision = self.header.unwrap_or_default().revision;
+        let subscription =
+            (self.hub).subscribe(subject, (watch, revision), (id, Arc::clone(&self.outbox)));
+        self.watchers.insert(id, subscription);
+        Ok(())
+    }
+
+    fn free_id(&mut self) -> i64 {
+        while self.watchers.contains_key(&self.next_id) {
+            self.next_id += 1;
+        }
+        self.next_id += 1;
+        self.next_id - 1
+    }
+
+    fn cancel(&mut self, id: i64) {
+        if self.watchers.remove(&id).is_some() {
+            self.outbox.watchers.fetch_sub(1, SeqCst);
+            self.send(id, self.canceled());
+        }
+    }
+
+    fn canceled(&self) -> WatchResponse {
+        WatchResponse {
+            header: self.header,
+            canceled: true,
+            ..WatchResponse::default()
+        }
+    }
+
+    fn send(&self, id: i64, response: WatchResponse) {
+        self.outbox.push(id, &[Encoded::new(response)]);
+    }
+}

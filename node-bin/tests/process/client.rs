@@ -1,0 +1,232 @@
+//! `node-client` against members that hang, end, or have no leader.
+
+use std::{
+    io::Write,
+    net::{Shutdown, TcpListener, TcpStream},
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering::SeqCst},
+    },
+    thread,
+    time::Duration,
+};
+
+use kvstore::pb::etcdserverpb::{
+    AuthEnableRequest, AuthRoleAddRequest, AuthUserAddRequest, AuthUserGrantRoleRequest,
+    LeaseRevokeRequest, PutRequest, StatusRequest,
+};
+use node_client::{Client, Config, Error, User, Watch};
+use rustix::process::Signal;
+use tokio::time::{sleep, timeout};
+
+use crate::{
+    cluster::{Cluster, leader_first},
+    member::{DEADLINE, MemberProcess, eventually, url},
+};
+
+pub(crate) fn config(ports: impl IntoIterator<Item = u16>) -> Config {
+    let endpoints: Vec<String> = ports.into_iter().map(url).collect();
+    let mut config = Config::new(&endpoints.join(","));
+    config.timeout = DEADLINE;
+    config
+}
+
+pub(crate) fn client(ports: impl IntoIterator<Item = u16>) -> Client {
+    Client::new(config(ports)).unwrap()
+}
+
+pub(crate) fn ports(members: &[MemberProcess]) -> Vec<u16> {
+    members.iter().map(|member| member.ports.client).collect()
+}
+
+/// The next events of a watch as `key=value`. Trouble that may pass is waited out.
+pub(crate) async fn events(watch: &mut Watch) -> Vec<String> {
+    let next = async {
+        loop {
+            match watch.next().await {
+                Err(error) if error.is_transient() => {}
+                next => return next.unwrap(),
+            }
+        }
+    };
+    let events = timeout(DEADLINE, next).await.expect("no event").events;
+    let pairs = events.into_iter().filter_map(|event| event.kv);
+    let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
+    pairs
+        .map(|pair| format!("{}={}", text(&pair.key), text(&pair.value)))
+        .collect()
+}
+
+/// Turns authentication on, with `root:secret` and the user `nobody:secret`, who may do nothing.
+pub(crate) async fn enable_auth(client: &Client) {
+    for name in ["root", "nobody"] {
+        let user = AuthUserAddRequest {
+            name: name.into(),
+            password: "secret".into(),
+            ..Default::default()
+        };
+        client.call(user).await.unwrap();
+    }
+    let [name, user, role] = ["root"; 3].map(Into::into);
+    client.call(AuthRoleAddRequest { name }).await.unwrap();
+    client
+        .call(AuthUserGrantRoleRequest { user, role })
+        .await
+        .unwrap();
+    client.call(AuthEnableRequest {}).await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn calls_and_renewals_leave_a_member_that_hangs() {
+    let cluster = Cluster::new(3, &[]);
+    let mut members = cluster.start();
+    leader_first(&mut members);
+    members.reverse();
+    let (connected, new) = (client(ports(&members)), client(ports(&members)));
+    let lease = connected.lease(6).await.unwrap();
+    let put = PutRequest {
+        key: "k".into(),
+        lease: lease.id(),
+        ..Default::default()
+    };
+    connected.call(put).await.unwrap();
+    members[0].signal(Signal::STOP);
+    new.put("other", "v").await.unwrap();
+    sleep(Duration::from_secs(8)).await;
+    assert!(!lease.has_ended());
+    assert!(connected.get("k").await.unwrap().is_some());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_member_without_a_leader_is_left_by_all_calls_that_need_one() {
+    let (cluster, data) = (Cluster::new(2, &[]), tempfile::tempdir().unwrap());
+    let mut alone = cluster.start();
+    alone.pop();
+    let has_leader = || alone[0].metric("etcd_server_has_leader") != Some(0.0);
+    eventually("without a leader", || !has_leader());
+    let well = MemberProcess::alone(data.path(), &[]);
+    let both = || client([alone[0].ports.client, well.ports.client]);
+    assert_eq!(both().call(StatusRequest {}).await.unwrap().leader, 0);
+    let mut watch = both().watch_prefix("k").await.unwrap();
+    both().put("k", "v").await.unwrap();
+    assert_eq!(events(&mut watch).await, ["k=v"]);
+    let only = client(ports(&alone)).with_timeout(Duration::from_secs(1));
+    assert!(
+        only.watch_prefix("k")
+            .await
+            .is_err_and(|error| error.is_leaderless())
+    );
+}
+
+/// Passes connections to a port. While the flag is set, it closes one in place of passing a response.
+fn lossy_relay(to: u16) -> (u16, Arc<AtomicBool>) {
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let (port, loses) = (
+        listener.local_addr().unwrap().port(),
+        Arc::new(AtomicBool::new(false)),
+    );
+    struct Lossy(TcpStream, Arc<AtomicBool>);
+    impl Write for Lossy {
+        fn write(&mut self, bytes: &[u8]) -> std::io::Result<usize> {
+            // Shorter ones acknowledge settings and pings.
+            if bytes.len() > 40 && self.1.swap(false, SeqCst) {
+                self.0.shutdown(Shutdown::Both)?;
+            }
+            self.0.write(bytes)
+        }
+
+        fn flush(&mut self) -> std::io::Result<()> {
+            Ok(())
+        }
+    }
+    let flag = Arc::clone(&loses);
+    thread::spawn(move || {
+        for mut near in listener.incoming().flatten() {
+            let mut far = TcpStream::connect(("127.0.0.1", to)).unwrap();
+            let mut back = Lossy(near.try_clone().unwrap(), Arc::clone(&flag));
+            let mut from_far = far.try_clone().unwrap();
+            thread::spawn(move || std::io::copy(&mut near, &mut far));
+            thread::spawn(move || std::io::copy(&mut from_far, &mut back));
+        }
+    });
+    (port, loses)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_read_whose_answer_is_lost_is_repeated_and_a_write_is_not() {
+    let data = tempfile::tempdir().unwrap();
+    let member = MemberProcess::alone(data.path(), &[]);
+    let (port, loses) = lossy_relay(member.ports.client);
+    let client = client([port]);
+    client.put("k", "1").await.unwrap();
+    loses.store(true, SeqCst);
+    assert!(matches!(client.put("k", "2").await, Err(Error::Broken(_))));
+    assert_eq!(client.get("k").await.unwrap().unwrap().version, 2);
+    loses.store(true, SeqCst);
+    assert_eq!(client.get("k").await.unwrap().unwrap().value, "2");
+    assert!(!loses.load(SeqCst));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_user_and_a_watch_outlast_a_restart_and_the_start_of_authentication() {
+    let cluster = Cluster::new(1, &["--bcrypt-cost=4"]);
+    let members = cluster.start();
+    let mut config = config(ports(&members));
+    config.user = Some(User::new("root", "secret"));
+    let client = Client::new(config.clone()).unwrap();
+    let mut watch = client.watch_prefix("k").await.unwrap();
+    enable_auth(&client).await;
+    client.put("k", "1").await.unwrap();
+    assert_eq!(events(&mut watch).await, ["k=1"]);
+    drop(members);
+    let _member = cluster.restart(0);
+    let other = Client::new(config.clone()).unwrap();
+    other.put("k", "2").await.unwrap();
+    assert_eq!(events(&mut watch).await, ["k=2"]);
+    config.user = Some(User::new("root", "wrong"));
+    let refused = Client::new(config).unwrap().get("k").await;
+    assert!(matches!(refused, Err(Error::Login(_))));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn watches_that_nobody_reads_hold_up_no_other_call() {
+    let data = tempfile::tempdir().unwrap();
+    let member = MemberProcess::alone(data.path(), &[]);
+    let client = client([member.ports.client]);
+    let mut unread = Vec::new();
+    for _ in 0..4 {
+        unread.push(client.watch_prefix("k").await.unwrap());
+    }
+    for _ in 0..4 {
+        client.put("k", vec![b'v'; 1 << 20]).await.unwrap();
+    }
+    assert_eq!(client.get("k").await.unwrap().unwrap().version, 4);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn contenders_take_turns_and_learn_that_they_have_lost() {
+    let data = tempfile::tempdir().unwrap();
+    let member = MemberProcess::alone(data.path(), &[]);
+    let client = client([member.ports.client]);
+    let mut observer = client.observe("e");
+    let mut winner = async || observer.next().await.unwrap().1.value;
+    let first = client.contend("e", "first", 60).await.unwrap();
+    let second = client.contend("e", "second", 3).await.unwrap();
+    first.turn().await.unwrap();
+    assert_eq!(winner().await, "first");
+    assert!(
+        timeout(Duration::from_millis(200), second.turn())
+            .await
+            .is_err()
+    );
+    first.proclaim("still").await.unwrap();
+    assert_eq!(winner().await, "still");
+    first.leave().await.unwrap();
+    second.turn().await.unwrap();
+    assert_eq!(winner().await, "second");
+    let id = second.key().lease;
+    client.call(LeaseRevokeRequest { id }).await.unwrap();
+    timeout(DEADLINE, second.lost()).await.unwrap();
+    assert!(matches!(second.proclaim("late").await, Err(Error::Expired)));
+    second.leave().await.unwrap();
+}

@@ -1,0 +1,267 @@
+//! What `grpc-proxy` does beyond passing calls on: joined watches, namespaces and registration.
+
+use std::time::Duration;
+
+use kvstore::{
+    methods::Method,
+    pb::{
+        etcdserverpb::{
+            MemberListRequest, RangeRequest, WatchCancelRequest, WatchCreateRequest,
+            WatchProgressRequest, WatchRequest, WatchResponse, watch_request::RequestUnion,
+        },
+        v3lockpb::LockRequest,
+    },
+};
+use node_client::{Call, Client, Code, Error, User, Watch};
+use prost::Message;
+use tokio::time::timeout;
+
+use crate::{
+    client::{client, config, enable_auth, events, ports},
+    cluster::Cluster,
+    member::{DEADLINE, MemberProcess, eventually},
+    proxies::proxy,
+};
+
+fn started(members: &[u16], flags: &[&str]) -> (MemberProcess, Client) {
+    let mut proxy = proxy("grpc-proxy", members, flags);
+    proxy.until("started gRPC proxy");
+    let client = client([proxy.ports.client]);
+    (proxy, client)
+}
+
+fn watchers_of(member: &MemberProcess) -> f64 {
+    member.metric("etcd_debugging_mvcc_watcher_total").unwrap()
+}
+
+fn of_key(start_revision: i64) -> WatchCreateRequest {
+    WatchCreateRequest {
+        key: "k".into(),
+        start_revision,
+        ..Default::default()
+    }
+}
+
+/// A watch stream that nothing opens again.
+struct Plain(Call);
+
+impl Plain {
+    fn encoded(request: RequestUnion) -> Vec<u8> {
+        let request_union = Some(request);
+        WatchRequest { request_union }.encode_to_vec()
+    }
+
+    async fn open(client: &Client, request: WatchCreateRequest) -> Plain {
+        let first = Plain::encoded(RequestUnion::CreateRequest(request));
+        let mut stream = Plain(
+            client
+                .duplex(WatchRequest::PATH, first.into())
+                .await
+                .unwrap(),
+        );
+        assert!(stream.next().await.unwrap().created);
+        stream
+    }
+
+    async fn ask(&mut self, request: RequestUnion) -> WatchResponse {
+        self.0
+            .requests
+            .send(&Plain::encoded(request))
+            .await
+            .unwrap();
+        self.next().await.unwrap()
+    }
+
+    async fn next(&mut self) -> Result<WatchResponse, Error> {
+        let next = timeout(DEADLINE, self.0.responses.next()).await.unwrap();
+        next.map(Option::unwrap)
+    }
+
+    /// Reads events up to a revision. They must be those from `first` on, each once.
+    async fn expect(&mut self, first: i64, last: i64) {
+        let mut seen = Vec::new();
+        while seen.last() != Some(&last) {
+            let events = self.next().await.unwrap().events;
+            seen.extend(
+                events
+                    .into_iter()
+                    .map(|event| event.kv.unwrap().mod_revision),
+            );
+        }
+        assert_eq!(seen, Vec::from_iter(first..=last));
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn equal_watches_become_one_and_each_gets_its_own_revisions() {
+    let data = tempfile::tempdir().unwrap();
+    let member = MemberProcess::alone(data.path(), &[]);
+    let (_proxy, client) = started(&[member.ports.client], &[]);
+    let writer = client.clone();
+    let writes = tokio::spawn(async move {
+        for _ in 2..=200 {
+            writer.put("k", "v").await.unwrap();
+        }
+    });
+    let mut streams = Vec::new();
+    for first in (2..200).step_by(7) {
+        streams.push((first, Plain::open(&client, of_key(first)).await));
+    }
+    writes.await.unwrap();
+    client.put("k", "last").await.unwrap();
+    for (first, stream) in &mut streams {
+        stream.expect(*first, 201).await;
+    }
+    eventually("joined", || watchers_of(&member) == 1.0);
+    drop(streams);
+    eventually("ended", || watchers_of(&member) == 0.0);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_stream_has_ids_and_reports_as_at_a_member_and_outlasts_its_restart() {
+    let cluster = Cluster::new(1, &[]);
+    let members = cluster.start();
+    let (_proxy, client) = started(&ports(&members), &[]);
+    let mut stream = Plain::open(&client, of_key(0)).await;
+    let revision = client.put("other", "v").await.unwrap();
+    let report = stream
+        .ask(RequestUnion::ProgressRequest(WatchProgressRequest {}))
+        .await;
+    assert_eq!(
+        (report.watch_id, report.header.unwrap().revision),
+        (-1, revision)
+    );
+    let create = |watch_id| {
+        RequestUnion::CreateRequest(WatchCreateRequest {
+            watch_id,
+            ..of_key(0)
+        })
+    };
+    assert_eq!(stream.ask(create(1)).await.watch_id, 1);
+    assert!(
+        stream
+            .ask(create(1))
+            .await
+            .cancel_reason
+            .contains("duplicate")
+    );
+    assert_eq!(stream.ask(create(0)).await.watch_id, 2);
+    for watch_id in [1, 2] {
+        let ended = stream
+            .ask(RequestUnion::CancelRequest(WatchCancelRequest { watch_id }))
+            .await;
+        assert!(ended.canceled && ended.watch_id == watch_id);
+    }
+    drop(members);
+    let _member = cluster.restart(0);
+    let revision = client.put("k", "v").await.unwrap();
+    stream.expect(revision, revision).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_client_that_reads_nothing_delays_nobody_and_loses_only_a_shared_watch() {
+    let data = tempfile::tempdir().unwrap();
+    let member = MemberProcess::alone(data.path(), &[]);
+    let (_proxy, client) = started(&[member.ports.client], &[]);
+    let [mut fast, mut slow] = [
+        Plain::open(&client, of_key(0)).await,
+        Plain::open(&client, of_key(0)).await,
+    ];
+    let own = WatchCreateRequest {
+        range_end: "l".into(),
+        ..of_key(0)
+    };
+    let mut slow_alone = Plain::open(&client, own).await;
+    for revision in 2..=17 {
+        client.put("k", vec![0; 1 << 20]).await.unwrap();
+        fast.expect(revision, revision).await;
+    }
+    slow_alone.expect(2, 17).await;
+    let error = loop {
+        if let Err(error) = slow.next().await {
+            break error;
+        }
+    };
+    assert!(
+        matches!(
+            error,
+            Error::Status {
+                code: Code::Unavailable,
+                ..
+            }
+        ),
+        "{error}"
+    );
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_watcher_joins_nothing_that_its_user_may_not_read() {
+    let data = tempfile::tempdir().unwrap();
+    let member = MemberProcess::alone(data.path(), &["--bcrypt-cost=4"]);
+    let (proxy, anonymous) = started(&[member.ports.client], &[]);
+    // It was allowed when it began, and has the same credentials as later ones without a user.
+    let _early = anonymous.watch_prefix("k").await.unwrap();
+    enable_auth(&anonymous).await;
+    let [root, nobody] = ["root", "nobody"].map(|name| {
+        let mut config = config([proxy.ports.client]);
+        config.user = Some(User::new(name, "secret"));
+        Client::new(config).unwrap()
+    });
+    let mut allowed = root.watch_prefix("k").await.unwrap();
+    for other in [nobody, anonymous] {
+        let refused = other.watch_prefix("k").await.unwrap().next().await.unwrap();
+        assert!(refused.canceled && !refused.cancel_reason.is_empty());
+    }
+    root.put("k", "v").await.unwrap();
+    assert_eq!(events(&mut allowed).await, ["k=v"]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn clients_of_a_namespace_see_only_its_keys_and_its_proxies() {
+    let data = tempfile::tempdir().unwrap();
+    let member = MemberProcess::alone(data.path(), &[]);
+    let flags = [
+        "--namespace=n/",
+        "--resolver-prefix=proxies",
+        "--resolver-ttl=60",
+        "--advertise-client-url=a:1",
+    ];
+    let (mut proxy, inside) = started(&[member.ports.client], &flags);
+    proxy.until("registered session with lease");
+    let listed = inside
+        .call(MemberListRequest::default())
+        .await
+        .unwrap()
+        .members;
+    assert_eq!(listed[0].client_urls, ["a:1"]);
+    let outside = client([member.ports.client]);
+    let mut watch: Watch = inside.watch_prefix("").await.unwrap();
+    for (client, key) in [(&outside, "a"), (&outside, "z"), (&inside, "k")] {
+        client.put(key, "v").await.unwrap();
+    }
+    assert_eq!(events(&mut watch).await, ["k=v"]);
+    let lease = inside.lease(60).await.unwrap();
+    let lock = LockRequest {
+        name: "l".into(),
+        lease: lease.id(),
+    };
+    let held = inside.call(lock).await.unwrap().key;
+    let keys = async |client: &Client| {
+        let found = client.get_prefix("").await.unwrap().into_iter();
+        Vec::from_iter(found.map(|pair| String::from_utf8(pair.key.into()).unwrap()))
+    };
+    let held = String::from_utf8(held.into()).unwrap();
+    assert_eq!(keys(&inside).await, ["k", &held, "proxies/a:1"]);
+    assert_eq!(
+        keys(&outside).await,
+        ["a", "n/k", &format!("n/{held}"), "n/proxies/a:1", "z"]
+    );
+    let nothing = inside
+        .with_timeout(Duration::from_secs(9))
+        .call(RangeRequest::default())
+        .await;
+    assert_eq!(
+        nothing.unwrap_err().to_string(),
+        "etcdserver: key is not provided"
+    );
+}

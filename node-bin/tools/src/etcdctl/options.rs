@@ -1,0 +1,49 @@
+//! The names of the options of commands, by the type of their values. So a misspelt name does not compile.
+
+macro_rules! options {
+    ($(#[$doc:meta])* $kind:ident: $($option:ident = $name:literal,)*) => {
+        $(#[$doc])*
+        #[derive(Clone, Copy)]
+        pub(crate) enum $kind {
+            $($option,)*
+        }
+
+        impl $kind {
+            /// The name after the two dashes.
+            pub(crate) const fn name(self) -> &'static str {
+                match self {
+                    $($kind::$option => $name,)*
+                }
+            }
+        }
+    };
+}
+
+options! {
+    /// An option that is on or off.
+    Switch:
+    AutoCompact = "auto-compact", AutoDefrag = "auto-defrag", Cluster = "cluster", CountOnly = "count-only",
+    DestInsecureTransport = "dest-insecure-transport", Detail = "detail", FromKey = "from-key", Hex = "hex",
+    IgnoreLease = "ignore-lease", IgnoreValue = "ignore-value", InsecureDiscovery = "insecure-discovery",
+    Interactive = "interactive", Keys = "keys", KeysOnly = "keys-only", Learner = "learner", Listen = "listen",
+    NoDestPrefix = "no-dest-prefix", NoPassword = "no-password", Once = "once", Physical = "physical",
+    Prefix = "prefix", PrevKv = "prev-kv", PrintValueOnly = "print-value-only",
+    ProgressNotify = "progress-notify", Range = "range", Stream = "stream",
+}
+
+options! {
+    /// An option with a whole number.
+    Number:
+    Limit = "limit", MaxCreateRev = "max-create-rev", MaxModRev = "max-mod-rev", MaxTxnOps = "max-txn-ops",
+    MinCreateRev = "min-create-rev", MinModRev = "min-mod-rev", Rev = "rev", Ttl = "ttl",
+}
+
+options! {
+    /// An option with any text.
+    Text:
+    Consistency = "consistency", DataDir = "data-dir", DestCacert = "dest-cacert", DestCert = "dest-cert",
+    DestKey = "dest-key", DestPassword = "dest-password", DestPrefix = "dest-prefix", DestUser = "dest-user",
+    DiscoverySrv = "discovery-srv", DiscoverySrvName = "discovery-srv-name", Lease = "lease", Load = "load",
+    NewUserPassword = "new-user-password", Order = "order", PeerUrls = "peer-urls", Prefix = "prefix",
+    SortBy = "sort-by", Timeout = "timeout", WriteOut = "write-out",
+}
