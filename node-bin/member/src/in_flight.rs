@@ -4,7 +4,8 @@
 //! own. Beyond that limit calls wait, and connections take turns by bytes.
 //!
 //! Invariants:
-//! - A kind lets a call in while it is below its limit, whatever the call's size, so no share is too large.
+//! - A kind lets a call in while it is below its limit, whatever the call's size, so no share is too large. Shares
+//!   above the limit of an account are granted one at a time.
 //! - What an account holds beyond its own limit keeps only that account waiting. So one client cannot hold it all.
 //! - A call takes its shares in the order of [`Kind`], so waits form no circle. Every wait has a deadline as well.
 //! - The first few KiB of each kind of an account are not counted. They never wait and take no lock.
@@ -26,7 +27,7 @@ use std::{
 };
 
 use parking_lot::Mutex;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 use transport_core::metrics::{Counter, SharedRecorder};
 
 use self::{
@@ -38,7 +39,7 @@ pub use self::{
     gate::{Share, Taking},
     stall::Stall,
 };
-use crate::error::Result;
+use crate::error::{MemberError, Result};
 
 /// Bytes of each kind of memory that an account holds without being counted.
 pub const QUIET_BYTES: usize = 64 << 10;
@@ -67,10 +68,10 @@ pub enum Kind {
     Proposal,
     /// The same for proposals that must not wait behind others, such as the revocation of a lease.
     UrgentProposal,
-    /// Turns at beginning a very long answer. Each counts as one piece.
-    HeadStart,
     /// Answers and their pieces, until the socket has them.
     Answer,
+    /// Turns at sending a very long answer. Each counts as one piece.
+    HeadStart,
     /// Turns at long reads. Hold one while a piece is read, never while the client is waited for.
     Read,
     /// Turns at work on a whole range: counting, measuring or sorting many keys. Each counts as one piece. Pieces do not
@@ -84,8 +85,8 @@ const KINDS: [Kind; 9] = [
     Kind::Whole,
     Kind::Proposal,
     Kind::UrgentProposal,
-    Kind::HeadStart,
     Kind::Answer,
+    Kind::HeadStart,
     Kind::Read,
     Kind::Scan,
 ];
@@ -266,7 +267,7 @@ impl Account {
     /// `TooManyRequests` when the wait is over.
     pub async fn has_read_answers(&self) -> Result<()> {
         if self.is_hoarding() {
-            drop(self.take(Kind::Answer, QUIET_BYTES).await?);
+            drop(Taking::of_room(self, Kind::Answer).await?);
         }
         Ok(())
     }
@@ -294,19 +295,39 @@ impl Account {
             Kind::Proposal
         };
         let is_alone = self.gate(kind).used() == 0;
-        let share = loop {
-            let share = self.take(kind, bytes + PROPOSAL_BYTES).await?;
-            // Checked with the turn, so that at most one window of answers is made beyond the limit.
-            if is_urgent || !self.is_hoarding() {
-                break share;
-            }
+        let mut share = self.take(kind, bytes + PROPOSAL_BYTES).await?;
+        // Checked with the turn, so that at most one window of answers is made beyond the limit.
+        if !is_urgent && self.is_hoarding() {
             drop(share);
-            self.has_read_answers().await?;
-        };
+            // Boxed, because the space for it would be part of every call.
+            share = Box::pin(self.turn_after_reading(bytes)).await?;
+        }
         Ok(ProposalTurn {
             begun: (!self.is_quiet(kind)).then(Instant::now),
             is_alone,
             share,
+        })
+    }
+
+    /// Waits for a turn at raft at which the client has read its answers.
+    async fn turn_after_reading(&self, bytes: usize) -> Result<Share> {
+        let turn = async {
+            loop {
+                self.has_read_answers().await?;
+                let share = self.take(Kind::Proposal, bytes + PROPOSAL_BYTES).await?;
+                if !self.is_hoarding() {
+                    return Ok(share);
+                }
+            }
+        };
+        // Other clients may be waiting for the memory of its requests.
+        let limit = match self.is_quiet(Kind::Request) {
+            true => self.gate(Kind::Answer).patience(),
+            false => self.gate(Kind::Request).patience() / 2,
+        };
+        timeout(limit, turn).await.unwrap_or_else(|_| {
+            self.gate(Kind::Answer).refused(self, limit);
+            Err(MemberError::TooManyRequests)
         })
     }
 

@@ -1,4 +1,4 @@
-//! Very long answers begin one after the other, as long as their clients are fast.
+//! Very long answers are sent one after the other, as long as their clients are fast.
 //!
 //! If forty such answers share the cores, all of them end late, and their clients need memory for all at once. In a row,
 //! the first one ends forty times sooner and the last one no later.
@@ -17,9 +17,10 @@ use node_member::in_flight::{Account, Kind, PIECE_BYTES};
 use tokio::time::{sleep, timeout};
 use tokio_util::task::AbortOnDropHandle;
 
-/// Shorter answers need no turn. A page of Kubernetes is among them.
-const ANSWER_BYTES_MIN: u64 = 16 << 20;
-/// After this time an answer begins without a turn.
+/// An answer asks for a turn when this much is sent, and as much is left. So a client that reads nothing takes no turn,
+/// and a page of Kubernetes needs none.
+pub(super) const FREE_BYTES: usize = 8 << 20;
+/// After this time an answer goes on without a turn.
 const WAIT_MAX: Duration = Duration::from_secs(10);
 /// An answer keeps its turn while it advances by `PACE_BYTES` in each such time: 40 MiB a second.
 const PACE_TIME: Duration = Duration::from_millis(50);
@@ -34,9 +35,9 @@ pub(super) struct HeadStart {
 }
 
 impl HeadStart {
-    /// Waits until an answer of this length may begin.
-    pub(super) async fn wait(account: &Account, length: u64) -> Option<HeadStart> {
-        if length < ANSWER_BYTES_MIN {
+    /// Waits until an answer may go on, of which this much is left.
+    pub(super) async fn wait(account: &Account, left: usize) -> Option<HeadStart> {
+        if left < FREE_BYTES {
             return None;
         }
         let turn = timeout(WAIT_MAX, account.take(Kind::HeadStart, PIECE_BYTES));
@@ -71,7 +72,7 @@ mod tests {
     use super::*;
 
     /// How long a new answer waits while all turns are taken by answers that advance by `bytes` in each `PACE_TIME`.
-    async fn wait_behind(bytes: usize, length: u64) -> Duration {
+    async fn wait_behind(bytes: usize, length: usize) -> Duration {
         let budget = InFlight::default();
         let mut running = Vec::new();
         while (budget
@@ -79,7 +80,7 @@ mod tests {
             .try_take(Kind::HeadStart, PIECE_BYTES))
         .is_some()
         {
-            running.extend(HeadStart::wait(&budget.local_account(), u64::MAX).await);
+            running.extend(HeadStart::wait(&budget.local_account(), usize::MAX).await);
         }
         let advancing = async {
             loop {
@@ -96,15 +97,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn only_a_long_answer_waits_and_only_behind_fast_clients() {
-        assert_eq!(
-            wait_behind(2 * PACE_BYTES, ANSWER_BYTES_MIN).await,
-            WAIT_MAX
-        );
-        assert!(wait_behind(PACE_BYTES / 4, ANSWER_BYTES_MIN).await <= 2 * PACE_TIME);
-        assert!(
-            wait_behind(2 * PACE_BYTES, ANSWER_BYTES_MIN - 1)
-                .await
-                .is_zero()
-        );
+        assert_eq!(wait_behind(2 * PACE_BYTES, FREE_BYTES).await, WAIT_MAX);
+        assert!(wait_behind(PACE_BYTES / 4, FREE_BYTES).await <= 2 * PACE_TIME);
+        assert!(wait_behind(2 * PACE_BYTES, FREE_BYTES - 1).await.is_zero());
     }
 }

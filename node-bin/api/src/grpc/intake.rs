@@ -11,6 +11,7 @@ use std::{
     pin::Pin,
     sync::Arc,
     task::{Context, Poll, Waker, ready},
+    time::Duration,
 };
 
 use bytes::{Bytes, BytesMut};
@@ -18,11 +19,14 @@ use h2::{Reason, RecvStream};
 use http_body::{Body, Frame};
 use node_member::in_flight::{Account, Kind, Share, Stall, Taking};
 use parking_lot::Mutex;
+use tokio::time::Instant;
 
 use super::error::Result;
 
 /// A client that sends less of a large request has made no progress.
 const PROGRESS_BYTES: usize = 8 << 10;
+/// After this time, no progress counts.
+const PROGRESS_TIME: Duration = Duration::from_secs(60);
 
 /// The request body of an HTTP/2 call.
 pub(crate) enum Received {
@@ -181,6 +185,7 @@ pub(crate) struct Room {
     taking: Taking,
     share: Option<Share>,
     stall: Stall,
+    begun: Instant,
 }
 
 impl Room {
@@ -190,6 +195,7 @@ impl Room {
             taking: account.take(Kind::Request, 2 * length),
             share: None,
             stall: Stall::of_request(),
+            begun: Instant::now(),
         }
     }
 
@@ -211,7 +217,8 @@ impl Room {
     /// Resolves when the client has sent next to nothing for seconds, while others wait. `received` is the length so far.
     /// Cancel-safe.
     pub(crate) async fn stalled(&mut self, received: usize) {
-        let progress = Some((received / PROGRESS_BYTES) as u64);
+        let counts = self.begun.elapsed() < PROGRESS_TIME;
+        let progress = Some(if counts { received / PROGRESS_BYTES } else { 0 } as u64);
         poll_fn(|cx| match &self.share {
             Some(share) => self.stall.poll(share.account(), progress, cx),
             None => Poll::Pending,

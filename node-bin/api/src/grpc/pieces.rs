@@ -16,7 +16,7 @@ use tonic::Code;
 use super::{
     error::{Result, ServerError},
     frames::PREFIX_BYTES,
-    head_start::HeadStart,
+    head_start::{FREE_BYTES, HeadStart},
     long_work::{Summary, UnaryResponse},
 };
 
@@ -56,16 +56,18 @@ pub(crate) struct Pieces {
     share: Share,
     disk: DiskThreads,
     head_start: Option<HeadStart>,
+    /// What is sent before the head start is asked for; `None` afterwards.
+    free_bytes: Option<usize>,
     /// Whether the request has changed the store.
     pub(super) is_applied: bool,
 }
 
 impl Pieces {
-    /// A very long message first waits for its turn.
-    pub(super) async fn new(answer: Answer, mut share: Share, disk: DiskThreads) -> Box<Pieces> {
+    pub(super) fn new(answer: Answer, mut share: Share, disk: DiskThreads) -> Box<Pieces> {
         share.resize(answer.bytes_held());
         Box::new(Pieces {
-            head_start: HeadStart::wait(share.account(), answer.bytes_left()).await,
+            head_start: None,
+            free_bytes: Some(FREE_BYTES),
             is_applied: false,
             answer,
             share,
@@ -122,12 +124,16 @@ impl Pieces {
     where
         C: FnMut(Vec<u8>) -> Result<Vec<u8>> + Send + 'static,
     {
+        if self.free_bytes.take_if(|free| *free == 0).is_some() {
+            self.head_start = HeadStart::wait(self.share.account(), self.length()).await;
+        }
         let turn = self.share.account().take(Kind::Read, PIECE_BYTES).await?;
         let disk = self.disk.clone();
         let read = move || {
             self.answer.read(PIECE_BYTES, &mut piece)?;
             let piece = convert(piece)?;
             drop(turn);
+            self.free_bytes = self.free_bytes.map(|free| free.saturating_sub(piece.len()));
             if let Some(head_start) = &self.head_start {
                 head_start.advance(piece.len());
             }

@@ -110,7 +110,7 @@ impl<B: ServerBackend> Call<'_, B> {
             Prepared::Refused(error) => return Err(error),
         };
         let disk = self.backend.offload().disk().clone();
-        Ok(Answered::Pieces(Pieces::new(answer, share, disk).await))
+        Ok(Answered::Pieces(Pieces::new(answer, share, disk)))
     }
 
     /// Answers a request that has changed the store. An error must not look as if it had not.

@@ -59,6 +59,7 @@ pub(super) struct Gate {
 
 struct Waiter {
     account: Account,
+    bytes: usize,
     granted: oneshot::Sender<Share>,
 }
 
@@ -81,6 +82,10 @@ impl Gate {
 
     pub(super) fn step(&self) -> usize {
         self.rules.step
+    }
+
+    pub(super) fn patience(&self) -> Duration {
+        self.rules.patience
     }
 
     pub(super) fn limit(&self) -> usize {
@@ -123,6 +128,12 @@ impl Gate {
         self.counted(account.held(kind).load(Relaxed)) < self.rules.account_max.max(1)
     }
 
+    /// An oversized share does not keep small ones out, so it must keep out another of its size.
+    fn fits(&self, bytes: usize) -> bool {
+        bytes <= self.rules.account_max
+            || self.excess.load(Relaxed) < self.rules.account_max.max(1) as isize
+    }
+
     pub(super) fn has_room_for(&self, account: &Account, kind: Kind) -> bool {
         self.has_room() && self.may_go(account, kind)
     }
@@ -141,7 +152,8 @@ impl Gate {
         self.take_within_step(account, kind, bytes).or_else(|| {
             let line = self.line.lock();
             // With room, only accounts at their own limit are in the line.
-            let share = (self.has_room_for(account, kind)).then(|| self.add(account, kind, bytes));
+            let has_room = self.has_room_for(account, kind) && self.fits(bytes);
+            let share = has_room.then(|| self.add(account, kind, bytes));
             self.serve(line, kind);
             share
         })
@@ -182,9 +194,12 @@ impl Gate {
     fn serve(&self, mut line: MutexGuard<'_, Line<Waiter>>, kind: Kind) {
         let mut served = Vec::new();
         while self.has_room()
-            && let Some(turn) = line.pop(|waiter| self.may_go(&waiter.account, kind))
+            && let Some(turn) =
+                line.pop(|waiter| self.may_go(&waiter.account, kind) && self.fits(waiter.bytes))
         {
-            let Waiter { account, granted } = turn.waiter;
+            let Waiter {
+                account, granted, ..
+            } = turn.waiter;
             account.0.next_turns[kind as usize].store(turn.place, Relaxed);
             served.push((granted, self.add(&account, kind, turn.bytes)));
         }
@@ -203,6 +218,7 @@ impl Gate {
         let (granted, share) = oneshot::channel();
         let waiter = Waiter {
             account: account.clone(),
+            bytes,
             granted,
         };
         self.shortages.fetch_add(1, Relaxed);
@@ -316,6 +332,13 @@ impl Taking {
             Some(share) => State::Granted(Some(share)),
             None => State::Waiting(Box::new(gate.join(account, kind, bytes))),
         })
+    }
+
+    /// Waits until the account has room, and takes none of it. So such waiters do not hold each other up.
+    pub(super) fn of_room(account: &Account, kind: Kind) -> Taking {
+        Taking(State::Waiting(Box::new(
+            account.gate(kind).join(account, kind, 0),
+        )))
     }
 }
 

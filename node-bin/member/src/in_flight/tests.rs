@@ -4,10 +4,9 @@ use std::{future::poll_fn, pin::pin};
 
 use futures_util::FutureExt;
 use proptest::prelude::*;
-use tokio::time::timeout;
+use tokio::task::JoinSet;
 
 use super::*;
-use crate::error::MemberError;
 
 const MIB: usize = 1 << 20;
 
@@ -48,7 +47,8 @@ async fn one_account_cannot_hold_it_all() {
 async fn a_share_beyond_the_budget_is_granted_and_small_ones_pass_it() {
     let [large, other, quiet] = accounts();
     let huge = large.try_take(Kind::Answer, 100 * MIB).unwrap();
-    let beside = other.try_take(Kind::Answer, 100 * MIB).unwrap();
+    assert!(other.try_take(Kind::Answer, 100 * MIB).is_none());
+    let beside = other.try_take(Kind::Answer, MIB).unwrap();
     let mut waiting = other.take(Kind::Answer, MIB);
     assert!(granted(&mut waiting).is_none());
     let small = quiet.try_take(Kind::Answer, QUIET_BYTES - 1).unwrap();
@@ -149,6 +149,28 @@ async fn only_the_client_that_leaves_answers_unread_gets_no_turn_at_raft() {
     assert_eq!(hoarder.gate(Kind::Proposal).used(), 0);
     drop(unread);
     assert!(turn.now_or_never().unwrap().is_ok());
+}
+
+#[tokio::test(start_paused = true)]
+async fn any_number_of_writes_go_on_when_their_client_reads_again() {
+    let [client] = accounts();
+    let unread = client.charge(Kind::Answer, MIB);
+    let write = |client: Account| async move { client.proposal_turn(1, false).await.map(drop) };
+    let writes = JoinSet::from_iter((0..3000).map(|_| write(client.clone())));
+    tokio::time::sleep(Duration::from_secs(1)).await;
+    let shortages = client.gate(Kind::Answer).shortages();
+    drop(unread);
+    assert!(writes.join_all().await.iter().all(Result::is_ok));
+    assert_eq!(client.gate(Kind::Answer).shortages(), shortages);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_large_write_waits_for_its_reader_no_longer_than_others_wait_for_it() {
+    let [client] = accounts();
+    let _held = [Kind::Answer, Kind::Request].map(|kind| client.charge(kind, MIB));
+    let begun = Instant::now();
+    assert!(client.proposal_turn(MIB, false).await.is_err());
+    assert!(begun.elapsed() < InFlightOptions::default().patience);
 }
 
 #[tokio::test(start_paused = true)]
