@@ -2,7 +2,7 @@
 //!
 //! All methods share this code. With a copy for each pair of messages, the program would be a megabyte larger.
 
-use std::{future::poll_fn, sync::Arc};
+use std::future::poll_fn;
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use h2::{RecvStream, SendStream};
@@ -10,7 +10,7 @@ use http::{HeaderMap, StatusCode};
 use prost::Message;
 use tonic::{Code, Status};
 
-use crate::{Config, Error, Result, connection::Connection};
+use crate::{Config, Error, Result, connection::Place};
 
 /// Each message has a prefix: whether it is compressed, and its length.
 const PREFIX_BYTES: usize = 5;
@@ -27,13 +27,13 @@ pub struct Call {
 impl Call {
     /// Sends the first request, and waits for the head of the response.
     pub(crate) async fn begin(
-        connection: &Arc<Connection>,
+        place: Place,
         config: &Config,
         (path, headers): (&str, HeaderMap),
         (request, is_last): (&[u8], bool),
     ) -> Result<Call> {
         let frame = frame(request, config.request_bytes_max)?;
-        let _counted = connection.count_call();
+        let connection = &place.connection;
         let (response, mut stream) = connection.open(path, headers).await?;
         // If this fails, the response says why.
         let _ = stream.send_data(frame, is_last);
@@ -54,8 +54,7 @@ impl Call {
                 body: (!has_ended).then_some(body),
                 received: BytesMut::new(),
                 bytes_max: config.response_bytes_max,
-                connection: Arc::clone(connection),
-                _counted,
+                place,
             },
         })
     }
@@ -95,8 +94,7 @@ pub struct Responses {
     /// The begin of the next message, with its prefix.
     received: BytesMut,
     bytes_max: usize,
-    pub(crate) connection: Arc<Connection>,
-    _counted: Arc<()>,
+    pub(crate) place: Place,
 }
 
 impl Responses {
@@ -135,7 +133,7 @@ impl Responses {
         };
         let trailers = match body.data().await {
             Some(Ok(bytes)) => {
-                self.connection.heard();
+                self.place.connection.hear();
                 // Fails only after the stream has ended.
                 let _ = body.flow_control().release_capacity(bytes.len());
                 return Ok(Some(bytes));
@@ -144,7 +142,7 @@ impl Responses {
             None => body.trailers().await,
         };
         self.body = None;
-        let trailers = trailers.map_err(|error| self.connection.broken(&error))?;
+        let trailers = trailers.map_err(|error| self.place.connection.broken(&error))?;
         let outcome = trailers.as_ref().and_then(outcome);
         let missing = || Err(Error::Broken("the response has no status".into()));
         outcome.unwrap_or_else(missing).map(|()| None)

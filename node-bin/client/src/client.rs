@@ -3,7 +3,7 @@
 //! Invariant: while a member can serve a call, the call does not fail because another one cannot, unless that one may have
 //! applied it.
 
-use std::{sync::Arc, time::Duration};
+use std::{mem, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use http::{HeaderMap, HeaderName, HeaderValue};
@@ -31,6 +31,8 @@ pub(crate) const HAS_LEADER: (HeaderName, HeaderValue) = (
     HeaderName::from_static("hasleader"),
     HeaderValue::from_static("true"),
 );
+/// A member is left if a caller gives up after it has been silent for this long.
+const SILENCE_MIN: Duration = Duration::from_secs(1);
 const NO_AUTH: &str = "etcdserver: authentication is not enabled";
 
 /// A client of one cluster. Clones share the connection and the login.
@@ -49,6 +51,25 @@ struct Shared {
     members: Members,
     /// Locked during a login. `Some(None)` while authentication is off.
     token: Mutex<Option<Option<HeaderValue>>>,
+}
+
+/// An attempt that waits for a member. Pings take far longer to find a member that hangs than callers wait.
+struct Waiting<'a> {
+    members: &'a Members,
+    connection: &'a Arc<Connection>,
+    /// Its begin, and what was heard until then; `None` once it has ended by itself.
+    since: Option<(Instant, u64)>,
+}
+
+impl Drop for Waiting<'_> {
+    fn drop(&mut self) {
+        if let Some((begun, heard)) = self.since
+            && begun.elapsed() >= SILENCE_MIN
+            && heard == self.connection.heard()
+        {
+            self.members.leave(self.connection);
+        }
+    }
 }
 
 /// What an attempt sends and waits for.
@@ -174,7 +195,8 @@ impl Client {
 
     /// Sends further calls to another member, if the one of this connection is to blame for the error.
     pub(crate) fn blame(&self, connection: &Arc<Connection>, error: &Error) {
-        if retry::is_of_member(error) {
+        let has_answered = matches!(error, Error::Status { .. });
+        if retry::is_of_member(error) && (self.has_other_members() || !has_answered) {
             self.shared.members.leave(connection);
         }
     }
@@ -208,9 +230,9 @@ impl Client {
         last: &mut Option<Error>,
     ) -> Option<Result<(Call, Bytes)>> {
         let (begun, mut backoff) = (Instant::now(), Backoff::new());
-        let (nature, mut has_new_token) = (Nature::of(path, &request), false);
+        let (mut nature, mut has_new_token) = (Nature::of(path, &request), false);
         loop {
-            let (error, nature) = match self.token().await {
+            let (error, of_failed) = match self.token().await {
                 Ok(token) => match self.attempt((path, &request), nature, flow, token).await {
                     Ok(done) => return Some(Ok(done)),
                     Err(error) => (error, nature),
@@ -229,13 +251,17 @@ impl Client {
                 _ if error.says(OLD_REVISION) => {
                     config.token.is_none() && !self.metadata.contains_key(TOKEN)
                 }
-                _ => nature.repeats_after(&error, self.has_other_members()),
+                _ => of_failed.repeats_after(&error, self.has_other_members()),
             };
             if !repeats {
                 return Some(Err(error));
             }
+            let is_leaderless = error.is_leaderless();
             *last = Some(error);
-            if begun.elapsed() >= self.patience {
+            // If no member has a leader, the last attempt may as well wait for one.
+            if begun.elapsed() >= self.patience
+                && !(is_leaderless && mem::take(&mut nature.needs_leader))
+            {
                 return None;
             }
             backoff.pause().await;
@@ -258,10 +284,16 @@ impl Client {
         if nature.needs_leader && flow != Flow::Duplex && self.has_other_members() {
             headers.extend([HAS_LEADER]);
         }
-        let connection = members.connection(config).await?;
+        let place = members.place(config).await?;
+        let connection = Arc::clone(&place.connection);
+        let mut waiting = Waiting {
+            members,
+            connection: &connection,
+            since: Some((Instant::now(), connection.heard())),
+        };
         let exchange = async {
             let first = (&request[..], flow != Flow::Duplex);
-            let mut call = Call::begin(&connection, config, (path, headers), first).await?;
+            let mut call = Call::begin(place, config, (path, headers), first).await?;
             if flow != Flow::Unary {
                 return Ok((call, Bytes::new()));
             }
@@ -273,6 +305,7 @@ impl Client {
         };
         let limit = self.attempt_timeout;
         let outcome = timeout(limit, exchange).await;
+        waiting.since = None;
         let outcome =
             outcome.unwrap_or_else(|_| Err(Error::Broken(format!("no answer within {limit:?}"))));
         outcome.inspect_err(|error| self.blame(&connection, error))

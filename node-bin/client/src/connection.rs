@@ -5,10 +5,11 @@
 
 use std::{
     io::ErrorKind,
+    mem,
     pin::pin,
     sync::{
         Arc, OnceLock,
-        atomic::{AtomicBool, Ordering::Relaxed},
+        atomic::{AtomicU64, Ordering::Relaxed},
     },
     time::Duration,
 };
@@ -42,10 +43,16 @@ pub(crate) struct Connection {
     _driver: AbortOnDropHandle<()>,
 }
 
+/// The place of a call on a connection, until this is dropped.
+pub(crate) struct Place {
+    pub(crate) connection: Arc<Connection>,
+    _counted: Arc<()>,
+}
+
 #[derive(Default)]
 struct State {
-    /// Whether a call has read data since the last look.
-    has_heard: AtomicBool,
+    /// Number of times that a call has read data.
+    heard: AtomicU64,
     /// Each open call has a clone.
     calls: Arc<()>,
     /// Why the connection has ended.
@@ -88,6 +95,8 @@ impl Connection {
             .initial_window_size(STREAM_WINDOW)
             .initial_connection_window_size(i32::MAX as u32)
             .data_frame_budget(SMALL_FRAMES_BYTES)
+            // h2 counts each late frame of a cancelled call, and by default closes the connection after 1024.
+            .max_local_error_reset_streams(None)
             .enable_push(false)
             .handshake(io);
         let (requests, mut frames) = handshake.await.map_err(|error| error.to_string())?;
@@ -130,16 +139,28 @@ impl Connection {
     }
 
     pub(crate) fn is_full(&self) -> bool {
-        self.state.calls() >= STREAMS_MAX
+        self.state.calls()
+            >= self
+                .requests
+                .current_max_send_streams()
+                .clamp(1, STREAMS_MAX)
     }
 
-    /// Counts a call until the result is dropped.
-    pub(crate) fn count_call(&self) -> Arc<()> {
-        Arc::clone(&self.state.calls)
+    /// A place for one more call.
+    pub(crate) fn place(self: &Arc<Self>) -> Place {
+        Place {
+            connection: Arc::clone(self),
+            _counted: Arc::clone(&self.state.calls),
+        }
     }
 
-    pub(crate) fn heard(&self) {
-        self.state.has_heard.store(true, Relaxed);
+    pub(crate) fn hear(&self) {
+        self.state.heard.fetch_add(1, Relaxed);
+    }
+
+    /// Changes whenever the member sends data.
+    pub(crate) fn heard(&self) -> u64 {
+        self.state.heard.load(Relaxed)
     }
 
     /// Sends the head of a request.
@@ -191,15 +212,20 @@ impl Connection {
 
 /// Resolves when the member has not answered a ping. Go's server closes an idle connection that is pinged.
 async fn silence(mut pings: PingPong, state: &State, (interval, patience): (Duration, Duration)) {
+    let mut heard = 0;
+    let mut has_heard = || {
+        let now = state.heard.load(Relaxed);
+        mem::replace(&mut heard, now) != now
+    };
     loop {
         sleep(interval).await;
-        if state.has_heard.swap(false, Relaxed) || state.calls() == 0 {
+        if has_heard() || state.calls() == 0 {
             continue;
         }
         let mut pong = pin!(pings.ping(Ping::opaque()));
         while timeout(patience, &mut pong).await.is_err() {
             // On a slow link, the answer waits behind the data.
-            if !state.has_heard.swap(false, Relaxed) {
+            if !has_heard() {
                 return;
             }
         }

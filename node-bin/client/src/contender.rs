@@ -7,7 +7,7 @@ use std::collections::VecDeque;
 
 use bytes::Bytes;
 use kvstore_pb::{
-    etcdserverpb::{ResponseHeader, WatchCreateRequest},
+    etcdserverpb::{RangeRequest, ResponseHeader, WatchCreateRequest},
     mvccpb::{Event, KeyValue, event::EventType},
     v3electionpb::LeaderKey,
 };
@@ -92,7 +92,7 @@ impl Contender {
         };
         let revision = tokio::select! {
             revision = waiting => revision?,
-            () = self.lost() => return Err(Error::Expired),
+            () = self.lease.ended() => return Err(Error::Expired),
         };
         // After a pause of this process, the answer may be older than the end of the lease.
         match self.lease.has_ended() {
@@ -110,9 +110,44 @@ impl Contender {
         }
     }
 
-    /// Resolves when another one may have the lock, because the lease has ended. Cancel-safe.
+    /// Resolves when another one may have the lock, because the lease has ended or the key is gone. Cancel-safe.
     pub async fn lost(&self) {
-        self.lease.ended().await;
+        let gone = async {
+            let mut backoff = Backoff::new();
+            while self.may_be_there().await.unwrap_or(true) {
+                backoff.pause().await;
+            }
+        };
+        tokio::select! {
+            () = self.lease.ended() => {}
+            () = gone => {}
+        }
+    }
+
+    /// Returns false if the key is gone. Otherwise waits until that may have changed.
+    async fn may_be_there(&self) -> Result<bool> {
+        let key = self.own.key.clone();
+        let found = self
+            .client
+            .call(RangeRequest {
+                key: key.clone(),
+                ..Default::default()
+            })
+            .await?;
+        if found
+            .kvs
+            .first()
+            .is_none_or(|own| own.create_revision != self.own.rev)
+        {
+            return Ok(false);
+        }
+        let start_revision = found.header.unwrap_or_default().revision + 1;
+        let request = WatchCreateRequest {
+            key,
+            start_revision,
+            ..Default::default()
+        };
+        deleted(&self.client, request).await.map(|()| true)
     }
 
     /// Changes the value that observers see.

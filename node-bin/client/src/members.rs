@@ -6,22 +6,33 @@ use std::{sync::Arc, time::Duration};
 
 use futures_util::{StreamExt, stream::FuturesUnordered};
 use parking_lot::Mutex;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep, sleep_until};
 use transport_http::{
     UrlError,
     net::{Connector, PeerUrl, TcpConnector},
 };
 
-use crate::{Config, Result, connection::Connection, endpoint};
+use crate::{
+    Config, Result,
+    connection::{Connection, Place},
+    endpoint,
+};
 
 /// If a member has not spoken after this time, the next one is dialled beside it.
 const HEAD_START: Duration = Duration::from_millis(250);
+/// Shortest time between two rounds of dialling, however many calls fail.
+const DIAL_PAUSE: Duration = Duration::from_millis(50);
 
 pub(crate) struct Members {
     state: Mutex<State>,
-    /// Locked while members are dialled, so that all calls wait for the same connection. Loading certificates takes as long
-    /// as a call, so this holds them from their first use on.
-    dialling: tokio::sync::Mutex<Option<Arc<dyn Connector>>>,
+    /// Locked while members are dialled, so that all calls wait for the same connection.
+    dialler: tokio::sync::Mutex<Dialler>,
+}
+
+struct Dialler {
+    /// Loading certificates takes as long as a call, so that waits for their first use.
+    connector: Option<Arc<dyn Connector>>,
+    last: Option<Instant>,
 }
 
 struct State {
@@ -37,7 +48,10 @@ impl Members {
                 urls: urls(&config.endpoints, config)?,
                 open: None,
             }),
-            dialling: config.connector.clone().into(),
+            dialler: tokio::sync::Mutex::new(Dialler {
+                connector: config.connector.clone(),
+                last: None,
+            }),
         })
     }
 
@@ -67,31 +81,38 @@ impl Members {
         }
     }
 
-    /// The open connection, or a new one to the first member that speaks.
-    pub(crate) async fn connection(&self, config: &Config) -> Result<Arc<Connection>> {
-        if let Some(open) = self.usable() {
-            return Ok(open);
+    /// A place on the open connection, or on a new one to the first member that speaks.
+    pub(crate) async fn place(&self, config: &Config) -> Result<Place> {
+        if let Some(place) = self.free_place() {
+            return Ok(place);
         }
-        let mut connector = self.dialling.lock().await;
-        if let Some(open) = self.usable() {
-            return Ok(open);
+        let Dialler { connector, last } = &mut *self.dialler.lock().await;
+        if let Some(place) = self.free_place() {
+            return Ok(place);
         }
+        let has_failed = self.state.lock().open.is_none();
+        if let Some(last) = last.filter(|_| has_failed) {
+            sleep_until(last + DIAL_PAUSE).await;
+        }
+        *last = Some(Instant::now());
         let urls = self.state.lock().urls.clone();
         if connector.is_none() && (config.prefers_tls() || urls.iter().any(PeerUrl::is_https)) {
             *connector = Some(Arc::new(config.tls_connector("h2")?));
         }
         let plain = TcpConnector::default();
         let open = dial_first(connector.as_deref().unwrap_or(&plain), &urls, config).await?;
-        Ok(Arc::clone(self.state.lock().open.insert(Arc::new(open))))
+        Ok(self.state.lock().open.insert(Arc::new(open)).place())
     }
 
-    fn usable(&self) -> Option<Arc<Connection>> {
-        let open = self.state.lock().open.clone()?;
+    fn free_place(&self) -> Option<Place> {
+        let state = self.state.lock();
+        let open = state.open.clone()?;
         if open.has_ended() {
+            drop(state);
             self.leave(&open);
             return None;
         }
-        (!open.is_full()).then_some(open)
+        (!open.is_full()).then(|| open.place())
     }
 }
 

@@ -69,6 +69,7 @@ impl Nature {
             | "Maintenance/Snapshot"
             | "Lease/LeaseLeases"
             | "Watch/Watch"
+            | "Election/Observe"
             | "Health/Check" => Nature::read(false),
             "Lease/LeaseKeepAlive"
             | "Lease/LeaseTimeToLive"
@@ -78,8 +79,7 @@ impl Nature {
             | "Auth/UserList"
             | "Auth/RoleGet"
             | "Auth/RoleList"
-            | "Election/Leader"
-            | "Election/Observe" => Nature::read(true),
+            | "Election/Leader" => Nature::read(true),
             "Maintenance/Defragment" => Nature {
                 needs_leader: false,
                 ..Nature::WRITE

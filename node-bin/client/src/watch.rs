@@ -80,7 +80,7 @@ impl Watch {
                 Ok(Some(created)) => created,
                 Ok(None) => return Err(Error::Broken("the watch has ended at once".into())),
                 Err(error) => {
-                    self.client.blame(&call.responses.connection, &error);
+                    self.client.blame(&call.responses.place.connection, &error);
                     return Err(error);
                 }
             };
@@ -122,7 +122,8 @@ impl Watch {
                 }
                 Err(error) => error,
             };
-            self.client.blame(&stream.call.responses.connection, &error);
+            self.client
+                .blame(&stream.call.responses.place.connection, &error);
             if stream.begun.elapsed() >= STEADY {
                 self.backoff = Some(Backoff::new());
             }
@@ -140,6 +141,11 @@ impl Watch {
             // If it would have to wait, the member has enough of them.
             let _ = stream.call.requests.send(&request).now_or_never();
         }
+    }
+
+    /// Closes the stream to the member, and so frees what it has buffered. The next call goes on where the watch was.
+    pub fn pause(&mut self) {
+        self.open = None;
     }
 
     fn note(&mut self, response: &WatchResponse) {

@@ -13,7 +13,7 @@ use std::{
 
 use kvstore::pb::etcdserverpb::{
     AuthEnableRequest, AuthRoleAddRequest, AuthUserAddRequest, AuthUserGrantRoleRequest,
-    LeaseRevokeRequest, PutRequest, StatusRequest,
+    PutRequest, StatusRequest,
 };
 use node_client::{Client, Config, Error, User, Watch};
 use rustix::process::Signal;
@@ -83,6 +83,8 @@ async fn calls_and_renewals_leave_a_member_that_hangs() {
     leader_first(&mut members);
     members.reverse();
     let (connected, new) = (client(ports(&members)), client(ports(&members)));
+    let hurried = client(ports(&members)).with_timeout(Duration::from_secs(2));
+    hurried.with_timeout(DEADLINE).get("k").await.unwrap();
     let lease = connected.lease(6).await.unwrap();
     let put = PutRequest {
         key: "k".into(),
@@ -92,7 +94,13 @@ async fn calls_and_renewals_leave_a_member_that_hangs() {
     connected.call(put).await.unwrap();
     members[0].signal(Signal::STOP);
     new.put("other", "v").await.unwrap();
-    sleep(Duration::from_secs(8)).await;
+    assert!(matches!(hurried.get("k").await, Err(Error::Timeout(_))));
+    hurried
+        .with_timeout(Duration::from_secs(9))
+        .get("k")
+        .await
+        .unwrap();
+    sleep(Duration::from_secs(6)).await;
     assert!(!lease.has_ended());
     assert!(connected.get("k").await.unwrap().is_some());
 }
@@ -191,10 +199,10 @@ async fn a_user_and_a_watch_outlast_a_restart_and_the_start_of_authentication() 
 #[tokio::test(flavor = "multi_thread")]
 async fn watches_that_nobody_reads_hold_up_no_other_call() {
     let data = tempfile::tempdir().unwrap();
-    let member = MemberProcess::alone(data.path(), &[]);
+    let member = MemberProcess::alone(data.path(), &["--max-concurrent-streams=4"]);
     let client = client([member.ports.client]);
     let mut unread = Vec::new();
-    for _ in 0..4 {
+    for _ in 0..7 {
         unread.push(client.watch_prefix("k").await.unwrap());
     }
     for _ in 0..4 {
@@ -224,8 +232,7 @@ async fn contenders_take_turns_and_learn_that_they_have_lost() {
     first.leave().await.unwrap();
     second.turn().await.unwrap();
     assert_eq!(winner().await, "second");
-    let id = second.key().lease;
-    client.call(LeaseRevokeRequest { id }).await.unwrap();
+    client.delete(second.key().key.clone()).await.unwrap();
     timeout(DEADLINE, second.lost()).await.unwrap();
     assert!(matches!(second.proclaim("late").await, Err(Error::Expired)));
     second.leave().await.unwrap();

@@ -14,7 +14,8 @@ use kvstore::{
 };
 use node_client::{Call, Client, Code, Error, User, Watch};
 use prost::Message;
-use tokio::time::timeout;
+use rustix::process::Signal;
+use tokio::time::{sleep, timeout};
 
 use crate::{
     client::{client, config, enable_auth, events, ports},
@@ -264,4 +265,41 @@ async fn clients_of_a_namespace_see_only_its_keys_and_its_proxies() {
         nothing.unwrap_err().to_string(),
         "etcdserver: key is not provided"
     );
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_client_logs_in_again_if_its_watch_cannot_go_on_with_its_token() {
+    let cluster = Cluster::new(1, &["--bcrypt-cost=4", "--auth-token-ttl=2"]);
+    let members = cluster.start();
+    let (proxy, anonymous) = started(&ports(&members), &[]);
+    enable_auth(&anonymous).await;
+    let root = || {
+        let mut config = config([proxy.ports.client]);
+        config.user = Some(User::new("root", "secret"));
+        Client::new(config).unwrap()
+    };
+    let mut watch = root().watch_prefix("k").await.unwrap();
+    drop(members);
+    proxy.signal(Signal::STOP);
+    let _member = cluster.restart(0);
+    // The member has found the login in its log.
+    sleep(Duration::from_secs(4)).await;
+    proxy.signal(Signal::CONT);
+    root().put("k", "v").await.unwrap();
+    assert_eq!(events(&mut watch).await, ["k=v"]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn many_watchers_of_one_stream_all_get_a_large_event() {
+    let data = tempfile::tempdir().unwrap();
+    let member = MemberProcess::alone(data.path(), &[]);
+    let (_proxy, client) = started(&[member.ports.client], &[]);
+    let mut stream = Plain::open(&client, of_key(0)).await;
+    for _ in 1..12 {
+        stream.ask(RequestUnion::CreateRequest(of_key(0))).await;
+    }
+    client.put("k", vec![0; 1 << 20]).await.unwrap();
+    for _ in 0..12 {
+        stream.expect(2, 2).await;
+    }
 }

@@ -74,7 +74,7 @@ async fn a_wait_ends_with_too_many_requests() {
 async fn a_cancelled_wait_passes_on_its_place_or_its_share() {
     let [holder, early, late, last] = accounts();
     let all = holder.charge_all(Kind::Request);
-    let [early, late, mut last] = [early, late, last].map(|one| one.take(Kind::Request, MIB));
+    let [early, late, mut last] = [early, late, last].map(|one| one.take(Kind::Request, MIB / 2));
     drop(early);
     let [half, _rest] = all;
     drop(half);

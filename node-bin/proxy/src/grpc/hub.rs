@@ -16,8 +16,12 @@ use kvstore::pb::etcdserverpb::{WatchCreateRequest, WatchResponse};
 use node_client::{Error, Watch};
 use parking_lot::Mutex;
 use prost::Message;
-use tokio::{sync::Notify, time::sleep};
+use tokio::{
+    sync::Notify,
+    time::{sleep, timeout},
+};
 use tokio_util::task::AbortOnDropHandle;
+use tonic::Status;
 use transport_core::metrics::{Counter, Gauge, SharedRecorder};
 
 use super::{
@@ -30,6 +34,8 @@ use super::{
 pub(super) const ALL_WATCHERS: i64 = -1;
 /// A quiet watch asks for a report this often. Otherwise it would go on from an old revision, which may be compacted.
 const REPORT_INTERVAL: Duration = Duration::from_secs(5);
+/// A watch whose only client has no room for this long is closed meanwhile, so that the member sends nothing ahead.
+const PAUSE_AFTER: Duration = Duration::from_millis(200);
 /// Size of a response for a client that accepts fragments.
 const FRAGMENT_BYTES: usize = 1 << 20;
 /// The headers that say who calls, and whether the call ends without a leader.
@@ -165,12 +171,24 @@ impl Hub {
             };
             match next {
                 None => watch.report_progress(),
+                // Its token may have expired. Only its clients can log in again, and they ignore a second `created`.
+                Some(Ok(response)) if response.created => {
+                    let text = format!("the watch cannot go on: {}", response.cancel_reason);
+                    self.end(number, |_| Some(Status::unavailable(text)));
+                }
                 Some(Ok(response)) => {
-                    if let Some(behind) = self.deliver(number, response, watch.next_revision()) {
+                    if let Some(behind) = self.deliver(number, response, watch.next_revision())
+                        && timeout(PAUSE_AFTER, behind.room()).await.is_err()
+                    {
+                        watch.pause();
                         behind.room().await;
                     }
                 }
-                Some(Err(error)) => self.fail(number, error),
+                Some(Err(error)) => {
+                    self.end(number, |subject| {
+                        (!subject.outlasts(&error)).then(|| status(error))
+                    });
+                }
             }
             // The task of a group that has ended is aborted at its next pause.
             tokio::task::yield_now().await;
@@ -202,14 +220,12 @@ impl Hub {
         behind
     }
 
-    /// Ends the streams of a group, unless the error may pass.
-    fn fail(&self, number: u64, error: Error) {
+    /// Ends the streams of a group, if `why` returns a status for them.
+    fn end(&self, number: u64, why: impl FnOnce(&Subject) -> Option<Status>) {
         let state = &mut *self.state.lock();
-        let Some(group) = state.groups.get(&number) else {
-            return;
-        };
-        if !group.subject.outlasts(&error) {
-            let status = status(error);
+        if let Some(group) = state.groups.get(&number)
+            && let Some(status) = why(&group.subject)
+        {
             (group.watchers.values()).for_each(|watcher| watcher.outbox.end(status.clone()));
             state.remove(number);
             self.count(state);
@@ -287,6 +303,12 @@ impl Group {
             response.watch_id == ALL_WATCHERS,
         );
         let whole = encode(response.clone(), in_fragments);
+        // Before all of them, because a stream may have many of these watchers.
+        if is_shared {
+            self.watchers
+                .values()
+                .for_each(|watcher| watcher.outbox.end_if_full());
+        }
         for watcher in self.watchers.values_mut() {
             let mut id = watcher.id;
             let own;
@@ -315,9 +337,6 @@ impl Group {
                 }
                 None => continue,
             };
-            if is_shared {
-                watcher.outbox.end_if_full();
-            }
             watcher.outbox.push(id, parts);
         }
     }

@@ -81,9 +81,9 @@ impl Namespace {
         *key = [&self.0[..], key].concat().into();
     }
 
-    /// A request without any key stays as it is, so that the member refuses it.
+    /// A request without a key stays as it is, so that the member refuses it.
     fn add_to_range(&self, key: &mut Bytes, end: &mut Bytes) {
-        if self.0.is_empty() || (key.is_empty() && end.is_empty()) {
+        if self.0.is_empty() || key.is_empty() {
             return;
         }
         self.add(key);
@@ -212,7 +212,7 @@ mod tests {
             (("a", ""), ("n/a", "")),
             (("a", "b"), ("n/a", "n/b")),
             (("\0", "\0"), ("n/\0", "n0")),
-            (("", "\0"), ("n/", "n0")),
+            (("", "z"), ("", "z")),
             (("", ""), ("", "")),
         ] {
             let (mut key, mut end) = (range.0.into(), range.1.into());

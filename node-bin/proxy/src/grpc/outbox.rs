@@ -19,6 +19,8 @@ use tonic::Status;
 const BYTES_MAX: usize = 8 << 20;
 /// A watch that only this client has is read no further while this much waits.
 const BYTES_AHEAD: usize = 1 << 20;
+/// Memory of a place in the queue.
+const ENTRY_BYTES: usize = 24;
 /// Responses are written together up to this size.
 const WRITE_BYTES: usize = 64 << 10;
 /// Number of the field `watch_id` in [`WatchResponse`].
@@ -45,7 +47,8 @@ pub(super) struct Outbox {
 
 #[derive(Default)]
 struct Queue {
-    responses: VecDeque<(i64, Arc<Encoded>)>,
+    /// Each with its watcher and its part of `bytes`.
+    responses: VecDeque<(i64, Arc<Encoded>, usize)>,
     bytes: usize,
     /// How the stream ends, after these responses.
     end: Option<Status>,
@@ -57,8 +60,13 @@ impl Outbox {
         let mut queue = self.queue.lock();
         if queue.end.is_none() {
             for response in fragments {
-                queue.bytes += response.0.len();
-                queue.responses.push_back((watch_id, Arc::clone(response)));
+                let last = queue.responses.back();
+                let is_shared = last.is_some_and(|(_, last, _)| Arc::ptr_eq(last, response));
+                let weight = ENTRY_BYTES + if is_shared { 0 } else { response.0.len() };
+                queue.bytes += weight;
+                queue
+                    .responses
+                    .push_back((watch_id, Arc::clone(response), weight));
             }
         }
         drop(queue);
@@ -119,13 +127,13 @@ impl Outbox {
             && let Some(next) = queue.responses.pop_front()
         {
             bytes += next.1.0.len();
+            queue.bytes -= next.2;
             taken.push(next);
         }
-        queue.bytes -= bytes;
         drop(queue);
         self.drained.notify_waiters();
         let mut frames = BytesMut::with_capacity(bytes + 16 * taken.len());
-        for (watch_id, response) in taken {
+        for (watch_id, response, _) in taken {
             // The fields of a message may come in any order.
             let length = int64::encoded_len(WATCH_ID, &watch_id) + response.0.len();
             let encode = |to: &mut BytesMut| {
