@@ -179,6 +179,7 @@ impl Steps<'_> {
         name: &'static str,
         step: impl FnOnce(&mut Cluster) -> Outcome<Vec<Figure>>,
     ) -> Outcome {
+        eprintln!("{name} …");
         let term = || Ok::<_, String>(block_on(self.client.call(StatusRequest {}))?.raft_term);
         forget_peaks(&self.cluster.members)?;
         let before = term()?;

@@ -20,6 +20,8 @@ const LOADERS: u64 = 16;
 /// Largest number of keys in one transaction, and of bytes in their values.
 const TXN_KEYS_MAX: u64 = 100;
 const TXN_BYTES_MAX: u64 = 1 << 20;
+/// Largest number of attempts at one write.
+const WRITE_TRIES: usize = 4;
 /// Size of a single value.
 const VALUE_BYTES: usize = 256;
 
@@ -41,17 +43,28 @@ pub async fn load(endpoint: &str, keys: Range<u64>, value_bytes: usize) -> Outco
                         request: Some(Request::RequestPut(request)),
                     }
                 });
-                client
-                    .call(TxnRequest {
-                        success: puts.collect(),
-                        ..Default::default()
-                    })
-                    .await?;
+                let txn = TxnRequest {
+                    success: puts.collect(),
+                    ..Default::default()
+                };
+                persistently(|| client.call(txn.clone())).await?;
             }
             Ok(())
         });
     }
     loaders.join_all().await.into_iter().collect()
+}
+
+/// Repeats a write that has failed. After some gigabytes, a virtual disk may pause for longer than a call can wait.
+async fn persistently<T, E, F: Future<Output = Result<T, E>>>(
+    write: impl Fn() -> F,
+) -> Result<T, E> {
+    for _ in 1..WRITE_TRIES {
+        if let Ok(done) = write().await {
+            return Ok(done);
+        }
+    }
+    write().await
 }
 
 /// Puts during a step.
@@ -75,7 +88,7 @@ pub async fn puts_beside(
             let (key, mut times) = (format!("beside/{putter}"), Vec::new());
             while !stop.is_cancelled() {
                 let begun = Instant::now();
-                client.put(&key, [b'v'; VALUE_BYTES]).await?;
+                persistently(|| client.put(&key, [b'v'; VALUE_BYTES])).await?;
                 times.push(begun.elapsed());
             }
             Ok(times)
