@@ -57,7 +57,7 @@ struct Shared {
 struct Waiting<'a> {
     members: &'a Members,
     connection: &'a Arc<Connection>,
-    /// Its begin, and what was heard until then; `None` once it has ended by itself.
+    /// When the attempt began, and [`Connection::heard`] at that time. `None` once the attempt has a result.
     since: Option<(Instant, u64)>,
 }
 

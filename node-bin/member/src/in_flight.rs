@@ -4,9 +4,9 @@
 //! own. Beyond that limit calls wait, and connections take turns by bytes.
 //!
 //! Invariants:
-//! - A kind lets a call in while it is below its limit, whatever the call's size, so no share is too large. Shares
-//!   above the limit of an account are granted one at a time.
-//! - What an account holds beyond its own limit keeps only that account waiting. So one client cannot hold it all.
+//! - A kind admits a call of any size while the kind is below its limit.
+//! - A kind grants only one share at a time that is far above the limit of an account.
+//! - Bytes above an account's limit delay only that account. So one client cannot hold the whole budget.
 //! - A call takes its shares in the order of [`Kind`], so waits form no circle. Every wait has a deadline as well.
 //! - The first few KiB of each kind of an account are not counted. They never wait and take no lock.
 

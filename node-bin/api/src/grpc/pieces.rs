@@ -56,7 +56,7 @@ pub(crate) struct Pieces {
     share: Share,
     disk: DiskThreads,
     head_start: Option<HeadStart>,
-    /// What is sent before the head start is asked for; `None` afterwards.
+    /// Bytes that the answer may still send without a turn. `None` once it has asked for one.
     free_bytes: Option<usize>,
     /// Whether the request has changed the store.
     pub(super) is_applied: bool,

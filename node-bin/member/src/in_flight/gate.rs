@@ -128,7 +128,7 @@ impl Gate {
         self.counted(account.held(kind).load(Relaxed)) < self.rules.account_max.max(1)
     }
 
-    /// An oversized share does not keep small ones out, so it must keep out another of its size.
+    /// Whether a share of this size may be granted. An oversized one waits while another is held, to bound the memory.
     fn fits(&self, bytes: usize) -> bool {
         bytes <= self.rules.account_max
             || self.excess.load(Relaxed) < self.rules.account_max.max(1) as isize

@@ -160,7 +160,7 @@ impl Hub {
     /// Delivers the responses of a group's watch until the group ends.
     async fn follow(self: Arc<Self>, number: u64, mut watch: Watch, wants_report: Arc<Notify>) {
         loop {
-            // Not beside the requests for reports, which would interrupt it again and again.
+            // `created` runs outside the `select`, because each request for a report would cancel it.
             let next = match watch.created().await {
                 Err(error) => Some(Err(error)),
                 Ok(_) => tokio::select! {
@@ -303,7 +303,7 @@ impl Group {
             response.watch_id == ALL_WATCHERS,
         );
         let whole = encode(response.clone(), in_fragments);
-        // Before all of them, because a stream may have many of these watchers.
+        // Check before the first push: one stream may have many of these watchers.
         if is_shared {
             self.watchers
                 .values()
