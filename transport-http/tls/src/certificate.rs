@@ -14,7 +14,7 @@ use x509_cert::{
 use super::fields::Fields;
 
 /// A certificate whose serial number may have any length, as in Go.
-pub(super) type Certificate = CertificateInner<Raw>;
+type Certificate = CertificateInner<Raw>;
 
 /// Every PEM file contains this text.
 const PEM_BEGIN: &[u8] = b"-----BEGIN ";
@@ -34,8 +34,8 @@ impl CertificateNames {
         let fields = Fields::read(certificate)?;
         Ok(CertificateNames {
             common_name: fields.common_name,
-            dns: fields.dns.into_iter().map(str::to_owned).collect(),
-            ips: fields.ips,
+            dns: fields.names.dns.into_iter().map(str::to_owned).collect(),
+            ips: fields.names.ips,
         })
     }
 }

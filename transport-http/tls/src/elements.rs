@@ -9,7 +9,7 @@ pub(super) const BOOLEAN: u8 = 1;
 pub(super) const INTEGER: u8 = 2;
 pub(super) const BIT_STRING: u8 = 3;
 pub(super) const OCTET_STRING: u8 = 4;
-const OBJECT_IDENTIFIER: u8 = 6;
+pub(super) const OBJECT_IDENTIFIER: u8 = 6;
 pub(super) const SEQUENCE: u8 = 0x30;
 pub(super) const SET: u8 = 0x31;
 /// Added to the number of a field that holds a plain value.
@@ -36,6 +36,18 @@ impl<'a> Elements<'a> {
         let (element, rest) = AnyRef::from_der_partial(self.0).ok()?;
         self.0 = rest;
         Some((tag, element.value()))
+    }
+
+    /// Reads the next element with its tag and length.
+    pub(super) fn whole(&mut self) -> Option<&'a [u8]> {
+        let before = self.0;
+        self.any()?;
+        Some(&before[..before.len() - self.0.len()])
+    }
+
+    /// Reads a string of bits that fill whole bytes.
+    pub(super) fn bytes(&mut self) -> Option<&'a [u8]> {
+        self.read(BIT_STRING)?.0.strip_prefix(&[0])
     }
 
     /// Reads the next element, which must have this tag.

@@ -1,11 +1,15 @@
-//! Reads the fields of a certificate that webpki ignores, or checks less strictly than Go.
+//! Reads the fields of a certificate.
 //!
 //! Invariant: names and extensions that Go's `x509.ParseCertificate` refuses are an error here. Dates, keys and
-//! signatures are left to webpki.
+//! signatures are checked when they are used.
 
-use std::{collections::BTreeSet, net::IpAddr};
+use std::collections::BTreeSet;
+
+use rustls::pki_types::UnixTime;
+use x509_cert::{der::Decode, time::Time};
 
 use super::{
+    constraints::{Constraints, Names, URI},
     elements::{BIT_STRING, Elements, FIELD, INTEGER, NESTED_FIELD, OCTET_STRING, SEQUENCE, SET},
     syntax,
 };
@@ -15,7 +19,7 @@ const COMMON_NAME: &[u8] = &[0x55, 4, 3];
 const ELLIPTIC_KEY: &[u8] = &[0x2a, 0x86, 0x48, 0xce, 0x3d, 2, 1];
 const SUBJECT_KEY_ID: &[u8] = &[0x55, 29, 14];
 const KEY_USAGE: &[u8] = &[0x55, 29, 15];
-const ALTERNATIVE_NAMES: &[u8] = &[0x55, 29, 17];
+pub(super) const ALTERNATIVE_NAMES: &[u8] = &[0x55, 29, 17];
 const BASIC_CONSTRAINTS: &[u8] = &[0x55, 29, 19];
 const NAME_CONSTRAINTS: &[u8] = &[0x55, 29, 30];
 const CRL_POINTS: &[u8] = &[0x55, 29, 31];
@@ -27,12 +31,6 @@ const EXTENDED_KEY_USAGE: &[u8] = &[0x55, 29, 37];
 const INHIBIT_ANY_POLICY: &[u8] = &[0x55, 29, 54];
 const AUTHORITY_ACCESS: &[u8] = &[0x2b, 6, 1, 5, 5, 7, 1, 1];
 
-// The tags of the kinds of names that Go knows.
-const EMAIL: u8 = FIELD + 1;
-const DNS: u8 = FIELD + 2;
-const URI: u8 = FIELD + 6;
-const IP: u8 = FIELD + 7;
-
 /// The bit keyCertSign in the first byte of a key usage.
 const SIGNS_CERTIFICATES: u8 = 0x04;
 
@@ -41,21 +39,52 @@ const SIGNS_CERTIFICATES: u8 = 0x04;
 pub(super) struct Fields<'a> {
     /// The last common name, as in Go, or empty.
     pub(super) common_name: String,
-    pub(super) dns: Vec<&'a str>,
-    pub(super) ips: Vec<IpAddr>,
-    /// Subject, key and alternative names in DER. A chain must not have the same ones twice.
-    pub(super) owner: [&'a [u8]; 3],
-    /// Whether issuer and subject have the same name.
-    pub(super) is_self_issued: bool,
+    pub(super) owner: Owner<'a>,
+    pub(super) names: Names<'a>,
+    pub(super) key: Keyed<'a>,
+    pub(super) version: i64,
+    /// The name of the issuer in DER.
+    pub(super) issuer: &'a [u8],
+    /// The bytes that the issuer has signed.
+    pub(super) signed: &'a [u8],
+    pub(super) signature: Keyed<'a>,
+    dates: Elements<'a>,
+    /// The extended key usages in DER. Without any, it serves all.
+    pub(super) usages: Vec<&'a [u8]>,
     /// Whether a critical extension, or a part of one, is unknown.
     pub(super) has_unknown_limit: bool,
-    pub(super) has_name_constraints: bool,
-    /// Whether an alternative name cannot be compared with name constraints.
-    pub(super) has_incomparable_name: bool,
+    pub(super) constraints: Option<Constraints<'a>>,
     pub(super) policies: Policies<'a>,
-    is_authority: bool,
+    /// Whether it is marked as an authority.
+    pub(super) is_authority: bool,
+    /// Most intermediates that may follow it.
+    pub(super) path_length: Option<usize>,
     /// Whether it has a key usage that lacks keyCertSign.
-    is_for_other_use: bool,
+    pub(super) is_for_other_use: bool,
+}
+
+/// Whom a certificate is for, in DER. A chain must not have the same owner twice.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(super) struct Owner<'a> {
+    pub(super) subject: &'a [u8],
+    key: &'a [u8],
+    /// The extension with the alternative names, or empty.
+    pub(super) names: &'a [u8],
+}
+
+/// A key or a signature.
+#[derive(Debug, Default)]
+pub(super) struct Keyed<'a> {
+    /// The identifier of its algorithm with the parameters, in DER.
+    pub(super) algorithm: &'a [u8],
+    pub(super) bytes: &'a [u8],
+}
+
+impl<'a> Keyed<'a> {
+    fn read(mut parts: Elements<'a>) -> Option<Keyed<'a>> {
+        let (algorithm, bytes) = (parts.read(SEQUENCE)?.0, parts.bytes()?);
+        parts.is_empty().then_some(Keyed { algorithm, bytes })
+    }
 }
 
 /// The extensions about policies. A policy is an object identifier in DER.
@@ -77,8 +106,10 @@ impl<'a> Fields<'a> {
     pub(super) fn read(certificate: &'a [u8]) -> Result<Fields<'a>, String> {
         let invalid = |part: &str| format!("x509: invalid {part}");
         let mut whole = Elements(certificate);
-        let signed = whole.read(SEQUENCE).filter(|_| whole.is_empty());
-        let signed = signed.and_then(|mut parts| parts.read(SEQUENCE));
+        let parts = whole.read(SEQUENCE).filter(|_| whole.is_empty());
+        let mut parts = parts.ok_or_else(|| invalid("certificate"))?;
+        let signed_bytes = parts.whole().ok_or_else(|| invalid("certificate"))?;
+        let signed = Elements(signed_bytes).read(SEQUENCE);
         let mut signed = signed.ok_or_else(|| invalid("certificate"))?;
         let version = version(&mut signed).ok_or_else(|| invalid("version"))?;
         let serial = signed.big_integer(INTEGER);
@@ -86,16 +117,23 @@ impl<'a> Fields<'a> {
             return Err("x509: negative serial number".into());
         }
         let mut next = |part| signed.read(SEQUENCE).ok_or_else(|| invalid(part));
-        let (_, issuer, _) = (next("algorithm")?, next("issuer")?, next("validity")?);
+        let (algorithm, issuer, dates) = (next("algorithm")?, next("issuer")?, next("validity")?);
         let (subject, key) = (next("subject")?, next("public key")?);
         common_name(issuer).ok_or_else(|| invalid("text in the name of the issuer"))?;
-        check_key(key).ok_or_else(|| invalid("public key"))?;
+        let signature = Keyed::read(parts).filter(|outer| outer.algorithm == algorithm.0);
         let mut fields = Fields {
             common_name: common_name(subject).ok_or_else(|| invalid("text in the subject"))?,
-            owner: [subject.0, key.0, &[]],
-            is_self_issued: issuer.0 == subject.0,
-            // Older versions have no place for the mark.
-            is_authority: version < 3,
+            owner: Owner {
+                subject: subject.0,
+                key: key.0,
+                names: &[],
+            },
+            key: public_key(key).ok_or_else(|| invalid("public key"))?,
+            version,
+            issuer: issuer.0,
+            signed: signed_bytes,
+            signature: signature.ok_or_else(|| invalid("signature"))?,
+            dates,
             ..Fields::default()
         };
         if version < 3 {
@@ -115,9 +153,19 @@ impl<'a> Fields<'a> {
         Ok(fields)
     }
 
-    /// Whether its key may sign certificates.
-    pub(super) fn may_sign(&self) -> bool {
-        self.is_authority && !self.is_for_other_use
+    /// Whether issuer and subject have the same name.
+    pub(super) fn is_self_issued(&self) -> bool {
+        self.issuer == self.owner.subject
+    }
+
+    /// The first and the last moment at which it is valid.
+    pub(super) fn validity(&self) -> Option<[UnixTime; 2]> {
+        let mut dates = self.dates;
+        let mut next = || {
+            let time = Time::from_der(dates.whole()?).ok()?;
+            Some(UnixTime::since_unix_epoch(time.to_unix_duration()))
+        };
+        Some([next()?, next()?])
     }
 
     /// Reads an extension. Returns whether all of it is known, or its name if it is invalid.
@@ -128,10 +176,13 @@ impl<'a> Fields<'a> {
         value: Elements<'a>,
     ) -> Result<bool, &'static str> {
         let (name, read) = match id {
-            ALTERNATIVE_NAMES => return self.add_names(value).ok_or("subject alternative name"),
+            ALTERNATIVE_NAMES => {
+                self.owner.names = value.0;
+                return self.names.add(value).ok_or("subject alternative name");
+            }
             NAME_CONSTRAINTS => {
-                self.has_name_constraints = true;
-                return name_constraints(value).ok_or("name constraints");
+                let constraints = Constraints::read(value).ok_or("name constraints")?;
+                return Ok(self.constraints.insert(constraints).are_known());
             }
             SUBJECT_KEY_ID | AUTHORITY_KEY_ID | AUTHORITY_ACCESS if is_critical => {
                 return Err("critical mark on a key identifier or on authority info access");
@@ -144,7 +195,7 @@ impl<'a> Fields<'a> {
             INHIBIT_ANY_POLICY => ("inhibit any policy", self.policies.add_inhibit_any(value)),
             SUBJECT_KEY_ID => ("subject key identifier", check_subject_key_id(value)),
             AUTHORITY_KEY_ID => ("authority key identifier", check_authority_key_id(value)),
-            EXTENDED_KEY_USAGE => ("extended key usage", check_usages(value)),
+            EXTENDED_KEY_USAGE => ("extended key usage", self.add_extended_usages(value)),
             CRL_POINTS => ("CRL distribution points", check_crl_points(value)),
             AUTHORITY_ACCESS => ("authority info access", check_access(value)),
             _ => return Ok(false),
@@ -152,31 +203,9 @@ impl<'a> Fields<'a> {
         read.map(|()| true).ok_or(name)
     }
 
-    /// Returns whether one of the names is of a known kind.
-    fn add_names(&mut self, mut value: Elements<'a>) -> Option<bool> {
-        self.owner[2] = value.0;
-        let mut is_known = false;
-        value.read(SEQUENCE)?.each(|names| {
-            let (kind, name) = names.any()?;
-            let is_comparable = match kind {
-                EMAIL => syntax::is_mailbox(ascii(name)?),
-                URI => syntax::is_named_host(syntax::uri_host(ascii(name)?)?),
-                DNS => {
-                    let name = ascii(name)?;
-                    self.dns.push(name);
-                    syntax::is_domain(name)
-                }
-                IP => {
-                    self.ips.push(address(name)?);
-                    true
-                }
-                _ => return Some(()),
-            };
-            is_known = true;
-            self.has_incomparable_name |= !is_comparable;
-            Some(())
-        })?;
-        Some(is_known)
+    fn add_extended_usages(&mut self, mut value: Elements<'a>) -> Option<()> {
+        let usages = value.read(SEQUENCE)?;
+        usages.each(|usages| usages.identifier().map(|usage| self.usages.push(usage)))
     }
 
     fn add_usage(&mut self, mut value: Elements<'_>) -> Option<()> {
@@ -195,7 +224,10 @@ impl<'a> Fields<'a> {
     fn add_mark(&mut self, mut value: Elements<'_>) -> Option<()> {
         let mut mark = value.read(SEQUENCE)?;
         self.is_authority = mark.flag()?;
-        (!mark.is_at(INTEGER) || mark.integer(INTEGER)? >= 0).then_some(())
+        if mark.is_at(INTEGER) {
+            self.path_length = Some(mark.integer(INTEGER)?.try_into().ok()?);
+        }
+        Some(())
     }
 }
 
@@ -260,9 +292,10 @@ fn common_name(name: Elements<'_>) -> Option<String> {
 }
 
 /// Go refuses compressed points, which RustCrypto accepts.
-fn check_key(mut key: Elements<'_>) -> Option<()> {
-    let (kind, bits) = (key.read(SEQUENCE)?.identifier()?, key.read(BIT_STRING)?);
-    (kind != ELLIPTIC_KEY || bits.0.starts_with(&[0, 4])).then_some(())
+fn public_key(key: Elements<'_>) -> Option<Keyed<'_>> {
+    let key = Keyed::read(key)?;
+    let kind = Elements(key.algorithm).identifier()?;
+    (kind != ELLIPTIC_KEY || key.bytes.starts_with(&[4])).then_some(key)
 }
 
 /// The list of extensions, from the fields after the key.
@@ -286,62 +319,12 @@ fn extension<'a>(list: &mut Elements<'a>) -> Option<(&'a [u8], bool, Elements<'a
     ))
 }
 
-fn ascii(bytes: &[u8]) -> Option<&str> {
-    str::from_utf8(bytes).ok().filter(|text| text.is_ascii())
-}
-
-fn address(octets: &[u8]) -> Option<IpAddr> {
-    let v4 = <[u8; 4]>::try_from(octets).map(IpAddr::from);
-    let v6 = <[u8; 16]>::try_from(octets).map(IpAddr::from);
-    v4.or(v6).ok()
-}
-
-/// Checks the syntax of name constraints, which webpki applies. Returns whether all are of a known kind.
-fn name_constraints(mut value: Elements<'_>) -> Option<bool> {
-    let mut both = value.read(SEQUENCE)?;
-    let permitted = both.optional(NESTED_FIELD)?;
-    let excluded = both.optional(NESTED_FIELD + 1)?;
-    if !value.is_empty() || !both.is_empty() || (permitted.is_empty() && excluded.is_empty()) {
-        return None;
-    }
-    let mut is_known = true;
-    let mut check = |list: &mut Elements<'_>| {
-        let (kind, name) = list.read(SEQUENCE)?.any()?;
-        let is_valid = match kind {
-            EMAIL if name.contains(&b'@') => syntax::is_mailbox(ascii(name)?),
-            URI if syntax::is_address(ascii(name)?) => false,
-            DNS | EMAIL | URI => syntax::is_domain_constraint(ascii(name)?),
-            IP => is_network(name),
-            _ => {
-                is_known = false;
-                true
-            }
-        };
-        is_valid.then_some(())
-    };
-    permitted.each(&mut check)?;
-    excluded.each(&mut check)?;
-    Some(is_known)
-}
-
-/// Whether the bytes are an address and a mask whose ones come first.
-fn is_network(bytes: &[u8]) -> bool {
-    let mask = bytes[bytes.len() / 2..].iter();
-    let bits = mask.flat_map(|byte| (0..8).rev().map(move |at| byte >> at & 1));
-    matches!(bytes.len(), 8 | 32) && bits.skip_while(|bit| *bit == 1).all(|bit| bit == 0)
-}
-
 fn check_subject_key_id(mut value: Elements<'_>) -> Option<()> {
     value.read(OCTET_STRING).map(drop)
 }
 
 fn check_authority_key_id(mut value: Elements<'_>) -> Option<()> {
     value.read(SEQUENCE)?.optional(FIELD).map(drop)
-}
-
-fn check_usages(mut value: Elements<'_>) -> Option<()> {
-    let usages = value.read(SEQUENCE)?;
-    usages.each(|usages| usages.identifier().map(drop))
 }
 
 fn check_crl_points(mut value: Elements<'_>) -> Option<()> {
@@ -378,7 +361,7 @@ mod tests {
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(1));
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign];
         let certificate = params.self_signed(&KeyPair::generate().unwrap()).unwrap();
-        assert!(Fields::read(certificate.der()).unwrap().may_sign());
+        assert!(Fields::read(certificate.der()).unwrap().is_authority);
         let mut refused = 0;
         for at in 0..certificate.der().len() {
             let mut changed = certificate.der().to_vec();

@@ -10,11 +10,14 @@
 
 #![forbid(unsafe_code)]
 
+mod alert;
 mod algorithms;
 mod authorities;
 mod auto;
 mod certificate;
+mod chain;
 mod connection;
+mod constraints;
 mod elements;
 mod end_entity;
 mod error;

@@ -1,4 +1,4 @@
-//! Checks the certificate policies of a chain (RFC 5280, section 6.1). webpki ignores them.
+//! Checks the certificate policies of a chain (RFC 5280, section 6.1).
 //!
 //! etcd asks for no particular policy. So a chain fails only if an authority requires a policy and none holds from the
 //! top to the end. For that, the lowest level of the standard's tree of policies is enough.
@@ -19,7 +19,7 @@ pub(super) fn are_valid(own: &Fields<'_>, intermediates: &[&Fields<'_>]) -> bool
     let mut left = [usize::MAX; 3];
     for authority in intermediates.iter().rev() {
         let (policies, [_, mappings_left, any_left]) = (&authority.policies, left);
-        let allows_any = any_left > 0 || authority.is_self_issued;
+        let allows_any = any_left > 0 || authority.is_self_issued();
         valid = narrowed(valid, &policies.asserted, allows_any);
         all_assert &= !policies.asserted.is_empty();
 
@@ -41,7 +41,7 @@ pub(super) fn are_valid(own: &Fields<'_>, intermediates: &[&Fields<'_>]) -> bool
             policies.inhibit_any,
         ];
         for (left, limit) in left.iter_mut().zip(limits) {
-            let counted = left.saturating_sub(usize::from(!authority.is_self_issued));
+            let counted = left.saturating_sub(usize::from(!authority.is_self_issued()));
             *left = counted.min(limit.unwrap_or(usize::MAX));
         }
     }

@@ -9,7 +9,7 @@ use rustls::{
 };
 use transport_http_net::{HandshakeCause, HandshakeError};
 
-use super::authorities::ChainError;
+use super::chain::ChainError;
 
 pub(super) fn unreadable(reason: String) -> HandshakeError {
     HandshakeError::new(
@@ -20,65 +20,57 @@ pub(super) fn unreadable(reason: String) -> HandshakeError {
 
 /// The error of a certificate that is not trusted. It determines the alert that the other side receives.
 pub(super) fn of_certificate(error: ChainError) -> Error {
-    match error {
-        ChainError::Invalid(error) => of_invalid(error),
-        ChainError::Unreadable(reason) => of_rules(unreadable(reason)),
-        ChainError::Policies => of_rules(HandshakeError::new(
-            HandshakeCause::BadCertificate,
-            format!(
-                "{UNVERIFIED}x509: no valid chains built: invalid policies; issue the certificate with a policy that \
-                 its authorities allow"
-            ),
-        )),
-    }
-}
-
-fn of_invalid(error: webpki::Error) -> Error {
-    use webpki::Error as Reason;
-    let other = error.to_string();
     let (cause, message) = match error {
-        Reason::UnknownIssuer => return CertificateError::UnknownIssuer.into(),
-        Reason::CertExpired { time, not_after } => {
+        ChainError::Unreadable(reason) => return of_rules(unreadable(reason)),
+        ChainError::UnknownIssuer => return CertificateError::UnknownIssuer.into(),
+        ChainError::Expired { time, not_after } => {
             return CertificateError::ExpiredContext { time, not_after }.into();
         }
-        Reason::CertNotValidYet { time, not_before } => {
+        ChainError::NotValidYet { time, not_before } => {
             return CertificateError::NotValidYetContext { time, not_before }.into();
         }
-        Reason::InvalidSignatureForPublicKey => (
+        ChainError::OtherKey => (
             HandshakeCause::UnknownAuthority,
             "certificate signed by unknown authority: a trusted one has the same name and another key",
         ),
-        Reason::EndEntityUsedAsCa => (
+        ChainError::MayNotSign => (
             HandshakeCause::UnknownAuthority,
             "certificate signed by unknown authority: the one that signed it may not do so; issue that one again with \
              basicConstraints CA:TRUE and keyUsage keyCertSign",
         ),
-        Reason::RequiredEkuNotFoundContext(_) => (
+        ChainError::OtherUsage => (
             HandshakeCause::BadCertificate,
             "certificate specifies an incompatible key usage: issue it with extendedKeyUsage clientAuth and serverAuth",
         ),
-        Reason::UnsupportedSignatureAlgorithmContext(_) => (
+        ChainError::UnknownAlgorithm => (
             HandshakeCause::BadCertificate,
             "cannot verify signature: insecure or unknown algorithm; issue the certificate again with SHA-256",
         ),
-        Reason::UnsupportedSignatureAlgorithmForPublicKeyContext(_) => (
+        ChainError::UnknownKindOfKey => (
             HandshakeCause::BadCertificate,
             "cannot verify signature: unknown kind of key; supported are RSA, ECDSA on P-256, P-384 and P-521, and \
              Ed25519",
         ),
-        Reason::PathLenConstraintViolated => (
+        ChainError::PathLength => (
             HandshakeCause::BadCertificate,
             "too many intermediates for path length constraint",
         ),
-        Reason::NameConstraintViolation => (
+        ChainError::Names => (
             HandshakeCause::Name,
             "a root or intermediate certificate is not authorized to sign for this name",
         ),
-        Reason::UnsupportedCriticalExtension => (
+        ChainError::UnknownLimit => (
             HandshakeCause::BadCertificate,
             "unhandled critical extension",
         ),
-        _ => (HandshakeCause::BadCertificate, &*other),
+        ChainError::Policies => (
+            HandshakeCause::BadCertificate,
+            "no valid chains built: invalid policies; issue the certificate with a policy that its authorities allow",
+        ),
+        ChainError::TooManyIssuers => (
+            HandshakeCause::UnknownAuthority,
+            "signature check attempts limit reached while verifying certificate chain",
+        ),
     };
     of_rules(HandshakeError::new(
         cause,

@@ -117,8 +117,22 @@ fn has_valid_escapes(text: &str) -> bool {
     escapes.all(|after| after.bytes().take(2).filter(u8::is_ascii_hexdigit).count() == 2)
 }
 
-/// Whether a text is an e-mail address of RFC 2821.
-pub(super) fn is_mailbox(address: &str) -> bool {
+/// An e-mail address.
+#[derive(Debug)]
+pub(super) struct Mailbox<'a> {
+    /// Without quotes and escapes.
+    local: String,
+    pub(super) domain: &'a str,
+}
+
+impl PartialEq for Mailbox<'_> {
+    fn eq(&self, other: &Self) -> bool {
+        self.local == other.local && self.domain.eq_ignore_ascii_case(other.domain)
+    }
+}
+
+/// Reads an e-mail address of RFC 2821.
+pub(super) fn mailbox(address: &str) -> Option<Mailbox<'_>> {
     let is_quoted = address.starts_with('"');
     let end = if is_quoted { '"' } else { '@' };
     let mut letters = address[usize::from(is_quoted)..].chars();
@@ -131,15 +145,15 @@ pub(super) fn is_mailbox(address: &str) -> bool {
             Some(letter) if letter.is_ascii_graphic() && !"\"(),:;<>[]".contains(letter) => {
                 local.push(letter);
             }
-            _ => return false,
+            _ => return None,
         }
     }
     let rest = letters.as_str();
-    if is_quoted {
-        !local.contains(['\0', '\n', '\r']) && rest.strip_prefix('@').is_some_and(is_domain)
-    } else {
-        local.split('.').all(|word| !word.is_empty()) && is_domain(rest)
-    }
+    let (is_valid, domain) = match is_quoted {
+        true => (!local.contains(['\0', '\n', '\r']), rest.strip_prefix('@')?),
+        false => (local.split('.').all(|word| !word.is_empty()), rest),
+    };
+    (is_valid && is_domain(domain)).then_some(Mailbox { local, domain })
 }
 
 #[cfg(test)]
@@ -194,10 +208,10 @@ mod tests {
     #[test]
     fn a_mailbox_has_a_local_part_and_a_domain() {
         for valid in ["a.b+c@example.org", "\"a b@\"@example.org", "a\\ b@c"] {
-            assert!(is_mailbox(valid), "{valid}");
+            assert!(mailbox(valid).is_some(), "{valid}");
         }
         for invalid in ["", "a", "@b", "a..b@c", "a b@c", "a@b.", "\"a@b", "\"a\"b"] {
-            assert!(!is_mailbox(invalid), "{invalid}");
+            assert!(mailbox(invalid).is_none(), "{invalid}");
         }
     }
 }

@@ -20,9 +20,10 @@ use transport_http_net::{HandshakeCause, HandshakeError, internal::Introduction}
 
 use super::{
     algorithms::ALGORITHMS,
-    authorities::{Authorities, Purpose},
+    authorities::Authorities,
     certificate::{CertificateNames, RevokedSerials, serial},
-    end_entity::EndEntity,
+    chain::Purpose,
+    end_entity::plain,
     refusal::{of_certificate, of_rules, unreadable},
 };
 
@@ -82,11 +83,13 @@ impl CertificateRules {
 /// the same text.
 fn is_for(certificate: &CertificateDer<'_>, names: &CertificateNames, host: &str) -> bool {
     match ServerName::try_from(host) {
-        Ok(name) => ParsedCertificate::try_from(&*EndEntity::new(certificate).certificate)
-            .and_then(|certificate| verify_server_name(&certificate, &name))
-            .is_ok(),
+        Ok(name) => check_server_name(certificate, &name).is_ok(),
         Err(_) => names.dns.iter().any(|name| name.eq_ignore_ascii_case(host)),
     }
+}
+
+fn check_server_name(certificate: &[u8], name: &ServerName<'_>) -> Result<(), Error> {
+    verify_server_name(&ParsedCertificate::try_from(&plain(certificate)?)?, name)
 }
 
 /// The methods that are the same for clients and servers.
@@ -101,8 +104,7 @@ macro_rules! delegate_signatures {
             if self.authorities.is_none() {
                 return Ok(HandshakeSignatureValid::assertion());
             }
-            let readable = EndEntity::new(certificate).certificate;
-            verify_tls12_signature(message, &readable, signed, &ALGORITHMS)
+            verify_tls12_signature(message, &plain(certificate)?, signed, &ALGORITHMS)
         }
 
         fn verify_tls13_signature(
@@ -114,8 +116,7 @@ macro_rules! delegate_signatures {
             if self.authorities.is_none() {
                 return Ok(HandshakeSignatureValid::assertion());
             }
-            let readable = EndEntity::new(certificate).certificate;
-            verify_tls13_signature(message, &readable, signed, &ALGORITHMS)
+            verify_tls13_signature(message, &plain(certificate)?, signed, &ALGORITHMS)
         }
 
         fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
@@ -187,8 +188,7 @@ impl ServerCertVerifier for Verifier {
         if let Some(authorities) = &self.authorities {
             let verified = authorities.verify(Purpose::Server, own, others, now);
             verified.map_err(of_certificate)?;
-            let readable = EndEntity::new(own).certificate;
-            verify_server_name(&ParsedCertificate::try_from(&*readable)?, name)?;
+            check_server_name(own, name)?;
             self.rules.check(own, others).map_err(of_rules)?;
         }
         Ok(ServerCertVerified::assertion())

@@ -1,4 +1,4 @@
-//! Forms with limits and mistakes that webpki ignores, and Go does not.
+//! Forms with limits and mistakes in their extensions.
 
 use rcgen::{CertificateParams, CustomExtension, KeyUsagePurpose};
 use x509_cert::der::{Decode, asn1::Any};
@@ -23,6 +23,7 @@ const UNKNOWN: u64 = 99;
 // The tags of kinds of names.
 const EMAIL: u8 = 0x81;
 const DNS: u8 = 0x82;
+const DIRECTORY: u8 = 0xa4;
 const URI: u8 = 0x86;
 const IP: u8 = 0x87;
 const REGISTERED_ID: u8 = 0x88;
@@ -39,6 +40,7 @@ pub(crate) fn add(forms: &mut Forms) {
     issuers(forms, &root);
     policies(forms, &root);
     constraints(forms, &root);
+    constrained_names(forms, &root);
     malformed(forms, &root);
 }
 
@@ -152,6 +154,11 @@ fn policies(forms: &mut Forms, root: &Holder) {
         ("a mapped policy", BOTH, vec![strict(ONE), mapping.clone(), vec![asserts(TWO)]]),
         ("a policy that is mapped away", NEITHER, vec![strict(ONE), mapping.clone(), vec![asserts(ONE)]]),
         ("a mapping that is inhibited", NEITHER, vec![no_mapping, mapping, vec![asserts(TWO)]]),
+        ("a critical policy", BOTH, vec![vec![critical(asserts(ONE))], vec![critical(asserts(ONE))]]),
+        ("a critical demand for its policy", BOTH, vec![vec![asserts(ONE), critical(requires(0))], vec![asserts(ONE)]]),
+        ("a critical demand for another policy", NEITHER, vec![vec![asserts(ONE), critical(requires(0))], vec![asserts(TWO)]]),
+        ("a critical mapping", BOTH, vec![strict(ONE), vec![asserts(ONE), critical(maps(ONE, TWO))], vec![asserts(TWO)]]),
+        ("twelve intermediates", BOTH, vec![vec![]; 13]),
         ("a mapping to any policy", NEITHER, vec![vec![asserts(ONE), maps(ONE, ANY)], vec![]]),
     ];
     for (name, expected, extensions) in chains {
@@ -187,6 +194,66 @@ fn constraints(forms: &mut Forms, root: &Holder) {
     let unknown = [critical(excludes(REGISTERED_ID, ONE))];
     let limited = Holder::alone(extended(authority("unknown kind"), &unknown), USUAL);
     chain(forms, &limited, (name, NEITHER), &[vec![]]);
+}
+
+fn constrained_names(forms: &mut Forms, root: &Holder) {
+    const PERMITS: u8 = 0xa0;
+    const EXCLUDES: u8 = 0xa1;
+    let limit = |list, kind, name: &[u8]| {
+        let trees = element(list, &sequence(&[element(kind, name)]));
+        extension(NAME_CONSTRAINTS, sequence(&[trees]))
+    };
+    let spiffe = b"spiffe://a.example/app";
+    let mapped = [&[0; 10][..], &[255, 255, 10, 0, 0, 1]].concat();
+    #[rustfmt::skip]
+    let chains: [(_, _, _, _, &[u8], &[u8]); _] = [
+        ("a permitted URI", BOTH, PERMITS, URI, b"a.example", spiffe),
+        ("a URI in a permitted domain", BOTH, PERMITS, URI, b"EXAMPLE", b"https://user@a.example:1/"),
+        ("a URI below a permitted domain", BOTH, PERMITS, URI, b".example", spiffe),
+        ("a URI that is not below the permitted domain", NEITHER, PERMITS, URI, b".a.example", spiffe),
+        ("a URI that only ends like the permitted one", NEITHER, PERMITS, URI, b"ample", spiffe),
+        ("a URI with the permitted host as its user", NEITHER, PERMITS, URI, b"a.example", b"spiffe://a.example@b.example/"),
+        ("a URI with an address below constraints", NEITHER, EXCLUDES, URI, b"a.example", b"spiffe://10.0.0.1/"),
+        ("an excluded URI", NEITHER, EXCLUDES, URI, b"A.example", spiffe),
+        ("a URI that is not excluded", BOTH, EXCLUDES, URI, b"b.example", spiffe),
+        ("a URI where all are excluded", NEITHER, EXCLUDES, URI, b"", spiffe),
+        ("a permitted mailbox", BOTH, PERMITS, EMAIL, b"me@A.example", b"\"me\"@a.example"),
+        ("another mailbox than the permitted one", NEITHER, PERMITS, EMAIL, b"me@a.example", b"Me@a.example"),
+        ("a mailbox in a permitted domain", BOTH, PERMITS, EMAIL, b"a.example", b"me@b.a.example"),
+        ("a mailbox in another domain", NEITHER, PERMITS, EMAIL, b"a.example", b"a.example@b.example"),
+        ("an excluded mailbox", NEITHER, EXCLUDES, EMAIL, b"me@a.example", b"me@A.example"),
+        ("a mailbox in an excluded domain", NEITHER, EXCLUDES, EMAIL, b".example", b"me@a.example"),
+        ("a wildcard in a permitted domain", BOTH, PERMITS, DNS, b"a.example", b"*.a.example"),
+        ("a wildcard over a permitted name", NEITHER, PERMITS, DNS, b"a.example", b"*.example"),
+        ("addresses in a permitted network", BOTH, PERMITS, IP, &[127, 0, 0, 0, 255, 128, 0, 0], &[127, 127, 0, 1]),
+        ("an address beside the permitted network", NEITHER, PERMITS, IP, &[127, 0, 0, 0, 255, 128, 0, 0], &[127, 128, 0, 1]),
+        ("an address of another version than the permitted ones", NEITHER, PERMITS, IP, &[0; 8], &mapped),
+        ("an excluded address", NEITHER, EXCLUDES, IP, &[10, 0, 0, 0, 255, 0, 0, 0], &[10, 1, 2, 3]),
+    ];
+    for (name, expected, list, kind, subtree, own) in chains {
+        let of_issuer = critical(limit(list, kind, subtree));
+        let extensions = [vec![of_issuer], vec![also_named(kind, own)]];
+        chain(forms, root, (name, expected), &extensions);
+    }
+
+    let of_uris = || vec![limit(PERMITS, URI, b"b.example")];
+    let named = || vec![also_named(URI, spiffe)];
+    let unit = sequence(&[element(6, &[0x55, 4, 10]), element(12, b"company")]);
+    let company = limit(PERMITS, DIRECTORY, &sequence(&[element(0x31, &unit)]));
+    #[rustfmt::skip]
+    let chains = [
+        ("a URI that an authority further up does not permit", NEITHER, vec![of_uris(), vec![], named()]),
+        ("an intermediate with a URI that is not permitted", NEITHER, vec![of_uris(), named(), vec![]]),
+        ("an authority outside its own constraints", BOTH, vec![[of_uris(), named()].concat(), vec![]]),
+        ("a constraint on directory names", BOTH, vec![vec![company.clone()], vec![]]),
+        ("a critical constraint on directory names", NEITHER, vec![vec![critical(company)], vec![]]),
+    ];
+    for (name, expected, extensions) in chains {
+        chain(forms, root, (name, expected), &extensions);
+    }
+    let limited = Holder::alone(extended(authority("for URIs"), &of_uris()), USUAL);
+    let name = "a URI that the trusted authority does not permit";
+    chain(forms, &limited, (name, NEITHER), &[named()]);
 }
 
 fn malformed(forms: &mut Forms, root: &Holder) {

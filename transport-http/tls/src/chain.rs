@@ -1,0 +1,134 @@
+//! The rules for the certificates of a chain: for each by itself, for each issuer, and for all together.
+//!
+//! Invariant: they are those of Go's `crypto/x509`.
+
+use std::iter::once;
+
+use rustls::pki_types::UnixTime;
+
+use super::{algorithms::ALGORITHMS, constraints, fields::Fields, policies};
+
+// Extended key usages in DER.
+const ANY_USAGE: &[u8] = &[0x55, 29, 37, 0];
+const SERVER_USAGE: &[u8] = &[0x2b, 6, 1, 5, 5, 7, 3, 1];
+const CLIENT_USAGE: &[u8] = &[0x2b, 6, 1, 5, 5, 7, 3, 2];
+
+/// Why a certificate is not trusted.
+#[derive(Debug, PartialEq)]
+pub(super) enum ChainError {
+    /// One of the certificates that the other side has sent cannot be read.
+    Unreadable(String),
+    Expired {
+        time: UnixTime,
+        not_after: UnixTime,
+    },
+    NotValidYet {
+        time: UnixTime,
+        not_before: UnixTime,
+    },
+    /// A critical extension, or a part of one, is unknown.
+    UnknownLimit,
+    OtherUsage,
+    UnknownIssuer,
+    TooManyIssuers,
+    /// The issuer is no authority.
+    MayNotSign,
+    UnknownAlgorithm,
+    UnknownKindOfKey,
+    /// The issuer has the right name and another key.
+    OtherKey,
+    PathLength,
+    /// A name is outside the constraints of an authority.
+    Names,
+    /// An authority requires a policy that the chain does not have.
+    Policies,
+}
+
+/// What a certificate is used for.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Purpose {
+    Server,
+    Client,
+}
+
+/// Checks that a certificate is valid at this time, and serves the purpose.
+pub(super) fn check_certificate(
+    fields: &Fields<'_>,
+    purpose: Purpose,
+    time: UnixTime,
+) -> Result<(), ChainError> {
+    if fields.has_unknown_limit {
+        return Err(ChainError::UnknownLimit);
+    }
+    let invalid = || ChainError::Unreadable("x509: invalid validity".into());
+    let [not_before, not_after] = fields.validity().ok_or_else(invalid)?;
+    if time < not_before {
+        return Err(ChainError::NotValidYet { time, not_before });
+    }
+    if time > not_after {
+        return Err(ChainError::Expired { time, not_after });
+    }
+    let wanted = match purpose {
+        Purpose::Server => SERVER_USAGE,
+        Purpose::Client => CLIENT_USAGE,
+    };
+    let usages = &fields.usages;
+    let serves = usages.is_empty() || usages.contains(&wanted) || usages.contains(&ANY_USAGE);
+    serves.then_some(()).ok_or(ChainError::OtherUsage)
+}
+
+/// Checks that `issuer` has signed the last of the certificates `below` it, and may do so.
+pub(super) fn check_issuer(
+    issuer: &Fields<'_>,
+    is_trusted: bool,
+    below: &[&Fields<'_>],
+) -> Result<(), ChainError> {
+    let is_repeated = below.iter().any(|signed| signed.owner == issuer.owner);
+    let (last, rest) = below
+        .split_last()
+        .filter(|_| !is_repeated)
+        .ok_or(ChainError::UnknownIssuer)?;
+    // Before version 3 there is no place for the mark of an authority.
+    let is_authority = issuer.is_authority || (is_trusted && issuer.version < 3);
+    if !is_authority || issuer.is_for_other_use {
+        return Err(ChainError::MayNotSign);
+    }
+    check_signature(last, issuer)?;
+    // Unlike the standard, Go also counts the intermediates that an authority has issued to itself.
+    if issuer.path_length.is_some_and(|most| rest.len() > most) {
+        return Err(ChainError::PathLength);
+    }
+    Ok(())
+}
+
+fn check_signature(signed: &Fields<'_>, issuer: &Fields<'_>) -> Result<(), ChainError> {
+    let (signature, key) = (&signed.signature, &issuer.key);
+    let known = ALGORITHMS.all.iter();
+    let mut known = known
+        .filter(|known| *known.signature_alg_id() == *signature.algorithm)
+        .peekable();
+    known.peek().ok_or(ChainError::UnknownAlgorithm)?;
+    let algorithm = known.find(|known| *known.public_key_alg_id() == *key.algorithm);
+    algorithm
+        .ok_or(ChainError::UnknownKindOfKey)?
+        .verify_signature(key.bytes, signed.signed, signature.bytes)
+        .map_err(|_| ChainError::OtherKey)
+}
+
+/// Checks the limits that authorities set for all certificates below them. The `intermediates` begin with the issuer of
+/// `own`.
+pub(super) fn check_whole(
+    own: &Fields<'_>,
+    intermediates: &[&Fields<'_>],
+    root: &Fields<'_>,
+) -> Result<(), ChainError> {
+    let mut below = vec![&own.names];
+    for issuer in intermediates.iter().copied().chain(once(root)) {
+        if !constraints::allow(issuer.constraints.as_ref(), &below) {
+            return Err(ChainError::Names);
+        }
+        below.push(&issuer.names);
+    }
+    let are_valid = policies::are_valid(own, intermediates);
+    are_valid.then_some(()).ok_or(ChainError::Policies)
+}

@@ -1,0 +1,238 @@
+//! The alternative names of a certificate, and the constraints that an authority sets for them (RFC 5280, section
+//! 4.2.1.10).
+//!
+//! Invariant: the rules are Go's. So a domain includes its subdomains, for URIs and mailboxes too. A constraint of another
+//! kind, such as a directory name, is unknown: it has no effect, and must not be critical.
+
+use std::net::IpAddr;
+
+use super::{
+    elements::{Elements, FIELD, NESTED_FIELD, SEQUENCE},
+    syntax::{self, Mailbox},
+};
+
+// The tags of the kinds of names that Go knows.
+const EMAIL: u8 = FIELD + 1;
+const DNS: u8 = FIELD + 2;
+pub(super) const URI: u8 = FIELD + 6;
+const IP: u8 = FIELD + 7;
+
+/// Most pairs of a name and a constraint for one authority.
+const COMPARISONS_MAX: usize = 250_000;
+
+/// The alternative names of a certificate.
+#[derive(Debug, Default)]
+pub(super) struct Names<'a> {
+    pub(super) dns: Vec<&'a str>,
+    pub(super) ips: Vec<IpAddr>,
+    uri_hosts: Vec<&'a str>,
+    mailboxes: Vec<Mailbox<'a>>,
+    /// Whether one of them cannot be compared with constraints.
+    has_incomparable: bool,
+}
+
+impl<'a> Names<'a> {
+    /// Reads the extension. Returns whether one of the names is of a known kind.
+    pub(super) fn add(&mut self, mut value: Elements<'a>) -> Option<bool> {
+        let mut is_known = false;
+        value.read(SEQUENCE)?.each(|names| {
+            let (kind, name) = names.any()?;
+            let is_comparable = match kind {
+                EMAIL => {
+                    let mailbox = syntax::mailbox(ascii(name)?);
+                    mailbox
+                        .map(|mailbox| self.mailboxes.push(mailbox))
+                        .is_some()
+                }
+                URI => {
+                    let host = syntax::uri_host(ascii(name)?)?;
+                    self.uri_hosts.push(host);
+                    syntax::is_named_host(host)
+                }
+                DNS => {
+                    let name = ascii(name)?;
+                    self.dns.push(name);
+                    syntax::is_domain(name)
+                }
+                IP => {
+                    self.ips.push(address(name)?);
+                    true
+                }
+                _ => return Some(()),
+            };
+            is_known = true;
+            self.has_incomparable |= !is_comparable;
+            Some(())
+        })?;
+        Some(is_known)
+    }
+
+    fn count(&self) -> usize {
+        self.dns.len() + self.ips.len() + self.uri_hosts.len() + self.mailboxes.len()
+    }
+}
+
+/// The name constraints of an authority.
+#[derive(Debug)]
+pub(super) struct Constraints<'a> {
+    permitted: Subtrees<'a>,
+    excluded: Subtrees<'a>,
+}
+
+#[derive(Debug, Default)]
+struct Subtrees<'a> {
+    dns: Vec<&'a str>,
+    /// Each is an address and its mask.
+    networks: Vec<&'a [u8]>,
+    uri_hosts: Vec<&'a str>,
+    /// Each is a mailbox or a domain.
+    mail: Vec<&'a str>,
+    has_unknown: bool,
+}
+
+impl<'a> Constraints<'a> {
+    /// Reads the extension.
+    pub(super) fn read(mut value: Elements<'a>) -> Option<Constraints<'a>> {
+        let mut both = value.read(SEQUENCE)?;
+        let permitted = both.optional(NESTED_FIELD)?;
+        let excluded = both.optional(NESTED_FIELD + 1)?;
+        if !value.is_empty() || !both.is_empty() || (permitted.is_empty() && excluded.is_empty()) {
+            return None;
+        }
+        Some(Constraints {
+            permitted: Subtrees::read(permitted)?,
+            excluded: Subtrees::read(excluded)?,
+        })
+    }
+
+    /// Whether all are of a known kind.
+    pub(super) fn are_known(&self) -> bool {
+        !self.permitted.has_unknown && !self.excluded.has_unknown
+    }
+
+    fn allow(&self, names: &Names<'_>) -> bool {
+        let Constraints {
+            permitted,
+            excluded,
+        } = self;
+        let allows_host = |host: &str, permitted: &[&str], excluded: &[&str]| {
+            is_permitted(permitted, |domain| is_within(host, domain))
+                && !excluded.iter().any(|domain| may_be_within(host, domain))
+        };
+        let allows_dns = |name: &&str| allows_host(name, &permitted.dns, &excluded.dns);
+        let allows_uri = |host: &&str| allows_host(host, &permitted.uri_hosts, &excluded.uri_hosts);
+        let allows_ip = |ip: &IpAddr| {
+            // Go finds an address like `::ffff:10.0.0.1` in no ordinary network.
+            let is_mapped = ip.to_canonical() != *ip;
+            let has = |network: &&[u8]| is_in_network(*ip, network);
+            is_permitted(&permitted.networks, |network| !is_mapped && has(network))
+                && !excluded.networks.iter().any(has)
+        };
+        let allows_mailbox = |mailbox: &Mailbox<'_>| {
+            let is_named =
+                |constraint: &str, is_within: fn(&str, &str) -> bool| match syntax::mailbox(
+                    constraint,
+                ) {
+                    Some(named) => named == *mailbox,
+                    None => is_within(mailbox.domain, constraint),
+                };
+            is_permitted(&permitted.mail, |mail| is_named(mail, is_within))
+                && !excluded
+                    .mail
+                    .iter()
+                    .any(|mail| is_named(mail, may_be_within))
+        };
+        !names.has_incomparable
+            && names.dns.iter().all(allows_dns)
+            && names.uri_hosts.iter().all(allows_uri)
+            && names.ips.iter().all(allows_ip)
+            && names.mailboxes.iter().all(allows_mailbox)
+    }
+}
+
+/// Whether the constraints of an authority, if it has any, allow the names of all certificates `below` it.
+pub(super) fn allow(constraints: Option<&Constraints<'_>>, below: &[&Names<'_>]) -> bool {
+    constraints.is_none_or(|constraints| {
+        let names: usize = below.iter().map(|names| names.count()).sum();
+        let subtrees = constraints.permitted.count() + constraints.excluded.count();
+        names * subtrees <= COMPARISONS_MAX && below.iter().all(|names| constraints.allow(names))
+    })
+}
+
+impl<'a> Subtrees<'a> {
+    fn read(list: Elements<'a>) -> Option<Subtrees<'a>> {
+        let mut read = Subtrees::default();
+        list.each(|list| {
+            let (kind, name) = list.read(SEQUENCE)?.any()?;
+            let domain = || ascii(name).filter(|name| syntax::is_domain_constraint(name));
+            match kind {
+                DNS => read.dns.push(domain()?),
+                URI => read
+                    .uri_hosts
+                    .push(domain().filter(|host| !syntax::is_address(host))?),
+                EMAIL if name.contains(&b'@') => {
+                    read.mail
+                        .push(ascii(name).filter(|name| syntax::mailbox(name).is_some())?);
+                }
+                EMAIL => read.mail.push(domain()?),
+                IP => read.networks.push(is_network(name).then_some(name)?),
+                _ => read.has_unknown = true,
+            }
+            Some(())
+        })?;
+        Some(read)
+    }
+
+    fn count(&self) -> usize {
+        self.dns.len() + self.networks.len() + self.uri_hosts.len() + self.mail.len()
+    }
+}
+
+/// Without a permitted subtree of its kind, every name is permitted.
+fn is_permitted<T>(subtrees: &[T], contains: impl FnMut(&T) -> bool) -> bool {
+    subtrees.is_empty() || subtrees.iter().any(contains)
+}
+
+/// Whether a name is the domain or below it. With a dot before the domain, it must be below.
+fn is_within(name: &str, domain: &str) -> bool {
+    let Some(at) = name.len().checked_sub(domain.len()) else {
+        return false;
+    };
+    let (labels, end) = name.as_bytes().split_at(at);
+    let is_whole = labels.is_empty() || labels.ends_with(b".") || domain.starts_with('.');
+    domain.is_empty() || (is_whole && end.eq_ignore_ascii_case(domain.as_bytes()))
+}
+
+/// As [`is_within`], and also true if a wildcard in the name may stand for the domain.
+fn may_be_within(name: &str, domain: &str) -> bool {
+    let parents = name.split_once('.').zip(domain.split_once('.'));
+    let are_siblings = parents.is_some_and(|((_, a), (_, b))| a.eq_ignore_ascii_case(b));
+    is_within(name, domain) || (name.starts_with('*') && are_siblings)
+}
+
+fn is_in_network(ip: IpAddr, network: &[u8]) -> bool {
+    let (base, mask) = network.split_at(network.len() / 2);
+    let octets = match ip {
+        IpAddr::V4(ip) => ip.octets().to_vec(),
+        IpAddr::V6(ip) => ip.octets().to_vec(),
+    };
+    let mut bytes = octets.iter().zip(base).zip(mask);
+    octets.len() == base.len() && bytes.all(|((a, b), mask)| (a ^ b) & mask == 0)
+}
+
+/// Whether the bytes are an address and a mask whose ones come first.
+fn is_network(bytes: &[u8]) -> bool {
+    let mask = bytes[bytes.len() / 2..].iter();
+    let bits = mask.flat_map(|byte| (0..8).rev().map(move |at| byte >> at & 1));
+    matches!(bytes.len(), 8 | 32) && bits.skip_while(|bit| *bit == 1).all(|bit| bit == 0)
+}
+
+fn ascii(bytes: &[u8]) -> Option<&str> {
+    str::from_utf8(bytes).ok().filter(|text| text.is_ascii())
+}
+
+fn address(octets: &[u8]) -> Option<IpAddr> {
+    let v4 = <[u8; 4]>::try_from(octets).map(IpAddr::from);
+    let v6 = <[u8; 16]>::try_from(octets).map(IpAddr::from);
+    v4.or(v6).ok()
+}
