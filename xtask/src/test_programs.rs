@@ -1,7 +1,7 @@
 //! `cargo xtask test [CRATE] [FILTER] [--fast]`: builds tests and runs two test programs at a time.
 //!
 //! `cargo test` would run them one after the other, but most of them wait for timers, disks and other processes. The
-//! output goes to `target/test-output` and is printed if a program fails. `--fast` leaves out the folders `tests`,
+//! output goes to `target/test-output`; that of failed tests is printed at the end. `--fast` leaves out the folders `tests`,
 //! the examples in the documentation, and the simulated crashes. A filter leaves out the examples, too.
 //!
 //! CRATE is the name or the folder of a package. Its dependencies get the features that they have in the whole workspace,
@@ -95,7 +95,8 @@ pub fn test(mut args: Arguments) -> Outcome {
     let mut results = run_all(others);
     results.extend(run_all(alone));
     let failed = results.iter().filter_map(|result| result.as_ref().err());
-    let failed: Vec<&str> = failed.map(String::as_str).collect();
+    let failed = failed.inspect(|failure| println!("{}", failure.report));
+    let failed: Vec<&str> = failed.map(|failure| &*failure.name).collect();
     if !failed.is_empty() {
         return Err(format!("failed: {}", failed.join(", ")));
     }
@@ -136,8 +137,16 @@ struct Counts {
     skipped: usize,
 }
 
-/// Runs the programs. Returns for each its counts, or its name if it failed.
-fn run_all(programs: Vec<Program>) -> Vec<Result<Counts, String>> {
+/// A program that has failed.
+#[derive(Default)]
+struct Failure {
+    name: String,
+    /// The output of its failed tests, or all output if it has not listed them.
+    report: String,
+}
+
+/// Runs the programs.
+fn run_all(programs: Vec<Program>) -> Vec<Result<Counts, Failure>> {
     let queue = Mutex::new(programs.into_iter());
     // No thread panics while it holds the lock.
     let next = || queue.lock().ok()?.next();
@@ -146,7 +155,9 @@ fn run_all(programs: Vec<Program>) -> Vec<Result<Counts, String>> {
         let workers: Vec<_> = (0..AT_ONCE).map(|_| scope.spawn(work)).collect();
         let results = workers.into_iter().map(|worker| {
             // A panic of xtask itself also counts as a failure.
-            worker.join().unwrap_or_else(|_| vec![Err("xtask".into())])
+            worker
+                .join()
+                .unwrap_or_else(|_| vec![Err(Failure::default())])
         });
         results.flatten().collect()
     })
@@ -182,8 +193,8 @@ impl Program {
         })
     }
 
-    /// Runs it and prints the result. Returns its counts, or the name if it failed.
-    fn run(mut self) -> Result<Counts, String> {
+    /// Runs it and prints the result.
+    fn run(mut self) -> Result<Counts, Failure> {
         let begun = Instant::now();
         let status = self.status();
         let seconds = begun.elapsed().as_secs_f64();
@@ -206,11 +217,12 @@ impl Program {
                 Ok(Counts { passed, skipped })
             }
             Err(problem) => {
-                println!(
-                    "{output}\n{} failed after {seconds:.1} s: {problem}",
-                    self.name
-                );
-                Err(self.name)
+                println!("{seconds:6.1} s  {}: failed: {problem}", self.name);
+                let report = output[output.find("\nfailures:\n").unwrap_or(0)..].into();
+                Err(Failure {
+                    name: self.name,
+                    report,
+                })
             }
         }
     }
@@ -316,7 +328,9 @@ mod tests {
         };
         let programs = ["true", "false", "true", "no-such-program"].map(program);
         let results = run_all(programs.into()).into_iter();
-        let mut failed: Vec<_> = results.filter_map(Result::err).collect();
+        let mut failed: Vec<_> = results
+            .filter_map(|result| Some(result.err()?.name))
+            .collect();
         failed.sort_unstable();
         assert_eq!(failed, ["false", "no-such-program"]);
     }

@@ -82,10 +82,16 @@ async fn calls_and_renewals_leave_a_member_that_hangs() {
     let mut members = cluster.start();
     leader_first(&mut members);
     members.reverse();
-    let (connected, new) = (client(ports(&members)), client(ports(&members)));
-    let hurried = client(ports(&members)).with_timeout(Duration::from_secs(2));
-    hurried.with_timeout(DEADLINE).get("k").await.unwrap();
-    let lease = connected.lease(6).await.unwrap();
+    // With all endpoints at once, a client may connect to another member that speaks sooner.
+    let at_first = async || {
+        let client = client(ports(&members[..1]));
+        client.get("k").await.unwrap();
+        let all = config(ports(&members)).endpoints;
+        assert!(client.set_endpoints(&all).unwrap());
+        client
+    };
+    let (connected, hurried) = (at_first().await, at_first().await);
+    let lease = connected.lease(12).await.unwrap();
     let put = PutRequest {
         key: "k".into(),
         lease: lease.id(),
@@ -93,14 +99,16 @@ async fn calls_and_renewals_leave_a_member_that_hangs() {
     };
     connected.call(put).await.unwrap();
     members[0].signal(Signal::STOP);
-    new.put("other", "v").await.unwrap();
-    assert!(matches!(hurried.get("k").await, Err(Error::Timeout(_))));
-    hurried
-        .with_timeout(Duration::from_secs(9))
-        .get("k")
-        .await
-        .unwrap();
-    sleep(Duration::from_secs(6)).await;
+    let lifetime = sleep(Duration::from_secs(13));
+    client(ports(&members)).get("k").await.unwrap();
+    let unanswered = hurried.with_timeout(Duration::from_secs(2)).get("k").await;
+    assert!(
+        matches!(unanswered, Err(Error::Timeout(_))),
+        "{unanswered:?}"
+    );
+    let soon = hurried.with_timeout(Duration::from_secs(9));
+    soon.get("k").await.unwrap();
+    lifetime.await;
     assert!(!lease.has_ended());
     assert!(connected.get("k").await.unwrap().is_some());
 }
