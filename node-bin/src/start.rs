@@ -9,6 +9,7 @@ mod running;
 mod settings;
 mod stop;
 mod store;
+mod version;
 
 use std::{
     sync::{Arc, OnceLock},
@@ -128,6 +129,7 @@ pub async fn start_on(
     let opening = Instant::now();
     let (log, store) = open_store(&config, &recorder, &ended, log, restarted).await?;
     let (reader, watch_hub) = (store.reader(), store.watch_hub());
+    let config = version::fitted(config, reader.cluster_version(), &peers, &remotes).await;
     let ids = (id, cluster_id);
     starting::restored(&config, ids, &reader, opening.elapsed(), restarted);
     let data_version = versions::data_version_at_start(config.server_version, &reader.membership());
@@ -264,7 +266,7 @@ fn start_raft(
         store,
         StateMachineOptions {
             local: ids.0,
-            version: config.server_version,
+            version: config.highest_version(),
             warn_after: config.warning_apply_duration,
             drop_v2_data: config.drop_v2_data,
         },

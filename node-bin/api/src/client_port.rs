@@ -1,6 +1,6 @@
 //! The client port: gRPC over HTTP/2 and HTTP/1.1 on one port or Unix socket, in plain text or over TLS.
 //!
-//! The first bytes of a connection select the protocol, as in etcd's cmux. hyper serves HTTP/1.1, and `http2` serves
+//! The first bytes of a connection select the protocol, as in etcd's cmux. `http1` serves HTTP/1.1 on hyper, and `http2` serves
 //! HTTP/2 on the library below hyper, `h2`: compared with hyper's server, a put costs a fifth less CPU time.
 //!
 //! Invariant: [`serve`] joins the tasks of all connections and streams, and they end within the shutdown deadline. A
@@ -10,16 +10,17 @@ mod answer;
 mod authority;
 mod gathering;
 mod hpack;
+mod http1;
 mod http2;
 mod keepalive;
 mod opening;
 mod outgoing;
 mod security;
 mod socket;
+mod websocket;
 mod windows;
 
 use std::{
-    convert::Infallible,
     future::{Future, pending},
     io,
     net::SocketAddr,
@@ -35,8 +36,6 @@ use h2::{
     server::{self, SendResponse},
 };
 use http::{Request, Response, Version, header::CONTENT_TYPE};
-use hyper::{body::Incoming, server::conn::http1, service::service_fn};
-use hyper_util::rt::{TokioIo, TokioTimer};
 use node_config::Config;
 use node_host::listen::ListeningSocket;
 use node_member::{
@@ -56,7 +55,7 @@ use self::{
     answer::{Arrival, Respond, answer},
     http2::Http2,
     keepalive::Keepalive,
-    outgoing::{Outgoing, Piece},
+    outgoing::Piece,
     security::HttpConnection,
     socket::Watched,
 };
@@ -80,9 +79,7 @@ const FIRST_REQUEST_DEADLINE: Duration = Duration::from_secs(120);
 const SHUTDOWN_DEADLINE: Duration = Duration::from_secs(5);
 /// Time for a client without a request to close its connection after it was asked to.
 const GOODBYE_DEADLINE: Duration = Duration::from_secs(1);
-/// Time for the head of an HTTP/1.1 request, and for an idle HTTP/1.1 connection.
-const HEAD_DEADLINE: Duration = Duration::from_secs(120);
-/// Largest head of a request, in bytes: metadata holds tokens.
+/// Largest head of a request over HTTP/2, in bytes: metadata holds tokens.
 const HEADERS_BYTES_MAX: u32 = 64 * 1024;
 /// Limit against floods: calls of a connection that the client cancels before they are started, and calls that end because
 /// the client violates the protocol. h2's defaults are 20 and 1024. The first one is less than what a client cancels
@@ -267,9 +264,9 @@ impl<B: ServerBackend> Port<B> {
             is_http2,
             client,
         } = opened.map_err(|_| NO_REQUEST)??;
-        let (port, permit) = (Arc::clone(&self), place.permit.clone());
         let account = self.in_flight.account(remote);
         if is_http2 {
+            let (port, permit) = (Arc::clone(&self), place.permit.clone());
             let of_calls = account.clone();
             let start = move |request: Request<RecvStream>, reply: SendResponse<Piece>| {
                 permit.activate();
@@ -287,34 +284,12 @@ impl<B: ServerBackend> Port<B> {
             let io = Watched::new(io.with_valid_authorities(), account.clone());
             let tasks = self.tasks.clone();
             let connection = Http2::new(io, &self.http2(), keepalive, tasks, &account, start);
-            self.drive(connection, place, |connection| {
+            self.drive(connection, &place, |connection| {
                 connection.get_mut().graceful_shutdown()
             })
             .await
         } else {
-            let io = Watched::new(io, account.clone());
-            let service = service_fn(move |request: Request<Incoming>| {
-                permit.activate();
-                let (port, client, account) = (Arc::clone(&port), client.clone(), account.clone());
-                let traffic = gateway::traffic(request.uri().path());
-                let request = request.map(axum::body::Body::new);
-                async move {
-                    let response = port.http(request, client, account.clone()).await;
-                    Ok::<_, Infallible>(response.map(|body| Outgoing::new(body, traffic, account)))
-                }
-            });
-            let connection = http1::Builder::new()
-                // Otherwise hyper may copy a piece, and drop its share before the socket has it.
-                .writev(true)
-                // hyper reads this much ahead, beside the budget. Its default is 400 KiB.
-                .max_buf_size(HEADERS_BYTES_MAX as usize)
-                .timer(TokioTimer::new())
-                .header_read_timeout(HEAD_DEADLINE)
-                .serve_connection(TokioIo::new(io), service);
-            self.drive(connection, place, |connection| {
-                connection.graceful_shutdown()
-            })
-            .await
+            self.http1(io, (client, account), place).await
         }
     }
 
@@ -333,7 +308,7 @@ impl<B: ServerBackend> Port<B> {
     async fn drive<C, E>(
         &self,
         connection: C,
-        place: Place,
+        place: &Place,
         shut_down: impl FnOnce(Pin<&mut C>),
     ) -> Result<(), EarlyEnd>
     where

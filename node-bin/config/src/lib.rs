@@ -252,6 +252,15 @@ pub struct Config {
 const REQUEST_TIME: Duration = Duration::from_secs(5);
 
 impl Config {
+    /// The highest version that this member may announce: that of `--announced-server-version`, or the newest one that it
+    /// knows.
+    pub fn highest_version(&self) -> Version {
+        match self.given.text("announced-server-version") {
+            "" => version::NEWEST.max(self.server_version),
+            _ => self.server_version,
+        }
+    }
+
     /// Number of heartbeat intervals in an election timeout.
     pub fn election_ticks(&self) -> u64 {
         self.election_ms / self.heartbeat_ms

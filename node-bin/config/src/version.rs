@@ -8,6 +8,9 @@ pub use transport_core::handshake::{Version, VersionError};
 /// one.
 pub const ANNOUNCED: Version = Version::new(3, 6, 16);
 
+/// The version that a member announces instead if its cluster has that version already.
+pub(crate) const NEWEST: Version = Version::new(3, 7, 3);
+
 /// The version for which the tools stand: that of the member, if its variable is set.
 pub fn announced() -> Version {
     let given = std::env::var("ETCD_ANNOUNCED_SERVER_VERSION");

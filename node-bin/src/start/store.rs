@@ -76,7 +76,7 @@ fn check(config: &Config, log: &DurableLog) -> Result<Stored, StartError> {
             "cluster is downgrading to target version"
         );
     }
-    detect_downgrade(config.server_version, membership.cluster_version())?;
+    detect_downgrade(config.highest_version(), membership.cluster_version())?;
     to_install(config, log, stored.applied().0)?;
     Ok(stored)
 }
@@ -122,7 +122,7 @@ fn force_new_cluster(
         log.begin_with(snapshot)?;
     }
     let cluster_version = store.reader().cluster_version();
-    Ok(detect_downgrade(config.server_version, cluster_version)?)
+    Ok(detect_downgrade(config.highest_version(), cluster_version)?)
 }
 
 /// Checks that there is a database with the state of `snapshot`, from which the log starts: the member's own, or the one

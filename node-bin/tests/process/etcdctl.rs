@@ -20,7 +20,7 @@ use transport_core::raftpb::{Entry, HardState};
 use crate::{
     backup::{error_of, output_of},
     cluster::Cluster,
-    member::{MemberProcess, eventually, url},
+    member::{MemberProcess, Ports, command, eventually, url},
 };
 
 #[test]
@@ -315,4 +315,53 @@ fn a_lock_is_waited_for_only_so_long_and_its_loss_stops_the_command() {
     output_of(&[&etcdctl[..], &["lease", "revoke", &key["job/".len()..]]].concat());
     assert_eq!(lines.next().unwrap().unwrap(), "stopped");
     assert_eq!(holder.wait().unwrap().code(), Some(1));
+}
+
+#[test]
+fn a_password_comes_from_a_pipe_and_is_not_shown() {
+    let dir = tempfile::tempdir().unwrap();
+    let member = MemberProcess::alone(dir.path(), &["--bcrypt-cost=4"]);
+    let endpoint = url(member.ports.client);
+    let etcdctl = ["etcdctl", "--endpoints", &endpoint];
+    member.put("k", "the-value").unwrap();
+    output_of(&[&etcdctl[..], &["user", "add", "root:secret"]].concat());
+    output_of(&[&etcdctl[..], &["auth", "enable"]].concat());
+    let output = Command::new("sh")
+        .args(["-c", r#"echo secret | "$0" "$@" --user root get k 2>&1"#])
+        .arg(env!("CARGO_BIN_EXE_node-bin"))
+        .args(etcdctl)
+        .output();
+    let shown = String::from_utf8(output.unwrap().stdout).unwrap();
+    assert!(
+        shown.ends_with("k\nthe-value\n") && !shown.contains("secret"),
+        "{shown}"
+    );
+}
+
+#[test]
+fn a_backup_job_waits_for_a_restart_and_needs_no_authentication_for_its_user() {
+    let dir = tempfile::tempdir().unwrap();
+    let (ports, file) = (Ports::free(), dir.path().join("backup.db"));
+    let mut job = Command::new(env!("CARGO_BIN_EXE_node-bin"))
+        .args([
+            "etcdctl",
+            "--endpoints",
+            &url(ports.client),
+            "--user=root:secret",
+        ])
+        .args([
+            "--dial-timeout=30s",
+            "--command-timeout=30s",
+            "snapshot",
+            "save",
+        ])
+        .arg(&file)
+        .stdout(Stdio::null())
+        .stderr(Stdio::null())
+        .spawn()
+        .unwrap();
+    std::thread::sleep(std::time::Duration::from_millis(500));
+    let _member = MemberProcess::spawn(command("m", &dir.path().join("m"), ports), ports);
+    assert!(job.wait().unwrap().success());
+    output_of(&["snapshot", "status", file.to_str().unwrap()]);
 }

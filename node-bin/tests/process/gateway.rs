@@ -220,3 +220,18 @@ fn the_gateway_can_be_turned_off() {
         (404, "404 page not found\n")
     );
 }
+
+#[test]
+fn a_request_may_have_long_headers() {
+    let data = tempfile::tempdir().unwrap();
+    let member = MemberProcess::alone(data.path(), &[]);
+    let headers = [("cookie", &*"x".repeat(300 << 10))];
+    let response = send(
+        member.ports.client,
+        "POST",
+        "/v3/kv/put",
+        &headers,
+        r#"{"key":"aw=="}"#,
+    );
+    assert_eq!(response.status, 200);
+}

@@ -44,3 +44,4 @@ mod traces;
 mod unix_sockets;
 mod unwell;
 mod users;
+mod websocket;

@@ -232,3 +232,21 @@ fn a_proxy_says_what_is_wrong_with_its_flags() {
         );
     }
 }
+
+#[test]
+fn the_proxies_take_the_flags_of_etcds_guides() {
+    let data = tempfile::tempdir().unwrap();
+    let member = MemberProcess::alone(data.path(), &[]);
+    let files = Files::new(&Authority::new("ca"), LEAF);
+    let authority = format!("--trusted-ca-file={}", files.path("ca.pem").display());
+    for line in [
+        &format!("gateway {authority} --insecure-discovery --retry-delay=10s"),
+        "grpc-proxy --debug --max-send-bytes=10485760 --max-recv-bytes=10485760",
+        "grpc-proxy --resolver-prefix=proxies --resolver-ttl=60 --advertise-client-url=127.0.0.1:1",
+        "grpc-proxy --grpc-keepalive-interval=30s --data-dir=unused",
+    ] {
+        let words: Vec<_> = line.split(' ').collect();
+        let proxy = proxy(words[0], &[member.ports.client], &words[1..]);
+        eventually(line, || proxy.put("key", "value").is_ok());
+    }
+}

@@ -16,7 +16,7 @@ use prost::Message;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 
-use crate::ports;
+use crate::{backup::output_of, member, ports};
 
 use ports::free_port;
 
@@ -234,4 +234,34 @@ fn a_member_older_than_its_cluster_does_not_start() {
     assert!(why.contains(text), "{last}");
 
     start(0, ports, data.path(), &[]).ready().terminate();
+}
+
+#[test]
+fn a_member_announces_3_7_if_it_restarts_in_or_joins_a_cluster_of_that_version() {
+    let (data, ports) = (tempfile::tempdir().unwrap(), free_ports());
+    let announces = |number: usize| {
+        let (_, versions) = member::get(ports[number].1, "/version");
+        assert!(versions.contains(r#""etcdserver":"3.7.3""#), "{versions}");
+    };
+    let flag = ["--announced-server-version=3.7.3"];
+    let mut first = start(0, &ports[..1], data.path(), &flag);
+    first.until("set initial cluster version");
+    first.ready().terminate();
+    let _first = start(0, &ports[..1], data.path(), &[]).ready();
+    announces(0);
+
+    let learner = format!("--peer-urls={}", member::url(ports[1].0));
+    let endpoint = format!("--endpoints={}", member::url(ports[0].1));
+    output_of(&[
+        "etcdctl",
+        &endpoint,
+        "member",
+        "add",
+        "m1",
+        "--learner",
+        &learner,
+    ]);
+    let joining = ["--initial-cluster-state=existing"];
+    let _second = start(1, &ports[..2], data.path(), &joining).ready();
+    announces(1);
 }

@@ -10,7 +10,7 @@ use std::{
 };
 
 use node_member::in_flight::{Account, Stall};
-use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, ReadBuf};
 
 /// A socket that fails for good once its client has stalled.
 pub(super) struct Watched<T> {
@@ -20,6 +20,8 @@ pub(super) struct Watched<T> {
     /// Number of completed writes.
     progress: u64,
     has_stalled: bool,
+    /// Most bytes of one read.
+    read_max: u64,
 }
 
 impl<T: Unpin> Watched<T> {
@@ -30,7 +32,12 @@ impl<T: Unpin> Watched<T> {
             stall: Stall::default(),
             progress: 0,
             has_stalled: false,
+            read_max: u64::MAX,
         }
+    }
+
+    pub(super) fn reading_at_most(self, read_max: u64) -> Watched<T> {
+        Watched { read_max, ..self }
     }
 
     fn check(&self) -> io::Result<()> {
@@ -65,7 +72,8 @@ impl<T: AsyncRead + Unpin> AsyncRead for Watched<T> {
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         self.check()?;
-        Pin::new(&mut self.io).poll_read(cx, buffer)
+        let read_max = self.read_max;
+        Pin::new(&mut (&mut self.io).take(read_max)).poll_read(cx, buffer)
     }
 }
 

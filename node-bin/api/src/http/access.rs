@@ -15,6 +15,7 @@ use axum::{
 use http::{HeaderMap, HeaderValue, Method, StatusCode, header};
 use node_go::http::error;
 
+use super::gateway::upgrade;
 use crate::grpc::caller::ClientInfo;
 
 /// The allowed origins and hosts. An empty list, or one with `*`, allows everything.
@@ -50,6 +51,11 @@ pub(super) async fn control(
         return error(StatusCode::MISDIRECTED_REQUEST, &unknown_host(&host));
     }
     let origin = allowed_origin(&access.origins, request.headers());
+    // A browser leaves it to the server which pages may read from a WebSocket.
+    if origin.is_none() && upgrade::is_asked(&request) && is_from_other_site(request.headers()) {
+        let text = "pages of this origin may not open a WebSocket; allow it with --cors";
+        return error(StatusCode::FORBIDDEN, text);
+    }
     let mut response = if request.method() == Method::OPTIONS {
         Response::new(Body::empty())
     } else {
@@ -75,6 +81,17 @@ fn allowed_origin(origins: &BTreeSet<String>, headers: &HeaderMap) -> Option<Hea
     origins
         .contains(origin.to_str().ok()?)
         .then(|| origin.clone())
+}
+
+/// Programs name no origin, or the server itself.
+fn is_from_other_site(headers: &HeaderMap) -> bool {
+    let text = |name| {
+        headers
+            .get(name)
+            .map(|value| value.to_str().unwrap_or_default())
+    };
+    let is_own = |(_, site)| Some(site) == text(header::HOST);
+    text(header::ORIGIN).is_some_and(|origin| !origin.split_once("://").is_some_and(is_own))
 }
 
 /// The host name of a request, without its port.

@@ -1,7 +1,7 @@
 //! The JSON gateway: every gRPC method as a POST with a JSON body (etcd: grpc-gateway, server/embed/serve.go).
 //!
 //! `routes` maps paths to methods, `request` reads bodies, `documents` splits streaming ones, `from_json` and `to_json` convert messages,
-//! `converter` long ones piece by piece, `response` writes responses.
+//! `converter` long ones piece by piece, `response` writes responses, `upgrade` begins WebSockets.
 //! The call itself is handled like one over gRPC ([`Services::call`]). Invariant: every
 //! method that is served over gRPC is served here.
 
@@ -12,6 +12,7 @@ mod request;
 mod response;
 mod routes;
 mod to_json;
+pub(crate) mod upgrade;
 
 use std::{sync::Arc, time::Duration};
 
@@ -94,6 +95,9 @@ async fn handle<B: ServerBackend>(
         drain(request.into_body()).await;
         return response::unary_error(&ServerError::Grpc(Code::NotFound, "Not Found".into()));
     };
+    if upgrade::is_asked(&request) {
+        return upgrade::respond(&request);
+    }
     if request.method() != Method::POST {
         drain(request.into_body()).await;
         let text = "Method Not Allowed".into();
@@ -118,6 +122,8 @@ async fn handle<B: ServerBackend>(
         };
         let mut requests = if method.is_streaming {
             reader.stream(body)
+        } else if head.extensions.get::<upgrade::OverWebSocket>().is_some() {
+            reader.first(body).await?
         } else {
             let offload = services.backend.offload();
             match reader.only(offload, &head.headers, body).await {

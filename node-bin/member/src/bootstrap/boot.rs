@@ -16,6 +16,7 @@ use raft_node::{DurableLog, DurableLogError, DurableLogOptions, wal::Metadata};
 use transport_core::{ClusterId, MemberId};
 
 use super::{
+    cluster_version::Incompatible,
     history,
     join::{self, JoinError, MEMBERS_TIME},
     registry::{self, RegistryError},
@@ -296,15 +297,13 @@ async fn join_existing(
     let (listed, members) = (initial.clone(), cluster.peers());
     let members = blocking(move || listed.join(&members, &SystemResolver::start())).await??;
     let node_id = own_id(&members, &config.name)?;
-    let own_version = config.server_version;
-    join::check_versions(
-        peers,
-        &cluster,
-        node_id,
-        own_version,
-        config.request_timeout(),
-    )
-    .await?;
+    let check = |own| join::check_versions(peers, &cluster, node_id, own, config.request_timeout());
+    match check(config.server_version).await {
+        Err(JoinError::Incompatible(Incompatible::TooHigh { .. })) => {
+            check(config.highest_version()).await?
+        }
+        checked => checked?,
+    }
     cluster.check_learners(config.max_learners)?;
     let cluster_id: ClusterId = cluster.id;
     tracing::info!(local_member_id = %node_id, %cluster_id, "joining an existing cluster");

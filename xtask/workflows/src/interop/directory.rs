@@ -94,12 +94,12 @@ pub(super) fn snapshot_flags(go: &GoEtcd) -> [&'static str; 2] {
 }
 
 /// Makes `program` the server of a stopped member. Our server announces Go's version, so that Go's server can replace
-/// it again.
+/// it again. For 3.7 it needs no flag.
 pub(super) fn replace(member: &mut Member, program: &Path, go: &GoEtcd) {
     const ANNOUNCED: &str = "--announced-server-version=";
     member.program = program.to_path_buf();
     member.extra.retain(|flag| !flag.starts_with(ANNOUNCED));
-    if program != go.etcd {
+    if program != go.etcd && !go.version.starts_with("3.7") {
         member.extra.push(format!("{ANNOUNCED}{}", go.version));
     }
 }

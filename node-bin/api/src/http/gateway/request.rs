@@ -65,6 +65,16 @@ impl Reader {
         })
     }
 
+    /// Reads the message of a unary request from a body that goes on.
+    pub(super) async fn first(self, body: Body) -> Result<RequestMessages> {
+        let (mut body, mut documents) = (body.into_data_stream(), Documents::new(self.json_max()));
+        let read = timeout(BODY_DEADLINE, self.next(&mut body, &mut documents)).await;
+        let message = read.map_err(|_| ServerError::DeadlineExceeded)??;
+        message
+            .map(RequestMessages::Read)
+            .ok_or(ServerError::Canceled)
+    }
+
     /// Reads a whole body.
     async fn document(
         &self,

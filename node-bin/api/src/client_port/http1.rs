@@ -1,0 +1,74 @@
+//! Serves an HTTP/1.1 connection with hyper, and the WebSocket that it may become.
+//!
+//! Invariant: both run in the task of the connection, so they have its place, its account and its deadlines.
+
+use std::{convert::Infallible, sync::Arc, time::Duration};
+
+use axum::body::Body;
+use http::{Request, StatusCode};
+use hyper::{body::Incoming, server::conn::http1, service::service_fn};
+use hyper_util::rt::{TokioIo, TokioTimer};
+use node_member::{backend::ServerBackend, in_flight::Account};
+use parking_lot::Mutex;
+use tokio::io::{AsyncRead, AsyncWrite};
+
+use super::{EarlyEnd, Place, Port, outgoing::Outgoing, socket::Watched, websocket};
+use crate::{grpc::caller::ClientInfo, http::gateway};
+
+/// Time for the head of a request, and for an idle connection.
+const HEAD_DEADLINE: Duration = Duration::from_secs(120);
+/// hyper reads a body ahead, beside the budget, and doubles its buffer whenever a read fills it. With reads of this size
+/// it stays at 64 KiB. hyper's own limit for it would also limit the heads.
+const READ_BYTES_MAX: u64 = 60 << 10;
+
+impl<B: ServerBackend> Port<B> {
+    pub(super) async fn http1(
+        self: Arc<Self>,
+        io: impl AsyncRead + AsyncWrite + Send + Unpin + 'static,
+        (client, account): (ClientInfo, Account),
+        place: Place,
+    ) -> Result<(), EarlyEnd> {
+        let respond = |request: Request<Body>| {
+            let (port, client, account) = (Arc::clone(&self), client.clone(), account.clone());
+            let traffic = gateway::traffic(request.uri().path());
+            async move {
+                let response = port.http(request, client, account.clone()).await;
+                response.map(|body| Outgoing::new(body, traffic, account))
+            }
+        };
+        let switched = Mutex::new(None);
+        let service = service_fn(|mut request: Request<Incoming>| {
+            place.permit.activate();
+            let call = gateway::upgrade::call(&request);
+            let upgrade = call.map(|call| (call, hyper::upgrade::on(&mut request)));
+            let (response, switched) = (respond(request.map(Body::new)), &switched);
+            async move {
+                let response = response.await;
+                if response.status() == StatusCode::SWITCHING_PROTOCOLS {
+                    *switched.lock() = upgrade;
+                }
+                Ok::<_, Infallible>(response)
+            }
+        });
+        let io = Watched::new(io, account.clone()).reading_at_most(READ_BYTES_MAX);
+        let connection = http1::Builder::new()
+            // Otherwise hyper may copy a piece, and drop its share before the socket has it.
+            .writev(true)
+            .timer(TokioTimer::new())
+            .header_read_timeout(HEAD_DEADLINE)
+            .serve_connection(TokioIo::new(io), service)
+            .with_upgrades();
+        self.drive(connection, &place, |connection| {
+            connection.graceful_shutdown()
+        })
+        .await?;
+
+        let Some((call, upgrade)) = switched.lock().take() else {
+            return Ok(());
+        };
+        let io = TokioIo::new(upgrade.await?);
+        let session = websocket::serve(io, |body| respond(call.map(|()| body)));
+        // Boxed, because the space for it would be part of every connection. A stop ends its call.
+        self.drive(Box::pin(session), &place, |_| ()).await
+    }
+}

@@ -1,0 +1,132 @@
+//! Carries one call of the JSON gateway over a WebSocket: its messages are the body of the request, and each line of the
+//! response is a message.
+//!
+//! Invariant: the library's buffers are beside the budget, so neither holds much more than `FRAME_BYTES_MAX`.
+
+use std::{convert::Infallible, pin::pin, time::Duration};
+
+use axum::body::Body;
+use bytes::{Buf, Bytes};
+use futures_util::{Sink, SinkExt, Stream, StreamExt};
+use http::Response;
+use http_body_util::BodyExt;
+use tokio::{
+    io::{AsyncRead, AsyncWrite, AsyncWriteExt},
+    sync::mpsc,
+    time::timeout,
+};
+use tokio_stream::wrappers::ReceiverStream;
+use tokio_tungstenite::{
+    WebSocketStream,
+    tungstenite::{
+        Error, Message,
+        protocol::{
+            CloseFrame, Role, WebSocketConfig,
+            frame::{
+                Frame,
+                coding::{CloseCode, Data, OpCode},
+            },
+        },
+    },
+};
+
+use super::outgoing::Outgoing;
+
+/// Largest message of a client, and largest frame for it.
+const FRAME_BYTES_MAX: usize = 64 << 10;
+const TOO_LARGE: &str = "a message may have 64 KiB; send larger requests with POST";
+/// The library's default is 128 KiB, for each idle watcher.
+const READ_BYTES: usize = 4 << 10;
+/// Time for a client to confirm the end. Closing a socket with unread data would reset it, and lose the last messages.
+const CLOSE_DEADLINE: Duration = Duration::from_secs(1);
+
+/// Makes the call with the messages as its body, and returns when it has ended or the client has left.
+pub(super) async fn serve<F: Future<Output = Response<Outgoing>>>(
+    io: impl AsyncRead + AsyncWrite + Unpin,
+    call: impl FnOnce(Body) -> F,
+) -> Result<(), Error> {
+    let config = WebSocketConfig::default()
+        .read_buffer_size(READ_BYTES)
+        .write_buffer_size(0)
+        // Also bounds the answers to pings that a client does not read.
+        .max_write_buffer_size(2 * FRAME_BYTES_MAX)
+        .max_frame_size(Some(FRAME_BYTES_MAX))
+        .max_message_size(Some(FRAME_BYTES_MAX));
+    let mut socket = WebSocketStream::from_raw_socket(io, Role::Server, Some(config)).await;
+    let (sink, stream) = (&mut socket).split();
+    let (documents, body) = mpsc::channel(1);
+    let response = call(Body::from_stream(ReceiverStream::new(body)));
+    let ended = tokio::select! {
+        ended = receive(stream, documents) => ended,
+        ended = async { send(sink, response.await.into_body()).await } => ended,
+    };
+    let (code, reason) = match ended {
+        Ok(code) => (code, ""),
+        Err(Error::Capacity(_)) => (CloseCode::Size, TOO_LARGE),
+        Err(Error::Protocol(_)) => (CloseCode::Protocol, ""),
+        Err(Error::Utf8(_)) => (CloseCode::Invalid, ""),
+        Err(error) => return Err(error),
+    };
+    let closed = async {
+        let reason = reason.into();
+        // If the client has begun to close, this fails, and the flush sends the library's reply.
+        let _ = socket.close(Some(CloseFrame { code, reason })).await;
+        let _ = socket.flush().await;
+        socket.get_mut().shutdown().await?;
+        tokio::io::copy(socket.get_mut(), &mut tokio::io::sink()).await
+    };
+    let _ = timeout(CLOSE_DEADLINE, closed).await;
+    Ok(())
+}
+
+/// Passes the client's messages to the call until the client closes. The library answers its pings.
+async fn receive(
+    messages: impl Stream<Item = Result<Message, Error>>,
+    documents: mpsc::Sender<Result<Bytes, Infallible>>,
+) -> Result<CloseCode, Error> {
+    let mut messages = pin!(messages);
+    while let Some(message) = messages.next().await.transpose()? {
+        if message.is_close() {
+            break;
+        }
+        if message.is_text() || message.is_binary() {
+            // A call with one request takes no second one.
+            let _ = documents.send(Ok(message.into_data())).await;
+        }
+    }
+    Ok(CloseCode::Normal)
+}
+
+/// Sends each line of a response as a message. A piece of the body has no line end but its last byte.
+async fn send(
+    socket: impl Sink<Message, Error = Error>,
+    mut body: Outgoing,
+) -> Result<CloseCode, Error> {
+    let mut socket = pin!(socket);
+    let mut kind = Data::Text;
+    while let Some(frame) = body.frame().await {
+        let Ok(frame) = frame else {
+            return Ok(CloseCode::Error);
+        };
+        // It keeps its share of the budget until it is sent.
+        let Ok(mut piece) = frame.into_data() else {
+            continue;
+        };
+        let is_line = piece.chunk().ends_with(b"\n");
+        let is_last = is_line || http_body::Body::is_end_stream(&body);
+        let mut left = piece.remaining() - usize::from(is_line);
+        while left > 0 {
+            let part = piece.copy_to_bytes(left.min(FRAME_BYTES_MAX));
+            left -= part.len();
+            let is_final = is_last && left == 0;
+            let frame = Frame::message(part, OpCode::Data(kind), is_final);
+            socket.send(Message::Frame(frame)).await?;
+            kind = if is_final { Data::Text } else { Data::Continue };
+        }
+    }
+    if kind == Data::Continue {
+        let end = Frame::message(Bytes::new(), OpCode::Data(kind), true);
+        socket.send(Message::Frame(end)).await?;
+    }
+    Ok(CloseCode::Normal)
+}

@@ -1,0 +1,99 @@
+//! The request that turns a connection into a WebSocket (RFC 6455, section 4.2), and the call that it stands for.
+//!
+//! Invariant: that call passes the same checks as any other, because it is a request to the same router.
+
+use axum::body::Body;
+use base64::{Engine, engine::general_purpose::STANDARD};
+use http::{
+    HeaderMap, HeaderName, HeaderValue, Method, Request, Response, StatusCode, Version, header,
+};
+use node_go::http::error;
+use ring::digest::{SHA1_FOR_LEGACY_USE_ONLY, digest};
+
+/// The standard's constant for the proof that a server knows WebSockets.
+const KEY_SUFFIX: &[u8] = b"258EAFA5-E914-47DA-95CA-C5AB0DC85B11";
+const PROTOCOL_VERSION: &str = "13";
+/// A browser can set no header but the list of subprotocols. So a token comes as `Bearer, TOKEN` in that list.
+const BEARER: &str = "Bearer";
+
+/// Marks a request whose body consists of messages. It does not end after the document of a unary call.
+#[derive(Clone, Copy)]
+pub(super) struct OverWebSocket;
+
+/// Whether the request asks for a WebSocket.
+pub(crate) fn is_asked<T>(request: &Request<T>) -> bool {
+    let has = |name, word: &str| {
+        items(request.headers(), name, ',').any(|item| item.eq_ignore_ascii_case(word))
+    };
+    request.version() == Version::HTTP_11
+        && has(header::UPGRADE, "websocket")
+        && has(header::CONNECTION, "upgrade")
+}
+
+/// Accepts or refuses a request that [asks](is_asked) for a WebSocket.
+pub(super) fn respond<T>(request: &Request<T>) -> Response<Body> {
+    let headers = request.headers();
+    let is_known = items(headers, header::SEC_WEBSOCKET_VERSION, ',')
+        .any(|version| version == PROTOCOL_VERSION);
+    let key = headers.get(header::SEC_WEBSOCKET_KEY);
+    let Some(key) = key.filter(|_| is_known && request.method() == Method::GET) else {
+        let text = "a WebSocket needs GET, a Sec-WebSocket-Key, and Sec-WebSocket-Version 13";
+        let mut response = error(StatusCode::BAD_REQUEST, text);
+        let known = HeaderValue::from_static(PROTOCOL_VERSION);
+        response
+            .headers_mut()
+            .insert(header::SEC_WEBSOCKET_VERSION, known);
+        return response;
+    };
+    let proof = digest(
+        &SHA1_FOR_LEGACY_USE_ONLY,
+        &[key.as_bytes(), KEY_SUFFIX].concat(),
+    );
+    let mut response = Response::builder()
+        .status(StatusCode::SWITCHING_PROTOCOLS)
+        .header(header::UPGRADE, "websocket")
+        .header(header::CONNECTION, "Upgrade")
+        .header(header::SEC_WEBSOCKET_ACCEPT, STANDARD.encode(proof));
+    if items(headers, header::SEC_WEBSOCKET_PROTOCOL, ',').next() == Some(BEARER) {
+        response = response.header(header::SEC_WEBSOCKET_PROTOCOL, BEARER);
+    }
+    // All these values are valid.
+    response.body(Body::empty()).unwrap_or_default()
+}
+
+/// The call that follows if the request is accepted; `None` if it asks for no WebSocket.
+pub(crate) fn call<T>(request: &Request<T>) -> Option<Request<()>> {
+    if !is_asked(request) {
+        return None;
+    }
+    let mut call = Request::post(request.uri())
+        .extension(OverWebSocket)
+        .body(())
+        .ok()?;
+    let headers = call.headers_mut();
+    headers.clone_from(request.headers());
+    headers.remove(header::UPGRADE);
+    headers.extend(token(request.headers()).map(|token| (header::AUTHORIZATION, token)));
+    Some(call)
+}
+
+/// As in etcd, the cookie `token` counts before the subprotocol.
+fn token(headers: &HeaderMap) -> Option<HeaderValue> {
+    let mut cookies = items(headers, header::COOKIE, ';');
+    let mut protocols = items(headers, header::SEC_WEBSOCKET_PROTOCOL, ',');
+    let token = cookies.find_map(|cookie| cookie.strip_prefix("token="));
+    let token = token.or_else(|| {
+        protocols
+            .find(|name| *name == BEARER)
+            .and_then(|_| protocols.next())
+    })?;
+    format!("{BEARER} {}", token.trim_matches('"'))
+        .try_into()
+        .ok()
+}
+
+fn items(headers: &HeaderMap, name: HeaderName, separator: char) -> impl Iterator<Item = &str> {
+    let values = headers.get_all(name).into_iter();
+    let texts = values.filter_map(|value| value.to_str().ok());
+    texts.flat_map(move |text| text.split(separator).map(str::trim))
+}
