@@ -5,7 +5,6 @@
 //!
 //! Invariants:
 //! - A kind admits a call of any size while the kind is below its limit.
-//! - A kind grants only one share at a time that is far above the limit of an account.
 //! - Bytes above an account's limit delay only that account. So one client cannot hold the whole budget.
 //! - A call takes its shares in the order of [`Kind`], so waits form no circle. Every wait has a deadline as well.
 //! - The first few KiB of each kind of an account are not counted. They never wait and take no lock.
@@ -27,7 +26,7 @@ use std::{
 };
 
 use parking_lot::Mutex;
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, sleep, timeout};
 use transport_core::metrics::{Counter, SharedRecorder};
 
 use self::{
@@ -52,6 +51,8 @@ const PROPOSAL_BYTES: usize = 4 << 10;
 const QUIET_PROPOSAL_BYTES: usize = 16 << 10;
 /// An account may hold this part of [`Kind::Arrived`] although others have filled it.
 const MODEST_SHARES: usize = 64;
+/// Interval at which a waiting call checks whether its client has read its answers.
+const HOARDING_CHECK: Duration = Duration::from_secs(1);
 
 /// What a share is for, in the order in which a call takes them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -266,8 +267,14 @@ impl Account {
     /// # Errors
     /// `TooManyRequests` when the wait is over.
     pub async fn has_read_answers(&self) -> Result<()> {
-        if self.is_hoarding() {
-            drop(Taking::of_room(self, Kind::Answer).await?);
+        let mut room = None;
+        while self.is_hoarding() {
+            // The line stands still while other clients fill the kind.
+            let room = room.get_or_insert_with(|| Taking::of_room(self, Kind::Answer));
+            // Boxed, because the space for it would be part of every call.
+            if let Ok(granted) = Box::pin(timeout(HOARDING_CHECK, room)).await {
+                return granted.map(drop);
+            }
         }
         Ok(())
     }
@@ -320,15 +327,25 @@ impl Account {
                 }
             }
         };
-        // Other clients may be waiting for the memory of its requests.
-        let limit = match self.is_quiet(Kind::Request) {
-            true => self.gate(Kind::Answer).patience(),
-            false => self.gate(Kind::Request).patience() / 2,
+        let (requests, answers) = (self.gate(Kind::Request), self.gate(Kind::Answer));
+        // A large write gives up its memory before the requests that wait for it are refused.
+        let is_in_the_way =
+            || bytes > PROPOSAL_BYTES && !self.is_quiet(Kind::Request) && requests.has_waiters();
+        let gives_way = async {
+            sleep(requests.patience() / 2).await;
+            while !is_in_the_way() {
+                sleep(requests.patience() / 4).await;
+            }
         };
-        timeout(limit, turn).await.unwrap_or_else(|_| {
-            self.gate(Kind::Answer).refused(self, limit);
-            Err(MemberError::TooManyRequests)
-        })
+        let begun = Instant::now();
+        tokio::select! {
+            biased;
+            () = gives_way => {}
+            () = sleep(answers.patience()) => {}
+            turn = turn => return turn,
+        }
+        answers.refused(self, begun.elapsed());
+        Err(MemberError::TooManyRequests)
     }
 
     fn gate(&self, kind: Kind) -> &Gate {

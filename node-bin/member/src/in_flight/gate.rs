@@ -59,7 +59,6 @@ pub(super) struct Gate {
 
 struct Waiter {
     account: Account,
-    bytes: usize,
     granted: oneshot::Sender<Share>,
 }
 
@@ -128,12 +127,6 @@ impl Gate {
         self.counted(account.held(kind).load(Relaxed)) < self.rules.account_max.max(1)
     }
 
-    /// Whether a share of this size may be granted. An oversized one waits while another is held, to bound the memory.
-    fn fits(&self, bytes: usize) -> bool {
-        bytes <= self.rules.account_max
-            || self.excess.load(Relaxed) < self.rules.account_max.max(1) as isize
-    }
-
     pub(super) fn has_room_for(&self, account: &Account, kind: Kind) -> bool {
         self.has_room() && self.may_go(account, kind)
     }
@@ -152,7 +145,7 @@ impl Gate {
         self.take_within_step(account, kind, bytes).or_else(|| {
             let line = self.line.lock();
             // With room, only accounts at their own limit are in the line.
-            let has_room = self.has_room_for(account, kind) && self.fits(bytes);
+            let has_room = self.has_room_for(account, kind);
             let share = has_room.then(|| self.add(account, kind, bytes));
             self.serve(line, kind);
             share
@@ -194,12 +187,9 @@ impl Gate {
     fn serve(&self, mut line: MutexGuard<'_, Line<Waiter>>, kind: Kind) {
         let mut served = Vec::new();
         while self.has_room()
-            && let Some(turn) =
-                line.pop(|waiter| self.may_go(&waiter.account, kind) && self.fits(waiter.bytes))
+            && let Some(turn) = line.pop(|waiter| self.may_go(&waiter.account, kind))
         {
-            let Waiter {
-                account, granted, ..
-            } = turn.waiter;
+            let Waiter { account, granted } = turn.waiter;
             account.0.next_turns[kind as usize].store(turn.place, Relaxed);
             served.push((granted, self.add(&account, kind, turn.bytes)));
         }
@@ -218,7 +208,6 @@ impl Gate {
         let (granted, share) = oneshot::channel();
         let waiter = Waiter {
             account: account.clone(),
-            bytes,
             granted,
         };
         self.shortages.fetch_add(1, Relaxed);

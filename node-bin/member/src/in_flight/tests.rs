@@ -47,7 +47,7 @@ async fn one_account_cannot_hold_it_all() {
 async fn a_share_beyond_the_budget_is_granted_and_small_ones_pass_it() {
     let [large, other, quiet] = accounts();
     let huge = large.try_take(Kind::Answer, 100 * MIB).unwrap();
-    assert!(other.try_take(Kind::Answer, 100 * MIB).is_none());
+    assert!(other.try_take(Kind::Answer, 100 * MIB).is_some());
     let beside = other.try_take(Kind::Answer, MIB).unwrap();
     let mut waiting = other.take(Kind::Answer, MIB);
     assert!(granted(&mut waiting).is_none());
@@ -165,12 +165,32 @@ async fn any_number_of_writes_go_on_when_their_client_reads_again() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_large_write_waits_for_its_reader_no_longer_than_others_wait_for_it() {
-    let [client] = accounts();
-    let _held = [Kind::Answer, Kind::Request].map(|kind| client.charge(kind, MIB));
-    let begun = Instant::now();
-    assert!(client.proposal_turn(MIB, false).await.is_err());
-    assert!(begun.elapsed() < InFlightOptions::default().patience);
+async fn a_large_write_waits_for_its_reader_only_until_others_wait_for_it() {
+    let patience = InFlightOptions::default().patience;
+    let [client, other] = accounts();
+    let _held = (
+        client.charge(Kind::Answer, MIB),
+        client.charge_all(Kind::Request),
+    );
+    let mut large = pin!(client.proposal_turn(MIB, false));
+    let mut small = pin!(client.proposal_turn(100, false));
+    assert!(timeout(2 * patience, &mut large).await.is_err());
+    let _waiting = other.take(Kind::Request, MIB);
+    assert!(timeout(patience / 2, large).await.unwrap().is_err());
+    assert!(timeout(2 * patience, &mut small).await.is_err());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_write_goes_on_when_its_client_has_read_although_others_have_not() {
+    let [client, slow] = accounts();
+    let (unread, _full) = (
+        client.charge(Kind::Answer, MIB),
+        slow.charge_all(Kind::Answer),
+    );
+    let mut turn = pin!(client.proposal_turn(1, false));
+    assert!(turn.as_mut().now_or_never().is_none());
+    drop(unread);
+    assert!(timeout(2 * HOARDING_CHECK, turn).await.unwrap().is_ok());
 }
 
 #[tokio::test(start_paused = true)]
