@@ -122,7 +122,7 @@ const ORDERS: &[(&str, &str)] = &[
         crash
         load steps
         etcdctl history
-        background certificates watching
+        background certificates relay watching
         client",
     ),
 ];

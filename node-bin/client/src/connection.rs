@@ -33,6 +33,8 @@ const STREAM_WINDOW: u32 = 2 << 20;
 const STREAMS_MAX: usize = 1000;
 /// h2 closes a connection at this weight of small frames that nobody has read. The windows bound them already.
 const SMALL_FRAMES_BYTES: usize = 1 << 30;
+/// Number of times within the interval of pings that a connection is checked for data.
+const SILENCE_STEPS: u32 = 10;
 /// Time after which the system closes a connection on which nothing is acknowledged.
 const UNACKNOWLEDGED_MAX: Duration = Duration::from_secs(60);
 
@@ -218,9 +220,15 @@ async fn silence(mut pings: PingPong, state: &State, (interval, patience): (Dura
         mem::replace(&mut heard, now) != now
     };
     loop {
-        sleep(interval).await;
-        if has_heard() || state.calls() == 0 {
-            continue;
+        // In steps, so that the interval counts from about the last data.
+        let mut silent_steps = 0;
+        while silent_steps < SILENCE_STEPS || state.calls() == 0 {
+            sleep(interval / SILENCE_STEPS).await;
+            silent_steps = if has_heard() {
+                0
+            } else {
+                SILENCE_STEPS.min(silent_steps + 1)
+            };
         }
         let mut pong = pin!(pings.ping(Ping::opaque()));
         while timeout(patience, &mut pong).await.is_err() {

@@ -3,9 +3,9 @@
 //! Invariant: without the flag it never makes a cluster rise to the newest version, because the older servers would then
 //! refuse to start.
 
-use std::sync::Arc;
+use std::{future::ready, sync::Arc};
 
-use futures_util::future::join_all;
+use futures_util::{StreamExt, stream::FuturesUnordered};
 use node_config::{Config, version::Version};
 use node_member::{bootstrap::join, peers::peer_client::PeerClient};
 use transport_core::MemberId;
@@ -19,11 +19,12 @@ pub(super) async fn fitted(
     remotes: &[(MemberId, Vec<String>)],
 ) -> Arc<Config> {
     let asked = remotes.iter().map(async |(id, urls)| {
-        let versions = join::versions(peers, *id, urls, join::BOOTSTRAP_TIME).await;
+        let versions = join::versions(peers, *id, urls, config.request_timeout()).await;
         versions?.cluster()
     });
-    let cluster = join_all(asked).await.into_iter().chain([stored]).max();
-    if cluster.flatten() <= Some(config.server_version.to_minor()) {
+    let answers = FuturesUnordered::from_iter(asked);
+    let first = answers.filter_map(ready).next().await;
+    if first.max(stored) <= Some(config.server_version.to_minor()) {
         return config;
     }
     let mut config = Config::clone(&config);

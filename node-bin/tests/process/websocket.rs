@@ -132,7 +132,10 @@ fn tokens_hosts_and_origins_count_as_for_other_requests() {
     let token = login["token"].as_str().unwrap();
     for (header, is_allowed) in [
         (format!("Sec-WebSocket-Protocol: Bearer,{token}"), true),
-        (format!("Cookie: a=b; token={token}"), true),
+        (
+            format!("Authorization: Basic YTpi\r\nCookie: a=b; token={token}"),
+            true,
+        ),
         (format!("Authorization: {token}"), true),
         ("Origin: https://page.example:8443".into(), false),
         ("Origin: http://member".into(), false),

@@ -95,7 +95,7 @@ pub(crate) struct Connection {
     #[arg(long, value_parser = duration::flag, default_value = "10s", env = "ETCDCTL_KEEPALIVE_TIME")]
     keepalive_time: Duration,
     /// Timeout for the response to a ping
-    #[arg(long, value_parser = duration::flag, default_value = "10s", env = "ETCDCTL_KEEPALIVE_TIMEOUT")]
+    #[arg(long, value_parser = duration::flag, default_value = "6s", env = "ETCDCTL_KEEPALIVE_TIMEOUT")]
     keepalive_timeout: Duration,
     /// Largest size of a request; 0 for 2 MiB
     #[arg(long, default_value = "0", env = "ETCDCTL_MAX_REQUEST_BYTES")]

@@ -6,15 +6,11 @@ use std::{collections::HashSet, net::IpAddr};
 
 use rustls::pki_types::{CertificateRevocationListDer, pem::PemObject};
 use x509_cert::{
-    certificate::{CertificateInner, Raw},
     crl::CertificateList,
-    der::{self, Decode, Encode},
+    der::{self, Decode, Encode, Tagged, asn1::Any},
 };
 
 use super::fields::Fields;
-
-/// A certificate whose serial number may have any length, as in Go.
-type Certificate = CertificateInner<Raw>;
 
 /// Every PEM file contains this text.
 const PEM_BEGIN: &[u8] = b"-----BEGIN ";
@@ -42,19 +38,24 @@ impl CertificateNames {
 
 /// The public key in a certificate, both in DER.
 pub(super) fn public_key(certificate: &[u8]) -> der::Result<Vec<u8>> {
-    let certificate = Certificate::from_der(certificate)?;
-    certificate
-        .tbs_certificate()
-        .subject_public_key_info()
-        .to_der()
+    field(certificate, 5)?.to_der()
 }
 
 /// The serial number of a certificate in DER, without leading zeros.
 pub(super) fn serial(certificate: &[u8]) -> Result<Vec<u8>, String> {
-    let certificate = Certificate::from_der(certificate).map_err(|error| error.to_string())?;
-    Ok(without_leading_zeros(
-        certificate.tbs_certificate().serial_number().as_bytes(),
-    ))
+    let serial = field(certificate, 0).map_err(|error| error.to_string())?;
+    Ok(without_leading_zeros(serial.value()))
+}
+
+/// A field by its place after the version. `x509_cert` cannot read all certificates whole, such as those from before 1970.
+fn field(certificate: &[u8], place: usize) -> der::Result<Any> {
+    let missing = || der::Tag::Sequence.value_error();
+    let parts = Vec::<Any>::from_der(certificate)?;
+    let fields: Vec<Any> = parts.first().ok_or_else(missing)?.decode_as()?;
+    let mut fields = fields
+        .into_iter()
+        .skip_while(|field| field.tag().is_context_specific());
+    Ok(fields.nth(place).ok_or_else(missing)?)
 }
 
 /// The serial numbers of revoked certificates. As in etcd, a list applies to all authorities, and its signature and age

@@ -3,13 +3,20 @@
 //! The types of `x509_cert` do not fit the rules of Go: they refuse long object identifiers, which the policies of
 //! company authorities have, and they sort the parts of a name.
 
-use x509_cert::der::{Decode, asn1::AnyRef};
+use std::time::Duration;
+
+use x509_cert::{
+    der::{Decode, asn1::AnyRef},
+    time::Time,
+};
 
 pub(super) const BOOLEAN: u8 = 1;
 pub(super) const INTEGER: u8 = 2;
 pub(super) const BIT_STRING: u8 = 3;
 pub(super) const OCTET_STRING: u8 = 4;
 pub(super) const OBJECT_IDENTIFIER: u8 = 6;
+const UTC_TIME: u8 = 0x17;
+const GENERALIZED_TIME: u8 = 0x18;
 pub(super) const SEQUENCE: u8 = 0x30;
 pub(super) const SET: u8 = 0x31;
 /// Added to the number of a field that holds a plain value.
@@ -43,6 +50,20 @@ impl<'a> Elements<'a> {
         let before = self.0;
         self.any()?;
         Some(&before[..before.len() - self.0.len()])
+    }
+
+    /// Reads a date as the time since 1970. An earlier one, such as the year 1 of Go's unset times, counts as 1970.
+    pub(super) fn time(&mut self) -> Option<Duration> {
+        let whole = self.whole()?;
+        let (tag, text) = Elements(whole).any()?;
+        let digits = text
+            .strip_suffix(b"Z")
+            .filter(|digits| digits.iter().all(u8::is_ascii_digit))?;
+        match (tag, digits.len()) {
+            (UTC_TIME, 12) if matches!(digits[0], b'5' | b'6') => Some(Duration::ZERO),
+            (GENERALIZED_TIME, 14) if digits < &b"1970"[..] => Some(Duration::ZERO),
+            _ => Some(Time::from_der(whole).ok()?.to_unix_duration()),
+        }
     }
 
     /// Reads a string of bits that fill whole bytes.

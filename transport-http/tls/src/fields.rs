@@ -6,7 +6,6 @@
 use std::collections::BTreeSet;
 
 use rustls::pki_types::UnixTime;
-use x509_cert::{der::Decode, time::Time};
 
 use super::{
     constraints::{Constraints, Names, URI},
@@ -161,11 +160,7 @@ impl<'a> Fields<'a> {
     /// The first and the last moment at which it is valid.
     pub(super) fn validity(&self) -> Option<[UnixTime; 2]> {
         let mut dates = self.dates;
-        let mut next = || {
-            let time = Time::from_der(dates.whole()?).ok()?;
-            Some(UnixTime::since_unix_epoch(time.to_unix_duration()))
-        };
-        Some([next()?, next()?])
+        Some([dates.time()?, dates.time()?].map(UnixTime::since_unix_epoch))
     }
 
     /// Reads an extension. Returns whether all of it is known, or its name if it is invalid.

@@ -76,6 +76,17 @@ pub fn with_token(endpoint: &str, token: &str) -> String {
     endpoint.replacen("://", &format!("://{token}@"), 1)
 }
 
+/// The crate `node-client` for all members, beginning with this one. The first URL may have a token.
+pub fn of_product(endpoints: &[String], first: usize) -> Outcome<node_client::Client> {
+    let mut members = clients(endpoints)?;
+    let token = members.first().and_then(|member| member.token.clone());
+    members.rotate_left(first % endpoints.len());
+    let urls: Vec<_> = members.into_iter().map(|member| member.endpoint).collect();
+    let mut config = node_client::Config::new(&urls.join(","));
+    config.token = token.and_then(|token| token.as_encoded_bytes().try_into().ok());
+    node_client::Client::new(config).map_err(|error| error.to_string())
+}
+
 /// A client for each member.
 pub fn clients(endpoints: &[String]) -> Outcome<Vec<Client>> {
     endpoints.iter().map(|url| Client::lazy(url)).collect()

@@ -1,9 +1,10 @@
-//! `cargo xtask clients`: runs unmodified clients of etcd against three members.
+//! `cargo xtask clients [faults] [--short]`: runs unmodified clients of etcd against three members.
 //!
 //! A client that cannot be installed is skipped with a note. In CI this is an error if the client belongs to the short
 //! form.
 
 mod etcdctl;
+mod faults;
 mod files;
 mod formats;
 mod gateway;
@@ -33,8 +34,19 @@ const RELEASES: [&str; 3] = [DEBIAN, "3.5.35", "3.7.3"];
 /// Runs every client, or only the quick ones. The long form goes on without clients that cannot be installed.
 pub fn clients(mut args: Arguments) -> Outcome {
     let short = args.flag("--short");
+    let part = args.word();
     args.end()?;
+    if let Some(part) = part.as_ref().filter(|part| *part != "faults") {
+        return Err(format!("there is no part `{part}`, only `faults`"));
+    }
     let server = workspace::build_server()?;
+    if part.is_some() {
+        return faults::faults(
+            &server,
+            &ours(&server, "etcdctl")?,
+            &GoEtcd::obtain(COMPARED)?,
+        );
+    }
     let go = workspace::or_skip(GoEtcd::obtain(COMPARED))?;
     if let Some(go) = &go {
         let ours = GoEtcd {
@@ -47,6 +59,7 @@ pub fn clients(mut args: Arguments) -> Outcome {
         etcdctl::etcdctl(go, &server, go)?;
         if !short {
             etcdctl::etcdctl(&ours, &server, go)?;
+            faults::faults(&server, &ours.etcdctl, go)?;
         }
     }
     on_three(&server, |endpoints| {

@@ -20,6 +20,7 @@ mod history;
 mod interop;
 mod load;
 mod pgo;
+mod relay;
 mod steps;
 mod suites;
 mod watching;

@@ -104,9 +104,25 @@ pub fn move_leader(cluster: &mut Cluster, to: usize) -> Outcome {
 
 /// Removes a stopped member from the cluster, deletes its data, and starts it as a new member. A learner is promoted.
 pub fn rejoin(cluster: &mut Cluster, at: usize, is_learner: bool) -> Outcome {
+    let id = readd(cluster, at, is_learner)?;
+    if is_learner {
+        let client = survivor(cluster, at)?;
+        eventually(CHANGE_DEADLINE, || {
+            Ok(block_on(client.call(MemberPromoteRequest { id }))?)
+        })?;
+    }
+    Ok(())
+}
+
+/// A client of another member than this one.
+fn survivor(cluster: &Cluster, at: usize) -> Outcome<Client> {
+    Client::lazy(&cluster.members[(at + 1) % cluster.members.len()].client_url)
+}
+
+/// As [`rejoin`], but a learner remains one. Returns the new id.
+pub fn readd(cluster: &mut Cluster, at: usize, is_learner: bool) -> Outcome<u64> {
     let peer_url = cluster.members[at].peer_url.clone();
-    let survivor = (at + 1) % cluster.members.len();
-    let client = Client::lazy(&cluster.members[survivor].client_url)?;
+    let client = survivor(cluster, at)?;
     eventually(CHANGE_DEADLINE, || {
         if let Some(id) = member_id(&client, &peer_url)? {
             block_on(client.call(MemberRemoveRequest { id }))?;
@@ -122,11 +138,5 @@ pub fn rejoin(cluster: &mut Cluster, at: usize, is_learner: bool) -> Outcome {
     })?;
     cluster.wipe(at)?;
     cluster.start(at)?;
-    if is_learner {
-        let id = added.member.unwrap_or_default().id;
-        eventually(CHANGE_DEADLINE, || {
-            Ok(block_on(client.call(MemberPromoteRequest { id }))?)
-        })?;
-    }
-    Ok(())
+    Ok(added.member.unwrap_or_default().id)
 }

@@ -68,7 +68,7 @@ impl<B: ServerBackend> Port<B> {
         };
         let io = TokioIo::new(upgrade.await?);
         let session = websocket::serve(io, |body| respond(call.map(|()| body)));
-        // Boxed, because the space for it would be part of every connection. A stop ends its call.
+        // Boxed, because the space for it would be part of every connection. A stop ends its streams.
         self.drive(Box::pin(session), &place, |_| ()).await
     }
 }

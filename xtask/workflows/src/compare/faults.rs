@@ -10,7 +10,6 @@
 mod fault;
 mod observe;
 mod probes;
-mod relay;
 mod sandbox;
 mod verdict;
 

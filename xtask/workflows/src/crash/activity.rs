@@ -56,7 +56,7 @@ impl Activity {
         Ok(Activity {
             load: Load::start(endpoints, writers, pause, seed)?,
             watchers: Watchers::start(endpoints, newest).await?,
-            leases: Leases::start(endpoints)?,
+            leases: Leases::start(endpoints).await?,
             locks: Locks::start(endpoints)?,
             upkeep: Upkeep::start(endpoints, &saved)?,
             early,

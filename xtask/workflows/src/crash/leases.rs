@@ -1,7 +1,7 @@
 //! Leases in a crash run: a renewed lease must never expire, an abandoned one must.
 //!
 //! The leases have no keys, because all revisions of a run belong to the load. Renewals go to all members in turn, so
-//! most of them pass through a follower.
+//! most of them pass through a follower. One more lease is left to `node-client`.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -14,7 +14,7 @@ use tokio_util::sync::CancellationToken;
 use tonic::Code;
 
 use crate::{
-    client::{CallError, Client, block_on, clients},
+    client::{CallError, Client, block_on, clients, of_product},
     process::eventually,
     workspace::Outcome,
 };
@@ -23,6 +23,8 @@ use crate::{
 const KEPT: i64 = 6;
 /// Their time to live, in seconds.
 const KEPT_S: i64 = 10;
+/// That of `node-client`'s lease. Its holder counts the time without a leader, which the cluster does not.
+const PRODUCT_S: i64 = 30;
 /// Pause between two renewals. etcd's clients also renew after a third of the time to live.
 const RENEWAL_PAUSE: Duration = Duration::from_secs(3);
 /// Time to live of the abandoned leases, in seconds.
@@ -40,6 +42,7 @@ const LATE_MAX: Duration = Duration::from_secs(10);
 pub struct Leases {
     clients: Vec<Client>,
     keepers: JoinSet<Outcome<usize>>,
+    of_product: node_client::Lease,
     abandoning: JoinHandle<i64>,
     stop_abandoning: CancellationToken,
     stop_keeping: CancellationToken,
@@ -47,11 +50,15 @@ pub struct Leases {
 
 impl Leases {
     /// Grants leases on the current runtime, and renews some of them.
-    pub fn start(endpoints: &[String]) -> Outcome<Leases> {
+    pub async fn start(endpoints: &[String]) -> Outcome<Leases> {
+        let of_product = of_product(endpoints, 0)?.lease(PRODUCT_S).await;
+        let of_product =
+            of_product.map_err(|error| format!("node-client gets no lease: {error}"))?;
         let clients = clients(endpoints)?;
         let (stop_abandoning, stop_keeping) = (CancellationToken::new(), CancellationToken::new());
         let keepers = (1..=KEPT).map(|id| keep(clients.clone(), id, stop_keeping.clone()));
         Ok(Leases {
+            of_product,
             keepers: keepers.collect(),
             abandoning: tokio::spawn(abandon(clients.clone(), stop_abandoning.clone())),
             clients,
@@ -65,14 +72,18 @@ impl Leases {
         self.stop_abandoning.cancel();
         let abandoned = block_on(self.abandoning);
         let abandoned = abandoned.map_err(|error| format!("a client panicked: {error}"))?;
+        if self.of_product.has_ended() {
+            return Err("node-client has not kept its lease".into());
+        }
+        let renewed: BTreeSet<i64> = (1..=KEPT).chain([self.of_product.id()]).collect();
         for client in &self.clients {
             eventually(Duration::from_secs(ABANDONED_S as u64) + LATE_MAX, || {
                 let leases = block_on(client.call(LeaseLeasesRequest {}))?.leases;
                 let ids: BTreeSet<i64> = leases.iter().map(|lease| lease.id).collect();
-                match ids.iter().copied().eq(1..=KEPT) {
+                match ids == renewed {
                     true => Ok(()),
                     false => Err(format!(
-                        "{} has leases {ids:?}, but only those up to {KEPT} are renewed",
+                        "{} has leases {ids:?}, but {renewed:?} are renewed",
                         client.endpoint
                     )),
                 }

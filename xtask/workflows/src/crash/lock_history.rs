@@ -49,6 +49,8 @@ pub struct LockAnswers {
     pub counted: Vec<(i64, Count)>,
     /// Number of locks that ended with their abandoned lease.
     pub outlived: usize,
+    /// Number of locks that `node-client` took.
+    pub by_product: usize,
 }
 
 impl LockAnswers {
@@ -56,11 +58,12 @@ impl LockAnswers {
     pub fn check(&self) -> Outcome {
         let (locked, counted, outlived) = (self.locked.len(), self.counted.len(), self.outlived);
         println!(
-            "a lock had {locked} holders in turn, who counted to {counted}; {outlived} abandoned their lease"
+            "a lock had {locked} holders in turn, who counted to {counted}; {outlived} abandoned their lease, {} used node-client",
+            self.by_product
         );
-        if locked < HOLDERS_MIN || outlived == 0 {
+        if locked < HOLDERS_MIN || outlived == 0 || self.by_product == 0 {
             return Err(format!(
-                "less than {HOLDERS_MIN} holders, or no abandoned lease"
+                "less than {HOLDERS_MIN} holders, no abandoned lease, or none with node-client"
             ));
         }
         Ok(())

@@ -5,7 +5,8 @@
 //! clients stop renewing their lease and continue to count, until the lock ends with the lease. `lock_history` checks
 //! the result.
 //!
-//! Every call of `Lock` has its own lease, so a deleted lock key never reappears.
+//! Every call of `Lock` has its own lease, so a deleted lock key never reappears. Other clients take the same lock with
+//! `node-client`.
 
 use std::time::Duration;
 
@@ -30,12 +31,14 @@ use super::{
     lock_history::{COUNTER, Count, LOCK, LockAnswers},
 };
 use crate::{
-    client::{CallError, Client, clients, put},
+    client::{CallError, Client, clients, of_product, put},
     workspace::Outcome,
 };
 
 /// Number of clients.
 const CLIENTS: i64 = 5;
+/// Number of those beside them that use `node-client`.
+const PRODUCT_CLIENTS: usize = 2;
 /// First id of a lease, far from the other leases of the run.
 const FIRST_LEASE: i64 = 1 << 32;
 /// Number of lease ids for each client.
@@ -66,6 +69,14 @@ impl Locks {
         for id in 0..CLIENTS {
             competing.spawn(compete(clients(endpoints)?, id, stop.clone()));
         }
+        for first in 0..PRODUCT_CLIENTS {
+            let client = of_product(endpoints, first)?;
+            competing.spawn(compete_by_product(
+                client,
+                clients(endpoints)?,
+                stop.clone(),
+            ));
+        }
         Ok(Locks {
             clients: competing,
             stop,
@@ -83,6 +94,7 @@ impl Locks {
             answers.locked.extend(one.locked);
             answers.counted.extend(one.counted);
             answers.outlived += one.outlived;
+            answers.by_product += one.by_product;
         }
         Ok(answers)
     }
@@ -117,6 +129,33 @@ async fn compete(clients: Vec<Client>, id: i64, stop: CancellationToken) -> Lock
         // The lock key is deleted with the lease. A write that is still pending then fails.
         anywhere(&clients, first, |client| revoke(client, lease)).await;
         sleep(PAUSE).await;
+    }
+    answers
+}
+
+/// Takes the lock repeatedly with `node-client`, and counts once under each.
+async fn compete_by_product(
+    client: node_client::Client,
+    members: Vec<Client>,
+    stop: CancellationToken,
+) -> LockAnswers {
+    let mut answers = LockAnswers::default();
+    while !stop.is_cancelled() {
+        sleep(PAUSE).await;
+        let Ok(contender) = client.contend(LOCK, "", LEASE_S).await else {
+            continue;
+        };
+        let own = contender.key().clone();
+        if let Ok(revision) = contender.turn().await {
+            answers.locked.push((revision, own.key.clone()));
+            answers.by_product += 1;
+            let member = &members[answers.by_product % members.len()];
+            // The history shows whether it was written.
+            let _ = count(member, &own.key, &mut answers).await;
+        }
+        if contender.leave().await.is_err() {
+            anywhere(&members, 0, |member| revoke(member, own.lease)).await;
+        }
     }
     answers
 }

@@ -1,6 +1,7 @@
 //! Watchers of all keys during a crash run.
 //!
-//! If its member is killed, a watcher continues at another one, as etcd's clients do. At the end every watcher must
+//! If its member is killed, a watcher continues at another one, as etcd's clients do. Some leave that to
+//! `node-client`. At the end every watcher must
 //! have seen every revision once and in order, with the same events as the others.
 
 use std::{
@@ -16,14 +17,12 @@ use kvstore::pb::etcdserverpb::WatchResponse;
 use tokio::{sync::mpsc, task::JoinSet, time::timeout};
 
 use crate::{
-    client::{Client, clients},
+    client::{Client, clients, of_product},
     history::revision,
     watching::{Watching, is_delete, watch_request},
     workspace::Outcome,
 };
 
-/// Number of watchers for each member.
-const WATCHERS_PER_MEMBER: usize = 2;
 /// Pause before a watcher tries the next member.
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
 /// Time without events after which a watcher tries another member. Under load there are always events.
@@ -43,6 +42,12 @@ struct Seen {
     hash: u64,
 }
 
+const NOTHING: Seen = Seen {
+    revision: FIRST_CHANGE - 1,
+    events: 0,
+    hash: 0,
+};
+
 /// Running watchers.
 pub struct Watchers {
     tasks: JoinSet<Outcome<(Seen, usize)>>,
@@ -57,12 +62,14 @@ impl Watchers {
         let last = Arc::new(AtomicI64::new(i64::MAX));
         let mut tasks = JoinSet::new();
         let (behind, mut caught_up) = mpsc::channel(1);
-        for first in 0..endpoints.len() * WATCHERS_PER_MEMBER {
-            let behind = Behind {
-                revision,
-                _until_dropped: behind.clone(),
-            };
-            tasks.spawn(watch(clients(endpoints)?, first, last.clone(), behind));
+        let wait = || Behind {
+            revision,
+            _until_dropped: behind.clone(),
+        };
+        for first in 0..endpoints.len() {
+            tasks.spawn(watch(clients(endpoints)?, first, last.clone(), wait()));
+            let client = of_product(endpoints, first)?;
+            tasks.spawn(watch_by_product(client, last.clone(), wait()));
         }
         drop(behind);
         // Nothing is sent. The channel closes when the last sender is dropped.
@@ -113,11 +120,7 @@ async fn watch(
     behind: Behind,
 ) -> Outcome<(Seen, usize)> {
     let mut behind = Some(behind);
-    let mut seen = Seen {
-        revision: FIRST_CHANGE - 1,
-        events: 0,
-        hash: 0,
-    };
+    let mut seen = NOTHING;
     let mut attempt = 0;
     loop {
         let client = &clients[(first + attempt) % clients.len()];
@@ -140,6 +143,26 @@ async fn watch(
         tokio::time::sleep(RETRY_PAUSE).await;
         attempt += 1;
     }
+}
+
+/// As [`watch`], with one watch of `node-client`. That hides its reconnects.
+async fn watch_by_product(
+    client: node_client::Client,
+    last: Arc<AtomicI64>,
+    behind: Behind,
+) -> Outcome<(Seen, usize)> {
+    let (mut behind, mut seen) = (Some(behind), NOTHING);
+    let mut watch = node_client::Watch::new(&client, watch_request("", "\0", FIRST_CHANGE));
+    while seen.revision < last.load(Ordering::Relaxed) {
+        let noted = match timeout(SILENCE_MAX, watch.next()).await {
+            Ok(Ok(response)) => note(&mut seen, &response),
+            Ok(Err(error)) if !error.is_transient() => Err(error.to_string()),
+            _ => Ok(()),
+        };
+        noted.map_err(|error| format!("node-client: {error}"))?;
+        behind = behind.filter(|behind| seen.revision < behind.revision);
+    }
+    Ok((seen, 0))
 }
 
 /// Records the events of a response. It is an error if a revision is missing, repeated or split.

@@ -73,7 +73,9 @@ pub(crate) fn call<T>(request: &Request<T>) -> Option<Request<()>> {
     let headers = call.headers_mut();
     headers.clone_from(request.headers());
     headers.remove(header::UPGRADE);
-    headers.extend(token(request.headers()).map(|token| (header::AUTHORIZATION, token)));
+    if let Some(token) = token(request.headers()) {
+        headers.insert(header::AUTHORIZATION, token);
+    }
     Some(call)
 }
 

@@ -450,6 +450,21 @@ fn dates_and_revocation(forms: &mut Forms) {
         &[&root.issue(future, USUAL)],
         &[&root],
     );
+    for year in [1, 1969] {
+        let since = |params| {
+            with(params, |params| {
+                params.not_before = date_time_ymd(year, 1, 1)
+            })
+        };
+        let ancient = Holder::alone(since(authority(&format!("since {year}"))), USUAL);
+        let leaf = ancient.issue(since(member()), USUAL);
+        forms.add(
+            format!("valid since the year {year}"),
+            BOTH,
+            &[&leaf],
+            &[&ancient],
+        );
+    }
     let old = Holder::alone(expired(authority("expired")), USUAL);
     forms.add(
         "an expired authority",
