@@ -1,6 +1,7 @@
 //! The cases of `cargo xtask bench watch`.
 
 use std::{
+    process::Stdio,
     sync::{Arc, atomic::AtomicU64},
     time::{Duration, Instant},
 };
@@ -18,8 +19,10 @@ use crate::{
         usage::resident_bytes,
     },
     client::{Client, block_on},
+    cluster::free_ports,
+    process::{Process, eventually},
     watching::watch_request,
-    workspace::Outcome,
+    workspace::{self, Outcome},
 };
 
 /// Length of a round.
@@ -34,6 +37,8 @@ const PUTTERS: usize = 16;
 /// Number of streams and watchers of one key, as in etcd's own benchmark.
 const FAN_STREAMS: usize = 10;
 const FAN_WATCHERS: usize = 100;
+/// Longest time until a proxy answers.
+const PROXY_DEADLINE: Duration = Duration::from_secs(20);
 
 /// Number of idle watchers. Each watches its own key.
 const IDLE_CONNECTIONS: usize = 100;
@@ -53,6 +58,7 @@ const READERS: usize = 100;
 pub const CASES: &[Case] = &[
     rounds("put to event, one watcher", latency),
     rounds("1000 watchers of one key", fan_out),
+    rounds("1000 watchers through the gRPC proxy", through_proxy),
     rounds("100 000 keys of history", |server| {
         block_on(history(server))
     }),
@@ -86,10 +92,11 @@ fn latency(server: &Server<'_>) -> Outcome<Vec<Figure>> {
     ])
 }
 
-fn fan_out(server: &Server<'_>) -> Outcome<Vec<Figure>> {
+/// Puts one key that many watch, all at this URL.
+fn fan_out_at(server: &Server<'_>, url: &str) -> Outcome<Measured> {
     let load = json!({
         "load": "fan_out",
-        "url": server.endpoint,
+        "url": url,
         "key": "fan-out",
         "streams": FAN_STREAMS,
         "watchers_per_stream": FAN_WATCHERS,
@@ -98,7 +105,11 @@ fn fan_out(server: &Server<'_>) -> Outcome<Vec<Figure>> {
         "warm_up_ms": WARM_UP.as_millis(),
         "length_ms": ROUND.as_millis(),
     });
-    let measured = server.run(&load)?;
+    server.run(&load)
+}
+
+fn fan_out(server: &Server<'_>) -> Outcome<Vec<Figure>> {
+    let measured = fan_out_at(server, &server.endpoint)?;
     let events = measured.figure("/events")?;
     Ok(vec![
         ("events per second", events / measured.figure("/seconds")?),
@@ -107,6 +118,24 @@ fn fan_out(server: &Server<'_>) -> Outcome<Vec<Figure>> {
             measured.cpu_seconds * 1e6 / events.max(1.0),
         ),
     ])
+}
+
+/// The proxy is the same program as the members.
+fn through_proxy(server: &Server<'_>) -> Outcome<Vec<Figure>> {
+    let dir = tempfile::tempdir().map_err(|error| format!("no folder for the proxy: {error}"))?;
+    let address = format!("127.0.0.1:{}", free_ports(1)?[0]);
+    let mut proxy = workspace::program(&server.members[0].program);
+    proxy
+        .args(["grpc-proxy", "start", "--listen-addr", &address])
+        .args(["--endpoints", &server.endpoint])
+        .current_dir(dir.path())
+        .stderr(Stdio::null());
+    let _proxy = Process::start(&mut proxy)?;
+    let url = format!("http://{address}");
+    eventually(PROXY_DEADLINE, || block_on(Client::lazy(&url)?.revision()))?;
+    let measured = fan_out_at(server, &url)?;
+    let rate = measured.figure("/events")? / measured.figure("/seconds")?;
+    Ok(vec![("events per second", rate)])
 }
 
 /// Puts per second by several clients.
