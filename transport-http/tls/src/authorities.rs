@@ -18,7 +18,7 @@ use super::{
     fields::Fields,
 };
 
-/// Most issuers that are tried for one certificate, as in Go. Each costs a signature.
+/// Most issuers that are tried for one certificate, as in Go: each costs a signature. Beyond it, the certificate is refused.
 const ISSUERS_MAX: usize = 100;
 
 /// The certificates in a file of trusted authorities, or those of the system.

@@ -17,7 +17,7 @@ const DNS: u8 = FIELD + 2;
 pub(super) const URI: u8 = FIELD + 6;
 const IP: u8 = FIELD + 7;
 
-/// Most pairs of a name and a constraint for one authority.
+/// Most pairs of a name and a constraint for one authority. Beyond it, the chain is refused.
 const COMPARISONS_MAX: usize = 250_000;
 
 /// The alternative names of a certificate.
