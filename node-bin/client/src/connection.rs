@@ -220,7 +220,7 @@ async fn silence(mut pings: PingPong, state: &State, (interval, patience): (Dura
         mem::replace(&mut heard, now) != now
     };
     loop {
-        // In steps, so that the interval counts from about the last data.
+        // The loop checks often, so the ping follows one interval after the last data.
         let mut silent_steps = 0;
         while silent_steps < SILENCE_STEPS || state.calls() == 0 {
             sleep(interval / SILENCE_STEPS).await;

@@ -269,7 +269,7 @@ impl Account {
     pub async fn has_read_answers(&self) -> Result<()> {
         let mut room = None;
         while self.is_hoarding() {
-            // The line stands still while other clients fill the kind.
+            // Nobody leaves the line while other clients fill the kind, so this call also checks for itself.
             let room = room.get_or_insert_with(|| Taking::of_room(self, Kind::Answer));
             // Boxed, because the space for it would be part of every call.
             if let Ok(granted) = Box::pin(timeout(HOARDING_CHECK, room)).await {

@@ -62,7 +62,7 @@ pub(super) struct Fields<'a> {
     pub(super) is_for_other_use: bool,
 }
 
-/// Whom a certificate is for, in DER. A chain must not have the same owner twice.
+/// The subject, key and names of a certificate, in DER. Two certificates of a chain must not share all three.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct Owner<'a> {
     pub(super) subject: &'a [u8],

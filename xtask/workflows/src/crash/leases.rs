@@ -23,7 +23,7 @@ use crate::{
 const KEPT: i64 = 6;
 /// Their time to live, in seconds.
 const KEPT_S: i64 = 10;
-/// That of `node-client`'s lease. Its holder counts the time without a leader, which the cluster does not.
+/// Time to live of `node-client`'s lease. It is longer, because that client also counts the time without a leader.
 const PRODUCT_S: i64 = 30;
 /// Pause between two renewals. etcd's clients also renew after a third of the time to live.
 const RENEWAL_PAUSE: Duration = Duration::from_secs(3);
