@@ -15,11 +15,12 @@ use crate::common::{
     soon,
 };
 use http::{HeaderMap, StatusCode};
-use tokio::net::TcpListener;
+use tokio::{io::AsyncWriteExt, net::TcpListener, runtime::Builder, task::spawn_blocking};
 use transport_core::raftpb::MessageType;
 use transport_http::{
     ClientError, NoSnapshots, SharedRecorder, TransportConfig,
     client::Client,
+    net::{Connector, PeerUrl},
     tls::{Tls, TlsAcceptor, TlsConnector, TlsSettings, TlsVersion},
 };
 
@@ -127,6 +128,36 @@ async fn members_exchange_messages_over_either_version() {
         a.stop().await;
         b.stop().await;
     }
+}
+
+#[tokio::test]
+async fn a_write_that_fails_before_the_refusal_is_read_reports_the_refusal() {
+    let files = Files::new(&Authority::new("ca"), LEAF);
+    let member = secure(1, files.settings()).await;
+    let (tls, _) = load(TlsSettings {
+        trusted_ca_file: Some(files.path("ca.pem")),
+        ..TlsSettings::default()
+    });
+    let url = PeerUrl::parse(&url(&member)).unwrap();
+    let client = async move {
+        let connector = TlsConnector::new(tls);
+        let mut io = connector.connect(&url, PATIENCE).await.unwrap();
+        // This never yields, so its runtime does not learn that the alert has arrived.
+        loop {
+            std::thread::sleep(Duration::from_millis(50));
+            if let Err(error) = io.write_all(b"early").await {
+                return error.to_string();
+            }
+        }
+    };
+    let runtime = || Builder::new_current_thread().enable_all().build().unwrap();
+    let error = soon(
+        "a failed write",
+        spawn_blocking(move || runtime().block_on(client)),
+    )
+    .await;
+    let error = error.unwrap();
+    assert!(error.contains("CertificateRequired"), "{error}");
 }
 
 #[tokio::test]

@@ -7,26 +7,54 @@ use std::{
     io::{self, IoSlice},
     pin::Pin,
     task::{Context, Poll},
+    time::Duration,
 };
 
-use tokio::io::{AsyncBufRead, AsyncRead, AsyncWrite, ReadBuf};
+use tokio::{
+    io::{AsyncBufRead, AsyncRead, AsyncWrite, ReadBuf},
+    time::{Sleep, sleep},
+};
 use tokio_rustls::client::TlsStream;
 use transport_http_net::BoxIo;
 
+/// Longest wait for an alert after a write has failed. The alert is in the socket by then, but tokio reads it only after
+/// its next poll of the system.
+const ALERT_DEADLINE: Duration = Duration::from_secs(1);
+
 /// The connection of a client. If a write fails and an alert has arrived, the alert is the error.
-pub(super) struct Alerted(pub(super) TlsStream<BoxIo>);
+pub(super) struct Alerted {
+    io: TlsStream<BoxIo>,
+    /// The error of a write, while its cause is awaited.
+    failed: Option<(io::Error, Pin<Box<Sleep>>)>,
+}
 
 impl Alerted {
+    pub(super) fn new(io: TlsStream<BoxIo>) -> Alerted {
+        Alerted { io, failed: None }
+    }
+
     fn write<T>(
         &mut self,
         cx: &mut Context<'_>,
         write: impl FnOnce(Pin<&mut TlsStream<BoxIo>>, &mut Context<'_>) -> Poll<io::Result<T>>,
     ) -> Poll<io::Result<T>> {
-        let written = write(Pin::new(&mut self.0), cx);
-        written.map_err(|error| match Pin::new(&mut self.0).poll_fill_buf(cx) {
-            Poll::Ready(Err(alert)) if alert.kind() == io::ErrorKind::InvalidData => alert,
-            _ => error,
-        })
+        let (error, mut deadline) = match self.failed.take() {
+            Some(failed) => failed,
+            None => match write(Pin::new(&mut self.io), cx) {
+                Poll::Ready(Err(error)) => (error, Box::pin(sleep(ALERT_DEADLINE))),
+                written => return written,
+            },
+        };
+        match Pin::new(&mut self.io).poll_fill_buf(cx) {
+            Poll::Ready(Err(alert)) if alert.kind() == io::ErrorKind::InvalidData => {
+                Poll::Ready(Err(alert))
+            }
+            Poll::Pending if deadline.as_mut().poll(cx).is_pending() => {
+                self.failed = Some((error, deadline));
+                Poll::Pending
+            }
+            _ => Poll::Ready(Err(error)),
+        }
     }
 }
 
@@ -36,7 +64,7 @@ impl AsyncRead for Alerted {
         cx: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.0).poll_read(cx, buffer)
+        Pin::new(&mut self.io).poll_read(cx, buffer)
     }
 }
 
@@ -58,7 +86,7 @@ impl AsyncWrite for Alerted {
     }
 
     fn is_write_vectored(&self) -> bool {
-        self.0.is_write_vectored()
+        self.io.is_write_vectored()
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {

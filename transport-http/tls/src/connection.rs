@@ -122,7 +122,7 @@ impl Tls {
         let config = self.current().await.client.clone();
         let handshake = tokio_rustls::TlsConnector::from(config).connect(name, io);
         let hint = "the other side's URL says https and its port is plain";
-        Ok(Box::new(Alerted(explained(handshake, hint).await?)))
+        Ok(Box::new(Alerted::new(explained(handshake, hint).await?)))
     }
 
     /// Does the handshake of an accepted connection. The caller sets the deadline.
