@@ -9,7 +9,7 @@ use std::{
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use futures_util::{FutureExt, StreamExt, future::OptionFuture, stream::BoxStream};
-use http::HeaderMap;
+use http::{HeaderMap, request::Parts};
 use http_body::{Body, Frame};
 use http_body_util::BodyExt;
 use node_member::in_flight::Account;
@@ -99,8 +99,8 @@ pub struct FrameReader<B> {
 }
 
 enum Source<B> {
-    /// A body that is not counted.
-    Body(B),
+    /// Any body. Its large messages count on the account, if there is one.
+    Body(B, Option<Account>),
     /// A body from the client port. A compressed one has the account for its unpacked messages.
     Port(Received, Option<Account>),
 }
@@ -114,14 +114,22 @@ impl RefUnwindSafe for Room {}
 impl<B: Body<Data = Bytes> + Unpin> Source<B> {
     fn is_end_stream(&self) -> bool {
         match self {
-            Source::Body(body) => body.is_end_stream(),
+            Source::Body(body, _) => body.is_end_stream(),
             Source::Port(body, _) => body.is_end_stream(),
+        }
+    }
+
+    /// The account for large messages.
+    fn account(&self) -> Option<Account> {
+        match self {
+            Source::Port(Received::Open(intake), _) => Some(intake.account()),
+            Source::Body(_, account) | Source::Port(_, account) => account.clone(),
         }
     }
 
     async fn frame(&mut self) -> Result<Option<Frame<Bytes>>> {
         let frame = match self {
-            Source::Body(body) => body.frame().await.transpose().ok(),
+            Source::Body(body, _) => body.frame().await.transpose().ok(),
             Source::Port(body, _) => body.frame().await.transpose().ok(),
         };
         frame.ok_or(ServerError::Canceled)
@@ -131,7 +139,7 @@ impl<B: Body<Data = Bytes> + Unpin> Source<B> {
 impl<B: Body<Data = Bytes> + Unpin> FrameReader<B> {
     /// Reads messages of up to `message_max` bytes.
     pub fn new(body: B, message_max: usize) -> FrameReader<B> {
-        FrameReader::of(Source::Body(body), message_max)
+        FrameReader::of(Source::Body(body, None), message_max)
     }
 
     /// As [`new`](Self::new), but a large message waits for memory before it is read.
@@ -148,8 +156,15 @@ impl<B: Body<Data = Bytes> + Unpin> FrameReader<B> {
         }
     }
 
+    /// Reads a request that the client port has passed to a router. It may be in gzip, and a large message waits for
+    /// memory before it is read.
+    pub fn of_request(head: &Parts, body: B, message_max: usize) -> FrameReader<B> {
+        let source = Source::Body(body, head.extensions.get().cloned());
+        FrameReader::of(source, message_max).with_encoding(&head.headers)
+    }
+
     /// Also reads messages in gzip, if the headers of the request announce that.
-    pub fn with_encoding(mut self, headers: &HeaderMap) -> FrameReader<B> {
+    pub(super) fn with_encoding(mut self, headers: &HeaderMap) -> FrameReader<B> {
         self.is_gzip = gzip::is_announced(headers);
         self
     }
@@ -221,8 +236,8 @@ impl<B: Body<Data = Bytes> + Unpin> FrameReader<B> {
     async fn make_room(&mut self) -> Result<()> {
         let prefix = self.received().get(1..PREFIX_BYTES);
         let length = prefix.map_or(0, |mut prefix| prefix.get_u32() as usize);
-        if let Source::Port(Received::Open(intake), _) = &self.body
-            && length > UNCOUNTED_BYTES_MAX
+        if length > UNCOUNTED_BYTES_MAX
+            && let Some(account) = self.body.account()
         {
             // A compressed message tells its length at its end.
             let unpacked = if self.is_gzip {
@@ -230,7 +245,7 @@ impl<B: Body<Data = Bytes> + Unpin> FrameReader<B> {
             } else {
                 length
             };
-            let room = || Box::new(Room::new(&intake.account(), unpacked));
+            let room = || Box::new(Room::new(&account, unpacked));
             self.room.get_or_insert_with(room).granted().await?;
             let missing = PREFIX_BYTES + length - self.received().len();
             self.joined.reserve(self.piece.len() + missing);
@@ -249,12 +264,12 @@ impl<B: Body<Data = Bytes> + Unpin> FrameReader<B> {
     /// Takes the first message, which is compressed to this length, when there is memory for it. Cancel-safe.
     async fn unpack(&mut self, packed: usize) -> Result<Bytes> {
         let length = gzip::length(&self.received()[PREFIX_BYTES..][..packed], self.message_max)?;
-        if let Source::Port(_, Some(account)) = &self.body
-            && length > UNCOUNTED_BYTES_MAX
+        if length > UNCOUNTED_BYTES_MAX
+            && let Some(account) = self.body.account()
         {
             let room = self
                 .room
-                .get_or_insert_with(|| Box::new(Room::new(account, length)));
+                .get_or_insert_with(|| Box::new(Room::new(&account, length)));
             room.granted().await?;
         }
         self.room.iter_mut().for_each(|room| room.resize(length));
@@ -392,123 +407,4 @@ fn late() -> ServerError {
 }
 
 #[cfg(test)]
-mod tests {
-    use std::convert::Infallible;
-
-    use futures_util::stream;
-    use http_body_util::StreamBody;
-
-    use super::*;
-
-    fn reader(
-        pieces: Vec<&[u8]>,
-        message_max: usize,
-    ) -> FrameReader<impl Body<Data = Bytes, Error = Infallible> + Unpin + use<>> {
-        let frames: Vec<_> = pieces
-            .into_iter()
-            .map(|piece| Ok(Frame::data(Bytes::copy_from_slice(piece))))
-            .collect();
-        FrameReader::new(StreamBody::new(stream::iter(frames)), message_max)
-    }
-
-    fn framed(length: u32, message: &[u8]) -> Vec<u8> {
-        let mut framed = vec![0];
-        framed.extend(length.to_be_bytes());
-        framed.extend(message);
-        framed
-    }
-
-    #[test]
-    fn responses_are_split_at_their_prefixes() {
-        let mut frames = Bytes::from([framed(2, b"ab"), framed(0, b""), framed(3, b"cd")].concat());
-        assert_eq!(split_first(&mut frames).unwrap(), "ab");
-        assert_eq!(split_first(&mut frames).unwrap(), "");
-        assert_eq!(split_first(&mut frames), None);
-        assert_eq!(split_first(&mut Bytes::from_static(&[0; 4])), None);
-    }
-
-    #[tokio::test]
-    async fn messages_are_decoded_from_any_chunks() {
-        let lengths = [0_u32, 3, 300, 0, 1];
-        let body: Vec<u8> = lengths
-            .iter()
-            .flat_map(|length| framed(*length, &vec![7; *length as usize]))
-            .collect();
-        for size in [1, 2, 3, 5, 7, 64, body.len()] {
-            let mut reader = reader(body.chunks(size).collect(), 300);
-            for length in lengths {
-                let message = reader.next().await.unwrap().unwrap();
-                assert_eq!(message, vec![7; length as usize], "pieces of {size}");
-            }
-            assert_eq!(reader.next().await, Ok(None));
-        }
-    }
-
-    #[tokio::test]
-    async fn a_unary_message_is_decoded_from_any_chunks() {
-        let message = framed(300, &[9; 300]);
-        for size in [1, 4, 5, 6, 100, 305] {
-            let mut reader = reader(message.chunks(size).collect(), 300);
-            assert_eq!(reader.only().await.unwrap(), vec![9; 300]);
-        }
-        let mut empty = reader(vec![&framed(0, b"")], 0);
-        assert_eq!(empty.only().await.unwrap(), "");
-    }
-
-    #[tokio::test]
-    async fn invalid_requests_get_the_errors_of_grpc_go() {
-        let cases: [(Vec<u8>, Code, &str); 6] = [
-            (
-                framed(301, b""),
-                Code::ResourceExhausted,
-                "grpc: received message larger than max (301 vs. 300)",
-            ),
-            (
-                framed(u32::MAX, b"x"),
-                Code::ResourceExhausted,
-                "grpc: received message larger than max (4294967295 vs. 300)",
-            ),
-            (
-                vec![1, 0, 0, 0, 1, 7],
-                Code::Unimplemented,
-                "grpc: Decompressor is not installed for the encoding of the request",
-            ),
-            (
-                [framed(1, b"x"), framed(1, b"y")].concat(),
-                Code::Internal,
-                "grpc: more than one message in a unary request",
-            ),
-            (
-                framed(3, b"xy"),
-                Code::Internal,
-                "grpc: the request ended within a message",
-            ),
-            (
-                vec![],
-                Code::Internal,
-                "grpc: the request ended within a message",
-            ),
-        ];
-        for (bytes, code, text) in cases {
-            let mut reader = reader(bytes.chunks(4).collect(), 300);
-            let error = reader.only().await.unwrap_err();
-            assert_eq!(error, ServerError::Grpc(code, text.into()));
-        }
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn a_message_that_stays_incomplete_times_out() {
-        let first = stream::iter([Ok::<_, Infallible>(Frame::data(Bytes::from_static(&[0])))]);
-        let body = StreamBody::new(stream::StreamExt::chain(first, stream::pending()));
-        assert_eq!(FrameReader::new(body, 300).next().await, Err(late()));
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn only_unary_requests_time_out_before_their_first_byte() {
-        let silent = || StreamBody::new(stream::pending::<Result<Frame<Bytes>, Infallible>>());
-        assert_eq!(FrameReader::new(silent(), 300).only().await, Err(late()));
-        let mut reader = FrameReader::new(silent(), 300);
-        let next = tokio::time::timeout(100 * FRAME_DEADLINE, reader.next());
-        assert!(next.await.is_err());
-    }
-}
+mod tests;

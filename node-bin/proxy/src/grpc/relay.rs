@@ -27,7 +27,7 @@ pub(super) struct Incoming {
 impl Incoming {
     pub(super) fn new(request: Request, bytes_max: usize) -> Incoming {
         let (mut head, body) = request.into_parts();
-        let requests = FrameReader::new(body, bytes_max).with_encoding(&head.headers);
+        let requests = FrameReader::of_request(&head, body, bytes_max);
         // The proxy frames the messages anew, and understands no compressed response.
         for name in ["content-length", "grpc-encoding", "grpc-accept-encoding"] {
             head.headers.remove(name);
