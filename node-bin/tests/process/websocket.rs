@@ -160,3 +160,12 @@ fn tokens_hosts_and_origins_count_as_for_other_requests() {
             .starts_with("HTTP/1.1 421")
     );
 }
+
+#[test]
+fn a_socket_without_its_request_is_told_that_the_member_stops() {
+    let data = tempfile::tempdir().unwrap();
+    let mut member = MemberProcess::alone(data.path(), &[]);
+    let mut socket = Socket::open(&member, "/v3/kv/range", "");
+    member.terminate();
+    assert_eq!(socket.next()["message"], "etcdserver: server stopped");
+}

@@ -50,7 +50,7 @@ pub struct Services<B> {
     pub(super) metrics: GrpcMetrics,
     pub(super) server: Arc<ServerMetrics>,
     /// Ends all streams and waits when it is cancelled.
-    pub(super) stop: CancellationToken,
+    pub(crate) stop: CancellationToken,
     pub(super) interruptions: Arc<Interruptions>,
     /// The budget of all listeners.
     pub(crate) in_flight: InFlight,

@@ -123,7 +123,9 @@ async fn handle<B: ServerBackend>(
         let mut requests = if method.is_streaming {
             reader.stream(body)
         } else if head.extensions.get::<upgrade::OverWebSocket>().is_some() {
-            reader.first(body).await?
+            // The client may leave the socket open without a request.
+            let first = services.stop.run_until_cancelled(reader.first(body));
+            first.await.ok_or(ServerError::Stopped)??
         } else {
             let offload = services.backend.offload();
             match reader.only(offload, &head.headers, body).await {
