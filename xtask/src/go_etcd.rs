@@ -105,15 +105,21 @@ pub fn build_peer(name: &str) -> Outcome<PathBuf> {
     Ok(program)
 }
 
+/// The Go package of one of etcd's test suites, and its build tags. `proxy` is `e2e` with a gRPC proxy before each member.
+pub fn suite_package(suite: &str) -> (String, &'static str) {
+    let (folder, tags) = match suite {
+        "proxy" => ("e2e", "e2e,cluster_proxy"),
+        _ => (suite, "e2e"),
+    };
+    (format!("go.etcd.io/etcd/tests/v3/{folder}"), tags)
+}
+
 /// Builds the program of one of etcd's test suites in a folder.
 pub fn build_suite(release: &str, suite: &str, dir: &Path) -> Outcome<PathBuf> {
     let program = dir.join(suite).with_extension("test");
-    let mut build = go(&format!("etcd-{release}"), "test -c -tags e2e -o")?;
-    workspace::run(
-        build
-            .arg(&program)
-            .arg(format!("go.etcd.io/etcd/tests/v3/{suite}")),
-    )?;
+    let (package, tags) = suite_package(suite);
+    let mut build = go(&format!("etcd-{release}"), "test -c -o")?;
+    workspace::run(build.arg(&program).args(["-tags", tags, &package]))?;
     Ok(program)
 }
 

@@ -14,7 +14,7 @@ use xtask::{
 };
 
 /// The workflows with their arguments.
-const RUNS: [&str; 31] = [
+const RUNS: [&str; 32] = [
     "interop",
     "crash --seed 1",
     "crash --seed 2",
@@ -24,6 +24,7 @@ const RUNS: [&str; 31] = [
     "simulate --planted",
     "clients",
     "suites",
+    "suites proxy",
     "suites --release 3.7.3",
     "suites robustness --rounds 5",
     "suites robustness --rounds 5 --release 3.7.3",

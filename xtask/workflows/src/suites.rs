@@ -1,4 +1,4 @@
-//! `cargo xtask suites [common | e2e | robustness] [TEST] [--release VERSION] [--rounds N] [--sample SEED] [--go]
+//! `cargo xtask suites [common | e2e | proxy | robustness] [TEST] [--release VERSION] [--rounds N] [--sample SEED] [--go]
 //! [--tools]`: runs etcd's own tests against our server.
 //!
 //! The tests are in the Go module `go.etcd.io/etcd/tests/v3`. They start the programs of a folder: our server as `etcd`
@@ -27,8 +27,10 @@ use crate::{
     workspace::{self, Outcome},
 };
 
-/// The suites that run without a name. `robustness` runs alone, because it has rounds.
-const SUITES: [&str; 2] = ["common", "e2e"];
+/// The suites with a table of results. `robustness` runs alone, because it has rounds.
+const SUITES: [&str; 3] = ["common", "e2e", "proxy"];
+/// Those that run without a name.
+const USUAL: [&str; 2] = ["common", "e2e"];
 /// Number of tests that run at the same time. Most of their time they wait.
 const AT_ONCE: usize = 4;
 /// Tests that take minutes. They start first, so that the others run meanwhile. A sample leaves them out.
@@ -99,10 +101,7 @@ pub fn suites(mut args: Arguments) -> Outcome {
     let mut table =
         vec!["          passed  at second try  failed  skipped  not applicable".to_string()];
     let mut failures = 0;
-    for suite in SUITES {
-        if only.as_ref().is_some_and(|only| only != suite) {
-            continue;
-        }
+    for suite in only.as_deref().map_or(USUAL.to_vec(), |only| vec![only]) {
         let filter = filter.as_deref().unwrap_or_default();
         let verdicts = run(&tests, &page, suite, filter, sample)?;
         let count = |verdict| verdicts.iter().filter(|other| **other == verdict).count();
@@ -147,7 +146,8 @@ fn run(
     names.sort_by_key(|name| !LONGEST.contains(name));
     let run_and_print = |(at, name): (usize, &str)| {
         let begun = Instant::now();
-        let (verdict, why) = match not_applicable(page, name) {
+        let in_suite = || not_applicable(page, &format!("{suite} {name}"));
+        let (verdict, why) = match not_applicable(page, name).or_else(in_suite) {
             Some(why) => (Verdict::NotApplicable, why),
             None => run_one(tests, &program, name).unwrap_or_else(|why| (Verdict::Failed, why)),
         };

@@ -61,10 +61,8 @@ impl Release {
 
     /// Builds the test program of a suite.
     pub fn build(&self, suite: &str) -> Outcome<PathBuf> {
-        let (module, package) = (
-            format!("etcd-{}", self.version),
-            format!("go.etcd.io/etcd/tests/v3/{suite}"),
-        );
+        let module = format!("etcd-{}", self.version);
+        let (package, _) = go_etcd::suite_package(suite);
         println!("== {suite}, etcd {}", self.version);
         let program = go_etcd::build_suite(self.version, suite, &self.dir)?;
         let sources =
