@@ -6,6 +6,7 @@
 
 mod check;
 mod endpoints;
+mod failure;
 mod files;
 mod keys;
 mod leases;
@@ -22,18 +23,13 @@ mod watch;
 use std::{
     env,
     ffi::{OsStr, OsString},
-    io::{self, Write},
     mem,
     os::unix::ffi::{OsStrExt, OsStringExt},
     process::ExitCode,
 };
 
 use bytes::Bytes;
-use clap::{
-    ArgMatches, Args, Command, FromArgMatches, ValueEnum,
-    error::{ContextKind, ContextValue, ErrorKind},
-    parser::ValueSource,
-};
+use clap::{ArgMatches, Args, Command, FromArgMatches, ValueEnum, parser::ValueSource};
 use clap_complete::Shell;
 use futures_util::future::LocalBoxFuture;
 use kvstore::methods::Method;
@@ -45,20 +41,18 @@ use node_config::{
 };
 use prost::Message;
 
+pub(crate) use self::failure::{Failure, Outcome, print};
 use self::{
+    failure::misunderstood,
     options::{Number, Switch, Text},
     table::{AFTER_DASHES, COMMANDS, Entry, Run},
 };
 use super::{
-    ToolError,
-    client::{ClientError, Connection, LONG, SHORT},
+    client::{Connection, LONG, SHORT},
     lenient, message,
     password::Input,
     reference, runtime, words,
 };
-
-/// Status of a process whose output nobody reads: that of the signal SIGPIPE in a shell.
-const NO_READER: u8 = 141;
 
 /// The commands that have no timeout in etcdctl.
 const PATIENT: [&str; 9] = [
@@ -72,65 +66,6 @@ const PATIENT: [&str; 9] = [
     "txn",
     "check ",
 ];
-
-/// Why a command failed, and the exit status for it.
-#[derive(Debug)]
-pub(crate) struct Failure {
-    status: u8,
-    text: String,
-}
-
-pub(crate) type Outcome<T = ()> = Result<T, Failure>;
-
-impl Failure {
-    pub(crate) fn new(status: u8, text: impl Into<String>) -> Failure {
-        let text = text.into();
-        Failure { status, text }
-    }
-
-    /// The arguments are wrong.
-    pub(crate) fn arguments(text: impl Into<String>) -> Failure {
-        Failure::new(128, text)
-    }
-
-    /// An option has a value that it does not support.
-    pub(crate) fn unsupported(text: impl Into<String>) -> Failure {
-        Failure::new(4, text)
-    }
-
-    /// The same failure, with what was being done.
-    fn within(self, doing: &str) -> Failure {
-        let text = format!("{doing} ({})", self.text);
-        Failure { text, ..self }
-    }
-
-    /// The standard input cannot be understood.
-    pub(crate) fn input(text: impl Into<String>) -> Failure {
-        Failure::new(3, text)
-    }
-}
-
-impl From<ClientError> for Failure {
-    fn from(error: ClientError) -> Failure {
-        let status = match error {
-            ClientError::Call(Error::Login(_) | Error::Endpoint(_)) => 2,
-            _ => 1,
-        };
-        Failure::new(status, error.to_string())
-    }
-}
-
-impl From<Error> for Failure {
-    fn from(error: Error) -> Failure {
-        ClientError::from(error).into()
-    }
-}
-
-impl From<ToolError> for Failure {
-    fn from(error: ToolError) -> Failure {
-        Failure::new(1, error.to_string())
-    }
-}
 
 /// Output format.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
@@ -319,18 +254,6 @@ impl Context {
     }
 }
 
-/// Writes to the standard output. If nobody reads it, the command ends without a message.
-pub(crate) fn print(output: impl AsRef<[u8]>) -> Outcome {
-    let mut stdout = io::stdout().lock();
-    let written = stdout
-        .write_all(output.as_ref())
-        .and_then(|()| stdout.flush());
-    written.map_err(|error| match error.kind() {
-        io::ErrorKind::BrokenPipe => Failure::new(NO_READER, ""),
-        _ => Failure::new(1, format!("cannot write the output: {error}")),
-    })
-}
-
 /// The next item of a stream. While the cluster has trouble that `may_pass`, this says so once and goes on.
 async fn wait_out<T>(
     mut next: impl AsyncFnMut() -> Result<T, Error>,
@@ -469,35 +392,6 @@ pub(crate) fn command() -> Command {
         };
     }
     lenient(root)
-}
-
-/// What the parser does not understand, in etcdctl's words. Help is printed at once.
-fn misunderstood(error: clap::Error) -> Failure {
-    let context = |kind| match error.get(kind) {
-        Some(ContextValue::String(text)) => text.clone(),
-        _ => String::new(),
-    };
-    match error.kind() {
-        ErrorKind::DisplayHelp | ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand => {
-            let printed = print(error.to_string());
-            printed.err().unwrap_or_else(|| Failure::new(0, ""))
-        }
-        ErrorKind::UnknownArgument => Failure::new(
-            1,
-            format!("unknown flag: {}", context(ContextKind::InvalidArg)),
-        ),
-        ErrorKind::InvalidSubcommand => {
-            let name = context(ContextKind::InvalidSubcommand);
-            let text = format!(
-                "unknown command {name:?} for \"etcdctl\"\nRun 'etcdctl --help' for usage."
-            );
-            Failure::new(1, text)
-        }
-        _ => {
-            let text = error.to_string();
-            Failure::new(1, text.strip_prefix("error: ").unwrap_or(&text).trim_end())
-        }
-    }
 }
 
 fn version(_: Given) -> Outcome {

@@ -4,10 +4,11 @@
 
 mod extensions;
 mod make;
+mod validity;
 
 use rcgen::{
     BasicConstraints, CertificateParams, CustomExtension, DnType, ExtendedKeyUsagePurpose,
-    GeneralSubtree, IsCa, KeyUsagePurpose, NameConstraints, date_time_ymd,
+    GeneralSubtree, IsCa, KeyUsagePurpose, NameConstraints,
 };
 
 use rsa::pkcs8::{LineEnding, der::pem};
@@ -85,7 +86,7 @@ pub(crate) fn all() -> Vec<Form> {
     usages(&mut forms);
     names(&mut forms);
     chains(&mut forms);
-    dates_and_revocation(&mut forms);
+    validity::add(&mut forms);
     extensions::add(&mut forms);
     forms.0
 }
@@ -426,77 +427,4 @@ fn chains(forms: &mut Forms) {
         &chain,
         &[&root],
     );
-}
-
-fn dates_and_revocation(forms: &mut Forms) {
-    let expired = |params| {
-        with(params, |params| {
-            params.not_after = date_time_ymd(2020, 1, 1)
-        })
-    };
-    let root = Holder::alone(authority("dates"), USUAL);
-    forms.add(
-        "expired",
-        NEITHER,
-        &[&root.issue(expired(member()), USUAL)],
-        &[&root],
-    );
-    let future = with(member(), |params| {
-        params.not_before = date_time_ymd(4000, 1, 1)
-    });
-    forms.add(
-        "not valid yet",
-        NEITHER,
-        &[&root.issue(future, USUAL)],
-        &[&root],
-    );
-    for year in [1, 1969] {
-        let since = |params| {
-            with(params, |params| {
-                params.not_before = date_time_ymd(year, 1, 1)
-            })
-        };
-        let ancient = Holder::alone(since(authority(&format!("since {year}"))), USUAL);
-        let leaf = ancient.issue(since(member()), USUAL);
-        forms.add(
-            format!("valid since the year {year}"),
-            BOTH,
-            &[&leaf],
-            &[&ancient],
-        );
-    }
-    let old = Holder::alone(expired(authority("expired")), USUAL);
-    forms.add(
-        "an expired authority",
-        NEITHER,
-        &[&old.issue(member(), USUAL)],
-        &[&old],
-    );
-    let old_below = root.issue(expired(authority("expired below")), USUAL);
-    let leaf = old_below.issue(member(), USUAL);
-    forms.add(
-        "an expired intermediate",
-        NEITHER,
-        &[&leaf, &old_below],
-        &[&root],
-    );
-    let lone = expired(with(member(), |params| name(params, "expired lone")));
-    let lone = Holder::alone(lone, USUAL);
-    forms.add("trusted and expired", NEITHER, &[&lone], &[&lone]);
-
-    let revoked = |params| {
-        with(params, |params: &mut CertificateParams| {
-            params.serial_number = Some(vec![REVOKED].into());
-        })
-    };
-    // etcd checks the list for clients only.
-    forms.add(
-        "revoked",
-        SERVER,
-        &[&root.issue(revoked(member()), USUAL)],
-        &[&root],
-    );
-    let below = root.issue(revoked(authority("revoked below")), USUAL);
-    let leaf = below.issue(member(), USUAL);
-    forms.add("a revoked intermediate", SERVER, &[&leaf, &below], &[&root]);
 }
