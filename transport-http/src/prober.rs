@@ -122,6 +122,8 @@ impl Prober {
                     .round_trip
                     .map_or(took, |before| before - before / 8 + took / 8);
                 measured.round_trip = Some(smoothed);
+                // etcd records one at each report. With 30 s between them, a short look would see none.
+                self.peer.metrics.round_trip.record(smoothed);
                 let apart = jiff::Timestamp::now().duration_since(now).as_secs_f64();
                 measured.clock_ahead = apart - smoothed.as_secs_f64() / 2.0;
                 measured.error = None;
@@ -162,9 +164,6 @@ impl Prober {
 
     fn report(&self, round_tripper: &'static str, measured: &Measured) {
         let rtt = measured.round_trip.unwrap_or_default();
-        if measured.round_trip.is_some() {
-            self.peer.metrics.round_trip.record(rtt);
-        }
         if let Some(error) = &measured.error {
             tracing::warn!(
                 "round-tripper-name" = round_tripper,

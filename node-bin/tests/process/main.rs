@@ -27,6 +27,7 @@ mod life;
 mod log;
 mod lost_data;
 mod member;
+mod metrics;
 mod parsers;
 mod ports;
 mod profiles;

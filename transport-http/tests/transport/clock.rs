@@ -64,17 +64,13 @@ async fn a_long_read_timeout_does_not_starve_readers_of_go_3_4() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn both_probers_report_after_5_s_and_then_every_30_s() {
+async fn both_probers_measure_a_round_trip_every_4_s() {
     let net = MemoryNetwork::default();
     let (a, b) = pair(&net).await;
-    sleep(Duration::from_millis(4900)).await;
-    assert_eq!(a.recorder.value(ROUND_TRIPS), 0.0);
-    sleep(Duration::from_millis(200)).await;
-    assert_eq!(a.recorder.value(ROUND_TRIPS), 2.0);
-    sleep(Duration::from_secs(29)).await;
-    assert_eq!(a.recorder.value(ROUND_TRIPS), 2.0);
-    sleep(Duration::from_secs(1)).await;
-    assert_eq!(a.recorder.value(ROUND_TRIPS), 4.0);
+    sleep(Duration::from_secs(5)).await;
+    let before = a.recorder.value(ROUND_TRIPS);
+    sleep(Duration::from_secs(40)).await;
+    assert_eq!(a.recorder.value(ROUND_TRIPS) - before, 20.0);
     a.stop().await;
     b.stop().await;
 }
