@@ -136,6 +136,7 @@ const NEVER: &[(&str, &str)] = &[
         "node-client",
         "kvstore kvstore-bolt raft raft-node node-member",
     ),
+    ("node-checks", "tokio transport-core"),
     ("kvstore-pb", "kvstore-bolt transport-core"),
     ("kvstore-bolt", "prost transport-core"),
     ("kvstore", "raft hyper tonic axum transport-http raft-node"),

@@ -30,6 +30,8 @@ pub fn usage() -> &'static str {
 
   node-bin etcdctl|etcdutl
     Run a tool of etcd. A link with its name does the same.
+  node-bin doctor
+    Find out what is wrong with a cluster.
   node-bin snapshot save|restore|status
     Save a backup, restore one, or check it.
   node-bin defrag

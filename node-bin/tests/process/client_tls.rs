@@ -100,6 +100,24 @@ fn words(arguments: &[String]) -> Vec<&str> {
 }
 
 #[test]
+fn the_doctor_reads_metrics_and_the_certificate_over_tls() {
+    let files = Files::new(&Authority::new("ca"), LEAF);
+    let secure = Secure::start(&mutual(&files));
+    let (url, flags) = (secure.url(""), certificate_flags(&files));
+    let doctor = [
+        "doctor",
+        "--sample=1s",
+        "--command-timeout=30s",
+        "--only=certificate,files",
+        "--endpoints",
+        &url,
+    ];
+    eventually("judged", || {
+        output_of(&[&doctor[..], &words(&flags)].concat()).ends_with("2 checks: 2 fine\n")
+    });
+}
+
+#[test]
 fn one_port_speaks_http_1_1_and_http_2_over_tls() {
     let Some(curl) = Curl::find() else { return };
     let files = Files::new(&Authority::new("ca"), LEAF);

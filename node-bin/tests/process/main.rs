@@ -12,6 +12,7 @@ mod connections;
 mod corruption;
 mod discovery;
 mod disk;
+mod doctor;
 mod downgrade;
 mod embedded;
 mod etcdctl;

@@ -1,5 +1,5 @@
-//! Command-line tools for operators: `etcdctl`, `etcdutl`, `node-bin snapshot save|restore|status`, `node-bin defrag`
-//! and `node-bin hashkv`.
+//! Command-line tools for operators: `etcdctl`, `etcdutl`, `node-bin doctor`, `node-bin snapshot save|restore|status`,
+//! `node-bin defrag` and `node-bin hashkv`.
 //!
 //! The name under which the program is called, or its first argument, selects `etcdctl` or `etcdutl`.
 //!
@@ -10,6 +10,7 @@
 
 mod client;
 mod defragment;
+mod doctor;
 mod etcdctl;
 mod etcdutl;
 mod message;
@@ -46,8 +47,8 @@ use tokio::{
 };
 
 use self::{
-    client::ClientError, defragment::Defragment, migrate::MigrateError, restore::RestoreError,
-    save::Save,
+    client::ClientError, defragment::Defragment, doctor::Doctor, migrate::MigrateError,
+    restore::RestoreError, save::Save,
 };
 
 /// Why a tool failed.
@@ -65,6 +66,9 @@ enum ToolError {
     /// A request to a member failed.
     #[error(transparent)]
     Client(#[from] ClientError),
+    /// The doctor has no answer.
+    #[error("{0}")]
+    Doctor(String),
     /// A proxy cannot start.
     #[error("{0}")]
     Proxy(String),
@@ -95,6 +99,7 @@ enum Tool<P: Subcommand> {
     /// Saves, checks and restores snapshots
     #[command(subcommand, arg_required_else_help = false)]
     Snapshot(Snapshot),
+    Doctor(Doctor),
     Defrag(Defragment),
     Hashkv(etcdutl::Hash),
     #[command(flatten)]
@@ -153,7 +158,7 @@ pub fn run<P: Subcommand, E: ToString>(
         }
     };
     Some(match tools.run(serve) {
-        Ok(()) => ExitCode::SUCCESS,
+        Ok(status) => ExitCode::from(status),
         Err(error) => {
             eprintln!("Error: {error}");
             ExitCode::FAILURE
@@ -195,14 +200,18 @@ fn relaxed(command: Command, options: &[Arg]) -> Command {
 }
 
 impl<P: Subcommand> Tools<P> {
-    fn run<E: ToString>(self, serve: fn(P) -> Result<(), E>) -> Result<(), ToolError> {
+    /// Returns the exit status.
+    fn run<E: ToString>(self, serve: fn(P) -> Result<(), E>) -> Result<u8, ToolError> {
         match self.tool {
             Tool::Proxy(_) => keep_log(log::init_queued(&LogConfig::default()))?,
+            // Its findings say what a log would.
+            Tool::Doctor(_) => {}
             _ => start_log()?,
         }
         match self.tool {
             Tool::Snapshot(Snapshot::Save(save)) => save.run()?,
             Tool::Snapshot(Snapshot::File(command)) => command.run()?,
+            Tool::Doctor(doctor) => return doctor.run(),
             Tool::Defrag(defragment) => defragment.run()?,
             Tool::Hashkv(hash) => hash.run()?,
             Tool::Proxy(proxy) => {
@@ -215,7 +224,7 @@ impl<P: Subcommand> Tools<P> {
             }
             Tool::Man => print!("{}", reference::manual(Self::command())),
         }
-        Ok(())
+        Ok(0)
     }
 }
 

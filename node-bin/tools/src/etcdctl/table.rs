@@ -2,16 +2,19 @@
 
 use std::{ffi::OsString, ops::RangeInclusive};
 
-use clap::{Arg, ArgAction, ArgMatches, Args, Command, value_parser};
+use clap::{Arg, ArgAction, ArgMatches, Args, Command, FromArgMatches, value_parser};
 
 use super::{
+    Failure,
     Format::{self, Fields, Json, Protobuf, Simple, Table},
     Given, Outcome, Prepared, check, completion, endpoints, files, help, keys, leases, locks,
-    manual, members, mirror,
+    manual, members, mirror, misunderstood,
     options::{Number, Switch, Text},
     txn, users, version, watch,
 };
-use crate::{client::Connection, etcdutl::Status, reference::SHARED, restore::Restore};
+use crate::{
+    client::Connection, doctor::Doctor, etcdutl::Status, reference::SHARED, restore::Restore,
+};
 use Run::{Alone, OfEtcdutl, WithMembers};
 
 /// A command.
@@ -34,7 +37,7 @@ pub(crate) enum Run {
     /// It needs no member, so that the options for the connection have no effect.
     Alone(fn(Given) -> Outcome),
     WithMembers(fn(Prepared) -> Outcome),
-    /// It has the arguments and options of the same command in `etcdutl`. The first function adds them to a parser.
+    /// It has the arguments and options of the same command in `etcdutl` or `node-bin`. The first function adds them to a parser.
     OfEtcdutl(fn(Command) -> Command, fn(&ArgMatches) -> Outcome),
 }
 
@@ -156,6 +159,16 @@ fn defragment(prepared: Prepared) -> Outcome {
     match prepared.given.option(Text::DataDir) {
         "" => prepared.run(|cx| Box::pin(endpoints::defragment(cx))),
         data_dir => files::defragment(data_dir),
+    }
+}
+
+fn doctor(matches: &ArgMatches) -> Outcome {
+    match Doctor::from_arg_matches(matches)
+        .map_err(misunderstood)?
+        .run()?
+    {
+        0 => Ok(()),
+        status => Err(Failure::new(status, "")),
     }
 }
 
@@ -365,6 +378,8 @@ pub(crate) const COMMANDS: &[Entry] = &[
         "Measures the memory of the first endpoint for many keys", &[
             LOAD, AUTO_COMPACT, AUTO_DEFRAG, text(Text::Prefix, DATASCALE_PREFIX, "Begin of the keys"),
         ]),
+    entry("doctor", NONE, ALL, OfEtcdutl(Doctor::in_etcdctl, doctor),
+        "Finds out what is wrong with a cluster, and says what to do; changes nothing", &[]),
     entry("help", ("[COMMAND]", 0..=2), ALL, Alone(help), "Prints the help text of a command", &[]),
     entry("version", UNREAD, ALL, Alone(version), "Prints the version", &[]),
     entry("completion", ("SHELL", 0..=1), ALL, Alone(completion), "Prints the completions for bash, zsh, fish or powershell", &[]),

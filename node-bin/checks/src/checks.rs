@@ -1,0 +1,78 @@
+//! The list of all checks.
+
+mod links;
+mod members;
+mod speed;
+mod storage;
+mod upkeep;
+
+use std::cmp::Reverse;
+
+use crate::{
+    cluster::Cluster,
+    finding::{NotPossible, Notes, Report},
+};
+
+type Check = fn(&Cluster, &mut Notes);
+
+/// Each check with its id. Causes stand before their effects, and a report keeps this order within a level.
+const CHECKS: [(&str, Check); 31] = [
+    ("reach", members::reach),
+    ("split", members::split),
+    ("unwell", members::unwell),
+    ("cut-off", links::cut_off),
+    ("corrupt", storage::corrupt),
+    ("space-alarm", storage::space_alarm),
+    ("disk-log", speed::disk_log),
+    ("disk-store", speed::disk_store),
+    ("network", links::network),
+    ("one-way", links::one_way),
+    ("one-slow", speed::one_slow),
+    ("behind", speed::behind),
+    ("quorum", members::quorum),
+    ("leader", members::leader),
+    ("elections", members::elections),
+    ("unstarted", members::unstarted),
+    ("apply", speed::apply),
+    ("late", speed::late),
+    ("drops", links::drops),
+    ("quota", storage::quota),
+    ("free", storage::free),
+    ("compact", storage::compact),
+    ("certificate", upkeep::certificate),
+    ("clock", upkeep::clock),
+    ("files", upkeep::files),
+    ("watchers", upkeep::watchers),
+    ("versions", upkeep::versions),
+    ("backup", upkeep::backup),
+    ("open", upkeep::open),
+    ("learner", members::learner),
+    ("even", members::even),
+];
+
+/// The ids of all checks. They never change.
+pub fn check_ids() -> impl Iterator<Item = &'static str> {
+    CHECKS.into_iter().map(|(id, _)| id)
+}
+
+/// Runs the checks whose ids are wanted.
+pub fn examine(cluster: &Cluster, is_wanted: impl Fn(&str) -> bool) -> Report {
+    let mut report = Report::default();
+    for (id, check) in CHECKS.into_iter().filter(|(id, _)| is_wanted(id)) {
+        let mut notes = Notes::new(id);
+        check(cluster, &mut notes);
+        report.checks += 1;
+        report.fine += usize::from(notes.findings.is_empty() && notes.not_possible.is_empty());
+        report.findings.append(&mut notes.findings);
+        notes.not_possible.sort();
+        notes.not_possible.dedup();
+        if !notes.not_possible.is_empty() {
+            let why = notes.not_possible.join("; ");
+            report.not_possible.push(NotPossible { id, why });
+        }
+    }
+    report
+        .findings
+        .sort_by_key(|finding| Reverse(finding.level));
+    report
+}

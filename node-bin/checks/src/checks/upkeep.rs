@@ -1,0 +1,158 @@
+//! What works today, and fails later if nobody cares.
+
+use std::collections::BTreeMap;
+
+use crate::{
+    cluster::Cluster,
+    finding::{
+        Level::{self, Warning},
+        Notes,
+    },
+    limits,
+    text::{list, time},
+};
+
+pub(super) fn certificate(cluster: &Cluster, notes: &mut Notes) {
+    notes.each(cluster, |notes, member| {
+        let left = member.certificate_left?;
+        if left < limits::CERTIFICATE {
+            let does = format!("has a certificate that ends in {}", time(left.max(0.0)));
+            notes
+                .blame(Level::problem_if(left < limits::CERTIFICATE_PROBLEM), member, &does)
+                .because("It shows this certificate to clients. Afterwards none of them can connect.")
+                .measured("seconds until the certificate ends", left, limits::CERTIFICATE)
+                .step("Replace the files of `--cert-file` and `--key-file`; no restart is needed. Check the peer certificate too.");
+        }
+        Some(())
+    });
+}
+
+pub(super) fn clock(cluster: &Cluster, notes: &mut Notes) {
+    notes.each(cluster, |notes, member| {
+        let ahead = member.clock_ahead?;
+        if ahead.abs() > limits::CLOCK {
+            let way = if ahead > 0.0 { "ahead of" } else { "behind" };
+            notes
+                .blame(Warning, member, "has another time")
+                .because(format!(
+                    "Its clock is {} {way} that of the machine that asks.",
+                    time(ahead.abs())
+                ))
+                .measured("seconds between the clocks", ahead.abs(), limits::CLOCK)
+                .step(
+                    "Run NTP on both machines. Logs, tokens and certificates depend on the time.",
+                );
+        }
+        Some(())
+    });
+}
+
+pub(super) fn files(cluster: &Cluster, notes: &mut Notes) {
+    notes.each(cluster, |notes, member| {
+        let (open, most) = member.value(|now| now.files.zip(now.files_max))?;
+        if open > most * limits::FILES {
+            notes
+                .blame(Warning, member, "runs out of file descriptors")
+                .because(format!("{open} of {most} are open. The next burst of clients fails."))
+                .measured("process_open_fds", open, most * limits::FILES)
+                .step("Raise `LimitNOFILE`, and look for clients that do not close their connections.");
+        }
+        Some(())
+    });
+}
+
+pub(super) fn watchers(cluster: &Cluster, notes: &mut Notes) {
+    notes.each(cluster, |notes, member| {
+        let window = member.window()?;
+        let slow = window.now.slow_watchers?.min(window.before.slow_watchers?);
+        if slow > 0.0 {
+            notes
+                .blame(
+                    Warning,
+                    member,
+                    "has clients that read their watches too slowly",
+                )
+                .because(format!(
+                    "At least {slow} watchers were behind at both looks. Their caches are old."
+                ))
+                .measured("etcd_debugging_mvcc_slow_watcher_total", slow, 0.0)
+                .step("Let the clients watch fewer keys, or give them more CPU time.");
+        }
+        Some(())
+    });
+}
+
+pub(super) fn versions(cluster: &Cluster, notes: &mut Notes) {
+    let mut releases: BTreeMap<String, Vec<String>> = BTreeMap::new();
+    notes.each(cluster, |_, member| {
+        let version = member.now.as_ref()?.version.as_ref()?;
+        let release = version
+            .rsplit_once('.')
+            .map_or(&**version, |(release, _)| release);
+        releases
+            .entry(release.into())
+            .or_default()
+            .push(member.name.clone());
+        Some(())
+    });
+    if releases.len() > 1 {
+        let groups = releases
+            .iter()
+            .map(|(release, names)| format!("{release} on {}", list(names)));
+        notes
+            .found(Warning, "the members run different releases")
+            .because(format!(
+                "There is {}. That is fine for a day, not for weeks.",
+                groups.collect::<Vec<_>>().join("; ")
+            ))
+            .step("Finish the upgrade.");
+    }
+    let mut readings = cluster
+        .members
+        .iter()
+        .filter_map(|member| member.now.as_ref());
+    if readings.any(|now| now.is_downgrading) {
+        notes
+            .found(Warning, "a downgrade is open")
+            .because("It was enabled, and not all members run the older release yet.")
+            .step("Finish it, or end it with `etcdctl downgrade cancel`.");
+    }
+}
+
+pub(super) fn backup(cluster: &Cluster, notes: &mut Notes) {
+    let (mut backups, mut watched) = (0.0, f64::INFINITY);
+    notes.each(cluster, |_, member| {
+        let now = member.now.as_ref()?;
+        backups += now.backups?;
+        watched = watched.min(now.uptime()?);
+        Some(())
+    });
+    if backups > 0.0 {
+        notes.not_possible.clear();
+    } else if notes.not_possible.is_empty() && watched <= limits::BACKUP {
+        notes.cannot(format!(
+            "a member has run for less than {}",
+            time(limits::BACKUP)
+        ));
+    } else if notes.not_possible.is_empty() && watched.is_finite() {
+        notes
+            .found(Warning, format!("nobody has made a backup for {}", time(watched)))
+            .because("No member has sent a snapshot to a client since its start. Copies of disks are not seen.")
+            .measured("grpc_server_handled_total", watched, limits::BACKUP)
+            .step("Run `etcdctl snapshot save FILE` every day, and check the file with `doctor --backup FILE`.");
+    }
+}
+
+pub(super) fn open(cluster: &Cluster, notes: &mut Notes) {
+    notes.each(cluster, |notes, member| {
+        if member.is_open? {
+            notes
+                .blame(Warning, member, "lets anyone on the network read and write")
+                .because(
+                    "Its client URL has no TLS and is not on loopback, and authentication is off.",
+                )
+                .step("Use https URLs with `--client-cert-auth`, or `etcdctl auth enable`.");
+        }
+        Some(())
+    });
+}

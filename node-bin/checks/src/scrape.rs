@@ -1,0 +1,183 @@
+//! Takes a [`Reading`] from the text of `/metrics`, ours or Go's.
+//!
+//! Invariant: any text gives a reading of bounded size. Lines that make no sense are skipped.
+
+use std::collections::BTreeMap;
+
+use crate::reading::{Alarm, ENTRIES_MAX, Kind, Link, Reading};
+
+/// One line with a value.
+struct Sample<'a> {
+    name: &'a str,
+    /// The text between the braces.
+    labels: &'a str,
+    value: f64,
+}
+
+impl<'a> Sample<'a> {
+    fn parse(line: &'a str) -> Option<Sample<'a>> {
+        let (name, rest) = line.split_at(line.find(['{', ' '])?);
+        let (labels, rest) = match rest.strip_prefix('{') {
+            Some(rest) => rest.rsplit_once('}')?,
+            None => ("", rest),
+        };
+        let value = number(rest.split_whitespace().next()?)?;
+        Some(Sample {
+            name,
+            labels,
+            value,
+        })
+    }
+
+    /// The value of a label. The metrics that are read here have no quotes in their values.
+    fn label(&self, wanted: &str) -> Option<&'a str> {
+        let mut parts = self.labels.split('"');
+        loop {
+            let (name, value) = (parts.next()?, parts.next()?);
+            if name.trim_matches([',', '=', ' ']) == wanted {
+                return Some(value);
+            }
+        }
+    }
+}
+
+/// JSON has only finite numbers.
+fn number(text: &str) -> Option<f64> {
+    text.parse().ok().filter(|number: &f64| number.is_finite())
+}
+
+impl Reading {
+    /// The numbers in a text of `/metrics` that was fetched at this Unix time. `None` if it is not etcd's.
+    pub fn from_metrics(text: &str, at: f64) -> Option<Reading> {
+        let mut reading = Reading {
+            at,
+            kind: Some(Kind::Go),
+            ..Reading::default()
+        };
+        let lines = text.lines().filter(|line| !line.starts_with('#'));
+        for sample in lines.filter_map(Sample::parse) {
+            // Each ignores the samples of the others.
+            reading.add_sum(&sample);
+            reading.add_state(&sample);
+            reading.add_duration(&sample);
+            reading.add_to_link(&sample);
+        }
+        reading.has_leader.map(|_| reading.bounded())
+    }
+
+    fn add_sum(&mut self, sample: &Sample) {
+        let is_backup = || {
+            sample.label("grpc_method") == Some("Snapshot")
+                && sample.label("grpc_code") == Some("OK")
+        };
+        let sum = match sample.name {
+            "grpc_server_handled_total" if is_backup() => &mut self.backups,
+            "grpc_server_started_total" => &mut self.requests,
+            "etcd_server_leader_changes_seen_total" => &mut self.leader_changes,
+            "etcd_server_heartbeat_send_failures_total" => &mut self.late_heartbeats,
+            "etcd_server_proposals_applied_total" => &mut self.applied,
+            "etcd_server_proposals_pending" => &mut self.pending,
+            "etcd_server_slow_apply_total" => &mut self.slow_applies,
+            "etcd_server_quota_backend_bytes" => &mut self.quota,
+            "kvstore_backlog_wait_seconds_sum" => &mut self.store_wait,
+            "etcd_mvcc_db_total_size_in_bytes" => &mut self.size,
+            "etcd_mvcc_db_total_size_in_use_in_bytes" => &mut self.size_in_use,
+            "etcd_debugging_mvcc_keys_total" => &mut self.keys,
+            "etcd_debugging_mvcc_current_revision" => &mut self.revision,
+            "etcd_debugging_mvcc_compact_revision" => &mut self.compact_revision,
+            "etcd_debugging_mvcc_db_compaction_last" => &mut self.compacted,
+            "etcd_debugging_mvcc_watcher_total" => &mut self.watchers,
+            "etcd_debugging_mvcc_slow_watcher_total" => &mut self.slow_watchers,
+            "etcd_debugging_mvcc_events_total" => &mut self.watch_events,
+            "etcd_network_peer_received_bytes_total" => &mut self.received_bytes,
+            "etcd_network_snapshot_send_inflights_total"
+            | "etcd_network_snapshot_receive_inflights_total"
+            | "etcd_server_snapshot_apply_in_progress_total" => &mut self.snapshots_in_flight,
+            "process_start_time_seconds" => &mut self.started,
+            "process_cpu_seconds_total" => &mut self.cpu,
+            "process_resident_memory_bytes" => &mut self.memory,
+            "process_open_fds" => &mut self.files,
+            "process_max_fds" => &mut self.files_max,
+            _ => return,
+        };
+        *sum.get_or_insert(0.0) += sample.value;
+    }
+
+    fn add_state(&mut self, sample: &Sample) {
+        let is_set = sample.value > 0.0;
+        let label = |name| sample.label(name).map(String::from);
+        match sample.name {
+            "etcd_server_has_leader" => self.has_leader = Some(is_set),
+            "etcd_server_is_leader" => self.is_leader = Some(is_set),
+            "etcd_server_id" if is_set => self.id = label("server_id"),
+            "etcd_server_version" if is_set => self.version = label("server_version"),
+            "raft_node_behind" => (self.kind, self.is_behind) = (Some(Kind::Ours), is_set),
+            "raft_node_trouble" if is_set => self.trouble = label("cause"),
+            "etcd_debugging_server_alarms" if is_set && self.alarms.len() < ENTRIES_MAX => {
+                let alarm = label("server_id").zip(label("alarm_type"));
+                self.alarms
+                    .extend(alarm.map(|(member, kind)| Alarm { member, kind }));
+            }
+            _ => {}
+        }
+    }
+
+    fn add_duration(&mut self, sample: &Sample) -> Option<()> {
+        let (name, part) = sample.name.split_at(sample.name.rfind('_')?);
+        let histogram = match name {
+            "etcd_disk_wal_fsync_duration_seconds" => &mut self.fsync,
+            "etcd_disk_backend_commit_duration_seconds" => &mut self.commit,
+            "etcd_server_apply_duration_seconds" | "etcd_server_range_duration_seconds" => {
+                &mut self.work
+            }
+            "etcd_server_request_duration_seconds" => &mut self.request_time,
+            "etcd_network_peer_round_trip_time_seconds" => &mut self.link(sample)?.round_trip,
+            _ => return None,
+        };
+        histogram.add(part, sample.label("le").and_then(number), sample.value);
+        Some(())
+    }
+
+    fn add_to_link(&mut self, sample: &Sample) -> Option<()> {
+        let value = sample.value;
+        let count = |counts: &mut BTreeMap<String, f64>, label| {
+            if let Some(key) = sample
+                .label(label)
+                .filter(|_| value > 0.0 && counts.len() < ENTRIES_MAX)
+            {
+                *counts.entry(key.into()).or_default() += value;
+            }
+        };
+        let is_outbound = || {
+            matches!(
+                sample.label("queue"),
+                Some("streamMsg" | "streamMsgAppV2" | "pipeline")
+            )
+        };
+        match sample.name {
+            "etcd_network_active_peers" => self.link(sample)?.is_active = value > 0.0,
+            "etcd_network_peer_sent_bytes_total" => self.link(sample)?.sent_bytes += value,
+            "etcd_network_peer_sent_failures_total" => self.link(sample)?.send_failures += value,
+            "etcd_network_snapshot_send_success" => self.link(sample)?.snapshots += value,
+            "rafthttp_stream_attached" => {
+                *self.link(sample)?.is_attached.get_or_insert(true) &= value > 0.0
+            }
+            "rafthttp_queue_bytes" if is_outbound() => {
+                *self.link(sample)?.queue_bytes.get_or_insert(0.0) += value
+            }
+            "rafthttp_dropped_messages_total" if is_outbound() => {
+                count(&mut self.link(sample)?.drops, "reason")
+            }
+            "rafthttp_reconnects_total" => count(&mut self.link(sample)?.reconnects, "cause"),
+            "rafthttp_dial_failures_total" => count(&mut self.link(sample)?.dial_failures, "cause"),
+            _ => {}
+        }
+        Some(())
+    }
+
+    fn link(&mut self, sample: &Sample) -> Option<&mut Link> {
+        let id = sample.label("Remote").or_else(|| sample.label("To"))?;
+        let has_room = self.links.len() < ENTRIES_MAX || self.links.contains_key(id);
+        has_room.then(|| self.links.entry(id.into()).or_default())
+    }
+}

@@ -1,0 +1,86 @@
+//! Numbers and names as people read them.
+
+/// Longest name of a member, in characters. Beyond it, the name is cut.
+pub const NAME_CHARS_MAX: usize = 48;
+
+/// A foreign text that cannot change the text around it, or pose as another one: control characters, direction marks
+/// and bytes that are no UTF-8 become escapes. It is cut after `chars_max` characters.
+pub fn printable(bytes: impl AsRef<[u8]>, chars_max: usize) -> String {
+    let chunks = bytes.as_ref().utf8_chunks();
+    let mut pieces = chunks.flat_map(|chunk| {
+        let valid = chunk.valid().chars().map(|char| match char {
+            '"' | '\'' => char.to_string(),
+            _ => char.escape_debug().to_string(),
+        });
+        valid.chain(chunk.invalid().iter().map(|byte| format!("\\x{byte:02x}")))
+    });
+    let mut text: String = pieces.by_ref().take(chars_max).collect();
+    text.extend(pieces.next().map(|_| '…'));
+    text
+}
+
+/// A time, such as `0.4 ms` or `26 h`.
+pub fn time(seconds: f64) -> String {
+    match seconds {
+        ..1.0 => format!("{} ms", rounded(seconds * 1e3)),
+        ..120.0 => format!("{} s", rounded(seconds)),
+        ..7200.0 => format!("{:.0} min", seconds / 60.0),
+        ..172_800.0 => format!("{:.0} h", seconds / 3600.0),
+        _ => format!("{:.0} days", seconds / 86_400.0),
+    }
+}
+
+/// A size, such as `420 MB`.
+pub fn size(bytes: f64) -> String {
+    match bytes {
+        ..1e3 => format!("{bytes:.0} B"),
+        ..1e6 => format!("{} kB", rounded(bytes / 1e3)),
+        ..1e9 => format!("{} MB", rounded(bytes / 1e6)),
+        _ => format!("{} GB", rounded(bytes / 1e9)),
+    }
+}
+
+/// A share, such as `26 %`.
+pub fn percent(share: f64) -> String {
+    format!("{:.0} %", share * 100.0)
+}
+
+/// Names, such as `n1, n2 and n3`.
+pub fn list<S: AsRef<str>>(names: impl IntoIterator<Item = S>) -> String {
+    let names: Vec<S> = names.into_iter().collect();
+    let names: Vec<&str> = names.iter().map(AsRef::as_ref).collect();
+    match &names[..] {
+        [first @ .., last] if !first.is_empty() => format!("{} and {last}", first.join(", ")),
+        _ => names.concat(),
+    }
+}
+
+/// With one decimal below 10.
+fn rounded(number: f64) -> f64 {
+    match number {
+        ..10.0 => (number * 10.0).round() / 10.0,
+        _ => number.round(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn foreign_text_cannot_steer_a_terminal_or_a_reader() {
+        let hostile = ["a\u{202e}\x1b[2J\n<é>\\".as_bytes(), b"\xff"].concat();
+        let expected = r"a\u{202e}\u{1b}[2J\n<é>\\\xff";
+        assert_eq!(printable(hostile, 99), expected);
+        assert_eq!(printable("x".repeat(1 << 20), 3), "xxx…");
+        assert_eq!(printable("xxx", 3), "xxx");
+    }
+
+    #[test]
+    fn numbers_have_a_fitting_unit() {
+        let times = [0.000_42, 0.032, 1.5, 600.0, 93_600.0, 1e6].map(time);
+        assert_eq!(times.join("|"), "0.4 ms|32 ms|1.5 s|10 min|26 h|12 days");
+        assert_eq!([12.0, 4.2e8].map(size), ["12 B", "420 MB"]);
+        assert_eq!([list(["a"]), list(["a", "b", "c"])], ["a", "a, b and c"]);
+    }
+}

@@ -1,0 +1,161 @@
+//! Tests of `doctor` with real members. They select checks that do not depend on the speed of this machine.
+
+use std::{fs, process::Command};
+
+use kvstore::pb::etcdserverpb::{
+    AlarmRequest, AlarmResponse, AlarmType, alarm_request::AlarmAction,
+};
+use serde_json::{Value, json};
+
+use crate::{
+    backup::output_of,
+    cluster::Cluster,
+    member::{MemberProcess, Ports, eventually, url},
+};
+
+/// Runs the program with a member's endpoint, and returns the exit status and all output.
+fn run(ports: Ports, words: &str) -> (i32, String) {
+    let mut command = Command::new(env!("CARGO_BIN_EXE_node-bin"));
+    command
+        .args(words.split(' '))
+        .args(["--sample=1s", "--endpoints", &url(ports.client)]);
+    let output = command.output().unwrap();
+    let text = [output.stdout, output.stderr].concat();
+    (
+        output.status.code().unwrap(),
+        String::from_utf8(text).unwrap(),
+    )
+}
+
+/// Repeats `doctor` until its status and its JSON are as expected: a busy machine makes members miss the deadline.
+fn expect(ports: Ports, options: &str, status: i32, is_right: impl Fn(&Value) -> bool) {
+    eventually(options, || {
+        let (found, text) = run(ports, &format!("doctor -w json {options}"));
+        eprintln!("{found}: {text}");
+        found == status
+            && serde_json::from_str(&text)
+                .is_ok_and(|json: Value| json["format"] == 1 && is_right(&json))
+    });
+}
+
+fn findings(json: &Value) -> Value {
+    let findings = json["findings"].as_array().unwrap().iter();
+    findings
+        .map(|finding| json!([finding["id"], finding["member"]]))
+        .collect()
+}
+
+#[test]
+fn it_finds_the_other_members_and_names_the_one_that_is_down() {
+    let cluster = Cluster::new(3, &[]);
+    let (mut members, ports) = (cluster.start(), cluster.ports[0]);
+    let steady = "--only=reach,split,unwell,cut-off,quorum,leader,corrupt,quota,clock,certificate,open,files,versions";
+    expect(
+        ports,
+        &format!("{steady} --hash --fail-on=warning"),
+        0,
+        |json| {
+            let is_ours = |at| json["members"][at]["kind"] == "ours";
+            json["verdict"] == "fine" && json["not_possible"] == json!([]) && (0..3).all(is_ours)
+        },
+    );
+
+    drop(members.pop());
+    expect(ports, steady, 4, |json| {
+        findings(json) == json!([["reach", "n2"], ["quorum", null]])
+    });
+    expect(ports, "--only=quorum --fail-on=warning", 3, |json| {
+        json["verdict"] == "warning"
+    });
+    expect(ports, "--restart=n1", 4, |json| {
+        json["why"].as_str().unwrap().contains("n2 does not answer")
+    });
+    eventually("told in sentences", || {
+        let (status, text) = run(ports, "etcdctl doctor --only=reach --fail-on=never");
+        status == 0
+            && text.starts_with("3 members, 2 reachable")
+            && text.contains("PROBLEM  n2 does not answer")
+    });
+    eventually("refused", || run(ports, "doctor --restart=n9").0 == 2);
+    let (status, text) = run(cluster.ports[2], "doctor");
+    assert!(
+        status == 1 && text.contains("no member could be asked"),
+        "{text}"
+    );
+    assert_eq!(run(ports, "doctor --only=nothing").0, 2);
+}
+
+#[test]
+fn it_reads_alarms_and_history_without_a_write() {
+    let data = tempfile::tempdir().unwrap();
+    let member = MemberProcess::alone(data.path(), &[]);
+    let (ports, endpoint) = (
+        member.ports,
+        format!("--endpoints={}", url(member.ports.client)),
+    );
+    expect(ports, "--writers", 0, |json| json["changes"] == 0);
+    for key in ["gone", "/a/1", "/a/1", "/a/2", "/b/\u{1b}"] {
+        member.put(key, "value").unwrap();
+    }
+    output_of(&["etcdctl", "compact", "3", &endpoint]);
+    let alarm = AlarmRequest {
+        action: AlarmAction::Activate.into(),
+        member_id: 0xabc,
+        alarm: AlarmType::Nospace.into(),
+    };
+    let _: AlarmResponse = member
+        .call("/etcdserverpb.Maintenance/Alarm", alarm)
+        .unwrap();
+
+    expect(ports, "--writers", 0, |json| {
+        let prefixes = json!([{"prefix": "/a/", "changes": 3, "bytes": 27}, {"prefix": "/b/", "changes": 1, "bytes": 9}]);
+        json["first_revision"] == 3
+            && json["prefixes"] == prefixes
+            && json["keys"][2]["key"] == "/b/\\u{1b}"
+    });
+    expect(ports, "--hash", 4, |json| {
+        json["findings"][0]["says"] == "a member with the id abc has reached its quota"
+    });
+    // The member writes some entries of its own after its start.
+    let written = || member.metric("etcd_server_proposals_committed_total");
+    eventually("without a write", || {
+        let before = written();
+        run(ports, "doctor --hash").0 == 4 && written() == before
+    });
+}
+
+#[test]
+fn it_tells_a_good_backup_from_a_damaged_and_a_foreign_one() {
+    let data = tempfile::tempdir().unwrap();
+    let [own, other] = ["own", "other"].map(|name| {
+        let member = MemberProcess::alone(&data.path().join(name), &[]);
+        member.put("key", name).unwrap();
+        member
+    });
+    let file = data.path().join("backup.db");
+    let (path, option) = (
+        file.to_str().unwrap(),
+        format!("--backup={}", file.display()),
+    );
+    output_of(&[
+        "snapshot",
+        "save",
+        path,
+        "--endpoints",
+        &url(own.ports.client),
+    ]);
+    own.put("key", "later").unwrap();
+    expect(own.ports, &option, 0, |json| {
+        json["equals_cluster"] == true && json["keys"] == 1 && json["revisions_since"] == 1
+    });
+    expect(other.ports, &option, 4, |json| {
+        json["restores"] == true && json["equals_cluster"] == false
+    });
+
+    let mut bytes = fs::read(&file).unwrap();
+    bytes[5000] ^= 1;
+    fs::write(&file, bytes).unwrap();
+    expect(own.ports, &option, 4, |json| {
+        json["why"].as_str().unwrap().contains("sha256")
+    });
+}

@@ -1,0 +1,109 @@
+//! `doctor --backup`: restores a snapshot file for a trial, and compares it with the cluster.
+
+use std::path::Path;
+
+use kvstore::{
+    KeyValueHash,
+    offline::{self, OfflineError, RestoreOptions, SnapshotStatus},
+    pb::etcdserverpb::{HashKvRequest, StatusRequest},
+};
+use node_checks::text::size;
+use serde_json::json;
+use transport_core::raftpb::SnapshotMetadata;
+
+use super::{PROBLEMS, Verdict, observe::reason, report::counted};
+use crate::{
+    ToolError,
+    client::{Connection, SHORT},
+    password::Input,
+};
+
+pub(super) async fn check(file: &Path, connection: &Connection) -> Result<Verdict, ToolError> {
+    let client = connection.client(SHORT, Input::Unused)?;
+    let no_place = |error: &dyn ToString| {
+        let error = error.to_string();
+        ToolError::Doctor(format!(
+            "cannot restore for a trial: {error}; TMPDIR can name a folder with more space"
+        ))
+    };
+    let dir = tempfile::tempdir().map_err(|error| no_place(&error))?;
+    let (status, hash) = match restore(file, &dir.path().join("db")) {
+        Ok(restored) => restored,
+        Err(OfflineError::Io { path, source, .. }) if path != file => {
+            return Err(no_place(&source));
+        }
+        Err(error) => {
+            return Ok(Verdict {
+                text: format!(
+                    "PROBLEM  {} cannot be restored: {error}\n  Do: Make a new backup now.",
+                    file.display()
+                ),
+                json: json!({ "verdict": "problem", "restores": false, "why": error.to_string() }),
+                status: PROBLEMS,
+            });
+        }
+    };
+    drop(dir);
+
+    let revision = hash.revision;
+    let current = client.call(StatusRequest {}).await;
+    let age = current.map(|status| status.header.unwrap_or_default().revision - revision);
+    let not_compared = |why: String| {
+        (
+            None,
+            format!("It was not compared with the cluster: {why}."),
+        )
+    };
+    let (is_equal, why) = match &age {
+        Err(error) => not_compared(reason(error)),
+        Ok(..0) => (
+            Some(false),
+            "It is newer than the cluster: it is from another one, or this one was restored since.".into(),
+        ),
+        Ok(_) => match connection.unhurried(&client).call(HashKvRequest { revision }).await {
+            Err(error) => not_compared(reason(&error)),
+            Ok(theirs) if theirs.compact_revision != hash.compact_revision => {
+                not_compared("the two have compacted at different revisions".into())
+            }
+            Ok(theirs) if theirs.hash == hash.hash => {
+                (Some(true), "Its hash equals that of the cluster at this revision, so it holds this data.".into())
+            }
+            Ok(_) => (
+                Some(false),
+                "Its hash differs from that of the cluster at this revision: it is from another one, or a member is corrupt.".into(),
+            ),
+        },
+    };
+    let age = age.ok().and_then(|age| usize::try_from(age).ok());
+    let since = age.map_or(String::new(), |age| {
+        format!(" The cluster has had {} since.", counted(age, "revision"))
+    });
+    let is_problem = is_equal == Some(false);
+    Ok(Verdict {
+        text: format!(
+            "{} has the right checksum, and can be restored: {} in {}, at revision {revision}.{since}\n{}{why}",
+            file.display(),
+            counted(status.total_keys, "key"),
+            size(status.total_size as f64),
+            if is_problem { "PROBLEM  " } else { "" },
+        ),
+        json: json!({
+            "verdict": if is_problem { "problem" } else { "fine" },
+            "restores": true,
+            "keys": status.total_keys,
+            "bytes": status.total_size,
+            "revision": revision,
+            "revisions_since": age,
+            "equals_cluster": is_equal,
+            "why": why,
+        }),
+        status: if is_problem { PROBLEMS } else { 0 },
+    })
+}
+
+/// Checks the sum, makes a member's database, and reads every key of that.
+fn restore(file: &Path, to: &Path) -> Result<(SnapshotStatus, KeyValueHash), OfflineError> {
+    let begin = SnapshotMetadata::default();
+    offline::restore(file, to, Vec::new(), begin, RestoreOptions::default())?;
+    Ok((offline::status(to)?, offline::hash_kv(to, 0)?))
+}

@@ -1,0 +1,108 @@
+//! The findings as text for a terminal.
+
+use std::{collections::BTreeMap, fmt::Write};
+
+use node_checks::{Cluster, Finding, Level, Report};
+
+/// Lines are broken at this many characters.
+const WIDTH: usize = 100;
+
+/// `watched` is the time between the two looks.
+pub(super) fn text(cluster: &Cluster, report: &Report, watched: &str) -> String {
+    let all = cluster.members.len();
+    let answering = match cluster
+        .members
+        .iter()
+        .filter(|member| member.answers())
+        .count()
+    {
+        count if count == all => "all".into(),
+        count => count.to_string(),
+    };
+    let leader = cluster
+        .leader()
+        .map_or("none of them", |leader| &leader.name);
+    let mut text = format!(
+        "{}, {answering} reachable; {leader} leads. Watched for {watched}.\n",
+        counted(all, "member")
+    );
+    report
+        .findings
+        .iter()
+        .for_each(|finding| add_finding(&mut text, finding));
+
+    let mut counts = vec![format!("{} fine", report.fine)];
+    for (level, word) in [
+        (Level::Problem, "problem"),
+        (Level::Warning, "warning"),
+        (Level::Hint, "hint"),
+    ] {
+        let count = report
+            .findings
+            .iter()
+            .filter(|finding| finding.level == level)
+            .count();
+        counts.extend((count > 0).then(|| counted(count, word)));
+    }
+    if !report.not_possible.is_empty() {
+        counts.push(format!("{} not possible:", report.not_possible.len()));
+    }
+    // Writing to a string cannot fail.
+    let _ = writeln!(
+        text,
+        "\n{}: {}",
+        counted(report.checks, "check"),
+        counts.join(", ")
+    );
+    let mut reasons: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
+    for check in &report.not_possible {
+        reasons.entry(&check.why).or_default().push(check.id);
+    }
+    for (why, ids) in reasons {
+        add_lines(&mut text, "", &format!("{why} [{}]", ids.join(", ")));
+    }
+    for member in &cluster.members {
+        if let Some(why) = &member.unread {
+            add_lines(
+                &mut text,
+                "",
+                &format!("/metrics of {}: {why}", member.name),
+            );
+        }
+    }
+    text
+}
+
+fn add_finding(text: &mut String, finding: &Finding) {
+    let level = format!("{:?}", finding.level).to_uppercase();
+    let (head, width) = (
+        format!("{level:<8} {}", finding.says),
+        WIDTH - finding.id.len() - 3,
+    );
+    let _ = writeln!(text, "\n{head:<width$} [{}]", finding.id);
+    add_lines(text, "", &finding.because);
+    finding
+        .steps
+        .iter()
+        .for_each(|step| add_lines(text, "Do: ", step));
+}
+
+/// Adds an indented paragraph that begins with a label.
+fn add_lines(text: &mut String, label: &str, paragraph: &str) {
+    let (mut line, mut is_empty) = (format!("  {label}"), true);
+    for word in paragraph.split(' ') {
+        if !is_empty && line.chars().count() + word.chars().count() >= WIDTH {
+            let _ = writeln!(text, "{line}");
+            line = " ".repeat(2 + label.len().max(2));
+        } else if !is_empty {
+            line.push(' ');
+        }
+        line += word;
+        is_empty = false;
+    }
+    let _ = writeln!(text, "{line}");
+}
+
+pub(super) fn counted(count: usize, thing: &str) -> String {
+    format!("{count} {thing}{}", if count == 1 { "" } else { "s" })
+}
