@@ -2,7 +2,7 @@
 
 use std::{
     collections::BTreeMap,
-    io::Write,
+    io::{Read, Write},
     net::TcpStream,
     process::{Command, Stdio},
     thread,
@@ -11,7 +11,8 @@ use std::{
 
 use kvstore::pb::etcdserverpb::{
     AlarmRequest, AlarmResponse, AlarmType, HashRequest, HashResponse, LeaseKeepAliveResponse,
-    MemberAddRequest, MemberAddResponse, PutRequest, alarm_request::AlarmAction,
+    MemberAddRequest, MemberAddResponse, PutRequest, StatusRequest, StatusResponse,
+    alarm_request::AlarmAction,
 };
 use node_telemetry::metrics::{Metric, declared_metrics};
 use rustix::process::Signal;
@@ -19,12 +20,12 @@ use rustix::process::Signal;
 use crate::{
     cluster::{Cluster, leader_first},
     http_client::send,
-    member::{MemberProcess, Ports, SERVING, eventually, get, request, try_get, url},
+    member::{DEADLINE, MemberProcess, Ports, SERVING, eventually, get, request, try_get, url},
     scrape::Scrape,
 };
 
 /// Metrics that this test cannot move, by the begin of their names, with what would.
-const UNMOVED: [(&str, &str); 17] = [
+const UNMOVED: [(&str, &str); 20] = [
     ("raft_node_trouble", "a full or hanging disk"),
     ("raft_node_behind", "a full or hanging disk"),
     ("kvstore_backlog_wait", "a slow disk"),
@@ -59,7 +60,10 @@ const UNMOVED: [(&str, &str); 17] = [
         "etcd_mvcc_db_open_read_transactions",
         "a scrape at the right moment",
     ),
-    ("MORE", ""),
+    ("rafthttp_queue_bytes", "a scrape at the right moment"),
+    ("node_bin_log_backlog_bytes", "an output that hangs"),
+    ("etcd_debugging_mvcc_pending_events", "a client that hangs"),
+    ("etcd_debugging_mvcc_slow_watcher", "a client that hangs"),
 ];
 
 /// Time after which no further round of load and faults begins.
@@ -216,10 +220,29 @@ fn mistakes(member: &MemberProcess) {
         ("x-server-version", "3.6.0"),
         ("x-min-cluster-version", "3.0.0"),
     ];
-    // No message, and an append for nobody.
-    for body in ["\x0f", "\x08\x03"] {
-        send(ports.peer, "POST", "/raft", &cluster, body);
-    }
+    send(ports.peer, "POST", "/raft", &cluster, "\x0f");
+
+    // A type of message that raft does not have.
+    let status: Result<StatusResponse, _> =
+        member.call("/etcdserverpb.Maintenance/Status", StatusRequest {});
+    let to = status
+        .ok()
+        .and_then(|status| status.header)
+        .unwrap_or_default()
+        .member_id;
+    let mut body = vec![0x08, 99, 0x18, 1, 0x10];
+    prost::encoding::encode_varint(to, &mut body);
+    let headers = cluster
+        .map(|(name, value)| format!("{name}: {value}\r\n"))
+        .concat();
+    let head = format!(
+        "POST /raft HTTP/1.0\r\n{headers}content-length: {}\r\n\r\n",
+        body.len()
+    );
+    let mut peer = TcpStream::connect(("127.0.0.1", ports.peer)).unwrap();
+    peer.set_read_timeout(Some(DEADLINE)).unwrap();
+    peer.write_all(&[head.as_bytes(), &body].concat()).unwrap();
+    peer.read_to_end(&mut Vec::new()).unwrap();
 }
 
 /// Lets a follower miss more than the log keeps, and takes the majority away for longer than a request waits.
@@ -276,6 +299,10 @@ fn with_load_and_faults_every_metric_moves_and_fits_its_buckets() {
         leader_first(&mut members);
         load(&cluster, &members[0], &mut waiting);
         mistakes(&members[0]);
+        eventually("without the lease", || {
+            let leases = etcdctl(members[0].ports, "lease list").output().unwrap();
+            leases.stdout.starts_with(b"found 0")
+        });
         members.iter().for_each(|member| waiting.look_at(member));
         faults(&cluster, &mut members, &mut waiting);
         members.iter().for_each(MemberProcess::wait_healthy);
