@@ -116,7 +116,8 @@ const ORDERS: &[(&str, &str)] = &[
     ),
     (
         "xtask/workflows/src",
-        "compare dist
+        "monitoring
+        compare dist
         pgo
         bench clients failover fuzz interop suites
         crash

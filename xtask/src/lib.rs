@@ -38,6 +38,10 @@ pub const WORKFLOWS: &[(&str, &str)] = &[
         "run etcd's own tests against our server; [common | e2e] [TEST] [--release VERSION] [--sample SEED] [--go]",
     ),
     (
+        "monitoring",
+        "provoke each alert in a real Prometheus, or show each fault to the doctor; [alerts | doctor] [TEXT] [--server PROGRAM]",
+    ),
+    (
         "bench",
         "measure puts and ranges, or one of these, against Go's server; \
          [tls | generator | transport | ranges | watch | lease | tools | \

@@ -14,7 +14,7 @@ use xtask::{
 };
 
 /// The workflows with their arguments.
-const RUNS: [&str; 32] = [
+const RUNS: [&str; 34] = [
     "interop",
     "crash --seed 1",
     "crash --seed 2",
@@ -32,6 +32,8 @@ const RUNS: [&str; 32] = [
     "compare certificates",
     "compare settings",
     "compare faults",
+    "monitoring",
+    "monitoring doctor",
     "failover",
     "api",
     "alone",

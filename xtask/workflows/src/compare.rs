@@ -20,6 +20,10 @@ use kvstore::pb::etcdserverpb::{
 };
 use rand::{Rng, SeedableRng, rngs::SmallRng};
 
+pub use self::faults::{
+    fault::{Fault, FaultyCluster, Role, WELL, delay_syncs},
+    sandbox,
+};
 use self::{
     callers::{Caller, Callers, log_in},
     calls::{Answer, Call, Scene},

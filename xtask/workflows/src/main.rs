@@ -19,6 +19,7 @@ mod fuzz;
 mod history;
 mod interop;
 mod load;
+mod monitoring;
 mod pgo;
 mod relay;
 mod steps;
@@ -42,6 +43,7 @@ const VERBS: &[(&str, Verb)] = &[
     ("clients", clients::clients),
     ("interop", interop::interop),
     ("suites", suites::suites),
+    ("monitoring", monitoring::monitoring),
     ("bench", bench::bench),
     ("pgo", pgo::pgo),
     ("fuzz", fuzz::fuzz),

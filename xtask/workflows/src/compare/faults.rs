@@ -7,10 +7,10 @@
 //! Elections are random and cores are shared, so a row with longer waits runs a second time, and the output says so.
 //! A lost write or a wrong answer fails at once.
 
-mod fault;
+pub mod fault;
 mod observe;
 mod probes;
-mod sandbox;
+pub mod sandbox;
 mod verdict;
 
 use std::{

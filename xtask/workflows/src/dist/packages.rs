@@ -66,7 +66,7 @@ impl Programs<'_> {
         archiver.deb(dir, out)
     }
 
-    /// Fills a folder with what a machine needs: programs, manual pages, completions, unit and licence.
+    /// Fills a folder with what a machine needs: programs, manual pages, completions, alerts, unit and licence.
     fn fill(&self, dir: &Path) -> Outcome {
         install(self.packed, &dir.join("bin"))?;
         for name in NAMES {
@@ -81,6 +81,10 @@ impl Programs<'_> {
                 let file = dir.join(format!("{folder}{name}{ending}"));
                 place(&file, print(&format!("completion {shell}"))?, 0o644)?;
             }
+        }
+        for name in ["alerts.yaml", "alerts-test.yaml", "dashboard.json"] {
+            let to = dir.join("share/node-bin/monitoring").join(name);
+            copy(&format!("{FILES}/monitoring/{name}"), &to, 0o644)?;
         }
         let unit = dir.join("lib/systemd/system/etcd.service");
         copy(&format!("{FILES}/node-bin.service"), &unit, 0o644)?;

@@ -241,22 +241,33 @@ impl FaultyCluster {
 
     fn delay_syncs(&mut self, delay: &str) -> Outcome {
         let id = self.faulty().process()?.child.id();
-        let mut strace = workspace::command(&format!(
-            "strace -f -qq -p {id} -e signal=none -e trace=fsync,fdatasync -e inject=fsync,fdatasync:delay_enter={delay} -o"
-        ));
-        strace.arg(&self.trace).stdin(Stdio::null());
-        self.tracer = Some(Process::start(&mut strace)?);
-        eventually(DEADLINE, || {
-            let threads = fs::read_dir(format!("/proc/{id}/task"));
-            let threads = threads.map_err(|error| format!("the member has ended: {error}"))?;
-            for thread in threads.flatten() {
-                if workspace::read(&thread.path().join("status"))?.contains("TracerPid:\t0\n") {
-                    return Err("strace has not attached to the member".into());
-                }
-            }
-            Ok(())
-        })
+        self.tracer = Some(delay_syncs(id, delay, None, &self.trace)?);
+        Ok(())
     }
+}
+
+/// Delays the syncs of a process until the returned tracer is dropped: all of them, or those of one file. The tracer
+/// lists them in the file `trace`.
+pub fn delay_syncs(id: u32, delay: &str, file: Option<&Path>, trace: &Path) -> Outcome<Process> {
+    let mut strace = workspace::command(&format!(
+        "strace -f -qq -p {id} -e signal=none -e trace=fsync,fdatasync -e inject=fsync,fdatasync:delay_enter={delay} -o"
+    ));
+    strace.arg(trace).stdin(Stdio::null());
+    if let Some(file) = file {
+        strace.arg("-P").arg(file);
+    }
+    let tracer = Process::start(&mut strace)?;
+    eventually(DEADLINE, || {
+        let threads = fs::read_dir(format!("/proc/{id}/task"));
+        let threads = threads.map_err(|error| format!("the member has ended: {error}"))?;
+        for thread in threads.flatten() {
+            if workspace::read(&thread.path().join("status"))?.contains("TracerPid:\t0\n") {
+                return Err("strace has not attached to the member".into());
+            }
+        }
+        Ok(())
+    })?;
+    Ok(tracer)
 }
 
 /// Starts the first member alone and adds the others one by one, as kubeadm does.

@@ -1,0 +1,138 @@
+# For `promtool test rules`. In each test the job "etcd" fires, and the job "etcd-below" stays just below the limit.
+rule_files: [alerts.yaml]
+tests:
+  - name: EtcdOneDiskSlow
+    interval: 1m
+    input_series:
+      - { series: 'etcd_disk_wal_fsync_duration_seconds_bucket{job="etcd", instance="a", le="0.002"}', values: 0+0x30 }
+      - { series: 'etcd_disk_wal_fsync_duration_seconds_bucket{job="etcd-below", instance="a", le="0.002"}', values: 0+0x30 }
+      - { series: 'etcd_disk_wal_fsync_duration_seconds_bucket{job="etcd", instance="a", le="0.008"}', values: 0+900x30 }
+      - { series: 'etcd_disk_wal_fsync_duration_seconds_bucket{job="etcd-below", instance="a", le="0.008"}', values: 0+995x30 }
+      - { series: 'etcd_disk_wal_fsync_duration_seconds_bucket{job="etcd", instance="a", le="0.016"}', values: 0+1000x30 }
+      - { series: 'etcd_disk_wal_fsync_duration_seconds_bucket{job="etcd-below", instance="a", le="0.016"}', values: 0+1000x30 }
+      - { series: 'etcd_disk_wal_fsync_duration_seconds_bucket{job="etcd", instance="a", le="+Inf"}', values: 0+1000x30 }
+      - { series: 'etcd_disk_wal_fsync_duration_seconds_bucket{job="etcd-below", instance="a", le="+Inf"}', values: 0+1000x30 }
+      - { series: 'etcd_disk_wal_fsync_duration_seconds_bucket{job="etcd", instance="b", le="0.002"}', values: 0+1000x30 }
+      - { series: 'etcd_disk_wal_fsync_duration_seconds_bucket{job="etcd-below", instance="b", le="0.002"}', values: 0+1000x30 }
+      - { series: 'etcd_disk_wal_fsync_duration_seconds_bucket{job="etcd", instance="b", le="+Inf"}', values: 0+1000x30 }
+      - { series: 'etcd_disk_wal_fsync_duration_seconds_bucket{job="etcd-below", instance="b", le="+Inf"}', values: 0+1000x30 }
+      - { series: 'etcd_disk_wal_fsync_duration_seconds_bucket{job="etcd", instance="c", le="0.002"}', values: 0+1000x30 }
+      - { series: 'etcd_disk_wal_fsync_duration_seconds_bucket{job="etcd-below", instance="c", le="0.002"}', values: 0+1000x30 }
+      - { series: 'etcd_disk_wal_fsync_duration_seconds_bucket{job="etcd", instance="c", le="+Inf"}', values: 0+1000x30 }
+      - { series: 'etcd_disk_wal_fsync_duration_seconds_bucket{job="etcd-below", instance="c", le="+Inf"}', values: 0+1000x30 }
+    promql_expr_test:
+      - expr: count by (job, instance) (ALERTS{alertname="EtcdOneDiskSlow", alertstate="firing"})
+        eval_time: 20m
+        exp_samples: [{ labels: '{job="etcd", instance="a"}', value: 1 }]
+
+  - name: EtcdStoreBehind
+    interval: 1m
+    input_series:
+      - { series: 'kvstore_backlog_wait_seconds_sum{job="etcd", instance="a"}', values: 0+7x30 }
+      - { series: 'kvstore_backlog_wait_seconds_sum{job="etcd-below", instance="a"}', values: 0+5x30 }
+    promql_expr_test:
+      - expr: count by (job, instance) (ALERTS{alertname="EtcdStoreBehind", alertstate="firing"})
+        eval_time: 20m
+        exp_samples: [{ labels: '{job="etcd", instance="a"}', value: 1 }]
+
+  - name: EtcdOneWayLink
+    interval: 1m
+    input_series:
+      - { series: 'rafthttp_stream_attached{job="etcd", instance="a", Remote="2", stream="streamMsg"}', values: 0+0x30 }
+      - { series: 'rafthttp_stream_attached{job="etcd-below", instance="a", Remote="2", stream="streamMsg"}', values: 0+0x30 }
+      - { series: 'up{job="etcd", instance="b"}', values: 1+0x30 }
+      - { series: 'up{job="etcd-below", instance="b"}', values: 0+0x30 }
+    promql_expr_test:
+      - expr: count by (job, instance) (ALERTS{alertname="EtcdOneWayLink", alertstate="firing"})
+        eval_time: 20m
+        exp_samples: [{ labels: '{job="etcd", instance="a"}', value: 1 }]
+
+  - name: EtcdMessagesDropped
+    interval: 1m
+    input_series:
+      - { series: 'rafthttp_dropped_messages_total{job="etcd", instance="a", Remote="2", reason="bulk_full"}', values: 0+1x30 }
+      - { series: 'rafthttp_dropped_messages_total{job="etcd-below", instance="a", Remote="2", reason="bulk_full"}', values: 0+0.5x30 }
+      - { series: 'rafthttp_dropped_messages_total{job="etcd", instance="a", Remote="2", reason="stopped"}', values: 0+9x30 }
+      - { series: 'rafthttp_dropped_messages_total{job="etcd-below", instance="a", Remote="2", reason="stopped"}', values: 0+9x30 }
+    promql_expr_test:
+      - expr: count by (job, instance) (ALERTS{alertname="EtcdMessagesDropped", alertstate="firing"})
+        eval_time: 20m
+        exp_samples: [{ labels: '{job="etcd", instance="a"}', value: 1 }]
+
+  - name: EtcdFollowerBehind
+    interval: 1m
+    input_series:
+      - { series: 'etcd_server_proposals_committed_total{job="etcd", instance="b"}', values: 15100+10000x30 }
+      - { series: 'etcd_server_proposals_committed_total{job="etcd-below", instance="b"}', values: 14900+10000x30 }
+      - { series: 'etcd_server_proposals_applied_total{job="etcd", instance="a"}', values: 0+10000x30 }
+      - { series: 'etcd_server_proposals_applied_total{job="etcd-below", instance="a"}', values: 0+10000x30 }
+    promql_expr_test:
+      - expr: count by (job, instance) (ALERTS{alertname="EtcdFollowerBehind", alertstate="firing"})
+        eval_time: 20m
+        exp_samples: [{ labels: '{job="etcd", instance="a"}', value: 1 }]
+
+  - name: EtcdHeartbeatsLate
+    interval: 1m
+    input_series:
+      - { series: 'etcd_server_heartbeat_send_failures_total{job="etcd", instance="a"}', values: 0+7x30 }
+      - { series: 'etcd_server_heartbeat_send_failures_total{job="etcd-below", instance="a"}', values: 0+5x30 }
+    promql_expr_test:
+      - expr: count by (job, instance) (ALERTS{alertname="EtcdHeartbeatsLate", alertstate="firing"})
+        eval_time: 20m
+        exp_samples: [{ labels: '{job="etcd", instance="a"}', value: 1 }]
+
+  - name: EtcdMemberUnwell
+    interval: 1m
+    input_series:
+      - { series: 'raft_node_trouble{job="etcd", instance="a", cause="disk_full"}', values: 0 1 1 1 }
+      - { series: 'raft_node_trouble{job="etcd-below", instance="a", cause="disk_full"}', values: 0 0 0 1 }
+    promql_expr_test:
+      - expr: count by (job, instance) (ALERTS{alertname="EtcdMemberUnwell", alertstate="firing"})
+        eval_time: 3m
+        exp_samples: [{ labels: '{job="etcd", instance="a"}', value: 1 }]
+
+  - name: EtcdCertificates
+    interval: 1m
+    input_series:
+      - { series: 'rafthttp_handshake_failures_total{job="etcd", instance="a", cause="expired"}', values: 0+0.6x30 }
+      - { series: 'rafthttp_handshake_failures_total{job="etcd-below", instance="a", cause="expired"}', values: 0+0.4x30 }
+      - { series: 'rafthttp_handshake_failures_total{job="etcd", instance="a", cause="closed"}', values: 0+9x30 }
+      - { series: 'rafthttp_handshake_failures_total{job="etcd-below", instance="a", cause="closed"}', values: 0+9x30 }
+    promql_expr_test:
+      - expr: count by (job, instance) (ALERTS{alertname="EtcdCertificates", alertstate="firing"})
+        eval_time: 20m
+        exp_samples: [{ labels: '{job="etcd", instance="a"}', value: 1 }]
+
+  - name: EtcdReconnecting
+    interval: 1m
+    input_series:
+      - { series: 'rafthttp_reconnects_total{job="etcd", instance="a", Remote="2", cause="silent"}', values: 0+1.1x30 }
+      - { series: 'rafthttp_reconnects_total{job="etcd-below", instance="a", Remote="2", cause="silent"}', values: 0+0.9x30 }
+    promql_expr_test:
+      - expr: count by (job, instance) (ALERTS{alertname="EtcdReconnecting", alertstate="firing"})
+        eval_time: 30m
+        exp_samples: [{ labels: '{job="etcd", instance="a"}', value: 1 }]
+
+  - name: EtcdNoBackup
+    interval: 1m
+    input_series:
+      - { series: 'grpc_server_handled_total{job="etcd", instance="a", grpc_method="Snapshot", grpc_code="OK"}', values: 0+0x1700 }
+      - { series: 'grpc_server_handled_total{job="etcd-below", instance="a", grpc_method="Snapshot", grpc_code="OK"}', values: 0+0x200 1+0x1500 }
+      - { series: 'process_start_time_seconds{job="etcd", instance="a"}', values: 0+0x1700 }
+      - { series: 'process_start_time_seconds{job="etcd-below", instance="a"}', values: 0+0x1700 }
+    promql_expr_test:
+      - expr: count by (job, instance) (ALERTS{alertname="EtcdNoBackup", alertstate="firing"})
+        eval_time: 28h
+        exp_samples: [{ labels: '{job="etcd"}', value: 1 }]
+
+  - name: EtcdFilesRunOut
+    interval: 1m
+    input_series:
+      - { series: 'process_open_fds{job="etcd", instance="a"}', values: 81+0x30 }
+      - { series: 'process_open_fds{job="etcd-below", instance="a"}', values: 79+0x30 }
+      - { series: 'process_max_fds{job="etcd", instance="a"}', values: 100+0x30 }
+      - { series: 'process_max_fds{job="etcd-below", instance="a"}', values: 100+0x30 }
+    promql_expr_test:
+      - expr: count by (job, instance) (ALERTS{alertname="EtcdFilesRunOut", alertstate="firing"})
+        eval_time: 20m
+        exp_samples: [{ labels: '{job="etcd", instance="a"}', value: 1 }]

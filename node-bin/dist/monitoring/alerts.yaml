@@ -1,0 +1,101 @@
+# Alerts for Prometheus. They add to those of etcd's own mixin, and expect a job with "etcd" in its name for each cluster.
+# Their limits are those of `doctor`. Rules without rafthttp_, raft_node_ and kvstore_ also work for Go's members.
+groups:
+  - name: etcd-layers
+    rules:
+      - record: instance:etcd_disk_wal_fsync_duration_seconds:p99
+        expr: histogram_quantile(0.99, rate(etcd_disk_wal_fsync_duration_seconds_bucket{job=~".*etcd.*"}[5m])) > 0
+
+      - alert: EtcdOneDiskSlow
+        expr: |
+          instance:etcd_disk_wal_fsync_duration_seconds:p99 > 0.01
+          and
+          instance:etcd_disk_wal_fsync_duration_seconds:p99
+            > on (job) group_left () 3 * quantile by (job) (0.5, instance:etcd_disk_wal_fsync_duration_seconds:p99)
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} has a slower disk than the other members. Look for other programs on it."
+
+      - alert: EtcdStoreBehind
+        expr: rate(kvstore_backlog_wait_seconds_sum{job=~".*etcd.*"}[5m]) > 0.1
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "Writes at {{ $labels.instance }} wait for the database. Check its disk, and run doctor --writers."
+
+      - alert: EtcdOneWayLink
+        expr: |
+          min without (stream) (rafthttp_stream_attached{job=~".*etcd.*"}) == 0
+          and on (job) min by (job) (up) == 1
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "Member {{ $labels.Remote }} reads no stream of {{ $labels.instance }}. Try the peer URL from there."
+
+      - alert: EtcdMessagesDropped
+        expr: |
+          sum without (queue, reason) (
+            rate(rafthttp_dropped_messages_total{job=~".*etcd.*", reason=~".*_full|too_long"}[5m])
+          ) > 0.01
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} drops messages on its link with member {{ $labels.Remote }}. One of them is overloaded."
+
+      # Members are scraped at different moments. Without the offset, a busy cluster would always seem to lag.
+      - alert: EtcdFollowerBehind
+        expr: |
+          max by (job) (etcd_server_proposals_committed_total{job=~".*etcd.*"} offset 1m)
+            - on (job) group_right () etcd_server_proposals_applied_total > 5000
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} is far behind the others, and may need a whole snapshot. Run doctor."
+
+      - alert: EtcdHeartbeatsLate
+        expr: rate(etcd_server_heartbeat_send_failures_total{job=~".*etcd.*"}[5m]) > 0.1
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: "The leader {{ $labels.instance }} sends heartbeats too late. Check its disk and its CPU time."
+
+      - alert: EtcdMemberUnwell
+        expr: raft_node_trouble{job=~".*etcd.*"} == 1
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: "{{ $labels.instance }} is unwell: {{ $labels.cause }}. Run doctor."
+
+      - alert: EtcdCertificates
+        expr: |
+          sum without (side) (
+            increase(rafthttp_handshake_failures_total{job=~".*etcd.*", cause=~"expired|revoked|unknown_authority|name"}[10m])
+          ) > 5
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} refuses certificates: {{ $labels.cause }}. Its log names the other side."
+
+      - alert: EtcdReconnecting
+        expr: sum without (stream, cause) (increase(rafthttp_reconnects_total{job=~".*etcd.*"}[10m])) > 10
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} keeps losing its streams from member {{ $labels.Remote }}. That one restarts, or the network breaks them."
+
+      - alert: EtcdNoBackup
+        expr: |
+          sum by (job) (increase(grpc_server_handled_total{job=~".*etcd.*", grpc_method="Snapshot", grpc_code="OK"}[26h])) == 0
+          and on (job) max by (job) (time() - process_start_time_seconds) > 93600
+        for: 1h
+        labels: { severity: warning }
+        annotations:
+          summary: "Nobody has saved a snapshot of {{ $labels.job }} for 26 hours. Run etcdctl snapshot save."
+
+      - alert: EtcdFilesRunOut
+        expr: process_open_fds{job=~".*etcd.*"} / process_max_fds > 0.8
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} runs out of file descriptors. Raise LimitNOFILE."

@@ -1,0 +1,74 @@
+//! `cargo xtask monitoring`: proves the alerts and the dashboard with a real Prometheus, and `doctor` with real faults.
+
+mod alerts;
+mod doctor;
+mod prometheus;
+mod puts;
+
+use std::{
+    path::PathBuf,
+    sync::atomic::{AtomicUsize, Ordering},
+    thread,
+};
+
+use tokio::runtime::Handle;
+
+use crate::{
+    arguments::Arguments,
+    workspace::{self, Outcome},
+};
+
+/// Runs the cases of a part whose names contain a text.
+pub fn monitoring(mut args: Arguments) -> Outcome {
+    let server: Option<PathBuf> = args.option("--server")?;
+    let part = args.word().unwrap_or_else(|| "alerts".into());
+    let text = args.word().unwrap_or_default();
+    args.end()?;
+    let run = match &*part {
+        "alerts" => alerts::prove,
+        "doctor" => doctor::prove,
+        _ => {
+            return Err(format!(
+                "`{part}` is no part; there are `alerts` and `doctor`"
+            ));
+        }
+    };
+    let server = match server {
+        // Members run in another folder.
+        Some(path) => {
+            std::path::absolute(&path).map_err(|error| format!("{}: {error}", path.display()))?
+        }
+        None => workspace::build_server()?,
+    };
+    run(&server, &text)
+}
+
+/// Runs the cases whose names contain `text`, some at a time, and prints the result of each.
+fn run_cases<C: Sync>(
+    cases: &[(String, C)],
+    (text, at_once): (&str, usize),
+    run: impl Fn(&C) -> Outcome<String> + Sync,
+) -> Outcome {
+    let cases: Vec<_> = cases
+        .iter()
+        .filter(|(name, _)| name.contains(text))
+        .collect();
+    let (next, passed, runtime) = (AtomicUsize::new(0), AtomicUsize::new(0), Handle::current());
+    let work = || {
+        let _entered = runtime.enter();
+        while let Some((name, case)) = cases.get(next.fetch_add(1, Ordering::Relaxed)) {
+            let outcome = run(case);
+            passed.fetch_add(outcome.is_ok().into(), Ordering::Relaxed);
+            println!(
+                "{name:<22} {}",
+                outcome.unwrap_or_else(|why| format!("FAILED: {why}"))
+            );
+        }
+    };
+    thread::scope(|threads| (0..at_once).for_each(|_| drop(threads.spawn(work))));
+    match cases.len() - passed.into_inner() {
+        _ if cases.is_empty() => Err(format!("no case contains `{text}`")),
+        0 => Ok(()),
+        failed => Err(format!("{failed} of {} cases failed", cases.len())),
+    }
+}

@@ -1,0 +1,139 @@
+//! `monitoring doctor`: the doctor names each fault of `compare faults` with its member, at ours and at Go's, and finds
+//! nothing in a healthy cluster.
+
+use std::{path::Path, thread::sleep, time::Duration};
+
+use serde_json::Value;
+
+use super::{puts::Puts, run_cases};
+use crate::{
+    cluster::Cluster,
+    compare::{Fault, FaultyCluster, Role, WELL, sandbox},
+    go_etcd::{COMPARED, GoEtcd},
+    workspace::{self, Outcome},
+};
+
+/// The name of the member with the fault.
+const FAULTY: &str = "n0";
+/// Time in which the others elect a leader, and the load reaches it.
+const SETTLING: Duration = Duration::from_secs(8);
+const HEALTHY_RUNS: usize = 20;
+
+pub fn prove(server: &Path, text: &str) -> Outcome {
+    let needed = sandbox::check().and_then(|()| Fault::Slow.check());
+    let Some(go) = workspace::or_skip(needed.and_then(|()| GoEtcd::obtain(COMPARED)))? else {
+        return Ok(());
+    };
+    if !sandbox::is_inside() {
+        let mut again = sandbox::command()?;
+        return sandbox::run(
+            again
+                .args(["monitoring", "doctor", text, "--server"])
+                .arg(server),
+        );
+    }
+    sandbox::set_up()?;
+    let mut cases = Vec::new();
+    for (kind, program) in [("ours", server), ("go", &*go.etcd)] {
+        cases.push((format!("healthy {kind}"), (program, None)));
+        for role in [Role::Leader, Role::Follower] {
+            for fault in Fault::ALL {
+                let name = format!("fault {fault:?} {role:?} {kind}").to_lowercase();
+                cases.push((name, (program, Some((fault, role)))));
+            }
+        }
+    }
+    run_cases(&cases, (text, 4), |&(program, fault)| match fault {
+        Some((fault, role)) => faulty(server, program, fault, role),
+        None => healthy(server, program),
+    })
+}
+
+/// The ids of the checks that name a fault.
+fn expected(fault: Fault, is_ours: bool) -> &'static [&'static str] {
+    match fault {
+        Fault::Full | Fault::Hang if is_ours => &["unwell"],
+        Fault::Slow => &["disk-log"],
+        Fault::Hang => &["behind"],
+        // Go's server ends on a full disk.
+        Fault::Full | Fault::Pause => &["reach"],
+        Fault::Cut => &["cut-off"],
+        // Ours stays down. Go's ends, or founds a cluster.
+        Fault::Wipe => &["reach", "split"],
+    }
+}
+
+fn findings(server: &Path, endpoints: &[String], sample: &str) -> Outcome<Vec<Value>> {
+    let mut doctor = workspace::program(server);
+    doctor.args([
+        "doctor",
+        "-w",
+        "json",
+        "--fail-on=never",
+        "--sample",
+        sample,
+        "--endpoints",
+    ]);
+    let output = workspace::output_of(doctor.arg(endpoints.join(",")))?;
+    let json: Value = serde_json::from_str(&output).unwrap_or_default();
+    json["findings"]
+        .as_array()
+        .cloned()
+        .ok_or(format!("the doctor prints {output}"))
+}
+
+fn faulty(server: &Path, program: &Path, fault: Fault, role: Role) -> Outcome<String> {
+    let is_ours = program == server;
+    let logs = format!(
+        "monitoring/{fault:?}-{role:?}-{}",
+        if is_ours { "ours" } else { "go" }
+    );
+    let mut cluster = FaultyCluster::start(
+        program,
+        fault,
+        role,
+        &workspace::folder(&logs.to_lowercase())?,
+    )?;
+    let endpoints = cluster.endpoints();
+    cluster.make_fault()?;
+    // A disk shows its fault only if somebody writes. Several clients, because an election makes one wait.
+    let _load = Puts::start(&endpoints[WELL], 2, 100, 50)?;
+    sleep(SETTLING);
+    let found = findings(server, &endpoints, "10s")?;
+    let says: Vec<_> = found
+        .iter()
+        .filter_map(|finding| finding["says"].as_str())
+        .collect();
+    let is_expected = |finding: &Value| {
+        finding["member"] == FAULTY
+            && expected(fault, is_ours)
+                .iter()
+                .any(|id| finding["id"] == *id)
+    };
+    let blames_another = |finding: &Value| {
+        finding["member"]
+            .as_str()
+            .is_some_and(|name| name != FAULTY)
+    };
+    match found.iter().any(is_expected) && !found.iter().any(blames_another) {
+        true => Ok(says.join("; ")),
+        false => Err(format!("the findings are {}", Value::from(found))),
+    }
+}
+
+fn healthy(server: &Path, program: &Path) -> Outcome<String> {
+    Cluster::new(&[program; 3], &[])?.run(|cluster| {
+        let endpoints = cluster.endpoints();
+        let load = endpoints
+            .iter()
+            .map(|endpoint| Puts::start(endpoint, 4, 1000, 40));
+        let _load = load.collect::<Outcome<Vec<_>>>()?;
+        for run in 1..=HEALTHY_RUNS {
+            let found = findings(server, &endpoints[..1], "3s")?;
+            if !found.is_empty() {
+                return Err(format!("run {run} finds {}", Value::from(found)));
+            }
+        }
+        Ok(format!("no finding in {HEALTHY_RUNS} runs"))
+    })
+}
