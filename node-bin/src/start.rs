@@ -19,6 +19,7 @@ use std::{
 use kvstore::Store;
 use node_api::client_urls::ClientUrls;
 use node_config::{Audience, Config, discovery::Discovery};
+use node_console::Console;
 use node_host::{
     listen::{Listeners, PeerNetwork},
     open_files::ConnectionShares,
@@ -180,7 +181,12 @@ pub async fn start_on(
         data_version: data_version.into(),
     });
     let stop = CancellationToken::new();
+    let console = config.enable_console.then(|| {
+        let tls = ports.client_tls.as_ref().map(|tls| tls.settings().clone());
+        Console::new(member.clone(), metrics.clone(), tls)
+    });
     let clients = ClientUrls {
+        console: console.as_ref().map(Console::router),
         services: settings::services(
             &member,
             &metrics.recorder(),
@@ -204,7 +210,7 @@ pub async fn start_on(
         ended,
     };
     let peers = (ports.raft_thread, &ports.security);
-    running.spawn(ports.listeners, peers, raft.followups);
+    running.spawn(ports.listeners, peers, raft.followups, console);
     if let Some(exporter) = exporter {
         tracing::info!("distributed tracing setup enabled");
         running

@@ -95,7 +95,8 @@ const ORDERS: &[(&str, &str)] = &[
         "xtask/src",
         "verify
         api layers nightly test_programs up
-        cluster go_etcd
+        traffic
+        cluster gateway go_etcd
         arguments http_client process
         workspace",
     ),

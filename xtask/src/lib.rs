@@ -5,9 +5,11 @@
 
 pub mod arguments;
 pub mod cluster;
+pub mod gateway;
 pub mod go_etcd;
 pub mod http_client;
 pub mod process;
+pub mod traffic;
 pub mod workspace;
 
 /// The verbs of the package `workflows`, each with one line of help.
@@ -39,7 +41,8 @@ pub const WORKFLOWS: &[(&str, &str)] = &[
     ),
     (
         "monitoring",
-        "provoke each alert in a real Prometheus, or show each fault to the doctor; [alerts | doctor] [TEXT] [--server PROGRAM]",
+        "prove alerts, doctor and console with Prometheus, faults and Chromium; \
+         [alerts [TEXT] | doctor [TEXT] | console | lint | idle | screenshot] [--server PROGRAM]",
     ),
     (
         "bench",

@@ -14,7 +14,7 @@ use xtask::{
 };
 
 /// The workflows with their arguments.
-const RUNS: [&str; 34] = [
+const RUNS: [&str; 37] = [
     "interop",
     "crash --seed 1",
     "crash --seed 2",
@@ -34,6 +34,9 @@ const RUNS: [&str; 34] = [
     "compare faults",
     "monitoring",
     "monitoring doctor",
+    "monitoring console",
+    "monitoring lint",
+    "monitoring idle",
     "failover",
     "api",
     "alone",

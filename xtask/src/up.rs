@@ -1,9 +1,8 @@
 //! `cargo xtask up`: starts three members on loopback, with a put, a get and a watch at each.
 //!
 //! It builds only the server, without optimisation unless `--release` is given. With `--check` it also checks the JSON
-//! gateway, the streams between members and a clean exit on SIGTERM, and then ends.
-
-mod gateway;
+//! gateway, the streams between members and a clean exit on SIGTERM, and then ends. With `--load` it runs
+//! clients, so that the console has something to show.
 
 use std::time::{Duration, Instant};
 
@@ -14,20 +13,23 @@ use signal_hook::{
 use xtask::{
     arguments::Arguments,
     cluster::{Cluster, Member},
+    gateway::Gateway,
     http_client,
     process::eventually,
+    traffic::Traffic,
     workspace::{self, Outcome},
 };
-
-use gateway::Gateway;
 
 const MEMBERS: usize = 3;
 /// Longest time between healthy members and attached streams.
 const STREAMS_DEADLINE: Duration = Duration::from_secs(10);
+/// Longest time until the console has rates.
+const CONSOLE_DEADLINE: Duration = Duration::from_secs(60);
 
 /// Runs the workflow. If it fails, it keeps the logs.
 pub fn up(mut args: Arguments) -> Outcome {
     let (checks, release) = (args.flag("--check"), args.flag("--release"));
+    let has_load = args.flag("--load");
     args.end()?;
     println!("building the server; the first time this takes some minutes");
     let server = workspace::build_server_with(if release { "release" } else { "dev" })?;
@@ -42,9 +44,12 @@ pub fn up(mut args: Arguments) -> Outcome {
         put_and_get(&gateways)?;
         watch(&gateways)?;
         print_endpoints(cluster);
+        let traffic = has_load.then(|| Traffic::start(&cluster.endpoints()));
         if checks {
             check_gateway(cluster)?;
             check_streams(cluster)?;
+            check_console(cluster, has_load)?;
+            drop(traffic);
             return terminate(cluster);
         }
         print_stream_request(cluster)?;
@@ -78,11 +83,11 @@ fn put_and_get(gateways: &[Gateway]) -> Outcome {
 fn watch(gateways: &[Gateway]) -> Outcome {
     for (watched, gateway) in gateways.iter().enumerate() {
         let value = format!("seen via member {watched}");
-        let mut watch = gateway.watch("up/", "up0")?;
+        let mut watch = gateway.watch("up/", "up0", 1)?;
         let put = gateways[(watched + 1) % gateways.len()].put("up/watched", &value)?;
         let mut events = Vec::new();
         while events.last() != Some(&(put, value.clone())) {
-            events.extend(watch.next()?);
+            events.extend(watch.puts()?);
         }
         if events.len() != gateways.len() + watched + 1 || !events.is_sorted() {
             return Err(format!("a watch via member {watched} saw {events:?}"));
@@ -103,6 +108,7 @@ fn print_endpoints(cluster: &Cluster) {
     {
         println!("{name}  client {client_url}  peer {peer_url}  metrics {client_url}/metrics");
     }
+    println!("\nopen: {}/console", cluster.members[0].client_url);
     println!(
         "\ntry: etcdctl --endpoints {0} watch greeting\nand: etcdctl --endpoints {0} put greeting hello\nor:  {1}",
         cluster.endpoints().join(","),
@@ -183,6 +189,25 @@ fn has_streams(
     if sum("etcd_network_peer_received_bytes_total") <= 0.0 {
         return Err(format!("{name} has received no bytes"));
     }
+    Ok(())
+}
+
+/// Checks that the console has the numbers of every member, and that they show the load.
+fn check_console(cluster: &Cluster, has_load: bool) -> Outcome {
+    let url = format!("{}/console/data", cluster.members[0].client_url);
+    eventually(CONSOLE_DEADLINE, || {
+        let text = http_client::get(&url)?;
+        let data: serde_json::Value = serde_json::from_str(&text).unwrap_or_default();
+        let is_shown = |at: usize| {
+            let numbers = &data["members"][at]["numbers"];
+            numbers.is_object() && (!has_load || numbers["requests"].as_f64() > Some(1.0))
+        };
+        (0..MEMBERS)
+            .all(is_shown)
+            .then_some(())
+            .ok_or(format!("the console shows {text}"))
+    })?;
+    println!("the console shows every member");
     Ok(())
 }
 

@@ -23,10 +23,7 @@ use transport_http::{ConnectionLimit, HandshakeFailures, tls::Tls};
 use crate::{
     client_port::{self, Endpoint, Security, ServerOptions},
     grpc::services::Services,
-    http::{
-        endpoints::{Access, Endpoints},
-        gateway,
-    },
+    http::{access::Access, endpoints::Endpoints, gateway},
 };
 
 /// Everything that the listeners for clients and probes share.
@@ -37,6 +34,8 @@ pub struct ClientUrls {
     pub services: Arc<Services<RunningMember>>,
     /// The source of `/metrics`.
     pub metrics: Metrics,
+    /// The routes of `/console`, unless it is off.
+    pub console: Option<Router>,
     /// The limits of connections.
     pub shares: ConnectionShares,
     /// Required for https URLs.
@@ -54,7 +53,7 @@ pub struct ClientUrls {
 impl ClientUrls {
     /// Serves `--listen-metrics-urls` at once, so that probes work during the start.
     pub fn serve_metrics(&self, listeners: Vec<ClientListener>) {
-        let router = self.endpoints().metrics_router();
+        let router = self.with_console(self.endpoints().metrics_router());
         let options = self.options("metrics", self.shares.monitoring);
         for listener in listeners {
             self.serve(listener, None, router.clone(), &options);
@@ -182,7 +181,12 @@ impl ClientUrls {
     fn router(&self) -> Router {
         let config = &self.member.config;
         let gateway = if config.enable_grpc_gateway {
-            gateway::router(Arc::clone(&self.services))
+            let gateway = gateway::router(Arc::clone(&self.services));
+            let tls = &config.client_tls.settings;
+            match tls.client_cert_auth || tls.trusted_ca_file.is_some() {
+                true => self.access().for_certificates(gateway),
+                false => gateway,
+            }
         } else {
             Router::new()
         };
@@ -193,11 +197,21 @@ impl ClientUrls {
         } else {
             gateway
         };
-        let access = Access {
-            origins: config.cors.clone(),
-            hosts: config.host_whitelist.clone(),
-        };
-        self.endpoints().client_router(access, more)
+        self.with_console(self.endpoints().client_router(self.access(), more))
+    }
+
+    fn with_console(&self, router: Router) -> Router {
+        match self.console.clone() {
+            Some(console) => router.merge(self.access().for_listed_hosts(console)),
+            None => router,
+        }
+    }
+
+    fn access(&self) -> Access {
+        Access {
+            origins: self.member.config.cors.clone(),
+            hosts: self.member.config.host_whitelist.clone(),
+        }
     }
 }
 

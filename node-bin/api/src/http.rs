@@ -1,5 +1,5 @@
 //! HTTP endpoints for clients and probes.
 
-mod access;
+pub(crate) mod access;
 pub mod endpoints;
 pub mod gateway;

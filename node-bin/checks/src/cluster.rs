@@ -134,7 +134,7 @@ impl Cluster {
     }
 
     /// Whether a member answers the observer, but has no contact with the others that do.
-    pub(crate) fn is_cut_off(&self, member: &Member) -> Option<bool> {
+    pub fn is_cut_off(&self, member: &Member) -> Option<bool> {
         let now = member.now.as_ref().filter(|now| now.kind.is_some())?;
         let is_active =
             |other: &Member| now.links.get(&other.id).is_some_and(|link| link.is_active);

@@ -6,6 +6,9 @@ pub const FSYNC: f64 = 0.01;
 pub const COMMIT: f64 = 0.025;
 /// A slow round trip: the election timeout should be at least ten of them.
 pub const ROUND_TRIP: f64 = 0.05;
+/// The time for which a member must have run before round trips to it count. A probe waits while a member starts, and the
+/// smoothed time takes this long to forget that.
+pub const ROUND_TRIP_AGE: f64 = 120.0;
 /// A sync or a round trip of this length is a problem: it is the time between two heartbeats.
 pub const HEARTBEAT: f64 = 0.1;
 /// The share of the time that apply may wait for our database, which commits in the background.

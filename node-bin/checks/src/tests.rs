@@ -142,6 +142,9 @@ const CASES: &[(Fault, Expected)] = &[
     (|c| events(&mut now(c, 1).commit, 50.0, 0.1), &[]),
     (|c| far(c, 0.2), &[("network", Problem, "nc")]),
     (|c| far(c, 0.04), &[("one-slow", Warning, "nc")]),
+    (|c| { far(c, 0.2); all(c, |at| at.started = Some(START + 7150.0)) }, &[]),
+    // One hiccup on each link.
+    (|c| for from in [0, 1] { events(&mut link(now(c, from), "c").round_trip, 1.0, 1.0) }, &[]),
     (|c| both(c, 1, |at| link(at, "c").is_attached = Some(false)), &[("one-way", Warning, "nb")]),
     (|c| link(now(c, 1), "c").is_attached = Some(false), &[]),
     (|c| events(&mut now(c, 1).fsync, 5000.0, 0.009), &[("one-slow", Warning, "nb")]),

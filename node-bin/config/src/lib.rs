@@ -211,6 +211,7 @@ pub struct Config {
     pub max_txn_ops: usize,
     pub max_concurrent_streams: u32,
     pub enable_grpc_gateway: bool,
+    pub enable_console: bool,
     pub enable_pprof: bool,
     pub max_learners: usize,
     pub grpc_keepalive_interval: Option<Duration>,

@@ -87,6 +87,8 @@ pub(crate) const SECTIONS: &[(&str, &[Flag])] = &[
             "Set SO_REUSEADDR on listening sockets."),
         flag("enable-grpc-gateway", Bool, "", Used,
             "Serve the gRPC API as JSON over HTTP.").otherwise("true"),
+        flag("enable-console", Bool, "true", Used,
+            "Serve the page /console on the client and metrics URLs. It shows no more than /metrics, and changes nothing."),
         flag("raft-read-timeout", Duration, "5s", Used,
             "Time without data after which a connection to another member is closed; 5s at least."),
         flag("raft-write-timeout", Duration, "5s", Used,

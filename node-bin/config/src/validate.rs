@@ -94,6 +94,7 @@ pub(super) fn build(
         max_request_bytes: settings.get("max-request-bytes"),
         max_in_flight_bytes: Some(settings.get("max-in-flight-bytes")).filter(|bytes| *bytes > 0),
         max_txn_ops: settings.get("max-txn-ops"),
+        enable_console: settings.get("enable-console"),
         enable_grpc_gateway: settings.get("enable-grpc-gateway"),
         // As in etcd, the profiles belong to the log level too.
         enable_pprof: settings.get("enable-pprof") || settings.text("log-level") == "debug",

@@ -4,7 +4,7 @@ use std::io::{self, Write};
 
 use bytes::Bytes;
 use flate2::{Compression, write::GzEncoder};
-use http::{HeaderMap, HeaderValue, Response, StatusCode, header};
+use http::{HeaderMap, HeaderValue, Request, Response, StatusCode, header};
 
 /// The error of a body.
 pub type BoxError = Box<dyn std::error::Error + Send + Sync>;
@@ -63,6 +63,25 @@ pub fn accepts_gzip(headers: &HeaderMap) -> bool {
     })
 }
 
+/// The `Origin` of a request that a page of another server has sent. Programs name none.
+pub fn foreign_origin<B>(request: &Request<B>) -> Option<&HeaderValue> {
+    let origin = request.headers().get(header::ORIGIN)?;
+    let host = match request.headers().get(header::HOST) {
+        Some(host) => host.to_str().ok(),
+        // HTTP/2.
+        None => request
+            .uri()
+            .authority()
+            .map(|authority| authority.as_str()),
+    };
+    let site = origin
+        .to_str()
+        .ok()
+        .and_then(|origin| origin.split_once("://"));
+    let is_own = site.is_some_and(|(_, site)| Some(site) == host);
+    (!is_own).then_some(origin)
+}
+
 /// Compresses an answer, with little CPU time rather than to the smallest size.
 pub fn gzip(plain: &[u8]) -> io::Result<Vec<u8>> {
     let mut encoder = GzEncoder::new(Vec::new(), Compression::fast());
@@ -73,6 +92,23 @@ pub fn gzip(plain: &[u8]) -> io::Result<Vec<u8>> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn an_origin_is_foreign_unless_it_is_the_host() {
+        for (origin, is_foreign) in [
+            ("https://a:1", false),
+            ("https://a:2", true),
+            ("https://a:1.b", true),
+            ("null", true),
+        ] {
+            let http_1 = Request::get("/").header(header::HOST, "a:1");
+            for request in [http_1, Request::get("https://a:1/")] {
+                let request = request.header(header::ORIGIN, origin).body(()).unwrap();
+                assert_eq!(foreign_origin(&request).is_some(), is_foreign, "{origin}");
+            }
+        }
+        assert_eq!(foreign_origin(&Request::new(())), None);
+    }
 
     #[test]
     fn gzip_is_used_only_for_clients_that_name_it() {

@@ -4,7 +4,9 @@
 
 use std::sync::Arc;
 
-use http::{Request, StatusCode};
+use bytes::Bytes;
+use futures_util::future::BoxFuture;
+use http::{Method, Request, Response, StatusCode};
 use kvstore::membership::Member;
 use node_config::{Audience, Config};
 use node_go::http::error;
@@ -31,6 +33,10 @@ use super::{
     },
     server::RunningMember,
 };
+
+/// Endpoints that a crate above adds to the peer port. For a method and a path of theirs, it returns the answer.
+pub type MoreEndpoints =
+    Arc<dyn Fn(&Method, &str) -> Option<BoxFuture<'static, Response<Bytes>>> + Send + Sync>;
 
 /// TLS between members, over their network. Used for accepting, for dialling, and for the requests before the transport
 /// exists.
@@ -60,22 +66,12 @@ impl PeerSecurity {
         }
     }
 
-    /// Serves other members on each socket, in plain text or TLS according to its URL.
-    pub fn serve(
-        &self,
-        member: &Arc<RunningMember>,
-        listeners: Vec<PeerListener>,
-        tasks: &TaskTracker,
-        stop: &CancellationToken,
-    ) {
-        self.serve_on(&Handle::current(), member, listeners, tasks, stop);
-    }
-
-    /// As [`serve`](Self::serve), with the connections on `runtime`. Requests that need the store run on the caller's.
+    /// Serves other members on each socket, in plain text or TLS according to its URL. The connections run on `runtime`,
+    /// and requests that take time on the caller's.
     pub(crate) fn serve_on(
         &self,
         runtime: &Handle,
-        member: &Arc<RunningMember>,
+        (member, more): (&Arc<RunningMember>, Option<MoreEndpoints>),
         listeners: Vec<PeerListener>,
         tasks: &TaskTracker,
         stop: &CancellationToken,
@@ -83,10 +79,19 @@ impl PeerSecurity {
         let urls = &member.config.listen_peer_urls;
         for (listener, url) in listeners.into_iter().zip(urls) {
             let (answering, callers, calls) = (member.clone(), Handle::current(), tasks.clone());
+            let more = more.clone();
             let fallback = move |request: Request<_>| {
                 let is_brief = endpoints::is_brief(request.uri().path());
                 let (member, callers, calls) = (answering.clone(), callers.clone(), calls.clone());
-                let answer = async move { endpoints::handle(&*member, request).await };
+                let added = more
+                    .as_ref()
+                    .and_then(|more| more(request.method(), request.uri().path()));
+                let answer = async move {
+                    match added {
+                        Some(answer) => answer.await,
+                        None => endpoints::handle(&*member, request).await,
+                    }
+                };
                 async move {
                     let response = match is_brief {
                         true => Ok(answer.await),

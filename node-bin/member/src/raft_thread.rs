@@ -21,7 +21,7 @@ use transport_http::{Transport, TransportConfig, net::Accepted};
 use crate::{
     error::ProposalResult,
     lease_timers::LeaseTimers,
-    peer_port::PeerSecurity,
+    peer_port::{MoreEndpoints, PeerSecurity},
     peers::{
         inbound::{Inbound, PeerTransport},
         raft_transport::{Noting, RaftTransport},
@@ -120,12 +120,13 @@ impl RaftThread {
     pub fn serve(
         self,
         (member, security): (&Arc<RunningMember>, &PeerSecurity),
+        more: Option<MoreEndpoints>,
         listeners: Vec<PeerListener>,
         tasks: &TaskTracker,
         stop: &CancellationToken,
     ) {
         let port = TaskTracker::new();
-        security.serve_on(&self.runtime, member, listeners, &port, stop);
+        security.serve_on(&self.runtime, (member, more), listeners, &port, stop);
         let stop = stop.clone();
         // On the caller's runtime, so that the thread does not outlive it.
         tasks.spawn(async move {

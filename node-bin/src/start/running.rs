@@ -3,6 +3,7 @@
 use std::{sync::Arc, time::Duration};
 
 use node_api::{client_urls::ClientUrls, local_client::LocalClient};
+use node_console::Console;
 use node_host::listen::Listeners;
 use node_member::{
     bootstrap::lost_data,
@@ -76,10 +77,21 @@ impl Running {
         listeners: Listeners,
         (raft_thread, security): (RaftThread, &PeerSecurity),
         followups: mpsc::Receiver<Followup>,
+        console: Option<Console>,
     ) {
         let (member, clients, tasks) = (&self.member, &self.clients, &self.tasks);
         let stop = &clients.stop;
-        raft_thread.serve((member, security), listeners.peers, tasks, &self.stop_peers);
+        let more = console.as_ref().map(Console::peer_endpoints);
+        raft_thread.serve(
+            (member, security),
+            more,
+            listeners.peers,
+            tasks,
+            &self.stop_peers,
+        );
+        if let Some(console) = console {
+            tasks.spawn(stop.clone().run_until_cancelled_owned(console.record()));
+        }
         tasks.spawn(clients.metrics.clone().upkeep(self.stop_peers.clone()));
         tasks::spawn(member, tasks, stop);
         let watching = watchers::drive(member.clone(), stop.clone());

@@ -7,6 +7,7 @@ mod counters;
 // For the crates of the server only.
 #[doc(hidden)]
 pub mod declared;
+mod exporters;
 #[cfg(test)]
 mod page;
 mod process;
@@ -27,8 +28,11 @@ use transport_core::metrics::Buckets;
 pub use transport_core::metrics::{Metric, SharedRecorder};
 use transport_http::EndedSeries;
 
-use self::counters::{Counters, CountingRecorder};
 pub use self::server::{HealthCheck, RequestKind, ServerMetrics};
+use self::{
+    counters::{Counters, CountingRecorder},
+    exporters::Exporters,
+};
 
 /// Interval of the exporter's upkeep. Until then it keeps every histogram sample: at 10^6 samples a second, one run
 /// frees about 40 MB.
@@ -54,6 +58,8 @@ pub struct Metrics {
     recorder: SharedRecorder,
     counters: Arc<Counters>,
     handle: PrometheusHandle,
+    numerous: PrometheusHandle,
+    backups: PrometheusHandle,
     /// Series of removed peers. The exporter keeps them, so they are removed from the rendered text.
     ended: Arc<OnceLock<EndedSeries>>,
 }
@@ -69,8 +75,9 @@ impl Metrics {
                 builder = builder.set_buckets_for_metric(name, &buckets.bounds())?;
             }
         }
-        let exporter = builder.build_recorder();
-        let (handle, counters) = (exporter.handle(), Arc::<Counters>::default());
+        let exporter = Exporters::new(builder.build_recorder());
+        let (handle, counters) = (exporter.main.handle(), Arc::<Counters>::default());
+        let (numerous, backups) = (exporter.numerous.handle(), exporter.backups.handle());
         let recorder = CountingRecorder {
             exporter,
             counters: counters.clone(),
@@ -79,6 +86,8 @@ impl Metrics {
             recorder: SharedRecorder::new(recorder),
             counters,
             handle,
+            numerous,
+            backups,
             ended: Arc::default(),
         })
     }
@@ -96,11 +105,22 @@ impl Metrics {
 
     /// The text of `/metrics`. Takes about 50 µs per KB, so the caller chooses the thread.
     pub fn render(&self) -> String {
+        self.render_with(&self.numerous)
+    }
+
+    /// As [`render`](Self::render), at a third of the cost: it counts no messages of calls, and no finished calls but those
+    /// of `Snapshot`.
+    pub fn render_brief(&self) -> String {
+        self.render_with(&self.backups)
+    }
+
+    fn render_with(&self, calls: &PrometheusHandle) -> String {
         self.counters.collect();
         let mut text = self.handle.render();
         if let Some(ended) = self.ended.get() {
             text = ended.strip(text);
         }
+        text += &calls.render();
         process::render(&mut text);
         text
     }

@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use crate::{
     backup::output_of,
     cluster::Cluster,
-    member::{MemberProcess, Ports, eventually, url},
+    member::{MemberProcess, Ports, patiently, url},
 };
 
 /// Runs the program with a member's endpoint, and returns the exit status and all output.
@@ -29,7 +29,7 @@ fn run(ports: Ports, words: &str) -> (i32, String) {
 
 /// Repeats `doctor` until its status and its JSON are as expected: a busy machine makes members miss the deadline.
 fn expect(ports: Ports, options: &str, status: i32, is_right: impl Fn(&Value) -> bool) {
-    eventually(options, || {
+    patiently(options, || {
         let (found, text) = run(ports, &format!("doctor -w json {options}"));
         eprintln!("{found}: {text}");
         found == status
@@ -70,13 +70,13 @@ fn it_finds_the_other_members_and_names_the_one_that_is_down() {
     expect(ports, "--restart=n1", 4, |json| {
         json["why"].as_str().unwrap().contains("n2 does not answer")
     });
-    eventually("told in sentences", || {
+    patiently("told in sentences", || {
         let (status, text) = run(ports, "etcdctl doctor --only=reach --fail-on=never");
         status == 0
             && text.starts_with("3 members, 2 reachable")
             && text.contains("PROBLEM  n2 does not answer")
     });
-    eventually("refused", || run(ports, "doctor --restart=n9").0 == 2);
+    patiently("refused", || run(ports, "doctor --restart=n9").0 == 2);
     let (status, text) = run(cluster.ports[2], "doctor");
     assert!(
         status == 1 && text.contains("no member could be asked"),
@@ -118,7 +118,7 @@ fn it_reads_alarms_and_history_without_a_write() {
     });
     // The member writes some entries of its own after its start.
     let written = || member.metric("etcd_server_proposals_committed_total");
-    eventually("without a write", || {
+    patiently("without a write", || {
         let before = written();
         run(ports, "doctor --hash").0 == 4 && written() == before
     });

@@ -10,6 +10,7 @@ mod client_tls;
 mod cluster;
 mod command_line;
 mod connections;
+mod console;
 mod corruption;
 mod discovery;
 mod disk;

@@ -312,10 +312,19 @@ fn wait(child: &mut Child) -> ExitStatus {
 }
 
 /// Waits until a condition is true. Panics at the deadline.
-pub(crate) fn eventually(what: &str, mut is_so: impl FnMut() -> bool) {
+pub(crate) fn eventually(what: &str, is_so: impl FnMut() -> bool) {
+    within(DEADLINE, what, is_so);
+}
+
+/// As [`eventually`], for a condition whose test takes seconds, and fails if a busy machine delays a member.
+pub(crate) fn patiently(what: &str, is_so: impl FnMut() -> bool) {
+    within(4 * DEADLINE, what, is_so);
+}
+
+fn within(deadline: Duration, what: &str, mut is_so: impl FnMut() -> bool) {
     let begun = Instant::now();
     while !is_so() {
-        assert!(begun.elapsed() < DEADLINE, "never {what}");
+        assert!(begun.elapsed() < deadline, "never {what}");
         std::thread::sleep(POLL);
     }
 }

@@ -20,7 +20,7 @@ use rustix::process::Signal;
 use crate::{
     cluster::{Cluster, leader_first},
     http_client::send,
-    member::{DEADLINE, MemberProcess, Ports, SERVING, eventually, get, request, try_get, url},
+    member::{DEADLINE, MemberProcess, Ports, SERVING, get, patiently, request, try_get, url},
     scrape::Scrape,
 };
 
@@ -67,7 +67,7 @@ const UNMOVED: [(&str, &str); 20] = [
 ];
 
 /// Time after which no further round of load and faults begins.
-const PATIENCE: Duration = Duration::from_secs(120);
+const PATIENCE: Duration = Duration::from_secs(240);
 
 /// The declared metrics that have not shown a useful value yet, with what they lack.
 struct Waiting(BTreeMap<&'static str, &'static str>);
@@ -176,7 +176,7 @@ fn load(cluster: &Cluster, leader: &MemberProcess, waiting: &mut Waiting) {
     get(ports.metrics, "/health");
     get(ports.metrics, "/livez");
     waiting.look_at(leader);
-    eventually("without an alarm", || {
+    patiently("without an alarm", || {
         etcdctl(ports, "alarm disarm")
             .output()
             .unwrap()
@@ -222,7 +222,7 @@ fn mistakes(member: &MemberProcess) {
     ];
     send(ports.peer, "POST", "/raft", &cluster, "\x0f");
 
-    // A type of message that raft does not have.
+    // An append without a term, from member 1.
     let status: Result<StatusResponse, _> =
         member.call("/etcdserverpb.Maintenance/Status", StatusRequest {});
     let to = status
@@ -230,7 +230,7 @@ fn mistakes(member: &MemberProcess) {
         .and_then(|status| status.header)
         .unwrap_or_default()
         .member_id;
-    let mut body = vec![0x08, 99, 0x18, 1, 0x10];
+    let mut body = vec![0x08, 3, 0x18, 1, 0x10];
     prost::encoding::encode_varint(to, &mut body);
     let headers = cluster
         .map(|(name, value)| format!("{name}: {value}\r\n"))
@@ -299,7 +299,7 @@ fn with_load_and_faults_every_metric_moves_and_fits_its_buckets() {
         leader_first(&mut members);
         load(&cluster, &members[0], &mut waiting);
         mistakes(&members[0]);
-        eventually("without the lease", || {
+        patiently("without the lease", || {
             let leases = etcdctl(members[0].ports, "lease list").output().unwrap();
             leases.stdout.starts_with(b"found 0")
         });

@@ -25,7 +25,9 @@ use crate::{
 /// Pause before a member that has ended by itself is started again.
 const RESTART_PAUSE: Duration = Duration::from_millis(500);
 /// Flags that keep runs small and fast.
-const FLAGS: [&str; 3] = [
+const FLAGS: [&str; 4] = [
+    // It reads the real system's figures of the process.
+    "--enable-console=false",
     "--unsafe-wal-segment-bytes=65536",
     "--bcrypt-cost=4",
     "--watch-progress-notify-interval=500ms",

@@ -1,12 +1,15 @@
-//! `cargo xtask monitoring`: proves the alerts and the dashboard with a real Prometheus, and `doctor` with real faults.
+//! `cargo xtask monitoring`: proves the alerts and the dashboard with a real Prometheus, `doctor` with real faults, and
+//! the console with a real browser.
 
 mod alerts;
+mod browser;
+mod console;
 mod doctor;
 mod prometheus;
 mod puts;
 
 use std::{
-    path::PathBuf,
+    path::{Path, PathBuf},
     sync::atomic::{AtomicUsize, Ordering},
     thread,
 };
@@ -22,16 +25,17 @@ use crate::{
 pub fn monitoring(mut args: Arguments) -> Outcome {
     let server: Option<PathBuf> = args.option("--server")?;
     let part = args.word().unwrap_or_else(|| "alerts".into());
-    let text = args.word().unwrap_or_default();
+    let has_cases = matches!(&*part, "alerts" | "doctor");
+    let text = has_cases.then(|| args.word()).flatten().unwrap_or_default();
     args.end()?;
-    let run = match &*part {
+    let run: fn(&Path, &str) -> Outcome = match &*part {
         "alerts" => alerts::prove,
         "doctor" => doctor::prove,
-        _ => {
-            return Err(format!(
-                "`{part}` is no part; there are `alerts` and `doctor`"
-            ));
-        }
+        "console" => |server, _| console::prove(server),
+        "idle" => |server, _| console::idle(server),
+        "screenshot" => |server, _| console::screenshot(server),
+        "lint" => return browser::lint(),
+        _ => return Err(format!("`{part}` is no part; `cargo xtask` lists them")),
     };
     let server = match server {
         // Members run in another folder.

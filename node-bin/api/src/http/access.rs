@@ -7,13 +7,14 @@
 use std::{collections::BTreeSet, sync::Arc};
 
 use axum::{
+    Router,
     body::Body,
     extract::{Request, State},
-    middleware::Next,
+    middleware::{Next, from_fn_with_state},
     response::Response,
 };
 use http::{HeaderMap, HeaderValue, Method, StatusCode, header};
-use node_go::http::error;
+use node_go::http::{error, foreign_origin};
 
 use super::gateway::upgrade;
 use crate::grpc::caller::ClientInfo;
@@ -27,6 +28,69 @@ pub struct Access {
     pub hosts: BTreeSet<String>,
 }
 
+impl Access {
+    /// Gives these routes the rule for hosts, and no CORS headers.
+    pub(crate) fn for_listed_hosts(self, routes: Router) -> Router {
+        routes.route_layer(from_fn_with_state(Arc::new(self), control_host))
+    }
+
+    /// Protects routes whose TLS connections need a client certificate. A browser shows its certificate for the requests of
+    /// any page, so only pages of a named origin may send them.
+    pub(crate) fn for_certificates(self, routes: Router) -> Router {
+        routes.route_layer(from_fn_with_state(Arc::new(self), control_origin))
+    }
+
+    /// Whether an origin is in the list. There each has its port, which a browser leaves out if it is the usual one.
+    fn names(&self, origin: &HeaderValue) -> bool {
+        let origin = origin.to_str().unwrap_or_default();
+        let port = if origin.starts_with("https:") {
+            443
+        } else {
+            80
+        };
+        origin != "*"
+            && (self.origins.contains(origin) || self.origins.contains(&format!("{origin}:{port}")))
+    }
+
+    fn refusal_of_host(&self, request: &Request) -> Option<Response> {
+        let host = host_of(request);
+        // TLS makes DNS rebinding impossible: the member has no certificate for the other name.
+        if is_secure(request) || allows(&self.hosts, &host) {
+            return None;
+        }
+        tracing::warn!(
+            host,
+            "rejecting HTTP request to prevent DNS rebinding attacks"
+        );
+        Some(error(StatusCode::MISDIRECTED_REQUEST, &unknown_host(&host)))
+    }
+}
+
+fn is_secure(request: &Request) -> bool {
+    let client = request.extensions().get::<ClientInfo>();
+    client.is_some_and(|client| client.is_secure)
+}
+
+async fn control_host(State(access): State<Arc<Access>>, request: Request, next: Next) -> Response {
+    match access.refusal_of_host(&request) {
+        Some(refusal) => refusal,
+        None => next.run(request).await,
+    }
+}
+
+async fn control_origin(
+    State(access): State<Arc<Access>>,
+    request: Request,
+    next: Next,
+) -> Response {
+    if is_secure(&request) && foreign_origin(&request).is_some_and(|origin| !access.names(origin)) {
+        let text =
+            "pages of this origin may not use a client certificate; name the origin in --cors";
+        return error(StatusCode::FORBIDDEN, text);
+    }
+    next.run(request).await
+}
+
 fn allows(list: &BTreeSet<String>, name: &str) -> bool {
     list.is_empty() || list.contains("*") || list.contains(name)
 }
@@ -37,22 +101,12 @@ pub(super) async fn control(
     request: Request,
     next: Next,
 ) -> Response {
-    let host = host_of(&request);
-    // TLS makes DNS rebinding impossible: the member has no certificate for the other name.
-    let is_secure = request
-        .extensions()
-        .get::<ClientInfo>()
-        .is_some_and(|client| client.is_secure);
-    if !is_secure && !allows(&access.hosts, &host) {
-        tracing::warn!(
-            host,
-            "rejecting HTTP request to prevent DNS rebinding attacks"
-        );
-        return error(StatusCode::MISDIRECTED_REQUEST, &unknown_host(&host));
+    if let Some(refusal) = access.refusal_of_host(&request) {
+        return refusal;
     }
     let origin = allowed_origin(&access.origins, request.headers());
     // A browser leaves it to the server which pages may read from a WebSocket.
-    if origin.is_none() && upgrade::is_asked(&request) && is_from_other_site(request.headers()) {
+    if origin.is_none() && upgrade::is_asked(&request) && foreign_origin(&request).is_some() {
         let text = "pages of this origin may not open a WebSocket; allow it with --cors";
         return error(StatusCode::FORBIDDEN, text);
     }
@@ -81,17 +135,6 @@ fn allowed_origin(origins: &BTreeSet<String>, headers: &HeaderMap) -> Option<Hea
     origins
         .contains(origin.to_str().ok()?)
         .then(|| origin.clone())
-}
-
-/// Programs name no origin, or the server itself.
-fn is_from_other_site(headers: &HeaderMap) -> bool {
-    let text = |name| {
-        headers
-            .get(name)
-            .map(|value| value.to_str().unwrap_or_default())
-    };
-    let is_own = |(_, site)| Some(site) == text(header::HOST);
-    text(header::ORIGIN).is_some_and(|origin| !origin.split_once("://").is_some_and(is_own))
 }
 
 /// The host name of a request, without its port.

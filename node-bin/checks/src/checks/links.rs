@@ -18,6 +18,14 @@ fn senders<'a>(cluster: &'a Cluster, to: &'a Member) -> impl Iterator<Item = &'a
     others.filter(|from| cluster.is_connected(to) && cluster.is_connected(from))
 }
 
+/// The senders whose round trips to this member mean something.
+fn probers<'a>(cluster: &'a Cluster, to: &'a Member) -> impl Iterator<Item = &'a Member> {
+    let is_young = to
+        .value(Reading::uptime)
+        .is_some_and(|uptime| uptime < limits::ROUND_TRIP_AGE);
+    senders(cluster, to).filter(move |_| !is_young)
+}
+
 pub(super) fn cut_off(cluster: &Cluster, notes: &mut Notes) {
     notes.each(cluster, |notes, member| {
         if cluster.is_cut_off(member)? && !member.is_alone(cluster) {
@@ -38,7 +46,7 @@ pub(super) fn slow_links<'a>(
     cluster: &'a Cluster,
     to: &'a Member,
 ) -> Vec<(&'a Member, Tail, &'static str)> {
-    let slow = senders(cluster, to).filter_map(|from| {
+    let slow = probers(cluster, to).filter_map(|from| {
         let (tail, when) = from.tail(|at| Some(&at.links.get(&to.id)?.round_trip))?;
         (tail.above >= limits::ROUND_TRIP).then_some((from, tail, when))
     });
@@ -47,9 +55,16 @@ pub(super) fn slow_links<'a>(
 
 /// The mean round trip on the fastest link to a member. Its other links may be slow because of their senders.
 pub(super) fn round_trip(cluster: &Cluster, to: &Member) -> Option<f64> {
-    let means = senders(cluster, to)
+    let means = probers(cluster, to)
         .filter_map(|from| from.mean(|at| Some(&at.links.get(&to.id)?.round_trip)));
     means.reduce(f64::min)
+}
+
+/// The time that the slow round trips exceed on the fastest link to a member.
+pub(super) fn round_trip_tail(cluster: &Cluster, to: &Member) -> Option<f64> {
+    let tails = probers(cluster, to)
+        .filter_map(|from| from.tail(|at| Some(&at.links.get(&to.id)?.round_trip)));
+    tails.map(|(tail, _)| tail.above).reduce(f64::min)
 }
 
 pub(super) fn network(cluster: &Cluster, notes: &mut Notes) {

@@ -1,15 +1,15 @@
 //! Which member is slow, and whether that is its disk, its network or its load.
 
-use super::links::{round_trip, slow_links};
+use super::links::{round_trip, round_trip_tail, slow_links};
 use crate::{
     cluster::{Cluster, Member},
     finding::{
         Level::{self, Problem, Warning},
         Notes,
     },
-    histogram::Tail,
+    histogram::{Histogram, Tail},
     limits,
-    reading::Kind,
+    reading::{Kind, Reading},
     text::{percent, time},
 };
 
@@ -123,11 +123,14 @@ pub(super) fn one_slow(cluster: &Cluster, notes: &mut Notes) {
         if has_slow_disk || !slow_links(cluster, member).is_empty() {
             return Some(());
         }
-        let outlier = |measure: &dyn Fn(&Member) -> Option<f64>, floor: f64| {
+        // One hiccup moves a mean, so the buckets must agree.
+        let outlier = |measure: &dyn Fn(&Member) -> Option<f64>, tail: Option<f64>, floor: f64| {
             let (own, others) = (measure(member)?, elsewhere(cluster, member, measure)?);
             let limit = floor.max(limits::OUTLIER * others);
-            (own > limit).then_some((own, others, limit))
+            (own > limit && tail? >= floor).then_some((own, others, limit))
         };
+        let tail =
+            |histogram: fn(&Reading) -> Option<&Histogram>| Some(member.tail(histogram)?.0.above);
         let cores = member.window().and_then(|window| window.rate(|at| at.cpu));
         let uses = cores.map_or(String::new(), |cores| format!(" It uses {cores:.1} cores."));
         let causes = [
@@ -136,21 +139,29 @@ pub(super) fn one_slow(cluster: &Cluster, notes: &mut Notes) {
                 "A sync of its log",
                 FSYNC,
                 BUSY_DISK,
-                outlier(&fsync, limits::FSYNC / 2.0),
+                outlier(&fsync, tail(|at| Some(&at.fsync)), limits::FSYNC / 2.0),
             ),
             (
                 "network",
                 "A round trip to it",
                 "etcd_network_peer_round_trip_time_seconds",
                 "Measure the way to it with `ping`.",
-                outlier(&|any| round_trip(cluster, any), limits::ROUND_TRIP / 2.0),
+                outlier(
+                    &|any| round_trip(cluster, any),
+                    round_trip_tail(cluster, member),
+                    limits::ROUND_TRIP / 2.0,
+                ),
             ),
             (
                 "load",
                 "Reading or applying a request",
                 "etcd_server_range_duration_seconds",
                 "Spread the clients over all members, and look for large reads in its log.",
-                outlier(&|any| any.mean(|at| Some(&at.work)), limits::WORK),
+                outlier(
+                    &|any| any.mean(|at| Some(&at.work)),
+                    tail(|at| Some(&at.work)),
+                    limits::WORK,
+                ),
             ),
         ];
         let mut causes = causes.into_iter();

@@ -20,6 +20,11 @@ pub fn resident_bytes(member: &Member) -> Outcome<f64> {
     status_bytes(member, "VmRSS:")
 }
 
+/// Memory in use without the pages of the program, which all members share, in bytes.
+pub fn own_bytes(member: &Member) -> Outcome<f64> {
+    status_bytes(member, "RssAnon:")
+}
+
 /// The most memory that one of the members has used since its start or [`forget_peaks`], in MB.
 pub fn peak_mb<'a>(members: impl IntoIterator<Item = &'a Member>) -> Outcome<f64> {
     let larger = |peak: f64, member| Ok(peak.max(status_bytes(member, "VmHWM:")? / 1e6));

@@ -62,6 +62,8 @@ pub enum Role {
 
 /// A cluster for one fault. Call `make_fault`, `heal` and `recover` in this order.
 pub struct FaultyCluster {
+    /// It is dropped first: a killed member does not end while a tracer holds one of its syncs.
+    tracer: Option<Process>,
     cluster: Cluster,
     fault: Fault,
     leader: usize,
@@ -69,7 +71,6 @@ pub struct FaultyCluster {
     peer_ports: Vec<u16>,
     relays: Relays,
     volume: Option<Volume>,
-    tracer: Option<Process>,
     /// The file in which the tracer lists the syncs that it has delayed.
     trace: PathBuf,
 }

@@ -4,7 +4,8 @@ use std::io::BufRead;
 
 use base64::{Engine, prelude::BASE64_STANDARD};
 use serde_json::{Value, json};
-use xtask::{
+
+use crate::{
     http_client::{self, Body},
     workspace::Outcome,
 };
@@ -17,7 +18,9 @@ pub struct Gateway {
 
 /// The ids of a member and its cluster.
 pub struct Ids {
+    /// The id of the cluster.
     pub cluster: u64,
+    /// The id of the member.
     pub member: u64,
 }
 
@@ -54,16 +57,16 @@ impl Gateway {
         })
     }
 
-    /// Watches the keys from `key` up to `range_end`, starting at the first revision.
-    pub fn watch(&self, key: &str, range_end: &str) -> Outcome<Watch> {
+    /// Watches the keys from `key` up to `range_end`, starting at this revision.
+    pub fn watch(&self, key: &str, range_end: &str, revision: u64) -> Outcome<Watch> {
         let request = json!({ "create_request": {
-            "key": encoded(key), "range_end": encoded(range_end), "start_revision": "1"
+            "key": encoded(key), "range_end": encoded(range_end), "start_revision": revision
         } });
         let responses = http_client::open(&format!("{}watch", self.base), &request.to_string())?;
         Ok(Watch { responses })
     }
 
-    fn call(&self, method: &str, request: &Value) -> Outcome<Value> {
+    pub(crate) fn call(&self, method: &str, request: &Value) -> Outcome<Value> {
         let url = format!("{}{method}", self.base);
         let response = parsed(&http_client::post(&url, &request.to_string())?)?;
         match response["message"].as_str() {
@@ -80,7 +83,7 @@ pub struct Watch {
 
 impl Watch {
     /// Revision and value of each put in the next response.
-    pub fn next(&mut self) -> Outcome<Vec<(u64, String)>> {
+    pub fn puts(&mut self) -> Outcome<Vec<(u64, String)>> {
         let mut line = String::new();
         match self.responses.read_line(&mut line) {
             Ok(0) => return Err("the watch has ended".into()),

@@ -1,0 +1,125 @@
+// Asks the member for its data while the page is visible, and shows it.
+
+/** @import { Data, Details, Finding } from "./types" */
+
+import { byId, html, update } from "./dom.js";
+import { plotDetails, plots } from "./plots.js";
+import { MARKS, linkDetails, links, members } from "./tables.js";
+import { clock } from "./units.js";
+
+const PAUSE_MS = 5000;
+/** The member waits up to 4 s for the others. */
+const PATIENCE_MS = 15000;
+
+const dialog = /** @type {HTMLDialogElement} */ (byId("dialog"));
+/** @type {Data | undefined} */
+let shown;
+/** What the dialog shows: the key of the button that has opened it. */
+let opened = "";
+let isPaused = false;
+let isAsking = false;
+let timer = 0;
+
+/** A text in which backticks enclose commands. @param {string} text */
+const withCode = (text) => text.split("`").map((part, at) => (at % 2 ? html("code", {}, part) : part));
+
+/** @param {keyof typeof MARKS} level @param {string} says @param {Element[]} more */
+const card = (level, says, ...more) =>
+  html("div", { class: `finding ${level}` },
+    html("span", { class: "sign", "aria-hidden": "true" }, MARKS[level]),
+    html("div", {}, html("h3", {}, html("span", { class: "level" }, `${level} `), says), ...more));
+
+/** @param {Finding} finding */
+const findingCard = (finding) =>
+  card(finding.level, finding.says, html("p", {}, finding.because),
+    html("details", {}, html("summary", {}, "What to do"),
+      html("ol", {}, ...finding.do.map((step) => html("li", {}, ...withCode(step))))));
+
+/** @param {Data} data */
+function findings({ report }) {
+  const open = report.not_possible;
+  const counts = `${report.fine} of ${report.checks} checks are fine${open.length ? `, ${open.length} not possible` : ""}`;
+  const checks = html("details", { class: "checks" }, html("summary", {}, counts),
+    html("ul", {}, ...open.map(({ id, why }) => html("li", {}, html("code", {}, id), ` ${why}`)),
+      html("li", {}, ...withCode("`etcdctl doctor` also checks certificates, open ports and split clusters."))));
+  return report.findings.length ? [...report.findings.map(findingCard), checks] : [card("fine", "No check finds anything wrong", checks)];
+}
+
+/** @param {Data} data */
+function events(data) {
+  const items = data.events.map(({ at, says }) => html("li", {}, html("span", {}, clock(at)), html("bdi", {}, says)));
+  return [items.length ? html("ol", {}, ...items) : html("p", { class: "quiet" }, "Nothing has happened in the last hour.")];
+}
+
+/** @param {Data} data @returns {Details} */
+function details(data) {
+  const [kind, first, second] = opened.split(" ");
+  const [from, to] = [first, second].map((id) => data.members.find((member) => member.id === id));
+  const link = from?.links[second];
+  if (kind === "plot") return plotDetails(data, first);
+  if (from && to && link) return linkDetails(from, to, link);
+  if (kind === "restart" && from) {
+    return { title: `May ${from.name} stop now: ${from.restart.answer}`, body: [html("p", {}, from.restart.why)] };
+  }
+  return { title: "No data", body: [html("p", {}, "The member has left, or sends no numbers.")] };
+}
+
+/** @param {Data} data */
+function showDetails(data) {
+  const { title, body } = details(data);
+  byId("dialog-title").textContent = title;
+  update(byId("details"), body);
+}
+
+/** @param {Data} data */
+function show(data) {
+  const all = data.report.findings;
+  // A screen reader hears each finding once, and no numbers.
+  const isNew = (/** @type {Finding} */ { id, member }) =>
+    !shown?.report.findings.some((old) => old.id === id && old.member === member);
+  byId("news").textContent = all.filter(isNew).map(({ level, says }) => `${level}: ${says}.`).join(" ");
+  shown = data;
+  document.title = `${all.length ? `${MARKS[all[0].level]} ` : ""}${data.observer} · etcd console`;
+  update(byId("about"), [
+    html("span", {}, "cluster ", html("code", {}, data.cluster)),
+    html("span", {}, "seen by ", html("bdi", {}, data.observer)),
+    html("span", {}, `at ${clock(data.at)}`),
+  ]);
+  for (const [id, part] of Object.entries({ findings, members, links, events, plots })) update(byId(id), part(data));
+  if (dialog.open) showDetails(data);
+}
+
+async function refresh() {
+  clearTimeout(timer);
+  if (isPaused || isAsking || document.hidden) return;
+  isAsking = true;
+  let trouble = "";
+  try {
+    const response = await fetch("console/data", { signal: AbortSignal.timeout(PATIENCE_MS) });
+    if (!response.ok) throw new Error(`status ${response.status}`);
+    const data = await response.json();
+    if (!isPaused) show(data);
+  } catch (error) {
+    const since = shown ? ` The numbers below are from ${clock(shown.at)}.` : "";
+    trouble = `This member sends no data (${error instanceof Error ? error.message : error}).${since} Try the page of another one.`;
+  }
+  update(byId("trouble"), trouble ? [new Text(trouble)] : []);
+  isAsking = false;
+  timer = window.setTimeout(refresh, PAUSE_MS);
+}
+
+document.addEventListener("click", ({ target }) => {
+  const key = target instanceof Element && target.closest("[data-opens]")?.getAttribute("data-opens");
+  if (!key || !shown) return;
+  opened = key;
+  showDetails(shown);
+  dialog.showModal();
+});
+byId("close").addEventListener("click", () => dialog.close());
+byId("pause").addEventListener("click", () => {
+  isPaused = !isPaused;
+  byId("pause").textContent = isPaused ? "Resume" : "Pause";
+  refresh();
+});
+document.addEventListener("visibilitychange", refresh);
+refresh();

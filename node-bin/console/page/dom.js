@@ -1,0 +1,58 @@
+// Builds and updates elements. A string always becomes a text node.
+
+/** @typedef {Node | string | null | undefined | false} Child */
+/** @typedef {Record<string, string | number>} Attributes */
+
+/** @param {Element} element @param {Attributes} attributes @param {Child[]} children */
+function filled(element, attributes, children) {
+  for (const [name, value] of Object.entries(attributes)) element.setAttribute(name, String(value));
+  for (const child of children) if (child) element.append(child);
+  return element;
+}
+
+/** An element of HTML. @param {string} tag @param {Attributes} attributes @param {Child[]} children */
+export const html = (tag, attributes = {}, ...children) => filled(document.createElement(tag), attributes, children);
+
+/** An element of SVG. @param {string} tag @param {Attributes} attributes @param {Child[]} children */
+export const svg = (tag, attributes = {}, ...children) =>
+  filled(document.createElementNS("http://www.w3.org/2000/svg", tag), attributes, children);
+
+/** @param {string} id */
+export const byId = (id) => /** @type {HTMLElement} */ (document.getElementById(id));
+
+/** A button that opens the dialog. @param {string} key @param {string} style @param {Child[]} children */
+export const opener = (key, style, ...children) =>
+  html("button", { type: "button", class: style, "data-opens": key, "aria-haspopup": "dialog" }, ...children);
+
+/** A sample of the line of a member. Lines differ in their dashes too, not only in colour. @param {number} position */
+export const swatch = (position) =>
+  svg("svg", { class: "swatch", viewBox: "0 0 18 8", "aria-hidden": "true" }, svg("path", { class: line(position), d: "M0 4H18" }));
+
+/** @param {number} position */
+export const line = (position) => `line m${position % 7}`;
+
+/**
+ * Gives `parent` these children. It keeps the nodes that it has, so focus, selection and open details stay.
+ * @param {Element} parent @param {Node[]} children
+ */
+export function update(parent, children) {
+  children.forEach((wanted, at) => {
+    const present = parent.childNodes[at];
+    if (!present) parent.append(wanted);
+    else if (present.nodeName !== wanted.nodeName) present.replaceWith(wanted);
+    else if (present instanceof Element && wanted instanceof Element) updateElement(present, wanted);
+    else if (present.nodeValue !== wanted.nodeValue) present.nodeValue = wanted.nodeValue;
+  });
+  while (parent.childNodes.length > children.length) parent.lastChild?.remove();
+}
+
+/** @param {Element} present @param {Element} wanted */
+function updateElement(present, wanted) {
+  for (const name of present.getAttributeNames()) {
+    if (name !== "open" && !wanted.hasAttribute(name)) present.removeAttribute(name);
+  }
+  for (const { name, value } of wanted.attributes) {
+    if (present.getAttribute(name) !== value) present.setAttribute(name, value);
+  }
+  update(present, [...wanted.childNodes]);
+}

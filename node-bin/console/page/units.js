@@ -1,0 +1,25 @@
+// Numbers as people read them. An unknown value is a dash.
+
+/** @import { Value } from "./types" */
+
+/** With decimals only below 10. @param {number} number */
+const rounded = (number) => number.toLocaleString("en", { maximumFractionDigits: number < 1 ? 2 : number < 10 ? 1 : 0 });
+
+/**
+ * @param {[number, number, string][]} steps from which value on, in which unit, and its name; the smallest first
+ * @returns {(value: Value | undefined) => string}
+ */
+const unit = (...steps) => (value) => {
+  if (typeof value !== "number") return "–";
+  const [, size, name] = steps.findLast(([from]) => value >= from) ?? steps[0];
+  return rounded(value / size) + name.replace(" ", "\u00a0");
+};
+
+export const count = unit([0, 1, ""], [1e5, 1e3, " k"], [1e6, 1e6, " M"]);
+export const time = unit([0, 1e-3, " ms"], [1, 1, " s"], [120, 60, " min"], [7200, 3600, " h"], [172800, 86400, " d"]);
+export const size = unit([0, 1, " B"], [1e3, 1e3, " kB"], [1e6, 1e6, " MB"], [1e9, 1e9, " GB"]);
+export const flow = unit([0, 1, " B/s"], [1e3, 1e3, " kB/s"], [1e6, 1e6, " MB/s"]);
+export const percent = unit([0, 0.01, " %"]);
+
+/** The local time of day. @param {number} at Unix time */
+export const clock = (at) => new Date(at * 1000).toLocaleTimeString("en-GB");

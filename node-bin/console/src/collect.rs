@@ -1,0 +1,290 @@
+//! Asks all members for their numbers: ours at the peer port, and Go's at `/metrics`.
+//!
+//! Invariant: members are asked at the same time, and each answer has a limit of time and of size. So a bad answer costs
+//! the cells of one member.
+
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
+
+use bytes::Bytes;
+use futures_util::future::{join_all, select_ok};
+use http::{HeaderMap, StatusCode};
+use kvstore::membership::Member;
+use node_checks::{Reading, text::printable};
+use node_member::{peers::peer_client::HttpGet, server::RunningMember};
+use tokio::{
+    sync::{Mutex, OnceCell},
+    task::spawn_blocking,
+    time::Instant,
+};
+use transport_core::MemberId;
+use transport_http::{
+    SharedRecorder,
+    client::Client,
+    tls::{Tls, TlsConnector, TlsSettings},
+};
+
+use crate::{
+    history::{History, Report},
+    own::{OwnNumbers, unix_time},
+    view::{Seen, Survey},
+};
+
+/// The path of a member's report at its peer port.
+pub(crate) const READING: &str = "/console/reading";
+/// Time for one answer, as in `doctor`.
+const PATIENCE: Duration = Duration::from_secs(2);
+/// Time for which all browsers get the same data.
+const SHARED_FOR: Duration = Duration::from_secs(2);
+/// Longest text of metrics; real ones have some hundred kB. Beyond it, they count as unreadable.
+const METRICS_BYTES_MAX: usize = 4 << 20;
+/// Most members that are asked. Beyond it, the page has only the names of further ones.
+const MEMBERS_MAX: usize = 16;
+/// Most URLs of one kind that are tried for a member. Beyond it, further ones are ignored.
+const URLS_MAX: usize = 3;
+/// Longest reason for missing numbers, in characters. Beyond it, the text is cut.
+const REASON_CHARS_MAX: usize = 200;
+
+pub(crate) struct Collector {
+    member: Arc<RunningMember>,
+    own: Arc<OwnNumbers>,
+    client_tls: Option<TlsSettings>,
+    /// For the client URLs of others. Most clusters never need it.
+    client: OnceCell<Client>,
+    state: Mutex<State>,
+}
+
+#[derive(Default)]
+struct State {
+    /// The last data for the page, with the time at which it was complete.
+    data: Option<(Instant, Bytes)>,
+    known: BTreeMap<MemberId, Known>,
+}
+
+/// What is kept about a member from one survey to the next.
+#[derive(Default)]
+struct Known {
+    /// Only while the member sends no report itself.
+    history: Option<History>,
+    /// Its last report, and our Unix time at which that came.
+    last: Option<(Arc<Report>, f64)>,
+}
+
+/// Why a member has sent no numbers.
+struct Failure {
+    /// The status, if it has answered.
+    status: Option<StatusCode>,
+    why: String,
+}
+
+impl Failure {
+    fn new(status: Option<StatusCode>, why: impl ToString) -> Failure {
+        let why = printable(why.to_string(), REASON_CHARS_MAX);
+        Failure { status, why }
+    }
+}
+
+impl Collector {
+    pub(crate) fn new(
+        member: Arc<RunningMember>,
+        own: Arc<OwnNumbers>,
+        client_tls: Option<TlsSettings>,
+    ) -> Collector {
+        Collector {
+            member,
+            own,
+            client_tls,
+            client: OnceCell::new(),
+            state: Mutex::default(),
+        }
+    }
+
+    /// The data of the page, as JSON.
+    pub(crate) async fn data(&self) -> Result<Bytes, String> {
+        let mut state = self.state.lock().await;
+        if let Some((_, data)) = state
+            .data
+            .as_ref()
+            .filter(|(at, _)| at.elapsed() < SHARED_FOR)
+        {
+            return Ok(data.clone());
+        }
+        let members = self.member.reader.members();
+        state
+            .known
+            .retain(|id, _| members.iter().any(|member| member.id == *id));
+        for member in &members {
+            state.known.entry(member.id).or_default();
+        }
+        let mut known: BTreeMap<_, _> = state.known.iter_mut().collect();
+        let looks = members
+            .into_iter()
+            .enumerate()
+            .filter_map(|(position, listed)| {
+                let known = known.remove(&listed.id)?;
+                Some(self.look(listed, position, known))
+            });
+        let survey = Survey {
+            members: join_all(looks).await,
+            cluster: self.member.ids.cluster_id.to_string(),
+            observer: self.member.id().to_string(),
+            at: unix_time(),
+            has_auth: self.member.reader.auth_enabled(),
+        };
+        let data = spawn_blocking(move || survey.json().to_string()).await;
+        let data = Bytes::from(data.map_err(|error| error.to_string())?);
+        state.data = Some((Instant::now(), data.clone()));
+        Ok(data)
+    }
+
+    async fn look(&self, listed: Member, position: usize, known: &mut Known) -> Seen {
+        let (mut seen, asked) = (Seen::default(), unix_time());
+        let report = if listed.id == self.member.id() {
+            self.own.report().await
+        } else if position >= MEMBERS_MAX {
+            Err(format!("only {MEMBERS_MAX} members are asked"))
+        } else {
+            self.report_of(&listed, known, &mut seen).await
+        };
+        match report {
+            Ok(report) => {
+                // The reading is from some moment of the request.
+                let (at, answered) = (report.now.at, unix_time());
+                let ahead = (at - answered).max(0.0) + (at - asked).min(0.0);
+                seen.clock_ahead = (!seen.is_scraped).then_some(ahead);
+                (seen.is_fresh, known.last) = (true, Some((Arc::new(report), at - ahead)));
+            }
+            Err(why) => seen.note = Some(why),
+        }
+        Seen {
+            listed,
+            last: known.last.clone(),
+            ..seen
+        }
+    }
+
+    /// Asks another member, and notes how that went. If its peer port has no report, its metrics still tell whether it
+    /// is cut off, or a Go member.
+    async fn report_of(
+        &self,
+        listed: &Member,
+        known: &mut Known,
+        seen: &mut Seen,
+    ) -> Result<Report, String> {
+        let id = listed.id.to_string();
+        let at_peer_port = match first_of(&listed.peer_urls, |url| self.ask(url, &id)).await {
+            Ok(report) => {
+                known.history = None;
+                return Ok(report);
+            }
+            Err(failure) => failure,
+        };
+        let has_no_console = at_peer_port.status == Some(StatusCode::NOT_FOUND);
+        match first_of(&listed.client_urls, |url| self.scrape(url, &id)).await {
+            Ok(now) => {
+                (seen.is_scraped, seen.note) =
+                    (true, (!has_no_console).then_some(at_peer_port.why));
+                let history = known.history.get_or_insert_with(|| match &known.last {
+                    Some((report, at)) => History::after(report, *at),
+                    None => History::default(),
+                });
+                history.add(&now);
+                Ok(history.report(now))
+            }
+            Err(failure) => {
+                let is_linked = self.member.transport.active_since(listed.id).is_some();
+                seen.is_silent = !is_linked && at_peer_port.status.or(failure.status).is_none();
+                Err(if has_no_console {
+                    failure.why
+                } else {
+                    at_peer_port.why
+                })
+            }
+        }
+    }
+
+    async fn ask(&self, url: &str, id: &str) -> Result<Report, Failure> {
+        let answer = self
+            .member
+            .peers
+            .get(&format!("{url}{READING}"), PATIENCE)
+            .await;
+        let (head, body) = answer.map_err(|why| Failure::new(None, why))?.into_parts();
+        let report = parsed(url, head.status, move || Report::parse(&body)).await?;
+        check_id(url, &report.now, id).map(|()| report)
+    }
+
+    async fn scrape(&self, url: &str, id: &str) -> Result<Reading, Failure> {
+        let client = self
+            .client
+            .get_or_try_init(|| new_client(self.client_tls.clone()))
+            .await;
+        let client = client.map_err(|why| Failure::new(None, why))?;
+        let path = format!("{url}/metrics");
+        let answer = client
+            .get(&path, HeaderMap::new(), PATIENCE, METRICS_BYTES_MAX)
+            .await;
+        let ((status, _, body), at) = (answer.map_err(|why| Failure::new(None, why))?, unix_time());
+        let parse = move || {
+            let reading = Reading::from_metrics(&String::from_utf8_lossy(&body), at);
+            reading.ok_or_else(|| "its metrics are not those of etcd".into())
+        };
+        let reading = parsed(url, status, parse).await?;
+        check_id(url, &reading, id).map(|()| reading)
+    }
+}
+
+/// Tries all URLs at the same time. Returns the first success, or the last failure.
+async fn first_of<'a, T, F>(urls: &'a [String], ask: impl Fn(&'a str) -> F) -> Result<T, Failure>
+where
+    F: Future<Output = Result<T, Failure>>,
+{
+    if urls.is_empty() {
+        return Err(Failure::new(None, "it has no URL"));
+    }
+    let attempts: Vec<_> = urls
+        .iter()
+        .take(URLS_MAX)
+        .map(|url| Box::pin(ask(url)))
+        .collect();
+    select_ok(attempts).await.map(|(answer, _)| answer)
+}
+
+/// Parses an answer on a blocking thread: that takes milliseconds, which would delay the calls of clients.
+async fn parsed<T: Send + 'static>(
+    url: &str,
+    status: StatusCode,
+    parse: impl FnOnce() -> Result<T, String> + Send + 'static,
+) -> Result<T, Failure> {
+    let outcome = match status {
+        StatusCode::OK => spawn_blocking(parse)
+            .await
+            .map_err(|error| error.to_string())
+            .flatten(),
+        _ => Err(format!("{url} answers {status}")),
+    };
+    outcome.map_err(|why| Failure::new(Some(status), why))
+}
+
+/// A URL such as `http://localhost:2379` leads to another member than the one that has published it.
+fn check_id(url: &str, reading: &Reading, id: &str) -> Result<(), Failure> {
+    match reading.id.as_deref() == Some(id) {
+        true => Ok(()),
+        false => Err(Failure::new(
+            None,
+            format!("another member answers at {url}"),
+        )),
+    }
+}
+
+async fn new_client(tls: Option<TlsSettings>) -> Result<Client, String> {
+    let Some(mut settings) = tls else {
+        return Ok(Client::plain(PATIENCE));
+    };
+    // The client port also offers HTTP/2, which this client does not speak.
+    settings.protocols.clear();
+    let tls = spawn_blocking(move || Tls::load(settings, &SharedRecorder::default())).await;
+    let tls = tls
+        .map_err(|error| error.to_string())?
+        .map_err(|error| error.to_string())?;
+    Ok(Client::over(Arc::new(TlsConnector::new(tls)), PATIENCE))
+}

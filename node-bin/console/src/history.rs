@@ -1,0 +1,359 @@
+//! The last hour of one member, and the report in which it goes to other members.
+//!
+//! Plots and events are differences between two readings, so no other code has to report them.
+//!
+//! Invariant: a history, and a report that was [parsed](Report::parse), take less than 200 kB beside their readings.
+
+use std::collections::{BTreeMap, VecDeque};
+
+use node_checks::{Reading, Window, text::printable};
+use serde::{Deserialize, Serialize};
+
+/// Seconds between two points of a plot.
+pub(crate) const STEP: f64 = 10.0;
+/// Most points of a plot: one hour. Beyond it, the oldest one is dropped.
+const POINTS_MAX: usize = 360;
+/// Most events. Beyond it, the oldest one is dropped.
+const EVENTS_MAX: usize = 128;
+/// Longest text of an event, in characters. Beyond it, the text is cut.
+const EVENT_CHARS_MAX: usize = 64;
+/// The ages in seconds at which a reading can begin a window. A shorter window has too few events, and a longer one
+/// does not show the present.
+const WINDOW: std::ops::Range<f64> = 4.0..3.0 * STEP;
+/// The version of a report. It changes only if a field changes its meaning.
+const FORMAT: u32 = 1;
+
+type Measure = fn(Window) -> Option<f64>;
+
+/// The plots, by the names that the page knows.
+const PLOTS: [(&str, Measure); 12] = [
+    ("requests", |window| window.rate(|at| at.requests)),
+    ("request_time", |window| {
+        window.events(|at| Some(&at.request_time))?.mean()
+    }),
+    ("entries", |window| window.rate(|at| at.applied)),
+    ("watch_events", |window| window.rate(|at| at.watch_events)),
+    ("fsync", |window| {
+        window.events(|at| Some(&at.fsync))?.mean()
+    }),
+    ("commit", |window| {
+        window.events(|at| Some(&at.commit))?.mean()
+    }),
+    ("round_trip", |window| {
+        let mean = |id: &String| {
+            window
+                .events(|at| Some(&at.links.get(id)?.round_trip))?
+                .mean()
+        };
+        window.now.links.keys().filter_map(mean).reduce(f64::max)
+    }),
+    ("sent", |window| {
+        let rate = |id: &String| window.link_rate(id, |link| link.sent_bytes);
+        Some(window.now.links.keys().filter_map(rate).sum())
+    }),
+    ("size", |window| window.now.size),
+    ("keys", |window| window.now.keys),
+    ("cpu", |window| window.rate(|at| at.cpu)),
+    ("memory", |window| window.now.memory),
+];
+
+/// Something that has happened to a member.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct Event {
+    /// Unix time of the first reading that shows it.
+    pub at: f64,
+    /// A sentence without its subject, the member.
+    pub what: String,
+    /// The id of the member whose name ends the sentence.
+    pub peer: Option<String>,
+}
+
+/// Plots and events, the oldest first.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct Hour {
+    /// The Unix time of each point, in whole seconds.
+    pub times: VecDeque<f64>,
+    pub plots: BTreeMap<String, VecDeque<Option<f32>>>,
+    pub events: VecDeque<Event>,
+}
+
+/// All that a member tells about itself. Fields that a member does not know are ignored, and missing ones are empty.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct Report {
+    format: u32,
+    pub before: Option<Reading>,
+    pub now: Reading,
+    pub hour: Hour,
+}
+
+/// The hour of one member, with the readings of its last two points.
+#[derive(Default)]
+pub(crate) struct History {
+    readings: VecDeque<Reading>,
+    hour: Hour,
+}
+
+impl History {
+    /// A history that goes on after the hour of a report. `at` is the time of that report by this history's clock.
+    pub(crate) fn after(report: &Report, at: f64) -> History {
+        let (mut hour, shift) = (report.hour.clone(), (at - report.now.at).round());
+        hour.times.iter_mut().for_each(|time| *time += shift);
+        hour.events.iter_mut().for_each(|event| event.at += shift);
+        History {
+            readings: VecDeque::new(),
+            hour,
+        }
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.readings.is_empty()
+    }
+
+    /// Takes a new reading. It becomes a point, unless the last one is younger than a step.
+    pub(crate) fn add(&mut self, now: &Reading) {
+        if let Some(last) = self.readings.back() {
+            // A timer can be a little early, and a clock can be set back.
+            if (0.0..0.9 * STEP).contains(&(now.at - last.at)) {
+                return;
+            }
+            if let Some(window) =
+                Window::new(last, now).filter(|window| window.seconds() < WINDOW.end)
+            {
+                self.hour.add(window);
+            }
+        }
+        self.readings.push_back(now.clone());
+        keep_last(&mut self.readings, 2);
+    }
+
+    /// The report with this reading as its latest.
+    pub(crate) fn report(&self, now: Reading) -> Report {
+        let before = self
+            .readings
+            .iter()
+            .rfind(|before| WINDOW.contains(&(now.at - before.at)));
+        Report {
+            format: FORMAT,
+            before: before.cloned(),
+            now,
+            hour: self.hour.clone(),
+        }
+    }
+}
+
+impl Hour {
+    fn add(&mut self, window: Window) {
+        let at = window.now.at.round();
+        // The system's clock was set back.
+        if self.times.back() > Some(&at) {
+            *self = Hour::default();
+        }
+        self.times.push_back(at);
+        for (name, measure) in PLOTS {
+            let plot = self.plots.entry(name.into()).or_default();
+            plot.push_back(measure(window).map(|value| value as f32));
+        }
+        let events = changes(window).into_iter();
+        self.events
+            .extend(events.map(|(what, peer)| Event { at, what, peer }));
+        self.bound();
+    }
+
+    fn bound(&mut self) {
+        self.plots
+            .retain(|name, _| PLOTS.iter().any(|(known, _)| known == name));
+        keep_last(&mut self.times, POINTS_MAX);
+        self.plots
+            .values_mut()
+            .for_each(|plot| keep_last(plot, POINTS_MAX));
+        keep_last(&mut self.events, EVENTS_MAX);
+    }
+}
+
+fn keep_last<T>(queue: &mut VecDeque<T>, count: usize) {
+    queue.drain(..queue.len().saturating_sub(count));
+    queue.shrink_to(2 * count);
+}
+
+/// The events between two readings, each with the peer that it is about.
+fn changes(window: Window) -> Vec<(String, Option<String>)> {
+    let Window { before, now } = window;
+    let turned = |state: fn(&Reading) -> Option<bool>, to: bool| {
+        state(before) == Some(!to) && state(now) == Some(to)
+    };
+    let is_well = |at: &Reading| Some(at.trouble.is_none());
+    let has_alarm = |at: &Reading| {
+        Some(
+            at.alarms
+                .iter()
+                .any(|alarm| Some(&alarm.member) == at.id.as_ref()),
+        )
+    };
+    let mut events = Vec::new();
+    for (has_happened, what) in [
+        (turned(|at| at.is_leader, true), "became the leader"),
+        (turned(|at| at.has_leader, false), "lost its leader"),
+        (turned(|at| at.has_leader, true), "has a leader again"),
+        (
+            window.growth(|at| at.leader_changes) > Some(1.0),
+            "saw several elections",
+        ),
+        (turned(is_well, false), "became unwell"),
+        (turned(is_well, true), "is well again"),
+        (turned(has_alarm, true), "got an alarm"),
+        (turned(has_alarm, false), "has no alarm any more"),
+        (window.growth(|at| at.backups) > Some(0.0), "sent a backup"),
+    ] {
+        events.extend(has_happened.then(|| (what.into(), None)));
+    }
+    for (id, link) in &now.links {
+        let Some(earlier) = before.links.get(id) else {
+            continue;
+        };
+        for (has_happened, what) in [
+            (earlier.is_active && !link.is_active, "lost its link to"),
+            (!earlier.is_active && link.is_active, "got a link to"),
+            (link.snapshots > earlier.snapshots, "sent a snapshot to"),
+        ] {
+            events.extend(has_happened.then(|| (what.into(), Some(id.clone()))));
+        }
+    }
+    events
+}
+
+impl Report {
+    /// Reads the report of another member, and limits its size. Its texts become [printable].
+    pub(crate) fn parse(json: &[u8]) -> Result<Report, String> {
+        let malformed = |error| format!("its reading is malformed: {error}");
+        let mut report: Report = serde_json::from_slice(json).map_err(malformed)?;
+        if report.format != FORMAT {
+            return Err(format!(
+                "its reading has the unknown format {}",
+                report.format
+            ));
+        }
+        report.before = report.before.map(Reading::bounded);
+        report.now = report.now.bounded();
+        report.hour.bound();
+        for event in &mut report.hour.events {
+            for text in event.peer.iter_mut().chain([&mut event.what]) {
+                *text = printable(&*text, EVENT_CHARS_MAX);
+            }
+        }
+        Ok(report)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use node_checks::{Kind, Link};
+    use serde_json::json;
+
+    use super::*;
+
+    /// A member with 50 requests a second.
+    fn reading(at: f64) -> Reading {
+        Reading {
+            at,
+            kind: Some(Kind::Ours),
+            is_leader: Some(false),
+            requests: Some(50.0 * at),
+            links: [("b".into(), Link::default())].into(),
+            ..Reading::default()
+        }
+    }
+
+    fn history(times: impl IntoIterator<Item = i32>) -> History {
+        let mut history = History::default();
+        times
+            .into_iter()
+            .for_each(|at| history.add(&reading(at.into())));
+        history
+    }
+
+    #[test]
+    fn it_keeps_a_point_for_each_step_of_the_last_hour() {
+        let Hour { times, plots, .. } = history((0..=7200).step_by(5)).hour;
+        assert_eq!((times.len(), times[0], times[359]), (360, 3610.0, 7200.0));
+        assert_eq!(plots["requests"], [Some(50.0); 360]);
+        assert_eq!(plots["fsync"], [None; 360]);
+    }
+
+    #[test]
+    fn a_pause_leaves_a_gap_and_a_clock_that_is_set_back_begins_anew() {
+        assert_eq!(history([0, 10, 500, 510]).hour.times, [10.0, 510.0]);
+        assert_eq!(history([500, 510, 100, 110]).hour.times, [110.0]);
+    }
+
+    #[test]
+    fn another_member_can_go_on_with_the_hour_of_a_report() {
+        let mut next = History::after(&history([0, 10]).report(reading(15.0)), 115.0);
+        [120.0, 130.0]
+            .into_iter()
+            .for_each(|at| next.add(&reading(at)));
+        assert_eq!(next.hour.times, [110.0, 130.0]);
+    }
+
+    #[test]
+    fn a_window_is_neither_short_nor_old() {
+        let history = history([0, 10]);
+        let begin = |at| history.report(reading(at)).before.map(|before| before.at);
+        assert_eq!([11.0, 15.0, 60.0].map(begin), [Some(0.0), Some(10.0), None]);
+    }
+
+    #[test]
+    fn changes_become_events() {
+        let (mut history, mut now) = (history([0]), reading(10.0));
+        now.is_leader = Some(true);
+        now.links
+            .values_mut()
+            .for_each(|link| link.is_active = true);
+        history.add(&now);
+        now.at = 20.0;
+        history.add(&now);
+        let events = history.hour.events.iter();
+        let events: Vec<_> = events
+            .map(|event| (event.at, &*event.what, event.peer.as_deref()))
+            .collect();
+        assert_eq!(
+            events,
+            [
+                (10.0, "became the leader", None),
+                (10.0, "got a link to", Some("b"))
+            ]
+        );
+    }
+
+    #[test]
+    fn a_foreign_report_is_bounded_and_may_have_other_fields() {
+        let parse = |json: serde_json::Value| Report::parse(json.to_string().as_bytes());
+        let own = history([0, 10]).report(reading(15.0));
+        assert_eq!(parse(json!(own)), Ok(own));
+
+        let event = json!({ "what": "\u{202e}".repeat(100) });
+        let plots = json!({ "cpu": vec![1; 5000], "other": [1] });
+        let hour = json!({ "times": vec![1; 5000], "plots": plots, "events": vec![event; 500] });
+        let hour = parse(json!({ "format": 1, "newer": true, "hour": hour }))
+            .unwrap()
+            .hour;
+        let sizes = [
+            hour.times.len(),
+            hour.plots.len(),
+            hour.plots["cpu"].len(),
+            hour.events.len(),
+        ];
+        assert_eq!(sizes, [POINTS_MAX, 1, POINTS_MAX, EVENTS_MAX]);
+        assert_eq!(
+            hour.events[0].what,
+            r"\u{202e}".repeat(EVENT_CHARS_MAX) + "…"
+        );
+        assert!(
+            parse(json!({ "format": 2 }))
+                .unwrap_err()
+                .contains("format 2")
+        );
+    }
+}

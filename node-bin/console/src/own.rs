@@ -1,0 +1,76 @@
+//! The numbers of this member. They come from the text of its `/metrics`, through the code that also reads Go's members.
+//!
+//! Invariant: one reading is taken at a time, on a blocking thread, also if its caller has left.
+
+use std::{
+    sync::Arc,
+    time::{Duration, SystemTime},
+};
+
+use kvstore::Reader;
+use node_checks::Reading;
+use node_telemetry::metrics::Metrics;
+use tokio::{sync::Mutex, task::spawn_blocking, time::sleep};
+
+use crate::history::{History, Report, STEP};
+
+pub(crate) struct OwnNumbers {
+    reader: Reader,
+    metrics: Metrics,
+    history: Arc<Mutex<History>>,
+}
+
+pub(crate) fn unix_time() -> f64 {
+    SystemTime::UNIX_EPOCH
+        .elapsed()
+        .unwrap_or_default()
+        .as_secs_f64()
+}
+
+impl OwnNumbers {
+    pub(crate) fn new(reader: Reader, metrics: Metrics) -> OwnNumbers {
+        OwnNumbers {
+            reader,
+            metrics,
+            history: Arc::default(),
+        }
+    }
+
+    /// Adds a reading to the history at each step. It never returns.
+    pub(crate) async fn record(&self) {
+        loop {
+            sleep(Duration::from_secs_f64(STEP)).await;
+            // A failure leaves a gap in the plots, and the page shows its cause.
+            let _ = self.read(|history, now| history.add(&now)).await;
+        }
+    }
+
+    /// The history, and a reading of this moment.
+    pub(crate) async fn report(&self) -> Result<Report, String> {
+        self.read(|history, now| {
+            // In the first seconds of a member, this gives the next report a window.
+            if history.is_empty() {
+                history.add(&now);
+            }
+            history.report(now)
+        })
+        .await
+    }
+
+    async fn read<T: Send + 'static>(
+        &self,
+        then: fn(&mut History, Reading) -> T,
+    ) -> Result<T, String> {
+        let mut history = self.history.clone().lock_owned().await;
+        let (metrics, leases) = (self.metrics.clone(), self.reader.leases());
+        let is_downgrading = self.reader.membership().downgrade().is_some();
+        let read = spawn_blocking(move || {
+            let at = unix_time();
+            let mut now = Reading::from_metrics(&metrics.render_brief(), at)
+                .ok_or("it has no metrics of raft")?;
+            (now.leases, now.is_downgrading) = (Some(leases.read().len() as f64), is_downgrading);
+            Ok(then(&mut history, now))
+        });
+        read.await.map_err(|error| error.to_string())?
+    }
+}

@@ -1,0 +1,178 @@
+//! The requests of browsers and of other members.
+//!
+//! Invariant: a page of another site can link to the console, but gets none of its data. The console's own page can load
+//! nothing from another host, and cannot turn a text into markup.
+
+use std::sync::Arc;
+
+use axum::{
+    Router,
+    extract::Request,
+    middleware::{self, Next},
+    response::{Redirect, Response},
+    routing::get,
+};
+use bytes::Bytes;
+use futures_util::FutureExt;
+use http::{HeaderName, HeaderValue, Method, StatusCode, Version, header};
+use node_go::http::{JSON, build_response, error, foreign_origin, method_not_allowed};
+use node_member::peer_port::MoreEndpoints;
+use tokio::sync::Semaphore;
+
+use crate::{
+    collect::{Collector, READING},
+    own::OwnNumbers,
+};
+
+/// The path of the page. Its files and its data are below it.
+const PATH: &str = "/console";
+/// Most requests for data at a time, of browsers and again of members. Beyond it, the answer is 503.
+const REQUESTS_MAX: usize = 16;
+
+const SCRIPT: &str = "text/javascript; charset=utf-8";
+/// The path below [`PATH`], the type and the text of each file.
+const FILES: [(&str, &str, &str); 7] = [
+    (
+        "",
+        "text/html; charset=utf-8",
+        include_str!("../page/page.html"),
+    ),
+    (
+        "/style.css",
+        "text/css; charset=utf-8",
+        include_str!("../page/style.css"),
+    ),
+    ("/app.js", SCRIPT, include_str!("../page/app.js")),
+    ("/dom.js", SCRIPT, include_str!("../page/dom.js")),
+    ("/plots.js", SCRIPT, include_str!("../page/plots.js")),
+    ("/tables.js", SCRIPT, include_str!("../page/tables.js")),
+    ("/units.js", SCRIPT, include_str!("../page/units.js")),
+];
+
+const HEADERS: [(HeaderName, &str); 4] = [
+    (
+        header::CONTENT_SECURITY_POLICY,
+        "default-src 'none'; script-src 'self'; style-src 'self'; connect-src 'self'; img-src data:; base-uri 'none'; \
+         form-action 'none'; frame-ancestors 'none'; require-trusted-types-for 'script'",
+    ),
+    (header::X_CONTENT_TYPE_OPTIONS, "nosniff"),
+    (header::REFERRER_POLICY, "no-referrer"),
+    (header::CACHE_CONTROL, "no-store"),
+];
+
+pub(crate) fn for_browsers(collector: Arc<Collector>) -> Router {
+    let places = Arc::new(Semaphore::new(REQUESTS_MAX));
+    let data = move |request: Request| async move {
+        if is_from_other_site(&request) {
+            return error(
+                StatusCode::FORBIDDEN,
+                "only the page /console of this member may read its data",
+            );
+        }
+        limited(&places, collector.data())
+            .await
+            .map(axum::body::Body::from)
+    };
+    // All links are relative, so the page also works below a prefix of a proxy.
+    let mut router = Router::new()
+        .route(&format!("{PATH}/data"), get(data))
+        .route(
+            &format!("{PATH}/"),
+            get(async || Redirect::temporary("../console")),
+        );
+    for (name, kind, text) in FILES {
+        let file = move || async move {
+            let response: Response =
+                build_response(StatusCode::OK, HeaderValue::from_static(kind), text);
+            response
+        };
+        router = router.route(&format!("{PATH}{name}"), get(file));
+    }
+    router.route_layer(middleware::from_fn(add_headers))
+}
+
+pub(crate) fn for_members(own: Arc<OwnNumbers>) -> MoreEndpoints {
+    let places = Arc::new(Semaphore::new(REQUESTS_MAX));
+    Arc::new(move |method, path| {
+        (path == READING).then(|| {
+            let (own, places, is_get) = (own.clone(), places.clone(), method == Method::GET);
+            let report = async move {
+                let json = serde_json::to_vec(&own.report().await?);
+                json.map(Bytes::from).map_err(|error| error.to_string())
+            };
+            let answer = async move {
+                match is_get {
+                    true => limited(&places, report).await,
+                    false => method_not_allowed("GET"),
+                }
+            };
+            answer.boxed()
+        })
+    })
+}
+
+/// Answers with JSON, if a place is free.
+async fn limited(
+    places: &Semaphore,
+    json: impl Future<Output = Result<Bytes, String>>,
+) -> http::Response<Bytes> {
+    let Ok(_place) = places.try_acquire() else {
+        let mut busy = error(
+            StatusCode::SERVICE_UNAVAILABLE,
+            "too many requests for the console",
+        );
+        busy.headers_mut()
+            .insert(header::RETRY_AFTER, HeaderValue::from_static("5"));
+        return busy;
+    };
+    match json.await {
+        Ok(json) => build_response(StatusCode::OK, JSON, json),
+        Err(why) => error(StatusCode::INTERNAL_SERVER_ERROR, &why),
+    }
+}
+
+fn is_from_other_site(request: &Request) -> bool {
+    let site = request.headers().get("sec-fetch-site");
+    site.is_some_and(|site| site != "same-origin" && site != "none")
+        || foreign_origin(request).is_some()
+}
+
+async fn add_headers(request: Request, next: Next) -> Response {
+    // A browser keeps six connections, and the metrics URLs have ten for all their probes.
+    let close = (request.version() < Version::HTTP_2).then_some((header::CONNECTION, "close"));
+    let mut response = next.run(request).await;
+    for (name, value) in HEADERS.into_iter().chain(close) {
+        response
+            .headers_mut()
+            .insert(name, HeaderValue::from_static(value));
+    }
+    response
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_page_is_small_and_makes_no_markup_from_text() {
+        let all = FILES.map(|(.., text)| text).concat();
+        assert!(all.len() < 60_000);
+        for sink in [
+            "innerHTML",
+            "outerHTML",
+            "insertAdjacentHTML",
+            "document.write",
+            "eval(",
+        ] {
+            assert!(!all.contains(sink), "{sink}");
+        }
+    }
+
+    #[test]
+    fn without_a_free_place_a_request_is_told_to_come_again() {
+        let answer =
+            |places| limited(&Semaphore::new(places), async { Ok("{}".into()) }).now_or_never();
+        assert_eq!(answer(1).unwrap().status(), StatusCode::OK);
+        assert_eq!(answer(0).unwrap().headers()[header::RETRY_AFTER], "5");
+    }
+}

@@ -1,0 +1,222 @@
+//! Turns the answers of all members into the data of the page. `page/types.d.ts` describes that JSON.
+//!
+//! Invariant: each text of a member is printable, and ids are texts, because JavaScript rounds large numbers. With
+//! authentication, there are no names and no URLs: `/metrics` has none either.
+
+use std::sync::Arc;
+
+use node_checks::{Cluster, Link, Member, examine, limits, may_restart, text::NAME_CHARS_MAX};
+use serde_json::{Map, Value, json};
+use transport_http::net::PeerUrl;
+
+use crate::history::Report;
+
+/// The checks that need the view of a client. `doctor` has them.
+const LEFT_OUT: [&str; 3] = ["split", "certificate", "open"];
+/// Events are shown for as many seconds as the plots.
+const HOUR: f64 = 3600.0;
+/// Most events of all members. Beyond it, the oldest ones are left out.
+const EVENTS_MAX: usize = 100;
+
+/// One look at all members.
+pub(crate) struct Survey {
+    pub members: Vec<Seen>,
+    pub cluster: String,
+    /// The id of the member that has asked.
+    pub observer: String,
+    /// Its Unix time.
+    pub at: f64,
+    pub has_auth: bool,
+}
+
+/// One look at one member.
+#[derive(Default)]
+pub(crate) struct Seen {
+    pub listed: kvstore::membership::Member,
+    /// Its last report, with the observer's Unix time of that.
+    pub last: Option<(Arc<Report>, f64)>,
+    /// Whether that report is from this look.
+    pub is_fresh: bool,
+    /// Whether it was made from the member's `/metrics`.
+    pub is_scraped: bool,
+    /// Whether the member shows no sign of life.
+    pub is_silent: bool,
+    /// What went wrong with the request.
+    pub note: Option<String>,
+    pub clock_ahead: Option<f64>,
+}
+
+impl Survey {
+    pub(crate) fn json(&self) -> Value {
+        let cluster = Cluster::new(self.members.iter().map(|seen| self.member(seen)).collect());
+        let report = examine(&cluster, |id| !LEFT_OUT.contains(&id));
+        let rows = cluster.members.iter().filter_map(|member| {
+            let mut all = self.members.iter();
+            Some((
+                member,
+                all.find(|seen| seen.listed.id.to_string() == member.id)?,
+            ))
+        });
+        let mut events: Vec<_> = rows
+            .clone()
+            .flat_map(|(member, seen)| events(&cluster, member, seen))
+            .collect();
+        events.retain(|(at, _)| *at > self.at - HOUR);
+        events.sort_by(|a, b| b.0.total_cmp(&a.0));
+        let events = events.into_iter().take(EVENTS_MAX);
+        json!({
+            "at": self.at,
+            "cluster": self.cluster,
+            "observer": cluster.name_of(&self.observer),
+            "report": report,
+            "members": rows.map(|(member, seen)| self.row(&cluster, member, seen)).collect::<Value>(),
+            "events": events.map(|(at, says)| json!({ "at": at, "says": says })).collect::<Value>(),
+        })
+    }
+
+    fn note(&self, seen: &Seen) -> Option<String> {
+        let hidden = "its reason is hidden, because authentication is on";
+        seen.note
+            .as_deref()
+            .map(|note| if self.has_auth { hidden } else { note }.into())
+    }
+
+    fn member(&self, seen: &Seen) -> Member {
+        let listed = &seen.listed;
+        let report = seen
+            .last
+            .as_ref()
+            .filter(|_| seen.is_fresh)
+            .map(|(report, _)| report);
+        // A name can have a megabyte. One more character is enough to show that it was cut.
+        let name = listed.name.chars().take(NAME_CHARS_MAX + 1);
+        Member {
+            id: listed.id.to_string(),
+            name: name.filter(|_| !self.has_auth).collect(),
+            is_learner: listed.is_learner,
+            is_unstarted: listed.name.is_empty() && listed.client_urls.is_empty(),
+            silent: self.note(seen).filter(|_| seen.is_silent),
+            unread: self.note(seen).filter(|_| !seen.is_fresh),
+            before: report.and_then(|report| report.before.clone()),
+            now: report.map(|report| report.now.clone()),
+            clock_ahead: seen.clock_ahead,
+            ..Member::default()
+        }
+    }
+
+    fn row(&self, cluster: &Cluster, member: &Member, seen: &Seen) -> Value {
+        let role = match member.value(|now| now.is_leader) {
+            _ if member.is_unstarted => "not started",
+            _ if seen.is_silent => "no answer",
+            _ if member.is_learner => "learner",
+            Some(true) => "leader",
+            Some(false) => "follower",
+            None => "unknown",
+        };
+        let has_page = !self.has_auth && member.id != self.observer && seen.last.is_some();
+        let urls = seen
+            .listed
+            .client_urls
+            .iter()
+            .filter_map(|url| PeerUrl::parse(url).ok());
+        let mut pages = urls.filter(|url| has_page && url.socket().is_none());
+        let mut row = json!({
+            "id": member.id,
+            "name": member.name,
+            "role": role,
+            "note": self.note(seen),
+            "url": pages.next().map(|url| url.as_str().to_owned()),
+            "lag": cluster.lag(member),
+            "restart": may_restart(cluster, member),
+            "links": links(cluster, member),
+        });
+        if let Some((report, at)) = &seen.last {
+            // Also of a member that is down: its last numbers may tell why.
+            let last = Member {
+                before: report.before.clone(),
+                now: Some(report.now.clone()),
+                ..Member::default()
+            };
+            let now = &report.now;
+            row["numbers"] = json!({
+                "age": (!seen.is_fresh).then_some(self.at - at),
+                "kind": now.kind,
+                "version": now.version,
+                "uptime": now.uptime(),
+                "fsync": last.mean(|at| Some(&at.fsync)),
+                "commit": last.mean(|at| Some(&at.commit)),
+                "requests": last.window().and_then(|window| window.rate(|at| at.requests)),
+                "size": now.size,
+                "size_in_use": now.size_in_use,
+                "quota": now.quota,
+                "leases": now.leases,
+                "watchers": now.watchers,
+                "times": report.hour.times.iter().map(|time| (time + at - now.at).round()).collect::<Value>(),
+                "plots": report.hour.plots,
+            });
+        }
+        row
+    }
+}
+
+/// The events of a member, with the observer's times.
+fn events(cluster: &Cluster, member: &Member, seen: &Seen) -> Vec<(f64, String)> {
+    let Some((report, at)) = &seen.last else {
+        return Vec::new();
+    };
+    let (name, shift) = (&member.name, at - report.now.at);
+    let started = report
+        .now
+        .started
+        .map(|at| (at + shift, format!("{name} started")));
+    let events = report.hour.events.iter().map(|event| {
+        let peer = event
+            .peer
+            .as_ref()
+            .map(|id| format!(" {}", cluster.name_of(id)));
+        (
+            event.at + shift,
+            format!("{name} {}{}", event.what, peer.unwrap_or_default()),
+        )
+    });
+    started.into_iter().chain(events).collect()
+}
+
+/// A member's half of each link, by the id of the receiver. It is empty if the member's numbers are missing.
+fn links(cluster: &Cluster, from: &Member) -> Map<String, Value> {
+    let Some(now) = &from.now else {
+        return Map::new();
+    };
+    let (window, unused) = (from.window(), Link::default());
+    let receivers = cluster.members.iter().filter(|to| to.id != from.id);
+    let cells = receivers.map(|to| {
+        let link = now.links.get(&to.id).unwrap_or(&unused);
+        let rate = |counter: fn(&Link) -> f64| window?.link_rate(&to.id, counter);
+        let round_trip = from.mean(|at| Some(&at.links.get(&to.id)?.round_trip));
+        let failures = rate(|link| link.send_failures);
+        // Go's members take minutes to notice a silent link.
+        let is_cut = [from, to]
+            .iter()
+            .any(|end| cluster.is_cut_off(end) == Some(true));
+        let state = match link.is_attached {
+            _ if !link.is_active || is_cut => "down",
+            Some(false) => "no stream",
+            _ if failures > Some(limits::DROP_RATE) => "drops",
+            _ if round_trip > Some(limits::ROUND_TRIP) => "slow",
+            _ => "up",
+        };
+        let cell = json!({
+            "state": state,
+            "round_trip": round_trip.filter(|_| state != "down"),
+            "sent": rate(|link| link.sent_bytes),
+            "failures": failures,
+            "queue": link.queue_bytes,
+            "snapshots": link.snapshots,
+            "drops": link.drops,
+            "reconnects": link.reconnects,
+            "dial_failures": link.dial_failures,
+        });
+        (to.id.clone(), cell)
+    });
+    cells.collect()
+}

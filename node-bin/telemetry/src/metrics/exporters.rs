@@ -1,0 +1,117 @@
+//! Keeps the counters of calls by code and of their messages in an exporter of their own.
+//!
+//! They are most of all series, and nearly all are 0. An exporter copies every series to render it, which takes more than
+//! a megabyte. So a reader that needs none of them gets a brief text.
+//!
+//! Invariant: each metric is in exactly one of the exporters of the whole text.
+
+use std::sync::Arc;
+
+use metrics::{
+    Counter, CounterFn, Gauge, Histogram, Key, KeyName, Metadata, Recorder, SharedString, Unit,
+};
+use metrics_exporter_prometheus::{PrometheusBuilder, PrometheusRecorder};
+
+const HANDLED: &str = "grpc_server_handled_total";
+const NUMEROUS: [&str; 3] = [
+    HANDLED,
+    "grpc_server_msg_received_total",
+    "grpc_server_msg_sent_total",
+];
+
+/// A recorder that passes each metric to its exporter.
+pub(super) struct Exporters {
+    pub main: PrometheusRecorder,
+    pub numerous: PrometheusRecorder,
+    /// A second count of the finished calls of `Snapshot`, for the brief text.
+    pub backups: PrometheusRecorder,
+}
+
+struct Both([Counter; 2]);
+
+impl CounterFn for Both {
+    fn increment(&self, value: u64) {
+        self.0.iter().for_each(|counter| counter.increment(value));
+    }
+
+    fn absolute(&self, value: u64) {
+        self.0.iter().for_each(|counter| counter.absolute(value));
+    }
+}
+
+impl Exporters {
+    pub(super) fn new(main: PrometheusRecorder) -> Exporters {
+        let [numerous, backups] = [(); 2].map(|()| PrometheusBuilder::new().build_recorder());
+        Exporters {
+            main,
+            numerous,
+            backups,
+        }
+    }
+
+    fn of_counter(&self, name: &str) -> &PrometheusRecorder {
+        if NUMEROUS.contains(&name) {
+            &self.numerous
+        } else {
+            &self.main
+        }
+    }
+}
+
+impl Recorder for Exporters {
+    fn describe_counter(&self, key: KeyName, unit: Option<Unit>, description: SharedString) {
+        self.of_counter(key.as_str())
+            .describe_counter(key, unit, description);
+    }
+
+    fn describe_gauge(&self, key: KeyName, unit: Option<Unit>, description: SharedString) {
+        self.main.describe_gauge(key, unit, description);
+    }
+
+    fn describe_histogram(&self, key: KeyName, unit: Option<Unit>, description: SharedString) {
+        self.main.describe_histogram(key, unit, description);
+    }
+
+    fn register_counter(&self, key: &Key, metadata: &Metadata<'_>) -> Counter {
+        let counter = self.of_counter(key.name()).register_counter(key, metadata);
+        if key.name() == HANDLED && key.labels().any(|label| label.value() == "Snapshot") {
+            let second = self.backups.register_counter(key, metadata);
+            return Counter::from_arc(Arc::new(Both([counter, second])));
+        }
+        counter
+    }
+
+    fn register_gauge(&self, key: &Key, metadata: &Metadata<'_>) -> Gauge {
+        self.main.register_gauge(key, metadata)
+    }
+
+    fn register_histogram(&self, key: &Key, metadata: &Metadata<'_>) -> Histogram {
+        self.main.register_histogram(key, metadata)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::metrics::Metrics;
+
+    #[test]
+    fn the_brief_text_has_the_backups_but_no_other_finished_calls() {
+        let metrics = Metrics::new().unwrap();
+        let series = [
+            (HANDLED, "Put"),
+            (HANDLED, "Snapshot"),
+            ("grpc_server_started_total", "Put"),
+        ];
+        for (name, method) in series {
+            metrics
+                .recorder()
+                .counter(name, &[("grpc_method", method)])
+                .increment(2);
+        }
+        let lines = series.map(|(name, method)| format!("{name}{{grpc_method=\"{method}\"}} 2\n"));
+        let counts = |text: String| lines.each_ref().map(|line| text.matches(line).count());
+        assert_eq!(counts(metrics.render()), [1, 1, 1]);
+        assert_eq!(counts(metrics.render_brief()), [0, 1, 1]);
+    }
+}

@@ -1,0 +1,197 @@
+//! Tests of the routes and the data of `/console`. `cargo xtask monitoring console` tests the page in a browser.
+
+use std::{
+    io::{BufRead, BufReader, Write},
+    net::{TcpListener, TcpStream},
+    sync::mpsc::{self, TryRecvError},
+    thread,
+    time::Duration,
+};
+
+use serde_json::{Value, json};
+
+use crate::{
+    cluster::Cluster,
+    http_client::send,
+    member::{MemberProcess, SERVING, get, patiently, request},
+};
+
+/// Repeats the request for the data until they are as expected: a busy machine makes members miss the deadline.
+fn expect(port: u16, what: &str, is_right: impl Fn(&Value) -> bool) {
+    let mut last = String::new();
+    patiently(what, || {
+        let (status, text) = get(port, "/console/data");
+        assert_eq!(status, 200, "{text}");
+        if text != last {
+            eprintln!("{what}: {text}");
+        }
+        last = text;
+        is_right(&serde_json::from_str(&last).unwrap()) || {
+            thread::sleep(Duration::from_millis(200));
+            false
+        }
+    });
+}
+
+fn finds(data: &Value, id: &str, member: &str) -> bool {
+    let mut findings = data["report"]["findings"].as_array().unwrap().iter();
+    findings.any(|finding| finding["id"] == id && finding["member"] == member)
+}
+
+fn is_fresh(data: &Value, at: usize) -> bool {
+    let numbers = &data["members"][at]["numbers"];
+    numbers["kind"] == "ours" && numbers["age"].is_null()
+}
+
+#[test]
+fn only_its_own_page_reads_the_data_and_with_auth_there_are_no_names() {
+    let data = tempfile::tempdir().unwrap();
+    let member = MemberProcess::alone(data.path(), &["--host-whitelist=localhost"]);
+    let ports = member.ports;
+    for port in [ports.client, ports.metrics] {
+        for path in ["/console", "/console/app.js", "/console/data"] {
+            let answer = send(port, "GET", path, &[("origin", "http://localhost")], "");
+            assert_eq!(answer.status, 200, "{path}");
+            assert!(answer.headers["content-security-policy"].starts_with("default-src 'none'"));
+            assert_eq!(answer.headers["connection"], "close");
+            assert_eq!(answer.headers.get("access-control-allow-origin"), None);
+            assert_eq!(send(port, "POST", path, &[], "").status, 405);
+        }
+        for foreign in [
+            ("origin", "http://other.example"),
+            ("sec-fetch-site", "same-site"),
+        ] {
+            assert_eq!(
+                send(port, "GET", "/console/data", &[foreign], "").status,
+                403
+            );
+            assert_eq!(send(port, "GET", "/console", &[foreign], "").status, 200);
+        }
+        assert_eq!(
+            send(port, "GET", "/console/", &[], "").headers["location"],
+            "../console"
+        );
+        assert_eq!(get(port, "/console/reading").0, 404);
+        let mut rebound = TcpStream::connect(("127.0.0.1", port)).unwrap();
+        rebound
+            .write_all(b"GET /console/data HTTP/1.1\r\nhost: other.example\r\n\r\n")
+            .unwrap();
+        assert!(
+            BufReader::new(rebound)
+                .lines()
+                .next()
+                .unwrap()
+                .unwrap()
+                .contains(" 421 ")
+        );
+    }
+    assert_eq!(get(ports.peer, "/console/data").0, 404);
+    assert_eq!(
+        request(ports.peer, "POST", "/console/reading", "")
+            .unwrap()
+            .0,
+        405
+    );
+
+    expect(ports.metrics, "named", |data| data["observer"] == "m");
+    for (path, body) in [
+        (
+            "/v3/auth/user/add",
+            r#"{"name":"root","options":{"no_password":true}}"#,
+        ),
+        ("/v3/auth/user/grant", r#"{"user":"root","role":"root"}"#),
+        ("/v3/auth/enable", "{}"),
+    ] {
+        assert_eq!(send(ports.client, "POST", path, &[], body).status, 200);
+    }
+    expect(ports.metrics, "nameless", |data| {
+        let own = &data["members"][0];
+        data["observer"] == own["id"] && own["name"] == own["id"]
+    });
+}
+
+#[test]
+fn it_shows_all_members_and_a_bad_answer_costs_the_cells_of_one() {
+    let cluster = Cluster::new(3, &[]);
+    let (mut members, ports) = (cluster.start(), cluster.ports.clone());
+    // As with Go's server, the others have only its metrics.
+    drop(members.remove(1));
+    let mut without = cluster.command(1);
+    without.arg("--enable-console=false");
+    let mut without = MemberProcess::spawn(without, ports[1]);
+    without.until(SERVING);
+    for (port, path) in [
+        (ports[1].client, ""),
+        (ports[1].metrics, ""),
+        (ports[1].peer, "/reading"),
+    ] {
+        assert_eq!(get(port, &format!("/console{path}")).0, 404);
+    }
+
+    let port = ports[0].metrics;
+    let link = |data: &Value, from: usize, to: usize| {
+        let to = data["members"][to]["id"].as_str().unwrap();
+        data["members"][from]["links"][to].clone()
+    };
+    expect(port, "complete", |data| {
+        let is_whole = |at: usize| {
+            let link = link(data, at, (at + 1) % 3);
+            is_fresh(data, at)
+                && data["members"][at]["note"].is_null()
+                && link["round_trip"].is_number()
+        };
+        (0..3).all(is_whole) && data["members"][2]["numbers"]["leases"] == json!(0.0)
+    });
+
+    drop(members.pop());
+    expect(port, "without n2", |data| {
+        let is_old = data["members"][2]["numbers"]["age"].is_number();
+        finds(data, "reach", "n2") && is_old && link(data, 0, 2)["state"] == "down"
+    });
+
+    let impostor = TcpListener::bind(("127.0.0.1", ports[2].peer)).unwrap();
+    impostor.set_nonblocking(true).unwrap();
+    let answer = |length: usize, body: &str| {
+        format!("HTTP/1.1 200 OK\r\ncontent-length: {length}\r\n\r\n{body}")
+    };
+    let other = r#"{"format":1,"now":{"id":"1"}}"#;
+    for (answer, note) in [
+        (answer(5, "<img>"), "malformed"),
+        (answer(2 << 20, &" ".repeat(2 << 20)), "1048576"),
+        (answer(other.len(), other), "another member"),
+        (answer(100, "{"), "within 2s"),
+    ] {
+        let (runs, has_ended) = mpsc::channel::<()>();
+        thread::scope(|threads| {
+            let (impostor, answer, _runs) = (&impostor, &answer, runs);
+            threads.spawn(move || answer_readings(impostor, answer, &has_ended));
+            expect(port, note, |data| {
+                let says = data["members"][2]["note"].as_str().unwrap_or_default();
+                says.contains(note) && is_fresh(data, 0) && is_fresh(data, 1)
+            });
+        });
+    }
+}
+
+/// Sends this answer to each request for a reading, and keeps its connection open. Closes all others.
+fn answer_readings(listener: &TcpListener, answer: &str, has_ended: &mpsc::Receiver<()>) {
+    let (mut open, patience) = (Vec::new(), Some(Duration::from_secs(1)));
+    while has_ended.try_recv() == Err(TryRecvError::Empty) {
+        let Ok((mut stream, _)) = listener.accept() else {
+            thread::sleep(Duration::from_millis(10));
+            continue;
+        };
+        stream.set_read_timeout(patience).unwrap();
+        stream.set_write_timeout(patience).unwrap();
+        let first = BufReader::new(&stream).lines().next();
+        if first.is_some_and(|line| line.is_ok_and(|line| line.contains("/console/reading"))) {
+            // The member stops reading at its limit.
+            let _ = stream.write_all(
+                answer
+                    .replacen("\r\n", "\r\nconnection: close\r\n", 1)
+                    .as_bytes(),
+            );
+            open.push(stream);
+        }
+    }
+}

@@ -1,0 +1,104 @@
+// Looks at the console in Chromium: main.js check|picture URL FILE [SELECTOR TEXT]…
+//
+// Both verbs wait until an element of each selector contains its text. `picture` then writes FILE. `check` tests the page,
+// and writes pictures whose names begin with FILE.
+
+import assert from "node:assert/strict";
+import axe from "axe-core";
+import puppeteer from "puppeteer-core";
+
+const [verb, url, file, ...expected] = process.argv.slice(2);
+const DEADLINE_MS = 60000;
+const LOOKS = [
+  { name: "light", scheme: "light", width: 1280 },
+  { name: "dark", scheme: "dark", width: 1280 },
+  { name: "phone", scheme: "light", width: 320 },
+];
+
+const browser = await puppeteer.launch({
+  executablePath: process.env.CHROMIUM,
+  // Root cannot have the sandbox. The only page is that of our own member.
+  args: ["--disable-gpu", "--disable-quic", "--disable-component-update", ...(process.getuid?.() === 0 ? ["--no-sandbox"] : [])],
+});
+const page = await browser.newPage();
+/** @type {string[]} */
+const complaints = [];
+page.on("pageerror", (error) => complaints.push(String(error)));
+page.on("dialog", (dialog) => complaints.push(`a script has shown ${dialog.message()}`));
+page.on("console", (message) => message.type() === "error" && complaints.push(message.text()));
+page.on("request", (request) => {
+  if (!request.url().startsWith(url) && !request.url().startsWith("data:")) complaints.push(`it asks for ${request.url()}`);
+});
+
+/** @param {string} selector @param {string} text */
+async function until(selector, text) {
+  const shows = (/** @type {string} */ selector, /** @type {string} */ text) =>
+    [...document.querySelectorAll(selector)].some((element) => element.textContent?.includes(text));
+  await page.waitForFunction(shows, { timeout: DEADLINE_MS, polling: 200 }, selector, text).catch(async () => {
+    assert.fail(`no ${selector} shows "${text}":\n${await page.$eval("main", (main) => main.innerText)}\n${complaints}`);
+  });
+}
+
+/** @param {string} state */
+async function audit(state) {
+  const violations = /** @type {axe.Result[]} */ (await page.evaluate("axe.run().then((results) => results.violations)"));
+  assert.deepEqual(violations.map(({ id, nodes }) => `${id}: ${nodes[0].html}`), [], state);
+}
+
+/** Tab reaches each control, Enter opens each kind of dialog, and Escape returns to its button. */
+async function useKeyboard() {
+  const controls = await page.$$("header button, main :is(a, button, summary)");
+  const [unreached, opened] = [new Set(controls.keys()), new Set()];
+  const focused = () => page.evaluate((...all) => all.findIndex((one) => one === document.activeElement), ...controls);
+  // Regions that scroll are stops, too.
+  for (let press = 0; press < controls.length + 4 && unreached.size > 0; press++) {
+    await page.keyboard.press("Tab");
+    const at = await focused();
+    unreached.delete(at);
+    const kind = await page.evaluate(() => document.activeElement?.getAttribute("data-opens")?.split(" ")[0]);
+    if (!kind || opened.has(kind)) continue;
+    opened.add(kind);
+    await page.keyboard.press("Enter");
+    await page.waitForSelector("dialog[open] #details *");
+    await audit(`the dialog of a ${kind}`);
+    await page.screenshot({ path: `${file}-${kind}.png` });
+    await page.keyboard.press("Escape");
+    await page.waitForSelector("dialog:not([open])");
+    assert.equal(await focused(), at);
+  }
+  assert.deepEqual([[...unreached], [...opened]], [[], ["restart", "link", "plot"]]);
+}
+
+async function check() {
+  // Otherwise the page would change between two steps.
+  await page.$eval("#pause", (button) => /** @type {HTMLElement} */ (button).click());
+  await page.evaluate(axe.source);
+  await useKeyboard();
+  for (const { name, scheme, width } of LOOKS) {
+    await page.setViewport({ width, height: 800 });
+    await page.emulateMediaFeatures([{ name: "prefers-color-scheme", value: scheme }]);
+    await page.screenshot({ path: `${file}-${name}.png`, fullPage: true });
+    await audit(name);
+    assert.ok(await page.evaluate(() => document.documentElement.scrollWidth <= innerWidth), `${name} is too wide`);
+  }
+  assert.equal(await page.$("img"), null);
+  assert.deepEqual(complaints, []);
+
+  // The page says that it has lost its member. Then it recovers, and keeps the focus.
+  await page.setOfflineMode(true);
+  await page.click("#pause");
+  await until("#trouble", "sends no data");
+  await page.focus(".plot button");
+  await page.setOfflineMode(false);
+  await page.waitForSelector("#trouble:empty", { timeout: DEADLINE_MS });
+  assert.ok(await page.$(".plot button:focus"));
+}
+
+try {
+  await page.setViewport({ width: 1280, height: 800 });
+  await page.goto(url);
+  for (let at = 0; at < expected.length; at += 2) await until(expected[at], expected[at + 1]);
+  await (verb === "check" ? check() : page.screenshot({ path: file, fullPage: true }));
+} finally {
+  await browser.close();
+}

@@ -1,0 +1,64 @@
+//! Chromium with the program in `xtask/peers/browser/`, and the linter and type checker of the page's scripts.
+
+use std::path::{Path, PathBuf};
+
+use crate::workspace::{self, Outcome};
+
+/// A folder with that program, its packages, and a copy of the page.
+pub struct Browser {
+    dir: PathBuf,
+    chromium: String,
+}
+
+/// Lints the scripts, and checks their types. It needs no browser.
+pub fn lint() -> Outcome {
+    let Some(dir) = workspace::or_skip(install())? else {
+        return Ok(());
+    };
+    for line in [
+        "npx --no-install eslint --max-warnings=0 .",
+        "npx --no-install tsc",
+    ] {
+        workspace::run(workspace::command(line).current_dir(&dir))?;
+    }
+    println!("the scripts of the console pass the linter and the type checker");
+    Ok(())
+}
+
+fn install() -> Outcome<PathBuf> {
+    let dir = workspace::folder("monitoring/browser")?;
+    workspace::run(workspace::command("rm -rf").arg(dir.join("page")))?;
+    workspace::run(
+        workspace::command("cp -R xtask/peers/browser/. node-bin/console/page").arg(&dir),
+    )?;
+    let mut install =
+        workspace::command("npm ci --ignore-scripts --no-audit --no-fund --prefer-offline");
+    workspace::output_of(install.current_dir(&dir))
+        .map_err(|error| format!("this needs Node.js and npm: {error}"))?;
+    Ok(dir)
+}
+
+impl Browser {
+    pub fn obtain() -> Outcome<Browser> {
+        let found =
+            workspace::output_of(workspace::program("sh").args(["-c", "command -v chromium"]));
+        let chromium = found.map_err(|_| "this needs Chromium: apt install chromium")?;
+        Ok(Browser {
+            dir: install()?,
+            chromium: chromium.trim().into(),
+        })
+    }
+
+    /// Opens the console of a member, and waits until an element of each selector has its text. `main.js` has the verbs.
+    pub fn run(
+        &self,
+        verb: &str,
+        member_url: &str,
+        file: &Path,
+        expected: &[[&str; 2]],
+    ) -> Outcome {
+        let mut node = workspace::command(&format!("node main.js {verb} {member_url}/console"));
+        node.arg(file).args(expected.concat());
+        workspace::run(node.current_dir(&self.dir).env("CHROMIUM", &self.chromium))
+    }
+}
