@@ -17,6 +17,9 @@ use crate::{Error, error::NO_LEADER};
 /// First and longest pause between two attempts.
 const PAUSES: (Duration, Duration) = (Duration::from_millis(10), Duration::from_millis(500));
 
+/// A larger transaction counts as a write. Decoded, it could take 150 times its size.
+const DECODED_BYTES_MAX: usize = 64 << 10;
+
 const FOR_LEARNER: &str = "etcdserver: rpc not supported for learner";
 /// The error for a call that was under way while users or roles were changed.
 pub(crate) const OLD_REVISION: &str = "etcdserver: revision of auth store is old";
@@ -58,7 +61,7 @@ impl Nature {
             "KV/Range" | "KV/RangeStream" => {
                 Nature::read(!read::<RangeRequest>(request).serializable)
             }
-            "KV/Txn" => Nature::of_txn(&read(request)),
+            "KV/Txn" if request.len() <= DECODED_BYTES_MAX => Nature::of_txn(&read(request)),
             "Cluster/MemberList" => Nature::read(read::<MemberListRequest>(request).linearizable),
             "Maintenance/Alarm" if read::<AlarmRequest>(request).action() == AlarmAction::Get => {
                 Nature::read(true)

@@ -5,16 +5,21 @@
 //! the JSON gateway can use this module as well. Invariant: a call that is refused by a check is recorded like any
 //! other.
 
-use std::{any::Any, pin::pin, sync::Arc};
+use std::{
+    any::{Any, TypeId},
+    pin::pin,
+    sync::Arc,
+};
 
 use bytes::Bytes;
-use kvstore::pb::etcdserverpb::{RangeRequest, StatusRequest};
+use kvstore::pb::etcdserverpb::{RangeRequest, StatusRequest, TxnRequest};
 use node_member::backend::ServerBackend;
 use prost::Message;
 use tokio::time::Instant;
 
 use super::{
     caller::Caller,
+    check,
     error::{Result, ServerError},
     frames::{self, PREFIX_BYTES, RequestMessages},
     interruption::WhenBehind,
@@ -53,6 +58,9 @@ impl<B: ServerBackend> Call<'_, B> {
     {
         let (services, caller) = (self.services, self.caller);
         let message = requests.only().await?;
+        if TypeId::of::<Q>() == TypeId::of::<TxnRequest>() {
+            check::encoded_txn(&message, services.options.txn_ops_max)?;
+        }
         let request: Q = frames::decode(message.clone())?;
         let record = Record::begin(method, caller.remote(), services.options.slow);
         let mut record = record.with(caller.span());

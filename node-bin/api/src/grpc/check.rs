@@ -4,6 +4,7 @@
 //! value or lease it keeps. Every member's decoder can read it. All members rely on this when they apply it.
 
 mod duplicate_keys;
+mod parts;
 
 use kvstore::{
     ApplyError, KeyInterval, is_valid_sort,
@@ -11,6 +12,8 @@ use kvstore::{
         DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest, request_op::Request,
     },
 };
+
+pub use self::parts::encoded_txn;
 
 /// Checks a range.
 pub fn range(request: &RangeRequest) -> Result<(), ApplyError> {

@@ -4,20 +4,23 @@
 //! Invariant: no request for keys reaches one without the prefix, and no response names one.
 
 use bytes::Bytes;
-use kvstore::pb::{
-    etcdserverpb::{
-        DeleteRangeRequest, DeleteRangeResponse, LeaseTimeToLiveResponse, PutRequest, PutResponse,
-        RangeRequest, RangeResponse, RangeStreamResponse, TxnRequest, TxnResponse,
-        WatchCreateRequest, WatchResponse, request_op::Request, response_op::Response,
+use kvstore::{
+    methods::Method,
+    pb::{
+        etcdserverpb::{
+            DeleteRangeRequest, DeleteRangeResponse, LeaseTimeToLiveResponse, PutRequest,
+            PutResponse, RangeRequest, RangeResponse, RangeStreamResponse, TxnRequest, TxnResponse,
+            WatchCreateRequest, WatchResponse, request_op::Request, response_op::Response,
+        },
+        mvccpb::KeyValue,
+        v3electionpb::{
+            CampaignRequest, CampaignResponse, LeaderKey, LeaderRequest, LeaderResponse,
+            ProclaimRequest, ResignRequest,
+        },
+        v3lockpb::{LockRequest, LockResponse, UnlockRequest},
     },
-    mvccpb::KeyValue,
-    v3electionpb::{
-        CampaignRequest, CampaignResponse, LeaderKey, LeaderRequest, LeaderResponse,
-        ProclaimRequest, ResignRequest,
-    },
-    v3lockpb::{LockRequest, LockResponse, UnlockRequest},
 };
-use node_api::grpc::frames;
+use node_api::grpc::{check, error::ServerError, frames};
 use node_client::keys::{OPEN_END, prefix_end};
 use prost::Message;
 use tonic::Status;
@@ -33,7 +36,12 @@ impl Namespace {
     /// A request as the cluster gets it.
     pub(super) fn request(&self, path: &str, request: Bytes) -> Result<Bytes, Status> {
         match self.rewrites(path).0 {
-            Some(rewrite) => rewrite(self, request),
+            Some(rewrite) => {
+                if path == TxnRequest::PATH {
+                    check::encoded_txn(&request, 0).map_err(ServerError::from)?;
+                }
+                rewrite(self, request)
+            }
             None => Ok(request),
         }
     }
