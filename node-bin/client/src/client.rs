@@ -8,7 +8,7 @@ use std::{mem, sync::Arc, time::Duration};
 use bytes::Bytes;
 use http::{HeaderMap, HeaderName, HeaderValue};
 use kvstore_pb::{
-    etcdserverpb::{AuthenticateRequest, AuthenticateResponse},
+    etcdserverpb::{AuthenticateRequest, AuthenticateResponse, LeaseKeepAliveRequest},
     methods::Method,
 };
 use prost::Message;
@@ -292,14 +292,22 @@ impl Client {
             since: Some((Instant::now(), connection.heard())),
         };
         let exchange = async {
-            let first = (&request[..], flow != Flow::Duplex);
+            // Go's gRPC proxy cancels a stream of renewals as soon as its requests have ended.
+            let is_renewal = path == LeaseKeepAliveRequest::PATH;
+            let first = (&request[..], flow != Flow::Duplex && !is_renewal);
             let mut call = Call::begin(place, config, (path, headers), first).await?;
             if flow != Flow::Unary {
                 return Ok((call, Bytes::new()));
             }
             let response = call.responses.next_encoded().await?;
-            match (response, call.responses.next_encoded().await?) {
-                (Some(response), None) => Ok((call, response)),
+            if is_renewal {
+                call.requests.finish();
+            }
+            match (response, call.responses.next_encoded().await) {
+                // Go's server counts a cancelled stream as a failure, so the end is awaited.
+                (Some(response), _) if is_renewal => Ok((call, response)),
+                (_, Err(error)) => Err(error),
+                (Some(response), Ok(None)) => Ok((call, response)),
                 _ => Err(Error::malformed("it is not one message")),
             }
         };

@@ -11,6 +11,9 @@ use transport_http::{
 
 use crate::endpoint;
 
+/// Go's server closes a connection that is pinged much more often.
+const PING_INTERVAL: Duration = Duration::from_secs(10);
+
 /// The settings of a [`Client`](crate::Client). Begin with [`Config::new`] and change what you need.
 #[derive(Clone)]
 #[non_exhaustive]
@@ -52,7 +55,7 @@ impl Config {
             token: None,
             dial_timeout: Duration::from_secs(2),
             timeout: Duration::from_secs(5),
-            keepalive_time: Duration::from_secs(10),
+            keepalive_time: PING_INTERVAL,
             keepalive_timeout: Duration::from_secs(10),
             request_bytes_max: 2 << 20,
             response_bytes_max: i32::MAX as usize,
@@ -72,7 +75,8 @@ impl Config {
         self.tls.self_signed = skips_verify;
     }
 
-    /// Sets the times for connecting, between pings and for their answer. As in etcd's flags, 0 means "not set".
+    /// Sets the times for connecting, between pings and for their answer. As in etcd's flags, 0 means "not set", and pings
+    /// are at least 10 s apart.
     pub fn set_time_flags(&mut self, given: [Duration; 3]) {
         let times = [
             &mut self.dial_timeout,
@@ -84,6 +88,7 @@ impl Config {
                 *time = given;
             }
         }
+        self.keepalive_time = self.keepalive_time.max(PING_INTERVAL);
     }
 
     /// Whether an endpoint without a scheme uses TLS.

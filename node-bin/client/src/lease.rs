@@ -9,7 +9,7 @@ use kvstore_pb::etcdserverpb::{
 };
 use tokio::{
     sync::watch,
-    time::{Instant, sleep, sleep_until, timeout_at},
+    time::{Instant, sleep_until, timeout_at},
 };
 use tokio_util::task::AbortOnDropHandle;
 
@@ -33,10 +33,17 @@ impl Client {
     /// Creates a lease of at least this many seconds, and keeps it alive.
     ///
     /// # Errors
-    /// As [`call`](Self::call).
+    /// As [`call`](Self::call), or `Expired` if the answer took longer than the lease lasts.
     pub async fn lease(&self, ttl: i64) -> Result<Lease> {
-        let asked = Instant::now();
+        let mut asked = Instant::now();
         let granted = self.call(LeaseGrantRequest { ttl, id: 0 }).await?;
+        // Earlier attempts may have taken all of its time, as far as this client can tell.
+        if asked.elapsed() > Lease::interval(granted.ttl) {
+            asked = Instant::now();
+            if self.renew(granted.id, granted.ttl).await?.ttl <= 0 {
+                return Err(Error::Expired);
+            }
+        }
         let (ends, end) = watch::channel(asked + time_to_live(granted.ttl));
         let renewals = keep_alive(self.clone(), granted.id, granted.ttl, ends);
         Ok(Lease {
@@ -114,8 +121,8 @@ fn time_to_live(ttl: i64) -> Duration {
 
 async fn keep_alive(client: Client, id: i64, mut ttl: i64, end: watch::Sender<Instant>) {
     loop {
-        sleep(Lease::interval(ttl)).await;
         let (until, mut backoff) = (*end.borrow(), Backoff::new());
+        sleep_until(until - (RENEWALS - 1) * Lease::interval(ttl)).await;
         let renewal = async {
             loop {
                 let asked = Instant::now();

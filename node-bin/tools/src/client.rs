@@ -91,7 +91,7 @@ pub(crate) struct Connection {
     /// Timeout for the whole command; without it, only a member that stops responding is an error
     #[arg(long, value_parser = duration::flag, env = "ETCDCTL_COMMAND_TIMEOUT")]
     command_timeout: Option<Duration>,
-    /// Interval of pings
+    /// Interval of pings; at least 10s
     #[arg(long, value_parser = duration::flag, default_value = "10s", env = "ETCDCTL_KEEPALIVE_TIME")]
     keepalive_time: Duration,
     /// Timeout for the response to a ping

@@ -11,7 +11,7 @@ use kvstore::{
 };
 use node_client::{Contender, Error};
 use node_go::duration;
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 use super::{
     Context, Failure, Outcome, keys,
@@ -22,6 +22,8 @@ use crate::interruption;
 
 /// Seconds after which the candidate of a dead process is out.
 const ELECTION_TTL: i64 = 60;
+/// Time for giving up a lock. It is enough for an election.
+const LEAVE_DEADLINE: Duration = Duration::from_secs(5);
 
 pub(crate) async fn lock(cx: Context) -> Outcome {
     let given = cx.given.option(Text::Timeout);
@@ -71,7 +73,8 @@ async fn hold(
         biased;
         turn = mine.turn() => turn?,
         failure = &mut given_up => {
-            mine.leave().await?;
+            // Otherwise the place ends with its lease.
+            let _ = leave(mine).await;
             return Err(failure);
         }
     };
@@ -80,7 +83,7 @@ async fn hold(
     }
     show(cx, &mine).await?;
     tokio::select! {
-        () = late_signal => Ok(mine.leave().await?),
+        () = late_signal => leave(mine).await,
         () = mine.lost() => Err(Error::Expired.into()),
     }
 }
@@ -102,8 +105,14 @@ async fn run(mine: Contender, revision: i64, command: &[Bytes]) -> Outcome {
     if is_lost {
         return Err(Error::Expired.into());
     }
-    mine.leave().await?;
+    leave(mine).await?;
     ended
+}
+
+async fn leave(mine: Contender) -> Outcome {
+    let late = "no member has answered; the lock stays until its lease has ended";
+    let left = timeout(LEAVE_DEADLINE, mine.leave()).await;
+    Ok(left.map_err(|_| Failure::new(1, late))??)
 }
 
 /// Prints the key and its value.
