@@ -58,7 +58,7 @@ const SCRAPE_DEADLINE: Duration = Duration::from_secs(10);
 const SCRAPE_BYTES_MAX: usize = 64 << 20;
 /// Timeout for connecting to a member.
 const DIAL_TIMEOUT: Duration = Duration::from_secs(5);
-/// Time for which a call tries other members. Its client decides how long it waits for an answer.
+/// Time for which a call without a deadline tries other members. Its client decides how long it waits for an answer.
 const PATIENCE: Duration = Duration::from_secs(1);
 /// Largest request, unless `--max-recv-bytes` is larger. Members refuse far smaller ones by default.
 const REQUEST_BYTES_MIN: usize = 32 << 20;
@@ -110,7 +110,7 @@ pub struct GrpcProxy {
     /// Accept any certificate of a member
     #[arg(long)]
     insecure_skip_tls_verify: bool,
-    /// Interval of pings to a member; 0 for 10s
+    /// Interval of pings to a member; at least 10s
     #[arg(long, value_parser = duration::flag, default_value = "0")]
     dial_keepalive_time: Duration,
     /// Timeout for the response to a ping

@@ -313,6 +313,12 @@ impl Group {
             let mut id = watcher.id;
             let own;
             let parts = match oldest {
+                // Only the group's revision is compacted. The client watches again from its own.
+                _ if (1..=watcher.first).contains(&response.compact_revision) => {
+                    let text = "a watch that this one had joined is compacted";
+                    watcher.outbox.end(Status::unavailable(text));
+                    continue;
+                }
                 _ if response.canceled => &whole,
                 Some(oldest) if oldest >= watcher.first => &whole,
                 Some(_) => {

@@ -1,21 +1,28 @@
 //! Passes a call to a member, and its responses back.
 //!
-//! Invariant: the proxy holds one request of a call at a time. Without a namespace, responses pass as they arrive.
+//! Invariant: the proxy holds one request of a call at a time, or a few renewals. Without a namespace, responses pass as they arrive.
 
-use std::{convert::Infallible, future::pending};
+use std::{convert::Infallible, time::Duration};
 
 use axum::{body::Body, extract::Request, response::Response};
 use bytes::{BufMut, Bytes, BytesMut};
-use futures_util::{FutureExt, Stream, StreamExt, TryFutureExt, stream};
+use futures_util::{Stream, StreamExt, TryStreamExt, stream};
 use http::{HeaderMap, HeaderValue, header};
 use http_body::Frame;
 use http_body_util::StreamBody;
 use kvstore::{methods::Method, pb::etcdserverpb::LeaseKeepAliveRequest};
 use node_api::grpc::frames::{self, FrameReader};
-use node_client::{Call, Client, Error, Requests, Responses};
+use node_client::{Client, Error, Responses};
 use tonic::Status;
 
 use super::namespace::Namespace;
+
+/// Time for which a call with a deadline tries to reach a member. Its client would not repeat a write after an error.
+const LONG_PATIENCE: Duration = Duration::from_secs(60);
+/// The proxy does not know a lease's seconds. With these, it leaves a member after 2 s without an answer.
+const ASSUMED_TTL: i64 = 8;
+/// Renewals of one stream that are on their way together.
+const RENEWALS_AT_ONCE: usize = 64;
 
 /// A client's call, with the headers that go on to the member.
 pub(super) struct Incoming {
@@ -42,10 +49,15 @@ impl Incoming {
 
 /// Answers any call but a watch.
 pub(super) async fn relay(cluster: &Client, namespace: &Namespace, call: Incoming) -> Response {
-    let cluster = cluster.with_metadata(call.metadata);
+    let has = |name| call.metadata.contains_key(name);
+    let waits = has("grpc-timeout") && !has("hasleader");
+    let mut cluster = cluster.with_metadata(call.metadata);
+    if waits {
+        cluster = cluster.with_patience(LONG_PATIENCE);
+    }
     let (path, mut requests) = (call.path, call.requests);
     if path == LeaseKeepAliveRequest::PATH {
-        return respond(renewals(cluster, requests).try_flatten_stream());
+        return respond(renewals(cluster, requests));
     }
     let begun = async {
         let request = requests.next().await?.unwrap_or_default();
@@ -77,41 +89,23 @@ fn passed(
     })
 }
 
-/// Passes a stream of renewals in both directions.
-async fn renewals(
+/// Answers a stream of renewals. Each is a call of its own, so that it can leave a member that hangs.
+fn renewals(
     cluster: Client,
-    mut requests: FrameReader<Body>,
-) -> Result<impl Stream<Item = Result<Bytes, Status>>, Status> {
-    let Some(first) = requests.next().await? else {
-        return Ok(stream::empty().boxed());
+    requests: FrameReader<Body>,
+) -> impl Stream<Item = Result<Bytes, Status>> {
+    let ids = stream::try_unfold(requests, async |mut requests| {
+        let request = requests.next().await?.map(frames::decode).transpose()?;
+        Ok(request.map(|LeaseKeepAliveRequest { id }| (id, requests)))
+    });
+    let renew = move |id| {
+        let cluster = cluster.clone();
+        async move {
+            let renewed = cluster.renew(id, ASSUMED_TTL).await.map_err(status)?;
+            Ok(frames::encode(&renewed))
+        }
     };
-    let call = cluster.duplex(LeaseKeepAliveRequest::PATH, first).await;
-    let Call {
-        requests: to,
-        responses,
-        ..
-    } = call.map_err(status)?;
-    let sending = send_all(requests, to).boxed();
-    let passed = stream::try_unfold(
-        (sending, responses),
-        async |(mut sending, mut responses)| {
-            let next = tokio::select! {
-                next = responses.next_bytes() => next.map_err(status)?,
-                Err(failed) = &mut sending => return Err(failed),
-            };
-            Ok(next.map(|bytes| (bytes, (sending, responses))))
-        },
-    );
-    Ok(passed.boxed())
-}
-
-/// Sends the further requests of a call. Resolves only if one is invalid.
-async fn send_all(mut from: FrameReader<Body>, mut to: Requests) -> Result<Infallible, Status> {
-    while let Some(request) = from.next().await? {
-        to.send(&request).await.map_err(status)?;
-    }
-    to.finish();
-    pending().await
+    ids.map_ok(renew).try_buffered(RENEWALS_AT_ONCE)
 }
 
 fn framed(message: &[u8]) -> Bytes {
