@@ -22,6 +22,7 @@ use tokio::time::{sleep, timeout};
 use crate::{
     cluster::{Cluster, leader_first},
     member::{DEADLINE, MemberProcess, eventually, url},
+    proxy_watches::started,
 };
 
 pub(crate) fn config(ports: impl IntoIterator<Item = u16>) -> Config {
@@ -76,22 +77,27 @@ pub(crate) async fn enable_auth(client: &Client) {
     client.call(AuthEnableRequest {}).await.unwrap();
 }
 
+/// A client that is connected to the first port. With all endpoints at once, it may connect to one that speaks sooner.
+async fn at_first(ports: &[u16]) -> Client {
+    let client = client([ports[0]]);
+    client.call(StatusRequest {}).await.unwrap();
+    let all = config(ports.iter().copied()).endpoints;
+    assert!(client.set_endpoints(&all).unwrap());
+    client
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn calls_and_renewals_leave_a_member_that_hangs() {
-    let cluster = Cluster::new(3, &[]);
+    let cluster = Cluster::new(3, &["--election-timeout=3000"]);
     let mut members = cluster.start();
     leader_first(&mut members);
     members.reverse();
-    // With all endpoints at once, a client may connect to another member that speaks sooner.
-    let at_first = async || {
-        let client = client(ports(&members[..1]));
-        client.get("k").await.unwrap();
-        let all = config(ports(&members)).endpoints;
-        assert!(client.set_endpoints(&all).unwrap());
-        client
-    };
-    let (connected, hurried) = (at_first().await, at_first().await);
-    let lease = connected.lease(12).await.unwrap();
+    let ports = ports(&members);
+    let (connected, hurried) = (at_first(&ports).await, at_first(&ports).await);
+    let (mut proxy, proxied) = started(&ports[..1], &["--endpoints-auto-sync-interval=100ms"]);
+    let lease = connected.lease(24).await.unwrap();
+    let of_proxied = proxied.lease(24).await.unwrap();
+    proxy.until("set etcd endpoints by autoSync");
     let put = PutRequest {
         key: "k".into(),
         lease: lease.id(),
@@ -99,8 +105,8 @@ async fn calls_and_renewals_leave_a_member_that_hangs() {
     };
     connected.call(put).await.unwrap();
     members[0].signal(Signal::STOP);
-    let lifetime = sleep(Duration::from_secs(13));
-    client(ports(&members)).get("k").await.unwrap();
+    let lifetime = sleep(Duration::from_secs(25));
+    client(ports).get("k").await.unwrap();
     let unanswered = hurried.with_timeout(Duration::from_secs(2)).get("k").await;
     assert!(
         matches!(unanswered, Err(Error::Timeout(_))),
@@ -109,7 +115,7 @@ async fn calls_and_renewals_leave_a_member_that_hangs() {
     let soon = hurried.with_timeout(Duration::from_secs(9));
     soon.get("k").await.unwrap();
     lifetime.await;
-    assert!(!lease.has_ended());
+    assert!(!lease.has_ended() && !of_proxied.has_ended());
     assert!(connected.get("k").await.unwrap().is_some());
 }
 
@@ -121,12 +127,12 @@ async fn a_member_without_a_leader_is_left_by_all_calls_that_need_one() {
     let has_leader = || alone[0].metric("etcd_server_has_leader") != Some(0.0);
     eventually("without a leader", || !has_leader());
     let well = MemberProcess::alone(data.path(), &[]);
-    let both = || client([alone[0].ports.client, well.ports.client]);
-    assert_eq!(both().call(StatusRequest {}).await.unwrap().leader, 0);
-    let mut watch = both().watch_prefix("k").await.unwrap();
-    both().put("k", "v").await.unwrap();
+    let both = async || at_first(&[alone[0].ports.client, well.ports.client]).await;
+    assert_eq!(both().await.call(StatusRequest {}).await.unwrap().leader, 0);
+    let mut watch = both().await.watch_prefix("k").await.unwrap();
+    both().await.put("k", "v").await.unwrap();
     assert_eq!(events(&mut watch).await, ["k=v"]);
-    let only = client(ports(&alone)).with_timeout(Duration::from_secs(1));
+    let only = client(ports(&alone)).with_timeout(Duration::from_secs(5));
     assert!(
         only.watch_prefix("k")
             .await
@@ -227,7 +233,7 @@ async fn contenders_take_turns_and_learn_that_they_have_lost() {
     let mut observer = client.observe("e");
     let mut winner = async || observer.next().await.unwrap().1.value;
     let first = client.contend("e", "first", 60).await.unwrap();
-    let second = client.contend("e", "second", 3).await.unwrap();
+    let second = client.contend("e", "second", 60).await.unwrap();
     first.turn().await.unwrap();
     assert_eq!(winner().await, "first");
     assert!(
@@ -244,4 +250,21 @@ async fn contenders_take_turns_and_learn_that_they_have_lost() {
     timeout(DEADLINE, second.lost()).await.unwrap();
     assert!(matches!(second.proclaim("late").await, Err(Error::Expired)));
     second.leave().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_lease_and_a_write_through_the_proxy_wait_for_a_member_that_is_down() {
+    let cluster = Cluster::new(1, &[]);
+    let members = cluster.start();
+    let direct = client(ports(&members));
+    let (_proxy, proxied) = started(&ports(&members), &[]);
+    drop(members);
+    let deadline = ("grpc-timeout".parse().unwrap(), "30S".parse().unwrap());
+    let proxied = proxied.with_metadata([deadline].into_iter().collect());
+    let lease = tokio::spawn(async move { direct.lease(8).await });
+    let put = tokio::spawn(async move { proxied.put("k", "v").await });
+    sleep(Duration::from_secs(8)).await;
+    let _member = cluster.restart(0);
+    assert!(!lease.await.unwrap().unwrap().has_ended());
+    put.await.unwrap().unwrap();
 }

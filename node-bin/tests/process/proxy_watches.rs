@@ -24,7 +24,8 @@ use crate::{
     proxies::proxy,
 };
 
-fn started(members: &[u16], flags: &[&str]) -> (MemberProcess, Client) {
+/// A gRPC proxy, and a client of it.
+pub(crate) fn started(members: &[u16], flags: &[&str]) -> (MemberProcess, Client) {
     let mut proxy = proxy("grpc-proxy", members, flags);
     proxy.until("started gRPC proxy");
     let client = client([proxy.ports.client]);
@@ -125,13 +126,14 @@ async fn a_stream_has_ids_and_reports_as_at_a_member_and_outlasts_its_restart() 
     let (_proxy, client) = started(&ports(&members), &[]);
     let mut stream = Plain::open(&client, of_key(0)).await;
     let revision = client.put("other", "v").await.unwrap();
-    let report = stream
-        .ask(RequestUnion::ProgressRequest(WatchProgressRequest {}))
-        .await;
-    assert_eq!(
-        (report.watch_id, report.header.unwrap().revision),
-        (-1, revision)
-    );
+    let mut report = async || {
+        let report = stream.ask(RequestUnion::ProgressRequest(WatchProgressRequest {}));
+        let report = report.await;
+        (report.watch_id, report.header.unwrap().revision)
+    };
+    // The first may be one that the proxy has asked for before the put.
+    let first = report().await;
+    assert!(first == (-1, revision) || report().await == (-1, revision));
     let create = |watch_id| {
         RequestUnion::CreateRequest(WatchCreateRequest {
             watch_id,
@@ -269,7 +271,7 @@ async fn clients_of_a_namespace_see_only_its_keys_and_its_proxies() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_client_logs_in_again_if_its_watch_cannot_go_on_with_its_token() {
-    let cluster = Cluster::new(1, &["--bcrypt-cost=4", "--auth-token-ttl=2"]);
+    let cluster = Cluster::new(1, &["--bcrypt-cost=4", "--auth-token-ttl=5"]);
     let members = cluster.start();
     let (proxy, anonymous) = started(&ports(&members), &[]);
     enable_auth(&anonymous).await;
@@ -283,7 +285,7 @@ async fn a_client_logs_in_again_if_its_watch_cannot_go_on_with_its_token() {
     proxy.signal(Signal::STOP);
     let _member = cluster.restart(0);
     // The member has found the login in its log.
-    sleep(Duration::from_secs(4)).await;
+    sleep(Duration::from_secs(7)).await;
     proxy.signal(Signal::CONT);
     root().put("k", "v").await.unwrap();
     assert_eq!(events(&mut watch).await, ["k=v"]);

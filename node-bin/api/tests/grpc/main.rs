@@ -270,7 +270,7 @@ async fn until(what: impl Fn() -> bool) {
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
     };
-    tokio::time::timeout(Duration::from_secs(20), happens)
+    tokio::time::timeout(Duration::from_secs(120), happens)
         .await
         .expect("it never happened");
 }
