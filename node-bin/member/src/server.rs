@@ -16,7 +16,7 @@ use kvstore::{
 use node_config::{Config, version::Version};
 use node_go::duration;
 use node_telemetry::{
-    log::{TRACED_AFTER, trace},
+    log::{Sampler, TRACED_AFTER, trace},
     metrics::ServerMetrics,
 };
 use parking_lot::Mutex;
@@ -261,7 +261,8 @@ impl ServerBackend for RunningMember {
         match self.in_time(begun, pin!(self.node.read_index())).await {
             Some(Ok(index)) => {
                 let spent = begun.elapsed();
-                if spent > TRACED_AFTER {
+                static TRACES: Sampler = Sampler::new();
+                if spent > TRACED_AFTER && TRACES.takes(begun + spent) {
                     let applied = self.node.status().applied;
                     let detail = format!("readStateIndex:{index}; appliedIndex:{applied}; ");
                     trace("linearizableReadLoop", &detail, spent);

@@ -8,6 +8,7 @@ mod layer;
 mod line;
 mod output;
 mod queue;
+mod sampler;
 pub mod starting;
 mod trace;
 mod writer;
@@ -20,6 +21,7 @@ use std::{
 use tracing_subscriber::{layer::SubscriberExt, registry};
 
 pub use self::announce::{announce, report};
+pub use self::sampler::Sampler;
 pub use self::trace::{TRACED_AFTER, trace};
 use node_config::LogConfig;
 

@@ -19,7 +19,7 @@ use kvstore::{
 use node_go::duration;
 use node_schema::text;
 use node_telemetry::{
-    log::{TRACED_AFTER, trace},
+    log::{Sampler, TRACED_AFTER, trace},
     traces::CallSpan,
 };
 use tonic::Code;
@@ -32,6 +32,12 @@ use super::{
 
 /// Bytes of a request that the log shows. They hold the keys of all but large transactions.
 const SHOWN_BYTES: usize = 2048;
+
+/// For the three kinds of lines about slow calls. In a storm all calls are slow, and their lines would take a quarter of the
+/// clients' thread.
+static TRACES: Sampler = Sampler::new();
+static SLOW_READS: Sampler = Sampler::new();
+static SLOW_CALLS: Sampler = Sampler::new();
 
 /// Unary calls that take longer are logged.
 #[derive(Clone, Copy, Debug)]
@@ -127,13 +133,15 @@ impl Record {
         if code != Code::InvalidArgument {
             (self.method).requested(self.read.is_some(), error.is_none(), spent);
         }
-        if spent > TRACED_AFTER {
+        let is_taken = |sampler: &Sampler| sampler.takes(self.begun + spent);
+        if spent > TRACED_AFTER && is_taken(&TRACES) {
             self.log_trace(spent);
         }
-        if let Some(kind) = self.read
-            && spent > self.slow.read
-        {
+        let slow_read = self.read.filter(|_| spent > self.slow.read);
+        if slow_read.is_some() {
             self.method.slow_reads.increment(1);
+        }
+        if let Some(kind) = slow_read.filter(|_| is_taken(&SLOW_READS)) {
             let (count, error) = (response.returned, error.map(ToString::to_string));
             tracing::warn!(
                 took = duration::format(spent),
@@ -167,7 +175,7 @@ impl Record {
                 )
             }};
         }
-        if spent > self.slow.call {
+        if spent > self.slow.call && is_taken(&SLOW_CALLS) {
             log_stats!(warn);
         } else if tracing::enabled!(tracing::Level::DEBUG) {
             log_stats!(debug);
