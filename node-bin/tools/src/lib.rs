@@ -161,8 +161,8 @@ pub fn run<P: Subcommand, E: ToString>(
     })
 }
 
-/// Accepts what the scripts of etcd's tools give: a value after a switch, as in Go (`--cluster=true`), and options for
-/// connections where none is needed. A variable without a value counts as absent.
+/// Accepts what the scripts of etcd's tools give: a value after a switch, as in Go (`--cluster=true`), an option twice,
+/// and options for connections where none is needed. A variable without a value counts as absent.
 fn lenient(command: Command) -> Command {
     relaxed(command, &client::all_options())
 }
@@ -179,6 +179,7 @@ fn relaxed(command: Command, options: &[Arg]) -> Command {
         true => arg.env(Resettable::Reset),
         false => arg,
     };
+    let command = command.args_override_self(true);
     let command = command.args(more).mut_args(without_empty);
     command.mut_args(|arg| match arg.get_action() {
         ArgAction::SetTrue => {

@@ -163,6 +163,21 @@ mod tests {
     }
 
     #[test]
+    fn the_last_of_two_equal_options_counts() {
+        for (line, name) in [
+            ("x grpc-proxy start", "client-crl-file"),
+            ("x snapshot restore a.db", "name"),
+        ] {
+            let line = format!("{line} --{name} a --{name}=b");
+            let tools = lenient(Tools::<Proxy>::command());
+            let matches = tools.try_get_matches_from(line.split(' ')).unwrap();
+            let (_, group) = matches.subcommand().unwrap();
+            let (_, command) = group.subcommand().unwrap();
+            assert!(command.get_raw(name).unwrap().eq(["b"]), "{line}");
+        }
+    }
+
+    #[test]
     fn the_flags_of_a_member_name_no_tool() {
         for line in [
             "x",

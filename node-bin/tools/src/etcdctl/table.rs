@@ -130,9 +130,7 @@ impl Entry {
     pub(crate) fn command(&self, name: &'static str) -> Command {
         let words = Arg::new("words").num_args(0..).hide(true);
         let usage = format!("etcdctl {} [OPTIONS] {}", self.name, self.arguments);
-        let own = Command::new(name)
-            .override_usage(usage.trim_end().to_owned())
-            .args_override_self(true);
+        let own = Command::new(name).override_usage(usage.trim_end().to_owned());
         if let OfEtcdutl(with_options, _) = self.run {
             return with_options(own).about(self.about);
         }
