@@ -7,9 +7,11 @@ use serde_json::Value;
 
 use super::{puts::Puts, run_cases};
 use crate::{
+    client::{block_on, clients},
     cluster::Cluster,
     compare::{Fault, FaultyCluster, Role, WELL, sandbox},
     go_etcd::{COMPARED, GoEtcd},
+    steps::equal_hashes,
     workspace::{self, Outcome},
 };
 
@@ -58,22 +60,14 @@ fn expected(fault: Fault, is_ours: bool) -> &'static [&'static str] {
         // Go's server ends on a full disk.
         Fault::Full | Fault::Pause => &["reach"],
         Fault::Cut => &["cut-off"],
-        // Ours stays down. Go's ends, or founds a cluster.
+        // Ours stays down. Go's usually ends, or founds a cluster.
         Fault::Wipe => &["reach", "split"],
     }
 }
 
-fn findings(server: &Path, endpoints: &[String], sample: &str) -> Outcome<Vec<Value>> {
+fn findings(server: &Path, endpoints: &[String]) -> Outcome<Vec<Value>> {
     let mut doctor = workspace::program(server);
-    doctor.args([
-        "doctor",
-        "-w",
-        "json",
-        "--fail-on=never",
-        "--sample",
-        sample,
-        "--endpoints",
-    ]);
+    doctor.args(["doctor", "-w", "json", "--fail-on=never", "--endpoints"]);
     let output = workspace::output_of(doctor.arg(endpoints.join(",")))?;
     let json: Value = serde_json::from_str(&output).unwrap_or_default();
     json["findings"]
@@ -99,7 +93,13 @@ fn faulty(server: &Path, program: &Path, fault: Fault, role: Role) -> Outcome<St
     // A disk shows its fault only if somebody writes. Several clients, because an election makes one wait.
     let _load = Puts::start(&endpoints[WELL], 2, 100, 50)?;
     sleep(SETTLING);
-    let found = findings(server, &endpoints, "10s")?;
+    let found = findings(server, &endpoints)?;
+    if fault == Fault::Wipe && !is_ours && found.is_empty() {
+        // A new leader can be fast enough to send Go's member the whole log.
+        let clients = clients(&endpoints)?;
+        equal_hashes(&clients, block_on(clients[0].revision())?)?;
+        return Ok("no finding, because n0 has got all data back".into());
+    }
     let says: Vec<_> = found
         .iter()
         .filter_map(|finding| finding["says"].as_str())
@@ -129,7 +129,7 @@ fn healthy(server: &Path, program: &Path) -> Outcome<String> {
             .map(|endpoint| Puts::start(endpoint, 4, 1000, 40));
         let _load = load.collect::<Outcome<Vec<_>>>()?;
         for run in 1..=HEALTHY_RUNS {
-            let found = findings(server, &endpoints[..1], "3s")?;
+            let found = findings(server, &endpoints[..1])?;
             if !found.is_empty() {
                 return Err(format!("run {run} finds {}", Value::from(found)));
             }
