@@ -8,7 +8,7 @@ use serde_json::Value;
 use crate::{
     backup::output_of,
     cluster::{Cluster, leader_first},
-    member::{MemberProcess, Ports, SERVING, command, eventually, refusal, url},
+    member::{MemberProcess, Ports, SERVING, command, eventually, get, refusal, url},
 };
 
 /// The command of a member whose flags name itself and those before it, as kubeadm writes them.
@@ -27,6 +27,12 @@ fn grow(cluster: &Cluster) -> Vec<MemberProcess> {
     let mut members: Vec<MemberProcess> = Vec::new();
     for (at, ports) in cluster.ports.iter().enumerate() {
         if let Some(first) = members.first() {
+            // A member cannot join before that.
+            eventually("with a cluster version", || {
+                !get(first.ports.peer, "/version")
+                    .1
+                    .contains("\"etcdcluster\":\"not_decided")
+            });
             eventually("added", || {
                 let request = MemberAddRequest {
                     peer_urls: vec![url(ports.peer)],
