@@ -45,6 +45,7 @@ pub use kvstore_bolt as bolt;
 pub use kvstore_pb as pb;
 #[doc(hidden)]
 pub use kvstore_pb::methods;
+pub use metrics::declared::declared_metrics;
 pub use mvcc::{
     Answer, Deferred, Event, EventKind, KeyInterval, KeySet, KeyValueHash, Revision, RowKey,
     is_read_only, is_valid_sort,
@@ -56,4 +57,4 @@ pub use received::{ReceivedError, prepare_received};
 pub use request::Request;
 pub use response::{Applied, Duty, LeaseChange, Response};
 pub use store::{Store, Stored};
-pub use transport_core::metrics::SharedRecorder;
+pub use transport_core::metrics::{Metric, SharedRecorder};

@@ -3,6 +3,8 @@
 //! Each handle is created once, when the store is opened. Names, types and labels are those of etcd; the help texts are
 //! our own.
 
+pub(crate) mod declared;
+
 use std::{
     collections::BTreeSet,
     time::{Duration, SystemTime, UNIX_EPOCH},
@@ -11,16 +13,11 @@ use std::{
 use parking_lot::Mutex;
 use transport_core::{
     MemberId,
-    metrics::{Counter, Gauge, Histogram, Kind, SharedRecorder},
+    metrics::{Counter, Gauge, Histogram, Metric, SharedRecorder},
 };
 
+use self::declared::*;
 use crate::{auth::AuthStore, backend::Sizes, membership::Membership, mvcc::write::Changes};
-
-const ALARMS: &str = "etcd_debugging_server_alarms";
-const APPLY: &str = "etcd_server_apply_duration_seconds";
-const CLUSTER_VERSION: &str = "etcd_cluster_version";
-const KNOWN_PEERS: &str = "etcd_network_known_peers";
-const RANGE: &str = "etcd_server_range_duration_seconds";
 
 /// The handles of all metrics.
 pub(crate) struct StoreMetrics {
@@ -83,68 +80,59 @@ struct Labelled {
 
 impl StoreMetrics {
     /// Registers all metrics.
-    #[rustfmt::skip] // one metric a line
     pub(crate) fn new(recorder: SharedRecorder, slow_after: Duration) -> Self {
-        let describe = |kind, name: &'static str, help| {
-            recorder.describe(kind, name, help);
-            name
-        };
-        let counter = |name, help| recorder.counter(describe(Kind::Counter, name, help), &[]);
-        let gauge = |name, help| recorder.gauge(describe(Kind::Gauge, name, help), &[]);
-        let histogram = |name, help| recorder.histogram(describe(Kind::Histogram, name, help), &[]);
+        let counter = |metric: Metric| metric.counter(&recorder, &[]);
+        let gauge = |metric: Metric| metric.gauge(&recorder, &[]);
+        let histogram = |metric: Metric| metric.histogram(&recorder, &[]);
         // Counted by other parts of the server. They exist from the start with value 0.
-        counter("etcd_debugging_lease_renewed_total", "Leases renewed while leading.").absolute(0);
-        counter("etcd_debugging_server_lease_expired_total", "Leases that expired.").absolute(0);
-        describe(Kind::Gauge, ALARMS, "Alarms that stand.");
-        describe(Kind::Histogram, APPLY, "Time of applying a request.");
-        describe(Kind::Gauge, CLUSTER_VERSION, "1 for the version the cluster runs at.");
-        describe(Kind::Gauge, KNOWN_PEERS, "1 for each member of the cluster.");
-        describe(Kind::Histogram, RANGE, "Time of a range.");
+        counter(LEASES_RENEWED).absolute(0);
+        counter(LEASES_EXPIRED).absolute(0);
         StoreMetrics {
             apply: Mutex::default(),
             slow_after,
-            slow_apply: counter("etcd_server_slow_apply_total", "Requests that took too long to apply or read."),
-            range_time: ["false", "true"].map(|success| recorder.histogram(RANGE, &[("success", success)])),
+            slow_apply: counter(SLOW_APPLY),
+            range_time: ["false", "true"]
+                .map(|success| RANGE.histogram(&recorder, &[("success", success)])),
             labelled: Mutex::default(),
-            auth_revision: gauge("etcd_debugging_auth_revision", "Revision of the auth store."),
-            backlog_bytes: gauge("kvstore_backlog_bytes", "Applied changes that are not in the backend yet."),
-            backlog_waits: counter("kvstore_backlog_waits_total", "How often apply waited for the backend."),
-            backlog_wait: histogram("kvstore_backlog_wait_seconds", "How long apply waited for the backend."),
-            commit: histogram("etcd_disk_backend_commit_duration_seconds", "Time of a backend commit, sync included."),
-            commit_rebalance: histogram("etcd_debugging_disk_backend_commit_rebalance_duration_seconds", "Part of a commit that this backend does not have; always 0."),
-            commit_spill: histogram("etcd_debugging_disk_backend_commit_spill_duration_seconds", "Part of a commit that this backend does not have; always 0."),
-            commit_write: histogram("etcd_debugging_disk_backend_commit_write_duration_seconds", "Time of writing and syncing a batch."),
-            compact_revision: gauge("etcd_debugging_mvcc_compact_revision", "Revision of the last compaction."),
-            compaction_keys: counter("etcd_debugging_mvcc_db_compaction_keys_total", "Rows that compactions deleted."),
-            compaction_last: gauge("etcd_debugging_mvcc_db_compaction_last", "Unix time of the last finished compaction."),
-            compaction_pause: histogram("etcd_debugging_mvcc_db_compaction_pause_duration_milliseconds", "Time of one step of a compaction."),
-            compaction_total: histogram("etcd_debugging_mvcc_db_compaction_total_duration_milliseconds", "Time of a whole compaction."),
-            current_revision: gauge("etcd_debugging_mvcc_current_revision", "Revision of the store."),
-            db_in_use: gauge("etcd_mvcc_db_total_size_in_use_in_bytes", "Size of what the backend holds."),
-            db_size: gauge("etcd_mvcc_db_total_size_in_bytes", "Size of the backend."),
-            defragmentation: histogram("etcd_disk_backend_defrag_duration_seconds", "Time of a defragmentation."),
-            defragmenting: gauge("etcd_disk_defrag_inflight", "Whether a defragmentation is going on."),
-            deletes: counter("etcd_mvcc_delete_total", "Keys deleted."),
-            hash: histogram("etcd_mvcc_hash_duration_seconds", "Time of hashing the whole backend."),
-            hash_revision: histogram("etcd_mvcc_hash_rev_duration_seconds", "Time of hashing the keys up to a revision."),
-            index_pause: histogram("etcd_debugging_mvcc_index_compaction_pause_duration_milliseconds", "Time compaction held the index for one step."),
-            is_learner: gauge("etcd_server_is_learner", "Whether this member is a learner."),
-            keys: gauge("etcd_debugging_mvcc_keys_total", "Keys that exist."),
-            lease_granted: counter("etcd_debugging_lease_granted_total", "Leases granted."),
-            lease_revoked: counter("etcd_debugging_lease_revoked_total", "Leases revoked."),
-            lease_ttl: histogram("etcd_debugging_lease_ttl_total", "Times to live of granted leases."),
-            open_reads: gauge("etcd_mvcc_db_open_read_transactions", "Snapshots of the backend being written."),
-            put_bytes: gauge("etcd_debugging_mvcc_total_put_size_in_bytes", "Bytes of keys and values put since the start."),
-            puts: counter("etcd_mvcc_put_total", "Keys put."),
-            quota: gauge("etcd_server_quota_backend_bytes", "The space quota."),
-            ranges: counter("etcd_mvcc_range_total", "Ranges read."),
-            slow_watchers: gauge("etcd_debugging_mvcc_slow_watcher_total", "Watchers that lag behind."),
-            snapshot: histogram("etcd_disk_backend_snapshot_duration_seconds", "Time of writing a snapshot of the backend."),
-            txns: counter("etcd_mvcc_txn_total", "Transactions with more than one operation."),
-            watch_events: counter("etcd_debugging_mvcc_events_total", "Events sent to watchers."),
-            watch_pending: gauge("etcd_debugging_mvcc_pending_events_total", "Events that wait to be sent."),
-            watch_streams: gauge("etcd_debugging_mvcc_watch_stream_total", "Open watch streams."),
-            watchers: gauge("etcd_debugging_mvcc_watcher_total", "Watchers."),
+            auth_revision: gauge(AUTH_REVISION),
+            backlog_bytes: gauge(BACKLOG_BYTES),
+            backlog_waits: counter(BACKLOG_WAITS),
+            backlog_wait: histogram(BACKLOG_WAIT),
+            commit: histogram(COMMIT),
+            commit_rebalance: histogram(COMMIT_REBALANCE),
+            commit_spill: histogram(COMMIT_SPILL),
+            commit_write: histogram(COMMIT_WRITE),
+            compact_revision: gauge(COMPACT_REVISION),
+            compaction_keys: counter(COMPACTION_KEYS),
+            compaction_last: gauge(COMPACTION_LAST),
+            compaction_pause: histogram(COMPACTION_PAUSE),
+            compaction_total: histogram(COMPACTION_TOTAL),
+            current_revision: gauge(CURRENT_REVISION),
+            db_in_use: gauge(DB_IN_USE),
+            db_size: gauge(DB_SIZE),
+            defragmentation: histogram(DEFRAGMENTATION),
+            defragmenting: gauge(DEFRAGMENTING),
+            deletes: counter(DELETES),
+            hash: histogram(HASH),
+            hash_revision: histogram(HASH_REVISION),
+            index_pause: histogram(INDEX_PAUSE),
+            is_learner: gauge(IS_LEARNER),
+            keys: gauge(KEYS),
+            lease_granted: counter(LEASE_GRANTED),
+            lease_revoked: counter(LEASE_REVOKED),
+            lease_ttl: histogram(LEASE_TTL),
+            open_reads: gauge(OPEN_READS),
+            put_bytes: gauge(PUT_BYTES),
+            puts: counter(PUTS),
+            quota: gauge(QUOTA),
+            ranges: counter(RANGES),
+            slow_watchers: gauge(SLOW_WATCHERS),
+            snapshot: histogram(SNAPSHOT),
+            txns: counter(TXNS),
+            watch_events: counter(WATCH_EVENTS),
+            watch_pending: gauge(WATCH_PENDING),
+            watch_streams: gauge(WATCH_STREAMS),
+            watchers: gauge(WATCHERS),
             recorder,
         }
     }
@@ -167,7 +155,7 @@ impl StoreMetrics {
     fn apply_histogram(&self, op: &'static str, success: bool) -> Histogram {
         let success = if success { "true" } else { "false" };
         let labels = [("version", "v3"), ("op", op), ("success", success)];
-        self.recorder.histogram(APPLY, &labels)
+        APPLY.histogram(&self.recorder, &labels)
     }
 
     pub(crate) fn changed(&self, changes: &Changes) {
@@ -276,8 +264,8 @@ impl StoreMetrics {
     }
 
     pub(crate) fn alarm(&self, member: u64, alarm: &str, raised: bool) {
-        let gauge = self.recorder.gauge(
-            ALARMS,
+        let gauge = ALARMS.gauge(
+            &self.recorder,
             &[
                 ("server_id", &MemberId(member).to_string()),
                 ("alarm_type", alarm),
@@ -297,7 +285,7 @@ impl StoreMetrics {
         let known = |remote: u64| {
             let (local, remote) = (local.to_string(), MemberId(remote).to_string());
             let labels = [("Local", &local[..]), ("Remote", &remote)];
-            self.recorder.gauge(KNOWN_PEERS, &labels)
+            KNOWN_PEERS.gauge(&self.recorder, &labels)
         };
         for gone in labelled.peers.difference(&peers) {
             known(*gone).set(0.0);
@@ -312,7 +300,7 @@ impl StoreMetrics {
             let runs_at = |version: &Option<String>, value| {
                 if let Some(version) = version {
                     let labels = [("cluster_version", &version[..])];
-                    self.recorder.gauge(CLUSTER_VERSION, &labels).set(value);
+                    CLUSTER_VERSION.gauge(&self.recorder, &labels).set(value);
                 }
             };
             runs_at(&labelled.version, 0.0);

@@ -59,6 +59,7 @@ pub use config::NodeConfig;
 pub use durable_log::{DurableLog, DurableLogError, DurableLogOptions};
 pub use error::{ProposeError, ReadError, SnapshotError, StepError, TransferError};
 pub use health::{Health, Trouble};
+pub use metrics::declared_metrics;
 pub use node::Node;
 #[doc(inline)]
 pub use raft_node_wal::{self as wal, disk, snap};
@@ -68,4 +69,4 @@ pub use status::{Leadership, Role, Status};
 #[allow(deprecated, reason = "released")]
 pub use threads::lend_thread;
 pub use transport::Transport;
-pub use transport_core::metrics::SharedRecorder;
+pub use transport_core::metrics::{Metric, SharedRecorder};

@@ -1,8 +1,62 @@
-//! Metrics of the node, with etcd's names. Those of the log and of snapshot files are defined beside them.
+//! Metrics of the node. Most have etcd's names; our own begin with `raft_node_`.
 
-use transport_core::metrics::{Counter, Gauge, Histogram, Kind, SharedRecorder};
+use transport_core::metrics::{Buckets, Counter, Gauge, Histogram, Metric, SharedRecorder};
 
 use crate::{Health, Trouble, admit::DropReason};
+
+transport_core::declare_metrics! {
+    ALL;
+    HAS_LEADER = Gauge Flag "etcd_server_has_leader" [],
+        "1 while a leader is known, 0 otherwise.",
+        "At 0 this member serves no write and no linearizable read.";
+    IS_LEADER = Gauge Flag "etcd_server_is_leader" [],
+        "1 while this member leads, 0 otherwise.",
+        "If the sum over all members is 0, the cluster takes no writes.";
+    LEADER_CHANGES = Counter Count "etcd_server_leader_changes_seen_total" [],
+        "Leaders this member has come to know.",
+        "Growth without a restart means a slow disk, a bad network or too little CPU time.";
+    HEARTBEAT_SEND_FAILURES = Counter Count "etcd_server_heartbeat_send_failures_total" [],
+        "Heartbeats that left late, most often because the disk is slow.",
+        "If it grows, elections are near.";
+    PROPOSALS_APPLIED = Gauge Count "etcd_server_proposals_applied_total" [],
+        "Index of the last entry applied.",
+        "Thousands below the leader's committed index mean that this member does not keep up.";
+    PROPOSALS_COMMITTED = Gauge Count "etcd_server_proposals_committed_total" [],
+        "Index of the last entry known to be committed.",
+        "If it stands still while clients write, this member has no contact with a majority.";
+    PROPOSALS_FAILED = Counter Count "etcd_server_proposals_failed_total" [],
+        "Local proposals that failed.",
+        "Growth means an election, a lost majority or overload.";
+    PROPOSALS_PENDING = Gauge Count "etcd_server_proposals_pending" [],
+        "Local proposals that wait for their result.",
+        "If it grows while few entries are applied, writes are stuck.";
+    READ_INDEXES_FAILED = Counter Count "etcd_server_read_indexes_failed_total" [],
+        "Read index requests nobody answered in time.",
+        "Growth means that linearizable reads fail, for lack of a leader or a majority.";
+    SLOW_READ_INDEXES = Counter Count "etcd_server_slow_read_indexes_total" [],
+        "Read index requests that had to be repeated.",
+        "Growth means that the leader answers late, or that messages are lost.";
+    SNAPSHOT_APPLYING = Gauge Flag "etcd_server_snapshot_apply_in_progress_total" [],
+        "1 while a received snapshot is being installed.",
+        "At 1 this member has old data.";
+    TICK_DELAY = Histogram Seconds "raft_node_tick_delay_seconds" [] in Buckets::Exponential(0.000_25, 2.0, 16),
+        "How late raft's thread has run each tick.",
+        "Delays near the election timeout cause elections; the process lacks CPU time or was paused.";
+    TROUBLE = Gauge Flag "raft_node_trouble" [cause],
+        "1 while this member has a trouble of this cause, 0 otherwise.",
+        "At 1 the disk is full or hangs, or the member applies nothing.";
+    BEHIND = Gauge Flag "raft_node_behind" [],
+        "1 while a trouble keeps this member behind what is committed, 0 otherwise.",
+        "At 1 this member refuses writes and linearizable reads.";
+    MESSAGES_DROPPED = Counter Count "raft_node_messages_dropped_total" [reason],
+        "Received messages that were not handed to raft, by reason.",
+        "Steady growth means overload, or a member that sends impossible messages.";
+}
+
+/// The metrics that a node and its log can record, with their buckets and help texts.
+pub fn declared_metrics() -> Vec<Metric> {
+    [ALL, &raft_node_wal::declared_metrics()].concat()
+}
 
 /// Metric handles of a node, resolved once.
 pub(crate) struct Metrics {
@@ -26,82 +80,35 @@ pub(crate) struct Metrics {
 impl Metrics {
     /// Describes and registers all metrics.
     pub(crate) fn register(recorder: &SharedRecorder) -> Self {
-        let gauge = |name, text| {
-            recorder.describe(Kind::Gauge, name, text);
-            let gauge = recorder.gauge(name, &[]);
+        let gauge = |metric: Metric| {
+            let gauge = metric.gauge(recorder, &[]);
             gauge.set(0.0);
             gauge
         };
-        let counter = |name, text| {
-            recorder.describe(Kind::Counter, name, text);
-            let counter = recorder.counter(name, &[]);
+        let counter = |metric: Metric| {
+            let counter = metric.counter(recorder, &[]);
             counter.increment(0);
             counter
         };
-        let dropped = "raft_node_messages_dropped_total";
-        let text = "Received messages that were not handed to raft, by reason.";
-        recorder.describe(Kind::Counter, dropped, text);
-        let trouble = "raft_node_trouble";
-        let text = "1 while this member has a trouble of this cause, 0 otherwise.";
-        recorder.describe(Kind::Gauge, trouble, text);
-        let tick_delay = "raft_node_tick_delay_seconds";
-        let text = "How late raft's thread has run each tick. Delays near the election timeout cause elections.";
-        recorder.describe(Kind::Histogram, tick_delay, text);
         let metrics = Metrics {
-            has_leader: gauge(
-                "etcd_server_has_leader",
-                "1 while a leader is known, 0 otherwise.",
-            ),
-            is_leader: gauge(
-                "etcd_server_is_leader",
-                "1 while this member leads, 0 otherwise.",
-            ),
-            leader_changes: counter(
-                "etcd_server_leader_changes_seen_total",
-                "Leaders this member has come to know.",
-            ),
-            heartbeat_send_failures: counter(
-                "etcd_server_heartbeat_send_failures_total",
-                "Heartbeats that left late, most often because the disk is slow.",
-            ),
-            proposals_applied: gauge(
-                "etcd_server_proposals_applied_total",
-                "Index of the last entry applied.",
-            ),
-            proposals_committed: gauge(
-                "etcd_server_proposals_committed_total",
-                "Index of the last entry known to be committed.",
-            ),
-            proposals_failed: counter(
-                "etcd_server_proposals_failed_total",
-                "Local proposals that failed.",
-            ),
-            proposals_pending: gauge(
-                "etcd_server_proposals_pending",
-                "Local proposals that wait for their result.",
-            ),
-            read_indexes_failed: counter(
-                "etcd_server_read_indexes_failed_total",
-                "Read index requests nobody answered in time.",
-            ),
-            slow_read_indexes: counter(
-                "etcd_server_slow_read_indexes_total",
-                "Read index requests that had to be repeated.",
-            ),
-            snapshot_applying: gauge(
-                "etcd_server_snapshot_apply_in_progress_total",
-                "1 while a received snapshot is being installed.",
-            ),
-            tick_delay: recorder.histogram(tick_delay, &[]),
-            behind: gauge(
-                "raft_node_behind",
-                "1 while a trouble keeps this member behind what is committed, 0 otherwise.",
-            ),
+            has_leader: gauge(HAS_LEADER),
+            is_leader: gauge(IS_LEADER),
+            leader_changes: counter(LEADER_CHANGES),
+            heartbeat_send_failures: counter(HEARTBEAT_SEND_FAILURES),
+            proposals_applied: gauge(PROPOSALS_APPLIED),
+            proposals_committed: gauge(PROPOSALS_COMMITTED),
+            proposals_failed: counter(PROPOSALS_FAILED),
+            proposals_pending: gauge(PROPOSALS_PENDING),
+            read_indexes_failed: counter(READ_INDEXES_FAILED),
+            slow_read_indexes: counter(SLOW_READ_INDEXES),
+            snapshot_applying: gauge(SNAPSHOT_APPLYING),
+            tick_delay: TICK_DELAY.histogram(recorder, &[]),
+            behind: gauge(BEHIND),
             troubles: std::array::from_fn(|at| {
-                recorder.gauge(trouble, &[("cause", Trouble::ALL[at].as_str())])
+                TROUBLE.gauge(recorder, &[("cause", Trouble::ALL[at].as_str())])
             }),
             dropped: DropReason::ALL
-                .map(|reason| recorder.counter(dropped, &[("reason", reason.as_str())])),
+                .map(|reason| MESSAGES_DROPPED.counter(recorder, &[("reason", reason.as_str())])),
         };
         metrics.show(Health::Well);
         metrics
@@ -118,71 +125,5 @@ impl Metrics {
     /// Counts a received message that was dropped.
     pub(crate) fn message_dropped(&self, reason: DropReason) {
         self.dropped[reason as usize].increment(1);
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use std::{collections::BTreeMap, sync::Arc};
-
-    use metrics::{Key, KeyName, Metadata, Recorder, SharedString, Unit};
-    use parking_lot::Mutex;
-
-    use super::*;
-
-    #[derive(Default)]
-    struct Names {
-        described: Mutex<BTreeMap<String, char>>,
-        registered: Mutex<BTreeMap<String, char>>,
-    }
-
-    impl Recorder for Names {
-        fn describe_counter(&self, key: KeyName, _: Option<Unit>, _: SharedString) {
-            let before = self.described.lock().insert(key.as_str().into(), 'c');
-            assert_eq!(before, None, "described once");
-        }
-        fn describe_gauge(&self, key: KeyName, _: Option<Unit>, _: SharedString) {
-            let before = self.described.lock().insert(key.as_str().into(), 'g');
-            assert_eq!(before, None, "described once");
-        }
-        fn describe_histogram(&self, _: KeyName, _: Option<Unit>, _: SharedString) {}
-        fn register_counter(&self, key: &Key, _: &Metadata<'_>) -> Counter {
-            self.registered.lock().insert(key.name().into(), 'c');
-            Counter::noop()
-        }
-        fn register_gauge(&self, key: &Key, _: &Metadata<'_>) -> Gauge {
-            self.registered.lock().insert(key.name().into(), 'g');
-            Gauge::noop()
-        }
-        fn register_histogram(&self, _: &Key, _: &Metadata<'_>) -> Histogram {
-            Histogram::noop()
-        }
-    }
-
-    #[test]
-    fn names_and_types_are_etcds() {
-        let names = Arc::new(Names::default());
-        let metrics = Metrics::register(&SharedRecorder::new(names.clone()));
-        assert_eq!(metrics.dropped.len(), DropReason::ALL.len());
-        let expected: BTreeMap<String, char> = [
-            ("etcd_server_has_leader", 'g'),
-            ("etcd_server_heartbeat_send_failures_total", 'c'),
-            ("etcd_server_is_leader", 'g'),
-            ("etcd_server_leader_changes_seen_total", 'c'),
-            ("etcd_server_proposals_applied_total", 'g'),
-            ("etcd_server_proposals_committed_total", 'g'),
-            ("etcd_server_proposals_failed_total", 'c'),
-            ("etcd_server_proposals_pending", 'g'),
-            ("etcd_server_read_indexes_failed_total", 'c'),
-            ("etcd_server_slow_read_indexes_total", 'c'),
-            ("etcd_server_snapshot_apply_in_progress_total", 'g'),
-            ("raft_node_behind", 'g'),
-            ("raft_node_messages_dropped_total", 'c'),
-            ("raft_node_trouble", 'g'),
-        ]
-        .map(|(name, kind)| (name.into(), kind))
-        .into();
-        assert_eq!(*names.registered.lock(), expected);
-        assert_eq!(*names.described.lock(), expected);
     }
 }

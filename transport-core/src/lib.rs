@@ -12,7 +12,7 @@
 //! | [`route`] | the channel for a message |
 //! | [`lane`] | queues with a limit in bytes, in which heartbeats never wait |
 //! | [`status`] | whether a peer is reachable |
-//! | [`metrics`] | metric handles for the crates above this one |
+//! | [`metrics`] | declarations and handles of metrics, for the crates above this one |
 //! | [`failpoint`](mod@failpoint) | places where tests end or delay a member |
 //!
 //! **Architecture invariant.** Nothing here does I/O, reads a clock, spawns a task, logs or depends on a runtime. The

@@ -1,9 +1,11 @@
-//! Metric handles, for the crates that build on this one; this one has no metrics.
+//! Declarations and handles of metrics, for the crates that build on this one; this one has no metrics.
 //!
-//! They are those of the `metrics` crate. Without a recorder they are empty, and using them costs a comparison.
+//! The handles are those of the `metrics` crate. Without a recorder they are empty, and using them costs a comparison.
 
+mod declared;
 mod recorded;
 
+pub use declared::{Buckets, Labels, Metric, Unit};
 pub use recorded::{Counter, Gauge, Histogram, SharedRecorder};
 
 /// The type of a metric.

@@ -103,7 +103,10 @@ pub use net::{
     client,
     connection_limit::{ConnectionLimit, ConnectionPermit},
 };
-pub use observe::{ended_series::EndedSeries, registry::histogram_buckets};
+pub use observe::{
+    ended_series::EndedSeries,
+    registry::{declared_metrics, histogram_buckets},
+};
 pub use port::{
     listener::{serve_connection, serve_peers},
     response_body::PeerBody,
@@ -116,7 +119,10 @@ pub use snapshot::{
     traits::{OutgoingSnapshot, SnapshotSink, SnapshotSource, SnapshotWriter},
 };
 pub use transport::Transport;
-pub use transport_core::{ClusterId, MemberId, metrics::SharedRecorder};
+pub use transport_core::{
+    ClusterId, MemberId,
+    metrics::{Metric, SharedRecorder},
+};
 pub use transport_http_net::{HandshakeCause, HandshakeError, HandshakeFailures, UrlError};
 #[cfg(feature = "tls")]
 #[doc(inline)]

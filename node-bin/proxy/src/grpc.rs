@@ -34,7 +34,7 @@ use node_go::{
     http::{build_response, error, not_found},
 };
 use node_host::{listen::listen_on, open_files::ConnectionShares, tls};
-use node_telemetry::metrics::{self, Metrics};
+use node_telemetry::metrics::{self, Metrics, declared};
 use transport_http::{
     ConnectionLimit, HandshakeFailures, UrlError,
     client::Client as HttpClient,
@@ -62,12 +62,6 @@ const DIAL_TIMEOUT: Duration = Duration::from_secs(5);
 const PATIENCE: Duration = Duration::from_secs(1);
 /// Largest request, unless `--max-recv-bytes` is larger. Members refuse far smaller ones by default.
 const REQUEST_BYTES_MIN: usize = 32 << 20;
-/// Counters of Go's cache, which is never used here. Dashboards read them.
-const CACHE_COUNTERS: [&str; 3] = [
-    "etcd_grpc_proxy_cache_hits_total",
-    "etcd_grpc_proxy_cache_keys_total",
-    "etcd_grpc_proxy_cache_misses_total",
-];
 
 #[derive(Args)]
 pub struct GrpcProxy {
@@ -206,8 +200,13 @@ impl GrpcProxy {
         let first = config.endpoints.first().ok_or(UrlError::None)?;
         let scraped = endpoint::parse(first, config.prefers_tls())?;
         let cluster = Client::new(config).map_err(|error| ProxyError::Flag(error.to_string()))?;
-        for name in CACHE_COUNTERS {
-            recorder.counter(name, &[]).increment(0);
+        // Dashboards read the counters of Go's cache.
+        for metric in [
+            declared::CACHE_HITS,
+            declared::CACHE_KEYS,
+            declared::CACHE_MISSES,
+        ] {
+            metric.counter(&recorder, &[]).increment(0);
         }
         let namespace = Namespace(self.namespace.clone().into());
         Ok(Proxy {

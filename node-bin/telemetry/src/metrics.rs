@@ -3,8 +3,12 @@
 //! Names, types, labels and buckets are etcd's, because dashboards and alerts depend on them. Invariant: every
 //! histogram has buckets; without them the exporter would write a summary.
 
-mod buckets;
 mod counters;
+// For the crates of the server only.
+#[doc(hidden)]
+pub mod declared;
+#[cfg(test)]
+mod page;
 mod process;
 #[cfg(test)]
 #[allow(dead_code, reason = "each test uses its part")]
@@ -19,7 +23,8 @@ use std::{
 
 use metrics_exporter_prometheus::{BuildError, Matcher, PrometheusBuilder, PrometheusHandle};
 use tokio_util::sync::CancellationToken;
-pub use transport_core::metrics::SharedRecorder;
+use transport_core::metrics::Buckets;
+pub use transport_core::metrics::{Metric, SharedRecorder};
 use transport_http::EndedSeries;
 
 use self::counters::{Counters, CountingRecorder};
@@ -28,6 +33,20 @@ pub use self::server::{HealthCheck, RequestKind, ServerMetrics};
 /// Interval of the exporter's upkeep. Until then it keeps every histogram sample: at 10^6 samples a second, one run
 /// frees about 40 MB.
 const UPKEEP: Duration = Duration::from_secs(2);
+
+/// The metrics of all layers of a member, with their buckets and help texts.
+pub fn declared_metrics() -> Vec<Metric> {
+    [
+        &transport_http::declared_metrics(),
+        &raft_node::declared_metrics(),
+        &kvstore::declared_metrics(),
+        declared::OF_MEMBER,
+        declared::OF_CALLS,
+        declared::OF_BUDGET,
+        declared::OF_PROCESS,
+    ]
+    .concat()
+}
 
 /// The metrics of one member; cheap to clone.
 #[derive(Clone)]
@@ -42,9 +61,13 @@ pub struct Metrics {
 impl Metrics {
     /// Creates a separate recorder, so that several members in one process do not share metrics.
     pub fn new() -> Result<Metrics, BuildError> {
-        let mut builder = PrometheusBuilder::new().set_buckets(&buckets::default())?;
-        for (name, buckets) in buckets::table() {
-            builder = builder.set_buckets_for_metric(Matcher::Full(name.into()), &buckets)?;
+        // A program that embeds a member may register histograms of its own.
+        let mut builder = PrometheusBuilder::new().set_buckets(&Buckets::USUAL.bounds())?;
+        for metric in declared_metrics() {
+            if let Some(buckets) = metric.buckets {
+                let name = Matcher::Full(metric.name.into());
+                builder = builder.set_buckets_for_metric(name, &buckets.bounds())?;
+            }
         }
         let exporter = builder.build_recorder();
         let (handle, counters) = (exporter.handle(), Arc::<Counters>::default());
@@ -126,6 +149,16 @@ mod tests {
                 .differences(&histograms),
             [""; 0]
         );
+    }
+
+    #[test]
+    fn the_histograms_of_the_transport_have_their_own_buckets() {
+        let metrics = Metrics::new().unwrap();
+        for (name, bounds) in transport_http::histogram_buckets() {
+            metrics.recorder.histogram(name, &[]).record(1.0);
+            let scrape = Scrape::parse(&metrics.render()).unwrap();
+            assert_eq!(scrape.families[name].bounds, bounds, "{name}");
+        }
     }
 
     #[tokio::test]

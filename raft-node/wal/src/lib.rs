@@ -30,7 +30,7 @@ pub mod snap;
 mod writer;
 mod zeros;
 
-pub use metrics::WalMetrics;
+pub use metrics::{WalMetrics, declared_metrics};
 pub use replay::{entries, exists, snapshots, verify};
 pub use writer::Wal;
 

@@ -1,6 +1,33 @@
-//! The log's metrics, with etcd's names.
+//! The metrics of the log and of snapshot files, with etcd's names.
 
-use transport_core::metrics::{Gauge, Histogram, Kind, SharedRecorder};
+use transport_core::metrics::{Buckets, Gauge, Histogram, Metric, SharedRecorder};
+
+transport_core::declare_metrics! {
+    pub(crate) ALL;
+    FSYNC = Histogram Seconds "etcd_disk_wal_fsync_duration_seconds" [] in Buckets::USUAL,
+        "Duration of fdatasync of the write-ahead log.",
+        "If 1 of 100 takes more than 10 ms, the disk is slow; every write waits for it.";
+    WRITE = Histogram Seconds "etcd_disk_wal_write_duration_seconds" [] in Buckets::USUAL,
+        "Duration of one write to the write-ahead log.",
+        "Milliseconds mean that the system holds writers back, for lack of memory or of disk speed.";
+    WRITE_BYTES = Gauge Bytes "etcd_disk_wal_write_bytes_total" [],
+        "Bytes written to the write-ahead log.",
+        "A rate near that of the disk makes syncs slow.";
+    SNAP_SAVE = Histogram Seconds "etcd_debugging_snap_save_total_duration_seconds" [] in Buckets::USUAL,
+        "Duration of saving a snapshot file.",
+        "The file is small, so a long time means a slow disk.";
+    SNAP_MARSHALLING = Histogram Seconds "etcd_debugging_snap_save_marshalling_duration_seconds" [] in Buckets::USUAL,
+        "Duration of encoding a snapshot file.",
+        "More than a millisecond means too little CPU time.";
+    SNAP_FSYNC = Histogram Seconds "etcd_snap_fsync_duration_seconds" [] in Buckets::USUAL,
+        "Duration of writing and syncing a snapshot file.",
+        "The file is small, so a long time means a slow disk.";
+}
+
+/// The metrics of the log and of snapshot files, with their buckets and help texts.
+pub fn declared_metrics() -> Vec<Metric> {
+    ALL.to_vec()
+}
 
 /// Metric handles of a [`super::Wal`]; the default records nothing.
 #[derive(Clone, Debug)]
@@ -13,25 +40,10 @@ pub struct WalMetrics {
 impl WalMetrics {
     /// Describes and registers the metrics.
     pub fn register(recorder: &SharedRecorder) -> Self {
-        let histogram = |name, text| {
-            recorder.describe(Kind::Histogram, name, text);
-            recorder.histogram(name, &[])
-        };
-        let (bytes, text) = (
-            "etcd_disk_wal_write_bytes_total",
-            "Bytes written to the write-ahead log.",
-        );
-        recorder.describe(Kind::Gauge, bytes, text);
         WalMetrics {
-            fsync_seconds: histogram(
-                "etcd_disk_wal_fsync_duration_seconds",
-                "Duration of fdatasync of the write-ahead log.",
-            ),
-            write_seconds: histogram(
-                "etcd_disk_wal_write_duration_seconds",
-                "Duration of one write to the write-ahead log.",
-            ),
-            write_bytes: recorder.gauge(bytes, &[]),
+            fsync_seconds: FSYNC.histogram(recorder, &[]),
+            write_seconds: WRITE.histogram(recorder, &[]),
+            write_bytes: WRITE_BYTES.gauge(recorder, &[]),
         }
     }
 }

@@ -14,13 +14,14 @@ use std::{
 use bytes::Bytes;
 use prost::Message as _;
 use transport_core::{
-    metrics::{Histogram, Kind, SharedRecorder},
+    metrics::{Histogram, SharedRecorder},
     raftpb::{Snapshot, decode_snapshot},
 };
 
 use crate::{
     WalSnapshot,
     disk::{Access, Disk, DiskError, During, is_full, read_full},
+    metrics::{SNAP_FSYNC, SNAP_MARSHALLING, SNAP_SAVE},
 };
 
 /// Snapshot files to keep: etcd's default for `--max-snapshots`.
@@ -295,23 +296,10 @@ pub struct SnapMetrics {
 impl SnapMetrics {
     /// Describes and registers the metrics.
     pub fn register(recorder: &SharedRecorder) -> Self {
-        let histogram = |name, text| {
-            recorder.describe(Kind::Histogram, name, text);
-            recorder.histogram(name, &[])
-        };
         SnapMetrics {
-            save: histogram(
-                "etcd_debugging_snap_save_total_duration_seconds",
-                "Duration of saving a snapshot file.",
-            ),
-            marshalling: histogram(
-                "etcd_debugging_snap_save_marshalling_duration_seconds",
-                "Duration of encoding a snapshot file.",
-            ),
-            fsync: histogram(
-                "etcd_snap_fsync_duration_seconds",
-                "Duration of writing and syncing a snapshot file.",
-            ),
+            save: SNAP_SAVE.histogram(recorder, &[]),
+            marshalling: SNAP_MARSHALLING.histogram(recorder, &[]),
+            fsync: SNAP_FSYNC.histogram(recorder, &[]),
         }
     }
 }

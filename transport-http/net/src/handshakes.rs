@@ -3,14 +3,25 @@
 use std::{fmt, net::SocketAddr, sync::OnceLock};
 
 use tracing::field;
-use transport_core::metrics::{Counter, Kind, SharedRecorder};
+use transport_core::metrics::{Counter, SharedRecorder};
 
 use super::{introduction::Introduction, log_gate::LogGate};
 use crate::error::{HandshakeCause, HandshakeError};
 
-const METRIC: &str = "rafthttp_handshake_failures_total";
-const HELP: &str =
-    "Connections of members and clients that failed before their first request, by side and cause.";
+transport_core::declare_metrics! {
+    pub METRICS;
+    FAILURES = Counter Count "rafthttp_handshake_failures_total" [side, cause],
+        "Connections of members and clients that failed before their first request, by side and cause.",
+        "Growth with a cause other than `closed` means a wrong certificate or scheme.";
+}
+
+/// The causes that an alert counts. Their series begin at 0, because a rate misses the first value of a series.
+const ALERTED: [HandshakeCause; 4] = [
+    HandshakeCause::UnknownAuthority,
+    HandshakeCause::Expired,
+    HandshakeCause::Revoked,
+    HandshakeCause::Name,
+];
 
 /// Which side of a connection this member was.
 #[derive(Clone, Copy, Debug)]
@@ -37,7 +48,7 @@ impl Side {
 pub struct HandshakeFailures {
     side: Side,
     recorder: SharedRecorder,
-    /// The series of a cause is registered with its first failure.
+    /// The series of a cause is registered with its first failure, unless it is [`ALERTED`].
     counters: [OnceLock<Counter>; HandshakeCause::ALL.len()],
     gates: [LogGate; HandshakeCause::ALL.len()],
 }
@@ -45,12 +56,16 @@ pub struct HandshakeFailures {
 impl HandshakeFailures {
     #[doc(hidden)]
     pub fn new(recorder: SharedRecorder, side: Side) -> Self {
-        HandshakeFailures {
+        let failures = HandshakeFailures {
             side,
             recorder,
             counters: Default::default(),
             gates: Default::default(),
+        };
+        for cause in ALERTED {
+            failures.counter(cause).increment(0);
         }
+        failures
     }
 
     /// Failures on a port for clients.
@@ -116,14 +131,16 @@ impl HandshakeFailures {
 
     /// Counts a failure. Returns what [`LogGate::open`] says for its cause.
     fn record(&self, cause: HandshakeCause) -> Option<u64> {
-        // `ALL` lists the causes in declaration order.
-        let counter = self.counters[cause as usize].get_or_init(|| {
-            self.recorder.describe(Kind::Counter, METRIC, HELP);
-            let labels = [("side", self.side.name()), ("cause", cause.as_str())];
-            self.recorder.counter(METRIC, &labels)
-        });
-        counter.increment(1);
+        self.counter(cause).increment(1);
         self.gates[cause as usize].open()
+    }
+
+    fn counter(&self, cause: HandshakeCause) -> &Counter {
+        // `ALL` lists the causes in declaration order.
+        self.counters[cause as usize].get_or_init(|| {
+            let labels = [("side", self.side.name()), ("cause", cause.as_str())];
+            FAILURES.counter(&self.recorder, &labels)
+        })
     }
 }
 

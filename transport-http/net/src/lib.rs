@@ -32,7 +32,10 @@ pub use url::PeerUrl;
 #[doc(hidden)]
 pub mod internal {
     pub use crate::{
-        handshakes::Side, introduction::Introduction, log_gate::LogGate, race::race,
+        handshakes::{FAILURES, METRICS, Side},
+        introduction::Introduction,
+        log_gate::LogGate,
+        race::race,
         resolver::Resolver,
     };
 }

@@ -2,9 +2,7 @@
 
 use std::sync::OnceLock;
 
-use transport_core::metrics::{Counter, SharedRecorder};
-
-use super::registry::{Labels, Metric};
+use transport_core::metrics::{Counter, Labels, Metric, SharedRecorder};
 
 /// One counter per value of a label. A value's series is registered when the value is first counted.
 ///
@@ -12,7 +10,7 @@ use super::registry::{Labels, Metric};
 /// lock.
 pub(crate) struct CounterVec {
     recorder: SharedRecorder,
-    metric: Metric,
+    metric: &'static Metric,
     /// The labels that do not vary.
     labels: Vec<(&'static str, String)>,
     /// Name of the label that varies.
@@ -29,7 +27,7 @@ struct Counted {
 impl CounterVec {
     pub(crate) fn new(
         recorder: &SharedRecorder,
-        metric: Metric,
+        metric: &'static Metric,
         labels: &Labels<'_>,
         label: &'static str,
     ) -> Self {
@@ -41,6 +39,15 @@ impl CounterVec {
             label,
             first: OnceLock::new(),
         }
+    }
+
+    /// Registers the series of these values at once. An alert needs that, because a rate misses the first value of a
+    /// series.
+    pub(crate) fn starting_at_zero(self, values: impl IntoIterator<Item = &'static str>) -> Self {
+        for value in values {
+            self.register(value).counter.increment(0);
+        }
+        self
     }
 
     /// Adds `by` to the counter of `value`.

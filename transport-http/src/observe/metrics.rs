@@ -23,6 +23,16 @@ pub(crate) const UNKNOWN_SNAPSHOT_SENDER: &str = "UNKNOWN_SNAPSHOT_SENDER";
 /// The `Remote` label of a member that is neither a peer nor a remote.
 const UNKNOWN_REMOTE: &str = "unknown";
 
+/// The reasons for a drop that an alert counts.
+const OVERLOAD: [DropReason; 4] = [
+    DropReason::ControlFull,
+    DropReason::BulkFull,
+    DropReason::ProcessFull,
+    DropReason::TooLong,
+];
+/// The causes for the end of a stream. An alert counts all of them.
+pub(crate) const STREAM_ENDS: [&str; 4] = ["ended", "connection", "frame", "silent"];
+
 /// One batch in this many is timed: the clock and the histogram cost as much as a small message.
 pub(crate) const TIMED_EVERY: u32 = 16;
 
@@ -48,8 +58,8 @@ impl Metrics {
     pub(crate) fn new(recorder: SharedRecorder, local: MemberId) -> Self {
         Metrics {
             handshakes: HandshakeFailures::new(recorder.clone(), Side::Accept),
-            unrouted: DroppedMessages::new(&recorder, UNKNOWN_REMOTE, "none"),
-            posted_by_strangers: DroppedMessages::new(&recorder, UNKNOWN_REMOTE, "post"),
+            unrouted: DroppedMessages::new(&recorder, UNKNOWN_REMOTE, "none", &[]),
+            posted_by_strangers: DroppedMessages::new(&recorder, UNKNOWN_REMOTE, "post", &[]),
             entry_encodes: ENTRY_ENCODES.counter(&recorder, &[]),
             received_heartbeat_bytes: RECEIVED_BYTES.counter(&recorder, &[("From", "0")]),
             ended: EndedSeries::default(),
@@ -79,7 +89,7 @@ impl Metrics {
             received_bytes: RECEIVED_BYTES.counter(&self.recorder, &[("From", remote)]),
             received_failures: RECEIVED_FAILURES.counter(&self.recorder, &[("From", remote)]),
             round_trip: ROUND_TRIP_SECONDS.histogram(&self.recorder, &[("To", remote)]),
-            posted: DroppedMessages::new(&self.recorder, remote, "post"),
+            posted: DroppedMessages::new(&self.recorder, remote, "post", &[]),
             recorder: self.recorder.clone(),
             remote: label,
         }
@@ -163,7 +173,7 @@ impl PeerMetrics {
         QueueMetrics {
             bytes: QUEUE_BYTES.gauge(&self.recorder, &labels),
             wait: QUEUE_WAIT_SECONDS.histogram(&self.recorder, &labels[1..]),
-            dropped: DroppedMessages::new(&self.recorder, remote, queue),
+            dropped: DroppedMessages::new(&self.recorder, remote, queue, &OVERLOAD),
         }
     }
 
@@ -173,7 +183,7 @@ impl PeerMetrics {
         StreamOutMetrics {
             attached: STREAM_ATTACHED.gauge(&self.recorder, &labels),
             flush_bytes: FLUSH_BYTES.histogram(&self.recorder, &labels[1..]),
-            flushes: CounterVec::new(&self.recorder, FLUSHES, &labels[1..], "cause"),
+            flushes: CounterVec::new(&self.recorder, &FLUSHES, &labels[1..], "cause"),
             encode_seconds: ENCODE_SECONDS.histogram(&self.recorder, &labels[1..]),
         }
     }
@@ -182,8 +192,9 @@ impl PeerMetrics {
     pub(crate) fn stream_in(&self, stream: &'static str) -> StreamInMetrics {
         let labels = [("Remote", self.remote.as_str()), ("stream", stream)];
         StreamInMetrics {
-            reconnects: CounterVec::new(&self.recorder, RECONNECTS, &labels, "cause"),
-            dial_failures: CounterVec::new(&self.recorder, DIAL_FAILURES, &labels, "cause"),
+            reconnects: CounterVec::new(&self.recorder, &RECONNECTS, &labels, "cause")
+                .starting_at_zero(STREAM_ENDS),
+            dial_failures: CounterVec::new(&self.recorder, &DIAL_FAILURES, &labels, "cause"),
             decode_seconds: DECODE_SECONDS.histogram(&self.recorder, &labels[1..]),
         }
     }
@@ -217,10 +228,16 @@ pub(crate) struct QueueMetrics {
 pub(crate) struct DroppedMessages(Arc<CounterVec>);
 
 impl DroppedMessages {
-    fn new(recorder: &SharedRecorder, remote: &str, queue: &'static str) -> Self {
+    fn new(
+        recorder: &SharedRecorder,
+        remote: &str,
+        queue: &'static str,
+        alerted: &[DropReason],
+    ) -> Self {
         let labels = [("Remote", remote), ("queue", queue)];
-        let counters = CounterVec::new(recorder, DROPPED_MESSAGES, &labels, "reason");
-        DroppedMessages(Arc::new(counters))
+        let counters = CounterVec::new(recorder, &DROPPED_MESSAGES, &labels, "reason");
+        let alerted = alerted.iter().map(|reason| reason.as_str());
+        DroppedMessages(Arc::new(counters.starting_at_zero(alerted)))
     }
 
     pub(crate) fn count(&self, reason: DropReason, messages: usize) {

@@ -26,7 +26,7 @@ use crate::{
     environment::PeerContext,
     error::ClientError,
     net::http_connection::HttpConnection,
-    observe::metrics::{StreamInMetrics, TIMED_EVERY},
+    observe::metrics::{STREAM_ENDS, StreamInMetrics, TIMED_EVERY},
     stream::{
         dial::{DialError, DialPace, dial},
         inbox::Inbox,
@@ -64,11 +64,12 @@ enum StreamEnd {
 impl StreamEnd {
     /// The cause's name in metrics.
     fn cause(&self) -> &'static str {
+        let [ended, connection, frame, silent] = STREAM_ENDS;
         match self {
-            StreamEnd::Ended => "ended",
-            StreamEnd::Connection(_) => "connection",
-            StreamEnd::Frame(_) => "frame",
-            StreamEnd::Silent(_) => "silent",
+            StreamEnd::Ended => ended,
+            StreamEnd::Connection(_) => connection,
+            StreamEnd::Frame(_) => frame,
+            StreamEnd::Silent(_) => silent,
         }
     }
 }

@@ -70,6 +70,13 @@ async fn a_scrape_has_etcds_names() {
         );
         assert!(text.contains(series), "{series} in\n{text}");
     }
+    for alerted in [
+        "rafthttp_dropped_messages_total{Remote=\"b\",queue=\"streamMsg\",reason=\"bulk_full\"} 0",
+        "rafthttp_reconnects_total{Remote=\"b\",stream=\"streamMsg\",cause=\"silent\"} 0",
+        "rafthttp_handshake_failures_total{side=\"accept\",cause=\"expired\"} 0",
+    ] {
+        assert!(text.contains(alerted), "{alerted} in\n{text}");
+    }
     // The series of a removed peer disappear, and reappear with their old counts when it is added again.
     let ended = transport.ended_series();
     assert_eq!(ended.strip(text.clone()), text);

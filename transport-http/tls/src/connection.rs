@@ -2,11 +2,16 @@
 //!
 //! Invariant: a connection is returned only if it has passed all checks.
 
-use std::{fmt, io, net::IpAddr, sync::Arc, time::Duration};
+use std::{
+    fmt, io,
+    net::IpAddr,
+    sync::Arc,
+    time::{Duration, SystemTime},
+};
 
 use rustls::{pki_types::ServerName, server};
 use tokio::net::TcpListener;
-use tokio_rustls::LazyConfigAcceptor;
+use tokio_rustls::{LazyConfigAcceptor, client::TlsStream};
 use transport_http_net::{
     Accepted, Acceptor, BoxFuture, BoxIo, Connector, Dialled, HandshakeCause, HandshakeError,
     PeerUrl, TcpConnector, internal::Introduction,
@@ -15,6 +20,7 @@ use transport_http_net::{
 use super::{
     alert::Alerted,
     certificate::CertificateNames,
+    fields::Fields,
     refusal::{explained, unreadable},
     reload::Tls,
 };
@@ -35,6 +41,29 @@ impl TlsConnector {
     /// Uses TLS over the connections of `inner`, which gets the http form of each URL.
     pub fn over(inner: Arc<dyn Connector>, tls: Tls) -> Self {
         TlsConnector { inner, tls }
+    }
+
+    /// Makes a handshake with `url`, and returns when the certificate of that side ends. The caller sets the deadline.
+    ///
+    /// # Errors
+    /// Those of [`Connector::connect`].
+    pub async fn certificate_end(
+        &self,
+        url: &PeerUrl,
+        user_timeout: Duration,
+    ) -> io::Result<SystemTime> {
+        let io = self.inner.connect(&url.to_plain(), user_timeout).await?;
+        let stream = self
+            .tls
+            .handshake(io, url)
+            .await
+            .map_err(io::Error::other)?;
+        let shown = stream.get_ref().1.peer_certificates().unwrap_or_default();
+        let validity = shown
+            .first()
+            .and_then(|own| Fields::read(own).ok()?.validity());
+        let [_, end] = validity.ok_or_else(|| io::Error::other("the certificate has no end"))?;
+        Ok(SystemTime::UNIX_EPOCH + Duration::from_secs(end.as_secs()))
     }
 }
 
@@ -113,6 +142,14 @@ pub struct SecureConnection {
 
 impl Tls {
     async fn connect(&self, io: BoxIo, url: &PeerUrl) -> Result<BoxIo, HandshakeError> {
+        Ok(Box::new(Alerted::new(self.handshake(io, url).await?)))
+    }
+
+    async fn handshake(
+        &self,
+        io: BoxIo,
+        url: &PeerUrl,
+    ) -> Result<TlsStream<BoxIo>, HandshakeError> {
         let name = ServerName::try_from(url.host().to_owned()).map_err(|error| {
             HandshakeError::new(
                 HandshakeCause::Name,
@@ -122,7 +159,7 @@ impl Tls {
         let config = self.current().await.client.clone();
         let handshake = tokio_rustls::TlsConnector::from(config).connect(name, io);
         let hint = "the other side's URL says https and its port is plain";
-        Ok(Box::new(Alerted::new(explained(handshake, hint).await?)))
+        explained(handshake, hint).await
     }
 
     /// Does the handshake of an accepted connection. The caller sets the deadline.

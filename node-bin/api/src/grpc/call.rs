@@ -110,6 +110,20 @@ impl<B: ServerBackend> Call<'_, B> {
         }
     }
 
+    /// Counts a failure of a stream in the `direction` `send` or `receive`. As in etcd, a client that leaves is none.
+    pub(super) fn on_stream<T>(
+        &self,
+        direction: &'static str,
+        api: &'static str,
+        outcome: Result<T>,
+    ) -> Result<T> {
+        outcome.inspect_err(|error| {
+            if *error != ServerError::Canceled {
+                self.services.server.stream_failed(direction, api);
+            }
+        })
+    }
+
     /// Runs a call that waits for changes of the store, unless the member is or falls behind.
     pub(super) async fn while_following<A>(
         &self,

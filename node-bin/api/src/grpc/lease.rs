@@ -54,7 +54,9 @@ impl<B: ServerBackend> Call<'_, B> {
         mut requests: Requests<LeaseKeepAliveRequest>,
         responses: Responses<LeaseKeepAliveResponse>,
     ) -> Result<()> {
-        while let Some(request) = requests.next().await? {
+        while let Some(request) =
+            self.on_stream("receive", "lease-keepalive", requests.next().await)?
+        {
             let LeaseKeepAliveRequest { id } = request;
             self.check_renewal(id).await?;
             // Read the revision before the renewal: a response must not combine a successful renewal with a revision at

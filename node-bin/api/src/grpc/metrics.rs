@@ -10,9 +10,9 @@ use std::{
 
 use kvstore::watch::{Content, Notification};
 use node_config::MetricsDetail;
-use node_telemetry::metrics::RequestKind;
+use node_telemetry::metrics::{RequestKind, declared::*};
 use tonic::Code;
-use transport_core::metrics::{Counter, Histogram, Kind, SharedRecorder};
+use transport_core::metrics::{Counter, Histogram, SharedRecorder};
 
 /// Number of messages in each direction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -80,7 +80,7 @@ impl RequestSeconds {
         };
         let register = || {
             let labels = [("type", &*self.kind), ("success", success)];
-            self.recorder.histogram(REQUEST_SECONDS, &labels)
+            REQUEST_SECONDS.histogram(&self.recorder, &labels)
         };
         seconds.get_or_init(register).record(after.as_secs_f64());
     }
@@ -114,16 +114,11 @@ pub struct WatchSeconds {
 
 impl WatchSeconds {
     fn register(recorder: &SharedRecorder) -> WatchSeconds {
-        let histogram = |(name, text)| {
-            recorder.describe(Kind::Histogram, name, text);
-            recorder.histogram(name, &[])
-        };
-        let [events, event, control, progress] = WATCH_SECONDS.map(histogram);
         WatchSeconds {
-            events,
-            event,
-            control,
-            progress,
+            events: WATCH_SEND_SECONDS.histogram(recorder, &[]),
+            event: WATCH_EVENT_SECONDS.histogram(recorder, &[]),
+            control: WATCH_CONTROL_SECONDS.histogram(recorder, &[]),
+            progress: WATCH_PROGRESS_SECONDS.histogram(recorder, &[]),
         }
     }
 
@@ -210,19 +205,20 @@ impl MethodMetrics {
         let handled = |code| {
             let code = code_name(code);
             let labels = [grpc_type, grpc_service, grpc_method, ("grpc_code", &code)];
-            recorder.counter("grpc_server_handled_total", &labels)
+            CALLS_HANDLED.counter(recorder, &labels)
         };
         let seconds =
-            (detail == MetricsDetail::Extensive).then(|| recorder.histogram(SECONDS, &labels));
+            (detail == MetricsDetail::Extensive).then(|| CALL_SECONDS.histogram(recorder, &labels));
         MethodMetrics {
             path,
             flow,
-            started: recorder.counter("grpc_server_started_total", &labels),
-            received: recorder.counter("grpc_server_msg_received_total", &labels),
-            received_bytes: recorder.counter("etcd_network_client_grpc_received_bytes_total", &[]),
-            sent: recorder.counter("grpc_server_msg_sent_total", &labels),
-            sent_bytes: recorder.counter("etcd_network_client_grpc_sent_bytes_total", &[]),
+            started: CALLS_STARTED.counter(recorder, &labels),
+            received: MESSAGES_RECEIVED.counter(recorder, &labels),
+            received_bytes: CLIENT_RECEIVED_BYTES.counter(recorder, &[]),
+            sent: MESSAGES_SENT.counter(recorder, &labels),
+            sent_bytes: CLIENT_SENT_BYTES.counter(recorder, &[]),
             handled: std::array::from_fn(handled),
+            // The store declares it.
             slow_reads: recorder.counter("etcd_server_slow_apply_total", &[]),
             seconds,
             requests: request_types(path)
@@ -246,12 +242,6 @@ impl GrpcMetrics {
         methods: &[(&'static str, Flow)],
         detail: MetricsDetail,
     ) -> GrpcMetrics {
-        for (name, text) in HELP {
-            recorder.describe(Kind::Counter, name, text);
-        }
-        recorder.describe(Kind::Histogram, SECONDS, "Duration of gRPC calls.");
-        let text = "Duration of requests, by type and success.";
-        recorder.describe(Kind::Histogram, REQUEST_SECONDS, text);
         let methods = methods.iter().map(|(path, flow)| {
             let method = MethodMetrics::register(recorder, detail, path, *flow);
             Arc::new(method)
@@ -267,49 +257,6 @@ impl GrpcMetrics {
         self.methods.iter().find(|method| method.path == path)
     }
 }
-
-const SECONDS: &str = "grpc_server_handling_seconds";
-const REQUEST_SECONDS: &str = "etcd_server_request_duration_seconds";
-
-const WATCH_SECONDS: [(&str, &str); 4] = [
-    (
-        "etcd_debugging_server_watch_send_loop_watch_stream_duration_seconds",
-        "Duration of sending events to a watcher.",
-    ),
-    (
-        "etcd_debugging_server_watch_send_loop_watch_stream_duration_per_event_seconds",
-        "Duration of sending events to a watcher, divided by their number.",
-    ),
-    (
-        "etcd_debugging_server_watch_send_loop_control_stream_duration_seconds",
-        "Duration of telling a client that a watcher was created or canceled.",
-    ),
-    (
-        "etcd_debugging_server_watch_send_loop_progress_duration_seconds",
-        "Duration of sending a progress notification.",
-    ),
-];
-
-const HELP: [(&str, &str); 6] = [
-    ("grpc_server_started_total", "Started gRPC calls."),
-    (
-        "grpc_server_handled_total",
-        "Finished gRPC calls, by status code.",
-    ),
-    (
-        "grpc_server_msg_received_total",
-        "Messages received in gRPC calls.",
-    ),
-    ("grpc_server_msg_sent_total", "Messages sent in gRPC calls."),
-    (
-        "etcd_network_client_grpc_received_bytes_total",
-        "Bytes of messages received from gRPC clients.",
-    ),
-    (
-        "etcd_network_client_grpc_sent_bytes_total",
-        "Bytes of messages sent to gRPC clients.",
-    ),
-];
 
 #[cfg(test)]
 mod tests {
@@ -327,7 +274,7 @@ mod tests {
         let series = |name| scrape.values(name).count();
         assert_eq!(series("grpc_server_started_total"), METHODS.len());
         assert_eq!(series("grpc_server_handled_total"), METHODS.len() * CODES);
-        assert!(!scrape.families.contains_key(SECONDS));
+        assert!(!scrape.families.contains_key(CALL_SECONDS.name));
         assert!(grpc.method("/etcdserverpb.KV/Put").is_some() && grpc.method("/x.Y/Z").is_none());
     }
 

@@ -41,12 +41,13 @@ impl<B: ServerBackend> Call<'_, B> {
         while listening || !stream.is_idle() {
             tokio::select! {
                 biased;
-                request = requests.next(), if listening && !stream.is_full() => match request? {
+                request = requests.next(), if listening && !stream.is_full() => match self.on_stream("receive", "watch", request)? {
                     Some(request) => self.watch_request(&stream, request).await,
                     None => listening = false,
                 },
                 notification = stream.next() => {
-                    self.send_events(&stream, notification, &responses).await?;
+                    let sent = self.send_events(&stream, notification, &responses).await;
+                    self.on_stream("send", "watch", sent)?;
                 }
                 _ = progress.tick() => stream.report_progress(),
             }

@@ -2,18 +2,12 @@
 
 use std::time::Duration;
 
+use node_telemetry::metrics::declared::*;
 use parking_lot::Mutex;
 use tokio::time::Instant;
-use transport_core::metrics::{self, Counter, Gauge, Histogram, SharedRecorder};
+use transport_core::metrics::{Counter, Gauge, Histogram, SharedRecorder};
 
 use super::Kind;
-
-const USED: &str = "node_bin_in_flight_bytes";
-const LIMIT: &str = "node_bin_in_flight_limit_bytes";
-const WAITING: &str = "node_bin_in_flight_waiting";
-const WAITS: &str = "node_bin_in_flight_wait_duration_seconds";
-const REFUSED: &str = "node_bin_in_flight_refused_total";
-const STALLS: &str = "node_bin_in_flight_stalls_total";
 
 /// The metrics of one kind.
 pub(super) struct KindMetrics {
@@ -26,22 +20,9 @@ pub(super) struct KindMetrics {
     pub(super) refused: Counter,
 }
 
-/// Describes all metrics. Returns the counter of stalls.
+/// Registers the counter of stalls.
 pub(super) fn register(recorder: &SharedRecorder) -> Counter {
-    use metrics::Kind::{Counter, Gauge, Histogram};
-    #[rustfmt::skip]
-    let texts = [
-        (Gauge, USED, "Bytes that clients have in flight, without the first few KiB of each connection."),
-        (Gauge, LIMIT, "Bytes in flight at which calls begin to wait."),
-        (Gauge, WAITING, "Calls that wait for memory or for their turn."),
-        (Histogram, WAITS, "Time that calls have waited for memory or for their turn, if they had to."),
-        (Counter, REFUSED, "Calls that were refused because too much was in flight."),
-        (Counter, STALLS, "Calls and connections that were ended because their client stalled while others waited."),
-    ];
-    for (kind, name, text) in texts {
-        recorder.describe(kind, name, text);
-    }
-    recorder.counter(STALLS, &[])
+    IN_FLIGHT_STALLS.counter(recorder, &[])
 }
 
 pub(super) fn of_kind(recorder: &SharedRecorder, kind: Kind) -> KindMetrics {
@@ -59,11 +40,11 @@ pub(super) fn of_kind(recorder: &SharedRecorder, kind: Kind) -> KindMetrics {
     let labels = [("kind", name)];
     KindMetrics {
         name,
-        used: recorder.gauge(USED, &labels),
-        limit: recorder.gauge(LIMIT, &labels),
-        waiting: recorder.gauge(WAITING, &labels),
-        waits: recorder.histogram(WAITS, &labels),
-        refused: recorder.counter(REFUSED, &labels),
+        used: IN_FLIGHT_BYTES.gauge(recorder, &labels),
+        limit: IN_FLIGHT_LIMIT.gauge(recorder, &labels),
+        waiting: IN_FLIGHT_WAITING.gauge(recorder, &labels),
+        waits: IN_FLIGHT_WAITS.histogram(recorder, &labels),
+        refused: IN_FLIGHT_REFUSED.counter(recorder, &labels),
     }
 }
 

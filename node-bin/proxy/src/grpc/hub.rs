@@ -14,6 +14,7 @@ use std::{
 use http::{HeaderMap, HeaderValue};
 use kvstore::pb::etcdserverpb::{WatchCreateRequest, WatchResponse};
 use node_client::{Error, Watch};
+use node_telemetry::metrics::declared::{JOINED_EVENTS, JOINED_WATCHERS};
 use parking_lot::Mutex;
 use prost::Message;
 use tokio::{
@@ -117,8 +118,8 @@ impl Hub {
         Arc::new(Hub {
             namespace,
             state: Mutex::default(),
-            joined_watchers: recorder.gauge("etcd_grpc_proxy_watchers_coalescing_total", &[]),
-            joined_events: recorder.counter("etcd_grpc_proxy_events_coalescing_total", &[]),
+            joined_watchers: JOINED_WATCHERS.gauge(recorder, &[]),
+            joined_events: JOINED_EVENTS.counter(recorder, &[]),
         })
     }
 

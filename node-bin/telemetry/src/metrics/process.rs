@@ -4,6 +4,9 @@
 use std::{fmt::Write, fs};
 
 use rustix::process::{Resource, getrlimit};
+use transport_core::metrics::{Kind, Metric};
+
+use super::declared::*;
 
 /// Clock ticks per second in /proc; the same on every Linux that etcd supports.
 const TICKS: f64 = 100.0;
@@ -36,81 +39,32 @@ pub(super) fn render(text: &mut String) {
     let octets = |name| network.as_deref().and_then(|text| ip_ext(text, name));
     let log = crate::log::backlog();
     let metrics = [
-        (
-            "node_bin_dropped_log_lines_total",
-            "counter",
-            "Log lines that were dropped, because an output was too slow or failed.",
-            log.map(|(_, dropped)| dropped as f64),
-        ),
-        (
-            "node_bin_log_backlog_bytes",
-            "gauge",
-            "Log lines that wait for an output.",
-            log.map(|(bytes, _)| bytes as f64),
-        ),
-        (
-            "os_fd_limit",
-            "gauge",
-            "Largest number of open file descriptors.",
-            Some(max_fds),
-        ),
-        ("os_fd_used", "gauge", "Open file descriptors.", open_fds),
-        (
-            "process_cpu_seconds_total",
-            "counter",
-            "CPU time used, in user and system mode.",
-            cpu,
-        ),
-        (
-            "process_max_fds",
-            "gauge",
-            "Largest number of open file descriptors.",
-            Some(max_fds),
-        ),
-        (
-            "process_open_fds",
-            "gauge",
-            "Open file descriptors.",
-            open_fds,
-        ),
-        (
-            "process_network_receive_bytes_total",
-            "counter",
-            "Bytes received in this network namespace.",
-            octets("InOctets"),
-        ),
-        (
-            "process_network_transmit_bytes_total",
-            "counter",
-            "Bytes sent in this network namespace.",
-            octets("OutOctets"),
-        ),
-        (
-            "process_resident_memory_bytes",
-            "gauge",
-            "Memory in use.",
-            memory("VmRSS:"),
-        ),
-        (
-            "process_start_time_seconds",
-            "gauge",
-            "Start time of the process, in Unix time.",
-            started,
-        ),
-        (
-            "process_virtual_memory_bytes",
-            "gauge",
-            "Address space in use.",
-            memory("VmSize:"),
-        ),
-        (
-            "process_virtual_memory_max_bytes",
-            "gauge",
-            "Largest address space.",
-            Some(limit(Resource::As)),
-        ),
+        (DROPPED_LOG_LINES, log.map(|(_, dropped)| dropped as f64)),
+        (LOG_BACKLOG, log.map(|(bytes, _)| bytes as f64)),
+        (FD_LIMIT, Some(max_fds)),
+        (FD_USED, open_fds),
+        (CPU_SECONDS, cpu),
+        (MAX_FDS, Some(max_fds)),
+        (OPEN_FDS, open_fds),
+        (NETWORK_RECEIVED, octets("InOctets")),
+        (NETWORK_SENT, octets("OutOctets")),
+        (RESIDENT_MEMORY, memory("VmRSS:")),
+        (START_TIME, started),
+        (VIRTUAL_MEMORY, memory("VmSize:")),
+        (VIRTUAL_MEMORY_LIMIT, Some(limit(Resource::As))),
     ];
-    for (name, kind, help, value) in metrics {
+    for (
+        Metric {
+            name, kind, help, ..
+        },
+        value,
+    ) in metrics
+    {
+        let kind = if kind == Kind::Counter {
+            "counter"
+        } else {
+            "gauge"
+        };
         if let Some(value) = value {
             // Writing to a string cannot fail.
             let _ = writeln!(

@@ -10,8 +10,10 @@ use node_config::{
 };
 use transport_core::{
     MemberId,
-    metrics::{Counter, Kind, SharedRecorder},
+    metrics::{Counter, Metric, SharedRecorder},
 };
+
+use super::declared::*;
 
 /// Largest number of client versions with a series of their own; the others share `other`.
 const CLIENT_VERSIONS_MAX: usize = 32;
@@ -29,8 +31,6 @@ struct Requests {
     client_version: String,
     counter: Counter,
 }
-
-const CLIENT_REQUESTS: &str = "etcd_server_client_requests_total";
 
 /// The two types of gRPC calls that etcd counts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -107,46 +107,39 @@ impl ServerMetrics {
         version: Version,
         features: &FeatureGates,
     ) -> ServerMetrics {
-        for (name, text) in COUNTERS {
-            recorder.describe(Kind::Counter, name, text);
-        }
-        for (name, text) in GAUGES {
-            recorder.describe(Kind::Gauge, name, text);
-        }
         let metrics = ServerMetrics {
-            health_success: recorder.counter("etcd_server_health_success", &[]),
-            health_failures: recorder.counter("etcd_server_health_failures", &[]),
-            learner_promote_successes: recorder
-                .counter("etcd_server_learner_promote_successes", &[]),
-            // The store describes these together with the other lease metrics.
+            health_success: HEALTH_SUCCESS.counter(&recorder, &[]),
+            health_failures: HEALTH_FAILURES.counter(&recorder, &[]),
+            learner_promote_successes: PROMOTE_SUCCESSES.counter(&recorder, &[]),
+            // The store declares these together with the other lease metrics.
             leases_renewed: recorder.counter("etcd_debugging_lease_renewed_total", &[]),
             leases_expired: recorder.counter("etcd_debugging_server_lease_expired_total", &[]),
             requests: ArcSwap::default(),
             recorder,
         };
         metrics.set(
-            "etcd_server_version",
+            SERVER_VERSION,
             &[("server_version", &version.to_string())],
             1.0,
         );
         let compiler = format!("rust{}", version::COMPILER);
         let labels = [("server_go_version", &*compiler)];
-        metrics.set("etcd_server_go_version", &labels, 1.0);
+        metrics.set(COMPILER_VERSION, &labels, 1.0);
         for gate in &GATES {
             let labels = [("name", gate.name), ("stage", gate.stage)];
             let is_on = f64::from(features.in_effect(gate));
-            metrics.set("etcd_server_feature_enabled", &labels, is_on);
+            metrics.set(FEATURE_ENABLED, &labels, is_on);
         }
         metrics
     }
 
-    fn set(&self, gauge: &'static str, labels: &[(&'static str, &str)], value: f64) {
-        self.recorder.gauge(gauge, labels).set(value);
+    fn set(&self, gauge: Metric, labels: &[(&'static str, &str)], value: f64) {
+        gauge.gauge(&self.recorder, labels).set(value);
     }
 
     /// Sets the metric with this member's id.
     pub fn identify(&self, id: MemberId) {
-        self.set("etcd_server_id", &[("server_id", &id.to_string())], 1.0);
+        self.set(SERVER_ID, &[("server_id", &id.to_string())], 1.0);
     }
 
     /// Counts a call from a client with this API version.
@@ -163,7 +156,7 @@ impl ServerMetrics {
                 requests.push(Requests {
                     kind,
                     client_version: version.into(),
-                    counter: self.recorder.counter(CLIENT_REQUESTS, &labels),
+                    counter: CLIENT_REQUESTS.counter(&self.recorder, &labels),
                 });
             }
             requests
@@ -174,28 +167,25 @@ impl ServerMetrics {
     /// Records the result of a check for `livez` or `readyz`.
     pub fn checked(&self, endpoint: &'static str, check: HealthCheck, passed: bool) {
         let (kind, name) = (("type", endpoint), ("name", check.as_str()));
-        self.set("etcd_server_healthcheck", &[kind, name], f64::from(passed));
+        self.set(HEALTH_CHECK, &[kind, name], f64::from(passed));
         let status = ("status", if passed { "success" } else { "error" });
-        self.recorder
-            .counter("etcd_server_healthchecks_total", &[kind, name, status])
+        HEALTH_CHECKS
+            .counter(&self.recorder, &[kind, name, status])
             .increment(1);
     }
 
     /// Counts a failed promotion.
     pub fn learner_promote_failed(&self, reason: &str) {
-        self.recorder
-            .counter(
-                "etcd_server_learner_promote_failures",
-                &[("Reason", reason)],
-            )
+        PROMOTE_FAILURES
+            .counter(&self.recorder, &[("Reason", reason)])
             .increment(1);
     }
 
     /// Counts a broken stream. `direction` is `send` or `receive`; `api` is `watch`, `lease-keepalive` or `snapshot`.
     pub fn stream_failed(&self, direction: &'static str, api: &'static str) {
         let labels = [("Type", direction), ("API", api)];
-        self.recorder
-            .counter("etcd_network_server_stream_failures_total", &labels)
+        STREAM_FAILURES
+            .counter(&self.recorder, &labels)
             .increment(1);
     }
 }
@@ -218,54 +208,6 @@ fn series<'v>(requests: &[Requests], kind: RequestKind, version: &'v str) -> &'v
     }
 }
 
-const COUNTERS: [(&str, &str); 7] = [
-    (
-        "etcd_server_health_success",
-        "Successful responses of /health.",
-    ),
-    (
-        "etcd_server_health_failures",
-        "Failed responses of /health.",
-    ),
-    (
-        "etcd_server_learner_promote_successes",
-        "Learners promoted while this member led.",
-    ),
-    (
-        "etcd_server_learner_promote_failures",
-        "Failed promotions while this member led, by reason.",
-    ),
-    (
-        "etcd_server_healthchecks_total",
-        "Health checks of /livez and /readyz, by result.",
-    ),
-    (
-        "etcd_network_server_stream_failures_total",
-        "Broken client streams, by direction and API.",
-    ),
-    (
-        CLIENT_REQUESTS,
-        "gRPC calls, by type and client API version.",
-    ),
-];
-
-const GAUGES: [(&str, &str); 5] = [
-    ("etcd_server_id", "1 for this member's id."),
-    ("etcd_server_version", "1 for the version of this member."),
-    (
-        "etcd_server_go_version",
-        "1 for the compiler version; Go's server shows Go's version.",
-    ),
-    (
-        "etcd_server_feature_enabled",
-        "1 for a feature that is on, 0 for one that is off.",
-    ),
-    (
-        "etcd_server_healthcheck",
-        "Result of the last run of each check: 1 passed, 0 failed.",
-    ),
-];
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -285,7 +227,7 @@ mod tests {
         server.request(RequestKind::Unary, "3.0");
         server.request(RequestKind::Stream, &"x".repeat(1000));
         let scrape = Scrape::parse(&metrics.render()).unwrap();
-        let values: Vec<_> = scrape.values(CLIENT_REQUESTS).collect();
+        let values: Vec<_> = scrape.values(CLIENT_REQUESTS.name).collect();
         assert!(
             values.len() <= 2 * (CLIENT_VERSIONS_MAX + 1),
             "{}",

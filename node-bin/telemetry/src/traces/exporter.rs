@@ -17,10 +17,11 @@ use parking_lot::Mutex;
 use prost::Message;
 use tokio::{sync::Notify, time};
 use tokio_util::sync::CancellationToken;
-use transport_core::metrics::{Counter, Kind, SharedRecorder};
+use transport_core::metrics::{Counter, SharedRecorder};
 use transport_http::{UrlError, net::PeerUrl};
 
 use super::steps::text;
+use crate::metrics::declared::DROPPED_SPANS;
 
 /// Size of the spans that are sent together. Collectors accept 4 MiB.
 const BATCH_BYTES: usize = 512 << 10;
@@ -36,7 +37,6 @@ const STOP_DEADLINE: Duration = Duration::from_secs(2);
 const PING_INTERVAL: Duration = Duration::from_secs(300);
 
 const EXPORT: &str = "/opentelemetry.proto.collector.trace.v1.TraceService/Export";
-const DROPPED: &str = "node_bin_dropped_spans_total";
 
 /// Spans that wait for the exporter.
 pub(super) struct SpanQueue {
@@ -110,15 +110,10 @@ impl Exporter {
         settings.request_bytes_max = QUEUE_BYTES_MAX + BATCH_BYTES;
         // Only the address could be wrong, and it was parsed.
         let client = Client::new(settings).map_err(|_| UrlError::HostPort(address.into()))?;
-        recorder.describe(
-            Kind::Counter,
-            DROPPED,
-            "Spans that the collector did not get.",
-        );
         let queue = SpanQueue {
             waiting: Mutex::default(),
             is_batch: Notify::new(),
-            dropped: recorder.counter(DROPPED, &[]),
+            dropped: DROPPED_SPANS.counter(recorder, &[]),
         };
         let mut attributes = vec![text("service.name", config.service_name.as_bytes())];
         if !config.instance_id.is_empty() {
@@ -248,7 +243,7 @@ mod tests {
         for _ in 0..fitting + 3 {
             queue.push(span.clone());
         }
-        let dropped = format!("{DROPPED} 3\n");
+        let dropped = format!("{} 3\n", DROPPED_SPANS.name);
         assert!(metrics.render().contains(&dropped));
 
         let batches = std::iter::from_fn(|| Some(queue.take_batch()).filter(|b| !b.is_empty()));

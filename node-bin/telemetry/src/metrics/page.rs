@@ -1,0 +1,77 @@
+//! Writes the page that lists all metrics, and checks that the file in the repository is that page.
+
+use std::{collections::BTreeSet, env, fs};
+
+use transport_core::metrics::{Buckets, Metric, Unit};
+
+use super::{declared, declared_metrics};
+
+const FILE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/metrics.md");
+const UPDATE: &str = "UPDATE_PAGE=1 cargo xtask test node-telemetry page";
+
+fn page() -> String {
+    let mut page = format!(
+        "# Metrics\n\n\
+         Every metric of `/metrics`, layer by layer. Those that begin with `rafthttp_`, `raft_node_`, `kvstore_` and `node_bin_`\n\
+         are our own. The others have the names, types, labels and buckets of etcd. [Monitoring](monitoring.md) has the alerts.\n\n\
+         This page is generated from the declarations in the code: `{UPDATE}`.\n"
+    );
+    #[rustfmt::skip]
+    let layers = [
+        ("Transport", "`transport_http::declared_metrics`", transport_http::declared_metrics()),
+        ("Raft and its log", "`raft_node::declared_metrics`", raft_node::declared_metrics()),
+        ("Store", "`kvstore::declared_metrics`", kvstore::declared_metrics()),
+        ("Member", "", declared::OF_MEMBER.to_vec()),
+        ("Calls of clients", "", declared::OF_CALLS.to_vec()),
+        ("Memory for clients", "", declared::OF_BUDGET.to_vec()),
+        ("Process", "", declared::OF_PROCESS.to_vec()),
+        ("`grpc-proxy`", "", declared::OF_PROXY.to_vec()),
+    ];
+    for (layer, call, metrics) in layers {
+        page += &format!("\n## {layer}\n\n");
+        if !call.is_empty() {
+            page += &format!("A program that uses this crate gets the list from {call}.\n\n");
+        }
+        page += "| metric and labels | type | what it is | what a bad value means |\n|---|---|---|---|\n";
+        page.extend(metrics.iter().map(row));
+    }
+    page
+}
+
+fn row(metric: &Metric) -> String {
+    let labels = match metric.labels {
+        [] => String::new(),
+        labels => format!("<br>`{}`", labels.join("`, `")),
+    };
+    let unit = match metric.unit {
+        Unit::Count => String::new(),
+        unit => format!(", {unit:?}"),
+    };
+    let bounds = metric.buckets.map(Buckets::bounds).unwrap_or_default();
+    let buckets = match bounds[..] {
+        [first, .., last] => format!("; {} buckets from {first} to {last}", bounds.len()),
+        _ => String::new(),
+    };
+    let kind = format!("{:?}{unit}{buckets}", metric.kind).to_lowercase();
+    let (name, help, bad_value) = (metric.name, metric.help, metric.bad_value);
+    format!("| `{name}`{labels} | {kind} | {help} | {bad_value} |\n")
+}
+
+#[test]
+fn the_page_is_current() {
+    let page = page();
+    if env::var_os("UPDATE_PAGE").is_some() {
+        fs::write(FILE, &page).unwrap();
+    }
+    let is_current = fs::read_to_string(FILE).is_ok_and(|file| file == page);
+    assert!(is_current, "docs/metrics.md is stale; run `{UPDATE}`");
+}
+
+#[test]
+fn each_metric_is_declared_once_and_is_on_the_page() {
+    let (page, mut names) = (page(), BTreeSet::new());
+    for Metric { name, .. } in declared_metrics() {
+        assert!(names.insert(name), "{name} is declared twice");
+        assert!(page.contains(&format!("`{name}`")), "{name}");
+    }
+}
