@@ -321,7 +321,11 @@ struct Breaches {
 }
 
 impl CounterFn for Breaches {
-    fn increment(&self, _: u64) {
+    fn increment(&self, count: u64) {
+        // Some series begin at 0.
+        if count == 0 {
+            return;
+        }
         let violation = format!("{} ms: {}", now(), self.what);
         self.ledger.lock().violations.push(violation);
     }
