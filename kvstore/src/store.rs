@@ -56,6 +56,18 @@ const HAND_OVER_BYTES: usize = 1 << 20;
 /// Call [`Store::apply`] for each entry and [`Store::publish`] after each batch of entries. Any number of [`Reader`]s
 /// read at the same time. Dropping a store is like a crash: changes that are not in the backend yet must be applied
 /// from the log again.
+///
+/// ```
+/// # use std::sync::Arc;
+/// # use kvstore::{Store, StoreConfig, backend::memory::MemoryBackend};
+/// let mut store = Store::open_on(StoreConfig::new("unused"), Arc::new(MemoryBackend::default()))?;
+/// // The first entry of a leader has no request.
+/// store.apply(1, 1, &Default::default())?;
+/// store.publish()?;
+/// assert_eq!(store.applied(), (1, 1));
+/// store.close()?;
+/// # Ok::<(), Box<dyn std::error::Error>>(())
+/// ```
 pub struct Store {
     config: Arc<StoreConfig>,
     machine: Machine,

@@ -126,6 +126,17 @@ fn comma_separated(items: impl IntoIterator<Item = impl Display>) -> String {
 }
 
 /// A running member. End it with [`stop`](Self::stop): a member that is only dropped keeps running.
+///
+/// ```
+/// use node_bin::Member;
+///
+/// /// Serves until `work` is done.
+/// async fn serve(work: impl Future<Output = ()>) -> Result<(), Box<dyn std::error::Error>> {
+///     let member = Member::builder().name("n1").data_dir("n1.etcd").start().await?;
+///     work.await;
+///     Ok(member.stop().await?)
+/// }
+/// ```
 pub struct Member {
     running: Running,
 }

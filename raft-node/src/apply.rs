@@ -188,6 +188,9 @@ impl<S: StateMachine, T: Transport<S::Image>> ApplyLoop<S, T> {
         });
         if !verdict.accepted {
             change.node_id = 0;
+            if !is_contained {
+                self.shared.refusals.refused(change.id);
+            }
         }
         self.shared.inbox.event(Event::ConfChange(change));
         Ok(())

@@ -8,6 +8,14 @@ use transport_core::{ClusterId, MemberId, metrics::SharedRecorder};
 
 /// Configuration of a [`Node`](crate::Node). [`NodeConfig::new`] sets etcd's defaults (etcd:
 /// server/etcdserver/raft.go, `raftConfig`; server/embed/config.go).
+///
+/// ```
+/// # use std::time::Duration;
+/// # use raft_node::{ClusterId, MemberId, NodeConfig};
+/// let mut config = NodeConfig::new(MemberId(1), ClusterId(7));
+/// config.tick = Duration::from_millis(50);
+/// assert_eq!(config.election_timeout(), Duration::from_millis(500));
+/// ```
 #[derive(Clone, Debug)]
 pub struct NodeConfig {
     /// This member's id.

@@ -71,6 +71,9 @@ use crate::{
     transport::IsRemoved,
 };
 
+/// The durable index of a state machine that is saved by its snapshots: each applied entry may be in one.
+pub(crate) const ALL_APPLIED: u64 = u64::MAX;
+
 /// Work for the other loops.
 ///
 /// The order within each list matters, the order between lists does not: committed entries are returned only when

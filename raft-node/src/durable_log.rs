@@ -151,6 +151,23 @@ impl LogStore {
 ///
 /// Create it empty for a member that joins a cluster, fill it with [`bootstrap`](DurableLog::bootstrap) for a new
 /// cluster, or [`open`](DurableLog::open) it after a restart. Then pass it to [`Node::start`](crate::Node::start).
+///
+/// ```
+/// # use std::sync::Arc;
+/// # use raft_node::{ClusterId, DurableLog, DurableLogOptions, MemberId, disk::RealDisk, wal::Metadata};
+/// # let temporary = tempfile::tempdir()?;
+/// # let dir = temporary.path();
+/// let mut options = DurableLogOptions::new(Arc::new(RealDisk), dir.join("wal"), dir.join("snap"));
+/// options.segment_bytes = 1 << 20;
+/// let metadata = Metadata { node_id: MemberId(1), cluster_id: ClusterId(7) };
+/// let mut log = DurableLog::open_or_create(&options, metadata)?;
+/// if log.is_empty() {
+///     log.bootstrap(&[(MemberId(1), "http://10.0.0.1:2380".into())])?;
+/// }
+/// drop(log);
+/// assert_eq!(DurableLog::open_or_create(&options, metadata)?.last_index(), 1);
+/// # Ok::<(), Box<dyn std::error::Error>>(())
+/// ```
 pub struct DurableLog {
     pub(crate) store: LogStore,
     pub(crate) snapshots_max: usize,
@@ -184,6 +201,24 @@ impl DurableLog {
         let wal = Wal::create(disk, &options.wal_dir, metadata, options.wal())?;
         let contents = Contents::default();
         Ok(DurableLog::assemble(options, wal, metadata, contents))
+    }
+
+    /// Opens the log, or creates an empty one and its directories. An existing log keeps its own metadata:
+    /// [`Node::start`](crate::Node::start) refuses that of another member.
+    pub fn open_or_create(
+        options: &DurableLogOptions,
+        metadata: Metadata,
+    ) -> Result<Self, DurableLogError> {
+        if DurableLog::exists(options)? {
+            return DurableLog::open(options);
+        }
+        let created = options.disk.create_dir(&options.snap_dir);
+        created.map_err(|source| SnapError::Io {
+            action: "create",
+            path: options.snap_dir.clone(),
+            source,
+        })?;
+        DurableLog::create(options, metadata)
     }
 
     /// The entries after the newest snapshot of a log that no member uses. Changes nothing.
@@ -366,6 +401,15 @@ impl DurableLog {
     /// be used: after a torn bootstrap, members are missing and no member could win an election.
     pub fn is_empty(&self) -> bool {
         self.contents.snapshot.is_none() && self.contents.hard_state == HardState::default()
+    }
+
+    /// Whether the log shows that its member has founded the cluster alone, and has never added another one. A log that
+    /// begins with a snapshot does not.
+    pub fn has_founded_alone(&self) -> bool {
+        let entries = self.entries().iter();
+        let changes = entries.filter(|entry| entry.kind() == Some(EntryType::ConfChange));
+        let changed = changes.map(|entry| Some(parse_conf_change(&entry.data)?.node_id));
+        self.snapshot().is_none() && changed.eq([Some(self.metadata.node_id.0)])
     }
 
     /// Index of the last entry; of the snapshot if no entry follows it.

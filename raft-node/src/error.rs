@@ -59,6 +59,18 @@ impl From<Trouble> for ProposeError {
     }
 }
 
+/// Why [`change_members`](crate::Node::change_members) has not changed them; `R` is the state machine's response.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum ChangeError<R> {
+    /// The change was committed, and the state machine refused it with this response. It has no effect.
+    #[error("the state machine refused the change of members")]
+    Refused(R),
+    /// The change has no result.
+    #[error(transparent)]
+    Propose(#[from] ProposeError),
+}
+
 /// Why a linearizable read got no index. The read can be repeated.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]

@@ -57,7 +57,7 @@ mod yielding;
 
 pub use config::NodeConfig;
 pub use durable_log::{DurableLog, DurableLogError, DurableLogOptions};
-pub use error::{ProposeError, ReadError, SnapshotError, StepError, TransferError};
+pub use error::{ChangeError, ProposeError, ReadError, SnapshotError, StepError, TransferError};
 pub use health::{Health, Trouble};
 pub use metrics::declared_metrics;
 pub use node::Node;
@@ -70,3 +70,8 @@ pub use status::{Leadership, Role, Status};
 pub use threads::lend_thread;
 pub use transport::Transport;
 pub use transport_core::metrics::{Metric, SharedRecorder};
+#[doc(no_inline)]
+pub use transport_core::{
+    ClusterId, MemberId,
+    raftpb::{ConfChange, ConfChangeType, ConfState, Entry, Message, Snapshot, SnapshotMetadata},
+};

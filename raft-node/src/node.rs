@@ -21,8 +21,8 @@ use transport_core::{
 };
 
 use crate::{
-    DurableLog, Health, Leadership, NodeConfig, ProposeError, ReadError, StartError, StateMachine,
-    Status, StepError, TransferError, Transport, Trouble,
+    ChangeError, DurableLog, Health, Leadership, NodeConfig, ProposeError, ReadError, StartError,
+    StateMachine, Status, StepError, TransferError, Transport, Trouble,
     exchange::{Event, Proposal},
     metrics::Metrics,
     shared::{Shared, Space},
@@ -33,6 +33,19 @@ use crate::{
 
 /// A running node; `R` is the state machine's response. Clones share the node, which stops when the last one is
 /// dropped.
+///
+/// ```
+/// use raft_node::{ConfChange, ConfChangeType, Node};
+///
+/// /// Adds a learner, and waits until a read of the local state is linearizable.
+/// async fn grow(node: &Node<()>, request: u64) -> Result<(), Box<dyn std::error::Error>> {
+///     let change_type = ConfChangeType::AddLearnerNode as i32;
+///     let context = "http://10.0.0.4:2380".into();
+///     node.change_members(ConfChange { id: request, change_type, node_id: 4, context }).await?;
+///     node.read_index().await?;
+///     Ok(())
+/// }
+/// ```
 pub struct Node<R> {
     inner: Arc<Inner<R>>,
 }
@@ -115,6 +128,8 @@ impl<R: Send + 'static> Node<R> {
 
     /// Proposes a configuration change, with the change's own id as request id; see [`propose`](Node::propose).
     ///
+    /// A change that the state machine refuses is `Ok`, too. [`change_members`](Node::change_members) makes it an error.
+    ///
     /// A member that is removed from a cluster of two completes its removal only when the other one confirms it. End it
     /// also when that member refuses it as removed.
     pub async fn propose_conf_change(&self, change: ConfChange) -> Result<R, ProposeError> {
@@ -130,6 +145,16 @@ impl<R: Send + 'static> Node<R> {
             Space::NotNeeded,
         )
         .await
+    }
+
+    /// As [`propose_conf_change`](Node::propose_conf_change), but a change that the state machine refuses is an error.
+    pub async fn change_members(&self, change: ConfChange) -> Result<R, ChangeError<R>> {
+        let watched = self.inner.shared.refusals.watch(change.id)?;
+        let response = self.propose_conf_change(change).await?;
+        match watched.is_refused() {
+            true => Err(ChangeError::Refused(response)),
+            false => Ok(response),
+        }
     }
 
     async fn submit(

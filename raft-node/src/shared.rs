@@ -21,7 +21,7 @@ use crate::{
     inbox::Inbox,
     metrics::Metrics,
     transport::IsRemoved,
-    waiters::{ReadWaiter, Waiters},
+    waiters::{ReadWaiter, Refusals, Waiters},
 };
 
 /// Entries in progress for one request: one at a leader; at a follower also the next one, which arrived with the commit
@@ -42,6 +42,7 @@ pub(crate) struct Shared<R> {
     pub metrics: Arc<Metrics>,
     pub inbox: Inbox,
     pub waiters: Waiters<R>,
+    pub refusals: Refusals,
     pub numbers: Numbers,
     pub proposal_bytes: Budget,
     pub proposals: Budget,
@@ -87,6 +88,7 @@ impl<R> Shared<R> {
             metrics: Arc::new(Metrics::register(&config.recorder)),
             inbox: Inbox::new(config.inbox_bytes_max),
             waiters: Waiters::new(),
+            refusals: Refusals::default(),
             numbers: Numbers::default(),
             proposal_bytes: Budget::new(config.proposal_bytes_max),
             proposals: Budget::new(config.proposals_max),

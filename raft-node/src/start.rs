@@ -5,7 +5,7 @@ use std::{sync::Arc, time::Duration};
 use crate::{
     DurableLog, NodeConfig, StartError, StateMachine, Transport,
     apply::ApplyLoop,
-    driver::Driver,
+    driver::{ALL_APPLIED, Driver},
     mailbox::Mailbox,
     raft_loop::{Outputs, RaftLoop},
     recovery::{Initial, check, recover},
@@ -56,7 +56,11 @@ pub(crate) fn assemble<S: StateMachine, T: Transport<S::Image>>(
     let shutdown = Arc::new(Shutdown::new(shared.clone()));
 
     let tick = config.tick;
-    let (durable, metrics) = (machine.durable(), shared.metrics.clone());
+    let durable = match machine.is_saved_by_snapshots() {
+        true => Arc::new(ALL_APPLIED.into()),
+        false => machine.durable(),
+    };
+    let metrics = shared.metrics.clone();
     let driver = Driver::new(config, log, applied, durable, is_removed, metrics)
         .map_err(|error| StartError::Config(error.to_string()))?;
     let apply = ApplyLoop::new(shared.clone(), machine, transport);

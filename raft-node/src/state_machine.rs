@@ -12,6 +12,9 @@ use crate::SnapshotError;
 /// defaults for the rest, the state lives in memory: each start applies the whole log again, the log is never
 /// compacted, and snapshots are refused.
 ///
+/// A state in memory gets snapshots with [`is_saved_by_snapshots`](StateMachine::is_saved_by_snapshots), `applied`,
+/// `stored_conf_state`, `set_conf_state` and the three snapshot methods below.
+///
 /// A state machine that keeps its data on disk implements `applied`, `stored_conf_state`, `set_conf_state` and
 /// `durable` together. To compact the log it also needs the snapshot methods: `image`, `durable_snapshot` and
 /// `install`.
@@ -20,6 +23,27 @@ use crate::SnapshotError;
 ///
 /// Calls never overlap. Entries come in order of index, each one once; entries up to `applied()` are not
 /// applied again after a restart. Each batch of entries ends with [`publish`](StateMachine::publish).
+///
+/// ```
+/// use raft_node::{ConfChange, ConfChangeVerdict, Entry, StateMachine};
+///
+/// /// Keeps the last value. Each entry begins with its request id.
+/// struct Register(Vec<u8>);
+///
+/// impl StateMachine for Register {
+///     type Response = Vec<u8>;
+///     type Image = ();
+///
+///     fn apply(&mut self, entry: Entry) -> Option<(u64, Vec<u8>)> {
+///         let (id, value) = entry.data.split_first_chunk()?;
+///         Some((u64::from_be_bytes(*id), std::mem::replace(&mut self.0, value.to_vec())))
+///     }
+///
+///     fn conf_change(&mut self, _: &Entry, _: &ConfChange) -> ConfChangeVerdict<Vec<u8>> {
+///         ConfChangeVerdict { accepted: true, response: Vec::new() }
+///     }
+/// }
+/// ```
 pub trait StateMachine: Send + 'static {
     /// The result of a proposal.
     type Response: Send + 'static;
@@ -85,6 +109,13 @@ pub trait StateMachine: Send + 'static {
         Arc::default()
     }
 
+    /// Whether [`durable_snapshot`](StateMachine::durable_snapshot) alone saves the state: the snapshot contains it, or the
+    /// call has put it on a disk. [`durable`](StateMachine::durable) is then not used, and a start gives the newest
+    /// snapshot to [`install`](StateMachine::install). By default false.
+    fn is_saved_by_snapshots(&self) -> bool {
+        false
+    }
+
     /// A snapshot of all applied entries for another member: the message part, and the image that the transport sends
     /// with it. Both must be at the same index. By default, an error.
     fn image(&mut self) -> Result<(Snapshot, Self::Image), SnapshotError> {
@@ -98,7 +129,7 @@ pub trait StateMachine: Send + 'static {
     }
 
     /// Replaces the whole state with a received snapshot. Its body arrived before this call. The new state must be
-    /// durable on return. By default, an error, which ends the node.
+    /// durable on return, unless the snapshot contains it. By default, an error, which ends the node.
     fn install(&mut self, snapshot: &Snapshot) -> Result<(), SnapshotError> {
         let _ = snapshot;
         Err(SnapshotError::unsupported("installing a snapshot"))

@@ -7,6 +7,27 @@ use transport_core::{MemberId, raftpb::Message};
 /// Carries messages to other members; `I` is the state machine's [`Image`](crate::StateMachine::Image).
 ///
 /// No method may block. Messages may be lost. They may also be reordered, but raft is then slow.
+///
+/// ```
+/// use std::{collections::BTreeMap, sync::mpsc::SyncSender};
+/// use raft_node::{Message, Transport};
+///
+/// /// A queue to each member, by id. Its reader calls `Node::step`.
+/// struct Queues(BTreeMap<u64, SyncSender<Message>>);
+///
+/// impl Transport<()> for Queues {
+///     fn send(&self, messages: Vec<Message>) {
+///         for message in messages {
+///             // raft sends a lost message again.
+///             let _ = self.0.get(&message.to).map(|queue| queue.try_send(message));
+///         }
+///     }
+///
+///     fn send_snapshot(&self, _: Message, (): ()) {
+///         unreachable!("this state machine has no images");
+///     }
+/// }
+/// ```
 pub trait Transport<I>: Send + Sync + 'static {
     /// Sends each message to the member in its `to` field. Called from the raft task and the WAL thread.
     fn send(&self, messages: Vec<Message>);

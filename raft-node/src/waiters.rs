@@ -2,7 +2,7 @@
 //!
 //! Invariant: a caller gets exactly one answer.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
@@ -78,6 +78,44 @@ pub(crate) struct Registered<'a, R> {
 impl<R> Drop for Registered<'_, R> {
     fn drop(&mut self) {
         self.waiters.shard(self.id).lock().remove(&self.id);
+    }
+}
+
+/// Whether configuration changes were refused, by request id. It has only those whose callers ask for that.
+#[derive(Default)]
+pub(crate) struct Refusals(Mutex<BTreeMap<u64, bool>>);
+
+impl Refusals {
+    /// Notes the refusal of a change until the returned guard is dropped.
+    pub(crate) fn watch(&self, id: u64) -> Result<WatchedChange<'_>, ProposeError> {
+        let mut changes = self.0.lock();
+        if changes.contains_key(&id) {
+            return Err(ProposeError::DuplicateId(id));
+        }
+        changes.insert(id, false);
+        Ok(WatchedChange { refusals: self, id })
+    }
+
+    pub(crate) fn refused(&self, id: u64) {
+        self.0.lock().entry(id).and_modify(|is| *is = true);
+    }
+}
+
+/// A change whose caller asks whether it was refused.
+pub(crate) struct WatchedChange<'a> {
+    refusals: &'a Refusals,
+    id: u64,
+}
+
+impl WatchedChange<'_> {
+    pub(crate) fn is_refused(&self) -> bool {
+        self.refusals.0.lock().get(&self.id) == Some(&true)
+    }
+}
+
+impl Drop for WatchedChange<'_> {
+    fn drop(&mut self) {
+        self.refusals.0.lock().remove(&self.id);
     }
 }
 

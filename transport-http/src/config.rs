@@ -16,7 +16,7 @@ use crate::{
         client::Client,
         dialer::{Dialer, READ_BYTES},
     },
-    snapshot::{snap_dir::NoSnapshots, traits::SnapshotSink},
+    snapshot::{no_database::NoDatabase, traits::SnapshotSink},
 };
 
 /// The default of [`TransportConfig::server_version`].
@@ -28,6 +28,15 @@ const PEER_READ_TIMEOUT_MIN: Duration = Duration::from_secs(5);
 /// Configures a [`Transport`](crate::Transport).
 ///
 /// etcd: server/etcdserver/api/rafthttp/transport.go, `Transport`.
+///
+/// ```
+/// # use std::sync::Arc;
+/// # use transport_http::{ClusterId, MemberId, SnapDir, TransportConfig};
+/// let mut config = TransportConfig::new(MemberId(1), ClusterId(7));
+/// config.advertise_urls = vec!["http://10.0.0.1:2380".into()];
+/// config.snapshot_sink = Arc::new(SnapDir::new("data/snap", &config.recorder));
+/// config.limits.snapshot_bytes_per_second = 50 << 20;
+/// ```
 #[derive(Clone)]
 #[non_exhaustive]
 pub struct TransportConfig {
@@ -53,7 +62,7 @@ pub struct TransportConfig {
     pub write_timeout: Duration,
     /// Where metrics are registered. By default this is the global recorder of the `metrics` crate, if there is one.
     pub recorder: SharedRecorder,
-    /// Stores the databases of received snapshots. By default they are refused.
+    /// Stores the databases of received snapshots. By default, only snapshots without a database are accepted.
     pub snapshot_sink: Arc<dyn SnapshotSink>,
     /// Opens the connections to peers.
     pub connector: Arc<dyn Connector>,
@@ -76,7 +85,7 @@ impl TransportConfig {
             read_timeout: Duration::from_secs(5),
             write_timeout: Duration::from_secs(5),
             recorder: SharedRecorder::default(),
-            snapshot_sink: Arc::new(NoSnapshots),
+            snapshot_sink: Arc::new(NoDatabase),
             connector: Arc::new(TcpConnector::default()),
             budget: SharedBudget::default(),
             limits: Limits::default(),

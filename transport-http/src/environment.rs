@@ -9,7 +9,10 @@ use std::{
 };
 
 use http::HeaderMap;
-use tokio::{runtime::Handle, sync::Semaphore};
+use tokio::{
+    runtime::Handle,
+    sync::{Semaphore, broadcast},
+};
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use transport_core::{
     MemberId,
@@ -24,6 +27,7 @@ use crate::{
     net::{PeerUrl, connection_limit::ConnectionLimit, dialer::Dialer, url_picker::UrlPicker},
     observe::{
         activity::Activity,
+        link::{LINK_EVENTS_MAX, LinkEvent},
         metrics::{Metrics, PeerMetrics},
     },
     queue::encoded_message::SentEntries,
@@ -42,6 +46,7 @@ pub(crate) struct Environment {
     pub(crate) metrics: Metrics,
     pub(crate) sent: SentEntries,
     pub(crate) reports: Arc<dyn Reports>,
+    pub(crate) links: broadcast::Sender<LinkEvent>,
     pub(crate) tracker: TaskTracker,
     pub(crate) cancel: CancellationToken,
     /// The runtime in which the transport was started. Peers may be added from threads outside it.
@@ -69,6 +74,7 @@ impl Environment {
             sent: SentEntries::new(&metrics),
             metrics,
             reports,
+            links: broadcast::Sender::new(LINK_EVENTS_MAX),
             tracker: TaskTracker::new(),
             cancel: CancellationToken::new(),
             runtime,
@@ -149,7 +155,7 @@ impl PeerContext {
             id,
             env: Arc::clone(env),
             picker: UrlPicker::new(urls),
-            activity: Activity::new(env.config.id, id, &metrics),
+            activity: Activity::new(env.config.id, id, &metrics, env.links.clone()),
             metrics,
             paused: AtomicBool::new(false),
             cancel: env.cancel.child_token(),
@@ -176,7 +182,23 @@ impl PeerContext {
 
     /// Counts a failed send, and tells raft that messages were lost.
     pub(crate) fn send_failed(&self) {
-        self.metrics.sent_failures.increment(1);
+        self.count_failure();
         self.env.reports.report_unreachable(self.id);
+    }
+
+    pub(crate) fn count_failure(&self) {
+        self.metrics.sent_failures.increment(1);
+        self.activity.send_failures.fetch_add(1, Ordering::Relaxed);
+    }
+
+    pub(crate) fn count_sent(&self, bytes: u64) {
+        self.metrics.sent_bytes.increment(bytes);
+        self.activity.sent_bytes.fetch_add(bytes, Ordering::Relaxed);
+    }
+
+    pub(crate) fn count_received(&self, bytes: u64) {
+        self.metrics.received_bytes.increment(bytes);
+        let received = &self.activity.received_bytes;
+        received.fetch_add(bytes, Ordering::Relaxed);
     }
 }

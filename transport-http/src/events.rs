@@ -48,6 +48,18 @@ pub(crate) fn event_queue(local: MemberId) -> (EventSender, RaftEvents) {
 }
 
 /// The events of a transport, in the order in which each peer's messages arrived. Reports come before messages.
+///
+/// ```
+/// use transport_http::{RaftEvent, RaftEvents};
+///
+/// async fn print_messages(mut events: RaftEvents) {
+///     while let Some(event) = events.recv().await {
+///         if let RaftEvent::Message(message) = event {
+///             println!("{:?} from {:x}", message.kind(), message.from);
+///         }
+///     }
+/// }
+/// ```
 pub struct RaftEvents {
     messages: mpsc::Receiver<Message>,
     reports: Arc<Reports>,

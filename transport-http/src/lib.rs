@@ -37,7 +37,7 @@
 //! |---|---|
 //! | a setting or a URL cannot be used | the caller: [`StartError`], [`UrlError`] |
 //! | a message cannot be queued, or its stream breaks | [`Raft::report_unreachable`], once per message or stream |
-//! | a snapshot was accepted or has failed | [`Raft::report_snapshot`] and [`OutgoingSnapshot::done`] |
+//! | a snapshot was accepted or has failed | [`Raft::report_snapshot`] and [`OutgoingSnapshot::done`]; the cause is a [`LinkEvent`] |
 //! | a peer answers that this member was removed (410 on a stream, 403 on a POST) | [`Transport::critical_error`]: stop the member |
 //! | a peer refuses the connection: another cluster, an unknown member, an old version | the log; the next dial tries again |
 //! | received bytes are not a frame, a message or a request | the log; only that stream or request ends |
@@ -105,6 +105,7 @@ pub use net::{
 };
 pub use observe::{
     ended_series::EndedSeries,
+    link::{LinkEvent, LinkEvents, PeerStats},
     registry::{declared_metrics, histogram_buckets},
 };
 pub use port::{
@@ -121,7 +122,9 @@ pub use snapshot::{
 pub use transport::Transport;
 pub use transport_core::{
     ClusterId, MemberId,
+    lane::{DropReason, NotQueued},
     metrics::{Metric, SharedRecorder},
+    raftpb::Message,
 };
 pub use transport_http_net::{HandshakeCause, HandshakeError, HandshakeFailures, UrlError};
 #[cfg(feature = "tls")]

@@ -5,5 +5,6 @@
 pub(crate) mod activity;
 pub(crate) mod counter_vec;
 pub(crate) mod ended_series;
+pub(crate) mod link;
 pub(crate) mod metrics;
 pub(crate) mod registry;

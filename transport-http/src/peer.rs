@@ -73,11 +73,13 @@ impl Peer {
         self.context.spawn(prober.run());
     }
 
-    /// Takes the first messages as long as they are for this peer, and queues each on its channel.
+    /// Takes the first messages as long as they are for this peer, and queues each on its channel. Those that are
+    /// dropped go to `dropped`.
     pub(crate) fn send(
         &self,
         messages: &mut EncodedMessages<'_>,
         pending_writes: &mut PendingWrites,
+        dropped: &mut impl FnMut(EncodedMessage, DropReason),
     ) {
         let PeerContext { id, env, .. } = &*self.context;
         let paused = self.context.is_paused();
@@ -91,11 +93,15 @@ impl Peer {
                 _ if paused => run.for_each(|message| {
                     self.message.dropped(DropReason::Paused);
                     env.report_if_snapshot(*id, message.as_ref());
+                    dropped(message, DropReason::Paused);
                 }),
-                None => run.for_each(|_| self.message.dropped(DropReason::UnknownType)),
+                None => run.for_each(|message| {
+                    self.message.dropped(DropReason::UnknownType);
+                    dropped(message, DropReason::UnknownType);
+                }),
                 Some(Channel::Pipeline) => run
                     .filter_map(|message| self.pipeline.send(message).err())
-                    .for_each(|refused| self.not_queued(Channel::Pipeline, &refused)),
+                    .for_each(|refused| self.not_queued(Channel::Pipeline, refused, dropped)),
                 Some(stream) => {
                     let is_msgapp = stream == Channel::MsgAppV2;
                     let outbox = if is_msgapp {
@@ -105,8 +111,8 @@ impl Peer {
                     };
                     match outbox.push_all(run, pending_writes) {
                         Ok(refused) => refused
-                            .iter()
-                            .for_each(|back| self.not_queued(stream, back)),
+                            .into_iter()
+                            .for_each(|back| self.not_queued(stream, back, dropped)),
                         // The stream has ended since the channel was picked, so the messages take another one.
                         Err(NotAttached) if is_msgapp => msgapp = false,
                         Err(NotAttached) => other = false,
@@ -116,7 +122,12 @@ impl Peer {
         }
     }
 
-    fn not_queued(&self, channel: Channel, refused: &NotQueued<EncodedMessage>) {
+    fn not_queued(
+        &self,
+        channel: Channel,
+        refused: NotQueued<EncodedMessage>,
+        dropped: &mut impl FnMut(EncodedMessage, DropReason),
+    ) {
         let message = refused.message.as_ref();
         let PeerContext { id, env, .. } = &*self.context;
         self.context.send_failed();
@@ -134,6 +145,7 @@ impl Peer {
                 "dropped internal Raft message since sending buffer is full (overloaded network)"
             );
         }
+        dropped(refused.message, refused.reason);
     }
 
     /// The outbox to which the connection of a stream request is attached.

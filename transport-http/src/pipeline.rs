@@ -116,7 +116,7 @@ impl Pipeline {
                 if let Some(snapshot) = &mut snapshot {
                     snapshot.status = SnapshotStatus::Finish;
                 }
-                self.peer.metrics.sent_bytes.increment(bytes as u64);
+                self.peer.count_sent(bytes as u64);
             }
             Err(error) => {
                 if matches!(error, PostError::Removed) {

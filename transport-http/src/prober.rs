@@ -122,6 +122,7 @@ impl Prober {
                     .round_trip
                     .map_or(took, |before| before - before / 8 + took / 8);
                 measured.round_trip = Some(smoothed);
+                self.peer.activity.measured(smoothed);
                 let apart = jiff::Timestamp::now().duration_since(now).as_secs_f64();
                 measured.clock_ahead = apart - smoothed.as_secs_f64() / 2.0;
                 measured.error = None;

@@ -2,12 +2,14 @@
 
 use std::{
     any::Any,
+    collections::BTreeSet,
     future::Future,
     panic::{AssertUnwindSafe, catch_unwind},
     sync::Arc,
 };
 
 use futures_util::FutureExt;
+use parking_lot::RwLock;
 use tokio::sync::SetOnce;
 use transport_core::{MemberId, raftpb::Message};
 
@@ -18,6 +20,32 @@ use crate::error::CriticalError;
 /// A panic in one of these methods is logged, and the message counts as refused. The transport goes on.
 ///
 /// etcd: server/etcdserver/api/rafthttp/transport.go, `Raft`.
+///
+/// ```
+/// use transport_http::{MemberId, Message, ProcessError, Raft, SnapshotStatus};
+///
+/// /// Prints what a raft node would be given.
+/// struct Printer;
+///
+/// impl Raft for Printer {
+///     async fn process(&self, message: Message) -> Result<(), ProcessError> {
+///         println!("step {message:?}");
+///         Ok(())
+///     }
+///
+///     fn is_id_removed(&self, _: MemberId) -> bool {
+///         false
+///     }
+///
+///     fn report_unreachable(&self, id: MemberId) {
+///         println!("probe {id}");
+///     }
+///
+///     fn report_snapshot(&self, id: MemberId, status: SnapshotStatus) {
+///         println!("the snapshot to {id} has ended: {status:?}");
+///     }
+/// }
+/// ```
 pub trait Raft: Send + Sync + 'static {
     /// Delivers one received message. May wait, to slow down the sender. Returns `Ok` for a message that raft accepts
     /// and then ignores.
@@ -103,6 +131,8 @@ pub(crate) trait Reports: Send + Sync {
 pub(crate) struct Owner<R> {
     raft: Arc<R>,
     pub(crate) critical: Arc<SetOnce<CriticalError>>,
+    /// The members given to [`remove_member`](crate::Transport::remove_member).
+    pub(crate) removed: RwLock<BTreeSet<MemberId>>,
 }
 
 impl<R: Raft> Owner<R> {
@@ -110,18 +140,24 @@ impl<R: Raft> Owner<R> {
         Owner {
             raft,
             critical: Arc::default(),
+            removed: RwLock::default(),
         }
     }
 
     /// [`Raft::process`].
     pub(crate) async fn process(&self, message: Message) -> Result<(), ProcessError> {
+        let from = MemberId(message.from);
+        if self.removed.read().contains(&from) {
+            return Err(ProcessError::Removed(from));
+        }
         let processing = AssertUnwindSafe(async { self.raft.process(message).await });
         processing.catch_unwind().await.map_err(panicked)?
     }
 
     /// [`Raft::is_id_removed`]. False after a panic, because a wrong `true` would stop a Go member for good.
     pub(crate) fn is_id_removed(&self, id: MemberId) -> bool {
-        guard(|| self.raft.is_id_removed(id)).unwrap_or(false)
+        let is_listed = self.removed.read().contains(&id);
+        is_listed || guard(|| self.raft.is_id_removed(id)).unwrap_or(false)
     }
 }
 

@@ -6,7 +6,10 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 use tokio::time::Instant;
-use transport_core::{MemberId, lane::NotQueued};
+use transport_core::{
+    MemberId,
+    lane::{DropReason, NotQueued},
+};
 use transport_http_net::internal::LogGate;
 
 use crate::{
@@ -53,14 +56,16 @@ impl Remote {
         }
     }
 
-    /// Queues a message, or drops it if the queue is full. Raft gets no report, except for a snapshot.
-    pub(crate) fn send(&self, message: EncodedMessage) {
+    /// Queues a message, or gives it to `dropped` if the queue is full. Raft gets no report, except for a snapshot.
+    pub(crate) fn send(
+        &self,
+        message: EncodedMessage,
+        dropped: &mut impl FnMut(EncodedMessage, DropReason),
+    ) {
         *self.last_used.lock() = Instant::now();
         if let Err(NotQueued { message, reason }) = self.pipeline.send(message) {
-            let PeerContext {
-                id, env, metrics, ..
-            } = &*self.context;
-            metrics.sent_failures.increment(1);
+            let PeerContext { id, env, .. } = &*self.context;
+            self.context.count_failure();
             env.report_if_snapshot(*id, message.as_ref());
             if let Some(held_back) = self.full.open() {
                 tracing::warn!(
@@ -71,6 +76,7 @@ impl Remote {
                     "dropped Raft message since sending buffer is full (overloaded network)"
                 );
             }
+            dropped(message, reason);
         }
     }
 

@@ -2,5 +2,6 @@
 
 pub(crate) mod disk;
 pub(crate) mod limiter;
+pub(crate) mod no_database;
 pub(crate) mod snap_dir;
 pub(crate) mod traits;

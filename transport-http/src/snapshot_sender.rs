@@ -29,6 +29,7 @@ use crate::{
         dialer::Dialer,
         http_connection::{ANSWER_BYTES_MAX, HttpConnection},
     },
+    observe::link::LinkEvent,
     pipeline::post_error::{PostError, check_answer},
     raft::SnapshotStatus,
     snapshot::{
@@ -95,8 +96,8 @@ impl SnapshotSender {
             }
             Err(reason) => {
                 tracing::warn!("remote-peer-id" = %self.peer.id, reason, "refused to send database snapshot");
-                self.peer.metrics.sent_failures.increment(1);
-                self.failed();
+                self.peer.count_failure();
+                self.failed(reason.into());
                 tell(snapshot.done, false);
             }
         }
@@ -163,20 +164,23 @@ impl SnapshotSender {
             }
             (self.peer.activity).deactivate(Source::SendSnapshot, Action::Post, error);
             self.peer.send_failed();
-            self.failed();
+            self.failed(error.to_string());
         } else {
             self.peer.activity.activate();
             env.reports.report_snapshot(*id, SnapshotStatus::Finish);
             metrics.success.increment(1);
             metrics.seconds.record(begun.elapsed());
-            self.peer.metrics.sent_bytes.increment(total);
+            self.peer.count_sent(total);
             tracing::info!("snapshot-index" = index, "remote-peer-id" = %id, "sent database snapshot");
         }
         tell(snapshot.done, outcome.is_ok());
     }
 
-    fn failed(&self) {
-        let PeerContext { id, env, .. } = &*self.peer;
+    fn failed(&self, cause: String) {
+        let PeerContext {
+            id, env, activity, ..
+        } = &*self.peer;
+        activity.tell(LinkEvent::SnapshotFailed { peer: *id, cause });
         env.metrics.snapshot_send(*id).failures.increment(1);
         env.reports.report_snapshot(*id, SnapshotStatus::Failure);
     }

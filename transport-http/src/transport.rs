@@ -2,6 +2,8 @@
 //!
 //! etcd: server/etcdserver/api/rafthttp/transport.go, `Transport`.
 
+mod send;
+
 use std::{
     fmt,
     future::Future,
@@ -14,8 +16,7 @@ use tokio_util::sync::CancellationToken;
 use transport_core::{
     MemberId,
     handshake::{Introduction, Membership},
-    lane::{DropReason, SharedBudget},
-    raftpb::Message,
+    lane::SharedBudget,
 };
 use transport_http_net::{UrlError, internal::LogGate};
 
@@ -25,14 +26,14 @@ use crate::{
     error::{CriticalError, StartError},
     events::{EventSender, RaftEvents, event_queue},
     net::PeerUrl,
-    observe::ended_series::EndedSeries,
+    observe::{
+        ended_series::EndedSeries,
+        link::{LinkEvents, PeerStats},
+    },
     peer::Peer,
-    queue::encoded_message::{EncodedMessages, has_appends},
-    raft::{Owner, Raft, Reports, SnapshotStatus},
+    raft::{Owner, Raft},
     remote::Remote,
     roster::{CurrentRoster, REMOTE_SWEEP, Roster},
-    snapshot::traits::{OutgoingSnapshot, tell},
-    stream::outbox::PendingWrites,
 };
 
 /// Exchanges raft messages with the other members of a cluster. Clones are handles of the same transport.
@@ -41,6 +42,18 @@ use crate::{
 ///
 /// Invariant: [`send`](Transport::send) never waits, and keeps the order of messages per channel. After
 /// [`stop`](Transport::stop) no task of the transport is running.
+///
+/// ```
+/// # use transport_http::{ClusterId, DropReason, MemberId, Message, Transport, TransportConfig};
+/// # #[tokio::main(flavor = "current_thread")]
+/// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+/// let (transport, _events) = Transport::start_with_events(TransportConfig::new(MemberId(1), ClusterId(7)))?;
+/// let refused = transport.try_send(vec![Message { from: 1, to: 2, ..Message::default() }]);
+/// assert_eq!(refused[0].reason, DropReason::UnknownPeer);
+/// transport.stop().await;
+/// # Ok(())
+/// # }
+/// ```
 pub struct Transport<R: Raft = EventSender>(pub(crate) Arc<TransportState<R>>);
 
 pub(crate) struct TransportState<R: Raft> {
@@ -57,8 +70,7 @@ pub(crate) struct TransportState<R: Raft> {
 impl Transport {
     /// Starts a transport without peers, and returns the queue of its events. Call it inside a tokio runtime.
     ///
-    /// The transport then takes no member for removed. If it must tell removed members to stop, implement [`Raft`] and
-    /// call [`start`](Transport::start).
+    /// A member is told of its removal after [`remove_member`](Transport::remove_member).
     pub fn start_with_events(config: TransportConfig) -> Result<(Self, RaftEvents), StartError> {
         let (sender, mut events) = event_queue(config.id);
         let transport = Transport::start(config, Arc::new(sender))?;
@@ -103,66 +115,6 @@ impl<R: Raft> Transport<R> {
         ));
         env.spawn(clear_idle_cache(Arc::clone(env)));
         Ok(transport)
-    }
-
-    /// Queues each message for the member in its `to`, without waiting. Messages to 0 are ignored. Messages to unknown
-    /// members are dropped and counted. If a snapshot is lost, [`Raft::report_snapshot`] says so.
-    pub fn send(&self, mut messages: Vec<Message>) {
-        if messages.is_empty() {
-            return;
-        }
-        let roster = self.roster();
-        let mut pending_writes = PendingWrites::default();
-        // With a single peer there is nothing to share.
-        let is_shared = roster.peers.len() > 1 && has_appends(&messages);
-        let mut messages = if is_shared {
-            self.0.env.sent.share(&mut messages)
-        } else {
-            EncodedMessages::unshared(&mut messages)
-        };
-        while let Some(to) = messages.first().map(|message| message.to) {
-            if let Some(peer) = roster.peers.get(&to) {
-                // Takes the following messages for the same peer too.
-                peer.send(&mut messages, &mut pending_writes);
-                continue;
-            }
-            let Some(message) = messages.next() else {
-                break;
-            };
-            if to == 0 {
-                continue;
-            }
-            if let Some(remote) = roster.remotes.get(&to) {
-                remote.send(message);
-            } else {
-                let unrouted = &self.0.env.metrics.unrouted;
-                unrouted.count(DropReason::UnknownPeer, 1);
-                self.0
-                    .env
-                    .report_if_snapshot(MemberId(to), message.as_ref());
-                tracing::debug!(
-                    "message-type" = ?message.as_ref().kind(),
-                    "unknown-target-peer-id" = %MemberId(to),
-                    "ignored message send request; unknown remote peer target"
-                );
-            }
-        }
-        // The connections write now, and not earlier, so that each writes all its messages at once.
-        pending_writes.write();
-    }
-
-    /// Sends a snapshot with its database in the background. The result goes to [`Raft::report_snapshot`], also if the
-    /// peer is unknown.
-    pub fn send_snapshot(&self, snapshot: OutgoingSnapshot) {
-        let to = snapshot.message.to;
-        if let Some(peer) = self.roster().peers.get(&to) {
-            return peer.snapshots.send(snapshot);
-        }
-        tracing::warn!("remote-peer-id" = %MemberId(to), "refused to send database snapshot to an unknown peer");
-        self.0
-            .owner
-            .report_snapshot(MemberId(to), SnapshotStatus::Failure);
-        tell(snapshot.done, false);
     }
 
     /// Adds a member and connects to it. Does nothing if it is already a peer, if it is the local member, or if the
@@ -224,6 +176,17 @@ impl<R: Raft> Transport<R> {
         }
     }
 
+    /// Removes a member for good, and tells it so when it next connects: its [`critical_error`](Self::critical_error)
+    /// returns. Its messages are refused, and it cannot be added again.
+    ///
+    /// Call it when the removal is applied, and again after each start: the transport stores nothing.
+    pub fn remove_member(&self, id: MemberId) {
+        self.0.owner.removed.write().insert(id);
+        self.remove_peer(id);
+        let pinned = self.0.roster.change(|roster| roster.remotes.remove(&id.0));
+        pinned.iter().for_each(|remote| remote.stop());
+    }
+
     /// Calls [`remove_peer`](Self::remove_peer) for all peers. Remotes are kept.
     pub fn remove_all_peers(&self) {
         let removed = (self.0.roster).change(|roster| std::mem::take(&mut roster.peers));
@@ -240,6 +203,19 @@ impl<R: Raft> Transport<R> {
             .context
             .activity
             .active_since()
+    }
+
+    /// The state and the traffic of a peer; `None` if it is unknown.
+    pub fn peer_stats(&self, id: MemberId) -> Option<PeerStats> {
+        Some(self.roster().peers.get(&id.0)?.context.activity.stats())
+    }
+
+    /// Tells from now on when peers become reachable or unreachable, and why snapshots fail.
+    pub fn link_events(&self) -> LinkEvents {
+        LinkEvents {
+            events: self.0.env.links.subscribe(),
+            stopped: self.0.env.cancel.clone(),
+        }
     }
 
     /// Number of reachable peers.
@@ -326,7 +302,10 @@ impl<R: Raft> Transport<R> {
 
     /// Whether the id can be neither peer nor remote.
     fn refuses(&self, id: MemberId) -> bool {
-        id == MemberId(0) || id == self.0.env.config.id || self.0.env.cancel.is_cancelled()
+        id == MemberId(0)
+            || id == self.0.env.config.id
+            || self.0.env.cancel.is_cancelled()
+            || self.0.owner.removed.read().contains(&id)
     }
 
     fn insert_remote(&self, id: MemberId, urls: Vec<PeerUrl>, pinned: bool) {

@@ -29,6 +29,17 @@ use crate::files::{beside, exists, rename, sync_parent};
 const PAGE: usize = 4096;
 
 /// A database file, open for writing.
+///
+/// ```
+/// use kvstore_bolt::{BoltError, Change, Database, Edit};
+///
+/// /// Stores one row in the bucket `settings`, durably.
+/// fn set(database: &Database, key: &[u8], value: &[u8]) -> Result<(), BoltError> {
+///     let change = Change { key, edit: Edit::Put(value) };
+///     database.commit(&[(&b"settings"[..], vec![change])])?;
+///     Ok(())
+/// }
+/// ```
 pub struct Database {
     pub(super) file: Arc<PageFile>,
     pub(super) readers: Arc<Readers>,

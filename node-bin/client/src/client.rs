@@ -36,6 +36,17 @@ const SILENCE_MIN: Duration = Duration::from_secs(1);
 const NO_AUTH: &str = "etcdserver: authentication is not enabled";
 
 /// A client of one cluster. Clones share the connection and the login.
+///
+/// ```
+/// use node_client::{Client, Config};
+///
+/// async fn greet(endpoints: &str) -> node_client::Result<()> {
+///     let client = Client::new(Config::new(endpoints))?;
+///     client.put("greeting", "hello").await?;
+///     println!("{:?}", client.get("greeting").await?);
+///     Ok(())
+/// }
+/// ```
 #[derive(Clone)]
 pub struct Client {
     shared: Arc<Shared>,

@@ -19,7 +19,7 @@ use transport_core::{
     raftpb::{Message, Snapshot},
 };
 
-use super::Driver;
+use super::{ALL_APPLIED, Driver};
 use crate::{
     admit,
     exchange::{ApplyTask, FileTask, WalTask},
@@ -73,6 +73,8 @@ pub(crate) struct Snapshots {
     durable: Arc<AtomicU64>,
     /// Bytes applied since a snapshot was last asked for.
     bytes: u64,
+    /// Whether the lack of snapshots was logged.
+    has_warned: bool,
     sending: HashMap<MemberId, Sending>,
     failed: Vec<MemberId>,
     retries: BTreeMap<MemberId, Retry>,
@@ -108,6 +110,7 @@ impl Snapshots {
             failed_at: None,
             purge_at: None,
             bytes: log.bytes() as u64,
+            has_warned: false,
             sending: HashMap::new(),
             failed: Vec::new(),
             retries: BTreeMap::new(),
@@ -183,7 +186,11 @@ impl Driver {
     /// Asks the state machine for a snapshot if enough entries were applied since the last one.
     pub(super) fn maybe_snapshot(&mut self) {
         let Snapshots { taken, wanted, .. } = self.snapshots;
-        let durable = self.snapshots.durable.load(Ordering::Acquire);
+        let durable = match self.snapshots.durable.load(Ordering::Acquire) {
+            0 => return self.warn_without_snapshots(),
+            ALL_APPLIED => self.published,
+            durable => durable,
+        };
         let is_durable = |snapshot: &mut Box<Snapshot>| snapshot.index() <= durable;
         let covered = self.snapshots.early.take_if(is_durable);
         self.effects.files.extend(covered.map(FileTask::Save));
@@ -207,6 +214,20 @@ impl Driver {
                 "triggering snapshot"
             );
             self.effects.apply.push(ApplyTask::TakeSnapshot);
+        }
+    }
+
+    /// Says once that a snapshot is due, and that the state machine will never allow one.
+    fn warn_without_snapshots(&mut self) {
+        let is_due = self.published > self.config.snapshot_count
+            || self.snapshots.bytes > self.config.snapshot_bytes;
+        // Without a second owner, the index cannot rise.
+        let is_fixed = Arc::strong_count(&self.snapshots.durable) == 1;
+        if is_due && is_fixed && !mem::replace(&mut self.snapshots.has_warned, true) {
+            tracing::warn!(
+                local_member_id = %self.id,
+                "the log grows without snapshots; implement `is_saved_by_snapshots` or `durable` of the state machine"
+            );
         }
     }
 

@@ -2,6 +2,7 @@
 
 mod full_disk;
 mod harness;
+mod in_memory;
 mod last_voter;
 mod limits;
 mod machine;

@@ -39,6 +39,17 @@ const BUFFER_KEPT_BYTES: usize = 4 << 20;
 /// space starts a new segment.
 ///
 /// Dropping the log without [`Wal::close`] may lose unsynced records.
+///
+/// ```
+/// use raft_node_wal::{Wal, WalError};
+/// use transport_core::raftpb::{Entry, HardState};
+///
+/// /// Stores a batch of raft. It may be acknowledged on return.
+/// fn save(wal: &mut Wal, state: &HardState, entries: &[Entry]) -> Result<(), WalError> {
+///     wal.append(Some(state), entries)?;
+///     wal.sync()
+/// }
+/// ```
 #[derive(Debug)]
 pub struct Wal {
     disk: Arc<dyn Disk>,

@@ -83,6 +83,15 @@ pub enum ConfChangeType {
 }
 
 /// A raft message. Missing fields are decoded as zero.
+///
+/// ```
+/// use transport_core::raftpb::{Message, MessageType, decode_message, encode_message};
+///
+/// let beat = Message { msg_type: MessageType::Heartbeat as i32, from: 1, to: 2, term: 3, ..Message::default() };
+/// let mut bytes = bytes::BytesMut::new();
+/// encode_message(&beat, &mut bytes);
+/// assert_eq!(decode_message(bytes.freeze()).ok(), Some(beat));
+/// ```
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Message {
     /// A [`MessageType`], or a number that this version does not know.

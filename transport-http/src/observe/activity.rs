@@ -2,16 +2,24 @@
 //!
 //! etcd: server/etcdserver/api/rafthttp/peer_status.go.
 
-use std::{fmt, time::Instant};
+use std::{
+    fmt,
+    sync::atomic::{AtomicU64, Ordering::Relaxed},
+    time::{Duration, Instant},
+};
 
 use parking_lot::Mutex;
+use tokio::sync::broadcast;
 use transport_core::{
     MemberId,
     metrics::{Counter, Gauge},
     status::{Action, PeerStatus, Source, Transition},
 };
 
-use super::metrics::PeerMetrics;
+use super::{
+    link::{LinkEvent, PeerStats},
+    metrics::PeerMetrics,
+};
 
 /// The status of a peer, shared by all its channels.
 ///
@@ -24,6 +32,11 @@ pub(crate) struct Activity {
     status: Mutex<CloseableStatus>,
     active: Gauge,
     disconnected: Counter,
+    /// Events are sent under the lock of `status`, so they keep its order.
+    links: broadcast::Sender<LinkEvent>,
+    pub(crate) sent_bytes: AtomicU64,
+    pub(crate) received_bytes: AtomicU64,
+    pub(crate) send_failures: AtomicU64,
 }
 
 #[derive(Default)]
@@ -31,6 +44,8 @@ struct CloseableStatus {
     peer: PeerStatus,
     open_streams: usize,
     is_closed: bool,
+    round_trip: Option<Duration>,
+    last_error: Option<String>,
 }
 
 /// A stream from the peer that is open, from its answer to its end. The peer sends at least link heartbeats on it.
@@ -43,13 +58,22 @@ impl Drop for OpenStream<'_> {
 }
 
 impl Activity {
-    pub(crate) fn new(local: MemberId, peer: MemberId, metrics: &PeerMetrics) -> Self {
+    pub(crate) fn new(
+        local: MemberId,
+        peer: MemberId,
+        metrics: &PeerMetrics,
+        links: broadcast::Sender<LinkEvent>,
+    ) -> Self {
         Activity {
             local,
             peer,
             status: Mutex::default(),
             active: metrics.active.clone(),
             disconnected: metrics.disconnected.clone(),
+            links,
+            sent_bytes: AtomicU64::new(0),
+            received_bytes: AtomicU64::new(0),
+            send_failures: AtomicU64::new(0),
         }
     }
 
@@ -60,6 +84,7 @@ impl Activity {
             return;
         }
         self.active.increment(1.0);
+        self.tell(LinkEvent::Up(self.peer));
         drop(status);
         tracing::info!("local-member-id" = %self.local, "peer-id" = %self.peer, "peer became active");
     }
@@ -77,9 +102,13 @@ impl Activity {
         if status.is_closed {
             return;
         }
+        let cause = reason.to_string();
+        status.last_error = Some(cause.clone());
         if status.open_streams == 0 && status.peer.deactivate() == Transition::Deactivated {
             self.active.decrement(1.0);
             self.disconnected.increment(1);
+            let peer = self.peer;
+            self.tell(LinkEvent::Down { peer, cause });
             drop(status);
             tracing::warn!(
                 "local-member-id" = %self.local,
@@ -116,7 +145,30 @@ impl Activity {
         let mut status = self.status.lock();
         if !status.is_closed && status.peer.deactivate() == Transition::Deactivated {
             self.active.decrement(1.0);
+            let (peer, cause) = (self.peer, "the peer was removed or stopped here".into());
+            self.tell(LinkEvent::Down { peer, cause });
         }
         status.is_closed = true;
+    }
+
+    pub(crate) fn tell(&self, event: LinkEvent) {
+        // Fails if the owner has not asked for events.
+        let _ = self.links.send(event);
+    }
+
+    pub(crate) fn measured(&self, round_trip: Duration) {
+        self.status.lock().round_trip = Some(round_trip);
+    }
+
+    pub(crate) fn stats(&self) -> PeerStats {
+        let status = self.status.lock();
+        PeerStats {
+            active_since: status.peer.active_since(),
+            round_trip: status.round_trip,
+            sent_bytes: self.sent_bytes.load(Relaxed),
+            received_bytes: self.received_bytes.load(Relaxed),
+            send_failures: self.send_failures.load(Relaxed),
+            last_error: status.last_error.clone(),
+        }
     }
 }

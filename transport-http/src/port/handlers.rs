@@ -123,7 +123,7 @@ impl<R: Raft> Transport<R> {
         })?;
         let sender = self.roster().context(MemberId(message.from)).cloned();
         if let Some(sender) = &sender {
-            sender.metrics.received_bytes.increment(length);
+            sender.count_received(length);
         }
         let dropped = |reason| match &sender {
             Some(sender) => sender.metrics.posted.count(reason, 1),

@@ -11,7 +11,6 @@ use transport_core::{
     MemberId,
     frame::snapshot::Envelope,
     handshake::{Headers, Verdict, check_post},
-    metrics::Counter,
     raftpb::Message,
 };
 
@@ -88,13 +87,11 @@ impl<R: Raft> Transport<R> {
             None => UNKNOWN_SNAPSHOT_SENDER.to_owned(),
         };
         let progress = ReceivedSnapshot::begin(shared.env.metrics.snapshot_receive(&label));
-        let received_bytes = known.map_or(Counter::noop(), |known| {
-            known.metrics.received_bytes.clone()
-        });
-        received_bytes.increment(message_bytes);
+        let count = |bytes| known.iter().for_each(|known| known.count_received(bytes));
+        count(message_bytes);
         self.admit_snapshot(&message)?;
         let bytes = self.save_snapshot(&message, database, body).await?;
-        received_bytes.increment(bytes);
+        count(bytes);
         let deadline = shared.env.config.limits.snapshot_answer_timeout;
         self.process(message, deadline).await.map_err(refused)?;
         progress.succeed();

@@ -50,6 +50,11 @@ impl EncodedMessage {
         }
     }
 
+    /// The message, without the entries that are encoded already.
+    pub(crate) fn into_message(self) -> Message {
+        self.message
+    }
+
     /// Number of entries that are still to be encoded.
     pub(crate) fn own_entries(&self) -> u64 {
         self.message.entries.len() as u64

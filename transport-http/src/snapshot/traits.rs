@@ -60,6 +60,15 @@ pub trait SnapshotSource: Send + 'static {
 /// A snapshot to send to a peer.
 ///
 /// etcd: server/etcdserver/api/snap/message.go, `Message`.
+///
+/// ```
+/// use transport_http::{Message, OutgoingSnapshot, Transport};
+///
+/// /// Sends a state that is small enough to be in the message.
+/// fn send(transport: &Transport, message: Message) {
+///     transport.send_snapshot(OutgoingSnapshot::without_database(message));
+/// }
+/// ```
 pub struct OutgoingSnapshot {
     /// The snapshot message. Its `to` is the peer.
     pub message: Message,

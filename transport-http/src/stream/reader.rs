@@ -258,7 +258,7 @@ impl StreamReader {
         };
         self.inbox.push_all(batch);
         if received > 0 {
-            self.peer.metrics.received_bytes.increment(received);
+            self.peer.count_received(received);
         } else {
             // Only link heartbeats arrived: the stream is idle, so unused memory is freed.
             batch.shrink_to(IDLE_BATCH);

@@ -334,7 +334,7 @@ impl StreamBody {
         let length = self.output.len();
         let peer = &self.outbox.peer;
         self.heartbeat_at = Instant::now() + peer.env.config.link_heartbeat_period();
-        peer.metrics.sent_bytes.increment(sent as u64);
+        peer.count_sent(sent as u64);
         let metrics = &self.outbox.stream_metrics;
         metrics.flush_bytes.record(length as f64);
         metrics.flushes.count(cause, 1);

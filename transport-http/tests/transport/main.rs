@@ -9,6 +9,7 @@ mod encode_once;
 mod handshake;
 mod hostile;
 mod limits;
+mod links;
 mod listen;
 mod liveness;
 mod membership;

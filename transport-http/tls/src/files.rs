@@ -49,6 +49,22 @@ impl FileContents {
         Ok(FileContents(files.collect::<Result<_, TlsError>>()?))
     }
 
+    /// Contents from memory, with the settings that name them.
+    pub(super) fn of_pem(cert: &[u8], key: &[u8], ca: &[u8]) -> (FileContents, TlsSettings) {
+        let mut contents = BTreeMap::new();
+        let mut named = |name: &str, bytes: &[u8]| {
+            contents.insert(PathBuf::from(name), bytes.to_vec());
+            Some(name.into())
+        };
+        let settings = TlsSettings {
+            cert_file: named("the given certificate", cert),
+            key_file: named("the given key", key),
+            trusted_ca_file: named("the given authority", ca),
+            ..TlsSettings::default()
+        };
+        (FileContents(contents), settings)
+    }
+
     /// Fails if the certificate that servers get has a common name, or cannot be read.
     pub(super) fn check_nameless(&self, settings: &TlsSettings) -> Result<(), TlsError> {
         let shown = self.file(&settings.client_cert_file);

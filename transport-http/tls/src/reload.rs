@@ -26,6 +26,19 @@ const RELOAD_INTERVAL: Duration = Duration::from_secs(1);
 /// certificates; here authorities and the revocation list are reloaded too. Open connections are kept.
 ///
 /// Invariant: if the new files cannot be used, the old certificates stay in use, and the error is logged.
+///
+/// ```no_run
+/// # use transport_core::metrics::SharedRecorder;
+/// # use transport_http_tls::{Tls, TlsConnector, TlsSettings};
+/// let settings = TlsSettings {
+///     cert_file: Some("member.pem".into()),
+///     key_file: Some("member.key".into()),
+///     trusted_ca_file: Some("ca.pem".into()),
+///     ..TlsSettings::default()
+/// };
+/// let connector = TlsConnector::new(Tls::load(settings, &SharedRecorder::default())?);
+/// # Ok::<(), transport_http_tls::TlsError>(())
+/// ```
 #[derive(Clone)]
 pub struct Tls(Arc<TlsState>);
 
@@ -74,6 +87,18 @@ impl Tls {
         Tls::new(settings, recorder, Some(RELOAD_INTERVAL), true)
     }
 
+    /// Takes a certificate chain, its key and the trusted authorities from memory, each in PEM form. The other side of
+    /// each connection needs a certificate from these authorities.
+    pub fn from_pem(
+        cert: &[u8],
+        key: &[u8],
+        ca: &[u8],
+        recorder: &SharedRecorder,
+    ) -> Result<Tls, TlsError> {
+        let (contents, settings) = FileContents::of_pem(cert, key, ca);
+        Tls::of(settings, contents, recorder, None, false)
+    }
+
     fn new(
         settings: TlsSettings,
         recorder: &SharedRecorder,
@@ -82,6 +107,16 @@ impl Tls {
     ) -> Result<Tls, TlsError> {
         settings.check()?;
         let contents = FileContents::read(&settings)?;
+        Tls::of(settings, contents, recorder, reload_interval, is_nameless)
+    }
+
+    fn of(
+        settings: TlsSettings,
+        contents: FileContents,
+        recorder: &SharedRecorder,
+        reload_interval: Option<Duration>,
+        is_nameless: bool,
+    ) -> Result<Tls, TlsError> {
         if is_nameless {
             contents.check_nameless(&settings)?;
         }

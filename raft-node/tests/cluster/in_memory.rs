@@ -1,0 +1,134 @@
+//! A state in memory that is saved by its snapshots, written with the names of this crate alone.
+
+use std::{sync::Arc, time::Duration};
+
+use raft_node::{
+    ChangeError, ConfChange, ConfChangeType, ConfChangeVerdict, ConfState, DurableLog,
+    DurableLogOptions, Entry, Message, Node, NodeConfig, ProposeError, Snapshot, SnapshotError,
+    SnapshotMetadata, StateMachine, Transport, disk::fault::FaultDisk,
+};
+
+use crate::harness::{metadata, put, until};
+
+/// Counts requests. It refuses member 13.
+#[derive(Default)]
+struct Counter {
+    count: u64,
+    at: SnapshotMetadata,
+}
+
+impl StateMachine for Counter {
+    type Response = u64;
+    type Image = ();
+
+    fn apply(&mut self, entry: Entry) -> Option<(u64, u64)> {
+        (self.at.index, self.at.term) = (entry.index, entry.term);
+        let id = u64::from_be_bytes(*entry.data.first_chunk()?);
+        self.count += 1;
+        Some((id, self.count))
+    }
+
+    fn conf_change(&mut self, _: &Entry, change: &ConfChange) -> ConfChangeVerdict<u64> {
+        ConfChangeVerdict {
+            accepted: change.node_id != 13,
+            response: change.node_id,
+        }
+    }
+
+    fn applied(&self) -> (u64, u64) {
+        (self.at.index, self.at.term)
+    }
+
+    fn stored_conf_state(&self) -> Option<ConfState> {
+        self.at.conf_state.clone()
+    }
+
+    fn set_conf_state(&mut self, index: u64, term: u64, conf_state: ConfState) {
+        self.at = SnapshotMetadata {
+            conf_state: Some(conf_state),
+            index,
+            term,
+        };
+    }
+
+    fn is_saved_by_snapshots(&self) -> bool {
+        true
+    }
+
+    fn durable_snapshot(&mut self) -> Result<Option<Snapshot>, SnapshotError> {
+        Ok(Some(Snapshot {
+            data: self.count.to_be_bytes().to_vec().into(),
+            metadata: Some(self.at.clone()),
+        }))
+    }
+
+    fn install(&mut self, snapshot: &Snapshot) -> Result<(), SnapshotError> {
+        self.count = u64::from_be_bytes(snapshot.data[..].try_into().unwrap());
+        self.at = snapshot.metadata.clone().unwrap();
+        Ok(())
+    }
+}
+
+struct Nowhere;
+
+impl Transport<()> for Nowhere {
+    fn send(&self, _: Vec<Message>) {}
+    fn send_snapshot(&self, _: Message, (): ()) {}
+}
+
+fn start(disk: &FaultDisk) -> Node<u64> {
+    let mut options = DurableLogOptions::new(Arc::new(disk.clone()), "/data/wal", "/data/snap");
+    options.segment_bytes = 64 << 10;
+    let owner = metadata(1);
+    let mut log = DurableLog::open_or_create(&options, owner).unwrap();
+    if log.is_empty() {
+        log.bootstrap(&[(owner.node_id, Default::default())])
+            .unwrap();
+    }
+    let config = NodeConfig {
+        snapshot_count: 10,
+        disk_stall_max: Duration::from_secs(60),
+        ..NodeConfig::new(owner.node_id, owner.cluster_id)
+    };
+    Node::start(config, log, Counter::default(), Arc::new(Nowhere)).unwrap()
+}
+
+#[tokio::test]
+async fn a_state_in_memory_gets_snapshots_and_starts_from_them() {
+    let disk = FaultDisk::new(1);
+    let node = start(&disk);
+    for request in 1..=25 {
+        assert_eq!(put(&node, request).await, Ok(request));
+    }
+    until("a snapshot", || node.status().snapshot_index > 10).await;
+    let disk = disk.crash();
+    node.stop().await;
+
+    let node = start(&disk);
+    assert!(node.status().snapshot_index > 10);
+    assert_eq!(put(&node, 26).await, Ok(26));
+    node.stop().await;
+}
+
+#[tokio::test]
+async fn a_refused_change_of_members_is_an_error() {
+    let node = start(&FaultDisk::new(1));
+    for (node_id, expected) in [(13, Err(ChangeError::Refused(13))), (14, Ok(14))] {
+        let change = ConfChange {
+            id: 1,
+            change_type: ConfChangeType::AddLearnerNode as i32,
+            node_id,
+            ..ConfChange::default()
+        };
+        let outcome = loop {
+            match node.change_members(change.clone()).await {
+                Err(ChangeError::Propose(ProposeError::ConfChangePending)) => {
+                    tokio::time::sleep(Duration::from_millis(10)).await
+                }
+                outcome => break outcome,
+            }
+        };
+        assert_eq!(outcome, expected);
+    }
+    node.stop().await;
+}

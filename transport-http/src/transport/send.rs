@@ -1,0 +1,103 @@
+//! Sends messages and snapshots to the peers and remotes of a transport.
+
+use transport_core::{
+    MemberId,
+    lane::{DropReason, NotQueued},
+    raftpb::Message,
+};
+
+use super::Transport;
+use crate::{
+    queue::encoded_message::{EncodedMessage, EncodedMessages, has_appends},
+    raft::{Raft, Reports, SnapshotStatus},
+    roster::Roster,
+    snapshot::traits::{OutgoingSnapshot, tell},
+    stream::outbox::PendingWrites,
+};
+
+impl<R: Raft> Transport<R> {
+    /// Queues each message for the member in its `to`, without waiting. Messages to 0 are ignored. Messages to unknown
+    /// members are dropped and counted. If a snapshot is lost, [`Raft::report_snapshot`] says so.
+    pub fn send(&self, mut messages: Vec<Message>) {
+        if messages.is_empty() {
+            return;
+        }
+        let roster = self.roster();
+
+        // With a single peer there is nothing to share.
+        let is_shared = roster.peers.len() > 1 && has_appends(&messages);
+        let messages = if is_shared {
+            self.0.env.sent.share(&mut messages)
+        } else {
+            EncodedMessages::unshared(&mut messages)
+        };
+        self.queue(&roster, messages, &mut |_, _| {});
+    }
+
+    /// As [`send`](Transport::send), but returns the messages that it has not queued, each with the reason. A queued
+    /// message can still be lost. Entries for several peers are encoded once for each, so this takes more CPU time.
+    #[must_use = "`send` is faster if the refused messages do not matter"]
+    pub fn try_send(&self, mut messages: Vec<Message>) -> Vec<NotQueued> {
+        let mut refused = Vec::new();
+        let messages = EncodedMessages::unshared(&mut messages);
+        self.queue(&self.roster(), messages, &mut |message, reason| {
+            let message = message.into_message();
+            refused.push(NotQueued { message, reason });
+        });
+        refused
+    }
+
+    fn queue(
+        &self,
+        roster: &Roster,
+        mut messages: EncodedMessages<'_>,
+        dropped: &mut impl FnMut(EncodedMessage, DropReason),
+    ) {
+        let mut pending_writes = PendingWrites::default();
+        while let Some(to) = messages.first().map(|message| message.to) {
+            if let Some(peer) = roster.peers.get(&to) {
+                // Takes the following messages for the same peer too.
+                peer.send(&mut messages, &mut pending_writes, dropped);
+                continue;
+            }
+            let Some(message) = messages.next() else {
+                break;
+            };
+            if to == 0 {
+                dropped(message, DropReason::UnknownPeer);
+                continue;
+            }
+            if let Some(remote) = roster.remotes.get(&to) {
+                remote.send(message, dropped);
+            } else {
+                let unrouted = &self.0.env.metrics.unrouted;
+                unrouted.count(DropReason::UnknownPeer, 1);
+                self.0
+                    .env
+                    .report_if_snapshot(MemberId(to), message.as_ref());
+                tracing::debug!(
+                    "message-type" = ?message.as_ref().kind(),
+                    "unknown-target-peer-id" = %MemberId(to),
+                    "ignored message send request; unknown remote peer target"
+                );
+                dropped(message, DropReason::UnknownPeer);
+            }
+        }
+        // The connections write now, and not earlier, so that each writes all its messages at once.
+        pending_writes.write();
+    }
+
+    /// Sends a snapshot with its database in the background. The result goes to [`Raft::report_snapshot`], also if the
+    /// peer is unknown.
+    pub fn send_snapshot(&self, snapshot: OutgoingSnapshot) {
+        let to = snapshot.message.to;
+        if let Some(peer) = self.roster().peers.get(&to) {
+            return peer.snapshots.send(snapshot);
+        }
+        tracing::warn!("remote-peer-id" = %MemberId(to), "refused to send database snapshot to an unknown peer");
+        self.0
+            .owner
+            .report_snapshot(MemberId(to), SnapshotStatus::Failure);
+        tell(snapshot.done, false);
+    }
+}
