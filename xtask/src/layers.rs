@@ -71,6 +71,19 @@ const ORDERS: &[(&str, &str)] = &[
         health",
     ),
     (
+        "raft-node/replica/src",
+        "testing
+         builder
+         replica start
+         supervisor boot
+         port directory
+         machine
+         wire
+         shared snapshots settings
+         bookmark entry error state
+         codec join membership metrics token",
+    ),
+    (
         "transport-core/src",
         "frame lane route status
         raftpb handshake
@@ -104,7 +117,7 @@ const ORDERS: &[(&str, &str)] = &[
         "planted search
         run runner shrink
         operator report work
-        restore
+        replicas restore
         check client
         cluster model
         journal member
@@ -112,7 +125,7 @@ const ORDERS: &[(&str, &str)] = &[
         channel
         system
         disk history
-        plan scheduler",
+        ledger plan scheduler",
     ),
     (
         "xtask/workflows/src",
@@ -140,6 +153,7 @@ const NEVER: &[(&str, &str)] = &[
     ("kvstore-bolt", "prost transport-core"),
     ("kvstore", "raft hyper tonic axum transport-http raft-node"),
     ("raft-node", "hyper tonic axum transport-http kvstore"),
+    ("raft-node-replica", "tonic axum kvstore"),
     ("raft-node-wal", "raft tokio"),
     // rustls uses ring here. Its default features would add aws-lc-rs as a second cryptography library.
     (

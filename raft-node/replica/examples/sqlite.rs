@@ -1,0 +1,173 @@
+//! A replicated SQLite database: a state with its own disk. Run it in three terminals, with `ID` 1, 2 and 3:
+//!
+//! ```console
+//! $ export URLS="http://127.0.0.1:7001 http://127.0.0.1:7002 http://127.0.0.1:7003"
+//! $ ID=1 DIR=target/sqlite/1 cargo run --package raft-node-replica --example sqlite
+//! ```
+//!
+//! Type one statement a line, at any of them. A `select` is a linearizable read; all else goes through the log. All
+//! members need the same version of SQLite.
+
+use std::{
+    env,
+    error::Error,
+    fs::{self, File},
+    io::{self, Read, Write},
+    path::{Path, PathBuf},
+};
+
+use parking_lot::Mutex;
+use raft_node_replica::{OnDisk, Persistent, Replica};
+use rusqlite::{Connection, ErrorCode, OptionalExtension, types::Value};
+
+/// The statements that change rows and tables. Others, such as `commit`, would end the replica's transaction.
+const VERBS: &str = "alter create delete drop insert replace update with";
+/// Words that end that transaction, or whose result differs between members or after a restart.
+const REFUSED: &str = "rollback replica_bookmark temp temporary random randomblob changes total_changes last_insert_rowid \
+    date time datetime julianday unixepoch strftime timediff current_date current_time current_timestamp";
+
+pub(crate) struct Database {
+    path: PathBuf,
+    /// Always in a transaction. Reads use it too, so they see the commands since the last commit.
+    connection: Mutex<Connection>,
+}
+
+impl Database {
+    pub(crate) fn open(dir: &Path) -> io::Result<Database> {
+        fs::create_dir_all(dir)?;
+        let path = dir.join("data.sqlite");
+        let connection = Mutex::new(connect(&path).map_err(io::Error::other)?);
+        Ok(Database { path, connection })
+    }
+
+    pub(crate) fn select(&self, sql: &str) -> rusqlite::Result<Vec<Vec<Value>>> {
+        let connection = self.connection.lock();
+        let mut statement = connection.prepare(sql)?;
+        let columns = statement.column_count();
+        let rows = statement.query_map([], |row| (0..columns).map(|at| row.get(at)).collect())?;
+        rows.collect()
+    }
+}
+
+fn connect(path: &Path) -> rusqlite::Result<Connection> {
+    let connection = Connection::open(path)?;
+    // A commit is the removal of the journal. `extra` makes that durable.
+    connection.execute_batch(
+        "pragma synchronous = extra;
+         create table if not exists replica_bookmark (id integer primary key, bytes blob);
+         begin",
+    )?;
+    Ok(connection)
+}
+
+/// Guards against mistakes, by the words of a statement.
+fn check(sql: &str) -> Result<(), String> {
+    let has = |list: &str, word: &str| {
+        list.split(' ')
+            .any(|listed| listed.eq_ignore_ascii_case(word))
+    };
+    if !has(VERBS, sql.split_whitespace().next().unwrap_or_default()) {
+        return Err(format!(
+            "a statement begins with `select`, or with one of: {VERBS}"
+        ));
+    }
+    let mut words = sql.split(|letter: char| !letter.is_alphanumeric() && letter != '_');
+    match words.find(|word| has(REFUSED, word)) {
+        Some(word) => Err(format!("a statement with `{word}` cannot be replicated")),
+        None => Ok(()),
+    }
+}
+
+impl Persistent for Database {
+    type Command = String;
+    /// The number of changed rows, or the error of the statement.
+    type Output = Result<usize, String>;
+
+    fn apply(&mut self, sql: String) -> io::Result<Self::Output> {
+        use ErrorCode::{ConstraintViolation, TooBig, TypeMismatch, Unknown};
+        if let Err(refusal) = check(&sql) {
+            return Ok(Err(refusal));
+        }
+        let connection = self.connection.get_mut();
+        let before = connection.total_changes();
+        let Err(error) = connection.execute(&sql, []) else {
+            return Ok(Ok((connection.total_changes() - before) as usize));
+        };
+        match error.sqlite_error_code() {
+            // All members get these.
+            None | Some(ConstraintViolation | TooBig | TypeMismatch | Unknown) => {
+                Ok(Err(error.to_string()))
+            }
+            Some(_) => Err(io::Error::other(error)),
+        }
+    }
+
+    fn commit(&mut self, bookmark: &[u8]) -> io::Result<()> {
+        let connection = self.connection.get_mut();
+        let stored = connection.execute("replace into replica_bookmark values (0, ?1)", [bookmark]);
+        let committed = stored.and_then(|_| connection.execute_batch("commit; begin"));
+        committed.map_err(io::Error::other)
+    }
+
+    fn bookmark(&self) -> io::Result<Option<Vec<u8>>> {
+        let connection = self.connection.lock();
+        let stored =
+            connection.query_row("select bytes from replica_bookmark", [], |row| row.get(0));
+        stored.optional().map_err(io::Error::other)
+    }
+
+    /// Just after a commit, the file is the whole database.
+    fn snapshot(&self, to: &mut dyn Write) -> io::Result<()> {
+        io::copy(&mut File::open(&self.path)?, to).map(drop)
+    }
+
+    fn restore(&mut self, from: &mut dyn Read) -> io::Result<()> {
+        let next = self.path.with_extension("next");
+        let mut file = File::create(&next)?;
+        io::copy(from, &mut file)?;
+        file.sync_all()?;
+        // The old connection goes first, and with it its journal.
+        let connection = self.connection.get_mut();
+        *connection = Connection::open_in_memory().map_err(io::Error::other)?;
+        let dir = File::open(self.path.with_file_name("."))?;
+        dir.sync_all()?;
+        fs::rename(next, &self.path)?;
+        dir.sync_all()?;
+        *connection = connect(&self.path).map_err(io::Error::other)?;
+        Ok(())
+    }
+}
+
+async fn answer(
+    replica: &Replica<OnDisk<Database>>,
+    sql: String,
+) -> Result<String, Box<dyn Error>> {
+    if sql.to_lowercase().starts_with("select") {
+        return Ok(format!(
+            "{:?}",
+            replica.read(|database| database.select(&sql)).await??
+        ));
+    }
+    let rows = replica.propose_once(replica.token(), sql).await??;
+    Ok(format!("{rows} rows changed"))
+}
+
+#[tokio::main]
+pub(crate) async fn main() -> Result<(), Box<dyn Error>> {
+    let var = |name| env::var(name).map_err(|_| format!("set {name}"));
+    let dir = PathBuf::from(var("DIR")?);
+    let replica = Replica::builder(var("ID")?.parse::<u64>()?, &dir)
+        .bootstrap((1..).zip(var("URLS")?.split(' ')))
+        // A snapshot is only a commit here, so it can be frequent.
+        .snapshot_after(1000, 4 << 20)
+        .start(OnDisk(Database::open(&dir)?))
+        .await?;
+    println!("ready");
+    for line in io::stdin().lines() {
+        match answer(&replica, line?.trim().into()).await {
+            Ok(text) => println!("{text}"),
+            Err(error) => println!("error: {error}"),
+        }
+    }
+    Ok(replica.stop().await?)
+}

@@ -1,0 +1,189 @@
+//! The directory of a member: the log in `wal`, the snapshots in `snap`, and a note if the member has lost data.
+//!
+//! All functions block. Invariant: [`open`] and [`load`] refuse a directory before they change anything.
+
+use std::{
+    io,
+    path::{Path, PathBuf},
+};
+
+use raft_node::{
+    DurableLog, DurableLogError, DurableLogOptions, Snapshot,
+    disk::Access,
+    wal::{Metadata, WalError},
+};
+
+use crate::{
+    bookmark::Bookmark, error::StartError, machine::Saved, settings::Settings,
+    snapshots::Snapshots, state::Application,
+};
+
+/// Longest text of a note that is shown, in bytes.
+const NOTE_BYTES_MAX: usize = 1024;
+
+/// Opens the log of this member, if it has one. `has_state` says whether the state's own disk has a bookmark.
+pub(crate) fn open(
+    settings: &Settings,
+    options: &DurableLogOptions,
+    has_state: bool,
+) -> Result<Option<DurableLog>, StartError> {
+    let (disk, dir, id) = (&settings.disk, settings.dir.display(), settings.id);
+    let unreadable = || StartError::io(format!("read {dir}"));
+    check_note(settings)?;
+    let names = match disk.list(&options.snap_dir) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => None,
+        names => Some(names.map_err(unreadable())?),
+    };
+    if !DurableLog::exists(options).map_err(|error| refused(settings, error))? {
+        return match has_state || names.iter().flatten().any(|name| name.contains(".snap")) {
+            true => Err(StartError::Damaged(format!(
+                "member {id} has a saved state, but no log in {dir}"
+            ))),
+            false => Ok(None),
+        };
+    } else if names.is_none() {
+        return Err(StartError::Damaged(format!(
+            "{} is missing",
+            options.snap_dir.display()
+        )));
+    }
+    let log = DurableLog::open_from_record(options).map_err(|error| refused(settings, error))?;
+    match log.metadata().node_id {
+        found if found == id => Ok(Some(log)),
+        found => Err(StartError::Mismatch(format!(
+            "{dir} belongs to member {found}, not to member {id}; give each member its own directory"
+        ))),
+    }
+}
+
+/// Creates an empty log.
+pub(crate) fn create(
+    settings: &Settings,
+    options: &DurableLogOptions,
+    owner: Metadata,
+) -> Result<DurableLog, StartError> {
+    let action = format!("create {}", options.snap_dir.display());
+    settings
+        .disk
+        .create_dir(&options.snap_dir)
+        .and_then(|()| sync_path(settings))
+        .map_err(StartError::io(action))?;
+    DurableLog::create(options, owner).map_err(|error| refused(settings, error))
+}
+
+/// Makes the name of the directory durable, and the names above it. The application or a start that has failed may have
+/// created them without a sync. A power loss would then take the whole log.
+fn sync_path(settings: &Settings) -> io::Result<()> {
+    use io::ErrorKind::{PermissionDenied, ReadOnlyFilesystem};
+    // The last ancestor of a relative path is the working directory.
+    let dir = Path::new(".").join(&settings.dir);
+    let ancestors = dir.ancestors().skip(1);
+    for above in ancestors.filter(|above| *above != Path::new("")) {
+        match settings.disk.sync_dir(above) {
+            // This user has created nothing there.
+            Err(error) if matches!(error.kind(), PermissionDenied | ReadOnlyFilesystem) => {}
+            synced => synced?,
+        }
+    }
+    Ok(())
+}
+
+/// The error for a log that cannot be used.
+pub(crate) fn refused(settings: &Settings, error: DurableLogError) -> StartError {
+    match error {
+        DurableLogError::Wal(WalError::Locked { .. }) => StartError::InUse(settings.dir.clone()),
+        DurableLogError::Wal(WalError::Io { .. } | WalError::Full { .. })
+        | DurableLogError::Snap(_) => StartError::failed(error),
+        damage => damaged(damage),
+    }
+}
+
+/// The error for a damage that `raft-node` has found, without its advice, which is for etcd.
+pub(crate) fn damaged(error: impl ToString) -> StartError {
+    let advice = format!("; {}", raft_node::wal::WAY_OUT);
+    StartError::Damaged(error.to_string().replace(&advice, ""))
+}
+
+/// The bookmark on the state's own disk.
+pub(crate) fn bookmark<S: Application>(state: &S) -> Result<Option<Bookmark>, StartError> {
+    let bytes = state
+        .stored_bookmark()
+        .map_err(StartError::io("read the bookmark of the state"))?;
+    let bookmark = bytes.map(|bytes| Bookmark::from_bytes(&bytes)).transpose();
+    bookmark
+        .map_err(|error| StartError::Damaged(format!("the state's own disk is damaged: {error}")))
+}
+
+/// Brings the state to the snapshot that the log starts from, unless its own disk is there already.
+pub(crate) fn load<S: Application>(
+    snapshots: &Snapshots,
+    log: &DurableLog,
+    state: Box<S>,
+    stored: Option<Bookmark>,
+) -> Result<(Box<S>, Bookmark, Saved), StartError> {
+    let cluster = snapshots.cluster.0;
+    let bookmark = stored.unwrap_or_else(|| Bookmark {
+        cluster,
+        ..Bookmark::default()
+    });
+    if bookmark.cluster != cluster {
+        return Err(StartError::Mismatch(format!(
+            "the state's own disk is of cluster {:x}, but the log is of cluster {cluster:x}; use the two that belong together",
+            bookmark.cluster
+        )));
+    }
+    let mut saved = Saved::new(snapshots.clone(), bookmark.index);
+    let is_newer = |snapshot: &&Snapshot| snapshot.index() > bookmark.index;
+    let Some(snapshot) = log.snapshot().filter(is_newer) else {
+        return Ok((state, bookmark, saved));
+    };
+    let (index, path) = (snapshot.index(), snapshots.path(snapshot.index()));
+    let opened = snapshots.open(snapshot).map_err(|error| {
+        StartError::Damaged(match error.kind() {
+            io::ErrorKind::NotFound if S::HAS_DISK => format!(
+                "the state's own disk ends at index {}, but the log begins after index {index}",
+                bookmark.index
+            ),
+            _ => format!("the snapshot {} cannot be used: {error}", path.display()),
+        })
+    })?;
+    let failed = |error| {
+        StartError::Failed(format!(
+            "the application cannot restore {}: {error}",
+            path.display()
+        ))
+    };
+    let (state, bookmark) = saved.restore(state, opened).map_err(failed)?;
+    Ok((state, bookmark, saved))
+}
+
+/// The note has the member's id in its name, so it does not hinder a new member in the same place.
+fn note(settings: &Settings) -> PathBuf {
+    settings.dir.join(format!("{}.lost", settings.id))
+}
+
+/// Keeps this member down from now on. The cluster may not reach it in time at its next start.
+pub(crate) fn note_lost_data(settings: &Settings, reason: &str) -> io::Result<()> {
+    let file = settings.disk.create(&note(settings))?;
+    // The name counts, and needs less space than the text.
+    let written = file
+        .write_at(reason.as_bytes(), 0)
+        .and_then(|()| file.sync_data());
+    settings.disk.sync_dir(&settings.dir).and(written)
+}
+
+fn check_note(settings: &Settings) -> Result<(), StartError> {
+    let path = note(settings);
+    let file = match settings.disk.open(&path, Access::Read) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
+        file => file.map_err(StartError::io(format!("read {}", settings.dir.display())))?,
+    };
+    let mut text = [0; NOTE_BYTES_MAX];
+    let length = file.read_at(&mut text, 0).unwrap_or(0);
+    Err(StartError::LostData(format!(
+        "member {} stays down while {} exists ({})",
+        settings.id,
+        path.display(),
+        String::from_utf8_lossy(&text[..length])
+    )))
+}

@@ -1,0 +1,77 @@
+//! The entries that replicas write to the log: a kind, a request id, and what the kind needs.
+
+use std::io;
+
+use bytes::{Buf, BufMut, Bytes};
+use raft_node::MemberId;
+
+use crate::{
+    codec::{Codec, decode_all, invalid},
+    token::Token,
+};
+
+/// Largest encoded command, in bytes. Beyond it, the command is refused.
+pub const COMMAND_BYTES_MAX: usize = 4 << 20;
+
+const COMMAND: u8 = 1;
+const COMMAND_WITH_TOKEN: u8 = 2;
+const STARTED: u8 = 3;
+
+/// What an entry asks for.
+pub(crate) enum Request<'a> {
+    Command(Option<Token>, &'a [u8]),
+    /// A member has a log in this cluster.
+    Started(MemberId),
+}
+
+/// The entry of a command. It is decoded once here, because an entry that members cannot decode would end all of them.
+pub(crate) fn command<C: Codec>(
+    request: u64,
+    token: Option<Token>,
+    command: &C,
+) -> io::Result<Bytes> {
+    let mut data = Vec::with_capacity(64);
+    data.put_u8(token.map_or(COMMAND, |_| COMMAND_WITH_TOKEN));
+    data.put_u64(request);
+    if let Some(token) = token {
+        data.put_u128(token.key);
+        data.put_u64(token.born);
+    }
+    let head = data.len();
+    command.encode(&mut data)?;
+    let bytes = data.len() - head;
+    if bytes > COMMAND_BYTES_MAX {
+        return Err(invalid(format!(
+            "it has {bytes} bytes, and may have {COMMAND_BYTES_MAX}"
+        )));
+    }
+    decode_all::<C>(&data[head..])
+        .map_err(|error| invalid(format!("it cannot be read back: {error}")))?;
+    // The log keeps the entry in memory, and counts only its length.
+    Ok(data.into_boxed_slice().into())
+}
+
+pub(crate) fn started(request: u64, member: MemberId) -> Bytes {
+    [
+        &[STARTED][..],
+        &request.to_be_bytes(),
+        &member.0.to_be_bytes(),
+    ]
+    .concat()
+    .into()
+}
+
+/// The request id and the request of an entry.
+pub(crate) fn parse(mut data: &[u8]) -> io::Result<(u64, Request<'_>)> {
+    let (kind, id) = (data.try_get_u8()?, data.try_get_u64()?);
+    let request = match kind {
+        COMMAND => Request::Command(None, data),
+        COMMAND_WITH_TOKEN => {
+            let (key, born) = (data.try_get_u128()?, data.try_get_u64()?);
+            Request::Command(Some(Token { key, born }), data)
+        }
+        STARTED => Request::Started(MemberId(data.try_get_u64()?)),
+        _ => return Err(invalid(format!("its kind {kind} is unknown"))),
+    };
+    Ok((id, request))
+}

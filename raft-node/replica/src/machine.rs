@@ -1,0 +1,243 @@
+//! The state machine that raft drives: applies entries to the application's state and to the bookmark.
+//!
+//! Invariants: only the apply thread changes the state. A change of members reaches the transport in the order of the log.
+//! An entry that cannot be applied ends the member.
+
+mod saving;
+
+use std::{fmt::Display, io, panic::resume_unwind, sync::Arc};
+
+use bytes::Bytes;
+use raft_node::{
+    ConfChange, ConfChangeVerdict, ConfState, Entry, MemberId, Snapshot, SnapshotError,
+    StateMachine,
+};
+
+pub(crate) use self::saving::Saved;
+use crate::{
+    bookmark::Bookmark,
+    codec::{Codec, decode_all},
+    entry::{self, Request},
+    error::{Ended, ErrorKind},
+    membership::{Change, Membership},
+    shared::{Answer, Shared},
+    snapshots::SnapshotFile,
+    state::Application,
+    token::{Seen, Token, Used},
+    wire::Peers,
+};
+
+pub(crate) struct Machine<S: Application> {
+    shared: Arc<Shared<S>>,
+    peers: Peers<S>,
+    bookmark: Bookmark,
+    /// An accepted change, and the members after it. It takes effect with raft's answer, when its commit is durable.
+    changing: Option<(MemberId, Change, Membership)>,
+    saved: Saved,
+}
+
+/// Ends the apply thread, and with it the member. The node reports the text; `panic!` would also print it.
+fn give_up(reason: impl Display) -> ! {
+    resume_unwind(Box::new(reason.to_string()))
+}
+
+impl<S: Application> Machine<S> {
+    /// A machine whose state is in `shared`, and is as `bookmark` says.
+    pub(crate) fn new(
+        shared: Arc<Shared<S>>,
+        peers: Peers<S>,
+        bookmark: Bookmark,
+        saved: Saved,
+    ) -> Self {
+        let machine = Machine {
+            shared,
+            peers,
+            bookmark,
+            changing: None,
+            saved,
+        };
+        machine.show_members();
+        machine
+    }
+
+    /// Changes the state. After an error or a panic the state is gone, so that no read sees half a change.
+    fn change_state<T>(&self, change: impl FnOnce(&mut S) -> io::Result<T>) -> io::Result<T> {
+        let mut slot = self.shared.state.write();
+        let mut state = slot.take().ok_or(io::ErrorKind::NotFound)?;
+        let result = change(&mut state)?;
+        *slot = Some(state);
+        Ok(result)
+    }
+
+    fn request(&mut self, data: &[u8]) -> io::Result<(u64, Answer<S>)> {
+        let (id, request) = entry::parse(data).map_err(unreadable)?;
+        let answer = match request {
+            Request::Command(None, command) => Ok(Some(self.command(command)?)),
+            Request::Command(Some(token), command) => self.command_once(token, command)?,
+            Request::Started(member) => {
+                self.bookmark.membership.started(member);
+                self.show_members();
+                Ok(None)
+            }
+        };
+        Ok((id, answer))
+    }
+
+    fn command(&self, command: &[u8]) -> io::Result<S::Output> {
+        let command = decode_all(command).map_err(unreadable)?;
+        self.change_state(|state| state.execute(command))
+    }
+
+    fn command_once(&mut self, token: Token, command: &[u8]) -> io::Result<Answer<S>> {
+        Ok(match self.bookmark.tokens.seen(token) {
+            Seen::Unknown => Err(ErrorKind::TokenExpired),
+            Seen::Before(kept) => {
+                let output = kept.and_then(|kept| decode_all(kept).ok());
+                output.map(Some).ok_or(ErrorKind::OutputLost)
+            }
+            Seen::Never => {
+                let (output, mut kept) = (self.command(command)?, Vec::new());
+                let is_encoded = output.encode(&mut kept).is_ok();
+                let kept = is_encoded.then(|| Bytes::from(kept.into_boxed_slice()));
+                self.bookmark
+                    .tokens
+                    .add(Used::new(token, self.bookmark.index, kept));
+                Ok(Some(output))
+            }
+        })
+    }
+
+    /// Shows the members of the bookmark to the handles and the transport.
+    ///
+    /// Other peers stay: a member that joins knows some that its log does not have yet.
+    fn show_members(&self) {
+        let membership = &self.bookmark.membership;
+        self.shared.membership.write().clone_from(membership);
+        for member in membership.members() {
+            self.warn_of_url(member.id, self.peers.add_peer(member.id, &[member.url]));
+        }
+        for peer in self.peers.peers() {
+            if membership.is_removed(peer) {
+                self.peers.remove_peer(peer);
+            }
+        }
+        if membership.is_removed(self.shared.id) {
+            self.shared.end(Ended::Removed);
+        }
+    }
+
+    fn move_peer(&self, id: MemberId, url: String) {
+        self.warn_of_url(id, self.peers.update_peer(id, &[url]));
+    }
+
+    fn warn_of_url(&self, id: MemberId, taken: Result<(), impl Display>) {
+        if let Err(error) = taken {
+            tracing::error!(local_member_id = %self.shared.id, remote_peer_id = %id, %error, "a member has an invalid URL");
+        }
+    }
+}
+
+fn unreadable(error: io::Error) -> io::Error {
+    io::Error::other(format!(
+        "{error}; start this member with a version of the program that can read it"
+    ))
+}
+
+impl<S: Application> StateMachine for Machine<S> {
+    type Response = Answer<S>;
+    type Image = Arc<SnapshotFile>;
+
+    fn apply(&mut self, entry: Entry) -> Option<(u64, Answer<S>)> {
+        let index = entry.index;
+        (self.bookmark.index, self.bookmark.term) = (index, entry.term);
+        if entry.data.is_empty() {
+            return None;
+        }
+        let done = self.request(&entry.data);
+        let (id, answer) =
+            done.unwrap_or_else(|error| give_up(format!("cannot apply entry {index}: {error}")));
+        self.shared.is_own(id).then_some((id, answer))
+    }
+
+    fn conf_change(&mut self, entry: &Entry, raw: &ConfChange) -> ConfChangeVerdict<Answer<S>> {
+        let Some((change, version)) = Change::decode(raw) else {
+            give_up(format!(
+                "entry {} is not the change of a replica",
+                entry.index
+            ));
+        };
+        let (id, membership) = (MemberId(raw.node_id), &self.bookmark.membership);
+        let next = match version {
+            // Another change came first. The proposer checks its own again.
+            Some(version) if version != membership.version => Err(ErrorKind::Busy),
+            _ => membership.after(id, &change).map_err(ErrorKind::from),
+        };
+        let response = next.map(|next| {
+            self.changing = Some((id, change, next));
+            None
+        });
+        ConfChangeVerdict {
+            accepted: response.is_ok(),
+            response,
+        }
+    }
+
+    fn set_conf_state(&mut self, index: u64, term: u64, _: ConfState) {
+        (self.bookmark.index, self.bookmark.term) = (index, term);
+        let Some((id, change, next)) = self.changing.take() else {
+            return;
+        };
+        self.bookmark.membership = next;
+        self.show_members();
+        let event = match change {
+            Change::Found(_) | Change::AddLearner(_) => "added member",
+            Change::Promote => "promote member",
+            Change::Remove => "removed member",
+            Change::Move(url) => {
+                self.move_peer(id, url);
+                "moved member"
+            }
+        };
+        tracing::info!(local_member_id = %self.shared.id, member_id = %id, "{event}");
+    }
+
+    fn applied(&self) -> (u64, u64) {
+        (self.bookmark.index, self.bookmark.term)
+    }
+
+    fn stored_conf_state(&self) -> Option<ConfState> {
+        Some(self.bookmark.membership.conf_state())
+    }
+
+    fn is_saved_by_snapshots(&self) -> bool {
+        true
+    }
+
+    fn durable_snapshot(&mut self) -> Result<Option<Snapshot>, SnapshotError> {
+        self.save()
+    }
+
+    fn image(&mut self) -> Result<(Snapshot, Arc<SnapshotFile>), SnapshotError> {
+        self.file_to_send()
+    }
+
+    fn install(&mut self, snapshot: &Snapshot) -> Result<(), SnapshotError> {
+        let (id, index) = (self.shared.id, snapshot.index());
+        tracing::info!(local_member_id = %id, index, "applying snapshot");
+        self.replace_state(snapshot)?;
+        self.show_members();
+        for member in self.bookmark.membership.members() {
+            self.move_peer(member.id, member.url);
+        }
+        tracing::info!(local_member_id = %id, index, "applied snapshot");
+        Ok(())
+    }
+}
+
+impl<S: Application> Drop for Machine<S> {
+    fn drop(&mut self) {
+        self.commit_at_stop();
+        let state = self.shared.state.write().take();
+        drop(state);
+    }
+}

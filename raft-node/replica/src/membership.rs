@@ -1,0 +1,268 @@
+//! The members of a cluster, and the rules for changing them.
+//!
+//! Invariants: a cluster has a voter, an id is never used again, and only a learner becomes a voter.
+
+use bytes::Bytes;
+use prost::Message;
+use raft_node::{ConfChange, ConfChangeType, ConfState, MemberId};
+use transport_http::net::PeerUrl;
+
+/// Most members of a cluster. Beyond it, a new one is refused.
+const MEMBERS_MAX: usize = 64;
+/// Longest URL, in bytes. Beyond it, the URL is refused.
+const URL_BYTES_MAX: usize = 300;
+
+/// A member of the cluster.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Member {
+    /// Its id. It prints in hexadecimal, also in the log; `id.0` is the number.
+    pub id: MemberId,
+    /// Where the other members reach it.
+    pub url: String,
+    /// A learner gets all commands, and serves proposals and reads. It does not vote, and counts in no majority.
+    pub is_learner: bool,
+    /// Whether it has ever run in the cluster. From then on it is refused with an empty directory.
+    pub has_started: bool,
+}
+
+/// Why a change of the members is refused.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum Refusal {
+    /// The cluster has no such member.
+    #[error("the cluster has no member {0}")]
+    Unknown(MemberId),
+    /// The id is 0, that of another member, or that of a removed one.
+    #[error("the id {0} is not free; choose one that this cluster has never had, and not 0")]
+    IdTaken(MemberId),
+    /// The URL is malformed, has another scheme than the others, or belongs to another member.
+    #[error("{0}")]
+    Url(String),
+    /// The cluster has 64 members.
+    #[error("a cluster has at most {MEMBERS_MAX} members")]
+    TooMany,
+    /// The member is the only voter.
+    #[error("the last voter cannot be removed")]
+    LastVoter,
+    /// The member is a learner, which cannot lead.
+    #[error("member {0} is a learner; promote it first")]
+    NotVoter(MemberId),
+    /// The learner does not run, or does not have all commands yet.
+    #[error("learner {0} has not caught up; start it, or try again later")]
+    LearnerBehind(MemberId),
+    /// After the change, the voters that answer would be no majority. These are the ones that do not.
+    #[error(
+        "the change would leave no majority, because the voters {0:?} do not answer; start or remove them first"
+    )]
+    NoMajority(Vec<MemberId>),
+}
+
+/// What happens to one member.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum Change {
+    /// It is one of the first voters.
+    Found(String),
+    AddLearner(String),
+    Promote,
+    Move(String),
+    Remove,
+}
+
+/// The context of a configuration change in the log.
+#[derive(Clone, PartialEq, Message)]
+struct Context {
+    #[prost(string, tag = "1")]
+    url: String,
+    #[prost(uint64, optional, tag = "2")]
+    version: Option<u64>,
+}
+
+impl Change {
+    /// Raft's form of it. With a version, it applies only to the members of that version.
+    pub(crate) fn encode(&self, request: u64, id: MemberId, version: Option<u64>) -> ConfChange {
+        let (kind, url) = match self.clone() {
+            Change::Found(url) => (ConfChangeType::AddNode, url),
+            Change::AddLearner(url) => (ConfChangeType::AddLearnerNode, url),
+            Change::Promote => (ConfChangeType::AddNode, String::new()),
+            Change::Move(url) => (ConfChangeType::UpdateNode, url),
+            Change::Remove => (ConfChangeType::RemoveNode, String::new()),
+        };
+        ConfChange {
+            id: request,
+            change_type: kind as i32,
+            node_id: id.0,
+            context: Bytes::from(Context { url, version }.encode_to_vec()),
+        }
+    }
+
+    /// The change and its version; `None` if no replica has written it.
+    pub(crate) fn decode(change: &ConfChange) -> Option<(Change, Option<u64>)> {
+        let Context { url, version } = Context::decode(&change.context[..]).ok()?;
+        let change = match change.kind()? {
+            ConfChangeType::AddNode if url.is_empty() => Change::Promote,
+            ConfChangeType::AddNode => Change::Found(url),
+            ConfChangeType::AddLearnerNode => Change::AddLearner(url),
+            ConfChangeType::UpdateNode => Change::Move(url),
+            ConfChangeType::RemoveNode => Change::Remove,
+        };
+        Some((change, version))
+    }
+}
+
+/// The members at one place in the log.
+#[derive(Clone, PartialEq, Message)]
+pub(crate) struct Membership {
+    /// The number of accepted changes. A proposer names the version that it has checked its change against.
+    #[prost(uint64, tag = "1")]
+    pub version: u64,
+    /// Ascending by id.
+    #[prost(message, repeated, tag = "2")]
+    members: Vec<Seat>,
+    #[prost(uint64, repeated, tag = "3")]
+    removed: Vec<u64>,
+}
+
+/// The stored form of a [`Member`].
+#[derive(Clone, PartialEq, Message)]
+struct Seat {
+    #[prost(uint64, tag = "1")]
+    id: u64,
+    #[prost(string, tag = "2")]
+    url: String,
+    #[prost(bool, tag = "3")]
+    is_learner: bool,
+    #[prost(bool, tag = "4")]
+    has_started: bool,
+}
+
+impl Membership {
+    pub(crate) fn members(&self) -> impl Iterator<Item = Member> {
+        self.members.iter().map(|seat| Member {
+            id: MemberId(seat.id),
+            url: seat.url.clone(),
+            is_learner: seat.is_learner,
+            has_started: seat.has_started,
+        })
+    }
+
+    pub(crate) fn voters(&self) -> impl Iterator<Item = Member> {
+        self.members().filter(|member| !member.is_learner)
+    }
+
+    pub(crate) fn member(&self, id: MemberId) -> Option<Member> {
+        self.members().find(|member| member.id == id)
+    }
+
+    pub(crate) fn is_removed(&self, id: MemberId) -> bool {
+        self.removed.contains(&id.0)
+    }
+
+    pub(crate) fn conf_state(&self) -> ConfState {
+        let ids = |are_learners| {
+            let seats = self
+                .members
+                .iter()
+                .filter(|seat| seat.is_learner == are_learners);
+            seats.map(|seat| seat.id).collect()
+        };
+        ConfState {
+            voters: ids(false),
+            learners: ids(true),
+            ..ConfState::default()
+        }
+    }
+
+    /// Notes that a member has run. This is no change, and keeps the version.
+    pub(crate) fn started(&mut self, id: MemberId) {
+        if let Ok(seat) = self.seat(id) {
+            seat.has_started = true;
+        }
+    }
+
+    /// Whether the members are as this change would leave them.
+    pub(crate) fn has(&self, id: MemberId, change: &Change) -> bool {
+        match (change, self.member(id)) {
+            (Change::Remove, _) => self.is_removed(id),
+            (Change::Promote, Some(member)) => !member.is_learner,
+            (Change::Found(url) | Change::AddLearner(url) | Change::Move(url), Some(member)) => {
+                member.url == *url
+            }
+            (_, None) => false,
+        }
+    }
+
+    /// The members after a change.
+    pub(crate) fn after(&self, id: MemberId, change: &Change) -> Result<Membership, Refusal> {
+        let mut next = self.clone();
+        next.version += 1;
+        match change {
+            Change::Found(url) | Change::AddLearner(url) => {
+                if id.0 == 0 || self.is_removed(id) || self.member(id).is_some() {
+                    return Err(Refusal::IdTaken(id));
+                } else if self.members.len() >= MEMBERS_MAX {
+                    return Err(Refusal::TooMany);
+                }
+                self.check_free(url)?;
+                next.members.push(Seat {
+                    id: id.0,
+                    url: url.clone(),
+                    is_learner: matches!(change, Change::AddLearner(_)),
+                    has_started: false,
+                });
+                next.members.sort_by_key(|seat| seat.id);
+            }
+            Change::Promote => next.seat(id)?.is_learner = false,
+            Change::Move(url) => {
+                next.seat(id)?.url.clone_from(url);
+                self.check_free(url)?;
+            }
+            Change::Remove => {
+                next.seat(id)?;
+                next.members.retain(|seat| seat.id != id.0);
+                next.removed.push(id.0);
+                next.voters().next().ok_or(Refusal::LastVoter)?;
+            }
+        }
+        Ok(next)
+    }
+
+    fn seat(&mut self, id: MemberId) -> Result<&mut Seat, Refusal> {
+        let found = self.members.iter_mut().find(|seat| seat.id == id.0);
+        found.ok_or(Refusal::Unknown(id))
+    }
+
+    fn check_free(&self, url: &str) -> Result<(), Refusal> {
+        match self.members().find(|member| member.url == url) {
+            Some(owner) => Err(Refusal::Url(format!(
+                "{url} is the URL of member {}",
+                owner.id
+            ))),
+            None => Ok(()),
+        }
+    }
+}
+
+/// Checks that other members could reach this URL, in a cluster with or without TLS.
+pub(crate) fn check_url(url: &str, has_tls: bool) -> Result<PeerUrl, Refusal> {
+    if url.len() > URL_BYTES_MAX {
+        return Err(Refusal::Url(format!(
+            "a URL has at most {URL_BYTES_MAX} bytes"
+        )));
+    }
+    let parsed = PeerUrl::parse(url).map_err(|error| Refusal::Url(error.to_string()))?;
+    let is_any = parsed
+        .host()
+        .parse()
+        .is_ok_and(|ip: std::net::IpAddr| ip.is_unspecified());
+    let problem = match (parsed.is_https(), has_tls) {
+        _ if parsed.socket().is_some() => "names a Unix socket; members use TCP",
+        _ if is_any || parsed.port() == 0 => {
+            "is no address that others can call; to listen on all addresses, use `bind`"
+        }
+        (true, false) => "needs TLS, and this member has no certificate",
+        (false, true) => "has no TLS, unlike this member; use https",
+        _ => return Ok(parsed),
+    };
+    Err(Refusal::Url(format!("{url} {problem}")))
+}

@@ -1,0 +1,77 @@
+//! The metrics of all layers of a replica.
+
+#[cfg(feature = "prometheus")]
+use metrics_exporter_prometheus::{Matcher, PrometheusBuilder, PrometheusHandle};
+use raft_node::{Metric, SharedRecorder};
+
+/// The metrics of raft, the log and the transport, with their buckets and help texts. An exporter behind your own
+/// [`recorder`](crate::Builder::recorder) needs the buckets.
+///
+/// ```
+/// for metric in raft_node_replica::declared_metrics() {
+///     if let Some(buckets) = metric.buckets {
+///         println!("{}: {:?}", metric.name, buckets.bounds());
+///     }
+/// }
+/// ```
+pub fn declared_metrics() -> Vec<Metric> {
+    [
+        raft_node::declared_metrics(),
+        transport_http::declared_metrics(),
+    ]
+    .concat()
+}
+
+/// Where one replica records its metrics.
+#[derive(Clone, Default)]
+pub(crate) struct Metrics {
+    pub recorder: SharedRecorder,
+    /// Set if the recorder is the replica's own.
+    #[cfg(feature = "prometheus")]
+    pub exporter: Option<PrometheusHandle>,
+}
+
+#[cfg(feature = "prometheus")]
+impl Metrics {
+    pub(crate) fn new(given: Option<SharedRecorder>) -> Metrics {
+        if let Some(recorder) = given {
+            return Metrics {
+                recorder,
+                exporter: None,
+            };
+        }
+        let mut builder = PrometheusBuilder::new();
+        for metric in declared_metrics() {
+            if let Some(buckets) = metric.buckets {
+                let name = Matcher::Full(metric.name.into());
+                let set = builder.set_buckets_for_metric(name, &buckets.bounds());
+                builder = set.expect("a declared histogram has a bucket");
+            }
+        }
+        let recorder = builder.build_recorder();
+        Metrics {
+            exporter: Some(recorder.handle()),
+            recorder: SharedRecorder::new(recorder),
+        }
+    }
+
+    /// Sorts the samples of histograms into their buckets from time to time. Without a scrape they would fill the memory.
+    pub(crate) async fn keep_up(&self) {
+        while let Some(exporter) = self.exporter.clone() {
+            tokio::time::sleep(std::time::Duration::from_secs(5)).await;
+            // Fails only when the runtime ends.
+            let _ = tokio::task::spawn_blocking(move || exporter.run_upkeep()).await;
+        }
+    }
+}
+
+#[cfg(not(feature = "prometheus"))]
+impl Metrics {
+    pub(crate) fn new(given: Option<SharedRecorder>) -> Metrics {
+        Metrics {
+            recorder: given.unwrap_or_default(),
+        }
+    }
+
+    pub(crate) async fn keep_up(&self) {}
+}

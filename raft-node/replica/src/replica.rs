@@ -1,0 +1,337 @@
+//! The handle of a running member: commands, reads, and its end.
+//!
+//! Invariant: an error says that a request cannot apply only if no log can have it.
+
+mod members;
+
+use std::{fmt, sync::Arc, time::Duration};
+
+use parking_lot::Mutex;
+use raft_node::{Health, Leadership, MemberId, ProposeError, ReadError, Status, Trouble};
+use tokio::{
+    sync::watch,
+    time::{Instant, sleep, timeout_at},
+};
+
+use crate::{
+    entry,
+    error::{Ended, Error, ErrorKind},
+    join::RaftRuntime,
+    shared::Answer,
+    state::Application,
+    supervisor::Running,
+    token::Token,
+};
+
+/// Pause before a request is tried again.
+const RETRY_PAUSE: Duration = Duration::from_millis(20);
+/// How long a read blocks its thread while the state is being changed, and how long it then sleeps.
+const LOCK_WAIT: Duration = Duration::from_millis(1);
+
+/// One member of a cluster, with its copy of the state `S`. Clones are handles of the same member.
+///
+/// Every member serves every call. A call ends within the [timeout](crate::Builder::timeout), and needs a tokio runtime
+/// with timers. The member itself runs on threads of its own. It ends with [`stop`](Replica::stop), or in the background
+/// when the last handle is dropped.
+///
+/// ```
+/// use raft_node_replica::{Error, Replica, Replicated};
+///
+/// /// Tries each member in turn. The command applies once, even if a member fails with it.
+/// async fn surely<S>(members: &[Replica<S>], command: S::Command) -> Result<S::Output, Error>
+/// where
+///     S: Replicated<Command: Clone>,
+/// {
+///     let token = members[0].token();
+///     for member in &members[1..] {
+///         if let Ok(output) = member.propose_once(token, command.clone()).await {
+///             return Ok(output);
+///         }
+///     }
+///     members[0].propose_once(token, command).await
+/// }
+/// ```
+pub struct Replica<S: Application> {
+    running: Arc<Running<S>>,
+    /// Taken by the first stop.
+    runtime: Arc<Mutex<Option<RaftRuntime>>>,
+}
+
+impl<S: Application> Replica<S> {
+    pub(crate) fn new(running: Arc<Running<S>>, runtime: RaftRuntime) -> Self {
+        Replica {
+            running,
+            runtime: Arc::new(Mutex::new(Some(runtime))),
+        }
+    }
+
+    /// Applies a command at all members, and returns its output here. On return the command is on the disks of a majority,
+    /// and each later [`read`](Replica::read) sees it.
+    ///
+    /// After an error, see [`Error::may_still_apply`]. The command may also apply if this future is dropped.
+    pub async fn propose(&self, command: S::Command) -> Result<S::Output, Error> {
+        self.submit(None, command).await
+    }
+
+    /// As [`propose`](Replica::propose), but only the first command with this token applies. Later ones get its output,
+    /// at any member and after restarts. So it is safe to repeat the call after any error, and the call itself does so
+    /// when a leader is lost.
+    ///
+    /// Outputs of up to 4 MiB are kept, 32 MiB in all. Beyond that, a repeated call gets [`ErrorKind::OutputLost`].
+    pub async fn propose_once(
+        &self,
+        token: Token,
+        command: S::Command,
+    ) -> Result<S::Output, Error> {
+        self.submit(Some(token), command).await
+    }
+
+    /// A new token for [`propose_once`](Replica::propose_once). Take one for each command.
+    ///
+    /// A token is as old as this member's log. If the member is [`TOKENS_KEPT`](crate::TOKENS_KEPT) tokens behind, its
+    /// tokens are expired at once. So [`read`](Replica::read) once after a start: that waits for the missed commands.
+    pub fn token(&self) -> Token {
+        Token {
+            key: rand::random(),
+            born: self.status().committed,
+        }
+    }
+
+    /// Reads the state when it has every command that any member has acknowledged before this call: the read is
+    /// linearizable. It needs a majority, and writes nothing to the log.
+    ///
+    /// Commands wait while `read` runs, so keep it short.
+    pub async fn read<T>(&self, read: impl FnOnce(&S) -> T) -> Result<T, Error> {
+        let deadline = self.deadline();
+        self.catch_up(deadline).await?;
+        self.read_by(deadline, read).await
+    }
+
+    /// Reads the state as this member has it. That needs no other member, and may be out of date by any time.
+    pub async fn read_local<T>(&self, read: impl FnOnce(&S) -> T) -> Result<T, Error> {
+        self.read_by(self.deadline(), read).await
+    }
+
+    /// The id of this member.
+    pub fn id(&self) -> MemberId {
+        self.running.shared.id
+    }
+
+    /// The leader as this member knows it, and its changes.
+    ///
+    /// A leader that is cut off learns that up to two election timeouts later, so two members can take themselves for
+    /// the leader. Let commands decide what must happen only once.
+    pub fn leadership(&self) -> watch::Receiver<Leadership> {
+        self.running.node.leadership()
+    }
+
+    /// Whether the disk of this member is full or hangs, and the changes of that.
+    pub fn health(&self) -> watch::Receiver<Health> {
+        self.running.node.health()
+    }
+
+    /// The role of this member and its place in the log.
+    pub fn status(&self) -> Status {
+        self.running.node.status()
+    }
+
+    /// The metrics of raft, the log and the transport, in the text format of Prometheus. It is empty if they go to your own
+    /// [`recorder`](crate::Builder::recorder).
+    #[cfg(feature = "prometheus")]
+    pub fn metrics(&self) -> String {
+        let text = self
+            .running
+            .metrics
+            .exporter
+            .as_ref()
+            .map(|exporter| exporter.render());
+        self.running
+            .peers
+            .ended_series()
+            .strip(text.unwrap_or_default())
+    }
+
+    /// Returns when this member has ended: it was stopped or removed, or it has failed. All calls fail from then on.
+    pub async fn ended(&self) -> Ended {
+        self.running.shared.ended().await
+    }
+
+    /// Stops this member; it stays in the cluster. A leader hands over first. On return the state is dropped, and
+    /// directory and port are free. That waits for the disk and the application, without a timeout.
+    ///
+    /// It is an error if the member has failed, now or before.
+    pub async fn stop(&self) -> Result<(), Error> {
+        self.step_down().await;
+        self.close().await
+    }
+
+    /// Stops without a hand-over.
+    pub(crate) async fn close(&self) -> Result<(), Error> {
+        self.running.shared.end(Ended::Stopped);
+        self.running.closed.cancelled().await;
+        let runtime = self.runtime.lock().take();
+        if let Some(runtime) = runtime {
+            runtime.end().await;
+        }
+        match self.ended().await {
+            Ended::Stopped | Ended::Removed => Ok(()),
+            failed => Err(ErrorKind::Ended(failed).into()),
+        }
+    }
+
+    async fn submit(&self, token: Option<Token>, command: S::Command) -> Result<S::Output, Error> {
+        let (node, deadline) = (&self.running.node, self.deadline());
+        // All tries have one id: the answer to any of them is right.
+        let request = self.running.shared.request_id();
+        let data = entry::command(request, token, &command);
+        let data = data.map_err(|error| ErrorKind::InvalidCommand(error.to_string()))?;
+        drop(command);
+        let mut may_still_apply = false;
+        loop {
+            let mut error = match self.await_leader(deadline).await {
+                Err(kind) => kind.into(),
+                Ok(()) if node.disk_is_full() => ErrorKind::Unwell(Trouble::DiskFull).into(),
+                Ok(()) => {
+                    let until = token.map_or(deadline, |_| self.end_of_try(deadline));
+                    match self
+                        .outcome(until, node.propose(request, data.clone()))
+                        .await
+                    {
+                        Ok(Some(output)) => return Ok(output),
+                        Ok(None) => Error {
+                            kind: ErrorKind::OutputLost,
+                            may_still_apply: true,
+                        },
+                        Err(error) => error,
+                    }
+                }
+            };
+            may_still_apply |= error.may_still_apply;
+            error.may_still_apply = may_still_apply;
+            if may_still_apply && token.is_none() {
+                return Err(error);
+            }
+            pause_after(error, deadline).await?;
+        }
+    }
+
+    /// Waits for the answer to a proposal.
+    async fn outcome(
+        &self,
+        until: Instant,
+        proposal: impl Future<Output = Result<Answer<S>, ProposeError>>,
+    ) -> Result<Option<S::Output>, Error> {
+        let (kind, may_still_apply) = match timeout_at(until, proposal).await {
+            Ok(Ok(Ok(output))) => return Ok(output),
+            Ok(Ok(Err(kind @ (ErrorKind::TokenExpired | ErrorKind::OutputLost)))) => (kind, true),
+            Ok(Ok(Err(refusal))) => (refusal, false),
+            Ok(Err(error)) => match error {
+                ProposeError::NoLeader => (ErrorKind::NoLeader, false),
+                ProposeError::TooManyRequests | ProposeError::ConfChangePending => {
+                    (ErrorKind::Busy, false)
+                }
+                ProposeError::Superseded => (ErrorKind::LeaderLost, false),
+                ProposeError::Removed => (ErrorKind::Ended(Ended::Removed), false),
+                ProposeError::DiskFull => (ErrorKind::Unwell(Trouble::DiskFull), true),
+                ProposeError::Behind(trouble) => (ErrorKind::Unwell(trouble), true),
+                ProposeError::Stopped => (self.why_stopped(until).await, true),
+                _ => (ErrorKind::LeaderLost, true),
+            },
+            Err(_) => (ErrorKind::Timeout, true),
+        };
+        Err(Error {
+            kind,
+            may_still_apply,
+        })
+    }
+
+    /// Fails unless this member runs and knows a leader in time.
+    async fn await_leader(&self, deadline: Instant) -> Result<(), ErrorKind> {
+        self.check_running()?;
+        if self.status().leader.is_some() {
+            return Ok(());
+        }
+        let mut leadership = self.leadership();
+        let elected = async { drop(leadership.wait_for(|now| now.leader.is_some()).await) };
+        tokio::select! {
+            biased;
+            ended = self.ended() => Err(ErrorKind::Ended(ended)),
+            elected = timeout_at(deadline, elected) => elected.map_err(|_| ErrorKind::NoLeader),
+        }
+    }
+
+    /// Waits until this member has applied all that is committed now. Returns that index.
+    async fn catch_up(&self, deadline: Instant) -> Result<u64, ErrorKind> {
+        self.check_running()?;
+        Err(
+            match timeout_at(deadline, self.running.node.read_index()).await {
+                Ok(Ok(index)) => return Ok(index),
+                Ok(Err(ReadError::Behind(trouble))) => ErrorKind::Unwell(trouble),
+                Ok(Err(ReadError::TooManyRequests)) => ErrorKind::Busy,
+                Ok(Err(ReadError::Stopped)) => self.why_stopped(deadline).await,
+                _ if self.status().leader.is_none() => ErrorKind::NoLeader,
+                _ => ErrorKind::Timeout,
+            },
+        )
+    }
+
+    async fn read_by<T>(&self, deadline: Instant, read: impl FnOnce(&S) -> T) -> Result<T, Error> {
+        loop {
+            self.check_running()?;
+            if let Some(slot) = self.running.shared.state.try_read_for(LOCK_WAIT)
+                && let Some(state) = &*slot
+            {
+                return Ok(read(state));
+            }
+            if Instant::now() >= deadline {
+                return Err(ErrorKind::Timeout.into());
+            }
+            sleep(LOCK_WAIT).await;
+        }
+    }
+
+    fn check_running(&self) -> Result<(), ErrorKind> {
+        let ended = self.running.shared.end_reason();
+        ended.map_or(Ok(()), |ended| Err(ErrorKind::Ended(ended)))
+    }
+
+    /// The reason for the end of the node, which is known a moment after it.
+    async fn why_stopped(&self, deadline: Instant) -> ErrorKind {
+        timeout_at(deadline, self.ended())
+            .await
+            .map_or(ErrorKind::Timeout, ErrorKind::Ended)
+    }
+
+    fn deadline(&self) -> Instant {
+        Instant::now() + self.running.settings.timeout
+    }
+
+    /// When a request that is safe to repeat counts as lost. Raft does not say if a leader has dropped one.
+    fn end_of_try(&self, deadline: Instant) -> Instant {
+        deadline.min(Instant::now() + self.running.settings.election_timeout * 2)
+    }
+}
+
+/// Waits before the next try, or returns the error if another one is of no use.
+async fn pause_after(error: Error, deadline: Instant) -> Result<(), Error> {
+    if !error.is_transient() || Instant::now() + RETRY_PAUSE * 2 >= deadline {
+        return Err(error);
+    }
+    sleep(RETRY_PAUSE).await;
+    Ok(())
+}
+
+impl<S: Application> Clone for Replica<S> {
+    fn clone(&self) -> Self {
+        Replica {
+            running: self.running.clone(),
+            runtime: self.runtime.clone(),
+        }
+    }
+}
+
+impl<S: Application> fmt::Debug for Replica<S> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("Replica").field(&self.status()).finish()
+    }
+}

@@ -1,0 +1,144 @@
+//! What a [`Builder`](crate::Builder) collects, and the settings of the layers below that follow from it.
+
+use std::{net::SocketAddr, path::PathBuf, sync::Arc, time::Duration};
+
+use raft_node::{
+    DurableLogOptions, MemberId, NodeConfig, SharedRecorder,
+    disk::{Disk, RealDisk},
+    wal::{self, Metadata},
+};
+use transport_http::net::PeerUrl;
+
+use crate::{
+    error::StartError,
+    membership::{Change, Membership, check_url},
+};
+
+/// Heartbeats of a leader within an election timeout.
+const ELECTION_TICKS: u32 = 10;
+const DAY: Duration = Duration::from_secs(86_400);
+
+/// Where a member with an empty directory comes from.
+#[derive(Clone)]
+pub(crate) enum Origin {
+    /// It must have run before.
+    Restart,
+    /// It founds a cluster with these members.
+    Bootstrap(Vec<(MemberId, String)>),
+    /// It joins the cluster of the members at these URLs.
+    Join(Vec<String>),
+}
+
+#[derive(Clone)]
+pub(crate) struct Settings {
+    pub id: MemberId,
+    pub dir: PathBuf,
+    pub url: Option<String>,
+    pub bind: Option<SocketAddr>,
+    pub origin: Origin,
+    pub has_tls: bool,
+    pub timeout: Duration,
+    pub election_timeout: Duration,
+    /// How long a sync may take before the member counts as unwell, unless the election timeout is longer.
+    pub disk_stall_max: Duration,
+    pub snapshot_commands: u64,
+    pub snapshot_bytes: u64,
+    pub catch_up_commands: u64,
+    pub segment_bytes: u64,
+    pub disk: Arc<dyn Disk>,
+    pub recorder: Option<SharedRecorder>,
+}
+
+impl Settings {
+    pub(crate) fn new(id: MemberId, dir: PathBuf) -> Settings {
+        Settings {
+            id,
+            dir,
+            url: None,
+            bind: None,
+            origin: Origin::Restart,
+            has_tls: false,
+            timeout: Duration::from_secs(10),
+            election_timeout: Duration::from_secs(1),
+            disk_stall_max: Duration::from_secs(1),
+            snapshot_commands: 100_000,
+            snapshot_bytes: 128 << 20,
+            catch_up_commands: 5000,
+            segment_bytes: wal::SEGMENT_BYTES,
+            disk: Arc::new(RealDisk),
+            recorder: None,
+        }
+    }
+
+    /// Checks all settings. Returns this member's URL.
+    pub(crate) fn check(&self) -> Result<PeerUrl, StartError> {
+        let wrong = |text: &str| Err(StartError::Settings(text.into()));
+        if self.id.0 == 0 {
+            return wrong("the id of a member cannot be 0");
+        } else if !(Duration::from_millis(10)..=DAY).contains(&self.election_timeout) {
+            return wrong("`election_timeout` must be between 10 ms and a day");
+        } else if self.timeout.is_zero() || self.timeout > DAY {
+            return wrong("`timeout` must be above zero, and at most a day");
+        } else if !(64 << 10..=1 << 30).contains(&self.segment_bytes) {
+            return wrong("`segment_bytes` must be between 64 KiB and 1 GiB");
+        }
+        let refused =
+            |refusal: crate::membership::Refusal| StartError::Settings(refusal.to_string());
+        let checked = |url: &str| check_url(url, self.has_tls).map_err(refused);
+        let mut own = self.url.clone();
+        match &self.origin {
+            Origin::Restart => {}
+            Origin::Join(urls) => urls.iter().try_for_each(|url| checked(url).map(drop))?,
+            Origin::Bootstrap(members) => {
+                let mut first = Membership::default();
+                for (id, url) in members {
+                    checked(url)?;
+                    first = first
+                        .after(*id, &Change::Found(url.clone()))
+                        .map_err(refused)?;
+                }
+                own = own.or(first.member(self.id).map(|member| member.url));
+            }
+        }
+        match own {
+            Some(url) => checked(&url),
+            None => wrong("this member has no URL; call `listen`, or list it in `bootstrap`"),
+        }
+    }
+
+    pub(crate) fn log(&self, recorder: &SharedRecorder) -> DurableLogOptions {
+        DurableLogOptions {
+            segment_bytes: self.segment_bytes,
+            // Only the newest snapshot has its state, so older segments are of no use.
+            segments_max: 1,
+            snapshots_max: 1,
+            recorder: recorder.clone(),
+            ..DurableLogOptions::new(
+                self.disk.clone(),
+                self.dir.join("wal"),
+                self.dir.join("snap"),
+            )
+        }
+    }
+
+    pub(crate) fn node(&self, owner: Metadata, recorder: &SharedRecorder) -> NodeConfig {
+        let usual = NodeConfig::new(owner.node_id, owner.cluster_id);
+        NodeConfig {
+            tick: self.election_timeout / ELECTION_TICKS,
+            election_ticks: ELECTION_TICKS as usize,
+            snapshot_count: self.snapshot_commands,
+            snapshot_bytes: self.snapshot_bytes,
+            catch_up_entries: self.catch_up_commands,
+            disk_stall_max: self.disk_stall_max.max(self.election_timeout),
+            // It also bounds a pause of the application. A short timeout of the calls must not make that a trouble.
+            request_timeout: usual.request_timeout.max(self.timeout),
+            recorder: recorder.clone(),
+            ..usual
+        }
+    }
+
+    /// How long to wait for the report of another member.
+    pub(crate) fn report_timeout(&self) -> Duration {
+        self.election_timeout.max(Duration::from_secs(1))
+    }
+}

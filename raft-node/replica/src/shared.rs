@@ -1,0 +1,105 @@
+//! What the handles, threads and tasks of one replica share.
+
+use std::{
+    future::pending,
+    sync::{
+        Arc, OnceLock, Weak,
+        atomic::{AtomicU64, Ordering::Relaxed},
+    },
+};
+
+use parking_lot::RwLock;
+use raft_node::{ClusterId, MemberId, Node};
+use tokio::sync::watch;
+
+use crate::{
+    error::{Ended, ErrorKind},
+    membership::Membership,
+    state::Application,
+};
+
+/// The result of an entry for its proposer. Only a command has an output.
+pub(crate) type Answer<S> = Result<Option<<S as Application>::Output>, ErrorKind>;
+
+/// Request ids of one run lie within this distance from its first one, which is random.
+const REQUESTS_MAX: u64 = 1 << 48;
+
+pub(crate) struct Shared<S: Application> {
+    pub id: MemberId,
+    pub cluster: ClusterId,
+    /// `None` while a snapshot replaces it, and after the end.
+    pub state: RwLock<Option<Box<S>>>,
+    /// Set once the node runs. Weak, because the node keeps this.
+    pub node: OnceLock<Weak<Node<Answer<S>>>>,
+    /// The members after the last applied entry.
+    pub membership: RwLock<Membership>,
+    ended: watch::Sender<Option<Ended>>,
+    first_request: u64,
+    requests: AtomicU64,
+}
+
+impl<S: Application> Shared<S> {
+    pub(crate) fn new(id: MemberId, cluster: ClusterId) -> Self {
+        Shared {
+            id,
+            cluster,
+            state: RwLock::new(None),
+            node: OnceLock::new(),
+            membership: RwLock::default(),
+            ended: watch::Sender::new(None),
+            first_request: rand::random(),
+            requests: AtomicU64::new(0),
+        }
+    }
+
+    pub(crate) fn node(&self) -> Option<Arc<Node<Answer<S>>>> {
+        self.node.get()?.upgrade()
+    }
+
+    pub(crate) fn membership(&self) -> Membership {
+        self.membership.read().clone()
+    }
+
+    /// An id that no other request has, at any member and in any run.
+    pub(crate) fn request_id(&self) -> u64 {
+        self.first_request
+            .wrapping_add(self.requests.fetch_add(1, Relaxed))
+    }
+
+    /// Whether this run may have made the request.
+    pub(crate) fn is_own(&self, request: u64) -> bool {
+        request.wrapping_sub(self.first_request) < REQUESTS_MAX
+    }
+
+    /// Ends the member. The first reason stays, unless it is a stop that has failed.
+    pub(crate) fn end(&self, reason: Ended) {
+        self.ended.send_if_modified(|ended| {
+            let is_news = matches!(
+                (&*ended, &reason),
+                (None, _) | (Some(Ended::Stopped), Ended::Failed(_))
+            );
+            if is_news {
+                *ended = Some(reason);
+            }
+            is_news
+        });
+    }
+
+    pub(crate) fn end_reason(&self) -> Option<Ended> {
+        self.ended.borrow().clone()
+    }
+
+    pub(crate) async fn ended(&self) -> Ended {
+        let mut ended = self.ended.subscribe();
+        let reason = ended
+            .wait_for(Option::is_some)
+            .await
+            .ok()
+            .and_then(|reason| reason.clone());
+        match reason {
+            Some(reason) => reason,
+            // Impossible: `self` owns the sender.
+            None => pending().await,
+        }
+    }
+}

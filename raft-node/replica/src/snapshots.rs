@@ -1,0 +1,149 @@
+//! The files of snapshots, `<index>.snap.db`: a mark, the bookmark with its length, the state, and a checksum of all.
+//!
+//! A file is the same whether this member has written or received it. `raft-node` removes it after the next snapshot,
+//! and temporary files at a start.
+//!
+//! Invariants: a file has its name only when it is complete and durable. The application reads only checked files.
+
+mod file;
+
+use std::{
+    io::{self, BufReader, BufWriter, Read, Write},
+    path::PathBuf,
+    sync::Arc,
+};
+
+use raft_node::{
+    ClusterId, Message, Snapshot,
+    disk::{Access, Disk},
+};
+use transport_http::{SnapDir, SnapshotSink, SnapshotWriter};
+
+use self::file::{CHECKSUM_BYTES, Temporary};
+pub(crate) use self::file::{Reader, SnapshotFile};
+use crate::{bookmark::Bookmark, codec::invalid};
+
+/// The first bytes of a file. The last one is the version of the format.
+const MARK: &[u8; 8] = b"replica1";
+/// Size of one read or write.
+const BUFFER_BYTES: usize = 256 << 10;
+
+/// The directory of the snapshots of one member.
+#[derive(Clone)]
+pub(crate) struct Snapshots {
+    pub disk: Arc<dyn Disk>,
+    pub dir: PathBuf,
+    pub cluster: ClusterId,
+}
+
+impl Snapshots {
+    pub(crate) fn path(&self, index: u64) -> PathBuf {
+        self.dir.join(SnapDir::file_name(index))
+    }
+
+    /// Writes a snapshot. Unless it is to be kept, it has no name and is not durable, and its space is free with the result.
+    pub(crate) fn write(
+        &self,
+        bookmark: &Bookmark,
+        is_kept: bool,
+        state: impl FnOnce(&mut dyn Write) -> io::Result<()>,
+    ) -> io::Result<Arc<SnapshotFile>> {
+        let mut temporary = Temporary::create(&self.disk, &self.dir)?;
+        let mut to = BufWriter::with_capacity(BUFFER_BYTES, &mut temporary);
+        let head = bookmark.to_bytes();
+        let written = (|| {
+            to.write_all(MARK)?;
+            to.write_all(&(head.len() as u64).to_be_bytes())?;
+            to.write_all(&head)?;
+            state(&mut to)?;
+            to.flush()
+        })();
+        drop(to);
+        // The application may have wrapped or ignored an error of the disk.
+        temporary.check().and(written)?;
+        temporary.add_checksum()?;
+        let file = temporary.open()?;
+        if is_kept {
+            temporary.keep_as(&self.path(bookmark.index))?;
+        }
+        Ok(file)
+    }
+
+    /// Opens the file of a snapshot, and checks all of it.
+    pub(crate) fn open(&self, snapshot: &Snapshot) -> io::Result<Opened> {
+        let file = self.disk.open(&self.path(snapshot.index()), Access::Read)?;
+        self.check(SnapshotFile::new(file)?, snapshot)
+    }
+
+    fn check(&self, file: Arc<SnapshotFile>, snapshot: &Snapshot) -> io::Result<Opened> {
+        let buffered = || BufReader::with_capacity(BUFFER_BYTES, Reader::new(file.clone()));
+        io::copy(&mut buffered(), &mut io::sink())?;
+
+        let mut state = buffered().take(file.bytes - CHECKSUM_BYTES);
+        let (mut mark, mut length, mut head) = ([0; 8], [0; 8], Vec::new());
+        state.read_exact(&mut mark)?;
+        if mark != *MARK {
+            return Err(invalid(
+                "it is not the snapshot of a replica of this version",
+            ));
+        }
+        state.read_exact(&mut length)?;
+        state
+            .by_ref()
+            .take(u64::from_be_bytes(length))
+            .read_to_end(&mut head)?;
+        let bookmark = Bookmark::from_bytes(&head)?;
+        let place = |snapshot: &Snapshot| snapshot.metadata.as_ref().map(|at| (at.index, at.term));
+        if bookmark.cluster != self.cluster.0 || place(&bookmark.snapshot()) != place(snapshot) {
+            return Err(invalid(
+                "it is of another cluster, or of another place in the log",
+            ));
+        }
+        Ok(Opened {
+            file,
+            bookmark,
+            state,
+        })
+    }
+}
+
+/// A snapshot that has passed its check.
+pub(crate) struct Opened {
+    pub file: Arc<SnapshotFile>,
+    pub bookmark: Bookmark,
+    /// The bytes that the application has written.
+    pub state: io::Take<BufReader<Reader>>,
+}
+
+impl SnapshotSink for Snapshots {
+    fn create(&self, message: &Message) -> io::Result<Box<dyn SnapshotWriter>> {
+        Ok(Box::new(Received {
+            snapshots: self.clone(),
+            snapshot: *message.snapshot.clone().unwrap_or_default(),
+            temporary: Temporary::create(&self.disk, &self.dir)?,
+        }))
+    }
+}
+
+/// A snapshot on its way from the leader.
+struct Received {
+    snapshots: Snapshots,
+    snapshot: Snapshot,
+    temporary: Temporary,
+}
+
+impl SnapshotWriter for Received {
+    fn write(&mut self, chunk: &[u8]) -> io::Result<()> {
+        self.temporary.write_all(chunk)
+    }
+
+    /// The check comes before raft sees the snapshot: once the log records it, this member cannot start without it.
+    fn commit(self: Box<Self>) -> io::Result<u64> {
+        let checked = self
+            .snapshots
+            .check(self.temporary.open()?, &self.snapshot)?;
+        self.temporary
+            .keep_as(&self.snapshots.path(self.snapshot.index()))?;
+        Ok(checked.file.bytes)
+    }
+}

@@ -1,0 +1,181 @@
+//! A file that ends with the checksum of its content, written and read as a stream.
+
+use std::{
+    io::{self, Read, Write},
+    path::{Path, PathBuf},
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
+};
+
+use raft_node::disk::{Access, Disk, DiskFile};
+use transport_http::SnapshotSource;
+
+use crate::codec::invalid;
+
+pub(super) const CHECKSUM_BYTES: u64 = 4;
+/// Bytes between two syncs. One sync of a large file would hold up those of the log.
+const SYNC_BYTES: u64 = 16 << 20;
+
+/// A file that is being written. It is removed when it is dropped, unless it has got its name.
+pub(super) struct Temporary {
+    disk: Arc<dyn Disk>,
+    dir: PathBuf,
+    path: PathBuf,
+    file: Box<dyn DiskFile>,
+    bytes: u64,
+    checksum: u32,
+    /// The first error of the disk.
+    failure: Option<io::Error>,
+}
+
+impl Temporary {
+    pub(super) fn create(disk: &Arc<dyn Disk>, dir: &Path) -> io::Result<Temporary> {
+        let path = dir.join(format!("tmp-{:016x}", rand::random::<u64>()));
+        Ok(Temporary {
+            file: disk.create(&path)?,
+            disk: disk.clone(),
+            dir: dir.into(),
+            path,
+            bytes: 0,
+            checksum: 0,
+            failure: None,
+        })
+    }
+
+    /// Fails if a write has failed.
+    pub(super) fn check(&self) -> io::Result<()> {
+        let copy = |error: &io::Error| Err(io::Error::new(error.kind(), error.to_string()));
+        self.failure.as_ref().map_or(Ok(()), copy)
+    }
+
+    pub(super) fn add_checksum(&mut self) -> io::Result<()> {
+        self.write_all(&self.checksum.to_be_bytes())
+    }
+
+    /// A handle that outlives the name.
+    pub(super) fn open(&self) -> io::Result<Arc<SnapshotFile>> {
+        SnapshotFile::new(self.disk.open(&self.path, Access::Read)?)
+    }
+
+    /// Makes the file durable under a name in the same directory.
+    pub(super) fn keep_as(&self, path: &Path) -> io::Result<()> {
+        self.file.sync_data()?;
+        self.disk.rename(&self.path, path)?;
+        self.disk.sync_dir(&self.dir)
+    }
+
+    fn append(&mut self, bytes: &[u8]) -> io::Result<()> {
+        self.file.write_at(bytes, self.bytes)?;
+        let before = self.bytes;
+        self.bytes += bytes.len() as u64;
+        self.checksum = crc32c::crc32c_append(self.checksum, bytes);
+        match self.bytes / SYNC_BYTES > before / SYNC_BYTES {
+            true => self.file.sync_data(),
+            false => Ok(()),
+        }
+    }
+}
+
+impl Write for Temporary {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        let step = &bytes[..bytes.len().min(SYNC_BYTES as usize)];
+        if self.failure.is_none() {
+            self.failure = self.append(step).err();
+        }
+        self.check().map(|()| step.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+impl Drop for Temporary {
+    fn drop(&mut self) {
+        // It fails if the file has got its name. After another failure, the next start removes the file.
+        let _ = self.disk.remove(&self.path);
+    }
+}
+
+/// A complete file, open for any number of readers.
+pub(crate) struct SnapshotFile {
+    file: Box<dyn DiskFile>,
+    pub bytes: u64,
+    is_damaged: AtomicBool,
+}
+
+impl SnapshotFile {
+    pub(super) fn new(file: Box<dyn DiskFile>) -> io::Result<Arc<SnapshotFile>> {
+        let (bytes, is_damaged) = (file.size()?, AtomicBool::new(false));
+        if bytes <= CHECKSUM_BYTES {
+            return Err(invalid("it is cut short"));
+        }
+        Ok(Arc::new(SnapshotFile {
+            file,
+            bytes,
+            is_damaged,
+        }))
+    }
+
+    /// Whether a reader has failed.
+    pub(crate) fn is_damaged(&self) -> bool {
+        self.is_damaged.load(Relaxed)
+    }
+}
+
+/// Reads a whole file, with its checksum. The read that reaches a wrong checksum fails.
+pub(crate) struct Reader {
+    file: Arc<SnapshotFile>,
+    at: u64,
+    checksum: u32,
+}
+
+impl Reader {
+    pub(crate) fn new(file: Arc<SnapshotFile>) -> Reader {
+        Reader {
+            file,
+            at: 0,
+            checksum: 0,
+        }
+    }
+
+    fn next(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let content = self.file.bytes - CHECKSUM_BYTES;
+        let is_content = self.at < content;
+        let left = if is_content { content } else { self.file.bytes } - self.at;
+        let wanted = left.min(buffer.len() as u64) as usize;
+        if wanted == 0 {
+            return Ok(0);
+        }
+        let count = self.file.file.read_at(&mut buffer[..wanted], self.at)?;
+        let read = &buffer[..count];
+        if count == 0 {
+            return Err(invalid("it is cut short"));
+        } else if is_content {
+            self.checksum = crc32c::crc32c_append(self.checksum, read);
+        } else if !self.checksum.to_be_bytes()[(self.at - content) as usize..].starts_with(read) {
+            return Err(invalid("its checksum is wrong"));
+        }
+        self.at += count as u64;
+        Ok(count)
+    }
+}
+
+impl Read for Reader {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let read = self.next(buffer);
+        read.inspect_err(|_| self.file.is_damaged.store(true, Relaxed))
+    }
+}
+
+impl SnapshotSource for Reader {
+    fn len(&self) -> u64 {
+        self.file.bytes
+    }
+
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        Read::read(self, buffer)
+    }
+}

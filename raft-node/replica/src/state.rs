@@ -1,0 +1,230 @@
+//! The traits that an application implements.
+
+use std::{
+    io::{self, Read, Write},
+    ops::Deref,
+};
+
+use crate::codec::Codec;
+
+/// A state in memory that is the same at all members. The replica saves it in snapshots.
+///
+/// Check an implementation with `testing::check_snapshots`.
+///
+/// ```
+/// use std::io::{self, Read, Write};
+/// use raft_node_replica::{Codec, Replicated};
+///
+/// #[derive(Default)]
+/// struct Counter(u64);
+///
+/// impl Replicated for Counter {
+///     type Command = u64;
+///     type Output = u64;
+///
+///     fn apply(&mut self, amount: u64) -> u64 {
+///         self.0 = self.0.saturating_add(amount);
+///         self.0
+///     }
+///
+///     fn snapshot(&self, to: &mut dyn Write) -> io::Result<()> {
+///         self.0.encode(to)
+///     }
+///
+///     fn restore(from: &mut dyn Read) -> io::Result<Self> {
+///         u64::decode(from).map(Counter)
+///     }
+/// }
+/// ```
+pub trait Replicated: Send + Sync + Sized + 'static {
+    /// A change of the state.
+    type Command: Codec;
+    /// What the proposer of a command gets. It is encoded only to answer a retry with the same [`Token`](crate::Token).
+    type Output: Codec;
+
+    /// Applies a committed command. Every member does so in the same order, and again after a restart.
+    ///
+    /// State and output must depend on nothing but the state and the command: no clock, no random number, no order of a
+    /// `HashMap`. Put such values into the command. To refuse a command, return an error as the output. A panic ends
+    /// each member that gets to this command, at each start.
+    fn apply(&mut self, command: Self::Command) -> Self::Output;
+
+    /// Writes the whole state. `to` is a buffered file. Reads go on meanwhile; commands wait.
+    fn snapshot(&self, to: &mut dyn Write) -> io::Result<()>;
+
+    /// Reads a snapshot of any member. `from` is a buffered file whose checksum is right. The old state is dropped first.
+    fn restore(from: &mut dyn Read) -> io::Result<Self>;
+}
+
+/// A state that has its own disk, such as a database. Start it as [`OnDisk`].
+///
+/// It works in one long transaction: commands change it, and [`commit`](Persistent::commit) makes them durable. After a
+/// crash it must be as at the last commit; the replica then applies the later commands from its log. A commit takes the
+/// place of each snapshot, and one follows a stop. An error of `apply`, `commit` or `restore` ends this member.
+///
+/// `examples/sqlite.rs` implements it for SQLite.
+///
+/// ```
+/// use std::{fs, io::{self, Read, Write}, path::PathBuf};
+/// use raft_node_replica::{Codec, Persistent};
+///
+/// /// A number and a bookmark, as they were read from the file.
+/// struct Counter { file: PathBuf, sum: u64, bookmark: Option<Vec<u8>> }
+///
+/// impl Persistent for Counter {
+///     type Command = u64;
+///     type Output = u64;
+///
+///     fn apply(&mut self, amount: u64) -> io::Result<u64> {
+///         self.sum = self.sum.saturating_add(amount);
+///         Ok(self.sum)
+///     }
+///
+///     fn commit(&mut self, bookmark: &[u8]) -> io::Result<()> {
+///         self.bookmark = Some(bookmark.to_vec());
+///         let next = self.file.with_extension("next");
+///         fs::write(&next, [&self.sum.to_be_bytes(), bookmark].concat())?;
+///         fs::File::open(&next)?.sync_all()?;
+///         fs::rename(next, &self.file)?;
+///         fs::File::open(self.file.with_file_name("."))?.sync_all()
+///     }
+///
+///     fn bookmark(&self) -> io::Result<Option<Vec<u8>>> {
+///         Ok(self.bookmark.clone())
+///     }
+///
+///     fn snapshot(&self, to: &mut dyn Write) -> io::Result<()> {
+///         self.sum.encode(to)
+///     }
+///
+///     fn restore(&mut self, from: &mut dyn Read) -> io::Result<()> {
+///         self.sum = u64::decode(from)?;
+///         Ok(())
+///     }
+/// }
+/// ```
+pub trait Persistent: Send + Sync + 'static {
+    /// A change of the state.
+    type Command: Codec;
+    /// What the proposer of a command gets.
+    type Output: Codec;
+
+    /// As [`Replicated::apply`]. Return an error only for a fault of this member, such as a failed disk.
+    fn apply(&mut self, command: Self::Command) -> io::Result<Self::Output>;
+
+    /// Makes the applied commands and the bookmark durable, both or neither. The bookmark has the replica's place in its
+    /// log, the members and the used tokens.
+    fn commit(&mut self, bookmark: &[u8]) -> io::Result<()>;
+
+    /// The bookmark of the last commit; `None` before the first one. It is asked for once, at the start.
+    fn bookmark(&self) -> io::Result<Option<Vec<u8>>>;
+
+    /// Writes the whole state, for a member that the log no longer reaches. A commit comes just before it.
+    fn snapshot(&self, to: &mut dyn Write) -> io::Result<()>;
+
+    /// Replaces the whole state with the snapshot of another member. A commit follows.
+    ///
+    /// It need not be atomic: after a crash it is called again. But the other member's bookmark, if the snapshot contains
+    /// it, must not become durable before the rest.
+    fn restore(&mut self, from: &mut dyn Read) -> io::Result<()>;
+}
+
+/// Runs a [`Persistent`] state in a replica: `builder.start(OnDisk(database))`.
+#[derive(Debug)]
+pub struct OnDisk<P>(pub P);
+
+impl<P> Deref for OnDisk<P> {
+    type Target = P;
+
+    fn deref(&self) -> &P {
+        &self.0
+    }
+}
+
+/// What a replica can run: each [`Replicated`] type, and each [`Persistent`] one in [`OnDisk`].
+#[diagnostic::on_unimplemented(
+    note = "implement `Replicated` for a state in memory, or `Persistent` and wrap the state in `OnDisk`"
+)]
+pub trait Application: sealed::Stored + Send + Sync + Sized + 'static {
+    /// A change of the state.
+    type Command: Codec;
+    /// What the proposer of a command gets.
+    type Output: Codec;
+
+    #[doc(hidden)]
+    fn execute(&mut self, command: Self::Command) -> io::Result<Self::Output>;
+}
+
+pub(crate) mod sealed {
+    use std::io::{self, Read, Write};
+
+    /// How either kind of state is saved and loaded.
+    pub trait Stored {
+        const HAS_DISK: bool;
+
+        fn save_to(&self, to: &mut dyn Write) -> io::Result<()>;
+
+        fn load_from(self: Box<Self>, from: &mut dyn Read) -> io::Result<Box<Self>>;
+
+        fn commit_with(&mut self, _bookmark: &[u8]) -> io::Result<()> {
+            Ok(())
+        }
+
+        fn stored_bookmark(&self) -> io::Result<Option<Vec<u8>>> {
+            Ok(None)
+        }
+    }
+}
+
+impl<S: Replicated> Application for S {
+    type Command = S::Command;
+    type Output = S::Output;
+
+    fn execute(&mut self, command: S::Command) -> io::Result<S::Output> {
+        Ok(self.apply(command))
+    }
+}
+
+impl<S: Replicated> sealed::Stored for S {
+    const HAS_DISK: bool = false;
+
+    fn save_to(&self, to: &mut dyn Write) -> io::Result<()> {
+        self.snapshot(to)
+    }
+
+    fn load_from(self: Box<Self>, from: &mut dyn Read) -> io::Result<Box<Self>> {
+        // Two large states may not fit into the memory.
+        drop(self);
+        S::restore(from).map(Box::new)
+    }
+}
+
+impl<P: Persistent> Application for OnDisk<P> {
+    type Command = P::Command;
+    type Output = P::Output;
+
+    fn execute(&mut self, command: P::Command) -> io::Result<P::Output> {
+        self.0.apply(command)
+    }
+}
+
+impl<P: Persistent> sealed::Stored for OnDisk<P> {
+    const HAS_DISK: bool = true;
+
+    fn save_to(&self, to: &mut dyn Write) -> io::Result<()> {
+        self.0.snapshot(to)
+    }
+
+    fn load_from(mut self: Box<Self>, from: &mut dyn Read) -> io::Result<Box<Self>> {
+        self.0.restore(from)?;
+        Ok(self)
+    }
+
+    fn commit_with(&mut self, bookmark: &[u8]) -> io::Result<()> {
+        self.0.commit(bookmark)
+    }
+
+    fn stored_bookmark(&self) -> io::Result<Option<Vec<u8>>> {
+        self.0.bookmark()
+    }
+}

@@ -1,0 +1,183 @@
+//! The task that lives as long as a member: it tells the cluster of the start, finds the end, and closes all parts.
+
+use std::{
+    future::pending,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
+    time::Duration,
+};
+
+use futures_util::FutureExt;
+use raft_node::{MemberId, Node, Role};
+use tokio::time::{sleep, timeout};
+use tokio_util::sync::CancellationToken;
+
+use crate::{
+    directory, entry,
+    error::Ended,
+    metrics::Metrics,
+    port::Listener,
+    settings::Settings,
+    shared::{Answer, Shared},
+    state::Application,
+    wire::Peers,
+};
+
+/// How long a member that has founded its cluster alone listens before it serves: three calls of each other member.
+const LISTEN: Duration = Duration::from_millis(300);
+const LISTEN_STEP: Duration = Duration::from_millis(100);
+
+/// The parts of a member that runs.
+pub(crate) struct Running<S: Application> {
+    pub settings: Settings,
+    pub shared: Arc<Shared<S>>,
+    pub node: Arc<Node<Answer<S>>>,
+    pub peers: Peers<S>,
+    pub metrics: Metrics,
+    /// Whether its log has never had another member.
+    pub has_founded_alone: bool,
+    /// Set when it is known that the log is not the cluster's.
+    pub has_lost_data: AtomicBool,
+    /// Cancelled when the files and the port are closed.
+    pub closed: CancellationToken,
+}
+
+impl<S: Application> Running<S> {
+    /// Serves the other members until this one ends.
+    pub(crate) async fn supervise(self: Arc<Self>, listener: Listener) {
+        let _closed = self.closed.clone().drop_guard();
+        let stop = CancellationToken::new();
+        let port =
+            tokio::spawn(listener.serve(self.shared.clone(), self.peers.clone(), stop.clone()));
+        let ended = self.end().await;
+        let id = self.shared.id;
+        match &ended {
+            Ended::Failed(reason) => {
+                tracing::error!(local_member_id = %id, reason, "the replica has failed")
+            }
+            reason => tracing::info!(local_member_id = %id, %reason, "the replica ends"),
+        }
+        self.shared.end(ended.clone());
+        if ended == Ended::Removed && self.node.status().role == Role::Leader {
+            // The others must still learn that the removal is committed.
+            sleep(self.settings.election_timeout).await;
+        }
+        self.node.stop().await;
+        if let Some(reason) = self.node.fatal().now_or_never() {
+            self.shared.end(Ended::Failed(reason.to_string()));
+        }
+        self.peers.stop().await;
+        stop.cancel();
+        // Fails only when the runtime ends.
+        let _ = port.await;
+    }
+
+    /// Does the work in the background until there is a reason to end.
+    async fn end(&self) -> Ended {
+        let background = async {
+            tokio::join!(self.announce(), self.metrics.keep_up());
+            pending().await
+        };
+        let lost = tokio::select! {
+            biased;
+            reason = self.node.fatal() => match self.node.status().log_lost {
+                true => reason.to_string(),
+                false => return Ended::Failed(reason.to_string()),
+            },
+            ended = self.shared.ended() => return ended,
+            _ = self.peers.critical_error() => return Ended::Removed,
+            stranger = self.old_member() => {
+                format!("this member has lost data: it has founded its cluster anew, and member {stranger} calls")
+            }
+            never = background => return never,
+        };
+        self.has_lost_data.store(true, Relaxed);
+        let (settings, reason) = (self.settings.clone(), lost.clone());
+        let noted =
+            tokio::task::spawn_blocking(move || directory::note_lost_data(&settings, &reason));
+        // No further command may be acknowledged, however long the note takes.
+        self.node.stop().await;
+        if let Ok(Err(error)) = noted.await {
+            tracing::error!(%error, "failed to note that this member has lost data; do not start it again");
+        }
+        Ended::Failed(lost)
+    }
+
+    /// Tells the cluster that this member has a log, until it knows.
+    async fn announce(&self) {
+        let (id, pause) = (self.shared.id, self.settings.election_timeout);
+        while !self
+            .shared
+            .membership()
+            .member(id)
+            .is_some_and(|own| own.has_started)
+        {
+            // Raft would keep each try until there is a leader.
+            drop(
+                self.node
+                    .leadership()
+                    .wait_for(|now| now.leader.is_some())
+                    .await,
+            );
+            let request = self.shared.request_id();
+            let proposal = self.node.propose(request, entry::started(request, id));
+            if !matches!(timeout(pause * 2, proposal).await, Ok(Ok(_))) {
+                sleep(pause / 10).await;
+            }
+        }
+    }
+
+    /// Returns when the member has replayed its log and may serve, or has ended.
+    pub(crate) async fn settle(&self) {
+        let settled = async {
+            let (committed, mut applied) = (self.node.status().committed, None);
+            // A change of members may wait for the others, so this waits only while there is progress.
+            while applied < Some(self.node.status().applied) {
+                applied = Some(self.node.status().applied);
+                if timeout(self.settings.timeout, self.node.wait_applied(committed))
+                    .await
+                    .is_ok()
+                {
+                    break;
+                }
+            }
+            if self.has_founded_alone {
+                sleep(LISTEN).await;
+            }
+            let is_failing = self.node.fatal().now_or_never().is_some();
+            if is_failing || self.stranger().is_some() {
+                pending::<()>().await;
+            }
+        };
+        tokio::select! {
+            biased;
+            _ = self.shared.ended() => {}
+            () = settled => {}
+        }
+    }
+
+    /// Returns a member of an older cluster with the same id.
+    ///
+    /// A wiped member whose settings name only itself cannot ask the members that were added later. But they call it.
+    async fn old_member(&self) -> MemberId {
+        while self.is_alone() {
+            if let Some(stranger) = self.stranger() {
+                return stranger;
+            }
+            sleep(LISTEN_STEP).await;
+        }
+        pending().await
+    }
+
+    fn stranger(&self) -> Option<MemberId> {
+        let caller = self.peers.remotes().first().copied();
+        caller.filter(|_| self.is_alone())
+    }
+
+    /// Once this member has had company, others can add members that it does not know yet.
+    fn is_alone(&self) -> bool {
+        self.has_founded_alone && self.shared.membership.read().version <= 1
+    }
+}

@@ -1,0 +1,261 @@
+//! For the tests of an application: a cluster in one process, and a check of its snapshots. It needs the feature
+//! `test-util`.
+
+mod check;
+mod network;
+
+use std::{collections::BTreeMap, fmt, sync::Arc, time::Duration};
+
+use raft_node::{MemberId, disk::fault::FaultDisk};
+use tokio::time::{Instant, sleep};
+
+pub use self::check::check_snapshots;
+use self::network::Network;
+use crate::{
+    builder::Builder,
+    error::{Error, ErrorKind},
+    replica::Replica,
+    settings::Origin,
+    state::Application,
+};
+
+/// How long the cluster waits for a leader or a change.
+const PATIENCE: Duration = Duration::from_secs(60);
+const POLL: Duration = Duration::from_millis(10);
+
+/// Real members on a network and on disks in memory. Their ids count from 1.
+///
+/// Elections take 200 ms, and a snapshot follows each 20 commands, so that short tests meet both. A member that lacks more
+/// than 5 commands before a snapshot gets that snapshot. The members use threads and real time, so do not pause
+/// tokio's clock.
+///
+/// The methods panic if a member does not exist, does not start, or does not get ready within a minute.
+///
+/// ```
+/// # use std::io::{self, Read, Write};
+/// # use raft_node_replica::{Codec, Replicated};
+/// # #[derive(Default)]
+/// # struct Counter(u64);
+/// # impl Replicated for Counter {
+/// #     type Command = u64;
+/// #     type Output = u64;
+/// #     fn apply(&mut self, amount: u64) -> u64 { self.0 += amount; self.0 }
+/// #     fn snapshot(&self, to: &mut dyn Write) -> io::Result<()> { self.0.encode(to) }
+/// #     fn restore(from: &mut dyn Read) -> io::Result<Self> { u64::decode(from).map(Counter) }
+/// # }
+/// use raft_node_replica::testing::Cluster;
+///
+/// # #[tokio::main(flavor = "current_thread")]
+/// # async fn main() -> Result<(), raft_node_replica::Error> {
+/// let mut cluster = Cluster::start(3, |_| Counter::default()).await;
+/// cluster.cut(1);
+/// let two = cluster.replica(2);
+/// assert_eq!(two.propose_once(two.token(), 5).await?, 5);
+///
+/// cluster.power_loss(2).await;
+/// cluster.heal();
+/// assert_eq!(cluster.replica(1).read(|counter| counter.0).await?, 5);
+/// cluster.restart(2).await;
+/// cluster.stop().await;
+/// # Ok(())
+/// # }
+/// ```
+pub struct Cluster<S: Application> {
+    new_state: Box<dyn Fn(MemberId) -> S + Send + Sync>,
+    configure: Box<dyn Fn(Builder<S>) -> Builder<S> + Send + Sync>,
+    network: Network,
+    machines: BTreeMap<MemberId, Machine<S>>,
+}
+
+struct Machine<S: Application> {
+    disk: FaultDisk,
+    origin: Origin,
+    /// `None` while it is down.
+    replica: Option<Replica<S>>,
+}
+
+impl<S: Application> Cluster<S> {
+    /// Starts so many voters, and waits for a leader. `new_state` gives the state for each start of a member.
+    pub async fn start(
+        voters: u64,
+        new_state: impl Fn(MemberId) -> S + Send + Sync + 'static,
+    ) -> Self {
+        Cluster::start_with(voters, new_state, |builder| builder).await
+    }
+
+    /// As [`start`](Cluster::start). `configure` can change the settings, such as the timeout.
+    pub async fn start_with(
+        voters: u64,
+        new_state: impl Fn(MemberId) -> S + Send + Sync + 'static,
+        configure: impl Fn(Builder<S>) -> Builder<S> + Send + Sync + 'static,
+    ) -> Self {
+        let mut cluster = Cluster {
+            new_state: Box::new(new_state),
+            configure: Box::new(configure),
+            network: Network::default(),
+            machines: BTreeMap::new(),
+        };
+        let founders: Vec<_> = (1..=voters)
+            .map(MemberId)
+            .map(|id| (id, network::url(id)))
+            .collect();
+        for (id, _) in &founders {
+            cluster
+                .add_machine(*id, Origin::Bootstrap(founders.clone()))
+                .await;
+        }
+        cluster.leader().await;
+        cluster
+    }
+
+    /// A member that runs. After a restart, ask for it again.
+    pub fn replica(&self, id: impl Into<MemberId>) -> Replica<S> {
+        let id = id.into();
+        let replica = self
+            .machines
+            .get(&id)
+            .and_then(|machine| machine.replica.clone());
+        replica.unwrap_or_else(|| panic!("member {id} is down or does not exist"))
+    }
+
+    /// Waits for a leader that a majority confirms.
+    pub async fn leader(&self) -> Replica<S> {
+        let deadline = Instant::now() + PATIENCE;
+        loop {
+            for replica in self
+                .machines
+                .values()
+                .filter_map(|machine| machine.replica.as_ref())
+            {
+                let leads = || replica.status().leader == Some(replica.id());
+                let confirmed = tokio::time::timeout(POLL * 20, replica.read(|_| ()));
+                if leads() && confirmed.await == Ok(Ok(())) && leads() {
+                    return replica.clone();
+                }
+            }
+            assert!(Instant::now() < deadline, "no leader within {PATIENCE:?}");
+            sleep(POLL).await;
+        }
+    }
+
+    /// Cuts a member off from all others. Your calls still reach it.
+    pub fn cut(&self, id: impl Into<MemberId>) {
+        let id = id.into();
+        assert!(
+            self.machines.contains_key(&id),
+            "member {id} does not exist"
+        );
+        self.network.cut(id);
+    }
+
+    /// Ends all cuts.
+    pub fn heal(&self) {
+        self.network.heal();
+    }
+
+    /// Takes the power from a member: it loses any part of what it has not synced, and stays down until
+    /// [`restart`](Cluster::restart). A state's own disk is not hit.
+    pub async fn power_loss(&mut self, id: impl Into<MemberId>) {
+        let id = id.into();
+        let was_cut = self.network.cut(id);
+        let machine = self.machine(id);
+        machine.disk = machine.disk.crash();
+        self.shut_down(id).await;
+        if !was_cut {
+            self.network.mend(id);
+        }
+    }
+
+    /// Starts a member from its disk. If it runs, it is stopped in order first.
+    pub async fn restart(&mut self, id: impl Into<MemberId>) -> Replica<S> {
+        let id = id.into();
+        self.shut_down(id).await;
+        let (connector, listener) = self.network.join(id);
+        let mut builder = Replica::builder(id, "/replica")
+            .listen(network::url(id))
+            .network(Arc::new(connector), listener)
+            .disk(self.machine(id).disk.clone())
+            .segment_bytes(64 << 10)
+            .election_timeout(Duration::from_millis(200))
+            .timeout(Duration::from_secs(30))
+            .snapshot_after(20, u64::MAX)
+            .catch_up_commands(5);
+        builder.settings.origin = self.machine(id).origin.clone();
+        // On a busy machine a thread may wait for long. These disks never do.
+        builder.settings.disk_stall_max = PATIENCE;
+        let started = (self.configure)(builder).start((self.new_state)(id)).await;
+        let replica = started.unwrap_or_else(|error| panic!("member {id} does not start: {error}"));
+        self.machine(id).replica.insert(replica).clone()
+    }
+
+    /// Adds a learner with the next id, and starts it.
+    pub async fn add_learner(&mut self) -> Replica<S> {
+        let (id, deadline) = (
+            MemberId(self.machines.len() as u64 + 1),
+            Instant::now() + PATIENCE,
+        );
+        while let Err(error) = self.leader().await.add_learner(id, network::url(id)).await {
+            let is_refused = matches!(
+                error,
+                Error {
+                    kind: ErrorKind::Refused(_),
+                    ..
+                }
+            );
+            assert!(
+                !is_refused && Instant::now() < deadline,
+                "member {id} is not added: {error}"
+            );
+        }
+        let others = self.machines.keys().copied().map(network::url).collect();
+        self.add_machine(id, Origin::Join(others)).await
+    }
+
+    /// Stops all members. It panics if one has failed, for example by a panic of the application.
+    pub async fn stop(self) {
+        for (id, machine) in self.machines {
+            if let Some(replica) = machine.replica
+                && let Err(error) = replica.close().await
+            {
+                panic!("member {id}: {error}");
+            }
+        }
+    }
+
+    async fn add_machine(&mut self, id: MemberId, origin: Origin) -> Replica<S> {
+        let disk = FaultDisk::new(rand::random());
+        self.machines.insert(
+            id,
+            Machine {
+                disk,
+                origin,
+                replica: None,
+            },
+        );
+        self.restart(id).await
+    }
+
+    async fn shut_down(&mut self, id: MemberId) {
+        if let Some(replica) = self.machine(id).replica.take() {
+            // Without power, its last write fails.
+            let _ = replica.close().await;
+        }
+    }
+
+    fn machine(&mut self, id: MemberId) -> &mut Machine<S> {
+        let machine = self.machines.get_mut(&id);
+        machine.unwrap_or_else(|| panic!("member {id} does not exist"))
+    }
+}
+
+impl<S: Application> fmt::Debug for Cluster<S> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_map()
+            .entries(
+                self.machines
+                    .iter()
+                    .map(|(id, machine)| (id, &machine.replica)),
+            )
+            .finish()
+    }
+}

@@ -1,0 +1,87 @@
+//! Checks that a restored state goes on like its original.
+
+use std::fmt::Debug;
+
+use crate::{
+    codec::{Codec, decode_all},
+    state::Replicated,
+};
+
+/// Checks that `restore(snapshot(state))` goes on like `state`. It makes such a copy before each command, and each copy
+/// must give the same output as the original for all later commands. End with commands whose outputs show the whole state.
+///
+/// It also finds an `apply` that depends on chance, and commands and outputs that change when they are encoded. The time
+/// grows with the square of the number of commands. The error says what differs.
+///
+/// ```
+/// # use std::io::{self, Read, Write};
+/// use raft_node_replica::{Codec, Replicated, testing::check_snapshots};
+///
+/// #[derive(Default)]
+/// struct Tickets { sold: u64 }
+///
+/// impl Replicated for Tickets {
+///     type Command = ();
+///     type Output = u64;
+///     fn apply(&mut self, (): ()) -> u64 { self.sold += 1; self.sold }
+///     // The bug: the number is not saved.
+///     fn snapshot(&self, _: &mut dyn Write) -> io::Result<()> { Ok(()) }
+///     fn restore(_: &mut dyn Read) -> io::Result<Self> { Ok(Tickets::default()) }
+/// }
+///
+/// assert_eq!(
+///     check_snapshots(Tickets::default(), [(), ()]).unwrap_err(),
+///     "command 1 gives 2, but 1 in a state that was restored before command 1",
+/// );
+/// ```
+pub fn check_snapshots<S>(
+    mut state: S,
+    commands: impl IntoIterator<Item = S::Command>,
+) -> Result<(), String>
+where
+    S: Replicated<Output: PartialEq + Debug>,
+{
+    let mut copies = vec![copy_of(&state, 0)?];
+    for (number, command) in commands.into_iter().enumerate() {
+        let unreadable = |error| {
+            format!("command {number} or its output cannot be encoded and decoded: {error}")
+        };
+        let mut outputs = Vec::new();
+        for copy in &mut copies {
+            outputs.push(copy.apply(recoded(&command).map_err(unreadable)?));
+        }
+        let expected = state.apply(command);
+        if let Some((made, other)) = outputs
+            .iter()
+            .enumerate()
+            .find(|(_, output)| **output != expected)
+        {
+            return Err(format!(
+                "command {number} gives {expected:?}, but {other:?} in a state that was restored before command {made}"
+            ));
+        }
+        let repeated = recoded(&expected).map_err(unreadable)?;
+        if repeated != expected {
+            return Err(format!(
+                "the output {expected:?} of command {number} is decoded as {repeated:?}"
+            ));
+        }
+        copies.push(copy_of(&state, number + 1)?);
+    }
+    Ok(())
+}
+
+fn copy_of<S: Replicated>(state: &S, commands: usize) -> Result<S, String> {
+    let failed = |method, error| format!("`{method}` fails after {commands} commands: {error}");
+    let mut bytes = Vec::new();
+    state
+        .snapshot(&mut bytes)
+        .map_err(|error| failed("snapshot", error))?;
+    S::restore(&mut &bytes[..]).map_err(|error| failed("restore", error))
+}
+
+fn recoded<T: Codec>(value: &T) -> std::io::Result<T> {
+    let mut bytes = Vec::new();
+    value.encode(&mut bytes)?;
+    decode_all(&bytes)
+}

@@ -1,0 +1,10 @@
+//! Replicas as their users see them: in the cluster for tests, and on real sockets and disks.
+
+mod addresses;
+mod commands;
+mod directories;
+mod members;
+mod own_disk;
+mod snapshots;
+mod sockets;
+mod support;

@@ -1,0 +1,114 @@
+//! Members on real sockets: TLS, metrics, and a member that moves.
+
+use std::fs;
+
+use raft_node_replica::{StartError, declared_metrics};
+use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, IsCa, KeyPair};
+
+use crate::{
+    addresses::urls,
+    support::{List, builder, fill, list, surely},
+};
+
+/// A certificate for these members, its key, and its new authority.
+fn certificate(members: &[(u64, String)]) -> [String; 3] {
+    let mut authority = CertificateParams::default();
+    authority.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+    authority
+        .distinguished_name
+        .push(rcgen::DnType::CommonName, "authority");
+    let authority = CertifiedIssuer::self_signed(authority, KeyPair::generate().unwrap()).unwrap();
+    let hosts = members
+        .iter()
+        .map(|(_, url)| url.split(['/', ':']).nth(3).unwrap());
+    // Connections to any loopback address come from this one.
+    let names: Vec<_> = hosts.chain(["127.0.0.1"]).map(String::from).collect();
+    let key = KeyPair::generate().unwrap();
+    let own = CertificateParams::new(names)
+        .unwrap()
+        .signed_by(&key, &authority)
+        .unwrap();
+    [own.pem(), key.serialize_pem(), authority.pem()]
+}
+
+#[tokio::test]
+async fn members_with_tls_from_files_and_from_memory_keep_a_stranger_out() {
+    let (root, members) = (tempfile::tempdir().unwrap(), urls("https", 3));
+    let (root, [cert, key, ca]) = (root.path(), certificate(&members));
+    for (name, text) in [("cert", &cert), ("key", &key), ("ca", &ca)] {
+        fs::write(root.join(name), text).unwrap();
+    }
+    let first = |id| builder(id, root).bootstrap(members[..2].to_vec());
+    let one = first(1).tls_files(root.join("cert"), root.join("key"), root.join("ca"));
+    let one = one.start(List::default()).await.unwrap();
+    let two = first(2)
+        .tls_pem(cert, key, ca.clone())
+        .start(List::default())
+        .await
+        .unwrap();
+    fill(&one, 0..3).await;
+    assert_eq!(list(&two).await, [0, 1, 2]);
+
+    surely(async || one.add_learner(3, &members[2].1).await).await;
+    let [cert, key, _] = certificate(&members);
+    let stranger = builder(3, root)
+        .listen(&members[2].1)
+        .join(&members[0].1)
+        .tls_pem(cert, key, ca);
+    let started = stranger
+        .timeout(std::time::Duration::from_millis(1))
+        .start(List::default())
+        .await;
+    assert!(
+        matches!(started, Err(StartError::Unreachable(_))),
+        "{started:?}"
+    );
+}
+
+#[tokio::test]
+async fn a_member_moves_to_another_url_and_all_layers_have_metrics() {
+    let (root, members) = (tempfile::tempdir().unwrap(), urls("http", 3));
+    let member = |id| builder(id, root.path());
+    let one = member(1)
+        .bootstrap(members[..1].to_vec())
+        .start(List::default())
+        .await
+        .unwrap();
+    surely(async || one.add_learner(2, &members[1].1).await).await;
+    let two = member(2)
+        .listen(&members[1].1)
+        .join(&members[0].1)
+        .start(List::default())
+        .await
+        .unwrap();
+    fill(&two, 0..3).await;
+    two.stop().await.unwrap();
+
+    surely(async || one.set_url(2, &members[2].1).await).await;
+    let two = member(2)
+        .listen(&members[2].1)
+        .start(List::default())
+        .await
+        .unwrap();
+    assert_eq!(list(&two).await, [0, 1, 2]);
+    assert_eq!(two.members()[1].url, members[2].1);
+    surely(async || two.promote(2).await).await;
+
+    let text = one.metrics();
+    for series in [
+        "etcd_server_has_leader ",
+        "etcd_disk_wal_fsync_duration_seconds_bucket{le=\"0.001\"}",
+        "etcd_network_peer_sent_bytes_total{To=\"2\"}",
+        "rafthttp_flush_bytes_bucket{",
+    ] {
+        assert!(text.contains(series), "{series}\n{text}");
+    }
+    let declared = declared_metrics();
+    for line in text.lines().filter_map(|line| line.strip_prefix("# TYPE ")) {
+        let (name, kind) = line.split_once(' ').unwrap();
+        assert!(
+            kind != "summary" && declared.iter().any(|metric| metric.name == name),
+            "{line}"
+        );
+    }
+}
