@@ -6,15 +6,13 @@
 //! Invariant: the thread serves no client, reads no database, and writes to no disk. Where the transport needs files or
 //! names, it waits for a blocking thread.
 
-use std::{io, sync::Arc, thread};
+use std::{io, sync::Arc};
 
 use node_config::Config;
 use node_host::listen::{ListenError, Listeners, PeerListener, PeerNetwork};
 use raft_node::{DurableLog, Node, NodeConfig};
-use tokio::{
-    runtime::{Builder, Handle},
-    sync::{mpsc, oneshot},
-};
+use raft_node_replica::join::RaftRuntime;
+use tokio::sync::mpsc;
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use transport_http::{Transport, TransportConfig, net::Accepted};
 
@@ -32,12 +30,7 @@ use crate::{
 
 /// The thread. When this is dropped, the thread drops its tasks and ends.
 pub struct RaftThread {
-    runtime: Handle,
-    thread: thread::JoinHandle<()>,
-    /// The thread ends when this is dropped.
-    runs: oneshot::Sender<()>,
-    /// Closed when the thread has dropped its tasks.
-    ended: oneshot::Receiver<()>,
+    runtime: RaftRuntime,
 }
 
 impl RaftThread {
@@ -46,32 +39,9 @@ impl RaftThread {
     /// # Errors
     /// Those of the system.
     pub fn start(network: &PeerNetwork) -> io::Result<RaftThread> {
-        let mut runtime = Builder::new_current_thread();
-        runtime.thread_name("raft-blocking").enable_time();
-        if network.accepted.is_none() || network.connector.uses_sockets() {
-            runtime.enable_io();
-        }
-        let (runs, dropped) = oneshot::channel();
-        let (ends, ended) = oneshot::channel();
-        let (built, handle) = std::sync::mpsc::sync_channel(1);
-        let thread = thread::Builder::new().name("raft".into()).spawn(move || {
-            // Built here, because a runtime must not be dropped within another.
-            let runtime = match runtime.build() {
-                Ok(runtime) => runtime,
-                Err(error) => return drop(built.send(Err(error))),
-            };
-            let _ = built.send(Ok(runtime.handle().clone()));
-            let _ = runtime.block_on(dropped);
-            // A look-up of a name cannot be cancelled.
-            runtime.shutdown_background();
-            drop(ends);
-        })?;
-        Ok(RaftThread {
-            runtime: handle.recv().map_err(io::Error::other)??,
-            thread,
-            runs,
-            ended,
-        })
+        let uses_sockets = network.accepted.is_none() || network.connector.uses_sockets();
+        let runtime = RaftRuntime::start(uses_sockets)?;
+        Ok(RaftThread { runtime })
     }
 
     /// Binds all sockets of a member. This thread watches those for other members.
@@ -83,7 +53,7 @@ impl RaftThread {
         config: &Config,
         accepted: Option<mpsc::Receiver<Accepted>>,
     ) -> Result<Listeners, ListenError> {
-        Listeners::bind_with_peers_on(&self.runtime, config, accepted)
+        Listeners::bind_with_peers_on(self.runtime.handle(), config, accepted)
     }
 
     /// Starts the transport, with its connections on this thread.
@@ -95,7 +65,7 @@ impl RaftThread {
         config: TransportConfig,
         inbound: Inbound,
     ) -> Result<PeerTransport, transport_http::StartError> {
-        let _here = self.runtime.enter();
+        let _here = self.runtime.handle().enter();
         Transport::start(config, Arc::new(inbound))
     }
 
@@ -111,7 +81,7 @@ impl RaftThread {
         transport: RaftTransport,
         leases: Arc<LeaseTimers>,
     ) -> Result<Node<ProposalResult>, raft_node::StartError> {
-        let _here = self.runtime.enter();
+        let _here = self.runtime.handle().enter();
         Node::start(config, log, machine, Arc::new(Noting { transport, leases }))
     }
 
@@ -125,23 +95,14 @@ impl RaftThread {
         stop: &CancellationToken,
     ) {
         let port = TaskTracker::new();
-        security.serve_on(&self.runtime, member, listeners, &port, stop);
+        security.serve_on(self.runtime.handle(), member, listeners, &port, stop);
         let stop = stop.clone();
         // On the caller's runtime, so that the thread does not outlive it.
         tasks.spawn(async move {
             stop.cancelled().await;
             port.close();
             port.wait().await;
-            let RaftThread {
-                thread,
-                runs,
-                ended,
-                ..
-            } = self;
-            drop(runs);
-            let _ = ended.await;
-            // The thread only has to return.
-            let _ = thread.join();
+            self.runtime.end().await;
         });
     }
 }

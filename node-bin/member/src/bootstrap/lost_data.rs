@@ -12,10 +12,7 @@ use std::{
 
 use node_config::Config;
 use raft_node::DurableLog;
-use transport_core::{
-    MemberId,
-    raftpb::{EntryType, decode_conf_change},
-};
+use transport_core::MemberId;
 
 /// What an operator can do.
 const WAY_OUT: &str = "If its volume is only not mounted, mount it. If the other members have the right data, run \
@@ -28,10 +25,7 @@ const WAY_OUT: &str = "If its volume is only not mounted, mount it. If the other
 /// Whether the log shows that its member has founded the cluster alone, and has never added another one. A restored log
 /// begins with a snapshot, and so does one that is long.
 pub fn has_founded_alone(log: &DurableLog) -> bool {
-    let entries = log.entries().iter();
-    let changes = entries.filter(|entry| entry.kind() == Some(EntryType::ConfChange));
-    let changed = changes.map(|entry| Some(decode_conf_change(entry.data.clone()).ok()?.node_id));
-    log.snapshot().is_none() && changed.eq([Some(log.metadata().node_id.0)])
+    log.has_founded_alone()
 }
 
 /// A member has lost its data.

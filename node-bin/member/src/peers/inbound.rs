@@ -6,7 +6,8 @@
 use std::sync::{Arc, OnceLock, Weak};
 
 use kvstore::Reader;
-use raft_node::{Node, StepError};
+use raft_node::Node;
+use raft_node_replica::join;
 use transport_core::{
     MemberId,
     raftpb::{Message, MessageType},
@@ -38,21 +39,11 @@ impl Raft for Inbound {
         if message.kind() == Some(MessageType::Snapshot) {
             self.check_database(&message, node.status().applied).await?;
         }
-        node.step(message).await.map_err(refused)
+        join::step(&node, message).await
     }
 
     fn try_process(&self, message: Message) -> Tried {
-        if message.kind() == Some(MessageType::Snapshot) {
-            return Tried::Busy(message);
-        }
-        let Some(node) = self.node() else {
-            return Tried::Done(Err(ProcessError::Stopped));
-        };
-        let mut message = Some(message);
-        match (node.step_now(&mut message), message) {
-            (Err(StepError::Full), Some(message)) => Tried::Busy(message),
-            (outcome, _) => Tried::Done(outcome.map_err(refused)),
-        }
+        join::try_step(self.node().as_deref(), message)
     }
 
     fn is_id_removed(&self, id: MemberId) -> bool {
@@ -69,15 +60,6 @@ impl Raft for Inbound {
         if let Some(node) = self.node() {
             node.report_snapshot(id, status == SnapshotStatus::Finish);
         }
-    }
-}
-
-fn refused(error: StepError) -> ProcessError {
-    match error {
-        StepError::Removed(id) => ProcessError::Removed(id),
-        StepError::NotForUs(id) => ProcessError::NotForUs(id),
-        StepError::Stopped => ProcessError::Stopped,
-        other => ProcessError::Dropped(other.to_string()),
     }
 }
 
