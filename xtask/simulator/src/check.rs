@@ -7,6 +7,7 @@ mod admin;
 mod hashes;
 mod keys;
 mod leases;
+mod ledger;
 mod members;
 mod service;
 mod watches;
@@ -36,6 +37,9 @@ fn broken<T>(rule: &'static str, at: Duration, evidence: String) -> Checked<T> {
 /// Finds a violation. Of several it returns the earliest, which mostly causes the others.
 pub fn check(history: &History) -> Checked {
     let log = members::agreement(history)?;
+    if history.settings.replica {
+        return members::liveness(history).and_then(|()| ledger::linearizable(&history.ledger));
+    }
     let model = &Model::replay(&log);
     let checked = [
         members::liveness(history),

@@ -137,6 +137,19 @@ impl Client {
         answer
     }
 
+    /// The deadline of the next call. An unlucky one is late, or loses its connection soon.
+    pub async fn next_patience(&mut self) -> Duration {
+        let mut patience = self.patience;
+        match self.random.random_range(0..UNLUCKY) {
+            0 if self.is_unlucky => self.rest(UNLUCKY_MAX).await,
+            1 if self.is_unlucky => {
+                patience = UNLUCKY_MAX.mul_f64(self.random.random::<f64>().powi(3))
+            }
+            _ => {}
+        }
+        patience
+    }
+
     /// Makes a call without a record.
     pub async fn send<A>(
         &mut self,
@@ -146,14 +159,7 @@ impl Client {
     where
         A: Message + Default + 'static,
     {
-        let mut patience = self.patience;
-        match self.random.random_range(0..UNLUCKY) {
-            0 if self.is_unlucky => self.rest(UNLUCKY_MAX).await,
-            1 if self.is_unlucky => {
-                patience = UNLUCKY_MAX.mul_f64(self.random.random::<f64>().powi(3))
-            }
-            _ => {}
-        }
+        let patience = self.next_patience().await;
         let mut answers = self.open(move |connection, _| async move {
             let member = connection.lock().clone();
             let response: A = match path {

@@ -5,7 +5,7 @@
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
-use node_bin::config::ClusterState;
+use node_bin::{config::ClusterState, embed::MemberBuilder};
 use parking_lot::Mutex;
 use raft_node::disk::fault::FaultDisk;
 use tokio::time::sleep;
@@ -15,7 +15,8 @@ use crate::{
     disk::{Disks, Drive, Health, LOG_MOUNT, empty_disks},
     history::Harm,
     journal::Journal,
-    member::{Exit, Member},
+    ledger::FILE_ERROR,
+    member::{Exit, Member, Setup},
     network::{Link, Network, second_url, url},
     plan::{Fault, Settings, Volume},
     scheduler::Clock,
@@ -35,7 +36,7 @@ const FLAGS: [&str; 3] = [
 pub struct Cluster {
     pub journal: Journal,
     network: Network,
-    settings: Settings,
+    pub settings: Settings,
     state: Mutex<State>,
 }
 
@@ -299,7 +300,7 @@ impl Cluster {
         link
     }
 
-    fn start_member(self: &Arc<Self>, number: usize, machine: &mut Machine, clock: Clock) {
+    fn server(&self, number: usize, machine: &Machine) -> MemberBuilder {
         let initial = machine.initial.iter();
         let mut builder = node_bin::Member::builder()
             .name(format!("n{number}"))
@@ -318,10 +319,33 @@ impl Cluster {
         {
             builder = builder.flag(flag);
         }
+        builder
+    }
+
+    fn start_member(self: &Arc<Self>, number: usize, machine: &mut Machine, clock: Clock) {
         // Ends the connections from before a power loss.
         self.network.leave(number);
         let drive = Arc::new(Drive::new(machine.disks.clone()));
-        let (member, exits) = Member::start(number, builder, (clock, drive), self.network.clone());
+        let network = self.network.clone();
+        let (member, exits) = if self.settings.replica {
+            let (initial, settings) = (machine.initial.clone(), self.settings.clone());
+            Member::start_replica(
+                Setup {
+                    number,
+                    initial,
+                    settings,
+                    network,
+                },
+                (clock, drive),
+            )
+        } else {
+            Member::start(
+                number,
+                self.server(number, machine),
+                (clock, drive),
+                network,
+            )
+        };
         let mut pages = self.journal.open();
         pages.members.insert(member.process, number);
         if machine.loss != Loss::None && machine.initial.len() == 1 {
@@ -380,13 +404,17 @@ impl Machine {
             Exit::Stopped => true,
             Exit::StopTimedOut => self.was_slow,
             Exit::Removed => self.is_leaving,
-            Exit::Failed(_) => drive.has_failed(),
+            Exit::Failed(why) => {
+                drive.has_failed() || (drive.was_full() && why.contains(FILE_ERROR))
+            }
             Exit::CannotStart(why) => {
                 // A new member needs an answer of another one that knows it already.
                 let joins = [
                     "cannot fetch cluster info",
                     "error validating peerURLs",
                     "incompatible with current",
+                    "cannot reach the cluster to join",
+                    "the cluster has no member",
                 ];
                 drive.has_failed()
                     || drive.was_full()

@@ -9,7 +9,10 @@ use kvstore::{
 };
 use node_bin::grpc::error::ServerError;
 
-use crate::plan::{Fault, Settings, Volume};
+use crate::{
+    ledger,
+    plan::{Fault, Settings, Volume},
+};
 
 /// After the last fault, all members must serve clients within this time.
 pub const RECOVERY_MAX: Duration = Duration::from_secs(10);
@@ -43,6 +46,8 @@ pub struct History {
     pub renewed: Vec<(i64, Duration)>,
     pub probes: Vec<Probe>,
     pub backups: Vec<Backup>,
+    /// The calls of clients at replicas.
+    pub ledger: Vec<LedgerCall>,
     /// When faults were at work, in the order of their ends.
     pub faults: Vec<(Range<Duration>, Harm)>,
     /// Panics, members that have ended without a reason, and work that was not done in time: the rule, and what happened.
@@ -84,6 +89,16 @@ pub struct Call<M: Method> {
     pub ended: Duration,
     pub request: M,
     pub answer: Result<M::Response, ServerError>,
+}
+
+/// A request to a replica, from its first try to its last answer.
+#[derive(Clone, Debug)]
+pub struct LedgerCall {
+    /// The member of the last try.
+    pub member: usize,
+    pub time: Range<Duration>,
+    pub request: ledger::Request,
+    pub answer: ledger::Answer,
 }
 
 /// A watch on one connection.
@@ -198,6 +213,14 @@ impl<M: Method> fmt::Display for Call<M> {
         let (member, sent, ended) = (self.member, Time(self.sent), Time(self.ended));
         writeln!(f, "{sent}  n{member} is asked {}", brief(&self.request))?;
         write!(f, "{ended}  n{member} answers {}", brief(&self.answer))
+    }
+}
+
+impl fmt::Display for LedgerCall {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let (member, sent, ended) = (self.member, Time(self.time.start), Time(self.time.end));
+        writeln!(f, "{sent}  a client asks {:?}", self.request)?;
+        write!(f, "{ended}  n{member} answers {:?}", self.answer)
     }
 }
 

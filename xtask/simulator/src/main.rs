@@ -12,12 +12,14 @@ mod cluster;
 mod disk;
 mod history;
 mod journal;
+mod ledger;
 mod member;
 mod model;
 mod network;
 mod operator;
 mod plan;
 mod planted;
+mod replicas;
 mod report;
 mod restore;
 mod run;
@@ -68,6 +70,7 @@ fn simulate(mut args: Arguments) -> Outcome {
     }
     let file: Option<PathBuf> = args.option("--plan")?;
     let bug = args.option("--bug")?;
+    let has_replicas = args.flag("--replica");
     let mut search = Search {
         runner: Runner::this(),
         twice: args.flag("--twice"),
@@ -82,7 +85,11 @@ fn simulate(mut args: Arguments) -> Outcome {
     let Some(file) = file else {
         let new = u64::from(rand::random::<u32>());
         let seeds = seeds.unwrap_or(new..search.time_max.map_or(new + 1, |_| u64::MAX));
-        return search.run(seeds.map(Plan::of));
+        let plans = seeds.map(Plan::of);
+        return match has_replicas {
+            true => search.run(plans.map(Plan::for_replicas)),
+            false => search.run(plans),
+        };
     };
     let plan: Plan = workspace::read(&file)?
         .parse()

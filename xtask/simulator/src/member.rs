@@ -1,5 +1,7 @@
 //! A whole member in a simulated process of its own. This file does what `main` of the server does.
 
+mod replica;
+
 use std::sync::{
     Arc,
     atomic::{AtomicBool, Ordering::Relaxed},
@@ -10,9 +12,11 @@ use parking_lot::Mutex;
 use tokio::{runtime::Builder, time::timeout};
 use tokio_util::sync::CancellationToken;
 
+pub use self::replica::{Setup, replica_id};
 use crate::{
     channel::{Receiver, Sender, channel},
     disk::Drive,
+    ledger::{Answer, Request},
     network::Network,
     scheduler::Clock,
     system::Process,
@@ -23,8 +27,12 @@ const WORKERS: usize = 2;
 
 /// The client through which all calls reach a member, with the token of the last login.
 pub type Connection = Arc<Mutex<LocalClient>>;
+
 /// Work for the member's runtime.
-type Job = Box<dyn FnOnce(Connection) + Send>;
+enum Job {
+    Server(Box<dyn FnOnce(Connection) + Send>),
+    Ledger(Request, Sender<Answer>),
+}
 
 /// A member that was started.
 pub struct Member {
@@ -59,6 +67,29 @@ impl Member {
         (clock, drive): (Clock, Arc<Drive>),
         network: Network,
     ) -> (Member, Receiver<Exit>) {
+        Member::spawn(clock, drive, move |is_ready, jobs| async move {
+            match builder.start_on(network.join(number)).await {
+                Ok(member) => run(member, &is_ready, jobs).await,
+                Err(error) => Exit::CannotStart(error.to_string()),
+            }
+        })
+    }
+
+    /// As [`start`](Member::start), for a replica with a ledger.
+    pub fn start_replica(
+        setup: Setup,
+        (clock, drive): (Clock, Arc<Drive>),
+    ) -> (Member, Receiver<Exit>) {
+        Member::spawn(clock, drive, |is_ready, jobs| {
+            replica::run(setup, is_ready, jobs)
+        })
+    }
+
+    fn spawn<F: Future<Output = Exit> + Send + 'static>(
+        clock: Clock,
+        drive: Arc<Drive>,
+        main: impl FnOnce(Arc<AtomicBool>, Receiver<Job>) -> F + Send + 'static,
+    ) -> (Member, Receiver<Exit>) {
         let ((jobs, receiver), (exit, exits)) = (channel(), channel());
         let is_ready = Arc::<AtomicBool>::default();
         let ready = is_ready.clone();
@@ -67,13 +98,7 @@ impl Member {
             let runtime = runtime.worker_threads(WORKERS).enable_time().build();
             let runtime = runtime.expect("a runtime without sockets needs nothing of the system");
             runtime.block_on(async {
-                let running = async move {
-                    match builder.start_on(network.join(number)).await {
-                        Ok(member) => run(member, &ready, receiver).await,
-                        Err(error) => Exit::CannotStart(error.to_string()),
-                    }
-                };
-                let ended = tokio::spawn(running).await;
+                let ended = tokio::spawn(main(ready, receiver)).await;
                 exit.send(ended.unwrap_or_else(|panic| Exit::Failed(panic.to_string())));
             });
             runtime.shutdown_background();
@@ -108,14 +133,21 @@ impl Member {
         T: Send + 'static,
     {
         let (answer, answers) = channel();
-        self.jobs.send(Box::new(move |connection| {
+        self.jobs.send(Job::Server(Box::new(move |connection| {
             tokio::spawn(async move {
                 tokio::select! {
                     result = call(connection, answer.clone()) => answer.finish(result),
                     () = answer.closed() => {}
                 }
             });
-        }));
+        })));
+        answers
+    }
+
+    /// As [`call`](Member::call), at a replica.
+    pub fn ask(&self, request: Request) -> Receiver<Answer> {
+        let (answer, answers) = channel();
+        self.jobs.send(Job::Ledger(request, answer));
         answers
     }
 
@@ -129,7 +161,7 @@ impl Member {
 async fn run(member: node_bin::Member, is_ready: &AtomicBool, mut jobs: Receiver<Job>) -> Exit {
     let connection = Arc::new(Mutex::new(member.client()));
     let serving = async {
-        while let Some(job) = jobs.receive().await {
+        while let Some(Job::Server(job)) = jobs.receive().await {
             job(connection.clone());
         }
     };

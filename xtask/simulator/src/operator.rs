@@ -23,9 +23,11 @@ use crate::{
     cluster::Cluster,
     disk::empty_disks,
     history::{Harm, RECOVERY_MAX},
+    ledger::Request,
+    member::replica_id,
     network::{address, second_url, url},
     plan::{Fault, MEMBERS_MAX, Strike},
-    system,
+    replicas, system,
 };
 
 /// Longest wait for a cue. After it, the fault happens anyway.
@@ -150,7 +152,10 @@ impl Operator {
             }
             if fault != Fault::Remove && size() < MEMBERS_MAX {
                 let learns = (fault != Fault::Add).then_some(time);
-                self.add(client, *next, learns).await;
+                match self.cluster.settings.replica {
+                    true => self.add_replica(client, *next, learns).await,
+                    false => self.add(client, *next, learns).await,
+                }
                 *next += 1;
             }
         };
@@ -205,6 +210,11 @@ impl Operator {
     }
 
     async fn move_leader(&self, client: &mut Client, to: usize) {
+        if self.cluster.settings.replica {
+            client.member = self.cluster.leader();
+            // Any result is right.
+            return drop(replicas::ask(client, Request::HandOver(replica_id(to))).await);
+        }
         let Some(member) = find(client, to).await else {
             return;
         };
@@ -218,6 +228,17 @@ impl Operator {
                 target_id: member.id,
             })
             .await;
+    }
+
+    /// As [`add`](Operator::add), for a replica. It is always a learner first.
+    async fn add_replica(&self, client: &mut Client, number: usize, learns: Option<Duration>) {
+        replicas::insist(client, Request::AddLearner(replica_id(number), url(number))).await;
+        self.cluster
+            .add(number, [self.cluster.numbers(), vec![number]].concat());
+        self.changed(format!("n{number} is added as a learner"));
+        sleep(learns.unwrap_or_default()).await;
+        replicas::insist(client, Request::Promote(replica_id(number))).await;
+        self.changed(format!("n{number} is promoted"));
     }
 
     /// Adds a member. With a time, it is a learner for so long.
@@ -262,15 +283,23 @@ impl Operator {
     }
 
     async fn update(&self, client: &mut Client, number: usize) {
-        let request = MemberUpdateRequest {
-            id: id_of(client, number).await,
-            peer_urls: vec![second_url(number)],
-        };
-        while !is_done(
-            client.call(request.clone()).await,
-            ApplyError::PeerUrlExists,
-        ) {
-            sleep(RETRY).await;
+        if self.cluster.settings.replica {
+            replicas::insist(
+                client,
+                Request::SetUrl(replica_id(number), second_url(number)),
+            )
+            .await;
+        } else {
+            let request = MemberUpdateRequest {
+                id: id_of(client, number).await,
+                peer_urls: vec![second_url(number)],
+            };
+            while !is_done(
+                client.call(request.clone()).await,
+                ApplyError::PeerUrlExists,
+            ) {
+                sleep(RETRY).await;
+            }
         }
         self.cluster.use_second_url(number);
         self.changed(format!("n{number} has another URL"));
@@ -282,11 +311,15 @@ impl Operator {
         self.cluster
             .journal
             .tell(format!("the operator asks to remove n{number}"));
-        while !is_done(
-            client.call(MemberRemoveRequest { id }).await,
-            ApplyError::MemberNotFound,
-        ) {
-            sleep(RETRY).await;
+        if self.cluster.settings.replica {
+            replicas::insist(client, Request::Remove(id)).await;
+        } else {
+            while !is_done(
+                client.call(MemberRemoveRequest { id }).await,
+                ApplyError::MemberNotFound,
+            ) {
+                sleep(RETRY).await;
+            }
         }
         self.changed(format!("n{number} is removed"));
         sleep(RETRY).await;
@@ -309,6 +342,9 @@ async fn find(client: &mut Client, number: usize) -> Option<Member> {
 }
 
 async fn id_of(client: &mut Client, number: usize) -> u64 {
+    if client.cluster.settings.replica {
+        return replica_id(number);
+    }
     loop {
         match find(client, number).await {
             Some(member) => return member.id,
@@ -322,8 +358,15 @@ async fn catch_up(client: &mut Client, member: usize) {
     let request = MemberListRequest { linearizable: true };
     loop {
         client.member = member;
-        if client.call(request).await.is_ok() {
+        let has_read = match client.cluster.settings.replica {
+            true => replicas::ask(client, Request::Read).await.is_ok(),
+            false => client.call(request).await.is_ok(),
+        };
+        if has_read {
             return;
+        }
+        if client.cluster.settings.replica {
+            sleep(RETRY).await;
         }
     }
 }

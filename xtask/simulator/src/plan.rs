@@ -13,6 +13,9 @@ pub const MEMBERS_MAX: usize = 5;
 /// The slowest and the fastest clock, in percent.
 pub const CLOCK_RATES: [u32; 2] = [90, 110];
 
+/// Largest command of a replica. A ledger does not keep these bytes, so more would show nothing.
+const REPLICA_BYTES_MAX: usize = 3000;
+
 /// All that is decided before a run.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Plan {
@@ -39,6 +42,9 @@ pub struct Settings {
     /// Whether each member has a second disk for its log (`--wal-dir`).
     #[serde(default, skip_serializing_if = "Not::not")]
     pub log_disk: bool,
+    /// Whether the members are replicas with a ledger, and not servers. A second disk is then that of the ledger.
+    #[serde(default, skip_serializing_if = "Not::not")]
+    pub replica: bool,
 }
 
 /// A fault or a client, with its time.
@@ -222,6 +228,23 @@ pub enum Task {
 }
 
 impl Plan {
+    /// The same faults for replicas. Their only clients append and read.
+    pub fn for_replicas(mut self) -> Plan {
+        self.settings.replica = true;
+        self.steps.retain_mut(|step| match &mut step.what {
+            What::Fault(_) => true,
+            What::Client(Work {
+                client: Task::Keys { bytes },
+                ..
+            }) => {
+                *bytes = REPLICA_BYTES_MAX.min(*bytes);
+                true
+            }
+            What::Client(work) => matches!(work.client, Task::Errand { .. }),
+        });
+        self
+    }
+
     /// The same plan with another order of threads.
     pub fn with_seed(&self, seed: u64) -> Plan {
         let mut plan = self.clone();

@@ -20,6 +20,7 @@ use crate::{
     journal::Journal,
     operator::Operator,
     plan::{Plan, What},
+    replicas,
     report::{self, Verdict},
     scheduler::Clock,
     system::{self, Process},
@@ -86,6 +87,9 @@ async fn play(plan: Plan, journal: Journal) {
                 sleep(step.start()).await;
                 match step.what.clone() {
                     What::Fault(strike) => operator.strike(strike, step.length()).await,
+                    What::Client(client) if cluster.settings.replica => {
+                        replicas::work(cluster, client, step.length()).await
+                    }
                     What::Client(client) => work(cluster, client, step.length()).await,
                 }
             };
@@ -97,6 +101,9 @@ async fn play(plan: Plan, journal: Journal) {
     steps.join_all().await;
     let calm = journal.open().history.calm();
     sleep((calm + RECOVERY_MAX).saturating_sub(system::now())).await;
+    if cluster.settings.replica {
+        return replicas::examine(&cluster, PATIENCE).await;
+    }
     for member in cluster.numbers() {
         let survivor = examine(&cluster, member).await;
         journal.open().history.survivors.push(survivor);

@@ -31,3 +31,17 @@ fn the_rules_of_service_apply_beside_a_hanging_disk() {
         "{printed}"
     );
 }
+
+#[test]
+fn replicas_pass_a_plan_with_faults() {
+    let mut simulator = Command::new(env!("CARGO_BIN_EXE_simulator"));
+    let output = simulator
+        .args(["--replica", "--seeds", "0..2"])
+        .output()
+        .unwrap();
+    let printed = String::from_utf8(output.stdout).unwrap();
+    assert!(
+        output.status.success() && printed.contains("answered requests"),
+        "{printed}"
+    );
+}

@@ -111,6 +111,7 @@ impl Draft {
                 .collect(),
             flags,
             log_disk: self.log_disk,
+            replica: false,
         }
     }
 

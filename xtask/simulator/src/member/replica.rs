@@ -1,0 +1,190 @@
+//! A member that is a replica with a ledger, in place of the server.
+
+use std::{
+    io,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
+    time::Duration,
+};
+
+use node_bin::start::STOP_MAX;
+use raft_node_replica::{Application, Ended, Error, OnDisk, Replica, StartError, Token};
+use tokio::{sync::mpsc, time::timeout};
+use transport_http::net::{Accepted, Acceptor};
+
+use super::{Exit, Job};
+use crate::{
+    channel::Receiver,
+    disk::LOG_MOUNT,
+    ledger::{Failure, Filed, Ledger, Request, View},
+    network::{Network, url},
+    plan::Settings,
+};
+
+/// What a replica is started with.
+pub struct Setup {
+    pub number: usize,
+    /// The members that it founds the cluster with, or joins.
+    pub initial: Vec<(usize, String)>,
+    pub settings: Settings,
+    pub network: Network,
+}
+
+/// The id of the replica on a machine.
+pub fn replica_id(number: usize) -> u64 {
+    number as u64 + 1
+}
+
+/// A ledger of either kind.
+trait AnyLedger: Application<Command = (u64, String), Output = (usize, u64)> {
+    fn ledger(&self) -> &Ledger;
+}
+
+impl AnyLedger for Ledger {
+    fn ledger(&self) -> &Ledger {
+        self
+    }
+}
+
+impl AnyLedger for OnDisk<Filed> {
+    fn ledger(&self) -> &Ledger {
+        self
+    }
+}
+
+/// Runs the replica until it is asked to stop, or ends by itself. With a second disk, the ledger has a file there.
+pub(super) async fn run(setup: Setup, is_ready: Arc<AtomicBool>, jobs: Receiver<Job>) -> Exit {
+    if !setup.settings.log_disk {
+        return serve(setup, Ledger::default(), &is_ready, jobs).await;
+    }
+    match Filed::open(LOG_MOUNT.as_ref()) {
+        Ok(filed) => serve(setup, OnDisk(filed), &is_ready, jobs).await,
+        Err(error) => Exit::CannotStart(error.to_string()),
+    }
+}
+
+async fn start<S: AnyLedger>(setup: Setup, state: S) -> Result<Replica<S>, StartError> {
+    let Setup {
+        number,
+        initial,
+        settings,
+        network,
+    } = setup;
+    let flag = |name, usual| {
+        settings
+            .flag(name)
+            .and_then(|value| value.parse().ok())
+            .unwrap_or(usual)
+    };
+    let port = network.join(number);
+    let builder = Replica::builder(replica_id(number), "/data/member")
+        .listen(url(number))
+        .network(
+            port.connector,
+            Connections(port.accepted.expect("the network accepts for its members")),
+        )
+        .segment_bytes(64 << 10)
+        .snapshot_after(flag("--snapshot-count", 50), u64::MAX)
+        .catch_up_commands(flag("--snapshot-catchup-entries", 10));
+    let initial = initial.into_iter();
+    let builder = match number < settings.members {
+        true => builder.bootstrap(initial.map(|(number, url)| (replica_id(number), url))),
+        false => initial.fold(builder, |builder, (_, url)| builder.join(url)),
+    };
+    builder.start(state).await
+}
+
+async fn serve<S: AnyLedger>(
+    setup: Setup,
+    state: S,
+    is_ready: &AtomicBool,
+    mut jobs: Receiver<Job>,
+) -> Exit {
+    let replica = match start(setup, state).await {
+        Ok(replica) => replica,
+        Err(StartError::Removed) => return Exit::Removed,
+        Err(error) => return Exit::CannotStart(error.to_string()),
+    };
+    is_ready.store(true, Relaxed);
+    let serving = async {
+        while let Some(Job::Ledger(request, answers)) = jobs.receive().await {
+            let replica = replica.clone();
+            let failure = |error: Error| Failure {
+                cause: error.to_string(),
+                may_still_apply: error.may_still_apply(),
+            };
+            tokio::spawn(async move {
+                tokio::select! {
+                    result = answer(&replica, request) => answers.finish(result.map_err(failure)),
+                    () = answers.closed() => {}
+                }
+            });
+        }
+    };
+    let exit = tokio::select! {
+        () = serving => Exit::Stopped,
+        ended = replica.ended() => match ended {
+            Ended::Removed => Exit::Removed,
+            other => return Exit::Failed(other.to_string()),
+        },
+    };
+    is_ready.store(false, Relaxed);
+    match timeout(STOP_MAX, replica.stop()).await {
+        Ok(Ok(())) => exit,
+        Ok(Err(error)) => Exit::Failed(error.to_string()),
+        Err(_) => Exit::StopTimedOut,
+    }
+}
+
+async fn answer<S: AnyLedger>(replica: &Replica<S>, request: Request) -> Result<View, Error> {
+    let short = |(length, hash)| View {
+        length,
+        hash,
+        numbers: Vec::new(),
+    };
+    let view = |state: &S| short((state.ledger().numbers.len(), state.ledger().hash));
+    let changed = match request {
+        Request::Append {
+            number,
+            bytes,
+            has_token,
+        } => {
+            let command = (number, ".".repeat(bytes));
+            return Ok(short(match has_token {
+                true => {
+                    replica
+                        .propose_once(Token::from(u128::from(number)), command)
+                        .await?
+                }
+                false => replica.propose(command).await?,
+            }));
+        }
+        Request::Read => return replica.read(view).await,
+        Request::ReadLocal => return replica.read_local(view).await,
+        Request::List => {
+            return replica
+                .read(|state| View {
+                    numbers: state.ledger().numbers.clone(),
+                    ..view(state)
+                })
+                .await;
+        }
+        Request::AddLearner(id, url) => replica.add_learner(id, url).await,
+        Request::Promote(id) => replica.promote(id).await,
+        Request::Remove(id) => replica.remove(id).await,
+        Request::SetUrl(id, url) => replica.set_url(id, url).await,
+        Request::HandOver(id) => replica.hand_over(id).await,
+    };
+    changed.map(|()| View::default())
+}
+
+/// The connections that the network has accepted for a member.
+struct Connections(mpsc::Receiver<Accepted>);
+
+impl Acceptor for Connections {
+    async fn accept(&mut self, _: Duration) -> io::Result<Accepted> {
+        self.0.recv().await.ok_or(io::ErrorKind::BrokenPipe.into())
+    }
+}

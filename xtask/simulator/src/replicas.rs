@@ -1,0 +1,148 @@
+//! What clients and the operator do if the members are replicas.
+
+use std::{sync::Arc, time::Duration};
+
+use rand::Rng;
+use tokio::time::{Instant, sleep, sleep_until, timeout};
+
+use crate::{
+    client::Client,
+    cluster::Cluster,
+    history::LedgerCall,
+    ledger::{Answer, Failure, Request},
+    plan::{Task, Work},
+    system,
+};
+
+/// Clients begin their requests at multiples of this time, so that they often meet.
+const BEAT: Duration = Duration::from_millis(250);
+/// Pause after an error.
+const BACKOFF: Duration = Duration::from_millis(100);
+/// Longer than a replica's own timeout, so that its errors are checked too.
+const LONG_PATIENCE: Duration = Duration::from_secs(13);
+
+/// Appends and reads, spread over `time`. Faults can make it take longer.
+pub async fn work(cluster: Arc<Cluster>, work: Work, time: Duration) {
+    let client = &mut Client::new(cluster, work.seed.into());
+    if client.random.random_ratio(1, 4) {
+        client.patience = LONG_PATIENCE;
+    }
+    let bytes = match work.client {
+        Task::Keys { bytes } => bytes,
+        _ => 0,
+    };
+    let (begun, beats) = (Instant::now(), time.div_duration_f64(BEAT) as u32);
+    let mut starts: Vec<_> = (0..work.times)
+        .map(|_| begun + BEAT * client.random.random_range(0..=beats))
+        .collect();
+    starts.sort();
+    for start in starts {
+        sleep_until(start).await;
+        if client.random.random_ratio(1, 4) {
+            client.change_member();
+        }
+        loop {
+            let request = match client.random.random_range(0..10) {
+                0 => Request::ReadLocal,
+                1..4 => Request::Read,
+                kind => append(client.random.random_range(0..=bytes), kind > 6),
+            };
+            if call(client, request).await.is_ok() {
+                break;
+            }
+        }
+    }
+}
+
+/// Checks that each member takes a command and lists all numbers, after all faults.
+pub async fn examine(cluster: &Arc<Cluster>, patience: Duration) {
+    let client = &mut Client::new(cluster.clone(), 0);
+    (client.patience, client.is_unlucky) = (patience, false);
+    for member in cluster.numbers() {
+        for request in [append(0, false), Request::List] {
+            client.member = member;
+            if let Err(failure) = call(client, request).await {
+                let evidence = format!("n{member} answers: {}", failure.cause);
+                cluster.journal.trouble(
+                    "liveness: a member does not serve after the faults",
+                    evidence,
+                );
+            }
+        }
+    }
+}
+
+/// Asks one member after the other, until one has done it.
+pub async fn insist(client: &mut Client, request: Request) {
+    while ask(client, request.clone()).await.is_err() {
+        turn_away(client).await;
+    }
+}
+
+/// Asks the client's member once, without a record.
+pub async fn ask(client: &mut Client, request: Request) -> Answer {
+    let failure = |cause: &str, may_still_apply| {
+        Err(Failure {
+            cause: cause.into(),
+            may_still_apply,
+        })
+    };
+    let member = client.cluster.member(client.member);
+    let Some(member) = member.filter(|member| member.is_ready()) else {
+        return failure("connection refused", false);
+    };
+    let patience = client.next_patience().await;
+    let mut answers = member.ask(request);
+    let answer = timeout(patience, member.gone.run_until_cancelled(answers.receive())).await;
+    answer
+        .ok()
+        .flatten()
+        .flatten()
+        .unwrap_or_else(|| failure("no answer", true))
+}
+
+fn append(bytes: usize, has_token: bool) -> Request {
+    // No two reads of the clock are equal.
+    let number = system::now().as_nanos() as u64;
+    Request::Append {
+        number,
+        bytes,
+        has_token,
+    }
+}
+
+/// Makes a call, and records it. A command with a token is repeated until it has an answer.
+async fn call(client: &mut Client, request: Request) -> Answer {
+    let sent = system::now();
+    let mut answer = ask(client, request.clone()).await;
+    while answer.is_err()
+        && matches!(
+            request,
+            Request::Append {
+                has_token: true,
+                ..
+            }
+        )
+    {
+        client.cluster.journal.open().count("repeated commands");
+        turn_away(client).await;
+        answer = ask(client, request.clone()).await;
+    }
+    let call = LedgerCall {
+        member: client.member,
+        time: sent..system::now(),
+        request,
+        answer: answer.clone(),
+    };
+    client.cluster.journal.open().history.ledger.push(call);
+    match answer.is_ok() {
+        true => client.cluster.journal.open().count("answered requests"),
+        false => turn_away(client).await,
+    }
+    answer
+}
+
+async fn turn_away(client: &mut Client) {
+    client.change_member();
+    sleep(BACKOFF).await;
+}
