@@ -14,7 +14,7 @@ use xtask::{
 };
 
 /// The workflows with their arguments.
-const RUNS: [&str; 32] = [
+const RUNS: [&str; 34] = [
     "interop",
     "crash --seed 1",
     "crash --seed 2",
@@ -22,6 +22,7 @@ const RUNS: [&str; 32] = [
     "simulate --seeds 0..500 --twice",
     "simulate --seconds 3600",
     "simulate --planted",
+    "simulate --replica --seeds 0..2000",
     "clients",
     "suites",
     "suites proxy",
@@ -40,6 +41,7 @@ const RUNS: [&str; 32] = [
     "bench",
     "bench tls",
     "bench transport",
+    "bench replica",
     "bench ranges",
     "bench watch",
     "bench lease",

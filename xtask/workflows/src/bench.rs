@@ -5,6 +5,7 @@
 //! | none, or `tls` | puts and ranges of one key | `calls` |
 //! | `generator` | the same with etcd's own load generator | `generator` |
 //! | `transport` | messages between two transports | `transport` |
+//! | `replica` | commands of `raft-node-replica`, beside Go's raft libraries | `replica` |
 //! | `ranges` | puts during reads of all keys | `ranges` |
 //! | `watch` | watches | `watch` |
 //! | `lease` | leases | `lease` |
@@ -26,6 +27,7 @@ mod lease;
 mod page;
 mod ranges;
 mod reading;
+mod replica;
 mod rounds;
 mod store;
 mod storms;
@@ -84,6 +86,7 @@ pub fn bench(mut args: Arguments) -> Outcome {
         Some("lease") => measure(lease::CASES, false),
         Some("tools") if case.is_none() && names_no_program => tools::bench(),
         Some("transport") if case.is_none() && names_no_program => transport::bench(),
+        Some("replica") if case.is_none() && names_no_program => replica::bench(),
         Some(other) => Err(format!(
             "does not take `{other}`, or not with these options"
         )),

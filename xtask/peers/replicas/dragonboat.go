@@ -1,0 +1,82 @@
+package main
+
+import (
+	"context"
+	"encoding/binary"
+	"io"
+	"path/filepath"
+	"strconv"
+	"time"
+
+	"github.com/lni/dragonboat/v4"
+	"github.com/lni/dragonboat/v4/config"
+	"github.com/lni/dragonboat/v4/logger"
+	"github.com/lni/dragonboat/v4/plugin/tan"
+	"github.com/lni/dragonboat/v4/statemachine"
+)
+
+const shard = 1
+
+// startDragonboat starts one shard, with its log in Pebble, which is the default, or in Tan.
+func startDragonboat(dir string, addresses []string, usesTan bool) propose {
+	for _, name := range []string{"config", "dragonboat", "logdb", "raft", "rsm", "tan", "transport"} {
+		logger.GetLogger(name).SetLevel(logger.ERROR)
+	}
+	members := map[uint64]string{}
+	for at, address := range addresses {
+		members[uint64(at+1)] = address
+	}
+	hosts := map[uint64]*dragonboat.NodeHost{}
+	for id, address := range members {
+		own := filepath.Join(dir, strconv.FormatUint(id, 10))
+		host := config.NodeHostConfig{NodeHostDir: own, RTTMillisecond: 100, RaftAddress: address}
+		if usesTan {
+			host.Expert.LogDBFactory = tan.Factory
+		}
+		hosts[id] = must(dragonboat.NewNodeHost(host))
+		create := func(_, _ uint64) statemachine.IStateMachine { return new(dragonboatSum) }
+		check(hosts[id].StartReplica(members, false, create, config.Config{
+			ShardID: shard, ReplicaID: id, ElectionRTT: 10, HeartbeatRTT: 1, CheckQuorum: true,
+			SnapshotEntries: 100_000, CompactionOverhead: 5000,
+		}))
+	}
+	// Commands need a deadline. They share one, which saves a timer for each.
+	deadline, cancel := context.WithTimeout(context.Background(), 5*time.Minute)
+	time.AfterFunc(5*time.Minute, cancel)
+	return await(func() propose {
+		for id, host := range hosts {
+			if leader, _, isKnown, _ := host.GetLeaderID(shard); isKnown && leader == id {
+				session := host.GetNoOPSession(shard)
+				return func(command []byte) error {
+					_, err := host.SyncPropose(deadline, session, command)
+					return err
+				}
+			}
+		}
+		return nil
+	})
+}
+
+// dragonboatSum adds up the lengths of the commands.
+type dragonboatSum struct{ bytes uint64 }
+
+func (sum *dragonboatSum) Update(entry statemachine.Entry) (statemachine.Result, error) {
+	sum.bytes += uint64(len(entry.Cmd))
+	return statemachine.Result{Value: sum.bytes}, nil
+}
+
+func (sum *dragonboatSum) Lookup(any) (any, error) {
+	return sum.bytes, nil
+}
+
+func (sum *dragonboatSum) SaveSnapshot(to io.Writer, _ statemachine.ISnapshotFileCollection, _ <-chan struct{}) error {
+	return binary.Write(to, binary.BigEndian, sum.bytes)
+}
+
+func (sum *dragonboatSum) RecoverFromSnapshot(from io.Reader, _ []statemachine.SnapshotFile, _ <-chan struct{}) error {
+	return binary.Read(from, binary.BigEndian, &sum.bytes)
+}
+
+func (*dragonboatSum) Close() error {
+	return nil
+}
