@@ -124,6 +124,7 @@ impl Prober {
                 measured.round_trip = Some(smoothed);
                 // etcd records one at each report. With 30 s between them, a short look would see none.
                 self.peer.metrics.round_trip.record(smoothed);
+                self.peer.activity.measured(smoothed);
                 let apart = jiff::Timestamp::now().duration_since(now).as_secs_f64();
                 measured.clock_ahead = apart - smoothed.as_secs_f64() / 2.0;
                 measured.error = None;
