@@ -2,10 +2,7 @@
 //!
 //! All functions block. Invariant: [`open`] and [`load`] refuse a directory before they change anything.
 
-use std::{
-    io,
-    path::{Path, PathBuf},
-};
+use std::{io, path::PathBuf};
 
 use raft_node::{
     DurableLog, DurableLogError, DurableLogOptions, Snapshot,
@@ -66,26 +63,8 @@ pub(crate) fn create(
     settings
         .disk
         .create_dir(&options.snap_dir)
-        .and_then(|()| sync_path(settings))
         .map_err(StartError::io(action))?;
     DurableLog::create(options, owner).map_err(|error| refused(settings, error))
-}
-
-/// Makes the name of the directory durable, and the names above it. The application or a start that has failed may have
-/// created them without a sync. A power loss would then take the whole log.
-fn sync_path(settings: &Settings) -> io::Result<()> {
-    use io::ErrorKind::{PermissionDenied, ReadOnlyFilesystem};
-    // The last ancestor of a relative path is the working directory.
-    let dir = Path::new(".").join(&settings.dir);
-    let ancestors = dir.ancestors().skip(1);
-    for above in ancestors.filter(|above| *above != Path::new("")) {
-        match settings.disk.sync_dir(above) {
-            // This user has created nothing there.
-            Err(error) if matches!(error.kind(), PermissionDenied | ReadOnlyFilesystem) => {}
-            synced => synced?,
-        }
-    }
-    Ok(())
 }
 
 /// The error for a log that cannot be used.

@@ -13,7 +13,7 @@ use transport_core::raftpb::HardState;
 use super::{
     Metadata, Replay, Wal, WalError, WalOptions, WalSnapshot, frame,
     prepare::Spare,
-    repair::{Unrepaired, remove_temporaries, sync_names},
+    repair::{Unrepaired, remove_temporaries, sync_path},
     replay::{self, LogView},
     segment::{self, Segment, SegmentName},
     writer::Position,
@@ -55,7 +55,7 @@ impl Wal {
         file.sync_data().during("sync", path)?;
         let named = dir.join(name.to_string());
         disk.rename(path, &named).during("rename to", &named)?;
-        sync_names(&*disk, dir)?;
+        sync_path(&*disk, dir)?;
         segment.path = named;
         let position = Position {
             metadata: raw.into(),

@@ -45,12 +45,29 @@ impl Unrepaired {
 }
 
 /// Makes the names in `dir` durable, and its own name.
-pub(super) fn sync_names(disk: &dyn Disk, dir: &Path) -> Result<(), DiskError> {
-    use ErrorKind::{PermissionDenied, ReadOnlyFilesystem};
+fn sync_names(disk: &dyn Disk, dir: &Path) -> Result<(), DiskError> {
     disk.sync_dir(dir).during("sync", dir)?;
-    let above = parent(dir);
-    match disk.sync_dir(&above) {
-        // The directory above a mount point may be closed to this user. Then no member has created `dir` in it.
+    sync_above(disk, &parent(dir))
+}
+
+/// Makes the names in `dir` durable, and all names on the way to it. The user or a start that has failed may have created
+/// them without a sync. A power loss would then take the whole log.
+pub(super) fn sync_path(disk: &dyn Disk, dir: &Path) -> Result<(), DiskError> {
+    disk.sync_dir(dir).during("sync", dir)?;
+    // The last ancestor of a relative path is the working directory.
+    let dir = Path::new(".").join(dir);
+    for above in dir.ancestors().skip(1) {
+        if above != Path::new("") {
+            sync_above(disk, above)?;
+        }
+    }
+    Ok(())
+}
+
+fn sync_above(disk: &dyn Disk, above: &Path) -> Result<(), DiskError> {
+    use ErrorKind::{PermissionDenied, ReadOnlyFilesystem};
+    match disk.sync_dir(above) {
+        // The directory above a mount point may be closed to this user. Then no member has created anything in it.
         Err(error) if matches!(error.kind(), PermissionDenied | ReadOnlyFilesystem) => Ok(()),
         synced => synced.during("sync", above),
     }
