@@ -189,6 +189,10 @@ pub(super) fn cluster_version_changed(
         ),
     }
     starting::enabled_capabilities(current);
+    // A downgrade needs its snapshot, even if the storage version has not yet followed the first cluster version.
+    if let Some(previous) = previous {
+        member.data_version.lock().get_or_insert(previous);
+    }
     member.cluster_version_changed.notify_one();
 }
 
