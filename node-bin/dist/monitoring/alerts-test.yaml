@@ -40,6 +40,12 @@ tests:
     input_series:
       - { series: 'rafthttp_stream_attached{job="etcd", instance="a", Remote="2", stream="streamMsg"}', values: 0+0x30 }
       - { series: 'rafthttp_stream_attached{job="etcd-below", instance="a", Remote="2", stream="streamMsg"}', values: 0+0x30 }
+      - { series: 'etcd_server_id{job="etcd", instance="b", server_id="2"}', values: 1+0x30 }
+      - { series: 'etcd_server_id{job="etcd-below", instance="b", server_id="2"}', values: 1+0x30 }
+      # Member 2 was added, and has not started.
+      - { series: 'rafthttp_stream_attached{job="etcd-added", instance="a", Remote="2", stream="streamMsg"}', values: 0+0x30 }
+      - { series: 'etcd_server_id{job="etcd-added", instance="a", server_id="1"}', values: 1+0x30 }
+      - { series: 'up{job="etcd-added", instance="a"}', values: 1+0x30 }
       - { series: 'up{job="etcd", instance="b"}', values: 1+0x30 }
       - { series: 'up{job="etcd-below", instance="b"}', values: 0+0x30 }
     promql_expr_test:
@@ -118,6 +124,9 @@ tests:
     input_series:
       - { series: 'grpc_server_handled_total{job="etcd", instance="a", grpc_method="Snapshot", grpc_code="OK"}', values: 0+0x1700 }
       - { series: 'grpc_server_handled_total{job="etcd-below", instance="a", grpc_method="Snapshot", grpc_code="OK"}', values: 0+0x200 1+0x1500 }
+      # Prometheus has scraped this old cluster for only three hours.
+      - { series: 'grpc_server_handled_total{job="etcd-new", instance="a", grpc_method="Snapshot", grpc_code="OK"}', values: _x1500 9+0x200 }
+      - { series: 'process_start_time_seconds{job="etcd-new", instance="a"}', values: _x1500 0+0x200 }
       - { series: 'process_start_time_seconds{job="etcd", instance="a"}', values: 0+0x1700 }
       - { series: 'process_start_time_seconds{job="etcd-below", instance="a"}', values: 0+0x1700 }
     promql_expr_test:

@@ -24,10 +24,12 @@ groups:
         annotations:
           summary: "Writes at {{ $labels.instance }} wait for the database. Check its disk, and run doctor --writers."
 
+      # A member that was added and has not started reads no stream either, so the reader must be among the targets.
       - alert: EtcdOneWayLink
         expr: |
           min without (stream) (rafthttp_stream_attached{job=~".*etcd.*"}) == 0
           and on (job) min by (job) (up) == 1
+          and on (job, Remote) label_replace(etcd_server_id, "Remote", "$1", "server_id", "(.*)")
         for: 5m
         labels: { severity: warning }
         annotations:
@@ -84,10 +86,12 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} keeps losing its streams from member {{ $labels.Remote }}. That one restarts, or the network breaks them."
 
+      # Prometheus itself must have watched for the whole time.
       - alert: EtcdNoBackup
         expr: |
           sum by (job) (increase(grpc_server_handled_total{job=~".*etcd.*", grpc_method="Snapshot", grpc_code="OK"}[26h])) == 0
           and on (job) max by (job) (time() - process_start_time_seconds) > 93600
+          and on (job) grpc_server_handled_total{job=~".*etcd.*", grpc_method="Snapshot", grpc_code="OK"} offset 26h
         for: 1h
         labels: { severity: warning }
         annotations:

@@ -22,7 +22,7 @@ pub const FILES: &str = "node-bin/dist/monitoring";
 /// The Go module whose release of etcd has the mixin.
 const MIXIN_MODULE: &str = "etcd-3.7.3";
 /// Times in the rules, and what a run with a scrape every second uses for them. The limits stay.
-const SHORTER: [(&str, &str); 9] = [
+const SHORTER: [(&str, &str); 10] = [
     ("[5m]", "[10s]"),
     ("[10m]", "[20s]"),
     ("[15m]", "[15s]"),
@@ -30,6 +30,7 @@ const SHORTER: [(&str, &str); 9] = [
     ("[4h], 4*60*60", "[20s], 60"),
     ("[26h]", "[20s]"),
     ("> 93600", "> 20"),
+    ("offset 26h", "offset 20s"),
     ("offset 1m", "offset 2s"),
     ("[120s]", "[4s]"),
 ];
