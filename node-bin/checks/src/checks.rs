@@ -50,6 +50,9 @@ const CHECKS: [(&str, Check); 31] = [
     ("even", members::even),
 ];
 
+/// The checks that would be wrong about a part of the members.
+const NEED_LIST: [&str; 5] = ["split", "quorum", "backup", "learner", "even"];
+
 /// The ids of all checks. They never change.
 pub fn check_ids() -> impl Iterator<Item = &'static str> {
     CHECKS.into_iter().map(|(id, _)| id)
@@ -60,7 +63,12 @@ pub fn examine(cluster: &Cluster, is_wanted: impl Fn(&str) -> bool) -> Report {
     let mut report = Report::default();
     for (id, check) in CHECKS.into_iter().filter(|(id, _)| is_wanted(id)) {
         let mut notes = Notes::new(id);
-        check(cluster, &mut notes);
+        if cluster.unlisted.is_none() || !NEED_LIST.contains(&id) {
+            check(cluster, &mut notes);
+        }
+        if cluster.unlisted.is_some() {
+            notes.not_possible = vec!["only the members at the endpoints were seen".into()];
+        }
         report.checks += 1;
         report.fine += usize::from(notes.findings.is_empty() && notes.not_possible.is_empty());
         report.findings.append(&mut notes.findings);

@@ -16,6 +16,8 @@ pub struct Cluster {
     pub members: Vec<Member>,
     /// Endpoints that the observer was given, and at which no member of this list answers but another one.
     pub strangers: Vec<String>,
+    /// Why the observer has no list. The members are then only those at its endpoints.
+    pub unlisted: Option<String>,
 }
 
 /// One member, as an observer has seen it. What the observer has not tried is `None`.
@@ -33,6 +35,8 @@ pub struct Member {
     pub silent: Option<String>,
     /// Why its metrics could not be read.
     pub unread: Option<String>,
+    /// Why it has shown only its metrics.
+    pub no_status: Option<String>,
     /// A reading from some seconds ago.
     pub before: Option<Reading>,
     /// The latest reading.
@@ -84,7 +88,7 @@ impl Cluster {
         members.sort_by(|a, b| a.name.cmp(&b.name));
         Cluster {
             members,
-            strangers: Vec::new(),
+            ..Cluster::default()
         }
     }
 
@@ -181,25 +185,14 @@ impl Member {
         cluster.members.len() > 1 && self.listed.as_ref().is_some_and(knows_none)
     }
 
-    /// The slow events of a histogram between the two readings. With too few of them, those since the start count. The
-    /// text says which it is.
-    pub(crate) fn tail(
-        &self,
-        histogram: impl Fn(&Reading) -> Option<&Histogram>,
-    ) -> Option<(Tail, &'static str)> {
-        let recent = self
-            .window()
-            .and_then(|window| window.events(&histogram)?.tail());
-        let all = || Some((histogram(self.now.as_ref()?)?.tail()?, " since the start"));
-        recent.map(|tail| (tail, "")).or_else(all)
+    /// The slow events of a histogram between the two readings; `None` with too few events.
+    pub(crate) fn tail(&self, histogram: impl Fn(&Reading) -> Option<&Histogram>) -> Option<Tail> {
+        self.window()?.events(histogram)?.tail()
     }
 
-    /// The mean of a histogram between the two readings, or else since the start.
+    /// The mean of a histogram between the two readings.
     pub fn mean(&self, histogram: impl Fn(&Reading) -> Option<&Histogram>) -> Option<f64> {
-        let recent = self
-            .window()
-            .and_then(|window| window.events(&histogram)?.mean());
-        recent.or_else(|| histogram(self.now.as_ref()?)?.mean())
+        self.window()?.events(histogram)?.mean()
     }
 }
 

@@ -2,13 +2,17 @@
 
 use serde::Serialize;
 
-use crate::cluster::{Cluster, Member};
+use crate::{
+    cluster::{Cluster, Member},
+    histogram::Tail,
+    text::time,
+};
 
 /// How bad a finding is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Level {
-    /// Nothing is wrong, but something could be better.
+    /// Nothing is known to be wrong now, but something could be better, or was wrong earlier.
     Hint,
     /// The cluster works, and needs attention.
     Warning,
@@ -73,6 +77,11 @@ impl Report {
     /// The level of the worst finding.
     pub fn level(&self) -> Option<Level> {
         self.findings.iter().map(|finding| finding.level).max()
+    }
+
+    /// Whether no check could judge all members.
+    pub fn is_blind(&self) -> bool {
+        self.not_possible.len() == self.checks
     }
 }
 
@@ -148,6 +157,26 @@ impl Notes {
         let finding = self.found(level, format!("{} {does}", member.name));
         finding.member = Some(member.name.clone());
         finding
+    }
+
+    /// Adds a hint if `events` since a start were slower than `limit`. They do not tell whether that has ended.
+    pub(crate) fn recall(
+        &mut self,
+        member: &Member,
+        had: &str,
+        events: &str,
+        tail: Option<Tail>,
+        limit: f64,
+    ) {
+        if let Some(Tail { slow, count, above }) = tail.filter(|tail| tail.above >= limit) {
+            self.blame(Level::Hint, member, &format!("{had} at some time"))
+                .because(format!(
+                    "{slow} of {count} {events} since the start took more than {}. There are too few new ones to tell \
+                     whether that has ended.",
+                    time(above)
+                ))
+                .step("Look again while clients write, and for longer: `doctor --sample=1m`.");
+        }
     }
 
     pub(crate) fn cannot(&mut self, why: impl Into<String>) {

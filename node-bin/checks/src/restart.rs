@@ -81,6 +81,12 @@ fn obstacle(cluster: &Cluster, voter: &Member) -> Option<Option<String>> {
     if !voter.answers() {
         return Some(Some("does not answer".into()));
     }
+    let readings = cluster.members.iter().filter_map(|any| any.now.as_ref());
+    let mut alarms = readings.flat_map(|now| &now.alarms);
+    // The id is 0 if no majority has agreed on a hash.
+    if alarms.any(|alarm| alarm.kind == "CORRUPT" && [&*voter.id, "0"].contains(&&*alarm.member)) {
+        return Some(Some("has the alarm CORRUPT".into()));
+    }
     let now = voter.now.as_ref()?;
     let (lag, uptime) = (cluster.lag(voter)?, now.uptime()?);
     let stands_still = voter.window().is_some_and(|window| {

@@ -155,8 +155,8 @@ const CASES: &[(Fault, Expected)] = &[
     (|c| both(c, 2, |at| { at.is_leader = Some(true); at.applied = at.applied.map(|index| index - 1.0) }), &[("leader", Problem, "nc")]),
     (|c| both(c, 2, |at| at.has_leader = Some(false)), &[("leader", Problem, "nc")]),
     (|c| now(c, 2).has_leader = Some(false), &[]),
-    (|c| all(c, |at| at.leader_changes = Some(9.0)), &[("elections", Warning, "")]),
-    (|c| all(c, |at| at.leader_changes = Some(40.0)), &[("elections", Problem, "")]),
+    (|c| (0..3).for_each(|at| now(c, at).leader_changes = Some(9.0)), &[("elections", Warning, "")]),
+    (|c| (0..3).for_each(|at| now(c, at).leader_changes = Some(40.0)), &[("elections", Problem, "")]),
     (|c| c.members.push(Member { name: "d".into(), is_unstarted: true, ..Member::default() }),
         &[("quorum", Warning, ""), ("unstarted", Warning, "d"), ("even", Hint, "")]),
     (|c| now(c, 0).slow_applies = Some(30.0), &[("apply", Warning, "na")]),
@@ -216,6 +216,50 @@ fn each_fault_is_named_with_its_member() {
 }
 
 #[test]
+fn a_fault_that_may_have_ended_is_a_hint_and_its_check_not_possible() {
+    fn earlier(histogram: &mut Histogram) {
+        *histogram = Histogram::default();
+        events(histogram, 30.0, 0.3);
+    }
+    #[rustfmt::skip]
+    let cases: [(Fault, &str, &str); 4] = [
+        (|c| both(c, 2, |at| earlier(&mut at.fsync)), "disk-log", "nc had a slow disk"),
+        (|c| both(c, 2, |at| { at.kind = Some(Kind::Go); earlier(&mut at.commit) }), "disk-store", "nc had a slow database"),
+        (|c| for from in [0, 1] { both(c, from, |at| earlier(&mut link(at, "c").round_trip)) }, "network", "nc answered slowly"),
+        (|c| all(c, |at| at.leader_changes = Some(40.0)), "elections", "the leader changed often"),
+    ];
+    for (fault, id, says) in cases {
+        let mut cluster = healthy();
+        fault(&mut cluster);
+        let report = examine(&cluster, |_| true);
+        assert_eq!(report.level(), Some(Hint), "{report:#?}");
+        assert_eq!(report.findings[0].says, format!("{says} at some time"));
+        assert!(report.not_possible.iter().any(|check| check.id == id));
+    }
+}
+
+#[test]
+fn a_snapshot_of_unknown_age_is_not_fine() {
+    let mut cluster = healthy();
+    all(&mut cluster, |at| at.started = Some(START - 3e7));
+    let report = examine(&cluster, |id| id == "backup");
+    assert!(report.is_blind() && report.not_possible[0].why.contains("1 from na in 347 days"));
+    now(&mut cluster, 0).backups = Some(2.0);
+    assert_eq!(examine(&cluster, |id| id == "backup").fine, 1);
+}
+
+#[test]
+fn a_part_of_the_members_shows_faults_but_no_health() {
+    let mut cluster = healthy();
+    cluster.members.truncate(2);
+    cluster.unlisted = Some("refused".into());
+    now(&mut cluster, 1).trouble = Some("disk_full".into());
+    let report = examine(&cluster, |_| true);
+    let found: Vec<_> = report.findings.iter().map(|found| found.id).collect();
+    assert!(report.is_blind() && found == ["unwell"], "{report:#?}");
+}
+
+#[test]
 fn what_cannot_be_read_is_not_fine() {
     let mut cluster = healthy();
     for member in &mut cluster.members {
@@ -234,13 +278,15 @@ fn what_cannot_be_read_is_not_fine() {
 #[test]
 fn a_member_may_stop_if_the_others_can_stand_in() {
     #[rustfmt::skip]
-    let cases: [(Fault, Answer, &str); 9] = [
+    let cases: [(Fault, Answer, &str); 11] = [
         (|_| {}, Answer::Yes, "nb and nc keep a majority. It leads, and hands over"),
         (|c| silence(c, 0), Answer::Yes, "nb and nc keep"),
         (|c| silence(c, 1), Answer::No, "nb does not answer"),
         (|c| now(c, 1).applied = Some(720_000.0), Answer::No, "nb is 1000 entries behind"),
         (|c| now(c, 1).started = Some(START + 7200.0), Answer::No, "nb has run for only 10 s"),
         (|c| now(c, 1).trouble = Some("stuck".into()), Answer::No, "nb is unwell"),
+        (|c| alarm(c, "CORRUPT"), Answer::No, "nb has the alarm CORRUPT"),
+        (|c| alarm(c, "NOSPACE"), Answer::Yes, "nb and nc keep"),
         (|c| now(c, 2).snapshots_in_flight = Some(1.0), Answer::No, "snapshot"),
         (|c| c.members[1].now = None, Answer::Unknown, "metrics of nb"),
         (|c| c.members.truncate(1), Answer::No, "0 would be ready"),

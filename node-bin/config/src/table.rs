@@ -88,7 +88,7 @@ pub(crate) const SECTIONS: &[(&str, &[Flag])] = &[
         flag("enable-grpc-gateway", Bool, "", Used,
             "Serve the gRPC API as JSON over HTTP.").otherwise("true"),
         flag("enable-console", Bool, "true", Used,
-            "Serve the page /console on the client and metrics URLs. It shows no more than /metrics, and changes nothing."),
+            "Serve the page /console on the client and metrics URLs. It shows the numbers of all members, and changes nothing."),
         flag("raft-read-timeout", Duration, "5s", Used,
             "Time without data after which a connection to another member is closed; 5s at least."),
         flag("raft-write-timeout", Duration, "5s", Used,

@@ -77,6 +77,7 @@ function linkCell(from, to) {
     html("span", { class: "unseen" }, `${from.name} to ${to.name}: `),
     level !== "fine" && html("strong", { class: "state" }, `${MARKS[level]} ${link.state}`),
     !isDown && html("strong", {}, time(link.round_trip)),
+    !isDown && small(link.is_since_start && "since the start"),
     !isDown && small(flow(link.sent)),
     small(!!link.queue && `${size(link.queue)} queued`),
     small(!!link.failures && `${count(link.failures)} lost/s`)));
@@ -102,7 +103,7 @@ export function linkDetails(from, to, link) {
   const isOurs = from.numbers?.kind === "ours";
   const rows = [
     ["State", link.state],
-    ["Round trip", time(link.round_trip)],
+    [link.is_since_start ? "Round trip since the start" : "Round trip", time(link.round_trip)],
     ["Sent", flow(link.sent)],
     ["Failed sends a second", count(link.failures)],
     ["Waiting in queues", size(link.queue)],

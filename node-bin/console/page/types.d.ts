@@ -57,6 +57,7 @@ export interface Numbers {
 export interface Link {
   state: "up" | "slow" | "drops" | "no stream" | "down";
   round_trip: Value;
+  is_since_start: boolean;
   sent: Value;
   failures: Value;
   queue: Value;

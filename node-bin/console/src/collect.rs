@@ -128,7 +128,11 @@ impl Collector {
             cluster: self.member.ids.cluster_id.to_string(),
             observer: self.member.id().to_string(),
             at: unix_time(),
-            has_auth: self.member.reader.auth_enabled(),
+            has_auth: self.member.reader.auth_enabled()
+                || self
+                    .client_tls
+                    .as_ref()
+                    .is_some_and(|tls| tls.client_cert_auth || tls.trusted_ca_file.is_some()),
         };
         let data = spawn_blocking(move || survey.json().to_string()).await;
         let data = Bytes::from(data.map_err(|error| error.to_string())?);

@@ -26,8 +26,11 @@ use crate::{
 
 /// The path of the page. Its files and its data are below it.
 const PATH: &str = "/console";
-/// Most requests for data at a time, of browsers and again of members. Beyond it, the answer is 503.
-const REQUESTS_MAX: usize = 16;
+/// Most requests of browsers for data at a time. Beyond it, the answer is 503. They can wait for seconds, and the metrics
+/// URLs have ten connections, which probes need too.
+const BROWSERS_MAX: usize = 4;
+/// Most requests of other members at a time. Beyond it, the answer is 503.
+const MEMBERS_MAX: usize = 16;
 
 const SCRIPT: &str = "text/javascript; charset=utf-8";
 /// The path below [`PATH`], the type and the text of each file.
@@ -61,7 +64,7 @@ const HEADERS: [(HeaderName, &str); 4] = [
 ];
 
 pub(crate) fn for_browsers(collector: Arc<Collector>) -> Router {
-    let places = Arc::new(Semaphore::new(REQUESTS_MAX));
+    let places = Arc::new(Semaphore::new(BROWSERS_MAX));
     let data = move |request: Request| async move {
         if is_from_other_site(&request) {
             return error(
@@ -92,7 +95,7 @@ pub(crate) fn for_browsers(collector: Arc<Collector>) -> Router {
 }
 
 pub(crate) fn for_members(own: Arc<OwnNumbers>) -> MoreEndpoints {
-    let places = Arc::new(Semaphore::new(REQUESTS_MAX));
+    let places = Arc::new(Semaphore::new(MEMBERS_MAX));
     Arc::new(move |method, path| {
         (path == READING).then(|| {
             let (own, places, is_get) = (own.clone(), places.clone(), method == Method::GET);

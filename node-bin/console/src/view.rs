@@ -1,7 +1,7 @@
 //! Turns the answers of all members into the data of the page. `page/types.d.ts` describes that JSON.
 //!
 //! Invariant: each text of a member is printable, and ids are texts, because JavaScript rounds large numbers. With
-//! authentication, there are no names and no URLs: `/metrics` has none either.
+//! authentication or client certificates, there are no names and no URLs: `/metrics` has none either.
 
 use std::sync::Arc;
 
@@ -26,6 +26,7 @@ pub(crate) struct Survey {
     pub observer: String,
     /// Its Unix time.
     pub at: f64,
+    /// Whether clients need a user or a certificate. The reader of the page may have neither.
     pub has_auth: bool,
 }
 
@@ -75,7 +76,7 @@ impl Survey {
     }
 
     fn note(&self, seen: &Seen) -> Option<String> {
-        let hidden = "its reason is hidden, because authentication is on";
+        let hidden = "its reason is hidden, because clients must authenticate";
         seen.note
             .as_deref()
             .map(|note| if self.has_auth { hidden } else { note }.into())
@@ -199,7 +200,7 @@ fn links(cluster: &Cluster, from: &Member) -> Map<String, Value> {
             .iter()
             .any(|end| cluster.is_cut_off(end) == Some(true));
         let state = match link.is_attached {
-            _ if !link.is_active || is_cut => "down",
+            _ if !link.is_active || is_cut || !to.answers() => "down",
             Some(false) => "no stream",
             _ if failures > Some(limits::DROP_RATE) => "drops",
             _ if round_trip > Some(limits::ROUND_TRIP) => "slow",
@@ -207,7 +208,8 @@ fn links(cluster: &Cluster, from: &Member) -> Map<String, Value> {
         };
         let cell = json!({
             "state": state,
-            "round_trip": round_trip.filter(|_| state != "down"),
+            "round_trip": round_trip.or(link.round_trip.mean()).filter(|_| state != "down"),
+            "is_since_start": round_trip.is_none() && link.round_trip.count > 0.0,
             "sent": rate(|link| link.sent_bytes),
             "failures": failures,
             "queue": link.queue_bytes,
@@ -219,4 +221,31 @@ fn links(cluster: &Cluster, from: &Member) -> Map<String, Value> {
         (to.id.clone(), cell)
     });
     cells.collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use node_checks::Reading;
+
+    use super::*;
+
+    #[test]
+    fn a_link_is_judged_by_the_present() {
+        let metrics = "etcd_server_has_leader 1\netcd_network_active_peers{Remote=\"b\"} 1\n\
+            etcd_network_peer_round_trip_time_seconds_count{To=\"b\"} 2\n\
+            etcd_network_peer_round_trip_time_seconds_sum{To=\"b\"} 4\n";
+        let mut members = ["a", "b"].map(|id| Member {
+            id: id.into(),
+            ..Member::default()
+        });
+        members[0].now = Reading::from_metrics(metrics, 0.0);
+        let mut cluster = Cluster::new(members.into());
+        let link = &links(&cluster, &cluster.members[0])["b"];
+        assert!(
+            link["state"] == "up" && link["round_trip"] == 2.0 && link["is_since_start"] == true
+        );
+
+        cluster.members[1].silent = Some("paused".into());
+        assert_eq!(links(&cluster, &cluster.members[0])["b"]["state"], "down");
+    }
 }

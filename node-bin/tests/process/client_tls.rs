@@ -1,6 +1,13 @@
 //! Tests of client TLS with real clients.
 
-use std::{fs, io::Write, net::TcpStream, path::Path, sync::Arc, time::Duration};
+use std::{
+    fs,
+    io::Write,
+    net::{TcpListener, TcpStream},
+    path::Path,
+    sync::Arc,
+    time::Duration,
+};
 
 use http::HeaderMap;
 use transport_http::{
@@ -13,7 +20,7 @@ use crate::{
     authority::{Authority, Files, LEAF, Leaf},
     backup::{error_of, output_of},
     cluster::Cluster,
-    member::{MemberProcess, Ports, command, eventually, patiently},
+    member::{MemberProcess, Ports, command, eventually, get, patiently, url},
     real_clients::{Curl, CurlResponse, Etcdctl},
 };
 
@@ -116,6 +123,39 @@ fn the_doctor_reads_metrics_and_the_certificate_over_tls() {
     patiently("judged", || {
         output_of(&[&doctor[..], &words(&flags)].concat()).ends_with("2 checks: 2 fine\n")
     });
+}
+
+#[test]
+fn neither_the_doctor_nor_the_console_gives_away_what_tls_protects() {
+    let files = Files::new(&Authority::new("ca"), LEAF);
+    let (plain, metrics) = (
+        TcpListener::bind("127.0.0.1:0").unwrap(),
+        Ports::free().metrics,
+    );
+    let mut flags = mutual(&files);
+    flags.push(format!(
+        "--advertise-client-urls={}",
+        url(plain.local_addr().unwrap().port())
+    ));
+    flags.push(format!("--listen-metrics-urls={}", url(metrics)));
+    let secure = Secure::start(&flags);
+    let (endpoint, flags) = (secure.url(""), certificate_flags(&files));
+    let doctor = [
+        "doctor",
+        "--sample=1s",
+        "--command-timeout=60s",
+        "--only=reach",
+        "--user=root:secret",
+        "--endpoints",
+        &endpoint,
+    ];
+    output_of(&[&doctor[..], &words(&flags)].concat());
+    plain.set_nonblocking(true).unwrap();
+    assert!(plain.accept().is_err(), "the plain URL was dialled");
+
+    let data: serde_json::Value = serde_json::from_str(&get(metrics, "/console/data").1).unwrap();
+    let own = &data["members"][0];
+    assert!(own["id"].is_string() && own["name"] == own["id"], "{own}");
 }
 
 #[test]

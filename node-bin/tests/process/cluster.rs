@@ -324,7 +324,7 @@ fn swapped_data_directories_are_refused() {
 }
 
 /// Starts a member that was added to the cluster of the first one.
-fn join(name: &str, data: &Path, ports: Ports, first: Ports) -> Command {
+pub(crate) fn join(name: &str, data: &Path, ports: Ports, first: Ports) -> Command {
     let list = format!("m={},{name}={}", url(first.peer), url(ports.peer));
     let mut command = command(name, data, ports);
     command.args([

@@ -8,12 +8,13 @@ use std::{
     time::Duration,
 };
 
+use kvstore::pb::etcdserverpb::{MemberAddRequest, MemberAddResponse};
 use serde_json::{Value, json};
 
 use crate::{
     cluster::Cluster,
     http_client::send,
-    member::{MemberProcess, SERVING, get, patiently, request},
+    member::{MemberProcess, SERVING, get, patiently, request, url},
 };
 
 /// Repeats the request for the data until they are as expected: a busy machine makes members miss the deadline.
@@ -171,6 +172,26 @@ fn it_shows_all_members_and_a_bad_answer_costs_the_cells_of_one() {
             });
         });
     }
+}
+
+#[test]
+fn requests_that_wait_for_a_silent_member_leave_connections_for_probes() {
+    let data = tempfile::tempdir().unwrap();
+    let member = MemberProcess::alone(data.path(), &[]);
+    let silent = TcpListener::bind("127.0.0.1:0").unwrap();
+    let add = MemberAddRequest {
+        peer_urls: vec![url(silent.local_addr().unwrap().port())],
+        is_learner: true,
+    };
+    let _: MemberAddResponse = member.call("/etcdserverpb.Cluster/MemberAdd", add).unwrap();
+    let port = member.ports.metrics;
+    patiently("turned away", || {
+        let statuses = thread::scope(|threads| {
+            let asked = [(); 8].map(|()| threads.spawn(|| get(port, "/console/data").0));
+            asked.map(|one| one.join().unwrap())
+        });
+        statuses.contains(&200) && statuses.contains(&503)
+    });
 }
 
 /// Sends this answer to each request for a reading, and keeps its connection open. Closes all others.

@@ -3,14 +3,15 @@
 use std::{fs, process::Command};
 
 use kvstore::pb::etcdserverpb::{
-    AlarmRequest, AlarmResponse, AlarmType, alarm_request::AlarmAction,
+    AlarmRequest, AlarmResponse, AlarmType, MemberAddRequest, MemberAddResponse,
+    alarm_request::AlarmAction,
 };
 use serde_json::{Value, json};
 
 use crate::{
     backup::output_of,
-    cluster::Cluster,
-    member::{MemberProcess, Ports, patiently, url},
+    cluster::{Cluster, join},
+    member::{MemberProcess, Ports, SERVING, patiently, url},
 };
 
 /// Runs the program with a member's endpoint, and returns the exit status and all output.
@@ -94,6 +95,9 @@ fn it_reads_alarms_and_history_without_a_write() {
         format!("--endpoints={}", url(member.ports.client)),
     );
     expect(ports, "--writers", 0, |json| json["changes"] == 0);
+    expect(ports, "--only=backup", 1, |json| {
+        json["verdict"] == "unknown"
+    });
     for key in ["gone", "/a/1", "/a/1", "/a/2", "/b/\u{1b}"] {
         member.put(key, "value").unwrap();
     }
@@ -151,11 +155,70 @@ fn it_tells_a_good_backup_from_a_damaged_and_a_foreign_one() {
     expect(other.ports, &option, 4, |json| {
         json["restores"] == true && json["equals_cluster"] == false
     });
+    other.put("key", "later").unwrap();
+    output_of(&[
+        "etcdctl",
+        "compact",
+        "3",
+        "--endpoints",
+        &url(other.ports.client),
+    ]);
+    expect(other.ports, &option, 1, |json| {
+        json["restores"] == true && json["verdict"] == "unknown"
+    });
 
     let mut bytes = fs::read(&file).unwrap();
     bytes[5000] ^= 1;
     fs::write(&file, bytes).unwrap();
     expect(own.ports, &option, 4, |json| {
         json["why"].as_str().unwrap().contains("sha256")
+    });
+}
+
+#[test]
+fn with_auth_and_without_a_majority_it_reads_the_metrics() {
+    let cluster = Cluster::new(2, &["--bcrypt-cost=4"]);
+    let (mut members, ports) = (cluster.start(), cluster.ports[0]);
+    for (words, if_repeated) in [
+        ("user add root:secret", "already exists"),
+        ("user grant-role root root", "granted"),
+        ("auth enable", "user name is empty"),
+    ] {
+        // An election can cost the answer.
+        patiently(words, || {
+            let mut command = Command::new(env!("CARGO_BIN_EXE_node-bin"));
+            command.args(["etcdctl", "--endpoints", &url(ports.client)]);
+            let output = command.args(words.split(' ')).output().unwrap();
+            output.status.success() || String::from_utf8_lossy(&output.stderr).contains(if_repeated)
+        });
+    }
+    drop(members.pop());
+    for user in ["", " --user=root:secret"] {
+        expect(ports, &format!("--only=leader,quorum{user}"), 4, |json| {
+            let why = json["unlisted"].as_str().unwrap_or_default();
+            findings(json) == json!([["leader", null]]) && why.contains("login needs a leader")
+        });
+    }
+    expect(ports, "--restart=n0", 1, |json| json["answer"] == "unknown");
+}
+
+#[test]
+fn at_a_learner_it_judges_that_one_and_asks_for_a_voter() {
+    let data = tempfile::tempdir().unwrap();
+    let (leader, ports) = (
+        MemberProcess::alone(&data.path().join("m"), &[]),
+        Ports::free(),
+    );
+    let add = MemberAddRequest {
+        peer_urls: vec![url(ports.peer)],
+        is_learner: true,
+    };
+    let _: MemberAddResponse = leader.call("/etcdserverpb.Cluster/MemberAdd", add).unwrap();
+    let path = data.path().join("added");
+    let mut learner = MemberProcess::spawn(join("added", &path, ports, leader.ports), ports);
+    learner.until(SERVING);
+    expect(ports, "--only=reach,quorum", 1, |json| {
+        let why = json["unlisted"].as_str().unwrap_or_default();
+        json["members"][0]["kind"] == "ours" && why.contains("add a voter")
     });
 }

@@ -157,6 +157,21 @@ impl Connection {
         }
     }
 
+    /// The same connection without a user and a token.
+    pub(crate) fn anonymous(&self) -> Connection {
+        Connection {
+            user: None,
+            password: None,
+            auth_jwt_token: None,
+            ..self.clone()
+        }
+    }
+
+    /// Whether its clients log in.
+    pub(crate) fn has_user(&self) -> bool {
+        self.token().is_none() && self.user.as_ref().is_some_and(|user| !user.is_empty())
+    }
+
     /// An endpoint as URL.
     pub(crate) fn url(&self, given: &str) -> Result<PeerUrl, Error> {
         Ok(endpoint::parse(given, self.config().prefers_tls())?)

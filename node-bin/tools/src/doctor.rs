@@ -15,7 +15,7 @@ use std::{
 };
 
 use clap::{Args, Command, ValueEnum, builder::PossibleValuesParser};
-use node_checks::{Answer, Cluster, Level, check_ids, examine, may_restart, text};
+use node_checks::{Answer, Cluster, Level, Restart, check_ids, examine, may_restart, text};
 use node_go::duration;
 use serde_json::{Value, json};
 
@@ -138,8 +138,18 @@ impl Doctor {
         let Some(wanted) = &self.options.restart else {
             return Ok(self.findings(&observer.watch(sample, hash).await));
         };
+        if let Some(why) = observer.unlisted {
+            let answer = Answer::Unknown;
+            return Ok(restart(wanted, Restart { answer, why }));
+        }
         Ok(match observer.id_of(wanted) {
-            Ok(id) => restart(&observer.watch(sample, false).await, &id),
+            Ok(id) => {
+                let cluster = observer.watch(sample, false).await;
+                let member = cluster.members.iter().find(|member| member.id == id);
+                // The id is from the same list.
+                let member = member.cloned().unwrap_or_default();
+                restart(&member.name, may_restart(&cluster, &member))
+            }
             Err(text) => Verdict {
                 text,
                 json: json!({}),
@@ -164,7 +174,9 @@ impl Doctor {
             (Some(Level::Problem), FailOn::Never) => ("problem", 0),
             (Some(Level::Problem), _) => ("problem", PROBLEMS),
             (Some(Level::Warning), FailOn::Warning) => ("warning", WARNINGS),
+            (Some(Level::Warning), _) if cluster.unlisted.is_some() => ("warning", UNKNOWN),
             (Some(Level::Warning), _) => ("warning", 0),
+            (Some(Level::Hint) | None, _) if report.is_blind() => ("unknown", UNKNOWN),
             (Some(Level::Hint) | None, _) => ("fine", 0),
         };
         let members = cluster.members.iter().map(|member| {
@@ -175,6 +187,7 @@ impl Doctor {
             "verdict": verdict,
             "sampled_s": sample.as_secs_f64(),
             "members": members.collect::<Vec<_>>(),
+            "unlisted": cluster.unlisted,
             "findings": report.findings,
             "not_possible": report.not_possible,
         });
@@ -183,11 +196,7 @@ impl Doctor {
     }
 }
 
-fn restart(cluster: &Cluster, id: &str) -> Verdict {
-    let member = cluster.members.iter().find(|member| member.id == id);
-    // The id is from the same list.
-    let member = member.cloned().unwrap_or_default();
-    let (restart, name) = (may_restart(cluster, &member), &member.name);
+fn restart(name: &str, restart: Restart) -> Verdict {
     let (says, status) = match restart.answer {
         Answer::Yes => (format!("Yes, {name} may stop now."), 0),
         Answer::No => (format!("No, {name} must not stop now."), PROBLEMS),

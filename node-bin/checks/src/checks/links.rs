@@ -42,13 +42,10 @@ pub(super) fn cut_off(cluster: &Cluster, notes: &mut Notes) {
 }
 
 /// The round trips of the links to a member, if they are slow.
-pub(super) fn slow_links<'a>(
-    cluster: &'a Cluster,
-    to: &'a Member,
-) -> Vec<(&'a Member, Tail, &'static str)> {
+pub(super) fn slow_links<'a>(cluster: &'a Cluster, to: &'a Member) -> Vec<(&'a Member, Tail)> {
     let slow = probers(cluster, to).filter_map(|from| {
-        let (tail, when) = from.tail(|at| Some(&at.links.get(&to.id)?.round_trip))?;
-        (tail.above >= limits::ROUND_TRIP).then_some((from, tail, when))
+        let tail = from.tail(|at| Some(&at.links.get(&to.id)?.round_trip))?;
+        (tail.above >= limits::ROUND_TRIP).then_some((from, tail))
     });
     slow.collect()
 }
@@ -64,7 +61,7 @@ pub(super) fn round_trip(cluster: &Cluster, to: &Member) -> Option<f64> {
 pub(super) fn round_trip_tail(cluster: &Cluster, to: &Member) -> Option<f64> {
     let tails = probers(cluster, to)
         .filter_map(|from| from.tail(|at| Some(&at.links.get(&to.id)?.round_trip)));
-    tails.map(|(tail, _)| tail.above).reduce(f64::min)
+    tails.map(|tail| tail.above).reduce(f64::min)
 }
 
 pub(super) fn network(cluster: &Cluster, notes: &mut Notes) {
@@ -72,17 +69,20 @@ pub(super) fn network(cluster: &Cluster, notes: &mut Notes) {
     let is_far =
         |member: &Member| slow_links(cluster, member).len() == senders(cluster, member).count();
     notes.each(cluster, |notes, to| {
-        if cluster.members.len() > 1 {
-            round_trip(cluster, to)?;
+        if cluster.members.len() > 1 && round_trip_tail(cluster, to).is_none() {
+            let past = probers(cluster, to).filter_map(|from| from.value(|now| now.links.get(&to.id)?.round_trip.tail()));
+            let fastest = past.min_by(|a, b| a.above.total_cmp(&b.above));
+            notes.recall(to, "answered slowly", "round trips to it", fastest, limits::ROUND_TRIP);
+            return None;
         }
         let mut slow = slow_links(cluster, to);
         slow.retain(|(from, ..)| is_far(to) || !is_far(from));
         let worst = slow.iter().max_by(|a, b| a.1.above.total_cmp(&b.1.above));
-        if let Some((from, Tail { slow: count, count: all, above }, when)) = worst {
+        if let Some((from, Tail { slow: count, count: all, above })) = worst {
             let names = list(slow.iter().map(|(from, ..)| &from.name));
             notes
                 .blame(Level::problem_if(*above >= limits::HEARTBEAT), to, &format!("has a slow network to {names}"))
-                .because(format!("{count} of {all} round trips from {}{when} took more than {}.", from.name, time(*above)))
+                .because(format!("{count} of {all} round trips from {} took more than {}.", from.name, time(*above)))
                 .measured("etcd_network_peer_round_trip_time_seconds", *above, limits::ROUND_TRIP)
                 .step("Measure the way with `ping`. If that is fast, one of the two members lacks CPU time.")
                 .step("For distant members, set `--heartbeat-interval` to one round trip and `--election-timeout` to ten.");

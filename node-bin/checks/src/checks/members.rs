@@ -13,6 +13,9 @@ use crate::{
 
 pub(super) fn reach(cluster: &Cluster, notes: &mut Notes) {
     for member in cluster.started() {
+        if let Some(why) = &member.no_status {
+            notes.cannot(format!("{} shows only its metrics: {why}", member.name));
+        }
         let Some(why) = &member.silent else { continue };
         let has_lost = |other: &&Member| {
             let is_active =
@@ -170,8 +173,23 @@ pub(super) fn elections(cluster: &Cluster, notes: &mut Notes) {
     let restarts = cluster.members.len() as f64;
     if changes > restarts.max(uptime / 3600.0) {
         let in_quarter = changes / (uptime / 900.0).max(1.0);
+        let is_recent = uptime <= 900.0
+            || witness
+                .window()
+                .and_then(|window| window.growth(|at| at.leader_changes))
+                > Some(0.0);
+        let (level, says) = match is_recent {
+            true => (
+                Level::problem_if(in_quarter >= limits::ELECTIONS),
+                "the leader changes often",
+            ),
+            false => {
+                notes.cannot("the metrics do not tell when the leader has changed");
+                (Hint, "the leader changed often at some time")
+            }
+        };
         notes
-            .found(Level::problem_if(in_quarter >= limits::ELECTIONS), "the leader changes often")
+            .found(level, says)
             .because(format!("{} has seen {changes} changes in {}.", witness.name, time(uptime)))
             .measured("etcd_server_leader_changes_seen_total", in_quarter, limits::ELECTIONS)
             .step("Look for a slow disk, a slow network or a limit on CPU time. Raise `--election-timeout` only after that.");

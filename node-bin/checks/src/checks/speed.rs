@@ -36,12 +36,22 @@ fn elsewhere(
 
 pub(super) fn disk_log(cluster: &Cluster, notes: &mut Notes) {
     notes.each(cluster, |notes, member| {
-        let (Tail { slow, count, above }, when) = member.tail(|at| Some(&at.fsync))?;
+        let Some(Tail { slow, count, above }) = member.tail(|at| Some(&at.fsync)) else {
+            let past = member.value(|now| now.fsync.tail());
+            notes.recall(
+                member,
+                "had a slow disk",
+                "syncs of its log",
+                past,
+                limits::FSYNC,
+            );
+            return None;
+        };
         if above < limits::FSYNC {
             return Some(());
         }
         let mut because = format!(
-            "{slow} of {count} syncs of its log{when} took more than {}.",
+            "{slow} of {count} syncs of its log took more than {}.",
             time(above)
         );
         if let Some((own, others)) = fsync(member).zip(elsewhere(cluster, member, fsync)) {
@@ -88,11 +98,18 @@ pub(super) fn disk_store(cluster: &Cluster, notes: &mut Notes) {
                 )
             }
             Kind::Go => {
-                let (Tail { slow, count, above }, when) = member.tail(|at| Some(&at.commit))?;
-                let because = format!(
-                    "{slow} of {count} commits{when} took more than {}.",
-                    time(above)
-                );
+                let Some(Tail { slow, count, above }) = member.tail(|at| Some(&at.commit)) else {
+                    let past = member.value(|now| now.commit.tail());
+                    notes.recall(
+                        member,
+                        "had a slow database",
+                        "commits",
+                        past,
+                        limits::COMMIT,
+                    );
+                    return None;
+                };
+                let because = format!("{slow} of {count} commits took more than {}.", time(above));
                 (
                     because,
                     "etcd_disk_backend_commit_duration_seconds",
@@ -119,7 +136,7 @@ pub(super) fn one_slow(cluster: &Cluster, notes: &mut Notes) {
         member.value(|now| now.kind)?;
         let has_slow_disk = member
             .tail(|at| Some(&at.fsync))
-            .is_some_and(|(tail, _)| tail.above >= limits::FSYNC);
+            .is_some_and(|tail| tail.above >= limits::FSYNC);
         if has_slow_disk || !slow_links(cluster, member).is_empty() {
             return Some(());
         }
@@ -130,7 +147,11 @@ pub(super) fn one_slow(cluster: &Cluster, notes: &mut Notes) {
             (own > limit && tail? >= floor).then_some((own, others, limit))
         };
         let tail =
-            |histogram: fn(&Reading) -> Option<&Histogram>| Some(member.tail(histogram)?.0.above);
+            |histogram: fn(&Reading) -> Option<&Histogram>| Some(member.tail(histogram)?.above);
+        // Without new events of any kind, there is nothing to compare.
+        tail(|at| Some(&at.fsync))
+            .or(tail(|at| Some(&at.work)))
+            .or(round_trip_tail(cluster, member))?;
         let cores = member.window().and_then(|window| window.rate(|at| at.cpu));
         let uses = cores.map_or(String::new(), |cores| format!(" It uses {cores:.1} cores."));
         let causes = [

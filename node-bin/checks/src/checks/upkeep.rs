@@ -120,15 +120,30 @@ pub(super) fn versions(cluster: &Cluster, notes: &mut Notes) {
 }
 
 pub(super) fn backup(cluster: &Cluster, notes: &mut Notes) {
-    let (mut backups, mut watched) = (0.0, f64::INFINITY);
+    let (mut is_recent, mut watched, mut undated) = (false, f64::INFINITY, Vec::new());
     notes.each(cluster, |_, member| {
-        let now = member.now.as_ref()?;
-        backups += now.backups?;
-        watched = watched.min(now.uptime()?);
+        let (backups, uptime) = member.value(|now| now.backups.zip(now.uptime()))?;
+        let new = member
+            .window()
+            .and_then(|window| window.growth(|at| at.backups));
+        if backups > 0.0 {
+            is_recent |= uptime <= limits::BACKUP || new > Some(0.0);
+            undated.push(format!(
+                "{backups} from {} in {}",
+                member.name,
+                time(uptime)
+            ));
+        }
+        watched = watched.min(uptime);
         Some(())
     });
-    if backups > 0.0 {
+    if is_recent {
         notes.not_possible.clear();
+    } else if !undated.is_empty() {
+        notes.cannot(format!(
+            "snapshots were saved ({}), but the metrics do not tell when",
+            list(undated)
+        ));
     } else if notes.not_possible.is_empty() && watched <= limits::BACKUP {
         notes.cannot(format!(
             "a member has run for less than {}",

@@ -11,7 +11,7 @@ use node_checks::text::size;
 use serde_json::json;
 use transport_core::raftpb::SnapshotMetadata;
 
-use super::{PROBLEMS, Verdict, observe::reason, report::counted};
+use super::{PROBLEMS, UNKNOWN, Verdict, observe::reason, report::counted};
 use crate::{
     ToolError,
     client::{Connection, SHORT},
@@ -51,7 +51,9 @@ pub(super) async fn check(file: &Path, connection: &Connection) -> Result<Verdic
     let not_compared = |why: String| {
         (
             None,
-            format!("It was not compared with the cluster: {why}."),
+            format!(
+                "It may be from another cluster, because it could not be compared with this one: {why}."
+            ),
         )
     };
     let (is_equal, why) = match &age {
@@ -78,17 +80,20 @@ pub(super) async fn check(file: &Path, connection: &Connection) -> Result<Verdic
     let since = age.map_or(String::new(), |age| {
         format!(" The cluster has had {} since.", counted(age, "revision"))
     });
-    let is_problem = is_equal == Some(false);
+    let (verdict, label, exit_status) = match is_equal {
+        Some(true) => ("fine", "", 0),
+        Some(false) => ("problem", "PROBLEM  ", PROBLEMS),
+        None => ("unknown", "UNKNOWN  ", UNKNOWN),
+    };
     Ok(Verdict {
         text: format!(
-            "{} has the right checksum, and can be restored: {} in {}, at revision {revision}.{since}\n{}{why}",
+            "{} has the right checksum, and can be restored: {} in {}, at revision {revision}.{since}\n{label}{why}",
             file.display(),
             counted(status.total_keys, "key"),
             size(status.total_size as f64),
-            if is_problem { "PROBLEM  " } else { "" },
         ),
         json: json!({
-            "verdict": if is_problem { "problem" } else { "fine" },
+            "verdict": verdict,
             "restores": true,
             "keys": status.total_keys,
             "bytes": status.total_size,
@@ -97,7 +102,7 @@ pub(super) async fn check(file: &Path, connection: &Connection) -> Result<Verdic
             "equals_cluster": is_equal,
             "why": why,
         }),
-        status: if is_problem { PROBLEMS } else { 0 },
+        status: exit_status,
     })
 }
 

@@ -1,12 +1,12 @@
-//! Finds the members of a cluster, and looks at each of them twice.
+//! Looks at each member of a cluster twice.
 //!
 //! Invariant: members are asked at the same time, and each request has a deadline. So one that hangs costs its own
 //! answers only.
 
+mod find;
+
 use std::{
     io,
-    net::IpAddr,
-    slice,
     sync::Arc,
     time::{Duration, SystemTime},
 };
@@ -29,11 +29,8 @@ use transport_http::{
     tls::TlsConnector,
 };
 
-use crate::{
-    ToolError,
-    client::{Connection, LONG, SHORT, each_member, explained},
-    password::Input,
-};
+use self::find::{Target, Way, is_local};
+use crate::client::{Connection, LONG, SHORT};
 
 /// Time for a member to answer, unless `--command-timeout` is given. It is etcdctl's time for connecting.
 const PATIENCE: Duration = Duration::from_secs(2);
@@ -51,19 +48,15 @@ pub(super) struct Observer<'a> {
     connector: TlsConnector,
     targets: Vec<Target>,
     strangers: Vec<String>,
-}
-
-struct Target {
-    listed: pb::Member,
-    /// Its own URLs, and then the given endpoints at which it has answered, such as a forwarded port.
-    ways: Vec<(String, Client)>,
+    /// Why the targets are only the given endpoints, in sentences.
+    pub unlisted: Option<String>,
 }
 
 /// What a member has answered at one look.
 struct Look<'a> {
-    url: PeerUrl,
-    client: &'a Client,
-    revision: i64,
+    way: &'a Way,
+    /// From its status. The error says why it has shown only its metrics.
+    revision: Result<i64, String>,
     reading: Reading,
     unread: Option<String>,
     clock_ahead: Option<f64>,
@@ -83,61 +76,7 @@ fn unix_time(time: SystemTime) -> f64 {
         .as_secs_f64()
 }
 
-impl<'a> Observer<'a> {
-    /// Asks each endpoint for its list of members. If they differ, that of the highest term counts.
-    pub(super) async fn find_members(
-        connection: &'a Connection,
-    ) -> Result<Observer<'a>, ToolError> {
-        let client = connection.client(PATIENCE, Input::Unused)?;
-        let given = each_member(&client, connection.endpoints())?;
-        let answers = join_all(given.iter().map(|(_, member)| member.call(LIST))).await;
-        let lists = answers.iter().flatten();
-        let Some(list) = lists.max_by_key(|list| {
-            (
-                list.header.unwrap_or_default().raft_term,
-                list.members.len(),
-            )
-        }) else {
-            let errors = answers.iter().filter_map(|answer| answer.as_ref().err());
-            let errors = errors.map(|error| printable(explained(error), REASON_CHARS_MAX));
-            let errors = errors.collect::<Vec<_>>().join("; ");
-            return Err(ToolError::Doctor(format!(
-                "no member could be asked: {errors}"
-            )));
-        };
-        let mut targets = Vec::new();
-        for listed in list.members.iter().cloned() {
-            let own = listed.client_urls.iter();
-            let own = own.filter_map(|url| {
-                Some((
-                    url.clone(),
-                    client.with_endpoints(slice::from_ref(url)).ok()?,
-                ))
-            });
-            let ways = own.collect();
-            targets.push(Target { listed, ways });
-        }
-        let (cluster_id, mut strangers) = (list.header.unwrap_or_default().cluster_id, Vec::new());
-        for (way, answer) in given.into_iter().zip(&answers) {
-            let Ok(answer) = answer else { continue };
-            let header = answer.header.unwrap_or_default();
-            let mut known = targets
-                .iter_mut()
-                .filter(|_| header.cluster_id == cluster_id);
-            match known.find(|target| target.listed.id == header.member_id) {
-                Some(target) if target.listed.client_urls.contains(&way.0) => {}
-                Some(target) => target.ways.push(way),
-                None => strangers.push(way.0),
-            }
-        }
-        Ok(Observer {
-            connector: connection.connector("http/1.1")?,
-            connection,
-            targets,
-            strangers,
-        })
-    }
-
+impl Observer<'_> {
     /// The id of the only member with this name or id. The error says which members there are.
     pub(super) fn id_of(&self, wanted: &str) -> Result<String, String> {
         let all = self.targets.iter().map(|target| &target.listed);
@@ -168,13 +107,19 @@ impl<'a> Observer<'a> {
         let before = look().await;
         sleep(sample).await;
         let now = look().await;
-        let common = now.iter().flatten().map(|look| look.revision).min();
+        let common = now
+            .iter()
+            .flatten()
+            .flat_map(|look| &look.revision)
+            .min()
+            .copied();
         let looks = self.targets.iter().zip(before).zip(now);
         let members = looks.map(|((target, before), now)| {
             self.member(&target.listed, before.ok(), now, common.filter(|_| hashes))
         });
         let mut cluster = Cluster::new(join_all(members).await);
         cluster.strangers = self.strangers.clone();
+        cluster.unlisted = self.unlisted.clone();
         cluster
     }
 
@@ -202,16 +147,23 @@ impl<'a> Observer<'a> {
             }
         };
         let hash = async {
-            let (client, revision) = (now.client.with_timeout(LONG), hash_revision?);
+            let (client, revision) = (now.way.client.with_timeout(LONG), hash_revision?);
+            if let Err(why) = &now.revision {
+                return Some(Err(why.clone()));
+            }
             let answer = client.call(HashKvRequest { revision }).await;
             Some(answer.map_err(|error| reason(&error)).map(|answer| Hash {
                 value: answer.hash,
                 compact_revision: answer.compact_revision,
             }))
         };
+        let list = async {
+            now.revision.as_ref().ok()?;
+            now.way.client.call(LIST).await.ok()
+        };
         let (list, certificate_left, is_open, hash) = tokio::join!(
-            now.client.call(LIST),
-            self.certificate_left(&now.url),
+            list,
+            self.certificate_left(&now.way.url),
             self.is_open(listed),
             hash
         );
@@ -223,9 +175,10 @@ impl<'a> Observer<'a> {
         };
         Member {
             unread: now.unread,
+            no_status: now.revision.err(),
             before: before.map(|look| look.reading),
             now: Some(now.reading),
-            listed: list.ok().map(|list| ids(list.members)),
+            listed: list.map(|list| ids(list.members)),
             clock_ahead: now.clock_ahead,
             certificate_left,
             is_open,
@@ -234,60 +187,98 @@ impl<'a> Observer<'a> {
         }
     }
 
-    /// Asks a member for its status and its metrics, on the first of its ways that works.
+    /// Looks at a member on the first of its ways that works.
     async fn look<'t>(&self, target: &'t Target) -> Result<Look<'t>, String> {
-        let ask = |(endpoint, client): &'t (String, Client)| async move {
-            let status = client
-                .call(StatusRequest {})
-                .await
-                .map_err(|error| reason(&error))?;
-            let url = self
-                .connection
-                .url(endpoint)
-                .map_err(|error| reason(&error))?;
-            match status.header.unwrap_or_default().member_id == target.listed.id {
-                true => Ok((url, client, status)),
-                false => Err(format!("another member answers at {url}")),
-            }
-        };
-        let mut answers: FuturesOrdered<_> = target.ways.iter().map(ask).collect();
         let mut first_error = None;
-        let (url, client, status) = loop {
-            match answers.next().await {
-                Some(Ok(answer)) => break answer,
-                Some(Err(why)) => first_error = first_error.or(Some(why)),
-                None => {
-                    return Err(first_error.unwrap_or_else(|| "it has no valid client URL".into()));
+        for ways in [&target.given, &target.own] {
+            let looks = ways
+                .iter()
+                .map(|way| self.look_at(way, Some(target.listed.id)));
+            let mut looks: FuturesOrdered<_> = looks.collect();
+            while let Some(look) = looks.next().await {
+                match look {
+                    Ok(look) => return Ok(look),
+                    Err(why) => first_error = first_error.or(Some(why)),
                 }
             }
-        };
-        let (mut reading, unread, clock_ahead) = match self.metrics(&url, target.listed.id).await {
-            Ok((reading, clock_ahead)) => (reading, None, clock_ahead),
-            Err(why) => {
-                let at = unix_time(SystemTime::now());
-                (
-                    Reading {
-                        at,
-                        ..Reading::default()
-                    },
-                    Some(why),
-                    None,
-                )
+        }
+        Err(first_error.unwrap_or_else(|| "it has no valid client URL".into()))
+    }
+
+    /// Asks for the status and the metrics of the member with this id, or of any.
+    async fn look_at<'t>(&self, way: &'t Way, id: Option<u64>) -> Result<Look<'t>, String> {
+        let status = match way.client.call(StatusRequest {}).await {
+            Ok(status) => status,
+            Err(error) => {
+                return self
+                    .only_metrics(way, id, &error)
+                    .await
+                    .ok_or_else(|| reason(&error));
             }
         };
+        let header = status.header.unwrap_or_default();
+        if id.is_some_and(|id| id != header.member_id) {
+            return Err(format!("another member answers at {}", way.url));
+        }
+        let (mut reading, unread, clock_ahead) =
+            match self.metrics(&way.url, Some(header.member_id)).await {
+                Ok((reading, clock_ahead)) => (reading, None, clock_ahead),
+                Err(why) => {
+                    let at = unix_time(SystemTime::now());
+                    (
+                        Reading {
+                            at,
+                            ..Reading::default()
+                        },
+                        Some(why),
+                        None,
+                    )
+                }
+            };
         add_status(&mut reading, &status);
         Ok(Look {
-            url,
-            client,
-            revision: status.header.unwrap_or_default().revision,
+            way,
+            revision: Ok(header.revision),
             reading,
             unread,
             clock_ahead,
         })
     }
 
-    /// The metrics of a member, and by how much its clock is ahead.
-    async fn metrics(&self, url: &PeerUrl, id: u64) -> Result<(Reading, Option<f64>), String> {
+    /// A look at a member that refuses its status, or has no leader for a login. Its metrics need no user.
+    async fn only_metrics<'t>(
+        &self,
+        way: &'t Way,
+        id: Option<u64>,
+        error: &Error,
+    ) -> Option<Look<'t>> {
+        let is_refused = matches!(error, Error::Status { .. });
+        let logs_in = way.is_trusted && self.connection.has_user();
+        if !is_refused && !logs_in {
+            return None;
+        }
+        let (reading, clock_ahead) = self.metrics(&way.url, id).await.ok()?;
+        let why = match is_refused {
+            true if way.is_trusted => reason(error),
+            true => format!("{} gets no password unless `--endpoints` names it", way.url),
+            false if reading.has_leader == Some(false) => "a login needs a leader".into(),
+            false => return None,
+        };
+        Some(Look {
+            way,
+            revision: Err(why),
+            reading,
+            unread: None,
+            clock_ahead,
+        })
+    }
+
+    /// The metrics of the member with this id, or of any, and by how much its clock is ahead.
+    async fn metrics(
+        &self,
+        url: &PeerUrl,
+        id: Option<u64>,
+    ) -> Result<(Reading, Option<f64>), String> {
         let client = HttpClient::over(Arc::new(Only(self.connector.clone(), url.clone())), SHORT);
         // The path of a socket does not fit into a request's URL.
         let base = url.socket().map_or(url.as_str(), |_| "http://localhost:0");
@@ -303,10 +294,8 @@ impl<'a> Observer<'a> {
         }
         let reading = Reading::from_metrics(&String::from_utf8_lossy(&body), answered);
         let reading = reading.filter(|reading| {
-            reading
-                .id
-                .as_ref()
-                .is_none_or(|own| *own == format!("{id:x}"))
+            let ids = reading.id.as_ref().zip(id);
+            ids.is_none_or(|(own, id)| *own == format!("{id:x}"))
         });
         let reading =
             reading.ok_or_else(|| format!("{url} does not show the metrics of this member"))?;
@@ -328,12 +317,10 @@ impl<'a> Observer<'a> {
 
     /// Whether a member has a plain URL for other machines, and lets a caller without a name read there.
     async fn is_open(&self, listed: &pb::Member) -> Option<bool> {
+        let is_everywhere = |url: &PeerUrl| matches!(url.host(), "0.0.0.0" | "::");
         let is_exposed = |url: &&String| {
-            self.connection.url(url).is_ok_and(|url| {
-                let is_local = url.host() == "localhost"
-                    || url.host().parse().is_ok_and(|ip: IpAddr| ip.is_loopback());
-                !url.is_https() && url.socket().is_none() && !is_local
-            })
+            let url = self.connection.url(url);
+            url.is_ok_and(|url| !url.is_https() && (!is_local(&url) || is_everywhere(&url)))
         };
         let Some(url) = listed.client_urls.iter().find(is_exposed) else {
             return Some(false);
@@ -354,6 +341,9 @@ impl<'a> Observer<'a> {
 
 /// Adds what every member says in its status, also one whose metrics cannot be read.
 fn add_status(reading: &mut Reading, status: &StatusResponse) {
+    reading.id = status
+        .header
+        .map(|header| format!("{:x}", header.member_id));
     reading.has_leader = Some(status.leader != 0);
     reading.is_leader = Some(status.leader == status.header.unwrap_or_default().member_id);
     reading.applied = Some(status.raft_applied_index as f64);

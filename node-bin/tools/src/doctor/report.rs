@@ -24,8 +24,18 @@ pub(super) fn text(cluster: &Cluster, report: &Report, watched: &str) -> String 
         .map_or("none of them", |leader| &leader.name);
     let mut text = format!(
         "{}, {answering} reachable; {leader} leads. Watched for {watched}.\n",
-        counted(all, "member")
+        counted(
+            all,
+            if cluster.unlisted.is_some() {
+                "endpoint"
+            } else {
+                "member"
+            }
+        )
     );
+    if let Some(why) = &cluster.unlisted {
+        add_lines(&mut text, "", why);
+    }
     report
         .findings
         .iter()
@@ -69,6 +79,9 @@ pub(super) fn text(cluster: &Cluster, report: &Report, watched: &str) -> String 
                 &format!("/metrics of {}: {why}", member.name),
             );
         }
+    }
+    if report.is_blind() && report.level() < Some(Level::Warning) {
+        text += "It is unknown whether the cluster is well: no check could judge all members.\n";
     }
     text
 }

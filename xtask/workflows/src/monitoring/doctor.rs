@@ -105,7 +105,9 @@ fn faulty(server: &Path, program: &Path, fault: Fault, role: Role) -> Outcome<St
         .filter_map(|finding| finding["says"].as_str())
         .collect();
     let is_expected = |finding: &Value| {
-        finding["member"] == FAULTY
+        // A hint is about the past.
+        finding["level"] != "hint"
+            && finding["member"] == FAULTY
             && expected(fault, is_ours)
                 .iter()
                 .any(|id| finding["id"] == *id)

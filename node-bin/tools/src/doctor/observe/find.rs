@@ -1,0 +1,204 @@
+//! Finds the members of a cluster, and the ways to them.
+//!
+//! Invariant: a password or a token goes only to the given endpoints, and to URLs of members that are as safe as those.
+
+use std::{net::IpAddr, slice};
+
+use futures_util::future::join_all;
+use kvstore::pb::etcdserverpb::{self as pb, MemberListResponse};
+use node_checks::text::printable;
+use node_client::{Client, Error};
+use transport_http::net::PeerUrl;
+
+use super::{LIST, Observer, PATIENCE, REASON_CHARS_MAX};
+use crate::{
+    ToolError,
+    client::{Connection, each_member, explained},
+    password::Input,
+};
+
+pub(super) struct Target {
+    pub listed: pb::Member,
+    /// The given endpoints at which it has answered, such as a forwarded port.
+    pub given: Vec<Way>,
+    /// Its other URLs. They are asked only if those fail.
+    pub own: Vec<Way>,
+}
+
+#[derive(Clone)]
+pub(super) struct Way {
+    pub url: PeerUrl,
+    pub client: Client,
+    /// Whether the client has the password or the token of the command line, if there is one.
+    pub is_trusted: bool,
+}
+
+/// Whether a URL leads to the machine that dials it.
+pub(super) fn is_local(url: &PeerUrl) -> bool {
+    let host = url.host().trim_end_matches('.').to_ascii_lowercase();
+    let address = host.parse().map(|address: IpAddr| address.to_canonical());
+    url.socket().is_some()
+        || host.rsplit('.').next() == Some("localhost")
+        || address.is_ok_and(|address| address.is_loopback() || address.is_unspecified())
+}
+
+/// Whether a URL that a member advertises may get the password that was meant for these endpoints.
+fn is_trusted(url: &PeerUrl, endpoints: &[PeerUrl]) -> bool {
+    let is_as_safe = |given: &PeerUrl| {
+        (url.is_https() || !given.is_https()) && (is_local(given) || !is_local(url))
+    };
+    endpoints.contains(url) || endpoints.iter().all(is_as_safe)
+}
+
+impl<'a> Observer<'a> {
+    /// Asks each endpoint for its list of members. If they differ, that of the highest term counts. If there is none, the
+    /// endpoints stand for the members.
+    pub(in super::super) async fn find_members(
+        connection: &'a Connection,
+    ) -> Result<Observer<'a>, ToolError> {
+        let client = connection.client(PATIENCE, Input::Unused)?;
+        let mut given = Vec::new();
+        for (endpoint, client) in each_member(&client, connection.endpoints())? {
+            given.push(Way {
+                url: connection.url(&endpoint)?,
+                client,
+                is_trusted: true,
+            });
+        }
+        let answers = join_all(given.iter().map(|way| way.client.call(LIST))).await;
+        let mut observer = Observer {
+            connector: connection.connector("http/1.1")?,
+            connection,
+            targets: Vec::new(),
+            strangers: Vec::new(),
+            unlisted: None,
+        };
+        let rank = |list: &&MemberListResponse| {
+            let term = list.header.unwrap_or_default().raft_term;
+            (term, list.members.len())
+        };
+        let Some(list) = answers.iter().flatten().max_by_key(rank) else {
+            let errors: Vec<_> = answers.into_iter().filter_map(Result::err).collect();
+            return observer.with_only(given, &errors).await;
+        };
+
+        let nobody = connection.anonymous().client(PATIENCE, Input::Unused)?;
+        let endpoints: Vec<_> = given.iter().map(|way| way.url.clone()).collect();
+        let way = |advertised: &String| {
+            let url = connection.url(advertised).ok()?;
+            let is_trusted = is_trusted(&url, &endpoints);
+            let client = if is_trusted { &client } else { &nobody };
+            Some(Way {
+                client: client.with_endpoints(slice::from_ref(advertised)).ok()?,
+                url,
+                is_trusted,
+            })
+        };
+        for listed in list.members.iter().cloned() {
+            let mut own: Vec<_> = listed.client_urls.iter().filter_map(way).collect();
+            own.sort_by_key(|way| !way.is_trusted);
+            let given = Vec::new();
+            observer.targets.push(Target { listed, given, own });
+        }
+        let cluster_id = list.header.unwrap_or_default().cluster_id;
+        for (way, answer) in given.into_iter().zip(&answers) {
+            let Ok(answer) = answer else { continue };
+            let header = answer.header.unwrap_or_default();
+            let is_it = |target: &&mut Target| {
+                header.cluster_id == cluster_id && target.listed.id == header.member_id
+            };
+            match observer.targets.iter_mut().find(is_it) {
+                Some(target) => {
+                    target.own.retain(|own| own.url != way.url);
+                    target.given.push(way);
+                }
+                None => observer.strangers.push(way.url.to_string()),
+            }
+        }
+        Ok(observer)
+    }
+
+    /// Takes the endpoints for the members. `errors` say why none of them has sent the list.
+    async fn with_only(
+        mut self,
+        given: Vec<Way>,
+        errors: &[Error],
+    ) -> Result<Observer<'a>, ToolError> {
+        let mut reasons: Vec<_> = errors
+            .iter()
+            .map(|error| printable(explained(error), REASON_CHARS_MAX))
+            .collect();
+        reasons.dedup();
+        let reasons = reasons.join("; ");
+        let failure = ToolError::Doctor(format!("no member could be asked: {reasons}"));
+        // The password is wrong, or the other endpoints would only repeat their errors.
+        let is_hopeless = |error: &Error| matches!(error.cause(), Error::Connect { .. });
+        if errors.iter().any(|error| matches!(error, Error::Login(_)))
+            || errors.iter().all(is_hopeless)
+        {
+            return Err(failure);
+        }
+        let looks = join_all(given.iter().map(|way| self.look_at(way, None))).await;
+        let ids = looks
+            .into_iter()
+            .map(|look| u64::from_str_radix(&look.ok()?.reading.id?, 16).ok());
+        let ids: Vec<_> = ids.collect();
+        if ids.iter().all(Option::is_none) {
+            return Err(failure);
+        }
+        for (way, id) in given.into_iter().zip(ids) {
+            if self.targets.iter().all(|known| Some(known.listed.id) != id) {
+                self.targets.push(Target {
+                    listed: pb::Member {
+                        id: id.unwrap_or_default(),
+                        name: way.url.authority().into(),
+                        ..pb::Member::default()
+                    },
+                    given: vec![way],
+                    own: Vec::new(),
+                });
+            }
+        }
+        let advice = if reasons.contains("not supported for learner") {
+            "A learner does not tell it: add a voter to `--endpoints`."
+        } else if self.connection.has_user() {
+            "A login needs a leader. Until there is one, name all members in `--endpoints`."
+        } else {
+            "With authentication on it takes `--user`, and a login needs a leader. Without one, name all members in \
+             `--endpoints`."
+        };
+        self.unlisted = Some(format!(
+            "The list of members cannot be read: {reasons}. {advice}"
+        ));
+        Ok(self)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_password_goes_only_to_urls_as_safe_as_the_endpoints() {
+        for (endpoints, advertised, expected) in [
+            ("https://a:1", "https://b:1", true),
+            ("https://a:1", "http://a:2", false),
+            ("https://a:1,http://c:1", "http://b:1", false),
+            ("https://a:1,http://c:1", "http://c:1", true),
+            ("http://a:1", "http://b:1", true),
+            ("http://a:1", "http://localhost:1", false),
+            ("http://a:1", "http://LocalHost.:1", false),
+            ("http://a:1", "http://0.0.0.0:1", false),
+            ("http://a:1", "http://[::ffff:127.0.0.1]:1", false),
+            ("http://a:1", "unix://socket:1", false),
+            ("https://a:1", "https://[::1]:1", false),
+            ("http://127.0.0.1:1", "http://localhost:2", true),
+            ("https://127.0.0.1:1", "https://b:1", true),
+        ] {
+            let url = |text| PeerUrl::parse(text).unwrap();
+            let given: Vec<_> = endpoints.split(',').map(url).collect();
+            let found = is_trusted(&url(advertised), &given);
+            assert_eq!(found, expected, "{advertised} after {endpoints}");
+        }
+    }
+}
