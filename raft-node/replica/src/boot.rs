@@ -1,30 +1,51 @@
 //! Finds out which cluster a starting member belongs to, and whether it may start. It asks the members in its settings.
 //!
-//! Invariant: a member without a log never starts if a member that answers knows that it has run.
+//! Invariants: a member without a log never starts if a member that answers knows that it has run. One of several first
+//! members takes no part in raft before another member has answered.
 
-use std::time::Duration;
+use std::{
+    collections::BTreeMap, future::pending, sync::atomic::Ordering::Relaxed, time::Duration,
+};
 
-use raft_node::{ClusterId, MemberId};
+use prost::Message;
+use raft_node::{ClusterId, ConfChange, DurableLog, Entry, MemberId};
 use tokio::time::{Instant, sleep};
+use transport_core::raftpb::EntryType;
 use transport_http::client::Client;
 
 use crate::{
+    bookmark::Bookmark,
+    entry::{self, Request},
     error::StartError,
-    membership::Membership,
+    membership::{Change, Membership},
     port::{self, Report},
     settings::{Origin, Settings},
+    shared::{Past, Shared},
+    state::Application,
 };
 
-/// Pause before the cluster to join is asked again.
-const JOIN_PAUSE: Duration = Duration::from_millis(200);
+/// Pause before the other members are asked again.
+const ASK_PAUSE: Duration = Duration::from_millis(200);
+/// The term of the entries that name the first members. A leader has a higher one.
+const FOUNDING_TERM: u64 = 1;
 
 /// The place of a member that may start.
 pub(crate) struct Place {
     pub cluster: ClusterId,
     /// The first members, if this member is one of them. An empty log begins with them.
     pub founders: Vec<(MemberId, String)>,
+    /// The answers from this cluster.
+    pub reports: Vec<Report>,
+}
+
+impl Place {
     /// The members as another one knows them. A log that is behind does not have all of them.
-    pub known: Membership,
+    pub(crate) fn known(&self) -> Membership {
+        let newest = self.reports.iter().max_by_key(|report| report.applied);
+        newest
+            .map(|report| report.membership.clone())
+            .unwrap_or_default()
+    }
 }
 
 /// The place of a member at `url`. `logged` is the cluster of its log, if it has one.
@@ -41,11 +62,14 @@ pub(crate) async fn place(
     };
     match (&settings.origin, logged) {
         (Origin::Bootstrap(members), None) => boot.found(members).await,
-        (Origin::Bootstrap(members), Some(cluster)) if cluster == cluster_of(members) => {
+        (Origin::Bootstrap(members), Some(cluster)) if cluster == boot.cluster_of(members) => {
+            // The settings fit the log, so a stranger only has the URL of a former member.
+            let (mut reports, _) = boot.ask(&boot.others(members)).await;
+            reports.retain(|report| report.cluster == cluster.0);
             Ok(Place {
                 cluster,
                 founders: members.clone(),
-                known: Membership::default(),
+                reports,
             })
         }
         (Origin::Bootstrap(members), Some(cluster)) => {
@@ -61,10 +85,138 @@ pub(crate) async fn place(
     }
 }
 
-/// The id of the cluster with these first members. Members that were given different lists refuse each other.
-fn cluster_of(members: &[(MemberId, String)]) -> ClusterId {
-    let hash = |(id, url): &(MemberId, String)| MemberId::derive(&[url], &format!(" {id}"), None);
-    ClusterId::derive(&members.iter().map(hash).collect::<Vec<_>>())
+/// Reads the past of member `id` from its bookmark and the entries after it.
+pub(crate) fn past(id: MemberId, bookmark: &Bookmark, log: &DurableLog) -> Past {
+    let started = |entry: &Entry| match (entry.kind()?, entry::parse(&entry.data).ok()?) {
+        (EntryType::Normal, (_, Request::Started(member, history))) => Some((member.0, history)),
+        _ => None,
+    };
+    let placed = |entry: &Entry| {
+        let data = (entry.kind()? == EntryType::ConfChange).then_some(&entry.data[..])?;
+        let raw = ConfChange::decode(data).ok()?;
+        match Change::decode(&raw)?.0 {
+            Change::Found(url) | Change::AddLearner(url) | Change::Move(url) => {
+                Some((MemberId(raw.node_id), url))
+            }
+            Change::Promote | Change::Remove => None,
+        }
+    };
+    let (members, entries) = (&bookmark.membership, log.entries());
+    let mut urls: BTreeMap<_, _> = members
+        .members()
+        .map(|member| (member.id, member.url))
+        .collect();
+    urls.extend(entries.iter().filter_map(placed));
+    urls.remove(&id);
+    let committed = log.committed_entries(bookmark.index).iter();
+    let histories = committed.filter_map(started).map(|(_, history)| history);
+    let saved = members
+        .members()
+        .filter(|member| member.has_started)
+        .map(|member| member.id.0);
+    Past {
+        history: [members.history]
+            .into_iter()
+            .chain(histories)
+            .find(|history| *history != 0)
+            .unwrap_or(0),
+        started: saved
+            .chain(entries.iter().filter_map(started).map(|(member, _)| member))
+            .collect(),
+        is_blank: !urls.is_empty()
+            && log.term(log.last_index()) == Some(FOUNDING_TERM)
+            && log.snapshot().is_none(),
+        urls: urls.into_values().collect(),
+    }
+}
+
+/// Compares the past of this member with answers from its cluster. Returns whether nothing is left to ask.
+pub(crate) fn compare(
+    settings: &Settings,
+    past: &Past,
+    reports: &[Report],
+) -> Result<bool, StartError> {
+    if past.is_blank {
+        reports
+            .iter()
+            .try_for_each(|report| check_new(settings, report))?;
+        return Ok(!reports.is_empty());
+    } else if past.history == 0 {
+        return Ok(true);
+    }
+    let mut knowing = reports.iter().filter(|report| report.history != 0);
+    match knowing
+        .clone()
+        .find(|report| report.history != past.history)
+    {
+        Some(other) => Err(StartError::Mismatch(format!(
+            "{} and the directory of member {:x} are of two clusters that were founded with the same settings; stop the \
+             members of the wrong one, remove them from the right one, and add learners with new ids and empty directories",
+            settings.dir.display(),
+            other.id
+        ))),
+        None => Ok(knowing.next().is_some()),
+    }
+}
+
+/// Goes on asking for a member that has started without an answer. Returns only if the member is refused.
+///
+/// The member answers the others meanwhile, so members that start at the same time do not wait for each other.
+pub(crate) async fn ask_on<S: Application>(
+    settings: &Settings,
+    url: &str,
+    shared: &Shared<S>,
+    client: &Client,
+) -> StartError {
+    let (boot, past) = (
+        Boot {
+            settings,
+            url,
+            client,
+        },
+        &shared.past,
+    );
+    let mut urls = match &settings.origin {
+        Origin::Bootstrap(members) => boot.others(members),
+        Origin::Join(urls) => urls.clone(),
+        Origin::Restart => Vec::new(),
+    };
+    urls.extend_from_slice(&past.urls);
+    urls.sort_unstable();
+    urls.dedup();
+    if past.is_blank {
+        tracing::info!(local_member_id = %settings.id, "waiting for an answer of another member");
+    }
+    loop {
+        let (mut reports, _) = boot.ask(&urls).await;
+        reports.retain(|report| report.cluster == shared.cluster.0);
+        let is_done = match compare(settings, past, &reports) {
+            Ok(is_done) => is_done || past.urls.is_empty(),
+            Err(refusal) => return refusal,
+        };
+        // A member with a log cannot wait for more than one try: all URLs that it knows may be out of date.
+        shared.takes_part.store(is_done || !past.is_blank, Relaxed);
+        if is_done {
+            return pending().await;
+        }
+        sleep(ASK_PAUSE).await;
+    }
+}
+
+/// Checks that this member, which has no log of its own, never had one.
+fn check_new(settings: &Settings, report: &Report) -> Result<(), StartError> {
+    let (Settings { id, dir, .. }, members) = (settings, &report.membership);
+    if members.is_removed(*id) {
+        return Err(StartError::Removed);
+    } else if report.started.contains(&id.0)
+        || members.member(*id).is_some_and(|member| member.has_started)
+    {
+        return Err(StartError::LostData(format!(
+            "member {id} has lost data: it has run in this cluster, but {} does not have its log",
+            dir.display()
+        )));
+    }
+    Ok(())
 }
 
 struct Boot<'a> {
@@ -75,7 +227,7 @@ struct Boot<'a> {
 
 impl Boot<'_> {
     async fn found(&self, members: &[(MemberId, String)]) -> Result<Place, StartError> {
-        let (id, cluster) = (self.settings.id, cluster_of(members));
+        let (id, cluster) = (self.settings.id, self.cluster_of(members));
         if !members.contains(&(id, self.url.into())) {
             return Err(StartError::Settings(format!(
                 "`bootstrap` does not list member {id} at {}; a later member uses `join`, and `bind` sets another address \
@@ -84,14 +236,16 @@ impl Boot<'_> {
             )));
         }
         let (reports, _) = self.ask(&self.others(members)).await;
-        let advice = "give all first members the same list, and let a later member use `join`";
-        for report in of_cluster(reports, cluster, advice)? {
-            self.check_new(&report)?;
+        let advice =
+            "give all first members the same list and name, and let a later member use `join`";
+        let reports = of_cluster(reports, cluster, advice)?;
+        for report in &reports {
+            check_new(self.settings, report)?;
         }
         Ok(Place {
             cluster,
             founders: members.to_vec(),
-            known: Membership::default(),
+            reports,
         })
     }
 
@@ -102,7 +256,7 @@ impl Boot<'_> {
             let is_silent = reports.is_empty();
             let mut listing = None;
             for report in reports {
-                self.check_new(&report)?;
+                check_new(self.settings, &report)?;
                 listing = report
                     .membership
                     .member(id)
@@ -114,7 +268,7 @@ impl Boot<'_> {
                     return Ok(Place {
                         cluster: ClusterId(report.cluster),
                         founders: Vec::new(),
-                        known: report.membership,
+                        reports: vec![report],
                     });
                 }
                 Some((url, _)) => {
@@ -125,7 +279,7 @@ impl Boot<'_> {
                     return Err(StartError::Settings(text));
                 }
                 // The member that was asked may not have applied the addition yet.
-                None if Instant::now() < deadline => sleep(JOIN_PAUSE).await,
+                None if Instant::now() < deadline => sleep(ASK_PAUSE).await,
                 None if is_silent => return Err(StartError::Unreachable(errors.join("; "))),
                 None => return Err(StartError::NotAdded(id)),
             }
@@ -140,32 +294,20 @@ impl Boot<'_> {
             self.settings.dir.display()
         );
         let reports = of_cluster(reports, cluster, &advice)?;
-        let newest = reports.into_iter().max_by_key(|report| report.applied);
-        let known = newest.map(|report| report.membership).unwrap_or_default();
         Ok(Place {
             cluster,
             founders: Vec::new(),
-            known,
+            reports,
         })
     }
 
-    /// Checks that this member, which has no log, never had one.
-    fn check_new(&self, report: &Report) -> Result<(), StartError> {
-        let Settings { id, dir, .. } = self.settings;
-        if report.membership.is_removed(*id) {
-            return Err(StartError::Removed);
-        } else if report
-            .membership
-            .member(*id)
-            .is_some_and(|member| member.has_started)
-        {
-            let text = format!(
-                "member {id} has run in this cluster, but {} has no log",
-                dir.display()
-            );
-            return Err(StartError::LostData(text));
-        }
-        Ok(())
+    /// The id of the cluster with these first members. Members that were given different lists or names refuse each other.
+    fn cluster_of(&self, members: &[(MemberId, String)]) -> ClusterId {
+        let name = &self.settings.cluster_name;
+        let hash = |(id, url): &(MemberId, String)| {
+            MemberId::derive(&[url], &format!(" {id} {name}"), None)
+        };
+        ClusterId::derive(&members.iter().map(hash).collect::<Vec<_>>())
     }
 
     fn others(&self, members: &[(MemberId, String)]) -> Vec<String> {

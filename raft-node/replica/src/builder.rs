@@ -65,7 +65,7 @@ impl<S: Application> Replica<S> {
 
 impl<S: Application> Builder<S> {
     /// The URL at which the other members reach this one: `http://host:port`, or `https://host:port` with TLS. By default
-    /// it is this member's URL in [`bootstrap`](Builder::bootstrap).
+    /// it is this member's URL in [`bootstrap`](Builder::bootstrap). To change it, call [`Replica::set_url`] first.
     pub fn listen(mut self, url: impl Into<String>) -> Self {
         self.settings.url = Some(url.into());
         self
@@ -79,6 +79,8 @@ impl<S: Application> Builder<S> {
 
     /// With an empty directory, founds a cluster of these voters, each with its id and URL. Each of them needs the same
     /// list, which includes itself. Later changes of the members leave the list as it is.
+    ///
+    /// A first member takes no part until another one has answered that it has not run before.
     pub fn bootstrap<I, U>(mut self, members: impl IntoIterator<Item = (I, U)>) -> Self
     where
         I: Into<MemberId>,
@@ -86,6 +88,16 @@ impl<S: Application> Builder<S> {
     {
         let members = members.into_iter().map(|(id, url)| (id.into(), url.into()));
         self.settings.origin = Origin::Bootstrap(members.collect());
+        self
+    }
+
+    /// Names the cluster that [`bootstrap`](Builder::bootstrap) founds, as etcd's `--initial-cluster-token` does. All first
+    /// members need the same name; by default it is empty. A directory stays in the cluster that it was made for.
+    ///
+    /// Choose a new name whenever you found a cluster with the ids and URLs of an earlier one. The members of the two then
+    /// refuse each other.
+    pub fn cluster_name(mut self, name: impl Into<String>) -> Self {
+        self.settings.cluster_name = name.into();
         self
     }
 
@@ -144,8 +156,8 @@ impl<S: Application> Builder<S> {
 
     /// How long a call of the replica may take, and how long a start tries to join. By default 10 s.
     ///
-    /// A member that applies nothing for so long, and for 7 s, counts as [stuck](crate::Trouble::Stuck). So choose more than
-    /// a snapshot takes.
+    /// A member that applies nothing for so long, and for 7 s, counts as [stuck](crate::Trouble::Stuck) until it has caught
+    /// up. Choose more than a snapshot takes, or repeat calls after a [transient](crate::Error::is_transient) error.
     pub fn timeout(mut self, timeout: Duration) -> Self {
         self.settings.timeout = timeout;
         self

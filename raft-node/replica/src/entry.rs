@@ -20,8 +20,8 @@ const STARTED: u8 = 3;
 /// What an entry asks for.
 pub(crate) enum Request<'a> {
     Command(Option<Token>, &'a [u8]),
-    /// A member has a log in this cluster.
-    Started(MemberId),
+    /// A member has a log in this cluster. The number is random; the first one that is committed names the history.
+    Started(MemberId, u64),
 }
 
 /// The entry of a command. It is decoded once here, because an entry that members cannot decode would end all of them.
@@ -56,6 +56,7 @@ pub(crate) fn started(request: u64, member: MemberId) -> Bytes {
         &[STARTED][..],
         &request.to_be_bytes(),
         &member.0.to_be_bytes(),
+        &rand::random_range(1..=u64::MAX).to_be_bytes(),
     ]
     .concat()
     .into()
@@ -70,7 +71,7 @@ pub(crate) fn parse(mut data: &[u8]) -> io::Result<(u64, Request<'_>)> {
             let (key, born) = (data.try_get_u128()?, data.try_get_u64()?);
             Request::Command(Some(Token { key, born }), data)
         }
-        STARTED => Request::Started(MemberId(data.try_get_u64()?)),
+        STARTED => Request::Started(MemberId(data.try_get_u64()?), data.try_get_u64()?),
         _ => return Err(invalid(format!("its kind {kind} is unknown"))),
     };
     Ok((id, request))

@@ -40,13 +40,18 @@ impl Error {
         self.may_still_apply
     }
 
-    /// Whether another try at this member may soon succeed, for example after an election. That does not make it safe to
-    /// repeat a command: see [`may_still_apply`](Error::may_still_apply).
+    /// Whether another try at this member may soon succeed, for example after an election or a slow snapshot. That does
+    /// not make it safe to repeat a command: see [`may_still_apply`](Error::may_still_apply).
     pub fn is_transient(&self) -> bool {
         use ErrorKind::*;
         matches!(
             self.kind,
-            NoLeader | LeaderLost | Timeout | Busy | Refused(Refusal::LearnerBehind(_))
+            NoLeader
+                | LeaderLost
+                | Timeout
+                | Busy
+                | Unwell(Trouble::Stuck | Trouble::DiskStalled)
+                | Refused(Refusal::LearnerBehind(_))
         )
     }
 }
@@ -88,8 +93,9 @@ pub enum ErrorKind {
     /// Too much has been in progress for the whole timeout.
     #[error("too many requests are in progress")]
     Busy,
-    /// The disk of this member is full or hangs. The member recovers when the cause is gone.
-    #[error("{0}; use another member")]
+    /// The disk of this member is full or hangs, or its application is slow, for example with a large snapshot. The member
+    /// recovers when the cause is gone. Only a full disk is not [transient](Error::is_transient).
+    #[error("{0}; try again later, or use another member")]
     Unwell(Trouble),
     /// This member has ended.
     #[error(transparent)]

@@ -5,7 +5,7 @@
 
 mod saving;
 
-use std::{fmt::Display, io, panic::resume_unwind, sync::Arc};
+use std::{fmt::Display, io, panic::resume_unwind, sync::Arc, thread, time::Duration};
 
 use bytes::Bytes;
 use raft_node::{
@@ -26,6 +26,9 @@ use crate::{
     token::{Seen, Token, Used},
     wire::Peers,
 };
+
+/// Pause after a command that has kept readers waiting.
+const READERS_TURN: Duration = Duration::from_millis(1);
 
 pub(crate) struct Machine<S: Application> {
     shared: Arc<Shared<S>>,
@@ -66,6 +69,12 @@ impl<S: Application> Machine<S> {
         let mut state = slot.take().ok_or(io::ErrorKind::NotFound)?;
         let result = change(&mut state)?;
         *slot = Some(state);
+        drop(slot);
+        // Without a pause, the next command would take the lock before the readers wake up.
+        if self.shared.state_is_free.receiver_count() > 0 {
+            self.shared.state_is_free.send_replace(());
+            thread::sleep(READERS_TURN);
+        }
         Ok(result)
     }
 
@@ -74,8 +83,8 @@ impl<S: Application> Machine<S> {
         let answer = match request {
             Request::Command(None, command) => Ok(Some(self.command(command)?)),
             Request::Command(Some(token), command) => self.command_once(token, command)?,
-            Request::Started(member) => {
-                self.bookmark.membership.started(member);
+            Request::Started(member, history) => {
+                self.bookmark.membership.started(member, history);
                 self.show_members();
                 Ok(None)
             }

@@ -121,6 +121,9 @@ pub(crate) struct Membership {
     members: Vec<Seat>,
     #[prost(uint64, repeated, tag = "3")]
     removed: Vec<u64>,
+    /// Tells this cluster from an earlier one with the same id. It is 0 until a member has started.
+    #[prost(fixed64, tag = "4")]
+    pub history: u64,
 }
 
 /// The stored form of a [`Member`].
@@ -174,7 +177,10 @@ impl Membership {
     }
 
     /// Notes that a member has run. This is no change, and keeps the version.
-    pub(crate) fn started(&mut self, id: MemberId) {
+    pub(crate) fn started(&mut self, id: MemberId, history: u64) {
+        if self.history == 0 {
+            self.history = history;
+        }
         if let Ok(seat) = self.seat(id) {
             seat.has_started = true;
         }

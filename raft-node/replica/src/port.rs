@@ -39,6 +39,12 @@ pub(crate) struct Report {
     pub is_well: bool,
     #[prost(message, required, tag = "5")]
     pub membership: Membership,
+    /// As [`Membership::history`], but also while the member applies its log after a start.
+    #[prost(fixed64, tag = "6")]
+    pub history: u64,
+    /// The members that have run, by the log at its start. `membership` has the later ones.
+    #[prost(uint64, repeated, tag = "7")]
+    pub started: Vec<u64>,
 }
 
 /// Asks the members at these URLs for their reports, all at once.
@@ -66,12 +72,18 @@ pub(crate) async fn ask(
 pub(crate) fn report<S: Application>(shared: &Shared<S>) -> Option<Report> {
     let node = shared.node()?;
     let trouble = node.health().borrow().trouble();
+    let membership = shared.membership();
     Some(Report {
         cluster: shared.cluster.0,
         id: shared.id.0,
         applied: node.status().applied,
         is_well: shared.end_reason().is_none() && trouble.is_none(),
-        membership: shared.membership(),
+        history: match membership.history {
+            0 => shared.past.history,
+            history => history,
+        },
+        started: shared.past.started.clone(),
+        membership,
     })
 }
 

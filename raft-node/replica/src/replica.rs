@@ -25,7 +25,7 @@ use crate::{
 
 /// Pause before a request is tried again.
 const RETRY_PAUSE: Duration = Duration::from_millis(20);
-/// How long a read blocks its thread while the state is being changed, and how long it then sleeps.
+/// How long a read blocks its thread while the state is being changed. Most commands take less.
 const LOCK_WAIT: Duration = Duration::from_millis(1);
 
 /// One member of a cluster, with its copy of the state `S`. Clones are handles of the same member.
@@ -103,7 +103,9 @@ impl<S: Application> Replica<S> {
     /// Commands wait while `read` runs, so keep it short.
     pub async fn read<T>(&self, read: impl FnOnce(&S) -> T) -> Result<T, Error> {
         let deadline = self.deadline();
-        self.catch_up(deadline).await?;
+        while let Err(kind) = self.catch_up(deadline).await {
+            self.pause_after(kind.into(), deadline).await?;
+        }
         self.read_by(deadline, read).await
     }
 
@@ -125,7 +127,7 @@ impl<S: Application> Replica<S> {
         self.running.node.leadership()
     }
 
-    /// Whether the disk of this member is full or hangs, and the changes of that.
+    /// Whether the disk of this member is full or hangs, or its application is stuck, and the changes of that.
     pub fn health(&self) -> watch::Receiver<Health> {
         self.running.node.health()
     }
@@ -211,7 +213,7 @@ impl<S: Application> Replica<S> {
             if may_still_apply && token.is_none() {
                 return Err(error);
             }
-            pause_after(error, deadline).await?;
+            self.pause_after(error, deadline).await?;
         }
     }
 
@@ -276,18 +278,49 @@ impl<S: Application> Replica<S> {
     }
 
     async fn read_by<T>(&self, deadline: Instant, read: impl FnOnce(&S) -> T) -> Result<T, Error> {
+        let (shared, mut waiting) = (&self.running.shared, None);
         loop {
             self.check_running()?;
-            if let Some(slot) = self.running.shared.state.try_read_for(LOCK_WAIT)
-                && let Some(state) = &*slot
+            // While any reader waits, the change is known to be slow, and no thread blocks for it.
+            if let Some(slot) = match shared.state_is_free.receiver_count() {
+                0 => shared.state.try_read_for(LOCK_WAIT),
+                _ => shared.state.try_read(),
+            } && let Some(state) = &*slot
             {
+                drop(waiting);
                 return Ok(read(state));
             }
             if Instant::now() >= deadline {
                 return Err(ErrorKind::Timeout.into());
             }
-            sleep(LOCK_WAIT).await;
+            let is_free = waiting.get_or_insert_with(|| shared.state_is_free.subscribe());
+            // Only a command wakes the readers, and it may have ended just before the subscription.
+            let _ = timeout_at(
+                deadline.min(Instant::now() + RETRY_PAUSE),
+                is_free.changed(),
+            )
+            .await;
         }
+    }
+
+    /// Waits before the next try, or returns the error if another one is of no use.
+    async fn pause_after(&self, error: Error, deadline: Instant) -> Result<(), Error> {
+        if !error.is_transient() {
+            return Err(error);
+        }
+        // A member that is behind fails each try at once.
+        let mut health = self.health();
+        let recovered = async { drop(health.wait_for(|now| now.behind().is_none()).await) };
+        tokio::select! {
+            biased;
+            _ = timeout_at(deadline, recovered) => {}
+            _ = self.ended() => {}
+        }
+        if Instant::now() + RETRY_PAUSE * 2 >= deadline {
+            return Err(error);
+        }
+        sleep(RETRY_PAUSE).await;
+        Ok(())
     }
 
     fn check_running(&self) -> Result<(), ErrorKind> {
@@ -310,15 +343,6 @@ impl<S: Application> Replica<S> {
     fn end_of_try(&self, deadline: Instant) -> Instant {
         deadline.min(Instant::now() + self.running.settings.election_timeout * 2)
     }
-}
-
-/// Waits before the next try, or returns the error if another one is of no use.
-async fn pause_after(error: Error, deadline: Instant) -> Result<(), Error> {
-    if !error.is_transient() || Instant::now() + RETRY_PAUSE * 2 >= deadline {
-        return Err(error);
-    }
-    sleep(RETRY_PAUSE).await;
-    Ok(())
 }
 
 impl<S: Application> Clone for Replica<S> {

@@ -4,7 +4,7 @@ use std::{
     future::pending,
     sync::{
         Arc, OnceLock, Weak,
-        atomic::{AtomicU64, Ordering::Relaxed},
+        atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
     },
 };
 
@@ -24,11 +24,28 @@ pub(crate) type Answer<S> = Result<Option<<S as Application>::Output>, ErrorKind
 /// Request ids of one run lie within this distance from its first one, which is random.
 const REQUESTS_MAX: u64 = 1 << 48;
 
+/// What the directory has shown at the start. It is known before the log is applied.
+pub(crate) struct Past {
+    /// As [`Membership::history`].
+    pub history: u64,
+    /// The members that have run. An entry proves that even if it is not committed.
+    pub started: Vec<u64>,
+    /// Whether the log has several first members and nothing else. A wiped member's log looks the same.
+    pub is_blank: bool,
+    /// The URLs that the log has for other members.
+    pub urls: Vec<String>,
+}
+
 pub(crate) struct Shared<S: Application> {
     pub id: MemberId,
     pub cluster: ClusterId,
     /// `None` while a snapshot replaces it, and after the end.
     pub state: RwLock<Option<Box<S>>>,
+    /// Wakes the readers that wait for a slow change of the state. Each of them has a receiver.
+    pub state_is_free: watch::Sender<()>,
+    pub past: Past,
+    /// Whether raft gets the messages of other members. Without them, this member neither votes nor leads others.
+    pub takes_part: AtomicBool,
     /// Set once the node runs. Weak, because the node keeps this.
     pub node: OnceLock<Weak<Node<Answer<S>>>>,
     /// The members after the last applied entry.
@@ -39,11 +56,14 @@ pub(crate) struct Shared<S: Application> {
 }
 
 impl<S: Application> Shared<S> {
-    pub(crate) fn new(id: MemberId, cluster: ClusterId) -> Self {
+    pub(crate) fn new(id: MemberId, cluster: ClusterId, past: Past) -> Self {
         Shared {
             id,
             cluster,
             state: RwLock::new(None),
+            state_is_free: watch::Sender::new(()),
+            past,
+            takes_part: AtomicBool::new(false),
             node: OnceLock::new(),
             membership: RwLock::default(),
             ended: watch::Sender::new(None),

@@ -2,7 +2,7 @@
 //!
 //! It runs on raft's runtime, so that the tasks and sockets belong to that. Whatever blocks has a thread of its own.
 
-use std::sync::Arc;
+use std::sync::{Arc, atomic::Ordering::Relaxed};
 
 use raft_node::{DurableLog, DurableLogOptions, Node, wal::Metadata};
 use tokio::task::spawn_blocking;
@@ -63,9 +63,30 @@ pub(crate) async fn start<S: Application>(
     let client = Client::over(opened.connector.clone(), opened.settings.report_timeout());
     let logged = opened.log.as_ref().map(|log| log.metadata().cluster_id);
     let place = boot::place(&opened.settings, opened.url.as_str(), logged, &client).await?;
+    let (url, known) = (opened.url.to_string(), place.known());
     let running = Arc::new(blocking(move || opened.run(place)).await?);
-    tokio::spawn(running.clone().supervise(listener));
+    let (member, own_url) = (running.clone(), url.clone());
+    let refused = async move {
+        match member.shared.takes_part.load(Relaxed) {
+            true => std::future::pending().await,
+            false => boot::ask_on(&member.settings, &own_url, &member.shared, &client).await,
+        }
+    };
+    tokio::spawn(running.clone().supervise(listener, refused));
     running.settle().await;
+    let members = std::cmp::max_by_key(known, running.shared.membership(), |members| {
+        members.version
+    });
+    // No error: the log may lack a move, and the member may be reached at both URLs.
+    if let Some(own) = members
+        .member(running.shared.id)
+        .filter(|own| own.url != url)
+    {
+        tracing::warn!(
+            local_member_id = %own.id, listen_url = url, member_url = own.url,
+            "the cluster has another URL for this member, so it may never catch up; correct `listen`, or call `set_url`"
+        );
+    }
     Ok(running)
 }
 
@@ -97,6 +118,7 @@ impl<S: Application> Opened<S> {
             metrics,
             ..
         } = self;
+        let known = place.known();
         let (id, cluster) = (settings.id, place.cluster);
         let owner = Metadata {
             node_id: id,
@@ -119,7 +141,10 @@ impl<S: Application> Opened<S> {
             cluster,
         };
         let (state, bookmark, saved) = directory::load(&snapshots, &log, self.state, self.stored)?;
-        let shared = Arc::new(Shared::new(id, cluster));
+        let past = boot::past(id, &bookmark, &log);
+        let is_checked = boot::compare(&settings, &past, &place.reports)?;
+        let shared = Arc::new(Shared::new(id, cluster, past));
+        shared.takes_part.store(is_checked, Relaxed);
         *shared.state.write() = Some(state);
 
         let mut config = TransportConfig::new(id, cluster);
@@ -133,8 +158,8 @@ impl<S: Application> Opened<S> {
         };
         let peers = Transport::start(config, Arc::new(inbound)).map_err(StartError::failed)?;
         // The other member may lag, so its list counts only if it is newer than this member's.
-        if place.known.version > bookmark.membership.version {
-            for member in place.known.members() {
+        if known.version > bookmark.membership.version {
+            for member in known.members() {
                 peers
                     .add_peer(member.id, &[member.url])
                     .map_err(StartError::failed)?;

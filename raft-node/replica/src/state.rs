@@ -49,10 +49,12 @@ pub trait Replicated: Send + Sync + Sized + 'static {
     /// each member that gets to this command, at each start.
     fn apply(&mut self, command: Self::Command) -> Self::Output;
 
-    /// Writes the whole state. `to` is a buffered file. Reads go on meanwhile; commands wait.
+    /// Writes the whole state. `to` is a buffered file. Commands wait meanwhile, and so does a
+    /// [`read`](crate::Replica::read) that must see one of them. [`read_local`](crate::Replica::read_local) goes on.
     fn snapshot(&self, to: &mut dyn Write) -> io::Result<()>;
 
-    /// Reads a snapshot of any member. `from` is a buffered file whose checksum is right. The old state is dropped first.
+    /// Reads a snapshot of any member. `from` is a buffered file whose checksum is right. The old state is dropped first,
+    /// so all reads wait.
     fn restore(from: &mut dyn Read) -> io::Result<Self>;
 }
 

@@ -16,7 +16,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::{
     directory, entry,
-    error::Ended,
+    error::{Ended, StartError},
     metrics::Metrics,
     port::Listener,
     settings::Settings,
@@ -45,13 +45,17 @@ pub(crate) struct Running<S: Application> {
 }
 
 impl<S: Application> Running<S> {
-    /// Serves the other members until this one ends.
-    pub(crate) async fn supervise(self: Arc<Self>, listener: Listener) {
+    /// Serves the other members until this one ends. `refused` returns if an answer of theirs comes too late for the start.
+    pub(crate) async fn supervise(
+        self: Arc<Self>,
+        listener: Listener,
+        refused: impl Future<Output = StartError>,
+    ) {
         let _closed = self.closed.clone().drop_guard();
         let stop = CancellationToken::new();
         let port =
             tokio::spawn(listener.serve(self.shared.clone(), self.peers.clone(), stop.clone()));
-        let ended = self.end().await;
+        let ended = self.end(refused).await;
         let id = self.shared.id;
         match &ended {
             Ended::Failed(reason) => {
@@ -75,7 +79,7 @@ impl<S: Application> Running<S> {
     }
 
     /// Does the work in the background until there is a reason to end.
-    async fn end(&self) -> Ended {
+    async fn end(&self, refused: impl Future<Output = StartError>) -> Ended {
         let background = async {
             tokio::join!(self.announce(), self.metrics.keep_up());
             pending().await
@@ -88,6 +92,11 @@ impl<S: Application> Running<S> {
             },
             ended = self.shared.ended() => return ended,
             _ = self.peers.critical_error() => return Ended::Removed,
+            refusal = refused => match refusal {
+                StartError::LostData(reason) => reason,
+                StartError::Removed => return Ended::Removed,
+                other => return Ended::Failed(other.to_string()),
+            },
             stranger = self.old_member() => {
                 format!("this member has lost data: it has founded its cluster anew, and member {stranger} calls")
             }
@@ -121,6 +130,11 @@ impl<S: Application> Running<S> {
                     .wait_for(|now| now.leader.is_some())
                     .await,
             );
+            // The log must have an entry of a leader first. After a crash, this member would otherwise look wiped.
+            if self.node.read_index().await.is_err() {
+                sleep(pause / 10).await;
+                continue;
+            }
             let request = self.shared.request_id();
             let proposal = self.node.propose(request, entry::started(request, id));
             if !matches!(timeout(pause * 2, proposal).await, Ok(Ok(_))) {

@@ -1,6 +1,6 @@
 //! Raft's messages between the node and the transport, in both directions.
 
-use std::sync::Arc;
+use std::sync::{Arc, atomic::Ordering::Relaxed};
 
 use raft_node::{MemberId, Message};
 use transport_core::raftpb::MessageType;
@@ -24,6 +24,11 @@ pub(crate) struct Inbound<S: Application> {
 
 impl<S: Application> Raft for Inbound<S> {
     async fn process(&self, message: Message) -> Result<(), ProcessError> {
+        if !self.shared.takes_part.load(Relaxed) {
+            return Err(ProcessError::Dropped(
+                "this member still checks its directory".into(),
+            ));
+        }
         let node = self.shared.node().ok_or(ProcessError::Stopped)?;
         let index = message
             .snapshot
@@ -41,6 +46,10 @@ impl<S: Application> Raft for Inbound<S> {
     }
 
     fn try_process(&self, message: Message) -> Tried {
+        if !self.shared.takes_part.load(Relaxed) && message.kind() != Some(MessageType::Snapshot) {
+            // Raft repeats what is lost.
+            return Tried::Done(Ok(()));
+        }
         join::try_step(self.shared.node().as_deref(), message)
     }
 

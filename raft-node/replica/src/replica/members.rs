@@ -5,7 +5,7 @@
 use raft_node::{MemberId, TransferError};
 use tokio::time::{Instant, timeout_at};
 
-use super::{Replica, pause_after};
+use super::Replica;
 use crate::{
     error::{Ended, Error, ErrorKind},
     membership::{Change, Member, Membership, Refusal, check_url},
@@ -139,7 +139,7 @@ impl<S: Application> Replica<S> {
                 _ => {}
             }
             may_still_apply |= error.may_still_apply;
-            pause_after(
+            self.pause_after(
                 Error {
                     may_still_apply,
                     ..error

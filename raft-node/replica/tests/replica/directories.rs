@@ -182,6 +182,90 @@ async fn a_wiped_first_member_is_refused_and_a_removed_one_is_told() {
     }
 }
 
+/// Starts the first members with these ids, and waits until each knows that all of them have run.
+async fn found(member: impl Fn(u64) -> Builder<List>, ids: &[u64]) -> Vec<Replica<List>> {
+    let mut replicas = Vec::new();
+    for id in ids {
+        replicas.push(start(member(*id)).await);
+    }
+    for replica in &replicas {
+        until(|| {
+            replica
+                .members()
+                .iter()
+                .filter(|member| member.has_started)
+                .count()
+                == ids.len()
+        })
+        .await;
+    }
+    replicas
+}
+
+async fn stop(replicas: &[Replica<List>]) {
+    for replica in replicas {
+        replica.stop().await.unwrap();
+    }
+}
+
+#[tokio::test]
+async fn a_member_of_an_earlier_cluster_is_refused() {
+    let (root, members) = (tempfile::tempdir().unwrap(), urls("http", 3));
+    let member = |id| builder(id, root.path()).bootstrap(members.clone());
+    let patient = |id| member(id).election_timeout(Duration::from_secs(30));
+    stop(&found(member, &[1, 2, 3]).await).await;
+
+    for (name, words) in [
+        ("second", "runs in cluster"),
+        ("", "founded with the same settings"),
+    ] {
+        for id in ["1", "2"] {
+            fs::remove_dir_all(root.path().join(id)).unwrap();
+        }
+        let new = found(|id| member(id).cluster_name(name), &[1, 2]).await;
+        let error = refusal(patient(3).cluster_name(name)).await;
+        assert!(
+            matches!(&error, StartError::Mismatch(text) if text.contains(words)),
+            "{error}"
+        );
+        if name.is_empty() {
+            // These settings name no other member, so it asks those of its log while it runs.
+            let alone = builder(3, root.path())
+                .listen(&members[2].1)
+                .election_timeout(Duration::from_secs(30));
+            let reason = match alone.start(List::default()).await {
+                Ok(old) => awaited(old.ended()).await.to_string(),
+                Err(error) => error.to_string(),
+            };
+            assert!(reason.contains(words), "{reason}");
+        }
+        stop(&new).await;
+    }
+}
+
+#[tokio::test]
+async fn a_wiped_member_that_starts_first_does_not_vote() {
+    let (root, members) = (tempfile::tempdir().unwrap(), urls("http", 3));
+    let member = |id| builder(id, root.path()).bootstrap(members.clone());
+    let replicas = found(member, &[1, 2, 3]).await;
+    stop(&replicas[2..]).await;
+    fill(&replicas[0], 0..1).await;
+    stop(&replicas[..2]).await;
+    fs::remove_dir_all(root.path().join("2")).unwrap();
+
+    // The log of this start must not count as its own at the next one.
+    stop(&[start(member(2)).await]).await;
+    let (two, three) = (start(member(2)).await, start(member(3)).await);
+    let ended = awaited(two.ended()).await;
+    assert!(ended.to_string().contains("lost data"), "{ended}");
+    assert_eq!(two.status().term, 1);
+    assert!(two.stop().await.is_err());
+    assert!(matches!(refusal(member(2)).await, StartError::LostData(_)));
+
+    let _one = start(member(1)).await;
+    assert_eq!(list(&three).await, [0]);
+}
+
 #[tokio::test]
 async fn wrong_settings_are_named_and_leave_no_directory() {
     let (root, members) = (tempfile::tempdir().unwrap(), urls("http", 2));

@@ -5,6 +5,7 @@ mod commands;
 mod directories;
 mod members;
 mod own_disk;
+mod slow;
 mod snapshots;
 mod sockets;
 mod support;

@@ -1,9 +1,14 @@
 //! Members on real sockets: TLS, metrics, and a member that moves.
 
-use std::fs;
+use std::{fmt::Debug, fs, sync::Mutex};
 
 use raft_node_replica::{StartError, declared_metrics};
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, IsCa, KeyPair};
+use tracing::{
+    Event, Level, Metadata, Subscriber,
+    field::Field,
+    span::{Attributes, Id, Record},
+};
 
 use crate::{
     addresses::urls,
@@ -110,5 +115,54 @@ async fn a_member_moves_to_another_url_and_all_layers_have_metrics() {
             kind != "summary" && declared.iter().any(|metric| metric.name == name),
             "{line}"
         );
+    }
+}
+
+/// The values of each warning of the crate.
+static WARNINGS: Mutex<Vec<String>> = Mutex::new(Vec::new());
+
+struct Warnings;
+
+impl Subscriber for Warnings {
+    fn enabled(&self, event: &Metadata<'_>) -> bool {
+        *event.level() == Level::WARN && event.target().starts_with("raft_node_replica")
+    }
+
+    fn event(&self, event: &Event<'_>) {
+        let mut text = String::new();
+        event.record(&mut |_: &Field, value: &dyn Debug| text += &format!("{value:?} "));
+        WARNINGS.lock().unwrap().push(text);
+    }
+
+    fn new_span(&self, _: &Attributes<'_>) -> Id {
+        Id::from_u64(1)
+    }
+
+    fn record(&self, _: &Id, _: &Record<'_>) {}
+    fn record_follows_from(&self, _: &Id, _: &Id) {}
+    fn enter(&self, _: &Id) {}
+    fn exit(&self, _: &Id) {}
+}
+
+#[tokio::test]
+async fn a_restart_at_another_url_warns_with_both() {
+    tracing::subscriber::set_global_default(Warnings).unwrap();
+    tracing::callsite::rebuild_interest_cache();
+    let (root, members) = (tempfile::tempdir().unwrap(), urls("http", 2));
+    let (old, new) = (&members[0].1, &members[1].1);
+    for (url, count) in [(old, 0), (old, 0), (new, 1)] {
+        let member = builder(1, root.path()).bootstrap([(1, old)]).listen(url);
+        member
+            .start(List::default())
+            .await
+            .unwrap()
+            .stop()
+            .await
+            .unwrap();
+        let warnings = WARNINGS.lock().unwrap();
+        let own = warnings
+            .iter()
+            .filter(|text| text.contains(old) && text.contains(url));
+        assert_eq!(own.count(), count, "{warnings:?}");
     }
 }
