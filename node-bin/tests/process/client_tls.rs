@@ -1,13 +1,8 @@
 //! Tests of client TLS with real clients.
 
-use std::{
-    fs,
-    io::Write,
-    net::{TcpListener, TcpStream},
-    path::Path,
-    sync::Arc,
-    time::Duration,
-};
+mod monitoring;
+
+use std::{fs, io::Write, net::TcpStream, path::Path, sync::Arc, time::Duration};
 
 use http::HeaderMap;
 use transport_http::{
@@ -19,8 +14,7 @@ use transport_http::{
 use crate::{
     authority::{Authority, Files, LEAF, Leaf},
     backup::{error_of, output_of},
-    cluster::Cluster,
-    member::{MemberProcess, Ports, command, eventually, get, patiently, url},
+    member::{MemberProcess, Ports, command, eventually},
     real_clients::{Curl, CurlResponse, Etcdctl},
 };
 
@@ -108,57 +102,6 @@ fn words(arguments: &[String]) -> Vec<&str> {
 }
 
 #[test]
-fn the_doctor_reads_metrics_and_the_certificate_over_tls() {
-    let files = Files::new(&Authority::new("ca"), LEAF);
-    let secure = Secure::start(&mutual(&files));
-    let (url, flags) = (secure.url(""), certificate_flags(&files));
-    let doctor = [
-        "doctor",
-        "--sample=1s",
-        "--command-timeout=30s",
-        "--only=certificate,files",
-        "--endpoints",
-        &url,
-    ];
-    patiently("judged", || {
-        output_of(&[&doctor[..], &words(&flags)].concat()).ends_with("2 checks: 2 fine\n")
-    });
-}
-
-#[test]
-fn neither_the_doctor_nor_the_console_gives_away_what_tls_protects() {
-    let files = Files::new(&Authority::new("ca"), LEAF);
-    let (plain, metrics) = (
-        TcpListener::bind("127.0.0.1:0").unwrap(),
-        Ports::free().metrics,
-    );
-    let mut flags = mutual(&files);
-    flags.push(format!(
-        "--advertise-client-urls={}",
-        url(plain.local_addr().unwrap().port())
-    ));
-    flags.push(format!("--listen-metrics-urls={}", url(metrics)));
-    let secure = Secure::start(&flags);
-    let (endpoint, flags) = (secure.url(""), certificate_flags(&files));
-    let doctor = [
-        "doctor",
-        "--sample=1s",
-        "--command-timeout=60s",
-        "--only=reach",
-        "--user=root:secret",
-        "--endpoints",
-        &endpoint,
-    ];
-    output_of(&[&doctor[..], &words(&flags)].concat());
-    plain.set_nonblocking(true).unwrap();
-    assert!(plain.accept().is_err(), "the plain URL was dialled");
-
-    let data: serde_json::Value = serde_json::from_str(&get(metrics, "/console/data").1).unwrap();
-    let own = &data["members"][0];
-    assert!(own["id"].is_string() && own["name"] == own["id"], "{own}");
-}
-
-#[test]
 fn one_port_speaks_http_1_1_and_http_2_over_tls() {
     let Some(curl) = Curl::find() else { return };
     let files = Files::new(&Authority::new("ca"), LEAF);
@@ -231,72 +174,6 @@ fn revoked_certificates_and_other_names_are_refused() {
     assert_eq!(request(&good).unwrap().status, 200);
     assert!(request(&revoked).is_err());
     assert!(request(&other).is_err());
-}
-
-#[test]
-fn a_foreign_page_cannot_use_a_client_certificate() {
-    let Some(curl) = Curl::find() else { return };
-    let files = Files::new(&Authority::new("ca"), LEAF);
-    let certificate = certificate_flags(&files);
-    for (cors, named, version) in [
-        ("*", 403, "--http1.1"),
-        ("https://named.example:443", 200, "--http2"),
-    ] {
-        let secure = Secure::start(&[mutual(&files), vec![format!("--cors={cors}")]].concat());
-        let own = format!("origin: {}", secure.url(""));
-        for (header, status) in [
-            ("origin: https://other.example", 403),
-            ("origin: null", 403),
-            ("origin: https://named.example", named),
-            (&own, 200),
-            ("accept: */*", 200),
-        ] {
-            let put = [version, "--header", header, "--data", r#"{"key":"YQ=="}"#];
-            let response = curl.request(
-                &secure.url("/v3/kv/put"),
-                &[&words(&certificate)[..], &put].concat(),
-            );
-            assert_eq!(response.unwrap().status, status, "{version} {header}");
-        }
-        let data = curl.request(
-            &secure.url("/console/data"),
-            &[&words(&certificate)[..], &[version]].concat(),
-        );
-        assert_eq!(data.unwrap().status, 200);
-    }
-}
-
-#[test]
-fn the_console_reads_the_metrics_of_another_member_over_tls() {
-    let Some(curl) = Curl::find() else { return };
-    let (files, cluster) = (
-        Files::new(&Authority::new("ca"), LEAF),
-        Cluster::new(2, &[]),
-    );
-    let _members = [0, 1].map(|at| {
-        let (mut command, url) = (
-            cluster.command(at),
-            format!("https://127.0.0.1:{}", cluster.ports[at].client),
-        );
-        command.args([
-            "--listen-client-urls",
-            &url,
-            "--advertise-client-urls",
-            &url,
-        ]);
-        command
-            .args(mutual(&files))
-            .arg(format!("--enable-console={}", at == 0));
-        MemberProcess::spawn(command, cluster.ports[at])
-    });
-    let url = format!("http://127.0.0.1:{}/console/data", cluster.ports[0].metrics);
-    patiently("read", || {
-        std::thread::sleep(Duration::from_millis(200));
-        let body = curl.request(&url, &[]).map(|response| response.body);
-        let data: serde_json::Value =
-            serde_json::from_str(&body.unwrap_or_default()).unwrap_or_default();
-        (0..2).all(|at| data["members"][at]["numbers"]["kind"] == "ours")
-    });
 }
 
 #[test]
