@@ -323,8 +323,17 @@ fn swapped_data_directories_are_refused() {
     );
 }
 
+/// Waits until this member knows the cluster version. No other one can join before that.
+pub(crate) fn wait_for_cluster_version(ports: Ports) {
+    eventually("with a cluster version", || {
+        let (_, versions) = get(ports.peer, "/version");
+        !versions.contains("\"etcdcluster\":\"not_decided")
+    });
+}
+
 /// Starts a member that was added to the cluster of the first one.
 pub(crate) fn join(name: &str, data: &Path, ports: Ports, first: Ports) -> Command {
+    wait_for_cluster_version(first);
     let list = format!("m={},{name}={}", url(first.peer), url(ports.peer));
     let mut command = command(name, data, ports);
     command.args([

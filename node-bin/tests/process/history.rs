@@ -290,6 +290,7 @@ fn a_learner_can_be_forced_to_become_a_cluster_before_its_database_knows_it() {
         command.args([&list, "--initial-cluster-state=existing", NO_FLUSH]);
         command
     };
+    crate::cluster::wait_for_cluster_version(voter.ports);
     MemberProcess::spawn(learner(), ports).until(SERVING);
     drop(voter);
     is_forced(learner, ports);

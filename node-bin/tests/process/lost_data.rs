@@ -7,8 +7,8 @@ use serde_json::Value;
 
 use crate::{
     backup::output_of,
-    cluster::{Cluster, leader_first},
-    member::{MemberProcess, Ports, SERVING, command, eventually, get, refusal, url},
+    cluster::{Cluster, leader_first, wait_for_cluster_version},
+    member::{MemberProcess, Ports, SERVING, command, eventually, refusal, url},
 };
 
 /// The command of a member whose flags name itself and those before it, as kubeadm writes them.
@@ -27,12 +27,7 @@ fn grow(cluster: &Cluster) -> Vec<MemberProcess> {
     let mut members: Vec<MemberProcess> = Vec::new();
     for (at, ports) in cluster.ports.iter().enumerate() {
         if let Some(first) = members.first() {
-            // A member cannot join before that.
-            eventually("with a cluster version", || {
-                !get(first.ports.peer, "/version")
-                    .1
-                    .contains("\"etcdcluster\":\"not_decided")
-            });
+            wait_for_cluster_version(first.ports);
             eventually("added", || {
                 let request = MemberAddRequest {
                     peer_urls: vec![url(ports.peer)],

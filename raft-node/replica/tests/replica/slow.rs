@@ -12,7 +12,7 @@ use std::{
 };
 
 use futures_util::FutureExt;
-use raft_node_replica::{ErrorKind, Replicated, Trouble, testing::Cluster};
+use raft_node_replica::{Error, ErrorKind, Health, Replicated, Trouble, testing::Cluster};
 
 use crate::support::{PATIENCE, awaited, once, surely, until};
 
@@ -70,18 +70,17 @@ async fn cluster(voters: u64, timeout: Duration, commands: u64) -> (Cluster<Slow
 async fn a_slow_snapshot_causes_only_transient_errors() {
     // A member without others never counts as stuck.
     let (cluster, gate) = cluster(2, Duration::from_millis(500), 20).await;
-    let (replica, stuck) = (cluster.replica(1), ErrorKind::Unwell(Trouble::Stuck));
+    let (replica, stuck) = (cluster.replica(1), Health::Unwell(Trouble::Stuck));
     awaited(async {
-        loop {
+        while *replica.health().borrow() != stuck || !gate.is_reached.load(SeqCst) {
             if let Err(error) = replica.propose(false).await {
                 assert!(error.is_transient(), "{error}");
-                if *error.kind() == stuck && gate.is_reached.load(SeqCst) {
-                    break;
-                }
             }
         }
     })
     .await;
+    // A member of this cluster would fail calls with it only after a minute.
+    assert!(Error::from(ErrorKind::Unwell(Trouble::Stuck)).is_transient());
     let error = replica.read(|_| ()).await.unwrap_err();
     assert!(error.is_transient(), "{error}");
     assert_eq!(replica.read_local(|_| ()).await, Ok(()));
