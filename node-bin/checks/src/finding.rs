@@ -29,7 +29,7 @@ pub struct Finding {
     pub level: Level,
     /// The name of the member that is to blame, if it is one.
     pub member: Option<String>,
-    /// What is wrong.
+    /// The finding in one sentence, such as "n2 has a slow disk".
     pub says: String,
     /// The evidence, in sentences.
     pub because: String,

@@ -60,7 +60,7 @@ struct State {
     known: BTreeMap<MemberId, Known>,
 }
 
-/// What is kept about a member from one survey to the next.
+/// The console keeps this about a member between two surveys.
 #[derive(Default)]
 struct Known {
     /// Only while the member sends no report itself.

@@ -145,7 +145,7 @@ pub enum StartError {
     /// The operating system refuses a directory, an address or a thread.
     #[error("cannot {action}: {source}")]
     Io {
-        /// What was being done, and to what.
+        /// The operation that failed, with its object.
         action: String,
         /// The system's error.
         source: io::Error,

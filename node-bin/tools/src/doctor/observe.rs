@@ -376,7 +376,7 @@ fn alarm(error: &str) -> Option<Alarm> {
     })
 }
 
-/// Dials one URL, whatever a request names.
+/// A connector that always dials this URL. It ignores the URL of the request.
 struct Only(TlsConnector, PeerUrl);
 
 impl Connector for Only {

@@ -24,7 +24,7 @@ const RETRY_PAUSE: Duration = Duration::from_secs(1);
 /// its log grows for ever.
 const FAILURES_MAX: u32 = 30;
 
-/// What is saved of a state.
+/// The saved form of a state, and the snapshots that hold it.
 pub(crate) struct Saved {
     snapshots: Snapshots,
     /// The last snapshot that was written or read, unless the log may no longer reach back to it.

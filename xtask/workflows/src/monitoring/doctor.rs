@@ -90,7 +90,7 @@ fn faulty(server: &Path, program: &Path, fault: Fault, role: Role) -> Outcome<St
     )?;
     let endpoints = cluster.endpoints();
     cluster.make_fault()?;
-    // A disk shows its fault only if somebody writes. Several clients, because an election makes one wait.
+    // A disk shows its fault only under writes. An election blocks a client, so there are several.
     let _load = Puts::start(&endpoints[WELL], 2, 100, 50)?;
     sleep(SETTLING);
     let found = findings(server, &endpoints)?;
