@@ -25,6 +25,8 @@ mod reader;
 mod received;
 mod request;
 mod response;
+#[doc(hidden)]
+pub mod salvage;
 mod store;
 pub mod v2store;
 pub mod version;

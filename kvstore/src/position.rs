@@ -13,7 +13,7 @@ use crate::{
 };
 
 /// Key of the row with the index of the last entry in the backend.
-const CONSISTENT_INDEX: &str = "consistent_index";
+pub(crate) const CONSISTENT_INDEX: &str = "consistent_index";
 /// Key of the row with the term of that entry.
 const TERM: &str = "term";
 /// Key of the row with the raft configuration after that entry.

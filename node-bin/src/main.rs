@@ -109,7 +109,11 @@ async fn run(config: Config) -> ExitCode {
     };
     let running = match started {
         Ok(running) => running,
-        Err(error) => return failed("failed to start the member", error),
+        Err(error) => {
+            let help = error.is_damage().then_some(start::DAMAGE_HELP);
+            tracing::error!(fatal = true, %error, help, "failed to start the member");
+            return ExitCode::FAILURE;
+        }
     };
     let until_ended = async {
         match notify::ready(&running).await {

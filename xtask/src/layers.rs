@@ -38,7 +38,8 @@ const ORDERS: &[(&str, &str)] = &[
     ),
     (
         "kvstore/src",
-        "store
+        "salvage
+        store
         watch
         reader
         image offline received

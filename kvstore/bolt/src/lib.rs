@@ -9,7 +9,7 @@
 
 #![forbid(unsafe_code)]
 
-// `cache` and `files` are shared with `kvstore`. They are not part of the API.
+// `cache`, `files` and `salvage` are shared with `kvstore`. They are not part of the API.
 #[doc(hidden)]
 pub mod cache;
 mod commit;
@@ -23,6 +23,8 @@ mod meta;
 mod node;
 mod open;
 mod page;
+#[doc(hidden)]
+pub mod salvage;
 mod space;
 mod state;
 mod tree;

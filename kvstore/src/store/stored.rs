@@ -29,6 +29,14 @@ pub struct Stored {
 }
 
 impl Stored {
+    pub(crate) fn new(position: Position, membership: Membership, has_keys: bool) -> Stored {
+        Stored {
+            position,
+            membership,
+            has_keys,
+        }
+    }
+
     /// Reads a few rows of a file that no store has open. A missing or empty file counts as a new database.
     pub fn read(path: &Path) -> Result<Stored, OpenError> {
         let read = || -> Result<Stored, RestoreError> {

@@ -37,6 +37,7 @@ mod profiles;
 mod proxies;
 mod proxy_watches;
 mod real_clients;
+mod repair;
 mod restart;
 #[allow(dead_code, reason = "each test uses its part")]
 #[path = "../common/scrape.rs"]

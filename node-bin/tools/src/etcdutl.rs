@@ -17,6 +17,7 @@ use super::{
     migrate::{Migrate, MigrateError},
     output::{self, Format},
     reference,
+    repair::Repair,
     restore::{Restore, RestoreError},
     start_log, words,
 };
@@ -47,6 +48,7 @@ enum Utility {
         data_dir: PathBuf,
     },
     Migrate(Migrate),
+    Repair(Repair),
     /// Prints the version
     Version {
         /// Ignored, as Go's tool does
@@ -162,7 +164,10 @@ pub(crate) fn command() -> Command {
 
 impl Etcdutl {
     fn run(self) -> Result<(), ToolError> {
-        start_log()?;
+        // A repair replays old entries. Their log lines would read like news.
+        if !matches!(self.command, Utility::Repair(_)) {
+            start_log()?;
+        }
         match self.command {
             Utility::Snapshot(snapshot) => snapshot.run()?,
             Utility::Hashkv(hash) => hash.run()?,
@@ -173,6 +178,7 @@ impl Etcdutl {
                 tracing::info!(path = %path.display(), before, after, "finished defragmenting directory");
             }
             Utility::Migrate(migrate) => migrate.run()?,
+            Utility::Repair(repair) => repair.run()?,
             Utility::Version { .. } => {
                 println!("etcdutl version: {}", announced());
                 println!("API version: {}", short(announced()));

@@ -20,6 +20,7 @@ mod password;
 mod progress;
 mod quotes;
 mod reference;
+mod repair;
 mod restore;
 mod save;
 mod words;
@@ -63,6 +64,9 @@ enum ToolError {
     /// A data directory cannot be migrated.
     #[error(transparent)]
     Migrate(#[from] MigrateError),
+    /// A data directory cannot be repaired.
+    #[error(transparent)]
+    Repair(#[from] repair::RepairError),
     /// A request to a member failed.
     #[error(transparent)]
     Client(#[from] ClientError),

@@ -31,3 +31,12 @@ pub(crate) fn while_writing<T>(file: &Path, bytes: u64, work: impl FnOnce() -> T
         work()
     })
 }
+
+/// Names a step on the standard error, and runs it. `work` reports the bytes that it has done, of about `bytes`.
+pub(crate) fn step<T>(name: &str, bytes: u64, work: impl FnOnce(&mut dyn FnMut(u64)) -> T) -> T {
+    eprintln!("{name}");
+    let bar = bar(bytes);
+    let outcome = work(&mut |done| bar.inc(done));
+    bar.finish_and_clear();
+    outcome
+}

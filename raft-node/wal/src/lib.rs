@@ -25,6 +25,8 @@ mod prepare;
 mod remains;
 mod repair;
 mod replay;
+#[doc(hidden)]
+pub mod salvage;
 mod segment;
 pub mod snap;
 mod writer;

@@ -221,7 +221,7 @@ struct MetadataRecord {
     cluster_id: u64,
 }
 
-fn decode_metadata(raw: &[u8]) -> Result<Metadata, String> {
+pub(crate) fn decode_metadata(raw: &[u8]) -> Result<Metadata, String> {
     let record = MetadataRecord::decode(raw).map_err(|e| format!("not metadata: {e}"))?;
     Ok(Metadata {
         node_id: MemberId(record.node_id),
@@ -229,15 +229,15 @@ fn decode_metadata(raw: &[u8]) -> Result<Metadata, String> {
     })
 }
 
-fn decode_state(data: Bytes) -> Result<HardState, String> {
+pub(crate) fn decode_state(data: Bytes) -> Result<HardState, String> {
     raftpb::decode_hard_state(data).map_err(|e| format!("not a hard state: {e}"))
 }
 
-fn decode_snapshot(data: Bytes) -> Result<WalSnapshot, String> {
+pub(crate) fn decode_snapshot(data: Bytes) -> Result<WalSnapshot, String> {
     WalSnapshot::decode(data).map_err(|e| format!("not a snapshot record: {e}"))
 }
 
-fn decode_entry(data: Bytes) -> Result<Entry, String> {
+pub(crate) fn decode_entry(data: Bytes) -> Result<Entry, String> {
     raftpb::decode_entry(data).map_err(|e| format!("not an entry: {e}"))
 }
 

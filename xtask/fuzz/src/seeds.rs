@@ -15,9 +15,9 @@ pub fn seeds(root: &Path, target: &str) -> Vec<(String, Vec<u8>)> {
         "snapshot_envelope" => bodies(&wire, "snapshot-post-head-", &[7]),
         "handshake" => heads(&wire),
         "peer_port" => requests(&wire),
-        "wal" => whole(&root.join("raft-node/wal/tests/fixtures"), "wal"),
+        "wal" | "wal_salvage" => whole(&root.join("raft-node/wal/tests/fixtures"), "wal"),
         "snap" => whole(&root.join("raft-node/wal/tests/fixtures"), "snap"),
-        "bolt" => whole(&root.join("kvstore/tests/fixtures"), "db"),
+        "bolt" | "bolt_salvage" => whole(&root.join("kvstore/tests/fixtures"), "db"),
         "v2store" => whole(&root.join("kvstore/tests/fixtures"), "json"),
         _ => Vec::new(),
     }

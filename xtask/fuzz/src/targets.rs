@@ -7,6 +7,7 @@ mod answer;
 mod decoders;
 mod files;
 mod peer_port;
+mod salvage;
 
 /// The name of a target for `cargo xtask fuzz`, and its function, which panics if an invariant is broken.
 type Target = (&'static str, fn(&[u8]));
@@ -24,6 +25,8 @@ pub const TARGETS: &[Target] = &[
     ("wal", files::wal),
     ("snap", files::snap),
     ("bolt", files::bolt),
+    ("wal_salvage", salvage::wal),
+    ("bolt_salvage", salvage::bolt),
     ("v2store", files::v2store),
 ];
 

@@ -34,6 +34,8 @@ const TARGETS: &[&str] = &[
     "wal",
     "snap",
     "bolt",
+    "wal_salvage",
+    "bolt_salvage",
     "v2store",
 ];
 /// Default time for each target.

@@ -12,6 +12,7 @@ mod installation;
 mod lease;
 mod members;
 mod pairs;
+mod repair;
 mod sockets;
 mod swap;
 pub mod transport;
@@ -145,6 +146,7 @@ const SCENARIOS: &[Scenario] = &[
     scenario("lease", "leases in a mixed cluster", MIXED, lease::lease),
     scenario("auth", "users in a mixed cluster", MIXED, users::users),
     scenario("backup", "backups", &[COMPARED], backup::backup),
+    scenario("repair", "damaged directories", MIXED, repair::repair),
     scenario(
         "corruption",
         "a member with other data",

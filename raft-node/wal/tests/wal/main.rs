@@ -5,6 +5,7 @@ mod crash;
 mod damage;
 mod go;
 mod model;
+mod salvage;
 mod snap;
 mod space;
 mod support;

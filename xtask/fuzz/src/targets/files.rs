@@ -31,7 +31,7 @@ pub fn snap(data: &[u8]) {
     let _ = snap::read(&disk, &dir.join(name));
 }
 
-fn with_file(dir: &Path, name: &str, data: &[u8]) -> FaultDisk {
+pub(super) fn with_file(dir: &Path, name: &str, data: &[u8]) -> FaultDisk {
     let disk = FaultDisk::new(0);
     disk.create_dir(dir)
         .expect("a disk without a plan does not fail");

@@ -1,0 +1,325 @@
+//! Examines the states of a database file that may be damaged, for `etcdutl repair`.
+//!
+//! [`survey`] says what is wrong with each state. [`Rebuilt`] continues one with entries of the log, and saves it.
+//!
+//! Invariant: the file is only read. A state without a [`Flaw`] passes every check of a start.
+
+mod rebuild;
+
+use std::{collections::BTreeMap, fmt};
+
+use bytes::Bytes;
+use transport_core::raftpb::Entry;
+
+pub use self::rebuild::Rebuilt;
+use crate::{
+    apply::{Decoded, check_rows, decode},
+    backend::{Backend, Batch, Bucket, View, memory::MemoryBackend},
+    bolt::salvage::{Gap, Remains, Walk},
+    error::RestoreError,
+    membership::Membership,
+    mvcc::{
+        Revision, RowKey,
+        keyspace::FIRST_REVISION,
+        restore::{FINISHED_COMPACT, SCHEDULED_COMPACT},
+        row,
+    },
+    pb::{
+        etcdserverpb::{PutRequest, TxnRequest, request_op},
+        mvccpb::KeyValue,
+    },
+    position::{CONSISTENT_INDEX, Position},
+    request::Request,
+    store::Stored,
+};
+
+/// What is known of one state of a file.
+pub struct Survey {
+    remains: Remains,
+    list: u64,
+    walk: Walk,
+    /// Length of all rows.
+    bytes: u64,
+    /// The rows of all buckets but `key`, without those of a bucket that does not parse.
+    small_rows: Batch,
+    /// The last row of bucket `key` that is a put.
+    last_put: Option<KeyValue>,
+    /// Its place in the log, and its members.
+    pub stored: Stored,
+    /// The newest revision that it shows.
+    pub revision: i64,
+    /// Empty if the state is whole.
+    pub flaws: Vec<Flaw>,
+}
+
+/// What is wrong with a state.
+#[derive(Clone, Debug)]
+pub enum Flaw {
+    /// No meta names the state. It was found among the pages, and may be old or half written.
+    Unnamed,
+    /// These rows cannot be read.
+    Missing(Gap),
+    /// These rows may have been changed.
+    Doubtful(Gap),
+    /// Revisions between these two are not compacted, and yet absent.
+    Skipped(i64, i64),
+    /// So many rows of bucket `key` are malformed. The first follows this revision.
+    Malformed(u64, i64),
+    /// This bucket does not parse, for this reason.
+    Unparsed(Bucket, String),
+}
+
+/// Surveys the states that the metas name, the newest first. Without a readable one, it takes the newest that the pages
+/// show. `progress` gets the length of each row.
+pub fn survey(remains: &Remains, progress: &mut dyn FnMut(u64)) -> Vec<Survey> {
+    let mut lists = remains.lists().to_vec();
+    lists.dedup();
+    let of = |list| Survey::of(remains, list, progress);
+    let mut surveys: Vec<Survey> = lists.into_iter().map(of).collect();
+    if surveys.iter().all(|survey| survey.walk.buckets.is_empty()) {
+        let mut found = Survey::of(remains, newest_list(remains), progress);
+        found.flaws.insert(0, Flaw::Unnamed);
+        surveys.push(found);
+    }
+    surveys
+}
+
+/// The bucket list with the highest index; a page that does not exist if there is none.
+fn newest_list(remains: &Remains) -> u64 {
+    let mut newest = (0, u64::MAX);
+    remains.walk().strays(&mut |page, bucket, key, value| {
+        if bucket == Some(Bucket::Meta.name().as_bytes()) && key == CONSISTENT_INDEX.as_bytes() {
+            let index = value.try_into().map_or(0, u64::from_be_bytes);
+            newest = newest.max((index, page));
+        }
+    });
+    newest.1
+}
+
+/// The revision and the record of a row of bucket `key`; `None` if they are malformed or do not fit together.
+fn key_row(key: &[u8], value: &[u8]) -> Option<(RowKey, KeyValue)> {
+    let at = RowKey::parse(key)?;
+    row::RowHead::parse(value)?;
+    let record = row::decode(Bytes::copy_from_slice(value)).ok()?;
+    // A restore that raises the revision writes an empty row.
+    let fits = value.is_empty() || at.tombstone || record.mod_revision == at.revision.main;
+    fits.then_some((at, record))
+}
+
+/// What the rows of bucket `key` show.
+struct History {
+    last: Revision,
+    /// The last two neighbours between which a revision is absent.
+    jump: Option<(Revision, Revision)>,
+    last_put: Option<KeyValue>,
+    malformed: Option<(u64, i64)>,
+}
+
+impl History {
+    fn add(&mut self, key: &[u8], value: &[u8]) {
+        let Some((at, record)) = key_row(key, value) else {
+            self.malformed.get_or_insert((0, self.last.main)).0 += 1;
+            return;
+        };
+        let next = Revision::new(self.last.main, self.last.sub + 1);
+        if at.revision != next && at.revision != Revision::after(self.last.main) {
+            self.jump = Some((self.last, at.revision));
+        }
+        self.last = at.revision;
+        if !at.tombstone && !value.is_empty() {
+            self.last_put = Some(record);
+        }
+    }
+}
+
+impl Survey {
+    fn of(remains: &Remains, list: u64, progress: &mut dyn FnMut(u64)) -> Survey {
+        let mut walk = remains.walk();
+        let mut small: BTreeMap<Bucket, Batch> = BTreeMap::new();
+        let (mut compacted, mut bytes) = (0, 0);
+        let mut history = History {
+            last: Revision::new(FIRST_REVISION, 0),
+            jump: None,
+            last_put: None,
+            malformed: None,
+        };
+        walk.state(list, &mut |bucket, key, value| {
+            bytes += (key.len() + value.len()) as u64;
+            progress((key.len() + value.len()) as u64);
+            let Some(bucket) = Bucket::from_name(bucket) else {
+                return;
+            };
+            if bucket == Bucket::Key {
+                return history.add(key, value);
+            }
+            let names = [SCHEDULED_COMPACT, FINISHED_COMPACT].map(str::as_bytes);
+            if bucket == Bucket::Meta && names.contains(&key) {
+                compacted = compacted.max(RowKey::parse(value).map_or(0, |at| at.revision.main));
+            }
+            let rows = small.entry(bucket).or_default();
+            rows.put(bucket, key.to_vec(), value.to_vec());
+        });
+        let mut flaws: Vec<Flaw> = walk.gaps.iter().cloned().map(Flaw::Missing).collect();
+        flaws.extend(
+            history
+                .malformed
+                .map(|(rows, after)| Flaw::Malformed(rows, after)),
+        );
+        let is_skipped = |(_, next): &(Revision, Revision)| {
+            flaws.is_empty() && next.main - i64::from(next.sub == 0) > compacted
+        };
+        let skipped = history.jump.filter(is_skipped);
+        flaws.extend(skipped.map(|(last, next)| Flaw::Skipped(last.main, next.main)));
+        flaws.extend(walk.doubts.iter().cloned().map(Flaw::Doubtful));
+        let mut small_rows = Batch::default();
+        for (bucket, mut rows) in small {
+            match parse(&rows) {
+                Ok(_) => small_rows.ops.append(&mut rows.ops),
+                Err(error) => flaws.push(Flaw::Unparsed(bucket, error.to_string())),
+            }
+        }
+        // Each bucket has parsed alone.
+        let (position, membership) = parse(&small_rows).unwrap_or_default();
+        Survey {
+            remains: remains.clone(),
+            list,
+            walk,
+            bytes,
+            small_rows,
+            stored: Stored::new(position, membership, history.last.main > FIRST_REVISION),
+            revision: history.last.main.max(compacted),
+            last_put: history.last_put,
+            flaws,
+        }
+    }
+
+    /// Whether no meta names it.
+    pub fn is_unnamed(&self) -> bool {
+        matches!(self.flaws.first(), Some(Flaw::Unnamed))
+    }
+
+    /// Bytes of the rows that [`Rebuilt::open`] copies.
+    pub fn bytes_to_copy(&self) -> u64 {
+        if self.flaws.is_empty() { 0 } else { self.bytes }
+    }
+
+    /// Leaves and branches without a checksum. A changed byte in one of their values cannot be seen.
+    pub fn unchecked_pages(&self) -> u64 {
+        self.walk.unchecked_pages
+    }
+
+    /// Whether only an entry that the state should lack has written its last put. Go's engine overwrites the state of
+    /// the older meta during a commit, and the mixture can look whole.
+    pub fn is_ahead_of_its_index<'e>(&self, entries: impl Iterator<Item = &'e Entry>) -> bool {
+        let Some(last) = &self.last_put else {
+            return false;
+        };
+        let mut writers = entries.filter(|entry| match decode(&entry.data) {
+            Ok(Decoded::V3 { request, .. }) => match &request {
+                Request::Put(put) => is_put_of(put, last),
+                Request::Txn(txn) => has_put_of(txn, last),
+                _ => false,
+            },
+            _ => false,
+        });
+        (writers.next()).is_some_and(|first| first.index > self.stored.applied().0)
+    }
+}
+
+fn is_put_of(put: &PutRequest, record: &KeyValue) -> bool {
+    put.key == record.key && put.value == record.value
+}
+
+fn has_put_of(txn: &TxnRequest, record: &KeyValue) -> bool {
+    let mut operations = txn.success.iter().chain(&txn.failure);
+    operations.any(|operation| match &operation.request {
+        Some(request_op::Request::RequestPut(put)) => is_put_of(put, record),
+        Some(request_op::Request::RequestTxn(txn)) => has_put_of(txn, record),
+        _ => false,
+    })
+}
+
+/// Parses the rows as a store would.
+fn parse(rows: &Batch) -> Result<(Position, Membership), RestoreError> {
+    let backend = MemoryBackend::default();
+    backend.commit(rows)?;
+    let view = backend.view()?;
+    let view: &dyn View = &*view;
+    check_rows(view)?;
+    Ok((Position::read(view)?, Membership::load(view)?))
+}
+
+impl fmt::Display for Flaw {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Flaw::Unnamed => f.write_str(
+                "no meta page leads to a state; the newest one among the pages may be old or half written",
+            ),
+            Flaw::Missing(gap) if gap.page == u64::MAX => write!(f, "missing: {}", rows_in(gap)),
+            Flaw::Missing(gap) => {
+                write!(f, "page {}: {}; missing: {}", gap.page, gap.reason, rows_in(gap))
+            }
+            Flaw::Doubtful(gap) => write!(
+                f,
+                "page {} has no checksum, and {}; perhaps changed: {}",
+                gap.page,
+                gap.reason,
+                rows_in(gap)
+            ),
+            Flaw::Skipped(last, next) => {
+                write!(f, "missing: changes between revisions {last} and {next}")
+            }
+            Flaw::Malformed(rows, after) => write!(
+                f,
+                "missing: {rows} malformed row(s) of keys, the first after revision {after}"
+            ),
+            Flaw::Unparsed(bucket, reason) => {
+                write!(f, "{}; missing: {}", reason.escape_debug(), content(*bucket))
+            }
+        }
+    }
+}
+
+/// The first and the last main revision that a gap in bucket `key` may hide; `None` for an open end.
+fn revisions_in(gap: &Gap) -> (i64, Option<i64>) {
+    let revision = |key: &Option<Bytes>| Some(RowKey::parse(key.as_ref()?)?.revision);
+    let last = revision(&gap.to).map(|next| next.main - i64::from(next.sub == 0));
+    (
+        revision(&gap.from).map_or(FIRST_REVISION, |first| first.main),
+        last,
+    )
+}
+
+fn rows_in(gap: &Gap) -> String {
+    let Some(name) = &gap.bucket else {
+        return "the list of buckets, with leases, members, users, roles, and whether auth is on"
+            .into();
+    };
+    match (Bucket::from_name(name), revisions_in(gap)) {
+        (Some(Bucket::Key), (first, Some(last))) => format!("revisions {first} to {last}"),
+        (Some(Bucket::Key), (first, None)) => format!("revisions from {first} on"),
+        (Some(bucket), _) => {
+            let bound = |key: &Option<Bytes>, open: &str| {
+                let key = key.as_ref();
+                key.map_or(open.into(), |key| format!("\"{}\"", key.escape_ascii()))
+            };
+            let (from, to) = (bound(&gap.from, "the first"), bound(&gap.to, "the end"));
+            format!("{}, from {from} to {to}", content(bucket))
+        }
+        (None, _) => format!("rows of bucket \"{}\"", name.escape_ascii()),
+    }
+}
+
+fn content(bucket: Bucket) -> &'static str {
+    match bucket {
+        Bucket::Alarm => "alarms",
+        Bucket::Auth => "whether auth is on (it will be off)",
+        Bucket::AuthRoles => "roles",
+        Bucket::AuthUsers => "users",
+        Bucket::Cluster => "the cluster version",
+        Bucket::Key => "keys",
+        Bucket::Lease => "leases (their keys will not expire)",
+        Bucket::Members | Bucket::MembersRemoved => "members",
+        Bucket::Meta => "the place in the log, and the last compaction",
+    }
+}

@@ -1,0 +1,187 @@
+//! Continues a state with entries of the log, and saves it as a snapshot file.
+
+use std::{fs, path::Path, sync::Arc};
+
+use sha2::{Digest, Sha256};
+use transport_core::{MemberId, raftpb::Entry};
+
+use super::{Flaw, Survey, key_row, revisions_in};
+use crate::{
+    backend::{Backend, BackendError, Batch, Bucket, bolt::BoltBackend},
+    bolt::{
+        disk::{DatabaseFile, Disk, MemoryDisk},
+        salvage::Overlay,
+    },
+    config::StoreConfig,
+    error::OpenError,
+    offline::{OfflineError, SnapshotFile},
+    reader::Reader,
+    store::Store,
+};
+
+/// Bytes of pages, and of rows, that are kept in memory.
+const CACHE_BYTES: usize = 16 << 20;
+/// Bytes of rows per commit, and of the file per write.
+const STEP_BYTES: usize = 8 << 20;
+
+/// A store whose changes go to a scratch file or to memory, never to the source.
+pub struct Rebuilt {
+    store: Store,
+    /// Rows that were taken from pages that no branch names.
+    pub stray_rows: u64,
+}
+
+impl Rebuilt {
+    /// Opens a state, or an empty store. Of a state with flaws it takes the rows that can be read.
+    ///
+    /// `scratch` names a file that must not exist, and that is deleted at once; without it, changes stay in memory.
+    /// `progress` gets the length of each row that is copied.
+    pub fn open(
+        state: Option<&Survey>,
+        scratch: Option<&Path>,
+        progress: &mut dyn FnMut(u64),
+    ) -> Result<Rebuilt, OpenError> {
+        let mut config = StoreConfig::new(scratch.unwrap_or(Path::new("memory")));
+        (config.backend_cache_bytes, config.row_cache_bytes) = (CACHE_BYTES, CACHE_BYTES);
+        // A restore replaces the members, and the quota changes only responses.
+        (config.max_learners, config.quota_bytes) = (usize::MAX, -1);
+        config.hash_compactions = false;
+        // The next call of the store returns the error.
+        config.on_fatal = Arc::new(drop);
+        let mut fill = || -> Result<(BoltBackend, u64), BackendError> {
+            let scratch = scratch_disk(scratch)?;
+            let disk = match state.filter(|state| state.flaws.is_empty()) {
+                Some(whole) => whole.walk.overlay(scratch)?,
+                None => Overlay::empty(scratch),
+            };
+            let backend = BoltBackend::on(disk, CACHE_BYTES)?;
+            let stray_rows = match state.filter(|state| !state.flaws.is_empty()) {
+                Some(damaged) => copy_rows(damaged, &backend, progress)?,
+                None => 0,
+            };
+            Ok((backend, stray_rows))
+        };
+        let (backend, stray_rows) = fill().map_err(|source| OpenError::Backend {
+            path: config.path.clone(),
+            source,
+        })?;
+        let mut store = Store::open_on(config, Arc::new(backend))?;
+        store.defer_reads(|_| false);
+        Ok(Rebuilt { store, stray_rows })
+    }
+
+    /// Applies committed entries. The first must follow the last one applied.
+    pub fn apply(&mut self, entries: &[Entry]) -> Result<(), OpenError> {
+        self.store.apply_alone(MemberId(0), entries)?;
+        Ok(())
+    }
+
+    /// Index and term of the last entry applied.
+    pub fn applied(&self) -> (u64, u64) {
+        self.store.applied()
+    }
+
+    /// A handle for reads.
+    pub fn reader(&self) -> Reader {
+        self.store.reader()
+    }
+
+    /// Writes a snapshot file, and returns its length. `progress` gets the length of each piece.
+    pub fn save(
+        &mut self,
+        path: &Path,
+        progress: &mut dyn FnMut(u64),
+    ) -> Result<u64, OfflineError> {
+        let about = |source| OfflineError::Backend {
+            path: path.into(),
+            source,
+        };
+        let flushed = self.store.flush();
+        flushed.map_err(|error| about(BackendError::Other(error.to_string())))?;
+        let view = self.store.reader().last_commit();
+        let (mut file, mut sum) = (SnapshotFile::create(path)?, Sha256::new());
+        let mut buffer = vec![0; view.image_len().min(STEP_BYTES as u64) as usize];
+        for at in (0..view.image_len()).step_by(STEP_BYTES) {
+            let piece = &mut buffer[..(view.image_len() - at).min(STEP_BYTES as u64) as usize];
+            view.read_image(at, piece).map_err(about)?;
+            sum.update(&*piece);
+            file.write(piece)?;
+            progress(piece.len() as u64);
+        }
+        file.write(&sum.finalize())?;
+        file.finish()
+    }
+}
+
+fn scratch_disk(path: Option<&Path>) -> Result<Box<dyn Disk>, BackendError> {
+    let Some(path) = path else {
+        return Ok(Box::new(MemoryDisk::default()));
+    };
+    fs::File::create_new(path)?;
+    let file = DatabaseFile::open(path);
+    fs::remove_file(path)?;
+    Ok(Box::new(file?))
+}
+
+/// Copies the rows that can be read. Returns how many of them are from pages that no branch names.
+///
+/// A revision is written once, so a row of bucket `key` on a free page is still true history. But a compaction may have
+/// removed it together with the deletion of its key.
+fn copy_rows(
+    state: &Survey,
+    backend: &BoltBackend,
+    progress: &mut dyn FnMut(u64),
+) -> Result<u64, BackendError> {
+    backend.commit(&state.small_rows)?;
+    let (mut batch, mut bytes, mut outcome) = (Batch::default(), 0, Ok(()));
+    let mut add = |key: &[u8], value: &[u8]| {
+        progress((key.len() + value.len()) as u64);
+        batch.put(Bucket::Key, key.to_vec(), value.to_vec());
+        bytes += key.len() + value.len();
+        if bytes >= STEP_BYTES {
+            let full = std::mem::take(&mut batch);
+            bytes = 0;
+            if outcome.is_ok() {
+                outcome = backend.commit(&full);
+            }
+        }
+    };
+    let keys = Bucket::Key.name().as_bytes();
+    let mut walk = state.remains.walk();
+    walk.state(state.list, &mut |bucket, key, value| {
+        if bucket == keys && key_row(key, value).is_some() {
+            add(key, value);
+        }
+    });
+    let mut missing: Vec<(i64, i64)> = Vec::new();
+    for flaw in &state.flaws {
+        match flaw {
+            Flaw::Missing(gap) if gap.bucket.as_deref() == Some(keys) => {
+                let (first, last) = revisions_in(gap);
+                missing.push((first, last.unwrap_or(i64::MAX)));
+            }
+            Flaw::Skipped(last, next) => missing.push((*last, *next)),
+            _ => {}
+        }
+    }
+    if !walk.buckets.iter().any(|name| name == keys) {
+        missing = vec![(0, i64::MAX)];
+    }
+    let mut stray_rows = 0;
+    if !missing.is_empty() {
+        walk.strays(&mut |_, bucket, key, value| {
+            let Some((at, _)) = key_row(key, value).filter(|_| bucket.is_none_or(|b| b == keys))
+            else {
+                return;
+            };
+            let place = missing.partition_point(|(_, last)| *last < at.revision.main);
+            if (missing.get(place)).is_some_and(|(first, _)| *first <= at.revision.main) {
+                stray_rows += 1;
+                add(key, value);
+            }
+        });
+    }
+    outcome?;
+    backend.commit(&batch)?;
+    Ok(stray_rows)
+}

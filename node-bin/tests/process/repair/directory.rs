@@ -1,0 +1,236 @@
+//! Directories that the real log and store have written from a seed, and a model of their keys.
+
+use std::{
+    collections::BTreeMap,
+    fs::{self, File},
+    path::Path,
+    sync::Arc,
+    time::Duration,
+};
+
+use bytes::Bytes;
+use kvstore::{
+    Request, Store, StoreConfig,
+    membership::{Member, json},
+    pb::etcdserverpb::{
+        CompactionRequest, Compare, DeleteRangeRequest, LeaseGrantRequest, LeaseRevokeRequest,
+        PutRequest, RequestHeader, RequestOp, TxnRequest, compare::TargetUnion, request_op,
+    },
+};
+use raft_node::{
+    bootstrap::bootstrap_entries,
+    disk::RealDisk,
+    snap::Snapshotter,
+    wal::{Metadata, Prepare, Wal, WalOptions},
+};
+use rand::{Rng, SeedableRng, rngs::SmallRng};
+use transport_core::{
+    ClusterId, MemberId,
+    raftpb::{Entry, HardState},
+};
+
+use crate::member::eventually;
+
+/// The value, the revision of the last change, and the lease of each key.
+pub(super) type Keys = BTreeMap<Bytes, (Bytes, i64, i64)>;
+
+const OWN: MemberId = MemberId(1);
+
+/// The keys at each revision.
+pub(super) struct Model {
+    pub history: Vec<Keys>,
+    /// The revision of the last entry that a repair must apply.
+    pub committed: i64,
+    lease: i64,
+    compacted: i64,
+}
+
+impl Model {
+    fn revision(&self) -> i64 {
+        self.history.len() as i64 - 1
+    }
+
+    /// A random request, after it has changed the model.
+    fn request(&mut self, random: &mut SmallRng) -> Request {
+        let (revision, before) = (self.revision(), self.history.last().unwrap().clone());
+        let mut keys = before.clone();
+        let key = Bytes::from(format!("key{}", random.random_range(0..40)));
+        let len = [20, 300, 1500, 9000][random.random_range(0..4)];
+        let word = format!("{revision}-{} ", random.random::<u32>());
+        let value = Bytes::from(word.repeat(1 + random.random_range(0..len) / word.len()));
+        let lease = if random.random_bool(0.2) {
+            self.lease
+        } else {
+            0
+        };
+        let put = PutRequest {
+            key: key.clone(),
+            value: value.clone(),
+            lease,
+            ..Default::default()
+        };
+        let request = match random.random_range(0..40) {
+            0 if revision - 5 > self.compacted => {
+                self.compacted = revision - 5;
+                Request::Compaction(CompactionRequest {
+                    revision: self.compacted,
+                    physical: false,
+                })
+            }
+            1..3 if self.lease == 0 => {
+                self.lease = revision;
+                Request::LeaseGrant(LeaseGrantRequest {
+                    id: revision,
+                    ttl: 1000,
+                })
+            }
+            1 => {
+                let id = std::mem::take(&mut self.lease);
+                keys.retain(|_, (_, _, lease)| *lease != id);
+                Request::LeaseRevoke(LeaseRevokeRequest { id })
+            }
+            3..8 => {
+                keys.remove(&key);
+                Request::DeleteRange(DeleteRangeRequest {
+                    key,
+                    ..Default::default()
+                })
+            }
+            // It creates the key only if that does not exist.
+            8..16 => {
+                keys.entry(key.clone())
+                    .or_insert((value, revision + 1, lease));
+                Request::Txn(TxnRequest {
+                    compare: vec![Compare {
+                        key,
+                        target_union: Some(TargetUnion::Version(0)),
+                        ..Default::default()
+                    }],
+                    success: vec![RequestOp {
+                        request: Some(request_op::Request::RequestPut(put)),
+                    }],
+                    failure: Vec::new(),
+                })
+            }
+            _ => {
+                keys.insert(key, (value, revision + 1, lease));
+                Request::Put(put)
+            }
+        };
+        if keys != before {
+            self.history.push(keys);
+        }
+        request
+    }
+}
+
+fn entry(term: u64, index: u64, request: &Request) -> Entry {
+    let header = RequestHeader {
+        id: index,
+        ..Default::default()
+    };
+    Entry {
+        entry_type: 0,
+        term,
+        index,
+        data: request.encode(&header),
+    }
+}
+
+/// Writes the directory of a member that has crashed. Odd seeds have three members, changes of the leader, and received
+/// databases. With every other pair of seeds, the first segments are gone.
+pub(super) fn write(dir: &Path, seed: u64) -> Model {
+    let random = &mut SmallRng::seed_from_u64(seed);
+    let (is_alone, snap_dir) = (seed.is_multiple_of(2), dir.join("member/snap"));
+    fs::create_dir_all(&snap_dir).unwrap();
+    let options = WalOptions {
+        segment_bytes: 48 << 10,
+        segments_max: if seed % 4 < 2 { 0 } else { 3 },
+        prepare: Prepare::Inline,
+        ..WalOptions::default()
+    };
+    let metadata = Metadata {
+        node_id: OWN,
+        cluster_id: ClusterId(7),
+    };
+    let mut wal = Wal::create(
+        Arc::new(RealDisk),
+        &dir.join("member/wal"),
+        metadata,
+        options,
+    )
+    .unwrap();
+    let snapshots = Snapshotter::new(Arc::new(RealDisk), &snap_dir, Default::default());
+    let mut config = StoreConfig::new(snap_dir.join("db"));
+    config.flush_interval = Duration::from_secs(3600);
+    let mut store = Store::open(config).unwrap();
+    let member = |id| {
+        let member = Member {
+            id: MemberId(id),
+            name: format!("n{id}"),
+            peer_urls: vec![format!("http://127.0.0.1:{id}")],
+            ..Member::default()
+        };
+        (member.id, json::member(&member).into())
+    };
+    let members: Vec<_> = (1..=if is_alone { 1 } else { 3 }).map(member).collect();
+    let (mut unapplied, state) = bootstrap_entries(&members);
+    wal.append(Some(&state), &unapplied).unwrap();
+    let mut state = HardState { term: 2, ..state };
+    let mut model = Model {
+        history: vec![Keys::new(); 2],
+        committed: 0,
+        lease: 0,
+        compacted: 0,
+    };
+    for round in 0..8 {
+        for _ in 0..random.random_range(5..30) {
+            if !is_alone && random.random_bool(0.1) {
+                let lost = Request::Put(PutRequest {
+                    key: "never committed".into(),
+                    ..Default::default()
+                });
+                let lost = [1, 2].map(|step| entry(state.term, state.commit + step, &lost));
+                wal.append(Some(&state), &lost).unwrap();
+                state.term += 1;
+            }
+            // As in raft, the hard state beside an entry commits the one before it.
+            let next = [entry(state.term, state.commit + 1, &model.request(random))];
+            wal.append(Some(&state), &next).unwrap();
+            state.commit += 1;
+            unapplied.extend(next);
+        }
+        wal.append(Some(&state), &[]).unwrap();
+        if round == 7 {
+            break;
+        }
+        store
+            .apply_alone(OWN, &std::mem::take(&mut unapplied))
+            .unwrap();
+        eventually("compacted", || {
+            store.reader().finished_compaction() == store.reader().compact_revision()
+        });
+        if round % 2 == 1 {
+            let snapshot = store.snapshot().unwrap();
+            snapshots.save(&snapshot).unwrap();
+            wal.save_snapshot(&snapshot.metadata.unwrap().into())
+                .unwrap();
+            wal.sync().unwrap();
+            wal.release_to(state.commit).unwrap();
+        }
+        if !is_alone && round == 5 {
+            let file = File::create(snap_dir.join(format!("{:016x}.snap.db", state.commit)));
+            store.image().unwrap().write_to(&mut file.unwrap()).unwrap();
+        }
+    }
+    model.committed = model.revision();
+    let last = [1, 2].map(|step| entry(state.term, state.commit + step, &model.request(random)));
+    wal.append(None, &last).unwrap();
+    match is_alone {
+        true => model.committed = model.revision(),
+        false => model.history.truncate(model.committed as usize + 1),
+    }
+    wal.close().unwrap();
+    store.close().unwrap();
+    model
+}

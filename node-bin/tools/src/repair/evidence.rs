@@ -1,0 +1,298 @@
+//! Reads a member's files, and finds the states from which its log can be continued.
+
+use std::{
+    fs, io,
+    path::{Path, PathBuf},
+};
+
+use kvstore::{
+    Stored,
+    bolt::{BoltError, disk::DatabaseFile, salvage::Remains},
+    membership::Membership,
+    salvage::{Survey, survey},
+    v2store,
+};
+use raft_node::{
+    disk::RealDisk,
+    snap::{self, SnapError},
+    wal::salvage::{self, Flaw, LogRemains},
+};
+use transport_core::{
+    MemberId,
+    raftpb::{Entry, EntryType, Snapshot, decode_conf_change},
+};
+
+use super::RepairError;
+use crate::progress;
+
+/// What a member's files show.
+pub(super) struct Evidence {
+    pub log: LogRemains,
+    /// The states to begin with: those of `db`, the newest first, then received ones, then the empty one.
+    pub bases: Vec<Base>,
+    /// The `.snap` files that can be read, the oldest first.
+    snapshots: Vec<Snapshot>,
+    /// What is wrong with whole files. The flaws of the log and of the bases are there.
+    pub findings: Vec<(PathBuf, String)>,
+}
+
+/// A state from which entries are applied.
+pub(super) struct Base {
+    /// Where it is from, for the report.
+    pub name: String,
+    /// `None` for the empty state before the first entry.
+    pub survey: Option<Survey>,
+    /// Why the log must not be applied to it.
+    pub detached: Option<String>,
+    /// Why it is not proved although its pages are sound.
+    pub doubt: Option<&'static str>,
+}
+
+impl Base {
+    pub(super) fn stored(&self) -> Option<&Stored> {
+        self.survey.as_ref().map(|survey| &survey.stored)
+    }
+
+    /// The last entry that it contains; 0 if that is unknown.
+    pub(super) fn index(&self) -> u64 {
+        self.stored().map_or(0, |stored| stored.applied().0)
+    }
+
+    pub(super) fn revision(&self) -> i64 {
+        self.survey.as_ref().map_or(1, |survey| survey.revision)
+    }
+
+    /// Whether it has keys, or may have some on pages that a salvage finds.
+    pub(super) fn may_have_keys(&self) -> bool {
+        self.revision() > 1 || !self.is_whole()
+    }
+
+    pub(super) fn is_whole(&self) -> bool {
+        self.doubt.is_none() && self.survey.as_ref().is_none_or(|s| s.flaws.is_empty())
+    }
+}
+
+impl Evidence {
+    pub(super) fn gather(data_dir: &Path, wal_dir: Option<PathBuf>) -> Result<Self, RepairError> {
+        let (member, is_apart) = (data_dir.join("member"), wal_dir.is_some());
+        let (snap_dir, wal_dir) = (member.join("snap"), wal_dir.unwrap_or(member.join("wal")));
+        let mut evidence = Evidence {
+            log: LogRemains::default(),
+            bases: Vec::new(),
+            snapshots: Vec::new(),
+            findings: Vec::new(),
+        };
+        // First, because its lock shows a member that runs.
+        let has_database = evidence.database(&snap_dir.join("db"))?;
+        let own_states = evidence.bases.len();
+        for file in files(&snap_dir, ".snap.db")?.iter().rev() {
+            evidence.database(file)?;
+        }
+        for file in files(&snap_dir, ".snap")? {
+            match snap::read(&RealDisk, &file) {
+                Ok(snapshot) => evidence.snapshots.push(snapshot),
+                Err(SnapError::Broken { reason, .. }) => evidence.note(&file, reason),
+                Err(error) => evidence.note(&file, error),
+            }
+        }
+        let bytes = files(&wal_dir, ".wal")?
+            .iter()
+            .map(|file| length(file))
+            .sum();
+        let read = |done: &mut dyn FnMut(u64)| salvage::read(&RealDisk, &wal_dir, done);
+        evidence.log = progress::step(&format!("reading {}", wal_dir.display()), bytes, read)?;
+        if evidence.log.segments == 0 {
+            if !has_database && evidence.bases.is_empty() {
+                return Err(RepairError::NoMember(data_dir.into()));
+            }
+            evidence.note(
+                &wal_dir,
+                "there is no log; if it is elsewhere, set --wal-dir",
+            );
+        }
+        // The server leaves this file empty while a restored database runs with its own log.
+        let started = fs::metadata(snap_dir.join("db.started"));
+        let is_own_log = started.map_or(!is_apart, |file| file.len() == 0);
+        let mut bases = std::mem::take(&mut evidence.bases);
+        for (place, base) in bases.iter_mut().enumerate() {
+            let Some(survey) = &base.survey else { continue };
+            base.detached = evidence.difference(survey, is_own_log);
+            let may_be_older = place < own_states && (place > 0 || own_states == 1);
+            if may_be_older
+                && survey.unchecked_pages() > 0
+                && survey.is_ahead_of_its_index(evidence.entries())
+            {
+                base.doubt = Some("a later commit has overwritten a part of it");
+            }
+        }
+        evidence.bases = bases;
+        if evidence.begins_empty() {
+            evidence.bases.push(Base {
+                name: "the log from its first entry".into(),
+                survey: None,
+                detached: None,
+                doubt: None,
+            });
+        }
+        Ok(evidence)
+    }
+
+    fn note(&mut self, file: &Path, finding: impl ToString) {
+        self.findings.push((file.into(), finding.to_string()));
+    }
+
+    /// Adds the states of a database file. Returns whether it exists.
+    fn database(&mut self, file: &Path) -> Result<bool, RepairError> {
+        let remains = match DatabaseFile::open_to_read(file).and_then(Remains::on) {
+            Ok(remains) => remains,
+            Err(BoltError::Locked) => return Err(RepairError::Running(file.into())),
+            Err(BoltError::Io(error)) if error.kind() == io::ErrorKind::NotFound => {
+                self.note(file, "it is missing");
+                return Ok(false);
+            }
+            Err(BoltError::Io(source)) => {
+                let path = file.into();
+                return Err(RepairError::Open { path, source });
+            }
+            Err(_) => {
+                self.note(file, "no page of it can be read");
+                return Ok(true);
+            }
+        };
+        match remains.lists().len() {
+            0 => self.note(file, "both meta pages are invalid"),
+            1 => self.note(file, "one of the two meta pages is invalid"),
+            _ => {}
+        }
+        let read = |done: &mut dyn FnMut(u64)| survey(&remains, done);
+        let name = file.display();
+        let surveys = progress::step(&format!("reading {name}"), 2 * length(file), read);
+        for (place, survey) in surveys.into_iter().enumerate() {
+            self.bases.push(Base {
+                name: match place {
+                    0 => name.to_string(),
+                    _ if survey.is_unnamed() => format!("{name} (state without a meta page)"),
+                    _ => format!("{name} (older state)"),
+                },
+                survey: Some(survey),
+                detached: None,
+                doubt: None,
+            });
+        }
+        Ok(true)
+    }
+
+    fn entries(&self) -> impl Iterator<Item = &Entry> {
+        self.log.committed.values().chain(&self.log.uncommitted)
+    }
+
+    /// Whether the log has the whole history. That of a restored member also begins at index 1, but then has a snapshot in
+    /// term 1, and its data is in the database alone.
+    fn begins_empty(&self) -> bool {
+        let recorded = self.log.snapshots.iter().map(|s| (s.index, s.term));
+        let saved = self.snapshots.iter().flat_map(|s| &s.metadata);
+        let mut snapshots = recorded.chain(saved.map(|s| (s.index, s.term)));
+        // A hole could hide that record.
+        let is_first = |file: &Path| file.ends_with(format!("{0:016x}-{0:016x}.wal", 0));
+        let has_hole =
+            |(file, flaw): &(PathBuf, Flaw)| is_first(file) && !matches!(flaw, Flaw::End(_));
+        self.log.committed.contains_key(&1)
+            && !snapshots.any(|(index, term)| index > 0 && term == 1)
+            && !self.log.flaws.iter().any(has_hole)
+            && !self
+                .bases
+                .iter()
+                .flat_map(Base::stored)
+                .any(Stored::is_restored)
+    }
+
+    /// Why the log is not that of this state, by the rules of a start.
+    fn difference(&self, survey: &Survey, is_own_log: bool) -> Option<String> {
+        let (stored, log) = (&survey.stored, &self.log);
+        let (index, term) = stored.applied();
+        if index == 0 {
+            let has_data = survey.revision > 1 || !survey.flaws.is_empty() || !self.begins_empty();
+            return has_data.then(|| "its place in the log is unknown".into());
+        }
+        let logged = log.committed.get(&index).map(|entry| entry.term);
+        let is_restored_log = log
+            .snapshots
+            .iter()
+            .any(|s| (s.index, s.term) == (index, 1));
+        if let Some(logged) = logged.filter(|logged| *logged < term && !is_restored_log) {
+            return Some(format!(
+                "entry {index} has term {term} in it, but {logged} in the log"
+            ));
+        }
+        if stored.is_restored() && !(is_own_log && is_restored_log) {
+            return Some("it was restored from a backup, and the log may be older".into());
+        }
+        let states = log.snapshots.iter().flat_map(|s| &s.conf_state);
+        let changes = self
+            .entries()
+            .filter(|entry| entry.kind() == Some(EntryType::ConfChange));
+        let changed = changes.filter_map(|entry| decode_conf_change(entry.data.clone()).ok());
+        let mut named = (states.flat_map(|state| state.voters.iter().copied()))
+            .chain(changed.map(|change| change.node_id))
+            .map(MemberId)
+            .chain([log.owner?.node_id]);
+        let members = stored.membership();
+        let is_known = |id| members.member(id).is_some() || members.is_removed(id);
+        (members.members().len() > 0 && !named.any(is_known))
+            .then(|| "it knows no member of the log's cluster".into())
+    }
+
+    /// The committed entries that follow a base without a gap.
+    pub(super) fn after<'e>(&'e self, base: &Base) -> impl Iterator<Item = &'e Entry> + use<'e> {
+        let (index, is_attached) = (base.index(), base.detached.is_none());
+        let later = self.log.committed.range(index.saturating_add(1)..).zip(1..);
+        let next = later.take_while(move |((at, _), count)| is_attached && **at - index == *count);
+        next.map(|((_, entry), _)| entry)
+    }
+
+    /// The last committed entry that a base can be continued to.
+    pub(super) fn reach(&self, base: &Base) -> u64 {
+        base.index() + self.after(base).count() as u64
+    }
+
+    /// The last entry that any file shows as committed.
+    pub(super) fn commit(&self) -> u64 {
+        let stored = self.bases.iter().map(Base::index);
+        let saved = self.snapshots.iter().map(Snapshot::index);
+        stored.chain(saved).fold(self.log.commit, u64::max)
+    }
+
+    /// The members by the newest file that names any.
+    pub(super) fn membership(&self) -> Membership {
+        let stored = self.bases.iter().flat_map(Base::stored);
+        let stored = stored.map(|stored| (stored.applied().0, stored.membership().clone()));
+        let saved = self.snapshots.iter();
+        let saved = saved.filter_map(|s| Some((s.index(), v2store::parse(&s.data).ok()?)));
+        let known = saved
+            .chain(stored)
+            .filter(|(_, all)| all.members().len() > 0);
+        known.max_by_key(|(index, _)| *index).unwrap_or_default().1
+    }
+}
+
+fn length(file: &Path) -> u64 {
+    fs::metadata(file).map_or(0, |file| file.len())
+}
+
+/// The complete files of a directory that have this ending, by ascending name.
+fn files(dir: &Path, ending: &str) -> Result<Vec<PathBuf>, RepairError> {
+    let entries = match fs::read_dir(dir).and_then(Iterator::collect::<io::Result<Vec<_>>>) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
+        entries => entries.map_err(|source| RepairError::Open {
+            path: dir.into(),
+            source,
+        })?,
+    };
+    let names = entries
+        .iter()
+        .filter_map(|entry| entry.file_name().into_string().ok());
+    let names = names.filter(|name| name.ends_with(ending) && !name.starts_with("tmp"));
+    let mut files: Vec<PathBuf> = names.map(|name| dir.join(name)).collect();
+    files.sort();
+    Ok(files)
+}

@@ -1,0 +1,285 @@
+//! The words of the report. Text from the member's files is escaped, so it cannot control a terminal or a shell.
+
+use std::{path::Path, time::SystemTime};
+
+use kvstore::{
+    membership::{Member, Membership},
+    pb::etcdserverpb::RangeRequest,
+};
+
+use super::{
+    choice::Built,
+    evidence::{Base, Evidence},
+};
+use crate::output;
+
+/// Flaws that are listed for one state, unless it is the result.
+const FLAWS_MAX: usize = 10;
+/// The restore command raises the revision by this: more than a week of 1000 writes a second.
+const BUMP: u64 = 1_000_000_000;
+
+fn section(title: &str, lines: &[String]) -> String {
+    let lines: String = lines.iter().map(|line| format!("  {line}\n")).collect();
+    format!("\n{title}\n{lines}")
+}
+
+fn flaws(base: &Base) -> Vec<String> {
+    let flaws = base.survey.iter().flat_map(|survey| &survey.flaws);
+    let flaws = flaws.map(ToString::to_string);
+    flaws.chain(base.doubt.map(Into::into)).collect()
+}
+
+/// What is damaged.
+pub(super) fn findings(evidence: &Evidence) -> String {
+    let of_files = evidence.findings.iter().cloned();
+    let of_log = evidence
+        .log
+        .flaws
+        .iter()
+        .map(|(file, flaw)| (file.clone(), flaw.to_string()));
+    let mut lines: Vec<String> = (of_files.chain(of_log))
+        .map(|(file, finding)| format!("{}: {finding}", file.display()))
+        .collect();
+    let mut listed = Vec::new();
+    for base in &evidence.bases {
+        let (name, flaws) = (&base.name, flaws(base));
+        // The states of one file share most pages.
+        if flaws != listed {
+            lines.extend(
+                flaws
+                    .iter()
+                    .take(FLAWS_MAX)
+                    .map(|flaw| format!("{name}: {flaw}")),
+            );
+            if flaws.len() > FLAWS_MAX {
+                lines.push(format!("{name}: and {} more", flaws.len() - FLAWS_MAX));
+            }
+        }
+        if let Some(reason) = base.detached.as_ref().filter(|_| base.may_have_keys()) {
+            lines.push(format!("{name}: the log cannot continue it: {reason}"));
+        }
+        listed = flaws;
+    }
+    let log = &evidence.log;
+    let last = log
+        .committed
+        .keys()
+        .last()
+        .into_iter()
+        .chain(log.uncommitted.back().map(|e| &e.index));
+    let last = last
+        .chain(log.snapshots.iter().map(|snapshot| &snapshot.index))
+        .max();
+    if let Some(last) = last.filter(|last| **last < evidence.commit()) {
+        lines.push(format!(
+            "the log ends at entry {last}, but entry {} was committed",
+            evidence.commit()
+        ));
+    }
+    let newest = evidence.bases.iter().map(|base| evidence.reach(base)).max();
+    if let Some(reach) = newest.filter(|reach| log.committed.keys().last() > Some(reach)) {
+        lines.push(format!(
+            "the log lacks entry {}, which the database needs next",
+            reach + 1
+        ));
+    }
+    if lines.is_empty() {
+        lines.push("none found".into());
+    }
+    section("Damage", &lines)
+}
+
+fn members(evidence: &Evidence, membership: &Membership) -> String {
+    let owner = evidence.log.owner;
+    let line = |member: &Member| {
+        let is_own = owner.is_some_and(|owner| owner.node_id == member.id);
+        format!(
+            "{} {:?} at {}{}{}",
+            member.id,
+            member.name,
+            member.peer_urls.join(",").escape_debug(),
+            if member.is_learner { ", a learner" } else { "" },
+            if is_own { " (this member)" } else { "" },
+        )
+    };
+    let mut lines: Vec<String> = membership.members().map(line).collect();
+    if lines.is_empty() {
+        lines.push("no file names them".into());
+    }
+    let cluster = owner.map(|owner| format!(" of cluster {}", owner.cluster_id));
+    section(&format!("Members{}", cluster.unwrap_or_default()), &lines)
+}
+
+/// The members, if no state could be built.
+pub(super) fn without_state(evidence: &Evidence) -> String {
+    members(evidence, &evidence.membership())
+}
+
+/// The members, what the state is made of, and what it lacks.
+pub(super) fn state(evidence: &Evidence, best: &Built<'_>) -> String {
+    let reader = best.store.reader();
+    let membership = match reader.membership() {
+        known if known.members().len() > 0 && best.store.applied().0 >= evidence.commit() => {
+            (*known).clone()
+        }
+        known => Some(evidence.membership())
+            .filter(|newest| newest.members().len() > 0)
+            .unwrap_or_else(|| (*known).clone()),
+    };
+    let data = section("Data", &data(best));
+    let losses = section("What would be lost", &losses(evidence, best, &membership));
+    members(evidence, &membership) + &data + &losses
+}
+
+fn data(best: &Built<'_>) -> Vec<String> {
+    let (reader, base) = (best.store.reader(), best.base);
+    let all = RangeRequest {
+        key: vec![0].into(),
+        range_end: vec![0].into(),
+        count_only: true,
+        ..RangeRequest::default()
+    };
+    let (revision, keys) = (
+        reader.revision(),
+        reader.range(&all).map_or(0, |all| all.count),
+    );
+    let mut lines = vec![match best.is_proved() {
+        true => format!("The data is whole up to revision {revision}, with {keys} key(s)."),
+        false => format!(
+            "The data is NOT whole. What can be read ends at revision {revision}, with {keys} key(s)."
+        ),
+    }];
+    let applied = best.store.applied().0 - base.index();
+    lines.push(format!(
+        "Source: {}, and {applied} later entries of the log.",
+        base.name
+    ));
+    if best.unmarked > 0 {
+        lines.push(format!(
+            "The log does not mark the last {} of them as committed. They count, because this member was the only voter.",
+            best.unmarked
+        ));
+    }
+    lines.extend(best.witness.map(|(other, agrees)| match agrees {
+        true => format!("Checked: {} leads to the same data.", other.name),
+        false => format!(
+            "But {} leads to other data. One of them is damaged, and nothing shows which.",
+            other.name
+        ),
+    }));
+    let unchecked = base
+        .survey
+        .as_ref()
+        .map_or(0, |survey| survey.unchecked_pages());
+    if unchecked > 0 {
+        lines.push(format!(
+            "{unchecked} page(s) have no checksum, as all that Go's server writes. A changed byte in a value may not show."
+        ));
+    }
+    for alarm in reader.alarms() {
+        let name = alarm.alarm().as_str_name();
+        lines.push(format!(
+            "The alarm {name} of member {:x} is on, and stays on after a restore.",
+            alarm.member_id
+        ));
+    }
+    lines
+}
+
+fn losses(evidence: &Evidence, best: &Built<'_>, membership: &Membership) -> Vec<String> {
+    let (applied, commit) = (best.store.applied().0, evidence.commit());
+    let mut lines = flaws(best.base);
+    if best.store.stray_rows > 0 {
+        lines.push(format!(
+            "{} row(s) for these gaps were found on pages that nothing refers to. The gaps may be smaller, or closed.",
+            best.store.stray_rows
+        ));
+    }
+    if !best.base.is_whole() {
+        lines.push("Keys may be missing, have old values, or be back after their deletion.".into());
+        if applied > best.base.index() {
+            lines.push("The entries of the log were applied to that. Their results and revisions may differ from the first time.".into());
+        }
+    }
+    if commit > applied {
+        lines.push(format!(
+            "The committed entries {} to {commit}.",
+            applied + 1
+        ));
+    }
+    let revision = best.store.reader().revision();
+    let newest = evidence.bases.iter().map(Base::revision).max();
+    if let Some(newest) = newest.filter(|newest| *newest > revision) {
+        lines.push(format!(
+            "The revisions after {revision}: a damaged state shows revision {newest}."
+        ));
+    }
+    let is_newer = |base: &Base| {
+        !base.is_whole() && (evidence.reach(base) > applied || base.revision() > revision)
+    };
+    if evidence.bases.iter().any(is_newer) {
+        lines.push("--salvage reaches further, but its data is not whole.".into());
+    }
+    let later = evidence.log.uncommitted.iter();
+    match later.filter(|entry| entry.index > applied.max(commit)).count() {
+        0 => {}
+        count => lines.push(format!(
+            "The last {count} entries of the log, which it does not mark as committed. They may have been acknowledged."
+        )),
+    }
+    if lines.is_empty() {
+        lines.push("Nothing that these files show.".into());
+    }
+    lines.push("If the log has lost its end, later writes have left no trace.".into());
+    if membership.members().len() > 1 {
+        lines.push("Other members may have more. If a majority of them works, replace this member instead.".into());
+    }
+    lines
+}
+
+/// The command that makes a cluster of one from the output.
+pub(super) fn saved(evidence: &Evidence, best: &Built<'_>, file: &Path, bytes: u64) -> String {
+    let id = evidence
+        .log
+        .owner
+        .map(|owner| owner.node_id)
+        .unwrap_or_default();
+    let own = best.store.reader().member(id);
+    let own = own.or_else(|| evidence.membership().member(id).cloned());
+    let own = own.unwrap_or_default();
+    let name = Some(&own.name[..])
+        .filter(|name| !name.is_empty())
+        .unwrap_or("default");
+    let urls = match &own.peer_urls[..] {
+        [] => vec!["http://localhost:2380".into()],
+        urls => urls.to_vec(),
+    };
+    let cluster: Vec<String> = urls.iter().map(|url| format!("{name}={url}")).collect();
+    let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
+    let command = format!(
+        "etcdutl snapshot restore {} --data-dir NEW_DIR --name {} --initial-cluster {} --initial-advertise-peer-urls {} \
+         --initial-cluster-token repaired-{} --bump-revision {BUMP} --mark-compacted",
+        for_shell(&Path::new(".").join(file).to_string_lossy()),
+        for_shell(name),
+        for_shell(&cluster.join(",")),
+        for_shell(&urls.join(",")),
+        now.as_secs(),
+    );
+    let title = format!(
+        "Wrote {} ({}). Stop all old members, and keep their directories. This makes a new cluster of one:",
+        file.display(),
+        output::bytes(bytes)
+    );
+    section(&title, &[command])
+}
+
+fn for_shell(word: &str) -> String {
+    let is_plain = |letter: char| letter.is_ascii_alphanumeric() || "-_./:=,@".contains(letter);
+    match word.chars().all(is_plain) {
+        true => word.into(),
+        false => format!(
+            "'{}'",
+            word.replace(char::is_control, "?").replace('\'', r"'\''")
+        ),
+    }
+}

@@ -1,0 +1,321 @@
+//! Reads what is left of a damaged log, for `etcdutl repair`.
+//!
+//! A *run* is a sequence of records with an unbroken crc. After a bad spot, the crc that the next frame names begins a
+//! new run.
+//!
+//! Invariant: an entry counts as committed only if a hard state in its own run says so. Across a bad spot, a lost record
+//! may have replaced it. Nothing here writes, and the time is in proportion to the files.
+
+use std::{
+    collections::{BTreeMap, VecDeque},
+    fmt,
+    ops::Range,
+    path::{Path, PathBuf},
+};
+
+use bytes::Bytes;
+use transport_core::raftpb::{Entry, EntryType, HardState};
+
+use super::{
+    Metadata, WalError, WalSnapshot,
+    frame::{self, LENGTH_BYTES, Length, RecordType},
+    replay::{decode_entry, decode_metadata, decode_snapshot, decode_state, follows},
+    segment::{self, SegmentName},
+};
+use crate::disk::{Access, Disk, DiskFile, During, read_full};
+
+/// Size of a read after a larger one has failed, and of a search for data.
+const BLOCK_BYTES: usize = 4096;
+/// Records up to this size are decoded without a look at their first bytes. They may lack empty fields.
+const SMALL_BYTES: u64 = 16;
+
+/// What can be read of a log.
+#[derive(Debug, Default)]
+pub struct LogRemains {
+    /// Number of segment files.
+    pub segments: usize,
+    /// The member that wrote it.
+    pub owner: Option<Metadata>,
+    /// The entries that are known to be committed, by index. There may be gaps.
+    pub committed: BTreeMap<u64, Entry>,
+    /// The last entries, which no hard state covers. They have no gap.
+    pub uncommitted: VecDeque<Entry>,
+    /// The highest index that any record names as committed.
+    pub commit: u64,
+    /// The records of snapshots.
+    pub snapshots: Vec<WalSnapshot>,
+    /// What is wrong with the files.
+    pub flaws: Vec<(PathBuf, Flaw)>,
+}
+
+/// What is wrong with a segment.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Flaw {
+    /// The segment before it is missing, or has lost its end.
+    Detached,
+    /// It has no valid record.
+    Empty,
+    /// These bytes are unusable, and more records follow.
+    Hole(Range<usize>),
+    /// The bytes from this offset on are unusable.
+    End(usize),
+    /// It was written by another member.
+    Foreign,
+    /// It has a record that raft cannot have written there.
+    Impossible,
+}
+
+impl fmt::Display for Flaw {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Flaw::Detached => f.write_str("records before this file are missing"),
+            Flaw::Empty => f.write_str("it has no valid record"),
+            Flaw::Hole(Range { start, end }) => write!(f, "bytes {start} to {end} are unusable"),
+            Flaw::End(at) => write!(f, "it ends in a torn or damaged record at byte {at}"),
+            Flaw::Foreign => f.write_str("it belongs to another member"),
+            Flaw::Impossible => f.write_str("a record contradicts others"),
+        }
+    }
+}
+
+/// Reads all segments in `dir`, which may be missing. `progress` gets the number of bytes after each.
+///
+/// # Errors
+/// A file cannot be opened. Bad sectors count as damage.
+pub fn read(
+    disk: &dyn Disk,
+    dir: &Path,
+    progress: &mut dyn FnMut(u64),
+) -> Result<LogRemains, WalError> {
+    let mut reader = Reader::default();
+    for name in segment::list(disk, dir)? {
+        let path = dir.join(name.to_string());
+        let file = disk.open(&path, Access::Read).during("open", &path)?;
+        let size = file.size().during("measure", &path)?;
+        reader.segment(name, &path, &content(&*file, size as usize));
+        progress(size);
+    }
+    Ok(reader.finish(dir))
+}
+
+/// The bytes of a file, with zeros for what the disk cannot read.
+fn content(file: &dyn DiskFile, size: usize) -> Bytes {
+    let mut bytes = vec![0; size];
+    if read_full(file, &mut bytes, 0).is_err() {
+        for (block, at) in bytes.chunks_mut(BLOCK_BYTES).zip(0..) {
+            if read_full(file, block, at * BLOCK_BYTES as u64).is_err() {
+                block.fill(0);
+            }
+        }
+    }
+    bytes.into()
+}
+
+/// Records of one segment with an unbroken crc.
+struct Run {
+    place: Range<usize>,
+    /// The crc before the first record, and after the last.
+    crcs: (u32, u32),
+    records: Vec<(RecordType, Bytes)>,
+}
+
+/// The first and the last run of a segment, and the end of its data. Runs between them are left out: they may be bytes
+/// of a value, or of a page that belongs elsewhere.
+fn runs(bytes: &Bytes) -> (Vec<Run>, usize) {
+    let mut blocks = bytes.chunks(BLOCK_BYTES);
+    let last = blocks.rposition(|block| block != &[0; BLOCK_BYTES][..block.len()]);
+    let end = last.map_or(0, |last| bytes.len().min((last + 1) * BLOCK_BYTES));
+    let end = (bytes[..end].iter().rposition(|byte| *byte != 0)).map_or(0, |last| last + 1);
+    let mut runs: Vec<Run> = Vec::new();
+    let (mut at, mut before) = (0, None);
+    while at < end {
+        let Some((kind, crc, data, next)) = frame_at(bytes, at) else {
+            (at, before) = (at + LENGTH_BYTES, None);
+            continue;
+        };
+        if at == 0 && kind == RecordType::Crc {
+            before = Some(crc);
+        }
+        let follows = |before: &u32| crc32c::crc32c_append(*before, &data) == crc;
+        if let Some(before) = before.filter(follows) {
+            match runs.last_mut().filter(|run| run.place.end == at) {
+                Some(run) => {
+                    (run.place.end, run.crcs.1) = (next, crc);
+                    run.records.push((kind, data));
+                }
+                None => {
+                    runs.retain(|run| run.place.start == 0);
+                    runs.push(Run {
+                        place: at..next,
+                        crcs: (before, crc),
+                        records: vec![(kind, data)],
+                    });
+                }
+            }
+        }
+        (at, before) = (next, Some(crc));
+    }
+    (runs, end)
+}
+
+/// The type, crc and data of the record whose frame is at `at`, and the offset of the next frame. The crc is not checked.
+fn frame_at(bytes: &Bytes, at: usize) -> Option<(RecordType, u32, Bytes, usize)> {
+    let (length, rest) = bytes.get(at..)?.split_first_chunk()?;
+    let Length::Frame { record, padding } = frame::decode_length(*length) else {
+        return None;
+    };
+    let body = rest.get(..usize::try_from(record).ok()?)?;
+    if record > SMALL_BYTES && frame::record_len(body) != Ok(record) {
+        return None;
+    }
+    let decoded = frame::decode_record(body)?;
+    let next = at + LENGTH_BYTES + body.len() + padding as usize;
+    let data = bytes.slice_ref(&body[decoded.data]);
+    let kind = RecordType::from_number(decoded.kind)?;
+    Some((kind, decoded.crc, data, next))
+}
+
+#[derive(Default)]
+struct Reader {
+    log: LogRemains,
+    /// The number of the last segment, and the crc at its end if that is sound.
+    before: Option<(u64, Option<u32>)>,
+    /// The last hard state of this run.
+    state: HardState,
+    /// The lowest index at which two runs name different entries as committed.
+    disputed: Option<u64>,
+}
+
+impl Reader {
+    fn segment(&mut self, name: SegmentName, path: &Path, bytes: &Bytes) {
+        self.log.segments += 1;
+        let (runs, end) = runs(bytes);
+        let before = self.before.replace((name.seq, None));
+        let mut flaws = Vec::new();
+        let records = runs.iter().flat_map(|run| &run.records);
+        let mut owners = records.filter(|(kind, _)| *kind == RecordType::Metadata);
+        let owner = owners.find_map(|(_, data)| decode_metadata(data).ok());
+        if owner.is_some_and(|owner| *self.log.owner.get_or_insert(owner) != owner) {
+            return self.log.flaws.push((path.into(), Flaw::Foreign));
+        }
+        let mut read = 0;
+        for run in &runs {
+            let is_next = before.is_none_or(|(seq, _)| seq.checked_add(1) == Some(name.seq));
+            let crc = before.and_then(|(_, crc)| crc);
+            if run.place.start > 0 {
+                flaws.push(Flaw::Hole(read..run.place.start));
+            } else if !is_next || crc.is_some_and(|crc| crc != run.crcs.0) {
+                flaws.push(Flaw::Detached);
+            }
+            if run.place.start > 0 || !is_next || crc != Some(run.crcs.0) {
+                self.begin_run();
+            }
+            for (kind, data) in &run.records {
+                if self.record(*kind, data.clone()).is_none() {
+                    self.begin_run();
+                    flaws.push(Flaw::Impossible);
+                }
+            }
+            read = run.place.end;
+        }
+        match runs.last() {
+            None => flaws.push(Flaw::Empty),
+            Some(_) if read < end => flaws.push(Flaw::End(read)),
+            Some(last) => self.before = Some((name.seq, Some(last.crcs.1))),
+        }
+        flaws.dedup();
+        let flaws = flaws.into_iter().map(|flaw| (path.into(), flaw));
+        self.log.flaws.extend(flaws);
+    }
+
+    fn begin_run(&mut self) {
+        self.log.uncommitted.clear();
+        self.state = HardState::default();
+    }
+
+    /// `None` if the record is impossible. The crc does not cover its type.
+    fn record(&mut self, kind: RecordType, data: Bytes) -> Option<()> {
+        match kind {
+            RecordType::Entry => self.entry(decode_entry(data).ok()?),
+            RecordType::State => self.state(decode_state(data).ok()?),
+            RecordType::Snapshot => {
+                self.snapshot(decode_snapshot(data).ok()?);
+                Some(())
+            }
+            RecordType::Metadata => (decode_metadata(&data).ok() == self.log.owner).then_some(()),
+            RecordType::Crc => data.is_empty().then_some(()),
+        }
+    }
+
+    fn entry(&mut self, entry: Entry) -> Option<()> {
+        let is_known = matches!(entry.kind()?, EntryType::Normal | EntryType::ConfChange);
+        if !is_known
+            || entry.term == 0
+            || !(self.state.commit < entry.index && entry.index < u64::MAX)
+        {
+            return None;
+        }
+        let open = &mut self.log.uncommitted;
+        while open.back().is_some_and(|last| last.index >= entry.index) {
+            open.pop_back();
+        }
+        // A snapshot has replaced them.
+        if (open.back()).is_some_and(|last| last.index + 1 < entry.index || last.term > entry.term)
+        {
+            open.clear();
+        }
+        open.push_back(entry);
+        Some(())
+    }
+
+    fn state(&mut self, state: HardState) -> Option<()> {
+        let open = &mut self.log.uncommitted;
+        let last = open.back().map(|last| (last.index, last.term));
+        if !follows(&self.state, &state) || state.term < last.map_or(1, |(_, term)| term) {
+            return None;
+        }
+        // The state belongs to a snapshot that replaces them.
+        if last.is_some_and(|(index, _)| index < state.commit) {
+            open.clear();
+        }
+        while let Some(entry) = open.pop_front_if(|entry| entry.index <= state.commit) {
+            let index = entry.index;
+            if *self.log.committed.entry(index).or_insert(entry.clone()) != entry {
+                self.disputed = Some(self.disputed.map_or(index, |lowest| lowest.min(index)));
+            }
+        }
+        self.log.commit = self.log.commit.max(state.commit);
+        self.state = state;
+        Some(())
+    }
+
+    fn snapshot(&mut self, snapshot: WalSnapshot) {
+        let open = &mut self.log.uncommitted;
+        let place = (open.front()).and_then(|first| snapshot.index.checked_sub(first.index));
+        let term = place.map(|place| open.get(place as usize).map(|entry| entry.term));
+        if term.is_some_and(|term| term != Some(snapshot.term)) {
+            open.clear();
+        }
+        self.log.commit = self.log.commit.max(snapshot.index);
+        self.log.snapshots.push(snapshot);
+    }
+
+    fn finish(self, dir: &Path) -> LogRemains {
+        let mut log = self.log;
+        if let Some(index) = self.disputed {
+            log.committed.split_off(&index);
+            log.uncommitted.clear();
+            log.flaws.push((dir.into(), Flaw::Impossible));
+        }
+        // Go's server may write the hard state of a received snapshot before its record.
+        let contradicts = |snapshot: &&WalSnapshot| {
+            let entry = log.committed.get(&snapshot.index);
+            entry.is_some_and(|entry| entry.term != snapshot.term)
+        };
+        let replaced = log.snapshots.iter().filter(contradicts);
+        if let Some(index) = replaced.map(|snapshot| snapshot.index).max() {
+            log.committed = log.committed.split_off(&(index + 1));
+        }
+        log
+    }
+}

@@ -1,0 +1,81 @@
+//! What is read of a damaged log.
+
+use std::sync::Arc;
+
+use raft_node_wal::{
+    Wal,
+    disk::fault::FaultDisk,
+    salvage::{self, Flaw, LogRemains},
+};
+
+use crate::support::{METADATA, dir, entry, options, snapshot, state};
+
+const FIRST: &str = "0000000000000000-0000000000000000.wal";
+
+/// Writes a log, overwrites each of these texts in it, and reads it.
+fn read(write: impl FnOnce(&mut Wal), lost: &[&str]) -> LogRemains {
+    let disk = FaultDisk::new(0);
+    let mut wal = Wal::create(Arc::new(disk.clone()), dir(), METADATA, options(1 << 16)).unwrap();
+    write(&mut wal);
+    wal.close().unwrap();
+    let path = dir().join(FIRST);
+    let mut bytes = disk.content(&path).unwrap();
+    for text in lost.iter().map(|text| text.as_bytes()) {
+        let at = bytes.windows(text.len()).position(|bytes| bytes == text);
+        bytes[at.unwrap()..][..text.len()].fill(0);
+    }
+    disk.set_content(&path, &bytes).unwrap();
+    salvage::read(&disk, dir(), &mut drop).unwrap()
+}
+
+fn committed(log: &LogRemains) -> Vec<(u64, u64)> {
+    log.committed.values().map(|e| (e.term, e.index)).collect()
+}
+
+#[test]
+fn entries_before_and_after_a_hole_are_found() {
+    let write = |wal: &mut Wal| {
+        for (index, data) in (1..).zip(["one", "two", "three"]) {
+            wal.append(Some(&state(2, 1, index)), &[entry(2, index, data)])
+                .unwrap();
+        }
+        wal.append(None, &[entry(2, 4, "four")]).unwrap();
+    };
+    assert_eq!(read(write, &[]).flaws, []);
+    let log = read(write, &["two"]);
+    assert_eq!(committed(&log), [(2, 1), (2, 3)]);
+    assert_eq!(log.uncommitted, [entry(2, 4, "four")]);
+    assert!(matches!(log.flaws[..], [(_, Flaw::Hole(_))]), "{log:?}");
+    let log = read(write, &["four"]);
+    assert!(log.uncommitted.is_empty() && matches!(log.flaws[..], [(_, Flaw::End(_))]));
+}
+
+#[test]
+fn a_commit_after_a_hole_does_not_count_for_an_entry_before_it() {
+    let write = |wal: &mut Wal| {
+        wal.append(
+            Some(&state(2, 1, 1)),
+            &[entry(2, 1, "one"), entry(2, 2, "replaced")],
+        )
+        .unwrap();
+        wal.append(Some(&state(3, 2, 2)), &[entry(3, 2, "winner")])
+            .unwrap();
+    };
+    assert_eq!(committed(&read(write, &[])), [(2, 1), (3, 2)]);
+    let log = read(write, &["winner"]);
+    assert_eq!((committed(&log), log.commit), (vec![(2, 1)], 2));
+    assert!(log.uncommitted.is_empty());
+}
+
+#[test]
+fn entries_that_a_snapshot_has_replaced_are_not_committed_by_it() {
+    for index in [2, 3, 9] {
+        let write = |wal: &mut Wal| {
+            let entries = [1, 2, 3].map(|index| entry(2, index, "old"));
+            wal.append(Some(&state(2, 1, 1)), &entries).unwrap();
+            wal.save_snapshot(&snapshot(index, 3)).unwrap();
+        };
+        let log = read(write, &[]);
+        assert_eq!((committed(&log), log.commit), (vec![(2, 1)], index));
+    }
+}

@@ -1,0 +1,118 @@
+//! Our `etcdutl repair` on damaged directories of Go's server. Go's tool restores each output, and Go's server must then
+//! have the hash that the old member had at that revision.
+
+use std::{
+    collections::BTreeMap,
+    fs, io,
+    os::unix::fs::FileExt,
+    path::{Path, PathBuf},
+};
+
+use kvstore::pb::etcdserverpb::{CompactionRequest, LeaseGrantRequest, PutRequest};
+
+use crate::{
+    client::{Client, HashKv, block_on, put},
+    cluster::Cluster,
+    go_etcd::{COMPARED, GoEtcd},
+    steps::put_many,
+    workspace::{self, Outcome},
+};
+
+const PAGE: u64 = 4096;
+
+/// The name of a damage, whether it may lose the last writes, and what it does to `member`.
+type Damage = (&'static str, bool, fn(&Path) -> io::Result<()>);
+
+const DAMAGES: [Damage; 7] = [
+    ("none", false, |_| Ok(())),
+    ("first meta", false, |m| zero(&m.join("snap/db"), 0)),
+    ("second meta", false, |m| zero(&m.join("snap/db"), 1)),
+    ("cut database", false, |m| cut(&m.join("snap/db"), 9)),
+    ("no database", false, |m| fs::remove_file(m.join("snap/db"))),
+    ("hole in the log", false, |m| zero(&segment(m), 2)),
+    ("cut log", true, |m| cut(&segment(m), 3)),
+];
+
+fn segment(member: &Path) -> PathBuf {
+    member.join(format!("wal/{0:016x}-{0:016x}.wal", 0))
+}
+
+fn zero(file: &Path, page: u64) -> io::Result<()> {
+    let file = fs::OpenOptions::new().write(true).open(file)?;
+    file.write_all_at(&[0; PAGE as usize], page * PAGE)
+}
+
+fn cut(file: &Path, pages: u64) -> io::Result<()> {
+    let file = fs::OpenOptions::new().write(true).open(file)?;
+    file.set_len(pages * PAGE + 100)
+}
+
+pub(super) fn repair(server: &Path, go: &GoEtcd) -> Outcome {
+    // `etcdctl` of 3.5 still restores.
+    let restorer = match go.version.starts_with("3.5") {
+        true => go.etcdctl.clone(),
+        false => GoEtcd::obtain(COMPARED)?.etcdutl()?,
+    };
+    Cluster::new(&[&go.etcd], &["--snapshot-count=200"])?.run(|cluster| {
+        let hashes = fill(&cluster.members[0].client_url)?;
+        cluster.members[0].kill();
+        for (name, may_lose, damage) in DAMAGES {
+            let dir = tempfile::tempdir().map_err(|error| format!("no directory: {error}"))?;
+            let (copy, saved) = (dir.path().join("data"), dir.path().join("saved.db"));
+            let source = &cluster.members[0].data_dir;
+            workspace::run(workspace::command("cp -r").arg(source).arg(&copy))?;
+            damage(&copy.join("member")).map_err(|error| format!("{name}: {error}"))?;
+            let mut tool = workspace::program(server);
+            tool.args(["etcdutl", "repair", "--data-dir"]).arg(&copy);
+            let report = workspace::output_of(tool.arg("--output").arg(&saved))?;
+            let found = restored(go, &restorer, &saved)?;
+            let (revision, _) = (hashes.iter().find(|(_, hash)| **hash == found))
+                .ok_or_else(|| format!("{name}: the member never had {found:?}\n{report}"))?;
+            let is_complete = hashes.keys().last() == Some(revision);
+            if !report.contains(&format!("whole up to revision {revision},"))
+                || !(is_complete || may_lose)
+            {
+                return Err(format!("{name}: restored revision {revision}\n{report}"));
+            }
+            println!("{name}: Go's server has the data of revision {revision}");
+        }
+        Ok(())
+    })
+}
+
+/// Writes a history. Returns the hashes of its last revisions, which the database may not have yet.
+fn fill(endpoint: &str) -> Outcome<BTreeMap<i64, HashKv>> {
+    put_many(endpoint, "repair", 500)?;
+    block_on(async {
+        let client = Client::lazy(endpoint)?;
+        client.put("long", [b'x'; 30_000]).await?;
+        let (ttl, id) = (100_000, 7);
+        client.call(LeaseGrantRequest { ttl, id }).await?;
+        let (revision, physical) = (250, true);
+        client
+            .call(CompactionRequest { revision, physical })
+            .await?;
+        let mut hashes = BTreeMap::from([(502, client.hash_kv(502).await?)]);
+        for revision in 503..520 {
+            let put = put(format!("last/{revision}"), "value");
+            client.call(PutRequest { lease: id, ..put }).await?;
+            hashes.insert(revision, client.hash_kv(revision).await?);
+        }
+        Ok(hashes)
+    })
+}
+
+/// The hash of a member of Go that was restored from the file.
+fn restored(go: &GoEtcd, restorer: &Path, file: &Path) -> Outcome<HashKv> {
+    let cluster = Cluster::new(&[&go.etcd], &[])?;
+    let (member, mut tool) = (&cluster.members[0], workspace::program(restorer));
+    let (name, url) = (&member.name, &member.peer_url);
+    tool.args(["snapshot", "restore"]).arg(file).args([
+        format!("--name={name}"),
+        format!("--initial-cluster={name}={url}"),
+        format!("--initial-advertise-peer-urls={url}"),
+        format!("--data-dir={}", member.data_dir.display()),
+    ]);
+    workspace::output_of(&mut tool)?;
+    cluster.run(|cluster| block_on(Client::lazy(&cluster.members[0].client_url)?.hash_kv(0)))
+}
