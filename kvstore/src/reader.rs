@@ -263,6 +263,21 @@ impl Reader {
         outcome
     }
 
+    /// Visits each key of an interval in ascending order, with the bytes of its record. History does not count, and no
+    /// row is read. `visit` must return quickly, because it delays writes.
+    ///
+    /// # Errors
+    /// `Interrupted`.
+    pub fn each_size(
+        &self,
+        interval: KeyInterval<'_>,
+        visit: &mut dyn FnMut(&[u8], u64),
+    ) -> Result<(), ApplyError> {
+        let published = self.shared.load();
+        let view = published.state.keyspace.view(0).paced(&self.pace);
+        view.each_size(interval, visit)
+    }
+
     /// The hashes of the last compactions, newest first. Empty if
     /// [`StoreConfig::hash_compactions`](crate::StoreConfig::hash_compactions) is off.
     pub fn compaction_hashes(&self) -> Vec<KeyValueHash> {

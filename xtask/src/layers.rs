@@ -27,7 +27,7 @@ const ORDERS: &[(&str, &str)] = &[
         "node-bin/member/src",
         "raft_thread upkeep
         peer_port
-        lease membership
+        lease membership prefix_limits
         server state_machine
         backend
         bootstrap

@@ -233,6 +233,23 @@ impl<'k> ReadView<'k> {
         Ok(if seen < bytes { limit } else { keys })
     }
 
+    /// Visits each key that exists now, with the length of its row. Reads only the index.
+    pub(crate) fn each_size(
+        &self,
+        interval: KeyInterval<'_>,
+        visit: &mut dyn FnMut(&[u8], u64),
+    ) -> Result<(), ApplyError> {
+        let (mut key, mut counter) = (Vec::new(), self.counter(usize::MAX));
+        let end = Revision::after(self.current);
+        self.index().scan_heads(interval, end, |name, head| {
+            key.clear();
+            (name.parts().iter()).for_each(|part| key.extend_from_slice(part));
+            visit(&key, head.shape.bytes.into());
+            counter.next()
+        })?;
+        counter.outcome
+    }
+
     fn counter(&self, limit: usize) -> Counter<'_> {
         Counter {
             count: 0,

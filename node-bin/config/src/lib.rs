@@ -21,6 +21,7 @@ mod load;
 mod log_settings;
 mod resolve;
 mod settings;
+pub mod space;
 pub mod srv;
 mod table;
 mod tls;
@@ -228,6 +229,9 @@ pub struct Config {
     pub drop_v2_data: bool,
     pub unsafe_no_fsync: bool,
     pub auto_compaction: AutoCompaction,
+    pub space: space::SpaceConfig,
+    /// How many times faster the clock of `space` runs; 1 except in tests.
+    pub upkeep_speed: u32,
     pub auth_token: AuthToken,
     pub auth_token_ttl: Duration,
     pub bcrypt_cost: u32,

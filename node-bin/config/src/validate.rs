@@ -118,6 +118,8 @@ pub(super) fn build(
         drop_v2_data: settings.text("v2-deprecation") == "write-only-skip-check",
         unsafe_no_fsync: settings.get("unsafe-no-fsync"),
         auto_compaction: AutoCompaction::Off,
+        space: super::space::read(settings)?,
+        upkeep_speed: settings.positive("unsafe-upkeep-speed"),
         auth_token: AuthToken::parse(settings.text_or_default("auth-token"))
             .map_err(|error| LoadError::Invalid(format!("--auth-token: {error}")))?,
         auth_token_ttl: Duration::from_secs(settings.get("auth-token-ttl")),

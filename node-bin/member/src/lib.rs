@@ -53,6 +53,7 @@ pub mod peers {
     pub mod versions;
 }
 
+pub mod prefix_limits;
 pub mod raft_thread;
 
 /// Rules for one client request, as pure functions: its id, its limits, its timeout error, its log lines.
@@ -73,6 +74,7 @@ pub mod upkeep {
     mod disk;
     pub mod election;
     pub mod founder;
+    pub mod space;
     pub mod tasks;
     pub mod versions;
     pub mod watchers;

@@ -8,11 +8,12 @@ use node_host::listen::Listeners;
 use node_member::{
     bootstrap::lost_data,
     peer_port::PeerSecurity,
+    prefix_limits::PrefixLimits,
     raft_thread::RaftThread,
     server::RunningMember,
     state_machine::Followup,
     upkeep::{
-        founder,
+        founder, space,
         tasks::{self, Ended},
         watchers,
     },
@@ -94,6 +95,7 @@ impl Running {
         }
         tasks.spawn(clients.metrics.clone().upkeep(self.stop_peers.clone()));
         tasks::spawn(member, tasks, stop);
+        self.keep_space();
         let watching = watchers::drive(member.clone(), stop.clone());
         self.ends_with(async { Some(Ended::Fatal(watching.await?.to_string())) });
         self.ends_with(tasks::follow_up(member.clone(), followups, stop.clone()));
@@ -116,6 +118,19 @@ impl Running {
                 report_end(&ended, Ended::Fatal(error.to_string()));
             }
         });
+    }
+
+    fn keep_space(&self) {
+        let (member, clients) = (&self.member, &self.clients);
+        let (recorder, stop) = (clients.metrics.recorder(), || clients.stop.clone());
+        if let Some(limits) = PrefixLimits::new(&member.config, &recorder) {
+            let limits = clients.services.prefix_limits.get_or_init(|| limits);
+            let measuring = limits.clone().measure(member.clone());
+            self.tasks
+                .spawn(stop().run_until_cancelled_owned(measuring));
+        }
+        let keeping = space::keep(member.clone(), recorder);
+        self.tasks.spawn(stop().run_until_cancelled_owned(keeping));
     }
 
     /// Runs a task that can end the member.

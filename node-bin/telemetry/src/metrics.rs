@@ -3,6 +3,8 @@
 //! Names, types, labels and buckets are etcd's, because dashboards and alerts depend on them. Invariant: every
 //! histogram has buckets; without them the exporter would write a summary.
 
+#[doc(hidden)]
+pub mod chores;
 mod counters;
 // For the crates of the server only.
 #[doc(hidden)]

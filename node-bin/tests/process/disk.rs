@@ -261,7 +261,8 @@ fn a_full_disk_is_reported_and_loses_no_acknowledged_write() {
 #[test]
 fn a_member_over_its_quota_recovers_after_compaction_and_defragmentation() {
     let data = tempfile::tempdir().unwrap();
-    let member = MemberProcess::alone(&data.path().join("m"), &["--quota-backend-bytes=8388608"]);
+    let flags = ["--quota-backend-bytes=8388608", "--auto-defrag=false"];
+    let member = MemberProcess::alone(&data.path().join("m"), &flags);
     let value = "v".repeat(1 << 20);
     let refused = (0..100).find_map(|_| member.put("key", &value).err());
     let text = "etcdserver: mvcc: database space exceeded";

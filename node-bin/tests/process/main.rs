@@ -44,6 +44,7 @@ mod restart;
 mod scrape;
 #[path = "../../../transport-http/tests/common/skip.rs"]
 mod skip;
+mod space;
 mod tls;
 mod traces;
 mod unix_sockets;

@@ -25,7 +25,9 @@ use crate::{
 };
 
 /// Metrics that this test cannot move, by the begin of their names, with what would.
-const UNMOVED: [(&str, &str); 20] = [
+const UNMOVED: [(&str, &str); 22] = [
+    ("node_bin_space_", "a database near its quota"),
+    ("node_bin_prefix_", "--quota-prefix"),
     ("raft_node_trouble", "a full or hanging disk"),
     ("raft_node_behind", "a full or hanging disk"),
     ("kvstore_backlog_wait", "a slow disk"),

@@ -107,6 +107,7 @@ impl<B: ServerBackend> Call<'_, B> {
     pub async fn put(&self, request: PutRequest) -> Result<PutResponse> {
         self.reserve(cost_of_put(&request)).await?;
         check::put(&request)?;
+        self.admit(Operation::Put(&request)).await?;
         let _step = self.step(&request);
         let response = self.propose(Request::Put(request)).await?;
         completed!(self.backend, response, Put)
@@ -150,6 +151,7 @@ impl<B: ServerBackend> Call<'_, B> {
             return Box::pin(self.txn_read_only(request)).await;
         }
         let operation = Operation::Txn(&request);
+        self.admit(operation).await?;
         let user = self.authorize(operation).await?;
         let request = if reads_history(&request) {
             Box::pin(self.check_history(request)).await?

@@ -1,12 +1,16 @@
 //! What all services of a member share.
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    sync::{Arc, OnceLock},
+    time::Duration,
+};
 
 use kvstore::{Operation, Request, Response, pb::etcdserverpb::ResponseHeader, quota::Quota};
 use node_config::version::Version;
 use node_member::{
     backend::ServerBackend,
     in_flight::{Account, InFlight},
+    prefix_limits::PrefixLimits,
 };
 use node_telemetry::{
     metrics::ServerMetrics,
@@ -60,6 +64,8 @@ pub struct Services<B> {
     pub(super) withdrawals: Mutex<JoinSet<()>>,
     /// What the health service reports.
     pub is_serving: watch::Sender<bool>,
+    /// Set with `--quota-prefix`, before clients are served.
+    pub prefix_limits: OnceLock<Arc<PrefixLimits>>,
     /// Set with `--enable-distributed-tracing`.
     pub(super) tracer: Option<Tracer>,
 }
@@ -110,6 +116,7 @@ impl<B: ServerBackend> Services<B> {
             stop,
             withdrawals: Mutex::default(),
             is_serving: watch::Sender::new(true),
+            prefix_limits: OnceLock::new(),
             tracer,
         })
     }

@@ -3,7 +3,7 @@
 //! Invariant: a request that exceeds the quota raises the alarm, so that all members refuse requests that need space.
 
 use kvstore::{
-    ApplyError,
+    ApplyError, Operation,
     pb::etcdserverpb::{AlarmMember, AlarmType},
 };
 use node_member::backend::ServerBackend;
@@ -14,6 +14,20 @@ use super::{
 };
 
 impl<B: ServerBackend> Call<'_, B> {
+    /// Checks the limits of `--quota-prefix`.
+    pub(super) async fn admit(&self, operation: Operation<'_>) -> Result<()> {
+        let Some(limits) = self.services.prefix_limits.get() else {
+            return Ok(());
+        };
+        // Boxed, because the space for it would be part of every call.
+        Box::pin(async {
+            // A caller without permission must not use up a limit, nor learn which keys exist.
+            self.authorize(operation).await?;
+            Ok(limits.admit(self.backend, operation).await?)
+        })
+        .await
+    }
+
     /// Checks that disk and quota have room for `cost` bytes. Raises the alarm if the quota has not.
     pub async fn reserve(&self, cost: u64) -> Result<()> {
         if cost > 0 && self.backend.disk_is_full() {

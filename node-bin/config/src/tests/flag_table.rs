@@ -63,6 +63,8 @@ const OTHERS: &[(&str, &str, &[&str])] = &[
         &["--auto-compaction-retention=5"],
     ),
     ("auto-compaction-retention", "5h", &[]),
+    ("auto-compaction-at-quota", "1h", &[]),
+    ("quota-prefix", "/a/=1MiB", &[]),
     ("announced-server-version", "3.5.0", &[]),
     ("config-file", "/nonexistent", &[]),
     ("election-timeout", "2000", &[]),

@@ -37,6 +37,18 @@ mod member {
         PROMOTE_FAILURES = Counter Count "etcd_server_learner_promote_failures" [Reason],
             "Failed promotions while this member led, by reason.",
             "Growth means that a learner does not catch up.";
+        SPACE_ACTIONS = Counter Count "node_bin_space_actions_total" [action],
+            "What this member has done by itself to stay below the quota.",
+            "Steady growth of `compact` or `disarm` means that the quota is too small for the load.";
+        SPACE_FREED = Counter Bytes "node_bin_space_freed_bytes_total" [],
+            "Bytes by which this member has shrunk its database by itself.",
+            "No value is bad.";
+        PREFIX_BYTES = Gauge Bytes "node_bin_prefix_bytes" [prefix],
+            "Live data below a prefix of --quota-prefix.",
+            "At its limit, new keys below the prefix are refused.";
+        PREFIX_REFUSALS = Counter Count "node_bin_prefix_refusals_total" [prefix],
+            "Requests that --quota-prefix has refused.",
+            "Growth means that a writer has filled its prefix.";
         DROPPED_SPANS = Counter Count "node_bin_dropped_spans_total" [],
             "Spans that the collector did not get.",
             "Growth means that the collector is down or too slow.";

@@ -1,0 +1,300 @@
+//! Keeps the database below its quota: shrinks the file, compacts, and clears this member's space alarm.
+//!
+//! `rules` decides. Each member looks only at itself. Invariant: only compactions and alarms are proposed, which Go's
+//! members apply too.
+
+mod largest;
+mod rules;
+
+use std::{fs, io, path::PathBuf, sync::Arc, time::Duration};
+
+use kvstore::{
+    ApplyError, FatalError, KeyInterval, Request,
+    auth::Identity,
+    bolt::files::{remove_if_there, sync_parent},
+    pb::etcdserverpb::{AlarmRequest, AlarmType, CompactionRequest, alarm_request::AlarmAction},
+    quota::Quota,
+};
+use node_config::space::CompactionAtQuota;
+use node_go::duration;
+use node_telemetry::metrics::{SharedRecorder, chores::SpaceMetrics};
+use tokio::{
+    sync::oneshot::{self, error::TryRecvError},
+    task::spawn_blocking,
+    time::{Instant, sleep},
+};
+use transport_core::MemberId;
+
+use self::{
+    largest::{largest, size},
+    rules::{Limits, Rules, Seen, Step, TIDY_WAIT_MAX},
+};
+use crate::{
+    backend::ServerBackend,
+    error::{MemberError, Result},
+    server::RunningMember,
+};
+
+/// Interval between two looks at the sizes.
+const LOOK: Duration = Duration::from_secs(1);
+/// Kubernetes' API server writes this key before each compaction, and keeps this much history.
+const KUBERNETES_KEY: &[u8] = b"compact_rev_key";
+const KUBERNETES_KEPT: Duration = Duration::from_secs(5 * 60);
+/// How long another member's alarm lasts before the log names it, and the time until it does so again.
+const OTHERS_PATIENCE: Duration = Duration::from_secs(60);
+const OTHERS_INTERVAL: Duration = Duration::from_secs(10 * 60);
+
+/// A defragmentation that runs, with the size of the file and its free bytes before it.
+struct Shrinking {
+    end: oneshot::Receiver<Result<(), FatalError>>,
+    size: u64,
+    free: u64,
+}
+
+struct Keeper {
+    member: Arc<RunningMember>,
+    metrics: SpaceMetrics,
+    limits: Limits,
+    rules: Rules,
+    shrinking: Option<Shrinking>,
+    /// Whether the own alarm was seen with a full file. Without that, a person has raised it. The file [`mark`] keeps this
+    /// over a restart with a larger quota.
+    was_full: bool,
+    /// When the log next names the alarms of other members.
+    others_due: Option<Duration>,
+}
+
+/// Runs until it is dropped.
+pub async fn keep(member: Arc<RunningMember>, recorder: SharedRecorder) {
+    let config = &member.config;
+    let speed = config.upkeep_speed;
+    let limits = Limits {
+        quota: Quota::new(config.quota_backend_bytes).limit(),
+        auto_defrag: config.space.auto_defrag,
+        kept: match config.space.compaction {
+            // A time that was given is real time.
+            CompactionAtQuota::After(kept) => kept.saturating_mul(speed),
+            CompactionAtQuota::Auto | CompactionAtQuota::Off => KUBERNETES_KEPT,
+        },
+        // Ids are hashes.
+        tidy_wait: Duration::from_secs(member.id().0 % TIDY_WAIT_MAX.as_secs()),
+    };
+    let mut keeper = Keeper {
+        metrics: SpaceMetrics::register(&recorder),
+        limits,
+        rules: Rules::new(limits),
+        shrinking: None,
+        was_full: mark(&member).exists(),
+        others_due: None,
+        member,
+    };
+    let begun = Instant::now();
+    loop {
+        if let Err(error) = keeper.look(begun.elapsed().saturating_mul(speed)).await {
+            tracing::warn!(%error, "failed to free space; trying again");
+        }
+        sleep(LOOK / speed).await;
+    }
+}
+
+fn mark(member: &RunningMember) -> PathBuf {
+    member.config.member_dir().join("space.full")
+}
+
+impl Keeper {
+    async fn look(&mut self, now: Duration) -> Result<()> {
+        let member = self.member.clone();
+        let reader = &member.reader;
+        // The file may have been full, and have shrunk since the last look.
+        let may_have_been_full = self.rules.is_full(reader.size())
+            || (self.shrinking.as_ref()).is_some_and(|running| self.rules.is_near(running.size));
+        self.end_shrinking(now);
+        self.follow_alarm(may_have_been_full).await;
+        let seen = Seen {
+            size: reader.size(),
+            in_use: reader.size_in_use(),
+            revision: reader.revision(),
+            compacted: reader.compact_revision(),
+            is_compacting: reader.finished_compaction() < reader.compact_revision(),
+            is_defragmenting: self.shrinking.is_some(),
+            has_alarm: self.was_full && self.alarmed().contains(&member.id()),
+            may_compact: self.may_compact(),
+        };
+        match self.rules.next(now, seen) {
+            Some(Step::Shrink(reason)) => self.shrink(reason, seen),
+            Some(Step::Compact(revision)) => self.compact(revision).await?,
+            Some(Step::Disarm(lasted)) if self.disarm(member.id()).await? => {
+                let lasted = Duration::from_secs((lasted / member.config.upkeep_speed).as_secs());
+                let (size, refused_for) = (size(seen.size), duration::format(lasted));
+                tracing::info!(size, refused_for, "cleared the space alarm");
+            }
+            Some(Step::Explain) => self.explain(seen).await?,
+            Some(Step::Disarm(_)) | None => {}
+        }
+        self.look_at_others(now).await
+    }
+
+    /// The members whose space alarm is on.
+    fn alarmed(&self) -> Vec<MemberId> {
+        let alarms = self.member.reader.alarms().into_iter();
+        let alarms = alarms.filter(|alarm| alarm.alarm() == AlarmType::Nospace);
+        alarms.map(|alarm| MemberId(alarm.member_id)).collect()
+    }
+
+    fn may_compact(&self) -> bool {
+        let mut is_kubernetes = false;
+        let key = KeyInterval::One(KUBERNETES_KEY);
+        match self.member.config.space.compaction {
+            CompactionAtQuota::Off => false,
+            CompactionAtQuota::After(_) => true,
+            CompactionAtQuota::Auto => {
+                let found = (self.member.reader).each_size(key, &mut |_, _| is_kubernetes = true);
+                found.is_ok() && is_kubernetes
+            }
+        }
+    }
+
+    /// Sets or removes the mark.
+    async fn follow_alarm(&mut self, may_have_been_full: bool) {
+        let is_on = || self.alarmed().contains(&self.member.id());
+        let was_full = match self.was_full {
+            false => is_on() && may_have_been_full,
+            // After a start, the entry with the alarm may not be applied yet.
+            true => is_on() || self.member.linearizable().await.is_err() || is_on(),
+        };
+        if std::mem::replace(&mut self.was_full, was_full) == was_full {
+            return;
+        }
+        let mark = mark(&self.member);
+        let written = spawn_blocking(move || {
+            match was_full {
+                true => drop(fs::File::create(&mark)?),
+                false => remove_if_there(&mark)?,
+            }
+            sync_parent(&mark)
+        });
+        if let Err(error) = written.await.map_err(io::Error::other).flatten() {
+            tracing::warn!(%error, "failed to note the cause of the space alarm");
+        }
+    }
+
+    fn shrink(&mut self, reason: &str, seen: Seen) {
+        let quota = self.limits.quota.map(size);
+        let (in_use, free) = (size(seen.in_use), seen.size.saturating_sub(seen.in_use));
+        tracing::info!(
+            reason,
+            size = size(seen.size),
+            in_use,
+            quota,
+            "shrinking the database"
+        );
+        let (ended, end) = oneshot::channel();
+        // Sending fails only after a stop.
+        self.member
+            .reader
+            .defragment(|outcome| drop(ended.send(outcome)));
+        let size = seen.size;
+        self.shrinking = Some(Shrinking { end, size, free });
+    }
+
+    fn end_shrinking(&mut self, now: Duration) {
+        let Some(running) = &mut self.shrinking else {
+            return;
+        };
+        match running.end.try_recv() {
+            Err(TryRecvError::Empty) => return,
+            Ok(Ok(())) => self.metrics.shrinks.increment(1),
+            Ok(Err(error)) => tracing::warn!(%error, "failed to shrink the database"),
+            // A snapshot has replaced the database.
+            Err(TryRecvError::Closed) => {}
+        }
+        let (size, in_use) = (self.member.reader.size(), self.member.reader.size_in_use());
+        self.metrics
+            .freed
+            .increment(running.size.saturating_sub(size));
+        // Writes meanwhile must not make it look vain.
+        let gone = running.free.saturating_sub(size.saturating_sub(in_use));
+        self.rules.shrunk(now, running.free, gone);
+        self.shrinking = None;
+    }
+
+    async fn compact(&self, revision: i64) -> Result<()> {
+        let kept = duration::format(self.limits.kept / self.member.config.upkeep_speed);
+        tracing::warn!(revision, kept, "compacting to stay below the quota");
+        let physical = false;
+        let request = Request::Compaction(CompactionRequest { revision, physical });
+        match self.member.propose_as(Identity::default(), request).await {
+            Ok(_) => self.metrics.compactions.increment(1),
+            // Another member was first.
+            Err(MemberError::Apply(ApplyError::Compacted)) => {}
+            Err(error) => return Err(error),
+        }
+        Ok(())
+    }
+
+    /// Clears the alarm of a member. Returns false if it was seen only in an old state.
+    async fn disarm(&self, member: MemberId) -> Result<bool> {
+        self.member.linearizable().await?;
+        if !self.alarmed().contains(&member) {
+            return Ok(false);
+        }
+        let request = Request::Alarm(AlarmRequest {
+            action: AlarmAction::Deactivate as i32,
+            member_id: member.0,
+            alarm: AlarmType::Nospace as i32,
+        });
+        self.member.propose_as(Identity::default(), request).await?;
+        self.metrics.disarms.increment(1);
+        Ok(true)
+    }
+
+    async fn explain(&self, seen: Seen) -> Result<()> {
+        let (bytes, largest) = self
+            .member
+            .offload
+            .read(&self.member.reader, largest)
+            .await?;
+        let (live, history) = (size(bytes), size(seen.in_use.saturating_sub(bytes)));
+        if bytes >= seen.in_use / 2 {
+            tracing::error!(live, largest, "live data fills the quota");
+        } else if seen.may_compact {
+            tracing::warn!(
+                history,
+                live,
+                "history fills the quota, and is too young to be compacted"
+            );
+        } else {
+            tracing::warn!(
+                history,
+                live,
+                "history fills the quota, and nobody compacts it; set --auto-compaction-retention"
+            );
+        }
+        Ok(())
+    }
+
+    /// Clears the alarms of removed members, and names those of others that stay.
+    async fn look_at_others(&mut self, now: Duration) -> Result<()> {
+        let (member, mut staying) = (&self.member, Vec::new());
+        for id in self.alarmed().into_iter().filter(|id| *id != member.id()) {
+            if self.limits.auto_defrag && member.reader.is_removed(id) && self.disarm(id).await? {
+                tracing::info!(removed_member_id = %id, "cleared the space alarm of a removed member");
+            }
+            staying.extend(member.reader.member(id));
+        }
+        if staying.is_empty() {
+            self.others_due = None;
+        } else if now >= *self.others_due.get_or_insert(now + OTHERS_PATIENCE) {
+            self.others_due = Some(now + OTHERS_INTERVAL);
+            for other in staying {
+                tracing::warn!(
+                    name = other.name,
+                    endpoints = other.client_urls.join(","),
+                    "the space alarm of another member stays; if that is Go's, run `etcdctl defrag` on it, then `etcdctl \
+                     alarm disarm`"
+                );
+            }
+        }
+        Ok(())
+    }
+}

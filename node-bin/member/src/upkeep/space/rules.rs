@@ -1,0 +1,233 @@
+//! Decides when a member shrinks its file, compacts, clears its alarm, or says what fills the quota.
+//!
+//! Pure: sizes and time go in, one step comes out. Invariant: no revision is compacted that is younger than the kept time.
+
+use std::{collections::VecDeque, time::Duration};
+
+const SECOND: Duration = Duration::from_secs(1);
+const MINUTE: Duration = Duration::from_secs(60);
+const HOUR: Duration = Duration::from_secs(60 * 60);
+
+/// Percent of the quota from which a member acts, and below which its alarm may end.
+const NEAR: u64 = 80;
+const CLEAR: u64 = 90;
+/// A shrink must bring back this percentage of the quota, and a tidying this many bytes.
+const SHRINK_GAIN: u64 = 5;
+const TIDY_GAIN_BYTES: u64 = 100 << 20;
+/// Tidying looks at the highest use of this time. Kubernetes frees and refills its pages every 5 minutes.
+const PEAK_WINDOW: Duration = Duration::from_secs(30 * 60);
+/// Longest wait before a tidying, so that members do not begin together.
+pub(super) const TIDY_WAIT_MAX: Duration = Duration::from_secs(10 * 60);
+/// Time between two defragmentations while there is no alarm.
+const SHRINK_INTERVAL: Duration = Duration::from_secs(5 * 60);
+/// Time below [`CLEAR`] before the first alarm of an hour ends.
+const CALM: Duration = Duration::from_secs(10);
+const EXPLAIN_INTERVAL: Duration = Duration::from_secs(10 * 60);
+/// Samples of the revision in one kept time.
+const SAMPLES: u32 = 60;
+/// Compactions in a row that take half of what may go. The next one takes all, and then they pause: each makes every
+/// member hash all of its data.
+const HALVES: u32 = 2;
+const PAUSES_PER_KEPT_TIME: u32 = 10;
+
+/// What a member sees of itself.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Seen {
+    pub size: u64,
+    pub in_use: u64,
+    pub revision: i64,
+    /// The last compaction, and whether its rows are still being deleted.
+    pub compacted: i64,
+    pub is_compacting: bool,
+    pub is_defragmenting: bool,
+    /// Whether this member's space alarm is on, and was raised because its file was full.
+    pub has_alarm: bool,
+    /// Whether history may be given up.
+    pub may_compact: bool,
+}
+
+/// What a member does next.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Step {
+    /// Defragment, for this reason.
+    Shrink(&'static str),
+    /// Compact at this revision.
+    Compact(i64),
+    /// Clear the own alarm, which has lasted so long.
+    Disarm(Duration),
+    /// Log what fills the quota.
+    Explain,
+}
+
+/// The settings of the rules.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Limits {
+    pub quota: Option<u64>,
+    pub auto_defrag: bool,
+    /// History that is younger stays.
+    pub kept: Duration,
+    /// This member's share of [`TIDY_WAIT_MAX`].
+    pub tidy_wait: Duration,
+}
+
+/// The rules with their memory. Times count from the start of the member.
+#[derive(Debug)]
+pub(super) struct Rules {
+    limits: Limits,
+    /// The highest use of each minute in the window.
+    peaks: VecDeque<(Duration, u64)>,
+    /// Revisions with the time at which they existed. Only the first may be older than the kept time.
+    revisions: VecDeque<(Duration, i64)>,
+    wasteful_since: Option<Duration>,
+    /// The end of the last defragmentation, and how many in a row have brought little back.
+    shrunk: Option<(Duration, u32)>,
+    /// Compactions since the use was last below [`NEAR`], and the time of the last one.
+    compactions: (u32, Duration),
+    alarm_since: Option<Duration>,
+    /// The beginnings of the alarms of the last hour.
+    alarms: VecDeque<Duration>,
+    calm_since: Option<Duration>,
+    near_since: Option<Duration>,
+    explained: Option<Duration>,
+}
+
+impl Rules {
+    pub(super) fn new(limits: Limits) -> Rules {
+        Rules {
+            limits,
+            peaks: VecDeque::new(),
+            revisions: VecDeque::new(),
+            wasteful_since: None,
+            shrunk: None,
+            compactions: (0, Duration::ZERO),
+            alarm_since: None,
+            alarms: VecDeque::new(),
+            calm_since: None,
+            near_since: None,
+            explained: None,
+        }
+    }
+
+    /// Whether a file of this size may have raised the alarm.
+    pub(super) fn is_full(&self, size: u64) -> bool {
+        self.reaches(size, CLEAR)
+    }
+
+    /// Whether a file of this size could soon be full.
+    pub(super) fn is_near(&self, size: u64) -> bool {
+        self.reaches(size, NEAR)
+    }
+
+    fn reaches(&self, bytes: u64, percent: u64) -> bool {
+        let quota = self.limits.quota.map(u128::from);
+        quota.is_some_and(|quota| u128::from(bytes) * 100 >= quota * u128::from(percent))
+    }
+
+    /// Call it about once a second, and carry out the step.
+    pub(super) fn next(&mut self, now: Duration, seen: Seen) -> Option<Step> {
+        self.remember(now, seen);
+        (self.disarm(now).or_else(|| self.compact(now, seen)))
+            .or_else(|| self.shrink(now, seen))
+            .or_else(|| self.explain(now, seen))
+    }
+
+    /// Call it when a defragmentation has ended or failed. Of `free` bytes, `freed` have come back.
+    pub(super) fn shrunk(&mut self, now: Duration, free: u64, freed: u64) {
+        let vain = self.shrunk.map_or(0, |(_, vain)| vain);
+        self.shrunk = Some((now, if freed < free / 2 { vain + 1 } else { 0 }));
+        self.wasteful_since = None;
+    }
+
+    fn remember(&mut self, now: Duration, seen: Seen) {
+        match self.peaks.back_mut() {
+            Some((at, peak)) if now - *at < MINUTE => *peak = seen.in_use.max(*peak),
+            _ => self.peaks.push_back((now, seen.in_use)),
+        }
+        self.peaks
+            .retain(|(at, _)| now - *at < PEAK_WINDOW + MINUTE);
+        let kept = self.limits.kept;
+        if (self.revisions.back()).is_none_or(|(at, _)| now - *at >= kept / SAMPLES) {
+            self.revisions.push_back((now, seen.revision));
+        }
+        while (self.revisions.get(1)).is_some_and(|(at, _)| now - *at >= kept) {
+            self.revisions.pop_front();
+        }
+        self.alarms.retain(|at| now - *at < HOUR);
+        if seen.has_alarm && self.alarm_since.is_none() {
+            self.alarms.push_back(now);
+        }
+        let since = |since: Option<Duration>, holds: bool| holds.then(|| since.unwrap_or(now));
+        let peak = self.peaks.iter().map(|(_, peak)| *peak).max().unwrap_or(0);
+        // After a start, nothing is known of the use before it.
+        let is_wasteful = now >= PEAK_WINDOW
+            && seen.size / 2 >= peak
+            && seen.size.saturating_sub(seen.in_use) >= TIDY_GAIN_BYTES;
+        self.wasteful_since = since(self.wasteful_since, is_wasteful);
+        self.alarm_since = since(self.alarm_since, seen.has_alarm);
+        self.calm_since = since(self.calm_since, seen.has_alarm && !self.is_full(seen.size));
+        self.near_since = since(self.near_since, self.reaches(seen.in_use, NEAR));
+        if self.near_since.is_none() {
+            self.compactions.0 = 0;
+        }
+    }
+
+    fn disarm(&self, now: Duration) -> Option<Step> {
+        let wait = doubled(CALM, self.alarms.len().saturating_sub(1) as u32);
+        let is_due = self.limits.auto_defrag && now - self.calm_since? >= wait;
+        is_due.then_some(Step::Disarm(now - self.alarm_since?))
+    }
+
+    fn compact(&mut self, now: Duration, seen: Seen) -> Option<Step> {
+        let ((at, oldest), (count, last)) = (*self.revisions.front()?, self.compactions);
+        let (kept, compacted) = (self.limits.kept, seen.compacted.max(1));
+        let is_resting = count > HALVES && now - last < kept / PAUSES_PER_KEPT_TIME;
+        let is_due = self.near_since.is_some() && seen.may_compact && !seen.is_compacting;
+        if !is_due || is_resting || now - at < kept || oldest <= compacted {
+            return None;
+        }
+        self.compactions = (count.saturating_add(1), now);
+        let left = if count < HALVES {
+            (oldest - compacted) / 2
+        } else {
+            0
+        };
+        Some(Step::Compact(oldest - left))
+    }
+
+    fn shrink(&self, now: Duration, seen: Seen) -> Option<Step> {
+        let interval = if seen.has_alarm {
+            SECOND
+        } else {
+            SHRINK_INTERVAL
+        };
+        let is_resting = (self.shrunk).is_some_and(|(at, vain)| now - at < doubled(interval, vain));
+        if !self.limits.auto_defrag || is_resting || seen.is_defragmenting || seen.is_compacting {
+            return None;
+        }
+        let free = seen.size.saturating_sub(seen.in_use);
+        // A smaller gain counts too if it ends the alarm.
+        let ends_alarm = seen.has_alarm && self.is_full(seen.size) && !self.is_full(seen.in_use);
+        if ends_alarm || (self.reaches(seen.size, NEAR) && self.reaches(free, SHRINK_GAIN)) {
+            return Some(Step::Shrink("near-quota"));
+        }
+        (now - self.wasteful_since? >= self.limits.tidy_wait).then_some(Step::Shrink("tidy"))
+    }
+
+    fn explain(&mut self, now: Duration, seen: Seen) -> Option<Step> {
+        // A compaction that helps has ended within this time.
+        let is_stuck = now - self.near_since? >= CALM && !seen.is_compacting;
+        if !is_stuck || self.explained.is_some_and(|at| now - at < EXPLAIN_INTERVAL) {
+            return None;
+        }
+        self.explained = Some(now);
+        Some(Step::Explain)
+    }
+}
+
+/// `wait` doubled so many times, up to an hour.
+fn doubled(wait: Duration, times: u32) -> Duration {
+    wait.saturating_mul(2u32.saturating_pow(times)).min(HOUR)
+}
+
+#[cfg(test)]
+mod tests;

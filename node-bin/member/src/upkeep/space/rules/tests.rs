@@ -1,0 +1,150 @@
+//! The rules over hours of pretended time.
+
+use super::*;
+
+const MB: u64 = 1 << 20;
+
+/// A member with a quota of 1000 MB that keeps 5 minutes.
+struct Member {
+    rules: Rules,
+    seen: Seen,
+    now: u64,
+}
+
+impl Member {
+    fn new(size: u64, in_use: u64) -> Member {
+        Member {
+            rules: Rules::new(Limits {
+                quota: Some(1000 * MB),
+                auto_defrag: true,
+                kept: 5 * MINUTE,
+                tidy_wait: 2 * MINUTE,
+            }),
+            seen: Seen {
+                size: size * MB,
+                in_use: in_use * MB,
+                revision: 1,
+                compacted: -1,
+                ..Seen::default()
+            },
+            now: 0,
+        }
+    }
+
+    /// Runs so many seconds, each after `change`. Returns the steps with their times, but no explanations.
+    fn run(&mut self, seconds: u64, mut change: impl FnMut(u64, &mut Seen)) -> Vec<(u64, Step)> {
+        let mut steps = Vec::new();
+        for second in self.now..self.now + seconds {
+            let (now, seen) = (Duration::from_secs(second), &mut self.seen);
+            change(second, seen);
+            seen.size = seen.size.max(seen.in_use);
+            let step = self.rules.next(now, *seen);
+            match step {
+                Some(Step::Shrink(_)) => {
+                    let free = seen.size - seen.in_use;
+                    self.rules.shrunk(now, free, free);
+                    seen.size = seen.in_use;
+                }
+                Some(Step::Compact(at)) => seen.compacted = at,
+                Some(Step::Disarm(_)) => seen.has_alarm = false,
+                Some(Step::Explain) | None => continue,
+            }
+            steps.extend(step.map(|step| (second, step)));
+        }
+        self.now += seconds;
+        steps
+    }
+}
+
+#[test]
+fn a_day_of_kubernetes_saw_tooth_needs_at_most_one_defragmentation() {
+    let saw = |second, seen: &mut Seen| seen.in_use = (50 + second % 300) * MB;
+    assert_eq!(Member::new(350, 50).run(24 * 3600, saw), []);
+    let tidied = Member::new(750, 50).run(24 * 3600, saw);
+    assert_eq!(tidied, [(32 * 60, Step::Shrink("tidy"))]);
+}
+
+#[test]
+fn a_file_near_the_quota_shrinks_at_once_and_then_every_five_minutes() {
+    let steps = Member::new(0, 700).run(601, |_, seen| seen.size = 800 * MB);
+    assert_eq!(
+        steps,
+        [0, 300, 600].map(|at| (at, Step::Shrink("near-quota")))
+    );
+    assert_eq!(Member::new(799, 700).run(600, |_, _| {}), []);
+    assert_eq!(Member::new(850, 801).run(600, |_, _| {}), []);
+}
+
+#[test]
+fn shrinks_that_bring_little_back_wait_twice_as_long_each_time() {
+    let Member {
+        mut rules,
+        mut seen,
+        ..
+    } = Member::new(1000, 100);
+    seen.has_alarm = true;
+    let mut times = (0..100_000).filter(|second| {
+        let now = Duration::from_secs(*second);
+        let shrinks = matches!(rules.next(now, seen), Some(Step::Shrink(_)));
+        if shrinks {
+            rules.shrunk(now, 900 * MB, 0);
+        }
+        shrinks
+    });
+    assert_eq!(times.by_ref().take(4).collect::<Vec<_>>(), [0, 2, 6, 14]);
+    let late: Vec<u64> = times.skip(10).take(2).collect();
+    assert_eq!(late[1] - late[0], 3600);
+}
+
+#[test]
+fn only_history_older_than_the_kept_time_goes_and_only_if_permitted() {
+    let write = |second, seen: &mut Seen| seen.revision = 1001 + second as i64;
+    let mut member = Member::new(900, 900);
+    assert_eq!(member.run(1000, write), []);
+    member = Member::new(900, 900);
+    member.seen.may_compact = true;
+    let expected = [
+        (300, 501),
+        (301, 751),
+        (302, 1001),
+        (332, 1031),
+        (362, 1061),
+    ];
+    let expected = expected.map(|(at, revision)| (at, Step::Compact(revision)));
+    assert_eq!(member.run(370, write), expected);
+    member.seen.in_use = 799 * MB;
+    member.seen.size = 799 * MB;
+    assert_eq!(member.run(1000, write), []);
+}
+
+#[test]
+fn the_alarm_ends_below_90_percent_and_later_each_time_within_an_hour() {
+    let mut member = Member::new(1000, 950);
+    member.seen.has_alarm = true;
+    assert_eq!(
+        member.run(100, |_, _| {}),
+        [(0, Step::Shrink("near-quota"))]
+    );
+    let mut wait = |pause| {
+        member.run(pause, |_, _| {});
+        (member.seen.size, member.seen.in_use, member.seen.has_alarm) = (MB, MB, true);
+        let begun = member.now;
+        member.run(100, |_, _| {})[0].0 - begun
+    };
+    assert_eq!([0, 0, 0, 3600].map(&mut wait), [10, 20, 40, 10]);
+}
+
+#[test]
+fn without_the_flags_a_member_only_explains() {
+    let Member {
+        rules, mut seen, ..
+    } = Member::new(1000, 850);
+    let mut rules = Rules::new(Limits {
+        auto_defrag: false,
+        ..rules.limits
+    });
+    seen.has_alarm = true;
+    let step = |second| Some((second, rules.next(Duration::from_secs(second), seen)?));
+    let steps: Vec<_> = (0..1300).filter_map(step).collect();
+    assert_eq!(steps, [10, 610, 1210].map(|at| (at, Step::Explain)));
+}

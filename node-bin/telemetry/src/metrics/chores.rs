@@ -1,0 +1,39 @@
+//! Metrics of what a member does by itself: freeing space, and healing.
+
+use transport_core::metrics::{Counter, Gauge, SharedRecorder};
+
+use super::declared::*;
+
+/// What a member has done to stay below its quota.
+pub struct SpaceMetrics {
+    /// Defragmentations that it has started and finished.
+    pub shrinks: Counter,
+    /// Compactions that it has proposed.
+    pub compactions: Counter,
+    /// Alarms that it has cleared.
+    pub disarms: Counter,
+    /// Bytes by which its file has shrunk.
+    pub freed: Counter,
+}
+
+impl SpaceMetrics {
+    /// Registers them.
+    pub fn register(recorder: &SharedRecorder) -> SpaceMetrics {
+        let action = |action| SPACE_ACTIONS.counter(recorder, &[("action", action)]);
+        SpaceMetrics {
+            shrinks: action("shrink"),
+            compactions: action("compact"),
+            disarms: action("disarm"),
+            freed: SPACE_FREED.counter(recorder, &[]),
+        }
+    }
+}
+
+/// The live bytes below a prefix of `--quota-prefix`, and the requests that its limit has refused.
+pub fn of_prefix(recorder: &SharedRecorder, prefix: &str) -> (Gauge, Counter) {
+    let labels = [("prefix", prefix)];
+    (
+        PREFIX_BYTES.gauge(recorder, &labels),
+        PREFIX_REFUSALS.counter(recorder, &labels),
+    )
+}

@@ -1,0 +1,193 @@
+//! Members that free their space by themselves, and limits of prefixes.
+
+use kvstore::pb::{
+    etcdserverpb::{
+        AlarmRequest, AlarmType, CompactionRequest, DeleteRangeRequest, MemberAddRequest,
+        MemberRemoveRequest, PutRequest, RangeRequest, RequestOp, StatusRequest, TxnRequest,
+        alarm_request::AlarmAction, request_op::Request,
+    },
+    methods::Method,
+};
+
+use crate::{
+    cluster::Cluster,
+    member::{MemberProcess, Ports, eventually, get, url},
+};
+
+const QUOTA: &str = "--quota-backend-bytes=2097152";
+const FAST: &str = "--unsafe-upkeep-speed=50";
+const NO_SPACE: &str = "etcdserver: mvcc: database space exceeded";
+
+pub(crate) fn call<Q>(member: &MemberProcess, request: Q) -> Result<Q::Response, tonic::Status>
+where
+    Q: Method<Response: 'static> + 'static,
+{
+    member.call(Q::PATH, request)
+}
+
+/// Puts values of 50 kB until the quota refuses one.
+fn fill(member: &MemberProcess, key: impl Fn(usize) -> String) {
+    let value = "v".repeat(50_000);
+    let refused = (0..).find_map(|count| member.put(&key(count), &value).err());
+    assert_eq!(refused.unwrap().message(), NO_SPACE);
+    eventually("alarmed", || !alarmed(member).is_empty());
+}
+
+fn alarmed(member: &MemberProcess) -> Vec<u64> {
+    let alarms = call(member, AlarmRequest::default()).unwrap().alarms;
+    alarms.iter().map(|alarm| alarm.member_id).collect()
+}
+
+fn delete(member: &MemberProcess, key: &'static str, end: &'static str) {
+    let request = DeleteRangeRequest {
+        key: key.into(),
+        range_end: end.into(),
+        ..Default::default()
+    };
+    call(member, request).unwrap();
+}
+
+fn has_revision(member: &MemberProcess, revision: i64) -> bool {
+    let request = RangeRequest {
+        key: "key".into(),
+        revision,
+        ..Default::default()
+    };
+    call(member, request).is_ok()
+}
+
+#[test]
+fn live_data_keeps_the_alarm_on_until_it_is_deleted_and_the_log_names_it() {
+    let data = tempfile::tempdir().unwrap();
+    let mut member = MemberProcess::alone(data.path(), &[QUOTA, FAST]);
+    member.put("/registry/pods/a", "small").unwrap();
+    fill(&member, |count| format!("/registry/reports/{count}"));
+    let line = member.until("live data fills the quota").pop().unwrap();
+    let largest = line["largest"].as_str().unwrap();
+    assert!(largest.starts_with("/registry/reports/ "), "{largest}");
+    assert_eq!(member.put("key", "").unwrap_err().message(), NO_SPACE);
+
+    delete(&member, "/registry/reports/", "/registry/reports0");
+    let (revision, physical) = (member.revision(), false);
+    call(&member, CompactionRequest { revision, physical }).unwrap();
+    member.until("cleared the space alarm");
+    member.put("key", "value").unwrap();
+    assert!(call(&member, StatusRequest {}).unwrap().db_size < 1_800_000);
+    assert!(member.metric("node_bin_space_freed_bytes_total") > Some(0.0));
+}
+
+#[test]
+fn only_kubernetes_loses_history_by_default() {
+    for key in ["other", "compact_rev_key"] {
+        let data = tempfile::tempdir().unwrap();
+        let mut member = MemberProcess::alone(data.path(), &[QUOTA, "--auto-defrag=false"]);
+        member.put(key, "0").unwrap();
+        fill(&member, |_| "key".into());
+        member.terminate();
+        let mut member = MemberProcess::alone(data.path(), &[QUOTA, "--unsafe-upkeep-speed=300"]);
+        if key == "other" {
+            let line =
+                "history fills the quota, and nobody compacts it; set --auto-compaction-retention";
+            // The second one comes after ten minutes, which is longer than the time that Kubernetes keeps.
+            member.until(line);
+            member.until(line);
+            assert!(has_revision(&member, 2) && !alarmed(&member).is_empty());
+        } else {
+            eventually("writable", || member.put("key", "value").is_ok());
+            assert!(!has_revision(&member, 2));
+        }
+    }
+}
+
+#[test]
+fn a_cluster_takes_several_times_its_quota_without_a_command() {
+    let cluster = Cluster::new(
+        3,
+        &[
+            QUOTA,
+            "--unsafe-upkeep-speed=200",
+            "--auto-compaction-at-quota=100ms",
+        ],
+    );
+    let members = cluster.start();
+    let value = "v".repeat(50_000);
+    for count in 0..130 {
+        eventually("written", || members[count % 3].put("key", &value).is_ok());
+    }
+    assert!(!has_revision(&members[0], 2));
+}
+
+#[test]
+fn an_alarm_of_a_full_file_ends_after_a_restart_with_a_larger_quota() {
+    let data = tempfile::tempdir().unwrap();
+    let mut member = MemberProcess::alone(data.path(), &[QUOTA, FAST]);
+    fill(&member, |count| count.to_string());
+    let mark = data.path().join("member/space.full");
+    eventually("marked", || mark.exists());
+    member.terminate();
+    let member = MemberProcess::alone(data.path(), &[FAST]);
+    eventually("writable", || member.put("key", "value").is_ok());
+    eventually("unmarked", || !mark.exists());
+}
+
+#[test]
+fn an_alarm_that_a_person_has_raised_stays_unless_its_member_is_removed() {
+    let data = tempfile::tempdir().unwrap();
+    let mut member = MemberProcess::alone(data.path(), &["--unsafe-upkeep-speed=100"]);
+    let learner = MemberAddRequest {
+        peer_urls: vec![url(Ports::free().peer)],
+        is_learner: true,
+    };
+    let added = call(&member, learner).unwrap();
+    let (own, id) = (added.header.unwrap().member_id, added.member.unwrap().id);
+    for member_id in [own, id] {
+        let raise = AlarmRequest {
+            action: AlarmAction::Activate as i32,
+            member_id,
+            alarm: AlarmType::Nospace as i32,
+        };
+        call(&member, raise).unwrap();
+    }
+    // It comes long after the time at which an own alarm would end.
+    member.until(
+        "the space alarm of another member stays; if that is Go's, run `etcdctl defrag` on it, then `etcdctl alarm disarm`",
+    );
+    assert_eq!(alarmed(&member).len(), 2);
+    call(&member, MemberRemoveRequest { id }).unwrap();
+    member.until("cleared the space alarm of a removed member");
+    assert_eq!(alarmed(&member), [own]);
+}
+
+#[test]
+fn a_full_prefix_refuses_only_its_own_new_keys() {
+    let data = tempfile::tempdir().unwrap();
+    let flags = ["--quota-prefix=/wild/=400kB", "--quota-prefix=/a=b/=1GiB"];
+    let member = MemberProcess::alone(data.path(), &flags);
+    let value = "v".repeat(10_000);
+    let keys = (0..100).take_while(|count| member.put(&format!("/wild/{count}"), &value).is_ok());
+    assert!((39..=44).contains(&keys.count()));
+    // A measurement may miss the put that is under way. So fill it up to where all of them see it full.
+    member.put("/wild/0", &value.repeat(5)).unwrap();
+    let put = PutRequest {
+        key: "/wild/new".into(),
+        ..Default::default()
+    };
+    let metric = "node_bin_prefix_bytes{prefix=\"/wild/\"}";
+    eventually("measured", || member.metric(metric) >= Some(400_000.0));
+    let txn = TxnRequest {
+        success: vec![RequestOp {
+            request: Some(Request::RequestPut(put.clone())),
+        }],
+        ..Default::default()
+    };
+    assert_eq!(call(&member, put.clone()).unwrap_err().message(), NO_SPACE);
+    assert_eq!(call(&member, txn).unwrap_err().message(), NO_SPACE);
+    member.put("/wild/1", &value).unwrap();
+    member.put("/a=b/key", &value).unwrap();
+    member.put("/wild0", &value).unwrap();
+    assert!(alarmed(&member).is_empty());
+    let metrics = get(member.ports.metrics, "/metrics").1;
+    assert!(metrics.contains("node_bin_prefix_refusals_total{prefix=\"/wild/\"} 3"));
+    delete(&member, "/wild/1", "/wild/3");
+    eventually("free", || call(&member, put.clone()).is_ok());
+}
