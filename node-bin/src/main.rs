@@ -3,23 +3,26 @@
 #![forbid(unsafe_code)]
 
 mod notify;
+mod starts;
 
 use std::{env, ffi::OsString, fmt::Display, io, path::Path, pin::pin, process::ExitCode, thread};
 
 use node_bin::{
     config::{self, Config, Outcome},
     embed::EmbedError,
-    start::{self, STOP_MAX},
+    start::{DAMAGE_HELP, STOP_MAX, StartError},
     tools,
 };
 use node_host::open_files;
 use node_member::upkeep::tasks::Ended;
-use node_telemetry::{log, metrics::Metrics};
+use node_telemetry::log;
 use tokio::{
     runtime::{Builder, Runtime},
     signal::unix::{SignalKind, signal},
     time::timeout,
 };
+
+use self::starts::Starts;
 
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
@@ -96,38 +99,64 @@ async fn run(config: Config) -> ExitCode {
         Ok(signal) => pin!(signal),
         Err(error) => return failed("cannot install signal handlers", error),
     };
-    let metrics = match Metrics::new() {
-        Ok(metrics) => metrics,
-        Err(error) => return failed("cannot set up metrics", error),
+    let starts = match Starts::new(config) {
+        Ok(starts) => starts,
+        Err(error) => return failed("failed to start the member", error),
     };
-    let started = tokio::select! {
-        started = start::start(config, metrics) => started,
-        name = &mut signal => {
-            tracing::info!(signal = name, "received signal during the start");
-            return ExitCode::SUCCESS;
+    let mut finding = None;
+    let running = loop {
+        let started = tokio::select! {
+            started = starts.next(finding) => started,
+            name = &mut signal => {
+                tracing::info!(signal = name, "received signal during the start");
+                return ExitCode::SUCCESS;
+            }
+        };
+        let running = match started {
+            Ok(running) => running,
+            Err(error) => {
+                let is_damage = error.downcast_ref().is_some_and(StartError::is_damage);
+                let help = is_damage.then_some(DAMAGE_HELP);
+                tracing::error!(fatal = true, %error, help, "failed to start the member");
+                return ExitCode::FAILURE;
+            }
+        };
+        let until_ended = async {
+            match notify::ready(&running).await {
+                Ok(()) => running.ended().await,
+                Err(ended) => ended,
+            }
+        };
+        finding = tokio::select! {
+            ended = until_ended => match ended {
+                Ended::Removed => None,
+                Ended::Fatal(reason) => match starts::finding_at_end(&reason) {
+                    Some(finding) if starts.heals() => Some(finding),
+                    finding => {
+                        let help = finding.map(|_| DAMAGE_HELP);
+                        tracing::error!(fatal = true, reason, help, "the member failed");
+                        return ExitCode::FAILURE;
+                    }
+                },
+            },
+            watched = starts.differs(&running) => match watched {
+                Ok(finding) => Some(finding),
+                Err(error) => return failed("the member failed", error),
+            },
+            name = &mut signal => {
+                tracing::info!(signal = name, "received signal; shutting down");
+                None
+            }
+        };
+        if finding.is_none() {
+            break running;
         }
-    };
-    let running = match started {
-        Ok(running) => running,
-        Err(error) => {
-            let help = error.is_damage().then_some(start::DAMAGE_HELP);
-            tracing::error!(fatal = true, %error, help, "failed to start the member");
+        // An error of the stop is the failure that is about to be healed.
+        if timeout(STOP_MAX, running.stop()).await.is_err() {
+            tracing::error!(fatal = true, deadline = ?STOP_MAX, "stopping took too long");
             return ExitCode::FAILURE;
         }
     };
-    let until_ended = async {
-        match notify::ready(&running).await {
-            Ok(()) => running.ended().await,
-            Err(ended) => ended,
-        }
-    };
-    tokio::select! {
-        ended = until_ended => if let Ended::Fatal(reason) = ended {
-            tracing::error!(fatal = true, reason, "the member failed");
-            return ExitCode::FAILURE;
-        },
-        name = signal => tracing::info!(signal = name, "received signal; shutting down"),
-    }
     // The exit code must tell when the log may lack committed entries.
     match timeout(STOP_MAX, running.stop()).await {
         Ok(Ok(())) => return ExitCode::SUCCESS,

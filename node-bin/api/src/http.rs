@@ -3,3 +3,4 @@
 pub(crate) mod access;
 pub mod endpoints;
 pub mod gateway;
+pub mod healing;

@@ -16,6 +16,7 @@ mod environment;
 pub mod features;
 mod file;
 mod flags;
+pub mod healing;
 pub mod help;
 mod load;
 mod log_settings;
@@ -230,7 +231,9 @@ pub struct Config {
     pub unsafe_no_fsync: bool,
     pub auto_compaction: AutoCompaction,
     pub space: space::SpaceConfig,
-    /// How many times faster the clock of `space` runs; 1 except in tests.
+    /// `None` without `--self-heal`.
+    pub healing: Option<healing::HealingConfig>,
+    /// How many times faster the clocks of `space` and `healing` run; 1 except in tests.
     pub upkeep_speed: u32,
     pub auth_token: AuthToken,
     pub auth_token_ttl: Duration,

@@ -119,6 +119,7 @@ pub(super) fn build(
         unsafe_no_fsync: settings.get("unsafe-no-fsync"),
         auto_compaction: AutoCompaction::Off,
         space: super::space::read(settings)?,
+        healing: None,
         upkeep_speed: settings.positive("unsafe-upkeep-speed"),
         auth_token: AuthToken::parse(settings.text_or_default("auth-token"))
             .map_err(|error| LoadError::Invalid(format!("--auth-token: {error}")))?,
@@ -151,6 +152,7 @@ pub(super) fn build(
     check_rest(settings, &config, notes)?;
     config.peer_tls = tls::read_peers(settings, &config, notes)?;
     config.client_tls = tls::read_clients(settings, &config, notes)?;
+    config.healing = super::healing::read(settings, &config.client_tls)?;
     fill_in_defaults(&mut config, notes, default_host);
     Ok(config)
 }

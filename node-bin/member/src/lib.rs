@@ -24,6 +24,7 @@ pub mod bootstrap {
 
 pub mod deadlines;
 pub mod error;
+pub mod healing;
 pub mod in_flight;
 
 /// Leases of the running member: renewal and expiry on the leader, and forwarding to the leader.

@@ -9,8 +9,8 @@ use raft_node::{DurableLogError, snap::SnapError, wal::WalError};
 use super::StartError;
 
 /// What the log says beside such a refusal.
-pub const DAMAGE_HELP: &str =
-    "`etcdutl repair --data-dir DIR` says what is damaged, and saves what is whole";
+pub const DAMAGE_HELP: &str = "with --self-heal, a member replaces itself while a majority of the others works; without \
+    them, `etcdutl repair --data-dir DIR` says what is damaged, and saves what is whole";
 
 impl StartError {
     /// Whether this member's data is damaged or lost. Errors of the system, of the flags and of versions are not.

@@ -16,11 +16,11 @@ use crate::{
     member::{MemberProcess, eventually, refusal},
 };
 
-const VALUE: &[u8] = b"as it was written";
+pub(crate) const VALUE: &[u8] = b"as it was written";
 const OTHER: &[u8] = b"as the disk has it";
 
 /// Changes a value in the database of a stopped member.
-fn corrupt(database: &Path) {
+pub(crate) fn corrupt(database: &Path) {
     let database = Database::open(database, 1 << 20).unwrap();
     let mut changed = None;
     let look = &mut |key: &[u8], row: &[u8]| {

@@ -12,7 +12,7 @@ use crate::{
 };
 
 /// The command of a member whose flags name itself and those before it, as kubeadm writes them.
-fn grown(cluster: &Cluster, at: usize) -> Command {
+pub(crate) fn grown(cluster: &Cluster, at: usize) -> Command {
     let list = cluster.list();
     let list: Vec<&str> = list.split(',').take(at + 1).collect();
     let state = if at == 0 { "new" } else { "existing" };

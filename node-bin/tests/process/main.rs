@@ -21,6 +21,7 @@ mod etcdctl;
 #[cfg(feature = "failpoints")]
 mod failpoints;
 mod gateway;
+mod healing;
 mod history;
 mod http_client;
 mod large_reads;

@@ -25,7 +25,8 @@ use crate::{
 };
 
 /// Metrics that this test cannot move, by the begin of their names, with what would.
-const UNMOVED: [(&str, &str); 22] = [
+const UNMOVED: [(&str, &str); 23] = [
+    ("node_bin_heal", "--self-heal"),
     ("node_bin_space_", "a database near its quota"),
     ("node_bin_prefix_", "--quota-prefix"),
     ("raft_node_trouble", "a full or hanging disk"),

@@ -98,6 +98,24 @@ pub fn read(
     Ok(reader.finish(dir))
 }
 
+/// The member that the head of the newest readable segment names.
+pub fn owner(disk: &dyn Disk, dir: &Path) -> Result<Option<Metadata>, WalError> {
+    for name in segment::list(disk, dir)?.into_iter().rev() {
+        let path = dir.join(name.to_string());
+        let file = disk.open(&path, Access::Read).during("open", &path)?;
+        if let Some(owner) = owner_in(&runs(&content(&*file, BLOCK_BYTES)).0) {
+            return Ok(Some(owner));
+        }
+    }
+    Ok(None)
+}
+
+fn owner_in(runs: &[Run]) -> Option<Metadata> {
+    let records = runs.iter().flat_map(|run| &run.records);
+    let mut owners = records.filter(|(kind, _)| *kind == RecordType::Metadata);
+    owners.find_map(|(_, data)| decode_metadata(data).ok())
+}
+
 /// The bytes of a file, with zeros for what the disk cannot read.
 fn content(file: &dyn DiskFile, size: usize) -> Bytes {
     let mut bytes = vec![0; size];
@@ -192,9 +210,7 @@ impl Reader {
         let (runs, end) = runs(bytes);
         let before = self.before.replace((name.seq, None));
         let mut flaws = Vec::new();
-        let records = runs.iter().flat_map(|run| &run.records);
-        let mut owners = records.filter(|(kind, _)| *kind == RecordType::Metadata);
-        let owner = owners.find_map(|(_, data)| decode_metadata(data).ok());
+        let owner = owner_in(&runs);
         if owner.is_some_and(|owner| *self.log.owner.get_or_insert(owner) != owner) {
             return self.log.flaws.push((path.into(), Flaw::Foreign));
         }

@@ -97,6 +97,15 @@ pub async fn remote_cluster(
     Err(JoinError::NoAnswer)
 }
 
+/// The cluster as the member at `url` describes it. Logs nothing.
+pub(crate) async fn described_by(
+    peers: &impl HttpGet,
+    url: &str,
+    within: Duration,
+) -> Option<RemoteCluster> {
+    members_of(&peers.get(&format!("{url}/members"), within).await.ok()?).ok()
+}
+
 fn members_of(response: &Response<Bytes>) -> Result<RemoteCluster, String> {
     let members = json::parse_members(response.body())
         .map_err(|error| format!("status {}: {error}", response.status().as_u16()))?;

@@ -37,3 +37,37 @@ pub fn of_prefix(recorder: &SharedRecorder, prefix: &str) -> (Gauge, Counter) {
         PREFIX_REFUSALS.counter(recorder, &labels),
     )
 }
+
+/// The steps of a healing, and its causes.
+const STEPS: [&str; 4] = ["waiting", "removing", "joining", "learning"];
+const CAUSES: [&str; 4] = ["empty", "damaged", "lost", "differs"];
+
+/// What `--self-heal` does and has done.
+pub struct HealMetrics {
+    steps: [Gauge; STEPS.len()],
+    heals: [Counter; CAUSES.len()],
+}
+
+impl HealMetrics {
+    /// Registers them.
+    pub fn register(recorder: &SharedRecorder) -> HealMetrics {
+        let steps = STEPS.map(|step| HEAL_STEP.gauge(recorder, &[("step", step)]));
+        let heals = CAUSES.map(|cause| HEALS.counter(recorder, &[("reason", cause)]));
+        HealMetrics { steps, heals }
+    }
+
+    /// Shows this step, or none.
+    pub fn enter(&self, step: Option<&str>) {
+        for (name, gauge) in STEPS.iter().zip(&self.steps) {
+            gauge.set(f64::from(step == Some(name)));
+        }
+    }
+
+    /// Counts a healing that has ended.
+    pub fn healed(&self, cause: &str) {
+        self.enter(None);
+        for (name, counter) in CAUSES.iter().zip(&self.heals) {
+            counter.increment(u64::from(cause == *name));
+        }
+    }
+}

@@ -49,6 +49,12 @@ mod member {
         PREFIX_REFUSALS = Counter Count "node_bin_prefix_refusals_total" [prefix],
             "Requests that --quota-prefix has refused.",
             "Growth means that a writer has filled its prefix.";
+        HEAL_STEP = Gauge Flag "node_bin_heal_step" [step],
+            "1 for the step at which a healing of this member is; only with --self-heal.",
+            "A step that lasts for minutes lacks a majority or a permission; /readyz and the log say which.";
+        HEALS = Counter Count "node_bin_heals_total" [reason],
+            "Healings that this member has finished since it was last started; only with --self-heal.",
+            "Each means that data was lost or damaged here. Check the disk.";
         DROPPED_SPANS = Counter Count "node_bin_dropped_spans_total" [],
             "Spans that the collector did not get.",
             "Growth means that the collector is down or too slow.";

@@ -1,0 +1,70 @@
+//! The probes of a member that heals, and has no store yet.
+//!
+//! Invariant: `/livez` passes, because a restart would not help. The URLs for gRPC stay closed, so that clients move on.
+
+use std::sync::Arc;
+
+use axum::{Router, extract::Request, response::Response};
+use futures_util::{
+    FutureExt,
+    future::{BoxFuture, join_all},
+};
+use http::{HeaderValue, StatusCode};
+use node_config::Config;
+use node_go::http::{JSON, TEXT, build_response, error};
+use node_host::listen::ClientListener;
+use node_member::{healing::Healer, server::RunningMember};
+use node_telemetry::metrics::{self, Metrics};
+use tokio_util::sync::CancellationToken;
+use transport_http::{ConnectionLimit, HandshakeFailures, tls::Tls};
+
+use crate::client_port::{self, Endpoint, Security, ServerOptions};
+
+/// Most open connections of probes.
+const CONNECTIONS_MAX: usize = 64;
+
+/// Serves probes and metrics until `stop` is cancelled.
+pub fn serve(
+    listeners: Vec<ClientListener>,
+    (config, tls): (&Config, Option<Tls>),
+    (healer, metrics): (Arc<Healer>, Metrics),
+    stop: CancellationToken,
+) -> BoxFuture<'static, ()> {
+    let limit = ConnectionLimit::new("metrics", CONNECTIONS_MAX);
+    let failures = Arc::new(HandshakeFailures::of_clients(metrics.recorder()));
+    let options = ServerOptions::new(config, limit, failures);
+    let router = Router::new()
+        .fallback(move |request: Request| std::future::ready(answer(&request, &healer, &metrics)));
+    let serving = listeners.into_iter().map(|listener| {
+        let endpoint = Endpoint::<RunningMember> {
+            grpc: None,
+            http: router.clone(),
+            security: match tls.clone().filter(|_| listener.is_secure) {
+                Some(tls) if listener.is_plain => Security::Either(tls),
+                Some(tls) => Security::Tls(tls),
+                None => Security::Plain,
+            },
+        };
+        client_port::serve(listener.socket, endpoint, options.clone(), stop.clone()).boxed()
+    });
+    join_all(serving.collect::<Vec<_>>()).map(drop).boxed()
+}
+
+fn answer(request: &Request, healer: &Healer, metrics: &Metrics) -> Response {
+    // Older versions of kubeadm use this for the liveness probe.
+    let is_local = (request.uri().query()).is_some_and(|query| query.contains("serializable=true"));
+    match request.uri().path() {
+        "/metrics" => {
+            let content_type = HeaderValue::from_static(metrics::CONTENT_TYPE);
+            build_response(StatusCode::OK, content_type, metrics.render())
+        }
+        "/livez" => build_response(StatusCode::OK, TEXT, "ok\n"),
+        "/health" if is_local => {
+            build_response(StatusCode::OK, JSON, r#"{"health":"true","reason":""}"#)
+        }
+        _ => error(
+            StatusCode::SERVICE_UNAVAILABLE,
+            &format!("healing: {}", healer.step()),
+        ),
+    }
+}

@@ -1,0 +1,357 @@
+//! `--self-heal`: a member whose data is lost or damaged replaces itself by a new member.
+//!
+//! [`Healer::prepare`] runs before each start. It learns from the `callers` on the peer port who this member was, asks the
+//! `others`, and lets the `rules` decide. Then it follows a `plan`: move the files aside, remove the old id, add a learner.
+//! [`Healer::watch`] runs beside the member, promotes it, and compares its data with the others'.
+//!
+//! Invariants: no raft message leaves under an id whose data is lost. Without a majority of the others, no file and no
+//! member changes. To raft, the old id has crashed, and all that follows is an ordinary change of the members.
+
+mod callers;
+mod error;
+mod others;
+mod plan;
+mod rules;
+mod watch;
+
+use std::{sync::Arc, time::Duration};
+
+use kvstore::{
+    membership::Member,
+    pb::etcdserverpb::{MemberAddRequest, MemberRemoveRequest},
+};
+use node_config::{Audience, ClusterState, Config, healing::HealingConfig};
+use node_host::{listen::PeerListener, tls};
+use node_telemetry::metrics::{SharedRecorder, chores::HealMetrics};
+use parking_lot::Mutex;
+use tokio::time::{Instant, sleep};
+use transport_core::{ClusterId, MemberId};
+
+pub use self::error::HealError;
+use self::{
+    callers::{Call, Callers},
+    others::Others,
+    plan::{Files, Plan},
+    rules::{Own, Place, Verdict, has_started},
+};
+
+/// How long a member with an empty directory waits for a sign of its cluster. The others call ten times a second.
+const LISTEN: Duration = Duration::from_secs(2);
+/// Pause before the others are asked again.
+const RETRY: Duration = Duration::from_millis(500);
+
+/// Why a member's data is not usable.
+#[derive(Clone, Debug)]
+pub struct Finding {
+    /// The label of the metric: `empty`, `damaged`, `lost` or `differs`.
+    pub cause: &'static str,
+    /// For the log.
+    pub reason: String,
+}
+
+impl Finding {
+    fn empty() -> Finding {
+        Finding {
+            cause: "empty",
+            reason: "there is no log, but the cluster knows this member as started".into(),
+        }
+    }
+}
+
+/// Heals one member, over any number of starts in one process.
+pub struct Healer {
+    config: Arc<Config>,
+    settings: HealingConfig,
+    files: Files,
+    shown: Mutex<Shown>,
+}
+
+/// What log, probes and metrics say.
+struct Shown {
+    text: String,
+    metrics: HealMetrics,
+}
+
+/// Refuses a start without `--self-heal` in the middle of a healing. It could run under the old id with an empty log.
+pub fn check_none_unfinished(config: &Config) -> Result<(), HealError> {
+    let files = Files::of(config);
+    match files.unfinished()? {
+        Some(plan) if plan.new_id.is_none() || !files.has_log() => {
+            Err(HealError::Unfinished(files.plan_path()))
+        }
+        _ => Ok(()),
+    }
+}
+
+impl Healer {
+    /// `None` without `--self-heal`, and with `--force-new-cluster`: then the operator has chosen this data.
+    ///
+    /// # Errors
+    /// A file of the flags is unusable. That must not show only when it is needed.
+    pub fn new(config: &Config) -> Result<Option<Healer>, HealError> {
+        let Some(settings) = config.healing.clone().filter(|_| !config.force_new_cluster) else {
+            return Ok(None);
+        };
+        others::check_files(&settings)?;
+        Ok(Some(Healer {
+            files: Files::of(config),
+            config: Arc::new(config.clone()),
+            settings,
+            shown: Mutex::new(Shown {
+                text: "listening for the other members".into(),
+                metrics: HealMetrics::register(&SharedRecorder::default()),
+            }),
+        }))
+    }
+
+    /// Registers the metrics. Each start has a recorder of its own.
+    pub fn show_on(&self, recorder: &SharedRecorder) {
+        self.shown.lock().metrics = HealMetrics::register(recorder);
+    }
+
+    /// What it does or waits for, for probes.
+    pub fn step(&self) -> String {
+        self.shown.lock().text.clone()
+    }
+
+    fn show(&self, step: &'static str, text: impl Into<String>) {
+        let (mut shown, text) = (self.shown.lock(), text.into());
+        shown.metrics.enter(Some(step));
+        if shown.text != text {
+            tracing::info!(step, "healing: {text}");
+            shown.text = text;
+        }
+    }
+
+    /// Whether a start needs [`prepare`](Self::prepare) even without a finding.
+    pub fn has_work(&self) -> bool {
+        !self.files.has_log() || self.is_healing()
+    }
+
+    /// Whether a healing has begun and not ended.
+    pub fn is_healing(&self) -> bool {
+        self.files.plan_path().exists()
+    }
+
+    /// Returns the settings for the next start: those of the flags, or those of a member that joins. Waits without end
+    /// while the others have no majority. `finding` is why the last start or run has failed.
+    pub async fn prepare(
+        &self,
+        finding: Option<Finding>,
+        listeners: Vec<PeerListener>,
+    ) -> Result<Config, HealError> {
+        let tls = tls::load(&self.config, Audience::Peers, &SharedRecorder::default())?;
+        let others = Others::new(&self.config, &self.settings, tls.clone());
+        let callers = Callers::default();
+        tokio::select! {
+            prepared = self.replace(finding, &callers, &others) => prepared,
+            never = callers.listen(listeners, &self.config.listen_peer_urls, tls) => match never {},
+        }
+    }
+
+    async fn replace(
+        &self,
+        mut finding: Option<Finding>,
+        callers: &Callers,
+        others: &Others,
+    ) -> Result<Config, HealError> {
+        let mut plan = self.files.unfinished()?.filter(|_| finding.is_none());
+        loop {
+            if plan.is_none() {
+                plan = self.make_plan(finding.take(), callers, others).await?;
+            }
+            let Some(plan) = plan.take() else {
+                self.shown.lock().metrics.enter(None);
+                return Ok((*self.config).clone());
+            };
+            match self.carry_out(plan, others).await? {
+                Some(members) => return Ok(self.joining(&members)),
+                // The new member has run, and its log is gone too.
+                None => finding = Some(Finding::empty()),
+            }
+        }
+    }
+
+    /// Waits until a healing is safe, and writes down its plan. `None` if an empty directory is that of a new member.
+    async fn make_plan(
+        &self,
+        finding: Option<Finding>,
+        callers: &Callers,
+        others: &Others,
+    ) -> Result<Option<Plan>, HealError> {
+        let (begun, is_empty) = (Instant::now(), finding.is_none());
+        let owner = self.files.run(Files::owner).await?;
+        let flagged = others.cluster_of_flags().await;
+        let cluster = (owner.map(|owner| owner.cluster_id)).or(flagged.as_ref().map(|all| all.id));
+        let own = Own::new(&self.config, owner.map(|owner| owner.node_id));
+        let is_listed = |member: &Member| own.resembles(member) && has_started(member);
+        let mut is_known =
+            !is_empty || flagged.is_some_and(|all| all.members.iter().any(is_listed));
+        let (finding, mut is_announced) = (finding.unwrap_or_else(Finding::empty), false);
+        loop {
+            let mut calls = callers.recent();
+            calls.retain(|call| cluster.is_none_or(|cluster| cluster == call.cluster));
+            let mut waiting =
+                "waiting until another member asks for this one; a removed member is never healed"
+                    .into();
+            let (mut is_new, mut safe) = (false, None);
+            for call in &calls {
+                let listed = others.members(call.cluster, &call.urls).await;
+                let Some(called) = listed.iter().find(|member| member.id == call.to) else {
+                    waiting = format!(
+                        "waiting for the list of members from {}",
+                        call.urls.join(",")
+                    );
+                    continue;
+                };
+                if is_empty && !has_started(called) {
+                    is_new = true;
+                    continue;
+                }
+                is_known = true;
+                let seen = others.look(call.cluster, listed).await;
+                match rules::decide(call.to, &own, &seen, self.config.max_learners) {
+                    Verdict::Wait(text) => waiting = text,
+                    Verdict::Refuse(error) => return Err(error),
+                    Verdict::Replace => match others.may_change_members(&seen).await {
+                        Ok(()) => safe = Some((call, seen)),
+                        Err(text) => waiting = text,
+                    },
+                }
+            }
+            let is_alone = calls.is_empty() && !is_known && begun.elapsed() >= LISTEN;
+            if safe.is_none() && (is_new || is_alone) {
+                return Ok(None);
+            }
+            if is_known && !std::mem::replace(&mut is_announced, true) {
+                tracing::error!(reason = finding.reason, "this member's data is damaged");
+                self.files.check_interval(self.settings.interval)?;
+            }
+            if let Some((call, seen)) = safe {
+                return self.begin(call, &seen, finding).await.map(Some);
+            }
+            if is_known || !calls.is_empty() {
+                self.show("waiting", waiting);
+            }
+            sleep(RETRY).await;
+        }
+    }
+
+    async fn begin(
+        &self,
+        call: &Call,
+        seen: &rules::Seen,
+        finding: Finding,
+    ) -> Result<Plan, HealError> {
+        let (old, others): (Vec<_>, Vec<_>) = seen.members.iter().partition(|m| m.id == call.to);
+        let urls = |members: &[&Member]| members.iter().flat_map(|m| m.peer_urls.clone()).collect();
+        // A learner of an earlier attempt still stands for a voter.
+        let stays_learner = match self.files.unfinished()? {
+            Some(earlier) => earlier.stays_learner,
+            None => old.iter().any(|old| old.is_learner),
+        };
+        let plan = Plan {
+            cluster_id: call.cluster.0,
+            old_id: call.to.0,
+            new_id: None,
+            peer_urls: urls(&old),
+            others: urls(&others),
+            stays_learner,
+            cause: finding.cause.into(),
+            reason: finding.reason,
+            began: plan::now(),
+            is_moved: false,
+        };
+        let bytes = seen
+            .answers
+            .iter()
+            .map(|answer| answer.database_bytes)
+            .max();
+        let checked = move |files: &Files| {
+            files.check_room(bytes.unwrap_or(0))?;
+            files.save(&plan).map(|()| plan)
+        };
+        self.files.run(checked).await
+    }
+
+    /// Goes on from wherever the plan was interrupted. Returns the members, with this one as the first; `None` if that
+    /// has run already but has no log.
+    async fn carry_out(
+        &self,
+        mut plan: Plan,
+        others: &Others,
+    ) -> Result<Option<Vec<Member>>, HealError> {
+        if !plan.is_moved {
+            plan.is_moved = true;
+            let moved = plan.clone();
+            let move_aside = move |files: &Files| {
+                let kept = files.move_aside(&moved)?;
+                files.save(&moved).map(|()| kept)
+            };
+            if let Some(kept) = self.files.run(move_aside).await? {
+                tracing::warn!(kept = %kept.display(), "healing: moved the old files aside");
+            }
+        }
+        let (cluster, old) = (ClusterId(plan.cluster_id), MemberId(plan.old_id));
+        loop {
+            let seen = others
+                .look(cluster, others.members(cluster, &plan.others).await)
+                .await;
+            let (step, failure) = match rules::place(&plan, &seen) {
+                Place::Unknown(text) => ("waiting", Err(text)),
+                Place::Lost(error) => return Err(error),
+                Place::Old => {
+                    let removed = others
+                        .change(&seen, MemberRemoveRequest { id: old.0 })
+                        .await;
+                    let removed = removed
+                        .map(|_| tracing::warn!(old_id = %old, "healing: removed the old member"));
+                    ("removing", removed)
+                }
+                Place::Vacant => {
+                    let learner = MemberAddRequest {
+                        peer_urls: plan.peer_urls.clone(),
+                        is_learner: true,
+                    };
+                    let added = match others.clear_alarms(&seen, old).await {
+                        Ok(()) => others.change(&seen, learner).await.map(drop),
+                        failure => failure,
+                    };
+                    ("joining", added)
+                }
+                Place::New(new) if has_started(new) && !self.files.has_log() => return Ok(None),
+                Place::New(new) => {
+                    if plan.new_id.replace(new.id.0).is_none() {
+                        self.files.run(move |files| files.save(&plan)).await?;
+                    }
+                    tracing::info!(new_id = %new.id, "healing: joining as a learner");
+                    let rest = seen.members.iter().filter(|member| member.id != new.id);
+                    return Ok(Some([new].into_iter().chain(rest).cloned().collect()));
+                }
+            };
+            if let Err(text) = failure {
+                self.show(step, text);
+                sleep(RETRY).await;
+            }
+        }
+    }
+
+    /// The flags, as `member add` would have printed them for the first of these members.
+    fn joining(&self, members: &[Member]) -> Config {
+        let mut config = (*self.config).clone();
+        let pairs = members.iter().enumerate().flat_map(|(place, member)| {
+            // Only the own name counts. Those of the others may be empty or equal.
+            let name = match place {
+                0 => config.name.clone(),
+                _ => member.id.to_string(),
+            };
+            member
+                .peer_urls
+                .iter()
+                .map(move |url| format!("{name}={url}"))
+        });
+        config.initial_cluster = pairs.collect::<Vec<_>>().join(",");
+        (config.initial_cluster_state, config.discovery) = (ClusterState::Existing, None);
+        config
+    }
+}

@@ -1,0 +1,143 @@
+//! Listens on the peer port, and answers nothing.
+//!
+//! The other members ask for their streams all the time. The headers name the cluster, the id that they expect here, and
+//! their own URLs. So a call proves that this member's old URL leads to this process, and the flags may be outdated.
+
+use std::{collections::BTreeMap, convert::Infallible, future::pending, time::Duration};
+
+use futures_util::{FutureExt, StreamExt, future::join_all, stream};
+use http::{HeaderMap, HeaderName, HeaderValue};
+use node_config::Url;
+use node_host::listen::PeerListener;
+use parking_lot::Mutex;
+use tokio::{
+    io::AsyncReadExt,
+    time::{Instant, sleep, timeout},
+};
+use transport_core::{ClusterId, MemberId, handshake::Headers};
+use transport_http::{
+    net::{Accepted, Acceptor},
+    tls::{Tls, TlsAcceptor},
+};
+
+/// Time for a caller's handshake and request.
+const DEADLINE: Duration = Duration::from_secs(2);
+/// How long a call counts.
+const RECENT: Duration = Duration::from_secs(5);
+/// Pause after accepting has failed.
+const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
+/// Longest head of a request in bytes, most connections at once, and most callers that are remembered.
+const HEAD_BYTES_MAX: usize = 8 << 10;
+const CONNECTIONS_MAX: usize = 64;
+const CALLERS_MAX: usize = 32;
+
+/// The requests of all members that ask for one id.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct Call {
+    pub cluster: ClusterId,
+    pub to: MemberId,
+    /// The peer URLs of the callers.
+    pub urls: Vec<String>,
+}
+
+/// The cluster of a caller, the id that it asks for, and its URLs.
+type Caller = (ClusterId, MemberId, Vec<String>);
+
+/// When each member has last called.
+#[derive(Default)]
+pub(super) struct Callers(Mutex<BTreeMap<Caller, Instant>>);
+
+impl Callers {
+    pub(super) fn recent(&self) -> Vec<Call> {
+        let mut calls: Vec<Call> = Vec::new();
+        for ((cluster, to, urls), _) in self.0.lock().iter().filter(|(_, at)| at.elapsed() < RECENT)
+        {
+            match calls
+                .last_mut()
+                .filter(|last| (last.cluster, last.to) == (*cluster, *to))
+            {
+                Some(last) => last.urls.extend_from_slice(urls),
+                None => calls.push(Call {
+                    cluster: *cluster,
+                    to: *to,
+                    urls: urls.clone(),
+                }),
+            }
+        }
+        calls
+    }
+
+    /// Notes the callers until it is dropped. Each listener belongs to the URL at its place.
+    pub(super) async fn listen(
+        &self,
+        listeners: Vec<PeerListener>,
+        urls: &[Url],
+        tls: Option<Tls>,
+    ) -> Infallible {
+        let all = listeners
+            .into_iter()
+            .zip(urls)
+            .map(|(listener, url)| match &tls {
+                Some(tls) if url.is_secure() => {
+                    self.accept(TlsAcceptor::new(listener, tls.clone())).boxed()
+                }
+                _ => self.accept(listener).boxed(),
+            });
+        join_all(all.collect::<Vec<_>>()).await;
+        pending().await
+    }
+
+    async fn accept(&self, acceptor: impl Acceptor) {
+        let connections = stream::unfold(acceptor, |mut acceptor| async move {
+            loop {
+                match acceptor.accept(DEADLINE).await {
+                    Ok(accepted) => return Some((accepted, acceptor)),
+                    Err(_) => sleep(ACCEPT_PAUSE).await,
+                }
+            }
+        });
+        let note = |accepted| async move {
+            let head = timeout(DEADLINE, head(accepted)).await.ok().flatten();
+            let Some(caller) = head.and_then(|head| caller(&head)) else {
+                return;
+            };
+            let mut callers = self.0.lock();
+            callers.retain(|_, at| at.elapsed() < RECENT);
+            if callers.len() < CALLERS_MAX || callers.contains_key(&caller) {
+                callers.insert(caller, Instant::now());
+            }
+        };
+        connections.for_each_concurrent(CONNECTIONS_MAX, note).await;
+    }
+}
+
+async fn head(accepted: Accepted) -> Option<Vec<u8>> {
+    let (mut io, mut head) = (accepted.handshake.await.ok()?, Vec::with_capacity(1024));
+    while !head.ends_with(b"\r\n\r\n") {
+        if head.len() > HEAD_BYTES_MAX || io.read_buf(&mut head).await.ok()? == 0 {
+            return None;
+        }
+    }
+    Some(head)
+}
+
+/// The caller, if this is the head of a request for a stream.
+fn caller(head: &[u8]) -> Option<Caller> {
+    let mut lines = [httparse::EMPTY_HEADER; 32];
+    let mut request = httparse::Request::new(&mut lines);
+    request.parse(head).ok()?;
+    let header = |line: &httparse::Header<'_>| {
+        Some((
+            HeaderName::try_from(line.name).ok()?,
+            HeaderValue::from_bytes(line.value).ok()?,
+        ))
+    };
+    let headers: HeaderMap = request.headers.iter().filter_map(header).collect();
+    let headers = Headers::new(&headers);
+    let urls = Some(headers.peer_urls()).filter(|urls| !urls.is_empty())?;
+    Some((
+        headers.cluster_id()?.parse().ok()?,
+        headers.raft_to()?.parse().ok()?,
+        urls,
+    ))
+}

@@ -1,0 +1,69 @@
+//! Why a member does not heal, and ends.
+
+use std::{io, path::PathBuf, time::Duration};
+
+use node_go::duration;
+use transport_core::MemberId;
+use transport_http::tls::TlsError;
+
+/// Why a member does not heal, and ends.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum HealError {
+    /// A certificate file is invalid.
+    #[error("--self-heal: {0}")]
+    Tls(#[from] TlsError),
+    /// A file cannot be read or changed.
+    #[error("--self-heal: cannot {doing} {}: {source}", path.display())]
+    File {
+        /// The failed operation.
+        doing: &'static str,
+        /// The file or directory.
+        path: PathBuf,
+        /// The cause.
+        source: io::Error,
+    },
+    /// The flag is gone in the middle of a healing.
+    #[error(
+        "a healing of this member is not finished; start it with --self-heal, or replace the member by hand and delete {}",
+        .0.display()
+    )]
+    Unfinished(PathBuf),
+    /// The last healing is too recent.
+    #[error(
+        "this member was healed {} ago, and is damaged again; check its disk. To heal it once more, delete {}",
+        duration::format(*ago), path.display()
+    )]
+    Again {
+        /// The time since the last healing began.
+        ago: Duration,
+        /// Its record.
+        path: PathBuf,
+    },
+    /// The disk has no room beside the old files.
+    #[error("healing needs {needed} free bytes in {}, beside the old files; there are {free}", path.display())]
+    NoRoom {
+        /// The data directory.
+        path: PathBuf,
+        /// Bytes that the new member needs.
+        needed: u64,
+        /// Bytes that are free.
+        free: u64,
+    },
+    /// Moving this directory would move a link or a mount point.
+    #[error("healing cannot move {} aside, because it is a link or a mount point; replace the member by hand", .0.display())]
+    Immovable(PathBuf),
+    /// The member that this one would replace is alive.
+    #[error("member {0} is running elsewhere, so this one must be a copy; it changes nothing")]
+    Alive(MemberId),
+    /// The others ask for a member that this one is not.
+    #[error(
+        "the others ask for member {0} at this address, but the flags or the data directory are those of another member"
+    )]
+    OtherMember(MemberId),
+    /// An operator has removed the new member, or replaced it.
+    #[error(
+        "the member that this healing has added was removed or replaced; add it by hand, with an empty data directory"
+    )]
+    Removed,
+}

@@ -1,0 +1,267 @@
+//! Asks the other members, and changes the membership through their client ports.
+//!
+//! The client API is the same for Go's members and ours, and keeps auth and `--strict-reconfig-check`. Invariant: a
+//! password goes only over verified TLS, or to a host of `--initial-cluster`. The URLs may come from a stranger.
+
+use std::{collections::BTreeMap, fs, io, sync::Arc, time::Duration};
+
+use futures_util::future::join_all;
+use kvstore::{
+    membership::Member,
+    pb::{
+        etcdserverpb::{
+            AlarmRequest, AuthUserListRequest, MemberListRequest, StatusRequest,
+            alarm_request::AlarmAction,
+        },
+        methods::Method,
+    },
+};
+use node_client::{Client, User};
+use node_config::{Config, Url, cluster::InitialCluster, healing::HealingConfig};
+use transport_core::{ClusterId, MemberId};
+use transport_http::{
+    net::{Connector, TcpConnector},
+    tls::{Tls, TlsConnector},
+};
+
+use super::{
+    HealError,
+    rules::{Answer, Seen, has_started},
+};
+use crate::{
+    bootstrap::join::{self, RemoteCluster},
+    peers::peer_client::PeerClient,
+};
+
+/// The other members.
+pub(super) struct Others {
+    peers: PeerClient,
+    settings: HealingConfig,
+    /// The peer URLs in `--initial-cluster`: those of the others, and all.
+    flagged: (Vec<String>, Vec<String>),
+    dial_timeout: Duration,
+    request_timeout: Duration,
+}
+
+/// Checks that the files of the flags can be used.
+pub(super) fn check_files(settings: &HealingConfig) -> Result<(), HealError> {
+    user(settings)?;
+    if settings.tls.cert_file.is_some() || settings.tls.trusted_ca_file.is_some() {
+        let mut client = node_client::Config::new("");
+        client.tls = settings.tls.clone();
+        client.tls_connector("h2")?;
+    }
+    Ok(())
+}
+
+/// Read for each use, because the password may change while the member runs.
+fn user(settings: &HealingConfig) -> Result<Option<User>, HealError> {
+    let Some(path) = &settings.user_file else {
+        return Ok(None);
+    };
+    let parse = |text: String| {
+        let parts = text.trim_end_matches(['\r', '\n']).split_once(':');
+        let user = parts.map(|(name, password)| Some(User::new(name, password)));
+        user.ok_or_else(|| io::Error::other("it must contain user:password"))
+    };
+    fs::read_to_string(path)
+        .and_then(parse)
+        .map_err(|source| HealError::File {
+            doing: "read",
+            path: path.clone(),
+            source,
+        })
+}
+
+impl Others {
+    /// `tls` is that between members.
+    pub(super) fn new(config: &Config, settings: &HealingConfig, tls: Option<Tls>) -> Others {
+        let connector: Arc<dyn Connector> = match tls {
+            Some(tls) => Arc::new(TlsConnector::new(tls)),
+            None => Arc::new(TcpConnector::default()),
+        };
+        let client = transport_http::client::Client::over(connector, config.peer_dial_timeout());
+        let initial = InitialCluster::parse(&config.initial_cluster).unwrap_or_default();
+        Others {
+            peers: PeerClient::new(client, None),
+            settings: settings.clone(),
+            flagged: (initial.remote_urls(&config.name), initial.remote_urls("")),
+            dial_timeout: config.peer_dial_timeout(),
+            request_timeout: config.request_timeout(),
+        }
+    }
+
+    async fn clusters(&self, urls: &[String]) -> impl Iterator<Item = RemoteCluster> + use<> {
+        let ask = |url| join::described_by(&self.peers, url, self.dial_timeout);
+        let asking: Vec<_> = urls.iter().map(String::as_str).map(ask).collect();
+        join_all(asking).await.into_iter().flatten()
+    }
+
+    /// The cluster in which the other members of `--initial-cluster` are, if one of them answers.
+    pub(super) async fn cluster_of_flags(&self) -> Option<RemoteCluster> {
+        self.clusters(&self.flagged.0).await.next()
+    }
+
+    /// All members that those at these peer URLs know. Some of them may be behind.
+    pub(super) async fn members(&self, cluster: ClusterId, urls: &[String]) -> Vec<Member> {
+        let mut all = BTreeMap::new();
+        let lists = self.clusters(urls).await.filter(|list| list.id == cluster);
+        for member in lists.flat_map(|list| list.members) {
+            if has_started(&member) || !all.contains_key(&member.id) {
+                all.insert(member.id, member);
+            }
+        }
+        all.into_values().collect()
+    }
+
+    /// Asks each member for its status, and then a voter for the current list.
+    pub(super) async fn look(&self, cluster: ClusterId, members: Vec<Member>) -> Seen {
+        let asking: Vec<_> = members
+            .iter()
+            .map(|member| self.status(cluster, member))
+            .collect();
+        let mut seen = Seen::default();
+        for answer in join_all(asking).await {
+            match answer {
+                Ok(answer) => seen.answers.push(answer),
+                Err(None) => {}
+                Err(Some(refusal)) => seen.refusal = Some(refusal),
+            }
+        }
+        // The leader comes first. It needs no forwarding, which would lose a user that a certificate names.
+        seen.answers
+            .sort_by_key(|answer| (answer.leader != answer.id, answer.is_learner));
+        seen.members = members;
+        if seen
+            .answers
+            .first()
+            .is_some_and(|first| first.leader.0 != 0)
+        {
+            let listed = self
+                .change(&seen, MemberListRequest { linearizable: true })
+                .await;
+            if let Ok(listed) = listed {
+                let member = |member: kvstore::pb::etcdserverpb::Member| Member {
+                    id: MemberId(member.id),
+                    peer_urls: member.peer_urls,
+                    is_learner: member.is_learner,
+                    name: member.name,
+                    client_urls: member.client_urls,
+                };
+                seen.members = listed.members.into_iter().map(member).collect();
+                seen.is_current = true;
+            }
+        }
+        seen
+    }
+
+    /// The error has a text unless the member is merely down.
+    async fn status(&self, cluster: ClusterId, member: &Member) -> Result<Answer, Option<String>> {
+        let mut refusal = None;
+        for url in &member.client_urls {
+            let status = match self.call(url, StatusRequest {}, self.dial_timeout).await {
+                Ok(status) => status,
+                Err(error) => {
+                    refusal =
+                        Some(format!("{url}: {error}")).filter(|text| !text.contains("refused"));
+                    continue;
+                }
+            };
+            // A URL such as `localhost` leads to another member.
+            let header = status.header.unwrap_or_default();
+            if (header.cluster_id, header.member_id) == (cluster.0, member.id.0) {
+                return Ok(Answer {
+                    id: member.id,
+                    url: url.clone(),
+                    leader: MemberId(status.leader),
+                    is_learner: status.is_learner,
+                    database_bytes: status.db_size.try_into().unwrap_or(0),
+                });
+            }
+        }
+        Err(refusal)
+    }
+
+    /// Checks that this member's user is root, with a read that only root may make.
+    pub(super) async fn may_change_members(&self, seen: &Seen) -> Result<(), String> {
+        let listed = self.change(seen, AuthUserListRequest {}).await;
+        listed
+            .map(drop)
+            .map_err(|text| format!("{text}; if auth is on, --self-heal-user-file must name root"))
+    }
+
+    pub(super) async fn clear_alarms(&self, seen: &Seen, of: MemberId) -> Result<(), String> {
+        let alarms = self.change(seen, AlarmRequest::default()).await?.alarms;
+        for alarm in alarms.into_iter().filter(|alarm| alarm.member_id == of.0) {
+            let request = AlarmRequest {
+                action: AlarmAction::Deactivate as i32,
+                member_id: alarm.member_id,
+                alarm: alarm.alarm,
+            };
+            self.change(seen, request).await?;
+        }
+        Ok(())
+    }
+
+    /// Sends a request to the leader, or else to another voter. The error is a text for the log.
+    pub(super) async fn change<R: Method>(
+        &self,
+        seen: &Seen,
+        request: R,
+    ) -> Result<R::Response, String> {
+        let url = &seen
+            .answers
+            .first()
+            .ok_or("waiting for a member that answers")?
+            .url;
+        let method = R::PATH.rsplit('/').next().unwrap_or_default();
+        let response = self.call(url, request, self.request_timeout).await;
+        response.map_err(|error| format!("waiting for {method} at {url}: {error}"))
+    }
+
+    /// One attempt.
+    async fn call<R: Method>(
+        &self,
+        url: &str,
+        request: R,
+        within: Duration,
+    ) -> Result<R::Response, String> {
+        let mut config = node_client::Config::new("");
+        (config.endpoints, config.tls) = (vec![url.into()], self.settings.tls.clone());
+        if may_get_password(url, config.tls.trusted_ca_file.is_some(), &self.flagged.1) {
+            config.user = user(&self.settings).map_err(|error| error.to_string())?;
+        }
+        (config.dial_timeout, config.timeout) = (self.dial_timeout, self.dial_timeout + within);
+        let client = Client::new(config).map_err(|error| error.to_string())?;
+        let response = client.with_patience(Duration::ZERO).call(request).await;
+        response.map_err(|error| error.cause().to_string())
+    }
+}
+
+/// `has_ca` says whether TLS is verified by a CA of the flags. Anybody can get a certificate that the system trusts.
+fn may_get_password(url: &str, has_ca: bool, flagged: &[String]) -> bool {
+    let host = |url: &str| Some(url.parse::<Url>().ok()?.host_port()?.0.to_owned());
+    let is_verified = has_ca && url.parse().is_ok_and(|url: Url| url.is_secure());
+    is_verified
+        || host(url).is_some_and(|own| flagged.iter().any(|url| host(url) == Some(own.clone())))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_password_goes_only_over_verified_tls_or_to_a_host_of_the_flags() {
+        let flagged = ["http://n1:2380".into()];
+        for (url, has_ca, gets) in [
+            ("http://n1:2379", false, true),
+            ("https://n2:2379", true, true),
+            ("https://n2:2379", false, false),
+            ("http://n2:2379", true, false),
+            ("http://n1.example:2379", true, false),
+            ("n1", true, false),
+        ] {
+            assert_eq!(may_get_password(url, has_ca, &flagged), gets, "{url}");
+        }
+    }
+}

@@ -1,0 +1,283 @@
+//! The files of a healing: its plan, and the old files that it keeps.
+//!
+//! Invariant: the plan is durable before anything else changes, and each change can be interrupted and repeated.
+
+use std::{
+    fs,
+    io::{self, Write},
+    os::unix::fs::MetadataExt,
+    path::{Path, PathBuf},
+    time::{Duration, UNIX_EPOCH},
+};
+
+use jiff::Timestamp;
+use kvstore::bolt::files::{beside, create_private, rename, sync_parent};
+use node_config::Config;
+use raft_node::{
+    disk::{Disk, RealDisk},
+    wal::{self, Metadata},
+};
+use serde::{Deserialize, Serialize};
+use tokio::task::spawn_blocking;
+
+use super::HealError;
+
+/// The name of a folder with old files begins with this, and ends with the time.
+const KEPT: &str = "damaged-";
+const STAMP: &str = "%Y%m%dT%H%M%S";
+
+/// What a member has decided to do.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub(super) struct Plan {
+    pub cluster_id: u64,
+    pub old_id: u64,
+    /// Known once the learner is added, and written before it starts.
+    pub new_id: Option<u64>,
+    /// The peer URLs of the old member, and those of the others.
+    pub peer_urls: Vec<String>,
+    pub others: Vec<String>,
+    /// Whether the old member was a learner.
+    pub stays_learner: bool,
+    pub cause: String,
+    pub reason: String,
+    /// In Unix time.
+    pub began: u64,
+    /// Whether the old files are aside. After that, `member` is the new member's.
+    pub is_moved: bool,
+}
+
+pub(super) fn now() -> u64 {
+    UNIX_EPOCH.elapsed().unwrap_or_default().as_secs()
+}
+
+/// The directories of a member.
+#[derive(Clone)]
+pub(super) struct Files {
+    data_dir: PathBuf,
+    member_dir: PathBuf,
+    wal_dir: PathBuf,
+    segment_bytes: u64,
+}
+
+fn failed(doing: &'static str, path: &Path) -> impl Fn(io::Error) -> HealError + use<> {
+    let path = path.to_path_buf();
+    move |source| HealError::File {
+        doing,
+        path: path.clone(),
+        source,
+    }
+}
+
+impl Files {
+    pub(super) fn of(config: &Config) -> Files {
+        Files {
+            data_dir: config.data_dir.clone(),
+            member_dir: config.member_dir(),
+            wal_dir: config.wal_dir(),
+            segment_bytes: config.wal_segment_bytes.unwrap_or(wal::SEGMENT_BYTES),
+        }
+    }
+
+    /// Runs work on a blocking thread, so that probes and signals are still answered.
+    pub(super) async fn run<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(&Files) -> Result<T, HealError> + Send + 'static,
+    ) -> Result<T, HealError> {
+        let files = self.clone();
+        let done = spawn_blocking(move || work(&files)).await;
+        done.map_err(|panic| failed("change", &self.data_dir)(io::Error::other(panic)))?
+    }
+
+    pub(super) fn plan_path(&self) -> PathBuf {
+        self.data_dir.join("member.healing")
+    }
+
+    fn record_path(&self) -> PathBuf {
+        self.data_dir.join("member.healed")
+    }
+
+    /// A directory that cannot be read is not empty. The start reports it.
+    pub(super) fn has_log(&self) -> bool {
+        wal::exists(&RealDisk, &self.wal_dir).unwrap_or(true)
+    }
+
+    /// The member that the old log names, if any part of it can be read.
+    pub(super) fn owner(&self) -> Result<Option<Metadata>, HealError> {
+        let log = wal::salvage::owner(&RealDisk, &self.wal_dir);
+        log.map_err(|error| failed("read", &self.wal_dir)(io::Error::other(error)))
+    }
+
+    pub(super) fn unfinished(&self) -> Result<Option<Plan>, HealError> {
+        load(&self.plan_path())
+    }
+
+    pub(super) fn save(&self, plan: &Plan) -> Result<(), HealError> {
+        let (path, part) = (self.plan_path(), beside(&self.plan_path(), ".part"));
+        let write = || {
+            let mut file = create_private(&part)?;
+            file.write_all(&serde_json::to_vec_pretty(plan)?)?;
+            file.sync_all()?;
+            rename(&part, &path)?;
+            sync_parent(&path)
+        };
+        write().map_err(failed("write", &path))
+    }
+
+    /// Turns the plan into the record of the last healing.
+    pub(super) fn finish(&self) -> Result<(), HealError> {
+        let record = self.record_path();
+        let renamed = rename(&self.plan_path(), &record).and_then(|()| sync_parent(&record));
+        renamed.map_err(failed("write", &record))
+    }
+
+    /// Refuses a healing soon after another one: the disk or the server would damage the data again and again.
+    pub(super) fn check_interval(&self, interval: Duration) -> Result<(), HealError> {
+        for path in [self.plan_path(), self.record_path()] {
+            let ago =
+                load(&path)?.map(|last| Duration::from_secs(now().saturating_sub(last.began)));
+            if let Some(ago) = ago.filter(|ago| *ago < interval) {
+                return Err(HealError::Again { ago, path });
+            }
+        }
+        Ok(())
+    }
+
+    fn has_log_apart(&self) -> bool {
+        !self.wal_dir.starts_with(&self.member_dir)
+    }
+
+    /// Checks that the old files can be moved, and that a database of this size fits beside them.
+    pub(super) fn check_room(&self, database_bytes: u64) -> Result<(), HealError> {
+        let dir = &self.data_dir;
+        RealDisk.create_dir(dir).map_err(failed("create", dir))?;
+        let device = fs::metadata(dir).map_err(failed("read", dir))?.dev();
+        let inner = [self.member_dir.clone(), self.member_dir.join("snap")].into_iter();
+        let is_foreign = |found: fs::Metadata| found.is_symlink() || found.dev() != device;
+        let mut inner = inner.chain((!self.has_log_apart()).then(|| self.wal_dir.clone()));
+        if let Some(path) = inner.find(|path| path.symlink_metadata().is_ok_and(is_foreign)) {
+            return Err(HealError::Immovable(path));
+        }
+        // A log has its segment, and prepares the next one.
+        let log_bytes = 2 * self.segment_bytes;
+        let is_elsewhere = fs::metadata(&self.wal_dir).is_ok_and(|found| found.dev() != device);
+        let needs = match is_elsewhere {
+            true => vec![(dir, database_bytes), (&self.wal_dir, log_bytes)],
+            false => vec![(dir, database_bytes + log_bytes)],
+        };
+        for (path, needed) in needs {
+            let sizes =
+                rustix::fs::statvfs(path).map_err(|error| failed("measure", path)(error.into()))?;
+            let free = sizes.f_bavail.saturating_mul(sizes.f_frsize);
+            // Some file systems do not tell their size.
+            if free < needed && sizes.f_blocks > 0 {
+                let path = path.clone();
+                return Err(HealError::NoRoom { path, needed, free });
+            }
+        }
+        Ok(())
+    }
+
+    /// Moves the old files into a new folder, and deletes earlier such folders. Returns it, unless there were no files.
+    pub(super) fn move_aside(&self, plan: &Plan) -> Result<Option<PathBuf>, HealError> {
+        let time = Timestamp::from_second(plan.began as i64).unwrap_or_default();
+        let stamp = time.strftime(STAMP).to_string();
+        let has_files = |dir: &Path| RealDisk.list(dir).is_ok_and(|names| !names.is_empty());
+        // A start that has failed leaves empty directories.
+        let has_data = self.has_log() || has_files(&self.member_dir.join("snap"));
+        let names = if has_data {
+            vec!["member".into()]
+        } else {
+            Vec::new()
+        };
+        let mut kept =
+            keep(&self.data_dir, &names, KEPT, &stamp).map_err(failed("move", &self.member_dir))?;
+        if self.has_log_apart() && self.wal_dir.exists() {
+            // It may be a mount point, so its files stay within it. A log ignores hidden names.
+            let mut names = RealDisk
+                .list(&self.wal_dir)
+                .map_err(failed("list", &self.wal_dir))?;
+            names.retain(|name| name.contains(".wal"));
+            let moved = keep(&self.wal_dir, &names, &format!(".{KEPT}"), &stamp);
+            kept = kept.or(moved.map_err(failed("move the files of", &self.wal_dir))?);
+        }
+        Ok(kept)
+    }
+}
+
+fn load(path: &Path) -> Result<Option<Plan>, HealError> {
+    match fs::read(path).and_then(|text| Ok(serde_json::from_slice(&text)?)) {
+        // The start reports a data directory that is closed to this user, or is none.
+        Err(_) if !path.exists() => Ok(None),
+        loaded => loaded.map(Some).map_err(failed("read", path)),
+    }
+}
+
+/// Moves these entries of `dir` into its folder `prefix` + `stamp`. If that folder exists then, deletes those with other
+/// stamps, and returns it.
+fn keep(dir: &Path, names: &[String], prefix: &str, stamp: &str) -> io::Result<Option<PathBuf>> {
+    let folder = dir.join(format!("{prefix}{stamp}"));
+    for name in names.iter().filter(|name| dir.join(name).exists()) {
+        RealDisk.create_dir(&folder)?;
+        rename(&dir.join(name), &folder.join(name))?;
+    }
+    if !folder.exists() {
+        return Ok(None);
+    }
+    RealDisk.sync_dir(&folder)?;
+    RealDisk.sync_dir(dir)?;
+    let is_stamp = |text: &str| jiff::civil::DateTime::strptime(STAMP, text).is_ok();
+    for name in RealDisk.list(dir)? {
+        if name
+            .strip_prefix(prefix)
+            .is_some_and(|other| other != stamp && is_stamp(other))
+        {
+            fs::remove_dir_all(dir.join(name))?;
+        }
+    }
+    Ok(Some(folder))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_newest_old_files_are_kept_and_moving_can_be_repeated() {
+        let root = tempfile::tempdir().unwrap();
+        let (data, log) = (root.path().join("data"), root.path().join("log"));
+        let flags = [
+            format!("--data-dir={}", data.display()),
+            format!("--wal-dir={}", log.display()),
+        ];
+        let files = Files::of(&Config::from_flags(&[&flags[0], &flags[1]]).unwrap());
+        let segment = format!("{0:016x}-{0:016x}.wal", 0);
+        for dir in [data.join("damaged-by-me"), log.clone()] {
+            fs::create_dir_all(dir).unwrap();
+        }
+        let move_at = |began| {
+            files
+                .move_aside(&Plan {
+                    began,
+                    ..Plan::default()
+                })
+                .unwrap()
+        };
+        for began in [0, 60] {
+            fs::create_dir_all(data.join("member/snap")).unwrap();
+            fs::write(data.join("member/snap/db"), "").unwrap();
+            fs::write(log.join(&segment), "").unwrap();
+            assert_eq!(move_at(began), move_at(began));
+        }
+        assert_eq!(move_at(120), None, "a wiped directory has nothing to keep");
+        let kept = "damaged-19700101T000100";
+        assert_eq!(RealDisk.list(&data).unwrap(), [kept, "damaged-by-me"]);
+        assert_eq!(RealDisk.list(&log).unwrap(), [format!(".{kept}")]);
+        assert!(data.join(kept).join("member/snap/db").exists() && !files.has_log());
+        assert!(matches!(
+            files.check_room(1 << 62),
+            Err(HealError::NoRoom { .. })
+        ));
+        std::os::unix::fs::symlink(&log, data.join("member")).unwrap();
+        assert!(matches!(files.check_room(0), Err(HealError::Immovable(_))));
+    }
+}

@@ -1,0 +1,249 @@
+//! Members that replace themselves with `--self-heal`.
+
+use std::{fs, path::Path, process::Command};
+
+use kvstore::pb::etcdserverpb::{
+    AlarmRequest, CompactionRequest, HashKvRequest, Member, MemberListRequest, MemberRemoveRequest,
+};
+
+use crate::{
+    backup::output_of,
+    cluster::Cluster,
+    corruption::{VALUE, corrupt},
+    lost_data::grown,
+    member::{MemberProcess, SERVING, eventually, get, refusal, try_get, url},
+    space::call,
+};
+
+const FLAGS: [&str; 4] = [
+    "--unsafe-upkeep-speed=20",
+    "--unsafe-wal-segment-bytes=1000000",
+    "--snapshot-count=5",
+    "--bcrypt-cost=4",
+];
+const DAMAGED: &str = "this member's data is damaged";
+const MOVED: &str = "healing: moved the old files aside";
+const JOINING: &str = "healing: joining as a learner";
+const HEALED: &str = "healing: the data equals that of the others; done";
+const DB: &str = "member/snap/db";
+
+fn healing(mut command: Command) -> Command {
+    command.arg("--self-heal");
+    command
+}
+
+fn spawn(cluster: &Cluster, at: usize) -> MemberProcess {
+    let mut command = healing(cluster.command(at));
+    command.arg("--unsafe-self-heal-interval=0");
+    MemberProcess::spawn(command, cluster.ports[at])
+}
+
+/// Three members with some keys, of which the last one is stopped.
+fn with_one_stopped() -> (Cluster, Vec<MemberProcess>) {
+    let cluster = Cluster::new(3, &FLAGS);
+    let mut members = cluster.start();
+    for key in 0..10 {
+        let value = std::str::from_utf8(VALUE).unwrap();
+        eventually("put", || {
+            members[2].put(&format!("key{key}"), value).is_ok()
+        });
+    }
+    members.pop().unwrap().terminate();
+    (cluster, members)
+}
+
+fn listed(member: &MemberProcess) -> Vec<Member> {
+    let mut members = None;
+    eventually("listed", || {
+        members = call(member, MemberListRequest { linearizable: true }).ok();
+        members.is_some()
+    });
+    members.unwrap().members
+}
+
+fn id_of_last(member: &MemberProcess) -> u64 {
+    listed(member)
+        .iter()
+        .find(|member| member.name == "n2")
+        .unwrap()
+        .id
+}
+
+/// Waits until the member has healed, and checks that it is one of three voters with equal data and no alarm.
+fn assert_heals(healed: &mut MemberProcess, other: &MemberProcess, old: u64) {
+    healed.until(JOINING);
+    healed.until(HEALED);
+    let members = listed(other);
+    assert!(
+        members
+            .iter()
+            .all(|member| !member.is_learner && member.id != old)
+    );
+    assert_eq!(members.len(), 3);
+    eventually("put", || healed.put("after", "healing").is_ok());
+    let hash = |member| {
+        call(member, HashKvRequest { revision: 0 })
+            .map(|hash| hash.hash)
+            .ok()
+    };
+    eventually("equal", || {
+        hash(healed).is_some_and(|own| hash(other) == Some(own))
+    });
+    eventually("without alarms", || {
+        call(other, AlarmRequest::default()).is_ok_and(|listed| listed.alarms.is_empty())
+    });
+}
+
+fn names(dir: &Path) -> Vec<String> {
+    let names = fs::read_dir(dir)
+        .unwrap()
+        .map(|entry| entry.unwrap().file_name());
+    let mut names: Vec<_> = names.map(|name| name.into_string().unwrap()).collect();
+    names.sort();
+    names
+}
+
+#[test]
+fn a_wiped_or_damaged_member_comes_back_as_a_voter_and_keeps_its_old_files() {
+    let (cluster, members) = with_one_stopped();
+    let dir = cluster.path(2);
+    let damages: [(&str, &dyn Fn()); 3] = [
+        ("empty", &|| fs::remove_dir_all(&dir).unwrap()),
+        ("damaged", &|| fs::write(dir.join(DB), [0; 8192]).unwrap()),
+        ("damaged", &|| {
+            let first = dir
+                .join("member/wal")
+                .join(&names(&dir.join("member/wal"))[0]);
+            fs::write(&first, &fs::read(&first).unwrap()[..30]).unwrap();
+        }),
+    ];
+    for (cause, damage) in damages {
+        let old = id_of_last(&members[0]);
+        damage();
+        let mut healed = spawn(&cluster, 2);
+        assert_heals(&mut healed, &members[0], old);
+        let metric = format!("node_bin_heals_total{{reason=\"{cause}\"}}");
+        assert_eq!(healed.metric(&metric), Some(1.0));
+        healed.terminate();
+    }
+    let [kept, member, record] = &names(&dir)[..] else {
+        panic!("{:?}", names(&dir));
+    };
+    assert!(dir.join(kept).join(DB).exists() && member == "member" && record == "member.healed");
+    // The flags still describe the first id.
+    cluster.restart(2).terminate();
+
+    fs::write(dir.join(DB), [0; 8192]).unwrap();
+    let reason = refusal(healing(cluster.command(2)));
+    assert!(reason.contains("is damaged again"), "{reason}");
+}
+
+#[test]
+fn a_changed_value_is_healed_after_the_next_compaction() {
+    let (cluster, members) = with_one_stopped();
+    let old = id_of_last(&members[0]);
+    corrupt(&cluster.path(2).join(DB));
+    let mut healed = spawn(&cluster, 2);
+    healed.until(SERVING);
+    eventually("compacted", || {
+        let (revision, physical) = (11, false);
+        let compacted = call(&healed, CompactionRequest { revision, physical });
+        compacted
+            .err()
+            .is_none_or(|error| error.message().contains("compacted"))
+    });
+    let found = healed.until(DAMAGED).pop().unwrap();
+    assert!(
+        found["reason"]
+            .as_str()
+            .unwrap()
+            .contains("hash at revision 11 differs")
+    );
+    assert_heals(&mut healed, &members[0], old);
+}
+
+#[test]
+fn a_healing_goes_on_after_each_kill() {
+    let (cluster, members) = with_one_stopped();
+    let (old, dir) = (id_of_last(&members[0]), cluster.path(2));
+    fs::write(dir.join(DB), [0; 8192]).unwrap();
+    // At the usual speed a learner waits for 10 s, so none of these starts gets to the end.
+    let slow = |line| {
+        let mut command = healing(cluster.command(2));
+        command.arg("--unsafe-upkeep-speed=1");
+        MemberProcess::spawn(command, cluster.ports[2]).until(line);
+    };
+    [MOVED, JOINING, SERVING].into_iter().for_each(slow);
+    assert_heals(&mut spawn(&cluster, 2), &members[0], old);
+    let kept = dir.join(&names(&dir)[0]).join(DB);
+    assert_eq!(fs::read(kept).unwrap(), [0; 8192]);
+
+    // Without the flag, the old id would start with an empty log.
+    fs::rename(dir.join("member.healed"), dir.join("member.healing")).unwrap();
+    fs::remove_dir_all(dir.join("member")).unwrap();
+    assert!(refusal(cluster.command(2)).contains("a healing of this member is not finished"));
+}
+
+#[test]
+fn without_a_majority_or_after_its_removal_a_member_changes_nothing() {
+    let (cluster, mut members) = with_one_stopped();
+    let (old, dir) = (id_of_last(&members[0]), cluster.path(2));
+    members.pop().unwrap().terminate();
+    fs::write(dir.join(DB), [0; 8192]).unwrap();
+    let waits_for = |text: &str| {
+        let member = spawn(&cluster, 2);
+        eventually(text, || {
+            let answer = try_get(member.ports.metrics, "/readyz");
+            answer.is_some_and(|(status, body)| status == 503 && body.contains(text))
+        });
+        assert_eq!(get(member.ports.metrics, "/livez").0, 200);
+        assert_eq!(
+            member.metric("node_bin_heal_step{step=\"waiting\"}"),
+            Some(1.0)
+        );
+        assert_eq!(names(&dir), ["member"]);
+    };
+    waits_for("healthy, 2 needed");
+    members.push(cluster.restart(1));
+    assert_eq!(id_of_last(&members[0]), old);
+    eventually("removed", || {
+        // The list shows the result.
+        let _ = call(&members[0], MemberRemoveRequest { id: old });
+        members.iter().all(|member| listed(member).len() == 2)
+    });
+    waits_for("never healed");
+    assert_eq!(listed(&members[0]).len(), 2);
+}
+
+#[test]
+fn a_wiped_member_whose_flags_name_only_itself_heals_with_the_password_of_root() {
+    let cluster = Cluster::new(3, &FLAGS);
+    let mut members = cluster.start();
+    let endpoint = format!("--endpoints={}", url(cluster.ports[1].client));
+    for line in [
+        "user add root:secret",
+        "user grant-role root root",
+        "auth enable",
+    ] {
+        let words: Vec<&str> = line.split(' ').collect();
+        output_of(&[&["etcdctl", &endpoint, "--command-timeout=60s"], &words[..]].concat());
+    }
+    members[0].terminate();
+    fs::remove_dir_all(cluster.path(0)).unwrap();
+    let start = |flags: &[String]| {
+        let mut command = healing(grown(&cluster, 0));
+        command.args(FLAGS).args(flags);
+        MemberProcess::spawn(command, cluster.ports[0])
+    };
+    let member = start(&[]);
+    eventually("refused", || {
+        let answer = try_get(member.ports.metrics, "/readyz");
+        answer.is_some_and(|(_, body)| body.contains("user name is empty"))
+    });
+    drop(member);
+    let file = cluster.path(9);
+    fs::write(&file, "root:secret\n").unwrap();
+    let mut member = start(&[format!("--self-heal-user-file={}", file.display())]);
+    member.until(JOINING);
+    member.until(HEALED);
+}
