@@ -132,7 +132,7 @@ const ORDERS: &[(&str, &str)] = &[
     (
         "xtask/workflows/src",
         "monitoring
-        compare dist
+        compare dist soak
         pgo
         bench clients failover fuzz interop suites
         crash

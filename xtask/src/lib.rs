@@ -19,6 +19,10 @@ pub const WORKFLOWS: &[(&str, &str)] = &[
         "kill members under load and compare histories; [--seed N] [--short]",
     ),
     (
+        "soak",
+        "damage members under load with a small quota, and run no command; [healing | kubernetes] [--minutes N] [--seed N]",
+    ),
+    (
         "failover",
         "measure how long writes stop when the leader is killed",
     ),

@@ -14,7 +14,7 @@ use xtask::{
 };
 
 /// The workflows with their arguments.
-const RUNS: [&str; 39] = [
+const RUNS: [&str; 42] = [
     "interop",
     "crash --seed 1",
     "crash --seed 2",
@@ -23,6 +23,9 @@ const RUNS: [&str; 39] = [
     "simulate --seconds 3600",
     "simulate --planted",
     "simulate --replica --seeds 0..2000",
+    "soak",
+    "soak healing",
+    "soak kubernetes",
     "clients",
     "suites",
     "suites proxy",

@@ -34,7 +34,7 @@ mod storms;
 mod tools;
 mod training;
 mod transport;
-mod usage;
+pub mod usage;
 mod watch;
 mod writing;
 

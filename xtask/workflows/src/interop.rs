@@ -2,7 +2,7 @@
 //! etcd.
 
 mod backup;
-mod corruption;
+pub mod corruption;
 mod database;
 mod directory;
 mod discovery;

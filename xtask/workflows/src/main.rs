@@ -22,6 +22,7 @@ mod load;
 mod monitoring;
 mod pgo;
 mod relay;
+mod soak;
 mod steps;
 mod suites;
 mod watching;
@@ -38,6 +39,7 @@ type Verb = fn(Arguments) -> Outcome;
 /// The verbs that [`xtask::WORKFLOWS`] describes.
 const VERBS: &[(&str, Verb)] = &[
     ("crash", crash::crash),
+    ("soak", soak::soak),
     ("failover", failover::failover),
     ("compare", compare::compare),
     ("clients", clients::clients),

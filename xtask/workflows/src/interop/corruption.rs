@@ -74,7 +74,7 @@ fn is_found(cluster: &mut Cluster, leader: usize, corrupt: usize) -> Outcome {
 }
 
 /// Changes the value of the key that was created at `revision`, in the database of a stopped member.
-fn write_another_value(database: &Path, revision: i64) -> Result<(), kvstore::bolt::BoltError> {
+pub fn write_another_value(database: &Path, revision: i64) -> Result<(), kvstore::bolt::BoltError> {
     let row = KeyValue {
         key: "key".into(),
         create_revision: revision,

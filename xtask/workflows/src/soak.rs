@@ -1,0 +1,134 @@
+//! `cargo xtask soak [healing | kubernetes] [--minutes N] [--seed N]`: clusters that get no command from anybody.
+//!
+//! The long run has a small quota and steady clients, and one member is wiped, damaged or killed again and again. The
+//! workflow only starts that member again, as systemd would. It runs twice: with three of ours, and with one of Go.
+
+mod damage;
+mod healing;
+mod kubernetes;
+mod load;
+
+use std::{
+    fs,
+    path::Path,
+    thread::sleep,
+    time::{Duration, Instant},
+};
+
+use rand::{SeedableRng, rngs::StdRng, seq::IndexedRandom};
+
+use self::{damage::Damage, load::Load};
+use crate::{
+    arguments::Arguments,
+    bench::usage::resident_bytes,
+    cluster::{Cluster, Member},
+    go_etcd::{COMPARED, GoEtcd},
+    workspace::{self, Outcome},
+};
+
+/// Flags of all members.
+const FLAGS: &[&str] = &["--quota-backend-bytes=33554432", "--snapshot-count=500"];
+/// Flags of ours. The load takes over a minute to fill the quota.
+const OURS: &[&str] = &[
+    "--auto-compaction-at-quota=15s",
+    "--unsafe-wal-segment-bytes=4194304",
+];
+/// Flags of a member that heals as often as it is damaged.
+const HEALING: &[&str] = &["--self-heal", "--unsafe-self-heal-interval=0"];
+const DAMAGES: [Damage; 5] = [
+    Damage::Kill,
+    Damage::Wipe,
+    Damage::ZeroPage,
+    Damage::CutLog,
+    Damage::DeleteDatabase,
+];
+/// A run has this many parts, each with one damage. The first two are not measured: of 30 minutes, the first five.
+const PARTS: u32 = 12;
+const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
+/// The second half of the measured time may need this many times as much as the first.
+const GROWTH_MAX: f64 = 1.5;
+/// This member is never damaged, because a restart would hide a leak.
+const STEADY: usize = 1;
+
+/// Runs the workflow.
+pub fn soak(mut args: Arguments) -> Outcome {
+    let (seed, minutes) = (crate::seed(&mut args)?, args.option("--minutes")?);
+    let part = args.word();
+    args.end()?;
+    let server = workspace::build_server()?;
+    match part.as_deref() {
+        None => {}
+        Some("healing") => return healing::beside_each_release(&server),
+        Some("kubernetes") => return kubernetes::kubernetes(&server),
+        Some(other) => return Err(format!("takes healing, kubernetes or nothing, not {other}")),
+    }
+    let time = Duration::from_secs(60) * minutes.unwrap_or(30);
+    let go = workspace::or_skip(GoEtcd::obtain(COMPARED))?;
+    let thirds = [Some(&server), go.as_ref().map(|go| &go.etcd)];
+    for third in thirds.into_iter().flatten() {
+        println!("== seed {seed}, beside {}", third.display());
+        let mut cluster = Cluster::new(&[&server, &server, third], FLAGS)?;
+        let ours = if *third == server { 3 } else { 2 };
+        for member in &mut cluster.members[..ours] {
+            add_flags(member, &[OURS, HEALING].concat());
+        }
+        cluster.run(|cluster| run(cluster, ours, time, seed))?;
+    }
+    Ok(())
+}
+
+fn add_flags(member: &mut Member, flags: &[&str]) {
+    member.extra.extend(flags.iter().map(ToString::to_string));
+}
+
+fn run(cluster: &mut Cluster, ours: usize, time: Duration, seed: u64) -> Outcome {
+    let (load, begun) = (Load::start(&cluster.endpoints())?, Instant::now());
+    let victims: Vec<usize> = (0..ours).filter(|at| *at != STEADY).collect();
+    let (random, mut samples) = (&mut StdRng::seed_from_u64(seed), Vec::new());
+    for part in 1..=PARTS {
+        while begun.elapsed() < time * part / PARTS {
+            sleep(SAMPLE_INTERVAL);
+            load.check()?;
+            if part > 2 {
+                samples.push(usage(&cluster.members[STEADY])?);
+            }
+        }
+        let (Some(at), Some(damage)) = (victims.choose(random), DAMAGES.choose(random)) else {
+            continue;
+        };
+        damage.inflict(cluster, *at)?;
+    }
+    load.finish()?;
+    let (first, second) = samples.split_at(samples.len() / 2);
+    for (place, name) in ["bytes of memory", "open files", "bytes on the disk"]
+        .iter()
+        .enumerate()
+    {
+        let peak = |samples: &[[f64; 3]]| samples.iter().map(|all| all[place]).fold(0.0, f64::max);
+        let (first, second) = (peak(first), peak(second));
+        println!("most {name}: {first} in the first half, {second} in the second");
+        if second > GROWTH_MAX * first {
+            return Err(format!("the {name} of a member keep growing"));
+        }
+    }
+    Ok(())
+}
+
+/// Memory, open files and disk of a member.
+fn usage(member: &Member) -> Outcome<[f64; 3]> {
+    let files = fs::read_dir(format!("/proc/{}/fd", member.process()?.child.id()));
+    let files = files.map_err(|error| format!("{} has ended: {error}", member.name))?;
+    let disk = bytes_below(&member.data_dir) as f64;
+    Ok([resident_bytes(member)?, files.count() as f64, disk])
+}
+
+/// Files that vanish meanwhile count as empty.
+fn bytes_below(path: &Path) -> u64 {
+    match fs::read_dir(path) {
+        Ok(entries) => entries
+            .flatten()
+            .map(|entry| bytes_below(&entry.path()))
+            .sum(),
+        Err(_) => fs::metadata(path).map_or(0, |file| file.len()),
+    }
+}

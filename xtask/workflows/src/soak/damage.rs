@@ -1,0 +1,164 @@
+//! What happens to a member, and the check that it comes back by itself.
+
+use std::{
+    fs, io,
+    os::unix::fs::FileExt,
+    path::{Path, PathBuf},
+    time::{Duration, Instant},
+};
+
+use kvstore::pb::etcdserverpb::{CompactionRequest, MemberListRequest};
+
+use crate::{
+    client::{Client, block_on, clients},
+    cluster::Cluster,
+    interop::corruption::write_another_value,
+    process::eventually,
+    steps::{member_id, move_leader},
+    workspace::{self, Outcome},
+};
+
+/// Longest time until a member is a voter with equal data again.
+const HEALED_DEADLINE: Duration = Duration::from_secs(30);
+const PAGE: u64 = 4096;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Damage {
+    Kill,
+    Wipe,
+    ZeroPage,
+    CutLog,
+    DeleteDatabase,
+    OldCopy,
+    ValueAtFollower,
+    ValueAtLeader,
+}
+
+impl Damage {
+    /// Ends the member, damages its files, starts it with the same flags, and waits until it is back.
+    pub(super) fn inflict(self, cluster: &mut Cluster, at: usize) -> Outcome {
+        self.try_on(cluster, at)
+            .map_err(|error| format!("{self:?} at n{at}: {error}"))
+    }
+
+    fn try_on(self, cluster: &mut Cluster, at: usize) -> Outcome {
+        let (clients, other) = (clients(&cluster.endpoints())?, (at + 1) % 3);
+        let (dir, url) = (
+            cluster.members[at].data_dir.clone(),
+            cluster.members[at].peer_url.clone(),
+        );
+        let (database, copy) = (dir.join("member/snap/db"), dir.with_extension("copy"));
+        let old = eventually(HEALED_DEADLINE, || member_id(&clients[other], &url))?;
+        let mut revision = 0;
+        match self {
+            // Only the leader that has counted its entries notices.
+            Damage::OldCopy => {
+                move_leader(cluster, other)?;
+                cluster.members[at].terminate()?;
+                workspace::run(workspace::command("cp -r").arg(&dir).arg(&copy))?;
+                cluster.start_all()?;
+                eventually(HEALED_DEADLINE, || {
+                    block_on(clients[at].put("key", "newer"))
+                })?;
+            }
+            // Before its first snapshot, a member builds the database from its log.
+            Damage::DeleteDatabase => {
+                eventually(HEALED_DEADLINE, || {
+                    last_file(&dir.join("member/snap"), "snap").map_err(|e| e.to_string())
+                })?;
+            }
+            Damage::ValueAtFollower | Damage::ValueAtLeader => {
+                revision = block_on(clients[at].put("key", "value"))?;
+                cluster.members[at].terminate()?;
+            }
+            _ => {}
+        }
+        cluster.members[at].kill();
+        match self {
+            Damage::Kill => Ok(()),
+            Damage::Wipe => fs::remove_dir_all(&dir),
+            Damage::ZeroPage => zero_bucket_lists(&database),
+            Damage::CutLog => {
+                last_file(&dir.join("member/wal"), "wal").and_then(|file| open(&file)?.set_len(20))
+            }
+            Damage::DeleteDatabase => fs::remove_file(&database),
+            Damage::OldCopy => fs::remove_dir_all(&dir).and_then(|()| fs::rename(&copy, &dir)),
+            Damage::ValueAtFollower | Damage::ValueAtLeader => {
+                write_another_value(&database, revision).map_err(io::Error::other)
+            }
+        }
+        .map_err(|error| format!("cannot damage it: {error}"))?;
+        cluster.start(at)?;
+        if revision > 0 {
+            cluster.wait_healthy()?;
+            move_leader(
+                cluster,
+                if self == Damage::ValueAtLeader {
+                    at
+                } else {
+                    other
+                },
+            )?;
+            let physical = false;
+            block_on(clients[other].call(CompactionRequest { revision, physical }))?;
+        }
+        let (begun, gone) = (Instant::now(), old.filter(|_| self != Damage::Kill));
+        eventually(HEALED_DEADLINE, || is_whole(&clients, other, gone))
+            .map_err(|error| format!("{error}\n{}", cluster.members[at].log_tail()))?;
+        cluster.wait_healthy()?;
+        println!(
+            "{self:?} at n{at}: three voters with equal data after {:.0?}",
+            begun.elapsed()
+        );
+        Ok(())
+    }
+}
+
+/// Checks that there are three voters with equal hashes, and that none has the id `gone`.
+fn is_whole(clients: &[Client], asked: usize, gone: Option<u64>) -> Outcome {
+    let members = block_on(clients[asked].call(MemberListRequest { linearizable: true }))?.members;
+    if members.len() != 3
+        || members
+            .iter()
+            .any(|member| member.is_learner || Some(member.id) == gone)
+    {
+        return Err(format!("the members are {members:?}"));
+    }
+    let revisions = clients.iter().map(|client| block_on(client.revision()));
+    let revision = revisions
+        .collect::<Outcome<Vec<_>>>()?
+        .into_iter()
+        .min()
+        .unwrap_or(0);
+    let hashes = clients
+        .iter()
+        .map(|client| block_on(client.hash_kv(revision)));
+    match &hashes.collect::<Outcome<Vec<_>>>()?[..] {
+        [a, b, c] if a == b && b == c => Ok(()),
+        hashes => Err(format!("the hashes at revision {revision} are {hashes:?}")),
+    }
+}
+
+fn open(file: &Path) -> io::Result<fs::File> {
+    fs::OpenOptions::new().read(true).write(true).open(file)
+}
+
+fn last_file(dir: &Path, ending: &str) -> io::Result<PathBuf> {
+    let files = fs::read_dir(dir)?.flatten().map(|entry| entry.path());
+    let last = files
+        .filter(|file| file.extension() == Some(ending.as_ref()))
+        .max();
+    last.ok_or_else(|| io::Error::other(format!("{} has no .{ending} file", dir.display())))
+}
+
+/// Zeroes the page to which each meta points. A random page may be free.
+fn zero_bucket_lists(database: &Path) -> io::Result<()> {
+    /// The place of that page's number in a meta page.
+    const ROOT_AT: u64 = 32;
+    let (file, mut root) = (open(database)?, [0; 8]);
+    for meta in 0..2 {
+        file.read_exact_at(&mut root, meta * PAGE + ROOT_AT)?;
+        file.write_all_at(&[0; PAGE as usize], u64::from_le_bytes(root) * PAGE)?;
+    }
+    Ok(())
+}

@@ -1,0 +1,158 @@
+//! Steady writers, a watcher and a lease holder, which fail as soon as the cluster breaks a promise.
+
+use std::{
+    sync::{Arc, OnceLock},
+    time::{Duration, Instant},
+};
+
+use kvstore::pb::etcdserverpb::{PutRequest, WatchCreateRequest};
+use node_client::{Client, Lease, Watch};
+use tokio::{task::JoinSet, time::sleep};
+use tokio_util::sync::CancellationToken;
+
+use crate::{
+    client::{block_on, of_product, put},
+    workspace::Outcome,
+};
+
+const WRITERS: usize = 3;
+/// Keys of each writer, bytes of a value, and the pause after a put.
+const KEYS: usize = 50;
+const VALUE_BYTES: usize = 3000;
+const PAUSE: Duration = Duration::from_millis(30);
+/// Longest time for which a put may be refused.
+const REFUSAL_MAX: Duration = Duration::from_secs(30);
+const LEASE_TTL: i64 = 30;
+
+/// The clients.
+pub(super) struct Load {
+    /// Each returns the most that it has waited for one put.
+    tasks: JoinSet<Duration>,
+    failure: Arc<OnceLock<String>>,
+    stop: CancellationToken,
+}
+
+impl Load {
+    pub(super) fn start(endpoints: &[String]) -> Outcome<Load> {
+        let mut load = Load {
+            tasks: JoinSet::new(),
+            failure: Arc::default(),
+            stop: CancellationToken::new(),
+        };
+        for writer in 0..WRITERS {
+            load.spawn(write(
+                of_product(endpoints, writer)?,
+                writer,
+                load.stop.clone(),
+            ));
+        }
+        load.spawn(watch(of_product(endpoints, 0)?, load.stop.clone()));
+        // Before the first damage, which could break this call off.
+        let lease = block_on(of_product(endpoints, 0)?.lease(LEASE_TTL));
+        let lease = lease.map_err(|error| format!("no lease: {error}"))?;
+        load.spawn(hold(lease, load.stop.clone()));
+        Ok(load)
+    }
+
+    fn spawn(&mut self, client: impl Future<Output = Outcome<Duration>> + Send + 'static) {
+        let failure = self.failure.clone();
+        self.tasks.spawn(async move {
+            client.await.unwrap_or_else(|error| {
+                failure.get_or_init(|| error);
+                Duration::ZERO
+            })
+        });
+    }
+
+    /// The first failure so far.
+    pub(super) fn check(&self) -> Outcome {
+        self.failure.get().cloned().map_or(Ok(()), Err)
+    }
+
+    pub(super) fn finish(mut self) -> Outcome {
+        self.stop.cancel();
+        let waits = block_on(std::mem::take(&mut self.tasks).join_all());
+        self.check()?;
+        let longest = waits.into_iter().max().unwrap_or_default();
+        println!("no write, event or lease was lost; the slowest put took {longest:.1?}");
+        Ok(())
+    }
+}
+
+/// Overwrites its keys in turn. Each put returns the record before it, which must not be older than the last acknowledged
+/// one. After the stop, one more round checks the last writes.
+async fn write(client: Client, writer: usize, stop: CancellationToken) -> Outcome<Duration> {
+    let (mut acknowledged, mut longest) = ([0; KEYS], Duration::ZERO);
+    loop {
+        let is_last = stop.is_cancelled();
+        for (key, acknowledged) in acknowledged.iter_mut().enumerate() {
+            let request = PutRequest {
+                prev_kv: true,
+                ..put(format!("/soak/{writer}/{key}"), [b'v'; VALUE_BYTES])
+            };
+            let begun = Instant::now();
+            let response = loop {
+                match client.call(request.clone()).await {
+                    Ok(response) => break response,
+                    Err(error) if begun.elapsed() > REFUSAL_MAX => {
+                        return Err(format!(
+                            "a put is refused for {REFUSAL_MAX:?}: {}",
+                            error.cause()
+                        ));
+                    }
+                    Err(_) => sleep(PAUSE).await,
+                }
+            };
+            longest = longest.max(begun.elapsed());
+            let before = response.prev_kv.map_or(0, |before| before.mod_revision);
+            if before < *acknowledged {
+                return Err(format!(
+                    "the put of revision {acknowledged} is lost: its key is at {before}"
+                ));
+            }
+            *acknowledged = response.header.unwrap_or_default().revision;
+            sleep(PAUSE).await;
+        }
+        if is_last {
+            return Ok(longest);
+        }
+    }
+}
+
+/// Watches all keys. No revision may be missing.
+async fn watch(client: Client, stop: CancellationToken) -> Outcome<Duration> {
+    let (key, range_end) = node_client::keys::prefix(b"");
+    let request = WatchCreateRequest {
+        key,
+        range_end,
+        ..Default::default()
+    };
+    let (mut watch, mut last) = (Watch::new(&client, request), None);
+    while let Some(response) = stop.run_until_cancelled(watch.next()).await {
+        let events = match response {
+            Ok(response) if response.canceled => {
+                return Err(format!("a watch has ended: {response:?}"));
+            }
+            Ok(response) => response.events,
+            Err(error) if error.is_transient() => continue,
+            Err(error) => return Err(format!("a watch has failed: {error}")),
+        };
+        for revision in events
+            .into_iter()
+            .filter_map(|event| Some(event.kv?.mod_revision))
+        {
+            if let Some(last) = last.replace(revision).filter(|last| revision != last + 1) {
+                return Err(format!("a watcher got revision {revision} after {last}"));
+            }
+        }
+    }
+    last.map(|_| Duration::ZERO)
+        .ok_or("a watcher got no event".into())
+}
+
+async fn hold(lease: Lease, stop: CancellationToken) -> Outcome<Duration> {
+    match stop.run_until_cancelled(lease.ended()).await {
+        Some(()) => Err("a lease that was renewed has ended".into()),
+        None => Ok(Duration::ZERO),
+    }
+}
