@@ -18,8 +18,10 @@ const SIZE: &str = "etcd_mvcc_db_total_size_in_bytes";
 const COMPACT: &str =
     "Delete keys that nobody needs, and drop the history: `etcdctl compact REVISION`.";
 const DEFRAGMENT: &str = "Run `etcdctl defrag` for one member after the other, the leader last.";
-const REPLACE: &str =
-    "Stop it, remove it with `etcdctl member remove`, delete its data, and add it again.";
+const REPLACE: &str = "Stop it, remove it with `etcdctl member remove`, delete its data, and add it again. With --self-heal, our member \
+     does that by itself after the next compaction.";
+const BY_ITSELF: &str = "Our members shrink their files and end their alarms by themselves, unless they have \
+    --auto-defrag=false. Only others need the next steps.";
 
 /// Adds a finding for each alarm of a kind.
 fn alarms(
@@ -61,6 +63,7 @@ pub(super) fn space_alarm(cluster: &Cluster, notes: &mut Notes) {
                 .because("The alarm NOSPACE is raised, so the cluster refuses puts.")
                 .step("Find the revision: `etcdctl endpoint status -w json`.")
                 .step(COMPACT)
+                .step(BY_ITSELF)
                 .step(DEFRAGMENT)
                 .step("End the alarm: `etcdctl alarm disarm`.");
         },
@@ -142,7 +145,7 @@ pub(super) fn quota(cluster: &Cluster, notes: &mut Notes) {
                 ))
                 .measured(SIZE, used, quota * limits::QUOTA)
                 .step(COMPACT)
-                .step(DEFRAGMENT)
+                .step(format!("{DEFRAGMENT} Our members do that by themselves."))
                 .step("If the data is needed, raise `--quota-backend-bytes`.");
         }
         Some(())
@@ -155,7 +158,7 @@ pub(super) fn free(cluster: &Cluster, notes: &mut Notes) {
         let (whole, free) = (now.size?, now.size? - now.size_in_use?);
         if free > limits::FREE_BYTES && free / whole > limits::FREE_SHARE {
             let meanwhile = match now.kind {
-                Some(Kind::Ours) => "This member goes on serving meanwhile.",
+                Some(Kind::Ours) => "This member goes on serving meanwhile. It does that by itself if the space stays free for 40 minutes.",
                 _ => "A Go member answers nothing meanwhile.",
             };
             notes

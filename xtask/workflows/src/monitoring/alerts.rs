@@ -41,7 +41,7 @@ const CASES: [(&str, Case); 12] = [
     ("light: elections", ("", elections, "etcdHighNumberOfLeaderChanges")),
     ("light: starved leader", ("", starved_leader, "EtcdHeartbeatsLate EtcdFilesRunOut")),
     ("light: wrong ways", ("", wrong_ways, "EtcdOneWayLink EtcdCertificates")),
-    ("light: quota", ("--quota-backend-bytes=16000000", quota, "etcdDatabaseQuotaLowSpace etcdExcessiveDatabaseGrowth")),
+    ("light: quota", ("--quota-backend-bytes=16000000 --auto-defrag=false", quota, "etcdDatabaseQuotaLowSpace etcdExcessiveDatabaseGrowth")),
     ("load: hanging disk", ("", hanging_disk, "EtcdMemberUnwell EtcdFollowerBehind")),
     ("load: slow database", ("", slow_database, "EtcdStoreBehind")),
     ("load: full queue", ("--raft-read-timeout=300s --raft-write-timeout=300s", full_queue, "EtcdMessagesDropped")),
