@@ -65,6 +65,8 @@ pub enum Flaw {
     Skipped(i64, i64),
     /// So many rows of bucket `key` are malformed. The first follows this revision.
     Malformed(u64, i64),
+    /// The list of buckets lacks this one.
+    Absent(Bucket),
     /// This bucket does not parse, for this reason.
     Unparsed(Bucket, String),
 }
@@ -180,6 +182,13 @@ impl Survey {
         }
         // Each bucket has parsed alone.
         let (position, membership) = parse(&small_rows).unwrap_or_default();
+        let is_list_whole = walk.gaps.iter().all(|gap| gap.bucket.is_some());
+        // Every server creates all buckets before it applies an entry.
+        if is_list_whole && (position.index > 0 || history.last.main > FIRST_REVISION) {
+            let is_absent =
+                |bucket: &Bucket| !walk.buckets.iter().any(|name| name == bucket.name());
+            flaws.extend(Bucket::ALL.into_iter().filter(is_absent).map(Flaw::Absent));
+        }
         Survey {
             remains: remains.clone(),
             list,
@@ -223,6 +232,29 @@ impl Survey {
             _ => false,
         });
         (writers.next()).is_some_and(|first| first.index > self.stored.applied().0)
+    }
+}
+
+/// The keys that an entry may change: for a range its first one, and for a transaction those of both branches.
+pub fn keys_of(entry: &Entry) -> Vec<Bytes> {
+    fn of_txn(txn: &TxnRequest) -> Vec<Bytes> {
+        let operations = txn.success.iter().chain(&txn.failure);
+        let keys = operations.flat_map(|operation| match &operation.request {
+            Some(request_op::Request::RequestPut(put)) => vec![put.key.clone()],
+            Some(request_op::Request::RequestDeleteRange(delete)) => vec![delete.key.clone()],
+            Some(request_op::Request::RequestTxn(txn)) => of_txn(txn),
+            _ => Vec::new(),
+        });
+        keys.collect()
+    }
+    let Ok(Decoded::V3 { request, .. }) = decode(&entry.data) else {
+        return Vec::new();
+    };
+    match request {
+        Request::Put(put) => vec![put.key],
+        Request::DeleteRange(delete) => vec![delete.key],
+        Request::Txn(txn) => of_txn(&txn),
+        _ => Vec::new(),
     }
 }
 
@@ -273,6 +305,9 @@ impl fmt::Display for Flaw {
                 f,
                 "missing: {rows} malformed row(s) of keys, the first after revision {after}"
             ),
+            Flaw::Absent(bucket) => {
+                write!(f, "there is no bucket `{}`; missing: {}", bucket.name(), content(*bucket))
+            }
             Flaw::Unparsed(bucket, reason) => {
                 write!(f, "{}; missing: {}", reason.escape_debug(), content(*bucket))
             }

@@ -1,19 +1,20 @@
 //! Continues a state with entries of the log, and saves it as a snapshot file.
 
-use std::{fs, path::Path, sync::Arc};
+use std::{collections::BTreeSet, fs, path::Path, sync::Arc};
 
 use sha2::{Digest, Sha256};
 use transport_core::{MemberId, raftpb::Entry};
 
 use super::{Flaw, Survey, key_row, revisions_in};
 use crate::{
-    backend::{Backend, BackendError, Batch, Bucket, bolt::BoltBackend},
+    backend::{Backend, BackendError, Batch, Bucket, WHOLE, bolt::BoltBackend},
     bolt::{
         disk::{DatabaseFile, Disk, MemoryDisk},
         salvage::Overlay,
     },
     config::StoreConfig,
     error::OpenError,
+    lease::LeaseTimes,
     offline::{OfflineError, SnapshotFile},
     reader::Reader,
     store::Store,
@@ -84,6 +85,58 @@ impl Rebuilt {
     /// A handle for reads.
     pub fn reader(&self) -> Reader {
         self.store.reader()
+    }
+
+    /// What differs from another store beside the keys, if anything does. Both must have applied the same entries.
+    ///
+    /// Rows are compared by their meaning, because versions of etcd encode them differently.
+    pub fn difference_beside_keys(
+        &self,
+        other: &Rebuilt,
+    ) -> Result<Option<&'static str>, BackendError> {
+        let (own, its) = (self.beside_keys()?, other.beside_keys()?);
+        let differing = own.iter().zip(&its).find(|(own, its)| own != its);
+        Ok(differing.map(|((name, _), _)| *name))
+    }
+
+    fn beside_keys(&self) -> Result<[(&'static str, Vec<String>); 5], BackendError> {
+        /// Members raise a shorter TTL to a minimum that depends on their flags.
+        const TTL_MIN_S: i64 = 100;
+        let reader = self.store.reader();
+        let (view, auth, leases) = (reader.last_commit(), reader.auth(), reader.leases());
+        let described = |bucket, describe: &dyn Fn(&[u8]) -> String| {
+            let mut rows = Vec::new();
+            view.each_row(bucket, WHOLE, |name, _| {
+                rows.push(format!("{name:?} {}", describe(name)));
+                Ok::<_, BackendError>(())
+            })?;
+            Ok::<_, BackendError>(rows)
+        };
+        let user = |name: &[u8]| {
+            format!(
+                "{:?}",
+                auth.user(name)
+                    .map(|user| (&user.name, &user.password, &user.roles))
+            )
+        };
+        let role = |name: &[u8]| {
+            let permissions = auth
+                .role(name)
+                .into_iter()
+                .flat_map(|role| &role.key_permission);
+            let permissions: BTreeSet<String> = permissions.map(|one| format!("{one:?}")).collect();
+            format!("{permissions:?}")
+        };
+        let lease =
+            |(id, times): (i64, LeaseTimes)| format!("{id} {}", times.granted_s.max(TTL_MIN_S));
+        let leases: BTreeSet<String> = leases.read().iter().map(lease).collect();
+        Ok([
+            ("whether auth is on", vec![auth.enabled().to_string()]),
+            ("users", described(Bucket::AuthUsers, &user)?),
+            ("roles", described(Bucket::AuthRoles, &role)?),
+            ("leases", leases.into_iter().collect()),
+            ("alarms", vec![format!("{:?}", reader.alarms())]),
+        ])
     }
 
     /// Writes a snapshot file, and returns its length. `progress` gets the length of each piece.

@@ -1,6 +1,7 @@
 //! `etcdutl repair` on damaged directories.
 
 mod directory;
+mod doubts;
 
 use std::{
     collections::BTreeMap,
@@ -18,7 +19,7 @@ use kvstore::{
 };
 use rand::{Rng, SeedableRng, rngs::SmallRng};
 
-use self::directory::{Keys, Model};
+use self::directory::{Beside, Keys, Model};
 use crate::{
     backup::{error_of, output_of},
     member::{MemberProcess, Ports, SERVING, command},
@@ -62,8 +63,8 @@ fn all_keys() -> RangeRequest {
     }
 }
 
-/// The report of a repair, and the revision and keys of its output.
-fn repair(source: &Files, flags: &[&str]) -> (String, Option<(i64, Keys)>) {
+/// The report of a repair, and the content of its output.
+fn repair(source: &Files, flags: &[&str]) -> (String, Option<(Beside, Keys)>) {
     let dir = tempfile::tempdir().unwrap();
     let (data, output) = (dir.path().join("data"), dir.path().join("saved.db"));
     fs::create_dir(&data).unwrap();
@@ -93,13 +94,22 @@ fn repair(source: &Files, flags: &[&str]) -> (String, Option<(i64, Keys)>) {
         .reader();
     let found = reader.range(&all_keys()).unwrap().kvs.into_iter();
     let keys = found.map(|kv| (kv.key, (kv.value, kv.mod_revision, kv.lease)));
-    (report, Some((reader.revision(), keys.collect())))
+    let lease = reader.leases().read().iter().map(|(id, _)| id).sum();
+    let roles = (1..100).filter(|count| reader.auth().role(format!("role{count}")).is_some());
+    (
+        report,
+        Some(((reader.revision(), lease, roles.count()), keys.collect())),
+    )
 }
 
 /// Checks that the output is the model at the revision that the report names. Returns that revision.
 fn whole_up_to(source: &Files, model: &Model, case: &str) -> Option<i64> {
     let (report, output) = repair(source, &[]);
-    let (revision, keys) = output?;
+    let (beside @ (revision, ..), keys) = output?;
+    assert!(
+        model.beside.contains(&beside) && revision <= model.committed,
+        "{case}: {report}"
+    );
     let claim = format!("The data is whole up to revision {revision},");
     assert!(report.contains(&claim), "{case}: {report}");
     assert!(

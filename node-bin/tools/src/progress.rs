@@ -1,6 +1,13 @@
 //! Progress bars. They are visible only on a terminal, and never wider than it.
 
-use std::{fs, path::Path, sync::mpsc, thread, time::Duration};
+use std::{
+    fs,
+    io::{self, Write},
+    path::Path,
+    sync::mpsc,
+    thread,
+    time::Duration,
+};
 
 use indicatif::{ProgressBar, ProgressStyle};
 
@@ -34,7 +41,8 @@ pub(crate) fn while_writing<T>(file: &Path, bytes: u64, work: impl FnOnce() -> T
 
 /// Names a step on the standard error, and runs it. `work` reports the bytes that it has done, of about `bytes`.
 pub(crate) fn step<T>(name: &str, bytes: u64, work: impl FnOnce(&mut dyn FnMut(u64)) -> T) -> T {
-    eprintln!("{name}");
+    // The work must go on without a terminal.
+    let _ = writeln!(io::stderr(), "{name}");
     let bar = bar(bytes);
     let outcome = work(&mut |done| bar.inc(done));
     bar.finish_and_clear();

@@ -2,7 +2,7 @@
 //!
 //! `evidence` reads the files, `choice` builds a state from them, and `report` has the words.
 //!
-//! Invariant: no file of the member changes. Without `--salvage`, the output is a state that the member has had or would
+//! Invariant: no file of the member changes. Without `--salvage` and `--uncommitted`, the output is a state that the member has had or would
 //! have reached.
 
 mod choice;
@@ -10,7 +10,7 @@ mod evidence;
 mod report;
 
 use std::{
-    io,
+    io::{self, Write},
     path::{Path, PathBuf},
 };
 
@@ -18,7 +18,10 @@ use clap::Args;
 use kvstore::{OpenError, bolt::files::beside, offline::OfflineError};
 use raft_node::wal::WalError;
 
-use self::evidence::{Base, Evidence};
+use self::{
+    choice::Choice,
+    evidence::{Base, Evidence},
+};
 use super::{path, progress};
 
 /// Why a repair failed.
@@ -56,6 +59,9 @@ pub(crate) enum RepairError {
     /// A state cannot be continued.
     #[error("cannot build the state: {0}")]
     Build(#[from] OpenError),
+    /// The standard output is closed or full. The file is written all the same.
+    #[error("cannot print the report: {0}")]
+    Report(io::Error),
     /// The output cannot be written.
     #[error(transparent)]
     Save(#[from] OfflineError),
@@ -76,20 +82,39 @@ pub(crate) struct Repair {
     /// Accept a state with missing or doubtful rows, if it is newer than any whole one
     #[arg(long)]
     salvage: bool,
+    /// Also apply the last entries of the log, which are not marked as committed; they may have been acknowledged
+    #[arg(long)]
+    uncommitted: bool,
 }
 
 impl Repair {
     /// Runs the command. The report goes to the standard output, and progress to the standard error.
     pub(crate) fn run(&self) -> Result<(), RepairError> {
+        let mut printed = Ok(());
+        self.repair(&mut |text| {
+            if printed.is_ok() {
+                printed = io::stdout().write_all(text.as_bytes());
+            }
+        })?;
+        printed.map_err(RepairError::Report)
+    }
+
+    fn repair(&self, print: &mut dyn FnMut(&str)) -> Result<(), RepairError> {
         let (wal_dir, output) = (path(&self.wal_dir), path(&self.output));
         if let Some(output) = &output {
             check_output(output, [Some(&self.data_dir), wal_dir.as_ref()])?;
         }
         let evidence = Evidence::gather(&self.data_dir, wal_dir)?;
-        print!("{}", report::findings(&evidence));
+        print(&report::findings(&evidence));
         let scratch = output.as_ref().map(|output| beside(output, ".work"));
-        let Some(mut best) = choice::best(&evidence, self.salvage, scratch.as_deref())? else {
-            print!("{}", report::without_state(&evidence));
+        let choice = Choice {
+            evidence: &evidence,
+            salvage: self.salvage,
+            uncommitted: self.uncommitted,
+            scratch: scratch.as_deref(),
+        };
+        let Some(mut best) = choice.best()? else {
+            print(&report::without_state(&evidence));
             return Err(
                 match !self.salvage && evidence.bases.iter().any(Base::may_have_keys) {
                     true => RepairError::NotWhole,
@@ -97,18 +122,18 @@ impl Repair {
                 },
             );
         };
-        print!("{}", report::state(&evidence, &best));
+        print(&report::state(&evidence, &best));
         if !best.is_proved() && !self.salvage {
             return Err(RepairError::NotWhole);
         }
         let Some(output) = output else {
-            println!("\nAdd --output FILE to save this state as a snapshot file.");
+            print("\nAdd --output FILE to save this state as a snapshot file.\n");
             return Ok(());
         };
         let size = best.store.reader().size();
         let save = |done: &mut dyn FnMut(u64)| best.store.save(&output, done);
         let bytes = progress::step(&format!("writing {}", output.display()), size, save)?;
-        print!("{}", report::saved(&evidence, &best, &output, bytes));
+        print(&report::saved(&evidence, &best, &output, bytes));
         Ok(())
     }
 }

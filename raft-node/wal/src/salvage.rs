@@ -98,6 +98,14 @@ pub fn read(
     Ok(reader.finish(dir))
 }
 
+/// Whether a member has the log open. It holds the lock of the last segment, which needs a handle for writing.
+pub fn is_in_use(disk: &dyn Disk, dir: &Path) -> bool {
+    let names = segment::list(disk, dir).unwrap_or_default();
+    let last = &names[names.len().saturating_sub(1)..];
+    let last = segment::open(disk, dir, last, Access::ReadWrite).unwrap_or_default();
+    (last.iter()).any(|last| matches!(last.lock(), Err(WalError::Locked { .. })))
+}
+
 /// The member that the head of the newest readable segment names.
 pub fn owner(disk: &dyn Disk, dir: &Path) -> Result<Option<Metadata>, WalError> {
     for name in segment::list(disk, dir)?.into_iter().rev() {

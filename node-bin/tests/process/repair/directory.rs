@@ -1,7 +1,7 @@
 //! Directories that the real log and store have written from a seed, and a model of their keys.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     fs::{self, File},
     path::Path,
     sync::Arc,
@@ -13,8 +13,9 @@ use kvstore::{
     Request, Store, StoreConfig,
     membership::{Member, json},
     pb::etcdserverpb::{
-        CompactionRequest, Compare, DeleteRangeRequest, LeaseGrantRequest, LeaseRevokeRequest,
-        PutRequest, RequestHeader, RequestOp, TxnRequest, compare::TargetUnion, request_op,
+        AuthRoleAddRequest, CompactionRequest, Compare, DeleteRangeRequest, LeaseGrantRequest,
+        LeaseRevokeRequest, PutRequest, RequestHeader, RequestOp, TxnRequest, compare::TargetUnion,
+        request_op,
     },
 };
 use raft_node::{
@@ -34,6 +35,9 @@ use crate::member::eventually;
 /// The value, the revision of the last change, and the lease of each key.
 pub(super) type Keys = BTreeMap<Bytes, (Bytes, i64, i64)>;
 
+/// A revision, the only lease, and the number of roles.
+pub(super) type Beside = (i64, i64, usize);
+
 const OWN: MemberId = MemberId(1);
 
 /// The keys at each revision.
@@ -41,6 +45,9 @@ pub(super) struct Model {
     pub history: Vec<Keys>,
     /// The revision of the last entry that a repair must apply.
     pub committed: i64,
+    /// Each revision with each lease (0 for none) and number of roles that it has had.
+    pub beside: BTreeSet<Beside>,
+    roles: usize,
     lease: i64,
     compacted: i64,
 }
@@ -89,6 +96,11 @@ impl Model {
                 keys.retain(|_, (_, _, lease)| *lease != id);
                 Request::LeaseRevoke(LeaseRevokeRequest { id })
             }
+            39 => {
+                self.roles += 1;
+                let name = format!("role{}", self.roles).into();
+                Request::AuthRoleAdd(AuthRoleAddRequest { name })
+            }
             3..8 => {
                 keys.remove(&key);
                 Request::DeleteRange(DeleteRangeRequest {
@@ -120,6 +132,8 @@ impl Model {
         if keys != before {
             self.history.push(keys);
         }
+        self.beside
+            .insert((self.revision(), self.lease, self.roles));
         request
     }
 }
@@ -180,6 +194,8 @@ pub(super) fn write(dir: &Path, seed: u64) -> Model {
     let mut model = Model {
         history: vec![Keys::new(); 2],
         committed: 0,
+        beside: [(1, 0, 0)].into(),
+        roles: 0,
         lease: 0,
         compacted: 0,
     };
@@ -226,9 +242,8 @@ pub(super) fn write(dir: &Path, seed: u64) -> Model {
     model.committed = model.revision();
     let last = [1, 2].map(|step| entry(state.term, state.commit + step, &model.request(random)));
     wal.append(None, &last).unwrap();
-    match is_alone {
-        true => model.committed = model.revision(),
-        false => model.history.truncate(model.committed as usize + 1),
+    if is_alone {
+        model.committed = model.revision();
     }
     wal.close().unwrap();
     store.close().unwrap();

@@ -4,7 +4,7 @@
 
 use std::{cmp::Reverse, path::Path};
 
-use kvstore::{OpenError, salvage::Rebuilt};
+use kvstore::{FatalError, OpenError, salvage::Rebuilt};
 use transport_core::raftpb::{Entry, EntryType};
 
 use super::evidence::{Base, Evidence};
@@ -19,127 +19,205 @@ pub(super) struct Built<'e> {
     pub store: Rebuilt,
     /// Entries that were applied although no hard state covers them.
     pub unmarked: usize,
-    /// Another base that leads to the same entry, and whether it gives the same data.
-    pub witness: Option<(&'e Base, bool)>,
+    /// Whether this member was the only voter, so that those are committed too.
+    pub is_alone: bool,
+    /// Another base that it was compared with.
+    pub witness: Option<(&'e Base, Verdict)>,
+    /// Bases and entries that could not be used.
+    pub failures: Vec<String>,
+}
+
+/// The result of a comparison.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Verdict {
+    Same,
+    /// The other one ends earlier, and has the same keys at its last revision.
+    SameKeysAt(i64),
+    /// This differs.
+    Differs(&'static str),
 }
 
 impl Built<'_> {
     pub(super) fn is_proved(&self) -> bool {
-        self.base.is_whole() && self.witness.is_none_or(|(_, agrees)| agrees)
+        self.base.is_whole() && !matches!(self.witness, Some((_, Verdict::Differs(_))))
+    }
+
+    fn revision(&self) -> i64 {
+        self.store.reader().revision()
     }
 }
 
-/// The best whole state. With `salvage`, a damaged one if that is newer. `None` if there is no state with any content.
-pub(super) fn best<'e>(
-    evidence: &'e Evidence,
-    salvage: bool,
-    scratch: Option<&Path>,
-) -> Result<Option<Built<'e>>, OpenError> {
-    let build = |base| build(evidence, base, scratch);
-    let mut ranked: Vec<(u64, &Base)> = (evidence.bases.iter())
-        .map(|base| (evidence.reach(base), base))
-        .filter(|(reach, base)| *reach > 0 || base.may_have_keys())
-        .collect();
-    // The sort is stable: the newest state of `db` comes before an equal one.
-    ranked.sort_by_key(|(reach, base)| Reverse((*reach, base.index())));
-    let (whole, damaged): (Vec<_>, Vec<_>) = ranked.into_iter().partition(|(_, b)| b.is_whole());
-    let mut best = None;
-    if let Some(((reach, base), others)) = whole.split_first() {
-        let mut first = build(base)?;
-        // The oldest one takes the most from the log, whose records all have checksums.
-        let witness = others
-            .iter()
-            .rfind(|(its, other)| its == reach && other.index() < base.index());
-        if let Some((_, witness)) = witness {
-            first = compare(first, build(witness)?)?;
+/// What the options allow.
+pub(super) struct Choice<'e> {
+    pub evidence: &'e Evidence,
+    pub salvage: bool,
+    pub uncommitted: bool,
+    pub scratch: Option<&'e Path>,
+}
+
+impl<'e> Choice<'e> {
+    /// The best whole state. With `salvage`, a damaged one if that is newer. `None` if there is none with any content.
+    pub(super) fn best(&self) -> Result<Option<Built<'e>>, OpenError> {
+        let mut ranked: Vec<(u64, &Base)> = (self.evidence.bases.iter())
+            .map(|base| (self.evidence.reach(base), base))
+            .filter(|(reach, base)| *reach > 0 || base.may_have_keys())
+            .collect();
+        // The sort is stable: the newest state of `db` comes before an equal one.
+        ranked.sort_by_key(|(reach, base)| Reverse((*reach, base.index())));
+        let (mut whole, mut damaged): (Vec<_>, Vec<_>) =
+            ranked.into_iter().partition(|(_, base)| base.is_whole());
+        let mut errors = Vec::new();
+        let mut first_of = |bases: &[(u64, &'e Base)]| {
+            bases.iter().find_map(|(_, base)| {
+                let built = self.build(base);
+                built.map_err(|error| errors.push((*base, error))).ok()
+            })
+        };
+        let mut best = first_of(&whole);
+        if let Some(first) = best.take() {
+            whole.retain(|(_, other)| {
+                other.index() < first.base.index() && other.detached.is_none()
+            });
+            // The oldest one takes the most from the log, whose records all have checksums.
+            let end = self.evidence.log.committed.keys().last().copied();
+            whole.sort_by_key(|(reach, other)| (Reverse(end.min(Some(*reach))), other.index()));
+            best = Some(match first_of(&whole) {
+                Some(witness) => compare(first, witness)?,
+                None => first,
+            });
         }
-        best = Some((*reach, first));
+        // A state whose place in the log is lost has reach 0, and may yet be the newest.
+        let reach = best.as_ref().map(|best| self.evidence.reach(best.base));
+        damaged.retain(|(its, _)| self.salvage && (*its == 0 || reach < Some(*its)));
+        let is_newer = |salvaged: &Built<'_>| {
+            salvaged.base.index() > 0
+                || salvaged.revision() > best.as_ref().map_or(1, Built::revision)
+        };
+        let Some(mut best) = first_of(&damaged).filter(is_newer).or(best) else {
+            return errors.pop().map_or(Ok(None), |(_, error)| Err(error));
+        };
+        let failure =
+            |(base, error): &(&Base, OpenError)| format!("{} cannot be used: {error}", base.name);
+        best.failures.extend(errors.iter().map(failure));
+        Ok(Some(best))
     }
-    let (reach, best) = best.unzip();
-    // A state whose place in the log is lost has reach 0, and may yet be the newest.
-    let may_be_newer = |(its, _): &&(u64, &Base)| *its == 0 || reach < Some(*its);
-    let Some((its, base)) = damaged.iter().find(may_be_newer).filter(|_| salvage) else {
-        return Ok(best);
-    };
-    let salvaged = build(base)?;
-    let revision = |built: &Built<'_>| built.store.reader().revision();
-    let is_newer = *its > 0 || revision(&salvaged) > best.as_ref().map_or(1, revision);
-    Ok(if is_newer { Some(salvaged) } else { best })
+
+    /// Ends before an entry that cannot be applied.
+    fn build(&self, base: &'e Base) -> Result<Built<'e>, OpenError> {
+        use FatalError::{Impossible, UnknownRequest};
+        match self.build_before(base, u64::MAX) {
+            Err(OpenError::Fatal(
+                ref error @ (UnknownRequest { index, .. } | Impossible { index, .. }),
+            )) => {
+                let failures = vec![error.to_string()];
+                Ok(Built {
+                    failures,
+                    ..self.build_before(base, index)?
+                })
+            }
+            built => built,
+        }
+    }
+
+    fn build_before(&self, base: &'e Base, end: u64) -> Result<Built<'e>, OpenError> {
+        let entries = self
+            .evidence
+            .after(base)
+            .take_while(|entry| entry.index < end);
+        let entries: Vec<Entry> = entries.cloned().collect();
+        let bytes = |entries: &[Entry]| entries.iter().map(|e| e.data.len() as u64).sum::<u64>();
+        let copied = base.survey.as_ref().map_or(0, |s| s.bytes_to_copy());
+        let name = format!("building a state from {}", base.name);
+        let mut store = progress::step(&name, copied + bytes(&entries), |done| {
+            let mut store = Rebuilt::open(base.survey.as_ref(), self.scratch, done)?;
+            for step in entries.chunks(STEP_ENTRIES) {
+                store.apply(step)?;
+                done(bytes(step));
+            }
+            Ok::<_, OpenError>(store)
+        })?;
+        let (is_alone, (index, term)) = (is_only_voter(self.evidence, &store), store.applied());
+        let counts = base.detached.is_none() && (is_alone || self.uncommitted);
+        let later = self
+            .evidence
+            .log
+            .uncommitted
+            .iter()
+            .filter(|entry| entry.index > index);
+        let next = later.zip(1..).take_while(|(entry, count)| {
+            let is_next = entry.index - index == *count && entry.term >= term && entry.index < end;
+            // After a change of the members, it may not have been alone.
+            counts && is_next && (self.uncommitted || entry.kind() == Some(EntryType::Normal))
+        });
+        let unmarked: Vec<Entry> = next.map(|(entry, _)| entry.clone()).collect();
+        store.apply(&unmarked)?;
+        Ok(Built {
+            base,
+            store,
+            unmarked: unmarked.len(),
+            is_alone,
+            witness: None,
+            failures: Vec::new(),
+        })
+    }
 }
 
 /// Returns the first if both agree. Otherwise the one with more revisions, because old pages lack rows; or the witness.
 fn compare<'e>(first: Built<'e>, witness: Built<'e>) -> Result<Built<'e>, OpenError> {
-    eprintln!("comparing both results");
-    let hash = |built: &Built<'_>| {
-        let hash = built.store.reader().hash_kv(0);
-        hash.map_err(|error| OpenError::Damaged {
-            bucket: "key",
-            reason: error.to_string(),
-        })
-    };
-    let ((hash, revision), (its_hash, its_revision)) = (hash(&first)?, hash(&witness)?);
-    let agree = hash == its_hash;
-    let (kept, other) = match agree || revision > its_revision {
-        true => (first, witness),
-        false => (witness, first),
+    let verdict = progress::step("comparing both results", 0, |_| verdict(&first, &witness));
+    let verdict = verdict.map_err(|reason| OpenError::Damaged {
+        bucket: "key",
+        reason,
+    })?;
+    let is_refuted =
+        matches!(verdict, Some(Verdict::Differs(_))) && first.revision() <= witness.revision();
+    let (kept, other) = if is_refuted {
+        (witness, first)
+    } else {
+        (first, witness)
     };
     Ok(Built {
-        witness: Some((other.base, agree)),
+        witness: verdict.map(|verdict| (other.base, verdict)),
         ..kept
     })
 }
 
-fn build<'e>(
-    evidence: &'e Evidence,
-    base: &'e Base,
-    scratch: Option<&Path>,
-) -> Result<Built<'e>, OpenError> {
-    let entries: Vec<Entry> = evidence.after(base).cloned().collect();
-    let bytes = |entries: &[Entry]| entries.iter().map(|e| e.data.len() as u64).sum::<u64>();
-    let copied = base
-        .survey
-        .as_ref()
-        .map_or(0, |survey| survey.bytes_to_copy());
-    let name = format!("building a state from {}", base.name);
-    let mut store = progress::step(&name, copied + bytes(&entries), |done| {
-        let mut store = Rebuilt::open(base.survey.as_ref(), scratch, done)?;
-        for step in entries.chunks(STEP_ENTRIES) {
-            store.apply(step)?;
-            done(bytes(step));
-        }
-        Ok::<_, OpenError>(store)
-    })?;
-    let unmarked = match base.detached {
-        None => committed_alone(evidence, &store),
-        Some(_) => Vec::new(),
-    };
-    store.apply(&unmarked)?;
-    Ok(Built {
-        base,
-        store,
-        unmarked: unmarked.len(),
-        witness: None,
-    })
+/// `None` if the witness ends before a compaction of the first.
+fn verdict(first: &Built<'_>, witness: &Built<'_>) -> Result<Option<Verdict>, String> {
+    let (own, its, revision) = (
+        first.store.reader(),
+        witness.store.reader(),
+        witness.revision(),
+    );
+    let ends_earlier = witness.store.applied().0 < first.store.applied().0;
+    // The index in a database without checksums can be wrong too.
+    if revision > first.revision() || (!ends_earlier && revision < first.revision()) {
+        return Ok(Some(Verdict::Differs("the revision")));
+    }
+    if ends_earlier && own.compact_revision() != its.compact_revision() {
+        return Ok(None);
+    }
+    let [own, its] =
+        [own, its].map(|reader| reader.hash_kv(revision).map_err(|error| error.to_string()));
+    if own.ok().map(|(hash, _)| hash) != Some(its?.0) {
+        return Ok(Some(Verdict::Differs("keys or values")));
+    }
+    if ends_earlier {
+        return Ok(Some(Verdict::SameKeysAt(revision)));
+    }
+    let difference = first.store.difference_beside_keys(&witness.store);
+    let difference = difference.map_err(|error| error.to_string())?;
+    Ok(Some(difference.map_or(Verdict::Same, Verdict::Differs)))
 }
 
-/// The last entries of a member that was the only voter. It acknowledges an entry as soon as that is on its disk, and
-/// writes the hard state later. Its next start would commit them.
-fn committed_alone(evidence: &Evidence, store: &Rebuilt) -> Vec<Entry> {
-    let (reader, (index, term)) = (store.reader(), store.applied());
+/// The only voter acknowledges an entry as soon as that is on its disk, and writes the hard state later. Its next start
+/// would commit the last entries.
+fn is_only_voter(evidence: &Evidence, store: &Rebuilt) -> bool {
+    let reader = store.reader();
     let (members, own) = (reader.members(), evidence.log.owner.map(|own| own.node_id));
     let voters = members.iter().filter(|member| !member.is_learner);
     // Some versions of 3.5 store a promoted member as a learner.
-    let is_alone = own.is_some()
+    own.is_some()
         && voters.map(|voter| Some(voter.id)).eq([own])
-        && (members.len() == 1 || reader.conf_state().voters.len() == 1);
-    let later = evidence
-        .log
-        .uncommitted
-        .iter()
-        .filter(|entry| entry.index > index);
-    let next = later.zip(1..).take_while(|(entry, count)| {
-        let is_request = entry.kind() == Some(EntryType::Normal);
-        is_alone && is_request && entry.index - index == *count && entry.term >= term
-    });
-    next.map(|(entry, _)| entry.clone()).collect()
+        && (members.len() == 1 || reader.conf_state().voters.len() == 1)
 }

@@ -40,6 +40,8 @@ pub(super) struct Evidence {
 pub(super) struct Base {
     /// Where it is from, for the report.
     pub name: String,
+    /// Whether it is the older state of a file whose newest one is whole. Go's commits overwrite such a state.
+    pub is_spare: bool,
     /// `None` for the empty state before the first entry.
     pub survey: Option<Survey>,
     /// Why the log must not be applied to it.
@@ -84,6 +86,14 @@ impl Evidence {
         };
         // First, because its lock shows a member that runs.
         let has_database = evidence.database(&snap_dir.join("db"))?;
+        if salvage::is_in_use(&RealDisk, &wal_dir) {
+            return Err(RepairError::Running(wal_dir));
+        }
+        // The older state of a restored database is the backup, with the index of another log.
+        let newest = evidence.bases.first().filter(|newest| newest.is_whole());
+        if (newest.and_then(Base::stored)).is_some_and(Stored::is_restored) {
+            evidence.bases.truncate(1);
+        }
         let own_states = evidence.bases.len();
         for file in files(&snap_dir, ".snap.db")?.iter().rev() {
             evidence.database(file)?;
@@ -126,9 +136,11 @@ impl Evidence {
             }
         }
         evidence.bases = bases;
+        evidence.mark_applied_entries();
         if evidence.begins_empty() {
             evidence.bases.push(Base {
                 name: "the log from its first entry".into(),
+                is_spare: false,
                 survey: None,
                 detached: None,
                 doubt: None,
@@ -167,6 +179,9 @@ impl Evidence {
         let read = |done: &mut dyn FnMut(u64)| survey(&remains, done);
         let name = file.display();
         let surveys = progress::step(&format!("reading {name}"), 2 * length(file), read);
+        let is_newest_whole = surveys
+            .first()
+            .is_some_and(|newest| newest.flaws.is_empty());
         for (place, survey) in surveys.into_iter().enumerate() {
             self.bases.push(Base {
                 name: match place {
@@ -174,12 +189,38 @@ impl Evidence {
                     _ if survey.is_unnamed() => format!("{name} (state without a meta page)"),
                     _ => format!("{name} (older state)"),
                 },
+                is_spare: place > 0 && is_newest_whole,
                 survey: Some(survey),
                 detached: None,
                 doubt: None,
             });
         }
         Ok(true)
+    }
+
+    /// A database may be ahead of the last hard state. The entry that it has applied is committed, with all before it.
+    fn mark_applied_entries(&mut self) {
+        let sound = self
+            .bases
+            .iter()
+            .filter(|base| base.is_whole() && base.detached.is_none());
+        let applied: Vec<_> = sound.flat_map(Base::stored).map(Stored::applied).collect();
+        let log = &mut self.log;
+        let last = (log.uncommitted.iter())
+            .rposition(|entry| applied.contains(&(entry.index, entry.term)));
+        for entry in log.uncommitted.drain(..last.map_or(0, |last| last + 1)) {
+            log.committed.entry(entry.index).or_insert(entry);
+        }
+    }
+
+    /// Whether the member had keys of the v2 API, which no snapshot file holds.
+    pub(super) fn has_v2_keys(&self) -> bool {
+        let snapshot = self.snapshots.last();
+        let later = self
+            .entries()
+            .filter(|entry| entry.index > snapshot.map_or(0, Snapshot::index));
+        let later: Vec<Entry> = later.cloned().collect();
+        v2store::log_holds_client_keys(snapshot, &later).unwrap_or(false)
     }
 
     fn entries(&self) -> impl Iterator<Item = &Entry> {

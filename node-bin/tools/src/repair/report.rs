@@ -1,20 +1,24 @@
 //! The words of the report. Text from the member's files is escaped, so it cannot control a terminal or a shell.
 
-use std::{path::Path, time::SystemTime};
+use std::{collections::BTreeSet, path::Path, time::SystemTime};
 
 use kvstore::{
     membership::{Member, Membership},
     pb::etcdserverpb::RangeRequest,
+    salvage::keys_of,
 };
+use raft_node::wal::salvage::Flaw;
 
 use super::{
-    choice::Built,
+    choice::{Built, Verdict},
     evidence::{Base, Evidence},
 };
 use crate::output;
 
 /// Flaws that are listed for one state, unless it is the result.
 const FLAWS_MAX: usize = 10;
+/// Keys that are listed for the entries which are left out.
+const KEYS_MAX: usize = 20;
 /// The restore command raises the revision by this: more than a week of 1000 writes a second.
 const BUMP: u64 = 1_000_000_000;
 
@@ -41,7 +45,7 @@ pub(super) fn findings(evidence: &Evidence) -> String {
         .map(|(file, finding)| format!("{}: {finding}", file.display()))
         .collect();
     let mut listed = Vec::new();
-    for base in &evidence.bases {
+    for base in evidence.bases.iter().filter(|base| !base.is_spare) {
         let (name, flaws) = (&base.name, flaws(base));
         // The states of one file share most pages.
         if flaws != listed {
@@ -84,7 +88,7 @@ pub(super) fn findings(evidence: &Evidence) -> String {
         ));
     }
     if lines.is_empty() {
-        lines.push("none found".into());
+        lines.push("none in the structure of the files".into());
     }
     section("Damage", &lines)
 }
@@ -155,18 +159,25 @@ fn data(best: &Built<'_>) -> Vec<String> {
         base.name
     ));
     if best.unmarked > 0 {
+        let why = match best.is_alone {
+            true => "They count, because this member was the only voter.",
+            false => {
+                "They count because of --uncommitted; the cluster may never have applied them."
+            }
+        };
         lines.push(format!(
-            "The log does not mark the last {} of them as committed. They count, because this member was the only voter.",
+            "The log does not mark the last {} of them as committed. {why}",
             best.unmarked
         ));
     }
-    lines.extend(best.witness.map(|(other, agrees)| match agrees {
-        true => format!("Checked: {} leads to the same data.", other.name),
-        false => format!(
-            "But {} leads to other data. One of them is damaged, and nothing shows which.",
-            other.name
-        ),
-    }));
+    lines.push(match best.witness.map(|(other, verdict)| (&other.name, verdict)) {
+        None => "Not compared: no second state leads there.".into(),
+        Some((other, Verdict::Same)) => format!("Compared: {other} leads to the same keys, leases, users, roles and alarms."),
+        Some((other, Verdict::SameKeysAt(revision))) => {
+            format!("Compared only in part: {other} leads to the same keys at revision {revision}, and no further.")
+        }
+        Some((other, Verdict::Differs(what))) => format!("But {other} leads to other data: {what}. One of them is damaged."),
+    });
     let unchecked = base
         .survey
         .as_ref()
@@ -189,6 +200,23 @@ fn data(best: &Built<'_>) -> Vec<String> {
 fn losses(evidence: &Evidence, best: &Built<'_>, membership: &Membership) -> Vec<String> {
     let (applied, commit) = (best.store.applied().0, evidence.commit());
     let mut lines = flaws(best.base);
+    lines.extend(
+        best.failures
+            .iter()
+            .map(|text| text.replace(char::is_control, " ")),
+    );
+    if let Some((_, Verdict::Differs(what))) = best.witness {
+        lines.push(format!(
+            "Two states disagree, so this may be wrong: {what}."
+        ));
+    }
+    let hides_entries = |(_, flaw): &(_, Flaw)| !matches!(flaw, Flaw::Hole(_) | Flaw::Detached);
+    if evidence.log.segments == 0 || evidence.log.flaws.iter().any(hides_entries) {
+        lines.push("Entries in the damaged or missing part of the log, if they are newer. They may have been acknowledged.".into());
+    }
+    if evidence.has_v2_keys() {
+        lines.push("The keys of the v2 API. A snapshot file cannot hold them.".into());
+    }
     if best.store.stray_rows > 0 {
         lines.push(format!(
             "{} row(s) for these gaps were found on pages that nothing refers to. The gaps may be smaller, or closed.",
@@ -221,11 +249,28 @@ fn losses(evidence: &Evidence, best: &Built<'_>, membership: &Membership) -> Vec
         lines.push("--salvage reaches further, but its data is not whole.".into());
     }
     let later = evidence.log.uncommitted.iter();
-    match later.filter(|entry| entry.index > applied.max(commit)).count() {
-        0 => {}
-        count => lines.push(format!(
-            "The last {count} entries of the log, which it does not mark as committed. They may have been acknowledged."
-        )),
+    let later: Vec<_> = later
+        .filter(|entry| entry.index > applied.max(commit))
+        .collect();
+    if !later.is_empty() {
+        let option = if commit <= applied {
+            " --uncommitted applies them."
+        } else {
+            ""
+        };
+        lines.push(format!(
+            "The last {} entries of the log, which it does not mark as committed. They may have been acknowledged.{option}",
+            later.len()
+        ));
+        let keys: BTreeSet<_> = later.into_iter().flat_map(keys_of).collect();
+        lines.extend(
+            keys.iter()
+                .take(KEYS_MAX)
+                .map(|key| format!("  key \"{}\"", key.escape_ascii())),
+        );
+        lines.extend(
+            (keys.len() > KEYS_MAX).then(|| format!("  and {} more keys", keys.len() - KEYS_MAX)),
+        );
     }
     if lines.is_empty() {
         lines.push("Nothing that these files show.".into());

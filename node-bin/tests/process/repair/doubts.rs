@@ -1,0 +1,123 @@
+//! Damage that leaves the structure of the files sound, and what the report must not keep silent.
+
+use std::{fs, path::Path, process::Command};
+
+use super::{DB, Files, PAGE, directory, pages_of_kind, repair, written};
+use crate::{backup::error_of, member::MemberProcess};
+
+/// The files with a database as Go's server writes it, without checksums, after `change` has seen each leaf.
+fn unchecked(sound: &Files, change: impl Fn(&mut [u8])) -> Files {
+    let mut files = sound.clone();
+    let db = files.get_mut(Path::new(DB)).unwrap();
+    for page in pages_of_kind(db, 2) {
+        let end = (page + 1 + usize::from(db[page * PAGE + 12])) * PAGE;
+        if db[end - 8..end - 4] == *b"c32c" {
+            db[end - 8..end].fill(0);
+            change(&mut db[page * PAGE..end]);
+        }
+    }
+    files
+}
+
+/// Changes the byte that lies `offset` after the beginning of each such text.
+fn flip(leaf: &mut [u8], text: &str, offset: usize, bits: u8) {
+    for at in 0..leaf.len() - offset {
+        if leaf[at..].starts_with(text.as_bytes()) {
+            leaf[at + offset] ^= bits;
+        }
+    }
+}
+
+#[test]
+fn a_changed_role_index_or_bucket_is_not_called_whole() {
+    let (sound, model) = written(0);
+    let (report, output) = repair(&unchecked(&sound, |_| {}), &[]);
+    assert!(
+        report.contains("leads to the same keys, leases"),
+        "{report}"
+    );
+    let expected = output.unwrap();
+    assert!(
+        expected.0.0 == model.committed && expected.0.2 > 0,
+        "{:?}",
+        expected.0
+    );
+    for (text, offset, bits, words) in [
+        ("role1", 0, 0x20, "leads to other data: roles"),
+        (
+            "consistent_index",
+            16 + 5,
+            1,
+            "leads to other data: the revision",
+        ),
+    ] {
+        let files = unchecked(&sound, |leaf| flip(leaf, text, offset, bits));
+        let (report, output) = repair(&files, &[]);
+        assert!(output.is_none() && report.contains(words), "{report}");
+        let (report, output) = repair(&files, &["--salvage"]);
+        assert!(
+            output.unwrap() == expected && report.contains("Two states disagree"),
+            "{report}"
+        );
+    }
+    let (report, output) = repair(&unchecked(&sound, |leaf| flip(leaf, "lease", 4, 1)), &[]);
+    assert!(
+        report.contains("there is no bucket `lease`") && output.unwrap() == expected,
+        "{report}"
+    );
+}
+
+#[test]
+fn the_last_entries_of_one_of_three_members_are_listed_and_applied_on_request() {
+    let (files, model) = written(1);
+    let (report, _) = repair(&files, &[]);
+    assert!(
+        report.contains("--uncommitted applies them.\n    key \"key"),
+        "{report}"
+    );
+    let (report, output) = repair(&files, &["--uncommitted"]);
+    assert!(
+        output.unwrap().1 == *model.history.last().unwrap(),
+        "{report}"
+    );
+    assert!(report.contains("may never have applied them"), "{report}");
+}
+
+#[test]
+fn a_running_member_is_noticed_without_its_database() {
+    let dir = tempfile::tempdir().unwrap();
+    let _member = MemberProcess::alone(dir.path(), &[]);
+    fs::remove_file(dir.path().join(DB)).unwrap();
+    let error = error_of(&[
+        "etcdutl",
+        "repair",
+        "--data-dir",
+        dir.path().to_str().unwrap(),
+    ]);
+    assert!(
+        error.ends_with("wal is in use; stop the member first"),
+        "{error}"
+    );
+}
+
+#[test]
+fn the_file_is_written_although_the_report_cannot_be_printed() {
+    let dir = tempfile::tempdir().unwrap();
+    let (data, output) = (dir.path().join("data"), dir.path().join("saved.db"));
+    directory::write(&data, 0);
+    let (reader, closed) = std::io::pipe().unwrap();
+    drop(reader);
+    let mut tool = Command::new(env!("CARGO_BIN_EXE_node-bin"));
+    tool.args(["etcdutl", "repair", "--data-dir"]).arg(&data);
+    let ran = tool
+        .arg("--output")
+        .arg(&output)
+        .stdout(closed)
+        .output()
+        .unwrap();
+    // A process that another test is starting may hold the pipe for a moment. Then the report is printed.
+    assert!(
+        matches!(ran.status.code(), Some(0 | 1)) && output.exists(),
+        "{ran:?}"
+    );
+}
