@@ -33,6 +33,8 @@ const OURS: &[&str] = &[
     "--auto-compaction-at-quota=15s",
     "--unsafe-wal-segment-bytes=4194304",
 ];
+/// Go's file has up to twice as many pages for the same rows, and ours compact by their own sizes.
+const OF_GO: &[&str] = &["--quota-backend-bytes=67108864"];
 /// Flags of a member that heals as often as it is damaged.
 const HEALING: &[&str] = &["--self-heal", "--unsafe-self-heal-interval=0"];
 const DAMAGES: [Damage; 5] = [
@@ -71,6 +73,9 @@ pub fn soak(mut args: Arguments) -> Outcome {
         let ours = if *third == server { 3 } else { 2 };
         for member in &mut cluster.members[..ours] {
             add_flags(member, &[OURS, HEALING].concat());
+        }
+        for member in &mut cluster.members[ours..] {
+            add_flags(member, OF_GO);
         }
         cluster.run(|cluster| run(cluster, ours, time, seed))?;
     }
