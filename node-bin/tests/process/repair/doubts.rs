@@ -30,7 +30,13 @@ fn flip(leaf: &mut [u8], text: &str, offset: usize, bits: u8) {
 
 #[test]
 fn a_changed_role_index_or_bucket_is_not_called_whole() {
-    let (sound, model) = written(0);
+    // These seeds keep the whole log. The database must have a role.
+    let mut directories = (0..).step_by(4).map(written);
+    let found = directories.find(|(_, model)| {
+        let mut states = model.beside.iter();
+        states.any(|(revision, _, roles)| *roles > 0 && *revision < model.committed / 2)
+    });
+    let (sound, model) = found.unwrap();
     let (report, output) = repair(&unchecked(&sound, |_| {}), &[]);
     assert!(
         report.contains("leads to the same keys, leases"),
