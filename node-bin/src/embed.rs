@@ -8,7 +8,7 @@ use std::{fmt::Display, path::Path};
 pub use crate::start::EmbedError;
 use crate::start::{self, Running};
 use node_api::local_client::LocalClient;
-use node_config::ClusterState;
+use node_config::{ClusterState, LoadError};
 pub use node_host::listen::PeerNetwork;
 use node_member::upkeep::tasks::Ended;
 use node_telemetry::{log, metrics::Metrics};
@@ -98,6 +98,10 @@ impl MemberBuilder {
         let flags = self.into_flags();
         let mut notes = Vec::new();
         let config = node_config::embedded(&flags, &mut notes)?;
+        if config.healing.is_some() {
+            let reason = "--self-heal starts a member again in its process, which an embedded member cannot do";
+            return Err(LoadError::Invalid(reason.into()).into());
+        }
         log::announce(&notes, &flags);
         let running = start::start_on(config, Metrics::new()?, network).await?;
         Ok(Member { running })
@@ -218,6 +222,12 @@ mod tests {
 
         let elsewhere = builder.advertise_peer_urls(["http://10.0.0.1:1"]);
         assert_eq!(config(elsewhere).initial_cluster, "m=http://10.0.0.1:1");
+    }
+
+    #[tokio::test]
+    async fn an_embedded_member_does_not_heal() {
+        let refused = Member::builder().flag("--self-heal").start().await.err();
+        assert!(matches!(refused, Some(EmbedError::Config(_))));
     }
 
     #[test]

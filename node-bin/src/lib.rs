@@ -11,6 +11,8 @@
 #![forbid(unsafe_code)]
 
 pub mod embed;
+#[doc(hidden)]
+pub mod life;
 mod old_paths;
 pub mod start;
 pub mod tools;

@@ -3,26 +3,22 @@
 #![forbid(unsafe_code)]
 
 mod notify;
-mod starts;
 
-use std::{env, ffi::OsString, fmt::Display, io, path::Path, pin::pin, process::ExitCode, thread};
+use std::{env, ffi::OsString, fmt::Display, io, path::Path, process::ExitCode, thread};
 
 use node_bin::{
     config::{self, Config, Outcome},
-    embed::EmbedError,
-    start::{DAMAGE_HELP, STOP_MAX, StartError},
+    embed::PeerNetwork,
+    life::{self, Failure},
+    start::STOP_MAX,
     tools,
 };
 use node_host::open_files;
-use node_member::upkeep::tasks::Ended;
 use node_telemetry::log;
 use tokio::{
     runtime::{Builder, Runtime},
     signal::unix::{SignalKind, signal},
-    time::timeout,
 };
-
-use self::starts::Starts;
 
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
@@ -95,76 +91,30 @@ fn clients_runtime() -> io::Result<Runtime> {
 }
 
 async fn run(config: Config) -> ExitCode {
-    let mut signal = match end_signal() {
-        Ok(signal) => pin!(signal),
+    let signal = match end_signal() {
+        Ok(signal) => signal,
         Err(error) => return failed("cannot install signal handlers", error),
     };
-    let starts = match Starts::new(config) {
-        Ok(starts) => starts,
-        Err(error) => return failed("failed to start the member", error),
+    let ended = life::live(config, PeerNetwork::default, signal, |running| {
+        Box::pin(notify::ready(running))
+    });
+    let Err(error) = ended.await else {
+        return ExitCode::SUCCESS;
     };
-    let mut finding = None;
-    let running = loop {
-        let started = tokio::select! {
-            started = starts.next(finding) => started,
-            name = &mut signal => {
-                tracing::info!(signal = name, "received signal during the start");
-                return ExitCode::SUCCESS;
-            }
-        };
-        let running = match started {
-            Ok(running) => running,
-            Err(error) => {
-                let is_damage = error.downcast_ref().is_some_and(StartError::is_damage);
-                let help = is_damage.then_some(DAMAGE_HELP);
-                tracing::error!(fatal = true, %error, help, "failed to start the member");
-                return ExitCode::FAILURE;
-            }
-        };
-        let until_ended = async {
-            match notify::ready(&running).await {
-                Ok(()) => running.ended().await,
-                Err(ended) => ended,
-            }
-        };
-        finding = tokio::select! {
-            ended = until_ended => match ended {
-                Ended::Removed => None,
-                Ended::Fatal(reason) => match starts::finding_at_end(&reason) {
-                    Some(finding) if starts.heals() => Some(finding),
-                    finding => {
-                        let help = finding.map(|_| DAMAGE_HELP);
-                        tracing::error!(fatal = true, reason, help, "the member failed");
-                        return ExitCode::FAILURE;
-                    }
-                },
-            },
-            watched = starts.differs(&running) => match watched {
-                Ok(finding) => Some(finding),
-                Err(error) => return failed("the member failed", error),
-            },
-            name = &mut signal => {
-                tracing::info!(signal = name, "received signal; shutting down");
-                None
-            }
-        };
-        if finding.is_none() {
-            break running;
+    let help = error.help();
+    match error {
+        Failure::Start(_) | Failure::Healing(_) => {
+            tracing::error!(fatal = true, %error, help, "failed to start the member");
         }
-        // An error of the stop is the failure that is about to be healed.
-        if timeout(STOP_MAX, running.stop()).await.is_err() {
-            tracing::error!(fatal = true, deadline = ?STOP_MAX, "stopping took too long");
-            return ExitCode::FAILURE;
+        Failure::Running { reason, .. } => {
+            tracing::error!(fatal = true, reason, help, "the member failed");
         }
-    };
-    // The exit code must tell when the log may lack committed entries.
-    match timeout(STOP_MAX, running.stop()).await {
-        Ok(Ok(())) => return ExitCode::SUCCESS,
-        Ok(Err(EmbedError::Failed(reason))) => {
+        Failure::Stopping(reason) => {
             tracing::error!(fatal = true, reason, "the member failed while stopping");
         }
-        Ok(Err(error)) => return failed("the member failed while stopping", error),
-        Err(_) => tracing::error!(fatal = true, deadline = ?STOP_MAX, "stopping took too long"),
+        Failure::StopTimedOut => {
+            tracing::error!(fatal = true, deadline = ?STOP_MAX, "stopping took too long");
+        }
     }
     ExitCode::FAILURE
 }

@@ -6,25 +6,23 @@ use std::{env, time::Duration};
 
 use node_bin::start::Running;
 use node_host::systemd;
-use node_member::{server::RunningMember, upkeep::tasks::Ended};
+use node_member::server::RunningMember;
 use tokio::time::timeout;
 
 /// Interval at which the status is brought up to date.
 const STATUS_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Waits until the member serves clients, and reports it to systemd, if that has started the process.
-///
-/// # Errors
-/// The reason, if the member ends first.
-pub(crate) async fn ready(running: &Running) -> Result<(), Ended> {
+pub(crate) async fn ready(running: &Running) {
     if env::var_os("NOTIFY_SOCKET").is_none() {
-        return running.ready().await;
+        return;
     }
     let mut shown = String::new();
     loop {
-        if let Ok(ready) = timeout(STATUS_INTERVAL, running.ready()).await {
-            ready?;
-            break;
+        match timeout(STATUS_INTERVAL, running.ready()).await {
+            Ok(Ok(())) => break,
+            Ok(Err(_ended)) => return,
+            Err(_elapsed) => {}
         }
         let status = missing(&running.member);
         if status != shown {
@@ -38,7 +36,6 @@ pub(crate) async fn ready(running: &Running) -> Result<(), Ended> {
         Ok(_) => tracing::info!("successfully notified init daemon"),
         Err(error) => tracing::error!(%error, "failed to notify systemd for readiness"),
     }
-    Ok(())
 }
 
 /// What a starting member waits for.

@@ -4,7 +4,6 @@
 //! node, and clients once the member has published itself. Invariant: everything that was started is stopped and joined
 //! in the opposite order.
 
-mod damage;
 mod error;
 mod running;
 mod settings;
@@ -59,8 +58,6 @@ use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use transport_core::MemberId;
 use transport_http::{client::Client, tls::Tls};
 
-#[doc(hidden)]
-pub use self::damage::DAMAGE_HELP;
 pub use self::{
     error::{EmbedError, StartError},
     running::Running,

@@ -14,7 +14,7 @@ use xtask::{
 };
 
 /// The workflows with their arguments.
-const RUNS: [&str; 42] = [
+const RUNS: [&str; 44] = [
     "interop",
     "crash --seed 1",
     "crash --seed 2",
@@ -23,7 +23,9 @@ const RUNS: [&str; 42] = [
     "simulate --seconds 3600",
     "simulate --planted",
     "simulate --replica --seeds 0..2000",
+    "simulate --heal --seeds 0..5000",
     "soak",
+    "soak space",
     "soak healing",
     "soak kubernetes",
     "clients",

@@ -37,7 +37,7 @@ use h2::{
 };
 use http::{Request, Response, Version, header::CONTENT_TYPE};
 use node_config::Config;
-use node_host::listen::ListeningSocket;
+use node_host::listen::{ListeningSocket, PeerListener};
 use node_member::{
     backend::ServerBackend,
     in_flight::{Account, InFlight},
@@ -49,7 +49,10 @@ use tokio::{
 };
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use tower::Service;
-use transport_http::{ConnectionLimit, ConnectionPermit, HandshakeFailures, net::BoxIo};
+use transport_http::{
+    ConnectionLimit, ConnectionPermit, HandshakeFailures,
+    net::{Accepted, BoxIo},
+};
 
 use self::{
     answer::{Arrival, Respond, answer},
@@ -152,13 +155,14 @@ pub async fn serve<B: ServerBackend>(
 ) {
     let in_flight = endpoint.grpc.as_ref().map(|grpc| grpc.in_flight.clone());
     let in_flight = in_flight.unwrap_or_default();
-    serve_within(in_flight, listener.into(), endpoint, options, stop).await;
+    let listener = PeerListener::Socket(listener.into());
+    serve_within(in_flight, listener, endpoint, options, stop).await;
 }
 
 /// As [`serve`], with this budget.
 pub(crate) async fn serve_within<B: ServerBackend>(
     in_flight: InFlight,
-    listener: ListeningSocket,
+    mut listener: PeerListener,
     endpoint: Endpoint<B>,
     options: ServerOptions,
     stop: CancellationToken,
@@ -171,7 +175,7 @@ pub(crate) async fn serve_within<B: ServerBackend>(
         stop,
         tasks: tasks.clone(),
     });
-    port.accept(&listener).await;
+    port.accept(&mut listener).await;
     drop(listener);
     tasks.close();
     tasks.wait().await;
@@ -187,7 +191,7 @@ struct Port<B> {
 }
 
 impl<B: ServerBackend> Port<B> {
-    async fn accept(self: &Arc<Self>, listener: &ListeningSocket) {
+    async fn accept(self: &Arc<Self>, listener: &mut PeerListener) {
         let mut pause = ACCEPT_PAUSES.0;
         while let Some(accepted) = self
             .stop
@@ -224,10 +228,10 @@ impl<B: ServerBackend> Port<B> {
     /// Accepts a connection, then waits until the limit admits it.
     async fn next_connection(
         &self,
-        listener: &ListeningSocket,
+        listener: &mut PeerListener,
     ) -> io::Result<(BoxIo, SocketAddr, ConnectionPermit)> {
         let (stream, remote): (BoxIo, _) = match listener {
-            ListeningSocket::Tcp(listener) => {
+            PeerListener::Socket(ListeningSocket::Tcp(listener)) => {
                 let (stream, mut remote) = listener.accept().await?;
                 // An IPv6 socket shows IPv4 clients as `::ffff:10.0.0.1`.
                 remote.set_ip(remote.ip().to_canonical());
@@ -235,7 +239,13 @@ impl<B: ServerBackend> Port<B> {
                 let _ = tune(&stream);
                 (Box::new(stream), remote)
             }
-            ListeningSocket::Unix(socket) => {
+            PeerListener::Given(given) => {
+                let Some(Accepted { remote, handshake }) = given.recv().await else {
+                    return pending().await;
+                };
+                (handshake.await.map_err(io::Error::other)?, remote)
+            }
+            PeerListener::Socket(ListeningSocket::Unix(socket)) => {
                 let (stream, remote) = socket.accept().await?;
                 (Box::new(stream), remote)
             }

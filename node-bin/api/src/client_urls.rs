@@ -7,7 +7,7 @@ use std::{pin::pin, sync::Arc};
 use axum::Router;
 use futures_util::{FutureExt, future::BoxFuture};
 use node_host::{
-    listen::{ClientListener, ListeningSocket},
+    listen::{ClientListener, ListeningSocket, PeerListener},
     open_files::ConnectionShares,
 };
 use node_member::{
@@ -16,9 +16,12 @@ use node_member::{
     upkeep::{founder, tasks},
 };
 use node_telemetry::{metrics::Metrics, profiles};
-use tokio::{net::TcpListener, sync::watch};
+use tokio::{
+    net::TcpListener,
+    sync::{mpsc, watch},
+};
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
-use transport_http::{ConnectionLimit, HandshakeFailures, tls::Tls};
+use transport_http::{ConnectionLimit, HandshakeFailures, net::Accepted, tls::Tls};
 
 use crate::{
     client_port::{self, Endpoint, Security, ServerOptions},
@@ -123,6 +126,18 @@ impl ClientUrls {
         }
     }
 
+    /// Serves gRPC in plain text on connections that a program has accepted.
+    #[doc(hidden)]
+    pub fn serve_connections(&self, accepted: mpsc::Receiver<Accepted>) {
+        let endpoint = Endpoint {
+            grpc: Some(self.services.clone()),
+            http: Router::new(),
+            security: Security::Plain,
+        };
+        let options = self.options("client", self.shares.clients);
+        self.spawn(PeerListener::Given(accepted), endpoint, options);
+    }
+
     /// Passes each change of the member's state on to the services, until it is dropped.
     pub async fn show_health(self: Arc<Self>) {
         let (mut ready, mut health) = (self.ready.subscribe(), self.member.node.health());
@@ -155,11 +170,24 @@ impl ClientUrls {
             http,
             security,
         };
-        self.tasks.spawn(client_port::serve_within(
-            self.services.in_flight.clone(),
-            listener.socket,
+        self.spawn(
+            PeerListener::Socket(listener.socket),
             endpoint,
             options.clone(),
+        );
+    }
+
+    fn spawn(
+        &self,
+        listener: PeerListener,
+        endpoint: Endpoint<RunningMember>,
+        options: ServerOptions,
+    ) {
+        self.tasks.spawn(client_port::serve_within(
+            self.services.in_flight.clone(),
+            listener,
+            endpoint,
+            options,
             self.stop.clone(),
         ));
     }

@@ -77,11 +77,6 @@ pub fn embedded(flags: &[String], notes: &mut Vec<Note>) -> Result<Config, LoadE
         Outcome::Run(config) => *config,
         Outcome::Print(text) => return Err(LoadError::Usage(text)),
     };
-    if config.healing.is_some() {
-        return super::invalid(
-            "--self-heal starts a member again in its process, which an embedded member cannot do",
-        );
-    }
     for (flag, urls) in [
         ("listen-peer-urls", &mut config.listen_peer_urls),
         ("listen-client-urls", &mut config.listen_client_urls),

@@ -20,12 +20,13 @@ use kvstore::{
     membership::Member,
     pb::etcdserverpb::{MemberAddRequest, MemberRemoveRequest},
 };
-use node_config::{Audience, ClusterState, Config, healing::HealingConfig};
-use node_host::{listen::PeerListener, tls};
+use node_config::{ClusterState, Config, healing::HealingConfig};
+use node_host::listen::PeerListener;
 use node_telemetry::metrics::{SharedRecorder, chores::HealMetrics};
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 use transport_core::{ClusterId, MemberId};
+use transport_http::net::Connector;
 
 pub use self::error::HealError;
 use self::{
@@ -34,6 +35,7 @@ use self::{
     plan::{Files, Plan},
     rules::{Own, Place, Verdict, has_started},
 };
+use crate::peer_port::PeerSecurity;
 
 /// How long a member with an empty directory waits for a sign of its cluster. The others call ten times a second.
 const LISTEN: Duration = Duration::from_secs(2);
@@ -43,16 +45,40 @@ const RETRY: Duration = Duration::from_millis(500);
 /// Why a member's data is not usable.
 #[derive(Clone, Debug)]
 pub struct Finding {
-    /// The label of the metric: `empty`, `damaged`, `lost` or `differs`.
-    pub cause: &'static str,
+    /// For the metric.
+    pub cause: Cause,
     /// For the log.
     pub reason: String,
+}
+
+/// The kind of a [`Finding`].
+#[derive(Clone, Copy, Debug)]
+pub enum Cause {
+    /// There is no log.
+    Empty,
+    /// A file is damaged, or does not fit the others.
+    Damaged,
+    /// The cluster counts on entries that are not here.
+    Lost,
+    /// The hash differs from that of a majority.
+    Differs,
+}
+
+impl Cause {
+    fn label(self) -> &'static str {
+        match self {
+            Cause::Empty => "empty",
+            Cause::Damaged => "damaged",
+            Cause::Lost => "lost",
+            Cause::Differs => "differs",
+        }
+    }
 }
 
 impl Finding {
     fn empty() -> Finding {
         Finding {
-            cause: "empty",
+            cause: Cause::Empty,
             reason: "there is no log, but the cluster knows this member as started".into(),
         }
     }
@@ -63,7 +89,18 @@ pub struct Healer {
     config: Arc<Config>,
     settings: HealingConfig,
     files: Files,
+    network: Arc<dyn Connector>,
     shown: Mutex<Shown>,
+}
+
+/// The member that the others ask for.
+enum Called {
+    /// They do not tell.
+    Unlisted,
+    /// It has never run.
+    New,
+    /// It has run. The error says why it cannot be replaced yet.
+    Old(Result<rules::Seen, String>),
 }
 
 /// What log, probes and metrics say.
@@ -88,7 +125,10 @@ impl Healer {
     ///
     /// # Errors
     /// A file of the flags is unusable. That must not show only when it is needed.
-    pub fn new(config: &Config) -> Result<Option<Healer>, HealError> {
+    pub fn new(
+        config: &Config,
+        network: impl FnOnce() -> Arc<dyn Connector>,
+    ) -> Result<Option<Healer>, HealError> {
         let Some(settings) = config.healing.clone().filter(|_| !config.force_new_cluster) else {
             return Ok(None);
         };
@@ -97,6 +137,7 @@ impl Healer {
             files: Files::of(config),
             config: Arc::new(config.clone()),
             settings,
+            network: network(),
             shown: Mutex::new(Shown {
                 text: "listening for the other members".into(),
                 metrics: HealMetrics::register(&SharedRecorder::default()),
@@ -140,12 +181,12 @@ impl Healer {
         finding: Option<Finding>,
         listeners: Vec<PeerListener>,
     ) -> Result<Config, HealError> {
-        let tls = tls::load(&self.config, Audience::Peers, &SharedRecorder::default())?;
-        let others = Others::new(&self.config, &self.settings, tls.clone());
+        let security = PeerSecurity::load(&self.config, &Default::default(), self.network.clone())?;
+        let others = Others::new(self, security.connector());
         let callers = Callers::default();
         tokio::select! {
             prepared = self.replace(finding, &callers, &others) => prepared,
-            never = callers.listen(listeners, &self.config.listen_peer_urls, tls) => match never {},
+            never = callers.listen(listeners, &self.config.listen_peer_urls, security.tls) => match never {},
         }
     }
 
@@ -181,14 +222,18 @@ impl Healer {
     ) -> Result<Option<Plan>, HealError> {
         let (begun, is_empty) = (Instant::now(), finding.is_none());
         let owner = self.files.run(Files::owner).await?;
-        let flagged = others.cluster_of_flags().await;
-        let cluster = (owner.map(|owner| owner.cluster_id)).or(flagged.as_ref().map(|all| all.id));
         let own = Own::new(&self.config, owner.map(|owner| owner.node_id));
-        let is_listed = |member: &Member| own.resembles(member) && has_started(member);
-        let mut is_known =
-            !is_empty || flagged.is_some_and(|all| all.members.iter().any(is_listed));
         let (finding, mut is_announced) = (finding.unwrap_or_else(Finding::empty), false);
+        // Whether this member has run in the cluster.
+        let (mut is_known, mut flagged) = (!is_empty, None);
         loop {
+            if flagged.is_none() && !is_known {
+                flagged = others.cluster_of_flags().await;
+                let mut listed = flagged.iter().flat_map(|all| &all.members);
+                is_known = listed.any(|member| own.resembles(member) && has_started(member));
+            }
+            let cluster =
+                (owner.map(|owner| owner.cluster_id)).or(flagged.as_ref().map(|all| all.id));
             let mut calls = callers.recent();
             calls.retain(|call| cluster.is_none_or(|cluster| cluster == call.cluster));
             let mut waiting =
@@ -196,31 +241,16 @@ impl Healer {
                     .into();
             let (mut is_new, mut safe) = (false, None);
             for call in &calls {
-                let listed = others.members(call.cluster, &call.urls).await;
-                let Some(called) = listed.iter().find(|member| member.id == call.to) else {
-                    waiting = format!(
-                        "waiting for the list of members from {}",
-                        call.urls.join(",")
-                    );
-                    continue;
-                };
-                if is_empty && !has_started(called) {
-                    is_new = true;
-                    continue;
-                }
-                is_known = true;
-                let seen = others.look(call.cluster, listed).await;
-                match rules::decide(call.to, &own, &seen, self.config.max_learners) {
-                    Verdict::Wait(text) => waiting = text,
-                    Verdict::Refuse(error) => return Err(error),
-                    Verdict::Replace => match others.may_change_members(&seen).await {
-                        Ok(()) => safe = Some((call, seen)),
-                        Err(text) => waiting = text,
-                    },
+                match self.consider(call, is_empty, &own, others).await? {
+                    Called::Unlisted => {
+                        waiting = format!("waiting for the members from {}", call.urls.join(","));
+                    }
+                    Called::New => is_new = true,
+                    Called::Old(Err(text)) => (is_known, waiting) = (true, text),
+                    Called::Old(Ok(seen)) => (is_known, safe) = (true, Some((call, seen))),
                 }
             }
-            let is_alone = calls.is_empty() && !is_known && begun.elapsed() >= LISTEN;
-            if safe.is_none() && (is_new || is_alone) {
+            if is_new && safe.is_none() {
                 return Ok(None);
             }
             if is_known && !std::mem::replace(&mut is_announced, true) {
@@ -232,9 +262,40 @@ impl Healer {
             }
             if is_known || !calls.is_empty() {
                 self.show("waiting", waiting);
+            } else if begun.elapsed() >= LISTEN {
+                // A join would take the old id as soon as the cluster is back.
+                let joins = self.config.initial_cluster_state == ClusterState::Existing;
+                if flagged.is_some() || !joins {
+                    tracing::info!("healing: nobody has called; starting as a new member");
+                    return Ok(None);
+                }
+                self.show("waiting", "waiting for a member of the cluster to join");
             }
             sleep(RETRY).await;
         }
+    }
+
+    /// Finds out whom the callers ask for, and whether that member may be replaced now.
+    async fn consider(
+        &self,
+        call: &Call,
+        is_empty: bool,
+        own: &Own,
+        others: &Others,
+    ) -> Result<Called, HealError> {
+        let listed = others.members(call.cluster, &call.urls).await;
+        match listed.iter().find(|member| member.id == call.to) {
+            None => return Ok(Called::Unlisted),
+            Some(called) if is_empty && !has_started(called) => return Ok(Called::New),
+            Some(_) => {}
+        }
+        let seen = others.look(call.cluster, listed).await;
+        let verdict = rules::decide(call.to, own, &seen, self.config.max_learners);
+        Ok(Called::Old(match verdict {
+            Verdict::Wait(text) => Err(text),
+            Verdict::Refuse(error) => return Err(error),
+            Verdict::Replace => others.may_change_members(&seen).await.map(|()| seen),
+        }))
     }
 
     async fn begin(
@@ -257,7 +318,7 @@ impl Healer {
             peer_urls: urls(&old),
             others: urls(&others),
             stays_learner,
-            cause: finding.cause.into(),
+            cause: finding.cause.label().into(),
             reason: finding.reason,
             began: plan::now(),
             is_moved: false,

@@ -43,7 +43,7 @@ pub type MoreEndpoints =
 #[derive(Clone)]
 pub struct PeerSecurity {
     /// `None` if no flag asks for it.
-    tls: Option<Tls>,
+    pub(crate) tls: Option<Tls>,
     network: Arc<dyn Connector>,
 }
 

@@ -25,6 +25,7 @@ use tokio::{
     time::timeout,
 };
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
+use transport_http::net::Accepted;
 
 /// Longest wait for the disk before a member that has lost its data ends.
 const RECORDING_MAX: Duration = Duration::from_secs(5);
@@ -152,6 +153,12 @@ impl Running {
             ..
         } = &*self.clients;
         LocalClient::new(services, tasks.clone(), stop.clone())
+    }
+
+    /// Serves the client API on connections that a program has accepted, as the simulator does for healing members.
+    #[doc(hidden)]
+    pub fn serve_connections(&self, accepted: mpsc::Receiver<Accepted>) {
+        self.clients.serve_connections(accepted);
     }
 
     /// The metrics of this member. [`Metrics::render`] returns the text of `/metrics`.

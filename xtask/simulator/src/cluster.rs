@@ -5,7 +5,6 @@
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
-use node_bin::{config::ClusterState, embed::MemberBuilder};
 use parking_lot::Mutex;
 use raft_node::disk::fault::FaultDisk;
 use tokio::time::sleep;
@@ -16,7 +15,7 @@ use crate::{
     history::Harm,
     journal::Journal,
     ledger::FILE_ERROR,
-    member::{Exit, Member, Setup},
+    member::{self, Exit, Member, Setup},
     network::{Link, Network, second_url, url},
     plan::{Fault, Settings, Volume},
     scheduler::Clock,
@@ -33,6 +32,9 @@ const FLAGS: [&str; 4] = [
     "--bcrypt-cost=4",
     "--watch-progress-notify-interval=500ms",
 ];
+
+/// Flags of a member that heals as often as it is damaged.
+const HEALING: [&str; 2] = ["--self-heal", "--unsafe-self-heal-interval=0"];
 
 /// All machines. Only tasks of the first process use it, and these share one thread.
 pub struct Cluster {
@@ -155,7 +157,11 @@ impl Cluster {
     /// Gives other disks to a machine whose member is down.
     pub fn swap_disks(&self, number: usize, disks: Disks) {
         if let Some(machine) = self.state.lock().machines.get_mut(&number) {
-            (machine.disks, machine.loss) = (disks, Loss::Unnoticed);
+            machine.disks = disks;
+            // A member that heals has no reason to end.
+            if !self.settings.heals {
+                machine.loss = Loss::Unnoticed;
+            }
         }
     }
 
@@ -302,26 +308,28 @@ impl Cluster {
         link
     }
 
-    fn server(&self, number: usize, machine: &Machine) -> MemberBuilder {
-        let initial = machine.initial.iter();
-        let mut builder = node_bin::Member::builder()
-            .name(format!("n{number}"))
-            .data_dir("/data")
-            .listen_peer_urls([url(number)])
-            .initial_cluster(initial.map(|(number, url)| (format!("n{number}"), url)));
-        if self.settings.log_disk {
-            builder = builder.flag(format!("--wal-dir={LOG_MOUNT}/wal"));
+    fn flags(&self, number: usize, machine: &Machine) -> Vec<String> {
+        let (settings, initial) = (&self.settings, machine.initial.iter());
+        let initial: Vec<_> = initial
+            .map(|(number, url)| format!("n{number}={url}"))
+            .collect();
+        let mut flags = member::flags(&format!("n{number}"), number);
+        flags.push(format!("--initial-cluster={}", initial.join(",")));
+        if settings.log_disk {
+            flags.push(format!("--wal-dir={LOG_MOUNT}/wal"));
         }
-        if number >= self.settings.members {
-            builder = builder.initial_cluster_state(ClusterState::Existing);
+        if number >= settings.members {
+            flags.push("--initial-cluster-state=existing".into());
         }
-        for flag in FLAGS
-            .into_iter()
-            .chain(self.settings.flags.iter().map(String::as_str))
-        {
-            builder = builder.flag(flag);
+        if settings.heals {
+            flags.extend(HEALING.map(String::from));
         }
-        builder
+        [
+            flags,
+            FLAGS.map(String::from).into(),
+            settings.flags.clone(),
+        ]
+        .concat()
     }
 
     fn start_member(self: &Arc<Self>, number: usize, machine: &mut Machine, clock: Clock) {
@@ -341,12 +349,7 @@ impl Cluster {
                 (clock, drive),
             )
         } else {
-            Member::start(
-                number,
-                self.server(number, machine),
-                (clock, drive),
-                network,
-            )
+            Member::start(number, self.flags(number, machine), (clock, drive), network)
         };
         let mut pages = self.journal.open();
         pages.members.insert(member.process, number);
@@ -407,7 +410,9 @@ impl Machine {
             Exit::StopTimedOut => self.was_slow,
             Exit::Removed => self.is_leaving,
             Exit::Failed(why) => {
-                drive.has_failed() || (drive.was_full() && why.contains(FILE_ERROR))
+                let is_of_file =
+                    [FILE_ERROR, "--self-heal: cannot write"].map(|text| why.contains(text));
+                drive.has_failed() || (drive.was_full() && is_of_file.contains(&true))
             }
             Exit::CannotStart(why) => {
                 // A new member needs an answer of another one that knows it already.

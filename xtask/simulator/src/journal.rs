@@ -29,6 +29,11 @@ use crate::{
 /// Longest rest of a thread that has given a cue. The fault hits it there, or a little later.
 const CUE_REST_MAX: Duration = Duration::from_micros(500);
 
+/// What a member with `--self-heal` logs before it starts on an empty directory.
+pub const UNREACHED: &str = "healing: nobody has called";
+/// A thread rests for so long after that line, if a fault waits for it.
+const UNREACHED_REST: Duration = Duration::from_secs(1);
+
 /// All processes of a run write to it. Clones share it.
 #[derive(Clone, Default)]
 pub struct Journal(Arc<Mutex<Pages>>);
@@ -44,6 +49,8 @@ pub struct Pages {
     /// Processes that may found a second cluster, because their flags name only themselves and their files are lost.
     /// Their terms and entries are in no history. Their answers are, so they must end before they serve.
     pub founders: BTreeSet<Process>,
+    /// The members that have lost files. No other one may heal.
+    pub damaged: BTreeSet<usize>,
     /// Faults that wait for a line with this text.
     cues: Vec<(String, Sender<usize>)>,
 }
@@ -115,8 +122,13 @@ impl Pages {
         self.lines.push(Line { at, member, text });
     }
 
-    /// Records what a member logs. Returns the faults that have waited for it.
-    fn logged(&mut self, at: Duration, member: usize, event: &Event<'_>) -> Vec<Sender<usize>> {
+    /// Records what a member logs. Returns the faults that have waited for it, with their cues.
+    fn logged(
+        &mut self,
+        at: Duration,
+        member: usize,
+        event: &Event<'_>,
+    ) -> Vec<(String, Sender<usize>)> {
         let (target, level) = (event.metadata().target(), event.metadata().level());
         let is_founder = self.founders.contains(&Process::current());
         if target == "applied" {
@@ -148,7 +160,7 @@ impl Pages {
             return Vec::new();
         }
         let cued = self.cues.extract_if(.., |(cue, _)| text.contains(&**cue));
-        let cued = cued.map(|(_, fault)| fault).collect();
+        let cued = cued.collect();
         if target == "disk" {
             return cued;
         }
@@ -176,6 +188,18 @@ impl Pages {
         } else if text.starts_with("applied snapshot") {
             self.count("snapshot installs");
             self.tell(at, format!("n{member} has installed a snapshot"));
+        } else if text.starts_with("healing: the data equals") {
+            self.count("healings");
+            self.tell(at, format!("n{member} has healed"));
+        } else if text.starts_with("this member's data is damaged")
+            && !self.damaged.contains(&member)
+        {
+            let trouble = (
+                at,
+                "healing: a sound member heals",
+                format!("n{member} {text}"),
+            );
+            self.history.troubles.push(trouble);
         }
         let (member, text) = (Some(member), format!("{level} {text}"));
         self.lines.push(Line { at, member, text });
@@ -197,9 +221,12 @@ impl<S: Subscriber> Layer<S> for Journal {
             return;
         };
         let at = system::now();
-        for fault in system::outside(|| self.open().logged(at, member, event)) {
+        for (cue, fault) in system::outside(|| self.open().logged(at, member, event)) {
             fault.send(member);
-            thread::sleep(CUE_REST_MAX.mul_f64(rand::random()));
+            thread::sleep(match &*cue {
+                UNREACHED => UNREACHED_REST,
+                _ => CUE_REST_MAX.mul_f64(rand::random()),
+            });
         }
     }
 }

@@ -70,7 +70,12 @@ fn simulate(mut args: Arguments) -> Outcome {
     }
     let file: Option<PathBuf> = args.option("--plan")?;
     let bug = args.option("--bug")?;
-    let has_replicas = args.flag("--replica");
+    let plan_of = match (args.flag("--replica"), args.flag("--heal")) {
+        (false, false) => Plan::of,
+        (false, true) => Plan::of_healing,
+        (true, false) => |seed| Plan::of(seed).for_replicas(),
+        (true, true) => return Err("replicas do not heal; choose --replica or --heal".into()),
+    };
     let mut search = Search {
         runner: Runner::this(),
         twice: args.flag("--twice"),
@@ -85,11 +90,7 @@ fn simulate(mut args: Arguments) -> Outcome {
     let Some(file) = file else {
         let new = u64::from(rand::random::<u32>());
         let seeds = seeds.unwrap_or(new..search.time_max.map_or(new + 1, |_| u64::MAX));
-        let plans = seeds.map(Plan::of);
-        return match has_replicas {
-            true => search.run(plans.map(Plan::for_replicas)),
-            false => search.run(plans),
-        };
+        return search.run(seeds.map(plan_of));
     };
     let plan: Plan = workspace::read(&file)?
         .parse()

@@ -1,15 +1,22 @@
-//! A whole member in a simulated process of its own. This file does what `main` of the server does.
+//! A whole member in a simulated process of its own. This file stands for `main` of the server.
 
 mod replica;
 
-use std::sync::{
-    Arc,
-    atomic::{AtomicBool, Ordering::Relaxed},
+use std::{
+    future::pending,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
 };
 
-use node_bin::{LocalClient, embed::MemberBuilder, member::upkeep::tasks::Ended, start::STOP_MAX};
+use node_bin::{
+    LocalClient, config,
+    life::{self, End, Failure},
+    start::Running,
+};
 use parking_lot::Mutex;
-use tokio::{runtime::Builder, time::timeout};
+use tokio::runtime::Builder;
 use tokio_util::sync::CancellationToken;
 
 pub use self::replica::{Setup, replica_id};
@@ -17,7 +24,7 @@ use crate::{
     channel::{Receiver, Sender, channel},
     disk::Drive,
     ledger::{Answer, Request},
-    network::Network,
+    network::{Door, Network, client_url, url},
     scheduler::Clock,
     system::Process,
 };
@@ -63,15 +70,18 @@ impl Member {
     /// Starts a member on the network. The channel tells when it wants to exit; kill it then.
     pub fn start(
         number: usize,
-        builder: MemberBuilder,
+        flags: Vec<String>,
         (clock, drive): (Clock, Arc<Drive>),
         network: Network,
     ) -> (Member, Receiver<Exit>) {
-        Member::spawn(clock, drive, move |is_ready, jobs| async move {
-            match builder.start_on(network.join(number)).await {
-                Ok(member) => run(member, &is_ready, jobs).await,
-                Err(error) => Exit::CannotStart(error.to_string()),
-            }
+        Member::spawn(clock, drive, move |is_ready, jobs| {
+            let port = ClientPort {
+                number,
+                network,
+                is_ready,
+                connection: Mutex::default(),
+            };
+            run(flags, Arc::new(port), jobs)
         })
     }
 
@@ -157,29 +167,76 @@ impl Member {
     }
 }
 
-/// Serves calls until the member is asked to stop, or ends by itself.
-async fn run(member: node_bin::Member, is_ready: &AtomicBool, mut jobs: Receiver<Job>) -> Exit {
-    let connection = Arc::new(Mutex::new(member.client()));
-    let serving = async {
-        while let Some(Job::Server(job)) = jobs.receive().await {
-            job(connection.clone());
+/// The flags that each member needs.
+pub fn flags(name: &str, number: usize) -> Vec<String> {
+    let url = url(number);
+    vec![
+        format!("--name={name}"),
+        "--data-dir=/data".into(),
+        format!("--listen-peer-urls={url}"),
+        format!("--initial-advertise-peer-urls={url}"),
+        format!("--advertise-client-urls={}", client_url(number)),
+    ]
+}
+
+/// Where clients reach the member that runs in a process now. A process that heals has several, one after the other.
+struct ClientPort {
+    number: usize,
+    network: Network,
+    is_ready: Arc<AtomicBool>,
+    connection: Mutex<Option<Connection>>,
+}
+
+/// Closes the port when it is dropped.
+struct Open(Arc<ClientPort>);
+
+impl Drop for Open {
+    fn drop(&mut self) {
+        self.0.is_ready.store(false, Relaxed);
+        self.0.connection.lock().take();
+    }
+}
+
+impl ClientPort {
+    /// Keeps the port open until it is dropped.
+    async fn serve(self: Arc<Self>, running: &Running) {
+        if running.ready().await.is_err() {
+            return;
         }
+        *self.connection.lock() = Some(Arc::new(Mutex::new(running.client())));
+        self.is_ready.store(true, Relaxed);
+        running.serve_connections(self.network.listen(self.number, Door::Clients));
+        let _open = Open(self);
+        pending().await
+    }
+}
+
+/// Serves calls until the member is asked to stop, or ends by itself.
+async fn run(flags: Vec<String>, port: Arc<ClientPort>, mut jobs: Receiver<Job>) -> Exit {
+    let config = match config::embedded(&flags, &mut Vec::new()) {
+        Ok(config) => config,
+        Err(error) => return Exit::CannotStart(error.to_string()),
     };
-    let living = async {
-        is_ready.store(member.ready().await.is_ok(), Relaxed);
-        member.ended().await
+    let signal = async {
+        while let Some(Job::Server(job)) = jobs.receive().await {
+            let connection = port.connection.lock().clone();
+            if let Some(connection) = connection {
+                job(connection);
+            }
+        }
+        "terminated"
     };
-    let exit = tokio::select! {
-        () = serving => Exit::Stopped,
-        ended = living => match ended {
-            Ended::Fatal(reason) => return Exit::Failed(reason),
-            Ended::Removed => Exit::Removed,
-        },
-    };
-    is_ready.store(false, Relaxed);
-    match timeout(STOP_MAX, member.stop()).await {
-        Ok(Ok(())) => exit,
-        Ok(Err(error)) => Exit::Failed(error.to_string()),
-        Err(_) => Exit::StopTimedOut,
+    let network = || port.network.join(port.number);
+    let living = life::live(config, network, signal, |running| {
+        Box::pin(port.clone().serve(running))
+    });
+    match living.await {
+        Ok(End::Stopped) => Exit::Stopped,
+        Ok(End::Removed) => Exit::Removed,
+        Err(Failure::StopTimedOut) => Exit::StopTimedOut,
+        Err(error @ (Failure::Start(_) | Failure::Healing(_))) => {
+            Exit::CannotStart(error.to_string())
+        }
+        Err(error) => Exit::Failed(error.to_string()),
     }
 }

@@ -2,7 +2,7 @@
 //!
 //! Members see TCP, which hides lost packets: while a direction is closed, its bytes wait, and members notice it only by
 //! their timeouts. Member 0 has the address 10.0.0.1:2380, member 1 has 10.0.0.2:2380, and so on.
-//! All ports of an address lead to its member.
+//! Port 2379 is for clients, and all other ports of an address lead to the peer port.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -36,6 +36,7 @@ const BACKLOG_MAX: usize = 128;
 const RESEND: Duration = Duration::from_millis(200);
 /// Most losses of one packet.
 const LOSSES_MAX: usize = 4;
+const CLIENT_PORT: &str = "2379";
 
 /// A network that members can join.
 #[derive(Clone, Default)]
@@ -45,12 +46,19 @@ pub struct Network(Arc<Mutex<State>>);
 struct State {
     links: BTreeMap<(usize, usize), Link>,
     /// Where new connections to a member arrive.
-    listening: BTreeMap<usize, Sender<End>>,
+    listening: BTreeMap<(usize, Door), Sender<End>>,
     /// Each direction of each connection, until nobody reads it any more.
     pipes: BTreeMap<usize, Pipe>,
     pipes_ever: usize,
     /// Connections that cannot begin yet.
     connecting: Waiting,
+}
+
+/// What listens on a port.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Door {
+    Peers,
+    Clients,
 }
 
 /// The state of one direction between two members.
@@ -102,23 +110,30 @@ impl Drop for Pipe {
 impl Network {
     /// What a member needs to take part. Call it on the member's runtime.
     pub fn join(&self, member: usize) -> PeerNetwork {
-        let (sender, connections) = channel();
-        self.0.lock().listening.insert(member, sender);
-        let (accepted, receiver) = mpsc::channel(BACKLOG_MAX);
-        tokio::spawn(accept(connections, accepted));
         PeerNetwork {
             connector: Arc::new(Port {
                 network: self.clone(),
                 member,
             }),
-            accepted: Some(receiver),
+            accepted: Some(self.listen(member, Door::Peers)),
         }
+    }
+
+    /// Opens a port, in place of what has listened there. Call it on the member's runtime.
+    pub fn listen(&self, member: usize, door: Door) -> mpsc::Receiver<Accepted> {
+        let (sender, connections) = channel();
+        let earlier = self.0.lock().listening.insert((member, door), sender);
+        earlier.iter().for_each(Sender::close);
+        let (accepted, receiver) = mpsc::channel(BACKLOG_MAX);
+        tokio::spawn(accept(connections, accepted));
+        receiver
     }
 
     /// Closes all connections of a member, and refuses new ones until it joins again. Its last bytes still arrive.
     pub fn leave(&self, member: usize) {
         // Dropped without the lock, because it may hold connections.
-        let _listener = self.0.lock().listening.remove(&member);
+        let _listeners = [Door::Peers, Door::Clients]
+            .map(|door| self.0.lock().listening.remove(&(member, door)));
         let pipes = &mut self.0.lock().pipes;
         pipes.retain(|_, pipe| pipe.link.1 != member);
         let written = pipes.values_mut().filter(|pipe| pipe.link.0 == member);
@@ -184,6 +199,11 @@ pub fn url(member: usize) -> String {
     format!("http://{}2380", address(member))
 }
 
+/// The URL at which a healing member calls another one.
+pub fn client_url(member: usize) -> String {
+    format!("http://{}{CLIENT_PORT}", address(member))
+}
+
 /// The URL of a member after an update.
 pub fn second_url(member: usize) -> String {
     format!("http://{}2381", address(member))
@@ -206,9 +226,11 @@ impl Connector for Port {
             let Port { network, member } = self;
             let mut state = network.0.lock();
             let refused = io::Error::from(io::ErrorKind::ConnectionRefused);
-            let mut members = state.listening.keys().copied();
-            let Some(peer) = members.find(|peer| to.authority().starts_with(&address(*peer)))
-            else {
+            let is_asked = |(peer, door): &(usize, Door)| {
+                let port = to.authority().strip_prefix(&address(*peer));
+                port.is_some_and(|port| (port == CLIENT_PORT) == (*door == Door::Clients))
+            };
+            let Some((peer, door)) = state.listening.keys().copied().find(is_asked) else {
                 return Poll::Ready(Err(refused));
             };
             if state.link(*member, peer).is_closed || state.link(peer, *member).is_closed {
@@ -225,7 +247,7 @@ impl Connector for Port {
                 reads,
                 writes,
             };
-            let listener = state.listening[&peer].clone();
+            let listener = state.listening[&(peer, door)].clone();
             // A listener that has ended drops the connection, which needs the lock.
             drop(state);
             listener.send(end(*member, there, back));

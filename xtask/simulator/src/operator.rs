@@ -1,7 +1,6 @@
 //! Lets the faults of a plan happen, and adds and removes members as etcd's guides say: one at a time.
-//!
-//! Invariant: a member loses files only while no other fault is at work, and while the others have all committed
-//! entries. Raft promises nothing otherwise.
+
+mod loss;
 
 use std::{sync::Arc, time::Duration};
 
@@ -21,8 +20,7 @@ use tokio::{
 use crate::{
     client::{Client, may_have_worked},
     cluster::Cluster,
-    disk::empty_disks,
-    history::{Harm, RECOVERY_MAX},
+    history::Harm,
     ledger::Request,
     member::replica_id,
     network::{address, second_url, url},
@@ -34,8 +32,6 @@ use crate::{
 const CUE_MAX: Duration = Duration::from_secs(8);
 /// Pause before a refused change is tried again.
 const RETRY: Duration = Duration::from_millis(300);
-/// Time from the loss of a member's files until the operator replaces it. It starts several times meanwhile.
-const LOSS_UNSEEN: Duration = Duration::from_secs(8);
 
 pub struct Operator {
     cluster: Arc<Cluster>,
@@ -91,7 +87,7 @@ impl Operator {
         members.rotate_left(first);
         members.truncate(match strike.fault {
             Fault::Split => strike.members.max(2),
-            Fault::Wipe | Fault::Rollback => 1,
+            fault if fault.loses_data() => 1,
             _ => strike.members.max(1),
         });
         let has_two_disks = cluster.journal.open().history.settings.log_disk;
@@ -121,6 +117,7 @@ impl Operator {
             Fault::Cut if members.len() < self.cluster.numbers().len() => "partitions",
             Fault::HungDisk { .. } => "hung disks",
             Fault::Wipe | Fault::Rollback => "lost directories",
+            Fault::Damage(_) => "damaged directories",
             _ => return,
         };
         journal.open().count(kind);
@@ -160,41 +157,6 @@ impl Operator {
             }
         };
         self.record(harm, changing).await;
-    }
-
-    /// Wipes a member or rolls it back, and replaces it later. Fewer than three members cannot survive that.
-    async fn lose_data(&self, client: &mut Client, strike: &Strike, time: Duration) {
-        let (cluster, _alone) = (&self.cluster, self.turn.write().await);
-        let calm = cluster.journal.open().history.calm();
-        sleep((calm + RECOVERY_MAX).saturating_sub(system::now())).await;
-        if cluster.numbers().len() < 3 {
-            return;
-        }
-        let harm = self.aim(strike, None);
-        let (member, down) = (
-            harm.members[0],
-            Harm::new(Fault::Kill, harm.members.clone()),
-        );
-        let mut disks = empty_disks();
-        if harm.fault == Fault::Rollback {
-            self.tell(&down, ", and its files are copied");
-            let copying = cluster.suffer(&down, async { cluster.copy_disks(member) });
-            disks = self.record(&down, copying).await;
-            sleep(time).await;
-        }
-        self.tell(&down, "");
-        let swapping = async {
-            let others = cluster.numbers().into_iter();
-            for other in others.filter(|other| *other != member) {
-                catch_up(client, other).await;
-            }
-            cluster.swap_disks(member, disks);
-        };
-        self.record(&down, cluster.suffer(&down, swapping)).await;
-        self.tell(&harm, "");
-        self.record(&harm, sleep(LOSS_UNSEEN)).await;
-        let replacement = Harm::new(Fault::Replace, harm.members);
-        self.change_members(client, &replacement, RETRY).await;
     }
 
     /// Waits for a line in a log, and a time after it. Returns the member that has logged it.
@@ -349,24 +311,6 @@ async fn id_of(client: &mut Client, number: usize) -> u64 {
         match find(client, number).await {
             Some(member) => return member.id,
             None => sleep(RETRY).await,
-        }
-    }
-}
-
-/// Waits until a member has applied all that is committed now.
-async fn catch_up(client: &mut Client, member: usize) {
-    let request = MemberListRequest { linearizable: true };
-    loop {
-        client.member = member;
-        let has_read = match client.cluster.settings.replica {
-            true => replicas::ask(client, Request::Read).await.is_ok(),
-            false => client.call(request).await.is_ok(),
-        };
-        if has_read {
-            return;
-        }
-        if client.cluster.settings.replica {
-            sleep(RETRY).await;
         }
     }
 }

@@ -45,6 +45,9 @@ pub struct Settings {
     /// Whether the members are replicas with a ledger, and not servers. A second disk is then that of the ledger.
     #[serde(default, skip_serializing_if = "Not::not")]
     pub replica: bool,
+    /// Whether the members have `--self-heal`. Then the operator replaces none that has lost files.
+    #[serde(default, skip_serializing_if = "Not::not")]
+    pub heals: bool,
 }
 
 /// A fault or a client, with its time.
@@ -150,6 +153,24 @@ pub enum Fault {
     Wipe,
     /// Like a wipe, but the member gets its files back as they were at the start of this step.
     Rollback,
+    /// Like a wipe, but only a part of the files is damaged.
+    Damage(Part),
+}
+
+/// What is damaged.
+#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Part {
+    /// A random page of the database is zeroed.
+    Page,
+    /// The database is zeroed.
+    AllPages,
+    /// The database is deleted.
+    Database,
+    /// The files of the log are deleted.
+    Log,
+    /// The last segment of the log is cut at a random place.
+    EndOfLog,
 }
 
 impl Fault {
@@ -172,7 +193,12 @@ impl Fault {
 
     /// Whether a member loses files that it had synced.
     pub fn loses_data(self) -> bool {
-        matches!(self, Fault::Wipe | Fault::Rollback)
+        matches!(self, Fault::Wipe | Fault::Rollback | Fault::Damage(_))
+    }
+
+    /// Whether a member may start with fewer entries than it has acknowledged, and see no sign of it in its files.
+    pub fn may_go_unseen(self) -> bool {
+        matches!(self, Fault::Rollback | Fault::Damage(Part::EndOfLog))
     }
 }
 
@@ -316,7 +342,7 @@ mod tests {
 
     #[test]
     fn a_printed_plan_is_read_again() {
-        for plan in (0..200).map(Plan::of) {
+        for plan in (0..200).flat_map(|seed| [Plan::of(seed), Plan::of_healing(seed)]) {
             let text = format!("\u{feff}# Why.\n\n{plan}").replace('\n', "\r\n");
             assert_eq!(text.parse(), Ok(plan));
         }

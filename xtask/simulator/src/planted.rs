@@ -49,7 +49,11 @@ pub fn find_all(seeds: Range<u64>) -> Outcome {
                 false => Ok(verdict),
             }
         };
-        let found = run_all(seeds.clone().map(Plan::of), run, |plan, verdict| {
+        let plan_of = match name.starts_with("healing-") {
+            true => Plan::of_healing,
+            false => Plan::of,
+        };
+        let found = run_all(seeds.clone().map(plan_of), run, |plan, verdict| {
             let seed = plan.settings.seed;
             if seed % 100 == 99 {
                 println!("{name:<28} seed {seed:<4} not yet");

@@ -14,7 +14,7 @@ use crate::{
     client::ROOT,
     disk::{Disks, Drive, empty_disks},
     history::RECOVERY_MAX,
-    member::Member,
+    member::{Member, flags},
     network::{Network, url},
     plan::Volume,
     scheduler::Clock,
@@ -28,13 +28,13 @@ const POLL: Duration = Duration::from_millis(50);
 pub async fn read_restored(file: &[u8], request: RangeRequest) -> Result<RangeResponse, String> {
     let disks = restore(file).await?;
     let drive = Arc::new(Drive::new(disks.each_ref().map(FaultDisk::crash)));
-    let builder = node_bin::Member::builder()
-        .name("restored")
-        .data_dir("/data")
-        .listen_peer_urls([url(0)])
-        .flag("--unsafe-wal-segment-bytes=65536");
+    let flags = [
+        flags("restored", 0),
+        vec!["--unsafe-wal-segment-bytes=65536".into()],
+    ]
+    .concat();
     let (member, mut exits) =
-        Member::start(0, builder, (Clock::default(), drive), Network::default());
+        Member::start(0, flags, (Clock::default(), drive), Network::default());
     let reading = async {
         tokio::select! {
             Some(exit) = exits.receive() => Err(format!("the restored member {exit}")),

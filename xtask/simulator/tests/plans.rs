@@ -32,16 +32,22 @@ fn the_rules_of_service_apply_beside_a_hanging_disk() {
     );
 }
 
-#[test]
-fn replicas_pass_a_plan_with_faults() {
+fn assert_passes(mode: &str, shown: &str) {
     let mut simulator = Command::new(env!("CARGO_BIN_EXE_simulator"));
-    let output = simulator
-        .args(["--replica", "--seeds", "0..2"])
-        .output()
-        .unwrap();
+    let output = simulator.args([mode, "--seeds", "0..2"]).output().unwrap();
     let printed = String::from_utf8(output.stdout).unwrap();
     assert!(
-        output.status.success() && printed.contains("answered requests"),
+        output.status.success() && printed.contains(shown),
         "{printed}"
     );
+}
+
+#[test]
+fn replicas_pass_a_plan_with_faults() {
+    assert_passes("--replica", "answered requests");
+}
+
+#[test]
+fn members_heal_beside_faults() {
+    assert_passes("--heal", "healings");
 }

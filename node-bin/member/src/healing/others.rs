@@ -17,15 +17,12 @@ use kvstore::{
     },
 };
 use node_client::{Client, User};
-use node_config::{Config, Url, cluster::InitialCluster, healing::HealingConfig};
+use node_config::{Url, cluster::InitialCluster, healing::HealingConfig};
 use transport_core::{ClusterId, MemberId};
-use transport_http::{
-    net::{Connector, TcpConnector},
-    tls::{Tls, TlsConnector},
-};
+use transport_http::net::Connector;
 
 use super::{
-    HealError,
+    HealError, Healer,
     rules::{Answer, Seen, has_started},
 };
 use crate::{
@@ -37,6 +34,8 @@ use crate::{
 pub(super) struct Others {
     peers: PeerClient,
     settings: HealingConfig,
+    /// Dials client ports, if the members are on a network of the program.
+    network: Option<Arc<dyn Connector>>,
     /// The peer URLs in `--initial-cluster`: those of the others, and all.
     flagged: (Vec<String>, Vec<String>),
     dial_timeout: Duration,
@@ -74,17 +73,15 @@ fn user(settings: &HealingConfig) -> Result<Option<User>, HealError> {
 }
 
 impl Others {
-    /// `tls` is that between members.
-    pub(super) fn new(config: &Config, settings: &HealingConfig, tls: Option<Tls>) -> Others {
-        let connector: Arc<dyn Connector> = match tls {
-            Some(tls) => Arc::new(TlsConnector::new(tls)),
-            None => Arc::new(TcpConnector::default()),
-        };
+    /// `connector` dials peer ports.
+    pub(super) fn new(healer: &Healer, connector: Arc<dyn Connector>) -> Others {
+        let config = &healer.config;
         let client = transport_http::client::Client::over(connector, config.peer_dial_timeout());
         let initial = InitialCluster::parse(&config.initial_cluster).unwrap_or_default();
         Others {
             peers: PeerClient::new(client, None),
-            settings: settings.clone(),
+            settings: healer.settings.clone(),
+            network: Some(healer.network.clone()).filter(|network| !network.uses_sockets()),
             flagged: (initial.remote_urls(&config.name), initial.remote_urls("")),
             dial_timeout: config.peer_dial_timeout(),
             request_timeout: config.request_timeout(),
@@ -231,6 +228,7 @@ impl Others {
         if may_get_password(url, config.tls.trusted_ca_file.is_some(), &self.flagged.1) {
             config.user = user(&self.settings).map_err(|error| error.to_string())?;
         }
+        config.connector = self.network.clone();
         (config.dial_timeout, config.timeout) = (self.dial_timeout, self.dial_timeout + within);
         let client = Client::new(config).map_err(|error| error.to_string())?;
         let response = client.with_patience(Duration::ZERO).call(request).await;

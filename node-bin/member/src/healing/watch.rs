@@ -12,7 +12,7 @@ use tokio::time::{Instant, sleep};
 use transport_core::MemberId;
 
 use super::{
-    Finding, HealError, Healer, RETRY,
+    Cause, Finding, HealError, Healer, RETRY,
     others::Others,
     plan::{self, Files, Plan},
     rules::{Comparison, compare},
@@ -54,7 +54,7 @@ impl Healer {
         let (config, id, noted) = (member.config.clone(), member.id(), reason.clone());
         // It logs its failure.
         let _ = blocking(move || drop(lost_data::record(&config, id, noted))).await;
-        let cause = "differs";
+        let cause = Cause::Differs;
         Ok(Finding { cause, reason })
     }
 
@@ -90,7 +90,7 @@ impl Healer {
             wait = WAIT_MAX.min(2 * wait);
         }
         // Only the client ports are asked.
-        let others = Others::new(&self.config, &self.settings, None);
+        let others = Others::new(self, self.network.clone());
         while member.is_learner() && !plan.stays_learner {
             let mut members = member.reader.members();
             members.retain(|other| other.id != member.id());

@@ -25,7 +25,10 @@ use crate::error::{MemberError, Result};
 pub const CLUSTER_ID: &str = "x-etcd-cluster-id";
 
 const PROMOTE: &str = "/members/promote/";
-const GET_PATHS: [&str; 4] = [
+/// Only our members answer it.
+pub(crate) const OURS: &str = "/node-bin";
+const GET_PATHS: [&str; 5] = [
+    OURS,
     "/version",
     "/members",
     "/members/hashkv",
@@ -102,6 +105,7 @@ where
     }
     match path {
         "/version" => build_response(StatusCode::OK, JSON, state.versions().json()),
+        OURS => Response::default(),
         "/members" => with_cluster_id(id, member_list(&state.members())),
         "/members/hashkv" => hash_kv(state, &head.headers, body).await,
         "/downgrade/enabled" => with_cluster_id(

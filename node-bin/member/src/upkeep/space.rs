@@ -1,8 +1,9 @@
 //! Keeps the database below its quota: shrinks the file, compacts, and clears this member's space alarm.
 //!
-//! `rules` decides. Each member looks only at itself. Invariant: only compactions and alarms are proposed, which Go's
+//! `rules` decides. Each member looks only at its own sizes. Invariant: only compactions and alarms are proposed, which Go's
 //! members apply too.
 
+mod company;
 mod largest;
 mod rules;
 
@@ -26,6 +27,7 @@ use tokio::{
 use transport_core::MemberId;
 
 use self::{
+    company::Company,
     largest::{largest, size},
     rules::{Limits, Rules, Seen, Step, TIDY_WAIT_MAX},
 };
@@ -57,6 +59,7 @@ struct Keeper {
     limits: Limits,
     rules: Rules,
     shrinking: Option<Shrinking>,
+    company: Company,
     /// Whether the own alarm was seen with a full file. Without that, a person has raised it. The file [`mark`] keeps this
     /// over a restart with a larger quota.
     was_full: bool,
@@ -84,6 +87,7 @@ pub async fn keep(member: Arc<RunningMember>, recorder: SharedRecorder) {
         limits,
         rules: Rules::new(limits),
         shrinking: None,
+        company: Company::default(),
         was_full: mark(&member).exists(),
         others_due: None,
         member,
@@ -110,6 +114,10 @@ impl Keeper {
             || (self.shrinking.as_ref()).is_some_and(|running| self.rules.is_near(running.size));
         self.end_shrinking(now);
         self.follow_alarm(may_have_been_full).await;
+        let may_compact = self.may_compact();
+        if may_compact && self.rules.may_fill_go(reader.size_in_use()) {
+            self.company.ask(&member, now).await;
+        }
         let seen = Seen {
             size: reader.size(),
             in_use: reader.size_in_use(),
@@ -118,7 +126,8 @@ impl Keeper {
             is_compacting: reader.finished_compaction() < reader.compact_revision(),
             is_defragmenting: self.shrinking.is_some(),
             has_alarm: self.was_full && self.alarmed().contains(&member.id()),
-            may_compact: self.may_compact(),
+            may_compact,
+            is_beside_go: self.company.has_go(&member),
         };
         match self.rules.next(now, seen) {
             Some(Step::Shrink(reason)) => self.shrink(reason, seen),

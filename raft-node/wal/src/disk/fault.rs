@@ -36,7 +36,8 @@ pub struct Plan {
 ///
 /// Writes are visible at once, and durable after a sync. Of all changes since the last sync, the seed decides what
 /// survives a [`crash`](FaultDisk::crash): for each 512-byte sector one of its versions, for each file one of its
-/// lengths, for each directory a prefix of its name changes.
+/// lengths, for each directory a prefix of its name changes. A rename into another directory syncs both, so that it is
+/// atomic.
 ///
 /// A [`Plan`] injects faults. After a failed sync, the data counts as clean although it is not durable, as on Linux.
 #[derive(Clone)]
@@ -303,12 +304,20 @@ impl Disk for FaultDisk {
         let result = state.begin()?;
         let (dir, old) = state.resolve_parent(from)?;
         let (target, new) = state.resolve_parent(to)?;
-        if dir != target {
-            return Err(io::ErrorKind::CrossesDevices.into());
-        }
-        state.resolve(from)?;
-        if result.is_ok() || state.random.coin() {
+        let number = state.resolve(from)?;
+        if result.is_err() && !state.random.coin() {
+            return result;
+        } else if dir == target {
             state.dir(dir)?.change(NameChange::Rename(old, new));
+            return result;
+        }
+        for (dir, change) in [
+            (target, NameChange::Set(new, number)),
+            (dir, NameChange::Unset(old)),
+        ] {
+            let dir = state.dir(dir)?;
+            dir.change(change);
+            dir.sync();
         }
         result
     }

@@ -3,6 +3,7 @@
 //! Each plan uses few kinds of faults, and these often. A bug that needs the same two faults at once is found sooner
 //! that way than with all kinds in each run. Part of the plans have a theme: a situation that chance alone seldom makes.
 
+mod healing;
 mod themes;
 
 use rand::{Rng, SeedableRng, rngs::StdRng};
@@ -43,12 +44,7 @@ const STORAGE: [&str; 7] = [
 impl Plan {
     /// The plan of a seed.
     pub fn of(seed: u64) -> Plan {
-        let mut random = StdRng::seed_from_u64(seed);
-        let mut draft = Draft {
-            log_disk: random.random_ratio(1, 3),
-            random,
-            steps: Vec::new(),
-        };
+        let mut draft = Draft::new(seed);
         let members = match draft.random.random_range(0..200) {
             0 => draft.large(),
             1..15 => draft.handovers(),
@@ -62,10 +58,7 @@ impl Plan {
             _ => draft.anything(),
         };
         draft.downgrade();
-        let settings = draft.settings(seed, members);
-        let mut steps = draft.steps;
-        steps.sort_by_key(|step| step.at_ms);
-        Plan { settings, steps }
+        draft.finish(seed, members)
     }
 }
 
@@ -76,6 +69,22 @@ struct Draft {
 }
 
 impl Draft {
+    fn new(seed: u64) -> Draft {
+        let mut random = StdRng::seed_from_u64(seed);
+        Draft {
+            log_disk: random.random_ratio(1, 3),
+            random,
+            steps: Vec::new(),
+        }
+    }
+
+    fn finish(mut self, seed: u64, members: usize) -> Plan {
+        let settings = self.settings(seed, members);
+        let mut steps = self.steps;
+        steps.sort_by_key(|step| step.at_ms);
+        Plan { settings, steps }
+    }
+
     fn one_of<T: Copy>(&mut self, all: &[T]) -> T {
         all[self.random.random_range(0..all.len())]
     }
@@ -112,6 +121,7 @@ impl Draft {
             flags,
             log_disk: self.log_disk,
             replica: false,
+            heals: false,
         }
     }
 

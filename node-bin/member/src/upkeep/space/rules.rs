@@ -11,6 +11,8 @@ const HOUR: Duration = Duration::from_secs(60 * 60);
 /// Percent of the quota from which a member acts, and below which its alarm may end.
 const NEAR: u64 = 80;
 const CLEAR: u64 = 90;
+/// Go's file has up to twice as many pages for the same rows, and only our compactions free them.
+const NEAR_BESIDE_GO: u64 = NEAR / 2;
 /// A shrink must bring back this percentage of the quota, and a tidying this many bytes.
 const SHRINK_GAIN: u64 = 5;
 const TIDY_GAIN_BYTES: u64 = 100 << 20;
@@ -44,6 +46,8 @@ pub(super) struct Seen {
     pub has_alarm: bool,
     /// Whether history may be given up.
     pub may_compact: bool,
+    /// Whether another member is Go's.
+    pub is_beside_go: bool,
 }
 
 /// What a member does next.
@@ -81,7 +85,7 @@ pub(super) struct Rules {
     wasteful_since: Option<Duration>,
     /// The end of the last defragmentation, and how many in a row have brought little back.
     shrunk: Option<(Duration, u32)>,
-    /// Compactions since the use was last below [`NEAR`], and the time of the last one.
+    /// Compactions since they were last not needed, and the time of the last one.
     compactions: (u32, Duration),
     alarm_since: Option<Duration>,
     /// The beginnings of the alarms of the last hour.
@@ -116,6 +120,15 @@ impl Rules {
     /// Whether a file of this size could soon be full.
     pub(super) fn is_near(&self, size: u64) -> bool {
         self.reaches(size, NEAR)
+    }
+
+    /// Whether it matters at this use if another member is Go's.
+    pub(super) fn may_fill_go(&self, in_use: u64) -> bool {
+        self.reaches(in_use, NEAR_BESIDE_GO)
+    }
+
+    fn needs_compaction(&self, seen: Seen) -> bool {
+        self.is_near(seen.in_use) || (seen.is_beside_go && self.may_fill_go(seen.in_use))
     }
 
     fn reaches(&self, bytes: u64, percent: u64) -> bool {
@@ -166,7 +179,7 @@ impl Rules {
         self.alarm_since = since(self.alarm_since, seen.has_alarm);
         self.calm_since = since(self.calm_since, seen.has_alarm && !self.is_full(seen.size));
         self.near_since = since(self.near_since, self.reaches(seen.in_use, NEAR));
-        if self.near_since.is_none() {
+        if !self.needs_compaction(seen) {
             self.compactions.0 = 0;
         }
     }
@@ -181,7 +194,7 @@ impl Rules {
         let ((at, oldest), (count, last)) = (*self.revisions.front()?, self.compactions);
         let (kept, compacted) = (self.limits.kept, seen.compacted.max(1));
         let is_resting = count > HALVES && now - last < kept / PAUSES_PER_KEPT_TIME;
-        let is_due = self.near_since.is_some() && seen.may_compact && !seen.is_compacting;
+        let is_due = self.needs_compaction(seen) && seen.may_compact && !seen.is_compacting;
         if !is_due || is_resting || now - at < kept || oldest <= compacted {
             return None;
         }

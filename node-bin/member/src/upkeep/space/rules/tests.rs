@@ -115,6 +115,10 @@ fn only_history_older_than_the_kept_time_goes_and_only_if_permitted() {
     member.seen.in_use = 799 * MB;
     member.seen.size = 799 * MB;
     assert_eq!(member.run(1000, write), []);
+    (member.seen.in_use, member.seen.is_beside_go) = (399 * MB, true);
+    assert_eq!(member.run(1, write), []);
+    member.seen.in_use = 400 * MB;
+    assert!(matches!(member.run(1, write)[..], [(_, Step::Compact(_))]));
 }
 
 #[test]

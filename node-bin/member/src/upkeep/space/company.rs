@@ -1,0 +1,56 @@
+//! Finds out whether other members are Go's. They do not tell their sizes on the peer port.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use futures_util::future::join_all;
+use http::StatusCode;
+use kvstore::membership::Member;
+use transport_core::MemberId;
+
+use crate::{
+    peers::{endpoints::OURS, peer_client::HttpGet},
+    server::RunningMember,
+};
+
+/// Time after which the members are asked again. One of them may have got another program.
+const INTERVAL: Duration = Duration::from_secs(60);
+
+/// What the other members have answered last.
+#[derive(Default)]
+pub(super) struct Company {
+    is_go: BTreeMap<MemberId, bool>,
+    asked: Option<Duration>,
+}
+
+impl Company {
+    /// Asks all other members, unless that was done a short time ago.
+    pub(super) async fn ask(&mut self, member: &RunningMember, now: Duration) {
+        if self.asked.is_some_and(|at| now - at < INTERVAL) {
+            return;
+        }
+        self.asked = Some(now);
+        let mut others = member.reader.members();
+        others.retain(|other| other.id != member.id());
+        let asking: Vec<_> = others.iter().map(|other| is_go(member, other)).collect();
+        let answers = others.iter().zip(join_all(asking).await);
+        let known = answers.filter_map(|(other, is_go)| {
+            Some((other.id, is_go.or(self.is_go.get(&other.id).copied())?))
+        });
+        self.is_go = known.collect();
+    }
+
+    pub(super) fn has_go(&self, member: &RunningMember) -> bool {
+        (self.is_go.iter()).any(|(id, is_go)| *is_go && !member.reader.is_removed(*id))
+    }
+}
+
+/// `None` if it does not answer.
+async fn is_go(member: &RunningMember, other: &Member) -> Option<bool> {
+    let within = member.config.peer_dial_timeout();
+    for url in &other.peer_urls {
+        if let Ok(response) = member.peers.get(&format!("{url}{OURS}"), within).await {
+            return Some(response.status() == StatusCode::NOT_FOUND);
+        }
+    }
+    None
+}

@@ -1,0 +1,231 @@
+//! The life of a server process: it starts a member, and stops it on a signal. With `--self-heal` it starts again, as a new
+//! member, whenever its data is not usable.
+//!
+//! `main` and the simulator share it. Invariant: at most one member of the process runs at a time.
+
+mod findings;
+
+use std::{future::pending, pin::pin, sync::Arc, time::Duration};
+
+use futures_util::future::BoxFuture;
+use node_config::{Audience, Config};
+use node_host::{
+    listen::{Listeners, PeerNetwork},
+    tls,
+};
+use node_member::{
+    bootstrap::boot::BootError,
+    healing::{self, Finding, HealError, Healer},
+    upkeep::tasks::Ended,
+};
+use node_telemetry::metrics::Metrics;
+use tokio::time::{sleep, timeout};
+use tokio_util::sync::CancellationToken;
+
+use crate::start::{self, EmbedError, Running, STOP_MAX, StartError};
+
+/// Pause before a new member asks again for the cluster that has added it.
+const JOIN_PAUSE: Duration = Duration::from_secs(1);
+
+/// Why a process ends without an error.
+#[derive(Clone, Copy, Debug)]
+pub enum End {
+    /// It got a signal.
+    Stopped,
+    /// The cluster has removed its member.
+    Removed,
+}
+
+/// Why a process fails.
+#[derive(Debug, thiserror::Error)]
+pub enum Failure {
+    /// No member has started.
+    #[error(transparent)]
+    Start(#[from] EmbedError),
+    /// A healing must not or cannot go on, before the start of a member.
+    #[error(transparent)]
+    Healing(#[from] HealError),
+    /// A member has failed while it ran.
+    #[error("{reason}")]
+    Running {
+        /// The cause.
+        reason: String,
+        /// Whether its data is damaged or lost.
+        is_damage: bool,
+    },
+    /// A member has failed while it stopped. Its log may lack committed entries.
+    #[error("{0}")]
+    Stopping(String),
+    /// A member has not stopped within [`STOP_MAX`].
+    #[error("stopping took too long")]
+    StopTimedOut,
+}
+
+impl From<StartError> for Failure {
+    fn from(error: StartError) -> Failure {
+        Failure::Start(error.into())
+    }
+}
+
+impl Failure {
+    /// What an operator can do, if the member's data is damaged or lost.
+    pub fn help(&self) -> Option<&'static str> {
+        let is_damage = match self {
+            Failure::Start(EmbedError::Start(error)) => findings::at_start(error).is_some(),
+            Failure::Running { is_damage, .. } => *is_damage,
+            _ => false,
+        };
+        let is_doubted = matches!(
+            self,
+            Failure::Start(EmbedError::Start(StartError::Inconsistent(_)))
+        );
+        (is_damage || is_doubted).then_some(
+            "with --self-heal, a member replaces itself while a majority of the others works; without them, \
+             `etcdutl repair --data-dir DIR` says what is damaged, and saves what is whole",
+        )
+    }
+}
+
+/// Runs the members of a process until `signal` resolves to its name, or a member ends for good.
+///
+/// `network` is called whenever the peer port opens. `beside` runs beside each member, from its start.
+pub async fn live(
+    config: Config,
+    network: impl Fn() -> PeerNetwork,
+    signal: impl Future<Output = &'static str>,
+    beside: impl for<'r> Fn(&'r Running) -> BoxFuture<'r, ()>,
+) -> Result<End, Failure> {
+    let healer = Healer::new(&config, || network().connector)?.map(Arc::new);
+    if healer.is_none() {
+        healing::check_none_unfinished(&config)?;
+    }
+    let starts = Starts {
+        config,
+        network,
+        healer,
+    };
+    let (mut signal, mut finding) = (pin!(signal), None);
+    loop {
+        let running = tokio::select! {
+            started = starts.next(finding) => started?,
+            name = &mut signal => {
+                tracing::info!(signal = name, "received signal during the start");
+                return Ok(End::Stopped);
+            }
+        };
+        let accompanied = async {
+            beside(&running).await;
+            pending().await
+        };
+        let outcome = tokio::select! {
+            never = accompanied => never,
+            outcome = starts.watch(&running) => outcome?,
+            name = &mut signal => {
+                tracing::info!(signal = name, "received signal; shutting down");
+                Outcome::Ends(End::Stopped)
+            }
+        };
+        let stopped = timeout(STOP_MAX, running.stop()).await;
+        finding = match (outcome, stopped.map_err(|_| Failure::StopTimedOut)?) {
+            // An error of the stop is the failure that is about to be healed.
+            (Outcome::Heals(finding), _) => Some(finding),
+            (Outcome::Ends(end), Ok(())) => return Ok(end),
+            (_, Err(EmbedError::Failed(reason))) => return Err(Failure::Stopping(reason)),
+            (_, Err(error)) => return Err(Failure::Stopping(error.to_string())),
+        };
+    }
+}
+
+/// What follows the stop of a member.
+enum Outcome {
+    Ends(End),
+    Heals(Finding),
+}
+
+struct Starts<N> {
+    config: Config,
+    network: N,
+    healer: Option<Arc<Healer>>,
+}
+
+impl<N: Fn() -> PeerNetwork> Starts<N> {
+    /// Returns a running member, after any number of attempts. `finding` is why the last one has ended.
+    async fn next(&self, mut finding: Option<Finding>) -> Result<Running, Failure> {
+        loop {
+            let metrics = Metrics::new().map_err(EmbedError::from)?;
+            let Some(healer) = &self.healer else {
+                return Ok(start::start_on(self.config.clone(), metrics, (self.network)()).await?);
+            };
+            healer.show_on(&metrics.recorder());
+            let config = match finding.is_some() || healer.has_work() {
+                true => self.prepare(healer, finding.take(), &metrics).await?,
+                false => self.config.clone(),
+            };
+            let error = match start::start_on(config, metrics, (self.network)()).await {
+                Ok(running) => return Ok(running),
+                Err(error) => error,
+            };
+            finding = findings::at_start(&error);
+            // The member that was asked may not know of the learner yet.
+            let is_early = matches!(
+                error,
+                StartError::Boot(BootError::Join(_) | BootError::Cluster(_))
+            );
+            if is_early && healer.is_healing() {
+                tracing::warn!(%error, "healing: failed to join; trying again");
+                sleep(JOIN_PAUSE).await;
+            } else if finding.is_none() {
+                return Err(error.into());
+            }
+        }
+    }
+
+    /// Runs the healer with the member's sockets, and closes them.
+    async fn prepare(
+        &self,
+        healer: &Arc<Healer>,
+        finding: Option<Finding>,
+        metrics: &Metrics,
+    ) -> Result<Config, Failure> {
+        let listeners = Listeners::bind(&self.config, (self.network)().accepted);
+        let listeners = listeners.map_err(StartError::from)?;
+        drop(listeners.clients);
+        let probed = listeners.metrics.into_iter().chain(listeners.client_http);
+        let tls = tls::load(&self.config, Audience::Clients, &Default::default());
+        let port = (&self.config, tls.map_err(StartError::from)?);
+        let (shown, stop) = ((healer.clone(), metrics.clone()), CancellationToken::new());
+        let probes = node_api::http::healing::serve(probed.collect(), port, shown, stop.clone());
+        let preparing = async {
+            let _stop = stop.drop_guard();
+            healer.prepare(finding, listeners.peers).await
+        };
+        Ok(tokio::join!(preparing, probes).0?)
+    }
+
+    /// Waits until the member ends by itself, or its data differs from the others'.
+    async fn watch(&self, running: &Running) -> Result<Outcome, Failure> {
+        let differing = async {
+            match &self.healer {
+                Some(healer) => healer.watch(&running.member).await,
+                None => pending().await,
+            }
+        };
+        let (reason, finding) = tokio::select! {
+            ended = running.ended() => match ended {
+                Ended::Removed => return Ok(Outcome::Ends(End::Removed)),
+                Ended::Fatal(reason) => (reason.clone(), findings::at_end(&running.member, reason)),
+            },
+            differs = differing => match differs {
+                Ok(finding) => return Ok(Outcome::Heals(finding)),
+                Err(error) => (error.to_string(), None),
+            },
+        };
+        match finding {
+            Some(finding) if self.healer.is_some() => Ok(Outcome::Heals(finding)),
+            _ => Err(Failure::Running {
+                reason,
+                is_damage: finding.is_some(),
+            }),
+        }
+    }
+}
