@@ -29,9 +29,10 @@ use node_member::{
     auth::{Authentication, Tokens, passwords::Passwords},
     bootstrap::{
         boot::{self, Boot, BootError},
-        lost_data,
+        lost_data::{self, LostData},
     },
     error::ProposalResult,
+    healing,
     lease_timers::LeaseTimers,
     offload::Offload,
     peer_port::PeerSecurity,
@@ -122,8 +123,7 @@ pub async fn start_on(
     } = boot::boot(&config, &options, &peers).await?;
     let metadata = log.metadata();
     let (id, cluster_id) = (metadata.node_id, metadata.cluster_id);
-    lost_data::check(&config, id)
-        .map_err(|lost| BootError::Log(DurableLogError::Lost(lost.to_string())))?;
+    lost_data::check(&config, id).map_err(stays_down)?;
     let founded_alone = lost_data::has_founded_alone(&log);
 
     let ended = Arc::new(watch::Sender::new(None));
@@ -136,9 +136,12 @@ pub async fn start_on(
     let data_version = versions::data_version_at_start(config.server_version, &reader.membership());
     if restarted && config.features.enabled("InitialCorruptCheck") {
         let peers = PeerClient::new(client, Some(cluster_id));
-        corruption::check_at_start(&peers, &reader, id, config.request_timeout())
-            .await
-            .inspect_err(|error| tracing::error!(%error, "checkInitialHashKV failed"))?;
+        let checked = corruption::check_at_start(&peers, &reader, id, config.request_timeout());
+        if let Err(error) = checked.await {
+            tracing::error!(%error, "checkInitialHashKV failed");
+            let outvoted = healing::outvoted(&config, &peers, &reader, id).await;
+            return Err(outvoted.map_or(error.into(), stays_down));
+        }
     }
     let ports = Ports {
         raft_thread,
@@ -219,6 +222,10 @@ pub async fn start_on(
     }
     starting::serving(&config, id);
     Ok(running)
+}
+
+fn stays_down(lost: LostData) -> StartError {
+    BootError::Log(DurableLogError::Lost(lost.to_string())).into()
 }
 
 /// The raft node with its transport.

@@ -20,7 +20,7 @@ pub const WORKFLOWS: &[(&str, &str)] = &[
     ),
     (
         "soak",
-        "damage members under load with a small quota, and run no command; [healing | kubernetes] [--minutes N] [--seed N]",
+        "damage members under load with a small quota, and run no command; [ours | mixed | space | healing | kubernetes] [--minutes N] [--seed N]",
     ),
     (
         "failover",

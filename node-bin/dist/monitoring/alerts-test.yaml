@@ -145,3 +145,33 @@ tests:
       - expr: count by (job, instance) (ALERTS{alertname="EtcdFilesRunOut", alertstate="firing"})
         eval_time: 20m
         exp_samples: [{ labels: '{job="etcd", instance="a"}', value: 1 }]
+
+  - name: EtcdMemberHealed
+    interval: 1m
+    input_series:
+      - { series: 'node_bin_heals_total{job="etcd", instance="a", reason="empty"}', values: 0+0x5 1+0x25 }
+      - { series: 'node_bin_heals_total{job="etcd-below", instance="a", reason="empty"}', values: 0+0x30 }
+    promql_expr_test:
+      - expr: count by (job, instance) (ALERTS{alertname="EtcdMemberHealed", alertstate="firing"})
+        eval_time: 20m
+        exp_samples: [{ labels: '{job="etcd", instance="a"}', value: 1 }]
+
+  - name: EtcdHealingWaits
+    interval: 1m
+    input_series:
+      - { series: 'node_bin_heal_step{job="etcd", instance="a", step="waiting"}', values: 1+0x30 }
+      - { series: 'node_bin_heal_step{job="etcd-below", instance="a", step="waiting"}', values: 0+0x14 1+0x15 }
+    promql_expr_test:
+      - expr: count by (job, instance) (ALERTS{alertname="EtcdHealingWaits", alertstate="firing"})
+        eval_time: 20m
+        exp_samples: [{ labels: '{job="etcd", instance="a"}', value: 1 }]
+
+  - name: EtcdPrefixFull
+    interval: 1m
+    input_series:
+      - { series: 'node_bin_prefix_refusals_total{job="etcd", instance="a", prefix="/jobs/"}', values: 0+1x30 }
+      - { series: 'node_bin_prefix_refusals_total{job="etcd-below", instance="a", prefix="/jobs/"}', values: 0+1x5 5+0x25 }
+    promql_expr_test:
+      - expr: count by (job, instance) (ALERTS{alertname="EtcdPrefixFull", alertstate="firing"})
+        eval_time: 20m
+        exp_samples: [{ labels: '{job="etcd", instance="a"}', value: 1 }]

@@ -103,3 +103,22 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "{{ $labels.instance }} runs out of file descriptors. Raise LimitNOFILE."
+
+      - alert: EtcdMemberHealed
+        expr: sum without (reason) (increase(node_bin_heals_total{job=~".*etcd.*"}[26h])) > 0
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} had lost data, and has replaced itself. Nothing is left to do but to check its disk."
+
+      - alert: EtcdHealingWaits
+        expr: node_bin_heal_step{job=~".*etcd.*"} == 1
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} heals itself, but does not get past the step {{ $labels.step }}. Its log says why."
+
+      - alert: EtcdPrefixFull
+        expr: increase(node_bin_prefix_refusals_total{job=~".*etcd.*"}[10m]) > 0
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} refuses new keys below {{ $labels.prefix }}. Stop the writer, or raise --quota-prefix."

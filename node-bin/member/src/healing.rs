@@ -28,13 +28,13 @@ use tokio::time::{Instant, sleep};
 use transport_core::{ClusterId, MemberId};
 use transport_http::net::Connector;
 
-pub use self::error::HealError;
 use self::{
     callers::{Call, Callers},
     others::Others,
     plan::{Files, Plan},
     rules::{Own, Place, Verdict, has_started},
 };
+pub use self::{error::HealError, watch::outvoted};
 use crate::peer_port::PeerSecurity;
 
 /// How long a member with an empty directory waits for a sign of its cluster. The others call ten times a second.

@@ -11,7 +11,7 @@ use crate::{
     cluster::Cluster,
     corruption::{VALUE, corrupt},
     lost_data::grown,
-    member::{MemberProcess, SERVING, eventually, get, refusal, try_get, url},
+    member::{MemberProcess, Ports, SERVING, command, eventually, get, refusal, try_get, url},
     space::call,
 };
 
@@ -160,6 +160,62 @@ fn a_changed_value_is_healed_after_the_next_compaction() {
             .contains("hash at revision 11 differs")
     );
     assert_heals(&mut healed, &members[0], old);
+}
+
+#[test]
+fn a_changed_value_is_healed_if_the_check_at_the_start_finds_it() {
+    let (cluster, members) = with_one_stopped();
+    let old = id_of_last(&members[0]);
+    corrupt(&cluster.path(2).join(DB));
+    let mut command = healing(cluster.command(2));
+    command.arg("--feature-gates=InitialCorruptCheck=true");
+    let mut healed = MemberProcess::spawn(command, cluster.ports[2]);
+    healed.until("checkInitialHashKV failed");
+    assert_heals(&mut healed, &members[0], old);
+}
+
+#[test]
+fn two_of_five_take_turns() {
+    let cluster = Cluster::new(5, &FLAGS);
+    let mut members = cluster.start();
+    let old: Vec<u64> = listed(&members[0]).iter().map(|member| member.id).collect();
+    eventually("put", || members[0].put("key", "value").is_ok());
+    members.truncate(3);
+    let mut healed = [3, 4].map(|at| {
+        fs::write(cluster.path(at).join(DB), [1; 8192]).unwrap();
+        spawn(&cluster, at)
+    });
+    for member in &mut healed {
+        member.until(HEALED);
+    }
+    let now = listed(&members[0]);
+    let voters = now.iter().filter(|member| !member.is_learner);
+    let new = voters.map(|voter| !old.contains(&voter.id));
+    assert_eq!((new.filter(|is_new| *is_new).count(), now.len()), (2, 5));
+}
+
+#[test]
+fn what_is_no_damage_ends_a_member_as_without_the_flag() {
+    let (cluster, members) = with_one_stopped();
+    let (before, dir) = (listed(&members[0]), cluster.path(2));
+    let refused = |at, flag: String, text| {
+        let mut command = healing(command(&format!("n{at}"), &dir, Ports::free()));
+        command.args([format!("--initial-cluster={}", cluster.list()), flag]);
+        let reason = refusal(command);
+        assert!(reason.contains(text), "{reason}");
+    };
+    let data_dir = |dir: &Path| format!("--data-dir={}", dir.display());
+    refused(1, data_dir(&dir), "belongs to member");
+    refused(1, data_dir(&cluster.path(1)), "lock");
+    fs::write(dir.join(DB), [1; 8192]).unwrap();
+    refused(2, "--force-new-cluster".into(), "is damaged");
+    fs::remove_file(dir.join(DB)).unwrap();
+    fs::create_dir(dir.join(DB)).unwrap();
+    refused(2, data_dir(&dir), "Is a directory");
+    assert_eq!(
+        (listed(&members[0]), names(&dir)),
+        (before, vec!["member".into()])
+    );
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! `cargo xtask soak [healing | kubernetes] [--minutes N] [--seed N]`: clusters that get no command from anybody.
+//! `cargo xtask soak [PART] [--minutes N] [--seed N]`: clusters that get no command from anybody.
 //!
 //! The long run has a small quota and steady clients, and one member is wiped, damaged or killed again and again. The
 //! workflow only starts that member again, as systemd would. It runs twice: with three of ours, and with one of Go.
@@ -7,6 +7,7 @@ mod damage;
 mod healing;
 mod kubernetes;
 mod load;
+mod space;
 
 use std::{
     fs,
@@ -33,8 +34,6 @@ const OURS: &[&str] = &[
     "--auto-compaction-at-quota=15s",
     "--unsafe-wal-segment-bytes=4194304",
 ];
-/// Go's file has up to twice as many pages for the same rows, and ours compact by their own sizes.
-const OF_GO: &[&str] = &["--quota-backend-bytes=67108864"];
 /// Flags of a member that heals as often as it is damaged.
 const HEALING: &[&str] = &["--self-heal", "--unsafe-self-heal-interval=0"];
 const DAMAGES: [Damage; 5] = [
@@ -59,23 +58,29 @@ pub fn soak(mut args: Arguments) -> Outcome {
     args.end()?;
     let server = workspace::build_server()?;
     match part.as_deref() {
-        None => {}
+        None | Some("ours" | "mixed") => {}
+        Some("space") => return space::space(&server),
         Some("healing") => return healing::beside_each_release(&server),
         Some("kubernetes") => return kubernetes::kubernetes(&server),
-        Some(other) => return Err(format!("takes healing, kubernetes or nothing, not {other}")),
+        Some(other) => {
+            return Err(format!(
+                "takes ours, mixed, space, healing, kubernetes or nothing, not {other}"
+            ));
+        }
     }
     let time = Duration::from_secs(60) * minutes.unwrap_or(30);
-    let go = workspace::or_skip(GoEtcd::obtain(COMPARED))?;
-    let thirds = [Some(&server), go.as_ref().map(|go| &go.etcd)];
+    let go = match part.as_deref() {
+        Some("ours") => None,
+        _ => workspace::or_skip(GoEtcd::obtain(COMPARED))?,
+    };
+    let ours = Some(&server).filter(|_| part.as_deref() != Some("mixed"));
+    let thirds = [ours, go.as_ref().map(|go| &go.etcd)];
     for third in thirds.into_iter().flatten() {
         println!("== seed {seed}, beside {}", third.display());
         let mut cluster = Cluster::new(&[&server, &server, third], FLAGS)?;
         let ours = if *third == server { 3 } else { 2 };
         for member in &mut cluster.members[..ours] {
             add_flags(member, &[OURS, HEALING].concat());
-        }
-        for member in &mut cluster.members[ours..] {
-            add_flags(member, OF_GO);
         }
         cluster.run(|cluster| run(cluster, ours, time, seed))?;
     }

@@ -3,10 +3,13 @@
 //! Invariant: only a majority of all voters, who agree, can show that this member's data is wrong. No alarm is raised or
 //! believed: a damaged leader would blame a sound follower.
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
 use futures_util::future::join_all;
-use kvstore::{membership::Member, mvcc::KeyValueHash, pb::etcdserverpb::MemberPromoteRequest};
+use kvstore::{
+    Reader, membership::Member, mvcc::KeyValueHash, pb::etcdserverpb::MemberPromoteRequest,
+};
+use node_config::Config;
 use node_go::duration;
 use tokio::time::{Instant, sleep};
 use transport_core::MemberId;
@@ -19,7 +22,11 @@ use super::{
 };
 use crate::{
     backend::ServerBackend,
-    bootstrap::{boot::blocking, lost_data},
+    bootstrap::{
+        boot::blocking,
+        lost_data::{self, LostData},
+    },
+    peers::peer_client::PeerClient,
     server::RunningMember,
 };
 
@@ -46,11 +53,7 @@ impl Healer {
             Some(difference) => difference,
             None => self.compare_compactions(member).await,
         };
-        let voters: Vec<String> = voters.iter().map(ToString::to_string).collect();
-        let reason = format!(
-            "this member has lost data: its hash at revision {revision} differs from that of {}",
-            voters.join(" and ")
-        );
+        let reason = reason(revision, &voters);
         let (config, id, noted) = (member.config.clone(), member.id(), reason.clone());
         // It logs its failure.
         let _ = blocking(move || drop(lost_data::record(&config, id, noted))).await;
@@ -126,7 +129,7 @@ impl Healer {
             let wait = LOOK + Duration::from_secs(member.reader.size() / COMPACTION_PACE);
             for factor in [1, 4, 16] {
                 sleep(factor * wait / speed).await;
-                match comparison(member, &own, own.revision).await {
+                match Voters::of(member).compare(&own, own.revision).await {
                     Comparison::Equal => break,
                     Comparison::Differs(voters) => return (own.revision, voters),
                     Comparison::Open => {}
@@ -136,58 +139,107 @@ impl Healer {
     }
 }
 
+fn reason(revision: i64, voters: &[MemberId]) -> String {
+    let voters: Vec<String> = voters.iter().map(ToString::to_string).collect();
+    format!(
+        "this member has lost data: its hash at revision {revision} differs from that of {}",
+        voters.join(" and ")
+    )
+}
+
+/// Call it when `InitialCorruptCheck` has failed, which does not show who is wrong. With `--self-heal`, it asks a majority.
+/// If that has other data, it leaves a note, and returns it.
+pub async fn outvoted(
+    config: &Arc<Config>,
+    peers: &PeerClient,
+    reader: &Reader,
+    id: MemberId,
+) -> Option<LostData> {
+    config.healing.as_ref()?;
+    let hashing = reader.clone();
+    let (own, _) = blocking(move || hashing.hash_kv(0)).await.ok()?.ok()?;
+    let voters = Voters { peers, reader, id };
+    let Comparison::Differs(majority) = voters.compare_current(&own).await else {
+        return None;
+    };
+    let (config, reason) = (config.clone(), reason(own.revision, &majority));
+    blocking(move || lost_data::record(&config, id, reason))
+        .await
+        .ok()
+}
+
 async fn current_comparison(member: &RunningMember) -> (i64, Comparison) {
     let hashed = member
         .offload
         .read(&member.reader, |reader| reader.hash_kv(0));
-    let Ok((own, _)) = hashed.await else {
-        return (0, Comparison::Open);
-    };
-    let mut found = comparison(member, &own, own.revision).await;
-    // For the revision of a compaction, the others return the hash from before it. Their current one fits.
-    if found == Comparison::Open && own.revision == own.compact_revision {
-        found = comparison(member, &own, 0).await;
+    match hashed.await {
+        Ok((own, _)) => (own.revision, Voters::of(member).compare_current(&own).await),
+        Err(_) => (0, Comparison::Open),
     }
-    (own.revision, found)
 }
 
-/// Compares with the hashes that the voters have at `revision`; 0 is their current one.
-async fn comparison(member: &RunningMember, own: &KeyValueHash, revision: i64) -> Comparison {
-    let mut voters = member.reader.members();
-    voters.retain(|voter| !voter.is_learner);
-    let asking = voters
-        .iter()
-        .map(|voter| hash_of(member, voter, *own, revision));
-    let hashes: Vec<_> = join_all(asking.collect::<Vec<_>>())
-        .await
-        .into_iter()
-        .flatten()
-        .collect();
-    compare(own, &hashes, voters.len())
+/// The voters, as the member `id` knows and reaches them.
+struct Voters<'m> {
+    peers: &'m PeerClient,
+    reader: &'m Reader,
+    id: MemberId,
 }
 
-async fn hash_of(
-    member: &RunningMember,
-    voter: &Member,
-    own: KeyValueHash,
-    revision: i64,
-) -> Option<(MemberId, KeyValueHash)> {
-    if voter.id == member.id() {
-        return Some((voter.id, own));
-    }
-    for url in &voter.peer_urls {
-        if let Ok(found) = member.peers.hash_kv(url, revision, HASH_TIME).await {
-            let hash = KeyValueHash {
-                hash: found.hash,
-                compact_revision: found.compact_revision,
-                revision: if revision == 0 {
-                    found.header.revision
-                } else {
-                    revision
-                },
-            };
-            return Some((voter.id, hash));
+impl<'m> Voters<'m> {
+    fn of(member: &'m RunningMember) -> Self {
+        Voters {
+            peers: &member.peers,
+            reader: &member.reader,
+            id: member.id(),
         }
     }
-    None
+
+    /// `own` is the hash of this member's current revision.
+    async fn compare_current(&self, own: &KeyValueHash) -> Comparison {
+        match self.compare(own, own.revision).await {
+            // For the revision of a compaction, the others return the hash from before it. Their current one fits.
+            Comparison::Open if own.revision == own.compact_revision => self.compare(own, 0).await,
+            found => found,
+        }
+    }
+
+    /// Compares with the hashes that the voters have at `revision`; 0 is their current one.
+    async fn compare(&self, own: &KeyValueHash, revision: i64) -> Comparison {
+        let mut voters = self.reader.members();
+        voters.retain(|voter| !voter.is_learner);
+        let asking = voters
+            .iter()
+            .map(|voter| self.hash_of(voter, *own, revision));
+        let hashes = join_all(asking.collect::<Vec<_>>()).await;
+        compare(
+            own,
+            &Vec::from_iter(hashes.into_iter().flatten()),
+            voters.len(),
+        )
+    }
+
+    async fn hash_of(
+        &self,
+        voter: &Member,
+        own: KeyValueHash,
+        revision: i64,
+    ) -> Option<(MemberId, KeyValueHash)> {
+        if voter.id == self.id {
+            return Some((voter.id, own));
+        }
+        for url in &voter.peer_urls {
+            if let Ok(found) = self.peers.hash_kv(url, revision, HASH_TIME).await {
+                let hash = KeyValueHash {
+                    hash: found.hash,
+                    compact_revision: found.compact_revision,
+                    revision: match revision {
+                        0 => found.header.revision,
+                        asked => asked,
+                    },
+                };
+                return Some((voter.id, hash));
+            }
+        }
+        None
+    }
 }

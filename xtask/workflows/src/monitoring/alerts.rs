@@ -31,7 +31,7 @@ const MEGABYTE: usize = 1_000_000;
 type Case = (&'static str, fn(&mut Stage) -> Outcome, &'static str);
 
 #[rustfmt::skip]
-const CASES: [(&str, Case); 12] = [
+const CASES: [(&str, Case); 14] = [
     ("light: paused follower", ("", paused_follower, "etcdMemberCommunicationSlow")),
     ("light: restarts", ("", restarts, "EtcdReconnecting EtcdNoBackup")),
     ("light: no majority", ("--metrics=extensive", no_majority,
@@ -42,6 +42,8 @@ const CASES: [(&str, Case); 12] = [
     ("light: starved leader", ("", starved_leader, "EtcdHeartbeatsLate EtcdFilesRunOut")),
     ("light: wrong ways", ("", wrong_ways, "EtcdOneWayLink EtcdCertificates")),
     ("light: quota", ("--quota-backend-bytes=16000000 --auto-defrag=false", quota, "etcdDatabaseQuotaLowSpace etcdExcessiveDatabaseGrowth")),
+    ("light: wiped member", ("--self-heal", wiped_member, "EtcdHealingWaits EtcdMemberHealed")),
+    ("light: full prefix", ("--quota-prefix=full/=1", full_prefix, "EtcdPrefixFull")),
     ("load: hanging disk", ("", hanging_disk, "EtcdMemberUnwell EtcdFollowerBehind")),
     ("load: slow database", ("", slow_database, "EtcdStoreBehind")),
     ("load: full queue", ("--raft-read-timeout=300s --raft-write-timeout=300s", full_queue, "EtcdMessagesDropped")),
@@ -293,6 +295,23 @@ fn quota(stage: &mut Stage) -> Outcome {
     drop(load);
     stage.compact()?;
     stage.etcdctl("defrag --cluster")
+}
+
+/// It is a learner for 10 s, which is long here.
+fn wiped_member(stage: &mut Stage) -> Outcome {
+    stage.cluster.members[LAST].kill();
+    stage.cluster.wipe(LAST)?;
+    stage.cluster.start(LAST)?;
+    stage.until_fired(|_| Ok(()))
+}
+
+fn full_prefix(stage: &mut Stage) -> Outcome {
+    let client = Client::lazy(&stage.first)?;
+    block_on(client.put("full/first", ""))?;
+    stage.until_fired(|_| match block_on(client.put("full/second", "")) {
+        Ok(_) => Err("the prefix has no limit".into()),
+        Err(_) => Ok(()),
+    })
 }
 
 fn hanging_disk(stage: &mut Stage) -> Outcome {
