@@ -169,7 +169,9 @@ impl<N: Fn() -> PeerNetwork> Starts<N> {
             // The member that was asked may not know of the learner yet.
             let is_early = matches!(
                 error,
-                StartError::Boot(BootError::Join(_) | BootError::Cluster(_))
+                StartError::Boot(
+                    BootError::Join(_) | BootError::Cluster(_) | BootError::Unlisted(_)
+                )
             );
             if is_early && healer.is_healing() {
                 tracing::warn!(%error, "healing: failed to join; trying again");

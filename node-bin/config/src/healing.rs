@@ -16,6 +16,9 @@ pub struct HealingConfig {
     pub user_file: Option<PathBuf>,
     /// Shortest time between two healings.
     pub interval: Duration,
+    /// The learner that a healing has added. A member that joins takes no other id.
+    #[doc(hidden)]
+    pub joins_as: Option<u64>,
 }
 
 /// `None` without `--self-heal`. `own` is the TLS of this member's client port.
@@ -47,6 +50,7 @@ pub(super) fn read(
             ..TlsSettings::default()
         },
         user_file: settings.path("self-heal-user-file"),
+        joins_as: None,
         interval: settings.duration("unsafe-self-heal-interval"),
     }))
 }

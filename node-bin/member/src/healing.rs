@@ -4,7 +4,7 @@
 //! `others`, and lets the `rules` decide. Then it follows a `plan`: move the files aside, remove the old id, add a learner.
 //! [`Healer::watch`] runs beside the member, promotes it, and compares its data with the others'.
 //!
-//! Invariants: no raft message leaves under an id whose data is lost. Without a majority of the others, no file and no
+//! Invariants: no raft message leaves under an id whose data is known to be lost. Without a majority of the others, no file and no
 //! member changes. To raft, the old id has crashed, and all that follows is an ordinary change of the members.
 
 mod callers;
@@ -14,7 +14,13 @@ mod plan;
 mod rules;
 mod watch;
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
+    time::Duration,
+};
 
 use kvstore::{
     membership::Member,
@@ -90,6 +96,8 @@ pub struct Healer {
     settings: HealingConfig,
     files: Files,
     network: Arc<dyn Connector>,
+    /// Whether the new member of an unfinished plan was started without asking the others.
+    has_resumed: AtomicBool,
     shown: Mutex<Shown>,
 }
 
@@ -138,6 +146,7 @@ impl Healer {
             config: Arc::new(config.clone()),
             settings,
             network: network(),
+            has_resumed: AtomicBool::new(false),
             shown: Mutex::new(Shown {
                 text: "listening for the other members".into(),
                 metrics: HealMetrics::register(&SharedRecorder::default()),
@@ -197,6 +206,13 @@ impl Healer {
         others: &Others,
     ) -> Result<Config, HealError> {
         let mut plan = self.files.unfinished()?.filter(|_| finding.is_none());
+        // The new member may be a voter that the others need. If its log is empty, it cannot start, and comes back here.
+        if let Some(id) = plan.as_ref().and_then(|plan| plan.new_id)
+            && !self.has_resumed.swap(true, Relaxed)
+            && (self.files.run(Files::owner).await?).is_some_and(|owner| owner.node_id.0 == id)
+        {
+            return Ok(self.joining_as(MemberId(id)));
+        }
         loop {
             if plan.is_none() {
                 plan = self.make_plan(finding.take(), callers, others).await?;
@@ -236,9 +252,10 @@ impl Healer {
                 (owner.map(|owner| owner.cluster_id)).or(flagged.as_ref().map(|all| all.id));
             let mut calls = callers.recent();
             calls.retain(|call| cluster.is_none_or(|cluster| cluster == call.cluster));
-            let mut waiting =
-                "waiting until another member asks for this one; a removed member is never healed"
-                    .into();
+            let mut waiting = format!(
+                "waiting until another member asks for this one; a removed member is never healed. If there are no others, {}",
+                rules::WITHOUT_OTHERS
+            );
             let (mut is_new, mut safe) = (false, None);
             for call in &calls {
                 match self.consider(call, is_empty, &own, others).await? {
@@ -250,6 +267,7 @@ impl Healer {
                     Called::Old(Ok(seen)) => (is_known, safe) = (true, Some((call, seen))),
                 }
             }
+            callers.say_empty(!is_known);
             if is_new && safe.is_none() {
                 return Ok(None);
             }
@@ -263,13 +281,13 @@ impl Healer {
             if is_known || !calls.is_empty() {
                 self.show("waiting", waiting);
             } else if begun.elapsed() >= LISTEN {
-                // A join would take the old id as soon as the cluster is back.
-                let joins = self.config.initial_cluster_state == ClusterState::Existing;
-                if flagged.is_some() || !joins {
+                // Alone it could do nothing, and it would have the old id when the cluster comes back.
+                let founds = self.config.initial_cluster_state == ClusterState::New;
+                if flagged.is_some() || (founds && others.may_be_new().await) {
                     tracing::info!("healing: nobody has called; starting as a new member");
                     return Ok(None);
                 }
-                self.show("waiting", "waiting for a member of the cluster to join");
+                self.show("waiting", "waiting for another member of --initial-cluster");
             }
             sleep(RETRY).await;
         }
@@ -330,7 +348,7 @@ impl Healer {
             .max();
         let checked = move |files: &Files| {
             files.check_room(bytes.unwrap_or(0))?;
-            files.save(&plan).map(|()| plan)
+            files.begin(&plan).map(|()| plan)
         };
         self.files.run(checked).await
     }
@@ -399,7 +417,7 @@ impl Healer {
 
     /// The flags, as `member add` would have printed them for the first of these members.
     fn joining(&self, members: &[Member]) -> Config {
-        let mut config = (*self.config).clone();
+        let mut config = self.joining_as(members[0].id);
         let pairs = members.iter().enumerate().flat_map(|(place, member)| {
             // Only the own name counts. Those of the others may be empty or equal.
             let name = match place {
@@ -412,7 +430,13 @@ impl Healer {
                 .map(move |url| format!("{name}={url}"))
         });
         config.initial_cluster = pairs.collect::<Vec<_>>().join(",");
+        config
+    }
+
+    fn joining_as(&self, id: MemberId) -> Config {
+        let mut config = (*self.config).clone();
         (config.initial_cluster_state, config.discovery) = (ClusterState::Existing, None);
+        config.healing.insert(self.settings.clone()).joins_as = Some(id.0);
         config
     }
 }

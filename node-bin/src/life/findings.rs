@@ -17,6 +17,7 @@ use crate::start::StartError;
 pub(super) fn at_start(error: &StartError) -> Option<Finding> {
     use StartError::*;
     let is_damage = match error {
+        Boot(BootError::Log(DurableLogError::Lost(note))) => blames_this_member(note),
         Boot(error) => of_boot(error),
         Log(error) => of_log(error),
         Store(error) => of_store(error),
@@ -38,7 +39,8 @@ pub(super) fn at_start(error: &StartError) -> Option<Finding> {
 
 /// The finding, if a running member has ended because of its data.
 pub(super) fn at_end(member: &RunningMember, reason: String) -> Option<Finding> {
-    let cause = if lost_data::check(&member.config, member.id()).is_err() {
+    let note = lost_data::check(&member.config, member.id()).err();
+    let cause = if note.is_some_and(|note| blames_this_member(&note.to_string())) {
         Cause::Lost
     } else if is_damaged_row(&reason) {
         Cause::Damaged
@@ -46,6 +48,14 @@ pub(super) fn at_end(member: &RunningMember, reason: String) -> Option<Finding> 
         return None;
     };
     Some(Finding { cause, reason })
+}
+
+/// Whether a note of lost data shows that the loss is here. If the leader only has other entries than those that are
+/// committed here, the majority may have lost data, and this member may have the last copy.
+fn blames_this_member(note: &str) -> bool {
+    ["as stored here", "it started empty", "differs from that of"]
+        .iter()
+        .any(|sign| note.contains(sign))
 }
 
 /// The store keeps the cause of a failed read only as text.
@@ -86,7 +96,6 @@ fn of_log(error: &DurableLogError) -> bool {
         ) | DurableLogError::Snap(SnapError::Broken { .. })
             | DurableLogError::SnapshotLost { .. }
             | DurableLogError::Unrelated { .. }
-            | DurableLogError::Lost(_)
     )
 }
 

@@ -56,6 +56,7 @@ pub(super) fn report_end(ended: &watch::Sender<Option<Ended>>, end: Ended) {
 async fn failure_or_removal(member: &RunningMember, founded_alone: bool) -> Ended {
     let loss = tokio::select! {
         reason = member.node.fatal() => match member.node.status().log_lost {
+            true if founded_alone && member.reader.members().len() <= 1 => format!("{reason}; it started empty"),
             true => reason.to_string(),
             false => return Ended::Fatal(reason.to_string()),
         },

@@ -175,6 +175,42 @@ fn a_changed_value_is_healed_if_the_check_at_the_start_finds_it() {
 }
 
 #[test]
+fn an_empty_member_starts_only_with_another_empty_one_or_after_it_has_asked_its_cluster() {
+    const ALONE: &str = "healing: waiting for another member of --initial-cluster";
+    let cluster = Cluster::new(3, &FLAGS);
+    let mut members = vec![spawn(&cluster, 0)];
+    members[0].until(ALONE);
+    members.extend([1, 2].map(|at| spawn(&cluster, at)));
+    for member in &mut members {
+        member.until(SERVING);
+    }
+    // Each member knows then that the last one has started.
+    let old = members.iter().map(id_of_last).max().unwrap();
+    members.clear();
+    fs::remove_dir_all(cluster.path(2)).unwrap();
+    let mut wiped = spawn(&cluster, 2);
+    wiped.until(ALONE);
+    let others = [0, 1].map(|at| spawn(&cluster, at));
+    assert_heals(&mut wiped, &others[0], old);
+
+    // A voter with an unfinished plan must not withhold the majority.
+    let [first, second] = others;
+    drop((second, wiped));
+    let dir = cluster.path(2);
+    let plan = fs::read_to_string(dir.join("member.healed")).unwrap();
+    let mut plan: serde_json::Value = serde_json::from_str(&plan).unwrap();
+    let listed = call(&first, MemberListRequest::default()).unwrap().members;
+    plan["new_id"] = listed
+        .iter()
+        .find(|member| member.name == "n2")
+        .unwrap()
+        .id
+        .into();
+    fs::write(dir.join("member.healing"), plan.to_string()).unwrap();
+    spawn(&cluster, 2).until(HEALED);
+}
+
+#[test]
 fn two_of_five_take_turns() {
     let cluster = Cluster::new(5, &FLAGS);
     let mut members = cluster.start();

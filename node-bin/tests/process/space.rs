@@ -131,6 +131,39 @@ fn an_alarm_of_a_full_file_ends_after_a_restart_with_a_larger_quota() {
 }
 
 #[test]
+fn an_alarm_of_one_large_put_ends_but_not_while_the_data_counts_as_corrupt() {
+    let data = tempfile::tempdir().unwrap();
+    let mut member = MemberProcess::alone(data.path(), &[QUOTA, "--unsafe-upkeep-speed=100"]);
+    let large = "v".repeat(1_300_000);
+    member.put("key", &large).unwrap();
+    eventually("written", || {
+        call(&member, StatusRequest {}).unwrap().db_size > 1_000_000
+    });
+    assert_eq!(member.put("key", &large).unwrap_err().message(), NO_SPACE);
+    member.until("cleared the space alarm");
+
+    let member_id = call(&member, StatusRequest {})
+        .unwrap()
+        .header
+        .unwrap()
+        .member_id;
+    for alarm in [AlarmType::Corrupt, AlarmType::Nospace] {
+        let (action, alarm) = (AlarmAction::Activate as i32, alarm as i32);
+        call(
+            &member,
+            AlarmRequest {
+                action,
+                member_id,
+                alarm,
+            },
+        )
+        .unwrap();
+    }
+    member.until("a space alarm stays while the alarm CORRUPT is on");
+    assert_eq!(alarmed(&member).len(), 2);
+}
+
+#[test]
 fn an_alarm_that_a_person_has_raised_stays_unless_its_member_is_removed() {
     let data = tempfile::tempdir().unwrap();
     let mut member = MemberProcess::alone(data.path(), &["--unsafe-upkeep-speed=100"]);

@@ -410,8 +410,7 @@ impl Machine {
             Exit::StopTimedOut => self.was_slow,
             Exit::Removed => self.is_leaving,
             Exit::Failed(why) => {
-                let is_of_file =
-                    [FILE_ERROR, "--self-heal: cannot write"].map(|text| why.contains(text));
+                let is_of_file = [FILE_ERROR, "--self-heal: cannot"].map(|text| why.contains(text));
                 drive.has_failed() || (drive.was_full() && is_of_file.contains(&true))
             }
             Exit::CannotStart(why) => {

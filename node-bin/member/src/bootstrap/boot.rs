@@ -292,11 +292,19 @@ async fn join_existing(
     peers: &PeerClient,
 ) -> Result<(Metadata, Vec<(MemberId, Vec<String>)>), BootError> {
     initial.verify_join(&config.name)?;
-    let cluster =
-        join::remote_cluster(peers, &initial.remote_urls(&config.name), MEMBERS_TIME).await?;
+    let mut urls = initial.remote_urls(&config.name);
+    let added = config.healing.as_ref().and_then(|healing| healing.joins_as);
+    if let Some(id) = added {
+        // A member that is behind still lists the old id at this member's URLs.
+        urls = join::knowing(peers, urls, MemberId(id), config.peer_dial_timeout()).await;
+    }
+    let cluster = join::remote_cluster(peers, &urls, MEMBERS_TIME).await?;
     let (listed, members) = (initial.clone(), cluster.peers());
     let members = blocking(move || listed.join(&members, &SystemResolver::start())).await??;
     let node_id = own_id(&members, &config.name)?;
+    if added.is_some_and(|id| id != node_id.0) {
+        return Err(BootError::Unlisted(config.name.clone()));
+    }
     let check = |own| join::check_versions(peers, &cluster, node_id, own, config.request_timeout());
     match check(config.server_version).await {
         Err(JoinError::Incompatible(Incompatible::TooHigh { .. })) => {

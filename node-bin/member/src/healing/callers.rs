@@ -1,9 +1,15 @@
-//! Listens on the peer port, and answers nothing.
+//! Listens on the peer port, and answers no request of raft.
 //!
 //! The other members ask for their streams all the time. The headers name the cluster, the id that they expect here, and
 //! their own URLs. So a call proves that this member's old URL leads to this process, and the flags may be outdated.
 
-use std::{collections::BTreeMap, convert::Infallible, future::pending, time::Duration};
+use std::{
+    collections::BTreeMap,
+    convert::Infallible,
+    future::pending,
+    sync::atomic::{AtomicBool, Ordering::Relaxed},
+    time::Duration,
+};
 
 use futures_util::{FutureExt, StreamExt, future::join_all, stream};
 use http::{HeaderMap, HeaderName, HeaderValue};
@@ -11,7 +17,7 @@ use node_config::Url;
 use node_host::listen::PeerListener;
 use parking_lot::Mutex;
 use tokio::{
-    io::AsyncReadExt,
+    io::{AsyncReadExt, AsyncWriteExt},
     time::{Instant, sleep, timeout},
 };
 use transport_core::{ClusterId, MemberId, handshake::Headers};
@@ -19,6 +25,8 @@ use transport_http::{
     net::{Accepted, Acceptor},
     tls::{Tls, TlsAcceptor},
 };
+
+use crate::peers::endpoints::OURS;
 
 /// Time for a caller's handshake and request.
 const DEADLINE: Duration = Duration::from_secs(2);
@@ -43,14 +51,26 @@ pub(super) struct Call {
 /// The cluster of a caller, the id that it asks for, and its URLs.
 type Caller = (ClusterId, MemberId, Vec<String>);
 
-/// When each member has last called.
 #[derive(Default)]
-pub(super) struct Callers(Mutex<BTreeMap<Caller, Instant>>);
+pub(super) struct Callers {
+    /// When each member has last called.
+    calls: Mutex<BTreeMap<Caller, Instant>>,
+    is_empty: AtomicBool,
+}
 
 impl Callers {
+    /// Whether to tell others that this member is empty, and knows of no cluster. The members of a new one find each other so.
+    pub(super) fn say_empty(&self, is_empty: bool) {
+        self.is_empty.store(is_empty, Relaxed);
+    }
+
     pub(super) fn recent(&self) -> Vec<Call> {
         let mut calls: Vec<Call> = Vec::new();
-        for ((cluster, to, urls), _) in self.0.lock().iter().filter(|(_, at)| at.elapsed() < RECENT)
+        for ((cluster, to, urls), _) in self
+            .calls
+            .lock()
+            .iter()
+            .filter(|(_, at)| at.elapsed() < RECENT)
         {
             match calls
                 .last_mut()
@@ -97,11 +117,11 @@ impl Callers {
             }
         });
         let note = |accepted| async move {
-            let head = timeout(DEADLINE, head(accepted)).await.ok().flatten();
+            let head = timeout(DEADLINE, self.head(accepted)).await.ok().flatten();
             let Some(caller) = head.and_then(|head| caller(&head)) else {
                 return;
             };
-            let mut callers = self.0.lock();
+            let mut callers = self.calls.lock();
             callers.retain(|_, at| at.elapsed() < RECENT);
             if callers.len() < CALLERS_MAX || callers.contains_key(&caller) {
                 callers.insert(caller, Instant::now());
@@ -109,16 +129,21 @@ impl Callers {
         };
         connections.for_each_concurrent(CONNECTIONS_MAX, note).await;
     }
-}
 
-async fn head(accepted: Accepted) -> Option<Vec<u8>> {
-    let (mut io, mut head) = (accepted.handshake.await.ok()?, Vec::with_capacity(1024));
-    while !head.ends_with(b"\r\n\r\n") {
-        if head.len() > HEAD_BYTES_MAX || io.read_buf(&mut head).await.ok()? == 0 {
-            return None;
+    async fn head(&self, accepted: Accepted) -> Option<Vec<u8>> {
+        let (mut io, mut head) = (accepted.handshake.await.ok()?, Vec::with_capacity(1024));
+        while !head.ends_with(b"\r\n\r\n") {
+            if head.len() > HEAD_BYTES_MAX || io.read_buf(&mut head).await.ok()? == 0 {
+                return None;
+            }
         }
+        if self.is_empty.load(Relaxed) && head.starts_with(format!("GET {OURS} ").as_bytes()) {
+            let empty = b"HTTP/1.1 204 No Content\r\nConnection: close\r\n\r\n";
+            io.write_all(empty).await.ok()?;
+            io.shutdown().await.ok()?;
+        }
+        Some(head)
     }
-    Some(head)
 }
 
 /// The caller, if this is the head of a request for a stream.

@@ -61,6 +61,11 @@ pub enum HealError {
         "the others ask for member {0} at this address, but the flags or the data directory are those of another member"
     )]
     OtherMember(MemberId),
+    /// An operator has replaced this member, but has left its old files.
+    #[error(
+        "member {0} was added in place of this one; empty the data directory, and start it as that member"
+    )]
+    Readded(MemberId),
     /// An operator has removed the new member, or replaced it.
     #[error(
         "the member that this healing has added was removed or replaced; add it by hand, with an empty data directory"

@@ -6,6 +6,7 @@
 use std::{collections::BTreeMap, fs, io, sync::Arc, time::Duration};
 
 use futures_util::future::join_all;
+use http::StatusCode;
 use kvstore::{
     membership::Member,
     pb::{
@@ -23,11 +24,14 @@ use transport_http::net::Connector;
 
 use super::{
     HealError, Healer,
-    rules::{Answer, Seen, has_started},
+    rules::{Answer, Seen, has_started, is_about_auth},
 };
 use crate::{
     bootstrap::join::{self, RemoteCluster},
-    peers::peer_client::PeerClient,
+    peers::{
+        endpoints::OURS,
+        peer_client::{HttpGet, PeerClient},
+    },
 };
 
 /// The other members.
@@ -99,6 +103,22 @@ impl Others {
         self.clusters(&self.flagged.0).await.next()
     }
 
+    /// Whether the flags name no other member, or one that is empty too.
+    pub(super) async fn may_be_new(&self) -> bool {
+        let urls: Vec<_> = self
+            .flagged
+            .0
+            .iter()
+            .map(|url| format!("{url}{OURS}"))
+            .collect();
+        let asking: Vec<_> = urls
+            .iter()
+            .map(|url| self.peers.get(url, self.dial_timeout))
+            .collect();
+        let mut answers = join_all(asking).await.into_iter().flatten();
+        urls.is_empty() || answers.any(|answer| answer.status() == StatusCode::NO_CONTENT)
+    }
+
     /// All members that those at these peer URLs know. Some of them may be behind.
     pub(super) async fn members(&self, cluster: ClusterId, urls: &[String]) -> Vec<Member> {
         let mut all = BTreeMap::new();
@@ -137,7 +157,7 @@ impl Others {
             let listed = self
                 .change(&seen, MemberListRequest { linearizable: true })
                 .await;
-            if let Ok(listed) = listed {
+            if let Ok(listed) = listed.map_err(|text| seen.refusal = Some(text)) {
                 let member = |member: kvstore::pb::etcdserverpb::Member| Member {
                     id: MemberId(member.id),
                     peer_urls: member.peer_urls,
@@ -182,9 +202,7 @@ impl Others {
     /// Checks that this member's user is root, with a read that only root may make.
     pub(super) async fn may_change_members(&self, seen: &Seen) -> Result<(), String> {
         let listed = self.change(seen, AuthUserListRequest {}).await;
-        listed
-            .map(drop)
-            .map_err(|text| format!("{text}; if auth is on, --self-heal-user-file must name root"))
+        listed.map(drop)
     }
 
     pub(super) async fn clear_alarms(&self, seen: &Seen, of: MemberId) -> Result<(), String> {
@@ -225,14 +243,24 @@ impl Others {
     ) -> Result<R::Response, String> {
         let mut config = node_client::Config::new("");
         (config.endpoints, config.tls) = (vec![url.into()], self.settings.tls.clone());
-        if may_get_password(url, config.tls.trusted_ca_file.is_some(), &self.flagged.1) {
+        let is_trusted =
+            may_get_password(url, config.tls.trusted_ca_file.is_some(), &self.flagged.1);
+        if is_trusted {
             config.user = user(&self.settings).map_err(|error| error.to_string())?;
         }
         config.connector = self.network.clone();
         (config.dial_timeout, config.timeout) = (self.dial_timeout, self.dial_timeout + within);
         let client = Client::new(config).map_err(|error| error.to_string())?;
         let response = client.with_patience(Duration::ZERO).call(request).await;
-        response.map_err(|error| error.cause().to_string())
+        response.map_err(|error| match error.cause().to_string() {
+            text if !is_about_auth(&text) => text,
+            text if is_trusted || self.settings.user_file.is_none() => {
+                format!("{text}; --self-heal-user-file or the certificate must name a root user")
+            }
+            text => format!(
+                "{text}; the password was not sent, because that needs TLS with --self-heal-cacert, or a host of --initial-cluster"
+            ),
+        })
     }
 }
 

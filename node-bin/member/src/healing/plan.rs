@@ -11,7 +11,7 @@ use std::{
 };
 
 use jiff::Timestamp;
-use kvstore::bolt::files::{beside, create_private, rename, sync_parent};
+use kvstore::bolt::files::{beside, create_private, remove_if_there, rename, sync_parent};
 use node_config::Config;
 use raft_node::{
     disk::{Disk, RealDisk},
@@ -111,35 +111,30 @@ impl Files {
         load(&self.plan_path())
     }
 
-    pub(super) fn save(&self, plan: &Plan) -> Result<(), HealError> {
-        let (path, part) = (self.plan_path(), beside(&self.plan_path(), ".part"));
-        let write = || {
-            let mut file = create_private(&part)?;
-            file.write_all(&serde_json::to_vec_pretty(plan)?)?;
-            file.sync_all()?;
-            rename(&part, &path)?;
-            sync_parent(&path)
-        };
-        write().map_err(failed("write", &path))
+    /// Saves a new plan, and a copy as the record of the last healing. An operator may delete that one.
+    pub(super) fn begin(&self, plan: &Plan) -> Result<(), HealError> {
+        self.save(plan)?;
+        save(&self.record_path(), plan)
     }
 
-    /// Turns the plan into the record of the last healing.
+    pub(super) fn save(&self, plan: &Plan) -> Result<(), HealError> {
+        save(&self.plan_path(), plan)
+    }
+
     pub(super) fn finish(&self) -> Result<(), HealError> {
-        let record = self.record_path();
-        let renamed = rename(&self.plan_path(), &record).and_then(|()| sync_parent(&record));
-        renamed.map_err(failed("write", &record))
+        let path = self.plan_path();
+        let removed = remove_if_there(&path).and_then(|()| sync_parent(&path));
+        removed.map_err(failed("remove", &path))
     }
 
     /// Refuses a healing soon after another one: the disk or the server would damage the data again and again.
     pub(super) fn check_interval(&self, interval: Duration) -> Result<(), HealError> {
-        for path in [self.plan_path(), self.record_path()] {
-            let ago =
-                load(&path)?.map(|last| Duration::from_secs(now().saturating_sub(last.began)));
-            if let Some(ago) = ago.filter(|ago| *ago < interval) {
-                return Err(HealError::Again { ago, path });
-            }
+        let path = self.record_path();
+        let ago = load(&path)?.map(|last| Duration::from_secs(now().saturating_sub(last.began)));
+        match ago.filter(|ago| *ago < interval) {
+            Some(ago) => Err(HealError::Again { ago, path }),
+            None => Ok(()),
         }
-        Ok(())
     }
 
     fn has_log_apart(&self) -> bool {
@@ -196,12 +191,32 @@ impl Files {
             let mut names = RealDisk
                 .list(&self.wal_dir)
                 .map_err(failed("list", &self.wal_dir))?;
-            names.retain(|name| name.contains(".wal"));
+            names.retain(|name| is_of_log(name));
             let moved = keep(&self.wal_dir, &names, &format!(".{KEPT}"), &stamp);
             kept = kept.or(moved.map_err(failed("move the files of", &self.wal_dir))?);
         }
         Ok(kept)
     }
+}
+
+/// Whether this is a segment, or what was cut off from one. Other files are the operator's.
+fn is_of_log(name: &str) -> bool {
+    name.split_once(".wal").is_some_and(|(numbers, rest)| {
+        let is_number = |text: &str| text.len() == 16 && u64::from_str_radix(text, 16).is_ok();
+        numbers.split('-').all(is_number) && (rest.is_empty() || rest.ends_with(".broken"))
+    })
+}
+
+fn save(path: &Path, plan: &Plan) -> Result<(), HealError> {
+    let part = beside(path, ".part");
+    let write = || {
+        let mut file = create_private(&part)?;
+        file.write_all(&serde_json::to_vec_pretty(plan)?)?;
+        file.sync_all()?;
+        rename(&part, path)?;
+        sync_parent(path)
+    };
+    write().map_err(failed("write", path))
 }
 
 fn load(path: &Path) -> Result<Option<Plan>, HealError> {
@@ -251,7 +266,7 @@ mod tests {
         ];
         let files = Files::of(&Config::from_flags(&[&flags[0], &flags[1]]).unwrap());
         let segment = format!("{0:016x}-{0:016x}.wal", 0);
-        for dir in [data.join("damaged-by-me"), log.clone()] {
+        for dir in [data.join("damaged-by-me"), log.join("backup.wal.d")] {
             fs::create_dir_all(dir).unwrap();
         }
         let move_at = |began| {
@@ -271,7 +286,10 @@ mod tests {
         assert_eq!(move_at(120), None, "a wiped directory has nothing to keep");
         let kept = "damaged-19700101T000100";
         assert_eq!(RealDisk.list(&data).unwrap(), [kept, "damaged-by-me"]);
-        assert_eq!(RealDisk.list(&log).unwrap(), [format!(".{kept}")]);
+        assert_eq!(
+            RealDisk.list(&log).unwrap(),
+            [format!(".{kept}"), "backup.wal.d".into()]
+        );
         assert!(data.join(kept).join("member/snap/db").exists() && !files.has_log());
         assert!(matches!(
             files.check_room(1 << 62),

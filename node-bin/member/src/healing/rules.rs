@@ -1,10 +1,21 @@
 //! Decides whether a member may replace itself, and which step of its plan is next. Pure.
 
-use kvstore::{membership::Member, mvcc::KeyValueHash};
+use kvstore::{ApplyError, membership::Member, mvcc::KeyValueHash};
 use node_config::{Config, url};
 use transport_core::MemberId;
 
 use super::{HealError, plan::Plan};
+
+/// What an operator can do if the others do not come back.
+pub(super) const WITHOUT_OTHERS: &str = "restore a backup, or make one with `etcdutl repair`";
+
+/// Whether a member has refused the user, and so is not down.
+pub(super) fn is_about_auth(text: &str) -> bool {
+    use ApplyError::*;
+    [UserEmpty, PermissionDenied, AuthFailed]
+        .iter()
+        .any(|error| text.contains(&error.to_string()))
+}
 
 /// The status of another member.
 #[derive(Clone, Debug, Default)]
@@ -85,6 +96,9 @@ pub(super) fn decide(old: MemberId, own: &Own, seen: &Seen, max_learners: usize)
     {
         return Verdict::Refuse(HealError::OtherMember(old));
     }
+    if own.owner.is_some_and(|owner| owner != old) && !has_started(member) {
+        return Verdict::Refuse(HealError::Readded(old));
+    }
     if let Some(missing) = missing_majority(old, seen) {
         return Verdict::Wait(missing);
     }
@@ -112,13 +126,12 @@ fn missing_majority(old: MemberId, seen: &Seen) -> Option<String> {
         led().map(followers).max().unwrap_or(0),
         voters.len() / 2 + 1,
     );
-    let refusal = seen.refusal.as_ref().map(|text| format!(" ({text})"));
-    (healthy < needed || !seen.is_current).then(|| {
-        format!(
-            "waiting for a majority of the others: {healthy} healthy, {needed} needed{}. If they are lost for good, \
-             restore a backup, or make one with `etcdutl repair`",
-            refusal.unwrap_or_default()
-        )
+    (healthy < needed || !seen.is_current).then(|| match &seen.refusal {
+        Some(text) if is_about_auth(text) => format!("the others refuse this member: {text}"),
+        refusal => format!(
+            "waiting for a majority of the others: {healthy} healthy, {needed} needed{}. If they are lost for good, {WITHOUT_OTHERS}",
+            refusal.as_ref().map_or(String::new(), |text| format!(" ({text})"))
+        ),
     })
 }
 

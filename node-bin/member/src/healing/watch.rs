@@ -37,6 +37,8 @@ const LOOK: Duration = Duration::from_secs(1);
 /// Bytes of its file that Go's server surely compacts in a second. A request before the end makes it hash all of its data,
 /// and its writes wait for that.
 const COMPACTION_PACE: u64 = 20_000_000;
+/// Multiples of the first wait, before each try to compare a compaction.
+const TRIES: [u32; 3] = [1, 4, 16];
 /// Longest pause of a learner between two comparisons.
 const WAIT_MAX: Duration = Duration::from_secs(64);
 /// Time for the hash of another member.
@@ -111,6 +113,11 @@ impl Healer {
         self.shown.lock().metrics.healed(&plan.cause);
         let took = duration::format(Duration::from_secs(plan::now().saturating_sub(plan.began)));
         let is_voter = !plan.stays_learner;
+        if !is_voter {
+            tracing::warn!(
+                "healing: this member stays a learner, as the old one was; `etcdctl member promote` makes it a voter"
+            );
+        }
         tracing::info!(new_id = %member.id(), is_voter, took, "healing: the data equals that of the others; done");
         Ok(None)
     }
@@ -127,11 +134,17 @@ impl Healer {
             checked = own.revision;
             // The others have a comparable hash only when their compaction has ended.
             let wait = LOOK + Duration::from_secs(member.reader.size() / COMPACTION_PACE);
-            for factor in [1, 4, 16] {
+            for factor in TRIES {
                 sleep(factor * wait / speed).await;
                 match Voters::of(member).compare(&own, own.revision).await {
                     Comparison::Equal => break,
                     Comparison::Differs(voters) => return (own.revision, voters),
+                    Comparison::Open if factor == TRIES[2] => {
+                        tracing::info!(
+                            revision = own.revision,
+                            "no majority of the voters has a hash of this compaction"
+                        );
+                    }
                     Comparison::Open => {}
                 }
             }

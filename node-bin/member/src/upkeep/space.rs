@@ -42,7 +42,7 @@ const LOOK: Duration = Duration::from_secs(1);
 /// Kubernetes' API server writes this key before each compaction, and keeps this much history.
 const KUBERNETES_KEY: &[u8] = b"compact_rev_key";
 const KUBERNETES_KEPT: Duration = Duration::from_secs(5 * 60);
-/// How long another member's alarm lasts before the log names it, and the time until it does so again.
+/// How long an alarm that this member does not clear lasts before the log names it, and the time until it does so again.
 const OTHERS_PATIENCE: Duration = Duration::from_secs(60);
 const OTHERS_INTERVAL: Duration = Duration::from_secs(10 * 60);
 
@@ -63,8 +63,9 @@ struct Keeper {
     /// Whether the own alarm was seen with a full file. Without that, a person has raised it. The file [`mark`] keeps this
     /// over a restart with a larger quota.
     was_full: bool,
-    /// When the log next names the alarms of other members.
+    /// When the log next names the alarms that this member does not clear.
     others_due: Option<Duration>,
+    begun: Instant,
 }
 
 /// Runs until it is dropped.
@@ -90,11 +91,11 @@ pub async fn keep(member: Arc<RunningMember>, recorder: SharedRecorder) {
         company: Company::default(),
         was_full: mark(&member).exists(),
         others_due: None,
+        begun: Instant::now(),
         member,
     };
-    let begun = Instant::now();
     loop {
-        if let Err(error) = keeper.look(begun.elapsed().saturating_mul(speed)).await {
+        if let Err(error) = keeper.look().await {
             tracing::warn!(%error, "failed to free space; trying again");
         }
         sleep(LOOK / speed).await;
@@ -106,17 +107,27 @@ fn mark(member: &RunningMember) -> PathBuf {
 }
 
 impl Keeper {
-    async fn look(&mut self, now: Duration) -> Result<()> {
+    /// The time of the rules.
+    fn now(&self) -> Duration {
+        self.begun
+            .elapsed()
+            .saturating_mul(self.member.config.upkeep_speed)
+    }
+
+    async fn look(&mut self) -> Result<()> {
         let member = self.member.clone();
         let reader = &member.reader;
-        // The file may have been full, and have shrunk since the last look.
-        let may_have_been_full = self.rules.is_full(reader.size())
+        // One large request is enough for an alarm. And the file may have shrunk since the last look.
+        let request_bytes = member.config.max_request_bytes;
+        let may_have_been_full = self
+            .rules
+            .is_full(reader.size().saturating_add(request_bytes))
             || (self.shrinking.as_ref()).is_some_and(|running| self.rules.is_near(running.size));
-        self.end_shrinking(now);
+        self.end_shrinking(self.now());
         self.follow_alarm(may_have_been_full).await;
-        let may_compact = self.may_compact();
+        let may_compact = self.may_compact() && !self.is_corrupt();
         if may_compact && self.rules.may_fill_go(reader.size_in_use()) {
-            self.company.ask(&member, now).await;
+            self.company.ask(&member, self.now()).await;
         }
         let seen = Seen {
             size: reader.size(),
@@ -129,6 +140,8 @@ impl Keeper {
             may_compact,
             is_beside_go: self.company.has_go(&member),
         };
+        // After the revision was read, so that it is never taken for older than it is.
+        let now = self.now();
         match self.rules.next(now, seen) {
             Some(Step::Shrink(reason)) => self.shrink(reason, seen),
             Some(Step::Compact(revision)) => self.compact(revision).await?,
@@ -148,6 +161,15 @@ impl Keeper {
         let alarms = self.member.reader.alarms().into_iter();
         let alarms = alarms.filter(|alarm| alarm.alarm() == AlarmType::Nospace);
         alarms.map(|alarm| MemberId(alarm.member_id)).collect()
+    }
+
+    /// While that alarm is on, nothing is proposed. Go 3.5 forgets it when the last space alarm ends, and would then apply
+    /// puts that the others refuse.
+    fn is_corrupt(&self) -> bool {
+        let alarms = self.member.reader.alarms();
+        alarms
+            .iter()
+            .any(|alarm| alarm.alarm() == AlarmType::Corrupt)
     }
 
     fn may_compact(&self) -> bool {
@@ -241,10 +263,10 @@ impl Keeper {
         Ok(())
     }
 
-    /// Clears the alarm of a member. Returns false if it was seen only in an old state.
+    /// Clears the alarm of a member. Returns false if it was seen only in an old state, or must stay.
     async fn disarm(&self, member: MemberId) -> Result<bool> {
         self.member.linearizable().await?;
-        if !self.alarmed().contains(&member) {
+        if !self.alarmed().contains(&member) || self.is_corrupt() {
             return Ok(false);
         }
         let request = Request::Alarm(AlarmRequest {
@@ -270,40 +292,56 @@ impl Keeper {
             tracing::warn!(
                 history,
                 live,
+                largest,
                 "history fills the quota, and is too young to be compacted"
             );
         } else {
             tracing::warn!(
                 history,
                 live,
+                largest,
                 "history fills the quota, and nobody compacts it; set --auto-compaction-retention"
             );
         }
         Ok(())
     }
 
-    /// Clears the alarms of removed members, and names those of others that stay.
+    /// Clears the alarms of removed members, and names those that this member does not clear.
     async fn look_at_others(&mut self, now: Duration) -> Result<()> {
         let (member, mut staying) = (&self.member, Vec::new());
-        for id in self.alarmed().into_iter().filter(|id| *id != member.id()) {
+        for id in self.alarmed() {
             if self.limits.auto_defrag && member.reader.is_removed(id) && self.disarm(id).await? {
                 tracing::info!(removed_member_id = %id, "cleared the space alarm of a removed member");
+            } else if id != member.id() || !self.was_full || self.is_corrupt() {
+                staying.push(id);
             }
-            staying.extend(member.reader.member(id));
         }
         if staying.is_empty() {
             self.others_due = None;
         } else if now >= *self.others_due.get_or_insert(now + OTHERS_PATIENCE) {
             self.others_due = Some(now + OTHERS_INTERVAL);
-            for other in staying {
-                tracing::warn!(
-                    name = other.name,
-                    endpoints = other.client_urls.join(","),
-                    "the space alarm of another member stays; if that is Go's, run `etcdctl defrag` on it, then `etcdctl \
-                     alarm disarm`"
-                );
-            }
+            staying
+                .into_iter()
+                .for_each(|id| self.tell_why_it_stays(id));
         }
         Ok(())
+    }
+
+    fn tell_why_it_stays(&self, id: MemberId) {
+        match self.member.reader.member(id) {
+            _ if self.is_corrupt() => {
+                tracing::warn!(member_id = %id, "a space alarm stays while the alarm CORRUPT is on");
+            }
+            Some(other) if id != self.member.id() => tracing::warn!(
+                name = other.name,
+                endpoints = other.client_urls.join(","),
+                "the space alarm of another member stays; if that is Go's, run `etcdctl defrag` on it, then `etcdctl alarm \
+                 disarm`"
+            ),
+            _ => tracing::warn!(
+                member_id = %id,
+                "a space alarm stays, because a person, a backup or an earlier server has left it; `etcdctl alarm disarm` ends it"
+            ),
+        }
     }
 }

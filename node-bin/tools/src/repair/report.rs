@@ -178,6 +178,14 @@ fn data(best: &Built<'_>) -> Vec<String> {
         }
         Some((other, Verdict::Differs(what))) => format!("But {other} leads to other data: {what}. One of them is damaged."),
     });
+    if let Some((other, Verdict::Same | Verdict::SameKeysAt(_))) = best.witness
+        && other.index() > 0
+    {
+        lines.push(format!(
+            "That checks only what came after revision {}. Both states may have older rows from the same pages.",
+            other.revision()
+        ));
+    }
     let unchecked = base
         .survey
         .as_ref()
@@ -213,6 +221,20 @@ fn losses(evidence: &Evidence, best: &Built<'_>, membership: &Membership) -> Vec
     let hides_entries = |(_, flaw): &(_, Flaw)| !matches!(flaw, Flaw::Hole(_) | Flaw::Detached);
     if evidence.log.segments == 0 || evidence.log.flaws.iter().any(hides_entries) {
         lines.push("Entries in the damaged or missing part of the log, if they are newer. They may have been acknowledged.".into());
+    }
+    let logged = evidence
+        .log
+        .committed
+        .values()
+        .chain(&evidence.log.uncommitted);
+    let end = logged
+        .map(|entry| entry.index)
+        .chain(evidence.log.snapshots.iter().map(|saved| saved.index))
+        .max();
+    if let Some(end) = end.filter(|end| *end < best.base.index()) {
+        lines.push(format!(
+            "Perhaps newer entries: the log ends at entry {end}, before the database. Its end is lost, or the database's index is wrong."
+        ));
     }
     if evidence.has_v2_keys() {
         lines.push("The keys of the v2 API. A snapshot file cannot hold them.".into());

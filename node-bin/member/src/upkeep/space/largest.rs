@@ -8,6 +8,8 @@ use kvstore::{ApplyError, KeyInterval, Reader};
 const PREFIXES_MAX: usize = 10_000;
 /// Longest prefix in bytes.
 const PREFIX_BYTES_MAX: usize = 64;
+/// What a row takes in its page beside its record: its revision and its element.
+const ROW_BYTES: u64 = 17 + 16;
 /// Prefixes that the log names.
 const NAMED: usize = 3;
 
@@ -15,6 +17,7 @@ const NAMED: usize = 3;
 pub(super) fn largest(reader: &Reader) -> Result<(u64, String), ApplyError> {
     let (mut total, mut sums) = (0, BTreeMap::<Vec<u8>, (u64, u64)>::new());
     reader.each_size(KeyInterval::From(&[0]), &mut |key, bytes| {
+        let bytes = bytes + ROW_BYTES;
         total += bytes;
         if let Some((sum, keys)) = sums.get_mut(prefix(key)) {
             (*sum, *keys) = (*sum + bytes, *keys + 1);

@@ -85,6 +85,8 @@ pub(super) struct Rules {
     wasteful_since: Option<Duration>,
     /// The end of the last defragmentation, and how many in a row have brought little back.
     shrunk: Option<(Duration, u32)>,
+    /// The free bytes before it.
+    free_then: u64,
     /// Compactions since they were last not needed, and the time of the last one.
     compactions: (u32, Duration),
     alarm_since: Option<Duration>,
@@ -103,6 +105,7 @@ impl Rules {
             revisions: VecDeque::new(),
             wasteful_since: None,
             shrunk: None,
+            free_then: 0,
             compactions: (0, Duration::ZERO),
             alarm_since: None,
             alarms: VecDeque::new(),
@@ -148,7 +151,7 @@ impl Rules {
     pub(super) fn shrunk(&mut self, now: Duration, free: u64, freed: u64) {
         let vain = self.shrunk.map_or(0, |(_, vain)| vain);
         self.shrunk = Some((now, if freed < free / 2 { vain + 1 } else { 0 }));
-        self.wasteful_since = None;
+        (self.wasteful_since, self.free_then) = (None, free);
     }
 
     fn remember(&mut self, now: Duration, seen: Seen) {
@@ -164,6 +167,14 @@ impl Rules {
         }
         while (self.revisions.get(1)).is_some_and(|(at, _)| now - *at >= kept) {
             self.revisions.pop_front();
+        }
+        let freed = seen
+            .size
+            .saturating_sub(seen.in_use)
+            .saturating_sub(self.free_then);
+        // After a deletion, the next defragmentation has other pages to work on.
+        if self.reaches(freed, SHRINK_GAIN) {
+            self.shrunk = self.shrunk.map(|(at, _)| (at, 0));
         }
         self.alarms.retain(|at| now - *at < HOUR);
         if seen.has_alarm && self.alarm_since.is_none() {
@@ -185,7 +196,7 @@ impl Rules {
     }
 
     fn disarm(&self, now: Duration) -> Option<Step> {
-        let wait = doubled(CALM, self.alarms.len().saturating_sub(1) as u32);
+        let wait = doubled(CALM, self.alarms.len().saturating_sub(1) as u32).min(MINUTE);
         let is_due = self.limits.auto_defrag && now - self.calm_since? >= wait;
         is_due.then_some(Step::Disarm(now - self.alarm_since?))
     }

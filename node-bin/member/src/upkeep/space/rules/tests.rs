@@ -94,6 +94,9 @@ fn shrinks_that_bring_little_back_wait_twice_as_long_each_time() {
     assert_eq!(times.by_ref().take(4).collect::<Vec<_>>(), [0, 2, 6, 14]);
     let late: Vec<u64> = times.skip(10).take(2).collect();
     assert_eq!(late[1] - late[0], 3600);
+    seen.in_use = 10 * MB;
+    let step = rules.next(Duration::from_secs(late[1] + 1), seen);
+    assert_eq!(step, Some(Step::Shrink("near-quota")));
 }
 
 #[test]
@@ -135,7 +138,7 @@ fn the_alarm_ends_below_90_percent_and_later_each_time_within_an_hour() {
         let begun = member.now;
         member.run(100, |_, _| {})[0].0 - begun
     };
-    assert_eq!([0, 0, 0, 3600].map(&mut wait), [10, 20, 40, 10]);
+    assert_eq!([0, 0, 0, 0, 3600].map(&mut wait), [10, 20, 40, 60, 10]);
 }
 
 #[test]
