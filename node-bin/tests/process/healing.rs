@@ -71,7 +71,6 @@ fn id_of_last(member: &MemberProcess) -> u64 {
 
 /// Waits until the member has healed, and checks that it is one of three voters with equal data and no alarm.
 fn assert_heals(healed: &mut MemberProcess, other: &MemberProcess, old: u64) {
-    healed.until(JOINING);
     healed.until(HEALED);
     let members = listed(other);
     assert!(
