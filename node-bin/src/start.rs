@@ -29,7 +29,7 @@ use node_member::{
     auth::{Authentication, Tokens, passwords::Passwords},
     bootstrap::{
         boot::{self, Boot, BootError},
-        lost_data::{self, LostData},
+        lost_data,
     },
     error::ProposalResult,
     healing,
@@ -94,7 +94,7 @@ pub async fn start_on(
     let shares = ConnectionShares::current()?;
     starting::configuring(&config, config.member_dir().exists());
     let raft_thread = RaftThread::start(&network).map_err(StartError::Threads)?;
-    let listeners = raft_thread.bind(&config, network.accepted)?;
+    let mut listeners = raft_thread.bind(&config, network.accepted)?;
     let security = PeerSecurity::load(&config, &recorder, network.connector)?;
     let client_tls = tls::load(&config, Audience::Clients, &recorder)?;
     let tokens = Arc::new(Tokens::new(&config.auth_token, config.auth_token_ttl)?);
@@ -123,7 +123,8 @@ pub async fn start_on(
     } = boot::boot(&config, &options, &peers).await?;
     let metadata = log.metadata();
     let (id, cluster_id) = (metadata.node_id, metadata.cluster_id);
-    lost_data::check(&config, id).map_err(stays_down)?;
+    lost_data::check(&config, id)
+        .map_err(|lost| BootError::Log(DurableLogError::Lost(lost.to_string())))?;
     let founded_alone = lost_data::has_founded_alone(&log);
 
     let ended = Arc::new(watch::Sender::new(None));
@@ -134,13 +135,20 @@ pub async fn start_on(
     let ids = (id, cluster_id);
     starting::restored(&config, ids, &reader, opening.elapsed(), restarted);
     let data_version = versions::data_version_at_start(config.server_version, &reader.membership());
+    let mut outvoted = None;
     if restarted && config.features.enabled("InitialCorruptCheck") {
         let peers = PeerClient::new(client, Some(cluster_id));
         let checked = corruption::check_at_start(&peers, &reader, id, config.request_timeout());
         if let Err(error) = checked.await {
             tracing::error!(%error, "checkInitialHashKV failed");
-            let outvoted = healing::outvoted(&config, &peers, &reader, id).await;
-            return Err(outvoted.map_or(error.into(), stays_down));
+            if config.healing.is_some() {
+                outvoted = healing::outvoted(&peers, &reader, id).await;
+            }
+            if outvoted.is_none() {
+                return Err(error.into());
+            }
+            listeners.clients.clear();
+            listeners.client_http.clear();
         }
     }
     let ports = Ports {
@@ -214,6 +222,9 @@ pub async fn start_on(
     };
     let peers = (ports.raft_thread, &ports.security);
     running.spawn(ports.listeners, peers, raft.followups, console);
+    if let Some(reason) = outvoted {
+        running.end_once_confirmed(reason);
+    }
     if let Some(exporter) = exporter {
         tracing::info!("distributed tracing setup enabled");
         running
@@ -222,10 +233,6 @@ pub async fn start_on(
     }
     starting::serving(&config, id);
     Ok(running)
-}
-
-fn stays_down(lost: LostData) -> StartError {
-    BootError::Log(DurableLogError::Lost(lost.to_string())).into()
 }
 
 /// The raft node with its transport.

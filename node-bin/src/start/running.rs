@@ -6,6 +6,7 @@ use node_api::{client_urls::ClientUrls, local_client::LocalClient};
 use node_console::Console;
 use node_host::listen::Listeners;
 use node_member::{
+    backend::ServerBackend,
     bootstrap::lost_data,
     peer_port::PeerSecurity,
     prefix_limits::PrefixLimits,
@@ -22,13 +23,16 @@ use node_telemetry::metrics::Metrics;
 use tokio::{
     sync::{mpsc, watch},
     task::spawn_blocking,
-    time::timeout,
+    time::{sleep, timeout},
 };
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use transport_http::net::Accepted;
 
 /// Longest wait for the disk before a member that has lost its data ends.
 const RECORDING_MAX: Duration = Duration::from_secs(5);
+
+/// Pause after a read that no leader has answered.
+const CONFIRMATION_PAUSE: Duration = Duration::from_millis(500);
 
 /// A running member. A member that is only dropped keeps running.
 pub struct Running {
@@ -68,6 +72,11 @@ async fn failure_or_removal(member: &RunningMember, founded_alone: bool) -> Ende
             return Ended::Removed;
         }
     };
+    noted(member, loss).await
+}
+
+/// Leaves the note of lost data.
+async fn noted(member: &RunningMember, loss: String) -> Ended {
     let (config, id, reason) = (member.config.clone(), member.id(), loss.clone());
     let recording = spawn_blocking(move || lost_data::record(&config, id, reason).to_string());
     let recorded = timeout(RECORDING_MAX, recording).await;
@@ -120,6 +129,22 @@ impl Running {
                 report_end(&ended, Ended::Fatal(error.to_string()));
             }
         });
+    }
+
+    /// Ends a member whose data differs from a majority's, once a leader has accepted its log. Until then, it may be the
+    /// majority that has lost data.
+    pub(super) fn end_once_confirmed(&self, reason: String) {
+        tracing::warn!(
+            reason,
+            "healing: serving no client; waiting until a leader accepts this member's log"
+        );
+        let (member, stop) = (self.member.clone(), self.clients.stop.clone());
+        self.ends_with(stop.run_until_cancelled_owned(async move {
+            while member.linearizable().await.is_err() {
+                sleep(CONFIRMATION_PAUSE).await;
+            }
+            noted(&member, reason).await
+        }));
     }
 
     fn keep_space(&self) {

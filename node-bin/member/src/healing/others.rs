@@ -207,7 +207,13 @@ impl Others {
 
     pub(super) async fn clear_alarms(&self, seen: &Seen, of: MemberId) -> Result<(), String> {
         let alarms = self.change(seen, AlarmRequest::default()).await?.alarms;
-        for alarm in alarms.into_iter().filter(|alarm| alarm.member_id == of.0) {
+        let own = || alarms.iter().filter(|alarm| alarm.member_id == of.0);
+        // Go 3.5 stops enforcing both kinds when the last alarm of one ends, and would apply puts that others refuse.
+        if own().any(|own| alarms.iter().any(|other| other.alarm != own.alarm)) {
+            tracing::warn!(old_id = %of, "healing: the old member's alarms stay, because NOSPACE and CORRUPT are both on; `etcdctl alarm disarm` ends them");
+            return Ok(());
+        }
+        for alarm in own() {
             let request = AlarmRequest {
                 action: AlarmAction::Deactivate as i32,
                 member_id: alarm.member_id,

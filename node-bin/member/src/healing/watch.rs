@@ -3,13 +3,12 @@
 //! Invariant: only a majority of all voters, who agree, can show that this member's data is wrong. No alarm is raised or
 //! believed: a damaged leader would blame a sound follower.
 
-use std::{sync::Arc, time::Duration};
+use std::time::Duration;
 
 use futures_util::future::join_all;
 use kvstore::{
     Reader, membership::Member, mvcc::KeyValueHash, pb::etcdserverpb::MemberPromoteRequest,
 };
-use node_config::Config;
 use node_go::duration;
 use tokio::time::{Instant, sleep};
 use transport_core::MemberId;
@@ -22,10 +21,7 @@ use super::{
 };
 use crate::{
     backend::ServerBackend,
-    bootstrap::{
-        boot::blocking,
-        lost_data::{self, LostData},
-    },
+    bootstrap::{boot::blocking, lost_data},
     peers::peer_client::PeerClient,
     server::RunningMember,
 };
@@ -160,25 +156,15 @@ fn reason(revision: i64, voters: &[MemberId]) -> String {
     )
 }
 
-/// Call it when `InitialCorruptCheck` has failed, which does not show who is wrong. With `--self-heal`, it asks a majority.
-/// If that has other data, it leaves a note, and returns it.
-pub async fn outvoted(
-    config: &Arc<Config>,
-    peers: &PeerClient,
-    reader: &Reader,
-    id: MemberId,
-) -> Option<LostData> {
-    config.healing.as_ref()?;
+/// Call it when `InitialCorruptCheck` has failed, which does not show who is wrong. Returns the reason to heal, if a majority
+/// has other data.
+pub async fn outvoted(peers: &PeerClient, reader: &Reader, id: MemberId) -> Option<String> {
     let hashing = reader.clone();
     let (own, _) = blocking(move || hashing.hash_kv(0)).await.ok()?.ok()?;
-    let voters = Voters { peers, reader, id };
-    let Comparison::Differs(majority) = voters.compare_current(&own).await else {
-        return None;
-    };
-    let (config, reason) = (config.clone(), reason(own.revision, &majority));
-    blocking(move || lost_data::record(&config, id, reason))
-        .await
-        .ok()
+    match (Voters { peers, reader, id }).compare_current(&own).await {
+        Comparison::Differs(majority) => Some(reason(own.revision, &majority)),
+        Comparison::Equal | Comparison::Open => None,
+    }
 }
 
 async fn current_comparison(member: &RunningMember) -> (i64, Comparison) {

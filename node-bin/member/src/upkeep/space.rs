@@ -63,6 +63,8 @@ struct Keeper {
     /// Whether the own alarm was seen with a full file. Without that, a person has raised it. The file [`mark`] keeps this
     /// over a restart with a larger quota.
     was_full: bool,
+    /// When the file was last seen full, for as long as an alarm may follow from that.
+    full_at: Option<Instant>,
     /// When the log next names the alarms that this member does not clear.
     others_due: Option<Duration>,
     begun: Instant,
@@ -90,6 +92,7 @@ pub async fn keep(member: Arc<RunningMember>, recorder: SharedRecorder) {
         shrinking: None,
         company: Company::default(),
         was_full: mark(&member).exists(),
+        full_at: None,
         others_due: None,
         begun: Instant::now(),
         member,
@@ -124,7 +127,8 @@ impl Keeper {
             .is_full(reader.size().saturating_add(request_bytes))
             || (self.shrinking.as_ref()).is_some_and(|running| self.rules.is_near(running.size));
         self.end_shrinking(self.now());
-        self.follow_alarm(may_have_been_full).await;
+        self.remember_fullness(may_have_been_full).await;
+        self.follow_alarm().await;
         let may_compact = self.may_compact() && !self.is_corrupt();
         if may_compact && self.rules.may_fill_go(reader.size_in_use()) {
             self.company.ask(&member, self.now()).await;
@@ -185,11 +189,24 @@ impl Keeper {
         }
     }
 
+    /// The entry with the alarm can be applied after the file has shrunk, above all after a start.
+    async fn remember_fullness(&mut self, is_full: bool) {
+        let is_old = |at: Instant| at.elapsed() > 2 * self.member.config.request_timeout();
+        if is_full {
+            self.full_at = Some(Instant::now());
+        } else if self.full_at.is_some_and(is_old)
+            && self.member.linearizable().await.is_ok()
+            && !self.alarmed().contains(&self.member.id())
+        {
+            self.full_at = None;
+        }
+    }
+
     /// Sets or removes the mark.
-    async fn follow_alarm(&mut self, may_have_been_full: bool) {
+    async fn follow_alarm(&mut self) {
         let is_on = || self.alarmed().contains(&self.member.id());
         let was_full = match self.was_full {
-            false => is_on() && may_have_been_full,
+            false => is_on() && self.full_at.is_some(),
             // After a start, the entry with the alarm may not be applied yet.
             true => is_on() || self.member.linearizable().await.is_err() || is_on(),
         };

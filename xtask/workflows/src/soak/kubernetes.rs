@@ -9,7 +9,10 @@ use std::{
 use rcgen::KeyPair;
 use serde_json::json;
 
-use super::add_flags;
+use super::{
+    add_flags,
+    space::{COMPACTING, has_logged},
+};
 use crate::{
     certificates::Certificates,
     client::{Client, block_on},
@@ -128,7 +131,7 @@ impl ApiServer {
 fn frees_space(cluster: &mut Cluster, server: &Path, program: &Path, dir: &Path) -> Outcome {
     let flags = [
         format!("--etcd-servers={}", cluster.endpoints().join(",")),
-        "--etcd-compaction-interval=10s".into(),
+        "--etcd-compaction-interval=20s".into(),
     ];
     let api = ApiServer::start(program, dir, &flags)?;
     let client = Client::lazy(&cluster.members[0].client_url)?;
@@ -136,7 +139,7 @@ fn frees_space(cluster: &mut Cluster, server: &Path, program: &Path, dir: &Path)
         block_on(client.get("compact_rev_key"))?.ok_or("no compaction".into())
     })?;
     let refusal =
-        (0..1000).find_map(|count| api.update(&format!("{count:03} ").repeat(200_000)).err());
+        (0..1000).find_map(|count| api.update(&format!("{count:03} ").repeat(50_000)).err());
     if !refusal
         .as_ref()
         .is_some_and(|text| text.contains("database space exceeded"))
@@ -151,6 +154,11 @@ fn frees_space(cluster: &mut Cluster, server: &Path, program: &Path, dir: &Path)
     (0..3).try_for_each(|at| cluster.start(at))?;
     let begun = Instant::now();
     eventually(FREED_DEADLINE, || api.update("freed"))?;
+    let compactions = cluster
+        .members
+        .iter()
+        .map(|member| has_logged(member, COMPACTING));
+    compactions.reduce(Result::or).unwrap_or(Ok(()))?;
     println!(
         "a full cluster of Kubernetes takes writes again after {:.0?}",
         begun.elapsed()

@@ -33,6 +33,7 @@ const VALUE_BYTES: usize = 100_000;
 const PACE: Duration = Duration::from_millis(5);
 const KEPT: &str = "--auto-compaction-at-quota=4.5s";
 const FREED_DEADLINE: Duration = Duration::from_secs(30);
+pub(super) const COMPACTING: &str = "compacting to stay below the quota";
 const NO_SPACE: &str = "database space exceeded";
 
 pub(super) fn space(server: &Path) -> Outcome {
@@ -81,7 +82,7 @@ fn is_beside_go(cluster: &Cluster) -> bool {
     cluster.members[0].program != cluster.members[1].program
 }
 
-fn has_logged(member: &Member, text: &str) -> Outcome {
+pub(super) fn has_logged(member: &Member, text: &str) -> Outcome {
     match workspace::read(&member.log)?.contains(text) {
         true => Ok(()),
         false => Err(format!("{} has not logged {text:?}", member.name)),
@@ -100,7 +101,6 @@ fn kill_at(cluster: &mut Cluster, step: &str) -> Outcome {
 
 /// Overwrites 10 MB until 20 times the quota is written. No put may be refused.
 fn history(cluster: &mut Cluster) -> Outcome {
-    const COMPACTING: &str = "compacting to stay below the quota";
     let (client, value) = (
         Client::lazy(&cluster.members[1].client_url)?,
         vec![b'v'; VALUE_BYTES],
