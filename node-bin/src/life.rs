@@ -196,7 +196,7 @@ impl<N: Fn() -> PeerNetwork> Starts<N> {
         let tls = tls::load(&self.config, Audience::Clients, &Default::default());
         let port = (&self.config, tls.map_err(StartError::from)?);
         let (shown, stop) = ((healer.clone(), metrics.clone()), CancellationToken::new());
-        let probes = node_api::http::healing::serve(probed.collect(), port, shown, stop.clone());
+        let probes = node_api::healing_probes::serve(probed.collect(), port, shown, stop.clone());
         let preparing = async {
             let _stop = stop.drop_guard();
             healer.prepare(finding, listeners.peers).await

@@ -3,4 +3,3 @@
 pub(crate) mod access;
 pub mod endpoints;
 pub mod gateway;
-pub mod healing;

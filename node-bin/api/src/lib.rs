@@ -10,6 +10,7 @@
 pub mod client_port;
 pub mod client_urls;
 pub mod grpc;
+pub mod healing_probes;
 pub mod http;
 pub mod local_client;
 #[cfg(test)]
