@@ -33,7 +33,7 @@ use crate::{
     store::Stored,
 };
 
-/// What is known of one state of a file.
+/// The result of reading one state of a database file.
 pub struct Survey {
     remains: Remains,
     list: u64,
@@ -52,7 +52,7 @@ pub struct Survey {
     pub flaws: Vec<Flaw>,
 }
 
-/// What is wrong with a state.
+/// Damage in one state of a database file.
 #[derive(Clone, Debug)]
 pub enum Flaw {
     /// No meta names the state. It was found among the pages, and may be old or half written.

@@ -53,7 +53,7 @@ pub struct Gap {
     pub to: Option<Bytes>,
     /// The page.
     pub page: u64,
-    /// What is wrong with it.
+    /// Why the page is bad.
     pub reason: String,
 }
 

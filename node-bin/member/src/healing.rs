@@ -159,7 +159,7 @@ impl Healer {
         self.shown.lock().metrics = HealMetrics::register(recorder);
     }
 
-    /// What it does or waits for, for probes.
+    /// The current step of the healing, as text for probes.
     pub fn step(&self) -> String {
         self.shown.lock().text.clone()
     }

@@ -44,11 +44,11 @@ pub struct LogRemains {
     pub commit: u64,
     /// The records of snapshots.
     pub snapshots: Vec<WalSnapshot>,
-    /// What is wrong with the files.
+    /// Each flaw, with the path where it was found.
     pub flaws: Vec<(PathBuf, Flaw)>,
 }
 
-/// What is wrong with a segment.
+/// Damage in a segment.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Flaw {
     /// The segment before it is missing, or has lost its end.

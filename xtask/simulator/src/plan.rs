@@ -157,7 +157,7 @@ pub enum Fault {
     Damage(Part),
 }
 
-/// What is damaged.
+/// The part of a member's files that a fault damages.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Part {

@@ -108,7 +108,7 @@ pub(super) fn decide(old: MemberId, own: &Own, seen: &Seen, max_learners: usize)
     Verdict::Replace
 }
 
-/// What is missing for a majority of all voters that has one leader, without `old`.
+/// Returns why the healing must wait. `None` if a majority of all voters has one leader; `old` does not count.
 fn missing_majority(old: MemberId, seen: &Seen) -> Option<String> {
     let voters: Vec<_> = seen
         .members

@@ -32,7 +32,7 @@ pub(super) struct Evidence {
     pub bases: Vec<Base>,
     /// The `.snap` files that can be read, the oldest first.
     snapshots: Vec<Snapshot>,
-    /// What is wrong with whole files. The flaws of the log and of the bases are there.
+    /// Damage that concerns a whole file. The log and each base list their own flaws.
     pub findings: Vec<(PathBuf, String)>,
 }
 

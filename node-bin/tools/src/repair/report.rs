@@ -33,7 +33,7 @@ fn flaws(base: &Base) -> Vec<String> {
     flaws.chain(base.doubt.map(Into::into)).collect()
 }
 
-/// What is damaged.
+/// The part of the report that names the damage.
 pub(super) fn findings(evidence: &Evidence) -> String {
     let of_files = evidence.findings.iter().cloned();
     let of_log = evidence

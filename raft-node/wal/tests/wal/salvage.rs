@@ -1,4 +1,4 @@
-//! What is read of a damaged log.
+//! Tests of reading a damaged log.
 
 use std::sync::Arc;
 
