@@ -208,7 +208,8 @@ pub trait View: Send + Sync {
     /// Length in bytes of a database file that contains only this state.
     fn image_len(&self) -> u64;
 
-    /// Fills `buffer` with the bytes of that file from offset `at`. They must all lie within its length.
+    /// Fills `buffer` with the bytes of that file from offset `at`. They must all lie within its length. Its pages
+    /// are checked, and its free pages are zeros.
     fn read_image(&self, at: u64, buffer: &mut [u8]) -> Result<(), BackendError>;
 }
 

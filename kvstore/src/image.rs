@@ -12,7 +12,8 @@ use transport_core::raftpb::{Snapshot, SnapshotMetadata};
 
 use crate::{
     backend::{BackendError, View},
-    error::ImageError,
+    error::{FatalError, ImageError},
+    flush::Backlog,
     membership::Membership,
     metrics::StoreMetrics,
     position::Position,
@@ -53,12 +54,14 @@ pub struct Image {
     view: Arc<dyn View>,
     snapshot: Snapshot,
     began: Instant,
+    backlog: Arc<Backlog>,
     metrics: Arc<StoreMetrics>,
 }
 
 impl Image {
     pub(crate) fn new(
         view: Arc<dyn View>,
+        backlog: Arc<Backlog>,
         metrics: Arc<StoreMetrics>,
     ) -> Result<Image, ImageError> {
         let snapshot = snapshot_of(&*view)?;
@@ -67,6 +70,7 @@ impl Image {
             view,
             snapshot,
             began: Instant::now(),
+            backlog,
             metrics,
         })
     }
@@ -91,14 +95,23 @@ impl Image {
     }
 
     /// Reads the database file from offset `at`. Returns the number of bytes read, which is smaller than `buffer` only
-    /// at the end of the file.
+    /// at the end of the file. Free pages are zeros.
+    ///
+    /// # Errors
+    /// A damaged page is never returned. It also ends the store, through
+    /// [`StoreConfig::on_fatal`](crate::StoreConfig::on_fatal): a leader that went on could never help a member that lags.
     pub fn read(&self, at: u64, buffer: &mut [u8]) -> io::Result<usize> {
         let left = self.bytes().saturating_sub(at);
         let len = left.min(buffer.len() as u64) as usize;
         let read = self.view.read_image(at, &mut buffer[..len]);
         read.map(|()| len).map_err(|error| match error {
             BackendError::Io(error) => error,
-            other => io::Error::new(io::ErrorKind::InvalidData, other),
+            other => {
+                if let BackendError::Damaged(_) = other {
+                    self.backlog.report(FatalError::Read(other.to_string()));
+                }
+                io::Error::new(io::ErrorKind::InvalidData, other)
+            }
         })
     }
 

@@ -398,7 +398,9 @@ impl Reader {
 
     /// The state of the backend's last commit, to be sent to another member.
     pub fn image(&self) -> Result<Image, ImageError> {
-        Image::new(self.last_commit(), self.shared.metrics.clone())
+        let published = self.shared.load();
+        let view = published.state.keyspace.read_states.load().view.clone();
+        Image::new(view, published.backlog.clone(), self.shared.metrics.clone())
     }
 
     /// Begins to commit all published changes, and returns at once.

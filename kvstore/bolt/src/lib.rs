@@ -19,6 +19,7 @@ pub mod disk;
 mod file;
 #[doc(hidden)]
 pub mod files;
+mod image;
 mod meta;
 mod node;
 mod open;

@@ -1,6 +1,8 @@
 //! Pages that are being built: the elements of a leaf or branch are collected, packed and rendered.
 //!
-//! Our pages end with a marker and a CRC-32C of the bytes before, which bbolt ignores.
+//! Our pages end with a marker and a CRC-32C of the bytes before, which bbolt ignores. They also have a gap between their
+//! elements and their first key. The gap shows in the first 32 bytes, so a disk cannot lose it without the header. Flags
+//! cannot serve: bbolt refuses unknown flags of a page, and copies those of a row into its own pages.
 //!
 //! Invariant: the elements of a node ascend. A [`Packer`] returns a branch with a single child only if it got no other.
 
@@ -10,6 +12,8 @@ use super::{BRANCH, ELEMENT, IS_BUCKET, LEAF, PAGE_HEADER};
 pub(super) const TRAILER: usize = 8;
 /// Shows that a checksum follows. In pages of Go, these bytes are zeros or part of a row.
 pub(super) const MARKER: u32 = u32::from_le_bytes(*b"c32c");
+/// Bytes between the elements and the first key of a page with a checksum. bbolt reads over a gap, and never writes one.
+pub(super) const GAP: usize = 1;
 
 /// Most pages of a wide leaf. Large rows are packed into wide leaves, because they would waste much of a single page.
 const WIDE_PAGES: usize = 4;
@@ -68,7 +72,7 @@ impl Node {
 
     /// Number of pages of `page_size` that the node needs.
     pub(crate) fn pages(&self, page_size: usize) -> usize {
-        (self.bytes() + TRAILER).div_ceil(page_size)
+        (self.bytes() + GAP + TRAILER).div_ceil(page_size)
     }
 
     pub(crate) fn is_branch(&self) -> bool {
@@ -132,15 +136,22 @@ impl Node {
         rest
     }
 
+    /// The page of an inline bucket. The checksum of the page around it covers it.
+    pub(crate) fn render_inline(&self) -> Vec<u8> {
+        let mut image = Vec::new();
+        self.render(0, 0, 0, &mut image);
+        image
+    }
+
     /// Appends the rendered page to `out`, without padding. A node without elements is a leaf.
-    pub(crate) fn render(&self, number: u64, overflow: usize, out: &mut Vec<u8>) {
+    fn render(&self, number: u64, overflow: usize, gap: usize, out: &mut Vec<u8>) {
         let kind = if self.is_branch() { BRANCH } else { LEAF };
         // The packer limits both numbers.
         header(out, number, kind, self.len() as u16, overflow as u32);
         let elements = self.len() * ELEMENT;
         for (place, head) in self.heads.iter().enumerate() {
             // Offsets are relative to the element itself.
-            let distance = (elements - place * ELEMENT + head.at) as u32;
+            let distance = (elements - place * ELEMENT + gap + head.at) as u32;
             let (key_len, value_len) = (head.key_len as u32, head.value_len as u32);
             let fields = match head.kind {
                 Kind::Row => [0, distance, key_len, value_len],
@@ -151,13 +162,14 @@ impl Node {
                 out.extend(field.to_le_bytes());
             }
         }
+        out.resize(out.len() + gap, 0);
         out.extend_from_slice(&self.data);
     }
 
     /// Appends the rendered page to `out`, padded to whole pages and with its checksum.
     pub(crate) fn render_pages(&self, number: u64, page_size: usize, out: &mut Vec<u8>) {
         let (start, pages) = (out.len(), self.pages(page_size));
-        self.render(number, pages - 1, out);
+        self.render(number, pages - 1, GAP, out);
         out.resize(start + pages * page_size - TRAILER, 0);
         out.extend(MARKER.to_le_bytes());
         let crc = crc32c::crc32c(&out[start..]);
@@ -212,10 +224,10 @@ impl Packer {
         if node.len() == usize::from(u16::MAX) - 1 {
             return false;
         }
-        let bytes = node.bytes() + ELEMENT + element.key.len() + element.value.len() + TRAILER;
-        let average = (bytes - PAGE_HEADER - TRAILER) / (node.len() + 1);
+        let bytes = node.bytes() + ELEMENT + element.key.len() + element.value.len();
+        let average = (bytes - PAGE_HEADER) / (node.len() + 1);
         let is_wide = wide && is_leaf && average * WIDE_SHARE > self.page_size;
-        bytes <= self.page_size * if is_wide { WIDE_PAGES } else { 1 }
+        bytes + GAP + TRAILER <= self.page_size * if is_wide { WIDE_PAGES } else { 1 }
     }
 
     /// The remaining nodes, at most two. They are balanced, unless `grows` says that more rows will soon follow the

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use super::{
     BRANCH, BoltError, ELEMENT, IS_BUCKET, KEY_BYTES_MAX, LEAF, PAGE_HEADER, VALUE_BYTES_MAX,
     damaged,
-    node::{Element, Kind, MARKER, TRAILER},
+    node::{Element, GAP, Kind, MARKER, TRAILER},
     u16_at, u32_at, u64_at,
 };
 
@@ -98,13 +98,18 @@ impl Page {
         page.checked()
     }
 
-    /// Checks the checksum. Go's pages have none, nor have pages whose rows fill them to the end.
+    /// Checks the checksum. Go's pages have none. Earlier versions of this crate wrote the marker without the gap.
     fn check_sum(&self) -> Result<(), BoltError> {
         let Some(at) = self.bytes.len().checked_sub(TRAILER) else {
             return Ok(());
         };
-        if u32_at(&self.bytes, at) != Some(MARKER) || self.used() > at {
-            return Ok(());
+        let has_gap =
+            self.count > 0 && self.extent(0).0 == PAGE_HEADER + self.count * ELEMENT + GAP;
+        let has_marker = u32_at(&self.bytes, at) == Some(MARKER) && self.used() <= at;
+        match (has_gap, has_marker) {
+            (false, false) => return Ok(()),
+            (true, false) => return Err(damaged(self.number, "its checksum is missing")),
+            (_, true) => {}
         }
         let (content, sum) = self.bytes.split_at(self.bytes.len() - 4);
         if u32_at(sum, 0) != Some(crc32c::crc32c(content)) {

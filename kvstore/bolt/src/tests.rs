@@ -3,6 +3,7 @@
 mod crashes;
 mod damage;
 mod engine;
+mod images;
 mod simulated;
 
 use std::ops::{Bound, ControlFlow};
@@ -60,15 +61,43 @@ fn write_all(buckets: &Buckets) -> Vec<u8> {
         .map(|(name, rows)| (&name[..], rows.iter().map(put).collect()))
         .collect();
     database.commit(&changes).unwrap();
-    let view = database.view();
+    let mut file = image_of(&database.view());
+    each_page(&mut file, |page| {
+        close_gap(page);
+        let trailer = page.len() - node::TRAILER;
+        page[trailer..].fill(0);
+    });
+    file
+}
+
+fn image_of(view: &FileView) -> Vec<u8> {
     let mut file = vec![0; view.image_len() as usize];
     view.read_image(0, &mut file).unwrap();
-    for page in file.chunks_mut(4096) {
-        if u32_at(page, 4088) == Some(node::MARKER) {
-            page[4088..].fill(0);
+    file
+}
+
+/// Visits the leaves and branches of an image, each with its overflow pages.
+fn each_page(image: &mut [u8], mut visit: impl FnMut(&mut [u8])) {
+    let mut rest = &mut image[2 * 4096..];
+    while let Some(overflow) = u32_at(rest, 12) {
+        let page;
+        (page, rest) = rest.split_at_mut((1 + overflow as usize) * 4096);
+        if u16_at(page, 8) != Some(0) {
+            visit(page);
         }
     }
-    file
+}
+
+/// Moves the rows of one of our pages to where Go has them.
+fn close_gap(page: &mut [u8]) {
+    let rows = PAGE_HEADER + usize::from(u16_at(page, 10).unwrap()) * ELEMENT;
+    let field = if u16_at(page, 8) == Some(LEAF) { 4 } else { 0 };
+    for at in (PAGE_HEADER + field..rows).step_by(ELEMENT) {
+        let distance = u32_at(page, at).unwrap() - node::GAP as u32;
+        page[at..at + 4].copy_from_slice(&distance.to_le_bytes());
+    }
+    let trailer = page.len() - node::TRAILER;
+    page[rows..trailer].rotate_left(node::GAP);
 }
 
 fn names(buckets: &Buckets) -> Vec<String> {

@@ -47,9 +47,7 @@ pub(super) enum Root {
 impl Root {
     /// The root of a bucket that has only the rows of `leaf`.
     pub(crate) fn inline(leaf: &Node) -> Result<Root, BoltError> {
-        let mut image = Vec::new();
-        leaf.render(0, 0, &mut image);
-        Page::inline(0, image.into()).map(Root::Inline)
+        Page::inline(0, leaf.render_inline().into()).map(Root::Inline)
     }
 }
 

@@ -3,7 +3,6 @@
 //! Invariant: no page of a state is overwritten while a view of it lives.
 
 use std::{
-    io,
     ops::{Bound, ControlFlow},
     path::Path,
     sync::Arc,
@@ -15,6 +14,7 @@ use super::{
     BoltError, Visit, damaged,
     disk::{DatabaseFile, Disk},
     file::{DEPTH_MAX, Leaves, PageFile},
+    image::Image,
     meta::meta,
     open,
     page::Page,
@@ -27,6 +27,7 @@ pub struct FileView {
     file: Arc<PageFile>,
     readers: Arc<Readers>,
     state: Arc<State>,
+    image: Image,
 }
 
 impl Drop for FileView {
@@ -62,6 +63,7 @@ impl FileView {
             file,
             readers,
             state,
+            image: Image::default(),
         }
     }
 
@@ -131,8 +133,11 @@ impl FileView {
         self.state.high_water * self.file.page_size as u64
     }
 
-    /// Fills `buffer` from offset `at` of a file that contains only this state. The content of its free pages is
-    /// undefined.
+    /// Fills `buffer` from offset `at` of a file that contains only this state. Its free pages are zeros, so it holds no
+    /// row of another state.
+    ///
+    /// # Errors
+    /// [`BoltError::Damaged`] if a page that the buffer touches fails its checks.
     pub fn read_image(&self, at: u64, buffer: &mut [u8]) -> Result<(), BoltError> {
         let page_size = self.file.page_size;
         let metas = 2 * page_size as u64;
@@ -147,18 +152,8 @@ impl FileView {
         if rest.is_empty() {
             return Ok(());
         }
-        let at = at + head as u64;
-        loop {
-            // The file may have been truncated since. There were only free pages after its end.
-            let len = self.file.disk.size()?.saturating_sub(at);
-            let there = len.min(rest.len() as u64) as usize;
-            rest[there..].fill(0);
-            match self.file.disk.read(at, &mut rest[..there]) {
-                // It was truncated after `size` was read: try again.
-                Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => {}
-                read => return Ok(read?),
-            }
-        }
+        self.image
+            .read(&self.file, &self.state, at + head as u64, rest)
     }
 }
 

@@ -73,6 +73,8 @@ struct State {
     compactions: VecDeque<Job>,
     /// Called when the defragmentation ends.
     defragmenting: Vec<OnDefragmented>,
+    /// Damage that a reader has found. The flush thread ends with it.
+    reported: Option<FatalError>,
     failed: Option<FatalError>,
 }
 
@@ -90,6 +92,7 @@ enum Action {
 pub(super) enum Work {
     Commit(Pending),
     Defragment,
+    Fail(FatalError),
 }
 
 /// Changes on their way from apply and compaction to the flush thread.
@@ -254,6 +257,12 @@ impl Backlog {
         self.progress.notify_all();
     }
 
+    /// Makes the flush thread end with this error. After the backlog is closed, that has no effect.
+    pub(crate) fn report(&self, error: FatalError) {
+        self.state.lock().reported.get_or_insert(error);
+        self.work.notify_one();
+    }
+
     /// Returns the error that stopped a thread, if any.
     pub(crate) fn check(&self) -> Result<(), FatalError> {
         self.state.lock().check()
@@ -266,6 +275,9 @@ impl Backlog {
     pub(super) fn next(&self, config: &StoreConfig, rest_until: Instant) -> Option<Work> {
         let mut state = self.state.lock();
         loop {
+            if let Some(error) = state.reported.take() {
+                return Some(Work::Fail(error));
+            }
             let now = Instant::now();
             let action = state.decide(now, config, rest_until, self.is_closing());
             state.working_since =

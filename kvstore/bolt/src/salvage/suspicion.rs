@@ -1,7 +1,7 @@
 //! Signs of damage in a page without a checksum.
 //!
 //! Only the first page of a long leaf has a header. If a later one is lost, the leaf still parses, with other bytes in a
-//! value. That also hits our own leaves: their last page has the marker which says that there is a checksum.
+//! value. That hits Go's leaves, and those of earlier versions of this crate, which lose their checksum with their last page.
 
 use crate::{
     BRANCH, FREELIST, LEAF, META_PAGE,

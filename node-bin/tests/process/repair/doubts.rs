@@ -13,10 +13,21 @@ fn unchecked(sound: &Files, change: impl Fn(&mut [u8])) -> Files {
         let end = (page + 1 + usize::from(db[page * PAGE + 12])) * PAGE;
         if db[end - 8..end - 4] == *b"c32c" {
             db[end - 8..end].fill(0);
+            close_gap(&mut db[page * PAGE..end]);
             change(&mut db[page * PAGE..end]);
         }
     }
     files
+}
+
+/// Removes the byte before the first key of a leaf, which says that the leaf has a checksum.
+fn close_gap(leaf: &mut [u8]) {
+    let rows = 16 + 16 * usize::from(u16::from_le_bytes([leaf[10], leaf[11]]));
+    for element in leaf[16..rows].chunks_mut(16) {
+        let distance = element[4..].first_chunk_mut().unwrap();
+        *distance = (u32::from_le_bytes(*distance) - 1).to_le_bytes();
+    }
+    leaf[rows..].rotate_left(1);
 }
 
 /// Changes the byte that lies `offset` after the beginning of each such text.

@@ -1,0 +1,183 @@
+//! Reads one state as a file of its own, for backups and for snapshots to other members.
+//!
+//! The branches say where the pages of the state begin. The leaves are read only once, in the order of the file.
+//!
+//! Invariant: each byte after the metas belongs to a page of the state that has passed its checks, or is zero.
+
+use std::{collections::VecDeque, io, sync::OnceLock};
+
+use bytes::Bytes;
+use parking_lot::Mutex;
+
+use super::{
+    BoltError, PAGE_HEADER, damaged,
+    file::{DEPTH_MAX, PageFile},
+    page::{Header, Page},
+    state::State,
+    tree::Root,
+};
+
+/// Most pages that are kept between two reads. Each reader of the image needs one.
+const UNFINISHED_MAX: usize = 4;
+
+/// What the reads of one state's image share.
+#[derive(Default)]
+pub(super) struct Image {
+    /// Ascending. They take a 512th of the file at most.
+    starts: OnceLock<Vec<Start>>,
+    /// Pages that go on after the end of a read. Without them, a long leaf would be checked again for each piece.
+    unfinished: Mutex<VecDeque<Page>>,
+}
+
+/// The number of a leaf or branch, followed by 16 bits of a hash of its first key. A write that the disk has lost leaves an
+/// older page with a valid checksum, and only that key shows it.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Start(u64);
+
+impl Start {
+    fn new(number: u64, first_key: &[u8]) -> Start {
+        Start(number << 16 | u64::from(crc32c::crc32c(first_key) as u16))
+    }
+
+    fn of(page: &Page) -> Start {
+        Start::new(page.number, if page.len() > 0 { page.key(0) } else { &[] })
+    }
+
+    fn number(self) -> u64 {
+        self.0 >> 16
+    }
+}
+
+impl Image {
+    /// Fills `buffer` from offset `at`, which lies after the metas.
+    pub(crate) fn read(
+        &self,
+        file: &PageFile,
+        state: &State,
+        at: u64,
+        buffer: &mut [u8],
+    ) -> Result<(), BoltError> {
+        let starts = match self.starts.get() {
+            Some(starts) => starts,
+            None => {
+                let found = starts(file, state)?;
+                self.starts.get_or_init(|| found)
+            }
+        };
+        read_or_zeros(file, at, buffer)?;
+        let (page_size, end) = (file.page_size as u64, at + buffer.len() as u64);
+        let offset = |start: &Start| start.number() * page_size;
+        // The last page that begins before the buffer may reach into it.
+        let first = starts.partition_point(|start| offset(start) < at);
+        let starts = starts[first.saturating_sub(1)..].iter();
+        let mut checked = 0;
+        for start in starts.take_while(|start| offset(start) < end) {
+            let (number, from) = (start.number(), offset(start));
+            let within = from.checked_sub(at).map(|place| &buffer[place as usize..]);
+            let mut header = [0; PAGE_HEADER];
+            match within.and_then(<[u8]>::first_chunk) {
+                Some(read) => header = *read,
+                None => read_or_zeros(file, from, &mut header)?,
+            }
+            let header = Header::parse(number, &header, file.page_size, state.high_water)?;
+            let len = header.pages * page_size;
+            if from + len <= at {
+                continue;
+            }
+            let page = match within.and_then(|within| within.get(..len as usize)) {
+                Some(whole) => Page::parse(number, header, Bytes::copy_from_slice(whole))?,
+                None => self.load(file, state, number, from + len > end)?,
+            };
+            if Start::of(&page) != *start {
+                let reason = "its first key differs from the one in its branch";
+                return Err(damaged(number, reason));
+            }
+            let place = from.saturating_sub(at) as usize;
+            let free = buffer.get_mut(checked..place);
+            free.ok_or(damaged(number, "it is used twice"))?.fill(0);
+            let bytes = page.as_ref().get(at.saturating_sub(from) as usize..);
+            let bytes = bytes.ok_or(damaged(number, "it has changed"))?;
+            checked = buffer.len().min(place + bytes.len());
+            buffer[place..checked].copy_from_slice(&bytes[..checked - place]);
+        }
+        buffer[checked..].fill(0);
+        Ok(())
+    }
+
+    /// Reads a page that lies only partly within a buffer. `goes_on` says that the next read needs it, too.
+    fn load(
+        &self,
+        file: &PageFile,
+        state: &State,
+        number: u64,
+        goes_on: bool,
+    ) -> Result<Page, BoltError> {
+        let kept = {
+            let mut unfinished = self.unfinished.lock();
+            let place = unfinished.iter().position(|page| page.number == number);
+            place.and_then(|place| unfinished.remove(place))
+        };
+        let page = kept.map_or_else(|| file.load(number, state.high_water), Ok)?;
+        if goes_on {
+            let mut unfinished = self.unfinished.lock();
+            unfinished.push_front(page.clone());
+            unfinished.truncate(UNFINISHED_MAX);
+        }
+        Ok(page)
+    }
+}
+
+/// Finds all leaves and branches of a state. It reads the branches, and one leaf of each tree.
+fn starts(file: &PageFile, state: &State) -> Result<Vec<Start>, BoltError> {
+    let roots = state.buckets.iter().filter_map(|bucket| match bucket.root {
+        Root::Tree(root) => Some(root),
+        Root::Inline(_) => None,
+    });
+    let mut starts = Vec::new();
+    for root in roots.chain([state.list]) {
+        let page = file.page(root, state.high_water)?;
+        starts.push(Start::of(&page));
+        let mut level = starts.len() - 1..starts.len();
+        for depth in 0.. {
+            let load = |start: Start| file.page(start.number(), state.high_water);
+            if load(starts[level.start])?.is_leaf {
+                break;
+            }
+            for place in level.clone() {
+                let branch = load(starts[place])?;
+                let is_endless = depth == DEPTH_MAX || starts.len() as u64 > state.high_water;
+                if branch.is_leaf || branch.len() == 0 || is_endless {
+                    return Err(damaged(branch.number, "it does not belong at its depth"));
+                }
+                for place in 0..branch.len() {
+                    let child = branch.child(place);
+                    if !(2..state.high_water).contains(&child) {
+                        return Err(damaged(child, "the page does not exist"));
+                    }
+                    starts.push(Start::new(child, branch.key(place)));
+                }
+            }
+            level = level.end..starts.len();
+        }
+    }
+    starts.sort_unstable();
+    starts.shrink_to_fit();
+    Ok(starts)
+}
+
+/// Reads from the file. It may have been truncated since the state was the newest; only free pages were after its end.
+fn read_or_zeros(file: &PageFile, at: u64, buffer: &mut [u8]) -> io::Result<()> {
+    loop {
+        let len = file.disk.size()?.saturating_sub(at);
+        let (there, after) = buffer.split_at_mut(len.min(buffer.len() as u64) as usize);
+        after.fill(0);
+        if there.is_empty() {
+            return Ok(());
+        }
+        match file.disk.read(at, there) {
+            // It was truncated after `size` was read: try again.
+            Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => {}
+            read => return read,
+        }
+    }
+}
