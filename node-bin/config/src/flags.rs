@@ -10,7 +10,7 @@ use super::value::Kind;
 pub enum Effect {
     /// It takes effect.
     Used,
-    /// It is accepted but has no effect, for this reason.
+    /// It is accepted but has no effect, for this reason. Not for a flag that promises security or consistency.
     Ignored(&'static str),
     /// Only a member that has its data accepts it, without effect. The reason is for a new member.
     Refused(&'static str),

@@ -26,6 +26,7 @@ pub mod space;
 pub mod srv;
 mod table;
 mod tls;
+mod unused;
 mod validate;
 mod value;
 pub mod version;

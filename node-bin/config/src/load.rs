@@ -1,6 +1,9 @@
 //! From the command line, the environment or a file to a [`Config`].
 
-use super::{Config, LoadError, Note, advice, command_line, environment, file, help, validate};
+use super::{
+    Config, LoadError, Note, advice, command_line, environment, file, help, settings::Settings,
+    table::flags, validate,
+};
 
 /// Result of reading a command line.
 #[derive(Debug)]
@@ -51,6 +54,7 @@ pub fn load(
         let (read, more) = file::read(path.as_ref())?;
         notes.push(Note::FileUsed(path.into()));
         notes.extend(more);
+        notes.extend(replaced_by_file(&settings, variables));
         settings = read;
         false
     };
@@ -66,6 +70,19 @@ pub fn load(
         Err(LoadError::Invalid(message)) => Err(LoadError::Invalid(settings.locate(message))),
         Err(other) => Err(other),
     }
+}
+
+/// Reports the flags and variables that are given beside a configuration file.
+fn replaced_by_file(line: &Settings, variables: &[(String, String)]) -> impl Iterator<Item = Note> {
+    let is_set = |variable: String| {
+        (variables.iter()).any(|(name, text)| *name == variable && !text.is_empty())
+    };
+    let settings = flags().filter(|flag| !["config-file", "version"].contains(&flag.name));
+    let given = settings.filter(move |flag| line.is_given(flag.name) || is_set(flag.variable()));
+    given.map(|flag| Note::Ignored {
+        name: flag.name,
+        reason: "--config-file replaces all flags and variables",
+    })
 }
 
 /// Builds the configuration of an embedded member. Unlike the server, it has no URLs by default.

@@ -199,8 +199,7 @@ impl Settings {
             let (Effect::Ignored(reason) | Effect::Refused(reason)) = flag.effect else {
                 continue;
             };
-            let given = self.given.get(flag.name);
-            if given.is_some_and(|value| value.is_null() || *value != default_of(flag)) {
+            if self.is_changed(flag) {
                 let name = flag.name;
                 notes.push(Note::Ignored { name, reason });
             }
@@ -211,6 +210,16 @@ impl Settings {
     /// Whether a setting was given.
     pub(crate) fn is_given(&self, name: &str) -> bool {
         self.given.contains_key(name)
+    }
+
+    /// Whether a setting was given with a value that is neither its default nor empty.
+    pub(crate) fn is_changed(&self, flag: &Flag) -> bool {
+        match self.given.get(flag.name) {
+            None => false,
+            Some(Value::Null) => flag.kind == Kind::Anything,
+            Some(Value::Array(words)) if words.is_empty() => false,
+            Some(value) => *value != "" && *value != default_of(flag),
+        }
     }
 
     /// The given value, or the default from the table.

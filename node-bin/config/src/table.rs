@@ -58,7 +58,7 @@ pub(crate) const SECTIONS: &[(&str, &[Flag])] = &[
         flag("max-wals", Uint, "5", Used,
             "Number of log files to keep; 0 for all.").logged(),
         flag("memory-mlock", Bool, "", Ignored("memory is never locked"),
-            "Keep the memory of this process from being swapped out."),
+            "Keep the pages of the database in memory, for faster reads."),
         flag("quota-backend-bytes", Int, "0", Used,
             "Largest size of the database in bytes; 0 for 2 GiB, a negative number for no limit."),
         flag("quota-prefix", List, "", Used,

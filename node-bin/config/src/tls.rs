@@ -2,7 +2,7 @@
 //! `configureClientListeners` and `createMetricsListener`).
 //!
 //! Invariant: every https URL to listen on has a certificate. The files are read later, those for clients only if there
-//! is such a URL.
+//! is such a URL. A flag that restricts who may connect to such a URL does so, or is refused.
 
 use transport_http::tls::{TlsError, TlsSettings, TlsVersion};
 
@@ -32,6 +32,11 @@ impl TlsConfig {
         !self.settings.is_empty() || self.auto
     }
 
+    /// Whether the flags ask callers for a certificate.
+    pub(crate) fn demands_certificates(&self) -> bool {
+        self.settings.client_cert_auth || self.settings.trusted_ca_file.is_some()
+    }
+
     /// Whether TLS is used at all. A CA file alone is enough to dial https URLs of other members.
     pub fn is_wanted(&self) -> bool {
         self.has_certificate() || self.settings.trusted_ca_file.is_some()
@@ -57,6 +62,9 @@ pub(super) fn read_peers(
             "cannot listen on TLS for {}: KeyFile and CertFile are not presented",
             url.address()
         ));
+    }
+    if is_any_secure([listen]) {
+        check_restrictions(&tls, ["peer-", "peer-"])?;
     }
     warn_of_plain(&tls, listen, Audience::Peers, notes);
     Ok(tls)
@@ -106,7 +114,37 @@ pub(super) fn read_clients(
             "client TLS key/cert (--cert-file, --key-file) must be provided for metrics secure url",
         );
     }
+    check_restrictions(&tls, ["", "client-"])?;
     Ok(tls)
+}
+
+/// Refuses a restriction of a TLS port that would not be enforced. Go's server starts, and lets everybody in. The
+/// prefixes are those of [`read`].
+fn check_restrictions(tls: &TlsConfig, [own, clients]: [&str; 2]) -> Result<(), LoadError> {
+    let given = &tls.settings;
+    let flag = if given.client_cert_auth {
+        format!("--{own}client-cert-auth")
+    } else if given.trusted_ca_file.is_some() {
+        format!("--{own}trusted-ca-file")
+    } else if !given.allowed_cns.is_empty() {
+        format!("--{clients}cert-allowed-cn")
+    } else if !given.allowed_hostnames.is_empty() {
+        format!("--{clients}cert-allowed-hostname")
+    } else {
+        return Ok(());
+    };
+    if tls.auto {
+        return invalid(format!(
+            "{flag} would keep nobody out, because --{own}auto-tls verifies no certificate; give --{own}cert-file and \
+             --{own}key-file instead, or remove {flag}"
+        ));
+    }
+    if !tls.demands_certificates() {
+        return invalid(format!(
+            "{flag} would keep nobody out, because callers need no certificate; add --{own}trusted-ca-file, or remove {flag}"
+        ));
+    }
+    Ok(())
 }
 
 fn is_any_secure<const N: usize>(urls: [&Vec<Url>; N]) -> bool {

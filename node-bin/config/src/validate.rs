@@ -153,6 +153,7 @@ pub(super) fn build(
     config.peer_tls = tls::read_peers(settings, &config, notes)?;
     config.client_tls = tls::read_clients(settings, &config, notes)?;
     config.healing = super::healing::read(settings, &config.client_tls)?;
+    super::unused::report(settings, &config, notes);
     fill_in_defaults(&mut config, notes, default_host);
     Ok(config)
 }

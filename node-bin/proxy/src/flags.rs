@@ -1,7 +1,13 @@
-//! The flags of `grpc-proxy` that its port for clients shares with a member, and those without effect.
+//! The flags of `grpc-proxy` that its port for clients shares with a member, and those that it does not implement.
+//!
+//! Invariant: such a flag is logged or refused, unless it has its default.
 
 use clap::{Arg, ArgMatches, Args, Command, Error, FromArgMatches};
-use node_config::{Config, LoadError, help};
+use node_config::{Config, Note, features::parse_bool, help};
+use node_telemetry::log;
+
+use self::Verdict::{Ignored, Refused};
+use crate::ProxyError;
 
 /// Flags of a member with the same meaning.
 const SHARED: [&str; 12] = [
@@ -18,39 +24,116 @@ const SHARED: [&str; 12] = [
     "grpc-keepalive-interval",
     "grpc-keepalive-timeout",
 ];
-/// Flags that need not do anything here: they tune a cache, limits or logs that this proxy does not have.
-const IGNORED: [&str; 2] = ["max-send-bytes", "experimental-leasing-prefix"];
-const IGNORED_SWITCHES: [&str; 4] = [
-    "permit-without-stream",
-    "enable-pprof",
-    "experimental-serializable-ordering",
-    "experimental-enable-grpc-logging",
+
+/// What becomes of a flag that this proxy does not implement.
+#[derive(Clone, Copy)]
+enum Verdict {
+    /// It tunes a limit or a log that this proxy does not have. The log gives this reason.
+    Ignored(&'static str),
+    /// It promises security or consistency. The error gives this cause and way out.
+    Refused(&'static str),
+}
+
+/// The flags of Go's proxy that this one does not implement, with their defaults. A switch has the default `false`.
+const MISSING: [(&str, &str, Verdict); 6] = [
+    (
+        "max-send-bytes",
+        "1572864",
+        Ignored("the members limit the size of requests"),
+    ),
+    (
+        "permit-without-stream",
+        "false",
+        Ignored("a member is pinged only during calls"),
+    ),
+    (
+        "enable-pprof",
+        "false",
+        Ignored("the proxy has no profiles"),
+    ),
+    (
+        "experimental-enable-grpc-logging",
+        "false",
+        Ignored("the proxy logs no calls"),
+    ),
+    (
+        "experimental-leasing-prefix",
+        "",
+        Refused(
+            "writes through this proxy would not revoke what other proxies have cached, so those would serve stale reads; \
+             remove the flag from all proxies of the cluster first",
+        ),
+    ),
+    (
+        "experimental-serializable-ordering",
+        "false",
+        Refused(
+            "a serializable read could return an older revision than the one before it; remove the flag, and use \
+             linearizable reads where the order matters",
+        ),
+    ),
 ];
 
-/// The given flags of [`SHARED`], as a member's command line has them.
-pub(crate) struct MemberFlags(Vec<String>);
+/// The given flags of [`SHARED`] and [`MISSING`].
+pub(crate) struct MemberFlags {
+    shared: Vec<(&'static str, String)>,
+    /// Only those that are not at their default.
+    missing: Vec<(&'static str, Verdict)>,
+}
 
 impl MemberFlags {
     /// Whether a certificate or a key is given.
     pub(crate) fn has_certificate(&self) -> bool {
-        let mut given = self.0.iter();
-        given.any(|flag| flag.starts_with("--cert-file=") || flag.starts_with("--key-file="))
+        (self.shared.iter()).any(|(name, _)| ["cert-file", "key-file"].contains(name))
     }
 
-    /// The configuration of a member with these flags and `more`.
-    pub(crate) fn config(&self, more: &[String]) -> Result<Config, LoadError> {
-        let flags: Vec<&str> = self.0.iter().chain(more).map(String::as_str).collect();
-        Config::from_flags(&flags)
+    /// The configuration of a member with these flags and `more`. Logs the flags that have no effect.
+    pub(crate) fn config(&self, more: &[String]) -> Result<Config, ProxyError> {
+        let refuse = |text: String| Err(ProxyError::Flag(text));
+        for &(name, verdict) in &self.missing {
+            match verdict {
+                Ignored(reason) => ignore(name, reason),
+                Refused(cause) => return refuse(format!("--{name} is not supported: {cause}")),
+            }
+        }
+        let is_authority =
+            |(name, file): &(_, String)| *name == "trusted-ca-file" && !file.is_empty();
+        if self.shared.iter().any(is_authority) && !self.has_certificate() {
+            let text = "--trusted-ca-file would keep nobody out without a certificate for the proxy; add --cert-file \
+                        and --key-file. It is --cacert that verifies the members";
+            return refuse(text.into());
+        }
+        let shared = (self.shared.iter()).map(|(name, value)| format!("--{name}={value}"));
+        let flags: Vec<String> = shared.chain(more.iter().cloned()).collect();
+        let mut notes = Vec::new();
+        let config = node_config::embedded(&flags, &mut notes);
+        let config = config.map_err(|error| ProxyError::Flag(error.to_string()))?;
+        notes.retain(|note| !matches!(note, Note::SharedPort | Note::DefaultName(_)));
+        notes.iter().for_each(log::note);
+        Ok(config)
     }
+}
+
+/// Logs that a flag has no effect, as a member does.
+pub(crate) fn ignore(name: &'static str, reason: &'static str) {
+    log::note(&Note::Ignored { name, reason });
 }
 
 impl FromArgMatches for MemberFlags {
     fn from_arg_matches(matches: &ArgMatches) -> Result<Self, Error> {
-        let given = SHARED.iter().filter_map(|name| {
-            let value = matches.get_one::<String>(name)?;
-            Some(format!("--{name}={value}"))
+        let given = |name| matches.get_one::<String>(name);
+        let shared = SHARED
+            .iter()
+            .filter_map(|&name| Some((name, given(name)?.clone())));
+        let missing = MISSING.iter().filter_map(|&(name, default, verdict)| {
+            let value = given(name)?;
+            let is_off = default == "false" && parse_bool(value) == Some(false);
+            (value != default && !is_off).then_some((name, verdict))
         });
-        Ok(MemberFlags(given.collect()))
+        Ok(MemberFlags {
+            shared: shared.collect(),
+            missing: missing.collect(),
+        })
     }
 
     fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), Error> {
@@ -70,14 +153,14 @@ impl Args for MemberFlags {
                 _ => shared,
             }
         });
-        let switches = IGNORED_SWITCHES.map(|name| {
-            let switch = flag(name).num_args(0..=1).require_equals(true);
-            switch.default_missing_value("true").hide(true)
+        let missing = MISSING.map(|(name, default, _)| match default {
+            "false" => {
+                let switch = flag(name).num_args(0..=1).require_equals(true);
+                switch.default_missing_value("true").hide(true)
+            }
+            _ => flag(name).hide(true),
         });
-        command
-            .args(shared)
-            .args(IGNORED.map(|name| flag(name).hide(true)))
-            .args(switches)
+        command.args(shared).args(missing)
     }
 
     fn augment_args_for_update(command: Command) -> Command {

@@ -23,7 +23,7 @@ use tokio::{
     time::{sleep, timeout},
 };
 
-use crate::{ProxyError, ready};
+use crate::{ProxyError, flags::ignore, ready};
 
 /// Timeout for connecting to a member.
 const DIAL_DEADLINE: Duration = Duration::from_secs(5);
@@ -43,7 +43,7 @@ pub struct Gateway {
     /// Time for which a member that cannot be reached gets no connections
     #[arg(long, value_parser = duration::flag, default_value = "1m")]
     retry_delay: Duration,
-    /// Has no effect: TLS goes through the gateway
+    /// Has no effect. In Go it verifies only the endpoints of `--discovery-srv`, which is refused here
     #[arg(long, hide = true)]
     trusted_ca_file: Option<String>,
 }
@@ -51,6 +51,11 @@ pub struct Gateway {
 impl Gateway {
     /// Passes connections on until the process ends.
     pub async fn serve(self) -> Result<(), ProxyError> {
+        if (self.trusted_ca_file.as_ref()).is_some_and(|file| !file.is_empty()) {
+            let reason =
+                "TLS goes through the gateway; only members and clients verify certificates";
+            ignore("trusted-ca-file", reason);
+        }
         let mut members = Vec::new();
         for endpoint in &node_client::endpoint::split(&self.endpoints) {
             let address = address(endpoint)

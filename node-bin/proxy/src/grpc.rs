@@ -48,7 +48,11 @@ use self::{
     namespace::Namespace,
     relay::{Incoming, relay, respond, status},
 };
-use crate::{ProxyError, flags::MemberFlags, ready};
+use crate::{
+    ProxyError,
+    flags::{MemberFlags, ignore},
+    ready,
+};
 
 /// Timeout of the read that checks the cluster's health, as in Go.
 const HEALTH_DEADLINE: Duration = Duration::from_secs(1);
@@ -136,8 +140,16 @@ impl GrpcProxy {
             format!("--data-dir={}", self.data_dir),
             format!("--auto-tls={}", self.auto_tls),
             format!("--listen-metrics-urls={}", self.metrics_addr),
-        ]);
-        let config = config.map_err(|error| ProxyError::Flag(error.to_string()))?;
+        ])?;
+        if (1..REQUEST_BYTES_MIN).contains(&self.max_recv_bytes) {
+            ignore(
+                "max-recv-bytes",
+                "the proxy always takes requests of 32 MiB",
+            );
+        }
+        if self.resolver_ttl != 0 && self.resolver_prefix.is_empty() {
+            ignore("resolver-ttl", "it needs --resolver-prefix");
+        }
         let metrics = Metrics::new().map_err(|error| ProxyError::Start(error.to_string()))?;
         let recorder = metrics.recorder();
         let tls = tls::load(&config, Audience::Clients, &recorder)?;

@@ -208,6 +208,28 @@ fn a_proxy_says_what_is_wrong_with_its_flags() {
             "--resolver-prefix=proxies",
             "a --resolver-ttl such as 60",
         ),
+        ("grpc-proxy", "--trusted-ca-file=ca.pem", "add --cert-file"),
+        (
+            "grpc-proxy",
+            "--trusted-ca-file=ca.pem --auto-tls",
+            "add --cert-file",
+        ),
+        (
+            "grpc-proxy",
+            "--experimental-leasing-prefix=/l/",
+            "stale reads",
+        ),
+        (
+            "grpc-proxy",
+            "--experimental-serializable-ordering",
+            "use linearizable reads",
+        ),
+        (
+            "grpc-proxy",
+            "--insecure-transport=false",
+            "would not protect",
+        ),
+        ("gateway", "--cacert=ca.pem", "would not protect"),
         (
             "grpc-proxy",
             "--cert-file=nosuch.pem",
@@ -222,7 +244,8 @@ fn a_proxy_says_what_is_wrong_with_its_flags() {
         let mut command = Command::new(env!("CARGO_BIN_EXE_node-bin"));
         let listen = format!("--listen-addr=127.0.0.1:{}", free_port());
         let output = command
-            .args([kind, "start", &listen, flag])
+            .args([kind, "start", &listen])
+            .args(flag.split(' '))
             .output()
             .unwrap();
         let text = String::from_utf8(output.stderr).unwrap();
@@ -249,4 +272,27 @@ fn the_proxies_take_the_flags_of_etcds_guides() {
         let proxy = proxy(words[0], &[member.ports.client], &words[1..]);
         eventually(line, || proxy.put("key", "value").is_ok());
     }
+}
+
+#[test]
+fn a_proxy_logs_the_flags_without_effect() {
+    let warned = |kind, flags: &str, ready| {
+        let flags: Vec<_> = flags.split(' ').collect();
+        let lines = proxy(kind, &[free_port()], &flags).until(ready);
+        let names = lines.iter().filter_map(|line| line["flag"].as_str());
+        names.collect::<Vec<_>>().join(" ")
+    };
+    let ready = "started gRPC proxy";
+    let flags = "--debug --max-send-bytes=1 --enable-pprof --grpc-keepalive-min-time=1s --client-crl-file=r";
+    assert_eq!(
+        warned("grpc-proxy", flags, ready),
+        "debug max-send-bytes enable-pprof grpc-keepalive-min-time client-crl-file"
+    );
+    let defaults = "--experimental-leasing-prefix= --experimental-serializable-ordering=false --trusted-ca-file=";
+    assert_eq!(warned("grpc-proxy", defaults, ready), "");
+    let ready = "ready to proxy client requests";
+    assert_eq!(
+        warned("gateway", "--trusted-ca-file=c", ready),
+        "trusted-ca-file"
+    );
 }

@@ -9,7 +9,10 @@ use node_go::duration;
 use tokio::time::timeout;
 use transport_http::{net::PeerUrl, tls::TlsConnector};
 
-use crate::password::{Input, password};
+use crate::{
+    password::{Input, password},
+    unused,
+};
 
 /// Longest time for a call unless `--command-timeout` is given.
 pub(crate) const SHORT: Duration = Duration::from_secs(5);
@@ -258,6 +261,11 @@ impl Connection {
         let text = |option: &Option<String>| option.clone().unwrap_or_default();
         let (user, secret) = (text(&self.user), text(&self.password));
         if user.is_empty() || self.token().is_some() {
+            if !user.is_empty() {
+                unused::warn("user", "--auth-jwt-token takes its place");
+            } else if !secret.is_empty() {
+                unused::warn("password", "it needs --user");
+            }
             return Ok(None);
         }
         let (name, secret) = match (user.split_once(':'), &*secret) {

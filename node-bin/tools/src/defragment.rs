@@ -21,7 +21,7 @@ use super::{
     client::{Connection, LONG, each_member},
     output,
     password::Input,
-    path, runtime,
+    path, runtime, unused,
 };
 
 /// Defragments the database of a stopped member, or of running ones, to free disk space
@@ -41,7 +41,10 @@ impl Defragment {
     /// Runs the command.
     pub(crate) fn run(&self) -> Result<(), ToolError> {
         match path(&self.data_dir) {
-            Some(data_dir) => stopped_member(&data_dir),
+            Some(data_dir) => {
+                warn_of_members(self.cluster);
+                stopped_member(&data_dir)
+            }
             None => runtime()?.block_on(self.running_members()),
         }
     }
@@ -61,6 +64,13 @@ impl Defragment {
             0 => Ok(()),
             failed => Err(ToolError::Members(failed)),
         }
+    }
+}
+
+/// Warns if `--cluster` is given beside `--data-dir`.
+pub(crate) fn warn_of_members(is_cluster: bool) {
+    if is_cluster {
+        unused::warn("cluster", "--data-dir names one stopped member");
     }
 }
 

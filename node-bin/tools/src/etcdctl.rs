@@ -51,7 +51,7 @@ use super::{
     client::{Connection, LONG, SHORT},
     lenient, message,
     password::Input,
-    reference, runtime, words,
+    reference, runtime, unused, words,
 };
 
 /// The commands that have no timeout in etcdctl.
@@ -282,10 +282,9 @@ fn given(words: Vec<Vec<u8>>) -> Outcome<(&'static str, Given)> {
     let entry = entry.ok_or_else(|| Failure::input(format!("unknown command {name:?}")))?;
     let command = lenient(entry.command(entry.name));
     let matches = command.try_get_matches_from(words.into_iter().map(OsString::from_vec));
-    Ok((
-        entry.name,
-        Given::new(entry, matches.map_err(misunderstood)?)?,
-    ))
+    let matches = matches.map_err(misunderstood)?;
+    unused::report(&matches);
+    Ok((entry.name, Given::new(entry, matches)?))
 }
 
 /// Runs a command. `args` starts with the name of the program.

@@ -23,6 +23,7 @@ mod reference;
 mod repair;
 mod restore;
 mod save;
+mod unused;
 mod words;
 
 use std::{
@@ -34,7 +35,7 @@ use std::{
 };
 
 use clap::{
-    Arg, ArgAction, Command, CommandFactory, FromArgMatches, Parser, Subcommand,
+    Arg, ArgAction, ArgMatches, Command, CommandFactory, FromArgMatches, Parser, Subcommand,
     builder::{BoolishValueParser, Resettable},
 };
 use clap_complete::Shell;
@@ -153,15 +154,16 @@ pub fn run<P: Subcommand, E: ToString>(
     let command = lenient(Tools::<P>::command());
     let args = words::first(&command, args)?;
     let matches = command.try_get_matches_from(args);
-    let tools = match matches.and_then(|matches| Tools::from_arg_matches(&matches)) {
-        Ok(tools) => tools,
+    let parsed = matches.and_then(|matches| Ok((Tools::from_arg_matches(&matches)?, matches)));
+    let (tools, matches) = match parsed {
+        Ok(parsed) => parsed,
         Err(error) => {
             // If the terminal is gone, the error cannot be shown.
             let _ = error.print();
             return Some(ExitCode::from(error.exit_code() as u8));
         }
     };
-    Some(match tools.run(serve) {
+    Some(match tools.run(&matches, serve) {
         Ok(status) => ExitCode::from(status),
         Err(error) => {
             eprintln!("Error: {error}");
@@ -173,7 +175,7 @@ pub fn run<P: Subcommand, E: ToString>(
 /// Accepts what the scripts of etcd's tools give: a value after a switch, as in Go (`--cluster=true`), an option twice,
 /// and options for connections where none is needed. A variable without a value counts as absent.
 fn lenient(command: Command) -> Command {
-    relaxed(command, &client::all_options())
+    relaxed(command, &unused::OPTIONS)
 }
 
 fn relaxed(command: Command, options: &[Arg]) -> Command {
@@ -182,7 +184,7 @@ fn relaxed(command: Command, options: &[Arg]) -> Command {
     }
     let own: Vec<_> = command.get_arguments().map(Arg::get_long).collect();
     let more = options.iter().filter(|arg| !own.contains(&arg.get_long()));
-    let more: Vec<Arg> = more.map(|arg| arg.clone().hide(true)).collect();
+    let more: Vec<Arg> = more.cloned().collect();
     let is_empty = |variable: &OsStr| env::var_os(variable).is_some_and(|value| value.is_empty());
     let without_empty = |arg: Arg| match arg.get_env().is_some_and(is_empty) {
         true => arg.env(Resettable::Reset),
@@ -206,12 +208,19 @@ fn relaxed(command: Command, options: &[Arg]) -> Command {
 
 impl<P: Subcommand> Tools<P> {
     /// Returns the exit status.
-    fn run<E: ToString>(self, serve: fn(P) -> Result<(), E>) -> Result<u8, ToolError> {
+    fn run<E: ToString>(
+        self,
+        matches: &ArgMatches,
+        serve: fn(P) -> Result<(), E>,
+    ) -> Result<u8, ToolError> {
         match self.tool {
             Tool::Proxy(_) => keep_log(log::init_queued(&LogConfig::default()))?,
             // Its findings say what a log would.
             Tool::Doctor(_) => {}
             _ => start_log()?,
+        }
+        if !matches!(self.tool, Tool::Proxy(_)) {
+            unused::report(matches);
         }
         match self.tool {
             Tool::Snapshot(Snapshot::Save(save)) => save.run()?,
@@ -220,9 +229,10 @@ impl<P: Subcommand> Tools<P> {
             Tool::Defrag(defragment) => defragment.run()?,
             Tool::Hashkv(hash) => hash.run()?,
             Tool::Proxy(proxy) => {
-                let served = serve(proxy);
+                let served = unused::check_proxy(matches)
+                    .and_then(|()| serve(proxy).map_err(|error| error.to_string()));
                 log::flush();
-                served.map_err(|error| ToolError::Proxy(error.to_string()))?
+                served.map_err(ToolError::Proxy)?
             }
             Tool::Completion { shell } => {
                 print!("{}", reference::completions(shell, Self::command()))

@@ -29,7 +29,7 @@ use raft_node::{
 };
 use transport_core::raftpb::{ConfState, SnapshotMetadata};
 
-use super::{path, progress};
+use super::{path, progress, unused};
 
 /// Name of the `member` directory until it is complete.
 const UNFINISHED: &str = "member.part";
@@ -111,7 +111,7 @@ pub(crate) struct Restore {
         default_value = "0",
         allow_negative_numbers = true
     )]
-    _initial_memory_map_size: u64,
+    initial_memory_map_size: u64,
 }
 
 impl Restore {
@@ -119,6 +119,12 @@ impl Restore {
     pub(crate) fn run(&self) -> Result<(), RestoreError> {
         if self.mark_compacted != (self.bump_revision > 0) {
             return Err(RestoreError::BumpAlone);
+        }
+        if self.initial_memory_map_size != 0 {
+            unused::warn(
+                "initial-memory-map-size",
+                "files are not mapped into memory",
+            );
         }
         let options = RestoreOptions {
             skip_hash_check: self.skip_hash_check,

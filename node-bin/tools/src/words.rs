@@ -6,6 +6,8 @@ use std::ffi::OsString;
 
 use clap::{ArgMatches, Command, error::ErrorKind};
 
+use crate::unused;
+
 /// The arguments of a program, taken apart.
 struct Parts<'a> {
     /// The name of the program, and the words that name commands.
@@ -57,10 +59,15 @@ fn split<'a>(tools: &'a Command, args: &'a [OsString]) -> Option<Parts<'a>> {
     })
 }
 
-/// Parses the arguments of one of etcd's tools. The name of a group alone is a question for help.
+/// Parses the arguments of one of etcd's tools. The name of a group alone is a question for help. Warns of options
+/// that the command does not use.
 ///
 /// An unknown command is an error. Go's tools print the help of its group and succeed, so a script would go on.
 pub(crate) fn parse(tool: Command, args: &[OsString]) -> Result<ArgMatches, clap::Error> {
+    sorted(tool, args).inspect(unused::report)
+}
+
+fn sorted(tool: Command, args: &[OsString]) -> Result<ArgMatches, clap::Error> {
     let Some(Parts {
         words,
         command,

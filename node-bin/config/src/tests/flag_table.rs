@@ -134,19 +134,62 @@ fn another(flag: &Flag) -> String {
     }
 }
 
+/// The configuration or the error as text, and the notes.
+fn outcome(words: &[String]) -> (String, Vec<Note>) {
+    let mut notes = Vec::new();
+    match load(words, &[], &mut notes) {
+        Ok(Outcome::Run(mut config)) => {
+            config.given = Settings::default();
+            (format!("{config:?}"), notes)
+        }
+        other => (format!("{other:?}"), Vec::new()),
+    }
+}
+
+fn reports(notes: &[Note], flag: &str) -> bool {
+    (notes.iter()).any(|note| matches!(note, Note::Ignored { name, .. } if *name == flag))
+}
+
+#[test]
+fn no_flag_is_silent_without_the_flags_that_it_needs() {
+    let (usual, _) = outcome(&[]);
+    for flag in flags().filter(|flag| flag.effect == Effect::Used) {
+        let special = OTHERS.iter().find(|(name, ..)| *name == flag.name);
+        let value = special.map_or_else(|| another(flag), |(_, value, _)| value.to_string());
+        let (config, notes) = outcome(&[format!("--{}={value}", flag.name)]);
+        assert!(
+            config != usual || reports(&notes, flag.name),
+            "{}",
+            flag.name
+        );
+    }
+}
+
+#[test]
+fn a_flag_with_its_default_is_not_reported() {
+    for flag in flags().filter(|flag| flag.kind != Kind::Anything) {
+        let (_, notes) = outcome(&[format!("--{}={}", flag.name, flag.default)]);
+        assert!(!reports(&notes, flag.name), "{}", flag.name);
+    }
+}
+
+#[test]
+fn flags_and_variables_beside_a_file_are_reported() {
+    let words = ["--config-file=/dev/null", "--client-cert-auth"].map(String::from);
+    let variables = ["ETCD_NAME", "ETCD_VERSION"].map(|name| (name.into(), "x".into()));
+    let mut notes = Vec::new();
+    load(&words, &variables, &mut notes).unwrap();
+    let reported = flags().filter(|flag| reports(&notes, flag.name));
+    assert!(
+        reported
+            .map(|flag| flag.name)
+            .eq(["name", "client-cert-auth"])
+    );
+}
+
 /// Checks the `effect` column of the table. The compiler finds fields of `Config` that are never read.
 #[test]
 fn a_flag_changes_the_configuration_or_is_reported() {
-    let outcome = |words: &[String]| {
-        let mut notes = Vec::new();
-        match load(words, &[], &mut notes) {
-            Ok(Outcome::Run(mut config)) => {
-                config.given = Settings::default();
-                (format!("{config:?}"), notes)
-            }
-            other => (format!("{other:?}"), Vec::new()),
-        }
-    };
     for flag in flags() {
         let special = OTHERS.iter().find(|(name, ..)| *name == flag.name);
         let value = special.map_or_else(|| another(flag), |(_, value, _)| value.to_string());
@@ -155,10 +198,7 @@ fn a_flag_changes_the_configuration_or_is_reported() {
         let without = outcome(&words);
         words.push(format!("--{}={value}", flag.name));
         let with = outcome(&words);
-        let ignored = with
-            .1
-            .iter()
-            .any(|note| matches!(note, Note::Ignored { name, .. } if *name == flag.name));
+        let ignored = reports(&with.1, flag.name);
         match flag.effect {
             Effect::Used => assert_ne!(with.0, without.0, "{}", flag.name),
             Effect::Ignored(_) => {

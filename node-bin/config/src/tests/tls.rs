@@ -78,3 +78,33 @@ fn flags_of_client_tls_reach_the_listeners() {
     let own = loaded("--listen-metrics-urls https://127.0.0.1:1 --auto-tls").config;
     assert!(own.client_tls.auto && own.client_tls.has_certificate());
 }
+
+#[test]
+fn a_restriction_of_a_tls_port_is_enforced_or_refused() {
+    let clients = "--listen-client-urls=https://127.0.0.1:1 --advertise-client-urls=https://h:1";
+    let peers = "--listen-peer-urls=https://127.0.0.1:1";
+    for (urls, own, names) in [(clients, "", "client-"), (peers, "peer-", "peer-")] {
+        let files = format!("{urls} --{own}cert-file=c --{own}key-file=k");
+        let demands = [
+            format!("--{own}client-cert-auth"),
+            format!("--{own}trusted-ca-file=ca"),
+        ];
+        let names = ["cn", "hostname"].map(|kind| format!("--{names}cert-allowed-{kind}=a"));
+        for flag in demands.iter().chain(&names) {
+            let (error, _) = refused(&format!("{urls} --{own}auto-tls {flag}"));
+            assert!(
+                error.contains("auto-tls verifies no certificate"),
+                "{error}"
+            );
+            loaded(&format!("{files} {} {flag}", demands[1]));
+        }
+        for flag in &names {
+            let (error, _) = refused(&format!("{files} {flag}"));
+            assert!(error.contains("callers need no certificate"), "{error}");
+        }
+        loaded(&format!(
+            "{urls} --{own}auto-tls {}=false --{own}trusted-ca-file=",
+            demands[0]
+        ));
+    }
+}

@@ -33,7 +33,8 @@ pub fn report(error: &LoadError, notes: &[Note], args: &[String]) -> u8 {
     error.exit_code()
 }
 
-fn note(note: &Note) {
+/// Logs one message about the configuration.
+pub fn note(note: &Note) {
     match note {
         Note::VariableUsed { name, value } => tracing::info!(
             variable_name = name,

@@ -47,3 +47,34 @@ options! {
     NewUserPassword = "new-user-password", Order = "order", PeerUrls = "peer-urls", Prefix = "prefix",
     SortBy = "sort-by", Timeout = "timeout", WriteOut = "write-out",
 }
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    /// The table alone names an option often enough to satisfy the compiler.
+    #[test]
+    fn a_command_reads_every_option() {
+        let folder = concat!(env!("CARGO_MANIFEST_DIR"), "/src/etcdctl");
+        let mut code = include_str!("../etcdctl.rs").to_owned();
+        for file in fs::read_dir(folder).unwrap().map(Result::unwrap) {
+            let text = fs::read_to_string(file.path()).unwrap_or_default();
+            let is_table = file.file_name() == "table.rs";
+            code.extend(
+                text.lines()
+                    .filter(|line| !is_table || line.contains(".given.")),
+            );
+        }
+        let words = |text: &'_ str| -> Vec<String> {
+            let words = text.split(|letter: char| !letter.is_alphanumeric() && letter != ':');
+            words.map(Into::into).collect()
+        };
+        let read = words(&code);
+        for word in words(include_str!("table.rs")) {
+            let is_option = ["Switch::", "Number::", "Text::"]
+                .iter()
+                .any(|kind| word.starts_with(kind));
+            assert!(!is_option || read.contains(&word), "{word} has no effect");
+        }
+    }
+}

@@ -13,7 +13,8 @@ use super::{
     txn, users, version, watch,
 };
 use crate::{
-    client::Connection, doctor::Doctor, etcdutl::Status, reference::SHARED, restore::Restore,
+    client::Connection, defragment::warn_of_members, doctor::Doctor, etcdutl::Status,
+    reference::SHARED, restore::Restore,
 };
 use Run::{Alone, OfEtcdutl, WithMembers};
 
@@ -156,7 +157,10 @@ impl Entry {
 fn defragment(prepared: Prepared) -> Outcome {
     match prepared.given.option(Text::DataDir) {
         "" => prepared.run(|cx| Box::pin(endpoints::defragment(cx))),
-        data_dir => files::defragment(data_dir),
+        data_dir => {
+            warn_of_members(prepared.given.is(Switch::Cluster));
+            files::defragment(data_dir)
+        }
     }
 }
 

@@ -56,6 +56,11 @@ pub const ALL: &[Known] = &[
         "verdict",
         "Go's listens on a socket without a name, which nobody can find.",
     ),
+    known(
+        "--listen-client-urls=https://127.0.0.1:{c} --auto-tls --client-cert-auth",
+        "verdict",
+        "Go's starts, and asks no client for a certificate.",
+    ),
     known("--cipher-suites=", "verdict", EMPTY),
     known("file peer-transport-security:", "verdict", EMPTY),
     known("file corrupt-check-time: 1m", "verdict", AS_FLAGS),

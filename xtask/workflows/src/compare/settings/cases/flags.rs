@@ -286,6 +286,7 @@ const ADDED: &[&str] = &[
     "--tls-min-version=TLS1.3 --tls-max-version=TLS1.2",
     "--tls-max-version=TLS1.2",
     "--listen-client-urls=https://127.0.0.1:{c} --auto-tls",
+    "--listen-client-urls=https://127.0.0.1:{c} --auto-tls --client-cert-auth",
     "--listen-peer-urls=https://127.0.0.1:{p} --initial-advertise-peer-urls=https://127.0.0.1:{p} --peer-auto-tls",
     "--listen-client-urls=https://127.0.0.1:{c} --auto-tls --self-signed-cert-validity=0",
     // Users and browsers.

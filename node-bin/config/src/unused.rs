@@ -1,0 +1,82 @@
+//! Settings that take effect only together with others.
+//!
+//! Invariant: a setting that is not at its default changes the configuration, is reported, or is refused. A test tries
+//! each one of the table alone. `tls` refuses those that would leave a TLS port open to everybody.
+
+use super::{
+    AuthToken, AutoCompaction, Config, TlsConfig,
+    discovery::Discovery,
+    flags::Effect,
+    settings::{Note, Settings},
+    table::flags,
+    url::Url,
+};
+
+/// Reports the given settings that lack what they need.
+pub(super) fn report(settings: &Settings, config: &Config, notes: &mut Vec<Note>) {
+    for flag in flags().filter(|flag| flag.effect == Effect::Used && settings.is_changed(flag)) {
+        let name = flag.name;
+        notes.extend(lack(name, config).map(|reason| Note::Ignored { name, reason }));
+    }
+}
+
+/// Why a setting has no effect in this configuration; `None` if it has one.
+fn lack(name: &str, config: &Config) -> Option<&'static str> {
+    let (clients, peers) = (&config.client_tls, &config.peer_tls);
+    let verifies = |tls: &TlsConfig| tls.demands_certificates() && !tls.auto;
+    let (is_met, reason) = match name {
+        "client-crl-file" => (verifies(clients), "no client is asked for a certificate"),
+        "cert-file"
+        | "key-file"
+        | "auto-tls"
+        | "trusted-ca-file"
+        | "client-cert-auth"
+        | "client-cert-file"
+        | "client-key-file"
+        | "client-cert-allowed-cn"
+        | "client-cert-allowed-hostname" => (clients.is_wanted(), "no client URL has TLS"),
+        "peer-crl-file" if peers.auto => (false, "--peer-auto-tls verifies no certificate"),
+        "peer-trusted-ca-file"
+        | "peer-crl-file"
+        | "peer-cert-allowed-cn"
+        | "peer-cert-allowed-hostname" => (
+            config.listen_peer_urls.iter().any(Url::is_secure),
+            "no peer URL of this member has TLS, so its callers are not verified",
+        ),
+        "cipher-suites" | "tls-min-version" | "tls-max-version" => {
+            (clients.is_wanted() || peers.is_wanted(), "no URL has TLS")
+        }
+        "self-signed-cert-validity" => (clients.auto || peers.auto, "no certificate is generated"),
+        "auth-token-ttl" => (
+            config.auth_token == AuthToken::Simple,
+            "it is for simple tokens; JWT has the option ttl in --auth-token",
+        ),
+        "auto-compaction-mode" => (
+            config.auto_compaction != AutoCompaction::Off,
+            "it needs --auto-compaction-retention",
+        ),
+        "compact-hash-check-time" => (
+            config.features.enabled("CompactHashCheck"),
+            "it needs --feature-gates=CompactHashCheck=true",
+        ),
+        "log-rotation-config-json" => (
+            config.log.rotation.is_some(),
+            "it needs --enable-log-rotation",
+        ),
+        _ if name.starts_with("discovery-srv") => (
+            matches!(config.discovery, Some(Discovery::Dns(_))),
+            "it needs --discovery-srv, and no --initial-cluster",
+        ),
+        _ if name.starts_with("discovery-") => (
+            matches!(config.discovery, Some(Discovery::Service(_))),
+            "it needs --discovery-endpoints, and no --initial-cluster",
+        ),
+        _ if name.starts_with("distributed-tracing-") => (
+            config.tracing.is_some(),
+            "it needs --enable-distributed-tracing",
+        ),
+        _ if name.contains("self-heal-") => (config.healing.is_some(), "it needs --self-heal"),
+        _ => return None,
+    };
+    (!is_met).then_some(reason)
+}

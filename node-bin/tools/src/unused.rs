@@ -1,0 +1,146 @@
+//! The options of `etcdctl` that a command accepts without using them, because scripts give them to every command.
+//!
+//! Invariant: such an option on the command line is reported, unless it has its default. A proxy refuses it, unless it
+//! is known to promise no security. Variables are not reported: one environment serves all commands.
+
+use std::sync::LazyLock;
+
+use clap::{Arg, ArgMatches, parser::ValueSource};
+use node_config::Note;
+use node_telemetry::log;
+
+use crate::client::all_options;
+
+/// The options that a proxy may ignore.
+const HARMLESS: [&str; 13] = [
+    "command-timeout",
+    "debug",
+    "dial-timeout",
+    "discovery-srv-name",
+    "hex",
+    "insecure-discovery",
+    "insecure-skip-tls-verify",
+    "keepalive-time",
+    "keepalive-timeout",
+    "max-recv-bytes",
+    "max-request-bytes",
+    "timeout",
+    "write-out",
+];
+
+/// Commands that only describe the program. An alias with options must not make them noisy.
+const DESCRIBING: [&str; 4] = ["completion", "help", "man", "version"];
+
+/// The options, under ids that no command reads.
+pub(crate) static OPTIONS: LazyLock<Vec<Arg>> = LazyLock::new(|| {
+    let marked = all_options().into_iter().map(|option| {
+        // clap takes only static ids.
+        let id: &str = format!("unused {}", option.get_id()).leak();
+        option.id(id).hide(true)
+    });
+    marked.collect()
+});
+
+/// The names of those that the command line gives.
+fn given(mut matches: &ArgMatches) -> Vec<&'static str> {
+    while let Some((name, inner)) = matches.subcommand() {
+        if DESCRIBING.contains(&name) {
+            return Vec::new();
+        }
+        matches = inner;
+    }
+    let is_given = |option: &&Arg| {
+        let id = option.get_id().as_str();
+        if !matches.ids().any(|known| known == id)
+            || matches.value_source(id) != Some(ValueSource::CommandLine)
+        {
+            return false;
+        }
+        let default = option.get_default_values().first();
+        match matches.try_get_one::<bool>(id) {
+            Ok(is_on) => is_on != Some(&default.is_some()),
+            Err(_) => (matches.get_raw(id).into_iter().flatten()).any(|value| {
+                !value.is_empty() && default.is_none_or(|default| **default != *value)
+            }),
+        }
+    };
+    let given = OPTIONS.iter().filter(is_given);
+    given.filter_map(Arg::get_long).collect()
+}
+
+/// Warns of the options that a tool does not use.
+pub(crate) fn report(matches: &ArgMatches) {
+    for name in given(matches) {
+        warn(name, "this command does not use it");
+    }
+}
+
+/// Says on the standard error that an option has no effect.
+pub(crate) fn warn(name: &str, reason: &str) {
+    eprintln!("Warning: --{name} has no effect: {reason}");
+}
+
+/// Logs the options that a proxy does not use, or returns why it must not start.
+pub(crate) fn check_proxy(matches: &ArgMatches) -> Result<(), String> {
+    for name in given(matches) {
+        if !HARMLESS.contains(&name) {
+            return Err(format!(
+                "--{name} is an option of etcdctl, and would not protect the connections of this proxy; remove it. \
+                 Clients bring their own credentials, and only grpc-proxy has TLS, with --cacert or https endpoints"
+            ));
+        }
+        let reason = "this proxy does not use it";
+        log::note(&Note::Ignored { name, reason });
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::{Command, CommandFactory};
+    use node_proxy::Proxy;
+
+    use super::*;
+    use crate::{Tools, etcdctl, etcdutl, lenient};
+
+    fn parsed(program: Command, line: &str) -> ArgMatches {
+        program.try_get_matches_from(line.split(' ')).unwrap()
+    }
+
+    #[test]
+    fn only_options_that_the_command_does_not_use_are_reported() {
+        for (line, expected) in [
+            ("x get k --endpoints=a:1 --cacert=c --hex", &[][..]),
+            ("x get k --debug --timeout=1s", &["timeout", "debug"]),
+            ("x get k --debug=false --timeout=", &[]),
+            ("x lock k --timeout=1s", &[]),
+            ("x snapshot status f -w json --cacert=c", &["cacert"]),
+            (
+                "x snapshot status f --insecure-transport --dial-timeout=2s",
+                &[],
+            ),
+            ("x version --debug", &[]),
+        ] {
+            assert_eq!(given(&parsed(etcdctl::command(), line)), expected, "{line}");
+        }
+        let matches = parsed(etcdutl::command(), "x defrag --data-dir=d --endpoints=a:1");
+        assert_eq!(given(&matches), ["endpoints"]);
+    }
+
+    #[test]
+    fn a_proxy_refuses_the_options_that_promise_security() {
+        for (line, is_accepted) in [
+            ("gateway start --cacert=c", false),
+            ("gateway start --cert=c", false),
+            ("gateway start --cacert= --insecure-discovery", true),
+            ("grpc-proxy start --cacert=c --debug", true),
+            ("grpc-proxy start --user=root:secret", false),
+            ("grpc-proxy start --auth-jwt-token=t", false),
+            ("grpc-proxy start --insecure-transport=false", false),
+            ("grpc-proxy start --insecure-transport=true", true),
+        ] {
+            let matches = parsed(lenient(Tools::<Proxy>::command()), &format!("x {line}"));
+            assert_eq!(check_proxy(&matches).is_ok(), is_accepted, "{line}");
+        }
+    }
+}
