@@ -5,6 +5,7 @@
 use super::{
     features::parse_bool,
     flags::{Effect, Flag},
+    human,
     table::{find, flags},
     value::{self, Kind},
 };
@@ -44,7 +45,8 @@ pub(crate) fn expected(kind: Kind) -> &'static str {
         Kind::Int => "a whole number",
         Kind::Duration => "a time with its unit, such as 10s or 1h30m",
         Kind::Text => "a text",
-        Kind::List | Kind::Set => "a list of texts",
+        Kind::Size => human::SIZE,
+        Kind::List | Kind::Set | Kind::Items => "a list of texts",
         Kind::Urls | Kind::Origins => "a list of URLs, such as http://127.0.0.1:2379",
         Kind::OneOf(_) | Kind::SomeOf(_) | Kind::Gates | Kind::Anything => "",
     }
@@ -97,6 +99,10 @@ fn switch(text: &str) -> Option<String> {
 /// A number without separators, or with its unit converted to the one of the flag.
 fn number(flag: &Flag, text: &str) -> Option<String> {
     let text = text.replace([',', ' ', '\''], "");
+    if flag.help.contains("in bytes") {
+        // etcd's guides write 8GB for 8 GiB.
+        return human::size_with_kilo(&text, 1024).map(|bytes| bytes.to_string());
+    }
     let end = text
         .find(|c: char| !c.is_ascii_digit())
         .unwrap_or(text.len());
@@ -108,12 +114,6 @@ fn number(flag: &Flag, text: &str) -> Option<String> {
         "s" if flag.help.contains("in milliseconds") => 1000,
         "s" if flag.help.contains("in seconds") => 1,
         "m" if flag.help.contains("in seconds") => 60,
-        _ if !flag.help.contains("in bytes") => return None,
-        "b" => 1,
-        "k" | "kb" | "ki" | "kib" => 1 << 10,
-        "m" | "mb" | "mi" | "mib" => 1 << 20,
-        "g" | "gb" | "gi" | "gib" => 1 << 30,
-        "t" | "tb" | "ti" | "tib" => 1 << 40,
         _ => return None,
     };
     number.checked_mul(factor).map(|number| number.to_string())

@@ -1,8 +1,8 @@
 //! The configuration file in YAML or JSON (etcd: server/embed/config.go, `configFromFile`). Keys are flag names; TLS
 //! settings and those of the v3 discovery service have sections of their own.
 //!
-//! Invariant: a value of the wrong type is refused, never converted. Exception: durations and lists may be texts like
-//! those of the flags; Go accepts only nanoseconds and lists.
+//! Invariant: a value of the wrong type is refused, never converted. Exception: durations, lists and sizes may be texts
+//! like those of the flags; Go accepts only nanoseconds and lists.
 
 use std::{
     collections::HashMap,
@@ -16,7 +16,7 @@ use serde_json::{Map, Value as Json};
 use super::{
     LoadError, advice,
     flags::Flag,
-    invalid,
+    human, invalid,
     settings::{Note, Settings},
     table::find,
     value::{self, Kind},
@@ -190,10 +190,19 @@ fn convert(flag: &Flag, json: &Json) -> Result<Json, String> {
         (Kind::Bool, json) => json.is_boolean(),
         // Nanoseconds.
         (Kind::Duration, Json::Number(number)) => number.is_u64(),
+        (Kind::Size, Json::Number(number)) => number.is_u64(),
         (Kind::Uint, json) => json.is_u64(),
         (Kind::Uint32, json) => json.as_u64().is_some_and(|n| n <= u64::from(u32::MAX)),
         (Kind::Int, json) => json.is_i64(),
-        (Kind::List | Kind::Set, Json::Array(words)) => words.iter().all(Json::is_string),
+        (Kind::List | Kind::Set | Kind::Items, Json::Array(words)) => {
+            words.iter().all(Json::is_string)
+        }
+        // Go reads a text only for `host-whitelist`. For the others, this form is ours.
+        (Kind::List | Kind::Set, Json::String(text))
+            if flag.name != "host-whitelist" && human::list(text).next().is_some() =>
+        {
+            return convert(flag, &human::list(text).collect());
+        }
         // Validated later, with etcd's error text.
         (Kind::OneOf(_) | Kind::SomeOf(_), json) => json.is_string(),
         (kind, Json::String(text)) => {

@@ -18,6 +18,7 @@ mod file;
 mod flags;
 pub mod healing;
 pub mod help;
+pub mod human;
 mod load;
 mod log_settings;
 mod resolve;

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::{LoadError, duration, invalid, settings::Settings};
+use super::{LoadError, duration, human, invalid, settings::Settings};
 
 /// What a member does about its space.
 #[derive(Clone, Debug)]
@@ -27,40 +27,25 @@ pub enum CompactionAtQuota {
     After(Duration),
 }
 
-/// Units of a size.
-const UNITS: [(&str, u64); 10] = [
-    ("", 1),
-    ("B", 1),
-    ("kB", 1_000),
-    ("MB", 1_000_000),
-    ("GB", 1_000_000_000),
-    ("TB", 1_000_000_000_000),
-    ("KiB", 1 << 10),
-    ("MiB", 1 << 20),
-    ("GiB", 1 << 30),
-    ("TiB", 1 << 40),
-];
-
 pub(super) fn read(settings: &Settings) -> Result<SpaceConfig, LoadError> {
-    let compaction = match settings.text_or_default("auto-compaction-at-quota") {
+    let given = settings.text_or_default("auto-compaction-at-quota");
+    let compaction = match &*given.trim().to_ascii_lowercase() {
         "auto" => CompactionAtQuota::Auto,
         "off" => CompactionAtQuota::Off,
         text => match duration::parse(text).filter(|kept| !kept.is_zero()) {
             Some(kept) => CompactionAtQuota::After(kept),
             None => {
                 return invalid(format!(
-                    "--auto-compaction-at-quota must be auto, off, or a time such as 10m, not {text:?}"
+                    "--auto-compaction-at-quota must be auto, off, or a time such as 10m, not {given:?}"
                 ));
             }
         },
     };
     let mut prefixes: Vec<(String, u64)> = Vec::new();
     for given in settings.list("quota-prefix") {
-        let parts = given.rsplit_once('=');
-        let Some((prefix, bytes)) = parts.and_then(|(prefix, text)| Some((prefix, size(text)?)))
-        else {
+        let Some((prefix, bytes)) = limit(&given) else {
             return invalid(format!(
-                "--quota-prefix must be PREFIX=SIZE, such as /registry/events/=500MB, not {given:?}"
+                "--quota-prefix must be PREFIX=SIZE, such as /registry/events/=500MB, with commas between several, not {given:?}"
             ));
         };
         if prefixes.iter().any(|(known, _)| known == prefix) {
@@ -75,10 +60,92 @@ pub(super) fn read(settings: &Settings) -> Result<SpaceConfig, LoadError> {
     })
 }
 
-/// A whole number with an optional unit, in bytes.
-fn size(text: &str) -> Option<u64> {
-    let unit = text.trim_start_matches(|letter: char| letter.is_ascii_digit());
-    let number: u64 = text[..text.len() - unit.len()].parse().ok()?;
-    let (_, factor) = (UNITS.iter()).find(|(name, _)| name.eq_ignore_ascii_case(unit))?;
-    number.checked_mul(*factor)
+/// The parts of `PREFIX=SIZE`. A prefix may contain `=`.
+fn limit(given: &str) -> Option<(&str, u64)> {
+    let (prefix, size) = given.rsplit_once('=')?;
+    // In `/a/=1GB /b/=2GB` the comma is missing. No key has the prefix `/a/=1GB /b/`.
+    let is_limit = |rest: &str| {
+        let parts = rest.trim_start().split_once([' ', '\t', ';', ',']);
+        parts.is_some_and(|(size, _)| human::size(size).is_some())
+    };
+    if prefix.split('=').skip(1).any(is_limit) {
+        return None;
+    }
+    Some((prefix.trim(), human::size(size)?))
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::{Config, LoadError, Outcome, file, load, validate};
+
+    /// The same settings from a flag, a variable and a file.
+    fn configs(name: &str, text: &str) -> [Result<Config, LoadError>; 3] {
+        let variable = format!("ETCD_{}", name.to_uppercase().replace('-', "_"));
+        let from_variable = load(&[], &[(variable, text.into())], &mut Vec::new());
+        [
+            Config::from_flags(&[&format!("--{name}={text}")]),
+            from_variable.map(|outcome| match outcome {
+                Outcome::Run(config) => *config,
+                Outcome::Print(text) => panic!("{text}"),
+            }),
+            from_file(&format!("{name}: {text:?}")),
+        ]
+    }
+
+    fn from_file(text: &str) -> Result<Config, LoadError> {
+        let (settings, _) = file::parse("f.yml", text.as_bytes())?;
+        validate::build(&settings, false, &mut Vec::new())
+    }
+
+    #[test]
+    fn limits_of_prefixes_are_read_as_people_type_them() {
+        let expected = [("/a/".into(), 500_000_000), ("/b=1/".into(), 3 << 29)];
+        let listed = from_file("quota-prefix:\n- /a/ = 500 MB\n- ' /b=1/=1.5Gi'");
+        for text in ["/a/=500MB, /b=1/=1.5GiB", " /a/ = 500 mb ,/b=1/=1536Mi,"] {
+            for config in configs("quota-prefix", text).iter().chain([&listed]) {
+                assert_eq!(config.as_ref().unwrap().space.prefixes, expected, "{text}");
+            }
+        }
+        for text in [
+            "/a/",
+            "/a/=",
+            "/a/=1,5GB",
+            "/a/=1GB /b/=2GB",
+            "/a/=1 GB /b/=2 GB",
+            "/a/=1GB;/b/=2GB",
+            "/a/=1GB, /a/=2GB",
+        ] {
+            assert!(
+                configs("quota-prefix", text).iter().all(Result::is_err),
+                "{text}"
+            );
+        }
+    }
+
+    #[test]
+    fn only_settings_of_our_own_have_units_and_spaces() {
+        for text in ["16Mi", "16 MiB", "16777216", "0x1000000"] {
+            for config in configs("max-in-flight-bytes", text) {
+                assert_eq!(
+                    config.unwrap().max_in_flight_bytes,
+                    Some(16 << 20),
+                    "{text}"
+                );
+            }
+        }
+        assert!(from_file("max-in-flight-bytes: 16777216").is_ok());
+        assert!(
+            configs("quota-backend-bytes", "1GiB")
+                .iter()
+                .all(Result::is_err)
+        );
+        for config in configs("host-whitelist", "a, b") {
+            assert!(config.unwrap().host_whitelist.contains(" b"));
+        }
+        let outputs = from_file("log-outputs: stderr, stdout,").unwrap().log;
+        assert_eq!(
+            outputs,
+            from_file("log-outputs: [stderr, stdout]").unwrap().log
+        );
+    }
 }

@@ -1,7 +1,7 @@
 //! Types and values of settings, and their syntax on the command line.
 //!
 //! Invariant: a value is accepted exactly if Go's `flag` package and etcd's flag types accept it, and the error texts
-//! are theirs.
+//! are theirs. Only `Size` and `Items`, which no flag of etcd has, accept more.
 
 use std::collections::BTreeSet;
 
@@ -10,6 +10,7 @@ use serde_json::Value;
 use super::{
     duration,
     features::{FeatureGates, parse_bool},
+    human,
     url::{self, Url},
 };
 
@@ -44,6 +45,10 @@ pub enum Kind {
     Gates,
     /// Obsolete; accepts any value or none.
     Anything,
+    /// A number of bytes, with or without a unit.
+    Size,
+    /// A list as people type it.
+    Items,
 }
 
 /// Parses a value of the given type. Durations are stored in nanoseconds. Null means the default: an empty list of URLs,
@@ -65,6 +70,10 @@ pub(crate) fn parse(kind: Kind, text: &str) -> Result<Value, String> {
             // Go's durations have 63 bits.
             Ok((duration.as_nanos() as u64).into())
         }
+        Kind::Size => Ok(parse_uint(text, u64::MAX)
+            .or_else(|reason| human::size(text).ok_or(reason))?
+            .into()),
+        Kind::Items => Ok(human::list(text).collect()),
         Kind::Text => Ok(text.into()),
         Kind::List => Ok(text.split(',').collect()),
         Kind::Set => Ok(set(text.split(','))),

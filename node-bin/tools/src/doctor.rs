@@ -9,13 +9,18 @@ mod report;
 mod writers;
 
 use std::{
+    ffi::OsStr,
     io::{self, Write},
     path::PathBuf,
     time::Duration,
 };
 
-use clap::{Args, Command, ValueEnum, builder::PossibleValuesParser};
+use clap::{
+    Arg, Args, Command, ValueEnum,
+    builder::{PossibleValue, PossibleValuesParser, TypedValueParser},
+};
 use node_checks::{Answer, Cluster, Level, Restart, check_ids, examine, may_restart, text};
+use node_config::human;
 use node_go::duration;
 use serde_json::{Value, json};
 
@@ -46,11 +51,11 @@ struct Options {
     #[arg(long, value_parser = sample, default_value = "10s")]
     sample: Duration,
     /// Run only these checks
-    #[arg(long, value_name = "ID", value_delimiter = ',', value_parser = PossibleValuesParser::new(check_ids()))]
-    only: Vec<String>,
+    #[arg(long, value_name = "ID", value_parser = CheckIds)]
+    only: Vec<Ids>,
     /// Leave these checks out
-    #[arg(long, value_name = "ID", value_delimiter = ',', value_parser = PossibleValuesParser::new(check_ids()), hide_possible_values = true)]
-    skip: Vec<String>,
+    #[arg(long, value_name = "ID", value_parser = CheckIds, hide_possible_values = true)]
+    skip: Vec<Ids>,
     /// Also compare the data of the members; each of them reads its whole database for that
     #[arg(long)]
     hash: bool,
@@ -82,6 +87,38 @@ enum FailOn {
 enum Format {
     Simple,
     Json,
+}
+
+/// The ids in one `--only` or `--skip`.
+type Ids = Vec<String>;
+
+/// Parses a list of ids of checks, in any case.
+#[derive(Clone)]
+struct CheckIds;
+
+impl TypedValueParser for CheckIds {
+    type Value = Ids;
+
+    fn parse_ref(
+        &self,
+        command: &Command,
+        arg: Option<&Arg>,
+        given: &OsStr,
+    ) -> Result<Ids, clap::Error> {
+        let known = PossibleValuesParser::new(check_ids());
+        let given = given.to_string_lossy().to_ascii_lowercase();
+        let mut ids: Vec<&str> = human::list(&given).collect();
+        // An empty `--only` must not run every check.
+        if ids.is_empty() {
+            ids.push("");
+        }
+        let check = |id: &str| known.parse_ref(command, arg, id.as_ref());
+        ids.into_iter().map(check).collect()
+    }
+
+    fn possible_values(&self) -> Option<Box<dyn Iterator<Item = PossibleValue> + '_>> {
+        Some(Box::new(check_ids().map(PossibleValue::new)))
+    }
 }
 
 /// An answer for people, for scripts, and as an exit status.
@@ -166,7 +203,7 @@ impl Doctor {
             fail_on,
             ..
         } = &self.options;
-        let has = |ids: &[String], id: &str| ids.iter().any(|given| given == id);
+        let has = |ids: &[Ids], id: &str| ids.iter().flatten().any(|given| given == id);
         let report = examine(cluster, |id| {
             (only.is_empty() || has(only, id)) && !has(skip, id)
         });
@@ -209,5 +246,27 @@ fn restart(name: &str, restart: Restart) -> Verdict {
         text: format!("{says} {}", restart.why),
         json: json!({ "member": name, "answer": restart.answer, "why": restart.why }),
         status,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::FromArgMatches;
+
+    use super::*;
+
+    #[test]
+    fn lists_of_checks_may_have_spaces_capitals_and_a_last_comma() {
+        let only = |list: &str| {
+            let command = Options::augment_args(Command::new("doctor"));
+            let matches = command
+                .try_get_matches_from(["doctor", "--only", list])
+                .ok()?;
+            Some(Options::from_arg_matches(&matches).unwrap().only.concat())
+        };
+        let ids: Vec<&str> = check_ids().take(2).collect();
+        let typed = format!("{} , {},", ids[0], ids[1].to_uppercase());
+        assert_eq!(only(&typed).unwrap(), ids);
+        assert_eq!([only("nonsense"), only(" ,")], [None, None]);
     }
 }
