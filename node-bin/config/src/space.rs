@@ -21,7 +21,7 @@ pub struct SpaceConfig {
 pub enum CompactionAtQuota {
     /// Never.
     Off,
-    /// Only under Kubernetes.
+    /// History that `--auto-compaction-retention` does not keep. Without a retention, only under Kubernetes.
     Auto,
     /// History that is older than this.
     After(Duration),

@@ -66,7 +66,7 @@ pub(crate) const SECTIONS: &[(&str, &[Flag])] = &[
         flag("auto-defrag", Bool, "true", Used,
             "Shrink the database when that is worth it, and clear this member's space alarm when its cause is gone."),
         flag("auto-compaction-at-quota", Text, "auto", Used,
-            "Near the quota, give up history that is older than this time. 'off': never. 'auto': 5m under Kubernetes,\nelse never."),
+            "Near the quota, give up history that is older than this time. 'off': never. 'auto': what\n--auto-compaction-retention does not keep; without that, 5m under Kubernetes, else never."),
         flag("backend-bbolt-freelist-type", Text, "map", Ignored("the database has no free list"),
             "Type of the free list in the database."),
         flag("backend-batch-interval", Duration, "", Used,

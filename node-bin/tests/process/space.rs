@@ -1,5 +1,7 @@
 //! Members that free their space by themselves, and limits of prefixes.
 
+use std::time::{Duration, Instant};
+
 use kvstore::pb::{
     etcdserverpb::{
         AlarmRequest, AlarmType, CompactionRequest, DeleteRangeRequest, MemberAddRequest,
@@ -97,6 +99,60 @@ fn only_kubernetes_loses_history_by_default() {
             assert!(!has_revision(&member, 2));
         }
     }
+}
+
+#[test]
+fn kubernetes_loses_no_history_that_the_retention_keeps() {
+    for retention in [
+        [
+            "--auto-compaction-mode=periodic",
+            "--auto-compaction-retention=24h",
+        ],
+        [
+            "--auto-compaction-mode=revision",
+            "--auto-compaction-retention=1000",
+        ],
+    ] {
+        let data = tempfile::tempdir().unwrap();
+        let flags = [[QUOTA, "--unsafe-upkeep-speed=300"], retention].concat();
+        let mut member = MemberProcess::alone(data.path(), &flags);
+        member.put("compact_rev_key", "0").unwrap();
+        fill(&member, |_| "key".into());
+        // The second one comes after ten minutes, which is longer than the time that Kubernetes keeps.
+        for _ in 0..2 {
+            member.until("history fills the quota, and is too young to be compacted");
+        }
+        assert!(has_revision(&member, 2), "{retention:?}");
+    }
+}
+
+#[test]
+fn a_full_member_knows_the_age_of_its_history_after_a_start() {
+    let data = tempfile::tempdir().unwrap();
+    let note = data.path().join("member/space.ages");
+    let mut member =
+        MemberProcess::alone(data.path(), &[QUOTA, FAST, "--auto-compaction-at-quota=1m"]);
+    fill(&member, |_| "key".into());
+    eventually("noted", || note.exists());
+    member.terminate();
+    // No run lasts for the kept time.
+    let flags = [QUOTA, FAST, "--auto-compaction-at-quota=3s"];
+    let has_compacted = (0..60).any(|_| {
+        let mut member = MemberProcess::alone(data.path(), &flags);
+        let begun = Instant::now();
+        eventually("the probe gives up", || {
+            begun.elapsed() > Duration::from_millis(700)
+        });
+        let has_compacted = !has_revision(&member, 2);
+        member.terminate();
+        has_compacted
+    });
+    assert!(has_compacted);
+    let mut member = MemberProcess::alone(data.path(), &flags);
+    eventually("writable", || member.put("key", "value").is_ok());
+    member.terminate();
+    let _far_from_the_quota = MemberProcess::alone(data.path(), &flags[1..]);
+    eventually("the note is gone", || !note.exists());
 }
 
 #[test]

@@ -3,6 +3,7 @@
 //! `rules` decides. Each member looks only at its own sizes. Invariant: only compactions and alarms are proposed, which Go's
 //! members apply too.
 
+mod ages;
 mod company;
 mod largest;
 mod rules;
@@ -16,7 +17,7 @@ use kvstore::{
     pb::etcdserverpb::{AlarmRequest, AlarmType, CompactionRequest, alarm_request::AlarmAction},
     quota::Quota,
 };
-use node_config::space::CompactionAtQuota;
+use node_config::{AutoCompaction, Config, space::CompactionAtQuota};
 use node_go::duration;
 use node_telemetry::metrics::{SharedRecorder, chores::SpaceMetrics};
 use tokio::{
@@ -27,6 +28,7 @@ use tokio::{
 use transport_core::MemberId;
 
 use self::{
+    ages::Note,
     company::Company,
     largest::{largest, size},
     rules::{Limits, Rules, Seen, Step, TIDY_WAIT_MAX},
@@ -58,6 +60,7 @@ struct Keeper {
     metrics: SpaceMetrics,
     limits: Limits,
     rules: Rules,
+    note: Note,
     shrinking: Option<Shrinking>,
     company: Company,
     /// Whether the own alarm was seen with a full file. Without that, a person has raised it. The file [`mark`] keeps this
@@ -74,21 +77,24 @@ struct Keeper {
 pub async fn keep(member: Arc<RunningMember>, recorder: SharedRecorder) {
     let config = &member.config;
     let speed = config.upkeep_speed;
+    let (kept, kept_revisions) = kept_history(config);
     let limits = Limits {
         quota: Quota::new(config.quota_backend_bytes).limit(),
         auto_defrag: config.space.auto_defrag,
-        kept: match config.space.compaction {
-            // A time that was given is real time.
-            CompactionAtQuota::After(kept) => kept.saturating_mul(speed),
-            CompactionAtQuota::Auto | CompactionAtQuota::Off => KUBERNETES_KEPT,
-        },
+        kept,
+        kept_revisions,
         // Ids are hashes.
         tidy_wait: Duration::from_secs(member.id().0 % TIDY_WAIT_MAX.as_secs()),
     };
+    let owner = [member.ids.cluster_id.0, member.id().0];
+    let note = Note::new(config.member_dir().join("space.ages"), owner, speed);
+    let mut rules = Rules::new(limits);
+    rules.ages = note.read(member.reader.revision()).await;
     let mut keeper = Keeper {
         metrics: SpaceMetrics::register(&recorder),
         limits,
-        rules: Rules::new(limits),
+        rules,
+        note,
         shrinking: None,
         company: Company::default(),
         was_full: mark(&member).exists(),
@@ -102,6 +108,20 @@ pub async fn keep(member: Arc<RunningMember>, recorder: SharedRecorder) {
             tracing::warn!(%error, "failed to free space; trying again");
         }
         sleep(LOOK / speed).await;
+    }
+}
+
+/// The history that stays: a time of the rules, and a number of revisions. `auto` keeps all that the retention keeps.
+fn kept_history(config: &Config) -> (Duration, i64) {
+    // A time that was given is real time.
+    let real = |time: Duration| time.saturating_mul(config.upkeep_speed);
+    match (config.space.compaction, config.auto_compaction) {
+        (CompactionAtQuota::After(kept), _) => (real(kept), 0),
+        (_, AutoCompaction::Periodic(period)) => (real(period).max(KUBERNETES_KEPT), 0),
+        (_, AutoCompaction::Revisions(count)) => {
+            (KUBERNETES_KEPT, count.try_into().unwrap_or(i64::MAX))
+        }
+        (_, AutoCompaction::Off) => (KUBERNETES_KEPT, 0),
     }
 }
 
@@ -146,7 +166,12 @@ impl Keeper {
         };
         // After the revision was read, so that it is never taken for older than it is.
         let now = self.now();
-        match self.rules.next(now, seen) {
+        let step = self.rules.next(now, seen);
+        // Far from the quota, a member writes no note.
+        let is_needed = may_compact && self.rules.may_fill_go(seen.in_use);
+        let ages = is_needed.then_some(&self.rules.ages);
+        self.note.keep(now, ages, self.limits.kept).await;
+        match step {
             Some(Step::Shrink(reason)) => self.shrink(reason, seen),
             Some(Step::Compact(revision)) => self.compact(revision).await?,
             Some(Step::Disarm(lasted)) if self.disarm(member.id()).await? => {
@@ -182,6 +207,12 @@ impl Keeper {
         match self.member.config.space.compaction {
             CompactionAtQuota::Off => false,
             CompactionAtQuota::After(_) => true,
+            // The retention gives this history up anyway, but begins its wait anew at each start.
+            CompactionAtQuota::Auto
+                if self.member.config.auto_compaction != AutoCompaction::Off =>
+            {
+                true
+            }
             CompactionAtQuota::Auto => {
                 let found = (self.member.reader).each_size(key, &mut |_, _| is_kubernetes = true);
                 found.is_ok() && is_kubernetes

@@ -1,8 +1,11 @@
 //! Decides when a member shrinks its file, compacts, clears its alarm, or says what fills the quota.
 //!
-//! Pure: sizes and time go in, one step comes out. Invariant: no revision is compacted that is younger than the kept time.
+//! Pure: sizes and time go in, one step comes out. Invariant: no revision is compacted that is younger than the kept time,
+//! or among the kept number of revisions.
 
 use std::{collections::VecDeque, time::Duration};
+
+use super::ages::Ages;
 
 const SECOND: Duration = Duration::from_secs(1);
 const MINUTE: Duration = Duration::from_secs(60);
@@ -25,8 +28,6 @@ const SHRINK_INTERVAL: Duration = Duration::from_secs(5 * 60);
 /// Time below [`CLEAR`] before the first alarm of an hour ends.
 const CALM: Duration = Duration::from_secs(10);
 const EXPLAIN_INTERVAL: Duration = Duration::from_secs(10 * 60);
-/// Samples of the revision in one kept time.
-const SAMPLES: u32 = 60;
 /// Compactions in a row that take half of what may go. The next one takes all, and then they pause: each makes every
 /// member hash all of its data.
 const HALVES: u32 = 2;
@@ -70,6 +71,8 @@ pub(super) struct Limits {
     pub auto_defrag: bool,
     /// History that is younger stays.
     pub kept: Duration,
+    /// So many of the newest revisions stay.
+    pub kept_revisions: i64,
     /// This member's share of [`TIDY_WAIT_MAX`].
     pub tidy_wait: Duration,
 }
@@ -80,8 +83,7 @@ pub(super) struct Rules {
     limits: Limits,
     /// The highest use of each minute in the window.
     peaks: VecDeque<(Duration, u64)>,
-    /// Revisions with the time at which they existed. Only the first may be older than the kept time.
-    revisions: VecDeque<(Duration, i64)>,
+    pub ages: Ages,
     wasteful_since: Option<Duration>,
     /// The end of the last defragmentation, and how many in a row have brought little back.
     shrunk: Option<(Duration, u32)>,
@@ -102,7 +104,7 @@ impl Rules {
         Rules {
             limits,
             peaks: VecDeque::new(),
-            revisions: VecDeque::new(),
+            ages: Ages::default(),
             wasteful_since: None,
             shrunk: None,
             free_then: 0,
@@ -161,13 +163,7 @@ impl Rules {
         }
         self.peaks
             .retain(|(at, _)| now - *at < PEAK_WINDOW + MINUTE);
-        let kept = self.limits.kept;
-        if (self.revisions.back()).is_none_or(|(at, _)| now - *at >= kept / SAMPLES) {
-            self.revisions.push_back((now, seen.revision));
-        }
-        while (self.revisions.get(1)).is_some_and(|(at, _)| now - *at >= kept) {
-            self.revisions.pop_front();
-        }
+        self.ages.record(now, seen.revision, self.limits.kept);
         let freed = seen
             .size
             .saturating_sub(seen.in_use)
@@ -202,11 +198,12 @@ impl Rules {
     }
 
     fn compact(&mut self, now: Duration, seen: Seen) -> Option<Step> {
-        let ((at, oldest), (count, last)) = (*self.revisions.front()?, self.compactions);
+        let ((age, oldest), (count, last)) = (self.ages.at(now).next()?, self.compactions);
+        let oldest = oldest.min(seen.revision.saturating_sub(self.limits.kept_revisions));
         let (kept, compacted) = (self.limits.kept, seen.compacted.max(1));
         let is_resting = count > HALVES && now - last < kept / PAUSES_PER_KEPT_TIME;
         let is_due = self.needs_compaction(seen) && seen.may_compact && !seen.is_compacting;
-        if !is_due || is_resting || now - at < kept || oldest <= compacted {
+        if !is_due || is_resting || age < kept || oldest <= compacted {
             return None;
         }
         self.compactions = (count.saturating_add(1), now);

@@ -18,6 +18,7 @@ impl Member {
                 quota: Some(1000 * MB),
                 auto_defrag: true,
                 kept: 5 * MINUTE,
+                kept_revisions: 0,
                 tidy_wait: 2 * MINUTE,
             }),
             seen: Seen {
@@ -122,6 +123,27 @@ fn only_history_older_than_the_kept_time_goes_and_only_if_permitted() {
     assert_eq!(member.run(1, write), []);
     member.seen.in_use = 400 * MB;
     assert!(matches!(member.run(1, write)[..], [(_, Step::Compact(_))]));
+}
+
+#[test]
+fn the_kept_number_of_revisions_stays_however_old_they_are() {
+    let mut member = Member::new(900, 900);
+    member.rules.limits.kept_revisions = 1000;
+    (member.seen.may_compact, member.seen.revision) = (true, 1001);
+    assert_eq!(member.run(1000, |_, _| {}), []);
+    member.seen.revision = 1500;
+    member.run(1000, |_, _| {});
+    assert_eq!(member.seen.compacted, 500);
+}
+
+#[test]
+fn the_kept_time_goes_on_after_a_start() {
+    let mut member = Member::new(900, 900);
+    member.rules.ages = Ages::resumed(&[(4 * MINUTE, 101), (MINUTE, 900)]);
+    (member.seen.may_compact, member.seen.revision) = (true, 1000);
+    let expected =
+        [(60, 51), (61, 76), (62, 101)].map(|(at, revision)| (at, Step::Compact(revision)));
+    assert_eq!(member.run(200, |_, _| {}), expected);
 }
 
 #[test]

@@ -1,0 +1,217 @@
+//! The age of revisions, also over restarts: a full member that its probe restarts must still reach the kept time.
+//!
+//! Invariant: no revision is taken for older than it is. So only time counts in which this member ran, by the monotonic
+//! clock; the wall clock can jump. A note that is old, lost or damaged only makes revisions younger.
+
+use std::{
+    collections::VecDeque,
+    fs::{self, File},
+    io::{self, Read},
+    path::PathBuf,
+    time::Duration,
+};
+
+use kvstore::bolt::files::remove_if_there;
+use tokio::task::spawn_blocking;
+
+/// Samples of the revision in one kept time.
+const SAMPLES: u32 = 60;
+/// Most samples in a note. There are more than [`SAMPLES`] only after the kept time was raised.
+const SAMPLES_MAX: usize = 256;
+/// A sample in a note: its age in milliseconds, and its revision.
+const SAMPLE_BYTES: usize = 16;
+/// Longest time between two notes. A restart loses at most this much age.
+const NOTE_INTERVAL_MAX: Duration = Duration::from_secs(5);
+
+/// Revisions with the time at which they existed, oldest first.
+#[derive(Debug, Default)]
+pub(super) struct Ages {
+    /// Only the first may be older than the kept time. Times count from `lead` before the start.
+    samples: VecDeque<(Duration, i64)>,
+    lead: Duration,
+}
+
+impl Ages {
+    /// Continues with revisions that have these ages at the start, oldest first.
+    pub(super) fn resumed(aged: &[(Duration, i64)]) -> Ages {
+        let lead = aged.iter().map(|(age, _)| *age).max().unwrap_or_default();
+        let samples = aged.iter().map(|(age, revision)| (lead - *age, *revision));
+        Ages {
+            samples: samples.collect(),
+            lead,
+        }
+    }
+
+    /// Records that `revision` exists at `now`, which counts from the start.
+    pub(super) fn record(&mut self, now: Duration, revision: i64, kept: Duration) {
+        let now = now.saturating_add(self.lead);
+        if (self.samples.back()).is_none_or(|(at, _)| now - *at >= kept / SAMPLES) {
+            self.samples.push_back((now, revision));
+        }
+        while (self.samples.get(1)).is_some_and(|(at, _)| now - *at >= kept) {
+            self.samples.pop_front();
+        }
+    }
+
+    /// The revisions with their ages, oldest first.
+    pub(super) fn at(&self, now: Duration) -> impl Iterator<Item = (Duration, i64)> {
+        let now = now.saturating_add(self.lead);
+        (self.samples.iter()).map(move |(at, revision)| (now - *at, *revision))
+    }
+}
+
+/// The file that keeps [`Ages`] over a restart. It is never synced, and Go's server does not look at it.
+pub(super) struct Note {
+    path: PathBuf,
+    /// The ids of cluster and member. They are part of the checksum, so the note of another member is invalid.
+    owner: [u64; 2],
+    /// The time of the rules runs this many times faster than the time in the file.
+    speed: u32,
+    /// When it is written next; `None` if it is known to be absent.
+    due: Option<Duration>,
+    has_failed: bool,
+}
+
+impl Note {
+    pub(super) fn new(path: PathBuf, owner: [u64; 2], speed: u32) -> Note {
+        Note {
+            path,
+            owner,
+            speed,
+            due: Some(Duration::ZERO),
+            has_failed: false,
+        }
+    }
+
+    /// The ages of the last run; none without a valid note. The store has `revision` now.
+    pub(super) async fn read(&self, revision: i64) -> Ages {
+        let path = self.path.clone();
+        let read = spawn_blocking(move || {
+            let (mut bytes, limit) = (Vec::new(), (SAMPLES_MAX + 1) * SAMPLE_BYTES);
+            File::open(path)?
+                .take(limit as u64)
+                .read_to_end(&mut bytes)?;
+            io::Result::Ok(bytes)
+        });
+        let bytes = read.await.map_err(io::Error::other).flatten();
+        self.decode(&bytes.unwrap_or_default(), revision)
+    }
+
+    /// Writes the note if that is due, or removes it if `ages` is `None`.
+    pub(super) async fn keep(&mut self, now: Duration, ages: Option<&Ages>, kept: Duration) {
+        let is_due = match ages {
+            Some(_) => self.due.is_none_or(|due| now >= due),
+            None => self.due.is_some(),
+        };
+        if !is_due {
+            return;
+        }
+        let interval = (kept / SAMPLES).min(NOTE_INTERVAL_MAX.saturating_mul(self.speed));
+        self.due = ages.map(|_| now + interval);
+        let (path, bytes) = (self.path.clone(), ages.map(|ages| self.encode(now, ages)));
+        let written = spawn_blocking(move || match bytes {
+            Some(bytes) => {
+                let unfinished = path.with_extension("ages.tmp");
+                fs::write(&unfinished, bytes)?;
+                fs::rename(unfinished, path)
+            }
+            None => remove_if_there(&path),
+        });
+        let written = written.await.map_err(io::Error::other).flatten();
+        if let (Err(error), false) = (&written, self.has_failed) {
+            tracing::warn!(%error, "failed to note the age of the history");
+        }
+        self.has_failed = written.is_err();
+    }
+
+    fn encode(&self, now: Duration, ages: &Ages) -> Vec<u8> {
+        let mut bytes = Vec::new();
+        for (age, revision) in ages.at(now).take(SAMPLES_MAX) {
+            bytes.extend(((age / self.speed).as_millis() as u64).to_be_bytes());
+            bytes.extend(revision.to_be_bytes());
+        }
+        bytes.extend(self.checksum(&bytes));
+        bytes
+    }
+
+    fn decode(&self, bytes: &[u8], newest: i64) -> Ages {
+        let checked = bytes.split_last_chunk();
+        let Some((samples, _)) = checked.filter(|(samples, sum)| **sum == self.checksum(samples))
+        else {
+            return Ages::default();
+        };
+        let samples = samples.chunks_exact(SAMPLE_BYTES).filter_map(|sample| {
+            let age = Duration::from_millis(u64::from_be_bytes(*sample.first_chunk()?));
+            // The store may have lost its newest revisions. Their numbers can then be given to new writes.
+            let revision = i64::from_be_bytes(*sample.last_chunk()?).min(newest);
+            Some((age.saturating_mul(self.speed), revision))
+        });
+        Ages::resumed(&samples.collect::<Vec<_>>())
+    }
+
+    fn checksum(&self, samples: &[u8]) -> [u8; 4] {
+        let owner = crc32c::crc32c(self.owner.map(u64::to_be_bytes).as_flattened());
+        crc32c::crc32c_append(owner, samples).to_be_bytes()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    const KEPT: Duration = Duration::from_secs(300);
+    const SECOND: Duration = Duration::from_secs(1);
+
+    fn note(owner: [u64; 2]) -> Note {
+        Note::new(PathBuf::new(), owner, 1)
+    }
+
+    /// A note of the revisions 10 and 20, which are 60 s and 0 s old.
+    fn noted() -> Vec<u8> {
+        let mut ages = Ages::default();
+        ages.record(Duration::ZERO, 10, KEPT);
+        ages.record(60 * SECOND, 20, KEPT);
+        note([1, 2]).encode(60 * SECOND, &ages)
+    }
+
+    #[test]
+    fn ages_go_on_after_a_start_but_not_for_revisions_that_the_store_lacks() {
+        let read = |newest| Vec::from_iter(note([1, 2]).decode(&noted(), newest).at(SECOND));
+        assert_eq!(read(25), [(61 * SECOND, 10), (SECOND, 20)]);
+        assert_eq!(read(7), [(61 * SECOND, 7), (SECOND, 7)]);
+    }
+
+    #[test]
+    fn a_damaged_note_or_that_of_another_member_says_nothing() {
+        let count = |owner, bytes: &[u8]| note(owner).decode(bytes, 25).at(SECOND).count();
+        assert_eq!(
+            [[1, 2], [1, 3], [3, 2]].map(|owner| count(owner, &noted())),
+            [2, 0, 0]
+        );
+        for at in 0..noted().len() {
+            let mut changed = noted();
+            changed[at] ^= 1;
+            assert_eq!(count([1, 2], &changed) + count([1, 2], &noted()[..at]), 0);
+        }
+    }
+
+    proptest! {
+        /// One revision is written in each second that the member runs. A start may find any earlier note.
+        #[test]
+        fn no_revision_is_taken_for_older_than_it_is(runs in prop::collection::vec((1..400u32, any::<usize>()), 1..8)) {
+            let (note, mut notes, mut revision) = (note([1, 2]), vec![Vec::new()], 0);
+            for (seconds, found) in runs {
+                let mut ages = note.decode(&notes[found % notes.len()], revision);
+                for now in (0..seconds).map(|second| second * SECOND) {
+                    revision += 1;
+                    ages.record(now, revision, KEPT);
+                    prop_assert!(ages.at(now).all(|(age, old)| age <= (revision - old) as u32 * SECOND));
+                    prop_assert!(ages.at(now).count() <= SAMPLES as usize + 2);
+                }
+                notes.push(note.encode((seconds - 1) * SECOND, &ages));
+            }
+        }
+    }
+}
