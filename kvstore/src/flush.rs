@@ -133,7 +133,7 @@ impl Background {
             let is_full = matches!(outcome, Err(BackendError::Full));
             self.keyspace.sizes.disk_is_full.store(is_full, Relaxed);
             if !is_full {
-                return outcome.map_err(failure);
+                return outcome.map_err(|error| self.failure(error));
             }
             if tries.is_multiple_of(TRIES_PER_REPORT) {
                 tracing::error!(
@@ -151,7 +151,7 @@ impl Background {
     /// Publishes a view of the newest state. It holds every row up to main revision `revision`.
     fn publish(&self, revision: i64) -> Result<(), FatalError> {
         failpoint!("beforeStartDBTxn");
-        let view = self.backend.view().map_err(failure)?;
+        let view = self.backend.view().map_err(|error| self.failure(error))?;
         failpoint!("afterStartDBTxn");
         self.keyspace.sizes.measure(&*self.backend);
         self.metrics.sized(&self.keyspace.sizes);
@@ -190,8 +190,8 @@ impl Background {
                 Some(Ok(()))
             }
             // Nothing has changed, so the member can continue.
-            Err(error @ BackendError::Full) => Some(Err(failure(error))),
-            Err(error) => return Err(failure(error)),
+            Err(error @ BackendError::Full) => Some(Err(self.failure(error))),
+            Err(error) => return Err(self.failure(error)),
         };
         // Readers of the old view would keep its pages in use.
         self.publish(0)?;
@@ -205,6 +205,11 @@ impl Background {
         Ok(())
     }
 
+    fn failure(&self, error: BackendError) -> FatalError {
+        let error = self.keyspace.read_states.load().corruption.note(error);
+        FatalError::Commit(error.to_string())
+    }
+
     fn log_sizes(&self, message: &str) {
         tracing::info!(
             current_db_size_bytes = self.keyspace.sizes.total(),
@@ -214,6 +219,4 @@ impl Background {
     }
 }
 
-fn failure(error: BackendError) -> FatalError {
-    FatalError::Commit(error.to_string())
-}
+

@@ -8,6 +8,7 @@ pub mod backend;
 mod compaction;
 mod config;
 mod convert;
+mod corruption;
 mod error;
 mod fields;
 mod flush;

@@ -386,6 +386,12 @@ impl Reader {
             .load(Relaxed)
     }
 
+    /// Whether a page or a row of the database has failed its checks in a read or a commit. An I/O error does not count.
+    pub fn has_found_corruption(&self) -> bool {
+        let read_state = self.shared.load().state.keyspace.read_states.load();
+        read_state.corruption.is_found()
+    }
+
     /// How long the commit in progress has taken so far; zero if there is none.
     pub fn commit_duration(&self) -> Duration {
         self.shared.load().backlog.commit_duration()

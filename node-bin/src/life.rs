@@ -15,10 +15,11 @@ use node_host::{
 };
 use node_member::{
     bootstrap::boot::BootError,
-    healing::{self, Finding, HealError, Healer},
+    healing::{self, Cause, Finding, HealError, Healer},
     upkeep::tasks::Ended,
 };
 use node_telemetry::metrics::Metrics;
+use raft_node::Damage;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
@@ -75,11 +76,7 @@ impl Failure {
             Failure::Running { is_damage, .. } => *is_damage,
             _ => false,
         };
-        let is_doubted = matches!(
-            self,
-            Failure::Start(EmbedError::Start(StartError::Inconsistent(_)))
-        );
-        (is_damage || is_doubted).then_some(
+        is_damage.then_some(
             "with --self-heal, a member replaces itself while a majority of the others works; without them, \
              `etcdutl repair --data-dir DIR` says what is damaged, and saves what is whole",
         )
@@ -165,7 +162,13 @@ impl<N: Fn() -> PeerNetwork> Starts<N> {
                 Ok(running) => return Ok(running),
                 Err(error) => error,
             };
-            finding = findings::at_start(&error);
+            let cause = match error {
+                StartError::Boot(BootError::Bootstrapped(_)) => Cause::Empty,
+                _ => Cause::Damaged,
+            };
+            let damage = findings::at_start(&error).filter(|damage| damage.is_proved_locally());
+            let reason = error.to_string();
+            finding = damage.map(|_| Finding { cause, reason });
             // The member that was asked may not know of the learner yet.
             let is_early = matches!(
                 error,
@@ -212,22 +215,21 @@ impl<N: Fn() -> PeerNetwork> Starts<N> {
                 None => pending().await,
             }
         };
-        let (reason, finding) = tokio::select! {
+        let (reason, damage) = tokio::select! {
             ended = running.ended() => match ended {
                 Ended::Removed => return Ok(Outcome::Ends(End::Removed)),
-                Ended::Fatal(reason) => (reason.clone(), findings::at_end(&running.member, reason)),
+                Ended::Fatal(reason) => (reason, findings::at_end(&running.member)),
             },
             differs = differing => match differs {
                 Ok(finding) => return Ok(Outcome::Heals(finding)),
                 Err(error) => (error.to_string(), None),
             },
         };
-        match finding {
-            Some(finding) if self.healer.is_some() => Ok(Outcome::Heals(finding)),
-            _ => Err(Failure::Running {
-                reason,
-                is_damage: finding.is_some(),
-            }),
+        if self.healer.is_some() && damage.is_some_and(Damage::is_proved_locally) {
+            let cause = Cause::Damaged;
+            return Ok(Outcome::Heals(Finding { cause, reason }));
         }
+        let is_damage = damage.is_some();
+        Err(Failure::Running { reason, is_damage })
     }
 }

@@ -13,7 +13,7 @@ use transport_core::{
 };
 
 use crate::{
-    SnapshotError, StateMachine, Transport,
+    Damage, SnapshotError, StateMachine, Transport,
     admit::parse_conf_change,
     exchange::{ApplyTask, Event},
     mailbox::Mailbox,
@@ -63,7 +63,20 @@ pub(crate) enum ApplyError {
     #[error("committed entry {index} follows {last}")]
     Order { index: u64, last: u64 },
     #[error("installing the snapshot at index {index}: {source}")]
-    Install { index: u64, source: SnapshotError },
+    Install {
+        index: u64,
+        source: SnapshotError,
+        damage: Option<Damage>,
+    },
+}
+
+impl ApplyError {
+    pub(crate) fn damage(&self) -> Option<Damage> {
+        match self {
+            ApplyError::Install { damage, .. } => *damage,
+            _ => None,
+        }
+    }
 }
 
 impl<S: StateMachine, T: Transport<S::Image>> ApplyLoop<S, T> {
@@ -122,9 +135,12 @@ impl<S: StateMachine, T: Transport<S::Image>> ApplyLoop<S, T> {
                 let index = snapshot.index();
                 // The state machine may already be past this snapshot.
                 if index > self.applied {
-                    self.machine
-                        .install(&snapshot)
-                        .map_err(|source| ApplyError::Install { index, source })?;
+                    let installed = self.machine.install(&snapshot);
+                    installed.map_err(|source| ApplyError::Install {
+                        index,
+                        source,
+                        damage: self.machine.install_damage(),
+                    })?;
                     self.machine.publish();
                     self.applied = index.max(self.machine.applied().0);
                 }

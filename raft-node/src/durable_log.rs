@@ -2,7 +2,7 @@
 //!
 //! Invariants: a start uses a snapshot only if the log records it. Opening changes no file.
 
-use std::{fmt, path::PathBuf, sync::Arc};
+use std::{fmt, io, path::PathBuf, sync::Arc};
 
 use bytes::Bytes;
 use transport_core::{
@@ -462,8 +462,11 @@ fn name_lost_snapshot(
     let reason = match snap::read(&*options.disk, &path) {
         Ok(_) => return error.into(),
         Err(SnapError::Broken { reason, .. }) => reason.into(),
-        Err(SnapError::Io { source, .. }) => source.to_string(),
-        Err(other) => other.to_string(),
+        Err(SnapError::Io { source, .. }) if source.kind() == io::ErrorKind::NotFound => {
+            source.to_string()
+        }
+        // The file may be whole.
+        Err(other) => return other.into(),
     };
     DurableLogError::SnapshotLost {
         path,

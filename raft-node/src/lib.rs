@@ -30,6 +30,7 @@ mod backpressure;
 pub mod bootstrap;
 mod conf_change;
 mod config;
+mod damage;
 mod driver;
 mod durable_log;
 mod error;
@@ -56,6 +57,7 @@ mod wal_loop;
 mod yielding;
 
 pub use config::NodeConfig;
+pub use damage::Damage;
 pub use durable_log::{DurableLog, DurableLogError, DurableLogOptions};
 pub use error::{ChangeError, ProposeError, ReadError, SnapshotError, StepError, TransferError};
 pub use health::{Health, Trouble};

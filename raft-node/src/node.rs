@@ -21,7 +21,7 @@ use transport_core::{
 };
 
 use crate::{
-    ChangeError, DurableLog, Health, Leadership, NodeConfig, ProposeError, ReadError, StartError,
+    ChangeError, Damage, DurableLog, Health, Leadership, NodeConfig, ProposeError, ReadError, StartError,
     StateMachine, Status, StepError, TransferError, Transport, Trouble,
     exchange::{Event, Proposal},
     metrics::Metrics,
@@ -351,6 +351,11 @@ impl<R: Send + 'static> Node<R> {
             // Impossible: this handle owns the sender.
             None => pending().await,
         }
+    }
+
+    /// The damage that has [ended](Node::fatal) the node. `None` while it runs, and after any other failure.
+    pub fn damage(&self) -> Option<Damage> {
+        self.inner.shared.damage.get().copied()
     }
 
     /// Stops the node. Writes what is in progress, closes the log, and returns when all threads have ended. Further

@@ -12,6 +12,7 @@ use std::{
 use transport_core::failpoint;
 
 use crate::{
+    Damage,
     driver::Driver,
     exchange::{ApplyTask, FileTask, WalTask},
     inbox::Batch,
@@ -174,7 +175,8 @@ impl<R> RaftLoop<R> {
             shared.set_health(health);
         }
         if let Some(reason) = effects.fatal {
-            shared.fatal(reason);
+            let log_lost = self.driver.status().log_lost;
+            shared.fail(reason, log_lost.then_some(Damage::Mismatch));
         }
     }
 

@@ -6,7 +6,7 @@
 use transport_core::raftpb::HardState;
 
 use crate::{
-    DurableLogError, SnapshotError, StateMachine,
+    Damage, DurableLogError, SnapshotError, StateMachine,
     admit::{is_plain, is_usable},
     durable_log::Contents,
     log::Log,
@@ -65,12 +65,30 @@ pub enum StartError {
     /// The state machine could not install the snapshot that the log starts from.
     #[error("{0}")]
     Snapshot(#[from] SnapshotError),
+    /// As [`Snapshot`](StartError::Snapshot), because the body of the snapshot is missing or damaged.
+    #[error("{source}")]
+    SnapshotDamaged {
+        /// What is wrong with the body.
+        damage: Damage,
+        /// The error of the state machine.
+        source: SnapshotError,
+    },
     /// The log could not be read or written.
     #[error(transparent)]
     Storage(#[from] DurableLogError),
     /// A thread could not be started.
     #[error("starting a thread: {0}")]
     Thread(#[from] std::io::Error),
+}
+
+impl StartError {
+    /// The error for a snapshot that cannot be installed, with the damage that is its cause.
+    pub fn of_snapshot(source: SnapshotError, damage: Option<Damage>) -> StartError {
+        match damage {
+            Some(damage) => StartError::SnapshotDamaged { damage, source },
+            None => StartError::Snapshot(source),
+        }
+    }
 }
 
 /// What raft starts with.
@@ -133,7 +151,8 @@ pub(crate) fn recover<S: StateMachine>(
             index = base.0,
             "installing a snapshot newer than the state machine"
         );
-        machine.install(snapshot)?;
+        let installed = machine.install(snapshot);
+        installed.map_err(|error| StartError::of_snapshot(error, machine.install_damage()))?;
         let reached = machine.applied().0;
         if reached < base.0 {
             let text = format!("installing it only reached index {reached}");

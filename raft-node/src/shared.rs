@@ -6,7 +6,7 @@ use std::{
     collections::BTreeMap,
     fmt, mem,
     sync::{
-        Arc,
+        Arc, OnceLock,
         atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering},
     },
 };
@@ -16,7 +16,7 @@ use tokio::sync::watch;
 use transport_core::MemberId;
 
 use crate::{
-    Health, Leadership, NodeConfig, ProposeError, ReadError, Role, Status, Trouble,
+    Damage, Health, Leadership, NodeConfig, ProposeError, ReadError, Role, Status, Trouble,
     backpressure::Budget,
     inbox::Inbox,
     metrics::Metrics,
@@ -55,6 +55,8 @@ pub(crate) struct Shared<R> {
     /// Readers that wait until an index is applied; `None` after the end.
     applied_waits: Mutex<Option<BTreeMap<u64, Vec<ReadWaiter>>>>,
     fatal: watch::Sender<Option<Arc<str>>>,
+    /// The damage that has caused `fatal`.
+    pub damage: OnceLock<Damage>,
     ended: watch::Sender<bool>,
 }
 
@@ -99,6 +101,7 @@ impl<R> Shared<R> {
             commit_gap_max: config.commit_gap_max,
             applied_waits: Mutex::new(Some(BTreeMap::new())),
             fatal: watch::Sender::new(None),
+            damage: OnceLock::new(),
             ended: watch::Sender::new(false),
         }
     }
@@ -249,8 +252,16 @@ impl<R> Shared<R> {
 
     /// Ends the node because it cannot continue. Only the first reason is kept.
     pub(crate) fn fatal(&self, reason: impl fmt::Display) {
+        self.fail(reason, None);
+    }
+
+    /// As [`fatal`](Shared::fatal), with the damage that is the cause.
+    pub(crate) fn fail(&self, reason: impl fmt::Display, damage: Option<Damage>) {
         self.fatal.send_if_modified(|fatal| {
             let first = fatal.is_none();
+            if let Some(damage) = damage.filter(|_| first) {
+                self.damage.get_or_init(|| damage);
+            }
             fatal.get_or_insert_with(|| reason.to_string().into());
             first
         });
@@ -340,7 +351,8 @@ mod tests {
     fn the_first_fatal_reason_is_kept() {
         let shared = shared();
         shared.fatal("disk gone");
-        shared.fatal("everything else");
+        shared.fail("everything else", Some(Damage::Corrupt));
+        assert_eq!(shared.damage.get(), None);
         assert_eq!(shared.watch_fatal().borrow().as_deref(), Some("disk gone"));
     }
 

@@ -4,7 +4,7 @@ use std::sync::{Arc, atomic::AtomicU64};
 
 use transport_core::raftpb::{ConfChange, ConfState, Entry, Snapshot};
 
-use crate::SnapshotError;
+use crate::{Damage, SnapshotError};
 
 /// What a [`Node`](crate::Node) replicates.
 ///
@@ -133,6 +133,11 @@ pub trait StateMachine: Send + 'static {
     fn install(&mut self, snapshot: &Snapshot) -> Result<(), SnapshotError> {
         let _ = snapshot;
         Err(SnapshotError::unsupported("installing a snapshot"))
+    }
+
+    /// Is called after [`install`](StateMachine::install) has failed: the damage that was the cause. By default `None`.
+    fn install_damage(&self) -> Option<Damage> {
+        None
     }
 }
 

@@ -8,7 +8,6 @@
 
 use std::{
     any::Any,
-    convert::Infallible,
     future::{Future, poll_fn},
     io,
     panic::{AssertUnwindSafe, catch_unwind},
@@ -25,7 +24,7 @@ use tokio::{
 };
 
 use crate::{
-    StateMachine, Transport, apply::ApplyError, inbox::Arrived, raft_loop::RaftLoop,
+    Damage, DurableLogError, StateMachine, Transport, apply::ApplyError, inbox::Arrived, raft_loop::RaftLoop,
     shared::Shutdown, start::Loops, yielding::YieldPolicy,
 };
 
@@ -65,37 +64,52 @@ pub(crate) fn spawn<S: StateMachine, T: Transport<S::Image>>(
                 policy.yield_if_useful(wal.unwritten());
                 wal.run_once()?;
             }
-            wal.stop()
+            Ok(wal.stop()?)
         })?,
         guarded("raft-apply", &shutdown, move || {
             while apply.mailbox.wait() {
                 apply.run_once()?;
             }
-            Ok::<_, ApplyError>(())
+            Ok(())
         })?,
         guarded("raft-snap", &shutdown, move || {
             while files.mailbox.wait() {
                 files.run_once();
             }
-            Ok::<_, Infallible>(())
+            Ok(())
         })?,
     ];
     let task = runtime.spawn(run(raft));
     Ok(Running { task, threads })
 }
 
+/// Why a thread has ended, and the damage that is the cause.
+struct Failure(String, Option<Damage>);
+
+impl From<DurableLogError> for Failure {
+    fn from(error: DurableLogError) -> Self {
+        Failure(error.to_string(), error.damage())
+    }
+}
+
+impl From<ApplyError> for Failure {
+    fn from(error: ApplyError) -> Self {
+        Failure(error.to_string(), error.damage())
+    }
+}
+
 /// Starts a thread that ends the node when it ends. `body` drops everything it owns before the node counts as ended.
-fn guarded<R: Send + 'static, E: ToString>(
+fn guarded<R: Send + 'static>(
     name: &'static str,
     shutdown: &Arc<Shutdown<R>>,
-    body: impl FnOnce() -> Result<(), E> + Send + 'static,
+    body: impl FnOnce() -> Result<(), Failure> + Send + 'static,
 ) -> io::Result<JoinHandle<()>> {
     let shutdown = shutdown.clone();
     Builder::new().name(name.into()).spawn(move || {
         let shared = shutdown.shared();
         match catch_unwind(AssertUnwindSafe(body)) {
             Ok(Ok(())) => shared.close(),
-            Ok(Err(reason)) => shared.fatal(format!("{name} thread: {}", reason.to_string())),
+            Ok(Err(Failure(reason, damage))) => shared.fail(format!("{name} thread: {reason}"), damage),
             Err(panic) => shared.fatal(format!("{name} thread panicked: {}", text(&*panic))),
         }
     })

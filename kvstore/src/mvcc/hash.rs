@@ -3,7 +3,7 @@
 //! Members compare HashKV and raise a corruption alarm if it differs (etcd: server/storage/mvcc/hash.go). It must
 //! therefore not depend on how many rows compaction has physically deleted so far: the result is exact or an error.
 
-use std::ops::Bound;
+use std::ops::{Bound, ControlFlow};
 
 use super::{
     keyspace::{FIRST_REVISION, Keyspace},
@@ -71,6 +71,8 @@ fn hash_rows(
 ) -> Result<KeyValueHash, ApplyError> {
     let kept_at = if keeps_any { revision } else { compacted };
     let mut hash = crc32c::crc32c(Bucket::Key.name().as_bytes());
+    let corruption = &view.read_state().corruption;
+    let damaged = |key: &[u8]| corruption.row(format!("row {key:02x?} of bucket key is damaged"));
     let mut add = |key: &[u8], value: &[u8]| -> Result<(), ApplyError> {
         pace.advance(key.len() + value.len())?;
         let at = RowKey::parse(key).ok_or_else(|| damaged(key))?;
@@ -91,7 +93,16 @@ fn hash_rows(
     let end = Revision::new(revision.saturating_add(1).max(0), 0).row_key();
     let rows = (Bound::Unbounded, Bound::Excluded(&end[..]));
     let backend = &view.read_state().view;
-    backend.each_row(Bucket::Key, rows, &mut add)?;
+    let mut added = Ok(());
+    let scanned = backend.scan(Bucket::Key, rows, &mut |key, value| {
+        added = add(key, value);
+        match added {
+            Ok(()) => ControlFlow::Continue(()),
+            Err(_) => ControlFlow::Break(()),
+        }
+    });
+    scanned.map_err(|error| corruption.note(error))?;
+    added?;
     for row in view.read_state().pending_rows(revision) {
         add(&row.key.to_vec(), &row.value)?;
     }
@@ -102,9 +113,6 @@ fn hash_rows(
     })
 }
 
-fn damaged(key: &[u8]) -> ApplyError {
-    ApplyError::Backend(format!("row {key:02x?} of bucket key is damaged"))
-}
 
 /// Rows of bucket `meta` that differ between members with equal data.
 const LOCAL_META: [&[u8]; 3] = [b"term", b"consistent_index", b"storageVersion"];

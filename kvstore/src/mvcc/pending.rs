@@ -18,10 +18,12 @@ use std::{
 use arc_swap::{ArcSwap, Guard};
 use bytes::Bytes;
 
-use super::revision::{Revision, RowKey};
+use super::{revision::{Revision, RowKey}, row};
 use crate::{
     backend::{Bucket, View},
+    corruption::Corruption,
     error::ApplyError,
+    pb::mvccpb::KeyValue,
 };
 
 /// Rows per chunk. Flushed rows leave memory chunk by chunk.
@@ -72,6 +74,7 @@ pub(crate) struct ReadState {
     pub view: Arc<dyn View>,
     /// The view holds every row up to this main revision.
     pub flushed: i64,
+    pub corruption: Corruption,
     chunks: Vec<Arc<Chunk>>,
 }
 
@@ -80,6 +83,23 @@ impl ReadState {
     pub(crate) fn pending(&self, revision: Revision) -> Option<&PendingRow> {
         let at = self.chunks.partition_point(|chunk| chunk.first <= revision);
         self.chunks[at.checked_sub(1)?].find(revision)
+    }
+
+    /// The row at `revision` in the view.
+    pub(crate) fn stored(&self, revision: Revision) -> Result<Option<Vec<u8>>, ApplyError> {
+        let found = self.view.get(Bucket::Key, &revision.row_key());
+        Ok(found.map_err(|error| self.corruption.note(error))?)
+    }
+
+    /// The record in the row at `revision`.
+    pub(crate) fn decode(&self, revision: Revision, row: Bytes) -> Result<KeyValue, ApplyError> {
+        let damaged = |error| format!("row {revision} is damaged: {error}");
+        row::decode(row).map_err(|error| self.corruption.row(damaged(error)))
+    }
+
+    /// The error for the row at `revision`, which cannot be parsed.
+    pub(crate) fn damaged(&self, revision: Revision) -> ApplyError {
+        self.corruption.row(format!("row {revision} is damaged"))
     }
 
     /// The rows that are newer than the view, ascending, up to main revision `last`.
@@ -122,13 +142,14 @@ impl ReadState {
             let (from, to) = (changes.start.row_key(), end.row_key());
             let range = (Bound::Included(&from[..]), Bound::Excluded(&to[..]));
             let mut outcome = Ok(ControlFlow::Continue(()));
-            self.view.scan(Bucket::Key, range, &mut |key, value| {
+            let scanned = self.view.scan(Bucket::Key, range, &mut |key, value| {
                 outcome = match RowKey::parse(key) {
                     Some(key) => visit(key, FoundRow::Borrowed(value)),
-                    None => Err(ApplyError::Backend(format!("{key:02x?} is not a revision"))),
+                    None => Err(self.corruption.row(format!("{key:02x?} is not a revision"))),
                 };
                 *outcome.as_ref().unwrap_or(&ControlFlow::Break(()))
-            })?;
+            });
+            scanned.map_err(|error| self.corruption.note(error))?;
             if outcome?.is_break() {
                 return Ok(());
             }
@@ -184,6 +205,7 @@ impl ReadStates {
             current: ArcSwap::from_pointee(ReadState {
                 view,
                 flushed,
+                corruption: Corruption::default(),
                 chunks: Vec::new(),
             }),
         }
@@ -201,6 +223,7 @@ impl ReadStates {
         self.current.rcu(|current| ReadState {
             view: view.clone(),
             flushed: current.flushed.max(flushed),
+            corruption: current.corruption.clone(),
             chunks: current.chunks.iter().filter(covered).cloned().collect(),
         });
     }
@@ -213,6 +236,7 @@ impl ReadStates {
             ReadState {
                 view: current.view.clone(),
                 flushed: current.flushed,
+                corruption: current.corruption.clone(),
                 chunks,
             }
         });

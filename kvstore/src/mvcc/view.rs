@@ -16,9 +16,8 @@ use super::{
     names::NameRef,
     pending::{FoundRow, ReadState},
     revision::Revision,
-    row,
 };
-use crate::{backend::Bucket, error::ApplyError, pace::Pace, pb::mvccpb::KeyValue};
+use crate::{error::ApplyError, pace::Pace, pb::mvccpb::KeyValue};
 
 impl From<BelowFloor> for ApplyError {
     fn from(_: BelowFloor) -> Self {
@@ -312,7 +311,7 @@ impl<'k> ReadView<'k> {
         let cached = revisions.len() <= CACHED_READ_ROWS;
         let mut records = vec![KeyValue::default(); revisions.len()];
         self.each_put(revisions.iter().copied(), cached, &mut |place, row| {
-            records[place] = decode(revisions[place], row.to_bytes())?;
+            records[place] = self.read_state.decode(revisions[place], row.to_bytes())?;
             Ok(())
         })?;
         Ok(records)
@@ -393,7 +392,7 @@ impl<'k> ReadView<'k> {
     }
 
     fn fetch(&self, revision: Revision, cached: bool) -> Result<KeyValue, ApplyError> {
-        decode(revision, self.row(revision, cached)?)
+        self.read_state.decode(revision, self.row(revision, cached)?)
     }
 
     pub(super) fn row_in_memory(&self, revision: Revision) -> Option<Bytes> {
@@ -410,7 +409,7 @@ impl<'k> ReadView<'k> {
             return Ok(row);
         }
         self.check_may_wait()?;
-        let found = self.read_state.view.get(Bucket::Key, &revision.row_key())?;
+        let found = self.read_state.stored(revision)?;
         let value = Bytes::from(found.ok_or_else(|| missing(revision))?);
         if cached {
             self.keyspace.cache.insert(revision, value.clone());
@@ -429,11 +428,6 @@ fn is_near(earlier: Revision, later: Revision) -> bool {
 
 /// The callback of [`ReadView::each_put`].
 type VisitPut<'a> = dyn FnMut(usize, FoundRow<'_>) -> Result<(), ApplyError> + 'a;
-
-fn decode(revision: Revision, row: Bytes) -> Result<KeyValue, ApplyError> {
-    row::decode(row)
-        .map_err(|error| ApplyError::Backend(format!("row {revision} is damaged: {error}")))
-}
 
 fn missing(revision: Revision) -> ApplyError {
     ApplyError::Backend(format!(

@@ -95,7 +95,7 @@ impl Piece {
                 return Ok(ControlFlow::Break(()));
             }
             left.rows = left.rows.saturating_sub(1);
-            let malformed = || ApplyError::Backend(format!("row {} is malformed", at.revision));
+            let malformed = || view.read_state().damaged(at.revision);
             let head = RowHead::parse(row.as_slice()).ok_or_else(malformed)?;
             let (event, known) = (events.len() as u32, hits.len());
             if let Some(index) = index {

@@ -22,6 +22,7 @@ pub mod bootstrap {
     pub mod v2_data;
 }
 
+pub mod damage;
 pub mod deadlines;
 pub mod error;
 pub mod healing;

@@ -15,7 +15,7 @@ use kvstore::{
     membership::{MembershipError, MembershipEvent},
     version::{Version, detect_downgrade},
 };
-use raft_node::{ConfChangeVerdict, SnapshotError, StateMachine};
+use raft_node::{ConfChangeVerdict, Damage, SnapshotError, StateMachine};
 use tokio::sync::mpsc;
 use transport_core::{
     MemberId, failpoint,
@@ -25,6 +25,7 @@ use transport_core::{
 use super::{
     auth::Tokens,
     bootstrap::v2_data,
+    damage,
     error::{MemberError, ProposalResult},
     lease_timers::LeaseTimers,
     peers::{inbound::PeerTransport, received_databases::ReceivedDatabases},
@@ -71,6 +72,8 @@ pub struct KvStateMachine {
     /// Reserved place in the queue for the removal of this member, which no later entry would repeat.
     removal: Option<mpsc::OwnedPermit<Followup>>,
     log: ApplyLog,
+    /// Why the installation of a snapshot has failed.
+    install_damage: Option<Damage>,
 }
 
 impl KvStateMachine {
@@ -94,6 +97,7 @@ impl KvStateMachine {
             followups,
             leases,
             log: ApplyLog::new(options.warn_after),
+            install_damage: None,
         };
         state_machine.connect_members();
         state_machine
@@ -287,7 +291,10 @@ impl StateMachine for KvStateMachine {
         v2_data::check(self.options.drop_v2_data, Some(snapshot), &[])
             .map_err(|error| SnapshotError::new("installing a snapshot", error))?;
         let metadata = snapshot.metadata.clone().unwrap_or_default();
-        let database = self.databases.to_install(snapshot)?;
+        let database = self.databases.recorded(snapshot).map_err(|(error, cause)| {
+            self.install_damage = cause;
+            error
+        })?;
         let action = format!("installing {}", database.display());
         let failed = |error: &dyn Display| SnapshotError::new(action.clone(), error);
         tracing::info!(
@@ -297,9 +304,10 @@ impl StateMachine for KvStateMachine {
             "applying snapshot"
         );
         failpoint!("applyBeforeOpenSnapshot");
-        self.store
-            .install(&database, &metadata)
-            .map_err(|error| failed(&error))?;
+        if let Err(error) = self.store.install(&database, &metadata) {
+            self.install_damage = damage::of_store(&error);
+            return Err(failed(&error));
+        }
         self.databases.release(metadata.index);
         self.tokens.forget_all();
         detect_downgrade(self.options.version, self.store.reader().cluster_version())
@@ -314,6 +322,10 @@ impl StateMachine for KvStateMachine {
             "applied snapshot"
         );
         Ok(())
+    }
+
+    fn install_damage(&self) -> Option<Damage> {
+        self.install_damage
     }
 
     fn leadership(&mut self, is_leader: bool, term: u64) {

@@ -1,74 +1,56 @@
-//! Which failures mean that the member's data is damaged or lost.
+//! Which [`Damage`] a failure of the server shows.
 //!
-//! Invariant: an error of the system, of the flags or of versions is never damage. The first matches have no wildcard, so a
-//! new error must be sorted in.
+//! Invariants: only types and files decide, never the text of an error. What a late volume or a wrong flag can explain is
+//! not proved locally. The matches have no wildcard, so a new error must be sorted in.
 
-use kvstore::{FatalError, OpenError, backend::BackendError};
+use std::{fs, path::Path};
+
 use node_member::{
-    bootstrap::{boot::BootError, lost_data},
-    healing::{Cause, Finding},
+    bootstrap::{boot::BootError, history, lost_data},
+    damage,
     server::RunningMember,
 };
-use raft_node::{DurableLogError, snap::SnapError, wal::WalError};
+use raft_node::Damage;
 
 use crate::start::StartError;
 
-/// The finding, if a member cannot start because of its data.
-pub(super) fn at_start(error: &StartError) -> Option<Finding> {
+/// The damage, if a member cannot start because of its data.
+pub(super) fn at_start(error: &StartError) -> Option<Damage> {
     use StartError::*;
-    let is_damage = match error {
-        Boot(BootError::Log(DurableLogError::Lost(note))) => blames_this_member(note),
+    match error {
         Boot(error) => of_boot(error),
-        Log(error) => of_log(error),
-        Store(error) => of_store(error),
-        Node(error) => of_node(error),
-        DatabaseMissing(_) | LogLost { .. } => true,
-        // One member that differs does not show which of the two is wrong.
-        Inconsistent(_) => false,
+        Log(error) => error.damage(),
+        Store(error) => damage::of_store(error),
+        Node(error) => error.damage(),
+        DatabaseMissing(path) if is_volume_there(path) => Some(Damage::Missing),
+        LogLost { wal_dir, .. } if history::had_log_in(wal_dir) => Some(Damage::Missing),
+        DatabaseMissing(_) | LogLost { .. } | Inconsistent(_) => Some(Damage::Mismatch),
         Listen(_) | Files(_) | Conversion(_) | Version(_) | Tls(_) | Transport(_) | Threads(_)
-        | Tokens(_) | Discovery(..) | Collector(_) | Url(_) => false,
-    };
-    let cause = match error {
-        Boot(BootError::Bootstrapped(_)) => Cause::Empty,
-        Boot(BootError::Log(DurableLogError::Lost(_))) => Cause::Lost,
-        _ => Cause::Damaged,
-    };
-    let reason = error.to_string();
-    is_damage.then_some(Finding { cause, reason })
+        | Tokens(_) | Discovery(..) | Collector(_) | Url(_) => None,
+    }
 }
 
-/// The finding, if a running member has ended because of its data.
-pub(super) fn at_end(member: &RunningMember, reason: String) -> Option<Finding> {
-    let note = lost_data::check(&member.config, member.id()).err();
-    let cause = if note.is_some_and(|note| blames_this_member(&note.to_string())) {
-        Cause::Lost
-    } else if is_damaged_row(&reason) {
-        Cause::Damaged
-    } else {
-        return None;
-    };
-    Some(Finding { cause, reason })
+/// The damage, if a running member has ended because of its data.
+pub(super) fn at_end(member: &RunningMember) -> Option<Damage> {
+    if lost_data::is_noted(&member.config, member.id()) {
+        return Some(Damage::Mismatch);
+    }
+    let is_corrupt = member.reader.has_found_corruption();
+    (member.node.damage()).or(is_corrupt.then_some(Damage::Corrupt))
 }
 
-/// Whether a note of lost data shows that the loss is here. If the leader only has other entries than those that are
-/// committed here, the majority may have lost data, and this member may have the last copy.
-fn blames_this_member(note: &str) -> bool {
-    ["as stored here", "it started empty", "differs from that of"]
-        .iter()
-        .any(|sign| note.contains(sign))
+/// Whether other files of the member show that the volume of the `database` is mounted: its log, or its snapshots.
+fn is_volume_there(database: &Path) -> bool {
+    let has_files = |dir: &Path| fs::read_dir(dir).is_ok_and(|mut names| names.next().is_some());
+    (database.parent()).is_some_and(|snap| has_files(snap) || has_files(&snap.with_file_name("wal")))
 }
 
-/// The store keeps the cause of a failed read only as text.
-fn is_damaged_row(reason: &str) -> bool {
-    let failed_read = FatalError::Read(String::new()).to_string();
-    (reason.split_once(&failed_read)).is_some_and(|(_, cause)| cause.contains(" is damaged"))
-}
-
-fn of_boot(error: &BootError) -> bool {
+fn of_boot(error: &BootError) -> Option<Damage> {
     use BootError::*;
     match error {
-        Log(error) => of_log(error),
-        Bootstrapped(_) => true,
+        Log(error) => error.damage(),
+        // The cluster knows this member, and there is no log.
+        Bootstrapped(_) => Some(Damage::Missing),
         Cluster(_)
         | Join(_)
         | Registry(_)
@@ -78,63 +60,57 @@ fn of_boot(error: &BootError) -> bool {
         | V2Data(_)
         | LogOfOtherMember { .. }
         | Interrupted(_)
-        | Directory { .. } => false,
-    }
-}
-
-fn of_log(error: &DurableLogError) -> bool {
-    use WalError::*;
-    matches!(
-        error,
-        DurableLogError::Wal(
-            SegmentNotFound { .. }
-                | SegmentMissing { .. }
-                | Corrupt { .. }
-                | SnapshotNotFound { .. }
-                | SnapshotMismatch { .. }
-                | Replaced { .. }
-        ) | DurableLogError::Snap(SnapError::Broken { .. })
-            | DurableLogError::SnapshotLost { .. }
-            | DurableLogError::Unrelated { .. }
-    )
-}
-
-fn of_store(error: &OpenError) -> bool {
-    match error {
-        OpenError::Backend { source, .. } => matches!(source, BackendError::Damaged(_)),
-        OpenError::Damaged { .. } | OpenError::IndexMismatch { .. } => true,
-        OpenError::Io { .. } | OpenError::Fatal(_) | OpenError::Thread(..) => false,
-    }
-}
-
-fn of_node(error: &raft_node::StartError) -> bool {
-    use raft_node::StartError::*;
-    match error {
-        LogLost { .. } | Mismatch { .. } | Damaged(_) => true,
-        Storage(error) => of_log(error),
-        // The received database is missing or damaged. This error keeps its cause only as text.
-        Snapshot(error) => {
-            error.action.contains("doesn't exist") || error.reason.contains("damaged")
-        }
-        _ => false,
+        | Directory { .. } => None,
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use std::io;
-
-    use kvstore::ApplyError;
+    use node_config::Config;
+    use raft_node::DurableLogError;
 
     use super::*;
 
+    fn config(data: &Path, flags: &[&str]) -> Config {
+        let dir = format!("--data-dir={}", data.display());
+        let config = Config::from_flags(&[&[&*dir], flags].concat()).unwrap();
+        fs::create_dir_all(config.snap_dir()).unwrap();
+        config
+    }
+
     #[test]
-    fn a_damaged_page_is_a_finding_and_an_error_of_the_disk_is_none() {
-        let failed = |error: BackendError| FatalError::Read(ApplyError::from(error).to_string());
-        let is_finding = |error| is_damaged_row(&failed(error).to_string());
-        assert!(is_finding(BackendError::Damaged("page 7".into())));
-        assert!(!is_finding(io::Error::from_raw_os_error(5).into()));
-        let commit = FatalError::Commit("the file is damaged".into());
-        assert!(!is_damaged_row(&commit.to_string()));
+    fn a_log_is_missing_only_where_the_last_start_had_it_beside_the_database() {
+        let data = tempfile::tempdir().unwrap();
+        let usual = config(data.path(), &[]);
+        let apart = config(data.path(), &["--wal-dir=/nonexistent/wal"]);
+        let without_log = |config: &Config| {
+            let wal_dir = config.wal_dir();
+            at_start(&StartError::LogLost { index: 9, wal_dir }).unwrap()
+        };
+        assert_eq!(without_log(&usual), Damage::Mismatch, "Go's directory");
+        history::note_place_of_log(&usual);
+        assert_eq!(without_log(&usual), Damage::Missing);
+        assert_eq!(without_log(&apart), Damage::Mismatch, "a wrong flag");
+        history::note_place_of_log(&apart);
+        assert_eq!(without_log(&apart), Damage::Mismatch, "a late volume");
+        assert_eq!(without_log(&usual), Damage::Mismatch, "a forgotten flag");
+    }
+
+    #[test]
+    fn a_database_is_missing_only_if_its_volume_is_there() {
+        let data = tempfile::tempdir().unwrap();
+        let config = config(data.path(), &[]);
+        let error = StartError::DatabaseMissing(config.database_path());
+        assert_eq!(at_start(&error), Some(Damage::Mismatch));
+        fs::write(config.snap_dir().join("1.snap"), "").unwrap();
+        assert_eq!(at_start(&error), Some(Damage::Missing));
+    }
+
+    #[test]
+    fn no_note_of_lost_data_is_a_local_proof() {
+        for note in ["it started empty", "counts entry 9 as stored here", ""] {
+            let error = BootError::Log(DurableLogError::Lost(note.into()));
+            assert_eq!(at_start(&error.into()), Some(Damage::Mismatch));
+        }
     }
 }

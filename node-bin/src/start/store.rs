@@ -1,6 +1,7 @@
 //! Opens the store with the settings from the flags, once it is known to fit the log.
 
 use std::{
+    io,
     path::PathBuf,
     sync::{Arc, mpsc},
     time::Duration,
@@ -46,6 +47,7 @@ pub(super) fn open(
         doing: format!("writing to {}", config.snap_dir().display()),
         source,
     })?;
+    history::note_place_of_log(config);
     match config.bootstrap_defrag_threshold_megabytes {
         0 => {}
         megabytes => defragment(&store.reader(), megabytes.saturating_mul(1 << 20)),
@@ -90,7 +92,9 @@ fn to_install(
     let Some(snapshot) = log.snapshot().filter(|snapshot| snapshot.index() > applied) else {
         return Ok(None);
     };
-    let database = ReceivedDatabases::new(config.snap_dir()).to_install(snapshot)?;
+    let database = ReceivedDatabases::new(config.snap_dir())
+        .recorded(snapshot)
+        .map_err(|(error, damage)| raft_node::StartError::of_snapshot(error, damage))?;
     Ok(Some((
         database,
         snapshot.metadata.clone().unwrap_or_default(),
@@ -134,7 +138,10 @@ fn check_exists(config: &Config, snapshot: Option<&Snapshot>) -> Result<(), Star
     let path = config.database_path();
     let received = config.snap_dir().join(SnapDir::file_name(metadata.index));
     // A file that cannot be examined is reported when it is opened.
-    let exists = |path: &PathBuf| path.try_exists().unwrap_or(true);
+    let exists = |path: &PathBuf| match path.metadata() {
+        Ok(file) => file.len() > 0,
+        Err(error) => error.kind() != io::ErrorKind::NotFound,
+    };
     if [&path, &earlier_store(config), &received]
         .into_iter()
         .any(exists)

@@ -5,7 +5,7 @@
 use std::{io, path::PathBuf};
 
 use raft_node::{
-    DurableLog, DurableLogError, DurableLogOptions, Snapshot,
+    Damage, DurableLog, DurableLogError, DurableLogOptions, Snapshot,
     disk::Access,
     wal::{Metadata, WalError},
 };
@@ -71,16 +71,17 @@ pub(crate) fn create(
 pub(crate) fn refused(settings: &Settings, error: DurableLogError) -> StartError {
     match error {
         DurableLogError::Wal(WalError::Locked { .. }) => StartError::InUse(settings.dir.clone()),
-        DurableLogError::Wal(WalError::Io { .. } | WalError::Full { .. })
-        | DurableLogError::Snap(_) => StartError::failed(error),
-        damage => damaged(damage),
+        other => judged(other.damage(), other),
     }
 }
 
-/// The error for a damage that `raft-node` has found, without its advice, which is for etcd.
-pub(crate) fn damaged(error: impl ToString) -> StartError {
+/// The error for a failure that shows this damage. It leaves out the advice of `raft-node`, which is for etcd.
+pub(crate) fn judged(damage: Option<Damage>, error: impl ToString) -> StartError {
     let advice = format!("; {}", raft_node::wal::WAY_OUT);
-    StartError::Damaged(error.to_string().replace(&advice, ""))
+    match damage {
+        Some(_) => StartError::Damaged(error.to_string().replace(&advice, "")),
+        None => StartError::failed(error),
+    }
 }
 
 /// The bookmark on the state's own disk.
@@ -118,13 +119,14 @@ pub(crate) fn load<S: Application>(
     };
     let (index, path) = (snapshot.index(), snapshots.path(snapshot.index()));
     let opened = snapshots.open(snapshot).map_err(|error| {
-        StartError::Damaged(match error.kind() {
+        let reason = match error.kind() {
             io::ErrorKind::NotFound if S::HAS_DISK => format!(
                 "the state's own disk ends at index {}, but the log begins after index {index}",
                 bookmark.index
             ),
             _ => format!("the snapshot {} cannot be used: {error}", path.display()),
-        })
+        };
+        judged(Damage::of_read(&error), reason)
     })?;
     let failed = |error| {
         StartError::Failed(format!(

@@ -9,7 +9,7 @@ use std::{fmt::Display, io, panic::resume_unwind, sync::Arc, thread, time::Durat
 
 use bytes::Bytes;
 use raft_node::{
-    ConfChange, ConfChangeVerdict, ConfState, Entry, MemberId, Snapshot, SnapshotError,
+    ConfChange, ConfChangeVerdict, ConfState, Damage, Entry, MemberId, Snapshot, SnapshotError,
     StateMachine,
 };
 
@@ -240,6 +240,10 @@ impl<S: Application> StateMachine for Machine<S> {
         }
         tracing::info!(local_member_id = %id, index, "applied snapshot");
         Ok(())
+    }
+
+    fn install_damage(&self) -> Option<Damage> {
+        self.saved.damage
     }
 }
 

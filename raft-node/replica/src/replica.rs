@@ -4,10 +4,10 @@
 
 mod members;
 
-use std::{fmt, sync::Arc, time::Duration};
+use std::{fmt, sync::{Arc, atomic::Ordering::Relaxed}, time::Duration};
 
 use parking_lot::Mutex;
-use raft_node::{Health, Leadership, MemberId, ProposeError, ReadError, Status, Trouble};
+use raft_node::{Damage, Health, Leadership, MemberId, ProposeError, ReadError, Status, Trouble};
 use tokio::{
     sync::watch,
     time::{Instant, sleep, timeout_at},
@@ -156,6 +156,14 @@ impl<S: Application> Replica<S> {
     /// Returns when this member has ended: it was stopped or removed, or it has failed. All calls fail from then on.
     pub async fn ended(&self) -> Ended {
         self.running.shared.ended().await
+    }
+
+    /// The damage of this member's files, if that is why it has [failed](Ended::Failed).
+    pub fn damage(&self) -> Option<Damage> {
+        match self.running.has_lost_data.load(Relaxed) {
+            true => Some(Damage::Mismatch),
+            false => self.running.node.damage(),
+        }
     }
 
     /// Stops this member; it stays in the cluster. A leader hands over first. On return the state is dropped, and

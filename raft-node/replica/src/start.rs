@@ -180,8 +180,7 @@ impl<S: Application> Opened<S> {
         );
         let node = Arc::new(node.map_err(|error| match error {
             raft_node::StartError::Storage(error) => directory::refused(&settings, error),
-            raft_node::StartError::Thread(_) => StartError::failed(error),
-            damage => directory::damaged(damage),
+            other => directory::judged(other.damage(), other),
         })?);
         // Set only here, so it cannot fail.
         let _ = shared.node.set(Arc::downgrade(&node));

@@ -213,7 +213,7 @@ fn complete(view: &ReadView<'_>, batch: &mut Batch, places: &[usize]) -> Result<
     let revision = |place: &usize| batch.found[*place].row.revision();
     let revisions: Vec<Revision> = places.iter().map(revision).collect();
     view.each_put(revisions.iter().copied(), batch.is_few, &mut |at, row| {
-        let damaged = || ApplyError::Backend(format!("row {} is damaged", revisions[at]));
+        let damaged = || view.read_state().damaged(revisions[at]);
         let head = RowHead::parse(row.as_slice()).ok_or_else(damaged)?;
         let found = &mut batch.found[places[at]];
         found.lease = head.lease;

@@ -2,7 +2,7 @@
 //!
 //! Invariant: the checks change no file.
 
-use std::{fs, io, path::PathBuf};
+use std::{fs, io, path::{Path, PathBuf}};
 
 use kvstore::{OpenError, Stored};
 use node_config::Config;
@@ -147,4 +147,28 @@ pub fn note_start(config: &Config, stored: &Stored) -> io::Result<()> {
         true => set_record(config, Record::Started),
         false => Ok(()),
     }
+}
+
+/// This empty file shows that the last start had its log in `wal_dir`, within the member's directory.
+fn inside_path(wal_dir: &Path) -> PathBuf {
+    wal_dir.with_extension("inside")
+}
+
+/// Records whether the log is within the member's directory. Without the record, a missing log only proves less. So it
+/// needs no sync, and a full disk does not stop the start.
+pub fn note_place_of_log(config: &Config) {
+    let usual = config.member_dir().join("wal");
+    let path = inside_path(&usual);
+    // A link may lead to another volume.
+    if config.wal_dir() != usual || usual.is_symlink() {
+        let _ = RealDisk.remove(&path);
+    } else if !path.exists() {
+        let _ = RealDisk.create(&path);
+    }
+}
+
+/// Whether the last start had its log in `wal_dir`, on the volume of the database. If not, a log that is not there may
+/// be whole: `--wal-dir` may be forgotten or wrong, or its volume late.
+pub fn had_log_in(wal_dir: &Path) -> bool {
+    inside_path(wal_dir).exists()
 }

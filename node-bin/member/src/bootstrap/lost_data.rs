@@ -58,6 +58,11 @@ fn write_durably(note: &Path, reason: &str) -> io::Result<()> {
     written
 }
 
+/// Whether there is a note. Its text is only for the operator.
+pub fn is_noted(config: &Config, id: MemberId) -> bool {
+    note_of(config, id).exists()
+}
+
 /// Refuses a start if there is a note. With `--force-new-cluster`, the operator has chosen this data, and the note goes.
 pub fn check(config: &Config, id: MemberId) -> Result<(), LostData> {
     let note = note_of(config, id);

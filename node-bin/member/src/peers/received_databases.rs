@@ -13,9 +13,14 @@ use std::{
 
 use kvstore::prepare_received;
 use parking_lot::Mutex;
-use raft_node::SnapshotError;
+use raft_node::{Damage, SnapshotError};
 use transport_core::raftpb::Snapshot;
 use transport_http::SnapDir;
+
+use crate::damage;
+
+/// Why a database cannot be installed, and the damage that is the cause.
+pub type Unusable = (SnapshotError, Option<Damage>);
 
 /// The received databases in the snapshot directory.
 ///
@@ -54,8 +59,9 @@ impl ReceivedDatabases {
     pub fn check(&self, snapshot: &Snapshot, applied: u64) -> Result<(), SnapshotError> {
         let index = index_of(snapshot);
         self.release(applied);
-        self.prepare(snapshot).map(drop).inspect_err(|_| {
+        self.prepare(snapshot).map(drop).map_err(|(error, _)| {
             self.remove(|of| of == index);
+            error
         })
     }
 
@@ -64,6 +70,11 @@ impl ReceivedDatabases {
     /// The database is checked now if the process stopped before the check was complete. A file that fails this check
     /// stays: there is no other copy.
     pub fn to_install(&self, snapshot: &Snapshot) -> Result<PathBuf, SnapshotError> {
+        self.recorded(snapshot).map_err(|(error, _)| error)
+    }
+
+    /// As [`to_install`](Self::to_install), with the cause of a failure.
+    pub fn recorded(&self, snapshot: &Snapshot) -> Result<PathBuf, Unusable> {
         let path = self.path(index_of(snapshot));
         if !path.try_exists().unwrap_or(true) {
             // etcd's words.
@@ -75,19 +86,20 @@ impl ReceivedDatabases {
                 index_of(snapshot),
                 path.display()
             );
-            return Err(SnapshotError::new(action, reason));
+            return Err((SnapshotError::new(action, reason), Some(Damage::Missing)));
         }
         self.prepare(snapshot)
     }
 
-    fn prepare(&self, snapshot: &Snapshot) -> Result<PathBuf, SnapshotError> {
+    fn prepare(&self, snapshot: &Snapshot) -> Result<PathBuf, Unusable> {
         let index = index_of(snapshot);
         let path = self.path(index);
         let mut ready = self.ready.lock();
         if *ready != Some(index) || !path.is_file() {
             *ready = None;
             prepare_received(&path, snapshot).map_err(|error| {
-                SnapshotError::new(format!("checking {}", path.display()), error)
+                let action = format!("checking {}", path.display());
+                (SnapshotError::new(action, &error), damage::of_received(&error))
             })?;
             *ready = Some(index);
         }

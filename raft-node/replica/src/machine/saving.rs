@@ -9,7 +9,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use raft_node::{Snapshot, SnapshotError};
+use raft_node::{Damage, Snapshot, SnapshotError};
 
 use super::{Machine, give_up};
 use crate::{
@@ -33,6 +33,8 @@ pub(crate) struct Saved {
     committed: u64,
     failures: u32,
     retry_at: Option<Instant>,
+    /// Why the file of a received snapshot could not be opened.
+    pub(super) damage: Option<Damage>,
 }
 
 impl Saved {
@@ -43,6 +45,7 @@ impl Saved {
             committed,
             failures: 0,
             retry_at: None,
+            damage: None,
         }
     }
 
@@ -114,7 +117,9 @@ impl<S: Application> Machine<S> {
     pub(super) fn replace_state(&mut self, snapshot: &Snapshot) -> Result<(), SnapshotError> {
         let path = self.saved.snapshots.path(snapshot.index());
         let failed = |error| SnapshotError::new(format!("restoring {}", path.display()), error);
-        let opened = self.saved.snapshots.open(snapshot).map_err(failed)?;
+        let opened = self.saved.snapshots.open(snapshot);
+        self.saved.damage = opened.as_ref().err().and_then(Damage::of_read);
+        let opened = opened.map_err(failed)?;
         // Without the lock, so that readers wait without blocking their threads.
         let old = self.shared.state.write().take();
         let old = old.ok_or(io::ErrorKind::NotFound.into()).map_err(failed)?;

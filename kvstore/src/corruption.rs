@@ -1,0 +1,50 @@
+//! Remembers that the database has failed one of its checks.
+//!
+//! [`ApplyError`] and [`FatalError`](crate::FatalError) keep their cause only as text, so the place that has the typed
+//! cause sets a flag. Invariant: an I/O error never sets it.
+
+use std::sync::{
+    Arc,
+    atomic::{AtomicBool, Ordering::Relaxed},
+};
+
+use crate::{backend::BackendError, error::ApplyError};
+
+/// The flag of one database. Clones share it.
+#[derive(Clone, Default)]
+pub(crate) struct Corruption(Arc<AtomicBool>);
+
+impl Corruption {
+    pub(crate) fn is_found(&self) -> bool {
+        self.0.load(Relaxed)
+    }
+
+    /// Passes an error of the backend on, and sets the flag if the error shows damage.
+    pub(crate) fn note(&self, error: BackendError) -> BackendError {
+        if matches!(error, BackendError::Damaged(_)) {
+            self.0.store(true, Relaxed);
+        }
+        error
+    }
+
+    /// Sets the flag, and returns the error for a row that cannot be decoded.
+    pub(crate) fn row(&self, reason: String) -> ApplyError {
+        self.0.store(true, Relaxed);
+        ApplyError::Backend(reason)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_damaged_page_sets_the_flag_and_an_error_of_the_disk_does_not() {
+        let corruption = Corruption::default();
+        corruption.note(std::io::Error::other("the file is damaged").into());
+        corruption.note(BackendError::Full);
+        assert!(!corruption.is_found());
+        corruption.note(BackendError::Damaged("page 7".into()));
+        assert!(corruption.is_found());
+    }
+}

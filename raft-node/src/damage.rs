@@ -1,0 +1,138 @@
+//! What a failure proves about a member's files. The server and `Replica` judge their failures here.
+//!
+//! Invariants: only the type of an error decides, never its text. A failure of the system, of the settings or of versions
+//! is no damage. The matches have no wildcard for this crate's errors, so a new error must be sorted in.
+
+use std::io;
+
+use crate::{DurableLogError, StartError, snap::SnapError, wal::WalError};
+
+/// What is wrong with a member's files.
+///
+/// ```
+/// use raft_node::{Damage, StartError};
+///
+/// fn advice(error: &StartError) -> &'static str {
+///     match error.damage() {
+///         Some(damage) if damage.is_proved_locally() => "replace this member",
+///         Some(_) => "decide which data is right",
+///         None => "correct the cause, and start again",
+///     }
+/// }
+/// ```
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Damage {
+    /// A file is missing.
+    Missing,
+    /// A file fails its own checks: a checksum, or its structure.
+    Corrupt,
+    /// Each file may be whole, but the files do not fit each other or the cluster. They may be the last copy of a write.
+    Mismatch,
+}
+
+impl Damage {
+    /// Whether this member's files alone prove that they are unusable.
+    pub fn is_proved_locally(self) -> bool {
+        matches!(self, Damage::Missing | Damage::Corrupt)
+    }
+
+    /// The damage that a failed read proves. The file must be needed, and its checks must fail with `InvalidData`.
+    pub fn of_read(error: &io::Error) -> Option<Damage> {
+        match error.kind() {
+            io::ErrorKind::NotFound => Some(Damage::Missing),
+            io::ErrorKind::InvalidData | io::ErrorKind::UnexpectedEof => Some(Damage::Corrupt),
+            _ => None,
+        }
+    }
+}
+
+impl DurableLogError {
+    /// The damage that this error shows, if any.
+    pub fn damage(&self) -> Option<Damage> {
+        use DurableLogError::*;
+        match self {
+            Wal(error) => of_wal(error),
+            Snap(SnapError::Broken { .. }) => Some(Damage::Corrupt),
+            SnapshotLost { .. } => Some(Damage::Missing),
+            Unrelated { .. } | Lost(_) => Some(Damage::Mismatch),
+            Snap(_) | NotEmpty(_) => None,
+        }
+    }
+}
+
+fn of_wal(error: &WalError) -> Option<Damage> {
+    use WalError::*;
+    match error {
+        SegmentNotFound { .. } | SegmentMissing { .. } => Some(Damage::Missing),
+        Corrupt { .. } => Some(Damage::Corrupt),
+        SnapshotNotFound { .. } | SnapshotMismatch { .. } | Replaced { .. } => {
+            Some(Damage::Mismatch)
+        }
+        _ => None,
+    }
+}
+
+impl StartError {
+    /// The damage that this error shows, if any.
+    pub fn damage(&self) -> Option<Damage> {
+        use StartError::*;
+        match self {
+            Damaged(_) => Some(Damage::Corrupt),
+            // An old log beside a newer state machine looks like one that has lost its tail.
+            LogLost { .. } | Mismatch { .. } => Some(Damage::Mismatch),
+            SnapshotDamaged { damage, .. } => Some(*damage),
+            Storage(error) => error.damage(),
+            NoRuntime | Config(_) | WrongMember { .. } | Snapshot(_) | Thread(_) => None,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::{path::Path, sync::Arc};
+
+    use transport_core::{ClusterId, MemberId};
+
+    use super::*;
+    use crate::{
+        DurableLog, DurableLogOptions,
+        disk::{Access, Disk, fault::FaultDisk},
+        wal::{Metadata, Prepare},
+    };
+
+    #[test]
+    fn a_log_that_fails_its_checks_is_damage_and_a_locked_one_is_none() {
+        let disk = FaultDisk::new(1);
+        let options = DurableLogOptions {
+            segment_bytes: 16 << 10,
+            prepare: Prepare::Inline,
+            ..DurableLogOptions::new(Arc::new(disk.clone()), "wal", "snap")
+        };
+        let metadata = Metadata {
+            node_id: MemberId(1),
+            cluster_id: ClusterId(1),
+        };
+        let damage = || DurableLog::open(&options).unwrap_err().damage();
+        let log = DurableLog::open_or_create(&options, metadata).unwrap();
+        assert_eq!(damage(), None);
+        drop(log);
+
+        let first = Path::new("wal/0000000000000000-0000000000000000.wal");
+        let file = disk.open(first, Access::ReadWrite).unwrap();
+        file.truncate(20).unwrap();
+        assert_eq!(damage(), Some(Damage::Corrupt));
+        disk.remove(first).unwrap();
+        assert_eq!(damage(), Some(Damage::Missing));
+    }
+
+    #[test]
+    fn the_text_of_an_error_does_not_count() {
+        let text = "the file is damaged, or doesn't exist";
+        let lost = DurableLogError::Lost(text.into());
+        assert_eq!(lost.damage(), Some(Damage::Mismatch));
+        let failed = StartError::from(crate::SnapshotError::new(text, text));
+        assert_eq!(failed.damage(), None);
+        assert_eq!(Damage::of_read(&io::Error::other(text)), None);
+    }
+}
