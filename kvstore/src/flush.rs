@@ -218,5 +218,3 @@ impl Background {
         );
     }
 }
-
-

@@ -19,6 +19,7 @@ mod metrics;
 pub mod mvcc;
 pub mod offline;
 mod operation;
+mod own_file;
 mod pace;
 mod position;
 pub mod quota;

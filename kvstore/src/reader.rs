@@ -31,6 +31,7 @@ use crate::{
         view::ReadView,
     },
     operation::Operation,
+    own_file::OwnFile,
     pace::Pace,
     pb::etcdserverpb::{
         AlarmMember, RangeRequest, RangeResponse, TxnRequest, TxnResponse,
@@ -51,13 +52,15 @@ pub(crate) struct Published {
 pub(crate) struct Shared {
     published: ArcSwap<Published>,
     pub metrics: Arc<StoreMetrics>,
+    pub file: OwnFile,
 }
 
 impl Shared {
-    pub(crate) fn new(published: Published, metrics: Arc<StoreMetrics>) -> Self {
+    pub(crate) fn new(published: Published, metrics: Arc<StoreMetrics>, file: OwnFile) -> Self {
         Shared {
             published: ArcSwap::from_pointee(published),
             metrics,
+            file,
         }
     }
 
@@ -390,6 +393,12 @@ impl Reader {
     pub fn has_found_corruption(&self) -> bool {
         let read_state = self.shared.load().state.keyspace.read_states.load();
         read_state.corruption.is_found()
+    }
+
+    /// Whether the database file was deleted, moved or replaced while the store had it open. Reads and commits still
+    /// work then, but no later start finds them. Blocks.
+    pub fn file_is_gone(&self) -> bool {
+        self.shared.file.is_gone()
     }
 
     /// How long the commit in progress has taken so far; zero if there is none.

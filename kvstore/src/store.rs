@@ -35,13 +35,14 @@ use self::{
 };
 use crate::{
     apply::{IsAwaited, Machine, is_put},
-    backend::{Backend, Batch, bolt::BoltBackend},
+    backend::{Backend, BackendError, Batch, bolt::BoltBackend},
     config::StoreConfig,
     error::{FatalError, ImageError, OpenError},
     image::{Image, snapshot_at, snapshot_of},
     membership::{Membership, MembershipError, MembershipEvent},
     metrics::StoreMetrics,
     mvcc::deferred::Replaced,
+    own_file::OwnFile,
     position::Position,
     reader::{Published, Reader, Shared},
     response::Applied,
@@ -105,11 +106,22 @@ impl Store {
     pub fn open(config: StoreConfig) -> Result<Store, OpenError> {
         let backend = BoltBackend::open(&config.path, config.backend_cache_bytes)
             .map_err(|error| open_error(&config.path, error.into()))?;
-        Store::open_on(config, Arc::new(backend))
+        let file = OwnFile::default();
+        let adopted = file.adopt(&config.path);
+        adopted.map_err(|error| open_error(&config.path, BackendError::from(error).into()))?;
+        Store::open_with(config, Arc::new(backend), file)
     }
 
     /// Opens a store on the given backend.
     pub fn open_on(config: StoreConfig, backend: Arc<dyn Backend>) -> Result<Store, OpenError> {
+        Store::open_with(config, backend, OwnFile::default())
+    }
+
+    fn open_with(
+        config: StoreConfig,
+        backend: Arc<dyn Backend>,
+        file: OwnFile,
+    ) -> Result<Store, OpenError> {
         let config = Arc::new(config);
         let metrics = Arc::new(StoreMetrics::new(
             config.recorder.clone(),
@@ -120,7 +132,7 @@ impl Store {
         durable.store(position.index, Release);
         let published = published(&machine, &threads, &position);
         metrics.quota(machine.quota.limit());
-        let shared = Arc::new(Shared::new(published, metrics));
+        let shared = Arc::new(Shared::new(published, metrics, file));
         let mut store = Store {
             machine,
             threads,

@@ -54,7 +54,7 @@ impl DurableLogError {
         match self {
             Wal(error) => of_wal(error),
             Snap(SnapError::Broken { .. }) => Some(Damage::Corrupt),
-            SnapshotLost { .. } => Some(Damage::Missing),
+            SnapshotLost { .. } | Rescued(_) => Some(Damage::Missing),
             Unrelated { .. } | Lost(_) => Some(Damage::Mismatch),
             Snap(_) | NotEmpty(_) => None,
         }
@@ -64,7 +64,9 @@ impl DurableLogError {
 fn of_wal(error: &WalError) -> Option<Damage> {
     use WalError::*;
     match error {
-        SegmentNotFound { .. } | SegmentMissing { .. } => Some(Damage::Missing),
+        SegmentNotFound { .. } | SegmentMissing { .. } | SegmentGone { .. } => {
+            Some(Damage::Missing)
+        }
         Corrupt { .. } => Some(Damage::Corrupt),
         SnapshotNotFound { .. } | SnapshotMismatch { .. } | Replaced { .. } => {
             Some(Damage::Mismatch)
@@ -92,7 +94,7 @@ impl StartError {
 mod tests {
     use std::{path::Path, sync::Arc};
 
-    use transport_core::{ClusterId, MemberId};
+    use transport_core::{ClusterId, MemberId, raftpb::Entry};
 
     use super::*;
     use crate::{
@@ -101,9 +103,8 @@ mod tests {
         wal::{Metadata, Prepare},
     };
 
-    #[test]
-    fn a_log_that_fails_its_checks_is_damage_and_a_locked_one_is_none() {
-        let disk = FaultDisk::new(1);
+    /// An empty log with small segments.
+    fn log(disk: &FaultDisk) -> (DurableLog, DurableLogOptions) {
         let options = DurableLogOptions {
             segment_bytes: 16 << 10,
             prepare: Prepare::Inline,
@@ -113,8 +114,48 @@ mod tests {
             node_id: MemberId(1),
             cluster_id: ClusterId(1),
         };
+        (
+            DurableLog::open_or_create(&options, metadata).unwrap(),
+            options,
+        )
+    }
+
+    #[test]
+    fn an_open_segment_that_loses_its_name_is_missing_and_a_released_one_is_not() {
+        let disk = FaultDisk::new(1);
+        let mut wal = log(&disk).0.store.wal;
+        for index in 1..=20 {
+            let data = vec![1; 10 << 10].into();
+            wal.append(
+                None,
+                &[Entry {
+                    index,
+                    data,
+                    ..Entry::default()
+                }],
+            )
+            .unwrap();
+            wal.release_to(index).unwrap();
+            wal.check_files().unwrap();
+        }
+        let damage = || DurableLogError::from(wal.check_files().err()?).damage();
+        let mut names = disk.list(Path::new("wal")).unwrap();
+        names.retain(|name| name.ends_with(".wal"));
+        let last = Path::new("wal").join(names.last().unwrap());
+        let aside = Path::new("wal/aside");
+        disk.rename(&last, aside).unwrap();
+        assert_eq!(damage(), Some(Damage::Missing));
+        disk.create(&last).unwrap();
+        assert_eq!(damage(), Some(Damage::Missing));
+        disk.rename(aside, &last).unwrap();
+        assert_eq!(damage(), None);
+    }
+
+    #[test]
+    fn a_log_that_fails_its_checks_is_damage_and_a_locked_one_is_none() {
+        let disk = FaultDisk::new(1);
+        let (log, options) = log(&disk);
         let damage = || DurableLog::open(&options).unwrap_err().damage();
-        let log = DurableLog::open_or_create(&options, metadata).unwrap();
         assert_eq!(damage(), None);
         drop(log);
 

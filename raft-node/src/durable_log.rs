@@ -113,6 +113,13 @@ pub enum DurableLogError {
     /// An earlier run has found that this log is not the cluster's; see [`Status::log_lost`](crate::Status::log_lost).
     #[error("{0}")]
     Lost(String),
+    /// There is no log, but a backup that the member has saved when its files were deleted.
+    #[error(
+        "the files of this member were deleted, and it founds no new cluster while {} has their data; if the other \
+         members have a quorum, remove this member from the cluster and add it again; otherwise move that backup \
+         away, and restore it", .0.display()
+    )]
+    Rescued(PathBuf),
     /// [`DurableLog::bootstrap`] needs an empty log.
     #[error("the log of member {0} is not empty")]
     NotEmpty(MemberId),

@@ -57,6 +57,19 @@ impl<T> Mailbox<T> {
         true
     }
 
+    /// As [`wait`](Mailbox::wait), but returns `None` if nothing has happened until `deadline`.
+    pub(crate) fn wait_until(&self, deadline: Instant) -> Option<bool> {
+        let mut state = self.state.lock();
+        while state.queue.is_empty() {
+            if state.closed {
+                return Some(false);
+            } else if self.wake.wait_until(&mut state, deadline).timed_out() {
+                return None;
+            }
+        }
+        Some(true)
+    }
+
     /// Waits for `time`. Returns false once the queue is closed.
     pub(crate) fn pause(&self, time: Duration) -> bool {
         let until = Instant::now() + time;

@@ -21,8 +21,8 @@ use transport_core::{
 };
 
 use crate::{
-    ChangeError, Damage, DurableLog, Health, Leadership, NodeConfig, ProposeError, ReadError, StartError,
-    StateMachine, Status, StepError, TransferError, Transport, Trouble,
+    ChangeError, Damage, DurableLog, Health, Leadership, NodeConfig, ProposeError, ReadError,
+    StartError, StateMachine, Status, StepError, TransferError, Transport, Trouble,
     exchange::{Event, Proposal},
     metrics::Metrics,
     shared::{Shared, Space},
@@ -356,6 +356,12 @@ impl<R: Send + 'static> Node<R> {
     /// The damage that has [ended](Node::fatal) the node. `None` while it runs, and after any other failure.
     pub fn damage(&self) -> Option<Damage> {
         self.inner.shared.damage.get().copied()
+    }
+
+    /// Ends the node, because the caller has found damage in the files of the state machine. The node watches the files
+    /// of its log itself. Only the first reason for an end is kept.
+    pub fn fail(&self, damage: Damage, reason: impl fmt::Display) {
+        self.inner.shared.fail(reason, Some(damage));
     }
 
     /// Stops the node. Writes what is in progress, closes the log, and returns when all threads have ended. Further

@@ -24,8 +24,8 @@ use tokio::{
 };
 
 use crate::{
-    Damage, DurableLogError, StateMachine, Transport, apply::ApplyError, inbox::Arrived, raft_loop::RaftLoop,
-    shared::Shutdown, start::Loops, yielding::YieldPolicy,
+    Damage, DurableLogError, StateMachine, Transport, apply::ApplyError, inbox::Arrived,
+    raft_loop::RaftLoop, shared::Shutdown, start::Loops, yielding::YieldPolicy,
 };
 
 /// The raft loop yields first if unapplied entries and open reads add up to at least this number. With fewer, the clients
@@ -60,7 +60,8 @@ pub(crate) fn spawn<S: StateMachine, T: Transport<S::Image>>(
     let threads = vec![
         guarded("raft-wal", &shutdown, move || {
             let mut policy = YieldPolicy::new(UNWRITTEN_MIN);
-            while wal.wait() {
+            let mut check_at = std::time::Instant::now();
+            while wal.wait(&mut check_at)? {
                 policy.yield_if_useful(wal.unwritten());
                 wal.run_once()?;
             }
@@ -109,7 +110,9 @@ fn guarded<R: Send + 'static>(
         let shared = shutdown.shared();
         match catch_unwind(AssertUnwindSafe(body)) {
             Ok(Ok(())) => shared.close(),
-            Ok(Err(Failure(reason, damage))) => shared.fail(format!("{name} thread: {reason}"), damage),
+            Ok(Err(Failure(reason, damage))) => {
+                shared.fail(format!("{name} thread: {reason}"), damage)
+            }
             Err(panic) => shared.fatal(format!("{name} thread panicked: {}", text(&*panic))),
         }
     })

@@ -5,7 +5,7 @@
 
 use std::{
     sync::{Arc, atomic::Ordering},
-    time::Duration,
+    time::{Duration, Instant},
 };
 
 use transport_core::{failpoint, raftpb::Message};
@@ -24,6 +24,9 @@ use crate::{
 const SPACE_POLL: Duration = Duration::from_secs(1);
 /// A full disk is logged once a minute.
 const TRIES_PER_REPORT: u32 = 60;
+
+/// Interval between two checks that the segments still have their names.
+const FILES_CHECK: Duration = Duration::from_secs(2);
 
 /// The result of a batch.
 #[derive(Default)]
@@ -50,12 +53,21 @@ pub(crate) struct WalLoop<R> {
 
 impl<R> WalLoop<R> {
     /// Waits for tasks. Returns false once the mailbox is closed and empty.
-    pub(crate) fn wait(&self) -> bool {
-        if self.tries > 0 {
-            // Tasks that are left at a stop are dropped; nothing has promised that they are durable.
-            self.mailbox.pause(SPACE_POLL)
-        } else {
-            self.mailbox.wait()
+    ///
+    /// Checks the files whenever `check_at` has passed. Only this thread renames and releases segments, so the check
+    /// cannot take that for a loss.
+    pub(crate) fn wait(&self, check_at: &mut Instant) -> Result<bool, DurableLogError> {
+        loop {
+            if Instant::now() >= *check_at {
+                self.store.wal.check_files()?;
+                *check_at = Instant::now() + FILES_CHECK;
+            }
+            if self.tries > 0 {
+                // Tasks that are left at a stop are dropped; nothing has promised that they are durable.
+                return Ok(self.mailbox.pause(SPACE_POLL));
+            } else if let Some(has_tasks) = self.mailbox.wait_until(*check_at) {
+                return Ok(has_tasks);
+            }
         }
     }
 
@@ -77,7 +89,11 @@ impl<R> WalLoop<R> {
     pub(crate) fn run_once(&mut self) -> Result<(), DurableLogError> {
         self.mailbox.take(&mut self.tasks);
         failpoint!("raftBeforeSave");
-        let durable = persist(&mut self.store, &mut self.tasks)?;
+        let durable = persist(&mut self.store, &mut self.tasks).or_else(|error| {
+            // A new segment fails in a deleted directory. The deletion is the cause.
+            self.store.wal.check_files()?;
+            Err(error)
+        })?;
         failpoint!("raftAfterSave");
         if !self.tasks.is_empty() || self.tries > 0 {
             self.report_full_disk();

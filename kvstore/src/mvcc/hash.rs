@@ -113,7 +113,6 @@ fn hash_rows(
     })
 }
 
-
 /// Rows of bucket `meta` that differ between members with equal data.
 const LOCAL_META: [&[u8]; 3] = [b"term", b"consistent_index", b"storageVersion"];
 

@@ -18,7 +18,10 @@ use std::{
 use arc_swap::{ArcSwap, Guard};
 use bytes::Bytes;
 
-use super::{revision::{Revision, RowKey}, row};
+use super::{
+    revision::{Revision, RowKey},
+    row,
+};
 use crate::{
     backend::{Bucket, View},
     corruption::Corruption,

@@ -392,7 +392,8 @@ impl<'k> ReadView<'k> {
     }
 
     fn fetch(&self, revision: Revision, cached: bool) -> Result<KeyValue, ApplyError> {
-        self.read_state.decode(revision, self.row(revision, cached)?)
+        self.read_state
+            .decode(revision, self.row(revision, cached)?)
     }
 
     pub(super) fn row_in_memory(&self, revision: Revision) -> Option<Bytes> {

@@ -15,8 +15,9 @@ use crate::{
     backend::{Backend, Batch, bolt::BoltBackend},
     config::StoreConfig,
     error::OpenError,
-    files::{rename, sync_parent},
+    files::sync_parent,
     mvcc::deferred::Replaced,
+    own_file::OwnFile,
     position::Position,
 };
 
@@ -38,7 +39,7 @@ impl Store {
         check_index(&self.config, &backend, metadata.index)?;
         // The snapshot contains everything that was not written yet.
         drop(self.threads.stop(true));
-        put_in_place(received, &self.config.path)?;
+        put_in_place(&self.shared.file, received, &self.config.path)?;
         self.install_on(Arc::new(backend), metadata)
     }
 
@@ -84,11 +85,12 @@ fn check_index(
 }
 
 /// Renames the received file to the store's path and makes the new name durable.
-fn put_in_place(received: &Path, path: &Path) -> Result<(), OpenError> {
+fn put_in_place(own: &OwnFile, received: &Path, path: &Path) -> Result<(), OpenError> {
     let io = |doing: &str, source| OpenError::Io {
         doing: format!("{doing} {}", path.display()),
         source,
     };
-    rename(received, path).map_err(|error| io("renaming the received database to", error))?;
+    own.replace(received, path)
+        .map_err(|error| io("renaming the received database to", error))?;
     sync_parent(path).map_err(|error| io("syncing the directory of", error))
 }

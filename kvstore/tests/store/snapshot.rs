@@ -178,6 +178,7 @@ fn an_installed_image_is_the_same_store() {
     );
     receiver.install(&file, &metadata).unwrap();
     assert!(!file.exists());
+    assert!(!reader.file_is_gone());
     let expected = sender.store.reader().hash_kv(0).unwrap();
     assert_eq!(reader.hash_kv(0).unwrap(), expected);
     assert_eq!(reader.range(&range_request("stale", "")).unwrap().count, 0);
@@ -283,4 +284,25 @@ fn a_damaged_page_is_not_sent_and_ends_the_store() {
     let reported = reports.recv_timeout(std::time::Duration::from_secs(30));
     assert!(matches!(reported, Ok(kvstore::FatalError::Read(_))));
     assert_eq!(log.store.publish().err(), reported.ok());
+}
+
+#[test]
+fn a_reader_tells_that_a_read_has_met_a_damaged_page() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut config = StoreConfig::new(dir.path().join("db"));
+    (config.backend_cache_bytes, config.row_cache_bytes) = (0, 0);
+    let mut log = Log {
+        store: Store::open(config.clone()).unwrap(),
+        entries: Vec::new(),
+    };
+    log.put("key", &"x".repeat(20_000));
+    log.store.close().unwrap();
+
+    let store = Store::open(config.clone()).unwrap();
+    let (reader, request) = (store.reader(), range_request("key", ""));
+    assert!(!reader.has_found_corruption());
+    let length = std::fs::read(&config.path).unwrap().len();
+    std::fs::write(&config.path, vec![0; length]).unwrap();
+    assert!(reader.range(&request).is_err());
+    assert!(reader.has_found_corruption());
 }

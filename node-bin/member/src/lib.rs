@@ -75,6 +75,7 @@ pub mod upkeep {
     pub mod corruption;
     mod disk;
     pub mod election;
+    pub mod files;
     pub mod founder;
     pub mod space;
     pub mod tasks;

@@ -291,10 +291,13 @@ impl StateMachine for KvStateMachine {
         v2_data::check(self.options.drop_v2_data, Some(snapshot), &[])
             .map_err(|error| SnapshotError::new("installing a snapshot", error))?;
         let metadata = snapshot.metadata.clone().unwrap_or_default();
-        let database = self.databases.recorded(snapshot).map_err(|(error, cause)| {
-            self.install_damage = cause;
-            error
-        })?;
+        let database = self
+            .databases
+            .recorded(snapshot)
+            .map_err(|(error, cause)| {
+                self.install_damage = cause;
+                error
+            })?;
         let action = format!("installing {}", database.display());
         let failed = |error: &dyn Display| SnapshotError::new(action.clone(), error);
         tracing::info!(

@@ -42,7 +42,8 @@ pub(super) fn at_end(member: &RunningMember) -> Option<Damage> {
 /// Whether other files of the member show that the volume of the `database` is mounted: its log, or its snapshots.
 fn is_volume_there(database: &Path) -> bool {
     let has_files = |dir: &Path| fs::read_dir(dir).is_ok_and(|mut names| names.next().is_some());
-    (database.parent()).is_some_and(|snap| has_files(snap) || has_files(&snap.with_file_name("wal")))
+    (database.parent())
+        .is_some_and(|snap| has_files(snap) || has_files(&snap.with_file_name("wal")))
 }
 
 fn of_boot(error: &BootError) -> Option<Damage> {

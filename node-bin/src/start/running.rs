@@ -14,7 +14,7 @@ use node_member::{
     server::RunningMember,
     state_machine::Followup,
     upkeep::{
-        founder, space,
+        files, founder, space,
         tasks::{self, Ended},
         watchers,
     },
@@ -114,7 +114,10 @@ impl Running {
         let founded_alone = clients.founded_alone;
         self.ends_with(async move {
             let end = failure_or_removal(&watched, founded_alone);
-            stop_watching.run_until_cancelled(end).await
+            Some(match stop_watching.run_until_cancelled(end).await? {
+                Ended::Fatal(reason) => Ended::Fatal(files::rescue(&watched, reason).await),
+                removed => removed,
+            })
         });
         tasks.spawn(
             stop.clone()

@@ -11,15 +11,15 @@ use kvstore::{
     OpenError, Reader, SharedRecorder, Store, StoreConfig, Stored, convert_store, quota::Quota,
     version::detect_downgrade,
 };
-use node_config::Config;
+use node_config::{ClusterState, Config};
 use node_host::memory;
 use node_member::{
     bootstrap::{boot, history},
     peers::received_databases::ReceivedDatabases,
     request::id::RequestIds,
-    upkeep::tasks::Ended,
+    upkeep::{files, tasks::Ended},
 };
-use raft_node::{DurableLog, DurableLogOptions};
+use raft_node::{DurableLog, DurableLogError, DurableLogOptions};
 use tokio::sync::watch;
 use transport_core::raftpb::{Snapshot, SnapshotMetadata};
 use transport_http::SnapDir;
@@ -152,6 +152,7 @@ fn check_exists(config: &Config, snapshot: Option<&Snapshot>) -> Result<(), Star
 }
 
 /// Checks that a database with entries has its log. Otherwise, the start would create a new one and fail after that.
+/// Nor may an empty cluster take the place of one whose files were deleted.
 pub(super) fn check_log(config: &Config, options: &DurableLogOptions) -> Result<(), StartError> {
     if DurableLog::exists(options)? {
         return Ok(());
@@ -160,7 +161,12 @@ pub(super) fn check_log(config: &Config, options: &DurableLogOptions) -> Result<
         let wal_dir = config.wal_dir();
         return Err(StartError::LogLost { index, wal_dir });
     }
-    Ok(())
+    match files::rescued(config) {
+        Some(backup) if config.initial_cluster_state == ClusterState::New => {
+            Err(DurableLogError::Rescued(backup).into())
+        }
+        _ => Ok(()),
+    }
 }
 
 /// The file of earlier releases.

@@ -12,6 +12,7 @@ mod command_line;
 mod connections;
 mod console;
 mod corruption;
+mod deleted_files;
 mod discovery;
 mod disk;
 mod doctor;

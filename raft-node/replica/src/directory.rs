@@ -75,13 +75,18 @@ pub(crate) fn refused(settings: &Settings, error: DurableLogError) -> StartError
     }
 }
 
-/// The error for a failure that shows this damage. It leaves out the advice of `raft-node`, which is for etcd.
+/// The error for a failure that shows this damage.
 pub(crate) fn judged(damage: Option<Damage>, error: impl ToString) -> StartError {
-    let advice = format!("; {}", raft_node::wal::WAY_OUT);
     match damage {
-        Some(_) => StartError::Damaged(error.to_string().replace(&advice, "")),
+        Some(_) => StartError::Damaged(without_advice(error)),
         None => StartError::failed(error),
     }
+}
+
+/// The text of an error without the advice of `raft-node`, which is for etcd.
+pub(crate) fn without_advice(error: impl ToString) -> String {
+    let advice = format!("; {}", raft_node::wal::WAY_OUT);
+    error.to_string().replace(&advice, "")
 }
 
 /// The bookmark on the state's own disk.

@@ -7,7 +7,7 @@ use raft_node::{MemberId, Trouble};
 use crate::membership::Refusal;
 
 /// What to do about a member whose directory cannot be used.
-const REPLACE: &str = "If the other members have a quorum, remove this member there, add a learner with a new id, and let \
+pub(crate) const REPLACE: &str = "If the other members have a quorum, remove this member there, add a learner with a new id, and let \
     it join with an empty directory";
 
 /// Why a call of a [`Replica`](crate::Replica) has failed, and whether it may still take effect.

@@ -47,7 +47,9 @@ pub use entry::COMMAND_BYTES_MAX;
 pub use error::{Ended, Error, ErrorKind, StartError};
 pub use membership::{Member, Refusal};
 pub use metrics::declared_metrics;
-pub use raft_node::{Damage, Health, Leadership, MemberId, Metric, Role, SharedRecorder, Status, Trouble};
+pub use raft_node::{
+    Damage, Health, Leadership, MemberId, Metric, Role, SharedRecorder, Status, Trouble,
+};
 pub use replica::Replica;
 pub use state::{Application, OnDisk, Persistent, Replicated};
 pub use token::{InvalidToken, TOKENS_KEPT, Token};

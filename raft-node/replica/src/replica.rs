@@ -4,7 +4,11 @@
 
 mod members;
 
-use std::{fmt, sync::{Arc, atomic::Ordering::Relaxed}, time::Duration};
+use std::{
+    fmt,
+    sync::{Arc, atomic::Ordering::Relaxed},
+    time::Duration,
+};
 
 use parking_lot::Mutex;
 use raft_node::{Damage, Health, Leadership, MemberId, ProposeError, ReadError, Status, Trouble};

@@ -154,7 +154,7 @@ impl<S: Application> Opened<S> {
         config.snapshot_sink = Arc::new(snapshots.clone());
         let inbound = Inbound {
             shared: shared.clone(),
-            snapshots,
+            snapshots: snapshots.clone(),
         };
         let peers = Transport::start(config, Arc::new(inbound)).map_err(StartError::failed)?;
         // The other member may lag, so its list counts only if it is newer than this member's.
@@ -191,6 +191,7 @@ impl<S: Application> Opened<S> {
             node,
             peers,
             metrics,
+            snapshots,
             has_founded_alone,
             has_lost_data: false.into(),
             closed: CancellationToken::new(),

@@ -10,17 +10,18 @@ use std::{
 };
 
 use futures_util::FutureExt;
-use raft_node::{MemberId, Node, Role};
+use raft_node::{Damage, MemberId, Node, Role};
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
 use crate::{
     directory, entry,
-    error::{Ended, StartError},
+    error::{Ended, REPLACE, StartError},
     metrics::Metrics,
     port::Listener,
     settings::Settings,
     shared::{Answer, Shared},
+    snapshots::Snapshots,
     state::Application,
     wire::Peers,
 };
@@ -28,6 +29,8 @@ use crate::{
 /// How long a member that has founded its cluster alone listens before it serves: three calls of each other member.
 const LISTEN: Duration = Duration::from_millis(300);
 const LISTEN_STEP: Duration = Duration::from_millis(100);
+/// Interval between two checks that the snapshot for the next start is still there.
+const FILES_CHECK: Duration = Duration::from_secs(2);
 
 /// The parts of a member that runs.
 pub(crate) struct Running<S: Application> {
@@ -36,6 +39,7 @@ pub(crate) struct Running<S: Application> {
     pub node: Arc<Node<Answer<S>>>,
     pub peers: Peers<S>,
     pub metrics: Metrics,
+    pub snapshots: Snapshots,
     /// Whether its log has never had another member.
     pub has_founded_alone: bool,
     /// Set when it is known that the log is not the cluster's.
@@ -81,13 +85,20 @@ impl<S: Application> Running<S> {
     /// Does the work in the background until there is a reason to end.
     async fn end(&self, refused: impl Future<Output = StartError>) -> Ended {
         let background = async {
-            tokio::join!(self.announce(), self.metrics.keep_up());
+            tokio::join!(
+                self.announce(),
+                self.metrics.keep_up(),
+                self.watch_snapshot()
+            );
             pending().await
         };
         let lost = tokio::select! {
             biased;
             reason = self.node.fatal() => match self.node.status().log_lost {
                 true => reason.to_string(),
+                false if self.node.damage().is_some() => {
+                    return Ended::Failed(format!("{}. {REPLACE}", directory::without_advice(reason)));
+                }
                 false => return Ended::Failed(reason.to_string()),
             },
             ended = self.shared.ended() => return ended,
@@ -112,6 +123,28 @@ impl<S: Application> Running<S> {
             tracing::error!(%error, "failed to note that this member has lost data; do not start it again");
         }
         Ended::Failed(lost)
+    }
+
+    /// Ends the node if the snapshot that a start needs is gone, or its directory. The node watches the log.
+    async fn watch_snapshot(&self) {
+        loop {
+            sleep(FILES_CHECK).await;
+            let index = self.node.status().snapshot_index;
+            let path = match index > 0 && !S::HAS_DISK {
+                true => self.snapshots.path(index),
+                false => self.snapshots.dir.clone(),
+            };
+            let (disk, needed) = (self.snapshots.disk.clone(), path.clone());
+            let exists = tokio::task::spawn_blocking(move || disk.exists(&needed)).await;
+            // The node removes a snapshot only after its status shows a newer one.
+            if matches!(exists, Ok(Ok(false))) && self.node.status().snapshot_index == index {
+                let reason = format!(
+                    "{} was deleted or moved while the member ran; if it was moved, move it back before the next start",
+                    path.display()
+                );
+                return self.node.fail(Damage::Missing, reason);
+            }
+        }
     }
 
     /// Tells the cluster that this member has a log, until it knows.

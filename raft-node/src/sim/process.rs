@@ -178,7 +178,7 @@ impl Process {
         } = self.loops;
         raft.stop();
         drop(raft);
-        while wal.wait() {
+        while wal.wait(&mut std::time::Instant::now())? {
             wal.run_once()?;
         }
         if wal.tries > 0 {

@@ -83,6 +83,12 @@ pub trait DiskFile: fmt::Debug + Send + Sync {
     /// Takes the exclusive lock of the file, which is held until this handle is dropped. Returns false if another
     /// handle holds it, in this process or elsewhere.
     fn try_lock(&self) -> io::Result<bool>;
+
+    /// Device and inode, or another pair that no other open file has. By default `None`: a log then notices a file that
+    /// is deleted, but not one that is replaced.
+    fn identity(&self) -> io::Result<Option<(u64, u64)>> {
+        Ok(None)
+    }
 }
 
 /// A failed operation, with the file or directory.
@@ -122,6 +128,17 @@ pub(crate) fn is_full(error: &io::Error) -> bool {
         error.kind(),
         io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded
     )
+}
+
+/// Whether it is proved that `path` no longer names the open `file`. Any other error of the disk proves nothing.
+pub(crate) fn is_gone(disk: &dyn Disk, path: &Path, file: &dyn DiskFile) -> bool {
+    use io::ErrorKind::{NotADirectory, NotFound};
+    match disk.open(path, Access::Read) {
+        Ok(named) => {
+            matches!((named.identity(), file.identity()), (Ok(Some(a)), Ok(Some(b))) if a != b)
+        }
+        Err(error) => matches!(error.kind(), NotFound | NotADirectory),
+    }
 }
 
 /// Writes zeros to `[from, to)`.

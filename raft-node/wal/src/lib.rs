@@ -184,6 +184,15 @@ pub enum WalError {
         /// The last segment before the gap.
         file: PathBuf,
     },
+    /// The path of an open segment no longer names it, so no start would find what is written.
+    #[error(
+        "wal: {} was deleted, moved or replaced while the member ran; if it was moved, move it back before the next \
+         start; {WAY_OUT}", file.display()
+    )]
+    SegmentGone {
+        /// The segment.
+        file: PathBuf,
+    },
     /// The log is open in another process, or through another handle.
     #[error("wal: {} is locked: another process uses this data directory", file.display())]
     Locked {

@@ -25,7 +25,7 @@ use super::{
     segment::Segment,
     zeros::ZeroStep,
 };
-use crate::disk::{Disk, DiskFile, During};
+use crate::disk::{Disk, DiskFile, During, is_gone};
 
 /// A slower fdatasync is logged (etcd: warnSyncDuration).
 const SLOW_SYNC: Duration = Duration::from_secs(1);
@@ -256,6 +256,16 @@ impl Wal {
     /// Index of the last entry, or of a later snapshot.
     pub fn last_index(&self) -> u64 {
         self.last_index
+    }
+
+    /// Checks that each segment that a start needs still has its name. Writes to a deleted file succeed, so nothing else
+    /// shows the loss. It opens each of them once; call it every few seconds.
+    pub fn check_files(&self) -> Result<(), WalError> {
+        let mut segments = self.segments.iter();
+        match segments.find(|segment| is_gone(&*self.disk, &segment.path, &*segment.file)) {
+            Some(Segment { path, .. }) => Err(WalError::SegmentGone { file: path.clone() }),
+            None => Ok(()),
+        }
     }
 
     /// Syncs and closes the log. Removes the prepared segment.

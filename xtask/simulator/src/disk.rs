@@ -57,8 +57,15 @@ pub struct Health {
 /// What has a name.
 pub enum Kind {
     Directory,
-    /// With its size.
-    File(u64),
+    /// With its size and its inode.
+    File(u64, u64),
+}
+
+impl Kind {
+    fn of(file: &dyn DiskFile) -> io::Result<Kind> {
+        let (_, inode) = file.identity()?.unwrap_or_default();
+        Ok(Kind::File(file.size()?, inode))
+    }
 }
 
 #[derive(Default)]
@@ -172,12 +179,12 @@ impl Drive {
     /// What an open file is, or a name in an open directory.
     pub fn kind(&self, open: c_int, name: &Path) -> io::Result<Kind> {
         if let Ok(file) = self.state.lock().file(open) {
-            return file.size().map(Kind::File);
+            return Kind::of(file);
         }
         let path = self.path(open, name)?;
         match self.disk(&path).open(&path, Access::Read) {
             Err(error) if error.kind() == ErrorKind::IsADirectory => Ok(Kind::Directory),
-            file => file?.size().map(Kind::File),
+            file => Kind::of(&*file?),
         }
     }
 

@@ -2,7 +2,10 @@
 //!
 //! Invariant: the checks change no file.
 
-use std::{fs, io, path::{Path, PathBuf}};
+use std::{
+    fs, io,
+    path::{Path, PathBuf},
+};
 
 use kvstore::{OpenError, Stored};
 use node_config::Config;

@@ -99,7 +99,10 @@ impl ReceivedDatabases {
             *ready = None;
             prepare_received(&path, snapshot).map_err(|error| {
                 let action = format!("checking {}", path.display());
-                (SnapshotError::new(action, &error), damage::of_received(&error))
+                (
+                    SnapshotError::new(action, &error),
+                    damage::of_received(&error),
+                )
             })?;
             *ready = Some(index);
         }

@@ -19,7 +19,7 @@ use super::{
     auto_compaction::AutoCompactor,
     corruption, disk,
     election::{self, Advance},
-    versions,
+    files, versions,
 };
 use crate::{
     backend::ServerBackend,
@@ -58,12 +58,13 @@ pub enum Ended {
 
 /// Starts the tasks that run until `stop` is cancelled.
 pub fn spawn(member: &Arc<RunningMember>, tasks: &TaskTracker, stop: &CancellationToken) {
-    let all: [BoxFuture<'static, ()>; 13] = [
+    let all: [BoxFuture<'static, ()>; 14] = [
         Box::pin(advance_election(member.clone())),
         Box::pin(watch_leader(member.clone())),
         Box::pin(complete_restore(member.clone())),
         Box::pin(tick_deadlines(member.clone())),
         Box::pin(disk::watch(member.clone())),
+        Box::pin(files::watch(member.clone())),
         Box::pin(versions::keep_cluster_version(member.clone())),
         Box::pin(versions::keep_storage_version(member.clone())),
         Box::pin(versions::end_downgrades(member.clone())),

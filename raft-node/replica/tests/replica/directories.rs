@@ -8,7 +8,7 @@ use std::{
 };
 
 use raft_node::disk::fault::{FaultDisk, Plan};
-use raft_node_replica::{Builder, Ended, Replica, StartError};
+use raft_node_replica::{Builder, Damage, Ended, Replica, StartError};
 
 use crate::{
     addresses::urls,
@@ -92,6 +92,25 @@ async fn a_damaged_or_foreign_directory_is_refused_and_stays_as_it_is() {
             .for_each(|path| fs::write(path, &intact[*path]).unwrap());
     }
     assert_eq!(list(&start(own()).await).await, Vec::from_iter(0..30));
+}
+
+#[tokio::test]
+async fn an_idle_member_ends_when_its_log_or_its_snapshots_are_moved_away() {
+    let (root, members) = (tempfile::tempdir().unwrap(), urls("http", 1));
+    let own = || builder(1, root.path()).bootstrap(members.clone());
+    for part in ["1/wal", "1/snap"] {
+        let replica = start(own()).await;
+        fill(&replica, 0..30).await;
+        until(|| replica.status().snapshot_index > 20).await;
+        let (dir, aside) = (root.path().join(part), root.path().join("aside"));
+        fs::rename(&dir, &aside).unwrap();
+        let ended = awaited(replica.ended()).await.to_string();
+        assert!(ended.contains("add a learner"), "{ended}");
+        assert_eq!(replica.damage(), Some(Damage::Missing));
+        assert!(replica.stop().await.is_err());
+        fs::rename(&aside, &dir).unwrap();
+    }
+    assert_eq!(list(&start(own()).await).await.len(), 60);
 }
 
 #[tokio::test]

@@ -5,7 +5,7 @@
 use std::{
     fs::{self, DirBuilder, File, OpenOptions},
     io,
-    os::unix::fs::{DirBuilderExt, FileExt, OpenOptionsExt},
+    os::unix::fs::{DirBuilderExt, FileExt, MetadataExt, OpenOptionsExt},
     path::Path,
 };
 
@@ -138,6 +138,11 @@ impl DiskFile for RealFile {
 
     fn sync_data(&self) -> io::Result<()> {
         self.0.sync_data()
+    }
+
+    fn identity(&self) -> io::Result<Option<(u64, u64)>> {
+        let file = uninterrupted(|| self.0.metadata())?;
+        Ok(Some((file.dev(), file.ino())))
     }
 
     /// Takes the one lock that Go etcd takes: a record lock of the open file, or flock where the system has none

@@ -79,6 +79,10 @@ impl DiskFile for UnsyncedFile {
     fn try_lock(&self) -> io::Result<bool> {
         self.0.try_lock()
     }
+
+    fn identity(&self) -> io::Result<Option<(u64, u64)>> {
+        self.0.identity()
+    }
 }
 
 #[cfg(test)]

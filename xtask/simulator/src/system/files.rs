@@ -138,9 +138,9 @@ replace! {
         where !name.is_null() => {
         // SAFETY: the caller passes a name, and room for the result, which consists of integers.
         let (name, to) = unsafe { (path(name), zeroed(to)) };
-        (to.stx_mode, to.stx_size) = match drive.kind(dir, name)? {
-            Kind::Directory => (libc::S_IFDIR as u16 | 0o700, 0),
-            Kind::File(size) => (libc::S_IFREG as u16 | 0o600, size),
+        (to.stx_mode, to.stx_size, to.stx_ino) = match drive.kind(dir, name)? {
+            Kind::Directory => (libc::S_IFDIR as u16 | 0o700, 0, 0),
+            Kind::File(size, inode) => (libc::S_IFREG as u16 | 0o600, size, inode),
         };
         Ok(0)
     }

@@ -104,6 +104,10 @@ impl DiskFile for FaultFile {
         result
     }
 
+    fn identity(&self) -> io::Result<Option<(u64, u64)>> {
+        Ok(Some((0, self.number)))
+    }
+
     fn try_lock(&self) -> io::Result<bool> {
         let mut state = self.state.lock();
         state.running()?;
