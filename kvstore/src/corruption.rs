@@ -19,17 +19,21 @@ impl Corruption {
         self.0.load(Relaxed)
     }
 
+    pub(crate) fn set(&self) {
+        self.0.store(true, Relaxed);
+    }
+
     /// Passes an error of the backend on, and sets the flag if the error shows damage.
     pub(crate) fn note(&self, error: BackendError) -> BackendError {
         if matches!(error, BackendError::Damaged(_)) {
-            self.0.store(true, Relaxed);
+            self.set();
         }
         error
     }
 
     /// Sets the flag, and returns the error for a row that cannot be decoded.
     pub(crate) fn row(&self, reason: String) -> ApplyError {
-        self.0.store(true, Relaxed);
+        self.set();
         ApplyError::Backend(reason)
     }
 }

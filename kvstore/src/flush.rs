@@ -86,7 +86,10 @@ impl Background {
         while let Some(work) = self.backlog.next(&self.config, rest_until) {
             match work {
                 Work::Commit(pending) => self.commit(pending)?,
-                Work::Fail(error) => return Err(error),
+                Work::Fail(damage) => {
+                    self.keyspace.read_states.load().corruption.set();
+                    return Err(damage);
+                }
                 Work::Defragment => {
                     self.defragment(&mut defragmentation)?;
                     let rest = defragmentation.as_ref().map(Defragmenting::rest);

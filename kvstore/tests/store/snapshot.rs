@@ -284,6 +284,7 @@ fn a_damaged_page_is_not_sent_and_ends_the_store() {
     let reported = reports.recv_timeout(std::time::Duration::from_secs(30));
     assert!(matches!(reported, Ok(kvstore::FatalError::Read(_))));
     assert_eq!(log.store.publish().err(), reported.ok());
+    assert!(log.store.reader().has_found_corruption());
 }
 
 #[test]
