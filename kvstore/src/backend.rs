@@ -16,7 +16,7 @@ use std::{
 
 use bytes::Bytes;
 
-pub use crate::bolt::{Defragmentation, Visit};
+pub use crate::bolt::{Defragmentation, Fit, Visit};
 
 pub mod bolt;
 pub mod memory;
@@ -174,6 +174,12 @@ pub enum BackendError {
 pub trait Backend: Send + Sync + 'static {
     /// Applies all changes or none. They are durable when it returns.
     fn commit(&self, batch: &Batch) -> Result<(), BackendError>;
+
+    /// As [`commit`](Self::commit), for changes that can wait or be split. It refuses them if they would bring the
+    /// [`size`](Self::size) too near to `limit` bytes. The default refuses nothing.
+    fn commit_below(&self, batch: &Batch, _limit: u64) -> Result<Fit, BackendError> {
+        self.commit(batch).map(|()| Fit::Committed)
+    }
 
     /// The state after the last commit. Copies nothing. While the view lives, its rows stay on disk and the file stays
     /// open.

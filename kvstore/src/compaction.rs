@@ -3,15 +3,17 @@
 //! A compaction begins after the batch with its decision is in the backend, so its rows are there to be deleted. After a
 //! restart, an unfinished one is repeated.
 //!
-//! Invariant: no row is removed that a pinned reader needs. Compactions run in the order of their revisions.
+//! Invariant: no row is removed that a pinned reader needs. Compactions run in the order of their revisions. Near the
+//! quota they delete in smaller batches, or wait for a backup, so that they do not fill the file.
 
 use std::time::{Duration, Instant};
 
 use transport_core::failpoint;
 
 use crate::{
+    backend::{Batch, Fit},
     error::{ApplyError, FatalError},
-    flush::{Background, Deletes},
+    flush::{Background, Deletes, Obstacle},
     mvcc::{
         compact::{Job, compact},
         hash::hash_of_compaction,
@@ -21,6 +23,8 @@ use crate::{
 
 /// Delay before the next attempt while a reader has pinned a lower revision.
 const READER_POLL: Duration = Duration::from_millis(10);
+/// Delay before deletes are tried again while a backup holds the pages that they need.
+const ROOM_POLL: Duration = Duration::from_millis(250);
 
 impl Background {
     /// Carries out compactions until the backlog is closed or the backend fails.
@@ -58,8 +62,10 @@ impl Background {
             self.keyspace.hashes.store(hash);
         }
         while !self.keyspace.index.raise_floor(job.at) {
+            self.note(Some(Obstacle::OldRevision));
             self.pause(READER_POLL)?;
         }
+        self.note(None);
         let rows_per_batch = self.config.compaction_batch_rows;
         let mut began = Instant::now();
         let delete = |batch, rows, is_last: bool| {
@@ -68,8 +74,7 @@ impl Background {
             let finished = is_last.then_some(job.at);
             failpoint!("compactBeforeCommitBatch");
             failpoint!("compactBeforeSetFinishedCompact", if is_last);
-            let deleted = self.backlog.delete(Deletes { batch, finished });
-            deleted.map_err(|_| ApplyError::Interrupted)?;
+            self.delete(&batch, finished)?;
             failpoint!("compactAfterSetFinishedCompact", if is_last);
             failpoint!("compactAfterCommitBatch");
             if !is_last {
@@ -79,6 +84,32 @@ impl Background {
             Ok(())
         };
         compact(&self.keyspace, job.at, rows_per_batch, until_closed, delete)
+    }
+
+    /// Commits the deletes, in as many parts as the room below the quota requires.
+    fn delete(&self, batch: &Batch, finished: Option<i64>) -> Result<(), ApplyError> {
+        let (mut rest, mut rows_max) = (&batch.ops[..], batch.len());
+        while !rest.is_empty() {
+            let (now, later) = rest.split_at(rows_max.min(rest.len()));
+            let deletes = Deletes {
+                batch: Batch { ops: now.to_vec() },
+                finished: finished.filter(|_| later.is_empty()),
+            };
+            let fit = self.backlog.delete(deletes);
+            let fit = fit.map_err(|_| ApplyError::Interrupted)?;
+            self.note((fit == Fit::Held).then_some(Obstacle::OldPages));
+            match fit {
+                Fit::Committed => (rest, rows_max) = (later, now.len() * 2),
+                Fit::TooLarge => rows_max = now.len().div_ceil(2),
+                Fit::Held => self.pause(ROOM_POLL)?,
+            }
+        }
+        Ok(())
+    }
+
+    /// Tells a defragmentation what the compaction waits for.
+    fn note(&self, obstacle: Option<Obstacle>) {
+        *self.backlog.obstacles.of_compaction.lock() = obstacle;
     }
 
     fn pause(&self, time: Duration) -> Result<(), ApplyError> {

@@ -10,6 +10,7 @@
 
 mod backlog;
 mod commit;
+mod defragment;
 mod row_cache;
 
 use std::{
@@ -23,25 +24,23 @@ use std::{
 use transport_core::failpoint;
 
 pub(crate) use self::backlog::{Backlog, Deletes};
-pub use self::commit::PendingCommit;
 use self::{
     backlog::{Pending, Work},
+    defragment::Defragmenting,
     row_cache::cache_rows,
 };
+pub use self::{commit::PendingCommit, defragment::Obstacle};
 use crate::{
-    backend::{Backend, BackendError, Batch, Defragmentation},
+    backend::{Backend, BackendError, Batch, Fit},
     config::StoreConfig,
     error::FatalError,
     metrics::StoreMetrics,
     mvcc::keyspace::Keyspace,
+    quota::Quota,
 };
 
 /// Delay before a commit is repeated on a full disk.
 const SPACE_POLL: Duration = Duration::from_secs(1);
-/// Longest wait of a defragmentation for backups and snapshots that read old pages.
-const READERS_WAIT_MAX: Duration = Duration::from_secs(60);
-/// Delay before a defragmentation checks again for such readers.
-const READERS_POLL: Duration = Duration::from_millis(20);
 /// A full disk is logged once a minute.
 const TRIES_PER_REPORT: u32 = 60;
 
@@ -55,29 +54,11 @@ pub(crate) struct Background {
     pub metrics: Arc<StoreMetrics>,
 }
 
-/// A defragmentation in progress.
-struct Defragmenting {
-    progress: Defragmentation,
-    began: Instant,
-    /// When it last did a step without waiting for readers.
-    advanced: Instant,
-}
-
-impl Defragmenting {
-    /// The pause before the next step. The disk rests as long as it worked, because puts need it, too.
-    fn rest(&self) -> Duration {
-        match self.progress.waits_for_readers() {
-            true => READERS_POLL,
-            false => self.progress.disk_time,
-        }
-    }
-}
-
 impl Background {
     /// Commits batches until the backlog is closed or a commit fails.
     pub(crate) fn flush(&self) -> Result<(), FatalError> {
         let ended = self.work();
-        self.backlog.defragmented(&Err(FatalError::Closed));
+        self.backlog.defragmented(Err(FatalError::Closed));
         ended
     }
 
@@ -102,8 +83,6 @@ impl Background {
 
     /// Commits one batch and publishes a view that contains it.
     fn commit(&self, mut pending: Pending) -> Result<(), FatalError> {
-        let mut deletes = pending.deletes.unwrap_or_default();
-        pending.batch.ops.append(&mut deletes.batch.ops);
         failpoint!("commitBeforePreCommitHook");
         if let Some(position) = &pending.position {
             position.write(&mut pending.batch);
@@ -111,7 +90,10 @@ impl Background {
         failpoint!("commitAfterPreCommitHook");
         failpoint!("compactBeforeCommitScheduledCompact", if !pending.jobs.is_empty());
         let began = Instant::now();
-        self.write(&pending.batch)?;
+        let deleted = match &mut pending.deletes {
+            Some(deletes) => Some(self.write_with(&mut pending.batch, &mut deletes.batch)?),
+            None => self.write(&pending.batch, None).map(|_| None)?,
+        };
         failpoint!("compactAfterCommitScheduledCompact", if !pending.jobs.is_empty());
         self.metrics.committed(began.elapsed());
         cache_rows(&self.keyspace, &pending.batch);
@@ -119,19 +101,43 @@ impl Background {
         if let Some(position) = &pending.position {
             self.durable.store(position.index, Release);
         }
-        if let Some(at) = deletes.finished {
+        if let Some(at) = pending.deletes.and_then(|deletes| deletes.finished)
+            && deleted == Some(Fit::Committed)
+        {
             self.keyspace.finish(at);
         }
-        self.backlog.committed(pending.jobs);
+        self.backlog.committed(pending.jobs, deleted);
         Ok(())
     }
 
-    /// Commits a batch. Waits while the disk is full.
-    fn write(&self, batch: &Batch) -> Result<(), FatalError> {
+    /// The quota in bytes.
+    fn quota(&self) -> Option<u64> {
+        Quota::new(self.config.quota_bytes).limit()
+    }
+
+    /// Commits a batch, and the deletes of a compaction if they have room below the quota.
+    fn write_with(&self, batch: &mut Batch, deletes: &mut Batch) -> Result<Fit, FatalError> {
+        let applied = batch.len();
+        batch.ops.append(&mut deletes.ops);
+        let fit = self.write(batch, self.quota())?;
+        if fit == Fit::Committed || applied == 0 {
+            return Ok(fit);
+        }
+        // Applied changes cannot wait. They must not keep the deletes out either.
+        deletes.ops = batch.ops.split_off(applied);
+        self.write(batch, None)?;
+        self.write(deletes, self.quota())
+    }
+
+    /// Commits a batch, unless it lacks room below `limit`. Waits while the disk is full.
+    fn write(&self, batch: &Batch, limit: Option<u64>) -> Result<Fit, FatalError> {
         let mut tries = 0u32;
         loop {
             failpoint!("beforeCommit");
-            let outcome = self.backend.commit(batch);
+            let outcome = match limit {
+                Some(limit) => self.backend.commit_below(batch, limit),
+                None => self.backend.commit(batch).map(|()| Fit::Committed),
+            };
             failpoint!("afterCommit");
             let is_full = matches!(outcome, Err(BackendError::Full));
             self.keyspace.sizes.disk_is_full.store(is_full, Relaxed);
@@ -162,62 +168,8 @@ impl Background {
         Ok(())
     }
 
-    /// Does one step of a defragmentation, while no batch is due. Writes continue between the steps. `running` is `None`
-    /// before the first step and after the last.
-    fn defragment(&self, running: &mut Option<Defragmenting>) -> Result<(), FatalError> {
-        let Defragmenting {
-            progress,
-            began,
-            advanced,
-        } = running.get_or_insert_with(|| {
-            self.log_sizes("defragmenting");
-            self.metrics.defragmenting.set(1.0);
-            failpoint!("defragBeforeCopy");
-            Defragmenting {
-                progress: Defragmentation::patient(),
-                began: Instant::now(),
-                advanced: Instant::now(),
-            }
-        });
-        let outcome = match self.backend.defragment(progress) {
-            Ok(false) if !progress.waits_for_readers() => {
-                *advanced = Instant::now();
-                None
-            }
-            Ok(false) => (advanced.elapsed() > READERS_WAIT_MAX).then(|| {
-                let reason = "a backup or a snapshot for another member still reads the old pages; try again later";
-                Err(FatalError::Commit(reason.into()))
-            }),
-            Ok(true) => {
-                failpoint!("defragBeforeRename");
-                Some(Ok(()))
-            }
-            // Nothing has changed, so the member can continue.
-            Err(error @ BackendError::Full) => Some(Err(self.failure(error))),
-            Err(error) => return Err(self.failure(error)),
-        };
-        // Readers of the old view would keep its pages in use.
-        self.publish(0)?;
-        if let Some(outcome) = outcome {
-            self.metrics.defragmentation.record(began.elapsed());
-            self.metrics.defragmenting.set(0.0);
-            *running = None;
-            self.log_sizes("finished defragmenting directory");
-            self.backlog.defragmented(&outcome);
-        }
-        Ok(())
-    }
-
     fn failure(&self, error: BackendError) -> FatalError {
         let error = self.keyspace.read_states.load().corruption.note(error);
         FatalError::Commit(error.to_string())
-    }
-
-    fn log_sizes(&self, message: &str) {
-        tracing::info!(
-            current_db_size_bytes = self.keyspace.sizes.total(),
-            current_db_size_in_use_bytes = self.keyspace.sizes.in_use(),
-            "{message}"
-        );
     }
 }

@@ -41,7 +41,7 @@ pub use apply::changed_leases;
 pub use config::StoreConfig;
 pub use convert::convert_store;
 pub use error::{ApplyError, Code, FatalError, ImageError, OpenError};
-pub use flush::PendingCommit;
+pub use flush::{Obstacle, PendingCommit};
 pub use image::Image;
 #[doc(inline)]
 pub use kvstore_bolt as bolt;

@@ -17,7 +17,7 @@ use crate::{
     auth::{AuthStore, Identity},
     backend::{BackendError, View},
     error::{ApplyError, FatalError, ImageError},
-    flush::{Backlog, PendingCommit},
+    flush::{Backlog, Obstacle, PendingCommit},
     image::Image,
     lease::Leases,
     membership::{Member, Membership},
@@ -432,9 +432,16 @@ impl Reader {
     }
 
     /// Defragments the backend while reads and writes continue. `ended` is called with the result on a thread of the
-    /// store. An [`Image`] keeps its pages, so the defragmentation waits for it, and fails after a minute.
+    /// store. After a success, the file has no row that was compacted before this call. The defragmentation waits for
+    /// the last compaction. It also waits for an [`Image`] or an [`Answer`] that holds such rows, and fails after a minute.
     pub fn defragment(&self, ended: impl FnOnce(Result<(), FatalError>) + Send + 'static) {
         self.shared.load().backlog.defragment(Box::new(ended));
+    }
+
+    /// What the running defragmentation waits for, if anything.
+    pub fn defragmentation_obstacle(&self) -> Option<Obstacle> {
+        let published = self.shared.load();
+        *published.backlog.obstacles.of_defragmentation.lock()
     }
 
     /// A view of the backend's last commit.

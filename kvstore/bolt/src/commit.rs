@@ -10,6 +10,7 @@
 use std::{
     collections::{BTreeMap, BTreeSet, HashMap},
     io,
+    ops::Range,
     time::{Duration, Instant},
 };
 
@@ -32,6 +33,9 @@ const RESERVE_BYTES_MIN: u64 = 64 << 10;
 const RESERVE_BYTES_MAX: u64 = 16 << 20;
 /// Pages of the widest leaf that the packer makes.
 const WIDE_PAGES: u64 = 4;
+/// Readers hold much if they alone keep more than this share of the file, and more than a few commits' pages.
+const HELD_SHARE: u64 = 32;
+const HELD_PAGES_MIN: u64 = 32;
 
 /// The writer's knowledge about the file.
 #[derive(Debug, Default)]
@@ -121,6 +125,15 @@ impl Writer {
         }
     }
 
+    /// Whether readers keep much of the file from being reused by transaction `txid`. While they do, a page that is
+    /// rewritten takes a new place and may not give up its old one.
+    pub(crate) fn is_held(&mut self, file: &PageFile, txid: u64, readers: &BTreeSet<u64>) -> bool {
+        self.release(file, txid, readers);
+        let of_metas = self.pending.range(txid.saturating_sub(2)..);
+        let of_metas: u64 = of_metas.flat_map(|(_, all)| all).map(|run| run.pages).sum();
+        self.pending_pages - of_metas > HELD_PAGES_MIN.max(self.space.high_water() / HELD_SHARE)
+    }
+
     fn free(&mut self, file: &PageFile, page: u64, pages: u64) {
         // The page's number may soon belong to other content.
         file.cache.remove(page);
@@ -140,6 +153,44 @@ impl Writer {
             self.disk_time += began.elapsed();
         }
         Ok(to == end)
+    }
+
+    /// Length of the file in whole pages, with the space that is reserved after the last one.
+    pub(crate) fn reserved_pages(&self, page_size: usize) -> u64 {
+        self.reserved / page_size as u64
+    }
+
+    /// Overwrites the free pages in `pages` with zeros, durably. It stops after about `bytes`, and leaves the rest of the
+    /// range in `pages`.
+    pub(crate) fn erase(
+        &mut self,
+        file: &PageFile,
+        pages: &mut Range<u64>,
+        bytes: usize,
+    ) -> Result<(), BoltError> {
+        let page_size = file.page_size;
+        let (zeros, mut left) = (vec![0; bytes], (bytes / page_size) as u64);
+        pages.end = pages.end.min(self.reserved_pages(page_size));
+        let mut has_written = false;
+        while left > 0 && !pages.is_empty() {
+            let run = self.space.unused_run(pages.start);
+            let end = run.end.min(run.start + left).min(pages.end);
+            if let Some(len @ 1..) = end.checked_sub(run.start) {
+                let zeros = &zeros[..len as usize * page_size];
+                let written = file.disk.write(run.start * page_size as u64, zeros);
+                written.map_err(|error| self.failure(error))?;
+                (left, has_written) = (left - len, true);
+            }
+            pages.start = end;
+        }
+        if has_written { self.sync(file) } else { Ok(()) }
+    }
+
+    fn sync(&mut self, file: &PageFile) -> Result<(), BoltError> {
+        let began = Instant::now();
+        let synced = file.disk.sync();
+        self.disk_time += began.elapsed();
+        Ok(synced.inspect_err(|_| self.has_failed = true)?)
     }
 
     /// Writing a page has failed. If the disk is full, nothing has changed.
@@ -172,6 +223,8 @@ pub(super) struct Transaction<'a> {
     removed: Vec<(u64, u64)>,
     /// New branches. They enter the cache when the commit is done.
     branches: Vec<Page>,
+    /// Most pages of the file. Beyond them, writing fails as on a full disk.
+    pub ceiling: u64,
 }
 
 impl<'a> Transaction<'a> {
@@ -192,6 +245,7 @@ impl<'a> Transaction<'a> {
             buffer_page: 0,
             removed: Vec::new(),
             branches: Vec::new(),
+            ceiling: u64::MAX,
         }
     }
 
@@ -202,6 +256,11 @@ impl<'a> Transaction<'a> {
     /// Whether leaves of several pages fit into free space, so that they do not make the file longer.
     pub(crate) fn has_wide_places(&self) -> bool {
         !self.writer.space.lacks_run(WIDE_PAGES)
+    }
+
+    /// Whether the transaction needs more pages than its ceiling allows.
+    pub(crate) fn is_too_large(&self) -> bool {
+        self.writer.space.high_water() > self.ceiling
     }
 
     /// Reads a page and removes it from the new state.
@@ -237,6 +296,9 @@ impl<'a> Transaction<'a> {
     pub(crate) fn write(&mut self, node: &Node) -> Result<u64, BoltError> {
         let page_size = self.page_size();
         let number = self.writer.space.take(node.pages(page_size) as u64);
+        if self.is_too_large() {
+            return Err(BoltError::Full);
+        }
         let behind = self.buffer_page + (self.buffer.len() / page_size) as u64;
         if number != behind || self.buffer.len() >= WRITE_BYTES {
             self.flush()?;
@@ -310,10 +372,7 @@ impl<'a> Transaction<'a> {
     }
 
     fn sync(&mut self) -> Result<(), BoltError> {
-        let began = Instant::now();
-        let synced = self.file.disk.sync();
-        self.writer.disk_time += began.elapsed();
-        Ok(synced.inspect_err(|_| self.writer.has_failed = true)?)
+        self.writer.sync(self.file)
     }
 
     /// Updates the page bookkeeping once the new pages are on the disk.

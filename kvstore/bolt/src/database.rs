@@ -9,7 +9,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use parking_lot::Mutex;
+use parking_lot::{Mutex, MutexGuard};
 
 use super::{
     BoltError, KEY_BYTES_MAX, VALUE_BYTES_MAX,
@@ -27,6 +27,27 @@ use crate::files::{beside, exists, rename, sync_parent};
 
 /// Page size of new files. Existing files keep theirs.
 const PAGE: usize = 4096;
+
+/// A commit below a limit may take this share of the room that is left. The pages that it gives up are free only two
+/// commits later, so the commits between need room too.
+const ROOM_SHARE: u64 = 8;
+/// At the limit or beyond it, a commit may still take a hundredth of the limit, within these numbers of pages. Otherwise a
+/// full file could not be freed.
+const SPARE_PAGES_MIN: u64 = 8;
+const SPARE_PAGES_MAX: u64 = 64;
+/// While views hold old pages, a commit below a limit grows the file to this percentage of the limit at most.
+const HELD_PERCENT: u64 = 80;
+
+/// The outcome of [`Database::commit_below`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Fit {
+    /// The changes are durable.
+    Committed,
+    /// Nothing has changed. Fewer changes at a time will fit.
+    TooLarge,
+    /// Nothing has changed. Views of older states hold the pages that the changes would need.
+    Held,
+}
 
 /// A database file, open for writing.
 ///
@@ -102,36 +123,66 @@ impl Database {
     /// After [`BoltError::Full`] and [`BoltError::Row`] nothing has changed, and further commits are possible. After a
     /// failed write or sync every further commit fails; views still work.
     pub fn commit(&self, changes: &[BucketChanges<'_>]) -> Result<(), BoltError> {
-        let writer = &mut *self.writer.lock();
-        if writer.has_failed {
-            return Err(BoltError::Failed);
-        }
+        self.commit_if(changes, None).map(drop)
+    }
+
+    /// As [`Self::commit`], for changes that can wait or be split. They must not use up the room that is left below a
+    /// [`size`](Self::size) of `limit` bytes. Even a deletion needs room, because it copies the rest of its page. A single
+    /// change is never [`Fit::TooLarge`].
+    pub fn commit_below(
+        &self,
+        changes: &[BucketChanges<'_>],
+        limit: u64,
+    ) -> Result<Fit, BoltError> {
+        self.commit_if(changes, Some(limit))
+    }
+
+    pub(super) fn commit_if(
+        &self,
+        changes: &[BucketChanges<'_>],
+        limit: Option<u64>,
+    ) -> Result<Fit, BoltError> {
+        let writer = &mut *self.working_writer()?;
         let mut rows = changes.iter().flat_map(|(_, changes)| changes);
-        if !rows.all(fits) {
+        if !rows.clone().all(fits) {
             return Err(BoltError::Row);
         }
         let (before, readers) = self.readers.now();
-        let mut txn = Transaction::begin(&self.file, writer, before.txid + 1, &readers);
+        let (txid, size) = (before.txid + 1, before.high_water);
+        let (ceiling, refusal) = match limit.map(|bytes| bytes / self.file.page_size as u64) {
+            Some(limit) if writer.is_held(&self.file, txid, &readers) => {
+                (size.max(limit * HELD_PERCENT / 100), Fit::Held)
+            }
+            Some(limit) if rows.nth(1).is_some() => {
+                let spare = (limit / 100).clamp(SPARE_PAGES_MIN, SPARE_PAGES_MAX);
+                let room = limit.saturating_sub(size) / ROOM_SHARE;
+                (size + room.max(spare), Fit::TooLarge)
+            }
+            _ => (u64::MAX, Fit::TooLarge),
+        };
+        let mut txn = Transaction::begin(&self.file, writer, txid, &readers);
+        txn.ceiling = ceiling;
         match apply(&mut txn, &before, changes) {
             Ok(state) => self.readers.publish(state),
             Err(error) => {
+                let is_too_large = txn.is_too_large();
                 txn.roll_back();
-                return Err(error);
+                return is_too_large.then_some(refusal).ok_or(error);
             }
         }
         let (size, size_in_use) = writer.sizes(self.file.page_size);
         self.size.store(size, Relaxed);
         self.size_in_use.store(size_in_use, Relaxed);
-        Ok(())
+        Ok(Fit::Committed)
     }
 
-    /// Removes up to `bytes` of the space reserved after the last page. Returns whether all of it is removed.
-    pub(super) fn truncate(&self, bytes: u64) -> Result<bool, BoltError> {
-        let writer = &mut *self.writer.lock();
-        if writer.has_failed {
-            return Err(BoltError::Failed);
+    /// The writer, unless a write has failed.
+    pub(super) fn working_writer(&self) -> Result<MutexGuard<'_, Writer>, BoltError> {
+        let writer = self.writer.lock();
+        match writer.has_failed {
+            true => Err(BoltError::Failed),
+            false => Ok(writer),
         }
-        writer.truncate(&self.file, bytes)
     }
 
     /// A view of the state after the last commit.

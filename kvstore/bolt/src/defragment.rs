@@ -1,15 +1,17 @@
 //! Defragmentation, as a series of ordinary commits that change no row. Reads and writes continue between them.
 //!
 //! First, leaves that waste space are packed again. Then pages near the end of the file move to free pages before them.
-//! That takes two rounds, because pages freed by the first one are pending for a while. Finally the file is truncated.
-//! A long-lived view keeps its pages. The store waits for such views after each phase; other callers gain less space.
+//! That takes two rounds, because pages freed by the first one are pending for a while. Then the file is truncated, and
+//! its free pages are erased. A long-lived view keeps its pages. The store waits for such views; other callers gain less.
+//!
+//! Invariant: after a patient defragmentation, the file has no row that was deleted or replaced before it began.
 
-use std::time::Duration;
+use std::{ops::Range, time::Duration};
 
 use bytes::Bytes;
 
 use super::{
-    BoltError, Change, Database, Edit, file::PageFile, page::Page, state::State, tree::Root,
+    BoltError, Change, Database, Edit, Fit, file::PageFile, page::Page, state::State, tree::Root,
 };
 
 /// Most leaves rewritten per step.
@@ -24,16 +26,24 @@ const ROUNDS: u32 = 2;
 const SETTLING: u32 = 3;
 /// Bytes that the file is truncated by per step. File systems need some time for each.
 const TRUNCATE_BYTES: u64 = 32 << 20;
+/// Bytes of free pages that are erased per step.
+const ERASE_BYTES: usize = 1 << 20;
 
 /// The progress of a defragmentation.
 #[derive(Clone, Debug, Default)]
 pub struct Defragmentation {
     phase: Phase,
-    /// Whether the phase has made its first commit.
+    /// Whether the commit is done that frees the pages of the phase before, or those that a refused step lacked.
     has_begun: bool,
     /// The current bucket, and the key in it to continue at.
     bucket: usize,
     from: Bytes,
+    /// The leaves that are found and not rewritten yet: their bucket, and a key of each.
+    found: (Bytes, Vec<Bytes>),
+    /// Most leaves per commit, once a commit was too large.
+    leaves_max: Option<usize>,
+    /// The size of the file that the commits stay below.
+    limit: Option<u64>,
     /// How long the disk worked for the last step.
     pub disk_time: Duration,
     /// Whether each phase waits until the pages that the one before it has left are free.
@@ -52,13 +62,23 @@ impl Defragmentation {
         }
     }
 
+    /// Keeps the file below `limit` bytes, as [`Database::commit_below`] does. Even a defragmentation that is not patient
+    /// then waits for views, if it has no other room.
+    #[must_use]
+    pub fn below(self, limit: u64) -> Self {
+        Defragmentation {
+            limit: Some(limit),
+            ..self
+        }
+    }
+
     /// Whether the last step did nothing, because a view of an older state holds pages.
     pub fn waits_for_readers(&self) -> bool {
         self.is_waiting
     }
 }
 
-#[derive(Clone, Copy, Debug, Default, PartialEq)]
+#[derive(Clone, Debug, Default, PartialEq)]
 enum Phase {
     #[default]
     Pack,
@@ -71,19 +91,14 @@ enum Phase {
         commits: u32,
     },
     Truncate,
+    /// Erases the free ones of these pages.
+    Erase(Range<u64>),
 }
 
 impl Database {
     /// Does one step of a defragmentation, at most one commit. Returns true when it is complete.
     pub fn defragment(&self, progress: &mut Defragmentation) -> Result<bool, BoltError> {
-        let is_read = |txid| {
-            self.readers
-                .now()
-                .1
-                .first()
-                .is_some_and(|oldest| *oldest < txid)
-        };
-        progress.is_waiting = progress.awaited.is_some_and(is_read);
+        progress.is_waiting = self.must_wait(progress);
         if progress.is_waiting {
             return Ok(false);
         }
@@ -91,6 +106,18 @@ impl Database {
         let is_complete = self.defragment_some(progress)?;
         progress.disk_time = self.writer.lock().disk_time - before;
         Ok(is_complete)
+    }
+
+    fn must_wait(&self, progress: &Defragmentation) -> bool {
+        let mut writer = self.writer.lock();
+        let (newest, readers) = self.readers.now();
+        let is_read = |txid| readers.first().is_some_and(|oldest| *oldest < txid);
+        // Beside a view that holds much, each step would only use up the free pages that other commits need.
+        let rewrites = matches!(progress.phase, Phase::Pack | Phase::Move { .. });
+        progress.awaited.is_some_and(is_read)
+            || (progress.is_patient
+                && rewrites
+                && writer.is_held(&self.file, newest.txid + 1, &readers))
     }
 
     fn defragment_some(&self, progress: &mut Defragmentation) -> Result<bool, BoltError> {
@@ -102,7 +129,9 @@ impl Database {
                 Ok(false)
             }
             Phase::Pack | Phase::Move { .. } => {
-                if !self.rewrite_some(progress)? {
+                if !progress.found.1.is_empty() || self.find_some(progress)? {
+                    self.rewrite_some(progress)?;
+                } else {
                     progress.phase = match progress.phase {
                         Phase::Move { round, .. } if round == ROUNDS => {
                             Phase::Settle { commits: 0 }
@@ -124,7 +153,19 @@ impl Database {
                 };
                 Ok(false)
             }
-            Phase::Truncate => self.truncate(TRUNCATE_BYTES),
+            Phase::Truncate => {
+                let mut writer = self.working_writer()?;
+                if writer.truncate(&self.file, TRUNCATE_BYTES)? {
+                    // Pages 0 and 1 are the metas.
+                    progress.phase = Phase::Erase(2..writer.reserved_pages(self.file.page_size));
+                }
+                Ok(false)
+            }
+            Phase::Erase(ref mut pages) => {
+                let mut writer = self.working_writer()?;
+                writer.erase(&self.file, pages, ERASE_BYTES)?;
+                Ok(pages.is_empty())
+            }
         }
     }
 
@@ -135,8 +176,8 @@ impl Database {
         Phase::Move { round, above }
     }
 
-    /// Rewrites some leaves that need it. Returns false after the last bucket.
-    fn rewrite_some(&self, progress: &mut Defragmentation) -> Result<bool, BoltError> {
+    /// Finds some leaves that need to be rewritten. Returns false after the last bucket.
+    fn find_some(&self, progress: &mut Defragmentation) -> Result<bool, BoltError> {
         let view = self.view();
         let state = view.state();
         let mut keys: Vec<Bytes> = Vec::new();
@@ -159,15 +200,33 @@ impl Database {
         if progress.from.is_empty() {
             progress.bucket += 1;
         }
-        if keys.is_empty() {
-            return Ok(true);
+        progress.found = (bucket.name.clone(), keys);
+        Ok(true)
+    }
+
+    /// Rewrites as many of the found leaves as fit below the limit.
+    fn rewrite_some(&self, progress: &mut Defragmentation) -> Result<(), BoltError> {
+        let (bucket, keys) = &mut progress.found;
+        let leaves = keys.len().min(progress.leaves_max.unwrap_or(usize::MAX));
+        if leaves == 0 {
+            return Ok(());
         }
-        let changes = keys.iter().map(|key| Change {
+        let changes = keys[..leaves].iter().map(|key| Change {
             key,
             edit: Edit::Keep,
         });
-        self.commit(&[(&bucket.name, changes.collect())])?;
-        Ok(true)
+        match self.commit_if(&[(&bucket[..], changes.collect())], progress.limit)? {
+            Fit::Committed => {
+                keys.drain(..leaves);
+                progress.leaves_max = progress.leaves_max.map(|most| most.saturating_mul(2));
+            }
+            Fit::TooLarge => {
+                progress.leaves_max = Some(leaves.div_ceil(2));
+                progress.has_begun = false;
+            }
+            Fit::Held => progress.is_waiting = true,
+        }
+        Ok(())
     }
 }
 

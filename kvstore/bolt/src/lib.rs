@@ -32,7 +32,7 @@ mod tree;
 mod view;
 
 pub use self::{
-    database::{BucketChanges, Database},
+    database::{BucketChanges, Database, Fit},
     defragment::Defragmentation,
     tree::{Change, Edit},
     view::FileView,

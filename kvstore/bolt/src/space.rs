@@ -5,6 +5,8 @@
 //!
 //! Invariant: no page is handed out twice. Between commits the last page before the high-water mark is in use.
 
+use std::ops::Range;
+
 const WORD: u64 = u64::BITS as u64;
 
 /// The free pages of one file.
@@ -148,6 +150,12 @@ impl Space {
             at += 1;
         }
         None
+    }
+
+    /// The first run of pages from `from` on that are free or lie after the high-water mark.
+    pub(crate) fn unused_run(&self, from: u64) -> Range<u64> {
+        let start = self.next(from, true).unwrap_or(from.max(self.high_water));
+        start..self.next(start, false).unwrap_or(u64::MAX)
     }
 
     pub(crate) fn release(&mut self, page: u64, pages: u64) {

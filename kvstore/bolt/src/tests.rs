@@ -4,6 +4,7 @@ mod crashes;
 mod damage;
 mod engine;
 mod images;
+mod room;
 mod simulated;
 
 use std::ops::{Bound, ControlFlow};

@@ -2,7 +2,7 @@
 
 use std::{ops::Bound, path::Path, sync::Arc};
 
-use super::{Backend, BackendError, Batch, Bucket, Defragmentation, Op, View, Visit};
+use super::{Backend, BackendError, Batch, Bucket, Defragmentation, Fit, Op, View, Visit};
 use crate::bolt::{BoltError, BucketChanges, Change, Database, Edit, FileView, disk::Disk};
 
 /// A database file that etcd can open, too.
@@ -45,6 +45,10 @@ impl Backend for BoltBackend {
             return Ok(());
         }
         Ok(self.0.commit(&by_bucket(batch))?)
+    }
+
+    fn commit_below(&self, batch: &Batch, limit: u64) -> Result<Fit, BackendError> {
+        Ok(self.0.commit_below(&by_bucket(batch), limit)?)
     }
 
     fn view(&self) -> Result<Arc<dyn View>, BackendError> {

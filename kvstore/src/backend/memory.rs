@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use super::{Backend, BackendError, Batch, Defragmentation, View, bolt::BoltBackend};
+use super::{Backend, BackendError, Batch, Defragmentation, Fit, View, bolt::BoltBackend};
 use crate::bolt::disk::MemoryDisk;
 
 /// Bytes of pages kept beside the file: looking one up in memory costs little more.
@@ -21,6 +21,10 @@ impl Default for MemoryBackend {
 impl Backend for MemoryBackend {
     fn commit(&self, batch: &Batch) -> Result<(), BackendError> {
         self.0.commit(batch)
+    }
+
+    fn commit_below(&self, batch: &Batch, limit: u64) -> Result<Fit, BackendError> {
+        self.0.commit_below(batch, limit)
     }
 
     fn view(&self) -> Result<Arc<dyn View>, BackendError> {

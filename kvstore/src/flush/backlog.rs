@@ -13,8 +13,13 @@ use std::{
 use parking_lot::{Condvar, Mutex, MutexGuard};
 use transport_core::{failpoint, raftpb::ConfState};
 
+use super::defragment::Obstacles;
 use crate::{
-    backend::Batch, config::StoreConfig, error::FatalError, mvcc::compact::Job, position::Position,
+    backend::{Batch, Fit},
+    config::StoreConfig,
+    error::FatalError,
+    mvcc::compact::Job,
+    position::Position,
 };
 
 /// Memory of an operation in a batch besides its key and value.
@@ -71,7 +76,9 @@ struct State {
     committed: u64,
     /// Compactions whose decision is in the backend.
     compactions: VecDeque<Job>,
-    /// Called when the defragmentation ends.
+    /// The outcome of the last deletes.
+    deleted: Option<Fit>,
+    /// The callers that wait for a defragmentation, the oldest first.
     defragmenting: Vec<OnDefragmented>,
     /// Damage that a reader has found. The flush thread ends with it.
     reported: Option<FatalError>,
@@ -105,6 +112,7 @@ pub(crate) struct Backlog {
     progress: Condvar,
     /// Set while `state` is locked.
     closing: AtomicBool,
+    pub obstacles: Obstacles,
 }
 
 impl Backlog {
@@ -158,13 +166,14 @@ impl Backlog {
         }
     }
 
-    /// Hands over deletes of a compaction and waits until they are in the backend.
-    pub(crate) fn delete(&self, deletes: Deletes) -> Result<(), FatalError> {
+    /// Hands over deletes of a compaction and waits until they are in the backend, or refused.
+    pub(crate) fn delete(&self, deletes: Deletes) -> Result<Fit, FatalError> {
         let mut state = self.state.lock();
         // There is only one such batch at a time: the compaction thread waits for each.
         debug_assert!(state.pending.deletes.is_none());
         state.pending.deletes = Some(deletes);
-        self.wait_for_commit(state)
+        self.wait_for_commit(state)?;
+        self.state.lock().deleted.take().ok_or(FatalError::Closed)
     }
 
     /// Commits everything handed over so far and waits for it.
@@ -204,7 +213,7 @@ impl Backlog {
     }
 
     /// Requests a defragmentation and returns at once. `ended` is called with the result. A request that arrives during
-    /// a defragmentation waits for its end.
+    /// a defragmentation gets the next one, because that one may have passed the pages that the caller wants freed.
     pub(crate) fn defragment(&self, ended: OnDefragmented) {
         failpoint!("defragOpenFileError", |text| {
             return ended(Err(FatalError::Commit(text)));
@@ -221,11 +230,20 @@ impl Backlog {
         self.work.notify_one();
     }
 
-    /// Reports the result to all callers of [`Self::defragment`].
-    pub(super) fn defragmented(&self, outcome: &Result<(), FatalError>) {
-        let waiting = mem::take(&mut self.state.lock().defragmenting);
+    /// Number of the callers of [`Self::defragment`] that wait.
+    pub(super) fn defragmenting(&self) -> usize {
+        self.state.lock().defragmenting.len()
+    }
+
+    /// Reports a failure to all callers of [`Self::defragment`], and a success to as many of the oldest as it says.
+    pub(super) fn defragmented(&self, outcome: Result<usize, FatalError>) {
+        let waiting: Vec<_> = {
+            let all = &mut self.state.lock().defragmenting;
+            let callers = *outcome.as_ref().unwrap_or(&all.len());
+            all.drain(..callers).collect()
+        };
         for ended in waiting {
-            ended(outcome.clone());
+            ended(outcome.clone().map(drop));
         }
     }
 
@@ -299,9 +317,10 @@ impl Backlog {
         }
     }
 
-    /// The last work is committed, and the compactions that it decided may begin.
-    pub(super) fn committed(&self, jobs: Vec<Job>) {
+    /// The last work is committed, and the compactions that it decided may begin. `deleted` is the outcome of its deletes.
+    pub(super) fn committed(&self, jobs: Vec<Job>, deleted: Option<Fit>) {
         let mut state = self.state.lock();
+        state.deleted = deleted.or(state.deleted);
         state.in_flight_bytes = 0;
         state.committed += 1;
         for job in jobs {
@@ -418,63 +437,4 @@ impl State {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn by_default_only_a_steady_load_delays_a_change_beyond_100_ms() {
-        let (start, config) = (Instant::now(), StoreConfig::new("unused"));
-        let at = |ms| start + Duration::from_millis(ms);
-        // The times of the commits, with a change every 20 ms until `last`.
-        let commits = |last| {
-            let mut state = State::default();
-            let commits = (0..4000).step_by(20).filter(|ms| {
-                if *ms <= last {
-                    state.note_change(at(*ms));
-                    state.pending.position = Some(Position::default());
-                }
-                let commits = state.decide(at(*ms), &config, start, false) == Action::Commit;
-                state.pending.position.take_if(|_| commits).is_some()
-            });
-            commits.collect::<Vec<u64>>()
-        };
-        assert_eq!(commits(0), [100]);
-        assert_eq!(commits(300), [100, 240, 400]);
-        assert_eq!(commits(3000), [100, 240, 520, 1080, 1900, 2720, 3100]);
-    }
-
-    #[test]
-    fn a_batch_is_due_after_the_interval_or_when_it_is_full_or_wanted() {
-        let start = Instant::now();
-        let config = StoreConfig {
-            flush_interval: Duration::from_millis(100),
-            ..StoreConfig::new("unused")
-        };
-        let mut state = State::default();
-        let decide = |state: &mut State, ms, closing| {
-            state.decide(start + Duration::from_millis(ms), &config, start, closing)
-        };
-        let wait = |ms| Action::Wait(Some(Duration::from_millis(ms)));
-        assert_eq!(decide(&mut state, 0, false), Action::Wait(None));
-        state.pending.position = Some(Position::default());
-        assert_eq!(decide(&mut state, 5, false), wait(100));
-        assert_eq!(decide(&mut state, 65, false), wait(40));
-        assert_eq!(decide(&mut state, 105, false), Action::Commit);
-        // The delay of a batch begins when the thread first sees it.
-        assert_eq!(decide(&mut state, 300, false), wait(100));
-        state.pending.deletes = Some(Deletes::default());
-        assert_eq!(decide(&mut state, 305, false), wait(5));
-        state.pending.bytes = config.flush_bytes;
-        assert_eq!(decide(&mut state, 309, false), Action::Commit);
-        state.pending.bytes = 0;
-        state.urgent = true;
-        assert_eq!(decide(&mut state, 310, false), Action::Commit);
-        state.urgent = false;
-        assert_eq!(decide(&mut state, 310, true), Action::Commit);
-        state.pending = Pending::default();
-        assert_eq!(decide(&mut state, 310, true), Action::Stop);
-        // A defragmentation runs while no batch is due.
-        state.defragmenting.push(Box::new(|_| {}));
-        assert_eq!(decide(&mut state, 310, false), Action::Defragment);
-    }
-}
+mod tests;

@@ -204,7 +204,8 @@ fn a_compaction_takes_effect_at_once_and_deletes_its_rows_after_the_answer() {
     assert_eq!(reader.range(&old), Err(ApplyError::Compacted));
     // Its hash is the last step before the deletion.
     eventually(|| !reader.compaction_hashes().is_empty());
-    defragment(&reader);
+    reader.defragment(drop);
+    eventually(|| reader.defragmentation_obstacle() == Some(kvstore::Obstacle::OldRevision));
     assert_eq!(reader.finished_compaction(), -1);
     assert!(finish(answer, sent).unwrap() == whole);
     eventually(|| reader.finished_compaction() == reader.revision());

@@ -1,4 +1,4 @@
-//! The background threads: a panic stops the store with its reason, and a defragmentation waits for readers.
+//! The background threads: a panic stops the store with its reason.
 
 use std::{
     ops::Bound,
@@ -131,23 +131,4 @@ fn a_panic_under_a_background_thread_ends_the_store_with_its_reason() {
         assert_eq!(log.store.close(), Err(expected));
         assert!(reports.try_recv().is_err(), "reported once");
     }
-}
-
-#[test]
-fn a_defragmentation_waits_for_an_image_and_then_frees_its_pages() {
-    let mut log = Log::new();
-    let value = "v".repeat(100_000);
-    let revision = (0..50).map(|_| log.put("k", &value)).max().unwrap();
-    let reader = log.store.reader();
-    let image = reader.flushed_image().unwrap();
-    log.compact(revision).unwrap();
-    while reader.finished_compaction() < revision {
-        log.store.flush().unwrap();
-    }
-    let (ended, end) = mpsc::channel();
-    reader.defragment(move |outcome| ended.send(outcome).unwrap());
-    assert!(end.recv_timeout(Duration::from_millis(500)).is_err());
-    drop(image);
-    assert_eq!(end.recv_timeout(Duration::from_secs(30)), Ok(Ok(())));
-    assert!(reader.size() < 1_000_000, "{}", reader.size());
 }

@@ -17,5 +17,6 @@ mod model;
 mod mvcc_rules;
 mod received;
 mod snapshot;
+mod space;
 mod transactions;
 mod txn_rules;

@@ -15,13 +15,13 @@ use super::{
 
 const CACHE_BYTES: usize = 1 << 20;
 
-fn on(content: Vec<u8>) -> (SimulatedDisk, Database) {
+pub(super) fn on(content: Vec<u8>) -> (SimulatedDisk, Database) {
     let disk = SimulatedDisk::new(1, content);
     let database = Database::on(disk.clone(), CACHE_BYTES).unwrap();
     (disk, database)
 }
 
-fn put(database: &Database, rows: impl IntoIterator<Item = (u32, usize)>) {
+pub(super) fn put(database: &Database, rows: impl IntoIterator<Item = (u32, usize)>) {
     let rows: Vec<_> = rows
         .into_iter()
         .map(|(key, len)| (key.to_be_bytes(), vec![key as u8; len]))
@@ -33,7 +33,7 @@ fn put(database: &Database, rows: impl IntoIterator<Item = (u32, usize)>) {
     database.commit(&[(b"key", changes.collect())]).unwrap();
 }
 
-fn delete(database: &Database, keys: impl IntoIterator<Item = u32>) {
+pub(super) fn delete(database: &Database, keys: impl IntoIterator<Item = u32>) {
     let keys: Vec<_> = keys.into_iter().map(u32::to_be_bytes).collect();
     let changes = keys.iter().map(|key| Change {
         key,
@@ -42,7 +42,7 @@ fn delete(database: &Database, keys: impl IntoIterator<Item = u32>) {
     database.commit(&[(b"key", changes.collect())]).unwrap();
 }
 
-fn rows(view: &FileView) -> Rows {
+pub(super) fn rows(view: &FileView) -> Rows {
     rows_of(view, b"key")
 }
 

@@ -16,7 +16,10 @@ use kvstore::{
     version::storage_version,
 };
 use node_member::{backend::ServerBackend, error::MemberError, in_flight::Kind};
-use tokio::sync::oneshot::{self, error::TryRecvError};
+use tokio::{
+    sync::oneshot::{self, error::TryRecvError},
+    time::Instant,
+};
 use tonic::Code;
 use transport_core::MemberId;
 
@@ -28,6 +31,9 @@ use super::{
     storage::SPACE_PATIENCE,
     stream::Responses,
 };
+
+/// How long before the caller's deadline a defragmentation says what it waits for.
+const ANSWER_TIME: Duration = Duration::from_millis(500);
 
 impl<B: ServerBackend> Call<'_, B> {
     /// Returns the status of this member.
@@ -73,10 +79,23 @@ impl<B: ServerBackend> Call<'_, B> {
             // Fails only if the caller has cancelled the call.
             let _ = ended.send(outcome);
         });
+        // After its deadline, the caller would not learn the cause. The defragmentation goes on.
+        let last_moment = self.caller.deadline().map(|deadline| {
+            let left = deadline.saturating_duration_since(Instant::now());
+            deadline - ANSWER_TIME.min(left / 4)
+        });
+        let obstacle = || {
+            let is_late = last_moment.is_some_and(|moment| Instant::now() >= moment);
+            let obstacle = self.backend.reader().defragmentation_obstacle();
+            obstacle.filter(|_| is_late)
+        };
         let has_ended = || match end.try_recv() {
             Ok(Ok(())) => Ok(true),
             Ok(Err(error)) => Err(ServerError::Other(error.to_string())),
-            Err(TryRecvError::Empty) => Ok(false),
+            Err(TryRecvError::Empty) => match obstacle() {
+                Some(obstacle) => Err(ServerError::Other(obstacle.to_string())),
+                None => Ok(false),
+            },
             Err(TryRecvError::Closed) => Err(ServerError::Stopped),
         };
         self.until_stored(SPACE_PATIENCE, has_ended).await?;

@@ -320,3 +320,30 @@ async fn a_defragmentation_shrinks_the_file() {
     assert_eq!(range.kvs[0].value.len(), 50_000);
     server.stop().await;
 }
+
+#[tokio::test]
+async fn a_defragmentation_names_its_obstacle_before_the_deadline() {
+    let server = Server::start().await;
+    let client = server.client().await;
+    client.put("k", "old").await.unwrap();
+    let key = RangeRequest {
+        key: "k".into(),
+        ..Default::default()
+    };
+    let paused = server.member.reader().defer_range(&key).unwrap();
+    client.put("k", "new").await.unwrap();
+    let compaction = CompactionRequest {
+        revision: server.member.reader().revision(),
+        physical: false,
+    };
+    let path = "etcdserverpb.KV/Compact";
+    let _: CompactionResponse = client.call(path, compaction).await.unwrap();
+    let path = "etcdserverpb.Maintenance/Defragment";
+    let hurried = client.with("grpc-timeout", "3S");
+    let refused: Result<DefragmentResponse, _> = hurried.call(path, DefragmentRequest {}).await;
+    let cause = kvstore::Obstacle::OldRevision.to_string();
+    assert_eq!(refused.unwrap_err().message(), cause);
+    drop(paused);
+    let _: DefragmentResponse = client.call(path, DefragmentRequest {}).await.unwrap();
+    server.stop().await;
+}

@@ -1,0 +1,146 @@
+//! A defragmentation leaves no old row in the file, and neither it nor a deletion uses up the room below a limit.
+
+use std::ops::Range;
+
+use rand::{Rng, SeedableRng, rngs::SmallRng};
+
+use super::{
+    engine::{delete, on, put, rows},
+    open,
+    simulated::{Fault, SimulatedDisk},
+};
+use crate::{Change, Database, Defragmentation, Edit, Fit};
+
+/// The value of a row repeats the last byte of its key.
+const SECRET: u32 = 0xEE;
+
+/// Rows of random lengths. Those with the secret, and most others, are deleted.
+fn wasteful(random: &mut SmallRng) -> (SimulatedDisk, Database) {
+    let (disk, database) = on(Vec::new());
+    let len_max = [300, 3000, 30_000][random.random_range(0..3)];
+    let keys = 0..(2_000_000 / len_max as u32).max(300);
+    put(
+        &database,
+        keys.clone()
+            .map(|key| (key, random.random_range(100..len_max))),
+    );
+    let share = random.random_range(0.0..0.8);
+    delete(
+        &database,
+        keys.filter(|key| key % 256 == SECRET || random.random_bool(share)),
+    );
+    (disk, database)
+}
+
+fn has_secret(disk: &SimulatedDisk) -> bool {
+    let content = disk.content();
+    content.chunks(32).any(|bytes| bytes == [SECRET as u8; 32])
+}
+
+#[test]
+fn a_defragmentation_erases_deleted_rows_beside_writes() {
+    for seed in 0..12 {
+        let mut random = SmallRng::seed_from_u64(seed);
+        let (disk, database) = wasteful(&mut random);
+        assert!(has_secret(&disk));
+        let mut progress = Defragmentation::patient();
+        while !database.defragment(&mut progress).unwrap() {
+            if seed % 2 == 0 {
+                put(&database, [(1 << 20, random.random_range(0..9000))]);
+            }
+        }
+        assert!(!has_secret(&disk), "seed {seed}");
+        assert_eq!(
+            rows(&open(&disk.content()).unwrap()),
+            rows(&database.view())
+        );
+    }
+}
+
+#[test]
+fn a_power_loss_during_a_defragmentation_changes_no_row() {
+    let (disk, database) = on(Vec::new());
+    put(&database, (0..300).map(|key| (key, 700)));
+    delete(&database, (0..300).filter(|key| key % 40 < 25));
+    let expected = rows(&database.view());
+    for calls in 1.. {
+        let (disk, database) = on(disk.content());
+        disk.plan(Some((calls, Fault::PowerLoss)));
+        let mut progress = Defragmentation::patient();
+        let mut steps = std::iter::repeat_with(|| database.defragment(&mut progress));
+        let end = steps.find(|step| !matches!(step, Ok(false)));
+        assert_eq!(rows(&open(&disk.survivor()).unwrap()), expected, "{calls}");
+        if matches!(end, Some(Ok(true))) {
+            break;
+        }
+    }
+}
+
+/// A view begins at any step, and lasts until the defragmentation waits for it.
+#[test]
+fn a_defragmentation_stays_below_its_limit_beside_a_view() {
+    for seed in 0..24 {
+        let mut random = SmallRng::seed_from_u64(seed);
+        let (_, database) = wasteful(&mut random);
+        let (size, expected) = (database.size(), rows(&database.view()));
+        let limit = size + size / 10;
+        let (mut progress, mut view) = (Defragmentation::patient().below(limit), None);
+        for step in 0.. {
+            if step == seed % 6 {
+                view = Some(database.view());
+            }
+            if database.defragment(&mut progress).unwrap() {
+                break;
+            }
+            assert!(database.size() < limit, "seed {seed}, step {step}");
+            if progress.waits_for_readers() {
+                assert!(view.take().is_some(), "seed {seed}, step {step}");
+            }
+        }
+        assert_eq!(rows(&database.view()), expected);
+        assert!(database.size() < size, "seed {seed}");
+    }
+}
+
+#[test]
+fn a_file_beyond_its_limit_is_packed_although_no_page_is_free() {
+    let (_, database) = on(Vec::new());
+    // The rows become shorter one by one, which leaves their leaves half empty.
+    put(&database, (0..2000).map(|key| (key, 500)));
+    for key in 0..2000 {
+        put(&database, [(key, 200)]);
+    }
+    let size = database.size();
+    assert!(database.size_in_use() > size * 9 / 10);
+    let mut progress = Defragmentation::patient().below(size / 2);
+    while !database.defragment(&mut progress).unwrap() {
+        assert!(database.size() < size + size / 10);
+    }
+    assert!(database.size() < size * 2 / 3, "{}", database.size());
+}
+
+#[test]
+fn deletes_are_refused_if_they_need_the_room_below_the_limit() {
+    let (_, database) = on(Vec::new());
+    put(&database, (0..20_000).map(|key| (key, 200)));
+    let limit = database.size() * 11 / 10;
+    // One row of ten is deleted, so each leaf is copied.
+    let thin_out = |tens: Range<u32>| {
+        let keys: Vec<_> = tens.map(|ten| (ten * 10).to_be_bytes()).collect();
+        let edit = Edit::Delete;
+        let changes = keys.iter().map(|key| Change { key, edit }).collect();
+        database.commit_below(&[(b"key", changes)], limit).unwrap()
+    };
+    assert_eq!(thin_out(0..2000), Fit::TooLarge);
+    assert_eq!(rows(&database.view()).len(), 20_000);
+    let (mut view, mut has_waited) = (Some(database.view()), false);
+    for from in (0..2000).step_by(10) {
+        if thin_out(from..from + 10) == Fit::Held {
+            has_waited = view.take().is_some();
+            assert_eq!(thin_out(from..from + 10), Fit::Committed);
+        }
+        assert!(database.size() < limit);
+    }
+    assert!(has_waited);
+    assert_eq!(rows(&database.view()).len(), 18_000);
+}
