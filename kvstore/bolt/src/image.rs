@@ -84,7 +84,9 @@ impl Image {
             if from + len <= at {
                 continue;
             }
-            let page = match within.and_then(|within| within.get(..len as usize)) {
+            let whole = within.and_then(|within| within.get(..len as usize));
+            let is_in_place = whole.is_some();
+            let page = match whole {
                 Some(whole) => Page::parse(number, header, Bytes::copy_from_slice(whole))?,
                 None => self.load(file, state, number, from + len > end)?,
             };
@@ -98,7 +100,10 @@ impl Image {
             let bytes = page.as_ref().get(at.saturating_sub(from) as usize..);
             let bytes = bytes.ok_or(damaged(number, "it has changed"))?;
             checked = buffer.len().min(place + bytes.len());
-            buffer[place..checked].copy_from_slice(&bytes[..checked - place]);
+            if !is_in_place {
+                // These are the bytes that were checked, not those of the first read.
+                buffer[place..checked].copy_from_slice(&bytes[..checked - place]);
+            }
         }
         buffer[checked..].fill(0);
         Ok(())
