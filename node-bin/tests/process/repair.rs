@@ -250,11 +250,14 @@ fn a_lost_last_page_of_a_long_value_is_not_taken_for_data() {
         let overflow = usize::from(db[page * PAGE + 12]);
         (overflow > 0).then_some(page + overflow)
     });
-    let (report, output) = repair(&with_zeros(&sound, last_pages), &[]);
-    assert!(
-        output.is_none() && report.contains("perhaps changed: revisions"),
-        "{report}"
-    );
+    let of_go = doubts::unchecked(&sound, |_| {});
+    for (files, words) in [
+        (&sound, "its checksum is missing"),
+        (&of_go, "perhaps changed: revisions"),
+    ] {
+        let (report, output) = repair(&with_zeros(files, last_pages.clone()), &[]);
+        assert!(output.is_none() && report.contains(words), "{report}");
+    }
 }
 
 #[test]
@@ -272,6 +275,7 @@ fn a_second_state_shows_a_changed_value_in_pages_without_checksums() {
                 }
             }
             db[end - 8..end].fill(0);
+            doubts::close_gap(&mut db[page * PAGE..end]);
         }
     }
     let (report, output) = repair(&files, &[]);

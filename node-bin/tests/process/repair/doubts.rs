@@ -6,7 +6,7 @@ use super::{DB, Files, PAGE, directory, pages_of_kind, repair, written};
 use crate::{backup::error_of, member::MemberProcess};
 
 /// The files with a database as Go's server writes it, without checksums, after `change` has seen each leaf.
-fn unchecked(sound: &Files, change: impl Fn(&mut [u8])) -> Files {
+pub(super) fn unchecked(sound: &Files, change: impl Fn(&mut [u8])) -> Files {
     let mut files = sound.clone();
     let db = files.get_mut(Path::new(DB)).unwrap();
     for page in pages_of_kind(db, 2) {
@@ -21,7 +21,7 @@ fn unchecked(sound: &Files, change: impl Fn(&mut [u8])) -> Files {
 }
 
 /// Removes the byte before the first key of a leaf, which says that the leaf has a checksum.
-fn close_gap(leaf: &mut [u8]) {
+pub(super) fn close_gap(leaf: &mut [u8]) {
     let rows = 16 + 16 * usize::from(u16::from_le_bytes([leaf[10], leaf[11]]));
     for element in leaf[16..rows].chunks_mut(16) {
         let distance = element[4..].first_chunk_mut().unwrap();
