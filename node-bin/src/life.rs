@@ -1,11 +1,11 @@
 //! The life of a server process: it starts a member, and stops it on a signal. With `--self-heal` it starts again, as a new
-//! member, whenever its data is not usable.
+//! member, whenever one of its files is missing or damaged.
 //!
 //! `main` and the simulator share it. Invariant: at most one member of the process runs at a time.
 
 mod findings;
 
-use std::{future::pending, pin::pin, sync::Arc, time::Duration};
+use std::{fmt::Display, future::pending, pin::pin, sync::Arc};
 
 use futures_util::future::BoxFuture;
 use node_config::{Audience, Config};
@@ -20,13 +20,10 @@ use node_member::{
 };
 use node_telemetry::metrics::Metrics;
 use raft_node::Damage;
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
 use crate::start::{self, EmbedError, Running, STOP_MAX, StartError};
-
-/// Pause before a new member asks again for the cluster that has added it.
-const JOIN_PAUSE: Duration = Duration::from_secs(1);
 
 /// Why a process ends without an error.
 #[derive(Clone, Copy, Debug)]
@@ -77,7 +74,8 @@ impl Failure {
             _ => false,
         };
         is_damage.then_some(
-            "with --self-heal, a member replaces itself while a majority of the others works; without them, \
+            "if a majority of the others works and has all data, replace this member: --self-heal does that for a missing \
+             or damaged file, and else once you have moved its directories away. Without the others, \
              `etcdutl repair --data-dir DIR` says what is damaged, and saves what is whole",
         )
     }
@@ -125,7 +123,7 @@ pub async fn live(
         let stopped = timeout(STOP_MAX, running.stop()).await;
         finding = match (outcome, stopped.map_err(|_| Failure::StopTimedOut)?) {
             // An error of the stop is the failure that is about to be healed.
-            (Outcome::Heals(finding), _) => Some(finding),
+            (Outcome::Restarts(finding), _) => finding,
             (Outcome::Ends(end), Ok(())) => return Ok(end),
             (_, Err(EmbedError::Failed(reason))) => return Err(Failure::Stopping(reason)),
             (_, Err(error)) => return Err(Failure::Stopping(error.to_string())),
@@ -136,7 +134,8 @@ pub async fn live(
 /// What follows the stop of a member.
 enum Outcome {
     Ends(End),
-    Heals(Finding),
+    /// Without a finding, the next start judges the files.
+    Restarts(Option<Finding>),
 }
 
 struct Starts<N> {
@@ -148,40 +147,27 @@ struct Starts<N> {
 impl<N: Fn() -> PeerNetwork> Starts<N> {
     /// Returns a running member, after any number of attempts. `finding` is why the last one has ended.
     async fn next(&self, mut finding: Option<Finding>) -> Result<Running, Failure> {
+        let mut is_empty = false;
         loop {
             let metrics = Metrics::new().map_err(EmbedError::from)?;
             let Some(healer) = &self.healer else {
                 return Ok(start::start_on(self.config.clone(), metrics, (self.network)()).await?);
             };
             healer.show_on(&metrics.recorder());
-            let config = match finding.is_some() || healer.has_work() {
-                true => self.prepare(healer, finding.take(), &metrics).await?,
-                false => self.config.clone(),
+            let config = match finding.is_some() || is_empty {
+                true => self.prepare(healer, finding, &metrics).await?,
+                false => healer.restart().await?,
             };
-            let error = match start::start_on(config, metrics, (self.network)()).await {
+            (is_empty, finding) = match start::start_on(config, metrics, (self.network)()).await {
                 Ok(running) => return Ok(running),
-                Err(error) => error,
+                Err(StartError::Boot(BootError::Unlisted(_) | BootError::Bootstrapped(_))) => {
+                    (true, None)
+                }
+                Err(error) => match finding_of(findings::at_start(&error), &error) {
+                    None => return Err(error.into()),
+                    finding => (false, finding),
+                },
             };
-            let cause = match error {
-                StartError::Boot(BootError::Bootstrapped(_)) => Cause::Empty,
-                _ => Cause::Damaged,
-            };
-            let damage = findings::at_start(&error).filter(|damage| damage.is_proved_locally());
-            let reason = error.to_string();
-            finding = damage.map(|_| Finding { cause, reason });
-            // The member that was asked may not know of the learner yet.
-            let is_early = matches!(
-                error,
-                StartError::Boot(
-                    BootError::Join(_) | BootError::Cluster(_) | BootError::Unlisted(_)
-                )
-            );
-            if is_early && healer.is_healing() {
-                tracing::warn!(%error, "healing: failed to join; trying again");
-                sleep(JOIN_PAUSE).await;
-            } else if finding.is_none() {
-                return Err(error.into());
-            }
         }
     }
 
@@ -207,9 +193,9 @@ impl<N: Fn() -> PeerNetwork> Starts<N> {
         Ok(tokio::join!(preparing, probes).0?)
     }
 
-    /// Waits until the member ends by itself, or its data differs from the others'.
+    /// Waits until the member ends by itself, or its healing fails.
     async fn watch(&self, running: &Running) -> Result<Outcome, Failure> {
-        let differing = async {
+        let healing = async {
             match &self.healer {
                 Some(healer) => healer.watch(&running.member).await,
                 None => pending().await,
@@ -217,19 +203,32 @@ impl<N: Fn() -> PeerNetwork> Starts<N> {
         };
         let (reason, damage) = tokio::select! {
             ended = running.ended() => match ended {
+                // A healing on another volume of this machine may have removed it.
+                Ended::Removed if self.healer.is_some() && !running.was_ready() => {
+                    return Err(HealError::Superseded(running.member.id()).into());
+                }
                 Ended::Removed => return Ok(Outcome::Ends(End::Removed)),
                 Ended::Fatal(reason) => (reason, findings::at_end(&running.member)),
             },
-            differs = differing => match differs {
-                Ok(finding) => return Ok(Outcome::Heals(finding)),
-                Err(error) => (error.to_string(), None),
-            },
+            Err(error) = healing => (error.to_string(), None),
         };
-        if self.healer.is_some() && damage.is_some_and(Damage::is_proved_locally) {
-            let cause = Cause::Damaged;
-            return Ok(Outcome::Heals(Finding { cause, reason }));
+        match finding_of(damage, &reason).filter(|_| self.healer.is_some()) {
+            // Whole files may have taken the place of those that are gone.
+            Some(_) if damage == Some(Damage::Missing) => {
+                tracing::error!(reason, "the member failed; starting it again");
+                Ok(Outcome::Restarts(None))
+            }
+            Some(finding) => Ok(Outcome::Restarts(Some(finding))),
+            None => Err(Failure::Running {
+                reason,
+                is_damage: damage.is_some(),
+            }),
         }
-        let is_damage = damage.is_some();
-        Err(Failure::Running { reason, is_damage })
     }
+}
+
+/// Only the member's own files can prove that they are to be put aside.
+fn finding_of(damage: Option<Damage>, reason: &dyn Display) -> Option<Finding> {
+    let (cause, reason) = (Cause::Damaged, reason.to_string());
+    (damage?.is_proved_locally()).then_some(Finding { cause, reason })
 }

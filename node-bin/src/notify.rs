@@ -6,7 +6,7 @@ use std::{env, time::Duration};
 
 use node_bin::start::Running;
 use node_host::systemd;
-use node_member::server::RunningMember;
+use node_member::{healing::awaits_promotion, server::RunningMember};
 use tokio::time::timeout;
 
 /// Interval at which the status is brought up to date.
@@ -51,6 +51,8 @@ fn missing(member: &RunningMember) -> String {
         format!("Waiting for other members: {}", silent.join(" "))
     } else if member.node.status().leader.is_none() {
         "Waiting for a leader".into()
+    } else if awaits_promotion(member) {
+        "Healing: catching up as a learner".into()
     } else {
         "Waiting until the cluster knows this member's URLs".into()
     }

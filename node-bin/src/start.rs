@@ -32,7 +32,6 @@ use node_member::{
         lost_data,
     },
     error::ProposalResult,
-    healing,
     lease_timers::LeaseTimers,
     offload::Offload,
     peer_port::PeerSecurity,
@@ -94,7 +93,7 @@ pub async fn start_on(
     let shares = ConnectionShares::current()?;
     starting::configuring(&config, config.member_dir().exists());
     let raft_thread = RaftThread::start(&network).map_err(StartError::Threads)?;
-    let mut listeners = raft_thread.bind(&config, network.accepted)?;
+    let listeners = raft_thread.bind(&config, network.accepted)?;
     let security = PeerSecurity::load(&config, &recorder, network.connector)?;
     let client_tls = tls::load(&config, Audience::Clients, &recorder)?;
     let tokens = Arc::new(Tokens::new(&config.auth_token, config.auth_token_ttl)?);
@@ -109,6 +108,7 @@ pub async fn start_on(
     let is_initialized = DurableLog::exists(&options)?;
     if let Some(Discovery::Unusable(flag, reason)) = config.discovery
         && !is_initialized
+        && config.starts_by_flags()
     {
         return Err(StartError::Discovery(flag, reason));
     }
@@ -135,20 +135,12 @@ pub async fn start_on(
     let ids = (id, cluster_id);
     starting::restored(&config, ids, &reader, opening.elapsed(), restarted);
     let data_version = versions::data_version_at_start(config.server_version, &reader.membership());
-    let mut outvoted = None;
     if restarted && config.features.enabled("InitialCorruptCheck") {
         let peers = PeerClient::new(client, Some(cluster_id));
         let checked = corruption::check_at_start(&peers, &reader, id, config.request_timeout());
         if let Err(error) = checked.await {
             tracing::error!(%error, "checkInitialHashKV failed");
-            if config.healing.is_some() {
-                outvoted = healing::outvoted(&peers, &reader, id).await;
-            }
-            if outvoted.is_none() {
-                return Err(error.into());
-            }
-            listeners.clients.clear();
-            listeners.client_http.clear();
+            return Err(error.into());
         }
     }
     let ports = Ports {
@@ -222,9 +214,6 @@ pub async fn start_on(
     };
     let peers = (ports.raft_thread, &ports.security);
     running.spawn(ports.listeners, peers, raft.followups, console);
-    if let Some(reason) = outvoted {
-        running.end_once_confirmed(reason);
-    }
     if let Some(exporter) = exporter {
         tracing::info!("distributed tracing setup enabled");
         running

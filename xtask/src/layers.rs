@@ -25,7 +25,8 @@ use self::modules::{Arrow, Modules};
 const ORDERS: &[(&str, &str)] = &[
     (
         "node-bin/member/src",
-        "healing raft_thread upkeep
+        "healing
+        raft_thread upkeep
         peer_port
         lease membership prefix_limits
         server state_machine

@@ -2,7 +2,7 @@
 //!
 //! Invariant: all URLs of one type share a connection limit, and probes have a limit of their own.
 
-use std::{pin::pin, sync::Arc};
+use std::{pin::pin, sync::Arc, time::Duration};
 
 use axum::Router;
 use futures_util::{FutureExt, future::BoxFuture};
@@ -12,6 +12,7 @@ use node_host::{
 };
 use node_member::{
     bootstrap::boot::BootError,
+    healing::awaits_promotion,
     server::RunningMember,
     upkeep::{founder, tasks},
 };
@@ -19,6 +20,7 @@ use node_telemetry::{metrics::Metrics, profiles};
 use tokio::{
     net::TcpListener,
     sync::{mpsc, watch},
+    time::sleep,
 };
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use transport_http::{ConnectionLimit, HandshakeFailures, net::Accepted, tls::Tls};
@@ -28,6 +30,9 @@ use crate::{
     grpc::services::Services,
     http::{access::Access, endpoints::Endpoints, gateway},
 };
+
+/// Interval at which the learner of a healing looks whether it votes.
+const PROMOTION_POLL: Duration = Duration::from_millis(50);
 
 /// Everything that the listeners for clients and probes share.
 pub struct ClientUrls {
@@ -49,7 +54,7 @@ pub struct ClientUrls {
     pub stop: CancellationToken,
     /// Whether this member has founded its cluster, and has always been alone in it.
     pub founded_alone: bool,
-    /// Set to true once the member has published itself.
+    /// Set to true once the member has published itself, and awaits no promotion by a healing.
     pub ready: watch::Sender<bool>,
 }
 
@@ -97,6 +102,9 @@ impl ClientUrls {
                 self.open(clients, http_only);
                 publishing.await?;
             }
+        }
+        while awaits_promotion(&self.member) && !self.stop.is_cancelled() {
+            sleep(PROMOTION_POLL).await;
         }
         if !self.stop.is_cancelled() {
             tracing::info!("ready to serve client requests");

@@ -39,6 +39,12 @@ impl SystemResolver {
             deadline: Instant::now() + RESOLVE_TIME,
         }
     }
+
+    /// Tries each name once.
+    pub fn once() -> SystemResolver {
+        let deadline = Instant::now();
+        SystemResolver { deadline }
+    }
 }
 
 impl Resolver for SystemResolver {

@@ -119,6 +119,8 @@ pub(crate) const SECTIONS: &[(&str, &[Flag])] = &[
             "Client URLs of this member that clients connect to."),
         flag("self-heal", Bool, "false", Used,
             "If this member's data is lost or damaged, remove it from the cluster and join as a new member. Needs a\nmajority of the others."),
+        flag("self-heal-cluster-id", Text, "", Used,
+            "The only cluster that --self-heal joins. With it, the member never founds one."),
         flag("self-heal-cacert", Text, "", Used,
             "CA that verifies the client ports of the others for --self-heal; empty for --trusted-ca-file."),
         flag("self-heal-cert", Text, "", Used,

@@ -6,7 +6,6 @@ use node_api::{client_urls::ClientUrls, local_client::LocalClient};
 use node_console::Console;
 use node_host::listen::Listeners;
 use node_member::{
-    backend::ServerBackend,
     bootstrap::lost_data,
     peer_port::PeerSecurity,
     prefix_limits::PrefixLimits,
@@ -23,16 +22,13 @@ use node_telemetry::metrics::Metrics;
 use tokio::{
     sync::{mpsc, watch},
     task::spawn_blocking,
-    time::{sleep, timeout},
+    time::timeout,
 };
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use transport_http::net::Accepted;
 
 /// Longest wait for the disk before a member that has lost its data ends.
 const RECORDING_MAX: Duration = Duration::from_secs(5);
-
-/// Pause after a read that no leader has answered.
-const CONFIRMATION_PAUSE: Duration = Duration::from_millis(500);
 
 /// A running member. A member that is only dropped keeps running.
 pub struct Running {
@@ -134,22 +130,6 @@ impl Running {
         });
     }
 
-    /// Ends a member whose data differs from a majority's, once a leader has accepted its log. Until then, it may be the
-    /// majority that has lost data.
-    pub(super) fn end_once_confirmed(&self, reason: String) {
-        tracing::warn!(
-            reason,
-            "healing: serving no client; waiting until a leader accepts this member's log"
-        );
-        let (member, stop) = (self.member.clone(), self.clients.stop.clone());
-        self.ends_with(stop.run_until_cancelled_owned(async move {
-            while member.linearizable().await.is_err() {
-                sleep(CONFIRMATION_PAUSE).await;
-            }
-            noted(&member, reason).await
-        }));
-    }
-
     fn keep_space(&self) {
         let (member, clients) = (&self.member, &self.clients);
         let (recorder, stop) = (clients.metrics.recorder(), || clients.stop.clone());
@@ -206,6 +186,10 @@ impl Running {
             Ok(_) = ready.wait_for(|ready| *ready) => Ok(()),
             ended = self.ended() => Err(ended),
         }
+    }
+
+    pub(crate) fn was_ready(&self) -> bool {
+        *self.clients.ready.borrow()
     }
 
     /// Waits until the member ends by itself, and returns the reason. Call [`stop`](Self::stop) afterwards.

@@ -162,7 +162,9 @@ pub(super) fn check_log(config: &Config, options: &DurableLogOptions) -> Result<
         return Err(StartError::LogLost { index, wal_dir });
     }
     match files::rescued(config) {
-        Some(backup) if config.initial_cluster_state == ClusterState::New => {
+        Some(backup)
+            if config.initial_cluster_state == ClusterState::New && config.starts_by_flags() =>
+        {
             Err(DurableLogError::Rescued(backup).into())
         }
         _ => Ok(()),

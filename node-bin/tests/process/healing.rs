@@ -1,16 +1,18 @@
 //! Members that replace themselves with `--self-heal`.
 
+mod proof;
+
 use std::{fs, path::Path, process::Command};
 
 use kvstore::pb::etcdserverpb::{
-    AlarmRequest, CompactionRequest, HashKvRequest, Member, MemberListRequest, MemberRemoveRequest,
+    AlarmRequest, HashKvRequest, Member, MemberListRequest, MemberRemoveRequest,
 };
 
 use crate::{
     backup::output_of,
     cluster::Cluster,
-    corruption::{VALUE, corrupt},
-    lost_data::grown,
+    corruption::VALUE,
+    lost_data::{grow, grown},
     member::{MemberProcess, Ports, SERVING, command, eventually, get, refusal, try_get, url},
     space::call,
 };
@@ -21,9 +23,9 @@ const FLAGS: [&str; 4] = [
     "--snapshot-count=5",
     "--bcrypt-cost=4",
 ];
-const DAMAGED: &str = "this member's data is damaged";
 const MOVED: &str = "healing: moved the old files aside";
 const JOINING: &str = "healing: joining as a learner";
+const LEARNING: &str = "healing: catching up as a learner";
 const HEALED: &str = "healing: the data equals that of the others; done";
 const DB: &str = "member/snap/db";
 
@@ -93,6 +95,14 @@ fn assert_heals(healed: &mut MemberProcess, other: &MemberProcess, old: u64) {
     });
 }
 
+/// Waits until `/readyz` fails with this text.
+fn waits_for(member: &MemberProcess, text: &str) {
+    eventually(text, || {
+        let answer = try_get(member.ports.metrics, "/readyz");
+        answer.is_some_and(|(status, body)| status == 503 && body.contains(text))
+    });
+}
+
 fn names(dir: &Path) -> Vec<String> {
     let names = fs::read_dir(dir)
         .unwrap()
@@ -125,10 +135,11 @@ fn a_wiped_or_damaged_member_comes_back_as_a_voter_and_keeps_its_old_files() {
         assert_eq!(healed.metric(&metric), Some(1.0));
         healed.terminate();
     }
-    let [kept, member, record] = &names(&dir)[..] else {
+    let [first, second, member, record] = &names(&dir)[..] else {
         panic!("{:?}", names(&dir));
     };
-    assert!(dir.join(kept).join(DB).exists() && member == "member" && record == "member.healed");
+    assert_eq!(fs::read(dir.join(first).join(DB)).unwrap(), [0; 8192]);
+    assert!(dir.join(second).join(DB).exists() && member == "member" && record == "member.healed");
     // The flags still describe the first id.
     cluster.restart(2).terminate();
 
@@ -138,48 +149,12 @@ fn a_wiped_or_damaged_member_comes_back_as_a_voter_and_keeps_its_old_files() {
 }
 
 #[test]
-fn a_changed_value_is_healed_after_the_next_compaction() {
-    let (cluster, members) = with_one_stopped();
-    let old = id_of_last(&members[0]);
-    corrupt(&cluster.path(2).join(DB));
-    let mut healed = spawn(&cluster, 2);
-    healed.until(SERVING);
-    eventually("compacted", || {
-        let (revision, physical) = (11, false);
-        let compacted = call(&healed, CompactionRequest { revision, physical });
-        compacted
-            .err()
-            .is_none_or(|error| error.message().contains("compacted"))
-    });
-    let found = healed.until(DAMAGED).pop().unwrap();
-    assert!(
-        found["reason"]
-            .as_str()
-            .unwrap()
-            .contains("hash at revision 11 differs")
-    );
-    assert_heals(&mut healed, &members[0], old);
-}
-
-#[test]
-fn a_changed_value_is_healed_if_the_check_at_the_start_finds_it() {
-    let (cluster, members) = with_one_stopped();
-    let old = id_of_last(&members[0]);
-    corrupt(&cluster.path(2).join(DB));
-    let mut command = healing(cluster.command(2));
-    command.arg("--feature-gates=InitialCorruptCheck=true");
-    let mut healed = MemberProcess::spawn(command, cluster.ports[2]);
-    healed.until("checkInitialHashKV failed");
-    assert_heals(&mut healed, &members[0], old);
-}
-
-#[test]
-fn an_empty_member_starts_only_with_another_empty_one_or_after_it_has_asked_its_cluster() {
-    const ALONE: &str = "healing: waiting for another member of --initial-cluster";
+fn a_founding_takes_all_founders_and_a_wiped_member_waits_for_its_cluster() {
     let cluster = Cluster::new(3, &FLAGS);
-    let mut members = vec![spawn(&cluster, 0)];
-    members[0].until(ALONE);
-    members.extend([1, 2].map(|at| spawn(&cluster, at)));
+    let mut members = Vec::from([0, 1].map(|at| spawn(&cluster, at)));
+    let last = format!("waiting for {}: a founding", url(cluster.ports[2].peer));
+    members.iter().for_each(|member| waits_for(member, &last));
+    members.push(spawn(&cluster, 2));
     for member in &mut members {
         member.until(SERVING);
     }
@@ -188,7 +163,7 @@ fn an_empty_member_starts_only_with_another_empty_one_or_after_it_has_asked_its_
     members.clear();
     fs::remove_dir_all(cluster.path(2)).unwrap();
     let mut wiped = spawn(&cluster, 2);
-    wiped.until(ALONE);
+    waits_for(&wiped, "a founding needs all founders");
     let others = [0, 1].map(|at| spawn(&cluster, at));
     assert_heals(&mut wiped, &others[0], old);
 
@@ -264,7 +239,7 @@ fn a_healing_goes_on_after_each_kill() {
         command.arg("--unsafe-upkeep-speed=1");
         MemberProcess::spawn(command, cluster.ports[2]).until(line);
     };
-    [MOVED, JOINING, SERVING].into_iter().for_each(slow);
+    [MOVED, JOINING, LEARNING].into_iter().for_each(slow);
     assert_heals(&mut spawn(&cluster, 2), &members[0], old);
     let kept = dir.join(&names(&dir)[0]).join(DB);
     assert_eq!(fs::read(kept).unwrap(), [0; 8192]);
@@ -283,10 +258,7 @@ fn without_a_majority_or_after_its_removal_a_member_changes_nothing() {
     fs::write(dir.join(DB), [0; 8192]).unwrap();
     let waits_for = |text: &str| {
         let member = spawn(&cluster, 2);
-        eventually(text, || {
-            let answer = try_get(member.ports.metrics, "/readyz");
-            answer.is_some_and(|(status, body)| status == 503 && body.contains(text))
-        });
+        waits_for(&member, text);
         assert_eq!(get(member.ports.metrics, "/livez").0, 200);
         assert_eq!(
             member.metric("node_bin_heal_step{step=\"waiting\"}"),
@@ -309,7 +281,7 @@ fn without_a_majority_or_after_its_removal_a_member_changes_nothing() {
 #[test]
 fn a_wiped_member_whose_flags_name_only_itself_heals_with_the_password_of_root() {
     let cluster = Cluster::new(3, &FLAGS);
-    let mut members = cluster.start();
+    let mut members = grow(&cluster);
     let endpoint = format!("--endpoints={}", url(cluster.ports[1].client));
     for line in [
         "user add root:secret",
@@ -327,10 +299,7 @@ fn a_wiped_member_whose_flags_name_only_itself_heals_with_the_password_of_root()
         MemberProcess::spawn(command, cluster.ports[0])
     };
     let member = start(&[]);
-    eventually("refused", || {
-        let answer = try_get(member.ports.metrics, "/readyz");
-        answer.is_some_and(|(_, body)| body.contains("user name is empty"))
-    });
+    waits_for(&member, "user name is empty");
     drop(member);
     let file = cluster.path(9);
     fs::write(&file, "root:secret\n").unwrap();

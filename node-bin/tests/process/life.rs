@@ -191,20 +191,20 @@ fn flags_without_effect_are_logged_at_start() {
 }
 
 /// What systemd would receive from a member.
-struct Systemd {
+pub(crate) struct Systemd {
     socket: UnixDatagram,
-    path: PathBuf,
+    pub path: PathBuf,
 }
 
 impl Systemd {
-    fn new(dir: &Path) -> Systemd {
+    pub(crate) fn new(dir: &Path) -> Systemd {
         let path = dir.join("notify");
         let socket = UnixDatagram::bind(&path).unwrap();
         socket.set_read_timeout(Some(DEADLINE)).unwrap();
         Systemd { socket, path }
     }
 
-    fn next(&self) -> String {
+    pub(crate) fn next(&self) -> String {
         let mut message = [0; 512];
         let length = self.socket.recv(&mut message).unwrap();
         String::from_utf8(message[..length].to_vec()).unwrap()

@@ -23,7 +23,7 @@ pub(crate) fn grown(cluster: &Cluster, at: usize) -> Command {
 }
 
 /// Starts the first member, and adds the others one by one.
-fn grow(cluster: &Cluster) -> Vec<MemberProcess> {
+pub(crate) fn grow(cluster: &Cluster) -> Vec<MemberProcess> {
     let mut members: Vec<MemberProcess> = Vec::new();
     for (at, ports) in cluster.ports.iter().enumerate() {
         if let Some(first) = members.first() {
@@ -118,7 +118,7 @@ fn a_restored_member_that_has_met_its_old_cluster_stays_down_until_its_note_is_d
     MemberProcess::spawn(grown(&cluster, 0), cluster.ports[0]).until(SERVING);
 }
 
-fn copy(from: &Path, to: &Path) {
+pub(crate) fn copy(from: &Path, to: &Path) {
     let copied = Command::new("cp").arg("-a").arg(from).arg(to).status();
     assert!(copied.unwrap().success());
 }

@@ -48,7 +48,7 @@ pub(super) fn split(cluster: &Cluster, notes: &mut Notes) {
                 .blame(Problem, member, "has founded a cluster of its own")
                 .because("Its list of members has none of the others. That happens after a start with an empty data directory.")
                 .step("Stop it at once: what clients write there is not in the cluster.")
-                .step("Remove it with `etcdctl member remove`, delete its data, and add it again. With --self-heal, our member does that by itself.");
+                .step("Remove it with `etcdctl member remove`, delete its data, and add it again. With --self-heal, our member needs only its data moved away.");
         }
         Some(())
     });

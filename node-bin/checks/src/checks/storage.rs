@@ -19,7 +19,7 @@ const COMPACT: &str =
     "Delete keys that nobody needs, and drop the history: `etcdctl compact REVISION`.";
 const DEFRAGMENT: &str = "Run `etcdctl defrag` for one member after the other, the leader last.";
 const REPLACE: &str = "Stop it, remove it with `etcdctl member remove`, delete its data, and add it again. With --self-heal, our member \
-     does that by itself after the next compaction.";
+     needs only its data moved away.";
 const BY_ITSELF: &str = "Our members shrink their files and end their alarms by themselves, unless they have \
     --auto-defrag=false. Only others need the next steps.";
 

@@ -94,6 +94,7 @@ const OTHERS: &[(&str, &str, &[&str])] = &[
     ("logger", "capnslog", &[]),
     ("max-in-flight-bytes", "8388608", &[]),
     ("metrics", "extensive", &[]),
+    ("self-heal-cluster-id", "7", &["--self-heal"]),
     ("unsafe-wal-segment-bytes", "8192", &[]),
     ("v2-deprecation", "write-only-skip-check", &[]),
     ("version", "true", &[]),

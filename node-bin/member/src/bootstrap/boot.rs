@@ -9,6 +9,7 @@ use node_config::{
     ClusterState, Config,
     cluster::{ClusterError, InitialCluster, SystemResolver},
     discovery::Discovery,
+    healing::FirstStart,
     srv::{self, SrvError},
 };
 use node_go::url;
@@ -18,7 +19,7 @@ use transport_core::{ClusterId, MemberId};
 use super::{
     cluster_version::Incompatible,
     history,
-    join::{self, JoinError, MEMBERS_TIME},
+    join::{self, JoinError, MEMBERS_TIME, RemoteCluster},
     registry::{self, RegistryError},
     v2_data::{self, V2DataError},
 };
@@ -52,7 +53,7 @@ pub enum BootError {
     /// The new cluster is running already and knows this member.
     #[error("member {0} has already been bootstrapped")]
     Bootstrapped(MemberId),
-    /// The running cluster has no member of this name.
+    /// The running cluster has no member of this name. With `--self-heal`: the others must be asked first.
     #[error("couldn't find local name {0:?} among the members of the cluster")]
     Unlisted(String),
     /// The data directory belongs to a member with another name.
@@ -178,26 +179,25 @@ async fn first_start(
     interrupted: Option<DurableLog>,
     options: &DurableLogOptions,
 ) -> Result<Boot, BootError> {
-    let initial = match &config.discovery {
-        Some(Discovery::Dns(dns)) => {
-            let found = srv::lookup(dns, srv::PEERS).await?;
-            let (name, advertised) = (config.name.clone(), config.advertise_peer_urls.clone());
-            blocking(move || {
-                srv::initial_cluster(&name, &advertised, &found, &SystemResolver::start())
-            })
-            .await??
-        }
-        _ => InitialCluster::parse(&config.initial_cluster)?,
-    };
     let (mut members, mut remotes) = (Vec::new(), Vec::new());
     let metadata;
-    match config.initial_cluster_state {
-        ClusterState::New => {
-            (metadata, members) = bootstrap_new(config, initial, peers).await?;
+    let healing = config.healing.as_ref();
+    match healing.map(|healing| (&healing.first_start, healing.joins_as)) {
+        None | Some((FirstStart::ByFlags, _)) => match config.initial_cluster_state {
+            ClusterState::New => (metadata, members) = bootstrap_new(config, peers).await?,
+            ClusterState::Existing => (metadata, remotes) = join_existing(config, peers).await?,
+        },
+        Some((FirstStart::Joins(id, members), Some(own))) => {
+            let (id, members) = (*id, members.clone());
+            let cluster = RemoteCluster { id, members };
+            match check_versions(config, peers, &cluster, MemberId(own)).await {
+                // A cluster may need this founder for its first entries.
+                Err(JoinError::Incompatible(Incompatible::Unknown)) => {}
+                checked => checked?,
+            }
+            (metadata, remotes) = joined(config, &cluster, MemberId(own))?;
         }
-        ClusterState::Existing => {
-            (metadata, remotes) = join_existing(config, &initial, peers).await?;
-        }
+        Some(_) => return Err(BootError::Unlisted(config.name.clone())),
     }
     let mut log = match interrupted {
         Some(log) if log.metadata() == metadata => log,
@@ -250,27 +250,43 @@ pub fn force_new_cluster(
     Ok(())
 }
 
-/// Bootstraps a new cluster: checks `--initial-cluster` and that no other member has started it already. With a discovery
-/// service, `initial` has this member only.
+/// The members of `--initial-cluster`, or of the SRV records. With a discovery service, it has this member only.
+async fn listed(config: &Config) -> Result<InitialCluster, BootError> {
+    let Some(Discovery::Dns(dns)) = &config.discovery else {
+        return Ok(InitialCluster::parse(&config.initial_cluster)?);
+    };
+    let found = srv::lookup(dns, srv::PEERS).await?;
+    let (name, advertised) = (config.name.clone(), config.advertise_peer_urls.clone());
+    let find = move || srv::initial_cluster(&name, &advertised, &found, &SystemResolver::start());
+    Ok(blocking(find).await??)
+}
+
+/// The first members of the cluster, by the flags, the SRV records or the discovery service.
+pub(crate) async fn founders(config: &Config) -> Result<InitialCluster, BootError> {
+    let mut initial = listed(config).await?;
+    if config.initial_cluster_state == ClusterState::New {
+        let (listed, name) = (initial.clone(), config.name.clone());
+        let advertised = config.advertise_peer_urls.clone();
+        blocking(move || listed.verify_bootstrap(&name, &advertised, &SystemResolver::start()))
+            .await??;
+    }
+    let members = initial.members(&config.initial_cluster_token)?;
+    if let Some(Discovery::Service(service)) = &config.discovery {
+        let id = own_id(&members, &config.name)?;
+        initial = registry::join(service, id, &initial.to_string()).await?;
+    }
+    initial.verify_join(&config.name)?;
+    Ok(initial)
+}
+
+/// Bootstraps a new cluster, unless another member has started it already.
 async fn bootstrap_new(
     config: &Config,
-    mut initial: InitialCluster,
     peers: &PeerClient,
 ) -> Result<(Metadata, Vec<Member>), BootError> {
-    let (listed, name, advertised) = (
-        initial.clone(),
-        config.name.clone(),
-        config.advertise_peer_urls.clone(),
-    );
-    blocking(move || listed.verify_bootstrap(&name, &advertised, &SystemResolver::start()))
-        .await??;
-    let mut members = initial.members(&config.initial_cluster_token)?;
+    let initial = founders(config).await?;
+    let members = initial.members(&config.initial_cluster_token)?;
     let node_id = own_id(&members, &config.name)?;
-    if let Some(Discovery::Service(service)) = &config.discovery {
-        initial = registry::join(service, node_id, &initial.to_string()).await?;
-        initial.verify_join(&config.name)?;
-        members = initial.members(&config.initial_cluster_token)?;
-    }
     if join::is_bootstrapped(peers, &initial.remote_urls(&config.name), node_id).await {
         return Err(BootError::Bootstrapped(node_id));
     }
@@ -285,33 +301,42 @@ async fn bootstrap_new(
     ))
 }
 
-/// Joins a running cluster: returns this member's id and the other members.
-async fn join_existing(
-    config: &Config,
-    initial: &InitialCluster,
-    peers: &PeerClient,
-) -> Result<(Metadata, Vec<(MemberId, Vec<String>)>), BootError> {
+/// This member's ids, and the peer URLs of the other members.
+type Joined = (Metadata, Vec<(MemberId, Vec<String>)>);
+
+/// Joins the running cluster of the flags.
+async fn join_existing(config: &Config, peers: &PeerClient) -> Result<Joined, BootError> {
+    let initial = listed(config).await?;
     initial.verify_join(&config.name)?;
-    let mut urls = initial.remote_urls(&config.name);
-    let added = config.healing.as_ref().and_then(|healing| healing.joins_as);
-    if let Some(id) = added {
-        // A member that is behind still lists the old id at this member's URLs.
-        urls = join::knowing(peers, urls, MemberId(id), config.peer_dial_timeout()).await;
-    }
+    let urls = initial.remote_urls(&config.name);
     let cluster = join::remote_cluster(peers, &urls, MEMBERS_TIME).await?;
-    let (listed, members) = (initial.clone(), cluster.peers());
-    let members = blocking(move || listed.join(&members, &SystemResolver::start())).await??;
+    let members = cluster.peers();
+    let members = blocking(move || initial.join(&members, &SystemResolver::start())).await??;
     let node_id = own_id(&members, &config.name)?;
-    if added.is_some_and(|id| id != node_id.0) {
-        return Err(BootError::Unlisted(config.name.clone()));
-    }
-    let check = |own| join::check_versions(peers, &cluster, node_id, own, config.request_timeout());
+    check_versions(config, peers, &cluster, node_id).await?;
+    joined(config, &cluster, node_id)
+}
+
+async fn check_versions(
+    config: &Config,
+    peers: &PeerClient,
+    cluster: &RemoteCluster,
+    id: MemberId,
+) -> Result<(), JoinError> {
+    let check = |own| join::check_versions(peers, cluster, id, own, config.request_timeout());
     match check(config.server_version).await {
         Err(JoinError::Incompatible(Incompatible::TooHigh { .. })) => {
-            check(config.highest_version()).await?
+            check(config.highest_version()).await
         }
-        checked => checked?,
+        checked => checked,
     }
+}
+
+fn joined(
+    config: &Config,
+    cluster: &RemoteCluster,
+    node_id: MemberId,
+) -> Result<Joined, BootError> {
     cluster.check_learners(config.max_learners)?;
     let cluster_id: ClusterId = cluster.id;
     tracing::info!(local_member_id = %node_id, %cluster_id, "joining an existing cluster");

@@ -31,7 +31,11 @@ pub fn unrelated(config: &Config, reason: String) -> DurableLogError {
 /// that of a restored database.
 pub fn beyond_new_log(config: &Config) -> Result<Option<u64>, OpenError> {
     let (index, _) = Stored::read(&config.database_path())?.applied();
-    let members = config.initial_cluster.split(',').count() as u64;
+    let members = match config.starts_by_flags() {
+        // A member with data must not tell the other founders that it is empty.
+        false => 0,
+        true => config.initial_cluster.split(',').count() as u64,
+    };
     Ok(Some(index).filter(|index| *index > members))
 }
 

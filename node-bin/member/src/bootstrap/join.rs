@@ -97,24 +97,6 @@ pub async fn remote_cluster(
     Err(JoinError::NoAnswer)
 }
 
-/// The peer URLs whose members list the member `id`.
-pub(crate) async fn knowing(
-    client: &impl HttpGet,
-    urls: Vec<String>,
-    id: MemberId,
-    within: Duration,
-) -> Vec<String> {
-    let asking: Vec<_> = urls
-        .iter()
-        .map(|url| described_by(client, url, within))
-        .collect();
-    let lists = futures_util::future::join_all(asking).await;
-    let knows = |list: &RemoteCluster| list.members.iter().any(|member| member.id == id);
-    let urls = urls.into_iter().zip(lists);
-    urls.filter_map(|(url, list)| list.filter(knows).map(|_| url))
-        .collect()
-}
-
 /// The cluster as the member at `url` describes it. Logs nothing.
 pub(crate) async fn described_by(
     peers: &impl HttpGet,

@@ -66,6 +66,12 @@ pub fn is_noted(config: &Config, id: MemberId) -> bool {
 /// Refuses a start if there is a note. With `--force-new-cluster`, the operator has chosen this data, and the note goes.
 pub fn check(config: &Config, id: MemberId) -> Result<(), LostData> {
     let note = note_of(config, id);
+    let files = fs::read_dir(config.member_dir()).into_iter().flatten();
+    for other in files.flatten().map(|file| file.path()) {
+        if other != note && other.extension() == Some("lost".as_ref()) {
+            tracing::warn!(note = %other.display(), local_member_id = %id, "ignoring the note of lost data of another member; delete it");
+        }
+    }
     let Ok(text) = fs::read(&note) else {
         return Ok(());
     };

@@ -1,15 +1,9 @@
 //! Listens on the peer port, and answers no request of raft.
 //!
 //! The other members ask for their streams all the time. The headers name the cluster, the id that they expect here, and
-//! their own URLs. So a call proves that this member's old URL leads to this process, and the flags may be outdated.
+//! their own URLs. A call hints where to ask, and shows that a member's URL leads to this process. It proves no identity.
 
-use std::{
-    collections::BTreeMap,
-    convert::Infallible,
-    future::pending,
-    sync::atomic::{AtomicBool, Ordering::Relaxed},
-    time::Duration,
-};
+use std::{collections::BTreeMap, convert::Infallible, future::pending, time::Duration};
 
 use futures_util::{FutureExt, StreamExt, future::join_all, stream};
 use http::{HeaderMap, HeaderName, HeaderValue};
@@ -26,7 +20,7 @@ use transport_http::{
     tls::{Tls, TlsAcceptor},
 };
 
-use crate::peers::endpoints::OURS;
+use crate::peers::endpoints::{CLUSTER_ID, OURS};
 
 /// Time for a caller's handshake and request.
 const DEADLINE: Duration = Duration::from_secs(2);
@@ -39,52 +33,32 @@ const HEAD_BYTES_MAX: usize = 8 << 10;
 const CONNECTIONS_MAX: usize = 64;
 const CALLERS_MAX: usize = 32;
 
-/// The requests of all members that ask for one id.
-#[derive(Clone, Debug, PartialEq, Eq)]
+/// The request of a member for a stream.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Call {
     pub cluster: ClusterId,
     pub to: MemberId,
-    /// The peer URLs of the callers.
+    /// The peer URLs of the caller.
     pub urls: Vec<String>,
 }
-
-/// The cluster of a caller, the id that it asks for, and its URLs.
-type Caller = (ClusterId, MemberId, Vec<String>);
 
 #[derive(Default)]
 pub(super) struct Callers {
     /// When each member has last called.
-    calls: Mutex<BTreeMap<Caller, Instant>>,
-    is_empty: AtomicBool,
+    calls: Mutex<BTreeMap<Call, Instant>>,
+    founds: Mutex<Option<ClusterId>>,
 }
 
 impl Callers {
-    /// Whether to tell others that this member is empty, and knows of no cluster. The members of a new one find each other so.
-    pub(super) fn say_empty(&self, is_empty: bool) {
-        self.is_empty.store(is_empty, Relaxed);
+    /// Tells the other founders that this member is empty, and would found this cluster.
+    pub(super) fn say_empty(&self, cluster: Option<ClusterId>) {
+        *self.founds.lock() = cluster;
     }
 
     pub(super) fn recent(&self) -> Vec<Call> {
-        let mut calls: Vec<Call> = Vec::new();
-        for ((cluster, to, urls), _) in self
-            .calls
-            .lock()
-            .iter()
-            .filter(|(_, at)| at.elapsed() < RECENT)
-        {
-            match calls
-                .last_mut()
-                .filter(|last| (last.cluster, last.to) == (*cluster, *to))
-            {
-                Some(last) => last.urls.extend_from_slice(urls),
-                None => calls.push(Call {
-                    cluster: *cluster,
-                    to: *to,
-                    urls: urls.clone(),
-                }),
-            }
-        }
-        calls
+        let mut calls = self.calls.lock();
+        calls.retain(|_, at| at.elapsed() < RECENT);
+        calls.keys().cloned().collect()
     }
 
     /// Notes the callers until it is dropped. Each listener belongs to the URL at its place.
@@ -122,7 +96,6 @@ impl Callers {
                 return;
             };
             let mut callers = self.calls.lock();
-            callers.retain(|_, at| at.elapsed() < RECENT);
             if callers.len() < CALLERS_MAX || callers.contains_key(&caller) {
                 callers.insert(caller, Instant::now());
             }
@@ -137,9 +110,13 @@ impl Callers {
                 return None;
             }
         }
-        if self.is_empty.load(Relaxed) && head.starts_with(format!("GET {OURS} ").as_bytes()) {
-            let empty = b"HTTP/1.1 204 No Content\r\nConnection: close\r\n\r\n";
-            io.write_all(empty).await.ok()?;
+        let is_asked = head.starts_with(format!("GET {OURS} ").as_bytes());
+        let founds = *self.founds.lock();
+        if let Some(id) = founds.filter(|_| is_asked) {
+            let empty = format!(
+                "HTTP/1.1 204 No Content\r\n{CLUSTER_ID}: {id}\r\nConnection: close\r\n\r\n"
+            );
+            io.write_all(empty.as_bytes()).await.ok()?;
             io.shutdown().await.ok()?;
         }
         Some(head)
@@ -147,7 +124,7 @@ impl Callers {
 }
 
 /// The caller, if this is the head of a request for a stream.
-fn caller(head: &[u8]) -> Option<Caller> {
+fn caller(head: &[u8]) -> Option<Call> {
     let mut lines = [httparse::EMPTY_HEADER; 32];
     let mut request = httparse::Request::new(&mut lines);
     request.parse(head).ok()?;
@@ -160,9 +137,9 @@ fn caller(head: &[u8]) -> Option<Caller> {
     let headers: HeaderMap = request.headers.iter().filter_map(header).collect();
     let headers = Headers::new(&headers);
     let urls = Some(headers.peer_urls()).filter(|urls| !urls.is_empty())?;
-    Some((
+    let (cluster, to) = (
         headers.cluster_id()?.parse().ok()?,
         headers.raft_to()?.parse().ok()?,
-        urls,
-    ))
+    );
+    Some(Call { cluster, to, urls })
 }

@@ -3,8 +3,10 @@
 use std::{io, path::PathBuf, time::Duration};
 
 use node_go::duration;
-use transport_core::MemberId;
+use transport_core::{ClusterId, MemberId};
 use transport_http::tls::TlsError;
+
+use crate::bootstrap::boot::BootError;
 
 /// Why a member does not heal, and ends.
 #[derive(Debug, thiserror::Error)]
@@ -13,6 +15,9 @@ pub enum HealError {
     /// A certificate file is invalid.
     #[error("--self-heal: {0}")]
     Tls(#[from] TlsError),
+    /// The flags do not tell the members.
+    #[error(transparent)]
+    Flags(#[from] BootError),
     /// A file cannot be read or changed.
     #[error("--self-heal: cannot {doing} {}: {source}", path.display())]
     File {
@@ -41,7 +46,7 @@ pub enum HealError {
         path: PathBuf,
     },
     /// The disk has no room beside the old files.
-    #[error("healing needs {needed} free bytes in {}, beside the old files; there are {free}", path.display())]
+    #[error("healing needs {needed} free bytes in {}, beside the old files; there are {free}. It deletes nothing: make room, or delete an earlier damaged-* folder", path.display())]
     NoRoom {
         /// The data directory.
         path: PathBuf,
@@ -56,9 +61,9 @@ pub enum HealError {
     /// The member that this one would replace is alive.
     #[error("member {0} is running elsewhere, so this one must be a copy; it changes nothing")]
     Alive(MemberId),
-    /// The others ask for a member that this one is not.
+    /// The files are not those of the member with this name and these URLs.
     #[error(
-        "the others ask for member {0} at this address, but the flags or the data directory are those of another member"
+        "the cluster knows this name and these URLs as member {0}, but the data directory is another member's; move it away"
     )]
     OtherMember(MemberId),
     /// An operator has replaced this member, but has left its old files.
@@ -68,7 +73,26 @@ pub enum HealError {
     Readded(MemberId),
     /// An operator has removed the new member, or replaced it.
     #[error(
-        "the member that this healing has added was removed or replaced; add it by hand, with an empty data directory"
+        "the member that this healing has added was removed or replaced; delete member.healing, empty the data directory, and add it by hand"
     )]
     Removed,
+    /// The flag and the files name different clusters.
+    #[error(
+        "--self-heal-cluster-id is {given}, but the data directory belongs to cluster {stored}; correct one of them"
+    )]
+    OtherCluster {
+        /// The id in the flag.
+        given: ClusterId,
+        /// The id in the files.
+        stored: ClusterId,
+    },
+    /// A plan is left over from another cluster or directory.
+    #[error("{} is the plan of a healing that does not fit this directory or --self-heal-cluster-id; if they are right, delete it", .0.display())]
+    Leftover(PathBuf),
+    /// The cluster has removed this id, and no person is known to have done it.
+    #[error(
+        "member {0} was removed before it got ready. If a healing has replaced it, this is an old volume: move its files away, \
+         and start again. If a person has removed it, stop this service"
+    )]
+    Superseded(MemberId),
 }

@@ -3,11 +3,19 @@
 //! The client API is the same for Go's members and ours, and keeps auth and `--strict-reconfig-check`. Invariant: a
 //! password goes only over verified TLS, or to a host of `--initial-cluster`. The URLs may come from a stranger.
 
-use std::{collections::BTreeMap, fs, io, sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fmt::Display,
+    fs, io,
+    mem::take,
+    sync::Arc,
+    time::Duration,
+};
 
 use futures_util::future::join_all;
 use http::StatusCode;
 use kvstore::{
+    ApplyError,
     membership::Member,
     pb::{
         etcdserverpb::{
@@ -17,19 +25,27 @@ use kvstore::{
         methods::Method,
     },
 };
-use node_client::{Client, User};
-use node_config::{Url, cluster::InitialCluster, healing::HealingConfig};
+use node_client::{Client, Error, User};
+use node_config::{
+    Config, Url,
+    cluster::{InitialCluster, SystemResolver, same_urls},
+    healing::HealingConfig,
+    url,
+};
 use transport_core::{ClusterId, MemberId};
 use transport_http::net::Connector;
 
 use super::{
     HealError, Healer,
-    rules::{Answer, Seen, has_started, is_about_auth},
+    rules::{Answer, Refusal, Seen, has_started},
 };
 use crate::{
-    bootstrap::join::{self, RemoteCluster},
+    bootstrap::{
+        boot::blocking,
+        join::{self, RemoteCluster},
+    },
     peers::{
-        endpoints::OURS,
+        endpoints::{CLUSTER_ID, OURS},
         peer_client::{HttpGet, PeerClient},
     },
 };
@@ -40,10 +56,8 @@ pub(super) struct Others {
     settings: HealingConfig,
     /// Dials client ports, if the members are on a network of the program.
     network: Option<Arc<dyn Connector>>,
-    /// The peer URLs in `--initial-cluster`: those of the others, and all.
-    flagged: (Vec<String>, Vec<String>),
+    config: Arc<Config>,
     dial_timeout: Duration,
-    request_timeout: Duration,
 }
 
 /// Checks that the files of the flags can be used.
@@ -81,54 +95,72 @@ impl Others {
     pub(super) fn new(healer: &Healer, connector: Arc<dyn Connector>) -> Others {
         let config = &healer.config;
         let client = transport_http::client::Client::over(connector, config.peer_dial_timeout());
-        let initial = InitialCluster::parse(&config.initial_cluster).unwrap_or_default();
         Others {
             peers: PeerClient::new(client, None),
             settings: healer.settings.clone(),
             network: Some(healer.network.clone()).filter(|network| !network.uses_sockets()),
-            flagged: (initial.remote_urls(&config.name), initial.remote_urls("")),
+            config: config.clone(),
             dial_timeout: config.peer_dial_timeout(),
-            request_timeout: config.request_timeout(),
         }
     }
 
-    async fn clusters(&self, urls: &[String]) -> impl Iterator<Item = RemoteCluster> + use<> {
+    /// The clusters of the members that answer at these peer URLs.
+    pub(super) async fn lists(
+        &self,
+        urls: &[String],
+    ) -> impl Iterator<Item = RemoteCluster> + use<> {
         let ask = |url| join::described_by(&self.peers, url, self.dial_timeout);
         let asking: Vec<_> = urls.iter().map(String::as_str).map(ask).collect();
         join_all(asking).await.into_iter().flatten()
     }
 
-    /// The cluster in which the other members of `--initial-cluster` are, if one of them answers.
-    pub(super) async fn cluster_of_flags(&self) -> Option<RemoteCluster> {
-        self.clusters(&self.flagged.0).await.next()
+    /// The peer URLs at which no empty founder of this cluster answers.
+    pub(super) async fn not_empty(&self, urls: &[String], cluster: ClusterId) -> Vec<String> {
+        let ask = |url: String| async move {
+            let answer = self
+                .peers
+                .get(&format!("{url}{OURS}"), self.dial_timeout)
+                .await;
+            let is_empty = answer.is_ok_and(|answer| {
+                // Earlier releases do not name the cluster.
+                let id = answer.headers().get(CLUSTER_ID);
+                answer.status() == StatusCode::NO_CONTENT
+                    && id.is_none_or(|id| *id == cluster.to_string())
+            });
+            (!is_empty).then_some(url)
+        };
+        let asking: Vec<_> = urls.iter().cloned().map(ask).collect();
+        join_all(asking).await.into_iter().flatten().collect()
     }
 
-    /// Whether the flags name no other member, or one that is empty too.
-    pub(super) async fn may_be_new(&self) -> bool {
-        let urls: Vec<_> = self
-            .flagged
-            .0
-            .iter()
-            .map(|url| format!("{url}{OURS}"))
-            .collect();
-        let asking: Vec<_> = urls
-            .iter()
-            .map(|url| self.peers.get(url, self.dial_timeout))
-            .collect();
-        let mut answers = join_all(asking).await.into_iter().flatten();
-        urls.is_empty() || answers.any(|answer| answer.status() == StatusCode::NO_CONTENT)
-    }
-
-    /// All members that those at these peer URLs know. Some of them may be behind.
-    pub(super) async fn members(&self, cluster: ClusterId, urls: &[String]) -> Vec<Member> {
-        let mut all = BTreeMap::new();
-        let lists = self.clusters(urls).await.filter(|list| list.id == cluster);
-        for member in lists.flat_map(|list| list.members) {
-            if has_started(&member) || !all.contains_key(&member.id) {
-                all.insert(member.id, member);
+    /// All members that those at these peer URLs know, or the members that they list. Some of them may be behind.
+    pub(super) async fn members(&self, cluster: ClusterId, urls: Vec<String>) -> Vec<Member> {
+        let (mut all, mut asked, mut next) = (BTreeMap::new(), BTreeSet::new(), urls);
+        for _ in 0..2 {
+            next.retain(|url| asked.insert(url.clone()));
+            let lists = self.lists(&take(&mut next)).await;
+            for member in lists
+                .filter(|list| list.id == cluster)
+                .flat_map(|list| list.members)
+            {
+                next.extend(member.peer_urls.clone());
+                if has_started(&member) || !all.contains_key(&member.id) {
+                    all.insert(member.id, member);
+                }
             }
         }
         all.into_values().collect()
+    }
+
+    /// The members with this one's name and peer URLs. A member that was added has no name before it starts.
+    pub(super) async fn matching(&self, members: &[Member]) -> Result<Vec<Member>, HealError> {
+        let (mut members, config) = (members.to_vec(), self.config.clone());
+        let own = url::strings(&config.advertise_peer_urls);
+        let is_own = move |member: &Member| {
+            (member.name == config.name || (member.name.is_empty() && !has_started(member)))
+                && same_urls(&member.peer_urls, &own, &SystemResolver::once()).is_ok()
+        };
+        Ok(blocking(move || members.extract_if(.., |member| is_own(member)).collect()).await?)
     }
 
     /// Asks each member for its status, and then a voter for the current list.
@@ -141,8 +173,7 @@ impl Others {
         for answer in join_all(asking).await {
             match answer {
                 Ok(answer) => seen.answers.push(answer),
-                Err(None) => {}
-                Err(Some(refusal)) => seen.refusal = Some(refusal),
+                Err(refusal) => seen.refusal = seen.refusal.max(refusal),
             }
         }
         // The leader comes first. It needs no forwarding, which would lose a user that a certificate names.
@@ -154,10 +185,12 @@ impl Others {
             .first()
             .is_some_and(|first| first.leader.0 != 0)
         {
-            let listed = self
-                .change(&seen, MemberListRequest { linearizable: true })
-                .await;
-            if let Ok(listed) = listed.map_err(|text| seen.refusal = Some(text)) {
+            let (url, request) = (
+                &seen.answers[0].url,
+                MemberListRequest { linearizable: true },
+            );
+            let listed = self.call(url, request, self.config.request_timeout()).await;
+            if let Ok(listed) = listed.map_err(|refusal| seen.refusal = Some(refusal)) {
                 let member = |member: kvstore::pb::etcdserverpb::Member| Member {
                     id: MemberId(member.id),
                     peer_urls: member.peer_urls,
@@ -172,15 +205,13 @@ impl Others {
         seen
     }
 
-    /// The error has a text unless the member is merely down.
-    async fn status(&self, cluster: ClusterId, member: &Member) -> Result<Answer, Option<String>> {
+    async fn status(&self, cluster: ClusterId, member: &Member) -> Result<Answer, Option<Refusal>> {
         let mut refusal = None;
         for url in &member.client_urls {
             let status = match self.call(url, StatusRequest {}, self.dial_timeout).await {
                 Ok(status) => status,
                 Err(error) => {
-                    refusal =
-                        Some(format!("{url}: {error}")).filter(|text| !text.contains("refused"));
+                    refusal = Some(error);
                     continue;
                 }
             };
@@ -236,8 +267,8 @@ impl Others {
             .ok_or("waiting for a member that answers")?
             .url;
         let method = R::PATH.rsplit('/').next().unwrap_or_default();
-        let response = self.call(url, request, self.request_timeout).await;
-        response.map_err(|error| format!("waiting for {method} at {url}: {error}"))
+        let response = self.call(url, request, self.config.request_timeout()).await;
+        response.map_err(|error| format!("waiting for {method} at {}", error.text))
     }
 
     /// One attempt.
@@ -246,28 +277,45 @@ impl Others {
         url: &str,
         request: R,
         within: Duration,
-    ) -> Result<R::Response, String> {
+    ) -> Result<R::Response, Refusal> {
+        let refusal = |is_of_user, error: &dyn Display| Refusal {
+            is_of_user,
+            text: format!("{url}: {error}"),
+        };
         let mut config = node_client::Config::new("");
         (config.endpoints, config.tls) = (vec![url.into()], self.settings.tls.clone());
-        let is_trusted =
-            may_get_password(url, config.tls.trusted_ca_file.is_some(), &self.flagged.1);
+        let flags = InitialCluster::parse(&self.config.initial_cluster).unwrap_or_default();
+        let is_trusted = may_get_password(
+            url,
+            config.tls.trusted_ca_file.is_some(),
+            &flags.remote_urls(""),
+        );
         if is_trusted {
-            config.user = user(&self.settings).map_err(|error| error.to_string())?;
+            config.user = user(&self.settings).map_err(|error| refusal(true, &error))?;
         }
         config.connector = self.network.clone();
         (config.dial_timeout, config.timeout) = (self.dial_timeout, self.dial_timeout + within);
-        let client = Client::new(config).map_err(|error| error.to_string())?;
+        let client = Client::new(config).map_err(|error| refusal(false, &error))?;
         let response = client.with_patience(Duration::ZERO).call(request).await;
-        response.map_err(|error| match error.cause().to_string() {
-            text if !is_about_auth(&text) => text,
-            text if is_trusted || self.settings.user_file.is_none() => {
-                format!("{text}; --self-heal-user-file or the certificate must name a root user")
+        let way_out = match is_trusted || self.settings.user_file.is_none() {
+            true => "--self-heal-user-file or the certificate must name a root user",
+            false => {
+                "the password was not sent, because that needs TLS with --self-heal-cacert, or a host of --initial-cluster"
             }
-            text => format!(
-                "{text}; the password was not sent, because that needs TLS with --self-heal-cacert, or a host of --initial-cluster"
-            ),
+        };
+        response.map_err(|error| match error.cause() {
+            cause if refuses_user(cause) => refusal(true, &format!("{cause}; {way_out}")),
+            cause => refusal(false, cause),
         })
     }
+}
+
+/// In etcd's API, the message of a status identifies the error.
+fn refuses_user(error: &Error) -> bool {
+    let known =
+        [ApplyError::UserEmpty, ApplyError::PermissionDenied].map(|known| known.to_string());
+    matches!(error, Error::Login(_))
+        || matches!(error, Error::Status { message, .. } if known.contains(message))
 }
 
 /// `has_ca` says whether TLS is verified by a CA of the flags. Anybody can get a certificate that the system trusts.

@@ -1,6 +1,6 @@
 //! The files of a healing: its plan, and the old files that it keeps.
 //!
-//! Invariant: the plan is durable before anything else changes, and each change can be interrupted and repeated.
+//! Invariant: no plan moves a file. After a crash before the end of the move, the files must fail their checks again.
 
 use std::{
     fs,
@@ -19,8 +19,9 @@ use raft_node::{
 };
 use serde::{Deserialize, Serialize};
 use tokio::task::spawn_blocking;
+use transport_core::ClusterId;
 
-use super::HealError;
+use super::{Cause, Finding, HealError};
 
 /// The name of a folder with old files begins with this, and ends with the time.
 const KEPT: &str = "damaged-";
@@ -44,6 +45,21 @@ pub(super) struct Plan {
     pub began: u64,
     /// Whether the old files are aside. After that, `member` is the new member's.
     pub is_moved: bool,
+}
+
+impl Plan {
+    /// A plan that begins now.
+    pub(super) fn because(finding: Option<&Finding>) -> Plan {
+        let is_empty = finding.is_none_or(|finding| matches!(finding.cause, Cause::Empty));
+        Plan {
+            cause: if is_empty { "empty" } else { "damaged" }.into(),
+            reason: finding
+                .map(|finding| finding.reason.clone())
+                .unwrap_or_default(),
+            began: now(),
+            ..Plan::default()
+        }
+    }
 }
 
 pub(super) fn now() -> u64 {
@@ -111,10 +127,36 @@ impl Files {
         load(&self.plan_path())
     }
 
-    /// Saves a new plan, and a copy as the record of the last healing. An operator may delete that one.
-    pub(super) fn begin(&self, plan: &Plan) -> Result<(), HealError> {
-        self.save(plan)?;
-        save(&self.record_path(), plan)
+    /// The plan whose old files are aside. It must be of the `named` cluster, and a log must be that of its learner.
+    pub(super) fn fitting(&self, named: Option<ClusterId>) -> Result<Option<Plan>, HealError> {
+        let Some(plan) = self.unfinished()?.filter(|plan| plan.is_moved) else {
+            return Ok(None);
+        };
+        let is_learner = |log: Metadata| {
+            (log.cluster_id.0, Some(log.node_id.0)) == (plan.cluster_id, plan.new_id)
+        };
+        match named.is_none_or(|id| id.0 == plan.cluster_id) && self.owner()?.is_none_or(is_learner)
+        {
+            true => Ok(Some(plan)),
+            false => Err(HealError::Leftover(self.plan_path())),
+        }
+    }
+
+    /// Moves the old files aside, and saves the plan with a copy as the record of the last healing.
+    pub(super) fn begin(&self, mut plan: Plan, database_bytes: u64) -> Result<Plan, HealError> {
+        self.check_room(database_bytes)?;
+        match self.unfinished()? {
+            // A learner of an earlier attempt still stands for a voter.
+            Some(earlier) => plan.stays_learner &= earlier.stays_learner,
+            // It keeps the id of the cluster while the log moves.
+            None => self.save(&plan)?,
+        }
+        if let Some(kept) = self.move_aside(plan.began)? {
+            tracing::warn!(kept = %kept.display(), "healing: moved the old files aside");
+        }
+        plan.is_moved = true;
+        self.save(&plan)?;
+        save(&self.record_path(), &plan).map(|()| plan)
     }
 
     pub(super) fn save(&self, plan: &Plan) -> Result<(), HealError> {
@@ -142,7 +184,7 @@ impl Files {
     }
 
     /// Checks that the old files can be moved, and that a database of this size fits beside them.
-    pub(super) fn check_room(&self, database_bytes: u64) -> Result<(), HealError> {
+    fn check_room(&self, database_bytes: u64) -> Result<(), HealError> {
         let dir = &self.data_dir;
         RealDisk.create_dir(dir).map_err(failed("create", dir))?;
         let device = fs::metadata(dir).map_err(failed("read", dir))?.dev();
@@ -172,27 +214,21 @@ impl Files {
         Ok(())
     }
 
-    /// Moves the old files into a new folder, and deletes earlier such folders. Returns it, unless there were no files.
-    pub(super) fn move_aside(&self, plan: &Plan) -> Result<Option<PathBuf>, HealError> {
-        let time = Timestamp::from_second(plan.began as i64).unwrap_or_default();
+    /// Moves the old files into a new folder, and returns it, unless there were no files.
+    fn move_aside(&self, began: u64) -> Result<Option<PathBuf>, HealError> {
+        let time = Timestamp::from_second(began as i64).unwrap_or_default();
         let stamp = time.strftime(STAMP).to_string();
-        let has_files = |dir: &Path| RealDisk.list(dir).is_ok_and(|names| !names.is_empty());
         // A start that has failed leaves empty directories.
-        let has_data = self.has_log() || has_files(&self.member_dir.join("snap"));
-        let names = if has_data {
-            vec!["member".into()]
-        } else {
-            Vec::new()
-        };
-        let mut kept =
-            keep(&self.data_dir, &names, KEPT, &stamp).map_err(failed("move", &self.member_dir))?;
+        let names = Vec::from_iter(has_files(&self.member_dir).then(|| "member".into()));
+        let mut kept = keep(&self.data_dir, &names, &format!("{KEPT}{stamp}"))
+            .map_err(failed("move", &self.member_dir))?;
         if self.has_log_apart() && self.wal_dir.exists() {
             // It may be a mount point, so its files stay within it. A log ignores hidden names.
             let mut names = RealDisk
                 .list(&self.wal_dir)
                 .map_err(failed("list", &self.wal_dir))?;
             names.retain(|name| is_of_log(name));
-            let moved = keep(&self.wal_dir, &names, &format!(".{KEPT}"), &stamp);
+            let moved = keep(&self.wal_dir, &names, &format!(".{KEPT}{stamp}"));
             kept = kept.or(moved.map_err(failed("move the files of", &self.wal_dir))?);
         }
         Ok(kept)
@@ -227,29 +263,30 @@ fn load(path: &Path) -> Result<Option<Plan>, HealError> {
     }
 }
 
-/// Moves these entries of `dir` into its folder `prefix` + `stamp`. If that folder exists then, deletes those with other
-/// stamps, and returns it.
-fn keep(dir: &Path, names: &[String], prefix: &str, stamp: &str) -> io::Result<Option<PathBuf>> {
-    let folder = dir.join(format!("{prefix}{stamp}"));
-    for name in names.iter().filter(|name| dir.join(name).exists()) {
-        RealDisk.create_dir(&folder)?;
+fn has_files(path: &Path) -> bool {
+    match RealDisk.list(path) {
+        Ok(names) => names.iter().any(|name| has_files(&path.join(name))),
+        Err(_) => path.exists(),
+    }
+}
+
+/// Moves these entries of `dir` into a new folder whose name begins with `stem`, and returns it.
+fn keep(dir: &Path, names: &[String], stem: &str) -> io::Result<Option<PathBuf>> {
+    // The clock may repeat a time.
+    let mut folders = (0..).map(|repeats| dir.join(stem.to_owned() + &"+".repeat(repeats)));
+    let Some(folder) = folders
+        .find(|folder| !folder.exists())
+        .filter(|_| !names.is_empty())
+    else {
+        return Ok(None);
+    };
+    RealDisk.create_dir(&folder)?;
+    RealDisk.sync_dir(dir)?;
+    for name in names {
         rename(&dir.join(name), &folder.join(name))?;
     }
-    if !folder.exists() {
-        return Ok(None);
-    }
     RealDisk.sync_dir(&folder)?;
-    RealDisk.sync_dir(dir)?;
-    let is_stamp = |text: &str| jiff::civil::DateTime::strptime(STAMP, text).is_ok();
-    for name in RealDisk.list(dir)? {
-        if name
-            .strip_prefix(prefix)
-            .is_some_and(|other| other != stamp && is_stamp(other))
-        {
-            fs::remove_dir_all(dir.join(name))?;
-        }
-    }
-    Ok(Some(folder))
+    RealDisk.sync_dir(dir).map(|()| Some(folder))
 }
 
 #[cfg(test)]
@@ -257,7 +294,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_the_newest_old_files_are_kept_and_moving_can_be_repeated() {
+    fn all_old_files_are_kept_even_if_the_clock_repeats() {
         let root = tempfile::tempdir().unwrap();
         let (data, log) = (root.path().join("data"), root.path().join("log"));
         let flags = [
@@ -266,31 +303,21 @@ mod tests {
         ];
         let files = Files::of(&Config::from_flags(&[&flags[0], &flags[1]]).unwrap());
         let segment = format!("{0:016x}-{0:016x}.wal", 0);
-        for dir in [data.join("damaged-by-me"), log.join("backup.wal.d")] {
-            fs::create_dir_all(dir).unwrap();
-        }
-        let move_at = |began| {
-            files
-                .move_aside(&Plan {
-                    began,
-                    ..Plan::default()
-                })
-                .unwrap()
-        };
-        for began in [0, 60] {
+        fs::create_dir_all(log.join("backup.wal.d")).unwrap();
+        let kept = ["damaged-19700101T000000", "damaged-19700101T000000+"];
+        for name in kept {
             fs::create_dir_all(data.join("member/snap")).unwrap();
-            fs::write(data.join("member/snap/db"), "").unwrap();
+            assert_eq!(files.move_aside(0).unwrap(), None, "nothing to keep");
+            fs::write(data.join("member/snap/db"), name).unwrap();
             fs::write(log.join(&segment), "").unwrap();
-            assert_eq!(move_at(began), move_at(began));
+            assert_eq!(files.move_aside(0).unwrap(), Some(data.join(name)));
         }
-        assert_eq!(move_at(120), None, "a wiped directory has nothing to keep");
-        let kept = "damaged-19700101T000100";
-        assert_eq!(RealDisk.list(&data).unwrap(), [kept, "damaged-by-me"]);
-        assert_eq!(
-            RealDisk.list(&log).unwrap(),
-            [format!(".{kept}"), "backup.wal.d".into()]
-        );
-        assert!(data.join(kept).join("member/snap/db").exists() && !files.has_log());
+        for name in kept {
+            let database = data.join(name).join("member/snap/db");
+            assert_eq!(fs::read_to_string(database).unwrap(), name);
+            assert!(log.join(format!(".{name}")).join(&segment).exists());
+        }
+        assert!(log.join("backup.wal.d").exists() && !files.has_log());
         assert!(matches!(
             files.check_room(1 << 62),
             Err(HealError::NoRoom { .. })

@@ -1,20 +1,19 @@
 //! Decides whether a member may replace itself, and which step of its plan is next. Pure.
 
-use kvstore::{ApplyError, membership::Member, mvcc::KeyValueHash};
-use node_config::{Config, url};
-use transport_core::MemberId;
+use kvstore::membership::Member;
+use transport_core::{ClusterId, MemberId};
 
 use super::{HealError, plan::Plan};
 
 /// What an operator can do if the others do not come back.
-pub(super) const WITHOUT_OTHERS: &str = "restore a backup, or make one with `etcdutl repair`";
+const WITHOUT_OTHERS: &str = "start the member with the newest data once with --force-new-cluster; \
+    if there is none, restore a backup, or make one with `etcdutl repair`";
 
-/// Whether a member has refused the user, and so is not down.
-pub(super) fn is_about_auth(text: &str) -> bool {
-    use ApplyError::*;
-    [UserEmpty, PermissionDenied, AuthFailed]
-        .iter()
-        .any(|error| text.contains(&error.to_string()))
+/// Why a call to another member has failed. A refused user sorts last.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Refusal {
+    pub is_of_user: bool,
+    pub text: String,
 }
 
 /// The status of another member.
@@ -36,35 +35,21 @@ pub(super) struct Seen {
     /// Whether a linearizable read has confirmed the members.
     pub is_current: bool,
     pub answers: Vec<Answer>,
-    /// Why a member that may be running gave no answer.
-    pub refusal: Option<String>,
+    /// Why a member gave no answer.
+    pub refusal: Option<Refusal>,
 }
 
-/// Who this member is by its flags and its files.
+/// Who this member is.
+#[derive(Default)]
 pub(super) struct Own {
-    name: String,
-    peer_urls: Vec<String>,
-    /// The member that the old log names, if that can be read.
-    owner: Option<MemberId>,
-}
-
-impl Own {
-    pub(super) fn new(config: &Config, owner: Option<MemberId>) -> Own {
-        Own {
-            name: config.name.clone(),
-            peer_urls: url::strings(&config.advertise_peer_urls),
-            owner,
-        }
-    }
-
-    /// Name or URLs may have changed, but not both.
-    pub(super) fn resembles(&self, member: &Member) -> bool {
-        member.name == self.name || shares_url(member, &self.peer_urls)
-    }
-}
-
-fn shares_url(member: &Member, urls: &[String]) -> bool {
-    member.peer_urls.iter().any(|url| urls.contains(url))
+    /// The member that its files name.
+    pub id: Option<MemberId>,
+    /// Whether it has neither a log nor data.
+    pub is_empty: bool,
+    /// The listed members with its name and peer URLs.
+    pub matching: Vec<Member>,
+    /// The ids for which its cluster asks at its address.
+    pub called: Vec<MemberId>,
 }
 
 /// Whether a member has run. The first members of a cluster have their names before that.
@@ -72,40 +57,58 @@ pub(super) fn has_started(member: &Member) -> bool {
     !member.client_urls.is_empty()
 }
 
-/// Whether a healing may begin.
+/// What a member does in a cluster that its own side names.
 #[derive(Debug)]
 pub(super) enum Verdict {
-    Replace,
+    Join(MemberId),
+    Replace(MemberId),
     /// Not now; the text says what is missing.
     Wait(String),
-    Refuse(HealError),
 }
 
-/// Whether this member may replace the member `old`, for which the others ask at its address.
-pub(super) fn decide(old: MemberId, own: &Own, seen: &Seen, max_learners: usize) -> Verdict {
-    let Some(member) = seen.members.iter().find(|member| member.id == old) else {
-        return Verdict::Wait(format!("member {old} was removed, and is never healed"));
+pub(super) fn decide(own: &Own, seen: &Seen, max_learners: usize) -> Result<Verdict, HealError> {
+    // Lists that are behind may have an old id beside the new one.
+    let Some(member) = own.matching.iter().max_by_key(|member| has_started(member)) else {
+        return Ok(Verdict::Wait(unlisted(None, None)));
     };
-    if seen.answers.iter().any(|answer| answer.id == old) {
-        return Verdict::Refuse(HealError::Alive(old));
+    let (id, is_other) = (member.id, own.id.is_some_and(|id| id != member.id));
+    if own.is_empty && own.matching.len() == 1 && !has_started(member) && !is_other {
+        return Ok(Verdict::Join(id));
+    } else if seen.answers.iter().any(|answer| answer.id == id) {
+        return Err(HealError::Alive(id));
     }
-    let others = || seen.members.iter().filter(|member| member.id != old);
-    let is_owner = |member: &Member| own.owner == Some(member.id);
-    if !own.resembles(member)
-        || others().any(|other| is_owner(other) || shares_url(other, &own.peer_urls))
-    {
-        return Verdict::Refuse(HealError::OtherMember(old));
-    }
-    if own.owner.is_some_and(|owner| owner != old) && !has_started(member) {
-        return Verdict::Refuse(HealError::Readded(old));
-    }
-    if let Some(missing) = missing_majority(old, seen) {
-        return Verdict::Wait(missing);
-    }
-    if others().filter(|other| other.is_learner).count() >= max_learners {
-        return Verdict::Wait("waiting until a place for a learner is free".into());
-    }
-    Verdict::Replace
+    let learners = (seen.members.iter()).filter(|other| other.is_learner && other.id != id);
+    Ok(match missing_majority(id, seen) {
+        Some(missing) => Verdict::Wait(missing),
+        None if is_other && has_started(member) => return Err(HealError::OtherMember(id)),
+        None if is_other => return Err(HealError::Readded(id)),
+        // A copy of the machine must not remove the original.
+        None if !own.called.contains(&id) => Verdict::Wait(format!(
+            "waiting until the others reach this process at {}",
+            member.peer_urls.join(",")
+        )),
+        None if learners.count() >= max_learners => {
+            Verdict::Wait("waiting until a place for a learner is free".into())
+        }
+        None => Verdict::Replace(id),
+    })
+}
+
+/// Why a member waits that no cluster of its own side lists. `stranger` is another cluster that calls it.
+pub(super) fn unlisted(named: Option<ClusterId>, stranger: Option<ClusterId>) -> String {
+    let cluster = named.map_or("a cluster of the flags".into(), |id| {
+        format!("cluster {id}")
+    });
+    let way_out = match stranger {
+        Some(id) => format!(
+            "Cluster {id} calls here; if it is this member's, set --self-heal-cluster-id={id}"
+        ),
+        None => format!("If the others are lost for good, {WITHOUT_OTHERS}"),
+    };
+    format!(
+        "waiting until {cluster} lists this member's name and peer URLs; a removed member is never healed, and needs \
+         `etcdctl member add`. {way_out}"
+    )
 }
 
 /// Returns why the healing must wait. `None` if a majority of all voters has one leader; `old` does not count.
@@ -127,10 +130,10 @@ fn missing_majority(old: MemberId, seen: &Seen) -> Option<String> {
         voters.len() / 2 + 1,
     );
     (healthy < needed || !seen.is_current).then(|| match &seen.refusal {
-        Some(text) if is_about_auth(text) => format!("the others refuse this member: {text}"),
+        Some(Refusal { is_of_user: true, text }) => format!("the others refuse this member: {text}"),
         refusal => format!(
             "waiting for a majority of the others: {healthy} healthy, {needed} needed{}. If they are lost for good, {WITHOUT_OTHERS}",
-            refusal.as_ref().map_or(String::new(), |text| format!(" ({text})"))
+            refusal.as_ref().map_or(String::new(), |refusal| format!(" ({})", refusal.text))
         ),
     })
 }
@@ -143,8 +146,10 @@ pub(super) enum Place<'s> {
     Old,
     Vacant,
     New(&'s Member),
+    /// The old member runs elsewhere.
+    Alive,
     /// An operator has taken over.
-    Lost(HealError),
+    Taken,
 }
 
 /// The step after the files were moved follows from the members alone, so a crash can come at any time.
@@ -155,52 +160,23 @@ pub(super) fn place<'s>(plan: &Plan, seen: &'s Seen) -> Place<'s> {
     }
     if seen.members.iter().any(|member| member.id == old) {
         return match seen.answers.iter().any(|answer| answer.id == old) {
-            true => Place::Lost(HealError::Alive(old)),
+            true => Place::Alive,
             false => Place::Old,
         };
     }
     let holder = seen.members.iter().find(|member| match plan.new_id {
         Some(id) => member.id.0 == id,
-        None => shares_url(member, &plan.peer_urls),
+        None => member
+            .peer_urls
+            .iter()
+            .any(|url| plan.peer_urls.contains(url)),
     });
     match (holder, plan.new_id) {
         (None, None) => Place::Vacant,
         // The plan gets the id before that member starts.
         (Some(new), id) if id.is_some() || !has_started(new) => Place::New(new),
-        _ => Place::Lost(HealError::Removed),
+        _ => Place::Taken,
     }
-}
-
-/// How this member's data relates to that of the voters.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Comparison {
-    /// A majority of all voters has the same.
-    Equal,
-    /// These voters, who are a majority, agree on other data.
-    Differs(Vec<MemberId>),
-    /// No majority has a comparable hash.
-    Open,
-}
-
-/// `hashes` are those of the voters that have answered, with this member's own if it votes.
-pub(super) fn compare(
-    own: &KeyValueHash,
-    hashes: &[(MemberId, KeyValueHash)],
-    voters: usize,
-) -> Comparison {
-    let range = |hash: &KeyValueHash| (hash.revision, hash.compact_revision);
-    for (_, hash) in hashes.iter().filter(|(_, hash)| range(hash) == range(own)) {
-        let agreeing = hashes.iter().filter(|(_, other)| other == hash);
-        let agreeing: Vec<MemberId> = agreeing.map(|(id, _)| *id).collect();
-        if agreeing.len() > voters / 2 {
-            return if hash == own {
-                Comparison::Equal
-            } else {
-                Comparison::Differs(agreeing)
-            };
-        }
-    }
-    Comparison::Open
 }
 
 #[cfg(test)]

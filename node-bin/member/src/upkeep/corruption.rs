@@ -88,17 +88,27 @@ pub async fn check_at_start(
     within: Duration,
 ) -> Result<(), Inconsistent> {
     tracing::info!(local_member_id = %local, timeout = ?within, "starting initial corruption check");
+    if differing(client, reader, local, within).await? > 0 {
+        return Err(Inconsistent::Differs(local));
+    }
+    tracing::info!(local_member_id = %local, "initial corruption checking passed; no corruption");
+    Ok(())
+}
+
+/// Counts the members that have another hash at this member's current revision.
+pub(crate) async fn differing(
+    client: &PeerClient,
+    reader: &Reader,
+    local: MemberId,
+    within: Duration,
+) -> Result<usize, Inconsistent> {
     let hashing = reader.clone();
     let hashed = blocking(move || hashing.hash_kv(0)).await;
     let (own, _) = hashed
         .map_err(|error| Inconsistent::NoHash(local, error.to_string()))?
         .map_err(|error| Inconsistent::NoHash(local, error.to_string()))?;
     let peers = peer_hashes(client, reader.members(), local, own.revision, within).await;
-    if differing_at_start(local, &own, &peers) > 0 {
-        return Err(Inconsistent::Differs(local));
-    }
-    tracing::info!(local_member_id = %local, "initial corruption checking passed; no corruption");
-    Ok(())
+    Ok(differing_at_start(local, &own, &peers))
 }
 
 /// While this member leads, compares the current data of all members at the interval of `--corrupt-check-time`.

@@ -29,13 +29,13 @@ fn seen(voters: u64, answers: &[(u64, u64)]) -> Seen {
     }
 }
 
-fn verdict(seen: &Seen, name: u64, owner: Option<u64>) -> String {
-    let own = Own {
-        name: member(name).name,
-        peer_urls: member(name).peer_urls,
-        owner: owner.map(MemberId),
-    };
-    format!("{:?}", decide(OLD, &own, seen, 1))
+fn own(seen: &Seen) -> Own {
+    Own {
+        id: None,
+        is_empty: true,
+        matching: seen.members[..1].to_vec(),
+        called: vec![OLD],
+    }
 }
 
 #[test]
@@ -53,40 +53,48 @@ fn a_healing_needs_a_majority_of_all_voters_with_one_leader() {
         (3, &[(2, 2), (9, 2)], "1 healthy"),
         (3, &[(1, 2), (2, 2), (3, 2)], "Alive"),
     ] {
-        let found = verdict(&seen(voters, answers), 1, None);
+        let seen = seen(voters, answers);
+        let found = format!("{:?}", decide(&own(&seen), &seen, 1));
         assert!(found.contains(expected), "{voters} {answers:?}: {found}");
     }
 }
 
 #[test]
-fn a_member_replaces_only_itself_and_only_with_a_place_for_a_learner() {
-    let sound = seen(3, &[(2, 2), (3, 2)]);
-    // The owner 9 is an earlier id of this member.
-    for (name, owner, expected) in [
-        (1, Some(1), "Replace"),
-        (1, Some(9), "Replace"),
-        (1, Some(2), "OtherMember"),
-        (2, None, "OtherMember"),
-        (7, None, "OtherMember"),
-    ] {
-        assert!(
-            verdict(&sound, name, owner).contains(expected),
-            "{name} {owner:?}"
-        );
+fn a_member_takes_an_id_only_if_it_is_empty_and_that_id_has_never_started() {
+    type Change = fn(&mut Seen, &mut Own);
+    let cases: [(Change, &str); 10] = [
+        (|_, own| own.id = Some(OLD), "Replace"),
+        (|_, own| own.id = Some(MemberId(9)), "OtherMember"),
+        (|_, own| own.called.clear(), "reach this process"),
+        (|_, own| own.matching.clear(), "never healed"),
+        (|seen, _| seen.is_current = false, "Wait"),
+        (
+            |seen, _| {
+                seen.members.push(Member {
+                    is_learner: true,
+                    ..member(4)
+                })
+            },
+            "a place for a learner",
+        ),
+        (|_, own| own.matching[0].client_urls.clear(), "Join"),
+        (
+            |_, own| (own.is_empty, own.matching[0].client_urls) = (false, vec![]),
+            "Replace",
+        ),
+        (
+            |_, own| (own.id, own.matching[0].client_urls) = (Some(MemberId(9)), vec![]),
+            "Readded",
+        ),
+        (|_, own| own.matching.push(Member::default()), "Replace"),
+    ];
+    for (change, expected) in cases {
+        let mut seen = seen(3, &[(2, 2), (3, 2)]);
+        let mut own = own(&seen);
+        change(&mut seen, &mut own);
+        let found = format!("{:?}", decide(&own, &seen, 1));
+        assert!(found.contains(expected), "{expected}: {found}");
     }
-    let changed = |change: fn(&mut Seen)| {
-        let mut seen = sound.clone();
-        change(&mut seen);
-        verdict(&seen, 1, None)
-    };
-    assert!(changed(|seen| seen.is_current = false).contains("Wait"));
-    assert!(changed(|seen| drop(seen.members.remove(0))).contains("never healed"));
-    assert_eq!(changed(|seen| seen.members[0].is_learner = true), "Replace");
-    let with_learner = changed(|seen| {
-        seen.members.push(member(4));
-        seen.members[3].is_learner = true;
-    });
-    assert!(with_learner.contains("a place for a learner"));
 }
 
 #[test]
@@ -106,9 +114,9 @@ fn the_members_tell_the_next_step_after_a_crash() {
         (None, None, "Vacant"),
         (Some(unstarted.clone()), None, "New"),
         (Some(started.clone()), Some(8), "New"),
-        (Some(started), None, "Lost"),
-        (Some(unstarted), Some(7), "Lost"),
-        (None, Some(8), "Lost"),
+        (Some(started), None, "Taken"),
+        (Some(unstarted), Some(7), "Taken"),
+        (None, Some(8), "Taken"),
     ] {
         let plan = Plan {
             old_id: OLD.0,
@@ -123,27 +131,4 @@ fn the_members_tell_the_next_step_after_a_crash() {
         seen.answers.pop();
         assert!(matches!(place(&plan, &seen), Place::Unknown(_)));
     }
-}
-
-#[test]
-fn data_differs_only_if_a_majority_of_all_voters_agrees_on_other_data() {
-    let hash = |hash, compact_revision| KeyValueHash {
-        hash,
-        compact_revision,
-        revision: 9,
-    };
-    let of = |hashes: &[KeyValueHash], voters| {
-        let hashes: Vec<_> = (1..).map(MemberId).zip(hashes.iter().copied()).collect();
-        compare(&hash(1, 5), &hashes, voters)
-    };
-    let (own, other) = (hash(1, 5), hash(2, 5));
-    assert_eq!(of(&[own, own, other], 3), Comparison::Equal);
-    assert_eq!(
-        of(&[own, other, other], 3),
-        Comparison::Differs(vec![MemberId(2), MemberId(3)])
-    );
-    assert_eq!(of(&[own, other, other], 5), Comparison::Open);
-    assert_eq!(of(&[own, other], 2), Comparison::Open);
-    assert_eq!(of(&[own, other, hash(3, 5)], 3), Comparison::Open);
-    assert_eq!(of(&[own, hash(2, 9), hash(2, 9)], 3), Comparison::Open);
 }

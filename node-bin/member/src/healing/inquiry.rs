@@ -1,0 +1,211 @@
+//! Finds out whether a member without a usable log may found a cluster, start in one, or replace itself.
+//!
+//! Invariant: silence decides nothing, and a caller only hints where to ask. Without proof, the member says what is missing.
+
+use std::{collections::BTreeSet, time::Duration};
+
+use kvstore::membership::Member;
+use node_config::{ClusterState, Config, cluster::InitialCluster, healing::FirstStart};
+use raft_node::DurableLogError;
+use tokio::time::Instant;
+use transport_core::{ClusterId, MemberId};
+
+use super::{
+    Cause, Finding, HealError, Healer,
+    callers::{Call, Callers},
+    others::Others,
+    plan::{Files, Plan},
+    rules::{self, Own, Seen, Verdict, has_started},
+};
+use crate::{bootstrap::boot, upkeep::files::rescued};
+
+/// How long a founder listens for its cluster, whose members would call ten times a second.
+const LISTEN: Duration = Duration::from_secs(2);
+
+pub(super) enum Decision {
+    Wait(String),
+    Start(Box<Config>),
+    /// The files are aside, and the plan is saved.
+    Heal(Plan),
+}
+
+pub(super) struct Inquiry<'h> {
+    healer: &'h Healer,
+    others: &'h Others,
+    own: Own,
+    finding: Option<Finding>,
+    /// The cluster of `--self-heal-cluster-id` or of the files. It overrules any answer.
+    named: Option<ClusterId>,
+    /// The cluster that flags and token give, and the peer URLs of the other members in the flags.
+    derived: ClusterId,
+    flagged: Vec<String>,
+    may_found: bool,
+    begun: Instant,
+}
+
+impl<'h> Inquiry<'h> {
+    /// Reads what this member's own side says. `finding` is `None` if the start has found no log.
+    pub(super) async fn new(
+        healer: &'h Healer,
+        others: &'h Others,
+        finding: Option<Finding>,
+    ) -> Result<Self, HealError> {
+        let (config, files, given) = (&healer.config, &healer.files, healer.settings.cluster_id);
+        let ran_as = *healer.ran_as.lock();
+        let owner = files.run(Files::owner).await?.or(ran_as);
+        let planned = files.unfinished()?.map(|plan| ClusterId(plan.cluster_id));
+        let stored = owner.map(|owner| owner.cluster_id).or(planned);
+        if let Some((given, stored)) = given.zip(stored).filter(|(a, b)| a != b) {
+            return Err(HealError::OtherCluster { given, stored });
+        }
+        let named = given.or(stored);
+        // An interrupted founding leaves an empty log, so the id in that log does not forbid a founding.
+        let is_new = config.initial_cluster_state == ClusterState::New;
+        let mut may_found =
+            is_new && given.or(planned).is_none() && finding.is_none() && ran_as.is_none();
+        if let Some(backup) = rescued(config).filter(|_| may_found) {
+            tracing::warn!("{}", DurableLogError::Rescued(backup));
+            may_found = false;
+        }
+        let flags = match may_found || named.is_none() {
+            true => boot::founders(config).await?,
+            // The discovery service may be long gone.
+            false => InitialCluster::parse(&config.initial_cluster).unwrap_or_default(),
+        };
+        let founders = flags.members(&config.initial_cluster_token);
+        let derived = InitialCluster::cluster_id(&founders.unwrap_or_default());
+        let mut inquiry = Inquiry {
+            healer,
+            others,
+            own: Own {
+                id: owner.map(|owner| owner.node_id),
+                is_empty: finding.is_none(),
+                ..Own::default()
+            },
+            finding: None,
+            named,
+            derived,
+            flagged: flags.remote_urls(&config.name),
+            may_found: may_found && named.is_none_or(|named| named == derived),
+            begun: Instant::now(),
+        };
+        finding.map_or(Ok(()), |finding| inquiry.announce(finding))?;
+        Ok(inquiry)
+    }
+
+    fn announce(&mut self, finding: Finding) -> Result<(), HealError> {
+        tracing::error!(reason = finding.reason, "this member's data is damaged");
+        self.finding = Some(finding);
+        (self.healer.files).check_interval(self.healer.settings.interval)
+    }
+
+    /// Asks the others once.
+    pub(super) async fn ask(&mut self, callers: &Callers) -> Result<Decision, HealError> {
+        let (has_listened, calls) = (self.begun.elapsed() >= LISTEN, callers.recent());
+        let mut listing = self.listing(&calls).await?;
+        self.may_found &= listing.is_empty() && calls.iter().all(|c| c.cluster != self.derived);
+        callers.say_empty((self.may_found && has_listened).then_some(self.derived));
+        Ok(match listing.pop() {
+            Some((cluster, members)) if listing.is_empty() => {
+                self.as_member(cluster, members, &calls).await?
+            }
+            Some((one, _)) => Decision::Wait(format!(
+                "the clusters {one} and {} both list this member; name its own with --self-heal-cluster-id",
+                listing[0].0
+            )),
+            None if self.may_found => self.as_founder(has_listened).await,
+            None => {
+                let mut callers = calls.iter().map(|call| call.cluster);
+                let stranger = callers.find(|id| *id != self.named.unwrap_or(self.derived));
+                Decision::Wait(rules::unlisted(self.named, stranger))
+            }
+        })
+    }
+
+    /// The clusters that this member's own side names, and that list a member with its name and peer URLs.
+    async fn listing(&self, calls: &[Call]) -> Result<Vec<(ClusterId, Vec<Member>)>, HealError> {
+        let mut clusters = BTreeSet::from_iter(self.named);
+        if self.named.is_none() {
+            clusters.extend(self.others.lists(&self.flagged).await.map(|list| list.id));
+            let callers = calls.iter().map(|call| call.cluster);
+            clusters.extend(callers.filter(|cluster| *cluster == self.derived));
+        }
+        let mut listing = Vec::new();
+        for cluster in clusters {
+            let calls = calls.iter().filter(|call| call.cluster == cluster);
+            let urls = calls.flat_map(|call| &call.urls).chain(&self.flagged);
+            let members = self.others.members(cluster, urls.cloned().collect()).await;
+            if !self.others.matching(&members).await?.is_empty() {
+                listing.push((cluster, members));
+            }
+        }
+        Ok(listing)
+    }
+
+    async fn as_founder(&self, has_listened: bool) -> Decision {
+        let missing = self.others.not_empty(&self.flagged, self.derived).await;
+        if !has_listened {
+            return Decision::Wait("listening for the other members".into());
+        } else if !missing.is_empty() {
+            return Decision::Wait(format!(
+                "waiting for {}: a founding needs all founders, empty and with equal --initial-cluster and token",
+                missing.join(" and ")
+            ));
+        }
+        tracing::info!(cluster_id = %self.derived, "healing: all founders are empty; founding the cluster");
+        Decision::Start(Box::new(self.healer.starting(FirstStart::ByFlags, false)))
+    }
+
+    async fn as_member(
+        &mut self,
+        cluster: ClusterId,
+        members: Vec<Member>,
+        calls: &[Call],
+    ) -> Result<Decision, HealError> {
+        let seen = self.others.look(cluster, members).await;
+        let calls = calls.iter().filter(|call| call.cluster == cluster);
+        self.own.called = calls.map(|call| call.to).collect();
+        self.own.matching = self.others.matching(&seen.members).await?;
+        if self.finding.is_none() && self.own.matching.iter().any(has_started) {
+            let reason = "there is no log, but the cluster knows this member as started";
+            let (cause, reason) = (Cause::Empty, reason.into());
+            self.announce(Finding { cause, reason })?;
+        }
+        match rules::decide(&self.own, &seen, self.healer.config.max_learners)? {
+            Verdict::Wait(text) => Ok(Decision::Wait(text)),
+            Verdict::Join(id) => {
+                tracing::info!(%id, cluster_id = %cluster, "healing: joining as a member that has never started");
+                let config = self.healer.joining((cluster, seen.members), id, false);
+                Ok(Decision::Start(Box::new(config)))
+            }
+            Verdict::Replace(old) => match self.others.may_change_members(&seen).await {
+                Ok(()) => self.begin(cluster, old, &seen).await.map(Decision::Heal),
+                Err(text) => Ok(Decision::Wait(text)),
+            },
+        }
+    }
+
+    async fn begin(
+        &self,
+        cluster: ClusterId,
+        id: MemberId,
+        seen: &Seen,
+    ) -> Result<Plan, HealError> {
+        let (old, others): (Vec<_>, Vec<_>) = seen.members.iter().partition(|m| m.id == id);
+        let urls = |members: &[&Member]| members.iter().flat_map(|m| m.peer_urls.clone()).collect();
+        let plan = Plan {
+            cluster_id: cluster.0,
+            old_id: id.0,
+            peer_urls: urls(&old),
+            others: urls(&others),
+            stays_learner: old.iter().any(|old| old.is_learner),
+            ..Plan::because(self.finding.as_ref())
+        };
+        let sizes = seen.answers.iter().map(|answer| answer.database_bytes);
+        let bytes = sizes.max().unwrap_or(0);
+        self.healer
+            .files
+            .run(move |files| files.begin(plan, bytes))
+            .await
+    }
+}

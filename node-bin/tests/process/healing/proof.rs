@@ -1,0 +1,126 @@
+//! What a member with `--self-heal` does not do without proof.
+
+use kvstore::pb::etcdserverpb::StatusRequest;
+
+use super::*;
+use crate::{corruption::corrupt, life::Systemd, lost_data::copy};
+
+fn cluster_id(member: &MemberProcess) -> u64 {
+    let status = call(member, StatusRequest {}).unwrap();
+    status.header.unwrap().cluster_id
+}
+
+/// A member on the ports of the last one, whose flags name only itself.
+fn alone(cluster: &Cluster, name: &str, flags: &[&str]) -> MemberProcess {
+    let ports = cluster.ports[2];
+    let mut command = healing(command(name, &cluster.path(2), ports));
+    let list = format!("--initial-cluster={name}={}", url(ports.peer));
+    command.arg(list).args(FLAGS).args(flags);
+    MemberProcess::spawn(command, ports)
+}
+
+#[test]
+fn a_caller_does_not_name_the_cluster_but_the_flag_does() {
+    let (cluster, members) = with_one_stopped();
+    let (before, old) = (listed(&members[0]), id_of_last(&members[0]));
+    let wipe = || fs::remove_dir_all(cluster.path(2)).unwrap();
+    let id = cluster_id(&members[0]);
+    wipe();
+    let mut stranger = alone(&cluster, "n2", &["--initial-cluster-token=tests"]);
+    stranger.until(SERVING);
+    assert_ne!(cluster_id(&stranger), id);
+    drop(stranger);
+
+    wipe();
+    let unsure = alone(&cluster, "n2", &["--initial-cluster-state=existing"]);
+    waits_for(&unsure, &format!("--self-heal-cluster-id={id:x}"));
+    drop(unsure);
+    let named = format!("--self-heal-cluster-id={id:x}");
+    waits_for(&alone(&cluster, "other", &[&named]), "name and peer URLs");
+    assert_eq!(listed(&members[0]), before);
+    assert_heals(&mut alone(&cluster, "n2", &[&named]), &members[0], old);
+}
+
+#[test]
+fn a_founder_that_comes_late_takes_its_id_and_its_first_entries_from_the_others() {
+    let cluster = Cluster::new(3, &FLAGS);
+    let _first = MemberProcess::spawn(cluster.command(0), cluster.ports[0]);
+    let mut second = spawn(&cluster, 1);
+    second.until("healing: joining as a member that has never started");
+    second.until(SERVING);
+    let id = id_of_last(&second);
+    spawn(&cluster, 2).until(SERVING);
+    assert_eq!(id_of_last(&second), id);
+}
+
+#[test]
+fn two_empty_members_do_not_outvote_the_last_copy() {
+    let (cluster, mut members) = with_one_stopped();
+    members.clear();
+    let wiped = [0, 1].map(|at| {
+        fs::remove_dir_all(cluster.path(at)).unwrap();
+        spawn(&cluster, at)
+    });
+    waits_for(&wiped[0], "a founding needs all founders");
+    let _last = spawn(&cluster, 2);
+    waits_for(&wiped[0], "--force-new-cluster");
+    waits_for(&wiped[1], "--force-new-cluster");
+    assert_eq!(names(&cluster.path(2)), ["member"]);
+}
+
+#[test]
+fn a_whole_directory_stays_although_its_hash_differs() {
+    let (cluster, members) = with_one_stopped();
+    let before = listed(&members[0]);
+    corrupt(&cluster.path(2).join(DB));
+    let mut command = healing(cluster.command(2));
+    command.arg("--feature-gates=InitialCorruptCheck=true");
+    let reason = refusal(command);
+    assert!(reason.contains("inconsistency"), "{reason}");
+    assert_eq!(names(&cluster.path(2)), ["member"]);
+    assert_eq!(listed(&members[0]), before);
+}
+
+#[test]
+fn a_learner_is_not_ready_and_the_old_volume_does_not_end_with_success() {
+    let (cluster, members) = with_one_stopped();
+    let (dir, volume) = (cluster.path(2), cluster.path(9));
+    fs::rename(&dir, &volume).unwrap();
+    let systemd = Systemd::new(&cluster.path(0));
+    let mut command = healing(cluster.command(2));
+    command.arg("--unsafe-upkeep-speed=1");
+    command.env("NOTIFY_SOCKET", &systemd.path);
+    let mut healed = MemberProcess::spawn(command, cluster.ports[2]);
+    healed.until("published local member to cluster through raft");
+    let passes = |path| get(cluster.ports[2].metrics, path).0 == 200;
+    assert!(!passes("/health") && !passes("/readyz?exclude=non_learner"));
+    assert!(passes("/livez") && passes("/health?serializable=true"));
+    while !systemd.next().starts_with("READY=1") {}
+    assert!(listed(&members[0]).iter().all(|member| !member.is_learner));
+    healed.until(HEALED);
+    eventually("healthy", || passes("/health"));
+    drop(healed);
+
+    let record = fs::read(dir.join("member.healed")).unwrap();
+    fs::remove_dir_all(&dir).unwrap();
+    copy(&volume, &dir);
+    let reason = refusal(healing(cluster.command(2)));
+    assert!(reason.contains("this is an old volume"), "{reason}");
+    fs::write(dir.join("member.healing"), record).unwrap();
+    let reason = refusal(healing(cluster.command(2)));
+    assert!(reason.contains("member.healing is the plan"), "{reason}");
+}
+
+#[test]
+fn a_member_that_a_person_removes_ends_with_success() {
+    let (cluster, members) = with_one_stopped();
+    let mut last = spawn(&cluster, 2);
+    last.until(SERVING);
+    let id = id_of_last(&members[0]);
+    eventually("removed", || {
+        // The list shows the result.
+        let _ = call(&members[0], MemberRemoveRequest { id });
+        listed(&members[0]).len() == 2
+    });
+    assert_eq!(last.end().1, Some(0));
+}
