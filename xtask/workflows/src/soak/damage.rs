@@ -1,4 +1,4 @@
-//! What happens to a member, and the check that it comes back by itself.
+//! What happens to a member, and the check that it comes back. Whole files that are old or changed need a person.
 
 use std::{
     fs, io,
@@ -7,7 +7,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use kvstore::pb::etcdserverpb::{CompactionRequest, MemberListRequest};
+use kvstore::pb::etcdserverpb::{AlarmRequest, MemberListRequest, alarm_request::AlarmAction};
 
 use crate::{
     client::{Client, block_on, clients},
@@ -88,19 +88,22 @@ impl Damage {
             }
         }
         .map_err(|error| format!("cannot damage it: {error}"))?;
+        // A changed value shows only in a comparison of hashes.
+        let check = match self {
+            Damage::ValueAtFollower => Some("--feature-gates=InitialCorruptCheck=true"),
+            Damage::ValueAtLeader => Some("--corrupt-check-time=3s"),
+            _ => None,
+        };
+        let flags = cluster.members[at].extra.clone();
+        cluster.members[at].extra.extend(check.map(String::from));
         cluster.start(at)?;
-        if revision > 0 {
+        cluster.members[at].extra = flags;
+        if self == Damage::ValueAtLeader {
             cluster.wait_healthy()?;
-            move_leader(
-                cluster,
-                if self == Damage::ValueAtLeader {
-                    at
-                } else {
-                    other
-                },
-            )?;
-            let physical = false;
-            block_on(clients[other].call(CompactionRequest { revision, physical }))?;
+            move_leader(cluster, at)?;
+        }
+        if revision > 0 || self == Damage::OldCopy {
+            self.needs_a_person(cluster, &clients[other], at)?;
         }
         let (begun, gone) = (Instant::now(), old.filter(|_| self != Damage::Kill));
         eventually(HEALED_DEADLINE, || is_whole(&clients, other, gone))
@@ -111,6 +114,36 @@ impl Damage {
             begun.elapsed()
         );
         Ok(())
+    }
+
+    /// Waits until the member ends or the alarm is on, and checks that its files are in place. Then it acts as the person.
+    fn needs_a_person(self, cluster: &mut Cluster, other: &Client, at: usize) -> Outcome {
+        let alarms = || Ok::<_, String>(block_on(other.call(AlarmRequest::default()))?.alarms);
+        let member = &mut cluster.members[at];
+        let sign = eventually(HEALED_DEADLINE, || match member.is_running() {
+            false => Ok("ends"),
+            true if !alarms()?.is_empty() => Ok("raises the alarm"),
+            true => Err(format!("it runs without an alarm\n{}", member.log_tail())),
+        })?;
+        if member.data_dir.join("member.healing").exists()
+            || !member.data_dir.join("member/snap/db").exists()
+        {
+            return Err("it has put a whole directory aside".into());
+        }
+        println!("{self:?} at n{at}: {sign}; a person empties its directory");
+        member.kill();
+        fs::remove_dir_all(&member.data_dir).map_err(|error| error.to_string())?;
+        eventually(HEALED_DEADLINE, || {
+            alarms()?.into_iter().try_for_each(|alarm| {
+                let request = AlarmRequest {
+                    action: AlarmAction::Deactivate as i32,
+                    member_id: alarm.member_id,
+                    alarm: alarm.alarm,
+                };
+                Ok(block_on(other.call(request)).map(drop)?)
+            })
+        })?;
+        cluster.start(at)
     }
 }
 

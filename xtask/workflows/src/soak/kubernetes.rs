@@ -1,4 +1,4 @@
-//! `soak kubernetes`: a real API server fills the quota, and loses a member that kubeadm's flags describe.
+//! `soak kubernetes`: a real API server fills the quota, and loses the disks of a cluster that has grown as kubeadm's does.
 
 use std::{
     fs::{self, File},
@@ -16,7 +16,7 @@ use super::{
 use crate::{
     certificates::Certificates,
     client::{Client, block_on},
-    cluster::{Cluster, free_ports},
+    cluster::{Cluster, Member, free_ports},
     go_etcd::{COMPARED, GoEtcd},
     process::{Process, eventually},
     workspace::{self, Outcome},
@@ -166,7 +166,8 @@ fn frees_space(cluster: &mut Cluster, server: &Path, program: &Path, dir: &Path)
     Ok(())
 }
 
-/// All ports need a certificate, probes go to the metrics URL, and the flags of the wiped member name only itself.
+/// As with kubeadm, all ports need a certificate, probes go to the metrics URL, and the members join as learners. The flags of
+/// each name only itself and those before it.
 fn heals(server: &Path, program: &Path, dir: &Path) -> Outcome {
     let files = Certificates::new(dir)?;
     let [certificate, key, authority] =
@@ -193,29 +194,49 @@ fn heals(server: &Path, program: &Path, dir: &Path) -> Outcome {
         format!("--etcd-keyfile={key}"),
         format!("--etcd-cafile={authority}"),
     ];
+    let etcdctl = |words: &str| {
+        let mut etcdctl = workspace::program(server);
+        etcdctl.args(["etcdctl", "--endpoints", &urls[0]]).args([
+            format!("--cert={certificate}"),
+            format!("--key={key}"),
+            format!("--cacert={authority}"),
+        ]);
+        etcdctl.args(words.split(' '));
+        eventually(DEADLINE, || workspace::output_of(&mut etcdctl))
+    };
+    let (mut listed, later) = (Vec::new(), cluster.members.split_off(1));
+    let mut name_those_before = |member: &mut Member| {
+        listed.push(format!("{}={}", member.name, member.peer_url));
+        (member.extra).push(format!("--initial-cluster={}", listed.join(",")));
+    };
+    name_those_before(&mut cluster.members[0]);
     cluster.run(|cluster| {
+        for mut member in later {
+            let (name, url) = (&member.name, &member.peer_url);
+            let added = etcdctl(&format!("member add {name} --learner --peer-urls={url}"))?;
+            let id = added.split_whitespace().nth(1).unwrap_or_default();
+            name_those_before(&mut member);
+            cluster.join(member)?;
+            etcdctl(&format!("member promote {id}"))?;
+            cluster.wait_healthy()?;
+        }
         let api = ApiServer::start(program, dir, &flags)?;
-        let first = &mut cluster.members[0];
-        first.kill();
-        fs::remove_dir_all(&first.data_dir).map_err(|error| error.to_string())?;
-        (first.extra).push(format!(
-            "--initial-cluster={}={}",
-            first.name, first.peer_url
-        ));
-        cluster.start(0)?;
-        let begun = Instant::now();
-        eventually(DEADLINE, || {
-            api.update(&format!("{:?}", begun.elapsed()))?;
-            let heals = cluster.members[0].metric("node_bin_heals_total");
-            (heals == Some(1.0))
-                .then_some(())
-                .ok_or(cluster.members[0].log_tail())
-        })?;
-        println!(
-            "the wiped first member is a voter again after {:.0?}",
-            begun.elapsed()
-        );
-        // The cluster now needs it.
+        // A rollout takes the next member as soon as this one passes its probe.
+        for at in 0..3 {
+            let member = &mut cluster.members[at];
+            member.kill();
+            fs::remove_dir_all(&member.data_dir).map_err(|error| error.to_string())?;
+            cluster.start(at)?;
+            let begun = Instant::now();
+            eventually(DEADLINE, || api.update(&format!("without n{at}")))?;
+            cluster.members[at].wait_healthy(DEADLINE)?;
+            println!(
+                "the wiped n{at} is ready again after {:.0?}",
+                begun.elapsed()
+            );
+            has_logged(&cluster.members[at], "healing: removed the old member")?;
+        }
+        // The cluster now needs the last one.
         cluster.members[1].kill();
         eventually(DEADLINE, || api.update("healed"))
     })

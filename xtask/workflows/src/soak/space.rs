@@ -26,8 +26,6 @@ const FLAGS: &[&str] = &[
     "--snapshot-count=500",
     "--snapshot-catchup-entries=500",
 ];
-/// Our members look at their sizes this much more often than usual.
-const SPEED: &str = "--unsafe-upkeep-speed=4";
 const VALUE_BYTES: usize = 100_000;
 /// Time between two puts that overwrite. They fill a third of the quota in the kept time.
 const PACE: Duration = Duration::from_millis(5);
@@ -57,8 +55,8 @@ pub(super) fn space(server: &Path) -> Outcome {
         .into_iter()
         .flatten()
     {
-        run("live data", other, &[SPEED], &live_data)?;
-        run("history", other, &[SPEED, KEPT], &history)?;
+        run("live data", other, &[], &live_data)?;
+        run("history", other, &[KEPT], &history)?;
     }
     Ok(())
 }
