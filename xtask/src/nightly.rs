@@ -14,7 +14,7 @@ use xtask::{
 };
 
 /// The workflows with their arguments.
-const RUNS: [&str; 44] = [
+const RUNS: [&str; 45] = [
     "interop",
     "crash --seed 1",
     "crash --seed 2",
@@ -24,6 +24,7 @@ const RUNS: [&str; 44] = [
     "simulate --planted",
     "simulate --replica --seeds 0..2000",
     "simulate --heal --seeds 0..5000",
+    "simulate --mistakes --seeds 0..5000",
     "soak",
     "soak space",
     "soak healing",

@@ -9,6 +9,7 @@ mod keys;
 mod leases;
 mod ledger;
 mod members;
+mod mistakes;
 mod service;
 mod watches;
 mod wellness;
@@ -36,6 +37,9 @@ fn broken<T>(rule: &'static str, at: Duration, evidence: String) -> Checked<T> {
 
 /// Finds a violation. Of several it returns the earliest, which mostly causes the others.
 pub fn check(history: &History) -> Checked {
+    if history.settings.mistakes {
+        return mistakes::healing(history).and_then(|()| members::liveness(history));
+    }
     let log = members::agreement(history)?;
     if history.settings.replica {
         return members::liveness(history).and_then(|()| ledger::linearizable(&history.ledger));

@@ -3,6 +3,8 @@
 //! The state of links, disks and clocks follows from the list of faults, so faults may overlap in any way. As under
 //! systemd, a member that has ended is started again.
 
+mod flags;
+
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use parking_lot::Mutex;
@@ -11,11 +13,11 @@ use tokio::time::sleep;
 
 use crate::{
     channel::Receiver,
-    disk::{Disks, Drive, Health, LOG_MOUNT, empty_disks},
+    disk::{Disks, Drive, Health, empty_disks},
     history::Harm,
     journal::Journal,
     ledger::FILE_ERROR,
-    member::{self, Exit, Member, Setup},
+    member::{Exit, Member, Setup},
     network::{Link, Network, second_url, url},
     plan::{Fault, Settings, Volume},
     scheduler::Clock,
@@ -24,17 +26,6 @@ use crate::{
 
 /// Pause before a member that has ended by itself is started again.
 const RESTART_PAUSE: Duration = Duration::from_millis(500);
-/// Flags that keep runs small and fast.
-const FLAGS: [&str; 4] = [
-    // It reads the real system's figures of the process.
-    "--enable-console=false",
-    "--unsafe-wal-segment-bytes=65536",
-    "--bcrypt-cost=4",
-    "--watch-progress-notify-interval=500ms",
-];
-
-/// Flags of a member that heals as often as it is damaged.
-const HEALING: [&str; 2] = ["--self-heal", "--unsafe-self-heal-interval=0"];
 
 /// All machines. Only tasks of the first process use it, and these share one thread.
 pub struct Cluster {
@@ -59,6 +50,10 @@ struct Machine {
     /// The URL at which the others reach it.
     url: String,
     loss: Loss,
+    /// Whether its member has ended because of that loss.
+    has_refused: bool,
+    /// Whether a server of another cluster runs in its place.
+    is_stranger: bool,
     /// Whether the operator has asked for its removal.
     is_leaving: bool,
     /// Whether a fault has paused it or slowed its disk since its member started.
@@ -127,6 +122,8 @@ impl Cluster {
             initial: initial.into_iter().map(with_url).collect(),
             url: url(number),
             loss: Loss::None,
+            has_refused: false,
+            is_stranger: false,
             is_leaving: false,
             was_slow: false,
         };
@@ -154,15 +151,33 @@ impl Cluster {
         copy
     }
 
-    /// Gives other disks to a machine whose member is down.
-    pub fn swap_disks(&self, number: usize, disks: Disks) {
+    /// Gives other disks to a machine whose member is down. With `may_end`, the member may refuse them.
+    pub fn swap_disks(&self, number: usize, disks: Disks, may_end: bool) {
         if let Some(machine) = self.state.lock().machines.get_mut(&number) {
-            machine.disks = disks;
-            // A member that heals has no reason to end.
-            if !self.settings.heals {
-                machine.loss = Loss::Unnoticed;
-            }
+            (machine.disks, machine.has_refused) = (disks, false);
+            machine.loss = if may_end { Loss::Unnoticed } else { Loss::None };
         }
+    }
+
+    /// Whether the member has ended because of the disks that it got last.
+    pub fn has_refused(&self, number: usize) -> bool {
+        self.state.lock().machines[&number].has_refused
+    }
+
+    /// Gives the address of a machine whose member is down to a stranger, or back.
+    pub fn set_stranger(&self, number: usize, is_stranger: bool) {
+        if let Some(machine) = self.state.lock().machines.get_mut(&number) {
+            machine.is_stranger = is_stranger;
+        }
+    }
+
+    pub fn is_stranger(&self, number: usize) -> bool {
+        self.state.lock().machines[&number].is_stranger
+    }
+
+    /// The flags with which `etcdutl` restores this machine as a member of all.
+    pub fn restore_flags(&self, number: usize) -> String {
+        flags::of_restore(&self.settings, number, &self.numbers())
     }
 
     /// Allows a member to end because it was removed.
@@ -308,30 +323,6 @@ impl Cluster {
         link
     }
 
-    fn flags(&self, number: usize, machine: &Machine) -> Vec<String> {
-        let (settings, initial) = (&self.settings, machine.initial.iter());
-        let initial: Vec<_> = initial
-            .map(|(number, url)| format!("n{number}={url}"))
-            .collect();
-        let mut flags = member::flags(&format!("n{number}"), number);
-        flags.push(format!("--initial-cluster={}", initial.join(",")));
-        if settings.log_disk {
-            flags.push(format!("--wal-dir={LOG_MOUNT}/wal"));
-        }
-        if number >= settings.members {
-            flags.push("--initial-cluster-state=existing".into());
-        }
-        if settings.heals {
-            flags.extend(HEALING.map(String::from));
-        }
-        [
-            flags,
-            FLAGS.map(String::from).into(),
-            settings.flags.clone(),
-        ]
-        .concat()
-    }
-
     fn start_member(self: &Arc<Self>, number: usize, machine: &mut Machine, clock: Clock) {
         // Ends the connections from before a power loss.
         self.network.leave(number);
@@ -349,11 +340,12 @@ impl Cluster {
                 (clock, drive),
             )
         } else {
-            Member::start(number, self.flags(number, machine), (clock, drive), network)
+            let flags = flags::of_server(&self.settings, number, machine);
+            Member::start(number, flags, (clock, drive), network)
         };
         let mut pages = self.journal.open();
         pages.members.insert(member.process, number);
-        if machine.loss != Loss::None && machine.initial.len() == 1 {
+        if machine.loss != Loss::None && machine.initial.len() == 1 && !self.settings.heals {
             pages.founders.insert(member.process);
         }
         pages.history.starts.push((system::now(), number));
@@ -377,7 +369,13 @@ impl Cluster {
             return;
         }
         let text = format!("n{number} {exit}");
-        let judge = |machine: &mut Machine| machine.judge(&exit, &member.drive);
+        let judge = |machine: &mut Machine| match (self.settings.mistakes, &exit) {
+            (true, Exit::Removed) => {
+                Some("exit status: 0, although no person has removed the member")
+            }
+            (true, _) => None,
+            (false, _) => machine.judge(&exit, &member.drive),
+        };
         let broken = self.state.lock().machines.get_mut(&number).and_then(judge);
         match broken {
             None => self.journal.tell(text),
@@ -391,6 +389,7 @@ impl Cluster {
 impl Machine {
     /// The rule that the end of its member breaks.
     fn judge(&mut self, exit: &Exit, drive: &Drive) -> Option<&'static str> {
+        self.has_refused |= self.loss != Loss::None && !self.excuses(exit, drive);
         match (exit, self.loss) {
             (Exit::Failed(_), Loss::Unnoticed) => self.loss = Loss::Noticed,
             (Exit::Failed(_), Loss::Noticed) => {
@@ -409,6 +408,8 @@ impl Machine {
             Exit::Stopped => true,
             Exit::StopTimedOut => self.was_slow,
             Exit::Removed => self.is_leaving,
+            // A member that heals cannot tell who has removed it.
+            Exit::CannotStart(why) if why.contains("was removed") => self.is_leaving,
             Exit::Failed(why) => {
                 let is_of_file = [FILE_ERROR, "--self-heal: cannot"].map(|text| why.contains(text));
                 drive.has_failed() || (drive.was_full() && is_of_file.contains(&true))

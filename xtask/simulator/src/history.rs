@@ -52,9 +52,39 @@ pub struct History {
     pub faults: Vec<(Range<Duration>, Harm)>,
     /// Panics, members that have ended without a reason, and work that was not done in time: the rule, and what happened.
     pub troubles: Vec<(Duration, &'static str, String)>,
+    /// What the checks of mistakes read, with the machine.
+    pub signs: Vec<(Duration, usize, Sign)>,
     /// The members at the end.
     pub survivors: Vec<Survivor>,
     pub end: Duration,
+}
+
+/// What an operator, a member that heals, or a client has done or seen at a machine.
+#[derive(Clone, Debug)]
+pub enum Sign {
+    /// A stranger has taken the address, or has left it.
+    Stranger(bool),
+    Emptied {
+        by_rollout: bool,
+    },
+    /// The machine has other files. Old ones lack entries, and may not show it.
+    Files {
+        are_damaged: bool,
+        are_old: bool,
+    },
+    /// With the id of the cluster.
+    Founds(String),
+    Joins {
+        cluster: String,
+        is_learner: bool,
+    },
+    Serves,
+    PutsAside,
+    /// With the log line, which names a path that was put aside.
+    Deletes(#[expect(dead_code, reason = "the report prints it")] String),
+    /// A linearizable read lacks this acknowledged key.
+    Lacks(#[expect(dead_code, reason = "the report prints it")] Bytes),
+    ReadyAsLearner,
 }
 
 /// A member has applied an entry of the log.

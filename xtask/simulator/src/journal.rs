@@ -22,15 +22,15 @@ use tracing_subscriber::{
 
 use crate::{
     channel::{Receiver, Sender, channel},
-    history::{Applied, History, Leadership},
+    history::{Applied, History, Leadership, Sign},
     system::{self, Process},
 };
 
 /// Longest rest of a thread that has given a cue. The fault hits it there, or a little later.
 const CUE_REST_MAX: Duration = Duration::from_micros(500);
 
-/// What a member with `--self-heal` logs before it starts on an empty directory.
-pub const UNREACHED: &str = "healing: nobody has called";
+/// What a member with `--self-heal` logs before it founds a cluster.
+pub const UNREACHED: &str = "healing: all founders are empty";
 /// A thread rests for so long after that line, if a fault waits for it.
 const UNREACHED_REST: Duration = Duration::from_secs(1);
 
@@ -117,6 +117,37 @@ impl Pages {
         *self.counts.entry(what.into()).or_default() += 1;
     }
 
+    pub fn sign(&mut self, member: usize, sign: Sign) {
+        self.history.signs.push((system::now(), member, sign));
+    }
+
+    /// Records the steps of a healing.
+    fn note_sign(&mut self, at: Duration, member: usize, text: &str) {
+        let cluster = || text.rsplit('=').next().unwrap_or_default().to_owned();
+        let sign = if text.starts_with(UNREACHED) {
+            Sign::Founds(cluster())
+        } else if let Some(role) = text.strip_prefix("healing: joining as a ") {
+            let (cluster, is_learner) = (cluster(), role.starts_with("learner"));
+            Sign::Joins {
+                cluster,
+                is_learner,
+            }
+        } else if text.starts_with("healing: moved the old files aside") {
+            if self.history.settings.mistakes {
+                self.damaged.remove(&member);
+            }
+            self.count("directories put aside");
+            Sign::PutsAside
+        } else if text.starts_with("disk: remove") && text.contains("damaged-") {
+            Sign::Deletes(text.into())
+        } else if text.starts_with("ready to serve client requests") {
+            Sign::Serves
+        } else {
+            return;
+        };
+        self.history.signs.push((at, member, sign));
+    }
+
     fn tell(&mut self, at: Duration, text: String) {
         let member = None;
         self.lines.push(Line { at, member, text });
@@ -161,6 +192,7 @@ impl Pages {
         }
         let cued = self.cues.extract_if(.., |(cue, _)| text.contains(&**cue));
         let cued = cued.collect();
+        self.note_sign(at, member, &text);
         if target == "disk" {
             return cued;
         }
@@ -193,6 +225,7 @@ impl Pages {
             self.tell(at, format!("n{member} has healed"));
         } else if text.starts_with("this member's data is damaged")
             && !self.damaged.contains(&member)
+            && !self.history.settings.mistakes
         {
             let trouble = (
                 at,

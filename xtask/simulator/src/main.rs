@@ -70,11 +70,12 @@ fn simulate(mut args: Arguments) -> Outcome {
     }
     let file: Option<PathBuf> = args.option("--plan")?;
     let bug = args.option("--bug")?;
-    let plan_of = match (args.flag("--replica"), args.flag("--heal")) {
-        (false, false) => Plan::of,
-        (false, true) => Plan::of_healing,
-        (true, false) => |seed| Plan::of(seed).for_replicas(),
-        (true, true) => return Err("replicas do not heal; choose --replica or --heal".into()),
+    let plan_of = match ["--replica", "--heal", "--mistakes"].map(|flag| args.flag(flag)) {
+        [false, false, false] => Plan::of,
+        [true, false, false] => |seed| Plan::of(seed).for_replicas(),
+        [false, true, false] => Plan::of_healing,
+        [false, false, true] => Plan::of_mistakes,
+        _ => return Err("choose one of --replica, --heal and --mistakes".into()),
     };
     let mut search = Search {
         runner: Runner::this(),

@@ -1,6 +1,7 @@
 //! Lets the faults of a plan happen, and adds and removes members as etcd's guides say: one at a time.
 
 mod loss;
+mod mistakes;
 
 use std::{sync::Arc, time::Duration};
 
@@ -39,6 +40,8 @@ pub struct Operator {
     next: Mutex<usize>,
     /// All faults share it, except the loss of files.
     turn: RwLock<()>,
+    /// Locked while the disks of a machine are swapped, and while a stranger has its address.
+    machines: [Mutex<()>; MEMBERS_MAX],
 }
 
 impl Operator {
@@ -49,6 +52,7 @@ impl Operator {
             cluster,
             next,
             turn,
+            machines: Default::default(),
         }
     }
 
@@ -56,14 +60,13 @@ impl Operator {
     pub async fn strike(&self, strike: Strike, time: Duration) {
         let (cluster, fault) = (&self.cluster, strike.fault);
         let client = &mut Client::new(cluster.clone(), rand::random());
-        if fault.loses_data() {
+        if fault.loses_data() && cluster.settings.mistakes {
+            return self.make_mistake(client, &strike, time).await;
+        } else if fault.loses_data() {
             return self.lose_data(client, &strike, time).await;
         }
         let _shared = self.turn.read().await;
-        let cued = match &strike.cue {
-            Some((text, ms)) => self.wait_for(text, Duration::from_millis(*ms)).await,
-            None => None,
-        };
+        let cued = self.cued(&strike).await;
         let harm = self.aim(&strike, cued);
         if fault == Fault::MoveLeader {
             let moving = self.move_leader(client, harm.members[0]);
@@ -87,16 +90,16 @@ impl Operator {
         members.rotate_left(first);
         members.truncate(match strike.fault {
             Fault::Split => strike.members.max(2),
-            fault if fault.loses_data() => 1,
+            fault if fault.loses_data() && !cluster.settings.mistakes => 1,
             _ => strike.members.max(1),
         });
         let has_two_disks = cluster.journal.open().history.settings.log_disk;
         Harm {
             fault: strike.fault,
             members,
-            disk: strike
-                .disk
-                .filter(|_| has_two_disks && strike.fault.hits_disk()),
+            disk: strike.disk.filter(|_| {
+                has_two_disks && (strike.fault.hits_disk() || strike.fault == Fault::LateVolume)
+            }),
         }
     }
 
@@ -118,6 +121,10 @@ impl Operator {
             Fault::HungDisk { .. } => "hung disks",
             Fault::Wipe | Fault::Rollback => "lost directories",
             Fault::Damage(_) => "damaged directories",
+            Fault::LateVolume => "late volumes",
+            Fault::Restore => "restores",
+            Fault::Stranger => "strangers",
+            Fault::Rollout => "steps of a rollout",
             _ => return,
         };
         journal.open().count(kind);
@@ -159,8 +166,10 @@ impl Operator {
         self.record(harm, changing).await;
     }
 
-    /// Waits for a line in a log, and a time after it. Returns the member that has logged it.
-    async fn wait_for(&self, text: &str, delay: Duration) -> Option<usize> {
+    /// Waits for the cue of a fault, and the time after it. Returns the member that has logged it.
+    async fn cued(&self, strike: &Strike) -> Option<usize> {
+        let (text, ms) = strike.cue.as_ref()?;
+        let delay = Duration::from_millis(*ms);
         let member = timeout(CUE_MAX, self.cluster.journal.cue(text).receive())
             .await
             .ok()?;

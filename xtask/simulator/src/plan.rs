@@ -48,6 +48,9 @@ pub struct Settings {
     /// Whether the members have `--self-heal`. Then the operator replaces none that has lost files.
     #[serde(default, skip_serializing_if = "Not::not")]
     pub heals: bool,
+    /// Whether members that heal lose files in any number. Then only the checks of mistakes apply.
+    #[serde(default, skip_serializing_if = "Not::not")]
+    pub mistakes: bool,
 }
 
 /// A fault or a client, with its time.
@@ -155,6 +158,14 @@ pub enum Fault {
     Rollback,
     /// Like a wipe, but only a part of the files is damaged.
     Damage(Part),
+    /// These members start without their disks, or without one of them, and start again with them at the end.
+    LateVolume,
+    /// At the end, these members are restored from a backup of the start of this step.
+    Restore,
+    /// A server with another token, whose flags name only itself, has the address of each of these members.
+    Stranger,
+    /// These members are wiped in turn, each when the one before it is ready.
+    Rollout,
 }
 
 /// The part of a member's files that a fault damages.
@@ -193,12 +204,19 @@ impl Fault {
 
     /// Whether a member loses files that it had synced.
     pub fn loses_data(self) -> bool {
-        matches!(self, Fault::Wipe | Fault::Rollback | Fault::Damage(_))
+        use Fault::*;
+        matches!(
+            self,
+            Wipe | Rollback | Damage(_) | LateVolume | Restore | Stranger | Rollout
+        )
     }
 
-    /// Whether a member may start with fewer entries than it has acknowledged, and see no sign of it in its files.
-    pub fn may_go_unseen(self) -> bool {
-        matches!(self, Fault::Rollback | Fault::Damage(Part::EndOfLog))
+    /// Whether the files of a member may not prove the loss. With two disks, a volume could be late.
+    pub fn may_lack_proof(self, has_log_disk: bool) -> bool {
+        match self {
+            Fault::Damage(Part::Log | Part::Database) => has_log_disk,
+            fault => matches!(fault, Fault::Rollback | Fault::Damage(Part::EndOfLog)),
+        }
     }
 }
 
@@ -251,6 +269,8 @@ pub enum Task {
     },
     /// Asks each member whether it is ready, and then for a linearizable read.
     Probe,
+    /// Puts a new key, and looks for all acknowledged ones at a member that is ready.
+    Witness,
 }
 
 impl Plan {
@@ -342,7 +362,13 @@ mod tests {
 
     #[test]
     fn a_printed_plan_is_read_again() {
-        for plan in (0..200).flat_map(|seed| [Plan::of(seed), Plan::of_healing(seed)]) {
+        for plan in (0..200).flat_map(|seed| {
+            [
+                Plan::of(seed),
+                Plan::of_healing(seed),
+                Plan::of_mistakes(seed),
+            ]
+        }) {
             let text = format!("\u{feff}# Why.\n\n{plan}").replace('\n', "\r\n");
             assert_eq!(text.parse(), Ok(plan));
         }

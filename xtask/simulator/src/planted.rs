@@ -49,9 +49,10 @@ pub fn find_all(seeds: Range<u64>) -> Outcome {
                 false => Ok(verdict),
             }
         };
-        let plan_of = match name.starts_with("healing-") {
-            true => Plan::of_healing,
-            false => Plan::of,
+        let plan_of = match name.split('-').next() {
+            Some("healing") => Plan::of_healing,
+            Some("mistake") => Plan::of_mistakes,
+            _ => Plan::of,
         };
         let found = run_all(seeds.clone().map(plan_of), run, |plan, verdict| {
             let seed = plan.settings.seed;

@@ -26,7 +26,11 @@ const POLL: Duration = Duration::from_millis(50);
 
 /// Restores a snapshot file, cuts the power, starts a member, and reads from it.
 pub async fn read_restored(file: &[u8], request: RangeRequest) -> Result<RangeResponse, String> {
-    let disks = restore(file).await?;
+    let url = url(0);
+    let flags_of_tool = format!(
+        "--name=restored --initial-cluster=restored={url} --initial-advertise-peer-urls={url}"
+    );
+    let disks = restore(file, &flags_of_tool).await?;
     let drive = Arc::new(Drive::new(disks.each_ref().map(FaultDisk::crash)));
     let flags = [
         flags("restored", 0),
@@ -47,14 +51,11 @@ pub async fn read_restored(file: &[u8], request: RangeRequest) -> Result<RangeRe
 }
 
 /// Runs `etcdutl snapshot restore` on empty disks.
-async fn restore(file: &[u8]) -> Result<Disks, String> {
-    let (disks, url) = (empty_disks(), url(0));
+pub async fn restore(file: &[u8], flags: &str) -> Result<Disks, String> {
+    let disks = empty_disks();
     let saved = disks[Volume::Data as usize].set_content(Path::new("/backup"), file);
     saved.map_err(|error| error.to_string())?;
-    let command = format!(
-        "etcdutl snapshot restore /backup --data-dir=/data --name=restored \
-         --initial-cluster=restored={url} --initial-advertise-peer-urls={url}"
-    );
+    let command = format!("etcdutl snapshot restore /backup --data-dir=/data {flags}");
     let words: Vec<_> = command.split(' ').map(OsString::from).collect();
     let ((status, mut ended), drive) = (channel(), Arc::new(Drive::new(disks.clone())));
     let tool = Process::start(Clock::default(), drive, move || {

@@ -29,6 +29,8 @@ use crate::{
 
 /// Time for clients and the operator to finish after the end of the plan.
 const OVERTIME_MAX: Duration = Duration::from_secs(60);
+/// Mistakes wait for each other, and a rollout for each member.
+const MISTAKES_OVERTIME_MAX: Duration = Duration::from_secs(300);
 /// The deadline of calls after all faults.
 const PATIENCE: Duration = Duration::from_secs(3);
 
@@ -78,7 +80,11 @@ async fn play(plan: Plan, journal: Journal) {
         .iter()
         .map(|step| step.start() + step.length())
         .max();
-    let deadline = end.unwrap_or_default() + OVERTIME_MAX;
+    let overtime = match cluster.settings.mistakes {
+        true => MISTAKES_OVERTIME_MAX,
+        false => OVERTIME_MAX,
+    };
+    let deadline = end.unwrap_or_default() + overtime;
     let mut steps = JoinSet::new();
     for step in plan.steps {
         let (cluster, operator, journal) = (cluster.clone(), operator.clone(), journal.clone());
@@ -99,6 +105,9 @@ async fn play(plan: Plan, journal: Journal) {
         });
     }
     steps.join_all().await;
+    if cluster.settings.mistakes {
+        return;
+    }
     let calm = journal.open().history.calm();
     sleep((calm + RECOVERY_MAX).saturating_sub(system::now())).await;
     if cluster.settings.replica {

@@ -5,8 +5,9 @@ mod keys;
 mod leases;
 mod service;
 mod watches;
+mod witness;
 
-use std::{sync::Arc, time::Duration};
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use kvstore::pb::etcdserverpb::DefragmentRequest;
 use rand::Rng;
@@ -16,7 +17,7 @@ use tokio::{
 };
 
 pub use self::{
-    admin::clear_alarm,
+    admin::{clear_alarm, save_backup},
     keys::{put, read_all},
     service::is_ready,
 };
@@ -38,6 +39,7 @@ pub async fn work(cluster: Arc<Cluster>, work: Work, time: Duration) {
         .collect();
     starts.sort();
     let (mut sessions, mut watcher) = (JoinSet::new(), watches::Watcher::new(client));
+    let mut acknowledged = BTreeSet::new();
     for start in starts {
         sleep_until(start).await;
         if client.random.random_ratio(1, 4) {
@@ -57,6 +59,7 @@ pub async fn work(cluster: Arc<Cluster>, work: Work, time: Duration) {
             }
             Task::Errand { writes } => service::put_or_read(client, writes).await,
             Task::Probe => service::probe_all(&cluster).await,
+            Task::Witness => witness::write_and_look(client, &mut acknowledged).await,
             // The history has their errors.
             Task::Compact => drop(admin::compact(client).await),
             Task::Defragment => drop(client.call(DefragmentRequest {}).await),

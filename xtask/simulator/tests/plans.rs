@@ -51,3 +51,8 @@ fn replicas_pass_a_plan_with_faults() {
 fn members_heal_beside_faults() {
     assert_passes("--heal", "healings");
 }
+
+#[test]
+fn healing_keeps_its_promises_beside_mistakes() {
+    assert_passes("--mistakes", "looks for all writes");
+}

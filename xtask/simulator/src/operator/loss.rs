@@ -1,7 +1,7 @@
 //! Lets one member at a time lose files. The operator replaces it, or waits until it has healed.
 //!
 //! Invariant: a member that may not notice its loss meets no other fault, and the others have all committed entries. Raft
-//! promises nothing otherwise. A member that heals notices all but an old copy, if the others reach it at its start.
+//! promises nothing otherwise. A member that heals needs the operator only if its files do not prove the loss.
 
 use std::{io, path::Path, time::Duration};
 
@@ -39,9 +39,18 @@ impl Operator {
         }
         let _no_changes = self.next.lock().await;
         self.until_whole(client).await;
-        let harm = if strike.fault.may_go_unseen() {
+        let harm = if strike.fault.may_lack_proof(cluster.settings.log_disk) {
             let _alone = self.turn.write().await;
-            self.lose_unseen(client, strike, time).await
+            let harm = self.lose_unseen(client, strike, time).await;
+            // The way out that the member has named.
+            if let Some(harm) = harm
+                .as_ref()
+                .filter(|harm| cluster.has_refused(harm.members[0]))
+            {
+                let wipe = Harm::new(Fault::Wipe, harm.members.clone());
+                self.take_down(&wipe, async { empty_disks() }).await;
+            }
+            harm
         } else if cluster.numbers().len() >= 3 {
             let harm = self.aim(strike, None);
             self.take_down(&harm, async { self.damaged_disks(&harm) })
@@ -100,7 +109,9 @@ impl Operator {
         let down = Harm::new(Fault::Kill, vec![member]);
         self.tell(&down, "");
         cluster.journal.open().damaged.insert(member);
-        let swapping = async { cluster.swap_disks(member, disks.await) };
+        let may_end =
+            !cluster.settings.heals || harm.fault.may_lack_proof(cluster.settings.log_disk);
+        let swapping = async { cluster.swap_disks(member, disks.await, may_end) };
         self.record(&down, cluster.suffer(&down, swapping)).await;
         self.tell(harm, "");
     }
@@ -119,7 +130,7 @@ impl Operator {
         disks
     }
 
-    /// Kills a wiped member whenever nobody has reached it at its start. It would take its old id, as in Go.
+    /// Kills a wiped member whenever nobody has reached it at its start. If its flags name only itself, it would found a cluster.
     async fn hold_back(&self, member: usize) {
         let (cluster, down) = (&self.cluster, Harm::new(Fault::Kill, vec![member]));
         loop {
@@ -168,7 +179,7 @@ async fn catch_up(client: &mut Client, member: usize) {
     }
 }
 
-fn damage(disks: &Disks, part: Part, has_log_disk: bool) -> io::Result<()> {
+pub(super) fn damage(disks: &Disks, part: Part, has_log_disk: bool) -> io::Result<()> {
     let (data, database) = (&disks[Volume::Data as usize], Path::new(DATABASE));
     let (log, dir) = match has_log_disk {
         true => (

@@ -4,6 +4,7 @@
 //! that way than with all kinds in each run. Part of the plans have a theme: a situation that chance alone seldom makes.
 
 mod healing;
+mod mistakes;
 mod themes;
 
 use rand::{Rng, SeedableRng, rngs::StdRng};
@@ -122,6 +123,7 @@ impl Draft {
             log_disk: self.log_disk,
             replica: false,
             heals: false,
+            mistakes: false,
         }
     }
 

@@ -135,6 +135,23 @@ pub async fn downgrade(client: &mut Client) {
 pub async fn back_up(client: &mut Client) -> Result<()> {
     client.call(read_all()).await?;
     let (member, known) = (client.member, client.revision);
+    let file = save_backup(client).await?;
+    let at = system::now();
+    let restored = read_restored(&file, read_all()).await;
+    let mut pages = client.cluster.journal.open();
+    pages.count("restores");
+    pages.history.backups.push(Backup {
+        member,
+        at,
+        known,
+        restored,
+    });
+    Ok(())
+}
+
+/// The snapshot file of the client's member.
+pub async fn save_backup(client: &mut Client) -> Result<bytes::Bytes> {
+    let member = client.member;
     let mut answers = client.open(|connection, _| async move {
         let member = connection.lock().clone();
         let pieces = member.stream(SnapshotRequest::PATH, SnapshotRequest {});
@@ -155,15 +172,5 @@ pub async fn back_up(client: &mut Client) -> Result<()> {
     if !is_up {
         return Err(ServerError::Stopped);
     }
-    let at = system::now();
-    let restored = read_restored(&file, read_all()).await;
-    let mut pages = client.cluster.journal.open();
-    pages.count("restores");
-    pages.history.backups.push(Backup {
-        member,
-        at,
-        known,
-        restored,
-    });
-    Ok(())
+    Ok(file)
 }

@@ -6,7 +6,7 @@ use super::{Draft, ELECTION, REQUESTS, SETTLED_MS, SNAPSHOT, alone};
 use crate::plan::{Fault, Part, Plan, Strike, Task};
 
 /// Cues at the steps of a healing.
-const HEALING: [&str; 8] = [
+pub(super) const HEALING: [&str; 8] = [
     "this member's data is damaged",
     "disk: rename /data/member",
     "disk: sync /data/member.healing",
@@ -53,9 +53,8 @@ impl Plan {
 
 impl Draft {
     fn clients_beside_healing(&mut self) {
-        // A row on several pages could lose one of them unnoticed.
-        for _ in 0..2 {
-            self.client(Task::Keys { bytes: 200 }, REQUESTS / 8);
+        for bytes in [200, 6000] {
+            self.client(Task::Keys { bytes }, REQUESTS / 8);
         }
         for (task, times) in [
             (Task::Watch, [0, 3, 10]),
@@ -74,7 +73,12 @@ impl Draft {
 
     /// Adds losses. Other faults wait for the steps of each healing.
     fn losses(&mut self, first_ms: u64, count: u64) {
-        let kinds = [Fault::PowerLoss, Fault::Kill, self.fault(), self.fault()];
+        // A member whose flags have an old URL does not heal.
+        let kinds =
+            [Fault::PowerLoss, Fault::Kill, self.fault(), self.fault()].map(|fault| match fault {
+                Fault::Update => Fault::MoveLeader,
+                fault => fault,
+            });
         for at_ms in (0..count).map(|turn| first_ms + turn * LOSS_INTERVAL_MS) {
             let loss = Strike {
                 first: self.one_of(&[0, 1, 2]),

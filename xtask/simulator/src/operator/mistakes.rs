@@ -1,0 +1,180 @@
+//! Operators' mistakes with the disks and addresses of members that heal. Any number of them overlap, at one machine too.
+
+use std::{sync::Arc, time::Duration};
+
+use kvstore::pb::etcdserverpb::StatusRequest;
+use raft_node::disk::fault::FaultDisk;
+use tokio::time::{sleep, timeout};
+
+use super::{Operator, RETRY, loss::damage};
+use crate::{
+    client::Client,
+    disk::{Disks, empty_disks},
+    history::{Harm, Sign},
+    plan::{Fault, Part, Strike},
+    restore::restore,
+    work::{is_ready, save_backup},
+};
+
+/// How long a rollout waits for one member. Then it gives up.
+const ROLLOUT_PATIENCE: Duration = Duration::from_secs(18);
+
+/// The disks of a machine, and whether a file on them is missing or damaged.
+type Files = (Disks, bool);
+
+impl Operator {
+    pub(super) async fn make_mistake(&self, client: &mut Client, strike: &Strike, time: Duration) {
+        // The cluster has its size first.
+        drop(self.next.lock().await);
+        let cued = self.cued(strike).await;
+        let harm = self.aim(strike, cued);
+        let backup = match harm.fault {
+            Fault::Rollout => return self.roll_out(client, &harm).await,
+            Fault::Restore => match save_backup(client).await {
+                Ok(file) if !self.cluster.is_stranger(client.member) => file,
+                _ => return,
+            },
+            _ => Default::default(),
+        };
+        self.tell(&harm, "");
+        let each = (harm.members.iter()).map(|number| self.at_one(*number, &harm, time, &backup));
+        self.record(&harm, futures_util::future::join_all(each))
+            .await;
+    }
+
+    async fn at_one(&self, number: usize, harm: &Harm, time: Duration, backup: &[u8]) {
+        let (cluster, empty) = (&self.cluster, || (empty_disks(), false));
+        let emptied = || Sign::Emptied { by_rollout: false };
+        let files = |are_damaged, are_old| Sign::Files {
+            are_damaged,
+            are_old,
+        };
+        let copy = |(disks, is): &Files| (disks.each_ref().map(FaultDisk::kill), *is);
+        match harm.fault {
+            Fault::Damage(part) => {
+                let is_cut = part == Part::EndOfLog;
+                self.swap(number, files(true, is_cut), |(disks, _)| {
+                    // An earlier mistake may have taken the file.
+                    let _ = damage(&disks, part, cluster.settings.log_disk);
+                    (disks, true)
+                })
+                .await;
+            }
+            Fault::Rollback => {
+                let old = self.swap(number, None, |now| now).await;
+                sleep(time).await;
+                self.swap(number, files(old.1, true), |_| copy(&old)).await;
+            }
+            Fault::LateVolume => {
+                // With two disks, one may be there. Then a file is missing.
+                let only = harm.disk.map(|late| late as usize);
+                let mix = |late: Disks, mut rest: Disks| match only {
+                    Some(at) => (rest[at] = late[at].clone(), (rest, true)).1,
+                    None => (late, false),
+                };
+                let sign = only.map_or_else(emptied, |_| files(true, false));
+                let (old, was_damaged) = self
+                    .swap(number, sign, |now| mix(empty_disks(), now.0))
+                    .await;
+                sleep(time).await;
+                // One of two disks comes back as an old copy.
+                let is_damaged = was_damaged || only.is_some();
+                let sign = files(is_damaged, only.is_some());
+                self.swap(number, sign, |now| (mix(old, now.0).0, is_damaged))
+                    .await;
+            }
+            Fault::Restore => {
+                sleep(time).await;
+                match restore(backup, &cluster.restore_flags(number)).await {
+                    Ok(disks) => drop(
+                        self.swap(number, files(false, true), |_| (disks, false))
+                            .await,
+                    ),
+                    Err(error) => cluster.journal.tell(error),
+                }
+            }
+            Fault::Stranger => {
+                let _alone = self.machines[number].lock().await;
+                let own = self
+                    .swap_now(number, Some(Sign::Stranger(true)), |_| empty())
+                    .await;
+                sleep(time).await;
+                self.swap_now(number, Some(Sign::Stranger(false)), |_| own)
+                    .await;
+            }
+            _ => drop(self.swap(number, emptied(), |_| empty()).await),
+        }
+    }
+
+    /// Waits until no stranger has the address, and swaps.
+    async fn swap(
+        &self,
+        number: usize,
+        sign: impl Into<Option<Sign>>,
+        new: impl FnOnce(Files) -> Files,
+    ) -> Files {
+        let _alone = self.machines[number].lock().await;
+        self.swap_now(number, sign.into(), new).await
+    }
+
+    /// Kills the member, and starts it on other disks. Returns a copy of those that it had.
+    async fn swap_now(
+        &self,
+        number: usize,
+        sign: Option<Sign>,
+        new: impl FnOnce(Files) -> Files,
+    ) -> Files {
+        let cluster = &self.cluster;
+        let swapping = async {
+            let (old, now) = (cluster.copy_disks(number), cluster.copy_disks(number));
+            let was_damaged = cluster.journal.open().damaged.remove(&number);
+            let (disks, is_damaged) = new((now, was_damaged));
+            cluster.swap_disks(number, disks, false);
+            if let Some(Sign::Stranger(is)) = sign {
+                cluster.set_stranger(number, is);
+            }
+            let mut pages = cluster.journal.open();
+            pages.damaged.extend(is_damaged.then_some(number));
+            sign.into_iter().for_each(|sign| pages.sign(number, sign));
+            (old, was_damaged)
+        };
+        let down = Harm::new(Fault::Kill, vec![number]);
+        Arc::clone(cluster).suffer(&down, swapping).await
+    }
+
+    /// Gives each machine empty disks, as soon as the one before it says that it is ready.
+    async fn roll_out(&self, client: &mut Client, harm: &Harm) {
+        for number in harm.members.iter().copied() {
+            if self.ready_role(client, number).await != Some(false) {
+                return;
+            }
+            self.tell(&Harm::new(Fault::Rollout, vec![number]), "");
+            let wiped = Sign::Emptied { by_rollout: true };
+            self.swap(number, wiped, |_| (empty_disks(), false)).await;
+            if self.ready_role(client, number).await == Some(true) {
+                return self
+                    .cluster
+                    .journal
+                    .open()
+                    .sign(number, Sign::ReadyAsLearner);
+            }
+        }
+    }
+
+    /// Waits until a member passes its probe, and returns whether it is a learner.
+    async fn ready_role(&self, client: &mut Client, number: usize) -> Option<bool> {
+        let asking = async {
+            loop {
+                client.member = number;
+                if !self.cluster.is_stranger(number)
+                    && is_ready(client).await.is_ok_and(|is_ready| is_ready)
+                    && let Ok(status) = client.call(StatusRequest {}).await
+                {
+                    return status.is_learner;
+                }
+                sleep(RETRY).await;
+            }
+        };
+        timeout(ROLLOUT_PATIENCE, asking).await.ok()
+    }
+}

@@ -1,0 +1,40 @@
+//! A client that remembers its acknowledged writes, and looks for them at members that say that they are ready.
+
+use std::{collections::BTreeSet, time::Duration};
+
+use bytes::Bytes;
+use kvstore::pb::etcdserverpb::RangeRequest;
+
+use super::{is_ready, put, read_all};
+use crate::{client::Client, history::Sign};
+
+const PATIENCE: Duration = Duration::from_millis(500);
+
+/// Writes a new key at one member, and reads all keys at another.
+pub async fn write_and_look(client: &mut Client, acknowledged: &mut BTreeSet<Bytes>) {
+    (client.patience, client.is_unlucky) = (PATIENCE, false);
+    let is_own = |client: &Client| !client.cluster.is_stranger(client.member);
+    let key = Bytes::from([b"k", &client.unique(0)[..]].concat());
+    let request = put(client, key.clone(), 0);
+    if is_own(client) && client.call(request).await.is_ok() {
+        acknowledged.insert(key);
+    }
+    client.change_member();
+    let (member, keys_only) = (client.member, true);
+    if is_ready(client).await.is_ok_and(|is_ready| is_ready)
+        && is_own(client)
+        && let Ok(found) = client
+            .call(RangeRequest {
+                keys_only,
+                ..read_all()
+            })
+            .await
+    {
+        let found = BTreeSet::from_iter(found.kvs.into_iter().map(|kv| kv.key));
+        let mut pages = client.cluster.journal.open();
+        pages.count("looks for all writes");
+        if let Some(key) = acknowledged.difference(&found).next() {
+            pages.sign(member, Sign::Lacks(key.clone()));
+        }
+    }
+}
