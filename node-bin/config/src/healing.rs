@@ -40,7 +40,7 @@ pub enum FirstStart {
     ByFlags,
     /// It fails, because the others were not asked yet.
     Refused,
-    /// It joins this cluster, with these members, and writes no first entries.
+    /// It joins this cluster, of which these members answer, and writes no first entries.
     Joins(ClusterId, Vec<Member>),
 }
 

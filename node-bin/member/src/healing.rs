@@ -19,10 +19,7 @@ mod watch;
 
 use std::{sync::Arc, time::Duration};
 
-use kvstore::{
-    membership::Member,
-    pb::etcdserverpb::{MemberAddRequest, MemberRemoveRequest},
-};
+use kvstore::{membership::Member, pb::etcdserverpb::MemberRemoveRequest};
 use node_config::{
     Config,
     healing::{FirstStart, HealingConfig},
@@ -37,7 +34,7 @@ use transport_http::net::Connector;
 
 use self::{
     callers::Callers,
-    inquiry::{Decision, Inquiry},
+    inquiry::Inquiry,
     others::Others,
     plan::{Files, Plan},
     rules::{Place, has_started},
@@ -71,6 +68,18 @@ pub enum Cause {
     Lost,
     /// The hash differs from that of a majority. The server starts no healing for it.
     Differs,
+}
+
+/// What follows from one round of questions.
+enum Next {
+    /// With the step for the metric, and what is missing.
+    Wait(&'static str, String),
+    /// With the plan to save first.
+    Start(Box<Config>, Option<Plan>),
+    /// With the size of the database.
+    Begin(Plan, u64),
+    Proceed,
+    Inquire,
 }
 
 /// Heals one member, over any number of starts in one process.
@@ -155,105 +164,117 @@ impl Healer {
         let named = self.settings.cluster_id;
         let plan = self.files.run(move |files| files.fitting(named)).await?;
         let promotes = plan.is_some_and(|plan| !plan.stays_learner);
-        Ok(self.starting(FirstStart::Refused, promotes))
+        Ok(self.starting(FirstStart::Refused, None, promotes))
     }
 
     /// Returns the settings for a first start, and waits without end for the proof that it needs. `finding` is why the last
     /// start or run has failed; `None` if the member is empty.
     pub async fn prepare(
         &self,
-        mut finding: Option<Finding>,
+        finding: Option<Finding>,
         listeners: Vec<PeerListener>,
     ) -> Result<Config, HealError> {
         let security = PeerSecurity::load(&self.config, &Default::default(), self.network.clone())?;
         let (others, callers) = (Others::new(self, security.connector()), Callers::default());
-        let preparing = async {
-            let mut plan = (self.files.unfinished()?).filter(|plan| plan.is_moved);
-            loop {
-                if let Some(plan) = plan.filter(|_| finding.is_none())
-                    && let Some(config) = self.carry_out(plan, &others).await?
-                {
-                    return Ok(config);
-                }
-                let mut inquiry = Inquiry::new(self, &others, finding.take()).await?;
-                plan = loop {
-                    match inquiry.ask(&callers).await? {
-                        Decision::Wait(text) => self.show("waiting", text),
-                        Decision::Start(config) => return Ok(*config),
-                        Decision::Heal(plan) => break Some(plan),
-                    }
-                    sleep(RETRY).await;
-                };
-            }
-        };
         let prepared = tokio::select! {
-            prepared = preparing => prepared,
+            prepared = self.ask_until_start(finding, &others, &callers) => prepared,
             never = callers.listen(listeners, &self.config.listen_peer_urls, security.tls) => match never {},
         };
         self.shown.lock().1.enter(None);
         prepared
     }
 
-    /// Goes on from wherever the plan was interrupted. `None` if the new member has run already, and its log is gone too.
-    async fn carry_out(
+    async fn ask_until_start(
         &self,
-        mut plan: Plan,
+        mut finding: Option<Finding>,
         others: &Others,
-    ) -> Result<Option<Config>, HealError> {
-        let (cluster, old) = (ClusterId(plan.cluster_id), MemberId(plan.old_id));
-        let file = self.files.plan_path();
+        callers: &Callers,
+    ) -> Result<Config, HealError> {
+        let mut plan = (self.files.unfinished()?).filter(|plan| plan.is_moved && finding.is_none());
+        let (mut judged, mut inquiry) = (self.files.run(Files::identity).await?, None);
         loop {
-            let listed = others.members(cluster, plan.others.clone()).await;
-            let seen = others.look(cluster, listed).await;
-            let (step, done) = match rules::place(&plan, &seen) {
-                Place::Unknown(text) => {
-                    let text = format!("{text} (cluster {cluster}, by {})", file.display());
-                    ("waiting", Err(text))
-                }
-                Place::Alive => return Err(HealError::Alive(old)),
-                Place::Taken => return Err(HealError::Removed),
-                Place::Old => {
-                    let removed = others.change(&seen, MemberRemoveRequest { id: old.0 });
-                    let log = |_| tracing::warn!(old_id = %old, "healing: removed the old member");
-                    ("removing", removed.await.map(log))
-                }
-                Place::Vacant => {
-                    let learner = MemberAddRequest {
-                        peer_urls: plan.peer_urls.clone(),
-                        is_learner: true,
-                    };
-                    let added = match others.clear_alarms(&seen, old).await {
-                        Ok(()) => others.change(&seen, learner).await.map(drop),
-                        failure => failure,
-                    };
-                    ("joining", added)
-                }
-                Place::New(new) if has_started(new) => return Ok(None),
-                Place::New(new) => {
-                    let (id, promotes) = (new.id, !plan.stays_learner);
-                    plan.new_id = Some(id.0);
-                    self.files.run(move |files| files.save(&plan)).await?;
-                    tracing::info!(new_id = %id, cluster_id = %cluster, "healing: joining as a learner");
-                    return Ok(Some(self.joining((cluster, seen.members), id, promotes)));
+            let next = match (&plan, &mut inquiry) {
+                (Some(plan), _) => self.carry_out(plan, others).await?,
+                (None, Some(inquiry)) => Inquiry::ask(inquiry, callers).await?,
+                (None, None) => {
+                    inquiry = Some(Inquiry::new(self, others, finding.take()).await?);
+                    continue;
                 }
             };
-            if let Err(text) = done {
-                self.show(step, text);
-                sleep(RETRY).await;
+            // A late volume or a person may bring other files at any time. Only a start can judge them.
+            if self.files.run(Files::identity).await? != judged {
+                tracing::warn!("healing: the files have changed; starting again");
+                return self.restart().await;
+            }
+            match next {
+                Next::Wait(step, text) => {
+                    self.show(step, text);
+                    sleep(RETRY).await;
+                }
+                Next::Start(config, None) => return Ok(*config),
+                Next::Start(config, Some(plan)) => {
+                    return self
+                        .files
+                        .run(move |files| files.save(&plan).map(|()| *config))
+                        .await;
+                }
+                Next::Begin(new, bytes) => {
+                    plan = Some(self.files.run(move |files| files.begin(new, bytes)).await?);
+                    (judged, inquiry) = (self.files.run(Files::identity).await?, None);
+                }
+                Next::Inquire => plan = None,
+                Next::Proceed => {}
             }
         }
     }
 
-    fn joining(&self, cluster: (ClusterId, Vec<Member>), id: MemberId, promotes: bool) -> Config {
-        let mut config = self.starting(FirstStart::Joins(cluster.0, cluster.1), promotes);
-        (config.healing.iter_mut()).for_each(|healing| healing.joins_as = Some(id.0));
-        config
+    /// Takes the next step of a plan, wherever that was interrupted.
+    async fn carry_out(&self, plan: &Plan, others: &Others) -> Result<Next, HealError> {
+        let (cluster, old) = (ClusterId(plan.cluster_id), MemberId(plan.old_id));
+        let listed = others.members(cluster, plan.others.clone()).await;
+        let seen = others.look(cluster, listed).await;
+        let (step, done) = match rules::place(plan, &seen) {
+            Place::Unknown(text) => {
+                let file = self.files.plan_path();
+                (
+                    "waiting",
+                    Err(format!("{text} (cluster {cluster}, by {})", file.display())),
+                )
+            }
+            Place::Alive => return Err(HealError::Alive(old)),
+            Place::Taken => return Err(HealError::Removed),
+            Place::Old => {
+                let removed = others.change(&seen, MemberRemoveRequest { id: old.0 });
+                let log = |_| tracing::warn!(old_id = %old, "healing: removed the old member");
+                ("removing", removed.await.map(log))
+            }
+            Place::Vacant => ("joining", others.add_learner(&seen, plan).await),
+            // Its log is gone too.
+            Place::New(new) if has_started(new) => return Ok(Next::Inquire),
+            Place::New(&Member { id, .. }) => {
+                tracing::info!(new_id = %id, cluster_id = %cluster, "healing: joining as a learner");
+                let joins = FirstStart::Joins(cluster, others.answering(seen.members).await);
+                let (config, new_id) = (
+                    self.starting(joins, Some(id), !plan.stays_learner),
+                    Some(id.0),
+                );
+                return Ok(Next::Start(
+                    config.into(),
+                    Some(Plan {
+                        new_id,
+                        ..plan.clone()
+                    }),
+                ));
+            }
+        };
+        Ok(done.map_or_else(|text| Next::Wait(step, text), |()| Next::Proceed))
     }
 
-    fn starting(&self, first_start: FirstStart, promotes: bool) -> Config {
+    fn starting(&self, first_start: FirstStart, id: Option<MemberId>, promotes: bool) -> Config {
         let mut config = (*self.config).clone();
         let healing = config.healing.insert(self.settings.clone());
         (healing.first_start, healing.promotes) = (first_start, promotes);
+        healing.joins_as = id.map(|id| id.0);
         config
     }
 }

@@ -39,11 +39,11 @@ pub(super) fn at_end(member: &RunningMember) -> Option<Damage> {
     (member.node.damage()).or(is_corrupt.then_some(Damage::Corrupt))
 }
 
-/// Whether other files of the member show that the volume of the `database` is mounted: its log, or its snapshots.
+/// Whether other files of the member show that the volume of the `database` is mounted.
 fn is_volume_there(database: &Path) -> bool {
     let has_files = |dir: &Path| fs::read_dir(dir).is_ok_and(|mut names| names.next().is_some());
     (database.parent())
-        .is_some_and(|snap| has_files(snap) || has_files(&snap.with_file_name("wal")))
+        .is_some_and(|snap| has_files(snap) || history::had_log_in(&snap.with_file_name("wal")))
 }
 
 fn of_boot(error: &BootError) -> Option<Damage> {
@@ -89,6 +89,7 @@ mod tests {
             at_start(&StartError::LogLost { index: 9, wal_dir }).unwrap()
         };
         assert_eq!(without_log(&usual), Damage::Mismatch, "Go's directory");
+        fs::create_dir(usual.wal_dir()).unwrap();
         history::note_place_of_log(&usual);
         assert_eq!(without_log(&usual), Damage::Missing);
         assert_eq!(without_log(&apart), Damage::Mismatch, "a wrong flag");

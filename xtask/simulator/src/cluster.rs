@@ -159,6 +159,21 @@ impl Cluster {
         }
     }
 
+    /// Mounts disks over those of a member that waits. Returns false if none runs, or it has open files.
+    pub fn mount(&self, number: usize, disks: &Disks) -> bool {
+        let mut state = self.state.lock();
+        let mounts = |machine: &&mut Machine| {
+            machine
+                .member
+                .as_ref()
+                .is_some_and(|member| member.drive.mount(disks))
+        };
+        let machine = state.machines.get_mut(&number).filter(mounts);
+        machine
+            .map(|machine| machine.disks = disks.clone())
+            .is_some()
+    }
+
     /// Whether the member has ended because of the disks that it got last.
     pub fn has_refused(&self, number: usize) -> bool {
         self.state.lock().machines[&number].has_refused

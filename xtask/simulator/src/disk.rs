@@ -33,7 +33,7 @@ pub type Disks = [FaultDisk; 2];
 
 /// The disks of a machine with the open files of one process.
 pub struct Drive {
-    disks: Disks,
+    disks: Mutex<Disks>,
     state: Mutex<State>,
 }
 
@@ -89,14 +89,23 @@ enum Open {
 
 impl Drive {
     pub fn new(disks: Disks) -> Drive {
-        let state = Mutex::default();
+        let (disks, state) = (Mutex::new(disks), Mutex::default());
         Drive { disks, state }
+    }
+
+    /// Takes other disks, unless a file is open.
+    pub fn mount(&self, disks: &Disks) -> bool {
+        let is_idle = self.state.lock().open.is_empty();
+        if is_idle {
+            *self.disks.lock() = disks.clone();
+        }
+        is_idle
     }
 
     pub fn set_health(&self, health: [Health; 2]) {
         let mut state = self.state.lock();
         state.health = health;
-        for (disk, health) in self.disks.iter().zip(health) {
+        for (disk, health) in self.disks.lock().iter().zip(health) {
             disk.set_capacity(health.is_full.then_some(0));
             state.was_full |= health.is_full;
         }
@@ -229,7 +238,7 @@ impl Drive {
         change: impl FnOnce(&dyn Disk) -> io::Result<T>,
     ) -> io::Result<T> {
         self.wear(volume(path));
-        change(self.disk(path))
+        change(&self.disk(path))
     }
 
     pub fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
@@ -247,8 +256,8 @@ impl Drive {
         }
     }
 
-    fn disk(&self, path: &Path) -> &FaultDisk {
-        &self.disks[volume(path)]
+    fn disk(&self, path: &Path) -> FaultDisk {
+        self.disks.lock()[volume(path)].clone()
     }
 
     fn health(&self, path: &Path) -> Health {
@@ -267,7 +276,7 @@ impl Drive {
 
     /// Lets the next operation on a disk fail, if it is its turn.
     fn wear(&self, volume: usize) {
-        let (state, disk) = (&mut *self.state.lock(), &self.disks[volume]);
+        let (state, disk) = (&mut *self.state.lock(), &self.disks.lock()[volume]);
         state.wear[volume] += state.health[volume].errors;
         if state.wear[volume] >= 1.0 {
             (state.wear[volume], state.has_failed) = (0.0, true);

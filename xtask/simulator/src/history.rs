@@ -64,13 +64,10 @@ pub struct History {
 pub enum Sign {
     /// A stranger has taken the address, or has left it.
     Stranger(bool),
-    Emptied {
-        by_rollout: bool,
-    },
     /// The machine has other files. Old ones lack entries, and may not show it.
     Files {
-        are_damaged: bool,
         are_old: bool,
+        by_rollout: bool,
     },
     /// With the id of the cluster.
     Founds(String),
@@ -79,7 +76,9 @@ pub enum Sign {
         is_learner: bool,
     },
     Serves,
-    PutsAside,
+    PutsAside {
+        is_damaged: bool,
+    },
     /// With the log line, which names a path that was put aside.
     Deletes(#[expect(dead_code, reason = "the report prints it")] String),
     /// A linearizable read lacks this acknowledged key.

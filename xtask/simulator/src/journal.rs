@@ -133,11 +133,9 @@ impl Pages {
                 is_learner,
             }
         } else if text.starts_with("healing: moved the old files aside") {
-            if self.history.settings.mistakes {
-                self.damaged.remove(&member);
-            }
+            let is_damaged = self.history.settings.mistakes && self.damaged.remove(&member);
             self.count("directories put aside");
-            Sign::PutsAside
+            Sign::PutsAside { is_damaged }
         } else if text.starts_with("disk: remove") && text.contains("damaged-") {
             Sign::Deletes(text.into())
         } else if text.starts_with("ready to serve client requests") {

@@ -4,6 +4,7 @@
 
 use std::{
     fs, io,
+    os::unix::fs::MetadataExt,
     path::{Path, PathBuf},
 };
 
@@ -166,8 +167,14 @@ fn inside_path(wal_dir: &Path) -> PathBuf {
 pub fn note_place_of_log(config: &Config) {
     let usual = config.member_dir().join("wal");
     let path = inside_path(&usual);
-    // A link may lead to another volume.
-    if config.wal_dir() != usual || usual.is_symlink() {
+    // A link or a mount point may be another volume, which can be late.
+    let place = |dir: &Path| {
+        dir.symlink_metadata()
+            .ok()
+            .map(|dir| (dir.dev(), dir.is_dir()))
+    };
+    let is_apart = |dir: &Path| place(dir) != place(&config.member_dir());
+    if config.wal_dir() != usual || is_apart(&usual) || is_apart(&config.snap_dir()) {
         let _ = RealDisk.remove(&path);
     } else if !path.exists() {
         let _ = RealDisk.create(&path);

@@ -5,28 +5,25 @@
 use std::{collections::BTreeSet, time::Duration};
 
 use kvstore::membership::Member;
-use node_config::{ClusterState, Config, cluster::InitialCluster, healing::FirstStart};
+use node_config::{ClusterState, cluster::InitialCluster, healing::FirstStart};
 use raft_node::DurableLogError;
 use tokio::time::Instant;
-use transport_core::{ClusterId, MemberId};
+use transport_core::ClusterId;
 
 use super::{
-    Cause, Finding, HealError, Healer,
+    Cause, Finding, HealError, Healer, Next,
     callers::{Call, Callers},
     others::Others,
     plan::{Files, Plan},
-    rules::{self, Own, Seen, Verdict, has_started},
+    rules::{self, Own, Verdict, has_started},
 };
 use crate::{bootstrap::boot, upkeep::files::rescued};
 
 /// How long a founder listens for its cluster, whose members would call ten times a second.
 const LISTEN: Duration = Duration::from_secs(2);
 
-pub(super) enum Decision {
-    Wait(String),
-    Start(Box<Config>),
-    /// The files are aside, and the plan is saved.
-    Heal(Plan),
+fn wait(text: impl Into<String>) -> Next {
+    Next::Wait("waiting", text.into())
 }
 
 pub(super) struct Inquiry<'h> {
@@ -100,60 +97,59 @@ impl<'h> Inquiry<'h> {
     }
 
     /// Asks the others once.
-    pub(super) async fn ask(&mut self, callers: &Callers) -> Result<Decision, HealError> {
+    pub(super) async fn ask(&mut self, callers: &Callers) -> Result<Next, HealError> {
         let (has_listened, calls) = (self.begun.elapsed() >= LISTEN, callers.recent());
-        let mut listing = self.listing(&calls).await?;
-        self.may_found &= listing.is_empty() && calls.iter().all(|c| c.cluster != self.derived);
-        callers.say_empty((self.may_found && has_listened).then_some(self.derived));
-        Ok(match listing.pop() {
-            Some((cluster, members)) if listing.is_empty() => {
-                self.as_member(cluster, members, &calls).await?
-            }
-            Some((one, _)) => Decision::Wait(format!(
-                "the clusters {one} and {} both list this member; name its own with --self-heal-cluster-id",
-                listing[0].0
-            )),
-            None if self.may_found => self.as_founder(has_listened).await,
-            None => {
-                let mut callers = calls.iter().map(|call| call.cluster);
-                let stranger = callers.find(|id| *id != self.named.unwrap_or(self.derived));
-                Decision::Wait(rules::unlisted(self.named, stranger))
-            }
-        })
-    }
-
-    /// The clusters that this member's own side names, and that list a member with its name and peer URLs.
-    async fn listing(&self, calls: &[Call]) -> Result<Vec<(ClusterId, Vec<Member>)>, HealError> {
-        let mut clusters = BTreeSet::from_iter(self.named);
+        let mut proved = BTreeSet::from_iter(self.named);
         if self.named.is_none() {
-            clusters.extend(self.others.lists(&self.flagged).await.map(|list| list.id));
-            let callers = calls.iter().map(|call| call.cluster);
-            clusters.extend(callers.filter(|cluster| *cluster == self.derived));
+            proved.extend(self.others.lists(&self.flagged).await.map(|list| list.id));
+            proved.insert(self.derived);
         }
-        let mut listing = Vec::new();
-        for cluster in clusters {
+        let calling = BTreeSet::from_iter(calls.iter().map(|call| call.cluster));
+        let (mut own, mut stranger) = (Vec::new(), None);
+        for cluster in &proved | &calling {
             let calls = calls.iter().filter(|call| call.cluster == cluster);
             let urls = calls.flat_map(|call| &call.urls).chain(&self.flagged);
             let members = self.others.members(cluster, urls.cloned().collect()).await;
-            if !self.others.matching(&members).await?.is_empty() {
-                listing.push((cluster, members));
+            match self.others.matching(&members).await?.is_empty() {
+                true => {}
+                false if proved.contains(&cluster) => own.push((cluster, members)),
+                false => stranger = Some(cluster),
             }
         }
-        Ok(listing)
+        self.may_found &= own.is_empty() && !calling.contains(&self.derived);
+        // A restore gives a cluster another id than that of its members' flags.
+        let may_found = self.may_found && stranger.is_none();
+        callers.say_empty((may_found && has_listened).then_some(self.derived));
+        Ok(match own.pop() {
+            Some((cluster, members)) if own.is_empty() => {
+                self.as_member(cluster, members, &calls).await?
+            }
+            Some((one, _)) => wait(format!(
+                "the clusters {one} and {} both list this member; name its own with --self-heal-cluster-id",
+                own[0].0
+            )),
+            None if may_found => self.as_founder(has_listened).await,
+            None => wait(rules::unlisted(self.named, stranger)),
+        })
     }
 
-    async fn as_founder(&self, has_listened: bool) -> Decision {
+    async fn as_founder(&self, has_listened: bool) -> Next {
         let missing = self.others.not_empty(&self.flagged, self.derived).await;
         if !has_listened {
-            return Decision::Wait("listening for the other members".into());
+            return wait("listening for the other members");
         } else if !missing.is_empty() {
-            return Decision::Wait(format!(
+            return wait(format!(
                 "waiting for {}: a founding needs all founders, empty and with equal --initial-cluster and token",
                 missing.join(" and ")
             ));
         }
         tracing::info!(cluster_id = %self.derived, "healing: all founders are empty; founding the cluster");
-        Decision::Start(Box::new(self.healer.starting(FirstStart::ByFlags, false)))
+        Next::Start(
+            self.healer
+                .starting(FirstStart::ByFlags, None, false)
+                .into(),
+            None,
+        )
     }
 
     async fn as_member(
@@ -161,7 +157,7 @@ impl<'h> Inquiry<'h> {
         cluster: ClusterId,
         members: Vec<Member>,
         calls: &[Call],
-    ) -> Result<Decision, HealError> {
+    ) -> Result<Next, HealError> {
         let seen = self.others.look(cluster, members).await;
         let calls = calls.iter().filter(|call| call.cluster == cluster);
         self.own.called = calls.map(|call| call.to).collect();
@@ -171,41 +167,24 @@ impl<'h> Inquiry<'h> {
             let (cause, reason) = (Cause::Empty, reason.into());
             self.announce(Finding { cause, reason })?;
         }
-        match rules::decide(&self.own, &seen, self.healer.config.max_learners)? {
-            Verdict::Wait(text) => Ok(Decision::Wait(text)),
-            Verdict::Join(id) => {
-                tracing::info!(%id, cluster_id = %cluster, "healing: joining as a member that has never started");
-                let config = self.healer.joining((cluster, seen.members), id, false);
-                Ok(Decision::Start(Box::new(config)))
-            }
-            Verdict::Replace(old) => match self.others.may_change_members(&seen).await {
-                Ok(()) => self.begin(cluster, old, &seen).await.map(Decision::Heal),
-                Err(text) => Ok(Decision::Wait(text)),
+        Ok(
+            match rules::decide(&self.own, &seen, self.healer.config.max_learners)? {
+                Verdict::Wait(text) => wait(text),
+                Verdict::Join(id) => {
+                    tracing::info!(%id, cluster_id = %cluster, "healing: joining as a member that has never started");
+                    let joins =
+                        FirstStart::Joins(cluster, self.others.answering(seen.members).await);
+                    Next::Start(self.healer.starting(joins, Some(id), false).into(), None)
+                }
+                Verdict::Replace(old) => match self.others.may_change_members(&seen).await {
+                    Ok(()) => {
+                        let sizes = seen.answers.iter().map(|answer| answer.database_bytes);
+                        let plan = Plan::new((cluster, old), &seen.members, self.finding.as_ref());
+                        Next::Begin(plan, sizes.max().unwrap_or(0))
+                    }
+                    Err(text) => wait(text),
+                },
             },
-        }
-    }
-
-    async fn begin(
-        &self,
-        cluster: ClusterId,
-        id: MemberId,
-        seen: &Seen,
-    ) -> Result<Plan, HealError> {
-        let (old, others): (Vec<_>, Vec<_>) = seen.members.iter().partition(|m| m.id == id);
-        let urls = |members: &[&Member]| members.iter().flat_map(|m| m.peer_urls.clone()).collect();
-        let plan = Plan {
-            cluster_id: cluster.0,
-            old_id: id.0,
-            peer_urls: urls(&old),
-            others: urls(&others),
-            stays_learner: old.iter().any(|old| old.is_learner),
-            ..Plan::because(self.finding.as_ref())
-        };
-        let sizes = seen.answers.iter().map(|answer| answer.database_bytes);
-        let bytes = sizes.max().unwrap_or(0);
-        self.healer
-            .files
-            .run(move |files| files.begin(plan, bytes))
-            .await
+        )
     }
 }

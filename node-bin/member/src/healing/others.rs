@@ -19,7 +19,7 @@ use kvstore::{
     membership::Member,
     pb::{
         etcdserverpb::{
-            AlarmRequest, AuthUserListRequest, MemberListRequest, StatusRequest,
+            AlarmRequest, AuthUserListRequest, MemberAddRequest, MemberListRequest, StatusRequest,
             alarm_request::AlarmAction,
         },
         methods::Method,
@@ -37,6 +37,7 @@ use transport_http::net::Connector;
 
 use super::{
     HealError, Healer,
+    plan::Plan,
     rules::{Answer, Refusal, Seen, has_started},
 };
 use crate::{
@@ -152,6 +153,14 @@ impl Others {
         all.into_values().collect()
     }
 
+    /// The members that have a log and answer. A start would wait for each silent one; the transport learns of them later.
+    pub(super) async fn answering(&self, members: Vec<Member>) -> Vec<Member> {
+        let ask =
+            |member: Member| async { self.lists(&member.peer_urls).await.next().map(|_| member) };
+        let asking: Vec<_> = members.into_iter().map(ask).collect();
+        join_all(asking).await.into_iter().flatten().collect()
+    }
+
     /// The members with this one's name and peer URLs. A member that was added has no name before it starts.
     pub(super) async fn matching(&self, members: &[Member]) -> Result<Vec<Member>, HealError> {
         let (mut members, config) = (members.to_vec(), self.config.clone());
@@ -236,7 +245,22 @@ impl Others {
         listed.map(drop)
     }
 
-    pub(super) async fn clear_alarms(&self, seen: &Seen, of: MemberId) -> Result<(), String> {
+    pub(super) async fn add_learner(&self, seen: &Seen, plan: &Plan) -> Result<(), String> {
+        self.clear_alarms(seen, MemberId(plan.old_id)).await?;
+        let (peer_urls, is_learner) = (plan.peer_urls.clone(), true);
+        (self
+            .change(
+                seen,
+                MemberAddRequest {
+                    peer_urls,
+                    is_learner,
+                },
+            )
+            .await)
+            .map(drop)
+    }
+
+    async fn clear_alarms(&self, seen: &Seen, of: MemberId) -> Result<(), String> {
         let alarms = self.change(seen, AlarmRequest::default()).await?.alarms;
         let own = || alarms.iter().filter(|alarm| alarm.member_id == of.0);
         // Go 3.5 stops enforcing both kinds when the last alarm of one ends, and would apply puts that others refuse.

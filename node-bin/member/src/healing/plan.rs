@@ -11,7 +11,10 @@ use std::{
 };
 
 use jiff::Timestamp;
-use kvstore::bolt::files::{beside, create_private, remove_if_there, rename, sync_parent};
+use kvstore::{
+    bolt::files::{beside, create_private, remove_if_there, rename, sync_parent},
+    membership::Member,
+};
 use node_config::Config;
 use raft_node::{
     disk::{Disk, RealDisk},
@@ -19,7 +22,7 @@ use raft_node::{
 };
 use serde::{Deserialize, Serialize};
 use tokio::task::spawn_blocking;
-use transport_core::ClusterId;
+use transport_core::{ClusterId, MemberId};
 
 use super::{Cause, Finding, HealError};
 
@@ -48,10 +51,21 @@ pub(super) struct Plan {
 }
 
 impl Plan {
-    /// A plan that begins now.
-    pub(super) fn because(finding: Option<&Finding>) -> Plan {
+    /// A plan that begins now, to replace this one of the `members`.
+    pub(super) fn new(
+        (cluster, id): (ClusterId, MemberId),
+        members: &[Member],
+        finding: Option<&Finding>,
+    ) -> Plan {
+        let (old, others): (Vec<_>, Vec<_>) = members.iter().partition(|member| member.id == id);
+        let urls = |members: &[&Member]| members.iter().flat_map(|m| m.peer_urls.clone()).collect();
         let is_empty = finding.is_none_or(|finding| matches!(finding.cause, Cause::Empty));
         Plan {
+            cluster_id: cluster.0,
+            old_id: id.0,
+            peer_urls: urls(&old),
+            others: urls(&others),
+            stays_learner: old.iter().any(|old| old.is_learner),
             cause: if is_empty { "empty" } else { "damaged" }.into(),
             reason: finding
                 .map(|finding| finding.reason.clone())
@@ -121,6 +135,20 @@ impl Files {
     pub(super) fn owner(&self) -> Result<Option<Metadata>, HealError> {
         let log = wal::salvage::owner(&RealDisk, &self.wal_dir);
         log.map_err(|error| failed("read", &self.wal_dir)(io::Error::other(error)))
+    }
+
+    /// Tells whether the files are still the same: the path, inode, size and time of each.
+    pub(super) fn identity(&self) -> Result<Vec<(PathBuf, Option<[u64; 3]>)>, HealError> {
+        let mut log = RealDisk.list(&self.wal_dir).unwrap_or_default();
+        log.retain(|name| is_of_log(name));
+        let log = log.iter().map(|name| self.wal_dir.join(name));
+        let files = log
+            .chain(files_below(&self.member_dir))
+            .chain([self.plan_path()]);
+        let facts = |file: fs::Metadata| [file.ino(), file.len(), file.mtime() as u64];
+        Ok(files
+            .map(|path| (path.clone(), path.metadata().ok().map(facts)))
+            .collect())
     }
 
     pub(super) fn unfinished(&self) -> Result<Option<Plan>, HealError> {
@@ -219,7 +247,8 @@ impl Files {
         let time = Timestamp::from_second(began as i64).unwrap_or_default();
         let stamp = time.strftime(STAMP).to_string();
         // A start that has failed leaves empty directories.
-        let names = Vec::from_iter(has_files(&self.member_dir).then(|| "member".into()));
+        let names =
+            Vec::from_iter((!files_below(&self.member_dir).is_empty()).then(|| "member".into()));
         let mut kept = keep(&self.data_dir, &names, &format!("{KEPT}{stamp}"))
             .map_err(failed("move", &self.member_dir))?;
         if self.has_log_apart() && self.wal_dir.exists() {
@@ -263,10 +292,10 @@ fn load(path: &Path) -> Result<Option<Plan>, HealError> {
     }
 }
 
-fn has_files(path: &Path) -> bool {
+fn files_below(path: &Path) -> Vec<PathBuf> {
     match RealDisk.list(path) {
-        Ok(names) => names.iter().any(|name| has_files(&path.join(name))),
-        Err(_) => path.exists(),
+        Ok(names) => (names.iter().flat_map(|name| files_below(&path.join(name)))).collect(),
+        Err(_) => Vec::from_iter(path.exists().then(|| path.into())),
     }
 }
 

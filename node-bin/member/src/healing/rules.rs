@@ -94,14 +94,14 @@ pub(super) fn decide(own: &Own, seen: &Seen, max_learners: usize) -> Result<Verd
     })
 }
 
-/// Why a member waits that no cluster of its own side lists. `stranger` is another cluster that calls it.
+/// Why a member waits that no cluster of its own side lists. `stranger` is another cluster that lists it.
 pub(super) fn unlisted(named: Option<ClusterId>, stranger: Option<ClusterId>) -> String {
     let cluster = named.map_or("a cluster of the flags".into(), |id| {
         format!("cluster {id}")
     });
     let way_out = match stranger {
         Some(id) => format!(
-            "Cluster {id} calls here; if it is this member's, set --self-heal-cluster-id={id}"
+            "Cluster {id} calls here, and lists them. If it is this member's, set --self-heal-cluster-id={id}; else remove the member there"
         ),
         None => format!("If the others are lost for good, {WITHOUT_OTHERS}"),
     };

@@ -1,6 +1,7 @@
 //! What a member with `--self-heal` does not do without proof.
 
 use kvstore::pb::etcdserverpb::StatusRequest;
+use rustix::process::Signal;
 
 use super::*;
 use crate::{corruption::corrupt, life::Systemd, lost_data::copy};
@@ -26,13 +27,13 @@ fn a_caller_does_not_name_the_cluster_but_the_flag_does() {
     let wipe = || fs::remove_dir_all(cluster.path(2)).unwrap();
     let id = cluster_id(&members[0]);
     wipe();
-    let mut stranger = alone(&cluster, "n2", &["--initial-cluster-token=tests"]);
+    let mut stranger = alone(&cluster, "tests", &["--initial-cluster-token=tests"]);
     stranger.until(SERVING);
     assert_ne!(cluster_id(&stranger), id);
     drop(stranger);
 
     wipe();
-    let unsure = alone(&cluster, "n2", &["--initial-cluster-state=existing"]);
+    let unsure = alone(&cluster, "n2", &[]);
     waits_for(&unsure, &format!("--self-heal-cluster-id={id:x}"));
     drop(unsure);
     let named = format!("--self-heal-cluster-id={id:x}");
@@ -57,8 +58,8 @@ fn a_founder_that_comes_late_takes_its_id_and_its_first_entries_from_the_others(
 fn two_empty_members_do_not_outvote_the_last_copy() {
     let (cluster, mut members) = with_one_stopped();
     members.clear();
-    let wiped = [0, 1].map(|at| {
-        fs::remove_dir_all(cluster.path(at)).unwrap();
+    let mut wiped = [0, 1].map(|at| {
+        fs::rename(cluster.path(at), cluster.path(at + 5)).unwrap();
         spawn(&cluster, at)
     });
     waits_for(&wiped[0], "a founding needs all founders");
@@ -66,6 +67,17 @@ fn two_empty_members_do_not_outvote_the_last_copy() {
     waits_for(&wiped[0], "--force-new-cluster");
     waits_for(&wiped[1], "--force-new-cluster");
     assert_eq!(names(&cluster.path(2)), ["member"]);
+
+    // The volumes were only late.
+    for (at, member) in wiped.iter_mut().enumerate() {
+        member.signal(Signal::STOP);
+        fs::remove_dir_all(cluster.path(at)).unwrap();
+        fs::rename(cluster.path(at + 5), cluster.path(at)).unwrap();
+        member.signal(Signal::CONT);
+        member.until("healing: the files have changed; starting again");
+        member.until(SERVING);
+        assert_eq!(names(&cluster.path(at)), ["member"]);
+    }
 }
 
 #[test]

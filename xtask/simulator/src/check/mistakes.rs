@@ -9,8 +9,8 @@ use crate::history::{History, Sign, Time};
 #[derive(Default)]
 struct Machine {
     is_stranger: bool,
-    /// Whether a file on its disks is missing or damaged.
-    is_damaged: bool,
+    /// Whether it has ever served clients, so that its cluster lists it as started.
+    has_served: bool,
     /// Whether a mistake may have emptied it, and it has not served since.
     is_emptied: bool,
     /// Whether its last mistake is the rollout's wipe.
@@ -23,41 +23,41 @@ pub fn healing(history: &History) -> Checked {
     // From here on, raft and the rules cannot exclude the loss of a write.
     let mut is_excused = false;
     for (at, number, sign) in &history.signs {
-        let founders = match *number < history.settings.members {
-            true => 0..history.settings.members,
-            false => 0..0,
-        };
+        let founders = 0..history.settings.members;
         let is_emptied = |number| machines.get(&number).is_some_and(|it| it.is_emptied);
-        let all_are_empty = founders.into_iter().all(is_emptied);
+        let (is_founder, all_are_empty) = (
+            founders.contains(number),
+            founders.into_iter().all(is_emptied),
+        );
         let machine = machines.entry(*number).or_default();
         let fails = |rule| broken(rule, *at, format!("{}  n{number} {sign:?}", Time(*at)));
         match sign {
             Sign::Stranger(is) => machine.is_stranger = *is,
-            Sign::Emptied { by_rollout } => {
-                (machine.is_emptied, machine.is_damaged) = (true, false);
-                machine.is_rolled = *by_rollout;
-            }
             Sign::Files {
-                are_damaged,
                 are_old,
+                by_rollout,
             } => {
-                (machine.is_damaged, machine.is_rolled) = (*are_damaged, false);
-                // Damage can leave nothing, and a volume that comes back may have been wiped before.
-                machine.is_emptied = true;
+                (machine.is_emptied, machine.is_rolled) = (true, *by_rollout);
                 is_excused |= are_old;
             }
             Sign::Founds(cluster) if machine.is_stranger => drop(strangers.insert(cluster)),
+            Sign::Founds(_) if !is_founder => {
+                return fails("identity: a later member founds a cluster");
+            }
             Sign::Founds(_) => is_excused |= all_are_empty,
             Sign::Joins { cluster, .. } if machine.is_stranger != strangers.contains(cluster) => {
                 return fails("identity: a member joins a stranger's cluster");
             }
-            // The members that have answered did not know yet that this id has run.
-            Sign::Joins { is_learner, .. } => is_excused |= !is_learner && machine.is_emptied,
-            Sign::Serves if !machine.is_stranger => machine.is_emptied = false,
-            Sign::PutsAside if !machine.is_damaged => {
+            // It has lost its log before the others knew that it has run.
+            Sign::Joins { is_learner, .. } => {
+                is_excused |= !is_learner && machine.is_emptied && !machine.has_served
+            }
+            Sign::Serves if !machine.is_stranger => {
+                (machine.is_emptied, machine.has_served) = (false, true)
+            }
+            Sign::PutsAside { is_damaged: false } => {
                 return fails("last copy: a whole directory is put aside");
             }
-            Sign::PutsAside => machine.is_damaged = false,
             Sign::Deletes(_) => return fails("last copy: files that were put aside are deleted"),
             Sign::Lacks(_) if !is_excused => {
                 return fails("last copy: a ready member lacks an acknowledged write");
@@ -65,7 +65,7 @@ pub fn healing(history: &History) -> Checked {
             Sign::ReadyAsLearner if machine.is_rolled => {
                 return fails("rollout: a member is ready before it votes");
             }
-            Sign::Serves | Sign::Lacks(_) | Sign::ReadyAsLearner => {}
+            Sign::Serves | Sign::PutsAside { .. } | Sign::Lacks(_) | Sign::ReadyAsLearner => {}
         }
     }
     Ok(())
@@ -87,27 +87,20 @@ mod tests {
 
     #[test]
     fn a_lost_write_is_excused_only_if_all_founders_were_empty() {
-        let emptied = |number| (number, Sign::Emptied { by_rollout: false });
+        let emptied = |number| {
+            (
+                number,
+                Sign::Files {
+                    are_old: false,
+                    by_rollout: false,
+                },
+            )
+        };
         let (founds, lacks) = (
             (0, Sign::Founds("1".into())),
             (0, Sign::Lacks("key".into())),
         );
         assert!(rule(&[emptied(0), founds.clone(), lacks.clone()]).contains("lacks"));
         assert_eq!(rule(&[emptied(0), emptied(1), founds, lacks]), "");
-    }
-
-    #[test]
-    fn only_damaged_files_are_put_aside() {
-        let files = |are_damaged| {
-            (
-                0,
-                Sign::Files {
-                    are_damaged,
-                    are_old: true,
-                },
-            )
-        };
-        assert_eq!(rule(&[files(true), (0, Sign::PutsAside)]), "");
-        assert!(rule(&[files(false), (0, Sign::PutsAside)]).contains("whole"));
     }
 }

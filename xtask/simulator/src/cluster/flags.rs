@@ -17,10 +17,14 @@ const FLAGS: [&str; 4] = [
 const HEALING: [&str; 2] = ["--self-heal", "--unsafe-self-heal-interval=0"];
 
 pub(super) fn of_server(settings: &Settings, number: usize, machine: &Machine) -> Vec<String> {
-    let mut flags = member::flags(&format!("n{number}"), number);
+    // Some strangers have even the name of the member, as from a common template.
+    let name = match machine.is_stranger && number % 2 == 1 {
+        true => "tests".into(),
+        false => format!("n{number}"),
+    };
+    let mut flags = member::flags(&name, number);
     if machine.is_stranger {
-        // It has even the name of the member, as from a common template.
-        flags.push(format!("--initial-cluster={}", list(&[number])));
+        flags.push(format!("--initial-cluster={name}={}", url(number)));
         flags.push("--initial-cluster-token=stranger".into());
     } else {
         let initial = (machine.initial.iter()).map(|(number, url)| format!("n{number}={url}"));

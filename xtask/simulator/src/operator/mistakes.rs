@@ -1,9 +1,8 @@
 //! Operators' mistakes with the disks and addresses of members that heal. Any number of them overlap, at one machine too.
 
-use std::{sync::Arc, time::Duration};
+use std::time::Duration;
 
 use kvstore::pb::etcdserverpb::StatusRequest;
-use raft_node::disk::fault::FaultDisk;
 use tokio::time::{sleep, timeout};
 
 use super::{Operator, RETRY, loss::damage};
@@ -44,16 +43,13 @@ impl Operator {
 
     async fn at_one(&self, number: usize, harm: &Harm, time: Duration, backup: &[u8]) {
         let (cluster, empty) = (&self.cluster, || (empty_disks(), false));
-        let emptied = || Sign::Emptied { by_rollout: false };
-        let files = |are_damaged, are_old| Sign::Files {
-            are_damaged,
+        let files = |are_old| Sign::Files {
             are_old,
+            by_rollout: false,
         };
-        let copy = |(disks, is): &Files| (disks.each_ref().map(FaultDisk::kill), *is);
         match harm.fault {
             Fault::Damage(part) => {
-                let is_cut = part == Part::EndOfLog;
-                self.swap(number, files(true, is_cut), |(disks, _)| {
+                self.swap(number, files(part == Part::EndOfLog), |(disks, _)| {
                     // An earlier mistake may have taken the file.
                     let _ = damage(&disks, part, cluster.settings.log_disk);
                     (disks, true)
@@ -63,33 +59,34 @@ impl Operator {
             Fault::Rollback => {
                 let old = self.swap(number, None, |now| now).await;
                 sleep(time).await;
-                self.swap(number, files(old.1, true), |_| copy(&old)).await;
+                self.swap(number, files(true), |_| old).await;
             }
             Fault::LateVolume => {
-                // With two disks, one may be there. Then a file is missing.
-                let only = harm.disk.map(|late| late as usize);
-                let mix = |late: Disks, mut rest: Disks| match only {
-                    Some(at) => (rest[at] = late[at].clone(), (rest, true)).1,
-                    None => (late, false),
-                };
-                let sign = only.map_or_else(emptied, |_| files(true, false));
-                let (old, was_damaged) = self
-                    .swap(number, sign, |now| mix(empty_disks(), now.0))
+                // Of two disks, only one may be late.
+                let mix =
+                    |(late, is_damaged): Files, (mut rest, was_damaged): Files| match harm.disk {
+                        Some(only) => {
+                            rest[only as usize] = late[only as usize].clone();
+                            (rest, is_damaged || was_damaged)
+                        }
+                        None => (late, is_damaged),
+                    };
+                let old = self
+                    .swap(number, files(false), |now| mix(empty(), now))
                     .await;
                 sleep(time).await;
-                // One of two disks comes back as an old copy.
-                let is_damaged = was_damaged || only.is_some();
-                let sign = files(is_damaged, only.is_some());
-                self.swap(number, sign, |now| (mix(old, now.0).0, is_damaged))
-                    .await;
+                let _alone = self.machines[number].lock().await;
+                if harm.disk.is_none() && rand::random() && cluster.mount(number, &old.0) {
+                    self.note_files(number, old.1, Some(files(false)));
+                } else {
+                    self.swap_now(number, Some(files(false)), |now| mix(old, now))
+                        .await;
+                }
             }
             Fault::Restore => {
                 sleep(time).await;
                 match restore(backup, &cluster.restore_flags(number)).await {
-                    Ok(disks) => drop(
-                        self.swap(number, files(false, true), |_| (disks, false))
-                            .await,
-                    ),
+                    Ok(disks) => drop(self.swap(number, files(true), |_| (disks, false)).await),
                     Err(error) => cluster.journal.tell(error),
                 }
             }
@@ -102,7 +99,7 @@ impl Operator {
                 self.swap_now(number, Some(Sign::Stranger(false)), |_| own)
                     .await;
             }
-            _ => drop(self.swap(number, emptied(), |_| empty()).await),
+            _ => drop(self.swap(number, files(false), |_| empty()).await),
         }
     }
 
@@ -127,19 +124,24 @@ impl Operator {
         let cluster = &self.cluster;
         let swapping = async {
             let (old, now) = (cluster.copy_disks(number), cluster.copy_disks(number));
-            let was_damaged = cluster.journal.open().damaged.remove(&number);
+            let was_damaged = cluster.journal.open().damaged.contains(&number);
             let (disks, is_damaged) = new((now, was_damaged));
             cluster.swap_disks(number, disks, false);
             if let Some(Sign::Stranger(is)) = sign {
                 cluster.set_stranger(number, is);
             }
-            let mut pages = cluster.journal.open();
-            pages.damaged.extend(is_damaged.then_some(number));
-            sign.into_iter().for_each(|sign| pages.sign(number, sign));
+            self.note_files(number, is_damaged, sign);
             (old, was_damaged)
         };
         let down = Harm::new(Fault::Kill, vec![number]);
-        Arc::clone(cluster).suffer(&down, swapping).await
+        cluster.suffer(&down, swapping).await
+    }
+
+    fn note_files(&self, number: usize, are_damaged: bool, sign: Option<Sign>) {
+        let mut pages = self.cluster.journal.open();
+        pages.damaged.remove(&number);
+        pages.damaged.extend(are_damaged.then_some(number));
+        sign.into_iter().for_each(|sign| pages.sign(number, sign));
     }
 
     /// Gives each machine empty disks, as soon as the one before it says that it is ready.
@@ -149,7 +151,10 @@ impl Operator {
                 return;
             }
             self.tell(&Harm::new(Fault::Rollout, vec![number]), "");
-            let wiped = Sign::Emptied { by_rollout: true };
+            let wiped = Sign::Files {
+                are_old: false,
+                by_rollout: true,
+            };
             self.swap(number, wiped, |_| (empty_disks(), false)).await;
             if self.ready_role(client, number).await == Some(true) {
                 return self
