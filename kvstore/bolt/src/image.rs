@@ -64,11 +64,13 @@ impl Image {
                 self.starts.get_or_init(|| found)
             }
         };
-        read_or_zeros(file, at, buffer)?;
         let (page_size, end) = (file.page_size as u64, at + buffer.len() as u64);
         let offset = |start: &Start| start.number() * page_size;
-        // The last page that begins before the buffer may reach into it.
         let first = starts.partition_point(|start| offset(start) < at);
+        // The bytes before the first start are free, or the rest of a page that is read as a whole below.
+        if let Some(from) = starts.get(first).map(offset).filter(|from| *from < end) {
+            read_or_zeros(file, from, &mut buffer[(from - at) as usize..])?;
+        }
         let starts = starts[first.saturating_sub(1)..].iter();
         let mut checked = 0;
         for start in starts.take_while(|start| offset(start) < end) {
