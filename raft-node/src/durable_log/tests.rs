@@ -45,7 +45,9 @@ fn opening_a_log_in_use_changes_nothing() {
     let segment = Path::new("member/wal/0000000000000000-0000000000000000.wal");
     let whole = disk.content(segment).expect("a segment");
     let mut growing = whole.clone();
-    growing[1024..1040].copy_from_slice(&whole[..16]);
+    growing[1024..1048].copy_from_slice(&whole[..24]);
+    let tag = u64::from_le_bytes(whole[8..16].try_into().expect("a word"));
+    growing[1032..1040].copy_from_slice(&tag.wrapping_add(1024 << 16).to_le_bytes());
     disk.set_content(segment, &growing).expect("plant");
     let second = DurableLog::open(&options(&disk)).expect_err("locked");
     assert!(second.to_string().contains("is locked"), "{second}");

@@ -3,7 +3,8 @@
 //! A frame is an 8-byte little-endian length, a protobuf record {1 type, 2 crc, 3 data}, and zeros up to the next
 //! multiple of 8. With padding, the top byte of the length is `0x80 | padding`. The crc is the CRC-32C of the data of
 //! all records since the start of the log. Fields are written as in etcd up to 3.6, zeros included, so that equal
-//! logs have equal bytes. etcd: server/storage/wal/encoder.go, decoder.go, walpb/record.proto.
+//! entries have equal bytes. Our crc records begin with a field of our own, {4 tag}, which etcd skips (see `mark`).
+//! etcd: server/storage/wal/encoder.go, decoder.go, walpb/record.proto.
 
 use std::ops::Range;
 
@@ -14,8 +15,13 @@ use super::{Metadata, WalSnapshot};
 
 pub(crate) const LENGTH_BYTES: usize = 8;
 
-/// Size of a sync mark, or of any other crc record, with its frame.
-pub(crate) const MARK_BYTES: usize = 16;
+/// Size of a tag. Its field fills one word, so a torn write keeps all of it or nothing.
+pub(crate) const TAG_BYTES: usize = 6;
+/// Key and length of the field with the tag.
+const TAG_HEAD: [u8; 2] = [4 << 3 | 2, TAG_BYTES as u8];
+
+/// What tells a sync mark from the bytes of a value.
+pub(crate) type Tag = [u8; TAG_BYTES];
 
 /// Largest size of a frame without its record's data.
 pub(crate) const FRAME_OVERHEAD_BYTES: usize = LENGTH_BYTES + 2 + 6 + 11 + 7;
@@ -72,21 +78,31 @@ fn padding_of(record_len: u64) -> u64 {
 }
 
 /// Appends a record of the running crc. It is the first record of a segment, and elsewhere a sync mark.
-pub(crate) fn put_crc(out: &mut Vec<u8>, crc: u32) {
-    let head = Fields::new([RecordType::Crc as u64, u64::from(crc)]);
-    put_frame(out, head.bytes(), &[]);
+pub(crate) fn put_crc(out: &mut Vec<u8>, crc: u32, tag: Option<Tag>) {
+    let fields = Fields::new([RecordType::Crc as u64, u64::from(crc)]);
+    match tag {
+        Some(tag) => put_frame(out, &TAG_HEAD, &[&tag, fields.bytes()]),
+        None => put_frame(out, fields.bytes(), &[]),
+    }
 }
 
-/// Whether `frame` is exactly what [`put_crc`] writes for some crc.
-pub(crate) fn is_mark(frame: &[u8]) -> bool {
-    let Some([0x08, 0x04, 0x10, ..]) = frame.get(LENGTH_BYTES..) else {
+/// The tag with which a record begins.
+pub(crate) fn tag_of(record: &[u8]) -> Option<Tag> {
+    record.strip_prefix(&TAG_HEAD)?.first_chunk().copied()
+}
+
+/// Whether `bytes` begin with exactly what [`put_crc`] writes for some crc and tag.
+pub(crate) fn begins_with_crc(bytes: &[u8]) -> bool {
+    let tag = bytes.get(LENGTH_BYTES..).and_then(tag_of);
+    let at = LENGTH_BYTES + tag.map_or(0, |tag| TAG_HEAD.len() + tag.len());
+    let Some([0x08, 0x04, 0x10, ..]) = bytes.get(at..) else {
         return false;
     };
-    let crc = varint(frame, &mut (LENGTH_BYTES + 3)).and_then(|crc| u32::try_from(crc).ok());
+    let crc = varint(bytes, &mut (at + 3)).and_then(|crc| u32::try_from(crc).ok());
     crc.is_some_and(|crc| {
-        let mut mark = Vec::with_capacity(MARK_BYTES);
-        put_crc(&mut mark, crc);
-        mark == frame
+        let mut frame = Vec::new();
+        put_crc(&mut frame, crc, tag);
+        bytes.starts_with(&frame)
     })
 }
 
@@ -248,6 +264,9 @@ pub(crate) enum Unclear {
 /// A damaged length field of the frame does not match this value.
 pub(crate) fn record_len(bytes: &[u8]) -> Result<u64, Unclear> {
     let mut at = 0;
+    if bytes.first() == TAG_HEAD.first() {
+        at = TAG_HEAD.len() + TAG_BYTES;
+    }
     let kind = field(bytes, &mut at, 0x08)?;
     let kind = RecordType::from_number(kind).ok_or(Unclear::Bad)?;
     field(bytes, &mut at, 0x10)?;
@@ -256,6 +275,15 @@ pub(crate) fn record_len(bytes: &[u8]) -> Result<u64, Unclear> {
         _ => field(bytes, &mut at, 0x1a)?,
     };
     (at as u64).checked_add(data).ok_or(Unclear::Bad)
+}
+
+/// The size of the frame with which `bytes` begin, if its length field and the first bytes of its record agree.
+pub(crate) fn frame_len(bytes: &[u8]) -> Option<u64> {
+    let (length, rest) = bytes.split_first_chunk()?;
+    let Length::Frame { record, padding } = decode_length(*length) else {
+        return None;
+    };
+    (record_len(rest) == Ok(record)).then_some(LENGTH_BYTES as u64 + record + padding)
 }
 
 /// The number in the field at `at`, which must have this key.
@@ -364,15 +392,6 @@ mod tests {
                 prop_assert!(record.data.end <= bytes.len());
             }
             let _ = record_len(&bytes);
-        }
-
-        #[test]
-        fn a_mark_is_recognised_and_no_other_record_is(crc: u32, shift in 0..32u32) {
-            let (mut mark, mut other) = (Vec::new(), Vec::new());
-            put_crc(&mut mark, crc >> shift);
-            prop_assert!(mark.len() == MARK_BYTES && is_mark(&mark));
-            put_state(&mut other, &mut (crc >> shift), &HardState::default());
-            prop_assert!(!is_mark(&other[..MARK_BYTES]));
         }
 
         #[test]

@@ -19,6 +19,7 @@ use crate::disk::DiskError;
 
 pub mod disk;
 mod frame;
+mod mark;
 mod metrics;
 mod open;
 mod prepare;

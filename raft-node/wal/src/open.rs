@@ -12,6 +12,7 @@ use transport_core::raftpb::HardState;
 
 use super::{
     Metadata, Replay, Wal, WalError, WalOptions, WalSnapshot, frame,
+    mark::Marks,
     prepare::Spare,
     repair::{Unrepaired, remove_temporaries, sync_path},
     replay::{self, LogView},
@@ -46,8 +47,8 @@ impl Wal {
         let mut segment = Segment { name, path, file };
         segment.lock()?;
         let raw = frame::encode_metadata(&metadata);
-        let (mut head, mut crc) = (Vec::new(), 0);
-        frame::put_crc(&mut head, 0);
+        let (mut head, mut crc, marks) = (Vec::new(), 0, Marks::random());
+        marks.put(&mut head, 0, 0);
         frame::put_metadata(&mut head, &mut crc, &raw);
         frame::put_snapshot(&mut head, &mut crc, &WalSnapshot::default());
         let Segment { path, file, .. } = &segment;
@@ -62,6 +63,7 @@ impl Wal {
             hard_state: HardState::default(),
             last_index: 0,
             crc,
+            marks,
             offset: head.len() as u64,
             released: Vec::new(),
             unrepaired: None,
@@ -108,6 +110,7 @@ impl Wal {
             hard_state: log.hard_state,
             last_index: log.last_index(),
             crc: tail.crc,
+            marks: tail.marks,
             offset: tail.offset,
             released: released.iter().map(|n| dir.join(n.to_string())).collect(),
             unrepaired: Some(Unrepaired {

@@ -1,8 +1,7 @@
 //! What lies behind the valid records of the last segment: the remains of a torn write, or records behind a hole.
 //!
 //! A power loss may keep any sectors of the writes since the last sync, so intact records behind a gap prove nothing.
-//! A sync mark does: the first write after a sync begins with one. It is a crc record, which every etcd accepts
-//! anywhere in a segment. Go etcd writes none; in its logs only the state machine can show a hole.
+//! A sync mark does (see `mark`). Go etcd writes none; in its logs only the state machine can show a hole.
 //!
 //! Invariant: everything before a sync mark was durable before the mark was written.
 
@@ -10,6 +9,7 @@ use std::{ops::Range, path::PathBuf};
 
 use super::{
     WalError, frame,
+    mark::{MARK_BYTES, Marks},
     segment::{SECTOR_BYTES, Segment},
 };
 use crate::disk::{
@@ -20,18 +20,23 @@ use crate::disk::{
 ///
 /// # Errors
 /// `Corrupt` if there is a sync mark: the missing records were durable, and may have been acknowledged.
-pub(super) fn measure(segment: &Segment, offset: u64) -> Result<u64, WalError> {
+pub(super) fn measure(segment: &Segment, marks: Marks, offset: u64) -> Result<u64, WalError> {
     // The chunks overlap, so that one of them contains each mark completely.
-    let mut chunk = vec![0; ZERO_STEP_BYTES + frame::MARK_BYTES];
+    let mut chunk = vec![0; ZERO_STEP_BYTES + MARK_BYTES];
     let zeros = chunk.clone();
-    let (mut at, mut end) = (offset, offset);
+    let (mut at, mut end, mut from) = (offset, offset, offset);
     loop {
         let read = read_full(&*segment.file, &mut chunk, at).during("read", &segment.path)?;
         let bytes = &chunk[..read];
+        if at == offset {
+            // If the head of the torn frame is intact, its value need not be searched.
+            from += frame::frame_len(bytes).unwrap_or(0);
+        }
         if bytes != &zeros[..read] {
-            let mut frames = bytes.windows(frame::MARK_BYTES).step_by(8);
-            if let Some(words) = frames.position(frame::is_mark) {
-                let mark = at + 8 * words as u64;
+            let mut places = (from.max(at)..at + read as u64).step_by(8);
+            // A place lies within the chunk, so the difference fits.
+            let is_mark = |place: &u64| marks.is_at(&bytes[(place - at) as usize..], *place);
+            if let Some(mark) = places.find(is_mark) {
                 return Err(WalError::Corrupt {
                     file: segment.path.clone(),
                     offset,

@@ -15,6 +15,7 @@ use transport_core::{
 use super::{
     Metadata, Repair, WalError, WalSnapshot,
     frame::RecordType,
+    mark::Marks,
     remains,
     segment::{self, Segment, SegmentReader, Step},
 };
@@ -102,6 +103,7 @@ fn read(disk: &dyn Disk, dir: &Path, start: Option<WalSnapshot>) -> Result<LogVi
 #[derive(Debug)]
 pub(crate) struct Tail {
     pub(crate) crc: u32,
+    pub(crate) marks: Marks,
     /// Position of the last sync mark; 0 if there is none.
     pub(crate) synced: u64,
     /// End of the valid records.
@@ -154,7 +156,7 @@ fn scan_segment(
                 };
                 // The head of the next segment shows whether an earlier one is complete.
                 let end = match last {
-                    true => remains::measure(segment, offset)?,
+                    true => remains::measure(segment, reader.marks, offset)?,
                     false => offset,
                 };
                 let torn = torn.or((end > offset).then_some("a frame was never written"));
@@ -165,6 +167,7 @@ fn scan_segment(
                 });
                 return Ok(Tail {
                     crc: reader.crc,
+                    marks: reader.marks,
                     synced,
                     offset,
                     end,

@@ -19,6 +19,7 @@ use transport_core::raftpb::{Entry, EntryType, HardState};
 use super::{
     Metadata, WalError, WalSnapshot,
     frame::{self, LENGTH_BYTES, Length, RecordType},
+    mark::Marks,
     replay::{decode_entry, decode_metadata, decode_snapshot, decode_state, follows},
     segment::{self, SegmentName},
 };
@@ -88,11 +89,13 @@ pub fn read(
     progress: &mut dyn FnMut(u64),
 ) -> Result<LogRemains, WalError> {
     let mut reader = Reader::default();
-    for name in segment::list(disk, dir)? {
+    let names = segment::list(disk, dir)?;
+    for name in &names {
         let path = dir.join(name.to_string());
         let file = disk.open(&path, Access::Read).during("open", &path)?;
         let size = file.size().during("measure", &path)?;
-        reader.segment(name, &path, &content(&*file, size as usize));
+        let bytes = content(&*file, size as usize);
+        reader.segment(*name, &path, &bytes, names.last() == Some(name));
         progress(size);
     }
     Ok(reader.finish(dir))
@@ -143,6 +146,8 @@ struct Run {
     /// The crc before the first record, and after the last.
     crcs: (u32, u32),
     records: Vec<(RecordType, Bytes)>,
+    /// Whether it may be bytes of a value: its segment has tagged marks, and none lies in it or just before it.
+    lacks_mark: bool,
 }
 
 /// The first and the last run of a segment, and the end of its data. Runs between them are left out: they may be bytes
@@ -154,6 +159,7 @@ fn runs(bytes: &Bytes) -> (Vec<Run>, usize) {
     let end = (bytes[..end].iter().rposition(|byte| *byte != 0)).map_or(0, |last| last + 1);
     let mut runs: Vec<Run> = Vec::new();
     let (mut at, mut before) = (0, None);
+    let (mut marks, mut follows_mark) = (Marks::default(), false);
     while at < end {
         let Some((kind, crc, data, next)) = frame_at(bytes, at) else {
             (at, before) = (at + LENGTH_BYTES, None);
@@ -162,12 +168,18 @@ fn runs(bytes: &Bytes) -> (Vec<Run>, usize) {
         if at == 0 && kind == RecordType::Crc {
             before = Some(crc);
         }
+        let is_first_run = runs.first().map_or(0, |run| run.place.end) == at;
+        if kind == RecordType::Crc && is_first_run {
+            marks.note(at as u64, frame::tag_of(&bytes[at + LENGTH_BYTES..]));
+        }
+        let is_mark = marks.is_at(&bytes[at..], at as u64);
         let follows = |before: &u32| crc32c::crc32c_append(*before, &data) == crc;
         if let Some(before) = before.filter(follows) {
             match runs.last_mut().filter(|run| run.place.end == at) {
                 Some(run) => {
                     (run.place.end, run.crcs.1) = (next, crc);
                     run.records.push((kind, data));
+                    run.lacks_mark &= !is_mark;
                 }
                 None => {
                     runs.retain(|run| run.place.start == 0);
@@ -175,11 +187,12 @@ fn runs(bytes: &Bytes) -> (Vec<Run>, usize) {
                         place: at..next,
                         crcs: (before, crc),
                         records: vec![(kind, data)],
+                        lacks_mark: marks.are_tagged() && !is_mark && !follows_mark,
                     });
                 }
             }
         }
-        (at, before) = (next, Some(crc));
+        (at, before, follows_mark) = (next, Some(crc), is_mark);
     }
     (runs, end)
 }
@@ -213,9 +226,11 @@ struct Reader {
 }
 
 impl Reader {
-    fn segment(&mut self, name: SegmentName, path: &Path, bytes: &Bytes) {
+    fn segment(&mut self, name: SegmentName, path: &Path, bytes: &Bytes, is_last: bool) {
         self.log.segments += 1;
-        let (runs, end) = runs(bytes);
+        let (mut runs, end) = runs(bytes);
+        // Only the last segment may end in a torn write, and so within a value.
+        runs.retain(|run| !(is_last && run.lacks_mark));
         let before = self.before.replace((name.seq, None));
         let mut flaws = Vec::new();
         let owner = owner_in(&runs);

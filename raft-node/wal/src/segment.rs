@@ -22,6 +22,7 @@ use bytes::{Bytes, BytesMut};
 use super::{
     WalError,
     frame::{self, LENGTH_BYTES, Length, RecordType, Unclear},
+    mark::Marks,
 };
 use crate::disk::{Access, Disk, DiskError, DiskFile, During, read_full};
 
@@ -171,6 +172,8 @@ pub(crate) struct SegmentReader<'a> {
     last: bool,
     /// Running crc. The caller sets it after a crc record.
     pub(crate) crc: u32,
+    /// What the records so far say about sync marks.
+    pub(crate) marks: Marks,
     window: BytesMut,
     offset: u64,
 }
@@ -183,6 +186,7 @@ impl<'a> SegmentReader<'a> {
             size: segment.file.size().during("measure", &segment.path)?,
             last,
             crc,
+            marks: Marks::default(),
             window: BytesMut::new(),
             offset: 0,
         })
@@ -229,8 +233,9 @@ impl<'a> SegmentReader<'a> {
             return self.damaged(record, padding);
         };
         let crc = parsed.crc;
-        if kind != RecordType::Crc {
-            self.crc = crc;
+        match kind {
+            RecordType::Crc => self.marks.note(self.offset, frame::tag_of(body)),
+            _ => self.crc = crc,
         }
         let frame = self.window.split_to(frame_len).freeze();
         let offset = self.offset;

@@ -19,6 +19,7 @@ use transport_core::raftpb::{Entry, HardState};
 use super::{
     Prepare, WARNING_INTERVAL, WalError, WalOptions, WalSnapshot,
     frame::{self, ENTRY_OVERHEAD_BYTES, FRAME_OVERHEAD_BYTES},
+    mark::Marks,
     prepare::Preparer,
     repair::Unrepaired,
     replay,
@@ -83,6 +84,10 @@ pub struct Wal {
     unsynced: bool,
     /// Whether the next write begins with a sync mark.
     is_mark_due: bool,
+    /// The marks of the last segment.
+    marks: Marks,
+    /// Whether the next write begins a segment, because a value could pass for a mark in this one.
+    is_cut_due: bool,
     failed: bool,
     buffer: Vec<u8>,
     preparer: Preparer,
@@ -97,6 +102,7 @@ pub(super) struct Position {
     pub(super) hard_state: HardState,
     pub(super) last_index: u64,
     pub(super) crc: u32,
+    pub(super) marks: Marks,
     pub(super) offset: u64,
     pub(super) released: Vec<PathBuf>,
     pub(super) unrepaired: Option<Unrepaired>,
@@ -141,6 +147,8 @@ impl Wal {
             unrepaired: position.unrepaired,
             unsynced: false,
             is_mark_due: false,
+            marks: position.marks,
+            is_cut_due: !position.marks.are_tagged(),
             failed: false,
             buffer: Vec::new(),
             preparer,
@@ -319,7 +327,7 @@ impl Wal {
         let mut buffer = mem::take(&mut self.buffer);
         let mut crc = self.crc;
         if mem::take(&mut self.is_mark_due) {
-            frame::put_crc(&mut buffer, crc);
+            self.marks.put(&mut buffer, crc, self.offset);
         }
         encode(&mut buffer, &mut crc);
         let tail = self.tail()?;

@@ -2,7 +2,10 @@
 //!
 //! Invariant: records are written only into reserved space, so a full disk never interrupts a write.
 
-use std::time::{Duration, Instant};
+use std::{
+    mem,
+    time::{Duration, Instant},
+};
 
 use transport_core::raftpb::HardState;
 
@@ -11,6 +14,7 @@ use crate::{
     WalError,
     disk::{During, is_full, zero_fill},
     frame,
+    mark::{MARK_BYTES, Marks},
     prepare::Tidy,
     segment::{Segment, SegmentName},
 };
@@ -128,7 +132,13 @@ impl Wal {
     /// Starts a new segment if `bytes` more do not fit into the reserved space.
     pub(super) fn ensure_space(&mut self, bytes: usize) -> Result<(), WalError> {
         self.repair()?;
-        let bytes = (bytes + frame::MARK_BYTES) as u64;
+        if mem::take(&mut self.is_cut_due) {
+            // On a full disk the old segment stays in use, with its kind of marks.
+            let cut = self.cut();
+            self.failed |= cut.is_err();
+            cut?;
+        }
+        let bytes = (bytes + MARK_BYTES) as u64;
         if self.offset.saturating_add(bytes) <= self.capacity {
             return Ok(());
         }
@@ -139,7 +149,7 @@ impl Wal {
 
     fn make_space(&mut self, bytes: u64) -> Result<(), WalError> {
         let mut head = Vec::new();
-        self.put_head(&mut head);
+        self.put_head(&mut head, self.marks);
         let is_used = self.offset > head.len() as u64;
         if is_used && !self.cut()? && !(self.begin_shortage() && self.cut()?) {
             // Small entries must still get through: they may be those that free space.
@@ -170,9 +180,9 @@ impl Wal {
     }
 
     /// Writes the head of the next segment: crc, metadata, hard state. Returns the crc after it.
-    fn put_head(&self, head: &mut Vec<u8>) -> u32 {
+    fn put_head(&self, head: &mut Vec<u8>, marks: Marks) -> u32 {
         let mut crc = self.crc;
-        frame::put_crc(head, crc);
+        marks.put(head, crc, 0);
         frame::put_metadata(head, &mut crc, &self.metadata);
         if self.hard_state != HardState::default() {
             frame::put_state(head, &mut crc, &self.hard_state);
@@ -206,8 +216,8 @@ impl Wal {
             file: file.clone(),
         };
         next.lock()?;
-        let mut head = Vec::new();
-        let crc = self.put_head(&mut head);
+        let (mut head, marks) = (Vec::new(), Marks::random());
+        let crc = self.put_head(&mut head, marks);
         file.write_at(&head, 0).during("write", &temporary)?;
         self.sync_file(&*file, &temporary)?;
         self.disk
@@ -225,7 +235,7 @@ impl Wal {
         self.segments.push_back(next);
         (self.capacity, self.filled) = (spare.size, spare.filled);
         (self.offset, self.late_bytes) = (head.len() as u64, 0);
-        self.crc = crc;
+        (self.crc, self.marks) = (crc, marks);
         if spare.size < size {
             self.begin_shortage();
         }

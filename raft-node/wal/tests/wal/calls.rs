@@ -485,6 +485,6 @@ fn writes_and_syncs_are_measured_under_etcds_names() {
     assert_eq!(count("etcd_disk_wal_write_duration_seconds").0, 3);
     assert_eq!(count("etcd_disk_wal_fsync_duration_seconds").0, 1);
     // With one sync mark.
-    let bytes = 16.0 + 3.0 * 128.0;
+    let bytes = 24.0 + 3.0 * 128.0;
     assert_eq!(count("etcd_disk_wal_write_bytes_total"), (3, bytes));
 }

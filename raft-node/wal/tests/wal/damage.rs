@@ -36,7 +36,7 @@ fn sample() -> Sample {
         end.next_multiple_of(8)
     };
     // After the sync mark.
-    let begin = used(&disk) + 16;
+    let begin = used(&disk) + 24;
     wal.append(None, &entries[19..]).expect("append");
     let end = used(&disk);
     wal.close().expect("close");

@@ -4,6 +4,7 @@ mod calls;
 mod crash;
 mod damage;
 mod go;
+mod marks;
 mod model;
 mod salvage;
 mod snap;

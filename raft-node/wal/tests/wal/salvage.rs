@@ -38,6 +38,7 @@ fn entries_before_and_after_a_hole_are_found() {
         for (index, data) in (1..).zip(["one", "two", "three"]) {
             wal.append(Some(&state(2, 1, index)), &[entry(2, index, data)])
                 .unwrap();
+            wal.sync().unwrap();
         }
         wal.append(None, &[entry(2, 4, "four")]).unwrap();
     };
@@ -60,6 +61,8 @@ fn a_commit_after_a_hole_does_not_count_for_an_entry_before_it() {
         .unwrap();
         wal.append(Some(&state(3, 2, 2)), &[entry(3, 2, "winner")])
             .unwrap();
+        wal.sync().unwrap();
+        wal.append(Some(&state(3, 2, 2)), &[]).unwrap();
     };
     assert_eq!(committed(&read(write, &[])), [(2, 1), (3, 2)]);
     let log = read(write, &["winner"]);
