@@ -26,6 +26,7 @@ use crate::{
         Answer, Deferred, KeyInterval, KeyValueHash, Revision,
         deferred::Reads,
         hash::{hash_backend, hash_kv},
+        keyspace::Keyspace,
         range::{limit, range},
         txn::{self, txn_read_only},
         view::ReadView,
@@ -442,6 +443,10 @@ impl Reader {
     pub fn defragmentation_obstacle(&self) -> Option<Obstacle> {
         let published = self.shared.load();
         *published.backlog.obstacles.of_defragmentation.lock()
+    }
+
+    pub(crate) fn keyspace(&self) -> Arc<Keyspace> {
+        self.shared.load().state.keyspace.clone()
     }
 
     /// A view of the backend's last commit.

@@ -1,9 +1,10 @@
 //! Examines the states of a database file that may be damaged, for `etcdutl repair`.
 //!
-//! [`survey`] says what is wrong with each state. [`Rebuilt`] continues one with entries of the log, and saves it.
+//! [`survey`] says what is wrong with each state. [`Rebuilt`] checks one against the log, continues it, and saves it.
 //!
 //! Invariant: the file is only read. A state without a [`Flaw`] passes every check of a start.
 
+mod audit;
 mod rebuild;
 
 use std::{collections::BTreeMap, fmt};
@@ -11,7 +12,10 @@ use std::{collections::BTreeMap, fmt};
 use bytes::Bytes;
 use transport_core::raftpb::Entry;
 
-pub use self::rebuild::Rebuilt;
+pub use self::{
+    audit::{Audit, Mismatch},
+    rebuild::Rebuilt,
+};
 use crate::{
     apply::{Decoded, check_rows, decode},
     backend::{Backend, Batch, Bucket, View, memory::MemoryBackend},

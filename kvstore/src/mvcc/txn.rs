@@ -141,6 +141,25 @@ impl Path {
         Ok(path)
     }
 
+    /// The operations on this path in order, with those of a nested transaction in its place.
+    pub(crate) fn operations<'r>(&self, request: &'r TxnRequest) -> Vec<&'r Request> {
+        let (mut nested, mut all) = (self.nested.iter(), Vec::new());
+        for op in self.branch(request).iter().flat_map(|op| &op.request) {
+            match op {
+                Request::RequestTxn(txn) => {
+                    all.extend(
+                        nested
+                            .next()
+                            .into_iter()
+                            .flat_map(|path| path.operations(txn)),
+                    );
+                }
+                _ => all.push(op),
+            }
+        }
+        all
+    }
+
     fn branch<'r>(&self, request: &'r TxnRequest) -> &'r [RequestOp] {
         if self.succeeded {
             &request.success

@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, fs, path::Path, sync::Arc};
 use sha2::{Digest, Sha256};
 use transport_core::{MemberId, raftpb::Entry};
 
-use super::{Flaw, Survey, key_row, revisions_in};
+use super::{Audit, Flaw, Mismatch, Survey, audit::audit, key_row, revisions_in};
 use crate::{
     backend::{Backend, BackendError, Batch, Bucket, WHOLE, bolt::BoltBackend},
     bolt::{
@@ -75,6 +75,11 @@ impl Rebuilt {
     pub fn apply(&mut self, entries: &[Entry]) -> Result<(), OpenError> {
         self.store.apply_alone(MemberId(0), entries)?;
         Ok(())
+    }
+
+    /// Checks the state against entries of the log. They must have no gap, and may go on after the last one applied.
+    pub fn audit(&self, entries: &[&Entry]) -> Result<Audit, Mismatch> {
+        audit(&self.store.reader(), self.applied().0, entries)
     }
 
     /// Index and term of the last entry applied.

@@ -2,6 +2,7 @@
 
 mod directory;
 mod doubts;
+mod lost_writes;
 
 use std::{
     collections::BTreeMap,
@@ -53,6 +54,10 @@ fn written(seed: u64) -> (Files, Model) {
     let mut files = files(dir.path());
     files.retain(|path, _| path.extension().is_none_or(|ending| ending != "tmp"));
     (files, model)
+}
+
+fn seeds() -> std::ops::Range<u64> {
+    0..env::var("REPAIR_SEEDS").map_or(8, |seeds| seeds.parse().unwrap())
 }
 
 fn all_keys() -> RangeRequest {
@@ -120,7 +125,7 @@ fn whole_up_to(source: &Files, model: &Model, case: &str) -> Option<i64> {
 }
 
 /// Does one random damage, and describes it.
-fn damage(files: &mut Files, random: &mut SmallRng) -> String {
+fn damage(files: &mut Files, model: &Model, random: &mut SmallRng) -> String {
     let place = random.random_range(0..2 * files.len());
     let path = files.keys().nth(place).map_or(DB.into(), Clone::clone);
     let Some(bytes) = files.get_mut(&path) else {
@@ -132,8 +137,26 @@ fn damage(files: &mut Files, random: &mut SmallRng) -> String {
         _ => random.random_range(0..used),
     });
     let (page, other) = (a / PAGE * PAGE, b / PAGE * PAGE);
-    let kind = ["cut", "zeroed", "exchanged", "flipped", "removed"][random.random_range(0..5)];
+    let kinds = [
+        "cut",
+        "zeroed",
+        "exchanged",
+        "flipped",
+        "removed",
+        "reverted",
+    ];
+    let kind = kinds[random.random_range(0..if path == Path::new(DB) { 6 } else { 5 })];
     match kind {
+        // The disk has lost some of the writes since an earlier commit.
+        "reverted" => {
+            let old = &model.images[model.images.len() - 2 - b % 6];
+            let share = [0.05, 0.3, 0.9][a % 3];
+            for (page, old) in bytes.chunks_exact_mut(PAGE).zip(old.chunks_exact(PAGE)) {
+                if random.random_bool(share) {
+                    page.copy_from_slice(old);
+                }
+            }
+        }
         "cut" => bytes.truncate(if b % 2 == 0 { a } else { page }),
         "zeroed" => bytes
             .iter_mut()
@@ -151,9 +174,8 @@ fn damage(files: &mut Files, random: &mut SmallRng) -> String {
 
 #[test]
 fn the_output_is_the_model_at_the_revision_that_the_report_names() {
-    let seeds = env::var("REPAIR_SEEDS").map_or(8, |seeds| seeds.parse().unwrap());
     let (mut cases, mut saved, mut complete) = (0, 0, 0);
-    for seed in 0..seeds {
+    for seed in seeds() {
         let (sound, model) = written(seed);
         let case = format!("seed {seed}");
         assert_eq!(
@@ -164,7 +186,9 @@ fn the_output_is_the_model_at_the_revision_that_the_report_names() {
         let random = &mut SmallRng::seed_from_u64(seed);
         for count in [1, 1, 1, 2, 2, 4] {
             let mut files = sound.clone();
-            let damages: Vec<_> = (0..count).map(|_| damage(&mut files, random)).collect();
+            let damages: Vec<_> = (0..count)
+                .map(|_| damage(&mut files, &model, random))
+                .collect();
             let revision = whole_up_to(&files, &model, &format!("{case}: {damages:?}"));
             cases += 1;
             saved += usize::from(revision.is_some());
@@ -204,8 +228,9 @@ fn each_source_is_used_when_the_others_are_gone() {
     }
     let mut files = sound.clone();
     files.retain(|path, _| path == Path::new(DB));
-    let revision = whole_up_to(&files, &model, "no log").unwrap();
-    assert!((2..model.committed).contains(&revision));
+    assert_eq!(whole_up_to(&files, &model, "no log"), None);
+    let ((revision, ..), keys) = repair(&files, &["--salvage"]).1.unwrap();
+    assert!((2..model.committed).contains(&revision) && keys == model.history[revision as usize]);
     for (seed, is_saved) in [(0, true), (2, false), (3, true)] {
         let (mut files, model) = written(seed);
         files.remove(Path::new(DB));
@@ -261,7 +286,7 @@ fn a_lost_last_page_of_a_long_value_is_not_taken_for_data() {
 }
 
 #[test]
-fn a_second_state_shows_a_changed_value_in_pages_without_checksums() {
+fn the_log_shows_a_changed_value_in_pages_without_checksums() {
     let (mut files, model) = written(0);
     let db = files.get_mut(Path::new(DB)).unwrap();
     // As Go's server writes them, but with another last letter in each word.
@@ -279,11 +304,7 @@ fn a_second_state_shows_a_changed_value_in_pages_without_checksums() {
         }
     }
     let (report, output) = repair(&files, &[]);
-    assert!(
-        output.is_none() && report.contains("leads to other data"),
-        "{report}"
-    );
-    let (report, output) = repair(&files, &["--salvage"]);
+    assert!(report.contains("are not the result of entry"), "{report}");
     assert!(
         output.unwrap().1 == *model.history.last().unwrap(),
         "{report}"

@@ -1,12 +1,14 @@
 //! `etcdutl repair`: says what is damaged in a stopped member's directory, and saves the best state as a snapshot file.
 //!
-//! `evidence` reads the files, `choice` builds a state from them, and `report` has the words.
+//! `evidence` reads the files, `proof` checks each state against the log, `choice` builds the best one, and `report` has
+//! the words.
 //!
 //! Invariant: no file of the member changes. Without `--salvage` and `--uncommitted`, the output is a state that the member has had or would
 //! have reached.
 
 mod choice;
 mod evidence;
+mod proof;
 mod report;
 
 use std::{

@@ -147,6 +147,7 @@ const SCENARIOS: &[Scenario] = &[
     scenario("auth", "users in a mixed cluster", MIXED, users::users),
     scenario("backup", "backups", &[COMPARED], backup::backup),
     scenario("repair", "damaged directories", MIXED, repair::repair),
+    scenario("repair", "lost writes", MIXED, repair::lost_writes),
     scenario(
         "corruption",
         "a member with other data",

@@ -20,7 +20,7 @@ use kvstore::{
 };
 use raft_node::{
     bootstrap::bootstrap_entries,
-    disk::RealDisk,
+    disk::{RealDisk, Unsynced},
     snap::Snapshotter,
     wal::{Metadata, Prepare, Wal, WalOptions},
 };
@@ -47,6 +47,8 @@ pub(super) struct Model {
     pub committed: i64,
     /// Each revision with each lease (0 for none) and number of roles that it has had.
     pub beside: BTreeSet<Beside>,
+    /// The database file after each commit.
+    pub images: Vec<Vec<u8>>,
     roles: usize,
     lease: i64,
     compacted: i64,
@@ -168,7 +170,7 @@ pub(super) fn write(dir: &Path, seed: u64) -> Model {
         cluster_id: ClusterId(7),
     };
     let mut wal = Wal::create(
-        Arc::new(RealDisk),
+        Arc::new(Unsynced(RealDisk)),
         &dir.join("member/wal"),
         metadata,
         options,
@@ -195,6 +197,7 @@ pub(super) fn write(dir: &Path, seed: u64) -> Model {
         history: vec![Keys::new(); 2],
         committed: 0,
         beside: [(1, 0, 0)].into(),
+        images: Vec::new(),
         roles: 0,
         lease: 0,
         compacted: 0,
@@ -214,18 +217,21 @@ pub(super) fn write(dir: &Path, seed: u64) -> Model {
             let next = [entry(state.term, state.commit + 1, &model.request(random))];
             wal.append(Some(&state), &next).unwrap();
             state.commit += 1;
+            wal.sync().unwrap();
             unapplied.extend(next);
         }
         wal.append(Some(&state), &[]).unwrap();
         if round == 7 {
             break;
         }
-        store
-            .apply_alone(OWN, &std::mem::take(&mut unapplied))
-            .unwrap();
-        eventually("compacted", || {
-            store.reader().finished_compaction() == store.reader().compact_revision()
-        });
+        for step in std::mem::take(&mut unapplied).chunks(3) {
+            store.apply_alone(OWN, step).unwrap();
+            eventually("compacted", || {
+                store.reader().finished_compaction() == store.reader().compact_revision()
+            });
+            store.flush().unwrap();
+            model.images.push(fs::read(snap_dir.join("db")).unwrap());
+        }
         if round % 2 == 1 {
             let snapshot = store.snapshot().unwrap();
             snapshots.save(&snapshot).unwrap();

@@ -59,23 +59,26 @@ fn a_changed_role_index_or_bucket_is_not_called_whole() {
         "{:?}",
         expected.0
     );
-    for (text, offset, bits, words) in [
-        ("role1", 0, 0x20, "leads to other data: roles"),
-        (
-            "consistent_index",
-            16 + 5,
-            1,
-            "leads to other data: the revision",
-        ),
-    ] {
-        let files = unchecked(&sound, |leaf| flip(leaf, text, offset, bits));
-        let (report, output) = repair(&files, &[]);
-        assert!(output.is_none() && report.contains(words), "{report}");
-        let (report, output) = repair(&files, &["--salvage"]);
-        assert!(
-            output.unwrap() == expected && report.contains("Two states disagree"),
-            "{report}"
-        );
+    let files = unchecked(&sound, |leaf| flip(leaf, "role1", 0, 0x20));
+    let (report, output) = repair(&files, &["--salvage"]);
+    assert!(output.unwrap() == expected, "{report}");
+    let (report, output) = repair(&files, &[]);
+    assert!(
+        output.is_none() && report.contains("leads to other data: roles"),
+        "{report}"
+    );
+    // The index is beyond the log, or at another entry.
+    for (offset, bits, words) in [(5, 1, "which the log lacks"), (7, 8, "of the log")] {
+        let files = unchecked(&sound, |leaf| {
+            flip(leaf, "consistent_index", 16 + offset, bits)
+        });
+        for flags in [&[][..], &["--salvage"]] {
+            let (report, output) = repair(&files, flags);
+            assert!(
+                output.unwrap() == expected && report.contains(words),
+                "{report}"
+            );
+        }
     }
     let (report, output) = repair(&unchecked(&sound, |leaf| flip(leaf, "lease", 4, 1)), &[]);
     assert!(

@@ -1,6 +1,6 @@
 //! Chooses the state that reaches furthest, and checks it against a second way to the same entry.
 //!
-//! A disk that loses a write leaves an old page, whose checksum is right. Only the second way shows that.
+//! The second way repeats the entries, so it also shows differences that the check against the log leaves open.
 
 use std::{cmp::Reverse, path::Path};
 
@@ -56,7 +56,8 @@ pub(super) struct Choice<'e> {
 }
 
 impl<'e> Choice<'e> {
-    /// The best whole state. With `salvage`, a damaged one if that is newer. `None` if there is none with any content.
+    /// The best whole state; `None` if there is none with any content. A doubtful state with more revisions comes before it,
+    /// because it may well be right. With `salvage`, so does a damaged one that is newer.
     pub(super) fn best(&self) -> Result<Option<Built<'e>>, OpenError> {
         let mut ranked: Vec<(u64, &Base)> = (self.evidence.bases.iter())
             .map(|base| (self.evidence.reach(base), base))
@@ -88,10 +89,14 @@ impl<'e> Choice<'e> {
         }
         // A state whose place in the log is lost has reach 0, and may yet be the newest.
         let reach = best.as_ref().map(|best| self.evidence.reach(best.base));
-        damaged.retain(|(its, _)| self.salvage && (*its == 0 || reach < Some(*its)));
+        let revision = best.as_ref().map(Built::revision);
+        damaged.retain(|(its, base)| {
+            (base.has_sound_pages() && base.revision() > revision.unwrap_or(1))
+                || (self.salvage && (*its == 0 || reach < Some(*its)))
+        });
         let is_newer = |salvaged: &Built<'_>| {
-            salvaged.base.index() > 0
-                || salvaged.revision() > best.as_ref().map_or(1, Built::revision)
+            let has_index = !salvaged.base.has_sound_pages() || revision.is_none();
+            (has_index && salvaged.base.index() > 0) || salvaged.revision() > revision.unwrap_or(1)
         };
         let Some(mut best) = first_of(&damaged).filter(is_newer).or(best) else {
             return errors.pop().map_or(Ok(None), |(_, error)| Err(error));

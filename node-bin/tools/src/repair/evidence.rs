@@ -22,7 +22,7 @@ use transport_core::{
     raftpb::{Entry, EntryType, Snapshot, decode_conf_change},
 };
 
-use super::RepairError;
+use super::{RepairError, proof};
 use crate::progress;
 
 /// What a member's files show.
@@ -40,14 +40,16 @@ pub(super) struct Evidence {
 pub(super) struct Base {
     /// Where it is from, for the report.
     pub name: String,
-    /// Whether it is the older state of a file whose newest one is whole. Go's commits overwrite such a state.
+    /// Whether its flaws are no damage, as those of the older state of a sound file. Go's commits overwrite such a state.
     pub is_spare: bool,
     /// `None` for the empty state before the first entry.
     pub survey: Option<Survey>,
     /// Why the log must not be applied to it.
     pub detached: Option<String>,
     /// Why it is not proved although its pages are sound.
-    pub doubt: Option<&'static str>,
+    pub doubt: Option<String>,
+    /// The first entry of the log that it was checked against.
+    pub checked_from: Option<u64>,
 }
 
 impl Base {
@@ -70,7 +72,11 @@ impl Base {
     }
 
     pub(super) fn is_whole(&self) -> bool {
-        self.doubt.is_none() && self.survey.as_ref().is_none_or(|s| s.flaws.is_empty())
+        self.doubt.is_none() && self.has_sound_pages()
+    }
+
+    pub(super) fn has_sound_pages(&self) -> bool {
+        self.survey.as_ref().is_none_or(|s| s.flaws.is_empty())
     }
 }
 
@@ -124,16 +130,25 @@ impl Evidence {
         let started = fs::metadata(snap_dir.join("db.started"));
         let is_own_log = started.map_or(!is_apart, |file| file.len() == 0);
         let mut bases = std::mem::take(&mut evidence.bases);
-        for (place, base) in bases.iter_mut().enumerate() {
+        for base in &mut bases {
             let Some(survey) = &base.survey else { continue };
             base.detached = evidence.difference(survey, is_own_log);
-            let may_be_older = place < own_states && (place > 0 || own_states == 1);
-            if may_be_older
-                && survey.unchecked_pages() > 0
-                && survey.is_ahead_of_its_index(evidence.entries())
-            {
-                base.doubt = Some("a later commit has overwritten a part of it");
+            if !base.has_sound_pages() || (base.index() == 0 && !base.may_have_keys()) {
+                continue;
             }
+            let name = format!("checking {} against the log", base.name);
+            let proof = match base.detached {
+                Some(_) => Err("it cannot be checked against the log".into()),
+                None => progress::step(&name, 0, |_| proof::check(&evidence.log, survey)),
+            };
+            (base.checked_from, base.doubt) =
+                proof.map_or_else(|doubt| (None, Some(doubt)), |first| (first, None));
+        }
+        // The log may have released the entries of an old received database. That is no damage.
+        let whole = bases.iter().filter(|base| base.is_whole());
+        let newest = whole.map(Base::index).max();
+        for base in &mut bases[own_states..] {
+            base.is_spare |= base.doubt.is_some() && Some(base.index()) < newest;
         }
         evidence.bases = bases;
         evidence.mark_applied_entries();
@@ -144,6 +159,7 @@ impl Evidence {
                 survey: None,
                 detached: None,
                 doubt: None,
+                checked_from: None,
             });
         }
         Ok(evidence)
@@ -193,6 +209,7 @@ impl Evidence {
                 survey: Some(survey),
                 detached: None,
                 doubt: None,
+                checked_from: None,
             });
         }
         Ok(true)
@@ -298,7 +315,9 @@ impl Evidence {
 
     /// The last entry that any file shows as committed.
     pub(super) fn commit(&self) -> u64 {
-        let stored = self.bases.iter().map(Base::index);
+        // The index of a doubtful state may be wrong.
+        let trusted = self.bases.iter().filter(|base| base.doubt.is_none());
+        let stored = trusted.map(Base::index);
         let saved = self.snapshots.iter().map(Snapshot::index);
         stored.chain(saved).fold(self.log.commit, u64::max)
     }

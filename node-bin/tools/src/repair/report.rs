@@ -30,7 +30,7 @@ fn section(title: &str, lines: &[String]) -> String {
 fn flaws(base: &Base) -> Vec<String> {
     let flaws = base.survey.iter().flat_map(|survey| &survey.flaws);
     let flaws = flaws.map(ToString::to_string);
-    flaws.chain(base.doubt.map(Into::into)).collect()
+    flaws.chain(base.doubt.clone()).collect()
 }
 
 /// The part of the report that names the damage.
@@ -158,6 +158,12 @@ fn data(best: &Built<'_>) -> Vec<String> {
         "Source: {}, and {applied} later entries of the log.",
         base.name
     ));
+    if let Some(first) = base.checked_from {
+        lines.push(format!(
+            "Checked: it agrees with the entries {first} to {} of the log. Rows from before them are not checked.",
+            base.index()
+        ));
+    }
     if best.unmarked > 0 {
         let why = match best.is_alone {
             true => "They count, because this member was the only voter.",
@@ -265,7 +271,7 @@ fn losses(evidence: &Evidence, best: &Built<'_>, membership: &Membership) -> Vec
         ));
     }
     let is_newer = |base: &Base| {
-        !base.is_whole() && (evidence.reach(base) > applied || base.revision() > revision)
+        !base.has_sound_pages() && (evidence.reach(base) > applied || base.revision() > revision)
     };
     if evidence.bases.iter().any(is_newer) {
         lines.push("--salvage reaches further, but its data is not whole.".into());

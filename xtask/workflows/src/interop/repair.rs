@@ -1,6 +1,8 @@
 //! Our `etcdutl repair` on damaged directories of Go's server. Go's tool restores each output, and Go's server must then
 //! have the hash that the old member had at that revision.
 
+mod lost_writes;
+
 use std::{
     collections::BTreeMap,
     fs, io,
@@ -10,6 +12,7 @@ use std::{
 
 use kvstore::pb::etcdserverpb::{CompactionRequest, LeaseGrantRequest, PutRequest};
 
+pub(super) use self::lost_writes::lost_writes;
 use crate::{
     client::{Client, HashKv, block_on, put},
     cluster::Cluster,
@@ -20,7 +23,7 @@ use crate::{
 
 const PAGE: u64 = 4096;
 
-/// The name of a damage, whether it may lose the last writes, and what it does to `member`.
+/// The name of a damage, whether it leaves the database unchecked and loses the last writes, and what it does to `member`.
 type Damage = (&'static str, bool, fn(&Path) -> io::Result<()>);
 
 const DAMAGES: [Damage; 7] = [
@@ -64,14 +67,14 @@ pub(super) fn repair(server: &Path, go: &GoEtcd) -> Outcome {
             damage(&copy.join("member")).map_err(|error| format!("{name}: {error}"))?;
             let mut tool = workspace::program(server);
             tool.args(["etcdutl", "repair", "--data-dir"]).arg(&copy);
+            tool.args(may_lose.then_some("--salvage"));
             let report = workspace::output_of(tool.arg("--output").arg(&saved))?;
             let found = restored(go, &restorer, &saved)?;
             let (revision, _) = (hashes.iter().find(|(_, hash)| **hash == found))
                 .ok_or_else(|| format!("{name}: the member never had {found:?}\n{report}"))?;
             let is_complete = hashes.keys().last() == Some(revision);
-            if !report.contains(&format!("whole up to revision {revision},"))
-                || !(is_complete || may_lose)
-            {
+            let is_whole = report.contains(&format!("whole up to revision {revision},"));
+            if is_whole == may_lose || !(is_complete || may_lose) {
                 return Err(format!("{name}: restored revision {revision}\n{report}"));
             }
             println!("{name}: Go's server has the data of revision {revision}");

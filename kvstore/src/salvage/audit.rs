@@ -1,0 +1,310 @@
+//! Checks a state against the entries that it claims to contain.
+//!
+//! A disk that loses a write leaves an old page, which may have a right checksum and fit into its tree. Only the log shows
+//! that. No entry names its revision, so the audit goes backwards from the last entry and the last revision. Each entry
+//! must have written the rows of the next revision, or must have had a reason to write nothing. `compacted` goes on where
+//! the history ends, and `steps` knows which requests were refused.
+//!
+//! Invariant: a state that these entries have led to has no mismatch, unless the log cannot show whether its last write
+//! was refused. A state without the rows of its last write always has one.
+
+mod compacted;
+mod steps;
+#[cfg(test)]
+mod tests;
+
+use std::{collections::BTreeSet, ops::Bound};
+
+use bytes::Bytes;
+use transport_core::raftpb::Entry;
+
+use self::{
+    compacted::Compacted,
+    steps::{Change, Gate, Step, Steps, changes_of},
+};
+use super::key_row;
+use crate::{
+    backend::{Batch, Bucket, View, WHOLE},
+    error::ApplyError,
+    mvcc::{
+        KeyInterval, Revision, RowKey,
+        keyspace::{FIRST_REVISION, Keyspace},
+        restore::FINISHED_COMPACT,
+        row::RowHead,
+        txn::Path,
+        view::ReadView,
+    },
+    pb::{etcdserverpb::PutRequest, mvccpb::KeyValue},
+    reader::Reader,
+    request::Request,
+};
+
+/// The result of an audit without a mismatch.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Audit {
+    /// Whether an entry has written the last revision. Otherwise the entries say little about the keys.
+    pub has_last_write: bool,
+}
+
+/// Why a state cannot be the result of the log.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum Mismatch {
+    /// The history differs from what this entry writes, at this revision.
+    #[error("its keys at revision {1} are not the result of entry {0} of the log")]
+    Keys(u64, i64),
+    /// This lease, or a key of it, differs from what this entry leaves.
+    #[error("its lease {1:016x} is not as entry {0} of the log has left it")]
+    Lease(u64, i64),
+    /// This entry is the last change of auth, and is missing.
+    #[error("its users or roles lack entry {0} of the log")]
+    Auth(u64),
+    /// A finished compaction has removed this revision, so its page is old.
+    #[error("it has a row of revision {0}, which a compaction has removed")]
+    Uncompacted(i64),
+    /// A row cannot be read.
+    #[error("it cannot be checked against the log: {0}")]
+    Unreadable(#[from] ApplyError),
+}
+
+/// Audits the state of `reader`, whose last entry is `index`. `entries` have no gap, and may go on after that one.
+pub(super) fn audit(reader: &Reader, index: u64, entries: &[&Entry]) -> Result<Audit, Mismatch> {
+    let (keyspace, rows) = (reader.keyspace(), reader.last_commit());
+    let steps = Steps::decode(reader, index, entries);
+    let history = History {
+        keyspace: &keyspace,
+        rows: &*rows,
+        steps: &steps,
+        last: reader.revision(),
+        floor: reader.compact_revision().max(FIRST_REVISION),
+    };
+    let has_last_write = history.follow()?;
+    history.check_rows()?;
+    let leases = reader.leases();
+    let differs = |(id, _, exists): &(i64, u64, bool)| leases.read().exists(*id) != *exists;
+    if let Some((id, index, _)) = steps.last_of_leases().find(differs) {
+        return Err(Mismatch::Lease(index, id));
+    }
+    match steps.last_of_auth() {
+        Some(step) if is_lacking(reader, step) => Err(Mismatch::Auth(step.index)),
+        _ => Ok(Audit { has_last_write }),
+    }
+}
+
+/// Whether the last change of auth would change the state again. A refused request would be refused again.
+fn is_lacking(reader: &Reader, step: &Step) -> bool {
+    let (auth, mut batch) = (reader.auth(), Batch::default());
+    let mut again = (*auth).clone();
+    let is_accepted = auth.check_admin(&step.user).is_ok()
+        && (again.apply((step.index, 0), &step.request, 0, &mut batch)).is_ok();
+    is_accepted
+        && match &step.request {
+            // These two write their row each time.
+            Request::AuthRoleGrantPermission(grant) => (auth.role(&grant.name))
+                .zip(grant.perm.as_ref())
+                .is_some_and(|(role, granted)| !role.key_permission.contains(granted)),
+            Request::AuthUserChangePassword(change) => {
+                let [now, then] = [&*auth, &again].map(|auth| auth.user(&change.name));
+                !change.hashed_password.is_empty()
+                    && now.map(|user| &user.password) != then.map(|user| &user.password)
+            }
+            _ => !batch.is_empty(),
+        }
+}
+
+/// The lowest and the highest revision that the store may have had at some entry.
+type Span = (i64, i64);
+
+/// The keys of a state, and the entries that must have written them.
+struct History<'h> {
+    keyspace: &'h Keyspace,
+    rows: &'h dyn View,
+    steps: &'h Steps,
+    last: i64,
+    /// The oldest revision that can be read.
+    floor: i64,
+}
+
+impl<'h> History<'h> {
+    fn at(&self, revision: i64) -> ReadView<'h> {
+        ReadView::new(self.keyspace, revision, self.floor)
+    }
+
+    /// Goes back through the entries. Returns whether one of them has written the last revision.
+    fn follow(&self) -> Result<bool, Mismatch> {
+        let mut span = Some((self.last, self.last));
+        let mut compacted: Option<Compacted<'_>> = None;
+        let compaction = self.steps.last_compaction_at(self.floor);
+        for step in self.steps.applied().iter().rev() {
+            // The rows of a compacted revision were written before the entry that compacts it.
+            if span.is_some_and(|(low, _)| low == self.floor) && Some(step.index) < compaction {
+                compacted.get_or_insert_with(|| Compacted::new(self));
+            }
+            let revision = span.map_or(self.floor, |(_, high)| high);
+            if let Some(after) = span {
+                span = self.span_before(step, after)?;
+            }
+            let fits = match &mut compacted {
+                Some(compacted) => compacted.step(step)? || span.is_some(),
+                None => span.is_some(),
+            };
+            if !fits {
+                return Err(Mismatch::Keys(step.index, revision));
+            }
+        }
+        Ok(span.is_none_or(|(_, high)| high < self.last))
+    }
+
+    /// Only the ends of the span are checked, so the time is in proportion to the entries and revisions.
+    fn span_before(&self, step: &Step, (low, high): Span) -> Result<Option<Span>, ApplyError> {
+        let mut left = low..=high;
+        let (mut highest, mut lowest) = (None, None);
+        while let Some(revision) = highest.is_none().then(|| left.next_back()).flatten() {
+            highest = self.before(step, revision)?;
+        }
+        while let Some(revision) = lowest.is_none().then(|| left.next()).flatten() {
+            lowest = self.before(step, revision)?;
+        }
+        Ok(highest.map(|(low, high)| (lowest.map_or(low, |(lowest, _)| lowest), high)))
+    }
+
+    /// The revisions before an entry, if the store had `revision` after it; `None` if that is impossible.
+    fn before(&self, step: &Step, revision: i64) -> Result<Option<Span>, ApplyError> {
+        // A refusal that nothing proves must not excuse missing rows at the end of the history.
+        let excuse = match revision == self.last {
+            true => Gate::Shut,
+            false => Gate::Unknown,
+        };
+        let is_idle = self.is_idle(step, revision, excuse)?;
+        let has_written = revision > self.floor && self.has_written(step, revision)?;
+        let span = (
+            revision - i64::from(has_written),
+            revision - i64::from(!is_idle),
+        );
+        Ok((is_idle || has_written).then_some(span))
+    }
+
+    /// The changes that an entry asks for, if it finds the keys of `revision`.
+    fn chosen<'s>(&self, step: &'s Step, revision: i64) -> Result<Vec<Change<'s>>, ApplyError> {
+        Ok(match &step.request {
+            Request::Put(put) => vec![Change::Put(put)],
+            Request::DeleteRange(delete) => vec![Change::delete(delete)],
+            Request::Txn(txn) => changes_of(Path::decide(&self.at(revision), txn)?.operations(txn)),
+            _ => Vec::new(),
+        })
+    }
+
+    /// Whether an entry may leave the keys of `revision` as they are. A gate counts from `excuse` on.
+    fn is_idle(&self, step: &Step, revision: i64, excuse: Gate) -> Result<bool, ApplyError> {
+        let (mut gate, mut changes) = (step.gate, false);
+        for change in self.chosen(step, revision)? {
+            let Change::Put(put) = change else {
+                changes |= !self.live(change.keys(), revision, 1)?.is_empty();
+                continue;
+            };
+            changes = true;
+            gate = gate.max(self.steps.lease_gate(put.lease, step.index));
+            if change.needs_key() && self.live(change.keys(), revision, 1)?.is_empty() {
+                gate = Gate::Shut;
+            }
+        }
+        Ok(!changes || gate >= excuse)
+    }
+
+    /// Whether the rows of `revision` are what an entry writes.
+    fn has_written(&self, step: &Step, revision: i64) -> Result<bool, ApplyError> {
+        if let Request::LeaseRevoke(revoke) = &step.request {
+            let (rows, before) = (self.rows_of(revision)?, self.at(revision - 1));
+            for (at, row) in &rows {
+                let lease = before.get(&row.key, before.current)?.map(|old| old.lease);
+                if !at.tombstone || lease != Some(revoke.id) {
+                    return Ok(false);
+                }
+            }
+            return Ok(!rows.is_empty());
+        }
+        let changes = self.chosen(step, revision - 1)?;
+        if changes.is_empty() {
+            return Ok(false);
+        }
+        let rows = self.rows_of(revision)?;
+        let (deleted, put): (Vec<_>, Vec<_>) = rows.iter().partition(|(at, _)| at.tombstone);
+        let mut put = put.into_iter();
+        for change in &changes {
+            let is_done = match change {
+                Change::Put(request) => put.next().is_some_and(|(_, row)| is_row_of(request, row)),
+                Change::Delete(keys) => (self.live(*keys, revision, changes.len())?.iter())
+                    .all(|kept| kept.main == revision),
+            };
+            if !is_done {
+                return Ok(false);
+            }
+        }
+        let is_named = |key: &Bytes| changes.iter().any(|change| change.deletes(key));
+        Ok(!rows.is_empty()
+            && put.next().is_none()
+            && deleted.iter().all(|(_, row)| is_named(&row.key)))
+    }
+
+    /// The puts that the first `limit` of these keys have at a revision.
+    fn live(
+        &self,
+        keys: KeyInterval<'_>,
+        revision: i64,
+        limit: usize,
+    ) -> Result<Vec<Revision>, ApplyError> {
+        let view = self.at(revision).within_limit();
+        Ok(view.revisions(keys, revision, limit)?.0)
+    }
+
+    fn rows_of(&self, revision: i64) -> Result<Vec<(RowKey, KeyValue)>, ApplyError> {
+        let [from, to] = [revision - 1, revision].map(|main| Revision::after(main).row_key());
+        let range = (Bound::Included(&from[..]), Bound::Excluded(&to[..]));
+        let mut rows = Vec::new();
+        self.rows.each_row(Bucket::Key, range, |key, value| {
+            rows.extend(key_row(key, value));
+            Ok::<_, ApplyError>(())
+        })?;
+        Ok(rows)
+    }
+
+    /// Looks for rows that a compaction or the end of a lease has removed.
+    fn check_rows(&self) -> Result<(), Mismatch> {
+        let finished = self.rows.get(Bucket::Meta, FINISHED_COMPACT.as_bytes());
+        let finished = finished.map_err(ApplyError::from)?;
+        let finished = finished.and_then(|row| RowKey::parse(&row));
+        let is_finished = finished.is_some_and(|at| at.revision.main == self.floor);
+        let ended = self.steps.last_of_leases().filter(|(.., exists)| !exists);
+        let ended: BTreeSet<(i64, u64)> = ended.map(|(id, index, _)| (id, index)).collect();
+        let mut found = None;
+        self.rows.each_row(Bucket::Key, WHOLE, |key, value| {
+            let at = RowKey::parse(key).filter(|at| !at.tombstone && !value.is_empty());
+            let (Some(RowKey { revision, .. }), Some(row), None) =
+                (at, RowHead::parse(value), &found)
+            else {
+                return Ok(());
+            };
+            let is_live = |at| {
+                let live = self.live(KeyInterval::One(row.key), at, 1);
+                live.map(|live| live == [revision])
+            };
+            if is_finished && revision.main < self.floor && !is_live(self.floor)? {
+                found = Some(Mismatch::Uncompacted(revision.main));
+            }
+            if let Some((id, index)) = ended.range((row.lease, 0)..=(row.lease, u64::MAX)).next()
+                && is_live(self.last)?
+            {
+                found = Some(Mismatch::Lease(*index, *id));
+            }
+            Ok::<_, ApplyError>(())
+        })?;
+        found.map_or(Ok(()), Err)
+    }
+}
+
+fn is_row_of(put: &PutRequest, row: &KeyValue) -> bool {
+    put.key == row.key
+        && (put.ignore_value || put.value == row.value)
+        && (put.ignore_lease || put.lease == row.lease)
+}

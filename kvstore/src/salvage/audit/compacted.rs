@@ -1,0 +1,117 @@
+//! The audit of the entries whose revisions are compacted. Only the last write of each key has left a row.
+//!
+//! Invariant: a key outside of `written` has had the same state from the current entry up to the compaction, unless its lease
+//! has ended.
+
+use super::{
+    History, is_row_of,
+    steps::{Change, Gate, Step, changes_of, flatten},
+};
+use crate::{
+    error::ApplyError,
+    mvcc::{KeyInterval, KeySet},
+    pb::etcdserverpb::request_op,
+    request::Request,
+};
+
+/// Keys that are checked for one deletion of a range, so that the time does not depend on their number.
+const DELETED_KEYS_MAX: usize = 16;
+
+/// Takes the entries from the last to the first.
+pub(super) struct Compacted<'h> {
+    history: &'h History<'h>,
+    /// The keys that a later entry may have written.
+    written: KeySet<'h>,
+}
+
+impl<'h> Compacted<'h> {
+    pub(super) fn new(history: &'h History<'h>) -> Self {
+        Compacted {
+            history,
+            written: KeySet::default(),
+        }
+    }
+
+    /// Returns whether the keys at the compaction fit the entry: they show its changes, or it may have made none.
+    pub(super) fn step(&mut self, step: &'h Step) -> Result<bool, ApplyError> {
+        let is_txn = |operation: &_| matches!(operation, &&request_op::Request::RequestTxn(_));
+        let is_nested = step.operations().iter().any(is_txn);
+        let branches = match &step.request {
+            Request::Txn(txn) if !is_nested => {
+                vec![
+                    changes_of(flatten(&txn.success)),
+                    changes_of(flatten(&txn.failure)),
+                ]
+            }
+            _ => vec![step.changes()],
+        };
+        let mut shown = Vec::new();
+        for branch in &branches {
+            if is_nested || self.shows(step, branch)? {
+                shown.extend(branch);
+            }
+        }
+        let fits = !shown.is_empty() || self.may_be_idle(step)?;
+        for change in shown {
+            self.written.add(Change::keys(change));
+        }
+        Ok(fits)
+    }
+
+    /// Whether the keys may have had all these changes.
+    fn shows(&self, step: &Step, branch: &[Change<'_>]) -> Result<bool, ApplyError> {
+        let History { floor, steps, .. } = *self.history;
+        let view = self.history.at(floor);
+        for change in branch {
+            let is_shown = match *change {
+                Change::Put(put) if self.written.contains(&put.key) => true,
+                Change::Put(put) => match view.get(&put.key, floor)? {
+                    Some(row) => is_row_of(put, &row),
+                    None => {
+                        put.ignore_lease
+                            || steps.is_revoked_after(put.lease, step.index)
+                            || branch.iter().any(|other| other.deletes(&put.key))
+                    }
+                },
+                Change::Delete(keys) => {
+                    let live = self.history.live(keys, floor, DELETED_KEYS_MAX)?;
+                    view.fetch_all(&live)?.iter().all(|row| {
+                        let puts =
+                            |other: &_| matches!(other, &Change::Put(put) if put.key == row.key);
+                        self.written.contains(&row.key) || branch.iter().any(puts)
+                    })
+                }
+            };
+            if !is_shown {
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    }
+
+    fn may_be_idle(&self, step: &Step) -> Result<bool, ApplyError> {
+        let History { floor, steps, .. } = *self.history;
+        if step.changes().into_iter().any(Change::needs_key) {
+            return Ok(true);
+        }
+        let compares = match &step.request {
+            Request::Txn(txn) => &txn.compare[..],
+            _ => &[],
+        };
+        for compare in compares {
+            let (key, one) = (&compare.key, KeyInterval::One(&compare.key));
+            let has_changed = !compare.range_end.is_empty()
+                || self.written.contains(key)
+                || (steps.may_expire_after(key, step.index)
+                    && self.history.live(one, floor, 1)?.is_empty());
+            if has_changed {
+                return Ok(true);
+            }
+        }
+        // A deletion changes nothing if later entries have written all its keys.
+        let chosen = self.history.chosen(step, floor)?;
+        let only_deletes = chosen.iter().all(|one| matches!(one, Change::Delete(_)));
+        Ok((only_deletes && self.shows(step, &chosen)?)
+            || self.history.is_idle(step, floor, Gate::Unknown)?)
+    }
+}

@@ -1,0 +1,290 @@
+//! The requests of the entries, and whether alarms, auth or a missing lease have refused them.
+//!
+//! The database has only the last state of these. That holds back to the entry which has changed it. Before that entry, the
+//! log may show an earlier change; otherwise the answer is unknown.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::Bytes;
+use transport_core::raftpb::{Entry, EntryType};
+
+use crate::{
+    alarm::Alarms,
+    apply::{Decoded, decode},
+    auth::Identity,
+    backend::Batch,
+    lease::TTL_MAX_S,
+    mvcc::KeyInterval,
+    operation::Operation,
+    pb::etcdserverpb::{
+        DeleteRangeRequest, PutRequest, RequestOp, alarm_request::AlarmAction, request_op,
+    },
+    reader::Reader,
+    request::Request,
+};
+
+/// Whether a request was let through. Of several gates, the highest counts.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Gate {
+    Open,
+    Unknown,
+    Shut,
+}
+
+/// An entry with a v3 request.
+pub(super) struct Step {
+    pub index: u64,
+    pub user: Identity,
+    pub request: Request,
+    /// The verdict of alarms and auth.
+    pub gate: Gate,
+}
+
+/// An operation that may write.
+#[derive(Clone, Copy)]
+pub(super) enum Change<'r> {
+    Put(&'r PutRequest),
+    Delete(KeyInterval<'r>),
+}
+
+impl<'r> Change<'r> {
+    pub(super) fn delete(request: &'r DeleteRangeRequest) -> Self {
+        Change::Delete(KeyInterval::new(&request.key, &request.range_end))
+    }
+
+    pub(super) fn keys(self) -> KeyInterval<'r> {
+        match self {
+            Change::Put(put) => KeyInterval::One(&put.key),
+            Change::Delete(keys) => keys,
+        }
+    }
+
+    pub(super) fn deletes(self, key: &[u8]) -> bool {
+        matches!(self, Change::Delete(keys) if keys.contains(key))
+    }
+
+    /// Whether it is refused if its key does not exist.
+    pub(super) fn needs_key(self) -> bool {
+        matches!(self, Change::Put(put) if put.ignore_value || put.ignore_lease)
+    }
+}
+
+/// The puts and deletes among these operations.
+pub(super) fn changes_of(operations: Vec<&request_op::Request>) -> Vec<Change<'_>> {
+    let changes = operations
+        .into_iter()
+        .filter_map(|operation| match operation {
+            request_op::Request::RequestPut(put) => Some(Change::Put(put)),
+            request_op::Request::RequestDeleteRange(delete) => Some(Change::delete(delete)),
+            _ => None,
+        });
+    changes.collect()
+}
+
+/// The operations of a branch, each nested transaction followed by those of both its branches.
+pub(super) fn flatten(branch: &[RequestOp]) -> Vec<&request_op::Request> {
+    let mut all = Vec::new();
+    for operation in branch.iter().flat_map(|operation| &operation.request) {
+        all.push(operation);
+        if let request_op::Request::RequestTxn(txn) = operation {
+            all.extend(
+                [&txn.success, &txn.failure]
+                    .into_iter()
+                    .flat_map(|b| flatten(b)),
+            );
+        }
+    }
+    all
+}
+
+impl Step {
+    /// The operations of both branches, if it is a transaction.
+    pub(super) fn operations(&self) -> Vec<&request_op::Request> {
+        match &self.request {
+            Request::Txn(txn) => [flatten(&txn.success), flatten(&txn.failure)].concat(),
+            _ => Vec::new(),
+        }
+    }
+
+    /// All changes that it names.
+    pub(super) fn changes(&self) -> Vec<Change<'_>> {
+        match &self.request {
+            Request::Put(put) => vec![Change::Put(put)],
+            Request::DeleteRange(delete) => vec![Change::delete(delete)],
+            _ => changes_of(self.operations()),
+        }
+    }
+
+    /// The keys that it may attach to a lease.
+    fn leased_keys(&self) -> impl Iterator<Item = &Bytes> {
+        self.changes()
+            .into_iter()
+            .filter_map(|change| match change {
+                Change::Put(put) if put.lease != 0 => Some(&put.key),
+                _ => None,
+            })
+    }
+}
+
+/// The entries around the last one of a state.
+pub(super) struct Steps {
+    reader: Reader,
+    all: Vec<Step>,
+    /// So many of them are in the state.
+    applied: usize,
+    /// By lease and entry: whether that is a grant, and its gate.
+    leases: BTreeMap<(i64, u64), (bool, Gate)>,
+    /// The keys that an entry may have attached to a lease.
+    leased: BTreeSet<Bytes>,
+    /// The last entry that revokes a lease which is older than the entries.
+    older_lease: u64,
+}
+
+impl Steps {
+    /// `index` is the last entry in the state of `reader`.
+    pub(super) fn decode(reader: &Reader, index: u64, entries: &[&Entry]) -> Steps {
+        let mut all = Vec::new();
+        let is_normal = |entry: &&&Entry| entry.kind() == Some(EntryType::Normal);
+        for entry in entries.iter().filter(is_normal) {
+            match decode(&entry.data) {
+                Ok(Decoded::V3 { user, request, .. }) => all.push(Step {
+                    index: entry.index,
+                    user,
+                    request,
+                    gate: Gate::Unknown,
+                }),
+                // A newer version has written it, and its effect is unknown.
+                Err(_) if entry.index <= index => all.clear(),
+                _ => {}
+            }
+        }
+        let mut steps = Steps {
+            reader: reader.clone(),
+            applied: all.partition_point(|step| step.index <= index),
+            all,
+            leases: BTreeMap::new(),
+            leased: BTreeSet::new(),
+            older_lease: 0,
+        };
+        steps.judge();
+        steps.note_leases();
+        steps
+    }
+
+    /// The entries that are in the state.
+    pub(super) fn applied(&self) -> &[Step] {
+        &self.all[..self.applied]
+    }
+
+    fn judge(&mut self) {
+        let (reader, auth) = (self.reader.clone(), self.reader.auth());
+        let disables = |step: &Step| matches!(step.request, Request::AuthDisable(_));
+        let had_auth = auth.enabled() || self.applied().iter().any(disables);
+        let last_of_auth = self.last_of_auth().filter(|_| had_auth);
+        let last_of_alarms = self.applied().iter().rfind(|step| {
+            matches!(&step.request, Request::Alarm(alarm) if alarm.action() != AlarmAction::Get)
+        });
+        let steady = last_of_auth.into_iter().chain(last_of_alarms);
+        let steady = steady.map(|step| step.index).max();
+        let (mut raised, rows) = (Alarms::default(), &mut Batch::default());
+        for step in &mut self.all[..self.applied] {
+            if let Request::Alarm(alarm) = &step.request {
+                match alarm.action() {
+                    AlarmAction::Activate => {
+                        _ = raised.activate(alarm.member_id, alarm.alarm, rows)
+                    }
+                    AlarmAction::Deactivate => {
+                        raised.deactivate(alarm.member_id, alarm.alarm, rows);
+                    }
+                    AlarmAction::Get => {}
+                }
+            }
+            let operation = Operation::from(&step.request);
+            // The permission then depends on the keys that the lease had.
+            let depends_on_lease = auth.check_admin(&step.user).is_err()
+                && (matches!(operation, Operation::LeaseRevoke(_))
+                    || step.leased_keys().next().is_some());
+            let may_read_compacted = step.operations().iter().any(
+                |operation| matches!(operation, request_op::Request::RequestRange(range) if range.revision != 0),
+            );
+            step.gate = if raised.permit(&operation).is_err() {
+                Gate::Shut
+            } else if Some(step.index) < steady || depends_on_lease {
+                Gate::Unknown
+            } else if reader.permit(&step.user, &operation).is_err() {
+                Gate::Shut
+            } else if may_read_compacted {
+                Gate::Unknown
+            } else {
+                Gate::Open
+            };
+        }
+    }
+
+    fn note_leases(&mut self) {
+        for step in &self.all[..self.applied] {
+            self.leased.extend(step.leased_keys().cloned());
+            let (id, is_grant) = match &step.request {
+                Request::LeaseGrant(grant) if grant.ttl <= TTL_MAX_S => (grant.id, true),
+                Request::LeaseRevoke(revoke) => (revoke.id, false),
+                _ => continue,
+            };
+            let mut earlier = self.leases.range((id, 0)..(id, step.index));
+            if !is_grant && earlier.next().is_none_or(|(_, (is_grant, _))| !is_grant) {
+                self.older_lease = step.index;
+            }
+            if id != 0 {
+                self.leases.insert((id, step.index), (is_grant, step.gate));
+            }
+        }
+    }
+
+    /// Whether a lease existed at an entry. 0 is no lease.
+    pub(super) fn lease_gate(&self, id: i64, index: u64) -> Gate {
+        let earlier = self.leases.range((id, 0)..(id, index)).next_back();
+        let later = self.leases.range((id, index)..=(id, u64::MAX)).next();
+        let exists = match (earlier, later) {
+            _ if id == 0 => true,
+            (Some((_, (is_grant, Gate::Open))), _) => *is_grant,
+            (_, None) => self.reader.leases().read().exists(id),
+            (None, Some((_, (true, _)))) => false,
+            _ => return Gate::Unknown,
+        };
+        if exists { Gate::Open } else { Gate::Shut }
+    }
+
+    /// Whether an entry after `index` may have revoked this lease.
+    pub(super) fn is_revoked_after(&self, id: i64, index: u64) -> bool {
+        let mut later = self.leases.range((id, index)..=(id, u64::MAX));
+        later.any(|(_, (is_grant, _))| !is_grant)
+    }
+
+    /// Whether the end of a lease may have deleted a key after entry `index`.
+    pub(super) fn may_expire_after(&self, key: &Bytes, index: u64) -> bool {
+        index < self.older_lease || self.leased.contains(key)
+    }
+
+    /// Each lease whose last entry was not refused, with that entry and whether it is a grant.
+    pub(super) fn last_of_leases(&self) -> impl Iterator<Item = (i64, u64, bool)> {
+        let mut before = None;
+        let last =
+            (self.leases.iter().rev()).filter(move |((id, _), _)| before.replace(*id) != Some(*id));
+        last.filter(|(_, (_, gate))| *gate == Gate::Open)
+            .map(|((id, index), (is_grant, _))| (*id, *index, *is_grant))
+    }
+
+    /// The last request that may change users, roles, or whether auth is on.
+    pub(super) fn last_of_auth(&self) -> Option<&Step> {
+        let auth = self.reader.auth();
+        self.applied().iter().rfind(|step| {
+            matches!(Operation::from(&step.request), Operation::Administration)
+                && auth.read(&step.request, 0).is_none()
+        })
+    }
+
+    /// The last entry that asks for a compaction at this revision. Go's server may store a compaction before its index.
+    pub(super) fn last_compaction_at(&self, revision: i64) -> Option<u64> {
+        let compacts = |step: &&Step| matches!(&step.request, Request::Compaction(request) if request.revision == revision);
+        self.all.iter().rfind(compacts).map(|step| step.index)
+    }
+}
