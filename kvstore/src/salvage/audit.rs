@@ -63,6 +63,9 @@ pub enum Mismatch {
     /// A finished compaction has removed this revision, so its page is old.
     #[error("it has a row of revision {0}, which a compaction has removed")]
     Uncompacted(i64),
+    /// A row of this revision is newer than the beginning of the log, and no entry has its content.
+    #[error("it has a row of revision {0} that no entry of the log has written")]
+    Unwritten(i64),
     /// A row cannot be read.
     #[error("it cannot be checked against the log: {0}")]
     Unreadable(#[from] ApplyError),
@@ -80,7 +83,6 @@ pub(super) fn audit(reader: &Reader, index: u64, entries: &[&Entry]) -> Result<A
         floor: reader.compact_revision().max(FIRST_REVISION),
     };
     let has_last_write = history.follow()?;
-    history.check_rows()?;
     let leases = reader.leases();
     let differs = |(id, _, exists): &(i64, u64, bool)| leases.read().exists(*id) != *exists;
     if let Some((id, index, _)) = steps.last_of_leases().find(differs) {
@@ -146,13 +148,14 @@ impl<'h> History<'h> {
                 span = self.span_before(step, after)?;
             }
             let fits = match &mut compacted {
-                Some(compacted) => compacted.step(step)? || span.is_some(),
+                Some(compacted) => compacted.step(step, span.is_none())? || span.is_some(),
                 None => span.is_some(),
             };
             if !fits {
                 return Err(Mismatch::Keys(step.index, revision));
             }
         }
+        self.check_rows(compacted.as_ref())?;
         Ok(span.is_none_or(|(_, high)| high < self.last))
     }
 
@@ -269,8 +272,8 @@ impl<'h> History<'h> {
         Ok(rows)
     }
 
-    /// Looks for rows that a compaction or the end of a lease has removed.
-    fn check_rows(&self) -> Result<(), Mismatch> {
+    /// Looks for rows that a compaction or the end of a lease has removed, or that no entry has written.
+    fn check_rows(&self, compacted: Option<&Compacted<'_>>) -> Result<(), Mismatch> {
         let finished = self.rows.get(Bucket::Meta, FINISHED_COMPACT.as_bytes());
         let finished = finished.map_err(ApplyError::from)?;
         let finished = finished.and_then(|row| RowKey::parse(&row));
@@ -291,6 +294,11 @@ impl<'h> History<'h> {
             };
             if is_finished && revision.main < self.floor && !is_live(self.floor)? {
                 found = Some(Mismatch::Uncompacted(revision.main));
+            }
+            if compacted.is_some_and(|older| older.lacks_writer(row.key, revision.main))
+                && is_live(self.floor)?
+            {
+                found = Some(Mismatch::Unwritten(revision.main));
             }
             if let Some((id, index)) = ended.range((row.lease, 0)..=(row.lease, u64::MAX)).next()
                 && is_live(self.last)?

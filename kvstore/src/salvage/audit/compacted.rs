@@ -22,6 +22,8 @@ pub(super) struct Compacted<'h> {
     history: &'h History<'h>,
     /// The keys that a later entry may have written.
     written: KeySet<'h>,
+    /// The oldest row that an entry has certainly written. The entries must account for all later ones.
+    oldest: i64,
 }
 
 impl<'h> Compacted<'h> {
@@ -29,11 +31,13 @@ impl<'h> Compacted<'h> {
         Compacted {
             history,
             written: KeySet::default(),
+            oldest: i64::MAX,
         }
     }
 
     /// Returns whether the keys at the compaction fit the entry: they show its changes, or it may have made none.
-    pub(super) fn step(&mut self, step: &'h Step) -> Result<bool, ApplyError> {
+    /// `is_compacted` says that the entry cannot have written a later revision.
+    pub(super) fn step(&mut self, step: &'h Step, is_compacted: bool) -> Result<bool, ApplyError> {
         let is_txn = |operation: &_| matches!(operation, &&request_op::Request::RequestTxn(_));
         let is_nested = step.operations().iter().any(is_txn);
         let branches = match &step.request {
@@ -52,10 +56,24 @@ impl<'h> Compacted<'h> {
             }
         }
         let fits = !shown.is_empty() || self.may_be_idle(step)?;
+        if let Request::Put(put) = &step.request
+            && is_compacted
+            && !self.written.contains(&put.key)
+            && !self.may_be_idle(step)?
+        {
+            let History { floor, .. } = *self.history;
+            let row = self.history.live(KeyInterval::One(&put.key), floor, 1)?;
+            self.oldest = row.first().map_or(self.oldest, |row| row.main);
+        }
         for change in shown {
             self.written.add(Change::keys(change));
         }
         Ok(fits)
+    }
+
+    /// Whether none of the entries so far can have written this row, although one of them must have.
+    pub(super) fn lacks_writer(&self, key: &[u8], revision: i64) -> bool {
+        (self.oldest..=self.history.floor).contains(&revision) && !self.written.contains(key)
     }
 
     /// Whether the keys may have had all these changes.

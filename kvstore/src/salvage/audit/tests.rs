@@ -188,12 +188,12 @@ fn put(key: &'static str, value: &'static str, lease: i64) -> Request {
     })
 }
 
-#[test]
-fn a_state_that_lacks_an_entry_has_a_mismatch() {
-    let Request::Put(created) = put("created", "1", 0) else {
+/// A transaction that creates a key if it does not exist.
+fn creation(value: &'static str) -> Request {
+    let Request::Put(created) = put("created", value, 0) else {
         unreachable!()
     };
-    let create = Request::Txn(TxnRequest {
+    Request::Txn(TxnRequest {
         compare: vec![Compare {
             key: created.key.clone(),
             ..Default::default()
@@ -202,7 +202,11 @@ fn a_state_that_lacks_an_entry_has_a_mismatch() {
             request: Some(Op::RequestPut(created)),
         }],
         failure: Vec::new(),
-    });
+    })
+}
+
+#[test]
+fn a_state_that_lacks_an_entry_has_a_mismatch() {
     let requests = [
         put("kept", "1", 0),
         put("deleted", "1", 0),
@@ -212,7 +216,7 @@ fn a_state_that_lacks_an_entry_has_a_mismatch() {
         // The state lacks one of the following.
         Request::LeaseGrant(LeaseGrantRequest { id: 2, ttl: 100 }),
         put("kept", "2", 0),
-        create,
+        creation("1"),
         Request::DeleteRange(DeleteRangeRequest {
             key: "deleted".into(),
             ..Default::default()
@@ -248,4 +252,18 @@ fn a_state_that_lacks_an_entry_has_a_mismatch() {
             "{lacking}, {is_compacted}"
         );
     }
+}
+
+#[test]
+fn a_compacted_value_that_no_transaction_has_written_is_a_mismatch() {
+    let (revision, physical) = (3, false);
+    let compaction = Request::Compaction(CompactionRequest { revision, physical });
+    let log = |value| entries(&[put("first", "1", 0), creation(value), compaction.clone()]);
+    let mut store = store();
+    store.apply(&log("1")).unwrap();
+    assert!(audit(&store, &log("1")).is_ok());
+    assert!(matches!(
+        audit(&store, &log("2")),
+        Err(Mismatch::Unwritten(3))
+    ));
 }

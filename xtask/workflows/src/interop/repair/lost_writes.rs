@@ -111,6 +111,8 @@ async fn fill(endpoint: &str, db: &Path, random: &mut SmallRng) -> Outcome<(Vec<
     for value in [FIRST_VALUE, b"second", b"third"] {
         client.put("first", value).await?;
     }
+    // This row shows that all later ones come from the log.
+    client.put("oldest", "value").await?;
     let (mut images, mut leases) = (Vec::new(), Vec::new());
     for commit in 0..COMMITS {
         client.put("first", commit.to_string()).await?;
