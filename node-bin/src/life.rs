@@ -212,7 +212,9 @@ impl<N: Fn() -> PeerNetwork> Starts<N> {
             },
             Err(error) = healing => (error.to_string(), None),
         };
-        match finding_of(damage, &reason).filter(|_| self.healer.is_some()) {
+        let members = running.member.reader.members();
+        let is_alone = matches!(&members[..], [sole] if sole.id == running.member.id());
+        match finding_of(damage, &reason).filter(|_| self.healer.is_some() && !is_alone) {
             // Whole files may have taken the place of those that are gone.
             Some(_) if damage == Some(Damage::Missing) => {
                 tracing::error!(reason, "the member failed; starting it again");

@@ -116,8 +116,8 @@ pub enum DurableLogError {
     /// There is no log, but a backup that the member has saved when its files were deleted.
     #[error(
         "the files of this member were deleted, and it founds no new cluster while {} has their data; if the other \
-         members have a quorum, remove this member from the cluster and add it again; otherwise move that backup \
-         away, and restore it", .0.display()
+         members have a quorum, remove this member from the cluster and add it again; otherwise stop this \
+         service, move the data directory away, and restore that backup", .0.display()
     )]
     Rescued(PathBuf),
     /// [`DurableLog::bootstrap`] needs an empty log.

@@ -4,12 +4,13 @@ use std::{fs, path::Path};
 
 use crate::{
     backup::output_of,
-    member::{MemberProcess, Ports, command, refusal},
+    healing::waits_for,
+    member::{MemberProcess, Ports, SERVING, command, refusal},
 };
 
 /// Starts a sole member, writes a key, and harms its files. Returns its last revision, and why it has ended.
-fn end_after(data: &Path, harm: impl FnOnce()) -> (i64, String) {
-    let mut member = MemberProcess::alone(data, &[]);
+fn end_after(data: &Path, flags: &[&str], harm: impl FnOnce()) -> (i64, String) {
+    let mut member = MemberProcess::alone(data, flags);
     member.put("key", "value").unwrap();
     let revision = member.revision();
     harm();
@@ -25,7 +26,7 @@ fn end_after(data: &Path, harm: impl FnOnce()) -> (i64, String) {
 fn a_sole_member_whose_directory_is_deleted_saves_its_data_and_founds_no_new_cluster() {
     let root = tempfile::tempdir().unwrap();
     let (data, restored) = (root.path().join("m"), root.path().join("restored"));
-    let (revision, reason) = end_after(&data, || fs::remove_dir_all(&data).unwrap());
+    let (revision, reason) = end_after(&data, &[], || fs::remove_dir_all(&data).unwrap());
     let (_, backup) = reason.split_once("as the backup ").expect(&reason);
     assert!(refusal(command("m", &data, Ports::free())).contains(backup));
 
@@ -46,7 +47,7 @@ fn a_sole_member_whose_directory_is_deleted_saves_its_data_and_founds_no_new_clu
 fn a_member_whose_log_is_moved_away_ends_and_starts_when_it_is_back() {
     let data = tempfile::tempdir().unwrap();
     let (wal, aside) = (data.path().join("member/wal"), data.path().join("aside"));
-    let (revision, reason) = end_after(data.path(), || fs::rename(&wal, &aside).unwrap());
+    let (revision, reason) = end_after(data.path(), &[], || fs::rename(&wal, &aside).unwrap());
     assert!(!reason.contains("its data"), "{reason}");
     fs::rename(&aside, &wal).unwrap();
     assert_eq!(MemberProcess::alone(data.path(), &[]).revision(), revision);
@@ -56,9 +57,25 @@ fn a_member_whose_log_is_moved_away_ends_and_starts_when_it_is_back() {
 fn a_member_whose_database_is_replaced_by_a_copy_ends() {
     let data = tempfile::tempdir().unwrap();
     let (database, copy) = (data.path().join("member/snap/db"), data.path().join("copy"));
-    let (_, reason) = end_after(data.path(), || {
+    let (_, reason) = end_after(data.path(), &[], || {
         fs::copy(&database, &copy).unwrap();
         fs::rename(&copy, &database).unwrap();
     });
     assert!(reason.contains("has saved its data"), "{reason}");
+}
+
+#[test]
+fn a_sole_member_does_not_wait_for_a_healing_and_creates_nothing_in_the_way_of_its_files() {
+    let (data, flags) = (tempfile::tempdir().unwrap(), ["--self-heal"]);
+    let (files, aside) = (data.path().join("member"), data.path().join("aside"));
+    let (revision, _) = end_after(data.path(), &flags, || fs::rename(&files, &aside).unwrap());
+    let ports = Ports::free();
+    let mut healing = command("m", data.path(), ports);
+    healing.args(flags);
+    let mut member = MemberProcess::spawn(healing, ports);
+    waits_for(&member, "If there are no others");
+    assert!(!files.exists());
+    fs::rename(&aside, &files).unwrap();
+    member.until(SERVING);
+    assert_eq!(member.revision(), revision);
 }

@@ -96,7 +96,7 @@ fn assert_heals(healed: &mut MemberProcess, other: &MemberProcess, old: u64) {
 }
 
 /// Waits until `/readyz` fails with this text.
-fn waits_for(member: &MemberProcess, text: &str) {
+pub(crate) fn waits_for(member: &MemberProcess, text: &str) {
     eventually(text, || {
         let answer = try_get(member.ports.metrics, "/readyz");
         answer.is_some_and(|(status, body)| status == 503 && body.contains(text))

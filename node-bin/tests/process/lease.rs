@@ -67,7 +67,8 @@ impl MemberProcess {
 
 #[test]
 fn a_lease_is_renewed_through_every_member_and_restarts_under_the_next_leader() {
-    let mut members = Cluster::new(3, &[]).start();
+    let cluster = Cluster::new(3, &[]);
+    let mut members = cluster.start();
     leader_first(&mut members);
     let ttl = 4;
     members[1].grant(7, ttl);
@@ -97,7 +98,8 @@ fn a_lease_is_renewed_through_every_member_and_restarts_under_the_next_leader() 
 
 #[test]
 fn a_resumed_leader_does_not_revoke_leases_renewed_by_its_successor() {
-    let mut members = Cluster::new(3, &[]).start();
+    let cluster = Cluster::new(3, &[]);
+    let mut members = cluster.start();
     leader_first(&mut members);
     let ttl = 5;
     let leases: Vec<i64> = (1..=10).collect();
@@ -122,7 +124,8 @@ fn a_resumed_leader_does_not_revoke_leases_renewed_by_its_successor() {
 
 #[test]
 fn a_pause_of_all_members_does_not_end_a_lease() {
-    let members = Cluster::new(3, &[]).start();
+    let cluster = Cluster::new(3, &[]);
+    let members = cluster.start();
     let ttl = 3;
     members[1].grant(7, ttl);
     assert_eq!(members[1].renew(&[7]).unwrap(), [ttl]);

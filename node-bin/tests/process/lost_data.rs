@@ -86,6 +86,25 @@ fn a_wiped_first_member_notices_its_cluster_after_a_restart_too() {
 }
 
 #[test]
+fn the_hash_of_a_wiped_first_member_does_not_end_the_others() {
+    let cluster = Cluster::new(2, &[]);
+    let mut members = grow(&cluster);
+    members[1].put("key", "real").unwrap();
+    // A stop commits the database.
+    members[1].terminate();
+    drop(members);
+    fs::remove_dir_all(cluster.path(0)).unwrap();
+    let mut wiped = MemberProcess::spawn(grown(&cluster, 0), cluster.ports[0]);
+    wiped.until(SERVING);
+    wiped.put("key", "stray").unwrap();
+    let mut checking = grown(&cluster, 1);
+    checking.arg("--feature-gates=InitialCorruptCheck=true");
+    let mut other = MemberProcess::spawn(checking, cluster.ports[1]);
+    other.until("initial corruption checking passed; no corruption");
+    assert_eq!(wiped.end().1, Some(1));
+}
+
+#[test]
 fn a_restored_member_that_has_met_its_old_cluster_stays_down_until_its_note_is_deleted() {
     let cluster = Cluster::new(3, &[]);
     let mut members = grow(&cluster);

@@ -126,6 +126,12 @@ pub async fn boot(
     options: &DurableLogOptions,
     peers: &PeerClient,
 ) -> Result<Boot, BootError> {
+    let has_log = DurableLog::exists(options);
+    let first = config.healing.as_ref().map(|healing| &healing.first_start);
+    // An empty directory would be in the way of a restore, and of files that are moved back.
+    if let (Ok(false), Some(FirstStart::Refused)) = (has_log, first) {
+        return Err(BootError::Unlisted(config.name.clone()));
+    }
     for dir in [&config.data_dir, &config.member_dir(), &config.snap_dir()] {
         options
             .disk

@@ -170,25 +170,25 @@ impl Files {
         }
     }
 
-    /// Moves the old files aside, and saves the plan with a copy as the record of the last healing.
+    /// Moves the old files aside, and saves the plan.
     pub(super) fn begin(&self, mut plan: Plan, database_bytes: u64) -> Result<Plan, HealError> {
         self.check_room(database_bytes)?;
         match self.unfinished()? {
             // A learner of an earlier attempt still stands for a voter.
             Some(earlier) => plan.stays_learner &= earlier.stays_learner,
             // It keeps the id of the cluster while the log moves.
-            None => self.save(&plan)?,
+            None => save(&self.plan_path(), &plan)?,
         }
         if let Some(kept) = self.move_aside(plan.began)? {
             tracing::warn!(kept = %kept.display(), "healing: moved the old files aside");
         }
         plan.is_moved = true;
-        self.save(&plan)?;
-        save(&self.record_path(), &plan).map(|()| plan)
+        save(&self.plan_path(), &plan).map(|()| plan)
     }
 
+    /// Saves the plan of a learner that is about to start, with a copy as the record of the last healing.
     pub(super) fn save(&self, plan: &Plan) -> Result<(), HealError> {
-        save(&self.plan_path(), plan)
+        save(&self.plan_path(), plan).and_then(|()| save(&self.record_path(), plan))
     }
 
     pub(super) fn finish(&self) -> Result<(), HealError> {

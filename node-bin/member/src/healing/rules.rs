@@ -6,8 +6,8 @@ use transport_core::{ClusterId, MemberId};
 use super::{HealError, plan::Plan};
 
 /// What an operator can do if the others do not come back.
-const WITHOUT_OTHERS: &str = "start the member with the newest data once with --force-new-cluster; \
-    if there is none, restore a backup, or make one with `etcdutl repair`";
+const WITHOUT_OTHERS: &str = "stop this service. Start the member with the newest data once with \
+    --force-new-cluster; if there is none, restore a backup, or make one with `etcdutl repair`";
 
 /// Why a call to another member has failed. A refused user sorts last.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -103,7 +103,7 @@ pub(super) fn unlisted(named: Option<ClusterId>, stranger: Option<ClusterId>) ->
         Some(id) => format!(
             "Cluster {id} calls here, and lists them. If it is this member's, set --self-heal-cluster-id={id}; else remove the member there"
         ),
-        None => format!("If the others are lost for good, {WITHOUT_OTHERS}"),
+        None => format!("If there are no others, or they are lost for good, {WITHOUT_OTHERS}"),
     };
     format!(
         "waiting until {cluster} lists this member's name and peer URLs; a removed member is never healed, and needs \

@@ -196,6 +196,10 @@ where
     if expected.is_some_and(|expected| expected != id.to_string().as_bytes()) {
         return error(StatusCode::PRECONDITION_FAILED, "cluster ID mismatch");
     }
+    // The caller is no member. It may be of the real cluster of a wiped founder, and would end over this hash.
+    if expected.is_some() && state.members().len() == 1 {
+        return error(StatusCode::BAD_REQUEST, "this member has no peers");
+    }
     let Ok(body) = Limited::new(body, BODY_MAX).collect().await else {
         return error(StatusCode::BAD_REQUEST, "error reading body");
     };
@@ -371,14 +375,9 @@ mod tests {
         )
         .await;
         assert_eq!((status, body.as_str()), (412, "cluster ID mismatch\n"));
-        let (status, ..) = send(
-            "GET",
-            "/members/hashkv",
-            &[("X-Etcd-Cluster-ID", "19fc93efab8e466f")],
-            "{}",
-        )
-        .await;
-        assert_eq!(status, 200);
+        let own = [("X-Etcd-Cluster-ID", "19fc93efab8e466f")];
+        let (status, body, _) = send("GET", "/members/hashkv", &own, "{}").await;
+        assert_eq!((status, body.as_str()), (400, "this member has no peers\n"));
         let long: &'static str = Box::leak(" ".repeat(BODY_MAX + 1).into_boxed_str());
         assert_eq!(send("GET", "/members/hashkv", &[], long).await.0, 400);
     }

@@ -1,7 +1,6 @@
 //! What a member with `--self-heal` does not do without proof.
 
 use kvstore::pb::etcdserverpb::StatusRequest;
-use rustix::process::Signal;
 
 use super::*;
 use crate::{corruption::corrupt, life::Systemd, lost_data::copy};
@@ -70,10 +69,7 @@ fn two_empty_members_do_not_outvote_the_last_copy() {
 
     // The volumes were only late.
     for (at, member) in wiped.iter_mut().enumerate() {
-        member.signal(Signal::STOP);
-        fs::remove_dir_all(cluster.path(at)).unwrap();
         fs::rename(cluster.path(at + 5), cluster.path(at)).unwrap();
-        member.signal(Signal::CONT);
         member.until("healing: the files have changed; starting again");
         member.until(SERVING);
         assert_eq!(names(&cluster.path(at)), ["member"]);
