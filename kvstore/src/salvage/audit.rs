@@ -54,6 +54,11 @@ pub enum Mismatch {
     /// The history differs from what this entry writes, at this revision.
     #[error("its keys at revision {1} are not the result of entry {0} of the log")]
     Keys(u64, i64),
+    /// The last write is missing, and the log cannot show whether it was refused.
+    #[error(
+        "it lacks the write of entry {0} of the log; it may be sound, if auth or an alarm has refused that entry"
+    )]
+    Doubtful(u64),
     /// This lease, or a key of it, differs from what this entry leaves.
     #[error("its lease {1:016x} is not as entry {0} of the log has left it")]
     Lease(u64, i64),
@@ -151,7 +156,9 @@ impl<'h> History<'h> {
                 Some(compacted) => compacted.step(step, span.is_none())? || span.is_some(),
                 None => span.is_some(),
             };
-            if !fits {
+            if !fits && step.gate == Gate::Unknown && revision == self.last {
+                return Err(Mismatch::Doubtful(step.index));
+            } else if !fits {
                 return Err(Mismatch::Keys(step.index, revision));
             }
         }

@@ -35,6 +35,9 @@ pub(crate) enum RepairError {
     /// A member runs on the directory.
     #[error("{} is in use; stop the member first", .0.display())]
     Running(PathBuf),
+    /// `--wal-dir` names the log of another cluster.
+    #[error("the database knows no member of the log in {}; correct --wal-dir. To use this log alone, give an empty --data-dir", .0.display())]
+    OtherLog(PathBuf),
     /// A file cannot be opened, or the place for the output cannot be found.
     #[error("cannot open {}: {source}", path.display())]
     Open {

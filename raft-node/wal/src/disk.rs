@@ -130,9 +130,14 @@ pub(crate) fn is_full(error: &io::Error) -> bool {
     )
 }
 
-/// Whether it is proved that `path` no longer names the open `file`. Any other error of the disk proves nothing.
+/// Whether it is proved that `path` no longer names the open segment `file`, or that it was emptied. Any other error of the disk proves nothing.
 pub(crate) fn is_gone(disk: &dyn Disk, path: &Path, file: &dyn DiskFile) -> bool {
     use io::ErrorKind::{NotADirectory, NotFound};
+    // A write after a truncation leaves zeros before it.
+    let mut head = [0; 8];
+    if read_full(file, &mut head, 0).is_ok() && head == [0; 8] {
+        return true;
+    }
     match disk.open(path, Access::Read) {
         Ok(named) => {
             matches!((named.identity(), file.identity()), (Ok(Some(a)), Ok(Some(b))) if a != b)

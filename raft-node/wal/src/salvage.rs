@@ -88,6 +88,17 @@ pub fn read(
     dir: &Path,
     progress: &mut dyn FnMut(u64),
 ) -> Result<LogRemains, WalError> {
+    read_with_applied(disk, dir, 0, progress)
+}
+
+/// Like [`read`], beside a database that has `applied` this index. Damage before that entry is no torn write, so the
+/// records after it count without marks too. Go's server writes none, also in a segment of ours.
+pub fn read_with_applied(
+    disk: &dyn Disk,
+    dir: &Path,
+    applied: u64,
+    progress: &mut dyn FnMut(u64),
+) -> Result<LogRemains, WalError> {
     let mut reader = Reader::default();
     let names = segment::list(disk, dir)?;
     for name in &names {
@@ -95,7 +106,8 @@ pub fn read(
         let file = disk.open(&path, Access::Read).during("open", &path)?;
         let size = file.size().during("measure", &path)?;
         let bytes = content(&*file, size as usize);
-        reader.segment(*name, &path, &bytes, names.last() == Some(name));
+        let torn_from = (names.last() == Some(name)).then_some(applied);
+        reader.segment(*name, &path, &bytes, torn_from);
         progress(size);
     }
     Ok(reader.finish(dir))
@@ -226,11 +238,16 @@ struct Reader {
 }
 
 impl Reader {
-    fn segment(&mut self, name: SegmentName, path: &Path, bytes: &Bytes, is_last: bool) {
+    /// Only the last segment may end in a torn write, and so within a value: after the entry `torn_from`.
+    fn segment(&mut self, name: SegmentName, path: &Path, bytes: &Bytes, torn_from: Option<u64>) {
         self.log.segments += 1;
         let (mut runs, end) = runs(bytes);
-        // Only the last segment may end in a torn write, and so within a value.
-        runs.retain(|run| !(is_last && run.lacks_mark));
+        let mut records = runs.iter().take(1).flat_map(|run| &run.records);
+        let last = records.rfind(|(kind, _)| *kind == RecordType::Entry);
+        let last = last.and_then(|(_, data)| decode_entry(data.clone()).ok());
+        let last = last.map_or(name.index.saturating_sub(1), |entry| entry.index);
+        let may_be_torn = torn_from.is_some_and(|index| index <= last);
+        runs.retain(|run| !(may_be_torn && run.lacks_mark));
         let before = self.before.replace((name.seq, None));
         let mut flaws = Vec::new();
         let owner = owner_in(&runs);

@@ -104,6 +104,18 @@ fn the_last_entries_of_one_of_three_members_are_listed_and_applied_on_request() 
 }
 
 #[test]
+fn the_log_of_another_cluster_is_refused() {
+    let dirs = [(); 2].map(|()| tempfile::tempdir().unwrap());
+    for dir in &dirs {
+        MemberProcess::alone(dir.path(), &[]).terminate();
+    }
+    let data = format!("--data-dir={}", dirs[0].path().display());
+    let log = format!("--wal-dir={}/member/wal", dirs[1].path().display());
+    let error = error_of(&["etcdutl", "repair", &data, &log]);
+    assert!(error.contains("correct --wal-dir"), "{error}");
+}
+
+#[test]
 fn a_running_member_is_noticed_without_its_database() {
     let dir = tempfile::tempdir().unwrap();
     let _member = MemberProcess::alone(dir.path(), &[]);

@@ -115,7 +115,10 @@ impl Evidence {
             .iter()
             .map(|file| length(file))
             .sum();
-        let read = |done: &mut dyn FnMut(u64)| salvage::read(&RealDisk, &wal_dir, done);
+        let applied = evidence.bases.iter().map(Base::index).max().unwrap_or(0);
+        let read = |done: &mut dyn FnMut(u64)| {
+            salvage::read_with_applied(&RealDisk, &wal_dir, applied, done)
+        };
         evidence.log = progress::step(&format!("reading {}", wal_dir.display()), bytes, read)?;
         if evidence.log.segments == 0 {
             if !has_database && evidence.bases.is_empty() {
@@ -125,6 +128,12 @@ impl Evidence {
                 &wal_dir,
                 "there is no log; if it is elsewhere, set --wal-dir",
             );
+        }
+        // That log alone could be whole, with the data of the wrong cluster.
+        let sound = evidence.bases.first().filter(|base| base.has_sound_pages());
+        let is_foreign = |stored: &Stored| !stored.is_restored() && evidence.is_foreign(stored);
+        if is_apart && sound.and_then(Base::stored).is_some_and(is_foreign) {
+            return Err(RepairError::OtherLog(wal_dir));
         }
         // The server leaves this file empty while a restored database runs with its own log.
         let started = fs::metadata(snap_dir.join("db.started"));
@@ -285,7 +294,15 @@ impl Evidence {
         if stored.is_restored() && !(is_own_log && is_restored_log) {
             return Some("it was restored from a backup, and the log may be older".into());
         }
-        let states = log.snapshots.iter().flat_map(|s| &s.conf_state);
+        (self.is_foreign(stored)).then(|| "it knows no member of the log's cluster".into())
+    }
+
+    /// Whether this state knows no member that the log names.
+    fn is_foreign(&self, stored: &Stored) -> bool {
+        let Some(owner) = self.log.owner else {
+            return false;
+        };
+        let states = self.log.snapshots.iter().flat_map(|s| &s.conf_state);
         let changes = self
             .entries()
             .filter(|entry| entry.kind() == Some(EntryType::ConfChange));
@@ -293,11 +310,10 @@ impl Evidence {
         let mut named = (states.flat_map(|state| state.voters.iter().copied()))
             .chain(changed.map(|change| change.node_id))
             .map(MemberId)
-            .chain([log.owner?.node_id]);
+            .chain([owner.node_id]);
         let members = stored.membership();
         let is_known = |id| members.member(id).is_some() || members.is_removed(id);
-        (members.members().len() > 0 && !named.any(is_known))
-            .then(|| "it knows no member of the log's cluster".into())
+        members.members().len() > 0 && !named.any(is_known)
     }
 
     /// The committed entries that follow a base without a gap.

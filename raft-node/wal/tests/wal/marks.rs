@@ -136,6 +136,22 @@ fn without_tags(mut content: &[u8], has_marks: bool) -> (Vec<u8>, usize) {
     (out, last)
 }
 
+#[test]
+fn records_without_marks_are_salvaged_after_a_hole_that_the_database_has_passed() {
+    let (disk, shared) = memory();
+    drop(synced_log(&shared, 40));
+    let ours = disk.content(&first_segment()).expect("content");
+    // Our head with its key, continued by Go's server.
+    let (go, _) = without_tags(&ours, false);
+    let head = 8 + usize::from(go[0]).next_multiple_of(8);
+    let mut content = [&ours[..24], &go[head..]].concat();
+    content[SECTOR..2 * SECTOR].fill(0);
+    let disk = only_segment(&content);
+    let read = |applied| salvage::read_with_applied(&disk, dir(), applied, &mut drop);
+    assert_eq!(read(30).expect("read").commit, 40);
+    assert!(read(1).expect("read").commit < 10);
+}
+
 /// A segment whose last entry has marks in its value.
 fn older_log(has_marks: bool, shift: usize) -> (Vec<u8>, usize) {
     let (disk, shared) = memory();
