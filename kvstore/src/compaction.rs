@@ -25,6 +25,9 @@ use crate::{
 const READER_POLL: Duration = Duration::from_millis(10);
 /// Delay before deletes are tried again while a backup holds the pages that they need.
 const ROOM_POLL: Duration = Duration::from_millis(250);
+/// Polls before the first warning, and between two.
+const ROOM_POLLS_QUIET: u64 = 20;
+const POLLS_PER_WARNING: u64 = 240;
 
 impl Background {
     /// Carries out compactions until the backlog is closed or the backend fails.
@@ -88,7 +91,7 @@ impl Background {
 
     /// Commits the deletes, in as many parts as the room below the quota requires.
     fn delete(&self, batch: &Batch, finished: Option<i64>) -> Result<(), ApplyError> {
-        let (mut rest, mut rows_max) = (&batch.ops[..], batch.len());
+        let (mut rest, mut rows_max, mut polls) = (&batch.ops[..], batch.len(), 0);
         while !rest.is_empty() {
             let (now, later) = rest.split_at(rows_max.min(rest.len()));
             let deletes = Deletes {
@@ -101,7 +104,16 @@ impl Background {
             match fit {
                 Fit::Committed => (rest, rows_max) = (later, now.len() * 2),
                 Fit::TooLarge => rows_max = now.len().div_ceil(2),
-                Fit::Held => self.pause(ROOM_POLL)?,
+                Fit::Held => {
+                    polls += 1;
+                    if polls % POLLS_PER_WARNING == ROOM_POLLS_QUIET {
+                        tracing::warn!(
+                            "the compaction waits for a backup or a snapshot that is being read, because the file would \
+                             pass the quota; end that transfer, or raise --quota-backend-bytes"
+                        );
+                    }
+                    self.pause(ROOM_POLL)?;
+                }
             }
         }
         Ok(())
