@@ -149,6 +149,9 @@ mod tests {
         assert_eq!(damage(), Some(Damage::Missing));
         disk.rename(aside, &last).unwrap();
         assert_eq!(damage(), None);
+        let file = disk.open(&last, crate::disk::Access::ReadWrite).unwrap();
+        file.truncate(0).unwrap();
+        assert_eq!(damage(), Some(Damage::Missing));
     }
 
     #[test]

@@ -115,9 +115,10 @@ pub enum DurableLogError {
     Lost(String),
     /// There is no log, but a backup that the member has saved when its files were deleted.
     #[error(
-        "the files of this member were deleted, and it founds no new cluster while {} has their data; if the other \
-         members have a quorum, remove this member from the cluster and add it again; otherwise stop this \
-         service, move the data directory away, and restore that backup", .0.display()
+        "the files of this member were deleted or moved, and it founds no new cluster while {} exists. If they were \
+         moved, stop this service, and move the folder `member` back beside that file. If the other members have a \
+         quorum, remove this member from the cluster and add it again. Otherwise stop this service, move the data \
+         directory away, and restore a backup; that file is one if it ends in .db", .0.display()
     )]
     Rescued(PathBuf),
     /// [`DurableLog::bootstrap`] needs an empty log.
