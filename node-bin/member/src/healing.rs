@@ -47,6 +47,8 @@ use crate::peer_port::PeerSecurity;
 
 /// Pause before the others are asked again.
 const RETRY: Duration = Duration::from_millis(500);
+/// How long files that arrive must stay unchanged. A start would take half a copy for a torn write.
+const REST: Duration = Duration::from_secs(10);
 
 /// Why a member's data is not usable.
 #[derive(Clone, Debug)]
@@ -203,6 +205,11 @@ impl Healer {
             };
             // A late volume or a person may bring other files at any time. Only a start can judge them.
             if self.files.run(Files::identity).await? != judged {
+                self.show("waiting", "files are arriving; waiting until they rest");
+                let mut last = None;
+                while last.replace(self.files.run(Files::identity).await?) != last {
+                    sleep(REST / self.config.upkeep_speed).await;
+                }
                 tracing::warn!("healing: the files have changed; starting again");
                 return self.restart().await;
             }
@@ -219,8 +226,10 @@ impl Healer {
                         .await;
                 }
                 Next::Begin(new, bytes) => {
-                    plan = Some(self.files.run(move |files| files.begin(new, bytes)).await?);
-                    (judged, inquiry) = (self.files.run(Files::identity).await?, None);
+                    let old = std::mem::take(&mut judged.0);
+                    let begin = move |files: &Files| files.begin(new, bytes, &old);
+                    plan = Some(self.files.run(begin).await?);
+                    (judged.1, inquiry) = (self.files.run(Files::identity).await?.1, None);
                 }
                 Next::Inquire => plan = None,
                 Next::Proceed => {}

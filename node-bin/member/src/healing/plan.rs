@@ -80,6 +80,9 @@ pub(super) fn now() -> u64 {
     UNIX_EPOCH.elapsed().unwrap_or_default().as_secs()
 }
 
+/// The path of a file, with its inode, size and time.
+type Facts = (PathBuf, Option<[u64; 3]>);
+
 /// The directories of a member.
 #[derive(Clone)]
 pub(super) struct Files {
@@ -137,18 +140,15 @@ impl Files {
         log.map_err(|error| failed("read", &self.wal_dir)(io::Error::other(error)))
     }
 
-    /// Tells whether the files are still the same: the path, inode, size and time of each.
-    pub(super) fn identity(&self) -> Result<Vec<(PathBuf, Option<[u64; 3]>)>, HealError> {
+    /// Tells whether the files of the member, and the plan, are still the same.
+    pub(super) fn identity(&self) -> Result<(Vec<Facts>, Facts), HealError> {
         let mut log = RealDisk.list(&self.wal_dir).unwrap_or_default();
         log.retain(|name| is_of_log(name));
         let log = log.iter().map(|name| self.wal_dir.join(name));
-        let files = log
-            .chain(files_below(&self.member_dir))
-            .chain([self.plan_path()]);
-        let facts = |file: fs::Metadata| [file.ino(), file.len(), file.mtime() as u64];
-        Ok(files
-            .map(|path| (path.clone(), path.metadata().ok().map(facts)))
-            .collect())
+        let numbers = |file: fs::Metadata| [file.ino(), file.len(), file.mtime() as u64];
+        let facts = |path: PathBuf| (path.clone(), path.metadata().ok().map(numbers));
+        let files = log.chain(files_below(&self.member_dir));
+        Ok((files.map(facts).collect(), facts(self.plan_path())))
     }
 
     pub(super) fn unfinished(&self) -> Result<Option<Plan>, HealError> {
@@ -170,14 +170,24 @@ impl Files {
         }
     }
 
-    /// Moves the old files aside, and saves the plan.
-    pub(super) fn begin(&self, mut plan: Plan, database_bytes: u64) -> Result<Plan, HealError> {
-        self.check_room(database_bytes)?;
+    /// Moves the `old` files aside, and saves the plan. The new database needs `room` bytes.
+    pub(super) fn begin(
+        &self,
+        mut plan: Plan,
+        room: u64,
+        old: &[Facts],
+    ) -> Result<Plan, HealError> {
+        self.check_room(room)?;
         match self.unfinished()? {
             // A learner of an earlier attempt still stands for a voter.
             Some(earlier) => plan.stays_learner &= earlier.stays_learner,
             // It keeps the id of the cluster while the log moves.
             None => save(&self.plan_path(), &plan)?,
+        }
+        // A volume may have been mounted during those syncs.
+        if self.identity()?.0 != old {
+            let cause = io::Error::other("other files have arrived; start again");
+            return Err(failed("move", &self.member_dir)(cause));
         }
         if let Some(kept) = self.move_aside(plan.began)? {
             tracing::warn!(kept = %kept.display(), "healing: moved the old files aside");

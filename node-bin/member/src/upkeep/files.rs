@@ -91,8 +91,12 @@ fn save(config: &Config, reader: &Reader) -> Result<PathBuf, Box<dyn Error + Sen
     let seconds = SystemTime::UNIX_EPOCH.elapsed()?.as_secs();
     let path = config.data_dir.join(format!("{RESCUED}{seconds}.db"));
     tracing::warn!(path = %path.display(), "the database is gone; saving the open file as a backup");
-    let image = reader.image()?;
     RealDisk.create_dir(&config.data_dir)?;
+    // If the copy fails, this file still forbids a founding.
+    let marker = path.with_extension("failed");
+    RealDisk.create(&marker)?;
+    RealDisk.sync_dir(&config.data_dir)?;
+    let image = reader.image()?;
     let (mut file, mut sum) = (SnapshotFile::create(&path)?, Context::new(&SHA256));
     let mut buffer = vec![0; COPY_BYTES];
     for at in (0..image.bytes()).step_by(COPY_BYTES) {
@@ -102,10 +106,11 @@ fn save(config: &Config, reader: &Reader) -> Result<PathBuf, Box<dyn Error + Sen
     }
     file.write(sum.finish().as_ref())?;
     file.finish()?;
+    RealDisk.remove(&marker)?;
     Ok(path)
 }
 
-/// A rescued copy in the data directory, if there is one.
+/// A rescued copy in the data directory, or what a failed one has left.
 pub fn rescued(config: &Config) -> Option<PathBuf> {
     let mut entries = fs::read_dir(&config.data_dir).ok()?.flatten();
     let copy = entries.find(|entry| entry.file_name().to_string_lossy().starts_with(RESCUED));

@@ -70,6 +70,7 @@ fn two_empty_members_do_not_outvote_the_last_copy() {
     // The volumes were only late.
     for (at, member) in wiped.iter_mut().enumerate() {
         fs::rename(cluster.path(at + 5), cluster.path(at)).unwrap();
+        member.until("healing: files are arriving; waiting until they rest");
         member.until("healing: the files have changed; starting again");
         member.until(SERVING);
         assert_eq!(names(&cluster.path(at)), ["member"]);
