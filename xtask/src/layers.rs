@@ -34,7 +34,7 @@ const ORDERS: &[(&str, &str)] = &[
         bootstrap
         peers
         auth lease_timers request
-        deadlines in_flight offload
+        damage deadlines in_flight offload
         error",
     ),
     (
@@ -50,7 +50,7 @@ const ORDERS: &[(&str, &str)] = &[
         auth
         response
         mvcc
-        alarm config lease membership pace position
+        alarm config corruption lease membership own_file pace position
         convert error
         backend operation
         quota request
@@ -58,7 +58,8 @@ const ORDERS: &[(&str, &str)] = &[
     ),
     (
         "raft-node/src",
-        "node
+        "damage
+        node
         threads
         start
         raft_loop

@@ -11,7 +11,7 @@ use transport_http::{net::PeerUrl, tls::TlsConnector};
 
 use crate::{
     password::{Input, password},
-    unused,
+    warn,
 };
 
 /// Longest time for a call unless `--command-timeout` is given.
@@ -262,9 +262,9 @@ impl Connection {
         let (user, secret) = (text(&self.user), text(&self.password));
         if user.is_empty() || self.token().is_some() {
             if !user.is_empty() {
-                unused::warn("user", "--auth-jwt-token takes its place");
+                warn::no_effect("user", "--auth-jwt-token takes its place");
             } else if !secret.is_empty() {
-                unused::warn("password", "it needs --user");
+                warn::no_effect("password", "it needs --user");
             }
             return Ok(None);
         }

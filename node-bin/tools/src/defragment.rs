@@ -21,7 +21,7 @@ use super::{
     client::{Connection, LONG, each_member},
     output,
     password::Input,
-    path, runtime, unused,
+    path, runtime, warn,
 };
 
 /// Defragments the database of a stopped member, or of running ones, to free disk space
@@ -70,7 +70,7 @@ impl Defragment {
 /// Warns if `--cluster` is given beside `--data-dir`.
 pub(crate) fn warn_of_members(is_cluster: bool) {
     if is_cluster {
-        unused::warn("cluster", "--data-dir names one stopped member");
+        warn::no_effect("cluster", "--data-dir names one stopped member");
     }
 }
 

@@ -24,6 +24,7 @@ mod repair;
 mod restore;
 mod save;
 mod unused;
+mod warn;
 mod words;
 
 use std::{

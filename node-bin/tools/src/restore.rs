@@ -29,7 +29,7 @@ use raft_node::{
 };
 use transport_core::raftpb::{ConfState, SnapshotMetadata};
 
-use super::{path, progress, unused};
+use super::{path, progress, warn};
 
 /// Name of the `member` directory until it is complete.
 const UNFINISHED: &str = "member.part";
@@ -121,7 +121,7 @@ impl Restore {
             return Err(RestoreError::BumpAlone);
         }
         if self.initial_memory_map_size != 0 {
-            unused::warn(
+            warn::no_effect(
                 "initial-memory-map-size",
                 "files are not mapped into memory",
             );

@@ -9,7 +9,7 @@ use clap::{Arg, ArgMatches, parser::ValueSource};
 use node_config::Note;
 use node_telemetry::log;
 
-use crate::client::all_options;
+use crate::{client::all_options, warn};
 
 /// The options that a proxy may ignore.
 const HARMLESS: [&str; 13] = [
@@ -71,13 +71,8 @@ fn given(mut matches: &ArgMatches) -> Vec<&'static str> {
 /// Warns of the options that a tool does not use.
 pub(crate) fn report(matches: &ArgMatches) {
     for name in given(matches) {
-        warn(name, "this command does not use it");
+        warn::no_effect(name, "this command does not use it");
     }
-}
-
-/// Says on the standard error that an option has no effect.
-pub(crate) fn warn(name: &str, reason: &str) {
-    eprintln!("Warning: --{name} has no effect: {reason}");
 }
 
 /// Logs the options that a proxy does not use, or returns why it must not start.

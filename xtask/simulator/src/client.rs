@@ -1,5 +1,7 @@
 //! A client, with what users have: lost requests and answers, deadlines, the next member after an error, and logins.
 
+mod calls;
+
 use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
@@ -10,6 +12,7 @@ use prost::Message;
 use rand::{Rng, SeedableRng, rngs::SmallRng, seq::IndexedRandom};
 use tokio::time::{sleep, timeout};
 
+pub use self::calls::{is_ready, save_backup};
 use crate::{
     channel::{Receiver, Sender},
     cluster::Cluster,

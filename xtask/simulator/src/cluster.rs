@@ -14,7 +14,7 @@ use tokio::time::sleep;
 use crate::{
     channel::Receiver,
     disk::{Disks, Drive, Health, empty_disks},
-    history::Harm,
+    history::{Harm, Sign},
     journal::Journal,
     ledger::FILE_ERROR,
     member::{Exit, Member, Setup},
@@ -384,12 +384,12 @@ impl Cluster {
             return;
         }
         let text = format!("n{number} {exit}");
-        let judge = |machine: &mut Machine| match (self.settings.mistakes, &exit) {
-            (true, Exit::Removed) => {
-                Some("exit status: 0, although no person has removed the member")
-            }
-            (true, _) => None,
-            (false, _) => machine.judge(&exit, &member.drive),
+        if self.settings.mistakes && matches!(exit, Exit::Removed) {
+            self.journal.open().sign(number, Sign::EndsAsRemoved);
+        }
+        let judge = |machine: &mut Machine| match self.settings.mistakes {
+            true => None,
+            false => machine.judge(&exit, &member.drive),
         };
         let broken = self.state.lock().machines.get_mut(&number).and_then(judge);
         match broken {

@@ -84,6 +84,8 @@ pub enum Sign {
     /// A linearizable read lacks this acknowledged key.
     Lacks(#[expect(dead_code, reason = "the report prints it")] Bytes),
     ReadyAsLearner,
+    /// It exits with 0, as after a person's removal.
+    EndsAsRemoved,
 }
 
 /// A member has applied an entry of the log.

@@ -13,7 +13,7 @@ use xtask::workspace::Outcome;
 
 use crate::{
     check::{check, watched_seconds},
-    client::Client,
+    client::{Client, is_ready},
     cluster::Cluster,
     disk::{Drive, empty_disks},
     history::{RECOVERY_MAX, Survivor},
@@ -24,7 +24,7 @@ use crate::{
     report::{self, Verdict},
     scheduler::Clock,
     system::{self, Process},
-    work::{clear_alarm, is_ready, put, read_all, work},
+    work::{clear_alarm, put, read_all, work},
 };
 
 /// Time for clients and the operator to finish after the end of the plan.

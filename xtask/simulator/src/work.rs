@@ -17,9 +17,8 @@ use tokio::{
 };
 
 pub use self::{
-    admin::{clear_alarm, save_backup},
+    admin::clear_alarm,
     keys::{put, read_all},
-    service::is_ready,
 };
 use crate::{
     client::Client,

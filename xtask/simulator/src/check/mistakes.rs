@@ -19,7 +19,7 @@ struct Machine {
 
 pub fn healing(history: &History) -> Checked {
     let mut machines: BTreeMap<usize, Machine> = BTreeMap::new();
-    let mut strangers = BTreeSet::new();
+    let (mut strangers, mut with_old_files) = (BTreeSet::new(), BTreeSet::<usize>::new());
     // From here on, raft and the rules cannot exclude the loss of a write.
     let mut is_excused = false;
     for (at, number, sign) in &history.signs {
@@ -39,6 +39,7 @@ pub fn healing(history: &History) -> Checked {
             } => {
                 (machine.is_emptied, machine.is_rolled) = (true, *by_rollout);
                 is_excused |= are_old;
+                with_old_files.extend(are_old.then_some(*number));
             }
             Sign::Founds(cluster) if machine.is_stranger => drop(strangers.insert(cluster)),
             Sign::Founds(_) if !is_founder => {
@@ -65,7 +66,15 @@ pub fn healing(history: &History) -> Checked {
             Sign::ReadyAsLearner if machine.is_rolled => {
                 return fails("rollout: a member is ready before it votes");
             }
-            Sign::Serves | Sign::PutsAside { .. } | Sign::Lacks(_) | Sign::ReadyAsLearner => {}
+            // A majority of old copies gets ready before it hears of a healing, and takes that for a person's removal.
+            Sign::EndsAsRemoved if with_old_files.len() < 2 => {
+                return fails("exit status: 0, although no person has removed the member");
+            }
+            Sign::EndsAsRemoved
+            | Sign::Serves
+            | Sign::PutsAside { .. }
+            | Sign::Lacks(_)
+            | Sign::ReadyAsLearner => {}
         }
     }
     Ok(())

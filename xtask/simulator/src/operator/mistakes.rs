@@ -7,12 +7,11 @@ use tokio::time::{sleep, timeout};
 
 use super::{Operator, RETRY, loss::damage};
 use crate::{
-    client::Client,
+    client::{Client, is_ready, save_backup},
     disk::{Disks, empty_disks},
     history::{Harm, Sign},
     plan::{Fault, Part, Strike},
     restore::restore,
-    work::{is_ready, save_backup},
 };
 
 /// How long a rollout waits for one member. Then it gives up.

@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use futures_util::TryStreamExt;
 use kvstore::{
     methods::Method,
     pb::{
@@ -11,19 +10,16 @@ use kvstore::{
             AlarmRequest, AlarmType, AuthEnableRequest, AuthRoleAddRequest, AuthRoleDeleteRequest,
             AuthRoleGetRequest, AuthRoleGrantPermissionRequest, AuthUserAddRequest,
             AuthUserGrantRoleRequest, CompactionRequest, DowngradeRequest, HashKvRequest,
-            SnapshotRequest, SnapshotResponse, StatusRequest, alarm_request::AlarmAction,
-            downgrade_request::DowngradeAction,
+            StatusRequest, alarm_request::AlarmAction, downgrade_request::DowngradeAction,
         },
     },
 };
 use node_bin::grpc::error::{Result, ServerError};
-use prost::Message;
 use rand::Rng;
-use tokio::time::timeout;
 
 use super::keys::{key, read_all};
 use crate::{
-    client::{Client, ROOT},
+    client::{Client, ROOT, save_backup},
     history::Backup,
     restore::read_restored,
     system,
@@ -147,30 +143,4 @@ pub async fn back_up(client: &mut Client) -> Result<()> {
         restored,
     });
     Ok(())
-}
-
-/// The snapshot file of the client's member.
-pub async fn save_backup(client: &mut Client) -> Result<bytes::Bytes> {
-    let member = client.member;
-    let mut answers = client.open(|connection, _| async move {
-        let member = connection.lock().clone();
-        let pieces = member.stream(SnapshotRequest::PATH, SnapshotRequest {});
-        let pieces = pieces.map_ok(|piece: SnapshotResponse| piece.blob);
-        let whole = SnapshotResponse {
-            blob: pieces.try_collect::<Vec<_>>().await?.concat().into(),
-            ..Default::default()
-        };
-        Ok(whole.encode_to_vec())
-    })?;
-    let saved = timeout(client.patience, answers.next::<SnapshotResponse>()).await;
-    let file = saved.unwrap_or(Err(ServerError::DeadlineExceeded))?.blob;
-    // The streams of a `LocalClient` end without an error when its member stops.
-    let is_up = client
-        .cluster
-        .member(member)
-        .is_some_and(|member| member.is_ready());
-    if !is_up {
-        return Err(ServerError::Stopped);
-    }
-    Ok(file)
 }

@@ -7,15 +7,12 @@ use kvstore::{
     methods::Method,
     pb::etcdserverpb::{LeaseGrantRequest, LeaseKeepAliveRequest, RangeRequest},
 };
-use node_bin::grpc::{
-    error::{Result, ServerError},
-    health::{HealthCheckRequest, HealthCheckResponse, ServingStatus},
-};
+use node_bin::grpc::error::{Result, ServerError};
 use tokio::time::sleep;
 
 use super::keys::{key, put};
 use crate::{
-    client::Client,
+    client::{Client, is_ready},
     cluster::Cluster,
     history::{Miss, Probe},
     system,
@@ -104,13 +101,6 @@ async fn probe(cluster: &Arc<Cluster>, member: usize) {
     let time = sent..system::now();
     let probe = Probe { member, time, lie };
     cluster.journal.open().history.probes.push(probe);
-}
-
-/// What the gRPC health service of the client's member says.
-pub async fn is_ready(client: &mut Client) -> Result<bool> {
-    let request = HealthCheckRequest::default();
-    let health: HealthCheckResponse = client.send("/grpc.health.v1.Health/Check", request).await?;
-    Ok(health.status() == ServingStatus::Serving)
 }
 
 fn read(client: &mut Client) -> RangeRequest {

@@ -5,8 +5,11 @@ use std::{collections::BTreeSet, time::Duration};
 use bytes::Bytes;
 use kvstore::pb::etcdserverpb::RangeRequest;
 
-use super::{is_ready, put, read_all};
-use crate::{client::Client, history::Sign};
+use super::{put, read_all};
+use crate::{
+    client::{Client, is_ready},
+    history::Sign,
+};
 
 const PATIENCE: Duration = Duration::from_millis(500);
 
