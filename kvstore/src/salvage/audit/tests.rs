@@ -166,7 +166,11 @@ fn a_true_state_has_no_mismatch_after_a_write() {
                 match audit(&store, window) {
                     Ok(_) => {}
                     // The log does not show why this entry was refused.
-                    Err(Mismatch::Keys(entry, _)) if entry > last_write => doubts += 1,
+                    Err(Mismatch::Keys(entry, _) | Mismatch::Doubtful(entry))
+                        if entry > last_write =>
+                    {
+                        doubts += 1
+                    }
                     Err(error) => panic!(
                         "seed {seed}, entries {} to {index}: {error}",
                         window[0].index
