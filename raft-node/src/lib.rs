@@ -28,6 +28,7 @@ mod append_responses;
 mod apply;
 mod backpressure;
 pub mod bootstrap;
+mod classify;
 mod conf_change;
 mod config;
 mod damage;

@@ -58,7 +58,7 @@ const ORDERS: &[(&str, &str)] = &[
     ),
     (
         "raft-node/src",
-        "damage
+        "classify
         node
         threads
         start
@@ -71,7 +71,7 @@ const ORDERS: &[(&str, &str)] = &[
         conf_change metrics
         admit append_responses backpressure bootstrap config log mailbox state_machine status transport yielding
         error
-        health",
+        damage health",
     ),
     (
         "raft-node/replica/src",
