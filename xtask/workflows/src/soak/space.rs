@@ -31,6 +31,8 @@ const VALUE_BYTES: usize = 100_000;
 const PACE: Duration = Duration::from_millis(5);
 const KEPT: &str = "--auto-compaction-at-quota=4.5s";
 const FREED_DEADLINE: Duration = Duration::from_secs(30);
+/// A member gives the others a minute to end their alarms, before its log names them.
+const NAMED_DEADLINE: Duration = Duration::from_secs(60 + 30);
 pub(super) const COMPACTING: &str = "compacting to stay below the quota";
 const NO_SPACE: &str = "database space exceeded";
 
@@ -164,7 +166,7 @@ fn live_data(cluster: &mut Cluster) -> Outcome {
         cluster.members[0].kill();
         cluster.start(0)?;
         if alarmed > 0 {
-            eventually(FREED_DEADLINE, || {
+            eventually(NAMED_DEADLINE, || {
                 has_logged(&cluster.members[0], "alarm of another member stays")
             })?;
             println!("{alarmed} alarms of Go's members stay, and our log says so");
