@@ -7,7 +7,7 @@ use super::{
     flags::{Effect, Flag},
     human,
     table::{find, flags},
-    value::{self, Kind},
+    value::Kind,
 };
 
 /// Old flags of etcd, and what to do instead.
@@ -30,7 +30,7 @@ const ALIKE_MIN: f64 = 0.85;
 pub(crate) fn explain(flag: &Flag, text: &str, reason: &str) -> String {
     match correction(flag, text) {
         Some(right) => format!("{reason}; did you mean {right:?}?"),
-        None => match expected(flag.kind) {
+        None => match expected(flag) {
             "" => reason.to_owned(),
             expected => format!("{reason}; it must be {expected}"),
         },
@@ -38,15 +38,15 @@ pub(crate) fn explain(flag: &Flag, text: &str, reason: &str) -> String {
 }
 
 /// The values that a setting accepts, in words. Empty if the reason of a refusal says it.
-pub(crate) fn expected(kind: Kind) -> &'static str {
-    match kind {
+pub(crate) fn expected(flag: &Flag) -> &'static str {
+    match flag.kind {
+        Kind::Uint if flag.takes_human_forms() => human::SIZE,
         Kind::Bool => "true or false",
         Kind::Uint | Kind::Uint32 => "a whole number, 0 or more",
         Kind::Int => "a whole number",
         Kind::Duration => "a time with its unit, such as 10s or 1h30m",
         Kind::Text => "a text",
-        Kind::Size => human::SIZE,
-        Kind::List | Kind::Set | Kind::Items => "a list of texts",
+        Kind::List | Kind::Set => "a list of texts",
         Kind::Urls | Kind::Origins => "a list of URLs, such as http://127.0.0.1:2379",
         Kind::OneOf(_) | Kind::SomeOf(_) | Kind::Gates | Kind::Anything => "",
     }
@@ -56,7 +56,7 @@ pub(crate) fn expected(kind: Kind) -> &'static str {
 fn correction(flag: &Flag, text: &str) -> Option<String> {
     let is_around = |c: char| c.is_whitespace() || "\"'“”‘’`,;".contains(c);
     let bare = text.trim_matches(is_around);
-    let is_right = |right: &String| right != text && value::parse(flag.kind, right).is_ok();
+    let is_right = |right: &String| right != text && flag.parse(right).is_ok();
     let mut candidates = vec![bare.to_owned(), bare.to_ascii_lowercase()];
     match flag.kind {
         Kind::Bool => candidates.extend(switch(bare)),

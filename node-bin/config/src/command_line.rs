@@ -3,12 +3,7 @@
 //!
 //! Invariant: the error texts begin with Go's, and end with what would be right.
 
-use super::{
-    advice,
-    settings::Settings,
-    table::find,
-    value::{self, Kind},
-};
+use super::{advice, settings::Settings, table::find, value::Kind};
 
 /// A parsed command line.
 #[derive(Debug, Default, PartialEq)]
@@ -62,7 +57,7 @@ pub(crate) fn parse(args: &[String]) -> Result<CommandLine, String> {
                 None => return Err(format!("flag needs an argument: -{name}")),
             },
         };
-        let value = value::parse(flag.kind, text).map_err(|reason| {
+        let value = flag.parse(text).map_err(|reason| {
             let what = if switch { "boolean value" } else { "value" };
             let of = if switch { "for" } else { "for flag" };
             let next = args.as_slice().first();

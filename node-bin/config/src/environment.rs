@@ -7,7 +7,6 @@ use super::{
     flags::ENV_PREFIX,
     settings::{Note, Settings},
     table::flags,
-    value,
 };
 
 /// Container images set this variable; it is no setting.
@@ -46,7 +45,7 @@ pub(crate) fn apply(
         if text.is_empty() {
             continue;
         }
-        match value::parse(flag.kind, text) {
+        match flag.parse(text) {
             Ok(value) => {
                 settings.insert_from(name.clone(), flag, value);
                 let (name, value) = (name.clone(), text.clone());

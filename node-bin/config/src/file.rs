@@ -190,13 +190,10 @@ fn convert(flag: &Flag, json: &Json) -> Result<Json, String> {
         (Kind::Bool, json) => json.is_boolean(),
         // Nanoseconds.
         (Kind::Duration, Json::Number(number)) => number.is_u64(),
-        (Kind::Size, Json::Number(number)) => number.is_u64(),
-        (Kind::Uint, json) => json.is_u64(),
+        (Kind::Uint, json) if !(json.is_string() && flag.takes_human_forms()) => json.is_u64(),
         (Kind::Uint32, json) => json.as_u64().is_some_and(|n| n <= u64::from(u32::MAX)),
         (Kind::Int, json) => json.is_i64(),
-        (Kind::List | Kind::Set | Kind::Items, Json::Array(words)) => {
-            words.iter().all(Json::is_string)
-        }
+        (Kind::List | Kind::Set, Json::Array(words)) => words.iter().all(Json::is_string),
         // Go reads a text only for `host-whitelist`. For the others, this form is ours.
         (Kind::List | Kind::Set, Json::String(text))
             if flag.name != "host-whitelist" && human::list(text).next().is_some() =>
@@ -205,8 +202,10 @@ fn convert(flag: &Flag, json: &Json) -> Result<Json, String> {
         }
         // Validated later, with etcd's error text.
         (Kind::OneOf(_) | Kind::SomeOf(_), json) => json.is_string(),
-        (kind, Json::String(text)) => {
-            return value::parse(kind, text).map_err(|reason| advice::explain(flag, text, &reason));
+        (_, Json::String(text)) => {
+            return flag
+                .parse(text)
+                .map_err(|reason| advice::explain(flag, text, &reason));
         }
         _ => false,
     };
@@ -222,14 +221,14 @@ fn convert(flag: &Flag, json: &Json) -> Result<Json, String> {
 fn wrong_type(flag: &Flag, json: &Json) -> String {
     let reason = format!("invalid value {json}");
     match json {
-        Json::String(text) if value::parse(flag.kind, text).is_ok() => {
+        Json::String(text) if flag.parse(text).is_ok() => {
             format!("{reason}; remove the quotes")
         }
         Json::String(text) => advice::explain(flag, text, &reason),
         Json::Number(_) | Json::Bool(_) if convert(flag, &json.to_string().into()).is_ok() => {
             format!("{reason}; put quotes around it")
         }
-        _ => match advice::expected(flag.kind) {
+        _ => match advice::expected(flag) {
             "" => format!("{reason}; it must be a text"),
             expected => format!("{reason}; it must be {expected}"),
         },

@@ -13,7 +13,7 @@ use super::{
     flags::{Effect, Flag},
     table::{find, flags},
     url::Url,
-    value::{self, Kind},
+    value::Kind,
 };
 
 /// Flags that a later release of etcd removes, with etcd's text. `write-only-skip-check` still has an effect.
@@ -291,7 +291,7 @@ fn default_of(flag: &Flag) -> Value {
         (Kind::Uint | Kind::Duration, "") => "0",
         (_, text) => text,
     };
-    value::parse(flag.kind, text).unwrap_or_default()
+    flag.parse(text).unwrap_or_default()
 }
 
 fn both_spellings(old: &str, new: &str) -> String {

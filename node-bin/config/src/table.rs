@@ -8,8 +8,8 @@ use super::{
         Flag, flag, gate, obsolete, old,
     },
     value::Kind::{
-        Anything, Bool, Duration, Gates, Int, Items, List, OneOf, Origins, Set, Size, SomeOf, Text,
-        Uint, Uint32, Urls,
+        Anything, Bool, Duration, Gates, Int, List, OneOf, Origins, Set, SomeOf, Text, Uint,
+        Uint32, Urls,
     },
 };
 
@@ -61,7 +61,7 @@ pub(crate) const SECTIONS: &[(&str, &[Flag])] = &[
             "Keep the pages of the database in memory, for faster reads."),
         flag("quota-backend-bytes", Int, "0", Used,
             "Largest size of the database in bytes; 0 for 2 GiB, a negative number for no limit."),
-        flag("quota-prefix", Items, "", Used,
+        flag("quota-prefix", List, "", Used,
             "PREFIX=SIZE: refuse new keys below a prefix that holds this much, such as /jobs/=500MB. May be repeated."),
         flag("auto-defrag", Bool, "true", Used,
             "Shrink the database when that is worth it, and clear this member's space alarm when its cause is gone."),
@@ -77,7 +77,7 @@ pub(crate) const SECTIONS: &[(&str, &[Flag])] = &[
             "Largest number of operations in one transaction."),
         flag("max-request-bytes", Uint, "1572864", Used,
             "Largest size of a client request, in bytes.").logged(),
-        flag("max-in-flight-bytes", Size, "0", Used,
+        flag("max-in-flight-bytes", Uint, "0", Used,
             "Memory for all requests and answers that are in flight, such as 1GiB; beyond it calls wait. 0 for 512 MiB or\na quarter of the container's memory limit, whichever is less."),
         flag("max-concurrent-streams", Uint32, "math.MaxUint32", Used,
             "Largest number of open streams of one client.").otherwise("4294967295").logged(),
@@ -328,11 +328,11 @@ pub(crate) const SECTIONS: &[(&str, &[Flag])] = &[
             "Do not wait for the disk after writes to the log. A crash of the machine can then lose data."),
     ]),
     (HIDDEN, &[
-        flag("client-cert-allowed-cn", Items, "", Used,
+        flag("client-cert-allowed-cn", List, "", Used,
             "Common names that client certificates may have. etcd reads them from its configuration file only."),
         flag("discovery-srv-server", Text, "", Used,
             "Address and port of the name server for --discovery-srv, for tests."),
-        flag("unsafe-wal-segment-bytes", Size, "", Used,
+        flag("unsafe-wal-segment-bytes", Uint, "", Used,
             "Size of a segment of the write-ahead log, for tests."),
         flag("unsafe-upkeep-speed", Uint32, "1", Used,
             "Divides the waits of --auto-defrag, of 'auto' in --auto-compaction-at-quota, and of --self-heal, for tests."),

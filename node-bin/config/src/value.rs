@@ -1,7 +1,7 @@
 //! Types and values of settings, and their syntax on the command line.
 //!
 //! Invariant: a value is accepted exactly if Go's `flag` package and etcd's flag types accept it, and the error texts
-//! are theirs. Only `Size` and `Items`, which no flag of etcd has, accept more.
+//! are theirs. Only the settings of `HUMAN`, which etcd does not have, accept more.
 
 use std::collections::BTreeSet;
 
@@ -10,6 +10,7 @@ use serde_json::Value;
 use super::{
     duration,
     features::{FeatureGates, parse_bool},
+    flags::Flag,
     human,
     url::{self, Url},
 };
@@ -45,10 +46,30 @@ pub enum Kind {
     Gates,
     /// Obsolete; accepts any value or none.
     Anything,
-    /// A number of bytes, with or without a unit.
-    Size,
-    /// A list as people type it.
-    Items,
+}
+
+/// Our own settings that are sizes or lists. They also take the forms that people type: units, and spaces after commas.
+const HUMAN: [&str; 4] = [
+    "client-cert-allowed-cn",
+    "max-in-flight-bytes",
+    "quota-prefix",
+    "unsafe-wal-segment-bytes",
+];
+
+impl Flag {
+    pub(crate) fn takes_human_forms(&self) -> bool {
+        HUMAN.contains(&self.name)
+    }
+
+    /// Parses a value of this setting, as [`parse`] does.
+    pub(crate) fn parse(&self, text: &str) -> Result<Value, String> {
+        match (self.kind, self.takes_human_forms()) {
+            (Kind::List, true) => Ok(human::list(text).collect()),
+            (Kind::Uint, true) => parse(self.kind, text)
+                .or_else(|reason| human::size(text).map(Value::from).ok_or(reason)),
+            _ => parse(self.kind, text),
+        }
+    }
 }
 
 /// Parses a value of the given type. Durations are stored in nanoseconds. Null means the default: an empty list of URLs,
@@ -70,10 +91,6 @@ pub(crate) fn parse(kind: Kind, text: &str) -> Result<Value, String> {
             // Go's durations have 63 bits.
             Ok((duration.as_nanos() as u64).into())
         }
-        Kind::Size => Ok(parse_uint(text, u64::MAX)
-            .or_else(|reason| human::size(text).ok_or(reason))?
-            .into()),
-        Kind::Items => Ok(human::list(text).collect()),
         Kind::Text => Ok(text.into()),
         Kind::List => Ok(text.split(',').collect()),
         Kind::Set => Ok(set(text.split(','))),

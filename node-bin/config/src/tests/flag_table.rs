@@ -8,7 +8,7 @@ use crate::{
     load,
     settings::{Note, Settings},
     table::{find, flags},
-    value::{self, Kind},
+    value::Kind,
 };
 
 #[test]
@@ -27,11 +27,7 @@ fn names_are_unique_and_aliases_have_a_target() {
 fn printed_defaults_are_values_of_their_kind() {
     for flag in flags() {
         let special = flag.default.is_empty() || flag.default == "math.MaxUint32";
-        assert!(
-            special || value::parse(flag.kind, flag.default).is_ok(),
-            "{}",
-            flag.name
-        );
+        assert!(special || flag.parse(flag.default).is_ok(), "{}", flag.name);
     }
 }
 
