@@ -77,6 +77,8 @@ struct State {
     wear: [f64; 2],
     /// Where the next read without an offset begins.
     cursors: BTreeMap<c_int, u64>,
+    /// Counts the mounts.
+    device: u32,
     has_failed: bool,
     was_full: bool,
 }
@@ -95,11 +97,17 @@ impl Drive {
 
     /// Takes other disks, unless a file is open.
     pub fn mount(&self, disks: &Disks) -> bool {
-        let is_idle = self.state.lock().open.is_empty();
+        let mut state = self.state.lock();
+        let is_idle = state.open.is_empty();
         if is_idle {
+            state.device += 1;
             *self.disks.lock() = disks.clone();
         }
         is_idle
+    }
+
+    pub fn device(&self) -> u32 {
+        self.state.lock().device
     }
 
     pub fn set_health(&self, health: [Health; 2]) {

@@ -80,8 +80,8 @@ pub(super) fn now() -> u64 {
     UNIX_EPOCH.elapsed().unwrap_or_default().as_secs()
 }
 
-/// The path of a file, with its inode, size and time.
-type Facts = (PathBuf, Option<[u64; 3]>);
+/// The path of a file, with its device, inode, size and time. Two new volumes can agree in all but the first.
+type Facts = (PathBuf, Option<[u64; 4]>);
 
 /// The directories of a member.
 #[derive(Clone)]
@@ -145,7 +145,8 @@ impl Files {
         let mut log = RealDisk.list(&self.wal_dir).unwrap_or_default();
         log.retain(|name| is_of_log(name));
         let log = log.iter().map(|name| self.wal_dir.join(name));
-        let numbers = |file: fs::Metadata| [file.ino(), file.len(), file.mtime() as u64];
+        let numbers =
+            |file: fs::Metadata| [file.dev(), file.ino(), file.len(), file.mtime() as u64];
         let facts = |path: PathBuf| (path.clone(), path.metadata().ok().map(numbers));
         let files = log.chain(files_below(&self.member_dir));
         Ok((files.map(facts).collect(), facts(self.plan_path())))

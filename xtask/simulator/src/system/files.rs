@@ -142,6 +142,7 @@ replace! {
             Kind::Directory => (libc::S_IFDIR as u16 | 0o700, 0, 0),
             Kind::File(size, inode) => (libc::S_IFREG as u16 | 0o600, size, inode),
         };
+        to.stx_dev_minor = drive.device();
         Ok(0)
     }
     fn statvfs64(drive, name: *const c_char, to: *mut libc::statvfs64) -> c_int => {
