@@ -44,7 +44,10 @@ use serde_json::Value;
 pub use training::train;
 
 use self::rounds::Programs;
-pub use self::usage::{cpu_seconds, own_bytes};
+pub use self::{
+    storms::container::Container,
+    usage::{cpu_seconds, own_bytes},
+};
 use crate::{
     arguments::Arguments,
     workspace::{self, Outcome},

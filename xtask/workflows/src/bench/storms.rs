@@ -4,7 +4,7 @@
 //! and probes ask every member for `/livez` and at its peer port. The workflow fails if our server misses a limit of
 //! [`report`].
 
-mod container;
+pub mod container;
 mod observers;
 mod report;
 mod rows;
