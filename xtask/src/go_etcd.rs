@@ -18,6 +18,8 @@ pub const COMPARED: &str = "3.6.16";
 pub const SUITE_RELEASES: [(&str, &str); 2] = [("3.6.14", "3.5.35"), ("3.7.3", "3.6.16")];
 /// The programs in `xtask/peers/` that use Go's client library.
 pub const CLIENTS: [&str; 2] = ["clientv3", "clientv3-3.5.0"];
+/// The program in `xtask/peers/` with the clients of `compare clients`.
+pub const MIXES: &str = "mixes";
 
 /// Builds the Go programs that CI runs. Each workflow builds what it needs anyway; this can run while Rust builds.
 pub fn build_for_ci() -> Outcome {
@@ -30,7 +32,7 @@ pub fn build_for_ci() -> Outcome {
         "common",
         &workspace::folder(&format!("suites/{release}"))?,
     )?;
-    for name in CLIENTS {
+    for name in CLIENTS.into_iter().chain([MIXES]) {
         build_peer(name)?;
     }
     GoEtcd::obtain(before).map(drop)

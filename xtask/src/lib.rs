@@ -28,8 +28,9 @@ pub const WORKFLOWS: &[(&str, &str)] = &[
     ),
     (
         "compare",
-        "give the same random calls, certificates, settings or faults to Go's server and to ours; \
-         [--seed N] [--sequences N] | certificates | settings [TEXT] | faults [TEXT] [--short] [--server PROGRAM]",
+        "give the same random calls, certificates, settings, faults or clients to Go's server and to ours; \
+         [--seed N] [--sequences N] | certificates | settings [TEXT] | faults [TEXT] [--short] [--server PROGRAM] | \
+         clients [--seed N | --seeds A..B] [--short] [--jobs N] [--server PROGRAM]",
     ),
     (
         "clients",

@@ -14,7 +14,7 @@ use xtask::{
 };
 
 /// The workflows with their arguments.
-const RUNS: [&str; 45] = [
+const RUNS: [&str; 46] = [
     "interop",
     "crash --seed 1",
     "crash --seed 2",
@@ -39,6 +39,7 @@ const RUNS: [&str; 45] = [
     "compare certificates",
     "compare settings",
     "compare faults",
+    "compare clients",
     "monitoring",
     "monitoring doctor",
     "monitoring console",

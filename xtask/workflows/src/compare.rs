@@ -8,6 +8,7 @@
 mod callers;
 mod calls;
 pub mod certificates;
+mod clients;
 mod faults;
 mod keys;
 pub mod settings;
@@ -51,13 +52,15 @@ const GO_FLAGS: &[&str] = &[FLAGS[0], FLAGS[1], "--unsafe-no-fsync"];
 /// One in this many sequences has users.
 const WITH_USERS: u32 = 3;
 
-/// Runs a comparison: of faults, of certificates, of settings, or of random calls until the first difference.
+/// Runs a comparison: of clients, of faults, of certificates, of settings, or of random calls until the first difference.
 pub fn compare(mut args: Arguments) -> Outcome {
-    let seed = crate::seed(&mut args)?;
+    let seed = args.option("--seed")?;
     let sequences = args.option("--sequences")?.unwrap_or(SEQUENCES);
     let what = args.word();
-    if what.as_deref() == Some("faults") {
-        return faults::compare(args);
+    match what.as_deref() {
+        Some("clients") => return clients::compare(args, seed),
+        Some("faults") => return faults::compare(args),
+        _ => {}
     }
     let part = args.word().unwrap_or_default();
     args.end()?;
@@ -66,7 +69,12 @@ pub fn compare(mut args: Arguments) -> Outcome {
     };
     let server = workspace::build_server()?;
     match what.as_deref() {
-        None => calls(&server, &go, seed, sequences),
+        None => calls(
+            &server,
+            &go,
+            seed.unwrap_or_else(crate::new_seed),
+            sequences,
+        ),
         Some("certificates") => certificates::compare(&server, &go),
         Some("settings") => settings::compare(&server, &go, &part),
         Some(other) => Err(format!("does not take `{other}`")),

@@ -76,13 +76,12 @@ fn main() -> ExitCode {
 
 /// The seed of a run: from `--seed`, or from the clock.
 fn seed(args: &mut Arguments) -> Outcome<u64> {
-    let now = || {
-        std::time::UNIX_EPOCH
-            .elapsed()
-            .unwrap_or_default()
-            .as_secs()
-    };
-    Ok(args.option("--seed")?.unwrap_or_else(now))
+    Ok(args.option("--seed")?.unwrap_or_else(new_seed))
+}
+
+fn new_seed() -> u64 {
+    let now = std::time::UNIX_EPOCH.elapsed();
+    now.unwrap_or_default().as_secs()
 }
 
 #[cfg(test)]

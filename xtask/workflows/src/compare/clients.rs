@@ -1,0 +1,230 @@
+//! `cargo xtask compare clients`: our admission control must not hurt ordinary clients that Go's server serves.
+//!
+//! A seed determines a mix of slow, far, frozen and healthy clients; `xtask/peers/mixes` draws and runs it. [`servers`]
+//! gives the mix a new member of Go's and then one of ours, and [`verdict`] compares what the healthy clients saw.
+//!
+//! Cores are shared, so a mix that fails on time alone runs again. More errors than at Go's fail at once.
+
+mod mix;
+mod servers;
+mod verdict;
+
+use std::{
+    ops::Range,
+    path::PathBuf,
+    sync::{Mutex, mpsc},
+    thread,
+    time::Instant,
+};
+
+use self::{
+    mix::{Mix, Mixes},
+    servers::Limit,
+    verdict::{LIMIT_BYTES, Verdict},
+};
+use crate::{
+    arguments::Arguments,
+    bench::Container,
+    go_etcd::{COMPARED, GoEtcd},
+    workspace::{self, Outcome},
+};
+
+/// Default seeds, and those of `--short`.
+const SEEDS: Range<u64> = 0..200;
+const SHORT_SEEDS: Range<u64> = 0..4;
+/// Default number of mixes that run at the same time. They mostly wait.
+const JOBS: usize = 2;
+/// Most runs of one mix.
+const TRIES: u32 = 3;
+
+/// What all mixes of a run share.
+struct Comparison {
+    mixes: Mixes,
+    go: PathBuf,
+    ours: PathBuf,
+    /// How our server learns of a memory limit.
+    limit: Limit,
+    is_short: bool,
+    /// The command that repeats a mix, without its seed.
+    command: String,
+}
+
+/// How a mix ended.
+#[derive(Clone, Copy, PartialEq)]
+enum Ending {
+    Passed,
+    NotJudged,
+    Failed,
+}
+
+/// Runs the mixes of `--seeds`, or that of one seed.
+pub fn compare(mut args: Arguments, seed: Option<u64>) -> Outcome {
+    let is_short = args.flag("--short");
+    let seeds = match (args.option::<String>("--seeds")?, seed) {
+        (Some(text), _) => range(&text)?,
+        (None, Some(seed)) => seed..seed.saturating_add(1),
+        (None, None) if is_short => SHORT_SEEDS,
+        (None, None) => SEEDS,
+    };
+    let jobs = args.option("--jobs")?.unwrap_or(JOBS).max(1);
+    let server: Option<String> = args.option("--server")?;
+    args.end()?;
+    let needed = GoEtcd::obtain(COMPARED).and_then(|go| Ok((go, Mixes::build(is_short)?)));
+    let Some((go, mixes)) = workspace::or_skip(needed)? else {
+        return Ok(());
+    };
+    let mut command = String::from("cargo xtask compare clients");
+    command.extend(is_short.then_some(" --short"));
+    command.extend(server.iter().map(|path| format!(" --server {path}")));
+    let ours = match server {
+        // Members run in another folder.
+        Some(path) => std::path::absolute(&path).map_err(|error| format!("{path}: {error}"))?,
+        None => workspace::build_server()?,
+    };
+    println!(
+        "== mixes {seeds:?} of clients at Go {} and at ours, {jobs} at a time",
+        go.version
+    );
+    let limit = Container::new(LIMIT_BYTES).map_or_else(
+        |why| {
+            println!(
+                "{why}; instead, our member gets a quarter of the limit as --max-in-flight-bytes"
+            );
+            Limit::Flag
+        },
+        |_| Limit::Cgroup,
+    );
+    let comparison = Comparison {
+        mixes,
+        go: go.etcd,
+        ours,
+        limit,
+        is_short,
+        command,
+    };
+    summarize(comparison.run_all(seeds, jobs))
+}
+
+fn range(text: &str) -> Outcome<Range<u64>> {
+    let ends = text.split_once("..");
+    match ends.map(|(first, end)| (first.parse(), end.parse())) {
+        Some((Ok(first), Ok(end))) if first < end => Ok(first..end),
+        _ => Err(format!("--seeds {text}: this is no range like 0..100")),
+    }
+}
+
+impl Comparison {
+    fn run_all(&self, seeds: Range<u64>, jobs: usize) -> Vec<(u64, Ending)> {
+        let (count, begun) = (seeds.end - seeds.start, Instant::now());
+        let (seeds, mut endings) = (Mutex::new(seeds), Vec::new());
+        let next = || seeds.lock().ok()?.next();
+        let (sender, results) = mpsc::sync_channel(jobs);
+        thread::scope(|threads| {
+            for sender in vec![sender; jobs] {
+                threads.spawn(move || {
+                    while let Some(seed) = next() {
+                        // The receiver outlives the threads.
+                        let _ = sender.send((seed, self.run(seed)));
+                    }
+                });
+            }
+            for (seed, result) in results {
+                let (ending, text) =
+                    result.unwrap_or_else(|why| (Ending::Failed, format!("FAILED: {why}")));
+                endings.push((seed, ending));
+                let (done, seconds) = (endings.len(), begun.elapsed().as_secs());
+                println!("{done} of {count}, {seconds} s: mix {seed}, {text}");
+                if ending == Ending::Failed {
+                    println!("  to repeat it: {} --seed {seed}\n", self.command);
+                }
+            }
+        });
+        endings
+    }
+
+    /// Runs one mix until it has a result. Returns that, and the text for the user.
+    fn run(&self, seed: u64) -> Outcome<(Ending, String)> {
+        let mix = self.mixes.draw(seed)?;
+        let mut earlier = String::new();
+        for _ in 1..TRIES {
+            match self.run_once(&mix) {
+                Ok((Verdict::Slower(why), _)) => earlier += &format!("; repeated after: {why}"),
+                // Another process can take a port before the server binds it.
+                Err(why) => eprintln!("mix {seed} runs again: {why}"),
+                Ok(judged) => return Ok(report(&mix, judged, &earlier)),
+            }
+        }
+        Ok(report(&mix, self.run_once(&mix)?, &earlier))
+    }
+
+    /// Returns the verdict, and the figures of both servers as a table.
+    fn run_once(&self, mix: &Mix) -> Outcome<(Verdict, String)> {
+        // Go's server does not adapt to a limit. Without one, its peak shows what it needs.
+        let go = servers::run(&self.go, Limit::None, mix);
+        let go = go.map_err(|error| format!("the run with Go's server broke off: {error}"))?;
+        let limit = if mix.is_limited {
+            self.limit
+        } else {
+            Limit::None
+        };
+        let ours = servers::run(&self.ours, limit, mix);
+        let ours = ours.map_err(|error| format!("the run with our server broke off: {error}"))?;
+        let verdict = verdict::judge(&ours, &go, mix.is_limited, self.is_short);
+        Ok((verdict, verdict::table(&ours, &go)))
+    }
+}
+
+fn report(mix: &Mix, (verdict, table): (Verdict, String), earlier: &str) -> (Ending, String) {
+    let title = mix.title();
+    match verdict {
+        Verdict::Passed(how) => (Ending::Passed, format!("{title}: passed, {how}{earlier}")),
+        Verdict::NotJudged(why) => (Ending::NotJudged, format!("{title}: not judged, {why}")),
+        Verdict::Slower(why) | Verdict::Failed(why) => (
+            Ending::Failed,
+            format!("{title}: FAILED: {why}\n{}\n{table}", mix.words()),
+        ),
+    }
+}
+
+fn summarize(mut endings: Vec<(u64, Ending)>) -> Outcome {
+    endings.sort_by_key(|(seed, _)| *seed);
+    let [passed, not_judged, failed] =
+        [Ending::Passed, Ending::NotJudged, Ending::Failed].map(|wanted| {
+            let found = endings.iter().filter(|(_, ending)| *ending == wanted);
+            found.map(|(seed, _)| *seed).collect::<Vec<_>>()
+        });
+    let summary = format!("{} passed, {} not judged", passed.len(), not_judged.len());
+    if !failed.is_empty() {
+        return Err(format!("{summary}, {} failed: {failed:?}", failed.len()));
+    }
+    if passed.is_empty() && not_judged.len() > 1 {
+        return Err(format!(
+            "{summary}: Go's server needed too much memory for every mix"
+        ));
+    }
+    println!("{summary}");
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn seeds_are_a_range_that_is_not_empty() {
+        assert_eq!(range("3..5"), Ok(3..5));
+        assert!(
+            ["3", "5..5", "..5", "a..b"]
+                .iter()
+                .all(|text| range(text).is_err())
+        );
+    }
+
+    #[test]
+    fn a_run_fails_with_one_mix_or_if_it_judges_nothing() {
+        use Ending::*;
+        let run = |endings: [Ending; 2]| summarize((0..).zip(endings).collect());
+        assert_eq!(run([Passed, NotJudged]), Ok(()));
+        assert!(run([Passed, Failed]).is_err() && run([NotJudged, NotJudged]).is_err());
+    }
+}
