@@ -12,7 +12,7 @@ use kvstore::{
         v3lockpb::LockRequest,
     },
 };
-use node_client::{Call, Client, Code, Error, User, Watch};
+use node_client::{Call, Client, Error, User, Watch};
 use prost::Message;
 use rustix::process::Signal;
 use tokio::time::{sleep, timeout};
@@ -162,7 +162,7 @@ async fn a_stream_has_ids_and_reports_as_at_a_member_and_outlasts_its_restart() 
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_client_that_reads_nothing_delays_nobody_and_loses_only_a_shared_watch() {
+async fn a_client_that_reads_nothing_delays_nobody_and_loses_nothing() {
     let data = tempfile::tempdir().unwrap();
     let member = MemberProcess::alone(data.path(), &[]);
     let (_proxy, client) = started(&[member.ports.client], &[]);
@@ -180,21 +180,11 @@ async fn a_client_that_reads_nothing_delays_nobody_and_loses_only_a_shared_watch
         fast.expect(revision, revision).await;
     }
     slow_alone.expect(2, 17).await;
-    let error = loop {
-        if let Err(error) = slow.next().await {
-            break error;
-        }
-    };
-    assert!(
-        matches!(
-            error,
-            Error::Status {
-                code: Code::Unavailable,
-                ..
-            }
-        ),
-        "{error}"
-    );
+    slow.expect(2, 17).await;
+    client.put("k", "v").await.unwrap();
+    for watch in [&mut fast, &mut slow] {
+        watch.expect(18, 18).await;
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -3,7 +3,9 @@
 //! Each watcher begins with a watch of its own, so the member checks its rights. It joins a group as soon as that has all
 //! that it still needs. A group's watch goes on at another member when its own ends.
 //!
-//! Invariants: a group has watchers with the same credentials only. It waits for a client only if that is its only one.
+//! A stream that falls behind the others leaves the group, and goes on with a watch of its own.
+//!
+//! Invariants: a group has watchers with the same credentials only. It waits for a stream only if that is its only one.
 
 use std::{
     collections::HashMap,
@@ -13,7 +15,7 @@ use std::{
 
 use http::{HeaderMap, HeaderValue};
 use kvstore::pb::etcdserverpb::{WatchCreateRequest, WatchResponse};
-use node_client::{Error, Watch};
+use node_client::{Client, Error, Watch};
 use node_telemetry::metrics::declared::{JOINED_EVENTS, JOINED_WATCHERS};
 use parking_lot::Mutex;
 use prost::Message;
@@ -90,8 +92,16 @@ struct State {
     numbers: u64,
 }
 
+/// What a group's watch is made from.
+#[derive(Clone)]
+pub(super) struct Source {
+    pub(super) subject: Subject,
+    pub(super) cluster: Client,
+    pub(super) request: WatchCreateRequest,
+}
+
 struct Group {
-    subject: Subject,
+    source: Source,
     /// The first revision that was not delivered.
     next: i64,
     watchers: HashMap<u64, Watcher>,
@@ -126,35 +136,76 @@ impl Hub {
     /// Adds a watcher whose watch a member has created at `revision`.
     pub(super) fn subscribe(
         self: &Arc<Self>,
-        subject: Subject,
+        source: Source,
         (watch, revision): (Watch, i64),
         (id, outbox): (i64, Arc<Outbox>),
     ) -> Subscription {
-        let (next, wants_report) = (watch.next_revision(), Arc::new(Notify::new()));
-        let state = &mut *self.state.lock();
-        state.numbers += 1;
-        let number = state.numbers;
-        let follow = Arc::clone(self).follow(number, watch, Arc::clone(&wants_report));
+        let (next, state) = (watch.next_revision(), &mut *self.state.lock());
         let watcher = Watcher {
             id,
             outbox,
             first: next,
             wants_report: false,
         };
-        let group = Group {
-            subject,
-            next,
-            watchers: [(number, watcher)].into(),
-            wants_report,
-            _task: AbortOnDropHandle::new(tokio::spawn(follow)),
-        };
-        state.groups.insert(number, group);
-        state.group_of.insert(number, number);
+        let number = state.numbers + 1;
+        self.found(state, source, watch, [(number, watcher)].into(), None);
         state.settle(number, next == revision + 1);
         self.count(state);
         Subscription {
             hub: Arc::clone(self),
             number,
+        }
+    }
+
+    /// Adds a group under the next number. It reads its watch once the stream that is `behind` has room.
+    fn found(
+        self: &Arc<Self>,
+        state: &mut State,
+        source: Source,
+        watch: Watch,
+        watchers: HashMap<u64, Watcher>,
+        behind: Option<Arc<Outbox>>,
+    ) {
+        state.numbers += 1;
+        let (number, next) = (state.numbers, watch.next_revision());
+        let wants_report = Arc::new(Notify::new());
+        if watchers.values().any(|watcher| watcher.wants_report) {
+            wants_report.notify_one();
+        }
+        let follow = Arc::clone(self).follow(number, watch, Arc::clone(&wants_report));
+        let task = tokio::spawn(async move {
+            if let Some(behind) = behind {
+                behind.room().await;
+            }
+            follow.await;
+        });
+        (state.group_of).extend(watchers.keys().map(|watcher| (*watcher, number)));
+        let group = Group {
+            source,
+            next,
+            watchers,
+            wants_report,
+            _task: AbortOnDropHandle::new(task),
+        };
+        state.groups.insert(number, group);
+    }
+
+    /// Gives each stream that is far behind the others of a group a group of its own.
+    fn split(self: &Arc<Self>, state: &mut State, number: u64) {
+        while let Some(group) = state.groups.get_mut(&number)
+            && group.only_stream().is_none()
+            && let Some(full) = group.watchers.values().find(|it| it.outbox.is_full())
+        {
+            let (full, source) = (Arc::clone(&full.outbox), group.source.clone());
+            let leaving = group
+                .watchers
+                .extract_if(|_, it| Arc::ptr_eq(&it.outbox, &full));
+            let request = WatchCreateRequest {
+                start_revision: group.next,
+                ..source.request.clone()
+            };
+            let (watch, watchers) = (Watch::new(&source.cluster, request), leaving.collect());
+            self.found(state, source, watch, watchers, Some(full));
         }
     }
 
@@ -197,9 +248,15 @@ impl Hub {
     }
 
     /// Returns the outbox that the group must wait for.
-    fn deliver(&self, number: u64, mut response: WatchResponse, next: i64) -> Option<Arc<Outbox>> {
+    fn deliver(
+        self: &Arc<Self>,
+        number: u64,
+        mut response: WatchResponse,
+        next: i64,
+    ) -> Option<Arc<Outbox>> {
         response.translate(&self.namespace);
         let state = &mut *self.state.lock();
+        self.split(state, number);
         let group = state.groups.get_mut(&number)?;
         let (revision, has_ended) = (
             response.header.unwrap_or_default().revision,
@@ -209,13 +266,13 @@ impl Hub {
         (self.joined_events).increment((others * response.events.len()) as u64);
         group.deliver(response);
         group.next = next;
-        let only = group.watchers.values().next().filter(|_| others == 0);
-        let behind = only.filter(|only| !only.outbox.has_room());
-        let behind = behind.map(|only| Arc::clone(&only.outbox));
+        let behind = group.only_stream().filter(|only| !only.has_room()).cloned();
         if has_ended {
             state.remove(number);
+        } else if behind.is_some() {
+            state.close(number);
         } else {
-            state.settle(number, behind.is_none() && next == revision + 1);
+            state.settle(number, next == revision + 1);
         }
         self.count(state);
         behind
@@ -225,7 +282,7 @@ impl Hub {
     fn end(&self, number: u64, why: impl FnOnce(&Subject) -> Option<Status>) {
         let state = &mut *self.state.lock();
         if let Some(group) = state.groups.get(&number)
-            && let Some(status) = why(&group.subject)
+            && let Some(status) = why(&group.source.subject)
         {
             (group.watchers.values()).for_each(|watcher| watcher.outbox.end(status.clone()));
             state.remove(number);
@@ -245,9 +302,9 @@ impl State {
         let Some(group) = self.groups.get(&number) else {
             return;
         };
-        match self.current.get(&group.subject).copied() {
-            None if is_up_to_date => _ = self.current.insert(group.subject.clone(), number),
-            Some(own) if own == number && !is_up_to_date => _ = self.current.remove(&group.subject),
+        match self.current.get(&group.source.subject).copied() {
+            None if is_up_to_date => _ = self.current.insert(group.source.subject.clone(), number),
+            Some(own) if own == number && !is_up_to_date => self.close(number),
             Some(other) if other != number && self.groups[&other].next <= group.next => {
                 self.join(number, other);
             }
@@ -270,13 +327,20 @@ impl State {
         }
     }
 
+    /// Lets no others join a group.
+    fn close(&mut self, number: u64) {
+        if let Some(group) = self.groups.get(&number)
+            && self.current.get(&group.source.subject) == Some(&number)
+        {
+            self.current.remove(&group.source.subject);
+        }
+    }
+
     fn remove(&mut self, number: u64) {
+        self.close(number);
         let Some(group) = self.groups.remove(&number) else {
             return;
         };
-        if self.current.get(&group.subject) == Some(&number) {
-            self.current.remove(&group.subject);
-        }
         for watcher in group.watchers.keys() {
             self.group_of.remove(watcher);
         }
@@ -289,8 +353,15 @@ impl State {
 }
 
 impl Group {
+    /// The outbox of all its watchers, if they are of one stream.
+    fn only_stream(&self) -> Option<&Arc<Outbox>> {
+        let mut outboxes = self.watchers.values().map(|watcher| &watcher.outbox);
+        let first = outboxes.next()?;
+        outboxes.all(|it| Arc::ptr_eq(it, first)).then_some(first)
+    }
+
     fn deliver(&mut self, response: WatchResponse) {
-        let (is_shared, in_fragments) = (self.watchers.len() > 1, self.subject.in_fragments);
+        let in_fragments = self.source.subject.in_fragments;
         let revisions = || {
             response
                 .events
@@ -304,12 +375,6 @@ impl Group {
             response.watch_id == ALL_WATCHERS,
         );
         let whole = encode(response.clone(), in_fragments);
-        // Check before the first push: one stream may have many of these watchers.
-        if is_shared {
-            self.watchers
-                .values()
-                .for_each(|watcher| watcher.outbox.end_if_full());
-        }
         for watcher in self.watchers.values_mut() {
             let mut id = watcher.id;
             let own;

@@ -15,7 +15,7 @@ use prost::{Message, encoding::int64};
 use tokio::sync::Notify;
 use tonic::Status;
 
-/// A client that is this far behind others with the same watch loses its stream.
+/// A stream that is this far behind leaves the watches that it shares.
 const BYTES_MAX: usize = 8 << 20;
 /// A watch that only this client has is read no further while this much waits.
 const BYTES_AHEAD: usize = 1 << 20;
@@ -73,18 +73,8 @@ impl Outbox {
         self.filled.notify_one();
     }
 
-    /// Ends the stream if it has no room. After `Unavailable`, etcd's client goes on from its last event.
-    pub(super) fn end_if_full(&self) {
-        let mut queue = self.queue.lock();
-        if queue.bytes > BYTES_MAX {
-            *queue = Queue {
-                end: Some(Status::unavailable(
-                    "the client reads its events too slowly",
-                )),
-                ..Queue::default()
-            };
-            self.drained.notify_waiters();
-        }
+    pub(super) fn is_full(&self) -> bool {
+        self.queue.lock().bytes > BYTES_MAX
     }
 
     /// Ends the stream after the responses that wait.

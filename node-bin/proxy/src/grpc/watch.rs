@@ -19,7 +19,7 @@ use node_client::{Client, Watch};
 use tonic::{Code, Status};
 
 use super::{
-    hub::{ALL_WATCHERS, Hub, Subject, Subscription},
+    hub::{ALL_WATCHERS, Hub, Source, Subject, Subscription},
     namespace::{Keys, Namespace},
     outbox::{Encoded, Outbox},
     relay::{Incoming, respond, status},
@@ -117,7 +117,7 @@ impl WatchStream {
         }
         request.translate(&self.namespace);
         let subject = Subject::new(&request, &self.metadata);
-        let mut watch = Watch::new(&self.cluster, request);
+        let mut watch = Watch::new(&self.cluster, request.clone());
         let created = loop {
             match watch.created().await {
                 Ok(created) => break created.clone(),
@@ -134,8 +134,13 @@ impl WatchStream {
         self.outbox.watchers.fetch_add(1, SeqCst);
         self.send(id, created);
         let revision = self.header.unwrap_or_default().revision;
+        let source = Source {
+            subject,
+            cluster: self.cluster.clone(),
+            request,
+        };
         let subscription =
-            (self.hub).subscribe(subject, (watch, revision), (id, Arc::clone(&self.outbox)));
+            (self.hub).subscribe(source, (watch, revision), (id, Arc::clone(&self.outbox)));
         self.watchers.insert(id, subscription);
         Ok(())
     }
