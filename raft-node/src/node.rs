@@ -100,8 +100,8 @@ impl<R: Send + 'static> Node<R> {
     /// Proposes an entry and returns the state machine's result. `id` must be the id that the state machine returns
     /// with the result, and unique among all proposals in progress in the cluster.
     ///
-    /// Waits for a leader if there is none, as etcd does. The caller should set a deadline. After that, the entry may
-    /// still be applied.
+    /// Waits for a leader if there is none, as etcd does. The caller should set a deadline. Dropping the future
+    /// withdraws an entry that is still [held](Node::holds_proposals); any other may still be applied.
     pub async fn propose(&self, id: u64, data: Bytes) -> Result<R, ProposeError> {
         self.submit(id, EntryType::Normal, data, None, Space::Needed)
             .await
@@ -282,6 +282,12 @@ impl<R: Send + 'static> Node<R> {
     /// there is space again.
     pub fn disk_is_full(&self) -> bool {
         self.inner.shared.disk_is_full()
+    }
+
+    /// Whether new proposals wait before raft, because there is no leader or the leadership is being transferred.
+    pub fn holds_proposals(&self) -> bool {
+        let numbers = &self.inner.shared.numbers;
+        numbers.holds_proposals.load(Ordering::Relaxed)
     }
 
     /// Reports a trouble of the state machine's disk, or its end. The node watches the log and its snapshot files by

@@ -116,6 +116,9 @@ impl<R> RaftLoop<R> {
         for message in batch.messages.drain(..) {
             self.driver.message(now, message);
         }
+        // Only those that have waited, so a member with a leader pays nothing for this.
+        let waiters = &self.shutdown.shared().waiters;
+        self.driver.withdraw(|id| waiters.has(id));
         self.driver.propose(now, batch.proposals.drain(..));
         let mut readers = mem::take(&mut batch.reads);
         readers.retain(ReadWaiter::is_waiting);
@@ -194,6 +197,8 @@ impl<R> RaftLoop<R> {
         to.log_lost.store(from.log_lost, Ordering::Relaxed);
         to.backlogged
             .store(self.driver.is_backlogged(), Ordering::Relaxed);
+        to.holds_proposals
+            .store(self.driver.must_wait(), Ordering::Relaxed);
         to.committed.store(from.committed, Ordering::Relaxed);
         let committed = &shared.metrics.proposals_committed;
         committed.set(from.committed as f64);

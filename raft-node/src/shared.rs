@@ -72,6 +72,8 @@ pub(crate) struct Numbers {
     pub snapshot_index: AtomicU64,
     pub log_lost: AtomicBool,
     pub backlogged: AtomicBool,
+    /// Whether proposals wait, because raft cannot take them now.
+    pub holds_proposals: AtomicBool,
     /// Whether the log waits for free space. Written by the WAL thread.
     pub log_is_full: AtomicBool,
     /// Whether the last `.snap` file found no space. Written by the thread for snapshot files.

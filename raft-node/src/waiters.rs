@@ -43,6 +43,11 @@ impl<R> Waiters<R> {
         })
     }
 
+    /// Whether the caller still waits.
+    pub(crate) fn has(&self, id: u64) -> bool {
+        self.shard(id).lock().contains_key(&id)
+    }
+
     /// Sends the result to the caller, if it still waits.
     pub(crate) fn answer(&self, id: u64, result: Result<R, ProposeError>) {
         let waiting = self.shard(id).lock().remove(&id);

@@ -65,6 +65,11 @@ impl ProposalQueue {
         refused
     }
 
+    /// Removes proposals whose callers have gone.
+    pub(super) fn withdraw(&mut self, is_awaited: impl Fn(u64) -> bool) {
+        self.queue.retain(|(_, proposal)| is_awaited(proposal.id));
+    }
+
     /// Removes proposals that were added before `since`. Returns their ids.
     pub(super) fn expire(&mut self, since: Duration) -> Vec<u64> {
         let mut expired = Vec::new();

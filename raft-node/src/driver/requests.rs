@@ -14,6 +14,11 @@ impl Driver {
         self.proposal_queue.add(now, proposals);
     }
 
+    /// Withdraws the queued proposals whose callers have gone. Applied later, they could overwrite a newer write.
+    pub(crate) fn withdraw(&mut self, is_awaited: impl Fn(u64) -> bool) {
+        self.proposal_queue.withdraw(is_awaited);
+    }
+
     /// Adds the readers of one batch; the raft loop keeps them under `ticket`.
     pub(crate) fn read(&mut self, now: Duration, ticket: u64) {
         self.reads.add(now, Origin::Local(ticket));
@@ -36,7 +41,7 @@ impl Driver {
     }
 
     /// Whether raft cannot take proposals now: no leader is known, or leadership is being transferred.
-    fn must_wait(&self) -> bool {
+    pub(crate) fn must_wait(&self) -> bool {
         let raft = &self.raw.raft;
         let transfers = self.is_leader() && raft.lead_transferee.is_some();
         !self.was_removed() && (raft.leader_id == raft::INVALID_ID || transfers)

@@ -317,6 +317,23 @@ async fn an_isolated_leader_steps_down_and_its_proposals_are_superseded() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_proposal_that_is_abandoned_without_a_leader_is_withdrawn() {
+    let mut cluster = Cluster::new(3);
+    let alone = cluster.leader().await % 3 + 1;
+    cluster.hub.isolate(alone, true);
+    let node = cluster.node(alone);
+    until("no leader", || node.status().leader.is_none()).await;
+    until("held proposals", || node.holds_proposals()).await;
+    let abandoned = cluster.request();
+    let waited = tokio::time::timeout(Duration::from_millis(20), put(&node, abandoned));
+    assert!(waited.await.is_err());
+    cluster.hub.isolate(alone, false);
+    cluster.put_surely(alone).await;
+    assert!(!cluster.agreed().await.requests.contains(&abandoned));
+    cluster.stop_all().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn proposals_and_reads_fail_without_a_quorum() {
     let mut cluster = Cluster::new(3);
     let leader = cluster.leader().await;
