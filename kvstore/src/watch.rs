@@ -58,7 +58,7 @@ use std::{
 use parking_lot::{Mutex, MutexGuard};
 
 pub use self::notification::{
-    Content, EventBatch, Messages, NO_WATCHER, Notification, WatchMessage,
+    Content, EventBatch, MessageCursor, Messages, NO_WATCHER, Notification, WatchMessage,
 };
 use self::{
     catch_up::catch_up,

@@ -48,6 +48,7 @@ use crate::{error::ApplyError, fields::field_len, pace::Pace};
 pub struct Answer {
     parts: VecDeque<Part>,
     bytes_left: u64,
+    record_bytes_max: usize,
     counts: (usize, i64),
     hold: Arc<Hold>,
 }
@@ -75,11 +76,17 @@ impl Answer {
     }
 
     pub(crate) fn plan(deferred: &Deferred, pace: &Pace) -> Result<Answer, ApplyError> {
-        let plan = |view: &ReadView<'_>| Planner::new(view, deferred).message(&deferred.response);
-        let message = deferred.hold.with_view(pace, plan)?;
+        let (message, record_bytes_max) = deferred.hold.with_view(pace, |view| {
+            let mut planner = Planner::new(view, deferred);
+            Ok((
+                planner.message(&deferred.response)?,
+                planner.record_bytes_max,
+            ))
+        })?;
         Ok(Answer {
             parts: message.parts,
             bytes_left: message.bytes,
+            record_bytes_max,
             counts: message.counts,
             hold: deferred.hold.clone(),
         })
@@ -88,6 +95,11 @@ impl Answer {
     /// Bytes that are not read yet; at first the length of the response.
     pub fn bytes_left(&self) -> u64 {
         self.bytes_left
+    }
+
+    /// The most that [`read`](Self::read) appends if it is asked for `bytes`.
+    pub fn piece_bytes_max(&self, bytes: usize) -> usize {
+        (self.bytes_left as usize).min(bytes.saturating_add(self.record_bytes_max))
     }
 
     /// Bytes of memory that the answer holds between two pieces.

@@ -11,8 +11,7 @@ use std::{
 use parking_lot::Mutex;
 use slab::Slab;
 
-/// A compaction does not wait for an answer whose client has taken no piece for this time. It is longer than a server
-/// lets an answer wait for memory.
+/// A compaction does not wait for an answer whose client has taken no piece for this time.
 pub(super) const IDLE_MAX: Duration = Duration::from_secs(3 * 60);
 /// Nor for an answer that is this old. Until then the database grows by what is written meanwhile.
 pub(super) const AGE_MAX: Duration = Duration::from_secs(10 * 60);

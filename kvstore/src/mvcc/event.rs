@@ -138,12 +138,22 @@ impl Event {
 
     /// Writes the event as an `mvccpb.Event`.
     pub(crate) fn encode(&self, with_previous: bool, to: &mut impl BufMut) {
+        self.encode_with(with_previous, to, |to, row| to.put_slice(row));
+    }
+
+    /// As [`Self::encode`], but `put_row` gets the rows, so that it need not copy them.
+    pub(crate) fn encode_with<B: BufMut>(
+        &self,
+        with_previous: bool,
+        to: &mut B,
+        mut put_row: impl FnMut(&mut B, &Bytes),
+    ) {
         if self.kind == EventKind::Delete {
             to.put_slice(&[TYPE, mvccpb::event::EventType::Delete as u8]);
         }
         to.put_u8(KV);
         encode_varint(self.record_len() as u64, to);
-        to.put_slice(&self.row);
+        put_row(to, &self.row);
         if self.kind == EventKind::Delete {
             to.put_u8(MOD_REVISION);
             encode_varint(self.revision.main as u64, to);
@@ -151,7 +161,7 @@ impl Event {
         if let Some(row) = self.previous.as_ref().filter(|_| with_previous) {
             to.put_u8(PREV_KV);
             encode_varint(row.len() as u64, to);
-            to.put_slice(row);
+            put_row(to, row);
         }
     }
 

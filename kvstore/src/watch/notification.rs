@@ -5,6 +5,8 @@
 //!
 //! Invariant: the encoding equals that of prost for the same `WatchResponse`.
 
+mod cursor;
+
 use std::sync::{
     Arc,
     atomic::{AtomicUsize, Ordering::Relaxed},
@@ -16,6 +18,7 @@ use prost::{
     encoding::{encode_varint, encoded_len_varint},
 };
 
+pub use self::cursor::MessageCursor;
 use crate::{
     fields::field_len,
     mvcc::Event,
@@ -378,7 +381,7 @@ mod tests {
         row::{Put, Row},
     };
 
-    const HEADER: ResponseHeader = ResponseHeader {
+    pub(super) const HEADER: ResponseHeader = ResponseHeader {
         cluster_id: 1 << 60,
         member_id: 2,
         revision: 0,
@@ -404,7 +407,7 @@ mod tests {
         Event::new(EventKind::Put, revision, row.value)
     }
 
-    fn events(sizes: &[usize], fragment: bool) -> Notification {
+    pub(super) fn events(sizes: &[usize], fragment: bool) -> Notification {
         let events: Vec<Event> = sizes
             .iter()
             .zip(5..)

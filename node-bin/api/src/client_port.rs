@@ -45,6 +45,7 @@ use node_member::{
 use socket2::{SockRef, TcpKeepalive};
 use tokio::{
     net::TcpStream,
+    sync::Semaphore,
     time::{Instant, sleep_until, timeout, timeout_at},
 };
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
@@ -61,6 +62,7 @@ use self::{
     outgoing::Piece,
     security::HttpConnection,
     socket::Watched,
+    windows::Windows,
 };
 use crate::{
     grpc::{
@@ -90,6 +92,9 @@ const HEADERS_BYTES_MAX: u32 = 64 * 1024;
 const ABORTED_CALLS_MAX: usize = 10_000;
 /// Interval of TCP keepalive probes on idle connections.
 const TCP_KEEPALIVE: Duration = Duration::from_secs(30);
+/// Unsent bytes at which a socket takes no more. With a whole send buffer of them, a slow client would seem to stall.
+#[cfg(target_os = "linux")]
+const UNSENT_BYTES_MAX: u32 = 128 << 10;
 /// First and longest pause after accepting a connection has failed.
 const ACCEPT_PAUSES: (Duration, Duration) = (Duration::from_millis(5), Duration::from_secs(1));
 
@@ -146,7 +151,8 @@ pub struct Endpoint<B> {
 /// Serves a listener until `stop` is cancelled. Then it accepts no more connections, asks clients to disconnect, and
 /// returns when all calls have finished or the shutdown deadline has passed.
 ///
-/// The calls count on the budget of the gRPC services. A listener without them has a budget of the default size.
+/// The calls count on the budget of the gRPC services. A listener without them has one of the default size, which
+/// follows the memory limit.
 pub async fn serve<B: ServerBackend>(
     listener: impl Into<ListeningSocket>,
     endpoint: Endpoint<B>,
@@ -159,8 +165,9 @@ pub async fn serve<B: ServerBackend>(
     serve_within(in_flight, listener, endpoint, options, stop).await;
 }
 
-/// As [`serve`], with this budget.
-pub(crate) async fn serve_within<B: ServerBackend>(
+/// As [`serve`], with this budget. Public for tests that bring their own connections.
+#[doc(hidden)]
+pub async fn serve_within<B: ServerBackend>(
     in_flight: InFlight,
     mut listener: PeerListener,
     endpoint: Endpoint<B>,
@@ -171,6 +178,7 @@ pub(crate) async fn serve_within<B: ServerBackend>(
     let port = Arc::new(Port {
         endpoint,
         options,
+        wide_windows: windows::wide_permits(in_flight.bytes()),
         in_flight,
         stop,
         tasks: tasks.clone(),
@@ -186,6 +194,7 @@ struct Port<B> {
     endpoint: Endpoint<B>,
     options: ServerOptions,
     in_flight: InFlight,
+    wide_windows: Arc<Semaphore>,
     stop: CancellationToken,
     tasks: TaskTracker,
 }
@@ -237,6 +246,8 @@ impl<B: ServerBackend> Port<B> {
                 remote.set_ip(remote.ip().to_canonical());
                 // Fails only if the client has closed the connection; the first read will notice.
                 let _ = tune(&stream);
+                #[cfg(target_os = "linux")]
+                let _ = SockRef::from(&stream).set_tcp_notsent_lowat(UNSENT_BYTES_MAX);
                 (Box::new(stream), remote)
             }
             PeerListener::Given(given) => {
@@ -293,7 +304,7 @@ impl<B: ServerBackend> Port<B> {
             let keepalive = self.options.keepalive.map(Keepalive::new);
             let io = Watched::new(io.with_valid_authorities(), account.clone());
             let tasks = self.tasks.clone();
-            let connection = Http2::new(io, &self.http2(), keepalive, tasks, &account, start);
+            let connection = Http2::new(io, self.http2(), keepalive, tasks, &account, start);
             self.drive(connection, &place, |connection| {
                 connection.get_mut().graceful_shutdown()
             })
@@ -303,15 +314,16 @@ impl<B: ServerBackend> Port<B> {
         }
     }
 
-    fn http2(&self) -> server::Builder {
+    fn http2(&self) -> (server::Builder, Windows) {
         let mut options = server::Builder::new();
         options
             .max_concurrent_streams(self.options.max_concurrent_streams)
             .max_header_list_size(HEADERS_BYTES_MAX)
             .max_pending_accept_reset_streams(ABORTED_CALLS_MAX)
             .max_local_error_reset_streams(Some(ABORTED_CALLS_MAX));
-        windows::set(&mut options, self.in_flight.bytes());
-        options
+        let wide = Arc::clone(&self.wide_windows);
+        let windows = Windows::new(&mut options, self.in_flight.bytes(), wide);
+        (options, windows)
     }
 
     /// Drives a connection until it ends, or until a deadline after a stop. Dropping the connection ends its streams.

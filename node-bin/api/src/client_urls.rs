@@ -7,12 +7,13 @@ use std::{pin::pin, sync::Arc, time::Duration};
 use axum::Router;
 use futures_util::{FutureExt, future::BoxFuture};
 use node_host::{
-    listen::{ClientListener, ListeningSocket, PeerListener},
+    listen::{ClientListener, PeerListener},
     open_files::ConnectionShares,
 };
 use node_member::{
     bootstrap::boot::BootError,
     healing::awaits_promotion,
+    in_flight::InFlight,
     server::RunningMember,
     upkeep::{founder, tasks},
 };
@@ -258,13 +259,27 @@ pub fn serve_router(
     security: Security,
     options: ServerOptions,
 ) -> BoxFuture<'static, ()> {
+    serve_router_within(InFlight::default(), listener, http, security, options)
+}
+
+/// As [`serve_router`], with this budget.
+pub fn serve_router_within(
+    in_flight: InFlight,
+    listener: TcpListener,
+    http: Router,
+    security: Security,
+    options: ServerOptions,
+) -> BoxFuture<'static, ()> {
     let endpoint = Endpoint::<RunningMember> {
         grpc: None,
         http,
         security,
     };
-    let socket = ListeningSocket::from(listener);
-    client_port::serve(socket, endpoint, options, CancellationToken::new()).boxed()
+    let (socket, stop) = (
+        PeerListener::Socket(listener.into()),
+        CancellationToken::new(),
+    );
+    client_port::serve_within(in_flight, socket, endpoint, options, stop).boxed()
 }
 
 /// Where clients are served.

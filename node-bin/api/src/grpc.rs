@@ -17,7 +17,6 @@ mod election;
 pub mod error;
 pub mod frames;
 mod gzip;
-mod head_start;
 pub mod health;
 pub(crate) mod intake;
 mod interruption;

@@ -40,6 +40,8 @@ pub struct Config {
     pub request_bytes_max: usize,
     /// Largest response in bytes; 2 GiB.
     pub response_bytes_max: usize,
+    /// Bytes of a response that a member may send before they are read; 2 MiB, which is also the most.
+    pub response_window: u32,
     /// Opens the connections, in place of TCP and `tls`.
     pub connector: Option<Arc<dyn Connector>>,
 }
@@ -58,6 +60,7 @@ impl Config {
             keepalive_time: PING_INTERVAL,
             keepalive_timeout: Duration::from_secs(10),
             request_bytes_max: 2 << 20,
+            response_window: 2 << 20,
             response_bytes_max: i32::MAX as usize,
             connector: None,
         }

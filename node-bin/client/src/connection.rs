@@ -27,8 +27,8 @@ use transport_http::net::{Connector, PeerUrl};
 
 use crate::{Config, Error, Result};
 
-/// Bytes that a member may send on a stream before they are read.
-const STREAM_WINDOW: u32 = 2 << 20;
+/// Most bytes that a member may send on a stream before they are read.
+const STREAM_WINDOW_MAX: u32 = 2 << 20;
 /// Streams of a connection. The largest window of HTTP/2 has room for all of theirs.
 const STREAMS_MAX: usize = 1000;
 /// h2 closes a connection at this weight of small frames that nobody has read. The windows bound them already.
@@ -94,7 +94,7 @@ impl Connection {
             _ => error.to_string(),
         })?;
         let handshake = Builder::new()
-            .initial_window_size(STREAM_WINDOW)
+            .initial_window_size(config.response_window.clamp(1, STREAM_WINDOW_MAX))
             .initial_connection_window_size(i32::MAX as u32)
             .data_frame_budget(SMALL_FRAMES_BYTES)
             // h2 counts each late frame of a cancelled call, and by default closes the connection after 1024.

@@ -78,7 +78,7 @@ pub(crate) const SECTIONS: &[(&str, &[Flag])] = &[
         flag("max-request-bytes", Uint, "1572864", Used,
             "Largest size of a client request, in bytes.").logged(),
         flag("max-in-flight-bytes", Uint, "0", Used,
-            "Memory for all requests and answers that are in flight, such as 1GiB; beyond it calls wait. 0 for 512 MiB or\na quarter of the container's memory limit, whichever is less."),
+            "Memory for all requests and answers that are in flight, such as 1GiB, at least 8MiB; beyond it calls wait. 0 for 512 MiB or\na quarter of the container's memory limit, whichever is less."),
         flag("max-concurrent-streams", Uint32, "math.MaxUint32", Used,
             "Largest number of open streams of one client.").otherwise("4294967295").logged(),
         flag("grpc-keepalive-min-time", Duration, "5s", Ignored("clients may ping as often as they like"),

@@ -20,12 +20,17 @@ pub fn limit() -> Option<u64> {
     limit_below(Path::new("/"))
 }
 
-/// `--max-in-flight-bytes`, or its default: 512 MiB or a quarter of the memory limit, whichever is less.
+/// `--max-in-flight-bytes`, or its default.
 pub fn in_flight_bytes(config: &Config) -> u64 {
-    (config.max_in_flight_bytes).unwrap_or_else(|| default_in_flight_bytes(limit()))
+    (config.max_in_flight_bytes).unwrap_or_else(default_in_flight_bytes)
 }
 
-fn default_in_flight_bytes(limit: Option<u64>) -> u64 {
+/// 512 MiB or a quarter of the memory limit, whichever is less.
+pub fn default_in_flight_bytes() -> u64 {
+    in_flight_bytes_within(limit())
+}
+
+fn in_flight_bytes_within(limit: Option<u64>) -> u64 {
     limit.map_or(IN_FLIGHT_BYTES, |limit| IN_FLIGHT_BYTES.min(limit / 4))
 }
 
@@ -105,9 +110,9 @@ mod tests {
 
     #[test]
     fn the_budget_is_the_flag_or_a_quarter_of_a_low_limit() {
-        assert_eq!(default_in_flight_bytes(None), 512 << 20);
-        assert_eq!(default_in_flight_bytes(Some(8 << 30)), 512 << 20);
-        assert_eq!(default_in_flight_bytes(Some(512 << 20)), 128 << 20);
+        assert_eq!(in_flight_bytes_within(None), 512 << 20);
+        assert_eq!(in_flight_bytes_within(Some(8 << 30)), 512 << 20);
+        assert_eq!(in_flight_bytes_within(Some(512 << 20)), 128 << 20);
         let config = Config::from_flags(&["--max-in-flight-bytes=4294967296"]).unwrap();
         assert_eq!(in_flight_bytes(&config), 4 << 30);
         assert!(Config::from_flags(&["--max-in-flight-bytes=512"]).is_err());

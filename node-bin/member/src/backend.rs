@@ -62,6 +62,11 @@ pub trait ServerBackend: LeaseBackend + MembershipBackend + Sized + Send + Sync 
         None
     }
 
+    /// Whether new proposals wait before raft. Dropping one then withdraws it.
+    fn holds_proposals(&self) -> bool {
+        self.status().leader.is_none()
+    }
+
     /// Whether requests that make the store larger are refused. Checked for each of them, so it must be lock-free.
     fn disk_is_full(&self) -> bool {
         false

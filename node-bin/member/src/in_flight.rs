@@ -1,13 +1,15 @@
-//! The budget for all that is in flight between clients and this member, and the turns that clients take at it.
+//! Admission control: one budget for all that is in flight between clients and this member.
 //!
-//! Each connection has an [`Account`]. Its calls hold [`Share`]s of several [`Kind`]s, and each kind has a limit of its
-//! own. Beyond that limit calls wait, and connections take turns by bytes.
+//! Each connection has an [`Account`], and its calls hold [`Share`]s of several [`Kind`]s. Four kinds are memory. Each of
+//! them has a small reserve, and may use whatever the others leave free. The other kinds are turns at raft and at the store.
+//! A call that finds no room waits in a fair queue, in which a connection's small calls are a flow of their own.
 //!
 //! Invariants:
-//! - A kind admits a call of any size while the kind is below its limit.
-//! - Bytes above an account's limit delay only that account. So one client cannot hold the whole budget.
-//! - A call takes its shares in the order of [`Kind`], so waits form no circle. Every wait has a deadline as well.
-//! - The first few KiB of each kind of an account are not counted. They never wait and take no lock.
+//! - While a quarter of the budget holds everything, no call waits for memory or is refused.
+//! - Memory is granted only while the budget has room; then a share may have any size.
+//! - An account holds at most `FREE_FACTOR` times what is still free, so one client cannot take it all.
+//! - A call takes its shares in the order of [`Kind`], so with the reserves, waits form no circle.
+//! - The first [`QUIET_BYTES`] of each kind of an account are not counted. They never wait and take no lock.
 
 mod gate;
 mod line;
@@ -26,7 +28,7 @@ use std::{
 };
 
 use parking_lot::Mutex;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::Instant;
 use transport_core::metrics::{Counter, SharedRecorder};
 
 use self::{
@@ -36,23 +38,29 @@ use self::{
 };
 pub use self::{
     gate::{Share, Taking},
-    stall::Stall,
+    stall::{Stall, Transfer},
 };
-use crate::error::{MemberError, Result};
+use crate::error::Result;
 
 /// Bytes of each kind of memory that an account holds without being counted.
 pub const QUIET_BYTES: usize = 64 << 10;
 /// Usual size of a piece of a large answer.
 pub const PIECE_BYTES: usize = 256 << 10;
+/// Largest request or answer of a small call. It does not wait behind large ones.
+pub const SMALL_BYTES: usize = 16 << 10;
 
 /// Cost of a proposal beside its bytes. A small put takes the cluster as long as 4 KiB of a large one.
 const PROPOSAL_BYTES: usize = 4 << 10;
 /// Cost of the proposals that an account makes without being counted: three small ones, or one of 12 KiB.
 const QUIET_PROPOSAL_BYTES: usize = 16 << 10;
-/// An account may hold this part of [`Kind::Arrived`] although others have filled it.
-const MODEST_SHARES: usize = 64;
-/// Interval at which a waiting call checks whether its client has read its answers.
-const HOARDING_CHECK: Duration = Duration::from_secs(1);
+/// How much more than the free memory one account may hold. Alone, it gets eight ninths.
+const FREE_FACTOR: usize = 8;
+/// This part of the budget is kept for urgent calls, and again for small answers.
+const HEADROOM_PARTS: usize = 32;
+/// A connection with more unwritten bytes gets small pieces, because its small calls queue behind a piece of each stream.
+const QUEUED_BYTES: usize = 4 << 20;
+/// A queue for memory or for the store may stand still for this many times `patience`. One slow upload can take minutes.
+const LONG_PATIENCE: u32 = 100;
 
 /// What a share is for, in the order in which a call takes them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -62,8 +70,7 @@ pub enum Kind {
     Arrived,
     /// Large requests, from their announcement until their call ends.
     Request,
-    /// What a call keeps in memory while its answer is sent, such as a sorted range. Take it before the call returns its
-    /// body, because the port holds an [`Answer`](Kind::Answer) while it polls that.
+    /// What a call keeps in memory while its answer is sent, such as a sorted range.
     Whole,
     /// Proposals that are on their way through raft.
     Proposal,
@@ -71,7 +78,8 @@ pub enum Kind {
     UrgentProposal,
     /// Answers and their pieces, until the socket has them.
     Answer,
-    /// Turns at sending a very long answer. Each counts as one piece.
+    /// Turns that the server no longer takes.
+    #[deprecated = "long answers no longer wait for each other"]
     HeadStart,
     /// Turns at long reads. Hold one while a piece is read, never while the client is waited for.
     Read,
@@ -80,6 +88,7 @@ pub enum Kind {
     Scan,
 }
 
+#[expect(deprecated, reason = "its metrics stay")]
 const KINDS: [Kind; 9] = [
     Kind::Arrived,
     Kind::Request,
@@ -92,7 +101,7 @@ const KINDS: [Kind; 9] = [
     Kind::Scan,
 ];
 
-/// The kinds that divide the budget between them. A proposal's memory is that of its request.
+/// The kinds that share the budget. A proposal's memory is that of its request.
 const MEMORY: [Kind; 4] = [Kind::Arrived, Kind::Request, Kind::Whole, Kind::Answer];
 
 /// Settings of the budget.
@@ -101,38 +110,34 @@ const MEMORY: [Kind; 4] = [Kind::Arrived, Kind::Request, Kind::Whole, Kind::Answ
 pub struct InFlightOptions {
     /// `--max-in-flight-bytes`.
     pub bytes: usize,
-    /// Longest wait of a request for memory, and again for its turn at raft.
+    /// Time for which the queue of proposals may stand still before they are refused.
     pub patience: Duration,
-    /// Time after which a client that takes nothing loses its call, if others wait. One that sends nothing of a large
-    /// request has at most half of `patience`, so that the requests behind it are not refused.
+    /// Time after which a client that takes or sends nothing loses its call, if others wait.
     pub stall: Duration,
 }
 
 impl Default for InFlightOptions {
     fn default() -> Self {
         InFlightOptions {
-            bytes: node_host::memory::IN_FLIGHT_BYTES as usize,
+            bytes: node_host::memory::default_in_flight_bytes() as usize,
             patience: Duration::from_secs(7),
-            stall: Duration::from_secs(60),
+            stall: Duration::from_secs(3),
         }
     }
 }
 
 impl InFlightOptions {
     fn rules(&self, kind: Kind) -> Rules {
-        let sixteenth = self.bytes / 16;
-        // An answer outwaits the clients that stall.
-        let long = 2 * self.stall + self.patience;
+        let long = self.patience.saturating_mul(LONG_PATIENCE);
         let cores = available_parallelism().map_or(1, usize::from);
-        let (limit, account_max, patience) = match kind {
-            Kind::Arrived => (7 * sixteenth, 7 * sixteenth / 4 * 3, self.patience),
-            Kind::Request => (2 * sixteenth, sixteenth, self.patience),
-            Kind::Whole => (3 * sixteenth, 3 * sixteenth / 2, long),
-            Kind::Answer => (4 * sixteenth, 2 * sixteenth, long),
-            Kind::Proposal => (self.window().bytes(), usize::MAX, self.patience),
-            Kind::UrgentProposal => (window::BYTES_MIN, usize::MAX, self.patience),
-            Kind::Read | Kind::HeadStart => (cores * PIECE_BYTES, usize::MAX, long),
-            Kind::Scan => (cores.div_ceil(2) * PIECE_BYTES, usize::MAX, long),
+        let (limit, patience) = match kind {
+            // Calls wait here for the other kinds.
+            Kind::Arrived => (self.bytes / 4, long),
+            Kind::Request | Kind::Whole | Kind::Answer => (self.bytes / 16, long),
+            Kind::Proposal => (self.window().bytes(), self.patience),
+            Kind::UrgentProposal => (window::BYTES_MIN, self.patience),
+            Kind::Scan => (cores.div_ceil(2) * PIECE_BYTES, long),
+            _ => (cores * PIECE_BYTES, long),
         };
         let step = match kind {
             Kind::Proposal | Kind::UrgentProposal => QUIET_PROPOSAL_BYTES,
@@ -140,10 +145,15 @@ impl InFlightOptions {
         };
         Rules {
             limit,
-            account_max,
+            shared: MEMORY.contains(&kind).then(|| self.most(kind)),
             step,
             patience,
         }
+    }
+
+    /// The most of a kind of memory. Requests queue for raft anyway, so more of them would only take the room to wait in.
+    fn most(&self, kind: Kind) -> usize {
+        self.bytes / if kind == Kind::Request { 3 } else { 1 }
     }
 
     fn window(&self) -> Window {
@@ -162,6 +172,37 @@ struct Budget {
     accounts: AtomicU64,
     stalls: Counter,
     stall_logged: OnceAMinute,
+}
+
+impl Budget {
+    fn gate(&self, kind: Kind) -> &Gate {
+        &self.gates[kind as usize]
+    }
+
+    /// What all accounts together may hold of a kind now.
+    fn limit(&self, kind: Kind) -> usize {
+        let own = self.gate(kind).limit();
+        if !MEMORY.contains(&kind) {
+            return own;
+        }
+        let others = MEMORY.iter().filter(|other| **other != kind);
+        let others = others.map(|other| self.gate(*other));
+        let taken: usize = others.map(|gate| gate.used().max(gate.limit())).sum();
+        let free = (self.options.bytes - 2 * self.headroom()).saturating_sub(taken);
+        own.max(free).min(self.options.most(kind))
+    }
+
+    fn free(&self, kind: Kind) -> usize {
+        (self.limit(kind).max(1)).saturating_sub(self.gate(kind).used())
+    }
+
+    fn headroom(&self) -> usize {
+        self.options.bytes / HEADROOM_PARTS
+    }
+
+    fn has_headroom(&self, kind: Kind) -> bool {
+        self.gate(kind).used() < self.limit(kind) + self.headroom()
+    }
 }
 
 impl InFlight {
@@ -186,6 +227,7 @@ impl InFlight {
             remote,
             held: Default::default(),
             next_turns: Default::default(),
+            transfer: Transfer::default(),
         }))
     }
 
@@ -218,12 +260,13 @@ struct Holder {
     remote: SocketAddr,
     /// Bytes of all shares, by kind.
     held: [AtomicUsize; KINDS.len()],
-    /// The place at which the account joins each line again.
-    next_turns: [AtomicU64; KINDS.len()],
+    /// The places at which its small and its large calls join each line again.
+    next_turns: [[AtomicU64; 2]; KINDS.len()],
+    transfer: Transfer,
 }
 
 impl Account {
-    /// Waits for a share. Dropping the future gives up its place. It fails with `TooManyRequests` when the wait is over.
+    /// Waits for a share. Dropping the future gives up its place. It fails with `TooManyRequests` if the queue stands still.
     pub fn take(&self, kind: Kind, bytes: usize) -> Taking {
         Taking::new(self, kind, bytes)
     }
@@ -245,45 +288,58 @@ impl Account {
         self.held(kind).load(Relaxed) < self.gate(kind).step()
     }
 
-    /// Whether the account is counted, and it or the whole kind is at the limit.
-    pub fn is_full(&self, kind: Kind) -> bool {
-        !self.is_quiet(kind) && !self.gate(kind).has_room_for(self, kind)
-    }
-
-    /// Whether a call that has arrived may stay. The clients that have filled the room for that are refused first, and
-    /// urgent calls last.
-    pub fn may_wait(&self, is_urgent: bool) -> bool {
-        if !self.is_full(Kind::Arrived) {
-            return true;
+    /// Whether the account would get a share of any size at once.
+    pub fn has_room(&self, kind: Kind) -> bool {
+        let free = self.0.budget.free(kind);
+        match MEMORY.contains(&kind) {
+            true => self.held(kind).load(Relaxed) / FREE_FACTOR < free,
+            false => free > 0,
         }
-        let gate = self.gate(Kind::Arrived);
-        let (used, limit) = (gate.used(), gate.limit());
-        let is_modest = self.held(Kind::Arrived).load(Relaxed) < limit / MODEST_SHARES;
-        (is_modest && used < limit + limit / 4) || (is_urgent && used < self.0.budget.options.bytes)
     }
 
-    /// Waits while the client leaves too many answers unread. Call it before work whose answer cannot wait for memory.
+    /// Whether the account is counted, and has no room.
+    pub fn is_full(&self, kind: Kind) -> bool {
+        !self.is_quiet(kind) && !self.has_room(kind)
+    }
+
+    /// Whether more than a quarter of the budget is in use. Then buffers shrink.
+    pub fn is_under_pressure(&self) -> bool {
+        let used = MEMORY.iter().map(|kind| self.gate(*kind).used());
+        used.sum::<usize>() > self.0.budget.options.bytes / 4
+    }
+
+    /// How much of a long answer to encode now. That is what a stream holds if its client freezes.
+    pub fn piece_bytes(&self) -> usize {
+        match self.held(Kind::Answer).load(Relaxed) > QUEUED_BYTES || self.is_under_pressure() {
+            true => 2 * SMALL_BYTES,
+            false => PIECE_BYTES,
+        }
+    }
+
+    /// What the connection has moved.
+    pub fn transfer(&self) -> &Transfer {
+        &self.0.transfer
+    }
+
+    /// Whether a call that has arrived may stay. Load shedding begins with the largest accounts, and ends with urgent calls.
+    pub fn may_wait(&self, is_urgent: bool) -> bool {
+        !self.is_full(Kind::Arrived) || is_urgent && self.0.budget.has_headroom(Kind::Arrived)
+    }
+
+    /// Whether the account may have a small answer, or one to a write, without a share.
+    pub fn may_answer(&self) -> bool {
+        self.is_quiet(Kind::Answer) || self.0.budget.has_headroom(Kind::Answer)
+    }
+
+    /// Waits for room, unless the account [may answer](Self::may_answer). Call it before work whose answer cannot wait.
     ///
     /// # Errors
-    /// `TooManyRequests` when the wait is over.
+    /// `TooManyRequests` if the queue stands still.
     pub async fn has_read_answers(&self) -> Result<()> {
-        let mut room = None;
-        while self.is_hoarding() {
-            // Nobody leaves the line while other clients fill the kind, so this call also checks for itself.
-            let room = room.get_or_insert_with(|| Taking::of_room(self, Kind::Answer));
-            // Boxed, because the space for it would be part of every call.
-            if let Ok(granted) = Box::pin(timeout(HOARDING_CHECK, room)).await {
-                return granted.map(drop);
-            }
+        match self.may_answer() {
+            true => Ok(()),
+            false => Taking::of_room(self, Kind::Answer).await.map(drop),
         }
-        Ok(())
-    }
-
-    /// A kind that is merely full does not count: slow readers must not hold up the writes of other clients.
-    fn is_hoarding(&self) -> bool {
-        let gate = self.gate(Kind::Answer);
-        !self.is_quiet(Kind::Answer)
-            && (!gate.may_go(self, Kind::Answer) || gate.used_within_limits() >= 2 * gate.limit())
     }
 
     /// Counts a call that is refused without a wait, because it has no room to wait in.
@@ -294,62 +350,31 @@ impl Account {
     /// Waits until a proposal of `bytes` may go to raft. Keep the turn until raft is done with the proposal.
     ///
     /// # Errors
-    /// `TooManyRequests` when the wait is over.
+    /// `TooManyRequests` if raft stands still.
     pub async fn proposal_turn(&self, bytes: usize, is_urgent: bool) -> Result<ProposalTurn> {
         let kind = if is_urgent {
             Kind::UrgentProposal
         } else {
             Kind::Proposal
         };
-        let is_alone = self.gate(kind).used() == 0;
-        let mut share = self.take(kind, bytes + PROPOSAL_BYTES).await?;
-        // Checked with the turn, so that at most one window of answers is made beyond the limit.
-        if !is_urgent && self.is_hoarding() {
+        loop {
+            let is_alone = self.gate(kind).used() == 0;
+            let share = self.take(kind, bytes + PROPOSAL_BYTES).await?;
+            // Checked with the turn, so that only the answers to one window of writes go beyond the budget.
+            if is_urgent || self.may_answer() {
+                return Ok(ProposalTurn {
+                    begun: (!self.is_quiet(kind)).then(Instant::now),
+                    is_alone,
+                    share,
+                });
+            }
             drop(share);
-            // Boxed, because the space for it would be part of every call.
-            share = Box::pin(self.turn_after_reading(bytes)).await?;
+            self.has_read_answers().await?;
         }
-        Ok(ProposalTurn {
-            begun: (!self.is_quiet(kind)).then(Instant::now),
-            is_alone,
-            share,
-        })
-    }
-
-    /// Waits for a turn at raft at which the client has read its answers.
-    async fn turn_after_reading(&self, bytes: usize) -> Result<Share> {
-        let turn = async {
-            loop {
-                self.has_read_answers().await?;
-                let share = self.take(Kind::Proposal, bytes + PROPOSAL_BYTES).await?;
-                if !self.is_hoarding() {
-                    return Ok(share);
-                }
-            }
-        };
-        let (requests, answers) = (self.gate(Kind::Request), self.gate(Kind::Answer));
-        // A large write gives up its memory before the requests that wait for it are refused.
-        let is_in_the_way =
-            || bytes > PROPOSAL_BYTES && !self.is_quiet(Kind::Request) && requests.has_waiters();
-        let gives_way = async {
-            sleep(requests.patience() / 2).await;
-            while !is_in_the_way() {
-                sleep(requests.patience() / 4).await;
-            }
-        };
-        let begun = Instant::now();
-        tokio::select! {
-            biased;
-            () = gives_way => {}
-            () = sleep(answers.patience()) => {}
-            turn = turn => return turn,
-        }
-        answers.refused(self, begun.elapsed());
-        Err(MemberError::TooManyRequests)
     }
 
     fn gate(&self, kind: Kind) -> &Gate {
-        &self.0.budget.gates[kind as usize]
+        self.0.budget.gate(kind)
     }
 
     fn held(&self, kind: Kind) -> &AtomicUsize {

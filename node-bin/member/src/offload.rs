@@ -41,7 +41,7 @@ const SHORT_READ_BYTES: usize = 1 << 20;
 
 /// A runtime for long computations. Dropping it does not wait for them.
 pub struct Offload {
-    /// `None` only during `drop`.
+    /// `None` if the threads are those of another runtime.
     runtime: Option<Runtime>,
     /// Permits for long reads. They also limit the memory of concurrent reads.
     long_reads: Arc<Semaphore>,
@@ -63,18 +63,25 @@ impl Offload {
             )
             .enable_time()
             .build()?;
-        Ok(Offload {
-            disk: DiskThreads {
-                runtime: runtime.handle().clone(),
-                permits: Arc::new(Semaphore::new(DISK_THREADS_PER_CORE * cores)),
-            },
-            runtime: Some(runtime),
-            long_reads: Arc::new(Semaphore::new(cores.div_ceil(2))),
-        })
+        Ok(Offload::on(runtime.handle().clone(), Some(runtime)))
     }
 
-    fn runtime(&self) -> Result<&Runtime> {
-        self.runtime.as_ref().ok_or(MemberError::Stopped)
+    /// For tests in simulated time: a paused clock waits only for the threads of its own runtime.
+    #[doc(hidden)]
+    pub fn on_current_runtime() -> Offload {
+        Offload::on(Handle::current(), None)
+    }
+
+    fn on(handle: Handle, runtime: Option<Runtime>) -> Offload {
+        let cores = available_parallelism().map_or(1, usize::from);
+        Offload {
+            disk: DiskThreads {
+                runtime: handle,
+                permits: Arc::new(Semaphore::new(DISK_THREADS_PER_CORE * cores)),
+            },
+            runtime,
+            long_reads: Arc::new(Semaphore::new(cores.div_ceil(2))),
+        }
     }
 
     /// Runs a future that computes between its waits.
@@ -85,7 +92,7 @@ impl Offload {
         &self,
         call: impl Future<Output = T> + Send + 'static,
     ) -> Result<T> {
-        joined(self.runtime()?.spawn(call)).await
+        joined(self.disk.runtime.spawn(call)).await
     }
 
     /// Runs a blocking computation. Use [`disk`](Self::disk) for one that reads the database.
@@ -96,7 +103,7 @@ impl Offload {
         &self,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T> {
-        joined(self.runtime()?.spawn_blocking(work)).await
+        joined(self.disk.runtime.spawn_blocking(work)).await
     }
 
     /// The threads that may wait for the disk.

@@ -209,6 +209,10 @@ impl ServerBackend for RunningMember {
         self.node.health().borrow().trouble()
     }
 
+    fn holds_proposals(&self) -> bool {
+        self.node.holds_proposals()
+    }
+
     fn disk_is_full(&self) -> bool {
         self.node.disk_is_full()
     }

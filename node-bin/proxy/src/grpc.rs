@@ -34,6 +34,7 @@ use node_go::{
     http::{build_response, error, not_found},
 };
 use node_host::{listen::listen_on, open_files::ConnectionShares, tls};
+use node_member::in_flight::{InFlight, InFlightOptions};
 use node_telemetry::metrics::{self, Metrics, declared};
 use transport_http::{
     ConnectionLimit, HandshakeFailures, UrlError,
@@ -46,7 +47,7 @@ use self::{
     hub::Hub,
     members::Advertised,
     namespace::Namespace,
-    relay::{Incoming, relay, respond, status},
+    relay::{Incoming, WINDOW_BYTES, relay, respond, status},
 };
 use crate::{
     ProxyError,
@@ -158,11 +159,12 @@ impl GrpcProxy {
         let listener = listen_on(&self.listen_addr)?;
         let shares =
             ConnectionShares::current().map_err(|error| ProxyError::Start(error.to_string()))?;
+        let in_flight = InFlight::new(InFlightOptions::default(), &recorder);
         let port = |listener, router, security, connections| {
             let limit = ConnectionLimit::new("client", connections);
             let failures = Arc::new(HandshakeFailures::of_clients(recorder.clone()));
             let options = ServerOptions::new(&config, limit, failures);
-            client_urls::serve_router(listener, router, security, options)
+            client_urls::serve_router_within(in_flight.clone(), listener, router, security, options)
         };
         for url in &config.listen_metrics_urls {
             let security = match &tls {
@@ -203,6 +205,7 @@ impl GrpcProxy {
             self.dial_keepalive_timeout,
         ]);
         (config.timeout, config.request_bytes_max) = (Duration::MAX, usize::MAX);
+        config.response_window = *WINDOW_BYTES as u32;
         // A member with `--client-cert-auth` would take all clients of the proxy for the user in its certificate.
         let connector = |protocol| {
             Tls::load_nameless(config.tls_for(protocol), &recorder).map(TlsConnector::new)

@@ -100,6 +100,8 @@ pub(super) struct Planner<'p> {
     operation: usize,
     /// The unused bytes of [`KEPT_BYTES_MAX`].
     room: usize,
+    /// The longest record that is read from the backend.
+    pub record_bytes_max: usize,
 }
 
 impl<'p> Planner<'p> {
@@ -109,6 +111,7 @@ impl<'p> Planner<'p> {
             reads: deferred.reads.iter().peekable(),
             operation: 0,
             room: KEPT_BYTES_MAX,
+            record_bytes_max: 0,
         }
     }
 
@@ -181,8 +184,10 @@ impl<'p> Planner<'p> {
         while !cursor.is_done() {
             let batch = cursor.next(self.view, BATCH_WORK)?;
             returned += batch.found.len();
-            let lengths = batch.found.iter().map(|found| batch.sent_len(found) as u64);
-            bytes += lengths.sum::<u64>();
+            for length in batch.found.iter().map(|found| batch.sent_len(found)) {
+                bytes += length as u64;
+                self.record_bytes_max = self.record_bytes_max.max(length);
+            }
             kept = kept.filter(|_| bytes <= self.room as u64);
             if let Some(kept) = &mut kept {
                 (batch.found.iter()).for_each(|found| batch.write_head(field, found, kept));
@@ -208,7 +213,7 @@ impl<'p> Planner<'p> {
         })
     }
 
-    fn sorted(&self, read: &Read, order: Order, field: u8) -> Result<Records, ApplyError> {
+    fn sorted(&mut self, read: &Read, order: Order, field: u8) -> Result<Records, ApplyError> {
         let sorted = sort(self.view, read, order, field)?;
         let records = sorted.records.iter();
         let layout = if read.request.keys_only {
@@ -217,7 +222,9 @@ impl<'p> Planner<'p> {
             Layout::of(heads)
         } else {
             let rows: VecDeque<_> = records.map(|record| record.row).collect();
-            let bytes = rows.iter().map(|row| field_len(row.len()) as u64).sum();
+            let lengths = rows.iter().map(|row| field_len(row.len()));
+            self.record_bytes_max = lengths.clone().fold(self.record_bytes_max, usize::max);
+            let bytes = lengths.map(|length| length as u64).sum();
             let is_few = rows.len() <= CACHED_READ_ROWS;
             Layout::of_part(Part::Listed(field, rows, is_few), bytes)
         };

@@ -139,7 +139,7 @@ impl Sending {
     /// Boxed, because the space for it would be part of every call.
     fn new(arrival: Arrival, body: ResponseBody, stream: SendStream<Piece>) -> Box<Sending> {
         Box::new(Sending {
-            body: Outgoing::new(body, arrival.traffic, arrival.share.account().clone()),
+            body: Outgoing::new(body, arrival.share.account().clone()),
             arrival,
             stream,
             has_ended: false,

@@ -24,6 +24,8 @@ use tokio::{
 /// Bytes that a connection collects and sends before other tasks of the thread get their turn. With
 /// 64 KiB, 1000 watchers would get a sixth fewer events.
 const GATHERED_BYTES_MAX: usize = 240 << 10;
+/// The same while memory is short. The buffer of a slow client is always full.
+const PRESSED_BYTES_MAX: usize = 32 << 10;
 
 /// Frames are copied in pieces of this size. glibc 2.36 copies longer ones with `rep movsb`. On AMD processors that can
 /// take 20 times as long if the destination is a few bytes further in its page than the source, as it is here.
@@ -53,6 +55,8 @@ struct BufferedOutput<T> {
     io: T,
     /// Data that is not written to the socket yet. Has no allocation while it is empty.
     unsent: BytesMut,
+    /// How much is collected in this turn.
+    bytes_max: usize,
     /// Whether the connection has written during this poll.
     has_written: bool,
     /// Whether the connection has more to write than fits into one turn.
@@ -69,6 +73,7 @@ pub(super) fn gather<T>(io: T) -> (Gathering<T>, Output<T>) {
     let output = Arc::new(Mutex::new(BufferedOutput {
         io,
         unsent: BytesMut::new(),
+        bytes_max: GATHERED_BYTES_MAX,
         has_written: false,
         has_more: false,
         is_unflushed: false,
@@ -85,8 +90,13 @@ pub(super) fn gather<T>(io: T) -> (Gathering<T>, Output<T>) {
 
 impl<T: AsyncWrite + Unpin> Output<T> {
     /// Call this before the connection is polled.
-    pub(super) fn begin_turn(&self) {
-        self.shared.lock().has_written = false;
+    pub(super) fn begin_turn(&self, is_under_pressure: bool) {
+        let output = &mut *self.shared.lock();
+        output.has_written = false;
+        output.bytes_max = match is_under_pressure {
+            true => PRESSED_BYTES_MAX,
+            false => GATHERED_BYTES_MAX,
+        };
     }
 
     /// Sends what the connection has written. Wakes the task if there is more. Returns the memory that stays in use
@@ -177,7 +187,7 @@ impl<T: AsyncWrite + Unpin> AsyncWrite for Gathering<T> {
         slices: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
         let output = &mut *self.0.lock();
-        if output.unsent.len() >= GATHERED_BYTES_MAX {
+        if output.unsent.len() >= output.bytes_max {
             if output.has_written {
                 output.has_more = true;
                 return Poll::Pending;
@@ -191,7 +201,7 @@ impl<T: AsyncWrite + Unpin> AsyncWrite for Gathering<T> {
         let soon = if length < FULL_FRAME_BYTES {
             0
         } else {
-            GATHERED_BYTES_MAX
+            output.bytes_max
         };
         if output.unsent.capacity() < output.unsent.len() + length {
             output.unsent.reserve(length + soon);
@@ -244,7 +254,7 @@ mod tests {
         let (near, mut far) = tokio::io::duplex(1000);
         let (mut io, mut output) = gather(near);
         let mut cx = Context::from_waker(Waker::noop());
-        output.begin_turn();
+        output.begin_turn(false);
         for piece in [&b"one"[..], b"two"] {
             io.write_all(piece).await.unwrap();
             io.flush().await.unwrap();
@@ -291,7 +301,7 @@ mod tests {
         let mut is_written = false;
         while !is_written {
             turns += 1;
-            output.begin_turn();
+            output.begin_turn(false);
             is_written = response.as_mut().now_or_never().is_some();
             output.end_turn(&mut Context::from_waker(Waker::noop()));
         }

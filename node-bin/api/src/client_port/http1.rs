@@ -30,10 +30,9 @@ impl<B: ServerBackend> Port<B> {
     ) -> Result<(), EarlyEnd> {
         let respond = |request: Request<Body>| {
             let (port, client, account) = (Arc::clone(&self), client.clone(), account.clone());
-            let traffic = gateway::traffic(request.uri().path());
             async move {
                 let response = port.http(request, client, account.clone()).await;
-                response.map(|body| Outgoing::new(body, traffic, account))
+                response.map(|body| Outgoing::new(body, account))
             }
         };
         let switched = Mutex::new(None);

@@ -34,6 +34,7 @@ use super::{
     gathering::{Gathering, Output, gather},
     keepalive::Keepalive,
     outgoing::Piece,
+    windows::Windows,
 };
 
 /// Open calls of a connection up to which a new one runs in the connection's task.
@@ -45,6 +46,7 @@ pub(super) struct Http2<T, S, C> {
     output: Output<T>,
     /// For the buffer of `output`, while the socket is full.
     unsent: Share,
+    windows: Windows,
     keepalive: Option<Keepalive>,
     is_closing: bool,
     start: S,
@@ -77,7 +79,7 @@ where
     /// Serves HTTP/2 on `io`. `start` creates the future of a call; some of them are spawned on `tasks`.
     pub(super) fn new(
         io: T,
-        options: &server::Builder,
+        (options, windows): (server::Builder, Windows),
         keepalive: Option<Keepalive>,
         tasks: TaskTracker,
         account: &Account,
@@ -89,6 +91,7 @@ where
             state: State::Opening(options.handshake(io)),
             output,
             unsent: account.charge(Kind::Answer, 0),
+            windows,
             keepalive,
             is_closing: false,
             start,
@@ -133,6 +136,7 @@ where
                 },
                 State::Open(connection) => connection,
             };
+            (self.windows).adjust(connection, self.unsent.account(), &mut bell);
             match connection.poll_accept(&mut bell) {
                 Poll::Pending => return progress,
                 Poll::Ready(None) => return Progress::Ended(Ok(())),
@@ -162,7 +166,7 @@ where
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
         let this = &mut *self;
         this.bell.begin_turn();
-        this.output.begin_turn();
+        (this.output).begin_turn(this.unsent.account().is_under_pressure());
         this.run_calls(cx);
         let ended = loop {
             match this.run_connection() {
@@ -278,6 +282,16 @@ mod tests {
         }
     }
 
+    fn options() -> (server::Builder, Windows) {
+        let mut options = server::Builder::new();
+        let windows = Windows::new(
+            &mut options,
+            1 << 20,
+            super::super::windows::wide_permits(0),
+        );
+        (options, windows)
+    }
+
     /// Serves a client.
     async fn client(
         io: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
@@ -299,10 +313,9 @@ mod tests {
             };
             async move { answer(arrival, &mut call, reply, &tasks).await.unwrap() }
         };
-        let options = server::Builder::new();
         tasks.spawn(Http2::new(
             io,
-            &options,
+            options(),
             keepalive,
             tasks.clone(),
             &account,
@@ -380,7 +393,7 @@ mod tests {
         let (near, far) = duplex(1000);
         let silent = Http2::new(
             near,
-            &server::Builder::new(),
+            options(),
             Some(Keepalive::new(TIMES)),
             TaskTracker::new(),
             &InFlight::default().local_account(),

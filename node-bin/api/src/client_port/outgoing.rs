@@ -1,13 +1,16 @@
-//! Counts a response until the socket has it, and asks for its pieces only while there is room.
+//! Counts a response until the socket has it, and pulls its next piece when the client has taken the last.
 //!
 //! h2 and hyper drop a buffer when they have written its last byte, or when its stream or connection ends. So each piece
-//! carries its share. Invariant: the next piece is asked for only while less than `AHEAD_BYTES` are unwritten.
+//! carries its share. Invariant: the next piece is asked for only while less than a quarter of one is unwritten.
 
 use std::{
     pin::Pin,
     sync::{
         Arc,
-        atomic::{AtomicU64, AtomicUsize, Ordering::SeqCst},
+        atomic::{
+            AtomicU64, AtomicUsize,
+            Ordering::{Relaxed, SeqCst},
+        },
     },
     task::{Context, Poll, ready},
 };
@@ -15,14 +18,10 @@ use std::{
 use bytes::{Buf, Bytes};
 use futures_util::task::AtomicWaker;
 use http_body::{Body, Frame, SizeHint};
-use node_member::in_flight::{Account, Kind, PIECE_BYTES, Share, Stall, Taking};
+use node_member::in_flight::{Account, Kind, SMALL_BYTES, Share, Stall};
 
-use crate::grpc::{response::ResponseBody, traffic::Traffic};
+use crate::grpc::response::ResponseBody;
 
-/// Unwritten bytes of a response at which no more is asked for.
-const AHEAD_BYTES: usize = 64 << 10;
-/// A smaller piece counts as this much of them, because it may keep a large buffer alive.
-const PIECE_BYTES_MIN: usize = AHEAD_BYTES / 4;
 /// Memory that h2 needs to queue a frame.
 const FRAME_BYTES: usize = 256;
 
@@ -32,19 +31,17 @@ pub(super) struct Piece {
     share: Share,
     /// The progress of its response, and what the piece adds to the unwritten bytes.
     progress: Option<(Arc<Progress>, usize)>,
+    /// The writes of its connection before it was queued.
+    queued_at: u64,
 }
 
 impl Piece {
     pub(super) fn new(bytes: Bytes, account: &Account) -> Piece {
-        Piece::within(bytes, account.charge(Kind::Answer, 0))
-    }
-
-    fn within(bytes: Bytes, mut share: Share) -> Piece {
-        share.resize(bytes.len() + FRAME_BYTES);
         Piece {
+            share: account.charge(Kind::Answer, bytes.len() + FRAME_BYTES),
             bytes,
-            share,
             progress: None,
+            queued_at: 0,
         }
     }
 
@@ -66,7 +63,10 @@ impl Buf for Piece {
     fn advance(&mut self, count: usize) {
         self.bytes.advance(count);
         if let Some((progress, _)) = &self.progress {
-            progress.written.fetch_add(count as u64, SeqCst);
+            let transfer = self.share.account().transfer();
+            transfer.newest_written.fetch_max(self.queued_at, Relaxed);
+            let writes = transfer.writes.fetch_add(1, Relaxed);
+            progress.moved_at.store(writes + 1, Relaxed);
         }
     }
 }
@@ -82,7 +82,8 @@ impl Drop for Piece {
 
 #[derive(Default)]
 struct Progress {
-    written: AtomicU64,
+    /// The writes of the connection when this response last moved, or began to wait.
+    moved_at: AtomicU64,
     unwritten: AtomicUsize,
     /// Set only while the sender waits for a piece to be written.
     sender: AtomicWaker,
@@ -92,26 +93,20 @@ struct Progress {
 pub(super) struct Outgoing {
     body: ResponseBody,
     account: Account,
-    /// Whether memory is reserved before a piece is asked for.
-    reserves: bool,
-    reserving: Option<Taking>,
-    reserved: Option<Share>,
     progress: Arc<Progress>,
     stall: Stall,
+    /// Whether a piece is asked for. Then the body is polled until it comes, because it may be granted a turn.
+    is_pulling: bool,
 }
 
 impl Outgoing {
-    pub(super) fn new(body: ResponseBody, traffic: Traffic, account: Account) -> Outgoing {
-        // A body of a known size is in memory already.
-        let reserves = traffic == Traffic::Pieces && body.size_hint().exact().is_none();
+    pub(super) fn new(body: ResponseBody, account: Account) -> Outgoing {
         Outgoing {
             body,
             account,
-            reserves,
-            reserving: None,
-            reserved: None,
             progress: Arc::default(),
             stall: Stall::default(),
+            is_pulling: false,
         }
     }
 
@@ -121,8 +116,12 @@ impl Outgoing {
 
     /// Makes a piece part of this response.
     pub(super) fn follow(&self, mut piece: Piece) -> Piece {
-        let weight = piece.remaining().max(PIECE_BYTES_MIN);
-        self.progress.unwritten.fetch_add(weight, SeqCst);
+        // A small piece may keep a large buffer alive.
+        let weight = piece.remaining().max(SMALL_BYTES);
+        piece.queued_at = self.account.transfer().writes.load(Relaxed);
+        if self.progress.unwritten.fetch_add(weight, SeqCst) == 0 {
+            self.progress.moved_at.store(piece.queued_at, Relaxed);
+        }
         piece.progress = Some((Arc::clone(&self.progress), weight));
         piece
     }
@@ -137,10 +136,21 @@ impl Outgoing {
         self.poll_below(1, cx)
     }
 
-    /// Ready when the client has taken nothing for a minute, while others wait.
+    /// Ready when the client has taken nothing for seconds, while others wait.
+    ///
+    /// h2 serves the streams of a connection in turns. So the writes of the siblings count as progress, until a piece
+    /// overtakes this response: then its own window is shut.
     pub(super) fn poll_stalled(&mut self, cx: &mut Context<'_>) -> Poll<()> {
-        let has_unwritten = self.progress.unwritten.load(SeqCst) > 0;
-        let progress = has_unwritten.then(|| self.progress.written.load(SeqCst));
+        let progress = (self.progress.unwritten.load(SeqCst) > 0).then(|| {
+            let (transfer, own) = (
+                self.account.transfer(),
+                self.progress.moved_at.load(Relaxed),
+            );
+            match transfer.newest_written.load(Relaxed) > own {
+                true => own,
+                false => transfer.writes.load(Relaxed),
+            }
+        });
         self.stall.poll(&self.account, progress, cx)
     }
 
@@ -165,21 +175,13 @@ impl Body for Outgoing {
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Piece>, axum::Error>>> {
         let this = &mut *self;
-        ready!(this.poll_below(AHEAD_BYTES, cx));
-        if this.reserves && this.reserved.is_none() {
-            let take = || this.account.take(Kind::Answer, PIECE_BYTES);
-            let share = ready!(Pin::new(this.reserving.get_or_insert_with(take)).poll(cx));
-            this.reserving = None;
-            this.reserved = Some(share.map_err(axum::Error::new)?);
+        if !this.is_pulling && this.progress.unwritten.load(SeqCst) > 0 {
+            ready!(this.poll_below(this.account.piece_bytes() / 4, cx));
         }
+        this.is_pulling = true;
         let frame = ready!(Pin::new(&mut this.body).poll_frame(cx));
-        let reserved = this.reserved.take();
-        let piece = |bytes| {
-            this.follow(match reserved {
-                Some(share) => Piece::within(bytes, share),
-                None => Piece::new(bytes, &this.account),
-            })
-        };
+        this.is_pulling = false;
+        let piece = |bytes| this.follow(Piece::new(bytes, &this.account));
         Poll::Ready(frame.map(|frame| frame.map(|frame| frame.map_data(piece))))
     }
 

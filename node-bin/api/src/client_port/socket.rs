@@ -1,4 +1,4 @@
-//! Closes a connection whose socket takes nothing for a minute, while others wait for memory.
+//! Closes a connection whose socket takes nothing for seconds, while others wait for memory.
 //!
 //! To end its calls would not be enough: a frame that is half written stays in memory, and HTTP/1.1 has no other way to
 //! end a call.
@@ -6,6 +6,7 @@
 use std::{
     io,
     pin::Pin,
+    sync::atomic::Ordering::Relaxed,
     task::{Context, Poll},
 };
 
@@ -17,8 +18,8 @@ pub(super) struct Watched<T> {
     io: T,
     account: Account,
     stall: Stall,
-    /// Number of completed writes.
-    progress: u64,
+    /// Whether the last write had to wait.
+    was_full: bool,
     has_stalled: bool,
     /// Most bytes of one read.
     read_max: u64,
@@ -30,7 +31,7 @@ impl<T: Unpin> Watched<T> {
             io,
             account,
             stall: Stall::default(),
-            progress: 0,
+            was_full: false,
             has_stalled: false,
             read_max: u64::MAX,
         }
@@ -55,8 +56,15 @@ impl<T: Unpin> Watched<T> {
     ) -> Poll<io::Result<R>> {
         self.check()?;
         let written = write(Pin::new(&mut self.io), cx);
+        let writes = &self.account.transfer().writes;
+        if std::mem::replace(&mut self.was_full, written.is_pending()) && written.is_ready() {
+            writes.fetch_add(1, Relaxed);
+        }
         if written.is_pending()
-            && (self.stall.poll(&self.account, Some(self.progress), cx)).is_ready()
+            && (self
+                .stall
+                .poll(&self.account, Some(writes.load(Relaxed)), cx))
+            .is_ready()
         {
             self.has_stalled = true;
             cx.waker().wake_by_ref();
@@ -83,9 +91,7 @@ impl<T: AsyncWrite + Unpin> AsyncWrite for Watched<T> {
         cx: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
-        let written = self.watch(cx, |io, cx| io.poll_write(cx, bytes));
-        self.progress += u64::from(written.is_ready());
-        written
+        self.watch(cx, |io, cx| io.poll_write(cx, bytes))
     }
 
     fn poll_write_vectored(
@@ -93,9 +99,7 @@ impl<T: AsyncWrite + Unpin> AsyncWrite for Watched<T> {
         cx: &mut Context<'_>,
         slices: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        let written = self.watch(cx, |io, cx| io.poll_write_vectored(cx, slices));
-        self.progress += u64::from(written.is_ready());
-        written
+        self.watch(cx, |io, cx| io.poll_write_vectored(cx, slices))
     }
 
     fn is_write_vectored(&self) -> bool {

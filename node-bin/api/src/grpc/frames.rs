@@ -218,6 +218,11 @@ impl<B: Body<Data = Bytes> + Unpin> FrameReader<B> {
                     false => self.take(length),
                 };
                 self.is_room_used = self.room.is_some();
+                if let (true, Source::Port(Received::Open(intake), _)) =
+                    (self.is_room_used, &self.body)
+                {
+                    intake.settle();
+                }
                 return Ok(Some(message));
             }
             self.make_room().await?;

@@ -9,24 +9,20 @@
 use std::{
     future::poll_fn,
     pin::Pin,
-    sync::Arc,
+    sync::{Arc, atomic::Ordering::Relaxed},
     task::{Context, Poll, Waker, ready},
-    time::Duration,
 };
 
 use bytes::{Bytes, BytesMut};
 use h2::{Reason, RecvStream};
 use http_body::{Body, Frame};
-use node_member::in_flight::{Account, Kind, Share, Stall, Taking};
+use node_member::in_flight::{Account, Kind, SMALL_BYTES, Share, Stall, Taking};
 use parking_lot::Mutex;
-use tokio::time::Instant;
 
-use super::error::Result;
+use super::error::{Result, ServerError};
 
-/// A client that sends less of a large request has made no progress.
-const PROGRESS_BYTES: usize = 8 << 10;
-/// After this time, no progress counts.
-const PROGRESS_TIME: Duration = Duration::from_secs(60);
+/// A connection that sends less of all its large requests together has made no progress.
+const PROGRESS_BYTES: u64 = 8 << 10;
 
 /// The request body of an HTTP/2 call.
 pub(crate) enum Received {
@@ -174,6 +170,12 @@ impl Intake {
         !is_asked_for && inbox.ahead.len() > before.0
     }
 
+    /// Stops counting the piece that the call got last, because its [`Room`] does.
+    pub(crate) fn settle(&self) {
+        let inbox = &mut *self.0.lock();
+        inbox.share.resize(inbox.ahead.len());
+    }
+
     pub(crate) fn account(&self) -> Account {
         self.0.lock().share.account().clone()
     }
@@ -182,47 +184,55 @@ impl Intake {
 /// The memory for one large request. All of it is taken at once, so requests that are half received cannot fill the
 /// budget and wait for each other.
 pub(crate) struct Room {
-    taking: Taking,
-    share: Option<Share>,
+    /// `None` for a small request, which never waits.
+    taking: Option<Taking>,
+    share: Share,
     stall: Stall,
-    begun: Instant,
+    /// The bytes that have counted as progress.
+    received: usize,
 }
 
 impl Room {
-    /// Joins the line for a request of `length` bytes. It is in memory twice: as it came, and as a proposal.
+    /// Joins the line for a request of `length` bytes. The window of proposals bounds its copy in raft.
     pub(crate) fn new(account: &Account, length: usize) -> Room {
+        let is_large = length > SMALL_BYTES;
         Room {
-            taking: account.take(Kind::Request, 2 * length),
-            share: None,
-            stall: Stall::of_request(),
-            begun: Instant::now(),
+            taking: is_large.then(|| account.take(Kind::Request, length)),
+            share: account.charge(Kind::Arrived, if is_large { 0 } else { length }),
+            stall: Stall::default(),
+            received: 0,
         }
     }
 
     /// Waits until the request may be received. Cancel-safe.
     pub(crate) async fn granted(&mut self) -> Result<()> {
-        if self.share.is_none() {
-            self.share = Some((&mut self.taking).await?);
+        let account = self.share.account();
+        if let Some(taking) = &mut self.taking {
+            self.share = taking.await?;
+            self.taking = None;
+        } else if self.received == 0
+            && self.share.bytes() <= SMALL_BYTES
+            && !account.may_wait(false)
+        {
+            account.refused(Kind::Arrived);
+            return Err(ServerError::TooManyRequests);
         }
         Ok(())
     }
 
     /// Corrects the length, if it was an estimate.
     pub(crate) fn resize(&mut self, length: usize) {
-        if let Some(share) = &mut self.share {
-            share.resize(2 * length);
-        }
+        self.share.resize(length);
     }
 
     /// Resolves when the client has sent next to nothing for seconds, while others wait. `received` is the length so far.
     /// Cancel-safe.
     pub(crate) async fn stalled(&mut self, received: usize) {
-        let counts = self.begun.elapsed() < PROGRESS_TIME;
-        let progress = Some(if counts { received / PROGRESS_BYTES } else { 0 } as u64);
-        poll_fn(|cx| match &self.share {
-            Some(share) => self.stall.poll(share.account(), progress, cx),
-            None => Poll::Pending,
-        })
-        .await;
+        let (account, new) = (self.share.account(), received.saturating_sub(self.received));
+        self.received += new;
+        let all = &account.transfer().received;
+        all.fetch_add(new as u64, Relaxed);
+        let progress = || Some(all.load(Relaxed) / PROGRESS_BYTES);
+        poll_fn(|cx| self.stall.poll(account, progress(), cx)).await;
     }
 }

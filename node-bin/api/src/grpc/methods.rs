@@ -280,7 +280,7 @@ impl<B: ServerBackend> Services<B> {
             ServerError::TooManyRequests => self.refuse(path),
             error => error,
         };
-        if !account.is_quiet(Kind::Answer) && Traffic::of(path) != Traffic::Urgent {
+        if !account.may_answer() && Traffic::of(path) != Traffic::Urgent {
             let has_read = Box::pin(account.has_read_answers()).await;
             has_read.map_err(|error| counted(error.into()))?;
         }

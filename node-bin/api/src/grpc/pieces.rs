@@ -1,6 +1,7 @@
 //! A response that is one message, but is read and sent in pieces.
 //!
-//! Invariant: a piece is read only when it is asked for, in its connection's turn, on a thread that may wait for the disk.
+//! Invariant: a piece is read only when it is asked for, in its connection's turn, with a share of the budget, on a thread
+//! that may wait for the disk.
 
 use std::pin::pin;
 
@@ -16,7 +17,6 @@ use tonic::Code;
 use super::{
     error::{Result, ServerError},
     frames::PREFIX_BYTES,
-    head_start::{FREE_BYTES, HeadStart},
     long_work::{Summary, UnaryResponse},
 };
 
@@ -55,9 +55,6 @@ pub(crate) struct Pieces {
     /// Counts what the answer holds between two pieces.
     share: Share,
     disk: DiskThreads,
-    head_start: Option<HeadStart>,
-    /// Bytes that the answer may still send without a turn. `None` once it has asked for one.
-    free_bytes: Option<usize>,
     /// Whether the request has changed the store.
     pub(super) is_applied: bool,
 }
@@ -66,8 +63,6 @@ impl Pieces {
     pub(super) fn new(answer: Answer, mut share: Share, disk: DiskThreads) -> Box<Pieces> {
         share.resize(answer.bytes_held());
         Box::new(Pieces {
-            head_start: None,
-            free_bytes: Some(FREE_BYTES),
             is_applied: false,
             answer,
             share,
@@ -124,19 +119,23 @@ impl Pieces {
     where
         C: FnMut(Vec<u8>) -> Result<Vec<u8>> + Send + 'static,
     {
-        if self.free_bytes.take_if(|free| *free == 0).is_some() {
-            self.head_start = HeadStart::wait(self.share.account(), self.length()).await;
+        let account = self.share.account();
+        let mut turn = account.take(Kind::Read, PIECE_BYTES).await?;
+        let bytes = account.piece_bytes();
+        let most = self.answer.piece_bytes_max(bytes);
+        // The port counts the piece as soon as this returns.
+        let mut _permit = account.try_take(Kind::Answer, most);
+        if _permit.is_none() {
+            // A wait for memory must not hold up the reads of others.
+            drop(turn);
+            _permit = Some(account.take(Kind::Answer, most).await?);
+            turn = account.take(Kind::Read, PIECE_BYTES).await?;
         }
-        let turn = self.share.account().take(Kind::Read, PIECE_BYTES).await?;
         let disk = self.disk.clone();
         let read = move || {
-            self.answer.read(PIECE_BYTES, &mut piece)?;
+            self.answer.read(bytes, &mut piece)?;
             let piece = convert(piece)?;
             drop(turn);
-            self.free_bytes = self.free_bytes.map(|free| free.saturating_sub(piece.len()));
-            if let Some(head_start) = &self.head_start {
-                head_start.advance(piece.len());
-            }
             // A finished answer is dropped here: it may be the last user of a database that a snapshot has replaced.
             let rest = (self.length() > 0).then_some((self, convert));
             Ok((piece.into(), rest))

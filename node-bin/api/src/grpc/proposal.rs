@@ -81,11 +81,11 @@ fn size(request: &Request) -> usize {
     }
 }
 
-/// A proposal that is awaited even if its call is cancelled. raft still works on it. If its turn ended with the call,
-/// clients that give up early could fill raft's queues.
-struct OnItsWay<'a, B>(&'a Services<B>, Option<BoxFuture<'static, ProposalResult>>);
+/// A proposal that is awaited even if its call is cancelled, once raft has taken it. If its turn ended with the call,
+/// clients that give up early could fill raft's queues. While raft takes none, dropping it withdraws it.
+struct OnItsWay<'a, B: ServerBackend>(&'a Services<B>, Option<BoxFuture<'static, ProposalResult>>);
 
-impl<B> Future for OnItsWay<'_, B> {
+impl<B: ServerBackend> Future for OnItsWay<'_, B> {
     type Output = ProposalResult;
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<ProposalResult> {
@@ -98,9 +98,10 @@ impl<B> Future for OnItsWay<'_, B> {
     }
 }
 
-impl<B> Drop for OnItsWay<'_, B> {
+impl<B: ServerBackend> Drop for OnItsWay<'_, B> {
     fn drop(&mut self) {
         if let Some(proposal) = self.1.take()
+            && !self.0.backend.holds_proposals()
             && let Ok(runtime) = Handle::try_current()
         {
             let awaited = self.0.stop.clone().run_until_cancelled_owned(proposal);

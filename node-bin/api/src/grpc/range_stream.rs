@@ -10,7 +10,7 @@ use kvstore::{
         range_request::{SortOrder, SortTarget},
     },
 };
-use node_member::backend::ServerBackend;
+use node_member::{backend::ServerBackend, in_flight::Kind};
 use node_telemetry::traces::Streamed;
 use prost::Message;
 use tonic::Code;
@@ -53,6 +53,7 @@ impl<B: ServerBackend> Call<'_, B> {
                     reader.range_part_within(&part, 2 * PART_BYTES)
                 }
             };
+            let permit = self.caller.account().take(Kind::Answer, PART_BYTES).await?;
             let mut response = self.read_in_turn(read).await?;
             if let Some(rest) = parts.take(&mut response) {
                 let count = move |reader: &Reader| reader.range(&rest);
@@ -71,7 +72,8 @@ impl<B: ServerBackend> Call<'_, B> {
             responses
                 .send(&RangeStreamResponse { range_response })
                 .await?;
-            // The next poll comes when the port has room for another part.
+            // The port counts the part now. The next poll comes when it has room for another.
+            drop(permit);
             tokio::task::yield_now().await;
         }
         Ok(())

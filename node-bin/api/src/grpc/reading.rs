@@ -9,7 +9,7 @@ use bytes::Bytes;
 use kvstore::{Answer, ApplyError, Deferred, Reader};
 use node_member::{
     backend::ServerBackend,
-    in_flight::{Account, Kind, PIECE_BYTES, Share},
+    in_flight::{Account, Kind, PIECE_BYTES, SMALL_BYTES, Share},
 };
 use prost::Message;
 use tonic::Code;
@@ -24,12 +24,21 @@ use super::{
 
 /// Longest message that etcd sends (etcd: v3rpc/grpc.go, `maxSendBytes`).
 const MESSAGE_BYTES_MAX: u64 = i32::MAX as u64;
-/// A response from memory up to this length takes no share before it is encoded, unless the budget is full.
-const SMALL_BYTES: usize = 16 << 10;
-/// A response up to this length is read at once if the budget has room; about 1 ms of work.
-const AT_ONCE_BYTES: usize = 1 << 20;
 /// A call may need the whole budget for sorting, or this much if the budget is smaller: over a million keys.
 const SORT_BYTES_MIN: usize = 128 << 20;
+
+/// Longest response that is encoded at once: 1 MiB, which is about 1 ms of work, or less under pressure.
+pub(super) fn at_once_bytes(account: &Account) -> usize {
+    4 * account.piece_bytes()
+}
+
+/// A share for a response that is encoded at once, if that needs no wait. A small one may use the headroom.
+fn permit_at_once(account: &Account, length: usize) -> Option<Share> {
+    if length <= SMALL_BYTES && account.may_answer() {
+        return Some(account.charge(Kind::Answer, length));
+    }
+    (length <= at_once_bytes(account)).then(|| account.try_take(Kind::Answer, length))?
+}
 
 /// A response of the KV service.
 pub(super) type Records<A> = Answered<MaybeEncoded<A>>;
@@ -63,13 +72,10 @@ impl<B: ServerBackend> Call<'_, B> {
         response: A,
     ) -> Result<Option<Records<A>>> {
         let (length, account) = (response.encoded_len(), self.caller.account());
-        if length > AT_ONCE_BYTES {
-            return Ok(None);
-        }
-        if length <= SMALL_BYTES && !account.is_full(Kind::Answer) {
+        if length <= SMALL_BYTES && account.may_answer() {
             return Ok(Some(Answered::Whole(MaybeEncoded::Message(response))));
         }
-        let Some(_share) = account.try_take(Kind::Answer, length) else {
+        let Some(_permit) = permit_at_once(account, length) else {
             return Ok(None);
         };
         let summary = Summary::of(&response);
@@ -156,12 +162,10 @@ fn prepare(
         return Ok(Prepared::Refused(error));
     }
     let length = answer.bytes_left() as usize;
-    if length <= AT_ONCE_BYTES
-        && let Some(share) = account.try_take(Kind::Answer, length)
-    {
+    if let Some(share) = permit_at_once(account, length) {
         let (mut frame, summary) = (prefix(&answer), summary(&answer));
         while answer.bytes_left() > 0 {
-            answer.read(AT_ONCE_BYTES, &mut frame)?;
+            answer.read(4 * PIECE_BYTES, &mut frame)?;
         }
         return Ok(Prepared::Whole(frame.into(), summary, share));
     }

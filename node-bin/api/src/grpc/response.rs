@@ -36,7 +36,10 @@ static SUCCESS: LazyLock<HeaderMap> =
 pub fn grpc(outcome: Result<Reply>) -> Response<ResponseBody> {
     let body = match outcome {
         Ok(Reply::One(message)) => ResponseBody::Message(message),
-        Ok(Reply::Stream(messages)) => ResponseBody::Stream(messages),
+        Ok(Reply::Stream(messages)) => {
+            messages.allow_pieces();
+            ResponseBody::Stream(messages)
+        }
         Err(error) => return Status::from(error).into_http(),
     };
     with_headers(body)

@@ -2,19 +2,22 @@
 //!
 //! The service runs inside the response body: polling the body drives it, and dropping the body ends it. Responses are
 //! encoded directly into the send buffer. Invariant: the buffer holds at most `UNSENT_BYTES_MAX` plus one response, or
-//! what one call of `send_encoded` brought. A stream of events begins a buffer only while the budget has room.
+//! what one call of `send_encoded` brought. A stream of events begins a large buffer only with a share of the budget.
 
 use std::{
     iter::Peekable,
     marker::PhantomData,
     pin::Pin,
-    sync::{Arc, OnceLock},
+    sync::{
+        Arc, OnceLock,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
     task::{Context, Poll},
 };
 
-use bytes::{Bytes, BytesMut};
+use bytes::{BufMut, Bytes, BytesMut};
 use futures_util::task::AtomicWaker;
-use node_member::in_flight::{Account, Kind, QUIET_BYTES, Share};
+use node_member::in_flight::{Account, Kind, SMALL_BYTES, Share};
 use parking_lot::Mutex;
 use prost::Message;
 use tokio::sync::Notify;
@@ -87,28 +90,16 @@ impl<A: Message> Responses<A> {
     /// Like [`Self::send`], for several responses.
     ///
     /// # Errors
-    /// `Canceled` when the call has ended; `TooManyRequests` when the wait for memory is over.
+    /// `Canceled` when the call has ended; `TooManyRequests` if the queue for memory stands still.
     pub async fn send_all(&self, responses: impl Iterator<Item = impl Encode>) -> Result<()> {
         let mut responses = responses.peekable();
         let mut share = None;
         loop {
             match self.outbox.append(&mut responses, share.take())? {
                 Appended::All => break,
-                Appended::Some => {
-                    self.outbox.body.wake();
-                    let room = self.outbox.room.notified();
-                    // The buffer may have been emptied in the meantime.
-                    if !self.outbox.is_empty() {
-                        room.await;
-                    }
-                }
-                // Other responses may join the first one.
+                Appended::Some => self.outbox.emptied().await,
                 Appended::None(account, length) => {
-                    share = Some(
-                        account
-                            .take(Kind::Answer, length + UNSENT_BYTES_MAX)
-                            .await?,
-                    );
+                    share = Some(account.take(Kind::Answer, length).await?);
                 }
             }
         }
@@ -121,25 +112,38 @@ impl<A: Message> Responses<A> {
     /// # Errors
     /// `Canceled` when the call has ended.
     pub async fn send_encoded(&self, frames: BytesMut) -> Result<()> {
-        let share = match self.outbox.must_ask(frames.len()) {
-            Some(account) => Some(account.take(Kind::Answer, frames.len()).await?),
-            None => None,
-        };
-        loop {
-            let room = self.outbox.room.notified();
-            if let Some(unsent) = &mut *self.outbox.unsent.lock() {
-                if unsent.frames.is_empty() {
-                    let (count, bytes) = frames::measure(&frames);
-                    self.outbox.method.sent(count, bytes);
-                    *unsent = Unsent { frames, share };
-                    break;
-                }
-            } else {
-                return Err(ServerError::Canceled);
+        let (count, bytes) = frames::measure(&frames);
+        self.outbox.replace(frames, None).await?;
+        self.outbox.method.sent(count, bytes);
+        Ok(())
+    }
+
+    /// Sends one response of `length` bytes, of which `read` appends as many as it is asked for. Each piece is read when
+    /// the client has taken the one before it. No other response may be sent meanwhile.
+    pub(super) async fn send_in_pieces(
+        &self,
+        account: &Account,
+        length: usize,
+        mut read: impl FnMut(usize, &mut BytesMut),
+    ) -> Result<()> {
+        let mut left = length;
+        while left > 0 {
+            self.outbox.emptied().await;
+            let bytes = match self.outbox.may_split.load(Relaxed) {
+                true => left.min(account.piece_bytes()),
+                false => left,
+            };
+            let permit = account.take(Kind::Answer, bytes).await?;
+            let mut piece = BytesMut::with_capacity(frames::PREFIX_BYTES + bytes);
+            if left == length {
+                piece.put_u8(0);
+                piece.put_u32(length as u32);
             }
-            room.await;
+            read(bytes, &mut piece);
+            left -= bytes;
+            self.outbox.replace(piece, Some(permit)).await?;
         }
-        self.outbox.body.wake();
+        self.outbox.method.sent(1, length);
         Ok(())
     }
 }
@@ -173,13 +177,15 @@ struct Outbox {
     method: Arc<MethodMetrics>,
     /// Set for a stream that waits for memory before it encodes a response.
     account: OnceLock<Account>,
+    /// Whether the buffer may end within a message.
+    may_split: AtomicBool,
 }
 
 #[derive(Default)]
 struct Unsent {
     /// Encoded messages with their prefixes.
     frames: BytesMut,
-    /// The memory that was granted for them, if the stream had to ask.
+    /// The memory that was granted for them, if the stream had to ask. The port counts them when it takes them.
     share: Option<Share>,
 }
 
@@ -193,11 +199,33 @@ enum Appended<'a> {
 }
 
 impl Outbox {
-    /// The account, if a buffer that begins with `length` bytes needs a share. Otherwise the port counts the buffer when
-    /// it takes it.
+    /// The account, if a buffer that begins with `length` bytes needs a share.
     fn must_ask(&self, length: usize) -> Option<&Account> {
-        let account = self.account.get()?;
-        (length >= QUIET_BYTES || account.is_full(Kind::Answer)).then_some(account)
+        (self.account.get()).filter(|account| length > SMALL_BYTES || !account.may_answer())
+    }
+
+    /// Waits until the body has taken the buffer, or the call has ended.
+    async fn emptied(&self) {
+        let room = self.room.notified();
+        if !self.is_empty() {
+            self.body.wake();
+            room.await;
+        }
+    }
+
+    /// Makes these frames the buffer, as soon as that is empty.
+    async fn replace(&self, frames: BytesMut, share: Option<Share>) -> Result<()> {
+        loop {
+            self.emptied().await;
+            let mut unsent = self.unsent.lock();
+            let unsent = unsent.as_mut().ok_or(ServerError::Canceled)?;
+            if unsent.frames.is_empty() {
+                *unsent = Unsent { frames, share };
+                break;
+            }
+        }
+        self.body.wake();
+        Ok(())
     }
 
     /// Appends responses until the buffer is full. A large response begins a buffer of its own.
@@ -261,8 +289,6 @@ pub struct ReplyStream {
     service: Option<ServiceFuture>,
     outcome: Result<()>,
     outbox: Arc<Outbox>,
-    /// The share of the last messages. It is kept until the next poll: by then the port has counted them.
-    share: Option<Share>,
     record: Record,
 }
 
@@ -291,6 +317,7 @@ impl ReplyStream {
             room: Notify::new(),
             method,
             account: OnceLock::new(),
+            may_split: AtomicBool::new(false),
         });
         let responses = Responses {
             outbox: Arc::clone(&outbox),
@@ -300,7 +327,6 @@ impl ReplyStream {
             service: Some(Box::pin(serve(responses))),
             outcome: Ok(()),
             outbox,
-            share: None,
             record,
         }
     }
@@ -310,9 +336,13 @@ impl ReplyStream {
         self.outbox.account.get_or_init(|| account);
     }
 
+    /// Lets a long response come in several items. That is for a body that passes their bytes on as they are.
+    pub(super) fn allow_pieces(&self) {
+        self.outbox.may_split.store(true, Relaxed);
+    }
+
     /// Polls the service until it has sent something or ended.
     pub fn poll_next(&mut self, context: &mut Context<'_>) -> Poll<Next> {
-        self.share = None;
         // Responses sent during this poll need no wake-up.
         self.outbox.body.take();
         if let Some(service) = &mut self.service
@@ -331,7 +361,6 @@ impl ReplyStream {
             }
         }
         if !unsent.frames.is_empty() {
-            self.share = unsent.share;
             return Poll::Ready(Next::Messages(unsent.frames.freeze()));
         }
         let outcome = std::mem::replace(&mut self.outcome, Ok(()));

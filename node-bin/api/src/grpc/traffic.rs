@@ -9,8 +9,6 @@ use super::error::ServerError;
 pub(crate) enum Traffic {
     /// Keeps the cluster and its leases alive, or relieves it. Never waits behind other calls.
     Urgent,
-    /// Its answer may come in pieces, each soon after it is asked for. The port reserves memory before it asks.
-    Pieces,
     /// A stream that is idle most of the time. It waits for memory when it has something to send.
     Events,
     /// Waits for other clients, for any time. It must not keep a share that their calls need.
@@ -22,10 +20,11 @@ pub(crate) enum Traffic {
 impl Traffic {
     /// The class of the gRPC method with this path.
     pub(crate) fn of(path: &str) -> Traffic {
+        // Most calls end here.
         if let Some(method) = path.strip_prefix("/etcdserverpb.KV/") {
             return match method {
                 "Compact" => Traffic::Urgent,
-                _ => Traffic::Pieces,
+                _ => Traffic::Plain,
             };
         }
         match path {
@@ -57,7 +56,7 @@ impl Traffic {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::grpc::{methods::METHODS, metrics::Flow};
+    use crate::grpc::methods::METHODS;
 
     fn names(traffic: Traffic) -> String {
         let paths = METHODS.iter().map(|(path, _)| *path);
@@ -73,12 +72,5 @@ mod tests {
         assert_eq!(names(Traffic::Urgent), urgent);
         assert_eq!(names(Traffic::Events), "Watch Observe");
         assert_eq!(names(Traffic::Contest), "Lock Campaign");
-    }
-
-    #[test]
-    fn no_memory_is_reserved_for_a_stream_that_may_be_idle() {
-        for (path, flow) in METHODS {
-            assert!(*flow != Flow::BidiStream || Traffic::of(path) != Traffic::Pieces);
-        }
     }
 }

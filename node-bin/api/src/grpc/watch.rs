@@ -9,22 +9,20 @@ use bytes::{Bytes, BytesMut};
 use kvstore::{
     auth::{Access, Identity},
     pb::etcdserverpb::{ResponseHeader, WatchRequest, WatchResponse, watch_request::RequestUnion},
-    watch::{Content, Notification, WatchMessage, WatchStream},
+    watch::{Content, MessageCursor, Notification, WatchMessage, WatchStream},
 };
-use node_member::{backend::ServerBackend, in_flight::Kind};
+use node_member::{backend::ServerBackend, in_flight::SMALL_BYTES};
 use tokio::time::{Instant, Interval, MissedTickBehavior, interval_at};
 
 use super::{
     error::{Result, ServerError},
-    frames,
+    reading::at_once_bytes,
     services::Call,
     stream::{Encode, Requests, Responses},
 };
 
 /// Largest number of messages sent before the client's requests are checked again.
 const MESSAGES_PER_TURN: usize = 256;
-/// Events of more bytes are encoded on the offload threads. Only a single revision is so large.
-const LARGE_BYTES: usize = 2 << 20;
 /// Random share that is added to each stream's progress interval, so that the reports are spread over time.
 const PROGRESS_SPREAD: f64 = 0.1;
 
@@ -86,6 +84,7 @@ impl<B: ServerBackend> Call<'_, B> {
         responses: &Responses<WatchResponse>,
     ) -> Result<()> {
         let header = self.backend.header();
+        let is_large = |bytes| bytes > SMALL_BYTES && bytes > at_once_bytes(self.caller.account());
         let (mut next, mut sent) = (Some(first), 0);
         while let Some(notification) = next {
             let seconds = self.services.metrics.watch.as_ref();
@@ -93,9 +92,8 @@ impl<B: ServerBackend> Call<'_, B> {
             #[cfg(feature = "failpoints")]
             node_failpoints::reached("beforeSendWatchResponse").await;
             match &notification.content {
-                Content::Events { batch, .. } if batch.weight() > LARGE_BYTES => {
-                    Box::pin(self.send_large(&notification, batch.weight(), header, responses))
-                        .await?;
+                Content::Events { batch, .. } if is_large(batch.weight()) => {
+                    Box::pin(self.send_large(&notification, header, responses)).await?;
                 }
                 _ => {
                     let messages =
@@ -114,33 +112,26 @@ impl<B: ServerBackend> Call<'_, B> {
         Ok(())
     }
 
-    /// Sends about `bytes` of events to each watcher of a notification. Their copies wait for memory one after the other.
+    /// Sends the events to each watcher of a notification, as the client takes them.
     async fn send_large(
         &self,
         notification: &Notification,
-        bytes: usize,
         header: ResponseHeader,
         responses: &Responses<WatchResponse>,
     ) -> Result<()> {
-        let fragment_bytes = self.services.options.receive_max;
+        let (account, fragment_bytes) = (self.caller.account(), self.services.options.receive_max);
         for &watch_id in iter::once(&notification.watch_id).chain(&notification.others) {
-            let _share = self.caller.account().take(Kind::Whole, bytes).await?;
             let single = Notification {
                 watch_id,
                 others: Vec::new(),
                 revision: notification.revision,
                 content: notification.content.clone(),
             };
-            let encode = move || {
-                let mut encoded = BytesMut::new();
-                for message in single.messages(&header, fragment_bytes).iter() {
-                    frames::append(message.encoded_len(), |to| message.encode(to), &mut encoded);
-                }
-                encoded
-            };
-            responses
-                .send_encoded(self.backend.offload().compute(encode).await?)
-                .await?;
+            for message in single.messages(&header, fragment_bytes).iter() {
+                let mut cursor = MessageCursor::new(&message);
+                let read = |bytes, to: &mut BytesMut| cursor.read(bytes, to);
+                (responses.send_in_pieces(account, message.encoded_len(), read)).await?;
+            }
         }
         Ok(())
     }

@@ -39,7 +39,7 @@ use crate::grpc::{
 
 /// Prefixes of all paths. The second is an old name of the first.
 const PREFIXES: [&str; 2] = ["/v3/", "/v3beta/"];
-/// Time for the body of a unary request to arrive.
+/// Longest pause of a client within the body of a unary request.
 const BODY_DEADLINE: Duration = Duration::from_secs(60);
 /// Larger documents and messages are converted on the offload threads.
 const SMALL_BYTES_MAX: usize = 256 << 10;

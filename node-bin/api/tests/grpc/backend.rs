@@ -81,6 +81,10 @@ impl TestMember {
 
     /// `recorder` gets the metrics of the store; `tokens` is the value of `--auth-token`.
     pub(crate) fn with(recorder: SharedRecorder, tokens: &str) -> Arc<TestMember> {
+        TestMember::on(Offload::start().unwrap(), recorder, tokens)
+    }
+
+    pub(crate) fn on(offload: Offload, recorder: SharedRecorder, tokens: &str) -> Arc<TestMember> {
         let tokens = AuthToken::parse(tokens).unwrap();
         let tokens = Tokens::new(&tokens, Duration::from_secs(300)).unwrap();
         let config = StoreConfig {
@@ -108,7 +112,7 @@ impl TestMember {
             store: Mutex::new((store, 2)),
             reader,
             disk,
-            offload: Offload::start().unwrap(),
+            offload,
             deadlines: Deadlines::default(),
             watch_hub,
             leader: AtomicU64::new(MEMBER.0),

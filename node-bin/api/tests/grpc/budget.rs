@@ -33,7 +33,7 @@ const RANGE: &str = "/etcdserverpb.KV/Range";
 const WATCH: &str = "/etcdserverpb.Watch/Watch";
 const TOO_MANY: &str = "etcdserver: too many requests";
 
-/// Nearly three windows of a stream. A connection may receive three such requests at a time, and the server six.
+/// Nearly three narrow windows of a stream. Eleven such requests fit into a MiB.
 fn value() -> String {
     "v".repeat(90_000)
 }
@@ -55,6 +55,19 @@ impl Server {
         [(); 2].map(|()| self.in_flight.local_account().charge(kind, 8 << 20))
     }
 
+    /// Leaves 1 MiB for requests or answers.
+    pub(super) fn use_most(&self) -> Share {
+        self.in_flight.local_account().charge(Kind::Whole, 4 << 20)
+    }
+
+    /// Waits until raft holds some of these large puts, and the others wait for memory.
+    async fn until_held_back(&self, puts: usize) {
+        let waiting = || self.in_flight("waiting", "request");
+        let admitted = || self.member.waiting() + self.in_flight("waiting", "proposal");
+        until(|| waiting() > 0 && self.member.waiting() > 0 && admitted() + waiting() == puts)
+            .await;
+    }
+
     fn handled(&self, method: &str, code: &str) -> f64 {
         self.metric(&format!(
             "grpc_server_handled_total{{grpc_code=\"{code}\",grpc_method=\"{method}\",\
@@ -62,7 +75,7 @@ impl Server {
         ))
     }
 
-    fn stalls(&self) -> f64 {
+    pub(super) fn stalls(&self) -> f64 {
         self.metric("node_bin_in_flight_stalls_total")
     }
 
@@ -153,17 +166,19 @@ async fn succeed(calls: JoinSet<Result<(), String>>) {
 }
 
 #[tokio::test]
-async fn large_requests_wait_with_one_window_each_and_small_calls_pass() {
+async fn large_requests_wait_and_small_calls_pass() {
     let server = Server::small(NEVER, NEVER).await;
+    let _most = server.use_most();
     server.hold_proposals();
     let mut calls = JoinSet::new();
-    server.puts(40, &value(), &mut calls).await;
-    until(|| server.in_flight("waiting", "request") == 37 && server.member.waiting() == 3).await;
+    server.puts(15, &value(), &mut calls).await;
+    server.until_held_back(15).await;
+    let first = server.member.waiting();
     // The first client cannot hold it all.
-    server.puts(30, &value(), &mut calls).await;
-    until(|| server.member.waiting() >= 6).await;
-    assert!(server.in_flight("bytes", "request") < (1 << 20) + 200_000);
-    assert!(server.in_flight("bytes", "arrived") < 70 * (40 << 10));
+    server.puts(5, &value(), &mut calls).await;
+    server.until_held_back(20).await;
+    assert!(server.member.waiting() > first);
+    assert!(server.in_flight("bytes", "request") < (1 << 20) + 100_000);
     server.client().await.get("k").await.unwrap();
     server.member.gate.add_permits(1);
     succeed(calls).await;
@@ -188,8 +203,8 @@ async fn a_request_is_refused_when_its_wait_is_over() {
 #[tokio::test]
 async fn half_sent_requests_end_when_others_wait() {
     let server = Server::small(NEVER, SHORT).await;
-    let mut halves = Vec::new();
-    for _ in 0..3 {
+    let (_most, mut halves) = (server.use_most(), Vec::new());
+    for _ in 0..5 {
         halves.extend(Raw::connect(&server).await.half_puts());
     }
     let mut calls = JoinSet::new();
@@ -209,10 +224,11 @@ async fn half_sent_requests_end_when_others_wait() {
 #[tokio::test]
 async fn cancelled_waits_leave_nothing_and_cancelled_proposals_keep_their_turn() {
     let server = Server::small(NEVER, NEVER).await;
+    let _most = server.use_most();
     server.hold_proposals();
     let mut calls = JoinSet::new();
     server.puts(20, &value(), &mut calls).await;
-    until(|| server.in_flight("waiting", "request") == 17 && server.member.waiting() == 3).await;
+    server.until_held_back(20).await;
     calls.shutdown().await;
     for kind in ["arrived", "request"] {
         until(|| server.in_flight("bytes", kind) + server.in_flight("waiting", kind) == 0).await;
@@ -255,6 +271,7 @@ async fn proposals_wait_for_the_window_except_quiet_and_urgent_ones() {
 #[tokio::test]
 async fn a_client_without_room_to_wait_in_is_refused_except_for_urgent_calls() {
     let server = Server::small(NEVER, NEVER).await;
+    let _most = server.use_most();
     server.hold_proposals();
     let (client, mut calls) = (server.client().await, JoinSet::new());
     for _ in 0..800 {
@@ -271,7 +288,7 @@ async fn a_client_without_room_to_wait_in_is_refused_except_for_urgent_calls() {
     assert!(server.in_flight("bytes", "arrived") <= 3 << 20);
     server.member.gate.add_permits(1);
     let done = calls.join_all().await.into_iter().flatten().count();
-    assert!(done > 500, "{done}");
+    assert!(done > 400, "{done}");
     server.stop_empty().await;
 }
 
@@ -305,14 +322,14 @@ async fn a_watcher_that_reads_nothing_loses_its_call_only_when_others_wait() {
 #[tokio::test]
 async fn events_wait_for_memory_and_then_all_arrive() {
     let server = Server::small(NEVER, NEVER).await;
-    let mut watchers = Vec::new();
+    let (_most, mut watchers) = (server.use_most(), Vec::new());
     for _ in 0..50 {
         watchers.push(Raw::connect(&server).await.watch().await);
     }
     let client = server.client().await;
     client.put("k", &value()).await.unwrap();
     until(|| server.in_flight("waiting", "answer") >= 25).await;
-    assert!(server.in_flight("bytes", "answer") < 4 << 20);
+    assert!(server.in_flight("bytes", "answer") < 3 << 19);
     client.get("other").await.unwrap();
     let reads = watchers.iter_mut().map(|(events, _)| read(events, 90_000));
     futures_util::future::try_join_all(reads).await.unwrap();
@@ -323,16 +340,16 @@ async fn events_wait_for_memory_and_then_all_arrive() {
 #[tokio::test]
 async fn a_client_that_leaves_many_small_answers_unread_gets_no_more() {
     let server = Server::small(NEVER, NEVER).await;
-    let value = "v".repeat(10_000);
+    let (_most, value) = (server.use_most(), "v".repeat(10_000));
     server.client().await.put("k", &value).await.unwrap();
     let mut raw = Raw::connect(&server).await;
-    let gets = [(); 400].map(|()| {
+    let gets = [(); 300].map(|()| {
         let (response, mut request) = raw.open(RANGE, frames::encode(&range_of("k")));
         request.send_data(Bytes::new(), true).unwrap();
         response
     });
-    until(|| server.in_flight("waiting", "answer") > 150).await;
-    assert!(server.in_flight("bytes", "answer") < 3 << 20);
+    until(|| server.in_flight("waiting", "answer") > 100).await;
+    assert!(server.in_flight("bytes", "answer") < 2 << 20);
     let read = async |get: ResponseFuture| read(get.await?.body_mut(), value.len()).await;
     futures_util::future::try_join_all(gets.map(&read))
         .await
@@ -420,11 +437,10 @@ async fn gateway_put(server: &Server, value: &str) -> String {
 async fn large_requests_of_the_gateway_wait_for_memory() {
     let server = Server::small(NEVER, NEVER).await;
     server.hold_proposals();
-    let value = value();
+    let (_most, value) = (server.use_most(), value());
     let puts = futures_util::future::join_all((0..20).map(|_| gateway_put(&server, &value)));
     let (responses, ()) = tokio::join!(puts, async {
-        until(|| server.in_flight("waiting", "request") == 12).await;
-        until(|| server.member.waiting() == 8).await;
+        server.until_held_back(20).await;
         server.member.gate.add_permits(1);
     });
     assert!(responses.iter().all(|text| text.contains(" 200 OK")));

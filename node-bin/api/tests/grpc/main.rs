@@ -1,5 +1,6 @@
 //! Tests of the gRPC services over real sockets, with a real store.
 
+mod admission;
 mod auth;
 #[allow(dead_code, reason = "each test uses its part")]
 #[path = "../../../../transport-http/tests/common/authority.rs"]
@@ -35,7 +36,7 @@ use kvstore::{
     quota::Quota,
 };
 use node_api::{
-    client_port::{Endpoint, Security, ServerOptions, serve},
+    client_port::{Endpoint, Security, ServerOptions, serve_within},
     grpc::{
         methods::METHODS,
         metrics::GrpcMetrics,
@@ -45,6 +46,7 @@ use node_api::{
     http::gateway,
 };
 use node_config::{Config, FeatureGates, MetricsDetail, version::ANNOUNCED};
+use node_host::listen::PeerListener;
 use node_member::in_flight::{InFlight, InFlightOptions};
 use node_telemetry::metrics::{Metrics, ServerMetrics};
 use prost::Message;
@@ -114,8 +116,22 @@ impl Server {
         options: ServerOptions,
         budget: InFlightOptions,
     ) -> Server {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = listener.local_addr().unwrap();
+        let member = |recorder| TestMember::with(recorder, tokens);
+        let listener = PeerListener::Socket(listener.into());
+        let server = Server::on(listener, member, (services, options), budget);
+        Server { address, ..server }
+    }
+
+    fn on(
+        listener: PeerListener,
+        member: impl FnOnce(SharedRecorder) -> Arc<TestMember>,
+        (services, options): (ServiceOptions, ServerOptions),
+        budget: InFlightOptions,
+    ) -> Server {
         let metrics = Metrics::new().unwrap();
-        let member = TestMember::with(metrics.recorder(), tokens);
+        let member = member(metrics.recorder());
         let grpc = GrpcMetrics::register(&metrics.recorder(), METHODS, MetricsDetail::Extensive);
         let server =
             ServerMetrics::register(metrics.recorder(), ANNOUNCED, &FeatureGates::default());
@@ -131,8 +147,6 @@ impl Server {
             None,
             in_flight.clone(),
         );
-        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let address = listener.local_addr().unwrap();
         let endpoint = Endpoint {
             grpc: Some(services.clone()),
             security: Security::Plain,
@@ -140,13 +154,14 @@ impl Server {
                 .route("/version", get(|| async { "three" }))
                 .route("/large", get(|| async { vec![0_u8; LARGE_BYTES] })),
         };
-        let task = tokio::spawn(serve(listener, endpoint, options, stop.clone()));
+        let served = serve_within(in_flight.clone(), listener, endpoint, options, stop.clone());
+        let task = tokio::spawn(served);
         Server {
             member,
             services,
             in_flight,
             metrics,
-            address,
+            address: ([0; 4], 0).into(),
             stop,
             task,
         }

@@ -28,7 +28,7 @@ const RANGE: &str = "etcdserverpb.KV/Range";
 const TXN: &str = "etcdserverpb.KV/Txn";
 
 impl Server {
-    fn fill(&self, keys: usize, letter: &str) {
+    pub(super) fn fill(&self, keys: usize, letter: &str) {
         for key in 0..keys {
             let put = InternalRaftRequest {
                 put: Some(put_of(&format!("k{key:04}"), &letter.repeat(VALUE_BYTES))),
@@ -100,18 +100,19 @@ async fn a_range_is_read_as_its_client_takes_it_and_from_one_revision() {
 }
 
 #[tokio::test]
-async fn clients_that_read_nothing_stay_within_the_budget_and_are_answered_later() {
+async fn under_pressure_clients_that_read_nothing_hold_small_pieces_and_are_answered_later() {
     let server = Server::small(NEVER, NEVER).await;
     server.fill(KEYS, "v");
     let expected = frames::encode(&server.whole(&all()));
     let before = server.member.disk.bytes_read();
-    let mut bodies = Vec::new();
+    let (_most, mut bodies) = (server.use_most(), Vec::new());
     for _ in 0..20 {
         bodies.push(server.unread(&all()).await);
     }
-    until(|| server.in_flight("waiting", "answer") >= 10).await;
-    assert!(server.member.disk.bytes_read() - before < 4 << 20);
+    // Each takes its window of 64 KiB.
+    until(|| server.member.disk.bytes_read() - before > 20 << 16).await;
     server.client().await.get("k0001").await.unwrap();
+    assert!(server.member.disk.bytes_read() - before < 20 * PIECE_BYTES);
     for received in JoinSet::from_iter(bodies.into_iter().map(rest))
         .join_all()
         .await

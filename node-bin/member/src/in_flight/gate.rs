@@ -1,13 +1,17 @@
 //! The limit of one kind, its shares, and the wait for one.
 //!
 //! The gate counts each account's bytes rounded down to whole steps. So most small shares change only their account.
-//! Invariant: a call waits only while some account holds a whole step, and giving back a step serves the line.
+//! Invariant: a call waits only while some account holds a whole step, and giving back a step serves every line that
+//! gains room by it.
 
 use std::{
     pin::Pin,
     sync::{
         Arc, Weak,
-        atomic::{AtomicIsize, AtomicU64, AtomicUsize, Ordering::Relaxed},
+        atomic::{
+            AtomicIsize, AtomicU64, AtomicUsize,
+            Ordering::{Relaxed, SeqCst},
+        },
     },
     task::{Context, Poll, ready},
     time::Duration,
@@ -16,11 +20,11 @@ use std::{
 use parking_lot::{Mutex, MutexGuard};
 use tokio::{
     sync::oneshot,
-    time::{Sleep, sleep},
+    time::{Instant, Sleep, sleep},
 };
 
 use super::{
-    Account, Holder, Kind,
+    Account, Budget, Holder, Kind, MEMORY, SMALL_BYTES,
     line::{Line, Ticket},
     metrics::{KindMetrics, OnceAMinute},
 };
@@ -30,10 +34,10 @@ use crate::error::{MemberError, Result};
 const LOGGED_WAIT: Duration = Duration::from_millis(100);
 
 pub(super) struct Rules {
-    /// Bytes of all accounts at which calls wait.
+    /// Bytes of all accounts at which calls wait. For memory, this is only the reserve.
     pub(super) limit: usize,
-    /// Bytes of one account at which its calls wait.
-    pub(super) account_max: usize,
+    /// For memory, the size of the budget.
+    pub(super) shared: Option<usize>,
     /// A power of two.
     pub(super) step: usize,
     pub(super) patience: Duration,
@@ -44,8 +48,8 @@ pub(super) struct Gate {
     limit: AtomicUsize,
     /// Below zero for a moment if one thread gives back a step before another has added it.
     used: AtomicIsize,
-    /// The part of `used` that accounts hold beyond their own limit.
-    excess: AtomicIsize,
+    /// When a waiter was last served.
+    served: Mutex<Instant>,
     /// The largest account that has grown while there was no room, for the log.
     largest: Mutex<Weak<Holder>>,
     /// The length of the line.
@@ -64,12 +68,14 @@ struct Waiter {
 
 impl Gate {
     pub(super) fn new(rules: Rules, metrics: KindMetrics) -> Gate {
-        metrics.limit.set(rules.limit as f64);
+        metrics
+            .limit
+            .set(rules.shared.unwrap_or(rules.limit) as f64);
         Gate {
             limit: rules.limit.into(),
             rules,
             used: AtomicIsize::new(0),
-            excess: AtomicIsize::new(0),
+            served: Mutex::new(Instant::now()),
             largest: Mutex::default(),
             waiting: AtomicUsize::new(0),
             shortages: AtomicU64::new(0),
@@ -83,25 +89,16 @@ impl Gate {
         self.rules.step
     }
 
-    pub(super) fn patience(&self) -> Duration {
-        self.rules.patience
-    }
-
     pub(super) fn limit(&self) -> usize {
         self.limit.load(Relaxed)
     }
 
     pub(super) fn used(&self) -> usize {
-        self.used.load(Relaxed).max(0) as usize
-    }
-
-    /// As [`used`](Self::used), but each account counts at most up to its own limit.
-    pub(super) fn used_within_limits(&self) -> usize {
-        (self.used.load(Relaxed) - self.excess.load(Relaxed)).max(0) as usize
+        self.used.load(SeqCst).max(0) as usize
     }
 
     pub(super) fn has_waiters(&self) -> bool {
-        self.waiting.load(Relaxed) > 0
+        self.waiting.load(SeqCst) > 0
     }
 
     pub(super) fn shortages(&self) -> u64 {
@@ -119,18 +116,6 @@ impl Gate {
         held & !(self.rules.step - 1)
     }
 
-    fn has_room(&self) -> bool {
-        self.used_within_limits() < self.limit().max(1)
-    }
-
-    pub(super) fn may_go(&self, account: &Account, kind: Kind) -> bool {
-        self.counted(account.held(kind).load(Relaxed)) < self.rules.account_max.max(1)
-    }
-
-    pub(super) fn has_room_for(&self, account: &Account, kind: Kind) -> bool {
-        self.has_room() && self.may_go(account, kind)
-    }
-
     /// A share that completes no step. A counted account gets none while others wait, or it could keep its steps for ever.
     fn take_within_step(&self, account: &Account, kind: Kind, bytes: usize) -> Option<Share> {
         let add = |held: usize| {
@@ -145,9 +130,8 @@ impl Gate {
         self.take_within_step(account, kind, bytes).or_else(|| {
             let line = self.line.lock();
             // With room, only accounts at their own limit are in the line.
-            let has_room = self.has_room_for(account, kind);
-            let share = has_room.then(|| self.add(account, kind, bytes));
-            self.serve(line, kind);
+            let share = (account.has_room(kind)).then(|| self.add(account, kind, bytes));
+            self.serve(line, &account.0.budget, kind);
             share
         })
     }
@@ -161,20 +145,27 @@ impl Gate {
 
     /// Counts that the bytes of an account have changed.
     fn changed(&self, account: &Account, kind: Kind, before: usize, after: usize) {
-        if self.counted(after) != self.counted(before) {
-            let line = self.line.lock();
-            self.count(account, kind, before, after);
-            self.serve(line, kind);
+        if self.counted(after) == self.counted(before) {
+            return;
+        }
+        let (line, budget) = (self.line.lock(), &account.0.budget);
+        self.count(account, kind, before, after);
+        self.serve(line, budget, kind);
+        if after < before && self.rules.shared.is_some() {
+            for other in MEMORY.into_iter().filter(|other| *other != kind) {
+                let gate = budget.gate(other);
+                if gate.has_waiters() {
+                    gate.serve(gate.line.lock(), budget, other);
+                }
+            }
         }
     }
 
     /// As [`changed`](Self::changed), while the line is locked.
     fn count(&self, account: &Account, kind: Kind, before: usize, after: usize) {
         let (before, after) = (self.counted(before), self.counted(after));
-        let excess = |held: usize| held.saturating_sub(self.rules.account_max) as isize;
-        (self.used).fetch_add(after as isize - before as isize, Relaxed);
-        (self.excess).fetch_add(excess(after) - excess(before), Relaxed);
-        if after > before && !self.has_room_for(account, kind) {
+        (self.used).fetch_add(after as isize - before as isize, SeqCst);
+        if after > before && !account.has_room(kind) {
             let mut largest = self.largest.lock();
             let held = |holder: Arc<Holder>| holder.held[kind as usize].load(Relaxed);
             if largest.upgrade().map_or(0, held) < after {
@@ -184,16 +175,18 @@ impl Gate {
     }
 
     /// Lets waiters in while there is room.
-    fn serve(&self, mut line: MutexGuard<'_, Line<Waiter>>, kind: Kind) {
+    fn serve(&self, mut line: MutexGuard<'_, Line<Waiter>>, budget: &Budget, kind: Kind) {
         let mut served = Vec::new();
-        while self.has_room()
-            && let Some(turn) = line.pop(|waiter| self.may_go(&waiter.account, kind))
+        while line.len() > 0
+            && budget.free(kind) > 0
+            && let Some(turn) = line.pop(|waiter| waiter.account.has_room(kind))
         {
             let Waiter { account, granted } = turn.waiter;
-            account.0.next_turns[kind as usize].store(turn.place, Relaxed);
+            account.0.next_turns[kind as usize][flow(turn.bytes)].store(turn.place, Relaxed);
             served.push((granted, self.add(&account, kind, turn.bytes)));
+            *self.served.lock() = Instant::now();
         }
-        if self.waiting.swap(line.len(), Relaxed) != line.len() {
+        if self.waiting.swap(line.len(), SeqCst) != line.len() {
             self.metrics.waiting.set(line.len() as f64);
         }
         self.metrics.used.set(self.used() as f64);
@@ -212,14 +205,19 @@ impl Gate {
         };
         self.shortages.fetch_add(1, Relaxed);
         let mut line = self.line.lock();
-        let place = account.0.next_turns[kind as usize].load(Relaxed);
-        let ticket = line.push(account.0.id, place, bytes, waiter);
-        self.serve(line, kind);
+        let place = account.0.next_turns[kind as usize][flow(bytes)].load(Relaxed);
+        let ticket = line.push(2 * account.0.id + flow(bytes) as u64, place, bytes, waiter);
+        // Before the look for room, so that another kind that gives some back sees this waiter.
+        self.metrics
+            .waiting
+            .set((self.waiting.fetch_add(1, SeqCst) + 1) as f64);
+        self.serve(line, &account.0.budget, kind);
         Waiting {
             account: account.clone(),
             kind,
             ticket: Some(ticket),
             share,
+            begun: Instant::now(),
             timer: Box::pin(sleep(self.rules.patience)),
         }
     }
@@ -238,10 +236,16 @@ impl Gate {
         let holder = largest.map_or(account.0.remote, |largest| largest.remote);
         tracing::warn!(
             remote = %account.0.remote, %holder, kind = self.metrics.name, waited = node_go::duration::format(waited),
-            in_flight_bytes = self.used(), limit_bytes = self.limit(), waiting = self.waiting.load(Relaxed),
+            in_flight_bytes = self.used(), limit_bytes = self.rules.shared.unwrap_or(self.limit()),
+            waiting = self.waiting.load(Relaxed),
             "a client is held back because too much is in flight"
         );
     }
+}
+
+/// The flow of a share within its account: 0 for a small one, 1 for a large one.
+fn flow(bytes: usize) -> usize {
+    usize::from(bytes > 2 * SMALL_BYTES)
 }
 
 /// Bytes of the budget. Dropping the share gives them back.
@@ -311,6 +315,7 @@ struct Waiting {
     /// `None` once the turn has come.
     ticket: Option<Ticket>,
     share: oneshot::Receiver<Share>,
+    begun: Instant,
     timer: Pin<Box<Sleep>>,
 }
 
@@ -345,15 +350,22 @@ impl Future for Taking {
 }
 
 impl Waiting {
-    /// The share, or `None` when the wait is over.
+    /// The share, or `None` if the line has stood still for too long.
     fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Option<Share>> {
         if let Poll::Ready(share) = Pin::new(&mut self.share).poll(cx) {
             self.ticket = None;
             return Poll::Ready(share.ok());
         }
-        ready!(self.timer.as_mut().poll(cx));
         let gate = self.account.gate(self.kind);
-        gate.refused(&self.account, gate.rules.patience);
+        loop {
+            ready!(self.timer.as_mut().poll(cx));
+            let still = gate.served.lock().elapsed();
+            if still >= gate.rules.patience {
+                break;
+            }
+            self.timer.set(sleep(gate.rules.patience - still));
+        }
+        gate.refused(&self.account, self.begun.elapsed());
         Poll::Ready(None)
     }
 }
@@ -364,9 +376,9 @@ impl Drop for Waiting {
         if let Some(ticket) = self.ticket {
             let mut line = gate.line.lock();
             line.remove(ticket);
-            gate.serve(line, self.kind);
+            gate.serve(line, &self.account.0.budget, self.kind);
         }
-        let waited = (self.timer.deadline() - gate.rules.patience).elapsed();
+        let waited = self.begun.elapsed();
         gate.metrics.waits.record(waited.as_secs_f64());
         if waited >= LOGGED_WAIT {
             gate.log(&self.account, waited);

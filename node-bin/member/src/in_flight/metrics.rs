@@ -32,6 +32,7 @@ pub(super) fn of_kind(recorder: &SharedRecorder, kind: Kind) -> KindMetrics {
         Kind::Whole => "whole",
         Kind::Proposal => "proposal",
         Kind::UrgentProposal => "urgent_proposal",
+        #[expect(deprecated, reason = "its metrics stay")]
         Kind::HeadStart => "head_start",
         Kind::Answer => "answer",
         Kind::Read => "read",

@@ -2,21 +2,33 @@
 
 use std::{
     pin::Pin,
+    sync::atomic::AtomicU64,
     task::{Context, Poll, ready},
 };
 
 use tokio::time::{Instant, Sleep, sleep};
 
-use super::{Account, InFlightOptions, MEMORY};
+use super::{Account, MEMORY};
 
 /// Checks within the time after which a client has stalled.
-const CHECKS: u32 = 12;
+const CHECKS: u32 = 6;
+
+/// The progress of a connection. It tells a call that has stalled from one that waits behind its siblings.
+#[derive(Default)]
+#[non_exhaustive]
+pub struct Transfer {
+    /// Bytes of large requests that have arrived.
+    pub received: AtomicU64,
+    /// Counts the writes of pieces, and those of a socket that was full.
+    pub writes: AtomicU64,
+    /// The count of `writes` when the newest piece was queued of which something is written.
+    pub newest_written: AtomicU64,
+}
 
 /// Watches the progress of one call or connection. It has a timer only while the client is waited for.
 #[derive(Default)]
 pub struct Stall {
     watching: Option<Box<Watching>>,
-    is_of_request: bool,
 }
 
 struct Watching {
@@ -29,12 +41,10 @@ struct Watching {
 }
 
 impl Stall {
-    /// For a client that sends a request. The default is for one that takes an answer.
+    /// The same as the default.
+    #[deprecated = "requests and answers stall after the same time; use `Stall::default`"]
     pub fn of_request() -> Stall {
-        Stall {
-            watching: None,
-            is_of_request: true,
-        }
+        Stall::default()
     }
 
     /// Ready when the client has stalled; the caller then ends its call. `progress` is a number that changes whenever the
@@ -46,15 +56,7 @@ impl Stall {
         cx: &mut Context<'_>,
     ) -> Poll<()> {
         let budget = &account.0.budget;
-        let InFlightOptions {
-            stall, patience, ..
-        } = budget.options;
-        let stall = if self.is_of_request {
-            stall.min(patience / 2)
-        } else {
-            stall
-        };
-        let interval = stall / CHECKS;
+        let interval = budget.options.stall / CHECKS;
         let gates = || MEMORY.iter().map(|kind| account.gate(*kind));
         let shortages = || gates().map(|gate| gate.shortages()).sum();
         let watching = match (&mut self.watching, progress) {

@@ -4,28 +4,25 @@ use std::{future::poll_fn, pin::pin};
 
 use futures_util::FutureExt;
 use proptest::prelude::*;
-use tokio::task::JoinSet;
+use tokio::{
+    task::JoinSet,
+    time::{sleep, timeout},
+};
 
 use super::*;
+use crate::error::MemberError;
 
 const MIB: usize = 1 << 20;
 
-/// Accounts of a budget with 2 MiB for answers, of which one account may hold half.
+const BUDGET: usize = 16 * MIB;
+
 fn accounts<const N: usize>() -> [Account; N] {
     let options = InFlightOptions {
-        bytes: 8 * MIB,
+        bytes: BUDGET,
         ..InFlightOptions::default()
     };
     let budget = InFlight::new(options, &SharedRecorder::default());
     [(); N].map(|()| budget.local_account())
-}
-
-impl Account {
-    /// Fills a kind, together with another account.
-    fn charge_all(&self, kind: Kind) -> [Share; 2] {
-        let other = InFlight(Arc::clone(&self.0.budget)).local_account();
-        [self, &other].map(|account| account.charge(kind, 100 * MIB))
-    }
 }
 
 fn granted(taking: &mut Taking) -> Option<Share> {
@@ -35,52 +32,68 @@ fn granted(taking: &mut Taking) -> Option<Share> {
 #[tokio::test]
 async fn one_account_cannot_hold_it_all() {
     let [greedy, other] = accounts();
-    let first = greedy.try_take(Kind::Answer, MIB).unwrap();
-    let mut second = greedy.take(Kind::Answer, MIB);
-    assert!(granted(&mut second).is_none());
+    let mut held: Vec<_> = std::iter::from_fn(|| greedy.try_take(Kind::Answer, MIB)).collect();
+    assert_eq!(held.len(), 8);
+    let mut next = greedy.take(Kind::Answer, MIB);
+    assert!(granted(&mut next).is_none());
     assert!(other.try_take(Kind::Answer, MIB).is_some());
-    drop(first);
-    assert!(granted(&mut second).is_some());
+    held.pop();
+    assert!(granted(&mut next).is_some());
 }
 
 #[tokio::test]
-async fn a_share_beyond_the_budget_is_granted_and_small_ones_pass_it() {
+async fn a_kind_keeps_its_reserve_and_gets_what_another_gives_back() {
     let [large, other, quiet] = accounts();
     let huge = large.try_take(Kind::Answer, 100 * MIB).unwrap();
-    assert!(other.try_take(Kind::Answer, 100 * MIB).is_some());
-    let beside = other.try_take(Kind::Answer, MIB).unwrap();
-    let mut waiting = other.take(Kind::Answer, MIB);
-    assert!(granted(&mut waiting).is_none());
-    let small = quiet.try_take(Kind::Answer, QUIET_BYTES - 1).unwrap();
+    let _small = quiet.try_take(Kind::Answer, QUIET_BYTES - 1).unwrap();
     assert!(quiet.try_take(Kind::Answer, 1).is_none());
-    assert!(other.try_take(Kind::Request, MIB).is_some());
-    assert!(large.is_full(Kind::Answer) && !quiet.is_full(Kind::Answer));
-    drop((huge, beside, small));
+    let _reserve = other.try_take(Kind::Request, MIB).unwrap();
+    let mut waiting = other.take(Kind::Request, MIB);
+    assert!(granted(&mut waiting).is_none());
+    drop(huge);
     assert!(granted(&mut waiting).is_some());
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_wait_ends_with_too_many_requests() {
-    let [first, second] = accounts();
-    let _all = first.charge_all(Kind::Request);
-    let begun = Instant::now();
-    let refused = second.take(Kind::Request, MIB).await;
-    assert_eq!(refused.err(), Some(MemberError::TooManyRequests));
-    assert_eq!(begun.elapsed(), InFlightOptions::default().patience);
-    assert!(!second.gate(Kind::Request).has_waiters());
+async fn a_wait_fails_only_if_its_queue_stands_still() {
+    let patience = InFlightOptions::default().patience;
+    let [client] = accounts();
+    let write = |client: Account| async move {
+        let _turn = client.proposal_turn(MIB, false).await?;
+        sleep(patience / 2).await;
+        Ok::<_, MemberError>(())
+    };
+    let writes = JoinSet::from_iter((0..20).map(|_| write(client.clone())));
+    assert!(writes.join_all().await.iter().all(Result::is_ok));
+
+    let (_all, begun) = (client.charge(Kind::Proposal, BUDGET), Instant::now());
+    assert_eq!(
+        write(client.clone()).await,
+        Err(MemberError::TooManyRequests)
+    );
+    assert_eq!(begun.elapsed(), patience);
+    assert!(!client.gate(Kind::Proposal).has_waiters());
 }
 
 #[tokio::test]
 async fn a_cancelled_wait_passes_on_its_place_or_its_share() {
     let [holder, early, late, last] = accounts();
-    let all = holder.charge_all(Kind::Request);
-    let [early, late, mut last] = [early, late, last].map(|one| one.take(Kind::Request, MIB / 2));
-    drop(early);
-    let [half, _rest] = all;
-    drop(half);
+    let all = holder.charge(Kind::Request, BUDGET);
+    let [early, late, mut last] = [early, late, last].map(|one| one.take(Kind::Request, BUDGET));
+    drop((early, all));
     assert!(granted(&mut last).is_none());
     drop(late);
     assert!(granted(&mut last).is_some());
+}
+
+#[tokio::test]
+async fn a_small_proposal_passes_the_large_ones_of_its_connection() {
+    let [client] = accounts();
+    let window = client.charge(Kind::Proposal, BUDGET);
+    let _large: Vec<_> = (0..50).map(|_| client.take(Kind::Proposal, MIB)).collect();
+    let mut small = client.take(Kind::Proposal, SMALL_BYTES);
+    drop(window);
+    assert!(granted(&mut small).is_some());
 }
 
 #[tokio::test]
@@ -99,49 +112,45 @@ async fn urgent_and_quiet_proposals_pass_a_full_window() {
 
 #[tokio::test(start_paused = true)]
 async fn a_client_stalls_only_if_it_takes_nothing_while_others_wait() {
-    const MINUTE: Duration = Duration::from_secs(60);
+    let time = InFlightOptions::default().stall;
     let [holder, other] = accounts();
-    let _all = holder.charge_all(Kind::Answer);
+    let _all = holder.charge(Kind::Answer, BUDGET);
     let mut stall = Stall::default();
     let mut stalls_within = async |time, progress: &dyn Fn() -> Option<u64>| {
         let stalled = pin!(poll_fn(|cx| stall.poll(&holder, progress(), cx)));
         timeout(time, stalled).await.is_ok()
     };
-    assert!(!stalls_within(10 * MINUTE, &|| Some(1)).await);
-    assert!(!stalls_within(MINUTE, &|| None).await);
+    assert!(!stalls_within(10 * time, &|| Some(1)).await);
+    assert!(!stalls_within(time, &|| None).await);
     let _waiting = other.take(Kind::Answer, MIB);
     let begun = Instant::now();
-    assert!(!stalls_within(10 * MINUTE, &|| Some(begun.elapsed().as_secs() / 50)).await);
-    assert!(!stalls_within(10 * MINUTE, &|| None).await);
-    assert!(!stalls_within(MINUTE - Duration::from_secs(1), &|| Some(1)).await);
-    assert!(stalls_within(Duration::from_secs(2), &|| Some(1)).await);
+    assert!(!stalls_within(10 * time, &|| Some(begun.elapsed().as_secs() / 2)).await);
+    assert!(!stalls_within(10 * time, &|| None).await);
+    assert!(!stalls_within(time - time / 10, &|| Some(1)).await);
+    assert!(stalls_within(time / 5, &|| Some(1)).await);
 }
 
 #[test]
-fn a_full_waiting_room_refuses_large_accounts_first_and_urgent_calls_last() {
-    let budget = InFlight::default();
-    let [large, other, modest] = [(); 3].map(|()| budget.local_account());
-    let _full = [&large, &other].map(|account| account.charge(Kind::Arrived, 115 * MIB));
-    let _calls = modest.charge(Kind::Arrived, MIB);
-    let admitted = || {
-        [
-            large.may_wait(false),
-            modest.may_wait(false),
-            large.may_wait(true),
-        ]
+fn load_shedding_begins_with_large_accounts_and_ends_with_urgent_calls() {
+    let [large, other, modest] = accounts();
+    let mut calls = vec![modest.charge(Kind::Arrived, MIB / 4)];
+    let mut admitted_after = |account: &Account, bytes| {
+        calls.push(account.charge(Kind::Arrived, bytes));
+        [(&large, false), (&modest, false), (&large, true)]
+            .map(|(account, is_urgent)| account.may_wait(is_urgent))
     };
-    assert_eq!(admitted(), [false, true, true]);
-    let _more = other.charge(Kind::Arrived, 100 * MIB);
-    assert_eq!(admitted(), [false, false, true]);
-    let _budget = other.charge(Kind::Arrived, 200 * MIB);
-    assert_eq!(admitted(), [false; 3]);
+    assert_eq!(admitted_after(&large, 10 * MIB), [true; 3]);
+    assert_eq!(admitted_after(&large, MIB), [false, true, true]);
+    assert_eq!(admitted_after(&other, MIB), [false, false, true]);
+    assert_eq!(admitted_after(&other, MIB), [false; 3]);
 }
 
 #[tokio::test]
-async fn only_the_client_that_leaves_answers_unread_gets_no_turn_at_raft() {
-    let [hoarder, slow, writer] = accounts();
-    let unread = [&hoarder, &slow].map(|account| account.charge(Kind::Answer, 100 * MIB));
-    let _some = writer.charge(Kind::Answer, 2 * QUIET_BYTES);
+async fn a_client_with_unread_answers_gets_no_turn_at_raft_once_the_headroom_is_gone() {
+    let [hoarder, writer] = accounts();
+    let mut unread = hoarder.charge(Kind::Answer, 9 * MIB);
+    assert!(hoarder.is_full(Kind::Answer) && hoarder.may_answer());
+    unread.resize(10 * MIB);
     assert!(writer.proposal_turn(1, false).now_or_never().is_some());
     assert!(hoarder.proposal_turn(1, true).now_or_never().is_some());
     let mut turn = pin!(hoarder.proposal_turn(MIB, false));
@@ -154,83 +163,43 @@ async fn only_the_client_that_leaves_answers_unread_gets_no_turn_at_raft() {
 #[tokio::test(start_paused = true)]
 async fn any_number_of_writes_go_on_when_their_client_reads_again() {
     let [client] = accounts();
-    let unread = client.charge(Kind::Answer, MIB);
+    let unread = client.charge(Kind::Answer, BUDGET);
     let write = |client: Account| async move { client.proposal_turn(1, false).await.map(drop) };
     let writes = JoinSet::from_iter((0..3000).map(|_| write(client.clone())));
-    tokio::time::sleep(Duration::from_secs(1)).await;
+    sleep(Duration::from_secs(1)).await;
     let shortages = client.gate(Kind::Answer).shortages();
     drop(unread);
     assert!(writes.join_all().await.iter().all(Result::is_ok));
     assert_eq!(client.gate(Kind::Answer).shortages(), shortages);
 }
 
-#[tokio::test(start_paused = true)]
-async fn a_large_write_waits_for_its_reader_only_until_others_wait_for_it() {
-    let patience = InFlightOptions::default().patience;
-    let [client, other] = accounts();
-    let _held = (
-        client.charge(Kind::Answer, MIB),
-        client.charge_all(Kind::Request),
-    );
-    let mut large = pin!(client.proposal_turn(MIB, false));
-    let mut small = pin!(client.proposal_turn(100, false));
-    assert!(timeout(2 * patience, &mut large).await.is_err());
-    let _waiting = other.take(Kind::Request, MIB);
-    assert!(timeout(patience / 2, large).await.unwrap().is_err());
-    assert!(timeout(2 * patience, &mut small).await.is_err());
-}
-
-#[tokio::test(start_paused = true)]
-async fn a_write_goes_on_when_its_client_has_read_although_others_have_not() {
-    let [client, slow] = accounts();
-    let (unread, _full) = (
-        client.charge(Kind::Answer, MIB),
-        slow.charge_all(Kind::Answer),
-    );
-    let mut turn = pin!(client.proposal_turn(1, false));
-    assert!(turn.as_mut().now_or_never().is_none());
-    drop(unread);
-    assert!(timeout(2 * HOARDING_CHECK, turn).await.unwrap().is_ok());
-}
-
-#[tokio::test(start_paused = true)]
-async fn a_request_stalls_before_those_behind_it_are_refused() {
-    let [holder, other] = accounts();
-    let all = holder.charge_all(Kind::Request);
-    let waiting = other.take(Kind::Request, MIB);
-    let mut stall = Stall::of_request();
-    poll_fn(|cx| stall.poll(&holder, Some(0), cx)).await;
-    tokio::time::sleep(Duration::from_secs(3)).await;
-    let mut waiting = pin!(waiting);
-    assert!(waiting.as_mut().now_or_never().is_none());
-    drop(all);
-    assert!(waiting.await.is_ok());
-}
-
 proptest! {
-    /// Each step takes a share, or drops a share or a wait.
+    /// Each step takes a share of a kind of memory, or drops a share or a wait.
     #[test]
-    fn the_limit_holds_and_every_wait_is_served(
-        steps in prop::collection::vec((0..4_usize, 0..600_000_usize, any::<bool>()), 0..200),
+    fn the_budget_holds_and_every_wait_is_served(
+        steps in prop::collection::vec((0..4_usize, 0..4_usize, 0..600_000_usize, 0..4), 0..300),
     ) {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().unwrap();
         let _runtime = runtime.enter();
         let accounts = accounts::<4>();
-        let gate = accounts[0].gate(Kind::Answer);
-        let mut takings = Vec::new();
-        for (account, number, drops) in steps {
-            if drops && account > 0 && !takings.is_empty() {
-                drop(takings.swap_remove(number % takings.len()));
+        let gates = MEMORY.map(|kind| accounts[0].gate(kind));
+        let used = || gates.iter().map(|gate| gate.used()).sum::<usize>();
+        let mut takings: Vec<(usize, Taking)> = Vec::new();
+        for (account, kind, bytes, action) in steps {
+            if action == 0 && !takings.is_empty() {
+                drop(takings.swap_remove(bytes % takings.len()));
             } else {
-                takings.push(accounts[account].take(Kind::Answer, number));
+                takings.push((bytes, accounts[account].take(MEMORY[kind], bytes)));
             }
-            prop_assert!(gate.used_within_limits() < 2 * MIB + 600_000 + QUIET_BYTES);
+            let demand: usize = takings.iter().map(|(bytes, _)| bytes).sum();
+            prop_assert!(demand > BUDGET / 4 || !gates.iter().any(|gate| gate.has_waiters()));
+            prop_assert!(used() < BUDGET + 600_000);
         }
         while !takings.is_empty() {
             let before = takings.len();
-            takings.retain_mut(|taking| granted(taking).is_none());
+            takings.retain_mut(|(_, taking)| granted(taking).is_none());
             prop_assert!(takings.len() < before);
         }
-        prop_assert_eq!((gate.used(), gate.has_waiters()), (0, false));
+        prop_assert_eq!(used(), 0);
     }
 }

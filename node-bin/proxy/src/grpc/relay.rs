@@ -1,8 +1,9 @@
 //! Passes a call to a member, and its responses back.
 //!
-//! Invariant: the proxy holds one request of a call at a time, or a few renewals. Without a namespace, responses pass as they arrive.
+//! Invariant: the proxy holds one request of a call at a time, or a few renewals. Without a namespace, responses pass as they
+//! arrive. What a member may send ahead of a client counts in the budget.
 
-use std::{convert::Infallible, time::Duration};
+use std::{convert::Infallible, sync::LazyLock, time::Duration};
 
 use axum::{body::Body, extract::Request, response::Response};
 use bytes::{BufMut, Bytes, BytesMut};
@@ -10,13 +11,27 @@ use futures_util::{Stream, StreamExt, TryStreamExt, stream};
 use http::{HeaderMap, HeaderValue, header};
 use http_body::Frame;
 use http_body_util::StreamBody;
-use kvstore::{methods::Method, pb::etcdserverpb::LeaseKeepAliveRequest};
-use node_api::grpc::frames::{self, FrameReader};
+use kvstore::{
+    methods::Method,
+    pb::etcdserverpb::{
+        LeaseKeepAliveRequest, RangeRequest, RequestOp, TxnRequest, request_op::Request as Op,
+    },
+};
+use node_api::grpc::{
+    check,
+    error::ServerError,
+    frames::{self, FrameReader},
+};
 use node_client::{Client, Error, Responses};
+use node_member::in_flight::{Account, InFlightOptions, Kind, SMALL_BYTES, Share};
+use prost::Message;
 use tonic::Status;
 
 use super::namespace::Namespace;
 
+/// Bytes of a response that a member may send before the client takes them. So much travels in a round trip.
+pub(super) static WINDOW_BYTES: LazyLock<usize> =
+    LazyLock::new(|| (InFlightOptions::default().bytes / 512).max(512 << 10));
 /// Time for which a call with a deadline tries to reach a member. Its client would not repeat a write after an error.
 const LONG_PATIENCE: Duration = Duration::from_secs(60);
 /// The proxy does not know a lease's seconds. With these, it leaves a member after 2 s without an answer.
@@ -29,6 +44,7 @@ pub(super) struct Incoming {
     pub(super) path: String,
     pub(super) metadata: HeaderMap,
     pub(super) requests: FrameReader<Body>,
+    account: Option<Account>,
 }
 
 impl Incoming {
@@ -41,6 +57,7 @@ impl Incoming {
         }
         Incoming {
             path: head.uri.path().into(),
+            account: head.extensions.remove(),
             metadata: head.headers,
             requests,
         }
@@ -62,22 +79,55 @@ pub(super) async fn relay(cluster: &Client, namespace: &Namespace, call: Incomin
     let begun = async {
         let request = requests.next().await?.unwrap_or_default();
         let request = namespace.request(&path, request)?;
-        cluster.stream(&path, request).await.map_err(status)
+        let permit = match call.account.zip(expected_bytes(&path, &request)) {
+            Some((account, bytes)) => Some(account.take(Kind::Whole, bytes).await),
+            None => None,
+        };
+        let permit = permit.transpose().map_err(ServerError::from)?;
+        let responses = cluster.stream(&path, request).await.map_err(status)?;
+        Ok::<_, Status>((responses, permit))
     };
     match begun.await {
-        Ok(responses) => respond(passed(responses, namespace.clone(), path)),
+        Ok((responses, permit)) => respond(passed(responses, permit, namespace.clone(), path)),
         Err(status) => status.into_http(),
     }
+}
+
+/// What a call takes of the budget before the length of its answer is known. A call for single keys is a small one, and
+/// passes the lists. `None` for methods that have short answers, or that wait for ever as locks do.
+fn expected_bytes(path: &str, request: &Bytes) -> Option<usize> {
+    let is_long = |op: &RequestOp| match &op.request {
+        Some(Op::RequestRange(range)) => !range.range_end.is_empty(),
+        Some(Op::RequestPut(_)) | None => false,
+        Some(Op::RequestDeleteRange(delete)) => delete.prev_kv && !delete.range_end.is_empty(),
+        Some(Op::RequestTxn(_)) => true,
+    };
+    let is_long = match path {
+        RangeRequest::PATH => {
+            RangeRequest::decode(request.clone()).is_ok_and(|range| !range.range_end.is_empty())
+        }
+        TxnRequest::PATH => {
+            check::encoded_txn(request, 0).is_ok()
+                && TxnRequest::decode(request.clone())
+                    .is_ok_and(|txn| txn.success.iter().chain(&txn.failure).any(is_long))
+        }
+        _ if path.ends_with("/RangeStream") || path.ends_with("/Snapshot") => true,
+        _ => return None,
+    };
+    Some(if is_long { *WINDOW_BYTES } else { SMALL_BYTES })
 }
 
 /// The responses of a call, each with its prefix.
 fn passed(
     responses: Responses,
+    permit: Option<Share>,
     namespace: Namespace,
     path: String,
 ) -> impl Stream<Item = Result<Bytes, Status>> {
-    stream::try_unfold((responses, namespace, path), async |mut state| {
-        let (responses, namespace, path) = &mut state;
+    let is_unary = [RangeRequest::PATH, TxnRequest::PATH].contains(&&*path);
+    let state = (responses, namespace, path, permit, is_unary);
+    stream::try_unfold(state, async |mut state| {
+        let (responses, namespace, path, permit, is_estimate) = &mut state;
         let next = match namespace.changes_responses(path) {
             false => responses.next_bytes().await.map_err(status)?,
             true => match responses.next_encoded().await.map_err(status)? {
@@ -85,6 +135,11 @@ fn passed(
                 None => None,
             },
         };
+        if std::mem::take(is_estimate)
+            && let (Some(permit), Some(&[_, a, b, c, d, ..])) = (permit, next.as_deref())
+        {
+            permit.resize((*WINDOW_BYTES).min(u32::from_be_bytes([a, b, c, d]) as usize));
+        }
         Ok(next.map(|bytes| (bytes, state)))
     })
 }
@@ -143,4 +198,32 @@ pub(super) fn respond(
     let grpc = HeaderValue::from_static("application/grpc");
     response.headers_mut().insert(header::CONTENT_TYPE, grpc);
     response
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn calls_for_single_keys_are_small() {
+        for (end, expected) in [("", SMALL_BYTES), ("z", *WINDOW_BYTES)] {
+            let range = RangeRequest {
+                key: "a".into(),
+                range_end: end.into(),
+                ..Default::default()
+            };
+            let request = Some(Op::RequestRange(range.clone()));
+            let txn = TxnRequest {
+                failure: vec![RequestOp { request }],
+                ..Default::default()
+            };
+            let bytes = |path, request: Vec<u8>| expected_bytes(path, &request.into());
+            assert_eq!(
+                bytes(RangeRequest::PATH, range.encode_to_vec()),
+                Some(expected)
+            );
+            assert_eq!(bytes(TxnRequest::PATH, txn.encode_to_vec()), Some(expected));
+        }
+        assert_eq!(expected_bytes("/v3lockpb.Lock/Lock", &Bytes::new()), None);
+    }
 }

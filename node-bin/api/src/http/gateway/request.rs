@@ -47,8 +47,7 @@ impl Reader {
     ) -> Result<RequestMessages> {
         let announced = headers.get(CONTENT_LENGTH);
         let announced = announced.and_then(|length| length.to_str().ok()?.parse().ok());
-        let read = timeout(BODY_DEADLINE, self.document(announced, body)).await;
-        let (json, room) = read.map_err(|_| ServerError::DeadlineExceeded)??;
+        let (json, room) = self.document(announced, body).await?;
         let message = if json.len() <= SMALL_BYTES_MAX {
             self.convert(&json)?
         } else {
@@ -91,12 +90,13 @@ impl Reader {
                     .granted()
                     .await
                 {
-                    self.discard(body).await;
+                    let _ = timeout(BODY_DEADLINE, self.discard(body)).await;
                     return Err(error);
                 }
                 json.reserve(announced.map_or(0, |_| expected));
             }
-            let Some(piece) = next_piece(&mut body, &mut room, json.len()).await? else {
+            let piece = timeout(BODY_DEADLINE, next_piece(&mut body, &mut room, json.len())).await;
+            let Some(piece) = piece.map_err(|_| ServerError::DeadlineExceeded)?? else {
                 break;
             };
             if json.len() + piece.len() > self.json_max() {

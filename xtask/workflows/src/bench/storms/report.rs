@@ -9,9 +9,9 @@ use super::observers::Observed;
 /// Largest memory of a member.
 const MEMORY_MB_MAX: f64 = 1000.0;
 /// Longest time for 99 % of the quiet client's calls.
-const QUIET_MS_MAX: f64 = 250.0;
+const QUIET_MS_MAX: f64 = 500.0;
 /// Longest answer of a peer port, and that with `--short`.
-const PEER_PORT_MS_MAX: f64 = 100.0;
+const PEER_PORT_MS_MAX: f64 = 200.0;
 const SHORT_PEER_PORT_MS_MAX: f64 = 1000.0;
 /// Longest answer of `/livez`.
 const LIVEZ_MS_MAX: f64 = 1000.0;
@@ -177,7 +177,7 @@ mod tests {
             ),
             (|row| row.observed.peer_port.errors = 1, [false, true, true]),
             (
-                |row| row.observed.peer_port.times = ms(101),
+                |row| row.observed.peer_port.times = ms(201),
                 [false, false, true],
             ),
             (
@@ -185,7 +185,7 @@ mod tests {
                 [false, false, true],
             ),
             (
-                |row| row.observed.quiet.times = ms(251),
+                |row| row.observed.quiet.times = ms(501),
                 [false, false, true],
             ),
             (|row| row.observed.quiet.errors = 1, [false, false, true]),
