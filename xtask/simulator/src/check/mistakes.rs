@@ -15,6 +15,8 @@ struct Machine {
     is_emptied: bool,
     /// Whether its last mistake is the rollout's wipe.
     is_rolled: bool,
+    /// Whether its files are those of a join that has not got far enough to serve. Their log may have no entry.
+    is_joining: bool,
 }
 
 pub fn healing(history: &History) -> Checked {
@@ -38,6 +40,7 @@ pub fn healing(history: &History) -> Checked {
                 by_rollout,
             } => {
                 (machine.is_emptied, machine.is_rolled) = (true, *by_rollout);
+                machine.is_joining = false;
                 is_excused |= are_old;
                 with_old_files.extend(are_old.then_some(*number));
             }
@@ -51,12 +54,14 @@ pub fn healing(history: &History) -> Checked {
             }
             // It has lost its log before the others knew that it has run.
             Sign::Joins { is_learner, .. } => {
-                is_excused |= !is_learner && machine.is_emptied && !machine.has_served
+                is_excused |= !is_learner && machine.is_emptied && !machine.has_served;
+                machine.is_joining = true;
             }
             Sign::Serves if !machine.is_stranger => {
-                (machine.is_emptied, machine.has_served) = (false, true)
+                (machine.is_emptied, machine.has_served) = (false, true);
+                machine.is_joining = false;
             }
-            Sign::PutsAside { is_damaged: false } => {
+            Sign::PutsAside { is_damaged: false } if !machine.is_joining => {
                 return fails("last copy: a whole directory is put aside");
             }
             Sign::Deletes(_) => return fails("last copy: files that were put aside are deleted"),
