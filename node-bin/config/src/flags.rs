@@ -3,7 +3,12 @@
 //! `table` lists all settings. Invariant: a setting without effect carries the reason, so that it is never dropped
 //! silently.
 
-use super::value::Kind;
+use serde_json::Value;
+
+use super::{
+    human,
+    value::{Kind, parse},
+};
 
 /// What a setting does in this server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -37,6 +42,30 @@ pub struct Flag {
     pub help: &'static str,
     /// Its field in the log line `starting an etcd server`, if that shows the given value or the default.
     pub log_name: Option<&'static str>,
+}
+
+/// Our own settings that are sizes or lists. They also take the forms that people type: units, and spaces after commas.
+const HUMAN: [&str; 4] = [
+    "client-cert-allowed-cn",
+    "max-in-flight-bytes",
+    "quota-prefix",
+    "unsafe-wal-segment-bytes",
+];
+
+impl Flag {
+    pub(crate) fn takes_human_forms(&self) -> bool {
+        HUMAN.contains(&self.name)
+    }
+
+    /// Parses a value of this setting, as [`parse`] does.
+    pub(crate) fn parse(&self, text: &str) -> Result<Value, String> {
+        match (self.kind, self.takes_human_forms()) {
+            (Kind::List, true) => Ok(human::list(text).collect()),
+            (Kind::Uint, true) => parse(self.kind, text)
+                .or_else(|reason| human::size(text).map(Value::from).ok_or(reason)),
+            _ => parse(self.kind, text),
+        }
+    }
 }
 
 pub(crate) const fn flag(

@@ -1,7 +1,7 @@
 //! Types and values of settings, and their syntax on the command line.
 //!
 //! Invariant: a value is accepted exactly if Go's `flag` package and etcd's flag types accept it, and the error texts
-//! are theirs. Only the settings of `HUMAN`, which etcd does not have, accept more.
+//! are theirs.
 
 use std::collections::BTreeSet;
 
@@ -10,8 +10,6 @@ use serde_json::Value;
 use super::{
     duration,
     features::{FeatureGates, parse_bool},
-    flags::Flag,
-    human,
     url::{self, Url},
 };
 
@@ -46,30 +44,6 @@ pub enum Kind {
     Gates,
     /// Obsolete; accepts any value or none.
     Anything,
-}
-
-/// Our own settings that are sizes or lists. They also take the forms that people type: units, and spaces after commas.
-const HUMAN: [&str; 4] = [
-    "client-cert-allowed-cn",
-    "max-in-flight-bytes",
-    "quota-prefix",
-    "unsafe-wal-segment-bytes",
-];
-
-impl Flag {
-    pub(crate) fn takes_human_forms(&self) -> bool {
-        HUMAN.contains(&self.name)
-    }
-
-    /// Parses a value of this setting, as [`parse`] does.
-    pub(crate) fn parse(&self, text: &str) -> Result<Value, String> {
-        match (self.kind, self.takes_human_forms()) {
-            (Kind::List, true) => Ok(human::list(text).collect()),
-            (Kind::Uint, true) => parse(self.kind, text)
-                .or_else(|reason| human::size(text).map(Value::from).ok_or(reason)),
-            _ => parse(self.kind, text),
-        }
-    }
 }
 
 /// Parses a value of the given type. Durations are stored in nanoseconds. Null means the default: an empty list of URLs,
