@@ -1,7 +1,7 @@
 //! Admission control: one budget for all that is in flight between clients and this member.
 //!
-//! Each connection has an [`Account`], and its calls hold [`Share`]s of several [`Kind`]s. Four kinds are memory. Each of
-//! them has a small reserve, and may use whatever the others leave free. The other kinds are turns at raft and at the store.
+//! Each connection has an [`Account`], and its calls hold [`Share`]s of several [`Kind`]s. Four kinds are memory.
+//! Each has a small reserve, and may also use free memory. The other kinds limit concurrent proposals and reads.
 //! A call that finds no room waits in a fair queue, in which a connection's small calls are a flow of their own.
 //!
 //! Invariants:
