@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use kvstore::pb::etcdserverpb::StatusRequest;
+use node_bin::grpc::error::ServerError::NotSupportedForLearner;
 use tokio::time::{sleep, timeout};
 
 use super::{Operator, RETRY, loss::damage};
@@ -170,8 +171,9 @@ impl Operator {
         let asking = async {
             loop {
                 client.member = number;
+                // A learner refuses the probe, but the simulated port opens only when its member says that it is ready.
                 if !self.cluster.is_stranger(number)
-                    && is_ready(client).await.is_ok_and(|is_ready| is_ready)
+                    && let Ok(true) | Err(NotSupportedForLearner) = is_ready(client).await
                     && let Ok(status) = client.call(StatusRequest {}).await
                 {
                     return status.is_learner;
