@@ -1,0 +1,175 @@
+//! The send buffer of a streaming call.
+//!
+//! Invariant: it holds at most `UNSENT_BYTES_MAX` plus one response, or what one call of `replace` brought. A stream of
+//! events begins a large buffer only with a share of the budget.
+
+use std::{
+    iter::Peekable,
+    sync::{Arc, OnceLock, atomic::AtomicBool},
+};
+
+use bytes::BytesMut;
+use futures_util::task::AtomicWaker;
+use node_member::in_flight::{Account, SMALL_BYTES, Share};
+use parking_lot::Mutex;
+use prost::Message;
+use tokio::sync::Notify;
+
+use crate::grpc::{
+    error::{Result, ServerError},
+    frames,
+    metrics::MethodMetrics,
+};
+
+/// Size of the send buffer, in bytes, at which senders wait.
+pub(super) const UNSENT_BYTES_MAX: usize = 64 << 10;
+
+/// A response that encodes itself directly into the send buffer.
+pub trait Encode {
+    /// Number of bytes that [`Self::encode`] writes.
+    fn encoded_len(&self) -> usize;
+    /// Writes the response.
+    fn encode(&self, to: &mut BytesMut);
+}
+
+impl<A: Message> Encode for &A {
+    fn encoded_len(&self) -> usize {
+        Message::encoded_len(*self)
+    }
+
+    fn encode(&self, to: &mut BytesMut) {
+        self.encode_raw(to);
+    }
+}
+
+/// The send buffer between a service and the response body.
+pub(super) struct Outbox {
+    /// `None` after the call has ended.
+    unsent: Mutex<Option<Unsent>>,
+    /// Wakes the body. Not set while the body itself polls the service.
+    pub(super) body: AtomicWaker,
+    /// Wakes senders that wait for space.
+    room: Notify,
+    pub(super) method: Arc<MethodMetrics>,
+    /// Set for a stream that waits for memory before it encodes a response.
+    pub(super) account: OnceLock<Account>,
+    /// Whether the buffer may end within a message.
+    pub(super) may_split: AtomicBool,
+}
+
+#[derive(Default)]
+pub(super) struct Unsent {
+    /// Encoded messages with their prefixes.
+    pub(super) frames: BytesMut,
+    /// The memory that was granted for them, if the stream had to ask. The port counts them when it takes them.
+    share: Option<Share>,
+}
+
+/// How many responses fitted into the buffer.
+pub(super) enum Appended<'a> {
+    All,
+    /// The buffer is full.
+    Some,
+    /// The first one, of this length, needs a share of the account.
+    None(&'a Account, usize),
+}
+
+impl Outbox {
+    pub(super) fn new(method: Arc<MethodMetrics>) -> Outbox {
+        Outbox {
+            unsent: Mutex::new(Some(Unsent::default())),
+            body: AtomicWaker::new(),
+            room: Notify::new(),
+            method,
+            account: OnceLock::new(),
+            may_split: AtomicBool::new(false),
+        }
+    }
+
+    /// Drops the buffer. Senders then fail.
+    pub(super) fn close(&self) {
+        *self.unsent.lock() = None;
+        self.room.notify_waiters();
+    }
+
+    /// The account, if a buffer that begins with `length` bytes needs a share.
+    fn must_ask(&self, length: usize) -> Option<&Account> {
+        (self.account.get()).filter(|account| length > SMALL_BYTES || !account.may_answer())
+    }
+
+    /// Waits until the body has taken the buffer, or the call has ended.
+    pub(super) async fn emptied(&self) {
+        let room = self.room.notified();
+        if !self.is_empty() {
+            self.body.wake();
+            room.await;
+        }
+    }
+
+    /// Makes these frames the buffer, as soon as that is empty.
+    pub(super) async fn replace(&self, frames: BytesMut, share: Option<Share>) -> Result<()> {
+        loop {
+            self.emptied().await;
+            let mut unsent = self.unsent.lock();
+            let unsent = unsent.as_mut().ok_or(ServerError::Canceled)?;
+            if unsent.frames.is_empty() {
+                *unsent = Unsent { frames, share };
+                break;
+            }
+        }
+        self.body.wake();
+        Ok(())
+    }
+
+    /// Appends responses until the buffer is full. A large response begins a buffer of its own.
+    pub(super) fn append(
+        &self,
+        responses: &mut Peekable<impl Iterator<Item = impl Encode>>,
+        granted: Option<Share>,
+    ) -> Result<Appended<'_>> {
+        let mut unsent = self.unsent.lock();
+        let Unsent { frames, share } = unsent.as_mut().ok_or(ServerError::Canceled)?;
+        *share = share.take().or(granted);
+        let (mut count, mut bytes) = (0, 0);
+        let appended = loop {
+            let Some(length) = responses.peek().map(Encode::encoded_len) else {
+                break Appended::All;
+            };
+            if !frames.is_empty() {
+                if frames.len().max(length) >= UNSENT_BYTES_MAX {
+                    break Appended::Some;
+                }
+            } else if let (None, Some(account)) = (&share, self.must_ask(length)) {
+                break Appended::None(account, length);
+            }
+            if let Some(response) = responses.next() {
+                if frames.is_empty() && length < UNSENT_BYTES_MAX && responses.peek().is_some() {
+                    // Reserve once instead of growing several times.
+                    frames.reserve(UNSENT_BYTES_MAX + length);
+                }
+                frames::append(length, |frames| response.encode(frames), frames);
+            }
+            count += 1;
+            bytes += length;
+        };
+        self.method.sent(count, bytes);
+        Ok(appended)
+    }
+
+    fn is_empty(&self) -> bool {
+        let unsent = self.unsent.lock();
+        unsent
+            .as_ref()
+            .is_none_or(|unsent| unsent.frames.is_empty())
+    }
+
+    /// Takes the whole buffer.
+    pub(super) fn take(&self) -> Unsent {
+        let unsent = self.unsent.lock().as_mut().map(std::mem::take);
+        let unsent = unsent.unwrap_or_default();
+        if !unsent.frames.is_empty() {
+            self.room.notify_waiters();
+        }
+        unsent
+    }
+}
