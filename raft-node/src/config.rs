@@ -39,6 +39,8 @@ pub struct NodeConfig {
     /// Bytes of uncommitted entries in a leader's log. Above this, proposals are refused.
     pub uncommitted_bytes_max: u64,
     /// Bytes of received messages that wait for the raft task. Above this, [`step`](crate::Node::step) waits.
+    ///
+    /// A leader has at most half as many bytes of entries in flight to one follower. Give the transport a queue of this size.
     pub inbox_bytes_max: usize,
     /// Bytes of local proposals that wait for raft. Above this, proposals are refused.
     pub proposal_bytes_max: usize,
@@ -46,7 +48,7 @@ pub struct NodeConfig {
     pub proposals_max: usize,
     /// Bytes of committed entries that are not applied yet. Above this, received appends are dropped.
     pub apply_backlog_bytes_max: usize,
-    /// Bytes of received entries that are not durable yet. Above this, received appends are dropped.
+    /// Bytes of received entries that are not durable yet, and of the answers that wait for them. Above this, received appends are dropped.
     pub wal_backlog_bytes_max: usize,
     /// Linearizable reads that wait for their index. Above this, reads are refused.
     pub reads_max: usize,
@@ -61,8 +63,9 @@ pub struct NodeConfig {
     pub catch_up_entries: u64,
     /// Bytes of such entries.
     pub catch_up_bytes: u64,
-    /// A write of the log that takes longer is a [trouble](crate::Trouble). A member with a trouble is
-    /// [behind](crate::Health::Behind) once it has lacked a committed entry for as long.
+    /// A write of the log that takes longer is a [trouble](crate::Trouble) if the other members commit faster. Otherwise it
+    /// may take `request_timeout`. A member with a trouble is [behind](crate::Health::Behind) once it has lacked a committed
+    /// entry for this time.
     pub disk_stall_max: Duration,
     /// How long a proposal waits for a leader, and a read for its index.
     pub request_timeout: Duration,

@@ -12,6 +12,7 @@ mod change_tests;
 mod changes;
 mod commits;
 mod election;
+mod flow;
 #[cfg(test)]
 mod fuzz_tests;
 mod hand_over;
@@ -51,6 +52,7 @@ use self::{
     changes::Changes,
     commits::Commits,
     election::Election,
+    flow::Flows,
     hand_over::HandOvers,
     inbound::DeferredTimeoutNow,
     jobs::{Ballot, Jobs},
@@ -110,6 +112,9 @@ pub(crate) struct Driver {
     appended: Appended,
     forwarded: Forwarded,
     commits: Commits,
+    flows: Flows,
+    /// Reused for the ids of the followers. Empty between calls.
+    followers: Vec<u64>,
     changes: Changes,
     jobs: Jobs,
     monitor: Monitor,
@@ -179,6 +184,8 @@ impl Driver {
             appended: Appended::default(),
             forwarded: Forwarded::default(),
             commits: Commits::default(),
+            flows: Flows::default(),
+            followers: Vec::new(),
             changes: Changes::default(),
             jobs: Jobs::default(),
             monitor: Monitor::new(&config),
@@ -215,7 +222,7 @@ impl Driver {
             Event::SnapshotTaken(snapshot) => self.snapshot_taken(snapshot),
             Event::SnapshotFile(snapshot) => self.snapshot_written(now, snapshot.map(|s| *s)),
             Event::SnapshotSaved { index } => self.snapshot_saved(now, index),
-            Event::Unreachable(id) => self.raw.report_unreachable(id.0),
+            Event::Unreachable(id) => self.unreachable(id.0),
             Event::SnapshotReport { to, ok } => self.snapshot_report(now, to, ok),
             Event::Transfer { to, reply } => {
                 // The caller may have given up.
@@ -246,6 +253,7 @@ impl Driver {
             // or this member would refuse its vote to others.
             self.raw.raft.election_elapsed += 1;
         }
+        self.tick_flows();
         self.ask_for_commit();
         self.check_health(reported);
         self.hand_over(now);
@@ -270,6 +278,7 @@ impl Driver {
             self.flush_proposals(now);
             self.flush_reads(now);
             self.flush_commit(now);
+            self.flush_appends(now);
             if self.effects.fatal.is_some() || !self.raw.has_ready() {
                 break;
             }
@@ -286,7 +295,7 @@ impl Driver {
             return Err(TransferError::NotVoter(to));
         }
         // The successor may lose contact to the others, and then cannot find out what is committed.
-        self.announce_commit_now();
+        self.announce_commit();
         self.raw.transfer_leader(to.0);
         Ok(())
     }
@@ -301,6 +310,7 @@ impl Driver {
                 .index
                 .max(self.raw.raft.raft_log.committed),
             applied: self.published,
+            last_index: self.leader().map(|_| self.raw.raft.raft_log.last_index()),
             has_others: self
                 .leader()
                 .is_some_and(|leader| leader != self.id || self.configuration.voters.len() > 1),
@@ -379,7 +389,8 @@ fn raft_config(config: &NodeConfig, applied: u64) -> Config {
         election_tick: config.election_ticks,
         heartbeat_tick: config.heartbeat_ticks,
         applied,
-        max_size_per_msg: config.append_bytes_max,
+        // raft-rs only probes, and `flow` adds the entries.
+        max_size_per_msg: 0,
         max_inflight_msgs: config.appends_in_flight_max,
         max_committed_size_per_ready: config.committed_bytes_max,
         max_uncommitted_size: config.uncommitted_bytes_max,

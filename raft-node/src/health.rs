@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-/// Whether a member can do its work. Only its own troubles count, so a member without a leader may be well.
+/// Whether a member can do its work. A member without a leader may be well.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Health {
     /// The member has no trouble.
@@ -43,11 +43,14 @@ pub enum Trouble {
     DiskStalled,
     /// Committed entries wait, and none was applied for a whole [request timeout](crate::NodeConfig::request_timeout).
     Stuck,
+    /// There is a leader and entries wait, but none was committed for a whole
+    /// [request timeout](crate::NodeConfig::request_timeout). The members that answer it cannot store entries.
+    NoCommits,
 }
 
 impl Trouble {
     /// Every trouble.
-    pub const ALL: &[Trouble] = &[Trouble::DiskFull, Trouble::DiskStalled, Trouble::Stuck];
+    pub const ALL: &[Trouble] = &[Trouble::DiskFull, Trouble::DiskStalled, Trouble::Stuck, Trouble::NoCommits];
 
     /// The value of the metric's `cause` label.
     pub(crate) fn as_str(self) -> &'static str {
@@ -55,6 +58,7 @@ impl Trouble {
             Trouble::DiskFull => "disk_full",
             Trouble::DiskStalled => "disk_stalled",
             Trouble::Stuck => "stuck",
+            Trouble::NoCommits => "no_commits",
         }
     }
 
@@ -76,6 +80,7 @@ impl fmt::Display for Trouble {
             Trouble::DiskFull => "no space left on the disk of this member",
             Trouble::DiskStalled => "the disk of this member does not complete a write",
             Trouble::Stuck => "this member does not apply committed entries",
+            Trouble::NoCommits => "nothing is committed, because no majority stores new entries",
         })
     }
 }

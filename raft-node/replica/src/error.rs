@@ -50,7 +50,7 @@ impl Error {
                 | LeaderLost
                 | Timeout
                 | Busy
-                | Unwell(Trouble::Stuck | Trouble::DiskStalled)
+                | Unwell(Trouble::Stuck | Trouble::DiskStalled | Trouble::NoCommits)
                 | Refused(Refusal::LearnerBehind(_))
         )
     }

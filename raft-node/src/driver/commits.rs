@@ -2,9 +2,9 @@
 //!
 //! raft-rs would send an empty append after each commit, and every follower would answer it. With one client, that is
 //! half of all messages of a put. Appends and heartbeats carry the commit index anyway, so it waits a moment for one
-//! of them. It is sent at once if the client of a follower waits for the entry.
+//! of them. It is sent at once if the client of a follower waits for the entry, and during a configuration change.
 //!
-//! Invariant: a reachable follower learns of a commit at most `commit_delay` after the leader.
+//! Invariant: a reachable follower with room in its window learns of a commit at most `commit_delay` after the leader.
 
 use std::time::Duration;
 
@@ -15,11 +15,9 @@ use super::Driver;
 /// What the followers know of the commit index.
 #[derive(Default)]
 pub(super) struct Commits {
-    /// The commit index in the last append to all followers.
-    announced: u64,
     /// The last entry that a follower proposed.
     awaited_by_follower: u64,
-    /// When a commit index above `announced` must be sent.
+    /// When a new commit index must be sent.
     due: Option<Duration>,
 }
 
@@ -29,18 +27,10 @@ impl Driver {
         self.commits.due
     }
 
-    /// Sends an append to all followers, and with it the commit index.
+    /// Lets the next Ready send the commit index to the followers that do not have it.
     pub(super) fn announce_commit(&mut self) {
-        self.raw.raft.bcast_append();
-        self.commits.announced = self.raw.raft.raft_log.committed;
+        self.flows.announced = self.raw.raft.raft_log.committed;
         self.commits.due = None;
-    }
-
-    /// Sends the commit index, unless the followers have it already.
-    pub(super) fn announce_commit_now(&mut self) {
-        if self.raw.raft.raft_log.committed > self.commits.announced {
-            self.announce_commit();
-        }
     }
 
     /// The newest entries came from a follower, whose client waits for them.
@@ -56,18 +46,15 @@ impl Driver {
             self.commits = Commits::default();
             return;
         }
-        // During a configuration change, raft sends it by itself.
-        if raft.should_bcast_commit() {
-            (self.commits.announced, self.commits.due) = (committed, None);
-        }
-        if committed <= self.commits.announced {
+        if committed <= self.flows.announced {
             return;
         }
         let due = *self
             .commits
             .due
             .get_or_insert(now + self.config.commit_delay);
-        if now >= due || self.commits.announced < self.commits.awaited_by_follower {
+        let is_awaited = self.flows.announced < self.commits.awaited_by_follower;
+        if now >= due || is_awaited || raft.has_pending_conf() {
             self.announce_commit();
         }
     }

@@ -3,12 +3,15 @@
 //! The followers commit without it, but it applies nothing: its clients wait, and leases do not end. It is behind only if
 //! the others are faster, so a cluster in which all disks hang keeps its leader. A leader whose log must not grow any more
 //! hands over too, because nothing is committed while it leads.
+//!
+//! Invariants: the successor has stored all that is committed. A member that would hand over does not take over.
 
 use std::time::Duration;
 
 use transport_core::MemberId;
 
 use super::Driver;
+use crate::Trouble;
 
 /// Pause after the first transfer, in election timeouts. Each further transfer soon after doubles it.
 const PAUSE_TIMEOUTS: u32 = 2;
@@ -19,6 +22,8 @@ const PAUSE_MAX: Duration = Duration::from_secs(60);
 pub(super) struct HandOvers {
     last: Option<Duration>,
     pause: Duration,
+    /// The term and the target of the last transfer. If this member still leads in that term, it has failed.
+    tried: (u64, u64),
 }
 
 impl HandOvers {
@@ -35,11 +40,16 @@ impl HandOvers {
 }
 
 impl Driver {
-    /// Transfers leadership if this member leads, and is behind or takes no entries.
-    pub(super) fn hand_over(&mut self, now: Duration) {
+    /// Why this member is no good leader: it is behind, or takes no entries.
+    pub(super) fn holds_up(&self) -> Option<Trouble> {
         let health = self.monitor.health();
         let refuses = health.trouble().filter(|_| self.snapshot_is_overdue());
-        let Some(trouble) = health.behind().or(refuses) else {
+        health.behind().or(refuses)
+    }
+
+    /// Transfers leadership if this member leads, and holds up the cluster.
+    pub(super) fn hand_over(&mut self, now: Duration) {
+        let Some(trouble) = self.holds_up() else {
             return;
         };
         if self.is_leader()
@@ -53,25 +63,28 @@ impl Driver {
                 reason = %trouble,
                 "this member holds up the cluster; transferring leadership"
             );
-            self.announce_commit_now();
+            self.hand_overs.tried = (self.raw.raft.term, successor);
+            self.announce_commit();
             self.raw.transfer_leader(successor);
         }
     }
 
-    /// The active voter with the longest log, if it can win an election.
+    /// Of the active voters with all committed entries, the one that stores entries fastest, if it can win an election.
     fn successor(&self) -> Option<u64> {
         let raft = &self.raw.raft;
         let voters = &self.configuration.voters;
-        let active = raft.prs().iter().filter(|(id, progress)| {
-            **id != raft.id && progress.recent_active && voters.contains(id)
-        });
-        let active: Vec<_> = active
-            .map(|(id, progress)| (progress.matched, *id))
-            .collect();
+        let active = || {
+            let others = raft.prs().iter().filter(|(id, _)| **id != raft.id);
+            others.filter(|(id, progress)| progress.recent_active && voters.contains(id))
+        };
         // A vote counts only when it is on the disk.
         let own_vote = usize::from(self.jobs.oldest_sync().is_none());
-        let can_elect = active.len() + own_vote > voters.len() / 2;
-        let (_, successor) = active.into_iter().max().filter(|_| can_elect)?;
-        Some(successor)
+        let can_elect = active().count() + own_vote > voters.len() / 2;
+        let complete = active().filter(|(_, progress)| progress.matched >= raft.raft_log.committed);
+        let rank = |id: &u64| {
+            let has_failed = self.hand_overs.tried == (raft.term, *id);
+            (has_failed, self.flows.latency(*id), *id)
+        };
+        complete.map(|(id, _)| *id).min_by_key(rank).filter(|_| can_elect)
     }
 }

@@ -80,6 +80,9 @@ impl Driver {
                 return;
             }
             MessageType::Append | MessageType::Propose => copy_small_payloads(&mut message),
+            // Leadership would come back at once.
+            MessageType::TimeoutNow if self.holds_up().is_some() => return,
+            _ if self.is_leader() => self.notice_response(kind, &message),
             _ => {}
         }
         let from = message.from;

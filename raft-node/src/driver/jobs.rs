@@ -4,7 +4,7 @@
 
 use std::collections::VecDeque;
 
-use transport_core::raftpb::Snapshot;
+use transport_core::{lane::footprint, raftpb::Snapshot};
 
 use crate::{exchange::Job, log::ENTRY_BYTES};
 
@@ -13,7 +13,7 @@ struct InFlight {
     /// Number of its Ready.
     number: u64,
     sync: bool,
-    /// Size of its entries.
+    /// Size of its entries, and of the messages that wait for it.
     bytes: usize,
     /// A received snapshot, to be installed when durable.
     snapshot: Option<Snapshot>,
@@ -65,7 +65,8 @@ pub(crate) struct Jobs {
 impl Jobs {
     pub(super) fn add(&mut self, job: &Job) {
         let sizes = job.entries.iter().map(|e| e.data.len() + ENTRY_BYTES);
-        let bytes = sizes.sum();
+        // A leader sends empty appends for ever, and the answer to each one waits here.
+        let bytes = sizes.sum::<usize>() + job.messages.iter().map(footprint).sum::<usize>();
         self.bytes += bytes;
         self.queue.push_back(InFlight {
             number: job.number,

@@ -2,11 +2,18 @@
 //!
 //! Durations are counted in ticks, so a pause of the whole process is not mistaken for a disk that hangs.
 //!
-//! Invariant: a member is behind only if it has a trouble of its own, and others have committed what it lacks.
+//! Invariants:
+//!
+//! * A member is behind only if it has a trouble of its own, and others have committed what it lacks.
+//! * A sync that ends within the request timeout is a trouble only while the others commit quickly without it.
 
 use std::{collections::VecDeque, time::Duration};
 
 use crate::{Health, NodeConfig, Trouble};
+
+/// Quick commits in a row after which the others count as quick again. Equally slow disks take turns, so a few commits in a row
+/// are quick even then.
+const QUICK_COMMITS: u32 = 10;
 
 /// What the driver knows at a tick.
 #[derive(Clone, Copy, Debug, Default)]
@@ -18,6 +25,8 @@ pub(super) struct Facts {
     /// The highest index that is known to be committed, also if its entry is missing here.
     pub committed: u64,
     pub applied: u64,
+    /// The end of the log, if there is a leader.
+    pub last_index: Option<u64>,
     /// Whether there is a leader, and another member that clients could use.
     pub has_others: bool,
 }
@@ -33,6 +42,11 @@ pub(super) struct Monitor {
     syncing: Option<(u64, u64)>,
     /// Commit indexes that are not applied yet, each with the tick that first saw it.
     unapplied: VecDeque<(u64, u64)>,
+    committed: u64,
+    /// The last tick at which the commit index advanced, or could not be expected to.
+    committed_at: u64,
+    /// Quick commits that are still missing since the last slow one.
+    quick_commits_missing: u32,
     applied: u64,
     /// The last tick at which the state machine advanced, or could not be expected to.
     advanced_at: u64,
@@ -50,6 +64,9 @@ impl Monitor {
             ticks: 0,
             syncing: None,
             unapplied: VecDeque::new(),
+            committed: 0,
+            committed_at: 0,
+            quick_commits_missing: 0,
             applied: 0,
             advanced_at: 0,
             missed: 0,
@@ -64,9 +81,12 @@ impl Monitor {
     /// Returns the new health if it has changed.
     pub(super) fn tick(&mut self, facts: Facts) -> Option<Health> {
         self.ticks += 1;
-        let is_stalled = self.sync_ticks(facts.syncing) >= self.stall_ticks;
+        let is_blocked = self.commit_ticks(facts) >= self.stuck_ticks;
         let is_stuck = self.idle_ticks(facts) >= self.stuck_ticks;
         let lag = self.lag_ticks(facts);
+        let is_outrun = lag >= self.stall_ticks && self.quick_commits_missing == 0;
+        let sync_ticks = self.sync_ticks(facts.syncing);
+        let is_stalled = sync_ticks >= self.stall_ticks && (is_outrun || sync_ticks >= self.stuck_ticks);
         let trouble = (facts.reported)
             .or(is_stalled.then_some(Trouble::DiskStalled))
             .or(is_stuck.then_some(Trouble::Stuck));
@@ -77,6 +97,7 @@ impl Monitor {
             }
             (_, Health::Behind(before)) if facts.applied < self.missed => Health::Behind(before),
             (Some(trouble), _) => Health::Unwell(trouble),
+            (None, _) if is_blocked => Health::Unwell(Trouble::NoCommits),
             (None, _) => Health::Well,
         };
         (health != self.health).then(|| {
@@ -91,6 +112,20 @@ impl Monitor {
             self.syncing = syncing.map(|number| (number, self.ticks));
         }
         self.syncing.map_or(0, |(_, since)| self.ticks - since)
+    }
+
+    /// For how long entries have waited while none was committed.
+    fn commit_ticks(&mut self, facts: Facts) -> u64 {
+        let has_advanced = facts.committed > self.committed;
+        if has_advanced || facts.last_index.is_none_or(|last| last <= facts.committed) {
+            (self.committed, self.committed_at) = (facts.committed, self.ticks);
+        }
+        let waited = self.ticks - self.committed_at;
+        self.quick_commits_missing = match waited >= self.stall_ticks {
+            true => QUICK_COMMITS,
+            false => self.quick_commits_missing.saturating_sub(has_advanced.into()),
+        };
+        waited
     }
 
     /// For how long committed entries have waited while none was applied.
@@ -134,6 +169,7 @@ mod tests {
         syncing: None,
         committed: 0,
         applied: 0,
+        last_index: None,
         has_others: true,
     };
 
@@ -162,11 +198,11 @@ mod tests {
     #[test]
     fn a_member_that_has_all_committed_entries_is_not_behind() {
         let hangs = |tick| Facts {
-            syncing: (tick < 50).then_some(1),
+            syncing: (tick < 80).then_some(1),
             ..WELL
         };
         let unwell = Health::Unwell(Trouble::DiskStalled);
-        assert_eq!(changes(hangs), [(10, unwell), (50, Health::Well)]);
+        assert_eq!(changes(hangs), [(70, unwell), (80, Health::Well)]);
         let full = |tick| Facts {
             reported: Some(Trouble::DiskFull),
             committed: tick + 1,
@@ -174,6 +210,31 @@ mod tests {
             ..WELL
         };
         assert_eq!(changes(full), [(0, Health::Unwell(Trouble::DiskFull))]);
+    }
+
+    #[test]
+    fn a_slow_disk_is_no_trouble_if_those_of_the_others_are_slow_too() {
+        // Each sync takes 35 ticks. Those of the others end 20 ticks before this member's.
+        let slow = |tick: u64| Facts {
+            syncing: Some(tick / 35),
+            committed: (tick + 20) / 35,
+            applied: tick / 35,
+            last_index: Some(tick / 35 + 1),
+            ..WELL
+        };
+        assert_eq!(changes(slow), []);
+    }
+
+    #[test]
+    fn a_member_is_unwell_while_its_leader_commits_nothing() {
+        let blocked = |tick: u64| Facts {
+            committed: (tick >= 90).into(),
+            applied: (tick >= 90).into(),
+            last_index: Some(1),
+            ..WELL
+        };
+        let unwell = Health::Unwell(Trouble::NoCommits);
+        assert_eq!(changes(blocked), [(69, unwell), (90, Health::Well)]);
     }
 
     #[test]

@@ -186,6 +186,51 @@ fn leadership_is_transferred_only_if_a_majority_works_without_the_leader() {
 }
 
 #[test]
+fn leadership_goes_to_the_faster_member_and_after_a_failure_to_the_other() {
+    for (fast, slow) in [(2, 3), (3, 2)] {
+        let mut harness = Harness::new(3).lead();
+        harness.propose(1);
+        let status = harness.driver.status();
+        harness.acknowledge(fast, status.last_index);
+        harness.tick();
+        harness.acknowledge(slow, status.last_index);
+        for _ in 0..45 {
+            harness.tick();
+            harness.receive(from(fast, MessageType::HeartbeatResponse, status.term));
+            harness.receive(from(slow, MessageType::HeartbeatResponse, status.term));
+        }
+        let calls = harness.sent(MessageType::TimeoutNow);
+        assert_eq!(Vec::from_iter(calls.iter().map(|call| call.to)), [fast, slow]);
+    }
+}
+
+#[test]
+fn a_member_that_is_behind_does_not_take_over() {
+    let mut harness = Harness::new(3);
+    harness.trouble = Some(Trouble::DiskFull);
+    harness.receive(Message {
+        commit: 2,
+        ..append(2, 1, 1, 1)
+    });
+    harness.persist();
+    for _ in 0..=10 {
+        harness.receive(from(2, MessageType::Heartbeat, 2));
+        harness.tick();
+    }
+    harness.persist();
+    harness.receive(from(2, MessageType::TimeoutNow, 2));
+    assert_eq!(harness.driver.status().role, Role::Follower);
+}
+
+#[test]
+fn answers_that_wait_for_a_hanging_disk_are_bounded() {
+    let mut harness = Harness::with(3, |config| config.wal_backlog_bytes_max = 10_000);
+    harness.receive(append(2, 1, 1, 1));
+    (0..1000).for_each(|_| harness.receive(append(2, 2, 2, 0)));
+    assert!(harness.jobs.len() < 100, "{}", harness.jobs.len());
+}
+
+#[test]
 fn failed_transfers_are_repeated_less_and_less_often() {
     let done = transfers(3, &[2, 3], 1000);
     let pauses: Vec<u64> = done.windows(2).map(|pair| pair[1].0 - pair[0].0).collect();

@@ -1,0 +1,265 @@
+//! Flow control in bytes: which entries a leader sends to each follower, and when.
+//!
+//! raft-rs counts messages, and repeats a probe with its entries after each heartbeat response. So it only finds out where
+//! the log of a follower ends. Its own window is kept shut, and the appends from there on are built here.
+//!
+//! Invariants:
+//!
+//! * The unacknowledged entries of a follower exceed the window by at most one append.
+//! * An entry is sent again only after a rejection, or in another term.
+//! * A follower that lacks entries and answers heartbeats gets an append in each tick. So a loss ends in a rejection.
+
+use std::{
+    collections::{BTreeMap, VecDeque},
+    mem,
+    time::Duration,
+};
+
+use raft::{GetEntriesContext, Progress, ProgressState, RaftLog, eraftpb};
+use transport_core::raftpb::{Message, MessageType};
+
+use super::Driver;
+use crate::{
+    NodeConfig,
+    log::{Log, entry_bytes},
+};
+
+/// The smoothed time of an acknowledgement covers about this many of them.
+const SMOOTHING: u32 = 8;
+
+/// The flows of one term of leadership.
+#[derive(Default)]
+pub(super) struct Flows {
+    term: u64,
+    by_id: BTreeMap<u64, Flow>,
+    /// The commit index that all followers are to know.
+    pub announced: u64,
+}
+
+/// What is on its way to one follower.
+#[derive(Default)]
+struct Flow {
+    /// Unacknowledged appends, oldest first.
+    appends: VecDeque<Sent>,
+    bytes: usize,
+    /// Bytes acknowledged since the last probe. The window grows by them, so a follower that drops entries wastes little.
+    acknowledged: usize,
+    /// The commit index in the last append.
+    commit: u64,
+    /// The position of the last probe.
+    probed: Option<u64>,
+    /// The transport has lost a message, and the follower has not answered since. It gets no entries.
+    is_unreachable: bool,
+    /// Whether it got an append in this tick.
+    is_served: bool,
+    /// Whether it needs an append even if there are no entries for it.
+    is_due: bool,
+    /// Smoothed time until an append is acknowledged.
+    latency: Duration,
+}
+
+struct Sent {
+    last_index: u64,
+    bytes: usize,
+    at: Duration,
+}
+
+impl Flows {
+    fn of(&mut self, term: u64, id: u64) -> &mut Flow {
+        if mem::replace(&mut self.term, term) != term {
+            self.by_id.clear();
+        }
+        self.by_id.entry(id).or_default()
+    }
+
+    /// How long a follower takes to store entries, with the round trip.
+    pub(super) fn latency(&self, id: u64) -> Duration {
+        (self.by_id.get(&id)).map_or(Duration::MAX, |flow| flow.latency)
+    }
+}
+
+impl Flow {
+    /// Forgets the appends that are acknowledged, and those that raft takes for lost.
+    fn update(&mut self, now: Duration, progress: &Progress) {
+        let is_stored = |sent: &mut Sent| sent.last_index <= progress.matched;
+        while let Some(sent) = self.appends.pop_front_if(is_stored) {
+            self.bytes -= sent.bytes;
+            self.acknowledged = self.acknowledged.saturating_add(sent.bytes);
+            let took = now.saturating_sub(sent.at);
+            self.latency = (self.latency * (SMOOTHING - 1) + took) / SMOOTHING;
+        }
+        let is_lost = |sent: &mut Sent| sent.last_index >= progress.next_idx;
+        while let Some(sent) = self.appends.pop_back_if(is_lost) {
+            self.bytes -= sent.bytes;
+        }
+    }
+
+    fn has_room(&self, config: &NodeConfig) -> bool {
+        let first = usize::try_from(config.append_bytes_max).unwrap_or(usize::MAX);
+        let window = first.saturating_add(self.acknowledged);
+        let fits = self.bytes < window.min(config.inbox_bytes_max / 2)
+            && self.appends.len() < config.appends_in_flight_max;
+        !self.is_unreachable && (fits || self.appends.is_empty())
+    }
+
+    /// Whether raft's probe may leave. The first one at a position takes a full append. A repeated one leaves once per tick,
+    /// and without entries.
+    fn admit_probe(&mut self, probe: &mut eraftpb::Message, log: &RaftLog<Log>, bytes: u64) -> bool {
+        if self.probed.replace(probe.index) != Some(probe.index) {
+            if let Some(mut full) = append_at(log, probe.index + 1, Some(bytes)) {
+                probe.set_entries(full.take_entries());
+            }
+        } else if self.is_served {
+            return false;
+        } else {
+            probe.clear_entries();
+        }
+        (self.acknowledged, self.commit, self.is_served) = (0, probe.commit, true);
+        true
+    }
+
+    /// Notes an append that leaves.
+    fn add(&mut self, now: Duration, append: &eraftpb::Message, progress: &mut Progress) {
+        (self.commit, self.probed) = (append.commit, None);
+        (self.is_served, self.is_due) = (true, false);
+        if let Some(last) = append.entries.last() {
+            let (last_index, bytes) = (last.index, append.entries.iter().map(entry_bytes).sum());
+            progress.optimistic_update(last_index);
+            self.bytes += bytes;
+            self.appends.push_back(Sent {
+                last_index,
+                bytes,
+                at: now,
+            });
+        }
+    }
+}
+
+impl Driver {
+    /// Call it before a leader steps a message.
+    pub(super) fn notice_response(&mut self, kind: MessageType, message: &Message) {
+        let raft = &mut self.raw.raft;
+        let (term, last_index) = (raft.term, raft.raft_log.last_index());
+        let progress = raft.mut_prs().get_mut(message.from);
+        let Some(progress) = progress.filter(|_| message.term == term) else {
+            return;
+        };
+        let flow = self.flows.of(term, message.from);
+        match kind {
+            MessageType::HeartbeatResponse => {
+                flow.is_due |= !flow.is_served && progress.matched < last_index;
+            }
+            MessageType::AppendResponse => {
+                flow.is_unreachable = false;
+                progress.ins.set_cap(0);
+                use_response(progress, message);
+            }
+            _ => {}
+        }
+    }
+
+    /// The transport has lost a message. What is in flight may still arrive, so an empty append finds that out.
+    pub(super) fn unreachable(&mut self, id: u64) {
+        let raft = &self.raw.raft;
+        if self.is_leader() && raft.prs().get(id).is_some() {
+            let flow = self.flows.of(raft.term, id);
+            flow.is_due |= !mem::replace(&mut flow.is_unreachable, true) && !flow.is_served;
+        }
+    }
+
+    pub(super) fn tick_flows(&mut self) {
+        let (is_leader, members) = (self.is_leader(), self.raw.raft.prs());
+        self.flows.by_id.retain(|id, flow| {
+            flow.is_served = false;
+            is_leader && members.get(*id).is_some()
+        });
+    }
+
+    /// Adds the appends that are due to raft's messages. Call it once before each Ready.
+    pub(super) fn flush_appends(&mut self, now: Duration) {
+        if !self.is_leader() {
+            return;
+        }
+        let (raft, flows) = (&mut self.raw.raft, &mut self.flows);
+        let (own, term, announced) = (raft.id, raft.term, flows.announced);
+        let mut appends = Vec::new();
+        let mut followers = mem::take(&mut self.followers);
+        followers.extend(raft.prs().iter().map(|(id, _)| *id));
+        for to in followers.drain(..).filter(|id| *id != own) {
+            let flow = flows.of(term, to);
+            while let Some(progress) = raft.prs().get(to) {
+                flow.update(now, progress);
+                let (next, log) = (progress.next_idx, &raft.raft_log);
+                let has_room = flow.has_room(&self.config);
+                let has_news = next <= log.last_index() || flow.commit < announced;
+                if progress.state != ProgressState::Replicate
+                    || !(flow.is_due || has_room && has_news)
+                {
+                    break;
+                }
+                let append = append_at(log, next, has_room.then_some(self.config.append_bytes_max));
+                let Some(progress) = raft.mut_prs().get_mut(to) else {
+                    break;
+                };
+                let Some(mut append) = append else {
+                    // raft finds that it needs a snapshot.
+                    progress.become_probe();
+                    raft.send_append(to);
+                    break;
+                };
+                (append.from, append.to, append.term) = (own, to, term);
+                flow.add(now, &append, progress);
+                appends.push(append);
+            }
+        }
+        self.followers = followers;
+        let (log, bytes) = (&raft.r.raft_log, self.config.append_bytes_max);
+        raft.msgs.retain_mut(|message| {
+            message.get_msg_type() != eraftpb::MessageType::MsgAppend
+                || message.term != term
+                || flows.of(term, message.to).admit_probe(message, log, bytes)
+        });
+        // First, so that a successor has the commit index before it is told to campaign.
+        raft.msgs.splice(..0, appends);
+    }
+}
+
+/// Takes from an append response what raft-rs would ignore.
+fn use_response(progress: &mut Progress, response: &Message) {
+    match (progress.state, response.reject) {
+        // The answer to an empty probe brings no new index.
+        (ProgressState::Probe, false)
+            if response.index == progress.matched && response.index + 1 == progress.next_idx =>
+        {
+            progress.become_replicate();
+        }
+        // The follower has more than it has acknowledged. A probe starts at its hint.
+        (ProgressState::Replicate, true)
+            if (progress.matched + 1..response.index).contains(&response.reject_hint)
+                && response.index < progress.next_idx =>
+        {
+            progress.become_probe();
+            progress.next_idx = response.index + 1;
+        }
+        _ => {}
+    }
+}
+
+/// An append with up to `bytes` of the entries from `next` on, or with none. `None` if its position is compacted.
+fn append_at(log: &RaftLog<Log>, next: u64, bytes: Option<u64>) -> Option<eraftpb::Message> {
+    if next < log.first_index() {
+        return None;
+    }
+    let mut append = eraftpb::Message::default();
+    append.set_msg_type(eraftpb::MessageType::MsgAppend);
+    (append.index, append.log_term) = (next - 1, log.term(next - 1).ok()?);
+    append.commit = log.committed;
+    if let Some(bytes) = bytes {
+        let entries = log.entries(next, bytes, GetEntriesContext::empty(false));
+        append.set_entries(entries.ok()?.into());
+    }
+    Some(append)
+}
+
+#[cfg(test)]
+mod tests;
