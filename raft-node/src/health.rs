@@ -50,7 +50,12 @@ pub enum Trouble {
 
 impl Trouble {
     /// Every trouble.
-    pub const ALL: &[Trouble] = &[Trouble::DiskFull, Trouble::DiskStalled, Trouble::Stuck, Trouble::NoCommits];
+    pub const ALL: &[Trouble] = &[
+        Trouble::DiskFull,
+        Trouble::DiskStalled,
+        Trouble::Stuck,
+        Trouble::NoCommits,
+    ];
 
     /// The value of the metric's `cause` label.
     pub(crate) fn as_str(self) -> &'static str {

@@ -1,4 +1,4 @@
-//! The framings of messages on a connection: two for streams, and one for snapshots.
+//! The framings of messages on a connection: two for streams, and two for snapshots.
 //!
 //! Feed a decoder the pieces of an HTTP body, and it returns whole messages. Entry data are slices of these pieces,
 //! except for an entry that spans two pieces.
@@ -6,6 +6,7 @@
 //! Invariant: a decoder reserves no memory for bytes that have not arrived. After an error it returns no more messages,
 //! and its connection must be closed.
 
+pub mod block;
 mod input;
 mod message;
 mod msgappv2;
@@ -45,6 +46,9 @@ pub enum FrameError {
     /// The body ended inside a frame.
     #[error("unexpected EOF")]
     Truncated,
+    /// The block that should begin at this byte of a database has another offset, or a wrong length or checksum.
+    #[error("the block at byte {0} is damaged or out of place")]
+    Block(u64),
 }
 
 /// Why a message cannot be encoded for a stream. Nothing was written.

@@ -64,6 +64,9 @@ pub struct TransportConfig {
     pub recorder: SharedRecorder,
     /// Stores the databases of received snapshots. By default, only snapshots without a database are accepted.
     pub snapshot_sink: Arc<dyn SnapshotSink>,
+    /// Whether snapshots are compressed when the link is the limit. It needs the feature `zstd` and this setting at both
+    /// ends, and a source that can [seek](crate::SnapshotSource::seek). On by default.
+    pub compresses_snapshots: bool,
     /// Opens the connections to peers.
     pub connector: Arc<dyn Connector>,
     /// Bytes that the bulk queues of all peers may hold together. Transports of one process can share a budget.
@@ -86,6 +89,7 @@ impl TransportConfig {
             write_timeout: Duration::from_secs(5),
             recorder: SharedRecorder::default(),
             snapshot_sink: Arc::new(NoDatabase),
+            compresses_snapshots: true,
             connector: Arc::new(TcpConnector::default()),
             budget: SharedBudget::default(),
             limits: Limits::default(),
@@ -171,7 +175,7 @@ pub struct Limits {
     /// Snapshots that this member sends at the same time, at most one per peer. Beyond it, a snapshot is reported as
     /// failed.
     pub snapshot_sends: usize,
-    /// Bytes per second that all sent snapshots may use together. 0 means no limit. Beyond it, the snapshots wait.
+    /// Bytes per second that all sent snapshots may use together, after compression. 0 means no limit. Beyond it, the snapshots wait.
     pub snapshot_bytes_per_second: u64,
     /// Time that each chunk of a database may take from the disk to the connection, or that the receiver waits for the
     /// next bytes. Beyond it, the snapshot fails. A chunk has 256 KiB, or less at a low rate.

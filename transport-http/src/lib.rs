@@ -13,7 +13,7 @@
 //!
 //! `stream/reader.rs` reads the streams of the peers. Received messages wait in `stream/inbox.rs` for [`Raft::process`],
 //! unless raft accepts them at once with [`Raft::try_process`]. A snapshot is a POST of its own, with the database
-//! after the message. Streams, posts, snapshots and probes are requested with hyper's client, in
+//! after the message; `snapshot/transfer.rs` says how it resumes. Streams, posts, snapshots and probes are requested with hyper's client, in
 //! `net/http_connection.rs`.
 //!
 //! # Memory and limits
@@ -79,6 +79,7 @@ mod error;
 mod events;
 pub mod net;
 mod observe;
+mod pace;
 #[cfg(feature = "test-util")]
 mod pause;
 mod peer;

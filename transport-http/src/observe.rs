@@ -7,4 +7,5 @@ pub(crate) mod counter_vec;
 pub(crate) mod ended_series;
 pub(crate) mod link;
 pub(crate) mod metrics;
+pub(crate) mod progress;
 pub(crate) mod registry;

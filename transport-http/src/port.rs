@@ -6,3 +6,4 @@ pub(crate) mod request_body;
 pub(crate) mod response_body;
 pub(crate) mod snapshot_handler;
 pub(crate) mod snapshot_receiver;
+pub(crate) mod transfer_handler;

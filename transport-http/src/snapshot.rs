@@ -1,7 +1,9 @@
 //! Snapshots with their databases: sending, receiving, and the traits for where databases come from and go.
 
+pub(crate) mod compression;
 pub(crate) mod disk;
 pub(crate) mod limiter;
 pub(crate) mod no_database;
 pub(crate) mod snap_dir;
 pub(crate) mod traits;
+pub(crate) mod transfer;

@@ -1,45 +1,28 @@
-//! Sends a snapshot and its database in one POST.
+//! Sends a snapshot with its database, and reports how it ended.
 //!
 //! etcd: server/etcdserver/api/rafthttp/snapshot_sender.go.
 
-use std::{io, sync::Arc, time::Duration};
+mod database;
+mod upload;
 
-use bytes::{Bytes, BytesMut};
-use futures_util::{StreamExt, stream};
-use http::{HeaderValue, Method, header};
-use http_body::Frame;
-use http_body_util::StreamBody;
+use std::sync::Arc;
+
 use parking_lot::Mutex;
-use tokio::{
-    sync::{OwnedSemaphorePermit, Semaphore, mpsc},
-    time::{Instant, sleep_until, timeout},
-};
+use tokio::{sync::Semaphore, time::Instant};
 use tokio_util::sync::CancellationToken;
-use transport_core::{
-    frame::snapshot::encode_envelope,
-    handshake::SNAPSHOT_PATH,
-    raftpb::Message,
-    status::{Action, Source},
-};
+use transport_core::status::{Action, Source};
 
+use self::{
+    database::{Database, SnapshotSlot},
+    upload::{SendError, Upload},
+};
 use crate::{
     environment::PeerContext,
-    error::ClientError,
-    net::{
-        dialer::Dialer,
-        http_connection::{ANSWER_BYTES_MAX, HttpConnection},
-    },
     observe::link::LinkEvent,
-    pipeline::post_error::{PostError, check_answer},
+    pipeline::post_error::PostError,
     raft::SnapshotStatus,
-    snapshot::{
-        disk::step,
-        traits::{OutgoingSnapshot, SnapshotSource, snapshot_index, tell},
-    },
+    snapshot::traits::{OutgoingSnapshot, snapshot_index, tell},
 };
-
-/// Time limit for the body of the answer, after its head has arrived.
-const ANSWER_BODY_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Sends snapshots to a peer, one at a time.
 ///
@@ -51,30 +34,6 @@ pub(crate) struct SnapshotSender {
     permits: Arc<Semaphore>,
     /// Raft's term in the last snapshot that was sent, and what ends its transfer.
     last: Mutex<(u64, CancellationToken)>,
-}
-
-/// The permission to send a snapshot: one per peer, and a few per transport.
-///
-/// A thread that reads the database also holds it. So a thread that hangs in a broken disk prevents others from hanging
-/// too.
-type SnapshotSlot = Arc<[OwnedSemaphorePermit; 2]>;
-
-#[derive(Debug, thiserror::Error)]
-enum SendError {
-    #[error(transparent)]
-    Post(#[from] PostError),
-    #[error("cannot read the database: {0}")]
-    Source(#[from] io::Error),
-    #[error("cannot read the database: no progress for {0:?}")]
-    Stalled(Duration),
-    #[error("the peer is stopped, or the snapshot is of an old term")]
-    Stopped,
-}
-
-impl From<ClientError> for SendError {
-    fn from(error: ClientError) -> Self {
-        SendError::Post(PostError::Client(error))
-    }
 }
 
 impl SnapshotSender {
@@ -121,7 +80,7 @@ impl SnapshotSender {
         };
         let cancel = self.peer.cancel.child_token();
         *last = (term, cancel.clone());
-        Ok((Arc::new([of_all, of_peer]), cancel))
+        Ok(([of_all, of_peer], cancel))
     }
 
     /// Sends the snapshot, and reports the result to raft and to [`OutgoingSnapshot::done`].
@@ -142,15 +101,13 @@ impl SnapshotSender {
         );
         let begun = Instant::now();
         metrics.inflights.increment(1.0);
-        let database = Database {
-            left: snapshot.source.len(),
-            source: Some(snapshot.source),
-            chunk_bytes: env.snapshot_limiter.chunk_bytes(),
-            slot,
-        };
+        let within = env.config.limits.snapshot_chunk_timeout;
+        let database = Database::new(snapshot.source, slot, within);
+        let upload = Upload::new(&self.peer, &snapshot.message, &database);
+        let outcome = cancel.run_until_cancelled(upload.run()).await;
+        let outcome = outcome.unwrap_or(Err(SendError::Stopped));
         // This frees the slot before the report, because raft may send another snapshot at once.
-        let posting = cancel.run_until_cancelled(self.post(&snapshot.message, database));
-        let outcome = posting.await.unwrap_or(Err(SendError::Stopped));
+        database.close().await;
         metrics.inflights.decrement(1.0);
         if let Err(error) = &outcome {
             tracing::warn!(
@@ -159,7 +116,7 @@ impl SnapshotSender {
                 error = %error,
                 "failed to send database snapshot"
             );
-            if matches!(error, SendError::Post(PostError::Removed)) {
+            if matches!(error, SendError::Refused(PostError::Removed)) {
                 self.peer.says_removed();
             }
             (self.peer.activity).deactivate(Source::SendSnapshot, Action::Post, error);
@@ -184,115 +141,4 @@ impl SnapshotSender {
         env.metrics.snapshot_send(*id).failures.increment(1);
         env.reports.report_snapshot(*id, SnapshotStatus::Failure);
     }
-
-    /// Sends the request. After a failure the picker moves to the peer's next URL.
-    async fn post(&self, message: &Message, database: Database) -> Result<(), SendError> {
-        let PeerContext { env, picker, .. } = &*self.peer;
-        let chunk_timeout = env.config.limits.snapshot_chunk_timeout;
-        let dialer = Dialer {
-            // The receiver takes no bytes while its disk pauses.
-            write_timeout: chunk_timeout,
-            user_timeout: chunk_timeout,
-            ..env.dialer.clone()
-        };
-        let mut connection = dialer.connect_any(picker).await?;
-        let posted = self.transfer(&mut connection, message, database).await;
-        posted.inspect_err(|_| picker.unreachable(connection.url()))
-    }
-
-    async fn transfer(
-        &self,
-        connection: &mut HttpConnection,
-        message: &Message,
-        database: Database,
-    ) -> Result<(), SendError> {
-        let env = &self.peer.env;
-        let mut headers = env.identity.request_headers(None);
-        let octets = HeaderValue::from_static("application/octet-stream");
-        headers.insert(header::CONTENT_TYPE, octets);
-        let (chunks, mut receiver) = mpsc::channel(1);
-        let body = stream::iter([encode_envelope(message)]);
-        let body = body.chain(stream::poll_fn(move |cx| receiver.poll_recv(cx)));
-        let body = StreamBody::new(body.map(|chunk| Ok(Frame::data(chunk))));
-        let within = env.config.limits.snapshot_answer_timeout;
-        let head = tokio::select! {
-            biased;
-            // The connection is not polled after an error. It would end the request as if it were complete.
-            Err(error) = self.read(database, chunks) => return Err(error),
-            // A receiver that refuses the snapshot answers at once.
-            head = connection.send_body(&Method::POST, SNAPSHOT_PATH, headers, body, within) => head?,
-        };
-        let text = connection.collect(ANSWER_BODY_TIMEOUT, ANSWER_BYTES_MAX);
-        // Without the text, the status is enough for the error.
-        Ok(check_answer(env, &head, &text.await.unwrap_or_default())?)
-    }
-
-    /// Passes the database to the connection. Each chunk is read while the one before is written.
-    async fn read(
-        &self,
-        mut database: Database,
-        chunks: mpsc::Sender<Bytes>,
-    ) -> Result<(), SendError> {
-        let env = &self.peer.env;
-        let within = env.config.limits.snapshot_chunk_timeout;
-        // The connection has a deadline for each write, and reports its own errors.
-        while let Ok(room) = chunks.reserve().await {
-            let read = timeout(within, database.next()).await;
-            let Some(chunk) = read.map_err(|_| SendError::Stalled(within))?? else {
-                break;
-            };
-            if let Some(at) = env.snapshot_limiter.reserve(chunk.len()) {
-                sleep_until(at).await;
-            }
-            room.send(chunk);
-        }
-        Ok(())
-    }
-}
-
-/// A database that is read chunk by chunk.
-struct Database {
-    /// `None` after the last chunk.
-    source: Option<Box<dyn SnapshotSource>>,
-    left: u64,
-    chunk_bytes: usize,
-    slot: SnapshotSlot,
-}
-
-impl Database {
-    /// Reads the next chunk, or `None` after the last one. Fails if the source has fewer or more bytes than announced.
-    async fn next(&mut self) -> io::Result<Option<Bytes>> {
-        let Some(mut source) = self.source.take() else {
-            return Ok(None);
-        };
-        let bytes = self.left.min(self.chunk_bytes as u64);
-        self.left -= bytes;
-        let (is_last, slot) = (self.left == 0, Arc::clone(&self.slot));
-        let (chunk, rest) = step(source.blocks(), move || {
-            let _slot = slot;
-            let chunk = read_exactly(&mut *source, bytes as usize)?;
-            if is_last && source.read(&mut [0])? > 0 {
-                return Err(io::Error::new(io::ErrorKind::InvalidData, "expected EOF"));
-            }
-            // The source is closed here after the last chunk, because that may block too.
-            Ok((chunk, (!is_last).then_some(source)))
-        })
-        .await?;
-        self.source = rest;
-        Ok(Some(chunk))
-    }
-}
-
-fn read_exactly(source: &mut dyn SnapshotSource, bytes: usize) -> io::Result<Bytes> {
-    let mut chunk = BytesMut::zeroed(bytes);
-    let mut filled = 0;
-    while filled < bytes {
-        match source.read(&mut chunk[filled..]) {
-            Ok(0) => return Err(io::Error::new(io::ErrorKind::UnexpectedEof, "short read")),
-            Ok(read) => filled += read,
-            Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
-            Err(error) => return Err(error),
-        }
-    }
-    Ok(chunk.freeze())
 }

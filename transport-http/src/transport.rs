@@ -31,6 +31,7 @@ use crate::{
         link::{LinkEvents, PeerStats},
     },
     peer::Peer,
+    port::transfer_handler::Transfers,
     raft::{Owner, Raft},
     remote::Remote,
     roster::{CurrentRoster, REMOTE_SWEEP, Roster},
@@ -62,6 +63,7 @@ pub(crate) struct TransportState<R: Raft> {
     roster: CurrentRoster,
     /// Limits the snapshots that are received at the same time.
     pub(crate) snapshot_receives: Arc<Semaphore>,
+    pub(crate) transfers: Transfers,
     /// Limits the memory for posted messages.
     pub(crate) posted: SharedBudget,
     refused_remotes: LogGate,
@@ -104,6 +106,7 @@ impl<R: Raft> Transport<R> {
             owner,
             roster: CurrentRoster::default(),
             snapshot_receives: Arc::new(Semaphore::new(limits.snapshot_receives)),
+            transfers: Transfers::default(),
             posted: SharedBudget::new(limits.post_total_bytes),
             refused_remotes: LogGate::default(),
             env,

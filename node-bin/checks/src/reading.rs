@@ -113,7 +113,7 @@ pub struct Link {
     pub send_failures: f64,
     /// Snapshots that the peer has accepted.
     pub snapshots: f64,
-    /// Bytes that wait to be sent. Only ours know that, and the following.
+    /// Bytes that wait to be sent, with the rest of a snapshot. Only ours know that, and the following.
     pub queue_bytes: Option<f64>,
     /// Dropped messages by reason.
     pub drops: BTreeMap<String, f64>,

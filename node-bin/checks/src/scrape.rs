@@ -148,6 +148,7 @@ impl Reading {
                 *counts.entry(key.into()).or_default() += value;
             }
         };
+        let is_sent = || sample.label("direction") == Some("send");
         let is_outbound = || {
             matches!(
                 sample.label("queue"),
@@ -164,6 +165,13 @@ impl Reading {
             }
             "rafthttp_queue_bytes" if is_outbound() => {
                 *self.link(sample)?.queue_bytes.get_or_insert(0.0) += value
+            }
+            // What is left of a snapshot waits too.
+            "rafthttp_snapshot_bytes" if is_sent() => {
+                *self.link(sample)?.queue_bytes.get_or_insert(0.0) += value
+            }
+            "rafthttp_snapshot_transferred_bytes" if is_sent() => {
+                *self.link(sample)?.queue_bytes.get_or_insert(0.0) -= value
             }
             "rafthttp_dropped_messages_total" if is_outbound() => {
                 count(&mut self.link(sample)?.drops, "reason")

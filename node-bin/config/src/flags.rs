@@ -45,10 +45,11 @@ pub struct Flag {
 }
 
 /// Our own settings that are sizes or lists. They also take the forms that people type: units, and spaces after commas.
-const HUMAN: [&str; 4] = [
+const HUMAN: [&str; 5] = [
     "client-cert-allowed-cn",
     "max-in-flight-bytes",
     "quota-prefix",
+    "snapshot-bytes-per-second",
     "unsafe-wal-segment-bytes",
 ];
 

@@ -212,6 +212,9 @@ pub struct Config {
     pub max_request_bytes: u64,
     /// `None` means a default that follows the memory limit.
     pub max_in_flight_bytes: Option<u64>,
+    /// 0 for no limit.
+    pub snapshot_bytes_per_second: u64,
+    pub snapshot_compression: bool,
     pub max_txn_ops: usize,
     pub max_concurrent_streams: u32,
     pub enable_grpc_gateway: bool,

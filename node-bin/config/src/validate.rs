@@ -44,6 +44,9 @@ const SEGMENT_BYTES_MIN: u64 = 4096;
 /// Smallest budget for all that is in flight. A smaller number was probably meant as MiB.
 const IN_FLIGHT_BYTES_MIN: u64 = 8 << 20;
 
+/// Lowest limit of the rate of snapshots, in bytes per second. A receiver gives up on a much slower sender.
+const SNAPSHOT_RATE_MIN: u64 = 64 << 10;
+
 /// Checks the settings and builds the configuration. With `advertise_unset`, the default of `--advertise-client-urls`
 /// must not be used.
 pub(super) fn build(
@@ -92,6 +95,8 @@ pub(super) fn build(
         downgrade_check_time: given("downgrade-check-time"),
         compact_hash_check_time: settings.duration("compact-hash-check-time"),
         max_request_bytes: settings.get("max-request-bytes"),
+        snapshot_bytes_per_second: settings.get("snapshot-bytes-per-second"),
+        snapshot_compression: settings.get("snapshot-compression"),
         max_in_flight_bytes: Some(settings.get("max-in-flight-bytes")).filter(|bytes| *bytes > 0),
         max_txn_ops: settings.get("max-txn-ops"),
         enable_console: settings.get("enable-console"),
@@ -381,6 +386,11 @@ fn check_rest(
         return invalid(format!(
             "--max-in-flight-bytes must be 0 or at least {IN_FLIGHT_BYTES_MIN}"
         ));
+    }
+    if (1..SNAPSHOT_RATE_MIN).contains(&config.snapshot_bytes_per_second) {
+        return invalid(
+            "--snapshot-bytes-per-second must be 0 or at least 64KiB; give a unit, as in 20MB",
+        );
     }
     match config.wal_segment_bytes {
         Some(bytes) if bytes < SEGMENT_BYTES_MIN => invalid(format!(

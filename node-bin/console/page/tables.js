@@ -106,7 +106,7 @@ export function linkDetails(from, to, link) {
     [link.is_since_start ? "Round trip since the start" : "Round trip", time(link.round_trip)],
     ["Sent", flow(link.sent)],
     ["Failed sends a second", count(link.failures)],
-    ["Waiting in queues", size(link.queue)],
+    ["Left to send, with a snapshot", size(link.queue)],
     ["Snapshots sent", count(link.snapshots)],
     ["Dropped messages", isOurs ? causes(link.drops) : "–"],
     ["Lost streams back", isOurs ? causes(link.reconnects) : "–"],

@@ -76,7 +76,9 @@ pub(super) fn transport_config(
     settings.read_timeout = config.raft_read_timeout;
     settings.write_timeout = config.raft_write_timeout;
     settings.connector = connector;
+    settings.compresses_snapshots = config.snapshot_compression;
     settings.limits.connections = connections;
+    settings.limits.snapshot_bytes_per_second = config.snapshot_bytes_per_second;
     settings
 }
 

@@ -25,7 +25,7 @@ use crate::{
 };
 
 /// Metrics that this test cannot move, by the begin of their names, with what would.
-const UNMOVED: [(&str, &str); 23] = [
+const UNMOVED: [(&str, &str); 24] = [
     ("node_bin_heal", "--self-heal"),
     ("node_bin_space_", "a database near its quota"),
     ("node_bin_prefix_", "--quota-prefix"),
@@ -64,6 +64,7 @@ const UNMOVED: [(&str, &str); 23] = [
         "a scrape at the right moment",
     ),
     ("rafthttp_queue_bytes", "a scrape at the right moment"),
+    ("rafthttp_snapshot_", "a slow link that breaks"),
     ("node_bin_log_backlog_bytes", "an output that hangs"),
     ("etcd_debugging_mvcc_pending_events", "a client that hangs"),
     ("etcd_debugging_mvcc_slow_watcher", "a client that hangs"),

@@ -188,6 +188,13 @@ impl<S: Application> Builder<S> {
         self
     }
 
+    /// Limits the snapshots that this member sends, all together and after compression. At least 64 KiB. By default 0, which
+    /// means no limit.
+    pub fn snapshot_bytes_per_second(mut self, bytes: u64) -> Self {
+        self.settings.snapshot_bytes_per_second = bytes;
+        self
+    }
+
     /// The size of a file of the log. Two are reserved in advance. By default 64 MB.
     pub fn segment_bytes(mut self, bytes: u64) -> Self {
         self.settings.segment_bytes = bytes;

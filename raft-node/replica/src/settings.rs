@@ -40,11 +40,13 @@ pub(crate) struct Settings {
     pub has_tls: bool,
     pub timeout: Duration,
     pub election_timeout: Duration,
-    /// How long a sync may take before the member counts as unwell, unless the election timeout is longer.
+    /// How long a sync may take while the other members are faster, unless the election timeout is longer.
     pub disk_stall_max: Duration,
     pub snapshot_commands: u64,
     pub snapshot_bytes: u64,
     pub catch_up_commands: u64,
+    /// 0 for no limit.
+    pub snapshot_bytes_per_second: u64,
     pub segment_bytes: u64,
     pub disk: Arc<dyn Disk>,
     pub recorder: Option<SharedRecorder>,
@@ -66,6 +68,7 @@ impl Settings {
             snapshot_commands: 100_000,
             snapshot_bytes: 128 << 20,
             catch_up_commands: 5000,
+            snapshot_bytes_per_second: 0,
             segment_bytes: wal::SEGMENT_BYTES,
             disk: Arc::new(RealDisk),
             recorder: None,
@@ -83,6 +86,8 @@ impl Settings {
             return wrong("`timeout` must be above zero, and at most a day");
         } else if !(64 << 10..=1 << 30).contains(&self.segment_bytes) {
             return wrong("`segment_bytes` must be between 64 KiB and 1 GiB");
+        } else if (1..64 << 10).contains(&self.snapshot_bytes_per_second) {
+            return wrong("`snapshot_bytes_per_second` must be 0, or at least 64 KiB");
         }
         let refused =
             |refusal: crate::membership::Refusal| StartError::Settings(refusal.to_string());

@@ -152,6 +152,7 @@ impl<S: Application> Opened<S> {
         config.connector = self.connector;
         config.recorder = metrics.recorder.clone();
         config.snapshot_sink = Arc::new(snapshots.clone());
+        config.limits.snapshot_bytes_per_second = settings.snapshot_bytes_per_second;
         let inbound = Inbound {
             shared: shared.clone(),
             snapshots: snapshots.clone(),

@@ -104,7 +104,12 @@ impl Flow {
 
     /// Whether raft's probe may leave. The first one at a position takes a full append. A repeated one leaves once per tick,
     /// and without entries.
-    fn admit_probe(&mut self, probe: &mut eraftpb::Message, log: &RaftLog<Log>, bytes: u64) -> bool {
+    fn admit_probe(
+        &mut self,
+        probe: &mut eraftpb::Message,
+        log: &RaftLog<Log>,
+        bytes: u64,
+    ) -> bool {
         if self.probed.replace(probe.index) != Some(probe.index) {
             if let Some(mut full) = append_at(log, probe.index + 1, Some(bytes)) {
                 probe.set_entries(full.take_entries());

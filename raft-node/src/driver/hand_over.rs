@@ -85,6 +85,9 @@ impl Driver {
             let has_failed = self.hand_overs.tried == (raft.term, *id);
             (has_failed, self.flows.latency(*id), *id)
         };
-        complete.map(|(id, _)| *id).min_by_key(rank).filter(|_| can_elect)
+        complete
+            .map(|(id, _)| *id)
+            .min_by_key(rank)
+            .filter(|_| can_elect)
     }
 }

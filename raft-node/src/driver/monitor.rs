@@ -11,8 +11,8 @@ use std::{collections::VecDeque, time::Duration};
 
 use crate::{Health, NodeConfig, Trouble};
 
-/// Quick commits in a row after which the others count as quick again. Equally slow disks take turns, so a few commits in a row
-/// are quick even then.
+/// Quick commits after which the others count as quick again, once this disk and the commits were slow together. Equally slow
+/// disks take turns, so a few commits are quick even then.
 const QUICK_COMMITS: u32 = 10;
 
 /// What the driver knows at a tick.
@@ -45,7 +45,7 @@ pub(super) struct Monitor {
     committed: u64,
     /// The last tick at which the commit index advanced, or could not be expected to.
     committed_at: u64,
-    /// Quick commits that are still missing since the last slow one.
+    /// Quick commits that are still missing; see [`QUICK_COMMITS`].
     quick_commits_missing: u32,
     applied: u64,
     /// The last tick at which the state machine advanced, or could not be expected to.
@@ -81,12 +81,13 @@ impl Monitor {
     /// Returns the new health if it has changed.
     pub(super) fn tick(&mut self, facts: Facts) -> Option<Health> {
         self.ticks += 1;
-        let is_blocked = self.commit_ticks(facts) >= self.stuck_ticks;
+        let sync_ticks = self.sync_ticks(facts.syncing);
+        let is_blocked = self.commit_ticks(facts, sync_ticks) >= self.stuck_ticks;
         let is_stuck = self.idle_ticks(facts) >= self.stuck_ticks;
         let lag = self.lag_ticks(facts);
         let is_outrun = lag >= self.stall_ticks && self.quick_commits_missing == 0;
-        let sync_ticks = self.sync_ticks(facts.syncing);
-        let is_stalled = sync_ticks >= self.stall_ticks && (is_outrun || sync_ticks >= self.stuck_ticks);
+        let is_stalled =
+            sync_ticks >= self.stall_ticks && (is_outrun || sync_ticks >= self.stuck_ticks);
         let trouble = (facts.reported)
             .or(is_stalled.then_some(Trouble::DiskStalled))
             .or(is_stuck.then_some(Trouble::Stuck));
@@ -115,17 +116,21 @@ impl Monitor {
     }
 
     /// For how long entries have waited while none was committed.
-    fn commit_ticks(&mut self, facts: Facts) -> u64 {
-        let has_advanced = facts.committed > self.committed;
-        if has_advanced || facts.last_index.is_none_or(|last| last <= facts.committed) {
-            (self.committed, self.committed_at) = (facts.committed, self.ticks);
-        }
+    fn commit_ticks(&mut self, facts: Facts, sync_ticks: u64) -> u64 {
+        let slow = self.stall_ticks.div_ceil(2);
         let waited = self.ticks - self.committed_at;
-        self.quick_commits_missing = match waited >= self.stall_ticks {
-            true => QUICK_COMMITS,
-            false => self.quick_commits_missing.saturating_sub(has_advanced.into()),
-        };
-        waited
+        let has_advanced = facts.committed > self.committed;
+        if !has_advanced && facts.last_index.is_some_and(|last| last > facts.committed) {
+            if waited.min(sync_ticks) >= slow {
+                self.quick_commits_missing = QUICK_COMMITS;
+            }
+            return waited;
+        }
+        if has_advanced && waited <= slow {
+            self.quick_commits_missing = self.quick_commits_missing.saturating_sub(1);
+        }
+        (self.committed, self.committed_at) = (facts.committed, self.ticks);
+        0
     }
 
     /// For how long committed entries have waited while none was applied.

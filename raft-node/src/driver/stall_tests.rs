@@ -200,7 +200,10 @@ fn leadership_goes_to_the_faster_member_and_after_a_failure_to_the_other() {
             harness.receive(from(slow, MessageType::HeartbeatResponse, status.term));
         }
         let calls = harness.sent(MessageType::TimeoutNow);
-        assert_eq!(Vec::from_iter(calls.iter().map(|call| call.to)), [fast, slow]);
+        assert_eq!(
+            Vec::from_iter(calls.iter().map(|call| call.to)),
+            [fast, slow]
+        );
     }
 }
 

@@ -78,6 +78,11 @@ impl Input {
         self.gather(length)
     }
 
+    pub(super) fn take_bytes(&mut self, length: usize) -> Option<Bytes> {
+        let element = self.take(length)?;
+        Some(element.buffer.slice(element.start..element.end))
+    }
+
     #[inline]
     pub(super) fn take_u64(&mut self) -> Option<u64> {
         let element = self.take(8)?;

@@ -15,6 +15,7 @@ use transport_http_net::{HandshakeFailures, internal::Side};
 use super::{
     counter_vec::CounterVec,
     ended_series::{EndedSeries, RemoteLabel},
+    progress::Progress,
     registry::*,
 };
 
@@ -128,6 +129,26 @@ impl Metrics {
             inflights: SNAPSHOT_SEND_INFLIGHTS.gauge(&self.recorder, &label),
             seconds: SNAPSHOT_SEND_SECONDS.histogram(&self.recorder, &label),
         }
+    }
+
+    /// Counts a snapshot to `to` that goes on after a break.
+    pub(crate) fn snapshot_resumed(&self, to: MemberId) {
+        let id = to.to_string();
+        (SNAPSHOT_RESUMES.counter(&self.recorder, &[("To", id.as_str())])).increment(1);
+    }
+
+    /// The progress of a snapshot to or from `peer`, whose label is `remote`.
+    pub(crate) fn progress(
+        &self,
+        peer: MemberId,
+        remote: &str,
+        direction: &'static str,
+        total: Option<u64>,
+    ) -> Progress {
+        let labels = [("Remote", remote), ("direction", direction)];
+        let gauges = [&SNAPSHOT_BYTES, &SNAPSHOT_TRANSFERRED_BYTES];
+        let gauges = gauges.map(|metric| metric.gauge(&self.recorder, &labels));
+        Progress::new(peer, direction, total, gauges)
     }
 
     /// Handles for a snapshot from `from`: the id of a peer or remote, or [`UNKNOWN_SNAPSHOT_SENDER`].

@@ -62,6 +62,15 @@ transport_core::declare_metrics! {
     SNAP_DB_FSYNC_SECONDS = Histogram Seconds "etcd_snap_db_fsync_duration_seconds" [] in Buckets::USUAL,
         "Time the fsync of a received database took.",
         "Seconds mean that the disk is slower than the network.";
+    SNAPSHOT_BYTES = Gauge Bytes "rafthttp_snapshot_bytes" [Remote, direction],
+        "Size of the database that is being sent or received; 0 if there is none, or a member of Go's sends it.",
+        "With the transferred bytes, it tells how long the receiver is still behind.";
+    SNAPSHOT_TRANSFERRED_BYTES = Gauge Bytes "rafthttp_snapshot_transferred_bytes" [Remote, direction],
+        "Bytes of that database that are transferred, before compression.",
+        "If it stands still above 0, the link is down or a disk hangs.";
+    SNAPSHOT_RESUMES = Counter Count "rafthttp_snapshot_resumes_total" [To],
+        "Snapshots that went on after a broken connection.",
+        "Growth means an unsteady link, or a receiver whose disk pauses.";
     QUEUE_BYTES = Gauge Bytes "rafthttp_queue_bytes" [Remote, queue],
         "Encoded size of the messages waiting in a queue of the peer.",
         "If it stays high, the reader of the queue is too slow, and drops follow.";

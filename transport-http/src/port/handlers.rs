@@ -25,6 +25,7 @@ use super::{request_body::TimedBody, response_body::PeerBody};
 use crate::{
     prober,
     raft::{ProcessError, Raft},
+    snapshot::transfer,
     stream::{inbox::Destination, writer::StreamBody},
     transport::Transport,
 };
@@ -39,7 +40,10 @@ impl<R: Raft> Transport<R> {
         request: Request<HyperBody>,
         remote: SocketAddr,
     ) -> Result<Response<PeerBody>, Request<HyperBody>> {
+        let transfer = request.uri().path().strip_prefix(transfer::PATH_PREFIX);
+        let transfer = transfer.and_then(|id| id.parse().ok());
         let endpoint = match request.uri().path() {
+            _ if transfer.is_some() => Endpoint::Snapshot,
             RAFT_PATH => Endpoint::Raft,
             SNAPSHOT_PATH => Endpoint::Snapshot,
             PROBING_PATH => return Ok(plain(StatusCode::OK, prober::answer())),
@@ -52,7 +56,7 @@ impl<R: Raft> Transport<R> {
         };
         let answer = match endpoint {
             Endpoint::Raft => self.serve_message(request).await,
-            Endpoint::Snapshot => self.serve_snapshot(request).await,
+            Endpoint::Snapshot => self.serve_snapshot(transfer, request).await,
             Endpoint::Stream => self.serve_stream(&request),
         };
         Ok(answer.unwrap_or_else(|verdict| self.refuse(&verdict, endpoint, remote)))

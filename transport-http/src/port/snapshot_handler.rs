@@ -4,9 +4,9 @@
 
 use std::{sync::Arc, time::Instant};
 
-use bytes::Bytes;
-use http::{Request, Response};
+use http::{HeaderMap, Method, Request, Response};
 use hyper::body::Incoming as HyperBody;
+use tokio::sync::OwnedSemaphorePermit;
 use transport_core::{
     MemberId,
     frame::snapshot::Envelope,
@@ -17,68 +17,120 @@ use transport_core::{
 use super::{
     request_body::TimedBody,
     response_body::PeerBody,
-    snapshot_receiver::{envelope, save},
+    snapshot_receiver::{Pieces, envelope, feed, pieces, save, unsaved},
 };
 use crate::{
-    observe::metrics::{SnapshotMetrics, UNKNOWN_SNAPSHOT_SENDER},
+    observe::{
+        metrics::{SnapshotMetrics, UNKNOWN_SNAPSHOT_SENDER},
+        progress::Progress,
+    },
     raft::{ProcessError, Raft},
     snapshot::traits::snapshot_index,
     transport::Transport,
 };
 
 impl<R: Raft> Transport<R> {
-    /// Answers `POST /raft/snapshot`.
+    /// Answers `POST /raft/snapshot`, or a request of the transfer with this id.
     pub(super) async fn serve_snapshot(
+        &self,
+        transfer: Option<u64>,
+        request: Request<HyperBody>,
+    ) -> Result<Response<PeerBody>, Verdict> {
+        let receiving = async {
+            match transfer {
+                Some(id) => self.serve_transfer(id, request).await,
+                None => self.serve_whole(request).await,
+            }
+        };
+        tokio::select! {
+            biased;
+            () = self.0.env.cancel.cancelled() => Err(refused(ProcessError::Stopped)),
+            answer = receiving => answer,
+        }
+    }
+
+    /// If this is dropped, the writing task ends and deletes its file.
+    async fn serve_whole(
         &self,
         request: Request<HyperBody>,
     ) -> Result<Response<PeerBody>, Verdict> {
-        let shared = &self.0;
-        let config = &shared.env.config;
-        let checked = check_post(&shared.env.identity, request.method(), request.headers());
-        let introduction = checked.inspect_err(|verdict| {
-            shared.env.metrics.snapshot_refused();
-            shared.env.refused(verdict, request.headers());
+        let from = self.check_sender(request.method(), request.headers())?;
+        let mut body = self.snapshot_body(request);
+        // The permit comes first, because the message may be long too.
+        let _permit = self.receive_permit()?;
+        let mut envelope = self.read_envelope(from, &mut body).await?;
+        let first = std::mem::take(&mut envelope.database);
+        if self.admit_snapshot(&envelope.message).is_ok() {
+            self.0.transfers.give_way(envelope.message.term)?;
+        }
+        let (sender, received) = pieces(self.0.env.cancel.clone());
+        let feeding = async {
+            feed(sender, first, &mut body).await;
+            std::future::pending().await
+        };
+        tokio::select! {
+            received = self.receive_snapshot(envelope, None, received) => received?,
+            never = feeding => never,
+        }
+        Ok(self.delivered())
+    }
+
+    /// Checks the head of a request, and returns its sender.
+    pub(super) fn check_sender(
+        &self,
+        method: &Method,
+        headers: &HeaderMap,
+    ) -> Result<Option<MemberId>, Verdict> {
+        let env = &self.0.env;
+        let introduction = check_post(&env.identity, method, headers).inspect_err(|verdict| {
+            env.metrics.snapshot_refused();
+            env.refused(verdict, headers);
         })?;
         introduction
             .iter()
             .for_each(|introduction| self.introduce(introduction));
-        let from = Headers::new(request.headers()).server_from();
-        // The sender is silent while its disk pauses.
-        let silence_max = config.limits.snapshot_chunk_timeout;
-        let mut body = TimedBody::new(request.into_body(), &config.limits, silence_max);
-        // The permit comes first, because the message may be long too.
-        let Ok(_permit) = shared.snapshot_receives.try_acquire() else {
-            shared.env.metrics.snapshot_refused();
-            return Err(Verdict::SnapshotUnsaved {
-                cause: "too many snapshots are being received".to_owned(),
-            });
-        };
-        let receiving = async {
-            let received = envelope(&mut body, config.limits.snapshot_envelope_bytes).await;
-            let envelope = received.inspect_err(|_| {
-                self.count_received_failure(from);
-                shared.env.metrics.snapshot_refused();
-            })?;
-            self.receive_snapshot(envelope, &mut body).await
-        };
-        // If `receiving` is dropped, the writing task ends and deletes its file.
-        tokio::select! {
-            biased;
-            () = shared.env.cancel.cancelled() => Err(refused(ProcessError::Stopped)),
-            received = receiving => received.map(|()| self.delivered()),
-        }
+        Ok(Headers::new(headers).server_from())
     }
 
-    async fn receive_snapshot(
+    pub(super) fn snapshot_body(&self, request: Request<HyperBody>) -> TimedBody {
+        let limits = &self.0.env.config.limits;
+        // The sender is silent while its disk pauses.
+        TimedBody::new(request.into_body(), limits, limits.snapshot_chunk_timeout)
+    }
+
+    pub(super) fn receive_permit(&self) -> Result<OwnedSemaphorePermit, Verdict> {
+        let permit = Arc::clone(&self.0.snapshot_receives).try_acquire_owned();
+        permit.map_err(|_| {
+            self.0.env.metrics.snapshot_refused();
+            unsaved("too many snapshots are being received")
+        })
+    }
+
+    pub(super) async fn read_envelope(
+        &self,
+        from: Option<MemberId>,
+        body: &mut TimedBody,
+    ) -> Result<Envelope, Verdict> {
+        let env = &self.0.env;
+        let received = envelope(body, env.config.limits.snapshot_envelope_bytes).await;
+        received.inspect_err(|_| {
+            self.count_received_failure(from);
+            env.metrics.snapshot_refused();
+        })
+    }
+
+    /// Stores a database of `length` bytes, if that is known, and then passes the message to raft.
+    pub(super) async fn receive_snapshot(
         &self,
         envelope: Envelope,
-        body: &mut TimedBody,
+        length: Option<u64>,
+        pieces: Pieces,
     ) -> Result<(), Verdict> {
         let shared = &self.0;
         let Envelope {
             message,
             message_bytes,
-            database,
+            ..
         } = envelope;
         let sender = MemberId(message.from);
         let known = self.roster().context(sender).cloned();
@@ -86,15 +138,16 @@ impl<R: Raft> Transport<R> {
             Some(_) => sender.to_string(),
             None => UNKNOWN_SNAPSHOT_SENDER.to_owned(),
         };
-        let progress = ReceivedSnapshot::begin(shared.env.metrics.snapshot_receive(&label));
+        let counted = ReceivedSnapshot::begin(shared.env.metrics.snapshot_receive(&label));
         let count = |bytes| known.iter().for_each(|known| known.count_received(bytes));
         count(message_bytes);
         self.admit_snapshot(&message)?;
-        let bytes = self.save_snapshot(&message, database, body).await?;
+        let progress = (shared.env.metrics).progress(sender, &label, "receive", length);
+        let bytes = self.save_snapshot(&message, pieces, progress).await?;
         count(bytes);
         let deadline = shared.env.config.limits.snapshot_answer_timeout;
         self.process(message, deadline).await.map_err(refused)?;
-        progress.succeed();
+        counted.succeed();
         Ok(())
     }
 
@@ -102,8 +155,8 @@ impl<R: Raft> Transport<R> {
     async fn save_snapshot(
         &self,
         message: &Message,
-        first: Vec<Bytes>,
-        body: &mut TimedBody,
+        pieces: Pieces,
+        progress: Progress,
     ) -> Result<u64, Verdict> {
         let shared = &self.0;
         let local = shared.env.config.id;
@@ -115,8 +168,7 @@ impl<R: Raft> Transport<R> {
             "incoming-snapshot-index" = index,
             "receiving database snapshot"
         );
-        let sink = Arc::clone(&shared.env.config.snapshot_sink);
-        let saved = save(&shared.env, sink, message, first.into_iter(), body).await;
+        let saved = save(&shared.env, message, pieces, progress).await;
         match &saved {
             Ok(bytes) => tracing::info!(
                 "local-member-id" = %local,
@@ -137,7 +189,7 @@ impl<R: Raft> Transport<R> {
     }
 
     /// Refuses a snapshot before its database is transferred if raft would refuse it anyway.
-    fn admit_snapshot(&self, message: &Message) -> Result<(), Verdict> {
+    pub(super) fn admit_snapshot(&self, message: &Message) -> Result<(), Verdict> {
         let shared = &self.0;
         let (from, to) = (MemberId(message.from), MemberId(message.to));
         if to != shared.env.config.id {

@@ -4,12 +4,16 @@
 //!
 //! etcd: server/etcdserver/api/rafthttp/http.go, `snapshotHandler`.
 
-use std::{io, sync::Arc};
+use std::{io, ops::ControlFlow, sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use tokio::sync::mpsc;
+use tokio::{sync::mpsc, time::timeout};
+use tokio_util::sync::CancellationToken;
 use transport_core::{
-    frame::snapshot::{Envelope, EnvelopeDecoder},
+    frame::{
+        block::Block,
+        snapshot::{Envelope, EnvelopeDecoder},
+    },
     handshake::Verdict,
     raftpb::{Message, MessageType},
 };
@@ -17,16 +21,19 @@ use transport_core::{
 use super::request_body::TimedBody;
 use crate::{
     environment::Environment,
+    observe::progress::Progress,
     snapshot::{
+        compression::decompress,
         disk::step,
         traits::{SnapshotSink, SnapshotWriter},
+        transfer::PATIENCE,
     },
 };
 
 /// The free space is checked each time this many bytes have been received.
 const SPACE_CHECK_BYTES: usize = 1 << 20;
-/// Most pieces between socket and disk, and most that are written at once. A piece is at most hyper's read buffer.
-/// Beyond it, the socket waits.
+/// Most pieces between socket and disk, and most that are written at once. A piece is at most hyper's read buffer, or
+/// a block. Beyond it, the socket waits.
 const PIECES_AHEAD_MAX: usize = 4;
 
 /// Reads the message before the database, which may have `limit` bytes.
@@ -41,13 +48,13 @@ pub(crate) async fn envelope(body: &mut TimedBody, limit: u64) -> Result<Envelop
     Err(malformed(decoder.finish()))
 }
 
-fn malformed(cause: impl ToString) -> Verdict {
+pub(super) fn malformed(cause: impl ToString) -> Verdict {
     Verdict::SnapshotMalformed {
         cause: cause.to_string(),
     }
 }
 
-fn unsaved(cause: impl ToString) -> Verdict {
+pub(super) fn unsaved(cause: impl ToString) -> Verdict {
     Verdict::SnapshotUnsaved {
         cause: cause.to_string(),
     }
@@ -69,47 +76,78 @@ fn check(envelope: Envelope) -> Result<Envelope, Verdict> {
     Ok(envelope)
 }
 
-/// Writes the database to the sink, in a task of its own. Returns its size in bytes when it is durable.
-pub(crate) async fn save(
-    env: &Environment,
-    sink: Arc<dyn SnapshotSink>,
-    message: &Message,
-    first: impl Iterator<Item = Bytes>,
-    body: &mut TimedBody,
-) -> Result<u64, Verdict> {
-    let (pieces, received) = mpsc::channel(PIECES_AHEAD_MAX);
-    let message = message.clone();
-    let reserve = env.config.limits.snapshot_disk_reserve_bytes;
-    let saving = env
-        .tracker
-        .spawn_on(write(sink, reserve, message, received), &env.runtime);
-    let fed = feed(pieces, first, body).await;
-    // `feed` has dropped the channel, so the task ends when it has written all pieces.
-    let saved = saving
-        .await
-        .unwrap_or_else(|error| Err(io::Error::other(error)));
-    match (fed, saved) {
-        // If both fail, the disk's error is the cause: it closed the channel.
-        (_, Err(error)) if error.kind() != io::ErrorKind::ConnectionAborted => Err(unsaved(error)),
-        (Err(error), _) | (Ok(()), Err(error)) => Err(unsaved(error)),
-        (Ok(()), Ok(bytes)) => Ok(bytes),
+/// What a request passes to the writing task.
+pub(super) enum Piece {
+    Plain(Bytes),
+    Block(Block),
+    /// The database is complete.
+    End,
+    /// It never will be.
+    Broken(io::Error),
+}
+
+/// The writing task's end of the pieces.
+pub(super) struct Pieces {
+    received: mpsc::Receiver<Piece>,
+    cancel: CancellationToken,
+}
+
+/// A queue of pieces that ends with `cancel`.
+pub(super) fn pieces(cancel: CancellationToken) -> (mpsc::Sender<Piece>, Pieces) {
+    let (sender, received) = mpsc::channel(PIECES_AHEAD_MAX);
+    (sender, Pieces { received, cancel })
+}
+
+impl Pieces {
+    /// Waits for at least one piece.
+    async fn next(&mut self, within: Duration) -> Vec<Piece> {
+        let mut pieces = Vec::with_capacity(PIECES_AHEAD_MAX);
+        let receiving = timeout(
+            within,
+            self.received.recv_many(&mut pieces, PIECES_AHEAD_MAX),
+        );
+        let error = match self.cancel.run_until_cancelled(receiving).await {
+            Some(Ok(1..)) => return pieces,
+            Some(Ok(0)) => io::ErrorKind::ConnectionAborted.into(),
+            Some(Err(_)) => io::Error::other(format!("nothing has arrived for {within:?}")),
+            None => io::Error::other(
+                "another snapshot has taken its place, or the transport is stopped",
+            ),
+        };
+        vec![Piece::Broken(error)]
     }
 }
 
-/// Passes the request body to the writing task. `None` follows a complete body.
-async fn feed(
-    pieces: mpsc::Sender<Option<Bytes>>,
-    first: impl Iterator<Item = Bytes>,
-    body: &mut TimedBody,
-) -> io::Result<()> {
-    let gone = |_| io::Error::from(io::ErrorKind::BrokenPipe);
-    for piece in first {
-        pieces.send(Some(piece)).await.map_err(gone)?;
+/// Writes the database to the sink, in a task of its own. Returns its size in bytes when it is durable.
+pub(super) async fn save(
+    env: &Environment,
+    message: &Message,
+    pieces: Pieces,
+    progress: Progress,
+) -> Result<u64, Verdict> {
+    let (sink, limits) = (Arc::clone(&env.config.snapshot_sink), &env.config.limits);
+    let (reserve, message) = (limits.snapshot_disk_reserve_bytes, message.clone());
+    let begin = move |sink| DatabaseWriter::begin(sink, reserve, &message, progress);
+    // A request notices a silent sender first.
+    let within = PATIENCE.max(limits.snapshot_chunk_timeout.saturating_mul(2));
+    let saving = (env.tracker).spawn_on(write(sink, begin, pieces, within), &env.runtime);
+    saving.await.map_err(unsaved)?.map_err(unsaved)
+}
+
+/// Passes a request body to the writing task, until either ends.
+pub(super) async fn feed(pieces: mpsc::Sender<Piece>, first: Vec<Bytes>, body: &mut TimedBody) {
+    let mut first = first.into_iter();
+    while let Ok(room) = pieces.reserve().await {
+        let next = match first.next() {
+            Some(piece) => Some(Ok(piece)),
+            None => body.chunk().await,
+        };
+        match next {
+            Some(Ok(piece)) => room.send(Piece::Plain(piece)),
+            Some(Err(error)) => return room.send(Piece::Broken(error)),
+            None => return room.send(Piece::End),
+        }
     }
-    while let Some(piece) = body.chunk().await {
-        pieces.send(Some(piece?)).await.map_err(gone)?;
-    }
-    pieces.send(None).await.map_err(gone)
 }
 
 /// Fails if fewer than `reserve` bytes are free. The raft log needs that space to record the snapshot.
@@ -130,6 +168,7 @@ struct DatabaseWriter {
     reserve: u64,
     /// Bytes written since the last check of the free space.
     unchecked: usize,
+    progress: Progress,
 }
 
 impl DatabaseWriter {
@@ -137,6 +176,7 @@ impl DatabaseWriter {
         sink: Arc<dyn SnapshotSink>,
         reserve: u64,
         message: &Message,
+        progress: Progress,
     ) -> io::Result<DatabaseWriter> {
         check_space(&*sink, reserve)?;
         Ok(DatabaseWriter {
@@ -144,6 +184,7 @@ impl DatabaseWriter {
             sink,
             reserve,
             unchecked: 0,
+            progress,
         })
     }
 
@@ -153,6 +194,7 @@ impl DatabaseWriter {
             check_space(&*self.sink, self.reserve)?;
             self.unchecked = 0;
         }
+        self.progress.set(self.progress.done() + data.len() as u64);
         self.writer.write(data)
     }
 }
@@ -160,34 +202,29 @@ impl DatabaseWriter {
 /// Writes the pieces to the sink until the database is complete.
 async fn write(
     sink: Arc<dyn SnapshotSink>,
-    reserve: u64,
-    message: Message,
-    mut received: mpsc::Receiver<Option<Bytes>>,
+    begin: impl FnOnce(Arc<dyn SnapshotSink>) -> io::Result<DatabaseWriter> + Send + 'static,
+    mut pieces: Pieces,
+    within: Duration,
 ) -> io::Result<u64> {
     let blocks = sink.blocks();
-    let mut writing = step(blocks, move || {
-        DatabaseWriter::begin(sink, reserve, &message)
-    })
-    .await?;
+    let mut writing = step(blocks, move || begin(sink)).await?;
     loop {
-        let mut pieces = Vec::with_capacity(PIECES_AHEAD_MAX);
-        if received.recv_many(&mut pieces, PIECES_AHEAD_MAX).await == 0 {
-            return step(blocks, move || {
-                // The transfer was interrupted. Dropping the writer deletes the file, which may block.
-                drop(writing);
-                Err(io::ErrorKind::ConnectionAborted.into())
-            })
-            .await;
-        }
-        let ended = matches!(pieces.last(), Some(None));
-        writing = step(blocks, move || {
-            let mut data = pieces.iter().flatten();
-            data.try_for_each(|data| writing.write(data))?;
-            Ok(writing)
-        })
-        .await?;
-        if ended {
-            return step(blocks, move || writing.writer.commit()).await;
+        let next = pieces.next(within).await;
+        // After an error the writer is dropped on this thread, because it deletes the file.
+        let written = step(blocks, move || {
+            for piece in next {
+                match piece {
+                    Piece::Plain(data) => writing.write(&data)?,
+                    Piece::Block(block) => writing.write(&decompress(block)?)?,
+                    Piece::End => return writing.writer.commit().map(ControlFlow::Break),
+                    Piece::Broken(error) => return Err(error),
+                }
+            }
+            Ok(ControlFlow::Continue(writing))
+        });
+        match written.await? {
+            ControlFlow::Continue(rest) => writing = rest,
+            ControlFlow::Break(bytes) => return Ok(bytes),
         }
     }
 }

@@ -1,76 +1,83 @@
 //! The rate limit for the bytes of snapshots.
 
-use std::time::Duration;
+use std::{num::NonZeroU32, time::Duration};
 
-use parking_lot::Mutex;
-use tokio::time::Instant;
+use tokio::sync::Mutex;
+use transport_core::frame::block::BLOCK_BYTES_MAX;
 
-/// Largest chunk of a database that is read and sent at once, in bytes. Beyond it, there are more chunks.
-const CHUNK_BYTES_MAX: usize = 256 << 10;
+use crate::pace::Pace;
+
 const CHUNK_BYTES_MIN: u64 = 4 << 10;
 /// Least number of chunks per second. At a low rate chunks are small, because a receiver gives up on a sender that is
 /// silent for its read timeout.
 const CHUNKS_PER_SECOND: u64 = 4;
+/// Bytes are counted in cells of this size, because governor rounds the time of a cell to nanoseconds.
+const CELL_BYTES: u64 = 1 << 10;
+/// A timer may be this part of a second late without a loss of rate.
+const LATE_PARTS: u64 = 100;
 
 /// Limits the bytes per second of all snapshots together, so that they leave room for heartbeats and appends.
 ///
-/// Invariant: over any time, the bytes sent exceed the rate by at most one chunk per snapshot.
-#[derive(Debug)]
+/// Invariant: over any time, the bytes sent exceed the rate by at most one chunk and the bytes of 10 ms.
 pub(crate) struct SnapshotLimiter {
-    /// 0 for no limit.
-    bytes_per_second: u64,
-    /// When the next chunk may be sent.
-    next: Mutex<Option<Instant>>,
+    /// `None` for no limit. The lock makes snapshots take turns.
+    pace: Option<Mutex<Pace>>,
+    /// Size of the chunks in which a database is read and sent.
+    pub(crate) chunk_bytes: usize,
 }
 
 impl SnapshotLimiter {
+    /// 0 means no limit.
     pub(crate) fn new(bytes_per_second: u64) -> Self {
+        let chunk_bytes = match bytes_per_second {
+            0 => BLOCK_BYTES_MAX as u64,
+            rate => (rate / CHUNKS_PER_SECOND).clamp(CHUNK_BYTES_MIN, BLOCK_BYTES_MAX as u64),
+        };
+        let pace = (bytes_per_second > 0).then(|| {
+            let period = Duration::from_secs_f64(CELL_BYTES as f64 / bytes_per_second as f64);
+            Pace::new(period, cells(chunk_bytes + bytes_per_second / LATE_PARTS))
+        });
         SnapshotLimiter {
-            bytes_per_second,
-            next: Mutex::new(None),
+            pace: pace.map(Mutex::new),
+            chunk_bytes: (chunk_bytes - chunk_bytes % CELL_BYTES) as usize,
         }
     }
 
-    /// Counts `bytes` as sent. Returns when they may be sent; `None` means now.
-    pub(crate) fn reserve(&self, bytes: usize) -> Option<Instant> {
-        if self.bytes_per_second == 0 {
-            return None;
+    /// Waits until a chunk of this size may be sent.
+    pub(crate) async fn wait(&self, bytes: usize) {
+        if let Some(pace) = &self.pace {
+            pace.lock().await.wait(cells(bytes as u64)).await;
         }
-        let now = Instant::now();
-        let seconds = bytes as f64 / self.bytes_per_second as f64;
-        let mut next = self.next.lock();
-        let at = next.filter(|at| *at > now);
-        *next = Some(at.unwrap_or(now) + Duration::from_secs_f64(seconds));
-        at
     }
+}
 
-    /// Size of a chunk, in bytes.
-    pub(crate) fn chunk_bytes(&self) -> usize {
-        match self.bytes_per_second {
-            0 => CHUNK_BYTES_MAX,
-            // Both bounds fit into `usize`.
-            rate => {
-                (rate / CHUNKS_PER_SECOND).clamp(CHUNK_BYTES_MIN, CHUNK_BYTES_MAX as u64) as usize
-            }
-        }
-    }
+fn cells(bytes: u64) -> NonZeroU32 {
+    let cells = u32::try_from(bytes.div_ceil(CELL_BYTES)).unwrap_or(u32::MAX);
+    NonZeroU32::new(cells).unwrap_or(NonZeroU32::MIN)
 }
 
 #[cfg(test)]
 mod tests {
+    use tokio::time::{Instant, advance};
+
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn snapshot_bytes_are_sent_at_the_rate_and_idle_time_saves_none() {
-        let limiter = SnapshotLimiter::new(1000);
-        let begun = Instant::now();
-        let sent_at = |bytes| limiter.reserve(bytes).map(|at| (at - begun).as_millis());
-        assert_eq!(
-            (sent_at(500), sent_at(500), sent_at(1000)),
-            (None, Some(500), Some(1000))
-        );
-        tokio::time::advance(Duration::from_secs(60)).await;
-        assert_eq!((sent_at(500), sent_at(1)), (None, Some(60_500)));
+    async fn snapshots_share_the_rate_and_idle_time_saves_one_chunk() {
+        for rate in [100 << 10, 400 << 20] {
+            let limiter = SnapshotLimiter::new(rate);
+            advance(Duration::from_secs(60)).await;
+            let begun = Instant::now();
+            let send = || async {
+                for _ in 0..5 * rate / limiter.chunk_bytes as u64 {
+                    limiter.wait(limiter.chunk_bytes).await;
+                }
+                begun.elapsed().as_millis()
+            };
+            let (one, other) = tokio::join!(send(), send());
+            let in_time = |took| (9200..10_100).contains(&took);
+            assert!(in_time(one) && in_time(other), "{one} {other}");
+        }
     }
 
     #[test]
@@ -79,10 +86,9 @@ mod tests {
             (0, 256 << 10),
             (1, 4 << 10),
             (100 << 10, 25 << 10),
-            (1 << 30, 256 << 10),
+            (u64::MAX, 256 << 10),
         ] {
-            assert_eq!(SnapshotLimiter::new(rate).chunk_bytes(), bytes, "{rate}");
+            assert_eq!(SnapshotLimiter::new(rate).chunk_bytes, bytes, "{rate}");
         }
-        assert_eq!(SnapshotLimiter::new(0).reserve(usize::MAX), None);
     }
 }

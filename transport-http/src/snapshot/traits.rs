@@ -50,6 +50,13 @@ pub trait SnapshotSource: Send + 'static {
     /// Reads some bytes. Returns 0 at the end.
     fn read(&mut self, buf: &mut [u8]) -> io::Result<usize>;
 
+    /// Goes back to an offset that was read before, or stays at 0. With it, a snapshot to a peer with this transport resumes
+    /// after a broken connection, and may be compressed. By default it is unsupported, and the snapshot then fails.
+    fn seek(&mut self, offset: u64) -> io::Result<()> {
+        let _ = offset;
+        Err(io::ErrorKind::Unsupported.into())
+    }
+
     /// Whether a read may wait for a disk. A database in memory returns false, and is then read without a blocking
     /// thread.
     fn blocks(&self) -> bool {

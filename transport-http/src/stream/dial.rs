@@ -7,14 +7,7 @@
 use std::{num::NonZeroU32, sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use governor::{
-    Quota, RateLimiter,
-    clock::Clock,
-    middleware::NoOpMiddleware,
-    state::{InMemoryState, NotKeyed},
-};
 use http::{Method, StatusCode};
-use tokio::time::{Instant, sleep};
 use transport_core::{
     MemberId,
     handshake::{DialVerdict, StreamKind},
@@ -24,6 +17,7 @@ use crate::{
     environment::PeerContext,
     error::ClientError,
     net::http_connection::{ANSWER_BYTES_MAX, HttpConnection},
+    pace::Pace,
 };
 
 /// Why a dial brought no stream.
@@ -72,13 +66,7 @@ const DEFAULT_FREQUENCY: f64 = 10.0;
 
 /// The pace of the dials of one stream reader. The first dial is immediate, and idle time saves none, as with Go's
 /// golang.org/x/time/rate and a burst of 1.
-///
-/// The wait is tokio's, because governor waits in real time and ignores a paused clock. A wait that is dropped does not
-/// count as a dial.
-pub(crate) struct DialPace {
-    clock: TokioClock,
-    limiter: RateLimiter<NotKeyed, InMemoryState, TokioClock, NoOpMiddleware<Duration>>,
-}
+pub(crate) struct DialPace(Pace);
 
 impl DialPace {
     /// Allows `frequency` dials per second. Zero, negative and non-finite values mean 10.
@@ -87,30 +75,12 @@ impl DialPace {
         let frequency = if is_set { frequency } else { DEFAULT_FREQUENCY };
         // Between a microsecond and a day.
         let period = Duration::from_secs_f64((1.0 / frequency).clamp(1e-6, 86_400.0));
-        // `with_period` returns `None` only for a period of zero.
-        let quota = Quota::with_period(period).unwrap_or(Quota::per_second(NonZeroU32::MIN));
-        let clock = TokioClock(Instant::now());
-        let limiter = RateLimiter::direct_with_clock(quota, clock.clone());
-        DialPace { clock, limiter }
+        DialPace(Pace::new(period, NonZeroU32::MIN))
     }
 
-    /// Waits until the next dial is allowed.
+    /// Waits until the next dial is allowed. A wait that is dropped does not count as a dial.
     pub(crate) async fn wait(&self) {
-        while let Err(early) = self.limiter.check() {
-            sleep(early.wait_time_from(self.clock.now())).await;
-        }
-    }
-}
-
-/// tokio's clock, as the time since this instant.
-#[derive(Clone, Debug)]
-struct TokioClock(Instant);
-
-impl Clock for TokioClock {
-    type Instant = Duration;
-
-    fn now(&self) -> Duration {
-        self.0.elapsed()
+        self.0.wait(NonZeroU32::MIN).await;
     }
 }
 
@@ -172,6 +142,8 @@ async fn request_stream(
 #[cfg(test)]
 mod tests {
     use tokio::time::timeout;
+
+    use tokio::time::Instant;
 
     use super::*;
 

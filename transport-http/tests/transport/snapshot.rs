@@ -2,6 +2,7 @@
 
 mod lost;
 mod receiving;
+mod resuming;
 mod sending;
 
 use std::{

@@ -4,6 +4,8 @@
 
 use std::{fs, path::Path};
 
+use transport_core::frame::block::Block;
+
 /// The named seeds of a target. `root` is the folder of the workspace.
 pub fn seeds(root: &Path, target: &str) -> Vec<(String, Vec<u8>)> {
     let wire = root.join("transport-core/tests/fixtures");
@@ -13,6 +15,7 @@ pub fn seeds(root: &Path, target: &str) -> Vec<(String, Vec<u8>)> {
         "msgappv2_stream" => streams(&wire, "msgapp-from-"),
         "answer" => answers(&wire),
         "snapshot_envelope" => bodies(&wire, "snapshot-post-head-", &[7]),
+        "snapshot_blocks" => blocks(),
         "handshake" => heads(&wire),
         "peer_port" => requests(&wire),
         "wal" | "wal_salvage" => whole(&root.join("raft-node/wal/tests/fixtures"), "wal"),
@@ -21,6 +24,20 @@ pub fn seeds(root: &Path, target: &str) -> Vec<(String, Vec<u8>)> {
         "v2store" => whole(&root.join("kvstore/tests/fixtures"), "json"),
         _ => Vec::new(),
     }
+}
+
+/// A plain block and a compressed one, in pieces of 7 bytes.
+fn blocks() -> Vec<(String, Vec<u8>)> {
+    let mut seed = vec![7];
+    for (offset, length) in [(0, 5), (5, 900)] {
+        let block = Block {
+            offset,
+            length,
+            payload: "bytes".into(),
+        };
+        seed.extend([block.head(), block.payload].concat());
+    }
+    vec![("two".into(), seed)]
 }
 
 /// Largest seed. Larger ones would slow fuzzing down.

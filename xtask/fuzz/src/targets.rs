@@ -19,6 +19,7 @@ pub const TARGETS: &[Target] = &[
     ("msgappv2_stream", decoders::msgappv2_stream),
     ("answer", answer::answer),
     ("snapshot_envelope", decoders::snapshot_envelope),
+    ("snapshot_blocks", decoders::snapshot_blocks),
     ("handshake", decoders::handshake),
     ("admit", admit::admit),
     ("peer_port", peer_port::peer_port),

@@ -28,6 +28,7 @@ const TARGETS: &[&str] = &[
     "msgappv2_stream",
     "answer",
     "snapshot_envelope",
+    "snapshot_blocks",
     "handshake",
     "admit",
     "peer_port",

@@ -19,7 +19,7 @@ use prost::Message;
 pub use self::outbox::Encode;
 use self::outbox::{Appended, Outbox};
 use super::{
-    error::{Result, ServerError},
+    error::Result,
     frames::{self, RequestMessages},
     metrics::MethodMetrics,
     record::Record,
@@ -240,7 +240,8 @@ mod tests {
 
     use super::{outbox::UNSENT_BYTES_MAX, *};
     use crate::grpc::{
-        frames::PREFIX_BYTES, methods::METHODS, metrics::GrpcMetrics, record::SlowAfter,
+        error::ServerError, frames::PREFIX_BYTES, methods::METHODS, metrics::GrpcMetrics,
+        record::SlowAfter,
     };
 
     fn method() -> Arc<MethodMetrics> {

@@ -76,6 +76,10 @@ pub(super) fn unwell(cluster: &Cluster, notes: &mut Notes) {
                 "has a disk that hangs",
                 "Look for errors of the disk (`dmesg`). Repair it, or replace the member.",
             ),
+            Some("no_commits") => (
+                "has a leader that commits nothing",
+                "No majority stores entries. Start the members that are down, and look for a disk that hangs or is full.",
+            ),
             Some(_) => (
                 "does not apply committed entries",
                 "Read its log. A received snapshot may lack space on the disk.",

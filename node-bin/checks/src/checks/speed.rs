@@ -10,7 +10,7 @@ use crate::{
     histogram::{Histogram, Tail},
     limits,
     reading::{Kind, Reading},
-    text::{percent, time},
+    text::{percent, size, time},
 };
 
 const FSYNC: &str = "etcd_disk_wal_fsync_duration_seconds";
@@ -239,10 +239,18 @@ pub(super) fn behind(cluster: &Cluster, notes: &mut Notes) {
                     "Look for errors of the disk (`dmesg`). Repair it, or replace the member.",
                 ),
             };
+            let link = cluster
+                .leader()
+                .and_then(|leader| leader.now.as_ref()?.links.get(&member.id));
+            let left = link
+                .and_then(|link| link.queue_bytes)
+                .filter(|bytes| *bytes > 0.0);
+            let left = left.map(|bytes| format!(" The leader has {} left to send.", size(bytes)));
+            let left = left.unwrap_or_default();
             notes
                 .blame(Problem, member, "stands still")
                 .because(format!(
-                    "It has applied nothing for {}, and is {lag} entries behind. {cause}",
+                    "It has applied nothing for {}, and is {lag} entries behind. {cause}{left}",
                     time(window.seconds())
                 ))
                 .measured(APPLIED, lag, 0.0)

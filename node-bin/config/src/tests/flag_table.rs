@@ -91,6 +91,7 @@ const OTHERS: &[(&str, &str, &[&str])] = &[
     ("max-in-flight-bytes", "8388608", &[]),
     ("metrics", "extensive", &[]),
     ("self-heal-cluster-id", "7", &["--self-heal"]),
+    ("snapshot-bytes-per-second", "65536", &[]),
     ("unsafe-wal-segment-bytes", "8192", &[]),
     ("v2-deprecation", "write-only-skip-check", &[]),
     ("version", "true", &[]),

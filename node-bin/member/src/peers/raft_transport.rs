@@ -78,4 +78,9 @@ impl SnapshotSource for Database {
         self.sent += read as u64;
         Ok(read)
     }
+
+    fn seek(&mut self, offset: u64) -> io::Result<()> {
+        self.sent = offset;
+        Ok(())
+    }
 }

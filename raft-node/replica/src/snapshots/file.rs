@@ -129,6 +129,8 @@ impl SnapshotFile {
 pub(crate) struct Reader {
     file: Arc<SnapshotFile>,
     at: u64,
+    /// The checksum covers the bytes before this offset. Those that are read again are checked only by their receiver.
+    summed: u64,
     checksum: u32,
 }
 
@@ -137,6 +139,7 @@ impl Reader {
         Reader {
             file,
             at: 0,
+            summed: 0,
             checksum: 0,
         }
     }
@@ -154,7 +157,11 @@ impl Reader {
         if count == 0 {
             return Err(invalid("it is cut short"));
         } else if is_content {
-            self.checksum = crc32c::crc32c_append(self.checksum, read);
+            let new = read
+                .get((self.summed - self.at) as usize..)
+                .unwrap_or_default();
+            self.checksum = crc32c::crc32c_append(self.checksum, new);
+            self.summed += new.len() as u64;
         } else if !self.checksum.to_be_bytes()[(self.at - content) as usize..].starts_with(read) {
             return Err(invalid("its checksum is wrong"));
         }
@@ -177,5 +184,13 @@ impl SnapshotSource for Reader {
 
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         Read::read(self, buffer)
+    }
+
+    fn seek(&mut self, offset: u64) -> io::Result<()> {
+        if offset.min(self.file.bytes - CHECKSUM_BYTES) > self.summed || offset > self.file.bytes {
+            return Err(io::ErrorKind::InvalidInput.into());
+        }
+        self.at = offset;
+        Ok(())
     }
 }

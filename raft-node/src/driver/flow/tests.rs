@@ -47,7 +47,10 @@ fn reads_send_nothing_again_to_a_follower_whose_disk_hangs() {
             harness.tick();
             (0..100).for_each(|_| heartbeat_response(&mut harness));
             let sent = appends(&mut harness);
-            assert!(matches!(&sent[..], [one] if one.entries.is_empty()), "{sent:?}");
+            assert!(
+                matches!(&sent[..], [one] if one.entries.is_empty()),
+                "{sent:?}"
+            );
         }
     }
 }

@@ -360,10 +360,10 @@ async fn snapshots_leave_at_the_pace_that_is_set() {
     a.add(&b);
     b.add(&a);
     let begun = std::time::Instant::now();
-    let (out, done) = outgoing(snapshot(1, 2, 7), Database::of(200 << 10));
+    let (out, done) = outgoing(snapshot(1, 2, 7), Database::of(300 << 10));
     a.transport.send_snapshot(out);
     assert!(accepted(done).await);
-    // The bytes for a quarter of a second are sent at once, and the rest after that time.
+    // The bytes for a quarter of a second are sent at once, and the rest at the rate.
     assert!(begun.elapsed() >= Duration::from_millis(240));
     a.stop().await;
     b.stop().await;

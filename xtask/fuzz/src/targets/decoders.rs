@@ -4,7 +4,11 @@ use bytes::{Bytes, BytesMut};
 use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode};
 use transport_core::{
     ClusterId, MemberId,
-    frame::{FrameError, MessageDecoder, MessageEncoder, MsgAppDecoder, MsgAppEncoder, snapshot},
+    frame::{
+        FrameError, MessageDecoder, MessageEncoder, MsgAppDecoder, MsgAppEncoder,
+        block::{BLOCK_BYTES_MAX, BlockDecoder},
+        snapshot,
+    },
     handshake::{
         DialVerdict, Endpoint, Identity, Membership, PostVerdict, StreamKind, Version, check_post,
         check_stream,
@@ -174,6 +178,26 @@ pub fn snapshot_envelope(data: &[u8]) {
         }
     }
     let _ = decoder.finish();
+}
+
+/// Decodes the blocks of a transfer. The first byte is the size of the pieces.
+pub fn snapshot_blocks(data: &[u8]) {
+    const END: u64 = 1 << 20;
+    let Some((&step, data)) = data.split_first() else {
+        return;
+    };
+    let (mut decoder, mut offset, mut again) = (BlockDecoder::new(0, END), 0, Vec::new());
+    for piece in data.chunks(usize::from(step).max(1)) {
+        let has_failed = decoder.next_block().is_err();
+        decoder.feed(Bytes::copy_from_slice(piece));
+        while let Ok(Some(block)) = decoder.next_block() {
+            assert!(!has_failed, "an error stays");
+            assert!(block.offset == offset && block.length <= BLOCK_BYTES_MAX);
+            offset += block.length as u64;
+            again.extend([block.head(), block.payload].concat());
+        }
+    }
+    assert!(offset <= END && data.starts_with(&again));
 }
 
 struct Members;

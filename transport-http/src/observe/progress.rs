@@ -1,0 +1,68 @@
+//! How far a snapshot has come, in the metrics and in the log.
+
+use std::time::Duration;
+
+use tokio::time::Instant;
+use transport_core::{MemberId, metrics::Gauge};
+
+/// Time between two lines in the log.
+const LOG_PAUSE: Duration = Duration::from_secs(10);
+
+/// The progress of one snapshot. Its gauges return to 0 when it is dropped.
+pub(crate) struct Progress {
+    peer: MemberId,
+    /// `send` or `receive`.
+    direction: &'static str,
+    /// Go's members do not tell it.
+    total: Option<u64>,
+    done: u64,
+    /// Total and done. They are only changed by amounts, because a snapshot may begin before the last one is dropped.
+    gauges: [Gauge; 2],
+    logged_at: Instant,
+}
+
+impl Progress {
+    pub(crate) fn new(
+        peer: MemberId,
+        direction: &'static str,
+        total: Option<u64>,
+        gauges: [Gauge; 2],
+    ) -> Progress {
+        gauges[0].increment(total.unwrap_or(0) as f64);
+        Progress {
+            peer,
+            direction,
+            total,
+            done: 0,
+            gauges,
+            logged_at: Instant::now(),
+        }
+    }
+
+    pub(crate) fn done(&self) -> u64 {
+        self.done
+    }
+
+    /// So many bytes of the database are transferred.
+    pub(crate) fn set(&mut self, done: u64) {
+        self.gauges[1].increment(done as f64 - self.done as f64);
+        self.done = done;
+        if self.logged_at.elapsed() >= LOG_PAUSE {
+            self.logged_at = Instant::now();
+            tracing::info!(
+                "remote-peer-id" = %self.peer,
+                direction = self.direction,
+                "transferred-bytes" = done,
+                bytes = self.total,
+                "database snapshot is on its way"
+            );
+        }
+    }
+}
+
+impl Drop for Progress {
+    fn drop(&mut self) {
+        self.gauges[0].decrement(self.total.unwrap_or(0) as f64);
+        self.gauges[1].decrement(self.done as f64);
+    }
+}

@@ -1,0 +1,46 @@
+//! A rate limit on tokio's clock. governor itself waits in real time, and ignores a paused clock.
+
+use std::{num::NonZeroU32, time::Duration};
+
+use governor::{
+    Quota, RateLimiter,
+    clock::Clock,
+    middleware::NoOpMiddleware,
+    state::{InMemoryState, NotKeyed},
+};
+use tokio::time::{Instant, sleep};
+
+/// Allows one cell per period. Idle time saves at most a burst.
+pub(crate) struct Pace {
+    clock: TokioClock,
+    limiter: RateLimiter<NotKeyed, InMemoryState, TokioClock, NoOpMiddleware<Duration>>,
+}
+
+impl Pace {
+    pub(crate) fn new(period: Duration, burst: NonZeroU32) -> Self {
+        // `with_period` returns `None` only for a period of zero.
+        let quota = Quota::with_period(period).unwrap_or(Quota::per_second(NonZeroU32::MAX));
+        let clock = TokioClock(Instant::now());
+        let limiter = RateLimiter::direct_with_clock(quota.allow_burst(burst), clock.clone());
+        Pace { clock, limiter }
+    }
+
+    /// Waits until so many cells are allowed, which must be at most a burst. A wait that is dropped takes none.
+    pub(crate) async fn wait(&self, cells: NonZeroU32) {
+        while let Ok(Err(early)) = self.limiter.check_n(cells) {
+            sleep(early.wait_time_from(self.clock.now())).await;
+        }
+    }
+}
+
+/// tokio's clock, as the time since this instant.
+#[derive(Clone, Debug)]
+struct TokioClock(Instant);
+
+impl Clock for TokioClock {
+    type Instant = Duration;
+
+    fn now(&self) -> Duration {
+        self.0.elapsed()
+    }
+}

@@ -1,0 +1,209 @@
+//! Answers the requests of a [transfer](crate::snapshot::transfer): a snapshot that resumes where its connection broke.
+//!
+//! A task of its own writes the database and passes the message to raft, so a request may end at any instant.
+//!
+//! Invariants:
+//!
+//! * There is one transfer, and one request feeds it. Only a snapshot of the same or a later term replaces it unfinished.
+//! * Its offset counts exactly the blocks that its task has got.
+//! * It stays known after its end, so a lost answer is repeated, and raft gets the message once.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use http::{Method, Request, Response};
+use hyper::body::Incoming as HyperBody;
+use parking_lot::Mutex;
+use tokio::sync::{Mutex as AsyncMutex, MutexGuard, OwnedSemaphorePermit, mpsc, watch};
+use tokio_util::sync::CancellationToken;
+use transport_core::{
+    frame::{block::BlockDecoder, snapshot::Envelope},
+    handshake::Verdict,
+};
+
+use super::{
+    request_body::TimedBody,
+    response_body::PeerBody,
+    snapshot_receiver::{Piece, malformed, pieces, unsaved},
+};
+use crate::{
+    raft::Raft,
+    snapshot::{
+        compression,
+        transfer::{self, ACCEPTS_ZSTD, LENGTH, OFFSET},
+    },
+    transport::Transport,
+};
+
+/// The newest transfer to this member.
+#[derive(Default)]
+pub(crate) struct Transfers(Mutex<Option<Arc<Transfer>>>);
+
+struct Transfer {
+    id: u64,
+    term: u64,
+    length: u64,
+    /// Locked by the request that feeds the transfer.
+    offset: AsyncMutex<u64>,
+    /// Ends that request, whose connection may be dead without a sign.
+    request: Mutex<CancellationToken>,
+    pieces: mpsc::Sender<Piece>,
+    /// `None` until the task has ended.
+    outcome: watch::Receiver<Option<Result<(), Verdict>>>,
+    /// Ends the task, unless it has the whole database.
+    cancel: CancellationToken,
+}
+
+impl Transfers {
+    fn find(&self, id: u64) -> Option<Arc<Transfer>> {
+        self.0.lock().clone().filter(|known| known.id == id)
+    }
+
+    /// Ends the transfer in favour of a snapshot of this term, and keeps `next` in its place.
+    fn replace(&self, term: u64, next: Option<Arc<Transfer>>) -> Result<(), Verdict> {
+        let mut known = self.0.lock();
+        if let Some(known) = &*known {
+            if known.term > term && known.outcome.borrow().is_none() {
+                return Err(unsaved("a later leader is sending a snapshot"));
+            }
+            known.cancel.cancel();
+        }
+        *known = next;
+        Ok(())
+    }
+
+    /// Makes way for a snapshot that comes in one request.
+    pub(super) fn give_way(&self, term: u64) -> Result<(), Verdict> {
+        self.replace(term, None)
+    }
+}
+
+impl Transfer {
+    /// Ends the request that feeds the transfer. Returns the offset, and what ends the caller in turn.
+    async fn take_over(&self) -> (MutexGuard<'_, u64>, CancellationToken) {
+        let own = self.cancel.child_token();
+        std::mem::replace(&mut *self.request.lock(), own.clone()).cancel();
+        (self.offset.lock().await, own)
+    }
+
+    /// Passes the blocks of a request to the task, and waits for its outcome.
+    async fn feed(
+        &self,
+        offset: &mut u64,
+        first: Vec<Bytes>,
+        body: &mut TimedBody,
+    ) -> Result<(), Verdict> {
+        let mut decoder = BlockDecoder::new(*offset, self.length);
+        first.into_iter().for_each(|piece| decoder.feed(piece));
+        // If the task has ended, its outcome has the cause.
+        while let Ok(room) = self.pieces.reserve().await {
+            if let Some(block) = decoder.next_block().map_err(malformed)? {
+                *offset += block.length as u64;
+                room.send(Piece::Block(block));
+            } else if let Some(piece) = body.chunk().await {
+                decoder.feed(piece.map_err(unsaved)?);
+            } else if *offset == self.length {
+                room.send(Piece::End);
+                break;
+            } else {
+                return Err(unsaved("the database is incomplete"));
+            }
+        }
+        let mut outcome = self.outcome.clone();
+        let ended = outcome.wait_for(Option::is_some).await;
+        (ended.ok().and_then(|ended| ended.clone()))
+            .unwrap_or(Err(unsaved("the transport is stopped")))
+    }
+}
+
+fn is_replaced() -> Verdict {
+    unsaved("another request has taken its place")
+}
+
+impl<R: Raft> Transport<R> {
+    /// Answers a request under `/raft/transfer/`.
+    pub(super) async fn serve_transfer(
+        &self,
+        id: u64,
+        request: Request<HyperBody>,
+    ) -> Result<Response<PeerBody>, Verdict> {
+        let known = self.0.transfers.find(id);
+        if request.method() == Method::GET {
+            self.check_sender(&Method::POST, request.headers())?;
+            return self.offer(known.as_deref()).await;
+        }
+        let from = self.check_sender(request.method(), request.headers())?;
+        let length = transfer::number(request.headers(), &LENGTH);
+        let length = length.ok_or_else(|| malformed("the length of the database is missing"))?;
+        let mut body = self.snapshot_body(request);
+        let (transfer, first) = match known {
+            Some(known) => {
+                // The transfer has a permit, and one request at a time.
+                let (_alone, replaced) = known.take_over().await;
+                let reading = replaced.run_until_cancelled(self.read_envelope(from, &mut body));
+                let first = reading.await.ok_or_else(is_replaced)??.database;
+                (Arc::clone(&known), first)
+            }
+            None => {
+                // The permit comes first, because the message may be long too.
+                let permit = self.receive_permit()?;
+                let mut envelope = self.read_envelope(from, &mut body).await?;
+                let first = std::mem::take(&mut envelope.database);
+                (self.begin_transfer(id, length, envelope, permit)?, first)
+            }
+        };
+        let (mut offset, replaced) = transfer.take_over().await;
+        let fed = replaced.run_until_cancelled(transfer.feed(&mut offset, first, &mut body));
+        fed.await.ok_or_else(is_replaced)??;
+        Ok(self.delivered())
+    }
+
+    async fn offer(&self, known: Option<&Transfer>) -> Result<Response<PeerBody>, Verdict> {
+        let mut offset = 0;
+        if let Some(known) = known {
+            offset = *known.take_over().await.0;
+            known.outcome.borrow().clone().transpose()?;
+        }
+        let mut response = Response::new(PeerBody::empty());
+        let headers = response.headers_mut();
+        *headers = self.0.env.identity.cluster_headers();
+        headers.insert(OFFSET, offset.into());
+        let accepts_zstd = compression::IS_BUILT && self.0.env.config.compresses_snapshots;
+        headers.extend(accepts_zstd.then_some(ACCEPTS_ZSTD));
+        Ok(response)
+    }
+
+    fn begin_transfer(
+        &self,
+        id: u64,
+        length: u64,
+        envelope: Envelope,
+        permit: OwnedSemaphorePermit,
+    ) -> Result<Arc<Transfer>, Verdict> {
+        self.admit_snapshot(&envelope.message)?;
+        let (term, cancel) = (envelope.message.term, self.0.env.cancel.child_token());
+        let ((sender, received), (ended, outcome)) = (pieces(cancel.clone()), watch::channel(None));
+        let transfer = Arc::new(Transfer {
+            id,
+            term,
+            length,
+            offset: AsyncMutex::new(0),
+            request: Mutex::default(),
+            pieces: sender,
+            outcome,
+            cancel,
+        });
+        self.0
+            .transfers
+            .replace(term, Some(Arc::clone(&transfer)))?;
+        let transport = self.clone();
+        self.0.env.spawn(async move {
+            let outcome = transport
+                .receive_snapshot(envelope, Some(length), received)
+                .await;
+            drop(permit);
+            ended.send_replace(Some(outcome));
+        });
+        Ok(transfer)
+    }
+}

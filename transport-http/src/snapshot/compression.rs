@@ -1,0 +1,79 @@
+//! Compresses the blocks of a database with zstd, while the link is the limit.
+//!
+//! Each block stands alone, so a transfer can resume at any of them.
+
+use std::{io, time::Duration};
+
+use bytes::Bytes;
+use transport_core::frame::block::Block;
+
+/// Whether this build has the feature `zstd`.
+pub(crate) const IS_BUILT: bool = cfg!(feature = "zstd");
+
+/// On a link that is faster than this, in bytes per second, the compressor would be the limit.
+const FAST_LINK: f64 = 150e6;
+
+/// How fast the link has taken the bytes of one request.
+#[derive(Default)]
+pub(crate) struct LinkSpeed {
+    bytes: u64,
+    waited: Duration,
+}
+
+impl LinkSpeed {
+    /// Adds bytes that were sent, and the time that they have waited for the link.
+    pub(crate) fn add(&mut self, bytes: usize, waited: Duration) {
+        self.bytes += bytes as u64;
+        self.waited += waited;
+    }
+
+    pub(crate) fn is_the_limit(&self) -> bool {
+        self.waited.as_secs_f64() * FAST_LINK > self.bytes as f64
+    }
+}
+
+/// The compressed bytes, unless they are longer.
+#[cfg(feature = "zstd")]
+pub(crate) fn compress(plain: Bytes) -> Bytes {
+    /// The fastest of zstd's usual levels.
+    const LEVEL: i32 = 1;
+    let packed = zstd::bulk::compress(&plain, LEVEL).ok();
+    (packed.filter(|packed| packed.len() < plain.len())).map_or(plain, Bytes::from)
+}
+
+#[cfg(not(feature = "zstd"))]
+pub(crate) fn compress(plain: Bytes) -> Bytes {
+    plain
+}
+
+/// The bytes of the database in a block. It takes no more memory than the block has announced.
+pub(crate) fn decompress(block: Block) -> io::Result<Bytes> {
+    if !block.is_compressed() {
+        return Ok(block.payload);
+    }
+    #[cfg(feature = "zstd")]
+    if let Ok(plain) = zstd::bulk::decompress(&block.payload, block.length)
+        && plain.len() == block.length
+    {
+        return Ok(plain.into());
+    }
+    let text = format!("cannot decompress the block at byte {}", block.offset);
+    Err(io::Error::new(io::ErrorKind::InvalidData, text))
+}
+
+#[cfg(all(test, feature = "zstd"))]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_block_must_have_the_length_that_it_announces() {
+        let plain = Bytes::from(vec![7; 1000]);
+        let block = |length| Block {
+            offset: 0,
+            length,
+            payload: compress(plain.clone()),
+        };
+        assert_eq!(decompress(block(1000)).unwrap(), plain);
+        assert!(decompress(block(999)).is_err() && decompress(block(1001)).is_err());
+    }
+}

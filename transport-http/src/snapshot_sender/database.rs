@@ -1,0 +1,115 @@
+//! Reads the database of a snapshot, chunk by chunk.
+
+use std::{io, sync::Arc, time::Duration};
+
+use bytes::{Bytes, BytesMut};
+use parking_lot::Mutex;
+use tokio::{sync::OwnedSemaphorePermit, time::timeout};
+
+use crate::snapshot::{disk::step, traits::SnapshotSource};
+
+/// The permission to send a snapshot: one per peer, and a few per transport.
+pub(super) type SnapshotSlot = [OwnedSemaphorePermit; 2];
+
+/// An open database. A read whose request has failed may still run, so each read names its offset.
+pub(super) struct Database {
+    open: Arc<Mutex<Open>>,
+    pub(super) len: u64,
+    blocks: bool,
+    /// Time for each read.
+    within: Duration,
+}
+
+struct Open {
+    source: Box<dyn SnapshotSource>,
+    at: u64,
+    /// A thread that reads also holds it. So a thread that hangs in a broken disk prevents others from hanging too.
+    _slot: SnapshotSlot,
+}
+
+impl Database {
+    pub(super) fn new(
+        source: Box<dyn SnapshotSource>,
+        slot: SnapshotSlot,
+        within: Duration,
+    ) -> Self {
+        Database {
+            len: source.len(),
+            blocks: source.blocks(),
+            within,
+            open: Arc::new(Mutex::new(Open {
+                source,
+                at: 0,
+                _slot: slot,
+            })),
+        }
+    }
+
+    /// Whether the source can go back. Call it before the first read.
+    pub(super) async fn can_seek(&self) -> bool {
+        self.with(|open| open.source.seek(0)).await.is_ok()
+    }
+
+    /// Reads `bytes` at `offset`, and passes them through `then` on the same thread. Fails if the source has fewer or more
+    /// bytes than announced.
+    pub(super) async fn read<T: Send + 'static>(
+        &self,
+        offset: u64,
+        bytes: usize,
+        then: impl FnOnce(Bytes) -> T + Send + 'static,
+    ) -> io::Result<T> {
+        let end = offset + bytes as u64;
+        let is_last = end == self.len;
+        self.with(move |open| {
+            if open.at != offset {
+                open.source.seek(offset)?;
+            }
+            // After an error, the position is unknown.
+            open.at = u64::MAX;
+            let chunk = read_exactly(&mut *open.source, bytes)?;
+            if is_last && open.source.read(&mut [0])? > 0 {
+                return Err(io::Error::new(io::ErrorKind::InvalidData, "expected EOF"));
+            }
+            open.at = end;
+            Ok(then(chunk))
+        })
+        .await
+    }
+
+    /// Closes the source, which may block too.
+    pub(super) async fn close(self) {
+        let open = self.open;
+        let closing = step(self.blocks, move || {
+            drop(open);
+            Ok(())
+        });
+        // A thread that hangs keeps the slot, and the next snapshot is refused for that.
+        let _ = timeout(self.within, closing).await;
+    }
+
+    async fn with<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(&mut Open) -> io::Result<T> + Send + 'static,
+    ) -> io::Result<T> {
+        let (open, within) = (Arc::clone(&self.open), self.within);
+        let working = step(self.blocks, move || work(&mut open.lock()));
+        timeout(within, working).await.unwrap_or_else(|_| {
+            let text = format!("no progress for {within:?}");
+            Err(io::Error::new(io::ErrorKind::TimedOut, text))
+        })
+    }
+}
+
+fn read_exactly(source: &mut dyn SnapshotSource, bytes: usize) -> io::Result<Bytes> {
+    let mut chunk = BytesMut::zeroed(bytes);
+    let mut filled = 0;
+    while filled < bytes {
+        match source.read(&mut chunk[filled..]) {
+            Ok(0) => return Err(io::Error::new(io::ErrorKind::UnexpectedEof, "short read")),
+            Ok(read) => filled += read,
+            Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
+            Err(error) => return Err(error),
+        }
+    }
+    Ok(chunk.freeze())
+}

@@ -1,0 +1,266 @@
+//! The requests of one snapshot: a single POST as Go sends it, or a [transfer](crate::snapshot::transfer) that resumes.
+//!
+//! Invariant: blocks go only to a receiver that has just named an offset. Go would store them as the database.
+
+use std::{
+    hash::{BuildHasher, RandomState},
+    io,
+    time::Duration,
+};
+
+use bytes::Bytes;
+use futures_util::{StreamExt, stream};
+use http::{HeaderMap, HeaderValue, Method, StatusCode, header, response::Parts};
+use http_body::Frame;
+use http_body_util::StreamBody;
+use tokio::{
+    sync::mpsc,
+    time::{Instant, sleep},
+};
+use transport_core::{
+    frame::{block::Block, snapshot::encode_envelope},
+    handshake::SNAPSHOT_PATH,
+    raftpb::Message,
+};
+
+use super::database::Database;
+use crate::{
+    environment::PeerContext,
+    error::ClientError,
+    net::{
+        dialer::Dialer,
+        http_connection::{ANSWER_BYTES_MAX, HttpConnection},
+    },
+    observe::progress::Progress,
+    pipeline::post_error::{PostError, check_answer},
+    snapshot::{
+        compression::{self, LinkSpeed},
+        transfer::{self, ACCEPTS_ZSTD, LENGTH, OFFSET, PATIENCE},
+    },
+};
+
+/// Time limit for the body of an answer, after its head has arrived.
+const ANSWER_BODY_TIMEOUT: Duration = Duration::from_secs(5);
+/// Pause before a transfer resumes.
+const RETRY_PAUSE: Duration = Duration::from_secs(1);
+
+#[derive(Debug, thiserror::Error)]
+pub(super) enum SendError {
+    /// The receiver has refused the snapshot.
+    #[error(transparent)]
+    Refused(PostError),
+    /// The connection has failed, or a proxy has answered.
+    #[error(transparent)]
+    Link(PostError),
+    #[error("cannot read the database: {0}")]
+    Source(#[from] io::Error),
+    #[error("the peer is stopped, or the snapshot is of an old term")]
+    Stopped,
+}
+
+impl From<ClientError> for SendError {
+    fn from(error: ClientError) -> Self {
+        SendError::Link(PostError::Client(error))
+    }
+}
+
+/// What a receiver of ours has answered to the GET.
+#[derive(Clone, Copy)]
+struct Offer {
+    offset: u64,
+    compresses: bool,
+}
+
+/// One snapshot on its way to a peer.
+pub(super) struct Upload<'a> {
+    peer: &'a PeerContext,
+    message: &'a Message,
+    database: &'a Database,
+    progress: Progress,
+    path: String,
+    /// The highest offset that the receiver has named. `None` while a break cannot be resumed.
+    confirmed: Option<u64>,
+    /// The first break since that offset has grown.
+    broken_at: Option<Instant>,
+}
+
+impl<'a> Upload<'a> {
+    pub(super) fn new(peer: &'a PeerContext, message: &'a Message, database: &'a Database) -> Self {
+        let metrics = &peer.env.metrics;
+        Upload {
+            progress: metrics.progress(peer.id, &peer.id.to_string(), "send", Some(database.len)),
+            path: format!(
+                "{}{}",
+                transfer::PATH_PREFIX,
+                RandomState::new().hash_one(())
+            ),
+            peer,
+            message,
+            database,
+            confirmed: None,
+            broken_at: None,
+        }
+    }
+
+    /// Returns when the receiver's raft has the snapshot, or when it has failed for good.
+    pub(super) async fn run(mut self) -> Result<(), SendError> {
+        let can_seek = self.database.can_seek().await;
+        loop {
+            let error = match self.attempt(can_seek).await {
+                Err(SendError::Link(error)) if self.confirmed.is_some() => error,
+                ended => return ended,
+            };
+            if self.broken_at.is_none() {
+                tracing::warn!("remote-peer-id" = %self.peer.id, %error, "database snapshot was interrupted; trying to resume");
+            }
+            if self.broken_at.get_or_insert_with(Instant::now).elapsed() >= PATIENCE {
+                return Err(SendError::Link(error));
+            }
+            sleep(RETRY_PAUSE).await;
+        }
+    }
+
+    /// After a failure the picker moves to the peer's next URL.
+    async fn attempt(&mut self, can_seek: bool) -> Result<(), SendError> {
+        let PeerContext { env, picker, .. } = self.peer;
+        // The receiver takes no bytes while its disk pauses.
+        let patient = Dialer {
+            write_timeout: env.config.limits.snapshot_chunk_timeout,
+            user_timeout: env.config.limits.snapshot_chunk_timeout,
+            ..env.dialer.clone()
+        };
+        if can_seek {
+            // A break costs little here, so it is noticed as soon as that of a stream.
+            let quick = Dialer {
+                user_timeout: env.dialer.user_timeout,
+                ..patient.clone()
+            };
+            let mut connection = quick.connect_any(picker).await?;
+            let resuming = async {
+                match self.ask(&mut connection).await? {
+                    Some(offer) => self.post(&mut connection, Some(offer)).await.map(Some),
+                    None => Ok(None),
+                }
+            };
+            let resumed = resuming.await;
+            if (resumed.inspect_err(|_| picker.unreachable(connection.url()))?).is_some() {
+                return Ok(());
+            }
+        }
+        self.confirmed = None;
+        let mut connection = patient.connect_any(picker).await?;
+        let posted = self.post(&mut connection, None).await;
+        posted.inspect_err(|_| picker.unreachable(connection.url()))
+    }
+
+    /// Asks where to begin. `None` if the receiver knows no transfers.
+    async fn ask(&mut self, connection: &mut HttpConnection) -> Result<Option<Offer>, SendError> {
+        let env = &self.peer.env;
+        let (headers, within) = (env.identity.request_headers(None), env.config.read_timeout);
+        let asking = connection.send(&Method::GET, &self.path, headers, Bytes::new(), within);
+        let head = asking.await?;
+        let text = connection
+            .collect(ANSWER_BODY_TIMEOUT, ANSWER_BYTES_MAX)
+            .await;
+        let offset = transfer::number(&head.headers, &OFFSET);
+        let Some(offset) = offset.filter(|offset| *offset <= self.database.len) else {
+            // A member of Go's may have taken the receiver's place.
+            if self.confirmed.is_some() && head.status != StatusCode::NOT_FOUND {
+                self.judge(&head, &text.unwrap_or_default())?;
+            }
+            return Ok(None);
+        };
+        if self.confirmed.is_some() {
+            env.metrics.snapshot_resumed(self.peer.id);
+            tracing::info!("remote-peer-id" = %self.peer.id, offset, "resuming database snapshot");
+        }
+        if Some(offset) > self.confirmed {
+            (self.confirmed, self.broken_at) = (Some(offset), None);
+        }
+        let accepts_zstd = head.headers.get(ACCEPTS_ZSTD.0) == Some(&ACCEPTS_ZSTD.1);
+        Ok(Some(Offer {
+            offset,
+            compresses: accepts_zstd && compression::IS_BUILT && env.config.compresses_snapshots,
+        }))
+    }
+
+    /// Posts the message and the database: in blocks after an offer, and otherwise as it is.
+    async fn post(
+        &mut self,
+        connection: &mut HttpConnection,
+        offer: Option<Offer>,
+    ) -> Result<(), SendError> {
+        let env = &self.peer.env;
+        let mut headers: HeaderMap = env.identity.request_headers(None);
+        let octets = HeaderValue::from_static("application/octet-stream");
+        headers.insert(header::CONTENT_TYPE, octets);
+        headers.extend(offer.map(|_| (LENGTH, self.database.len.into())));
+        let path = offer.map_or(SNAPSHOT_PATH.into(), |_| self.path.clone());
+        let (chunks, mut receiver) = mpsc::channel::<Vec<Bytes>>(1);
+        let rest = stream::poll_fn(move |cx| receiver.poll_recv(cx)).flat_map(stream::iter);
+        let body = stream::iter([encode_envelope(self.message)]).chain(rest);
+        let body = StreamBody::new(body.map(|chunk| Ok(Frame::data(chunk))));
+        let within = env.config.limits.snapshot_answer_timeout;
+        let head = tokio::select! {
+            biased;
+            // The connection is not polled after an error. It would end the request as if it were complete.
+            Err(error) = self.read(offer, chunks) => return Err(error.into()),
+            // A receiver that refuses the snapshot answers at once.
+            head = connection.send_body(&Method::POST, &path, headers, body, within) => head?,
+        };
+        let text = connection.collect(ANSWER_BODY_TIMEOUT, ANSWER_BYTES_MAX);
+        // Without the text, the status is enough for the error.
+        self.judge(&head, &text.await.unwrap_or_default())
+    }
+
+    fn judge(&self, head: &Parts, text: &[u8]) -> Result<(), SendError> {
+        let env = &self.peer.env;
+        check_answer(env, head, text).map_err(|error| match env.is_from_member(&head.headers) {
+            true => SendError::Refused(error),
+            false => SendError::Link(error),
+        })
+    }
+
+    /// Passes the database to the connection. Each chunk is read while the one before is written.
+    async fn read(
+        &mut self,
+        offer: Option<Offer>,
+        chunks: mpsc::Sender<Vec<Bytes>>,
+    ) -> io::Result<()> {
+        let limiter = &self.peer.env.snapshot_limiter;
+        let mut offset = offer.map_or(0, |offer| offer.offset);
+        let (mut speed, mut sent) = (LinkSpeed::default(), (0, Instant::now()));
+        // The connection has a deadline for each write, and reports its own errors.
+        while let Ok(room) = chunks.reserve().await {
+            speed.add(sent.0, sent.1.elapsed());
+            let compresses = offer.is_some_and(|offer| offer.compresses) && speed.is_the_limit();
+            let length = (self.database.len - offset).min(limiter.chunk_bytes as u64) as usize;
+            let frame = move |plain| match offer {
+                Some(_) if length > 0 => {
+                    let payload = if compresses {
+                        compression::compress(plain)
+                    } else {
+                        plain
+                    };
+                    let block = Block {
+                        offset,
+                        length,
+                        payload,
+                    };
+                    vec![block.head(), block.payload]
+                }
+                _ => vec![plain],
+            };
+            let parts = self.database.read(offset, length, frame).await?;
+            sent = (parts.last().map_or(0, Bytes::len), Instant::now());
+            limiter.wait(sent.0).await;
+            room.send(parts);
+            offset += length as u64;
+            self.progress.set(offset);
+            if offset == self.database.len {
+                break;
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,236 @@
+//! Transfers that resume and are compressed, on a network in memory with a paused clock.
+
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+
+use rand::{Rng, SeedableRng, rngs::SmallRng};
+use tokio::time::{Instant, sleep};
+use transport_http::net::memory::MemoryNetwork;
+
+use super::*;
+use crate::common::memory::listen;
+
+const RATE: u64 = 1 << 20;
+
+/// A database in memory that counts the bytes that are read.
+struct Seekable(io::Cursor<Vec<u8>>, Arc<AtomicU64>);
+
+impl SnapshotSource for Seekable {
+    fn len(&self) -> u64 {
+        self.0.get_ref().len() as u64
+    }
+
+    fn read(&mut self, buf: &mut [u8]) -> io::Result<usize> {
+        let read = io::Read::read(&mut self.0, buf)?;
+        self.1.fetch_add(read as u64, Relaxed);
+        Ok(read)
+    }
+
+    fn seek(&mut self, offset: u64) -> io::Result<()> {
+        self.0.set_position(offset);
+        Ok(())
+    }
+
+    fn blocks(&self) -> bool {
+        false
+    }
+}
+
+/// The committed databases. Each unfinished one holds a clone.
+#[derive(Clone, Default)]
+struct Shelf(Arc<Mutex<Vec<Vec<u8>>>>);
+
+impl SnapshotSink for Shelf {
+    fn create(&self, _: &Message) -> io::Result<Box<dyn SnapshotWriter>> {
+        Ok(Box::new(Unfinished(self.clone(), Vec::new())))
+    }
+
+    fn blocks(&self) -> bool {
+        false
+    }
+}
+
+struct Unfinished(Shelf, Vec<u8>);
+
+impl SnapshotWriter for Unfinished {
+    fn write(&mut self, chunk: &[u8]) -> io::Result<()> {
+        self.1.extend_from_slice(chunk);
+        Ok(())
+    }
+
+    fn commit(self: Box<Self>) -> io::Result<u64> {
+        let Unfinished(shelf, bytes) = *self;
+        shelf.0.lock().unwrap().push(bytes.clone());
+        Ok(bytes.len() as u64)
+    }
+}
+
+fn member(net: &MemoryNetwork, id: u64, shelf: &Shelf, compresses: bool) -> Member {
+    let listener = listen(net, id);
+    let configure = |config: &mut TransportConfig| {
+        config.connector = Arc::new(net.clone());
+        config.limits.snapshot_bytes_per_second = RATE;
+        config.compresses_snapshots = compresses;
+    };
+    let sink = Arc::new(shelf.clone());
+    Member::start_on(id, listener.local_addr(), listener, configure, sink)
+}
+
+/// Member 1 sends to member 2, which has the shelf.
+fn pair(compresses: bool) -> (MemoryNetwork, Member, Member, Shelf) {
+    let (net, shelf) = (MemoryNetwork::default(), Shelf::default());
+    let a = member(&net, 1, &Shelf::default(), true);
+    let b = member(&net, 2, &shelf, compresses);
+    a.add(&b);
+    b.add(&a);
+    (net, a, b, shelf)
+}
+
+fn noise(seed: u64, bytes: u64) -> Vec<u8> {
+    let mut content = vec![0; bytes as usize];
+    SmallRng::seed_from_u64(seed).fill(&mut content[..]);
+    content
+}
+
+/// Returns the outcome, and the number of bytes that were read.
+fn send(from: &Member, term: u64, content: &[u8]) -> (oneshot::Receiver<bool>, Arc<AtomicU64>) {
+    let ((done, outcome), read) = (oneshot::channel(), Arc::<AtomicU64>::default());
+    let message = snapshot(from.id.0, 2, 7);
+    from.transport.send_snapshot(OutgoingSnapshot {
+        message: Message { term, ..message },
+        source: Box::new(Seekable(io::Cursor::new(content.into()), read.clone())),
+        done: Some(done),
+    });
+    (outcome, read)
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_snapshot_goes_on_after_each_break_and_arrives_once() {
+    for seed in 0..12 {
+        let (net, a, mut b, shelf) = pair(true);
+        let mut random = SmallRng::seed_from_u64(seed);
+        let content = noise(seed, random.random_range(0..6 * RATE));
+        let (mut outcome, read) = send(&a, 1, &content);
+        let mut breaks = 0;
+        let is_accepted = loop {
+            tokio::select! {
+                is_accepted = &mut outcome => break is_accepted.unwrap(),
+                () = sleep(Duration::from_millis(random.random_range(1..2500))) => net.cut(),
+            }
+            breaks += 1;
+        };
+        assert!(
+            is_accepted && *shelf.0.lock().unwrap() == [content.clone()],
+            "seed {seed}"
+        );
+        assert!(
+            read.load(Relaxed) <= content.len() as u64 + breaks * (512 << 10),
+            "seed {seed}"
+        );
+        assert_eq!(b.message().await.term, 1);
+        assert!(b.messages.try_recv().is_err());
+        assert_eq!(
+            a.recorder
+                .value("etcd_network_snapshot_send_failures{To=2}"),
+            0.0
+        );
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_lost_answer_is_repeated() {
+    let (net, a, mut b, shelf) = pair(true);
+    b.raft.gate.forget_permits(usize::MAX);
+    let (outcome, _) = send(&a, 1, b"database");
+    sleep(Duration::from_secs(1)).await;
+    net.cut();
+    b.raft.gate.add_permits(9);
+    assert!(outcome.await.unwrap());
+    assert_eq!(shelf.0.lock().unwrap().len(), 1);
+    b.message().await;
+    assert!(b.messages.try_recv().is_err());
+}
+
+#[tokio::test(start_paused = true)]
+async fn both_ends_show_the_progress() {
+    let (_net, a, b, _) = pair(true);
+    let (outcome, _) = send(&a, 1, &noise(0, 3 * RATE));
+    let shown = |name: &str| {
+        let ends = [
+            (&a, "Remote=2,direction=send"),
+            (&b, "Remote=1,direction=receive"),
+        ];
+        ends.map(|(end, labels)| end.recorder.value(&format!("{name}{{{labels}}}")) as u64 / RATE)
+    };
+    sleep(Duration::from_secs(1)).await;
+    assert_eq!(shown("rafthttp_snapshot_bytes"), [3, 3]);
+    assert_eq!(shown("rafthttp_snapshot_transferred_bytes"), [1, 1]);
+    assert!(outcome.await.unwrap());
+    assert_eq!(shown("rafthttp_snapshot_transferred_bytes"), [0, 0]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_receiver_that_restarts_gets_the_database_from_its_beginning() {
+    let (net, a, b, shelf) = pair(true);
+    let content = noise(0, 3 * RATE);
+    let (outcome, _) = send(&a, 1, &content);
+    sleep(Duration::from_secs(1)).await;
+    net.cut();
+    b.stop().await;
+    let _again = member(&net, 2, &shelf, true);
+    assert!(outcome.await.unwrap());
+    assert!(*shelf.0.lock().unwrap() == [content]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn both_ends_give_up_after_a_minute() {
+    let (net, a, b, shelf) = pair(true);
+    let idle = Arc::strong_count(&shelf.0);
+    let (outcome, _) = send(&a, 1, &noise(0, 3 * RATE));
+    sleep(Duration::from_secs(1)).await;
+    let nowhere = ["http://127.0.0.1:9".to_owned()];
+    a.transport.update_peer(b.id, &nowhere).unwrap();
+    net.cut();
+    let begun = Instant::now();
+    assert_eq!(Arc::strong_count(&shelf.0), idle + 1);
+    assert!(!outcome.await.unwrap());
+    assert!((60..=62).contains(&begun.elapsed().as_secs()));
+    sleep(Duration::from_secs(1)).await;
+    assert_eq!(
+        Arc::strong_count(&shelf.0),
+        idle,
+        "the partial file is gone"
+    );
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_snapshot_of_the_later_term_wins() {
+    for terms in [[1, 2], [2, 1]] {
+        let (net, a, b, shelf) = pair(true);
+        let c = member(&net, 3, &Shelf::default(), true);
+        c.add(&b);
+        let contents = terms.map(|term| noise(term, 3 * RATE));
+        let (first, _) = send(&a, terms[0], &contents[0]);
+        sleep(Duration::from_secs(1)).await;
+        let (second, _) = send(&c, terms[1], &contents[1]);
+        assert_eq!(
+            [first.await.unwrap(), second.await.unwrap()],
+            terms.map(|term| term == 2)
+        );
+        assert!(*shelf.0.lock().unwrap() == [noise(2, 3 * RATE)]);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_slow_link_carries_compressed_blocks_if_the_receiver_takes_them() {
+    for (compresses, seconds) in [(true, 0..1), (false, 7..9)] {
+        let (_net, a, _b, shelf) = pair(compresses);
+        let (content, begun) = (Database::content(8 * RATE), Instant::now());
+        assert!(send(&a, 1, &content).0.await.unwrap());
+        assert!(
+            seconds.contains(&begun.elapsed().as_secs()),
+            "{:?}",
+            begun.elapsed()
+        );
+        assert!(*shelf.0.lock().unwrap() == [content]);
+    }
+}
