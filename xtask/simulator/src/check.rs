@@ -8,6 +8,7 @@ mod hashes;
 mod keys;
 mod leases;
 mod ledger;
+mod links;
 mod members;
 mod mistakes;
 mod service;
@@ -63,6 +64,9 @@ pub fn check(history: &History) -> Checked {
         service::renewed_leases(history, model),
         service::abandoned_leases(history, model),
         service::full_disks(history),
+        links::traffic(history),
+        links::blocked_leaders(history),
+        links::slow_disks(history),
     ];
     let violations = checked.into_iter().filter_map(Result::err);
     violations

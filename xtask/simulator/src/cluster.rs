@@ -30,7 +30,7 @@ const RESTART_PAUSE: Duration = Duration::from_millis(500);
 /// All machines. Only tasks of the first process use it, and these share one thread.
 pub struct Cluster {
     pub journal: Journal,
-    network: Network,
+    pub network: Network,
     pub settings: Settings,
     state: Mutex<State>,
 }
@@ -331,6 +331,9 @@ impl Cluster {
                 Fault::Deaf | Fault::PowerLoss => link.is_closed |= to,
                 Fault::Mute => link.is_closed |= from,
                 Fault::SlowNetwork { ms } if from || to => link.delay = Duration::from_millis(ms),
+                Fault::Narrow { mb } if from || to => {
+                    link.rate = Some(u64::from(mb.max(1)) * 1_000_000)
+                }
                 Fault::PacketLoss { percent } if from || to => link.loss = share(percent),
                 _ => {}
             }

@@ -1,6 +1,6 @@
 //! What happened in a run: what members applied, and what clients asked and learned. All times are simulated ones.
 
-use std::{any::Any, fmt, ops::Range, time::Duration};
+use std::{any::Any, collections::BTreeMap, fmt, ops::Range, time::Duration};
 
 use bytes::Bytes;
 use kvstore::{
@@ -54,6 +54,10 @@ pub struct History {
     pub troubles: Vec<(Duration, &'static str, String)>,
     /// What the checks of mistakes read, with the machine.
     pub signs: Vec<(Duration, usize, Sign)>,
+    /// The bytes that each link has carried until the last step has ended.
+    pub traffic: BTreeMap<(usize, usize), usize>,
+    /// Number of snapshots that were begun.
+    pub snapshots: usize,
     /// The members at the end.
     pub survivors: Vec<Survivor>,
     pub end: Duration,
@@ -190,6 +194,8 @@ pub struct Miss {
 pub struct Probe {
     pub member: usize,
     pub time: Range<Duration>,
+    /// Its answer, if it has given one.
+    pub is_ready: Option<bool>,
     /// The error of a linearizable read, if the member has said yes and then not served it.
     pub lie: Option<ServerError>,
 }

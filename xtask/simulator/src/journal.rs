@@ -215,6 +215,15 @@ impl Pages {
             }
         } else if text.starts_with("cluster version is updated") && !text.ends_with("\"3.0\"") {
             self.history.formed.get_or_insert(at);
+        } else if text.starts_with("sending database snapshot") {
+            self.history.snapshots += 1;
+        } else if text.starts_with("resuming database snapshot") {
+            self.count("resumed snapshots");
+        } else if text.contains("sending buffer is full") && text.contains("streamMsgAppV2") {
+            let rule = "links: the queue of an append stream overflows";
+            self.history
+                .troubles
+                .push((at, rule, format!("n{member} {text}")));
         } else if text.starts_with("applied snapshot") {
             self.count("snapshot installs");
             self.tell(at, format!("n{member} has installed a snapshot"));

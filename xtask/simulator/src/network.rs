@@ -1,4 +1,4 @@
-//! The network between simulated members, whose links can be closed, slow or lossy for a time.
+//! The network between simulated members, whose links can be closed, slow, narrow or lossy for a time.
 //!
 //! Members see TCP, which hides lost packets: while a direction is closed, its bytes wait, and members notice it only by
 //! their timeouts. Member 0 has the address 10.0.0.1:2380, member 1 has 10.0.0.2:2380, and so on.
@@ -50,6 +50,8 @@ struct State {
     /// Each direction of each connection, until nobody reads it any more.
     pipes: BTreeMap<usize, Pipe>,
     pipes_ever: usize,
+    /// For each link, the bytes that were written to it, and when it has sent them all.
+    traffic: BTreeMap<(usize, usize), (usize, Duration)>,
     /// Connections that cannot begin yet.
     connecting: Waiting,
 }
@@ -70,6 +72,8 @@ pub struct Link {
     pub delay: Duration,
     /// Share of the packets that are lost.
     pub loss: f64,
+    /// Its bandwidth in bytes per second, which all connections share.
+    pub rate: Option<u64>,
 }
 
 impl Link {
@@ -144,6 +148,15 @@ impl Network {
     pub fn reset(&self, member: usize) {
         let pipes = &mut self.0.lock().pipes;
         pipes.retain(|_, pipe| pipe.link.0 != member && pipe.link.1 != member);
+    }
+
+    /// The bytes that each link has carried.
+    pub fn traffic(&self) -> BTreeMap<(usize, usize), usize> {
+        let traffic = &self.0.lock().traffic;
+        traffic
+            .iter()
+            .map(|(link, (bytes, _))| (*link, *bytes))
+            .collect()
     }
 
     /// Changes the direction from one member to another.
@@ -310,7 +323,12 @@ impl AsyncWrite for End {
         context: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
-        let State { pipes, links, .. } = &mut *self.network.0.lock();
+        let State {
+            pipes,
+            links,
+            traffic,
+            ..
+        } = &mut *self.network.0.lock();
         let open = pipes.get_mut(&self.writes);
         let Some(pipe) = open.filter(|pipe| !pipe.is_finished) else {
             return Poll::Ready(Err(io::ErrorKind::BrokenPipe.into()));
@@ -323,7 +341,13 @@ impl AsyncWrite for End {
             return Poll::Pending;
         }
         system::output(&bytes[..count]);
-        let arrival = system::now() + links.get(&pipe.link).map_or(Duration::ZERO, Link::time);
+        let link = links.get(&pipe.link).copied().unwrap_or_default();
+        let (carried, sent_at) = traffic.entry(pipe.link).or_default();
+        *carried += count;
+        *sent_at = link.rate.map_or(system::now(), |rate| {
+            system::now().max(*sent_at) + Duration::from_secs_f64(count as f64 / rate as f64)
+        });
+        let arrival = *sent_at + link.time();
         // Bytes stay in order.
         let last = pipe.chunks.back().map(|(arrival, _)| *arrival);
         let arrival = arrival.max(last.unwrap_or_default());

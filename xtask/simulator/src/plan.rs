@@ -109,6 +109,10 @@ pub enum Fault {
     SlowNetwork {
         ms: u64,
     },
+    /// The links of these members carry so many MB a second.
+    Narrow {
+        mb: u8,
+    },
     PacketLoss {
         percent: u8,
     },
@@ -236,6 +240,10 @@ pub struct Work {
 pub enum Task {
     /// A put, range, transaction or deletion, with values of up to this size.
     Keys {
+        bytes: usize,
+    },
+    /// A put of exactly this size.
+    Put {
         bytes: usize,
     },
     /// A watch that continues the one before it.

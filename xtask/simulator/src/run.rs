@@ -105,6 +105,7 @@ async fn play(plan: Plan, journal: Journal) {
         });
     }
     steps.join_all().await;
+    journal.open().history.traffic = cluster.network.traffic();
     if cluster.settings.mistakes {
         return;
     }

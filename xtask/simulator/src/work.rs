@@ -46,6 +46,11 @@ pub async fn work(cluster: Arc<Cluster>, work: Work, time: Duration) {
         }
         match work.client {
             Task::Keys { bytes } => while keys::any(client, bytes).await.is_err() {},
+            Task::Put { bytes } => {
+                let key = keys::key(client);
+                let request = put(client, key, bytes);
+                drop(client.call(request).await);
+            }
             Task::Watch => watcher.follow(client, time / work.times).await,
             Task::UnreadWatch => watches::leave_unread(client),
             Task::Lease | Task::Lock | Task::Election => {

@@ -50,7 +50,10 @@ pub fn errands(history: &History) -> Checked {
 pub fn probes(history: &History) -> Checked {
     // For each member, the time of its last lies in a row.
     let mut lies: BTreeMap<usize, Range<Duration>> = BTreeMap::new();
-    for Probe { member, time, lie } in &history.probes {
+    for Probe {
+        member, time, lie, ..
+    } in &history.probes
+    {
         let (before, Some(error)) = (lies.remove(member), lie) else {
             continue;
         };

@@ -43,6 +43,7 @@ pub fn majority(history: &History, time: &Period) -> Option<Vec<usize>> {
         Fault::Split
         | Fault::Deaf
         | Fault::SlowNetwork { .. }
+        | Fault::Narrow { .. }
         | Fault::PacketLoss { .. }
         | Fault::Reset => true,
         // The connections come back one by one.

@@ -4,6 +4,7 @@
 //! that way than with all kinds in each run. Part of the plans have a theme: a situation that chance alone seldom makes.
 
 mod healing;
+mod links;
 mod mistakes;
 mod themes;
 
@@ -56,6 +57,10 @@ impl Plan {
             95..125 => draft.one_unwell(),
             125..130 => draft.full_data_disk(),
             130..142 => draft.lost_data(),
+            142 => draft.narrow_link(),
+            143..146 => draft.reads_beside_a_hanging_disk(),
+            146..149 => draft.no_majority_of_disks(),
+            149..152 => draft.slow_disks(),
             _ => draft.anything(),
         };
         draft.downgrade();
@@ -67,6 +72,8 @@ struct Draft {
     random: StdRng,
     steps: Vec<Step>,
     log_disk: bool,
+    /// The flags of a theme. They replace the random ones.
+    flags: Vec<&'static str>,
 }
 
 impl Draft {
@@ -76,6 +83,7 @@ impl Draft {
             log_disk: random.random_ratio(1, 3),
             random,
             steps: Vec::new(),
+            flags: Vec::new(),
         }
     }
 
@@ -110,6 +118,7 @@ impl Draft {
         ];
         let rare = rare.into_iter().filter(|_| self.random.random_ratio(1, 5));
         flags.extend(rare.map(String::from));
+        flags.extend(self.flags.drain(..).map(String::from));
         let [slowest, fastest] = CLOCK_RATES;
         Settings {
             seed,
@@ -264,6 +273,7 @@ impl Draft {
             Fault::Mute,
             Fault::SlowNetwork { ms },
             Fault::PacketLoss { percent },
+            Fault::Narrow { mb: 1 },
             Fault::Reset,
             Fault::Kill,
             Fault::PowerLoss,

@@ -93,13 +93,19 @@ async fn probe(cluster: &Arc<Cluster>, member: usize) {
     let client = &mut Client::new(cluster.clone(), rand::random());
     (client.member, client.patience, client.is_unlucky) = (member, PATIENCE, false);
     let (sent, request) = (system::now(), read(client));
-    let error = match is_ready(client).await {
-        Ok(true) => client.call(request).await.err(),
+    let is_ready = is_ready(client).await.ok();
+    let error = match is_ready {
+        Some(true) => client.call(request).await.err(),
         _ => None,
     };
     let lie = error.filter(|error| !matches!(error, ServerError::Apply(_)));
     let time = sent..system::now();
-    let probe = Probe { member, time, lie };
+    let probe = Probe {
+        member,
+        time,
+        is_ready,
+        lie,
+    };
     cluster.journal.open().history.probes.push(probe);
 }
 

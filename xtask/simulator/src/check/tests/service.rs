@@ -126,6 +126,7 @@ fn a_member_that_is_ready_answers() {
             h.probes.extend(seconds.iter().map(|at| Probe {
                 member: 0,
                 time: s(*at)..s(*at) + Duration::from_millis(500),
+                is_ready: Some(true),
                 lie: (*at != truth).then_some(ServerError::Timeout),
             }));
         }

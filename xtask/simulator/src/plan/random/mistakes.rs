@@ -40,7 +40,15 @@ impl Plan {
             members => (members, 7000),
         };
         draft.client_in(0, first_ms + MISTAKES_MS + 12_000, Task::Witness, 100);
-        draft.mistakes(first_ms);
+        if draft.random.random_ratio(1, 20) {
+            // One follower heals twice.
+            for at_ms in [first_ms, first_ms + MISTAKES_MS] {
+                let damage = alone(Fault::Damage(Part::AllPages));
+                draft.strike(at_ms, 0, Strike { first: 1, ..damage });
+            }
+        } else {
+            draft.mistakes(first_ms);
+        }
         let mut plan = draft.finish(seed, members);
         let settings = &mut plan.settings;
         (settings.heals, settings.mistakes) = (true, true);

@@ -114,6 +114,11 @@ impl Draft {
             self.fault(),
         ];
         self.faults(12, &kinds, &SNAPSHOT);
+        // Slow transfers of many blocks, which break.
+        if self.random.random() {
+            self.flags.push("--snapshot-bytes-per-second=64KiB");
+            self.faults(6, &[Fault::Reset], &["receiving database snapshot"]);
+        }
         3
     }
 
