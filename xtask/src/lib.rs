@@ -52,7 +52,7 @@ pub const WORKFLOWS: &[(&str, &str)] = &[
     (
         "bench",
         "measure puts and ranges, or one of these, against Go's server; \
-         [tls | generator | transport | replica | ranges | watch | lease | tools | \
+         [tls | generator | transport | links | replica | ranges | watch | lease | tools | \
          store [--keys N] [--value-bytes N] [--only-ours] | \
          storms [--short] [--seconds N] [--workers N] [--container] [--only-ours]] [--case TEXT] \
          [--server PROGRAM] [--against PROGRAM] [--json FILE]",

@@ -14,7 +14,7 @@ use xtask::{
 };
 
 /// The workflows with their arguments.
-const RUNS: [&str; 46] = [
+const RUNS: [&str; 47] = [
     "interop",
     "crash --seed 1",
     "crash --seed 2",
@@ -59,6 +59,7 @@ const RUNS: [&str; 46] = [
     "bench lease",
     "bench store",
     "bench storms",
+    "bench links",
     "pgo",
     "dist",
 ];

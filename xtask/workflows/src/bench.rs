@@ -5,6 +5,7 @@
 //! | none, or `tls` | puts and ranges of one key | `calls` |
 //! | `generator` | the same with etcd's own load generator | `generator` |
 //! | `transport` | messages between two transports | `transport` |
+//! | `links` | catching up and puts over slow links | `links` |
 //! | `replica` | commands of `raft-node-replica`, beside Go's raft libraries | `replica` |
 //! | `ranges` | puts during reads of all keys | `ranges` |
 //! | `watch` | watches | `watch` |
@@ -24,6 +25,7 @@ mod calls;
 mod clients;
 mod generator;
 mod lease;
+mod links;
 mod page;
 mod ranges;
 mod reading;
@@ -88,6 +90,7 @@ pub fn bench(mut args: Arguments) -> Outcome {
         Some("ranges") => measure(ranges::CASES, false),
         Some("watch") => measure(watch::CASES, false),
         Some("lease") => measure(lease::CASES, false),
+        Some("links") => links::bench(part, &programs),
         Some("tools") if case.is_none() && names_no_program => tools::bench(),
         Some("transport") if case.is_none() && names_no_program => transport::bench(),
         Some("replica") if case.is_none() && names_no_program => replica::bench(),

@@ -5,7 +5,7 @@
 
 mod damage;
 mod healing;
-mod kubernetes;
+pub mod kubernetes;
 mod load;
 mod space;
 

@@ -6,6 +6,8 @@ use std::{
     time::{Duration, Instant},
 };
 
+use bytes::Bytes;
+use kvstore::pb::etcdserverpb::RangeRequest;
 use rcgen::KeyPair;
 use serde_json::json;
 
@@ -38,6 +40,33 @@ pub(super) fn kubernetes(server: &Path) -> Outcome {
     Cluster::new(&[go.etcd.as_path(); 3], &flags)?
         .run(|cluster| frees_space(cluster, server, &program, &dir))?;
     heals(server, &program, &dir)
+}
+
+/// The objects that a real API server has stored after its start.
+pub fn objects(server: &Path) -> Outcome<Vec<Bytes>> {
+    /// It creates its roles after it has begun to answer.
+    const OBJECTS_MIN: usize = 190;
+    let (program, dir) = (obtain()?, workspace::folder("kubernetes/run")?);
+    Cluster::new(&[server], &[])?.run(|cluster| {
+        let url = &cluster.members[0].client_url;
+        let flags = [
+            format!("--etcd-servers={url}"),
+            "--authorization-mode=RBAC".into(),
+        ];
+        let (_server, client) = (
+            ApiServer::start(&program, &dir, &flags)?,
+            Client::lazy(url)?,
+        );
+        let all = RangeRequest {
+            key: "/registry/".into(),
+            range_end: "/registry0".into(),
+            ..Default::default()
+        };
+        eventually(DEADLINE, || match block_on(client.call(all.clone()))?.kvs {
+            few if few.len() < OBJECTS_MIN => Err(format!("only {} objects", few.len())),
+            found => Ok(found.into_iter().map(|pair| pair.value).collect()),
+        })
+    })
 }
 
 /// `kube-apiserver` from conda-forge.

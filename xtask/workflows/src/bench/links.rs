@@ -1,0 +1,227 @@
+//! `cargo xtask bench links`: three members whose peer ports are behind slow links.
+//!
+//! A follower catches up by entries, and then by a snapshot. Then clients put at the leader. Both servers take both roles.
+//! The data is written while the links are fast.
+
+mod wire;
+
+use std::{
+    path::Path,
+    time::{Duration, Instant},
+};
+
+use bytes::Bytes;
+use futures_util::{StreamExt, TryStreamExt, stream};
+use kvstore::pb::etcdserverpb::{RequestOp, TxnRequest, request_op::Request};
+use rand::Rng;
+use serde_json::{Value, json};
+use tokio::{
+    io::{self, AsyncReadExt},
+    net::{TcpListener, TcpStream},
+    time::sleep,
+};
+
+use self::wire::{Shape, Wires};
+use super::{rounds::Programs, writing::puts_beside};
+use crate::{
+    client::{Client, block_on, put},
+    cluster::Cluster,
+    soak::kubernetes,
+    steps::move_leader,
+    workspace::{self, Outcome},
+};
+
+const MB_PER_SECOND: [u64; 3] = [1, 10, 100];
+const ROUND_TRIPS_MS: [u64; 3] = [0, 30, 150];
+/// The follower lacks what its link carries in this many seconds, and at most `MB_MAX`.
+const SECONDS: u64 = 10;
+/// More would cause a snapshot.
+const MB_MAX: u64 = 120;
+/// Most bytes and keys of one entry.
+const ENTRY: (usize, usize) = (250_000, 100);
+/// The data fits these numbers of entries, and `SMALL_PUTS` do not.
+const FLAGS: &[&str] = &["--snapshot-count=2000", "--snapshot-catchup-entries=1500"];
+const SMALL_PUTS: usize = 3600;
+const PUTTERS: usize = 64;
+const PUT_TIME: Duration = Duration::from_secs(3);
+const CATCH_UP_DEADLINE: Duration = Duration::from_secs(120);
+/// The member that falls behind. The first one leads.
+const FOLLOWER: usize = 2;
+
+/// A link, and the data that crosses it.
+struct Row {
+    name: String,
+    shape: Shape,
+    bytes: usize,
+    has_real_objects: bool,
+}
+
+/// Seconds from the start of the follower until it is healthy, and the MB on all links meanwhile.
+type CatchUp = (f64, f64);
+
+/// Runs the rows whose names contain `part`.
+pub fn bench(part: &str, programs: &Programs) -> Outcome<Vec<Value>> {
+    let rows = Vec::from_iter(rows().filter(|row| row.name.contains(part)));
+    if rows.is_empty() {
+        return Err(format!("no case contains `{part}`"));
+    }
+    let (server, baseline) = (programs.server()?, programs.baseline()?);
+    let (ours, other) = (("ours", &*server), (baseline.name, &*baseline.program));
+    let mut results = Vec::new();
+    for row in rows {
+        let values = match row.has_real_objects {
+            true => workspace::or_skip(kubernetes::objects(&server))?,
+            false => Some(Vec::from_iter((0..8).map(|_| noise()))),
+        };
+        let Some(values) = values else { continue };
+        let tcp = block_on(plain_tcp(&row)).map_err(|error| format!("plain TCP: {error}"))?;
+        let mb = row.bytes as f64 / 1e6;
+        println!("{}: {mb} MB take one TCP connection {tcp:.1} s", row.name);
+        println!("  leader, follower     by entries        by snapshot     puts/s    99 %");
+        for (leader, follower) in [(ours, ours), (other, other), (ours, other), (other, ours)] {
+            let pair = format!("{}, {}", leader.0, follower.0);
+            let measured = measure(&row, &values, [leader.1, leader.1, follower.1]);
+            let ([entries, snapshot], puts, p99_ms) =
+                measured.map_err(|error| format!("{}, {pair}: {error}", row.name))?;
+            let shown = |(seconds, mb): CatchUp| format!("{seconds:5.1} s {mb:6.1} MB");
+            let catching_up = [entries, snapshot].map(shown).join("  ");
+            println!("  {pair:<17} {catching_up}  {puts:7.0} {p99_ms:5.0} ms");
+            results.push(json!({
+                "case": row.name, "pair": pair, "mb": mb, "tcp_seconds": tcp, "entries": entries, "snapshot": snapshot,
+                "puts_per_second": puts, "p99_ms": p99_ms,
+            }));
+        }
+    }
+    Ok(results)
+}
+
+fn rows() -> impl Iterator<Item = Row> {
+    let all = MB_PER_SECOND.into_iter();
+    let all = all.flat_map(|mb| ROUND_TRIPS_MS.map(|ms| (mb, ms, false)));
+    all.chain([(10, 30, true)])
+        .map(|(mb, ms, has_real_objects)| Row {
+            name: match has_real_objects {
+                true => format!("Kubernetes objects, at {mb} MB/s and {ms} ms"),
+                false => format!("{mb} MB/s, {ms} ms"),
+            },
+            shape: Shape {
+                bytes_per_second: mb as f64 * 1e6,
+                round_trip: Duration::from_millis(ms),
+            },
+            bytes: (mb * SECONDS).min(MB_MAX) as usize * 1_000_000,
+            has_real_objects,
+        })
+}
+
+/// A value that cannot be compressed.
+fn noise() -> Bytes {
+    let mut bytes = vec![0; ENTRY.0];
+    rand::rng().fill(&mut bytes[..]);
+    bytes.into()
+}
+
+/// The seconds that the bytes of a row take on one connection.
+async fn plain_tcp(row: &Row) -> io::Result<f64> {
+    let (listener, mut wires) = (TcpListener::bind("127.0.0.1:0").await?, Wires::default());
+    let address = wires.add(listener.local_addr()?)?;
+    wires.set(Some(row.shape));
+    let begun = Instant::now();
+    let sending = async {
+        let zeros = vec![0; row.bytes];
+        io::copy_buf(&mut &zeros[..], &mut TcpStream::connect(address).await?).await
+    };
+    let receiving = async {
+        let bytes = listener.accept().await?.0.take(row.bytes as u64);
+        io::copy_buf(
+            &mut io::BufReader::with_capacity(ENTRY.0, bytes),
+            &mut io::sink(),
+        )
+        .await
+    };
+    tokio::try_join!(sending, receiving)?;
+    Ok(begun.elapsed().as_secs_f64())
+}
+
+/// Returns both ways to catch up, the puts a second, and the time of 99 % of them in ms.
+fn measure(row: &Row, values: &[Bytes], programs: [&Path; 3]) -> Outcome<([CatchUp; 2], f64, f64)> {
+    let (mut cluster, mut wires) = (Cluster::new(&programs, FLAGS)?, Wires::default());
+    for member in &mut cluster.members {
+        let own = member.peer_url.trim_start_matches("http://").parse();
+        let own = own.map_err(|error| format!("{}: {error}", member.peer_url))?;
+        let relay = block_on(async { wires.add(own) }).map_err(|error| error.to_string())?;
+        member
+            .extra
+            .push(format!("--listen-peer-urls=http://{own}"));
+        member.peer_url = format!("http://{relay}");
+    }
+    cluster.run(|cluster| {
+        move_leader(cluster, 0)?;
+        let url = cluster.members[0].client_url.clone();
+        let leader = Client::lazy(&url)?;
+        let mut catch_up = |entries: Vec<TxnRequest>, at_once| {
+            wires.set(None);
+            cluster.members[FOLLOWER].terminate()?;
+            let calls = stream::iter(entries).map(|entry| leader.call(entry));
+            block_on(
+                calls
+                    .buffer_unordered(at_once)
+                    .try_for_each(async |_| Ok(())),
+            )?;
+            wires.set(Some(row.shape));
+            let (begun, before) = (Instant::now(), wires.carried());
+            cluster.start(FOLLOWER)?;
+            let follower = &mut cluster.members[FOLLOWER];
+            follower.wait_healthy(CATCH_UP_DEADLINE)?;
+            let carried = (wires.carried() - before) as f64 / 1e6;
+            let measured = (begun.elapsed().as_secs_f64(), carried);
+            let (follower, revision) = (
+                Client::lazy(&follower.client_url)?,
+                block_on(leader.revision())?,
+            );
+            match block_on(follower.hash_kv(revision))? == block_on(leader.hash_kv(revision))? {
+                true => Ok(measured),
+                false => Err("the follower has other data than the leader".to_owned()),
+            }
+        };
+        let by_entries = catch_up(entries(values, row.bytes), 4)?;
+        let small = txn(vec![(0, Bytes::new())]);
+        let by_snapshot = catch_up(vec![small; SMALL_PUTS], PUTTERS)?;
+        let puts = block_on(puts_beside(&url, PUTTERS, async {
+            sleep(PUT_TIME).await;
+            Ok(())
+        }))?;
+        Ok((
+            [by_entries, by_snapshot],
+            puts.puts_per_second,
+            puts.p99_us / 1e3,
+        ))
+    })
+}
+
+/// Transactions that put these values in turn, under new keys, until they have so many bytes.
+fn entries(values: &[Bytes], bytes: usize) -> Vec<TxnRequest> {
+    let (mut values, mut total) = ((1..).zip(values.iter().cloned().cycle()), 0);
+    let next = || {
+        let (before, mut puts) = (total, Vec::new());
+        while total < bytes.min(before + ENTRY.0) && puts.len() < ENTRY.1 {
+            let (key, value) = values.next()?;
+            total += value.len();
+            puts.push((key, value));
+        }
+        (!puts.is_empty()).then(|| txn(puts))
+    };
+    std::iter::from_fn(next).collect()
+}
+
+fn txn(puts: Vec<(usize, Bytes)>) -> TxnRequest {
+    let operation = |(key, value)| RequestOp {
+        request: Some(Request::RequestPut(put(
+            format!("/registry/{key:08}"),
+            value,
+        ))),
+    };
+    TxnRequest {
+        success: puts.into_iter().map(operation).collect(),
+        ..Default::default()
+    }
+}
