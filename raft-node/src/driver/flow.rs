@@ -6,7 +6,8 @@
 //! Invariants:
 //!
 //! * The unacknowledged entries of a follower exceed the window by at most one append.
-//! * An entry is sent again only after a rejection, or in another term.
+//! * An entry is sent again only after a rejection, or in another term. The entries of a probe count as lost if the
+//!   empty probe after it is answered first; Go's members send only the last of several answers.
 //! * A follower that lacks entries and answers heartbeats gets an append in each tick. So a loss ends in a rejection.
 
 use std::{
@@ -55,7 +56,7 @@ struct Flow {
     /// Whether it needs an append even if there are no entries for it.
     is_due: bool,
     /// Smoothed time until an append is acknowledged.
-    latency: Duration,
+    latency: Option<Duration>,
 }
 
 struct Sent {
@@ -72,9 +73,10 @@ impl Flows {
         self.by_id.entry(id).or_default()
     }
 
-    /// How long a follower takes to store entries, with the round trip.
+    /// How long a follower takes to store entries, with the round trip. Without a measurement it comes last.
     pub(super) fn latency(&self, id: u64) -> Duration {
-        (self.by_id.get(&id)).map_or(Duration::MAX, |flow| flow.latency)
+        let latency = self.by_id.get(&id).and_then(|flow| flow.latency);
+        latency.unwrap_or(Duration::MAX)
     }
 }
 
@@ -86,7 +88,8 @@ impl Flow {
             self.bytes -= sent.bytes;
             self.acknowledged = self.acknowledged.saturating_add(sent.bytes);
             let took = now.saturating_sub(sent.at);
-            self.latency = (self.latency * (SMOOTHING - 1) + took) / SMOOTHING;
+            let before = self.latency.unwrap_or(took);
+            self.latency = Some((before * (SMOOTHING - 1) + took) / SMOOTHING);
         }
         let is_lost = |sent: &mut Sent| sent.last_index >= progress.next_idx;
         while let Some(sent) = self.appends.pop_back_if(is_lost) {
@@ -152,7 +155,8 @@ impl Driver {
         let flow = self.flows.of(term, message.from);
         match kind {
             MessageType::HeartbeatResponse => {
-                flow.is_due |= !flow.is_served && progress.matched < last_index;
+                let is_in_doubt = progress.matched < last_index || flow.is_unreachable;
+                flow.is_due |= is_in_doubt && !flow.is_served;
             }
             MessageType::AppendResponse => {
                 flow.is_unreachable = false;
@@ -218,14 +222,21 @@ impl Driver {
             }
         }
         self.followers = followers;
-        let (log, bytes) = (&raft.r.raft_log, self.config.append_bytes_max);
-        raft.msgs.retain_mut(|message| {
-            message.get_msg_type() != eraftpb::MessageType::MsgAppend
-                || message.term != term
-                || flows.of(term, message.to).admit_probe(message, log, bytes)
+        let mut messages = mem::take(&mut raft.msgs);
+        messages.retain_mut(|message| {
+            if message.get_msg_type() != eraftpb::MessageType::MsgAppend || message.term != term {
+                return true;
+            }
+            // A later response of the same batch may have made it needless.
+            let is_current = raft.prs().get(message.to).is_some_and(|progress| {
+                progress.state == ProgressState::Probe && progress.next_idx == message.index + 1
+            });
+            let flow = flows.of(term, message.to);
+            is_current && flow.admit_probe(message, &raft.raft_log, self.config.append_bytes_max)
         });
         // First, so that a successor has the commit index before it is told to campaign.
-        raft.msgs.splice(..0, appends);
+        messages.splice(..0, appends);
+        raft.msgs = messages;
     }
 }
 

@@ -8,7 +8,7 @@
 //! * Its offset counts exactly the blocks that its task has got.
 //! * It stays known after its end, so a lost answer is repeated, and raft gets the message once.
 
-use std::sync::Arc;
+use std::{io, sync::Arc};
 
 use bytes::Bytes;
 use http::{Method, Request, Response};
@@ -86,29 +86,33 @@ impl Transfer {
         (self.offset.lock().await, own)
     }
 
-    /// Passes the blocks of a request to the task, and waits for its outcome.
+    /// Passes the blocks of a request to the task, until that has all or has ended.
     async fn feed(
         &self,
         offset: &mut u64,
         first: Vec<Bytes>,
         body: &mut TimedBody,
-    ) -> Result<(), Verdict> {
+    ) -> io::Result<()> {
         let mut decoder = BlockDecoder::new(*offset, self.length);
         first.into_iter().for_each(|piece| decoder.feed(piece));
         // If the task has ended, its outcome has the cause.
         while let Ok(room) = self.pieces.reserve().await {
-            if let Some(block) = decoder.next_block().map_err(malformed)? {
+            if let Some(block) = decoder.next_block().map_err(io::Error::other)? {
                 *offset += block.length as u64;
                 room.send(Piece::Block(block));
             } else if let Some(piece) = body.chunk().await {
-                decoder.feed(piece.map_err(unsaved)?);
+                decoder.feed(piece?);
             } else if *offset == self.length {
                 room.send(Piece::End);
                 break;
             } else {
-                return Err(unsaved("the database is incomplete"));
+                return Err(io::ErrorKind::UnexpectedEof.into());
             }
         }
+        Ok(())
+    }
+
+    async fn ended(&self) -> Result<(), Verdict> {
         let mut outcome = self.outcome.clone();
         let ended = outcome.wait_for(Option::is_some).await;
         (ended.ok().and_then(|ended| ended.clone()))
@@ -153,9 +157,16 @@ impl<R: Raft> Transport<R> {
             }
         };
         let (mut offset, replaced) = transfer.take_over().await;
-        let fed = replaced.run_until_cancelled(transfer.feed(&mut offset, first, &mut body));
-        fed.await.ok_or_else(is_replaced)??;
-        Ok(self.delivered())
+        let feeding = async {
+            if let Err(error) = transfer.feed(&mut offset, first, &mut body).await {
+                let mut response = Response::new(PeerBody::from(error.to_string()));
+                *response.status_mut() = transfer::INTERRUPTED;
+                return Ok(response);
+            }
+            transfer.ended().await.map(|()| self.delivered())
+        };
+        let answer = replaced.run_until_cancelled(feeding).await;
+        answer.ok_or_else(is_replaced)?
     }
 
     async fn offer(&self, known: Option<&Transfer>) -> Result<Response<PeerBody>, Verdict> {

@@ -7,7 +7,7 @@
 
 use std::time::Duration;
 
-use http::{HeaderMap, HeaderName, HeaderValue, header::ACCEPT_ENCODING};
+use http::{HeaderMap, HeaderName, HeaderValue, StatusCode, header::ACCEPT_ENCODING};
 
 pub(crate) const PATH_PREFIX: &str = "/raft/transfer/";
 /// In the answer to the GET: the bytes of the database that the receiver has.
@@ -17,6 +17,9 @@ pub(crate) const LENGTH: HeaderName = HeaderName::from_static("x-snapshot-length
 /// In the answer to the GET, if the receiver can decompress.
 pub(crate) const ACCEPTS_ZSTD: (HeaderName, HeaderValue) =
     (ACCEPT_ENCODING, HeaderValue::from_static("zstd"));
+
+/// The answer to a POST that was too slow, cut short or damaged. The transfer can resume.
+pub(crate) const INTERRUPTED: StatusCode = StatusCode::REQUEST_TIMEOUT;
 
 /// Time without progress after which both ends give up.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(60);

@@ -49,9 +49,11 @@ pub(super) enum SendError {
     /// The receiver has refused the snapshot.
     #[error(transparent)]
     Refused(PostError),
-    /// The connection has failed, or a proxy has answered.
+    /// The connection has failed or was too slow, or a proxy has answered.
     #[error(transparent)]
     Link(PostError),
+    #[error("the receiver has got nothing new for {PATIENCE:?}")]
+    NoProgress,
     #[error("cannot read the database: {0}")]
     Source(#[from] io::Error),
     #[error("the peer is stopped, or the snapshot is of an old term")]
@@ -78,9 +80,9 @@ pub(super) struct Upload<'a> {
     database: &'a Database,
     progress: Progress,
     path: String,
-    /// The highest offset that the receiver has named. `None` while a break cannot be resumed.
-    confirmed: Option<u64>,
-    /// The first break since that offset has grown.
+    /// The last offset that the receiver has named, and when that last grew. `None` while a break cannot be resumed.
+    confirmed: Option<(u64, Instant)>,
+    /// Since when the receiver has not named one.
     broken_at: Option<Instant>,
 }
 
@@ -170,12 +172,15 @@ impl<'a> Upload<'a> {
             }
             return Ok(None);
         };
-        if self.confirmed.is_some() {
+        let kept = self.confirmed.filter(|(before, _)| offset <= *before);
+        let grown_at = kept.map_or_else(Instant::now, |(_, at)| at);
+        if grown_at.elapsed() >= PATIENCE {
+            return Err(SendError::NoProgress);
+        }
+        self.broken_at = None;
+        if self.confirmed.replace((offset, grown_at)).is_some() {
             env.metrics.snapshot_resumed(self.peer.id);
             tracing::info!("remote-peer-id" = %self.peer.id, offset, "resuming database snapshot");
-        }
-        if Some(offset) > self.confirmed {
-            (self.confirmed, self.broken_at) = (Some(offset), None);
         }
         let accepts_zstd = head.headers.get(ACCEPTS_ZSTD.0) == Some(&ACCEPTS_ZSTD.1);
         Ok(Some(Offer {
@@ -215,7 +220,8 @@ impl<'a> Upload<'a> {
 
     fn judge(&self, head: &Parts, text: &[u8]) -> Result<(), SendError> {
         let env = &self.peer.env;
-        check_answer(env, head, text).map_err(|error| match env.is_from_member(&head.headers) {
+        let is_final = env.is_from_member(&head.headers) && head.status != transfer::INTERRUPTED;
+        check_answer(env, head, text).map_err(|error| match is_final {
             true => SendError::Refused(error),
             false => SendError::Link(error),
         })

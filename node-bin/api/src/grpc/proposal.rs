@@ -4,6 +4,7 @@ use std::{
     pin::Pin,
     sync::Arc,
     task::{Context, Poll, ready},
+    time::Duration,
 };
 
 use futures_util::future::BoxFuture;
@@ -14,7 +15,7 @@ use node_member::{
     request::limits,
 };
 use prost::Message;
-use tokio::runtime::Handle;
+use tokio::{runtime::Handle, time::timeout};
 
 use super::{
     error::Result,
@@ -81,6 +82,9 @@ fn size(request: &Request) -> usize {
     }
 }
 
+/// How often a proposal without a caller looks whether raft holds proposals back. An election takes longer.
+const HELD_CHECK: Duration = Duration::from_millis(20);
+
 /// A proposal that is awaited even if its call is cancelled, once raft has taken it. If its turn ended with the call,
 /// clients that give up early could fill raft's queues. While raft takes none, dropping it withdraws it.
 struct OnItsWay<'a, B: ServerBackend>(&'a Services<B>, Option<BoxFuture<'static, ProposalResult>>);
@@ -104,10 +108,18 @@ impl<B: ServerBackend> Drop for OnItsWay<'_, B> {
             && !self.0.backend.holds_proposals()
             && let Ok(runtime) = Handle::try_current()
         {
-            let awaited = self.0.stop.clone().run_until_cancelled_owned(proposal);
+            let backend = Arc::clone(&self.0.backend);
+            let until_held = async move {
+                let mut proposal = proposal;
+                // The leader may be lost just before raft takes it.
+                while timeout(HELD_CHECK, &mut proposal).await.is_err()
+                    && !backend.holds_proposals()
+                {}
+            };
+            let awaited = self.0.stop.clone().run_until_cancelled_owned(until_held);
             let mut tasks = self.0.withdrawals.lock();
             while tasks.try_join_next().is_some() {}
-            tasks.spawn_on(async { drop(awaited.await) }, &runtime);
+            tasks.spawn_on(async { awaited.await.unwrap_or_default() }, &runtime);
         }
     }
 }

@@ -56,6 +56,33 @@ fn reads_send_nothing_again_to_a_follower_whose_disk_hangs() {
 }
 
 #[test]
+fn a_probe_is_not_repeated_if_its_answer_comes_with_a_heartbeat_response() {
+    let mut harness = Harness::new(3).elect();
+    let status = harness.driver.status();
+    for kind in [MessageType::HeartbeatResponse, MessageType::AppendResponse] {
+        let response = Message {
+            index: status.last_index,
+            ..from(2, kind, status.term)
+        };
+        harness.driver.message(harness.now, response);
+    }
+    assert!(appends(&mut harness).iter().all(|it| it.entries.is_empty()));
+}
+
+#[test]
+fn a_follower_that_is_back_gets_the_next_entry_at_once() {
+    let mut harness = leader();
+    harness.event(Event::Unreachable(MemberId(2)));
+    appends(&mut harness);
+    harness.tick();
+    heartbeat_response(&mut harness);
+    let question = appends(&mut harness).remove(0);
+    harness.acknowledge(2, question.index);
+    harness.propose(1);
+    assert_eq!(appends(&mut harness)[0].entries.len(), 1);
+}
+
+#[test]
 fn a_follower_that_needs_compacted_entries_gets_a_snapshot() {
     let mut harness = leader();
     (0..30).for_each(|id| harness.propose(id));

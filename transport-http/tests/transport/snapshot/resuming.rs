@@ -137,6 +137,20 @@ async fn a_snapshot_goes_on_after_each_break_and_arrives_once() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_long_transfer_outlives_two_breaks_in_a_row_and_a_late_one() {
+    let (net, a, _b, _) = pair(true);
+    let (outcome, read) = send(&a, 1, &noise(0, 70 * RATE));
+    sleep(Duration::from_secs(1)).await;
+    for _ in 0..2 {
+        net.cut();
+        sleep(Duration::from_millis(1001)).await;
+    }
+    sleep(Duration::from_secs(63)).await;
+    net.cut();
+    assert!(outcome.await.unwrap() && read.load(Relaxed) < 73 * RATE);
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_lost_answer_is_repeated() {
     let (net, a, mut b, shelf) = pair(true);
     b.raft.gate.forget_permits(usize::MAX);
