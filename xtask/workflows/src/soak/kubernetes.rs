@@ -9,7 +9,7 @@ use std::{
 use bytes::Bytes;
 use kvstore::pb::etcdserverpb::RangeRequest;
 use rcgen::KeyPair;
-use serde_json::json;
+use serde_json::{Value, json};
 
 use super::{
     add_flags,
@@ -42,10 +42,10 @@ pub(super) fn kubernetes(server: &Path) -> Outcome {
     heals(server, &program, &dir)
 }
 
-/// The objects that a real API server has stored after its start.
+/// The objects of a real API server: its own, and some deployments. They are more than a block of a snapshot holds, so they
+/// can be repeated without making its compression look better.
 pub fn objects(server: &Path) -> Outcome<Vec<Bytes>> {
-    /// It creates its roles after it has begun to answer.
-    const OBJECTS_MIN: usize = 190;
+    const DEPLOYMENTS: usize = 200;
     let (program, dir) = (obtain()?, workspace::folder("kubernetes/run")?);
     Cluster::new(&[server], &[])?.run(|cluster| {
         let url = &cluster.members[0].client_url;
@@ -53,19 +53,25 @@ pub fn objects(server: &Path) -> Outcome<Vec<Bytes>> {
             format!("--etcd-servers={url}"),
             "--authorization-mode=RBAC".into(),
         ];
-        let (_server, client) = (
-            ApiServer::start(&program, &dir, &flags)?,
-            Client::lazy(url)?,
-        );
+        let api = ApiServer::start(&program, &dir, &flags)?;
+        for number in 0..DEPLOYMENTS {
+            let (name, digest) = (format!("app-{number}"), rand::random::<u128>());
+            let container = json!({
+                "name": name, "image": format!("example.com/{name}:{digest:x}"), "ports": [{"containerPort": 8000 + number}],
+                "env": [{"name": "TOKEN", "value": format!("{:x}", rand::random::<u128>())}],
+            });
+            let pod = json!({"metadata": {"labels": {"app": name}}, "spec": {"containers": [container]}});
+            let spec = json!({"selector": {"matchLabels": {"app": name}}, "template": pod});
+            let object = json!({"apiVersion": "apps/v1", "kind": "Deployment", "metadata": {"name": name}, "spec": spec});
+            api.call("POST", "/apis/apps/v1/namespaces/default/deployments", &object)?;
+        }
         let all = RangeRequest {
             key: "/registry/".into(),
             range_end: "/registry0".into(),
             ..Default::default()
         };
-        eventually(DEADLINE, || match block_on(client.call(all.clone()))?.kvs {
-            few if few.len() < OBJECTS_MIN => Err(format!("only {} objects", few.len())),
-            found => Ok(found.into_iter().map(|pair| pair.value).collect()),
-        })
+        let found = block_on(Client::lazy(url)?.call(all))?.kvs;
+        Ok(found.into_iter().map(|pair| pair.value).collect())
     })
 }
 
@@ -121,7 +127,7 @@ impl ApiServer {
         ]);
         let server = ApiServer {
             _process: Process::start(&mut command)?,
-            url: format!("https://127.0.0.1:{port}/api/v1/namespaces/default/configmaps"),
+            url: format!("https://127.0.0.1:{port}"),
             body: dir.join("body.json"),
         };
         eventually(DEADLINE, || server.send("POST", "", "first")).map_err(|error| {
@@ -140,6 +146,11 @@ impl ApiServer {
 
     fn send(&self, method: &str, path: &str, value: &str) -> Outcome {
         let object = json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "soak"}, "data": {"value": value}});
+        let path = format!("/api/v1/namespaces/default/configmaps{path}");
+        self.call(method, &path, &object)
+    }
+
+    fn call(&self, method: &str, path: &str, object: &Value) -> Outcome {
         workspace::write(&self.body, object.to_string())?;
         let mut curl = workspace::command("curl -sSk -m 20 -H content-type:application/json -X");
         curl.args([
