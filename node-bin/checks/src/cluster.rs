@@ -110,6 +110,14 @@ impl Cluster {
         Some(self.highest(|member| member.now.as_ref())? - member.value(|now| now.applied)?)
     }
 
+    /// The bytes that the leader has left to send, if a snapshot is on its way to this member. Only ours tell that.
+    pub(crate) fn snapshot_left(&self, member: &Member) -> Option<f64> {
+        let leader = self.leader()?.now.as_ref()?;
+        let link = leader.links.get(&member.id)?;
+        let is_sending = leader.snapshots_in_flight? > 0.0 && link.is_active;
+        link.queue_bytes.filter(|bytes| is_sending && *bytes > 0.0)
+    }
+
     /// The highest applied index in one reading of each member.
     pub(crate) fn highest(&self, reading: fn(&Member) -> Option<&Reading>) -> Option<f64> {
         let applied = self

@@ -358,3 +358,25 @@ fn a_huge_scrape_gives_a_small_reading() {
     let reading = Reading::from_metrics(&text, 0.0).unwrap();
     assert!(format!("{reading:?}").len() < 100_000);
 }
+
+#[test]
+fn a_member_that_gets_a_snapshot_is_not_taken_for_broken() {
+    for is_silent in [true, false] {
+        let mut cluster = healthy();
+        let leader = now(&mut cluster, 0);
+        (leader.snapshots_in_flight, link(leader, "c").queue_bytes) = (Some(1.0), Some(75e5));
+        both(&mut cluster, 2, |at| {
+            (at.applied, at.snapshots_in_flight) = (Some(1.0), Some(1.0));
+            at.trouble = Some("stuck".into());
+        });
+        if is_silent {
+            silence(&mut cluster, 2);
+        }
+        let found = format!("{:?}", examine(&cluster, |_| true));
+        assert!(found.contains("7.5 MB left to send"), "{found}");
+        assert!(
+            !found.contains("its disk may") && !found.contains("lack space"),
+            "{found}"
+        );
+    }
+}

@@ -8,7 +8,7 @@ use crate::{
     },
     limits,
     reading::{Kind, Reading},
-    text::{list, percent, time},
+    text::{list, percent, size, time},
 };
 
 pub(super) fn reach(cluster: &Cluster, notes: &mut Notes) {
@@ -17,6 +17,16 @@ pub(super) fn reach(cluster: &Cluster, notes: &mut Notes) {
             notes.cannot(format!("{} shows only its metrics: {why}", member.name));
         }
         let Some(why) = &member.silent else { continue };
+        if let Some(left) = cluster.snapshot_left(member) {
+            notes
+                .blame(Problem, member, "does not answer, and is getting a snapshot")
+                .because(format!(
+                    "After a start, it serves clients only when it has caught up. The leader has {} left to send.",
+                    size(left)
+                ))
+                .step("Wait for the snapshot, and restart no member meanwhile.");
+            continue;
+        }
         let has_lost = |other: &&Member| {
             let is_active =
                 |now: &Reading| now.links.get(&member.id).is_some_and(|link| link.is_active);
@@ -76,6 +86,8 @@ pub(super) fn unwell(cluster: &Cluster, notes: &mut Notes) {
                 "has a disk that hangs",
                 "Look for errors of the disk (`dmesg`). Repair it, or replace the member.",
             ),
+            // The check `behind` tells of it.
+            Some("stuck") if cluster.snapshot_left(member).is_some() => return Some(()),
             Some("no_commits") => (
                 "has a leader that commits nothing",
                 "No majority stores entries. Start the members that are down, and look for a disk that hangs or is full.",

@@ -239,12 +239,7 @@ pub(super) fn behind(cluster: &Cluster, notes: &mut Notes) {
                     "Look for errors of the disk (`dmesg`). Repair it, or replace the member.",
                 ),
             };
-            let link = cluster
-                .leader()
-                .and_then(|leader| leader.now.as_ref()?.links.get(&member.id));
-            let left = link
-                .and_then(|link| link.queue_bytes)
-                .filter(|bytes| *bytes > 0.0);
+            let left = cluster.snapshot_left(member);
             let left = left.map(|bytes| format!(" The leader has {} left to send.", size(bytes)));
             let left = left.unwrap_or_default();
             notes
