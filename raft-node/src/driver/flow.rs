@@ -25,6 +25,8 @@ use crate::{
     log::{Log, entry_bytes},
 };
 
+/// After a probe, the window has room for this many full appends.
+const FIRST_APPENDS: u64 = 4;
 /// The smoothed time of an acknowledgement covers about this many of them.
 const SMOOTHING: u32 = 8;
 
@@ -98,7 +100,8 @@ impl Flow {
     }
 
     fn has_room(&self, config: &NodeConfig) -> bool {
-        let first = usize::try_from(config.append_bytes_max).unwrap_or(usize::MAX);
+        let first = config.append_bytes_max.saturating_mul(FIRST_APPENDS);
+        let first = usize::try_from(first).unwrap_or(usize::MAX);
         let window = first.saturating_add(self.acknowledged);
         let fits = self.bytes < window.min(config.inbox_bytes_max / 2)
             && self.appends.len() < config.appends_in_flight_max;
