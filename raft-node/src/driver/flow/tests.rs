@@ -98,7 +98,7 @@ fn a_follower_that_needs_compacted_entries_gets_a_snapshot() {
 #[test]
 fn what_a_follower_has_is_not_sent_again_if_only_its_answers_were_lost() {
     let mut harness = leader();
-    (0..30).for_each(|id| harness.propose(id));
+    (0..60).for_each(|id| harness.propose(id));
     for _ in 0..3 {
         let sent = appends(&mut harness);
         let last = sent.iter().flat_map(|append| &append.entries).next_back();
