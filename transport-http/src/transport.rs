@@ -31,10 +31,10 @@ use crate::{
         link::{LinkEvents, PeerStats},
     },
     peer::Peer,
-    port::transfer_handler::Transfers,
     raft::{Owner, Raft},
     remote::Remote,
     roster::{CurrentRoster, REMOTE_SWEEP, Roster},
+    snapshot::incoming::Transfers,
 };
 
 /// Exchanges raft messages with the other members of a cluster. Clones are handles of the same transport.

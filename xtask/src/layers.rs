@@ -104,7 +104,7 @@ const ORDERS: &[(&str, &str)] = &[
         config
         snapshot events
         net queue
-        observe raft
+        observe pace raft
         error",
     ),
     (
@@ -139,7 +139,7 @@ const ORDERS: &[(&str, &str)] = &[
         bench clients failover fuzz interop suites
         crash
         load steps
-        etcdctl history
+        etcdctl history kubernetes
         background certificates relay watching
         client",
     ),

@@ -17,7 +17,7 @@ use transport_core::{
 use super::{
     request_body::TimedBody,
     response_body::PeerBody,
-    snapshot_receiver::{Pieces, envelope, feed, pieces, save, unsaved},
+    snapshot_receiver::{Pieces, envelope, feed, pieces, save},
 };
 use crate::{
     observe::{
@@ -25,7 +25,7 @@ use crate::{
         progress::Progress,
     },
     raft::{ProcessError, Raft},
-    snapshot::traits::snapshot_index,
+    snapshot::{incoming::unsaved, traits::snapshot_index},
     transport::Transport,
 };
 

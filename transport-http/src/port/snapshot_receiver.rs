@@ -10,10 +10,7 @@ use bytes::Bytes;
 use tokio::{sync::mpsc, time::timeout};
 use tokio_util::sync::CancellationToken;
 use transport_core::{
-    frame::{
-        block::Block,
-        snapshot::{Envelope, EnvelopeDecoder},
-    },
+    frame::snapshot::{Envelope, EnvelopeDecoder},
     handshake::Verdict,
     raftpb::{Message, MessageType},
 };
@@ -25,6 +22,7 @@ use crate::{
     snapshot::{
         compression::decompress,
         disk::step,
+        incoming::{Piece, unsaved},
         traits::{SnapshotSink, SnapshotWriter},
         transfer::PATIENCE,
     },
@@ -54,12 +52,6 @@ pub(super) fn malformed(cause: impl ToString) -> Verdict {
     }
 }
 
-pub(super) fn unsaved(cause: impl ToString) -> Verdict {
-    Verdict::SnapshotUnsaved {
-        cause: cause.to_string(),
-    }
-}
-
 fn check(envelope: Envelope) -> Result<Envelope, Verdict> {
     if envelope.message.kind() != Some(MessageType::Snapshot) {
         return Err(Verdict::SnapshotWrongType);
@@ -74,16 +66,6 @@ fn check(envelope: Envelope) -> Result<Envelope, Verdict> {
         return Err(malformed("snapshot is missing"));
     }
     Ok(envelope)
-}
-
-/// What a request passes to the writing task.
-pub(super) enum Piece {
-    Plain(Bytes),
-    Block(Block),
-    /// The database is complete.
-    End,
-    /// It never will be.
-    Broken(io::Error),
 }
 
 /// The writing task's end of the pieces.

@@ -1,12 +1,6 @@
 //! Answers the requests of a [transfer](crate::snapshot::transfer): a snapshot that resumes where its connection broke.
 //!
 //! A task of its own writes the database and passes the message to raft, so a request may end at any instant.
-//!
-//! Invariants:
-//!
-//! * There is one transfer, and one request feeds it. Only a snapshot of the same or a later term replaces it unfinished.
-//! * Its offset counts exactly the blocks that its task has got.
-//! * It stays known after its end, so a lost answer is repeated, and raft gets the message once.
 
 use std::{io, sync::Arc};
 
@@ -14,8 +8,7 @@ use bytes::Bytes;
 use http::{Method, Request, Response};
 use hyper::body::Incoming as HyperBody;
 use parking_lot::Mutex;
-use tokio::sync::{Mutex as AsyncMutex, MutexGuard, OwnedSemaphorePermit, mpsc, watch};
-use tokio_util::sync::CancellationToken;
+use tokio::sync::{Mutex as AsyncMutex, OwnedSemaphorePermit, watch};
 use transport_core::{
     frame::{block::BlockDecoder, snapshot::Envelope},
     handshake::Verdict,
@@ -24,100 +17,42 @@ use transport_core::{
 use super::{
     request_body::TimedBody,
     response_body::PeerBody,
-    snapshot_receiver::{Piece, malformed, pieces, unsaved},
+    snapshot_receiver::{malformed, pieces},
 };
 use crate::{
     raft::Raft,
     snapshot::{
         compression,
+        incoming::{Piece, Transfer, unsaved},
         transfer::{self, ACCEPTS_ZSTD, LENGTH, OFFSET},
     },
     transport::Transport,
 };
 
-/// The newest transfer to this member.
-#[derive(Default)]
-pub(crate) struct Transfers(Mutex<Option<Arc<Transfer>>>);
-
-struct Transfer {
-    id: u64,
-    term: u64,
-    length: u64,
-    /// Locked by the request that feeds the transfer.
-    offset: AsyncMutex<u64>,
-    /// Ends that request, whose connection may be dead without a sign.
-    request: Mutex<CancellationToken>,
-    pieces: mpsc::Sender<Piece>,
-    /// `None` until the task has ended.
-    outcome: watch::Receiver<Option<Result<(), Verdict>>>,
-    /// Ends the task, unless it has the whole database.
-    cancel: CancellationToken,
-}
-
-impl Transfers {
-    fn find(&self, id: u64) -> Option<Arc<Transfer>> {
-        self.0.lock().clone().filter(|known| known.id == id)
-    }
-
-    /// Ends the transfer in favour of a snapshot of this term, and keeps `next` in its place.
-    fn replace(&self, term: u64, next: Option<Arc<Transfer>>) -> Result<(), Verdict> {
-        let mut known = self.0.lock();
-        if let Some(known) = &*known {
-            if known.term > term && known.outcome.borrow().is_none() {
-                return Err(unsaved("a later leader is sending a snapshot"));
-            }
-            known.cancel.cancel();
+/// Passes the blocks of a request to the task, until that has all or has ended.
+async fn feed(
+    transfer: &Transfer,
+    offset: &mut u64,
+    first: Vec<Bytes>,
+    body: &mut TimedBody,
+) -> io::Result<()> {
+    let mut decoder = BlockDecoder::new(*offset, transfer.length);
+    first.into_iter().for_each(|piece| decoder.feed(piece));
+    // If the task has ended, its outcome has the cause.
+    while let Ok(room) = transfer.pieces.reserve().await {
+        if let Some(block) = decoder.next_block().map_err(io::Error::other)? {
+            *offset += block.length as u64;
+            room.send(Piece::Block(block));
+        } else if let Some(piece) = body.chunk().await {
+            decoder.feed(piece?);
+        } else if *offset == transfer.length {
+            room.send(Piece::End);
+            break;
+        } else {
+            return Err(io::ErrorKind::UnexpectedEof.into());
         }
-        *known = next;
-        Ok(())
     }
-
-    /// Makes way for a snapshot that comes in one request.
-    pub(super) fn give_way(&self, term: u64) -> Result<(), Verdict> {
-        self.replace(term, None)
-    }
-}
-
-impl Transfer {
-    /// Ends the request that feeds the transfer. Returns the offset, and what ends the caller in turn.
-    async fn take_over(&self) -> (MutexGuard<'_, u64>, CancellationToken) {
-        let own = self.cancel.child_token();
-        std::mem::replace(&mut *self.request.lock(), own.clone()).cancel();
-        (self.offset.lock().await, own)
-    }
-
-    /// Passes the blocks of a request to the task, until that has all or has ended.
-    async fn feed(
-        &self,
-        offset: &mut u64,
-        first: Vec<Bytes>,
-        body: &mut TimedBody,
-    ) -> io::Result<()> {
-        let mut decoder = BlockDecoder::new(*offset, self.length);
-        first.into_iter().for_each(|piece| decoder.feed(piece));
-        // If the task has ended, its outcome has the cause.
-        while let Ok(room) = self.pieces.reserve().await {
-            if let Some(block) = decoder.next_block().map_err(io::Error::other)? {
-                *offset += block.length as u64;
-                room.send(Piece::Block(block));
-            } else if let Some(piece) = body.chunk().await {
-                decoder.feed(piece?);
-            } else if *offset == self.length {
-                room.send(Piece::End);
-                break;
-            } else {
-                return Err(io::ErrorKind::UnexpectedEof.into());
-            }
-        }
-        Ok(())
-    }
-
-    async fn ended(&self) -> Result<(), Verdict> {
-        let mut outcome = self.outcome.clone();
-        let ended = outcome.wait_for(Option::is_some).await;
-        (ended.ok().and_then(|ended| ended.clone()))
-            .unwrap_or(Err(unsaved("the transport is stopped")))
-    }
+    Ok(())
 }
 
 fn is_replaced() -> Verdict {
@@ -158,7 +93,7 @@ impl<R: Raft> Transport<R> {
         };
         let (mut offset, replaced) = transfer.take_over().await;
         let feeding = async {
-            if let Err(error) = transfer.feed(&mut offset, first, &mut body).await {
+            if let Err(error) = feed(&transfer, &mut offset, first, &mut body).await {
                 let mut response = Response::new(PeerBody::from(error.to_string()));
                 *response.status_mut() = transfer::INTERRUPTED;
                 return Ok(response);

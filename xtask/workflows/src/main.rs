@@ -18,6 +18,7 @@ mod failover;
 mod fuzz;
 mod history;
 mod interop;
+mod kubernetes;
 mod load;
 mod monitoring;
 mod pgo;

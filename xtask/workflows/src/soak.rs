@@ -5,7 +5,7 @@
 
 mod damage;
 mod healing;
-pub mod kubernetes;
+mod kubernetes;
 mod load;
 mod space;
 

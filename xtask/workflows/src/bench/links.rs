@@ -26,7 +26,7 @@ use super::{rounds::Programs, writing::puts_beside};
 use crate::{
     client::{Client, block_on, put},
     cluster::Cluster,
-    soak::kubernetes,
+    kubernetes,
     steps::move_leader,
     workspace::{self, Outcome},
 };

@@ -1,0 +1,148 @@
+//! A real API server of Kubernetes.
+
+use std::{
+    fs::File,
+    path::{Path, PathBuf},
+    time::Duration,
+};
+
+use bytes::Bytes;
+use kvstore::pb::etcdserverpb::RangeRequest;
+use rcgen::KeyPair;
+use serde_json::{Value, json};
+
+use crate::{
+    client::{Client, block_on},
+    cluster::{Cluster, free_ports},
+    process::{Process, eventually},
+    workspace::{self, Outcome},
+};
+
+/// Longest time of its start.
+const DEADLINE: Duration = Duration::from_secs(120);
+const TOKEN: &str = "soak";
+
+/// The objects of a real API server: its own, and some deployments. They are more than a block of a snapshot holds, so they
+/// can be repeated without making its compression look better.
+pub fn objects(server: &Path) -> Outcome<Vec<Bytes>> {
+    const DEPLOYMENTS: usize = 200;
+    let (program, dir) = (obtain()?, workspace::folder("kubernetes/run")?);
+    Cluster::new(&[server], &[])?.run(|cluster| {
+        let url = &cluster.members[0].client_url;
+        let flags = [
+            format!("--etcd-servers={url}"),
+            "--authorization-mode=RBAC".into(),
+        ];
+        let api = ApiServer::start(&program, &dir, &flags)?;
+        for number in 0..DEPLOYMENTS {
+            let (name, digest) = (format!("app-{number}"), rand::random::<u128>());
+            let container = json!({
+                "name": name, "image": format!("example.com/{name}:{digest:x}"), "ports": [{"containerPort": 8000 + number}],
+                "env": [{"name": "TOKEN", "value": format!("{:x}", rand::random::<u128>())}],
+            });
+            let pod = json!({"metadata": {"labels": {"app": name}}, "spec": {"containers": [container]}});
+            let spec = json!({"selector": {"matchLabels": {"app": name}}, "template": pod});
+            let object = json!({"apiVersion": "apps/v1", "kind": "Deployment", "metadata": {"name": name}, "spec": spec});
+            api.call("POST", "/apis/apps/v1/namespaces/default/deployments", &object)?;
+        }
+        let all = RangeRequest {
+            key: "/registry/".into(),
+            range_end: "/registry0".into(),
+            ..Default::default()
+        };
+        let found = block_on(Client::lazy(url)?.call(all))?.kvs;
+        Ok(found.into_iter().map(|pair| pair.value).collect())
+    })
+}
+
+/// `kube-apiserver` from conda-forge.
+pub fn obtain() -> Outcome<PathBuf> {
+    let dir = workspace::target().join("kubernetes");
+    let program = dir.join("bin/kube-apiserver");
+    if !program.is_file() {
+        let mut install =
+            workspace::command("micromamba create -y -c conda-forge kubernetes-server -p");
+        workspace::output_of(install.arg(&dir))
+            .map_err(|error| format!("no kube-apiserver: {error}"))?;
+    }
+    Ok(program)
+}
+
+pub struct ApiServer {
+    _process: Process,
+    url: String,
+    body: PathBuf,
+}
+
+impl ApiServer {
+    pub fn start(program: &Path, dir: &Path, flags: &[String]) -> Outcome<ApiServer> {
+        let (port, file) = (free_ports(1)?[0], |name| {
+            dir.join(name).display().to_string()
+        });
+        let key = KeyPair::generate().map_err(|error| error.to_string())?;
+        workspace::write(&dir.join("accounts.key"), key.serialize_pem())?;
+        workspace::write(&dir.join("accounts.pub"), key.public_key_pem())?;
+        workspace::write(
+            &dir.join("tokens"),
+            format!("{TOKEN},admin,1,system:masters\n"),
+        )?;
+        let log = File::create(file("log")).map_err(|error| format!("no log: {error}"))?;
+        let mut command = workspace::program(program);
+        command.args(flags).stderr(log).args([
+            format!("--secure-port={port}"),
+            format!("--cert-dir={}", file("certificates")),
+            format!("--token-auth-file={}", file("tokens")),
+            format!("--service-account-key-file={}", file("accounts.pub")),
+            format!(
+                "--service-account-signing-key-file={}",
+                file("accounts.key")
+            ),
+        ]);
+        command.args([
+            "--bind-address=127.0.0.1",
+            "--advertise-address=127.0.0.1",
+            "--endpoint-reconciler-type=none",
+            "--service-account-issuer=soak",
+            "--service-cluster-ip-range=10.0.0.0/24",
+        ]);
+        let server = ApiServer {
+            _process: Process::start(&mut command)?,
+            url: format!("https://127.0.0.1:{port}"),
+            body: dir.join("body.json"),
+        };
+        eventually(DEADLINE, || server.send("POST", "", "first")).map_err(|error| {
+            format!(
+                "the API server does not start: {error}; see {}",
+                file("log")
+            )
+        })?;
+        Ok(server)
+    }
+
+    /// Replaces the value of the one object.
+    pub fn update(&self, value: &str) -> Outcome {
+        self.send("PUT", "/soak", value)
+    }
+
+    fn send(&self, method: &str, path: &str, value: &str) -> Outcome {
+        let object = json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "soak"}, "data": {"value": value}});
+        let path = format!("/api/v1/namespaces/default/configmaps{path}");
+        self.call(method, &path, &object)
+    }
+
+    fn call(&self, method: &str, path: &str, object: &Value) -> Outcome {
+        workspace::write(&self.body, object.to_string())?;
+        let mut curl = workspace::command("curl -sSk -m 20 -H content-type:application/json -X");
+        curl.args([
+            method,
+            "--oauth2-bearer",
+            TOKEN,
+            &format!("{}{path}", self.url),
+        ]);
+        let answer = workspace::output_of(curl.arg(format!("-d@{}", self.body.display())))?;
+        match answer.contains("\"resourceVersion\"") {
+            true => Ok(()),
+            false => Err(answer),
+        }
+    }
+}
