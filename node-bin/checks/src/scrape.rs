@@ -166,7 +166,7 @@ impl Reading {
             "rafthttp_queue_bytes" if is_outbound() => {
                 *self.link(sample)?.queue_bytes.get_or_insert(0.0) += value
             }
-            // What is left of a snapshot waits too.
+            // The unsent bytes of a snapshot count as queued bytes.
             "rafthttp_snapshot_bytes" if is_sent() => {
                 *self.link(sample)?.queue_bytes.get_or_insert(0.0) += value
             }

@@ -8,6 +8,7 @@ mod directory;
 mod discovery;
 mod dns;
 mod downgrade;
+mod earlier;
 mod installation;
 mod lease;
 mod members;
@@ -68,6 +69,12 @@ const SCENARIOS: &[Scenario] = &[
         members::mixed,
     ),
     scenario("members", "exchanged logs", MIXED, members::exchanged_logs),
+    scenario(
+        "earlier",
+        "a mixed cluster with a member of our last release",
+        &[COMPARED],
+        earlier::earlier,
+    ),
     scenario(
         "pairs",
         "a leader leaves one other member",

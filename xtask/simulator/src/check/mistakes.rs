@@ -24,6 +24,8 @@ pub fn healing(history: &History) -> Checked {
     let (mut strangers, mut with_old_files) = (BTreeSet::new(), BTreeSet::<usize>::new());
     // From here on, raft and the rules cannot exclude the loss of a write.
     let mut is_excused = false;
+    // Whether the founders have founded a second cluster, which has the ids of the first.
+    let mut has_twin = false;
     for (at, number, sign) in &history.signs {
         let founders = 0..history.settings.members;
         let is_emptied = |number| machines.get(&number).is_some_and(|it| it.is_emptied);
@@ -48,7 +50,7 @@ pub fn healing(history: &History) -> Checked {
             Sign::Founds(_) if !is_founder => {
                 return fails("identity: a later member founds a cluster");
             }
-            Sign::Founds(_) => is_excused |= all_are_empty,
+            Sign::Founds(_) => has_twin |= all_are_empty,
             Sign::Joins { cluster, .. } if machine.is_stranger != strangers.contains(cluster) => {
                 return fails("identity: a member joins a stranger's cluster");
             }
@@ -65,14 +67,15 @@ pub fn healing(history: &History) -> Checked {
                 return fails("last copy: a whole directory is put aside");
             }
             Sign::Deletes(_) => return fails("last copy: files that were put aside are deleted"),
-            Sign::Lacks(_) if !is_excused => {
+            Sign::Lacks(_) if !is_excused && !has_twin => {
                 return fails("last copy: a ready member lacks an acknowledged write");
             }
             Sign::ReadyAsLearner if machine.is_rolled => {
                 return fails("rollout: a member is ready before it votes");
             }
             // A majority of old copies gets ready before it hears of a healing, and takes that for a person's removal.
-            Sign::EndsAsRemoved if with_old_files.len() < 2 => {
+            // So does a member of the second cluster whose id the first one has removed.
+            Sign::EndsAsRemoved if with_old_files.len() < 2 && !has_twin => {
                 return fails("exit status: 0, although no person has removed the member");
             }
             Sign::EndsAsRemoved
@@ -100,7 +103,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lost_write_is_excused_only_if_all_founders_were_empty() {
+    fn a_lost_write_and_a_removal_are_excused_only_if_all_founders_were_empty() {
         let emptied = |number| {
             (
                 number,
@@ -115,6 +118,8 @@ mod tests {
             (0, Sign::Lacks("key".into())),
         );
         assert!(rule(&[emptied(0), founds.clone(), lacks.clone()]).contains("lacks"));
-        assert_eq!(rule(&[emptied(0), emptied(1), founds, lacks]), "");
+        let ends = (1, Sign::EndsAsRemoved);
+        assert!(rule(&[emptied(0), founds.clone(), ends.clone()]).contains("exit status"));
+        assert_eq!(rule(&[emptied(0), emptied(1), founds, lacks, ends]), "");
     }
 }

@@ -111,7 +111,7 @@ pub fn snapshots(cluster: &mut Cluster) -> Outcome {
 }
 
 /// Deletes the data of `member`, adds it again, and checks that `leader` sent it a snapshot.
-fn caught_up_by_snapshot(cluster: &mut Cluster, member: usize, leader: usize) -> Outcome {
+pub fn caught_up_by_snapshot(cluster: &mut Cluster, member: usize, leader: usize) -> Outcome {
     let sent = |cluster: &Cluster| {
         let sent = cluster.members[leader].metric("etcd_network_snapshot_send_success");
         sent.unwrap_or_default()
