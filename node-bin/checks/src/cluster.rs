@@ -111,10 +111,14 @@ impl Cluster {
     }
 
     /// The bytes that the leader has left to send, if a snapshot is on its way to this member. Only ours tell that.
+    ///
+    /// A reading has only the number of snapshots. They are taken to be on the links with the most bytes left.
     pub(crate) fn snapshot_left(&self, member: &Member) -> Option<f64> {
         let leader = self.leader()?.now.as_ref()?;
         let link = leader.links.get(&member.id)?;
-        let is_sending = leader.snapshots_in_flight? > 0.0 && link.is_active;
+        let links = leader.links.values();
+        let fuller = links.filter(|other| other.queue_bytes > link.queue_bytes);
+        let is_sending = leader.snapshots_in_flight? > fuller.count() as f64 && link.is_active;
         link.queue_bytes.filter(|bytes| is_sending && *bytes > 0.0)
     }
 

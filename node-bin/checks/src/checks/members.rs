@@ -24,7 +24,8 @@ pub(super) fn reach(cluster: &Cluster, notes: &mut Notes) {
                     "After a start, it serves clients only when it has caught up. The leader has {} left to send.",
                     size(left)
                 ))
-                .step("Wait for the snapshot, and restart no member meanwhile.");
+                .step("Wait for the snapshot, and restart no member meanwhile.")
+                .step("If it begins again or stands still, read the member's log: its disk may lack space.");
             continue;
         }
         let has_lost = |other: &&Member| {
@@ -86,8 +87,14 @@ pub(super) fn unwell(cluster: &Cluster, notes: &mut Notes) {
                 "has a disk that hangs",
                 "Look for errors of the disk (`dmesg`). Repair it, or replace the member.",
             ),
-            // The check `behind` tells of it.
-            Some("stuck") if cluster.snapshot_left(member).is_some() => return Some(()),
+            // The check `behind` tells of it, but only for a voter that was read twice.
+            Some("stuck")
+                if cluster.snapshot_left(member).is_some()
+                    && !member.is_learner
+                    && member.window().is_some() =>
+            {
+                return Some(());
+            }
             Some("no_commits") => (
                 "has a leader that commits nothing",
                 "No majority stores entries. Start the members that are down, and look for a disk that hangs or is full.",
@@ -237,6 +244,10 @@ pub(super) fn learner(cluster: &Cluster, notes: &mut Notes) {
             member.value(|now| now.applied)? / cluster.highest(|any| any.now.as_ref())?.max(1.0);
         let has = format!("It has {} of the log.", percent(share));
         if share >= limits::LEARNER_READY {
+            if member.now.as_ref()?.trouble.is_some() {
+                // Another check tells of the trouble, and a vote would be unsafe.
+                return Some(());
+            }
             notes
                 .blame(Hint, member, "is a learner that is ready for its vote")
                 .because(has)

@@ -17,6 +17,8 @@ struct Machine {
     is_rolled: bool,
     /// Whether its files are those of a join that has not got far enough to serve. Their log may have no entry.
     is_joining: bool,
+    /// The same for the files that it had before. A late volume brings them back.
+    was_joining: bool,
 }
 
 pub fn healing(history: &History) -> Checked {
@@ -42,7 +44,7 @@ pub fn healing(history: &History) -> Checked {
                 by_rollout,
             } => {
                 (machine.is_emptied, machine.is_rolled) = (true, *by_rollout);
-                machine.is_joining = false;
+                std::mem::swap(&mut machine.is_joining, &mut machine.was_joining);
                 is_excused |= are_old;
                 with_old_files.extend(are_old.then_some(*number));
             }
