@@ -46,6 +46,8 @@ pub enum Trouble {
     /// There is a leader and entries wait, but none was committed for a whole
     /// [request timeout](crate::NodeConfig::request_timeout). The members that answer it cannot store entries.
     NoCommits,
+    /// The member has ended. Only `raft-node-replica` reports it, so it is not in [`ALL`](Trouble::ALL).
+    Ended,
 }
 
 impl Trouble {
@@ -64,6 +66,7 @@ impl Trouble {
             Trouble::DiskStalled => "disk_stalled",
             Trouble::Stuck => "stuck",
             Trouble::NoCommits => "no_commits",
+            Trouble::Ended => "ended",
         }
     }
 
@@ -86,6 +89,7 @@ impl fmt::Display for Trouble {
             Trouble::DiskStalled => "the disk of this member does not complete a write",
             Trouble::Stuck => "this member does not apply committed entries",
             Trouble::NoCommits => "nothing is committed, because no majority stores new entries",
+            Trouble::Ended => "this member has ended",
         })
     }
 }

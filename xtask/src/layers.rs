@@ -84,7 +84,8 @@ const ORDERS: &[(&str, &str)] = &[
          wire
          shared snapshots settings
          bookmark entry error state
-         codec join membership metrics token",
+         fields
+         codec join membership metrics token watches",
     ),
     (
         "transport-core/src",

@@ -150,7 +150,7 @@ pub(crate) fn compare(
         .find(|report| report.history != past.history)
     {
         Some(other) => Err(StartError::Mismatch(format!(
-            "{} and the directory of member {:x} are of two clusters that were founded with the same settings; stop the \
+            "{} and the directory of member {} are of two clusters that were founded with the same settings; stop the \
              members of the wrong one, remove them from the right one, and add learners with new ids and empty directories",
             settings.dir.display(),
             other.id
@@ -212,7 +212,8 @@ fn check_new(settings: &Settings, report: &Report) -> Result<(), StartError> {
         || members.member(*id).is_some_and(|member| member.has_started)
     {
         return Err(StartError::LostData(format!(
-            "member {id} has lost data: it has run in this cluster, but {} does not have its log",
+            "member {} has lost data: it has run in this cluster, but {} does not have its log",
+            id.0,
             dir.display()
         )));
     }
@@ -230,9 +231,9 @@ impl Boot<'_> {
         let (id, cluster) = (self.settings.id, self.cluster_of(members));
         if !members.contains(&(id, self.url.into())) {
             return Err(StartError::Settings(format!(
-                "`bootstrap` does not list member {id} at {}; a later member uses `join`, and `bind` sets another address \
+                "`bootstrap` does not list member {} at {}; a later member uses `join`, and `bind` sets another address \
                  to listen on",
-                self.url
+                id.0, self.url
             )));
         }
         let (reports, _) = self.ask(&self.others(members)).await;
@@ -273,8 +274,8 @@ impl Boot<'_> {
                 }
                 Some((url, _)) => {
                     let text = format!(
-                        "the cluster has member {id} at {url}, but it listens at {}",
-                        self.url
+                        "the cluster has member {} at {url}, but it listens at {}",
+                        id.0, self.url
                     );
                     return Err(StartError::Settings(text));
                 }
@@ -286,9 +287,14 @@ impl Boot<'_> {
         }
     }
 
-    /// No answer is needed: the others may be down, too.
+    /// No answer is needed: the others may be down, too, and another cluster may have their URLs.
     async fn restart(&self, cluster: ClusterId, urls: &[String]) -> Result<Place, StartError> {
-        let (reports, _) = self.ask(urls).await;
+        let (mut reports, _) = self.ask(urls).await;
+        // Only a cluster that expects this member at this URL shows that the directory is the wrong one.
+        reports.retain(|report| {
+            let seat = report.membership.member(self.settings.id);
+            report.cluster == cluster.0 || seat.is_some_and(|seat| seat.url == self.url)
+        });
         let advice = format!(
             "check that {} is the directory of this cluster",
             self.settings.dir.display()
@@ -346,7 +352,7 @@ fn of_cluster(
         .last();
     match stranger {
         Some(other) if reports.is_empty() => Err(StartError::Mismatch(format!(
-            "this member is of cluster {cluster}, but member {:x} runs in cluster {:x}; {advice}",
+            "this member is of cluster {cluster}, but member {} runs in cluster {:x}; {advice}",
             other.id, other.cluster
         ))),
         _ => Ok(reports),

@@ -195,6 +195,13 @@ impl<S: Application> Builder<S> {
         self
     }
 
+    /// Names the fields that commands had in earlier versions of the program, and that this version skips. A command with
+    /// another unknown field ends the member; see [`Codec`](crate::Codec). A name counts at any depth.
+    pub fn dropped_fields(mut self, names: impl IntoIterator<Item = impl Into<String>>) -> Self {
+        self.settings.dropped_fields = names.into_iter().map(Into::into).collect();
+        self
+    }
+
     /// The size of a file of the log. Two are reserved in advance. By default 64 MB.
     pub fn segment_bytes(mut self, bytes: u64) -> Self {
         self.settings.segment_bytes = bytes;
@@ -265,7 +272,7 @@ impl<S> fmt::Debug for Builder<S> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Settings { id, dir, url, .. } = &self.settings;
         f.debug_struct("Builder")
-            .field("id", id)
+            .field("id", &id.0)
             .field("dir", dir)
             .field("url", url)
             .finish_non_exhaustive()

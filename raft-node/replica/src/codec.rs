@@ -5,8 +5,13 @@ use std::io::{self, Read, Write};
 /// A value that can be written and read back: a command, an output, or a whole state.
 ///
 /// With the feature `serde`, every type with `Serialize` and `Deserialize` has it. The format is MessagePack with the
-/// names of fields and variants, so their order may change, and a new field needs `#[serde(default)]`. MessagePack has
-/// one empty value: `Some(None)` and `Some(())` are read as `None`.
+/// names of fields and variants, so their order may change. MessagePack has one empty value: `Some(None)` and
+/// `Some(())` are read as `None`.
+///
+/// Make a new field of a command an `Option`, and leave it `None` until all members are upgraded. A member that gets a value
+/// for a field that it does not know ends, and names the field. Declare a field that you remove in
+/// [`dropped_fields`](crate::Builder::dropped_fields). Not checked are snapshots, a command that is itself a list or map of
+/// more than 65 535 items, and commands that a release without this check has proposed.
 ///
 /// [`Raw`] is plain bytes. For another format, implement this trait for a type without `Serialize`:
 ///
@@ -29,6 +34,9 @@ use std::io::{self, Read, Write};
 /// }
 /// ```
 pub trait Codec: Sized + Send + 'static {
+    #[doc(hidden)]
+    const IS_SERDE: bool = false;
+
     /// Writes the value.
     fn encode(&self, to: &mut dyn Write) -> io::Result<()>;
 
@@ -54,6 +62,8 @@ impl Codec for Raw {
 
 #[cfg(feature = "serde")]
 impl<T: serde::Serialize + serde::de::DeserializeOwned + Send + 'static> Codec for T {
+    const IS_SERDE: bool = true;
+
     fn encode(&self, to: &mut dyn Write) -> io::Result<()> {
         rmp_serde::encode::write_named(to, self).map_err(io::Error::other)
     }

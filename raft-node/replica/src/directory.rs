@@ -24,7 +24,7 @@ pub(crate) fn open(
     options: &DurableLogOptions,
     has_state: bool,
 ) -> Result<Option<DurableLog>, StartError> {
-    let (disk, dir, id) = (&settings.disk, settings.dir.display(), settings.id);
+    let (disk, dir, id) = (&settings.disk, settings.dir.display(), settings.id.0);
     let unreadable = || StartError::io(format!("read {dir}"));
     check_note(settings)?;
     let names = match disk.list(&options.snap_dir) {
@@ -45,7 +45,7 @@ pub(crate) fn open(
         )));
     }
     let log = DurableLog::open_from_record(options).map_err(|error| refused(settings, error))?;
-    match log.metadata().node_id {
+    match log.metadata().node_id.0 {
         found if found == id => Ok(Some(log)),
         found => Err(StartError::Mismatch(format!(
             "{dir} belongs to member {found}, not to member {id}; give each member its own directory"
@@ -168,7 +168,7 @@ fn check_note(settings: &Settings) -> Result<(), StartError> {
     let length = file.read_at(&mut text, 0).unwrap_or(0);
     Err(StartError::LostData(format!(
         "member {} stays down while {} exists ({})",
-        settings.id,
+        settings.id.0,
         path.display(),
         String::from_utf8_lossy(&text[..length])
     )))

@@ -45,10 +45,22 @@ pub(crate) fn command<C: Codec>(
             "it has {bytes} bytes, and may have {COMMAND_BYTES_MAX}"
         )));
     }
-    decode_all::<C>(&data[head..])
+    #[cfg_attr(not(feature = "serde"), expect(unused_variables))]
+    let read = decode_all::<C>(&data[head..])
         .map_err(|error| invalid(format!("it cannot be read back: {error}")))?;
+    #[cfg(feature = "serde")]
+    crate::fields::mark(&mut data, head, &read);
     // The log keeps the entry in memory, and counts only its length.
     Ok(data.into_boxed_slice().into())
+}
+
+/// Reads all of a command, but for the fields that are `dropped`.
+#[cfg_attr(not(feature = "serde"), expect(unused_variables))]
+pub(crate) fn read_command<C: Codec>(bytes: &[u8], dropped: &[String]) -> io::Result<C> {
+    let command = decode_all(bytes)?;
+    #[cfg(feature = "serde")]
+    crate::fields::check(bytes, &command, dropped)?;
+    Ok(command)
 }
 
 pub(crate) fn started(request: u64, member: MemberId) -> Bytes {

@@ -22,13 +22,23 @@ pub(crate) const REPLACE: &str = "If the other members have a quorum, remove thi
 ///     }
 /// }
 /// ```
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone)]
 pub struct Error {
     pub(crate) kind: ErrorKind,
     pub(crate) may_still_apply: bool,
+    /// The last error of each member that cannot be reached. It is only printed.
+    pub(crate) causes: Vec<String>,
 }
 
 impl Error {
+    pub(crate) fn new(kind: ErrorKind, may_still_apply: bool) -> Error {
+        Error {
+            kind,
+            may_still_apply,
+            causes: Vec::new(),
+        }
+    }
+
     /// The cause.
     pub fn kind(&self) -> &ErrorKind {
         &self.kind
@@ -59,21 +69,42 @@ impl Error {
 impl From<ErrorKind> for Error {
     /// The error of a call that has had no effect.
     fn from(kind: ErrorKind) -> Self {
-        Error {
-            kind,
-            may_still_apply: false,
-        }
+        Error::new(kind, false)
     }
 }
 
 impl fmt::Display for Error {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self.may_still_apply {
-            true => write!(f, "{} (the request may still apply)", self.kind),
-            false => self.kind.fmt(f),
+        write!(f, "{}", self.kind)?;
+        if self.may_still_apply {
+            f.write_str(" (the request may still apply)")?;
         }
+        self.causes
+            .iter()
+            .try_for_each(|cause| write!(f, "; {cause}"))
     }
 }
+
+impl PartialEq for Error {
+    fn eq(&self, other: &Error) -> bool {
+        (&self.kind, self.may_still_apply) == (&other.kind, other.may_still_apply)
+    }
+}
+
+impl Eq for Error {}
+
+/// `main` and `unwrap` print an error with `Debug`, and only its text has the way out.
+macro_rules! debug_as_display {
+    ($($error:ty),*) => {$(
+        impl fmt::Debug for $error {
+            fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+                fmt::Display::fmt(self, f)
+            }
+        }
+    )*};
+}
+
+debug_as_display!(Error, Ended, StartError, Refusal);
 
 impl std::error::Error for Error {}
 
@@ -118,7 +149,7 @@ pub enum ErrorKind {
 }
 
 /// Why a member has ended.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[derive(Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum Ended {
     /// It was [stopped](crate::Replica::stop).
@@ -133,7 +164,7 @@ pub enum Ended {
 }
 
 /// Why a member does not start.
-#[derive(Debug, thiserror::Error)]
+#[derive(thiserror::Error)]
 #[non_exhaustive]
 pub enum StartError {
     /// The settings are incomplete, or contradict each other.
@@ -167,7 +198,7 @@ pub enum StartError {
     #[error("cannot reach the cluster to join: {0}")]
     Unreachable(String),
     /// The cluster to join does not have this member.
-    #[error("the cluster has no member {0}; call `add_learner` at one of its members first")]
+    #[error("the cluster has no member {}; call `add_learner` at one of its members first", .0.0)]
     NotAdded(MemberId),
     /// This member was removed from the cluster.
     #[error(

@@ -20,6 +20,8 @@ mod codec;
 mod directory;
 mod entry;
 mod error;
+#[cfg(feature = "serde")]
+mod fields;
 #[cfg(doc)]
 #[doc = include_str!("../GUIDE.md")]
 pub mod guide {}
@@ -39,6 +41,7 @@ mod supervisor;
 #[cfg(feature = "test-util")]
 pub mod testing;
 mod token;
+mod watches;
 mod wire;
 
 pub use builder::Builder;

@@ -37,10 +37,16 @@ pub(crate) struct Machine<S: Application> {
     /// An accepted change, and the members after it. It takes effect with raft's answer, when its commit is durable.
     changing: Option<(MemberId, Change, Membership)>,
     saved: Saved,
+    dropped_fields: Vec<String>,
 }
 
 /// Ends the apply thread, and with it the member. The node reports the text; `panic!` would also print it.
 fn give_up(reason: impl Display) -> ! {
+    if cfg!(panic = "abort") {
+        // The process ends here, and it may have no subscriber.
+        tracing::error!(%reason, "the replica has failed");
+        panic!("the replica has failed: {reason}");
+    }
     resume_unwind(Box::new(reason.to_string()))
 }
 
@@ -51,6 +57,7 @@ impl<S: Application> Machine<S> {
         peers: Peers<S>,
         bookmark: Bookmark,
         saved: Saved,
+        dropped_fields: Vec<String>,
     ) -> Self {
         let machine = Machine {
             shared,
@@ -58,6 +65,7 @@ impl<S: Application> Machine<S> {
             bookmark,
             changing: None,
             saved,
+            dropped_fields,
         };
         machine.show_members();
         machine
@@ -93,7 +101,7 @@ impl<S: Application> Machine<S> {
     }
 
     fn command(&self, command: &[u8]) -> io::Result<S::Output> {
-        let command = decode_all(command).map_err(unreadable)?;
+        let command = entry::read_command(command, &self.dropped_fields).map_err(unreadable)?;
         self.change_state(|state| state.execute(command))
     }
 

@@ -2,6 +2,8 @@
 //!
 //! Invariants: a cluster has a voter, an id is never used again, and only a learner becomes a voter.
 
+use std::fmt;
+
 use bytes::Bytes;
 use prost::Message;
 use raft_node::{ConfChange, ConfChangeType, ConfState, MemberId};
@@ -13,10 +15,10 @@ const MEMBERS_MAX: usize = 64;
 const URL_BYTES_MAX: usize = 300;
 
 /// A member of the cluster.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Member {
-    /// Its id. It prints in hexadecimal, also in the log; `id.0` is the number.
+    /// Its id. `id.0` is the number, as errors print it. The id itself prints in hexadecimal, also in the log.
     pub id: MemberId,
     /// Where the other members reach it.
     pub url: String,
@@ -26,15 +28,26 @@ pub struct Member {
     pub has_started: bool,
 }
 
+impl fmt::Debug for Member {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Member")
+            .field("id", &self.id.0)
+            .field("url", &self.url)
+            .field("is_learner", &self.is_learner)
+            .field("has_started", &self.has_started)
+            .finish()
+    }
+}
+
 /// Why a change of the members is refused.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[derive(Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum Refusal {
     /// The cluster has no such member.
-    #[error("the cluster has no member {0}")]
+    #[error("the cluster has no member {}", .0.0)]
     Unknown(MemberId),
     /// The id is 0, that of another member, or that of a removed one.
-    #[error("the id {0} is not free; choose one that this cluster has never had, and not 0")]
+    #[error("the id {} is not free; choose one that this cluster has never had, and not 0", .0.0)]
     IdTaken(MemberId),
     /// The URL is malformed, has another scheme than the others, or belongs to another member.
     #[error("{0}")]
@@ -46,14 +59,15 @@ pub enum Refusal {
     #[error("the last voter cannot be removed")]
     LastVoter,
     /// The member is a learner, which cannot lead.
-    #[error("member {0} is a learner; promote it first")]
+    #[error("member {} is a learner; promote it first", .0.0)]
     NotVoter(MemberId),
     /// The learner does not run, or does not have all commands yet.
-    #[error("learner {0} has not caught up; start it, or try again later")]
+    #[error("learner {} has not caught up; start it, or try again later", .0.0)]
     LearnerBehind(MemberId),
     /// After the change, the voters that answer would be no majority. These are the ones that do not.
     #[error(
-        "the change would leave no majority, because the voters {0:?} do not answer; start or remove them first"
+        "the change would leave no majority, because the voters {:?} do not answer; start or remove them first",
+        Vec::from_iter(.0.iter().map(|id| id.0))
     )]
     NoMajority(Vec<MemberId>),
 }
@@ -242,7 +256,7 @@ impl Membership {
         match self.members().find(|member| member.url == url) {
             Some(owner) => Err(Refusal::Url(format!(
                 "{url} is the URL of member {}",
-                owner.id
+                owner.id.0
             ))),
             None => Ok(()),
         }

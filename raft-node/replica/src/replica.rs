@@ -11,7 +11,9 @@ use std::{
 };
 
 use parking_lot::Mutex;
-use raft_node::{Damage, Health, Leadership, MemberId, ProposeError, ReadError, Status, Trouble};
+use raft_node::{
+    Damage, Health, Leadership, MemberId, ProposeError, ReadError, Role, Status, Trouble,
+};
 use tokio::{
     sync::watch,
     time::{Instant, sleep, timeout_at},
@@ -21,10 +23,12 @@ use crate::{
     entry,
     error::{Ended, Error, ErrorKind},
     join::RaftRuntime,
+    membership::Member,
     shared::Answer,
     state::Application,
     supervisor::Running,
     token::Token,
+    watches::from_now,
 };
 
 /// Pause before a request is tried again.
@@ -123,22 +127,28 @@ impl<S: Application> Replica<S> {
         self.running.shared.id
     }
 
-    /// The leader as this member knows it, and its changes.
+    /// The leader as this member knows it, and its changes. When the member ends, a last value has no leader, and the watch
+    /// closes.
     ///
     /// A leader that is cut off learns that up to two election timeouts later, so two members can take themselves for
     /// the leader. Let commands decide what must happen only once.
     pub fn leadership(&self) -> watch::Receiver<Leadership> {
-        self.running.node.leadership()
+        from_now(&self.running.shared.watches.leadership)
     }
 
-    /// Whether the disk of this member is full or hangs, or its application is stuck, and the changes of that.
+    /// Whether the disk of this member is full or hangs, or its application is stuck, and the changes of that. When the
+    /// member ends, a last value has [`Trouble::Ended`], and the watch closes.
     pub fn health(&self) -> watch::Receiver<Health> {
-        self.running.node.health()
+        from_now(&self.running.shared.watches.health)
     }
 
     /// The role of this member and its place in the log.
     pub fn status(&self) -> Status {
-        self.running.node.status()
+        let mut status = self.running.node.status();
+        if self.running.shared.end_reason().is_some() {
+            (status.leader, status.role) = (None, Role::Follower);
+        }
+        status
     }
 
     /// The metrics of raft, the log and the transport, in the text format of Prometheus. It is empty if they go to your own
@@ -212,10 +222,7 @@ impl<S: Application> Replica<S> {
                         .await
                     {
                         Ok(Some(output)) => return Ok(output),
-                        Ok(None) => Error {
-                            kind: ErrorKind::OutputLost,
-                            may_still_apply: true,
-                        },
+                        Ok(None) => Error::new(ErrorKind::OutputLost, true),
                         Err(error) => error,
                     }
                 }
@@ -253,10 +260,7 @@ impl<S: Application> Replica<S> {
             },
             Err(_) => (ErrorKind::Timeout, true),
         };
-        Err(Error {
-            kind,
-            may_still_apply,
-        })
+        Err(Error::new(kind, may_still_apply))
     }
 
     /// Fails unless this member runs and knows a leader in time.
@@ -270,7 +274,10 @@ impl<S: Application> Replica<S> {
         tokio::select! {
             biased;
             ended = self.ended() => Err(ErrorKind::Ended(ended)),
-            elected = timeout_at(deadline, elected) => elected.map_err(|_| ErrorKind::NoLeader),
+            elected = timeout_at(deadline, elected) => {
+                self.check_running()?;
+                elected.map_err(|_| ErrorKind::NoLeader)
+            }
         }
     }
 
@@ -329,10 +336,26 @@ impl<S: Application> Replica<S> {
             _ = self.ended() => {}
         }
         if Instant::now() + RETRY_PAUSE * 2 >= deadline {
-            return Err(error);
+            return Err(self.with_cause(error));
         }
         sleep(RETRY_PAUSE).await;
         Ok(())
+    }
+
+    /// Says why no leader is known, such as a refused certificate.
+    fn with_cause(&self, mut error: Error) -> Error {
+        let peers = &self.running.peers;
+        let cause = |member: &Member| {
+            let stats = peers.peer_stats(member.id)?;
+            let cause = stats
+                .last_error
+                .filter(|_| peers.active_since(member.id).is_none())?;
+            Some(format!("member {} at {}: {cause}", member.id.0, member.url))
+        };
+        if error.kind == ErrorKind::NoLeader {
+            error.causes = self.members().iter().filter_map(cause).collect();
+        }
+        error
     }
 
     fn check_running(&self) -> Result<(), ErrorKind> {

@@ -16,6 +16,7 @@ use crate::{
     error::{Ended, ErrorKind},
     membership::Membership,
     state::Application,
+    watches::Watches,
 };
 
 /// The result of an entry for its proposer. Only a command has an output.
@@ -50,6 +51,7 @@ pub(crate) struct Shared<S: Application> {
     pub node: OnceLock<Weak<Node<Answer<S>>>>,
     /// The members after the last applied entry.
     pub membership: RwLock<Membership>,
+    pub watches: Watches,
     ended: watch::Sender<Option<Ended>>,
     first_request: u64,
     requests: AtomicU64,
@@ -66,6 +68,7 @@ impl<S: Application> Shared<S> {
             takes_part: AtomicBool::new(false),
             node: OnceLock::new(),
             membership: RwLock::default(),
+            watches: Watches::new(),
             ended: watch::Sender::new(None),
             first_request: rand::random(),
             requests: AtomicU64::new(0),
@@ -93,6 +96,7 @@ impl<S: Application> Shared<S> {
 
     /// Ends the member. The first reason stays, unless it is a stop that has failed.
     pub(crate) fn end(&self, reason: Ended) {
+        self.watches.close();
         self.ended.send_if_modified(|ended| {
             let is_news = matches!(
                 (&*ended, &reason),

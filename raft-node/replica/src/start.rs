@@ -168,7 +168,8 @@ impl<S: Application> Opened<S> {
         }
 
         let has_founded_alone = log.has_founded_alone();
-        let machine = Machine::new(shared.clone(), peers.clone(), bookmark, saved);
+        let dropped = settings.dropped_fields.clone();
+        let machine = Machine::new(shared.clone(), peers.clone(), bookmark, saved, dropped);
         let outbound = Arc::new(Outbound {
             shared: shared.clone(),
             peers: peers.clone(),

@@ -87,6 +87,7 @@ impl<S: Application> Running<S> {
         let background = async {
             tokio::join!(
                 self.announce(),
+                self.follow_node(),
                 self.metrics.keep_up(),
                 self.watch_snapshot()
             );
@@ -109,10 +110,11 @@ impl<S: Application> Running<S> {
                 other => return Ended::Failed(other.to_string()),
             },
             stranger = self.old_member() => {
-                format!("this member has lost data: it has founded its cluster anew, and member {stranger} calls")
+                format!("this member has lost data: it has founded its cluster anew, and member {} calls", stranger.0)
             }
             never = background => return never,
         };
+        self.shared.watches.close();
         self.has_lost_data.store(true, Relaxed);
         let (settings, reason) = (self.settings.clone(), lost.clone());
         let noted =
@@ -123,6 +125,20 @@ impl<S: Application> Running<S> {
             tracing::error!(%error, "failed to note that this member has lost data; do not start it again");
         }
         Ended::Failed(lost)
+    }
+
+    /// Shows the node's leadership and health to the application.
+    async fn follow_node(&self) {
+        let (mut leadership, mut health) = (self.node.leadership(), self.node.health());
+        loop {
+            let now = (*leadership.borrow_and_update(), *health.borrow_and_update());
+            self.shared.watches.show(now.0, now.1);
+            tokio::select! {
+                Ok(()) = leadership.changed() => {}
+                Ok(()) = health.changed() => {}
+                else => return,
+            }
+        }
     }
 
     /// Ends the node if the snapshot that a start needs is gone, or its directory. The node watches the log.
@@ -226,5 +242,12 @@ impl<S: Application> Running<S> {
     /// Once this member has had company, others can add members that it does not know yet.
     fn is_alone(&self) -> bool {
         self.has_founded_alone && self.shared.membership.read().version <= 1
+    }
+}
+
+impl<S: Application> Drop for Running<S> {
+    /// The last handle is gone, and the supervisor with it.
+    fn drop(&mut self) {
+        self.shared.watches.close();
     }
 }

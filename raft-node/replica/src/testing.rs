@@ -115,7 +115,7 @@ impl<S: Application> Cluster<S> {
             .machines
             .get(&id)
             .and_then(|machine| machine.replica.clone());
-        replica.unwrap_or_else(|| panic!("member {id} is down or does not exist"))
+        replica.unwrap_or_else(|| panic!("member {} is down or does not exist", id.0))
     }
 
     /// Waits for a leader that a majority confirms.
@@ -143,7 +143,8 @@ impl<S: Application> Cluster<S> {
         let id = id.into();
         assert!(
             self.machines.contains_key(&id),
-            "member {id} does not exist"
+            "member {} does not exist",
+            id.0
         );
         self.network.cut(id);
     }
@@ -184,7 +185,8 @@ impl<S: Application> Cluster<S> {
         // On a busy machine a thread may wait for long. These disks never do.
         builder.settings.disk_stall_max = PATIENCE;
         let started = (self.configure)(builder).start((self.new_state)(id)).await;
-        let replica = started.unwrap_or_else(|error| panic!("member {id} does not start: {error}"));
+        let replica =
+            started.unwrap_or_else(|error| panic!("member {} does not start: {error}", id.0));
         self.machine(id).replica.insert(replica).clone()
     }
 
@@ -204,7 +206,8 @@ impl<S: Application> Cluster<S> {
             );
             assert!(
                 !is_refused && Instant::now() < deadline,
-                "member {id} is not added: {error}"
+                "member {} is not added: {error}",
+                id.0
             );
         }
         let others = self.machines.keys().copied().map(network::url).collect();
@@ -217,7 +220,7 @@ impl<S: Application> Cluster<S> {
             if let Some(replica) = machine.replica
                 && let Err(error) = replica.close().await
             {
-                panic!("member {id}: {error}");
+                panic!("member {}: {error}", id.0);
             }
         }
     }
@@ -244,7 +247,7 @@ impl<S: Application> Cluster<S> {
 
     fn machine(&mut self, id: MemberId) -> &mut Machine<S> {
         let machine = self.machines.get_mut(&id);
-        machine.unwrap_or_else(|| panic!("member {id} does not exist"))
+        machine.unwrap_or_else(|| panic!("member {} does not exist", id.0))
     }
 }
 

@@ -82,10 +82,10 @@ impl<S: Application> Replica<S> {
             }));
         }
         let elected = timeout_at(until, leadership.wait_for(|now| now.leader == Some(to))).await;
-        elected.map(drop).map_err(|_| Error {
-            kind: ErrorKind::Timeout,
-            may_still_apply: true,
-        })
+        let is_elected = matches!(elected.map(|now| now.is_ok()), Ok(true));
+        is_elected
+            .then_some(())
+            .ok_or(Error::new(ErrorKind::Timeout, true))
     }
 
     /// Hands over to the reachable voter with the longest log, if this member leads. That saves an election timeout.

@@ -1,0 +1,190 @@
+//! Finds the fields of a command that this version of the program does not know. Serde skips them in silence, and the
+//! member would then apply another command than the others.
+//!
+//! Only marked commands are checked, so entries of earlier releases read as before. The mark is an outer map or array whose
+//! length takes 32 bits although it fits 16. Every reader of MessagePack takes that, so old members do too.
+
+use std::{collections::BTreeSet, io};
+
+use rmpv::Value;
+
+use crate::codec::{Codec, decode_all, invalid};
+
+const MAP32: u8 = 0xdf;
+const ARRAY32: u8 = 0xdd;
+/// Most fields that are probed in one command. Each probe decodes all of it.
+const PROBES_MAX: usize = 64;
+
+/// The keys from the outside of a command to one of its values.
+type Path = Vec<String>;
+
+/// Marks the command that begins at `start`, unless its own type loses fields. `read` is what it decodes to.
+pub(crate) fn mark<C: Codec>(data: &mut Vec<u8>, start: usize, read: &C) {
+    let (kind, length, head) = match data[start..] {
+        _ if !C::IS_SERDE => return,
+        [byte @ 0x80..=0x8f, ..] => (MAP32, [0, byte & 0xf], 1),
+        [byte @ 0x90..=0x9f, ..] => (ARRAY32, [0, byte & 0xf], 1),
+        [0xde, high, low, ..] => (MAP32, [high, low], 3),
+        [0xdc, high, low, ..] => (ARRAY32, [high, low], 3),
+        _ => return,
+    };
+    if matches!(unknown(&data[start..], read, &[]), Ok(None)) {
+        data.splice(start..start + head, [kind, 0, 0, length[0], length[1]]);
+    }
+}
+
+/// Fails if `read` lacks a field of the marked command `bytes`, other than those that are `dropped`.
+pub(crate) fn check<C: Codec>(bytes: &[u8], read: &C, dropped: &[String]) -> io::Result<()> {
+    if !C::IS_SERDE || !matches!(bytes, [MAP32 | ARRAY32, 0, 0, ..]) {
+        return Ok(());
+    }
+    match unknown(bytes, read, dropped)? {
+        None => Ok(()),
+        Some(path) => Err(invalid(format!(
+            "this program does not know its field {:?}; if you have removed the field, name it in `dropped_fields`",
+            path.join(".")
+        ))),
+    }
+}
+
+/// A field of `bytes` that has a value, and that the type skips.
+fn unknown<C: Codec>(bytes: &[u8], read: &C, dropped: &[String]) -> io::Result<Option<Path>> {
+    let mut again = Vec::with_capacity(bytes.len());
+    read.encode(&mut again)?;
+    if without_head(bytes) == without_head(&again) {
+        return Ok(None);
+    }
+    let parse = |mut bytes: &[u8]| rmpv::decode::read_value(&mut bytes).map_err(io::Error::from);
+    let mut sent = parse(bytes)?;
+    let (all, kept) = (paths(&mut sent, dropped), paths(&mut parse(&again)?, &[]));
+    // A field may also be missing because it has an alias, or is not written when it is empty. Such a field refuses a value
+    // that fits no type.
+    for path in all.difference(&kept).take(PROBES_MAX) {
+        let (mut probe, mut encoded) = (sent.clone(), Vec::new());
+        visit(&mut probe, &mut Vec::new(), &mut |at, value| {
+            if at == path {
+                *value = Value::Ext(0, Vec::new());
+            }
+        });
+        rmpv::encode::write_value(&mut encoded, &probe)?;
+        if decode_all::<C>(&encoded).is_ok() {
+            return Ok(Some(path.clone()));
+        }
+    }
+    Ok(None)
+}
+
+/// What follows the length of the outer map or array.
+fn without_head(bytes: &[u8]) -> &[u8] {
+    match bytes {
+        [MAP32 | ARRAY32, _, _, _, _, rest @ ..]
+        | [0xde | 0xdc, _, _, rest @ ..]
+        | [0x80..=0x9f, rest @ ..] => rest,
+        other => other,
+    }
+}
+
+/// The paths of all fields that are neither `None` nor within a dropped one.
+fn paths(value: &mut Value, dropped: &[String]) -> BTreeSet<Path> {
+    let mut paths = BTreeSet::new();
+    visit(value, &mut Vec::new(), &mut |path, value| {
+        if !value.is_nil() && !path.iter().any(|name| dropped.contains(name)) {
+            paths.insert(path.clone());
+        }
+    });
+    paths
+}
+
+/// Calls `each` for the value of each key that is a string. The depth is bounded by rmpv's reader.
+fn visit(value: &mut Value, path: &mut Path, each: &mut impl FnMut(&Path, &mut Value)) {
+    match value {
+        Value::Array(items) => items.iter_mut().for_each(|item| visit(item, path, each)),
+        Value::Map(pairs) => {
+            for (key, value) in pairs {
+                let depth = path.len();
+                if let Some(name) = key.as_str() {
+                    path.push(name.into());
+                    each(path, value);
+                }
+                visit(value, path, each);
+                path.truncate(depth);
+            }
+        }
+        _ => {}
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::HashMap;
+
+    use serde::{Deserialize, Serialize};
+
+    use super::*;
+
+    #[derive(Serialize, Deserialize)]
+    enum Old {
+        Pay { amount: u64 },
+    }
+
+    #[derive(Serialize, Deserialize)]
+    enum New {
+        Pay { amount: u64, fee: Option<u64> },
+    }
+
+    fn marked<C: Codec>(command: &C) -> Vec<u8> {
+        let mut bytes = Vec::new();
+        command.encode(&mut bytes).unwrap();
+        let read = decode_all::<C>(&bytes).unwrap();
+        mark(&mut bytes, 0, &read);
+        bytes
+    }
+
+    fn read_as<C: Codec>(bytes: &[u8], dropped: &[String]) -> Result<(), String> {
+        let read = decode_all::<C>(bytes).unwrap();
+        check(bytes, &read, dropped).map_err(|error| error.to_string())
+    }
+
+    #[test]
+    fn a_new_field_is_found_unless_it_is_empty_dropped_or_of_an_earlier_release() {
+        let pay = |fee| New::Pay { amount: 5, fee };
+        let error = read_as::<Old>(&marked(&pay(Some(1))), &[]).unwrap_err();
+        assert!(error.contains("\"Pay.fee\""), "{error}");
+        read_as::<Vec<Old>>(&marked(&vec![pay(None), pay(Some(1))]), &[]).unwrap_err();
+        read_as::<Old>(&marked(&pay(None)), &[]).unwrap();
+        read_as::<Old>(&marked(&pay(Some(1))), &["fee".into()]).unwrap();
+        read_as::<New>(&marked(&Old::Pay { amount: 5 }), &[]).unwrap();
+        read_as::<Old>(&rmp_serde::to_vec_named(&pay(Some(1))).unwrap(), &[]).unwrap();
+    }
+
+    #[test]
+    fn an_alias_an_unwritten_field_and_the_order_of_a_map_are_no_loss() {
+        #[derive(Serialize, Deserialize)]
+        enum Renamed {
+            #[serde(alias = "Pay")]
+            Send {
+                #[serde(alias = "amount", default, skip_serializing)]
+                sum: u64,
+            },
+        }
+        read_as::<Renamed>(&marked(&Old::Pay { amount: 5 }), &[]).unwrap();
+        let fee = Some(1);
+        read_as::<Renamed>(&marked(&New::Pay { amount: 5, fee }), &[]).unwrap_err();
+        let map: HashMap<String, u64> = (0..500).map(|key| (key.to_string(), key)).collect();
+        let bytes = marked(&map);
+        assert_eq!(bytes[0], MAP32);
+        read_as::<HashMap<String, u64>>(&bytes, &[]).unwrap();
+    }
+
+    #[test]
+    fn a_new_field_is_found_in_types_that_serde_buffers() {
+        #[derive(Serialize, Deserialize)]
+        #[serde(tag = "kind")]
+        enum Tagged {
+            Pay { amount: String },
+        }
+        let fields = [("kind", "Pay"), ("amount", "5"), ("fee", "1")];
+        let sent = HashMap::from(fields.map(|(key, value)| (key.to_owned(), value.to_owned())));
+        read_as::<Tagged>(&marked(&sent), &[]).unwrap_err();
+    }
+}
