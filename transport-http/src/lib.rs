@@ -128,6 +128,6 @@ pub use transport_core::{
     raftpb::Message,
 };
 pub use transport_http_net::{HandshakeCause, HandshakeError, HandshakeFailures, UrlError};
-#[cfg(feature = "tls")]
+#[cfg(feature = "tls-light")]
 #[doc(inline)]
-pub use transport_http_tls as tls;
+pub use transport_http_tls_core as tls;

@@ -3,11 +3,9 @@
 use std::{fmt, sync::Arc, time::Duration};
 
 use http::HeaderValue;
-use transport_http::{
-    SharedRecorder,
-    net::Connector,
-    tls::{Tls, TlsConnector, TlsError, TlsSettings},
-};
+use transport_core::metrics::SharedRecorder;
+use transport_http_net::Connector;
+use transport_http_tls_core::{Tls, TlsConnector, TlsError, TlsSettings};
 
 use crate::endpoint;
 

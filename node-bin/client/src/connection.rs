@@ -23,7 +23,7 @@ use http::{HeaderMap, HeaderValue, Request, header};
 use tokio::time::{sleep, timeout};
 use tokio_util::task::AbortOnDropHandle;
 use tonic::Code;
-use transport_http::net::{Connector, PeerUrl};
+use transport_http_net::{Connector, PeerUrl};
 
 use crate::{Config, Error, Result};
 

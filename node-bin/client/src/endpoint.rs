@@ -2,8 +2,7 @@
 
 use std::net::Ipv6Addr;
 
-use node_go::url::Url;
-use transport_http::{UrlError, net::PeerUrl};
+use transport_http_net::{PeerUrl, UrlError};
 
 /// The endpoints in lists that are separated by commas. Spaces, empty places and brackets around a list do not count.
 pub fn split(lists: &[impl AsRef<str>]) -> Vec<String> {
@@ -28,10 +27,11 @@ pub fn split(lists: &[impl AsRef<str>]) -> Vec<String> {
 /// If it has no port, or is malformed.
 pub fn parse(given: &str, is_secure: bool) -> Result<PeerUrl, UrlError> {
     let given = given.trim().trim_end_matches('/');
-    if let Ok(url) = given.parse::<Url>()
-        && url.is_unix()
+    if let Some((scheme, path)) = given.split_once(':')
+        && let scheme @ ("unix" | "unixs") = scheme.to_ascii_lowercase().as_str()
     {
-        return Ok(PeerUrl::of_socket(url.address().as_ref(), url.is_secure()));
+        let path = path.strip_prefix("//").unwrap_or(path);
+        return Ok(PeerUrl::of_socket(path.as_ref(), scheme == "unixs"));
     }
     let usual = if is_secure { "https" } else { "http" };
     let (scheme, address) = given.split_once("://").unwrap_or((usual, given));
@@ -67,6 +67,8 @@ mod tests {
             ("https://:2379/", false, "https://localhost:2379"),
             ("a:1", true, "https://a:1"),
             ("http://a:1", true, "http://a:1"),
+            ("unix:etcd.sock", true, "unix://etcd.sock"),
+            ("UNIXS:///run/etcd.sock", false, "unixs:///run/etcd.sock"),
         ] {
             assert_eq!(parse(given, is_secure).unwrap().as_str(), url);
         }

@@ -3,7 +3,8 @@
 use std::fmt::Display;
 
 use tonic::Code;
-use transport_http::{UrlError, tls::TlsError};
+use transport_http_net::UrlError;
+use transport_http_tls_core::TlsError;
 
 /// The result of a call.
 pub type Result<T, E = Error> = std::result::Result<T, E>;

@@ -17,7 +17,7 @@ mod watch;
 
 pub use kvstore_pb as pb;
 pub use tonic::Code;
-pub use transport_http::tls::TlsSettings;
+pub use transport_http_tls_core::TlsSettings;
 
 pub use self::{
     call::{Call, Requests, Responses},

@@ -7,10 +7,7 @@ use std::{sync::Arc, time::Duration};
 use futures_util::{StreamExt, stream::FuturesUnordered};
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, sleep_until};
-use transport_http::{
-    UrlError,
-    net::{Connector, PeerUrl, TcpConnector},
-};
+use transport_http_net::{Connector, PeerUrl, TcpConnector, UrlError};
 
 use crate::{
     Config, Result,

@@ -11,7 +11,7 @@ use std::{
 
 use raft_node::{MemberId, SharedRecorder, disk::Disk};
 use transport_http::net::{Acceptor, Connector};
-#[cfg(feature = "tls")]
+#[cfg(feature = "tls-light")]
 use transport_http::tls::{Tls, TlsSettings};
 
 use crate::{
@@ -115,7 +115,7 @@ impl<S: Application> Builder<S> {
     ///
     /// Each member needs a certificate from the authority, for servers and for clients. It must name the host of the
     /// member's URL, and the address from which the member connects.
-    #[cfg(feature = "tls")]
+    #[cfg(feature = "tls-light")]
     pub fn tls_files(
         self,
         cert: impl Into<PathBuf>,
@@ -131,7 +131,7 @@ impl<S: Application> Builder<S> {
     }
 
     /// As [`tls_files`](Builder::tls_files), with the contents of the files.
-    #[cfg(feature = "tls")]
+    #[cfg(feature = "tls-light")]
     pub fn tls_pem(
         mut self,
         cert: impl Into<Vec<u8>>,
@@ -147,7 +147,7 @@ impl<S: Application> Builder<S> {
     }
 
     /// As [`tls_files`](Builder::tls_files), with all settings, such as allowed names and a revocation list.
-    #[cfg(feature = "tls")]
+    #[cfg(feature = "tls-light")]
     pub fn tls(mut self, settings: TlsSettings) -> Self {
         self.network.tls = Some(Box::new(move |recorder| Tls::load(settings, recorder)));
         self.settings.has_tls = true;

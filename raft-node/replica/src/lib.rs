@@ -53,5 +53,5 @@ pub use raft_node::{
 pub use replica::Replica;
 pub use state::{Application, OnDisk, Persistent, Replicated};
 pub use token::{InvalidToken, TOKENS_KEPT, Token};
-#[cfg(feature = "tls")]
+#[cfg(feature = "tls-light")]
 pub use transport_http::tls::TlsSettings;

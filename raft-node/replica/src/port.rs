@@ -8,7 +8,7 @@ use prost::Message;
 use raft_node::SharedRecorder;
 use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
-#[cfg(feature = "tls")]
+#[cfg(feature = "tls-light")]
 use transport_http::tls::{Tls, TlsAcceptor, TlsConnector, TlsError};
 use transport_http::{
     PeerBody,
@@ -99,7 +99,7 @@ fn answer<S: Application>(shared: &Shared<S>, path: &str) -> Response<PeerBody> 
 }
 
 /// Loads the certificates of a member. Blocks.
-#[cfg(feature = "tls")]
+#[cfg(feature = "tls-light")]
 pub(crate) type LoadTls = Box<dyn FnOnce(&SharedRecorder) -> Result<Tls, TlsError> + Send>;
 
 /// How a member is to reach the others, and be reached.
@@ -107,7 +107,7 @@ pub(crate) type LoadTls = Box<dyn FnOnce(&SharedRecorder) -> Result<Tls, TlsErro
 pub(crate) struct Network {
     /// In place of TCP.
     pub own: Option<(Arc<dyn Connector>, Listener)>,
-    #[cfg(feature = "tls")]
+    #[cfg(feature = "tls-light")]
     pub tls: Option<LoadTls>,
 }
 
@@ -119,7 +119,7 @@ impl Network {
     }
 
     /// Binds the port and loads the certificates. Blocks; call it within raft's runtime.
-    #[cfg_attr(not(feature = "tls"), allow(unused_variables))]
+    #[cfg_attr(not(feature = "tls-light"), allow(unused_variables))]
     pub(crate) fn open(
         self,
         url: &PeerUrl,
@@ -138,7 +138,7 @@ impl Network {
                 )
             }
         };
-        #[cfg(feature = "tls")]
+        #[cfg(feature = "tls-light")]
         if let Some(load) = self.tls {
             let tls = load(recorder).map_err(|error| StartError::Tls(error.to_string()))?;
             let connector = TlsConnector::over(connector, tls.clone());

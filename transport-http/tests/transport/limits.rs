@@ -46,7 +46,7 @@ fn every_limit_says_what_happens_beyond_it() {
         "transport-core",
         "transport-http",
         "transport-http/net",
-        "transport-http/tls",
+        "transport-http/tls/core",
     ];
     let limits = crates.map(|name| check(&root.join(name).join("src"), &mut silent));
     let limits: usize = limits.iter().sum();

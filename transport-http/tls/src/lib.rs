@@ -1,43 +1,13 @@
 //! TLS by etcd's rules, for connections between members and for clients.
 //!
-//! [`TlsSettings`] name the files, and [`Tls`] holds their contents. [`TlsConnector`] and [`TlsAcceptor`] add TLS to
-//! the connections of TCP or of any other [`Connector`](transport_http_net::Connector) and
-//! [`Acceptor`](transport_http_net::Acceptor). A port that does not belong to a transport calls [`Tls::accept`].
-//!
-//! Users of the transport find these items in `transport_http::tls`, and do not need this crate.
-//!
-//! etcd: client/pkg/transport/listener.go, listener_tls.go.
+//! This is [`transport_http_tls_core`] with all its features, so it accepts every certificate that etcd accepts. Users of
+//! the transport find these items in `transport_http::tls`, and do not need this crate.
 
 #![forbid(unsafe_code)]
 
-mod alert;
-mod algorithms;
-mod authorities;
-mod auto;
-mod certificate;
-mod chain;
-mod connection;
-mod constraints;
-mod elements;
-mod end_entity;
-mod error;
-mod fields;
-mod files;
-mod origin;
-mod policies;
-mod refusal;
-mod reload;
-// For the server only: its result is a type of a dependency.
 #[doc(hidden)]
-pub mod resolv_conf;
-mod settings;
-mod signing;
-mod syntax;
-mod verify;
-
-pub use self::{
-    connection::{SecureConnection, TlsAcceptor, TlsConnector},
-    error::TlsError,
-    reload::Tls,
-    settings::{TlsSettings, TlsVersion},
+pub use transport_http_tls_core::resolv_conf;
+#[doc(inline)]
+pub use transport_http_tls_core::{
+    SecureConnection, Tls, TlsAcceptor, TlsConnector, TlsError, TlsSettings, TlsVersion,
 };

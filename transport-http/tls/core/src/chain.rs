@@ -6,7 +6,12 @@ use std::iter::once;
 
 use rustls::pki_types::UnixTime;
 
-use super::{algorithms::ALGORITHMS, constraints, fields::Fields, policies};
+use super::{
+    algorithms::{ALGORITHMS, unsupported},
+    constraints,
+    fields::Fields,
+    policies,
+};
 
 // Extended key usages in DER.
 const ANY_USAGE: &[u8] = &[0x55, 29, 37, 0];
@@ -35,6 +40,8 @@ pub(super) enum ChainError {
     MayNotSign,
     UnknownAlgorithm,
     UnknownKindOfKey,
+    /// This kind of key or signature needs the feature `rare-keys`.
+    Unsupported(&'static str),
     /// The issuer has the right name and another key.
     OtherKey,
     PathLength,
@@ -59,6 +66,9 @@ pub(super) fn check_certificate(
 ) -> Result<(), ChainError> {
     if fields.has_unknown_limit {
         return Err(ChainError::UnknownLimit);
+    }
+    if let Some(kind) = unsupported(&fields.key, None) {
+        return Err(ChainError::Unsupported(kind));
     }
     let invalid = || ChainError::Unreadable("x509: invalid validity".into());
     let [not_before, not_after] = fields.validity().ok_or_else(invalid)?;
@@ -103,6 +113,9 @@ pub(super) fn check_issuer(
 
 fn check_signature(signed: &Fields<'_>, issuer: &Fields<'_>) -> Result<(), ChainError> {
     let (signature, key) = (&signed.signature, &issuer.key);
+    if let Some(kind) = unsupported(key, Some(signature)) {
+        return Err(ChainError::Unsupported(kind));
+    }
     let known = ALGORITHMS.all.iter();
     let mut known = known
         .filter(|known| *known.signature_alg_id() == *signature.algorithm)

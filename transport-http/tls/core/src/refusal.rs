@@ -9,7 +9,7 @@ use rustls::{
 };
 use transport_http_net::{HandshakeCause, HandshakeError};
 
-use super::chain::ChainError;
+use super::{chain::ChainError, error::NEEDS_FEATURE};
 
 pub(super) fn unreadable(reason: String) -> HandshakeError {
     HandshakeError::new(
@@ -50,6 +50,10 @@ pub(super) fn of_certificate(error: ChainError) -> Error {
             HandshakeCause::BadCertificate,
             "cannot verify signature: unknown kind of key; supported are RSA, ECDSA on P-256, P-384 and P-521, and \
              Ed25519",
+        ),
+        ChainError::Unsupported(kind) => (
+            HandshakeCause::BadCertificate,
+            &*format!("cannot verify signature: {kind} {NEEDS_FEATURE}"),
         ),
         ChainError::PathLength => (
             HandshakeCause::BadCertificate,

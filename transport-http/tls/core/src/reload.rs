@@ -29,7 +29,7 @@ const RELOAD_INTERVAL: Duration = Duration::from_secs(1);
 ///
 /// ```no_run
 /// # use transport_core::metrics::SharedRecorder;
-/// # use transport_http_tls::{Tls, TlsConnector, TlsSettings};
+/// # use transport_http_tls_core::{Tls, TlsConnector, TlsSettings};
 /// let settings = TlsSettings {
 ///     cert_file: Some("member.pem".into()),
 ///     key_file: Some("member.key".into()),
@@ -37,7 +37,7 @@ const RELOAD_INTERVAL: Duration = Duration::from_secs(1);
 ///     ..TlsSettings::default()
 /// };
 /// let connector = TlsConnector::new(Tls::load(settings, &SharedRecorder::default())?);
-/// # Ok::<(), transport_http_tls::TlsError>(())
+/// # Ok::<(), transport_http_tls_core::TlsError>(())
 /// ```
 #[derive(Clone)]
 pub struct Tls(Arc<TlsState>);

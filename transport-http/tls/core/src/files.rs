@@ -22,7 +22,6 @@ use super::{
     certificate::{CertificateNames, RevokedSerials, public_key},
     error::TlsError,
     settings::TlsSettings,
-    signing,
     verify::{CertificateRules, Verifier},
 };
 
@@ -231,10 +230,10 @@ fn signing_key(path: &str, bytes: &[u8]) -> Result<Arc<dyn SigningKey>, TlsError
     let Ok(key) = PrivateKeyDer::from_pem_slice(bytes) else {
         return Err(TlsError::NoKey { path });
     };
-    let usual = any_supported_type(&key).ok();
-    usual
-        .or_else(|| signing::signing_key(&key))
-        .ok_or(TlsError::KeyKind { path })
+    let signing = any_supported_type(&key).ok();
+    #[cfg(feature = "rare-keys")]
+    let signing = signing.or_else(|| super::signing::signing_key(&key));
+    signing.ok_or(TlsError::KeyKind { path })
 }
 
 /// The authorities that may sign the certificates of others: those in the file, or by default those of the system.

@@ -18,6 +18,8 @@ use rustls::{
 };
 use webpki::ring as usual;
 
+use super::fields::Keyed;
+
 /// All algorithms of certificates, and those of each signature scheme of TLS. In TLS 1.3 only the first one of a scheme
 /// applies.
 pub(super) static ALGORITHMS: WebPkiSupportedAlgorithms = WebPkiSupportedAlgorithms {
@@ -72,6 +74,11 @@ pub(super) static ALGORITHMS: WebPkiSupportedAlgorithms = WebPkiSupportedAlgorit
         (SignatureScheme::RSA_PKCS1_SHA256, &[&PKCS1_SHA256]),
     ],
 };
+
+/// With the feature `rare-keys`, no key or signature lacks a feature.
+pub(super) fn unsupported(_: &Keyed<'_>, _: Option<&Keyed<'_>>) -> Option<&'static str> {
+    None
+}
 
 static PSS_SHA256: Rsa = Rsa {
     usual: usual::RSA_PSS_2048_8192_SHA256_LEGACY_KEY,

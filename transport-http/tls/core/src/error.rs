@@ -2,6 +2,17 @@
 
 use std::io;
 
+/// Ends the message for a certificate that this build cannot use. It names the features of the crates that users depend on.
+pub(super) const NEEDS_FEATURE: &str = "needs the Cargo feature `tls` in place of `tls-light`";
+
+const KEY_KINDS: &str = match cfg!(feature = "rare-keys") {
+    true => "supported are RSA of 1024 to 8192 bits, ECDSA on P-256, P-384 or P-521, and Ed25519",
+    false => {
+        "supported are RSA of 2048 to 4096 bits, ECDSA on P-256 or P-384, and Ed25519; P-521 or another size of RSA needs \
+         the Cargo feature `tls` in place of `tls-light`"
+    }
+};
+
 /// Why the TLS settings or files cannot be used.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
@@ -107,9 +118,7 @@ pub enum TlsError {
         path: String,
     },
     /// The kind of key is not supported.
-    #[error(
-        "the private key in {path} cannot be used; supported are RSA of 1024 to 8192 bits, ECDSA on P-256, P-384 or P-521, and Ed25519"
-    )]
+    #[error("the private key in {path} cannot be used; {KEY_KINDS}")]
     KeyKind {
         /// The file.
         path: String,
@@ -156,6 +165,7 @@ pub enum TlsError {
         max: u32,
     },
     /// Generating a certificate failed.
+    #[cfg(feature = "self-signed")]
     #[error("cannot make a certificate: {0}")]
     Generate(#[from] rcgen::Error),
     /// A file or directory cannot be written.

@@ -4,11 +4,11 @@
 
 use std::{fs, io, net::IpAddr};
 
-use domain::resolv::StubResolver;
 use futures_util::{StreamExt, stream};
+use tokio::task::spawn_blocking;
 use transport_http_net::{BoxFuture, HandshakeCause, HandshakeError, internal::Resolver};
 
-use super::{certificate::CertificateNames, resolv_conf::system_resolver};
+use super::{certificate::CertificateNames, error::NEEDS_FEATURE};
 
 /// Most lookups for a certificate at once. Beyond it, the others wait.
 const LOOKUPS_MAX: usize = 8;
@@ -30,15 +30,14 @@ impl OriginChecker {
             reverse: Box::new(|address| {
                 Box::pin(async move {
                     // The files are read each time, because they may change.
-                    let settings = tokio::task::spawn_blocking(move || {
-                        let hosts = fs::read_to_string("/etc/hosts").unwrap_or_default();
-                        (names_in(&hosts, address), system_resolver())
-                    });
-                    let (names, resolver) = settings.await?;
-                    if !names.is_empty() {
-                        return Ok(names);
+                    let hosts = spawn_blocking(|| fs::read_to_string("/etc/hosts")).await?;
+                    let names = names_in(&hosts.unwrap_or_default(), address);
+                    #[cfg(feature = "reverse-dns")]
+                    if names.is_empty() {
+                        let resolver = spawn_blocking(super::resolv_conf::system_resolver).await?;
+                        return names_in_dns(address, &resolver).await;
                     }
-                    names_in_dns(address, &resolver).await
+                    Ok(names)
                 })
             }),
         }
@@ -117,7 +116,11 @@ fn names_in(hosts: &str, address: IpAddr) -> Vec<String> {
 }
 
 /// All names of an address in DNS.
-async fn names_in_dns(address: IpAddr, resolver: &StubResolver) -> io::Result<Vec<String>> {
+#[cfg(feature = "reverse-dns")]
+async fn names_in_dns(
+    address: IpAddr,
+    resolver: &domain::resolv::StubResolver,
+) -> io::Result<Vec<String>> {
     let found = resolver.lookup_addr(address).await?;
     Ok(found.iter().map(|name| name.to_string()).collect())
 }
@@ -131,21 +134,29 @@ fn matches(name: &str, found: &str) -> bool {
 }
 
 fn mismatch(remote: IpAddr, names: &[String]) -> String {
+    let has_wildcard = names.iter().any(|name| name.starts_with("*."));
+    let advice = match has_wildcard && !cfg!(feature = "reverse-dns") {
+        true => format!("; a wildcard is checked by reverse DNS, which {NEEDS_FEATURE}"),
+        false => String::new(),
+    };
     let names: Vec<String> = names.iter().map(|name| format!("{name:?}")).collect();
     format!(
-        "tls: \"{remote}\" does not match any of DNSNames [{}]",
+        "tls: \"{remote}\" does not match any of DNSNames [{}]{advice}",
         names.join(" ")
     )
 }
 
-#[cfg(test)]
+#[cfg(all(test, feature = "reverse-dns"))]
 mod tests {
     use std::future::{pending, ready};
 
     use domain::{
         base::{Message, MessageBuilder, Name, iana::Rcode},
         rdata::Ptr,
-        resolv::stub::conf::{ResolvConf, ServerConf, Transport},
+        resolv::{
+            StubResolver,
+            stub::conf::{ResolvConf, ServerConf, Transport},
+        },
     };
     use tokio::net::UdpSocket;
 

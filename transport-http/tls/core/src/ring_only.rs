@@ -1,0 +1,109 @@
+//! The signatures that are accepted without the feature `rare-keys`: those that ring verifies.
+//!
+//! Invariant: a certificate that only the feature can verify is refused with the cause, before its signature is checked.
+
+use rustls::{
+    SignatureScheme,
+    crypto::WebPkiSupportedAlgorithms,
+    pki_types::{AlgorithmIdentifier, InvalidSignature, SignatureVerificationAlgorithm, alg_id},
+};
+use webpki::ring::*;
+
+use super::{
+    elements::{Elements, INTEGER, SEQUENCE},
+    fields::Keyed,
+};
+
+/// All algorithms of certificates, and those of each signature scheme of TLS. In TLS 1.3 only the first one of a scheme
+/// applies.
+pub(super) static ALGORITHMS: WebPkiSupportedAlgorithms = WebPkiSupportedAlgorithms {
+    all: &[
+        ECDSA_P256_SHA256,
+        ECDSA_P256_SHA384,
+        ECDSA_P384_SHA256,
+        ECDSA_P384_SHA384,
+        ED25519,
+        RSA_PSS_2048_8192_SHA256_LEGACY_KEY,
+        RSA_PSS_2048_8192_SHA384_LEGACY_KEY,
+        RSA_PSS_2048_8192_SHA512_LEGACY_KEY,
+        RSA_PKCS1_2048_8192_SHA256,
+        RSA_PKCS1_2048_8192_SHA384,
+        RSA_PKCS1_2048_8192_SHA512,
+        RSA_PKCS1_2048_8192_SHA256_ABSENT_PARAMS,
+        RSA_PKCS1_2048_8192_SHA384_ABSENT_PARAMS,
+        RSA_PKCS1_2048_8192_SHA512_ABSENT_PARAMS,
+    ],
+    mapping: &[
+        (
+            SignatureScheme::ECDSA_NISTP384_SHA384,
+            &[ECDSA_P384_SHA384, ECDSA_P256_SHA384],
+        ),
+        (
+            SignatureScheme::ECDSA_NISTP256_SHA256,
+            &[ECDSA_P256_SHA256, ECDSA_P384_SHA256],
+        ),
+        (SignatureScheme::ED25519, &[ED25519]),
+        (
+            SignatureScheme::RSA_PSS_SHA512,
+            &[RSA_PSS_2048_8192_SHA512_LEGACY_KEY],
+        ),
+        (
+            SignatureScheme::RSA_PSS_SHA384,
+            &[RSA_PSS_2048_8192_SHA384_LEGACY_KEY],
+        ),
+        (
+            SignatureScheme::RSA_PSS_SHA256,
+            &[RSA_PSS_2048_8192_SHA256_LEGACY_KEY],
+        ),
+        (
+            SignatureScheme::RSA_PKCS1_SHA512,
+            &[RSA_PKCS1_2048_8192_SHA512],
+        ),
+        (
+            SignatureScheme::RSA_PKCS1_SHA384,
+            &[RSA_PKCS1_2048_8192_SHA384],
+        ),
+        (
+            SignatureScheme::RSA_PKCS1_SHA256,
+            &[RSA_PKCS1_2048_8192_SHA256],
+        ),
+        (SignatureScheme::ECDSA_NISTP521_SHA512, &[&RefusedP521]),
+    ],
+};
+
+/// Refuses every signature. The scheme is offered so that the other side sends its certificate, which shows the cause.
+/// Otherwise that side would end the handshake with a bare "handshake failure".
+#[derive(Debug)]
+struct RefusedP521;
+
+impl SignatureVerificationAlgorithm for RefusedP521 {
+    fn verify_signature(&self, _: &[u8], _: &[u8], _: &[u8]) -> Result<(), InvalidSignature> {
+        Err(InvalidSignature)
+    }
+
+    fn public_key_alg_id(&self) -> AlgorithmIdentifier {
+        alg_id::ECDSA_P521
+    }
+
+    fn signature_alg_id(&self) -> AlgorithmIdentifier {
+        alg_id::ECDSA_SHA512
+    }
+}
+
+/// Describes a key, or a signature that it has made, if only the feature can verify it.
+pub(super) fn unsupported(key: &Keyed<'_>, signature: Option<&Keyed<'_>>) -> Option<&'static str> {
+    let is_short = || {
+        let modulus = Elements(key.bytes).read(SEQUENCE)?.read(INTEGER)?;
+        // DER puts a zero before a modulus of 2048 bits.
+        Some(modulus.0.len() <= 2048 / 8)
+    };
+    if *key.algorithm == *alg_id::ECDSA_P521 {
+        Some("an ECDSA key on P-521")
+    } else if *key.algorithm == *alg_id::RSA_ENCRYPTION && is_short() == Some(true) {
+        Some("an RSA key of less than 2048 bits")
+    } else if *signature?.algorithm == *alg_id::ECDSA_SHA512 {
+        Some("an ECDSA signature with SHA-512")
+    } else {
+        None
+    }
+}
