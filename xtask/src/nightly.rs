@@ -14,7 +14,7 @@ use xtask::{
 };
 
 /// The workflows with their arguments.
-const RUNS: [&str; 47] = [
+const RUNS: [&str; 48] = [
     "interop",
     "crash --seed 1",
     "crash --seed 2",
@@ -49,6 +49,7 @@ const RUNS: [&str; 47] = [
     "api",
     "alone",
     "alone --minimal",
+    "alone --light",
     "fuzz --seconds 20",
     "bench",
     "bench tls",

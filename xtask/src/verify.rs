@@ -1,6 +1,6 @@
 //! `cargo xtask verify`, `alone` and `fix`: the checks for every change, and the fixes that need no person.
 
-use std::time::Instant;
+use std::{collections::BTreeSet, time::Instant};
 
 use xtask::{
     arguments::Arguments,
@@ -8,6 +8,15 @@ use xtask::{
 };
 
 use crate::{layers, test_programs};
+
+/// The crates that offer a light build with TLS, and the features of that build.
+const LIGHT_BUILDS: [(&str, &str); 2] = [
+    ("raft-node-replica", "serde,tls-light"),
+    ("node-client", "tls-light"),
+];
+
+/// Most crates in a light build, with the crate itself and the dependencies of build scripts.
+const LIGHT_CRATES_MAX: usize = 140;
 
 /// Runs all checks, with `--no-tests` all but the tests. Changes no file.
 pub fn verify(mut args: Arguments) -> Outcome {
@@ -42,8 +51,12 @@ pub fn verify(mut args: Arguments) -> Outcome {
 }
 
 /// Checks these crates, or all published ones, each by itself: in the workspace, a crate may use a feature that only
-/// another one asks for. With `--minimal` their default features are off.
+/// another one asks for. With `--minimal` their default features are off. `--light` checks the light builds instead.
 pub fn alone(mut args: Arguments) -> Outcome {
+    if args.flag("--light") {
+        args.end()?;
+        return light_builds();
+    }
     let minimal = args.flag("--minimal").then_some("--no-default-features");
     let mut names: Vec<String> = std::iter::from_fn(|| args.word()).collect();
     args.end()?;
@@ -65,6 +78,33 @@ pub fn alone(mut args: Arguments) -> Outcome {
     Ok(())
 }
 
+/// Checks that the light builds are small, compile, and refuse unusual certificates with the cause.
+fn light_builds() -> Outcome {
+    for (name, features) in LIGHT_BUILDS {
+        let build = format!("--package {name} --no-default-features --features {features}");
+        let tree = format!("cargo tree {build} --edges normal,build --prefix none");
+        let count = crates_in(&workspace::output_of(&mut workspace::command(&tree))?);
+        println!("{name} with {features} needs {count} crates");
+        if count > LIGHT_CRATES_MAX {
+            return Err(format!(
+                "the limit is {LIGHT_CRATES_MAX} crates; `{tree}` lists them"
+            ));
+        }
+        let mut lints = workspace::cargo(&format!("clippy --quiet {build} -- -D warnings"));
+        timed(name, || workspace::run(&mut lints))?;
+    }
+    // The tests of the workspace turn all features on.
+    let mut tests =
+        workspace::cargo("test --quiet --package transport-http-tls-core --test features");
+    timed("certificates", || workspace::run(&mut tests))
+}
+
+/// Counts the crates in the output of `cargo tree --prefix none`. Each version of a crate counts.
+fn crates_in(tree: &str) -> usize {
+    let crates = tree.lines().map(|line| line.trim_end_matches(" (*)"));
+    crates.collect::<BTreeSet<_>>().len()
+}
+
 /// Formats, and applies the fixes that lints suggest.
 pub fn fix(args: Arguments) -> Outcome {
     args.end()?;
@@ -81,4 +121,17 @@ fn timed(name: &str, step: impl FnOnce() -> Outcome) -> Outcome {
     step()?;
     println!("== {name}: {:.0} s", begun.elapsed().as_secs_f64());
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_version_of_a_crate_counts_once() {
+        assert_eq!(
+            crates_in("a v1\nb v1 (proc-macro)\na v2\nb v1 (proc-macro) (*)\na v1\n"),
+            3
+        );
+    }
 }
