@@ -10,7 +10,7 @@ use http::{HeaderMap, StatusCode};
 use prost::Message;
 use tonic::{Code, Status};
 
-use crate::{Config, Error, Result, connection::Place};
+use crate::{Config, Error, Result, connection::Place, namespace::Namespace};
 
 /// Each message has a prefix: whether it is compressed, and its length.
 const PREFIX_BYTES: usize = 5;
@@ -49,14 +49,24 @@ impl Call {
             requests: Requests {
                 stream,
                 bytes_max: config.request_bytes_max,
+                namespace: None,
             },
             responses: Responses {
                 body: (!has_ended).then_some(body),
                 received: BytesMut::new(),
                 bytes_max: config.response_bytes_max,
                 place,
+                namespace: None,
             },
         })
+    }
+
+    /// Translates the keys of all further messages.
+    pub(crate) fn set_namespace(&mut self, namespace: &Namespace, path: &str) {
+        if namespace.changes_responses(path) {
+            self.requests.namespace = Some((namespace.clone(), path.into()));
+            self.responses.namespace = Some((namespace.clone(), path.into()));
+        }
     }
 }
 
@@ -64,6 +74,8 @@ impl Call {
 pub struct Requests {
     stream: SendStream<Bytes>,
     bytes_max: usize,
+    /// With the path of the call.
+    namespace: Option<(Namespace, String)>,
 }
 
 impl Requests {
@@ -72,7 +84,13 @@ impl Requests {
     /// # Errors
     /// If the request is too large.
     pub async fn send(&mut self, request: &[u8]) -> Result<()> {
-        let frame = frame(request, self.bytes_max)?;
+        let frame = match &self.namespace {
+            Some((namespace, path)) => frame(
+                &namespace.request(path, request.to_vec().into())?,
+                self.bytes_max,
+            )?,
+            None => frame(request, self.bytes_max)?,
+        };
         self.stream.reserve_capacity(1);
         while self.stream.capacity() == 0
             && let Some(Ok(_)) = poll_fn(|cx| self.stream.poll_capacity(cx)).await
@@ -95,6 +113,8 @@ pub struct Responses {
     received: BytesMut,
     bytes_max: usize,
     pub(crate) place: Place,
+    /// With the path of the call.
+    namespace: Option<(Namespace, String)>,
 }
 
 impl Responses {
@@ -113,7 +133,10 @@ impl Responses {
     pub async fn next_encoded(&mut self) -> Result<Option<Bytes>> {
         loop {
             if let Some(message) = self.take()? {
-                return Ok(Some(message));
+                return match &self.namespace {
+                    Some((namespace, path)) => namespace.response(path, message).map(Some),
+                    None => Ok(Some(message)),
+                };
             }
             match self.next_bytes().await? {
                 Some(bytes) => self.received.extend_from_slice(&bytes),
@@ -123,7 +146,8 @@ impl Responses {
         }
     }
 
-    /// The next bytes as they are in HTTP/2, for passing them on. Do not mix it with the other methods. Cancel-safe.
+    /// The next bytes as they are in HTTP/2, for passing them on. Do not mix it with the other methods. Keys keep the
+    /// prefix of a namespace. Cancel-safe.
     ///
     /// # Errors
     /// As [`next`](Self::next).

@@ -3,7 +3,7 @@
 //! Invariant: while a member can serve a call, the call does not fail because another one cannot, unless that one may have
 //! applied it.
 
-use std::{mem, sync::Arc, time::Duration};
+use std::{fmt, mem, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use http::{HeaderMap, HeaderName, HeaderValue};
@@ -22,6 +22,7 @@ use crate::{
     call::decode,
     connection::Connection,
     members::Members,
+    namespace::Namespace,
     retry::{self, Backoff, Nature, OLD_REVISION, OLD_TOKEN},
 };
 
@@ -47,6 +48,10 @@ const NO_AUTH: &str = "etcdserver: authentication is not enabled";
 ///     Ok(())
 /// }
 /// ```
+///
+/// # Cancelling
+/// Every call may be dropped at any time, as by `timeout` or `select!`. A write that is dropped may still be applied.
+/// A call that can leave more behind says so.
 #[derive(Clone)]
 pub struct Client {
     shared: Arc<Shared>,
@@ -55,6 +60,19 @@ pub struct Client {
     /// Time after which a member that has not answered is left.
     pub(crate) attempt_timeout: Duration,
     pub(crate) metadata: HeaderMap,
+    namespace: Namespace,
+}
+
+/// Leaves out the password, the token and the headers.
+impl fmt::Debug for Client {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        out.debug_struct("Client")
+            .field("endpoints", &self.shared.members.endpoints())
+            .field("user", &self.shared.config.user)
+            .field("namespace", &self.namespace.0)
+            .field("timeout", &self.timeout)
+            .finish_non_exhaustive()
+    }
 }
 
 struct Shared {
@@ -105,6 +123,7 @@ impl Client {
             patience: Duration::MAX,
             attempt_timeout: Duration::MAX,
             metadata: HeaderMap::new(),
+            namespace: Namespace::default(),
             shared: Arc::new(Shared {
                 members: Members::new(&config)?,
                 token: Mutex::new(None),
@@ -147,6 +166,15 @@ impl Client {
     pub fn with_metadata(&self, metadata: HeaderMap) -> Client {
         Client {
             metadata,
+            ..self.clone()
+        }
+    }
+
+    /// A clone that sees only the keys with this prefix, and sees them without it. That holds for all requests, watches,
+    /// locks and elections, but not for the key ranges of roles. Namespaces nest.
+    pub fn with_namespace(&self, prefix: impl AsRef<[u8]>) -> Client {
+        Client {
+            namespace: Namespace([&self.namespace.0, prefix.as_ref()].concat().into()),
             ..self.clone()
         }
     }
@@ -223,7 +251,7 @@ impl Client {
     }
 
     async fn exchange(&self, path: &str, request: Bytes, flow: Flow) -> Result<(Call, Bytes)> {
-        let mut last = None;
+        let (request, mut last) = (self.namespace.request(path, request)?, None);
         // Boxed, because the space for it would be part of every caller's future.
         let attempts = Box::pin(self.attempts(path, request, flow, &mut last));
         match timeout(self.timeout, attempts).await {
@@ -307,6 +335,7 @@ impl Client {
             let is_renewal = path == LeaseKeepAliveRequest::PATH;
             let first = (&request[..], flow != Flow::Duplex && !is_renewal);
             let mut call = Call::begin(place, config, (path, headers), first).await?;
+            call.set_namespace(&self.namespace, path);
             if flow != Flow::Unary {
                 return Ok((call, Bytes::new()));
             }

@@ -7,7 +7,7 @@ use std::collections::VecDeque;
 
 use bytes::Bytes;
 use kvstore_pb::{
-    etcdserverpb::{RangeRequest, ResponseHeader, WatchCreateRequest},
+    etcdserverpb::{RangeRequest, ResponseHeader, TxnResponse, WatchCreateRequest},
     mvccpb::{Event, KeyValue, event::EventType},
     v3electionpb::LeaderKey,
 };
@@ -18,8 +18,12 @@ use crate::{
     retry::Backoff,
 };
 
-/// One of those who want a lock, or stand in an election. If it is dropped, the others wait until its lease has ended, so
-/// [`leave`](Contender::leave) instead.
+/// A place in the queue of a lock or an election.
+///
+/// Dropped before [`turn`](Contender::turn) has returned, it leaves the queue in the background. Dropped later, it keeps the
+/// lock until its lease has ended, because work under the lock may go on. Call [`leave`](Contender::leave) instead.
+#[derive(Debug)]
+#[must_use = "the lock is renewed only until this is dropped; call `leave` to free it"]
 pub struct Contender {
     client: Client,
     lease: Lease,
@@ -27,7 +31,8 @@ pub struct Contender {
 }
 
 impl Client {
-    /// Waits for a lock. If this process dies, the lock is free after `ttl` seconds.
+    /// Waits for a lock. If this process dies, the lock is free after `ttl` seconds. Cancel-safe: a call that is dropped
+    /// or fails leaves the queue in the background.
     ///
     /// # Errors
     /// As [`Contender::turn`].
@@ -37,7 +42,23 @@ impl Client {
         Ok(contender)
     }
 
-    /// Joins the queue for a lock or an election. Observers see `value` when it is this contender's turn.
+    /// Takes a lock if it is free; `None` if another contender holds it or waits for it. Cancel-safe, as [`lock`](Self::lock).
+    ///
+    /// # Errors
+    /// As [`call`](Self::call), or `Expired`.
+    pub async fn try_lock(&self, name: impl AsRef<[u8]>, ttl: i64) -> Result<Option<Contender>> {
+        let name = Bytes::copy_from_slice(name.as_ref());
+        let lease = self.contender_lease(ttl).await?;
+        let entered = self.call(Entry::request_if_free(&name, lease.id())).await?;
+        if !entered.succeeded {
+            return lease.revoke().await.map(|()| None);
+        }
+        let contender = self.contender(name, lease, entered);
+        contender.begin_turn().map(|()| Some(contender))
+    }
+
+    /// Joins the queue for a lock or an election. Observers see `value` when it is this contender's turn. Cancel-safe, as
+    /// [`lock`](Self::lock).
     ///
     /// # Errors
     /// As [`call`](Self::call).
@@ -47,15 +68,26 @@ impl Client {
         value: impl Into<Bytes>,
         ttl: i64,
     ) -> Result<Contender> {
-        let (name, lease) = (name.into(), self.lease(ttl).await?);
+        let (name, lease) = (name.into(), self.contender_lease(ttl).await?);
         let entered = self
             .call(Entry::request(&name, lease.id(), value.into()))
             .await?;
-        Ok(Contender {
+        Ok(self.contender(name, lease, entered))
+    }
+
+    /// A lease that is revoked if it is dropped. A put that is under way is then either deleted or refused.
+    async fn contender_lease(&self, ttl: i64) -> Result<Lease> {
+        let lease = self.lease(ttl).await?;
+        lease.set_revokes_on_drop(true);
+        Ok(lease)
+    }
+
+    fn contender(&self, name: Bytes, lease: Lease, entered: TxnResponse) -> Contender {
+        Contender {
             client: self.clone(),
             own: Entry::read(name, lease.id(), entered).own,
             lease,
-        })
+        }
     }
 
     /// Follows the winners of an election.
@@ -94,11 +126,16 @@ impl Contender {
             revision = waiting => revision?,
             () = self.lease.ended() => return Err(Error::Expired),
         };
+        self.begin_turn().map(|()| revision)
+    }
+
+    fn begin_turn(&self) -> Result<()> {
         // After a pause of this process, the answer may be older than the end of the lease.
-        match self.lease.has_ended() {
-            true => Err(Error::Expired),
-            false => Ok(revision),
+        if self.lease.has_ended() {
+            return Err(Error::Expired);
         }
+        self.lease.set_revokes_on_drop(false);
+        Ok(())
     }
 
     /// Returns the revision if it is this contender's turn. Otherwise waits until that may have changed.
@@ -161,7 +198,8 @@ impl Contender {
         done.await?.succeeded.then_some(()).ok_or(Error::Expired)
     }
 
-    /// Frees the lock, resigns, or leaves the queue.
+    /// Frees the lock, resigns, or leaves the queue. If the call is dropped after it has begun, it goes on in the
+    /// background.
     ///
     /// # Errors
     /// As [`Client::call`].
@@ -172,7 +210,7 @@ impl Contender {
 
 /// Waits until a watched key is deleted, or the watch is compacted.
 async fn deleted(client: &Client, request: WatchCreateRequest) -> Result<()> {
-    let mut watch = Watch::new(client, request);
+    let mut watch = Watch::failing(client, request);
     while let Some((_, events)) = changes(&mut watch).await? {
         if events
             .iter()
@@ -186,15 +224,16 @@ async fn deleted(client: &Client, request: WatchCreateRequest) -> Result<()> {
 
 /// The next events; `None` if they are compacted. A watch that is refused is an error: it would be refused again.
 async fn changes(watch: &mut Watch) -> Result<Option<(ResponseHeader, Vec<Event>)>> {
-    let response = watch.next().await?;
-    match (response.canceled, response.compact_revision) {
-        (false, _) => Ok(Some((response.header.unwrap_or_default(), response.events))),
-        (true, 0) => Err(Error::status(tonic::Code::Aborted, response.cancel_reason)),
-        (true, _) => Ok(None),
+    match watch.next().await {
+        Ok(response) => Ok(Some((response.header.unwrap_or_default(), response.events))),
+        Err(error) if error.is_compacted() => Ok(None),
+        Err(error) => Err(error),
     }
 }
 
 /// Follows the winners of an election.
+#[derive(Debug)]
+#[must_use = "only `next` observes"]
 pub struct Observer {
     client: Client,
     name: Bytes,
@@ -202,6 +241,7 @@ pub struct Observer {
 }
 
 /// The time of one winner, or that without a candidate.
+#[derive(Debug)]
 struct Term {
     watch: Watch,
     is_led: bool,
@@ -220,7 +260,7 @@ impl Observer {
                 let leader = found.kvs.into_iter().next();
                 let request = contest::observation(&self.name, leader.as_ref(), found.header);
                 self.term = Some(Term {
-                    watch: Watch::new(&self.client, request),
+                    watch: Watch::failing(&self.client, request),
                     is_led: leader.is_some(),
                     unread: VecDeque::new(),
                 });

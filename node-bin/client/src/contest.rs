@@ -7,16 +7,16 @@
 use bytes::Bytes;
 use kvstore_pb::{
     etcdserverpb::{
-        Compare, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, ResponseHeader,
-        TxnRequest, TxnResponse, WatchCreateRequest,
-        compare::{CompareResult, CompareTarget, TargetUnion},
+        Compare, RangeRequest, RequestOp, ResponseHeader, TxnRequest, TxnResponse,
+        WatchCreateRequest,
         range_request::{SortOrder, SortTarget},
-        request_op::Request,
         response_op::Response,
     },
     mvccpb::KeyValue,
     v3electionpb::LeaderKey,
 };
+
+use crate::operations::{created_at, delete, get, put, range};
 
 /// Result of entering a contest.
 pub struct Entry {
@@ -38,6 +38,19 @@ impl Entry {
             compare: vec![created_at(&key, 0)],
             success: vec![put(&key, lease, value), get(owner(name))],
             failure: vec![get(range(key)), get(owner(name))],
+        }
+    }
+
+    /// As [`Entry::request`], but succeeds only if the name has no contender.
+    pub(crate) fn request_if_free(name: &[u8], lease: i64) -> TxnRequest {
+        let all = owner(name);
+        TxnRequest {
+            compare: vec![Compare {
+                range_end: all.range_end,
+                ..created_at(&all.key, 0)
+            }],
+            failure: Vec::new(),
+            ..Entry::request(name, lease, Bytes::new())
         }
     }
 
@@ -126,11 +139,7 @@ pub fn proclamation(own: &LeaderKey, value: Bytes) -> TxnRequest {
 
 /// Deletes a contender's key if it still exists.
 pub fn withdrawal(own: &LeaderKey) -> TxnRequest {
-    let delete = DeleteRangeRequest {
-        key: own.key.clone(),
-        ..Default::default()
-    };
-    while_present(own, operation(Request::RequestDeleteRange(delete)))
+    while_present(own, delete(own.key.clone()))
 }
 
 /// A key that was deleted and created again has lost its place, so the revision counts too.
@@ -165,41 +174,5 @@ fn watch(keys: RangeRequest, read: Option<ResponseHeader>) -> WatchCreateRequest
         range_end: keys.range_end,
         start_revision: read.unwrap_or_default().revision + 1,
         ..Default::default()
-    }
-}
-
-fn range(key: Bytes) -> RangeRequest {
-    RangeRequest {
-        key,
-        ..Default::default()
-    }
-}
-
-fn created_at(key: &Bytes, revision: i64) -> Compare {
-    Compare {
-        key: key.clone(),
-        result: CompareResult::Equal as i32,
-        target: CompareTarget::Create as i32,
-        target_union: Some(TargetUnion::CreateRevision(revision)),
-        ..Default::default()
-    }
-}
-
-fn get(request: RangeRequest) -> RequestOp {
-    operation(Request::RequestRange(request))
-}
-
-fn put(key: &Bytes, lease: i64, value: Bytes) -> RequestOp {
-    operation(Request::RequestPut(PutRequest {
-        key: key.clone(),
-        value,
-        lease,
-        ..Default::default()
-    }))
-}
-
-fn operation(request: Request) -> RequestOp {
-    RequestOp {
-        request: Some(request),
     }
 }

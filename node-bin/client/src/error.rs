@@ -12,6 +12,9 @@ pub type Result<T, E = Error> = std::result::Result<T, E>;
 /// The error of a member that has no leader, for a call that asks for one.
 pub(crate) const NO_LEADER: &str = "etcdserver: no leader";
 
+/// The error for a revision that a member no longer has.
+pub(crate) const COMPACTED: &str = "etcdserver: mvcc: required revision has been compacted";
+
 /// Why a call has failed. The texts are those of etcd's client where scripts look for them.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
@@ -64,6 +67,11 @@ impl Error {
     /// Whether the last member that was asked has no leader.
     pub fn is_leaderless(&self) -> bool {
         self.cause().says(NO_LEADER)
+    }
+
+    /// Whether a read or a watch needs a revision that the cluster no longer has. Begin again with a new list.
+    pub fn is_compacted(&self) -> bool {
+        self.says(COMPACTED)
     }
 
     /// Whether a later attempt may succeed, because the trouble is with a member or the network.

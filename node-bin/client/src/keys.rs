@@ -6,29 +6,19 @@ use kvstore_pb::{
     mvccpb::KeyValue,
 };
 
-use crate::{Client, Result, Watch};
-
-/// As the end of a range, it includes all further keys. As its begin, it is the first key.
-pub const OPEN_END: &[u8] = b"\0";
-
-/// The begin and the end of the range of all keys with this prefix.
-pub fn prefix(prefix: &[u8]) -> (Bytes, Bytes) {
-    let begin = if prefix.is_empty() { OPEN_END } else { prefix };
-    (Bytes::copy_from_slice(begin), prefix_end(prefix))
-}
-
-/// The end of the keys that begin with `prefix`.
-pub fn prefix_end(prefix: &[u8]) -> Bytes {
-    let last = prefix.iter().rposition(|byte| *byte < 0xff);
-    last.map_or(OPEN_END.into(), |last| {
-        let mut end = prefix[..=last].to_vec();
-        end[last] += 1;
-        end.into()
-    })
-}
+pub use crate::range::{OPEN_END, prefix, prefix_end};
+use crate::{Client, Lease, Result, Watch};
 
 /// All of these fail as [`Client::call`] does.
 impl Client {
+    /// The calls for one key, which may be borrowed: `client.key(&name).get()`.
+    pub fn key(&self, key: impl AsRef<[u8]>) -> Key<'_> {
+        Key {
+            client: self,
+            key: Bytes::copy_from_slice(key.as_ref()),
+        }
+    }
+
     /// Reads a key. The answer includes every write that has ended before.
     pub async fn get(&self, key: impl Into<Bytes>) -> Result<Option<KeyValue>> {
         let request = RangeRequest {
@@ -73,7 +63,8 @@ impl Client {
         Ok(self.call(request).await?.deleted > 0)
     }
 
-    /// Watches all keys with a prefix. The watch sees every change that begins after this has returned.
+    /// Watches all keys with a prefix. The watch sees every change that begins after this has returned. Fails with
+    /// the cause if the member refuses the watch.
     pub async fn watch_prefix(&self, begin: impl AsRef<[u8]>) -> Result<Watch> {
         let (key, range_end) = prefix(begin.as_ref());
         let request = WatchCreateRequest {
@@ -81,21 +72,55 @@ impl Client {
             range_end,
             ..Default::default()
         };
-        let mut watch = Watch::new(self, request);
-        watch.created().await?;
-        Ok(watch)
+        Watch::start(self, request).await
     }
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
+/// One key of a cluster. Its calls take borrowed values. [`Client::key`] creates it.
+#[derive(Debug)]
+#[must_use = "only its methods send requests"]
+pub struct Key<'a> {
+    client: &'a Client,
+    key: Bytes,
+}
 
-    #[test]
-    fn a_prefix_ends_at_the_next_key_that_lacks_it() {
-        assert_eq!(prefix(b"a/"), ("a/".into(), "a0".into()));
-        assert_eq!(prefix(b""), ("\0".into(), "\0".into()));
-        assert_eq!(prefix_end(b"a\xff"), "b");
-        assert_eq!(prefix_end(b"\xff"), OPEN_END);
+/// All of these fail as [`Client::call`] does.
+impl Key<'_> {
+    /// As [`Client::get`].
+    pub async fn get(&self) -> Result<Option<KeyValue>> {
+        self.client.get(self.key.clone()).await
+    }
+
+    /// As [`Client::put`].
+    pub async fn put(&self, value: impl AsRef<[u8]>) -> Result<i64> {
+        self.client
+            .put(self.key.clone(), value.as_ref().to_vec())
+            .await
+    }
+
+    /// Sets the key until the lease ends, and returns the new revision.
+    pub async fn put_with_lease(&self, value: impl AsRef<[u8]>, lease: &Lease) -> Result<i64> {
+        let request = PutRequest {
+            key: self.key.clone(),
+            value: Bytes::copy_from_slice(value.as_ref()),
+            lease: lease.id(),
+            ..Default::default()
+        };
+        let header = self.client.call(request).await?.header;
+        Ok(header.unwrap_or_default().revision)
+    }
+
+    /// As [`Client::delete`].
+    pub async fn delete(&self) -> Result<bool> {
+        self.client.delete(self.key.clone()).await
+    }
+
+    /// As [`Client::watch_prefix`], for this key only.
+    pub async fn watch(&self) -> Result<Watch> {
+        let request = WatchCreateRequest {
+            key: self.key.clone(),
+            ..Default::default()
+        };
+        Watch::start(self.client, request).await
     }
 }

@@ -2,12 +2,16 @@
 //!
 //! Invariant: its time counts from the moment at which a renewal was sent. So it ends here no later than in the cluster.
 
-use std::time::Duration;
+use std::{
+    sync::atomic::{AtomicBool, Ordering::Relaxed},
+    time::Duration,
+};
 
 use kvstore_pb::etcdserverpb::{
     LeaseGrantRequest, LeaseKeepAliveRequest, LeaseKeepAliveResponse, LeaseRevokeRequest,
 };
 use tokio::{
+    runtime::Handle,
     sync::watch,
     time::{Instant, sleep_until, timeout_at},
 };
@@ -21,16 +25,22 @@ const NOT_FOUND: &str = "etcdserver: requested lease not found";
 
 /// A lease that is renewed until it is dropped. Its keys then remain for the rest of its time, unless it is
 /// [revoked](Lease::revoke).
+#[derive(Debug)]
+#[must_use = "it is renewed only until it is dropped"]
 pub struct Lease {
     client: Client,
     id: i64,
     /// Until when it is certain to exist.
     end: watch::Receiver<Instant>,
     _renewals: AbortOnDropHandle<()>,
+    revokes_on_drop: AtomicBool,
+    /// It may be dropped on any thread.
+    runtime: Handle,
 }
 
 impl Client {
-    /// Creates a lease of at least this many seconds, and keeps it alive.
+    /// Creates a lease of at least this many seconds, and keeps it alive. If the call is dropped, a lease without keys may
+    /// remain for that time.
     ///
     /// # Errors
     /// As [`call`](Self::call), or `Expired` if the answer took longer than the lease lasts.
@@ -51,6 +61,8 @@ impl Client {
             id: granted.id,
             end,
             _renewals: AbortOnDropHandle::new(tokio::spawn(renewals)),
+            revokes_on_drop: AtomicBool::new(false),
+            runtime: Handle::current(),
         })
     }
 
@@ -96,22 +108,44 @@ impl Lease {
         }
     }
 
-    /// Ends the lease, and deletes its keys. One that has ended already is no error.
+    /// Ends the lease, and deletes its keys. One that has ended already is no error. If the call is dropped after it has
+    /// begun, or fails, a task tries once more.
     ///
     /// # Errors
     /// As [`Client::call`].
     pub async fn revoke(self) -> Result<()> {
-        let revoke = || self.client.call(LeaseRevokeRequest { id: self.id });
-        let mut outcome = revoke().await;
-        if let Err(error @ (Error::Broken(_) | Error::Status { .. })) = &outcome
-            && error.is_transient()
-        {
-            outcome = revoke().await;
+        self.set_revokes_on_drop(true);
+        revoke(&self.client, self.id).await?;
+        self.set_revokes_on_drop(false);
+        Ok(())
+    }
+
+    pub(crate) fn set_revokes_on_drop(&self, revokes: bool) {
+        self.revokes_on_drop.store(revokes, Relaxed);
+    }
+}
+
+impl Drop for Lease {
+    fn drop(&mut self) {
+        if *self.revokes_on_drop.get_mut() {
+            let (client, id) = (self.client.clone(), self.id);
+            // The client's timeout ends the task. If it fails, the lease ends by itself.
+            self.runtime.spawn(async move { revoke(&client, id).await });
         }
-        match outcome {
-            Err(error) if !error.says(NOT_FOUND) => Err(error),
-            _ => Ok(()),
-        }
+    }
+}
+
+async fn revoke(client: &Client, id: i64) -> Result<()> {
+    let revoke = || client.call(LeaseRevokeRequest { id });
+    let mut outcome = revoke().await;
+    if let Err(error @ (Error::Broken(_) | Error::Status { .. })) = &outcome
+        && error.is_transient()
+    {
+        outcome = revoke().await;
+    }
+    match outcome {
+        Err(error) if !error.says(NOT_FOUND) => Err(error),
+        _ => Ok(()),
     }
 }
 

@@ -12,7 +12,14 @@ mod error;
 pub mod keys;
 mod lease;
 mod members;
+// For the gRPC proxy. Other programs call `Client::with_namespace`.
+#[doc(hidden)]
+pub mod namespace;
+mod operations;
+mod pages;
+mod range;
 mod retry;
+mod txn;
 mod watch;
 
 pub use kvstore_pb as pb;
@@ -26,5 +33,7 @@ pub use self::{
     contender::{Contender, Observer},
     error::{Error, Result},
     lease::Lease,
+    pages::Pages,
+    txn::{Txn, TxnOutcome},
     watch::Watch,
 };

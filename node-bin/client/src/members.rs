@@ -52,6 +52,15 @@ impl Members {
         })
     }
 
+    pub(crate) fn endpoints(&self) -> Vec<String> {
+        self.state
+            .lock()
+            .urls
+            .iter()
+            .map(PeerUrl::to_string)
+            .collect()
+    }
+
     pub(crate) fn count(&self) -> usize {
         self.state.lock().urls.len()
     }

@@ -128,9 +128,13 @@ impl Backoff {
     }
 
     pub(crate) async fn pause(&mut self) {
+        sleep(self.next_pause()).await;
+    }
+
+    pub(crate) fn next_pause(&mut self) -> Duration {
         let pause = self.0;
         self.0 = PAUSES.1.min(2 * pause);
-        sleep(pause).await;
+        pause
     }
 }
 

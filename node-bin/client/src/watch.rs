@@ -2,9 +2,15 @@
 //!
 //! Invariant: each event is returned once and in order, and the events of a revision together.
 
-use std::time::Duration;
+use std::{
+    fmt,
+    future::poll_fn,
+    pin::{Pin, pin},
+    task::{Context, Poll, ready},
+    time::Duration,
+};
 
-use futures_util::FutureExt;
+use futures_util::{FutureExt, Stream};
 use kvstore_pb::{
     etcdserverpb::{
         WatchCreateRequest, WatchProgressRequest, WatchRequest, WatchResponse,
@@ -13,26 +19,39 @@ use kvstore_pb::{
     methods::Method,
 };
 use prost::Message;
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, sleep, timeout};
+use tokio_util::task::AbortOnDropHandle;
+use tonic::Code;
 
-use crate::{Call, Client, Error, Result, client::HAS_LEADER, retry::Backoff};
+use crate::{Call, Client, Error, Result, client::HAS_LEADER, error::COMPACTED, retry::Backoff};
 
 /// A stream that ends sooner counts as a failed attempt.
 const STEADY: Duration = Duration::from_secs(1);
 
 /// The changes of a key or a range. Dropping it ends the watch.
+///
+/// As a [`Stream`], it has the results of [`next`](Self::next), and ends after an error that is not
+/// [transient](Error::is_transient). A watch that the member cancels is always such an error.
+#[must_use = "the watch ends when this is dropped"]
 pub struct Watch {
     client: Client,
     /// Begins with the first revision that was not returned.
     request: WatchCreateRequest,
-    open: Option<Stream>,
-    /// The member's answer to the last request for the watch.
+    /// A task, because an attempt holds locks of the client, and the caller may stop polling at any time.
+    opening: Option<AbortOnDropHandle<Result<(OpenWatch, WatchResponse)>>>,
+    open: Option<OpenWatch>,
+    /// The member's answer to the last request for the watch, or its `canceled` response.
     created: WatchResponse,
-    /// Set after the first stream.
+    /// Whether `next` is still to return the `canceled` response, before it fails.
+    returns_canceled: bool,
+    /// Whether the `Stream` has ended.
+    has_failed: bool,
+    /// Set after the first attempt.
     backoff: Option<Backoff>,
 }
 
-struct Stream {
+/// The watch at one member.
+struct OpenWatch {
     call: Call,
     begun: Instant,
     /// The first parts of a response that comes in fragments.
@@ -40,17 +59,41 @@ struct Stream {
 }
 
 impl Watch {
-    /// Prepares a watch. It begins with the first call of [`created`](Self::created) or [`next`](Self::next).
+    /// Prepares a watch with any options. It begins with the first call of [`created`](Self::created) or
+    /// [`next`](Self::next).
+    ///
+    /// If the member refuses or cancels it, `next` returns that `canceled` response once, with its `compact_revision` or
+    /// `cancel_reason`. Later calls fail.
     pub fn new(client: &Client, request: WatchCreateRequest) -> Watch {
+        Watch {
+            returns_canceled: true,
+            ..Watch::failing(client, request)
+        }
+    }
+
+    /// A watch that returns no `canceled` response, and fails at once.
+    pub(crate) fn failing(client: &Client, request: WatchCreateRequest) -> Watch {
         let mut client = client.clone();
         // Otherwise a member that is cut off would keep the watch, and tell it nothing.
         client.metadata.extend([HAS_LEADER]);
         Watch {
             client,
             request,
+            opening: None,
             open: None,
             created: WatchResponse::default(),
+            returns_canceled: false,
+            has_failed: false,
             backoff: None,
+        }
+    }
+
+    /// A [failing](Self::failing) watch that a member has accepted.
+    pub(crate) async fn start(client: &Client, request: WatchCreateRequest) -> Result<Watch> {
+        let mut watch = Watch::failing(client, request);
+        match watch.created().await? {
+            refusal if refusal.canceled => Err(cause(refusal)),
+            _ => Ok(watch),
         }
     }
 
@@ -59,93 +102,94 @@ impl Watch {
         self.request.start_revision
     }
 
-    /// Waits until a member has the watch, and returns its answer. If that is `canceled`, so is the next response.
+    /// Waits until a member has the watch, and returns its answer. That is `canceled` if the member refuses. Cancel-safe.
     ///
     /// # Errors
-    /// As [`next`](Self::next).
+    /// If no member has answered within the client's timeout.
     pub async fn created(&mut self) -> Result<&WatchResponse> {
-        let mut has_new_token = false;
-        while self.open.is_none() {
-            if let Some(backoff) = &mut self.backoff {
-                backoff.pause().await;
-            }
-            self.backoff.get_or_insert_with(Backoff::new);
-            let create = encoded(RequestUnion::CreateRequest(self.request.clone()));
-            let mut call = self
-                .client
-                .duplex(WatchRequest::PATH, create.into())
-                .await?;
-            let first = timeout(self.client.timeout, call.responses.next()).await;
-            let created: WatchResponse = match first.unwrap_or(Err(Error::Timeout(None))) {
-                Ok(Some(created)) => created,
-                Ok(None) => return Err(Error::Broken("the watch has ended at once".into())),
-                Err(error) => {
-                    self.client.blame(&call.responses.place.connection, &error);
-                    return Err(error);
-                }
-            };
-            if !has_new_token && self.client.forgets_token(&created.cancel_reason).await {
-                has_new_token = true;
-                continue;
-            }
-            if self.request.start_revision == 0 && !created.canceled {
-                self.request.start_revision = revision(&created) + 1;
-            }
-            self.created = created;
-            self.open = Some(Stream {
-                call,
-                begun: Instant::now(),
-                fragments: None,
-            });
-        }
+        poll_fn(|cx| self.poll_created(cx)).await?;
         Ok(&self.created)
     }
 
-    /// The next events, a report of progress, or the end of the watch. The end is `canceled`, and has a
-    /// `compact_revision` or a `cancel_reason`. Cancel-safe.
+    /// The next events, or a report of progress. Cancel-safe.
     ///
     /// # Errors
     /// If no member has taken the watch within the client's timeout. After a [transient](Error::is_transient) error, the
     /// next call tries again and misses nothing.
+    ///
+    /// If the next revision [is compacted](Error::is_compacted), or the member has canceled the watch for another reason.
+    /// That is final.
     pub async fn next(&mut self) -> Result<WatchResponse> {
-        loop {
-            if self.created().await?.canceled {
-                return Ok(self.created.clone());
-            }
-            let Some(stream) = &mut self.open else {
-                continue;
-            };
-            let error = match stream.next().await {
-                Ok(response) => {
-                    self.note(&response);
-                    return Ok(response);
-                }
-                Err(error) => error,
-            };
-            self.client
-                .blame(&stream.call.responses.place.connection, &error);
-            if stream.begun.elapsed() >= STEADY {
-                self.backoff = Some(Backoff::new());
-            }
-            self.open = None;
-            if !error.is_transient() {
-                return Err(error);
-            }
+        let response = poll_fn(|cx| self.poll_response(cx)).await?;
+        match response.canceled && !std::mem::take(&mut self.returns_canceled) {
+            true => Err(cause(&response)),
+            false => Ok(response),
         }
     }
 
     /// Asks for a report of progress: a response without events. A member that is behind leaves it out.
     pub fn report_progress(&mut self) {
-        if let Some(stream) = &mut self.open {
+        if let Some(open) = &mut self.open {
             let request = encoded(RequestUnion::ProgressRequest(WatchProgressRequest {}));
             // If it would have to wait, the member has enough of them.
-            let _ = stream.call.requests.send(&request).now_or_never();
+            let _ = open.call.requests.send(&request).now_or_never();
         }
     }
 
     /// Closes the stream to the member, and so frees what it has buffered. The next call goes on where the watch was.
     pub fn pause(&mut self) {
-        self.open = None;
+        (self.opening, self.open) = (None, None);
+    }
+
+    fn poll_created(&mut self, cx: &mut Context<'_>) -> Poll<Result<()>> {
+        if self.open.is_some() {
+            return Poll::Ready(Ok(()));
+        }
+        let opening = self.opening.get_or_insert_with(|| {
+            let pause = self.backoff.as_mut().map(Backoff::next_pause);
+            self.backoff.get_or_insert_with(Backoff::new);
+            let open = OpenWatch::open(self.client.clone(), self.request.clone(), pause);
+            AbortOnDropHandle::new(tokio::spawn(open))
+        });
+        let opened = ready!(opening.poll_unpin(cx));
+        self.opening = None;
+        let (open, created) = opened.map_err(|error| Error::Broken(error.to_string()))??;
+        if self.request.start_revision == 0 && !created.canceled {
+            self.request.start_revision = revision(&created) + 1;
+        }
+        (self.open, self.created) = (Some(open), created);
+        Poll::Ready(Ok(()))
+    }
+
+    /// The next response. A `canceled` one is repeated for ever.
+    fn poll_response(&mut self, cx: &mut Context<'_>) -> Poll<Result<WatchResponse>> {
+        loop {
+            ready!(self.poll_created(cx))?;
+            if self.created.canceled {
+                return Poll::Ready(Ok(self.created.clone()));
+            }
+            let Some(open) = &mut self.open else {
+                continue;
+            };
+            // The future has no state of its own, and h2 keeps the waker.
+            let next = ready!(pin!(open.next()).poll(cx));
+            let error = match next {
+                Ok(response) => {
+                    self.note(&response);
+                    return Poll::Ready(Ok(response));
+                }
+                Err(error) => error,
+            };
+            self.client
+                .blame(&open.call.responses.place.connection, &error);
+            if open.begun.elapsed() >= STEADY {
+                self.backoff = Some(Backoff::new());
+            }
+            self.open = None;
+            if !error.is_transient() {
+                return Poll::Ready(Err(error));
+            }
+        }
     }
 
     fn note(&mut self, response: &WatchResponse) {
@@ -160,7 +204,67 @@ impl Watch {
     }
 }
 
-impl Stream {
+impl Stream for Watch {
+    type Item = Result<WatchResponse>;
+
+    fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        if self.has_failed {
+            return Poll::Ready(None);
+        }
+        let next = match ready!(self.poll_response(cx)) {
+            Ok(response) if response.canceled => Err(cause(&response)),
+            next => next,
+        };
+        self.has_failed = next.as_ref().is_err_and(|error| !error.is_transient());
+        Poll::Ready(Some(next))
+    }
+}
+
+impl fmt::Debug for Watch {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let mut watch = out.debug_struct("Watch");
+        watch
+            .field("request", &self.request)
+            .finish_non_exhaustive()
+    }
+}
+
+impl OpenWatch {
+    /// Sends the request after a pause, and returns the member's answer too.
+    async fn open(
+        client: Client,
+        request: WatchCreateRequest,
+        pause: Option<Duration>,
+    ) -> Result<(OpenWatch, WatchResponse)> {
+        if let Some(pause) = pause {
+            sleep(pause).await;
+        }
+        let (create, mut has_new_token) = (encoded(RequestUnion::CreateRequest(request)), false);
+        loop {
+            let mut call = client
+                .duplex(WatchRequest::PATH, create.clone().into())
+                .await?;
+            let first = timeout(client.timeout, call.responses.next()).await;
+            let created: WatchResponse = match first.unwrap_or(Err(Error::Timeout(None))) {
+                Ok(Some(created)) => created,
+                Ok(None) => return Err(Error::Broken("the watch has ended at once".into())),
+                Err(error) => {
+                    client.blame(&call.responses.place.connection, &error);
+                    return Err(error);
+                }
+            };
+            if has_new_token || !client.forgets_token(&created.cancel_reason).await {
+                let open = OpenWatch {
+                    call,
+                    begun: Instant::now(),
+                    fragments: None,
+                };
+                return Ok((open, created));
+            }
+            has_new_token = true;
+        }
+    }
+
     /// The next whole response. Cancel-safe.
     async fn next(&mut self) -> Result<WatchResponse> {
         loop {
@@ -176,6 +280,15 @@ impl Stream {
             }
             self.fragments = Some(response);
         }
+    }
+}
+
+/// The error for a `canceled` response.
+fn cause(canceled: &WatchResponse) -> Error {
+    match (canceled.compact_revision, &*canceled.cancel_reason) {
+        (0, "") => Error::status(Code::Aborted, "the member has canceled the watch"),
+        (0, reason) => Error::status(Code::Aborted, reason),
+        _ => Error::status(Code::OutOfRange, COMPACTED),
     }
 }
 

@@ -6,7 +6,6 @@
 
 mod hub;
 mod members;
-mod namespace;
 mod outbox;
 mod relay;
 mod watch;
@@ -27,7 +26,7 @@ use node_api::{
     grpc::frames,
     http::endpoints::health,
 };
-use node_client::{Client, Code, Config, Error, endpoint};
+use node_client::{Client, Code, Config, Error, endpoint, namespace::Namespace};
 use node_config::Audience;
 use node_go::{
     duration,
@@ -46,7 +45,6 @@ use transport_http::{
 use self::{
     hub::Hub,
     members::Advertised,
-    namespace::Namespace,
     relay::{Incoming, WINDOW_BYTES, relay, respond, status},
 };
 use crate::{

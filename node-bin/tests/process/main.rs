@@ -6,6 +6,8 @@ mod alerts;
 mod authority;
 mod backup;
 mod client;
+mod client_cancel;
+mod client_tasks;
 mod client_tls;
 mod cluster;
 mod command_line;

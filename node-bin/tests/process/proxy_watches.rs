@@ -202,8 +202,8 @@ async fn a_watcher_joins_nothing_that_its_user_may_not_read() {
     });
     let mut allowed = root.watch_prefix("k").await.unwrap();
     for other in [nobody, anonymous] {
-        let refused = other.watch_prefix("k").await.unwrap().next().await.unwrap();
-        assert!(refused.canceled && !refused.cancel_reason.is_empty());
+        let refused = other.watch_prefix("k").await.unwrap_err();
+        assert!(refused.to_string().contains("etcdserver: "), "{refused}");
     }
     root.put("k", "v").await.unwrap();
     assert_eq!(events(&mut allowed).await, ["k=v"]);

@@ -15,7 +15,10 @@ use std::{
 
 use http::{HeaderMap, HeaderValue};
 use kvstore::pb::etcdserverpb::{WatchCreateRequest, WatchResponse};
-use node_client::{Client, Error, Watch};
+use node_client::{
+    Client, Error, Watch,
+    namespace::{Keys, Namespace},
+};
 use node_telemetry::metrics::declared::{JOINED_EVENTS, JOINED_WATCHERS};
 use parking_lot::Mutex;
 use prost::Message;
@@ -28,7 +31,6 @@ use tonic::Status;
 use transport_core::metrics::{Counter, Gauge, SharedRecorder};
 
 use super::{
-    namespace::{Keys, Namespace},
     outbox::{Encoded, Outbox},
     relay::status,
 };

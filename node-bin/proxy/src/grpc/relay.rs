@@ -22,12 +22,10 @@ use node_api::grpc::{
     error::ServerError,
     frames::{self, FrameReader},
 };
-use node_client::{Client, Error, Responses};
+use node_client::{Client, Error, Responses, namespace::Namespace};
 use node_member::in_flight::{Account, InFlightOptions, Kind, SMALL_BYTES, Share};
 use prost::Message;
 use tonic::Status;
-
-use super::namespace::Namespace;
 
 /// Bytes of a response that a member may send before the client takes them. So much travels in a round trip.
 pub(super) static WINDOW_BYTES: LazyLock<usize> =
@@ -78,7 +76,11 @@ pub(super) async fn relay(cluster: &Client, namespace: &Namespace, call: Incomin
     }
     let begun = async {
         let request = requests.next().await?.unwrap_or_default();
-        let request = namespace.request(&path, request)?;
+        // A namespace decodes the request, which could take far more memory than its bytes.
+        if path == TxnRequest::PATH && !namespace.0.is_empty() {
+            check::encoded_txn(&request, 0).map_err(ServerError::from)?;
+        }
+        let request = namespace.request(&path, request).map_err(status)?;
         let permit = match call.account.zip(expected_bytes(&path, &request)) {
             Some((account, bytes)) => Some(account.take(Kind::Whole, bytes).await),
             None => None,
@@ -131,7 +133,9 @@ fn passed(
         let next = match namespace.changes_responses(path) {
             false => responses.next_bytes().await.map_err(status)?,
             true => match responses.next_encoded().await.map_err(status)? {
-                Some(response) => Some(framed(&namespace.response(path, response)?)),
+                Some(response) => {
+                    Some(framed(&namespace.response(path, response).map_err(status)?))
+                }
                 None => None,
             },
         };

@@ -15,12 +15,14 @@ use kvstore::pb::etcdserverpb::{
     ResponseHeader, WatchCreateRequest, WatchRequest, WatchResponse, watch_request::RequestUnion,
 };
 use node_api::grpc::frames::{self, FrameReader};
-use node_client::{Client, Watch};
+use node_client::{
+    Client, Watch,
+    namespace::{Keys, Namespace},
+};
 use tonic::{Code, Status};
 
 use super::{
     hub::{ALL_WATCHERS, Hub, Source, Subject, Subscription},
-    namespace::{Keys, Namespace},
     outbox::{Encoded, Outbox},
     relay::{Incoming, respond, status},
 };

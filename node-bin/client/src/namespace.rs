@@ -1,60 +1,62 @@
-//! `--namespace`: puts a prefix before each key on its way to the cluster, and takes it off on the way back (etcd:
+//! Puts a prefix before each key on its way to the cluster, and takes it off on the way back (etcd:
 //! client/v3/namespace).
 //!
 //! Invariant: no request for keys reaches one without the prefix, and no response names one.
 
 use bytes::Bytes;
-use kvstore::{
-    methods::Method,
-    pb::{
-        etcdserverpb::{
-            DeleteRangeRequest, DeleteRangeResponse, LeaseTimeToLiveResponse, PutRequest,
-            PutResponse, RangeRequest, RangeResponse, RangeStreamResponse, TxnRequest, TxnResponse,
-            WatchCreateRequest, WatchResponse, request_op::Request, response_op::Response,
-        },
-        mvccpb::KeyValue,
-        v3electionpb::{
-            CampaignRequest, CampaignResponse, LeaderKey, LeaderRequest, LeaderResponse,
-            ProclaimRequest, ResignRequest,
-        },
-        v3lockpb::{LockRequest, LockResponse, UnlockRequest},
+use kvstore_pb::{
+    etcdserverpb::{
+        DeleteRangeRequest, DeleteRangeResponse, LeaseTimeToLiveResponse, PutRequest, PutResponse,
+        RangeRequest, RangeResponse, RangeStreamResponse, TxnRequest, TxnResponse,
+        WatchCreateRequest, WatchRequest, WatchResponse, request_op::Request,
+        response_op::Response, watch_request::RequestUnion,
     },
+    mvccpb::KeyValue,
+    v3electionpb::{
+        CampaignRequest, CampaignResponse, LeaderKey, LeaderRequest, LeaderResponse,
+        ProclaimRequest, ResignRequest,
+    },
+    v3lockpb::{LockRequest, LockResponse, UnlockRequest},
 };
-use node_api::grpc::{check, error::ServerError, frames};
-use node_client::keys::{OPEN_END, prefix_end};
 use prost::Message;
-use tonic::Status;
+use tonic::Code;
+
+use crate::{
+    Error, Result,
+    range::{OPEN_END, prefix_end},
+};
 
 /// Changes an encoded message.
-type Rewrite = fn(&Namespace, Bytes) -> Result<Bytes, Status>;
+type Rewrite = fn(&Namespace, Bytes) -> Result<Bytes, prost::DecodeError>;
 
 /// The prefix of all keys; empty for none.
-#[derive(Clone)]
-pub(super) struct Namespace(pub(super) Bytes);
+#[derive(Clone, Default)]
+pub struct Namespace(pub Bytes);
 
 impl Namespace {
     /// A request as the cluster gets it.
-    pub(super) fn request(&self, path: &str, request: Bytes) -> Result<Bytes, Status> {
+    pub fn request(&self, path: &str, request: Bytes) -> Result<Bytes> {
         match self.rewrites(path).0 {
-            Some(rewrite) => {
-                if path == TxnRequest::PATH {
-                    check::encoded_txn(&request, 0).map_err(ServerError::from)?;
-                }
-                rewrite(self, request)
-            }
+            Some(rewrite) => rewrite(self, request).map_err(|error| {
+                Error::status(
+                    Code::Internal,
+                    format!("grpc: error unmarshalling request: {error}"),
+                )
+            }),
             None => Ok(request),
         }
     }
 
     /// A response as the client gets it.
-    pub(super) fn response(&self, path: &str, response: Bytes) -> Result<Bytes, Status> {
+    pub fn response(&self, path: &str, response: Bytes) -> Result<Bytes> {
         match self.rewrites(path).1 {
-            Some(rewrite) => rewrite(self, response),
+            Some(rewrite) => rewrite(self, response).map_err(Error::malformed),
             None => Ok(response),
         }
     }
 
-    pub(super) fn changes_responses(&self, path: &str) -> bool {
+    /// Whether the responses of this method are translated.
+    pub fn changes_responses(&self, path: &str) -> bool {
         self.rewrites(path).1.is_some()
     }
 
@@ -70,6 +72,7 @@ impl Namespace {
             "/etcdserverpb.KV/Put" => both::<PutRequest, PutResponse>(),
             "/etcdserverpb.KV/DeleteRange" => both::<DeleteRangeRequest, DeleteRangeResponse>(),
             "/etcdserverpb.KV/Txn" => both::<TxnRequest, TxnResponse>(),
+            "/etcdserverpb.Watch/Watch" => both::<WatchRequest, WatchResponse>(),
             "/etcdserverpb.Lease/LeaseTimeToLive" => {
                 (None, Some(rewrite::<LeaseTimeToLiveResponse>))
             }
@@ -85,7 +88,8 @@ impl Namespace {
         }
     }
 
-    pub(super) fn add(&self, key: &mut Bytes) {
+    /// Puts the prefix before a key.
+    pub fn add(&self, key: &mut Bytes) {
         *key = [&self.0[..], key].concat().into();
     }
 
@@ -120,14 +124,15 @@ impl Namespace {
     }
 }
 
-fn rewrite<M: Keys>(namespace: &Namespace, message: Bytes) -> Result<Bytes, Status> {
-    let mut message: M = frames::decode(message)?;
+fn rewrite<M: Keys>(namespace: &Namespace, message: Bytes) -> Result<Bytes, prost::DecodeError> {
+    let mut message = M::decode(message)?;
     message.translate(namespace);
     Ok(message.encode_to_vec().into())
 }
 
 /// A message with keys. A request gets the prefix, and a response loses it.
-pub(super) trait Keys: Message + Default {
+pub trait Keys: Message + Default {
+    /// Adds or removes the prefix.
     fn translate(&mut self, namespace: &Namespace);
 }
 
@@ -152,6 +157,9 @@ keys! { |namespace, it|
             it.key = OPEN_END.into();
         }
         namespace.add_to_range(&mut it.key, &mut it.range_end);
+    },
+    WatchRequest => if let Some(RequestUnion::CreateRequest(create)) = &mut it.request_union {
+        create.translate(namespace);
     },
     LockRequest => namespace.add(&mut it.name),
     UnlockRequest => namespace.add(&mut it.key),

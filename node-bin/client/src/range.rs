@@ -1,0 +1,35 @@
+//! The ranges of keys with a prefix.
+
+use bytes::Bytes;
+
+/// As the end of a range, it includes all further keys. As its begin, it is the first key.
+pub const OPEN_END: &[u8] = b"\0";
+
+/// The begin and the end of the range of all keys with this prefix.
+pub fn prefix(prefix: &[u8]) -> (Bytes, Bytes) {
+    let begin = if prefix.is_empty() { OPEN_END } else { prefix };
+    (Bytes::copy_from_slice(begin), prefix_end(prefix))
+}
+
+/// The end of the keys that begin with `prefix`.
+pub fn prefix_end(prefix: &[u8]) -> Bytes {
+    let last = prefix.iter().rposition(|byte| *byte < 0xff);
+    last.map_or(OPEN_END.into(), |last| {
+        let mut end = prefix[..=last].to_vec();
+        end[last] += 1;
+        end.into()
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_prefix_ends_at_the_next_key_that_lacks_it() {
+        assert_eq!(prefix(b"a/"), ("a/".into(), "a0".into()));
+        assert_eq!(prefix(b""), ("\0".into(), "\0".into()));
+        assert_eq!(prefix_end(b"a\xff"), "b");
+        assert_eq!(prefix_end(b"\xff"), OPEN_END);
+    }
+}

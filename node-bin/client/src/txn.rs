@@ -1,0 +1,151 @@
+//! Builds the usual transactions. [`Client::call`] takes a `TxnRequest` for all others.
+
+use bytes::Bytes;
+use kvstore_pb::{
+    etcdserverpb::{
+        Compare, RequestOp, TxnRequest,
+        compare::{CompareTarget, TargetUnion},
+        response_op::Response,
+    },
+    mvccpb::KeyValue,
+};
+
+use crate::{
+    Client, Contender, Lease, Result,
+    operations::{self, created_at, equal},
+};
+
+/// Conditions and operations that the cluster applies as one step. The operations run if all conditions hold. Otherwise
+/// those after [`otherwise`](Self::otherwise) run.
+///
+/// ```
+/// # async fn example(client: node_client::Client) -> node_client::Result<()> {
+/// let claim = client.txn().if_absent("owner").put("owner", "me");
+/// let outcome = claim.otherwise().get("owner").commit().await?;
+/// if !outcome.succeeded {
+///     println!("the owner is {:?}", outcome.found[0]);
+/// }
+/// # Ok(()) }
+/// ```
+#[derive(Debug)]
+#[must_use = "only `commit` sends it"]
+pub struct Txn {
+    client: Client,
+    request: TxnRequest,
+    is_after_otherwise: bool,
+}
+
+/// What a [`Txn`] has done.
+#[derive(Debug)]
+#[non_exhaustive]
+#[must_use = "a condition may have failed; look at `succeeded`"]
+pub struct TxnOutcome {
+    /// Whether all conditions held.
+    pub succeeded: bool,
+    /// The revision after the transaction.
+    pub revision: i64,
+    /// The result of each `get` that has run, in their order.
+    pub found: Vec<Option<KeyValue>>,
+}
+
+impl Client {
+    /// Begins a transaction.
+    pub fn txn(&self) -> Txn {
+        Txn {
+            client: self.clone(),
+            request: TxnRequest::default(),
+            is_after_otherwise: false,
+        }
+    }
+}
+
+impl Txn {
+    /// Requires that the key does not exist.
+    pub fn if_absent(self, key: impl AsRef<[u8]>) -> Txn {
+        self.require(created_at(&copied(key), 0))
+    }
+
+    /// Requires that the key exists and has this value.
+    pub fn if_value(self, key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> Txn {
+        let value = TargetUnion::Value(copied(value));
+        self.require(equal(copied(key), CompareTarget::Value, value))
+    }
+
+    /// Requires that the key has not been written or deleted since this read of it.
+    pub fn if_unchanged(self, read: &KeyValue) -> Txn {
+        let revision = TargetUnion::ModRevision(read.mod_revision);
+        self.require(equal(read.key.clone(), CompareTarget::Mod, revision))
+    }
+
+    /// Requires that a contender whose [turn](Contender::turn) has come still holds its lock (fencing). The lock must be
+    /// of the same namespace.
+    pub fn if_held(self, lock: &Contender) -> Txn {
+        self.require(created_at(&lock.key().key, lock.key().rev))
+    }
+
+    /// Reads a key into [`TxnOutcome::found`].
+    pub fn get(self, key: impl AsRef<[u8]>) -> Txn {
+        self.run(operations::get(operations::range(copied(key))))
+    }
+
+    /// Sets a key.
+    pub fn put(self, key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> Txn {
+        self.run(operations::put(&copied(key), 0, copied(value)))
+    }
+
+    /// Sets a key that is deleted when the lease ends.
+    pub fn put_with_lease(
+        self,
+        key: impl AsRef<[u8]>,
+        value: impl AsRef<[u8]>,
+        lease: &Lease,
+    ) -> Txn {
+        self.run(operations::put(&copied(key), lease.id(), copied(value)))
+    }
+
+    /// Deletes a key.
+    pub fn delete(self, key: impl AsRef<[u8]>) -> Txn {
+        self.run(operations::delete(copied(key)))
+    }
+
+    /// The operations that follow run only if a condition fails.
+    pub fn otherwise(mut self) -> Txn {
+        self.is_after_otherwise = true;
+        self
+    }
+
+    /// Sends the transaction.
+    ///
+    /// # Errors
+    /// As [`Client::call`]. A condition that fails is no error.
+    pub async fn commit(self) -> Result<TxnOutcome> {
+        let response = self.client.call(self.request).await?;
+        let results = response.responses.into_iter();
+        let found = results.filter_map(|result| match result.response? {
+            Response::ResponseRange(mut range) => Some(range.kvs.pop()),
+            _ => None,
+        });
+        Ok(TxnOutcome {
+            succeeded: response.succeeded,
+            revision: response.header.unwrap_or_default().revision,
+            found: found.collect(),
+        })
+    }
+
+    fn require(mut self, condition: Compare) -> Txn {
+        self.request.compare.push(condition);
+        self
+    }
+
+    fn run(mut self, operation: RequestOp) -> Txn {
+        match self.is_after_otherwise {
+            false => self.request.success.push(operation),
+            true => self.request.failure.push(operation),
+        }
+        self
+    }
+}
+
+fn copied(bytes: impl AsRef<[u8]>) -> Bytes {
+    Bytes::copy_from_slice(bytes.as_ref())
+}

@@ -1,0 +1,234 @@
+//! The everyday tasks of `node-client`, and watches that cannot go on.
+
+use futures_util::{StreamExt, TryStreamExt};
+use kvstore::pb::{
+    etcdserverpb::{CompactionRequest, WatchCreateRequest},
+    mvccpb::KeyValue,
+};
+use node_client::{Client, User, Watch};
+use tempfile::TempDir;
+use tokio::time::timeout;
+
+use crate::{
+    client::{client, config, enable_auth, events},
+    member::{DEADLINE, MemberProcess},
+};
+
+/// A client, and what keeps its member alive.
+pub(crate) fn served() -> (Client, (MemberProcess, TempDir)) {
+    let data = tempfile::tempdir().unwrap();
+    let member = MemberProcess::alone(data.path(), &["--bcrypt-cost=4"]);
+    (client([member.ports.client]), (member, data))
+}
+
+fn keys(pairs: &[KeyValue]) -> Vec<&str> {
+    let keys = pairs.iter().map(|pair| str::from_utf8(&pair.key).unwrap());
+    keys.collect()
+}
+
+/// Writes `k` twice, and drops the history before that.
+async fn compact(client: &Client) -> i64 {
+    client.put("k", "old").await.unwrap();
+    let revision = client.put("k", "new").await.unwrap();
+    let request = CompactionRequest {
+        revision,
+        physical: true,
+    };
+    client.call(request).await.unwrap();
+    revision
+}
+
+fn from_the_start(client: &Client) -> Watch {
+    let request = WatchCreateRequest {
+        key: "k".into(),
+        start_revision: 1,
+        ..Default::default()
+    };
+    Watch::new(client, request)
+}
+
+#[tokio::test]
+async fn a_refused_watch_fails_with_the_cause() {
+    let (anonymous, (member, _data)) = served();
+    enable_auth(&anonymous).await;
+    let mut config = config([member.ports.client]);
+    config.user = Some(User::new("nobody", "secret"));
+    let nobody = Client::new(config).unwrap();
+    let mut raw = from_the_start(&nobody);
+    assert!(raw.next().await.unwrap().canceled);
+    for error in [
+        nobody.watch_prefix("k").await.unwrap_err(),
+        nobody.key("k").watch().await.unwrap_err(),
+        from_the_start(&nobody).try_next().await.unwrap_err(),
+        raw.next().await.unwrap_err(),
+    ] {
+        assert!(error.to_string().ends_with("permission denied"), "{error}");
+        assert!(!error.is_transient() && !error.is_compacted());
+    }
+    let shown = format!("{nobody:?}");
+    assert!(
+        shown.contains("nobody") && !shown.contains("secret"),
+        "{shown}"
+    );
+}
+
+#[tokio::test]
+async fn a_compacted_watch_fails_with_the_cause() {
+    let (client, _member) = served();
+    let mut behind = client.watch_prefix("k").await.unwrap();
+    behind.pause();
+    let revision = compact(&client).await;
+    for _ in 0..2 {
+        assert!(behind.next().await.unwrap_err().is_compacted());
+    }
+
+    let mut raw = from_the_start(&client);
+    assert_eq!(raw.next().await.unwrap().compact_revision, revision);
+    assert!(raw.next().await.unwrap_err().is_compacted());
+
+    let all = from_the_start(&client).collect::<Vec<_>>();
+    let all = timeout(DEADLINE, all).await.unwrap();
+    assert!(
+        matches!(&all[..], [Err(error)] if error.is_compacted()),
+        "{all:?}"
+    );
+}
+
+#[tokio::test]
+async fn a_transaction_runs_one_of_its_branches() {
+    let (client, _member) = served();
+    let name = String::from("owner");
+    let claim = async |value: &str| {
+        let claim = client.txn().if_absent(&name).put(&name, value);
+        claim
+            .otherwise()
+            .get("none")
+            .get(&name)
+            .commit()
+            .await
+            .unwrap()
+    };
+    let (first, second) = (claim("a").await, claim("b").await);
+    assert!(first.succeeded && first.found.is_empty() && !second.succeeded);
+    let [None, Some(read)] = &second.found[..] else {
+        panic!("{second:?}");
+    };
+    assert_eq!(
+        (&read.value[..], read.mod_revision),
+        (&b"a"[..], first.revision)
+    );
+
+    for succeeds in [true, false] {
+        let swap = client.txn().if_unchanged(read).put(&name, "c");
+        assert_eq!(swap.commit().await.unwrap().succeeded, succeeds);
+    }
+    for (value, succeeds) in [("a", false), ("c", true)] {
+        let delete = client.txn().if_value(&name, value).delete(&name);
+        assert_eq!(delete.commit().await.unwrap().succeeded, succeeds);
+    }
+    assert_eq!(client.key(&name).get().await.unwrap(), None);
+}
+
+#[tokio::test]
+async fn keys_end_with_their_lease() {
+    let (client, _member) = served();
+    let lease = client.lease(600).await.unwrap();
+    client.key("a").put_with_lease("v", &lease).await.unwrap();
+    let put = client.txn().put_with_lease("b", "v", &lease);
+    assert!(put.commit().await.unwrap().succeeded);
+    client.key("c").put("v").await.unwrap();
+    assert_eq!(keys(&client.get_prefix("").await.unwrap()), ["a", "b", "c"]);
+    lease.revoke().await.unwrap();
+    assert_eq!(keys(&client.get_prefix("").await.unwrap()), ["c"]);
+    assert!(client.key("c").delete().await.unwrap());
+}
+
+#[tokio::test]
+async fn try_lock_takes_only_a_free_lock_and_a_lost_one_guards_no_write() {
+    let (client, _member) = served();
+    let held = client.try_lock("l", 600).await.unwrap().unwrap();
+    assert!(client.try_lock("l", 600).await.unwrap().is_none());
+    assert_eq!(client.get_prefix("l/").await.unwrap().len(), 1);
+    let write = async || client.txn().if_held(&held).put("k", "v").commit().await;
+    assert!(write().await.unwrap().succeeded);
+    client.key(&held.key().key).delete().await.unwrap();
+    let _next = client.try_lock("l", 600).await.unwrap().unwrap();
+    assert!(!write().await.unwrap().succeeded);
+}
+
+#[tokio::test]
+async fn the_pages_of_a_list_are_from_one_revision() {
+    let (client, _member) = served();
+    for key in ["p", "p/1", "p/1\0", "p/2", "p/3", "p/4", "q"] {
+        client.put(key, "").await.unwrap();
+    }
+    let (mut pages, mut late) = (client.pages("p/", 2), client.pages("p/", 2));
+    assert_eq!(
+        keys(&pages.next().await.unwrap().unwrap()),
+        ["p/1", "p/1\0"]
+    );
+    late.next().await.unwrap();
+    client.delete("p/2").await.unwrap();
+    client.put("p/5", "").await.unwrap();
+    for expected in [&["p/2", "p/3"][..], &["p/4"]] {
+        assert_eq!(keys(&pages.next().await.unwrap().unwrap()), expected);
+    }
+    assert_eq!(pages.next().await.unwrap(), None);
+    assert_eq!(client.pages("none", 2).next().await.unwrap(), None);
+    compact(&client).await;
+    assert!(late.next().await.unwrap_err().is_compacted());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_list_and_its_watch_see_each_write_once() {
+    const WRITES: usize = 100;
+    let (client, _member) = served();
+    let name = |number| format!("k{number:03}");
+    let (writer, mut begun) = (client.clone(), client.watch_prefix("k").await.unwrap());
+    let writes = tokio::spawn(async move {
+        for number in 0..WRITES {
+            writer.put(name(number), "").await.unwrap();
+        }
+    });
+    events(&mut begun).await;
+    let (mut seen, mut watch) = client.list_and_watch("k").await.unwrap();
+    while seen.len() < WRITES {
+        let response = timeout(DEADLINE, watch.try_next()).await.unwrap();
+        let events = response.unwrap().unwrap().events;
+        seen.extend(events.into_iter().filter_map(|event| event.kv));
+    }
+    assert_eq!(keys(&seen), (0..WRITES).map(name).collect::<Vec<_>>());
+    writes.await.unwrap();
+}
+
+#[tokio::test]
+async fn a_namespace_hides_its_prefix_and_all_other_keys() {
+    let (outside, _member) = served();
+    let inside = outside.with_namespace("a/").with_namespace("b/");
+    inside.put("old", "1").await.unwrap();
+    outside.put("z", "outside").await.unwrap();
+    let (listed, mut watch) = inside.list_and_watch("").await.unwrap();
+    assert_eq!(keys(&listed), ["old"]);
+    outside.put("z", "still outside").await.unwrap();
+    let txn = inside.txn().if_absent("z").put("z", "2").get("old");
+    let found = txn.commit().await.unwrap().found;
+    assert_eq!(found[0].as_ref().unwrap().key, "old");
+    assert_eq!(events(&mut watch).await, ["z=2"]);
+    assert_eq!(
+        keys(&outside.get_prefix("").await.unwrap()),
+        ["a/b/old", "a/b/z", "z"]
+    );
+
+    let held = inside.lock("l", 600).await.unwrap();
+    assert!(outside.try_lock("a/b/l", 600).await.unwrap().is_none());
+    assert!(outside.try_lock("l", 600).await.unwrap().is_some());
+    assert!(
+        inside
+            .txn()
+            .if_held(&held)
+            .commit()
+            .await
+            .unwrap()
+            .succeeded
+    );
+}
