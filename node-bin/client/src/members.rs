@@ -7,10 +7,7 @@ use std::{sync::Arc, time::Duration};
 use futures_util::{StreamExt, stream::FuturesUnordered};
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, sleep_until};
-use transport_http::{
-    UrlError,
-    net::{Connector, PeerUrl, TcpConnector},
-};
+use transport_http_net::{Connector, PeerUrl, TcpConnector, UrlError};
 
 use crate::{
     Config, Result,
@@ -53,6 +50,15 @@ impl Members {
                 last: None,
             }),
         })
+    }
+
+    pub(crate) fn endpoints(&self) -> Vec<String> {
+        self.state
+            .lock()
+            .urls
+            .iter()
+            .map(PeerUrl::to_string)
+            .collect()
     }
 
     pub(crate) fn count(&self) -> usize {
