@@ -326,6 +326,26 @@ impl DurableLog {
         Ok(())
     }
 
+    /// Begins an empty log with a snapshot, for a new cluster whose first state is not empty. After a crash the log has it,
+    /// or is still [empty](DurableLog::is_empty).
+    #[doc(hidden)]
+    pub fn found_with(&mut self, snapshot: Snapshot) -> Result<(), DurableLogError> {
+        if !self.is_empty() {
+            return Err(DurableLogError::NotEmpty(self.metadata.node_id));
+        }
+        let hard_state = HardState {
+            term: snapshot.metadata.as_ref().map_or(0, |at| at.term),
+            vote: 0,
+            commit: snapshot.index(),
+        };
+        self.begin_with(snapshot)?;
+        // A start ignores the record of the snapshot until a hard state commits it.
+        self.store.wal.append(Some(&hard_state), &[])?;
+        self.store.wal.sync()?;
+        self.contents.hard_state = hard_state;
+        Ok(())
+    }
+
     /// Makes this member the only one of its cluster, after the others are lost for good. Drops entries that are not
     /// committed, and commits entries that remove all other members.
     ///

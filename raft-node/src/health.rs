@@ -48,6 +48,8 @@ pub enum Trouble {
     NoCommits,
     /// The member has ended. Only `raft-node-replica` reports it, so it is not in [`ALL`](Trouble::ALL).
     Ended,
+    /// The state of this member has another hash than those of most others. Only `raft-node-replica` reports it, too.
+    Diverged,
 }
 
 impl Trouble {
@@ -67,6 +69,7 @@ impl Trouble {
             Trouble::Stuck => "stuck",
             Trouble::NoCommits => "no_commits",
             Trouble::Ended => "ended",
+            Trouble::Diverged => "diverged",
         }
     }
 
@@ -90,6 +93,7 @@ impl fmt::Display for Trouble {
             Trouble::Stuck => "this member does not apply committed entries",
             Trouble::NoCommits => "nothing is committed, because no majority stores new entries",
             Trouble::Ended => "this member has ended",
+            Trouble::Diverged => "the state of this member differs from that of others",
         })
     }
 }

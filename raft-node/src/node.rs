@@ -333,6 +333,16 @@ impl<R: Send + 'static> Node<R> {
         self.inner.shared.leadership.subscribe()
     }
 
+    /// The term of the last entry in the log.
+    #[doc(hidden)]
+    pub fn last_term(&self) -> u64 {
+        self.inner
+            .shared
+            .numbers
+            .last_term
+            .load(std::sync::atomic::Ordering::Relaxed)
+    }
+
     /// At the leader, the index up to which each member's log matches, at most a tick old; empty at other members.
     pub fn progress(&self) -> Vec<(MemberId, u64)> {
         self.inner.shared.progress.lock().clone()

@@ -192,6 +192,8 @@ impl<R> RaftLoop<R> {
         to.leader.store(leader, Ordering::Relaxed);
         to.role.store(from.role as u8, Ordering::Relaxed);
         to.last_index.store(from.last_index, Ordering::Relaxed);
+        to.last_term
+            .store(self.driver.last_term(), Ordering::Relaxed);
         to.snapshot_index
             .store(from.snapshot_index, Ordering::Relaxed);
         to.log_lost.store(from.log_lost, Ordering::Relaxed);

@@ -69,6 +69,7 @@ pub(crate) struct Numbers {
     pub committed: AtomicU64,
     pub applied: AtomicU64,
     pub last_index: AtomicU64,
+    pub last_term: AtomicU64,
     pub snapshot_index: AtomicU64,
     pub log_lost: AtomicBool,
     pub backlogged: AtomicBool,

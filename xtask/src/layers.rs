@@ -78,14 +78,16 @@ const ORDERS: &[(&str, &str)] = &[
         "testing
          builder
          replica start
-         supervisor boot
+         supervisor founding
+         boot
          port directory
          machine
          wire
          shared snapshots settings
-         bookmark entry error state
-         fields
-         codec join membership metrics token watches",
+         bookmark entry state subscription
+         token
+         error fields
+         codec join membership metrics turn watches",
     ),
     (
         "transport-core/src",

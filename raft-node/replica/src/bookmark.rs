@@ -37,7 +37,20 @@ struct Stored {
     horizon: u64,
 }
 
+/// A bookmark as the beginning of a snapshot file.
+pub(crate) struct Head {
+    pub index: u64,
+    pub bytes: Vec<u8>,
+}
+
 impl Bookmark {
+    pub(crate) fn head(&self) -> Head {
+        Head {
+            index: self.index,
+            bytes: self.to_bytes(),
+        }
+    }
+
     /// Its bytes end with a checksum, because the application's own disk may have none.
     pub(crate) fn to_bytes(&self) -> Vec<u8> {
         let (used, horizon) = self.tokens.to_parts();

@@ -1,10 +1,12 @@
 //! Finds out which cluster a starting member belongs to, and whether it may start. It asks the members in its settings.
 //!
 //! Invariants: a member without a log never starts if a member that answers knows that it has run. One of several first
-//! members takes no part in raft before another member has answered.
+//! members takes no part in raft before a majority has shown the same first state, or a member that has seen a leader.
 
 use std::{
-    collections::BTreeMap, future::pending, sync::atomic::Ordering::Relaxed, time::Duration,
+    collections::{BTreeMap, BTreeSet},
+    sync::atomic::Ordering::Relaxed,
+    time::Duration,
 };
 
 use prost::Message;
@@ -17,17 +19,17 @@ use crate::{
     bookmark::Bookmark,
     entry::{self, Request},
     error::StartError,
-    membership::{Change, Membership},
+    membership::{Beginning, Change, Membership},
     port::{self, Report},
-    settings::{Origin, Settings},
+    settings::{FirstState, Origin, Settings},
     shared::{Past, Shared},
     state::Application,
 };
 
 /// Pause before the other members are asked again.
 const ASK_PAUSE: Duration = Duration::from_millis(200);
-/// The term of the entries that name the first members. A leader has a higher one.
-const FOUNDING_TERM: u64 = 1;
+/// The term of a cluster's first snapshot, or of the entries that name its first members. A leader has a higher one.
+pub(crate) const FOUNDING_TERM: u64 = 1;
 
 /// The place of a member that may start.
 pub(crate) struct Place {
@@ -65,6 +67,7 @@ pub(crate) async fn place(
         (Origin::Bootstrap(members), Some(cluster)) if cluster == boot.cluster_of(members) => {
             // The settings fit the log, so a stranger only has the URL of a former member.
             let (mut reports, _) = boot.ask(&boot.others(members)).await;
+            check_not_replaced(cluster, &reports)?;
             reports.retain(|report| report.cluster == cluster.0);
             Ok(Place {
                 cluster,
@@ -72,6 +75,7 @@ pub(crate) async fn place(
                 reports,
             })
         }
+        (_, Some(_)) if settings.first_state != FirstState::Given => Err(not_continued(settings)),
         (Origin::Bootstrap(members), Some(cluster)) => {
             boot.restart(cluster, &boot.others(members)).await
         }
@@ -85,10 +89,54 @@ pub(crate) async fn place(
     }
 }
 
-/// Reads the past of member `id` from its bookmark and the entries after it.
-pub(crate) fn past(id: MemberId, bookmark: &Bookmark, log: &DurableLog) -> Past {
+/// The error for a directory that would make `restore_from` and its like do nothing.
+pub(crate) fn not_continued(settings: &Settings) -> StartError {
+    StartError::Mismatch(format!(
+        "{} has the log of an earlier cluster; found the new one in an empty directory, with a new `cluster_name`",
+        settings.dir.display()
+    ))
+}
+
+/// Fails if one that answers is of a cluster that has taken the place of this one.
+pub(crate) fn check_not_replaced(cluster: ClusterId, reports: &[Report]) -> Result<(), StartError> {
+    let replaces = |report: &&Report| report.membership.beginning.replaced.contains(&cluster.0);
+    match reports.iter().find(replaces) {
+        Some(other) => Err(StartError::Mismatch(format!(
+            "this member's cluster had lost its majority, and member {} has recovered it as a new one; add a learner there, \
+             and let it join with an empty directory",
+            other.id
+        ))),
+        None => Ok(()),
+    }
+}
+
+/// Fails if a member of this cluster has begun with another state.
+pub(crate) fn compare_beginnings(own: &Beginning, reports: &[Report]) -> Result<(), StartError> {
+    for report in reports {
+        let other = &report.membership.beginning;
+        if own.fingerprint == 0 || other.fingerprint == 0 {
+            continue;
+        } else if own.fingerprint != other.fingerprint {
+            return Err(StartError::Mismatch(format!(
+                "the first state of this member differs from that of member {}; give all first members the same state and empty \
+                 directories, or found the cluster with one member and add learners; if equal states have different snapshots, \
+                 implement `state_hash`",
+                report.id
+            )));
+        } else if own.checksum != other.checksum {
+            tracing::warn!(
+                remote_peer_id = %MemberId(report.id),
+                "the first snapshots of two members have their bytes in another order; implement `state_hash` to be sure that the states are equal"
+            );
+        }
+    }
+    Ok(())
+}
+
+/// Reads the past of this member from its bookmark and the entries after it.
+pub(crate) fn past(settings: &Settings, bookmark: &Bookmark, log: &DurableLog) -> Past {
     let started = |entry: &Entry| match (entry.kind()?, entry::parse(&entry.data).ok()?) {
-        (EntryType::Normal, (_, Request::Started(member, history))) => Some((member.0, history)),
+        (EntryType::Normal, (_, Request::Started(member, history, _))) => Some((member.0, history)),
         _ => None,
     };
     let placed = |entry: &Entry| {
@@ -107,7 +155,8 @@ pub(crate) fn past(id: MemberId, bookmark: &Bookmark, log: &DurableLog) -> Past 
         .map(|member| (member.id, member.url))
         .collect();
     urls.extend(entries.iter().filter_map(placed));
-    urls.remove(&id);
+    urls.extend(settings.addresses.clone());
+    urls.remove(&settings.id);
     let committed = log.committed_entries(bookmark.index).iter();
     let histories = committed.filter_map(started).map(|(_, history)| history);
     let saved = members
@@ -123,9 +172,9 @@ pub(crate) fn past(id: MemberId, bookmark: &Bookmark, log: &DurableLog) -> Past 
         started: saved
             .chain(entries.iter().filter_map(started).map(|(member, _)| member))
             .collect(),
-        is_blank: !urls.is_empty()
-            && log.term(log.last_index()) == Some(FOUNDING_TERM)
-            && log.snapshot().is_none(),
+        is_blank: !urls.is_empty() && log.term(log.last_index()) == Some(FOUNDING_TERM),
+        beginning: members.beginning.clone(),
+        voters: members.voters().count(),
         urls: urls.into_values().collect(),
     }
 }
@@ -140,7 +189,15 @@ pub(crate) fn compare(
         reports
             .iter()
             .try_for_each(|report| check_new(settings, report))?;
-        return Ok(!reports.is_empty());
+        compare_beginnings(&past.beginning, reports)?;
+        let equal = BTreeSet::from_iter(
+            reports
+                .iter()
+                .map(|report| report.id)
+                .chain([settings.id.0]),
+        );
+        let is_majority = equal.len() > 1 && equal.len() > past.voters / 2;
+        return Ok(is_majority || reports.iter().any(|report| report.history != 0));
     } else if past.history == 0 {
         return Ok(true);
     }
@@ -159,7 +216,7 @@ pub(crate) fn compare(
     }
 }
 
-/// Goes on asking for a member that has started without an answer. Returns only if the member is refused.
+/// Goes on asking for a member that has started without an answer. Returns when nothing is left to ask.
 ///
 /// The member answers the others meanwhile, so members that start at the same time do not wait for each other.
 pub(crate) async fn ask_on<S: Application>(
@@ -167,7 +224,7 @@ pub(crate) async fn ask_on<S: Application>(
     url: &str,
     shared: &Shared<S>,
     client: &Client,
-) -> StartError {
+) -> Result<(), StartError> {
     let (boot, past) = (
         Boot {
             settings,
@@ -189,15 +246,13 @@ pub(crate) async fn ask_on<S: Application>(
     }
     loop {
         let (mut reports, _) = boot.ask(&urls).await;
+        check_not_replaced(shared.cluster, &reports)?;
         reports.retain(|report| report.cluster == shared.cluster.0);
-        let is_done = match compare(settings, past, &reports) {
-            Ok(is_done) => is_done || past.urls.is_empty(),
-            Err(refusal) => return refusal,
-        };
+        let is_done = compare(settings, past, &reports)? || past.urls.is_empty();
         // A member with a log cannot wait for more than one try: all URLs that it knows may be out of date.
         shared.takes_part.store(is_done || !past.is_blank, Relaxed);
         if is_done {
-            return pending().await;
+            return Ok(());
         }
         sleep(ASK_PAUSE).await;
     }
@@ -237,6 +292,7 @@ impl Boot<'_> {
             )));
         }
         let (reports, _) = self.ask(&self.others(members)).await;
+        check_not_replaced(cluster, &reports)?;
         let advice =
             "give all first members the same list and name, and let a later member use `join`";
         let reports = of_cluster(reports, cluster, advice)?;
@@ -290,6 +346,7 @@ impl Boot<'_> {
     /// No answer is needed: the others may be down, too, and another cluster may have their URLs.
     async fn restart(&self, cluster: ClusterId, urls: &[String]) -> Result<Place, StartError> {
         let (mut reports, _) = self.ask(urls).await;
+        check_not_replaced(cluster, &reports)?;
         // Only a cluster that expects this member at this URL shows that the directory is the wrong one.
         reports.retain(|report| {
             let seat = report.membership.member(self.settings.id);
@@ -318,7 +375,9 @@ impl Boot<'_> {
 
     fn others(&self, members: &[(MemberId, String)]) -> Vec<String> {
         let others = members.iter().filter(|(id, _)| *id != self.settings.id);
-        others.map(|(_, url)| url.clone()).collect()
+        others
+            .map(|(id, url)| self.settings.addresses.get(id).unwrap_or(url).clone())
+            .collect()
     }
 
     async fn ask(&self, urls: &[String]) -> (Vec<Report>, Vec<String>) {

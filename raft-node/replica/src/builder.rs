@@ -19,7 +19,7 @@ use crate::{
     join::RaftRuntime,
     port::{Listener, Network},
     replica::Replica,
-    settings::{Origin, Settings},
+    settings::{FirstState, Origin, Settings},
     start,
     state::Application,
 };
@@ -111,6 +111,48 @@ impl<S: Application> Builder<S> {
         self
     }
 
+    /// Founds the cluster with the state of a [backup](Replica::backup), in place of the one that [`start`](Builder::start)
+    /// gets. Each first member needs the file, an empty directory and a new [`cluster_name`](Builder::cluster_name). Later
+    /// starts do not read the file.
+    pub fn restore_from(mut self, backup: impl Into<PathBuf>) -> Self {
+        self.settings.first_state = FirstState::Backup(backup.into());
+        self
+    }
+
+    /// Continues a cluster that has lost its majority for good, from this member's old directory, which is only read. It
+    /// founds a new cluster: give this member an empty directory, a new [`cluster_name`](Builder::cluster_name), and a
+    /// [`bootstrap`](Builder::bootstrap) of itself alone. Then add learners. Later starts do not read the old directory.
+    ///
+    /// The state gets every command in this member's log, also those that were never acknowledged. **Acknowledged commands that
+    /// only the lost members had are lost.** Leave the other survivors running: the start is refused if one of them has a newer
+    /// log, or if they are a majority.
+    ///
+    /// Keep this member's URL. A member of the old cluster ends as soon as it reaches this one there.
+    pub fn recover_from(mut self, old_dir: impl Into<PathBuf>) -> Self {
+        self.settings.first_state = FirstState::Survivor(old_dir.into());
+        self
+    }
+
+    /// Founds the cluster with an [`OnDisk`](crate::OnDisk) state that has been in another cluster, as its disk has it. It needs
+    /// an empty directory and a new [`cluster_name`](Builder::cluster_name). Any other state needs no such call.
+    pub fn adopt_state(mut self) -> Self {
+        self.settings.first_state = FirstState::Adopted;
+        self
+    }
+
+    /// Gives members new URLs while the cluster is down. Start each member with the same list, and leave
+    /// [`bootstrap`](Builder::bootstrap) as it was. Each then records its own URL in the cluster. Drop the list once
+    /// [`Replica::members`] shows it everywhere; members that swap their URLs need it for good.
+    pub fn addresses<I, U>(mut self, members: impl IntoIterator<Item = (I, U)>) -> Self
+    where
+        I: Into<MemberId>,
+        U: Into<String>,
+    {
+        let members = members.into_iter().map(|(id, url)| (id.into(), url.into()));
+        self.settings.addresses = members.collect();
+        self
+    }
+
     /// Uses TLS with these PEM files, which are read again when they change.
     ///
     /// Each member needs a certificate from the authority, for servers and for clients. It must name the host of the
@@ -195,6 +237,15 @@ impl<S: Application> Builder<S> {
         self
     }
 
+    /// How often members compare their states, if those have a [hash](crate::Replicated::state_hash). By default 60 s.
+    ///
+    /// A member whose hash is not that of most others has [`Trouble::Diverged`](crate::Trouble::Diverged), and goes on serving.
+    /// All members log the difference, and set the metric `replica_states_differ`.
+    pub fn compare_states_every(mut self, interval: Duration) -> Self {
+        self.settings.compare_states_every = interval;
+        self
+    }
+
     /// Names the fields that commands had in earlier versions of the program, and that this version skips. A command with
     /// another unknown field ends the member; see [`Codec`](crate::Codec). A name counts at any depth.
     pub fn dropped_fields(mut self, names: impl IntoIterator<Item = impl Into<String>>) -> Self {
@@ -230,8 +281,9 @@ impl<S: Application> Builder<S> {
     /// Starts the member. It returns when the state has the commands that the log knows as committed. It does not wait for a
     /// leader; the calls of the replica do.
     ///
-    /// `state` is the state before the first command, and must be the same at all members and in all starts. A snapshot
-    /// replaces it. A state with its own disk is given as it was opened.
+    /// At a first member, `state` is the state before the first command. It is saved, and replaces the one that a later member
+    /// or a later start gets. First members with different states refuse each other. A state with its own disk is given as it
+    /// was opened.
     pub async fn start(self, state: S) -> Result<Replica<S>, StartError> {
         let url = self.settings.check()?;
         let runtime = RaftRuntime::start(self.network.uses_sockets())

@@ -99,6 +99,13 @@ pub(crate) fn bookmark<S: Application>(state: &S) -> Result<Option<Bookmark>, St
         .map_err(|error| StartError::Damaged(format!("the state's own disk is damaged: {error}")))
 }
 
+/// The last command that the state has committed by itself.
+pub(crate) fn applied_index<S: Application>(state: &S) -> Result<u64, StartError> {
+    state
+        .stored_index()
+        .map_err(StartError::io("read the applied index of the state"))
+}
+
 /// Brings the state to the snapshot that the log starts from, unless its own disk is there already.
 pub(crate) fn load<S: Application>(
     snapshots: &Snapshots,

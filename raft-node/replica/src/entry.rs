@@ -21,7 +21,17 @@ const STARTED: u8 = 3;
 pub(crate) enum Request<'a> {
     Command(Option<Token>, &'a [u8]),
     /// A member has a log in this cluster. The number is random; the first one that is committed names the history.
-    Started(MemberId, u64),
+    Started(MemberId, u64, Option<Mark>),
+}
+
+/// A place in the log at which members look at their state. It is one more byte in the entry of a start, which members of
+/// earlier releases skip.
+#[derive(Clone, Copy)]
+pub(crate) enum Mark {
+    /// Each member hashes its state.
+    Compare = 1,
+    /// The proposer saves a backup.
+    Backup = 2,
 }
 
 /// The entry of a command. It is decoded once here, because an entry that members cannot decode would end all of them.
@@ -74,6 +84,12 @@ pub(crate) fn started(request: u64, member: MemberId) -> Bytes {
     .into()
 }
 
+pub(crate) fn mark(request: u64, member: MemberId, mark: Mark) -> Bytes {
+    [&started(request, member)[..], &[mark as u8]]
+        .concat()
+        .into()
+}
+
 /// The request id and the request of an entry.
 pub(crate) fn parse(mut data: &[u8]) -> io::Result<(u64, Request<'_>)> {
     let (kind, id) = (data.try_get_u8()?, data.try_get_u64()?);
@@ -83,7 +99,13 @@ pub(crate) fn parse(mut data: &[u8]) -> io::Result<(u64, Request<'_>)> {
             let (key, born) = (data.try_get_u128()?, data.try_get_u64()?);
             Request::Command(Some(Token { key, born }), data)
         }
-        STARTED => Request::Started(MemberId(data.try_get_u64()?), data.try_get_u64()?),
+        STARTED => {
+            let (member, history) = (MemberId(data.try_get_u64()?), data.try_get_u64()?);
+            let mark = [Mark::Compare, Mark::Backup]
+                .into_iter()
+                .find(|mark| data == [*mark as u8]);
+            Request::Started(member, history, mark)
+        }
         _ => return Err(invalid(format!("its kind {kind} is unknown"))),
     };
     Ok((id, request))

@@ -143,6 +143,9 @@ pub enum ErrorKind {
     /// The change of members is not possible, or not safe.
     #[error(transparent)]
     Refused(#[from] Refusal),
+    /// The file of a backup cannot be written.
+    #[error("cannot save the backup {0}")]
+    Backup(String),
     /// Only the leader can hand over.
     #[error("this member does not lead; ask the leader")]
     NotLeader,

@@ -22,6 +22,7 @@ mod entry;
 mod error;
 #[cfg(feature = "serde")]
 mod fields;
+mod founding;
 #[cfg(doc)]
 #[doc = include_str!("../GUIDE.md")]
 pub mod guide {}
@@ -37,24 +38,27 @@ mod shared;
 mod snapshots;
 mod start;
 mod state;
+mod subscription;
 mod supervisor;
 #[cfg(feature = "test-util")]
 pub mod testing;
 mod token;
+mod turn;
 mod watches;
 mod wire;
 
+pub use self::metrics::declared_metrics;
 pub use builder::Builder;
 pub use codec::{Codec, Raw};
 pub use entry::COMMAND_BYTES_MAX;
 pub use error::{Ended, Error, ErrorKind, StartError};
 pub use membership::{Member, Refusal};
-pub use metrics::declared_metrics;
 pub use raft_node::{
     Damage, Health, Leadership, MemberId, Metric, Role, SharedRecorder, Status, Trouble,
 };
 pub use replica::Replica;
-pub use state::{Application, OnDisk, Persistent, Replicated};
+pub use state::{Application, OnDisk, Persistent, Replicated, View};
+pub use subscription::{Gap, Subscription};
 pub use token::{InvalidToken, TOKENS_KEPT, Token};
 #[cfg(feature = "tls-light")]
 pub use transport_http::tls::TlsSettings;

@@ -3,11 +3,18 @@
 //! Invariants: only the apply thread changes the state. A change of members reaches the transport in the order of the log.
 //! An entry that cannot be applied ends the member.
 
+mod background;
 mod saving;
 
-use std::{fmt::Display, io, panic::resume_unwind, sync::Arc, thread, time::Duration};
+use std::{
+    fmt::Display,
+    io,
+    panic::resume_unwind,
+    sync::{Arc, atomic::Ordering::Relaxed},
+    thread,
+    time::{Duration, Instant},
+};
 
-use bytes::Bytes;
 use raft_node::{
     ConfChange, ConfChangeVerdict, ConfState, Damage, Entry, MemberId, Snapshot, SnapshotError,
     StateMachine,
@@ -16,19 +23,19 @@ use raft_node::{
 pub(crate) use self::saving::Saved;
 use crate::{
     bookmark::Bookmark,
-    codec::{Codec, decode_all},
-    entry::{self, Request},
+    entry::{self, Mark, Request},
     error::{Ended, ErrorKind},
     membership::{Change, Membership},
-    shared::{Answer, Shared},
+    shared::{Answer, Hash, Shared},
     snapshots::SnapshotFile,
     state::Application,
-    token::{Seen, Token, Used},
     wire::Peers,
 };
 
 /// Pause after a command that has kept readers waiting.
 const READERS_TURN: Duration = Duration::from_millis(1);
+/// Hashes that the other members can ask for. They may be at other places in the log.
+const HASHES_KEPT: usize = 4;
 
 pub(crate) struct Machine<S: Application> {
     shared: Arc<Shared<S>>,
@@ -38,6 +45,9 @@ pub(crate) struct Machine<S: Application> {
     changing: Option<(MemberId, Change, Membership)>,
     saved: Saved,
     dropped_fields: Vec<String>,
+    /// The last command that a state had committed by itself before the start.
+    ahead: u64,
+    next_hash: Instant,
 }
 
 /// Ends the apply thread, and with it the member. The node reports the text; `panic!` would also print it.
@@ -58,6 +68,7 @@ impl<S: Application> Machine<S> {
         bookmark: Bookmark,
         saved: Saved,
         dropped_fields: Vec<String>,
+        ahead: u64,
     ) -> Self {
         let machine = Machine {
             shared,
@@ -66,62 +77,73 @@ impl<S: Application> Machine<S> {
             changing: None,
             saved,
             dropped_fields,
+            ahead,
+            next_hash: Instant::now(),
         };
         machine.show_members();
         machine
     }
 
-    /// Changes the state. After an error or a panic the state is gone, so that no read sees half a change.
-    fn change_state<T>(&self, change: impl FnOnce(&mut S) -> io::Result<T>) -> io::Result<T> {
-        let mut slot = self.shared.state.write();
-        let mut state = slot.take().ok_or(io::ErrorKind::NotFound)?;
-        let result = change(&mut state)?;
-        *slot = Some(state);
-        drop(slot);
-        // Without a pause, the next command would take the lock before the readers wake up.
-        if self.shared.state_is_free.receiver_count() > 0 {
-            self.shared.state_is_free.send_replace(());
-            thread::sleep(READERS_TURN);
-        }
-        Ok(result)
-    }
-
     fn request(&mut self, data: &[u8]) -> io::Result<(u64, Answer<S>)> {
         let (id, request) = entry::parse(data).map_err(unreadable)?;
+        let (index, shared) = (self.bookmark.index, &self.shared);
         let answer = match request {
-            Request::Command(None, command) => Ok(Some(self.command(command)?)),
-            Request::Command(Some(token), command) => self.command_once(token, command)?,
-            Request::Started(member, history) => {
+            Request::Command(token, bytes) => self.bookmark.tokens.once(token, index, || {
+                if index <= self.ahead {
+                    return Ok(None);
+                }
+                let command =
+                    entry::read_command(bytes, &self.dropped_fields).map_err(unreadable)?;
+                change_state(shared, |state| {
+                    let output = state.execute_at(index, command)?;
+                    // With the lock, so that a subscription that begins in a read misses nothing and repeats nothing.
+                    shared.subscribers.publish(index, bytes);
+                    Ok(Some(output))
+                })
+            })?,
+            Request::Started(member, history, mark) => {
                 self.bookmark.membership.started(member, history);
                 self.show_members();
+                match mark {
+                    Some(Mark::Compare) => self.hash_state()?,
+                    Some(Mark::Backup) => {
+                        let wish = self.shared.backups.lock().remove(&id);
+                        if let Some(wish) = wish {
+                            self.back_up(wish);
+                        }
+                    }
+                    None => {}
+                }
                 Ok(None)
             }
         };
         Ok((id, answer))
     }
 
-    fn command(&self, command: &[u8]) -> io::Result<S::Output> {
-        let command = entry::read_command(command, &self.dropped_fields).map_err(unreadable)?;
-        self.change_state(|state| state.execute(command))
+    /// Whether the state has commands that come after the bookmark.
+    fn is_ahead(&self) -> bool {
+        self.bookmark.index < self.ahead
     }
 
-    fn command_once(&mut self, token: Token, command: &[u8]) -> io::Result<Answer<S>> {
-        Ok(match self.bookmark.tokens.seen(token) {
-            Seen::Unknown => Err(ErrorKind::TokenExpired),
-            Seen::Before(kept) => {
-                let output = kept.and_then(|kept| decode_all(kept).ok());
-                output.map(Some).ok_or(ErrorKind::OutputLost)
-            }
-            Seen::Never => {
-                let (output, mut kept) = (self.command(command)?, Vec::new());
-                let is_encoded = output.encode(&mut kept).is_ok();
-                let kept = is_encoded.then(|| Bytes::from(kept.into_boxed_slice()));
-                self.bookmark
-                    .tokens
-                    .add(Used::new(token, self.bookmark.index, kept));
-                Ok(Some(output))
-            }
-        })
+    /// Hashing takes at most a tenth of the time, also while the log is replayed.
+    fn hash_state(&mut self) -> io::Result<()> {
+        let (index, begun) = (self.bookmark.index, Instant::now());
+        if self.is_ahead() || begun < self.next_hash {
+            return Ok(());
+        }
+        let state = self.shared.state.read();
+        let hash = state
+            .as_ref()
+            .ok_or(io::ErrorKind::NotFound)?
+            .hash_to_compare()?;
+        self.next_hash = begun + begun.elapsed() * 10;
+        self.shared.offers_hash.store(hash.is_some(), Relaxed);
+        let mut hashes = self.shared.hashes.lock();
+        hashes.extend(hash.map(|hash| Hash { index, hash }));
+        if hashes.len() > HASHES_KEPT {
+            hashes.remove(0);
+        }
+        Ok(())
     }
 
     /// Shows the members of the bookmark to the handles and the transport.
@@ -131,7 +153,11 @@ impl<S: Application> Machine<S> {
         let membership = &self.bookmark.membership;
         self.shared.membership.write().clone_from(membership);
         for member in membership.members() {
-            self.warn_of_url(member.id, self.peers.add_peer(member.id, &[member.url]));
+            self.warn_of_url(
+                member.id,
+                self.peers
+                    .add_peer(member.id, &[self.shared.url_of(member.id, member.url)]),
+            );
         }
         for peer in self.peers.peers() {
             if membership.is_removed(peer) {
@@ -144,7 +170,10 @@ impl<S: Application> Machine<S> {
     }
 
     fn move_peer(&self, id: MemberId, url: String) {
-        self.warn_of_url(id, self.peers.update_peer(id, &[url]));
+        self.warn_of_url(
+            id,
+            self.peers.update_peer(id, &[self.shared.url_of(id, url)]),
+        );
     }
 
     fn warn_of_url(&self, id: MemberId, taken: Result<(), impl Display>) {
@@ -152,6 +181,24 @@ impl<S: Application> Machine<S> {
             tracing::error!(local_member_id = %self.shared.id, remote_peer_id = %id, %error, "a member has an invalid URL");
         }
     }
+}
+
+/// Changes the state. After an error or a panic the state is gone, so that no read sees half a change.
+fn change_state<S: Application, T>(
+    shared: &Shared<S>,
+    change: impl FnOnce(&mut S) -> io::Result<T>,
+) -> io::Result<T> {
+    let mut slot = shared.state.write();
+    let mut state = slot.take().ok_or(io::ErrorKind::NotFound)?;
+    let result = change(&mut state)?;
+    *slot = Some(state);
+    drop(slot);
+    // Without a pause, the next command would take the lock before the readers wake up.
+    if shared.state_is_free.receiver_count() > 0 {
+        shared.state_is_free.send_replace(());
+        thread::sleep(READERS_TURN);
+    }
+    Ok(result)
 }
 
 fn unreadable(error: io::Error) -> io::Error {
@@ -169,6 +216,9 @@ impl<S: Application> StateMachine for Machine<S> {
         (self.bookmark.index, self.bookmark.term) = (index, entry.term);
         if entry.data.is_empty() {
             return None;
+        }
+        if let Some(bytes) = &mut self.saved.overdue {
+            *bytes += entry.data.len();
         }
         let done = self.request(&entry.data);
         let (id, answer) =
@@ -257,6 +307,7 @@ impl<S: Application> StateMachine for Machine<S> {
 
 impl<S: Application> Drop for Machine<S> {
     fn drop(&mut self) {
+        self.saved.cancel();
         self.commit_at_stop();
         let state = self.shared.state.write().take();
         drop(state);

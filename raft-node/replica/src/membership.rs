@@ -138,6 +138,25 @@ pub(crate) struct Membership {
     /// Tells this cluster from an earlier one with the same id. It is 0 until a member has started.
     #[prost(fixed64, tag = "4")]
     pub history: u64,
+    #[prost(message, required, tag = "5")]
+    pub beginning: Beginning,
+}
+
+/// How the cluster was founded. It is empty if an earlier release did that.
+#[derive(Clone, PartialEq, Message)]
+pub(crate) struct Beginning {
+    /// Equal first states have the same one. It is 0 for a sole first member.
+    #[prost(fixed64, tag = "1")]
+    pub fingerprint: u64,
+    /// Of the first snapshot. Equal states may have different ones.
+    #[prost(fixed32, tag = "2")]
+    pub checksum: u32,
+    /// Whether the first state is that of a backup, a survivor or an earlier cluster's disk.
+    #[prost(bool, tag = "3")]
+    pub is_continued: bool,
+    /// The clusters that had lost their majority, and that this one continues.
+    #[prost(fixed64, repeated, tag = "4")]
+    pub replaced: Vec<u64>,
 }
 
 /// The stored form of a [`Member`].

@@ -1,10 +1,29 @@
 //! The metrics of all layers of a replica.
 
+use metrics::Gauge;
 #[cfg(feature = "prometheus")]
 use metrics_exporter_prometheus::{Matcher, PrometheusBuilder, PrometheusHandle};
 use raft_node::{Metric, SharedRecorder};
 
-/// The metrics of raft, the log and the transport, with their buckets and help texts. An exporter behind your own
+transport_core::declare_metrics! {
+    ALL;
+    STATES_DIFFER = Gauge Flag "replica_states_differ" [],
+        "1 if the last comparison has found a member with another hash of its state, 0 otherwise.",
+        "At 1, members give different answers. The log names them.";
+    SUBSCRIPTION_BYTES = Gauge Bytes "replica_subscription_bytes" [],
+        "Bytes of applied commands that wait for subscriptions.",
+        "A subscription ends when 16 MiB wait for it.";
+}
+
+pub(crate) fn states_differ(recorder: &SharedRecorder) -> Gauge {
+    STATES_DIFFER.gauge(recorder, &[])
+}
+
+pub(crate) fn subscription_bytes(recorder: &SharedRecorder) -> Gauge {
+    SUBSCRIPTION_BYTES.gauge(recorder, &[])
+}
+
+/// The metrics of the replica, raft, the log and the transport, with their buckets and help texts. An exporter behind your own
 /// [`recorder`](crate::Builder::recorder) needs the buckets.
 ///
 /// ```
@@ -16,6 +35,7 @@ use raft_node::{Metric, SharedRecorder};
 /// ```
 pub fn declared_metrics() -> Vec<Metric> {
     [
+        ALL.to_vec(),
         raft_node::declared_metrics(),
         transport_http::declared_metrics(),
     ]

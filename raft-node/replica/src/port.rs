@@ -18,7 +18,12 @@ use transport_http::{
 };
 
 use crate::{
-    error::StartError, membership::Membership, shared::Shared, state::Application, wire::Peers,
+    error::StartError,
+    membership::Membership,
+    shared::{Hash, Shared},
+    state::Application,
+    turn::Stage,
+    wire::Peers,
 };
 
 const REPORT_PATH: &str = "/replica";
@@ -45,6 +50,18 @@ pub(crate) struct Report {
     /// The members that have run, by the log at its start. `membership` has the later ones.
     #[prost(uint64, repeated, tag = "7")]
     pub started: Vec<u64>,
+    /// The end of its log.
+    #[prost(uint64, tag = "8")]
+    pub last_index: u64,
+    #[prost(uint64, tag = "9")]
+    pub last_term: u64,
+    #[prost(enumeration = "Stage", tag = "10")]
+    pub stage: i32,
+    /// How long its last snapshot has made commands wait.
+    #[prost(uint64, tag = "11")]
+    pub snapshot_ms: u64,
+    #[prost(message, repeated, tag = "12")]
+    pub hashes: Vec<Hash>,
 }
 
 /// Asks the members at these URLs for their reports, all at once.
@@ -71,19 +88,24 @@ pub(crate) async fn ask(
 /// The report of this member, while its node exists.
 pub(crate) fn report<S: Application>(shared: &Shared<S>) -> Option<Report> {
     let node = shared.node()?;
-    let trouble = node.health().borrow().trouble();
+    let (trouble, status) = (shared.watches.health.borrow().trouble(), node.status());
     let membership = shared.membership();
     Some(Report {
         cluster: shared.cluster.0,
         id: shared.id.0,
-        applied: node.status().applied,
-        is_well: shared.end_reason().is_none() && trouble.is_none(),
+        applied: status.applied,
+        is_well: trouble.is_none(),
         history: match membership.history {
             0 => shared.past.history,
             history => history,
         },
         started: shared.past.started.clone(),
         membership,
+        last_index: status.last_index,
+        last_term: node.last_term(),
+        stage: (*shared.turn.stage.borrow()).into(),
+        snapshot_ms: shared.turn.last_ms(),
+        hashes: shared.hashes.lock().clone(),
     })
 }
 

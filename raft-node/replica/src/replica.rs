@@ -2,6 +2,7 @@
 //!
 //! Invariant: an error says that a request cannot apply only if no log can have it.
 
+mod copies;
 mod members;
 
 use std::{
@@ -24,8 +25,10 @@ use crate::{
     error::{Ended, Error, ErrorKind},
     join::RaftRuntime,
     membership::Member,
+    metrics::subscription_bytes,
     shared::Answer,
     state::Application,
+    subscription::Subscription,
     supervisor::Running,
     token::Token,
     watches::from_now,
@@ -120,6 +123,29 @@ impl<S: Application> Replica<S> {
     /// Reads the state as this member has it. That needs no other member, and may be out of date by any time.
     pub async fn read_local<T>(&self, read: impl FnOnce(&S) -> T) -> Result<T, Error> {
         self.read_by(self.deadline(), read).await
+    }
+
+    /// The commands that this member applies from now on. Call it within a read, and it begins just after the state that the
+    /// read sees.
+    ///
+    /// ```
+    /// use raft_node_replica::{Error, Replica, Replicated};
+    ///
+    /// async fn follow<S>(replica: &Replica<S>) -> Result<(), Error>
+    /// where
+    ///     S: Replicated + Clone,
+    /// {
+    ///     loop {
+    ///         let (mut copy, mut commands) = replica.read_local(|state| (state.clone(), replica.subscribe())).await?;
+    ///         while let Ok((_index, command)) = commands.next().await {
+    ///             copy.apply(command);
+    ///         }
+    ///     }
+    /// }
+    /// ```
+    pub fn subscribe(&self) -> Subscription<S::Command> {
+        let waiting = subscription_bytes(&self.running.metrics.recorder);
+        self.running.shared.subscribers.subscribe(waiting)
     }
 
     /// The id of this member.
@@ -350,7 +376,11 @@ impl<S: Application> Replica<S> {
             let cause = stats
                 .last_error
                 .filter(|_| peers.active_since(member.id).is_none())?;
-            Some(format!("member {} at {}: {cause}", member.id.0, member.url))
+            Some(format!(
+                "member {} at {}: {cause}",
+                member.id.0,
+                self.running.shared.url_of(member.id, member.url.clone())
+            ))
         };
         if error.kind == ErrorKind::NoLeader {
             error.causes = self.members().iter().filter_map(cause).collect();

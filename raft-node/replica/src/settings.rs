@@ -1,6 +1,6 @@
 //! What a [`Builder`](crate::Builder) collects, and the settings of the layers below that follow from it.
 
-use std::{net::SocketAddr, path::PathBuf, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, net::SocketAddr, path::PathBuf, sync::Arc, time::Duration};
 
 use raft_node::{
     DurableLogOptions, MemberId, NodeConfig, SharedRecorder,
@@ -29,6 +29,18 @@ pub(crate) enum Origin {
     Join(Vec<String>),
 }
 
+/// Where the state of a new cluster comes from.
+#[derive(Clone, PartialEq)]
+pub(crate) enum FirstState {
+    /// The start gets it. Its own disk has not been in a cluster.
+    Given,
+    /// The start gets it, even if its own disk has been in another cluster.
+    Adopted,
+    Backup(PathBuf),
+    /// The directory of this member in a cluster that has lost its majority.
+    Survivor(PathBuf),
+}
+
 #[derive(Clone)]
 pub(crate) struct Settings {
     pub id: MemberId,
@@ -36,6 +48,8 @@ pub(crate) struct Settings {
     pub url: Option<String>,
     pub bind: Option<SocketAddr>,
     pub origin: Origin,
+    pub first_state: FirstState,
+    pub addresses: BTreeMap<MemberId, String>,
     pub cluster_name: String,
     pub dropped_fields: Vec<String>,
     pub has_tls: bool,
@@ -48,6 +62,7 @@ pub(crate) struct Settings {
     pub catch_up_commands: u64,
     /// 0 for no limit.
     pub snapshot_bytes_per_second: u64,
+    pub compare_states_every: Duration,
     pub segment_bytes: u64,
     pub disk: Arc<dyn Disk>,
     pub recorder: Option<SharedRecorder>,
@@ -61,6 +76,8 @@ impl Settings {
             url: None,
             bind: None,
             origin: Origin::Restart,
+            first_state: FirstState::Given,
+            addresses: BTreeMap::new(),
             cluster_name: String::new(),
             dropped_fields: Vec::new(),
             has_tls: false,
@@ -71,6 +88,7 @@ impl Settings {
             snapshot_bytes: 128 << 20,
             catch_up_commands: 5000,
             snapshot_bytes_per_second: 0,
+            compare_states_every: Duration::from_secs(60),
             segment_bytes: wal::SEGMENT_BYTES,
             disk: Arc::new(RealDisk),
             recorder: None,
@@ -90,11 +108,37 @@ impl Settings {
             return wrong("`segment_bytes` must be between 64 KiB and 1 GiB");
         } else if (1..64 << 10).contains(&self.snapshot_bytes_per_second) {
             return wrong("`snapshot_bytes_per_second` must be 0, or at least 64 KiB");
+        } else if !(Duration::from_millis(10)..=DAY * 365).contains(&self.compare_states_every) {
+            return wrong("`compare_states_every` must be between 10 ms and a year");
+        }
+        match (&self.first_state, &self.origin) {
+            (FirstState::Survivor(old), _) if *old == self.dir => {
+                return wrong("`recover_from` needs a new directory beside the old one");
+            }
+            (FirstState::Survivor(_), Origin::Bootstrap(members)) if members.len() > 1 => {
+                return wrong(
+                    "with `recover_from`, `bootstrap` lists only this member; add the others as learners",
+                );
+            }
+            (FirstState::Given, _) | (_, Origin::Bootstrap(_)) => {}
+            _ => {
+                return wrong(
+                    "`restore_from`, `recover_from` and `adopt_state` found a cluster, and need `bootstrap`",
+                );
+            }
         }
         let refused =
             |refusal: crate::membership::Refusal| StartError::Settings(refusal.to_string());
         let checked = |url: &str| check_url(url, self.has_tls).map_err(refused);
-        let mut own = self.url.clone();
+        self.addresses
+            .values()
+            .try_for_each(|url| checked(url).map(drop))?;
+        let mut own = match (&self.url, self.addresses.get(&self.id)) {
+            (Some(url), Some(new)) if url != new => {
+                return wrong("`listen` and `addresses` give this member different URLs");
+            }
+            (url, new) => url.as_ref().or(new).cloned(),
+        };
         match &self.origin {
             Origin::Restart => {}
             Origin::Join(urls) => urls.iter().try_for_each(|url| checked(url).map(drop))?,

@@ -1,21 +1,27 @@
 //! What the handles, threads and tasks of one replica share.
 
 use std::{
+    collections::BTreeMap,
     future::pending,
+    io,
+    path::PathBuf,
     sync::{
         Arc, OnceLock, Weak,
         atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
     },
 };
 
-use parking_lot::RwLock;
+use parking_lot::{Mutex, RwLock};
 use raft_node::{ClusterId, MemberId, Node};
-use tokio::sync::watch;
+use tokio::sync::{oneshot, watch};
 
 use crate::{
+    bookmark::Head,
     error::{Ended, ErrorKind},
-    membership::Membership,
-    state::Application,
+    membership::{Beginning, Membership},
+    state::{Application, View},
+    subscription::Subscribers,
+    turn::Turn,
     watches::Watches,
 };
 
@@ -35,6 +41,31 @@ pub(crate) struct Past {
     pub is_blank: bool,
     /// The URLs that the log has for other members.
     pub urls: Vec<String>,
+    pub beginning: Beginning,
+    /// The number of voters in the bookmark.
+    pub voters: usize,
+}
+
+/// The hash of the state after an entry.
+#[derive(Clone, Copy, PartialEq, prost::Message)]
+pub(crate) struct Hash {
+    #[prost(uint64, tag = "1")]
+    pub index: u64,
+    #[prost(fixed64, tag = "2")]
+    pub hash: u64,
+}
+
+/// A caller that waits for the mark of its backup.
+pub(crate) struct BackupWish {
+    pub path: PathBuf,
+    pub reply: oneshot::Sender<Backup>,
+}
+
+pub(crate) enum Backup {
+    /// With its index.
+    Written(io::Result<u64>),
+    /// The caller writes it.
+    View(Head, View),
 }
 
 pub(crate) struct Shared<S: Application> {
@@ -52,13 +83,28 @@ pub(crate) struct Shared<S: Application> {
     /// The members after the last applied entry.
     pub membership: RwLock<Membership>,
     pub watches: Watches,
+    pub subscribers: Subscribers,
+    pub turn: Turn,
+    /// By their request ids.
+    pub backups: Mutex<BTreeMap<u64, BackupWish>>,
+    /// The last ones, ascending by index.
+    pub hashes: Mutex<Vec<Hash>>,
+    /// True until the state has shown that it has no hash.
+    pub offers_hash: AtomicBool,
+    /// URLs that overrule those of the log.
+    pub addresses: BTreeMap<MemberId, String>,
     ended: watch::Sender<Option<Ended>>,
     first_request: u64,
     requests: AtomicU64,
 }
 
 impl<S: Application> Shared<S> {
-    pub(crate) fn new(id: MemberId, cluster: ClusterId, past: Past) -> Self {
+    pub(crate) fn new(
+        id: MemberId,
+        cluster: ClusterId,
+        past: Past,
+        addresses: BTreeMap<MemberId, String>,
+    ) -> Self {
         Shared {
             id,
             cluster,
@@ -69,6 +115,12 @@ impl<S: Application> Shared<S> {
             node: OnceLock::new(),
             membership: RwLock::default(),
             watches: Watches::new(),
+            subscribers: Subscribers::new(),
+            turn: Turn::new(),
+            backups: Mutex::default(),
+            hashes: Mutex::default(),
+            offers_hash: AtomicBool::new(true),
+            addresses,
             ended: watch::Sender::new(None),
             first_request: rand::random(),
             requests: AtomicU64::new(0),
@@ -81,6 +133,11 @@ impl<S: Application> Shared<S> {
 
     pub(crate) fn membership(&self) -> Membership {
         self.membership.read().clone()
+    }
+
+    /// Where a member is called that the log has at `logged`.
+    pub(crate) fn url_of(&self, id: MemberId, logged: String) -> String {
+        self.addresses.get(&id).cloned().unwrap_or(logged)
     }
 
     /// An id that no other request has, at any member and in any run.
@@ -97,6 +154,7 @@ impl<S: Application> Shared<S> {
     /// Ends the member. The first reason stays, unless it is a stop that has failed.
     pub(crate) fn end(&self, reason: Ended) {
         self.watches.close();
+        self.subscribers.close();
         self.ended.send_if_modified(|ended| {
             let is_news = matches!(
                 (&*ended, &reason),

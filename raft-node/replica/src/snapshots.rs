@@ -1,6 +1,6 @@
 //! The files of snapshots, `<index>.snap.db`: a mark, the bookmark with its length, the state, and a checksum of all.
 //!
-//! A file is the same whether this member has written or received it. `raft-node` removes it after the next snapshot,
+//! A file is the same whether this member has written or received it, or saved it as a backup. `raft-node` removes it after the next snapshot,
 //! and temporary files at a start.
 //!
 //! Invariants: a file has its name only when it is complete and durable. The application reads only checked files.
@@ -9,19 +9,22 @@ mod file;
 
 use std::{
     io::{self, BufReader, BufWriter, Read, Write},
-    path::PathBuf,
+    path::{self, Path, PathBuf},
     sync::Arc,
 };
 
 use raft_node::{
     ClusterId, Message, Snapshot,
-    disk::{Access, Disk},
+    disk::{Access, Disk, RealDisk},
 };
 use transport_http::{SnapDir, SnapshotSink, SnapshotWriter};
 
 use self::file::{CHECKSUM_BYTES, Temporary};
 pub(crate) use self::file::{Reader, SnapshotFile};
-use crate::{bookmark::Bookmark, codec::invalid};
+use crate::{
+    bookmark::{Bookmark, Head},
+    codec::invalid,
+};
 
 /// The first bytes of a file. The last one is the version of the format.
 const MARK: &[u8; 8] = b"replica1";
@@ -44,27 +47,14 @@ impl Snapshots {
     /// Writes a snapshot. Unless it is to be kept, it has no name and is not durable, and its space is free with the result.
     pub(crate) fn write(
         &self,
-        bookmark: &Bookmark,
+        head: &Head,
         is_kept: bool,
         state: impl FnOnce(&mut dyn Write) -> io::Result<()>,
     ) -> io::Result<Arc<SnapshotFile>> {
-        let mut temporary = Temporary::create(&self.disk, &self.dir)?;
-        let mut to = BufWriter::with_capacity(BUFFER_BYTES, &mut temporary);
-        let head = bookmark.to_bytes();
-        let written = (|| {
-            to.write_all(MARK)?;
-            to.write_all(&(head.len() as u64).to_be_bytes())?;
-            to.write_all(&head)?;
-            state(&mut to)?;
-            to.flush()
-        })();
-        drop(to);
-        // The application may have wrapped or ignored an error of the disk.
-        temporary.check().and(written)?;
-        temporary.add_checksum()?;
+        let temporary = write(&self.disk, &self.dir, head, state)?;
         let file = temporary.open()?;
         if is_kept {
-            temporary.keep_as(&self.path(bookmark.index))?;
+            temporary.keep_as(&self.path(head.index))?;
         }
         Ok(file)
     }
@@ -76,35 +66,80 @@ impl Snapshots {
     }
 
     fn check(&self, file: Arc<SnapshotFile>, snapshot: &Snapshot) -> io::Result<Opened> {
-        let buffered = || BufReader::with_capacity(BUFFER_BYTES, Reader::new(file.clone()));
-        io::copy(&mut buffered(), &mut io::sink())?;
-
-        let mut state = buffered().take(file.bytes - CHECKSUM_BYTES);
-        let (mut mark, mut length, mut head) = ([0; 8], [0; 8], Vec::new());
-        state.read_exact(&mut mark)?;
-        if mark != *MARK {
-            return Err(invalid(
-                "it is not the snapshot of a replica of this version",
-            ));
-        }
-        state.read_exact(&mut length)?;
-        state
-            .by_ref()
-            .take(u64::from_be_bytes(length))
-            .read_to_end(&mut head)?;
-        let bookmark = Bookmark::from_bytes(&head)?;
+        let opened = read(file)?;
+        let bookmark = &opened.bookmark;
         let place = |snapshot: &Snapshot| snapshot.metadata.as_ref().map(|at| (at.index, at.term));
         if bookmark.cluster != self.cluster.0 || place(&bookmark.snapshot()) != place(snapshot) {
             return Err(invalid(
                 "it is of another cluster, or of another place in the log",
             ));
         }
-        Ok(Opened {
-            file,
-            bookmark,
-            state,
-        })
+        Ok(opened)
     }
+}
+
+/// Writes a snapshot file of any name, on the file system of the operating system. Returns its index.
+pub(crate) fn write_backup(
+    path: &Path,
+    head: &Head,
+    state: impl FnOnce(&mut dyn Write) -> io::Result<()>,
+) -> io::Result<u64> {
+    let (disk, path): (Arc<dyn Disk>, _) = (Arc::new(RealDisk), path::absolute(path)?);
+    let dir = path.parent().ok_or(io::ErrorKind::IsADirectory)?;
+    write(&disk, dir, head, state)?.keep_as(&path)?;
+    Ok(head.index)
+}
+
+pub(crate) fn open_backup(path: &Path) -> io::Result<Opened> {
+    read(SnapshotFile::new(RealDisk.open(path, Access::Read)?)?)
+}
+
+fn write(
+    disk: &Arc<dyn Disk>,
+    dir: &Path,
+    head: &Head,
+    state: impl FnOnce(&mut dyn Write) -> io::Result<()>,
+) -> io::Result<Temporary> {
+    let mut temporary = Temporary::create(disk, dir)?;
+    let mut to = BufWriter::with_capacity(BUFFER_BYTES, &mut temporary);
+    let written = (|| {
+        to.write_all(MARK)?;
+        to.write_all(&(head.bytes.len() as u64).to_be_bytes())?;
+        to.write_all(&head.bytes)?;
+        state(&mut to)?;
+        to.flush()
+    })();
+    drop(to);
+    // The application may have wrapped or ignored an error of the disk.
+    temporary.check().and(written)?;
+    temporary.add_checksum()?;
+    Ok(temporary)
+}
+
+/// Checks all of a file, and reads its bookmark.
+fn read(file: Arc<SnapshotFile>) -> io::Result<Opened> {
+    let buffered = || BufReader::with_capacity(BUFFER_BYTES, Reader::new(file.clone()));
+    io::copy(&mut buffered(), &mut io::sink())?;
+
+    let mut state = buffered().take(file.bytes - CHECKSUM_BYTES);
+    let (mut mark, mut length, mut head) = ([0; 8], [0; 8], Vec::new());
+    state.read_exact(&mut mark)?;
+    if mark != *MARK {
+        return Err(invalid(
+            "it is not the snapshot of a replica of this version",
+        ));
+    }
+    state.read_exact(&mut length)?;
+    state
+        .by_ref()
+        .take(u64::from_be_bytes(length))
+        .read_to_end(&mut head)?;
+    let bookmark = Bookmark::from_bytes(&head)?;
+    Ok(Opened {
+        file,
+        bookmark,
+        state,
+    })
 }
 
 /// A snapshot that has passed its check.

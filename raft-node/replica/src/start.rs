@@ -4,9 +4,10 @@
 
 use std::sync::{Arc, atomic::Ordering::Relaxed};
 
-use raft_node::{DurableLog, DurableLogOptions, Node, wal::Metadata};
+use raft_node::{ClusterId, DurableLog, DurableLogOptions, Node, wal::Metadata};
 use tokio::task::spawn_blocking;
 use tokio_util::sync::CancellationToken;
+use transport_core::raftpb::EntryType;
 use transport_http::{
     Transport, TransportConfig,
     client::Client,
@@ -15,14 +16,14 @@ use transport_http::{
 
 use crate::{
     bookmark::Bookmark,
-    boot::{self, Place},
+    boot::{self, FOUNDING_TERM, Place},
     directory,
     error::StartError,
-    machine::Machine,
-    membership::Change,
+    founding::{self, Survivor},
+    machine::{Machine, Saved},
     metrics::Metrics,
     port::Network,
-    settings::Settings,
+    settings::{FirstState, Settings},
     shared::Shared,
     snapshots::Snapshots,
     state::Application,
@@ -44,7 +45,8 @@ pub(crate) async fn start<S: Application>(
             settings.log(&metrics.recorder),
             directory::bookmark(&state)?,
         );
-        let log = directory::open(&settings, &options, stored.is_some())?;
+        let needs_log = stored.is_some() && settings.first_state == FirstState::Given;
+        let log = directory::open(&settings, &options, needs_log)?;
         Ok((
             listener,
             Opened {
@@ -56,6 +58,7 @@ pub(crate) async fn start<S: Application>(
                 log,
                 state: Box::new(state),
                 stored,
+                survivor: None,
             },
         ))
     })
@@ -63,13 +66,30 @@ pub(crate) async fn start<S: Application>(
     let client = Client::over(opened.connector.clone(), opened.settings.report_timeout());
     let logged = opened.log.as_ref().map(|log| log.metadata().cluster_id);
     let place = boot::place(&opened.settings, opened.url.as_str(), logged, &client).await?;
+    let cluster = place.cluster;
+    let opened = blocking(move || opened.with_survivor(cluster)).await?;
+    if let Some(survivor) = &opened.survivor {
+        survivor.check(&client).await?;
+    }
     let (url, known) = (opened.url.to_string(), place.known());
     let running = Arc::new(blocking(move || opened.run(place)).await?);
     let (member, own_url) = (running.clone(), url.clone());
     let refused = async move {
-        match member.shared.takes_part.load(Relaxed) {
-            true => std::future::pending().await,
-            false => boot::ask_on(&member.settings, &own_url, &member.shared, &client).await,
+        let (settings, shared) = (&member.settings, &member.shared);
+        if !shared.takes_part.load(Relaxed)
+            && let Err(refusal) = boot::ask_on(settings, &own_url, shared, &client).await
+        {
+            return refusal;
+        }
+        // The members of a new cluster do not call those of the one that it replaces.
+        loop {
+            tokio::time::sleep(settings.election_timeout * 3).await;
+            let unconnected = member
+                .ask(|id| member.peers.active_since(id).is_none())
+                .await;
+            if let Err(refusal) = boot::check_not_replaced(shared.cluster, &unconnected) {
+                return refusal;
+            }
         }
     };
     tokio::spawn(running.clone().supervise(listener, refused));
@@ -80,11 +100,11 @@ pub(crate) async fn start<S: Application>(
     // No error: the log may lack a move, and the member may be reached at both URLs.
     if let Some(own) = members
         .member(running.shared.id)
-        .filter(|own| own.url != url)
+        .filter(|own| own.url != url && !running.settings.addresses.contains_key(&own.id))
     {
         tracing::warn!(
             local_member_id = %own.id, listen_url = url, member_url = own.url,
-            "the cluster has another URL for this member, so it may never catch up; correct `listen`, or call `set_url`"
+            "the cluster has another URL for this member, so it may never catch up; correct `listen`, call `set_url`, or give all members `addresses`"
         );
     }
     Ok(running)
@@ -107,9 +127,21 @@ struct Opened<S> {
     state: Box<S>,
     /// The bookmark on the state's own disk.
     stored: Option<Bookmark>,
+    survivor: Option<Survivor>,
 }
 
 impl<S: Application> Opened<S> {
+    /// Opens the old directory, if this start is to found `cluster` from it. Blocks.
+    fn with_survivor(mut self, cluster: ClusterId) -> Result<Self, StartError> {
+        if let FirstState::Survivor(dir) = &self.settings.first_state
+            && self.log.as_ref().is_none_or(DurableLog::is_empty)
+            && !founding::is_resumed(self.stored.as_ref(), cluster)
+        {
+            self.survivor = Some(Survivor::open(&self.settings, dir, self.stored.as_ref())?);
+        }
+        Ok(self)
+    }
+
     /// Starts transport and node. Blocks.
     fn run(self, place: Place) -> Result<Running<S>, StartError> {
         let Opened {
@@ -124,26 +156,46 @@ impl<S: Application> Opened<S> {
             node_id: id,
             cluster_id: cluster,
         };
-        let mut log = match self.log {
-            Some(log) => log,
-            None => directory::create(&settings, &options, owner)?,
-        };
-        if log.is_empty() && self.stored.is_none() && !place.founders.is_empty() {
-            let founders = place.founders.into_iter();
-            let founders =
-                founders.map(|(id, url)| (id, Change::Found(url).encode(0, id, None).context));
-            log.bootstrap(&founders.collect::<Vec<_>>())
-                .map_err(|error| directory::refused(&settings, error))?;
-        }
         let snapshots = Snapshots {
-            disk: options.disk,
-            dir: options.snap_dir,
+            disk: options.disk.clone(),
+            dir: options.snap_dir.clone(),
             cluster,
         };
-        let (state, bookmark, saved) = directory::load(&snapshots, &log, self.state, self.stored)?;
-        let past = boot::past(id, &bookmark, &log);
+        let is_continued = settings.first_state != FirstState::Given;
+        let founds = !place.founders.is_empty()
+            && self.log.as_ref().is_none_or(DurableLog::is_empty)
+            && (self.stored.is_none()
+                || is_continued
+                || founding::is_resumed(self.stored.as_ref(), cluster));
+        let open = || {
+            self.log
+                .map_or_else(|| directory::create(&settings, &options, owner), Ok)
+        };
+        let (log, state, bookmark, saved) = if founds {
+            let first =
+                founding::prepare(&settings, &place, self.state, self.stored, self.survivor)?;
+            let mut log = open()?;
+            let (state, bookmark) = first.found(&settings, &place, &snapshots, &mut log)?;
+            let saved = Saved::new(snapshots.clone(), bookmark.index);
+            (log, state, bookmark, saved)
+        } else {
+            let log = open()?;
+            let (state, bookmark, saved) =
+                directory::load(&snapshots, &log, self.state, self.stored)?;
+            (log, state, bookmark, saved)
+        };
+        let ahead = directory::applied_index(&*state)?;
+        if is_continued && !bookmark.membership.beginning.is_continued {
+            return Err(boot::not_continued(&settings));
+        } else if ahead > log.last_index() {
+            return Err(StartError::Damaged(format!(
+                "the state's own disk has applied index {ahead}, but the log ends at {}; a member that joins needs an empty state",
+                log.last_index()
+            )));
+        }
+        let past = boot::past(&settings, &bookmark, &log);
         let is_checked = boot::compare(&settings, &past, &place.reports)?;
-        let shared = Arc::new(Shared::new(id, cluster, past));
+        let shared = Arc::new(Shared::new(id, cluster, past, settings.addresses.clone()));
         shared.takes_part.store(is_checked, Relaxed);
         *shared.state.write() = Some(state);
 
@@ -162,14 +214,21 @@ impl<S: Application> Opened<S> {
         if known.version > bookmark.membership.version {
             for member in known.members() {
                 peers
-                    .add_peer(member.id, &[member.url])
+                    .add_peer(member.id, &[shared.url_of(member.id, member.url)])
                     .map_err(StartError::failed)?;
             }
         }
 
-        let has_founded_alone = log.has_founded_alone();
+        let has_founded_alone = has_founded_alone(&log);
         let dropped = settings.dropped_fields.clone();
-        let machine = Machine::new(shared.clone(), peers.clone(), bookmark, saved, dropped);
+        let machine = Machine::new(
+            shared.clone(),
+            peers.clone(),
+            bookmark,
+            saved,
+            dropped,
+            ahead,
+        );
         let outbound = Arc::new(Outbound {
             shared: shared.clone(),
             peers: peers.clone(),
@@ -196,7 +255,24 @@ impl<S: Application> Opened<S> {
             snapshots,
             has_founded_alone,
             has_lost_data: false.into(),
+            is_diverged: tokio::sync::watch::Sender::new(false),
             closed: CancellationToken::new(),
         })
     }
+}
+
+/// Whether the log shows that its member has founded the cluster alone, and has never added another one.
+fn has_founded_alone(log: &DurableLog) -> bool {
+    let first = log
+        .snapshot()
+        .and_then(|snapshot| snapshot.metadata.as_ref());
+    let Some(first) = first.filter(|first| first.term == FOUNDING_TERM) else {
+        return log.has_founded_alone();
+    };
+    let mut kinds = log.entries().iter().map(|entry| entry.kind());
+    first
+        .conf_state
+        .as_ref()
+        .is_some_and(|members| members.voters.len() == 1)
+        && kinds.all(|kind| kind != Some(EntryType::ConfChange))
 }

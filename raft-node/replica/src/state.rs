@@ -51,12 +51,44 @@ pub trait Replicated: Send + Sync + Sized + 'static {
 
     /// Writes the whole state. `to` is a buffered file. Commands wait meanwhile, and so does a
     /// [`read`](crate::Replica::read) that must see one of them. [`read_local`](crate::Replica::read_local) goes on.
+    /// So members take turns, and a leader hands over first. A [view](Replicated::snapshot_view) avoids the wait.
     fn snapshot(&self, to: &mut dyn Write) -> io::Result<()>;
 
     /// Reads a snapshot of any member. `from` is a buffered file whose checksum is right. The old state is dropped first,
     /// so all reads wait.
     fn restore(from: &mut dyn Read) -> io::Result<Self>;
+
+    /// A copy of the state that is cheap to make, such as an `Arc` or a persistent map. It writes what
+    /// [`snapshot`](Replicated::snapshot) would write now, but on another thread, while commands go on. By default there is none.
+    fn snapshot_view(&self) -> Option<View> {
+        None
+    }
+
+    /// Tells the index of the next command. It is the same at all members, and rises, with gaps.
+    fn before_apply(&mut self, index: u64) {
+        let _ = index;
+    }
+
+    /// A number that equal states share, in every version of the program; by default there is none. With it, members
+    /// [compare](crate::Builder::compare_states_every) their states. Commands wait while it is computed.
+    fn state_hash(&self) -> Option<u64> {
+        None
+    }
 }
+
+/// Writes the state as it was at one moment. See [`Replicated::snapshot_view`].
+///
+/// ```
+/// use std::{collections::BTreeMap, sync::Arc};
+/// use raft_node_replica::{Codec, View};
+///
+/// /// Commands change the map through `Arc::make_mut`, which copies it once while a view exists.
+/// fn view(files: &Arc<BTreeMap<u64, String>>) -> Option<View> {
+///     let files = files.clone();
+///     Some(Box::new(move |to| files.encode(to)))
+/// }
+/// ```
+pub type View = Box<dyn FnOnce(&mut dyn Write) -> io::Result<()> + Send>;
 
 /// A state that has its own disk, such as a database. Start it as [`OnDisk`].
 ///
@@ -121,7 +153,7 @@ pub trait Persistent: Send + Sync + 'static {
     /// The bookmark of the last commit; `None` before the first one. It is asked for once, at the start.
     fn bookmark(&self) -> io::Result<Option<Vec<u8>>>;
 
-    /// Writes the whole state, for a member that the log no longer reaches. A commit comes just before it.
+    /// Writes the whole state, for a member that the log no longer reaches, or for a backup. A commit comes just before it.
     fn snapshot(&self, to: &mut dyn Write) -> io::Result<()>;
 
     /// Replaces the whole state with the snapshot of another member. A commit follows.
@@ -129,6 +161,31 @@ pub trait Persistent: Send + Sync + 'static {
     /// It need not be atomic: after a crash it is called again. But the other member's bookmark, if the snapshot contains
     /// it, must not become durable before the rest.
     fn restore(&mut self, from: &mut dyn Read) -> io::Result<()>;
+
+    /// A copy of the state that is cheap to make, such as a read transaction. It writes what
+    /// [`snapshot`](Persistent::snapshot) would write now, but on another thread, while commands go on. By default there is none.
+    fn snapshot_view(&self) -> Option<View> {
+        None
+    }
+
+    /// As [`Replicated::before_apply`].
+    fn before_apply(&mut self, index: u64) {
+        let _ = index;
+    }
+
+    /// For a state that commits as it goes, each command together with its [index](Persistent::before_apply): the last such
+    /// index. It is asked for at the start, and the commands up to it are not applied again. By default 0.
+    ///
+    /// Their outputs are lost: after a crash, a repeated call with the token of one gets
+    /// [`OutputLost`](crate::ErrorKind::OutputLost) at this member.
+    fn applied_index(&self) -> io::Result<u64> {
+        Ok(0)
+    }
+
+    /// As [`Replicated::state_hash`]. It must not depend on the bookmark, or on when the state was committed.
+    fn state_hash(&self) -> io::Result<Option<u64>> {
+        Ok(None)
+    }
 }
 
 /// Runs a [`Persistent`] state in a replica: `builder.start(OnDisk(database))`.
@@ -155,10 +212,18 @@ pub trait Application: sealed::Stored + Send + Sync + Sized + 'static {
 
     #[doc(hidden)]
     fn execute(&mut self, command: Self::Command) -> io::Result<Self::Output>;
+
+    #[doc(hidden)]
+    fn execute_at(&mut self, index: u64, command: Self::Command) -> io::Result<Self::Output> {
+        self.tell_index(index);
+        self.execute(command)
+    }
 }
 
 pub(crate) mod sealed {
     use std::io::{self, Read, Write};
+
+    use super::View;
 
     /// How either kind of state is saved and loaded.
     pub trait Stored {
@@ -167,6 +232,16 @@ pub(crate) mod sealed {
         fn save_to(&self, to: &mut dyn Write) -> io::Result<()>;
 
         fn load_from(self: Box<Self>, from: &mut dyn Read) -> io::Result<Box<Self>>;
+
+        fn view_to_save(&self) -> Option<View>;
+
+        fn tell_index(&mut self, index: u64);
+
+        fn hash_to_compare(&self) -> io::Result<Option<u64>>;
+
+        fn stored_index(&self) -> io::Result<u64> {
+            Ok(0)
+        }
 
         fn commit_with(&mut self, _bookmark: &[u8]) -> io::Result<()> {
             Ok(())
@@ -199,6 +274,18 @@ impl<S: Replicated> sealed::Stored for S {
         drop(self);
         S::restore(from).map(Box::new)
     }
+
+    fn view_to_save(&self) -> Option<View> {
+        self.snapshot_view()
+    }
+
+    fn tell_index(&mut self, index: u64) {
+        self.before_apply(index);
+    }
+
+    fn hash_to_compare(&self) -> io::Result<Option<u64>> {
+        Ok(self.state_hash())
+    }
 }
 
 impl<P: Persistent> Application for OnDisk<P> {
@@ -220,6 +307,22 @@ impl<P: Persistent> sealed::Stored for OnDisk<P> {
     fn load_from(mut self: Box<Self>, from: &mut dyn Read) -> io::Result<Box<Self>> {
         self.0.restore(from)?;
         Ok(self)
+    }
+
+    fn view_to_save(&self) -> Option<View> {
+        self.0.snapshot_view()
+    }
+
+    fn tell_index(&mut self, index: u64) {
+        self.0.before_apply(index);
+    }
+
+    fn hash_to_compare(&self) -> io::Result<Option<u64>> {
+        self.0.state_hash()
+    }
+
+    fn stored_index(&self) -> io::Result<u64> {
+        self.0.applied_index()
     }
 
     fn commit_with(&mut self, bookmark: &[u8]) -> io::Result<()> {

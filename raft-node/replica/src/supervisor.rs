@@ -1,5 +1,8 @@
 //! The task that lives as long as a member: it tells the cluster of the start, finds the end, and closes all parts.
 
+mod comparison;
+mod turns;
+
 use std::{
     future::pending,
     sync::{
@@ -10,15 +13,19 @@ use std::{
 };
 
 use futures_util::FutureExt;
-use raft_node::{Damage, MemberId, Node, Role};
-use tokio::time::{sleep, timeout};
+use raft_node::{Damage, Health, MemberId, Node, Role, Trouble};
+use tokio::{
+    sync::watch,
+    time::{sleep, timeout},
+};
 use tokio_util::sync::CancellationToken;
 
 use crate::{
     directory, entry,
     error::{Ended, REPLACE, StartError},
+    membership::Change,
     metrics::Metrics,
-    port::Listener,
+    port::{self, Listener, Report},
     settings::Settings,
     shared::{Answer, Shared},
     snapshots::Snapshots,
@@ -44,6 +51,8 @@ pub(crate) struct Running<S: Application> {
     pub has_founded_alone: bool,
     /// Set when it is known that the log is not the cluster's.
     pub has_lost_data: AtomicBool,
+    /// Whether the last comparison has put this member's state in doubt.
+    pub is_diverged: watch::Sender<bool>,
     /// Cancelled when the files and the port are closed.
     pub closed: CancellationToken,
 }
@@ -87,7 +96,10 @@ impl<S: Application> Running<S> {
         let background = async {
             tokio::join!(
                 self.announce(),
+                self.record_address(),
                 self.follow_node(),
+                self.take_turns(),
+                self.compare_states(),
                 self.metrics.keep_up(),
                 self.watch_snapshot()
             );
@@ -127,15 +139,68 @@ impl<S: Application> Running<S> {
         Ended::Failed(lost)
     }
 
+    /// The answers from the URLs of the other members that are `chosen`.
+    pub(crate) async fn ask(&self, chosen: impl Fn(MemberId) -> bool) -> Vec<Report> {
+        let membership = self.shared.membership();
+        let others = membership
+            .members()
+            .filter(|other| other.id != self.shared.id && chosen(other.id));
+        let urls = Vec::from_iter(others.map(|other| self.shared.url_of(other.id, other.url)));
+        let answers = port::ask(
+            &self.peers.config().client(),
+            &urls,
+            self.settings.report_timeout(),
+        )
+        .await;
+        answers.into_iter().flatten().collect()
+    }
+
+    /// As [`ask`](Running::ask), without the answers of strangers.
+    async fn ask_members(&self, chosen: impl Fn(MemberId) -> bool) -> Vec<Report> {
+        let mut reports = self.ask(chosen).await;
+        reports.retain(|report| report.cluster == self.shared.cluster.0);
+        reports
+    }
+
+    /// Moves this member to its URL in `addresses`, as soon as the cluster runs and no other member has that URL.
+    async fn record_address(&self) {
+        let (id, pause) = (self.shared.id, self.settings.election_timeout);
+        let Some(change) = self.shared.addresses.get(&id).cloned().map(Change::Move) else {
+            return;
+        };
+        loop {
+            let is_current = self.node.read_index().await.is_ok();
+            let now = self.shared.membership();
+            if is_current && now.has(id, &change) {
+                return;
+            } else if is_current && now.after(id, &change).is_ok() {
+                let change = change.encode(self.shared.request_id(), id, Some(now.version));
+                // The next round shows whether it has worked.
+                let _ = timeout(pause * 2, self.node.propose_conf_change(change)).await;
+            }
+            sleep(pause.mul_f64(rand::random_range(0.5..1.0))).await;
+        }
+    }
+
     /// Shows the node's leadership and health to the application.
     async fn follow_node(&self) {
         let (mut leadership, mut health) = (self.node.leadership(), self.node.health());
+        let mut is_diverged = self.is_diverged.subscribe();
         loop {
-            let now = (*leadership.borrow_and_update(), *health.borrow_and_update());
-            self.shared.watches.show(now.0, now.1);
+            let shown = match (
+                *health.borrow_and_update(),
+                *is_diverged.borrow_and_update(),
+            ) {
+                (Health::Well, true) => Health::Unwell(Trouble::Diverged),
+                (health, _) => health,
+            };
+            self.shared
+                .watches
+                .show(*leadership.borrow_and_update(), shown);
             tokio::select! {
                 Ok(()) = leadership.changed() => {}
                 Ok(()) = health.changed() => {}
+                Ok(()) = is_diverged.changed() => {}
                 else => return,
             }
         }
@@ -248,6 +313,6 @@ impl<S: Application> Running<S> {
 impl<S: Application> Drop for Running<S> {
     /// The last handle is gone, and the supervisor with it.
     fn drop(&mut self) {
-        self.shared.watches.close();
+        self.shared.end(Ended::Stopped);
     }
 }

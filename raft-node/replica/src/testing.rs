@@ -6,6 +6,7 @@ mod network;
 
 use std::{collections::BTreeMap, fmt, sync::Arc, time::Duration};
 
+use futures_util::FutureExt;
 use raft_node::{MemberId, disk::fault::FaultDisk};
 use tokio::time::{Instant, sleep};
 
@@ -14,6 +15,7 @@ use self::network::Network;
 use crate::{
     builder::Builder,
     error::{Error, ErrorKind},
+    founding,
     replica::Replica,
     settings::Origin,
     state::Application,
@@ -214,8 +216,54 @@ impl<S: Application> Cluster<S> {
         self.add_machine(id, Origin::Join(others)).await
     }
 
-    /// Stops all members. It panics if one has failed, for example by a panic of the application.
+    /// Checks that the running members have equal states, and so finds an `apply` that is not deterministic. It waits until
+    /// they have applied the same entries, so end all cuts and proposals first.
+    ///
+    /// It compares their [hashes](crate::Replicated::state_hash). Without those, it compares the bytes of their snapshots in
+    /// any order, which misses values that have only changed places.
+    pub async fn compare_states(&self) -> Result<(), String> {
+        let deadline = Instant::now() + PATIENCE;
+        self.leader().await;
+        loop {
+            let sums = self
+                .sums(|state| Some(founding::fingerprint(state, 0).ok()?.0))
+                .await;
+            if sums.len() == self.running().count() && sums.is_sorted_by(|a, b| a.1 == b.1) {
+                return check_equal(&sums);
+            } else if Instant::now() > deadline {
+                return Err("the members do not get to the same index, or `snapshot` fails".into());
+            }
+            sleep(POLL).await;
+        }
+    }
+
+    fn running(&self) -> impl Iterator<Item = Replica<S>> {
+        let replicas = self
+            .machines
+            .values()
+            .filter_map(|machine| machine.replica.clone());
+        replicas.filter(|replica| replica.ended().now_or_never().is_none())
+    }
+
+    /// The id, the index and a number for the state of each member that has no entry left to apply.
+    async fn sums(&self, sum: impl Fn(&S) -> Option<u64>) -> Vec<(u64, u64, u64)> {
+        let mut sums = Vec::new();
+        for replica in self.running() {
+            let applied = replica.status().applied;
+            if let Ok(Some(sum)) = replica.read_local(&sum).await
+                && (replica.status().applied, replica.status().last_index) == (applied, applied)
+            {
+                sums.push((replica.id().0, applied, sum));
+            }
+        }
+        sums
+    }
+
+    /// Stops all members. It panics if one has failed, for example by a panic of the application, or if two at the same index
+    /// have different [hashes](crate::Replicated::state_hash).
     pub async fn stop(self) {
+        let hashes = self.sums(|state| state.hash_to_compare().ok()?).await;
+        check_equal(&hashes).unwrap_or_else(|difference| panic!("{difference}"));
         for (id, machine) in self.machines {
             if let Some(replica) = machine.replica
                 && let Err(error) = replica.close().await
@@ -249,6 +297,20 @@ impl<S: Application> Cluster<S> {
         let machine = self.machines.get_mut(&id);
         machine.unwrap_or_else(|| panic!("member {} does not exist", id.0))
     }
+}
+
+fn check_equal(sums: &[(u64, u64, u64)]) -> Result<(), String> {
+    for (id, index, sum) in sums {
+        if let Some((other, ..)) = sums
+            .iter()
+            .find(|other| other.1 == *index && other.2 != *sum)
+        {
+            return Err(format!(
+                "the states of members {id} and {other} differ at index {index}: `apply` is not deterministic, or `restore` loses data"
+            ));
+        }
+    }
+    Ok(())
 }
 
 impl<S: Application> fmt::Debug for Cluster<S> {

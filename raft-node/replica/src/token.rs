@@ -4,11 +4,16 @@
 
 use std::{
     collections::{HashMap, VecDeque},
-    fmt,
+    fmt, io,
     str::FromStr,
 };
 
 use bytes::Bytes;
+
+use crate::{
+    codec::{Codec, decode_all},
+    error::ErrorKind,
+};
 
 /// The cluster remembers the tokens of this many commands, the last ones that had a token.
 pub const TOKENS_KEPT: usize = 100_000;
@@ -101,7 +106,7 @@ impl Used {
 
 /// What the cluster knows of a token.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) enum Seen<'a> {
+enum Seen<'a> {
     Never,
     /// With the encoded output, if it is kept.
     Before(Option<&'a [u8]>),
@@ -139,7 +144,35 @@ impl Tokens {
         (self.used.iter().cloned().collect(), self.horizon)
     }
 
-    pub(crate) fn seen(&self, token: Token) -> Seen<'_> {
+    /// Runs the command at `index`, unless its token was used. `run` has no output if the state has the command already.
+    pub(crate) fn once<O: Codec>(
+        &mut self,
+        token: Option<Token>,
+        index: u64,
+        run: impl FnOnce() -> io::Result<Option<O>>,
+    ) -> io::Result<Result<Option<O>, ErrorKind>> {
+        let Some(token) = token else {
+            return run().map(Ok);
+        };
+        Ok(match self.seen(token) {
+            Seen::Unknown => Err(ErrorKind::TokenExpired),
+            Seen::Before(kept) => {
+                let output = kept.and_then(|kept| decode_all(kept).ok());
+                output.map(Some).ok_or(ErrorKind::OutputLost)
+            }
+            Seen::Never => {
+                let (output, mut kept) = (run()?, Vec::new());
+                let is_encoded = output
+                    .as_ref()
+                    .is_some_and(|output| output.encode(&mut kept).is_ok());
+                let kept = is_encoded.then(|| Bytes::from(kept.into_boxed_slice()));
+                self.add(Used::new(token, index, kept));
+                Ok(output)
+            }
+        })
+    }
+
+    fn seen(&self, token: Token) -> Seen<'_> {
         match self.numbers.get(&token.key) {
             Some(number) => Seen::Before(self.used[number - self.first].output.as_deref()),
             // A command comes after the birth of its token. So a token from the horizon on was never forgotten.
@@ -149,7 +182,7 @@ impl Tokens {
     }
 
     /// Adds a token that was never [seen](Tokens::seen).
-    pub(crate) fn add(&mut self, used: Used) {
+    fn add(&mut self, used: Used) {
         let bytes = |output: Option<&Bytes>| output.map_or(0, Bytes::len);
         self.output_bytes += bytes(used.output.as_ref());
         self.numbers

@@ -73,6 +73,8 @@ pub(crate) struct Snapshots {
     durable: Arc<AtomicU64>,
     /// Bytes applied since a snapshot was last asked for.
     bytes: u64,
+    /// Whether the next request only repeats one that has brought no snapshot.
+    is_repeat: bool,
     /// Whether the lack of snapshots was logged.
     has_warned: bool,
     sending: HashMap<MemberId, Sending>,
@@ -110,6 +112,7 @@ impl Snapshots {
             failed_at: None,
             purge_at: None,
             bytes: log.bytes() as u64,
+            is_repeat: false,
             has_warned: false,
             sending: HashMap::new(),
             failed: Vec::new(),
@@ -148,6 +151,10 @@ impl Snapshots {
 }
 
 impl Driver {
+    pub(crate) fn last_term(&self) -> u64 {
+        self.raw.raft.raft_log.last_term()
+    }
+
     /// Does what waited for this tick.
     pub(super) fn tick_snapshots(&mut self, now: Duration) {
         self.snapshots
@@ -163,8 +170,10 @@ impl Driver {
         let pause = self.config.election_timeout();
         let may_repeat = self.snapshots.failed_at.is_none_or(|at| now >= at + pause);
         if self.snapshots.unsaved == 0 && taken > last && may_repeat {
-            // It failed, and is tried again.
-            self.snapshots.force(taken);
+            // It failed, or is still being written. Any snapshot will do: one that is written in the background is older
+            // than the last try.
+            self.snapshots.force(last + 1);
+            self.snapshots.is_repeat = true;
             self.snapshots.taken = last;
         }
         self.maybe_snapshot();
@@ -205,6 +214,10 @@ impl Driver {
             self.snapshots.unsaved += 1;
             self.snapshots.taken = self.published;
             self.snapshots.bytes = 0;
+            self.effects.apply.push(ApplyTask::TakeSnapshot);
+            if mem::take(&mut self.snapshots.is_repeat) {
+                return;
+            }
             tracing::info!(
                 local_member_id = %self.id,
                 local_member_applied_index = self.published,
@@ -213,7 +226,6 @@ impl Driver {
                 snapshot_forced = wanted > taken,
                 "triggering snapshot"
             );
-            self.effects.apply.push(ApplyTask::TakeSnapshot);
         }
     }
 

@@ -1,9 +1,9 @@
-//! Saves the state, for a start or for another member, and replaces it with a snapshot.
+//! Saves the state, for a start, another member or a backup, and replaces it with a snapshot.
 //!
-//! Invariant: a snapshot is given to raft only when the state is durable at its index.
+//! Invariants: a snapshot is given to raft only when the state is durable at its index. One file is written at a time.
 
 use std::{
-    io,
+    io::{self, Write},
     sync::Arc,
     thread,
     time::{Duration, Instant},
@@ -11,24 +11,38 @@ use std::{
 
 use raft_node::{Damage, Snapshot, SnapshotError};
 
-use super::{Machine, give_up};
+use super::{Machine, background::Writing, change_state, give_up};
 use crate::{
     bookmark::Bookmark,
-    snapshots::{Opened, SnapshotFile, Snapshots},
-    state::Application,
+    shared::{Backup, BackupWish},
+    snapshots::{self, Opened, SnapshotFile, Snapshots},
+    state::{Application, View},
 };
 
-/// Least pause after a snapshot has failed. Commands wait during each try, so a long one gets a longer pause.
+/// Least pause after a snapshot has failed. Commands may wait during each try, so a long one gets a longer pause.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 /// Snapshots in a row that may fail for another reason than a full disk. Beyond it, the member ends: without snapshots
 /// its log grows for ever.
 const FAILURES_MAX: u32 = 30;
+/// Bytes of commands that may be applied while a snapshot is due. Beyond it, commands wait for the snapshot.
+const OVERDUE_BYTES_MAX: usize = 256 << 20;
+/// How long commands wait for a view that another member needs. That saves a small state a second try.
+const SEND_WAIT: Duration = Duration::from_millis(50);
+/// How long the log is kept for a file that was written in the background, until raft asks for it again.
+const UNSENT_MAX: Duration = Duration::from_secs(10);
 
 /// The saved form of a state, and the snapshots that hold it.
 pub(crate) struct Saved {
     snapshots: Snapshots,
     /// The last snapshot that was written or read, unless the log may no longer reach back to it.
     newest: Option<(Snapshot, Arc<SnapshotFile>)>,
+    writing: Option<Writing>,
+    /// A durable snapshot that raft does not have yet.
+    ready: Option<Snapshot>,
+    /// When `newest` was finished for another member, until it is sent.
+    unsent: Option<Instant>,
+    /// The bytes that were applied since raft has asked for a snapshot, until it gets one.
+    pub(super) overdue: Option<usize>,
     /// The index of the last commit of a state with its own disk.
     committed: u64,
     failures: u32,
@@ -42,6 +56,10 @@ impl Saved {
         Saved {
             snapshots,
             newest: None,
+            writing: None,
+            ready: None,
+            unsent: None,
+            overdue: None,
             committed,
             failures: 0,
             retry_at: None,
@@ -63,58 +81,99 @@ impl Saved {
         self.newest = Some((opened.bookmark.snapshot(), opened.file));
         Ok((state, opened.bookmark))
     }
+
+    /// Drops the view, and with it what it shares with the state.
+    pub(super) fn cancel(&mut self) {
+        (self.writing, self.ready, self.overdue) = (None, None, None);
+    }
 }
 
 impl<S: Application> Machine<S> {
-    /// Makes the state durable. Returns `None` during the pause after a failure.
+    /// Makes the state durable. After `None`, raft asks again at its next tick.
     pub(super) fn save(&mut self) -> Result<Option<Snapshot>, SnapshotError> {
-        if S::HAS_DISK {
-            self.commit_or_give_up();
-            self.saved.newest = None;
-        } else if self.is_pausing() {
-            return Ok(None);
+        let is_urgent = *self.saved.overdue.get_or_insert(0) > OVERDUE_BYTES_MAX;
+        self.finish_writing(if is_urgent {
+            Duration::MAX
         } else {
-            self.write_file(true)?;
+            Duration::ZERO
+        })?;
+        if self.saved.ready.is_some() || self.saved.writing.is_some() {
+            // Nothing to begin.
+        } else if S::HAS_DISK {
+            if is_urgent || self.saved.unsent.is_none_or(|at| at.elapsed() > UNSENT_MAX) {
+                self.commit_or_give_up();
+                (self.saved.newest, self.saved.ready) = (None, Some(self.bookmark.snapshot()));
+            }
+        } else if !self.is_pausing() {
+            match self.view() {
+                Some(view) => self.begin_writing(true, view)?,
+                None if is_urgent || self.shared.turn.may_write() => {
+                    let begun = Instant::now();
+                    let written = self.write_file(true);
+                    self.shared.turn.has_written(begun.elapsed());
+                    written?;
+                }
+                None => {}
+            }
         }
-        Ok(Some(self.bookmark.snapshot()))
+        let ready = self.saved.ready.take();
+        self.saved.overdue.take_if(|_| ready.is_some());
+        Ok(ready)
     }
 
     /// The newest file if it has the present members, or else a new one.
     pub(super) fn file_to_send(&mut self) -> Result<(Snapshot, Arc<SnapshotFile>), SnapshotError> {
-        let now = self
-            .bookmark
-            .snapshot()
-            .metadata
-            .and_then(|now| now.conf_state);
-        if let Some((snapshot, file)) = &self.saved.newest
-            && snapshot
-                .metadata
-                .as_ref()
-                .is_some_and(|then| then.conf_state == now)
-            && !file.is_damaged()
-        {
-            return Ok((snapshot.clone(), file.clone()));
-        } else if self.is_pausing() {
-            return Err(SnapshotError::new(
-                "writing a snapshot",
-                "the last try has just failed",
-            ));
+        let not_yet = |reason| SnapshotError::new("writing a snapshot", reason);
+        self.finish_writing(Duration::ZERO)?;
+        if self.sendable().is_none() && self.saved.writing.is_none() {
+            if self.is_pausing() {
+                return Err(not_yet("the last try has just failed"));
+            } else if self.is_ahead() {
+                return Err(not_yet("the log is still being replayed"));
+            }
+            // A damaged file that a start needs is replaced, too.
+            let unfit = self.saved.newest.take();
+            if unfit.is_some_and(|(_, file)| file.is_damaged())
+                && let Some(node) = self.shared.node()
+            {
+                node.force_snapshot(self.bookmark.index);
+            }
+            self.commit_or_give_up();
+            match self.view() {
+                Some(view) => self.begin_writing(false, view)?,
+                None => self.write_file(false)?,
+            }
+            self.finish_writing(SEND_WAIT)?;
         }
-        // A damaged file that a start needs is replaced, too.
-        if self
-            .saved
-            .newest
-            .take()
-            .is_some_and(|(_, file)| file.is_damaged())
-            && let Some(node) = self.shared.node()
-        {
-            node.force_snapshot(self.bookmark.index);
-        }
+        let file = self
+            .sendable()
+            .ok_or_else(|| not_yet("it is not complete yet"))?;
+        self.saved.unsent = None;
+        Ok(file)
+    }
+
+    fn sendable(&self) -> Option<(Snapshot, Arc<SnapshotFile>)> {
+        let members = |snapshot: &Snapshot| snapshot.metadata.clone()?.conf_state;
+        let now = members(&self.bookmark.snapshot());
+        let newest = self.saved.newest.clone();
+        newest.filter(|(snapshot, file)| members(snapshot) == now && !file.is_damaged())
+    }
+
+    /// Writes a backup, or gives its caller a view to write.
+    pub(super) fn back_up(&mut self, BackupWish { path, reply }: BackupWish) {
         self.commit_or_give_up();
-        Ok((self.bookmark.snapshot(), self.write_file(false)?))
+        let head = self.bookmark.head();
+        let _ = reply.send(match self.view() {
+            Some(view) => Backup::View(head, view),
+            None => Backup::Written(snapshots::write_backup(&path, &head, |to| {
+                self.write_state(to)
+            })),
+        });
     }
 
     pub(super) fn replace_state(&mut self, snapshot: &Snapshot) -> Result<(), SnapshotError> {
+        self.saved.cancel();
+        self.shared.turn.reset();
         let path = self.saved.snapshots.path(snapshot.index());
         let failed = |error| SnapshotError::new(format!("restoring {}", path.display()), error);
         let opened = self.saved.snapshots.open(snapshot);
@@ -124,8 +183,9 @@ impl<S: Application> Machine<S> {
         let old = self.shared.state.write().take();
         let old = old.ok_or(io::ErrorKind::NotFound.into()).map_err(failed)?;
         let (state, bookmark) = self.saved.restore(old, opened).map_err(failed)?;
+        self.shared.subscribers.interrupt();
         *self.shared.state.write() = Some(state);
-        self.bookmark = bookmark;
+        (self.bookmark, self.ahead) = (bookmark, 0);
         self.report_full_disk(false);
         Ok(())
     }
@@ -144,7 +204,7 @@ impl<S: Application> Machine<S> {
     fn commit(&mut self) -> io::Result<()> {
         if S::HAS_DISK {
             let bookmark = self.bookmark.to_bytes();
-            self.change_state(|state| state.commit_with(&bookmark))?;
+            change_state(&self.shared, |state| state.commit_with(&bookmark))?;
             self.saved.committed = self.bookmark.index;
         }
         Ok(())
@@ -161,20 +221,74 @@ impl<S: Application> Machine<S> {
         self.saved.retry_at.is_some_and(|at| Instant::now() < at)
     }
 
-    fn write_file(&mut self, is_kept: bool) -> Result<Arc<SnapshotFile>, SnapshotError> {
-        let begun = Instant::now();
-        let written = self.saved.snapshots.write(&self.bookmark, is_kept, |to| {
-            let state = self.shared.state.read();
-            state.as_ref().ok_or(io::ErrorKind::NotFound)?.save_to(to)
-        });
+    fn view(&self) -> Option<View> {
+        self.shared.state.read().as_ref()?.view_to_save()
+    }
+
+    fn write_state(&self, to: &mut dyn Write) -> io::Result<()> {
+        let state = self.shared.state.read();
+        state.as_ref().ok_or(io::ErrorKind::NotFound)?.save_to(to)
+    }
+
+    fn write_file(&mut self, is_kept: bool) -> Result<(), SnapshotError> {
+        let (begun, head) = (Instant::now(), self.bookmark.head());
+        let written = self
+            .saved
+            .snapshots
+            .write(&head, is_kept, |to| self.write_state(to));
+        self.note(self.bookmark.snapshot(), is_kept, begun, written)
+    }
+
+    fn begin_writing(&mut self, is_kept: bool, view: View) -> Result<(), SnapshotError> {
+        match Writing::start(&self.saved.snapshots, &self.bookmark, is_kept, view) {
+            Ok(writing) => self.saved.writing = Some(writing),
+            Err(error) => self.note(
+                self.bookmark.snapshot(),
+                is_kept,
+                Instant::now(),
+                Err(error),
+            )?,
+        }
+        Ok(())
+    }
+
+    fn finish_writing(&mut self, within: Duration) -> Result<(), SnapshotError> {
+        let written = self
+            .saved
+            .writing
+            .as_ref()
+            .and_then(|writing| writing.result(within));
+        let Some((writing, written)) =
+            written.and_then(|it| Some((self.saved.writing.take()?, it)))
+        else {
+            return Ok(());
+        };
+        self.note(
+            writing.snapshot.clone(),
+            writing.is_kept,
+            writing.begun,
+            written,
+        )
+    }
+
+    /// Takes note of how a try to write a file has ended.
+    fn note(
+        &mut self,
+        snapshot: Snapshot,
+        is_kept: bool,
+        begun: Instant,
+        written: io::Result<Arc<SnapshotFile>>,
+    ) -> Result<(), SnapshotError> {
         let error = match written {
             Ok(file) => {
-                self.saved.newest = Some((self.bookmark.snapshot(), file.clone()));
+                self.saved.newest = Some((snapshot.clone(), file));
                 (self.saved.failures, self.saved.retry_at) = (0, None);
+                self.saved.unsent = (!is_kept).then(Instant::now);
                 if is_kept {
+                    self.saved.ready = Some(snapshot);
                     self.report_full_disk(false);
                 }
-                return Ok(file);
+                return Ok(());
             }
             Err(error) => error,
         };

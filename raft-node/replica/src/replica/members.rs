@@ -59,8 +59,15 @@ impl<S: Application> Replica<S> {
         id: impl Into<MemberId>,
         url: impl Into<String>,
     ) -> Result<(), Error> {
-        self.change(id.into(), Change::Move(self.checked(url.into())?))
-            .await
+        let (id, url) = (id.into(), self.checked(url.into())?);
+        if self.running.shared.url_of(id, url.clone()) != url {
+            let text = format!(
+                "`addresses` has another URL for member {}; start the members without it first",
+                id.0
+            );
+            return Err(ErrorKind::from(Refusal::Url(text)).into());
+        }
+        self.change(id, Change::Move(url)).await
     }
 
     /// Makes another voter the leader. Only the leader can do this. Commands wait meanwhile, at most for an election
@@ -189,7 +196,9 @@ impl<S: Application> Replica<S> {
     ) -> Result<(), Refusal> {
         let voters: Vec<Member> = next.voters().collect();
         let others = voters.iter().filter(|voter| voter.id != self.id());
-        let urls: Vec<String> = others.map(|voter| voter.url.clone()).collect();
+        let urls: Vec<String> = others
+            .map(|voter| self.running.shared.url_of(voter.id, voter.url.clone()))
+            .collect();
         let client = self.running.peers.config().client();
         let answers = port::ask(&client, &urls, self.running.settings.report_timeout()).await;
         let mut reports: Vec<_> = answers

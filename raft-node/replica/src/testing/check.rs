@@ -8,7 +8,8 @@ use crate::{
 };
 
 /// Checks that `restore(snapshot(state))` goes on like `state`. It makes such a copy before each command, and each copy
-/// must give the same output as the original for all later commands. End with commands whose outputs show the whole state.
+/// must give the same output as the original for all later commands. Give the state a
+/// [hash](Replicated::state_hash), or end with commands whose outputs show all of it.
 ///
 /// It also finds an `apply` that depends on chance, and commands and outputs that change when they are encoded. The time
 /// grows with the square of the number of commands. The error says what differs.
@@ -58,6 +59,14 @@ where
         {
             return Err(format!(
                 "command {number} gives {expected:?}, but {other:?} in a state that was restored before command {made}"
+            ));
+        }
+        if let Some(made) = copies
+            .iter()
+            .position(|copy| copy.state_hash() != state.state_hash())
+        {
+            return Err(format!(
+                "command {number} leaves another hash in a state that was restored before command {made}"
             ));
         }
         let repeated = recoded(&expected).map_err(unreadable)?;

@@ -3,9 +3,13 @@
 mod addresses;
 mod commands;
 mod directories;
+mod following;
+mod founding;
 mod members;
 mod own_disk;
 mod slow;
 mod snapshots;
 mod sockets;
 mod support;
+mod traps;
+mod views;

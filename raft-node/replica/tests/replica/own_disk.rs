@@ -6,7 +6,7 @@ mod sqlite;
 
 use std::fs;
 
-use raft_node_replica::{OnDisk, StartError};
+use raft_node_replica::{OnDisk, Persistent, Replica, StartError};
 use rusqlite::types::Value;
 
 use self::sqlite::Database;
@@ -14,6 +14,67 @@ use crate::{
     addresses::urls,
     support::{builder, once, surely, until},
 };
+
+#[tokio::test]
+async fn an_existing_database_grows_into_a_cluster_and_is_backed_up_recovered_and_adopted() {
+    let (root, members) = (tempfile::tempdir().unwrap(), urls("http", 2));
+    let path = |name: &str| root.path().join(name);
+    let database = |name| OnDisk(Database::open(&path(name)).unwrap());
+    let founder = |name| {
+        builder(1, &path(name))
+            .cluster_name(name)
+            .bootstrap(members[..1].to_vec())
+    };
+    let sum = async |replica: &Replica<OnDisk<Database>>| {
+        let rows = surely(async || {
+            replica
+                .read(|database| database.select("select sum(number) from jobs"))
+                .await
+        });
+        rows.await.unwrap().remove(0).remove(0)
+    };
+    let mut existing = database("own");
+    for statement in ["create table jobs (number)", "insert into jobs values (1)"] {
+        existing.0.apply(statement.into()).unwrap().unwrap();
+    }
+    let one = founder("first").start(existing).await.unwrap();
+    surely(async || one.add_learner(2, &members[1].1).await).await;
+    let two = builder(2, root.path())
+        .listen(&members[1].1)
+        .join(&members[0].1);
+    let two = two.start(database("other")).await.unwrap();
+    assert_eq!(sum(&two).await, Value::Integer(1));
+    surely(async || two.backup(path("backup")).await).await;
+    once(&one, "insert into jobs values (2)".into())
+        .await
+        .unwrap();
+    two.stop().await.unwrap();
+    one.stop().await.unwrap();
+
+    let over_newer_data = founder("second")
+        .restore_from(path("backup"))
+        .start(database("own"))
+        .await;
+    assert!(
+        matches!(over_newer_data, Err(StartError::Mismatch(_))),
+        "{over_newer_data:?}"
+    );
+    let restored = || founder("second").restore_from(path("backup"));
+    let recovered = || founder("third").recover_from(path("first/1"));
+    let adopted = || founder("fourth").adopt_state();
+    let ways: [(&dyn Fn() -> _, _, _); 3] = [
+        (&restored, "empty", 1),
+        (&recovered, "own", 3),
+        (&adopted, "own", 3),
+    ];
+    for (builder, name, expected) in ways {
+        for _start in 0..2 {
+            let replica = builder().start(database(name)).await.unwrap();
+            assert_eq!(sum(&replica).await, Value::Integer(expected));
+            replica.stop().await.unwrap();
+        }
+    }
+}
 
 #[tokio::test]
 async fn a_database_is_sent_to_a_new_member_and_must_fit_its_log() {

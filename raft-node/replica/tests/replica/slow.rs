@@ -57,13 +57,18 @@ impl Replicated for Slow {
 
 async fn cluster(voters: u64, timeout: Duration, commands: u64) -> (Cluster<Slow>, Arc<Gate>) {
     let gate = Arc::<Gate>::default();
+    // The first state is saved at the start.
+    gate.is_open.store(true, SeqCst);
     let own = gate.clone();
     let cluster = Cluster::start_with(
         voters,
         move |_| Slow(own.clone()),
         move |builder| builder.timeout(timeout).snapshot_after(commands, u64::MAX),
     );
-    (cluster.await, gate)
+    let cluster = cluster.await;
+    gate.is_open.store(false, SeqCst);
+    gate.is_reached.store(false, SeqCst);
+    (cluster, gate)
 }
 
 #[tokio::test]

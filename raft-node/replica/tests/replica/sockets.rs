@@ -12,7 +12,7 @@ use tracing::{
 
 use crate::{
     addresses::urls,
-    support::{List, builder, fill, list, surely},
+    support::{List, awaited, builder, fill, list, surely, until},
 };
 
 /// A certificate for these members, its key, and its new authority.
@@ -68,6 +68,53 @@ async fn members_with_tls_from_files_and_from_memory_keep_a_stranger_out() {
         matches!(started, Err(StartError::Unreachable(_))),
         "{started:?}"
     );
+}
+
+#[tokio::test]
+async fn the_lack_of_a_leader_names_a_refused_certificate() {
+    let (root, members) = (tempfile::tempdir().unwrap(), urls("https", 2));
+    let start = async |id| {
+        let [cert, key, ca] = certificate(&members);
+        let first = builder(id, root.path()).bootstrap(members.clone());
+        let first = first
+            .tls_pem(cert, key, ca)
+            .timeout(std::time::Duration::from_secs(1));
+        first.start(List::default()).await.unwrap()
+    };
+    let (one, _two) = (start(1).await, start(2).await);
+    let names_it =
+        |text: String| text.contains("member 2 at https") && text.contains("certificate");
+    awaited(async { while !names_it(one.read(|_| ()).await.unwrap_err().to_string()) {} }).await;
+}
+
+#[tokio::test]
+async fn all_members_get_new_addresses_while_they_are_down() {
+    let (root, all) = (tempfile::tempdir().unwrap(), urls("http", 6));
+    let new = Vec::from_iter(all[3..].iter().map(|(id, url)| (id - 3, url.clone())));
+    let old = |id| builder(id, root.path()).bootstrap(all[..3].to_vec());
+    let moved = |id| old(id).addresses(new.clone());
+    let settled = |id: u64| old(id).listen(&new[id as usize - 1].1);
+    let rounds: [&dyn Fn(u64) -> _; 3] = [&old, &moved, &settled];
+    for (round, member) in (0..).zip(rounds) {
+        let mut replicas = Vec::new();
+        for id in 1..=3 {
+            replicas.push(member(id).start(List::default()).await.unwrap());
+        }
+        fill(&replicas[0], round..round + 1).await;
+        for replica in &replicas {
+            assert_eq!(list(replica).await, Vec::from_iter(0..=round));
+            let urls = || {
+                replica
+                    .members()
+                    .into_iter()
+                    .map(|member| (member.id.0, member.url))
+            };
+            until(|| round == 0 || urls().eq(new.clone())).await;
+        }
+        for replica in replicas {
+            replica.stop().await.unwrap();
+        }
+    }
 }
 
 #[tokio::test]

@@ -1,0 +1,187 @@
+//! Founds a cluster. Its log begins with a snapshot of the first state, so that state reaches every later member and start.
+//!
+//! Invariants: a log that has its first snapshot is complete, and an empty one is founded again. A state's own disk that
+//! belongs to a cluster is overwritten only by its own backup.
+
+mod survivor;
+
+use std::{
+    io::{self, Write},
+    path::Path,
+};
+
+use raft_node::{ClusterId, DurableLog, MemberId};
+
+pub(crate) use self::survivor::Survivor;
+use crate::{
+    bookmark::Bookmark,
+    boot::{self, FOUNDING_TERM, Place},
+    directory,
+    error::StartError,
+    membership::{Beginning, Change, Membership},
+    settings::{FirstState, Settings},
+    snapshots::{self, Snapshots},
+    state::Application,
+};
+
+/// The state of a cluster before its first command, and the bookmark that it is to have.
+pub(crate) struct First<S> {
+    state: Box<S>,
+    bookmark: Bookmark,
+}
+
+/// Whether a state's own disk has the bookmark of a founding that was interrupted.
+pub(crate) fn is_resumed(stored: Option<&Bookmark>, cluster: ClusterId) -> bool {
+    stored.is_some_and(|stored| (stored.cluster, stored.term) == (cluster.0, FOUNDING_TERM))
+}
+
+/// Gets the first state from where the settings say. It writes nothing to the member's directory.
+pub(crate) fn prepare<S: Application>(
+    settings: &Settings,
+    place: &Place,
+    state: Box<S>,
+    stored: Option<Bookmark>,
+    survivor: Option<Survivor>,
+) -> Result<First<S>, StartError> {
+    let is_resumed = is_resumed(stored.as_ref(), place.cluster);
+    let replaces = survivor.is_some();
+    let (state, old) = match (&settings.first_state, stored, survivor) {
+        (_, Some(bookmark), _) if is_resumed => return Ok(First { state, bookmark }),
+        (_, stored, Some(survivor)) => survivor.replay(state, stored)?,
+        (FirstState::Backup(path), stored, _) => restore(path, place.cluster, state, stored)?,
+        (_, stored, _) => (state, stored.unwrap_or_default()),
+    };
+    check_name(old.cluster, place.cluster)?;
+    let mut beginning = Beginning {
+        is_continued: settings.first_state != FirstState::Given,
+        ..Beginning::default()
+    };
+    if replaces {
+        beginning.replaced = old.membership.beginning.replaced;
+        beginning.replaced.push(old.cluster);
+    }
+    // Indexes go on, because tokens and the state may contain them.
+    let base = old.index.max(directory::applied_index(&*state)?);
+    let bookmark = Bookmark {
+        cluster: place.cluster.0,
+        index: base + place.founders.len() as u64,
+        term: FOUNDING_TERM,
+        membership: founded(&place.founders, beginning)?,
+        tokens: old.tokens,
+    };
+    Ok(First { state, bookmark })
+}
+
+impl<S: Application> First<S> {
+    /// Makes the state durable, and begins the empty `log` with it.
+    pub(crate) fn found(
+        self,
+        settings: &Settings,
+        place: &Place,
+        snapshots: &Snapshots,
+        log: &mut DurableLog,
+    ) -> Result<(Box<S>, Bookmark), StartError> {
+        let First {
+            mut state,
+            mut bookmark,
+        } = self;
+        let unsaved = || StartError::io("save the first state");
+        log.repair()
+            .map_err(|error| directory::refused(settings, error))?;
+        state.commit_with(&bookmark.to_bytes()).map_err(unsaved())?;
+        let beginning = &mut bookmark.membership.beginning;
+        if place.founders.len() > 1 && beginning.fingerprint == 0 {
+            (beginning.fingerprint, beginning.checksum) =
+                fingerprint(&*state, bookmark.index).map_err(unsaved())?;
+            boot::compare_beginnings(beginning, &place.reports)?;
+            state.commit_with(&bookmark.to_bytes()).map_err(unsaved())?;
+        }
+        if !S::HAS_DISK {
+            let written = snapshots.write(&bookmark.head(), true, |to| state.save_to(to));
+            written.map_err(unsaved())?;
+        }
+        log.found_with(bookmark.snapshot())
+            .map_err(|error| directory::refused(settings, error))?;
+        Ok((state, bookmark))
+    }
+}
+
+fn founded(
+    founders: &[(MemberId, String)],
+    beginning: Beginning,
+) -> Result<Membership, StartError> {
+    let mut members = Membership::default();
+    members.beginning = beginning;
+    founders.iter().try_fold(members, |members, (id, url)| {
+        let next = members.after(*id, &Change::Found(url.clone()));
+        next.map_err(|refusal| StartError::Settings(refusal.to_string()))
+    })
+}
+
+/// Members of the old cluster would take a new one with the same id for their own.
+fn check_name(old: u64, new: ClusterId) -> Result<(), StartError> {
+    match old == new.0 {
+        true => Err(StartError::Settings(
+            "the state is of a cluster with this name and these members; choose a new `cluster_name`".into(),
+        )),
+        false => Ok(()),
+    }
+}
+
+fn restore<S: Application>(
+    path: &Path,
+    cluster: ClusterId,
+    state: Box<S>,
+    stored: Option<Bookmark>,
+) -> Result<(Box<S>, Bookmark), StartError> {
+    let failed = || StartError::io(format!("restore the backup {}", path.display()));
+    let mut backup = snapshots::open_backup(path).map_err(failed())?;
+    check_name(backup.bookmark.cluster, cluster)?;
+    // After a crash, the disk may have the bookmark that the backup contains.
+    let place = |bookmark: &Bookmark| (bookmark.cluster, bookmark.index);
+    if stored.is_some_and(|stored| place(&stored) != place(&backup.bookmark)) {
+        return Err(StartError::Mismatch(format!(
+            "the state's own disk has other data than {}; move it aside and open an empty one, or keep it with `adopt_state`",
+            path.display()
+        )));
+    }
+    let state = state.load_from(&mut backup.state).map_err(failed())?;
+    Ok((state, backup.bookmark))
+}
+
+/// A number that equal first states share, and the checksum of their snapshot if that number may miss a difference.
+///
+/// Without a hash of the application, the number counts each byte value. So the order of a `HashMap` does not matter.
+pub(crate) fn fingerprint<S: Application>(state: &S, index: u64) -> io::Result<(u64, u32)> {
+    let mut tally = Tally {
+        counts: [0; 256],
+        checksum: 0,
+    };
+    match state.hash_to_compare()? {
+        Some(hash) => tally.counts[0] = hash,
+        None => state.save_to(&mut tally)?,
+    }
+    let numbers = tally.counts.into_iter().chain([index]);
+    let sum = crc32c::crc32c(&Vec::from_iter(numbers.flat_map(u64::to_be_bytes)));
+    // 0 means that it is unknown.
+    Ok((1 << 32 | u64::from(sum), tally.checksum))
+}
+
+struct Tally {
+    counts: [u64; 256],
+    checksum: u32,
+}
+
+impl Write for Tally {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        for byte in bytes {
+            self.counts[usize::from(*byte)] += 1;
+        }
+        self.checksum = crc32c::crc32c_append(self.checksum, bytes);
+        Ok(bytes.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}

@@ -1,0 +1,144 @@
+//! The directory of a member whose cluster has lost its majority, as the first state of a new cluster.
+//!
+//! Invariants: the directory is only read. Every entry of its log counts: an acknowledged one need not be known as
+//! committed here. No member that answers has a newer log.
+
+use std::{io, path::Path};
+
+use raft_node::{DurableLog, SharedRecorder};
+use transport_core::raftpb::EntryType;
+use transport_http::client::Client;
+
+use crate::{
+    bookmark::Bookmark,
+    boot, directory,
+    entry::{self, Request},
+    error::StartError,
+    port::{self, Report},
+    settings::Settings,
+    snapshots::Snapshots,
+    state::Application,
+};
+
+pub(crate) struct Survivor {
+    /// Those of the new member, with the old directory.
+    settings: Settings,
+    log: DurableLog,
+    snapshots: Snapshots,
+    /// The other members of the old cluster.
+    urls: Vec<String>,
+}
+
+impl Survivor {
+    /// Opens and locks the directory. `stored` is the bookmark on the state's own disk. Blocks.
+    pub(crate) fn open(
+        new: &Settings,
+        dir: &Path,
+        stored: Option<&Bookmark>,
+    ) -> Result<Survivor, StartError> {
+        let settings = Settings {
+            dir: dir.into(),
+            ..new.clone()
+        };
+        let options = settings.log(&SharedRecorder::default());
+        let log = directory::open(&settings, &options, false)?.filter(|log| !log.is_empty());
+        let log = log.ok_or_else(|| {
+            StartError::Settings(format!("`recover_from` finds no log in {}", dir.display()))
+        })?;
+        let snapshots = Snapshots {
+            disk: options.disk,
+            dir: options.snap_dir,
+            cluster: log.metadata().cluster_id,
+        };
+        // An error shows in `replay`, if the file is needed.
+        let of_file = log
+            .snapshot()
+            .and_then(|snapshot| snapshots.open(snapshot).ok());
+        let of_file = of_file.map(|opened| opened.bookmark).unwrap_or_default();
+        let newest = stored.filter(|stored| stored.index >= of_file.index);
+        let urls = boot::past(&settings, newest.unwrap_or(&of_file), &log).urls;
+        Ok(Survivor {
+            settings,
+            log,
+            snapshots,
+            urls,
+        })
+    }
+
+    /// Asks the other members. Fails if the cluster can go on, or if one of them may have commands that this one lacks.
+    pub(crate) async fn check(&self, client: &Client) -> Result<(), StartError> {
+        let (id, cluster) = (self.settings.id, self.snapshots.cluster);
+        let answers = port::ask(client, &self.urls, self.settings.report_timeout()).await;
+        let mut reports = Vec::from_iter(answers.into_iter().flatten());
+        boot::check_not_replaced(cluster, &reports)?;
+        reports.retain(|report| report.cluster == cluster.0);
+        let Some(best) = reports.iter().max_by_key(|report| report.applied) else {
+            return Ok(());
+        };
+        let voters = best.membership.conf_state().voters;
+        let is_here =
+            |voter: &&u64| **voter == id.0 || reports.iter().any(|report| report.id == **voter);
+        if voters.iter().filter(is_here).count() > voters.len() / 2 {
+            return Err(StartError::Settings(format!(
+                "with this member, the old cluster has a majority; start it from {} without `recover_from`",
+                self.settings.dir.display()
+            )));
+        }
+        let last = self.log.last_index();
+        let own = (self.log.term(last).unwrap_or_default(), last);
+        let end = |report: &&Report| (report.last_term, report.last_index);
+        match reports
+            .iter()
+            .max_by_key(end)
+            .filter(|newest| end(newest) > own)
+        {
+            Some(newest) => Err(StartError::Settings(format!(
+                "member {} has a newer log; stop it and recover from its directory, and start this one again meanwhile",
+                newest.id
+            ))),
+            None => Ok(()),
+        }
+    }
+
+    /// Brings the state to the end of the log.
+    pub(super) fn replay<S: Application>(
+        self,
+        state: Box<S>,
+        stored: Option<Bookmark>,
+    ) -> Result<(Box<S>, Bookmark), StartError> {
+        let (mut state, mut bookmark, _) =
+            directory::load(&self.snapshots, &self.log, state, stored)?;
+        let (first, ahead) = (bookmark.index, directory::applied_index(&*state)?);
+        for entry in self
+            .log
+            .entries()
+            .iter()
+            .filter(|entry| entry.index > first)
+        {
+            let index = entry.index;
+            bookmark.index = index;
+            if entry.kind() != Some(EntryType::Normal) || entry.data.is_empty() {
+                continue;
+            }
+            let mut apply = || {
+                if let (_, Request::Command(token, command)) = entry::parse(&entry.data)? {
+                    // Nobody waits for the answer.
+                    let _ = bookmark.tokens.once(token, index, || match index > ahead {
+                        true => state
+                            .execute_at(
+                                index,
+                                entry::read_command(command, &self.settings.dropped_fields)?,
+                            )
+                            .map(Some),
+                        false => Ok(None),
+                    })?;
+                }
+                io::Result::Ok(())
+            };
+            apply().map_err(|error| {
+                StartError::Failed(format!("cannot apply entry {index}: {error}"))
+            })?;
+        }
+        Ok((state, bookmark))
+    }
+}

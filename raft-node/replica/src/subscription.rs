@@ -1,0 +1,162 @@
+//! Passes applied commands to the application's own tasks.
+//!
+//! Invariants: a subscription has every command after its start, in order, up to a gap. The apply thread never waits for it.
+
+use std::{
+    fmt,
+    marker::PhantomData,
+    sync::{
+        Arc,
+        atomic::{AtomicUsize, Ordering::Relaxed},
+    },
+};
+
+use bytes::Bytes;
+use metrics::Gauge;
+use parking_lot::Mutex;
+use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
+
+use crate::codec::{Codec, decode_all};
+
+/// Most bytes that wait for one subscription.
+const BYTES_MAX: usize = 16 << 20;
+/// What a command counts beside its bytes.
+const OVERHEAD: usize = 64;
+
+/// The commands that a member applies. [`Replica::subscribe`](crate::Replica::subscribe) makes one.
+#[must_use = "commands wait here until they are taken"]
+pub struct Subscription<C> {
+    items: UnboundedReceiver<Result<Waiting, Gap>>,
+    gap: Gap,
+    command: PhantomData<fn() -> C>,
+}
+
+/// Why a [`Subscription`] has no further commands.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum Gap {
+    /// More than 16 MiB of commands were waiting.
+    #[error("the subscription has fallen behind; read the state, and subscribe again")]
+    FellBehind,
+    /// The member has got a snapshot in place of the next commands.
+    #[error("a snapshot has replaced the state; read the state, and subscribe again")]
+    Snapshot,
+    /// The member has [ended](crate::Replica::ended).
+    #[error("this member has ended")]
+    Ended,
+}
+
+impl<C: Codec> Subscription<C> {
+    /// The next command, with its index in the log. After a gap, it returns only that gap. It is safe to cancel.
+    pub async fn next(&mut self) -> Result<(u64, C), Gap> {
+        match self.items.recv().await {
+            // The member has decoded the same bytes.
+            Some(Ok(next)) => {
+                return decode_all(&next.command)
+                    .map(|command| (next.index, command))
+                    .map_err(|_| Gap::FellBehind);
+            }
+            Some(Err(gap)) => self.gap = gap,
+            None => {}
+        }
+        Err(self.gap)
+    }
+}
+
+impl<C> fmt::Debug for Subscription<C> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Subscription")
+            .field("waiting", &self.items.len())
+            .finish()
+    }
+}
+
+/// A command that counts against the bound until it is dropped.
+struct Waiting {
+    index: u64,
+    command: Bytes,
+    backlog: Arc<Backlog>,
+}
+
+struct Backlog {
+    bytes: AtomicUsize,
+    of_all: Gauge,
+}
+
+impl Drop for Waiting {
+    fn drop(&mut self) {
+        let bytes = self.command.len() + OVERHEAD;
+        self.backlog.bytes.fetch_sub(bytes, Relaxed);
+        self.backlog.of_all.decrement(bytes as f64);
+    }
+}
+
+struct Subscriber {
+    items: UnboundedSender<Result<Waiting, Gap>>,
+    backlog: Arc<Backlog>,
+}
+
+/// The subscriptions of one member; `None` after its end.
+pub(crate) struct Subscribers(Mutex<Option<Vec<Subscriber>>>);
+
+impl Subscribers {
+    pub(crate) fn new() -> Subscribers {
+        Subscribers(Mutex::new(Some(Vec::new())))
+    }
+
+    pub(crate) fn subscribe<C>(&self, of_all: Gauge) -> Subscription<C> {
+        let (sender, items) = unbounded_channel();
+        if let Some(all) = &mut *self.0.lock() {
+            all.retain(|subscriber| !subscriber.items.is_closed());
+            let backlog = Arc::new(Backlog {
+                bytes: 0.into(),
+                of_all,
+            });
+            all.push(Subscriber {
+                items: sender,
+                backlog,
+            });
+        }
+        Subscription {
+            items,
+            gap: Gap::Ended,
+            command: PhantomData,
+        }
+    }
+
+    pub(crate) fn publish(&self, index: u64, command: &[u8]) {
+        let mut all = self.0.lock();
+        let Some(all) = all.as_mut().filter(|all| !all.is_empty()) else {
+            return;
+        };
+        // A slice would keep the whole buffer of its message.
+        let (bytes, command) = (command.len() + OVERHEAD, Bytes::copy_from_slice(command));
+        all.retain(|Subscriber { items, backlog }| {
+            if backlog.bytes.load(Relaxed) + bytes > BYTES_MAX {
+                let _ = items.send(Err(Gap::FellBehind));
+                return false;
+            }
+            backlog.bytes.fetch_add(bytes, Relaxed);
+            backlog.of_all.increment(bytes as f64);
+            let (command, backlog) = (command.clone(), backlog.clone());
+            items
+                .send(Ok(Waiting {
+                    index,
+                    command,
+                    backlog,
+                }))
+                .is_ok()
+        });
+    }
+
+    /// Ends the present subscriptions, because a snapshot has come.
+    pub(crate) fn interrupt(&self) {
+        for subscriber in self.0.lock().iter_mut().flat_map(std::mem::take) {
+            let _ = subscriber.items.send(Err(Gap::Snapshot));
+        }
+    }
+
+    pub(crate) fn close(&self) {
+        self.0.lock().take();
+    }
+}

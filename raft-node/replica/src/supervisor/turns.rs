@@ -1,0 +1,84 @@
+//! Lets the members write their snapshots one after the other, the leader last and after a hand-over.
+//!
+//! A member shows its claim before it looks at those of the others. So two that reach each other do not write at once.
+//! Nothing but latency depends on that: a member that gets no turn in time writes anyway.
+
+use std::time::Duration;
+
+use raft_node::MemberId;
+use tokio::time::{Instant, sleep, timeout};
+
+use super::Running;
+use crate::{
+    port::Report,
+    state::Application,
+    turn::{SLOW_MS, Stage},
+};
+
+const WAIT_MAX: Duration = Duration::from_secs(60);
+
+impl<S: Application> Running<S> {
+    pub(super) async fn take_turns(&self) {
+        let turn = &self.shared.turn;
+        let mut stage = turn.stage.subscribe();
+        while stage.wait_for(|now| *now == Stage::Wanted).await.is_ok() {
+            let _ = timeout(WAIT_MAX, self.claim()).await;
+            turn.advance(Stage::Wanted, Stage::Claimed);
+            turn.advance(Stage::Claimed, Stage::Granted);
+        }
+    }
+
+    /// Returns when it is this member's turn, or when it needs none any more.
+    async fn claim(&self) {
+        let (turn, tick) = (&self.shared.turn, self.settings.election_timeout / 10);
+        let leads = || self.node.status().leader == Some(self.shared.id);
+        if leads() && self.shared.membership().members().count() > 1 {
+            // The followers learn a moment later that their snapshots are due.
+            sleep(tick * 2).await;
+        }
+        while turn.advance(Stage::Wanted, Stage::Claimed) {
+            let reports = self
+                .ask_members(|id| self.peers.active_since(id).is_some())
+                .await;
+            let ahead = if leads() {
+                Stage::Wanted
+            } else {
+                Stage::Claimed
+            };
+            if reports.iter().all(|report| report.stage() < ahead) {
+                let times = reports.iter().map(|report| report.snapshot_ms);
+                if leads() && times.chain([turn.last_ms()]).any(|ms| ms >= SLOW_MS) {
+                    self.hand_over(&reports).await;
+                }
+                return;
+            }
+            turn.advance(Stage::Claimed, Stage::Wanted);
+            sleep(tick.mul_f64(rand::random_range(0.5..1.5))).await;
+        }
+    }
+
+    /// Gives the leadership to the voter that has applied most. After a failure this member goes on leading.
+    async fn hand_over(&self, reports: &[Report]) {
+        let voters = self.shared.membership().conf_state().voters;
+        let able = reports
+            .iter()
+            .filter(|report| report.is_well && voters.contains(&report.id));
+        let Some(to) = able
+            .max_by_key(|report| report.applied)
+            .map(|report| MemberId(report.id))
+        else {
+            return;
+        };
+        let (mut leadership, begun) = (self.node.leadership(), Instant::now());
+        if self.node.transfer_leadership(to).await.is_ok() {
+            let elected = leadership.wait_for(|now| now.leader == Some(to));
+            let is_done = timeout(self.settings.election_timeout * 2, elected)
+                .await
+                .is_ok();
+            tracing::info!(
+                local_member_id = %self.shared.id, successor = %to, is_done, took = ?begun.elapsed(),
+                "handed the leadership over before a snapshot"
+            );
+        }
+    }
+}

@@ -1,0 +1,195 @@
+//! Following what is applied: subscriptions, a state that commits as it goes, and the comparison of states.
+
+use std::{
+    io::{self, Read, Write},
+    sync::{Arc, Mutex},
+    time::Duration,
+};
+
+use raft_node_replica::{
+    Codec, ErrorKind, Gap, Health, OnDisk, Persistent, Raw, Replicated, Trouble, testing::Cluster,
+};
+
+use crate::support::{awaited, cluster, fill, once, surely, until};
+
+#[tokio::test]
+async fn a_subscription_goes_on_from_its_read_until_a_snapshot_or_the_end() {
+    let cluster = cluster(3).await;
+    let (one, two) = (cluster.replica(1), cluster.replica(2));
+    let following = async {
+        fill(&one, 100..101).await;
+        loop {
+            let (mut copy, mut commands) =
+                surely(async || two.read(|list| (list.0.clone(), two.subscribe())).await).await;
+            let mut last = 0;
+            while copy.len() < 16
+                && let Ok((index, number)) = commands.next().await
+            {
+                assert!(std::mem::replace(&mut last, index) < index);
+                copy.push(number);
+            }
+            if copy.len() == 16 {
+                return copy;
+            }
+        }
+    };
+    let (mut copy, ()) = tokio::join!(awaited(following), fill(&one, 0..15));
+    copy.retain(|number| *number != 100);
+    assert_eq!(copy, Vec::from_iter(0..15));
+
+    let mut commands = two.subscribe();
+    cluster.cut(2);
+    fill(&one, 0..60).await;
+    for id in [1, 3] {
+        cluster.replica(id).snapshot().await.unwrap();
+    }
+    cluster.heal();
+    assert_eq!(awaited(commands.next()).await, Err(Gap::Snapshot));
+    assert_eq!(commands.next().await, Err(Gap::Snapshot));
+    let mut commands = two.subscribe();
+    cluster.stop().await;
+    while awaited(commands.next()).await.is_ok() {}
+    assert_eq!(two.subscribe().next().await, Err(Gap::Ended));
+}
+
+/// Adds the length of each command, and `fault`.
+struct Sum {
+    sum: u64,
+    fault: u64,
+}
+
+impl Replicated for Sum {
+    type Command = Raw;
+    type Output = ();
+
+    fn apply(&mut self, Raw(bytes): Raw) {
+        self.sum += bytes.len() as u64 + self.fault;
+    }
+
+    fn snapshot(&self, to: &mut dyn Write) -> io::Result<()> {
+        self.sum.encode(to)
+    }
+
+    fn restore(from: &mut dyn Read) -> io::Result<Self> {
+        Ok(Sum {
+            sum: u64::decode(from)?,
+            fault: 0,
+        })
+    }
+
+    fn state_hash(&self) -> Option<u64> {
+        Some(self.sum)
+    }
+}
+
+#[tokio::test]
+async fn a_subscription_that_is_not_read_ends_after_its_bound() {
+    let cluster = Cluster::start(1, |_| Sum { sum: 0, fault: 0 }).await;
+    let replica = cluster.replica(1);
+    let mut commands = replica.subscribe();
+    for _ in 0..6 {
+        once(&replica, Raw(vec![0; 3 << 20])).await;
+    }
+    for _ in 0..5 {
+        commands.next().await.unwrap();
+    }
+    assert_eq!(commands.next().await.map(drop), Err(Gap::FellBehind));
+    assert!(
+        replica
+            .metrics()
+            .contains("\nreplica_subscription_bytes 0\n")
+    );
+}
+
+#[tokio::test]
+async fn the_member_with_another_state_is_named() {
+    let state = |id: raft_node_replica::MemberId| Sum {
+        sum: 0,
+        fault: id.0 / 3,
+    };
+    let cluster = Cluster::start_with(3, state, |builder| {
+        builder.compare_states_every(Duration::from_millis(200))
+    })
+    .await;
+    let (one, three) = (cluster.replica(1), cluster.replica(3));
+    cluster.compare_states().await.unwrap();
+    once(&one, Raw(vec![0])).await;
+    let is_diverged = |now: &Health| now.trouble() == Some(Trouble::Diverged);
+    awaited(three.health().wait_for(is_diverged)).await.unwrap();
+    until(|| {
+        one.metrics().contains("\nreplica_states_differ 1\n")
+            && !is_diverged(&one.health().borrow())
+    })
+    .await;
+    let difference = cluster.compare_states().await.unwrap_err();
+    assert!(
+        difference.contains("members 1 and 3 differ"),
+        "{difference}"
+    );
+}
+
+/// What a database has made durable.
+#[derive(Default)]
+struct Durable {
+    sum: u64,
+    index: u64,
+    bookmark: Option<Vec<u8>>,
+}
+
+/// Commits each command at once. Its bookmark stays the first one, as after a crash.
+struct Eager(Arc<Mutex<Durable>>, u64);
+
+impl Persistent for Eager {
+    type Command = u64;
+    type Output = ();
+
+    fn before_apply(&mut self, index: u64) {
+        self.1 = index;
+    }
+
+    fn apply(&mut self, amount: u64) -> io::Result<()> {
+        let mut durable = self.0.lock().unwrap();
+        (durable.sum, durable.index) = (durable.sum + amount, self.1);
+        Ok(())
+    }
+
+    fn applied_index(&self) -> io::Result<u64> {
+        Ok(self.0.lock().unwrap().index)
+    }
+
+    fn commit(&mut self, bookmark: &[u8]) -> io::Result<()> {
+        self.0
+            .lock()
+            .unwrap()
+            .bookmark
+            .get_or_insert(bookmark.into());
+        Ok(())
+    }
+
+    fn bookmark(&self) -> io::Result<Option<Vec<u8>>> {
+        Ok(self.0.lock().unwrap().bookmark.clone())
+    }
+
+    fn snapshot(&self, _: &mut dyn Write) -> io::Result<()> {
+        Err(io::ErrorKind::Unsupported.into())
+    }
+
+    fn restore(&mut self, _: &mut dyn Read) -> io::Result<()> {
+        Err(io::ErrorKind::Unsupported.into())
+    }
+}
+
+#[tokio::test]
+async fn commands_that_a_state_has_committed_by_itself_are_not_applied_again() {
+    let durable = Arc::<Mutex<Durable>>::default();
+    let own = durable.clone();
+    let mut cluster = Cluster::start(1, move |_| OnDisk(Eager(own.clone(), 0))).await;
+    let token = cluster.replica(1).token();
+    surely(async || cluster.replica(1).propose_once(token, 5).await).await;
+    cluster.power_loss(1).await;
+    let replica = cluster.restart(1).await;
+    once(&replica, 2).await;
+    let repeated = replica.propose_once(token, 5).await.unwrap_err();
+    assert_eq!(*repeated.kind(), ErrorKind::OutputLost);
+    assert_eq!(durable.lock().unwrap().sum, 7);
+}
