@@ -5,6 +5,7 @@
 //! 2. Raft and the sockets to the other members share one thread (`join`, `wire`). The log has another.
 //! 3. On a third, `machine` applies each committed entry to the state. It keeps the members and the used tokens in a
 //!    `bookmark`, which is saved with the state.
+//! 4. A `supervisor` task asks the other members for their reports: for turns of snapshots, hashes, and a recovered cluster.
 //!
 //! # Architecture invariants
 //!

@@ -2,7 +2,6 @@ package main
 
 import (
 	"context"
-	"encoding/binary"
 	"io"
 	"path/filepath"
 	"strconv"
@@ -34,10 +33,10 @@ func startDragonboat(dir string, addresses []string, usesTan bool) propose {
 			host.Expert.LogDBFactory = tan.Factory
 		}
 		hosts[id] = must(dragonboat.NewNodeHost(host))
-		create := func(_, _ uint64) statemachine.IStateMachine { return new(dragonboatSum) }
-		check(hosts[id].StartReplica(members, false, create, config.Config{
+		create := func(_, _ uint64) statemachine.IConcurrentStateMachine { return new(dragonboatSum) }
+		check(hosts[id].StartConcurrentReplica(members, false, create, config.Config{
 			ShardID: shard, ReplicaID: id, ElectionRTT: 10, HeartbeatRTT: 1, CheckQuorum: true,
-			SnapshotEntries: 100_000, CompactionOverhead: 5000,
+			SnapshotEntries: snapshotCommands, CompactionOverhead: 5000,
 		}))
 	}
 	// Commands need a deadline. They share one, which saves a timer for each.
@@ -57,24 +56,31 @@ func startDragonboat(dir string, addresses []string, usesTan bool) propose {
 	})
 }
 
-// dragonboatSum adds up the lengths of the commands.
+// dragonboatSum adds up the lengths of the commands. Its snapshots are written while commands go on.
 type dragonboatSum struct{ bytes uint64 }
 
-func (sum *dragonboatSum) Update(entry statemachine.Entry) (statemachine.Result, error) {
-	sum.bytes += uint64(len(entry.Cmd))
-	return statemachine.Result{Value: sum.bytes}, nil
+func (sum *dragonboatSum) Update(entries []statemachine.Entry) ([]statemachine.Entry, error) {
+	for at := range entries {
+		sum.bytes += uint64(len(entries[at].Cmd))
+		entries[at].Result.Value = sum.bytes
+	}
+	return entries, nil
 }
 
 func (sum *dragonboatSum) Lookup(any) (any, error) {
 	return sum.bytes, nil
 }
 
-func (sum *dragonboatSum) SaveSnapshot(to io.Writer, _ statemachine.ISnapshotFileCollection, _ <-chan struct{}) error {
-	return binary.Write(to, binary.BigEndian, sum.bytes)
+func (sum *dragonboatSum) PrepareSnapshot() (any, error) {
+	return sum.bytes, nil
+}
+
+func (*dragonboatSum) SaveSnapshot(view any, to io.Writer, _ statemachine.ISnapshotFileCollection, _ <-chan struct{}) error {
+	return writeState(to, view.(uint64))
 }
 
 func (sum *dragonboatSum) RecoverFromSnapshot(from io.Reader, _ []statemachine.SnapshotFile, _ <-chan struct{}) error {
-	return binary.Read(from, binary.BigEndian, &sum.bytes)
+	return readState(from, &sum.bytes)
 }
 
 func (*dragonboatSum) Close() error {

@@ -1,7 +1,6 @@
 package main
 
 import (
-	"encoding/binary"
 	"io"
 	"os"
 	"path/filepath"
@@ -23,6 +22,10 @@ func startHashicorp(dir string, addresses []string) propose {
 		config := raft.DefaultConfig()
 		config.LocalID, config.LogOutput = server.ID, io.Discard
 		config.MaxAppendEntries, config.BatchApplyCh = 1024, true
+		if len(ballast) > 0 {
+			// By default it looks only every two minutes whether a snapshot is due.
+			config.SnapshotInterval, config.SnapshotThreshold = 100*time.Millisecond, snapshotCommands
+		}
 		own := filepath.Join(dir, string(server.ID))
 		check(os.MkdirAll(own, 0o700))
 		store := must(wal.Open(own))
@@ -55,11 +58,11 @@ func (sum *hashicorpSum) Snapshot() (raft.FSMSnapshot, error) {
 }
 
 func (sum *hashicorpSum) Restore(from io.ReadCloser) error {
-	return binary.Read(from, binary.BigEndian, &sum.bytes)
+	return readState(from, &sum.bytes)
 }
 
 func (sum *hashicorpSum) Persist(to raft.SnapshotSink) error {
-	if err := binary.Write(to, binary.BigEndian, sum.bytes); err != nil {
+	if err := writeState(to, sum.bytes); err != nil {
 		return err
 	}
 	return to.Close()

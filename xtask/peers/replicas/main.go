@@ -1,11 +1,14 @@
 // Measures a cluster of three on one of Go's raft libraries, for `cargo xtask bench replica`.
 //
-// Usage: replicas LIBRARY DIR CLIENTS MILLISECONDS PORT PORT PORT. It prints one line of JSON, as the bench target of
-// raft-node-replica does.
+// Usage: replicas LIBRARY DIR CLIENTS MILLISECONDS STATE_BYTES PORT PORT PORT. It prints one line of JSON, as the bench
+// target of raft-node-replica does.
 package main
 
 import (
+	"bytes"
+	"encoding/binary"
 	"encoding/json"
+	"io"
 	"log"
 	"os"
 	"slices"
@@ -20,14 +23,37 @@ const (
 	warmUp       = 500 * time.Millisecond
 )
 
+// Commands between two snapshots, as ours has by default.
+const snapshotCommands = 100_000
+
+// ballast only makes the snapshots large.
+var ballast []byte
+
+func writeState(to io.Writer, sum uint64) error {
+	if err := binary.Write(to, binary.BigEndian, sum); err != nil {
+		return err
+	}
+	_, err := to.Write(ballast)
+	return err
+}
+
+func readState(from io.Reader, sum *uint64) error {
+	if err := binary.Read(from, binary.BigEndian, sum); err != nil {
+		return err
+	}
+	_, err := io.Copy(io.Discard, from)
+	return err
+}
+
 // A propose returns when the leader has applied the command.
 type propose func(command []byte) error
 
 func main() {
 	library, dir := os.Args[1], os.Args[2]
 	clients, length := must(strconv.Atoi(os.Args[3])), must(time.ParseDuration(os.Args[4]+"ms"))
+	ballast = bytes.Repeat([]byte{1}, must(strconv.Atoi(os.Args[5])))
 	var addresses []string
-	for _, port := range os.Args[5:] {
+	for _, port := range os.Args[6:] {
 		addresses = append(addresses, "127.0.0.1:"+port)
 	}
 	var leader propose
@@ -50,6 +76,7 @@ func main() {
 		"cpu_ns":   cpu,
 		"p50_ns":   times[len(times)/2],
 		"p99_ns":   times[len(times)*99/100],
+		"max_ns":   times[len(times)-1],
 	}))
 }
 

@@ -54,6 +54,8 @@ struct Machine {
     has_refused: bool,
     /// Whether a server of another cluster runs in its place.
     is_stranger: bool,
+    /// Whether its replica continues alone, as a new cluster.
+    is_survivor: bool,
     /// Whether the operator has asked for its removal.
     is_leaving: bool,
     /// Whether a fault has paused it or slowed its disk since its member started.
@@ -124,6 +126,7 @@ impl Cluster {
             loss: Loss::None,
             has_refused: false,
             is_stranger: false,
+            is_survivor: false,
             is_leaving: false,
             was_slow: false,
         };
@@ -207,6 +210,17 @@ impl Cluster {
         self.kill(number);
         self.state.lock().machines.remove(&number);
         self.record_machines();
+    }
+
+    /// Takes all other machines away. From its next start on, the replica on this one recovers their cluster.
+    pub fn leave_only(&self, survivor: usize) {
+        for number in self.numbers() {
+            if number != survivor {
+                self.remove(number);
+            } else if let Some(machine) = self.state.lock().machines.get_mut(&number) {
+                machine.is_survivor = true;
+            }
+        }
     }
 
     fn record_machines(&self) {
@@ -352,6 +366,7 @@ impl Cluster {
                 Setup {
                     number,
                     initial,
+                    is_survivor: machine.is_survivor,
                     settings,
                     network,
                 },

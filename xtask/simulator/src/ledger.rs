@@ -6,6 +6,8 @@ use std::{
     io::{self, Read, Write},
     ops::Deref,
     path::Path,
+    thread,
+    time::Duration,
 };
 
 use raft_node::disk::{Access, Disk, RealDisk};
@@ -52,7 +54,7 @@ pub struct Failure {
 
 pub type Answer = Result<View, Failure>;
 
-#[derive(Default, Serialize, Deserialize)]
+#[derive(Clone, Default, Serialize, Deserialize)]
 pub struct Ledger {
     pub numbers: Vec<u64>,
     pub hash: u64,
@@ -76,11 +78,22 @@ impl Replicated for Ledger {
     }
 
     fn snapshot(&self, to: &mut dyn Write) -> io::Result<()> {
+        thread::sleep(Duration::from_millis(self.hash % 251));
         self.encode(to)
     }
 
     fn restore(from: &mut dyn Read) -> io::Result<Self> {
         Self::decode(from)
+    }
+
+    /// Only half of the time, so that a run has both ways to write a snapshot. Either takes a while.
+    fn snapshot_view(&self) -> Option<raft_node_replica::View> {
+        let copy = self.hash.is_multiple_of(2).then(|| self.clone())?;
+        Some(Box::new(move |to| copy.snapshot(to)))
+    }
+
+    fn state_hash(&self) -> Option<u64> {
+        Some(self.hash)
     }
 }
 
@@ -154,5 +167,13 @@ impl Persistent for Filed {
     fn restore(&mut self, from: &mut dyn Read) -> io::Result<()> {
         self.ledger = Ledger::restore(from)?;
         Ok(())
+    }
+
+    fn snapshot_view(&self) -> Option<raft_node_replica::View> {
+        self.ledger.snapshot_view()
+    }
+
+    fn state_hash(&self) -> io::Result<Option<u64>> {
+        Ok(self.ledger.state_hash())
     }
 }

@@ -1,6 +1,6 @@
 //! What clients and the operator do if the members are replicas.
 
-use std::{sync::Arc, time::Duration};
+use std::{mem, sync::Arc, time::Duration};
 
 use rand::Rng;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
@@ -8,9 +8,9 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 use crate::{
     client::Client,
     cluster::Cluster,
-    history::LedgerCall,
+    history::{Harm, LedgerCall},
     ledger::{Answer, Failure, Request},
-    plan::{Task, Work},
+    plan::{Fault, Task, Work},
     system,
 };
 
@@ -70,6 +70,43 @@ pub async fn examine(cluster: &Arc<Cluster>, patience: Duration) {
             }
         }
     }
+}
+
+/// Loses all members but one, just after that one has acknowledged a command. It recovers the cluster, and loses its power
+/// meanwhile.
+pub async fn recover(cluster: &Arc<Cluster>, patience: Duration) {
+    let client = &mut Client::new(cluster.clone(), rand::random());
+    (client.patience, client.is_unlucky) = (patience, false);
+    client.change_member();
+    let survivor = client.member;
+    if call(client, append(0, false)).await.is_err() {
+        return;
+    }
+    // Terms begin again, so only the answers count from here on.
+    let before = mem::take(&mut cluster.journal.open().history);
+    cluster.leave_only(survivor);
+    let power_loss = Harm::new(Fault::PowerLoss, vec![survivor]);
+    for _ in 0..3 {
+        cluster.suffer(&power_loss, sleep(BACKOFF)).await;
+        sleep(Duration::from_micros(
+            2f64.powf(client.random.random_range(7.0..19.0)) as u64,
+        ))
+        .await;
+    }
+    let deadline = Instant::now() + patience;
+    while Instant::now() < deadline
+        && !cluster
+            .member(survivor)
+            .is_some_and(|member| member.is_ready())
+    {
+        sleep(BACKOFF).await;
+    }
+    examine(cluster, patience).await;
+    let mut pages = cluster.journal.open();
+    pages.count("recoveries");
+    let after = mem::replace(&mut pages.history, before);
+    pages.history.ledger.extend(after.ledger);
+    pages.history.troubles.extend(after.troubles);
 }
 
 /// Asks one member after the other, until one has done it.

@@ -112,7 +112,8 @@ async fn play(plan: Plan, journal: Journal) {
     let calm = journal.open().history.calm();
     sleep((calm + RECOVERY_MAX).saturating_sub(system::now())).await;
     if cluster.settings.replica {
-        return replicas::examine(&cluster, PATIENCE).await;
+        replicas::examine(&cluster, PATIENCE).await;
+        return replicas::recover(&cluster, PATIENCE).await;
     }
     for member in cluster.numbers() {
         let survivor = examine(&cluster, member).await;

@@ -240,6 +240,8 @@ impl<S: Application> Machine<S> {
     }
 
     fn begin_writing(&mut self, is_kept: bool, view: View) -> Result<(), SnapshotError> {
+        // A state need not have a view each time.
+        self.shared.turn.reset();
         match Writing::start(&self.saved.snapshots, &self.bookmark, is_kept, view) {
             Ok(writing) => self.saved.writing = Some(writing),
             Err(error) => self.note(

@@ -67,7 +67,7 @@ async fn a_power_loss_at_any_step_of_a_founding_keeps_the_first_state() {
             .bootstrap(members.clone())
             .disk(disk.clone())
     };
-    for step in 0.. {
+    for step in 1.. {
         let disk = FaultDisk::new(step);
         disk.plan(Plan {
             stop_at: Some(step),

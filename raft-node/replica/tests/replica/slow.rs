@@ -75,7 +75,9 @@ async fn cluster(voters: u64, timeout: Duration, commands: u64) -> (Cluster<Slow
 async fn a_slow_snapshot_causes_only_transient_errors() {
     // A member without others never counts as stuck.
     let (cluster, gate) = cluster(2, Duration::from_millis(500), 20).await;
-    let (replica, stuck) = (cluster.replica(1), Health::Unwell(Trouble::Stuck));
+    // The follower has the first turn.
+    let follower = 3 - cluster.leader().await.id().0;
+    let (replica, stuck) = (cluster.replica(follower), Health::Unwell(Trouble::Stuck));
     awaited(async {
         while *replica.health().borrow() != stuck || !gate.is_reached.load(SeqCst) {
             if let Err(error) = replica.propose(false).await {

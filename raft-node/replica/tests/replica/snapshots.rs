@@ -114,7 +114,7 @@ async fn a_leader_whose_snapshot_is_damaged_sends_a_new_one() {
 }
 
 /// Finds no space for its snapshots while this is set.
-static IS_FULL: AtomicBool = AtomicBool::new(true);
+static IS_FULL: AtomicBool = AtomicBool::new(false);
 
 struct Bulky;
 
@@ -139,6 +139,7 @@ impl Replicated for Bulky {
 #[tokio::test]
 async fn a_member_without_space_for_a_snapshot_refuses_commands_and_recovers() {
     let cluster = Cluster::start(1, |_| Bulky).await;
+    IS_FULL.store(true, SeqCst);
     let replica = cluster.replica(1);
     awaited(async {
         while replica.propose(()).await.is_ok() {

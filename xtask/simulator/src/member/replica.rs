@@ -10,7 +10,9 @@ use std::{
 };
 
 use node_bin::start::STOP_MAX;
-use raft_node_replica::{Application, Ended, Error, OnDisk, Replica, StartError, Token};
+use raft_node_replica::{
+    Application, Ended, Error, Health, OnDisk, Replica, StartError, Token, Trouble,
+};
 use tokio::{sync::mpsc, time::timeout};
 use transport_http::net::{Accepted, Acceptor};
 
@@ -23,11 +25,15 @@ use crate::{
     plan::Settings,
 };
 
+const DIR: &str = "/data/member";
+
 /// What a replica is started with.
 pub struct Setup {
     pub number: usize,
     /// The members that it founds the cluster with, or joins.
     pub initial: Vec<(usize, String)>,
+    /// Whether it founds a new cluster from its directory.
+    pub is_survivor: bool,
     pub settings: Settings,
     pub network: Network,
 }
@@ -69,6 +75,7 @@ async fn start<S: AnyLedger>(setup: Setup, state: S) -> Result<Replica<S>, Start
     let Setup {
         number,
         initial,
+        is_survivor,
         settings,
         network,
     } = setup;
@@ -79,17 +86,25 @@ async fn start<S: AnyLedger>(setup: Setup, state: S) -> Result<Replica<S>, Start
             .unwrap_or(usual)
     };
     let port = network.join(number);
-    let builder = Replica::builder(replica_id(number), "/data/member")
-        .listen(url(number))
-        .network(
-            port.connector,
-            Connections(port.accepted.expect("the network accepts for its members")),
-        )
-        .segment_bytes(64 << 10)
-        .snapshot_after(flag("--snapshot-count", 50), u64::MAX)
-        .catch_up_commands(flag("--snapshot-catchup-entries", 10));
+    let builder = Replica::builder(
+        replica_id(number),
+        if is_survivor { "/data/recovered" } else { DIR },
+    )
+    .listen(url(number))
+    .network(
+        port.connector,
+        Connections(port.accepted.expect("the network accepts for its members")),
+    )
+    .compare_states_every(Duration::from_secs(3))
+    .segment_bytes(64 << 10)
+    .snapshot_after(flag("--snapshot-count", 50), u64::MAX)
+    .catch_up_commands(flag("--snapshot-catchup-entries", 10));
     let initial = initial.into_iter();
     let builder = match number < settings.members {
+        _ if is_survivor => builder
+            .bootstrap([(replica_id(number), url(number))])
+            .cluster_name("recovered")
+            .recover_from(DIR),
         true => builder.bootstrap(initial.map(|(number, url)| (replica_id(number), url))),
         false => initial.fold(builder, |builder, (_, url)| builder.join(url)),
     };
@@ -123,7 +138,10 @@ async fn serve<S: AnyLedger>(
             });
         }
     };
+    let mut health = replica.health();
+    let is_diverged = |now: &Health| now.trouble() == Some(Trouble::Diverged);
     let exit = tokio::select! {
+        true = async { health.wait_for(is_diverged).await.is_ok() } => return Exit::Failed(Trouble::Diverged.to_string()),
         () = serving => Exit::Stopped,
         ended = replica.ended() => match ended {
             Ended::Removed => Exit::Removed,

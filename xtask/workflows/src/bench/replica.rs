@@ -15,59 +15,81 @@ use crate::{
 };
 
 const ROUNDS: usize = 3;
-const RUN_MS: &str = "2000";
-const CLIENTS: [usize; 2] = [1, 1000];
-const GO_LIBRARIES: [&str; 3] = ["hashicorp", "dragonboat", "dragonboat-tan"];
+/// Clients, milliseconds of a run, and bytes of the state. The last run is long enough for snapshots.
+const LOADS: [[usize; 3]; 3] = [[1, 2000, 0], [1000, 2000, 0], [1000, 6000, 200_000_000]];
+/// The first two are ours.
+const LIBRARIES: [&str; 5] = [
+    "view",
+    "no-view",
+    "hashicorp",
+    "dragonboat",
+    "dragonboat-tan",
+];
 
-/// Commands per second; then CPU time, median latency and the 99th percentile of one command, in microseconds.
-type Figures = [f64; 4];
+/// Commands per second; then CPU time, median, 99th percentile and longest latency of one command, in microseconds.
+type Figures = [f64; 5];
 
 /// Runs the workflow.
 pub fn bench() -> Outcome<Vec<Value>> {
     let ours = workspace::build_bench("raft-node-replica", "commands")?;
     let go = go_etcd::build_peer("replicas")?;
-    let libraries: Vec<_> = [None].into_iter().chain(GO_LIBRARIES.map(Some)).collect();
     println!(
-        "clients  library         per second    CPU µs  median µs    99 % µs  ours, relative to it"
+        "clients  state MB  library         per second    CPU µs  median µs    99 % µs  longest ms  ours, relative to it"
     );
     let mut results = Vec::new();
-    for clients in CLIENTS {
+    for load @ [clients, _, state_bytes] in LOADS {
+        let libraries = LIBRARIES
+            .into_iter()
+            .filter(|name| state_bytes > 0 || *name != "no-view");
+        let libraries = Vec::from_iter(libraries);
         let mut rounds = vec![Vec::new(); libraries.len()];
         for _ in 0..ROUNDS {
             for (library, figures) in libraries.iter().zip(&mut rounds) {
-                figures.push(run(library.map_or(&ours, |_| &go), *library, clients)?);
+                let program = if LIBRARIES[..2].contains(library) {
+                    &ours
+                } else {
+                    &go
+                };
+                figures.push(run(program, library, load)?);
             }
         }
         let medians = |rounds: &[Figures]| -> Figures {
             std::array::from_fn(|at| median(rounds.iter().map(|figures| figures[at]).collect()))
         };
         for (library, figures) in libraries.iter().zip(&rounds) {
-            let (name, figures) = (library.unwrap_or("ours"), medians(figures));
+            let name = match *library {
+                "view" => "ours",
+                "no-view" => "ours, no view",
+                other => other,
+            };
+            let (figures, state_mb) = (medians(figures), state_bytes / 1_000_000);
             let ratios = medians(&rounds[0]).into_iter().zip(figures);
             let ratios: String = ratios
                 .map(|(ours, other)| format!(" {:5.2}", ours / other))
                 .collect();
-            let [rate, cpu, p50, p99] = figures;
+            let [rate, cpu, p50, p99, longest] = figures;
+            let longest = longest / 1e3;
             println!(
-                "{clients:>7}  {name:<15} {rate:>10.0} {cpu:>9.1} {p50:>10.0} {p99:>10.0} {ratios}"
+                "{clients:>7} {state_mb:>9}  {name:<15} {rate:>10.0} {cpu:>9.1} {p50:>10.0} {p99:>10.0} {longest:>11.0} {ratios}"
             );
             results.push(json!({
                 "clients": clients, "impl": name, "per_second": rate, "cpu_us": cpu, "p50_us": p50, "p99_us": p99,
+                "state_mb": state_mb, "longest_ms": longest,
             }));
         }
     }
     Ok(results)
 }
 
-fn run(program: &Path, library: Option<&str>, clients: usize) -> Outcome<Figures> {
+fn run(program: &Path, library: &str, load: [usize; 3]) -> Outcome<Figures> {
     // Not the system's folder for temporary files, which may be in memory.
     let dir =
         tempfile::tempdir_in(workspace::folder("bench")?).map_err(|error| error.to_string())?;
     let mut command = workspace::program(program);
     command
-        .args(library)
+        .arg(library)
         .arg(dir.path())
-        .args([&clients.to_string(), RUN_MS]);
+        .args(load.map(|number| number.to_string()));
     let printed = workspace::output_of(command.args(free_ports(3)?.iter().map(u16::to_string)))?;
     figures(&printed).ok_or_else(|| format!("no figures in `{printed}`"))
 }
@@ -81,5 +103,6 @@ fn figures(printed: &str) -> Option<Figures> {
         micros("cpu_ns")? / commands,
         micros("p50_ns")?,
         micros("p99_ns")?,
+        micros("max_ns")?,
     ])
 }
