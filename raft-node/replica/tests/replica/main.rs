@@ -7,6 +7,7 @@ mod following;
 mod founding;
 mod members;
 mod own_disk;
+mod released;
 mod slow;
 mod snapshots;
 mod sockets;

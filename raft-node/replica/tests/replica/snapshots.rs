@@ -165,3 +165,29 @@ async fn a_member_without_space_for_a_snapshot_refuses_commands_and_recovers() {
 fn the_check_passes_a_right_state() {
     assert_eq!(check_snapshots(List::default(), 0..10), Ok(()));
 }
+
+#[tokio::test]
+async fn a_snapshot_resumes_over_a_link_that_never_lasts_for_all_of_it() {
+    // Random numbers do not compress. They take four seconds.
+    let numbers = Vec::from_iter((0..60_000).map(|_| rand::random::<u64>()));
+    let first = numbers.clone();
+    let state = move |id: raft_node_replica::MemberId| {
+        List(if id.0 == 1 { first.clone() } else { Vec::new() })
+    };
+    let mut cluster = Cluster::start_with(1, state, |builder| {
+        builder.snapshot_bytes_per_second(128 << 10)
+    })
+    .await;
+    let two = cluster.add_learner().await;
+    awaited(async {
+        while two.status().applied == 0 {
+            tokio::time::sleep(Duration::from_millis(1500)).await;
+            cluster.cut(2);
+            cluster.heal();
+        }
+    })
+    .await;
+    assert_eq!(list(&two).await, numbers);
+    let sent = cluster.replica(1).metrics();
+    assert!(sent.contains("resum"), "{sent}");
+}
