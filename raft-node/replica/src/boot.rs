@@ -118,9 +118,9 @@ pub(crate) fn compare_beginnings(own: &Beginning, reports: &[Report]) -> Result<
             continue;
         } else if own.fingerprint != other.fingerprint {
             return Err(StartError::Mismatch(format!(
-                "the first state of this member differs from that of member {}; give all first members the same state and empty \
-                 directories, or found the cluster with one member and add learners; if equal states have different snapshots, \
-                 implement `state_hash`",
+                "the first state of this member differs from that of member {}; give all first members the same state, or found \
+                 the cluster with one member and add learners; begin with empty directories, and for an `OnDisk` state with \
+                 `adopt_state` and a new `cluster_name`; if equal states have different snapshots, implement `state_hash`",
                 report.id
             )));
         } else if own.checksum != other.checksum {
@@ -155,7 +155,9 @@ pub(crate) fn past(settings: &Settings, bookmark: &Bookmark, log: &DurableLog) -
         .map(|member| (member.id, member.url))
         .collect();
     urls.extend(entries.iter().filter_map(placed));
-    urls.extend(settings.addresses.clone());
+    for (id, new) in &settings.addresses {
+        urls.entry(*id).and_modify(|url| url.clone_from(new));
+    }
     urls.remove(&settings.id);
     let committed = log.committed_entries(bookmark.index).iter();
     let histories = committed.filter_map(started).map(|(_, history)| history);

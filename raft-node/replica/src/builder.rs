@@ -127,6 +127,9 @@ impl<S: Application> Builder<S> {
     /// only the lost members had are lost.** Leave the other survivors running: the start is refused if one of them has a newer
     /// log, or if they are a majority.
     ///
+    /// An [`OnDisk`](crate::OnDisk) state goes on with its own disk, which then belongs to the new cluster. Copy that disk first,
+    /// and do not delete it with the old directory.
+    ///
     /// Keep this member's URL. A member of the old cluster ends as soon as it reaches this one there.
     pub fn recover_from(mut self, old_dir: impl Into<PathBuf>) -> Self {
         self.settings.first_state = FirstState::Survivor(old_dir.into());

@@ -11,7 +11,7 @@ use std::io::{self, Read, Write};
 /// Make a new field of a command an `Option`, and leave it `None` until all members are upgraded. A member that gets a value
 /// for a field that it does not know ends, and names the field. Declare a field that you remove in
 /// [`dropped_fields`](crate::Builder::dropped_fields). Not checked are snapshots, a command that is itself a list or map of
-/// more than 65 535 items, and commands that a release without this check has proposed.
+/// more than 65 535 items, what follows 64 fields or keys that are read through an alias, and commands that a release without this check has proposed.
 ///
 /// [`Raw`] is plain bytes. For another format, implement this trait for a type without `Serialize`:
 ///

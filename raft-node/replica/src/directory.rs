@@ -33,9 +33,7 @@ pub(crate) fn open(
     };
     if !DurableLog::exists(options).map_err(|error| refused(settings, error))? {
         return match has_state || names.iter().flatten().any(|name| name.contains(".snap")) {
-            true => Err(StartError::Damaged(format!(
-                "member {id} has a saved state, but no log in {dir}"
-            ))),
+            true => Err(no_log(settings)),
             false => Ok(None),
         };
     } else if names.is_none() {
@@ -51,6 +49,14 @@ pub(crate) fn open(
             "{dir} belongs to member {found}, not to member {id}; give each member its own directory"
         ))),
     }
+}
+
+pub(crate) fn no_log(settings: &Settings) -> StartError {
+    StartError::Damaged(format!(
+        "member {} has a saved state, but no log in {} (to found a new cluster with an `OnDisk` state, see `adopt_state`)",
+        settings.id.0,
+        settings.dir.display()
+    ))
 }
 
 /// Creates an empty log.

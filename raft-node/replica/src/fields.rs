@@ -4,7 +4,11 @@
 //! Only marked commands are checked, so entries of earlier releases read as before. The mark is an outer map or array whose
 //! length takes 32 bits although it fits 16. Every reader of MessagePack takes that, so old members do too.
 
-use std::{collections::BTreeSet, io};
+use std::{
+    collections::{HashMap, HashSet},
+    hash::{DefaultHasher, Hash, Hasher},
+    io,
+};
 
 use rmpv::Value;
 
@@ -12,11 +16,8 @@ use crate::codec::{Codec, decode_all, invalid};
 
 const MAP32: u8 = 0xdf;
 const ARRAY32: u8 = 0xdd;
-/// Most fields that are probed in one command. Each probe decodes all of it.
+/// Most kinds of fields that are probed in one command. Each probe decodes all of it.
 const PROBES_MAX: usize = 64;
-
-/// The keys from the outside of a command to one of its values.
-type Path = Vec<String>;
 
 /// Marks the command that begins at `start`, unless its own type loses fields. `read` is what it decodes to.
 pub(crate) fn mark<C: Codec>(data: &mut Vec<u8>, start: usize, read: &C) {
@@ -41,37 +42,112 @@ pub(crate) fn check<C: Codec>(bytes: &[u8], read: &C, dropped: &[String]) -> io:
     match unknown(bytes, read, dropped)? {
         None => Ok(()),
         Some(path) => Err(invalid(format!(
-            "this program does not know its field {:?}; if you have removed the field, name it in `dropped_fields`",
-            path.join(".")
+            "this program does not know its field {path:?}; if you have removed the field, name it in `dropped_fields`"
         ))),
     }
 }
 
 /// A field of `bytes` that has a value, and that the type skips.
-fn unknown<C: Codec>(bytes: &[u8], read: &C, dropped: &[String]) -> io::Result<Option<Path>> {
+fn unknown<C: Codec>(bytes: &[u8], read: &C, dropped: &[String]) -> io::Result<Option<String>> {
     let mut again = Vec::with_capacity(bytes.len());
     read.encode(&mut again)?;
     if without_head(bytes) == without_head(&again) {
         return Ok(None);
     }
     let parse = |mut bytes: &[u8]| rmpv::decode::read_value(&mut bytes).map_err(io::Error::from);
-    let mut sent = parse(bytes)?;
-    let (all, kept) = (paths(&mut sent, dropped), paths(&mut parse(&again)?, &[]));
-    // A field may also be missing because it has an alias, or is not written when it is empty. Such a field refuses a value
-    // that fits no type.
-    for path in all.difference(&kept).take(PROBES_MAX) {
-        let (mut probe, mut encoded) = (sent.clone(), Vec::new());
-        visit(&mut probe, &mut Vec::new(), &mut |at, value| {
-            if at == path {
-                *value = Value::Ext(0, Vec::new());
-            }
-        });
-        rmpv::encode::write_value(&mut encoded, &probe)?;
-        if decode_all::<C>(&encoded).is_ok() {
-            return Ok(Some(path.clone()));
+    let (sent, again) = (parse(bytes)?, parse(&again)?);
+    let mut search = Search {
+        sent: &sent,
+        decodes: |bytes| decode_all::<C>(bytes).is_ok(),
+        dropped,
+        known: HashSet::new(),
+        positions: Vec::new(),
+    };
+    Ok(search.walk(&sent, Some(&again), 0))
+}
+
+/// Walks a command beside what its type has kept of it.
+struct Search<'a> {
+    sent: &'a Value,
+    decodes: fn(&[u8]) -> bool,
+    dropped: &'a [String],
+    /// The kinds of fields that a probe has shown as known. A kind is the hash of the names above and beside a field.
+    known: HashSet<u64>,
+    /// The way from `sent` to the present value.
+    positions: Vec<usize>,
+}
+
+impl Search<'_> {
+    /// The names that lead from `value` to a skipped field. The depth is bounded by rmpv's reader.
+    fn walk(&mut self, value: &Value, kept: Option<&Value>, above: u64) -> Option<String> {
+        if kept == Some(value) {
+            return None;
+        } else if let Value::Array(items) = value {
+            return items.iter().enumerate().find_map(|(at, item)| {
+                let kept = kept
+                    .and_then(Value::as_array)
+                    .and_then(|items| items.get(at));
+                self.at(at, |search| search.walk(item, kept, above))
+            });
         }
+        let pairs = value.as_map()?;
+        let kept = kept.and_then(Value::as_map).into_iter().flatten();
+        let kept: HashMap<_, _> = kept.map(|(key, value)| (encoded(key), value)).collect();
+        let beside = hash((
+            above,
+            Vec::from_iter(pairs.iter().map(|(key, _)| key.as_str())),
+        ));
+        pairs.iter().enumerate().find_map(|(at, (key, value))| {
+            let (name, kept) = (key.as_str(), kept.get(&encoded(key)).copied());
+            if value.is_nil() || self.dropped.iter().any(|dropped| Some(&**dropped) == name) {
+                return None;
+            }
+            let kind = hash((beside, name));
+            self.at(at, |search| match name {
+                Some(name) if kept.is_none() && search.is_skipped(kind) => Some(name.into()),
+                Some(name) => Some(format!("{name}.{}", search.walk(value, kept, kind)?)),
+                None => search.walk(value, kept, kind),
+            })
+        })
     }
-    Ok(None)
+
+    fn at<T>(&mut self, position: usize, look: impl FnOnce(&mut Self) -> T) -> T {
+        self.positions.push(position);
+        let found = look(self);
+        self.positions.pop();
+        found
+    }
+
+    /// A field may also be missing because it has an alias, or is not written when it is empty. Such a field refuses a value
+    /// that fits no type.
+    fn is_skipped(&mut self, kind: u64) -> bool {
+        if self.known.len() >= PROBES_MAX || !self.known.insert(kind) {
+            return false;
+        }
+        let mut probe = self.sent.clone();
+        let field = self
+            .positions
+            .iter()
+            .fold(&mut probe, |value, at| match value {
+                Value::Array(items) => &mut items[*at],
+                Value::Map(pairs) => &mut pairs[*at].1,
+                other => other,
+            });
+        *field = Value::Ext(0, Vec::new());
+        (self.decodes)(&encoded(&probe))
+    }
+}
+
+fn encoded(value: &Value) -> Vec<u8> {
+    let mut bytes = Vec::new();
+    rmpv::encode::write_value(&mut bytes, value).expect("a vector takes all bytes");
+    bytes
+}
+
+fn hash(value: impl Hash) -> u64 {
+    let mut hasher = DefaultHasher::new();
+    value.hash(&mut hasher);
+    hasher.finish()
 }
 
 /// What follows the length of the outer map or array.
@@ -84,40 +160,8 @@ fn without_head(bytes: &[u8]) -> &[u8] {
     }
 }
 
-/// The paths of all fields that are neither `None` nor within a dropped one.
-fn paths(value: &mut Value, dropped: &[String]) -> BTreeSet<Path> {
-    let mut paths = BTreeSet::new();
-    visit(value, &mut Vec::new(), &mut |path, value| {
-        if !value.is_nil() && !path.iter().any(|name| dropped.contains(name)) {
-            paths.insert(path.clone());
-        }
-    });
-    paths
-}
-
-/// Calls `each` for the value of each key that is a string. The depth is bounded by rmpv's reader.
-fn visit(value: &mut Value, path: &mut Path, each: &mut impl FnMut(&Path, &mut Value)) {
-    match value {
-        Value::Array(items) => items.iter_mut().for_each(|item| visit(item, path, each)),
-        Value::Map(pairs) => {
-            for (key, value) in pairs {
-                let depth = path.len();
-                if let Some(name) = key.as_str() {
-                    path.push(name.into());
-                    each(path, value);
-                }
-                visit(value, path, each);
-                path.truncate(depth);
-            }
-        }
-        _ => {}
-    }
-}
-
 #[cfg(test)]
 mod tests {
-    use std::collections::HashMap;
-
     use serde::{Deserialize, Serialize};
 
     use super::*;
@@ -151,6 +195,7 @@ mod tests {
         let error = read_as::<Old>(&marked(&pay(Some(1))), &[]).unwrap_err();
         assert!(error.contains("\"Pay.fee\""), "{error}");
         read_as::<Vec<Old>>(&marked(&vec![pay(None), pay(Some(1))]), &[]).unwrap_err();
+        read_as::<(New, Old)>(&marked(&(pay(Some(1)), pay(Some(1)))), &[]).unwrap_err();
         read_as::<Old>(&marked(&pay(None)), &[]).unwrap();
         read_as::<Old>(&marked(&pay(Some(1))), &["fee".into()]).unwrap();
         read_as::<New>(&marked(&Old::Pay { amount: 5 }), &[]).unwrap();
@@ -169,6 +214,10 @@ mod tests {
         }
         read_as::<Renamed>(&marked(&Old::Pay { amount: 5 }), &[]).unwrap();
         let fee = Some(1);
+        let mut many = Vec::from_iter((0..500).map(|amount| New::Pay { amount, fee: None }));
+        read_as::<Vec<Renamed>>(&marked(&many), &[]).unwrap();
+        many.push(New::Pay { amount: 5, fee });
+        read_as::<Vec<Renamed>>(&marked(&many), &[]).unwrap_err();
         read_as::<Renamed>(&marked(&New::Pay { amount: 5, fee }), &[]).unwrap_err();
         let map: HashMap<String, u64> = (0..500).map(|key| (key.to_string(), key)).collect();
         let bytes = marked(&map);

@@ -28,6 +28,8 @@ use crate::{
 pub(crate) struct First<S> {
     state: Box<S>,
     bookmark: Bookmark,
+    /// Whether the state's own disk has the bookmark already.
+    is_resumed: bool,
 }
 
 /// Whether a state's own disk has the bookmark of a founding that was interrupted.
@@ -46,12 +48,18 @@ pub(crate) fn prepare<S: Application>(
     let is_resumed = is_resumed(stored.as_ref(), place.cluster);
     let replaces = survivor.is_some();
     let (state, old) = match (&settings.first_state, stored, survivor) {
-        (_, Some(bookmark), _) if is_resumed => return Ok(First { state, bookmark }),
-        (_, stored, Some(survivor)) => survivor.replay(state, stored)?,
+        (_, Some(bookmark), _) if is_resumed => {
+            return Ok(First {
+                state,
+                bookmark,
+                is_resumed,
+            });
+        }
+        (_, stored, Some(survivor)) => survivor.replay(place.cluster, state, stored)?,
         (FirstState::Backup(path), stored, _) => restore(path, place.cluster, state, stored)?,
         (_, stored, _) => (state, stored.unwrap_or_default()),
     };
-    check_name(old.cluster, place.cluster)?;
+    check_name(&old, place.cluster)?;
     let mut beginning = Beginning {
         is_continued: settings.first_state != FirstState::Given,
         ..Beginning::default()
@@ -69,7 +77,11 @@ pub(crate) fn prepare<S: Application>(
         membership: founded(&place.founders, beginning)?,
         tokens: old.tokens,
     };
-    Ok(First { state, bookmark })
+    Ok(First {
+        state,
+        bookmark,
+        is_resumed,
+    })
 }
 
 impl<S: Application> First<S> {
@@ -84,11 +96,15 @@ impl<S: Application> First<S> {
         let First {
             mut state,
             mut bookmark,
+            is_resumed,
         } = self;
         let unsaved = || StartError::io("save the first state");
         log.repair()
             .map_err(|error| directory::refused(settings, error))?;
-        state.commit_with(&bookmark.to_bytes()).map_err(unsaved())?;
+        if !is_resumed {
+            // A second commit could change the bytes that the members compare.
+            state.commit_with(&bookmark.to_bytes()).map_err(unsaved())?;
+        }
         let beginning = &mut bookmark.membership.beginning;
         if place.founders.len() > 1 && beginning.fingerprint == 0 {
             (beginning.fingerprint, beginning.checksum) =
@@ -119,8 +135,8 @@ fn founded(
 }
 
 /// Members of the old cluster would take a new one with the same id for their own.
-fn check_name(old: u64, new: ClusterId) -> Result<(), StartError> {
-    match old == new.0 {
+fn check_name(old: &Bookmark, new: ClusterId) -> Result<(), StartError> {
+    match old.cluster == new.0 || old.membership.beginning.replaced.contains(&new.0) {
         true => Err(StartError::Settings(
             "the state is of a cluster with this name and these members; choose a new `cluster_name`".into(),
         )),
@@ -136,10 +152,11 @@ fn restore<S: Application>(
 ) -> Result<(Box<S>, Bookmark), StartError> {
     let failed = || StartError::io(format!("restore the backup {}", path.display()));
     let mut backup = snapshots::open_backup(path).map_err(failed())?;
-    check_name(backup.bookmark.cluster, cluster)?;
+    check_name(&backup.bookmark, cluster)?;
     // After a crash, the disk may have the bookmark that the backup contains.
     let place = |bookmark: &Bookmark| (bookmark.cluster, bookmark.index);
-    if stored.is_some_and(|stored| place(&stored) != place(&backup.bookmark)) {
+    let is_newer = directory::applied_index(&*state)? > backup.bookmark.index;
+    if is_newer || stored.is_some_and(|stored| place(&stored) != place(&backup.bookmark)) {
         return Err(StartError::Mismatch(format!(
             "the state's own disk has other data than {}; move it aside and open an empty one, or keep it with `adopt_state`",
             path.display()

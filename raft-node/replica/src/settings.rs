@@ -190,6 +190,10 @@ impl Settings {
         }
     }
 
+    pub(crate) fn is_founder(&self) -> bool {
+        matches!(&self.origin, Origin::Bootstrap(members) if members.iter().any(|(id, _)| *id == self.id))
+    }
+
     /// How long to wait for the report of another member.
     pub(crate) fn report_timeout(&self) -> Duration {
         self.election_timeout.max(Duration::from_secs(1))

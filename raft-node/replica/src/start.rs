@@ -162,8 +162,15 @@ impl<S: Application> Opened<S> {
             cluster,
         };
         let is_continued = settings.first_state != FirstState::Given;
+        let is_empty = self.log.as_ref().is_none_or(DurableLog::is_empty);
+        if self.log.is_none() && founding::is_resumed(self.stored.as_ref(), cluster) {
+            // The log is created before the first commit, so this one is lost.
+            return Err(directory::no_log(&settings));
+        } else if is_empty && place.founders.is_empty() && settings.is_founder() {
+            return Err(boot::not_continued(&settings));
+        }
         let founds = !place.founders.is_empty()
-            && self.log.as_ref().is_none_or(DurableLog::is_empty)
+            && is_empty
             && (self.stored.is_none()
                 || is_continued
                 || founding::is_resumed(self.stored.as_ref(), cluster));

@@ -164,6 +164,8 @@ pub trait Persistent: Send + Sync + 'static {
 
     /// A copy of the state that is cheap to make, such as a read transaction. It writes what
     /// [`snapshot`](Persistent::snapshot) would write now, but on another thread, while commands go on. By default there is none.
+    ///
+    /// Several views can exist at once. That of a backup must stay as it is, or fail, through a `restore` and a stop.
     fn snapshot_view(&self) -> Option<View> {
         None
     }

@@ -5,7 +5,7 @@
 
 use std::{io, path::Path};
 
-use raft_node::{DurableLog, SharedRecorder};
+use raft_node::{ClusterId, DurableLog, SharedRecorder};
 use transport_core::raftpb::EntryType;
 use transport_http::client::Client;
 
@@ -84,6 +84,15 @@ impl Survivor {
                 self.settings.dir.display()
             )));
         }
+        if let Some(old) = reports
+            .iter()
+            .find(|report| report.last_term == 0 && report.applied > 0)
+        {
+            return Err(StartError::Settings(format!(
+                "member {} runs a release that does not tell the end of its log, which may be newer; upgrade it first",
+                old.id
+            )));
+        }
         let last = self.log.last_index();
         let own = (self.log.term(last).unwrap_or_default(), last);
         let end = |report: &&Report| (report.last_term, report.last_index);
@@ -103,11 +112,14 @@ impl Survivor {
     /// Brings the state to the end of the log.
     pub(super) fn replay<S: Application>(
         self,
+        new: ClusterId,
         state: Box<S>,
         stored: Option<Bookmark>,
     ) -> Result<(Box<S>, Bookmark), StartError> {
         let (mut state, mut bookmark, _) =
             directory::load(&self.snapshots, &self.log, state, stored)?;
+        // Before the first command, which a state may commit.
+        super::check_name(&bookmark, new)?;
         let (first, ahead) = (bookmark.index, directory::applied_index(&*state)?);
         for entry in self
             .log

@@ -74,6 +74,27 @@ async fn an_existing_database_grows_into_a_cluster_and_is_backed_up_recovered_an
             replica.stop().await.unwrap();
         }
     }
+
+    // A kill leaves the first bookmark. Without the log, the commands since then would be lost.
+    let replica = founder("fifth")
+        .adopt_state()
+        .start(database("own"))
+        .await
+        .unwrap();
+    fs::create_dir(path("killed")).unwrap();
+    for file in fs::read_dir(path("own")).unwrap().flatten() {
+        let _ = fs::copy(file.path(), path("killed").join(file.file_name()));
+    }
+    replica.stop().await.unwrap();
+    fs::remove_dir_all(path("fifth")).unwrap();
+    let without_log = founder("fifth")
+        .adopt_state()
+        .start(database("killed"))
+        .await;
+    assert!(
+        matches!(without_log, Err(StartError::Damaged(_))),
+        "{without_log:?}"
+    );
 }
 
 #[tokio::test]

@@ -58,8 +58,8 @@ async fn a_directory_of_the_last_release_opens_whole_and_takes_a_new_member() {
                 fs::copy(file.path(), to.join(file.file_name())).unwrap();
             }
         }
-        let one = builder(1, root.path()).addresses(members[..1].to_vec());
-        let one = one.start(Paid::default()).await.unwrap();
+        let first = || builder(1, root.path()).addresses(members[..1].to_vec());
+        let one = first().start(Paid::default()).await.unwrap();
         assert_eq!(
             surely(async || one.propose_once(Token::from(2), Pay { amount: 2 }).await).await,
             3
@@ -67,6 +67,10 @@ async fn a_directory_of_the_last_release_opens_whole_and_takes_a_new_member() {
         once(&one, Pay { amount: count }).await;
 
         until(|| one.members()[0].url == members[0].1).await;
+        // As the README advises: from here on, new members get the state and not the log.
+        let index = one.snapshot().await.unwrap();
+        one.stop().await.unwrap();
+        let one = first().start(Paid::default()).await.unwrap();
         surely(async || one.add_learner(2, &members[1].1).await).await;
         let two = builder(2, root.path())
             .listen(&members[1].1)
@@ -74,5 +78,6 @@ async fn a_directory_of_the_last_release_opens_whole_and_takes_a_new_member() {
         let two = two.start(Paid::default()).await.unwrap();
         let paid = surely(async || two.read(|paid| paid.0.clone()).await).await;
         assert_eq!(paid, Vec::from_iter(0..=count), "{name}");
+        assert!(two.status().snapshot_index >= index);
     }
 }

@@ -189,5 +189,5 @@ async fn a_snapshot_resumes_over_a_link_that_never_lasts_for_all_of_it() {
     .await;
     assert_eq!(list(&two).await, numbers);
     let sent = cluster.replica(1).metrics();
-    assert!(sent.contains("resum"), "{sent}");
+    assert!(sent.contains("_resumes_total{"), "{sent}");
 }
