@@ -92,7 +92,8 @@ pub(crate) async fn place(
 /// The error for a directory that would make `restore_from` and its like do nothing.
 pub(crate) fn not_continued(settings: &Settings) -> StartError {
     StartError::Mismatch(format!(
-        "{} has the log of an earlier cluster; found the new one in an empty directory, with a new `cluster_name`",
+        "{} has the log of another cluster than the settings found; to go on with it, use the settings of its first start; to \
+         found a new one, use an empty directory and a new `cluster_name`",
         settings.dir.display()
     ))
 }
@@ -101,7 +102,7 @@ pub(crate) fn not_continued(settings: &Settings) -> StartError {
 pub(crate) fn check_not_replaced(cluster: ClusterId, reports: &[Report]) -> Result<(), StartError> {
     let replaces = |report: &&Report| report.membership.beginning.replaced.contains(&cluster.0);
     match reports.iter().find(replaces) {
-        Some(other) => Err(StartError::Mismatch(format!(
+        Some(other) => Err(StartError::Replaced(format!(
             "this member's cluster had lost its majority, and member {} has recovered it as a new one; add a learner there, \
              and let it join with an empty directory",
             other.id
@@ -118,8 +119,8 @@ pub(crate) fn compare_beginnings(own: &Beginning, reports: &[Report]) -> Result<
             continue;
         } else if own.fingerprint != other.fingerprint {
             return Err(StartError::Mismatch(format!(
-                "the first state of this member differs from that of member {}; give all first members the same state, or found \
-                 the cluster with one member and add learners; begin with empty directories, and for an `OnDisk` state with \
+                "the first state of this member differs from that of member {}; give all first members the same state or backup, \
+                 or found the cluster with one member and add learners; begin with empty directories, and for an `OnDisk` state with \
                  `adopt_state` and a new `cluster_name`; if equal states have different snapshots, implement `state_hash`",
                 report.id
             )));
@@ -175,10 +176,27 @@ pub(crate) fn past(settings: &Settings, bookmark: &Bookmark, log: &DurableLog) -
             .chain(entries.iter().filter_map(started).map(|(member, _)| member))
             .collect(),
         is_blank: !urls.is_empty() && log.term(log.last_index()) == Some(FOUNDING_TERM),
+        has_founded_alone: has_founded_alone(log),
         beginning: members.beginning.clone(),
         voters: members.voters().count(),
         urls: urls.into_values().collect(),
     }
+}
+
+/// Whether the log shows that its member has founded the cluster alone, and has never added another one.
+fn has_founded_alone(log: &DurableLog) -> bool {
+    let first = log
+        .snapshot()
+        .and_then(|snapshot| snapshot.metadata.as_ref());
+    let Some(first) = first.filter(|first| first.term == FOUNDING_TERM) else {
+        return log.has_founded_alone();
+    };
+    let mut kinds = log.entries().iter().map(|entry| entry.kind());
+    first
+        .conf_state
+        .as_ref()
+        .is_some_and(|members| members.voters.len() == 1)
+        && kinds.all(|kind| kind != Some(EntryType::ConfChange))
 }
 
 /// Compares the past of this member with answers from its cluster. Returns whether nothing is left to ask.

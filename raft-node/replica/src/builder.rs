@@ -119,9 +119,10 @@ impl<S: Application> Builder<S> {
         self
     }
 
-    /// Continues a cluster that has lost its majority for good, from this member's old directory, which is only read. It
+    /// Continues a cluster that has lost its majority for good, from this member's old directory. It
     /// founds a new cluster: give this member an empty directory, a new [`cluster_name`](Builder::cluster_name), and a
-    /// [`bootstrap`](Builder::bootstrap) of itself alone. Then add learners. Later starts do not read the old directory.
+    /// [`bootstrap`](Builder::bootstrap) of itself alone. Then add learners. The old directory stays, with a note that refuses its start and a
+    /// second recovery.
     ///
     /// The state gets every command in this member's log, also those that were never acknowledged. **Acknowledged commands that
     /// only the lost members had are lost.** Leave the other survivors running: the start is refused if one of them has a newer
@@ -130,7 +131,7 @@ impl<S: Application> Builder<S> {
     /// An [`OnDisk`](crate::OnDisk) state goes on with its own disk, which then belongs to the new cluster. Copy that disk first,
     /// and do not delete it with the old directory.
     ///
-    /// Keep this member's URL. A member of the old cluster ends as soon as it reaches this one there.
+    /// Keep this member's URL. A member of the old cluster ends for good as soon as it reaches this one there.
     pub fn recover_from(mut self, old_dir: impl Into<PathBuf>) -> Self {
         self.settings.first_state = FirstState::Survivor(old_dir.into());
         self
@@ -242,8 +243,11 @@ impl<S: Application> Builder<S> {
 
     /// How often members compare their states, if those have a [hash](crate::Replicated::state_hash). By default 60 s.
     ///
-    /// A member whose hash is not that of most others has [`Trouble::Diverged`](crate::Trouble::Diverged), and goes on serving.
-    /// All members log the difference, and set the metric `replica_states_differ`.
+    /// A member whose hash is not that of most others has [`Trouble::Diverged`](crate::Trouble::Diverged), and goes on serving
+    /// calls. It hands the leadership over, and gives no snapshot and no backup. In a tie both sides have the trouble, until you
+    /// remove one. All members log the difference, and set the metric `replica_states_differ`.
+    ///
+    /// Between two comparisons, and after a restart, a difference is not known and can spread with a snapshot.
     pub fn compare_states_every(mut self, interval: Duration) -> Self {
         self.settings.compare_states_every = interval;
         self

@@ -162,7 +162,13 @@ fn note(settings: &Settings) -> PathBuf {
 }
 
 /// Keeps this member down from now on. The cluster may not reach it in time at its next start.
-pub(crate) fn note_lost_data(settings: &Settings, reason: &str) -> io::Result<()> {
+pub(crate) fn keep_down(settings: &Settings, reason: &str) {
+    if let Err(error) = write_note(settings, reason) {
+        tracing::error!(%error, dir = %settings.dir.display(), reason, "failed to note that a directory is out of date; do not start it again");
+    }
+}
+
+fn write_note(settings: &Settings, reason: &str) -> io::Result<()> {
     let file = settings.disk.create(&note(settings))?;
     // The name counts, and needs less space than the text.
     let written = file

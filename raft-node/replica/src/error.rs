@@ -125,7 +125,7 @@ pub enum ErrorKind {
     #[error("too many requests are in progress")]
     Busy,
     /// The disk of this member is full or hangs, or its application is slow, for example with a large snapshot. The member
-    /// recovers when the cause is gone. Only a full disk is not [transient](Error::is_transient).
+    /// recovers when the cause is gone. A full disk, and a state that differs, are not [transient](Error::is_transient).
     #[error("{0}; try again later, or use another member")]
     Unwell(Trouble),
     /// This member has ended.
@@ -190,6 +190,9 @@ pub enum StartError {
     /// The directory belongs to another member, or to another cluster than the members that answer.
     #[error("{0}")]
     Mismatch(String),
+    /// The member's cluster was [recovered](crate::Builder::recover_from) as a new one.
+    #[error("{0}")]
+    Replaced(String),
     /// The directory is empty or older than the cluster knows it. The member has forgotten votes and commands, so it could
     /// make the cluster lose them.
     #[error("{0}. If its volume is only not mounted, mount it. {REPLACE}")]

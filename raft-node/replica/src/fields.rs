@@ -42,7 +42,7 @@ pub(crate) fn check<C: Codec>(bytes: &[u8], read: &C, dropped: &[String]) -> io:
     match unknown(bytes, read, dropped)? {
         None => Ok(()),
         Some(path) => Err(invalid(format!(
-            "this program does not know its field {path:?}; if you have removed the field, name it in `dropped_fields`"
+            "this program does not know its field {path:?} (only if you have removed that field, name it in `dropped_fields`)"
         ))),
     }
 }

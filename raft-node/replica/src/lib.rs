@@ -10,7 +10,7 @@
 //! # Architecture invariants
 //!
 //! * No code of the application runs on raft's thread, and no task of raft on the application's runtime.
-//! * A start that is refused for its directory changes no file.
+//! * A start that is refused for its directory changes no file. It only adds a note if the cluster was recovered without it.
 //! * A committed command is never skipped: a member that cannot apply it ends.
 #![forbid(unsafe_code)]
 

@@ -62,6 +62,8 @@ pub(crate) struct Report {
     pub snapshot_ms: u64,
     #[prost(message, repeated, tag = "12")]
     pub hashes: Vec<Hash>,
+    #[prost(bool, tag = "13")]
+    pub is_diverged: bool,
 }
 
 /// Asks the members at these URLs for their reports, all at once.
@@ -88,13 +90,14 @@ pub(crate) async fn ask(
 /// The report of this member, while its node exists.
 pub(crate) fn report<S: Application>(shared: &Shared<S>) -> Option<Report> {
     let node = shared.node()?;
-    let (trouble, status) = (shared.watches.health.borrow().trouble(), node.status());
+    let (trouble, status) = (node.health().borrow().trouble(), node.status());
     let membership = shared.membership();
     Some(Report {
         cluster: shared.cluster.0,
         id: shared.id.0,
         applied: status.applied,
-        is_well: trouble.is_none(),
+        is_well: shared.end_reason().is_none() && trouble.is_none(),
+        is_diverged: *shared.is_diverged.borrow(),
         history: match membership.history {
             0 => shared.past.history,
             history => history,

@@ -41,6 +41,8 @@ pub(crate) struct Past {
     pub is_blank: bool,
     /// The URLs that the log has for other members.
     pub urls: Vec<String>,
+    /// Whether the log has never had another member.
+    pub has_founded_alone: bool,
     pub beginning: Beginning,
     /// The number of voters in the bookmark.
     pub voters: usize,
@@ -89,6 +91,8 @@ pub(crate) struct Shared<S: Application> {
     pub backups: Mutex<BTreeMap<u64, BackupWish>>,
     /// The last ones, ascending by index.
     pub hashes: Mutex<Vec<Hash>>,
+    /// Whether the last comparison has put this member's state in doubt. It then gives that state to nobody.
+    pub is_diverged: watch::Sender<bool>,
     /// True until the state has shown that it has no hash.
     pub offers_hash: AtomicBool,
     /// URLs that overrule those of the log.
@@ -119,6 +123,7 @@ impl<S: Application> Shared<S> {
             turn: Turn::new(),
             backups: Mutex::default(),
             hashes: Mutex::default(),
+            is_diverged: watch::Sender::new(false),
             offers_hash: AtomicBool::new(true),
             addresses,
             ended: watch::Sender::new(None),
@@ -133,6 +138,16 @@ impl<S: Application> Shared<S> {
 
     pub(crate) fn membership(&self) -> Membership {
         self.membership.read().clone()
+    }
+
+    /// Once this member has had company, others can add members that it does not know yet.
+    pub(crate) fn is_alone(&self) -> bool {
+        self.past.has_founded_alone && self.membership.read().version <= 1
+    }
+
+    /// Whether raft gets messages. Whoever calls a member that is alone is of an older cluster, and must not become its leader.
+    pub(crate) fn hears(&self) -> bool {
+        self.takes_part.load(Relaxed) && !self.is_alone()
     }
 
     /// Where a member is called that the log has at `logged`.

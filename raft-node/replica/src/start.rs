@@ -7,7 +7,6 @@ use std::sync::{Arc, atomic::Ordering::Relaxed};
 use raft_node::{ClusterId, DurableLog, DurableLogOptions, Node, wal::Metadata};
 use tokio::task::spawn_blocking;
 use tokio_util::sync::CancellationToken;
-use transport_core::raftpb::EntryType;
 use transport_http::{
     Transport, TransportConfig,
     client::Client,
@@ -16,7 +15,7 @@ use transport_http::{
 
 use crate::{
     bookmark::Bookmark,
-    boot::{self, FOUNDING_TERM, Place},
+    boot::{self, Place},
     directory,
     error::StartError,
     founding::{self, Survivor},
@@ -65,7 +64,17 @@ pub(crate) async fn start<S: Application>(
     .await?;
     let client = Client::over(opened.connector.clone(), opened.settings.report_timeout());
     let logged = opened.log.as_ref().map(|log| log.metadata().cluster_id);
-    let place = boot::place(&opened.settings, opened.url.as_str(), logged, &client).await?;
+    let place = match boot::place(&opened.settings, opened.url.as_str(), logged, &client).await {
+        // The new cluster may be down at the next start.
+        Err(StartError::Replaced(reason)) if logged.is_some() => {
+            return blocking(move || {
+                directory::keep_down(&opened.settings, &reason);
+                Err(StartError::Replaced(reason))
+            })
+            .await;
+        }
+        place => place?,
+    };
     let cluster = place.cluster;
     let opened = blocking(move || opened.with_survivor(cluster)).await?;
     if let Some(survivor) = &opened.survivor {
@@ -106,6 +115,14 @@ pub(crate) async fn start<S: Application>(
             local_member_id = %own.id, listen_url = url, member_url = own.url,
             "the cluster has another URL for this member, so it may never catch up; correct `listen`, call `set_url`, or give all members `addresses`"
         );
+    }
+    for id in running
+        .settings
+        .addresses
+        .keys()
+        .filter(|id| members.member(**id).is_none())
+    {
+        tracing::warn!(local_member_id = %running.shared.id, member_id = %id, "`addresses` has an id that is no known member");
     }
     Ok(running)
 }
@@ -183,6 +200,19 @@ impl<S: Application> Opened<S> {
                 founding::prepare(&settings, &place, self.state, self.stored, self.survivor)?;
             let mut log = open()?;
             let (state, bookmark) = first.found(&settings, &place, &snapshots, &mut log)?;
+            if let FirstState::Survivor(old) = &settings.first_state {
+                let reason = format!(
+                    "it was recovered as a new cluster in {}, which has newer data",
+                    settings.dir.display()
+                );
+                directory::keep_down(
+                    &Settings {
+                        dir: old.clone(),
+                        ..settings.clone()
+                    },
+                    &reason,
+                );
+            }
             let saved = Saved::new(snapshots.clone(), bookmark.index);
             (log, state, bookmark, saved)
         } else {
@@ -226,7 +256,6 @@ impl<S: Application> Opened<S> {
             }
         }
 
-        let has_founded_alone = has_founded_alone(&log);
         let dropped = settings.dropped_fields.clone();
         let machine = Machine::new(
             shared.clone(),
@@ -260,26 +289,8 @@ impl<S: Application> Opened<S> {
             peers,
             metrics,
             snapshots,
-            has_founded_alone,
             has_lost_data: false.into(),
-            is_diverged: tokio::sync::watch::Sender::new(false),
             closed: CancellationToken::new(),
         })
     }
-}
-
-/// Whether the log shows that its member has founded the cluster alone, and has never added another one.
-fn has_founded_alone(log: &DurableLog) -> bool {
-    let first = log
-        .snapshot()
-        .and_then(|snapshot| snapshot.metadata.as_ref());
-    let Some(first) = first.filter(|first| first.term == FOUNDING_TERM) else {
-        return log.has_founded_alone();
-    };
-    let mut kinds = log.entries().iter().map(|entry| entry.kind());
-    first
-        .conf_state
-        .as_ref()
-        .is_some_and(|members| members.voters.len() == 1)
-        && kinds.all(|kind| kind != Some(EntryType::ConfChange))
 }

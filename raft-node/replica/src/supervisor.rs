@@ -14,10 +14,7 @@ use std::{
 
 use futures_util::FutureExt;
 use raft_node::{Damage, Health, MemberId, Node, Role, Trouble};
-use tokio::{
-    sync::watch,
-    time::{sleep, timeout},
-};
+use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
 use crate::{
@@ -47,12 +44,8 @@ pub(crate) struct Running<S: Application> {
     pub peers: Peers<S>,
     pub metrics: Metrics,
     pub snapshots: Snapshots,
-    /// Whether its log has never had another member.
-    pub has_founded_alone: bool,
     /// Set when it is known that the log is not the cluster's.
     pub has_lost_data: AtomicBool,
-    /// Whether the last comparison has put this member's state in doubt.
-    pub is_diverged: watch::Sender<bool>,
     /// Cancelled when the files and the port are closed.
     pub closed: CancellationToken,
 }
@@ -117,7 +110,7 @@ impl<S: Application> Running<S> {
             ended = self.shared.ended() => return ended,
             _ = self.peers.critical_error() => return Ended::Removed,
             refusal = refused => match refusal {
-                StartError::LostData(reason) => reason,
+                StartError::LostData(reason) | StartError::Replaced(reason) => reason,
                 StartError::Removed => return Ended::Removed,
                 other => return Ended::Failed(other.to_string()),
             },
@@ -129,13 +122,11 @@ impl<S: Application> Running<S> {
         self.shared.watches.close();
         self.has_lost_data.store(true, Relaxed);
         let (settings, reason) = (self.settings.clone(), lost.clone());
-        let noted =
-            tokio::task::spawn_blocking(move || directory::note_lost_data(&settings, &reason));
+        let noted = tokio::task::spawn_blocking(move || directory::keep_down(&settings, &reason));
         // No further command may be acknowledged, however long the note takes.
         self.node.stop().await;
-        if let Ok(Err(error)) = noted.await {
-            tracing::error!(%error, "failed to note that this member has lost data; do not start it again");
-        }
+        // Fails only when the runtime ends.
+        let _ = noted.await;
         Ended::Failed(lost)
     }
 
@@ -185,7 +176,7 @@ impl<S: Application> Running<S> {
     /// Shows the node's leadership and health to the application.
     async fn follow_node(&self) {
         let (mut leadership, mut health) = (self.node.leadership(), self.node.health());
-        let mut is_diverged = self.is_diverged.subscribe();
+        let mut is_diverged = self.shared.is_diverged.subscribe();
         loop {
             let shown = match (
                 *health.borrow_and_update(),
@@ -271,7 +262,7 @@ impl<S: Application> Running<S> {
                     break;
                 }
             }
-            if self.has_founded_alone {
+            if self.shared.past.has_founded_alone {
                 sleep(LISTEN).await;
             }
             let is_failing = self.node.fatal().now_or_never().is_some();
@@ -290,7 +281,7 @@ impl<S: Application> Running<S> {
     ///
     /// A wiped member whose settings name only itself cannot ask the members that were added later. But they call it.
     async fn old_member(&self) -> MemberId {
-        while self.is_alone() {
+        while self.shared.is_alone() {
             if let Some(stranger) = self.stranger() {
                 return stranger;
             }
@@ -301,12 +292,7 @@ impl<S: Application> Running<S> {
 
     fn stranger(&self) -> Option<MemberId> {
         let caller = self.peers.remotes().first().copied();
-        caller.filter(|_| self.is_alone())
-    }
-
-    /// Once this member has had company, others can add members that it does not know yet.
-    fn is_alone(&self) -> bool {
-        self.has_founded_alone && self.shared.membership.read().version <= 1
+        caller.filter(|_| self.shared.is_alone())
     }
 }
 

@@ -1,6 +1,6 @@
 //! Raft's messages between the node and the transport, in both directions.
 
-use std::sync::{Arc, atomic::Ordering::Relaxed};
+use std::sync::Arc;
 
 use raft_node::{MemberId, Message};
 use transport_core::raftpb::MessageType;
@@ -24,7 +24,7 @@ pub(crate) struct Inbound<S: Application> {
 
 impl<S: Application> Raft for Inbound<S> {
     async fn process(&self, message: Message) -> Result<(), ProcessError> {
-        if !self.shared.takes_part.load(Relaxed) {
+        if !self.shared.hears() {
             return Err(ProcessError::Dropped(
                 "this member still checks its directory".into(),
             ));
@@ -46,7 +46,7 @@ impl<S: Application> Raft for Inbound<S> {
     }
 
     fn try_process(&self, message: Message) -> Tried {
-        if !self.shared.takes_part.load(Relaxed) && message.kind() != Some(MessageType::Snapshot) {
+        if !self.shared.hears() && message.kind() != Some(MessageType::Snapshot) {
             // Raft repeats what is lost.
             return Tried::Done(Ok(()));
         }

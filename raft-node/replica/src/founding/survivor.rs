@@ -1,6 +1,6 @@
 //! The directory of a member whose cluster has lost its majority, as the first state of a new cluster.
 //!
-//! Invariants: the directory is only read. Every entry of its log counts: an acknowledged one need not be known as
+//! Invariants: the log is only read. Every entry of its log counts: an acknowledged one need not be known as
 //! committed here. No member that answers has a newer log.
 
 use std::{io, path::Path};

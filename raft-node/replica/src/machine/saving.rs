@@ -124,6 +124,11 @@ impl<S: Application> Machine<S> {
     /// The newest file if it has the present members, or else a new one.
     pub(super) fn file_to_send(&mut self) -> Result<(Snapshot, Arc<SnapshotFile>), SnapshotError> {
         let not_yet = |reason| SnapshotError::new("writing a snapshot", reason);
+        if *self.shared.is_diverged.borrow() {
+            return Err(not_yet(
+                "the state of this member differs from that of others",
+            ));
+        }
         self.finish_writing(Duration::ZERO)?;
         if self.sendable().is_none() && self.saved.writing.is_none() {
             if self.is_pausing() {

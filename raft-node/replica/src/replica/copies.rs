@@ -38,6 +38,9 @@ impl<S: Application> Replica<S> {
     /// [view](crate::Replicated::snapshot_view), this member's commands wait meanwhile, so call a follower.
     pub async fn backup(&self, path: impl Into<PathBuf>) -> Result<u64, Error> {
         let (shared, path, deadline) = (&self.running.shared, path.into(), self.deadline());
+        if *shared.is_diverged.borrow() {
+            return Err(ErrorKind::Unwell(Trouble::Diverged).into());
+        }
         let (request, (reply, answer)) = (shared.request_id(), oneshot::channel());
         let data = entry::mark(request, shared.id, Mark::Backup);
         {

@@ -4,6 +4,7 @@
 
 use std::sync::atomic::Ordering::Relaxed;
 
+use raft_node::MemberId;
 use tokio::time::{sleep, timeout};
 
 use super::Running;
@@ -20,6 +21,7 @@ impl<S: Application> Running<S> {
         let (shared, half) = (&self.shared, self.settings.compare_states_every / 2);
         let gauge = states_differ(&self.metrics.recorder);
         gauge.set(0);
+        let mut last = Comparison::default();
         loop {
             sleep(half).await;
             if !shared.offers_hash.load(Relaxed) {
@@ -37,22 +39,31 @@ impl<S: Application> Running<S> {
             if own.is_empty() {
                 continue;
             }
-            let Some(found) = compare(&own, &self.ask_members(|_| true).await) else {
-                continue;
-            };
+            let reports = self.ask_members(|_| true).await;
+            let members = shared.membership();
+            last.different
+                .retain(|id| members.member(MemberId(*id)).is_some());
+            if let Some(found) = compare(&own, &reports).filter(|found| found.overrules(&last)) {
+                last = found;
+            }
+            let found = &last;
             gauge.set(u8::from(!found.different.is_empty()));
-            self.is_diverged.send_replace(found.is_own_in_doubt());
+            shared.is_diverged.send_replace(found.is_own_in_doubt());
+            if found.equal < found.different.len() && self.node.status().leader == Some(shared.id) {
+                self.hand_over(&reports, "another state than most members")
+                    .await;
+            }
             if !found.different.is_empty() {
                 tracing::error!(
                     local_member_id = %shared.id, index = found.index, equal = found.equal, different = ?found.different,
-                    "the states of the members differ; look for what `apply` or `restore` does differently, and replace the wrong member"
+                    "the states of the members differ; look for what `apply` or `restore` does differently, and remove the wrong member before you add one"
                 );
             }
         }
     }
 }
 
-#[derive(Debug, PartialEq)]
+#[derive(Debug, Default, PartialEq)]
 struct Comparison {
     index: u64,
     /// The number of members with this member's hash, itself included.
@@ -63,7 +74,14 @@ struct Comparison {
 
 impl Comparison {
     fn is_own_in_doubt(&self) -> bool {
-        self.equal <= self.different.len()
+        !self.different.is_empty() && self.equal <= self.different.len()
+    }
+
+    /// A member that is down must not turn a majority into a tie, or end a doubt.
+    fn overrules(&self, last: &Comparison) -> bool {
+        let members = |found: &Comparison| found.equal + found.different.len();
+        let is_news = self.different.iter().any(|id| !last.different.contains(id));
+        is_news || last.different.is_empty() || members(self) >= members(last)
     }
 }
 
@@ -122,5 +140,17 @@ mod tests {
         );
         let found = compare(&own, &[report(2, &[(9, 2)]), report(3, &[(9, 3)])]).unwrap();
         assert_eq!((found.is_own_in_doubt(), found.different), (false, vec![3]));
+
+        let by_majority = compare(&own, &[report(2, &[(9, 2)]), report(3, &[(9, 3)])]).unwrap();
+        assert!(
+            !compare(&own, &[report(3, &[(9, 3)])])
+                .unwrap()
+                .overrules(&by_majority)
+        );
+        assert!(
+            compare(&own, &[report(2, &[(9, 3)])])
+                .unwrap()
+                .overrules(&by_majority)
+        );
     }
 }

@@ -48,7 +48,7 @@ impl<S: Application> Running<S> {
             if reports.iter().all(|report| report.stage() < ahead) {
                 let times = reports.iter().map(|report| report.snapshot_ms);
                 if leads() && times.chain([turn.last_ms()]).any(|ms| ms >= SLOW_MS) {
-                    self.hand_over(&reports).await;
+                    self.hand_over(&reports, "a slow snapshot").await;
                 }
                 return;
             }
@@ -58,11 +58,11 @@ impl<S: Application> Running<S> {
     }
 
     /// Gives the leadership to the voter that has applied most. After a failure this member goes on leading.
-    async fn hand_over(&self, reports: &[Report]) {
+    pub(super) async fn hand_over(&self, reports: &[Report], cause: &str) {
         let voters = self.shared.membership().conf_state().voters;
         let able = reports
             .iter()
-            .filter(|report| report.is_well && voters.contains(&report.id));
+            .filter(|report| report.is_well && !report.is_diverged && voters.contains(&report.id));
         let Some(to) = able
             .max_by_key(|report| report.applied)
             .map(|report| MemberId(report.id))
@@ -77,7 +77,7 @@ impl<S: Application> Running<S> {
                 .is_ok();
             tracing::info!(
                 local_member_id = %self.shared.id, successor = %to, is_done, took = ?begun.elapsed(),
-                "handed the leadership over before a snapshot"
+                cause, "handed the leadership over"
             );
         }
     }

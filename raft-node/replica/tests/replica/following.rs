@@ -113,6 +113,7 @@ async fn the_member_with_another_state_is_named() {
     .await;
     let (one, three) = (cluster.replica(1), cluster.replica(3));
     cluster.compare_states().await.unwrap();
+    surely(async || cluster.leader().await.hand_over(3).await).await;
     once(&one, Raw(vec![0])).await;
     let is_diverged = |now: &Health| now.trouble() == Some(Trouble::Diverged);
     awaited(three.health().wait_for(is_diverged)).await.unwrap();
@@ -121,6 +122,9 @@ async fn the_member_with_another_state_is_named() {
             && !is_diverged(&one.health().borrow())
     })
     .await;
+    until(|| !three.leadership().borrow().is_self).await;
+    let refused = three.backup("/nowhere/backup").await.unwrap_err();
+    assert_eq!(*refused.kind(), ErrorKind::Unwell(Trouble::Diverged));
     let difference = cluster.compare_states().await.unwrap_err();
     assert!(
         difference.contains("members 1 and 3 differ"),

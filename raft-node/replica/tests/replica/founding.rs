@@ -180,7 +180,7 @@ async fn the_survivor_with_the_newest_log_recovers_and_old_members_stay_out() {
     );
     let returned = old(3).start(List::default()).await;
     assert!(
-        matches!(returned, Err(StartError::Mismatch(_))),
+        matches!(returned, Err(StartError::Replaced(_))),
         "{returned:?}"
     );
 
@@ -189,4 +189,12 @@ async fn the_survivor_with_the_newest_log_recovers_and_old_members_stay_out() {
         .listen(&members[2].1)
         .join(&members[1].1);
     assert_eq!(list(&start(three).await).await, Vec::from_iter(0..30));
+
+    // The refusals hold while the new cluster is down, and the old state does not come back.
+    two.stop().await.unwrap();
+    one.stop().await.unwrap_err();
+    fs::remove_dir_all(root.path().join("new/2")).unwrap();
+    for builder in [old(1), old(2), old(3), new(2)] {
+        assert!(refusal(builder).await.contains("stays down"));
+    }
 }
