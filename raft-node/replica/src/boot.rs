@@ -104,7 +104,7 @@ pub(crate) fn check_not_replaced(cluster: ClusterId, reports: &[Report]) -> Resu
     match reports.iter().find(replaces) {
         Some(other) => Err(StartError::Replaced(format!(
             "this member's cluster had lost its majority, and member {} has recovered it as a new one; add a learner there, \
-             and let it join with an empty directory",
+             and let it join with another directory; keep this one, which may have commands that the new cluster lacks",
             other.id
         ))),
         None => Ok(()),

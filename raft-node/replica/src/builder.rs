@@ -128,6 +128,8 @@ impl<S: Application> Builder<S> {
     /// only the lost members had are lost.** Leave the other survivors running: the start is refused if one of them has a newer
     /// log, or if they are a majority.
     ///
+    /// Do not choose a member that had [`Diverged`](crate::Trouble::Diverged); its directory does not show that.
+    ///
     /// An [`OnDisk`](crate::OnDisk) state goes on with its own disk, which then belongs to the new cluster. Copy that disk first,
     /// and do not delete it with the old directory.
     ///
@@ -244,8 +246,8 @@ impl<S: Application> Builder<S> {
     /// How often members compare their states, if those have a [hash](crate::Replicated::state_hash). By default 60 s.
     ///
     /// A member whose hash is not that of most others has [`Trouble::Diverged`](crate::Trouble::Diverged), and goes on serving
-    /// calls. It hands the leadership over, and gives no snapshot and no backup. In a tie both sides have the trouble, until you
-    /// remove one. All members log the difference, and set the metric `replica_states_differ`.
+    /// calls. It sends no snapshot, unless nothing commits otherwise. If it is outvoted, it also hands the leadership over and
+    /// refuses a backup. In a tie all sides have the trouble, and the state that you do not remove wins. All members log the difference, and set the metric `replica_states_differ`.
     ///
     /// Between two comparisons, and after a restart, a difference is not known and can spread with a snapshot.
     pub fn compare_states_every(mut self, interval: Duration) -> Self {

@@ -1,8 +1,11 @@
-//! The directory of a member: the log in `wal`, the snapshots in `snap`, and a note if the member has lost data.
+//! The directory of a member: the log in `wal`, the snapshots in `snap`, and a note if it must not start again.
 //!
 //! All functions block. Invariant: [`open`] and [`load`] refuse a directory before they change anything.
 
-use std::{io, path::PathBuf};
+use std::{
+    io,
+    path::{Path, PathBuf},
+};
 
 use raft_node::{
     Damage, DurableLog, DurableLogError, DurableLogOptions, Snapshot,
@@ -26,7 +29,8 @@ pub(crate) fn open(
 ) -> Result<Option<DurableLog>, StartError> {
     let (disk, dir, id) = (&settings.disk, settings.dir.display(), settings.id.0);
     let unreadable = || StartError::io(format!("read {dir}"));
-    check_note(settings)?;
+    check_note(settings, Note::Lost)?;
+    check_note(settings, Note::Replaced)?;
     let names = match disk.list(&options.snap_dir) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => None,
         names => Some(names.map_err(unreadable())?),
@@ -156,39 +160,74 @@ pub(crate) fn load<S: Application>(
     Ok((state, bookmark, saved))
 }
 
-/// The note has the member's id in its name, so it does not hinder a new member in the same place.
-fn note(settings: &Settings) -> PathBuf {
-    settings.dir.join(format!("{}.lost", settings.id))
+/// Why a directory must not be started again.
+#[derive(Clone, Copy, PartialEq)]
+pub(crate) enum Note {
+    Lost,
+    /// Its cluster was recovered as a new one.
+    Replaced,
+}
+
+impl Note {
+    /// The name has the member's id, so it does not hinder a new member in the same place.
+    fn path(self, settings: &Settings) -> PathBuf {
+        let kind = if self == Note::Lost {
+            "lost"
+        } else {
+            "replaced"
+        };
+        settings.dir.join(format!("{}.{kind}", settings.id))
+    }
 }
 
 /// Keeps this member down from now on. The cluster may not reach it in time at its next start.
-pub(crate) fn keep_down(settings: &Settings, reason: &str) {
-    if let Err(error) = write_note(settings, reason) {
+pub(crate) fn keep_down(settings: &Settings, note: Note, reason: &str) {
+    let written = settings.disk.create(&note.path(settings)).and_then(|file| {
+        // The name counts, and needs less space than the text.
+        let written = file
+            .write_at(reason.as_bytes(), 0)
+            .and_then(|()| file.sync_data());
+        settings.disk.sync_dir(&settings.dir).and(written)
+    });
+    if let Err(error) = written {
         tracing::error!(%error, dir = %settings.dir.display(), reason, "failed to note that a directory is out of date; do not start it again");
     }
 }
 
-fn write_note(settings: &Settings, reason: &str) -> io::Result<()> {
-    let file = settings.disk.create(&note(settings))?;
-    // The name counts, and needs less space than the text.
-    let written = file
-        .write_at(reason.as_bytes(), 0)
-        .and_then(|()| file.sync_data());
-    settings.disk.sync_dir(&settings.dir).and(written)
+/// Keeps the directory that this member was recovered from down, if it is still there.
+pub(crate) fn retire(settings: &Settings, old_dir: &Path) {
+    let old = Settings {
+        dir: old_dir.into(),
+        ..settings.clone()
+    };
+    let exists = |path: PathBuf| old.disk.exists(&path).unwrap_or(false);
+    if exists(old_dir.join("wal")) && !exists(Note::Replaced.path(&old)) {
+        let reason = format!(
+            "it was recovered as a new cluster in {}",
+            settings.dir.display()
+        );
+        keep_down(&old, Note::Replaced, &reason);
+    }
 }
 
-fn check_note(settings: &Settings) -> Result<(), StartError> {
-    let path = note(settings);
+fn check_note(settings: &Settings, note: Note) -> Result<(), StartError> {
+    let path = note.path(settings);
     let file = match settings.disk.open(&path, Access::Read) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
         file => file.map_err(StartError::io(format!("read {}", settings.dir.display())))?,
     };
     let mut text = [0; NOTE_BYTES_MAX];
     let length = file.read_at(&mut text, 0).unwrap_or(0);
-    Err(StartError::LostData(format!(
+    let text = format!(
         "member {} stays down while {} exists ({})",
         settings.id.0,
         path.display(),
         String::from_utf8_lossy(&text[..length])
-    )))
+    );
+    Err(match note {
+        Note::Lost => StartError::LostData(text),
+        Note::Replaced => StartError::Replaced(format!(
+            "{text}. Delete that file only if the new cluster is given up for good"
+        )),
+    })
 }

@@ -126,7 +126,7 @@ pub enum ErrorKind {
     Busy,
     /// The disk of this member is full or hangs, or its application is slow, for example with a large snapshot. The member
     /// recovers when the cause is gone. A full disk, and a state that differs, are not [transient](Error::is_transient).
-    #[error("{0}; try again later, or use another member")]
+    #[error("{}; {}", .0, if matches!(.0, Trouble::Diverged) { "use another member" } else { "try again later, or use another member" })]
     Unwell(Trouble),
     /// This member has ended.
     #[error(transparent)]

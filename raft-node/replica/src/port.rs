@@ -97,7 +97,7 @@ pub(crate) fn report<S: Application>(shared: &Shared<S>) -> Option<Report> {
         id: shared.id.0,
         applied: status.applied,
         is_well: shared.end_reason().is_none() && trouble.is_none(),
-        is_diverged: *shared.is_diverged.borrow(),
+        is_diverged: shared.is_diverged(),
         history: match membership.history {
             0 => shared.past.history,
             history => history,

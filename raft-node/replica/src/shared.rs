@@ -57,6 +57,15 @@ pub(crate) struct Hash {
     pub hash: u64,
 }
 
+/// What the comparisons say of this member's state.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub(crate) enum Standing {
+    /// No other hash is as frequent as its own.
+    Sound,
+    Tied,
+    Outvoted,
+}
+
 /// A caller that waits for the mark of its backup.
 pub(crate) struct BackupWish {
     pub path: PathBuf,
@@ -91,8 +100,7 @@ pub(crate) struct Shared<S: Application> {
     pub backups: Mutex<BTreeMap<u64, BackupWish>>,
     /// The last ones, ascending by index.
     pub hashes: Mutex<Vec<Hash>>,
-    /// Whether the last comparison has put this member's state in doubt. It then gives that state to nobody.
-    pub is_diverged: watch::Sender<bool>,
+    pub standing: watch::Sender<Standing>,
     /// True until the state has shown that it has no hash.
     pub offers_hash: AtomicBool,
     /// URLs that overrule those of the log.
@@ -123,7 +131,7 @@ impl<S: Application> Shared<S> {
             turn: Turn::new(),
             backups: Mutex::default(),
             hashes: Mutex::default(),
-            is_diverged: watch::Sender::new(false),
+            standing: watch::Sender::new(Standing::Sound),
             offers_hash: AtomicBool::new(true),
             addresses,
             ended: watch::Sender::new(None),
@@ -148,6 +156,10 @@ impl<S: Application> Shared<S> {
     /// Whether raft gets messages. Whoever calls a member that is alone is of an older cluster, and must not become its leader.
     pub(crate) fn hears(&self) -> bool {
         self.takes_part.load(Relaxed) && !self.is_alone()
+    }
+
+    pub(crate) fn is_diverged(&self) -> bool {
+        *self.standing.borrow() != Standing::Sound
     }
 
     /// Where a member is called that the log has at `logged`.

@@ -68,7 +68,7 @@ pub(crate) async fn start<S: Application>(
         // The new cluster may be down at the next start.
         Err(StartError::Replaced(reason)) if logged.is_some() => {
             return blocking(move || {
-                directory::keep_down(&opened.settings, &reason);
+                directory::keep_down(&opened.settings, directory::Note::Replaced, &reason);
                 Err(StartError::Replaced(reason))
             })
             .await;
@@ -200,19 +200,6 @@ impl<S: Application> Opened<S> {
                 founding::prepare(&settings, &place, self.state, self.stored, self.survivor)?;
             let mut log = open()?;
             let (state, bookmark) = first.found(&settings, &place, &snapshots, &mut log)?;
-            if let FirstState::Survivor(old) = &settings.first_state {
-                let reason = format!(
-                    "it was recovered as a new cluster in {}, which has newer data",
-                    settings.dir.display()
-                );
-                directory::keep_down(
-                    &Settings {
-                        dir: old.clone(),
-                        ..settings.clone()
-                    },
-                    &reason,
-                );
-            }
             let saved = Saved::new(snapshots.clone(), bookmark.index);
             (log, state, bookmark, saved)
         } else {
@@ -229,6 +216,9 @@ impl<S: Application> Opened<S> {
                 "the state's own disk has applied index {ahead}, but the log ends at {}; a member that joins needs an empty state",
                 log.last_index()
             )));
+        }
+        if let FirstState::Survivor(old_dir) = &settings.first_state {
+            directory::retire(&settings, old_dir);
         }
         let past = boot::past(&settings, &bookmark, &log);
         let is_checked = boot::compare(&settings, &past, &place.reports)?;

@@ -18,13 +18,14 @@ use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
 use crate::{
-    directory, entry,
+    directory::{self, Note},
+    entry,
     error::{Ended, REPLACE, StartError},
     membership::Change,
     metrics::Metrics,
     port::{self, Listener, Report},
     settings::Settings,
-    shared::{Answer, Shared},
+    shared::{Answer, Shared, Standing},
     snapshots::Snapshots,
     state::Application,
     wire::Peers,
@@ -98,6 +99,7 @@ impl<S: Application> Running<S> {
             );
             pending().await
         };
+        let mut note = Note::Lost;
         let lost = tokio::select! {
             biased;
             reason = self.node.fatal() => match self.node.status().log_lost {
@@ -110,7 +112,11 @@ impl<S: Application> Running<S> {
             ended = self.shared.ended() => return ended,
             _ = self.peers.critical_error() => return Ended::Removed,
             refusal = refused => match refusal {
-                StartError::LostData(reason) | StartError::Replaced(reason) => reason,
+                StartError::LostData(reason) => reason,
+                StartError::Replaced(reason) => {
+                    note = Note::Replaced;
+                    reason
+                }
                 StartError::Removed => return Ended::Removed,
                 other => return Ended::Failed(other.to_string()),
             },
@@ -120,9 +126,10 @@ impl<S: Application> Running<S> {
             never = background => return never,
         };
         self.shared.watches.close();
-        self.has_lost_data.store(true, Relaxed);
+        self.has_lost_data.store(note == Note::Lost, Relaxed);
         let (settings, reason) = (self.settings.clone(), lost.clone());
-        let noted = tokio::task::spawn_blocking(move || directory::keep_down(&settings, &reason));
+        let noted =
+            tokio::task::spawn_blocking(move || directory::keep_down(&settings, note, &reason));
         // No further command may be acknowledged, however long the note takes.
         self.node.stop().await;
         // Fails only when the runtime ends.
@@ -176,13 +183,12 @@ impl<S: Application> Running<S> {
     /// Shows the node's leadership and health to the application.
     async fn follow_node(&self) {
         let (mut leadership, mut health) = (self.node.leadership(), self.node.health());
-        let mut is_diverged = self.shared.is_diverged.subscribe();
+        let mut standing = self.shared.standing.subscribe();
         loop {
-            let shown = match (
-                *health.borrow_and_update(),
-                *is_diverged.borrow_and_update(),
-            ) {
-                (Health::Well, true) => Health::Unwell(Trouble::Diverged),
+            let shown = match (*health.borrow_and_update(), *standing.borrow_and_update()) {
+                (Health::Well, Standing::Tied | Standing::Outvoted) => {
+                    Health::Unwell(Trouble::Diverged)
+                }
                 (health, _) => health,
             };
             self.shared
@@ -191,7 +197,7 @@ impl<S: Application> Running<S> {
             tokio::select! {
                 Ok(()) = leadership.changed() => {}
                 Ok(()) = health.changed() => {}
-                Ok(()) = is_diverged.changed() => {}
+                Ok(()) = standing.changed() => {}
                 else => return,
             }
         }

@@ -9,7 +9,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use raft_node::{Damage, Snapshot, SnapshotError};
+use raft_node::{Damage, Snapshot, SnapshotError, Trouble};
 
 use super::{Machine, background::Writing, change_state, give_up};
 use crate::{
@@ -124,7 +124,9 @@ impl<S: Application> Machine<S> {
     /// The newest file if it has the present members, or else a new one.
     pub(super) fn file_to_send(&mut self) -> Result<(Snapshot, Arc<SnapshotFile>), SnapshotError> {
         let not_yet = |reason| SnapshotError::new("writing a snapshot", reason);
-        if *self.shared.is_diverged.borrow() {
+        // If nothing commits without the receiver, a state in doubt is all that the cluster has.
+        let commits = self.shared.watches.health.borrow().trouble() != Some(Trouble::NoCommits);
+        if self.shared.is_diverged() && commits {
             return Err(not_yet(
                 "the state of this member differs from that of others",
             ));

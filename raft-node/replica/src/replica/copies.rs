@@ -9,7 +9,7 @@ use super::{RETRY_PAUSE, Replica};
 use crate::{
     entry::{self, Mark},
     error::{Error, ErrorKind},
-    shared::{Backup, BackupWish},
+    shared::{Backup, BackupWish, Standing},
     snapshots,
     state::Application,
 };
@@ -38,7 +38,7 @@ impl<S: Application> Replica<S> {
     /// [view](crate::Replicated::snapshot_view), this member's commands wait meanwhile, so call a follower.
     pub async fn backup(&self, path: impl Into<PathBuf>) -> Result<u64, Error> {
         let (shared, path, deadline) = (&self.running.shared, path.into(), self.deadline());
-        if *shared.is_diverged.borrow() {
+        if *shared.standing.borrow() == Standing::Outvoted {
             return Err(ErrorKind::Unwell(Trouble::Diverged).into());
         }
         let (request, (reply, answer)) = (shared.request_id(), oneshot::channel());

@@ -2,7 +2,7 @@
 //!
 //! Invariant: only hashes of one index are compared.
 
-use std::sync::atomic::Ordering::Relaxed;
+use std::{cmp::Ordering, collections::BTreeMap, sync::atomic::Ordering::Relaxed};
 
 use raft_node::MemberId;
 use tokio::time::{sleep, timeout};
@@ -12,7 +12,7 @@ use crate::{
     entry::{self, Mark},
     metrics::states_differ,
     port::Report,
-    shared::Hash,
+    shared::{Hash, Standing},
     state::Application,
 };
 
@@ -41,79 +41,98 @@ impl<S: Application> Running<S> {
             }
             let reports = self.ask_members(|_| true).await;
             let members = shared.membership();
-            last.different
-                .retain(|id| members.member(MemberId(*id)).is_some());
+            last.others
+                .retain(|id, _| members.member(MemberId(*id)).is_some());
             if let Some(found) = compare(&own, &reports).filter(|found| found.overrules(&last)) {
                 last = found;
             }
-            let found = &last;
-            gauge.set(u8::from(!found.different.is_empty()));
-            shared.is_diverged.send_replace(found.is_own_in_doubt());
-            if found.equal < found.different.len() && self.node.status().leader == Some(shared.id) {
+            let (standing, different) = (last.standing(), last.different());
+            gauge.set(u8::from(!different.is_empty()));
+            shared.standing.send_replace(standing);
+            if standing == Standing::Outvoted && self.node.status().leader == Some(shared.id) {
                 self.hand_over(&reports, "another state than most members")
                     .await;
             }
-            if !found.different.is_empty() {
-                tracing::error!(
-                    local_member_id = %shared.id, index = found.index, equal = found.equal, different = ?found.different,
-                    "the states of the members differ; look for what `apply` or `restore` does differently, and remove the wrong member before you add one"
-                );
-            }
+            let advice = match standing {
+                _ if different.is_empty() => continue,
+                Standing::Sound => "remove the others before you add a member",
+                Standing::Tied => {
+                    "it is a tie: start the members that are down, or else find the wrong state with `read_local`, and remove its member"
+                }
+                Standing::Outvoted => "remove this member before you add one",
+            };
+            tracing::error!(
+                local_member_id = %shared.id, index = last.own.index, ?different, advice,
+                "the states of the members differ; look for what `apply` or `restore` does differently"
+            );
         }
     }
 }
 
 #[derive(Debug, Default, PartialEq)]
 struct Comparison {
-    index: u64,
-    /// The number of members with this member's hash, itself included.
-    equal: usize,
-    /// The ids of the others that have a hash at this index.
-    different: Vec<u64>,
+    own: Hash,
+    /// The hashes of the other members at that index, by their ids.
+    others: BTreeMap<u64, u64>,
 }
 
 impl Comparison {
-    fn is_own_in_doubt(&self) -> bool {
-        !self.different.is_empty() && self.equal <= self.different.len()
+    fn different(&self) -> Vec<u64> {
+        let different = self
+            .others
+            .iter()
+            .filter(|(_, hash)| **hash != self.own.hash);
+        different.map(|(id, _)| *id).collect()
+    }
+
+    fn standing(&self) -> Standing {
+        let count = |hash: &u64| self.others.values().filter(|other| *other == hash).count();
+        let rivals = self.others.values().filter(|hash| **hash != self.own.hash);
+        match rivals
+            .map(count)
+            .max()
+            .unwrap_or(0)
+            .cmp(&(count(&self.own.hash) + 1))
+        {
+            Ordering::Less => Standing::Sound,
+            Ordering::Equal => Standing::Tied,
+            Ordering::Greater => Standing::Outvoted,
+        }
     }
 
     /// A member that is down must not turn a majority into a tie, or end a doubt.
     fn overrules(&self, last: &Comparison) -> bool {
-        let members = |found: &Comparison| found.equal + found.different.len();
-        let is_news = self.different.iter().any(|id| !last.different.contains(id));
-        is_news || last.different.is_empty() || members(self) >= members(last)
+        let known = last.different();
+        let is_news = self.different().iter().any(|id| !known.contains(id));
+        let agrees_again = |id| self.others.get(id) == Some(&self.own.hash);
+        is_news || known.iter().all(agrees_again) || self.others.len() >= last.others.len()
     }
 }
 
 /// The newest comparison with the most members, or with a difference.
 fn compare(own: &[Hash], reports: &[Report]) -> Option<Comparison> {
     let at = |own: &Hash| {
-        let (mut equal, mut different) = (1, Vec::new());
-        for report in reports {
-            match report.hashes.iter().find(|other| other.index == own.index) {
-                Some(other) if other == own => equal += 1,
-                Some(_) => different.push(report.id),
-                None => {}
-            }
-        }
+        let hash = |report: &Report| {
+            let other = report
+                .hashes
+                .iter()
+                .find(|other| other.index == own.index)?;
+            Some((report.id, other.hash))
+        };
         Comparison {
-            index: own.index,
-            equal,
-            different,
+            own: *own,
+            others: reports.iter().filter_map(hash).collect(),
         }
     };
     // A member that has stopped long ago must not hide a later difference.
     let rank = |found: &Comparison| {
         (
-            !found.different.is_empty(),
-            found.equal + found.different.len(),
-            found.index,
+            !found.different().is_empty(),
+            found.others.len(),
+            found.own.index,
         )
     };
-    let all = own
-        .iter()
-        .map(at)
-        .filter(|found| found.equal + found.different.len() > 1);
+    let all = own.iter().map(at).filter(|found| !found.others.is_empty());
     all.max_by_key(rank)
 }
 
@@ -121,36 +140,39 @@ fn compare(own: &[Hash], reports: &[Report]) -> Option<Comparison> {
 mod tests {
     use super::*;
 
-    #[test]
-    fn only_equal_indexes_are_compared_and_a_tie_puts_both_in_doubt() {
+    /// A member with the hash 1 at index 5 and the hash 2 at index 9, beside members 2, 3 and so on.
+    fn beside(others: &[&[(u64, u64)]]) -> Option<Comparison> {
         let hashes = |all: &[(u64, u64)]| {
             Vec::from_iter(all.iter().map(|&(index, hash)| Hash { index, hash }))
         };
-        let report = |id, all| Report {
+        let report = |(id, all): (u64, &&[(u64, u64)])| Report {
             id,
             hashes: hashes(all),
             ..Report::default()
         };
-        let own = hashes(&[(5, 1), (9, 2)]);
-        assert_eq!(compare(&own, &[report(2, &[(7, 3)])]), None);
-        let found = compare(&own, &[report(2, &[(5, 1)]), report(3, &[(5, 1), (9, 3)])]).unwrap();
-        assert_eq!(
-            (found.index, found.is_own_in_doubt(), found.different),
-            (9, true, vec![3])
-        );
-        let found = compare(&own, &[report(2, &[(9, 2)]), report(3, &[(9, 3)])]).unwrap();
-        assert_eq!((found.is_own_in_doubt(), found.different), (false, vec![3]));
+        compare(
+            &hashes(&[(5, 1), (9, 2)]),
+            &Vec::from_iter((2..).zip(others).map(report)),
+        )
+    }
 
-        let by_majority = compare(&own, &[report(2, &[(9, 2)]), report(3, &[(9, 3)])]).unwrap();
-        assert!(
-            !compare(&own, &[report(3, &[(9, 3)])])
-                .unwrap()
-                .overrules(&by_majority)
-        );
-        assert!(
-            compare(&own, &[report(2, &[(9, 3)])])
-                .unwrap()
-                .overrules(&by_majority)
-        );
+    #[test]
+    fn only_equal_indexes_are_compared_and_only_equal_hashes_outvote() {
+        assert_eq!(beside(&[&[(7, 3)]]), None);
+        let standing = |others| beside(others).unwrap().standing();
+        assert_eq!(standing(&[&[(5, 1)], &[(5, 1), (9, 3)]]), Standing::Tied);
+        assert_eq!(standing(&[&[(9, 2)], &[(9, 3)]]), Standing::Sound);
+        assert_eq!(standing(&[&[(9, 4)], &[(9, 3)]]), Standing::Tied);
+        assert_eq!(standing(&[&[(9, 3)], &[(9, 3)]]), Standing::Outvoted);
+    }
+
+    #[test]
+    fn a_member_that_is_down_changes_no_result() {
+        let last = beside(&[&[(9, 2)], &[(9, 3)]]).unwrap();
+        let overrules = |others| beside(others).unwrap().overrules(&last);
+        assert!(!overrules(&[&[], &[(9, 3)]]));
+        assert!(!overrules(&[&[(9, 2)], &[]]));
+        assert!(overrules(&[&[(9, 3)], &[]]));
+        assert!(overrules(&[&[], &[(9, 2)]]));
     }
 }

@@ -32,8 +32,10 @@ pub fn agreement(history: &History) -> Checked<Vec<&Applied>> {
         )
     };
     let mut log: Vec<&Applied> = Vec::new();
+    // Replicas begin with a snapshot in place of the entries that name the first members.
+    let first = 1 + usize::from(history.settings.replica) * history.settings.members;
     for applied in &history.applied {
-        match log.get((applied.index as usize).wrapping_sub(1)) {
+        match log.get((applied.index as usize).wrapping_sub(first)) {
             Some(first) if first.entry == applied.entry => {}
             Some(first) => {
                 return broken(
@@ -42,7 +44,7 @@ pub fn agreement(history: &History) -> Checked<Vec<&Applied>> {
                     line(first) + &line(applied),
                 );
             }
-            None if applied.index as usize == log.len() + 1 => log.push(applied),
+            None if applied.index as usize == log.len() + first => log.push(applied),
             None => return broken("agreement: an entry is skipped", applied.at, line(applied)),
         }
     }
