@@ -5,6 +5,7 @@ use std::path::Path;
 use transport_core::ClusterId;
 
 use super::*;
+use crate::bootstrap::bootstrap_entries;
 use crate::disk::fault::{FaultDisk, Plan};
 
 fn options(disk: &FaultDisk) -> DurableLogOptions {

@@ -61,7 +61,16 @@ pub async fn examine(cluster: &Arc<Cluster>, patience: Duration) {
     for member in cluster.numbers() {
         for request in [append(0, false), Request::List] {
             client.member = member;
-            if let Err(failure) = call(client, request).await {
+            let mut answer = call(client, request).await;
+            // A leader may hand over for a snapshot, and a command that is on its way to it is then lost.
+            if answer
+                .as_ref()
+                .is_err_and(|failure| failure.cause.contains("the leader was replaced"))
+            {
+                client.member = member;
+                answer = call(client, append(0, false)).await;
+            }
+            if let Err(failure) = answer {
                 let evidence = format!("n{member} answers: {}", failure.cause);
                 cluster.journal.trouble(
                     "liveness: a member does not serve after the faults",
