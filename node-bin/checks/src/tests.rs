@@ -375,7 +375,7 @@ fn a_member_that_gets_a_snapshot_is_not_taken_for_broken() {
         let found = format!("{:?}", examine(&cluster, |_| true));
         assert!(found.contains("7.5 MB left to send"), "{found}");
         assert!(
-            !found.contains("its disk may") && !found.contains("lack space"),
+            !found.contains("its disk may be full") && !found.contains("does not apply"),
             "{found}"
         );
     }
