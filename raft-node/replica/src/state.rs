@@ -235,11 +235,15 @@ pub(crate) mod sealed {
 
         fn load_from(self: Box<Self>, from: &mut dyn Read) -> io::Result<Box<Self>>;
 
-        fn view_to_save(&self) -> Option<View>;
+        fn view_to_save(&self) -> Option<View> {
+            None
+        }
 
-        fn tell_index(&mut self, index: u64);
+        fn tell_index(&mut self, _index: u64) {}
 
-        fn hash_to_compare(&self) -> io::Result<Option<u64>>;
+        fn hash_to_compare(&self) -> io::Result<Option<u64>> {
+            Ok(None)
+        }
 
         fn stored_index(&self) -> io::Result<u64> {
             Ok(0)
