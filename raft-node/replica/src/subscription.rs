@@ -105,6 +105,7 @@ impl Subscribers {
     }
 
     pub(crate) fn subscribe<C>(&self, of_all: Gauge) -> Subscription<C> {
+        // `publish` bounds it in bytes.
         let (sender, items) = unbounded_channel();
         if let Some(all) = &mut *self.0.lock() {
             all.retain(|subscriber| !subscriber.items.is_closed());

@@ -1,4 +1,4 @@
-//! Whose turn it is to write a snapshot that makes commands wait. The apply thread asks, and the supervisor answers.
+//! Members take turns for snapshots that block commands. The apply thread asks for a turn, and the supervisor grants it.
 
 use std::{
     sync::atomic::{AtomicU64, Ordering::Relaxed},

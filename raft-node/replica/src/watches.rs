@@ -1,6 +1,6 @@
 //! The leadership and the health of a member, as its application sees them.
 //!
-//! Invariant: when the member ends, each watch gets a last value and closes, whatever the node still does.
+//! Invariant: each watch gets a last value and closes when the member ends. Later changes of the node do not reach it.
 
 use parking_lot::Mutex;
 use raft_node::{Health, Leadership, Trouble};

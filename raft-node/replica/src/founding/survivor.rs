@@ -21,7 +21,7 @@ use crate::{
 };
 
 pub(crate) struct Survivor {
-    /// Those of the new member, with the old directory.
+    /// The settings of the new member, but `dir` is the old directory.
     settings: Settings,
     log: DurableLog,
     snapshots: Snapshots,
@@ -134,7 +134,7 @@ impl Survivor {
             }
             let mut apply = || {
                 if let (_, Request::Command(token, command)) = entry::parse(&entry.data)? {
-                    // Nobody waits for the answer.
+                    // The proposer is gone, so the output is dropped.
                     let _ = bookmark.tokens.once(token, index, || match index > ahead {
                         true => state
                             .execute_at(
