@@ -78,6 +78,14 @@ impl DatabaseFile {
     }
 }
 
+/// Closing is not enough: a process that another thread is just starting shares the open file, and so its lock, until
+/// it calls `exec`. The next opening would be refused.
+impl Drop for DatabaseFile {
+    fn drop(&mut self) {
+        let _ = lock(&self.0, FlockOperation::Unlock);
+    }
+}
+
 fn lock(file: &File, operation: FlockOperation) -> Result<(), BoltError> {
     retry_on_intr(|| flock(file, operation)).map_err(|error| match error {
         // On NFS and SMB it is a record lock, which may fail with either.
@@ -177,5 +185,20 @@ impl Disk for MemoryDisk {
     fn truncate(&self, len: u64) -> io::Result<()> {
         self.0.write().truncate(len as usize);
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_lock_ends_although_a_child_process_still_has_the_file() {
+        let dir = tempfile::tempdir().expect("directory");
+        let path = dir.path().join("db");
+        let file = DatabaseFile::create(&path).expect("create");
+        let _inherited = file.0.try_clone().expect("dup");
+        drop(file);
+        assert!(DatabaseFile::open(&path).is_ok());
     }
 }

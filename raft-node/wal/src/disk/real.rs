@@ -7,6 +7,7 @@ use std::{
     io,
     os::unix::fs::{DirBuilderExt, FileExt, MetadataExt, OpenOptionsExt},
     path::Path,
+    sync::atomic::{AtomicBool, Ordering::Relaxed},
 };
 
 use rustix::{
@@ -59,7 +60,7 @@ impl Disk for RealDisk {
             .truncate(true)
             .mode(FILE_MODE)
             .open(path)?;
-        Ok(Box::new(RealFile(file)))
+        Ok(Box::new(RealFile(file, AtomicBool::new(false))))
     }
 
     fn open(&self, path: &Path, access: Access) -> io::Result<Box<dyn DiskFile>> {
@@ -67,7 +68,7 @@ impl Disk for RealDisk {
             .read(true)
             .write(access == Access::ReadWrite)
             .open(path)?;
-        Ok(Box::new(RealFile(file)))
+        Ok(Box::new(RealFile(file, AtomicBool::new(false))))
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
@@ -104,8 +105,19 @@ impl Disk for RealDisk {
     }
 }
 
+/// An open file, and whether it has the lock.
 #[derive(Debug)]
-struct RealFile(File);
+struct RealFile(File, AtomicBool);
+
+/// Closing is not enough: a process that another thread is just starting shares the open file, and so its lock, until
+/// it calls `exec`. The next opening would be refused.
+impl Drop for RealFile {
+    fn drop(&mut self) {
+        if *self.1.get_mut() {
+            let _ = set_lock(&self.0, false);
+        }
+    }
+}
 
 impl DiskFile for RealFile {
     fn size(&self) -> io::Result<u64> {
@@ -145,26 +157,38 @@ impl DiskFile for RealFile {
         Ok(Some((file.dev(), file.ino())))
     }
 
-    /// Takes the one lock that Go etcd takes: a record lock of the open file, or flock where the system has none
-    /// (etcd: client/pkg/fileutil/lock_linux.go). On NFS, two kinds of lock on one file would exclude each other.
     fn try_lock(&self) -> io::Result<bool> {
-        let locked = retry_on_intr(|| match lock_records(&self.0) {
-            Err(Errno::INVAL | Errno::OPNOTSUPP | Errno::NOSYS) => {
-                flock(&self.0, FlockOperation::NonBlockingLockExclusive)
+        match set_lock(&self.0, true) {
+            Ok(()) => {
+                self.1.store(true, Relaxed);
+                Ok(true)
             }
-            locked => locked,
-        });
-        match locked {
-            Ok(()) => Ok(true),
             Err(Errno::AGAIN | Errno::ACCESS) => Ok(false),
             Err(error) => Err(error.into()),
         }
     }
 }
 
-/// Locks the whole file for this handle (an open file description lock). rustix has no such call.
+/// Takes or releases the one lock that Go etcd takes: a record lock of the open file, or flock where the system has none
+/// (etcd: client/pkg/fileutil/lock_linux.go). On NFS, two kinds of lock on one file would exclude each other.
+fn set_lock(file: &File, is_held: bool) -> Result<(), Errno> {
+    use FlockOperation::{NonBlockingLockExclusive, Unlock};
+    retry_on_intr(|| match lock_records(file, is_held) {
+        Err(Errno::INVAL | Errno::OPNOTSUPP | Errno::NOSYS) => flock(
+            file,
+            if is_held {
+                NonBlockingLockExclusive
+            } else {
+                Unlock
+            },
+        ),
+        locked => locked,
+    })
+}
+
+/// Locks or unlocks the whole file for this handle (an open file description lock). rustix has no such call.
 #[cfg(target_os = "linux")]
-fn lock_records(file: &File) -> Result<(), Errno> {
+fn lock_records(file: &File, is_held: bool) -> Result<(), Errno> {
     use std::os::fd::AsRawFd;
 
     use nix::{
@@ -173,7 +197,11 @@ fn lock_records(file: &File) -> Result<(), Errno> {
     };
 
     let whole = libc::flock {
-        l_type: libc::F_WRLCK as _,
+        l_type: if is_held {
+            libc::F_WRLCK
+        } else {
+            libc::F_UNLCK
+        } as _,
         l_whence: libc::SEEK_SET as _,
         l_start: 0,
         l_len: 0,
@@ -186,6 +214,23 @@ fn lock_records(file: &File) -> Result<(), Errno> {
 }
 
 #[cfg(not(target_os = "linux"))]
-fn lock_records(_: &File) -> Result<(), Errno> {
+fn lock_records(_: &File, _: bool) -> Result<(), Errno> {
     Err(Errno::NOSYS)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_lock_ends_although_a_child_process_still_has_the_file() {
+        let dir = tempfile::tempdir().expect("directory");
+        let path = dir.path().join("0.wal");
+        let file = RealFile(File::create(&path).expect("create"), AtomicBool::new(false));
+        assert!(file.try_lock().expect("lock"));
+        let _inherited = file.0.try_clone().expect("dup");
+        drop(file);
+        let again = RealDisk.open(&path, Access::ReadWrite).expect("open");
+        assert!(again.try_lock().expect("lock"));
+    }
 }
