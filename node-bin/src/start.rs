@@ -4,6 +4,7 @@
 //! node, and clients once the member has published itself. Invariant: everything that was started is stopped and joined
 //! in the opposite order.
 
+mod certificates;
 mod error;
 mod running;
 mod settings;

@@ -1,7 +1,10 @@
 //! The list of all checks.
 
+mod certificates;
+mod chores;
 mod links;
 mod members;
+mod quorum;
 mod speed;
 mod storage;
 mod upkeep;
@@ -10,28 +13,31 @@ use std::cmp::Reverse;
 
 use crate::{
     cluster::Cluster,
+    details::Context,
     finding::{NotPossible, Notes, Report},
 };
 
 type Check = fn(&Cluster, &mut Notes);
 
 /// Each check with its id. Causes stand before their effects, and a report keeps this order within a level.
-const CHECKS: [(&str, Check); 31] = [
+const CHECKS: [(&str, Check); 33] = [
     ("reach", members::reach),
     ("split", members::split),
     ("unwell", members::unwell),
     ("cut-off", links::cut_off),
     ("corrupt", storage::corrupt),
     ("space-alarm", storage::space_alarm),
+    ("prefix", chores::prefix),
+    ("healing", chores::healing),
     ("disk-log", speed::disk_log),
     ("disk-store", speed::disk_store),
     ("network", links::network),
     ("one-way", links::one_way),
     ("one-slow", speed::one_slow),
     ("behind", speed::behind),
-    ("quorum", members::quorum),
-    ("leader", members::leader),
-    ("elections", members::elections),
+    ("quorum", quorum::quorum),
+    ("leader", quorum::leader),
+    ("elections", quorum::elections),
     ("unstarted", members::unstarted),
     ("apply", speed::apply),
     ("late", speed::late),
@@ -39,7 +45,7 @@ const CHECKS: [(&str, Check); 31] = [
     ("quota", storage::quota),
     ("free", storage::free),
     ("compact", storage::compact),
-    ("certificate", upkeep::certificate),
+    ("certificate", certificates::certificate),
     ("clock", upkeep::clock),
     ("files", upkeep::files),
     ("watchers", upkeep::watchers),
@@ -60,9 +66,18 @@ pub fn check_ids() -> impl Iterator<Item = &'static str> {
 
 /// Runs the checks whose ids are wanted.
 pub fn examine(cluster: &Cluster, is_wanted: impl Fn(&str) -> bool) -> Report {
+    examine_in(cluster, &Context::default(), is_wanted)
+}
+
+/// As [`examine`], with more knowledge.
+pub fn examine_in(
+    cluster: &Cluster,
+    context: &Context,
+    is_wanted: impl Fn(&str) -> bool,
+) -> Report {
     let mut report = Report::default();
     for (id, check) in CHECKS.into_iter().filter(|(id, _)| is_wanted(id)) {
-        let mut notes = Notes::new(id);
+        let mut notes = Notes::new(id, context);
         if cluster.unlisted.is_none() || !NEED_LIST.contains(&id) {
             check(cluster, &mut notes);
         }

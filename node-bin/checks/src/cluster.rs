@@ -2,12 +2,12 @@
 
 use crate::{
     histogram::{Histogram, Tail},
-    reading::{Link, Reading},
+    reading::{Alarm, Kind, Link, Reading},
     text::{NAME_CHARS_MAX, printable},
 };
 
 /// Members send link heartbeats every 1.7 s. After this many seconds without a byte, the links are dead.
-const SILENCE: f64 = 4.0;
+pub(crate) const SILENCE: f64 = 4.0;
 
 /// A cluster, as an observer has seen it.
 #[derive(Clone, Debug, Default)]
@@ -47,7 +47,7 @@ pub struct Member {
     pub clock_ahead: Option<f64>,
     /// Seconds until its certificate for clients ends; infinite without TLS.
     pub certificate_left: Option<f64>,
-    /// Whether other machines can use it without TLS and without a user.
+    /// Whether other machines can use it without a certificate and without a user.
     pub is_open: Option<bool>,
     /// The hash of its data, if the observer was asked for it; the error says why there is none.
     pub hash: Option<Result<Hash, String>>,
@@ -131,6 +131,19 @@ impl Cluster {
         applied.reduce(f64::max)
     }
 
+    /// The alarms that any member knows.
+    pub(crate) fn alarms(&self) -> impl Iterator<Item = &Alarm> {
+        let readings = self.members.iter().filter_map(|any| any.now.as_ref());
+        readings.flat_map(|now| &now.alarms)
+    }
+
+    pub(crate) fn is_corrupt(&self, member: &Member) -> bool {
+        // The id is 0 if no majority has agreed on a hash.
+        let is_about = |alarm: &Alarm| [&*member.id, "0"].contains(&&*alarm.member);
+        self.alarms()
+            .any(|alarm| alarm.kind == "CORRUPT" && is_about(alarm))
+    }
+
     pub(crate) fn started(&self) -> impl Iterator<Item = &Member> {
         self.members.iter().filter(|member| !member.is_unstarted)
     }
@@ -182,6 +195,10 @@ impl Member {
     /// A value of its latest reading.
     pub fn value<T>(&self, value: impl FnOnce(&Reading) -> Option<T>) -> Option<T> {
         value(self.now.as_ref()?)
+    }
+
+    pub(crate) fn is_ours(&self) -> bool {
+        self.value(|now| now.kind) == Some(Kind::Ours)
     }
 
     pub(crate) fn leads(&self) -> bool {

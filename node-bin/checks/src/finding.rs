@@ -4,9 +4,13 @@ use serde::Serialize;
 
 use crate::{
     cluster::{Cluster, Member},
+    details::Context,
     histogram::Tail,
     text::time,
 };
+
+/// The checks that tell whether a cluster works. None of them needs a load, or a member of ours.
+const MAIN: [&str; 6] = ["reach", "cut-off", "quorum", "leader", "behind", "quota"];
 
 /// How bad a finding is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
@@ -83,6 +87,13 @@ impl Report {
     pub fn is_blind(&self) -> bool {
         self.not_possible.len() == self.checks
     }
+
+    /// Whether the absence of findings means that the cluster is well: the main checks among these have judged all members.
+    #[doc(hidden)]
+    pub fn is_conclusive(&self) -> bool {
+        let mut open = self.not_possible.iter();
+        !self.is_blind() && !open.any(|check| MAIN.contains(&check.id))
+    }
 }
 
 impl Level {
@@ -122,16 +133,18 @@ impl Finding {
 }
 
 /// What one check notes.
-pub(crate) struct Notes {
+pub(crate) struct Notes<'a> {
     id: &'static str,
+    pub context: &'a Context,
     pub findings: Vec<Finding>,
     pub not_possible: Vec<String>,
 }
 
-impl Notes {
-    pub(crate) fn new(id: &'static str) -> Notes {
+impl<'a> Notes<'a> {
+    pub(crate) fn new(id: &'static str, context: &'a Context) -> Notes<'a> {
         Notes {
             id,
+            context,
             findings: Vec::new(),
             not_possible: Vec::new(),
         }
@@ -188,6 +201,7 @@ impl Notes {
         let name = &member.name;
         self.cannot(match (&member.silent, &member.unread) {
             (Some(_), _) => format!("{name} does not answer"),
+            (_, Some(_)) if member.now.is_none() => format!("{name} cannot be asked from here"),
             (_, Some(_)) => format!("the metrics of {name} cannot be read"),
             _ => format!("{name} has too little data to judge"),
         });
@@ -197,7 +211,7 @@ impl Notes {
     pub(crate) fn each(
         &mut self,
         cluster: &Cluster,
-        mut judge: impl FnMut(&mut Notes, &Member) -> Option<()>,
+        mut judge: impl FnMut(&mut Notes<'a>, &Member) -> Option<()>,
     ) {
         for member in cluster.started() {
             if judge(self, member).is_none() {

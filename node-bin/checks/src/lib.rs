@@ -10,6 +10,7 @@
 
 mod checks;
 mod cluster;
+mod details;
 mod finding;
 mod histogram;
 pub mod limits;
@@ -27,4 +28,11 @@ pub use self::{
     histogram::Histogram,
     reading::{Alarm, Kind, Link, Reading},
     restart::{Answer, Restart, may_restart},
+};
+// For `doctor` and the console only.
+#[doc(hidden)]
+pub use self::{
+    checks::examine_in,
+    details::{Context, Details, Extras, Lifetime},
+    restart::may_restart_in,
 };

@@ -43,9 +43,14 @@ pub const FREE_BYTES: f64 = 100e6;
 pub const HISTORY_REVISIONS: f64 = 1e6;
 /// The time without a compaction; Kubernetes compacts every 5 minutes.
 pub const HISTORY_TIME: f64 = 3600.0;
-/// The time before the end of a certificate.
+/// The share of a certificate's life that must be left, up to a year. It is a month of a year, and less than automatic
+/// renewals leave.
+pub(crate) const LIFE_SHARE: f64 = 0.08;
+/// With less than this share, its end is a problem. It is a week of a year.
+pub(crate) const LIFE_SHARE_PROBLEM: f64 = 0.02;
+/// The end of a certificate is no problem before this time, however long it has lived.
 pub const CERTIFICATE: f64 = 30.0 * 86_400.0;
-/// The same, if it is a problem.
+/// About the time at which the end of a certificate of one year becomes a problem.
 pub const CERTIFICATE_PROBLEM: f64 = 7.0 * 86_400.0;
 /// The difference between two clocks.
 pub const CLOCK: f64 = 2.0;

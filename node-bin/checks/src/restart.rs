@@ -3,7 +3,8 @@
 use serde::Serialize;
 
 use crate::{
-    cluster::{Cluster, Member},
+    cluster::{Cluster, Member, SILENCE},
+    details::Context,
     limits,
     text::{list, time},
 };
@@ -29,8 +30,14 @@ pub struct Restart {
     pub why: String,
 }
 
-/// Says whether the other voters are a majority that is well, up to date and settled, and no snapshot is on its way.
+/// Says whether the other voters are a majority that is well, up to date, settled and able to elect a leader, and no
+/// snapshot is on its way.
 pub fn may_restart(cluster: &Cluster, member: &Member) -> Restart {
+    may_restart_in(cluster, &Context::default(), member)
+}
+
+/// As [`may_restart`], with more knowledge.
+pub fn may_restart_in(cluster: &Cluster, context: &Context, member: &Member) -> Restart {
     let restart = |answer, why| Restart { answer, why };
     let mut members = cluster.members.iter();
     if let Some(busy) = members.find(|any| any.value(|now| now.snapshots_in_flight) > Some(0.0)) {
@@ -46,12 +53,20 @@ pub fn may_restart(cluster: &Cluster, member: &Member) -> Restart {
     for voter in cluster.voters().filter(|voter| voter.id != member.id) {
         match obstacle(cluster, voter) {
             None => unknown.push(&voter.name),
-            Some(None) => ready.push(&voter.name),
+            Some(None) => ready.push(voter),
             Some(Some(obstacle)) => obstacles.push(format!(" {} {obstacle}.", voter.name)),
         }
     }
     let majority = cluster.majority();
     if ready.len() >= majority {
+        // Under a leader that stays, each of them has shown its link to that one.
+        let leader_stays = cluster
+            .leader()
+            .is_some_and(|leader| leader.id != member.id);
+        if !leader_stays && let Some(doubt) = election(context, &ready, majority) {
+            return doubt;
+        }
+        let ready = ready.iter().map(|voter| &voter.name);
         let hands_over = match member.leads() {
             true => " It leads, and hands over at a clean stop.",
             false => "",
@@ -76,18 +91,87 @@ pub fn may_restart(cluster: &Cluster, member: &Member) -> Restart {
     }
 }
 
+/// Why the ready voters may fail to elect one of them, if that is so. It needs links to a majority.
+fn election(context: &Context, ready: &[&Member], majority: usize) -> Option<Restart> {
+    let pairs = || {
+        let pairs = ready
+            .iter()
+            .flat_map(|a| ready.iter().map(move |b| (*a, *b)));
+        pairs.filter(|(a, b)| a.id < b.id)
+    };
+    let can_elect = |counts: fn(Option<bool>) -> bool| {
+        ready.iter().any(|candidate| {
+            let own = pairs().filter(|(a, b)| candidate.id == a.id || candidate.id == b.id);
+            1 + own
+                .filter(|(a, b)| counts(is_linked(context, a, b)))
+                .count()
+                >= majority
+        })
+    };
+    let named = |state: Option<bool>| {
+        let pairs = pairs().filter(|(a, b)| is_linked(context, a, b) == state);
+        let pairs = pairs.map(|(a, b)| format!("{} and {}", a.name, b.name));
+        pairs.collect::<Vec<_>>().join("; ")
+    };
+    let (answer, why) = if can_elect(|link| link == Some(true)) {
+        return None;
+    } else if can_elect(|link| link != Some(false)) {
+        let why = format!(
+            "Go's members keep a silent link for minutes, and the link heartbeats do not prove that between {}. Try \
+             `--sample=20s`, and their peer URLs from each other's machine.",
+            named(None)
+        );
+        (Answer::Unknown, why)
+    } else {
+        let why = format!(
+            "The others could elect no leader. There is no link between {}.",
+            named(Some(false))
+        );
+        (Answer::No, why)
+    };
+    Some(Restart { answer, why })
+}
+
+/// Whether two followers reach each other; `None` if that is not proved.
+fn is_linked(context: &Context, a: &Member, b: &Member) -> Option<bool> {
+    let is_active = |from: &Member, to: &Member| {
+        from.value(|now| Some(now.links.get(&to.id)?.is_active)) == Some(true)
+    };
+    if !is_active(a, b) || !is_active(b, a) {
+        return Some(false);
+    }
+    // Ours end a silent link within seconds.
+    let is_proved = a.is_ours()
+        || b.is_ours()
+        || (hears_all(context, a, b) == Some(true) && hears_all(context, b, a) == Some(true));
+    is_proved.then_some(true)
+}
+
+/// Whether a follower of Go has got link heartbeats on all its active links. It counts them without their sender. To
+/// another follower it sends nothing else, so those bytes are the measure for one link.
+fn hears_all(context: &Context, member: &Member, follower: &Member) -> Option<bool> {
+    let window = member
+        .window()
+        .filter(|window| window.seconds() >= SILENCE)?;
+    let one = window.link_rate(&follower.id, |link| link.sent_bytes)? * window.seconds();
+    let links = window
+        .now
+        .links
+        .values()
+        .filter(|link| link.is_active)
+        .count();
+    Some(one > 0.0 && context.of(member).received("0")? > one * (links as f64 - 0.5))
+}
+
 /// What keeps a voter from standing in, if anything; `None` if that is unknown.
 fn obstacle(cluster: &Cluster, voter: &Member) -> Option<Option<String>> {
     if !voter.answers() {
         return Some(Some("does not answer".into()));
     }
-    let readings = cluster.members.iter().filter_map(|any| any.now.as_ref());
-    let mut alarms = readings.flat_map(|now| &now.alarms);
-    // The id is 0 if no majority has agreed on a hash.
-    if alarms.any(|alarm| alarm.kind == "CORRUPT" && [&*voter.id, "0"].contains(&&*alarm.member)) {
+    if cluster.is_corrupt(voter) {
         return Some(Some("has the alarm CORRUPT".into()));
     }
-    let now = voter.now.as_ref()?;
+    let now = voter.now.as_ref().filter(|now| now.kind.is_some())?;
     let (lag, uptime) = (cluster.lag(voter)?, now.uptime()?);
     let stands_still = voter.window().is_some_and(|window| {
         let earlier = cluster.highest(|any| any.before.as_ref());

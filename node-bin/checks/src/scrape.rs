@@ -7,11 +7,17 @@ use std::collections::BTreeMap;
 use crate::reading::{Alarm, ENTRIES_MAX, Kind, Link, Reading};
 
 /// One line with a value.
-struct Sample<'a> {
-    name: &'a str,
+pub(crate) struct Sample<'a> {
+    pub name: &'a str,
     /// The text between the braces.
     labels: &'a str,
-    value: f64,
+    pub value: f64,
+}
+
+/// The lines with values in a text of `/metrics`.
+pub(crate) fn samples(text: &str) -> impl Iterator<Item = Sample<'_>> {
+    let lines = text.lines().filter(|line| !line.starts_with('#'));
+    lines.filter_map(Sample::parse)
 }
 
 impl<'a> Sample<'a> {
@@ -29,9 +35,14 @@ impl<'a> Sample<'a> {
         })
     }
 
-    /// The value of a label. The metrics that are read here have no quotes in their values.
-    fn label(&self, wanted: &str) -> Option<&'a str> {
-        let mut parts = self.labels.split('"');
+    /// The value of a label, with its escapes.
+    pub(crate) fn label(&self, wanted: &str) -> Option<&'a str> {
+        let mut is_escaped = false;
+        let mut parts = self.labels.split(move |char| {
+            let is_quote = char == '"' && !is_escaped;
+            is_escaped = char == '\\' && !is_escaped;
+            is_quote
+        });
         loop {
             let (name, value) = (parts.next()?, parts.next()?);
             if name.trim_matches([',', '=', ' ']) == wanted {
@@ -54,8 +65,7 @@ impl Reading {
             kind: Some(Kind::Go),
             ..Reading::default()
         };
-        let lines = text.lines().filter(|line| !line.starts_with('#'));
-        for sample in lines.filter_map(Sample::parse) {
+        for sample in samples(text) {
             // Each ignores the samples of the others.
             reading.add_sum(&sample);
             reading.add_state(&sample);

@@ -1,5 +1,7 @@
 //! Each check on a cluster that is healthy but for one thing. `cargo xtask monitoring doctor` has the real faults.
 
+mod details;
+
 use crate::{Level::*, *};
 
 const START: f64 = 1e9;
@@ -155,8 +157,10 @@ const CASES: &[(Fault, Expected)] = &[
     (|c| both(c, 2, |at| { at.is_leader = Some(true); at.applied = at.applied.map(|index| index - 1.0) }), &[("leader", Problem, "nc")]),
     (|c| both(c, 2, |at| at.has_leader = Some(false)), &[("leader", Problem, "nc")]),
     (|c| now(c, 2).has_leader = Some(false), &[]),
-    (|c| (0..3).for_each(|at| now(c, at).leader_changes = Some(9.0)), &[("elections", Warning, "")]),
-    (|c| (0..3).for_each(|at| now(c, at).leader_changes = Some(40.0)), &[("elections", Problem, "")]),
+    (|c| (0..3).for_each(|at| now(c, at).leader_changes = Some(3.0)), &[("elections", Warning, "")]),
+    (|c| (0..3).for_each(|at| now(c, at).leader_changes = Some(2.0)), &[]),
+    (|c| { all(c, |at| at.started = Some(START - 3e6)); now(c, 1).leader_changes = Some(7.0); all(c, |at| (at.backups, at.compacted) = (None, Some(START))) },
+        &[("elections", Problem, "")]),
     (|c| c.members.push(Member { name: "d".into(), is_unstarted: true, ..Member::default() }),
         &[("quorum", Warning, ""), ("unstarted", Warning, "d"), ("even", Hint, "")]),
     (|c| now(c, 0).slow_applies = Some(30.0), &[("apply", Warning, "na")]),
@@ -179,8 +183,8 @@ const CASES: &[(Fault, Expected)] = &[
     (|c| now(c, 1).is_downgrading = true, &[("versions", Warning, "")]),
     (|c| all(c, |at| (at.backups, at.started) = (Some(0.0), Some(START - 1e5))), &[("backup", Warning, "")]),
     (|c| c.members[0].is_open = Some(true), &[("open", Warning, "na")]),
-    (|c| c.members[2].is_learner = true, &[("learner", Hint, "nc"), ("even", Hint, "")]),
-    (|c| { c.members[2].is_learner = true; both(c, 2, |at| at.applied = Some(0.0)) }, &[("learner", Warning, "nc"), ("even", Hint, "")]),
+    (|c| c.members[2].is_learner = true, &[("learner", Hint, "nc")]),
+    (|c| { c.members[2].is_learner = true; both(c, 2, |at| at.applied = Some(0.0)) }, &[("learner", Warning, "nc")]),
 ];
 
 #[test]
@@ -210,7 +214,11 @@ fn each_fault_is_named_with_its_member() {
         );
     }
     for id in check_ids() {
-        let mut expected = CASES.iter().flat_map(|(_, expected)| *expected);
+        let detailed = details::CASES.iter().flat_map(|(_, expected, _)| *expected);
+        let mut expected = CASES
+            .iter()
+            .flat_map(|(_, expected)| *expected)
+            .chain(detailed);
         assert!(expected.any(|(found, ..)| *found == id), "no case for {id}");
     }
 }
@@ -266,12 +274,12 @@ fn what_cannot_be_read_is_not_fine() {
         (member.before, member.now, member.unread) = (None, None, Some("404".into()));
     }
     let report = examine(&cluster, |_| true);
-    assert_eq!(report.findings, []);
+    assert!(!report.is_conclusive() && report.level() == Some(Warning));
     let is_judged = |id: &&str| report.not_possible.iter().all(|check| check.id != *id);
     let judged: Vec<_> = check_ids().filter(is_judged).collect();
     assert_eq!(
         judged.join(" "),
-        "reach split quorum unstarted certificate clock open learner even"
+        "split healing unstarted certificate clock open learner even"
     );
 }
 

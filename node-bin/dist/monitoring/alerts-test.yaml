@@ -175,3 +175,55 @@ tests:
       - expr: count by (job, instance) (ALERTS{alertname="EtcdPrefixFull", alertstate="firing"})
         eval_time: 20m
         exp_samples: [{ labels: '{job="etcd", instance="a"}', value: 1 }]
+
+  - name: EtcdCertificateEnds
+    interval: 1m
+    input_series:
+      # Two days of a year are left, 20 days of a year, and a third of a day.
+      - { series: 'node_bin_certificate_not_before_timestamp_seconds{job="etcd", instance="a", flag="peer-cert-file"}', values: -31363200+0x9 }
+      - { series: 'node_bin_certificate_not_after_timestamp_seconds{job="etcd", instance="a", flag="peer-cert-file"}', values: 172800+0x9 }
+      - { series: 'node_bin_certificate_not_before_timestamp_seconds{job="etcd", instance="b", flag="cert-file"}', values: -29808000+0x9 }
+      - { series: 'node_bin_certificate_not_after_timestamp_seconds{job="etcd", instance="b", flag="cert-file"}', values: 1728000+0x9 }
+      - { series: 'node_bin_certificate_not_before_timestamp_seconds{job="etcd-below", instance="a", flag="cert-file"}', values: -57600+0x9 }
+      - { series: 'node_bin_certificate_not_after_timestamp_seconds{job="etcd-below", instance="a", flag="cert-file"}', values: 28800+0x9 }
+    promql_expr_test:
+      - expr: count by (job, instance) (ALERTS{alertname="EtcdCertificateEnds", alertstate="firing"})
+        eval_time: 5m
+        exp_samples: [{ labels: '{job="etcd", instance="a"}', value: 2 }, { labels: '{job="etcd", instance="b"}', value: 1 }]
+
+  - name: counters that begin above 0, in a new process and in an old one that Prometheus has just found
+    interval: 1m
+    input_series:
+      - { series: 'process_start_time_seconds{job="etcd", instance="a"}', values: _x10 590+0x20 }
+      - { series: 'process_start_time_seconds{job="etcd-below", instance="a"}', values: _x10 -900000+0x20 }
+      - { series: 'node_bin_heals_total{job="etcd", instance="a", reason="empty"}', values: _x10 1+0x20 }
+      - { series: 'node_bin_heals_total{job="etcd-below", instance="a", reason="empty"}', values: _x10 1+0x20 }
+      - { series: 'node_bin_prefix_refusals_total{job="etcd", instance="a", prefix="/jobs/"}', values: _x10 3+0x20 }
+      - { series: 'node_bin_prefix_refusals_total{job="etcd-below", instance="a", prefix="/jobs/"}', values: _x10 3+0x20 }
+      - { series: 'rafthttp_handshake_failures_total{job="etcd", instance="a", cause="expired"}', values: _x10 9+0x20 }
+      - { series: 'rafthttp_handshake_failures_total{job="etcd-below", instance="a", cause="expired"}', values: _x10 9+0x20 }
+    promql_expr_test:
+      - expr: count by (job) (ALERTS{alertstate="firing"})
+        eval_time: 17m
+        exp_samples: [{ labels: '{job="etcd"}', value: 3 }]
+
+  - name: two clusters of one job, of which only "old" has slow disks and a member that is down, and "new" a one-way link
+    interval: 1m
+    input_series:
+      - { series: 'etcd_server_proposals_committed_total{job="etcd", namespace="old", instance="a", pod="p0"}', values: 9000000+60x30 }
+      - { series: 'etcd_server_proposals_applied_total{job="etcd", namespace="old", instance="b", pod="p1"}', values: 0+60x30 }
+      - { series: 'etcd_server_proposals_committed_total{job="etcd", namespace="new", instance="c", pod="p0"}', values: 0+60x30 }
+      - { series: 'etcd_server_proposals_applied_total{job="etcd", namespace="new", instance="d", pod="p1"}', values: 0+60x30 }
+      - { series: 'instance:etcd_disk_wal_fsync_duration_seconds:p99{job="etcd", namespace="old", instance="a", pod="p0"}', values: 0.05+0x30 }
+      - { series: 'instance:etcd_disk_wal_fsync_duration_seconds:p99{job="etcd", namespace="new", instance="c", pod="p0"}', values: 0.001+0x30 }
+      - { series: 'instance:etcd_disk_wal_fsync_duration_seconds:p99{job="etcd", namespace="new", instance="d", pod="p1"}', values: 0.001+0x30 }
+      - { series: 'up{job="etcd", namespace="old", instance="a", pod="p0"}', values: 0+0x30 }
+      - { series: 'up{job="etcd", namespace="new", instance="d", pod="p1"}', values: 1+0x30 }
+      - { series: 'rafthttp_stream_attached{job="etcd", namespace="new", instance="c", pod="p0", Remote="2", stream="streamMsg"}', values: 0+0x30 }
+      - { series: 'etcd_server_id{job="etcd", namespace="new", instance="d", pod="p1", server_id="2"}', values: 1+0x30 }
+    promql_expr_test:
+      - expr: count by (alertname, namespace) (ALERTS{alertstate="firing"})
+        eval_time: 20m
+        exp_samples:
+          - { labels: '{alertname="EtcdFollowerBehind", namespace="old"}', value: 1 }
+          - { labels: '{alertname="EtcdOneWayLink", namespace="new"}', value: 1 }

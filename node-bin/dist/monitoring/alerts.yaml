@@ -1,17 +1,24 @@
-# Alerts for Prometheus. They add to those of etcd's own mixin, and expect a job with "etcd" in its name for each cluster.
-# Their limits are those of `doctor`. Rules without rafthttp_, raft_node_ and kvstore_ also work for Go's members.
+# Alerts for Prometheus. They add to those of etcd's own mixin, and expect a job with "etcd" in its name.
+# As there, the members of one cluster are the targets that differ only in `instance` and `pod`.
+# The limits are those of `doctor`. Rules without rafthttp_, raft_node_, kvstore_ and node_bin_ also work for Go's members.
 groups:
   - name: etcd-layers
     rules:
       - record: instance:etcd_disk_wal_fsync_duration_seconds:p99
         expr: histogram_quantile(0.99, rate(etcd_disk_wal_fsync_duration_seconds_bucket{job=~".*etcd.*"}[5m])) > 0
 
+      # `increase` misses what a counter has counted before its first scrape. That is news, unless Prometheus has only just
+      # begun to scrape an old process. This lists those.
+      - record: instance:process_start_time_seconds:unwatched10m
+        expr: time() - process_start_time_seconds{job=~".*etcd.*"} > 600 unless process_start_time_seconds offset 10m
+
       - alert: EtcdOneDiskSlow
         expr: |
           instance:etcd_disk_wal_fsync_duration_seconds:p99 > 0.01
           and
           instance:etcd_disk_wal_fsync_duration_seconds:p99
-            > on (job) group_left () 3 * quantile by (job) (0.5, instance:etcd_disk_wal_fsync_duration_seconds:p99)
+            > ignoring (instance, pod) group_left ()
+              3 * quantile without (instance, pod) (0.5, instance:etcd_disk_wal_fsync_duration_seconds:p99)
         for: 10m
         labels: { severity: warning }
         annotations:
@@ -28,8 +35,8 @@ groups:
       - alert: EtcdOneWayLink
         expr: |
           min without (stream) (rafthttp_stream_attached{job=~".*etcd.*"}) == 0
-          and on (job) min by (job) (up) == 1
-          and on (job, Remote) label_replace(etcd_server_id, "Remote", "$1", "server_id", "(.*)")
+          and ignoring (instance, pod, Remote) min without (instance, pod) (up) == 1
+          and ignoring (instance, pod, server_id) label_replace(etcd_server_id, "Remote", "$1", "server_id", "(.*)")
         for: 5m
         labels: { severity: warning }
         annotations:
@@ -48,8 +55,8 @@ groups:
       # Members are scraped at different moments. Without the offset, a busy cluster would always seem to lag.
       - alert: EtcdFollowerBehind
         expr: |
-          max by (job) (etcd_server_proposals_committed_total{job=~".*etcd.*"} offset 1m)
-            - on (job) group_right () etcd_server_proposals_applied_total > 5000
+          max without (instance, pod) (etcd_server_proposals_committed_total{job=~".*etcd.*"} offset 1m)
+            - ignoring (instance, pod) group_right () etcd_server_proposals_applied_total > 5000
         for: 5m
         labels: { severity: warning }
         annotations:
@@ -72,12 +79,37 @@ groups:
       - alert: EtcdCertificates
         expr: |
           sum without (side) (
-            increase(rafthttp_handshake_failures_total{job=~".*etcd.*", cause=~"expired|revoked|unknown_authority|name"}[10m])
+            rafthttp_handshake_failures_total{job=~".*etcd.*", cause=~"expired|revoked|unknown_authority|name"}
+              unless rafthttp_handshake_failures_total offset 10m
+              unless ignoring (side, cause) instance:process_start_time_seconds:unwatched10m
+            or increase(rafthttp_handshake_failures_total{job=~".*etcd.*", cause=~"expired|revoked|unknown_authority|name"}[10m])
           ) > 5
         for: 5m
         labels: { severity: warning }
         annotations:
           summary: "{{ $labels.instance }} refuses certificates: {{ $labels.cause }}. Its log names the other side."
+
+      - alert: EtcdCertificateEnds
+        expr: |
+          node_bin_certificate_not_after_timestamp_seconds{job=~".*etcd.*"} - time() < clamp_max(
+            0.08 * (node_bin_certificate_not_after_timestamp_seconds - node_bin_certificate_not_before_timestamp_seconds),
+            365 * 86400
+          )
+        for: 1m
+        labels: { severity: warning }
+        annotations:
+          summary: "The certificate of --{{ $labels.flag }} at {{ $labels.instance }} has {{ $value | humanizeDuration }} left. Renew it."
+
+      - alert: EtcdCertificateEnds
+        expr: |
+          node_bin_certificate_not_after_timestamp_seconds{job=~".*etcd.*"} - time() < clamp_max(
+            0.02 * (node_bin_certificate_not_after_timestamp_seconds - node_bin_certificate_not_before_timestamp_seconds),
+            30 * 86400
+          )
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: "The certificate of --{{ $labels.flag }} at {{ $labels.instance }} has {{ $value | humanizeDuration }} left. Renew it."
 
       - alert: EtcdReconnecting
         expr: sum without (stream, cause) (increase(rafthttp_reconnects_total{job=~".*etcd.*"}[10m])) > 10
@@ -89,9 +121,12 @@ groups:
       # Prometheus itself must have watched for the whole time.
       - alert: EtcdNoBackup
         expr: |
-          sum by (job) (increase(grpc_server_handled_total{job=~".*etcd.*", grpc_method="Snapshot", grpc_code="OK"}[26h])) == 0
-          and on (job) max by (job) (time() - process_start_time_seconds) > 93600
-          and on (job) grpc_server_handled_total{job=~".*etcd.*", grpc_method="Snapshot", grpc_code="OK"} offset 26h
+          sum without (instance, pod, grpc_type, grpc_service, grpc_method, grpc_code) (
+            increase(grpc_server_handled_total{job=~".*etcd.*", grpc_method="Snapshot", grpc_code="OK"}[26h])
+          ) == 0
+          and max without (instance, pod) (time() - process_start_time_seconds) > 93600
+          and ignoring (instance, pod, grpc_type, grpc_service, grpc_method, grpc_code)
+            grpc_server_handled_total{job=~".*etcd.*", grpc_method="Snapshot", grpc_code="OK"} offset 26h
         for: 1h
         labels: { severity: warning }
         annotations:
@@ -104,8 +139,13 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} runs out of file descriptors. Raise LimitNOFILE."
 
+      # A healing can end before the first scrape of the new process.
       - alert: EtcdMemberHealed
-        expr: sum without (reason) (increase(node_bin_heals_total{job=~".*etcd.*"}[26h])) > 0
+        expr: |
+          sum without (reason) (
+            node_bin_heals_total{job=~".*etcd.*"} unless ignoring (reason) time() - process_start_time_seconds > 93600
+            or increase(node_bin_heals_total{job=~".*etcd.*"}[26h])
+          ) > 0
         labels: { severity: warning }
         annotations:
           summary: "{{ $labels.instance }} had lost data, and has replaced itself. Nothing is left to do but to check its disk."
@@ -118,7 +158,13 @@ groups:
           summary: "{{ $labels.instance }} heals itself, but does not get past the step {{ $labels.step }}. Its log says why."
 
       - alert: EtcdPrefixFull
-        expr: increase(node_bin_prefix_refusals_total{job=~".*etcd.*"}[10m]) > 0
+        expr: |
+          (
+            node_bin_prefix_refusals_total{job=~".*etcd.*"}
+              unless node_bin_prefix_refusals_total offset 10m
+              unless ignoring (prefix) instance:process_start_time_seconds:unwatched10m
+            or increase(node_bin_prefix_refusals_total{job=~".*etcd.*"}[10m])
+          ) > 0
         labels: { severity: warning }
         annotations:
           summary: "{{ $labels.instance }} refuses new keys below {{ $labels.prefix }}. Stop the writer, or raise --quota-prefix."

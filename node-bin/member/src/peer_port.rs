@@ -58,6 +58,12 @@ impl PeerSecurity {
         Ok(PeerSecurity { tls, network })
     }
 
+    /// The certificates, if there are any.
+    #[doc(hidden)]
+    pub fn tls(&self) -> Option<&Tls> {
+        self.tls.as_ref()
+    }
+
     /// The connector that dials other members.
     pub fn connector(&self) -> Arc<dyn Connector> {
         match &self.tls {

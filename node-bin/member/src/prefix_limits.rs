@@ -51,6 +51,7 @@ impl PrefixLimits {
                 limit_bytes = bytes_max,
                 "limiting a prefix; the limit does not hold for writes through members of Go, or those without the flag"
             );
+            chores::show_prefix_limit(recorder, prefix, *bytes_max);
             let (gauge, refusals) = chores::of_prefix(recorder, prefix);
             Limit {
                 prefix: prefix.clone(),

@@ -101,6 +101,12 @@ impl Running {
             tasks.spawn(stop.clone().run_until_cancelled_owned(console.record()));
         }
         tasks.spawn(clients.metrics.clone().upkeep(self.stop_peers.clone()));
+        for (tls, prefix) in [(clients.tls.as_ref(), ""), (security.tls(), "peer-")] {
+            if let Some(tls) = tls.cloned() {
+                let showing = super::certificates::show(tls, prefix, clients.metrics.recorder());
+                tasks.spawn(stop.clone().run_until_cancelled_owned(showing));
+            }
+        }
         tasks::spawn(member, tasks, stop);
         self.keep_space();
         let watching = watchers::drive(member.clone(), stop.clone());

@@ -19,17 +19,26 @@ use clap::{
     Arg, Args, Command, ValueEnum,
     builder::{PossibleValue, PossibleValuesParser, TypedValueParser},
 };
-use node_checks::{Answer, Cluster, Level, Restart, check_ids, examine, may_restart, text};
+use node_checks::{
+    Answer, Cluster, Context, Level, Restart, check_ids, examine_in, may_restart_in, text,
+};
+use node_client::Error;
 use node_config::human;
 use node_go::duration;
 use serde_json::{Value, json};
+use transport_http::net::PeerUrl;
 
 use self::observe::Observer;
-use crate::{ToolError, client::Connection, reference::SHARED, runtime};
+use crate::{
+    ToolError,
+    client::{ClientError, Connection},
+    reference::SHARED,
+    runtime,
+};
 
-/// The exit statuses beside 0. The parser has its own for wrong arguments.
+/// The exit statuses beside 0.
 const UNKNOWN: u8 = 1;
-const WRONG_ARGUMENT: u8 = 2;
+pub(crate) const WRONG_ARGUMENT: u8 = 2;
 const WARNINGS: u8 = 3;
 const PROBLEMS: u8 = 4;
 
@@ -50,6 +59,9 @@ struct Options {
     /// Time between the two looks at each member
     #[arg(long, value_parser = sample, default_value = "10s")]
     sample: Duration,
+    /// URLs with the members' metrics, separated by commas, if the client URLs have none
+    #[arg(long, value_name = "URLS", value_delimiter = ',', conflicts_with_all = ["backup", "writers"])]
+    metrics_urls: Vec<String>,
     /// Run only these checks
     #[arg(long, value_name = "ID", value_parser = CheckIds)]
     only: Vec<Ids>,
@@ -145,13 +157,16 @@ impl Doctor {
 
     /// Prints the answer, and returns the exit status.
     pub(crate) fn run(&self) -> Result<u8, ToolError> {
-        let mut verdict = runtime()?.block_on(self.verdict())?;
+        let mut verdict = match runtime()?.block_on(self.verdict()) {
+            Ok(verdict) => verdict,
+            Err(error) => self.failure(&error),
+        };
         verdict.json["format"] = FORMAT.into();
+        if let Some(error) = verdict.json["error"].as_str() {
+            eprintln!("Error: {error}");
+        }
         let output = match self.options.write_out {
-            _ if verdict.status == WRONG_ARGUMENT => {
-                eprintln!("Error: {}", verdict.text);
-                return Ok(WRONG_ARGUMENT);
-            }
+            Format::Simple if verdict.text.is_empty() => return Ok(verdict.status),
             Format::Simple => verdict.text,
             Format::Json => verdict.json.to_string(),
         };
@@ -171,9 +186,17 @@ impl Doctor {
         if self.options.writers {
             return writers::list(&self.connection).await;
         }
-        let observer = Observer::find_members(&self.connection).await?;
+        let given = human::list(&self.options.metrics_urls.join(","))
+            .map(|url| {
+                let url = url.strip_suffix("/metrics").unwrap_or(url);
+                // Unlike client URLs, they are usually plain.
+                node_client::endpoint::parse(url, false).map_err(Error::from)
+            })
+            .collect::<Result<Vec<PeerUrl>, _>>()?;
+        let observer = Observer::find_members(&self.connection, given).await?;
         let Some(wanted) = &self.options.restart else {
-            return Ok(self.findings(&observer.watch(sample, hash).await));
+            let (cluster, context) = observer.watch(sample, hash).await;
+            return Ok(self.findings(&cluster, &context, &observer.unused));
         };
         if let Some(why) = observer.unlisted {
             let answer = Answer::Unknown;
@@ -181,21 +204,42 @@ impl Doctor {
         }
         Ok(match observer.id_of(wanted) {
             Ok(id) => {
-                let cluster = observer.watch(sample, false).await;
+                let (cluster, context) = observer.watch(sample, false).await;
                 let member = cluster.members.iter().find(|member| member.id == id);
                 // The id is from the same list.
                 let member = member.cloned().unwrap_or_default();
-                restart(&member.name, may_restart(&cluster, &member))
+                restart(&member.name, may_restart_in(&cluster, &context, &member))
             }
-            Err(text) => Verdict {
-                text,
-                json: json!({}),
-                status: WRONG_ARGUMENT,
-            },
+            Err(why) => self.no_answer(WRONG_ARGUMENT, &why),
         })
     }
 
-    fn findings(&self, cluster: &Cluster) -> Verdict {
+    fn failure(&self, error: &ToolError) -> Verdict {
+        let is_wrong = matches!(
+            error,
+            ToolError::Client(
+                ClientError::Password | ClientError::Call(Error::Endpoint(_) | Error::Tls(_))
+            )
+        );
+        let status = if is_wrong { WRONG_ARGUMENT } else { UNKNOWN };
+        self.no_answer(status, &error.to_string())
+    }
+
+    /// It has the fields of the usual answer, so that scripts can read on.
+    fn no_answer(&self, status: u8, why: &str) -> Verdict {
+        let mut json = match &self.options.restart {
+            Some(member) => json!({ "member": member, "answer": Answer::Unknown, "why": why }),
+            None => {
+                json!({ "verdict": "unknown", "members": [], "unlisted": why, "findings": [], "not_possible": [] })
+            }
+        };
+        json["error"] = why.into();
+        let text = String::new();
+        Verdict { text, json, status }
+    }
+
+    /// `unused` says why some of the given URLs lead to no member.
+    fn findings(&self, cluster: &Cluster, context: &Context, unused: &[String]) -> Verdict {
         let Options {
             only,
             skip,
@@ -204,31 +248,32 @@ impl Doctor {
             ..
         } = &self.options;
         let has = |ids: &[Ids], id: &str| ids.iter().flatten().any(|given| given == id);
-        let report = examine(cluster, |id| {
+        let report = examine_in(cluster, context, |id| {
             (only.is_empty() || has(only, id)) && !has(skip, id)
         });
         let (verdict, status) = match (report.level(), fail_on) {
             (Some(Level::Problem), FailOn::Never) => ("problem", 0),
             (Some(Level::Problem), _) => ("problem", PROBLEMS),
             (Some(Level::Warning), FailOn::Warning) => ("warning", WARNINGS),
-            (Some(Level::Warning), _) if cluster.unlisted.is_some() => ("warning", UNKNOWN),
+            (Some(Level::Warning), _) if !report.is_conclusive() => ("warning", UNKNOWN),
             (Some(Level::Warning), _) => ("warning", 0),
-            (Some(Level::Hint) | None, _) if report.is_blind() => ("unknown", UNKNOWN),
+            (Some(Level::Hint) | None, _) if !report.is_conclusive() => ("unknown", UNKNOWN),
             (Some(Level::Hint) | None, _) => ("fine", 0),
         };
         let members = cluster.members.iter().map(|member| {
             let kind = member.value(|now| now.kind);
-            json!({ "id": member.id, "name": member.name, "kind": kind, "answers": member.answers() })
+            json!({ "id": member.id, "name": member.name, "kind": kind, "answers": member.now.is_some() })
         });
         let json = json!({
             "verdict": verdict,
             "sampled_s": sample.as_secs_f64(),
             "members": members.collect::<Vec<_>>(),
             "unlisted": cluster.unlisted,
+            "unused": unused,
             "findings": report.findings,
             "not_possible": report.not_possible,
         });
-        let text = report::text(cluster, &report, &text::time(sample.as_secs_f64()));
+        let text = report::text(cluster, &report, unused, &text::time(sample.as_secs_f64()));
         Verdict { text, json, status }
     }
 }

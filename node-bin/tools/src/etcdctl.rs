@@ -49,7 +49,7 @@ use self::{
 };
 use super::{
     client::{Connection, LONG, SHORT},
-    lenient, message,
+    doctor, lenient, message,
     password::Input,
     reference, runtime, unused, words,
 };
@@ -300,7 +300,14 @@ pub(crate) fn run(args: &[OsString]) -> ExitCode {
 
 fn started(args: &[OsString]) -> Outcome {
     let matches = words::parse(command(), args);
-    let (mut matches, mut name) = (matches.map_err(misunderstood)?, String::new());
+    let matches = matches.map_err(|error| match misunderstood(error) {
+        // Its status 1 says that nothing is known about the cluster.
+        failure if failure.status != 0 && words::is_command(&command(), args, "doctor") => {
+            Failure::new(doctor::WRONG_ARGUMENT, failure.text)
+        }
+        failure => failure,
+    });
+    let (mut matches, mut name) = (matches?, String::new());
     while let Some((word, inner)) = matches.remove_subcommand() {
         name += if name.is_empty() { "" } else { " " };
         name += &word;

@@ -26,6 +26,11 @@ pub(crate) fn first(tools: &Command, args: &[OsString]) -> Option<Vec<OsString>>
     Some([&parts.words, &parts.options, parts.rest].concat())
 }
 
+/// Whether the arguments name this command.
+pub(crate) fn is_command(tool: &Command, args: &[OsString], name: &str) -> bool {
+    split(tool, args).is_some_and(|parts| parts.command.get_name() == name)
+}
+
 fn split<'a>(tools: &'a Command, args: &'a [OsString]) -> Option<Parts<'a>> {
     let (program, mut rest) = args.split_first()?;
     let (mut command, mut words, mut options) = (tools, vec![program.clone()], Vec::new());

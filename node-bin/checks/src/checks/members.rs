@@ -1,18 +1,41 @@
-//! Who is there, and who leads.
+//! Who is there.
 
+use super::chores::replace;
 use crate::{
     cluster::{Cluster, Member},
     finding::{
-        Level::{self, Hint, Problem, Warning},
+        Level::{Hint, Problem, Warning},
         Notes,
     },
     limits,
     reading::{Kind, Reading},
-    text::{list, percent, size, time},
+    text::{list, percent, size},
 };
 
+/// Whether a member is known to have `--self-heal`. One that is down has probably the same flags.
+fn any_heals(cluster: &Cluster, notes: &Notes) -> bool {
+    let mut members = cluster.members.iter();
+    members.any(|member| notes.context.of(member).now.can_heal)
+}
+
 pub(super) fn reach(cluster: &Cluster, notes: &mut Notes) {
+    let mut members = cluster.members.iter();
+    let has_witness = members.any(|member| member.value(|now| now.kind).is_some());
+    let any_heals = any_heals(cluster, notes);
     for member in cluster.started() {
+        if let Some(why) = member
+            .unread
+            .as_ref()
+            .filter(|_| member.now.is_none() && member.answers())
+        {
+            notes.lacks(member);
+            if !has_witness {
+                notes
+                    .blame(Warning, member, "cannot be asked from here")
+                    .because(format!("The request failed: {why}. Only the metrics of the others could tell whether it runs."))
+                    .step("Name their metrics with `doctor --metrics-urls`, or check its process on its machine.");
+            }
+        }
         if let Some(why) = &member.no_status {
             notes.cannot(format!("{} shows only its metrics: {why}", member.name));
         }
@@ -43,11 +66,14 @@ pub(super) fn reach(cluster: &Cluster, notes: &mut Notes) {
             "" => "No other member reports it as lost.".into(),
             _ => format!("{others} cannot reach it either."),
         };
-        notes
+        let finding = notes
             .blame(Problem, member, "does not answer")
             .because(format!("The request failed: {why}. {witnesses}"))
             .step("Check that its process runs and is not paused, and that its port is open.")
             .step("If it ends at each start, read the last line of its log: its disk may be full, or its data lost.");
+        if any_heals {
+            finding.step("With `--self-heal` it may be replacing itself. Then leave it alone: its log says what it waits for.");
+        }
     }
 }
 
@@ -55,11 +81,13 @@ pub(super) fn split(cluster: &Cluster, notes: &mut Notes) {
     notes.each(cluster, |notes, member| {
         member.listed.as_ref()?;
         if member.is_alone(cluster) {
-            notes
+            let context = notes.context;
+            let finding = notes
                 .blame(Problem, member, "has founded a cluster of its own")
                 .because("Its list of members has none of the others. That happens after a start with an empty data directory.")
-                .step("Stop it at once: what clients write there is not in the cluster.")
-                .step("Remove it with `etcdctl member remove`, delete its data, and add it again. With --self-heal, our member needs only its data moved away.");
+                .step("Stop it at once: what clients write there is not in the cluster.");
+            replace(finding, context, member);
+            finding.step("Keep the moved data: it has the only copy of those writes.");
         }
         Some(())
     });
@@ -117,129 +145,39 @@ pub(super) fn unwell(cluster: &Cluster, notes: &mut Notes) {
     });
 }
 
-pub(super) fn quorum(cluster: &Cluster, notes: &mut Notes) {
-    let (voters, majority) = (cluster.voters().count(), cluster.majority());
-    let working = cluster.voters().filter(|voter| {
-        cluster.is_connected(voter) && voter.value(|now| Some(now.is_behind)) != Some(true)
-    });
-    let working = working.count();
-    let counts = format!("{working} of {voters} voters work, and a write needs {majority}.");
-    let has_leader = |member: &Member| {
-        cluster.is_connected(member) && member.value(|now| now.has_leader) == Some(true)
-    };
-    if working < majority && cluster.members.iter().any(has_leader) {
-        // A leader steps down without a majority, so the observer's own way to the others may be closed.
-        notes.cannot("too few members answer, but there is a leader");
-    } else if working < majority {
-        notes
-            .found(Problem, "the cluster has no majority, and takes no writes")
-            .because(counts)
-            .step("Start the missing members. If they are lost for good, restore a backup.");
-    } else if working == majority && working < voters {
-        notes
-            .found(Warning, "one more failure stops all writes")
-            .because(counts)
-            .step("Bring the missing member back before you restart another one.");
-    }
-}
-
-pub(super) fn leader(cluster: &Cluster, notes: &mut Notes) {
-    // An election takes 1 to 2 s, so only a state that both readings show counts.
-    let always = |member: &Member, state: fn(&Reading) -> Option<bool>, wanted: bool| {
-        let window = member.window()?;
-        Some(state(window.before)? == wanted && state(window.now)? == wanted)
-    };
-    let leader = cluster.leader();
-    let mut leaderless = Vec::new();
-    notes.each(cluster, |notes, member| {
-        let has_none = always(member, |at| at.has_leader, false)?;
-        let claims = always(member, |at| at.is_leader, true)?;
-        match leader.filter(|leader| leader.id != member.id) {
-            Some(leader) if has_none || claims => {
-                let does = if claims {
-                    "takes itself for the leader"
-                } else {
-                    "has no leader"
-                };
-                notes
-                    .blame(Problem, member, does)
-                    .because(format!(
-                        "{} leads the others. Writes at {} fail.",
-                        leader.name, member.name
-                    ))
-                    .step("Send clients to the other members, and check its network and its disk.");
-            }
-            None if has_none => leaderless.push(member.name.clone()),
-            _ => {}
-        }
-        Some(())
-    });
-    if !leaderless.is_empty() {
-        notes
-            .found(Problem, "there is no leader")
-            .because(format!("At both looks, {} knew none.", list(leaderless)))
-            .measured("etcd_server_has_leader", 0.0, 1.0)
-            .step("Make sure that a majority of the members runs, and that they reach each other's peer URLs.");
-    }
-}
-
-pub(super) fn elections(cluster: &Cluster, notes: &mut Notes) {
-    let seen = cluster.members.iter().filter_map(|member| {
-        let now = member.now.as_ref()?;
-        // The first leader is no change.
-        Some((member, now.uptime()?, now.leader_changes? - 1.0))
-    });
-    let Some((witness, uptime, changes)) = seen.max_by(|a, b| a.1.total_cmp(&b.1)) else {
-        return notes.cannot("no member shows its metrics");
-    };
-    // A restart of each member in turn causes some.
-    let restarts = cluster.members.len() as f64;
-    if changes > restarts.max(uptime / 3600.0) {
-        let in_quarter = changes / (uptime / 900.0).max(1.0);
-        let is_recent = uptime <= 900.0
-            || witness
-                .window()
-                .and_then(|window| window.growth(|at| at.leader_changes))
-                > Some(0.0);
-        let (level, says) = match is_recent {
-            true => (
-                Level::problem_if(in_quarter >= limits::ELECTIONS),
-                "the leader changes often",
-            ),
-            false => {
-                notes.cannot("the metrics do not tell when the leader has changed");
-                (Hint, "the leader changed often at some time")
-            }
-        };
-        notes
-            .found(level, says)
-            .because(format!("{} has seen {changes} changes in {}.", witness.name, time(uptime)))
-            .measured("etcd_server_leader_changes_seen_total", in_quarter, limits::ELECTIONS)
-            .step("Look for a slow disk, a slow network or a limit on CPU time. Raise `--election-timeout` only after that.");
-    }
-}
-
 pub(super) fn unstarted(cluster: &Cluster, notes: &mut Notes) {
+    let any_heals = any_heals(cluster, notes);
+    let mut members = cluster.members.iter();
+    let has_leader = members.any(|member| member.value(|now| now.has_leader) == Some(true));
     for member in cluster.members.iter().filter(|member| member.is_unstarted) {
         let effect = match member.is_learner {
             true => "It takes the place of a learner.",
             false => "It counts for the majority.",
         };
-        notes
+        let finding = notes
             .blame(Warning, member, "was added, but has never started")
-            .because(format!("It has no name in the list of members. {effect}"))
-            .step(format!(
+            .because(format!("It has no name in the list of members. {effect}"));
+        if any_heals && member.is_learner {
+            finding.step("A member that heals itself looks like this until it has the data. Read the log at its peer URL first.");
+        }
+        finding.step(match has_leader {
+            true => format!(
                 "Start it, or remove it: `etcdctl member remove {}`.",
                 member.id
-            ));
+            ),
+            false => "Start it. Without a majority it cannot be removed.".into(),
+        });
     }
 }
 
 pub(super) fn learner(cluster: &Cluster, notes: &mut Notes) {
     notes.each(cluster, |notes, member| {
-        if !member.is_learner {
+        // One that heals itself also compares its data first, and then takes its vote.
+        if !member.is_learner || notes.context.of(member).now.heal_step.is_some() {
             return Some(());
         }
+        // Only its metrics tell that it does not.
+        member.value(|now| now.kind)?;
         let share =
             member.value(|now| now.applied)? / cluster.highest(|any| any.now.as_ref())?.max(1.0);
         let has = format!("It has {} of the log.", percent(share));
@@ -269,7 +207,8 @@ pub(super) fn learner(cluster: &Cluster, notes: &mut Notes) {
 
 pub(super) fn even(cluster: &Cluster, notes: &mut Notes) {
     let voters = cluster.voters().count();
-    if voters > 0 && voters.is_multiple_of(2) {
+    // A learner is about to change the number.
+    if voters > 0 && voters.is_multiple_of(2) && voters == cluster.members.len() {
         notes
             .found(
                 Hint,

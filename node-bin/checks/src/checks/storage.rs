@@ -2,11 +2,13 @@
 
 use std::collections::BTreeSet;
 
+use super::chores::{frees_space, replace};
 use crate::{
     cluster::{Cluster, Hash, Member},
+    details::Context,
     finding::{
         Finding,
-        Level::{self, Problem, Warning},
+        Level::{self, Hint, Problem, Warning},
         Notes,
     },
     limits,
@@ -15,71 +17,78 @@ use crate::{
 };
 
 const SIZE: &str = "etcd_mvcc_db_total_size_in_bytes";
-const COMPACT: &str =
-    "Delete keys that nobody needs, and drop the history: `etcdctl compact REVISION`.";
 const DEFRAGMENT: &str = "Run `etcdctl defrag` for one member after the other, the leader last.";
-const REPLACE: &str = "Stop it, remove it with `etcdctl member remove`, delete its data, and add it again. With --self-heal, our member \
-     needs only its data moved away.";
-const BY_ITSELF: &str = "Our members shrink their files and end their alarms by themselves, unless they have \
-    --auto-defrag=false. Only others need the next steps.";
+const DISARM: &str = "End the alarm: `etcdctl alarm disarm`.";
 
 /// Adds a finding for each alarm of a kind.
 fn alarms(
     cluster: &Cluster,
     notes: &mut Notes,
     (kind, does): (&str, &str),
-    explain: fn(&mut Finding),
+    explain: impl Fn(&mut Finding, Option<&Member>),
 ) {
-    let readings: Vec<_> = cluster
-        .members
-        .iter()
-        .filter_map(|member| member.now.as_ref())
-        .collect();
-    if readings.is_empty() {
+    if cluster.members.iter().all(|member| member.now.is_none()) {
         notes.cannot("no member shows its alarms");
     }
-    let all = readings.iter().flat_map(|now| &now.alarms);
-    let ids: BTreeSet<&String> = all
-        .filter(|alarm| alarm.kind == kind)
-        .map(|alarm| &alarm.member)
-        .collect();
-    for id in ids {
-        explain(
-            match cluster.members.iter().find(|member| member.id == *id) {
-                Some(member) => notes.blame(Problem, member, does),
-                None => notes.found(Problem, format!("a member with the id {id} {does}")),
-            },
-        );
+    let all = cluster.alarms().filter(|alarm| alarm.kind == kind);
+    for id in all.map(|alarm| &alarm.member).collect::<BTreeSet<_>>() {
+        let member = cluster.members.iter().find(|member| member.id == *id);
+        let finding = match member {
+            Some(member) => notes.blame(Problem, member, does),
+            None => notes.found(Problem, format!("a member with the id {id} {does}")),
+        };
+        explain(finding, member);
     }
 }
 
+/// Adds the steps that make a database smaller. Returns whether the members do the rest by themselves.
+fn shrink(finding: &mut Finding, cluster: &Cluster, context: &Context) -> bool {
+    finding.step(
+        "Delete keys that nobody needs. Then drop the history, up to the revision in `etcdctl endpoint status -w json`: \
+         `etcdctl compact REVISION`.",
+    );
+    let by_hand = cluster
+        .started()
+        .filter(|member| !frees_space(context, member));
+    let by_hand = list(by_hand.map(|member| &member.name));
+    finding.step(match &*by_hand {
+        "" => "The members then shrink their files by themselves.".into(),
+        _ => format!("{DEFRAGMENT} It is needed for {by_hand}."),
+    });
+    by_hand.is_empty()
+}
+
 pub(super) fn space_alarm(cluster: &Cluster, notes: &mut Notes) {
+    let context = notes.context;
     alarms(
         cluster,
         notes,
         ("NOSPACE", "has reached its quota"),
-        |finding| {
-            finding
-                .because("The alarm NOSPACE is raised, so the cluster refuses puts.")
-                .step("Find the revision: `etcdctl endpoint status -w json`.")
-                .step(COMPACT)
-                .step(BY_ITSELF)
-                .step(DEFRAGMENT)
-                .step("End the alarm: `etcdctl alarm disarm`.");
+        |finding, _| {
+            finding.because("The alarm NOSPACE is raised, so the cluster refuses puts.");
+            match shrink(finding, cluster, context) {
+            true => finding.step("They also end the alarm. If a person has raised it, it stays until `etcdctl alarm disarm`."),
+            false => finding.step(DISARM),
+        };
         },
     );
 }
 
 pub(super) fn corrupt(cluster: &Cluster, notes: &mut Notes) {
+    let context = notes.context;
     alarms(
         cluster,
         notes,
         ("CORRUPT", "has other data than the rest"),
-        |finding| {
+        |finding, member| {
             finding
-                .because("The alarm CORRUPT is raised, so the cluster refuses requests.")
-                .step(REPLACE)
-                .step("End the alarm: `etcdctl alarm disarm`.");
+            .because("The alarm CORRUPT is raised, so the cluster refuses requests.")
+            // Go's leader blames those that differ from it, and one of two cannot be outvoted.
+            .step("Run `doctor --hash`. Go on only if a majority has the same data, and replace the member that it names.");
+            if let Some(member) = member {
+                replace(finding, context, member);
+            }
+            finding.step(DISARM);
         },
     );
     let mut hashes: Vec<(&Member, Hash)> = Vec::new();
@@ -117,12 +126,12 @@ pub(super) fn corrupt(cluster: &Cluster, notes: &mut Notes) {
     }
     let right = list(right.iter().map(|(member, _)| &member.name));
     for (member, _) in wrong {
-        notes
+        let finding = notes
             .blame(Problem, member, "has other data than the rest")
             .because(format!(
                 "Its hash of one revision differs from that of {right}."
-            ))
-            .step(REPLACE);
+            ));
+        replace(finding, context, member);
     }
 }
 
@@ -132,7 +141,8 @@ pub(super) fn quota(cluster: &Cluster, notes: &mut Notes) {
         let (used, quota) = (now.size?, now.quota?);
         let share = used / quota;
         if quota > 0.0 && share > limits::QUOTA {
-            notes
+            let context = notes.context;
+            let finding = notes
                 .blame(
                     Level::problem_if(share > limits::QUOTA_PROBLEM),
                     member,
@@ -143,10 +153,9 @@ pub(super) fn quota(cluster: &Cluster, notes: &mut Notes) {
                     size(used),
                     size(quota)
                 ))
-                .measured(SIZE, used, quota * limits::QUOTA)
-                .step(COMPACT)
-                .step(format!("{DEFRAGMENT} Our members do that by themselves."))
-                .step("If the data is needed, raise `--quota-backend-bytes`.");
+                .measured(SIZE, used, quota * limits::QUOTA);
+            shrink(finding, cluster, context);
+            finding.step("If the data is needed, raise `--quota-backend-bytes`.");
         }
         Some(())
     });
@@ -157,13 +166,16 @@ pub(super) fn free(cluster: &Cluster, notes: &mut Notes) {
         let now = member.now.as_ref()?;
         let (whole, free) = (now.size?, now.size? - now.size_in_use?);
         if free > limits::FREE_BYTES && free / whole > limits::FREE_SHARE {
-            let meanwhile = match now.kind {
-                Some(Kind::Ours) => "This member goes on serving meanwhile. It does that by itself if the space stays free for 40 minutes.",
-                _ => "A Go member answers nothing meanwhile.",
+            let (level, step) = match now.kind {
+                _ if frees_space(notes.context, member) => {
+                    (Hint, "Nothing. It shrinks its file by itself if the space stays free for 40 minutes.".into())
+                }
+                Some(Kind::Ours) => (Warning, format!("{DEFRAGMENT} This member goes on serving meanwhile.")),
+                _ => (Warning, format!("{DEFRAGMENT} A Go member answers nothing meanwhile.")),
             };
             notes
                 .blame(
-                    Warning,
+                    level,
                     member,
                     "has a database file that is mostly free space",
                 )
@@ -177,7 +189,7 @@ pub(super) fn free(cluster: &Cluster, notes: &mut Notes) {
                     free / whole,
                     limits::FREE_SHARE,
                 )
-                .step(format!("{DEFRAGMENT} {meanwhile}"));
+                .step(step);
         }
         Some(())
     });

@@ -4,28 +4,15 @@ use std::collections::BTreeMap;
 
 use crate::{
     cluster::Cluster,
-    finding::{
-        Level::{self, Warning},
-        Notes,
-    },
+    details::Details,
+    finding::{Level::Warning, Notes},
     limits,
+    reading::Kind,
     text::{list, time},
 };
 
-pub(super) fn certificate(cluster: &Cluster, notes: &mut Notes) {
-    notes.each(cluster, |notes, member| {
-        let left = member.certificate_left?;
-        if left < limits::CERTIFICATE {
-            let does = format!("has a certificate that ends in {}", time(left.max(0.0)));
-            notes
-                .blame(Level::problem_if(left < limits::CERTIFICATE_PROBLEM), member, &does)
-                .because("It shows this certificate to clients. Afterwards none of them can connect.")
-                .measured("seconds until the certificate ends", left, limits::CERTIFICATE)
-                .step("Replace the files of `--cert-file` and `--key-file`; no restart is needed. Check the peer certificate too.");
-        }
-        Some(())
-    });
-}
+/// The responses that Go's server queues for a stream before a watcher counts as slow (etcd: mvcc, `chanBufLen`).
+const GO_WATCH_BUFFER: f64 = 128.0;
 
 pub(super) fn clock(cluster: &Cluster, notes: &mut Notes) {
     notes.each(cluster, |notes, member| {
@@ -65,7 +52,21 @@ pub(super) fn watchers(cluster: &Cluster, notes: &mut Notes) {
     notes.each(cluster, |notes, member| {
         let window = member.window()?;
         let slow = window.now.slow_watchers?.min(window.before.slow_watchers?);
-        if slow > 0.0 {
+        let Details { before, now, .. } = notes.context.of(member);
+        // The gauge also counts each new watcher until it has caught up from an old revision.
+        let is_stuck = match window.now.kind? {
+            Kind::Ours => now.watch_requests == before.watch_requests,
+            Kind::Go => {
+                before.pending_events >= Some(GO_WATCH_BUFFER)
+                    && now.pending_events >= before.pending_events
+            }
+        };
+        if slow > 0.0 && !is_stuck {
+            notes.cannot(format!(
+                "watchers at {} are behind, but may only be new",
+                member.name
+            ));
+        } else if slow > 0.0 {
             notes
                 .blame(
                     Warning,
@@ -164,9 +165,9 @@ pub(super) fn open(cluster: &Cluster, notes: &mut Notes) {
             notes
                 .blame(Warning, member, "lets anyone on the network read and write")
                 .because(
-                    "Its client URL has no TLS and is not on loopback, and authentication is off.",
+                    "Its client URL is not on loopback, and serves a caller who has no certificate and no user.",
                 )
-                .step("Use https URLs with `--client-cert-auth`, or `etcdctl auth enable`.");
+                .step("Use https URLs with `--client-cert-auth` and `--trusted-ca-file`. Or add the user root, and run `etcdctl auth enable`.");
         }
         Some(())
     });

@@ -19,7 +19,10 @@ use kvstore::{
 };
 use node_config::{AutoCompaction, Config, space::CompactionAtQuota};
 use node_go::duration;
-use node_telemetry::metrics::{SharedRecorder, chores::SpaceMetrics};
+use node_telemetry::metrics::{
+    SharedRecorder,
+    chores::{self, SpaceMetrics},
+};
 use tokio::{
     sync::oneshot::{self, error::TryRecvError},
     task::spawn_blocking,
@@ -86,6 +89,7 @@ pub async fn keep(member: Arc<RunningMember>, recorder: SharedRecorder) {
         // Ids are hashes.
         tidy_wait: Duration::from_secs(member.id().0 % TIDY_WAIT_MAX.as_secs()),
     };
+    chores::show_auto_defrag(&recorder, limits.auto_defrag);
     let owner = [member.ids.cluster_id.0, member.id().0];
     let note = Note::new(config.member_dir().join("space.ages"), owner, speed);
     let mut rules = Rules::new(limits);

@@ -71,3 +71,14 @@ impl HealMetrics {
         }
     }
 }
+
+/// Shows whether the member has `--auto-defrag`.
+pub fn show_auto_defrag(recorder: &SharedRecorder, is_on: bool) {
+    AUTO_DEFRAG.gauge(recorder, &[]).set(f64::from(is_on));
+}
+
+/// Shows a limit of `--quota-prefix`.
+pub fn show_prefix_limit(recorder: &SharedRecorder, prefix: &str, bytes: u64) {
+    let gauge = PREFIX_LIMIT.gauge(recorder, &[("prefix", prefix)]);
+    gauge.set(bytes as f64);
+}

@@ -37,6 +37,15 @@ mod member {
         PROMOTE_FAILURES = Counter Count "etcd_server_learner_promote_failures" [Reason],
             "Failed promotions while this member led, by reason.",
             "Growth means that a learner does not catch up.";
+        CERTIFICATE_BEGIN = Gauge Seconds "node_bin_certificate_not_before_timestamp_seconds" [flag],
+            "Begin of the certificate in the file of this flag, in Unix time.",
+            "If it is in the future, handshakes fail; check the clock.";
+        CERTIFICATE_END = Gauge Seconds "node_bin_certificate_not_after_timestamp_seconds" [flag],
+            "End of the certificate in the file of this flag, in Unix time. For a chain it is the first end; for a bundle of CAs, that of the member's own CA.",
+            "After it, handshakes fail.";
+        AUTO_DEFRAG = Gauge Flag "node_bin_auto_defrag" [],
+            "1 if this member shrinks its file and clears its space alarm by itself.",
+            "At 0, a person must do both.";
         SPACE_ACTIONS = Counter Count "node_bin_space_actions_total" [action],
             "What this member has done by itself to stay below the quota.",
             "Steady growth of `compact` or `disarm` means that the quota is too small for the load.";
@@ -46,6 +55,9 @@ mod member {
         PREFIX_BYTES = Gauge Bytes "node_bin_prefix_bytes" [prefix],
             "Live data below a prefix of --quota-prefix.",
             "At its limit, new keys below the prefix are refused.";
+        PREFIX_LIMIT = Gauge Bytes "node_bin_prefix_limit_bytes" [prefix],
+            "The limit that --quota-prefix sets.",
+            "Different values in a cluster mean that the members have different flags.";
         PREFIX_REFUSALS = Counter Count "node_bin_prefix_refusals_total" [prefix],
             "Requests that --quota-prefix has refused.",
             "Growth means that a writer has filled its prefix.";

@@ -4,38 +4,31 @@
 //! answers only.
 
 mod find;
+mod metrics;
+mod security;
 
-use std::{
-    io,
-    sync::Arc,
-    time::{Duration, SystemTime},
-};
+use std::time::{Duration, SystemTime};
 
 use futures_util::{StreamExt, future::join_all, stream::FuturesOrdered};
-use http::{HeaderMap, StatusCode, header};
-use jiff::fmt::rfc2822::DateTimeParser;
 use kvstore::pb::etcdserverpb::{
-    self as pb, HashKvRequest, MemberListRequest, RangeRequest, StatusRequest, StatusResponse,
+    self as pb, HashKvRequest, MemberListRequest, StatusRequest, StatusResponse,
 };
 use node_checks::{
-    Alarm, Cluster, Hash, Member, Reading,
+    Alarm, Cluster, Context, Details, Hash, Member, Reading,
     text::{NAME_CHARS_MAX, list, printable},
 };
-use node_client::{Client, Error};
-use tokio::time::{sleep, timeout};
-use transport_http::{
-    client::Client as HttpClient,
-    net::{BoxFuture, BoxIo, Connector, PeerUrl},
-    tls::TlsConnector,
-};
+use node_client::Error;
+use tokio::time::sleep;
+use transport_http::{net::PeerUrl, tls::TlsConnector};
 
-use self::find::{Target, Way, is_local};
-use crate::client::{Connection, LONG, SHORT};
+use self::{
+    find::{Target, Way},
+    metrics::Scrape,
+};
+use crate::client::{Connection, LONG};
 
 /// Time for a member to answer, unless `--command-timeout` is given. It is etcdctl's time for connecting.
 const PATIENCE: Duration = Duration::from_secs(2);
-/// Longest text of metrics; real ones have some hundred kB. Beyond it, they count as unreadable.
-const METRICS_BYTES_MAX: usize = 16 << 20;
 /// Longest reason from a member, in characters. Beyond it, the text is cut.
 const REASON_CHARS_MAX: usize = 200;
 const LIST: MemberListRequest = MemberListRequest {
@@ -50,16 +43,16 @@ pub(super) struct Observer<'a> {
     strangers: Vec<String>,
     /// Why the targets are only the given endpoints, in sentences.
     pub unlisted: Option<String>,
+    /// Why some of the given URLs lead to no member.
+    pub unused: Vec<String>,
 }
 
 /// What a member has answered at one look.
 struct Look<'a> {
-    way: &'a Way,
-    /// From its status. The error says why it has shown only its metrics.
-    revision: Result<i64, String>,
-    reading: Reading,
+    /// The way that has brought its status, and the revision in that. The error says why it has shown only its metrics.
+    status: Result<(&'a Way, i64), String>,
+    scrape: Scrape,
     unread: Option<String>,
-    clock_ahead: Option<f64>,
 }
 
 /// Why a request has failed, fit for a terminal.
@@ -70,10 +63,9 @@ pub(super) fn reason(error: &Error) -> String {
     }
 }
 
-fn unix_time(time: SystemTime) -> f64 {
-    time.duration_since(SystemTime::UNIX_EPOCH)
-        .unwrap_or_default()
-        .as_secs_f64()
+fn unix_time() -> f64 {
+    let now = SystemTime::UNIX_EPOCH.elapsed();
+    now.unwrap_or_default().as_secs_f64()
 }
 
 impl Observer<'_> {
@@ -102,98 +94,99 @@ impl Observer<'_> {
     }
 
     /// Looks at all members, and again after `sample`. With `hashes` it then asks for the hashes of their data.
-    pub(super) async fn watch(&self, sample: Duration, hashes: bool) -> Cluster {
+    pub(super) async fn watch(&self, sample: Duration, hashes: bool) -> (Cluster, Context) {
         let look = || join_all(self.targets.iter().map(|target| self.look(target)));
         let before = look().await;
         sleep(sample).await;
         let now = look().await;
-        let common = now
-            .iter()
-            .flatten()
-            .flat_map(|look| &look.revision)
-            .min()
-            .copied();
+        let statuses = now.iter().flatten().flat_map(|look| &look.status);
+        let common = statuses.map(|(_, revision)| *revision).min();
         let looks = self.targets.iter().zip(before).zip(now);
         let members = looks.map(|((target, before), now)| {
-            self.member(&target.listed, before.ok(), now, common.filter(|_| hashes))
+            self.member(target, before.ok(), now, common.filter(|_| hashes))
         });
-        let mut cluster = Cluster::new(join_all(members).await);
+        let (members, details): (Vec<_>, Vec<_>) = join_all(members).await.into_iter().unzip();
+        let ids = members.iter().map(|member| member.id.clone());
+        let context = Context {
+            members: ids.zip(details).collect(),
+            certificates: self.own_certificates().await,
+            at: unix_time(),
+        };
+        let mut cluster = Cluster::new(members);
         cluster.strangers = self.strangers.clone();
         cluster.unlisted = self.unlisted.clone();
-        cluster
+        context.weigh_silence(&mut cluster);
+        (cluster, context)
     }
 
     async fn member(
         &self,
-        listed: &pb::Member,
+        target: &Target,
         before: Option<Look<'_>>,
         now: Result<Look<'_>, String>,
         hash_revision: Option<i64>,
-    ) -> Member {
-        let known = Member {
-            id: format!("{:x}", listed.id),
-            name: listed.name.clone(),
-            is_learner: listed.is_learner,
-            is_unstarted: listed.name.is_empty() && listed.client_urls.is_empty(),
-            ..Member::default()
-        };
-        let now = match now {
-            Ok(now) => now,
-            Err(why) => {
-                return Member {
-                    silent: Some(why),
-                    ..known
-                };
-            }
-        };
+    ) -> (Member, Details) {
+        let (listed, look) = (&target.listed, now.as_ref().ok());
+        let way = look.and_then(|look| Some(look.status.as_ref().ok()?.0));
         let hash = async {
-            let (client, revision) = (now.way.client.with_timeout(LONG), hash_revision?);
-            if let Err(why) = &now.revision {
-                return Some(Err(why.clone()));
-            }
+            let revision = hash_revision?;
+            let client = match &look?.status {
+                Ok((way, _)) => way.client.with_timeout(LONG),
+                Err(why) => return Some(Err(why.clone())),
+            };
             let answer = client.call(HashKvRequest { revision }).await;
             Some(answer.map_err(|error| reason(&error)).map(|answer| Hash {
                 value: answer.hash,
                 compact_revision: answer.compact_revision,
             }))
         };
-        let list = async {
-            now.revision.as_ref().ok()?;
-            now.way.client.call(LIST).await.ok()
-        };
-        let (list, certificate_left, is_open, hash) = tokio::join!(
-            list,
-            self.certificate_left(&now.way.url),
-            self.is_open(listed),
+        let tells = look.is_some_and(|look| look.scrape.extras.has_certificates());
+        let (list, (shown, is_all), is_open, hash) = tokio::join!(
+            async { way?.client.call(LIST).await.ok() },
+            self.shown_certificates(target, way.map(|way| &way.url), tells),
+            async { self.is_open(target, &way?.url).await },
             hash
         );
         let ids = |members: Vec<pb::Member>| {
-            members
-                .iter()
-                .map(|member| format!("{:x}", member.id))
-                .collect()
+            let ids = members.iter().map(|member| format!("{:x}", member.id));
+            ids.collect()
         };
-        Member {
-            unread: now.unread,
-            no_status: now.revision.err(),
-            before: before.map(|look| look.reading),
-            now: Some(now.reading),
+        let mut member = Member {
+            id: format!("{:x}", listed.id),
+            name: listed.name.clone(),
+            is_learner: listed.is_learner,
+            is_unstarted: listed.name.is_empty() && listed.client_urls.is_empty(),
             listed: list.map(|list| ids(list.members)),
-            clock_ahead: now.clock_ahead,
-            certificate_left,
+            // The details have the certificates themselves.
+            certificate_left: (is_all || tells).then_some(f64::INFINITY),
             is_open,
             hash,
-            ..known
+            ..Member::default()
+        };
+        let mut details = Details {
+            shown,
+            ..Details::default()
+        };
+        match now {
+            Err(why) => member.silent = Some(why),
+            Ok(now) => {
+                (member.unread, member.no_status) = (now.unread, now.status.err());
+                member.clock_ahead = now.scrape.clock_ahead;
+                (member.now, details.now) = (Some(now.scrape.reading), now.scrape.extras);
+                if let Some(Look { scrape, .. }) = before {
+                    (member.before, details.before) = (Some(scrape.reading), scrape.extras);
+                }
+            }
         }
+        (member, details)
     }
 
-    /// Looks at a member on the first of its ways that works.
+    /// Looks at a member on the first of its ways that works. Without one, its metrics URL may still answer.
     async fn look<'t>(&self, target: &'t Target) -> Result<Look<'t>, String> {
-        let mut first_error = None;
+        let (id, metrics, mut first_error) =
+            (Some(target.listed.id), target.metrics.as_ref(), None);
         for ways in [&target.given, &target.own] {
-            let looks = ways
-                .iter()
-                .map(|way| self.look_at(way, Some(target.listed.id)));
+            let looks = ways.iter().map(|way| self.look_at(way, id, metrics));
             let mut looks: FuturesOrdered<_> = looks.collect();
             while let Some(look) = looks.next().await {
                 match look {
@@ -202,53 +195,51 @@ impl Observer<'_> {
                 }
             }
         }
-        Err(first_error.unwrap_or_else(|| "it has no valid client URL".into()))
+        let why = first_error.unwrap_or_else(|| "it has no valid client URL".into());
+        match async { self.scrape_at(metrics?, id).await.ok() }.await {
+            Some(scrape) => Ok(Look::without_status(why, scrape)),
+            None => Err(why),
+        }
     }
 
-    /// Asks for the status and the metrics of the member with this id, or of any.
-    async fn look_at<'t>(&self, way: &'t Way, id: Option<u64>) -> Result<Look<'t>, String> {
+    /// Asks for the status and the metrics of the member with this id, or of any. `metrics` replaces the way's URL for those.
+    async fn look_at<'t>(
+        &self,
+        way: &'t Way,
+        id: Option<u64>,
+        metrics: Option<&PeerUrl>,
+    ) -> Result<Look<'t>, String> {
+        let url = metrics.unwrap_or(&way.url);
         let status = match way.client.call(StatusRequest {}).await {
             Ok(status) => status,
             Err(error) => {
-                return self
-                    .only_metrics(way, id, &error)
-                    .await
-                    .ok_or_else(|| reason(&error));
+                let look = self.only_metrics(way, url, id, &error).await;
+                return look.ok_or_else(|| reason(&error));
             }
         };
         let header = status.header.unwrap_or_default();
         if id.is_some_and(|id| id != header.member_id) {
             return Err(format!("another member answers at {}", way.url));
         }
-        let (mut reading, unread, clock_ahead) =
-            match self.metrics(&way.url, Some(header.member_id)).await {
-                Ok((reading, clock_ahead)) => (reading, None, clock_ahead),
-                Err(why) => {
-                    let at = unix_time(SystemTime::now());
-                    (
-                        Reading {
-                            at,
-                            ..Reading::default()
-                        },
-                        Some(why),
-                        None,
-                    )
-                }
-            };
-        add_status(&mut reading, &status);
+        let scrape = self.scrape_at(url, Some(header.member_id)).await;
+        let unread = scrape.as_ref().err().cloned();
+        let mut scrape = scrape.unwrap_or_default();
+        if unread.is_some() {
+            scrape.reading.at = unix_time();
+        }
+        add_status(&mut scrape.reading, &status);
         Ok(Look {
-            way,
-            revision: Ok(header.revision),
-            reading,
+            status: Ok((way, header.revision)),
+            scrape,
             unread,
-            clock_ahead,
         })
     }
 
     /// A look at a member that refuses its status, or has no leader for a login. Its metrics need no user.
     async fn only_metrics<'t>(
         &self,
-        way: &'t Way,
+        way: &Way,
+        url: &PeerUrl,
         id: Option<u64>,
         error: &Error,
     ) -> Option<Look<'t>> {
@@ -257,84 +248,23 @@ impl Observer<'_> {
         if !is_refused && !logs_in {
             return None;
         }
-        let (reading, clock_ahead) = self.metrics(&way.url, id).await.ok()?;
+        let scrape = self.scrape_at(url, id).await.ok()?;
         let why = match is_refused {
             true if way.is_trusted => reason(error),
             true => format!("{} gets no password unless `--endpoints` names it", way.url),
-            false if reading.has_leader == Some(false) => "a login needs a leader".into(),
+            false if scrape.reading.has_leader == Some(false) => "a login needs a leader".into(),
             false => return None,
         };
-        Some(Look {
-            way,
-            revision: Err(why),
-            reading,
+        Some(Look::without_status(why, scrape))
+    }
+}
+
+impl Look<'_> {
+    fn without_status(why: String, scrape: Scrape) -> Self {
+        Look {
+            status: Err(why),
+            scrape,
             unread: None,
-            clock_ahead,
-        })
-    }
-
-    /// The metrics of the member with this id, or of any, and by how much its clock is ahead.
-    async fn metrics(
-        &self,
-        url: &PeerUrl,
-        id: Option<u64>,
-    ) -> Result<(Reading, Option<f64>), String> {
-        let client = HttpClient::over(Arc::new(Only(self.connector.clone(), url.clone())), SHORT);
-        // The path of a socket does not fit into a request's URL.
-        let base = url.socket().map_or(url.as_str(), |_| "http://localhost:0");
-        let (asked, path) = (unix_time(SystemTime::now()), format!("{base}/metrics"));
-        let answer = client
-            .get(&path, HeaderMap::new(), SHORT, METRICS_BYTES_MAX)
-            .await;
-        let answered = unix_time(SystemTime::now());
-        let (status, headers, body) =
-            answer.map_err(|error| printable(error.to_string(), REASON_CHARS_MAX))?;
-        if status != StatusCode::OK {
-            return Err(format!("{url} answers {status}"));
-        }
-        let reading = Reading::from_metrics(&String::from_utf8_lossy(&body), answered);
-        let reading = reading.filter(|reading| {
-            let ids = reading.id.as_ref().zip(id);
-            ids.is_none_or(|(own, id)| *own == format!("{id:x}"))
-        });
-        let reading =
-            reading.ok_or_else(|| format!("{url} does not show the metrics of this member"))?;
-        let date = headers.get(header::DATE);
-        let date =
-            date.and_then(|date| DateTimeParser::new().parse_timestamp(date.as_bytes()).ok());
-        // The header has whole seconds, and is from some moment of the request.
-        let ahead = |date: f64| (date - answered).max(0.0) + (date + 1.0 - asked).min(0.0);
-        Ok((reading, date.map(|date| ahead(date.as_second() as f64))))
-    }
-
-    async fn certificate_left(&self, url: &PeerUrl) -> Option<f64> {
-        if !url.is_https() {
-            return Some(f64::INFINITY);
-        }
-        let end = timeout(SHORT, self.connector.certificate_end(url, SHORT)).await;
-        Some(unix_time(end.ok()?.ok()?) - unix_time(SystemTime::now()))
-    }
-
-    /// Whether a member has a plain URL for other machines, and lets a caller without a name read there.
-    async fn is_open(&self, listed: &pb::Member) -> Option<bool> {
-        let is_everywhere = |url: &PeerUrl| matches!(url.host(), "0.0.0.0" | "::");
-        let is_exposed = |url: &&String| {
-            let url = self.connection.url(url);
-            url.is_ok_and(|url| !url.is_https() && (!is_local(&url) || is_everywhere(&url)))
-        };
-        let Some(url) = listed.client_urls.iter().find(is_exposed) else {
-            return Some(false);
-        };
-        let read = RangeRequest {
-            key: "health".into(),
-            serializable: true,
-            count_only: true,
-            ..RangeRequest::default()
-        };
-        let nobody = Client::new(node_client::Config::new(url)).ok()?;
-        match nobody.with_timeout(PATIENCE).call(read).await {
-            Ok(_) => Some(true),
-            Err(error) => (!error.is_transient()).then_some(false),
         }
     }
 }
@@ -374,17 +304,4 @@ fn alarm(error: &str) -> Option<Alarm> {
         member: format!("{member:x}"),
         kind: value("alarm:")?.into(),
     })
-}
-
-/// A connector that always dials this URL. It ignores the URL of the request.
-struct Only(TlsConnector, PeerUrl);
-
-impl Connector for Only {
-    fn connect<'a>(
-        &'a self,
-        _: &'a PeerUrl,
-        user_timeout: Duration,
-    ) -> BoxFuture<'a, io::Result<BoxIo>> {
-        self.0.connect(&self.1, user_timeout)
-    }
 }

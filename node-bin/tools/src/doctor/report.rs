@@ -8,12 +8,12 @@ use node_checks::{Cluster, Finding, Level, Report};
 const WIDTH: usize = 100;
 
 /// `watched` is the time between the two looks.
-pub(super) fn text(cluster: &Cluster, report: &Report, watched: &str) -> String {
+pub(super) fn text(cluster: &Cluster, report: &Report, unused: &[String], watched: &str) -> String {
     let all = cluster.members.len();
     let answering = match cluster
         .members
         .iter()
-        .filter(|member| member.answers())
+        .filter(|member| member.now.is_some())
         .count()
     {
         count if count == all => "all".into(),
@@ -71,17 +71,25 @@ pub(super) fn text(cluster: &Cluster, report: &Report, watched: &str) -> String 
     for (why, ids) in reasons {
         add_lines(&mut text, "", &format!("{why} [{}]", ids.join(", ")));
     }
-    for member in &cluster.members {
-        if let Some(why) = &member.unread {
-            add_lines(
-                &mut text,
-                "",
-                &format!("/metrics of {}: {why}", member.name),
-            );
-        }
+    let unread = cluster.members.iter().filter_map(|member| {
+        let part = member.now.as_ref().map_or("", |_| "/metrics of ");
+        Some(format!(
+            "{part}{}: {}",
+            member.name,
+            member.unread.as_ref()?
+        ))
+    });
+    let unread: Vec<String> = unread.collect();
+    for line in unread.iter().chain(unused) {
+        add_lines(&mut text, "", line);
     }
-    if report.is_blind() && report.level() < Some(Level::Warning) {
-        text += "It is unknown whether the cluster is well: no check could judge all members.\n";
+    if !unread.is_empty() {
+        let step = "Name ways that work from here: `--endpoints` for each member, and `--metrics-urls` if they have \
+            `--listen-client-http-urls` or only their metrics can be reached.";
+        add_lines(&mut text, "Do: ", step);
+    }
+    if !report.is_conclusive() && report.level() < Some(Level::Problem) {
+        text += "It is unknown whether the cluster is well: the main checks could not judge all members.\n";
     }
     text
 }

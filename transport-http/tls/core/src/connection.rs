@@ -21,6 +21,7 @@ use super::{
     alert::Alerted,
     certificate::CertificateNames,
     fields::Fields,
+    lifetime::{Lifetime, shown_in},
     refusal::{explained, unreadable},
     reload::Tls,
 };
@@ -64,6 +65,20 @@ impl TlsConnector {
             .and_then(|own| Fields::read(own).ok()?.validity());
         let [_, end] = validity.ok_or_else(|| io::Error::other("the certificate has no end"))?;
         Ok(SystemTime::UNIX_EPOCH + Duration::from_secs(end.as_secs()))
+    }
+
+    /// The lifetime of the certificate that `url` shows, also if the handshake fails after that. It may be untrusted. The
+    /// caller sets the deadline.
+    #[doc(hidden)]
+    pub async fn lifetime_at(&self, url: &PeerUrl, user_timeout: Duration) -> Option<Lifetime> {
+        let io = self.inner.connect(&url.to_plain(), user_timeout).await;
+        shown_in(self.tls.handshake(io.ok()?, url)).await
+    }
+
+    /// Its own certificates.
+    #[doc(hidden)]
+    pub fn tls(&self) -> &Tls {
+        &self.tls
     }
 }
 

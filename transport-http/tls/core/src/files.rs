@@ -21,6 +21,7 @@ use super::{
     authorities::Authorities,
     certificate::{CertificateNames, RevokedSerials, public_key},
     error::TlsError,
+    lifetime::Lifetime,
     settings::TlsSettings,
     verify::{CertificateRules, Verifier},
 };
@@ -76,6 +77,27 @@ impl FileContents {
             true => Ok(()),
             false => Err(TlsError::CommonName { name, path }),
         }
+    }
+
+    /// The lifetime of each file with certificates, by etcd's flag for it.
+    pub(super) fn lifetimes(&self, settings: &TlsSettings) -> Vec<(&'static str, Lifetime)> {
+        let read = |path| {
+            let (path, bytes) = self.file(path)?;
+            certificates(&path, bytes).ok()
+        };
+        let of_chain = |path| {
+            let chain = read(path)?;
+            Lifetime::of_chain(&chain[0], &chain[1..])
+        };
+        let own = read(&settings.cert_file).unwrap_or_default();
+        let bundle = read(&settings.trusted_ca_file).unwrap_or_default();
+        let all = [
+            ("cert-file", of_chain(&settings.cert_file)),
+            ("client-cert-file", of_chain(&settings.client_cert_file)),
+            ("trusted-ca-file", Lifetime::of_authorities(&bundle, &own)),
+        ];
+        let given = all.into_iter().filter_map(|(flag, one)| Some((flag, one?)));
+        given.collect()
     }
 
     /// The path and the contents of a file, if it is set.

@@ -30,6 +30,7 @@ mod end_entity;
 mod error;
 mod fields;
 mod files;
+mod lifetime;
 mod origin;
 mod policies;
 mod refusal;
@@ -44,6 +45,9 @@ mod signing;
 mod syntax;
 mod verify;
 
+// For the server and its tools only.
+#[doc(hidden)]
+pub use self::lifetime::Lifetime;
 pub use self::{
     connection::{SecureConnection, TlsAcceptor, TlsConnector},
     error::TlsError,

@@ -13,6 +13,7 @@ use transport_http_net::{HandshakeFailures, internal::Side};
 use super::{
     error::TlsError,
     files::{FileContents, TlsConfigs},
+    lifetime::Lifetime,
     origin::OriginChecker,
     settings::TlsSettings,
 };
@@ -140,6 +141,17 @@ impl Tls {
     /// The settings it was loaded with.
     pub fn settings(&self) -> &TlsSettings {
         &self.0.settings
+    }
+
+    /// The lifetimes of the certificates in use, by etcd's flags for their files. It has none for self-signed ones, which
+    /// nobody verifies.
+    #[doc(hidden)]
+    pub async fn lifetimes(&self) -> Vec<(&'static str, Lifetime)> {
+        if self.settings().self_signed {
+            return Vec::new();
+        }
+        self.current().await;
+        self.0.loaded.lock().contents.lifetimes(self.settings())
     }
 
     pub(super) fn origins(&self) -> &OriginChecker {

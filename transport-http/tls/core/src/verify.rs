@@ -24,6 +24,7 @@ use super::{
     certificate::{CertificateNames, RevokedSerials, serial},
     chain::Purpose,
     end_entity::plain,
+    lifetime,
     refusal::{of_certificate, of_rules, unreadable},
 };
 
@@ -185,6 +186,7 @@ impl ServerCertVerifier for Verifier {
         _: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
+        lifetime::note(own, others);
         if let Some(authorities) = &self.authorities {
             let verified = authorities.verify(Purpose::Server, own, others, now);
             verified.map_err(of_certificate)?;

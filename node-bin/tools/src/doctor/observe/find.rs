@@ -10,7 +10,7 @@ use node_checks::text::printable;
 use node_client::{Client, Error};
 use transport_http::net::PeerUrl;
 
-use super::{LIST, Observer, PATIENCE, REASON_CHARS_MAX};
+use super::{LIST, Observer, PATIENCE, REASON_CHARS_MAX, reason};
 use crate::{
     ToolError,
     client::{Connection, each_member, explained},
@@ -23,6 +23,8 @@ pub(super) struct Target {
     pub given: Vec<Way>,
     /// Its other URLs. They are asked only if those fail.
     pub own: Vec<Way>,
+    /// The one of `--metrics-urls` that has shown its metrics.
+    pub metrics: Option<PeerUrl>,
 }
 
 #[derive(Clone)]
@@ -55,7 +57,14 @@ impl<'a> Observer<'a> {
     /// endpoints stand for the members.
     pub(in super::super) async fn find_members(
         connection: &'a Connection,
+        metrics_urls: Vec<PeerUrl>,
     ) -> Result<Observer<'a>, ToolError> {
+        let mut observer = Observer::list(connection).await?;
+        observer.match_metrics(metrics_urls).await;
+        Ok(observer)
+    }
+
+    async fn list(connection: &'a Connection) -> Result<Observer<'a>, ToolError> {
         let client = connection.client(PATIENCE, Input::Unused)?;
         let mut given = Vec::new();
         for (endpoint, client) in each_member(&client, connection.endpoints())? {
@@ -72,6 +81,7 @@ impl<'a> Observer<'a> {
             targets: Vec::new(),
             strangers: Vec::new(),
             unlisted: None,
+            unused: Vec::new(),
         };
         let rank = |list: &&MemberListResponse| {
             let term = list.header.unwrap_or_default().raft_term;
@@ -97,12 +107,29 @@ impl<'a> Observer<'a> {
         for listed in list.members.iter().cloned() {
             let mut own: Vec<_> = listed.client_urls.iter().filter_map(way).collect();
             own.sort_by_key(|way| !way.is_trusted);
-            let given = Vec::new();
-            observer.targets.push(Target { listed, given, own });
+            observer.targets.push(Target {
+                listed,
+                given: Vec::new(),
+                own,
+                metrics: None,
+            });
         }
         let cluster_id = list.header.unwrap_or_default().cluster_id;
         for (way, answer) in given.into_iter().zip(&answers) {
-            let Ok(answer) = answer else { continue };
+            let answer = match answer {
+                Ok(answer) => answer,
+                Err(error) => {
+                    let mut ways = observer.targets.iter().flat_map(|target| &target.own);
+                    if ways.all(|own| own.url != way.url) {
+                        observer.unused.push(format!(
+                            "{} of `--endpoints`: {}",
+                            way.url,
+                            reason(error)
+                        ));
+                    }
+                    continue;
+                }
+            };
             let header = answer.header.unwrap_or_default();
             let is_it = |target: &&mut Target| {
                 header.cluster_id == cluster_id && target.listed.id == header.member_id
@@ -130,7 +157,14 @@ impl<'a> Observer<'a> {
             .collect();
         reasons.dedup();
         let reasons = reasons.join("; ");
-        let failure = ToolError::Doctor(format!("no member could be asked: {reasons}"));
+        let renew = match reasons.contains("expired") {
+            true => {
+                ". Renew that certificate: the member's `--cert-file`, or `--cert` if the error is remote. With kubeadm, \
+                     `kubeadm certs check-expiration` lists them"
+            }
+            false => "",
+        };
+        let failure = ToolError::Doctor(format!("no member could be asked: {reasons}{renew}"));
         // The password is wrong, or the other endpoints would only repeat their errors.
         let is_hopeless = |error: &Error| matches!(error.cause(), Error::Connect { .. });
         if errors.iter().any(|error| matches!(error, Error::Login(_)))
@@ -138,10 +172,10 @@ impl<'a> Observer<'a> {
         {
             return Err(failure);
         }
-        let looks = join_all(given.iter().map(|way| self.look_at(way, None))).await;
+        let looks = join_all(given.iter().map(|way| self.look_at(way, None, None))).await;
         let ids = looks
             .into_iter()
-            .map(|look| u64::from_str_radix(&look.ok()?.reading.id?, 16).ok());
+            .map(|look| u64::from_str_radix(&look.ok()?.scrape.reading.id?, 16).ok());
         let ids: Vec<_> = ids.collect();
         if ids.iter().all(Option::is_none) {
             return Err(failure);
@@ -156,6 +190,7 @@ impl<'a> Observer<'a> {
                     },
                     given: vec![way],
                     own: Vec::new(),
+                    metrics: None,
                 });
             }
         }

@@ -1,0 +1,197 @@
+//! What an observer has learnt beyond a [`Cluster`], whose released types cannot get new fields.
+
+use std::{collections::BTreeMap, sync::LazyLock};
+
+use serde::{Deserialize, Serialize};
+
+use crate::{
+    cluster::{Cluster, Member},
+    reading::{ENTRIES_MAX, Reading},
+    scrape::{Sample, samples},
+    text::printable,
+};
+
+/// Longest prefix or flag, in characters. Beyond it, the text is cut.
+const NAME_CHARS_MAX: usize = 100;
+
+/// The details of a cluster.
+#[derive(Clone, Debug, Default)]
+pub struct Context {
+    /// By the id of the member.
+    pub members: BTreeMap<String, Details>,
+    /// The observer's certificates, by their options.
+    pub certificates: BTreeMap<String, Lifetime>,
+    /// The observer's Unix time.
+    pub at: f64,
+}
+
+/// The details of one member.
+#[derive(Clone, Debug, Default)]
+pub struct Details {
+    /// From the metrics of [`Member::before`].
+    pub before: Extras,
+    /// From the metrics of [`Member::now`].
+    pub now: Extras,
+    /// The certificates that it has shown in handshakes, by their flags.
+    pub shown: BTreeMap<String, Lifetime>,
+}
+
+/// The metrics that a [`Reading`] has no field for.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Extras {
+    /// Bytes of raft messages, by the id of their sender. Link heartbeats have the id 0.
+    pub(crate) received: BTreeMap<String, f64>,
+    pub(crate) certificates: BTreeMap<String, Lifetime>,
+    pub(crate) prefixes: BTreeMap<String, Prefix>,
+    /// Whether it has `--self-heal`.
+    pub(crate) can_heal: bool,
+    pub(crate) heal_step: Option<String>,
+    pub(crate) heals: f64,
+    /// `None` for Go's members, and for ours before this metric.
+    pub(crate) auto_defrag: Option<bool>,
+    pub(crate) pending_events: Option<f64>,
+    pub(crate) watch_requests: Option<f64>,
+}
+
+/// The validity period of a certificate, in Unix time.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub struct Lifetime {
+    /// Its `notBefore`.
+    pub begin: f64,
+    /// Its `notAfter`.
+    pub end: f64,
+}
+
+/// A limit of `--quota-prefix`.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct Prefix {
+    pub bytes: f64,
+    pub limit: Option<f64>,
+    pub refusals: f64,
+}
+
+impl Extras {
+    /// Reads the text of `/metrics`. Any text gives a result of bounded size.
+    pub fn from_metrics(text: &str) -> Extras {
+        let mut extras = Extras::default();
+        for sample in samples(text) {
+            extras.add(&sample);
+        }
+        extras.bounded()
+    }
+
+    /// Limits the size of one from another process, and makes its texts [printable].
+    pub fn bounded(mut self) -> Extras {
+        fn bound<T>(map: &mut BTreeMap<String, T>) {
+            let entries = std::mem::take(map).into_iter().take(ENTRIES_MAX);
+            // Another member has escaped its texts already.
+            let clean = |key: String| printable(key, NAME_CHARS_MAX).replace(r"\\", r"\");
+            map.extend(entries.map(|(key, value)| (clean(key), value)));
+        }
+        bound(&mut self.received);
+        bound(&mut self.certificates);
+        bound(&mut self.prefixes);
+        self.heal_step = self.heal_step.map(|step| printable(step, NAME_CHARS_MAX));
+        self
+    }
+
+    /// Whether the member tells of its certificates.
+    pub fn has_certificates(&self) -> bool {
+        !self.certificates.is_empty()
+    }
+
+    fn add(&mut self, sample: &Sample) -> Option<()> {
+        fn entry<'a, T: Default>(
+            map: &'a mut BTreeMap<String, T>,
+            key: Option<&str>,
+        ) -> Option<&'a mut T> {
+            let key = key.filter(|key| map.len() < ENTRIES_MAX || map.contains_key(*key))?;
+            Some(map.entry(key.into()).or_default())
+        }
+        let (value, label) = (sample.value, |name| sample.label(name));
+        match sample.name {
+            "etcd_network_peer_received_bytes_total" => {
+                *entry(&mut self.received, label("From"))? += value
+            }
+            "node_bin_certificate_not_before_timestamp_seconds" => {
+                entry(&mut self.certificates, label("flag"))?.begin = value
+            }
+            "node_bin_certificate_not_after_timestamp_seconds" => {
+                entry(&mut self.certificates, label("flag"))?.end = value
+            }
+            "node_bin_prefix_bytes" => entry(&mut self.prefixes, label("prefix"))?.bytes = value,
+            "node_bin_prefix_limit_bytes" => {
+                entry(&mut self.prefixes, label("prefix"))?.limit = Some(value)
+            }
+            "node_bin_prefix_refusals_total" => {
+                entry(&mut self.prefixes, label("prefix"))?.refusals = value
+            }
+            "node_bin_heal_step" => {
+                self.can_heal = true;
+                self.heal_step = Some(label("step").filter(|_| value > 0.0)?.into());
+            }
+            "node_bin_heals_total" => self.heals += value,
+            "node_bin_auto_defrag" => self.auto_defrag = Some(value > 0.0),
+            "etcd_debugging_mvcc_pending_events_total" => self.pending_events = Some(value),
+            "grpc_server_msg_received_total" if label("grpc_method")? == "Watch" => {
+                self.watch_requests = Some(value)
+            }
+            _ => {}
+        }
+        Some(())
+    }
+}
+
+impl Details {
+    /// The bytes of raft messages from this sender between the two readings. Go's series begin with their first byte.
+    pub(crate) fn received(&self, from: &str) -> Option<f64> {
+        let of = |at: &Extras| at.received.get(from).copied().unwrap_or(0.0);
+        (!self.before.received.is_empty()).then(|| of(&self.now) - of(&self.before))
+    }
+}
+
+impl Context {
+    pub(crate) fn of(&self, member: &Member) -> &Details {
+        static NONE: LazyLock<Details> = LazyLock::new(Details::default);
+        self.members.get(&member.id).unwrap_or(&NONE)
+    }
+
+    /// A member that the observer cannot reach counts as down only if the others show that. Otherwise it becomes one
+    /// whose metrics cannot be read: the observer may sit behind a firewall or a forwarded port.
+    pub fn weigh_silence(&self, cluster: &mut Cluster) {
+        let members = cluster.members.iter();
+        let are_down: Vec<bool> = members.map(|any| self.seems_down(cluster, any)).collect();
+        for (member, is_down) in cluster.members.iter_mut().zip(are_down) {
+            if !is_down && !member.is_unstarted && member.silent.is_some() {
+                member.unread = member.silent.take();
+            }
+        }
+    }
+
+    fn seems_down(&self, cluster: &Cluster, member: &Member) -> bool {
+        let has_leader = |any: &Member| any.value(|now| now.has_leader) == Some(true);
+        if cluster.snapshot_left(member).is_some() {
+            return true;
+        }
+        let (mut has_link, mut lacks_link, mut is_heard, mut is_missed) =
+            (false, false, false, false);
+        for witness in cluster.others(member) {
+            let Some(now) = witness.now.as_ref().filter(|now| now.kind.is_some()) else {
+                continue;
+            };
+            let is_active = now.links.get(&member.id).is_some_and(|link| link.is_active);
+            let bytes = witness.window().and(self.of(witness).received(&member.id));
+            let leads = |at: &Reading| at.is_leader == Some(true);
+            let has_led = witness.before.as_ref().is_some_and(leads) && leads(now);
+            has_link |= is_active;
+            lacks_link |= !is_active;
+            is_heard |= is_active && bytes > Some(0.0);
+            // Go's members keep a silent link for minutes, but each follower answers the leader's heartbeats.
+            is_missed |= has_led && bytes == Some(0.0);
+        }
+        let is_leaderless = !cluster.members.iter().any(has_leader);
+        !is_heard && (is_missed || is_leaderless || (lacks_link && !has_link))
+    }
+}

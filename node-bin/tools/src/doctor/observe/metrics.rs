@@ -1,0 +1,96 @@
+//! Reads the metrics of a member, at its client URL or at one of `--metrics-urls`.
+
+use std::{io, sync::Arc, time::Duration};
+
+use futures_util::future::join_all;
+use http::{HeaderMap, StatusCode, header};
+use jiff::fmt::rfc2822::DateTimeParser;
+use node_checks::{Extras, Reading, text::printable};
+use transport_http::{
+    client::Client as HttpClient,
+    net::{BoxFuture, BoxIo, Connector, PeerUrl},
+    tls::TlsConnector,
+};
+
+use super::{Observer, REASON_CHARS_MAX, unix_time};
+use crate::client::SHORT;
+
+/// Longest text of metrics; real ones have some hundred kB. Beyond it, they count as unreadable.
+const METRICS_BYTES_MAX: usize = 16 << 20;
+
+/// The metrics of a member at one moment.
+#[derive(Default)]
+pub(super) struct Scrape {
+    pub reading: Reading,
+    pub extras: Extras,
+    /// By how much its clock is ahead.
+    pub clock_ahead: Option<f64>,
+}
+
+impl Observer<'_> {
+    /// Finds out whose metrics these URLs show. Those of no member are remembered with the reason.
+    pub(super) async fn match_metrics(&mut self, urls: Vec<PeerUrl>) {
+        let scrapes = join_all(urls.iter().map(|url| self.scrape_at(url, None))).await;
+        for (url, scrape) in urls.into_iter().zip(scrapes) {
+            let id = scrape.map(|scrape| scrape.reading.id.unwrap_or_default());
+            let mut targets = self.targets.iter_mut();
+            let target = id.and_then(|id| {
+                let target = targets.find(|target| format!("{:x}", target.listed.id) == id);
+                target.ok_or_else(|| format!("its member {id} is not in this cluster"))
+            });
+            match target {
+                Ok(target) => target.metrics = Some(url),
+                Err(why) => self
+                    .unused
+                    .push(format!("{url} of `--metrics-urls`: {why}")),
+            }
+        }
+    }
+
+    /// The metrics of the member with this id, or of any.
+    pub(super) async fn scrape_at(&self, url: &PeerUrl, id: Option<u64>) -> Result<Scrape, String> {
+        let client = HttpClient::over(Arc::new(Only(self.connector.clone(), url.clone())), SHORT);
+        // The path of a socket does not fit into a request's URL.
+        let base = url.socket().map_or(url.as_str(), |_| "http://localhost:0");
+        let (asked, path) = (unix_time(), format!("{base}/metrics"));
+        let answer = client
+            .get(&path, HeaderMap::new(), SHORT, METRICS_BYTES_MAX)
+            .await;
+        let answered = unix_time();
+        let (status, headers, body) =
+            answer.map_err(|error| printable(error.to_string(), REASON_CHARS_MAX))?;
+        if status != StatusCode::OK {
+            return Err(format!("{url} answers {status}"));
+        }
+        let text = String::from_utf8_lossy(&body);
+        let reading = Reading::from_metrics(&text, answered).filter(|reading| {
+            let ids = reading.id.as_ref().zip(id);
+            ids.is_none_or(|(own, id)| *own == format!("{id:x}"))
+        });
+        let reading =
+            reading.ok_or_else(|| format!("{url} does not show the metrics of this member"))?;
+        let date = headers.get(header::DATE);
+        let date =
+            date.and_then(|date| DateTimeParser::new().parse_timestamp(date.as_bytes()).ok());
+        // The header has whole seconds, and is from some moment of the request.
+        let ahead = |date: f64| (date - answered).max(0.0) + (date + 1.0 - asked).min(0.0);
+        Ok(Scrape {
+            reading,
+            extras: Extras::from_metrics(&text),
+            clock_ahead: date.map(|date| ahead(date.as_second() as f64)),
+        })
+    }
+}
+
+/// A connector that always dials this URL. It ignores the URL of the request.
+struct Only(TlsConnector, PeerUrl);
+
+impl Connector for Only {
+    fn connect<'a>(
+        &'a self,
+        _: &'a PeerUrl,
+        user_timeout: Duration,
+    ) -> BoxFuture<'a, io::Result<BoxIo>> {
+        self.0.connect(&self.1, user_timeout)
+    }
+}

@@ -1,0 +1,100 @@
+//! Looks at the certificates of a member, and tries whether it serves strangers.
+
+use std::collections::BTreeMap;
+
+use kvstore::pb::etcdserverpb::RangeRequest;
+use node_checks::Lifetime;
+use node_client::{Client, Config, Error};
+use tokio::time::timeout;
+use transport_http::net::PeerUrl;
+
+use super::{
+    Observer, PATIENCE,
+    find::{Target, is_local},
+};
+
+fn lifetime(begin: u64, end: u64) -> Lifetime {
+    let (begin, end) = (begin as f64, end as f64);
+    Lifetime { begin, end }
+}
+
+impl Observer<'_> {
+    /// The certificates of the command line, by their options.
+    pub(super) async fn own_certificates(&self) -> BTreeMap<String, Lifetime> {
+        let all = self.connector.tls().lifetimes().await.into_iter();
+        let named = all.map(|(flag, own)| {
+            let option = if flag == "cert-file" {
+                "cert"
+            } else {
+                "cacert"
+            };
+            (option.into(), lifetime(own.begin, own.end))
+        });
+        named.collect()
+    }
+
+    /// The certificates that a member shows in handshakes, by their flags, and whether these are all that it has. A member
+    /// of ours tells of its peer certificate in its metrics, which spares its log a refused connection.
+    pub(super) async fn shown_certificates(
+        &self,
+        target: &Target,
+        client_url: Option<&PeerUrl>,
+        tells: bool,
+    ) -> (BTreeMap<String, Lifetime>, bool) {
+        let first = target.given.iter().chain(&target.own).next();
+        let client_url = client_url.or(first.map(|way| &way.url));
+        let peer_urls = target.listed.peer_urls.iter();
+        let mut peer_urls = peer_urls.filter_map(|url| PeerUrl::parse(url).ok());
+        let peer_url = peer_urls.find(PeerUrl::is_https).filter(|_| !tells);
+        // Seen from another machine, a loopback URL is not the member's.
+        let is_elsewhere = |peer: &PeerUrl| is_local(peer) && !client_url.is_some_and(is_local);
+        let is_hidden = peer_url.as_ref().is_some_and(is_elsewhere);
+        let peer_url = peer_url.filter(|_| !is_hidden);
+        let show = async |url: Option<&PeerUrl>| {
+            let url = url.filter(|url| url.is_https())?;
+            let shown = timeout(PATIENCE, self.connector.lifetime_at(url, PATIENCE)).await;
+            Some(shown.ok().flatten())
+        };
+        let (client, peer) = tokio::join!(show(client_url), show(peer_url.as_ref()));
+        let is_all = !is_hidden && client != Some(None) && peer != Some(None);
+        // Nobody verifies that of `--peer-auto-tls`.
+        let peer = peer.flatten().filter(|peer| !peer.is_self_issued);
+        let all = [("cert-file", client.flatten()), ("peer-cert-file", peer)].into_iter();
+        let all = all.filter_map(|(flag, one)| Some((flag.into(), lifetime(one?.begin, one?.end))));
+        (all.collect(), is_all)
+    }
+
+    /// Whether a member has a URL for other machines, and lets a caller without a certificate and a name read there. It
+    /// has just answered at `working`.
+    pub(super) async fn is_open(&self, target: &Target, working: &PeerUrl) -> Option<bool> {
+        let is_everywhere = |url: &PeerUrl| matches!(url.host(), "0.0.0.0" | "::");
+        let urls = target.listed.client_urls.iter();
+        let urls = urls.filter_map(|url| self.connection.url(url).ok());
+        let exposed = urls.filter(|url| !is_local(url) || is_everywhere(url));
+        // A plain one is open if any is.
+        let Some(exposed) = exposed.min_by_key(PeerUrl::is_https) else {
+            return Some(false);
+        };
+        // All its URLs of one scheme have the same rules, and a forwarded port may be the only way.
+        let is_known = working.is_https() == exposed.is_https();
+        let mut config = Config::new(if is_known { working } else { &exposed }.as_str());
+        // It sends no secret.
+        config.tls.self_signed = exposed.is_https();
+        let read = RangeRequest {
+            key: "health".into(),
+            serializable: true,
+            count_only: true,
+            ..RangeRequest::default()
+        };
+        let nobody = Client::new(config).ok()?;
+        match nobody.with_timeout(PATIENCE).call(read).await {
+            Ok(_) => Some(true),
+            Err(error) => match error.cause() {
+                Error::Connect { .. } | Error::Broken(_) => {
+                    (is_known && exposed.is_https()).then_some(false)
+                }
+                _ => (!error.is_transient()).then_some(false),
+            },
+        }
+    }
+}
