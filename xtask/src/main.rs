@@ -44,7 +44,7 @@ const VERBS: &[(&str, Verb, &str)] = &[
     (
         "alone",
         verify::alone,
-        "check that each crate builds by itself; [CRATE …] [--minimal] | --light",
+        "check that each crate builds by itself; [CRATE …] [--minimal] | --light | --abort",
     ),
     (
         "fix",

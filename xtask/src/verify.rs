@@ -4,6 +4,7 @@ use std::{collections::BTreeSet, time::Instant};
 
 use xtask::{
     arguments::Arguments,
+    cluster,
     workspace::{self, Outcome},
 };
 
@@ -51,8 +52,13 @@ pub fn verify(mut args: Arguments) -> Outcome {
 }
 
 /// Checks these crates, or all published ones, each by itself: in the workspace, a crate may use a feature that only
-/// another one asks for. With `--minimal` their default features are off. `--light` checks the light builds instead.
+/// another one asks for. With `--minimal` their default features are off. `--light` checks the light builds instead, and
+/// `--abort` one with `panic = "abort"`.
 pub fn alone(mut args: Arguments) -> Outcome {
+    if args.flag("--abort") {
+        args.end()?;
+        return aborting_build();
+    }
     if args.flag("--light") {
         args.end()?;
         return light_builds();
@@ -97,6 +103,26 @@ fn light_builds() -> Outcome {
     let mut tests =
         workspace::cargo("test --quiet --package transport-http-tls-core --test features");
     timed("certificates", || workspace::run(&mut tests))
+}
+
+/// Checks that a replica names the cause of its end, although that ends the process.
+fn aborting_build() -> Outcome {
+    let mut build = workspace::cargo(
+        "build --package raft-node-replica --example abort --config profile.dev.panic='abort'",
+    );
+    let program = workspace::executable(&mut build, "abort")?;
+    let port = cluster::free_ports(1)?[0];
+    let dir = workspace::folder(&format!("clusters/abort-{}", std::process::id()))?;
+    let mut replica = workspace::program(program);
+    let ended = workspace::output_of(replica.arg(&dir).arg(format!("http://127.0.0.1:{port}")));
+    // `cargo clean` deletes what is left.
+    let _ = std::fs::remove_dir_all(dir);
+    match ended {
+        Err(why) if why.contains("SIGABRT") && why.contains("the planted cause") => Ok(()),
+        ended => Err(format!(
+            "the replica does not abort with its cause: {ended:?}"
+        )),
+    }
 }
 
 /// Counts the crates in the output of `cargo tree --prefix none`. Each version of a crate counts.

@@ -133,7 +133,8 @@ impl<S: Application> Builder<S> {
     /// An [`OnDisk`](crate::OnDisk) state goes on with its own disk, which then belongs to the new cluster. Copy that disk first,
     /// and do not delete it with the old directory.
     ///
-    /// Keep this member's URL. A member of the old cluster ends for good as soon as it reaches this one there.
+    /// Keep this member's URL. A member of the old cluster ends for good as soon as it reaches this one there. One of a
+    /// release without this call does not: make sure that it stays down.
     pub fn recover_from(mut self, old_dir: impl Into<PathBuf>) -> Self {
         self.settings.first_state = FirstState::Survivor(old_dir.into());
         self
@@ -245,11 +246,12 @@ impl<S: Application> Builder<S> {
 
     /// How often members compare their states, if those have a [hash](crate::Replicated::state_hash). By default 60 s.
     ///
-    /// A member whose hash is not that of most others has [`Trouble::Diverged`](crate::Trouble::Diverged), and goes on serving
-    /// calls. It sends no snapshot, unless nothing commits otherwise. If it is outvoted, it also hands the leadership over and
-    /// refuses a backup. In a tie all sides have the trouble, and the state that you do not remove wins. All members log the difference, and set the metric `replica_states_differ`.
+    /// All members log a difference, and set the metric `replica_states_differ`. A member whose hash is not that of most others
+    /// has [`Trouble::Diverged`](crate::Trouble::Diverged), and goes on serving calls; in a tie all sides have it. A member that
+    /// is outvoted hands the leadership over, and sends no snapshot until its next start.
     ///
-    /// Between two comparisons, and after a restart, a difference is not known and can spread with a snapshot.
+    /// **A majority proves nothing.** A faulty `restore` hits each member that restarts, and a snapshot spreads the leader's
+    /// state. So look at the states before you remove a member. If a hash takes long, the interval grows to 20 times that.
     pub fn compare_states_every(mut self, interval: Duration) -> Self {
         self.settings.compare_states_every = interval;
         self

@@ -126,7 +126,7 @@ pub enum ErrorKind {
     Busy,
     /// The disk of this member is full or hangs, or its application is slow, for example with a large snapshot. The member
     /// recovers when the cause is gone. A full disk, and a state that differs, are not [transient](Error::is_transient).
-    #[error("{}; {}", .0, if matches!(.0, Trouble::Diverged) { "use another member" } else { "try again later, or use another member" })]
+    #[error("{0}; try again later, or use another member")]
     Unwell(Trouble),
     /// This member has ended.
     #[error(transparent)]
@@ -158,7 +158,7 @@ pub enum Ended {
     /// It was [stopped](crate::Replica::stop).
     #[error("this member is stopped")]
     Stopped,
-    /// It was removed from the cluster. Its directory can be deleted.
+    /// It was removed from the cluster. Its directory can be deleted, unless the members' states differed.
     #[error("this member was removed from the cluster")]
     Removed,
     /// It cannot go on, for example after a failed write or a panic of the application.

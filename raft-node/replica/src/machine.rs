@@ -136,7 +136,8 @@ impl<S: Application> Machine<S> {
             .as_ref()
             .ok_or(io::ErrorKind::NotFound)?
             .hash_to_compare()?;
-        self.next_hash = begun + begun.elapsed() * 10;
+        let pause = begun.elapsed() * 10;
+        (self.next_hash, *self.shared.hash_pause.lock()) = (begun + pause, pause);
         self.shared.offers_hash.store(hash.is_some(), Relaxed);
         let mut hashes = self.shared.hashes.lock();
         hashes.extend(hash.map(|hash| Hash { index, hash }));

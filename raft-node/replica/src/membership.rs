@@ -66,7 +66,7 @@ pub enum Refusal {
     LearnerBehind(MemberId),
     /// After the change, the voters that answer would be no majority. These are the ones that do not.
     #[error(
-        "the change would leave no majority, because the voters {:?} do not answer; start or remove them first",
+        "the change would leave no majority, because the voters {:?} do not answer or are unwell; start, repair or remove them first",
         Vec::from_iter(.0.iter().map(|id| id.0))
     )]
     NoMajority(Vec<MemberId>),

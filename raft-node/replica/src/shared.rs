@@ -9,6 +9,7 @@ use std::{
         Arc, OnceLock, Weak,
         atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
     },
+    time::Duration,
 };
 
 use parking_lot::{Mutex, RwLock};
@@ -101,6 +102,10 @@ pub(crate) struct Shared<S: Application> {
     /// The last ones, ascending by index.
     pub hashes: Mutex<Vec<Hash>>,
     pub standing: watch::Sender<Standing>,
+    /// The members that had another hash.
+    pub different: Mutex<Vec<u64>>,
+    /// Least time between the begins of two hashes.
+    pub hash_pause: Mutex<Duration>,
     /// True until the state has shown that it has no hash.
     pub offers_hash: AtomicBool,
     /// URLs that overrule those of the log.
@@ -132,6 +137,8 @@ impl<S: Application> Shared<S> {
             backups: Mutex::default(),
             hashes: Mutex::default(),
             standing: watch::Sender::new(Standing::Sound),
+            different: Mutex::default(),
+            hash_pause: Mutex::default(),
             offers_hash: AtomicBool::new(true),
             addresses,
             ended: watch::Sender::new(None),

@@ -101,6 +101,11 @@ impl Survivor {
             .max_by_key(end)
             .filter(|newest| end(newest) > own)
         {
+            Some(newest) if newest.is_diverged => Err(StartError::Settings(format!(
+                "member {} has a newer log, but another state than others had; if its state is right, stop it and recover from its \
+                 directory; if not, stop it and try here again, which loses its newer commands",
+                newest.id
+            ))),
             Some(newest) => Err(StartError::Settings(format!(
                 "member {} has a newer log; stop it and recover from its directory, and start this one again meanwhile",
                 newest.id

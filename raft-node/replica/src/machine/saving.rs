@@ -9,12 +9,12 @@ use std::{
     time::{Duration, Instant},
 };
 
-use raft_node::{Damage, Snapshot, SnapshotError, Trouble};
+use raft_node::{Damage, Snapshot, SnapshotError};
 
 use super::{Machine, background::Writing, change_state, give_up};
 use crate::{
     bookmark::Bookmark,
-    shared::{Backup, BackupWish},
+    shared::{Backup, BackupWish, Standing},
     snapshots::{self, Opened, SnapshotFile, Snapshots},
     state::{Application, View},
 };
@@ -124,11 +124,10 @@ impl<S: Application> Machine<S> {
     /// The newest file if it has the present members, or else a new one.
     pub(super) fn file_to_send(&mut self) -> Result<(Snapshot, Arc<SnapshotFile>), SnapshotError> {
         let not_yet = |reason| SnapshotError::new("writing a snapshot", reason);
-        // If nothing commits without the receiver, a state in doubt is all that the cluster has.
-        let commits = self.shared.watches.health.borrow().trouble() != Some(Trouble::NoCommits);
-        if self.shared.is_diverged() && commits {
+        // It is about to hand the leadership over. In a tie nobody has a better claim, and the receiver may be needed.
+        if *self.shared.standing.borrow() == Standing::Outvoted {
             return Err(not_yet(
-                "the state of this member differs from that of others",
+                "the state of this member differs from that of most others",
             ));
         }
         self.finish_writing(Duration::ZERO)?;
@@ -185,7 +184,18 @@ impl<S: Application> Machine<S> {
         let failed = |error| SnapshotError::new(format!("restoring {}", path.display()), error);
         let opened = self.saved.snapshots.open(snapshot);
         self.saved.damage = opened.as_ref().err().and_then(Damage::of_read);
-        let opened = opened.map_err(failed)?;
+        let mut opened = opened.map_err(failed)?;
+        // A sender of an earlier release has dropped how the cluster began, and a start needs that.
+        let (own, sent) = (
+            &self.bookmark.membership.beginning,
+            &mut opened.bookmark.membership.beginning,
+        );
+        if own.is_continued && !sent.is_continued {
+            sent.clone_from(own);
+            if let Some(node) = self.shared.node() {
+                node.force_snapshot(snapshot.index() + 1);
+            }
+        }
         // Without the lock, so that readers wait without blocking their threads.
         let old = self.shared.state.write().take();
         let old = old.ok_or(io::ErrorKind::NotFound.into()).map_err(failed)?;

@@ -95,7 +95,8 @@ impl<S: Application> Replica<S> {
             .ok_or(Error::new(ErrorKind::Timeout, true))
     }
 
-    /// Hands over to the reachable voter with the longest log, if this member leads. That saves an election timeout.
+    /// Hands over to the reachable voter with the longest log, if this member leads. That saves an election timeout. A voter
+    /// with another state than most comes last.
     pub(super) async fn step_down(&self) {
         let (progress, membership) = (
             self.running.node.current_progress().await,
@@ -106,7 +107,11 @@ impl<S: Application> Replica<S> {
                 && membership.voters().any(|voter| voter.id == id)
         };
         let candidates = progress.into_iter().filter(|(id, _)| can_lead(*id));
-        if let Some((successor, _)) = candidates.max_by_key(|(_, matched)| *matched) {
+        let shared = &self.running.shared;
+        let (different, is_sound) = (shared.different.lock().clone(), !shared.is_diverged());
+        let rank =
+            |(id, matched): &(MemberId, u64)| (!(is_sound && different.contains(&id.0)), *matched);
+        if let Some((successor, _)) = candidates.max_by_key(rank) {
             // After a failure, the others elect a leader by themselves.
             let _ = self.hand_over(successor).await;
         }

@@ -1,6 +1,7 @@
 //! Compares the states of the members. The leader commits a mark, each member hashes its state there, and all ask each other.
 //!
-//! Invariant: only hashes of one index are compared.
+//! Invariants: only hashes of one index are compared. A hash proves that states differ, not which one is right: a faulty
+//! `restore` or a snapshot can make a majority. So no result deletes anything, or tells a person which member must go.
 
 use std::{cmp::Ordering, collections::BTreeMap, sync::atomic::Ordering::Relaxed};
 
@@ -16,13 +17,18 @@ use crate::{
     state::Application,
 };
 
+const ADVICE: &str = "a majority can be wrong, too: save a `backup` at each member, and find the right state with \
+    `read_local`, before you remove or add a member";
+
 impl<S: Application> Running<S> {
     pub(super) async fn compare_states(&self) {
-        let (shared, half) = (&self.shared, self.settings.compare_states_every / 2);
+        let shared = &self.shared;
         let gauge = states_differ(&self.metrics.recorder);
         gauge.set(0);
         let mut last = Comparison::default();
         loop {
+            // Marks come slowly enough for all members to hash at each. Otherwise they might never choose the same one.
+            let half = (self.settings.compare_states_every / 2).max(*shared.hash_pause.lock());
             sleep(half).await;
             if !shared.offers_hash.load(Relaxed) {
                 return;
@@ -49,22 +55,17 @@ impl<S: Application> Running<S> {
             let (standing, different) = (last.standing(), last.different());
             gauge.set(u8::from(!different.is_empty()));
             shared.standing.send_replace(standing);
+            shared.different.lock().clone_from(&different);
             if standing == Standing::Outvoted && self.node.status().leader == Some(shared.id) {
                 self.hand_over(&reports, "another state than most members")
                     .await;
             }
-            let advice = match standing {
-                _ if different.is_empty() => continue,
-                Standing::Sound => "remove the others before you add a member",
-                Standing::Tied => {
-                    "it is a tie: start the members that are down, or else find the wrong state with `read_local`, and remove its member"
-                }
-                Standing::Outvoted => "remove this member before you add one",
-            };
-            tracing::error!(
-                local_member_id = %shared.id, index = last.own.index, ?different, advice,
-                "the states of the members differ; look for what `apply` or `restore` does differently"
-            );
+            if !different.is_empty() {
+                tracing::error!(
+                    local_member_id = %shared.id, index = last.own.index, ?different, ?standing, advice = ADVICE,
+                    "the states of the members differ; look for what `apply` or `restore` does differently"
+                );
+            }
         }
     }
 }

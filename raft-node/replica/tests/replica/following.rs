@@ -123,13 +123,49 @@ async fn the_member_with_another_state_is_named() {
     })
     .await;
     until(|| !three.leadership().borrow().is_self).await;
-    let refused = three.backup("/nowhere/backup").await.unwrap_err();
-    assert_eq!(*refused.kind(), ErrorKind::Unwell(Trouble::Diverged));
+    // Either may be the last one with the right state, and so may the file.
+    let dir = tempfile::tempdir().unwrap();
+    for (replica, name) in [(&one, "1"), (&three, "3")] {
+        surely(async || replica.backup(dir.path().join(name)).await).await;
+        let refused = replica.backup(dir.path().join(name)).await.unwrap_err();
+        assert!(
+            refused.to_string().contains("choose a new file"),
+            "{refused}"
+        );
+    }
     let difference = cluster.compare_states().await.unwrap_err();
     assert!(
         difference.contains("members 1 and 3 differ"),
         "{difference}"
     );
+}
+
+#[tokio::test]
+async fn a_tie_keeps_no_member_from_catching_up() {
+    let state = |id: raft_node_replica::MemberId| Sum {
+        sum: 0,
+        fault: u64::from(id.0 == 2),
+    };
+    let mut cluster = Cluster::start_with(3, state, |builder| {
+        let builder = builder.snapshot_after(10, u64::MAX).catch_up_commands(2);
+        builder.compare_states_every(Duration::from_millis(200))
+    })
+    .await;
+    cluster.compare_states().await.unwrap();
+    cluster.power_loss(3).await;
+    let (one, two) = (cluster.replica(1), cluster.replica(2));
+    for _ in 0..30 {
+        once(&one, Raw(vec![0])).await;
+    }
+    for replica in [&one, &two] {
+        let is_diverged = |now: &Health| now.trouble() == Some(Trouble::Diverged);
+        awaited(replica.health().wait_for(is_diverged))
+            .await
+            .unwrap();
+    }
+    let three = cluster.restart(3).await;
+    assert!(surely(async || three.read(|state| state.sum).await).await >= 30);
+    until(|| three.metrics().contains("\nreplica_states_differ 1\n")).await;
 }
 
 /// What a database has made durable.

@@ -1,0 +1,50 @@
+//! A member whose commands cannot be read when they are applied. `cargo xtask alone --abort` builds it with
+//! `panic = "abort"`, and expects the cause in its output. It has no subscriber for logs.
+
+use std::{
+    env,
+    io::{self, Read, Write},
+    sync::atomic::{AtomicBool, Ordering::Relaxed},
+};
+
+use raft_node_replica::{Codec, Replica, Replicated};
+
+struct Empty;
+
+impl Codec for Empty {
+    fn encode(&self, _: &mut dyn Write) -> io::Result<()> {
+        Ok(())
+    }
+
+    fn decode(_: &mut dyn Read) -> io::Result<Self> {
+        // `propose` reads it once, too.
+        static WAS_READ: AtomicBool = AtomicBool::new(false);
+        match WAS_READ.swap(true, Relaxed) {
+            false => Ok(Empty),
+            true => Err(io::Error::other("the planted cause")),
+        }
+    }
+}
+
+impl Replicated for Empty {
+    type Command = Empty;
+    type Output = ();
+
+    fn apply(&mut self, _: Empty) {}
+
+    fn snapshot(&self, _: &mut dyn Write) -> io::Result<()> {
+        Ok(())
+    }
+
+    fn restore(_: &mut dyn Read) -> io::Result<Self> {
+        Ok(Empty)
+    }
+}
+
+#[tokio::main(flavor = "current_thread")]
+async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    let mut args = env::args().skip(1);
+    let (dir, url) = args.next().zip(args.next()).ok_or("give DIR and URL")?;
+    let replica = Replica::builder(1, dir).listen(url).start(Empty).await?;
+    Ok(replica.propose(Empty).await?)
+}
