@@ -34,6 +34,8 @@ pub struct Member {
     pub client_url: String,
     /// URL for clients over TLS, if it has one.
     pub secure_url: Option<String>,
+    /// Plain URL for `/health` and `/metrics`, if that is not the one for clients.
+    pub http_url: Option<String>,
     /// URL for peers.
     pub peer_url: String,
     /// Its data directory.
@@ -71,6 +73,7 @@ impl Cluster {
             program: program.to_path_buf(),
             client_url: format!("http://127.0.0.1:{}", ports[2 * at]),
             secure_url: None,
+            http_url: None,
             peer_url: format!("http://127.0.0.1:{}", ports[2 * at + 1]),
             data_dir: dir.join(format!("n{at}.etcd")),
             log: dir.join(format!("n{at}.log")),
@@ -237,9 +240,17 @@ impl Member {
             .ok_or_else(|| format!("{} does not run", self.name))
     }
 
+    /// The URL of one of its HTTP endpoints.
+    pub fn page(&self, path: &str) -> String {
+        format!(
+            "{}/{path}",
+            self.http_url.as_ref().unwrap_or(&self.client_url)
+        )
+    }
+
     /// Waits until `/health` says true.
     pub fn wait_healthy(&mut self, deadline: Duration) -> Outcome {
-        let url = format!("{}/health", self.client_url);
+        let url = self.page("health");
         let answered = eventually(deadline, || {
             let answer = http_client::get(&url);
             if answer
@@ -262,7 +273,7 @@ impl Member {
 
     /// Sum of a metric over its labels; `None` if the member does not answer or lacks the metric.
     pub fn metric(&self, name: &str) -> Option<f64> {
-        let text = http_client::get(&format!("{}/metrics", self.client_url)).ok()?;
+        let text = http_client::get(&self.page("metrics")).ok()?;
         http_client::metric_sum(&text, name)
     }
 

@@ -140,10 +140,10 @@ const ORDERS: &[(&str, &str)] = &[
         compare dist soak
         pgo
         bench clients failover fuzz interop suites
-        crash
+        crash layouts
         load steps
         etcdctl history kubernetes
-        background certificates relay watching
+        background certificates relay sandbox watching
         client",
     ),
 ];

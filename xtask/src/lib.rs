@@ -34,7 +34,7 @@ pub const WORKFLOWS: &[(&str, &str)] = &[
     ),
     (
         "clients",
-        "run unmodified clients of etcd against three members; [--short]",
+        "run unmodified clients of etcd against three members; [--short | faults [TEXT] [--sample SEED]]",
     ),
     (
         "interop",
@@ -47,7 +47,8 @@ pub const WORKFLOWS: &[(&str, &str)] = &[
     (
         "monitoring",
         "prove alerts, doctor and console with Prometheus, faults and Chromium; \
-         [alerts [TEXT] | doctor [TEXT] | console | lint | idle | screenshot] [--server PROGRAM]",
+         [alerts [TEXT] | doctor [TEXT] | layouts [TEXT] [--sample SEED] | console | lint | idle | screenshot] \
+         [--server PROGRAM]",
     ),
     (
         "bench",

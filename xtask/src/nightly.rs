@@ -14,7 +14,7 @@ use xtask::{
 };
 
 /// The workflows with their arguments.
-const RUNS: [&str; 48] = [
+const RUNS: [&str; 51] = [
     "interop",
     "crash --seed 1",
     "crash --seed 2",
@@ -30,6 +30,7 @@ const RUNS: [&str; 48] = [
     "soak healing",
     "soak kubernetes",
     "clients",
+    "clients faults",
     "suites",
     "suites proxy",
     "suites --release 3.7.3",
@@ -42,6 +43,7 @@ const RUNS: [&str; 48] = [
     "compare clients",
     "monitoring",
     "monitoring doctor",
+    "monitoring layouts",
     "monitoring console",
     "monitoring lint",
     "monitoring idle",
@@ -50,6 +52,7 @@ const RUNS: [&str; 48] = [
     "alone",
     "alone --minimal",
     "alone --light",
+    "alone --abort",
     "fuzz --seconds 20",
     "bench",
     "bench tls",

@@ -43,7 +43,10 @@ fn alerts_and_panels_use_only_declared_metrics() {
 fn alerts_have_the_limits_of_the_doctor() {
     for (alert, limit) in [
         ("EtcdOneDiskSlow", format!("> {}\n", limits::FSYNC)),
-        ("EtcdOneDiskSlow", format!("() {} *", limits::OUTLIER)),
+        (
+            "EtcdOneDiskSlow",
+            format!(" {} * quantile", limits::OUTLIER),
+        ),
         (
             "EtcdStoreBehind",
             format!("> {}\n", limits::STORE_WAIT_SHARE),

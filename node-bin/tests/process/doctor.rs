@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 use crate::{
     backup::output_of,
     cluster::{Cluster, join},
-    member::{MemberProcess, Ports, SERVING, patiently, url},
+    member::{MemberProcess, Ports, SERVING, command, patiently, url},
 };
 
 /// Runs the program with a member's endpoint, and returns the exit status and all output.
@@ -83,7 +83,26 @@ fn it_finds_the_other_members_and_names_the_one_that_is_down() {
         status == 1 && text.contains("no member could be asked"),
         "{text}"
     );
-    assert_eq!(run(ports, "doctor --only=nothing").0, 2);
+    for tool in ["doctor", "etcdctl doctor"] {
+        for wrong in [
+            "--only=nothing",
+            "--nothing",
+            "-w table",
+            "--cacert=/missing",
+            "--metrics-urls=ftp://x",
+        ] {
+            assert_eq!(
+                run(ports, &format!("{tool} {wrong}")).0,
+                2,
+                "{tool} {wrong}"
+            );
+        }
+        for (option, field) in [("--hash", "verdict"), ("--restart=n0", "answer")] {
+            let (status, text) = run(cluster.ports[2], &format!("{tool} -w json {option}"));
+            let json: Value = serde_json::from_str(text.lines().next().unwrap()).unwrap();
+            assert!(status == 1 && json[field] == "unknown", "{text}");
+        }
+    }
 }
 
 #[test]
@@ -220,5 +239,30 @@ fn at_a_learner_it_judges_that_one_and_asks_for_a_voter() {
     expect(ports, "--only=reach,quorum", 1, |json| {
         let why = json["unlisted"].as_str().unwrap_or_default();
         json["members"][0]["kind"] == "ours" && why.contains("add a voter")
+    });
+}
+
+#[test]
+fn it_reads_the_metrics_elsewhere_and_names_a_full_prefix() {
+    let (data, more) = (tempfile::tempdir().unwrap(), Ports::free());
+    let (http, ports) = (url(more.client), Ports::free());
+    let mut member = command("m", data.path(), ports);
+    member.args([
+        &format!("--listen-client-http-urls={http}"),
+        "--quota-prefix=/full/=1",
+    ]);
+    let mut member = MemberProcess::spawn(member, ports);
+    member.until(SERVING);
+    let (only, named) = (
+        "--only=cut-off,prefix,reach",
+        format!("--metrics-urls={http}/metrics"),
+    );
+    expect(ports, only, 1, |json| json["verdict"] == "unknown");
+    expect(ports, &format!("{only} {named}"), 0, |json| {
+        json["verdict"] == "fine"
+    });
+    member.put("/full/key", "value").unwrap();
+    expect(ports, &format!("{only} {named}"), 4, |json| {
+        json["findings"][0]["says"] == "the prefix /full/ is full"
     });
 }

@@ -1,11 +1,14 @@
 //! A certificate authority for one cluster, and certificates for its members.
 
-use std::path::{Path, PathBuf};
+use std::{
+    path::{Path, PathBuf},
+    time::{Duration, UNIX_EPOCH},
+};
 
 use rcgen::{
     BasicConstraints, CertificateParams, CertificateRevocationListParams, CertifiedIssuer, DnType,
     ExtendedKeyUsagePurpose, IsCa, KeyIdMethod, KeyPair, KeyUsagePurpose, RevokedCertParams,
-    date_time_ymd,
+    SanType, date_time_ymd,
 };
 use transport_http::tls::TlsSettings;
 
@@ -65,7 +68,19 @@ impl Authority {
 
     /// Replaces a certificate and its key by new ones from the same authority.
     pub fn renew(&self, certificates: &Certificates) -> Outcome {
-        let (certificate, key) = leaf(&self.issuer).map_err(unmade)?;
+        self.replace(certificates, CertificateParams::default())
+    }
+
+    /// As [`Self::renew`], with a certificate of one year that has about these days left.
+    pub fn age(&self, certificates: &Certificates, days: u32) -> Outcome {
+        let now = date_time_ymd(1970, 1, 1) + UNIX_EPOCH.elapsed().unwrap_or_default();
+        let (mut params, day) = (CertificateParams::default(), Duration::from_secs(86_400));
+        (params.not_before, params.not_after) = (now - day * (365 - days), now + day * days);
+        self.replace(certificates, params)
+    }
+
+    fn replace(&self, certificates: &Certificates, params: CertificateParams) -> Outcome {
+        let (certificate, key) = leaf(&self.issuer, params).map_err(unmade)?;
         write(&certificates.certificate, certificate)?;
         write(&certificates.key, key)
     }
@@ -99,16 +114,21 @@ impl Certificates {
         }
     }
 
+    /// Flags with these names for the certificate, the key and the authority.
+    pub fn as_flags(&self, names: [&str; 3]) -> [String; 3] {
+        let files = [&self.certificate, &self.key, &self.authority];
+        [0, 1, 2].map(|at| format!("--{}={}", names[at], files[at].display()))
+    }
+
     /// Adds the flags for TLS between members. Call this before the first start.
     pub fn give_to(&self, member: &mut Member) {
-        let file = |flag: &str, path: &Path| format!("--peer-{flag}={}", path.display());
         member.peer_url = member.peer_url.replacen("http:", "https:", 1);
-        member.extra.extend([
-            file("cert-file", &self.certificate),
-            file("key-file", &self.key),
-            file("trusted-ca-file", &self.authority),
-            "--peer-client-cert-auth".into(),
-        ]);
+        member.extra.extend(self.as_flags([
+            "peer-cert-file",
+            "peer-key-file",
+            "peer-trusted-ca-file",
+        ]));
+        member.extra.push("--peer-client-cert-auth".into());
     }
 }
 
@@ -127,8 +147,11 @@ fn issuer() -> Result<CertifiedIssuer<'static, KeyPair>, rcgen::Error> {
 }
 
 /// Certificate and key.
-fn leaf(issuer: &CertifiedIssuer<'static, KeyPair>) -> Result<(String, String), rcgen::Error> {
-    let mut params = CertificateParams::new(vec!["127.0.0.1".to_string()])?;
+fn leaf(
+    issuer: &CertifiedIssuer<'static, KeyPair>,
+    mut params: CertificateParams,
+) -> Result<(String, String), rcgen::Error> {
+    params.subject_alt_names = vec![SanType::IpAddress([127, 0, 0, 1].into())];
     params.extended_key_usages = vec![
         ExtendedKeyUsagePurpose::ServerAuth,
         ExtendedKeyUsagePurpose::ClientAuth,

@@ -1,4 +1,4 @@
-//! `cargo xtask clients [faults] [--short]`: runs unmodified clients of etcd against three members.
+//! `cargo xtask clients [--short | faults [TEXT] [--sample SEED]]`: runs unmodified clients of etcd against three members.
 //!
 //! A client that cannot be installed is skipped with a note. In CI this is an error if the client belongs to the short
 //! form.
@@ -21,6 +21,7 @@ use crate::{
     arguments::Arguments,
     cluster::Cluster,
     go_etcd::{self, COMPARED, DEBIAN, GoEtcd},
+    layouts::Setup,
     workspace::{self, Outcome},
 };
 
@@ -34,7 +35,8 @@ const RELEASES: [&str; 3] = [DEBIAN, "3.5.35", "3.7.3"];
 /// Runs every client, or only the quick ones. The long form goes on without clients that cannot be installed.
 pub fn clients(mut args: Arguments) -> Outcome {
     let short = args.flag("--short");
-    let part = args.word();
+    let seed = args.option("--sample")?;
+    let (part, text) = (args.word(), args.word().unwrap_or_default());
     args.end()?;
     if let Some(part) = part.as_ref().filter(|part| *part != "faults") {
         return Err(format!("there is no part `{part}`, only `faults`"));
@@ -45,6 +47,7 @@ pub fn clients(mut args: Arguments) -> Outcome {
             &server,
             &ours(&server, "etcdctl")?,
             &GoEtcd::obtain(COMPARED)?,
+            &Setup::select(&text, seed)?,
         );
     }
     let go = workspace::or_skip(GoEtcd::obtain(COMPARED))?;
@@ -59,7 +62,12 @@ pub fn clients(mut args: Arguments) -> Outcome {
         etcdctl::etcdctl(go, &server, go)?;
         if !short {
             etcdctl::etcdctl(&ours, &server, go)?;
-            faults::faults(&server, &ours.etcdctl, go)?;
+            faults::faults(
+                &server,
+                &ours.etcdctl,
+                go,
+                &Setup::select("plain ours", None)?,
+            )?;
         }
     }
     on_three(&server, |endpoints| {

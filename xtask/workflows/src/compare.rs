@@ -21,10 +21,7 @@ use kvstore::pb::etcdserverpb::{
 };
 use rand::{Rng, SeedableRng, rngs::SmallRng};
 
-pub use self::faults::{
-    fault::{Fault, FaultyCluster, Role, WELL, delay_syncs},
-    sandbox,
-};
+pub use self::faults::fault::{Fault, FaultyCluster, Role, WELL, delay_syncs};
 use self::{
     callers::{Caller, Callers, log_in},
     calls::{Answer, Call, Scene},

@@ -5,6 +5,7 @@ mod alerts;
 mod browser;
 mod console;
 mod doctor;
+mod layouts;
 mod prometheus;
 mod puts;
 
@@ -24,16 +25,18 @@ use crate::{
 /// Runs the cases of a part whose names contain a text.
 pub fn monitoring(mut args: Arguments) -> Outcome {
     let server: Option<PathBuf> = args.option("--server")?;
+    let seed: Option<u64> = args.option("--sample")?;
     let part = args.word().unwrap_or_else(|| "alerts".into());
-    let has_cases = matches!(&*part, "alerts" | "doctor");
+    let has_cases = matches!(&*part, "alerts" | "doctor" | "layouts");
     let text = has_cases.then(|| args.word()).flatten().unwrap_or_default();
     args.end()?;
-    let run: fn(&Path, &str) -> Outcome = match &*part {
-        "alerts" => alerts::prove,
-        "doctor" => doctor::prove,
-        "console" => |server, _| console::prove(server),
-        "idle" => |server, _| console::idle(server),
-        "screenshot" => |server, _| console::screenshot(server),
+    let run: &dyn Fn(&Path, &str) -> Outcome = match &*part {
+        "alerts" => &alerts::prove,
+        "doctor" => &doctor::prove,
+        "console" => &|server, _| console::prove(server),
+        "idle" => &|server, _| console::idle(server),
+        "screenshot" => &|server, _| console::screenshot(server),
+        "layouts" => &|server, text| layouts::prove(server, text, seed),
         "lint" => return browser::lint(),
         _ => return Err(format!("`{part}` is no part; `cargo xtask` lists them")),
     };

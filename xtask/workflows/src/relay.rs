@@ -3,7 +3,7 @@
 //! A cut is silent: connections stay open, and their bytes wait until it is healed. It covers the connections to the
 //! member and those that the member opens. Not every request names its sender, so `/proc` tells who has dialed.
 
-use std::{fs, io, net::Ipv4Addr};
+use std::{fs, io, net::Ipv4Addr, sync::Arc};
 
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
@@ -11,7 +11,7 @@ use tokio::{
         TcpListener, TcpStream,
         tcp::{ReadHalf, WriteHalf},
     },
-    sync::{OnceCell, watch},
+    sync::{Mutex, watch},
     task::{JoinSet, spawn_blocking},
 };
 
@@ -23,7 +23,7 @@ const LOOKUPS: usize = 3;
 /// The relays of a cluster. Dropping them closes their connections.
 #[derive(Default)]
 pub struct Relays {
-    cut: watch::Sender<Option<Cut>>,
+    cut: watch::Sender<Option<Arc<[Cut]>>>,
     listeners: JoinSet<()>,
 }
 
@@ -42,9 +42,9 @@ struct Link {
     from: u16,
     through: u16,
     to: u16,
-    cut: watch::Receiver<Option<Cut>>,
-    /// Whether the cut leaves it open.
-    is_spared: OnceCell<bool>,
+    cut: watch::Receiver<Option<Arc<[Cut]>>>,
+    /// The last cut that left it open.
+    spared_by: Mutex<Option<Arc<[Cut]>>>,
 }
 
 impl Relays {
@@ -61,7 +61,7 @@ impl Relays {
                     through,
                     to,
                     cut: cut.clone(),
-                    is_spared: OnceCell::new(),
+                    spared_by: Mutex::default(),
                 };
                 connections.spawn(link.relay(dialer));
                 while connections.try_join_next().is_some() {}
@@ -70,9 +70,14 @@ impl Relays {
         Ok(())
     }
 
-    /// Holds all bytes that `cut` does not allow. Relays can be cut once.
+    /// Holds all bytes that `cut` does not allow.
     pub fn cut(&self, cut: Cut) {
-        self.cut.send_replace(Some(cut));
+        self.cut_into(vec![cut]);
+    }
+
+    /// Holds all bytes that none of these allows.
+    pub fn cut_into(&self, groups: Vec<Cut>) {
+        self.cut.send_replace(Some(groups.into()));
     }
 
     pub fn heal(&self) {
@@ -108,13 +113,23 @@ impl Link {
         let Some(cut) = self.cut.borrow().clone() else {
             return;
         };
-        let (from, through, to) = (self.from, self.through, self.to);
-        let look_up = move || cut.ports.contains(&to) && has_dialed(&cut.processes, from, through);
+        let mut spared_by = self.spared_by.lock().await;
+        if spared_by
+            .as_ref()
+            .is_some_and(|known| Arc::ptr_eq(known, &cut))
+        {
+            return;
+        }
+        let (from, through, to, groups) = (self.from, self.through, self.to, cut.clone());
+        let allows =
+            move |cut: &Cut| cut.ports.contains(&to) && has_dialed(&cut.processes, from, through);
         // The lookup reads all sockets. Repeated, or on the runtime, it would delay the other members and the clients.
-        let is_spared = self
-            .is_spared
-            .get_or_init(|| async move { spawn_blocking(look_up).await.unwrap_or(false) });
-        if !*is_spared.await {
+        if spawn_blocking(move || groups.iter().any(allows))
+            .await
+            .unwrap_or(false)
+        {
+            *spared_by = Some(cut);
+        } else {
             // An error means that the relays are dropped.
             let _ = self.cut.clone().wait_for(Option::is_none).await;
         }

@@ -124,3 +124,50 @@ fn the_console_reads_the_metrics_of_another_member_over_tls() {
         (0..2).all(|at| data["members"][at]["numbers"]["kind"] == "ours")
     });
 }
+
+#[test]
+fn the_doctor_names_https_that_is_open_and_a_certificate_that_has_ended() {
+    let authority = Authority::new("ca");
+    let expired = Leaf {
+        expired: true,
+        ..LEAF
+    };
+    let (files, old) = (
+        Files::new(&authority, LEAF),
+        Files::new(&authority, expired),
+    );
+    let peer = [
+        flag("peer-cert-file", &old.path("cert.pem")),
+        flag("peer-key-file", &old.path("key.pem")),
+    ];
+    let exposed = "--advertise-client-urls=https://0.0.0.0:1".to_string();
+    for (flags, expected) in [
+        (own(&files), "certificate open"),
+        (mutual(&files), "certificate"),
+    ] {
+        let secure = Secure::start(&[&flags[..], &peer, std::slice::from_ref(&exposed)].concat());
+        let (url, flags) = (secure.url(""), certificate_flags(&files));
+        let doctor = [
+            "doctor",
+            "--sample=1s",
+            "--only=open,certificate",
+            "--fail-on=never",
+            "-wjson",
+            "--endpoints",
+            &url,
+        ];
+        patiently(expected, || {
+            let output =
+                output_of(&[&doctor[..], &["--command-timeout=30s"], &words(&flags)].concat());
+            let report: serde_json::Value = serde_json::from_str(&output).unwrap();
+            let findings = report["findings"].as_array().unwrap().iter();
+            let ids: Vec<_> = findings
+                .filter_map(|finding| finding["id"].as_str())
+                .collect();
+            eprintln!("{output}");
+            ids.join(" ") == expected
+                && report["not_possible"][0].is_null()
+                && output.contains("a peer certificate that ended")
+        });
+    }
+}

@@ -1,4 +1,5 @@
-//! `cargo xtask clients faults`: Go's `etcdctl` and ours against three members, of which the first is in trouble.
+//! `cargo xtask clients faults`: Go's `etcdctl` and ours in each [layout](crate::layouts), while the first member is in
+//! trouble.
 //!
 //! Go's client picks a member at random, so each command runs several times. Ours must succeed at least as often.
 
@@ -18,6 +19,7 @@ use crate::{
     background::Background,
     client::{Client, block_on},
     go_etcd::GoEtcd,
+    layouts::{Deployment, Setup},
     workspace::{self, Outcome},
 };
 
@@ -64,21 +66,29 @@ const COMMANDS: [(&str, Proof); 14] = [
 ];
 
 /// Prints a table for each trouble, and fails where our tool is worse.
-pub fn faults(server: &Path, ours: &Path, go: &GoEtcd) -> Outcome {
+pub fn faults(server: &Path, ours: &Path, go: &GoEtcd, setups: &[Setup]) -> Outcome {
     let mut worse = Vec::new();
-    for (name, trouble) in TROUBLES {
+    let rows = setups
+        .iter()
+        .flat_map(|setup| TROUBLES.map(|trouble| (*setup, trouble)));
+    for (setup, (name, trouble)) in rows.filter(|(setup, (_, trouble))| trouble.fits(setup.layout))
+    {
         if trouble == Trouble::Nginx && !workspace::is_installed("nginx") {
             eprintln!("skipped: the first member {name}: `apt install nginx-light` installs it");
             continue;
         }
-        println!("== the first member {name}; successes in {RUNS} runs: Go's etcdctl, ours");
-        let works = trouble.run(server, |stage| try_all(stage, [&go.etcdctl, ours]))?;
+        println!(
+            "== {setup}: the first member {name}; successes in {RUNS} runs: Go's etcdctl, ours"
+        );
+        let works = trouble.run(setup, [server, &go.etcd], |stage| {
+            try_all(stage, [&go.etcdctl, ours])
+        })?;
         for ((command, _), runs) in COMMANDS.iter().zip(works.chunks(2 * RUNS)) {
             let count = |runs: &[bool]| runs.iter().filter(|works| **works).count();
             let (of_go, of_ours) = (count(&runs[..RUNS]), count(&runs[RUNS..]));
             println!("{of_go:>3}{of_ours:>3}  {command}");
             if of_ours < of_go {
-                worse.push(format!("`{command}` if the first member {name}"));
+                worse.push(format!("`{command}` if the first member {name} ({setup})"));
             }
         }
     }
@@ -89,9 +99,9 @@ pub fn faults(server: &Path, ours: &Path, go: &GoEtcd) -> Outcome {
 }
 
 /// Returns whether each run works: by command, then by tool.
-fn try_all(stage: &mut Stage<'_>, tools: [&Path; 2]) -> Outcome<Vec<bool>> {
+fn try_all(stage: &mut Stage<'_, '_>, tools: [&Path; 2]) -> Outcome<Vec<bool>> {
     let files = tempfile::tempdir().map_err(|error| format!("no folder for files: {error}"))?;
-    let well = Client::lazy(&stage.endpoints[1])?;
+    let well = stage.deployment.client(1)?;
     let mut runs = Vec::new();
     for (command, proof) in COMMANDS {
         for tool in tools.into_iter().flat_map(|tool| [tool; RUNS]) {
@@ -109,13 +119,13 @@ fn try_all(stage: &mut Stage<'_>, tools: [&Path; 2]) -> Outcome<Vec<bool>> {
         runs.iter_mut().partition(|run| run.proof == Proof::Answer);
     for run in &mut early {
         run.prepare(&well)?;
-        run.start(&stage.endpoints, files.path())?;
+        run.start(stage.deployment, files.path())?;
     }
     sleep(HEAD_START);
     stage.strike()?;
     let end = Instant::now() + PATIENCE;
     for run in late {
-        run.start(&stage.endpoints, files.path())?;
+        run.start(stage.deployment, files.path())?;
     }
     stage.go_on()?;
     early.iter().try_for_each(|run| run.prompt(&well))?;
@@ -153,7 +163,8 @@ impl Run<'_> {
         Ok(())
     }
 
-    fn start(&mut self, endpoints: &[String], files: &Path) -> Outcome {
+    fn start(&mut self, deployment: &Deployment<'_>, files: &Path) -> Outcome {
+        let endpoints = &deployment.endpoints;
         // A backup is of one member.
         let count = if self.command.contains("FILE") {
             1
@@ -168,6 +179,7 @@ impl Run<'_> {
         });
         let mut command = workspace::program(self.tool);
         command.arg(format!("--endpoints={}", endpoints[..count].join(",")));
+        command.args(&deployment.options);
         self.process = Some(Background::start(
             command.args(words).stderr(Stdio::null()),
         )?);

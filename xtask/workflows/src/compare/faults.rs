@@ -10,7 +10,6 @@
 pub mod fault;
 mod observe;
 mod probes;
-pub mod sandbox;
 mod verdict;
 
 use std::{
@@ -31,6 +30,7 @@ use self::{
 use crate::{
     arguments::Arguments,
     go_etcd::{COMPARED, GoEtcd},
+    sandbox,
     workspace::{self, Outcome},
 };
 

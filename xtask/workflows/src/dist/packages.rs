@@ -82,7 +82,12 @@ impl Programs<'_> {
                 place(&file, print(&format!("completion {shell}"))?, 0o644)?;
             }
         }
-        for name in ["alerts.yaml", "alerts-test.yaml", "dashboard.json"] {
+        for name in [
+            "alerts.yaml",
+            "alerts-test.yaml",
+            "prometheus-rule.yaml",
+            "dashboard.json",
+        ] {
             let to = dir.join("share/node-bin/monitoring").join(name);
             copy(&format!("{FILES}/monitoring/{name}"), &to, 0o644)?;
         }

@@ -11,7 +11,7 @@ use super::{
     run_cases,
 };
 use crate::{
-    certificates::Certificates,
+    certificates::{Authority, Certificates},
     client::{Client, block_on},
     cluster::{Cluster, free_ports},
     compare::{Fault, delay_syncs},
@@ -40,7 +40,7 @@ const CASES: [(&str, Case); 14] = [
     ("light: slow disk", ("", slow_disk, "EtcdOneDiskSlow etcdHighFsyncDurations etcdHighCommitDurations")),
     ("light: elections", ("", elections, "etcdHighNumberOfLeaderChanges")),
     ("light: starved leader", ("", starved_leader, "EtcdHeartbeatsLate EtcdFilesRunOut")),
-    ("light: wrong ways", ("", wrong_ways, "EtcdOneWayLink EtcdCertificates")),
+    ("light: wrong ways", ("", wrong_ways, "EtcdOneWayLink EtcdCertificates EtcdCertificateEnds")),
     ("light: quota", ("--quota-backend-bytes=16000000 --auto-defrag=false", quota, "etcdDatabaseQuotaLowSpace etcdExcessiveDatabaseGrowth")),
     ("light: wiped member", ("--self-heal", wiped_member, "EtcdHealingWaits EtcdMemberHealed")),
     ("light: full prefix", ("--quota-prefix=full/=1", full_prefix, "EtcdPrefixFull")),
@@ -252,23 +252,21 @@ fn starved_leader(stage: &mut Stage) -> Outcome {
     limit(most)
 }
 
-/// One member listens at another port than its peers dial, and a client has a certificate of another authority.
+/// One member listens at another port than its peers dial, and its certificate ends soon. A client has one of another
+/// authority.
 fn wrong_ways(stage: &mut Stage) -> Outcome {
-    let own = Certificates::new(&workspace::folder("monitoring/own")?)?;
+    let authority = Authority::new(&workspace::folder("monitoring/own")?)?;
+    let own = authority.issue("member")?;
+    authority.age(&own, 2)?;
     let other = Certificates::new(&workspace::folder("monitoring/other")?)?;
     let (ports, member) = (free_ports(2)?, &mut stage.cluster.members[LAST]);
     let secure = member
         .secure_url
         .insert(format!("https://127.0.0.1:{}", ports[0]))
         .clone();
-    let files = [
-        ("cert", &own.certificate),
-        ("key", &own.key),
-        ("trusted-ca", &own.authority),
-    ];
     member
         .extra
-        .extend(files.map(|(flag, path)| format!("--{flag}-file={}", path.display())));
+        .extend(own.as_flags(["cert-file", "key-file", "trusted-ca-file"]));
     member
         .extra
         .push(format!("--listen-peer-urls=http://127.0.0.1:{}", ports[1]));
@@ -285,6 +283,7 @@ fn wrong_ways(stage: &mut Stage) -> Outcome {
             Err(_) => Ok(()),
         }
     })?;
+    authority.renew(&own)?;
     stage.cluster.members[LAST].extra.pop();
     restart(stage.cluster, LAST)
 }

@@ -1,5 +1,5 @@
-//! `monitoring doctor`: the doctor names each fault of `compare faults` with its member, at ours and at Go's, and finds
-//! nothing in a healthy cluster.
+//! `monitoring doctor`: the doctor names each fault of `compare faults` with its member, at ours and at Go's. Its advice
+//! ends the fault and loses nothing. It finds nothing in a healthy cluster.
 
 use std::{path::Path, thread::sleep, time::Duration};
 
@@ -9,8 +9,10 @@ use super::{puts::Puts, run_cases};
 use crate::{
     client::{block_on, clients},
     cluster::Cluster,
-    compare::{Fault, FaultyCluster, Role, WELL, sandbox},
+    compare::{Fault, FaultyCluster, Role, WELL},
     go_etcd::{COMPARED, GoEtcd},
+    process::eventually,
+    sandbox,
     steps::equal_hashes,
     workspace::{self, Outcome},
 };
@@ -19,6 +21,9 @@ use crate::{
 const FAULTY: &str = "n0";
 /// Time in which the others elect a leader, and the load reaches it.
 const SETTLING: Duration = Duration::from_secs(8);
+/// Longest time until a fault that has ended is no finding.
+const RECOVERY: Duration = Duration::from_secs(60);
+const KEPT: &str = "before the fault";
 const HEALTHY_RUNS: usize = 20;
 
 pub fn prove(server: &Path, text: &str) -> Outcome {
@@ -65,6 +70,37 @@ fn expected(fault: Fault, is_ours: bool) -> &'static [&'static str] {
     }
 }
 
+/// Words of the advice that asks for what [`FaultyCluster::heal`] does. One of them must be there.
+fn remedies(fault: Fault) -> &'static [&'static str] {
+    match fault {
+        Fault::Full => &["Free space", "its disk may be full"],
+        Fault::Slow => &["other programs on its disk"],
+        Fault::Hang => &["errors of the disk"],
+        Fault::Pause => &["is not paused"],
+        Fault::Cut => &["Check the network"],
+        Fault::Wipe => &["member remove", "its data lost"],
+    }
+}
+
+/// Ends the fault. Then no problem may be left, and each member must have the key that was put before.
+fn follow_advice(server: &Path, cluster: &mut FaultyCluster) -> Outcome {
+    cluster.heal()?;
+    cluster.recover()?;
+    let endpoints = cluster.endpoints();
+    eventually(RECOVERY, || {
+        let mut found = findings(server, &endpoints)?.into_iter();
+        // Round trips are smoothed, and stay high for minutes.
+        let problem = found.find(|any| any["level"] == "problem" && any["id"] != "network");
+        problem.map_or(Ok(()), |problem| {
+            Err(format!("after the advice: {problem}"))
+        })
+    })?;
+    clients(&endpoints)?.iter().try_for_each(|client| {
+        let kept = block_on(client.get(KEPT))?.map(drop);
+        kept.ok_or_else(|| format!("{} has lost a key", client.endpoint))
+    })
+}
+
 fn findings(server: &Path, endpoints: &[String]) -> Outcome<Vec<Value>> {
     let mut doctor = workspace::program(server);
     doctor.args(["doctor", "-w", "json", "--fail-on=never", "--endpoints"]);
@@ -89,6 +125,7 @@ fn faulty(server: &Path, program: &Path, fault: Fault, role: Role) -> Outcome<St
         &workspace::folder(&logs.to_lowercase())?,
     )?;
     let endpoints = cluster.endpoints();
+    block_on(clients(&endpoints)?[WELL].put(KEPT, ""))?;
     cluster.make_fault()?;
     // A disk shows its fault only under writes. An election blocks a client, so there are several.
     let _load = Puts::start(&endpoints[WELL], 2, 100, 50)?;
@@ -108,6 +145,9 @@ fn faulty(server: &Path, program: &Path, fault: Fault, role: Role) -> Outcome<St
         // A hint is about the past.
         finding["level"] != "hint"
             && finding["member"] == FAULTY
+            && remedies(fault)
+                .iter()
+                .any(|words| finding["do"].to_string().contains(words))
             && expected(fault, is_ours)
                 .iter()
                 .any(|id| finding["id"] == *id)
@@ -118,7 +158,7 @@ fn faulty(server: &Path, program: &Path, fault: Fault, role: Role) -> Outcome<St
             .is_some_and(|name| name != FAULTY)
     };
     match found.iter().any(is_expected) && !found.iter().any(blames_another) {
-        true => Ok(says.join("; ")),
+        true => follow_advice(server, &mut cluster).map(|()| says.join("; ")),
         false => Err(format!("the findings are {}", Value::from(found))),
     }
 }

@@ -1,12 +1,11 @@
-//! What happens to the first of three members, which is a follower.
+//! What happens to the first member, which is a follower.
 
 use std::{path::Path, time::Duration};
 
 use crate::{
     cluster::{Cluster, free_ports},
-    http_client,
+    layouts::{Deployment, Layout, Setup},
     process::{Process, eventually},
-    relay::{Cut, Relays},
     steps::{move_leader, readd},
     workspace::{self, Outcome},
 };
@@ -32,70 +31,55 @@ pub const TROUBLES: [(&str, Trouble); 5] = [
 ];
 
 /// A cluster that is ready for its trouble.
-pub struct Stage<'a> {
-    /// The URLs for clients.
-    pub endpoints: Vec<String>,
+pub struct Stage<'a, 'd> {
+    pub deployment: &'a mut Deployment<'d>,
     trouble: Trouble,
-    cluster: &'a mut Cluster,
-    relays: Relays,
-    /// The ports behind the relays.
-    peer_ports: Vec<u16>,
 }
 
 impl Trouble {
+    /// Whether it can be made in a layout. The settings of nginx are for plain gRPC.
+    pub fn fits(self, layout: Layout) -> bool {
+        self != Trouble::Nginx || !matches!(layout, Layout::Kubeadm | Layout::K3s)
+    }
+
     pub fn run<T>(
         self,
-        server: &Path,
-        scenario: impl FnOnce(&mut Stage<'_>) -> Outcome<T>,
+        setup: Setup,
+        servers: [&Path; 2],
+        scenario: impl FnOnce(&mut Stage<'_, '_>) -> Outcome<T>,
     ) -> Outcome<T> {
-        let mut cluster = Cluster::new(&[server; 3], &[])?;
-        let (mut relays, ports) = (Relays::default(), free_ports(7)?);
-        let (relay_ports, peer_ports) = ports[..6].split_at(3);
-        for ((member, through), to) in cluster.members.iter_mut().zip(relay_ports).zip(peer_ports) {
-            member.peer_url = format!("http://127.0.0.1:{through}");
-            member
-                .extra
-                .push(format!("--listen-peer-urls=http://127.0.0.1:{to}"));
-            relays.add(*through, *to)?;
-        }
-        cluster.run(|cluster| {
+        setup.run(servers, (&[], 0), |deployment| {
+            let cluster = &mut *deployment.cluster;
             move_leader(cluster, 1)?;
-            let mut endpoints = cluster.endpoints();
             if self == Trouble::Learner {
                 cluster.members[0].kill();
                 readd(cluster, 0, true)?;
-                eventually(DEADLINE, || {
-                    http_client::get(&format!("{}/version", endpoints[0]))
-                })?;
+                cluster.members[0].wait_healthy(DEADLINE)?;
             }
-            let front =
-                (self == Trouble::Nginx).then(|| nginx(cluster, ports[6], &mut endpoints[0]));
+            let front = (self == Trouble::Nginx)
+                .then(|| nginx(cluster, free_ports(1)?[0], &mut deployment.endpoints[0]));
             let _front = front.transpose()?;
+            deployment.add_users()?;
             scenario(&mut Stage {
-                endpoints,
+                deployment,
                 trouble: self,
-                cluster,
-                relays,
-                peer_ports: peer_ports.to_vec(),
             })
         })
     }
 }
 
-impl Stage<'_> {
+impl Stage<'_, '_> {
     /// Begins the trouble, unless it is there from the start.
     pub fn strike(&mut self) -> Outcome {
-        let (first, others) = self.cluster.members.split_first_mut().ok_or("no members")?;
+        let members = &mut self.deployment.cluster.members;
         match self.trouble {
-            Trouble::Hang => first.process()?.signal("STOP"),
-            Trouble::Restart => first.terminate().map(drop),
+            Trouble::Hang => members[0].process()?.signal("STOP"),
+            Trouble::Restart => members[0].terminate().map(drop),
             Trouble::Cut => {
-                let processes = others.iter().map(|other| Ok(other.process()?.child.id()));
-                self.relays.cut(Cut {
-                    ports: self.peer_ports[1..].to_vec(),
-                    processes: processes.collect::<Outcome<_>>()?,
-                });
+                let others = (1..members.len()).collect();
+                self.deployment.partition(&[others])?;
                 // Until then it takes writes, which no client may repeat.
+                let first = &self.deployment.cluster.members[0];
                 eventually(DEADLINE, || match first.metric("etcd_server_has_leader") {
                     Some(0.0) => Ok(()),
                     _ => Err("the member that is cut off has a leader".into()),
@@ -108,7 +92,7 @@ impl Stage<'_> {
     /// Starts a member again that has been stopped.
     pub fn go_on(&mut self) -> Outcome {
         match self.trouble {
-            Trouble::Restart => self.cluster.start(0),
+            Trouble::Restart => self.deployment.cluster.start(0),
             _ => Ok(()),
         }
     }

@@ -10,12 +10,12 @@ use std::{
 
 use kvstore::pb::etcdserverpb::MemberAddRequest;
 
-use super::sandbox::{self, Volume};
 use crate::{
     client::{Client, block_on},
     cluster::{Cluster, Member},
     process::{Process, eventually},
     relay::{Cut, Relays},
+    sandbox::{self, Volume},
     steps::{CHANGE_DEADLINE, move_leader, rejoin},
     workspace::{self, Outcome},
 };
