@@ -45,7 +45,7 @@ fn alarms(
 fn shrink(finding: &mut Finding, cluster: &Cluster, context: &Context) -> bool {
     finding.step(
         "Delete keys that nobody needs. Then drop the history, up to the revision in `etcdctl endpoint status -w json`: \
-         `etcdctl compact REVISION`.",
+         `etcdctl compact --physical REVISION`.",
     );
     let by_hand = cluster
         .started()

@@ -34,10 +34,11 @@ const FAULTS: [(&str, Fault); 9] = [
     ("a member ends", ended),
     ("a member is cut off", cut_off),
     ("a member never starts", unstarted),
+    // A new member applies the whole log, so this comes before the large puts.
+    ("a member is corrupt", corrupt),
     ("the quota is used up", quota),
     ("a peer certificate ends", certificate),
     ("the followers are apart", apart),
-    ("a member is corrupt", corrupt),
     ("the majority is lost", no_majority),
 ];
 
