@@ -14,7 +14,7 @@ use xtask::{
 };
 
 /// The workflows with their arguments.
-const RUNS: [&str; 51] = [
+const RUNS: [&str; 52] = [
     "interop",
     "crash --seed 1",
     "crash --seed 2",
@@ -56,6 +56,7 @@ const RUNS: [&str; 51] = [
     "fuzz --seconds 20",
     "bench",
     "bench tls",
+    "bench kubernetes",
     "bench transport",
     "bench replica",
     "bench ranges",

@@ -4,6 +4,7 @@
 //! |---|---|---|
 //! | none, or `tls` | puts and ranges of one key | `calls` |
 //! | `generator` | the same with etcd's own load generator | `generator` |
+//! | `kubernetes` | three members under a real API server | `kubernetes` |
 //! | `transport` | messages between two transports | `transport` |
 //! | `links` | catching up and puts over slow links | `links` |
 //! | `replica` | commands of `raft-node-replica`, beside Go's raft libraries | `replica` |
@@ -24,6 +25,7 @@
 mod calls;
 mod clients;
 mod generator;
+mod kubernetes;
 mod lease;
 mod links;
 mod page;
@@ -90,6 +92,7 @@ pub fn bench(mut args: Arguments) -> Outcome {
         Some("ranges") => measure(ranges::CASES, false),
         Some("watch") => measure(watch::CASES, false),
         Some("lease") => measure(lease::CASES, false),
+        Some("kubernetes") if case.is_none() => kubernetes::bench(&programs),
         Some("links") => links::bench(part, &programs),
         Some("tools") if case.is_none() && names_no_program => tools::bench(),
         Some("transport") if case.is_none() && names_no_program => transport::bench(),

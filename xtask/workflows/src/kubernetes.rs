@@ -1,5 +1,7 @@
 //! A real API server of Kubernetes.
 
+mod connection;
+
 use std::{
     fs::File,
     path::{Path, PathBuf},
@@ -11,6 +13,7 @@ use kvstore::pb::etcdserverpb::RangeRequest;
 use rcgen::KeyPair;
 use serde_json::{Value, json};
 
+pub use self::connection::Connection;
 use crate::{
     client::{Client, block_on},
     cluster::{Cluster, free_ports},
@@ -117,6 +120,11 @@ impl ApiServer {
             )
         })?;
         Ok(server)
+    }
+
+    /// Opens a connection for many requests.
+    pub async fn connect(&self) -> Outcome<Connection> {
+        Connection::open(&self.url).await
     }
 
     /// Replaces the value of the one object.

@@ -5,7 +5,7 @@ use std::{path::Path, thread::sleep, time::Duration};
 use super::{
     calls,
     clients::Clients,
-    generator, lease,
+    generator, kubernetes, lease,
     rounds::{Case, round},
     watch,
 };
@@ -37,6 +37,10 @@ pub fn train(program: &Path) -> Outcome {
     match go_etcd::load_generator() {
         Ok(_) => cases.push((generator::CASES, false)),
         Err(reason) => eprintln!("without Go's client: {reason}"),
+    }
+    match crate::kubernetes::obtain() {
+        Ok(_) => kubernetes::train(program)?,
+        Err(reason) => eprintln!("without Kubernetes: {reason}"),
     }
     let files = tempfile::tempdir().map_err(|error| format!("no temporary folder: {error}"))?;
     let certificates = Certificates::new(files.path())?;
