@@ -47,12 +47,16 @@ pub enum Error {
     /// The call has broken off. A write may have been applied.
     #[error("the connection to the member was closed: {0}")]
     Broken(String),
-    /// The time for the call is over. A write may have been applied. The source is the error of the last attempt.
-    #[error("context deadline exceeded")]
+    /// The time for the call is over. A write may have been applied. The source is the error of the last attempt, such
+    /// as a refused certificate. The text ends with it.
+    #[error("context deadline exceeded{}", .0.as_ref().map(|last| format!(": {last}")).unwrap_or_default())]
     Timeout(#[source] Option<Box<Error>>),
     /// The lease of a lock or a candidate has ended, or its key is gone.
     #[error("session expired")]
     Expired,
+    /// A watch has resumed at another cluster, or at one whose revision went back. Begin again with a new list.
+    #[error("the watch cannot go on: {0}")]
+    Diverged(String),
 }
 
 impl Error {

@@ -26,7 +26,7 @@ pub(crate) enum ClientError {
     #[error("snapshot must be requested to one selected node, not multiple [{0}]")]
     Endpoints(String),
     /// The connection cannot be established, or the request has failed.
-    #[error("{}", explained(.0))]
+    #[error("{0}")]
     Call(#[from] Error),
     /// The user has no password.
     #[error("--user needs a password: NAME:PASSWORD, or --password")]
@@ -45,10 +45,10 @@ pub(crate) enum ClientError {
     Interrupted,
 }
 
-/// The message of an error, with what led to it.
-pub(crate) fn explained(error: &Error) -> String {
+/// The message of an error without the cause of a timeout, as Go's tool prints it.
+pub(crate) fn terse(error: &Error) -> String {
     match error {
-        Error::Timeout(Some(last)) => format!("{error}: {last}"),
+        Error::Timeout(_) => Error::Timeout(None).to_string(),
         _ => error.to_string(),
     }
 }
@@ -225,7 +225,7 @@ impl Connection {
     }
 
     /// `--command-timeout`. As in the other options, 0 means "not set".
-    fn limit(&self) -> Option<Duration> {
+    pub(crate) fn limit(&self) -> Option<Duration> {
         self.command_timeout.filter(|limit| !limit.is_zero())
     }
 

@@ -108,6 +108,7 @@ pub(crate) async fn defragment_all(
                 );
             }
             Err(error) => {
+                let error = crate::client::terse(&error);
                 eprintln!("Failed to defragment etcd member[{url}]. took {took}. ({error})");
                 failed += 1;
             }

@@ -269,7 +269,7 @@ impl Load<'_> {
         let done = cluster.call(put).await;
         let answer = done
             .map(|_| began.elapsed())
-            .map_err(|error| error.to_string());
+            .map_err(|error| crate::client::terse(&error));
         Some((cluster, answer))
     }
 }

@@ -19,7 +19,7 @@ use super::{
     print,
 };
 use crate::{
-    client::{each_member, explained},
+    client::{each_member, terse},
     defragment::defragment_all,
     message, output,
     quotes::quoted,
@@ -147,7 +147,7 @@ async fn check((endpoint, member): (String, Client)) -> (String, String, String)
         key,
         ..RangeRequest::default()
     });
-    let read = read.await.map_err(|error| error.to_string());
+    let read = read.await.map_err(|error| terse(&error));
     let took = duration::format(began.elapsed());
     let error = match read {
         // A member refuses a read only after a majority has confirmed it.
@@ -175,7 +175,6 @@ async fn ask<R: Method>(
         match member.call(request.clone()).await {
             Ok(answer) => answers.push((endpoint, answer)),
             Err(error) => {
-                let error = explained(&error);
                 eprintln!("Failed to get the {what} of endpoint {endpoint} ({error})");
                 all = Err(Failure::new(1, ""));
             }

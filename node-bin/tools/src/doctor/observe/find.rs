@@ -13,7 +13,7 @@ use transport_http::net::PeerUrl;
 use super::{LIST, Observer, PATIENCE, REASON_CHARS_MAX, reason};
 use crate::{
     ToolError,
-    client::{Connection, each_member, explained},
+    client::{Connection, each_member},
     password::Input,
 };
 
@@ -153,7 +153,7 @@ impl<'a> Observer<'a> {
     ) -> Result<Observer<'a>, ToolError> {
         let mut reasons: Vec<_> = errors
             .iter()
-            .map(|error| printable(explained(error), REASON_CHARS_MAX))
+            .map(|error| printable(error.to_string(), REASON_CHARS_MAX))
             .collect();
         reasons.dedup();
         let reasons = reasons.join("; ");
