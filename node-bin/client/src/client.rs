@@ -96,7 +96,7 @@ impl Drop for Waiting<'_> {
             && begun.elapsed() >= SILENCE_MIN
             && heard == self.connection.heard()
         {
-            self.members.leave(self.connection);
+            self.members.abandon(self.connection);
         }
     }
 }
@@ -354,8 +354,10 @@ impl Client {
         let limit = self.attempt_timeout;
         let outcome = timeout(limit, exchange).await;
         waiting.since = None;
-        let outcome =
-            outcome.unwrap_or_else(|_| Err(Error::Broken(format!("no answer within {limit:?}"))));
+        let outcome = outcome.unwrap_or_else(|_| {
+            members.abandon(&connection);
+            Err(Error::Broken(format!("no answer within {limit:?}")))
+        });
         outcome.inspect_err(|error| self.blame(&connection, error))
     }
 

@@ -21,7 +21,7 @@ use h2::{
 };
 use http::{HeaderMap, HeaderValue, Request, header};
 use tokio::time::{sleep, timeout};
-use tokio_util::task::AbortOnDropHandle;
+use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
 use tonic::Code;
 use transport_http_net::{Connector, PeerUrl};
 
@@ -40,6 +40,8 @@ const UNACKNOWLEDGED_MAX: Duration = Duration::from_secs(60);
 
 pub(crate) struct Connection {
     pub(crate) url: PeerUrl,
+    /// Cancelled when calls have left the member because it was silent. Watches then follow them.
+    pub(crate) abandoned: CancellationToken,
     requests: SendRequest<Bytes>,
     state: Arc<State>,
     _driver: AbortOnDropHandle<()>,
@@ -130,6 +132,7 @@ impl Connection {
         });
         Ok(Connection {
             url: url.clone(),
+            abandoned: CancellationToken::new(),
             requests,
             state,
             _driver: AbortOnDropHandle::new(driver),

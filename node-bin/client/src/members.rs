@@ -87,6 +87,14 @@ impl Members {
         }
     }
 
+    /// [Leaves](Self::leave) a silent member, and moves its watches too if there is another one.
+    pub(crate) fn abandon(&self, connection: &Arc<Connection>) {
+        self.leave(connection);
+        if self.count() > 1 {
+            connection.abandoned.cancel();
+        }
+    }
+
     /// A place on the open connection, or on a new one to the first member that speaks.
     pub(crate) async fn place(&self, config: &Config) -> Result<Place> {
         if let Some(place) = self.free_place() {

@@ -40,6 +40,9 @@ impl Client {
 
     /// Reads all keys with a prefix, in pages, and watches them from the next revision. No change is missed or seen twice.
     ///
+    /// An idle watch gets a response without events at the server's `--watch-progress-notify-interval`, 10 minutes by
+    /// default. It resumes from there, so only a compaction of a later revision can make it fail.
+    ///
     /// # Errors
     /// As [`Pages::next`] and [`watch_prefix`](Self::watch_prefix).
     pub async fn list_and_watch(&self, prefix: impl AsRef<[u8]>) -> Result<(Vec<KeyValue>, Watch)> {
@@ -52,6 +55,7 @@ impl Client {
             key,
             range_end,
             start_revision: pages.request.revision + 1,
+            progress_notify: true,
             ..Default::default()
         };
         Ok((all, Watch::start(self, request).await?))

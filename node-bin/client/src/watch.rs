@@ -1,6 +1,7 @@
 //! A watch that goes on at another member when its own ends, hangs or loses its leader.
 //!
-//! Invariant: each event is returned once and in order, and the events of a revision together.
+//! Invariants: each event is returned once and in order, and the events of a revision together. A watch fails as diverged
+//! only on proof: another cluster ID, or a linearizable read below a revision that it has seen.
 
 use std::{
     fmt,
@@ -10,20 +11,24 @@ use std::{
     time::Duration,
 };
 
+use bytes::Bytes;
 use futures_util::{FutureExt, Stream};
 use kvstore_pb::{
     etcdserverpb::{
-        WatchCreateRequest, WatchProgressRequest, WatchRequest, WatchResponse,
-        watch_request::RequestUnion,
+        RangeRequest, ResponseHeader, WatchCreateRequest, WatchProgressRequest, WatchRequest,
+        WatchResponse, watch_request::RequestUnion,
     },
     methods::Method,
 };
 use prost::Message;
 use tokio::time::{Instant, sleep, timeout};
-use tokio_util::task::AbortOnDropHandle;
+use tokio_util::{sync::WaitForCancellationFutureOwned, task::AbortOnDropHandle};
 use tonic::Code;
 
-use crate::{Call, Client, Error, Result, client::HAS_LEADER, error::COMPACTED, retry::Backoff};
+use crate::{
+    Call, Client, Error, Result, client::HAS_LEADER, error::COMPACTED, range::OPEN_END,
+    retry::Backoff,
+};
 
 /// A stream that ends sooner counts as a failed attempt.
 const STEADY: Duration = Duration::from_secs(1);
@@ -32,6 +37,12 @@ const STEADY: Duration = Duration::from_secs(1);
 ///
 /// As a [`Stream`], it has the results of [`next`](Self::next), and ends after an error that is not
 /// [transient](Error::is_transient). A watch that the member cancels is always such an error.
+///
+/// # After a restore
+/// A watch fails with [`Error::Diverged`] if it resumes at a cluster with another ID, or with a lower revision than it has
+/// seen. It cannot detect a restored cluster that has the same ID and has reached that revision again, or a restore behind
+/// a proxy that keeps the stream open. It then misses events. Restore with `--bump-revision` and `--mark-compacted`, so
+/// that every watch fails.
 #[must_use = "the watch ends when this is dropped"]
 pub struct Watch {
     client: Client,
@@ -48,12 +59,18 @@ pub struct Watch {
     has_failed: bool,
     /// Set after the first attempt.
     backoff: Option<Backoff>,
+    /// The header with the highest revision so far.
+    seen: Option<ResponseHeader>,
+    /// The text of `Error::Diverged`. It is kept, because the proof is gone once the cluster has caught up.
+    divergence: Option<String>,
+    resumes_as_go: bool,
 }
 
 /// The watch at one member.
 struct OpenWatch {
     call: Call,
     begun: Instant,
+    abandoned: Pin<Box<WaitForCancellationFutureOwned>>,
     /// The first parts of a response that comes in fragments.
     fragments: Option<WatchResponse>,
 }
@@ -71,6 +88,13 @@ impl Watch {
         }
     }
 
+    /// Makes the watch resume as that of Go's client does, for a program that stands in for it. The watch never fails as
+    /// [`Diverged`](Error::Diverged), and does not follow the client's calls to another member.
+    pub fn resume_as_go(mut self) -> Watch {
+        self.resumes_as_go = true;
+        self
+    }
+
     /// A watch that returns no `canceled` response, and fails at once.
     pub(crate) fn failing(client: &Client, request: WatchCreateRequest) -> Watch {
         let mut client = client.clone();
@@ -85,6 +109,9 @@ impl Watch {
             returns_canceled: false,
             has_failed: false,
             backoff: None,
+            seen: None,
+            divergence: None,
+            resumes_as_go: false,
         }
     }
 
@@ -117,8 +144,8 @@ impl Watch {
     /// If no member has taken the watch within the client's timeout. After a [transient](Error::is_transient) error, the
     /// next call tries again and misses nothing.
     ///
-    /// If the next revision [is compacted](Error::is_compacted), or the member has canceled the watch for another reason.
-    /// That is final.
+    /// If the next revision [is compacted](Error::is_compacted), the cluster has [diverged](Error::Diverged), or the member
+    /// has canceled the watch for another reason. That is final.
     pub async fn next(&mut self) -> Result<WatchResponse> {
         let response = poll_fn(|cx| self.poll_response(cx)).await?;
         match response.canceled && !std::mem::take(&mut self.returns_canceled) {
@@ -145,18 +172,33 @@ impl Watch {
         if self.open.is_some() {
             return Poll::Ready(Ok(()));
         }
+        if let Some(divergence) = &self.divergence {
+            return Poll::Ready(Err(Error::Diverged(divergence.clone())));
+        }
         let opening = self.opening.get_or_insert_with(|| {
             let pause = self.backoff.as_mut().map(Backoff::next_pause);
             self.backoff.get_or_insert_with(Backoff::new);
-            let open = OpenWatch::open(self.client.clone(), self.request.clone(), pause);
-            AbortOnDropHandle::new(tokio::spawn(open))
+            let (client, request) = (self.client.clone(), self.request.clone());
+            let seen = self.seen.filter(|_| !self.resumes_as_go);
+            AbortOnDropHandle::new(tokio::spawn(async move {
+                let key = request.key.clone();
+                let (open, created) = OpenWatch::open(&client, request, pause).await?;
+                if let Some((seen, now)) = seen.zip(created.header).filter(|_| !created.canceled) {
+                    check_history(&client, key, seen, now).await?;
+                }
+                Ok((open, created))
+            }))
         });
         let opened = ready!(opening.poll_unpin(cx));
         self.opening = None;
+        if let Ok(Err(Error::Diverged(divergence))) = &opened {
+            self.divergence = Some(divergence.clone());
+        }
         let (open, created) = opened.map_err(|error| Error::Broken(error.to_string()))??;
         if self.request.start_revision == 0 && !created.canceled {
             self.request.start_revision = revision(&created) + 1;
         }
+        self.see(created.header);
         (self.open, self.created) = (Some(open), created);
         Poll::Ready(Ok(()))
     }
@@ -172,7 +214,14 @@ impl Watch {
                 continue;
             };
             // The future has no state of its own, and h2 keeps the waker.
-            let next = ready!(pin!(open.next()).poll(cx));
+            let next = pin!(open.next()).poll(cx);
+            let Poll::Ready(next) = next else {
+                if self.resumes_as_go || open.abandoned.poll_unpin(cx).is_pending() {
+                    return Poll::Pending;
+                }
+                self.open = None;
+                continue;
+            };
             let error = match next {
                 Ok(response) => {
                     self.note(&response);
@@ -192,7 +241,16 @@ impl Watch {
         }
     }
 
+    /// Notes a revision that the cluster has reached.
+    pub(crate) fn see(&mut self, header: Option<ResponseHeader>) {
+        // Go's gRPC proxy makes up headers without a cluster ID, and their revision may be a future one.
+        let real = header.filter(|header| header.cluster_id != 0);
+        let both = self.seen.into_iter().chain(real);
+        self.seen = both.max_by_key(|header| header.revision);
+    }
+
     fn note(&mut self, response: &WatchResponse) {
+        self.see(response.header);
         if response.canceled {
             self.created = response.clone();
             return;
@@ -232,7 +290,7 @@ impl fmt::Debug for Watch {
 impl OpenWatch {
     /// Sends the request after a pause, and returns the member's answer too.
     async fn open(
-        client: Client,
+        client: &Client,
         request: WatchCreateRequest,
         pause: Option<Duration>,
     ) -> Result<(OpenWatch, WatchResponse)> {
@@ -254,7 +312,9 @@ impl OpenWatch {
                 }
             };
             if has_new_token || !client.forgets_token(&created.cancel_reason).await {
+                let abandoned = call.responses.place.connection.abandoned.clone();
                 let open = OpenWatch {
+                    abandoned: Box::pin(abandoned.cancelled_owned()),
                     call,
                     begun: Instant::now(),
                     fragments: None,
@@ -283,11 +343,53 @@ impl OpenWatch {
     }
 }
 
+/// Fails if the cluster that has answered `now` cannot be the one that was `seen`. The user may read the watched `key`.
+async fn check_history(
+    client: &Client,
+    key: Bytes,
+    seen: ResponseHeader,
+    mut now: ResponseHeader,
+) -> Result<()> {
+    // The member may only lag. A linearizable read has the revision of the cluster.
+    if now.revision < seen.revision {
+        let read = RangeRequest {
+            key: if key.is_empty() { OPEN_END.into() } else { key },
+            count_only: true,
+            ..Default::default()
+        };
+        now = client.call(read).await?.header.unwrap_or(seen);
+    }
+    if now.cluster_id != 0 && now.cluster_id != seen.cluster_id {
+        return Err(Error::Diverged(format!(
+            "the cluster ID has changed from {:x} to {:x}",
+            seen.cluster_id, now.cluster_id
+        )));
+    }
+    if now.revision < seen.revision {
+        return Err(Error::Diverged(format!(
+            "the cluster's revision went back from {} to {}, as after a restore",
+            seen.revision, now.revision
+        )));
+    }
+    Ok(())
+}
+
 /// The error for a `canceled` response.
 fn cause(canceled: &WatchResponse) -> Error {
     match (canceled.compact_revision, &*canceled.cancel_reason) {
         (0, "") => Error::status(Code::Aborted, "the member has canceled the watch"),
-        (0, reason) => Error::status(Code::Aborted, reason),
+        (0, reason) => {
+            // The response has no field for the code. A member writes its refusal as grpc-go prints a status.
+            let is_named =
+                |code: &Code| reason.starts_with(&format!("rpc error: code = {code:?} "));
+            let refusals = [
+                Code::PermissionDenied,
+                Code::Unauthenticated,
+                Code::InvalidArgument,
+            ];
+            let code = refusals.into_iter().find(is_named);
+            Error::status(code.unwrap_or(Code::Aborted), reason)
+        }
         _ => Error::status(Code::OutOfRange, COMPACTED),
     }
 }

@@ -5,7 +5,7 @@ use kvstore::pb::{
     etcdserverpb::{CompactionRequest, WatchCreateRequest},
     mvccpb::KeyValue,
 };
-use node_client::{Client, User, Watch};
+use node_client::{Client, Code, Error, User, Watch};
 use tempfile::TempDir;
 use tokio::time::timeout;
 
@@ -27,7 +27,7 @@ fn keys(pairs: &[KeyValue]) -> Vec<&str> {
 }
 
 /// Writes `k` twice, and drops the history before that.
-async fn compact(client: &Client) -> i64 {
+pub(crate) async fn compact(client: &Client) -> i64 {
     client.put("k", "old").await.unwrap();
     let revision = client.put("k", "new").await.unwrap();
     let request = CompactionRequest {
@@ -64,6 +64,13 @@ async fn a_refused_watch_fails_with_the_cause() {
     ] {
         assert!(error.to_string().ends_with("permission denied"), "{error}");
         assert!(!error.is_transient() && !error.is_compacted());
+        assert!(matches!(
+            error,
+            Error::Status {
+                code: Code::PermissionDenied,
+                ..
+            }
+        ));
     }
     let shown = format!("{nobody:?}");
     assert!(

@@ -206,7 +206,8 @@ impl Hub {
                 start_revision: group.next,
                 ..source.request.clone()
             };
-            let (watch, watchers) = (Watch::new(&source.cluster, request), leaving.collect());
+            let watch = Watch::new(&source.cluster, request).resume_as_go();
+            let watchers = leaving.collect();
             self.found(state, source, watch, watchers, Some(full));
         }
     }

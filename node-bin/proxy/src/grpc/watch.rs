@@ -119,7 +119,7 @@ impl WatchStream {
         }
         request.translate(&self.namespace);
         let subject = Subject::new(&request, &self.metadata);
-        let mut watch = Watch::new(&self.cluster, request.clone());
+        let mut watch = Watch::new(&self.cluster, request.clone()).resume_as_go();
         let created = loop {
             match watch.created().await {
                 Ok(created) => break created.clone(),

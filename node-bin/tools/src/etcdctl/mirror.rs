@@ -125,7 +125,8 @@ impl Mirror {
                 start_revision: revision + 1,
                 ..WatchCreateRequest::default()
             },
-        );
+        )
+        .resume_as_go();
         let mut report = interval_at(Instant::now() + REPORT, REPORT);
         report.set_missed_tick_behavior(MissedTickBehavior::Skip);
         loop {

@@ -88,10 +88,11 @@ fn request(given: &Given, named: &[String; 2]) -> Outcome<(WatchCreateRequest, V
 /// Prints events until the server ends the watch. Whenever `reports` changes, it asks for a report of progress.
 async fn follow(
     cx: &Context,
-    mut watch: Watch,
+    watch: Watch,
     command: &[Bytes],
     mut reports: watch::Receiver<()>,
 ) -> Outcome {
+    let mut watch = watch.resume_as_go();
     loop {
         // As Go's tool, it waits for members that are down, but not for a leader: a script may have other endpoints.
         let next = wait_out(async || watch.next().await, |error| !error.is_leaderless());
