@@ -34,6 +34,8 @@ pub(crate) const HAS_LEADER: (HeaderName, HeaderValue) = (
 );
 /// A member is left if a caller gives up after it has been silent for this long.
 const SILENCE_MIN: Duration = Duration::from_secs(1);
+/// Time for which [`Client::wait_out`] repeats a call. It is enough for several elections.
+const LEADER_CHANGE_MAX: Duration = Duration::from_secs(30);
 const NO_AUTH: &str = "etcdserver: authentication is not enabled";
 
 /// A client of one cluster. Clones share the connection and the login.
@@ -226,6 +228,27 @@ impl Client {
     /// As [`call`](Self::call).
     pub async fn duplex(&self, path: &str, first: Bytes) -> Result<Call> {
         Ok(self.exchange(path, first, Flow::Duplex).await?.0)
+    }
+
+    /// Repeats an idempotent call after transient errors, because a leader change can lose its proposal. It gives up if no
+    /// member can be reached, so that a wrong endpoint or certificate shows as soon as with any other call.
+    pub(crate) async fn wait_out<T, F>(&self, call: impl Fn() -> F) -> Result<T>
+    where
+        F: Future<Output = Result<T>>,
+    {
+        let (begun, mut backoff) = (Instant::now(), Backoff::new());
+        loop {
+            let error = match call().await {
+                Err(error) if error.is_transient() => error,
+                outcome => return outcome,
+            };
+            if begun.elapsed() >= self.patience.min(LEADER_CHANGE_MAX)
+                || (self.shared.members.place(&self.shared.config).await).is_err()
+            {
+                return Err(error);
+            }
+            backoff.pause().await;
+        }
     }
 
     pub(crate) fn has_other_members(&self) -> bool {

@@ -9,6 +9,7 @@ use kvstore_pb::{
     etcdserverpb::{
         Compare, RangeRequest, RequestOp, ResponseHeader, TxnRequest, TxnResponse,
         WatchCreateRequest,
+        compare::CompareResult,
         range_request::{SortOrder, SortTarget},
         response_op::Response,
     },
@@ -41,7 +42,7 @@ impl Entry {
         }
     }
 
-    /// As [`Entry::request`], but succeeds only if the name has no contender.
+    /// As [`Entry::request`], but creates the key only if the name has no contender.
     pub(crate) fn request_if_free(name: &[u8], lease: i64) -> TxnRequest {
         let all = owner(name);
         TxnRequest {
@@ -49,7 +50,6 @@ impl Entry {
                 range_end: all.range_end,
                 ..created_at(&all.key, 0)
             }],
-            failure: Vec::new(),
             ..Entry::request(name, lease, Bytes::new())
         }
     }
@@ -118,6 +118,16 @@ pub fn owner(name: &[u8]) -> RangeRequest {
         sort_order: SortOrder::Ascend as i32,
         sort_target: SortTarget::Create as i32,
         ..range([name, b"/"].concat().into())
+    }
+}
+
+/// The condition that no key of the name is older than this one.
+pub(crate) fn none_older(own: &LeaderKey) -> Compare {
+    let all = owner(&own.name);
+    Compare {
+        result: CompareResult::Greater as i32,
+        range_end: all.range_end,
+        ..created_at(&all.key, own.rev - 1)
     }
 }
 

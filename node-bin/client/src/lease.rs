@@ -1,6 +1,7 @@
 //! A lease that is renewed in the background.
 //!
-//! Invariant: its time counts from the moment at which a renewal was sent. So it ends here no later than in the cluster.
+//! Invariant: its time counts from the moment at which a renewal was sent. So it ends here no later than it expires in the
+//! cluster.
 
 use std::{
     sync::atomic::{AtomicBool, Ordering::Relaxed},
@@ -13,14 +14,16 @@ use kvstore_pb::etcdserverpb::{
 use tokio::{
     runtime::Handle,
     sync::watch,
-    time::{Instant, sleep_until, timeout_at},
+    time::{Instant, sleep_until, timeout, timeout_at},
 };
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::{Client, Error, Result, retry::Backoff};
+use crate::{Client, Code, Error, Result, retry::Backoff};
 
 /// Renewals within the time to live. Each can leave a member that does not answer.
 const RENEWALS: u32 = 3;
+/// Longest wait for one member during a revocation in the background.
+const REVOKE_ATTEMPT_MAX: Duration = Duration::from_secs(5);
 const NOT_FOUND: &str = "etcdserver: requested lease not found";
 
 /// A lease that is renewed until it is dropped. Its keys then remain for the rest of its time, unless it is
@@ -30,7 +33,8 @@ const NOT_FOUND: &str = "etcdserver: requested lease not found";
 pub struct Lease {
     client: Client,
     id: i64,
-    /// Until when it is certain to exist.
+    ttl: i64,
+    /// Until when it cannot expire.
     end: watch::Receiver<Instant>,
     _renewals: AbortOnDropHandle<()>,
     revokes_on_drop: AtomicBool,
@@ -59,6 +63,7 @@ impl Client {
         Ok(Lease {
             client: self.clone(),
             id: granted.id,
+            ttl: granted.ttl,
             end,
             _renewals: AbortOnDropHandle::new(tokio::spawn(renewals)),
             revokes_on_drop: AtomicBool::new(false),
@@ -91,7 +96,10 @@ impl Lease {
         self.id
     }
 
-    /// Whether it may have ended: it was revoked, or could not be renewed in time. That is final.
+    /// Whether it may have ended: it could not be renewed in time, or a renewal did not find it. That is final.
+    ///
+    /// This is true before the lease expires in the cluster. A revocation by another client shows only at the next
+    /// renewal: after up to a third of the lease's time, or all of it if no member answers.
     pub fn has_ended(&self) -> bool {
         *self.end.borrow() <= Instant::now()
     }
@@ -109,7 +117,7 @@ impl Lease {
     }
 
     /// Ends the lease, and deletes its keys. One that has ended already is no error. If the call is dropped after it has
-    /// begun, or fails, a task tries once more.
+    /// begun, or fails, a task goes on trying for the lease's time to live.
     ///
     /// # Errors
     /// As [`Client::call`].
@@ -128,9 +136,30 @@ impl Lease {
 impl Drop for Lease {
     fn drop(&mut self) {
         if *self.revokes_on_drop.get_mut() {
-            let (client, id) = (self.client.clone(), self.id);
-            // The client's timeout ends the task. If it fails, the lease ends by itself.
-            self.runtime.spawn(async move { revoke(&client, id).await });
+            // After this time the lease has expired, unless a new leader has extended it.
+            let limit = time_to_live(self.ttl).max(self.client.timeout.min(REVOKE_ATTEMPT_MAX));
+            let revocation = keep_revoking(self.client.clone(), self.id, self.ttl);
+            self.runtime
+                .spawn(async move { timeout(limit, revocation).await });
+        }
+    }
+}
+
+/// Tries until the lease is gone, or the user is refused.
+async fn keep_revoking(mut client: Client, id: i64, ttl: i64) {
+    client.attempt_timeout = Lease::interval(ttl).min(REVOKE_ATTEMPT_MAX);
+    let mut backoff = Backoff::new();
+    loop {
+        match revoke(&client, id).await {
+            Ok(())
+            | Err(
+                Error::Login(_)
+                | Error::Status {
+                    code: Code::PermissionDenied,
+                    ..
+                },
+            ) => return,
+            Err(_) => backoff.pause().await,
         }
     }
 }

@@ -77,10 +77,11 @@ impl Txn {
         self.require(equal(read.key.clone(), CompareTarget::Mod, revision))
     }
 
-    /// Requires that a contender whose [turn](Contender::turn) has come still holds its lock (fencing). The lock must be
-    /// of the same namespace.
-    pub fn if_held(self, lock: &Contender) -> Txn {
-        self.require(created_at(&lock.key().key, lock.key().rev))
+    /// Requires that a contender holds its lock (fencing). That is false while it waits, and after it has lost the lock.
+    /// The lock must be of the same namespace.
+    pub fn if_held(mut self, lock: &Contender) -> Txn {
+        self.request.compare.extend(lock.fence());
+        self
     }
 
     /// Reads a key into [`TxnOutcome::found`].

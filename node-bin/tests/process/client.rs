@@ -78,7 +78,7 @@ pub(crate) async fn enable_auth(client: &Client) {
 }
 
 /// A client that is connected to the first port. With all endpoints at once, it may connect to one that speaks sooner.
-async fn at_first(ports: &[u16]) -> Client {
+pub(crate) async fn at_first(ports: &[u16]) -> Client {
     let client = client([ports[0]]);
     client.call(StatusRequest {}).await.unwrap();
     let all = config(ports.iter().copied()).endpoints;
@@ -141,7 +141,7 @@ async fn a_member_without_a_leader_is_left_by_all_calls_that_need_one() {
 }
 
 /// Passes connections to a port. While the flag is set, it closes one in place of passing a response.
-fn lossy_relay(to: u16) -> (u16, Arc<AtomicBool>) {
+pub(crate) fn lossy_relay(to: u16) -> (u16, Arc<AtomicBool>) {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let (port, loses) = (
         listener.local_addr().unwrap().port(),

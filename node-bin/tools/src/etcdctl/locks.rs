@@ -65,8 +65,10 @@ async fn hold(
             }
         }
     });
+    // The client waits out a leader change, but must not do so beyond `--command-timeout`.
+    let cluster = (cx.cluster).with_patience(cx.connection.limit().unwrap_or(Duration::MAX));
     let mine = tokio::select! {
-        mine = cx.cluster.contend(cx.given.word(0), value, ttl) => mine?,
+        mine = cluster.contend(cx.given.word(0), value, ttl) => mine?,
         failure = &mut given_up => return Err(failure),
     };
     let revision = tokio::select! {
