@@ -34,6 +34,8 @@ pub(crate) const HAS_LEADER: (HeaderName, HeaderValue) = (
 );
 /// A member is left if a caller gives up after it has been silent for this long.
 const SILENCE_MIN: Duration = Duration::from_secs(1);
+/// Time for which [`Client::wait_out`] repeats a call. It is enough for several elections.
+const LEADER_CHANGE_MAX: Duration = Duration::from_secs(30);
 const NO_AUTH: &str = "etcdserver: authentication is not enabled";
 
 /// A client of one cluster. Clones share the connection and the login.
@@ -96,7 +98,7 @@ impl Drop for Waiting<'_> {
             && begun.elapsed() >= SILENCE_MIN
             && heard == self.connection.heard()
         {
-            self.members.leave(self.connection);
+            self.members.abandon(self.connection);
         }
     }
 }
@@ -228,6 +230,27 @@ impl Client {
         Ok(self.exchange(path, first, Flow::Duplex).await?.0)
     }
 
+    /// Repeats an idempotent call after transient errors, because a leader change can lose its proposal. It gives up if no
+    /// member can be reached, so that a wrong endpoint or certificate shows as soon as with any other call.
+    pub(crate) async fn wait_out<T, F>(&self, call: impl Fn() -> F) -> Result<T>
+    where
+        F: Future<Output = Result<T>>,
+    {
+        let (begun, mut backoff) = (Instant::now(), Backoff::new());
+        loop {
+            let error = match call().await {
+                Err(error) if error.is_transient() => error,
+                outcome => return outcome,
+            };
+            if begun.elapsed() >= self.patience.min(LEADER_CHANGE_MAX)
+                || (self.shared.members.place(&self.shared.config).await).is_err()
+            {
+                return Err(error);
+            }
+            backoff.pause().await;
+        }
+    }
+
     pub(crate) fn has_other_members(&self) -> bool {
         self.shared.members.count() > 1
     }
@@ -354,8 +377,10 @@ impl Client {
         let limit = self.attempt_timeout;
         let outcome = timeout(limit, exchange).await;
         waiting.since = None;
-        let outcome =
-            outcome.unwrap_or_else(|_| Err(Error::Broken(format!("no answer within {limit:?}"))));
+        let outcome = outcome.unwrap_or_else(|_| {
+            members.abandon(&connection);
+            Err(Error::Broken(format!("no answer within {limit:?}")))
+        });
         outcome.inspect_err(|error| self.blame(&connection, error))
     }
 
