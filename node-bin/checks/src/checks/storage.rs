@@ -52,8 +52,9 @@ fn shrink(finding: &mut Finding, cluster: &Cluster, context: &Context) -> bool {
         .filter(|member| !frees_space(context, member));
     let by_hand = list(by_hand.map(|member| &member.name));
     finding.step(match &*by_hand {
-        "" => "The members then shrink their files by themselves.".into(),
-        _ => format!("{DEFRAGMENT} It is needed for {by_hand}."),
+        "" => "The members then shrink their files by themselves, which can take 5 minutes. `etcdctl defrag` is faster.".into(),
+        _ if cluster.started().all(|member| !frees_space(context, member)) => DEFRAGMENT.into(),
+        _ => format!("{DEFRAGMENT} It is needed for {by_hand}; others would do it within minutes."),
     });
     by_hand.is_empty()
 }

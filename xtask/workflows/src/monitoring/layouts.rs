@@ -330,19 +330,19 @@ fn quota(operator: &mut Operator<'_, '_>) -> Outcome {
         LEADER,
         &advice.command("compact")?.replace("REVISION", &revision),
     )?;
-    if advice.says("shrink their files by themselves").is_ok() {
+    let by_themselves = advice.says("They also end the alarm").is_ok();
+    if by_themselves {
+        operator.deployment.cluster.wait_healthy()?;
+    }
+    // Also those of ours: without an alarm of their own, they would take minutes.
+    for at in operator.others(LEADER).into_iter().chain([LEADER]) {
+        operator.etcdctl(at, advice.command("defrag")?)?;
+    }
+    if by_themselves {
         return Ok(());
     }
-    for at in operator.others(LEADER).into_iter().chain([LEADER]) {
-        if advice.says(&operator.name(at)).is_ok() {
-            operator.etcdctl(at, advice.command("defrag")?)?;
-        }
-    }
-    // Ours have room again only when they have shrunk their files.
-    eventually(DEADLINE, || {
-        operator.etcdctl(LEADER, advice.command("alarm disarm")?)?;
-        block_on(client.put("large", "")).map(drop)
-    })
+    operator.etcdctl(LEADER, advice.command("alarm disarm")?)?;
+    eventually(DEADLINE, || block_on(client.put("large", "")).map(drop))
 }
 
 fn certificate(operator: &mut Operator<'_, '_>) -> Outcome {
