@@ -4,12 +4,13 @@
 
 use std::iter::once;
 
-use rustls::pki_types::UnixTime;
+use rustls::pki_types::{UnixTime, alg_id};
 
 use super::{
     algorithms::{ALGORITHMS, unsupported},
     constraints,
-    fields::Fields,
+    elements::{Elements, INTEGER, SEQUENCE},
+    fields::{Fields, Keyed},
     policies,
 };
 
@@ -40,6 +41,8 @@ pub(super) enum ChainError {
     MayNotSign,
     UnknownAlgorithm,
     UnknownKindOfKey,
+    /// An RSA key has a public exponent that Go refuses.
+    LargeExponent,
     /// This kind of key or signature needs the feature `rare-keys`.
     Unsupported(&'static str),
     /// The issuer has the right name and another key.
@@ -70,6 +73,9 @@ pub(super) fn check_certificate(
     if let Some(kind) = unsupported(&fields.key, None) {
         return Err(ChainError::Unsupported(kind));
     }
+    if has_large_exponent(&fields.key) {
+        return Err(ChainError::LargeExponent);
+    }
     let invalid = || ChainError::Unreadable("x509: invalid validity".into());
     let [not_before, not_after] = fields.validity().ok_or_else(invalid)?;
     if time < not_before {
@@ -85,6 +91,17 @@ pub(super) fn check_certificate(
     let usages = &fields.usages;
     let serves = usages.is_empty() || usages.contains(&wanted) || usages.contains(&ANY_USAGE);
     serves.then_some(()).ok_or(ChainError::OtherUsage)
+}
+
+/// Go's limit for the exponent of an RSA key is 31 bits. That of ring and RustCrypto is 33.
+fn has_large_exponent(key: &Keyed<'_>) -> bool {
+    let exponent = || {
+        let mut numbers = Elements(key.bytes).read(SEQUENCE)?;
+        numbers.read(INTEGER)?;
+        numbers.big_integer(INTEGER)
+    };
+    // The first bit is the sign.
+    *key.algorithm == *alg_id::RSA_ENCRYPTION && exponent().is_some_and(|bytes| bytes.len() > 4)
 }
 
 /// Checks that `issuer` has signed the last of the certificates `below` it, and may do so.

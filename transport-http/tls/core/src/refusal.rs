@@ -51,6 +51,10 @@ pub(super) fn of_certificate(error: ChainError) -> Error {
             "cannot verify signature: unknown kind of key; supported are RSA, ECDSA on P-256, P-384 and P-521, and \
              Ed25519",
         ),
+        ChainError::LargeExponent => (
+            HandshakeCause::BadCertificate,
+            "cannot verify signature: public exponent too large; make a new RSA key with the exponent 65537",
+        ),
         ChainError::Unsupported(kind) => (
             HandshakeCause::BadCertificate,
             &*format!("cannot verify signature: {kind} {NEEDS_FEATURE}"),

@@ -22,6 +22,8 @@ pub(crate) enum Kind {
     Ed25519,
     Rsa1024,
     Rsa2048,
+    /// With the exponent 2^31 + 1.
+    RsaLargeExponent,
 }
 
 /// The hash of a signature.
@@ -53,6 +55,7 @@ impl Key {
             // These take seconds to make.
             Kind::Rsa1024 => Key::rsa(include_str!("rsa-1024.pem")),
             Kind::Rsa2048 => Key::rsa(include_str!("rsa-2048.pem")),
+            Kind::RsaLargeExponent => Key::rsa(include_str!("rsa-large-exponent.pem")),
         }
     }
 

@@ -148,6 +148,10 @@ fn keys_and_hashes(forms: &mut Forms) {
     let hash = Hash::Sha1;
     let leaf = root.issue(member(), Style { hash, ..USUAL });
     forms.add("signed with SHA-1", NEITHER, &[&leaf], &[&root]);
+    let kind = Kind::RsaLargeExponent;
+    let root = Holder::alone(authority("exponent"), Style { kind, ..USUAL });
+    let leaf = root.issue(member(), USUAL);
+    forms.add("signed with a large exponent", NEITHER, &[&leaf], &[&root]);
 }
 
 fn versions_and_authorities(forms: &mut Forms) {
