@@ -50,15 +50,19 @@ fn limit_files(mounts: &Path, line: &str) -> Vec<PathBuf> {
     let (Some(controllers), Some(group)) = (fields.next(), fields.next()) else {
         return Vec::new();
     };
-    let (mount, file) = if controllers.is_empty() {
-        (mounts.to_owned(), "memory.max")
+    let (mount, files): (_, &[&str]) = if controllers.is_empty() {
+        // Above `memory.high`, the kernel throttles the process until it hardly runs.
+        (mounts.to_owned(), &["memory.max", "memory.high"])
     } else if controllers.split(',').any(|name| name == "memory") {
-        (mounts.join("memory"), "memory.limit_in_bytes")
+        (mounts.join("memory"), &["memory.limit_in_bytes"])
     } else {
         return Vec::new();
     };
     let groups = Path::new(group.trim_start_matches('/')).ancestors();
-    groups.map(|group| mount.join(group).join(file)).collect()
+    let folders = groups.map(|group| mount.join(group));
+    folders
+        .flat_map(|folder| files.iter().map(move |file| folder.join(file)))
+        .collect()
 }
 
 #[cfg(test)]
@@ -89,6 +93,14 @@ mod tests {
             ("pods/memory.max", "900"),
         ];
         assert_eq!(limit_with("0::/pods/one/etcd", &files), Some(700));
+    }
+
+    #[test]
+    fn the_limit_for_throttling_counts_too() {
+        for (max, high) in [("max", "400"), ("500", "400"), ("400", "max")] {
+            let files = [("memory.max", max), ("memory.high", high)];
+            assert_eq!(limit_with("0::/", &files), Some(400));
+        }
     }
 
     #[test]
