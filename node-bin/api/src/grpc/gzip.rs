@@ -2,14 +2,20 @@
 //!
 //! Invariant: no more is unpacked than [`length`] has said, so memory can be granted before.
 
-use std::io::Read;
+use std::{
+    fmt::Display,
+    io::{self, Read},
+};
 
 use bytes::Bytes;
-use flate2::bufread::GzDecoder;
+use flate2::bufread::MultiGzDecoder;
 use http::HeaderMap;
 use tonic::Code;
 
 use super::error::{Result, ServerError};
+
+/// The first bytes of a gzip member. A message may consist of several members (RFC 1952, section 2.2).
+const MEMBER_BEGIN: [u8; 3] = [0x1f, 0x8b, 8];
 
 /// Whether a call with these headers may have messages in gzip.
 pub(super) fn is_announced(headers: &HeaderMap) -> bool {
@@ -18,11 +24,17 @@ pub(super) fn is_announced(headers: &HeaderMap) -> bool {
         .is_some_and(|name| name == "gzip")
 }
 
-/// The length of a message, which gzip has in its last four bytes. Fails in grpc-go's words if it is above `max`.
+/// The length of a message. Fails in grpc-go's words if it is above `max`.
 pub(super) fn length(packed: &[u8], max: usize) -> Result<usize> {
-    let length = packed
-        .last_chunk()
-        .map_or(0, |last| u32::from_le_bytes(*last)) as usize;
+    // A member ends with its length. Several members are unpacked once only to count their bytes.
+    let mut later = packed.windows(MEMBER_BEGIN.len()).skip(1);
+    let length = if later.any(|bytes| bytes == MEMBER_BEGIN) {
+        let mut decoder = MultiGzDecoder::new(packed).take((max as u64).saturating_add(1));
+        io::copy(&mut decoder, &mut io::sink()).map_err(malformed)? as usize
+    } else {
+        let last = packed.last_chunk();
+        last.map_or(0, |last| u32::from_le_bytes(*last)) as usize
+    };
     if length > max {
         let text = format!(
             "grpc: received message after decompression larger than max ({length} vs. {max})"
@@ -36,16 +48,16 @@ pub(super) fn length(packed: &[u8], max: usize) -> Result<usize> {
 pub(super) fn unpack(packed: &[u8], length: usize) -> Result<Bytes> {
     let mut message = Vec::with_capacity(length);
     // The decoder checks length and checksum when it is asked for more.
-    let mut decoder = GzDecoder::new(packed).take(length as u64 + 1);
-    let reason = match decoder.read_to_end(&mut message) {
-        Ok(read) if read == length && decoder.get_ref().get_ref().is_empty() => {
-            return Ok(message.into());
-        }
-        Ok(_) => "it is not one gzip member of the length that it names".into(),
-        Err(error) => error.to_string(),
-    };
+    let mut decoder = MultiGzDecoder::new(packed).take(length as u64 + 1);
+    if decoder.read_to_end(&mut message).map_err(malformed)? != length {
+        return Err(malformed("it does not have the length that it names"));
+    }
+    Ok(message.into())
+}
+
+fn malformed(reason: impl Display) -> ServerError {
     let text = format!("grpc: failed to decompress the received message: {reason}");
-    Err(ServerError::Grpc(Code::Internal, text))
+    ServerError::Grpc(Code::Internal, text)
 }
 
 #[cfg(test)]
@@ -65,8 +77,15 @@ mod tests {
             read(&packed, 4999).unwrap_err().code(),
             Code::ResourceExhausted
         );
+        let twice = packed.repeat(2);
+        assert_eq!(read(&twice, 10_000).unwrap(), [7; 10_000][..]);
+        assert_eq!(
+            read(&twice, 9999).unwrap_err().code(),
+            Code::ResourceExhausted
+        );
+        let trailing = [&packed[..], &5000u32.to_le_bytes()].concat();
         let understated = [&packed[..packed.len() - 4], &[9, 0, 0, 0]].concat();
-        for malformed in [&understated[..], &packed.repeat(2), b""] {
+        for malformed in [&understated[..], &trailing, &twice[..packed.len() + 5], b""] {
             assert_eq!(read(malformed, 5000).unwrap_err().code(), Code::Internal);
         }
     }
