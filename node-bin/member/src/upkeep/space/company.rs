@@ -2,8 +2,9 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
+use bytes::Bytes;
 use futures_util::future::join_all;
-use http::StatusCode;
+use http::{Response, StatusCode};
 use kvstore::membership::Member;
 use transport_core::MemberId;
 
@@ -44,13 +45,44 @@ impl Company {
     }
 }
 
-/// `None` if it does not answer.
+/// `None` if no answer tells.
 async fn is_go(member: &RunningMember, other: &Member) -> Option<bool> {
     let within = member.config.peer_dial_timeout();
     for url in &other.peer_urls {
-        if let Ok(response) = member.peers.get(&format!("{url}{OURS}"), within).await {
-            return Some(response.status() == StatusCode::NOT_FOUND);
+        if let Ok(response) = member.peers.get(&format!("{url}{OURS}"), within).await
+            && let Some(is_go) = is_of_go(&response)
+        {
+            return Some(is_go);
         }
     }
     None
+}
+
+/// `None` for an answer that no member gives, such as that of a reverse proxy whose member is down.
+fn is_of_go(response: &Response<Bytes>) -> Option<bool> {
+    match response.status() {
+        StatusCode::NOT_FOUND => Some(true),
+        StatusCode::OK | StatusCode::NO_CONTENT if response.body().is_empty() => Some(false),
+        _ => None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_answer_of_a_member_tells_its_kind() {
+        for (status, body, is_go) in [
+            (404, "404 page not found", Some(true)),
+            (200, "", Some(false)),
+            (204, "", Some(false)),
+            (200, "<html>", None),
+            (403, "", None),
+            (502, "Bad Gateway", None),
+        ] {
+            let response = Response::builder().status(status).body(body.into());
+            assert_eq!(is_of_go(&response.unwrap()), is_go, "{status} {body}");
+        }
+    }
 }
