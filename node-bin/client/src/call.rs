@@ -53,6 +53,7 @@ impl Call {
             },
             responses: Responses {
                 body: (!has_ended).then_some(body),
+                first: None,
                 received: BytesMut::new(),
                 bytes_max: config.response_bytes_max,
                 place,
@@ -109,6 +110,8 @@ impl Requests {
 pub struct Responses {
     /// `None` after the end.
     body: Option<RecvStream>,
+    /// What [`begun`](Self::begun) has read.
+    first: Option<Bytes>,
     /// The begin of the next message, with its prefix.
     received: BytesMut,
     bytes_max: usize,
@@ -152,6 +155,9 @@ impl Responses {
     /// # Errors
     /// As [`next`](Self::next).
     pub async fn next_bytes(&mut self) -> Result<Option<Bytes>> {
+        if let Some(first) = self.first.take() {
+            return Ok(Some(first));
+        }
         let Some(body) = &mut self.body else {
             return Ok(None);
         };
@@ -170,6 +176,13 @@ impl Responses {
         let outcome = trailers.as_ref().and_then(outcome);
         let missing = || Err(Error::Broken("the response has no status".into()));
         outcome.unwrap_or_else(missing).map(|()| None)
+    }
+
+    /// Waits for the first bytes or the end. With TLS, Go's server sends a refusal after the head of the response.
+    /// Cancel-safe.
+    pub(crate) async fn begun(&mut self) -> Result<()> {
+        self.first = self.next_bytes().await?;
+        Ok(())
     }
 
     /// Takes the first message if it is complete.
@@ -216,7 +229,10 @@ fn too_large(doing: &str, length: usize, max: usize) -> Error {
 
 /// The outcome of a call, if these headers or trailers have one.
 fn outcome(headers: &HeaderMap) -> Option<Result<()>> {
-    Status::from_header_map(headers).map(|status| match status.code() {
+    // tonic panics if `grpc-status-details-bin` is not base64, so it gets only these two.
+    let read = [Status::GRPC_STATUS, Status::GRPC_MESSAGE].into_iter();
+    let read = read.filter_map(|name| Some((name.clone(), headers.get(name)?.clone())));
+    Status::from_header_map(&read.collect()).map(|status| match status.code() {
         Code::Ok => Ok(()),
         code => Err(Error::status(code, status.message())),
     })
@@ -232,4 +248,23 @@ fn of_http(status: StatusCode) -> Error {
         code,
         format!("the server has answered with the HTTP status {status}"),
     )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn malformed_details_do_not_hide_a_status() {
+        let trailers = [
+            ("grpc-status", "14"),
+            ("grpc-message", "no%20way"),
+            ("grpc-status-details-bin", "?!"),
+        ];
+        let trailers = trailers.map(|(name, text)| (name.parse().unwrap(), text.parse().unwrap()));
+        let error = outcome(&HeaderMap::from_iter(trailers))
+            .unwrap()
+            .unwrap_err();
+        assert!(error.is_transient() && error.says("no way"), "{error:?}");
+    }
 }

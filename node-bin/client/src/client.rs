@@ -6,7 +6,7 @@
 use std::{fmt, mem, sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use http::{HeaderMap, HeaderName, HeaderValue};
+use http::{HeaderMap, HeaderName, HeaderValue, header::AUTHORIZATION};
 use kvstore_pb::{
     etcdserverpb::{AuthenticateRequest, AuthenticateResponse, LeaseKeepAliveRequest},
     methods::Method,
@@ -34,6 +34,8 @@ pub(crate) const HAS_LEADER: (HeaderName, HeaderValue) = (
 );
 /// A member is left if a caller gives up after it has been silent for this long.
 const SILENCE_MIN: Duration = Duration::from_secs(1);
+/// Time to wait for a refusal after the head of a stream that may stay quiet. Go's server sends the two together.
+const REFUSAL_WAIT: Duration = Duration::from_millis(500);
 const NO_AUTH: &str = "etcdserver: authentication is not enabled";
 
 /// A client of one cluster. Clones share the connection and the login.
@@ -106,9 +108,9 @@ impl Drop for Waiting<'_> {
 enum Flow {
     /// One request, and the whole response.
     Unary,
-    /// One request, and the head of the response.
+    /// One request, and the first bytes of the response.
     Stream,
-    /// The first request, and the head of the response.
+    /// The first request, and the first bytes of the response.
     Duplex,
 }
 
@@ -208,7 +210,7 @@ impl Client {
     }
 
     /// Sends a request that has a stream of responses, such as that for a snapshot. The timeout ends when a member has
-    /// accepted it.
+    /// accepted it: at its first response, or at the head of a stream that may stay quiet.
     ///
     /// # Errors
     /// As [`call`](Self::call).
@@ -232,11 +234,16 @@ impl Client {
         self.shared.members.count() > 1
     }
 
+    /// Sends further calls to another member.
+    pub(crate) fn leave(&self, connection: &Arc<Connection>) {
+        self.shared.members.leave(connection);
+    }
+
     /// Sends further calls to another member, if the one of this connection is to blame for the error.
     pub(crate) fn blame(&self, connection: &Arc<Connection>, error: &Error) {
         let has_answered = matches!(error, Error::Status { .. });
         if retry::is_of_member(error) && (self.has_other_members() || !has_answered) {
-            self.shared.members.leave(connection);
+            self.leave(connection);
         }
     }
 
@@ -288,7 +295,8 @@ impl Client {
                 }
                 // Without a token, a certificate names the user. The next attempt has the new revision.
                 _ if error.says(OLD_REVISION) => {
-                    config.token.is_none() && !self.metadata.contains_key(TOKEN)
+                    let has = |name| self.metadata.contains_key(name);
+                    config.token.is_none() && !has(TOKEN) && !has(AUTHORIZATION)
                 }
                 _ => of_failed.repeats_after(&error, self.has_other_members()),
             };
@@ -337,6 +345,13 @@ impl Client {
             let mut call = Call::begin(place, config, (path, headers), first).await?;
             call.set_namespace(&self.namespace, path);
             if flow != Flow::Unary {
+                let begun = call.responses.begun();
+                if flow == Flow::Duplex || path.ends_with("Election/Observe") {
+                    let wait = REFUSAL_WAIT.min(self.timeout / 2);
+                    timeout(wait, begun).await.unwrap_or(Ok(()))?;
+                } else {
+                    begun.await?;
+                }
                 return Ok((call, Bytes::new()));
             }
             let response = call.responses.next_encoded().await?;

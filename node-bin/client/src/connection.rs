@@ -6,6 +6,7 @@
 use std::{
     io::ErrorKind,
     mem,
+    panic::AssertUnwindSafe,
     pin::pin,
     sync::{
         Arc, OnceLock,
@@ -20,7 +21,10 @@ use h2::{
     client::{Builder, ResponseFuture, SendRequest},
 };
 use http::{HeaderMap, HeaderValue, Request, header};
-use tokio::time::{sleep, timeout};
+use tokio::{
+    sync::OnceCell,
+    time::{sleep, timeout},
+};
 use tokio_util::task::AbortOnDropHandle;
 use tonic::Code;
 use transport_http_net::{Connector, PeerUrl};
@@ -40,6 +44,9 @@ const UNACKNOWLEDGED_MAX: Duration = Duration::from_secs(60);
 
 pub(crate) struct Connection {
     pub(crate) url: PeerUrl,
+    /// Set when the member is found without a leader while another member has one. A panic leaves it unset, so
+    /// [`Call`](crate::Call) stays unwind safe.
+    pub(crate) cut_off: AssertUnwindSafe<OnceCell<()>>,
     requests: SendRequest<Bytes>,
     state: Arc<State>,
     _driver: AbortOnDropHandle<()>,
@@ -130,6 +137,7 @@ impl Connection {
         });
         Ok(Connection {
             url: url.clone(),
+            cut_off: AssertUnwindSafe(OnceCell::new()),
             requests,
             state,
             _driver: AbortOnDropHandle::new(driver),

@@ -7,6 +7,7 @@ mod config;
 mod connection;
 mod contender;
 pub mod contest;
+mod cut_off;
 pub mod endpoint;
 mod error;
 pub mod keys;

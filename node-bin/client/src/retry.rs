@@ -73,7 +73,9 @@ impl Nature {
             | "Lease/LeaseLeases"
             | "Watch/Watch"
             | "Election/Observe"
-            | "Health/Check" => Nature::read(false),
+            | "Health/Check"
+            | "Health/List"
+            | "Health/Watch" => Nature::read(false),
             "Lease/LeaseKeepAlive"
             | "Lease/LeaseTimeToLive"
             | "Auth/Authenticate"
@@ -83,7 +85,7 @@ impl Nature {
             | "Auth/RoleGet"
             | "Auth/RoleList"
             | "Election/Leader" => Nature::read(true),
-            "Maintenance/Defragment" => Nature {
+            "Maintenance/Defragment" | "Maintenance/MoveLeader" => Nature {
                 needs_leader: false,
                 ..Nature::WRITE
             },

@@ -6,11 +6,12 @@ use std::{
     fmt,
     future::poll_fn,
     pin::{Pin, pin},
+    sync::Arc,
     task::{Context, Poll, ready},
     time::Duration,
 };
 
-use futures_util::{FutureExt, Stream};
+use futures_util::{FutureExt, Stream, future::OptionFuture};
 use kvstore_pb::{
     etcdserverpb::{
         WatchCreateRequest, WatchProgressRequest, WatchRequest, WatchResponse,
@@ -23,7 +24,9 @@ use tokio::time::{Instant, sleep, timeout};
 use tokio_util::task::AbortOnDropHandle;
 use tonic::Code;
 
-use crate::{Call, Client, Error, Result, client::HAS_LEADER, error::COMPACTED, retry::Backoff};
+use crate::{
+    Call, Client, Error, Result, client::HAS_LEADER, cut_off, error::COMPACTED, retry::Backoff,
+};
 
 /// A stream that ends sooner counts as a failed attempt.
 const STEADY: Duration = Duration::from_secs(1);
@@ -56,6 +59,8 @@ struct OpenWatch {
     begun: Instant,
     /// The first parts of a response that comes in fragments.
     fragments: Option<WatchResponse>,
+    /// Ends when the member is cut off. `None` if the watch requires a leader, because the member then ends it.
+    cut_off: Option<AbortOnDropHandle<()>>,
 }
 
 impl Watch {
@@ -68,6 +73,16 @@ impl Watch {
         Watch {
             returns_canceled: true,
             ..Watch::failing(client, request)
+        }
+    }
+
+    /// As [`new`](Self::new), but it also begins and stays at a member while the whole cluster has no leader. For the
+    /// gRPC proxy, which cannot log in again to open it anew.
+    #[doc(hidden)]
+    pub fn without_leader(client: &Client, request: WatchCreateRequest) -> Watch {
+        Watch {
+            client: client.clone(),
+            ..Watch::new(client, request)
         }
     }
 
@@ -171,7 +186,7 @@ impl Watch {
             let Some(open) = &mut self.open else {
                 continue;
             };
-            // The future has no state of its own, and h2 keeps the waker.
+            // The future has no state of its own, and h2 and the task keep the waker.
             let next = ready!(pin!(open.next()).poll(cx));
             let error = match next {
                 Ok(response) => {
@@ -254,8 +269,12 @@ impl OpenWatch {
                 }
             };
             if has_new_token || !client.forgets_token(&created.cancel_reason).await {
+                let connection = Arc::clone(&call.responses.place.connection);
+                let requires_leader = client.metadata.get(HAS_LEADER.0) == Some(&HAS_LEADER.1);
+                let detect = || tokio::spawn(cut_off::detect(client, connection));
                 let open = OpenWatch {
                     call,
+                    cut_off: (!requires_leader).then(detect).map(AbortOnDropHandle::new),
                     begun: Instant::now(),
                     fragments: None,
                 };
@@ -268,7 +287,13 @@ impl OpenWatch {
     /// The next whole response. Cancel-safe.
     async fn next(&mut self) -> Result<WatchResponse> {
         loop {
-            let response: Option<WatchResponse> = self.call.responses.next().await?;
+            let response: Option<WatchResponse> = tokio::select! {
+                biased;
+                response = self.call.responses.next() => response?,
+                Some(_) = OptionFuture::from(self.cut_off.as_mut()) => {
+                    return Err(Error::Broken("the member is cut off from its cluster".into()));
+                }
+            };
             let mut response =
                 response.ok_or_else(|| Error::Broken("the watch has ended".into()))?;
             if let Some(mut earlier) = self.fragments.take() {

@@ -10,11 +10,11 @@ mod outbox;
 mod relay;
 mod watch;
 
-use std::{sync::Arc, time::Duration};
+use std::{pin::pin, sync::Arc, time::Duration};
 
 use axum::{Router, extract::Request, response::Response};
 use clap::Args;
-use futures_util::stream;
+use futures_util::{StreamExt, stream};
 use http::{HeaderMap, HeaderValue, StatusCode, header::CONTENT_TYPE};
 use kvstore::{
     methods::Method,
@@ -35,6 +35,7 @@ use node_go::{
 use node_host::{listen::listen_on, open_files::ConnectionShares, tls};
 use node_member::in_flight::{InFlight, InFlightOptions};
 use node_telemetry::metrics::{self, Metrics, declared};
+use tonic::Status;
 use transport_http::{
     ConnectionLimit, HandshakeFailures, UrlError,
     client::Client as HttpClient,
@@ -45,7 +46,7 @@ use transport_http::{
 use self::{
     hub::Hub,
     members::Advertised,
-    relay::{Incoming, WINDOW_BYTES, relay, respond, status},
+    relay::{Incoming, Messages, WINDOW_BYTES, before, relay, respond, status},
 };
 use crate::{
     ProxyError,
@@ -273,13 +274,26 @@ impl Proxy {
         if !is_grpc(&request) {
             return self.answer_probe(request).await;
         }
-        let call = Incoming::new(request, self.request_bytes_max);
+        let begun = async {
+            let call = Incoming::new(request, self.request_bytes_max)?;
+            let deadline = call.caller.deadline();
+            let messages = before(deadline, pin!(self.begin(call))).await??;
+            Ok(respond(messages, deadline))
+        };
+        begun.await.unwrap_or_else(Status::into_http)
+    }
+
+    async fn begin(&self, call: Incoming) -> Result<Messages, Status> {
         match &*call.path {
-            WatchRequest::PATH => watch::serve(&self.cluster, &self.hub, &self.namespace, call),
+            WatchRequest::PATH => Ok(watch::serve(
+                &self.cluster,
+                &self.hub,
+                &self.namespace,
+                call,
+            )),
             MemberListRequest::PATH if !self.advertised.url.is_empty() => {
-                let listed = self.advertised.list(&self.cluster).await;
-                let listed = listed.map(|members| frames::encode(&members));
-                respond(stream::iter([listed.map_err(status)]))
+                let members = self.advertised.list(&self.cluster).await.map_err(status)?;
+                Ok(stream::iter([Ok(frames::encode(&members))]).boxed())
             }
             _ => relay(&self.cluster, &self.namespace, call).await,
         }

@@ -39,6 +39,7 @@ mod parsers;
 mod ports;
 mod profiles;
 mod proxies;
+mod proxy_faults;
 mod proxy_watches;
 mod real_clients;
 mod repair;

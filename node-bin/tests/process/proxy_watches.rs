@@ -36,7 +36,7 @@ fn watchers_of(member: &MemberProcess) -> f64 {
     member.metric("etcd_debugging_mvcc_watcher_total").unwrap()
 }
 
-fn of_key(start_revision: i64) -> WatchCreateRequest {
+pub(crate) fn of_key(start_revision: i64) -> WatchCreateRequest {
     WatchCreateRequest {
         key: "k".into(),
         start_revision,
@@ -45,7 +45,7 @@ fn of_key(start_revision: i64) -> WatchCreateRequest {
 }
 
 /// A watch stream that nothing opens again.
-struct Plain(Call);
+pub(crate) struct Plain(Call);
 
 impl Plain {
     fn encoded(request: RequestUnion) -> Vec<u8> {
@@ -53,7 +53,7 @@ impl Plain {
         WatchRequest { request_union }.encode_to_vec()
     }
 
-    async fn open(client: &Client, request: WatchCreateRequest) -> Plain {
+    pub(crate) async fn open(client: &Client, request: WatchCreateRequest) -> Plain {
         let first = Plain::encoded(RequestUnion::CreateRequest(request));
         let mut stream = Plain(
             client
@@ -80,7 +80,7 @@ impl Plain {
     }
 
     /// Reads events up to a revision. They must be those from `first` on, each once.
-    async fn expect(&mut self, first: i64, last: i64) {
+    pub(crate) async fn expect(&mut self, first: i64, last: i64) {
         let mut seen = Vec::new();
         while seen.last() != Some(&last) {
             let events = self.next().await.unwrap().events;

@@ -5,6 +5,9 @@
 //!
 //! A stream that falls behind the others leaves the group, and goes on with a watch of its own.
 //!
+//! A member checks a token only when a watch begins, and the proxy cannot log in again. So a watch with a token is shared
+//! only within its stream, and stays open as long as its member serves it.
+//!
 //! Invariants: a group has watchers with the same credentials only. It waits for a stream only if that is its only one.
 
 use std::{
@@ -13,8 +16,8 @@ use std::{
     time::Duration,
 };
 
-use http::{HeaderMap, HeaderValue};
 use kvstore::pb::etcdserverpb::{WatchCreateRequest, WatchResponse};
+use node_api::grpc::caller::Caller;
 use node_client::{
     Client, Error, Watch,
     namespace::{Keys, Namespace},
@@ -39,24 +42,28 @@ use super::{
 pub(super) const ALL_WATCHERS: i64 = -1;
 /// A quiet watch asks for a report this often. Otherwise it would go on from an old revision, which may be compacted.
 const REPORT_INTERVAL: Duration = Duration::from_secs(5);
-/// A watch whose only client has no room for this long is closed meanwhile, so that the member sends nothing ahead.
+/// A watch without a token is closed while its only client has had no room for this long. The member then sends nothing ahead.
 const PAUSE_AFTER: Duration = Duration::from_millis(200);
 /// Size of a response for a client that accepts fragments.
 const FRAGMENT_BYTES: usize = 1 << 20;
-/// The headers that say who calls, and whether the call ends without a leader.
-const CREDENTIALS: [&str; 3] = ["token", "authorization", "hasleader"];
 
 /// What the watchers of a group have in common.
 #[derive(Clone, PartialEq, Eq, Hash)]
 pub(super) struct Subject {
     /// The encoded request without id and revision.
     request: Vec<u8>,
-    credentials: [Vec<HeaderValue>; 3],
+    /// The address of the stream's outbox, if the stream has a token.
+    owner: Option<usize>,
+    requires_leader: bool,
     in_fragments: bool,
 }
 
 impl Subject {
-    pub(super) fn new(request: &WatchCreateRequest, metadata: &HeaderMap) -> Subject {
+    pub(super) fn new(
+        request: &WatchCreateRequest,
+        caller: &Caller,
+        outbox: &Arc<Outbox>,
+    ) -> Subject {
         let common = WatchCreateRequest {
             start_revision: 0,
             watch_id: 0,
@@ -64,15 +71,15 @@ impl Subject {
         };
         Subject {
             request: common.encode_to_vec(),
-            credentials: CREDENTIALS.map(|name| metadata.get_all(name).iter().cloned().collect()),
+            owner: caller.token().map(|_| Arc::as_ptr(outbox).addr()),
+            requires_leader: caller.requires_leader(),
             in_fragments: request.fragment,
         }
     }
 
     /// Whether the watchers stay in spite of an error of their watch.
     pub(super) fn outlasts(&self, error: &Error) -> bool {
-        let requires_leader = self.credentials[2].iter().any(|value| value == "true");
-        error.is_transient() && !(requires_leader && error.is_leaderless())
+        error.is_transient() && !(self.requires_leader && error.is_leaderless())
     }
 }
 
@@ -174,7 +181,8 @@ impl Hub {
         if watchers.values().any(|watcher| watcher.wants_report) {
             wants_report.notify_one();
         }
-        let follow = Arc::clone(self).follow(number, watch, Arc::clone(&wants_report));
+        let may_pause = source.subject.owner.is_none();
+        let follow = Arc::clone(self).follow(number, watch, may_pause, Arc::clone(&wants_report));
         let task = tokio::spawn(async move {
             if let Some(behind) = behind {
                 behind.room().await;
@@ -206,13 +214,22 @@ impl Hub {
                 start_revision: group.next,
                 ..source.request.clone()
             };
-            let (watch, watchers) = (Watch::new(&source.cluster, request), leaving.collect());
+            let (watch, watchers) = (
+                Watch::without_leader(&source.cluster, request),
+                leaving.collect(),
+            );
             self.found(state, source, watch, watchers, Some(full));
         }
     }
 
     /// Delivers the responses of a group's watch until the group ends.
-    async fn follow(self: Arc<Self>, number: u64, mut watch: Watch, wants_report: Arc<Notify>) {
+    async fn follow(
+        self: Arc<Self>,
+        number: u64,
+        mut watch: Watch,
+        may_pause: bool,
+        wants_report: Arc<Notify>,
+    ) {
         loop {
             // `created` runs outside the `select`, because each request for a report would cancel it.
             let next = match watch.created().await {
@@ -234,7 +251,9 @@ impl Hub {
                     if let Some(behind) = self.deliver(number, response, watch.next_revision())
                         && timeout(PAUSE_AFTER, behind.room()).await.is_err()
                     {
-                        watch.pause();
+                        if may_pause {
+                            watch.pause();
+                        }
                         behind.room().await;
                     }
                 }

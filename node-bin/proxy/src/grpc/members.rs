@@ -4,8 +4,10 @@
 use std::{future::pending, time::Duration};
 
 use bytes::Bytes;
-use kvstore::pb::etcdserverpb::{Member, MemberListRequest, MemberListResponse, PutRequest};
-use node_client::{Client, Error};
+use kvstore::pb::etcdserverpb::{
+    Member, MemberListRequest, MemberListResponse, PutRequest, RangeRequest,
+};
+use node_client::{Client, Error, keys::prefix_end};
 use rustix::system::uname;
 use serde_json::{Value, json};
 use tokio::time::sleep;
@@ -38,7 +40,14 @@ impl Advertised {
         let members = match &self.resolver {
             None => vec![member(&host_name(), &self.url)],
             Some((prefix, _)) => {
-                let entries = cluster.with_timeout(DEADLINE).get_prefix(prefix).await?;
+                // A member lists the members without a quorum, too.
+                let request = RangeRequest {
+                    key: prefix.clone(),
+                    range_end: prefix_end(prefix),
+                    serializable: true,
+                    ..RangeRequest::default()
+                };
+                let entries = cluster.with_timeout(DEADLINE).call(request).await?.kvs;
                 entries
                     .iter()
                     .filter_map(|entry| registered(&entry.value))

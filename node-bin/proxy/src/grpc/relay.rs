@@ -1,13 +1,16 @@
 //! Passes a call to a member, and its responses back.
 //!
 //! Invariant: the proxy holds one request of a call at a time, or a few renewals. Without a namespace, responses pass as they
-//! arrive. What a member may send ahead of a client counts in the budget.
+//! arrive. What a member may send ahead of a client counts in the budget. Nothing is sent after a call's deadline.
 
-use std::{convert::Infallible, sync::LazyLock, time::Duration};
+use std::{convert::Infallible, future::poll_fn, sync::LazyLock, task::Poll, time::Duration};
 
 use axum::{body::Body, extract::Request, response::Response};
 use bytes::{BufMut, Bytes, BytesMut};
-use futures_util::{Stream, StreamExt, TryStreamExt, stream};
+use futures_util::{
+    FutureExt, Stream, StreamExt, TryStreamExt,
+    stream::{self, BoxStream},
+};
 use http::{HeaderMap, HeaderValue, header};
 use http_body::Frame;
 use http_body_util::StreamBody;
@@ -18,6 +21,7 @@ use kvstore::{
     },
 };
 use node_api::grpc::{
+    caller::Caller,
     check,
     error::ServerError,
     frames::{self, FrameReader},
@@ -25,6 +29,7 @@ use node_api::grpc::{
 use node_client::{Client, Error, Responses, namespace::Namespace};
 use node_member::in_flight::{Account, InFlightOptions, Kind, SMALL_BYTES, Share};
 use prost::Message;
+use tokio::time::{Instant, timeout_at};
 use tonic::Status;
 
 /// Bytes of a response that a member may send before the client takes them. So much travels in a round trip.
@@ -37,62 +42,85 @@ const ASSUMED_TTL: i64 = 8;
 /// Renewals of one stream that are on their way together.
 const RENEWALS_AT_ONCE: usize = 64;
 
+/// The responses of a call, each with its prefix. An error ends them.
+pub(super) type Messages = BoxStream<'static, Result<Bytes, Status>>;
+
 /// A client's call, with the headers that go on to the member.
 pub(super) struct Incoming {
     pub(super) path: String,
     pub(super) metadata: HeaderMap,
+    /// The headers as a member understands them.
+    pub(super) caller: Caller,
     pub(super) requests: FrameReader<Body>,
     account: Option<Account>,
 }
 
 impl Incoming {
-    pub(super) fn new(request: Request, bytes_max: usize) -> Incoming {
+    pub(super) fn new(request: Request, bytes_max: usize) -> Result<Incoming, Status> {
         let (mut head, body) = request.into_parts();
         let requests = FrameReader::of_request(&head, body, bytes_max);
         // The proxy frames the messages anew, and understands no compressed response.
         for name in ["content-length", "grpc-encoding", "grpc-accept-encoding"] {
             head.headers.remove(name);
         }
-        Incoming {
+        // The port adds it to every request.
+        let client = head.extensions.remove().ok_or(ServerError::Canceled)?;
+        Ok(Incoming {
+            caller: Caller::new(client, head.headers.clone())?,
             path: head.uri.path().into(),
             account: head.extensions.remove(),
             metadata: head.headers,
             requests,
-        }
+        })
     }
 }
 
 /// Answers any call but a watch.
-pub(super) async fn relay(cluster: &Client, namespace: &Namespace, call: Incoming) -> Response {
-    let has = |name| call.metadata.contains_key(name);
-    let waits = has("grpc-timeout") && !has("hasleader");
+pub(super) async fn relay(
+    cluster: &Client,
+    namespace: &Namespace,
+    call: Incoming,
+) -> Result<Messages, Status> {
+    let waits = call.caller.deadline().is_some() && !call.caller.requires_leader();
     let mut cluster = cluster.with_metadata(call.metadata);
     if waits {
         cluster = cluster.with_patience(LONG_PATIENCE);
     }
     let (path, mut requests) = (call.path, call.requests);
     if path == LeaseKeepAliveRequest::PATH {
-        return respond(renewals(cluster, requests));
+        return Ok(renewals(cluster, requests).boxed());
     }
-    let begun = async {
-        let request = requests.next().await?.unwrap_or_default();
-        // A namespace decodes the request, which could take far more memory than its bytes.
-        if path == TxnRequest::PATH && !namespace.0.is_empty() {
-            check::encoded_txn(&request, 0).map_err(ServerError::from)?;
-        }
-        let request = namespace.request(&path, request).map_err(status)?;
-        let permit = match call.account.zip(expected_bytes(&path, &request)) {
-            Some((account, bytes)) => Some(account.take(Kind::Whole, bytes).await),
-            None => None,
-        };
-        let permit = permit.transpose().map_err(ServerError::from)?;
-        let responses = cluster.stream(&path, request).await.map_err(status)?;
-        Ok::<_, Status>((responses, permit))
+    let request = requests.next().await?.unwrap_or_default();
+    // A namespace decodes the request, which could take far more memory than its bytes.
+    if path == TxnRequest::PATH && !namespace.0.is_empty() {
+        check::encoded_txn(&request, 0).map_err(ServerError::from)?;
+    }
+    let request = namespace.request(&path, request).map_err(status)?;
+    let permit = match call.account.zip(expected_bytes(&path, &request)) {
+        Some((account, bytes)) => Some(account.take(Kind::Whole, bytes).await),
+        None => None,
     };
-    match begun.await {
-        Ok((responses, permit)) => respond(passed(responses, permit, namespace.clone(), path)),
-        Err(status) => status.into_http(),
-    }
+    let permit = permit.transpose().map_err(ServerError::from)?;
+    let responses = cluster.stream(&path, request).await.map_err(status)?;
+    Ok(passed(responses, permit, namespace.clone(), path).boxed())
+}
+
+/// Runs `work` until the deadline, if there is one. A member counts the timeout from the arrival of the call, so it does
+/// not know how long the call has waited here.
+pub(super) async fn before<T>(
+    deadline: Option<Instant>,
+    mut work: impl Future<Output = T> + Unpin,
+) -> Result<T, Status> {
+    let Some(deadline) = deadline else {
+        return Ok(work.await);
+    };
+    // `timeout_at` polls the work first, which would send a write after a pause of this process.
+    let in_time = poll_fn(|cx| match Instant::now() < deadline {
+        true => work.poll_unpin(cx),
+        false => Poll::Pending,
+    });
+    let done = timeout_at(deadline, in_time).await;
+    done.map_err(|_| ServerError::DeadlineExceeded.into())
 }
 
 /// What a call takes of the budget before the length of its answer is known. A call for single keys is a small one, and
@@ -181,16 +209,14 @@ pub(super) fn status(error: Error) -> Status {
     }
 }
 
-/// The response with these messages, which have their prefixes. An error ends it.
-pub(super) fn respond(
-    messages: impl Stream<Item = Result<Bytes, Status>> + Send + 'static,
-) -> Response {
-    let frames = stream::unfold(Some(messages.boxed()), async |messages| {
+/// The response with these messages. It ends at the deadline.
+pub(super) fn respond(messages: Messages, deadline: Option<Instant>) -> Response {
+    let frames = stream::unfold(Some(messages), move |messages| async move {
         let mut messages = messages?;
-        let status = match messages.next().await {
-            Some(Ok(bytes)) => return Some((Frame::data(bytes), Some(messages))),
-            Some(Err(status)) => status,
-            None => Status::ok(""),
+        let status = match before(deadline, messages.next()).await {
+            Ok(Some(Ok(bytes))) => return Some((Frame::data(bytes), Some(messages))),
+            Ok(Some(Err(status))) | Err(status) => status,
+            Ok(None) => Status::ok(""),
         };
         let mut trailers = HeaderMap::new();
         // Fails only for details, of which there are none.

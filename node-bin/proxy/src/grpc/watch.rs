@@ -8,13 +8,15 @@ use std::{
     sync::{Arc, atomic::Ordering::SeqCst},
 };
 
-use axum::{body::Body, response::Response};
-use futures_util::{FutureExt, stream};
-use http::HeaderMap;
+use axum::body::Body;
+use futures_util::{FutureExt, StreamExt, stream};
 use kvstore::pb::etcdserverpb::{
     ResponseHeader, WatchCreateRequest, WatchRequest, WatchResponse, watch_request::RequestUnion,
 };
-use node_api::grpc::frames::{self, FrameReader};
+use node_api::grpc::{
+    caller::Caller,
+    frames::{self, FrameReader},
+};
 use node_client::{
     Client, Watch,
     namespace::{Keys, Namespace},
@@ -24,13 +26,13 @@ use tonic::{Code, Status};
 use super::{
     hub::{ALL_WATCHERS, Hub, Source, Subject, Subscription},
     outbox::{Encoded, Outbox},
-    relay::{Incoming, respond, status},
+    relay::{Incoming, Messages, status},
 };
 
 struct WatchStream {
     /// With the client's credentials.
     cluster: Client,
-    metadata: HeaderMap,
+    caller: Caller,
     hub: Arc<Hub>,
     namespace: Namespace,
     outbox: Arc<Outbox>,
@@ -46,13 +48,13 @@ pub(super) fn serve(
     hub: &Arc<Hub>,
     namespace: &Namespace,
     mut call: Incoming,
-) -> Response {
+) -> Messages {
     // Other clients may come to depend on this one's watch.
     call.metadata.remove("grpc-timeout");
     let outbox = Arc::new(Outbox::default());
     let stream = WatchStream {
-        cluster: cluster.with_metadata(call.metadata.clone()),
-        metadata: call.metadata,
+        cluster: cluster.with_metadata(call.metadata),
+        caller: call.caller,
         hub: Arc::clone(hub),
         namespace: namespace.clone(),
         outbox: Arc::clone(&outbox),
@@ -61,21 +63,19 @@ pub(super) fn serve(
         header: None,
     };
     let requests = stream.run(call.requests).boxed();
-    respond(stream::try_unfold(
-        (requests, outbox),
-        async |(mut requests, outbox)| {
-            let next = tokio::select! {
-                biased;
-                () = &mut requests => return Ok(None),
-                next = outbox.next() => next,
-            };
-            match next {
-                Ok(responses) => Ok(Some((responses, (requests, outbox)))),
-                Err(status) if status.code() == Code::Ok => Ok(None),
-                Err(status) => Err(status),
-            }
-        },
-    ))
+    stream::try_unfold((requests, outbox), async |(mut requests, outbox)| {
+        let next = tokio::select! {
+            biased;
+            () = &mut requests => return Ok(None),
+            next = outbox.next() => next,
+        };
+        match next {
+            Ok(responses) => Ok(Some((responses, (requests, outbox)))),
+            Err(status) if status.code() == Code::Ok => Ok(None),
+            Err(status) => Err(status),
+        }
+    })
+    .boxed()
 }
 
 impl WatchStream {
@@ -118,8 +118,8 @@ impl WatchStream {
             return Ok(());
         }
         request.translate(&self.namespace);
-        let subject = Subject::new(&request, &self.metadata);
-        let mut watch = Watch::new(&self.cluster, request.clone());
+        let subject = Subject::new(&request, &self.caller, &self.outbox);
+        let mut watch = Watch::without_leader(&self.cluster, request.clone());
         let created = loop {
             match watch.created().await {
                 Ok(created) => break created.clone(),
