@@ -21,6 +21,7 @@ mod doctor;
 mod downgrade;
 mod embedded;
 mod etcdctl;
+mod etcdctl_connections;
 #[cfg(feature = "failpoints")]
 mod failpoints;
 mod gateway;

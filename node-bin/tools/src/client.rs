@@ -1,16 +1,21 @@
 //! The options of `etcdctl` for the connection of a command-line tool.
 
-use std::{io, slice, time::Duration};
+use std::{io, slice, sync::Arc, time::Duration};
 
 use clap::{Arg, ArgAction, Args, Command};
 use http::HeaderValue;
 use node_client::{Client, Config, Error, User, endpoint};
 use node_go::duration;
 use tokio::time::timeout;
-use transport_http::{net::PeerUrl, tls::TlsConnector};
+use transport_http::{
+    SharedRecorder,
+    net::PeerUrl,
+    tls::{Tls, TlsConnector},
+};
 
 use crate::{
     password::{Input, password},
+    tunnel::Tunnel,
     warn,
 };
 
@@ -18,6 +23,8 @@ use crate::{
 pub(crate) const SHORT: Duration = Duration::from_secs(5);
 /// The same for the commands that have no timeout in etcdctl, and the longest silence within a stream.
 pub(crate) const LONG: Duration = Duration::from_secs(60);
+/// Time for connecting with `--dial-timeout=0`. grpc-go gives up on an attempt after as long.
+const DIAL_TIMEOUT_MAX: Duration = Duration::from_secs(20);
 
 /// Why a request to a member failed.
 #[derive(Debug, thiserror::Error)]
@@ -88,13 +95,13 @@ pub(crate) struct Connection {
     /// JWT token, in place of a user
     #[arg(long, env = "ETCDCTL_AUTH_JWT_TOKEN", hide_env_values = true)]
     auth_jwt_token: Option<HeaderValue>,
-    /// Timeout for connecting
+    /// Timeout for connecting; 0 for 20s
     #[arg(long, value_parser = duration::flag, default_value = "2s", env = "ETCDCTL_DIAL_TIMEOUT")]
     dial_timeout: Duration,
     /// Timeout for the whole command; without it, only a member that stops responding is an error
     #[arg(long, value_parser = duration::flag, env = "ETCDCTL_COMMAND_TIMEOUT")]
     command_timeout: Option<Duration>,
-    /// Interval of pings; at least 10s
+    /// Interval of pings; at least 10s, or 0 for none
     #[arg(long, value_parser = duration::flag, default_value = "10s", env = "ETCDCTL_KEEPALIVE_TIME")]
     keepalive_time: Duration,
     /// Timeout for the response to a ping
@@ -180,16 +187,24 @@ impl Connection {
         Ok(endpoint::parse(given, self.config().prefers_tls())?)
     }
 
-    /// A connector for this protocol.
+    /// A connector for this protocol. It obeys `HTTPS_PROXY`.
     pub(crate) fn connector(&self, protocol: &str) -> Result<TlsConnector, Error> {
-        Ok(self.config().tls_connector(protocol)?)
+        let tls = Tls::load(self.config().tls_for(protocol), &SharedRecorder::default())?;
+        Ok(match Tunnel::from_env() {
+            Some(tunnel) => TlsConnector::over(Arc::new(tunnel), tls),
+            None => TlsConnector::new(tls),
+        })
     }
 
     /// A client whose calls may take `usual` time, unless the command line has one. Asks for the password if necessary.
     pub(crate) fn client(&self, usual: Duration, input: Input) -> Result<Client, ClientError> {
         let mut config = self.config();
-        config.timeout = self.limit().unwrap_or(usual.max(config.dial_timeout));
+        config.timeout = self.limit().unwrap_or(usual.max(self.dial_timeout));
         config.user = self.user(input)?;
+        // Otherwise the client loads certificates only if it needs them.
+        if Tunnel::from_env().is_some() {
+            config.connector = Some(Arc::new(self.connector("h2")?));
+        }
         Ok(Client::new(config)?)
     }
 
@@ -224,7 +239,7 @@ impl Connection {
         Ok(next.map_err(|_| ClientError::Silent(limit))??)
     }
 
-    /// `--command-timeout`. As in the other options, 0 means "not set".
+    /// `--command-timeout`. 0 means "not set".
     fn limit(&self) -> Option<Duration> {
         self.command_timeout.filter(|limit| !limit.is_zero())
     }
@@ -235,6 +250,8 @@ impl Connection {
             [&self.cacert, &self.cert, &self.key],
             self.insecure_skip_tls_verify,
         );
+        // These stay if their options are 0.
+        (config.dial_timeout, config.keepalive_time) = (DIAL_TIMEOUT_MAX, Duration::MAX);
         config.set_time_flags([
             self.dial_timeout,
             self.keepalive_time,

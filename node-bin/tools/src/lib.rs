@@ -23,6 +23,7 @@ mod reference;
 mod repair;
 mod restore;
 mod save;
+mod tunnel;
 mod unused;
 mod warn;
 mod words;

@@ -1,16 +1,22 @@
 //! `lease`: grants, renews and lists leases.
 
+use std::time::Duration;
+
 use kvstore::{
     methods::Method,
     pb::etcdserverpb::{
-        LeaseGrantRequest, LeaseKeepAliveRequest, LeaseLeasesRequest, LeaseRevokeRequest,
-        LeaseTimeToLiveRequest,
+        LeaseGrantRequest, LeaseKeepAliveRequest, LeaseKeepAliveResponse, LeaseLeasesRequest,
+        LeaseRevokeRequest, LeaseTimeToLiveRequest,
     },
 };
-use node_client::Lease;
-use tokio::time::sleep;
+use node_client::{Client, Lease};
+use tokio::time::{sleep, timeout};
 
 use super::{Context, Failure, Format, Outcome, lease_id, options::Switch, print};
+
+/// Time for one try of a renewal, and the pause after it has failed.
+const RENEWAL_TIMEOUT: Duration = Duration::from_secs(10);
+const RENEWAL_PAUSE: Duration = Duration::from_millis(100);
 
 pub(crate) async fn grant(cx: Context) -> Outcome {
     let ttl = cx.given.text(0).parse();
@@ -59,14 +65,9 @@ pub(crate) async fn list(cx: Context) -> Outcome {
 
 pub(crate) async fn keep_alive(cx: Context) -> Outcome {
     let id = lease_id(&cx.given.text(0))?;
-    let mut ttl = 0;
-    loop {
-        let renewed = cx.cluster.renew(id, ttl).await;
-        let renewed = renewed.map_err(|error| no_connection(error.into()))?;
-        ttl = renewed.ttl;
-        if ttl <= 0 {
-            break;
-        }
+    let first = cx.cluster.renew(id, 0).await;
+    let mut last = Some(first.map_err(|error| no_connection(error.into()))?);
+    while let Some(renewed) = last.filter(|renewed| renewed.ttl > 0) {
         cx.show(LeaseKeepAliveRequest::PATH, &renewed, |lease| {
             let (id, ttl) = (lease.id, lease.ttl);
             format!("lease {id:016x} keepalived with TTL({ttl})\n")
@@ -74,7 +75,7 @@ pub(crate) async fn keep_alive(cx: Context) -> Outcome {
         if cx.given.is(Switch::Once) {
             return Ok(());
         }
-        sleep(Lease::interval(ttl)).await;
+        last = next_renewal(&cx.cluster, id, renewed.ttl).await;
     }
     match cx.format {
         _ if cx.given.is(Switch::Once) => {
@@ -84,6 +85,28 @@ pub(crate) async fn keep_alive(cx: Context) -> Outcome {
         Format::Simple => print(format!("lease {id:016x} expired or revoked.\n")),
         _ => Ok(()),
     }
+}
+
+/// Renews a lease when that is due, and tries until its time is over. As in Go, `--command-timeout` does not count.
+async fn next_renewal(cluster: &Client, id: i64, ttl: i64) -> Option<LeaseKeepAliveResponse> {
+    let (cluster, interval) = (cluster.with_timeout(RENEWAL_TIMEOUT), Lease::interval(ttl));
+    sleep(interval).await;
+    let mut cause = String::from("no answer");
+    let renewal = async {
+        loop {
+            match cluster.renew(id, ttl).await {
+                Ok(renewed) => return renewed,
+                Err(error) => cause = error.cause().to_string(),
+            }
+            sleep(RENEWAL_PAUSE).await;
+        }
+    };
+    let left = Duration::from_secs(ttl.unsigned_abs()) - interval;
+    let renewed = timeout(left, renewal).await.ok();
+    if renewed.is_none() {
+        eprintln!("Warning: no member has renewed the lease within its {ttl}s: {cause}");
+    }
+    renewed
 }
 
 /// The status that these commands have when their call fails.

@@ -20,8 +20,8 @@ use super::{
 };
 use crate::interruption;
 
-/// Seconds after which the candidate of a dead process is out.
-const ELECTION_TTL: i64 = 60;
+/// Seconds after which the candidate of a dead process is out. As in Go, a lock with `--ttl=0` has them too.
+const SESSION_TTL: i64 = 60;
 /// Time for giving up a lock. It is enough for an election.
 const LEAVE_DEADLINE: Duration = Duration::from_secs(5);
 
@@ -30,6 +30,7 @@ pub(crate) async fn lock(cx: Context) -> Outcome {
     let limit = duration::flag(given)
         .map_err(|error| Failure::arguments(format!("bad --timeout {given:?} ({error})")))?;
     let (ttl, command) = (cx.given.number(Number::Ttl), &cx.given.words[1..]);
+    let ttl = if ttl > 0 { ttl } else { SESSION_TTL };
     hold(&cx, Bytes::new(), (ttl, limit), command).await
 }
 
@@ -37,7 +38,7 @@ pub(crate) async fn elect(cx: Context) -> Outcome {
     match (cx.given.words.get(1).cloned(), cx.given.is(Switch::Listen)) {
         (Some(_), true) => Err(Failure::arguments("proposal given but -l is set")),
         (None, false) => Err(Failure::arguments("no proposal argument but -l not set")),
-        (Some(value), false) => hold(&cx, value, (ELECTION_TTL, Duration::ZERO), &[]).await,
+        (Some(value), false) => hold(&cx, value, (SESSION_TTL, Duration::ZERO), &[]).await,
         (None, true) => {
             let signal = interruption(&[])?;
             tokio::select! {

@@ -54,7 +54,10 @@ pub(crate) async fn make_mirror(cx: Context) -> Outcome {
         destination: destination.client(SHORT, Input::Unused)?,
         prefix,
         new_prefix,
-        operations_max: cx.given.number(Number::MaxTxnOps).max(1) as usize,
+        operations_max: match cx.given.number(Number::MaxTxnOps) {
+            ..=0 => usize::MAX,
+            most => most as usize,
+        },
         copied: 0,
     };
     let revision = match cx.given.number(Number::Rev) {

@@ -295,7 +295,7 @@ pub(crate) const COMMANDS: &[Entry] = &[
     ]),
     entry("lock", ("NAME [COMMAND...]", 1..=MANY), MOST, wait!(locks::lock),
         "Holds a lock until a signal arrives, or while COMMAND runs. That gets SIGTERM if the lock is lost", &[
-            number(Number::Ttl, "10", "Seconds after which the lock of a dead process is free"),
+            number(Number::Ttl, "10", "Seconds after which the lock of a dead process is free; 0 for 60"),
             text(Text::Timeout, "0", "Give up if the lock is not free within this time, such as 30s"),
         ]),
     entry("elect", ("NAME [VALUE]", 1..=2), MOST, wait!(locks::elect),
@@ -363,7 +363,7 @@ pub(crate) const COMMANDS: &[Entry] = &[
         "Copies keys to another cluster, and goes on with each change", &[
             text(Text::Prefix, "", "Only the keys that begin so"),
             number(Number::Rev, "0", "Copy only the changes since this revision"),
-            number(Number::MaxTxnOps, "128", "Largest number of changes in one transaction"),
+            number(Number::MaxTxnOps, "128", "Largest number of changes in one transaction; 0 for no limit"),
             text(Text::DestPrefix, "", "Takes the place of --prefix at the destination"),
             switch(Switch::NoDestPrefix, "Leave --prefix out at the destination"),
             text(Text::DestCert, "", "Client certificate for the destination"),

@@ -1,0 +1,189 @@
+//! Connects through the HTTP proxy of `HTTPS_PROXY` with `CONNECT`, as gRPC clients do. `NO_PROXY` has Go's syntax.
+//!
+//! Invariants: TLS runs through the tunnel, so the proxy cannot read it. No error contains the proxy's password.
+
+use std::{env, io, net::IpAddr, time::Duration};
+
+use base64::{Engine, prelude::BASE64_STANDARD};
+use node_go::url::split_host_port;
+use percent_encoding::percent_decode_str;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use transport_http::net::{BoxFuture, BoxIo, Connector, PeerUrl, TcpConnector};
+
+/// Longest head of the proxy's answer, in bytes.
+const HEAD_BYTES_MAX: usize = 16 << 10;
+/// Port of a proxy whose URL has none, as in grpc-go.
+const DEFAULT_PORT: u16 = 443;
+
+/// Opens plain connections, through the proxy unless the host is exempt.
+pub(crate) struct Tunnel {
+    /// `[http://][user:password@]host[:port]`.
+    proxy: String,
+    /// The hosts that are reached directly, separated by commas.
+    exempt: String,
+    tcp: TcpConnector,
+}
+
+impl Tunnel {
+    /// `None` without a proxy.
+    pub(crate) fn from_env() -> Option<Tunnel> {
+        let first = |names: [&str; 2]| {
+            let mut values = names.into_iter().flat_map(env::var);
+            values.find(|value| !value.is_empty())
+        };
+        Some(Tunnel {
+            proxy: first(["HTTPS_PROXY", "https_proxy"])?,
+            exempt: first(["NO_PROXY", "no_proxy"]).unwrap_or_default(),
+            tcp: TcpConnector::default(),
+        })
+    }
+
+    async fn open(&self, url: &PeerUrl, user_timeout: Duration) -> io::Result<BoxIo> {
+        let malformed = "it must have the form http://[USER:PASSWORD@]HOST:PORT";
+        let (proxy, login) = parse(&self.proxy).ok_or_else(|| io::Error::other(malformed))?;
+        let mut io = self.tcp.connect(&proxy, user_timeout).await?;
+        let to = url.authority();
+        let request = format!("CONNECT {to} HTTP/1.1\r\nHost: {to}\r\n{login}\r\n");
+        io.write_all(request.as_bytes()).await?;
+        // Byte by byte, because the member's first bytes may follow at once.
+        let mut head = Vec::new();
+        while !head.ends_with(b"\n\r\n") && !head.ends_with(b"\n\n") {
+            if head.len() == HEAD_BYTES_MAX {
+                return Err(io::Error::other("its answer is not HTTP"));
+            }
+            head.push(io.read_u8().await?);
+        }
+        let head = String::from_utf8_lossy(&head);
+        let status = head.lines().next().unwrap_or_default();
+        match status.split(' ').nth(1) {
+            Some("200") => Ok(io),
+            _ => Err(io::Error::other(format!("it answers {status:?}"))),
+        }
+    }
+}
+
+impl Connector for Tunnel {
+    fn connect<'a>(
+        &'a self,
+        url: &'a PeerUrl,
+        user_timeout: Duration,
+    ) -> BoxFuture<'a, io::Result<BoxIo>> {
+        if is_direct(url, &self.exempt) {
+            return self.tcp.connect(url, user_timeout);
+        }
+        Box::pin(async move {
+            url.require_plain()?;
+            self.open(url, user_timeout).await.map_err(|error| {
+                let way_out = format!("to connect directly, add {} to NO_PROXY", url.host());
+                io::Error::other(format!(
+                    "the proxy of HTTPS_PROXY fails: {error}; {way_out}"
+                ))
+            })
+        })
+    }
+}
+
+/// The address of a proxy, and the header line for its user, if it has one. As in grpc-go, the scheme has no effect.
+fn parse(proxy: &str) -> Option<(PeerUrl, String)> {
+    let rest = proxy.split_once("://").map_or(proxy, |(_, rest)| rest);
+    let (login, address) = match rest.rsplit_once('@') {
+        Some((user, address)) => {
+            let (name, password) = user.split_once(':').unwrap_or((user, ""));
+            let user: Vec<u8> = percent_decode_str(&format!("{name}:{password}")).collect();
+            let user = BASE64_STANDARD.encode(user);
+            (format!("Proxy-Authorization: Basic {user}\r\n"), address)
+        }
+        None => (String::new(), rest),
+    };
+    let address = address.split('/').next()?;
+    let url = match split_host_port(address) {
+        Some(_) => format!("http://{address}"),
+        None => format!("http://{address}:{DEFAULT_PORT}"),
+    };
+    Some((PeerUrl::parse(&url).ok()?, login))
+}
+
+/// Whether a URL is on this machine, or in the list of `NO_PROXY`.
+fn is_direct(url: &PeerUrl, exempt: &str) -> bool {
+    let host = url.host().to_ascii_lowercase();
+    let ip = host.parse().ok().map(|ip: IpAddr| ip.to_canonical());
+    let names = |entry: &str| {
+        let (name, port) = split_host_port(entry).unwrap_or((entry, ""));
+        let is_host = match (ip, name.strip_prefix("*.").or(name.strip_prefix('.'))) {
+            (Some(ip), _) => is_within(ip, name).unwrap_or(false),
+            (None, Some(domain)) => host.ends_with(&format!(".{domain}")),
+            (None, None) => host == name || host.ends_with(&format!(".{name}")),
+        };
+        is_host && !name.is_empty() && (port.is_empty() || port.parse() == Ok(url.port()))
+    };
+    let exempt = exempt.to_ascii_lowercase();
+    let mut entries = exempt.split(',').map(str::trim);
+    url.socket().is_some()
+        || host == "localhost"
+        || ip.is_some_and(|ip| ip.is_loopback())
+        || entries.any(|entry| entry == "*" || names(entry))
+}
+
+/// Whether an address is `network`, or within it if that is in CIDR notation. `None` if it is no network of this family.
+fn is_within(ip: IpAddr, network: &str) -> Option<bool> {
+    let (base, length) = match network.split_once('/') {
+        Some((base, length)) => (base, Some(length.parse().ok()?)),
+        None => (network, None),
+    };
+    let (common, all) = match (ip, base.parse().ok()?) {
+        (IpAddr::V4(ip), IpAddr::V4(base)) => ((ip.to_bits() ^ base.to_bits()).leading_zeros(), 32),
+        (IpAddr::V6(ip), IpAddr::V6(base)) => {
+            ((ip.to_bits() ^ base.to_bits()).leading_zeros(), 128)
+        }
+        _ => return None,
+    };
+    Some(common >= length.unwrap_or(all))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn exempt_hosts_are_those_of_go() {
+        for (address, exempt, expected) in [
+            ("localhost:1", "", true),
+            ("127.0.0.9:1", "", true),
+            ("[::1]:1", "", true),
+            ("a.test:1", "", false),
+            ("a.test.:1", ",", false),
+            ("192.0.2.1:1", "b.test, *", true),
+            ("a.test:1", "A.test", true),
+            ("b.a.test:1", "a.test", true),
+            ("ba.test:1", "a.test", false),
+            ("a.test:1", ".a.test,*.a.test", false),
+            ("b.a.test:1", ".a.test", true),
+            ("b.a.test:1", "*.a.test", true),
+            ("a.test:1", "a.test:1", true),
+            ("a.test:1", "a.test:2", false),
+            ("192.0.2.1:1", "192.0.2.1:1", true),
+            ("192.0.2.1:1", "192.0.2.0,2.1,::/0,192.0.2.1/33", false),
+            ("192.0.2.129:1", "192.0.2.0/24", true),
+            ("192.0.2.129:1", "192.0.2.0/25", false),
+            ("[2001:db8::1]:1", "2001:db8::/32", true),
+            ("[2001:db8::1]:1", "2001:db8::1", true),
+            ("[2001:db8::1]:1", "[2001:db8::1]:2", false),
+        ] {
+            let url = PeerUrl::parse(&format!("http://{address}")).unwrap();
+            assert_eq!(is_direct(&url, exempt), expected, "{address} {exempt}");
+        }
+        assert!(is_direct(&PeerUrl::of_socket("a.sock".as_ref(), false), ""));
+    }
+
+    #[test]
+    fn a_proxy_needs_only_its_host() {
+        for (given, address) in [
+            ("p.test", "p.test:443"),
+            ("p.test:3128", "p.test:3128"),
+            ("https://u:a@b@[::1]:3128/", "[::1]:3128"),
+        ] {
+            assert_eq!(parse(given).unwrap().0.authority(), address);
+        }
+        assert!(parse("http://p.test:port").is_none());
+    }
+}
