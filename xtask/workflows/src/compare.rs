@@ -4,6 +4,8 @@
 //! except for tokens and for the ids and the term in the header. Errors must have the same code and message. Many
 //! sequences turn auth on and send their calls as several users. Each sequence ends with a watch from a past revision,
 //! turns auth off, and compares the hashes of the keyspaces.
+//!
+//! Every second call reaches our server through our `grpc-proxy`, and each watch goes both ways.
 
 mod callers;
 mod calls;
@@ -28,6 +30,7 @@ pub use self::faults::{
 use self::{
     callers::{Caller, Callers, log_in},
     calls::{Answer, Call, Scene},
+    clients::servers::Proxy,
     users::{PASSWORDS, ROOT},
 };
 use crate::{
@@ -88,9 +91,13 @@ fn calls(server: &Path, go: &GoEtcd, seed: u64, sequences: u64) -> Outcome {
     );
     Cluster::new(&[&go.etcd], GO_FLAGS)?.run(|gos| {
         Cluster::new(&[server], FLAGS)?.run(|ours| {
+            let proxy = Proxy::start(&ours.members[0], None)?;
             let both = BothServers {
                 go: Client::lazy(&gos.members[0].client_url)?,
-                ours: Client::lazy(&ours.members[0].client_url)?,
+                ours: [
+                    ("ours", Client::lazy(&ours.members[0].client_url)?),
+                    ("ours, through the proxy", Client::lazy(&proxy.address)?),
+                ],
                 revision: 1,
                 deleted_to_end: BTreeSet::new(),
                 callers: Callers::default(),
@@ -103,7 +110,8 @@ fn calls(server: &Path, go: &GoEtcd, seed: u64, sequences: u64) -> Outcome {
 /// Both servers.
 struct BothServers {
     go: Client,
-    ours: Client,
+    /// The ways to our server, with their names. They change places before each call.
+    ours: [(&'static str, Client); 2],
     /// Their current revision.
     revision: i64,
     /// Revisions of transactions that deleted up to the last key. Such a transaction may put a deleted key again. After
@@ -170,24 +178,36 @@ impl BothServers {
         {
             return Ok(());
         }
+        let (way, ours) = self.next_way();
         let ((theirs, revision), (own, _)) = tokio::join!(
             call.send(&self.go, caller.at_go.as_deref()),
-            call.send(&self.ours, caller.at_ours.as_deref())
+            call.send(&ours, caller.at_ours.as_deref())
         );
         self.revision = self.revision.max(revision);
         if call.deletes_to_end {
             self.deleted_to_end.insert(revision);
         }
-        same(&call.shown, caller.name, &theirs, &own)
+        same(&call.shown, caller.name, &theirs, (way, &own))
+    }
+
+    fn next_way(&mut self) -> (&'static str, Client) {
+        self.ours.reverse();
+        self.ours[0].clone()
     }
 
     /// Returns whether the password was right.
     async fn log_in(&mut self, name: &'static str, password: &'static str) -> Outcome<bool> {
+        let (way, ours) = self.next_way();
         let ((theirs, at_go), (own, at_ours)) = tokio::join!(
             log_in(&self.go, name, password),
-            log_in(&self.ours, name, password)
+            log_in(&ours, name, password)
         );
-        same(&format!("log in with {password}"), name, &theirs, &own)?;
+        same(
+            &format!("log in with {password}"),
+            name,
+            &theirs,
+            (way, &own),
+        )?;
         if theirs.is_ok() {
             self.callers.add(Caller {
                 name,
@@ -240,9 +260,15 @@ impl BothServers {
             let stream = Watching::open(&client.by(token.as_deref()));
             watched(stream, request.clone(), self.revision)
         };
-        let (theirs, own) =
-            tokio::join!(at(&self.go, &caller.at_go), at(&self.ours, &caller.at_ours));
-        same(&format!("{request:?}"), caller.name, &theirs, &own)
+        let [(one_way, one), (other_way, other)] = &self.ours;
+        let (theirs, one, other) = tokio::join!(
+            at(&self.go, &caller.at_go),
+            at(one, &caller.at_ours),
+            at(other, &caller.at_ours)
+        );
+        let shown = format!("{request:?}");
+        same(&shown, caller.name, &theirs, (one_way, &one))?;
+        same(&shown, caller.name, &theirs, (other_way, &other))
     }
 }
 
@@ -269,11 +295,11 @@ async fn watched(mut stream: Watching, request: WatchCreateRequest, revision: i6
     }
 }
 
-fn same(call: &str, caller: &str, theirs: &Answer, own: &Answer) -> Outcome {
+fn same(call: &str, caller: &str, theirs: &Answer, (way, own): (&str, &Answer)) -> Outcome {
     if theirs == own {
         return Ok(());
     }
     Err(format!(
-        "answered differently\n  call: {call} by `{caller}`\n  Go:   {theirs:?}\n  ours: {own:?}"
+        "answered differently\n  call: {call} by `{caller}`\n  Go: {theirs:?}\n  {way}: {own:?}"
     ))
 }

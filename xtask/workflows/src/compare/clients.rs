@@ -6,7 +6,7 @@
 //! Cores are shared, so a mix that fails on time alone runs again. More errors than at Go's fail at once.
 
 mod mix;
-mod servers;
+pub(super) mod servers;
 mod verdict;
 
 use std::{

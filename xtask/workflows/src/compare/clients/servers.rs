@@ -27,9 +27,9 @@ pub enum Limit {
 }
 
 /// A running `grpc-proxy`.
-struct Proxy {
+pub struct Proxy {
     process: Process,
-    address: String,
+    pub address: String,
 }
 
 /// Runs the mix. A server that it kills is a finding, not an error.
@@ -73,7 +73,7 @@ fn address(member: &Member) -> &str {
 
 impl Proxy {
     /// Starts the program of the member as its proxy, and waits until it is healthy.
-    fn start(member: &Member, container: Option<&Container>) -> Outcome<Proxy> {
+    pub fn start(member: &Member, container: Option<&Container>) -> Outcome<Proxy> {
         let own = format!("127.0.0.1:{}", free_ports(1)?[0]);
         let log = member.log.with_file_name("proxy.log");
         let log = File::create(&log)
