@@ -6,6 +6,7 @@
 use std::{
     io::ErrorKind,
     mem,
+    panic::AssertUnwindSafe,
     pin::pin,
     sync::{
         Arc, OnceLock,
@@ -20,7 +21,10 @@ use h2::{
     client::{Builder, ResponseFuture, SendRequest},
 };
 use http::{HeaderMap, HeaderValue, Request, header};
-use tokio::time::{sleep, timeout};
+use tokio::{
+    sync::OnceCell,
+    time::{sleep, timeout},
+};
 use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
 use tonic::Code;
 use transport_http_net::{Connector, PeerUrl};
@@ -42,6 +46,9 @@ pub(crate) struct Connection {
     pub(crate) url: PeerUrl,
     /// Cancelled when calls have left the member because it was silent. Watches then follow them.
     pub(crate) abandoned: CancellationToken,
+    /// Set when the member is found without a leader while another member has one. A panic leaves it unset, so
+    /// [`Call`](crate::Call) stays unwind safe.
+    pub(crate) cut_off: AssertUnwindSafe<OnceCell<()>>,
     requests: SendRequest<Bytes>,
     state: Arc<State>,
     _driver: AbortOnDropHandle<()>,
@@ -133,6 +140,7 @@ impl Connection {
         Ok(Connection {
             url: url.clone(),
             abandoned: CancellationToken::new(),
+            cut_off: AssertUnwindSafe(OnceCell::new()),
             requests,
             state,
             _driver: AbortOnDropHandle::new(driver),

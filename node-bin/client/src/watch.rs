@@ -7,12 +7,13 @@ use std::{
     fmt,
     future::poll_fn,
     pin::{Pin, pin},
+    sync::Arc,
     task::{Context, Poll, ready},
     time::Duration,
 };
 
 use bytes::Bytes;
-use futures_util::{FutureExt, Stream};
+use futures_util::{FutureExt, Stream, future::OptionFuture};
 use kvstore_pb::{
     etcdserverpb::{
         RangeRequest, ResponseHeader, WatchCreateRequest, WatchProgressRequest, WatchRequest,
@@ -26,7 +27,7 @@ use tokio_util::{sync::WaitForCancellationFutureOwned, task::AbortOnDropHandle};
 use tonic::Code;
 
 use crate::{
-    Call, Client, Error, Result, client::HAS_LEADER, error::COMPACTED, range::OPEN_END,
+    Call, Client, Error, Result, client::HAS_LEADER, cut_off, error::COMPACTED, range::OPEN_END,
     retry::Backoff,
 };
 
@@ -73,6 +74,8 @@ struct OpenWatch {
     abandoned: Pin<Box<WaitForCancellationFutureOwned>>,
     /// The first parts of a response that comes in fragments.
     fragments: Option<WatchResponse>,
+    /// Ends when the member is cut off. `None` if the watch requires a leader, because the member then ends it.
+    cut_off: Option<AbortOnDropHandle<()>>,
 }
 
 impl Watch {
@@ -90,9 +93,20 @@ impl Watch {
 
     /// Makes the watch resume as that of Go's client does, for a program that stands in for it. The watch never fails as
     /// [`Diverged`](Error::Diverged), and does not follow the client's calls to another member.
+    #[doc(hidden)]
     pub fn resume_as_go(mut self) -> Watch {
         self.resumes_as_go = true;
         self
+    }
+
+    /// As [`new`](Self::new), but it also begins and stays at a member while the whole cluster has no leader. For the
+    /// gRPC proxy, which cannot log in again to open it anew.
+    #[doc(hidden)]
+    pub fn without_leader(client: &Client, request: WatchCreateRequest) -> Watch {
+        Watch {
+            client: client.clone(),
+            ..Watch::new(client, request)
+        }
     }
 
     /// A watch that returns no `canceled` response, and fails at once.
@@ -213,7 +227,7 @@ impl Watch {
             let Some(open) = &mut self.open else {
                 continue;
             };
-            // The future has no state of its own, and h2 keeps the waker.
+            // The future has no state of its own, and h2 and the task keep the waker.
             let next = pin!(open.next()).poll(cx);
             let Poll::Ready(next) = next else {
                 if self.resumes_as_go || open.abandoned.poll_unpin(cx).is_pending() {
@@ -313,9 +327,13 @@ impl OpenWatch {
             };
             if has_new_token || !client.forgets_token(&created.cancel_reason).await {
                 let abandoned = call.responses.place.connection.abandoned.clone();
+                let connection = Arc::clone(&call.responses.place.connection);
+                let requires_leader = client.metadata.get(HAS_LEADER.0) == Some(&HAS_LEADER.1);
+                let detect = || tokio::spawn(cut_off::detect(client.clone(), connection));
                 let open = OpenWatch {
                     abandoned: Box::pin(abandoned.cancelled_owned()),
                     call,
+                    cut_off: (!requires_leader).then(detect).map(AbortOnDropHandle::new),
                     begun: Instant::now(),
                     fragments: None,
                 };
@@ -328,7 +346,13 @@ impl OpenWatch {
     /// The next whole response. Cancel-safe.
     async fn next(&mut self) -> Result<WatchResponse> {
         loop {
-            let response: Option<WatchResponse> = self.call.responses.next().await?;
+            let response: Option<WatchResponse> = tokio::select! {
+                biased;
+                response = self.call.responses.next() => response?,
+                Some(_) = OptionFuture::from(self.cut_off.as_mut()) => {
+                    return Err(Error::Broken("the member is cut off from its cluster".into()));
+                }
+            };
             let mut response =
                 response.ok_or_else(|| Error::Broken("the watch has ended".into()))?;
             if let Some(mut earlier) = self.fragments.take() {

@@ -23,6 +23,7 @@ mod doctor;
 mod downgrade;
 mod embedded;
 mod etcdctl;
+mod etcdctl_connections;
 #[cfg(feature = "failpoints")]
 mod failpoints;
 mod gateway;
@@ -41,6 +42,7 @@ mod parsers;
 mod ports;
 mod profiles;
 mod proxies;
+mod proxy_faults;
 mod proxy_watches;
 mod real_clients;
 mod repair;

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use kvstore::pb::etcdserverpb::RangeRequest;
 use node_checks::Lifetime;
-use node_client::{Client, Config, Error};
+use node_client::Error;
 use tokio::time::timeout;
 use transport_http::net::PeerUrl;
 
@@ -12,6 +12,7 @@ use super::{
     Observer, PATIENCE,
     find::{Target, is_local},
 };
+use crate::password::Input;
 
 fn lifetime(begin: u64, end: u64) -> Lifetime {
     let (begin, end) = (begin as f64, end as f64);
@@ -77,17 +78,17 @@ impl Observer<'_> {
         };
         // All its URLs of one scheme have the same rules, and a forwarded port may be the only way.
         let is_known = working.is_https() == exposed.is_https();
-        let mut config = Config::new(if is_known { working } else { &exposed }.as_str());
-        // It sends no secret.
-        config.tls.self_signed = exposed.is_https();
+        let stranger = self
+            .connection
+            .stranger(if is_known { working } else { &exposed });
         let read = RangeRequest {
             key: "health".into(),
             serializable: true,
             count_only: true,
             ..RangeRequest::default()
         };
-        let nobody = Client::new(config).ok()?;
-        match nobody.with_timeout(PATIENCE).call(read).await {
+        let nobody = stranger.client(PATIENCE, Input::Unused).ok()?;
+        match nobody.call(read).await {
             Ok(_) => Some(true),
             Err(error) => match error.cause() {
                 Error::Connect { .. } | Error::Broken(_) => {
