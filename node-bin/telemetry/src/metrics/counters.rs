@@ -10,7 +10,8 @@ use std::sync::{
 };
 
 use metrics::{
-    Counter, CounterFn, Gauge, Histogram, Key, KeyName, Metadata, Recorder, SharedString, Unit,
+    Counter, CounterFn, Gauge, Histogram, Key, KeyName, Label, Metadata, Recorder, SharedString,
+    Unit,
 };
 use parking_lot::Mutex;
 
@@ -71,10 +72,18 @@ impl Drop for ThreadCounter {
     }
 }
 
-/// The key with its labels in the order of Go's server. Some scripts search for whole lines of `/metrics`.
-fn sorted(key: &Key) -> Key {
+/// The key as the exporter needs it.
+fn exported(key: &Key) -> Key {
     let (name, mut labels) = key.clone().into_parts();
+    // The order of Go's server. Some scripts search for whole lines of `/metrics`.
     labels.sort_by(|a, b| a.key().cmp(b.key()));
+    // The exporter takes a backslash for an escape. It would print `a\` and `a\\` alike: one series twice.
+    for label in labels
+        .iter_mut()
+        .filter(|label| label.value().contains('\\'))
+    {
+        *label = Label::new(label.key().to_owned(), label.value().replace('\\', r"\\"));
+    }
     Key::from_parts(name, labels)
 }
 
@@ -94,18 +103,18 @@ impl<R: Recorder> Recorder for CountingRecorder<R> {
     fn register_counter(&self, key: &Key, metadata: &Metadata<'_>) -> Counter {
         let counter = Arc::new(ThreadCounter {
             cells: OnceLock::new(),
-            exported: self.exporter.register_counter(&sorted(key), metadata),
+            exported: self.exporter.register_counter(&exported(key), metadata),
         });
         self.counters.0.lock().push(Arc::downgrade(&counter));
         Counter::from_arc(counter)
     }
 
     fn register_gauge(&self, key: &Key, metadata: &Metadata<'_>) -> Gauge {
-        self.exporter.register_gauge(&sorted(key), metadata)
+        self.exporter.register_gauge(&exported(key), metadata)
     }
 
     fn register_histogram(&self, key: &Key, metadata: &Metadata<'_>) -> Histogram {
-        self.exporter.register_histogram(&sorted(key), metadata)
+        self.exporter.register_histogram(&exported(key), metadata)
     }
 }
 
@@ -113,7 +122,29 @@ impl<R: Recorder> Recorder for CountingRecorder<R> {
 mod tests {
     use std::thread::scope;
 
-    use crate::metrics::Metrics;
+    use crate::metrics::{Metrics, scrape::Scrape};
+
+    #[test]
+    fn each_text_is_a_series_of_its_own_and_reads_back_unchanged() {
+        let letters = ["", "\\", "\"", "\n", "n", "é}"];
+        let mut texts = vec![String::new()];
+        for _ in 0..4 {
+            let longer = |text: &String| letters.map(|letter| format!("{text}{letter}"));
+            texts = texts.iter().flat_map(longer).collect();
+        }
+        texts.sort();
+        texts.dedup();
+        let metrics = Metrics::new().unwrap();
+        for text in &texts {
+            let labels = [("text", text.as_str())];
+            metrics.recorder().counter("texts", &labels).increment(1);
+        }
+        let scrape = Scrape::parse(&metrics.render()).unwrap();
+        let read = scrape.values("texts").flat_map(|one| one.label("text"));
+        let mut read: Vec<_> = read.collect();
+        read.sort_unstable();
+        assert_eq!(read, texts);
+    }
 
     #[test]
     fn labels_are_sorted_by_name() {
