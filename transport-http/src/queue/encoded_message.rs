@@ -55,9 +55,12 @@ impl EncodedMessage {
         self.message
     }
 
-    /// Number of entries that are still to be encoded.
+    /// Number of log entries that are still to be encoded. The entries of a read or a proposal are not from the log.
     pub(crate) fn own_entries(&self) -> u64 {
-        self.message.entries.len() as u64
+        match is_append(&self.message) {
+            true => self.message.entries.len() as u64,
+            false => 0,
+        }
     }
 }
 

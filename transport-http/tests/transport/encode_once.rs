@@ -130,6 +130,15 @@ async fn a_single_follower_has_its_own_encoder() {
     (0..20).for_each(|round| propose(&mut log, round));
     leader.transport.send(follower.appends(&log, 3));
     follower.receive(&log).await;
+    // The context of a read travels as an entry, but is none of the log.
+    leader.transport.send(vec![Message {
+        msg_type: MessageType::ReadIndexResponse as i32,
+        from: 1,
+        to: 2,
+        entries: vec![Entry::default()],
+        ..Message::default()
+    }]);
+    follower.member.message().await;
     assert_eq!(leader.recorder.value(ENCODES), log.len() as f64);
     leader.stop().await;
     follower.member.stop().await;
