@@ -107,6 +107,7 @@ impl Background {
             self.keyspace.finish(at);
         }
         self.backlog.committed(pending.jobs, deleted);
+        self.backlog.measure(&self.metrics);
         Ok(())
     }
 

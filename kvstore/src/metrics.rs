@@ -171,17 +171,14 @@ impl StoreMetrics {
         }
     }
 
-    pub(crate) fn published(
-        &self,
-        current: i64,
-        compacted: i64,
-        keys: usize,
-        backlog_bytes: usize,
-    ) {
+    pub(crate) fn published(&self, current: i64, compacted: i64, keys: usize) {
         self.current_revision.set(current as f64);
         self.compact_revision.set(compacted as f64);
         self.keys.set(keys as f64);
-        self.backlog_bytes.set(backlog_bytes as f64);
+    }
+
+    pub(crate) fn backlog(&self, bytes: usize) {
+        self.backlog_bytes.set(bytes as f64);
     }
 
     pub(crate) fn ranged(&self, success: bool, took: Duration) {

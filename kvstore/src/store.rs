@@ -303,9 +303,9 @@ impl Store {
         self.hand_over();
         self.wait_for_room()?;
         let keys = self.machine.state.keyspace.index.alive();
-        let backlog_bytes = self.threads.backlog.bytes();
         let metrics = &self.shared.metrics;
-        metrics.published(current, compacted, keys, backlog_bytes);
+        metrics.published(current, compacted, keys);
+        self.threads.backlog.measure(metrics);
         Ok(())
     }
 

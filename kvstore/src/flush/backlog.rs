@@ -18,6 +18,7 @@ use crate::{
     backend::{Batch, Fit},
     config::StoreConfig,
     error::FatalError,
+    metrics::StoreMetrics,
     mvcc::compact::Job,
     position::Position,
 };
@@ -266,6 +267,12 @@ impl Backlog {
     /// Bytes that are handed over and not in the backend yet.
     pub(crate) fn bytes(&self) -> usize {
         self.state.lock().bytes()
+    }
+
+    /// Sets the gauge of those bytes. The lock keeps apply from overwriting it with a value from before a commit.
+    pub(crate) fn measure(&self, metrics: &StoreMetrics) {
+        let state = self.state.lock();
+        metrics.backlog(state.bytes());
     }
 
     /// Records that nothing can be written any more. The first error is kept.

@@ -31,7 +31,7 @@ const UNMOVED: [(&str, &str); 24] = [
     ("node_bin_prefix_", "--quota-prefix"),
     ("raft_node_trouble", "a full or hanging disk"),
     ("raft_node_behind", "a full or hanging disk"),
-    ("kvstore_backlog_wait", "a slow disk"),
+    ("kvstore_backlog_", "a slow disk"),
     ("etcd_network_snapshot_send_failures", "a full disk"),
     ("etcd_network_snapshot_receive_failures", "a full disk"),
     ("node_bin_in_flight_wait", "more load than the budget takes"),
@@ -313,4 +313,48 @@ fn with_load_and_faults_every_metric_moves_and_fits_its_buckets() {
         members.iter().for_each(|member| waiting.look_at(member));
         eprintln!("after a round: {:#?}", waiting.0);
     }
+}
+
+#[test]
+fn no_text_of_a_client_makes_a_series_appear_twice() {
+    let data = tempfile::tempdir().unwrap();
+    let member = MemberProcess::alone(data.path(), &[]);
+    let port = member.ports.client;
+    let texts = [
+        "", "a", r"a\", r"a\\", "a\"", r#"a\""#, r"a\n", "\"} 1", "é\t#",
+    ];
+    for text in texts {
+        let version = [("grpc-metadata-client-api-version", text)];
+        let status = send(port, "POST", "/v3/maintenance/status", &version, "{}").status;
+        assert_eq!(status, 200, "{text}");
+    }
+    let scrape = Scrape::parse(&get(port, "/metrics").1).unwrap();
+    let mut seen = BTreeMap::new();
+    for sample in &scrape.samples {
+        let earlier = seen.insert((&sample.name, &sample.labels), sample.value);
+        assert_eq!(earlier, None, "{sample:?}");
+    }
+    for text in texts {
+        let mut counted = scrape.values("etcd_server_client_requests_total");
+        assert!(
+            counted.any(|sample| sample.label("client_api_version") == Some(text)),
+            "{text}"
+        );
+    }
+}
+
+#[test]
+fn the_backlog_is_empty_after_the_last_commit() {
+    let data = tempfile::tempdir().unwrap();
+    let member = MemberProcess::alone(data.path(), &[]);
+    let port = member.ports.client;
+    assert_eq!(
+        send(port, "POST", "/v3/kv/put", &[], r#"{"key":"YQ=="}"#).status,
+        200
+    );
+    patiently("without a backlog", || {
+        get(port, "/metrics")
+            .1
+            .contains("\nkvstore_backlog_bytes 0\n")
+    });
 }
