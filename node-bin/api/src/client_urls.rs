@@ -4,13 +4,14 @@
 
 use std::{pin::pin, sync::Arc, time::Duration};
 
-use axum::Router;
+use axum::{Router, extract::Request, middleware::map_request};
 use futures_util::{FutureExt, future::BoxFuture};
 use node_host::{
     listen::{ClientListener, PeerListener},
     open_files::ConnectionShares,
 };
 use node_member::{
+    backend::SecureClient,
     bootstrap::boot::BootError,
     healing::awaits_promotion,
     in_flight::InFlight,
@@ -28,7 +29,10 @@ use transport_http::{ConnectionLimit, HandshakeFailures, net::Accepted, tls::Tls
 
 use crate::{
     client_port::{self, Endpoint, Security, ServerOptions},
-    grpc::services::Services,
+    grpc::{
+        caller::{Caller, ClientInfo},
+        services::Services,
+    },
     http::{access::Access, endpoints::Endpoints, gateway},
 };
 
@@ -239,7 +243,10 @@ impl ClientUrls {
 
     fn with_console(&self, router: Router) -> Router {
         match self.console.clone() {
-            Some(console) => router.merge(self.access().for_listed_hosts(console)),
+            Some(console) => {
+                let console = console.route_layer(map_request(mark_secure));
+                router.merge(self.access().for_listed_hosts(console))
+            }
             None => router,
         }
     }
@@ -250,6 +257,19 @@ impl ClientUrls {
             hosts: self.member.config.host_whitelist.clone(),
         }
     }
+}
+
+/// Tells the console what the connection of a request has proved.
+async fn mark_secure(mut request: Request) -> Request {
+    let client = request.extensions().get::<ClientInfo>();
+    let client = client.filter(|client| client.is_secure).cloned();
+    if let Some(Ok(caller)) = client.map(|client| Caller::new(client, request.headers().clone())) {
+        let common_name = caller.common_name().map(Into::into);
+        request
+            .extensions_mut()
+            .insert(SecureClient { common_name });
+    }
+    request
 }
 
 /// Serves only a router, for as long as the future lives. It is boxed, so that callers do not compile the port again.

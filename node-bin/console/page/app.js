@@ -3,7 +3,9 @@
 /** @import { Data, Details, Finding } from "./types" */
 
 import { byId, html, update } from "./dom.js";
-import { plotDetails, plots } from "./plots.js";
+import { learnNames, withNames } from "./names.js";
+import { plotDetails, plots, showValues } from "./plots.js";
+import { summary } from "./summary.js";
 import { MARKS, linkDetails, links, members } from "./tables.js";
 import { clock } from "./units.js";
 
@@ -12,8 +14,13 @@ const PAUSE_MS = 5000;
 const PATIENCE_MS = 15000;
 
 const dialog = /** @type {HTMLDialogElement} */ (byId("dialog"));
-/** @type {Data | undefined} */
+const namesDialog = /** @type {HTMLDialogElement} */ (byId("names-dialog"));
+/** The data as the member has sent them. @type {Data | undefined} */
+let received;
+/** The same with the names that the viewer has pasted. @type {Data | undefined} */
 let shown;
+/** @type {PointerEvent | undefined} */
+let pointer;
 /** What the dialog shows: the key of the button that has opened it. */
 let opened = "";
 let isPaused = false;
@@ -36,13 +43,15 @@ const findingCard = (finding) =>
       html("ol", {}, ...finding.do.map((step) => html("li", {}, ...withCode(step))))));
 
 /** @param {Data} data */
-function findings({ report }) {
+function findings({ report, members }) {
   const open = report.not_possible;
   const counts = `${report.fine} of ${report.checks} checks are fine${open.length ? `, ${open.length} not possible` : ""}`;
   const checks = html("details", { class: "checks" }, html("summary", {}, counts),
     html("ul", {}, ...open.map(({ id, why }) => html("li", {}, html("code", {}, id), ` ${why}`)),
       html("li", {}, ...withCode("`etcdctl doctor` also checks certificates, open ports and split clusters."))));
-  return report.findings.length ? [...report.findings.map(findingCard), checks] : [card("fine", "No check finds anything wrong", checks)];
+  if (report.findings.length) return [...report.findings.map(findingCard), checks];
+  const isComplete = members.every(({ numbers }) => numbers?.age === null);
+  return [isComplete ? card("fine", "No check finds anything wrong", checks) : card("hint", "Not all members send numbers", checks)];
 }
 
 /** @param {Data} data */
@@ -71,8 +80,10 @@ function showDetails(data) {
   update(byId("details"), body);
 }
 
-/** @param {Data} data */
-function show(data) {
+/** @param {Data} sent */
+function show(sent) {
+  received = sent;
+  const data = withNames(sent);
   const all = data.report.findings;
   // A screen reader hears each finding once, and no numbers.
   const isNew = (/** @type {Finding} */ { id, member }) =>
@@ -85,7 +96,9 @@ function show(data) {
     html("span", {}, "seen by ", html("bdi", {}, data.observer)),
     html("span", {}, `at ${clock(data.at)}`),
   ]);
-  for (const [id, part] of Object.entries({ findings, members, links, events, plots })) update(byId(id), part(data));
+  byId("names").hidden = data.has_names;
+  for (const [id, part] of Object.entries({ summary, findings, members, links, events, plots })) update(byId(id), part(data));
+  showValues(data, pointer);
   if (dialog.open) showDetails(data);
 }
 
@@ -115,7 +128,24 @@ document.addEventListener("click", ({ target }) => {
   showDetails(shown);
   dialog.showModal();
 });
+/** @param {PointerEvent | undefined} event */
+function point(event) {
+  pointer = event;
+  if (shown) showValues(shown, pointer);
+}
+document.addEventListener("pointermove", point);
+document.addEventListener("pointerdown", point);
+// A finger leaves when it is lifted, and its values should stay.
+document.body.addEventListener("pointerleave", ({ pointerType }) => pointerType === "touch" || point(undefined));
+document.addEventListener("scroll", () => point(undefined));
 byId("close").addEventListener("click", () => dialog.close());
+byId("names").addEventListener("click", () => namesDialog.showModal());
+byId("names-close").addEventListener("click", () => namesDialog.close());
+byId("list").addEventListener("input", ({ target }) => {
+  const count = learnNames(/** @type {HTMLTextAreaElement} */ (target).value);
+  byId("learnt").textContent = `Names in this list: ${count}.`;
+  if (received) show(received);
+});
 byId("pause").addEventListener("click", () => {
   isPaused = !isPaused;
   byId("pause").textContent = isPaused ? "Resume" : "Pause";

@@ -24,9 +24,17 @@ export const byId = (id) => /** @type {HTMLElement} */ (document.getElementById(
 export const opener = (key, style, ...children) =>
   html("button", { type: "button", class: style, "data-opens": key, "aria-haspopup": "dialog" }, ...children);
 
-/** A sample of the line of a member. Lines differ in their dashes too, not only in colour. @param {number} position */
-export const swatch = (position) =>
-  svg("svg", { class: "swatch", viewBox: "0 0 18 8", "aria-hidden": "true" }, svg("path", { class: line(position), d: "M0 4H18" }));
+/**
+ * The letter that stands for a member where its name has no room, above a sample of its line. Lines differ in their dashes
+ * too, not only in colour.
+ * @param {number} position
+ */
+export const key = (position) =>
+  html("span", { class: "key", "aria-hidden": "true" }, String.fromCharCode(65 + (position % 26)),
+    svg("svg", { viewBox: "0 0 18 4" }, svg("path", { class: line(position), d: "M0 2H18" })));
+
+/** A member's key with its name. @param {number} position @param {Child} name */
+export const label = (position, name) => html("span", { class: "label" }, key(position), html("bdi", {}, name));
 
 /** @param {number} position */
 export const line = (position) => `line m${position % 7}`;

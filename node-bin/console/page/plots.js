@@ -2,23 +2,27 @@
 
 /** @import { Data, Details, Member, Value } from "./types" */
 
-import { html, line, opener, svg, swatch } from "./dom.js";
+import { byId, html, key, label, line, opener, svg, update } from "./dom.js";
+import { columnHeads } from "./tables.js";
 import { clock, count, flow, percent, size, time } from "./units.js";
 
 /** @typedef {{ title: string, unit: (value: Value | undefined) => string }} Plot */
 /** @typedef {{ at: number, value: number }} Point */
 
-/** By the names in `history.rs`. @type {Record<string, Plot>} */
+/** By the names in `history.rs`, in rows of three. @type {Record<string, Plot>} */
 const PLOTS = {
   requests: { title: "Requests a second", unit: count },
-  request_time: { title: "Mean request time", unit: time },
+  request_time: { title: "Request time, mean", unit: time },
+  request_time_p99: { title: "Request time, 99th percentile", unit: time },
   entries: { title: "Entries applied a second", unit: count },
-  watch_events: { title: "Watch events a second", unit: count },
-  fsync: { title: "Mean log sync", unit: time },
-  commit: { title: "Mean commit", unit: time },
-  round_trip: { title: "Slowest round trip", unit: time },
+  fsync: { title: "Log sync, mean", unit: time },
+  fsync_p99: { title: "Log sync, 99th percentile", unit: time },
+  size: { title: "Database file", unit: size },
+  commit: { title: "Database commit, mean", unit: time },
+  commit_p99: { title: "Database commit, 99th percentile", unit: time },
+  round_trip: { title: "Round trip to the slowest peer", unit: time },
   sent: { title: "Sent to peers", unit: flow },
-  size: { title: "Database", unit: size },
+  watch_events: { title: "Watch events a second", unit: count },
   keys: { title: "Keys", unit: count },
   cpu: { title: "CPU, of one core", unit: percent },
   memory: { title: "Memory", unit: size },
@@ -28,6 +32,10 @@ const [WIDTH, HEIGHT] = [300, 80];
 const [STEP, GAP] = [10, 25];
 /** The lengths of the axis. A young cluster fills the plots, too. */
 const SPANS = [120, 300, 900, 1800, 3600];
+/** The tops of the other axis, times a power of ten. Their halves are round, too. */
+const TOPS = [1, 2, 3, 4, 6, 8, 10];
+/** Pixels between the pointer and its values. */
+const TIP_DISTANCE = 12;
 
 /** The known points of the last hour. @param {Data} data @param {Member} member @param {string} name @returns {Point[]} */
 function points(data, { numbers }, name) {
@@ -37,38 +45,82 @@ function points(data, { numbers }, name) {
   });
 }
 
-/** @param {Data} data @param {string} name @param {number} span */
-function plot(data, name, span) {
-  const { title, unit } = PLOTS[name];
+/** The seconds that the plots show. @param {Data} data */
+function spanOf(data) {
+  const oldest = Math.min(...data.members.map(({ numbers }) => numbers?.times[0] ?? data.at));
+  return SPANS.find((span) => data.at - oldest <= span) ?? 3600;
+}
+
+/** The first round number that is not below a value. @param {number} value */
+function roundUp(value) {
+  const power = 10 ** Math.floor(Math.log10(value));
+  return power * (TOPS.find((top) => top * power >= value) ?? 10);
+}
+
+/** @param {Data} data @param {string} name */
+function plot(data, name) {
+  const [{ title, unit }, span] = [PLOTS[name], spanOf(data)];
   const lines = data.members.map((member) => points(data, member, name));
-  const highest = lines.flat().reduce((a, b) => (b.value > a.value ? b : a), lines.flat()[0]);
+  const values = lines.flat().map(({ value }) => value);
+  const highest = Math.max(0, ...values);
+  const top = highest && roundUp(highest);
   const x = (/** @type {number} */ at) => (WIDTH * (1 - (data.at - at) / span)).toFixed(1);
-  const y = (/** @type {number} */ value) => (HEIGHT - 2 - ((HEIGHT - 8) * value) / (highest.value || 1)).toFixed(1);
+  const y = (/** @type {number} */ value) => (HEIGHT * (1 - value / (top || 1))).toFixed(1);
   const path = (/** @type {Point[]} */ all) => all.map(({ at, value }, index) =>
     // A point without a neighbour gets a length, so that it shows.
     index > 0 && at - all[index - 1].at < GAP ? `L${x(at)} ${y(value)}` : `M${x(at)} ${y(value)}h.5`).join("");
-  const peak = highest ? `highest ${unit(highest.value)} at ${clock(highest.at)}` : "no data yet";
+  const marks = data.events.filter(({ at }) => data.at - at < span).map(({ at }) => `M${x(at)} 0V${HEIGHT}`);
   const latest = (/** @type {Point[]} */ all) => all.findLast(({ at }) => data.at - at < GAP)?.value;
+  const hasPoints = data.members.some(({ numbers }) => numbers?.times.length);
+  const peak = values.length ? `highest ${unit(highest)}` : hasPoints ? "nothing measured" : "no data yet";
+  const ticks = (/** @type {string} */ axis, /** @type {string[]} */ texts) =>
+    html("p", { class: `axis ${axis}`, "aria-hidden": "true" }, ...texts.map((text) => html("span", {}, text)));
   return html("div", { class: "plot" },
     html("div", { class: "head" }, html("h3", {}, title),
       opener(`plot ${name}`, "plain", html("span", { class: "unseen" }, `${title}: `), "numbers")),
-    html("p", { class: "now" }, ...lines.map((all, position) => html("span", {}, swatch(position),
+    html("p", { class: "now" }, ...lines.map((all, position) => html("span", {}, key(position),
       html("span", { class: "unseen" }, `${data.members[position].name} now `), unit(latest(all))))),
-    svg("svg", { viewBox: `0 0 ${WIDTH} ${HEIGHT}`, preserveAspectRatio: "none", role: "img", "aria-label": `${title}: ${peak}` },
-      svg("path", { class: "mark", d: data.events.map(({ at }) => `M${x(at)} 0V${HEIGHT}`).join("") }),
+    ticks("y", top ? [unit(top), unit(top / 2), "0"] : ["", "0"]),
+    svg("svg", { viewBox: `0 0 ${WIDTH} ${HEIGHT}`, preserveAspectRatio: "none", role: "img", "aria-label": `${title}: ${peak}`, "data-plot": name },
+      svg("path", { class: "grid", d: [0, HEIGHT / 2, HEIGHT].map((at) => `M0 ${at}H${WIDTH}`).join("") }),
+      svg("path", { class: "mark", d: marks.join("") }),
       ...lines.map((all, position) => svg("path", { class: line(position), d: path(all) }))),
-    html("p", { class: "axis" }, html("span", {}, `−${span / 60} min`), html("span", {}, peak), html("span", {}, "now")));
+    ticks("x", [span, span / 2, 0].map((ago) => clock(data.at - ago))),
+    values.length === 0 && html("p", { class: "empty" }, peak));
 }
 
 /** @param {Data} data */
-export function plots(data) {
-  const oldest = Math.min(...data.members.map(({ numbers }) => numbers?.times[0] ?? data.at));
-  const span = SPANS.find((span) => data.at - oldest <= span) ?? 3600;
-  return [
-    html("p", { class: "legend" }, ...data.members.map(({ name }, position) =>
-      html("span", {}, swatch(position), html("bdi", {}, name)))),
-    html("div", { class: "plots" }, ...Object.keys(PLOTS).map((name) => plot(data, name, span))),
-  ];
+export const plots = (data) => [
+  html("p", { class: "legend" }, ...data.members.map(({ name }, position) => label(position, name))),
+  html("div", { class: "plots" }, ...Object.keys(PLOTS).map((name) => plot(data, name))),
+];
+
+/** Shows the values of the plot under the pointer, or hides them. @param {Data} data @param {PointerEvent | undefined} pointer */
+export function showValues(data, pointer) {
+  const [tip, cursor] = [byId("tip"), byId("cursor")];
+  const area = pointer && document.elementFromPoint(pointer.clientX, pointer.clientY)?.closest("[data-plot]");
+  const name = area?.getAttribute("data-plot");
+  tip.hidden = cursor.hidden = !name;
+  if (!pointer || !area || !name) return;
+  const [{ unit }, box, x] = [PLOTS[name], area.getBoundingClientRect(), pointer.clientX];
+  const at = data.at - (spanOf(data) * (box.right - x)) / box.width;
+  const distance = (/** @type {{ at: number }} */ point) => Math.abs(point.at - at);
+  const isNear = (/** @type {{ at: number }} */ point) => distance(point) <= STEP;
+  update(tip, [
+    html("strong", {}, clock(at)),
+    ...data.members.map((member, position) => {
+      const [nearest] = points(data, member, name).filter(isNear).sort((a, b) => distance(a) - distance(b));
+      return html("p", {}, label(position, member.name), html("b", {}, unit(nearest?.value)));
+    }),
+    ...data.events.filter(isNear).slice(0, 3).map(({ says }) => html("small", {}, html("bdi", {}, says))),
+  ]);
+  Object.assign(cursor.style, { left: `${x}px`, top: `${box.top}px`, height: `${box.height}px` });
+  const { clientWidth, clientHeight } = document.documentElement;
+  const left = Math.max(0, Math.min(x + TIP_DISTANCE, clientWidth - tip.offsetWidth));
+  // Below or above the plot, so that it hides no line.
+  const below = box.bottom + TIP_DISTANCE;
+  const top = below + tip.offsetHeight < clientHeight ? below : Math.max(0, box.top - TIP_DISTANCE - tip.offsetHeight);
+  Object.assign(tip.style, { left: `${left}px`, top: `${top}px` });
 }
 
 /** A plot as a table, the newest row first. @param {Data} data @param {string} name @returns {Details} */
@@ -78,10 +130,9 @@ export function plotDetails(data, name) {
   const columns = data.members.map((member) =>
     new Map(points(data, member, name).map(({ at, value }) => [STEP * Math.floor(at / STEP), value])));
   const times = [...new Set(columns.flatMap((column) => [...column.keys()]))].sort((a, b) => b - a);
-  if (times.length === 0) return { title, body: [html("p", { class: "quiet" }, "There is no data yet.")] };
-  const heads = ["Time", ...data.members.map(({ name }) => name)];
+  if (times.length === 0) return { title, body: [html("p", { class: "quiet" }, "Nothing was measured.")] };
   const rows = times.map((at) => html("tr", {}, html("th", { scope: "row" }, clock(at)),
     ...columns.map((column) => html("td", {}, unit(column.get(at))))));
-  const head = html("tr", {}, ...heads.map((text) => html("th", { scope: "col" }, text)));
+  const head = html("tr", {}, html("th", { scope: "col" }, "Time"), ...columnHeads(data));
   return { title, body: [html("table", { class: "numbers" }, html("thead", {}, head), html("tbody", {}, ...rows))] };
 }

@@ -1,12 +1,23 @@
 // The table of the members, and the matrix of their links.
 
-/** @import { Data, Details, Link, Member } from "./types" */
+/** @import { Data, Details, Link, Member, Value } from "./types" */
 /** @import { Child } from "./dom.js" */
 
-import { html, opener, swatch } from "./dom.js";
-import { count, flow, percent, size, time } from "./units.js";
+import { html, label, opener } from "./dom.js";
+import { count, flow, size, time } from "./units.js";
 
 export const MARKS = { problem: "✕", warning: "▲", hint: "i", fine: "✓" };
+/** Most characters of all names together that fit above columns. Beyond it, columns have only the keys. */
+const HEAD_CHARS_MAX = 48;
+
+/** @param {Link} link */
+export const linkLevel = ({ state }) => (state === "up" ? "fine" : state === "down" ? "problem" : "warning");
+
+/** The heads of one column for each member. @param {Data} data */
+export function columnHeads({ members }) {
+  const style = members.map(({ name }) => name).join("").length > HEAD_CHARS_MAX ? "brief" : "";
+  return members.map(({ name }, position) => html("th", { scope: "col", class: style, title: name }, label(position, name)));
+}
 
 /** @param {Child} text */
 const small = (text) => text && html("small", {}, text);
@@ -15,22 +26,24 @@ const small = (text) => text && html("small", {}, text);
 function database({ numbers }) {
   const { size: whole, size_in_use: used, quota } = numbers ?? {};
   if (!whole) return ["–"];
-  const free = typeof used === "number" && `${percent(Math.max(0, 1 - used / whole))} free`;
-  const full = quota && quota > 0 && `${percent(Math.round((100 * whole) / quota) / 100)} of quota`;
-  return [size(whole), small([free, full].filter(Boolean).join(" · "))];
+  const limit = quota && quota > 0 && html("span", { class: "quiet" }, ` of ${size(quota)}`);
+  return [size(whole), limit || null, small(typeof used === "number" && `${size(used)} in use`)];
 }
+
+/** @param {Value | undefined} mean @param {Value | undefined} p99 @returns {Child[]} */
+const duration = (mean, p99) => [time(mean), small(typeof p99 === "number" && `p99\u00a0${time(p99)}`)];
 
 /** @type {[string, (member: Member) => Child[]][]} */
 const COLUMNS = [
   ["Behind", ({ lag }) => [count(lag)]],
-  ["Log sync", ({ numbers }) => [time(numbers?.fsync)]],
-  ["Commit", ({ numbers }) => [time(numbers?.commit)]],
+  ["Log sync", ({ numbers }) => duration(numbers?.fsync, numbers?.fsync_p99)],
+  ["Commit", ({ numbers }) => duration(numbers?.commit, numbers?.commit_p99)],
   ["Requests/s", ({ numbers }) => [count(numbers?.requests)]],
-  ["Database", database],
+  ["Database and quota", database],
   ["Watchers", ({ numbers }) => [count(numbers?.watchers)]],
   ["Leases", ({ numbers }) => [count(numbers?.leases)]],
   ["Up", ({ numbers }) => [time(numbers?.uptime)]],
-  ["May stop now", ({ id, name, restart }) => [
+  ["May stop", ({ id, name, restart }) => [
     opener(`restart ${id}`, "plain", restart.answer, html("span", { class: "unseen" }, ` for ${name}: why?`)),
   ]],
 ];
@@ -39,14 +52,15 @@ const COLUMNS = [
 function memberRow(data, member, position) {
   const { name, numbers, url, role } = member;
   const worst = data.report.findings.find((finding) => finding.member === name);
-  const label = url && numbers?.kind === "ours" ? html("a", { href: `${url}/console` }, name) : name;
+  const page = url && numbers?.kind === "ours" ? html("a", { href: `${url}/console` }, name) : name;
   const server = numbers?.version && `${numbers.kind === "go" ? "Go " : ""}${numbers.version}`;
   const isOld = typeof numbers?.age === "number";
   return html("tr", { class: isOld ? "old" : "" },
-    html("th", { scope: "row" }, swatch(position), html("bdi", {}, label), small(server)),
+    html("th", { scope: "row" }, label(position, page)),
     html("td", { "data-label": "State", class: "left" },
       html("span", { class: role === "leader" ? "tag leader" : "tag" }, role),
       worst && html("span", { class: `tag ${worst.level}` }, `${MARKS[worst.level]} ${worst.level}`),
+      small(server),
       small(isOld && `numbers are ${time(numbers.age)} old`)),
     ...COLUMNS.map(([title, cell]) => html("td", { "data-label": title }, ...cell(member))));
 }
@@ -71,27 +85,26 @@ function linkCell(from, to) {
   const link = from.links[to.id];
   if (from === to) return html("td", {}, html("div", { class: "cell self" }, html("span", { class: "unseen" }, "itself")));
   if (!link) return html("td", {}, html("div", { class: "cell unknown" }, "unknown"));
-  const level = link.state === "up" ? "fine" : link.state === "down" ? "problem" : "warning";
+  const level = linkLevel(link);
   const isDown = link.state === "down";
   return html("td", {}, opener(`link ${from.id} ${to.id}`, `cell ${level}`,
     html("span", { class: "unseen" }, `${from.name} to ${to.name}: `),
     level !== "fine" && html("strong", { class: "state" }, `${MARKS[level]} ${link.state}`),
     !isDown && html("strong", {}, time(link.round_trip)),
     !isDown && small(link.is_since_start && "since the start"),
-    !isDown && small(flow(link.sent)),
+    !isDown && small(link.is_settling ? "after a start" : flow(link.sent)),
     small(!!link.queue && `${size(link.queue)} queued`),
     small(!!link.failures && `${count(link.failures)} lost/s`)));
 }
 
 /** @param {Data} data */
-export function links({ members }) {
+export function links(data) {
+  const { members } = data;
   if (members.length < 2) return [html("p", { class: "quiet" }, "A single member has no links.")];
-  /** @param {string} scope @param {Member} member */
-  const head = (scope, { name }) => html("th", { scope }, html("bdi", {}, name));
   return [html("table", { class: "matrix" },
-    html("thead", {}, html("tr", {}, html("td"), ...members.map((to) => head("col", to)))),
-    html("tbody", {}, ...members.map((from) =>
-      html("tr", {}, head("row", from), ...members.map((to) => linkCell(from, to))))))];
+    html("thead", {}, html("tr", {}, html("td"), ...columnHeads(data))),
+    html("tbody", {}, ...members.map((from, position) =>
+      html("tr", {}, html("th", { scope: "row" }, label(position, from.name)), ...members.map((to) => linkCell(from, to))))))];
 }
 
 /** @param {Record<string, number>} counts */

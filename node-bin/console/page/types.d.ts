@@ -8,6 +8,8 @@ export interface Data {
   at: number;
   cluster: string;
   observer: string;
+  /** Otherwise each name is the id. */
+  has_names: boolean;
   report: { checks: number; fine: number; findings: Finding[]; not_possible: { id: string; why: string }[] };
   members: Member[];
   /** The newest first. */
@@ -27,6 +29,7 @@ export interface Member {
   id: string;
   name: string;
   role: string;
+  is_learner: boolean;
   note: string | null;
   url: string | null;
   lag: Value;
@@ -43,7 +46,9 @@ export interface Numbers {
   version: string | null;
   uptime: Value;
   fsync: Value;
+  fsync_p99: Value;
   commit: Value;
+  commit_p99: Value;
   requests: Value;
   size: Value;
   size_in_use: Value;
@@ -56,6 +61,8 @@ export interface Numbers {
 
 export interface Link {
   state: "up" | "slow" | "drops" | "no stream" | "down";
+  /** It is slow, but its receiver has just started, which raises the smoothed round trip. */
+  is_settling: boolean;
   round_trip: Value;
   is_since_start: boolean;
   sent: Value;

@@ -2,8 +2,9 @@
 
 /** @import { Value } from "./types" */
 
-/** With decimals only below 10. @param {number} number */
-const rounded = (number) => number.toLocaleString("en", { maximumFractionDigits: number < 1 ? 2 : number < 10 ? 1 : 0 });
+/** With decimals only below 10. A sum of nothing is -0. @param {number} number */
+const rounded = (number) =>
+  (number || 0).toLocaleString("en", number < 10 ? { maximumSignificantDigits: 2 } : { maximumFractionDigits: 0 });
 
 /**
  * @param {[number, number, string][]} steps from which value on, in which unit, and its name; the smallest first
@@ -16,7 +17,7 @@ const unit = (...steps) => (value) => {
 };
 
 export const count = unit([0, 1, ""], [1e5, 1e3, " k"], [1e6, 1e6, " M"]);
-export const time = unit([0, 1e-3, " ms"], [1, 1, " s"], [120, 60, " min"], [7200, 3600, " h"], [172800, 86400, " d"]);
+export const time = unit([0, 1e-6, " µs"], [1e-4, 1e-3, " ms"], [1, 1, " s"], [120, 60, " min"], [7200, 3600, " h"], [172800, 86400, " d"]);
 export const size = unit([0, 1, " B"], [1e3, 1e3, " kB"], [1e6, 1e6, " MB"], [1e9, 1e9, " GB"]);
 export const flow = unit([0, 1, " B/s"], [1e3, 1e3, " kB/s"], [1e6, 1e6, " MB/s"]);
 export const percent = unit([0, 0.01, " %"]);

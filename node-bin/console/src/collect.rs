@@ -7,14 +7,18 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use futures_util::future::{join_all, select_ok};
-use http::{HeaderMap, StatusCode};
+use http::{HeaderMap, StatusCode, header::AUTHORIZATION, request::Parts};
 use kvstore::membership::Member;
 use node_checks::{Reading, text::printable};
-use node_member::{peers::peer_client::HttpGet, server::RunningMember};
+use node_member::{
+    backend::{SecureClient, bare_token, identify},
+    peers::peer_client::HttpGet,
+    server::RunningMember,
+};
 use tokio::{
     sync::{Mutex, OnceCell},
     task::spawn_blocking,
-    time::Instant,
+    time::{Instant, timeout},
 };
 use transport_core::MemberId;
 use transport_http::{
@@ -55,8 +59,8 @@ pub(crate) struct Collector {
 
 #[derive(Default)]
 struct State {
-    /// The last data for the page, with the time at which it was complete.
-    data: Option<(Instant, Bytes)>,
+    /// The last data for the page, with the time at which it was complete: without names, and with them.
+    data: [Option<(Instant, Bytes)>; 2],
     known: BTreeMap<MemberId, Known>,
 }
 
@@ -98,11 +102,27 @@ impl Collector {
         }
     }
 
-    /// The data of the page, as JSON.
-    pub(crate) async fn data(&self) -> Result<Bytes, String> {
+    /// Whether the sender of a request has shown all that `MemberList` asks of a client.
+    async fn may_list(&self, request: &Parts) -> bool {
+        let secure = request.extensions.get::<SecureClient>();
+        let mut tls = self.client_tls.iter();
+        if secure.is_none() && tls.any(|tls| tls.client_cert_auth || tls.trusted_ca_file.is_some())
+        {
+            return false;
+        }
+        let token = request.headers.get(AUTHORIZATION);
+        let token = token.map(|token| bare_token(token.as_bytes()));
+        let common_name = secure.and_then(|client| client.common_name.as_deref());
+        // An unknown token waits for the leader, and the page must work without one.
+        let user = timeout(PATIENCE, identify(&*self.member, token, common_name)).await;
+        matches!(user, Ok(Ok(user)) if self.member.reader.auth().check_user(&user).is_ok())
+    }
+
+    /// The data of the page for this request, as JSON.
+    pub(crate) async fn data(&self, request: &Parts) -> Result<Bytes, String> {
+        let has_names = self.may_list(request).await;
         let mut state = self.state.lock().await;
-        if let Some((_, data)) = state
-            .data
+        if let Some((_, data)) = state.data[usize::from(has_names)]
             .as_ref()
             .filter(|(at, _)| at.elapsed() < SHARED_FOR)
         {
@@ -128,15 +148,11 @@ impl Collector {
             cluster: self.member.ids.cluster_id.to_string(),
             observer: self.member.id().to_string(),
             at: unix_time(),
-            has_auth: self.member.reader.auth_enabled()
-                || self
-                    .client_tls
-                    .as_ref()
-                    .is_some_and(|tls| tls.client_cert_auth || tls.trusted_ca_file.is_some()),
+            has_names,
         };
         let data = spawn_blocking(move || survey.json().to_string()).await;
         let data = Bytes::from(data.map_err(|error| error.to_string())?);
-        state.data = Some((Instant::now(), data.clone()));
+        state.data[usize::from(has_names)] = Some((Instant::now(), data.clone()));
         Ok(data)
     }
 

@@ -6,7 +6,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use node_checks::{Reading, Window, text::printable};
+use node_checks::{Histogram, Reading, Window, text::printable};
 use serde::{Deserialize, Serialize};
 
 /// Seconds between two points of a plot.
@@ -26,16 +26,21 @@ const FORMAT: u32 = 1;
 type Measure = fn(Window) -> Option<f64>;
 
 /// The plots, by the names that the page knows.
-const PLOTS: [(&str, Measure); 12] = [
+const PLOTS: [(&str, Measure); 15] = [
     ("requests", |window| window.rate(|at| at.requests)),
     ("request_time", |window| {
         window.events(|at| Some(&at.request_time))?.mean()
+    }),
+    ("request_time_p99", |window| {
+        p99(window, |at| &at.request_time)
     }),
     ("entries", |window| window.rate(|at| at.applied)),
     ("watch_events", |window| window.rate(|at| at.watch_events)),
     ("fsync", |window| {
         window.events(|at| Some(&at.fsync))?.mean()
     }),
+    ("fsync_p99", |window| p99(window, |at| &at.fsync)),
+    ("commit_p99", |window| p99(window, |at| &at.commit)),
     ("commit", |window| {
         window.events(|at| Some(&at.commit))?.mean()
     }),
@@ -56,6 +61,24 @@ const PLOTS: [(&str, Measure); 12] = [
     ("cpu", |window| window.rate(|at| at.cpu)),
     ("memory", |window| window.now.memory),
 ];
+
+/// The 99th percentile of the events in a window. As in Prometheus, it is interpolated within its bucket, and never
+/// exceeds the highest bound.
+pub(crate) fn p99(window: Window, histogram: fn(&Reading) -> &Histogram) -> Option<f64> {
+    let events = window.events(|at| Some(histogram(at)))?;
+    let rank = Some(0.99 * events.count).filter(|rank| *rank > 0.0)?;
+    // A histogram shows its buckets only in the form that members exchange.
+    let buckets = serde_json::to_value(events).ok()?["buckets"].take();
+    let mut below = None;
+    for (bound, count) in Vec::<(f64, f64)>::deserialize(buckets).ok()? {
+        if count >= rank {
+            let (start, before) = below.unwrap_or_default();
+            return Some(start + (bound - start) * (rank - before) / (count - before));
+        }
+        below = Some((bound, count));
+    }
+    below.map(|(bound, _)| bound)
+}
 
 /// Something that has happened to a member.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -280,6 +303,28 @@ mod tests {
         assert_eq!((times.len(), times[0], times[359]), (360, 3610.0, 7200.0));
         assert_eq!(plots["requests"], [Some(50.0); 360]);
         assert_eq!(plots["fsync"], [None; 360]);
+    }
+
+    #[test]
+    fn the_99th_percentile_is_that_of_the_window() {
+        let reading = |at: f64, [fast, slow, count]: [u32; 3]| Reading {
+            at,
+            fsync: serde_json::from_value(
+                json!({ "buckets": [[1, fast], [3, slow]], "count": count }),
+            )
+            .unwrap(),
+            ..Reading::default()
+        };
+        let before = reading(0.0, [0, 500, 500]);
+        let of = |counts| {
+            p99(Window::new(&before, &reading(10.0, counts))?, |at| {
+                &at.fsync
+            })
+        };
+        assert_eq!(of([0, 500, 500]), None);
+        assert_eq!(of([100, 600, 600]), Some(0.99));
+        assert_eq!(of([98, 600, 600]), Some(2.0));
+        assert_eq!(of([90, 590, 600]), Some(3.0));
     }
 
     #[test]

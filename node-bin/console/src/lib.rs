@@ -3,7 +3,8 @@
 //! Each member keeps its own hour. While a browser looks, the member behind the page asks the others for theirs, and
 //! `node-checks` judges. The folder `page/` is served as it is.
 //!
-//! Invariant: no request changes anything, no answer has a key or a user, and the page works without a quorum.
+//! Invariant: no request changes anything, no answer has a key or a user, and the page works without a quorum. Only a
+//! viewer who may list the members gets their names.
 
 #![forbid(unsafe_code)]
 

@@ -34,7 +34,7 @@ const MEMBERS_MAX: usize = 16;
 
 const SCRIPT: &str = "text/javascript; charset=utf-8";
 /// The path below [`PATH`], the type and the text of each file.
-const FILES: [(&str, &str, &str); 7] = [
+const FILES: [(&str, &str, &str); 9] = [
     (
         "",
         "text/html; charset=utf-8",
@@ -47,7 +47,9 @@ const FILES: [(&str, &str, &str); 7] = [
     ),
     ("/app.js", SCRIPT, include_str!("../page/app.js")),
     ("/dom.js", SCRIPT, include_str!("../page/dom.js")),
+    ("/names.js", SCRIPT, include_str!("../page/names.js")),
     ("/plots.js", SCRIPT, include_str!("../page/plots.js")),
+    ("/summary.js", SCRIPT, include_str!("../page/summary.js")),
     ("/tables.js", SCRIPT, include_str!("../page/tables.js")),
     ("/units.js", SCRIPT, include_str!("../page/units.js")),
 ];
@@ -72,7 +74,8 @@ pub(crate) fn for_browsers(collector: Arc<Collector>) -> Router {
                 "only the page /console of this member may read its data",
             );
         }
-        limited(&places, collector.data())
+        let (head, _) = request.into_parts();
+        limited(&places, collector.data(&head))
             .await
             .map(axum::body::Body::from)
     };

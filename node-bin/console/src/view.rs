@@ -1,15 +1,18 @@
 //! Turns the answers of all members into the data of the page. `page/types.d.ts` describes that JSON.
 //!
-//! Invariant: each text of a member is printable, and ids are texts, because JavaScript rounds large numbers. With
-//! authentication or client certificates, there are no names and no URLs: `/metrics` has none either.
+//! Invariant: each text of a member is printable, and ids are texts, because JavaScript rounds large numbers. A viewer
+//! who may not list the members gets no names and no URLs: `/metrics` has none either.
 
 use std::sync::Arc;
 
-use node_checks::{Cluster, Link, Member, examine, limits, may_restart, text::NAME_CHARS_MAX};
+use node_checks::{
+    Cluster, Finding, Level, Link, Member, Reading, examine, limits, may_restart,
+    text::{NAME_CHARS_MAX, list, time},
+};
 use serde_json::{Map, Value, json};
 use transport_http::net::PeerUrl;
 
-use crate::history::Report;
+use crate::history::{Report, p99};
 
 /// The checks that need the view of a client. `doctor` has them.
 const LEFT_OUT: [&str; 3] = ["split", "certificate", "open"];
@@ -17,6 +20,8 @@ const LEFT_OUT: [&str; 3] = ["split", "certificate", "open"];
 const HOUR: f64 = 3600.0;
 /// Most events of all members. Beyond it, the oldest ones are left out.
 const EVENTS_MAX: usize = 100;
+/// Most links that a finding names. The matrix has all.
+const NAMED_LINKS_MAX: usize = 2;
 
 /// One look at all members.
 pub(crate) struct Survey {
@@ -26,8 +31,8 @@ pub(crate) struct Survey {
     pub observer: String,
     /// Its Unix time.
     pub at: f64,
-    /// Whether clients need a user or a certificate. The reader of the page may have neither.
-    pub has_auth: bool,
+    /// Whether the viewer may list the members.
+    pub has_names: bool,
 }
 
 /// One look at one member.
@@ -50,7 +55,10 @@ pub(crate) struct Seen {
 impl Survey {
     pub(crate) fn json(&self) -> Value {
         let cluster = Cluster::new(self.members.iter().map(|seen| self.member(seen)).collect());
-        let report = examine(&cluster, |id| !LEFT_OUT.contains(&id));
+        let mut report = examine(&cluster, |id| !LEFT_OUT.contains(&id));
+        if report.level() < Some(Level::Warning) {
+            report.findings.splice(..0, poor_links(&cluster));
+        }
         let rows = cluster.members.iter().filter_map(|member| {
             let mut all = self.members.iter();
             Some((
@@ -69,6 +77,7 @@ impl Survey {
             "at": self.at,
             "cluster": self.cluster,
             "observer": cluster.name_of(&self.observer),
+            "has_names": self.has_names,
             "report": report,
             "members": rows.map(|(member, seen)| self.row(&cluster, member, seen)).collect::<Value>(),
             "events": events.map(|(at, says)| json!({ "at": at, "says": says })).collect::<Value>(),
@@ -76,10 +85,10 @@ impl Survey {
     }
 
     fn note(&self, seen: &Seen) -> Option<String> {
-        let hidden = "its reason is hidden, because clients must authenticate";
+        let hidden = "only a viewer with a certificate or a token sees the reason";
         seen.note
             .as_deref()
-            .map(|note| if self.has_auth { hidden } else { note }.into())
+            .map(|note| if self.has_names { note } else { hidden }.into())
     }
 
     fn member(&self, seen: &Seen) -> Member {
@@ -93,7 +102,7 @@ impl Survey {
         let name = listed.name.chars().take(NAME_CHARS_MAX + 1);
         Member {
             id: listed.id.to_string(),
-            name: name.filter(|_| !self.has_auth).collect(),
+            name: name.filter(|_| self.has_names).collect(),
             is_learner: listed.is_learner,
             is_unstarted: listed.name.is_empty() && listed.client_urls.is_empty(),
             silent: self.note(seen).filter(|_| seen.is_silent),
@@ -114,7 +123,7 @@ impl Survey {
             Some(false) => "follower",
             None => "unknown",
         };
-        let has_page = !self.has_auth && member.id != self.observer && seen.last.is_some();
+        let has_page = self.has_names && member.id != self.observer && seen.last.is_some();
         let urls = seen
             .listed
             .client_urls
@@ -125,6 +134,7 @@ impl Survey {
             "id": member.id,
             "name": member.name,
             "role": role,
+            "is_learner": member.is_learner,
             "note": self.note(seen),
             "url": pages.next().map(|url| url.as_str().to_owned()),
             "lag": cluster.lag(member),
@@ -145,7 +155,9 @@ impl Survey {
                 "version": now.version,
                 "uptime": now.uptime(),
                 "fsync": last.mean(|at| Some(&at.fsync)),
+                "fsync_p99": last.window().and_then(|window| p99(window, |at| &at.fsync)),
                 "commit": last.mean(|at| Some(&at.commit)),
+                "commit_p99": last.window().and_then(|window| p99(window, |at| &at.commit)),
                 "requests": last.window().and_then(|window| window.rate(|at| at.requests)),
                 "size": now.size,
                 "size_in_use": now.size_in_use,
@@ -183,6 +195,52 @@ fn events(cluster: &Cluster, member: &Member, seen: &Seen) -> Vec<(f64, String)>
     started.into_iter().chain(events).collect()
 }
 
+/// A finding about the links that are not up. The checks wait for more proof than the matrix, and meanwhile the page must
+/// not call the cluster fine.
+fn poor_links(cluster: &Cluster) -> Option<Finding> {
+    let (mut poor, mut is_start) = (Vec::new(), true);
+    for from in &cluster.members {
+        let links = links(cluster, from);
+        for to in cluster.members.iter().filter(|to| !to.is_unstarted) {
+            let state = links.get(&to.id).and_then(|link| link["state"].as_str());
+            if let Some(state) = state.filter(|state| *state != "up") {
+                poor.push(format!("from {} to {} ({state})", from.name, to.name));
+                is_start &= links[&to.id]["is_settling"] == true;
+            }
+        }
+    }
+    let says = match poor.len() {
+        0 => return None,
+        1 => "1 link is slow or broken".into(),
+        count => format!("{count} links are slow or broken"),
+    };
+    if poor.len() > NAMED_LINKS_MAX {
+        poor.splice(NAMED_LINKS_MAX.., ["more".into()]);
+    }
+    let (level, doubt) = match is_start {
+        true => (
+            Level::Hint,
+            format!(
+                "A start raises round trips for up to {}.",
+                time(limits::ROUND_TRIP_AGE)
+            ),
+        ),
+        false => (
+            Level::Warning,
+            "The checks have too few probes to name a cause.".into(),
+        ),
+    };
+    Some(Finding {
+        id: "links",
+        level,
+        member: None,
+        says,
+        because: format!("See the matrix: {}. {doubt}", list(poor)),
+        evidence: Vec::new(),
+        steps: vec!["If it stays, run `etcdctl doctor --sample=1m`.".into()],
+    })
+}
+
 /// A member's half of each link, by the id of the receiver. It is empty if the member's numbers are missing.
 fn links(cluster: &Cluster, from: &Member) -> Map<String, Value> {
     let Some(now) = &from.now else {
@@ -206,8 +264,10 @@ fn links(cluster: &Cluster, from: &Member) -> Map<String, Value> {
             _ if round_trip > Some(limits::ROUND_TRIP) => "slow",
             _ => "up",
         };
+        let uptime = to.value(Reading::uptime);
         let cell = json!({
             "state": state,
+            "is_settling": state == "slow" && uptime.is_some_and(|up| up < limits::ROUND_TRIP_AGE),
             "round_trip": round_trip.or(link.round_trip.mean()).filter(|_| state != "down"),
             "is_since_start": round_trip.is_none() && link.round_trip.count > 0.0,
             "sent": rate(|link| link.sent_bytes),
@@ -225,9 +285,37 @@ fn links(cluster: &Cluster, from: &Member) -> Map<String, Value> {
 
 #[cfg(test)]
 mod tests {
-    use node_checks::Reading;
-
     use super::*;
+
+    #[test]
+    fn a_slow_link_is_a_finding_also_if_no_check_can_judge_it() {
+        let level = |at: f64, round_trip: f64| {
+            let member = |[id, peer]: [&str; 2]| {
+                // One probe in the window is too few for the check `network`.
+                let reading = |at: f64, probes: f64| {
+                    let sum = probes * round_trip;
+                    let metrics = format!(
+                        "etcd_server_has_leader 1\nprocess_start_time_seconds 0\n\
+                         etcd_network_active_peers{{Remote=\"{peer}\"}} 1\n\
+                         etcd_network_peer_round_trip_time_seconds_count{{To=\"{peer}\"}} {probes}\n\
+                         etcd_network_peer_round_trip_time_seconds_sum{{To=\"{peer}\"}} {sum}\n"
+                    );
+                    Reading::from_metrics(&metrics, at)
+                };
+                Member {
+                    id: id.into(),
+                    before: reading(at - 5.0, 1.0),
+                    now: reading(at, 2.0),
+                    ..Member::default()
+                }
+            };
+            let cluster = Cluster::new([["a", "b"], ["b", "a"]].map(member).into());
+            poor_links(&cluster).map(|finding| finding.level)
+        };
+        assert_eq!(level(500.0, 0.001), None);
+        assert_eq!(level(500.0, 0.2), Some(Level::Warning));
+        assert_eq!(level(20.0, 0.2), Some(Level::Hint));
+    }
 
     #[test]
     fn a_link_is_judged_by_the_present() {

@@ -5,7 +5,10 @@
 //!
 //! Each service checks the permissions of its callers before it comes here.
 
-use std::time::{Instant, SystemTime};
+use std::{
+    sync::Arc,
+    time::{Instant, SystemTime},
+};
 
 use bytes::Bytes;
 use kvstore::{
@@ -187,6 +190,14 @@ pub trait MembershipBackend {
 /// Removes the optional prefix of a token.
 pub fn bare_token(value: &[u8]) -> &[u8] {
     value.strip_prefix(b"Bearer ").unwrap_or(value)
+}
+
+/// Marks an HTTP request that has come over TLS. If clients need a certificate, its connection has shown a valid one.
+#[doc(hidden)]
+#[derive(Clone, Debug)]
+pub struct SecureClient {
+    /// The user that the certificate names.
+    pub common_name: Option<Arc<str>>,
 }
 
 /// The user of this token, or else of the certificate; empty while auth is off. A caller with an invalid token is refused

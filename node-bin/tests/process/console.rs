@@ -45,9 +45,12 @@ fn is_fresh(data: &Value, at: usize) -> bool {
 }
 
 #[test]
-fn only_its_own_page_reads_the_data_and_with_auth_there_are_no_names() {
+fn only_its_own_page_reads_the_data_and_with_auth_names_need_a_token() {
     let data = tempfile::tempdir().unwrap();
-    let member = MemberProcess::alone(data.path(), &["--host-whitelist=localhost"]);
+    let member = MemberProcess::alone(
+        data.path(),
+        &["--host-whitelist=localhost", "--bcrypt-cost=4"],
+    );
     let ports = member.ports;
     for port in [ports.client, ports.metrics] {
         for path in ["/console", "/console/app.js", "/console/data"] {
@@ -98,7 +101,7 @@ fn only_its_own_page_reads_the_data_and_with_auth_there_are_no_names() {
     for (path, body) in [
         (
             "/v3/auth/user/add",
-            r#"{"name":"root","options":{"no_password":true}}"#,
+            r#"{"name":"root","password":"secret"}"#,
         ),
         ("/v3/auth/user/grant", r#"{"user":"root","role":"root"}"#),
         ("/v3/auth/enable", "{}"),
@@ -109,6 +112,28 @@ fn only_its_own_page_reads_the_data_and_with_auth_there_are_no_names() {
         let own = &data["members"][0];
         data["observer"] == own["id"] && own["name"] == own["id"]
     });
+    let login = r#"{"name":"root","password":"secret"}"#;
+    let login = send(ports.client, "POST", "/v3/auth/authenticate", &[], login).text();
+    let login: Value = serde_json::from_str(&login).unwrap();
+    // Answers are shared for a while, but never between viewers with different rights.
+    for (token, has_names) in [
+        (login["token"].as_str().unwrap(), true),
+        ("wrong.1", false),
+        ("", false),
+    ] {
+        for port in [ports.client, ports.metrics] {
+            let mut answer = send(
+                port,
+                "GET",
+                "/console/data",
+                &[("authorization", token)],
+                "",
+            );
+            let data: Value = serde_json::from_str(&answer.text()).unwrap();
+            assert_eq!(data["has_names"], has_names, "{token}");
+            assert_eq!(data["members"][0]["name"] == "m", has_names, "{token}");
+        }
+    }
 }
 
 #[test]

@@ -54,9 +54,40 @@ fn neither_the_doctor_nor_the_console_gives_away_what_tls_protects() {
     plain.set_nonblocking(true).unwrap();
     assert!(plain.accept().is_err(), "the plain URL was dialled");
 
+    // This is kubeadm's layout. The certificate is the right to the names, and the plain port never has them.
+    if let Some(curl) = Curl::find() {
+        let named = curl.request(&secure.url("/console/data"), &words(&flags));
+        assert!(named.unwrap().body.contains(r#""observer":"m""#));
+    }
     let data: serde_json::Value = serde_json::from_str(&get(metrics, "/console/data").1).unwrap();
     let own = &data["members"][0];
     assert!(own["id"].is_string() && own["name"] == own["id"], "{own}");
+}
+
+#[test]
+fn with_auth_a_certificate_gets_the_names_only_if_it_may_list_the_members() {
+    let Some(curl) = Curl::find() else { return };
+    let files = Files::new(&Authority::new("ca"), LEAF);
+    let certificate = certificate_flags(&files);
+    for names_a_user in [true, false] {
+        let mut flags = mutual(&files);
+        flags.push(format!("--client-cert-auth={names_a_user}"));
+        flags.push("--enable-grpc-gateway=false".into());
+        let secure = Secure::start(&flags);
+        let endpoint = secure.url("");
+        let etcdctl = ["etcdctl", "--command-timeout=60s", "--endpoints", &endpoint];
+        let etcdctl = [&etcdctl[..], &words(&certificate)].concat();
+        output_of(&[&etcdctl[..], &["user", "add", "root", "--no-password"]].concat());
+        output_of(&[&etcdctl[..], &["auth", "enable"]].concat());
+        let list = [&etcdctl[..], &["member", "list"]].concat();
+        match names_a_user {
+            true => output_of(&list),
+            false => error_of(&list),
+        };
+        let data = curl.request(&secure.url("/console/data"), &words(&certificate));
+        let data: serde_json::Value = serde_json::from_str(&data.unwrap().body).unwrap();
+        assert_eq!(data["observer"] == "m", names_a_user, "{data}");
+    }
 }
 
 #[test]
