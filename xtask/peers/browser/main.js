@@ -1,7 +1,7 @@
 // Looks at the console in Chromium: main.js check|picture URL FILE [SELECTOR TEXT]…
 //
 // Both verbs wait until an element of each selector contains its text. `picture` then writes FILE. `check` tests the page,
-// and writes pictures whose names begin with FILE.
+// and writes pictures whose names begin with FILE. The variable MEMBER_LIST has the list to paste if the page shows only ids.
 
 import assert from "node:assert/strict";
 import axe from "axe-core";
@@ -12,6 +12,8 @@ const DEADLINE_MS = 60000;
 const LOOKS = [
   { name: "light", scheme: "light", width: 1280 },
   { name: "dark", scheme: "dark", width: 1280 },
+  { name: "laptop", scheme: "light", width: 1024 },
+  { name: "tablet", scheme: "dark", width: 800 },
   { name: "phone", scheme: "light", width: 320 },
 ];
 
@@ -47,7 +49,7 @@ async function audit(state) {
 
 /** Tab reaches each control, Enter opens each kind of dialog, and Escape returns to its button. */
 async function useKeyboard() {
-  const controls = await page.$$("header button, main :is(a, button, summary)");
+  const controls = await page.$$("header button:not([hidden]), main :is(a, button, summary)");
   const [unreached, opened] = [new Set(controls.keys()), new Set()];
   const focused = () => page.evaluate((...all) => all.findIndex((one) => one === document.activeElement), ...controls);
   // Regions that scroll are stops, too.
@@ -66,19 +68,74 @@ async function useKeyboard() {
     await page.waitForSelector("dialog:not([open])");
     assert.equal(await focused(), at);
   }
-  assert.deepEqual([[...unreached], [...opened]], [[], ["restart", "link", "plot"]]);
+  const hasLinks = await page.$(".matrix");
+  assert.deepEqual([[...unreached], [...opened]], [[], hasLinks ? ["restart", "link", "plot"] : ["restart", "plot"]]);
+}
+
+/** The page has no name before the list is pasted, and keeps the names when it is loaded again. @param {string} list */
+async function paste(list) {
+  await page.waitForSelector("#names:not([hidden])", { timeout: DEADLINE_MS });
+  assert.ok(!(await page.content()).includes(list.split(", ")[2]));
+  await page.screenshot({ path: `${file}-ids.png` });
+  await page.click("#names");
+  await page.keyboard.sendCharacter(list);
+  await until("#learnt", `: ${list.trim().split("\n").length}.`);
+  await page.evaluate(axe.source);
+  await audit("the dialog of the names");
+  await page.screenshot({ path: `${file}-names.png` });
+  await page.reload();
+}
+
+/** The summary is first, no name is squeezed, only a phone scrolls tables, and no green stands above a poor link. @param {string} look */
+async function checkLayout(look) {
+  const faults = await page.evaluate(() => {
+    const all = (/** @type {string} */ selector) => [...document.querySelectorAll(selector)];
+    const top = (/** @type {Element} */ element) => element.getBoundingClientRect().top;
+    return [
+      ...all("main section").filter((section) => top(section) < top(all("#summary")[0])),
+      ...all(".scroll").filter((box) => innerWidth > 500 && box.scrollWidth > box.clientWidth),
+      ...all("th bdi").filter((name) => name.getBoundingClientRect().height > 110),
+      ...all("main:has(.cell.warning, .cell.problem) .finding.fine"),
+    ].map((element) => element.outerHTML.slice(0, 200));
+  });
+  assert.deepEqual(faults, [], look);
+}
+
+/** The pointer at the end of a line shows its value, and the axis has room for it. */
+async function usePointer() {
+  const plot = ".plot:has([data-plot=memory])";
+  await page.$eval(plot, (element) => element.scrollIntoView());
+  // A scroll hides the values, and its event comes with the next frame.
+  await page.evaluate(() => new Promise((done) => requestAnimationFrame(() => requestAnimationFrame(done))));
+  const end = await page.$$eval(`${plot} > svg .line`, (lines) => {
+    const member = lines.findIndex((line) => line.getAttribute("d"));
+    const [box, line] = [lines[member].closest("svg"), lines[member]].map((element) => element?.getBoundingClientRect());
+    return { member, x: Math.min(line?.right ?? 0, (box?.right ?? 0) - 1), y: (box?.top ?? 0) + 10 };
+  });
+  await page.mouse.move(end.x, end.y);
+  const texts = (/** @type {string} */ selector) => page.$$eval(selector, (all) => all.map((one) => one.textContent ?? ""));
+  await page.waitForSelector("#tip:not([hidden])");
+  const [value, [top]] = [(await texts("#tip b"))[end.member], await texts(`${plot} .axis.y span`)];
+  assert.match(value, /^[\d.]+.MB$/);
+  assert.ok(parseFloat(value) <= parseFloat(top), `${value} is above ${top}`);
+  await page.screenshot({ path: `${file}-pointer.png` });
+  await page.mouse.move(0, 0);
+  await page.waitForSelector("#tip[hidden]");
 }
 
 async function check() {
+  await until(".plot:has([data-plot=memory]) .axis.y", "MB");
   // Otherwise the page would change between two steps.
   await page.$eval("#pause", (button) => /** @type {HTMLElement} */ (button).click());
   await page.evaluate(axe.source);
   await useKeyboard();
+  await usePointer();
   for (const { name, scheme, width } of LOOKS) {
     await page.setViewport({ width, height: 800 });
     await page.emulateMediaFeatures([{ name: "prefers-color-scheme", value: scheme }]);
     await page.screenshot({ path: `${file}-${name}.png`, fullPage: true });
     await audit(name);
+    await checkLayout(name);
     assert.ok(await page.evaluate(() => document.documentElement.scrollWidth <= innerWidth), `${name} is too wide`);
   }
   assert.equal(await page.$("img"), null);
@@ -97,6 +154,7 @@ async function check() {
 try {
   await page.setViewport({ width: 1280, height: 800 });
   await page.goto(url);
+  if (process.env.MEMBER_LIST) await paste(process.env.MEMBER_LIST);
   for (let at = 0; at < expected.length; at += 2) await until(expected[at], expected[at + 1]);
   await (verb === "check" ? check() : page.screenshot({ path: file, fullPage: true }));
 } finally {

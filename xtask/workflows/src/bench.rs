@@ -47,6 +47,7 @@ pub use training::train;
 
 use self::rounds::Programs;
 pub use self::{
+    links::wire::{Shape, Wires},
     storms::container::Container,
     usage::{cpu_seconds, own_bytes},
 };

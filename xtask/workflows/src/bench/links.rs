@@ -3,7 +3,7 @@
 //! A follower catches up by entries, and then by a snapshot. Then clients put at the leader. Both servers take both roles.
 //! The data is written while the links are fast.
 
-mod wire;
+pub mod wire;
 
 use std::{
     path::Path,

@@ -1,6 +1,9 @@
 //! Chromium with the program in `xtask/peers/browser/`, and the linter and type checker of the page's scripts.
 
-use std::path::{Path, PathBuf};
+use std::{
+    path::{Path, PathBuf},
+    process::Command,
+};
 
 use crate::workspace::{self, Outcome};
 
@@ -49,16 +52,36 @@ impl Browser {
         })
     }
 
-    /// Opens the console of a member, and waits until an element of each selector has its text. `main.js` has the verbs.
-    pub fn run(
+    /// Tests the console of a member, and writes pictures of the scene. `list` is pasted for the names, unless it is empty.
+    pub fn check(
         &self,
-        verb: &str,
+        scene: &str,
         member_url: &str,
-        file: &Path,
+        list: &str,
         expected: &[[&str; 2]],
     ) -> Outcome {
+        let pictures = workspace::folder("monitoring/pictures")?.join(scene);
+        workspace::run(
+            self.node("check", member_url, &pictures, expected)
+                .env("MEMBER_LIST", list),
+        )?;
+        println!(
+            "{scene}: as expected, accessible, and usable by keyboard; see {}-*.png",
+            pictures.display()
+        );
+        Ok(())
+    }
+
+    /// Writes a picture of the console of a member.
+    pub fn picture(&self, member_url: &str, file: &Path, expected: &[[&str; 2]]) -> Outcome {
+        workspace::run(&mut self.node("picture", member_url, file, expected))
+    }
+
+    /// A verb of `main.js`. Each waits until an element of each selector has its text.
+    fn node(&self, verb: &str, member_url: &str, file: &Path, expected: &[[&str; 2]]) -> Command {
         let mut node = workspace::command(&format!("node main.js {verb} {member_url}/console"));
         node.arg(file).args(expected.concat());
-        workspace::run(node.current_dir(&self.dir).env("CHROMIUM", &self.chromium))
+        node.current_dir(&self.dir).env("CHROMIUM", &self.chromium);
+        node
     }
 }

@@ -1,5 +1,8 @@
 //! `monitoring console`, `screenshot` and `idle`: the page in a real browser, and its cost while nobody looks.
 
+mod layouts;
+mod reads;
+
 use std::{path::Path, thread::sleep, time::Duration};
 
 use xtask::traffic::Traffic;
@@ -23,10 +26,20 @@ const IDLE: [Duration; 2] = [Duration::from_secs(35), Duration::from_secs(120)];
 /// What the console may add to an idle member: a share of a core, and bytes.
 const IDLE_COST: [f64; 2] = [0.003, 1e6];
 
-/// Takes two of our members and one of Go's through a cut link, a hostile name and a stop.
+/// Looks at clusters of several sizes and with several faults, and compares plots and panels with a known load.
 pub fn prove(server: &Path) -> Outcome {
-    let needed = Browser::obtain().and_then(|browser| Ok((browser, GoEtcd::obtain(COMPARED)?)));
-    let Some((browser, go)) = workspace::or_skip(needed)? else {
+    reads::prove(server)?;
+    let Some(browser) = workspace::or_skip(Browser::obtain())? else {
+        return Ok(());
+    };
+    [layouts::alone, layouts::slow_links, layouts::kubeadm, mixed]
+        .iter()
+        .try_for_each(|scenes| scenes(server, &browser))
+}
+
+/// Takes two of our members and one of Go's through a cut link, a hostile name and a stop.
+fn mixed(server: &Path, browser: &Browser) -> Outcome {
+    let Some(go) = workspace::or_skip(GoEtcd::obtain(COMPARED))? else {
         return Ok(());
     };
     let (mut cluster, mut relays) = (
@@ -46,14 +59,12 @@ pub fn prove(server: &Path) -> Outcome {
             .extra
             .push(format!("--listen-peer-urls=http://127.0.0.1:{port}"));
     }
-    let pictures = workspace::folder("monitoring/pictures")?;
     cluster.run(|cluster| {
         move_leader(cluster, 0)?;
         let urls = cluster.endpoints();
         let _traffic = Traffic::start(&urls[..1]);
         let check = |scene: &str, at: usize, expected: &[[&str; 2]]| {
-            let checked = browser.run("check", &urls[at], &pictures.join(scene), expected);
-            checked.map(|()| println!("{scene}: as expected, accessible, and usable by keyboard"))
+            browser.check(scene, &urls[at], "", expected)
         };
         let of_go = format!("Go {COMPARED}");
         let links = [".matrix tr:last-child .cell.fine", "B/s"];
@@ -64,7 +75,7 @@ pub fn prove(server: &Path) -> Outcome {
                 [".members", &of_go],
                 [".members", "leader"],
                 links,
-                [".plot", "highest"],
+                [".axis.y", "ms"],
             ],
         )?;
 
@@ -107,9 +118,7 @@ pub fn prove(server: &Path) -> Outcome {
                 ["#findings", "n2 does not answer"],
                 [".members", "no answer"],
             ],
-        )?;
-        println!("the pictures are in {}", pictures.display());
-        Ok(())
+        )
     })
 }
 
@@ -135,12 +144,7 @@ pub fn screenshot(server: &Path) -> Outcome {
             &cluster.members[0].client_url,
             workspace::root().join(SCREENSHOT),
         );
-        browser.run(
-            "picture",
-            url,
-            &file,
-            &[["#findings", "n2 has a slow disk"]],
-        )
+        browser.picture(url, &file, &[["#findings", "n2 has a slow disk"]])
     })
 }
 
