@@ -118,7 +118,7 @@ fn election(context: &Context, ready: &[&Member], majority: usize) -> Option<Res
     } else if can_elect(|link| link != Some(false)) {
         let why = format!(
             "Go's members keep a silent link for minutes, and the link heartbeats do not prove that between {}. Try \
-             `--sample=20s`, and their peer URLs from each other's machine.",
+             `doctor --sample=20s --restart`, and their peer URLs from each other's machine.",
             named(None)
         );
         (Answer::Unknown, why)

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use futures_util::future::{join_all, select_ok};
 use http::{HeaderMap, StatusCode, header::AUTHORIZATION, request::Parts};
 use kvstore::membership::Member;
-use node_checks::{Reading, text::printable};
+use node_checks::{Extras, Reading, text::printable};
 use node_member::{
     backend::{SecureClient, bare_token, identify},
     peers::peer_client::HttpGet,
@@ -200,7 +200,7 @@ impl Collector {
         };
         let has_no_console = at_peer_port.status == Some(StatusCode::NOT_FOUND);
         match first_of(&listed.client_urls, |url| self.scrape(url, &id)).await {
-            Ok(now) => {
+            Ok((now, extras)) => {
                 (seen.is_scraped, seen.note) =
                     (true, (!has_no_console).then_some(at_peer_port.why));
                 let history = known.history.get_or_insert_with(|| match &known.last {
@@ -208,7 +208,7 @@ impl Collector {
                     None => History::default(),
                 });
                 history.add(&now);
-                Ok(history.report(now))
+                Ok(history.report(now).with(extras))
             }
             Err(failure) => {
                 let is_linked = self.member.transport.active_since(listed.id).is_some();
@@ -233,7 +233,7 @@ impl Collector {
         check_id(url, &report.now, id).map(|()| report)
     }
 
-    async fn scrape(&self, url: &str, id: &str) -> Result<Reading, Failure> {
+    async fn scrape(&self, url: &str, id: &str) -> Result<(Reading, Extras), Failure> {
         let client = self
             .client
             .get_or_try_init(|| new_client(self.client_tls.clone()))
@@ -245,11 +245,13 @@ impl Collector {
             .await;
         let ((status, _, body), at) = (answer.map_err(|why| Failure::new(None, why))?, unix_time());
         let parse = move || {
-            let reading = Reading::from_metrics(&String::from_utf8_lossy(&body), at);
-            reading.ok_or_else(|| "its metrics are not those of etcd".into())
+            let text = String::from_utf8_lossy(&body);
+            let reading =
+                Reading::from_metrics(&text, at).ok_or("its metrics are not those of etcd")?;
+            Ok((reading, Extras::from_metrics(&text)))
         };
-        let reading = parsed(url, status, parse).await?;
-        check_id(url, &reading, id).map(|()| reading)
+        let scraped = parsed(url, status, parse).await?;
+        check_id(url, &scraped.0, id).map(|()| scraped)
     }
 }
 

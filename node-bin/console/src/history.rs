@@ -6,7 +6,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use node_checks::{Histogram, Reading, Window, text::printable};
+use node_checks::{Extras, Histogram, Reading, Window, text::printable};
 use serde::{Deserialize, Serialize};
 
 /// Seconds between two points of a plot.
@@ -109,6 +109,8 @@ pub(crate) struct Report {
     format: u32,
     pub before: Option<Reading>,
     pub now: Reading,
+    /// Of the same moment as `now`.
+    pub extras: Extras,
     pub hour: Hour,
 }
 
@@ -162,6 +164,7 @@ impl History {
             format: FORMAT,
             before: before.cloned(),
             now,
+            extras: Extras::default(),
             hour: self.hour.clone(),
         }
     }
@@ -248,6 +251,10 @@ fn changes(window: Window) -> Vec<(String, Option<String>)> {
 }
 
 impl Report {
+    pub(crate) fn with(self, extras: Extras) -> Report {
+        Report { extras, ..self }
+    }
+
     /// Reads the report of another member, and limits its size. Its texts become [printable].
     pub(crate) fn parse(json: &[u8]) -> Result<Report, String> {
         let malformed = |error| format!("its reading is malformed: {error}");
@@ -260,6 +267,7 @@ impl Report {
         }
         report.before = report.before.map(Reading::bounded);
         report.now = report.now.bounded();
+        report.extras = report.extras.bounded();
         report.hour.bound();
         for event in &mut report.hour.events {
             for text in event.peer.iter_mut().chain([&mut event.what]) {

@@ -8,7 +8,7 @@ use std::{
 };
 
 use kvstore::Reader;
-use node_checks::Reading;
+use node_checks::{Extras, Reading};
 use node_telemetry::metrics::Metrics;
 use tokio::{sync::Mutex, task::spawn_blocking, time::sleep};
 
@@ -41,35 +41,34 @@ impl OwnNumbers {
         loop {
             sleep(Duration::from_secs_f64(STEP)).await;
             // A failure leaves a gap in the plots, and the page shows its cause.
-            let _ = self.read(|history, now| history.add(&now)).await;
+            let _ = self.read(|history, now, _| history.add(&now)).await;
         }
     }
 
     /// The history, and a reading of this moment.
     pub(crate) async fn report(&self) -> Result<Report, String> {
-        self.read(|history, now| {
+        self.read(|history, now, text| {
             // In the first seconds of a member, this gives the next report a window.
             if history.is_empty() {
                 history.add(&now);
             }
-            history.report(now)
+            history.report(now).with(Extras::from_metrics(text))
         })
         .await
     }
 
     async fn read<T: Send + 'static>(
         &self,
-        then: fn(&mut History, Reading) -> T,
+        then: fn(&mut History, Reading, &str) -> T,
     ) -> Result<T, String> {
         let mut history = self.history.clone().lock_owned().await;
         let (metrics, leases) = (self.metrics.clone(), self.reader.leases());
         let is_downgrading = self.reader.membership().downgrade().is_some();
         let read = spawn_blocking(move || {
-            let at = unix_time();
-            let mut now = Reading::from_metrics(&metrics.render_brief(), at)
-                .ok_or("it has no metrics of raft")?;
+            let (at, text) = (unix_time(), metrics.render_brief());
+            let mut now = Reading::from_metrics(&text, at).ok_or("it has no metrics of raft")?;
             (now.leases, now.is_downgrading) = (Some(leases.read().len() as f64), is_downgrading);
-            Ok(then(&mut history, now))
+            Ok(then(&mut history, now, &text))
         });
         read.await.map_err(|error| error.to_string())?
     }

@@ -6,7 +6,8 @@
 use std::sync::Arc;
 
 use node_checks::{
-    Cluster, Finding, Level, Link, Member, Reading, examine, limits, may_restart,
+    Cluster, Context, Details, Finding, Level, Link, Member, Reading, examine_in, limits,
+    may_restart,
     text::{NAME_CHARS_MAX, list, time},
 };
 use serde_json::{Map, Value, json};
@@ -55,7 +56,7 @@ pub(crate) struct Seen {
 impl Survey {
     pub(crate) fn json(&self) -> Value {
         let cluster = Cluster::new(self.members.iter().map(|seen| self.member(seen)).collect());
-        let mut report = examine(&cluster, |id| !LEFT_OUT.contains(&id));
+        let mut report = examine_in(&cluster, &self.context(), |id| !LEFT_OUT.contains(&id));
         if report.level() < Some(Level::Warning) {
             report.findings.splice(..0, poor_links(&cluster));
         }
@@ -82,6 +83,28 @@ impl Survey {
             "members": rows.map(|(member, seen)| self.row(&cluster, member, seen)).collect::<Value>(),
             "events": events.map(|(at, says)| json!({ "at": at, "says": says })).collect::<Value>(),
         })
+    }
+
+    fn context(&self) -> Context {
+        let members = self
+            .members
+            .iter()
+            .filter(|seen| seen.is_fresh)
+            .filter_map(|seen| {
+                let now = seen.last.as_ref()?.0.extras.clone();
+                Some((
+                    seen.listed.id.to_string(),
+                    Details {
+                        now,
+                        ..Details::default()
+                    },
+                ))
+            });
+        Context {
+            members: members.collect(),
+            at: self.at,
+            ..Context::default()
+        }
     }
 
     fn note(&self, seen: &Seen) -> Option<String> {
