@@ -92,7 +92,7 @@ pub(crate) async fn place(
 /// The error for a directory that would make `restore_from` and its like do nothing.
 pub(crate) fn not_continued(settings: &Settings) -> StartError {
     StartError::Mismatch(format!(
-        "{} has the log of another cluster than the settings found; to go on with it, use the settings of its first start, or leave out `restore_from` and `recover_from`; to \
+        "{} has the log of another cluster than the settings found; to go on with it, use the settings of its first start; to \
          found a new one, use an empty directory and a new `cluster_name`",
         settings.dir.display()
     ))

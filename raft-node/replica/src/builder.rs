@@ -128,7 +128,7 @@ impl<S: Application> Builder<S> {
     /// only the lost members had are lost.** Leave the other survivors running: the start is refused if one of them has a newer
     /// log, or if they are a majority.
     ///
-    /// Do not choose a member that had [`Diverged`](crate::Trouble::Diverged); its directory does not show that.
+    /// If members had [differed](Builder::compare_states_every), choose one whose state you have found right.
     ///
     /// An [`OnDisk`](crate::OnDisk) state goes on with its own disk, which then belongs to the new cluster. Copy that disk first,
     /// and do not delete it with the old directory.
@@ -248,10 +248,13 @@ impl<S: Application> Builder<S> {
     ///
     /// All members log a difference, and set the metric `replica_states_differ`. A member whose hash is not that of most others
     /// has [`Trouble::Diverged`](crate::Trouble::Diverged), and goes on serving calls; in a tie all sides have it. A member that
-    /// is outvoted hands the leadership over, and sends no snapshot until its next start.
+    /// is outvoted hands the leadership over, and sends no snapshot, until it restarts or the others are removed.
     ///
-    /// **A majority proves nothing.** A faulty `restore` hits each member that restarts, and a snapshot spreads the leader's
-    /// state. So look at the states before you remove a member. If a hash takes long, the interval grows to 20 times that.
+    /// **A majority proves nothing.** A faulty `restore` hits each member that restarts. A snapshot spreads the leader's state,
+    /// and can end the difference in that way. So each member that sees one saves its state as `diverged.backup` in its
+    /// directory, while commands wait. Until you delete that file, [`backup`](Replica::backup) replaces no file.
+    ///
+    /// If a hash takes long, the interval grows to 20 times that.
     pub fn compare_states_every(mut self, interval: Duration) -> Self {
         self.settings.compare_states_every = interval;
         self

@@ -7,15 +7,17 @@ use std::{
     path::{Path, PathBuf},
 };
 
+use prost::Message;
 use raft_node::{
-    Damage, DurableLog, DurableLogError, DurableLogOptions, Snapshot,
+    ClusterId, Damage, DurableLog, DurableLogError, DurableLogOptions, Snapshot,
     disk::Access,
+    disk::DiskFile,
     wal::{Metadata, WalError},
 };
 
 use crate::{
-    bookmark::Bookmark, error::StartError, machine::Saved, settings::Settings,
-    snapshots::Snapshots, state::Application,
+    bookmark::Bookmark, error::StartError, machine::Saved, membership::Beginning,
+    settings::Settings, snapshots::Snapshots, state::Application,
 };
 
 /// Longest text of a note that is shown, in bytes.
@@ -192,6 +194,32 @@ pub(crate) fn keep_down(settings: &Settings, note: Note, reason: &str) {
     if let Err(error) = written {
         tracing::error!(%error, dir = %settings.dir.display(), reason, "failed to note that a directory is out of date; do not start it again");
     }
+}
+
+/// Notes how a continued cluster began, or reads that back. A snapshot from a member of an earlier release lacks it.
+pub(crate) fn keep_beginning(
+    settings: &Settings,
+    cluster: ClusterId,
+    beginning: &mut Beginning,
+) -> io::Result<()> {
+    let path = settings.dir.join(format!("{cluster}.beginning"));
+    let read = |file: Box<dyn DiskFile>| {
+        let mut bytes = [0; NOTE_BYTES_MAX];
+        let length = file.read_at(&mut bytes, 0).ok()?;
+        Beginning::decode(&bytes[..length]).ok()
+    };
+    let noted = settings.disk.open(&path, Access::Read).ok().and_then(read);
+    match noted {
+        Some(noted) if !beginning.is_continued => *beginning = noted,
+        _ if !beginning.is_continued || noted.as_ref() == Some(beginning) => {}
+        _ => {
+            let file = settings.disk.create(&path)?;
+            file.write_at(&beginning.encode_to_vec(), 0)?;
+            file.sync_data()?;
+            settings.disk.sync_dir(&settings.dir)?;
+        }
+    }
+    Ok(())
 }
 
 /// Keeps the directory that this member was recovered from down, if it is still there.

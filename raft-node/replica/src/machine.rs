@@ -105,7 +105,10 @@ impl<S: Application> Machine<S> {
                 self.bookmark.membership.started(member, history);
                 self.show_members();
                 match mark {
-                    Some(Mark::Compare) => self.hash_state()?,
+                    Some(Mark::Compare) => {
+                        self.hash_state()?;
+                        self.keep_if_different();
+                    }
                     Some(Mark::Backup) => {
                         let wish = self.shared.backups.lock().remove(&id);
                         if let Some(wish) = wish {

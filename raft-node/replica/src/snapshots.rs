@@ -59,6 +59,23 @@ impl Snapshots {
         Ok(file)
     }
 
+    /// The backup of the state at the first difference between the members. Only a person deletes it.
+    pub(crate) fn diverged_path(&self) -> PathBuf {
+        self.dir.with_file_name("diverged.backup")
+    }
+
+    pub(crate) fn has_diverged(&self) -> bool {
+        self.disk.exists(&self.diverged_path()).unwrap_or(false)
+    }
+
+    pub(crate) fn write_diverged(
+        &self,
+        head: &Head,
+        state: impl FnOnce(&mut dyn Write) -> io::Result<()>,
+    ) -> io::Result<()> {
+        write(&self.disk, &self.dir, head, state)?.keep_as(&self.diverged_path())
+    }
+
     /// Opens the file of a snapshot, and checks all of it.
     pub(crate) fn open(&self, snapshot: &Snapshot) -> io::Result<Opened> {
         let file = self.disk.open(&self.path(snapshot.index()), Access::Read)?;

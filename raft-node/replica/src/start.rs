@@ -195,7 +195,7 @@ impl<S: Application> Opened<S> {
             self.log
                 .map_or_else(|| directory::create(&settings, &options, owner), Ok)
         };
-        let (log, state, bookmark, saved) = if founds {
+        let (log, state, mut bookmark, saved) = if founds {
             let first =
                 founding::prepare(&settings, &place, self.state, self.stored, self.survivor)?;
             let mut log = open()?;
@@ -208,6 +208,9 @@ impl<S: Application> Opened<S> {
                 directory::load(&snapshots, &log, self.state, self.stored)?;
             (log, state, bookmark, saved)
         };
+        directory::keep_beginning(&settings, cluster, &mut bookmark.membership.beginning).map_err(
+            StartError::io(format!("write in {}", settings.dir.display())),
+        )?;
         let ahead = directory::applied_index(&*state)?;
         if is_continued && !bookmark.membership.beginning.is_continued {
             return Err(boot::not_continued(&settings));

@@ -4,6 +4,7 @@
 
 use std::{
     io::{self, Write},
+    mem,
     sync::Arc,
     thread,
     time::{Duration, Instant},
@@ -45,6 +46,8 @@ pub(crate) struct Saved {
     pub(super) overdue: Option<usize>,
     /// The index of the last commit of a state with its own disk.
     committed: u64,
+    /// Whether this run has tried to save a state that differs.
+    has_kept: bool,
     failures: u32,
     retry_at: Option<Instant>,
     /// Why the file of a received snapshot could not be opened.
@@ -61,6 +64,7 @@ impl Saved {
             unsent: None,
             overdue: None,
             committed,
+            has_kept: false,
             failures: 0,
             retry_at: None,
             damage: None,
@@ -177,7 +181,33 @@ impl<S: Application> Machine<S> {
         });
     }
 
+    /// Saves the state once it is known to differ from another. It may be the last right one, and a snapshot may replace it.
+    /// A failure is not repeated in this run, because commands wait meanwhile.
+    pub(super) fn keep_if_different(&mut self) {
+        if self.shared.different.lock().is_empty()
+            || self.is_ahead()
+            || mem::replace(&mut self.saved.has_kept, true)
+        {
+            return;
+        }
+        let snapshots = self.saved.snapshots.clone();
+        if snapshots.has_diverged() {
+            return;
+        }
+        self.commit_or_give_up();
+        let (id, path) = (self.shared.id, snapshots.diverged_path());
+        match snapshots.write_diverged(&self.bookmark.head(), |to| self.write_state(to)) {
+            Ok(()) => {
+                tracing::warn!(local_member_id = %id, path = %path.display(), "saved the state, because it differs from another")
+            }
+            Err(error) => {
+                tracing::error!(local_member_id = %id, path = %path.display(), %error, "failed to save a state that differs from another")
+            }
+        }
+    }
+
     pub(super) fn replace_state(&mut self, snapshot: &Snapshot) -> Result<(), SnapshotError> {
+        self.keep_if_different();
         self.saved.cancel();
         self.shared.turn.reset();
         let path = self.saved.snapshots.path(snapshot.index());
@@ -185,16 +215,13 @@ impl<S: Application> Machine<S> {
         let opened = self.saved.snapshots.open(snapshot);
         self.saved.damage = opened.as_ref().err().and_then(Damage::of_read);
         let mut opened = opened.map_err(failed)?;
-        // A sender of an earlier release has dropped how the cluster began, and a start needs that.
+        // A sender of an earlier release has dropped how the cluster began.
         let (own, sent) = (
             &self.bookmark.membership.beginning,
             &mut opened.bookmark.membership.beginning,
         );
         if own.is_continued && !sent.is_continued {
             sent.clone_from(own);
-            if let Some(node) = self.shared.node() {
-                node.force_snapshot(snapshot.index() + 1);
-            }
         }
         // Without the lock, so that readers wait without blocking their threads.
         let old = self.shared.state.write().take();

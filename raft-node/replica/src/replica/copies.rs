@@ -35,15 +35,20 @@ impl<S: Application> Replica<S> {
     ///
     /// It needs a majority. Once the state is being written, there is no timeout. The file is durable on return, and replaces
     /// an older one only when it is complete; that may also happen if this future is dropped. Unless the state has a
-    /// [view](crate::Replicated::snapshot_view), this member's commands wait meanwhile, so call a follower. While the members' states
-    /// [differ](crate::Builder::compare_states_every), it replaces no file.
+    /// [view](crate::Replicated::snapshot_view), this member's commands wait meanwhile, so call a follower. After members have
+    /// [differed](crate::Builder::compare_states_every), it replaces no file.
     pub async fn backup(&self, path: impl Into<PathBuf>) -> Result<u64, Error> {
         let (shared, path, deadline) = (&self.running.shared, path.into(), self.deadline());
-        let known = path.clone();
-        let exists = move || known.exists();
-        if !shared.different.lock().is_empty() && spawn_blocking(exists).await.unwrap_or(true) {
-            let why = "the states of the members differ, and this file may have the last good one; choose a new file";
-            return Err(ErrorKind::Backup(format!("{}: {why}", path.display())).into());
+        let (known, snapshots) = (path.clone(), self.running.snapshots.clone());
+        let differs = !shared.different.lock().is_empty();
+        let is_protected = move || known.exists() && (differs || snapshots.has_diverged());
+        if spawn_blocking(is_protected).await.unwrap_or(true) {
+            return Err(ErrorKind::Backup(format!(
+                "{} may have the last good state, because members have differed; choose a new file, or delete {} once that is repaired",
+                path.display(),
+                self.running.snapshots.diverged_path().display()
+            ))
+            .into());
         }
         let (request, (reply, answer)) = (shared.request_id(), oneshot::channel());
         let data = entry::mark(request, shared.id, Mark::Backup);

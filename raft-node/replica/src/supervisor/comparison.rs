@@ -3,7 +3,7 @@
 //! Invariants: only hashes of one index are compared. A hash proves that states differ, not which one is right: a faulty
 //! `restore` or a snapshot can make a majority. So no result deletes anything, or tells a person which member must go.
 
-use std::{cmp::Ordering, collections::BTreeMap, sync::atomic::Ordering::Relaxed};
+use std::{cmp::Ordering, collections::BTreeMap, mem, sync::atomic::Ordering::Relaxed};
 
 use raft_node::MemberId;
 use tokio::time::{sleep, timeout};
@@ -17,10 +17,17 @@ use crate::{
     state::Application,
 };
 
-const ADVICE: &str = "a majority can be wrong, too: save a `backup` at each member, and find the right state with \
-    `read_local`, before you remove or add a member";
+const ADVICE: &str = "a majority can be wrong, too: stop the writes, and find the right state before you remove or add a member; \
+    the guide has the steps";
 
 impl<S: Application> Running<S> {
+    async fn propose_mark(&self) {
+        let request = self.shared.request_id();
+        let mark = entry::mark(request, self.shared.id, Mark::Compare);
+        // A failure only puts the comparison off.
+        let _ = timeout(self.settings.timeout, self.node.propose(request, mark)).await;
+    }
+
     pub(super) async fn compare_states(&self) {
         let shared = &self.shared;
         let gauge = states_differ(&self.metrics.recorder);
@@ -33,12 +40,7 @@ impl<S: Application> Running<S> {
             if !shared.offers_hash.load(Relaxed) {
                 return;
             } else if self.node.status().leader == Some(shared.id) {
-                let request = shared.request_id();
-                let proposal = self
-                    .node
-                    .propose(request, entry::mark(request, shared.id, Mark::Compare));
-                // A failure only puts the comparison off.
-                let _ = timeout(self.settings.timeout, proposal).await;
+                self.propose_mark().await;
             }
             sleep(half).await;
             let own = shared.hashes.lock().clone();
@@ -55,7 +57,12 @@ impl<S: Application> Running<S> {
             let (standing, different) = (last.standing(), last.different());
             gauge.set(u8::from(!different.is_empty()));
             shared.standing.send_replace(standing);
-            shared.different.lock().clone_from(&different);
+            let was_known =
+                !mem::replace(&mut *shared.different.lock(), different.clone()).is_empty();
+            if !was_known && !different.is_empty() {
+                // The apply thread saves the state at the next mark.
+                self.propose_mark().await;
+            }
             if standing == Standing::Outvoted && self.node.status().leader == Some(shared.id) {
                 self.hand_over(&reports, "another state than most members")
                     .await;

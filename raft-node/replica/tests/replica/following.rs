@@ -141,6 +141,43 @@ async fn the_member_with_another_state_is_named() {
 }
 
 #[tokio::test]
+async fn a_state_that_differs_is_saved_and_protects_backups_over_a_restart() {
+    let (root, urls) = (
+        tempfile::tempdir().unwrap(),
+        crate::addresses::urls("http", 3),
+    );
+    let start = |id: u64| {
+        let builder = crate::support::builder(id, root.path()).bootstrap(urls[..2].to_vec());
+        builder
+            .compare_states_every(Duration::from_millis(200))
+            .start(Sum { sum: 0, fault: id })
+    };
+    let (one, two) = tokio::join!(start(1), start(2));
+    let (one, two, file) = (one.unwrap(), two.unwrap(), root.path().join("nightly"));
+    surely(async || two.backup(&file).await).await;
+    once(&one, Raw(vec![0])).await;
+    let kept = |id: u64| root.path().join(format!("{id}/diverged.backup"));
+    until(|| kept(1).exists() && kept(2).exists()).await;
+    two.stop().await;
+    one.stop().await;
+    let refused = start(2).await.unwrap().backup(&file).await.unwrap_err();
+    assert!(refused.to_string().contains("diverged.backup"), "{refused}");
+
+    let restored = crate::support::builder(3, root.path())
+        .cluster_name("restored")
+        .bootstrap(urls[2..].to_vec());
+    let restored = restored
+        .restore_from(kept(2))
+        .start(Sum { sum: 0, fault: 0 })
+        .await
+        .unwrap();
+    assert_eq!(
+        surely(async || restored.read(|state| state.sum).await).await,
+        3
+    );
+}
+
+#[tokio::test]
 async fn a_tie_keeps_no_member_from_catching_up() {
     let state = |id: raft_node_replica::MemberId| Sum {
         sum: 0,
