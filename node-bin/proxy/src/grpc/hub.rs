@@ -249,7 +249,10 @@ impl Hub {
                     if let Some(behind) = self.deliver(number, response, watch.next_revision())
                         && timeout(PAUSE_AFTER, behind.room()).await.is_err()
                     {
-                        if may_pause {
+                        let place = (!may_pause)
+                            .then(|| behind.stalled.0.try_acquire().ok())
+                            .flatten();
+                        if place.is_none() {
                             watch.pause();
                         }
                         behind.room().await;

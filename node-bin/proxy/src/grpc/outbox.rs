@@ -12,13 +12,15 @@ use kvstore::pb::etcdserverpb::WatchResponse;
 use node_api::grpc::frames;
 use parking_lot::Mutex;
 use prost::{Message, encoding::int64};
-use tokio::sync::Notify;
+use tokio::sync::{Notify, Semaphore};
 use tonic::Status;
 
 /// A stream that is this far behind leaves the watches that it shares.
 const BYTES_MAX: usize = 8 << 20;
 /// A watch that only this client has is read no further while this much waits.
 const BYTES_AHEAD: usize = 1 << 20;
+/// Beyond it, watches with a token are paused like others. Their stream ends if the token has expired by then.
+const STALLED_MAX: usize = 16;
 /// Memory of a place in the queue.
 const ENTRY_BYTES: usize = 24;
 /// Responses are written together up to this size.
@@ -36,8 +38,18 @@ impl Encoded {
     }
 }
 
+/// Places for the watches with a token that stay open while their stream is stalled. Each holds about 4 MB.
+pub(super) struct Stalled(pub(super) Semaphore);
+
+impl Default for Stalled {
+    fn default() -> Stalled {
+        Stalled(Semaphore::new(STALLED_MAX))
+    }
+}
+
 #[derive(Default)]
 pub(super) struct Outbox {
+    pub(super) stalled: Stalled,
     queue: Mutex<Queue>,
     filled: Notify,
     drained: Notify,
