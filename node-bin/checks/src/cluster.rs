@@ -152,6 +152,13 @@ impl Cluster {
         self.members.iter().filter(|member| !member.is_learner)
     }
 
+    /// Whether a voter knows a leader. A learner never forgets its last one.
+    pub(crate) fn has_leader(&self) -> bool {
+        let knows = |voter: &Member| voter.value(|now| now.has_leader) == Some(true);
+        self.voters()
+            .any(|voter| self.is_connected(voter) && knows(voter))
+    }
+
     pub(crate) fn majority(&self) -> usize {
         self.voters().count() / 2 + 1
     }
@@ -171,7 +178,8 @@ impl Cluster {
         let window = member.window().filter(|window| window.seconds() >= SILENCE);
         let hears_nothing =
             window.and_then(|window| window.growth(|at| at.received_bytes)) == Some(0.0);
-        let has_others = self.others(member).next().is_some();
+        // A sole voter needs nobody.
+        let has_others = self.others(member).any(|other| !other.is_learner);
         Some(has_others && (hears_nothing || !self.others(member).any(is_active)))
     }
 

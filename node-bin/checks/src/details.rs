@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, sync::LazyLock};
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    cluster::{Cluster, Member},
+    cluster::{Cluster, Member, SILENCE},
     reading::{ENTRIES_MAX, Reading},
     scrape::{Sample, samples},
     text::printable,
@@ -158,6 +158,48 @@ impl Context {
         self.members.get(&member.id).unwrap_or(&NONE)
     }
 
+    /// Whether the leader has got raft messages from a member between its two readings. A follower may get entries while
+    /// its answers are lost, and Go's members keep such a link for minutes.
+    pub(crate) fn is_heard(&self, cluster: &Cluster, member: &Member) -> Option<bool> {
+        let leader = cluster.leader()?;
+        leader
+            .window()
+            .filter(|window| window.before.is_leader == Some(true))?;
+        let hears = |any: &Member| Some(self.of(leader).received(&any.id)? > 0.0);
+        // One that hears nobody is at fault itself, unless it needs nobody.
+        let is_sound =
+            cluster.majority() == 1 || cluster.others(leader).any(|any| hears(any) == Some(true));
+        match leader.id == member.id {
+            true => Some(true),
+            false => hears(member).filter(|_| is_sound),
+        }
+    }
+
+    /// Whether a member takes part, as far as that is known.
+    pub(crate) fn works(&self, cluster: &Cluster, member: &Member) -> bool {
+        cluster.is_connected(member)
+            && member.value(|now| Some(now.is_behind)) != Some(true)
+            && self.is_heard(cluster, member) != Some(false)
+    }
+
+    /// Whether a follower of Go has got link heartbeats on all its active links. It counts them without their sender. To
+    /// other followers it sends nothing else, so the least bytes to a peer are the measure for one link.
+    pub(crate) fn hears_all(&self, member: &Member) -> Option<bool> {
+        let window = member
+            .window()
+            .filter(|window| window.seconds() >= SILENCE)?;
+        let active = window.now.links.iter().filter(|(_, link)| link.is_active);
+        let sent = active.filter_map(|(id, _)| window.link_rate(id, |link| link.sent_bytes));
+        let sent: Vec<f64> = sent.collect();
+        let one = sent
+            .iter()
+            .copied()
+            .filter(|rate| *rate > 0.0)
+            .reduce(f64::min)?
+            * window.seconds();
+        Some(self.of(member).received("0")? > one * (sent.len() as f64 - 0.5))
+    }
+
     /// A member that the observer cannot reach counts as down only if the others show that. Otherwise it becomes one
     /// whose metrics cannot be read: the observer may sit behind a firewall or a forwarded port.
     pub fn weigh_silence(&self, cluster: &mut Cluster) {
@@ -171,7 +213,6 @@ impl Context {
     }
 
     fn seems_down(&self, cluster: &Cluster, member: &Member) -> bool {
-        let has_leader = |any: &Member| any.value(|now| now.has_leader) == Some(true);
         if cluster.snapshot_left(member).is_some() {
             return true;
         }
@@ -191,7 +232,8 @@ impl Context {
             // Go's members keep a silent link for minutes, but each follower answers the leader's heartbeats.
             is_missed |= has_led && bytes == Some(0.0);
         }
-        let is_leaderless = !cluster.members.iter().any(has_leader);
+        let mut voters = cluster.voters();
+        let is_leaderless = !voters.any(|voter| voter.value(|now| now.has_leader) == Some(true));
         !is_heard && (is_missed || is_leaderless || (lacks_link && !has_link))
     }
 }

@@ -3,7 +3,7 @@
 use serde::Serialize;
 
 use crate::{
-    cluster::{Cluster, Member, SILENCE},
+    cluster::{Cluster, Member},
     details::Context,
     limits,
     text::{list, time},
@@ -46,12 +46,30 @@ pub fn may_restart_in(cluster: &Cluster, context: &Context, member: &Member) -> 
             format!("{} sends or receives a snapshot.", busy.name),
         );
     }
+    let has_ended = |any: &&Member| {
+        let details = context.of(any);
+        let mut all = details.now.certificates.iter().chain(&details.shown);
+        all.any(|(flag, lifetime)| flag.starts_with("peer-") && lifetime.end < context.at)
+    };
+    let ended = list(
+        cluster
+            .members
+            .iter()
+            .filter(has_ended)
+            .map(|any| &any.name),
+    );
+    if !ended.is_empty() {
+        let why = format!(
+            "A peer certificate of {ended} has ended, so new connections would fail. Renew it first."
+        );
+        return restart(Answer::No, why);
+    }
     if member.is_learner {
         return restart(Answer::Yes, "A learner has no vote.".into());
     }
     let (mut ready, mut unknown, mut obstacles) = (Vec::new(), Vec::new(), Vec::new());
     for voter in cluster.voters().filter(|voter| voter.id != member.id) {
-        match obstacle(cluster, voter) {
+        match obstacle(cluster, context, voter) {
             None => unknown.push(&voter.name),
             Some(None) => ready.push(voter),
             Some(Some(obstacle)) => obstacles.push(format!(" {} {obstacle}.", voter.name)),
@@ -59,7 +77,7 @@ pub fn may_restart_in(cluster: &Cluster, context: &Context, member: &Member) -> 
     }
     let majority = cluster.majority();
     if ready.len() >= majority {
-        // Under a leader that stays, each of them has shown its link to that one.
+        // Under a leader that stays, that one has heard from each of them.
         let leader_stays = cluster
             .leader()
             .is_some_and(|leader| leader.id != member.id);
@@ -143,28 +161,12 @@ fn is_linked(context: &Context, a: &Member, b: &Member) -> Option<bool> {
     // Ours end a silent link within seconds.
     let is_proved = a.is_ours()
         || b.is_ours()
-        || (hears_all(context, a, b) == Some(true) && hears_all(context, b, a) == Some(true));
+        || (context.hears_all(a) == Some(true) && context.hears_all(b) == Some(true));
     is_proved.then_some(true)
 }
 
-/// Whether a follower of Go has got link heartbeats on all its active links. It counts them without their sender. To
-/// another follower it sends nothing else, so those bytes are the measure for one link.
-fn hears_all(context: &Context, member: &Member, follower: &Member) -> Option<bool> {
-    let window = member
-        .window()
-        .filter(|window| window.seconds() >= SILENCE)?;
-    let one = window.link_rate(&follower.id, |link| link.sent_bytes)? * window.seconds();
-    let links = window
-        .now
-        .links
-        .values()
-        .filter(|link| link.is_active)
-        .count();
-    Some(one > 0.0 && context.of(member).received("0")? > one * (links as f64 - 0.5))
-}
-
 /// What keeps a voter from standing in, if anything; `None` if that is unknown.
-fn obstacle(cluster: &Cluster, voter: &Member) -> Option<Option<String>> {
+fn obstacle(cluster: &Cluster, context: &Context, voter: &Member) -> Option<Option<String>> {
     if !voter.answers() {
         return Some(Some("does not answer".into()));
     }
@@ -173,15 +175,22 @@ fn obstacle(cluster: &Cluster, voter: &Member) -> Option<Option<String>> {
     }
     let now = voter.now.as_ref().filter(|now| now.kind.is_some())?;
     let (lag, uptime) = (cluster.lag(voter)?, now.uptime()?);
-    let stands_still = voter.window().is_some_and(|window| {
-        let earlier = cluster.highest(|any| any.before.as_ref());
-        window.growth(|at| at.applied) == Some(0.0) && earlier > now.applied
-    });
+    // A few entries can be minutes on a slow link.
+    let is_late = cluster.highest(|any| any.before.as_ref()) > now.applied;
+    let leader = cluster.leader().filter(|leader| leader.id != voter.id);
+    let is_linked = |leader: &Member| {
+        let now = leader.now.as_ref().filter(|now| now.kind.is_some())?;
+        Some(now.links.get(&voter.id).is_some_and(|link| link.is_active))
+    };
     Some(if !cluster.is_connected(voter) || !now.has_leader? {
         Some("has no contact with the leader".into())
+    } else if context.is_heard(cluster, voter) == Some(false)
+        || !leader.map_or(Some(true), is_linked)?
+    {
+        Some("is not heard by the leader".into())
     } else if now.trouble.is_some() {
         Some("is unwell".into())
-    } else if stands_still || lag >= limits::LAG {
+    } else if is_late || lag >= limits::LAG {
         Some(format!("is {lag} entries behind"))
     } else if uptime < limits::SETTLED {
         Some(format!("has run for only {}", time(uptime)))

@@ -207,8 +207,8 @@ impl Collector {
                     Some((report, at)) => History::after(report, *at),
                     None => History::default(),
                 });
-                history.add(&now);
-                Ok(history.report(now).with(extras))
+                history.add(&now, &extras);
+                Ok(history.report(now, extras))
             }
             Err(failure) => {
                 let is_linked = self.member.transport.active_since(listed.id).is_some();

@@ -109,15 +109,15 @@ pub(crate) struct Report {
     format: u32,
     pub before: Option<Reading>,
     pub now: Reading,
-    /// Of the same moment as `now`.
-    pub extras: Extras,
+    /// Of the same moments as `before` and `now`.
+    pub extras: [Extras; 2],
     pub hour: Hour,
 }
 
 /// The hour of one member, with the readings of its last two points.
 #[derive(Default)]
 pub(crate) struct History {
-    readings: VecDeque<Reading>,
+    readings: VecDeque<(Reading, Extras)>,
     hour: Hour,
 }
 
@@ -138,8 +138,8 @@ impl History {
     }
 
     /// Takes a new reading. It becomes a point, unless the last one is younger than a step.
-    pub(crate) fn add(&mut self, now: &Reading) {
-        if let Some(last) = self.readings.back() {
+    pub(crate) fn add(&mut self, now: &Reading, extras: &Extras) {
+        if let Some((last, _)) = self.readings.back() {
             // A timer can be a little early, and a clock can be set back.
             if (0.0..0.9 * STEP).contains(&(now.at - last.at)) {
                 return;
@@ -150,21 +150,22 @@ impl History {
                 self.hour.add(window);
             }
         }
-        self.readings.push_back(now.clone());
+        self.readings.push_back((now.clone(), extras.clone()));
         keep_last(&mut self.readings, 2);
     }
 
     /// The report with this reading as its latest.
-    pub(crate) fn report(&self, now: Reading) -> Report {
+    pub(crate) fn report(&self, now: Reading, extras: Extras) -> Report {
         let before = self
             .readings
             .iter()
-            .rfind(|before| WINDOW.contains(&(now.at - before.at)));
+            .rfind(|(before, _)| WINDOW.contains(&(now.at - before.at)));
+        let (before, earlier) = before.cloned().unzip();
         Report {
             format: FORMAT,
-            before: before.cloned(),
+            before,
             now,
-            extras: Extras::default(),
+            extras: [earlier.unwrap_or_default(), extras],
             hour: self.hour.clone(),
         }
     }
@@ -251,10 +252,6 @@ fn changes(window: Window) -> Vec<(String, Option<String>)> {
 }
 
 impl Report {
-    pub(crate) fn with(self, extras: Extras) -> Report {
-        Report { extras, ..self }
-    }
-
     /// Reads the report of another member, and limits its size. Its texts become [printable].
     pub(crate) fn parse(json: &[u8]) -> Result<Report, String> {
         let malformed = |error| format!("its reading is malformed: {error}");
@@ -267,7 +264,7 @@ impl Report {
         }
         report.before = report.before.map(Reading::bounded);
         report.now = report.now.bounded();
-        report.extras = report.extras.bounded();
+        report.extras = report.extras.map(Extras::bounded);
         report.hour.bound();
         for event in &mut report.hour.events {
             for text in event.peer.iter_mut().chain([&mut event.what]) {
@@ -301,7 +298,7 @@ mod tests {
         let mut history = History::default();
         times
             .into_iter()
-            .for_each(|at| history.add(&reading(at.into())));
+            .for_each(|at| history.add(&reading(at.into()), &Extras::default()));
         history
     }
 
@@ -343,17 +340,25 @@ mod tests {
 
     #[test]
     fn another_member_can_go_on_with_the_hour_of_a_report() {
-        let mut next = History::after(&history([0, 10]).report(reading(15.0)), 115.0);
+        let mut next = History::after(
+            &history([0, 10]).report(reading(15.0), Extras::default()),
+            115.0,
+        );
         [120.0, 130.0]
             .into_iter()
-            .for_each(|at| next.add(&reading(at)));
+            .for_each(|at| next.add(&reading(at), &Extras::default()));
         assert_eq!(next.hour.times, [110.0, 130.0]);
     }
 
     #[test]
     fn a_window_is_neither_short_nor_old() {
         let history = history([0, 10]);
-        let begin = |at| history.report(reading(at)).before.map(|before| before.at);
+        let begin = |at| {
+            history
+                .report(reading(at), Extras::default())
+                .before
+                .map(|before| before.at)
+        };
         assert_eq!([11.0, 15.0, 60.0].map(begin), [Some(0.0), Some(10.0), None]);
     }
 
@@ -364,9 +369,9 @@ mod tests {
         now.links
             .values_mut()
             .for_each(|link| link.is_active = true);
-        history.add(&now);
+        history.add(&now, &Extras::default());
         now.at = 20.0;
-        history.add(&now);
+        history.add(&now, &Extras::default());
         let events = history.hour.events.iter();
         let events: Vec<_> = events
             .map(|event| (event.at, &*event.what, event.peer.as_deref()))
@@ -383,7 +388,7 @@ mod tests {
     #[test]
     fn a_foreign_report_is_bounded_and_may_have_other_fields() {
         let parse = |json: serde_json::Value| Report::parse(json.to_string().as_bytes());
-        let own = history([0, 10]).report(reading(15.0));
+        let own = history([0, 10]).report(reading(15.0), Extras::default());
         assert_eq!(parse(json!(own)), Ok(own));
 
         let event = json!({ "what": "\u{202e}".repeat(100) });

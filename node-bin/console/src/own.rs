@@ -41,25 +41,27 @@ impl OwnNumbers {
         loop {
             sleep(Duration::from_secs_f64(STEP)).await;
             // A failure leaves a gap in the plots, and the page shows its cause.
-            let _ = self.read(|history, now, _| history.add(&now)).await;
+            let _ = self
+                .read(|history, now, extras| history.add(&now, &extras))
+                .await;
         }
     }
 
     /// The history, and a reading of this moment.
     pub(crate) async fn report(&self) -> Result<Report, String> {
-        self.read(|history, now, text| {
+        self.read(|history, now, extras| {
             // In the first seconds of a member, this gives the next report a window.
             if history.is_empty() {
-                history.add(&now);
+                history.add(&now, &extras);
             }
-            history.report(now).with(Extras::from_metrics(text))
+            history.report(now, extras)
         })
         .await
     }
 
     async fn read<T: Send + 'static>(
         &self,
-        then: fn(&mut History, Reading, &str) -> T,
+        then: fn(&mut History, Reading, Extras) -> T,
     ) -> Result<T, String> {
         let mut history = self.history.clone().lock_owned().await;
         let (metrics, leases) = (self.metrics.clone(), self.reader.leases());
@@ -68,7 +70,7 @@ impl OwnNumbers {
             let (at, text) = (unix_time(), metrics.render_brief());
             let mut now = Reading::from_metrics(&text, at).ok_or("it has no metrics of raft")?;
             (now.leases, now.is_downgrading) = (Some(leases.read().len() as f64), is_downgrading);
-            Ok(then(&mut history, now, &text))
+            Ok(then(&mut history, now, Extras::from_metrics(&text)))
         });
         read.await.map_err(|error| error.to_string())?
     }

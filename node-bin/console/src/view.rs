@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use node_checks::{
     Cluster, Context, Details, Finding, Level, Link, Member, Reading, examine_in, limits,
-    may_restart,
+    may_restart_in,
     text::{NAME_CHARS_MAX, list, time},
 };
 use serde_json::{Map, Value, json};
@@ -91,10 +91,11 @@ impl Survey {
             .iter()
             .filter(|seen| seen.is_fresh)
             .filter_map(|seen| {
-                let now = seen.last.as_ref()?.0.extras.clone();
+                let [before, now] = seen.last.as_ref()?.0.extras.clone();
                 Some((
                     seen.listed.id.to_string(),
                     Details {
+                        before,
                         now,
                         ..Details::default()
                     },
@@ -161,7 +162,7 @@ impl Survey {
             "note": self.note(seen),
             "url": pages.next().map(|url| url.as_str().to_owned()),
             "lag": cluster.lag(member),
-            "restart": may_restart(cluster, member),
+            "restart": may_restart_in(cluster, &self.context(), member),
             "links": links(cluster, member),
         });
         if let Some((report, at)) = &seen.last {

@@ -21,7 +21,6 @@ use crate::{
     arguments::Arguments,
     cluster::Cluster,
     go_etcd::{self, COMPARED, DEBIAN, GoEtcd},
-    layouts::Setup,
     workspace::{self, Outcome},
 };
 
@@ -47,7 +46,8 @@ pub fn clients(mut args: Arguments) -> Outcome {
             &server,
             &ours(&server, "etcdctl")?,
             &GoEtcd::obtain(COMPARED)?,
-            &Setup::select(&text, seed)?,
+            &text,
+            seed,
         );
     }
     let go = workspace::or_skip(GoEtcd::obtain(COMPARED))?;
@@ -62,12 +62,7 @@ pub fn clients(mut args: Arguments) -> Outcome {
         etcdctl::etcdctl(go, &server, go)?;
         if !short {
             etcdctl::etcdctl(&ours, &server, go)?;
-            faults::faults(
-                &server,
-                &ours.etcdctl,
-                go,
-                &Setup::select("plain ours", None)?,
-            )?;
+            faults::faults(&server, &ours.etcdctl, go, "plain ours", None)?;
         }
     }
     on_three(&server, |endpoints| {

@@ -252,6 +252,22 @@ impl Deployment<'_> {
         Ok(())
     }
 
+    /// From now on, what is sent to the peer port of this member waits in silence.
+    pub fn close_peer_port(&self, at: usize) -> Outcome {
+        let processes = self
+            .cluster
+            .members
+            .iter()
+            .map(|member| Ok(member.process()?.child.id()));
+        let mut ports = self.peer_ports.clone();
+        ports.remove(at);
+        self.relays.cut(Cut {
+            ports,
+            processes: processes.collect::<Outcome<_>>()?,
+        });
+        Ok(())
+    }
+
     /// Ends a partition.
     pub fn heal(&self) {
         self.relays.heal();

@@ -1,14 +1,14 @@
 //! The links between the members.
 
 use crate::{
-    cluster::{Cluster, Member},
+    cluster::{Cluster, Member, SILENCE},
     finding::{
         Level::{self, Problem, Warning},
         Notes,
     },
     histogram::Tail,
     limits,
-    reading::Reading,
+    reading::{Link, Reading},
     text::{list, time},
 };
 
@@ -36,6 +36,11 @@ pub(super) fn cut_off(cluster: &Cluster, notes: &mut Notes) {
                 .step(
                     "Check the network, the firewall and the certificates between the peer URLs.",
                 );
+        } else if notes.context.is_heard(cluster, member) == Some(false) && member.window().is_some() && !member.is_alone(cluster) {
+            notes
+                .blame(Problem, member, "is not heard by the leader")
+                .because("It runs, but the leader has got no raft message from it between the looks. So it counts for no majority.")
+                .step("Check the network and the firewall in both directions. If those work, its disk may hang.");
         }
         Some(())
     });
@@ -91,25 +96,52 @@ pub(super) fn network(cluster: &Cluster, notes: &mut Notes) {
     });
 }
 
+/// Whether a member's half of its link is in this state at both looks. One that has just started had no links at the first.
+fn stays(from: &Member, to: &Member, state: fn(&Link) -> bool) -> bool {
+    let holds =
+        |at: &Reading| at.kind.is_some() && state(at.links.get(&to.id).unwrap_or(&Link::default()));
+    let window = to.window().and(from.window());
+    window.is_some_and(|window| holds(window.before) && holds(window.now))
+}
+
+/// Whether it is known that `dialer` cannot dial `member`. Only ours tell the two directions apart.
+fn cannot_dial(dialer: &Member, member: &Member) -> bool {
+    let is_read_only_there = |link: &Link| !link.is_active && link.is_attached == Some(true);
+    stays(member, dialer, |link| link.is_attached == Some(false))
+        || stays(dialer, member, is_read_only_there)
+}
+
 pub(super) fn one_way(cluster: &Cluster, notes: &mut Notes) {
-    notes.each(cluster, |notes, from| {
-        let window = from.window()?;
+    let context = notes.context;
+    // Two followers of Go keep a silent link for minutes. A shorter sample has too few link heartbeats to be sure.
+    let misses = |member: &Member| {
+        let is_long = member
+            .window()
+            .is_some_and(|window| window.seconds() >= 2.0 * SILENCE);
+        is_long && !member.is_ours() && !member.leads() && context.hears_all(member) == Some(false)
+    };
+    notes.each(cluster, |notes, member| {
+        let window = member.window()?;
         window.now.kind.and(window.before.kind)?;
-        let is_unread = |to: &&Member| {
-            let is_down = |at: &Reading| {
-                let link = at.links.get(&to.id);
-                link.is_none_or(|link| !link.is_active || link.is_attached == Some(false))
-            };
-            // A member that has just started had no links at the first look.
-            to.window().is_some() && is_down(window.before) && is_down(window.now)
+        let (dialers, rest): (Vec<_>, Vec<_>) = senders(cluster, member).partition(|other| cannot_dial(other, member));
+        let is_lost = |other: &&Member| {
+            let is_silent = misses(member) && misses(other);
+            !cannot_dial(member, other) && (is_silent || stays(member, other, |link| !link.is_active))
         };
-        let readers = list(senders(cluster, from).filter(is_unread).map(|to| &to.name));
-        if !readers.is_empty() {
+        let lost = list(rest.into_iter().filter(is_lost).map(|other| &other.name));
+        let dialers = list(dialers.iter().map(|other| &other.name));
+        if !dialers.is_empty() {
             notes
-                .blame(Warning, from, &format!("cannot be dialled by {readers}"))
-                .because(format!("Both sides run, but {readers} read no stream of {} at either look.", from.name))
+                .blame(Warning, member, &format!("cannot be dialled by {dialers}"))
+                .because(format!("Both sides run, but {dialers} read no stream of {} at either look.", member.name))
                 .measured("rafthttp_stream_attached", 0.0, 1.0)
                 .step("Try its peer URL from the other machine: a firewall, a name or a certificate may work in one direction only.");
+        }
+        if !lost.is_empty() {
+            notes
+                .blame(Warning, member, &format!("has no link to {lost}"))
+                .because("Both sides run, but the link is inactive or silent. They could not elect a leader together.")
+                .step("Try the peer URL of each from the machine of the other.");
         }
         Some(())
     });

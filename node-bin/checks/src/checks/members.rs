@@ -147,8 +147,7 @@ pub(super) fn unwell(cluster: &Cluster, notes: &mut Notes) {
 
 pub(super) fn unstarted(cluster: &Cluster, notes: &mut Notes) {
     let any_heals = any_heals(cluster, notes);
-    let mut members = cluster.members.iter();
-    let has_leader = members.any(|member| member.value(|now| now.has_leader) == Some(true));
+    let has_leader = cluster.has_leader();
     for member in cluster.members.iter().filter(|member| member.is_unstarted) {
         let effect = match member.is_learner {
             true => "It takes the place of a learner.",
@@ -182,8 +181,18 @@ pub(super) fn learner(cluster: &Cluster, notes: &mut Notes) {
             member.value(|now| now.applied)? / cluster.highest(|any| any.now.as_ref())?.max(1.0);
         let has = format!("It has {} of the log.", percent(share));
         if share >= limits::LEARNER_READY {
-            if member.now.as_ref()?.trouble.is_some() {
-                // Another check tells of the trouble, and a vote would be unsafe.
+            let all_work = cluster
+                .members
+                .iter()
+                .all(|any| notes.context.works(cluster, any));
+            let is_late =
+                cluster.highest(|any| any.before.as_ref()) > member.value(|now| now.applied);
+            if !all_work
+                || is_late
+                || !cluster.has_leader()
+                || member.now.as_ref()?.trouble.is_some()
+            {
+                // A vote raises the majority, which could stop all writes now. Other checks tell why.
                 return Some(());
             }
             notes

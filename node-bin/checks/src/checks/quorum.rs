@@ -45,9 +45,8 @@ fn rescue(finding: &mut Finding, cluster: &Cluster) {
 
 pub(super) fn quorum(cluster: &Cluster, notes: &mut Notes) {
     let (voters, majority) = (cluster.voters().count(), cluster.majority());
-    let works = |voter: &&Member| {
-        cluster.is_connected(voter) && voter.value(|now| Some(now.is_behind)) != Some(true)
-    };
+    let context = notes.context;
+    let works = |voter: &&Member| context.works(cluster, voter);
     let working = cluster.voters().filter(works).count();
     for voter in cluster
         .voters()
@@ -57,28 +56,38 @@ pub(super) fn quorum(cluster: &Cluster, notes: &mut Notes) {
         notes.lacks(voter);
     }
     let counts = format!("{working} of {voters} voters work, and a write needs {majority}.");
-    let has_leader = |member: &Member| {
-        cluster.is_connected(member) && member.value(|now| now.has_leader) == Some(true)
-    };
-    if working < majority && cluster.members.iter().any(has_leader) {
+    if working < majority && cluster.has_leader() {
         // A leader steps down without a majority, so the observer's own way to the others may be closed.
         notes.cannot("too few members answer, but there is a leader");
     } else if working < majority {
-        let finding = notes
-            .found(Problem, "the cluster has no majority, and takes no writes")
-            .because(counts);
         let (running, missing): (Vec<&Member>, _) = cluster
             .voters()
             .partition(|voter| voter.answers() && !voter.is_alone(cluster));
+        let silent = missing
+            .iter()
+            .filter(|voter| !voter.is_unstarted && !voter.answers());
+        let (may_live, missing) = (
+            silent.count() >= majority,
+            list(missing.iter().map(|member| &member.name)),
+        );
+        let says = match may_live {
+            true => "no majority can be seen from here, and the members that answer take no writes",
+            false => "the cluster has no majority, and takes no writes",
+        };
+        let finding = notes.found(Problem, says).because(counts);
         if running.len() >= majority {
             finding.step("A majority runs, and no data is lost. Repair its network or its disks, as the other findings say.");
-        } else {
-            let missing = list(missing.iter().map(|member| &member.name));
+            return;
+        } else if may_live {
             finding.step(format!(
-                "Start {missing} with the old data, or repair the network. Then nothing is lost."
+                "Run `doctor` on the machines of {missing} first. They may go on behind a broken network; then repair \
+                 only that, because a recovery here would cause a split brain."
             ));
-            rescue(finding, cluster);
         }
+        finding.step(format!(
+            "If they are down, start {missing} with the old data. Then nothing is lost."
+        ));
+        rescue(finding, cluster);
     } else if working == majority && working < voters {
         notes
             .found(Warning, "one more failure stops all writes")
@@ -99,6 +108,8 @@ pub(super) fn leader(cluster: &Cluster, notes: &mut Notes) {
         let has_none = always(member, |at| at.has_leader, false)?;
         let claims = always(member, |at| at.is_leader, true)?;
         match leader.filter(|leader| leader.id != member.id) {
+            // The check `split` tells of it.
+            _ if member.is_alone(cluster) => {}
             Some(leader) if has_none || claims => {
                 let does = if claims {
                     "takes itself for the leader"

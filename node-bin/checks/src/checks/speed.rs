@@ -212,7 +212,11 @@ pub(super) fn behind(cluster: &Cluster, notes: &mut Notes) {
         let window = member.window()?;
         let (lag, progress) = (cluster.lag(member)?, window.growth(|at| at.applied)?);
         let earlier_lag = cluster.highest(|any| any.before.as_ref())? - window.before.applied?;
-        if member.is_learner || !cluster.is_connected(member) {
+        // Without a leader it cannot go on, and the check `leader` tells of that.
+        if member.is_learner
+            || !cluster.is_connected(member)
+            || window.now.has_leader == Some(false)
+        {
             return Some(());
         }
         // Members are not read at the same instant, so a busy cluster shows some lag anyway.
@@ -229,6 +233,10 @@ pub(super) fn behind(cluster: &Cluster, notes: &mut Notes) {
                 true => (
                     "It is getting a snapshot.",
                     "Wait for the snapshot, and restart no member meanwhile.",
+                ),
+                false if window.now.kind.is_none() => (
+                    "Its metrics would tell whether that is its network or its disk.",
+                    "Name them with `doctor --metrics-urls`, or read its log.",
                 ),
                 false if has_synced => (
                     "Its log is still written.",

@@ -25,7 +25,7 @@ fn alarms(
     cluster: &Cluster,
     notes: &mut Notes,
     (kind, does): (&str, &str),
-    explain: impl Fn(&mut Finding, Option<&Member>),
+    explain: impl Fn(&mut Finding),
 ) {
     if cluster.members.iter().all(|member| member.now.is_none()) {
         notes.cannot("no member shows its alarms");
@@ -37,7 +37,7 @@ fn alarms(
             Some(member) => notes.blame(Problem, member, does),
             None => notes.found(Problem, format!("a member with the id {id} {does}")),
         };
-        explain(finding, member);
+        explain(finding);
     }
 }
 
@@ -65,7 +65,7 @@ pub(super) fn space_alarm(cluster: &Cluster, notes: &mut Notes) {
         cluster,
         notes,
         ("NOSPACE", "has reached its quota"),
-        |finding, _| {
+        |finding| {
             finding.because("The alarm NOSPACE is raised, so the cluster refuses puts.");
             match shrink(finding, cluster, context) {
             true => finding.step("They also end the alarm. If a person has raised it, it stays until `etcdctl alarm disarm`."),
@@ -76,22 +76,29 @@ pub(super) fn space_alarm(cluster: &Cluster, notes: &mut Notes) {
 }
 
 pub(super) fn corrupt(cluster: &Cluster, notes: &mut Notes) {
-    let context = notes.context;
+    let hashes = cluster
+        .members
+        .iter()
+        .map(|member| member.hash.clone()?.ok());
+    let hashes: Option<Vec<Hash>> = hashes.collect();
+    let all_agree = hashes.is_some_and(|all| all.iter().all(|hash| *hash == all[0]));
     alarms(
         cluster,
         notes,
-        ("CORRUPT", "has other data than the rest"),
-        |finding, member| {
-            finding
-            .because("The alarm CORRUPT is raised, so the cluster refuses requests.")
-            // Go's leader blames those that differ from it, and one of two cannot be outvoted.
-            .step("Run `doctor --hash`. Go on only if a majority has the same data, and replace the member that it names.");
-            if let Some(member) = member {
-                replace(finding, context, member);
+        ("CORRUPT", "has the alarm CORRUPT"),
+        |finding| {
+            finding.because("So the cluster refuses requests. The alarm can name the wrong member: Go's leader blames those that differ from it.");
+            if !all_agree {
+                finding.step("Replace only a member that `doctor --hash` names, and end the alarm after that.");
             }
             finding.step(DISARM);
         },
     );
+    different_hashes(cluster, notes);
+}
+
+fn different_hashes(cluster: &Cluster, notes: &mut Notes) {
+    let context = notes.context;
     let mut hashes: Vec<(&Member, Hash)> = Vec::new();
     for member in &cluster.members {
         match &member.hash {

@@ -37,6 +37,16 @@ fn hears(context: &mut Context, id: &str, from: &str, bytes: u32) {
     metrics(context, id, &text(1000), &text(1000 + bytes));
 }
 
+/// Lets the leader hear both followers.
+fn hear_both(context: &mut Context) {
+    let text = |bytes| {
+        ["b", "c"]
+            .map(|id| format!("etcd_network_peer_received_bytes_total{{From=\"{id}\"}} {bytes}\n"))
+            .concat()
+    };
+    metrics(context, "a", &text(1), &text(2));
+}
+
 fn lose_majority(cluster: &mut Cluster) {
     silence(cluster, 0);
     silence(cluster, 1);
@@ -45,6 +55,15 @@ fn lose_majority(cluster: &mut Cluster) {
 
 fn of_go(cluster: &mut Cluster) {
     all(cluster, |at| at.kind = Some(Kind::Go));
+}
+
+/// Go's followers send 100 bytes of link heartbeats to each other, and receive so many in all.
+fn exchange(cluster: &mut Cluster, context: &mut Context, bytes: u32) {
+    of_go(cluster);
+    for (at, to) in [(1, "c"), (2, "b")] {
+        link(now(cluster, at), to).sent_bytes = 100.0;
+        hears(context, IDS[at], "0", bytes);
+    }
 }
 
 const LEARNING: &str =
@@ -73,10 +92,23 @@ pub(super) const CASES: &[(Detailed, Expected, &str)] = &[
     (|_, x| always(x, "c", "node_bin_heals_total{reason=\"empty\"} 1"), &[("healing", Hint, "nc")], "Check its disk"),
     (|c, x| { now(c, 0).size = Some(3e8); always(x, "a", "node_bin_auto_defrag 1") }, &[("free", Hint, "na")], "!etcdctl defrag"),
     (|c, x| { alarm(c, "NOSPACE"); always(x, "a", "node_bin_auto_defrag 1") }, &[("space-alarm", Problem, "nb")], "needed for nb and nc"),
-    (|c, _| alarm(c, "CORRUPT"), &[("corrupt", Problem, "nb")], "member remove b"),
-    (|c, x| { alarm(c, "CORRUPT"); always(x, "b", "node_bin_heal_step{step=\"waiting\"} 0") }, &[("corrupt", Problem, "nb")], "!member remove"),
+    (|c, _| alarm(c, "CORRUPT"), &[("corrupt", Problem, "nb")], "!member remove"),
+    (|c, _| { alarm(c, "CORRUPT"); hashes(c, [2, 1, 1]) }, &[("corrupt", Problem, "nb"), ("corrupt", Problem, "na")], "!member remove b"),
+    (|c, _| hashes(c, [1, 2, 1]), &[("corrupt", Problem, "nb")], "member remove b"),
+    (|c, x| { hashes(c, [1, 2, 1]); always(x, "b", "node_bin_heal_step{step=\"waiting\"} 0") }, &[("corrupt", Problem, "nb")], "!member remove"),
+    // Learners.
+    (|c, _| { c.members[2].is_learner = true; both(c, 2, |at| at.received_bytes = Some(5.0)) }, &[("cut-off", Problem, "nc")], "!promote"),
+    (|c, _| { c.members.truncate(2); c.members[1].is_learner = true; (0..2).for_each(|at| both(c, at, |at| at.received_bytes = Some(5.0))) },
+        &[("cut-off", Problem, "nb")], "!no majority"),
+    (|c, _| { c.members[2].is_learner = true; silence(c, 0); both(c, 1, |at| (at.has_leader, at.applied) = (Some(false), Some(7.0))) },
+        &[("reach", Problem, "na"), ("quorum", Problem, ""), ("leader", Problem, "")], "!disk probably hangs"),
+    // Links that work in one direction, or are silent.
+    (|_, x| hears(x, "a", "b", 50), &[("cut-off", Problem, "nc"), ("quorum", Warning, "")], "is not heard by the leader"),
+    (|c, _| both(c, 1, |at| link(at, "c").is_active = false), &[("one-way", Warning, "nc")], "cannot be dialled by nb"),
+    (|c, x| exchange(c, x, 100), &[("one-way", Warning, "nb"), ("one-way", Warning, "nc")], "nb has no link to nc"),
+    (|c, x| exchange(c, x, 200), &[], ""),
     // Members that only the observer cannot reach.
-    (|c, x| { silence(c, 2); hears(x, "a", "c", 50) }, &[], "nc cannot be asked from here"),
+    (|c, x| { silence(c, 2); hear_both(x) }, &[], "nc cannot be asked from here"),
     (|c, x| { silence(c, 0); silence(c, 2); hears(x, "b", "a", 50) }, &[], "nc cannot be asked from here"),
     (|c, x| { silence(c, 2); hears(x, "a", "c", 0) }, &[("reach", Problem, "nc"), ("quorum", Warning, "")], "its process"),
     (|c, _| { silence(c, 2); (0..2).for_each(|at| link(now(c, at), "c").is_active = false) },
@@ -119,16 +151,11 @@ fn a_leader_may_stop_only_if_the_others_can_elect_one() {
     fn part(cluster: &mut Cluster) {
         link(now(cluster, 1), "c").is_active = false;
     }
-    /// Go's followers send 100 bytes of link heartbeats to each other, and receive so many in all.
-    fn exchange(cluster: &mut Cluster, context: &mut Context, bytes: u32) {
-        of_go(cluster);
-        for (at, to) in [(1, "c"), (2, "b")] {
-            link(now(cluster, at), to).sent_bytes = 100.0;
-            hears(context, IDS[at], "0", bytes);
-        }
-    }
     #[rustfmt::skip]
-    let cases: [(Detailed, usize, Answer); 5] = [
+    let cases: [(Detailed, usize, Answer); 8] = [
+        (|_, x| hears(x, "a", "b", 50), 1, Answer::No),
+        (|c, _| now(c, 2).applied = Some(719_999.0), 1, Answer::No),
+        (|_, x| certificate(x, "peer-cert-file", 365.0, -1.0), 2, Answer::No),
         (|c, _| part(c), 0, Answer::No),
         (|c, _| part(c), 1, Answer::Yes),
         (|c, x| exchange(c, x, 200), 0, Answer::Yes),
@@ -140,6 +167,6 @@ fn a_leader_may_stop_only_if_the_others_can_elect_one() {
         fault(&mut cluster, &mut context);
         let restart = may_restart_in(&cluster, &context, &cluster.members[at]);
         assert_eq!(restart.answer, answer, "{restart:?}");
-        assert!(answer == Answer::Yes || restart.why.contains("between nb and nc"));
+        assert!(answer == Answer::Yes || at > 0 || restart.why.contains("between nb and nc"));
     }
 }

@@ -5,13 +5,17 @@ use std::path::Path;
 use kvstore::{
     KeyValueHash,
     offline::{self, OfflineError, RestoreOptions, SnapshotStatus},
-    pb::etcdserverpb::{HashKvRequest, StatusRequest},
+    pb::etcdserverpb::StatusRequest,
 };
-use node_checks::text::size;
+use node_checks::{Hash, text::size};
 use serde_json::json;
 use transport_core::raftpb::SnapshotMetadata;
 
-use super::{PROBLEMS, UNKNOWN, Verdict, observe::reason, report::counted};
+use super::{
+    PROBLEMS, UNKNOWN, Verdict,
+    observe::{Observer, reason},
+    report::counted,
+};
 use crate::{
     ToolError,
     client::{Connection, SHORT},
@@ -62,18 +66,16 @@ pub(super) async fn check(file: &Path, connection: &Connection) -> Result<Verdic
             Some(false),
             "It is newer than the cluster: it is from another one, or this one was restored since.".into(),
         ),
-        Ok(_) => match connection.unhurried(&client).call(HashKvRequest { revision }).await {
-            Err(error) => not_compared(reason(&error)),
-            Ok(theirs) if theirs.compact_revision != hash.compact_revision => {
-                not_compared("the two have compacted at different revisions".into())
-            }
-            Ok(theirs) if theirs.hash == hash.hash => {
-                (Some(true), "Its hash equals that of the cluster at this revision, so it holds this data.".into())
-            }
-            Ok(_) => (
-                Some(false),
-                "Its hash differs from that of the cluster at this revision: it is from another one, or a member is corrupt.".into(),
-            ),
+        Ok(_) => match Observer::find_members(connection, Vec::new()).await {
+            Err(error) => not_compared(error.to_string()),
+            Ok(observer) => match compare(&hash, &observer.hashes(revision).await) {
+                Err(why) => not_compared(why),
+                Ok(true) => (Some(true), "Its hash equals that of the cluster at this revision, so it holds this data.".into()),
+                Ok(false) => (
+                    Some(false),
+                    "Its hash differs from that of the cluster at this revision: it is from another one, or from a corrupt member.".into(),
+                ),
+            },
         },
     };
     let age = age.ok().and_then(|age| usize::try_from(age).ok());
@@ -106,9 +108,67 @@ pub(super) async fn check(file: &Path, connection: &Connection) -> Result<Verdic
     })
 }
 
+/// Whether the file has the members' data. If those differ, a majority of all decides: the file may be from the corrupt one.
+fn compare(own: &KeyValueHash, theirs: &[Result<Hash, String>]) -> Result<bool, String> {
+    let comparable = theirs
+        .iter()
+        .flatten()
+        .filter(|hash| hash.compact_revision == own.compact_revision);
+    let (equal, other): (Vec<&Hash>, _) = comparable.partition(|hash| hash.value == own.hash);
+    match (equal.len(), other.len()) {
+        (0, 0) => Err(match theirs {
+            [Err(why), ..] if theirs.iter().all(Result::is_err) => why.clone(),
+            _ => "the two have compacted at different revisions".into(),
+        }),
+        (equal, other) if other == 0 || 2 * equal > theirs.len() => Ok(true),
+        (equal, other) if equal == 0 || 2 * other > theirs.len() => Ok(false),
+        _ => Err("the members differ; run `doctor --hash`".into()),
+    }
+}
+
 /// Checks the sum, makes a member's database, and reads every key of that.
 fn restore(file: &Path, to: &Path) -> Result<(SnapshotStatus, KeyValueHash), OfflineError> {
     let begin = SnapshotMetadata::default();
     offline::restore(file, to, Vec::new(), begin, RestoreOptions::default())?;
     Ok((offline::status(to)?, offline::hash_kv(to, 0)?))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_majority_decides_if_the_members_differ() {
+        let own = KeyValueHash {
+            hash: 1,
+            revision: 9,
+            compact_revision: 0,
+        };
+        let beside = |values: &[u32]| {
+            let hash = |value: &u32| {
+                Some(*value).filter(|value| *value > 0).map(|value| Hash {
+                    value,
+                    compact_revision: 0,
+                })
+            };
+            let theirs: Vec<_> = values
+                .iter()
+                .map(|value| hash(value).ok_or("down".to_owned()))
+                .collect();
+            compare(&own, &theirs).ok()
+        };
+        let found = [
+            [1, 2, 2],
+            [2, 1, 1],
+            [1, 0, 0],
+            [2, 0, 0],
+            [1, 2, 0],
+            [0, 0, 0],
+        ]
+        .map(|values| beside(&values));
+        assert_eq!(
+            found,
+            [Some(false), Some(true), Some(true), Some(false), None, None]
+        );
+    }
 }

@@ -25,7 +25,7 @@ use self::{
     find::{Target, Way},
     metrics::Scrape,
 };
-use crate::client::{Connection, LONG};
+use crate::client::Connection;
 
 /// Time for a member to answer, unless `--command-timeout` is given. It is etcdctl's time for connecting.
 const PATIENCE: Duration = Duration::from_secs(2);
@@ -119,6 +119,24 @@ impl Observer<'_> {
         (cluster, context)
     }
 
+    /// Each member's hash of a revision.
+    pub(super) async fn hashes(&self, revision: i64) -> Vec<Result<Hash, String>> {
+        let hash = async |target| {
+            let (way, _) = self.look(target).await?.status?;
+            self.hash_at(way, revision).await
+        };
+        join_all(self.targets.iter().map(hash)).await
+    }
+
+    async fn hash_at(&self, way: &Way, revision: i64) -> Result<Hash, String> {
+        let client = self.connection.unhurried(&way.client);
+        let answer = client.call(HashKvRequest { revision }).await;
+        answer.map_err(|error| reason(&error)).map(|answer| Hash {
+            value: answer.hash,
+            compact_revision: answer.compact_revision,
+        })
+    }
+
     async fn member(
         &self,
         target: &Target,
@@ -130,15 +148,10 @@ impl Observer<'_> {
         let way = look.and_then(|look| Some(look.status.as_ref().ok()?.0));
         let hash = async {
             let revision = hash_revision?;
-            let client = match &look?.status {
-                Ok((way, _)) => way.client.with_timeout(LONG),
-                Err(why) => return Some(Err(why.clone())),
-            };
-            let answer = client.call(HashKvRequest { revision }).await;
-            Some(answer.map_err(|error| reason(&error)).map(|answer| Hash {
-                value: answer.hash,
-                compact_revision: answer.compact_revision,
-            }))
+            Some(match &look?.status {
+                Ok((way, _)) => self.hash_at(way, revision).await,
+                Err(why) => Err(why.clone()),
+            })
         };
         let tells = look.is_some_and(|look| look.scrape.extras.has_certificates());
         let (list, (shown, is_all), is_open, hash) = tokio::join!(
@@ -185,8 +198,14 @@ impl Observer<'_> {
     async fn look<'t>(&self, target: &'t Target) -> Result<Look<'t>, String> {
         let (id, metrics, mut first_error) =
             (Some(target.listed.id), target.metrics.as_ref(), None);
+        let advertised = target.own.iter().map(|way| &way.url);
         for ways in [&target.given, &target.own] {
-            let looks = ways.iter().map(|way| self.look_at(way, id, metrics));
+            let looks = ways.iter().map(async |way| {
+                // Behind a gateway, another connection leads to another member.
+                let others = advertised.clone().filter(|url| **url != way.url);
+                let urls = metrics.into_iter().chain([&way.url]).chain(others);
+                self.look_at(way, id, &urls.collect::<Vec<_>>()).await
+            });
             let mut looks: FuturesOrdered<_> = looks.collect();
             while let Some(look) = looks.next().await {
                 match look {
@@ -202,14 +221,15 @@ impl Observer<'_> {
         }
     }
 
-    /// Asks for the status and the metrics of the member with this id, or of any. `metrics` replaces the way's URL for those.
+    /// Asks for the status and the metrics of the member with this id, or of any. Those are from the first of `urls`
+    /// that has them, by default from the way's.
     async fn look_at<'t>(
         &self,
         way: &'t Way,
         id: Option<u64>,
-        metrics: Option<&PeerUrl>,
+        urls: &[&PeerUrl],
     ) -> Result<Look<'t>, String> {
-        let url = metrics.unwrap_or(&way.url);
+        let url = urls.first().copied().unwrap_or(&way.url);
         let status = match way.client.call(StatusRequest {}).await {
             Ok(status) => status,
             Err(error) => {
@@ -221,7 +241,15 @@ impl Observer<'_> {
         if id.is_some_and(|id| id != header.member_id) {
             return Err(format!("another member answers at {}", way.url));
         }
-        let scrape = self.scrape_at(url, Some(header.member_id)).await;
+        let mut scrape = self.scrape_at(url, Some(header.member_id)).await;
+        for other in urls.iter().skip(1) {
+            if let Err(first) = scrape {
+                scrape = self
+                    .scrape_at(other, Some(header.member_id))
+                    .await
+                    .or(Err(first));
+            }
+        }
         let unread = scrape.as_ref().err().cloned();
         let mut scrape = scrape.unwrap_or_default();
         if unread.is_some() {

@@ -21,7 +21,7 @@ pub(super) fn text(cluster: &Cluster, report: &Report, unused: &[String], watche
     };
     let leader = cluster
         .leader()
-        .map_or("none of them", |leader| &leader.name);
+        .map_or("none of those", |leader| &leader.name);
     let mut text = format!(
         "{}, {answering} reachable; {leader} leads. Watched for {watched}.\n",
         counted(

@@ -65,14 +65,21 @@ const COMMANDS: [(&str, Proof); 14] = [
     ("elect NAME leader", Proof::Key),
 ];
 
-/// Prints a table for each trouble, and fails where our tool is worse.
-pub fn faults(server: &Path, ours: &Path, go: &GoEtcd, setups: &[Setup]) -> Outcome {
+/// Prints a table for each trouble, and fails where our tool is worse. `text` selects layouts, and a seed one
+/// trouble in one of them.
+pub fn faults(server: &Path, ours: &Path, go: &GoEtcd, text: &str, seed: Option<u64>) -> Outcome {
+    let setups = Setup::select(text, None)?;
     let mut worse = Vec::new();
     let rows = setups
         .iter()
         .flat_map(|setup| TROUBLES.map(|trouble| (*setup, trouble)));
-    for (setup, (name, trouble)) in rows.filter(|(setup, (_, trouble))| trouble.fits(setup.layout))
-    {
+    let mut rows: Vec<_> = rows
+        .filter(|(setup, (_, trouble))| trouble.fits(setup.layout))
+        .collect();
+    if let Some(seed) = seed {
+        rows = vec![rows[(seed % rows.len() as u64) as usize]];
+    }
+    for (setup, (name, trouble)) in rows {
         if trouble == Trouble::Nginx && !workspace::is_installed("nginx") {
             eprintln!("skipped: the first member {name}: `apt install nginx-light` installs it");
             continue;

@@ -29,13 +29,13 @@ const SKIPPED: &str = "--skip=disk-log,disk-store,network,one-slow,apply,late,dr
 
 type Fault = fn(&mut Operator<'_, '_>) -> Outcome;
 
-const FAULTS: [(&str, Fault); 9] = [
+const FAULTS: [(&str, Fault); 10] = [
     ("no fault", healthy),
     ("a member ends", ended),
     ("a member is cut off", cut_off),
     ("a member never starts", unstarted),
-    // A new member applies the whole log, so this comes before the large puts.
-    ("a member is corrupt", corrupt),
+    ("a peer port is closed", firewall),
+    ("an alarm is false", corrupt),
     ("the quota is used up", quota),
     ("a peer certificate ends", certificate),
     ("the followers are apart", apart),
@@ -400,21 +400,32 @@ fn corrupt(operator: &mut Operator<'_, '_>) -> Outcome {
         alarm: AlarmType::Corrupt.into(),
     };
     block_on(operator.deployment.client(LEADER)?.call(alarm))?;
-    let advice = operator.advice(&["corrupt"], Some(FAULTY))?;
-    operator.etcdctl(LEADER, advice.command("member remove")?)?;
-    advice.says("Stop it, and move its data")?;
-    operator.deployment.cluster.members[FAULTY].kill();
-    operator.deployment.cluster.wipe(FAULTY)?;
-    let member = &operator.deployment.cluster.members[FAULTY];
-    let add = format!(
-        "{} {} --peer-urls={}",
-        advice.command("member add")?,
-        member.name,
-        member.peer_url
-    );
-    operator.etcdctl(LEADER, &add)?;
-    operator.deployment.cluster.start(FAULTY)?;
-    operator.etcdctl(LEADER, advice.command("alarm disarm")?)
+    operator
+        .advice(&["corrupt"], Some(FAULTY))?
+        .says("only a member that `doctor --hash` names")?;
+    operator.until("--sample=1s --hash", |report| {
+        let findings = report["findings"].as_array()?;
+        (findings.len() == 1 && !findings[0].to_string().contains("member remove")).then_some(())
+    })?;
+    operator.etcdctl(LEADER, "alarm disarm")
+}
+
+/// Packets to a follower's peer port are lost, but it still gets entries over the connections that it has dialled.
+fn firewall(operator: &mut Operator<'_, '_>) -> Outcome {
+    // One of ours goes on by its pipeline, so the leader alone shows nothing.
+    if operator.is(Layout::Forwarded) {
+        return Ok(());
+    }
+    operator.deployment.close_peer_port(FAULTY)?;
+    operator.until("--sample=4s", |report| {
+        let mut findings = report["findings"].as_array()?.iter();
+        let name = operator.name(FAULTY);
+        findings
+            .any(|finding| finding["member"] == *name)
+            .then_some(())
+    })?;
+    operator.deployment.heal();
+    Ok(())
 }
 
 /// The survivor remains the only member.

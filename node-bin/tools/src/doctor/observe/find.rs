@@ -87,7 +87,17 @@ impl<'a> Observer<'a> {
             let term = list.header.unwrap_or_default().raft_term;
             (term, list.members.len())
         };
-        let Some(list) = answers.iter().flatten().max_by_key(rank) else {
+        // A gRPC proxy lists itself, and has no peer URL.
+        let is_real = |list: &&MemberListResponse| {
+            list.members
+                .iter()
+                .any(|member| !member.peer_urls.is_empty())
+        };
+        let Some(list) = answers.iter().flatten().filter(is_real).max_by_key(rank) else {
+            if answers.iter().any(Result::is_ok) {
+                let why = "the endpoint is a gRPC proxy, which hides the members; name one of those in `--endpoints`";
+                return Err(ToolError::Doctor(why.into()));
+            }
             let errors: Vec<_> = answers.into_iter().filter_map(Result::err).collect();
             return observer.with_only(given, &errors).await;
         };
@@ -117,6 +127,12 @@ impl<'a> Observer<'a> {
         let cluster_id = list.header.unwrap_or_default().cluster_id;
         for (way, answer) in given.into_iter().zip(&answers) {
             let answer = match answer {
+                Ok(answer) if !is_real(&answer) => {
+                    observer
+                        .unused
+                        .push(format!("{} of `--endpoints` is a gRPC proxy", way.url));
+                    continue;
+                }
                 Ok(answer) => answer,
                 Err(error) => {
                     let mut ways = observer.targets.iter().flat_map(|target| &target.own);
@@ -162,6 +178,10 @@ impl<'a> Observer<'a> {
                 ". Renew that certificate: the member's `--cert-file`, or `--cert` if the error is remote. With kubeadm, \
                      `kubeadm certs check-expiration` lists them"
             }
+            false if reasons.contains("no answer") => {
+                ". After a start, a Go member serves no client until it has reached a majority. Read its log: a peer \
+                 certificate may have ended"
+            }
             false => "",
         };
         let failure = ToolError::Doctor(format!("no member could be asked: {reasons}{renew}"));
@@ -172,7 +192,7 @@ impl<'a> Observer<'a> {
         {
             return Err(failure);
         }
-        let looks = join_all(given.iter().map(|way| self.look_at(way, None, None))).await;
+        let looks = join_all(given.iter().map(|way| self.look_at(way, None, &[]))).await;
         let ids = looks
             .into_iter()
             .map(|look| u64::from_str_radix(&look.ok()?.scrape.reading.id?, 16).ok());
