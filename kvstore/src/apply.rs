@@ -110,6 +110,27 @@ impl Clock {
     }
 }
 
+/// What an entry has done to the replicated state. Unlike its response, this is the same on all members.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct EntryOutcome {
+    /// The store's revision after the entry.
+    pub revision: i64,
+    /// Whether the request was refused. One that only exceeds this member's quota is executed.
+    pub is_refused: bool,
+    /// Number of keys that it has deleted.
+    pub deleted: u32,
+    /// For a transaction and then each nested one that ran: whether its compares held.
+    pub branches: Vec<bool>,
+}
+
+impl EntryOutcome {
+    /// Describes an entry that has changed no key.
+    pub(crate) fn reset(&mut self, revision: i64, is_refused: bool) {
+        (self.revision, self.is_refused, self.deleted) = (revision, is_refused, 0);
+        self.branches.clear();
+    }
+}
+
 /// Applies entries to the state.
 pub(crate) struct Machine {
     pub state: State,
@@ -125,6 +146,8 @@ pub(crate) struct Machine {
     /// Puts and deletes since the last publication, for metrics.
     pub changes: Changes,
     pub clock: Clock,
+    /// That of the last entry.
+    pub outcome: EntryOutcome,
     /// How many bytes of records the current entry reads for its response; it defers the rest. `None`: all.
     read_bytes_max: Option<usize>,
     persist_checkpoints: bool,
@@ -187,6 +210,7 @@ impl Machine {
             metadata_changed: true,
             changes: Changes::default(),
             clock: Clock::default(),
+            outcome: EntryOutcome::default(),
             read_bytes_max: None,
             persist_checkpoints: config.persist_lease_checkpoints,
             v2_data_dropped: false,
@@ -201,6 +225,7 @@ impl Machine {
         is_awaited: Option<&IsAwaited>,
     ) -> Result<Applied, FatalError> {
         self.clock.begin();
+        self.outcome.reset(self.writer.current, false);
         let decoded =
             decode(data).map_err(|reason| FatalError::UnknownRequest { index, reason })?;
         let mut applied = Applied::nothing(index, 0);
@@ -228,6 +253,7 @@ impl Machine {
             }
         }
         applied.revision = self.writer.current;
+        self.outcome.revision = applied.revision;
         Ok(applied)
     }
 }

@@ -1,11 +1,13 @@
 //! Examines the states of a database file that may be damaged, for `etcdutl repair`.
 //!
 //! [`survey`] says what is wrong with each state. [`Rebuilt`] checks one against the log, continues it, and saves it.
+//! A continuous backup is replayed with it too.
 //!
 //! Invariant: the file is only read. A state without a [`Flaw`] passes every check of a start.
 
 mod audit;
 mod rebuild;
+mod replay;
 
 use std::{collections::BTreeMap, fmt};
 
@@ -15,7 +17,9 @@ use transport_core::raftpb::Entry;
 pub use self::{
     audit::{Audit, Mismatch},
     rebuild::Rebuilt,
+    replay::{ApplyRules, Fingerprint, check_copy, request_of},
 };
+pub use crate::apply::EntryOutcome;
 use crate::{
     apply::{Decoded, check_rows, decode},
     backend::{Backend, Batch, Bucket, View, memory::MemoryBackend},

@@ -34,7 +34,7 @@ use self::{
     threads::Threads,
 };
 use crate::{
-    apply::{IsAwaited, Machine, is_put},
+    apply::{EntryOutcome, IsAwaited, Machine, is_put},
     backend::{Backend, BackendError, Batch, bolt::BoltBackend},
     config::StoreConfig,
     error::{FatalError, ImageError, OpenError},
@@ -222,6 +222,12 @@ impl Store {
         self.machine.clock.took
     }
 
+    /// What the last new entry or configuration change has done.
+    #[doc(hidden)]
+    pub fn outcome(&self) -> &EntryOutcome {
+        &self.machine.outcome
+    }
+
     /// Whether an entry with this data is applied and published within microseconds and without waiting: a put, while
     /// the backlog of the flush thread has room.
     #[deprecated(note = "a put may read the database; apply entries on a thread that may wait")]
@@ -252,10 +258,14 @@ impl Store {
             self.replayed.validate(change, max_learners)?;
             return self.replayed.apply(change, &mut Batch::default());
         }
-        let membership = &mut self.machine.state.membership;
-        membership.validate(change, max_learners)?;
-        self.machine.metadata_changed = true;
-        Arc::make_mut(membership).apply(change, &mut self.staged)
+        let machine = &mut self.machine;
+        let membership = &mut machine.state.membership;
+        let verdict = membership.validate(change, max_learners).and_then(|_| {
+            machine.metadata_changed = true;
+            Arc::make_mut(membership).apply(change, &mut self.staged)
+        });
+        (machine.outcome).reset(machine.writer.current, verdict.is_err());
+        verdict
     }
 
     /// Completes the configuration change at `index` with the new configuration of raft.

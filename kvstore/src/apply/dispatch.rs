@@ -56,10 +56,19 @@ impl Machine {
         user: &Identity,
         request: &Request,
     ) -> Result<Outcome, FatalError> {
-        match self.state.permit(user, &request.into()) {
-            Ok(()) => self.execute(entry, request),
-            Err(refusal) => Ok(Err(refusal)),
-        }
+        let permitted = self.state.permit(user, &request.into());
+        let is_permitted = permitted.is_ok();
+        let outcome = match permitted {
+            Ok(()) => self.execute(entry, request)?,
+            Err(refusal) => Err(refusal),
+        };
+        self.outcome.is_refused = match &outcome {
+            Ok(_) => false,
+            // The alarm refuses a request. This member's quota only changes the response.
+            Err(ApplyError::NoSpace) => !is_permitted,
+            Err(_) => true,
+        };
+        Ok(outcome)
     }
 
     fn execute(&mut self, entry: &mut Applied, request: &Request) -> Result<Outcome, FatalError> {
@@ -148,7 +157,9 @@ impl Machine {
             changes: Changes::default(),
         };
         let outcome = run(&mut txn);
-        self.changes.add(txn.end());
+        let changes = txn.end();
+        self.outcome.deleted += changes.deletes;
+        self.changes.add(changes);
         outcome
     }
 
@@ -158,11 +169,13 @@ impl Machine {
         request: &pb::TxnRequest,
     ) -> Result<Outcome, FatalError> {
         let (index, mut reads) = (entry.index, self.reads());
+        let mut branches = std::mem::take(&mut self.outcome.branches);
         let response = self.write(|txn| {
             let path = match txn::prepare(txn, request) {
                 Ok(path) => path,
                 Err(refused) => return Ok(Err(refused)),
             };
+            path.list_branches(&mut branches);
             match txn::execute(txn, &path, request, &mut reads) {
                 Ok(response) => Ok(Ok(pb::TxnResponse {
                     header: header(txn.revision()),
@@ -174,6 +187,7 @@ impl Machine {
                 }),
             }
         })?;
+        self.outcome.branches = branches;
         Ok(response.map(|response| self.respond(Op::ResponseTxn(response), reads)))
     }
 

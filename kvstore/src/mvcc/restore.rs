@@ -204,6 +204,14 @@ pub(crate) fn check_compactions(view: &dyn View) -> Result<(), RestoreError> {
     Ok(())
 }
 
+/// The revision at which a store opens on `view`. Checks the rows as [`check_keys`] does.
+pub(crate) fn checked_revision(view: &dyn View) -> Result<i64, RestoreError> {
+    let compacted = compact_revision(view, SCHEDULED_COMPACT)?;
+    let compacted = compacted.max(compact_revision(view, FINISHED_COMPACT)?);
+    let last = check_keys(view)?.max(FIRST_REVISION);
+    Ok(last.max(compacted.unwrap_or(NEVER_COMPACTED)))
+}
+
 fn compact_revision(view: &dyn View, name: &str) -> Result<Option<i64>, RestoreError> {
     let Some(row) = view.get(Bucket::Meta, name.as_bytes())? else {
         return Ok(None);

@@ -160,6 +160,14 @@ impl Path {
         all
     }
 
+    /// Appends whether the compares held, and then the same for each nested transaction.
+    pub(crate) fn list_branches(&self, all: &mut Vec<bool>) {
+        all.push(self.succeeded);
+        for nested in &self.nested {
+            nested.list_branches(all);
+        }
+    }
+
     fn branch<'r>(&self, request: &'r TxnRequest) -> &'r [RequestOp] {
         if self.succeeded {
             &request.success

@@ -21,13 +21,13 @@ use crate::{
 };
 
 /// Bytes of pages, and of rows, that are kept in memory.
-const CACHE_BYTES: usize = 16 << 20;
+pub(super) const CACHE_BYTES: usize = 16 << 20;
 /// Bytes of rows per commit, and of the file per write.
 const STEP_BYTES: usize = 8 << 20;
 
 /// A store whose changes go to a scratch file or to memory, never to the source.
 pub struct Rebuilt {
-    store: Store,
+    pub(super) store: Store,
     /// Rows that were taken from pages that no branch names.
     pub stray_rows: u64,
 }
@@ -42,13 +42,9 @@ impl Rebuilt {
         scratch: Option<&Path>,
         progress: &mut dyn FnMut(u64),
     ) -> Result<Rebuilt, OpenError> {
-        let mut config = StoreConfig::new(scratch.unwrap_or(Path::new("memory")));
-        (config.backend_cache_bytes, config.row_cache_bytes) = (CACHE_BYTES, CACHE_BYTES);
-        // A restore replaces the members, and the quota changes only responses.
-        (config.max_learners, config.quota_bytes) = (usize::MAX, -1);
-        config.hash_compactions = false;
-        // The next call of the store returns the error.
-        config.on_fatal = Arc::new(drop);
+        let mut config = settings(scratch.unwrap_or(Path::new("memory")));
+        // A restore replaces the members.
+        config.max_learners = usize::MAX;
         let mut fill = || -> Result<(BoltBackend, u64), BackendError> {
             let scratch = scratch_disk(scratch)?;
             let disk = match state.filter(|state| state.flaws.is_empty()) {
@@ -104,7 +100,7 @@ impl Rebuilt {
         Ok(differing.map(|((name, _), _)| *name))
     }
 
-    fn beside_keys(&self) -> Result<[(&'static str, Vec<String>); 5], BackendError> {
+    pub(super) fn beside_keys(&self) -> Result<[(&'static str, Vec<String>); 5], BackendError> {
         /// Members raise a shorter TTL to a minimum that depends on their flags.
         const TTL_MIN_S: i64 = 100;
         let reader = self.store.reader();
@@ -169,6 +165,18 @@ impl Rebuilt {
         file.write(&sum.finalize())?;
         file.finish()
     }
+}
+
+/// The settings of a store that only replays entries. `path` is for messages.
+pub(super) fn settings(path: &Path) -> StoreConfig {
+    let mut config = StoreConfig::new(path);
+    (config.backend_cache_bytes, config.row_cache_bytes) = (CACHE_BYTES, CACHE_BYTES);
+    // The quota changes only responses.
+    config.quota_bytes = -1;
+    config.hash_compactions = false;
+    // The next call of the store returns the error.
+    config.on_fatal = Arc::new(drop);
+    config
 }
 
 fn scratch_disk(path: Option<&Path>) -> Result<Box<dyn Disk>, BackendError> {

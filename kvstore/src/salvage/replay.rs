@@ -1,0 +1,107 @@
+//! What a continuous backup needs: it checks a copy of the database, and replays entries on such a copy.
+
+use std::{path::Path, sync::Arc};
+
+use serde::{Deserialize, Serialize};
+use transport_core::{MemberId, raftpb::Entry};
+
+use super::{
+    Rebuilt,
+    rebuild::{CACHE_BYTES, settings},
+};
+use crate::{
+    apply::{Decoded, EntryOutcome, check_rows, decode},
+    auth::Identity,
+    backend::{BackendError, bolt::BoltBackend},
+    bolt::{FileView, disk::Disk},
+    config::StoreConfig,
+    error::{FatalError, OpenError, RestoreError},
+    mvcc::restore::checked_revision,
+    request::Request,
+    store::Store,
+};
+
+/// The settings of [`StoreConfig`] that decide what an entry does. An exact replay needs those of the member.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[allow(missing_docs)]
+pub struct ApplyRules {
+    pub max_learners: usize,
+    pub min_lease_ttl_s: i64,
+    pub persist_lease_checkpoints: bool,
+}
+
+impl ApplyRules {
+    /// Gives a store these settings.
+    pub fn configure(self, config: &mut StoreConfig) {
+        config.max_learners = self.max_learners;
+        config.min_lease_ttl_s = self.min_lease_ttl_s;
+        config.persist_lease_checkpoints = self.persist_lease_checkpoints;
+    }
+}
+
+/// A summary of all that a restore keeps: keys with their history, leases, users, roles and alarms.
+pub struct Fingerprint(Vec<(&'static str, Vec<String>)>);
+
+impl Fingerprint {
+    /// The first part that differs.
+    pub fn difference(&self, other: &Fingerprint) -> Option<&'static str> {
+        let differing = self.0.iter().zip(&other.0).find(|(own, its)| own != its);
+        differing.map(|((name, _), _)| *name)
+    }
+}
+
+impl Rebuilt {
+    /// Opens the database on `disk`, and changes it there. `name` is for messages.
+    pub fn on(disk: impl Disk, name: &str, rules: ApplyRules) -> Result<Rebuilt, OpenError> {
+        let mut config = settings(Path::new(name));
+        rules.configure(&mut config);
+        let backend = BoltBackend::on(disk, CACHE_BYTES).map_err(|source| OpenError::Backend {
+            path: name.into(),
+            source,
+        })?;
+        let mut store = Store::open_on(config, Arc::new(backend))?;
+        store.defer_reads(|_| false);
+        let stray_rows = 0;
+        Ok(Rebuilt { store, stray_rows })
+    }
+
+    /// Applies the next entry. Call [`Rebuilt::publish`] after each batch.
+    pub fn step(&mut self, entry: &Entry) -> Result<&EntryOutcome, FatalError> {
+        self.store.apply_one_alone(MemberId(0), entry)?;
+        Ok(self.store.outcome())
+    }
+
+    /// Shows the applied entries to readers.
+    pub fn publish(&mut self) -> Result<(), FatalError> {
+        self.store.publish()
+    }
+
+    /// Reads the whole state.
+    pub fn fingerprint(&mut self) -> Result<Fingerprint, FatalError> {
+        self.store.flush()?;
+        let keys = self.reader().hash_kv(0);
+        let keys = keys.map_err(|error| FatalError::Read(error.to_string()))?;
+        let rest = self.beside_keys();
+        let rest = rest.map_err(|error| FatalError::Read(error.to_string()))?;
+        let keys = ("keys", vec![format!("{keys:?}")]);
+        Ok(Fingerprint([keys].into_iter().chain(rest).collect()))
+    }
+}
+
+/// Checks that a store can be opened on the database on `disk`, and returns its revision. Builds no key index.
+pub fn check_copy(disk: impl Disk) -> Result<i64, BackendError> {
+    let view = FileView::on(disk, CACHE_BYTES)?;
+    let checked = check_rows(&view).and_then(|()| checked_revision(&view));
+    checked.map_err(|error| match error {
+        RestoreError::Backend(error) => error,
+        damaged => BackendError::Damaged(damaged.to_string()),
+    })
+}
+
+/// The v3 request in a normal entry, with its user.
+pub fn request_of(entry: &Entry) -> Option<(Identity, Request)> {
+    match decode(&entry.data) {
+        Ok(Decoded::V3 { user, request, .. }) => Some((user, request)),
+        _ => None,
+    }
+}
