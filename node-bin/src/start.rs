@@ -4,6 +4,7 @@
 //! node, and clients once the member has published itself. Invariant: everything that was started is stopped and joined
 //! in the opposite order.
 
+mod backup;
 mod error;
 mod running;
 mod settings;
@@ -44,7 +45,7 @@ use node_member::{
     raft_thread::RaftThread,
     request::id::RequestIds,
     server::RunningMember,
-    state_machine::{FOLLOWUPS_MAX, Followup, KvStateMachine, StateMachineOptions},
+    state_machine::{EntryObserver, FOLLOWUPS_MAX, Followup, KvStateMachine, StateMachineOptions},
     upkeep::{corruption, tasks::Ended, versions},
 };
 use node_telemetry::{
@@ -104,6 +105,8 @@ pub async fn start_on(
         .map(|tracing| Exporter::new(tracing, &recorder));
     let exporter = exporter.transpose().map_err(StartError::Collector)?;
 
+    let destination = backup::destination(&config)?;
+
     let options = settings::log_options(&config, recorder.clone());
     let is_initialized = DurableLog::exists(&options)?;
     if let Some(Discovery::Unusable(flag, reason)) = config.discovery
@@ -152,6 +155,8 @@ pub async fn start_on(
     };
     // Before raft: a start that fails must leave no node running.
     let offload = Offload::start().map_err(StartError::Threads)?;
+    let sender = destination.map(|to| backup::sender(&config, ids, &store, to, &recorder));
+    let store = (store, sender.as_ref().map(backup::observer));
     let raft = start_raft(&config, &metrics, &ports, log, store, &tokens, &remotes)?;
 
     let server_metrics = ServerMetrics::register(recorder, config.server_version, &config.features);
@@ -220,6 +225,9 @@ pub async fn start_on(
             .tasks
             .spawn(exporter.run(running.stop_peers.clone()));
     }
+    if let Some(sender) = sender {
+        backup::spawn(sender, &running);
+    }
     starting::serving(&config, id);
     Ok(running)
 }
@@ -239,7 +247,7 @@ fn start_raft(
     metrics: &Metrics,
     ports: &Ports,
     log: DurableLog,
-    store: Store,
+    (store, observer): (Store, Option<Box<dyn EntryObserver>>),
     tokens: &Arc<Tokens>,
     remotes: &[(MemberId, Vec<String>)],
 ) -> Result<Raft, StartError> {
@@ -284,7 +292,8 @@ fn start_raft(
         followup_sender,
         leases.clone(),
     )
-    .with_tokens(tokens.clone());
+    .with_tokens(tokens.clone())
+    .with_observer(observer);
     let raft_transport = RaftTransport {
         transport: transport.clone(),
         reader,

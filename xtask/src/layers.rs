@@ -38,6 +38,13 @@ const ORDERS: &[(&str, &str)] = &[
         error",
     ),
     (
+        "node-bin/backup/src",
+        "archive sender
+        bucket
+        envelope info segment
+        error name scratch",
+    ),
+    (
         "kvstore/src",
         "salvage
         store
@@ -157,6 +164,8 @@ const NEVER: &[(&str, &str)] = &[
         "node-client",
         "kvstore kvstore-bolt raft raft-node node-member",
     ),
+    // Objects go through our connector, and are signed with ring.
+    ("node-backup", "node-member reqwest aws-lc-rs openssl"),
     ("node-checks", "tokio transport-core"),
     ("kvstore-pb", "kvstore-bolt transport-core"),
     ("kvstore-bolt", "prost transport-core"),

@@ -29,7 +29,7 @@ const VERBS: &[(&str, Verb, &str)] = &[
     (
         "up",
         up::up,
-        "start three members on loopback; --load runs clients; --check tests them and exits; --release optimises the server",
+        "start three members on loopback; --load runs clients; --backup backs them up to a folder; --check tests them and exits; --release optimises the server",
     ),
     (
         "test",

@@ -2,9 +2,13 @@
 //!
 //! It builds only the server, without optimisation unless `--release` is given. With `--check` it also checks the JSON
 //! gateway, the streams between members and a clean exit on SIGTERM, and then ends. With `--load` it runs
-//! clients, so that the console has something to show.
+//! clients, so that the console has something to show. With `--backup` the first member sends a continuous backup to a
+//! folder.
 
-use std::time::{Duration, Instant};
+use std::{
+    path::Path,
+    time::{Duration, Instant},
+};
 
 use signal_hook::{
     consts::{SIGINT, SIGTERM},
@@ -25,16 +29,22 @@ const MEMBERS: usize = 3;
 const STREAMS_DEADLINE: Duration = Duration::from_secs(10);
 /// Longest time until the console has rates.
 const CONSOLE_DEADLINE: Duration = Duration::from_secs(60);
+/// Longest time until the backup has a base.
+const BACKUP_DEADLINE: Duration = Duration::from_secs(60);
 
 /// Runs the workflow. If it fails, it keeps the logs.
 pub fn up(mut args: Arguments) -> Outcome {
     let (checks, release) = (args.flag("--check"), args.flag("--release"));
-    let has_load = args.flag("--load");
+    let (has_load, has_backup) = (args.flag("--load"), args.flag("--backup"));
     args.end()?;
     println!("building the server; the first time this takes some minutes");
     let server = workspace::build_server_with(if release { "release" } else { "dev" })?;
     let begun = Instant::now();
-    Cluster::new(&[server.as_path(); MEMBERS], &[])?.run(|cluster| {
+    let mut cluster = Cluster::new(&[server.as_path(); MEMBERS], &[])?;
+    let backup = has_backup
+        .then(|| back_up(&mut cluster.members[0]))
+        .transpose()?;
+    cluster.run(|cluster| {
         println!(
             "{MEMBERS} members are healthy after {:.1} s",
             begun.elapsed().as_secs_f64()
@@ -44,6 +54,9 @@ pub fn up(mut args: Arguments) -> Outcome {
         put_and_get(&gateways)?;
         watch(&gateways)?;
         print_endpoints(cluster);
+        if let Some(url) = &backup {
+            print_backup(&server, url, &cluster.members[0])?;
+        }
         let traffic = has_load.then(|| Traffic::start(&cluster.endpoints()));
         if checks {
             check_gateway(cluster)?;
@@ -59,6 +72,45 @@ pub fn up(mut args: Arguments) -> Outcome {
         signals.forever().next();
         Ok(())
     })
+}
+
+/// Lets a member back up to a folder beside its data. Returns the URL.
+fn back_up(member: &mut Member) -> Outcome<String> {
+    let folder = member.data_dir.with_file_name("backup");
+    std::fs::create_dir(&folder)
+        .map_err(|error| format!("cannot create {}: {error}", folder.display()))?;
+    let url = format!("file://{}", folder.display());
+    member.extra.extend([
+        format!("--backup-url={url}"),
+        "--backup-recipient=none".into(),
+    ]);
+    Ok(url)
+}
+
+/// Waits until the backup covers something, verifies it, and prints commands for it.
+fn print_backup(server: &Path, url: &str, member: &Member) -> Outcome {
+    eventually(BACKUP_DEADLINE, || {
+        let covered = member.metric("node_bin_backup_covered_timestamp_seconds");
+        (covered > Some(0.0))
+            .then_some(())
+            .ok_or("the backup covers nothing".into())
+    })?;
+    let run =
+        |words: &[&str]| workspace::output_of(workspace::program(server).arg("backup").args(words));
+    let table = run(&["list", url])?;
+    let row = table.lines().find(|row| row.contains(" to "));
+    let history = row.and_then(|row| row.split_whitespace().nth(1));
+    let history = history.ok_or_else(|| format!("the backup has no base:\n{table}"))?;
+    run(&["verify", url, history])?;
+    let server = server.display();
+    println!(
+        "\n{} sends a backup every 5 s, in plain text; it is deleted with the cluster\n{}\n\
+         who changed what:   {server} backup log {url} {history}\n\
+         the state before:   {server} backup export {url} {history} out.db --before INDEX",
+        member.name,
+        table.trim_end(),
+    );
+    Ok(())
 }
 
 /// Puts a key at each member and reads it at all members.

@@ -45,7 +45,8 @@ pub struct Flag {
 }
 
 /// Our own settings that are sizes or lists. They also take the forms that people type: units, and spaces after commas.
-const HUMAN: [&str; 5] = [
+const HUMAN: [&str; 6] = [
+    "backup-recipient",
     "client-cert-allowed-cn",
     "max-in-flight-bytes",
     "quota-prefix",

@@ -8,6 +8,8 @@
 
 mod advice;
 mod auth_token;
+#[doc(hidden)]
+pub mod backup;
 pub mod cluster;
 mod command_line;
 pub mod discovery;
@@ -238,7 +240,10 @@ pub struct Config {
     pub space: space::SpaceConfig,
     /// `None` without `--self-heal`.
     pub healing: Option<healing::HealingConfig>,
-    /// How many times faster the clocks of `space` and `healing` run; 1 except in tests.
+    /// `None` without `--backup-url`.
+    #[doc(hidden)]
+    pub backup: Option<backup::BackupConfig>,
+    /// How many times faster the clocks of `space`, `healing` and `backup` run; 1 except in tests.
     pub upkeep_speed: u32,
     pub auth_token: AuthToken,
     pub auth_token_ttl: Duration,

@@ -111,15 +111,17 @@ pub enum Note {
 
 impl Settings {
     /// Sets a value; a later one replaces an earlier one. As in etcd, an empty list of URLs keeps the earlier one, and
-    /// feature gates add up. So do the limits of prefixes.
+    /// feature gates add up. So do the limits of prefixes, and the recipients of a backup.
     pub(crate) fn insert(&mut self, flag: &'static Flag, value: Value) {
         match (self.given.get_mut(flag.name), value) {
             (Some(_), Value::Null) => {}
             (Some(Value::String(gates)), Value::String(more)) if flag.kind == Kind::Gates => {
                 *gates += &format!(",{more}");
             }
-            (Some(Value::Array(limits)), Value::Array(more)) if flag.name == "quota-prefix" => {
-                limits.extend(more);
+            (Some(Value::Array(list)), Value::Array(more))
+                if matches!(flag.name, "quota-prefix" | "backup-recipient") =>
+            {
+                list.extend(more);
             }
             (_, value) => {
                 self.given.insert(flag.name, value);

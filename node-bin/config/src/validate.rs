@@ -125,6 +125,7 @@ pub(super) fn build(
         auto_compaction: AutoCompaction::Off,
         space: super::space::read(settings)?,
         healing: None,
+        backup: super::backup::read(settings)?,
         upkeep_speed: settings.positive("unsafe-upkeep-speed"),
         auth_token: AuthToken::parse(settings.text_or_default("auth-token"))
             .map_err(|error| LoadError::Invalid(format!("--auth-token: {error}")))?,

@@ -13,6 +13,7 @@ use std::{
 use kvstore::{
     Duty, Image, Response, Store,
     membership::{MembershipError, MembershipEvent},
+    salvage::EntryOutcome,
     version::{Version, detect_downgrade},
 };
 use raft_node::{ConfChangeVerdict, Damage, SnapshotError, StateMachine};
@@ -58,6 +59,16 @@ pub struct StateMachineOptions {
     pub drop_v2_data: bool,
 }
 
+/// Receives each new entry in log order, for a backup. The apply thread calls it, so it must not wait.
+#[doc(hidden)]
+pub trait EntryObserver: Send + Sync {
+    /// The store has applied this entry.
+    fn applied(&self, entry: &Entry, outcome: &EntryOutcome);
+
+    /// A snapshot has replaced the state. The next entry follows `index`.
+    fn installed(&self, index: u64);
+}
+
 /// The store as raft's state machine.
 pub struct KvStateMachine {
     store: Store,
@@ -74,6 +85,7 @@ pub struct KvStateMachine {
     log: ApplyLog,
     /// Why the installation of a snapshot has failed.
     install_damage: Option<Damage>,
+    observer: Option<Box<dyn EntryObserver>>,
 }
 
 impl KvStateMachine {
@@ -98,6 +110,7 @@ impl KvStateMachine {
             leases,
             log: ApplyLog::new(options.warn_after),
             install_damage: None,
+            observer: None,
         };
         state_machine.connect_members();
         state_machine
@@ -106,6 +119,18 @@ impl KvStateMachine {
     /// Updates `tokens` with the entries that are applied.
     pub fn with_tokens(self, tokens: Arc<Tokens>) -> KvStateMachine {
         KvStateMachine { tokens, ..self }
+    }
+
+    /// Shows `observer` the entries that are applied.
+    #[doc(hidden)]
+    pub fn with_observer(self, observer: Option<Box<dyn EntryObserver>>) -> KvStateMachine {
+        KvStateMachine { observer, ..self }
+    }
+
+    fn observe(&self, entry: &Entry, is_repeated: bool) {
+        if !is_repeated && let Some(observer) = &self.observer {
+            observer.applied(entry, self.store.outcome());
+        }
     }
 
     /// Makes the members of the store the only peers of the transport.
@@ -200,10 +225,12 @@ impl StateMachine for KvStateMachine {
 
     fn apply(&mut self, entry: Entry) -> Option<(u64, ProposalResult)> {
         failpoint!("beforeApplyOneEntryNormal");
+        let is_repeated = entry.index <= self.store.applied().0;
         let applied = match self.store.apply(entry.index, entry.term, &entry.data) {
             Ok(applied) => applied,
             Err(error) => stop_applying(error),
         };
+        self.observe(&entry, is_repeated);
         if let Some(change) = &applied.leases {
             self.leases.applied(change);
         }
@@ -246,6 +273,7 @@ impl StateMachine for KvStateMachine {
                 tracing::warn!(%error, index = entry.index, "refused a configuration change")
             }
         }
+        self.observe(entry, is_repeated);
         if is_repeated {
             self.complete_removal();
         }
@@ -310,6 +338,9 @@ impl StateMachine for KvStateMachine {
         if let Err(error) = self.store.install(&database, &metadata) {
             self.install_damage = damage::of_store(&error);
             return Err(failed(&error));
+        }
+        if let Some(observer) = &self.observer {
+            observer.installed(metadata.index);
         }
         self.databases.release(metadata.index);
         self.tokens.forget_all();

@@ -9,7 +9,7 @@ use std::{
 
 use kvstore::{
     OpenError, Reader, SharedRecorder, Store, StoreConfig, Stored, convert_store, quota::Quota,
-    version::detect_downgrade,
+    salvage::ApplyRules, version::detect_downgrade,
 };
 use node_config::{ClusterState, Config};
 use node_host::memory;
@@ -186,9 +186,7 @@ fn settings(
         store.fit_into(bytes);
     }
     store.quota_bytes = config.quota_backend_bytes;
-    store.max_learners = config.max_learners;
-    store.persist_lease_checkpoints = config.features.enabled("LeaseCheckpointPersist");
-    store.min_lease_ttl_s = min_lease_ttl_s(config.election_ticks(), config.heartbeat_ms);
+    rules(config).configure(&mut store);
     store.slow_apply = config.warning_apply_duration;
     store.recorder = recorder;
     if let Some(interval) = config.backend_batch_interval {
@@ -206,6 +204,15 @@ fn settings(
         report_end(&ended, Ended::Fatal(error.to_string()));
     });
     store
+}
+
+/// The settings that decide what an entry does.
+pub(super) fn rules(config: &Config) -> ApplyRules {
+    ApplyRules {
+        max_learners: config.max_learners,
+        min_lease_ttl_s: min_lease_ttl_s(config.election_ticks(), config.heartbeat_ms),
+        persist_lease_checkpoints: config.features.enabled("LeaseCheckpointPersist"),
+    }
 }
 
 /// The shortest TTL of a lease: 1.5 election timeouts in whole ticks, rounded up to seconds. It is replicated, so it must

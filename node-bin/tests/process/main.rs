@@ -13,6 +13,7 @@ mod cluster;
 mod command_line;
 mod connections;
 mod console;
+mod continuous_backup;
 mod corruption;
 mod deleted_files;
 mod discovery;

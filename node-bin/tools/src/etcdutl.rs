@@ -13,7 +13,9 @@ use kvstore::offline;
 use node_config::version::{announced, short};
 
 use super::{
-    ToolError, lenient,
+    ToolError,
+    backup::Backup,
+    lenient,
     migrate::{Migrate, MigrateError},
     output::{self, Format},
     reference,
@@ -40,6 +42,9 @@ enum Utility {
     /// Checks and restores snapshots
     #[command(subcommand)]
     Snapshot(Snapshot),
+    /// Reads, checks and prunes a continuous backup
+    #[command(subcommand)]
+    Backup(Backup),
     Hashkv(Hash),
     /// Frees the unused space of a stopped member's database
     Defrag {
@@ -164,12 +169,13 @@ pub(crate) fn command() -> Command {
 
 impl Etcdutl {
     fn run(self) -> Result<(), ToolError> {
-        // A repair replays old entries. Their log lines would read like news.
-        if !matches!(self.command, Utility::Repair(_)) {
+        // These replay old entries. Their log lines would read like news.
+        if !matches!(self.command, Utility::Repair(_) | Utility::Backup(_)) {
             start_log()?;
         }
         match self.command {
             Utility::Snapshot(snapshot) => snapshot.run()?,
+            Utility::Backup(backup) => backup.run()?,
             Utility::Hashkv(hash) => hash.run()?,
             Utility::Defrag { data_dir } => {
                 let path = data_dir.join("member/snap/db");

@@ -1,5 +1,5 @@
 //! Command-line tools for operators: `etcdctl`, `etcdutl`, `node-bin doctor`, `node-bin snapshot save|restore|status`,
-//! `node-bin defrag` and `node-bin hashkv`.
+//! `node-bin backup`, `node-bin defrag` and `node-bin hashkv`.
 //!
 //! The name under which the program is called, or its first argument, selects `etcdctl` or `etcdutl`.
 //!
@@ -8,6 +8,7 @@
 
 #![forbid(unsafe_code)]
 
+mod backup;
 mod client;
 mod defragment;
 mod doctor;
@@ -69,6 +70,15 @@ enum ToolError {
     /// A data directory cannot be repaired.
     #[error(transparent)]
     Repair(#[from] repair::RepairError),
+    /// A backup cannot be read.
+    #[error(transparent)]
+    Backup(#[from] node_backup::BackupError),
+    /// An export names no state, or several.
+    #[error("give one of --before INDEX, --revision REVISION and --end")]
+    NoState,
+    /// The standard output is closed or full.
+    #[error("cannot print: {0}")]
+    Print(io::Error),
     /// A request to a member failed.
     #[error(transparent)]
     Client(#[from] ClientError),
@@ -105,6 +115,9 @@ enum Tool<P: Subcommand> {
     /// Saves, checks and restores snapshots
     #[command(subcommand, arg_required_else_help = false)]
     Snapshot(Snapshot),
+    /// Reads, checks and prunes a continuous backup
+    #[command(subcommand, arg_required_else_help = false)]
+    Backup(backup::Backup),
     Doctor(Doctor),
     Defrag(Defragment),
     Hashkv(etcdutl::Hash),
@@ -218,6 +231,8 @@ impl<P: Subcommand> Tools<P> {
             Tool::Proxy(_) => keep_log(log::init_queued(&LogConfig::default()))?,
             // Its findings say what a log would.
             Tool::Doctor(_) => {}
+            // It replays old entries. Their log lines would read like news.
+            Tool::Backup(_) => {}
             _ => start_log()?,
         }
         if !matches!(self.tool, Tool::Proxy(_)) {
@@ -226,6 +241,7 @@ impl<P: Subcommand> Tools<P> {
         match self.tool {
             Tool::Snapshot(Snapshot::Save(save)) => save.run()?,
             Tool::Snapshot(Snapshot::File(command)) => command.run()?,
+            Tool::Backup(backup) => backup.run()?,
             Tool::Doctor(doctor) => return doctor.run(),
             Tool::Defrag(defragment) => defragment.run()?,
             Tool::Hashkv(hash) => hash.run()?,

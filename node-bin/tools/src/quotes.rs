@@ -37,6 +37,17 @@ pub(crate) fn quoted(mut bytes: &[u8]) -> String {
     text
 }
 
+pub(crate) fn for_shell(word: &str) -> String {
+    let is_plain = |letter: char| letter.is_ascii_alphanumeric() || "-_./:=,@".contains(letter);
+    match word.chars().all(is_plain) {
+        true => word.into(),
+        false => format!(
+            "'{}'",
+            word.replace(char::is_control, "?").replace('\'', r"'\''")
+        ),
+    }
+}
+
 /// Whether Go prints a letter as it is. Accents that belong to the letter before them are not escaped.
 fn is_printable(letter: char) -> bool {
     letter == '\''

@@ -31,6 +31,9 @@ use transport_core::raftpb::{ConfState, SnapshotMetadata};
 
 use super::{path, progress, warn};
 
+/// A printed restore command raises the revision by this: more than a week of 1000 writes a second.
+pub(crate) const BUMP: u64 = 1_000_000_000;
+
 /// Name of the `member` directory until it is complete.
 const UNFINISHED: &str = "member.part";
 

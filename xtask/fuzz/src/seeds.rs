@@ -4,6 +4,7 @@
 
 use std::{fs, path::Path};
 
+use node_backup::{Identities, Name, unseal};
 use transport_core::frame::block::Block;
 
 /// The named seeds of a target. `root` is the folder of the workspace.
@@ -22,8 +23,35 @@ pub fn seeds(root: &Path, target: &str) -> Vec<(String, Vec<u8>)> {
         "snap" => whole(&root.join("raft-node/wal/tests/fixtures"), "snap"),
         "bolt" | "bolt_salvage" => whole(&root.join("kvstore/tests/fixtures"), "db"),
         "v2store" => whole(&root.join("kvstore/tests/fixtures"), "json"),
+        "backup" => backup(&root.join("node-bin/backup/tests/fixtures/format-1")),
         _ => Vec::new(),
     }
+}
+
+/// Each object of a history after its name and a line feed, and the same with its content. Bases only in the first form.
+fn backup(dir: &Path) -> Vec<(String, Vec<u8>)> {
+    let keys = Identities::read(&dir.join("test-key.txt")).unwrap_or_default();
+    let mut seeds = Vec::new();
+    for history in fs::read_dir(dir).into_iter().flatten().flatten() {
+        for inner in ["", "base/", "log/"] {
+            let inner = format!("{}/{inner}", history.file_name().display());
+            for (file, object) in files(&dir.join(&inner)) {
+                let head = format!("{inner}{file}\n").into_bytes();
+                let mut content = head.clone();
+                if let Some(name @ (Name::Info(_) | Name::Segment(..))) =
+                    Name::parse(&format!("{inner}{file}"))
+                {
+                    let _ = unseal(name, &object[..], &keys, &mut |piece| {
+                        content.extend_from_slice(piece);
+                        Ok(())
+                    });
+                    seeds.push((format!("content-{file}"), content));
+                }
+                seeds.push((format!("object-{file}"), [head, object].concat()));
+            }
+        }
+    }
+    seeds
 }
 
 /// A plain block and a compressed one, in pieces of 7 bytes.

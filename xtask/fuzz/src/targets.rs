@@ -4,6 +4,7 @@
 
 mod admit;
 mod answer;
+mod backup;
 mod decoders;
 mod files;
 mod peer_port;
@@ -29,6 +30,7 @@ pub const TARGETS: &[Target] = &[
     ("wal_salvage", salvage::wal),
     ("bolt_salvage", salvage::bolt),
     ("v2store", files::v2store),
+    ("backup", backup::backup),
 ];
 
 /// Runs the target of this name.

@@ -38,6 +38,7 @@ const TARGETS: &[&str] = &[
     "wal_salvage",
     "bolt_salvage",
     "v2store",
+    "backup",
 ];
 /// Default time for each target.
 const SECONDS: u64 = 60;

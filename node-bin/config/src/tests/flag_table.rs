@@ -62,6 +62,8 @@ const OTHERS: &[(&str, &str, &[&str])] = &[
     ("auto-compaction-at-quota", "1h", &[]),
     ("quota-prefix", "/a/=1MiB", &[]),
     ("announced-server-version", "3.5.0", &[]),
+    ("backup-url", "file:///b", &["--backup-recipient=none"]),
+    ("backup-recipient", "none", &["--backup-url=file:///b"]),
     ("config-file", "/nonexistent", &[]),
     ("election-timeout", "2000", &[]),
     ("discovery-token", "t", &["--discovery-endpoints=e"]),

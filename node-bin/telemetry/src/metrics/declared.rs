@@ -55,6 +55,15 @@ mod member {
         HEALS = Counter Count "node_bin_heals_total" [reason],
             "Healings that this member has finished since it was last started; only with --self-heal.",
             "Each means that data was lost or damaged here. Check the disk.";
+        BACKUP_COVERED = Gauge Seconds "node_bin_backup_covered_timestamp_seconds" [],
+            "Unix time up to which the backup alone can restore all writes; 0 before the first base. Only with --backup-url.",
+            "If it is minutes old, newer writes have no backup; the failures and the log say why.";
+        BACKUP_FAILURES = Counter Count "node_bin_backup_failures_total" [reason],
+            "Failed steps of the backup, by reason. Only with --backup-url.",
+            "Growth means that the backup falls behind; the log names the cause.";
+        BACKUP_QUEUE = Gauge Bytes "node_bin_backup_queue_bytes" [],
+            "Entries that wait for their upload. Only with --backup-url.",
+            "At 64 MiB they are dropped, and the backup needs a new base.";
         DROPPED_SPANS = Counter Count "node_bin_dropped_spans_total" [],
             "Spans that the collector did not get.",
             "Growth means that the collector is down or too slow.";

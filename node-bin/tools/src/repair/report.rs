@@ -13,14 +13,12 @@ use super::{
     choice::{Built, Verdict},
     evidence::{Base, Evidence},
 };
-use crate::output;
+use crate::{output, quotes::for_shell, restore::BUMP};
 
 /// Flaws that are listed for one state, unless it is the result.
 const FLAWS_MAX: usize = 10;
 /// Keys that are listed for the entries which are left out.
 const KEYS_MAX: usize = 20;
-/// The restore command raises the revision by this: more than a week of 1000 writes a second.
-const BUMP: u64 = 1_000_000_000;
 
 fn section(title: &str, lines: &[String]) -> String {
     let lines: String = lines.iter().map(|line| format!("  {line}\n")).collect();
@@ -344,15 +342,4 @@ pub(super) fn saved(evidence: &Evidence, best: &Built<'_>, file: &Path, bytes: u
         output::bytes(bytes)
     );
     section(&title, &[command])
-}
-
-fn for_shell(word: &str) -> String {
-    let is_plain = |letter: char| letter.is_ascii_alphanumeric() || "-_./:=,@".contains(letter);
-    match word.chars().all(is_plain) {
-        true => word.into(),
-        false => format!(
-            "'{}'",
-            word.replace(char::is_control, "?").replace('\'', r"'\''")
-        ),
-    }
 }

@@ -1,0 +1,149 @@
+//! Deletes what no state after a cutoff needs.
+//!
+//! Invariant: an object goes only if a newer backup was verified and stays. All checks come before the first deletion.
+//! Invariant: a history goes as a whole only if its sender has provably left it. A sender never reads the bucket, so it
+//! would go on to report coverage. A clock proves nothing: it may be wrong.
+
+use std::cmp::Reverse;
+
+use transport_core::MemberId;
+
+use super::{Archive, History, Progress, Verified};
+use crate::{
+    error::BackupError,
+    info::Info,
+    name::{BaseName, HistoryId, Name},
+};
+
+/// Objects of one history that can go.
+pub struct Removal {
+    /// The history.
+    pub history: HistoryId,
+    /// Whether these are all of its objects.
+    pub is_whole: bool,
+    /// Each with its length. Bases come first and `info` last, so an interrupted removal leaves no base with a gap.
+    pub objects: Vec<(Name, u64)>,
+}
+
+struct Candidate {
+    history: History,
+    info: Info,
+    end: BaseName,
+    /// Position of the newest base before the cutoff.
+    anchor: Option<usize>,
+    verified: Option<Verified>,
+}
+
+impl Candidate {
+    /// Whether it has all that `old` has, as far as names can show.
+    fn reaches(&self, old: &Candidate) -> bool {
+        self.info.cluster_id == old.info.cluster_id
+            && !self.history.bases.is_empty()
+            && self.end.revision >= old.end.revision
+    }
+
+    /// Whether the sender of `old` has begun this history later. It sends one at a time.
+    fn succeeds(&self, old: &Candidate) -> bool {
+        self.info.member_id == old.info.member_id
+            && self.info.began_ms > old.info.began_ms
+            && (self.end.revision, self.end.index) > (old.end.revision, old.end.index)
+    }
+
+    /// The objects before the anchor, or all.
+    fn removal(&self, is_whole: bool) -> Removal {
+        let History {
+            id,
+            bases,
+            segments,
+            info_bytes,
+        } = &self.history;
+        let (bases, index) = match (is_whole, self.anchor) {
+            (true, _) => (&bases[..], u64::MAX),
+            (false, Some(anchor)) => (&bases[..anchor], bases[anchor].0.index),
+            (false, None) => (&bases[..0], 0),
+        };
+        let bases = bases
+            .iter()
+            .map(|(base, bytes)| (Name::Base(*id, *base), *bytes));
+        let segments = segments.iter().filter(|(name, _)| name.last <= index);
+        let segments = segments.map(|(name, bytes)| (Name::Segment(*id, *name), *bytes));
+        let info = info_bytes
+            .filter(|_| is_whole)
+            .map(|bytes| (Name::Info(*id), bytes));
+        Removal {
+            history: *id,
+            is_whole,
+            objects: bases.chain(segments).chain(info).collect(),
+        }
+    }
+}
+
+impl Archive {
+    /// Finds what can go if all states since `cutoff_ms` must stay, and verifies what replaces it. Deletes nothing.
+    pub fn plan_removals(&self, cutoff_ms: u64) -> Result<Vec<Removal>, BackupError> {
+        let mut candidates = Vec::new();
+        for history in self.histories()? {
+            candidates.push(Candidate {
+                info: self.info(&history)?,
+                end: history.end(),
+                anchor: (history.bases.iter()).rposition(|(base, _)| base.time_ms < cutoff_ms),
+                verified: None,
+                history,
+            });
+        }
+        // A history is judged after all that could replace it.
+        candidates.sort_by_key(|own| Reverse((own.end.revision, own.end.index, own.info.began_ms)));
+        let (mut staying, mut removals) = (Vec::new(), Vec::new());
+        for mut candidate in candidates {
+            let is_old = candidate.end.time_ms.max(candidate.info.began_ms) < cutoff_ms;
+            if is_old && self.is_replaced(&candidate, &mut staying)? {
+                removals.push(candidate.removal(true));
+                continue;
+            }
+            let removal = candidate.removal(false);
+            if !removal.objects.is_empty() {
+                self.verified(&mut candidate)?;
+                removals.push(removal);
+            }
+            staying.push(candidate);
+        }
+        Ok(removals)
+    }
+
+    /// Whether a verified history that stays reaches `old`, and shows that its sender has moved on or was removed.
+    fn is_replaced(&self, old: &Candidate, staying: &mut [Candidate]) -> Result<bool, BackupError> {
+        if let Some(newer) = (staying.iter_mut()).find(|own| own.reaches(old) && own.succeeds(old))
+        {
+            return self.verified(newer).map(|_| true);
+        }
+        let Some(newest) = staying.iter_mut().find(|own| own.reaches(old)) else {
+            return Ok(false);
+        };
+        let members = &self.verified(newest)?.membership;
+        Ok(members.is_removed(MemberId(old.info.member_id)))
+    }
+
+    /// Verifies the part of a history that stays, once.
+    fn verified<'a>(&self, candidate: &'a mut Candidate) -> Result<&'a Verified, BackupError> {
+        let verified = match candidate.verified.take() {
+            Some(verified) => verified,
+            None => self.verify_from(&candidate.history, candidate.anchor.unwrap_or(0))?,
+        };
+        Ok(candidate.verified.insert(verified))
+    }
+
+    /// Deletes the objects in their order. The first error ends it.
+    pub fn remove(&self, removal: &Removal) -> Result<(), BackupError> {
+        let bytes = removal.objects.iter().map(|(_, bytes)| bytes).sum();
+        (self.progress)(Progress::Step(
+            &format!("deleting from {}", removal.history),
+            bytes,
+        ));
+        for &(name, bytes) in &removal.objects {
+            let deleted = self.bucket.delete(name);
+            deleted.map_err(|error| self.failed("delete", name, error))?;
+            (self.progress)(Progress::Done(bytes));
+        }
+        Ok(())
+    }
+}

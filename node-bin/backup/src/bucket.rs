@@ -1,0 +1,64 @@
+//! Where objects are kept: a folder, or S3. All calls block.
+
+mod credentials;
+mod folder;
+mod http;
+mod s3;
+
+use std::{
+    io::{self, Write},
+    ops::Range,
+    sync::Arc,
+};
+
+use bytes::Bytes;
+use tokio_util::sync::CancellationToken;
+use transport_http::net::Connector;
+
+use crate::{
+    error::BackupError,
+    name::{HistoryId, Name},
+};
+
+/// Looks up a variable of the environment.
+pub(crate) type Environment<'a> = &'a dyn Fn(&str) -> Option<String>;
+/// Writes the bytes of an object.
+pub(crate) type Content<'a> = &'a mut dyn FnMut(&mut dyn Write) -> io::Result<()>;
+/// Receives the name and the length of an object. Returns whether the listing goes on.
+pub(crate) type Visitor<'a> = &'a mut dyn FnMut(Name, u64) -> bool;
+
+/// All that the sender can do with a bucket.
+pub(crate) trait Sink: Send + Sync {
+    /// Stores an object durably, whole or not at all. If it exists, it stays and the call succeeds: names are unique, so
+    /// an earlier attempt has stored it.
+    fn create(&self, name: Name, content: Content<'_>) -> io::Result<()>;
+}
+
+/// What the commands can do with a bucket.
+pub(crate) trait Bucket: Sink {
+    /// Visits the objects of one history or of all, in any order. Skips objects that are not ours.
+    fn list(&self, history: Option<HistoryId>, visit: Visitor<'_>) -> io::Result<()>;
+
+    fn read(&self, name: Name, range: Range<u64>) -> io::Result<Bytes>;
+
+    fn delete(&self, name: Name) -> io::Result<()>;
+}
+
+/// Opens no connection. Requests to S3 fail after `abort`.
+pub(crate) fn open(
+    url: &str,
+    environment: Environment<'_>,
+    network: Arc<dyn Connector>,
+    abort: CancellationToken,
+) -> Result<Arc<dyn Bucket>, BackupError> {
+    // Scripts and manifests leave variables empty.
+    let environment = |name: &str| {
+        let value = environment(name).map(|value| value.trim().to_owned());
+        value.filter(|value| !value.is_empty())
+    };
+    match url.split_once("://") {
+        Some(("file", path)) if path.starts_with('/') => Ok(Arc::new(folder::Folder::open(path)?)),
+        Some(("s3", place)) => Ok(Arc::new(s3::S3::open(place, &environment, network, abort)?)),
+        _ => Err(BackupError::Url),
+    }
+}

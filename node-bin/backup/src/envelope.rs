@@ -1,0 +1,178 @@
+//! What surrounds the content of an object: gzip, and then age.
+//!
+//! The gzip header holds the object's name, and its trailer a checksum. So an object that was cut, changed or moved does
+//! not open. Anybody who has the public key can make one that does: age does not authenticate the sender.
+
+use std::{
+    fs::File,
+    io::{self, BufRead, BufReader, Read, Write},
+    path::Path,
+};
+
+use age::{DecryptError, Decryptor, Encryptor, Identity, Recipient, pq, x25519};
+use flate2::{Compression, GzBuilder, bufread::GzDecoder};
+
+use crate::{error::BackupError, name::Name};
+
+const GZIP_MAGIC: [u8; 2] = [0x1f, 0x8b];
+/// Longest file with keys.
+const KEY_FILE_BYTES_MAX: u64 = 1 << 20;
+const BUFFER_BYTES: usize = 256 << 10;
+
+/// The public keys that an object is encrypted for. Without any, it is plain text.
+#[derive(Default)]
+pub(crate) struct Recipients(Vec<Box<dyn Recipient + Send + Sync>>);
+
+impl Recipients {
+    #[allow(
+        deprecated,
+        reason = "most installed versions of age-keygen make only X25519 keys"
+    )]
+    pub(crate) fn parse(keys: &[String]) -> Result<Recipients, BackupError> {
+        let mut all = Recipients::default();
+        for (key, number) in keys.iter().zip(1..) {
+            all.0.push(
+                match (
+                    key.parse::<x25519::Recipient>(),
+                    key.parse::<pq::Recipient>(),
+                ) {
+                    (Ok(key), _) => Box::new(key),
+                    (_, Ok(key)) => Box::new(key),
+                    _ => return Err(BackupError::Recipient(number)),
+                },
+            );
+        }
+        if !all.0.is_empty() {
+            all.encryptor()?;
+        }
+        Ok(all)
+    }
+
+    fn encryptor(&self) -> Result<Encryptor, BackupError> {
+        let keys = self.0.iter().map(|key| &**key as &dyn Recipient);
+        Encryptor::with_recipients(keys).or(Err(BackupError::MixedRecipients))
+    }
+
+    /// Writes the object `name` with this content.
+    pub(crate) fn seal(
+        &self,
+        name: Name,
+        content: &mut dyn Read,
+        to: &mut dyn Write,
+    ) -> io::Result<()> {
+        let mut compress = |to: &mut dyn Write| {
+            // The fastest level, because the member serves clients meanwhile.
+            let header = GzBuilder::new().filename(name.to_string());
+            let mut gzip = header.write(to, Compression::fast());
+            io::copy(
+                &mut BufReader::with_capacity(BUFFER_BYTES, &mut *content),
+                &mut gzip,
+            )?;
+            gzip.finish().map(drop)
+        };
+        if self.0.is_empty() {
+            return compress(to);
+        }
+        let encryptor = self.encryptor().map_err(io::Error::other)?;
+        let mut encrypted = encryptor.wrap_output(to)?;
+        compress(&mut encrypted)?;
+        encrypted.finish().map(drop)
+    }
+}
+
+/// Private keys of age.
+#[derive(Default)]
+pub struct Identities(Vec<Box<dyn Identity>>);
+
+impl Identities {
+    /// Reads a file of `age-keygen`. It may have several keys.
+    pub fn read(path: &Path) -> Result<Identities, BackupError> {
+        read_keys(path, |text| {
+            let lines = text.lines().map(str::trim);
+            let keys = lines.filter(|line| !line.is_empty() && !line.starts_with('#'));
+            let keys: Option<Vec<_>> = keys.map(identity).collect();
+            let keys = keys.filter(|keys| !keys.is_empty()).map(Identities);
+            keys.ok_or_else(|| "each line must be a key that begins with AGE-SECRET-KEY-".into())
+        })
+    }
+}
+
+fn identity(key: &str) -> Option<Box<dyn Identity>> {
+    match key.parse::<x25519::Identity>() {
+        Ok(key) => Some(Box::new(key)),
+        Err(_) => Some(Box::new(key.parse::<pq::Identity>().ok()?)),
+    }
+}
+
+/// Reads a file with secrets. The error of `parse` must not quote them.
+pub(crate) fn read_keys<T>(
+    path: &Path,
+    parse: impl FnOnce(&str) -> Result<T, String>,
+) -> Result<T, BackupError> {
+    let read = || {
+        let text = io::read_to_string(File::open(path)?.take(KEY_FILE_BYTES_MAX))?;
+        parse(&text).map_err(io::Error::other)
+    };
+    read().map_err(|source| BackupError::KeyFile {
+        path: path.into(),
+        source,
+    })
+}
+
+/// Passes the content of the object `name` to `take`, in pieces. They are checked only when this function succeeds.
+pub fn unseal(
+    name: Name,
+    mut object: impl BufRead,
+    identities: &Identities,
+    take: &mut dyn FnMut(&[u8]) -> Result<(), BackupError>,
+) -> Result<(), BackupError> {
+    let damaged = |error| BackupError::damaged(name, error);
+    if object.fill_buf().map_err(damaged)?.starts_with(&GZIP_MAGIC) {
+        return decompress(name, &mut object, take);
+    }
+    // The texts of age's errors would link its translations into the program.
+    let refused = |error| match error {
+        DecryptError::NoMatchingKeys if identities.0.is_empty() => {
+            BackupError::NoIdentity(name.to_string())
+        }
+        DecryptError::NoMatchingKeys => BackupError::WrongIdentity(name.to_string()),
+        _ => BackupError::damaged(name, "it begins with no valid header of gzip or age"),
+    };
+    // The limit keeps a header without an end out of memory.
+    let mut limited = object.take(KEY_FILE_BYTES_MAX);
+    let mut header = Vec::new();
+    limited.read_to_end(&mut header).map_err(damaged)?;
+    Decryptor::new_buffered(&header[..]).map_err(refused)?;
+    let decryptor =
+        Decryptor::new_buffered((&header[..]).chain(limited.into_inner())).map_err(refused)?;
+    let keys = identities.0.iter().map(|key| &**key);
+    let decrypted = decryptor.decrypt(keys).map_err(refused)?;
+    decompress(name, &mut BufReader::new(decrypted), take)
+}
+
+fn decompress(
+    name: Name,
+    compressed: &mut dyn BufRead,
+    take: &mut dyn FnMut(&[u8]) -> Result<(), BackupError>,
+) -> Result<(), BackupError> {
+    let damaged = |error| BackupError::damaged(name, error);
+    let mut gzip = GzDecoder::new(compressed);
+    let mut buffer = vec![0; BUFFER_BYTES];
+    let mut bytes = gzip.read(&mut buffer).map_err(damaged)?;
+    let own = gzip.header().and_then(|header| header.filename());
+    if own != Some(name.to_string().as_bytes()) {
+        return Err(BackupError::damaged(
+            name,
+            "it was written under another name",
+        ));
+    }
+    while bytes > 0 {
+        take(&buffer[..bytes])?;
+        bytes = gzip.read(&mut buffer).map_err(damaged)?;
+    }
+    // This also makes age check its last chunk.
+    match gzip.into_inner().fill_buf().map_err(damaged)? {
+        [] => Ok(()),
+        _ => Err(BackupError::damaged(name, "bytes follow its end")),
+    }
+}

@@ -1,0 +1,118 @@
+//! Why a backup cannot be sent or read.
+
+use std::{io, path::PathBuf};
+
+use kvstore::{FatalError, offline::OfflineError};
+use transport_http::tls::TlsError;
+
+/// Why a backup cannot be sent or read.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+#[allow(missing_docs, reason = "the messages say it")]
+pub enum BackupError {
+    #[error("the URL must be s3://bucket/path or file:///path, without a password or a query")]
+    Url,
+    #[error("cannot use the folder {}: {source}; create or mount it", path.display())]
+    Folder { path: PathBuf, source: io::Error },
+    #[error(
+        "S3 needs AWS_ENDPOINT_URL, such as https://s3.eu-west-1.amazonaws.com; there is no default"
+    )]
+    NoEndpoint,
+    #[error("AWS_ENDPOINT_URL must be http:// or https://, a host, and perhaps a port")]
+    Endpoint,
+    #[error(
+        "S3 needs AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or AWS_SHARED_CREDENTIALS_FILE; \
+         no metadata service is asked"
+    )]
+    NoKeys,
+    #[error("{0} has characters that cannot be sent in a header")]
+    Unprintable(&'static str),
+    #[error("cannot read keys from {}: {source}", path.display())]
+    KeyFile { path: PathBuf, source: io::Error },
+    #[error("cannot set up TLS for S3: {0}")]
+    Tls(#[from] TlsError),
+    #[error("cannot set up the client for S3: {0}")]
+    Client(io::Error),
+    /// The text is not shown, because it may be a private key.
+    #[error(
+        "recipient number {0} is no public key of age; age-keygen prints one that begins with age1"
+    )]
+    Recipient(usize),
+    #[error(
+        "age cannot combine these recipients; either all or none must be post-quantum keys (age1pq)"
+    )]
+    MixedRecipients,
+    #[error("cannot {doing} {object}: {source}{}", advice(.source))]
+    Bucket {
+        doing: &'static str,
+        object: String,
+        source: io::Error,
+    },
+    #[error("the bucket has more than {0} objects; delete old histories")]
+    TooMany(usize),
+    #[error("{0} is encrypted; give the private key with --identity FILE")]
+    NoIdentity(String),
+    #[error("no key of --identity opens {0}; use the key of a --backup-recipient")]
+    WrongIdentity(String),
+    #[error("{object} is damaged: {reason}")]
+    Damaged { object: String, reason: String },
+    #[error("version {0} has written this history; use that version or a newer one")]
+    Newer(String),
+    #[error("there is no history {0}; `backup list` shows those that exist")]
+    NoHistory(String),
+    #[error("history {0} has no base; use another history")]
+    NoBase(String),
+    #[error("history {history} has only the states from {first} to {last}")]
+    OutOfRange {
+        history: String,
+        first: String,
+        last: String,
+    },
+    #[error("the segment with entry {0} is missing")]
+    Gap(u64),
+    #[error("the replay of entry {index} differs from what the member has recorded: {difference}")]
+    Diverged { index: u64, difference: String },
+    #[error(
+        "the replay differs from {base} in its {part}; the member's data may have been damaged"
+    )]
+    Differs { base: String, part: &'static str },
+    #[error("{source}; the last entry that can be reached is {reached}, with --before {}", .reached + 1)]
+    Stopped {
+        reached: u64,
+        source: Box<BackupError>,
+    },
+    #[error("cannot keep a copy of the database in {}: {source}", dir.display())]
+    Scratch { dir: PathBuf, source: io::Error },
+    #[error("the replay has failed: {0}")]
+    Replay(#[from] FatalError),
+    #[error("{} exists; name a new file", .0.display())]
+    Exists(PathBuf),
+    #[error(transparent)]
+    Save(#[from] OfflineError),
+}
+
+impl BackupError {
+    pub(crate) fn damaged(object: impl ToString, reason: impl ToString) -> BackupError {
+        BackupError::Damaged {
+            object: object.to_string(),
+            reason: reason.to_string(),
+        }
+    }
+
+    pub(crate) fn bucket(doing: &'static str, object: impl ToString, source: io::Error) -> Self {
+        BackupError::Bucket {
+            doing,
+            object: object.to_string(),
+            source,
+        }
+    }
+}
+
+fn advice(error: &io::Error) -> &'static str {
+    match error.kind() {
+        io::ErrorKind::PermissionDenied => "; check the keys, their rights and the region",
+        io::ErrorKind::NotFound => "; check that the bucket or folder has it",
+        io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => "; run `backup prune`",
+        _ => "",
+    }
+}

@@ -1,0 +1,23 @@
+#![doc = include_str!("../README.md")]
+#![forbid(unsafe_code)]
+
+mod archive;
+mod bucket;
+mod envelope;
+mod error;
+mod info;
+mod name;
+mod scratch;
+mod segment;
+mod sender;
+
+#[doc(hidden)]
+pub use self::{
+    archive::{Archive, Exported, History, Progress, Removal, Target, Verified},
+    envelope::{Identities, unseal},
+    error::BackupError,
+    info::Info,
+    name::{BaseName, HistoryId, Name, SegmentName, unix_ms},
+    segment::{Record, records},
+    sender::{Destination, Queue, Sender, SenderOptions},
+};

@@ -1,0 +1,134 @@
+//! The names of objects. A listing alone shows what a history contains.
+//!
+//! ```text
+//! HISTORY/info
+//! HISTORY/base/INDEX-REVISION-TIME
+//! HISTORY/log/FIRST-LAST-REVISION-TIME
+//! ```
+//!
+//! Invariant: an object has one spelling. Numbers are padded, so names sort by index.
+
+use std::{fmt, str::FromStr, time::SystemTime};
+
+/// The random name of a history.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct HistoryId(pub u64);
+
+impl fmt::Display for HistoryId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:016x}", self.0)
+    }
+}
+
+impl FromStr for HistoryId {
+    type Err = &'static str;
+
+    fn from_str(text: &str) -> Result<HistoryId, Self::Err> {
+        let id = u64::from_str_radix(text, 16).ok().map(HistoryId);
+        id.filter(|id| id.to_string() == text)
+            .ok_or("a history has 16 hexadecimal digits; `backup list` shows them")
+    }
+}
+
+/// The state in a base.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct BaseName {
+    /// Index of its last entry.
+    pub index: u64,
+    /// Its revision.
+    pub revision: i64,
+    /// When it was copied, in Unix time.
+    pub time_ms: u64,
+}
+
+/// The entries in a segment.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct SegmentName {
+    /// Index of the first one.
+    pub first: u64,
+    /// Index of the last one.
+    pub last: u64,
+    /// The revision after the last one.
+    pub revision: i64,
+    /// When the last one was applied, in Unix time.
+    pub time_ms: u64,
+}
+
+/// The name of an object below the URL of the backup.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[allow(missing_docs)]
+pub enum Name {
+    Info(HistoryId),
+    Base(HistoryId, BaseName),
+    Segment(HistoryId, SegmentName),
+}
+
+impl Name {
+    /// `None` for an object that is not ours.
+    pub fn parse(text: &str) -> Option<Name> {
+        let (history, rest) = text.split_once('/')?;
+        let history = history.parse().ok()?;
+        let (kind, numbers) = rest.split_once('/').unwrap_or((rest, "0"));
+        // Below 2^63, so that the index of the next entry cannot overflow.
+        let numbers = numbers.split('-').map(|number| number.parse().ok());
+        let numbers: Vec<i64> = numbers.collect::<Option<_>>()?;
+        let name = match (kind, &numbers[..]) {
+            ("info", _) => Name::Info(history),
+            ("base", &[index, revision, time_ms]) => {
+                let (index, time_ms) = (index as u64, time_ms as u64);
+                Name::Base(
+                    history,
+                    BaseName {
+                        index,
+                        revision,
+                        time_ms,
+                    },
+                )
+            }
+            ("log", &[first, last, revision, time_ms]) if 0 < first && first <= last => {
+                let (first, last, time_ms) = (first as u64, last as u64, time_ms as u64);
+                Name::Segment(
+                    history,
+                    SegmentName {
+                        first,
+                        last,
+                        revision,
+                        time_ms,
+                    },
+                )
+            }
+            _ => return None,
+        };
+        (name.to_string() == text).then_some(name)
+    }
+
+    /// The history that the object belongs to.
+    pub fn history(self) -> HistoryId {
+        let (Name::Info(id) | Name::Base(id, _) | Name::Segment(id, _)) = self;
+        id
+    }
+}
+
+impl fmt::Display for Name {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Name::Info(id) => write!(f, "{id}/info"),
+            Name::Base(id, base) => write!(
+                f,
+                "{id}/base/{:020}-{:020}-{}",
+                base.index, base.revision, base.time_ms
+            ),
+            Name::Segment(id, segment) => write!(
+                f,
+                "{id}/log/{:020}-{:020}-{:020}-{}",
+                segment.first, segment.last, segment.revision, segment.time_ms
+            ),
+        }
+    }
+}
+
+/// Milliseconds since 1970; 0 before that.
+pub fn unix_ms(time: SystemTime) -> u64 {
+    let since = time.duration_since(SystemTime::UNIX_EPOCH);
+    since.map_or(0, |since| since.as_millis() as u64)
+}

@@ -1,0 +1,99 @@
+//! A local copy of a database. It has no name, so no crash leaves it behind.
+
+use std::{
+    fs::File,
+    io::{self, Read},
+    os::unix::fs::FileExt,
+    path::Path,
+    sync::Arc,
+};
+
+use kvstore::bolt::disk::Disk;
+use ring::digest::{Context, SHA256, SHA256_OUTPUT_LEN};
+use tokio_util::sync::CancellationToken;
+
+/// The SHA-256 at the end of a snapshot file.
+pub(crate) type Checksum = [u8; SHA256_OUTPUT_LEN];
+
+/// A temporary file. Reads and writes fail after `abort`, which ends long work on it.
+#[derive(Clone)]
+pub(crate) struct Scratch {
+    file: Arc<File>,
+    abort: CancellationToken,
+}
+
+impl Scratch {
+    pub(crate) fn create(dir: &Path, abort: CancellationToken) -> io::Result<Scratch> {
+        let file = Arc::new(tempfile::tempfile_in(dir)?);
+        Ok(Scratch { file, abort })
+    }
+
+    fn file(&self) -> io::Result<&File> {
+        match self.abort.is_cancelled() {
+            true => Err(io::Error::other("the member stops")),
+            false => Ok(&self.file),
+        }
+    }
+
+    /// Waits until the written pages are on the disk.
+    pub(crate) fn write_back(&self) -> io::Result<()> {
+        self.file()?.sync_data()
+    }
+
+    /// Reads the file from its start. The read at its end fails unless the content has this checksum.
+    pub(crate) fn checked(&self, expected: Checksum) -> impl Read + '_ {
+        CheckedReader {
+            scratch: self,
+            at: 0,
+            sum: Context::new(&SHA256),
+            expected,
+        }
+    }
+}
+
+struct CheckedReader<'a> {
+    scratch: &'a Scratch,
+    at: u64,
+    sum: Context,
+    expected: Checksum,
+}
+
+impl Read for CheckedReader<'_> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let bytes = self.scratch.file()?.read_at(buffer, self.at)?;
+        self.at += bytes as u64;
+        self.sum.update(&buffer[..bytes]);
+        if bytes == 0 && !buffer.is_empty() && self.sum.clone().finish().as_ref() != self.expected {
+            let reason = "the copy of the database has a wrong checksum";
+            return Err(io::Error::new(io::ErrorKind::InvalidData, reason));
+        }
+        Ok(bytes)
+    }
+}
+
+impl Disk for Scratch {
+    fn size(&self) -> io::Result<u64> {
+        Ok(self.file()?.metadata()?.len())
+    }
+
+    fn read(&self, at: u64, buffer: &mut [u8]) -> io::Result<()> {
+        self.file()?.read_exact_at(buffer, at)
+    }
+
+    fn write(&self, at: u64, bytes: &[u8]) -> io::Result<()> {
+        self.file()?.write_all_at(bytes, at)
+    }
+
+    // Nothing reads the file after a crash.
+    fn sync(&self) -> io::Result<()> {
+        Ok(())
+    }
+
+    fn reserve(&self, len: u64) -> io::Result<()> {
+        self.truncate(len.max(self.size()?))
+    }
+
+    fn truncate(&self, len: u64) -> io::Result<()> {
+        self.file()?.set_len(len)
+    }
+}

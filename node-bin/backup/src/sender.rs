@@ -1,0 +1,272 @@
+//! The sender in a member.
+//!
+//! Three loops run side by side. One asks for a read index, one uploads segments, and one makes bases. `coverage` joins
+//! their results. Compression, disk and network run on blocking threads.
+
+mod bases;
+mod coverage;
+mod failures;
+mod queue;
+
+use std::{
+    fmt::Display,
+    io::{self, ErrorKind},
+    path::PathBuf,
+    pin::pin,
+    sync::Arc,
+    time::{Duration, SystemTime},
+};
+
+use bytes::Bytes;
+use kvstore::{Reader, SharedRecorder, Store};
+use node_telemetry::metrics::declared::{BACKUP_COVERED, BACKUP_QUEUE};
+use parking_lot::Mutex;
+use tokio::time::{MissedTickBehavior, interval, sleep, timeout};
+use tokio_util::{sync::CancellationToken, task::TaskTracker};
+use transport_http::net::Connector;
+
+pub use self::queue::Queue;
+use self::{
+    coverage::Coverage,
+    failures::{Failures, Reason},
+    queue::{Next, Run},
+};
+use crate::{
+    bucket::{self, Environment, Sink},
+    envelope::Recipients,
+    error::BackupError,
+    info::Info,
+    name::{HistoryId, Name, unix_ms},
+};
+
+/// Time between two segments, and between two attempts to upload one.
+const INTERVAL: Duration = Duration::from_secs(5);
+const READ_INDEX_DEADLINE: Duration = Duration::from_secs(5);
+/// Time for the last segments when the member stops, and then for the threads to end.
+const DRAIN_DEADLINE: Duration = Duration::from_secs(4);
+const JOIN_DEADLINE: Duration = Duration::from_secs(2);
+
+/// A bucket, and the keys for which its objects are encrypted.
+pub struct Destination {
+    url: String,
+    sink: Arc<dyn Sink>,
+    recipients: Recipients,
+    abort: CancellationToken,
+}
+
+impl Destination {
+    /// Checks the settings, and opens no connection. Without `recipients`, objects are plain text.
+    pub fn open(
+        url: &str,
+        recipients: &[String],
+        environment: Environment<'_>,
+        network: Arc<dyn Connector>,
+    ) -> Result<Destination, BackupError> {
+        let abort = CancellationToken::new();
+        Ok(Destination {
+            url: url.trim_end_matches('/').into(),
+            recipients: Recipients::parse(recipients)?,
+            sink: bucket::open(url, environment, network, abort.clone())?,
+            abort,
+        })
+    }
+}
+
+/// The settings of a [`Sender`].
+pub struct SenderOptions {
+    /// Describes each history.
+    pub info: Info,
+    /// The directory for a copy of the database.
+    pub scratch: PathBuf,
+    /// Divides the intervals; 1 except in tests.
+    pub speed: u32,
+    /// The wall clock.
+    pub clock: fn() -> SystemTime,
+    /// Where the metrics are registered.
+    pub recorder: SharedRecorder,
+}
+
+/// Sends the state of a store and its entries to a bucket.
+pub struct Sender {
+    destination: Arc<Destination>,
+    options: SenderOptions,
+    reader: Reader,
+    queue: Arc<Queue>,
+    coverage: Mutex<Coverage>,
+    failures: Arc<Failures>,
+    threads: TaskTracker,
+}
+
+impl Sender {
+    /// From now on, the [`queue`](Self::queue) must get every entry that `store` applies.
+    pub fn new(destination: Destination, store: &Store, options: SenderOptions) -> Sender {
+        let recorder = &options.recorder;
+        let failures = Arc::new(Failures::new(recorder));
+        let (after, bytes) = (store.applied().0, BACKUP_QUEUE.gauge(recorder, &[]));
+        Sender {
+            destination: Arc::new(destination),
+            reader: store.reader(),
+            queue: Arc::new(Queue::new(after, options.clock, bytes, failures.clone())),
+            coverage: Mutex::new(Coverage::new(BACKUP_COVERED.gauge(recorder, &[]))),
+            failures,
+            threads: TaskTracker::new(),
+            options,
+        }
+    }
+
+    /// The queue for the apply thread.
+    pub fn queue(&self) -> Arc<Queue> {
+        self.queue.clone()
+    }
+
+    /// Sends until `stop`, and then the rest of the queue. `read_index` returns an index that covers all acknowledged
+    /// writes, once it is applied here.
+    pub async fn run<F, E>(self, read_index: impl Fn() -> F, stop: CancellationToken)
+    where
+        F: Future<Output = Result<u64, E>>,
+        E: Display,
+    {
+        {
+            let mut segments = pin!(self.send_histories());
+            let mut bases = pin!(self.send_bases());
+            tokio::select! {
+                biased;
+                () = stop.cancelled() => {}
+                () = self.ask(read_index) => {}
+                () = &mut segments => {}
+                () = &mut bases => {}
+            }
+            self.queue.close();
+            if timeout(DRAIN_DEADLINE, segments).await.is_err() {
+                tracing::warn!(
+                    "the backup lacks the last entries; the bucket did not take them before the stop"
+                );
+            }
+        }
+        self.destination.abort.cancel();
+        self.threads.close();
+        if timeout(JOIN_DEADLINE, self.threads.wait()).await.is_err() {
+            tracing::warn!("a thread of the backup still waits for a disk");
+        }
+    }
+
+    /// Learns which index all writes up to now have, and makes the entries up to it due.
+    async fn ask<F, E>(&self, read_index: impl Fn() -> F)
+    where
+        F: Future<Output = Result<u64, E>>,
+        E: Display,
+    {
+        let mut ticks = interval(self.scaled(INTERVAL));
+        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        loop {
+            ticks.tick().await;
+            let time_ms = self.now_ms();
+            match timeout(READ_INDEX_DEADLINE, read_index()).await {
+                Ok(Ok(index)) => self.coverage.lock().asked(index, time_ms),
+                Ok(Err(error)) => self.failures.report(Reason::Quorum, &error),
+                Err(_) => (self.failures).report(
+                    Reason::Quorum,
+                    &"no leader confirms that this member is up to date",
+                ),
+            }
+            self.queue.make_due();
+        }
+    }
+
+    /// Returns when the queue is closed and empty.
+    async fn send_histories(&self) {
+        while self.send_history(self.queue.run()).await.is_none() {}
+    }
+
+    /// Returns `None` when the run of entries has ended, and `Some` when the queue is closed and empty.
+    async fn send_history(&self, run: Run) -> Option<()> {
+        let history = HistoryId(rand::random());
+        let mut info = self.options.info.clone();
+        info.began_ms = self.now_ms();
+        // Numbers and texts always serialise.
+        let info = serde_json::to_vec(&info).unwrap_or_default();
+        self.store(run, Name::Info(history), info).await?;
+        self.coverage.lock().began(history, run);
+        tracing::info!(%history, url = self.destination.url, "began a backup history");
+        loop {
+            match self.queue.next(run).await {
+                Next::Segment(name, content) => {
+                    let bytes = content.len() as u64;
+                    self.store(run, Name::Segment(history, name), content)
+                        .await?;
+                    self.coverage.lock().stored_segment(name.last, bytes);
+                }
+                Next::Gap => return None,
+                Next::Closed => return Some(()),
+            }
+        }
+    }
+
+    /// Uploads the same bytes until that succeeds. Returns `None` if the run has ended before.
+    async fn store(&self, run: Run, name: Name, content: Vec<u8>) -> Option<()> {
+        let (content, mut sealed) = (Bytes::from(content), None::<Bytes>);
+        while self.queue.run() == run {
+            let (to, content, earlier) = (self.destination.clone(), content.clone(), sealed.take());
+            let attempt = self.blocking(move || {
+                let sealed = match earlier {
+                    Some(sealed) => sealed,
+                    None => {
+                        let mut sealed = Vec::new();
+                        let plain = Recipients::default();
+                        let keys = if let Name::Info(_) = name {
+                            &plain
+                        } else {
+                            &to.recipients
+                        };
+                        keys.seal(name, &mut &content[..], &mut sealed)?;
+                        sealed.into()
+                    }
+                };
+                let created = to.sink.create(name, &mut |to| to.write_all(&sealed));
+                Ok((sealed, created))
+            });
+            let error = match attempt.await {
+                Ok((_, Ok(()))) => return Some(()),
+                Ok((bytes, Err(error))) => {
+                    sealed = Some(bytes);
+                    error
+                }
+                Err(error) => error,
+            };
+            self.upload_failed(run, name, error);
+            sleep(self.scaled(INTERVAL)).await;
+        }
+        None
+    }
+
+    fn upload_failed(&self, run: Run, name: Name, error: io::Error) {
+        let reason = match error.kind() {
+            ErrorKind::PermissionDenied => Reason::Denied,
+            ErrorKind::InvalidData => Reason::Disk,
+            _ => Reason::Bucket,
+        };
+        if error.kind() == ErrorKind::NotFound && !matches!(name, Name::Info(_)) {
+            // The folder or the bucket is gone, and the earlier objects with it.
+            self.coverage.lock().lost();
+            self.queue.end(run);
+        }
+        let object = format!("{}/{name}", self.destination.url);
+        let error = BackupError::bucket("create", object, error);
+        self.failures.report(reason, &error);
+    }
+
+    async fn blocking<T: Send + 'static>(
+        &self,
+        work: impl FnOnce() -> io::Result<T> + Send + 'static,
+    ) -> io::Result<T> {
+        self.threads.spawn_blocking(work).await?
+    }
+
+    fn scaled(&self, time: Duration) -> Duration {
+        (time / self.options.speed.max(1)).max(Duration::from_millis(1))
+    }
+
+    fn now_ms(&self) -> u64 {
+        unix_ms((self.options.clock)())
+    }
+}

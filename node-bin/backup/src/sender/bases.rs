@@ -1,0 +1,195 @@
+//! Makes and uploads bases.
+//!
+//! The image goes to a local file first. An open image keeps the database from reusing its pages, so it must not wait
+//! for a slow bucket.
+
+use std::{
+    io::{self, ErrorKind, Read},
+    path::Path,
+    time::Duration,
+};
+
+use kvstore::{Image, bolt::disk::Disk, pb::etcdserverpb::AlarmType, salvage::check_copy};
+use ring::digest::{Context, SHA256};
+use tokio::time::{Instant, sleep, timeout};
+use tokio_util::sync::CancellationToken;
+
+use super::{INTERVAL, Sender, coverage::Sent, failures::Reason};
+use crate::{
+    name::{BaseName, Name},
+    scratch::{Checksum, Scratch},
+};
+
+/// A base is due after this time, so that a replay stays short and `prune` can delete.
+const AGE_MAX: Duration = Duration::from_secs(6 * 3600);
+/// Shortest time between two copies of the database, and longest pause between two attempts to upload one.
+const PAUSE: Duration = Duration::from_secs(600);
+const POLL: Duration = Duration::from_secs(1);
+const COMMIT_POLL: Duration = Duration::from_millis(10);
+const COMMIT_DEADLINE: Duration = Duration::from_secs(60);
+const COPY_BYTES: usize = 1 << 20;
+/// Syncing in steps keeps dirty pages few. A large writeback would delay the syncs of the WAL on the same disk.
+const SYNC_BYTES: u64 = 16 << 20;
+
+/// A checked copy of the database.
+#[derive(Clone)]
+struct LocalBase {
+    name: BaseName,
+    file: Scratch,
+    checksum: Checksum,
+}
+
+impl Sender {
+    /// Never returns.
+    pub(super) async fn send_bases(&self) {
+        // When the last copy was made, and how many bytes of segments its history had then.
+        let mut last: Option<(Instant, u64)> = None;
+        loop {
+            sleep(self.scaled(POLL)).await;
+            let Some(sent) = self.coverage.lock().current() else {
+                continue;
+            };
+            let is_due = last.is_none_or(|(time, bytes)| {
+                let has_outgrown = sent.bytes.saturating_sub(bytes) > self.reader.size();
+                let is_old = time.elapsed() >= self.scaled(AGE_MAX);
+                time.elapsed() >= self.scaled(PAUSE) && (!sent.has_base || has_outgrown || is_old)
+            });
+            if !is_due || sent.run != self.queue.run() {
+                continue;
+            }
+            let image = match self.image().await {
+                // The first entries of the history must continue the base.
+                Ok(image) if image.index() < sent.run.after => continue,
+                Ok(image) => image,
+                Err((reason, error)) => {
+                    self.failures
+                        .report(reason, &format!("the next base waits: {error}"));
+                    sleep(self.scaled(INTERVAL)).await;
+                    continue;
+                }
+            };
+            last = Some((Instant::now(), sent.bytes));
+            let (dir, abort) = (self.options.scratch.clone(), self.destination.abort.clone());
+            let time_ms = self.now_ms();
+            match self
+                .blocking(move || copy(image, time_ms, &dir, abort))
+                .await
+            {
+                Ok(base) => self.upload(sent, base).await,
+                Err(error) => {
+                    let is_damaged = error.kind() == ErrorKind::InvalidData;
+                    let reason = if is_damaged {
+                        Reason::Database
+                    } else {
+                        Reason::Disk
+                    };
+                    self.failures
+                        .report(reason, &format!("cannot copy the database: {error}"));
+                }
+            }
+        }
+    }
+
+    /// The state with all published entries, if it may become a base now.
+    async fn image(&self) -> Result<Image, (Reason, String)> {
+        let corrupt = AlarmType::Corrupt as i32;
+        if self
+            .reader
+            .alarms()
+            .iter()
+            .any(|alarm| alarm.alarm == corrupt)
+        {
+            return Err((Reason::Database, "the alarm CORRUPT is on".into()));
+        }
+        let (dir, bytes) = (self.options.scratch.clone(), self.reader.size());
+        let room = self.blocking(move || check_room(&dir, 2 * bytes)).await;
+        room.map_err(|error| (Reason::Disk, error.to_string()))?;
+        let commit = self.reader.begin_flush();
+        let committed = timeout(COMMIT_DEADLINE, async {
+            while !commit.is_done().map_err(|error| error.to_string())? {
+                sleep(COMMIT_POLL).await;
+            }
+            self.reader.image().map_err(|error| error.to_string())
+        });
+        let image = committed.await;
+        let image = image.unwrap_or_else(|_| Err("the database does not commit".into()));
+        image.map_err(|error| (Reason::Database, error))
+    }
+
+    /// Goes on after the history has ended: a base alone is a backup, too.
+    async fn upload(&self, sent: Sent, mut base: LocalBase) {
+        let mut pause = INTERVAL;
+        loop {
+            let name = Name::Base(sent.history, base.name);
+            let (to, local) = (self.destination.clone(), base.clone());
+            let uploaded = self.blocking(move || {
+                to.sink.create(name, &mut |object| {
+                    let mut snapshot = local
+                        .file
+                        .checked(local.checksum)
+                        .chain(&local.checksum[..]);
+                    to.recipients.seal(name, &mut snapshot, object)
+                })
+            });
+            let Err(error) = uploaded.await else {
+                let BaseName {
+                    index, revision, ..
+                } = base.name;
+                self.coverage.lock().stored_base(sent.history, index);
+                return tracing::info!(history = %sent.history, index, revision, "stored a backup base");
+            };
+            let is_hopeless = matches!(error.kind(), ErrorKind::NotFound | ErrorKind::InvalidData);
+            self.upload_failed(sent.run, name, error);
+            if is_hopeless {
+                return;
+            }
+            sleep(self.scaled(pause)).await;
+            pause = PAUSE.min(2 * pause);
+            // The failed attempt may have been stored, and an upload in parts would replace it.
+            base.name.time_ms += 1;
+        }
+    }
+}
+
+fn check_room(dir: &Path, needed: u64) -> io::Result<()> {
+    let sizes = rustix::io::retry_on_intr(|| rustix::fs::statvfs(dir))?;
+    let free = sizes.f_bavail.saturating_mul(sizes.f_frsize);
+    // Some file systems do not tell their size.
+    if free < needed && sizes.f_blocks > 0 {
+        let dir = dir.display();
+        let error = format!(
+            "{dir} has {free} bytes free, but needs {needed}, twice the size of the database"
+        );
+        return Err(io::Error::other(error));
+    }
+    Ok(())
+}
+
+fn copy(image: Image, time_ms: u64, dir: &Path, abort: CancellationToken) -> io::Result<LocalBase> {
+    let file = Scratch::create(dir, abort)?;
+    let (mut buffer, mut sum) = (vec![0; COPY_BYTES], Context::new(&SHA256));
+    for at in (0..image.bytes()).step_by(COPY_BYTES) {
+        let bytes = image.read(at, &mut buffer)?;
+        sum.update(&buffer[..bytes]);
+        file.write(at, &buffer[..bytes])?;
+        if at > 0 && at.is_multiple_of(SYNC_BYTES) {
+            file.write_back()?;
+        }
+    }
+    let index = image.index();
+    drop(image);
+    let revision = check_copy(file.clone());
+    let revision = revision.map_err(|error| io::Error::new(ErrorKind::InvalidData, error))?;
+    let mut checksum = Checksum::default();
+    checksum.copy_from_slice(sum.finish().as_ref());
+    let name = BaseName {
+        index,
+        revision,
+        time_ms,
+    };
+    Ok(LocalBase {
+        name,
+        file,
+        checksum,
+    })
+}

@@ -1,0 +1,112 @@
+//! Up to when the bucket alone can restore the cluster.
+//!
+//! Invariant: a time is covered only if the read index of that time is in a stored base, or in stored segments that
+//! continue a base of their own history.
+
+use std::collections::VecDeque;
+
+use transport_core::metrics::Gauge;
+
+use super::queue::Run;
+use crate::name::HistoryId;
+
+/// Read indexes that wait for their entries. The oldest are forgotten, which only delays the coverage.
+const ASKED_MAX: usize = 4096;
+
+/// What is stored of the current history.
+#[derive(Clone, Copy)]
+pub(super) struct Sent {
+    pub history: HistoryId,
+    pub run: Run,
+    pub has_base: bool,
+    /// Bytes of its segments, before compression.
+    pub bytes: u64,
+    /// Index of the last entry in them.
+    last: u64,
+}
+
+pub(super) struct Coverage {
+    current: Option<Sent>,
+    /// The highest index that can be exported.
+    reach: u64,
+    /// Each read index that is not covered, with the time of asking.
+    asked: VecDeque<(u64, u64)>,
+    has_caught_up: bool,
+    covered: Gauge,
+}
+
+impl Coverage {
+    pub(super) fn new(covered: Gauge) -> Coverage {
+        covered.set(0.0);
+        Coverage {
+            current: None,
+            reach: 0,
+            asked: VecDeque::new(),
+            has_caught_up: false,
+            covered,
+        }
+    }
+
+    /// The history that can take a base. There is none before the first read index: a member that starts may be about
+    /// to get a snapshot, which would end the history and waste the base.
+    pub(super) fn current(&self) -> Option<Sent> {
+        self.current.filter(|_| self.has_caught_up)
+    }
+
+    pub(super) fn began(&mut self, history: HistoryId, run: Run) {
+        self.current = Some(Sent {
+            history,
+            run,
+            has_base: false,
+            bytes: 0,
+            last: 0,
+        });
+    }
+
+    /// The bucket has lost what was stored.
+    pub(super) fn lost(&mut self) {
+        self.reach = 0;
+        self.covered.set(0.0);
+        if let Some(sent) = &mut self.current {
+            sent.has_base = false;
+        }
+    }
+
+    pub(super) fn asked(&mut self, index: u64, time_ms: u64) {
+        if self.asked.len() == ASKED_MAX {
+            self.asked.pop_front();
+        }
+        self.asked.push_back((index, time_ms));
+        self.has_caught_up = true;
+        self.advance();
+    }
+
+    pub(super) fn stored_segment(&mut self, last: u64, bytes: u64) {
+        if let Some(sent) = &mut self.current {
+            (sent.last, sent.bytes) = (last, sent.bytes + bytes);
+        }
+        self.advance();
+    }
+
+    /// The base must not be older than the begin of its history.
+    pub(super) fn stored_base(&mut self, history: HistoryId, index: u64) {
+        if let Some(sent) = self.current.as_mut().filter(|sent| sent.history == history) {
+            sent.has_base = true;
+        }
+        self.reach = self.reach.max(index);
+        self.advance();
+    }
+
+    fn advance(&mut self) {
+        if let Some(sent) = self.current.filter(|sent| sent.has_base) {
+            self.reach = self.reach.max(sent.last);
+        }
+        let reach = self.reach;
+        while let Some((_, time_ms)) = self
+            .asked
+            .pop_front_if(|(index, _)| *index <= reach && reach > 0)
+        {
+            self.covered.set(time_ms as f64 / 1000.0);
+        }
+    }
+}

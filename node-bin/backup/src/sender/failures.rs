@@ -1,0 +1,55 @@
+//! Counts and logs why the backup falls behind.
+
+use std::{
+    fmt::Display,
+    time::{Duration, Instant},
+};
+
+use node_telemetry::metrics::declared::BACKUP_FAILURES;
+use parking_lot::Mutex;
+use transport_core::metrics::{Counter, SharedRecorder};
+
+/// Shortest time between two log lines with the same reason.
+const LOG_INTERVAL: Duration = Duration::from_secs(60);
+/// The label of each [`Reason`], in its order.
+const LABELS: [&str; 6] = ["bucket", "denied", "overflow", "quorum", "disk", "database"];
+
+#[derive(Clone, Copy)]
+pub(super) enum Reason {
+    /// The bucket is unreachable, slow, full or gone.
+    Bucket,
+    /// The bucket refuses the keys.
+    Denied,
+    /// The queue was full.
+    Overflow,
+    /// There is no read index.
+    Quorum,
+    /// The local copy of the database has no room, or cannot be written.
+    Disk,
+    /// The database is damaged, or does not commit.
+    Database,
+}
+
+pub(super) struct Failures {
+    counters: [Counter; LABELS.len()],
+    logged: Mutex<[Option<Instant>; LABELS.len()]>,
+}
+
+impl Failures {
+    pub(super) fn new(recorder: &SharedRecorder) -> Failures {
+        Failures {
+            counters: LABELS.map(|label| BACKUP_FAILURES.counter(recorder, &[("reason", label)])),
+            logged: Mutex::default(),
+        }
+    }
+
+    pub(super) fn report(&self, reason: Reason, error: &dyn Display) {
+        let at = reason as usize;
+        self.counters[at].increment(1);
+        let logged = &mut self.logged.lock()[at];
+        if logged.is_none_or(|logged| logged.elapsed() >= LOG_INTERVAL) {
+            *logged = Some(Instant::now());
+            tracing::warn!(reason = LABELS[at], %error, "the backup falls behind");
+        }
+    }
+}

@@ -1,0 +1,176 @@
+//! The entries between the apply thread and the uploads, already encoded as segments.
+//!
+//! Invariant: `push` never waits. If the queue is full, it is emptied, and a new run of entries begins.
+
+use std::{collections::VecDeque, sync::Arc, time::SystemTime};
+
+use kvstore::salvage::EntryOutcome;
+use parking_lot::Mutex;
+use prost::Message;
+use tokio::sync::Notify;
+use transport_core::{metrics::Gauge, raftpb::Entry};
+
+use super::failures::{Failures, Reason};
+use crate::{
+    name::{SegmentName, unix_ms},
+    segment::{BYTES_MAX, Record},
+};
+
+/// A segment of this size is sent at once.
+const SEGMENT_BYTES: usize = 4 << 20;
+/// Room for the length before a record.
+const PREFIX_BYTES_MAX: usize = 10;
+
+/// Entries without a gap. Each run becomes a history.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) struct Run {
+    number: u64,
+    /// The index before its first entry.
+    pub after: u64,
+}
+
+pub(super) enum Next {
+    Segment(SegmentName, Vec<u8>),
+    /// The run has ended.
+    Gap,
+    /// The member stops, and the queue is empty.
+    Closed,
+}
+
+/// The entries that wait for their upload.
+pub struct Queue {
+    state: Mutex<State>,
+    changed: Notify,
+    clock: fn() -> SystemTime,
+    bytes: Gauge,
+    failures: Arc<Failures>,
+}
+
+#[derive(Default)]
+struct State {
+    run: Run,
+    /// Index of the last entry applied.
+    last: u64,
+    /// All but the last one are full.
+    segments: VecDeque<(SegmentName, Vec<u8>)>,
+    bytes: usize,
+    /// Entries up to this index go even in a segment that is not full.
+    due: u64,
+    is_closed: bool,
+}
+
+impl Queue {
+    pub(super) fn new(
+        after: u64,
+        clock: fn() -> SystemTime,
+        bytes: Gauge,
+        failures: Arc<Failures>,
+    ) -> Queue {
+        let queue = Queue {
+            state: Mutex::default(),
+            changed: Notify::new(),
+            clock,
+            bytes,
+            failures,
+        };
+        queue.skip_to(after);
+        queue
+    }
+
+    /// Copies the next entry.
+    pub fn push(&self, entry: &Entry, outcome: &EntryOutcome) {
+        let record = Record::new(entry, outcome, unix_ms((self.clock)()));
+        let state = &mut *self.state.lock();
+        debug_assert_eq!(entry.index, state.last + 1);
+        if state.bytes + record.encoded_len() + PREFIX_BYTES_MAX > BYTES_MAX {
+            self.begin_run(state, entry.index);
+            let error = "entries come faster than the bucket takes them; they are dropped, and a new history begins";
+            return self.failures.report(Reason::Overflow, &error);
+        }
+        let open = state
+            .segments
+            .pop_back_if(|(_, content)| content.len() < SEGMENT_BYTES);
+        let (first, mut content) = open.map_or((entry.index, Vec::new()), |(name, content)| {
+            (name.first, content)
+        });
+        let before = content.len();
+        // Cannot fail: a vector grows.
+        let _ = record.encode_length_delimited(&mut content);
+        (state.last, state.bytes) = (entry.index, state.bytes + content.len() - before);
+        if content.len() >= SEGMENT_BYTES {
+            content.shrink_to_fit();
+            self.changed.notify_one();
+        }
+        let name = SegmentName {
+            first,
+            last: entry.index,
+            revision: outcome.revision,
+            time_ms: record.time_ms,
+        };
+        state.segments.push_back((name, content));
+        self.bytes.set(state.bytes as f64);
+    }
+
+    /// A snapshot has replaced the entries up to `index`.
+    pub fn skip_to(&self, index: u64) {
+        self.begin_run(&mut self.state.lock(), index);
+    }
+
+    /// Ends `run`, unless it has ended already.
+    pub(super) fn end(&self, run: Run) {
+        let state = &mut *self.state.lock();
+        if state.run == run {
+            self.begin_run(state, state.last);
+        }
+    }
+
+    fn begin_run(&self, state: &mut State, after: u64) {
+        let number = state.run.number + 1;
+        (state.run, state.last, state.bytes) = (Run { number, after }, after, 0);
+        state.segments.clear();
+        self.bytes.set(0.0);
+        self.changed.notify_one();
+    }
+
+    pub(super) fn run(&self) -> Run {
+        self.state.lock().run
+    }
+
+    /// Lets all entries so far be sent.
+    pub(super) fn make_due(&self) {
+        let state = &mut *self.state.lock();
+        state.due = state.last;
+        self.changed.notify_one();
+    }
+
+    pub(super) fn close(&self) {
+        self.state.lock().is_closed = true;
+        self.make_due();
+    }
+
+    /// Waits for the next segment of `run`. Only one task may call this.
+    pub(super) async fn next(&self, run: Run) -> Next {
+        loop {
+            if let Some(next) = self.take(run) {
+                return next;
+            }
+            self.changed.notified().await;
+        }
+    }
+
+    fn take(&self, run: Run) -> Option<Next> {
+        let state = &mut *self.state.lock();
+        if state.run != run {
+            return Some(Next::Gap);
+        }
+        let due = state.due;
+        let ready = (state.segments)
+            .pop_front_if(|(name, content)| name.first <= due || content.len() >= SEGMENT_BYTES);
+        let Some((name, content)) = ready else {
+            return state.is_closed.then_some(Next::Closed);
+        };
+        state.bytes -= content.len();
+        self.bytes.set(state.bytes as f64);
+        Some(Next::Segment(name, content))
+    }
+}

@@ -1,0 +1,57 @@
+//! Histories that earlier releases have written. Each release adds one, and none is ever changed.
+//!
+//! `NEW_FIXTURE=NAME cargo xtask test node-backup fixture` writes `tests/fixtures/NAME`.
+
+use std::{env, fs, path::Path};
+
+use node_backup::Target;
+use rand::{SeedableRng, rngs::SmallRng};
+
+use crate::{
+    replay::step,
+    rig::{Folder, Member, RULES, archive, export},
+};
+
+async fn write(dir: &Path) {
+    let (folder, mut rng) = (Folder::new(true), SmallRng::seed_from_u64(1));
+    let mut member = Member::new(1, RULES, 0);
+    member.start(&folder);
+    member.covered().await;
+    for at in 1..400 {
+        step(&mut member, &mut rng);
+        match at {
+            300 => member.next_base(&folder).await,
+            150 => member.covered().await,
+            _ => {}
+        }
+    }
+    member.stop().await;
+    fs::create_dir(dir).unwrap();
+    fs::write(dir.join("state.txt"), member.now().1).unwrap();
+    fs::copy(folder.key(), dir.join("test-key.txt")).unwrap();
+    let mut copy = std::process::Command::new("cp");
+    assert!(
+        copy.arg("-R")
+            .arg(folder.path(folder.newest().id))
+            .arg(dir)
+            .status()
+            .unwrap()
+            .success()
+    );
+}
+
+#[tokio::test]
+async fn the_fixture_of_each_release_verifies_and_exports() {
+    let fixtures = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/fixtures");
+    if let Some(name) = env::var_os("NEW_FIXTURE") {
+        write(&fixtures.join(name)).await;
+    }
+    for dir in fs::read_dir(fixtures).unwrap() {
+        let dir = dir.unwrap().path();
+        let archive = archive(&dir, &dir.join("test-key.txt"));
+        let history = archive.histories().unwrap().remove(0);
+        assert_eq!(archive.verify(&history).unwrap().uncompared.len(), 1);
+        let (_, state) = export(&archive, &history, Target::End).unwrap();
+        assert_eq!(state, fs::read_to_string(dir.join("state.txt")).unwrap());
+    }
+}

@@ -1,0 +1,8 @@
+//! A real store and a sender write histories to a folder, and the tests read them back.
+
+mod damage;
+mod fixture;
+mod prune;
+mod replay;
+mod rig;
+mod sender;

@@ -1,0 +1,228 @@
+//! Invariant 1: an export equals the state at that entry, or fails.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use kvstore::{
+    Request,
+    pb::{
+        authpb::Permission,
+        etcdserverpb::{request_op::Request as Op, *},
+    },
+    salvage::ApplyRules,
+};
+use node_backup::{BackupError, Target};
+use rand::{Rng, SeedableRng, rngs::SmallRng, seq::IndexedRandom};
+use transport_core::raftpb::{ConfChangeType, EntryType};
+
+use crate::rig::{Folder, Member, NAMES, RULES, export};
+
+fn key(rng: &mut SmallRng) -> Bytes {
+    format!("k{}", rng.random_range(0..10)).into()
+}
+
+fn operation(rng: &mut SmallRng, revision: i64, depth: u32) -> Op {
+    match rng.random_range(0..8) {
+        0 => Op::RequestDeleteRange(DeleteRangeRequest {
+            key: key(rng),
+            range_end: if rng.random() { key(rng) } else { Bytes::new() },
+            prev_kv: rng.random(),
+        }),
+        1 => Op::RequestRange(RangeRequest {
+            key: key(rng),
+            revision: rng.random_range(0..revision + 2),
+            ..Default::default()
+        }),
+        2 | 3 if depth < 2 => {
+            let compare = Compare {
+                key: key(rng),
+                target_union: Some(compare::TargetUnion::Version(rng.random_range(0..2))),
+                ..Default::default()
+            };
+            // The server refuses a transaction that writes a key twice, so a branch has one write at most.
+            let mut branch = || {
+                let read = Op::RequestRange(RangeRequest {
+                    key: key(rng),
+                    revision: rng.random_range(revision / 2..revision + 1),
+                    ..Default::default()
+                });
+                [read, operation(rng, revision, depth + 1)]
+                    .map(|own| RequestOp { request: Some(own) })
+                    .into()
+            };
+            Op::RequestTxn(TxnRequest {
+                compare: vec![compare],
+                success: branch(),
+                failure: branch(),
+            })
+        }
+        _ => Op::RequestPut(PutRequest {
+            key: key(rng),
+            value: rng.random::<u32>().to_string().into(),
+            lease: rng.random_range(-4..4).max(0),
+            ..Default::default()
+        }),
+    }
+}
+
+/// Applies a random entry. Many of them are refused.
+pub(crate) fn step(member: &mut Member, rng: &mut SmallRng) {
+    let revision = member.store.reader().revision();
+    let [name, role] = [(); 2].map(|()| Bytes::from(*NAMES.choose(rng).unwrap()));
+    let id = rng.random_range(1..4);
+    let request = match rng.random_range(0..40) {
+        0 => return member.apply(EntryType::Normal, Bytes::new()),
+        1 => return member.change(ConfChangeType::AddLearnerNode, rng.random_range(3..30)),
+        2..=4 => Request::LeaseGrant(LeaseGrantRequest {
+            id,
+            ttl: rng.random_range(1..9),
+        }),
+        5 => Request::LeaseRevoke(LeaseRevokeRequest { id }),
+        6 => Request::LeaseCheckpoint(LeaseCheckpointRequest {
+            checkpoints: vec![LeaseCheckpoint {
+                id,
+                remaining_ttl: 1,
+            }],
+        }),
+        7 => Request::Compaction(CompactionRequest {
+            revision: rng.random_range(0..revision + 2),
+            physical: false,
+        }),
+        8 | 9 => Request::Alarm(AlarmRequest {
+            action: if rng.random_ratio(1, 5) { 1 } else { 2 },
+            member_id: 1,
+            alarm: AlarmType::Nospace as i32,
+        }),
+        10 | 11 => Request::AuthUserAdd(AuthUserAddRequest {
+            name,
+            hashed_password: "aGFzaA==".into(),
+            ..Default::default()
+        }),
+        12 => Request::AuthUserDelete(AuthUserDeleteRequest { name }),
+        13 => Request::AuthRoleAdd(AuthRoleAddRequest { name }),
+        14 | 15 => Request::AuthUserGrantRole(AuthUserGrantRoleRequest {
+            user: name.clone(),
+            role: name,
+        }),
+        16 => Request::AuthRoleGrantPermission(AuthRoleGrantPermissionRequest {
+            name: role,
+            perm: Some(Permission {
+                perm_type: 2,
+                key: key(rng),
+                range_end: "l".into(),
+            }),
+        }),
+        17 => Request::AuthEnable(AuthEnableRequest {}),
+        18 => Request::AuthDisable(AuthDisableRequest {}),
+        _ => match operation(rng, revision, 0) {
+            Op::RequestPut(put) => Request::Put(put),
+            Op::RequestRange(range) => Request::Range(range),
+            Op::RequestDeleteRange(delete) => Request::DeleteRange(delete),
+            Op::RequestTxn(txn) => Request::Txn(txn),
+        },
+    };
+    member.request(NAMES.choose(rng).unwrap(), request);
+}
+
+#[tokio::test]
+async fn exports_equal_the_recorded_states_under_any_settings() {
+    let unusual = ApplyRules {
+        max_learners: 3,
+        min_lease_ttl_s: 6,
+        persist_lease_checkpoints: true,
+    };
+    // With a quota of one byte, the member executes each put but responds "no space".
+    for (seed, rules, quota) in [(1, RULES, 0), (2, unusual, 1)] {
+        let (folder, mut rng) = (Folder::new(seed == 1), SmallRng::seed_from_u64(seed));
+        let mut member = Member::new(1, rules, quota);
+        member.start(&folder);
+        member.covered().await;
+        for at in 1..500 {
+            step(&mut member, &mut rng);
+            match at {
+                _ if at % 200 == 0 => member.next_base(&folder).await,
+                _ if at % 25 == 0 => member.covered().await,
+                _ => {}
+            }
+        }
+        member.stop().await;
+        let (archive, history, last) = (folder.archive(), folder.newest(), member.now().0);
+        let export = |target| export(&archive, &history, target);
+        assert_eq!(export(Target::End).unwrap(), member.now());
+        for _ in 0..45 {
+            let index = rng.random_range(2..=last);
+            assert_eq!(
+                export(Target::Before(index + 1)).unwrap(),
+                member.after(index),
+                "seed {seed}"
+            );
+        }
+        let revision_of = |state: &str| state.split(' ').next().unwrap().parse::<i64>().unwrap();
+        let last_with: BTreeMap<_, _> = member
+            .states
+            .iter()
+            .map(|own| (revision_of(&own.1), own))
+            .collect();
+        assert!(last_with.len() > 50, "the load writes");
+        for (revision, state) in last_with.iter().step_by(last_with.len() / 6) {
+            assert_eq!(export(Target::Revision(*revision)).unwrap(), **state);
+        }
+        for outside in [
+            Target::Before(0),
+            Target::Before(2),
+            Target::Before(last + 2),
+            Target::Revision(0),
+            Target::Revision(9999),
+        ] {
+            assert!(
+                matches!(export(outside), Err(BackupError::OutOfRange { .. })),
+                "{outside:?}"
+            );
+        }
+        assert!(history.bases.len() >= 3);
+        assert_eq!(archive.verify(&history).unwrap().uncompared.len(), 1);
+    }
+}
+
+fn put(value: &'static str) -> Bytes {
+    let put = PutRequest {
+        key: "k".into(),
+        value: value.into(),
+        ..Default::default()
+    };
+    Request::Put(put).encode(&RequestHeader {
+        id: 1,
+        ..Default::default()
+    })
+}
+
+#[tokio::test]
+async fn an_entry_with_another_outcome_ends_the_replay() {
+    let (folder, mut member) = (Folder::new(false), Member::new(1, RULES, 0));
+    member.start(&folder);
+    member.covered().await;
+    member.apply_as(EntryType::Normal, Bytes::new(), put("never applied"));
+    member.stop().await;
+    let error = export(&folder.archive(), &folder.newest(), Target::End)
+        .unwrap_err()
+        .to_string();
+    assert!(
+        error.contains("entry 3 differs") && error.ends_with("is 2, with --before 3"),
+        "{error}"
+    );
+}
+
+#[tokio::test]
+async fn verify_finds_a_member_whose_data_differs_from_its_log() {
+    let (folder, mut member) = (Folder::new(false), Member::new(1, RULES, 0));
+    member.start(&folder);
+    member.covered().await;
+    member.apply_as(EntryType::Normal, put("damaged"), put("written"));
+    member.next_base(&folder).await;
+    member.stop().await;
+    let verified = folder.archive().verify(&folder.newest());
+    assert!(matches!(
+        verified,
+        Err(BackupError::Differs { part: "keys", .. })
+    ));
+}

@@ -1,0 +1,376 @@
+//! A store with a sender, on a clock that the test sets.
+
+use std::{
+    cell::Cell,
+    convert::Infallible,
+    fs,
+    path::{Path, PathBuf},
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering::SeqCst},
+    },
+    time::{Duration, Instant, SystemTime},
+};
+
+use age::{secrecy::ExposeSecret, x25519};
+use bytes::Bytes;
+use kvstore::{
+    Reader, Request, SharedRecorder, Store, StoreConfig,
+    backend::bolt::BoltBackend,
+    bolt::disk::MemoryDisk,
+    pb::etcdserverpb::{PutRequest, RangeRequest, RequestHeader},
+    salvage::ApplyRules,
+};
+use metrics_exporter_prometheus::{PrometheusBuilder, PrometheusHandle};
+use node_backup::{
+    Archive, BackupError, Destination, History, Identities, Info, Queue, Sender, SenderOptions,
+    Target,
+};
+use prost::Message;
+use tempfile::TempDir;
+use tokio::task::JoinHandle;
+use tokio_util::sync::CancellationToken;
+use transport_core::{
+    ClusterId, MemberId,
+    raftpb::{ConfChange, ConfChangeType, Entry, EntryType},
+};
+use transport_http::net::TcpConnector;
+
+pub(crate) const RULES: ApplyRules = ApplyRules {
+    max_learners: 1,
+    min_lease_ttl_s: 2,
+    persist_lease_checkpoints: false,
+};
+/// The users and roles that a [`state`] shows.
+pub(crate) const NAMES: [&str; 3] = ["root", "ann", "bob"];
+const DEADLINE: Duration = Duration::from_secs(60);
+
+thread_local! {
+    /// A test and its senders run on one thread.
+    pub(crate) static NOW_MS: Cell<u64> = const { Cell::new(1000) };
+}
+
+/// A folder for histories, with a key.
+pub(crate) struct Folder {
+    dir: TempDir,
+    recipients: Vec<String>,
+}
+
+impl Folder {
+    #[allow(deprecated, reason = "the tests of the server use post-quantum keys")]
+    pub(crate) fn new(is_encrypted: bool) -> Folder {
+        let (dir, key) = (tempfile::tempdir().unwrap(), x25519::Identity::generate());
+        fs::create_dir(dir.path().join("bucket")).unwrap();
+        fs::write(dir.path().join("key"), key.to_string().expose_secret()).unwrap();
+        let keys = [x25519::Identity::generate(), key].map(|key| key.to_public().to_string());
+        let recipients = if is_encrypted {
+            keys.into()
+        } else {
+            Vec::new()
+        };
+        Folder { dir, recipients }
+    }
+
+    pub(crate) fn path(&self, name: impl ToString) -> PathBuf {
+        self.dir.path().join("bucket").join(name.to_string())
+    }
+
+    pub(crate) fn key(&self) -> PathBuf {
+        self.dir.path().join("key")
+    }
+
+    pub(crate) fn archive(&self) -> Archive {
+        archive(&self.path(""), &self.key())
+    }
+
+    /// The history that reaches furthest.
+    pub(crate) fn newest(&self) -> History {
+        let histories = self.archive().histories().unwrap().into_iter();
+        histories.max_by_key(|history| history.end().index).unwrap()
+    }
+}
+
+pub(crate) fn archive(folder: &Path, key: &Path) -> Archive {
+    let url = format!("file://{}", folder.display());
+    let mut archive = Archive::open(&url, &|_| None, Arc::new(TcpConnector::default())).unwrap();
+    archive.identities = Identities::read(key).unwrap();
+    archive
+}
+
+/// The index and the [`state`] of an exported file.
+pub(crate) fn export(
+    archive: &Archive,
+    history: &History,
+    target: Target,
+) -> Result<(u64, String), BackupError> {
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("db");
+    let exported = archive.export(history, target, &path);
+    assert_eq!(
+        fs::read_dir(&dir).unwrap().count(),
+        usize::from(exported.is_ok())
+    );
+    let index = exported?.index;
+    let mut file = fs::read(&path).unwrap();
+    file.truncate(file.len() - 32);
+    let store = open(MemoryDisk::new(file), StoreConfig::new("exported"));
+    assert_eq!(store.applied().0, index);
+    Ok((index, state(&store.reader())))
+}
+
+fn open(disk: MemoryDisk, config: StoreConfig) -> Store {
+    Store::open_on(config, Arc::new(BoltBackend::on(disk, 1 << 20).unwrap())).unwrap()
+}
+
+/// All that a store shows, as text. It shares no code with the comparison of `verify`.
+fn state(reader: &Reader) -> String {
+    let all = RangeRequest {
+        key: "\0".into(),
+        range_end: "\0".into(),
+        ..Default::default()
+    };
+    let keys = reader.range(&all).unwrap().kvs;
+    let (auth, leases) = (reader.auth(), reader.leases());
+    let mut leases: Vec<_> = leases
+        .read()
+        .iter()
+        .map(|(id, times)| (id, times.granted_s))
+        .collect();
+    leases.sort_unstable();
+    let users = NAMES.map(|name| {
+        auth.user(name.as_bytes())
+            .map(|user| (&user.password, &user.roles))
+    });
+    let roles = NAMES.map(|name| auth.role(name.as_bytes()).map(|role| &role.key_permission));
+    let members: Vec<_> = reader
+        .members()
+        .iter()
+        .map(|own| (own.id.0, own.is_learner))
+        .collect();
+    let alarms: Vec<_> = reader
+        .alarms()
+        .iter()
+        .map(|own| (own.member_id, own.alarm))
+        .collect();
+    let keys: Vec<_> = keys
+        .iter()
+        .map(|own| (&own.key, &own.value, own.mod_revision, own.lease))
+        .collect();
+    let (hash, revision) = reader.hash_kv(0).unwrap();
+    let (hash, compacted, is_on) = (hash.hash, hash.compact_revision, auth.enabled());
+    format!(
+        "{revision} {compacted} {hash} {keys:?} {leases:?} {is_on} {users:?} {roles:?} {members:?} {alarms:?}"
+    )
+}
+
+/// A member without raft.
+pub(crate) struct Member {
+    pub store: Store,
+    id: u64,
+    rules: ApplyRules,
+    /// The state after each entry that was recorded, by index.
+    pub states: Vec<(u64, String)>,
+    applied: Arc<AtomicU64>,
+    sending: Option<Sending>,
+}
+
+struct Sending {
+    queue: Arc<Queue>,
+    metrics: PrometheusHandle,
+    stop: CancellationToken,
+    task: JoinHandle<()>,
+}
+
+impl Member {
+    /// Member `id` of a cluster with the members 1 and 2.
+    pub(crate) fn new(id: u64, rules: ApplyRules, quota_bytes: i64) -> Member {
+        let mut config = StoreConfig::new("member");
+        rules.configure(&mut config);
+        config.quota_bytes = quota_bytes;
+        let mut member = Member {
+            store: open(MemoryDisk::default(), config),
+            id,
+            rules,
+            states: Vec::new(),
+            applied: Arc::default(),
+            sending: None,
+        };
+        member.change(ConfChangeType::AddNode, 1);
+        member.change(ConfChangeType::AddNode, 2);
+        member
+    }
+
+    /// Starts a sender.
+    pub(crate) fn start(&mut self, folder: &Folder) {
+        let url = format!("file://{}", folder.path("").display());
+        let network = Arc::new(TcpConnector::default());
+        let destination = Destination::open(&url, &folder.recipients, &|_| None, network).unwrap();
+        let recorder = PrometheusBuilder::new().build_recorder();
+        let metrics = recorder.handle();
+        let options = SenderOptions {
+            info: Info::new(ClusterId(7), MemberId(self.id), "m", self.rules),
+            scratch: folder.dir.path().into(),
+            speed: 2000,
+            clock: || SystemTime::UNIX_EPOCH + Duration::from_millis(NOW_MS.get()),
+            recorder: SharedRecorder::new(recorder),
+        };
+        let sender = Sender::new(destination, &self.store, options);
+        let (queue, stop, applied) = (
+            sender.queue(),
+            CancellationToken::new(),
+            self.applied.clone(),
+        );
+        let read_index = move || std::future::ready(Ok::<_, Infallible>(applied.load(SeqCst)));
+        let task = tokio::spawn(sender.run(read_index, stop.clone()));
+        self.sending = Some(Sending {
+            queue,
+            metrics,
+            stop,
+            task,
+        });
+    }
+
+    pub(crate) async fn stop(&mut self) {
+        let sending = self.sending.take().unwrap();
+        sending.stop.cancel();
+        sending.task.await.unwrap();
+    }
+
+    /// One whole history with a base, and with this many puts after it.
+    pub(crate) async fn send_history(&mut self, folder: &Folder, puts: usize) {
+        self.start(folder);
+        self.covered().await;
+        for at in 0..puts {
+            self.put(&format!("k{at}"));
+            self.covered().await;
+        }
+        self.stop().await;
+    }
+
+    pub(crate) fn put(&mut self, key: &str) {
+        let put = PutRequest {
+            key: key.to_owned().into(),
+            value: format!("secret {}", self.store.applied().0).into(),
+            ..Default::default()
+        };
+        self.request("", Request::Put(put));
+    }
+
+    /// An entry of about this size that changes nothing.
+    pub(crate) fn waste(&mut self, bytes: usize) {
+        let put = PutRequest {
+            key: "k".into(),
+            value: vec![0; bytes].into(),
+            lease: 999,
+            ..Default::default()
+        };
+        self.request("", Request::Put(put));
+    }
+
+    pub(crate) fn request(&mut self, user: &str, request: Request) {
+        let header = RequestHeader {
+            id: 1,
+            username: user.to_owned().into(),
+            auth_revision: u64::MAX,
+        };
+        self.apply(EntryType::Normal, request.encode(&header));
+    }
+
+    pub(crate) fn change(&mut self, kind: ConfChangeType, id: u64) {
+        let is_learner = kind == ConfChangeType::AddLearnerNode;
+        let context = format!(
+            r#"{{"id":{id},"peerURLs":["http://127.0.0.1:{id}"],"isLearner":{is_learner}}}"#
+        );
+        let change = ConfChange {
+            change_type: kind as i32,
+            node_id: id,
+            context: context.into(),
+            ..Default::default()
+        };
+        self.apply(EntryType::ConfChange, change.encode_to_vec().into());
+    }
+
+    pub(crate) fn apply(&mut self, kind: EntryType, data: Bytes) {
+        self.apply_as(kind, data.clone(), data);
+    }
+
+    /// Applies `data`, but gives the sender `logged`, as a damaged member would.
+    pub(crate) fn apply_as(&mut self, kind: EntryType, data: Bytes, logged: Bytes) {
+        let index = self.store.applied().0 + 1;
+        let (entry_type, term) = (kind as i32, 1);
+        let entry = [Entry {
+            entry_type,
+            term,
+            index,
+            data,
+        }];
+        self.store.apply_alone(MemberId(0), &entry).unwrap();
+        if let Some(sending) = &self.sending {
+            let entry = Entry {
+                entry_type,
+                term,
+                index,
+                data: logged,
+            };
+            sending.queue.push(&entry, self.store.outcome());
+        }
+        self.applied.store(index, SeqCst);
+        self.states.push((index, state(&self.store.reader())));
+    }
+
+    /// The recorded state after this entry.
+    pub(crate) fn after(&self, index: u64) -> (u64, String) {
+        self.states[index as usize - 1].clone()
+    }
+
+    pub(crate) fn now(&self) -> (u64, String) {
+        self.after(self.store.applied().0)
+    }
+
+    pub(crate) fn metric(&self, name: &str) -> f64 {
+        let text = self.sending.as_ref().unwrap().metrics.render();
+        let value = text
+            .lines()
+            .find_map(|line| line.strip_prefix(&format!("node_bin_backup_{name} ")));
+        value.unwrap().parse().unwrap()
+    }
+
+    pub(crate) fn failures(&self, reason: &str) -> f64 {
+        self.metric(&format!("failures_total{{reason=\"{reason}\"}}"))
+    }
+
+    /// Advances the clock by a second. Returns a test of whether the metric covers that time.
+    pub(crate) fn tick(&self) -> impl Fn() -> bool {
+        NOW_MS.set(NOW_MS.get() + 1000);
+        let now = (NOW_MS.get() / 1000) as f64;
+        move || self.metric("covered_timestamp_seconds") >= now
+    }
+
+    /// Waits until the metric covers all entries so far.
+    pub(crate) async fn covered(&self) {
+        until("covered", self.tick()).await;
+    }
+
+    /// Makes a base due, and waits for one with all entries so far.
+    pub(crate) async fn next_base(&mut self, folder: &Folder) {
+        let index = self.store.applied().0;
+        self.waste(self.store.reader().size() as usize + 1);
+        until("a base", || {
+            folder
+                .newest()
+                .bases
+                .iter()
+                .any(|(base, _)| base.index > index)
+        })
+        .await;
+        self.covered().await;
+    }
+}
+
+pub(crate) async fn until(what: &str, is_so: impl Fn() -> bool) {
+    let begun = Instant::now();
+    while !is_so() {
+        assert!(begun.elapsed() < DEADLINE, "never {what}");
+        tokio::time::sleep(Duration::from_millis(2)).await;
+    }
+}

@@ -1,0 +1,89 @@
+//! Invariants 2, 3 and 5: what is covered can be exported, and the queue never waits.
+
+use std::fs;
+
+use kvstore::{
+    Request,
+    pb::etcdserverpb::{AlarmRequest, AlarmType, alarm_request::AlarmAction},
+};
+use node_backup::Target;
+
+use crate::rig::{Folder, Member, RULES, export, until};
+
+fn exported(folder: &Folder) -> (u64, String) {
+    export(&folder.archive(), &folder.newest(), Target::End).unwrap()
+}
+
+#[tokio::test]
+async fn nothing_is_covered_without_a_base_and_a_corrupt_member_makes_none() {
+    let (folder, mut member) = (Folder::new(false), Member::new(1, RULES, 0));
+    let alarm = |action: AlarmAction| {
+        let (action, alarm) = (action as i32, AlarmType::Corrupt as i32);
+        Request::Alarm(AlarmRequest {
+            action,
+            member_id: 1,
+            alarm,
+        })
+    };
+    member.request("", alarm(AlarmAction::Activate));
+    member.start(&folder);
+    member.put("refused");
+    until("waiting", || {
+        member.failures("database") > 1.0 && !folder.newest().segments.is_empty()
+    })
+    .await;
+    assert_eq!(member.metric("covered_timestamp_seconds"), 0.0);
+    member.request("", alarm(AlarmAction::Deactivate));
+    member.covered().await;
+    assert_eq!(exported(&folder), member.now());
+}
+
+#[tokio::test]
+async fn the_coverage_stands_still_while_the_bucket_fails() {
+    let (folder, mut member) = (Folder::new(true), Member::new(1, RULES, 0));
+    member.start(&folder);
+    member.covered().await;
+    let id = folder.newest().id;
+    let (log, aside) = (folder.path(format!("{id}/log")), folder.path("aside"));
+    fs::rename(&log, &aside).unwrap();
+    fs::write(&log, "no directory").unwrap();
+    member.put("late");
+    let is_covered = member.tick();
+    until("failing", || member.failures("bucket") > 2.0).await;
+    assert!(!is_covered());
+    fs::remove_file(&log).unwrap();
+    fs::rename(&aside, &log).unwrap();
+    until("covered", is_covered).await;
+    assert_eq!(exported(&folder), member.now());
+}
+
+#[tokio::test]
+async fn a_new_history_begins_when_the_folder_was_emptied() {
+    let (folder, mut member) = (Folder::new(false), Member::new(1, RULES, 0));
+    member.start(&folder);
+    member.covered().await;
+    fs::rename(folder.path(folder.newest().id), folder.path("aside")).unwrap();
+    member.put("next");
+    member.covered().await;
+    assert_eq!(exported(&folder), member.now());
+}
+
+#[tokio::test]
+async fn a_full_queue_is_dropped_and_a_new_history_follows() {
+    let (folder, mut member) = (Folder::new(false), Member::new(1, RULES, 0));
+    member.start(&folder);
+    member.covered().await;
+    let first = folder.newest().id;
+    // The sender does not run before this task yields.
+    for _ in 0..64 {
+        member.waste(1 << 20);
+        assert!(member.metric("queue_bytes") <= f64::from(64 << 20));
+    }
+    member.put("after the gap");
+    assert_eq!(member.failures("overflow"), 1.0);
+    member.covered().await;
+    assert_ne!(folder.newest().id, first);
+    assert_eq!(exported(&folder), member.now());
+    let archive = folder.archive();
+    archive.verify(&archive.history(first).unwrap()).unwrap();
+}

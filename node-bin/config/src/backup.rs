@@ -1,0 +1,63 @@
+//! The settings of `--backup-url`. The start checks the URL and the keys, because that needs the disk.
+
+use super::{LoadError, invalid, settings::Settings};
+
+/// Where a member sends its continuous backup.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct BackupConfig {
+    /// `--backup-url`.
+    pub url: String,
+    /// Public keys of age. Empty for plain text.
+    pub recipients: Vec<String>,
+}
+
+/// `None` without `--backup-url`.
+pub(super) fn read(settings: &Settings) -> Result<Option<BackupConfig>, LoadError> {
+    let url = settings.text("backup-url").trim();
+    let mut recipients = settings.list("backup-recipient");
+    match (url, &recipients[..]) {
+        ("", []) => return Ok(None),
+        ("", _) => return invalid("--backup-recipient needs --backup-url"),
+        (_, []) => {
+            return invalid(
+                "--backup-url needs --backup-recipient: a public key from age-keygen, or none for plain text",
+            );
+        }
+        (_, [only]) if only == "none" => recipients.clear(),
+        (_, several) if several.iter().any(|one| one == "none") => {
+            return invalid("--backup-recipient is either none or public keys, not both");
+        }
+        _ => {}
+    }
+    let url = url.into();
+    Ok(Some(BackupConfig { url, recipients }))
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::Config;
+
+    #[test]
+    fn plain_text_must_be_asked_for_and_recipients_add_up() {
+        let read = |flags: &str| {
+            let config = Config::from_flags(&flags.split(' ').collect::<Vec<_>>());
+            Some(config.ok()?.backup?.recipients.join(" "))
+        };
+        for (flags, expected) in [
+            ("--backup-url=u --backup-recipient=none", Some("")),
+            (
+                "--backup-url=u --backup-recipient=a,b --backup-recipient=c",
+                Some("a b c"),
+            ),
+            (
+                "--backup-url=u --backup-recipient=a --backup-recipient=none",
+                None,
+            ),
+            ("--backup-url=u --backup-recipient=", None),
+            ("--backup-url=u", None),
+        ] {
+            assert_eq!(read(flags).as_deref(), expected, "{flags}");
+        }
+    }
+}

@@ -1,0 +1,84 @@
+//! Connects the sender of `--backup-url` to the member.
+
+use std::{env, future, io, sync::Arc, time::SystemTime};
+
+use kvstore::{OpenError, SharedRecorder, Store, salvage::EntryOutcome};
+use node_backup::{Destination, Info, Queue, Sender, SenderOptions};
+use node_config::Config;
+use node_member::state_machine::EntryObserver;
+use raft_node::ReadError;
+use transport_core::{ClusterId, MemberId, raftpb::Entry};
+use transport_http::net::TcpConnector;
+
+use super::{Running, StartError, store::rules};
+
+/// Checks the flags and the environment, and opens no connection. `None` without `--backup-url`.
+pub(super) fn destination(config: &Config) -> Result<Option<Destination>, StartError> {
+    let Some(backup) = &config.backup else {
+        return Ok(None);
+    };
+    let (variable, network) = (|name: &str| env::var(name).ok(), TcpConnector::default());
+    let opened = Destination::open(
+        &backup.url,
+        &backup.recipients,
+        &variable,
+        Arc::new(network),
+    );
+    // `StartError` is exhaustive, so it cannot get a variant of its own.
+    let refused = |error| OpenError::Io {
+        doing: "cannot start the backup".into(),
+        source: io::Error::other(error),
+    };
+    Ok(Some(opened.map_err(refused)?))
+}
+
+/// Call it before the store applies an entry.
+pub(super) fn sender(
+    config: &Config,
+    (id, cluster_id): (MemberId, ClusterId),
+    store: &Store,
+    destination: Destination,
+    recorder: &SharedRecorder,
+) -> Sender {
+    let options = SenderOptions {
+        info: Info::new(cluster_id, id, &config.name, rules(config)),
+        scratch: config.snap_dir(),
+        speed: config.upkeep_speed,
+        clock: SystemTime::now,
+        recorder: recorder.clone(),
+    };
+    Sender::new(destination, store, options)
+}
+
+struct Queueing(Arc<Queue>);
+
+impl EntryObserver for Queueing {
+    fn applied(&self, entry: &Entry, outcome: &EntryOutcome) {
+        self.0.push(entry, outcome);
+    }
+
+    fn installed(&self, index: u64) {
+        self.0.skip_to(index);
+    }
+}
+
+pub(super) fn observer(sender: &Sender) -> Box<dyn EntryObserver> {
+    Box::new(Queueing(sender.queue()))
+}
+
+/// The sender stops after the raft node, so its last segment has the last entry.
+pub(super) fn spawn(sender: Sender, running: &Running) {
+    let node = running.member.node.clone();
+    let read_index = move || {
+        let node = node.clone();
+        async move {
+            match node.read_index().await {
+                // No failure: the sender is about to stop, too.
+                Err(ReadError::Stopped) => future::pending().await,
+                outcome => outcome,
+            }
+        }
+    };
+    let stop = running.stop_peers.clone();
+    running.tasks.spawn(sender.run(read_index, stop));
+}

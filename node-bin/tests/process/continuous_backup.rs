@@ -1,0 +1,413 @@
+//! Tests of `--backup-url` and of the commands `backup`, with member processes.
+
+mod minio;
+mod s3;
+
+use std::{
+    fs,
+    io::ErrorKind,
+    net::TcpListener,
+    path::Path,
+    process::Command,
+    time::{Duration, SystemTime},
+};
+
+use age::{pq, secrecy::ExposeSecret};
+use kvstore::pb::etcdserverpb::{
+    Compare, DeleteRangeRequest, RangeRequest, RangeResponse, RequestOp, TxnRequest, TxnResponse,
+    compare::TargetUnion, request_op::Request,
+};
+use rustix::process::Signal;
+
+use crate::{
+    backup::output_of,
+    cluster::Cluster,
+    member::{
+        MemberProcess, Ports, SERVING, command, eventually, patiently, refusal, try_get, url,
+    },
+};
+
+/// A segment goes every 10 ms, and a base after 1.2 s at the earliest.
+const FAST: &str = "--unsafe-upkeep-speed=500";
+const COVERED: &str = "node_bin_backup_covered_timestamp_seconds";
+
+/// A backup with its key, and the commands for it.
+struct Backup {
+    dir: tempfile::TempDir,
+    url: String,
+    recipient: String,
+    variables: Vec<(&'static str, String)>,
+}
+
+impl Backup {
+    fn in_folder() -> Backup {
+        let (dir, key) = (tempfile::tempdir().unwrap(), pq::Identity::generate());
+        fs::create_dir(dir.path().join("bucket")).unwrap();
+        let text = format!("# created by a test\n{}\n", key.to_string().expose_secret());
+        fs::write(dir.path().join("key"), text).unwrap();
+        Backup {
+            url: format!("file://{}/bucket", dir.path().display()),
+            recipient: key.to_public().to_string(),
+            variables: Vec::new(),
+            dir,
+        }
+    }
+
+    /// Makes a member send this backup.
+    fn sent_by(&self, mut member: Command) -> Command {
+        // Only the first recipient's key is kept, so a repeated flag must add up.
+        let other = pq::Identity::generate().to_public().to_string();
+        member.args([FAST, "--backup-url", &self.url]);
+        member.args([
+            "--backup-recipient",
+            &self.recipient,
+            "--backup-recipient",
+            &other,
+        ]);
+        member.env_clear().envs(self.variables.clone());
+        member
+    }
+
+    fn start_alone(&self) -> MemberProcess {
+        let ports = Ports::free();
+        let mut member = self.sent_by(command("m", &self.dir.path().join("data"), ports));
+        member.arg("--bcrypt-cost=4");
+        let mut member = MemberProcess::spawn(member, ports);
+        member.until(SERVING);
+        member
+    }
+
+    /// Runs a command with the URL, the key and further words. Returns its output or its error.
+    fn run(&self, verb: &str, words: &str) -> Result<String, String> {
+        let mut tool = Command::new(env!("CARGO_BIN_EXE_node-bin"));
+        tool.current_dir(&self.dir)
+            .env_clear()
+            .envs(self.variables.clone());
+        tool.args(verb.split(' '))
+            .arg(&self.url)
+            .args(words.split_whitespace());
+        if !verb.ends_with("list") {
+            tool.arg("--identity=key");
+        }
+        let output = tool.output().unwrap();
+        match output.status.success() {
+            true => Ok(String::from_utf8(output.stdout).unwrap()),
+            false => Err(String::from_utf8(output.stderr).unwrap()),
+        }
+    }
+
+    /// The histories that have a base, the oldest first.
+    fn histories(&self) -> Vec<String> {
+        let table = self.run("backup list", "").unwrap();
+        let rows = table.lines().filter(|row| row.contains(" to "));
+        rows.map(|row| row.split_whitespace().nth(1).unwrap().into())
+            .collect()
+    }
+
+    /// Exports a state of the newest history, and starts a member on it as the command says.
+    fn restored(&self, state: &str) -> MemberProcess {
+        let history = self.histories().pop().unwrap();
+        let printed = self
+            .run("backup export", &format!("{history} out.db {state}"))
+            .unwrap();
+        let words = printed.lines().last().unwrap().split_whitespace();
+        let mut restore = Command::new(env!("CARGO_BIN_EXE_node-bin"));
+        let restored = restore.current_dir(&self.dir).args(words).arg("--name=m");
+        let restored = restored
+            .arg("--initial-cluster=m=http://localhost:2380")
+            .output()
+            .unwrap();
+        assert!(restored.status.success(), "{restored:?}");
+        MemberProcess::alone(&self.dir.path().join("NEW_DIR"), &[])
+    }
+}
+
+fn now() -> f64 {
+    SystemTime::UNIX_EPOCH.elapsed().unwrap().as_secs_f64()
+}
+
+/// Waits until the metric covers all writes so far.
+fn wait_covered(member: &MemberProcess) {
+    let now = now();
+    patiently("covered", || member.metric(COVERED) > Some(now));
+}
+
+fn failures(member: &MemberProcess, reason: &str) -> f64 {
+    let name = format!("node_bin_backup_failures_total{{reason=\"{reason}\"}}");
+    member.metric(&name).unwrap()
+}
+
+fn count(member: &MemberProcess) -> i64 {
+    let all = RangeRequest {
+        key: "\0".into(),
+        range_end: "\0".into(),
+        count_only: true,
+        ..Default::default()
+    };
+    let found: RangeResponse = member.call("/etcdserverpb.KV/Range", all).unwrap();
+    found.count
+}
+
+fn etcdctl(member: &MemberProcess, words: &str) -> String {
+    let endpoint = url(member.ports.client);
+    let mut arguments = vec!["etcdctl", "--endpoints", &endpoint];
+    arguments.extend(words.split(' '));
+    output_of(&arguments)
+}
+
+#[test]
+fn the_state_before_a_deletion_is_found_and_restored() {
+    let backup = Backup::in_folder();
+    let mut member = backup.start_alone();
+    wait_covered(&member);
+    for key in ["/config/a", "/config/\u{1b}[2J\n", "/other"] {
+        member.put(key, "secret").unwrap();
+    }
+    for words in [
+        "user add root:secret",
+        "user grant-role root root",
+        "auth enable",
+        "--user=root:secret del /config/ --prefix",
+        "--user=root:secret put /later secret",
+    ] {
+        etcdctl(&member, words);
+    }
+    // A clean stop sends the rest.
+    assert!(member.terminate().success());
+
+    let [history] = &backup.histories()[..] else {
+        panic!("one start makes one history");
+    };
+    let log = backup
+        .run(
+            "etcdutl backup log",
+            &format!("{history} --prefix /config/ --since 1h"),
+        )
+        .unwrap();
+    let changes: Vec<_> = log
+        .lines()
+        .map(|line| line.split_once("  revision ").unwrap().1)
+        .collect();
+    let expected = [
+        r#"2  user -  put "/config/a""#,
+        r#"3  user -  put "/config/\x1b[2J\n""#,
+        r#"5  user "root"  delete prefix "/config/"  (keys deleted by the entry: 2)"#,
+    ];
+    assert_eq!(changes, expected);
+    let all = backup.run("backup log", history).unwrap();
+    assert!(
+        all.contains(r#"grant role "root" to "root""#) && !all.contains("secret"),
+        "{all}"
+    );
+    assert!(
+        backup
+            .run("backup verify", history)
+            .unwrap()
+            .contains("revision 6")
+    );
+
+    let index = log
+        .lines()
+        .last()
+        .unwrap()
+        .split_whitespace()
+        .nth(2)
+        .unwrap();
+    let restored = backup.restored(&format!("--before {index}"));
+    let keys = etcdctl(&restored, "--user=root:secret get / --prefix --keys-only");
+    assert_eq!(keys, "/config/\u{1b}[2J\n\n\n/config/a\n\n/other\n\n");
+    for (words, reason) in [
+        ("out.db --end", "out.db exists"),
+        ("new.db", "give one of --before"),
+    ] {
+        let error = backup
+            .run("backup export", &format!("{history} {words}"))
+            .unwrap_err();
+        assert!(error.contains(reason), "{error}");
+    }
+    let (_, metrics) = try_get(restored.ports.metrics, "/metrics").unwrap();
+    assert!(
+        !metrics.contains("node_bin_backup_"),
+        "only a sender has these metrics"
+    );
+}
+
+#[test]
+fn the_log_shows_only_what_transactions_and_leases_have_done() {
+    let backup = Backup::in_folder();
+    let mut member = backup.start_alone();
+    wait_covered(&member);
+    let operation = |request| {
+        vec![RequestOp {
+            request: Some(request),
+        }]
+    };
+    let delete = |key: &'static str, end: &'static str| {
+        let (key, range_end) = (key.into(), end.into());
+        operation(Request::RequestDeleteRange(DeleteRangeRequest {
+            key,
+            range_end,
+            prev_kv: false,
+        }))
+    };
+    // The key does not exist, so this compare fails.
+    let exists = Compare {
+        key: "absent".into(),
+        target_union: Some(TargetUnion::Version(1)),
+        ..Default::default()
+    };
+    let nested = TxnRequest {
+        compare: Vec::new(),
+        success: delete("/a", "/c"),
+        failure: delete("/b/inner", ""),
+    };
+    let txn = TxnRequest {
+        compare: vec![exists],
+        success: delete("/b/outer", ""),
+        failure: operation(Request::RequestTxn(nested)),
+    };
+    member.put("/b/1", "v").unwrap();
+    // The second one finds nothing to delete.
+    for _ in 0..2 {
+        let _: TxnResponse = member.call("/etcdserverpb.KV/Txn", txn.clone()).unwrap();
+    }
+    let granted = etcdctl(&member, "lease grant 1000");
+    let lease = granted.split(' ').nth(1).unwrap();
+    etcdctl(&member, &format!("put /b/2 v --lease={lease}"));
+    etcdctl(&member, &format!("lease revoke {lease}"));
+    assert!(member.terminate().success());
+
+    let log = backup
+        .run(
+            "backup log",
+            &format!("{} --prefix /b/", backup.histories()[0]),
+        )
+        .unwrap();
+    let changes: Vec<_> = log
+        .lines()
+        .map(|line| line.split("  ").nth(4).unwrap())
+        .collect();
+    let revoke = format!("revoke lease {lease}");
+    assert_eq!(
+        changes,
+        [
+            r#"put "/b/1""#,
+            r#"delete from "/a" before "/c""#,
+            r#"put "/b/2""#,
+            &revoke
+        ]
+    );
+}
+
+#[test]
+fn every_covered_write_outlives_kills_a_partition_and_all_members() {
+    let backup = Backup::in_folder();
+    let cluster = Cluster::new(3, &["--snapshot-count=10", "--snapshot-catchup-entries=5"]);
+    let start = |at, command| MemberProcess::spawn(command, cluster.ports[at]);
+    let start_sender = || {
+        let mut sender = start(0usize, backup.sent_by(cluster.command(0)));
+        sender.until(SERVING);
+        sender
+    };
+    let others = [1, 2].map(|at| start(at, cluster.command(at)));
+    // So the sender is a follower, and killing it costs no election.
+    others[0].wait_healthy();
+    let mut written = 0;
+    let mut write = |puts| {
+        for _ in 0..puts {
+            eventually("written", || {
+                others[0].put(&format!("k{written}"), "v").is_ok()
+            });
+            written += 1;
+        }
+    };
+    let sender = start_sender();
+    write(5);
+    wait_covered(&sender);
+
+    // The others compact their logs meanwhile, so the sender needs a snapshot.
+    drop(sender);
+    let snapshots = || {
+        others
+            .iter()
+            .map(|own| own.metric("etcd_debugging_snap_save_total_duration_seconds_count"))
+    };
+    let before: Vec<_> = snapshots().collect();
+    patiently("compacted", || {
+        write(10);
+        snapshots()
+            .zip(&before)
+            .all(|(now, before)| now.unwrap() >= before.unwrap() + 2.0)
+    });
+    let mut sender = start(0, backup.sent_by(cluster.command(0)));
+    sender.until("applied snapshot");
+    write(5);
+    wait_covered(&sender);
+
+    others.iter().for_each(|other| other.signal(Signal::STOP));
+    let failed = failures(&sender, "quorum");
+    // A response may have been on its way.
+    std::thread::sleep(Duration::from_millis(500));
+    let cut_off = now();
+    eventually("noticed", || failures(&sender, "quorum") > failed);
+    assert!(sender.metric(COVERED) < Some(cut_off));
+    others.iter().for_each(|other| other.signal(Signal::CONT));
+    write(5);
+    wait_covered(&sender);
+    drop((sender, others));
+
+    assert!(
+        backup
+            .run("backup prune", "--keep 0")
+            .unwrap()
+            .ends_with("Add --yes to delete them.\n")
+    );
+    assert_eq!(backup.histories().len(), 2);
+    backup.run("backup prune", "--keep 0 --yes").unwrap();
+    assert_eq!(backup.histories().len(), 1);
+    assert_eq!(count(&backup.restored("--end")), written);
+}
+
+#[test]
+fn a_start_with_incomplete_settings_fails_without_a_connection() {
+    let (dir, listener) = (
+        tempfile::tempdir().unwrap(),
+        TcpListener::bind("127.0.0.1:0").unwrap(),
+    );
+    let endpoint = url(listener.local_addr().unwrap().port());
+    let endpoint = ("AWS_ENDPOINT_URL", &endpoint[..]);
+    let (id, secret) = (
+        ("AWS_ACCESS_KEY_ID", "id"),
+        ("AWS_SECRET_ACCESS_KEY", "hidden"),
+    );
+    let private = pq::Identity::generate().to_string();
+    let absent = dir.path().join("absent").display().to_string();
+    let (folder, s3) = (format!("file://{absent}"), "s3://bucket/path");
+    #[rustfmt::skip]
+    let cases: [(_, _, &[_], _); 9] = [
+        (s3, "none", &[id, secret], "S3 needs AWS_ENDPOINT_URL"),
+        (s3, "none", &[id, secret, ("AWS_ENDPOINT_URL", "127.0.0.1:1")], "must be http://"),
+        (s3, "none", &[endpoint], "S3 needs AWS_ACCESS_KEY_ID"),
+        (s3, "none", &[endpoint, secret, ("AWS_ACCESS_KEY_ID", "")], "S3 needs AWS_ACCESS_KEY_ID"),
+        (s3, "none", &[endpoint, secret, ("AWS_ACCESS_KEY_ID", "a\nb")], "cannot be sent in a header"),
+        (s3, "none", &[endpoint, ("AWS_SHARED_CREDENTIALS_FILE", &absent)], "cannot read keys from"),
+        (s3, private.expose_secret(), &[endpoint, id, secret], "recipient number 1 is no public key"),
+        ("s3://id:hidden@bucket", "none", &[endpoint, id, secret], "the URL must be"),
+        (&folder, "none", &[], "create or mount it"),
+    ];
+    let data = dir.path().join("data");
+    for (url, recipient, variables, expected) in cases {
+        let mut member = command("m", &data, Ports::free());
+        member.args(["--backup-url", url, "--backup-recipient", recipient]);
+        member.env_clear().envs(variables.iter().copied());
+        let reason = refusal(member);
+        assert!(reason.contains(expected), "{reason}");
+        assert!(
+            !reason.contains("hidden") && !reason.contains("AGE-SECRET"),
+            "{reason}"
+        );
+    }
+    listener.set_nonblocking(true).unwrap();
+    assert_eq!(listener.accept().unwrap_err().kind(), ErrorKind::WouldBlock);
+    assert!(!data.exists() && !Path::new(&absent).exists());
+}

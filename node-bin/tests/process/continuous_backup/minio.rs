@@ -1,0 +1,158 @@
+//! A real S3 server on loopback.
+
+use std::{
+    env, fs,
+    path::{Path, PathBuf},
+    process::{Child, Command, Stdio},
+};
+
+use rustix::process::{Pid, Signal, kill_process};
+
+use crate::{member::patiently, ports::free_port, real_clients::Curl, skip::skip};
+
+const ROOT: [&str; 2] = ["tester", "only-for-this-test"];
+
+/// `minio` with the bucket `backups`, which has object lock.
+pub(super) struct Minio {
+    child: Child,
+    curl: Curl,
+    pub endpoint: String,
+    dir: tempfile::TempDir,
+}
+
+fn program() -> Option<PathBuf> {
+    let target = Path::new(env!("CARGO_BIN_EXE_node-bin"))
+        .ancestors()
+        .nth(2)?;
+    let path = env::var_os("PATH").unwrap_or_default();
+    let dirs = [target.join("minio/bin")]
+        .into_iter()
+        .chain(env::split_paths(&path));
+    let found = dirs
+        .map(|dir| dir.join("minio"))
+        .find(|file| file.is_file());
+    if found.is_none() {
+        skip(
+            "minio is not installed; run `micromamba create -p target/minio -c conda-forge minio-server`",
+        );
+    }
+    found
+}
+
+impl Minio {
+    /// Serves TLS if it gets a certificate and its key. `None` if the test is skipped.
+    pub(super) fn start(tls: Option<(&Path, &Path)>) -> Option<Minio> {
+        let (program, curl, dir) = (program()?, Curl::find()?, tempfile::tempdir().unwrap());
+        if let Some((certificate, key)) = tls {
+            fs::copy(certificate, dir.path().join("public.crt")).unwrap();
+            fs::copy(key, dir.path().join("private.key")).unwrap();
+        }
+        let address = format!("127.0.0.1:{}", free_port());
+        let mut server = Command::new(program);
+        server.current_dir(&dir).env_clear().env("HOME", dir.path());
+        server.args([
+            "server",
+            "--quiet",
+            "--certs-dir",
+            ".",
+            "--address",
+            &address,
+            "data",
+        ]);
+        server
+            .env("MINIO_ROOT_USER", ROOT[0])
+            .env("MINIO_ROOT_PASSWORD", ROOT[1]);
+        // It would look for a newer release, and open a second port.
+        server
+            .env("MINIO_UPDATE", "off")
+            .env("MINIO_BROWSER", "off");
+        let minio = Minio {
+            child: server
+                .stdout(Stdio::null())
+                .stderr(Stdio::null())
+                .spawn()
+                .unwrap(),
+            endpoint: format!("http{}://{address}", if tls.is_some() { "s" } else { "" }),
+            curl,
+            dir,
+        };
+        let unsigned = "x-amz-content-sha256: UNSIGNED-PAYLOAD";
+        let create = [
+            "-XPUT",
+            "-H",
+            unsigned,
+            "-H",
+            "x-amz-bucket-object-lock-enabled: true",
+        ];
+        patiently("serving S3", || {
+            minio.signed("s3", "/backups", &create).is_some()
+        });
+        Some(minio)
+    }
+
+    /// The body of a successful request of the root user.
+    fn signed(&self, service: &str, path: &str, arguments: &[&str]) -> Option<String> {
+        let (scheme, user) = (format!("aws:amz:us-east-1:{service}"), ROOT.join(":"));
+        // The certificate is the test's own.
+        let signing = [
+            "--insecure",
+            "--noproxy",
+            "*",
+            "--aws-sigv4",
+            &scheme,
+            "--user",
+            &user,
+        ];
+        let url = format!("{}{path}", self.endpoint);
+        let response = self
+            .curl
+            .request(&url, &[&signing, arguments].concat())
+            .ok()?;
+        (response.status == 200).then_some(response.body)
+    }
+
+    /// A credentials file with temporary keys that have only these rights.
+    pub(super) fn keys_for(&self, actions: &[&str]) -> PathBuf {
+        let policy = format!(
+            r#"Policy={{"Version":"2012-10-17","Statement":[{{"Effect":"Allow","Action":{actions:?},"Resource":["arn:aws:s3:::backups","arn:aws:s3:::backups/*"]}}]}}"#
+        );
+        let form = [
+            "-d",
+            "Action=AssumeRole&Version=2011-06-15",
+            "--data-urlencode",
+            &policy,
+        ];
+        let mut xml = None;
+        patiently("given keys", || {
+            xml = self.signed("sts", "/", &form);
+            xml.is_some()
+        });
+        let xml = xml.unwrap();
+        let [id, secret, token] = ["AccessKeyId", "SecretAccessKey", "SessionToken"].map(|tag| {
+            xml.split_once(&format!("<{tag}>"))
+                .unwrap()
+                .1
+                .split_once('<')
+                .unwrap()
+                .0
+        });
+        let path = self.dir.path().join(id);
+        let text = format!(
+            "[other]\naws_access_key_id = wrong\n[default]\naws_access_key_id = {id}\n\
+             aws_secret_access_key = {secret}\naws_session_token = {token}\n"
+        );
+        fs::write(&path, text).unwrap();
+        path
+    }
+
+    pub(super) fn signal(&self, signal: Signal) {
+        kill_process(Pid::from_child(&self.child), signal).unwrap();
+    }
+}
+
+impl Drop for Minio {
+    fn drop(&mut self) {
+        let _ = self.child.kill();
+        let _ = self.child.wait();
+    }
+}

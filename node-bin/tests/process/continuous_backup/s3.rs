@@ -1,0 +1,103 @@
+//! The backup in a bucket of S3, with the least rights that the manual names.
+
+use std::{fs, path::Path};
+
+use kvstore::pb::etcdserverpb::{
+    PutRequest, RequestOp, TxnRequest, TxnResponse, request_op::Request,
+};
+use rand::{RngCore, SeedableRng, rngs::SmallRng};
+use rustix::process::Signal;
+
+use super::{Backup, COVERED, count, failures, minio::Minio, now, wait_covered};
+use crate::member::{MemberProcess, eventually, get};
+
+fn backup_in(minio: &Minio, keys: &Path) -> Backup {
+    let mut backup = Backup::in_folder();
+    backup.url = "s3://backups/some path/etcd/".into();
+    backup.variables = vec![
+        ("AWS_ENDPOINT_URL", minio.endpoint.clone()),
+        ("AWS_SHARED_CREDENTIALS_FILE", keys.display().to_string()),
+    ];
+    backup
+}
+
+/// Puts `value`. The entry also has `unused`, which makes the database no larger.
+fn put(member: &MemberProcess, key: &str, value: Vec<u8>, unused: Vec<u8>) {
+    let [success, failure] = [value, unused].map(|value| {
+        let (key, value) = (key.to_owned().into(), value.into());
+        let request = Some(Request::RequestPut(PutRequest {
+            key,
+            value,
+            ..Default::default()
+        }));
+        vec![RequestOp { request }]
+    });
+    let txn = TxnRequest {
+        compare: Vec::new(),
+        success,
+        failure,
+    };
+    let _: TxnResponse = member.call("/etcdserverpb.KV/Txn", txn).unwrap();
+}
+
+#[test]
+fn writes_go_on_while_the_bucket_hangs_and_a_new_history_follows() {
+    let Some(minio) = Minio::start(None) else {
+        return;
+    };
+    let keys = minio.keys_for(&["s3:GetObject", "s3:ListBucket"]);
+    let backup = backup_in(&minio, &keys);
+    let mut member = backup.start_alone();
+    eventually("denied", || failures(&member, "denied") > 0.0);
+    assert_eq!(member.metric(COVERED), Some(0.0));
+    // The member reads the file anew.
+    fs::rename(minio.keys_for(&["s3:PutObject"]), &keys).unwrap();
+    wait_covered(&member);
+    let error = backup.run("backup list", "").unwrap_err();
+    assert!(error.contains("check the keys"), "{error}");
+
+    minio.signal(Signal::STOP);
+    // They do not compress, so the next base has two parts.
+    let mut rng = SmallRng::seed_from_u64(1);
+    for at in 0..9 {
+        let mut value = vec![0; 1 << 20];
+        rng.fill_bytes(&mut value);
+        put(&member, &format!("random {at}"), value, Vec::new());
+    }
+    let stopped = now();
+    while failures(&member, "overflow") == 0.0 {
+        put(&member, "small", vec![1], vec![0; 1_500_000]);
+    }
+    assert!(member.metric(COVERED) < Some(stopped));
+    assert_eq!(get(member.ports.metrics, "/health").0, 200);
+    minio.signal(Signal::CONT);
+    wait_covered(&member);
+    assert!(member.terminate().success());
+
+    let pruning = ["s3:GetObject", "s3:ListBucket", "s3:DeleteObject"];
+    fs::rename(minio.keys_for(&pruning), &keys).unwrap();
+    assert_eq!(backup.histories().len(), 2);
+    backup.run("backup prune", "--keep 0 --yes").unwrap();
+    assert_eq!(backup.histories().len(), 1);
+    assert_eq!(count(&backup.restored("--end")), 10);
+}
+
+#[test]
+fn a_bucket_over_tls_needs_a_trusted_certificate() {
+    let dir = tempfile::tempdir().unwrap();
+    let (certificate, key) = (dir.path().join("crt"), dir.path().join("key"));
+    let made = rcgen::generate_simple_self_signed(["127.0.0.1".into()]).unwrap();
+    fs::write(&certificate, made.cert.pem()).unwrap();
+    fs::write(&key, made.signing_key.serialize_pem()).unwrap();
+    let Some(minio) = Minio::start(Some((&certificate, &key))) else {
+        return;
+    };
+    let mut backup = backup_in(&minio, &minio.keys_for(&["s3:*"]));
+    let error = backup.run("backup list", "").unwrap_err();
+    assert!(error.contains("certificate"), "{error}");
+    backup
+        .variables
+        .push(("AWS_CA_BUNDLE", certificate.display().to_string()));
+    wait_covered(&backup.start_alone());
+    backup.run("backup verify", &backup.histories()[0]).unwrap();
+}
