@@ -2,6 +2,7 @@
 //! etcd.
 
 mod backup;
+mod continuous;
 pub mod corruption;
 mod database;
 mod directory;
@@ -153,6 +154,12 @@ const SCENARIOS: &[Scenario] = &[
     scenario("lease", "leases in a mixed cluster", MIXED, lease::lease),
     scenario("auth", "users in a mixed cluster", MIXED, users::users),
     scenario("backup", "backups", &[COMPARED], backup::backup),
+    scenario(
+        "backup",
+        "a continuous backup through an upgrade",
+        &["3.5.35"],
+        continuous::continuous,
+    ),
     scenario("repair", "damaged directories", MIXED, repair::repair),
     scenario("repair", "lost writes", MIXED, repair::lost_writes),
     scenario(

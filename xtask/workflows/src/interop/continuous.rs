@@ -1,0 +1,124 @@
+//! One member of ours backs up a cluster with two of Go, while those are upgraded release by release.
+//!
+//! After each step, Go's `etcdutl` of that release restores an export. Go's server must then have the hash that the
+//! cluster had.
+
+use std::{
+    path::Path,
+    time::{Duration, UNIX_EPOCH},
+};
+
+use kvstore::pb::etcdserverpb::{LeaseGrantRequest, PutRequest};
+
+use super::MIXED;
+use crate::{
+    client::{Client, block_on, put},
+    cluster::Cluster,
+    go_etcd::GoEtcd,
+    http_client,
+    process::eventually,
+    steps::{put_many, same_everywhere},
+    workspace::{self, Outcome},
+};
+
+const PUTS: usize = 200;
+const DEADLINE: Duration = Duration::from_secs(60);
+
+pub(super) fn continuous(server: &Path, first: &GoEtcd) -> Outcome {
+    let dir = tempfile::tempdir().map_err(|error| format!("no temporary directory: {error}"))?;
+    let url = format!("file://{}", dir.path().display());
+    // Go's 3.7 panics on the v2 requests of 3.5, so a snapshot must replace them in its log.
+    let mut cluster = Cluster::new(
+        &[server, &first.etcd, &first.etcd],
+        &["--snapshot-count=100"],
+    )?;
+    let flags = [&format!("--backup-url={url}"), "--backup-recipient=none"];
+    cluster.members[0].extra.extend(flags.map(String::from));
+    cluster.run(|cluster| {
+        covered(cluster)?;
+        for (release, id) in MIXED.iter().zip(1..) {
+            let Some(go) = workspace::or_skip(GoEtcd::obtain(release))? else {
+                break;
+            };
+            for at in [1, 2] {
+                cluster.members[at].terminate()?;
+                cluster.members[at].program = go.etcd.clone();
+                cluster.start_all()?;
+                put_many(&cluster.members[at].client_url, release, PUTS)?;
+            }
+            let client = Client::lazy(&cluster.members[1].client_url)?;
+            block_on(client.call(LeaseGrantRequest { id, ttl: 100_000 }))?;
+            block_on(client.call(PutRequest {
+                lease: id,
+                ..put("leased", "value")
+            }))?;
+            same_everywhere(cluster)?;
+            let expected = block_on(client.hash_kv(0))?;
+            // Our member announces 3.6, so the cluster stays there.
+            let version = if id == 1 { "3.5" } else { "3.6" };
+            eventually(DEADLINE, || {
+                let found =
+                    http_client::get(&format!("{}/version", cluster.members[0].client_url))?;
+                found
+                    .contains(&format!("\"etcdcluster\":\"{version}"))
+                    .then_some(())
+                    .ok_or(found)
+            })?;
+            covered(cluster)?;
+            let file = dir.path().join(format!("{release}.db"));
+            export(server, &url, &file)?;
+            let found = restored(&go, &file)?.run(|restored| {
+                block_on(Client::lazy(&restored.members[0].client_url)?.hash_kv(0))
+            })?;
+            if found != expected {
+                return Err(format!(
+                    "restored by {release}, it has {found:?} instead of {expected:?}"
+                ));
+            }
+            println!("etcd {release} restores the export of a cluster at version {version}");
+        }
+        Ok(())
+    })
+}
+
+/// Waits until the backup has all writes so far.
+fn covered(cluster: &Cluster) -> Outcome {
+    let now = UNIX_EPOCH.elapsed().unwrap_or_default().as_secs_f64();
+    eventually(DEADLINE, || {
+        let covered = cluster.members[0].metric("node_bin_backup_covered_timestamp_seconds");
+        (covered > Some(now))
+            .then_some(())
+            .ok_or(format!("the backup covers only {covered:?}"))
+    })
+}
+
+/// Exports the end of the only history.
+fn export(server: &Path, url: &str, file: &Path) -> Outcome {
+    let table = workspace::output_of(workspace::program(server).args(["backup", "list", url]))?;
+    let rows: Vec<&str> = table.lines().filter(|row| row.contains(" to ")).collect();
+    let [row] = rows[..] else {
+        return Err(format!("expected one history:\n{table}"));
+    };
+    let history = row.split_whitespace().nth(1).unwrap_or_default();
+    let mut tool = workspace::program(server);
+    workspace::output_of(
+        tool.args(["backup", "export", url, history, "--end"])
+            .arg(file),
+    )
+    .map(drop)
+}
+
+/// A cluster of one Go member on the file.
+fn restored(go: &GoEtcd, file: &Path) -> Outcome<Cluster> {
+    let cluster = Cluster::new(&[&go.etcd], &[])?;
+    let member = &cluster.members[0];
+    let mut tool = workspace::program(go.etcdutl()?);
+    tool.args(["snapshot", "restore"]).arg(file).args([
+        format!("--name={}", member.name),
+        format!("--initial-cluster={}={}", member.name, member.peer_url),
+        format!("--initial-advertise-peer-urls={}", member.peer_url),
+        format!("--data-dir={}", member.data_dir.display()),
+    ]);
+    workspace::output_of(&mut tool)?;
+    Ok(cluster)
+}
