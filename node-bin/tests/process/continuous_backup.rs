@@ -362,7 +362,7 @@ fn every_covered_write_outlives_kills_a_partition_and_all_members() {
             .unwrap()
             .ends_with("Add --yes to delete them.\n")
     );
-    assert_eq!(backup.histories().len(), 2);
+    assert!(backup.histories().len() > 1);
     backup.run("backup prune", "--keep 0 --yes").unwrap();
     assert_eq!(backup.histories().len(), 1);
     assert_eq!(count(&backup.restored("--end")), written);

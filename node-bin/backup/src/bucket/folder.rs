@@ -12,7 +12,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use kvstore::bolt::files::{remove_if_there, sync_parent};
+use kvstore::bolt::files::{exists, remove_if_there, sync_parent};
 
 use super::{Bucket, Content, Sink, Visitor};
 use crate::{
@@ -85,10 +85,11 @@ impl Sink for Folder {
         let file = buffered.into_inner().map_err(|error| error.into_error())?;
         file.as_file().sync_all()?;
         let path = self.path(name);
-        match file.persist_noclobber(&path) {
-            Err(failed) if failed.error.kind() != ErrorKind::AlreadyExists => Err(failed.error),
-            _ => sync_parent(&path),
+        // Many network file systems have no exclusive rename. None is needed: a history has one writer.
+        if !exists(&path)? {
+            file.persist(&path)?;
         }
+        sync_parent(&path)
     }
 }
 
