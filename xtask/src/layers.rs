@@ -130,6 +130,7 @@ const ORDERS: &[(&str, &str)] = &[
         "xtask/simulator/src",
         "planted search
         run runner shrink
+        exports
         operator report work
         replicas restore
         check client

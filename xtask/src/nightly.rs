@@ -14,7 +14,7 @@ use xtask::{
 };
 
 /// The workflows with their arguments.
-const RUNS: [&str; 48] = [
+const RUNS: [&str; 49] = [
     "interop",
     "crash --seed 1",
     "crash --seed 2",
@@ -25,6 +25,7 @@ const RUNS: [&str; 48] = [
     "simulate --replica --seeds 0..2000",
     "simulate --heal --seeds 0..5000",
     "simulate --mistakes --seeds 0..5000",
+    "simulate --backup --seeds 0..2000",
     "soak",
     "soak space",
     "soak healing",

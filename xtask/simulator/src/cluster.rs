@@ -13,7 +13,7 @@ use tokio::time::sleep;
 
 use crate::{
     channel::Receiver,
-    disk::{Disks, Drive, Health, empty_disks},
+    disk::{Disks, Drive, Health, empty_bucket, empty_disks},
     history::{Harm, Sign},
     journal::Journal,
     ledger::FILE_ERROR,
@@ -44,6 +44,7 @@ struct State {
 
 struct Machine {
     disks: Disks,
+    bucket: Option<FaultDisk>,
     member: Option<Arc<Member>>,
     /// The members in its `--initial-cluster`, with their URLs.
     initial: Vec<(usize, String)>,
@@ -120,6 +121,7 @@ impl Cluster {
         };
         let machine = Machine {
             disks: empty_disks(),
+            bucket: self.settings.backup.then(empty_bucket),
             member: None,
             initial: initial.into_iter().map(with_url).collect(),
             url: url(number),
@@ -152,6 +154,15 @@ impl Cluster {
         // A disk that was copied has stopped.
         self.end_process(number, FaultDisk::kill);
         copy
+    }
+
+    /// What a power loss leaves of the backup of a machine. Its member can send no more.
+    pub fn crash_bucket(&self, number: usize) -> Option<FaultDisk> {
+        let state = self.state.lock();
+        state.machines[&number]
+            .bucket
+            .as_ref()
+            .map(FaultDisk::crash)
     }
 
     /// Gives other disks to a machine whose member is down. With `may_end`, the member may refuse them.
@@ -260,6 +271,7 @@ impl Cluster {
     fn end_process(&self, number: usize, remains: fn(&FaultDisk) -> FaultDisk) {
         if let Some(machine) = self.state.lock().machines.get_mut(&number) {
             machine.disks = machine.disks.each_ref().map(remains);
+            machine.bucket = machine.bucket.as_ref().map(remains);
             if let Some(member) = machine.member.take() {
                 member.process.kill();
                 member.gone.cancel();
@@ -358,7 +370,8 @@ impl Cluster {
     fn start_member(self: &Arc<Self>, number: usize, machine: &mut Machine, clock: Clock) {
         // Ends the connections from before a power loss.
         self.network.leave(number);
-        let drive = Arc::new(Drive::new(machine.disks.clone()));
+        let drive = Drive::new(machine.disks.clone()).with_bucket(machine.bucket.clone());
+        let drive = Arc::new(drive);
         let network = self.network.clone();
         let (member, exits) = if self.settings.replica {
             let (initial, settings) = (machine.initial.clone(), self.settings.clone());

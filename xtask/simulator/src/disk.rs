@@ -21,6 +21,8 @@ use crate::plan::Volume;
 
 /// Where the disk for the log is mounted.
 pub const LOG_MOUNT: &str = "/log";
+/// Where the disk for a continuous backup is mounted.
+pub const BUCKET_MOUNT: &str = "/bucket";
 /// The size that each disk reports.
 pub const DISK_BYTES: u64 = 1 << 40;
 /// How often a hanging operation looks whether its disk is back.
@@ -34,6 +36,8 @@ pub type Disks = [FaultDisk; 2];
 /// The disks of a machine with the open files of one process.
 pub struct Drive {
     disks: Mutex<Disks>,
+    /// It is as slow as the data disk, but is never full and has no errors.
+    bucket: Option<FaultDisk>,
     state: Mutex<State>,
 }
 
@@ -92,7 +96,16 @@ enum Open {
 impl Drive {
     pub fn new(disks: Disks) -> Drive {
         let (disks, state) = (Mutex::new(disks), Mutex::default());
-        Drive { disks, state }
+        Drive {
+            disks,
+            bucket: None,
+            state,
+        }
+    }
+
+    /// Adds the disk for a continuous backup.
+    pub fn with_bucket(self, bucket: Option<FaultDisk>) -> Drive {
+        Drive { bucket, ..self }
     }
 
     /// Takes other disks, unless a file is open.
@@ -161,6 +174,10 @@ impl Drive {
     /// Opens a file or directory, with the flags of `open`.
     pub fn open(&self, path: &Path, flags: c_int) -> io::Result<c_int> {
         let has = |flag| flags & flag != 0;
+        if flags & libc::O_TMPFILE == libc::O_TMPFILE {
+            // The caller then creates a file, and removes its name.
+            return Err(io::Error::from_raw_os_error(libc::EOPNOTSUPP));
+        }
         let create = || self.change_names(path, |disk| disk.create(path));
         let open = match self.disk(path).open(path, Access::ReadWrite) {
             Ok(_) if has(libc::O_DIRECTORY) => return Err(ErrorKind::NotADirectory.into()),
@@ -265,7 +282,11 @@ impl Drive {
     }
 
     fn disk(&self, path: &Path) -> FaultDisk {
-        self.disks.lock()[volume(path)].clone()
+        let bucket = self
+            .bucket
+            .as_ref()
+            .filter(|_| path.starts_with(BUCKET_MOUNT));
+        bucket.map_or_else(|| self.disks.lock()[volume(path)].clone(), FaultDisk::clone)
     }
 
     fn health(&self, path: &Path) -> Health {
@@ -299,6 +320,16 @@ impl Drive {
 /// Disks without files.
 pub fn empty_disks() -> Disks {
     [Volume::Data, Volume::Log].map(|_| FaultDisk::new(rand::random()))
+}
+
+/// A disk with an empty folder for a continuous backup.
+pub fn empty_bucket() -> FaultDisk {
+    let disk = FaultDisk::new(rand::random());
+    let made = disk
+        .create_dir(BUCKET_MOUNT.as_ref())
+        .and_then(|()| disk.sync_dir("/".as_ref()));
+    made.expect("a disk without a plan does not fail");
+    disk
 }
 
 /// The number of the disk that has a path.

@@ -10,6 +10,7 @@ mod check;
 mod client;
 mod cluster;
 mod disk;
+mod exports;
 mod history;
 mod journal;
 mod ledger;
@@ -70,13 +71,15 @@ fn simulate(mut args: Arguments) -> Outcome {
     }
     let file: Option<PathBuf> = args.option("--plan")?;
     let bug = args.option("--bug")?;
-    let plan_of = match ["--replica", "--heal", "--mistakes"].map(|flag| args.flag(flag)) {
-        [false, false, false] => Plan::of,
-        [true, false, false] => |seed| Plan::of(seed).for_replicas(),
-        [false, true, false] => Plan::of_healing,
-        [false, false, true] => Plan::of_mistakes,
-        _ => return Err("choose one of --replica, --heal and --mistakes".into()),
-    };
+    let plan_of =
+        match ["--replica", "--heal", "--mistakes", "--backup"].map(|flag| args.flag(flag)) {
+            [false, false, false, false] => Plan::of,
+            [true, false, false, false] => |seed| Plan::of(seed).for_replicas(),
+            [false, true, false, false] => Plan::of_healing,
+            [false, false, true, false] => Plan::of_mistakes,
+            [false, false, false, true] => Plan::of_backup,
+            _ => return Err("choose one of --replica, --heal, --mistakes and --backup".into()),
+        };
     let mut search = Search {
         runner: Runner::this(),
         twice: args.flag("--twice"),

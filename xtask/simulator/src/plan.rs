@@ -51,6 +51,9 @@ pub struct Settings {
     /// Whether members that heal lose files in any number. Then only the checks of mistakes apply.
     #[serde(default, skip_serializing_if = "Not::not")]
     pub mistakes: bool,
+    /// Whether each member sends a continuous backup to a further disk of its machine.
+    #[serde(default, skip_serializing_if = "Not::not")]
+    pub backup: bool,
 }
 
 /// A fault or a client, with its time.

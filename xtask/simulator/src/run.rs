@@ -16,6 +16,7 @@ use crate::{
     client::{Client, is_ready},
     cluster::Cluster,
     disk::{Drive, empty_disks},
+    exports,
     history::{RECOVERY_MAX, Survivor},
     journal::Journal,
     operator::Operator,
@@ -118,6 +119,9 @@ async fn play(plan: Plan, journal: Journal) {
     for member in cluster.numbers() {
         let survivor = examine(&cluster, member).await;
         journal.open().history.survivors.push(survivor);
+    }
+    if cluster.settings.backup {
+        exports::examine(&cluster).await;
     }
 }
 

@@ -3,7 +3,12 @@
 use node_bin::config::cluster::InitialCluster;
 
 use super::Machine;
-use crate::{disk::LOG_MOUNT, member, network::url, plan::Settings};
+use crate::{
+    disk::{BUCKET_MOUNT, LOG_MOUNT},
+    member,
+    network::url,
+    plan::Settings,
+};
 
 /// Flags that keep runs small and fast.
 const FLAGS: [&str; 4] = [
@@ -15,6 +20,8 @@ const FLAGS: [&str; 4] = [
 ];
 /// Flags of a member that heals as often as it is damaged.
 const HEALING: [&str; 2] = ["--self-heal", "--unsafe-self-heal-interval=0"];
+/// Flags of a sender. It makes a segment in 250 ms, and a base in 30 s.
+const BACKUP: [&str; 2] = ["--backup-recipient=none", "--unsafe-upkeep-speed=20"];
 
 pub(super) fn of_server(settings: &Settings, number: usize, machine: &Machine) -> Vec<String> {
     // Some strangers have even the name of the member, as from a common template.
@@ -41,6 +48,10 @@ pub(super) fn of_server(settings: &Settings, number: usize, machine: &Machine) -
         }
     }
     flags.extend(wal_dir(settings));
+    if settings.backup {
+        flags.push(format!("--backup-url=file://{BUCKET_MOUNT}"));
+        flags.extend(BACKUP.map(String::from));
+    }
     if settings.heals {
         flags.extend(HEALING.map(String::from));
     }

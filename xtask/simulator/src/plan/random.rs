@@ -66,6 +66,13 @@ impl Plan {
         draft.downgrade();
         draft.finish(seed, members)
     }
+
+    /// The plan of a seed, with a continuous backup at each member.
+    pub fn of_backup(seed: u64) -> Plan {
+        let mut plan = Plan::of(seed);
+        plan.settings.backup = true;
+        plan
+    }
 }
 
 struct Draft {
@@ -133,6 +140,7 @@ impl Draft {
             replica: false,
             heals: false,
             mistakes: false,
+            backup: false,
         }
     }
 
