@@ -50,6 +50,8 @@ pub struct Extras {
     pub(crate) heals: f64,
     /// `None` for Go's members, and for ours before this metric.
     pub(crate) auto_defrag: Option<bool>,
+    /// Only with `--backup-url`; 0 before the first base.
+    pub(crate) backup_covered: Option<f64>,
     pub(crate) pending_events: Option<f64>,
     pub(crate) watch_requests: Option<f64>,
 }
@@ -133,6 +135,7 @@ impl Extras {
                 self.heal_step = Some(label("step").filter(|_| value > 0.0)?.into());
             }
             "node_bin_heals_total" => self.heals += value,
+            "node_bin_backup_covered_timestamp_seconds" => self.backup_covered = Some(value),
             "node_bin_auto_defrag" => self.auto_defrag = Some(value > 0.0),
             "etcd_debugging_mvcc_pending_events_total" => self.pending_events = Some(value),
             "grpc_server_msg_received_total" if label("grpc_method")? == "Watch" => {

@@ -58,5 +58,7 @@ pub const CLOCK: f64 = 2.0;
 pub const FILES: f64 = 0.8;
 /// The time without a backup: one a day, with some slack.
 pub const BACKUP: f64 = 26.0 * 3600.0;
+/// The age of the newest write that a continuous backup covers. It is usually seconds.
+pub(crate) const BACKUP_COVERED: f64 = 900.0;
 /// The time for which a member must have run before another one stops.
 pub const SETTLED: f64 = 60.0;

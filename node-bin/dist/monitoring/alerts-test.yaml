@@ -124,6 +124,9 @@ tests:
     input_series:
       - { series: 'grpc_server_handled_total{job="etcd", instance="a", grpc_method="Snapshot", grpc_code="OK"}', values: 0+0x1700 }
       - { series: 'grpc_server_handled_total{job="etcd-below", instance="a", grpc_method="Snapshot", grpc_code="OK"}', values: 0+0x200 1+0x1500 }
+      - { series: 'grpc_server_handled_total{job="etcd-continuous", instance="a", grpc_method="Snapshot", grpc_code="OK"}', values: 0+0x1700 }
+      - { series: 'process_start_time_seconds{job="etcd-continuous", instance="a"}', values: 0+0x1700 }
+      - { series: 'node_bin_backup_covered_timestamp_seconds{job="etcd-continuous", instance="a"}', values: 0+60x1700 }
       # Prometheus has scraped this old cluster for only three hours.
       - { series: 'grpc_server_handled_total{job="etcd-new", instance="a", grpc_method="Snapshot", grpc_code="OK"}', values: _x1500 9+0x200 }
       - { series: 'process_start_time_seconds{job="etcd-new", instance="a"}', values: _x1500 0+0x200 }
@@ -227,3 +230,15 @@ tests:
         exp_samples:
           - { labels: '{alertname="EtcdFollowerBehind", namespace="old"}', value: 1 }
           - { labels: '{alertname="EtcdOneWayLink", namespace="new"}', value: 1 }
+
+  - name: EtcdBackupBehind, for a backup that stands still, has vanished or has never begun, but not during a restart
+    interval: 1m
+    input_series:
+      - { series: 'node_bin_backup_covered_timestamp_seconds{job="etcd", instance="a"}', values: 0+60x10 600+0x30 }
+      - { series: 'node_bin_backup_covered_timestamp_seconds{job="etcd", instance="b"}', values: 0+60x10 }
+      - { series: 'node_bin_backup_covered_timestamp_seconds{job="etcd", instance="c"}', values: 0+0x40 }
+      - { series: 'node_bin_backup_covered_timestamp_seconds{job="etcd-below", instance="a"}', values: 0+60x28 0+0x12 }
+    promql_expr_test:
+      - expr: count by (job) (ALERTS{alertname="EtcdBackupBehind", alertstate="firing"})
+        eval_time: 40m
+        exp_samples: [{ labels: '{job="etcd"}', value: 3 }]

@@ -127,10 +127,19 @@ groups:
           and max without (instance, pod) (time() - process_start_time_seconds) > 93600
           and ignoring (instance, pod, grpc_type, grpc_service, grpc_method, grpc_code)
             grpc_server_handled_total{job=~".*etcd.*", grpc_method="Snapshot", grpc_code="OK"} offset 26h
+          unless max without (instance, pod) (node_bin_backup_covered_timestamp_seconds) > time() - 93600
         for: 1h
         labels: { severity: warning }
         annotations:
           summary: "Nobody has saved a snapshot of {{ $labels.job }} for 26 hours. Run etcdctl snapshot save."
+
+      # A member that is down, or has lost its flags, has no such series. After a start it is 0 until the first base is stored.
+      - alert: EtcdBackupBehind
+        expr: time() - max_over_time(node_bin_backup_covered_timestamp_seconds{job=~".*etcd.*"}[26h]) > 900
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "The continuous backup of {{ $labels.instance }} lacks the latest writes. Check that the member runs, and read its log."
 
       - alert: EtcdFilesRunOut
         expr: process_open_fds{job=~".*etcd.*"} / process_max_fds > 0.8

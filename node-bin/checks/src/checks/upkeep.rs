@@ -120,7 +120,36 @@ pub(super) fn versions(cluster: &Cluster, notes: &mut Notes) {
     }
 }
 
+/// Judges the members with `--backup-url`. Returns whether there is one.
+fn continuous_backup(cluster: &Cluster, notes: &mut Notes) -> bool {
+    let context = notes.context;
+    let senders = cluster.members.iter().filter_map(|member| {
+        let covered = context.of(member).now.backup_covered?;
+        Some((member, member.now.as_ref()?, covered))
+    });
+    let senders: Vec<_> = senders.collect();
+    for (member, now, covered) in &senders {
+        let (age, state) = match *covered > 0.0 {
+            true => (now.at - covered, "It covers no write of the last"),
+            false => (now.uptime().unwrap_or(0.0), "It has stored no base in"),
+        };
+        if age > limits::BACKUP_COVERED {
+            notes
+                .blame(Warning, member, "has a continuous backup that is behind")
+                .because(format!("{state} {}.", time(age)))
+                .measured("node_bin_backup_covered_timestamp_seconds", age, limits::BACKUP_COVERED)
+                .step("Its log names the cause, such as a full bucket or wrong keys. Until that is gone, run `etcdctl snapshot save FILE`.");
+        } else if *covered == 0.0 {
+            notes.cannot(format!("{} has not stored its first base yet", member.name));
+        }
+    }
+    !senders.is_empty()
+}
+
 pub(super) fn backup(cluster: &Cluster, notes: &mut Notes) {
+    if continuous_backup(cluster, notes) {
+        return;
+    }
     let (mut is_recent, mut watched, mut undated) = (false, f64::INFINITY, Vec::new());
     notes.each(cluster, |_, member| {
         let (backups, uptime) = member.value(|now| now.backups.zip(now.uptime()))?;

@@ -47,6 +47,14 @@ fn hear_both(context: &mut Context) {
     metrics(context, "a", &text(1), &text(2));
 }
 
+fn covered(context: &mut Context, age: f64) {
+    let text = format!(
+        "node_bin_backup_covered_timestamp_seconds {}",
+        context.at - age
+    );
+    always(context, "b", &text);
+}
+
 fn lose_majority(cluster: &mut Cluster) {
     silence(cluster, 0);
     silence(cluster, 1);
@@ -107,6 +115,9 @@ pub(super) const CASES: &[(Detailed, Expected, &str)] = &[
     (|c, _| both(c, 1, |at| link(at, "c").is_active = false), &[("one-way", Warning, "nc")], "cannot be dialled by nb"),
     (|c, x| exchange(c, x, 100), &[("one-way", Warning, "nb"), ("one-way", Warning, "nc")], "nb has no link to nc"),
     (|c, x| exchange(c, x, 200), &[], ""),
+    (|c, x| { all(c, |at| (at.backups, at.started) = (Some(0.0), Some(START - 1e5))); covered(x, 5.0) }, &[], "!backup"),
+    (|_, x| covered(x, 1000.0), &[("backup", Warning, "nb")], "no write of the last 17 min"),
+    (|_, x| covered(x, x.at), &[("backup", Warning, "nb")], "no base in 2 h"),
     // Members that only the observer cannot reach.
     (|c, x| { silence(c, 2); hear_both(x) }, &[], "nc cannot be asked from here"),
     (|c, x| { silence(c, 0); silence(c, 2); hears(x, "b", "a", 50) }, &[], "nc cannot be asked from here"),

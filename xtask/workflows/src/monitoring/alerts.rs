@@ -1,7 +1,7 @@
 //! `monitoring alerts`: each of our alerts and of etcd's fires when it is provoked, and ends afterwards. Each panel of the
 //! dashboard has data.
 
-use std::{collections::BTreeSet, path::Path, thread::sleep, time::Duration};
+use std::{collections::BTreeSet, fs, path::Path, thread::sleep, time::Duration};
 
 use serde_json::Value;
 
@@ -31,7 +31,7 @@ const MEGABYTE: usize = 1_000_000;
 type Case = (&'static str, fn(&mut Stage) -> Outcome, &'static str);
 
 #[rustfmt::skip]
-const CASES: [(&str, Case); 14] = [
+const CASES: [(&str, Case); 15] = [
     ("light: paused follower", ("", paused_follower, "etcdMemberCommunicationSlow")),
     ("light: restarts", ("", restarts, "EtcdReconnecting EtcdNoBackup")),
     ("light: no majority", ("--metrics=extensive", no_majority,
@@ -44,6 +44,7 @@ const CASES: [(&str, Case); 14] = [
     ("light: quota", ("--quota-backend-bytes=16000000 --auto-defrag=false", quota, "etcdDatabaseQuotaLowSpace etcdExcessiveDatabaseGrowth")),
     ("light: wiped member", ("--self-heal", wiped_member, "EtcdHealingWaits EtcdMemberHealed")),
     ("light: full prefix", ("--quota-prefix=full/=1", full_prefix, "EtcdPrefixFull")),
+    ("light: backup away", ("", backup_away, "EtcdBackupBehind")),
     ("load: hanging disk", ("", hanging_disk, "EtcdMemberUnwell EtcdFollowerBehind")),
     ("load: slow database", ("", slow_database, "EtcdStoreBehind")),
     ("load: full queue", ("--raft-read-timeout=300s --raft-write-timeout=300s", full_queue, "EtcdMessagesDropped")),
@@ -311,6 +312,31 @@ fn full_prefix(stage: &mut Stage) -> Outcome {
         Ok(_) => Err("the prefix has no limit".into()),
         Err(_) => Ok(()),
     })
+}
+
+fn backup_away(stage: &mut Stage) -> Outcome {
+    let member = &mut stage.cluster.members[LAST];
+    let [folder, away] = ["backup", "away"].map(|name| member.log.with_file_name(name));
+    let failed = |error| format!("cannot change {}: {error}", folder.display());
+    fs::create_dir(&folder).map_err(failed)?;
+    member.extra.extend([
+        format!("--backup-url=file://{}", folder.display()),
+        "--backup-recipient=none".into(),
+    ]);
+    restart(stage.cluster, LAST)?;
+    let _load = Puts::light(&stage.first)?;
+    let covered = "node_bin_backup_covered_timestamp_seconds > 0";
+    eventually(DEADLINE, || {
+        stage
+            .prometheus
+            .query(covered)?
+            .pop()
+            .ok_or("nothing is covered".into())
+    })?;
+    stage.until_quiet()?;
+    fs::rename(&folder, &away).map_err(failed)?;
+    stage.until_fired(|_| Ok(()))?;
+    fs::rename(&away, &folder).map_err(failed)
 }
 
 fn hanging_disk(stage: &mut Stage) -> Outcome {

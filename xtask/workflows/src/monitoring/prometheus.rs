@@ -22,7 +22,7 @@ pub const FILES: &str = "node-bin/dist/monitoring";
 /// The Go module whose release of etcd has the mixin.
 const MIXIN_MODULE: &str = "etcd-3.7.3";
 /// Times in the rules, and what a run with a scrape every second uses for them. The limits stay.
-const SHORTER: [(&str, &str); 12] = [
+const SHORTER: [(&str, &str); 13] = [
     ("[5m]", "[10s]"),
     ("[10m]", "[20s]"),
     ("[15m]", "[15s]"),
@@ -31,6 +31,7 @@ const SHORTER: [(&str, &str); 12] = [
     ("[26h]", "[20s]"),
     ("> 93600", "> 20"),
     ("offset 26h", "offset 20s"),
+    ("> 900", "> 20"),
     ("> 600", "> 20"),
     ("offset 10m", "offset 20s"),
     ("offset 1m", "offset 2s"),
