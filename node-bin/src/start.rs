@@ -106,7 +106,7 @@ pub async fn start_on(
         .map(|tracing| Exporter::new(tracing, &recorder));
     let exporter = exporter.transpose().map_err(StartError::Collector)?;
 
-    let destination = backup::destination(&config)?;
+    let destination = backup::destination(&config).await?;
 
     let options = settings::log_options(&config, recorder.clone());
     let is_initialized = DurableLog::exists(&options)?;

@@ -65,8 +65,10 @@ impl Archive {
         environment: Environment<'_>,
         network: Arc<dyn Connector>,
     ) -> Result<Archive, BackupError> {
+        let bucket = bucket::open(url, environment, network, CancellationToken::new())?;
+        bucket.check()?;
         Ok(Archive {
-            bucket: bucket::open(url, environment, network, CancellationToken::new())?,
+            bucket,
             url: url.trim_end_matches('/').into(),
             identities: Identities::default(),
             scratch: std::env::temp_dir(),

@@ -29,6 +29,11 @@ pub(crate) type Visitor<'a> = &'a mut dyn FnMut(Name, u64) -> bool;
 
 /// All that the sender can do with a bucket.
 pub(crate) trait Sink: Send + Sync {
+    /// Fails if it is known without a request that nothing can be stored.
+    fn check(&self) -> Result<(), BackupError> {
+        Ok(())
+    }
+
     /// Stores an object durably, whole or not at all. If it exists, it stays and the call succeeds: names are unique, so
     /// an earlier attempt has stored it.
     fn create(&self, name: Name, content: Content<'_>) -> io::Result<()>;
@@ -44,7 +49,7 @@ pub(crate) trait Bucket: Sink {
     fn delete(&self, name: Name) -> io::Result<()>;
 }
 
-/// Opens no connection. Requests to S3 fail after `abort`.
+/// Opens no connection, and no folder. Requests to S3 fail after `abort`.
 pub(crate) fn open(
     url: &str,
     environment: Environment<'_>,
@@ -57,7 +62,7 @@ pub(crate) fn open(
         value.filter(|value| !value.is_empty())
     };
     match url.split_once("://") {
-        Some(("file", path)) if path.starts_with('/') => Ok(Arc::new(folder::Folder::open(path)?)),
+        Some(("file", path)) if path.starts_with('/') => Ok(Arc::new(folder::Folder::new(path))),
         Some(("s3", place)) => Ok(Arc::new(s3::S3::open(place, &environment, network, abort)?)),
         _ => Err(BackupError::Url),
     }

@@ -1,9 +1,9 @@
 //! The content of a segment: protobuf records, each after its length.
 
 use bytes::Bytes;
-use kvstore::salvage::EntryOutcome;
+use kvstore::{pb::etcdserverpb::InternalRaftRequest, salvage::EntryOutcome};
 use prost::Message;
-use transport_core::raftpb::Entry;
+use transport_core::raftpb::{Entry, EntryType};
 
 use crate::{
     error::BackupError,
@@ -32,10 +32,31 @@ pub struct Record {
     branches: Vec<bool>,
 }
 
+/// The data of an entry. A login has the secret of its token, which would let a reader of the backup into the cluster.
+fn without_token(entry: &Entry) -> Bytes {
+    // Fields ascend, and those of keys and leases (2 to 11) come before the header. So these need no decoding.
+    let is_plain = entry
+        .data
+        .first()
+        .is_some_and(|key| (2..=11).contains(&(key >> 3)));
+    if entry.kind() == Some(EntryType::Normal)
+        && !is_plain
+        && let Ok(mut request) = InternalRaftRequest::decode(entry.data.clone())
+        && let Some(login) = &mut request.authenticate
+    {
+        login.simple_token.clear();
+        return request.encode_to_vec().into();
+    }
+    entry.data.clone()
+}
+
 impl Record {
     pub(crate) fn new(entry: &Entry, outcome: &EntryOutcome, time_ms: u64) -> Record {
         Record {
-            entry: entry.clone(),
+            entry: Entry {
+                data: without_token(entry),
+                ..entry.clone()
+            },
             time_ms,
             revision: outcome.revision,
             is_refused: outcome.is_refused,
@@ -71,4 +92,28 @@ pub fn records(
         }
         Ok(record)
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use kvstore::{Request, pb::etcdserverpb::InternalAuthenticateRequest};
+
+    use super::*;
+
+    #[test]
+    fn a_login_is_stored_without_its_token() {
+        let login = |token: &'static str| {
+            let login = InternalAuthenticateRequest {
+                name: "root".into(),
+                simple_token: token.into(),
+                ..Default::default()
+            };
+            Request::Authenticate(login).encode(&Default::default())
+        };
+        let entry = Entry {
+            data: login("secret"),
+            ..Entry::default()
+        };
+        assert_eq!(without_token(&entry), login(""));
+    }
 }

@@ -21,7 +21,10 @@ use bytes::Bytes;
 use kvstore::{Reader, SharedRecorder, Store};
 use node_telemetry::metrics::declared::{BACKUP_COVERED, BACKUP_QUEUE};
 use parking_lot::Mutex;
-use tokio::time::{MissedTickBehavior, interval, sleep, timeout};
+use tokio::{
+    task::spawn_blocking,
+    time::{MissedTickBehavior, interval, sleep, timeout},
+};
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use transport_http::net::Connector;
 
@@ -41,6 +44,11 @@ use crate::{
 
 /// Time between two segments, and between two attempts to upload one.
 const INTERVAL: Duration = Duration::from_secs(5);
+/// Time between two attempts while the member stops.
+const LAST_TRIES: Duration = Duration::from_millis(500);
+/// An upload of a segment that takes this long counts as a failure. It goes on, because a call to a folder cannot be ended.
+const STALLED: Duration = Duration::from_secs(30);
+const CHECK_DEADLINE: Duration = Duration::from_secs(5);
 const READ_INDEX_DEADLINE: Duration = Duration::from_secs(5);
 /// Time for the last segments when the member stops, and then for the threads to end.
 const DRAIN_DEADLINE: Duration = Duration::from_secs(4);
@@ -70,6 +78,21 @@ impl Destination {
             abort,
         })
     }
+
+    /// Fails if the folder is missing. One that hangs must not keep the member from serving, so that is only logged.
+    pub async fn check(&self) -> Result<(), BackupError> {
+        let sink = self.sink.clone();
+        match timeout(CHECK_DEADLINE, spawn_blocking(move || sink.check())).await {
+            Ok(Ok(checked)) => checked,
+            _ => {
+                tracing::warn!(
+                    url = self.url,
+                    "the folder of the backup does not answer; starting anyway"
+                );
+                Ok(())
+            }
+        }
+    }
 }
 
 /// The settings of a [`Sender`].
@@ -95,6 +118,7 @@ pub struct Sender {
     coverage: Mutex<Coverage>,
     failures: Arc<Failures>,
     threads: TaskTracker,
+    draining: CancellationToken,
 }
 
 impl Sender {
@@ -110,6 +134,7 @@ impl Sender {
             coverage: Mutex::new(Coverage::new(BACKUP_COVERED.gauge(recorder, &[]))),
             failures,
             threads: TaskTracker::new(),
+            draining: CancellationToken::new(),
             options,
         }
     }
@@ -137,6 +162,7 @@ impl Sender {
                 () = &mut bases => {}
             }
             self.queue.close();
+            self.draining.cancel();
             if timeout(DRAIN_DEADLINE, segments).await.is_err() {
                 tracing::warn!(
                     "the backup lacks the last entries; the bucket did not take them before the stop"
@@ -225,7 +251,18 @@ impl Sender {
                 let created = to.sink.create(name, &mut |to| to.write_all(&sealed));
                 Ok((sealed, created))
             });
-            let error = match attempt.await {
+            let mut attempt = pin!(attempt);
+            let outcome = loop {
+                match timeout(STALLED, &mut attempt).await {
+                    Ok(outcome) => break outcome,
+                    Err(_) => self.upload_failed(
+                        run,
+                        name,
+                        io::Error::new(ErrorKind::TimedOut, "it does not answer"),
+                    ),
+                }
+            };
+            let error = match outcome {
                 Ok((_, Ok(()))) => return Some(()),
                 Ok((bytes, Err(error))) => {
                     sealed = Some(bytes);
@@ -234,7 +271,12 @@ impl Sender {
                 Err(error) => error,
             };
             self.upload_failed(run, name, error);
-            sleep(self.scaled(INTERVAL)).await;
+            let pause = self
+                .draining
+                .run_until_cancelled(sleep(self.scaled(INTERVAL)));
+            if pause.await.is_none() {
+                sleep(self.scaled(LAST_TRIES)).await;
+            }
         }
         None
     }

@@ -13,7 +13,7 @@ use transport_http::net::TcpConnector;
 use super::{Running, StartError, store::rules};
 
 /// Checks the flags and the environment, and opens no connection. `None` without `--backup-url`.
-pub(super) fn destination(config: &Config) -> Result<Option<Destination>, StartError> {
+pub(super) async fn destination(config: &Config) -> Result<Option<Destination>, StartError> {
     let Some(backup) = &config.backup else {
         return Ok(None);
     };
@@ -29,7 +29,9 @@ pub(super) fn destination(config: &Config) -> Result<Option<Destination>, StartE
         doing: "cannot start the backup".into(),
         source: io::Error::other(error),
     };
-    Ok(Some(opened.map_err(refused)?))
+    let destination = opened.map_err(refused)?;
+    destination.check().await.map_err(refused)?;
+    Ok(Some(destination))
 }
 
 /// Call it before the store applies an entry.

@@ -35,10 +35,11 @@ struct Candidate {
 }
 
 impl Candidate {
-    /// Whether it has all that `old` has, as far as names can show.
+    /// Whether it has all that `old` has, as far as names can show. Without a base from before the cutoff, the last state
+    /// of `old` may still have been the cluster's after it.
     fn reaches(&self, old: &Candidate) -> bool {
         self.info.cluster_id == old.info.cluster_id
-            && !self.history.bases.is_empty()
+            && self.anchor.is_some()
             && self.end.revision >= old.end.revision
     }
 
@@ -123,11 +124,11 @@ impl Archive {
         Ok(members.is_removed(MemberId(old.info.member_id)))
     }
 
-    /// Verifies the part of a history that stays, once.
+    /// Verifies a history, once. Only a replay from the bases that are to go shows whether their sender was damaged since.
     fn verified<'a>(&self, candidate: &'a mut Candidate) -> Result<&'a Verified, BackupError> {
         let verified = match candidate.verified.take() {
             Some(verified) => verified,
-            None => self.verify_from(&candidate.history, candidate.anchor.unwrap_or(0))?,
+            None => self.verify_bases(&candidate.history)?,
         };
         Ok(candidate.verified.insert(verified))
     }

@@ -92,7 +92,7 @@ impl Archive {
 
     /// Reads every object, replays each base up to the next one, and compares the two.
     pub fn verify(&self, history: &History) -> Result<Verified, BackupError> {
-        let verified = self.verify_from(history, 0)?;
+        let verified = self.verify_bases(history)?;
         // No replay needs the segments before the first base, but `log` shows them.
         let first = history.bases.first().map_or(0, |(base, _)| base.index);
         for segment in history.between(0, first) {
@@ -101,12 +101,8 @@ impl Archive {
         Ok(verified)
     }
 
-    /// Verifies the base at position `first`, and all that follows it.
-    pub(super) fn verify_from(
-        &self,
-        history: &History,
-        first: usize,
-    ) -> Result<Verified, BackupError> {
+    /// Verifies the first base, and all that follows it.
+    pub(super) fn verify_bases(&self, history: &History) -> Result<Verified, BackupError> {
         let info = self.info(history)?;
         let last = history
             .segments
@@ -117,7 +113,7 @@ impl Archive {
         let (mut uncompared, mut membership) = (Vec::new(), None);
         // Only one state is open at a time, because its key index is in memory.
         let mut replayed: Option<Fingerprint> = None;
-        for (at, base) in history.bases.iter().enumerate().skip(first) {
+        for (at, base) in history.bases.iter().enumerate() {
             let name = Name::Base(history.id, base.0);
             let mut state = self.open_base(history, &info, *base)?;
             match replayed.take() {

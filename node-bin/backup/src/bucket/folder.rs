@@ -7,8 +7,9 @@ use std::{
     fs::{self, DirBuilder, File},
     io::{self, BufWriter, ErrorKind},
     ops::Range,
-    os::unix::fs::{DirBuilderExt, FileExt},
+    os::unix::fs::{DirBuilderExt, FileExt, MetadataExt},
     path::PathBuf,
+    sync::atomic::{AtomicBool, Ordering::Relaxed},
 };
 
 use bytes::Bytes;
@@ -23,22 +24,35 @@ use crate::{
 /// The directories of a history, the outer one first.
 const DIRECTORIES: [&str; 3] = ["", "base/", "log/"];
 
-pub(super) struct Folder(PathBuf);
+pub(super) struct Folder {
+    root: PathBuf,
+    /// Whether the folder has been seen as a mount point. Without its volume, it would be an empty one on the local disk.
+    was_mounted: AtomicBool,
+}
 
 impl Folder {
-    pub(super) fn open(path: &str) -> Result<Folder, BackupError> {
+    pub(super) fn new(path: &str) -> Folder {
+        Folder {
+            root: path.into(),
+            was_mounted: AtomicBool::new(false),
+        }
+    }
+
+    fn check_volume(&self) -> io::Result<()> {
         // With the dot, this fails for a file, and needs no right to list.
-        match fs::metadata(format!("{path}/.")) {
-            Ok(_) => Ok(Folder(path.into())),
-            Err(source) => Err(BackupError::Folder {
-                path: path.into(),
-                source,
-            }),
+        let own = fs::metadata(self.root.join("."))?.dev();
+        let is_mounted = fs::metadata(self.root.join("..")).is_ok_and(|above| above.dev() != own);
+        match self.was_mounted.fetch_or(is_mounted, Relaxed) && !is_mounted {
+            true => Err(io::Error::new(
+                ErrorKind::NotFound,
+                "its volume is no longer mounted",
+            )),
+            false => Ok(()),
         }
     }
 
     fn path(&self, name: impl ToString) -> PathBuf {
-        self.0.join(name.to_string())
+        self.root.join(name.to_string())
     }
 
     /// Returns whether the listing goes on.
@@ -67,9 +81,16 @@ impl Folder {
 }
 
 impl Sink for Folder {
+    fn check(&self) -> Result<(), BackupError> {
+        let path = self.root.clone();
+        self.check_volume()
+            .map_err(|source| BackupError::Folder { path, source })
+    }
+
     fn create(&self, name: Name, content: Content<'_>) -> io::Result<()> {
         let history = name.history();
         if let Name::Info(_) = name {
+            self.check_volume()?;
             for inner in DIRECTORIES {
                 let dir = self.path(format!("{history}/{inner}"));
                 match DirBuilder::new().mode(0o700).create(&dir) {
@@ -98,7 +119,7 @@ impl Bucket for Folder {
         if let Some(history) = history {
             return self.list_history(history, visit).map(drop);
         }
-        for dir in fs::read_dir(&self.0)? {
+        for dir in fs::read_dir(&self.root)? {
             if let Ok(history) = dir?.file_name().to_string_lossy().parse()
                 && !self.list_history(history, visit)?
             {

@@ -234,6 +234,11 @@ impl Sink for S3 {
         if let (Err(_), Some(parts)) = (&outcome, &mut upload.parts) {
             // Parts are no object yet. If they stay, a lifecycle rule removes them.
             let _ = self.wait(parts.abort());
+            // If the answer to its last request is lost, the retry does not find the upload. The bucket is still there.
+            return outcome.map_err(|error| match error.kind() {
+                ErrorKind::NotFound => io::Error::other(error),
+                _ => error,
+            });
         }
         outcome
     }

@@ -32,6 +32,8 @@ pub(super) struct Coverage {
     /// Each read index that is not covered, with the time of asking.
     asked: VecDeque<(u64, u64)>,
     has_caught_up: bool,
+    /// The last history whose earlier objects are gone. A base of it may still be on its way.
+    lost: Option<HistoryId>,
     covered: Gauge,
 }
 
@@ -43,6 +45,7 @@ impl Coverage {
             reach: 0,
             asked: VecDeque::new(),
             has_caught_up: false,
+            lost: None,
             covered,
         }
     }
@@ -68,7 +71,7 @@ impl Coverage {
         self.reach = 0;
         self.covered.set(0.0);
         if let Some(sent) = &mut self.current {
-            sent.has_base = false;
+            (sent.has_base, self.lost) = (false, Some(sent.history));
         }
     }
 
@@ -90,6 +93,9 @@ impl Coverage {
 
     /// The base must not be older than the begin of its history.
     pub(super) fn stored_base(&mut self, history: HistoryId, index: u64) {
+        if self.lost == Some(history) {
+            return;
+        }
         if let Some(sent) = self.current.as_mut().filter(|sent| sent.history == history) {
             sent.has_base = true;
         }

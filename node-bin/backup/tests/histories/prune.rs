@@ -2,8 +2,9 @@
 
 use std::fs;
 
-use node_backup::{Name, Removal, Target};
-use transport_core::raftpb::ConfChangeType;
+use kvstore::{Request, pb::etcdserverpb::PutRequest};
+use node_backup::{BackupError, Name, Removal, Target};
+use transport_core::raftpb::{ConfChangeType, EntryType};
 
 use crate::rig::{Folder, Member, NOW_MS, RULES, export};
 
@@ -143,4 +144,40 @@ async fn the_history_of_another_member_goes_only_after_its_removal() {
     member.send_history(&folder, 0).await;
     prune(&folder, FUTURE);
     assert_eq!(histories(&folder), 1);
+}
+
+#[tokio::test]
+async fn the_last_state_of_a_history_stays_until_the_next_base_is_old() {
+    let (folder, mut member) = (Folder::new(false), Member::new(1, RULES, 0));
+    member.send_history(&folder, 1).await;
+    NOW_MS.set(NOW_MS.get() + 60_000);
+    let cutoff = NOW_MS.get() - 1000;
+    member.put("the mistake");
+    member.send_history(&folder, 1).await;
+    assert!(
+        prune(&folder, cutoff)
+            .iter()
+            .all(|removal| !removal.is_whole)
+    );
+}
+
+#[tokio::test]
+async fn a_good_base_stays_if_the_sender_was_damaged_before_the_next_one() {
+    let (folder, mut member) = (Folder::new(false), Member::new(1, RULES, 0));
+    member.start(&folder);
+    member.covered().await;
+    let put = |value: &'static str| {
+        let put = PutRequest {
+            key: "k".into(),
+            value: value.into(),
+            ..Default::default()
+        };
+        Request::Put(put).encode(&Default::default())
+    };
+    member.apply_as(EntryType::Normal, put("wrong"), put("right"));
+    member.next_base(&folder).await;
+    member.covered().await;
+    member.stop().await;
+    let refused = folder.archive().plan_removals(FUTURE);
+    assert!(matches!(refused, Err(BackupError::Differs { .. })));
 }

@@ -5,7 +5,19 @@ use node_config::{ADVERTISE_UNSET, Audience, LoadError, Note, usage};
 /// Logs the messages that were collected while the configuration was read. Call it after the log is set up.
 pub fn announce(notes: &[Note], args: &[String]) {
     notes.iter().for_each(note);
+    let args: Vec<_> = args.iter().map(|arg| redacted(arg)).collect();
     tracing::info!(?args, "Running: ");
+}
+
+/// Hides secrets that people give to the flags of the backup by mistake: a private key, or keys in the URL.
+fn redacted(value: &str) -> &str {
+    let has_keys = value
+        .split_once("s3://")
+        .is_some_and(|(_, rest)| rest.contains('@'));
+    match has_keys || value.to_ascii_uppercase().contains("AGE-SECRET-KEY-") {
+        true => "(secret)",
+        false => value,
+    }
 }
 
 /// Reports an invalid configuration on the terminal or in the log, and returns the exit code. Sets up the default log
@@ -38,7 +50,7 @@ pub fn note(note: &Note) {
     match note {
         Note::VariableUsed { name, value } => tracing::info!(
             variable_name = name,
-            variable_value = value,
+            variable_value = redacted(value),
             "recognized and used environment variable"
         ),
         Note::VariableUnknown(variable) => {
