@@ -187,7 +187,18 @@ impl Context {
 
     /// Whether a follower of Go has got link heartbeats on all its active links. It counts them without their sender. To
     /// other followers it sends nothing else, so the least bytes to a peer are the measure for one link.
-    pub(crate) fn hears_all(&self, member: &Member) -> Option<bool> {
+    pub(crate) fn hears_all(&self, cluster: &Cluster, member: &Member) -> Option<bool> {
+        // One that has led has sent more.
+        member
+            .window()?
+            .growth(|at| at.leader_changes)
+            .filter(|changes| *changes == 0.0)?;
+        // Ours send link heartbeats only on an idle stream. A leader's link then has between none and half of them.
+        let slack = if cluster.leader()?.is_ours() {
+            1.25
+        } else {
+            0.5
+        };
         let window = member
             .window()
             .filter(|window| window.seconds() >= SILENCE)?;
@@ -200,7 +211,7 @@ impl Context {
             .filter(|rate| *rate > 0.0)
             .reduce(f64::min)?
             * window.seconds();
-        Some(self.of(member).received("0")? > one * (sent.len() as f64 - 0.5))
+        Some(self.of(member).received("0")? > one * (sent.len() as f64 - slack))
     }
 
     /// A member that the observer cannot reach counts as down only if the others show that. Otherwise it becomes one

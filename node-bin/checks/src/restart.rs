@@ -81,7 +81,7 @@ pub fn may_restart_in(cluster: &Cluster, context: &Context, member: &Member) -> 
         let leader_stays = cluster
             .leader()
             .is_some_and(|leader| leader.id != member.id);
-        if !leader_stays && let Some(doubt) = election(context, &ready, majority) {
+        if !leader_stays && let Some(doubt) = election(cluster, context, &ready, majority) {
             return doubt;
         }
         let ready = ready.iter().map(|voter| &voter.name);
@@ -96,7 +96,10 @@ pub fn may_restart_in(cluster: &Cluster, context: &Context, member: &Member) -> 
     } else if ready.len() + unknown.len() >= majority {
         restart(
             Answer::Unknown,
-            format!("The metrics of {} cannot be read.", list(unknown)),
+            format!(
+                "The metrics of {} cannot be read, or the leader has just changed.",
+                list(unknown)
+            ),
         )
     } else {
         let (left, obstacles) = (ready.len() + unknown.len(), obstacles.concat());
@@ -110,7 +113,12 @@ pub fn may_restart_in(cluster: &Cluster, context: &Context, member: &Member) -> 
 }
 
 /// Why the ready voters may fail to elect one of them, if that is so. It needs links to a majority.
-fn election(context: &Context, ready: &[&Member], majority: usize) -> Option<Restart> {
+fn election(
+    cluster: &Cluster,
+    context: &Context,
+    ready: &[&Member],
+    majority: usize,
+) -> Option<Restart> {
     let pairs = || {
         let pairs = ready
             .iter()
@@ -121,13 +129,13 @@ fn election(context: &Context, ready: &[&Member], majority: usize) -> Option<Res
         ready.iter().any(|candidate| {
             let own = pairs().filter(|(a, b)| candidate.id == a.id || candidate.id == b.id);
             1 + own
-                .filter(|(a, b)| counts(is_linked(context, a, b)))
+                .filter(|(a, b)| counts(is_linked(cluster, context, a, b)))
                 .count()
                 >= majority
         })
     };
     let named = |state: Option<bool>| {
-        let pairs = pairs().filter(|(a, b)| is_linked(context, a, b) == state);
+        let pairs = pairs().filter(|(a, b)| is_linked(cluster, context, a, b) == state);
         let pairs = pairs.map(|(a, b)| format!("{} and {}", a.name, b.name));
         pairs.collect::<Vec<_>>().join("; ")
     };
@@ -151,7 +159,7 @@ fn election(context: &Context, ready: &[&Member], majority: usize) -> Option<Res
 }
 
 /// Whether two followers reach each other; `None` if that is not proved.
-fn is_linked(context: &Context, a: &Member, b: &Member) -> Option<bool> {
+fn is_linked(cluster: &Cluster, context: &Context, a: &Member, b: &Member) -> Option<bool> {
     let is_active = |from: &Member, to: &Member| {
         from.value(|now| Some(now.links.get(&to.id)?.is_active)) == Some(true)
     };
@@ -161,7 +169,8 @@ fn is_linked(context: &Context, a: &Member, b: &Member) -> Option<bool> {
     // Ours end a silent link within seconds.
     let is_proved = a.is_ours()
         || b.is_ours()
-        || (context.hears_all(a) == Some(true) && context.hears_all(b) == Some(true));
+        || (context.hears_all(cluster, a) == Some(true)
+            && context.hears_all(cluster, b) == Some(true));
     is_proved.then_some(true)
 }
 
@@ -177,16 +186,24 @@ fn obstacle(cluster: &Cluster, context: &Context, voter: &Member) -> Option<Opti
     let (lag, uptime) = (cluster.lag(voter)?, now.uptime()?);
     // A few entries can be minutes on a slow link.
     let is_late = cluster.highest(|any| any.before.as_ref()) > now.applied;
-    let leader = cluster.leader().filter(|leader| leader.id != voter.id);
-    let is_linked = |leader: &Member| {
-        let now = leader.now.as_ref().filter(|now| now.kind.is_some())?;
-        Some(now.links.get(&voter.id).is_some_and(|link| link.is_active))
+    let is_heard = || {
+        // Without a known leader, the voters must be able to elect one.
+        let Some(leader) = cluster.leader() else {
+            return Some(true);
+        };
+        let own = leader.now.as_ref().filter(|now| now.kind.is_some())?;
+        let is_active =
+            leader.id == voter.id || own.links.get(&voter.id).is_some_and(|link| link.is_active);
+        // Ours end a silent link within seconds.
+        let by_link = (leader.is_ours() || !is_active).then_some(is_active);
+        context
+            .is_heard(cluster, voter)
+            .map(|is_heard| is_heard && is_active)
+            .or(by_link)
     };
     Some(if !cluster.is_connected(voter) || !now.has_leader? {
         Some("has no contact with the leader".into())
-    } else if context.is_heard(cluster, voter) == Some(false)
-        || !leader.map_or(Some(true), is_linked)?
-    {
+    } else if !is_heard()? {
         Some("is not heard by the leader".into())
     } else if now.trouble.is_some() {
         Some("is unwell".into())

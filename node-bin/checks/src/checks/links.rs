@@ -118,7 +118,10 @@ pub(super) fn one_way(cluster: &Cluster, notes: &mut Notes) {
         let is_long = member
             .window()
             .is_some_and(|window| window.seconds() >= 2.0 * SILENCE);
-        is_long && !member.is_ours() && !member.leads() && context.hears_all(member) == Some(false)
+        is_long
+            && !member.is_ours()
+            && !member.leads()
+            && context.hears_all(cluster, member) == Some(false)
     };
     notes.each(cluster, |notes, member| {
         let window = member.window()?;

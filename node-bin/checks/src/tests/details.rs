@@ -68,6 +68,7 @@ fn of_go(cluster: &mut Cluster) {
 /// Go's followers send 100 bytes of link heartbeats to each other, and receive so many in all.
 fn exchange(cluster: &mut Cluster, context: &mut Context, bytes: u32) {
     of_go(cluster);
+    hear_both(context);
     for (at, to) in [(1, "c"), (2, "b")] {
         link(now(cluster, at), to).sent_bytes = 100.0;
         hears(context, IDS[at], "0", bytes);
@@ -115,6 +116,7 @@ pub(super) const CASES: &[(Detailed, Expected, &str)] = &[
     (|c, _| both(c, 1, |at| link(at, "c").is_active = false), &[("one-way", Warning, "nc")], "cannot be dialled by nb"),
     (|c, x| exchange(c, x, 100), &[("one-way", Warning, "nb"), ("one-way", Warning, "nc")], "nb has no link to nc"),
     (|c, x| exchange(c, x, 200), &[], ""),
+    (|c, x| { exchange(c, x, 100); (0..3).for_each(|at| now(c, at).leader_changes = Some(2.0)) }, &[], ""),
     (|c, x| { all(c, |at| (at.backups, at.started) = (Some(0.0), Some(START - 1e5))); covered(x, 5.0) }, &[], "!backup"),
     (|_, x| covered(x, 1000.0), &[("backup", Warning, "nb")], "no write of the last 17 min"),
     (|_, x| covered(x, x.at), &[("backup", Warning, "nb")], "no base in 2 h"),
@@ -163,10 +165,13 @@ fn a_leader_may_stop_only_if_the_others_can_elect_one() {
         link(now(cluster, 1), "c").is_active = false;
     }
     #[rustfmt::skip]
-    let cases: [(Detailed, usize, Answer); 8] = [
+    let cases: [(Detailed, usize, Answer); 11] = [
         (|_, x| hears(x, "a", "b", 50), 1, Answer::No),
         (|c, _| now(c, 2).applied = Some(719_999.0), 1, Answer::No),
         (|_, x| certificate(x, "peer-cert-file", 365.0, -1.0), 2, Answer::No),
+        (|c, x| { exchange(c, x, 200); c.members[0].before.as_mut().unwrap().is_leader = Some(false) }, 1, Answer::Unknown),
+        (|c, x| { exchange(c, x, 100); both(c, 0, |at| at.kind = Some(Kind::Ours)) }, 0, Answer::Yes),
+        (|c, x| { exchange(c, x, 50); both(c, 0, |at| at.kind = Some(Kind::Ours)) }, 0, Answer::Unknown),
         (|c, _| part(c), 0, Answer::No),
         (|c, _| part(c), 1, Answer::Yes),
         (|c, x| exchange(c, x, 200), 0, Answer::Yes),

@@ -108,7 +108,7 @@ pub(super) async fn check(file: &Path, connection: &Connection) -> Result<Verdic
     })
 }
 
-/// Whether the file has the members' data. If those differ, a majority of all decides: the file may be from the corrupt one.
+/// Whether the file has the members' data. A majority of all decides: the file may be from a corrupt one.
 fn compare(own: &KeyValueHash, theirs: &[Result<Hash, String>]) -> Result<bool, String> {
     let comparable = theirs
         .iter()
@@ -120,9 +120,12 @@ fn compare(own: &KeyValueHash, theirs: &[Result<Hash, String>]) -> Result<bool, 
             [Err(why), ..] if theirs.iter().all(Result::is_err) => why.clone(),
             _ => "the two have compacted at different revisions".into(),
         }),
-        (equal, other) if other == 0 || 2 * equal > theirs.len() => Ok(true),
-        (equal, other) if equal == 0 || 2 * other > theirs.len() => Ok(false),
-        _ => Err("the members differ; run `doctor --hash`".into()),
+        (equal, _) if 2 * equal > theirs.len() => Ok(true),
+        (_, other) if 2 * other > theirs.len() => Ok(false),
+        (equal, other) => Err(format!(
+            "of {} members, {equal} have its hash and {other} another one, which is no majority",
+            theirs.len()
+        )),
     }
 }
 
@@ -166,9 +169,6 @@ mod tests {
             [0, 0, 0],
         ]
         .map(|values| beside(&values));
-        assert_eq!(
-            found,
-            [Some(false), Some(true), Some(true), Some(false), None, None]
-        );
+        assert_eq!(found, [Some(false), Some(true), None, None, None, None]);
     }
 }

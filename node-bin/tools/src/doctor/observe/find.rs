@@ -178,7 +178,7 @@ impl<'a> Observer<'a> {
                 ". Renew that certificate: the member's `--cert-file`, or `--cert` if the error is remote. With kubeadm, \
                      `kubeadm certs check-expiration` lists them"
             }
-            false if reasons.contains("no answer") => {
+            false if reasons.contains("no answer") || reasons.contains("deadline") => {
                 ". After a start, a Go member serves no client until it has reached a majority. Read its log: a peer \
                  certificate may have ended"
             }
