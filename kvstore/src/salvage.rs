@@ -6,6 +6,7 @@
 //! Invariant: the file is only read. A state without a [`Flaw`] passes every check of a start.
 
 mod audit;
+mod offline_disk;
 mod rebuild;
 mod replay;
 

@@ -5,7 +5,9 @@ use std::{collections::BTreeSet, fs, path::Path, sync::Arc};
 use sha2::{Digest, Sha256};
 use transport_core::{MemberId, raftpb::Entry};
 
-use super::{Audit, Flaw, Mismatch, Survey, audit::audit, key_row, revisions_in};
+use super::{
+    Audit, Flaw, Mismatch, Survey, audit::audit, key_row, offline_disk::OfflineDisk, revisions_in,
+};
 use crate::{
     backend::{Backend, BackendError, Batch, Bucket, WHOLE, bolt::BoltBackend},
     bolt::{
@@ -51,7 +53,7 @@ impl Rebuilt {
                 Some(whole) => whole.walk.overlay(scratch)?,
                 None => Overlay::empty(scratch),
             };
-            let backend = BoltBackend::on(disk, CACHE_BYTES)?;
+            let backend = BoltBackend::on(OfflineDisk(disk), CACHE_BYTES)?;
             let stray_rows = match state.filter(|state| !state.flaws.is_empty()) {
                 Some(damaged) => copy_rows(damaged, &backend, progress)?,
                 None => 0,

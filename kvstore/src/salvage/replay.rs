@@ -7,6 +7,7 @@ use transport_core::{MemberId, raftpb::Entry};
 
 use super::{
     Rebuilt,
+    offline_disk::OfflineDisk,
     rebuild::{CACHE_BYTES, settings},
 };
 use crate::{
@@ -55,9 +56,11 @@ impl Rebuilt {
     pub fn on(disk: impl Disk, name: &str, rules: ApplyRules) -> Result<Rebuilt, OpenError> {
         let mut config = settings(Path::new(name));
         rules.configure(&mut config);
-        let backend = BoltBackend::on(disk, CACHE_BYTES).map_err(|source| OpenError::Backend {
-            path: name.into(),
-            source,
+        let backend = BoltBackend::on(OfflineDisk(disk), CACHE_BYTES).map_err(|source| {
+            OpenError::Backend {
+                path: name.into(),
+                source,
+            }
         })?;
         let mut store = Store::open_on(config, Arc::new(backend))?;
         store.defer_reads(|_| false);
