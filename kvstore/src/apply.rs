@@ -1,4 +1,4 @@
-//! Applies log entries to the replicated state.
+//! The deterministic state machine: applies entries of the raft log to the replicated state.
 //!
 //! [`Machine`] holds that state. It has no threads, clock or files. It returns a response for each entry and collects the
 //! rows for the backend in `batch`.

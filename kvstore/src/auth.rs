@@ -1,4 +1,4 @@
-//! Users, roles and permissions, as replicated state.
+//! Role-based access control (RBAC): users, roles and permissions, as replicated state.
 //!
 //! This module holds the state and its rows. `apply` changes it, `check` decides what a request needs, `ranges`
 //! computes with key ranges, [`password`] hashes passwords. Tokens are not replicated and not stored here.

@@ -1,4 +1,4 @@
-//! The thread that deletes compacted rows from the backend.
+//! MVCC compaction: the thread that deletes compacted rows from the backend.
 //!
 //! A compaction begins after the batch with its decision is in the backend, so its rows are there to be deleted. After a
 //! restart, an unfinished one is repeated.

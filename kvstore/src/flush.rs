@@ -1,4 +1,4 @@
-//! The thread that writes applied changes to the backend.
+//! Batched backend commits (write-behind): the thread that writes applied changes to the backend.
 //!
 //! Apply hands its changes over to the [`Backlog`], which is limited in bytes. The thread commits them in batches and
 //! publishes the new views. A batch ends between two entries and stores the [`Position`](crate::position::Position).

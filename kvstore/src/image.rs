@@ -1,4 +1,4 @@
-//! A consistent state of the backend, to be sent to a member that lags behind.
+//! The database of a raft snapshot: a consistent state of the backend, to be sent to a member that lags behind.
 //!
 //! Invariant: index, term, configuration, membership and rows come from the same view, that of the last commit.
 

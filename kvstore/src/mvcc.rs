@@ -1,4 +1,5 @@
-//! Multi-version keys. Every write gets a revision; every revision since the last compaction can be read.
+//! Multi-version concurrency control (MVCC; etcd: server/storage/mvcc). Every write gets a revision; every revision since
+//! the last compaction can be read.
 //!
 //! `keyspace` holds the state that the apply thread and readers share. Its key `index` is a lock around a `tree` of
 //! `block`s. `view` reads the keys at one revision, `write` changes them. `range`, `txn`, `hash` and `compact` are

@@ -1,4 +1,4 @@
-//! Interrupting long reads, e.g. because their client has gone or they would return too much.
+//! Cancellation of long reads, e.g. because their client has gone or they would return too much.
 //!
 //! Invariant: an interrupted read returns no partial result.
 

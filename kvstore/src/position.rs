@@ -1,4 +1,4 @@
-//! The rows that say which entry of the log the backend has reached.
+//! The consistent index: the rows that say which entry of the raft log the backend has reached.
 //!
 //! etcd: server/storage/schema/{cindex,confstate}.go.
 

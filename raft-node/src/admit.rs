@@ -1,4 +1,4 @@
-//! The rules that a received message must pass before raft sees it.
+//! Input validation: the rules that a received message must pass before raft sees it.
 //!
 //! raft-rs panics on some well-formed but impossible messages. [`admit`] rejects those, and messages that would
 //! corrupt the log. It is a pure function of the message and a [`View`] of raft's state.

@@ -1,4 +1,4 @@
-//! The apply loop: passes committed entries to the state machine.
+//! The apply loop: passes committed entries to the state machine (etcd: etcdserver/server.go, `applyAll`).
 //!
 //! Results and the applied index are reported only after a batch is published, so that a client finds its write in
 //! the next read.

@@ -1,4 +1,4 @@
-//! Budgets that bound how much may wait in the node.
+//! Backpressure: budgets that bound how much may wait in the node.
 //!
 //! Invariant: the reservations of a [`Budget`] exceed it by at most one reservation.
 

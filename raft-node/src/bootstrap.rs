@@ -1,4 +1,4 @@
-//! The first log of a new cluster.
+//! Bootstrap: the first raft log of a new cluster.
 //!
 //! Every member writes the same entries on its own: one per member, in ascending order of ids, all committed.
 //!

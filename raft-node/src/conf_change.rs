@@ -1,4 +1,4 @@
-//! Configuration changes: translated from etcd's numbering to raft-rs, and applied to raft.
+//! Membership changes of one member at a time (Raft thesis, §4.1), from etcd's numbering to raft-rs. No joint consensus.
 //!
 //! Invariant: a leader always has a progress of its own, even after its removal. Without one, raft-rs panics when the
 //! next entry becomes durable or committed.

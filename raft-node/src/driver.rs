@@ -1,4 +1,4 @@
-//! Drives `raft::RawNode`: takes inputs and the time, and returns effects. Has no threads, clock or I/O.
+//! The sans-IO core around `raft::RawNode`: takes inputs and the time, and returns effects. Has no threads, clock or I/O.
 //!
 //! Invariants (raft-rs panics otherwise):
 //!

@@ -1,4 +1,4 @@
-//! A member's log on disk: the write-ahead log and the `.snap` files, opened together.
+//! Raft's persistent state (Raft thesis, §3.8): the write-ahead log (WAL) and the `.snap` files, opened together.
 //!
 //! Invariants: a start uses a snapshot only if the log records it. Opening changes no file.
 

@@ -1,4 +1,4 @@
-//! Whether a member can do its work, and why not.
+//! The health of a member: whether it can do its work, and why not.
 
 use std::fmt;
 

@@ -1,4 +1,4 @@
-//! The part of the log that raft reads: entries in memory since the last compaction.
+//! The part of the raft log that raft reads: entries in memory since the last compaction.
 //!
 //! raft-rs reads it through its `Storage` trait; only the driver writes it. Invariant: entries are contiguous after
 //! `base`.

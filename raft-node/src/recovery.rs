@@ -1,4 +1,4 @@
-//! Start of a node: combines the log on disk with the state machine.
+//! Crash recovery at the start of a node: combines the WAL with the state machine.
 //!
 //! Invariant: raft starts at the state machine's applied index, with the configuration stored there. A snapshot newer
 //! than the state machine is installed first.

@@ -1,4 +1,4 @@
-//! Simulates a cluster of real nodes in one thread and virtual time. A seed decides everything.
+//! Deterministic simulation: a cluster of real nodes in one thread and virtual time. A seed decides everything.
 //!
 //! The network delays, loses and duplicates messages. Disks and state machines stall; members crash, restart, join
 //! and leave.

@@ -1,4 +1,4 @@
-//! Callers that wait for the result of a proposal, or for an index.
+//! Callers that wait for the result of a proposal, or for an index (etcd: pkg/wait).
 //!
 //! Invariant: a caller gets exactly one answer.
 

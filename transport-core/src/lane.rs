@@ -1,4 +1,4 @@
-//! Message queues with a limit in bytes, in which heartbeats overtake all other messages.
+//! Bounded priority queues for messages: their limit is in bytes, and heartbeats overtake all other messages.
 
 mod budget;
 mod drop_reason;

@@ -1,4 +1,4 @@
-//! A cache of recently used values.
+//! A sharded cache of recently used values (approximate LRU).
 //!
 //! The value of a key must never change, as with rows at a revision and pages of a database file. Two generations
 //! approximate "least recently used": reading a value in the old generation moves it to the new one. When the new one

@@ -1,4 +1,4 @@
-//! Commits: a transaction's pages are written to free places, then the meta that points to them.
+//! Copy-on-write commits (shadow paging): pages are written to free places, then the meta that points to them.
 //!
 //! Tree code reads and writes pages through [`Transaction`]. [`Writer`] keeps what lives longer than a transaction:
 //! which pages are free, and which are *pending* (bbolt's word), i.e. not part of the newest state but still part of an

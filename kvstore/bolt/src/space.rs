@@ -1,4 +1,4 @@
-//! The free pages of a file, as a bitmap.
+//! The freelist: the free pages of a file, as a bitmap.
 //!
 //! Each commit searches for free pages from the beginning of the file, and each search continues where the last one
 //! ended. A rollback returns everything the commit took.

@@ -1,4 +1,4 @@
-//! Applies a sorted batch of changes to a tree. The new tree shares all unchanged pages with the old one.
+//! Applies a sorted batch of changes to a copy-on-write B+ tree. The new tree shares all unchanged pages with the old one.
 //!
 //! Neighbouring changed leaves are packed again together, so that deletes do not leave half-empty pages. A node that
 //! becomes too small is not written until it was merged with a neighbour.

@@ -1,4 +1,4 @@
-//! Reads one state of a file: rows, ranges of rows, and the whole file as it was.
+//! A read transaction on one state of a file: rows, ranges of rows, and the whole file as it was.
 //!
 //! Invariant: no page of a state is overwritten while a view of it lives.
 

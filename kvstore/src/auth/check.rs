@@ -1,4 +1,4 @@
-//! Checks the permissions that a request needs.
+//! Authorization (RBAC): checks the permissions that a request needs.
 //!
 //! Every member makes these checks when it applies an entry, based on the name and auth revision in the entry's header.
 //! So all members decide alike (etcd: server/etcdserver/apply/apply_auth.go; server/auth/store.go).

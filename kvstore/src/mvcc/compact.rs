@@ -1,4 +1,4 @@
-//! Physical compaction: deletes the rows that no readable revision needs.
+//! Physical compaction: deletes the rows that no readable revision needs (etcd: `scheduleCompaction`).
 //!
 //! The index is ordered by key, the backend by revision. Rows are therefore collected from the index and sorted first;
 //! otherwise each deletion of a batch would touch another page.

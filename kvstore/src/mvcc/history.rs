@@ -1,4 +1,4 @@
-//! The history of one key: the revisions that changed it, in ascending order.
+//! The history of one key: the revisions that changed it, in ascending order (etcd: mvcc/key_index.go, `keyIndex`).
 //!
 //! A tombstone ends a generation and the next put begins one. A flat list therefore holds the same information as
 //! etcd's list of generations (etcd: server/storage/mvcc/key_index.go), in 32 bytes for a key with one row.

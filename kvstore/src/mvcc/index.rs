@@ -1,4 +1,4 @@
-//! The key index: every key with its history, in key order, in memory.
+//! The key index: every key with its history, in key order, in memory (etcd: mvcc/index.go, `treeIndex`).
 //!
 //! One lock guards it. No call holds the lock for more than [`SCAN_KEYS`](super::tree::SCAN_KEYS) keys, so a put waits for microseconds even
 //! while all keys are counted. Such a scan is consistent because it reads at a fixed revision, and because compaction

@@ -1,4 +1,4 @@
-//! Rows that are not in the backend yet, and the [`ReadState`] that readers work on.
+//! The write buffer: rows that are not in the backend yet, and the [`ReadState`] that readers work on.
 //!
 //! The apply thread appends rows to chunks. A reader that holds a [`ReadState`] sees all rows appended so far, without
 //! a lock. Once a batch is in the backend, the flush thread publishes a new state: a view that holds the batch, without

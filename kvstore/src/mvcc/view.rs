@@ -1,4 +1,4 @@
-//! Reading at one revision, from the index, the pending rows, the cache and the backend.
+//! Snapshot reads: reads at one revision, from the index, the pending rows, the cache and the backend.
 //!
 //! Invariant: what a view returns for a revision does not depend on later writes, flushes or compactions. If the
 //! revision can no longer be read, the result is `Compacted`, never a partial answer.

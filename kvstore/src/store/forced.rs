@@ -1,4 +1,4 @@
-//! Applies entries without raft, for a member that is forced to become a cluster of its own.
+//! `--force-new-cluster`: applies entries without raft, for a member that becomes a cluster of its own.
 
 use std::sync::Arc;
 

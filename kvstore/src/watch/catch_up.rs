@@ -1,4 +1,4 @@
-//! Reads history for the watchers that are behind (unsynced), until they have caught up.
+//! Reads history for the watchers that are behind (unsynced), until they have caught up (etcd: `syncWatchers`).
 //!
 //! They are served in rounds. A round takes the watcher that has waited longest and the others that need nearly the
 //! same revisions. They read one piece of the history together and queue up again. No view of the backend outlives a

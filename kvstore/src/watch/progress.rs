@@ -1,4 +1,4 @@
-//! Reports progress to clients whose keys do not change.
+//! Progress notifications, for clients whose keys do not change.
 //!
 //! Invariant: a report for revision R is queued after all events up to R of the watchers it covers.
 

@@ -1,4 +1,4 @@
-//! The queue of notifications of one watch stream.
+//! The bounded queue of notifications of one watch stream: backpressure on a slow watcher.
 //!
 //! Invariant: no events are accepted once the queue holds `bytes_max`; the last notification may exceed it. Responses
 //! to the client's own requests are always accepted, so the service must not read requests while the queue is full.

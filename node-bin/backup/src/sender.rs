@@ -1,6 +1,6 @@
-//! The sender in a member.
+//! Log shipping: the sender in a member.
 //!
-//! Three loops run side by side. One asks for a read index, one uploads segments, and one makes bases. `coverage` joins
+//! Three loops run side by side. One asks for a ReadIndex, one uploads segments, and one makes bases. `coverage` joins
 //! their results. Compression, disk and network run on blocking threads.
 
 mod bases;

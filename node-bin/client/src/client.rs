@@ -1,4 +1,4 @@
-//! Calls to a cluster: logs in, chooses a member, and repeats what may be repeated.
+//! Calls to a cluster: logs in, chooses a member, fails over to another one, and retries what is safe to retry.
 //!
 //! Invariant: while a member can serve a call, the call does not fail because another one cannot, unless that one may have
 //! applied it.

@@ -1,4 +1,4 @@
-//! Locks and elections. [`contest`] has their rules, so other clients of etcd take part under the same name.
+//! Locks and leader elections, with fencing. [`contest`] has their rules, so other clients of etcd can take part.
 //!
 //! Invariant: it is a contender's turn only after a read has shown that its key exists and is the oldest, and only while its
 //! lease is certain to exist.

@@ -1,4 +1,4 @@
-//! Finds a member that is cut off from its cluster, for watches that do not require a leader.
+//! Finds a member that is partitioned from its cluster, for watches that do not require a leader.
 //!
 //! Invariant: a member counts as cut off only if it has no leader before and after another member has one.
 

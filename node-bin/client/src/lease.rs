@@ -1,4 +1,4 @@
-//! A lease that is renewed in the background.
+//! A lease that is renewed in the background (keep-alive).
 //!
 //! Invariant: its time counts from the moment at which a renewal was sent. So it ends here no later than it expires in the
 //! cluster.

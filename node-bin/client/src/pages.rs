@@ -1,4 +1,4 @@
-//! Lists that are read in pages, and the watch that follows a list.
+//! Pagination and list-and-watch: lists that are read in pages, and the watch that follows a list.
 //!
 //! Invariant: all pages of a list are from one revision, and its watch begins with the next one.
 

@@ -1,4 +1,4 @@
-//! Which calls are repeated after which errors, and how soon.
+//! Retries with backoff: which calls are idempotent, which errors allow a retry, and how soon (etcd: client/v3/retry.go).
 //!
 //! Invariant: a request that changes something is repeated only if it is certain that it was not applied.
 

@@ -1,4 +1,4 @@
-//! A watch that goes on at another member when its own ends, hangs or loses its leader.
+//! A watch that resumes at another member when its own ends, hangs or loses its leader.
 //!
 //! Invariants: each event is returned once and in order, and the events of a revision together. A watch fails as diverged
 //! only on proof: another cluster ID, or a linearizable read below a revision that it has seen.

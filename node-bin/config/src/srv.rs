@@ -1,4 +1,5 @@
-//! Finds the members of a new cluster in the SRV records of a domain (etcd: client/pkg/srv/srv.go, `GetCluster`).
+//! DNS discovery: finds the members of a new cluster in the SRV records (RFC 2782) of a domain (etcd:
+//! client/pkg/srv/srv.go, `GetCluster`).
 //!
 //! The records have hosts and ports, but no names of members. Only this member's name matters at the start: its record
 //! is the one that leads to the same address as one of its advertised URLs.

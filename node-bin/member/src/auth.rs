@@ -1,7 +1,7 @@
-//! Authentication of callers by token, password or certificate.
+//! Authentication of callers by token, password or client certificate (mTLS).
 //!
-//! Users, roles and permissions are replicated state and live in kvstore. This module holds the tokens that this member
-//! accepts and the threads that hash passwords.
+//! Users, roles and permissions (RBAC) are replicated state and live in kvstore. This module holds the tokens that this
+//! member accepts and the threads that hash passwords.
 //!
 //! Invariant: hashing and signing never block the threads that serve sockets.
 

@@ -1,4 +1,4 @@
-//! Admission control: one budget for all that is in flight between clients and this member.
+//! Admission control and load shedding: one budget for all that is in flight between clients and this member.
 //!
 //! Each connection has an [`Account`], and its calls hold [`Share`]s of several [`Kind`]s. Four kinds are memory.
 //! Each has a small reserve, and may also use free memory. The other kinds limit concurrent proposals and reads.

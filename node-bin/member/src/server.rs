@@ -1,4 +1,4 @@
-//! The running member: proposals, linearizable reads, transfers of leadership.
+//! The running member: proposals, linearizable reads (ReadIndex), leadership transfer.
 //!
 //! Invariant: every wait ends after the request timeout, and its error says whether the request may still be applied.
 

@@ -1,4 +1,5 @@
-//! Founds a cluster. Its log begins with a snapshot of the first state, so that state reaches every later member and start.
+//! Bootstraps a cluster. Its log begins with a snapshot of the first state, so every later member and start gets that
+//! state.
 //!
 //! Invariants: a log that has its first snapshot is complete, and an empty one is founded again. A state's own disk that
 //! belongs to a cluster is overwritten only by its own backup.

@@ -1,4 +1,4 @@
-//! The members of a cluster, and the rules for changing them.
+//! The members of a cluster, and the rules for changing them. A new member catches up as a learner (Raft thesis, §4.2.1).
 //!
 //! Invariants: a cluster has a voter, an id is never used again, and only a learner becomes a voter.
 

@@ -1,4 +1,4 @@
-//! Tokens, by which a repeated command applies once.
+//! Idempotency tokens, by which a retried command applies once. They do the job of client sessions (Raft thesis, §6.3).
 //!
 //! Invariant: which tokens are remembered depends only on the log, so all members apply the same commands.
 

@@ -1,4 +1,4 @@
-//! Configuration changes, between their commit and raft's answer to the state machine.
+//! Membership changes (`ConfChange`), between their commit and raft's answer to the state machine.
 //!
 //! Once a cluster of two has shrunk to one, the remaining member can ask no other what was committed. If it still counted
 //! the removed one, it would never elect a leader again.

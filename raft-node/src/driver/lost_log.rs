@@ -1,7 +1,7 @@
 //! Signs that this member's log is not the one that the cluster knows: its directory was wiped, or an old copy was put back.
 //!
-//! Such a member has forgotten votes and acknowledgements. It could help to elect a leader that lacks committed entries,
-//! or lead a second cluster. Invariant: after the first sign, raft handles no further message.
+//! Such a member has forgotten votes and acknowledgements. It could help to elect a leader that lacks committed entries, or
+//! lead a second cluster (split brain). Invariant: after the first sign, raft handles no further message.
 
 use transport_core::{
     MemberId,

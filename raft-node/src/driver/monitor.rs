@@ -1,4 +1,4 @@
-//! Finds out whether this member is [well](Health), once per tick.
+//! The health monitor: finds out whether this member is [well](Health), once per tick.
 //!
 //! Durations are counted in ticks, so a pause of the whole process is not mistaken for a disk that hangs.
 //!

@@ -1,6 +1,7 @@
-//! Linearizable reads: groups readers into read index requests to the leader.
+//! Linearizable reads by ReadIndex (Raft thesis, §6.4), batched: waiting readers share one request to the leader.
 //!
-//! Invariant: an answer reaches only readers that arrived before its request was sent.
+//! Invariant: an answer reaches only readers that arrived before its request was sent. etcd: etcdserver/v3_server.go,
+//! `linearizableReadLoop`.
 
 use std::{collections::VecDeque, mem, time::Duration};
 

@@ -1,4 +1,4 @@
-//! Which of raft's messages leave when.
+//! Which of raft's messages leave when. A leader replicates in parallel with its own write (Raft thesis, §10.2.1).
 //!
 //! Invariant: messages keep raft's order. (etcd 3.7 reverses it, which is correct but slow.) etcd:
 //! server/etcdserver/raft.go, `processMessages`.

@@ -1,4 +1,4 @@
-//! Snapshots and log compaction: when to take a snapshot, what to compact, and which members are receiving one.
+//! Snapshots and log compaction (Raft thesis, chapter 5): when to take one, what to compact, and who is receiving one.
 //!
 //! Invariant: compaction stops at the index of the last durable `.snap` file, at raft's applied index, and at the
 //! next entry that a member with a new snapshot needs.

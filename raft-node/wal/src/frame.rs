@@ -1,4 +1,4 @@
-//! Encodes and decodes the frames and records of a segment. Pure; decoding a record never allocates.
+//! Encodes and decodes the frames and records of a WAL segment. Pure; decoding a record never allocates.
 //!
 //! A frame is an 8-byte little-endian length, a protobuf record {1 type, 2 crc, 3 data}, and zeros up to the next
 //! multiple of 8. With padding, the top byte of the length is `0x80 | padding`. The crc is the CRC-32C of the data of

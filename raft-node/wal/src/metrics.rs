@@ -1,4 +1,4 @@
-//! The metrics of the log and of snapshot files, with etcd's names.
+//! The metrics of the WAL and of snapshot files, with etcd's names.
 
 use transport_core::metrics::{Buckets, Gauge, Histogram, Metric, SharedRecorder};
 

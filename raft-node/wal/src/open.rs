@@ -1,4 +1,4 @@
-//! Creates a log, or opens and replays one.
+//! Creates a WAL, or opens and replays one.
 //!
 //! Invariant: [`Wal::create`] leaves a complete log or none. [`Wal::open`] validates everything before it writes, and
 //! returns only durable data. etcd: server/storage/wal/wal.go, `Create`, `Open`, `ReadAll`.

@@ -1,4 +1,4 @@
-//! Prepares the next segment in advance, and truncates and removes old ones.
+//! Preallocates the next WAL segment, and truncates and removes old ones.
 //!
 //! The next segment is filled with zeros as far as the writer asks for, in steps that leave most of the disk's time to
 //! the log. Invariant: at most one prepared segment exists, named `%016x.tmp` after its sequence number. etcd:

@@ -1,4 +1,4 @@
-//! Reads a log: [`scan`] checks the chain of records over all segments, and [`LogView`] builds the log from them.
+//! WAL replay: [`scan`] checks the chain of records over all segments, and [`LogView`] builds the log from them.
 //!
 //! Nothing here writes. Invariant: all records are valid, or the error names the file and offset. etcd:
 //! server/storage/wal/wal.go, `ReadAll`, `ValidSnapshotEntries`, `Verify`.

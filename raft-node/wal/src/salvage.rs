@@ -1,4 +1,4 @@
-//! Reads what is left of a damaged log, for `etcdutl repair`.
+//! Reads what is left of a damaged WAL, for `etcdutl repair`.
 //!
 //! A *run* is a sequence of records with an unbroken crc. After a bad spot, the crc that the next frame names begins a
 //! new run.

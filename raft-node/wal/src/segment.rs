@@ -1,4 +1,4 @@
-//! Segment files: their names, and a reader for their frames.
+//! WAL segment files: their names, and a reader for their frames.
 //!
 //! The reader tells a torn write from corruption. A torn write is the last frame of the last segment, in one of these
 //! states:

@@ -1,4 +1,4 @@
-//! Appends to the log and syncs it.
+//! Appends to the WAL and syncs it (`fdatasync`).
 //!
 //! Invariant: after a failed write or sync, every further call returns [`WalError::Failed`]. Only [`WalError::Full`]
 //! allows another attempt. etcd: server/storage/wal/wal.go.

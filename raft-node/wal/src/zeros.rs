@@ -1,4 +1,4 @@
-//! How many zeros are written ahead of the records at a time.
+//! Preallocation: how many zeros are written ahead of the records at a time.
 //!
 //! An fdatasync into zero-filled space is cheap, because the file system allocates no blocks. But a sync of the log
 //! waits for the zeros that the disk is writing, so a slow disk gets them in small steps.

@@ -1,4 +1,4 @@
-//! Picks the URL by which a peer is dialled.
+//! Picks the URL by which a peer is dialled (etcd: rafthttp/urlpick.go).
 
 use std::sync::Arc;
 

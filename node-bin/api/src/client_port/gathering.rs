@@ -1,4 +1,4 @@
-//! Combines the output of an HTTP/2 connection into few system calls.
+//! Write coalescing: combines the output of an HTTP/2 connection into few system calls.
 //!
 //! h2 writes and flushes every data frame separately, and frames have at most 16 KiB. This module collects the frames
 //! and sends them together after each turn of the connection. Only the answer to a ping may wait for a response.

@@ -1,4 +1,4 @@
-//! Finds clients that are gone without having closed their HTTP/2 connection.
+//! Keepalive by HTTP/2 pings: finds clients that are gone without having closed their connection.
 
 use std::{
     pin::Pin,

@@ -1,4 +1,4 @@
-//! Detects the protocol of a connection from its first bytes.
+//! Protocol sniffing, which etcd does with cmux: detects the protocol of a connection from its first bytes.
 //!
 //! The examined bytes are returned to the reader. Invariant: the reader of an [`Opened`] receives every byte once, in
 //! order.

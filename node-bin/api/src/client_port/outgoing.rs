@@ -1,4 +1,4 @@
-//! Counts a response until the socket has it, and pulls its next piece when the client has taken the last.
+//! Backpressure on responses: counts one until the socket has it, and pulls a piece when the client has taken the last.
 //!
 //! h2 and hyper drop a buffer when they have written its last byte, or when its stream or connection ends. So each piece
 //! carries its share. Invariant: the next piece is asked for only while less than a quarter of one is unwritten.

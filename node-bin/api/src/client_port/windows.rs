@@ -1,4 +1,4 @@
-//! The HTTP/2 windows that a client gets. They are the backpressure on its requests.
+//! HTTP/2 flow control: the windows that a client gets. They are the backpressure on its requests.
 //!
 //! A narrow window is all that a waiting request holds, but a far client needs a wide one. h2 resizes only all streams of a
 //! connection together. Invariant: the windows are wide only while the connection's next large request would not wait, and

@@ -1,4 +1,4 @@
-//! Counts what a client sends on an HTTP/2 call, and makes a large request wait for memory.
+//! Backpressure on requests: counts what a client sends on an HTTP/2 call, and makes a large request wait for memory.
 //!
 //! The window of a stream opens again only when its call asks for more. So a call that waits holds one window at most.
 //! The window of the connection does not stop a client: gRPC libraries spread it over all their streams, so waiting calls

@@ -1,4 +1,4 @@
-//! The permissions of a caller.
+//! Authorization (RBAC): the permissions of a caller.
 //!
 //! Each method checks its caller. [`Call::propose`] does this for requests that go through the log. Other methods call
 //! [`Call::user`] or [`Call::admin`], or check the keys that they read, as `kv` does.

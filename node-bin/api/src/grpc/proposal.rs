@@ -1,4 +1,4 @@
-//! A client's proposal waits for its turn, and keeps it until raft is done with the proposal.
+//! Admission control for writes: a proposal waits for its turn, and keeps it until raft is done with the proposal.
 
 use std::{
     pin::Pin,

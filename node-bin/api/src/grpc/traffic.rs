@@ -1,4 +1,4 @@
-//! How the budget treats the calls of each method.
+//! How admission control treats the calls of each method.
 
 use tonic::Code;
 

@@ -1,4 +1,4 @@
-//! Access control for the client endpoints: allowed host names and origins (etcd: server/embed/serve.go,
+//! Access control for the client endpoints: allowed host names and CORS origins (etcd: server/embed/serve.go,
 //! `accessController`).
 //!
 //! Invariant: a request for a host that is not listed reaches no endpoint. This prevents DNS rebinding, where a web

@@ -1,4 +1,5 @@
-//! The JSON gateway: every gRPC method as a POST with a JSON body (etcd: grpc-gateway, server/embed/serve.go).
+//! The JSON gateway: each method of etcd's API but `RangeStream` as a POST with a JSON body (etcd: grpc-gateway,
+//! server/embed/serve.go).
 //!
 //! `routes` maps paths to methods, `request` reads bodies, `documents` splits streaming ones, `from_json` and `to_json` convert messages,
 //! `converter` long ones piece by piece, `response` writes responses, `upgrade` begins WebSockets.

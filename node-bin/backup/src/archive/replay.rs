@@ -1,4 +1,4 @@
-//! Opens a base and applies segments to it, to export or to verify a history.
+//! Point-in-time recovery: opens a base and applies segments to it, to export or to verify a history.
 //!
 //! Invariant: each entry follows the one before it, and has the outcome that the sender has recorded.
 

@@ -1,4 +1,4 @@
-//! Up to when the bucket alone can restore the cluster.
+//! The recovery point: up to when the bucket alone can restore the cluster.
 //!
 //! Invariant: a time is covered only if the read index of that time is in a stored base, or in stored segments that
 //! continue a base of their own history.

@@ -1,5 +1,5 @@
-//! JSON web tokens. A member signs them at login, and every member with the key can verify them; they are not stored
-//! (etcd: server/auth/jwt.go).
+//! JSON Web Tokens (JWT, RFC 7519). A member signs them at login, and every member with the key can verify them; they are
+//! not stored (etcd: server/auth/jwt.go).
 //!
 //! Invariant: only tokens signed with the configured method are accepted.
 

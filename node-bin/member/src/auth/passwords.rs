@@ -1,4 +1,4 @@
-//! Password hashing on the offload threads. One hash takes about 60 ms of a core.
+//! Password hashing (bcrypt) on the offload threads. One hash takes about 60 ms of a core.
 //!
 //! At most half of the cores hash at the same time; other callers wait in order. Invariant: the number of waiting
 //! callers and their waiting time are limited. A running hash is finished even if its caller is gone.

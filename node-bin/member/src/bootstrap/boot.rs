@@ -1,4 +1,4 @@
-//! First steps of a start: find out this member's id and cluster, then open or create its log.
+//! First steps of a start: find out this member's id and cluster, then open or create its WAL.
 //!
 //! Invariant: nothing is written before every possible check has passed, and an existing log is never overwritten.
 

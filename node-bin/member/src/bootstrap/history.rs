@@ -1,4 +1,4 @@
-//! Checks that log and database belong to one history. With `--wal-dir`, either can be replaced without the other.
+//! Checks that WAL and database belong to one history. With `--wal-dir`, either can be replaced without the other.
 //!
 //! Invariant: the checks change no file.
 

@@ -1,8 +1,8 @@
-//! Keeps a member down once it is known that its data is not the cluster's.
+//! Self-fencing: keeps a member down once it is known that its data is not the cluster's.
 //!
-//! A wiped member whose flags name only itself would found a second cluster at each start, and the real one may not reach
-//! it in time. So the member leaves a note in its directory. Invariant: the note names a member id, so it does not hinder
-//! a member that was added anew.
+//! A wiped member whose flags name only itself would found a second cluster (split brain) at each start, and the real one
+//! may not reach it in time. So the member leaves a note in its directory. Invariant: the note names a member id, so it
+//! does not hinder a member that was added anew.
 
 use std::{
     fs::{self, File},

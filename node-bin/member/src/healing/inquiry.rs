@@ -1,4 +1,4 @@
-//! Finds out whether a member without a usable log may found a cluster, start in one, or replace itself.
+//! Finds out whether a member without a usable log may bootstrap (found) a cluster, start in one, or replace itself.
 //!
 //! Invariant: silence decides nothing, and a caller only hints where to ask. Without proof, the member says what is missing.
 

@@ -1,4 +1,4 @@
-//! Promotes the learner of a healing, once it keeps up and no member has another hash.
+//! Learner promotion (Raft thesis, §4.2.1) at the end of a healing, once it keeps up and no member has another hash.
 
 use std::{future::pending, time::Duration};
 

@@ -1,4 +1,4 @@
-//! Finds a client that holds memory and takes or sends nothing, while others wait for memory.
+//! Stall detection: finds a slow client that holds memory and takes or sends nothing, while others wait for memory.
 
 use std::{
     pin::Pin,

@@ -1,4 +1,4 @@
-//! How many bytes of proposals may be on their way through raft.
+//! A congestion window, adapted to latency: how many bytes of proposals may be on their way through raft.
 //!
 //! A proposal needs some time even if it is alone: a sync and a round trip. Twice that keeps disk and network busy. The
 //! window shrinks while proposals take much longer, because then they only queue, and a quiet client's queue behind them.

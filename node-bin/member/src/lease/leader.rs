@@ -1,7 +1,8 @@
 //! Lease requests that only the leader can answer: renewal and remaining time (etcd: server/etcdserver/v3_server.go,
 //! `LeaseRenew`, `LeaseTimeToLive`).
 //!
-//! Invariant: a member never renews a lease when another leader may have been elected.
+//! Invariant: a member never renews a lease when another leader may have been elected. It trusts a quorum's confirmation
+//! for three heartbeat intervals: a leader lease, as in the Raft thesis, §6.4.1.
 
 use std::time::{Duration, Instant};
 

@@ -1,4 +1,4 @@
-//! Makes room for a database that arrives with a snapshot: the log gives back its spare space when the disk gets full.
+//! Makes room for a database that arrives with a snapshot: the WAL gives back its spare space when the disk gets full.
 
 use std::{
     io,

@@ -1,4 +1,4 @@
-//! Detection of members whose data differs: at start, periodically, and after compactions (etcd:
+//! The corruption check finds members whose data differs (HashKV): at start, periodically, and after compactions (etcd:
 //! etcdserver/corrupt.go).
 //!
 //! This module requests the hashes; `rules` compares them. Except for the check at start, only the leader compares.

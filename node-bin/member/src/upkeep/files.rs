@@ -1,5 +1,5 @@
 //! Ends a member whose database was deleted, moved or replaced, and saves what the open file still has. The raft node
-//! watches the log.
+//! watches the WAL.
 //!
 //! The open file may be the last copy: of a sole member, or of a cluster whose directories were all deleted. It is freed
 //! when the process ends. Invariants: a rescued copy has every entry that this member has applied. While it is in the data

@@ -1,4 +1,4 @@
-//! A member that has founded a cluster alone watches for signs that this cluster exists already.
+//! A guard against split brain: a member that has bootstrapped a cluster alone watches for signs that it exists already.
 //!
 //! kubeadm and similar tools name only the first member in its flags. With an empty directory, it cannot know of the
 //! members that were added later. But they ask it for their streams ten times a second, with the id of its cluster.

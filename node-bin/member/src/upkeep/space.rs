@@ -1,4 +1,4 @@
-//! Keeps the database below its quota: shrinks the file, compacts, and clears this member's space alarm.
+//! Keeps the database below its quota: defragments, compacts, and disarms this member's `NOSPACE` alarm.
 //!
 //! `rules` decides. Each member looks only at its own sizes. Invariant: only compactions and alarms are proposed, which Go's
 //! members apply too.

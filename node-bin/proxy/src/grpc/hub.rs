@@ -1,4 +1,4 @@
-//! Joins equal watches of clients into one at the member.
+//! Watch coalescing: joins equal watches of clients into one at the member.
 //!
 //! Each watcher begins with a watch of its own, so the member checks its rights. It joins a group as soon as that has all
 //! that it still needs. A group's watch goes on at another member when its own ends.

@@ -1,4 +1,4 @@
-//! Thins out lines that every call of a storm would write, by the rule of etcd's logger.
+//! Log sampling: thins out lines that every call of a storm would write, by the rule of etcd's logger.
 
 use std::time::{Duration, Instant};
 

@@ -1,4 +1,4 @@
-//! Counters that many threads increment without writing to common memory.
+//! Sharded counters, which many threads increment without writing to common memory.
 //!
 //! Each thread counts in a cell of its own. The exporter's counter gets the sum before the metrics are rendered.
 //!

@@ -1,4 +1,4 @@
-//! The directory of a member whose cluster has lost its majority, as the first state of a new cluster.
+//! Recovery from quorum loss: the directory of a surviving member becomes the first state of a new cluster.
 //!
 //! Invariants: the log is only read. Every entry of its log counts: an acknowledged one need not be known as
 //! committed here. No member that answers has a newer log.

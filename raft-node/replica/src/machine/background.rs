@@ -1,4 +1,4 @@
-//! Writes the view of a state to a snapshot file, on a thread of its own.
+//! Concurrent snapshots (Raft thesis, §5.1.1): writes the view of a state to a file, on a thread of its own.
 //!
 //! Invariant: the thread is joined before its [`Writing`] is gone.
 

@@ -1,4 +1,4 @@
-//! Changes of the members and of the leader.
+//! Membership changes and leadership transfer.
 //!
 //! Invariant: a change applies only to the members that it was checked against.
 

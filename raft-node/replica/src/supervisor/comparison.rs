@@ -1,4 +1,4 @@
-//! Compares the states of the members. The leader commits a mark, each member hashes its state there, and all ask each other.
+//! Detects divergent states. The leader commits a mark, each member hashes its state there, and all ask each other.
 //!
 //! Invariants: only hashes of one index are compared. A hash proves that states differ, not which one is right: a faulty
 //! `restore` or a snapshot can make a majority. So no result deletes anything, or tells a person which member must go.

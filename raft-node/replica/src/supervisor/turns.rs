@@ -1,4 +1,4 @@
-//! Lets the members write their snapshots one after the other, the leader last and after a hand-over.
+//! Lets the members write their snapshots one after the other, the leader last and after a leadership transfer.
 //!
 //! A member shows its claim before it looks at those of the others. So two that reach each other do not write at once.
 //! Nothing but latency depends on that: a member that gets no turn in time writes anyway.

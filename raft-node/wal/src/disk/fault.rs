@@ -1,4 +1,4 @@
-//! A file system in memory that loses power and fails on request, for tests.
+//! Fault injection: a file system in memory that loses power and fails on request, for tests.
 //!
 //! Invariant: the same seed and the same calls give the same disk.
 

@@ -1,4 +1,4 @@
-//! The space of the log: zeros ahead of the records, new segments, and what is released or given back.
+//! The space of the WAL: zeros ahead of the records, new segments, and what is released or given back.
 //!
 //! Invariant: records are written only into reserved space, so a full disk never interrupts a write.
 

@@ -1,4 +1,4 @@
-//! The trusted certificates, and the search for a chain from another certificate to one of them.
+//! X.509 path building: the trusted certificates (CAs), and the search for a chain from another certificate to one of them.
 //!
 //! No library fits. webpki refuses critical policies, constraints on URIs and mailboxes, and more than six
 //! intermediates. certval and pkix-path parse with `x509_cert`, which refuses the long policies of company authorities.

@@ -1,4 +1,4 @@
-//! Reads names and serial numbers from certificates and revocation lists. The TLS library does not offer them.
+//! Reads names and serial numbers from certificates and revocation lists (CRLs). The TLS library does not offer them.
 //!
 //! Invariant: input that cannot be read is an error, never an empty result.
 

@@ -1,4 +1,5 @@
-//! The rules for the certificates of a chain: for each by itself, for each issuer, and for all together.
+//! X.509 path validation: the rules for the certificates of a chain, for each by itself, for each issuer, and for all
+//! together.
 //!
 //! Invariant: they are those of Go's `crypto/x509`.
 

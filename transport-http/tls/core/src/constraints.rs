@@ -1,5 +1,4 @@
-//! The alternative names of a certificate, and the constraints that an authority sets for them (RFC 5280, section
-//! 4.2.1.10).
+//! The subject alternative names (SANs) of a certificate, and a CA's name constraints (RFC 5280, section 4.2.1.10).
 //!
 //! Invariant: the rules are Go's. So a domain includes its subdomains, for URIs and mailboxes too. A constraint of another
 //! kind, such as a directory name, is unknown: it has no effect, and must not be critical.

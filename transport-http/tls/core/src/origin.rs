@@ -1,4 +1,4 @@
-//! Checks that an incoming connection comes from an address that its certificate names.
+//! Checks that an incoming connection comes from an address that its certificate names (SAN check).
 //!
 //! etcd: client/pkg/transport/listener_tls.go, `checkCertSAN`.
 

@@ -1,4 +1,4 @@
-//! The TLS certificates of a member, read again when their files change.
+//! Certificate rotation: the TLS files of a member are read again when they change.
 
 use std::{
     fmt,

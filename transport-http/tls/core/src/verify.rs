@@ -1,4 +1,4 @@
-//! Verifies the certificates of the other side: first the chain, then names and revocation by etcd's rules.
+//! Verifies the other side's certificates, also for mutual TLS (mTLS): the chain, then names and revocation as in etcd.
 //!
 //! The allowed names and the revocation list apply to both directions. etcd uses its revocation list for incoming
 //! connections only.

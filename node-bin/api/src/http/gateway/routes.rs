@@ -1,6 +1,6 @@
 //! The paths of the gateway and their gRPC methods.
 //!
-//! Invariant: every method of etcd's services has a path.
+//! Invariant: every method of etcd's services but `RangeStream` has a path.
 
 use node_schema::{Method, generated::api::METHODS};
 

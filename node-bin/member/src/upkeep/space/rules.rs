@@ -1,4 +1,4 @@
-//! Decides when a member shrinks its file, compacts, clears its alarm, or says what fills the quota.
+//! Decides when a member defragments, compacts, disarms its alarm, or says what fills the quota.
 //!
 //! Pure: sizes and time go in, one step comes out. Invariant: no revision is compacted that is younger than the kept time,
 //! or among the kept number of revisions.
