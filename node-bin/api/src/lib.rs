@@ -1,4 +1,4 @@
-//! The client port of a member: etcd's gRPC API, its JSON gateway, and the endpoints for probes.
+//! A part of the server `node-bin`: the client port, with etcd's gRPC API, its JSON gateway, and the endpoints for probes.
 //!
 //! [`client_urls`] serves the URLs of a configuration, [`client_port`] the connections of one listener, and [`grpc`] and
 //! [`http`] their requests. [`local_client`] makes the same calls without a socket.

@@ -1,10 +1,10 @@
-//! The checks behind `doctor` and `/console`: pure functions from readings to findings.
+//! A part of the server `node-bin`: the checks behind `doctor` and `/console`, as pure functions from readings to findings.
 //!
 //! A [`Reading`] holds the numbers of one member at one moment, ours or Go's. A [`Cluster`] has two of them for each
 //! member. [`examine`] runs the checks on it, and [`may_restart`] says whether a member may stop. The alert rules use the
 //! same [`limits`].
 //!
-//! Invariant: this crate does no I/O and reads no clock. What cannot be read is "not possible", never "fine".
+//! Invariant: this crate is sans-IO: no I/O, no clock. What cannot be read is "not possible", never "fine".
 
 #![forbid(unsafe_code)]
 

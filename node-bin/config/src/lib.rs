@@ -1,4 +1,4 @@
-//! Configuration: flags, environment variables or a file become one checked [`Config`].
+//! A part of the server `node-bin`: flags, environment variables or a file become one checked [`Config`].
 //!
 //! [`load()`] is the entry point. The table of settings (`table`) describes all three sources and the help text;
 //! `validate` holds etcd's rules, and `cluster` those for `--initial-cluster`. Invariant: a `Config` has passed every

@@ -1,4 +1,4 @@
-//! The page `/console`: findings, members, the links between them, and the last hour.
+//! A part of the server `node-bin`: the page `/console`, with findings, members, the links between them, and the last hour.
 //!
 //! Each member keeps its own hour. While a browser looks, the member behind the page asks the others for theirs, and
 //! `node-checks` judges. The folder `page/` is served as it is.

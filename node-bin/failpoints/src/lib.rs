@@ -1,5 +1,5 @@
-//! Failpoints, with the names and the protocol of Go's etcd when it is built with gofail. A test sets them in the variable
-//! `GOFAIL_FAILPOINTS`, or over HTTP at the address in `GOFAIL_HTTP`.
+//! A part of the server `node-bin`: failpoints, with the names and the protocol of etcd's gofail. A test sets them in the
+//! variable `GOFAIL_FAILPOINTS`, or over HTTP at the address in `GOFAIL_HTTP`.
 //!
 //! Invariant: a process that a failpoint ends writes nothing more, and first sends the HTTP answers that are under way.
 

@@ -1,4 +1,4 @@
-//! The forms in which Go's standard library reads and writes durations, URLs and HTTP errors.
+//! A part of the server `node-bin`: Go's forms of durations, URLs and HTTP errors.
 //!
 //! etcd's users, logs and members depend on these forms, so every crate of the server shares them.
 //!

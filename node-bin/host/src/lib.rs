@@ -1,4 +1,5 @@
-//! What a server takes from its host: listening sockets, memory, open files, certificates and the connection to systemd.
+//! A part of the server `node-bin`: what it takes from its host, such as sockets, memory, open files, certificates and
+//! systemd.
 //!
 //! A member and the proxies share these. Nothing here knows raft or etcd's API.
 

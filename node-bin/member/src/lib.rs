@@ -1,4 +1,4 @@
-//! The member: what etcdserver does between the API that clients call and the crates below.
+//! A part of the server `node-bin`: the member, which does etcdserver's work between the API and the crates below.
 //!
 //! [`backend`] is the way in for clients and [`peer_port`] for other members; both call the running member in [`server`].
 //! [`state_machine`] applies committed entries to the store. Nothing here knows gRPC or the HTTP endpoints of clients.

@@ -1,4 +1,4 @@
-//! `gateway start` and `grpc-proxy start`: programs between clients and a cluster, without a member.
+//! A part of the server `node-bin`: `gateway start` and `grpc-proxy start`, which run between clients and a cluster.
 
 #![forbid(unsafe_code)]
 

@@ -1,4 +1,4 @@
-//! The fields of etcd's messages, and the messages of its methods, for the JSON gateway and the log.
+//! A part of the server `node-bin`: the fields and methods of etcd's messages, for the JSON gateway and the log.
 //!
 //! The tables are generated. Field names are those of the .proto files.
 

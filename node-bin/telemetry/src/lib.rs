@@ -1,4 +1,4 @@
-//! What a server tells about itself: its log, metrics, traces and profiles, each in the form of etcd's.
+//! A part of the server `node-bin`: its log, metrics, traces and profiles, each in the form of etcd's.
 //!
 //! Invariant: nothing here changes what a member does.
 

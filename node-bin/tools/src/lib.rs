@@ -1,5 +1,5 @@
-//! Command-line tools for operators: `etcdctl`, `etcdutl`, `node-bin doctor`, `node-bin snapshot save|restore|status`,
-//! `node-bin backup`, `node-bin defrag` and `node-bin hashkv`.
+//! A part of the server `node-bin`: the command-line tools `etcdctl` and `etcdutl`, and the commands `doctor`, `snapshot`,
+//! `backup`, `defrag` and `hashkv`.
 //!
 //! The name under which the program is called, or its first argument, selects `etcdctl` or `etcdutl`.
 //!
