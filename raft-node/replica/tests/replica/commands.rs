@@ -118,8 +118,10 @@ async fn errors_of_a_member_that_is_cut_off_say_what_may_apply() {
 
     cluster.heal();
     let applied = list(&leader).await;
+    // A connection that is being served at the moment of the cut may still take it along.
+    let has_first = applied == [0, 3, 1] || applied == [0, 1, 3];
     assert!(
-        applied == [0, 3] || first.may_still_apply() && applied == [0, 3, 1],
+        applied == [0, 3] || first.may_still_apply() && has_first,
         "{applied:?}"
     );
     cluster.stop().await;

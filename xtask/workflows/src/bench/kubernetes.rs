@@ -184,7 +184,7 @@ impl Stage {
             growth("sum") / growth("count") * 1e6
         };
         Ok(vec![
-            ("CPU of the members, ms per second", cores * 1e3),
+            ("CPU of the members, ms", cores * 1e3),
             (
                 "mean latency of an update in etcd, µs",
                 mean_us("etcd_request_duration_seconds", "operation=\"update\""),
