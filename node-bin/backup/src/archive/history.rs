@@ -5,6 +5,9 @@ use crate::{
     name::{BaseName, HistoryId, Name, SegmentName},
 };
 
+/// Bases with their lengths.
+type Bases = [(BaseName, u64)];
+
 /// The objects of a history, each with its length.
 pub struct History {
     /// Its name.
@@ -79,7 +82,7 @@ impl History {
     }
 
     /// The bases from which a replay can reach `target`, and the index at which it ends at the latest.
-    pub(super) fn plan(&self, target: Target) -> Result<(&[(BaseName, u64)], u64), BackupError> {
+    pub(super) fn plan(&self, target: Target) -> Result<(&Bases, u64), BackupError> {
         let (first, _) =
             (self.bases.first()).ok_or_else(|| BackupError::NoBase(self.id.to_string()))?;
         let end = self.end();
