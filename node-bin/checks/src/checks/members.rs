@@ -70,6 +70,7 @@ pub(super) fn reach(cluster: &Cluster, notes: &mut Notes) {
             .blame(Problem, member, "does not answer")
             .because(format!("The request failed: {why}. {witnesses}"))
             .step("Check that its process runs and is not paused, and that the network reaches its ports.")
+            .step("If it runs, look for errors of the disk (`dmesg`): a Go member whose disk hangs answers nothing.")
             .step("If it ends at each start, read the last line of its log: its disk may be full, or its data lost.");
         if any_heals {
             finding.step("With `--self-heal` it may be replacing itself. Then leave it alone: its log says what it waits for.");

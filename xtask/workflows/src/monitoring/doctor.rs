@@ -61,7 +61,8 @@ fn expected(fault: Fault, is_ours: bool) -> &'static [&'static str] {
     match fault {
         Fault::Full | Fault::Hang if is_ours => &["unwell"],
         Fault::Slow => &["disk-log"],
-        Fault::Hang => &["behind"],
+        // A commit that hangs also blocks its status.
+        Fault::Hang => &["behind", "reach"],
         // Go's server ends on a full disk.
         Fault::Full | Fault::Pause => &["reach"],
         Fault::Cut => &["cut-off"],
