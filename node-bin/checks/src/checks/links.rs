@@ -27,6 +27,14 @@ fn probers<'a>(cluster: &'a Cluster, to: &'a Member) -> impl Iterator<Item = &'a
 }
 
 pub(super) fn cut_off(cluster: &Cluster, notes: &mut Notes) {
+    // Only the messages of a whole sample show whom a leader of Go hears.
+    let leader = cluster.leader().filter(|leader| !leader.is_ours());
+    if leader
+        .and_then(Member::window)
+        .is_some_and(|window| window.before.is_leader == Some(false))
+    {
+        notes.cannot("the leader has changed between the looks");
+    }
     notes.each(cluster, |notes, member| {
         if cluster.is_cut_off(member)? && !member.is_alone(cluster) {
             let others = list(cluster.others(member).map(|other| &other.name));
