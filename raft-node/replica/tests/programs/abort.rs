@@ -45,6 +45,9 @@ impl Replicated for Empty {
 async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let mut args = env::args().skip(1);
     let (dir, url) = args.next().zip(args.next()).ok_or("give DIR and URL")?;
-    let replica = Replica::builder(1, dir).listen(url).start(Empty).await?;
+    let replica = Replica::builder(1, dir)
+        .bootstrap([(1, url)])
+        .start(Empty)
+        .await?;
     Ok(replica.propose(Empty).await?)
 }
