@@ -322,6 +322,8 @@ fn backup_away(stage: &mut Stage) -> Outcome {
     member.extra.extend([
         format!("--backup-url=file://{}", folder.display()),
         "--backup-recipient=none".into(),
+        // The next history would wait ten minutes for its base.
+        "--unsafe-upkeep-speed=30".into(),
     ]);
     restart(stage.cluster, LAST)?;
     let _load = Puts::light(&stage.first)?;
