@@ -4,7 +4,6 @@
 
 use std::{
     io::{self, Write},
-    mem,
     sync::Arc,
     thread,
     time::{Duration, Instant},
@@ -46,8 +45,8 @@ pub(crate) struct Saved {
     pub(super) overdue: Option<usize>,
     /// The index of the last commit of a state with its own disk.
     committed: u64,
-    /// Whether this run has tried to save a state that differs.
-    has_kept: bool,
+    /// Whether this run has failed to save a state that differs.
+    cannot_keep: bool,
     failures: u32,
     retry_at: Option<Instant>,
     /// Why the file of a received snapshot could not be opened.
@@ -64,7 +63,7 @@ impl Saved {
             unsent: None,
             overdue: None,
             committed,
-            has_kept: false,
+            cannot_keep: false,
             failures: 0,
             retry_at: None,
             damage: None,
@@ -184,10 +183,7 @@ impl<S: Application> Machine<S> {
     /// Saves the state once it is known to differ from another. It may be the last right one, and a snapshot may replace it.
     /// A failure is not repeated in this run, because commands wait meanwhile.
     pub(super) fn keep_if_different(&mut self) {
-        if self.shared.different.lock().is_empty()
-            || self.is_ahead()
-            || mem::replace(&mut self.saved.has_kept, true)
-        {
+        if self.shared.different.lock().is_empty() || self.is_ahead() || self.saved.cannot_keep {
             return;
         }
         let snapshots = self.saved.snapshots.clone();
@@ -196,7 +192,9 @@ impl<S: Application> Machine<S> {
         }
         self.commit_or_give_up();
         let (id, path) = (self.shared.id, snapshots.diverged_path());
-        match snapshots.write_diverged(&self.bookmark.head(), |to| self.write_state(to)) {
+        let written = snapshots.write_diverged(&self.bookmark.head(), |to| self.write_state(to));
+        self.saved.cannot_keep = written.is_err();
+        match written {
             Ok(()) => {
                 tracing::warn!(local_member_id = %id, path = %path.display(), "saved the state, because it differs from another")
             }
@@ -208,6 +206,8 @@ impl<S: Application> Machine<S> {
 
     pub(super) fn replace_state(&mut self, snapshot: &Snapshot) -> Result<(), SnapshotError> {
         self.keep_if_different();
+        // They are of the state that goes.
+        self.shared.hashes.lock().clear();
         self.saved.cancel();
         self.shared.turn.reset();
         let path = self.saved.snapshots.path(snapshot.index());

@@ -158,6 +158,9 @@ async fn a_state_that_differs_is_saved_and_protects_backups_over_a_restart() {
     once(&one, Raw(vec![0])).await;
     let kept = |id: u64| root.path().join(format!("{id}/diverged.backup"));
     until(|| kept(1).exists() && kept(2).exists()).await;
+    // A later difference is saved, too.
+    std::fs::remove_file(kept(1)).unwrap();
+    until(|| kept(1).exists()).await;
     two.stop().await.unwrap();
     one.stop().await.unwrap();
     let refused = start(2).await.unwrap().backup(&file).await.unwrap_err();
