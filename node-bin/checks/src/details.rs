@@ -14,6 +14,11 @@ use crate::{
 /// Longest prefix or flag, in characters. Beyond it, the text is cut.
 const NAME_CHARS_MAX: usize = 100;
 
+/// Seconds between two link heartbeats on a stream.
+const LINK_HEARTBEAT: f64 = 5.0 / 3.0;
+/// Bytes a second that take more than one raft heartbeat in that time.
+const BUSY_BYTES: f64 = 60.0;
+
 /// The details of a cluster.
 #[derive(Clone, Debug, Default)]
 pub struct Context {
@@ -188,20 +193,14 @@ impl Context {
     /// Whether a follower of Go has got link heartbeats on all its active links. It counts them without their sender. To
     /// other followers it sends nothing else, so the least bytes to a peer are the measure for one link.
     pub(crate) fn hears_all(&self, cluster: &Cluster, member: &Member) -> Option<bool> {
-        // One that has led has sent more.
-        member
-            .window()?
-            .growth(|at| at.leader_changes)
-            .filter(|changes| *changes == 0.0)?;
-        // Ours send link heartbeats only on an idle stream. A leader's link then has between none and half of them.
-        let slack = if cluster.leader()?.is_ours() {
-            1.25
-        } else {
-            0.5
-        };
         let window = member
             .window()
             .filter(|window| window.seconds() >= SILENCE)?;
+        // One that has led has sent more.
+        window
+            .growth(|at| at.leader_changes)
+            .filter(|changes| *changes == 0.0)?;
+        let (leader, details) = (cluster.leader()?, self.of(member));
         let active = window.now.links.iter().filter(|(_, link)| link.is_active);
         let sent = active.filter_map(|(id, _)| window.link_rate(id, |link| link.sent_bytes));
         let sent: Vec<f64> = sent.collect();
@@ -209,9 +208,23 @@ impl Context {
             .iter()
             .copied()
             .filter(|rate| *rate > 0.0)
-            .reduce(f64::min)?
-            * window.seconds();
-        Some(self.of(member).received("0")? > one * (sent.len() as f64 - slack))
+            .reduce(f64::min)?;
+        let links = sent.len() as f64;
+        // Ours send link heartbeats only on an idle stream. So a leader that keeps one busy sends between none and half.
+        let (least, most_without_one) = match leader.is_ours() {
+            false => (links, links - 1.0),
+            true if details.received(&leader.id)? >= BUSY_BYTES * window.seconds() => {
+                (links - 1.0, links - 1.5)
+            }
+            true => (links - 1.0, links - 1.0),
+        };
+        let heard = details.received("0")? / (one * window.seconds());
+        // Each stream may have one more within the sample.
+        let jitter = 1.0 + 1.0 / (window.seconds() / LINK_HEARTBEAT).floor();
+        match heard {
+            _ if heard < (least + most_without_one) / 2.0 => Some(false),
+            _ => (heard > most_without_one * jitter).then_some(true),
+        }
     }
 
     /// A member that the observer cannot reach counts as down only if the others show that. Otherwise it becomes one

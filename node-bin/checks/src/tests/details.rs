@@ -71,7 +71,9 @@ fn exchange(cluster: &mut Cluster, context: &mut Context, bytes: u32) {
     hear_both(context);
     for (at, to) in [(1, "c"), (2, "b")] {
         link(now(cluster, at), to).sent_bytes = 100.0;
-        hears(context, IDS[at], "0", bytes);
+        let name = "etcd_network_peer_received_bytes_total";
+        let now = format!("{name}{{From=\"0\"}} {bytes}\n{name}{{From=\"a\"}} 3600");
+        metrics(context, IDS[at], &format!("{name}{{From=\"0\"}} 0"), &now);
     }
 }
 
@@ -165,13 +167,15 @@ fn a_leader_may_stop_only_if_the_others_can_elect_one() {
         link(now(cluster, 1), "c").is_active = false;
     }
     #[rustfmt::skip]
-    let cases: [(Detailed, usize, Answer); 11] = [
+    let cases: [(Detailed, usize, Answer); 12] = [
         (|_, x| hears(x, "a", "b", 50), 1, Answer::No),
         (|c, _| now(c, 2).applied = Some(719_999.0), 1, Answer::No),
         (|_, x| certificate(x, "peer-cert-file", 365.0, -1.0), 2, Answer::No),
         (|c, x| { exchange(c, x, 200); c.members[0].before.as_mut().unwrap().is_leader = Some(false) }, 1, Answer::Unknown),
         (|c, x| { exchange(c, x, 100); both(c, 0, |at| at.kind = Some(Kind::Ours)) }, 0, Answer::Yes),
         (|c, x| { exchange(c, x, 50); both(c, 0, |at| at.kind = Some(Kind::Ours)) }, 0, Answer::Unknown),
+        // In 4 s, chance explains half as many again.
+        (|c, x| { exchange(c, x, 150); (0..3).for_each(|at| now(c, at).at -= 6.0) }, 0, Answer::Unknown),
         (|c, _| part(c), 0, Answer::No),
         (|c, _| part(c), 1, Answer::Yes),
         (|c, x| exchange(c, x, 200), 0, Answer::Yes),

@@ -357,7 +357,8 @@ fn certificate(operator: &mut Operator<'_, '_>) -> Outcome {
 }
 
 fn apart(operator: &mut Operator<'_, '_>) -> Outcome {
-    let restart = format!("--sample=5s --restart={}", operator.name(LEADER));
+    let seconds = if operator.is(Layout::Names) { 11 } else { 5 };
+    let restart = format!("--sample={seconds}s --restart={}", operator.name(LEADER));
     let answers =
         |answer: &'static str| move |said: &Value| (said["answer"] == answer).then_some(());
     if operator.is(Layout::Forwarded) {
