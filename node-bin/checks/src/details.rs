@@ -219,11 +219,11 @@ impl Context {
             true => (links - 1.0, links - 1.0),
         };
         let heard = details.received("0")? / (one * window.seconds());
-        // Each stream may have one more within the sample.
+        // Each stream may have one more within the sample. That bound is reached exactly, so rounding must not decide.
         let jitter = 1.0 + 1.0 / (window.seconds() / LINK_HEARTBEAT).floor();
         match heard {
             _ if heard < (least + most_without_one) / 2.0 => Some(false),
-            _ => (heard > most_without_one * jitter).then_some(true),
+            _ => (heard > most_without_one * jitter + 0.01).then_some(true),
         }
     }
 
