@@ -1,14 +1,18 @@
-//! When a leader sends its commit index to the followers.
+//! How the commit index gets from a leader to the followers.
 //!
 //! raft-rs would send an empty append after each commit, and every follower would answer it. With one client, that is
 //! half of all messages of a put. Appends and heartbeats carry the commit index anyway, so it waits a moment for one
 //! of them. It is sent at once if the client of a follower waits for the entry, and during a configuration change.
+//! A follower does not answer an append that only brings the commit index.
 //!
-//! Invariant: a reachable follower with room in its window learns of a commit at most `commit_delay` after the leader.
+//! Invariants:
+//!
+//! * A reachable follower with room in its window learns of a commit at most `commit_delay` after the leader.
+//! * An append that a leader repeats is answered.
 
 use std::time::Duration;
 
-use raft::StateRole;
+use raft::{StateRole, eraftpb};
 
 use super::Driver;
 
@@ -54,9 +58,27 @@ impl Driver {
             .due
             .get_or_insert(now + self.config.commit_delay);
         let is_awaited = self.flows.announced < self.commits.awaited_by_follower;
-        if now >= due || is_awaited || raft.has_pending_conf() {
+        // Without followers, a delay would only cost a timer.
+        let is_alone = raft.prs().iter().len() == 1;
+        if now >= due || is_awaited || is_alone || raft.has_pending_conf() {
             self.announce_commit();
         }
+    }
+
+    /// Steps an append, and drops the response if the append has only raised the commit index.
+    ///
+    /// The leader needs no such response: an entry of its own term came with an earlier append, which had one. If that was
+    /// lost, the leader asks again after a heartbeat, and then the commit index does not rise.
+    pub(super) fn step_append(&mut self, append: eraftpb::Message) -> raft::Result<()> {
+        let is_known = append.entries.is_empty() && append.log_term == append.term;
+        let raft = &self.raw.raft;
+        let (committed, messages) = (raft.raft_log.committed, raft.msgs.len());
+        self.raw.step(append)?;
+        let raft = &mut self.raw.raft;
+        if is_known && raft.raft_log.committed > committed {
+            raft.msgs.truncate(messages);
+        }
+        Ok(())
     }
 
     /// Whether the raft loop can continue as soon as the disk has finished its current work.
@@ -157,6 +179,48 @@ mod tests {
         harness.sent.clear();
         harness.acknowledge(2, 3);
         assert_eq!(appended(&mut harness), [(2, 0, 3), (3, 0, 3)]);
+    }
+
+    #[test]
+    fn a_sole_member_sets_no_timer_for_its_commits() {
+        let mut alone = Harness::new(1);
+        alone.tick();
+        alone.persist();
+        alone.propose(1);
+        alone.persist();
+        assert_eq!(alone.driver.status().committed, 3);
+        assert_eq!(alone.driver.due(), None);
+    }
+
+    #[test]
+    fn a_follower_answers_all_appends_but_one_that_only_raises_the_commit_index() {
+        let mut harness = Harness::new(3);
+        let mut answers = |term, (index, log_term), entries, commit| {
+            harness.receive(Message {
+                index,
+                log_term,
+                entries,
+                commit,
+                ..from(2, MessageType::Append, term)
+            });
+            harness.persist();
+            let answers = harness.sent(MessageType::AppendResponse);
+            let answers: Vec<_> = answers.iter().map(|m| (m.index, m.reject)).collect();
+            (answers, harness.driver.status().committed)
+        };
+        let entry = |index| Entry {
+            index,
+            term: 2,
+            ..Entry::default()
+        };
+        let stored = |index| vec![(index, false)];
+        assert_eq!(answers(2, (1, 1), vec![entry(2)], 1), (stored(2), 1));
+        assert_eq!(answers(2, (2, 2), vec![], 2), (vec![], 2));
+        assert_eq!(answers(2, (2, 2), vec![], 2), (stored(2), 2), "repeated");
+        let two = vec![entry(3), entry(4)];
+        assert_eq!(answers(2, (2, 2), two, 3), (stored(4), 3));
+        assert_eq!(answers(2, (5, 2), vec![], 5), (vec![(5, true)], 3));
+        assert_eq!(answers(3, (4, 2), vec![], 4), (stored(4), 4), "a new term");
     }
 
     #[test]

@@ -102,6 +102,8 @@ impl Driver {
             let appended = self.append_as_leader(message.take_entries().into_vec());
             self.proposed_by_follower();
             appended
+        } else if kind == MessageType::Append {
+            self.step_append(message)
         } else {
             self.raw.step(message)
         };
