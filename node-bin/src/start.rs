@@ -106,10 +106,9 @@ pub async fn start_on(
         .map(|tracing| Exporter::new(tracing, &recorder));
     let exporter = exporter.transpose().map_err(StartError::Collector)?;
 
-    let destination = backup::destination(&config).await?;
-
     let options = settings::log_options(&config, recorder.clone());
     let is_initialized = DurableLog::exists(&options)?;
+    let destination = backup::destination(&config, is_initialized).await?;
     if let Some(Discovery::Unusable(flag, reason)) = config.discovery
         && !is_initialized
         && config.starts_by_flags()

@@ -22,7 +22,7 @@ pub use self::{
     replay::{Exported, Verified},
 };
 use crate::{
-    bucket::{self, Bucket, Environment},
+    bucket::{self, Bucket, Environment, OBJECTS_MAX},
     envelope::{Identities, unseal},
     error::BackupError,
     info::Info,
@@ -30,8 +30,6 @@ use crate::{
     segment::{BYTES_MAX, Record, records},
 };
 
-/// A listing of this many objects takes 400 MB of memory. One sender needs more than a year for them.
-const OBJECTS_MAX: usize = 10_000_000;
 const INFO_BYTES_MAX: usize = 1 << 20;
 /// Bytes per request.
 const READ_BYTES: u64 = 8 << 20;

@@ -20,6 +20,9 @@ use crate::{
     name::{HistoryId, Name},
 };
 
+/// A listing of this many objects takes 400 MB of memory. One sender needs more than a year for them.
+pub(crate) const OBJECTS_MAX: usize = 10_000_000;
+
 /// Looks up a variable of the environment.
 pub(crate) type Environment<'a> = &'a dyn Fn(&str) -> Option<String>;
 /// Writes the bytes of an object.

@@ -7,6 +7,8 @@ mod bases;
 mod coverage;
 mod failures;
 mod queue;
+#[cfg(test)]
+mod tests;
 
 use std::{
     fmt::Display,
@@ -289,7 +291,7 @@ impl Sender {
         };
         if error.kind() == ErrorKind::NotFound && !matches!(name, Name::Info(_)) {
             // The folder or the bucket is gone, and the earlier objects with it.
-            self.coverage.lock().lost();
+            self.coverage.lock().lost(name.history());
             self.queue.end(run);
         }
         let object = format!("{}/{name}", self.destination.url);

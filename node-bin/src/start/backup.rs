@@ -13,7 +13,12 @@ use transport_http::net::TcpConnector;
 use super::{Running, StartError, store::rules};
 
 /// Checks the flags and the environment, and opens no connection. `None` without `--backup-url`.
-pub(super) async fn destination(config: &Config) -> Result<Option<Destination>, StartError> {
+///
+/// Only a new member is refused for a missing folder. After a power cut, the cluster must not wait for a file server.
+pub(super) async fn destination(
+    config: &Config,
+    is_initialized: bool,
+) -> Result<Option<Destination>, StartError> {
     let Some(backup) = &config.backup else {
         return Ok(None);
     };
@@ -30,7 +35,9 @@ pub(super) async fn destination(config: &Config) -> Result<Option<Destination>, 
         source: io::Error::other(error),
     };
     let destination = opened.map_err(refused)?;
-    destination.check().await.map_err(refused)?;
+    if !is_initialized {
+        destination.check().await.map_err(refused)?;
+    }
     Ok(Some(destination))
 }
 

@@ -369,6 +369,23 @@ fn every_covered_write_outlives_kills_a_partition_and_all_members() {
 }
 
 #[test]
+fn a_member_with_data_starts_without_its_folder_and_sends_once_that_is_back() {
+    let backup = Backup::in_folder();
+    drop(backup.start_alone());
+    let [folder, aside] = ["bucket", "aside"].map(|name| backup.dir.path().join(name));
+    fs::rename(&folder, &aside).unwrap();
+    let member = backup.start_alone();
+    member.put("key", "value").unwrap();
+    eventually("reported", || failures(&member, "bucket") > 0.0);
+    assert_eq!(
+        (member.metric(COVERED), folder.exists()),
+        (Some(0.0), false)
+    );
+    fs::rename(&aside, &folder).unwrap();
+    wait_covered(&member);
+}
+
+#[test]
 fn a_start_with_incomplete_settings_fails_without_a_connection() {
     let (dir, listener) = (
         tempfile::tempdir().unwrap(),

@@ -4,7 +4,7 @@
 //! mounted any more, or into a history that was deleted.
 
 use std::{
-    fs::{self, DirBuilder, File},
+    fs::{self, DirBuilder, DirEntry, File},
     io::{self, BufWriter, ErrorKind},
     ops::Range,
     os::unix::fs::{DirBuilderExt, FileExt, MetadataExt},
@@ -15,7 +15,7 @@ use std::{
 use bytes::Bytes;
 use kvstore::bolt::files::{exists, remove_if_there, sync_parent};
 
-use super::{Bucket, Content, Sink, Visitor};
+use super::{Bucket, Content, OBJECTS_MAX, Sink, Visitor};
 use crate::{
     error::BackupError,
     name::{HistoryId, Name},
@@ -55,23 +55,38 @@ impl Folder {
         self.root.join(name.to_string())
     }
 
+    /// The objects in one directory of a history.
+    fn names(&self, history: HistoryId, inner: &str) -> io::Result<Vec<Name>> {
+        let dir = format!("{history}/{inner}");
+        let files = match fs::read_dir(self.path(&dir)) {
+            Err(error)
+                if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) =>
+            {
+                return Ok(Vec::new());
+            }
+            files => files?,
+        };
+        let name = |file: DirEntry| Name::parse(&format!("{dir}{}", file.file_name().display()));
+        let names = files.filter_map(|file| file.map(name).transpose());
+        names.take(OBJECTS_MAX + 1).collect()
+    }
+
     /// Returns whether the listing goes on.
     fn list_history(&self, history: HistoryId, visit: Visitor<'_>) -> io::Result<bool> {
+        let segment = |name| match name {
+            Name::Segment(_, segment) => Some(segment),
+            _ => None,
+        };
+        // Of two segments that are created while a directory is read, only the later one may show. That would look like
+        // a gap. So a first pass finds where the listing ends.
+        let newest = self
+            .names(history, "log/")?
+            .into_iter()
+            .filter_map(segment)
+            .max();
         for inner in DIRECTORIES {
-            let dir = format!("{history}/{inner}");
-            let files = match fs::read_dir(self.path(&dir)) {
-                Err(error)
-                    if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) =>
-                {
-                    continue;
-                }
-                files => files?,
-            };
-            for file in files {
-                let file = file?;
-                if let Some(name) = Name::parse(&format!("{dir}{}", file.file_name().display()))
-                    && !visit(name, fs::metadata(file.path())?.len())
-                {
+            for name in self.names(history, inner)? {
+                if segment(name) <= newest && !visit(name, fs::metadata(self.path(name))?.len()) {
                     return Ok(false);
                 }
             }
@@ -144,5 +159,58 @@ impl Bucket for Folder {
             }
         }
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::symlink;
+
+    use super::*;
+    use crate::name::SegmentName;
+
+    const HISTORY: HistoryId = HistoryId(1);
+
+    #[test]
+    fn nothing_is_written_to_a_mount_point_without_its_volume() {
+        let dir = tempfile::tempdir().unwrap();
+        let root = dir.path().join("backup");
+        let folder = Folder::new(root.to_str().unwrap());
+        // A mount point that needs no rights. The test only reads its metadata.
+        symlink("/dev", &root).unwrap();
+        folder.check().unwrap();
+        fs::remove_file(&root).unwrap();
+        fs::create_dir(&root).unwrap();
+        let error = folder
+            .create(Name::Info(HISTORY), &mut |_| Ok(()))
+            .unwrap_err();
+        assert_eq!(error.to_string(), "its volume is no longer mounted");
+        assert_eq!(fs::read_dir(root).unwrap().count(), 0);
+    }
+
+    #[test]
+    fn a_listing_ends_with_the_segments_that_were_there_when_it_began() {
+        let dir = tempfile::tempdir().unwrap();
+        let folder = Folder::new(dir.path().to_str().unwrap());
+        let create = |name| folder.create(name, &mut |_| Ok(())).unwrap();
+        let segment = |index| {
+            let name = SegmentName {
+                first: index,
+                last: index,
+                revision: 1,
+                time_ms: 1,
+            };
+            Name::Segment(HISTORY, name)
+        };
+        let before = [Name::Info(HISTORY), segment(1)];
+        before.into_iter().for_each(create);
+        let mut listed = Vec::new();
+        let mut visit = |name, _| {
+            create(segment(3));
+            listed.push(name);
+            true
+        };
+        folder.list(Some(HISTORY), &mut visit).unwrap();
+        assert_eq!(listed, before);
     }
 }

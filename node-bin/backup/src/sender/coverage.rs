@@ -66,12 +66,15 @@ impl Coverage {
         });
     }
 
-    /// The bucket has lost what was stored.
-    pub(super) fn lost(&mut self) {
-        self.reach = 0;
-        self.covered.set(0.0);
+    /// The bucket has lost the objects of `history`, which may have ended already.
+    pub(super) fn lost(&mut self, history: HistoryId) {
+        self.lost = Some(history);
         if let Some(sent) = &mut self.current {
-            (sent.has_base, self.lost) = (false, Some(sent.history));
+            sent.has_base &= sent.history != history;
+        }
+        if !self.current.is_some_and(|sent| sent.has_base) {
+            self.reach = 0;
+            self.covered.set(0.0);
         }
     }
 
@@ -114,5 +117,29 @@ impl Coverage {
         {
             self.covered.set(time_ms as f64 / 1000.0);
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use node_telemetry::metrics::declared::BACKUP_COVERED;
+
+    use super::*;
+
+    #[test]
+    fn a_lost_history_covers_nothing_and_does_not_hinder_the_next() {
+        let (old, new) = (HistoryId(1), HistoryId(2));
+        let mut coverage = Coverage::new(BACKUP_COVERED.gauge(&Default::default(), &[]));
+        coverage.began(old, Run::default());
+        coverage.stored_base(old, 5);
+        coverage.lost(old);
+        coverage.stored_base(old, 6);
+        assert_eq!(coverage.reach, 0);
+        coverage.began(new, Run::default());
+        // The upload of a base fails only now.
+        coverage.lost(old);
+        coverage.stored_base(new, 7);
+        coverage.stored_segment(9, 1);
+        assert_eq!(coverage.reach, 9);
     }
 }

@@ -11,9 +11,11 @@ pub fn announce(notes: &[Note], args: &[String]) {
 
 /// Hides secrets that people give to the flags of the backup by mistake: a private key, or keys in the URL.
 fn redacted(value: &str) -> &str {
-    let has_keys = value
-        .split_once("s3://")
-        .is_some_and(|(_, rest)| rest.contains('@'));
+    // An abstract Unix socket has an `@` too, but no password before it.
+    let user = value
+        .split_once("://")
+        .and_then(|(_, rest)| rest.split_once('@'));
+    let has_keys = user.is_some_and(|(user, _)| user.contains(':'));
     match has_keys || value.to_ascii_uppercase().contains("AGE-SECRET-KEY-") {
         true => "(secret)",
         false => value,
@@ -55,7 +57,7 @@ pub fn note(note: &Note) {
         ),
         Note::VariableUnknown(variable) => {
             tracing::warn!(
-                environment_variable = variable,
+                environment_variable = redacted(variable),
                 "unrecognized environment variable"
             );
         }
@@ -130,6 +132,25 @@ pub fn note(note: &Note) {
         Note::DefaultHost(host) => tracing::info!(host, "detected default host for advertise"),
         Note::DefaultDataDir(dir) => {
             tracing::warn!(data_dir = dir, "'data-dir' was empty; using default")
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::redacted;
+
+    #[test]
+    fn misplaced_secrets_are_hidden() {
+        for secret in [
+            "--backup-url=s3://id:se/cret@bucket",
+            "https://id:secret@host/bucket",
+            "ETCD_BACKUP_IDENTITY=AGE-SECRET-KEY-1ABC",
+        ] {
+            assert_eq!(redacted(secret), "(secret)");
+        }
+        for plain in ["file:///mnt/@backup", "unix://@etcd", "age1abc"] {
+            assert_eq!(redacted(plain), plain);
         }
     }
 }

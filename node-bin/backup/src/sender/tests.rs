@@ -1,0 +1,86 @@
+//! A bucket that hangs, as a folder on a lost NFS server does.
+
+use std::sync::mpsc;
+
+use kvstore::{
+    StoreConfig, backend::bolt::BoltBackend, bolt::disk::MemoryDisk, salvage::ApplyRules,
+};
+use metrics_exporter_prometheus::PrometheusBuilder;
+use tokio::time::advance;
+use transport_core::{ClusterId, MemberId};
+
+use super::*;
+use crate::bucket::Content;
+
+/// No call returns before the test ends.
+struct Hanging(Mutex<mpsc::Receiver<()>>);
+
+impl Sink for Hanging {
+    fn check(&self) -> Result<(), BackupError> {
+        let _ = self.0.lock().recv();
+        Ok(())
+    }
+
+    fn create(&self, _: Name, _: Content<'_>) -> io::Result<()> {
+        self.0.lock().recv().map_err(io::Error::other)
+    }
+}
+
+/// Fails if `work` takes over a minute. A paused clock does not advance by itself beside a blocked thread.
+async fn within_a_minute<T>(work: impl Future<Output = T>) -> T {
+    let minute = async {
+        for _ in 0..60 {
+            advance(Duration::from_secs(1)).await;
+        }
+    };
+    tokio::select! {
+        biased;
+        outcome = work => outcome,
+        () = minute => panic!("it waits for the bucket"),
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_hanging_bucket_is_reported_and_holds_up_neither_start_nor_stop() {
+    let (_hangs, released) = mpsc::channel();
+    let destination = Destination {
+        url: "file:///lost".into(),
+        sink: Arc::new(Hanging(Mutex::new(released))),
+        recipients: Recipients::default(),
+        abort: CancellationToken::new(),
+    };
+    within_a_minute(destination.check()).await.unwrap();
+
+    let backend = BoltBackend::on(MemoryDisk::default(), 1 << 20).unwrap();
+    let store = Store::open_on(StoreConfig::new("member"), Arc::new(backend)).unwrap();
+    let recorder = PrometheusBuilder::new().build_recorder();
+    let metrics = recorder.handle();
+    let rules = ApplyRules {
+        max_learners: 1,
+        min_lease_ttl_s: 2,
+        persist_lease_checkpoints: false,
+    };
+    let options = SenderOptions {
+        info: Info::new(ClusterId(1), MemberId(1), "m", rules),
+        scratch: PathBuf::new(),
+        speed: 1,
+        clock: SystemTime::now,
+        recorder: SharedRecorder::new(recorder),
+    };
+    let (sender, stop) = (
+        Sender::new(destination, &store, options),
+        CancellationToken::new(),
+    );
+    let read_index = || async { Ok::<_, io::Error>(1) };
+    let observe = async {
+        sleep(STALLED + INTERVAL).await;
+        let shown = metrics.render();
+        assert!(
+            shown.contains("failures_total{reason=\"bucket\"} 1\n"),
+            "{shown}"
+        );
+        assert!(shown.contains("covered_timestamp_seconds 0\n"), "{shown}");
+        stop.cancel();
+    };
+    within_a_minute(async { tokio::join!(sender.run(read_index, stop.clone()), observe) }).await;
+}
