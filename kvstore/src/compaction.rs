@@ -12,13 +12,13 @@ use transport_core::failpoint;
 
 use crate::{
     backend::{Batch, Fit},
+    cancellation::Pace,
     error::{ApplyError, FatalError},
     flush::{Background, Deletes, Obstacle},
     mvcc::{
         compact::{Job, compact},
         hash::hash_of_compaction,
     },
-    pace::Pace,
 };
 
 /// Delay before the next attempt while a reader has pinned a lower revision.

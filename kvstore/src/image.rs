@@ -50,6 +50,7 @@ pub(crate) fn snapshot_at(position: &Position, membership: &Membership) -> Snaps
 
 /// A state of the store as a database file. The store continues while it is read. The pages of this state stay on disk
 /// until the image is dropped.
+#[doc(alias = "Snapshot")]
 pub struct Image {
     view: Arc<dyn View>,
     snapshot: Snapshot,

@@ -5,6 +5,7 @@ mod alarm;
 mod apply;
 pub mod auth;
 pub mod backend;
+mod cancellation;
 mod compaction;
 mod config;
 mod convert;
@@ -20,7 +21,6 @@ pub mod mvcc;
 pub mod offline;
 mod operation;
 mod own_file;
-mod pace;
 mod position;
 pub mod quota;
 mod reader;
@@ -38,6 +38,7 @@ use kvstore_bolt::{cache, files};
 
 pub use alarm::Alarms;
 pub use apply::changed_leases;
+pub use cancellation::Pace;
 pub use config::StoreConfig;
 pub use convert::convert_store;
 pub use error::{ApplyError, Code, FatalError, ImageError, OpenError};
@@ -55,7 +56,6 @@ pub use mvcc::{
     is_read_only, is_valid_sort,
 };
 pub use operation::Operation;
-pub use pace::Pace;
 pub use reader::Reader;
 pub use received::{ReceivedError, prepare_received};
 pub use request::Request;

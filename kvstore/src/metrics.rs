@@ -29,7 +29,7 @@ pub(crate) struct StoreMetrics {
     slow_after: Duration,
     slow_apply: Counter,
     range_time: [Histogram; 2],
-    labelled: Mutex<Labelled>,
+    labelled: Mutex<GaugeLabels>,
     auth_revision: Gauge,
     backlog_bytes: Gauge,
     backlog_waits: Counter,
@@ -73,7 +73,7 @@ pub(crate) struct StoreMetrics {
 
 /// Gauges whose labels depend on the replicated state, which also limits their number.
 #[derive(Default)]
-struct Labelled {
+struct GaugeLabels {
     version: Option<String>,
     peers: BTreeSet<u64>,
 }

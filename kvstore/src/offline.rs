@@ -27,10 +27,10 @@ pub use self::{
 use crate::{
     backend::{Backend, BackendError, bolt::BoltBackend},
     bolt::{Defragmentation, FileView},
+    cancellation::Pace,
     error::{ApplyError, RestoreError},
     lease::Leases,
     mvcc::{KeyValueHash, hash, keyspace::Keyspace, restore::restore as restore_keys},
-    pace::Pace,
 };
 
 /// Pages kept in memory. The rows are read in order, so few pages are needed twice.

@@ -16,6 +16,7 @@ use crate::{
     apply::State,
     auth::{AuthStore, Identity},
     backend::{BackendError, View},
+    cancellation::Pace,
     error::{ApplyError, FatalError, ImageError},
     flush::{Backlog, Obstacle, PendingCommit},
     image::Image,
@@ -33,7 +34,6 @@ use crate::{
     },
     operation::Operation,
     own_file::OwnFile,
-    pace::Pace,
     pb::etcdserverpb::{
         AlarmMember, RangeRequest, RangeResponse, TxnRequest, TxnResponse,
         response_op::Response as Op,
@@ -82,22 +82,23 @@ impl Shared {
 #[derive(Clone)]
 pub struct Reader {
     shared: Arc<Shared>,
-    pace: Pace,
+    cancellation: Pace,
 }
 
 impl Reader {
     pub(crate) fn new(shared: Arc<Shared>) -> Self {
         Reader {
             shared,
-            pace: Pace::default(),
+            cancellation: Pace::default(),
         }
     }
 
-    /// A handle whose ranges, transactions and hashes run at the given pace.
-    pub fn paced(&self, pace: Pace) -> Reader {
+    /// A handle whose ranges, transactions and hashes can be cancelled.
+    #[doc(alias = "with_cancellation")]
+    pub fn paced(&self, cancellation: Pace) -> Reader {
         Reader {
             shared: self.shared.clone(),
-            pace,
+            cancellation,
         }
     }
 
@@ -142,7 +143,7 @@ impl Reader {
             }
         }
         let view = published.state.keyspace.view(request.revision);
-        range(&limited(view.paced(&self.pace)), request)
+        range(&limited(view.paced(&self.cancellation)), request)
     }
 
     /// Decides the revision of a range, and reads nothing yet. Continue with [`answer`](Self::answer).
@@ -167,7 +168,7 @@ impl Reader {
     pub fn range_part(&self, request: &RangeRequest) -> Result<RangeResponse, ApplyError> {
         let published = self.shared.load();
         let view = published.state.keyspace.view(request.revision);
-        range(&view.within_limit().paced(&self.pace), request)
+        range(&view.within_limit().paced(&self.cancellation), request)
     }
 
     /// As [`range_part`](Self::range_part), but the part also ends with the record that makes it `bytes` long.
@@ -188,14 +189,14 @@ impl Reader {
             limit: i64::try_from(keys).unwrap_or(i64::MAX),
             ..request.clone()
         };
-        range(&view.within_limit().paced(&self.pace), &request)
+        range(&view.within_limit().paced(&self.cancellation), &request)
     }
 
     /// Executes a transaction that consists only of ranges (see [`is_read_only`](crate::is_read_only)) at the current
     /// revision.
     pub fn txn_read_only(&self, request: &TxnRequest) -> Result<TxnResponse, ApplyError> {
         let published = self.shared.load();
-        let mut view = published.state.keyspace.view(0).paced(&self.pace);
+        let mut view = published.state.keyspace.view(0).paced(&self.cancellation);
         txn_read_only(&mut view, request, &mut Reads::at_once())
     }
 
@@ -213,7 +214,7 @@ impl Reader {
     /// Those of [`range`](Self::range).
     pub fn defer_txn(&self, request: &TxnRequest) -> Result<Deferred, ApplyError> {
         let (published, mut reads) = (self.shared.load(), Reads::within(0));
-        let mut view = published.state.keyspace.view(0).paced(&self.pace);
+        let mut view = published.state.keyspace.view(0).paced(&self.cancellation);
         let response = txn_read_only(&mut view, request, &mut reads)?;
         Ok(reads.defer(Op::ResponseTxn(response), &published.state.answered))
     }
@@ -223,7 +224,7 @@ impl Reader {
     /// # Errors
     /// Those of [`answer`](Self::answer).
     pub fn bytes_to_sort(&self, deferred: &Deferred) -> Result<usize, ApplyError> {
-        Answer::bytes_to_sort(deferred, &self.pace)
+        Answer::bytes_to_sort(deferred, &self.cancellation)
     }
 
     /// Finds the length of a deferred response, and prepares to read it in pieces. That needs only the key index,
@@ -232,7 +233,7 @@ impl Reader {
     /// # Errors
     /// `Compacted`, `Interrupted`; `Backend` if the store is damaged.
     pub fn answer(&self, deferred: &Deferred) -> Result<Answer, ApplyError> {
-        let plan = || Answer::plan(deferred, &self.pace);
+        let plan = || Answer::plan(deferred, &self.cancellation);
         match deferred.is_range() {
             true => self.timed(plan),
             false => plan(),
@@ -262,7 +263,11 @@ impl Reader {
     /// `FutureRevision`, `Compacted`; `Backend` if the store is damaged.
     pub fn hash_kv(&self, revision: i64) -> Result<(KeyValueHash, i64), ApplyError> {
         let began = Instant::now();
-        let outcome = hash_kv(&self.shared.load().state.keyspace, revision, &self.pace);
+        let outcome = hash_kv(
+            &self.shared.load().state.keyspace,
+            revision,
+            &self.cancellation,
+        );
         self.shared.metrics.hash_revision.record(began.elapsed());
         outcome
     }
@@ -278,7 +283,7 @@ impl Reader {
         visit: &mut dyn FnMut(&[u8], u64),
     ) -> Result<(), ApplyError> {
         let published = self.shared.load();
-        let view = published.state.keyspace.view(0).paced(&self.pace);
+        let view = published.state.keyspace.view(0).paced(&self.cancellation);
         view.each_size(interval, visit)
     }
 
@@ -293,7 +298,7 @@ impl Reader {
         let began = Instant::now();
         let published = self.shared.load();
         let read_state = published.state.keyspace.read_states.load();
-        let hash = hash_backend(&*read_state.view, &self.pace)?;
+        let hash = hash_backend(&*read_state.view, &self.cancellation)?;
         self.shared.metrics.hash.record(began.elapsed());
         Ok((hash, published.state.keyspace.current()))
     }

@@ -92,6 +92,7 @@ pub enum LeaseChange {
 
 /// An action that a member must take after an entry, besides responding.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[doc(alias = "SideEffect")]
 pub enum Duty {
     /// Propose the "no space" alarm, because this member exceeds its quota.
     RaiseNoSpace,

@@ -41,7 +41,7 @@ use crate::{
     image::{Image, snapshot_at, snapshot_of},
     membership::{Membership, MembershipError, MembershipEvent},
     metrics::StoreMetrics,
-    mvcc::deferred::Replaced,
+    mvcc::deferred::RetiredKeyspace,
     own_file::OwnFile,
     position::Position,
     reader::{Published, Reader, Shared},
@@ -90,7 +90,7 @@ pub struct Store {
     /// See [`Store::defer_reads`].
     is_awaited: Option<Box<IsAwaited>>,
     /// The keys that the last snapshot has replaced.
-    replaced: Option<Replaced>,
+    replaced: Option<RetiredKeyspace>,
 }
 
 /// A state in the middle of a batch. Readers load keys and permissions one after the other, so [`Store::publish`] shows the

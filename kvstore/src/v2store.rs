@@ -164,13 +164,13 @@ struct Root {
     #[serde(rename = "1")]
     clients: Option<Node<AnyNode>>,
     #[serde(rename = "2")]
-    auth: Option<Node<Named<Node<AnyNode>, AUTH_MAX>>>,
+    auth: Option<Node<Children<Node<AnyNode>, AUTH_MAX>>>,
 }
 
 #[derive(Default, Deserialize)]
 struct Cluster {
-    members: Option<Node<Named<Node<MemberFiles>, MEMBERS_MAX>>>,
-    removed_members: Option<Node<Named<IgnoredAny, REMOVED_MAX>>>,
+    members: Option<Node<Children<Node<MemberFiles>, MEMBERS_MAX>>>,
+    removed_members: Option<Node<Children<IgnoredAny, REMOVED_MAX>>>,
     version: Option<File>,
 }
 
@@ -183,27 +183,27 @@ struct MemberFiles {
 
 /// The first `MAX` children with their names. If there are more, they are an error if `ALL` are needed, and skipped
 /// otherwise.
-struct Named<T, const MAX: usize, const ALL: bool = true>(Vec<(String, T)>);
+struct Children<T, const MAX: usize, const ALL: bool = true>(Vec<(String, T)>);
 
 /// One child, if there is any.
-type AnyNode = Named<IgnoredAny, 1, false>;
+type AnyNode = Children<IgnoredAny, 1, false>;
 
-impl<T, const MAX: usize, const ALL: bool> Default for Named<T, MAX, ALL> {
+impl<T, const MAX: usize, const ALL: bool> Default for Children<T, MAX, ALL> {
     fn default() -> Self {
-        Named(Vec::new())
+        Children(Vec::new())
     }
 }
 
-impl<'de, T, const MAX: usize, const ALL: bool> Deserialize<'de> for Named<T, MAX, ALL>
+impl<'de, T, const MAX: usize, const ALL: bool> Deserialize<'de> for Children<T, MAX, ALL>
 where
     T: Deserialize<'de>,
 {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        deserializer.deserialize_map(Named::default())
+        deserializer.deserialize_map(Children::default())
     }
 }
 
-impl<'de, T, const MAX: usize, const ALL: bool> Visitor<'de> for Named<T, MAX, ALL>
+impl<'de, T, const MAX: usize, const ALL: bool> Visitor<'de> for Children<T, MAX, ALL>
 where
     T: Deserialize<'de>,
 {

@@ -65,7 +65,7 @@ use self::{
     follow::follow,
     interval_index::Interval,
     options::Options,
-    piece::Reach,
+    piece::RowSource,
     queue::{Queue, Taken},
     registry::{Registry, Stream},
     signal::Signal,
@@ -152,7 +152,7 @@ impl WatchHub {
     /// # Errors
     /// The store is damaged; the member must stop.
     pub fn deliver(&self) -> Result<bool, ApplyError> {
-        Ok(self.follow(Reach::Disk)?.unwrap_or(true))
+        Ok(self.follow(RowSource::Disk)?.unwrap_or(true))
     }
 
     /// As [`deliver`](Self::deliver), if that takes well under a millisecond and needs no disk. Otherwise it does nothing
@@ -161,13 +161,13 @@ impl WatchHub {
     /// # Errors
     /// The store is damaged; the member must stop.
     pub fn try_deliver(&self) -> Result<Option<bool>, ApplyError> {
-        self.follow(Reach::Memory)
+        self.follow(RowSource::Memory)
     }
 
-    fn follow(&self, reach: Reach) -> Result<Option<bool>, ApplyError> {
+    fn follow(&self, source: RowSource) -> Result<Option<bool>, ApplyError> {
         let step = self
             .inner
-            .with(|registry, keyspace, wakers| follow(registry, keyspace, wakers, reach))?;
+            .with(|registry, keyspace, wakers| follow(registry, keyspace, wakers, source))?;
         Ok(step.map(|step| {
             self.inner.shared.metrics.watch_events_queued(step.queued);
             step.more

@@ -41,13 +41,13 @@ pub(crate) struct ApplyLoop<S: StateMachine, T> {
     last: Option<u64>,
     /// Results of entries that are not yet published, by request id.
     responses: Vec<(u64, S::Response)>,
-    waiting: Option<Changing<S::Response>>,
+    waiting: Option<PendingConfChange<S::Response>>,
     /// The last snapshot that was too old for its receiver, and that receiver.
     too_old: Option<(u64, MemberId)>,
 }
 
 /// A configuration change that waits for raft's new configuration.
-struct Changing<R> {
+struct PendingConfChange<R> {
     entry: Entry,
     /// Request id and result for the proposer.
     response: Option<(u64, R)>,
@@ -197,7 +197,7 @@ impl<S: StateMachine, T: Transport<S::Image>> ApplyLoop<S, T> {
         // Nothing may become durable between the change and raft's answer.
         self.publish(0);
         let verdict = self.machine.conf_change(&entry, &change);
-        self.waiting = Some(Changing {
+        self.waiting = Some(PendingConfChange {
             entry,
             // After a restart, the proposer of an old change is gone.
             response: (!is_contained).then_some((change.id, verdict.response)),
@@ -214,7 +214,7 @@ impl<S: StateMachine, T: Transport<S::Image>> ApplyLoop<S, T> {
 
     /// Completes a configuration change with raft's new configuration.
     fn changed(&mut self, state: ConfState) {
-        if let Some(Changing { entry, response }) = self.waiting.take() {
+        if let Some(PendingConfChange { entry, response }) = self.waiting.take() {
             if entry.index > self.contained {
                 self.machine.set_conf_state(entry.index, entry.term, state);
             }

@@ -57,7 +57,7 @@ use self::{
     inbound::DeferredTimeoutNow,
     jobs::{Ballot, Jobs},
     leaders_commit::LeadersCommit,
-    monitor::{Facts, Monitor},
+    monitor::{HealthInputs, Monitor},
     proposals::{Appended, Forwarded, ProposalQueue},
     read_index::ReadIndex,
     send::Heartbeats,
@@ -302,7 +302,7 @@ impl Driver {
 
     /// Reports a change of this member's health.
     fn check_health(&mut self, reported: Option<Trouble>) {
-        let changed = self.monitor.tick(Facts {
+        let changed = self.monitor.tick(HealthInputs {
             reported,
             syncing: self.jobs.oldest_sync(),
             committed: self

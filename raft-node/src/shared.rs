@@ -43,7 +43,7 @@ pub(crate) struct Shared<R> {
     pub inbox: Inbox,
     pub waiters: Waiters<R>,
     pub refusals: Refusals,
-    pub numbers: Numbers,
+    pub numbers: AtomicStatus,
     pub proposal_bytes: Budget,
     pub proposals: Budget,
     pub reads: Budget,
@@ -62,7 +62,7 @@ pub(crate) struct Shared<R> {
 
 /// Written by the raft task, except for `applied`.
 #[derive(Default)]
-pub(crate) struct Numbers {
+pub(crate) struct AtomicStatus {
     pub term: AtomicU64,
     pub leader: AtomicU64,
     pub role: AtomicU8,
@@ -94,7 +94,7 @@ impl<R> Shared<R> {
             inbox: Inbox::new(config.inbox_bytes_max),
             waiters: Waiters::new(),
             refusals: Refusals::default(),
-            numbers: Numbers::default(),
+            numbers: AtomicStatus::default(),
             proposal_bytes: Budget::new(config.proposal_bytes_max),
             proposals: Budget::new(config.proposals_max),
             reads: Budget::new(config.reads_max),

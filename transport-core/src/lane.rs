@@ -103,6 +103,7 @@ pub struct Cleared {
 /// etcd uses one queue of 4096 messages instead, in which heartbeats wait behind appends and are dropped when it is
 /// full.
 #[derive(Debug)]
+#[doc(alias = "SendQueue")]
 pub struct Lane<T = Message> {
     heartbeat: Option<T>,
     heartbeat_response: Option<T>,

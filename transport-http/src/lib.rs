@@ -79,7 +79,6 @@ mod error;
 mod events;
 pub mod net;
 mod observe;
-mod pace;
 #[cfg(feature = "test-util")]
 mod pause;
 mod peer;
@@ -90,6 +89,7 @@ mod queue;
 mod raft;
 #[cfg(feature = "raft")]
 mod raft_rs;
+mod rate_limit;
 mod remote;
 mod roster;
 mod snapshot;

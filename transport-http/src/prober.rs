@@ -74,7 +74,7 @@ pub(crate) struct Prober {
 
 /// The results of one series of probes.
 #[derive(Default)]
-struct Measured {
+struct ProbeStats {
     /// Smoothed: a new sample weighs 1/8.
     round_trip: Option<Duration>,
     /// Local clock minus the peer's clock, corrected by half a round trip, in seconds.
@@ -82,7 +82,7 @@ struct Measured {
     error: Option<ProbeError>,
 }
 
-impl Measured {
+impl ProbeStats {
     fn is_healthy(&self) -> bool {
         self.error.is_none() && self.round_trip.is_some()
     }
@@ -91,7 +91,7 @@ impl Measured {
 impl Prober {
     /// Probes and reports again and again.
     pub(crate) async fn run(self) {
-        let mut measured: [Measured; ROUND_TRIPPERS.len()] = Default::default();
+        let mut measured: [ProbeStats; ROUND_TRIPPERS.len()] = Default::default();
         let mut kept = None;
         let mut probes = interval(PROBE_INTERVAL);
         probes.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -104,7 +104,7 @@ impl Prober {
                     for (round_tripper, measured) in ROUND_TRIPPERS.iter().zip(&measured) {
                         self.report(round_tripper, measured);
                     }
-                    let healthy = measured.iter().all(Measured::is_healthy);
+                    let healthy = measured.iter().all(ProbeStats::is_healthy);
                     report_at = Instant::now() + if healthy { REPORT_HEALTHY } else { REPORT_UNHEALTHY };
                 }
                 _ = probes.tick() => for measured in &mut measured {
@@ -114,7 +114,7 @@ impl Prober {
         }
     }
 
-    async fn probe(&self, kept: &mut Option<HttpConnection>, measured: &mut Measured) {
+    async fn probe(&self, kept: &mut Option<HttpConnection>, measured: &mut ProbeStats) {
         let url = self.picker.pick();
         match self.exchange(kept, &url).await {
             Ok((now, took)) => {
@@ -163,7 +163,7 @@ impl Prober {
         Ok((health.now.parse()?, took))
     }
 
-    fn report(&self, round_tripper: &'static str, measured: &Measured) {
+    fn report(&self, round_tripper: &'static str, measured: &ProbeStats) {
         let rtt = measured.round_trip.unwrap_or_default();
         if let Some(error) = &measured.error {
             tracing::warn!(

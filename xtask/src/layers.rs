@@ -57,7 +57,7 @@ const ORDERS: &[(&str, &str)] = &[
         auth
         response
         mvcc
-        alarm config corruption lease membership own_file pace position
+        alarm cancellation config corruption lease membership own_file position
         convert error
         backend operation
         quota request
@@ -114,7 +114,7 @@ const ORDERS: &[(&str, &str)] = &[
         config
         snapshot events
         net queue
-        observe pace raft
+        observe raft rate_limit
         error",
     ),
     (

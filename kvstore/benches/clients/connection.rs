@@ -94,7 +94,7 @@ impl Connection {
     }
 
     /// Whether the connection takes further calls.
-    pub(crate) async fn is_open(&self) -> bool {
+    pub(crate) async fn probe(&self) -> bool {
         self.requests.clone().ready().await.is_ok()
     }
 

@@ -159,7 +159,7 @@ impl Crowd {
             let Call { path, body } = self.calls[client % self.calls.len()].clone();
             let is_last = !matches!(self.load.work, Work::Watch);
             clients.spawn(async move {
-                while connection.is_open().await {
+                while connection.probe().await {
                     let answer = connection.exchange(path, body.clone(), is_last).await;
                     crowd.count(answer).await;
                 }

@@ -21,10 +21,10 @@ use self::{
     plan::Planner,
 };
 use super::{
-    deferred::{Deferred, Hold},
+    deferred::{Deferred, ReadPin},
     view::ReadView,
 };
-use crate::{error::ApplyError, fields::field_len, pace::Pace};
+use crate::{cancellation::Pace, error::ApplyError, fields::field_len};
 
 /// An encoded response that is read piece by piece. Its memory does not depend on its length, except for the lists of
 /// sorted ranges. It holds compaction back as its [`Deferred`] does.
@@ -50,7 +50,7 @@ pub struct Answer {
     bytes_left: u64,
     record_bytes_max: usize,
     counts: (usize, i64),
-    hold: Arc<Hold>,
+    hold: Arc<ReadPin>,
 }
 
 /// A run of bytes of a response. The `u8` is the key of the field that holds the records.
@@ -63,8 +63,11 @@ enum Part {
 }
 
 impl Answer {
-    pub(crate) fn bytes_to_sort(deferred: &Deferred, pace: &Pace) -> Result<usize, ApplyError> {
-        deferred.hold.with_view(pace, |view| {
+    pub(crate) fn bytes_to_sort(
+        deferred: &Deferred,
+        cancellation: &Pace,
+    ) -> Result<usize, ApplyError> {
+        deferred.hold.with_view(cancellation, |view| {
             // One range is sorted at a time.
             let (mut sorting, mut results) = (0, 0);
             for read in &deferred.reads {
@@ -75,8 +78,8 @@ impl Answer {
         })
     }
 
-    pub(crate) fn plan(deferred: &Deferred, pace: &Pace) -> Result<Answer, ApplyError> {
-        let (message, record_bytes_max) = deferred.hold.with_view(pace, |view| {
+    pub(crate) fn plan(deferred: &Deferred, cancellation: &Pace) -> Result<Answer, ApplyError> {
+        let (message, record_bytes_max) = deferred.hold.with_view(cancellation, |view| {
             let mut planner = Planner::new(view, deferred);
             Ok((
                 planner.message(&deferred.response)?,

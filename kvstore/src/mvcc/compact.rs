@@ -9,8 +9,8 @@ use super::{
 };
 use crate::{
     backend::{Batch, Bucket},
+    cancellation::Pace,
     error::ApplyError,
-    pace::Pace,
 };
 
 /// Most rows that are collected and sorted at once: 24 MiB.
@@ -33,19 +33,19 @@ pub(crate) struct Job {
 /// the number of rows, and whether the compaction is complete with them.
 ///
 /// # Errors
-/// `Interrupted` if the pace ends the compaction, or the first error of `delete`.
+/// `Interrupted` if the compaction is cancelled, or the first error of `delete`.
 pub(crate) fn compact(
     keyspace: &Keyspace,
     at: i64,
     rows_per_batch: usize,
-    pace: &Pace,
+    cancellation: &Pace,
     mut delete: impl FnMut(Batch, usize, bool) -> Result<(), ApplyError>,
 ) -> Result<(), ApplyError> {
     let (mut resume, mut dropped) = (None, Vec::new());
     loop {
         let limit = ROWS_PER_HOLD.min(GATHERED_MAX - dropped.len());
         resume = keyspace.index.compact(at, resume, limit, &mut dropped);
-        pace.advance(0)?;
+        cancellation.advance(0)?;
         if resume.is_some() && dropped.len() < GATHERED_MAX {
             continue;
         }

@@ -24,8 +24,8 @@ use super::{
     view::ReadView,
 };
 use crate::{
+    cancellation::Pace,
     error::ApplyError,
-    pace::Pace,
     pb::etcdserverpb::{RangeRequest, RangeResponse, ResponseHeader, response_op::Response},
 };
 
@@ -39,7 +39,7 @@ pub struct Deferred {
     pub(super) response: Response,
     /// In the order of their operations.
     pub(super) reads: Vec<Read>,
-    pub(super) hold: Arc<Hold>,
+    pub(super) hold: Arc<ReadPin>,
 }
 
 // A released `Response` is unwind safe. This only reads the store.
@@ -93,7 +93,7 @@ pub(crate) struct Reads {
     /// Bytes that are read at once; `None`: all.
     bytes_max: Option<usize>,
     /// Counts those bytes. It is created for the first read, because most requests have none.
-    pace: Option<Pace>,
+    cancellation: Option<Pace>,
     operation: usize,
     deferred: Vec<Read>,
 }
@@ -103,7 +103,7 @@ impl Reads {
     pub(crate) fn at_once() -> Reads {
         Reads {
             bytes_max: None,
-            pace: None,
+            cancellation: None,
             operation: 0,
             deferred: Vec::new(),
         }
@@ -133,7 +133,10 @@ impl Reads {
             return range(view, request);
         };
         if bytes_max > 0 && self.deferred.is_empty() {
-            view.set_pace(self.pace.get_or_insert_with(|| Pace::within(bytes_max)));
+            view.set_cancellation(
+                self.cancellation
+                    .get_or_insert_with(|| Pace::within(bytes_max)),
+            );
             match range(view, request) {
                 Err(ApplyError::Interrupted) => {}
                 outcome => return outcome,
@@ -160,7 +163,7 @@ impl Reads {
     pub(crate) fn defer(self, response: Response, keyspace: &Arc<SharedKeyspace>) -> Deferred {
         let oldest = self.deferred.iter().map(|read| read.end.main - 1).min();
         let at = oldest.unwrap_or(i64::MAX);
-        let hold = Hold {
+        let hold = ReadPin {
             pin: keyspace.get().map(|keyspace| keyspace.index.pin_answer(at)),
             keyspace: keyspace.clone(),
             at,
@@ -174,25 +177,25 @@ impl Reads {
 }
 
 /// What keeps the records of an answer readable.
-pub(super) struct Hold {
+pub(super) struct ReadPin {
     keyspace: Arc<SharedKeyspace>,
     /// The oldest revision that is read.
     at: i64,
     pin: Option<AnswerPin>,
 }
 
-impl Hold {
+impl ReadPin {
     /// Calls `read` with a view of the newest commit. It has the rows of the answer, unless that fails as `Compacted`.
     pub(super) fn with_view<T>(
         &self,
-        pace: &Pace,
+        cancellation: &Pace,
         read: impl FnOnce(&ReadView<'_>) -> Result<T, ApplyError>,
     ) -> Result<T, ApplyError> {
         let (Some(keyspace), Some(pin)) = (self.keyspace.get(), &self.pin) else {
             return Err(ApplyError::Compacted);
         };
         pin.advance(Instant::now());
-        let view = keyspace.unpinned_view().paced(pace);
+        let view = keyspace.unpinned_view().paced(cancellation);
         // The floor rises before rows are deleted. So it is checked after the view is taken.
         if keyspace.index.floor() > self.at {
             return Err(ApplyError::Compacted);
@@ -215,14 +218,14 @@ impl SharedKeyspace {
 }
 
 /// Keys that a snapshot has replaced. Answers that began before keep their index and their file, until this is dropped.
-pub(crate) struct Replaced {
+pub(crate) struct RetiredKeyspace {
     keyspace: Weak<SharedKeyspace>,
     since: Instant,
 }
 
-impl Replaced {
-    pub(crate) fn new(keyspace: &Arc<SharedKeyspace>) -> Replaced {
-        Replaced {
+impl RetiredKeyspace {
+    pub(crate) fn new(keyspace: &Arc<SharedKeyspace>) -> RetiredKeyspace {
+        RetiredKeyspace {
             keyspace: Arc::downgrade(keyspace),
             since: Instant::now(),
         }
@@ -234,7 +237,7 @@ impl Replaced {
     }
 }
 
-impl Drop for Replaced {
+impl Drop for RetiredKeyspace {
     fn drop(&mut self) {
         if let Some(keyspace) = self.keyspace.upgrade() {
             keyspace.0.store(None);

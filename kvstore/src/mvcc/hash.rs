@@ -14,15 +14,15 @@ use super::{
 };
 use crate::{
     backend::{Bucket, View, WHOLE},
+    cancellation::Pace,
     error::ApplyError,
-    pace::Pace,
 };
 
 /// The hash at `revision` (0: the current one), and the current revision.
 pub(crate) fn hash_kv(
     keyspace: &Keyspace,
     revision: i64,
-    pace: &Pace,
+    cancellation: &Pace,
 ) -> Result<(KeyValueHash, i64), ApplyError> {
     if let Some(stored) = keyspace.hashes.at(revision).filter(|_| revision > 0) {
         return Ok((stored, keyspace.current()));
@@ -42,7 +42,14 @@ pub(crate) fn hash_kv(
     };
     // As in etcd, the history before the first revision is empty.
     let keeps_any = revision > 0 && keyspace.index.keeps_any(revision, false)?;
-    let hash = hash_rows(keyspace, &view, view.compacted, revision, keeps_any, pace)?;
+    let hash = hash_rows(
+        keyspace,
+        &view,
+        view.compacted,
+        revision,
+        keeps_any,
+        cancellation,
+    )?;
     Ok((hash, view.current))
 }
 
@@ -51,11 +58,11 @@ pub(crate) fn hash_of_compaction(
     keyspace: &Keyspace,
     previous: i64,
     at: i64,
-    pace: &Pace,
+    cancellation: &Pace,
 ) -> Result<KeyValueHash, ApplyError> {
     let view = keyspace.view(at);
     let keeps_any = keyspace.index.keeps_any(at, true)?;
-    hash_rows(keyspace, &view, previous, at, keeps_any, pace)
+    hash_rows(keyspace, &view, previous, at, keeps_any, cancellation)
 }
 
 /// Hashes the rows up to `revision`. A row that the compaction at `compacted` covers counts only if a compaction at
@@ -67,14 +74,14 @@ fn hash_rows(
     compacted: i64,
     revision: i64,
     keeps_any: bool,
-    pace: &Pace,
+    cancellation: &Pace,
 ) -> Result<KeyValueHash, ApplyError> {
     let kept_at = if keeps_any { revision } else { compacted };
     let mut hash = crc32c::crc32c(Bucket::Key.name().as_bytes());
     let corruption = &view.read_state().corruption;
     let damaged = |key: &[u8]| corruption.row(format!("row {key:02x?} of bucket key is damaged"));
     let mut add = |key: &[u8], value: &[u8]| -> Result<(), ApplyError> {
-        pace.advance(key.len() + value.len())?;
+        cancellation.advance(key.len() + value.len())?;
         let at = RowKey::parse(key).ok_or_else(|| damaged(key))?;
         if at.revision.main <= compacted {
             // Tombstones up to the compaction never count. One at exactly its revision is kept, but older patch
@@ -117,7 +124,7 @@ fn hash_rows(
 const LOCAL_META: [&[u8]; 3] = [b"term", b"consistent_index", b"storageVersion"];
 
 /// CRC-32C over all buckets of a backend view.
-pub(crate) fn hash_backend(view: &dyn View, pace: &Pace) -> Result<u32, ApplyError> {
+pub(crate) fn hash_backend(view: &dyn View, cancellation: &Pace) -> Result<u32, ApplyError> {
     let mut hash = 0;
     for bucket in Bucket::ALL {
         hash = crc32c::crc32c_append(hash, bucket.name().as_bytes());
@@ -125,7 +132,7 @@ pub(crate) fn hash_backend(view: &dyn View, pace: &Pace) -> Result<u32, ApplyErr
             if bucket != Bucket::Meta || !LOCAL_META.contains(&key) {
                 hash = crc32c::crc32c_append(crc32c::crc32c_append(hash, key), value);
             }
-            pace.advance(key.len() + value.len())
+            cancellation.advance(key.len() + value.len())
         })?;
     }
     Ok(hash)

@@ -28,12 +28,12 @@ use super::{
 
 /// The key index.
 pub(crate) struct Index {
-    tree: RwLock<Guarded>,
+    tree: RwLock<IndexState>,
     pins: Arc<Pins>,
     answers: Arc<AnswerPins>,
 }
 
-struct Guarded {
+struct IndexState {
     tree: Tree,
     /// Compaction may have removed what was superseded at this revision.
     floor: i64,
@@ -50,7 +50,7 @@ impl Index {
     /// An index over `tree`.
     pub(crate) fn new(tree: Tree) -> Self {
         Index {
-            tree: RwLock::new(Guarded {
+            tree: RwLock::new(IndexState {
                 tree,
                 floor: NO_FLOOR,
             }),
@@ -192,7 +192,7 @@ impl Index {
         }
     }
 
-    fn at(&self, at: i64) -> Result<RwLockReadGuard<'_, Guarded>, BelowFloor> {
+    fn at(&self, at: i64) -> Result<RwLockReadGuard<'_, IndexState>, BelowFloor> {
         let guarded = self.tree.read();
         if at < guarded.floor {
             return Err(BelowFloor);

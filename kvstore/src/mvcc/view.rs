@@ -17,7 +17,7 @@ use super::{
     pending::{FoundRow, ReadState},
     revision::Revision,
 };
-use crate::{error::ApplyError, pace::Pace, pb::mvccpb::KeyValue};
+use crate::{cancellation::Pace, error::ApplyError, pb::mvccpb::KeyValue};
 
 impl From<BelowFloor> for ApplyError {
     fn from(_: BelowFloor) -> Self {
@@ -35,7 +35,7 @@ pub(crate) struct ReadView<'k> {
     pub compacted: i64,
     /// Holds compaction back as long as the view lives.
     _pin: Option<Pin>,
-    pace: Pace,
+    cancellation: Pace,
     /// Whether a range counts the keys beyond its limit.
     counts_all: bool,
     /// Whether the view may read the backend and scan many keys.
@@ -100,20 +100,20 @@ impl<'k> ReadView<'k> {
             current,
             compacted,
             _pin: None,
-            pace: Pace::default(),
+            cancellation: Pace::default(),
             counts_all: true,
             may_wait: true,
         }
     }
 
-    /// Sets the pace of reads.
-    pub(crate) fn paced(mut self, pace: &Pace) -> Self {
-        self.set_pace(pace);
+    /// Lets `cancellation` interrupt the reads.
+    pub(crate) fn paced(mut self, cancellation: &Pace) -> Self {
+        self.set_cancellation(cancellation);
         self
     }
 
-    pub(super) fn set_pace(&mut self, pace: &Pace) {
-        self.pace = pace.clone();
+    pub(super) fn set_cancellation(&mut self, cancellation: &Pace) {
+        self.cancellation = cancellation.clone();
     }
 
     /// Ends ranges at their limit; the keys beyond it are not counted.
@@ -142,8 +142,8 @@ impl<'k> ReadView<'k> {
         &self.keyspace.index
     }
 
-    pub(super) fn pace(&self) -> &Pace {
-        &self.pace
+    pub(super) fn cancellation(&self) -> &Pace {
+        &self.cancellation
     }
 
     pub(crate) fn read_state(&self) -> &ReadState {
@@ -254,7 +254,7 @@ impl<'k> ReadView<'k> {
             count: 0,
             // Where the scan ends.
             end: if self.counts_all { usize::MAX } else { limit },
-            pace: &self.pace,
+            cancellation: &self.cancellation,
             outcome: Ok(()),
         }
     }
@@ -305,7 +305,7 @@ impl<'k> ReadView<'k> {
     pub(crate) fn fetch_all(&self, revisions: &[Revision]) -> Result<Vec<KeyValue>, ApplyError> {
         if let [revision] = revisions {
             let record = self.fetch(*revision, true)?;
-            self.pace.advance(KEY_BYTES + record.value.len())?;
+            self.cancellation.advance(KEY_BYTES + record.value.len())?;
             return Ok(vec![record]);
         }
         let cached = revisions.len() <= CACHED_READ_ROWS;
@@ -326,7 +326,8 @@ impl<'k> ReadView<'k> {
         visit: &mut VisitPut<'_>,
     ) -> Result<(), ApplyError> {
         let mut visit = |place, row: FoundRow<'_>| {
-            self.pace.advance(KEY_BYTES + row.as_slice().len())?;
+            self.cancellation
+                .advance(KEY_BYTES + row.as_slice().len())?;
             visit(place, row)
         };
         let mut missing = Vec::new();
@@ -436,11 +437,11 @@ fn missing(revision: Revision) -> ApplyError {
     ))
 }
 
-/// Counts the keys of a scan, and ends it if the pace or the limit says so.
+/// Counts the keys of a scan, and ends it at the limit or when it is cancelled.
 struct Counter<'v> {
     count: usize,
     end: usize,
-    pace: &'v Pace,
+    cancellation: &'v Pace,
     outcome: Result<(), ApplyError>,
 }
 
@@ -448,7 +449,7 @@ impl Counter<'_> {
     fn next(&mut self) -> ControlFlow<()> {
         self.count += 1;
         if self.count.is_multiple_of(KEYS_AT_ONCE) {
-            self.outcome = self.pace.advance(KEYS_AT_ONCE * KEY_BYTES);
+            self.outcome = self.cancellation.advance(KEYS_AT_ONCE * KEY_BYTES);
         }
         match self.outcome.is_ok() && self.count < self.end {
             true => ControlFlow::Continue(()),

@@ -2,7 +2,7 @@
 
 use transport_core::raftpb::{ConfChange, ConfState, Entry, Snapshot};
 
-use super::{Store, logged::Logged};
+use super::{Store, logged::LoggedState};
 use crate::{
     error::OpenError,
     membership::Membership,
@@ -46,7 +46,7 @@ impl Store {
         entries: &[Entry],
     ) -> Result<(), OpenError> {
         let stored = &self.machine.state.membership;
-        let Some(Logged {
+        let Some(LoggedState {
             membership: corrected,
             conf_state,
         }) = corrected(self.position.index, stored, snapshot, entries)?
@@ -80,13 +80,13 @@ pub(super) fn corrected(
     stored: &Membership,
     snapshot: Option<&Snapshot>,
     entries: &[Entry],
-) -> Result<Option<Logged>, OpenError> {
+) -> Result<Option<LoggedState>, OpenError> {
     let contained = index.checked_sub(snapshot.map_or(0, Snapshot::index));
     let contained = contained.and_then(|count| entries.get(..usize::try_from(count).ok()?));
     let Some(contained) = contained.filter(|_| index > 0) else {
         return Ok(None);
     };
-    let logged = Logged::replay(snapshot, contained, stored).map_err(damaged)?;
+    let logged = LoggedState::replay(snapshot, contained, stored).map_err(damaged)?;
     Ok(logged.map(|mut logged| {
         logged.membership = Membership::merge(stored.clone(), Some(logged.membership));
         logged.membership.promote(&logged.conf_state);

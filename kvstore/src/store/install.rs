@@ -16,7 +16,7 @@ use crate::{
     config::StoreConfig,
     error::OpenError,
     files::sync_parent,
-    mvcc::deferred::Replaced,
+    mvcc::deferred::RetiredKeyspace,
     own_file::OwnFile,
     position::Position,
 };
@@ -53,7 +53,7 @@ impl Store {
         drop(self.threads.stop(true));
         let (machine, threads, _) =
             load(&self.config, backend, &self.shared.metrics, &self.durable)?;
-        self.replaced = Some(Replaced::new(&self.machine.state.answered));
+        self.replaced = Some(RetiredKeyspace::new(&self.machine.state.answered));
         (self.machine, self.threads) = (machine, threads);
         self.staged = Batch::default();
         self.steps.clear();

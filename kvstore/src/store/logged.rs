@@ -16,12 +16,12 @@ use crate::{
 };
 
 /// The state after some entry.
-pub(crate) struct Logged {
+pub(crate) struct LoggedState {
     pub membership: Membership,
     pub conf_state: ConfState,
 }
 
-impl Logged {
+impl LoggedState {
     /// Applies `entries`, which follow `snapshot`. Returns `None` if the snapshot has neither document nor configuration.
     ///
     /// `stored` is the membership in the database after the last entry. It shows which additions were accepted: that
@@ -30,14 +30,14 @@ impl Logged {
         snapshot: Option<&Snapshot>,
         entries: &[Entry],
         stored: &Membership,
-    ) -> Result<Option<Logged>, V2StoreError> {
-        let mut logged = Logged {
+    ) -> Result<Option<LoggedState>, V2StoreError> {
+        let mut logged = LoggedState {
             membership: Membership::default(),
             conf_state: ConfState::default(),
         };
         if let Some(snapshot) = snapshot {
             if snapshot.data.is_empty() {
-                return Ok(Logged::without_document(snapshot, entries, stored));
+                return Ok(LoggedState::without_document(snapshot, entries, stored));
             }
             let metadata = snapshot.metadata.clone().unwrap_or_default();
             logged.conf_state = metadata.conf_state.unwrap_or_default();
@@ -75,7 +75,7 @@ impl Logged {
         snapshot: &Snapshot,
         entries: &[Entry],
         stored: &Membership,
-    ) -> Option<Logged> {
+    ) -> Option<LoggedState> {
         let mut conf_state = snapshot.metadata.as_ref()?.conf_state.clone()?;
         let changes = entries
             .iter()
@@ -94,7 +94,7 @@ impl Logged {
                 conf_state = conf_state.after(&change);
             }
         }
-        Some(Logged {
+        Some(LoggedState {
             membership: stored.clone(),
             conf_state,
         })

@@ -12,7 +12,7 @@ use parking_lot::MutexGuard;
 use super::{
     delivery::Delivery,
     interval_index::IntervalIndex,
-    piece::{Piece, Reach},
+    piece::{Piece, RowSource},
     registry::{Registry, SyncState, WatcherRef},
 };
 use crate::{error::ApplyError, mvcc::keyspace::Keyspace};
@@ -47,23 +47,23 @@ pub(super) fn catch_up(
         return Ok(None);
     };
     let limits = registry.limits_now();
-    let read = |reach| -> Result<_, ApplyError> {
+    let read = |source| -> Result<_, ApplyError> {
         let view = keyspace.unpinned_view();
         // Loaded after the view: this way no compaction that removed rows of it is missed.
         let compacted = keyspace.compacted();
         let watched = (&round.index, |group| round.groups[group as usize].prev_kv);
         let span = (round.first.max(compacted), last);
-        let piece = Piece::read(&view, watched, span, limits.round, reach)?;
+        let piece = Piece::read(&view, watched, span, limits.round, source)?;
         Ok(piece.map(|piece| (piece, compacted)))
     };
     let mut found = None;
     if last - round.first < limits.locked_revisions {
-        found = read(Reach::Memory)?;
+        found = read(RowSource::Memory)?;
     }
     if found.is_none() {
-        found = MutexGuard::unlocked(registry, || read(Reach::Disk))?;
+        found = MutexGuard::unlocked(registry, || read(RowSource::Disk))?;
     }
-    // Only `Reach::Memory` returns no piece.
+    // Only `RowSource::Memory` returns no piece.
     let (piece, compacted) = found.expect("the disk has every piece");
     Ok(Some(registry.end_round(round, piece, compacted, wakers)))
 }

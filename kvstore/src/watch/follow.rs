@@ -6,7 +6,7 @@ use parking_lot::MutexGuard;
 
 use super::{
     delivery::Delivery,
-    piece::{Hit, Piece, Reach},
+    piece::{Hit, Piece, RowSource},
     registry::{Registry, SyncState},
 };
 use crate::{
@@ -23,12 +23,12 @@ pub(super) struct Step {
     pub queued: usize,
 }
 
-/// Sends the next published revisions to synced watchers. `None` if `reach` is not enough for them.
+/// Sends the next published revisions to synced watchers. `None` if `source` is not enough for them.
 pub(super) fn follow(
     registry: &mut MutexGuard<'_, Registry>,
     keyspace: &Arc<Keyspace>,
     wakers: &mut Vec<Waker>,
-    reach: Reach,
+    source: RowSource,
 ) -> Result<Option<Step>, ApplyError> {
     if registry.watchers.is_empty() {
         return Ok(Some(Step::default()));
@@ -42,9 +42,9 @@ pub(super) fn follow(
     let (view, limits) = (keyspace.unpinned_view(), registry.limits);
     let watched = (&registry.index, |group| registry.wants_previous(group));
     let (piece, notifications) =
-        match Piece::read(&view, watched, span, limits.step, Reach::Memory)? {
+        match Piece::read(&view, watched, span, limits.step, RowSource::Memory)? {
             Some(piece) => (piece, limits.step_notifications),
-            None if reach == Reach::Memory => return Ok(None),
+            None if source == RowSource::Memory => return Ok(None),
             None => match read_unlocked(registry, keyspace, span)? {
                 // All watchers at once, so that the piece is not read again.
                 Some(piece) => (piece, usize::MAX),
@@ -67,7 +67,7 @@ fn read_unlocked(
     span: (i64, i64),
 ) -> Result<Option<Piece>, ApplyError> {
     let (view, limits) = (keyspace.unpinned_view(), registry.limits.step);
-    let read = || Piece::read_rows(&view, None, span, limits, Reach::Disk);
+    let read = || Piece::read_rows(&view, None, span, limits, RowSource::Disk);
     let Some(mut piece) = MutexGuard::unlocked(registry, read)? else {
         return Ok(None);
     };
@@ -85,7 +85,7 @@ fn read_unlocked(
             return Ok(Some(piece));
         }
         MutexGuard::unlocked(registry, || {
-            piece.add_previous(&view, &lacking, limits, Reach::Disk)
+            piece.add_previous(&view, &lacking, limits, RowSource::Disk)
         })?;
     }
 }

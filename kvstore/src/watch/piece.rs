@@ -21,13 +21,13 @@ pub(super) struct PieceLimits {
 
 /// Where a read may get its rows from.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Reach {
+pub(super) enum RowSource {
     /// It takes well under a millisecond and never waits, so it may hold the registry or a thread that serves sockets.
     Memory,
     Disk,
 }
 
-/// Rows of one revision beyond which [`Reach::Memory`] does not read it.
+/// Rows of one revision beyond which [`RowSource::Memory`] does not read it.
 const BRIEF_REVISION_ROWS: usize = 1024;
 
 /// An event and one interval that holds its key.
@@ -51,19 +51,19 @@ pub(super) struct Piece {
 
 impl Piece {
     /// Reads from revision `first` at most to `last`. Looks up the previous record of an event if `wants_previous`
-    /// holds for one of its intervals. `None` if `reach` is not enough.
+    /// holds for one of its intervals. `None` if `source` is not enough.
     pub(super) fn read(
         view: &ReadView<'_>,
         (index, wants_previous): (&IntervalIndex, impl Fn(u32) -> bool),
         span: (i64, i64),
         limits: PieceLimits,
-        reach: Reach,
+        source: RowSource,
     ) -> Result<Option<Piece>, ApplyError> {
-        let Some(mut piece) = Piece::read_rows(view, Some(index), span, limits, reach)? else {
+        let Some(mut piece) = Piece::read_rows(view, Some(index), span, limits, source)? else {
             return Ok(None);
         };
         let lacking = piece.lacking_previous(wants_previous);
-        let is_whole = piece.add_previous(view, &lacking, limits, reach)?;
+        let is_whole = piece.add_previous(view, &lacking, limits, source)?;
         Ok(is_whole.then_some(piece))
     }
 
@@ -73,9 +73,9 @@ impl Piece {
         index: Option<&IntervalIndex>,
         (first, last): (i64, i64),
         limits: PieceLimits,
-        reach: Reach,
+        source: RowSource,
     ) -> Result<Option<Piece>, ApplyError> {
-        let is_brief = reach == Reach::Memory;
+        let is_brief = source == RowSource::Memory;
         if is_brief && first <= view.read_state().flushed.min(last) {
             return Ok(None);
         }
@@ -140,13 +140,13 @@ impl Piece {
     }
 
     /// Looks up the previous records of the events `lacking`. The piece ends earlier if they fill it: a deletion is small,
-    /// but what it deleted may be large. Returns false if `reach` is not enough.
+    /// but what it deleted may be large. Returns false if `source` is not enough.
     pub(super) fn add_previous(
         &mut self,
         view: &ReadView<'_>,
         lacking: &[usize],
         limits: PieceLimits,
-        reach: Reach,
+        source: RowSource,
     ) -> Result<bool, ApplyError> {
         let (mut bytes, mut revision) = (0, None);
         for &at in lacking {
@@ -157,7 +157,7 @@ impl Piece {
             }
             revision = Some(main);
             let event = &mut self.events[at];
-            if !event.find_previous(view, reach == Reach::Disk)? {
+            if !event.find_previous(view, source == RowSource::Disk)? {
                 return Ok(false);
             }
             bytes += event.weight();

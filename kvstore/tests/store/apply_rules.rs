@@ -277,8 +277,8 @@ fn every_error_has_the_text_and_code_of_etcd() {
 #[test]
 fn answers_are_counted_under_etcds_names() {
     #[derive(Default)]
-    struct Seen(Mutex<Vec<String>>);
-    impl metrics::Recorder for Seen {
+    struct MetricNames(Mutex<Vec<String>>);
+    impl metrics::Recorder for MetricNames {
         fn describe_counter(
             &self,
             _: metrics::KeyName,
@@ -321,7 +321,7 @@ fn answers_are_counted_under_etcds_names() {
             metrics::Histogram::noop()
         }
     }
-    let seen = Arc::new(Seen::default());
+    let seen = Arc::new(MetricNames::default());
     let observed = StoreConfig {
         recorder: SharedRecorder::new(seen.clone()),
         ..config()

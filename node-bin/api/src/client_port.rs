@@ -8,7 +8,7 @@
 
 mod answer;
 mod authority;
-mod gathering;
+mod coalescing;
 mod hpack;
 mod http1;
 mod http2;
@@ -61,7 +61,7 @@ use self::{
     keepalive::Keepalive,
     outgoing::Piece,
     security::HttpConnection,
-    socket::Watched,
+    socket::StallGuard,
     windows::Windows,
 };
 use crate::{
@@ -270,13 +270,13 @@ impl<B: ServerBackend> Port<B> {
         remote: SocketAddr,
         permit: ConnectionPermit,
     ) -> Result<(), EarlyEnd> {
-        let place = Place {
+        let slot = ConnectionSlot {
             due: Instant::now() + self.options.first_request_deadline,
             permit,
         };
         let opening = self.endpoint.security.open(stream, remote);
         let opening = self.options.failures.watch(remote, opening);
-        let opening = timeout_at(place.due, opening);
+        let opening = timeout_at(slot.due, opening);
         let Some(opened) = self.stop.run_until_cancelled(opening).await else {
             return Ok(());
         };
@@ -287,7 +287,7 @@ impl<B: ServerBackend> Port<B> {
         } = opened.map_err(|_| NO_REQUEST)??;
         let account = self.in_flight.account(remote);
         if is_http2 {
-            let (port, permit) = (Arc::clone(&self), place.permit.clone());
+            let (port, permit) = (Arc::clone(&self), slot.permit.clone());
             let of_calls = account.clone();
             let start = move |request: Request<RecvStream>, reply: SendResponse<Piece>| {
                 permit.activate();
@@ -302,15 +302,15 @@ impl<B: ServerBackend> Port<B> {
                 }
             };
             let keepalive = self.options.keepalive.map(Keepalive::new);
-            let io = Watched::new(io.with_valid_authorities(), account.clone());
+            let io = StallGuard::new(io.with_valid_authorities(), account.clone());
             let tasks = self.tasks.clone();
             let connection = Http2::new(io, self.http2(), keepalive, tasks, &account, start);
-            self.drive(connection, &place, |connection| {
+            self.drive(connection, &slot, |connection| {
                 connection.get_mut().graceful_shutdown()
             })
             .await
         } else {
-            self.http1(io, (client, account), place).await
+            self.http1(io, (client, account), slot).await
         }
     }
 
@@ -330,7 +330,7 @@ impl<B: ServerBackend> Port<B> {
     async fn drive<C, E>(
         &self,
         connection: C,
-        place: &Place,
+        slot: &ConnectionSlot,
         shut_down: impl FnOnce(Pin<&mut C>),
     ) -> Result<(), EarlyEnd>
     where
@@ -344,7 +344,7 @@ impl<B: ServerBackend> Port<B> {
             biased;
             ended = connection.as_mut() => return ended.map_err(Into::into),
             () = stop.cancelled() => (self.options.shutdown_deadline, "calls were still open at the shutdown deadline"),
-            () = place.overdue() => (GOODBYE_DEADLINE, NO_REQUEST),
+            () = slot.overdue() => (GOODBYE_DEADLINE, NO_REQUEST),
         };
         shut_down(connection.as_mut());
         match timeout(deadline, connection).await {
@@ -429,12 +429,12 @@ type EarlyEnd = Box<dyn std::error::Error + Send + Sync>;
 const NO_REQUEST: &str = "no request within the deadline";
 
 /// A connection's place within the limit, and the deadline for its first request.
-struct Place {
+struct ConnectionSlot {
     permit: ConnectionPermit,
     due: Instant,
 }
 
-impl Place {
+impl ConnectionSlot {
     /// Resolves at the deadline if there was no request; otherwise never.
     async fn overdue(&self) {
         sleep_until(self.due).await;

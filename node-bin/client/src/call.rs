@@ -10,7 +10,7 @@ use http::{HeaderMap, StatusCode};
 use prost::Message;
 use tonic::{Code, Status};
 
-use crate::{Config, Error, Result, connection::Place, namespace::Namespace};
+use crate::{Config, Error, Result, connection::StreamSlot, namespace::Namespace};
 
 /// Each message has a prefix: whether it is compressed, and its length.
 const PREFIX_BYTES: usize = 5;
@@ -27,13 +27,13 @@ pub struct Call {
 impl Call {
     /// Sends the first request, and waits for the head of the response.
     pub(crate) async fn begin(
-        place: Place,
+        slot: StreamSlot,
         config: &Config,
         (path, headers): (&str, HeaderMap),
         (request, is_last): (&[u8], bool),
     ) -> Result<Call> {
         let frame = frame(request, config.request_bytes_max)?;
-        let connection = &place.connection;
+        let connection = &slot.connection;
         let (response, mut stream) = connection.open(path, headers).await?;
         // If this fails, the response says why.
         let _ = stream.send_data(frame, is_last);
@@ -56,7 +56,7 @@ impl Call {
                 first: None,
                 received: BytesMut::new(),
                 bytes_max: config.response_bytes_max,
-                place,
+                slot,
                 namespace: None,
             },
         })
@@ -115,7 +115,7 @@ pub struct Responses {
     /// The begin of the next message, with its prefix.
     received: BytesMut,
     bytes_max: usize,
-    pub(crate) place: Place,
+    pub(crate) slot: StreamSlot,
     /// With the path of the call.
     namespace: Option<(Namespace, String)>,
 }
@@ -163,7 +163,7 @@ impl Responses {
         };
         let trailers = match body.data().await {
             Some(Ok(bytes)) => {
-                self.place.connection.hear();
+                self.slot.connection.hear();
                 // Fails only after the stream has ended.
                 let _ = body.flow_control().release_capacity(bytes.len());
                 return Ok(Some(bytes));
@@ -172,7 +172,7 @@ impl Responses {
             None => body.trailers().await,
         };
         self.body = None;
-        let trailers = trailers.map_err(|error| self.place.connection.broken(&error))?;
+        let trailers = trailers.map_err(|error| self.slot.connection.broken(&error))?;
         let outcome = trailers.as_ref().and_then(outcome);
         let missing = || Err(Error::Broken("the response has no status".into()));
         outcome.unwrap_or_else(missing).map(|()| None)

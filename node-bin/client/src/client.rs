@@ -87,14 +87,14 @@ struct Shared {
 }
 
 /// An attempt that waits for a member. Pings take far longer to find a member that hangs than callers wait.
-struct Waiting<'a> {
+struct PendingAttempt<'a> {
     members: &'a Members,
     connection: &'a Arc<Connection>,
     /// When the attempt began, and [`Connection::heard`] at that time. `None` once the attempt has a result.
     since: Option<(Instant, u64)>,
 }
 
-impl Drop for Waiting<'_> {
+impl Drop for PendingAttempt<'_> {
     fn drop(&mut self) {
         if let Some((begun, heard)) = self.since
             && begun.elapsed() >= SILENCE_MIN
@@ -159,6 +159,7 @@ impl Client {
 
     /// A clone that begins no further attempt after this time. With a long timeout, it waits for a member that works on
     /// its call, but not for one that is down.
+    #[doc(alias = "retry_timeout")]
     pub fn with_patience(&self, patience: Duration) -> Client {
         Client {
             patience,
@@ -245,7 +246,7 @@ impl Client {
                 outcome => return outcome,
             };
             if begun.elapsed() >= self.patience.min(LEADER_CHANGE_MAX)
-                || (self.shared.members.place(&self.shared.config).await).is_err()
+                || (self.shared.members.slot(&self.shared.config).await).is_err()
             {
                 return Err(error);
             }
@@ -271,7 +272,7 @@ impl Client {
     }
 
     /// Whether the error asks for a new login, and there is a user for that. The next call then logs in.
-    pub(crate) async fn forgets_token(&self, text: &str) -> bool {
+    pub(crate) async fn forget_old_token(&self, text: &str) -> bool {
         let is_old =
             self.shared.config.user.is_some() && OLD_TOKEN.iter().any(|old| text.ends_with(old));
         if is_old {
@@ -311,7 +312,7 @@ impl Client {
             let config = &self.shared.config;
             let repeats = match &error {
                 Error::Status { message, .. }
-                    if !has_new_token && self.forgets_token(message).await =>
+                    if !has_new_token && self.forget_old_token(message).await =>
                 {
                     has_new_token = true;
                     true
@@ -354,9 +355,9 @@ impl Client {
         if nature.needs_leader && flow != Flow::Duplex && self.has_other_members() {
             headers.extend([HAS_LEADER]);
         }
-        let place = members.place(config).await?;
-        let connection = Arc::clone(&place.connection);
-        let mut waiting = Waiting {
+        let slot = members.slot(config).await?;
+        let connection = Arc::clone(&slot.connection);
+        let mut waiting = PendingAttempt {
             members,
             connection: &connection,
             since: Some((Instant::now(), connection.heard())),
@@ -365,7 +366,7 @@ impl Client {
             // Go's gRPC proxy cancels a stream of renewals as soon as its requests have ended.
             let is_renewal = path == LeaseKeepAliveRequest::PATH;
             let first = (&request[..], flow != Flow::Duplex && !is_renewal);
-            let mut call = Call::begin(place, config, (path, headers), first).await?;
+            let mut call = Call::begin(slot, config, (path, headers), first).await?;
             call.set_namespace(&self.namespace, path);
             if flow != Flow::Unary {
                 let begun = call.responses.begun();

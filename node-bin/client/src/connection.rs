@@ -55,7 +55,7 @@ pub(crate) struct Connection {
 }
 
 /// The place of a call on a connection, until this is dropped.
-pub(crate) struct Place {
+pub(crate) struct StreamSlot {
     pub(crate) connection: Arc<Connection>,
     _counted: Arc<()>,
 }
@@ -160,8 +160,8 @@ impl Connection {
     }
 
     /// A place for one more call.
-    pub(crate) fn place(self: &Arc<Self>) -> Place {
-        Place {
+    pub(crate) fn slot(self: &Arc<Self>) -> StreamSlot {
+        StreamSlot {
             connection: Arc::clone(self),
             _counted: Arc::clone(&self.state.calls),
         }
@@ -224,7 +224,11 @@ impl Connection {
 }
 
 /// Resolves when the member has not answered a ping. Go's server closes an idle connection that is pinged.
-async fn silence(mut pings: PingPong, state: &State, (interval, patience): (Duration, Duration)) {
+async fn silence(
+    mut pings: PingPong,
+    state: &State,
+    (interval, pong_timeout): (Duration, Duration),
+) {
     let mut heard = 0;
     let mut has_heard = || {
         let now = state.heard.load(Relaxed);
@@ -242,7 +246,7 @@ async fn silence(mut pings: PingPong, state: &State, (interval, patience): (Dura
             };
         }
         let mut pong = pin!(pings.ping(Ping::opaque()));
-        while timeout(patience, &mut pong).await.is_err() {
+        while timeout(pong_timeout, &mut pong).await.is_err() {
             // On a slow link, the answer waits behind the data.
             if !has_heard() {
                 return;

@@ -198,7 +198,7 @@ impl Contender {
     pub async fn lost(&self) {
         let gone = async {
             let mut backoff = Backoff::new();
-            while self.may_be_there().await.unwrap_or(true) {
+            while self.watch_own_key().await.unwrap_or(true) {
                 backoff.pause().await;
             }
         };
@@ -209,10 +209,10 @@ impl Contender {
     }
 
     /// Returns false if the key is gone. Otherwise waits until that may have changed.
-    async fn may_be_there(&self) -> Result<bool> {
+    async fn watch_own_key(&self) -> Result<bool> {
         let key = self.own.key.clone();
         let found = match self.client.call(range(key.clone())).await {
-            Err(error) if !error.is_transient() => return self.is_attached().await,
+            Err(error) if !error.is_transient() => return self.find_key_in_lease().await,
             found => found?,
         };
         if found
@@ -233,7 +233,7 @@ impl Contender {
     }
 
     /// Whether the lease still has the key. A user who may no longer read the key gets an answer once it is gone.
-    async fn is_attached(&self) -> Result<bool> {
+    async fn find_key_in_lease(&self) -> Result<bool> {
         let request = LeaseTimeToLiveRequest {
             id: self.lease.id(),
             keys: true,

@@ -6,6 +6,7 @@ mod client;
 mod config;
 mod connection;
 mod contender;
+#[doc(alias = "concurrency")]
 pub mod contest;
 mod cut_off;
 pub mod endpoint;

@@ -11,7 +11,7 @@ use transport_http_net::{Connector, PeerUrl, TcpConnector, UrlError};
 
 use crate::{
     Config, Result,
-    connection::{Connection, Place},
+    connection::{Connection, StreamSlot},
     endpoint,
 };
 
@@ -96,13 +96,13 @@ impl Members {
     }
 
     /// A place on the open connection, or on a new one to the first member that speaks.
-    pub(crate) async fn place(&self, config: &Config) -> Result<Place> {
-        if let Some(place) = self.free_place() {
-            return Ok(place);
+    pub(crate) async fn slot(&self, config: &Config) -> Result<StreamSlot> {
+        if let Some(slot) = self.free_slot() {
+            return Ok(slot);
         }
         let Dialler { connector, last } = &mut *self.dialler.lock().await;
-        if let Some(place) = self.free_place() {
-            return Ok(place);
+        if let Some(slot) = self.free_slot() {
+            return Ok(slot);
         }
         let has_failed = self.state.lock().open.is_none();
         if let Some(last) = last.filter(|_| has_failed) {
@@ -115,10 +115,10 @@ impl Members {
         }
         let plain = TcpConnector::default();
         let open = dial_first(connector.as_deref().unwrap_or(&plain), &urls, config).await?;
-        Ok(self.state.lock().open.insert(Arc::new(open)).place())
+        Ok(self.state.lock().open.insert(Arc::new(open)).slot())
     }
 
-    fn free_place(&self) -> Option<Place> {
+    fn free_slot(&self) -> Option<StreamSlot> {
         let state = self.state.lock();
         let open = state.open.clone()?;
         if open.has_ended() {
@@ -126,7 +126,7 @@ impl Members {
             self.leave(&open);
             return None;
         }
-        (!open.is_full()).then(|| open.place())
+        (!open.is_full()).then(|| open.slot())
     }
 }
 

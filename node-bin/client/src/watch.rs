@@ -244,7 +244,7 @@ impl Watch {
                 Err(error) => error,
             };
             self.client
-                .blame(&open.call.responses.place.connection, &error);
+                .blame(&open.call.responses.slot.connection, &error);
             if open.begun.elapsed() >= STEADY {
                 self.backoff = Some(Backoff::new());
             }
@@ -321,13 +321,13 @@ impl OpenWatch {
                 Ok(Some(created)) => created,
                 Ok(None) => return Err(Error::Broken("the watch has ended at once".into())),
                 Err(error) => {
-                    client.blame(&call.responses.place.connection, &error);
+                    client.blame(&call.responses.slot.connection, &error);
                     return Err(error);
                 }
             };
-            if has_new_token || !client.forgets_token(&created.cancel_reason).await {
-                let abandoned = call.responses.place.connection.abandoned.clone();
-                let connection = Arc::clone(&call.responses.place.connection);
+            if has_new_token || !client.forget_old_token(&created.cancel_reason).await {
+                let abandoned = call.responses.slot.connection.abandoned.clone();
+                let connection = Arc::clone(&call.responses.slot.connection);
                 let requires_leader = client.metadata.get(HAS_LEADER.0) == Some(&HAS_LEADER.1);
                 let detect = || tokio::spawn(cut_off::detect(client.clone(), connection));
                 let open = OpenWatch {

@@ -29,14 +29,14 @@ use transport_http::{
 
 use crate::{
     history::{History, Report},
-    own::{OwnNumbers, unix_time},
-    view::{Seen, Survey},
+    own::{LocalMetrics, unix_time},
+    view::{Observation, Survey},
 };
 
 /// The path of a member's report at its peer port.
 pub(crate) const READING: &str = "/console/reading";
 /// Time for one answer, as in `doctor`.
-const PATIENCE: Duration = Duration::from_secs(2);
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 /// Time for which all browsers get the same data.
 const SHARED_FOR: Duration = Duration::from_secs(2);
 /// Longest text of metrics; real ones have some hundred kB. Beyond it, they count as unreadable.
@@ -50,7 +50,7 @@ const REASON_CHARS_MAX: usize = 200;
 
 pub(crate) struct Collector {
     member: Arc<RunningMember>,
-    own: Arc<OwnNumbers>,
+    own: Arc<LocalMetrics>,
     client_tls: Option<TlsSettings>,
     /// For the client URLs of others. Most clusters never need it.
     client: OnceCell<Client>,
@@ -61,12 +61,12 @@ pub(crate) struct Collector {
 struct State {
     /// The last data for the page, with the time at which it was complete: without names, and with them.
     data: [Option<(Instant, Bytes)>; 2],
-    known: BTreeMap<MemberId, Known>,
+    known: BTreeMap<MemberId, MemberCache>,
 }
 
 /// The console keeps this about a member between two surveys.
 #[derive(Default)]
-struct Known {
+struct MemberCache {
     /// Only while the member sends no report itself.
     history: Option<History>,
     /// Its last report, and our Unix time at which that came.
@@ -90,7 +90,7 @@ impl Failure {
 impl Collector {
     pub(crate) fn new(
         member: Arc<RunningMember>,
-        own: Arc<OwnNumbers>,
+        own: Arc<LocalMetrics>,
         client_tls: Option<TlsSettings>,
     ) -> Collector {
         Collector {
@@ -103,7 +103,7 @@ impl Collector {
     }
 
     /// Whether the sender of a request has shown all that `MemberList` asks of a client.
-    async fn may_list(&self, request: &Parts) -> bool {
+    async fn authorize_list(&self, request: &Parts) -> bool {
         let secure = request.extensions.get::<SecureClient>();
         let mut tls = self.client_tls.iter();
         if secure.is_none() && tls.any(|tls| tls.client_cert_auth || tls.trusted_ca_file.is_some())
@@ -114,13 +114,13 @@ impl Collector {
         let token = token.map(|token| bare_token(token.as_bytes()));
         let common_name = secure.and_then(|client| client.common_name.as_deref());
         // An unknown token waits for the leader, and the page must work without one.
-        let user = timeout(PATIENCE, identify(&*self.member, token, common_name)).await;
+        let user = timeout(ANSWER_TIMEOUT, identify(&*self.member, token, common_name)).await;
         matches!(user, Ok(Ok(user)) if self.member.reader.auth().check_user(&user).is_ok())
     }
 
     /// The data of the page for this request, as JSON.
     pub(crate) async fn data(&self, request: &Parts) -> Result<Bytes, String> {
-        let has_names = self.may_list(request).await;
+        let has_names = self.authorize_list(request).await;
         let mut state = self.state.lock().await;
         if let Some((_, data)) = state.data[usize::from(has_names)]
             .as_ref()
@@ -156,8 +156,8 @@ impl Collector {
         Ok(data)
     }
 
-    async fn look(&self, listed: Member, position: usize, known: &mut Known) -> Seen {
-        let (mut seen, asked) = (Seen::default(), unix_time());
+    async fn look(&self, listed: Member, position: usize, known: &mut MemberCache) -> Observation {
+        let (mut seen, asked) = (Observation::default(), unix_time());
         let report = if listed.id == self.member.id() {
             self.own.report().await
         } else if position >= MEMBERS_MAX {
@@ -175,7 +175,7 @@ impl Collector {
             }
             Err(why) => seen.note = Some(why),
         }
-        Seen {
+        Observation {
             listed,
             last: known.last.clone(),
             ..seen
@@ -187,8 +187,8 @@ impl Collector {
     async fn report_of(
         &self,
         listed: &Member,
-        known: &mut Known,
-        seen: &mut Seen,
+        known: &mut MemberCache,
+        seen: &mut Observation,
     ) -> Result<Report, String> {
         let id = listed.id.to_string();
         let at_peer_port = match first_of(&listed.peer_urls, |url| self.ask(url, &id)).await {
@@ -226,7 +226,7 @@ impl Collector {
         let answer = self
             .member
             .peers
-            .get(&format!("{url}{READING}"), PATIENCE)
+            .get(&format!("{url}{READING}"), ANSWER_TIMEOUT)
             .await;
         let (head, body) = answer.map_err(|why| Failure::new(None, why))?.into_parts();
         let report = parsed(url, head.status, move || Report::parse(&body)).await?;
@@ -241,7 +241,7 @@ impl Collector {
         let client = client.map_err(|why| Failure::new(None, why))?;
         let path = format!("{url}/metrics");
         let answer = client
-            .get(&path, HeaderMap::new(), PATIENCE, METRICS_BYTES_MAX)
+            .get(&path, HeaderMap::new(), ANSWER_TIMEOUT, METRICS_BYTES_MAX)
             .await;
         let ((status, _, body), at) = (answer.map_err(|why| Failure::new(None, why))?, unix_time());
         let parse = move || {
@@ -300,7 +300,7 @@ fn check_id(url: &str, reading: &Reading, id: &str) -> Result<(), Failure> {
 
 async fn new_client(tls: Option<TlsSettings>) -> Result<Client, String> {
     let Some(mut settings) = tls else {
-        return Ok(Client::plain(PATIENCE));
+        return Ok(Client::plain(ANSWER_TIMEOUT));
     };
     // The client port also offers HTTP/2, which this client does not speak.
     settings.protocols.clear();
@@ -308,5 +308,8 @@ async fn new_client(tls: Option<TlsSettings>) -> Result<Client, String> {
     let tls = tls
         .map_err(|error| error.to_string())?
         .map_err(|error| error.to_string())?;
-    Ok(Client::over(Arc::new(TlsConnector::new(tls)), PATIENCE))
+    Ok(Client::over(
+        Arc::new(TlsConnector::new(tls)),
+        ANSWER_TIMEOUT,
+    ))
 }

@@ -21,12 +21,12 @@ use node_member::{peer_port::MoreEndpoints, server::RunningMember};
 use node_telemetry::metrics::Metrics;
 use transport_http::tls::TlsSettings;
 
-use self::{collect::Collector, own::OwnNumbers};
+use self::{collect::Collector, own::LocalMetrics};
 
 /// The console of one member; cheap to clone.
 #[derive(Clone)]
 pub struct Console {
-    own: Arc<OwnNumbers>,
+    own: Arc<LocalMetrics>,
     collector: Arc<Collector>,
 }
 
@@ -37,7 +37,7 @@ impl Console {
         metrics: Metrics,
         client_tls: Option<TlsSettings>,
     ) -> Console {
-        let own = Arc::new(OwnNumbers::new(member.reader.clone(), metrics));
+        let own = Arc::new(LocalMetrics::new(member.reader.clone(), metrics));
         let collector = Arc::new(Collector::new(member, own.clone(), client_tls));
         Console { own, collector }
     }

@@ -14,7 +14,7 @@ use tokio::{sync::Mutex, task::spawn_blocking, time::sleep};
 
 use crate::history::{History, Report, STEP};
 
-pub(crate) struct OwnNumbers {
+pub(crate) struct LocalMetrics {
     reader: Reader,
     metrics: Metrics,
     history: Arc<Mutex<History>>,
@@ -27,9 +27,9 @@ pub(crate) fn unix_time() -> f64 {
         .as_secs_f64()
 }
 
-impl OwnNumbers {
-    pub(crate) fn new(reader: Reader, metrics: Metrics) -> OwnNumbers {
-        OwnNumbers {
+impl LocalMetrics {
+    pub(crate) fn new(reader: Reader, metrics: Metrics) -> LocalMetrics {
+        LocalMetrics {
             reader,
             metrics,
             history: Arc::default(),

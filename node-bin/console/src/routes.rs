@@ -21,7 +21,7 @@ use tokio::sync::Semaphore;
 
 use crate::{
     collect::{Collector, READING},
-    own::OwnNumbers,
+    own::LocalMetrics,
 };
 
 /// The path of the page. Its files and its data are below it.
@@ -97,7 +97,7 @@ pub(crate) fn for_browsers(collector: Arc<Collector>) -> Router {
     router.route_layer(middleware::from_fn(add_headers))
 }
 
-pub(crate) fn for_members(own: Arc<OwnNumbers>) -> MoreEndpoints {
+pub(crate) fn for_members(own: Arc<LocalMetrics>) -> MoreEndpoints {
     let places = Arc::new(Semaphore::new(MEMBERS_MAX));
     Arc::new(move |method, path| {
         (path == READING).then(|| {

@@ -26,7 +26,7 @@ const NAMED_LINKS_MAX: usize = 2;
 
 /// One look at all members.
 pub(crate) struct Survey {
-    pub members: Vec<Seen>,
+    pub members: Vec<Observation>,
     pub cluster: String,
     /// The id of the member that has asked.
     pub observer: String,
@@ -38,7 +38,7 @@ pub(crate) struct Survey {
 
 /// One look at one member.
 #[derive(Default)]
-pub(crate) struct Seen {
+pub(crate) struct Observation {
     pub listed: kvstore::membership::Member,
     /// Its last report, with the observer's Unix time of that.
     pub last: Option<(Arc<Report>, f64)>,
@@ -108,14 +108,14 @@ impl Survey {
         }
     }
 
-    fn note(&self, seen: &Seen) -> Option<String> {
+    fn note(&self, seen: &Observation) -> Option<String> {
         let hidden = "only a viewer with a certificate or a token sees the reason";
         seen.note
             .as_deref()
             .map(|note| if self.has_names { note } else { hidden }.into())
     }
 
-    fn member(&self, seen: &Seen) -> Member {
+    fn member(&self, seen: &Observation) -> Member {
         let listed = &seen.listed;
         let report = seen
             .last
@@ -138,7 +138,7 @@ impl Survey {
         }
     }
 
-    fn row(&self, cluster: &Cluster, member: &Member, seen: &Seen) -> Value {
+    fn row(&self, cluster: &Cluster, member: &Member, seen: &Observation) -> Value {
         let role = match member.value(|now| now.is_leader) {
             _ if member.is_unstarted => "not started",
             _ if seen.is_silent => "no answer",
@@ -197,7 +197,7 @@ impl Survey {
 }
 
 /// The events of a member, with the observer's times.
-fn events(cluster: &Cluster, member: &Member, seen: &Seen) -> Vec<(f64, String)> {
+fn events(cluster: &Cluster, member: &Member, seen: &Observation) -> Vec<(f64, String)> {
     let Some((report, at)) = &seen.last else {
         return Vec::new();
     };

@@ -32,7 +32,7 @@ pub struct Deadlines {
 impl Deadlines {
     /// Ticks until it is dropped.
     pub async fn tick(&self) {
-        let ticking = Ticking(self);
+        let ticking = TickGuard(self);
         self.is_ticking.store(true, SeqCst);
         loop {
             sleep(TICK).await;
@@ -64,15 +64,15 @@ impl Deadlines {
 }
 
 /// Wakes all waiting calls when the ticks stop, so that they set timers.
-struct Ticking<'a>(&'a Deadlines);
+struct TickGuard<'a>(&'a Deadlines);
 
-impl Ticking<'_> {
+impl TickGuard<'_> {
     fn wake_calls(&self) {
         self.0.ticks.all().for_each(Notify::notify_waiters);
     }
 }
 
-impl Drop for Ticking<'_> {
+impl Drop for TickGuard<'_> {
     fn drop(&mut self) {
         self.0.is_ticking.store(false, SeqCst);
         self.wake_calls();

@@ -37,7 +37,7 @@ use self::{
     inquiry::Inquiry,
     others::Others,
     plan::{Files, Plan},
-    rules::{Place, has_started},
+    rules::{Replacement, has_started},
 };
 pub use self::{
     error::HealError,
@@ -241,28 +241,28 @@ impl Healer {
     async fn carry_out(&self, plan: &Plan, others: &Others) -> Result<Next, HealError> {
         let (cluster, old) = (ClusterId(plan.cluster_id), MemberId(plan.old_id));
         let listed = others.members(cluster, plan.others.clone()).await;
-        let seen = others.look(cluster, listed).await;
-        let (step, done) = match rules::place(plan, &seen) {
-            Place::Unknown(text) => {
+        let view = others.look(cluster, listed).await;
+        let (step, done) = match rules::place(plan, &view) {
+            Replacement::Unknown(text) => {
                 let file = self.files.plan_path();
                 (
                     "waiting",
                     Err(format!("{text} (cluster {cluster}, by {})", file.display())),
                 )
             }
-            Place::Alive => return Err(HealError::Alive(old)),
-            Place::Taken => return Err(HealError::Removed),
-            Place::Old => {
-                let removed = others.change(&seen, MemberRemoveRequest { id: old.0 });
+            Replacement::Alive => return Err(HealError::Alive(old)),
+            Replacement::Taken => return Err(HealError::Removed),
+            Replacement::Old => {
+                let removed = others.change(&view, MemberRemoveRequest { id: old.0 });
                 let log = |_| tracing::warn!(old_id = %old, "healing: removed the old member");
                 ("removing", removed.await.map(log))
             }
-            Place::Vacant => ("joining", others.add_learner(&seen, plan).await),
+            Replacement::Vacant => ("joining", others.add_learner(&view, plan).await),
             // Its log is gone too.
-            Place::New(new) if has_started(new) => return Ok(Next::Inquire),
-            Place::New(&Member { id, .. }) => {
+            Replacement::New(new) if has_started(new) => return Ok(Next::Inquire),
+            Replacement::New(&Member { id, .. }) => {
                 tracing::info!(new_id = %id, cluster_id = %cluster, "healing: joining as a learner");
-                let joins = FirstStart::Joins(cluster, others.answering(seen.members).await);
+                let joins = FirstStart::Joins(cluster, others.answering(view.members).await);
                 let (config, new_id) = (
                     self.starting(joins, Some(id), !plan.stays_learner),
                     Some(id.0),

@@ -1,6 +1,6 @@
 //! Admission control and load shedding: one budget for all that is in flight between clients and this member.
 //!
-//! Each connection has an [`Account`], and its calls hold [`Share`]s of several [`Kind`]s. Four kinds are memory.
+//! Each connection has an [`Account`], and its calls hold permits ([`Share`]) of several [`Kind`]s. Four kinds are memory.
 //! Each has a small reserve, and may also use free memory. The other kinds limit concurrent proposals and reads.
 //! A call that finds no room waits in a fair queue, in which a connection's small calls are a flow of their own.
 //!
@@ -11,9 +11,9 @@
 //! - A call takes its shares in the order of [`Kind`], so with the reserves, waits form no circle.
 //! - The first [`QUIET_BYTES`] of each kind of an account are not counted. They never wait and take no lock.
 
-mod gate;
-mod line;
+mod fair_queue;
 mod metrics;
+mod semaphore;
 mod stall;
 mod window;
 
@@ -32,12 +32,12 @@ use tokio::time::Instant;
 use transport_core::metrics::{Counter, SharedRecorder};
 
 use self::{
-    gate::{Gate, Rules},
     metrics::OnceAMinute,
+    semaphore::{Limits, Semaphore},
     window::Window,
 };
 pub use self::{
-    gate::{Share, Taking},
+    semaphore::{Share, Taking},
     stall::{Stall, Transfer},
 };
 use crate::error::Result;
@@ -60,7 +60,7 @@ const HEADROOM_PARTS: usize = 32;
 /// A connection with more unwritten bytes gets small pieces, because its small calls queue behind a piece of each stream.
 const QUEUED_BYTES: usize = 4 << 20;
 /// A queue for memory or for the store may stand still for this many times `patience`. One slow upload can take minutes.
-const LONG_PATIENCE: u32 = 100;
+const LONG_TIMEOUT_FACTOR: u32 = 100;
 
 /// What a share is for, in the order in which a call takes them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -111,6 +111,7 @@ pub struct InFlightOptions {
     /// `--max-in-flight-bytes`.
     pub bytes: usize,
     /// Time for which the queue of proposals may stand still before they are refused.
+    #[doc(alias = "timeout")]
     pub patience: Duration,
     /// Time after which a client that takes or sends nothing loses its call, if others wait.
     pub stall: Duration,
@@ -127,10 +128,10 @@ impl Default for InFlightOptions {
 }
 
 impl InFlightOptions {
-    fn rules(&self, kind: Kind) -> Rules {
-        let long = self.patience.saturating_mul(LONG_PATIENCE);
+    fn limits(&self, kind: Kind) -> Limits {
+        let long = self.patience.saturating_mul(LONG_TIMEOUT_FACTOR);
         let cores = available_parallelism().map_or(1, usize::from);
-        let (limit, patience) = match kind {
+        let (limit, timeout) = match kind {
             // Calls wait here for the other kinds.
             Kind::Arrived => (self.bytes / 4, long),
             Kind::Request | Kind::Whole | Kind::Answer => (self.bytes / 16, long),
@@ -143,11 +144,11 @@ impl InFlightOptions {
             Kind::Proposal | Kind::UrgentProposal => QUIET_PROPOSAL_BYTES,
             _ => QUIET_BYTES,
         };
-        Rules {
+        Limits {
             limit,
             shared: MEMORY.contains(&kind).then(|| self.most(kind)),
             step,
-            patience,
+            timeout,
         }
     }
 
@@ -163,11 +164,12 @@ impl InFlightOptions {
 
 /// The budget of a member; cheap to clone.
 #[derive(Clone)]
+#[doc(alias("admission", "backpressure"))]
 pub struct InFlight(Arc<Budget>);
 
 struct Budget {
     options: InFlightOptions,
-    gates: [Gate; KINDS.len()],
+    semaphores: [Semaphore; KINDS.len()],
     window: Mutex<Window>,
     accounts: AtomicU64,
     stalls: Counter,
@@ -175,25 +177,27 @@ struct Budget {
 }
 
 impl Budget {
-    fn gate(&self, kind: Kind) -> &Gate {
-        &self.gates[kind as usize]
+    fn semaphore(&self, kind: Kind) -> &Semaphore {
+        &self.semaphores[kind as usize]
     }
 
     /// What all accounts together may hold of a kind now.
     fn limit(&self, kind: Kind) -> usize {
-        let own = self.gate(kind).limit();
+        let own = self.semaphore(kind).limit();
         if !MEMORY.contains(&kind) {
             return own;
         }
         let others = MEMORY.iter().filter(|other| **other != kind);
-        let others = others.map(|other| self.gate(*other));
-        let taken: usize = others.map(|gate| gate.used().max(gate.limit())).sum();
+        let others = others.map(|other| self.semaphore(*other));
+        let taken: usize = others
+            .map(|semaphore| semaphore.used().max(semaphore.limit()))
+            .sum();
         let free = (self.options.bytes - 2 * self.headroom()).saturating_sub(taken);
         own.max(free).min(self.options.most(kind))
     }
 
     fn free(&self, kind: Kind) -> usize {
-        (self.limit(kind).max(1)).saturating_sub(self.gate(kind).used())
+        (self.limit(kind).max(1)).saturating_sub(self.semaphore(kind).used())
     }
 
     fn headroom(&self) -> usize {
@@ -201,18 +205,19 @@ impl Budget {
     }
 
     fn has_headroom(&self, kind: Kind) -> bool {
-        self.gate(kind).used() < self.limit(kind) + self.headroom()
+        self.semaphore(kind).used() < self.limit(kind) + self.headroom()
     }
 }
 
 impl InFlight {
     /// Creates a budget and registers its metrics.
     pub fn new(options: InFlightOptions, recorder: &SharedRecorder) -> InFlight {
-        let gate = |kind| Gate::new(options.rules(kind), metrics::of_kind(recorder, kind));
+        let semaphore =
+            |kind| Semaphore::new(options.limits(kind), metrics::of_kind(recorder, kind));
         InFlight(Arc::new(Budget {
             stalls: metrics::register(recorder),
             stall_logged: OnceAMinute::default(),
-            gates: KINDS.map(gate),
+            semaphores: KINDS.map(semaphore),
             window: Mutex::new(options.window()),
             accounts: AtomicU64::new(0),
             options,
@@ -221,12 +226,12 @@ impl InFlight {
 
     /// Opens the account of a connection. The log names it by `remote`.
     pub fn account(&self, remote: SocketAddr) -> Account {
-        Account(Arc::new(Holder {
+        Account(Arc::new(AccountState {
             budget: Arc::clone(&self.0),
             id: self.0.accounts.fetch_add(1, Relaxed),
             remote,
             held: Default::default(),
-            next_turns: Default::default(),
+            start_tags: Default::default(),
             transfer: Transfer::default(),
         }))
     }
@@ -252,28 +257,30 @@ impl Default for InFlight {
 
 /// What one connection has in flight; cheap to clone.
 #[derive(Clone)]
-pub struct Account(Arc<Holder>);
+pub struct Account(Arc<AccountState>);
 
-struct Holder {
+struct AccountState {
     budget: Arc<Budget>,
     id: u64,
     remote: SocketAddr,
     /// Bytes of all shares, by kind.
     held: [AtomicUsize; KINDS.len()],
-    /// The places at which its small and its large calls join each line again.
-    next_turns: [[AtomicU64; 2]; KINDS.len()],
+    /// The start tags with which its small and its large calls join each queue again.
+    start_tags: [[AtomicU64; 2]; KINDS.len()],
     transfer: Transfer,
 }
 
 impl Account {
     /// Waits for a share. Dropping the future gives up its place. It fails with `TooManyRequests` if the queue stands still.
+    #[doc(alias = "acquire")]
     pub fn take(&self, kind: Kind, bytes: usize) -> Taking {
         Taking::new(self, kind, bytes)
     }
 
     /// A share, if that needs no wait.
+    #[doc(alias = "try_acquire")]
     pub fn try_take(&self, kind: Kind, bytes: usize) -> Option<Share> {
-        self.gate(kind).try_take(self, kind, bytes)
+        self.semaphore(kind).try_take(self, kind, bytes)
     }
 
     /// Counts bytes that are in memory already, even beyond the limit. Others then wait for longer.
@@ -285,7 +292,7 @@ impl Account {
 
     /// Whether the account holds so little of a kind that it is not counted.
     pub fn is_quiet(&self, kind: Kind) -> bool {
-        self.held(kind).load(Relaxed) < self.gate(kind).step()
+        self.held(kind).load(Relaxed) < self.semaphore(kind).step()
     }
 
     /// Whether the account would get a share of any size at once.
@@ -304,7 +311,7 @@ impl Account {
 
     /// Whether more than a quarter of the budget is in use. Then buffers shrink.
     pub fn is_under_pressure(&self) -> bool {
-        let used = MEMORY.iter().map(|kind| self.gate(*kind).used());
+        let used = MEMORY.iter().map(|kind| self.semaphore(*kind).used());
         used.sum::<usize>() > self.0.budget.options.bytes / 4
     }
 
@@ -335,6 +342,7 @@ impl Account {
     ///
     /// # Errors
     /// `TooManyRequests` if the queue stands still.
+    #[doc(alias = "wait_for_room")]
     pub async fn has_read_answers(&self) -> Result<()> {
         match self.may_answer() {
             true => Ok(()),
@@ -344,7 +352,7 @@ impl Account {
 
     /// Counts a call that is refused without a wait, because it has no room to wait in.
     pub fn refused(&self, kind: Kind) {
-        self.gate(kind).refused(self, Duration::ZERO);
+        self.semaphore(kind).refused(self, Duration::ZERO);
     }
 
     /// Waits until a proposal of `bytes` may go to raft. Keep the turn until raft is done with the proposal.
@@ -358,7 +366,7 @@ impl Account {
             Kind::Proposal
         };
         loop {
-            let is_alone = self.gate(kind).used() == 0;
+            let is_alone = self.semaphore(kind).used() == 0;
             let share = self.take(kind, bytes + PROPOSAL_BYTES).await?;
             // Checked with the turn, so that only the answers to one window of writes go beyond the budget.
             if is_urgent || self.may_answer() {
@@ -373,8 +381,8 @@ impl Account {
         }
     }
 
-    fn gate(&self, kind: Kind) -> &Gate {
-        self.0.budget.gate(kind)
+    fn semaphore(&self, kind: Kind) -> &Semaphore {
+        self.0.budget.semaphore(kind)
     }
 
     fn held(&self, kind: Kind) -> &AtomicUsize {
@@ -383,6 +391,7 @@ impl Account {
 }
 
 /// The right to have one proposal on its way through raft.
+#[doc(alias = "ProposalPermit")]
 pub struct ProposalTurn {
     share: Share,
     /// `None` for a proposal that is not counted.
@@ -407,14 +416,14 @@ impl ProposalTurn {
         let Some(mut window) = account.0.budget.window.try_lock() else {
             return;
         };
-        let gate = account.gate(Kind::Proposal);
+        let semaphore = account.semaphore(Kind::Proposal);
         window.applied(window::Sample {
             bytes: self.share.bytes(),
             took: begun.elapsed(),
             was_alone: self.is_alone,
-            others_wait: gate.has_waiters(),
+            others_wait: semaphore.has_waiters(),
         });
-        gate.set_limit(window.bytes());
+        semaphore.set_limit(window.bytes());
     }
 }
 

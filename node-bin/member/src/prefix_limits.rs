@@ -100,7 +100,7 @@ impl PrefixLimits {
                 .filter(|put| put.key.starts_with(limit.prefix.as_bytes()));
             for put in below {
                 let mut before = None;
-                // Only a pace can interrupt it, and this reader has none.
+                // Only a cancellation can interrupt it, and this reader has none.
                 let _ = reader.each_size(KeyInterval::One(&put.key), &mut |_, bytes| {
                     before = Some(bytes);
                 });

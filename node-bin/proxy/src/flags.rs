@@ -6,7 +6,7 @@ use clap::{Arg, ArgMatches, Args, Command, Error, FromArgMatches};
 use node_config::{Config, Note, features::parse_bool, help};
 use node_telemetry::log;
 
-use self::Verdict::{Ignored, Refused};
+use self::Unsupported::{Ignored, Refused};
 use crate::ProxyError;
 
 /// Flags of a member with the same meaning.
@@ -27,7 +27,7 @@ const SHARED: [&str; 12] = [
 
 /// What becomes of a flag that this proxy does not implement.
 #[derive(Clone, Copy)]
-enum Verdict {
+enum Unsupported {
     /// It tunes a limit or a log that this proxy does not have. The log gives this reason.
     Ignored(&'static str),
     /// It promises security or consistency. The error gives this cause and way out.
@@ -35,7 +35,7 @@ enum Verdict {
 }
 
 /// The flags of Go's proxy that this one does not implement, with their defaults. A switch has the default `false`.
-const MISSING: [(&str, &str, Verdict); 6] = [
+const MISSING: [(&str, &str, Unsupported); 6] = [
     (
         "max-send-bytes",
         "1572864",
@@ -78,7 +78,7 @@ const MISSING: [(&str, &str, Verdict); 6] = [
 pub(crate) struct MemberFlags {
     shared: Vec<(&'static str, String)>,
     /// Only those that are not at their default.
-    missing: Vec<(&'static str, Verdict)>,
+    missing: Vec<(&'static str, Unsupported)>,
 }
 
 impl MemberFlags {

@@ -63,7 +63,7 @@ const SCRAPE_BYTES_MAX: usize = 64 << 20;
 /// Timeout for connecting to a member.
 const DIAL_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time for which a call without a deadline tries other members. Its client decides how long it waits for an answer.
-const PATIENCE: Duration = Duration::from_secs(1);
+const RETRY_TIME: Duration = Duration::from_secs(1);
 /// Largest request, unless `--max-recv-bytes` is larger. Members refuse far smaller ones by default.
 const REQUEST_BYTES_MIN: usize = 32 << 20;
 
@@ -224,7 +224,7 @@ impl GrpcProxy {
         }
         let namespace = Namespace(self.namespace.clone().into());
         Ok(Proxy {
-            cluster: cluster.with_patience(PATIENCE),
+            cluster: cluster.with_patience(RETRY_TIME),
             hub: Hub::new(namespace.clone(), &recorder),
             advertised: self.advertised(&namespace)?,
             request_bytes_max: self.max_recv_bytes.max(REQUEST_BYTES_MIN),

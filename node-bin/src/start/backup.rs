@@ -52,9 +52,9 @@ pub(super) fn sender(
     Sender::new(destination, store, options)
 }
 
-struct Queueing(Arc<Queue>);
+struct BackupObserver(Arc<Queue>);
 
-impl EntryObserver for Queueing {
+impl EntryObserver for BackupObserver {
     fn applied(&self, entry: &Entry, outcome: &EntryOutcome) {
         self.0.push(entry, outcome);
     }
@@ -65,7 +65,7 @@ impl EntryObserver for Queueing {
 }
 
 pub(super) fn observer(sender: &Sender) -> Box<dyn EntryObserver> {
-    Box::new(Queueing(sender.queue()))
+    Box::new(BackupObserver(sender.queue()))
 }
 
 /// The sender stops after the raft node, so its last segment has the last entry.

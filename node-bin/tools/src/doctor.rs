@@ -134,7 +134,7 @@ impl TypedValueParser for CheckIds {
 }
 
 /// An answer for people, for scripts, and as an exit status.
-struct Verdict {
+struct Diagnosis {
     text: String,
     json: Value,
     status: u8,
@@ -178,7 +178,7 @@ impl Doctor {
         }
     }
 
-    async fn verdict(&self) -> Result<Verdict, ToolError> {
+    async fn verdict(&self) -> Result<Diagnosis, ToolError> {
         let Options { sample, hash, .. } = self.options;
         if let Some(file) = &self.options.backup {
             return backup::check(file, &self.connection).await;
@@ -214,7 +214,7 @@ impl Doctor {
         })
     }
 
-    fn failure(&self, error: &ToolError) -> Verdict {
+    fn failure(&self, error: &ToolError) -> Diagnosis {
         let is_wrong = matches!(
             error,
             ToolError::Client(
@@ -226,7 +226,7 @@ impl Doctor {
     }
 
     /// It has the fields of the usual answer, so that scripts can read on.
-    fn no_answer(&self, status: u8, why: &str) -> Verdict {
+    fn no_answer(&self, status: u8, why: &str) -> Diagnosis {
         let mut json = match &self.options.restart {
             Some(member) => json!({ "member": member, "answer": Answer::Unknown, "why": why }),
             None => {
@@ -235,11 +235,11 @@ impl Doctor {
         };
         json["error"] = why.into();
         let text = String::new();
-        Verdict { text, json, status }
+        Diagnosis { text, json, status }
     }
 
     /// `unused` says why some of the given URLs lead to no member.
-    fn findings(&self, cluster: &Cluster, context: &Context, unused: &[String]) -> Verdict {
+    fn findings(&self, cluster: &Cluster, context: &Context, unused: &[String]) -> Diagnosis {
         let Options {
             only,
             skip,
@@ -274,11 +274,11 @@ impl Doctor {
             "not_possible": report.not_possible,
         });
         let text = report::text(cluster, &report, unused, &text::time(sample.as_secs_f64()));
-        Verdict { text, json, status }
+        Diagnosis { text, json, status }
     }
 }
 
-fn restart(name: &str, restart: Restart) -> Verdict {
+fn restart(name: &str, restart: Restart) -> Diagnosis {
     let (says, status) = match restart.answer {
         Answer::Yes => (format!("Yes, {name} may stop now."), 0),
         Answer::No => (format!("No, {name} must not stop now."), PROBLEMS),
@@ -287,7 +287,7 @@ fn restart(name: &str, restart: Restart) -> Verdict {
             UNKNOWN,
         ),
     };
-    Verdict {
+    Diagnosis {
         text: format!("{says} {}", restart.why),
         json: json!({ "member": name, "answer": restart.answer, "why": restart.why }),
         status,

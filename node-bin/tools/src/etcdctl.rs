@@ -1,7 +1,7 @@
 //! `etcdctl`: commands for a running cluster.
 //!
 //! [`table`] has every command with its arguments, options and output formats. The parser, the help texts, completions
-//! and the manual page are made from it. A command builds its request from [`Given`] and prints the answer through
+//! and the manual page are made from it. A command builds its request from [`Arguments`] and prints the answer through
 //! [`Context::call`]. Invariant: a command that cannot print in the wanted format sends nothing.
 
 mod check;
@@ -78,14 +78,14 @@ pub(crate) enum Format {
 }
 
 /// The arguments and options of a command.
-pub(crate) struct Given {
+pub(crate) struct Arguments {
     matches: ArgMatches,
     /// The arguments without the options.
     pub words: Vec<Bytes>,
 }
 
-impl Given {
-    fn new(entry: &Entry, matches: ArgMatches) -> Outcome<Given> {
+impl Arguments {
+    fn new(entry: &Entry, matches: ArgMatches) -> Outcome<Arguments> {
         let words = matches.get_many::<OsString>("words").unwrap_or_default();
         let words: Vec<Bytes> = words.map(|word| word.clone().into_vec().into()).collect();
         if !entry.arity.contains(&words.len()) {
@@ -97,7 +97,7 @@ impl Given {
             };
             return Err(Failure::arguments(format!("{} needs {needs}", entry.name)));
         }
-        Ok(Given { matches, words })
+        Ok(Arguments { matches, words })
     }
 
     /// Whether a switch is on.
@@ -156,7 +156,7 @@ pub(crate) fn lease_id(text: &str) -> Outcome<i64> {
 
 /// What a command works with.
 pub(crate) struct Context {
-    pub given: Given,
+    pub given: Arguments,
     pub connection: Connection,
     pub cluster: Client,
     pub format: Format,
@@ -167,7 +167,7 @@ pub(crate) struct Context {
 /// A command whose options are checked. It has not looked for members or asked for a password yet.
 pub(crate) struct Prepared {
     name: &'static str,
-    pub given: Given,
+    pub given: Arguments,
     pub connection: Connection,
     format: Format,
 }
@@ -273,7 +273,7 @@ async fn wait_out<T>(
 }
 
 /// Parses a line of a transaction, or of a watch, as a command. Its first word is the name.
-fn given(words: Vec<Vec<u8>>) -> Outcome<(&'static str, Given)> {
+fn given(words: Vec<Vec<u8>>) -> Outcome<(&'static str, Arguments)> {
     let name = words
         .first()
         .map(|name| String::from_utf8_lossy(name).into_owned());
@@ -284,7 +284,7 @@ fn given(words: Vec<Vec<u8>>) -> Outcome<(&'static str, Given)> {
     let matches = command.try_get_matches_from(words.into_iter().map(OsString::from_vec));
     let matches = matches.map_err(misunderstood)?;
     unused::report(&matches);
-    Ok((entry.name, Given::new(entry, matches)?))
+    Ok((entry.name, Arguments::new(entry, matches)?))
 }
 
 /// Runs a command. `args` starts with the name of the program.
@@ -317,7 +317,7 @@ fn started(args: &[OsString]) -> Outcome {
     // The parser knows the same commands.
     let entry = entry.ok_or_else(|| Failure::new(1, format!("unknown command {name:?}")))?;
     match entry.run {
-        Run::Alone(run) => run(Given::new(entry, matches)?),
+        Run::Alone(run) => run(Arguments::new(entry, matches)?),
         Run::WithMembers(run) => run(prepare(entry, matches)?),
         Run::OfEtcdutl(_, run) => run(&matches),
     }
@@ -349,7 +349,7 @@ fn prepare(entry: &'static Entry, matches: ArgMatches) -> Outcome<Prepared> {
     }
     let connection = Connection::from_arg_matches(&matches);
     let connection = connection.map_err(|error| Failure::new(1, error.to_string()))?;
-    let given = Given::new(entry, matches)?;
+    let given = Arguments::new(entry, matches)?;
     let wanted = given.option(Text::WriteOut);
     let format = Format::from_str(wanted, false)
         .map_err(|_| Failure::unsupported("unsupported output format"))?;
@@ -400,13 +400,13 @@ pub(crate) fn command() -> Command {
     lenient(root)
 }
 
-fn version(_: Given) -> Outcome {
+fn version(_: Arguments) -> Outcome {
     let (version, api) = (announced(), short(announced()));
     print(format!("etcdctl version: {version}\nAPI version: {api}\n"))
 }
 
 /// Prints the help text of the command that the arguments name. Unlike the parser's own `help`, it accepts options.
-fn help(given: Given) -> Outcome {
+fn help(given: Arguments) -> Outcome {
     let mut named = command();
     named.build();
     for word in &given.words {
@@ -419,11 +419,11 @@ fn help(given: Given) -> Outcome {
     print(named.render_help().to_string())
 }
 
-fn completion(given: Given) -> Outcome {
+fn completion(given: Arguments) -> Outcome {
     let shell = Shell::from_str(&given.text(0), true).map_err(|text| Failure::new(1, text))?;
     print(reference::script(shell, command(), "etcdctl"))
 }
 
-fn manual(_: Given) -> Outcome {
+fn manual(_: Arguments) -> Outcome {
     print(reference::page(command()))
 }

@@ -8,7 +8,7 @@ use raft_node::{Snapshot, SnapshotMetadata};
 use crate::{
     codec::invalid,
     membership::Membership,
-    token::{Tokens, Used},
+    token::{Tokens, UsedToken},
 };
 
 /// The last applied entry, with the members and the used tokens after it.
@@ -32,7 +32,7 @@ struct Stored {
     #[prost(message, required, tag = "4")]
     membership: Membership,
     #[prost(message, repeated, tag = "5")]
-    used: Vec<Used>,
+    used: Vec<UsedToken>,
     #[prost(uint64, tag = "6")]
     horizon: u64,
 }

@@ -22,7 +22,7 @@ use crate::{
     membership::{Beginning, Change, Membership},
     port::{self, Report},
     settings::{FirstState, Origin, Settings},
-    shared::{Past, Shared},
+    shared::{Shared, StartupState},
     state::Application,
 };
 
@@ -32,7 +32,7 @@ const ASK_PAUSE: Duration = Duration::from_millis(200);
 pub(crate) const FOUNDING_TERM: u64 = 1;
 
 /// The place of a member that may start.
-pub(crate) struct Place {
+pub(crate) struct BootPlan {
     pub cluster: ClusterId,
     /// The first members, if this member is one of them. An empty log begins with them.
     pub founders: Vec<(MemberId, String)>,
@@ -40,7 +40,7 @@ pub(crate) struct Place {
     pub reports: Vec<Report>,
 }
 
-impl Place {
+impl BootPlan {
     /// The members as another one knows them. A log that is behind does not have all of them.
     pub(crate) fn known(&self) -> Membership {
         let newest = self.reports.iter().max_by_key(|report| report.applied);
@@ -56,7 +56,7 @@ pub(crate) async fn place(
     url: &str,
     logged: Option<ClusterId>,
     client: &Client,
-) -> Result<Place, StartError> {
+) -> Result<BootPlan, StartError> {
     let boot = Boot {
         settings,
         url,
@@ -69,7 +69,7 @@ pub(crate) async fn place(
             let (mut reports, _) = boot.ask(&boot.others(members)).await;
             check_not_replaced(cluster, &reports)?;
             reports.retain(|report| report.cluster == cluster.0);
-            Ok(Place {
+            Ok(BootPlan {
                 cluster,
                 founders: members.clone(),
                 reports,
@@ -135,7 +135,7 @@ pub(crate) fn compare_beginnings(own: &Beginning, reports: &[Report]) -> Result<
 }
 
 /// Reads the past of this member from its bookmark and the entries after it.
-pub(crate) fn past(settings: &Settings, bookmark: &Bookmark, log: &DurableLog) -> Past {
+pub(crate) fn past(settings: &Settings, bookmark: &Bookmark, log: &DurableLog) -> StartupState {
     let started = |entry: &Entry| match (entry.kind()?, entry::parse(&entry.data).ok()?) {
         (EntryType::Normal, (_, Request::Started(member, history, _))) => Some((member.0, history)),
         _ => None,
@@ -166,7 +166,7 @@ pub(crate) fn past(settings: &Settings, bookmark: &Bookmark, log: &DurableLog) -
         .members()
         .filter(|member| member.has_started)
         .map(|member| member.id.0);
-    Past {
+    StartupState {
         history: [members.history]
             .into_iter()
             .chain(histories)
@@ -202,7 +202,7 @@ fn has_founded_alone(log: &DurableLog) -> bool {
 /// Compares the past of this member with answers from its cluster. Returns whether nothing is left to ask.
 pub(crate) fn compare(
     settings: &Settings,
-    past: &Past,
+    past: &StartupState,
     reports: &[Report],
 ) -> Result<bool, StartError> {
     if past.is_blank {
@@ -302,7 +302,7 @@ struct Boot<'a> {
 }
 
 impl Boot<'_> {
-    async fn found(&self, members: &[(MemberId, String)]) -> Result<Place, StartError> {
+    async fn found(&self, members: &[(MemberId, String)]) -> Result<BootPlan, StartError> {
         let (id, cluster) = (self.settings.id, self.cluster_of(members));
         if !members.contains(&(id, self.url.into())) {
             return Err(StartError::Settings(format!(
@@ -319,14 +319,14 @@ impl Boot<'_> {
         for report in &reports {
             check_new(self.settings, report)?;
         }
-        Ok(Place {
+        Ok(BootPlan {
             cluster,
             founders: members.to_vec(),
             reports,
         })
     }
 
-    async fn join(&self, urls: &[String]) -> Result<Place, StartError> {
+    async fn join(&self, urls: &[String]) -> Result<BootPlan, StartError> {
         let (id, deadline) = (self.settings.id, Instant::now() + self.settings.timeout);
         loop {
             let (reports, errors) = self.ask(urls).await;
@@ -342,7 +342,7 @@ impl Boot<'_> {
             }
             match listing {
                 Some((url, report)) if url == self.url => {
-                    return Ok(Place {
+                    return Ok(BootPlan {
                         cluster: ClusterId(report.cluster),
                         founders: Vec::new(),
                         reports: vec![report],
@@ -364,7 +364,7 @@ impl Boot<'_> {
     }
 
     /// No answer is needed: the others may be down, too, and another cluster may have their URLs.
-    async fn restart(&self, cluster: ClusterId, urls: &[String]) -> Result<Place, StartError> {
+    async fn restart(&self, cluster: ClusterId, urls: &[String]) -> Result<BootPlan, StartError> {
         let (mut reports, _) = self.ask(urls).await;
         check_not_replaced(cluster, &reports)?;
         // Only a cluster that expects this member at this URL shows that the directory is the wrong one.
@@ -377,7 +377,7 @@ impl Boot<'_> {
             self.settings.dir.display()
         );
         let reports = of_cluster(reports, cluster, &advice)?;
-        Ok(Place {
+        Ok(BootPlan {
             cluster,
             founders: Vec::new(),
             reports,

@@ -31,8 +31,8 @@ pub(crate) fn open(
 ) -> Result<Option<DurableLog>, StartError> {
     let (disk, dir, id) = (&settings.disk, settings.dir.display(), settings.id.0);
     let unreadable = || StartError::io(format!("read {dir}"));
-    check_note(settings, Note::Lost)?;
-    check_note(settings, Note::Replaced)?;
+    check_note(settings, Tombstone::Lost)?;
+    check_note(settings, Tombstone::Replaced)?;
     let names = match disk.list(&options.snap_dir) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => None,
         names => Some(names.map_err(unreadable())?),
@@ -164,16 +164,16 @@ pub(crate) fn load<S: Application>(
 
 /// Why a directory must not be started again.
 #[derive(Clone, Copy, PartialEq)]
-pub(crate) enum Note {
+pub(crate) enum Tombstone {
     Lost,
     /// Its cluster was recovered as a new one.
     Replaced,
 }
 
-impl Note {
+impl Tombstone {
     /// The name has the member's id, so it does not hinder a new member in the same place.
     fn path(self, settings: &Settings) -> PathBuf {
-        let kind = if self == Note::Lost {
+        let kind = if self == Tombstone::Lost {
             "lost"
         } else {
             "replaced"
@@ -183,7 +183,7 @@ impl Note {
 }
 
 /// Keeps this member down from now on. The cluster may not reach it in time at its next start.
-pub(crate) fn keep_down(settings: &Settings, note: Note, reason: &str) {
+pub(crate) fn keep_down(settings: &Settings, note: Tombstone, reason: &str) {
     let written = settings.disk.create(&note.path(settings)).and_then(|file| {
         // The name counts, and needs less space than the text.
         let written = file
@@ -229,16 +229,16 @@ pub(crate) fn retire(settings: &Settings, old_dir: &Path) {
         ..settings.clone()
     };
     let exists = |path: PathBuf| old.disk.exists(&path).unwrap_or(false);
-    if exists(old_dir.join("wal")) && !exists(Note::Replaced.path(&old)) {
+    if exists(old_dir.join("wal")) && !exists(Tombstone::Replaced.path(&old)) {
         let reason = format!(
             "it was recovered as a new cluster in {}",
             settings.dir.display()
         );
-        keep_down(&old, Note::Replaced, &reason);
+        keep_down(&old, Tombstone::Replaced, &reason);
     }
 }
 
-fn check_note(settings: &Settings, note: Note) -> Result<(), StartError> {
+fn check_note(settings: &Settings, note: Tombstone) -> Result<(), StartError> {
     let path = note.path(settings);
     let file = match settings.disk.open(&path, Access::Read) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
@@ -253,8 +253,8 @@ fn check_note(settings: &Settings, note: Note) -> Result<(), StartError> {
         String::from_utf8_lossy(&text[..length])
     );
     Err(match note {
-        Note::Lost => StartError::LostData(text),
-        Note::Replaced => StartError::Replaced(format!(
+        Tombstone::Lost => StartError::LostData(text),
+        Tombstone::Replaced => StartError::Replaced(format!(
             "{text}. Delete that file only if the new cluster is given up for good"
         )),
     })

@@ -16,7 +16,7 @@ use raft_node::{ClusterId, DurableLog, MemberId};
 pub(crate) use self::survivor::Survivor;
 use crate::{
     bookmark::Bookmark,
-    boot::{self, FOUNDING_TERM, Place},
+    boot::{self, BootPlan, FOUNDING_TERM},
     directory,
     error::StartError,
     membership::{Beginning, Change, Membership},
@@ -26,7 +26,7 @@ use crate::{
 };
 
 /// The state of a cluster before its first command, and the bookmark that it is to have.
-pub(crate) struct First<S> {
+pub(crate) struct InitialState<S> {
     state: Box<S>,
     bookmark: Bookmark,
     /// Whether the state's own disk has the bookmark already.
@@ -41,16 +41,16 @@ pub(crate) fn is_resumed(stored: Option<&Bookmark>, cluster: ClusterId) -> bool 
 /// Gets the first state from where the settings say. It writes nothing to the member's directory.
 pub(crate) fn prepare<S: Application>(
     settings: &Settings,
-    place: &Place,
+    place: &BootPlan,
     state: Box<S>,
     stored: Option<Bookmark>,
     survivor: Option<Survivor>,
-) -> Result<First<S>, StartError> {
+) -> Result<InitialState<S>, StartError> {
     let is_resumed = is_resumed(stored.as_ref(), place.cluster);
     let replaces = survivor.is_some();
     let (state, old) = match (&settings.first_state, stored, survivor) {
         (_, Some(bookmark), _) if is_resumed => {
-            return Ok(First {
+            return Ok(InitialState {
                 state,
                 bookmark,
                 is_resumed,
@@ -78,23 +78,23 @@ pub(crate) fn prepare<S: Application>(
         membership: founded(&place.founders, beginning)?,
         tokens: old.tokens,
     };
-    Ok(First {
+    Ok(InitialState {
         state,
         bookmark,
         is_resumed,
     })
 }
 
-impl<S: Application> First<S> {
+impl<S: Application> InitialState<S> {
     /// Makes the state durable, and begins the empty `log` with it.
     pub(crate) fn found(
         self,
         settings: &Settings,
-        place: &Place,
+        place: &BootPlan,
         snapshots: &Snapshots,
         log: &mut DurableLog,
     ) -> Result<(Box<S>, Bookmark), StartError> {
-        let First {
+        let InitialState {
             mut state,
             mut bookmark,
             is_resumed,

@@ -132,7 +132,7 @@ pub(crate) struct Membership {
     pub version: u64,
     /// Ascending by id.
     #[prost(message, repeated, tag = "2")]
-    members: Vec<Seat>,
+    members: Vec<MemberRecord>,
     #[prost(uint64, repeated, tag = "3")]
     removed: Vec<u64>,
     /// Tells this cluster from an earlier one with the same id. It is 0 until a member has started.
@@ -161,7 +161,7 @@ pub(crate) struct Beginning {
 
 /// The stored form of a [`Member`].
 #[derive(Clone, PartialEq, Message)]
-struct Seat {
+struct MemberRecord {
     #[prost(uint64, tag = "1")]
     id: u64,
     #[prost(string, tag = "2")]
@@ -243,7 +243,7 @@ impl Membership {
                     return Err(Refusal::TooMany);
                 }
                 self.check_free(url)?;
-                next.members.push(Seat {
+                next.members.push(MemberRecord {
                     id: id.0,
                     url: url.clone(),
                     is_learner: matches!(change, Change::AddLearner(_)),
@@ -266,7 +266,7 @@ impl Membership {
         Ok(next)
     }
 
-    fn seat(&mut self, id: MemberId) -> Result<&mut Seat, Refusal> {
+    fn seat(&mut self, id: MemberId) -> Result<&mut MemberRecord, Refusal> {
         let found = self.members.iter_mut().find(|seat| seat.id == id.0);
         found.ok_or(Refusal::Unknown(id))
     }

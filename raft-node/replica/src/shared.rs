@@ -33,7 +33,7 @@ pub(crate) type Answer<S> = Result<Option<<S as Application>::Output>, ErrorKind
 const REQUESTS_MAX: u64 = 1 << 48;
 
 /// What the directory has shown at the start. It is known before the log is applied.
-pub(crate) struct Past {
+pub(crate) struct StartupState {
     /// As [`Membership::history`].
     pub history: u64,
     /// The members that have run. An entry proves that even if it is not committed.
@@ -60,7 +60,7 @@ pub(crate) struct Hash {
 
 /// What the comparisons say of this member's state.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub(crate) enum Standing {
+pub(crate) enum HashAgreement {
     /// No other hash is as frequent as its own.
     Sound,
     Tied,
@@ -87,7 +87,7 @@ pub(crate) struct Shared<S: Application> {
     pub state: RwLock<Option<Box<S>>>,
     /// Wakes the readers that wait for a slow change of the state. Each of them has a receiver.
     pub state_is_free: watch::Sender<()>,
-    pub past: Past,
+    pub past: StartupState,
     /// Whether raft gets the messages of other members. Without them, this member neither votes nor leads others.
     pub takes_part: AtomicBool,
     /// Set once the node runs. Weak, because the node keeps this.
@@ -101,7 +101,7 @@ pub(crate) struct Shared<S: Application> {
     pub backups: Mutex<BTreeMap<u64, BackupWish>>,
     /// The last ones, ascending by index.
     pub hashes: Mutex<Vec<Hash>>,
-    pub standing: watch::Sender<Standing>,
+    pub standing: watch::Sender<HashAgreement>,
     /// The members that had another hash.
     pub different: Mutex<Vec<u64>>,
     /// Least time between the begins of two hashes.
@@ -119,7 +119,7 @@ impl<S: Application> Shared<S> {
     pub(crate) fn new(
         id: MemberId,
         cluster: ClusterId,
-        past: Past,
+        past: StartupState,
         addresses: BTreeMap<MemberId, String>,
     ) -> Self {
         Shared {
@@ -136,7 +136,7 @@ impl<S: Application> Shared<S> {
             turn: Turn::new(),
             backups: Mutex::default(),
             hashes: Mutex::default(),
-            standing: watch::Sender::new(Standing::Sound),
+            standing: watch::Sender::new(HashAgreement::Sound),
             different: Mutex::default(),
             hash_pause: Mutex::default(),
             offers_hash: AtomicBool::new(true),
@@ -166,7 +166,7 @@ impl<S: Application> Shared<S> {
     }
 
     pub(crate) fn is_diverged(&self) -> bool {
-        *self.standing.borrow() != Standing::Sound
+        *self.standing.borrow() != HashAgreement::Sound
     }
 
     /// Where a member is called that the log has at `logged`.

@@ -15,7 +15,7 @@ use transport_http::{
 
 use crate::{
     bookmark::Bookmark,
-    boot::{self, Place},
+    boot::{self, BootPlan},
     directory,
     error::StartError,
     founding::{self, Survivor},
@@ -68,7 +68,7 @@ pub(crate) async fn start<S: Application>(
         // The new cluster may be down at the next start.
         Err(StartError::Replaced(reason)) if logged.is_some() => {
             return blocking(move || {
-                directory::keep_down(&opened.settings, directory::Note::Replaced, &reason);
+                directory::keep_down(&opened.settings, directory::Tombstone::Replaced, &reason);
                 Err(StartError::Replaced(reason))
             })
             .await;
@@ -160,7 +160,7 @@ impl<S: Application> Opened<S> {
     }
 
     /// Starts transport and node. Blocks.
-    fn run(self, place: Place) -> Result<Running<S>, StartError> {
+    fn run(self, place: BootPlan) -> Result<Running<S>, StartError> {
         let Opened {
             settings,
             options,

@@ -18,14 +18,14 @@ use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
 use crate::{
-    directory::{self, Note},
+    directory::{self, Tombstone},
     entry,
     error::{Ended, REPLACE, StartError},
     membership::Change,
     metrics::Metrics,
     port::{self, Listener, Report},
     settings::Settings,
-    shared::{Answer, Shared, Standing},
+    shared::{Answer, HashAgreement, Shared},
     snapshots::Snapshots,
     state::Application,
     wire::Peers,
@@ -99,7 +99,7 @@ impl<S: Application> Running<S> {
             );
             pending().await
         };
-        let mut note = Note::Lost;
+        let mut note = Tombstone::Lost;
         let lost = tokio::select! {
             biased;
             reason = self.node.fatal() => match self.node.status().log_lost {
@@ -114,7 +114,7 @@ impl<S: Application> Running<S> {
             refusal = refused => match refusal {
                 StartError::LostData(reason) => reason,
                 StartError::Replaced(reason) => {
-                    note = Note::Replaced;
+                    note = Tombstone::Replaced;
                     reason
                 }
                 StartError::Removed => return Ended::Removed,
@@ -126,7 +126,7 @@ impl<S: Application> Running<S> {
             never = background => return never,
         };
         self.shared.watches.close();
-        self.has_lost_data.store(note == Note::Lost, Relaxed);
+        self.has_lost_data.store(note == Tombstone::Lost, Relaxed);
         let (settings, reason) = (self.settings.clone(), lost.clone());
         let noted =
             tokio::task::spawn_blocking(move || directory::keep_down(&settings, note, &reason));
@@ -186,7 +186,7 @@ impl<S: Application> Running<S> {
         let mut standing = self.shared.standing.subscribe();
         loop {
             let shown = match (*health.borrow_and_update(), *standing.borrow_and_update()) {
-                (Health::Well, Standing::Tied | Standing::Outvoted) => {
+                (Health::Well, HashAgreement::Tied | HashAgreement::Outvoted) => {
                     Health::Unwell(Trouble::Diverged)
                 }
                 (health, _) => health,

@@ -75,7 +75,7 @@ impl FromStr for Token {
 
 /// A token whose command was applied.
 #[derive(Clone, PartialEq, prost::Message)]
-pub(crate) struct Used {
+pub(crate) struct UsedToken {
     #[prost(fixed64, tag = "1")]
     high: u64,
     #[prost(fixed64, tag = "2")]
@@ -86,12 +86,12 @@ pub(crate) struct Used {
     output: Option<Bytes>,
 }
 
-impl Used {
-    pub(crate) fn new(token: Token, index: u64, output: Option<Bytes>) -> Used {
+impl UsedToken {
+    pub(crate) fn new(token: Token, index: u64, output: Option<Bytes>) -> UsedToken {
         let (high, low) = ((token.key >> 64) as u64, token.key as u64);
         // One that does not fit must not push all others out.
         let output = output.filter(|output| output.len() <= OUTPUT_BYTES_MAX / 8);
-        Used {
+        UsedToken {
             high,
             low,
             index,
@@ -106,7 +106,7 @@ impl Used {
 
 /// What the cluster knows of a token.
 #[derive(Debug, PartialEq, Eq)]
-enum Seen<'a> {
+enum TokenStatus<'a> {
     Never,
     /// With the encoded output, if it is kept.
     Before(Option<&'a [u8]>),
@@ -118,7 +118,7 @@ enum Seen<'a> {
 #[derive(Default)]
 pub(crate) struct Tokens {
     /// The oldest comes first.
-    used: VecDeque<Used>,
+    used: VecDeque<UsedToken>,
     /// For each key, the number of tokens that were added before it.
     numbers: HashMap<u128, usize>,
     /// The number of the oldest token.
@@ -131,7 +131,7 @@ pub(crate) struct Tokens {
 }
 
 impl Tokens {
-    pub(crate) fn from_parts(used: Vec<Used>, horizon: u64) -> Tokens {
+    pub(crate) fn from_parts(used: Vec<UsedToken>, horizon: u64) -> Tokens {
         let mut tokens = Tokens {
             horizon,
             ..Tokens::default()
@@ -140,7 +140,7 @@ impl Tokens {
         tokens
     }
 
-    pub(crate) fn to_parts(&self) -> (Vec<Used>, u64) {
+    pub(crate) fn to_parts(&self) -> (Vec<UsedToken>, u64) {
         (self.used.iter().cloned().collect(), self.horizon)
     }
 
@@ -155,34 +155,34 @@ impl Tokens {
             return run().map(Ok);
         };
         Ok(match self.seen(token) {
-            Seen::Unknown => Err(ErrorKind::TokenExpired),
-            Seen::Before(kept) => {
+            TokenStatus::Unknown => Err(ErrorKind::TokenExpired),
+            TokenStatus::Before(kept) => {
                 let output = kept.and_then(|kept| decode_all(kept).ok());
                 output.map(Some).ok_or(ErrorKind::OutputLost)
             }
-            Seen::Never => {
+            TokenStatus::Never => {
                 let (output, mut kept) = (run()?, Vec::new());
                 let is_encoded = output
                     .as_ref()
                     .is_some_and(|output| output.encode(&mut kept).is_ok());
                 let kept = is_encoded.then(|| Bytes::from(kept.into_boxed_slice()));
-                self.add(Used::new(token, index, kept));
+                self.add(UsedToken::new(token, index, kept));
                 Ok(output)
             }
         })
     }
 
-    fn seen(&self, token: Token) -> Seen<'_> {
+    fn seen(&self, token: Token) -> TokenStatus<'_> {
         match self.numbers.get(&token.key) {
-            Some(number) => Seen::Before(self.used[number - self.first].output.as_deref()),
+            Some(number) => TokenStatus::Before(self.used[number - self.first].output.as_deref()),
             // A command comes after the birth of its token. So a token from the horizon on was never forgotten.
-            None if token.born < self.horizon => Seen::Unknown,
-            None => Seen::Never,
+            None if token.born < self.horizon => TokenStatus::Unknown,
+            None => TokenStatus::Never,
         }
     }
 
     /// Adds a token that was never [seen](Tokens::seen).
-    fn add(&mut self, used: Used) {
+    fn add(&mut self, used: UsedToken) {
         let bytes = |output: Option<&Bytes>| output.map_or(0, Bytes::len);
         self.output_bytes += bytes(used.output.as_ref());
         self.numbers
@@ -221,17 +221,17 @@ mod tests {
         let mut tokens = Tokens::default();
         let last = TOKENS_KEPT as u64 + 2;
         for index in 1..=last {
-            assert_eq!(tokens.seen(token(index)), Seen::Never);
-            tokens.add(Used::new(
+            assert_eq!(tokens.seen(token(index)), TokenStatus::Never);
+            tokens.add(UsedToken::new(
                 token(index),
                 index,
                 Some(Bytes::from_static(b"out")),
             ));
         }
-        assert_eq!(tokens.seen(token(2)), Seen::Unknown);
-        assert_eq!(tokens.seen(token(3)), Seen::Before(Some(b"out")));
-        assert_eq!(tokens.seen(Token { key: 7, born: 2 }), Seen::Never);
-        assert_eq!(tokens.seen(Token::from(token(2).key)), Seen::Never);
+        assert_eq!(tokens.seen(token(2)), TokenStatus::Unknown);
+        assert_eq!(tokens.seen(token(3)), TokenStatus::Before(Some(b"out")));
+        assert_eq!(tokens.seen(Token { key: 7, born: 2 }), TokenStatus::Never);
+        assert_eq!(tokens.seen(Token::from(token(2).key)), TokenStatus::Never);
         let (used, horizon) = tokens.to_parts();
         assert_eq!((used.len(), horizon), (TOKENS_KEPT, 2));
     }
@@ -241,13 +241,13 @@ mod tests {
         let large = Bytes::from(vec![0; OUTPUT_BYTES_MAX / 8 + 1]);
         let mut tokens = Tokens::default();
         for index in 1..=9 {
-            tokens.add(Used::new(token(index), index, Some(large.slice(1..))));
+            tokens.add(UsedToken::new(token(index), index, Some(large.slice(1..))));
         }
-        tokens.add(Used::new(token(10), 10, Some(large)));
+        tokens.add(UsedToken::new(token(10), 10, Some(large)));
         let (used, horizon) = tokens.to_parts();
         let tokens = Tokens::from_parts(used, horizon);
         for index in 1..=10 {
-            let is_lost = tokens.seen(token(index)) == Seen::Before(None);
+            let is_lost = tokens.seen(token(index)) == TokenStatus::Before(None);
             assert_eq!(is_lost, index == 1 || index == 10, "{index}");
         }
     }

@@ -17,7 +17,7 @@ const QUICK_COMMITS: u32 = 10;
 
 /// What the driver knows at a tick.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Facts {
+pub(super) struct HealthInputs {
     /// A trouble that another thread or the owner has reported.
     pub reported: Option<Trouble>,
     /// The oldest Ready that waits for a sync.
@@ -79,7 +79,7 @@ impl Monitor {
     }
 
     /// Returns the new health if it has changed.
-    pub(super) fn tick(&mut self, facts: Facts) -> Option<Health> {
+    pub(super) fn tick(&mut self, facts: HealthInputs) -> Option<Health> {
         self.ticks += 1;
         let sync_ticks = self.sync_ticks(facts.syncing);
         let is_blocked = self.commit_ticks(facts, sync_ticks) >= self.stuck_ticks;
@@ -116,7 +116,7 @@ impl Monitor {
     }
 
     /// For how long entries have waited while none was committed.
-    fn commit_ticks(&mut self, facts: Facts, sync_ticks: u64) -> u64 {
+    fn commit_ticks(&mut self, facts: HealthInputs, sync_ticks: u64) -> u64 {
         let slow = self.stall_ticks.div_ceil(2);
         let waited = self.ticks - self.committed_at;
         let has_advanced = facts.committed > self.committed;
@@ -134,7 +134,7 @@ impl Monitor {
     }
 
     /// For how long committed entries have waited while none was applied.
-    fn idle_ticks(&mut self, facts: Facts) -> u64 {
+    fn idle_ticks(&mut self, facts: HealthInputs) -> u64 {
         if facts.applied > self.applied || facts.applied >= facts.committed || !facts.has_others {
             (self.applied, self.advanced_at) = (facts.applied, self.ticks);
         }
@@ -142,7 +142,7 @@ impl Monitor {
     }
 
     /// For how long the oldest unapplied entry has been committed.
-    fn lag_ticks(&mut self, facts: Facts) -> u64 {
+    fn lag_ticks(&mut self, facts: HealthInputs) -> u64 {
         let unapplied = &mut self.unapplied;
         if unapplied
             .back()
@@ -169,7 +169,7 @@ mod tests {
 
     use super::*;
 
-    const WELL: Facts = Facts {
+    const WELL: HealthInputs = HealthInputs {
         reported: None,
         syncing: None,
         committed: 0,
@@ -179,7 +179,7 @@ mod tests {
     };
 
     /// The changes of health in 100 ticks, each with its tick.
-    fn changes(facts: impl Fn(u64) -> Facts) -> Vec<(u64, Health)> {
+    fn changes(facts: impl Fn(u64) -> HealthInputs) -> Vec<(u64, Health)> {
         let mut monitor = Monitor::new(&NodeConfig::new(MemberId(1), ClusterId(1)));
         let change = |tick| {
             let changed = monitor.tick(facts(tick));
@@ -191,7 +191,7 @@ mod tests {
 
     #[test]
     fn slow_disks_and_a_slow_state_machine_are_no_trouble() {
-        let slow = |tick| Facts {
+        let slow = |tick| HealthInputs {
             syncing: Some(tick / 9),
             committed: tick * 10,
             applied: tick / 20,
@@ -202,13 +202,13 @@ mod tests {
 
     #[test]
     fn a_member_that_has_all_committed_entries_is_not_behind() {
-        let hangs = |tick| Facts {
+        let hangs = |tick| HealthInputs {
             syncing: (tick < 80).then_some(1),
             ..WELL
         };
         let unwell = Health::Unwell(Trouble::DiskStalled);
         assert_eq!(changes(hangs), [(70, unwell), (80, Health::Well)]);
-        let full = |tick| Facts {
+        let full = |tick| HealthInputs {
             reported: Some(Trouble::DiskFull),
             committed: tick + 1,
             applied: tick,
@@ -220,7 +220,7 @@ mod tests {
     #[test]
     fn a_slow_disk_is_no_trouble_if_those_of_the_others_are_slow_too() {
         // Each sync takes 35 ticks. Those of the others end 20 ticks before this member's.
-        let slow = |tick: u64| Facts {
+        let slow = |tick: u64| HealthInputs {
             syncing: Some(tick / 35),
             committed: (tick + 20) / 35,
             applied: tick / 35,
@@ -232,7 +232,7 @@ mod tests {
 
     #[test]
     fn a_member_is_unwell_while_its_leader_commits_nothing() {
-        let blocked = |tick: u64| Facts {
+        let blocked = |tick: u64| HealthInputs {
             committed: (tick >= 90).into(),
             applied: (tick >= 90).into(),
             last_index: Some(1),
@@ -245,7 +245,7 @@ mod tests {
     #[test]
     fn a_member_stays_behind_until_it_has_caught_up() {
         // The disk hangs for 30 ticks. Then the member applies twice as fast as the others commit.
-        let hangs = |tick: u64| Facts {
+        let hangs = |tick: u64| HealthInputs {
             syncing: (tick < 30).then_some(1),
             committed: tick + 1,
             applied: (tick.saturating_sub(30) * 2).min(tick + 1),
@@ -257,7 +257,7 @@ mod tests {
 
     #[test]
     fn a_member_that_always_lags_comes_back_too() {
-        let hangs = |tick: u64| Facts {
+        let hangs = |tick: u64| HealthInputs {
             syncing: (tick < 30).then_some(1),
             committed: tick + 15,
             applied: if tick < 30 { 0 } else { tick },
@@ -269,7 +269,7 @@ mod tests {
 
     #[test]
     fn a_member_that_applies_nothing_is_stuck_only_if_clients_can_go_elsewhere() {
-        let idle = |has_others| Facts {
+        let idle = |has_others| HealthInputs {
             committed: 1,
             has_others,
             ..WELL

@@ -24,6 +24,7 @@ pub enum Endpoint {
 
 /// Why a request is refused. A `cause` is text for the body of the answer.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[doc(alias = "Rejection")]
 pub enum Verdict {
     /// Any endpoint: the method is not `allow`.
     MethodNotAllowed {

@@ -146,7 +146,7 @@ impl KeptConnections {
                 let at = idle.iter().rposition(|(_, kept)| kept.url() == url)?;
                 idle.remove(at).1
             };
-            if connection.is_open().await {
+            if connection.probe().await {
                 return Some(connection);
             }
         }

@@ -86,8 +86,8 @@ impl HttpConnection {
         &self.url
     }
 
-    /// Whether the connection takes another request: the last answer has ended, and the other side has not closed.
-    pub(crate) async fn is_open(&mut self) -> bool {
+    /// Polls the connection once. Returns whether it takes another request: the last answer has ended, and it is open.
+    pub(crate) async fn probe(&mut self) -> bool {
         poll_fn(|cx| {
             self.drive(cx);
             Poll::Ready(self.sender.is_ready())
@@ -98,7 +98,7 @@ impl HttpConnection {
     /// Takes the kept connection, if it leads to `url` and takes another request.
     pub(crate) async fn reuse(kept: &mut Option<Self>, url: &PeerUrl) -> Option<Self> {
         let mut connection = kept.take()?;
-        (*connection.url == *url && connection.is_open().await).then_some(connection)
+        (*connection.url == *url && connection.probe().await).then_some(connection)
     }
 
     /// [`send_body`](Self::send_body) for a body in one piece.

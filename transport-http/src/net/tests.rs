@@ -104,17 +104,17 @@ async fn a_connection_takes_requests_until_the_server_closes_it() {
     let (mut connection, mut far) = connected().await;
     let (answered, ()) = tokio::join!(exchange(&mut connection), serve(&mut far, Some(answer)));
     assert_eq!(answered.unwrap().0, StatusCode::NO_CONTENT);
-    assert!(connection.is_open().await);
+    assert!(connection.probe().await);
     // Read and not answered: the server may have processed it.
     let (read, ()) = tokio::join!(exchange(&mut connection), serve(&mut far, None));
-    assert!(read.is_err() && !connection.is_open().await);
+    assert!(read.is_err() && !connection.probe().await);
 
     let (mut connection, mut far) = connected().await;
     let (answered, ()) = tokio::join!(exchange(&mut connection), serve(&mut far, Some(answer)));
     answered.unwrap();
     // Closed while the connection was idle.
     drop(far);
-    assert!(!connection.is_open().await);
+    assert!(!connection.probe().await);
 }
 
 #[tokio::test]
@@ -125,7 +125,7 @@ async fn half_an_answer_is_an_error() {
         serve(&mut far, Some(head)).await;
         far.shutdown().await.unwrap();
     });
-    assert!(broken.is_err() && !connection.is_open().await);
+    assert!(broken.is_err() && !connection.probe().await);
 }
 
 #[tokio::test]
@@ -170,7 +170,7 @@ async fn an_answer_before_the_end_of_the_request_is_read() {
     assert_eq!(status.unwrap(), StatusCode::PRECONDITION_FAILED);
     assert_eq!(connection.collect(LIMIT, 1024).await.unwrap(), "no");
     assert_eq!(begun.elapsed(), Duration::ZERO);
-    assert!(!connection.is_open().await, "half a request is left");
+    assert!(!connection.probe().await, "half a request is left");
 }
 
 #[tokio::test(start_paused = true)]

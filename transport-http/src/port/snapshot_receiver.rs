@@ -24,7 +24,7 @@ use crate::{
         disk::step,
         incoming::{Piece, unsaved},
         traits::{SnapshotSink, SnapshotWriter},
-        transfer::PATIENCE,
+        transfer::RESUME_TIMEOUT,
     },
 };
 
@@ -111,7 +111,7 @@ pub(super) async fn save(
     let (reserve, message) = (limits.snapshot_disk_reserve_bytes, message.clone());
     let begin = move |sink| DatabaseWriter::begin(sink, reserve, &message, progress);
     // A request notices a silent sender first.
-    let within = PATIENCE.max(limits.snapshot_chunk_timeout.saturating_mul(2));
+    let within = RESUME_TIMEOUT.max(limits.snapshot_chunk_timeout.saturating_mul(2));
     let saving = (env.tracker).spawn_on(write(sink, begin, pieces, within), &env.runtime);
     saving.await.map_err(unsaved)?.map_err(unsaved)
 }

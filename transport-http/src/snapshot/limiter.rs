@@ -5,7 +5,7 @@ use std::{num::NonZeroU32, time::Duration};
 use tokio::sync::Mutex;
 use transport_core::frame::block::BLOCK_BYTES_MAX;
 
-use crate::pace::Pace;
+use crate::rate_limit::RateLimit;
 
 const CHUNK_BYTES_MIN: u64 = 4 << 10;
 /// Least number of chunks per second. At a low rate chunks are small, because a receiver gives up on a sender that is
@@ -21,7 +21,7 @@ const LATE_PARTS: u64 = 100;
 /// Invariant: over any time, the bytes sent exceed the rate by at most one chunk and the bytes of 10 ms.
 pub(crate) struct SnapshotLimiter {
     /// `None` for no limit. The lock makes snapshots take turns.
-    pace: Option<Mutex<Pace>>,
+    rate_limit: Option<Mutex<RateLimit>>,
     /// Size of the chunks in which a database is read and sent.
     pub(crate) chunk_bytes: usize,
 }
@@ -33,20 +33,20 @@ impl SnapshotLimiter {
             0 => BLOCK_BYTES_MAX as u64,
             rate => (rate / CHUNKS_PER_SECOND).clamp(CHUNK_BYTES_MIN, BLOCK_BYTES_MAX as u64),
         };
-        let pace = (bytes_per_second > 0).then(|| {
+        let rate_limit = (bytes_per_second > 0).then(|| {
             let period = Duration::from_secs_f64(CELL_BYTES as f64 / bytes_per_second as f64);
-            Pace::new(period, cells(chunk_bytes + bytes_per_second / LATE_PARTS))
+            RateLimit::new(period, cells(chunk_bytes + bytes_per_second / LATE_PARTS))
         });
         SnapshotLimiter {
-            pace: pace.map(Mutex::new),
+            rate_limit: rate_limit.map(Mutex::new),
             chunk_bytes: (chunk_bytes - chunk_bytes % CELL_BYTES) as usize,
         }
     }
 
     /// Waits until a chunk of this size may be sent.
     pub(crate) async fn wait(&self, bytes: usize) {
-        if let Some(pace) = &self.pace {
-            pace.lock().await.wait(cells(bytes as u64)).await;
+        if let Some(rate_limit) = &self.rate_limit {
+            rate_limit.lock().await.wait(cells(bytes as u64)).await;
         }
     }
 }

@@ -22,7 +22,7 @@ pub(crate) const ACCEPTS_ZSTD: (HeaderName, HeaderValue) =
 pub(crate) const INTERRUPTED: StatusCode = StatusCode::REQUEST_TIMEOUT;
 
 /// Time without progress after which both ends give up.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(60);
+pub(crate) const RESUME_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The number in a header.
 pub(crate) fn number(headers: &HeaderMap, name: &HeaderName) -> Option<u64> {

@@ -45,8 +45,8 @@ impl Database {
         }
     }
 
-    /// Whether the source can go back. Call it before the first read.
-    pub(super) async fn can_seek(&self) -> bool {
+    /// Returns false if the source cannot seek. Call it before the first read.
+    pub(super) async fn try_rewind(&self) -> bool {
         self.with(|open| open.source.seek(0)).await.is_ok()
     }
 

@@ -35,7 +35,7 @@ use crate::{
     pipeline::post_error::{PostError, check_answer},
     snapshot::{
         compression::{self, LinkSpeed},
-        transfer::{self, ACCEPTS_ZSTD, LENGTH, OFFSET, PATIENCE},
+        transfer::{self, ACCEPTS_ZSTD, LENGTH, OFFSET, RESUME_TIMEOUT},
     },
 };
 
@@ -52,7 +52,7 @@ pub(super) enum SendError {
     /// The connection has failed or was too slow, or a proxy has answered.
     #[error(transparent)]
     Link(PostError),
-    #[error("the receiver has got nothing new for {PATIENCE:?}")]
+    #[error("the receiver has got nothing new for {RESUME_TIMEOUT:?}")]
     NoProgress,
     #[error("cannot read the database: {0}")]
     Source(#[from] io::Error),
@@ -106,7 +106,7 @@ impl<'a> Upload<'a> {
 
     /// Returns when the receiver's raft has the snapshot, or when it has failed for good.
     pub(super) async fn run(mut self) -> Result<(), SendError> {
-        let can_seek = self.database.can_seek().await;
+        let can_seek = self.database.try_rewind().await;
         loop {
             let error = match self.attempt(can_seek).await {
                 Err(SendError::Link(error)) if self.confirmed.is_some() => error,
@@ -115,7 +115,7 @@ impl<'a> Upload<'a> {
             if self.broken_at.is_none() {
                 tracing::warn!("remote-peer-id" = %self.peer.id, %error, "database snapshot was interrupted; trying to resume");
             }
-            if self.broken_at.get_or_insert_with(Instant::now).elapsed() >= PATIENCE {
+            if self.broken_at.get_or_insert_with(Instant::now).elapsed() >= RESUME_TIMEOUT {
                 return Err(SendError::Link(error));
             }
             sleep(RETRY_PAUSE).await;
@@ -174,7 +174,7 @@ impl<'a> Upload<'a> {
         };
         let kept = self.confirmed.filter(|(before, _)| offset <= *before);
         let grown_at = kept.map_or_else(Instant::now, |(_, at)| at);
-        if grown_at.elapsed() >= PATIENCE {
+        if grown_at.elapsed() >= RESUME_TIMEOUT {
             return Err(SendError::NoProgress);
         }
         self.broken_at = None;

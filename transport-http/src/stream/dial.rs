@@ -17,7 +17,7 @@ use crate::{
     environment::PeerContext,
     error::ClientError,
     net::http_connection::{ANSWER_BYTES_MAX, HttpConnection},
-    pace::Pace,
+    rate_limit::RateLimit,
 };
 
 /// Why a dial brought no stream.
@@ -64,18 +64,18 @@ impl DialError {
 /// etcd's default rate of dials per second.
 const DEFAULT_FREQUENCY: f64 = 10.0;
 
-/// The pace of the dials of one stream reader. The first dial is immediate, and idle time saves none, as with Go's
+/// The rate limit of the dials of one stream reader. The first dial is immediate, and idle time saves none, as with Go's
 /// golang.org/x/time/rate and a burst of 1.
-pub(crate) struct DialPace(Pace);
+pub(crate) struct DialLimit(RateLimit);
 
-impl DialPace {
+impl DialLimit {
     /// Allows `frequency` dials per second. Zero, negative and non-finite values mean 10.
     pub(crate) fn new(frequency: f64) -> Self {
         let is_set = frequency.is_finite() && frequency > 0.0;
         let frequency = if is_set { frequency } else { DEFAULT_FREQUENCY };
         // Between a microsecond and a day.
         let period = Duration::from_secs_f64((1.0 / frequency).clamp(1e-6, 86_400.0));
-        DialPace(Pace::new(period, NonZeroU32::MIN))
+        DialLimit(RateLimit::new(period, NonZeroU32::MIN))
     }
 
     /// Waits until the next dial is allowed. A wait that is dropped does not count as a dial.
@@ -147,11 +147,11 @@ mod tests {
 
     use super::*;
 
-    async fn waits(pace: &DialPace, count: usize) -> Vec<u64> {
+    async fn waits(rate_limit: &DialLimit, count: usize) -> Vec<u64> {
         let start = Instant::now();
         let mut at = Vec::new();
         for _ in 0..count {
-            pace.wait().await;
+            rate_limit.wait().await;
             at.push((start.elapsed().as_millis() as u64 + 5) / 10 * 10);
         }
         at
@@ -159,29 +159,29 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn first_at_once_then_every_100_ms() {
-        let pace = DialPace::new(0.0);
-        assert_eq!(waits(&pace, 4).await, [0, 100, 200, 300]);
+        let rate_limit = DialLimit::new(0.0);
+        assert_eq!(waits(&rate_limit, 4).await, [0, 100, 200, 300]);
         // Idle time does not add to the burst.
         tokio::time::sleep(Duration::from_millis(450)).await;
-        assert_eq!(waits(&pace, 3).await, [0, 100, 200]);
+        assert_eq!(waits(&rate_limit, 3).await, [0, 100, 200]);
     }
 
     #[tokio::test(start_paused = true)]
     async fn the_frequency_is_per_second() {
-        assert_eq!(waits(&DialPace::new(2.0), 3).await, [0, 500, 1000]);
-        assert_eq!(waits(&DialPace::new(f64::NAN), 2).await, [0, 100]);
+        assert_eq!(waits(&DialLimit::new(2.0), 3).await, [0, 500, 1000]);
+        assert_eq!(waits(&DialLimit::new(f64::NAN), 2).await, [0, 100]);
     }
 
     #[tokio::test(start_paused = true)]
     async fn a_cancelled_wait_is_no_dial() {
-        let pace = DialPace::new(10.0);
-        pace.wait().await;
+        let rate_limit = DialLimit::new(10.0);
+        rate_limit.wait().await;
         let start = Instant::now();
         for _ in 0..5 {
-            let cancelled = timeout(Duration::from_millis(10), pace.wait());
+            let cancelled = timeout(Duration::from_millis(10), rate_limit.wait());
             assert!(cancelled.await.is_err());
         }
-        pace.wait().await;
+        rate_limit.wait().await;
         assert!(
             start.elapsed() <= Duration::from_millis(110),
             "{:?}",

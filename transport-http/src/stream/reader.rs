@@ -28,7 +28,7 @@ use crate::{
     net::http_connection::HttpConnection,
     observe::metrics::{STREAM_ENDS, StreamInMetrics, TIMED_EVERY},
     stream::{
-        dial::{DialError, DialPace, dial},
+        dial::{DialError, DialLimit, dial},
         inbox::Inbox,
     },
 };
@@ -103,7 +103,7 @@ impl StreamReader {
 
     /// Dials and reads the stream again and again.
     pub(crate) async fn run(self) {
-        let retries = DialPace::new(self.peer.env.config.dial_retry_frequency);
+        let retries = DialLimit::new(self.peer.env.config.dial_retry_frequency);
         loop {
             match dial(&self.peer, self.kind).await {
                 Ok(response) => self.receive(response).await,

@@ -82,7 +82,7 @@ async fn member() -> (Member, tempfile::TempDir) {
 }
 
 /// Checks that a message to `to` arrives at the listener.
-async fn is_answered(member: &Member, to: u64, listener: &TcpListener, what: &str) {
+async fn assert_answered(member: &Member, to: u64, listener: &TcpListener, what: &str) {
     let answer = message(MessageType::AppendResponse, LOCAL, to);
     member.transport.send(vec![answer]);
     let post = Raw::accept(listener).await.head().await.unwrap();
@@ -101,7 +101,7 @@ async fn every_rule_of_the_peer_port() {
         case.check(&member).await;
         assert_eq!(member.messages.try_recv().ok(), case.delivered, "{what}");
         if let Some(id) = case.introduced {
-            is_answered(&member, id, &listener, &what).await;
+            assert_answered(&member, id, &listener, &what).await;
         }
     }
     let all = LAST_RULES.into_iter().flat_map(Rule::up_to);

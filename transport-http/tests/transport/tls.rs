@@ -85,7 +85,7 @@ impl Asker {
     }
 
     /// The member must refuse the client for this cause.
-    async fn is_refused(&self, member: &Member, cause: &str) {
+    async fn assert_refused(&self, member: &Member, cause: &str) {
         let name = format!("rafthttp_handshake_failures_total{{side=accept,cause={cause}}}");
         let before = member.recorder.value(&name);
         self.ask(&url(member)).await.unwrap_err();
@@ -177,14 +177,14 @@ async fn certificates_of_strangers_and_none_at_all_are_refused_on_both_sides() {
         ..strange.settings()
     };
     Asker::new(pretender)
-        .is_refused(&member, "unknown_authority")
+        .assert_refused(&member, "unknown_authority")
         .await;
     let naked = TlsSettings {
         trusted_ca_file: Some(files.path("ca.pem")),
         ..TlsSettings::default()
     };
     Asker::new(naked)
-        .is_refused(&member, "no_certificate")
+        .assert_refused(&member, "no_certificate")
         .await;
     let old = Files::new(
         &ours,
@@ -194,7 +194,7 @@ async fn certificates_of_strangers_and_none_at_all_are_refused_on_both_sides() {
         },
     );
     Asker::new(old.settings())
-        .is_refused(&member, "expired")
+        .assert_refused(&member, "expired")
         .await;
     // The member learns of the refusal, and counts it too.
     let refused = "rafthttp_handshake_failures_total{side=accept,cause=refused}";
@@ -222,7 +222,7 @@ async fn only_allowed_common_names_come_in_and_are_dialled() {
     let member = secure(1, picky.clone()).await;
     Asker::new(etcd.settings()).comes_in(&member).await;
     Asker::new(other.settings())
-        .is_refused(&member, "name")
+        .assert_refused(&member, "name")
         .await;
     let unfit = secure(2, other.settings()).await;
     Asker::new(picky).refuses(&url(&unfit), "name").await;
@@ -266,7 +266,7 @@ async fn only_allowed_host_names_come_in() {
         let member = secure(1, allowed(host)).await;
         Asker::new(fit.settings()).comes_in(&member).await;
         Asker::new(unfit.settings())
-            .is_refused(&member, "name")
+            .assert_refused(&member, "name")
             .await;
         member.stop().await;
     }
@@ -293,7 +293,7 @@ async fn a_client_must_connect_from_an_address_of_its_certificate() {
     };
     let lax = secure(2, lax).await;
     let asker = Asker::new(elsewhere.settings());
-    asker.is_refused(&strict, "name").await;
+    asker.assert_refused(&strict, "name").await;
     asker.comes_in(&lax).await;
     // A certificate without names may come from any address. For outgoing connections, the URL's host must be in the
     // certificate.
@@ -323,7 +323,7 @@ async fn revoked_certificates_are_refused_in_either_form_of_the_list() {
         let member = secure(1, settings.clone()).await;
         Asker::new(files.settings()).comes_in(&member).await;
         Asker::new(revoked.settings())
-            .is_refused(&member, "revoked")
+            .assert_refused(&member, "revoked")
             .await;
         let revoked_member = secure(2, revoked.settings()).await;
         Asker::new(settings)
@@ -350,7 +350,9 @@ async fn versions_without_overlap_are_refused() {
         ..files.settings()
     };
     let member = secure(1, new).await;
-    Asker::new(old).is_refused(&member, "incompatible").await;
+    Asker::new(old)
+        .assert_refused(&member, "incompatible")
+        .await;
     Asker::new(files.settings()).comes_in(&member).await;
     member.stop().await;
 }
@@ -404,7 +406,7 @@ async fn schemes_that_do_not_match_are_told_apart_from_other_failures() {
 
     let member = Member::start(2).await;
     Asker::new(files.settings())
-        .is_refused(&member, "scheme_mismatch")
+        .assert_refused(&member, "scheme_mismatch")
         .await;
     member.stop().await;
     // A server that answers like Go's HTTP server.

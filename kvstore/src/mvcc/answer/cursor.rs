@@ -182,7 +182,7 @@ impl Cursor {
             });
             ControlFlow::Continue(())
         })?;
-        view.pace().advance(visited * KEY_BYTES)?;
+        view.cancellation().advance(visited * KEY_BYTES)?;
         let records_max = match resume {
             Some(_) => self.visited.saturating_add(self.wanted),
             None => self.visited + visited,

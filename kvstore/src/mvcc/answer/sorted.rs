@@ -58,7 +58,7 @@ fn records_max(request: &RangeRequest) -> usize {
 
 /// Most bytes that a sorted read needs.
 #[derive(Default)]
-pub(super) struct Need {
+pub(super) struct SortMemory {
     /// While it is sorted.
     pub sorting: usize,
     /// For its result, until that is sent.
@@ -66,10 +66,10 @@ pub(super) struct Need {
 }
 
 /// Finds the need of a read in the index.
-pub(super) fn need(view: &ReadView<'_>, read: &Read) -> Result<Need, ApplyError> {
+pub(super) fn need(view: &ReadView<'_>, read: &Read) -> Result<SortMemory, ApplyError> {
     let request = &read.request;
     let Some(order) = Order::of(request).filter(|_| !request.count_only) else {
-        return Ok(Need::default());
+        return Ok(SortMemory::default());
     };
     let interval = KeyInterval::new(&request.key, &request.range_end);
     let (mut keys, mut key_bytes, mut longest, mut row_bytes) = (0_usize, 0, 0, 0);
@@ -79,7 +79,7 @@ pub(super) fn need(view: &ReadView<'_>, read: &Read) -> Result<Need, ApplyError>
         (keys, key_bytes, longest) = (keys + 1, key_bytes + len, longest.max(len));
         row_bytes += head.shape.bytes as usize;
         if keys.is_multiple_of(BATCH_RECORDS) {
-            outcome = view.pace().advance(BATCH_RECORDS * KEY_BYTES);
+            outcome = view.cancellation().advance(BATCH_RECORDS * KEY_BYTES);
         }
         match outcome.is_ok() && keys < candidates {
             true => ControlFlow::Continue(()),
@@ -88,7 +88,7 @@ pub(super) fn need(view: &ReadView<'_>, read: &Read) -> Result<Need, ApplyError>
     })?;
     outcome?;
     let records = keys.min(records_max(request).saturating_add(BATCH_RECORDS));
-    let mut need = Need {
+    let mut need = SortMemory {
         sorting: records * RECORD_BYTES,
         result: records * size_of::<RowRef>(),
     };

@@ -12,7 +12,7 @@ use node_member::{backend::ServerBackend, in_flight::Account};
 use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite};
 
-use super::{EarlyEnd, Place, Port, outgoing::Outgoing, socket::Watched, websocket};
+use super::{ConnectionSlot, EarlyEnd, Port, outgoing::Outgoing, socket::StallGuard, websocket};
 use crate::{grpc::caller::ClientInfo, http::gateway};
 
 /// Time for the head of a request, and for an idle connection.
@@ -26,7 +26,7 @@ impl<B: ServerBackend> Port<B> {
         self: Arc<Self>,
         io: impl AsyncRead + AsyncWrite + Send + Unpin + 'static,
         (client, account): (ClientInfo, Account),
-        place: Place,
+        slot: ConnectionSlot,
     ) -> Result<(), EarlyEnd> {
         let respond = |request: Request<Body>| {
             let (port, client, account) = (Arc::clone(&self), client.clone(), account.clone());
@@ -37,7 +37,7 @@ impl<B: ServerBackend> Port<B> {
         };
         let switched = Mutex::new(None);
         let service = service_fn(|mut request: Request<Incoming>| {
-            place.permit.activate();
+            slot.permit.activate();
             let call = gateway::upgrade::call(&request);
             let upgrade = call.map(|call| (call, hyper::upgrade::on(&mut request)));
             let (response, switched) = (respond(request.map(Body::new)), &switched);
@@ -49,7 +49,7 @@ impl<B: ServerBackend> Port<B> {
                 Ok::<_, Infallible>(response)
             }
         });
-        let io = Watched::new(io, account.clone()).reading_at_most(READ_BYTES_MAX);
+        let io = StallGuard::new(io, account.clone()).reading_at_most(READ_BYTES_MAX);
         let connection = http1::Builder::new()
             // Otherwise hyper may copy a piece, and drop its share before the socket has it.
             .writev(true)
@@ -57,7 +57,7 @@ impl<B: ServerBackend> Port<B> {
             .header_read_timeout(HEAD_DEADLINE)
             .serve_connection(TokioIo::new(io), service)
             .with_upgrades();
-        self.drive(connection, &place, |connection| {
+        self.drive(connection, &slot, |connection| {
             connection.graceful_shutdown()
         })
         .await?;
@@ -68,6 +68,6 @@ impl<B: ServerBackend> Port<B> {
         let io = TokioIo::new(upgrade.await?);
         let session = websocket::serve(io, |body| respond(call.map(|()| body)));
         // Boxed, because the space for it would be part of every connection. A stop ends its streams.
-        self.drive(Box::pin(session), &place, |_| ()).await
+        self.drive(Box::pin(session), &slot, |_| ()).await
     }
 }

@@ -31,7 +31,7 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_util::task::TaskTracker;
 
 use super::{
-    gathering::{Gathering, Output, gather},
+    coalescing::{CoalescingIo, Output, coalesce},
     keepalive::Keepalive,
     outgoing::Piece,
     windows::Windows,
@@ -42,7 +42,7 @@ const CALLS_MAX: usize = 64;
 
 /// An HTTP/2 connection and the calls in its task.
 pub(super) struct Http2<T, S, C> {
-    state: State<Gathering<T>>,
+    state: State<CoalescingIo<T>>,
     output: Output<T>,
     /// For the buffer of `output`, while the socket is full.
     unsent: Share,
@@ -53,8 +53,8 @@ pub(super) struct Http2<T, S, C> {
     /// As in a task of its own, a panic ends only the call that caused it.
     calls: FuturesUnordered<CatchUnwind<AssertUnwindSafe<C>>>,
     tasks: TaskTracker,
-    bell: Arc<Bell>,
-    /// Rings the bell.
+    wakeup: Arc<ConnectionWaker>,
+    /// Wakes `wakeup`.
     waker: Waker,
 }
 
@@ -85,8 +85,8 @@ where
         account: &Account,
         start: S,
     ) -> Self {
-        let (io, output) = gather(io);
-        let bell = Arc::new(Bell::default());
+        let (io, output) = coalesce(io);
+        let wakeup = Arc::new(ConnectionWaker::default());
         Http2 {
             state: State::Opening(options.handshake(io)),
             output,
@@ -97,8 +97,8 @@ where
             start,
             calls: FuturesUnordered::new(),
             tasks,
-            waker: Arc::clone(&bell).into(),
-            bell,
+            waker: Arc::clone(&wakeup).into(),
+            wakeup,
         }
     }
 
@@ -116,11 +116,11 @@ where
 
     /// Reads requests, creates their calls, and writes responses.
     fn run_connection(&mut self) -> Progress {
-        let mut bell = Context::from_waker(&self.waker);
+        let mut wakeup = Context::from_waker(&self.waker);
         let mut progress = Progress::Nothing;
         loop {
             let connection = match &mut self.state {
-                State::Opening(handshake) => match Pin::new(handshake).poll(&mut bell) {
+                State::Opening(handshake) => match Pin::new(handshake).poll(&mut wakeup) {
                     Poll::Pending => return Progress::Nothing,
                     Poll::Ready(Err(error)) => return Progress::Ended(Err(error)),
                     Poll::Ready(Ok(mut connection)) => {
@@ -136,8 +136,8 @@ where
                 },
                 State::Open(connection) => connection,
             };
-            (self.windows).adjust(connection, self.unsent.account(), &mut bell);
-            match connection.poll_accept(&mut bell) {
+            (self.windows).adjust(connection, self.unsent.account(), &mut wakeup);
+            match connection.poll_accept(&mut wakeup) {
                 Poll::Pending => return progress,
                 Poll::Ready(None) => return Progress::Ended(Ok(())),
                 Poll::Ready(Some(Err(error))) => return Progress::Ended(Err(error)),
@@ -165,7 +165,7 @@ where
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
         let this = &mut *self;
-        this.bell.begin_turn();
+        this.wakeup.begin_turn();
         (this.output).begin_turn(this.unsent.account().is_under_pressure());
         this.run_calls(cx);
         let ended = loop {
@@ -174,7 +174,7 @@ where
                 Progress::Nothing => break None,
                 Progress::Ended(outcome) => break Some(outcome),
             }
-            if !this.bell.was_rung() {
+            if !this.wakeup.take_wakeup() {
                 break None;
             }
         };
@@ -188,7 +188,7 @@ where
             // Without a goodbye: the socket may be full.
             return Poll::Ready(Ok(()));
         }
-        this.bell.end_turn(cx);
+        this.wakeup.end_turn(cx);
         Poll::Pending
     }
 }
@@ -196,37 +196,37 @@ where
 /// Wakes the task when its connection has something to do. While the task runs, this only sets a flag: otherwise the task
 /// would run once more after each response.
 #[derive(Default)]
-struct Bell {
-    is_rung: AtomicBool,
+struct ConnectionWaker {
+    is_woken: AtomicBool,
     task: AtomicWaker,
 }
 
-impl Bell {
+impl ConnectionWaker {
     fn begin_turn(&self) {
         self.task.take();
         // The connection is polled in this turn.
-        self.was_rung();
+        self.take_wakeup();
     }
 
-    fn was_rung(&self) -> bool {
-        self.is_rung.swap(false, Ordering::SeqCst)
+    fn take_wakeup(&self) -> bool {
+        self.is_woken.swap(false, Ordering::SeqCst)
     }
 
     fn end_turn(&self, cx: &Context<'_>) {
         self.task.register(cx.waker());
-        if self.is_rung.load(Ordering::SeqCst) {
+        if self.is_woken.load(Ordering::SeqCst) {
             cx.waker().wake_by_ref();
         }
     }
 }
 
-impl Wake for Bell {
+impl Wake for ConnectionWaker {
     fn wake(self: Arc<Self>) {
         self.wake_by_ref();
     }
 
     fn wake_by_ref(self: &Arc<Self>) {
-        self.is_rung.store(true, Ordering::SeqCst);
+        self.is_woken.store(true, Ordering::SeqCst);
         self.task.wake();
     }
 }

@@ -14,7 +14,7 @@ use node_member::in_flight::{Account, Stall};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, ReadBuf};
 
 /// A socket that fails for good once its client has stalled.
-pub(super) struct Watched<T> {
+pub(super) struct StallGuard<T> {
     io: T,
     account: Account,
     stall: Stall,
@@ -25,9 +25,9 @@ pub(super) struct Watched<T> {
     read_max: u64,
 }
 
-impl<T: Unpin> Watched<T> {
-    pub(super) fn new(io: T, account: Account) -> Watched<T> {
-        Watched {
+impl<T: Unpin> StallGuard<T> {
+    pub(super) fn new(io: T, account: Account) -> StallGuard<T> {
+        StallGuard {
             io,
             account,
             stall: Stall::default(),
@@ -37,8 +37,8 @@ impl<T: Unpin> Watched<T> {
         }
     }
 
-    pub(super) fn reading_at_most(self, read_max: u64) -> Watched<T> {
-        Watched { read_max, ..self }
+    pub(super) fn reading_at_most(self, read_max: u64) -> StallGuard<T> {
+        StallGuard { read_max, ..self }
     }
 
     fn check(&self) -> io::Result<()> {
@@ -73,7 +73,7 @@ impl<T: Unpin> Watched<T> {
     }
 }
 
-impl<T: AsyncRead + Unpin> AsyncRead for Watched<T> {
+impl<T: AsyncRead + Unpin> AsyncRead for StallGuard<T> {
     fn poll_read(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -85,7 +85,7 @@ impl<T: AsyncRead + Unpin> AsyncRead for Watched<T> {
     }
 }
 
-impl<T: AsyncWrite + Unpin> AsyncWrite for Watched<T> {
+impl<T: AsyncWrite + Unpin> AsyncWrite for StallGuard<T> {
     fn poll_write(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,

@@ -20,7 +20,7 @@ use tonic::Code;
 use super::{
     error::{Result, ServerError},
     gzip,
-    intake::{Received, Room},
+    intake::{Received, RequestPermit},
     request::RequestBody,
 };
 
@@ -91,9 +91,9 @@ pub struct FrameReader<B> {
     /// Joined pieces of a message that arrived in several pieces. Replaces `piece` unless empty.
     joined: BytesMut,
     /// The memory for a large message, from its prefix until the next message is asked for.
-    room: Option<Box<Room>>,
-    /// Whether the message of `room` was returned.
-    is_room_used: bool,
+    permit: Option<Box<RequestPermit>>,
+    /// Whether the message of `permit` was returned.
+    is_permit_used: bool,
     /// Whether messages may be compressed.
     is_gzip: bool,
 }
@@ -108,8 +108,8 @@ enum Source<B> {
 // A released `FrameReader` is unwind safe. What it shares with the port is only counts and buffers behind locks.
 impl<B: UnwindSafe> UnwindSafe for Source<B> {}
 impl<B: RefUnwindSafe> RefUnwindSafe for Source<B> {}
-impl UnwindSafe for Room {}
-impl RefUnwindSafe for Room {}
+impl UnwindSafe for RequestPermit {}
+impl RefUnwindSafe for RequestPermit {}
 
 impl<B: Body<Data = Bytes> + Unpin> Source<B> {
     fn is_end_stream(&self) -> bool {
@@ -175,8 +175,8 @@ impl<B: Body<Data = Bytes> + Unpin> FrameReader<B> {
             message_max,
             piece: Bytes::new(),
             joined: BytesMut::new(),
-            room: None,
-            is_room_used: false,
+            permit: None,
+            is_permit_used: false,
             is_gzip: false,
         }
     }
@@ -186,8 +186,8 @@ impl<B: Body<Data = Bytes> + Unpin> FrameReader<B> {
     /// # Errors
     /// With the codes and texts of grpc-go, which clients may check.
     pub async fn next(&mut self) -> Result<Option<Bytes>> {
-        if std::mem::take(&mut self.is_room_used) {
-            self.room = None;
+        if std::mem::take(&mut self.is_permit_used) {
+            self.permit = None;
             // The rest would keep the buffer of the large message alive.
             self.joined = BytesMut::from(&self.joined[..]);
         }
@@ -217,15 +217,15 @@ impl<B: Body<Data = Bytes> + Unpin> FrameReader<B> {
                     true => Box::pin(self.unpack(length)).await?,
                     false => self.take(length),
                 };
-                self.is_room_used = self.room.is_some();
+                self.is_permit_used = self.permit.is_some();
                 if let (true, Source::Port(Received::Open(intake), _)) =
-                    (self.is_room_used, &self.body)
+                    (self.is_permit_used, &self.body)
                 {
                     intake.settle();
                 }
                 return Ok(Some(message));
             }
-            self.make_room().await?;
+            self.acquire_permit().await?;
             let within = !self.received().is_empty();
             if !self.read(soon || within).await? {
                 return if within {
@@ -238,7 +238,7 @@ impl<B: Body<Data = Bytes> + Unpin> FrameReader<B> {
     }
 
     /// Waits for memory if the incomplete message is large.
-    async fn make_room(&mut self) -> Result<()> {
+    async fn acquire_permit(&mut self) -> Result<()> {
         let prefix = self.received().get(1..PREFIX_BYTES);
         let length = prefix.map_or(0, |mut prefix| prefix.get_u32() as usize);
         if length > UNCOUNTED_BYTES_MAX
@@ -250,8 +250,8 @@ impl<B: Body<Data = Bytes> + Unpin> FrameReader<B> {
             } else {
                 length
             };
-            let room = || Box::new(Room::new(&account, unpacked));
-            self.room.get_or_insert_with(room).granted().await?;
+            let permit = || Box::new(RequestPermit::new(&account, unpacked));
+            self.permit.get_or_insert_with(permit).granted().await?;
             let missing = PREFIX_BYTES + length - self.received().len();
             self.joined.reserve(self.piece.len() + missing);
         }
@@ -272,12 +272,14 @@ impl<B: Body<Data = Bytes> + Unpin> FrameReader<B> {
         if length > UNCOUNTED_BYTES_MAX
             && let Some(account) = self.body.account()
         {
-            let room = self
-                .room
-                .get_or_insert_with(|| Box::new(Room::new(&account, length)));
-            room.granted().await?;
+            let permit = self
+                .permit
+                .get_or_insert_with(|| Box::new(RequestPermit::new(&account, length)));
+            permit.granted().await?;
         }
-        self.room.iter_mut().for_each(|room| room.resize(length));
+        self.permit
+            .iter_mut()
+            .for_each(|permit| permit.resize(length));
         gzip::unpack(&self.take(packed), length)
     }
 
@@ -335,7 +337,8 @@ impl<B: Body<Data = Bytes> + Unpin> FrameReader<B> {
 
     async fn frame_in_time(&mut self) -> Result<Option<Frame<Bytes>>> {
         let received = self.received().len();
-        let stalled = OptionFuture::from(self.room.as_mut().map(|room| room.stalled(received)));
+        let stalled =
+            OptionFuture::from(self.permit.as_mut().map(|permit| permit.stalled(received)));
         tokio::select! {
             biased;
             frame = timeout(FRAME_DEADLINE, self.body.frame()) => frame.map_err(|_| late())?,

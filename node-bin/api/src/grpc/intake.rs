@@ -170,7 +170,7 @@ impl Intake {
         !is_asked_for && inbox.ahead.len() > before.0
     }
 
-    /// Stops counting the piece that the call got last, because its [`Room`] does.
+    /// Stops counting the piece that the call got last, because its [`RequestPermit`] does.
     pub(crate) fn settle(&self) {
         let inbox = &mut *self.0.lock();
         inbox.share.resize(inbox.ahead.len());
@@ -183,7 +183,7 @@ impl Intake {
 
 /// The memory for one large request. All of it is taken at once, so requests that are half received cannot fill the
 /// budget and wait for each other.
-pub(crate) struct Room {
+pub(crate) struct RequestPermit {
     /// `None` for a small request, which never waits.
     taking: Option<Taking>,
     share: Share,
@@ -192,11 +192,11 @@ pub(crate) struct Room {
     received: usize,
 }
 
-impl Room {
+impl RequestPermit {
     /// Joins the line for a request of `length` bytes. The window of proposals bounds its copy in raft.
-    pub(crate) fn new(account: &Account, length: usize) -> Room {
+    pub(crate) fn new(account: &Account, length: usize) -> RequestPermit {
         let is_large = length > SMALL_BYTES;
-        Room {
+        RequestPermit {
             taking: is_large.then(|| account.take(Kind::Request, length)),
             share: account.charge(Kind::Arrived, if is_large { 0 } else { length }),
             stall: Stall::default(),

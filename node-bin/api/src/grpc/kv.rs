@@ -30,7 +30,7 @@ use super::{
     pieces::Answered,
     reading::Records,
     services::Call,
-    storage::SPACE_PATIENCE,
+    storage::SPACE_TIMEOUT,
 };
 
 /// Most ranges and compares of a transaction that is read on the threads that serve sockets.
@@ -215,7 +215,7 @@ impl<B: ServerBackend> Call<'_, B> {
         let response = completed!(self.backend, response, Compaction)?;
         if request.physical {
             let is_done = || Ok(self.backend.reader().finished_compaction() >= request.revision);
-            let done = self.until_stored(SPACE_PATIENCE, is_done);
+            let done = self.until_stored(SPACE_TIMEOUT, is_done);
             tokio::time::timeout(COMPACTION_DEADLINE, done)
                 .await
                 .map_err(|_| ServerError::Timeout)??;

@@ -182,7 +182,7 @@ fn take_field<'a>(message: &mut &'a [u8]) -> Option<(usize, &'a [u8])> {
 
 /// Whether the offload threads should encode and drop a response. Stops counting once the limit is reached.
 fn is_large<A: Message + 'static>(response: &A) -> bool {
-    let mut room = Room(LARGE_BYTES);
+    let mut room = BytesLeft(LARGE_BYTES);
     let any: &dyn Any = response;
     let fits = if let Some(range) = any.downcast_ref::<RangeResponse>() {
         room.take_all(&range.kvs)
@@ -199,9 +199,9 @@ fn is_large<A: Message + 'static>(response: &A) -> bool {
 }
 
 /// Number of bytes left until a response counts as large.
-struct Room(usize);
+struct BytesLeft(usize);
 
-impl Room {
+impl BytesLeft {
     fn take(&mut self, bytes: usize) -> bool {
         let left = self.0.checked_sub(bytes);
         self.0 = left.unwrap_or_default();

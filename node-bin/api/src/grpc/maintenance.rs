@@ -28,7 +28,7 @@ use super::{
     outcome::completed,
     services::Call,
     snapshot::{HELD_BYTES, send_database},
-    storage::SPACE_PATIENCE,
+    storage::SPACE_TIMEOUT,
     stream::Responses,
 };
 
@@ -98,7 +98,7 @@ impl<B: ServerBackend> Call<'_, B> {
             },
             Err(TryRecvError::Closed) => Err(ServerError::Stopped),
         };
-        self.until_stored(SPACE_PATIENCE, has_ended).await?;
+        self.until_stored(SPACE_TIMEOUT, has_ended).await?;
         tracing::info!("finished defragment");
         Ok(DefragmentResponse { header: None })
     }

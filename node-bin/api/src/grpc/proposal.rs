@@ -48,7 +48,7 @@ impl<'a, B: ServerBackend> Call<'a, B> {
                 }
                 result
             };
-            OnItsWay(self.services, Some(Box::pin(proposal))).await
+            PendingProposal(self.services, Some(Box::pin(proposal))).await
         };
         if let Some(span) = span
             && is_applied(&result)
@@ -87,9 +87,12 @@ const HELD_CHECK: Duration = Duration::from_millis(20);
 
 /// A proposal that is awaited even if its call is cancelled, once raft has taken it. If its turn ended with the call,
 /// clients that give up early could fill raft's queues. While raft takes none, dropping it withdraws it.
-struct OnItsWay<'a, B: ServerBackend>(&'a Services<B>, Option<BoxFuture<'static, ProposalResult>>);
+struct PendingProposal<'a, B: ServerBackend>(
+    &'a Services<B>,
+    Option<BoxFuture<'static, ProposalResult>>,
+);
 
-impl<B: ServerBackend> Future for OnItsWay<'_, B> {
+impl<B: ServerBackend> Future for PendingProposal<'_, B> {
     type Output = ProposalResult;
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<ProposalResult> {
@@ -102,7 +105,7 @@ impl<B: ServerBackend> Future for OnItsWay<'_, B> {
     }
 }
 
-impl<B: ServerBackend> Drop for OnItsWay<'_, B> {
+impl<B: ServerBackend> Drop for PendingProposal<'_, B> {
     fn drop(&mut self) {
         if let Some(proposal) = self.1.take()
             && !self.0.backend.holds_proposals()

@@ -15,13 +15,13 @@ const POLL: Duration = Duration::from_millis(5);
 /// Longest wait for one commit of the database.
 const COMMIT_MAX: Duration = Duration::from_secs(30);
 /// How long a call that frees space waits for some. The log gives back space within this time, if it has any.
-pub(super) const SPACE_PATIENCE: Duration = Duration::from_secs(3);
+pub(super) const SPACE_TIMEOUT: Duration = Duration::from_secs(3);
 
 impl<B: ServerBackend> Call<'_, B> {
-    /// Waits until `is_done`. Fails if the database lacks space for longer than `patience`.
+    /// Waits until `is_done`. Fails if the database lacks space for longer than `timeout`.
     pub(super) async fn until_stored(
         &self,
-        patience: Duration,
+        timeout: Duration,
         mut is_done: impl FnMut() -> Result<bool>,
     ) -> Result<()> {
         let reader = self.backend.reader();
@@ -29,7 +29,7 @@ impl<B: ServerBackend> Call<'_, B> {
         while !is_done()? {
             if !reader.disk_is_full() {
                 had_space = Instant::now();
-            } else if had_space.elapsed() >= patience {
+            } else if had_space.elapsed() >= timeout {
                 return Err(MemberError::DiskFull.into());
             }
             if reader.commit_duration() > COMMIT_MAX {

@@ -119,6 +119,7 @@ fn members_of(response: &Response<Bytes>) -> Result<RemoteCluster, String> {
 
 /// Whether the running cluster lists this member with client URLs, which means that it has run before. No response
 /// counts as no.
+#[doc(alias = "isMemberBootstrapped")]
 pub async fn is_bootstrapped(peers: &impl HttpGet, urls: &[String], own: MemberId) -> bool {
     for url in urls {
         let response = peers.get(&format!("{url}/members"), BOOTSTRAP_TIME).await;

@@ -45,12 +45,12 @@ pub fn form_by_cluster(cluster_version: Option<Version>) -> Option<Form> {
 
 /// The encoding that no known member crashes on; `None` while too little is known.
 ///
-/// `members` holds the versions of the other members, `None` for those that did not respond. With `patience_over`, a
+/// `members` holds the versions of the other members, `None` for those that did not respond. With `has_timed_out`, a
 /// silent member is assumed to be newer than 3.4: a member that is down must not keep the others from serving.
 pub fn form(
     cluster_version: Option<Version>,
     members: &[Option<Version>],
-    patience_over: bool,
+    has_timed_out: bool,
 ) -> Option<Form> {
     let known = || members.iter().flatten();
     if known().any(|version| *version >= V2_GONE) {
@@ -60,7 +60,7 @@ pub fn form(
         return Some(Form::V2);
     }
     form_by_cluster(cluster_version)
-        .or_else(|| (patience_over || members.iter().all(Option::is_some)).then_some(Form::V3))
+        .or_else(|| (has_timed_out || members.iter().all(Option::is_some)).then_some(Form::V3))
 }
 
 /// The entry that publishes a member.

@@ -15,7 +15,7 @@ use super::{
     callers::{Call, Callers},
     others::Others,
     plan::{Files, Plan},
-    rules::{self, Own, Verdict, has_started},
+    rules::{self, Decision, LocalMember, has_started},
 };
 use crate::{bootstrap::boot, upkeep::files::rescued};
 
@@ -29,7 +29,7 @@ fn wait(text: impl Into<String>) -> Next {
 pub(super) struct Inquiry<'h> {
     healer: &'h Healer,
     others: &'h Others,
-    own: Own,
+    own: LocalMember,
     finding: Option<Finding>,
     /// The cluster of `--self-heal-cluster-id` or of the files. It overrules any answer.
     named: Option<ClusterId>,
@@ -74,10 +74,10 @@ impl<'h> Inquiry<'h> {
         let mut inquiry = Inquiry {
             healer,
             others,
-            own: Own {
+            own: LocalMember {
                 id: owner.map(|owner| owner.node_id),
                 is_empty: finding.is_none(),
-                ..Own::default()
+                ..LocalMember::default()
             },
             finding: None,
             named,
@@ -158,28 +158,28 @@ impl<'h> Inquiry<'h> {
         members: Vec<Member>,
         calls: &[Call],
     ) -> Result<Next, HealError> {
-        let seen = self.others.look(cluster, members).await;
+        let view = self.others.look(cluster, members).await;
         let calls = calls.iter().filter(|call| call.cluster == cluster);
         self.own.called = calls.map(|call| call.to).collect();
-        self.own.matching = self.others.matching(&seen.members).await?;
+        self.own.matching = self.others.matching(&view.members).await?;
         if self.finding.is_none() && self.own.matching.iter().any(has_started) {
             let reason = "there is no log, but the cluster knows this member as started";
             let (cause, reason) = (Cause::Empty, reason.into());
             self.announce(Finding { cause, reason })?;
         }
         Ok(
-            match rules::decide(&self.own, &seen, self.healer.config.max_learners)? {
-                Verdict::Wait(text) => wait(text),
-                Verdict::Join(id) => {
+            match rules::decide(&self.own, &view, self.healer.config.max_learners)? {
+                Decision::Wait(text) => wait(text),
+                Decision::Join(id) => {
                     tracing::info!(%id, cluster_id = %cluster, "healing: joining as a member that has never started");
                     let joins =
-                        FirstStart::Joins(cluster, self.others.answering(seen.members).await);
+                        FirstStart::Joins(cluster, self.others.answering(view.members).await);
                     Next::Start(self.healer.starting(joins, Some(id), false).into(), None)
                 }
-                Verdict::Replace(old) => match self.others.may_change_members(&seen).await {
+                Decision::Replace(old) => match self.others.check_root(&view).await {
                     Ok(()) => {
-                        let sizes = seen.answers.iter().map(|answer| answer.database_bytes);
-                        let plan = Plan::new((cluster, old), &seen.members, self.finding.as_ref());
+                        let sizes = view.answers.iter().map(|answer| answer.database_bytes);
+                        let plan = Plan::new((cluster, old), &view.members, self.finding.as_ref());
                         Next::Begin(plan, sizes.max().unwrap_or(0))
                     }
                     Err(text) => wait(text),

@@ -38,7 +38,7 @@ use transport_http::net::Connector;
 use super::{
     HealError, Healer,
     plan::Plan,
-    rules::{Answer, Refusal, Seen, has_started},
+    rules::{CallError, ClusterView, MemberStatus, has_started},
 };
 use crate::{
     bootstrap::{
@@ -173,33 +173,33 @@ impl Others {
     }
 
     /// Asks each member for its status, and then a voter for the current list.
-    pub(super) async fn look(&self, cluster: ClusterId, members: Vec<Member>) -> Seen {
+    pub(super) async fn look(&self, cluster: ClusterId, members: Vec<Member>) -> ClusterView {
         let asking: Vec<_> = members
             .iter()
             .map(|member| self.status(cluster, member))
             .collect();
-        let mut seen = Seen::default();
+        let mut view = ClusterView::default();
         for answer in join_all(asking).await {
             match answer {
-                Ok(answer) => seen.answers.push(answer),
-                Err(refusal) => seen.refusal = seen.refusal.max(refusal),
+                Ok(answer) => view.answers.push(answer),
+                Err(refusal) => view.refusal = view.refusal.max(refusal),
             }
         }
         // The leader comes first. It needs no forwarding, which would lose a user that a certificate names.
-        seen.answers
+        view.answers
             .sort_by_key(|answer| (answer.leader != answer.id, answer.is_learner));
-        seen.members = members;
-        if seen
+        view.members = members;
+        if view
             .answers
             .first()
             .is_some_and(|first| first.leader.0 != 0)
         {
             let (url, request) = (
-                &seen.answers[0].url,
+                &view.answers[0].url,
                 MemberListRequest { linearizable: true },
             );
             let listed = self.call(url, request, self.config.request_timeout()).await;
-            if let Ok(listed) = listed.map_err(|refusal| seen.refusal = Some(refusal)) {
+            if let Ok(listed) = listed.map_err(|refusal| view.refusal = Some(refusal)) {
                 let member = |member: kvstore::pb::etcdserverpb::Member| Member {
                     id: MemberId(member.id),
                     peer_urls: member.peer_urls,
@@ -207,14 +207,18 @@ impl Others {
                     name: member.name,
                     client_urls: member.client_urls,
                 };
-                seen.members = listed.members.into_iter().map(member).collect();
-                seen.is_current = true;
+                view.members = listed.members.into_iter().map(member).collect();
+                view.is_current = true;
             }
         }
-        seen
+        view
     }
 
-    async fn status(&self, cluster: ClusterId, member: &Member) -> Result<Answer, Option<Refusal>> {
+    async fn status(
+        &self,
+        cluster: ClusterId,
+        member: &Member,
+    ) -> Result<MemberStatus, Option<CallError>> {
         let mut refusal = None;
         for url in &member.client_urls {
             let status = match self.call(url, StatusRequest {}, self.dial_timeout).await {
@@ -227,7 +231,7 @@ impl Others {
             // A URL such as `localhost` leads to another member.
             let header = status.header.unwrap_or_default();
             if (header.cluster_id, header.member_id) == (cluster.0, member.id.0) {
-                return Ok(Answer {
+                return Ok(MemberStatus {
                     id: member.id,
                     url: url.clone(),
                     leader: MemberId(status.leader),
@@ -240,17 +244,17 @@ impl Others {
     }
 
     /// Checks that this member's user is root, with a read that only root may make.
-    pub(super) async fn may_change_members(&self, seen: &Seen) -> Result<(), String> {
-        let listed = self.change(seen, AuthUserListRequest {}).await;
+    pub(super) async fn check_root(&self, view: &ClusterView) -> Result<(), String> {
+        let listed = self.change(view, AuthUserListRequest {}).await;
         listed.map(drop)
     }
 
-    pub(super) async fn add_learner(&self, seen: &Seen, plan: &Plan) -> Result<(), String> {
-        self.clear_alarms(seen, MemberId(plan.old_id)).await?;
+    pub(super) async fn add_learner(&self, view: &ClusterView, plan: &Plan) -> Result<(), String> {
+        self.clear_alarms(view, MemberId(plan.old_id)).await?;
         let (peer_urls, is_learner) = (plan.peer_urls.clone(), true);
         (self
             .change(
-                seen,
+                view,
                 MemberAddRequest {
                     peer_urls,
                     is_learner,
@@ -260,8 +264,8 @@ impl Others {
             .map(drop)
     }
 
-    async fn clear_alarms(&self, seen: &Seen, of: MemberId) -> Result<(), String> {
-        let alarms = self.change(seen, AlarmRequest::default()).await?.alarms;
+    async fn clear_alarms(&self, view: &ClusterView, of: MemberId) -> Result<(), String> {
+        let alarms = self.change(view, AlarmRequest::default()).await?.alarms;
         let own = || alarms.iter().filter(|alarm| alarm.member_id == of.0);
         // Go 3.5 stops enforcing both kinds when the last alarm of one ends, and would apply puts that others refuse.
         if own().any(|own| alarms.iter().any(|other| other.alarm != own.alarm)) {
@@ -274,7 +278,7 @@ impl Others {
                 member_id: alarm.member_id,
                 alarm: alarm.alarm,
             };
-            self.change(seen, request).await?;
+            self.change(view, request).await?;
         }
         Ok(())
     }
@@ -282,10 +286,10 @@ impl Others {
     /// Sends a request to the leader, or else to another voter. The error is a text for the log.
     pub(super) async fn change<R: Method>(
         &self,
-        seen: &Seen,
+        view: &ClusterView,
         request: R,
     ) -> Result<R::Response, String> {
-        let url = &seen
+        let url = &view
             .answers
             .first()
             .ok_or("waiting for a member that answers")?
@@ -301,8 +305,8 @@ impl Others {
         url: &str,
         request: R,
         within: Duration,
-    ) -> Result<R::Response, Refusal> {
-        let refusal = |is_of_user, error: &dyn Display| Refusal {
+    ) -> Result<R::Response, CallError> {
+        let refusal = |is_of_user, error: &dyn Display| CallError {
             is_of_user,
             text: format!("{url}: {error}"),
         };

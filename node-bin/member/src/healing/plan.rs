@@ -81,7 +81,7 @@ pub(super) fn now() -> u64 {
 }
 
 /// The path of a file, with its device, inode, size and time. Two new volumes can agree in all but the first.
-type Facts = (PathBuf, Option<[u64; 4]>);
+type FileIdentity = (PathBuf, Option<[u64; 4]>);
 
 /// The directories of a member.
 #[derive(Clone)]
@@ -141,7 +141,7 @@ impl Files {
     }
 
     /// Tells whether the files of the member, and the plan, are still the same.
-    pub(super) fn identity(&self) -> Result<(Vec<Facts>, Facts), HealError> {
+    pub(super) fn identity(&self) -> Result<(Vec<FileIdentity>, FileIdentity), HealError> {
         let mut log = RealDisk.list(&self.wal_dir).unwrap_or_default();
         log.retain(|name| is_of_log(name));
         let log = log.iter().map(|name| self.wal_dir.join(name));
@@ -176,7 +176,7 @@ impl Files {
         &self,
         mut plan: Plan,
         room: u64,
-        old: &[Facts],
+        old: &[FileIdentity],
     ) -> Result<Plan, HealError> {
         self.check_room(room)?;
         match self.unfinished()? {

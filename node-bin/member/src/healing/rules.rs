@@ -11,14 +11,14 @@ const WITHOUT_OTHERS: &str = "stop this service. Start the member with the newes
 
 /// Why a call to another member has failed. A refused user sorts last.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Refusal {
+pub(super) struct CallError {
     pub is_of_user: bool,
     pub text: String,
 }
 
 /// The status of another member.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Answer {
+pub(super) struct MemberStatus {
     pub id: MemberId,
     /// The client URL at which it has answered.
     pub url: String,
@@ -30,18 +30,18 @@ pub(super) struct Answer {
 
 /// What the others say.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Seen {
+pub(super) struct ClusterView {
     pub members: Vec<Member>,
     /// Whether a linearizable read has confirmed the members.
     pub is_current: bool,
-    pub answers: Vec<Answer>,
+    pub answers: Vec<MemberStatus>,
     /// Why a member gave no answer.
-    pub refusal: Option<Refusal>,
+    pub refusal: Option<CallError>,
 }
 
 /// Who this member is.
 #[derive(Default)]
-pub(super) struct Own {
+pub(super) struct LocalMember {
     /// The member that its files name.
     pub id: Option<MemberId>,
     /// Whether it has neither a log nor data.
@@ -59,38 +59,42 @@ pub(super) fn has_started(member: &Member) -> bool {
 
 /// What a member does in a cluster that its own side names.
 #[derive(Debug)]
-pub(super) enum Verdict {
+pub(super) enum Decision {
     Join(MemberId),
     Replace(MemberId),
     /// Not now; the text says what is missing.
     Wait(String),
 }
 
-pub(super) fn decide(own: &Own, seen: &Seen, max_learners: usize) -> Result<Verdict, HealError> {
+pub(super) fn decide(
+    own: &LocalMember,
+    view: &ClusterView,
+    max_learners: usize,
+) -> Result<Decision, HealError> {
     // Lists that are behind may have an old id beside the new one.
     let Some(member) = own.matching.iter().max_by_key(|member| has_started(member)) else {
-        return Ok(Verdict::Wait(unlisted(None, None)));
+        return Ok(Decision::Wait(unlisted(None, None)));
     };
     let (id, is_other) = (member.id, own.id.is_some_and(|id| id != member.id));
     if own.is_empty && own.matching.len() == 1 && !has_started(member) && !is_other {
-        return Ok(Verdict::Join(id));
-    } else if seen.answers.iter().any(|answer| answer.id == id) {
+        return Ok(Decision::Join(id));
+    } else if view.answers.iter().any(|answer| answer.id == id) {
         return Err(HealError::Alive(id));
     }
-    let learners = (seen.members.iter()).filter(|other| other.is_learner && other.id != id);
-    Ok(match missing_majority(id, seen) {
-        Some(missing) => Verdict::Wait(missing),
+    let learners = (view.members.iter()).filter(|other| other.is_learner && other.id != id);
+    Ok(match missing_majority(id, view) {
+        Some(missing) => Decision::Wait(missing),
         None if is_other && has_started(member) => return Err(HealError::OtherMember(id)),
         None if is_other => return Err(HealError::Readded(id)),
         // A copy of the machine must not remove the original.
-        None if !own.called.contains(&id) => Verdict::Wait(format!(
+        None if !own.called.contains(&id) => Decision::Wait(format!(
             "waiting until the others reach this process at {}",
             member.peer_urls.join(",")
         )),
         None if learners.count() >= max_learners => {
-            Verdict::Wait("waiting until a place for a learner is free".into())
+            Decision::Wait("waiting until a place for a learner is free".into())
         }
-        None => Verdict::Replace(id),
+        None => Decision::Replace(id),
     })
 }
 
@@ -112,25 +116,25 @@ pub(super) fn unlisted(named: Option<ClusterId>, stranger: Option<ClusterId>) ->
 }
 
 /// Returns why the healing must wait. `None` if a majority of all voters has one leader; `old` does not count.
-fn missing_majority(old: MemberId, seen: &Seen) -> Option<String> {
-    let voters: Vec<_> = seen
+fn missing_majority(old: MemberId, view: &ClusterView) -> Option<String> {
+    let voters: Vec<_> = view
         .members
         .iter()
         .filter(|member| !member.is_learner)
         .collect();
     let votes = |id: MemberId| id != old && voters.iter().any(|voter| voter.id == id);
     let led = || {
-        seen.answers
+        view.answers
             .iter()
             .filter(|answer| votes(answer.id) && votes(answer.leader))
     };
-    let followers = |of: &Answer| led().filter(|answer| answer.leader == of.leader).count();
+    let followers = |of: &MemberStatus| led().filter(|answer| answer.leader == of.leader).count();
     let (healthy, needed) = (
         led().map(followers).max().unwrap_or(0),
         voters.len() / 2 + 1,
     );
-    (healthy < needed || !seen.is_current).then(|| match &seen.refusal {
-        Some(Refusal { is_of_user: true, text }) => format!("the others refuse this member: {text}"),
+    (healthy < needed || !view.is_current).then(|| match &view.refusal {
+        Some(CallError { is_of_user: true, text }) => format!("the others refuse this member: {text}"),
         refusal => format!(
             "waiting for a majority of the others: {healthy} healthy, {needed} needed{}. If they are lost for good, {WITHOUT_OTHERS}",
             refusal.as_ref().map_or(String::new(), |refusal| format!(" ({})", refusal.text))
@@ -140,7 +144,7 @@ fn missing_majority(old: MemberId, seen: &Seen) -> Option<String> {
 
 /// Who has this member's place in the cluster.
 #[derive(Debug)]
-pub(super) enum Place<'s> {
+pub(super) enum Replacement<'s> {
     /// The others cannot tell now; the text says why.
     Unknown(String),
     Old,
@@ -153,18 +157,18 @@ pub(super) enum Place<'s> {
 }
 
 /// The step after the files were moved follows from the members alone, so a crash can come at any time.
-pub(super) fn place<'s>(plan: &Plan, seen: &'s Seen) -> Place<'s> {
+pub(super) fn place<'s>(plan: &Plan, view: &'s ClusterView) -> Replacement<'s> {
     let old = MemberId(plan.old_id);
-    if let Some(missing) = missing_majority(old, seen) {
-        return Place::Unknown(missing);
+    if let Some(missing) = missing_majority(old, view) {
+        return Replacement::Unknown(missing);
     }
-    if seen.members.iter().any(|member| member.id == old) {
-        return match seen.answers.iter().any(|answer| answer.id == old) {
-            true => Place::Alive,
-            false => Place::Old,
+    if view.members.iter().any(|member| member.id == old) {
+        return match view.answers.iter().any(|answer| answer.id == old) {
+            true => Replacement::Alive,
+            false => Replacement::Old,
         };
     }
-    let holder = seen.members.iter().find(|member| match plan.new_id {
+    let holder = view.members.iter().find(|member| match plan.new_id {
         Some(id) => member.id.0 == id,
         None => member
             .peer_urls
@@ -172,10 +176,10 @@ pub(super) fn place<'s>(plan: &Plan, seen: &'s Seen) -> Place<'s> {
             .any(|url| plan.peer_urls.contains(url)),
     });
     match (holder, plan.new_id) {
-        (None, None) => Place::Vacant,
+        (None, None) => Replacement::Vacant,
         // The plan gets the id before that member starts.
-        (Some(new), id) if id.is_some() || !has_started(new) => Place::New(new),
-        _ => Place::Taken,
+        (Some(new), id) if id.is_some() || !has_started(new) => Replacement::New(new),
+        _ => Replacement::Taken,
     }
 }
 

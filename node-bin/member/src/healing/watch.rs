@@ -76,9 +76,9 @@ impl Healer {
         while member.is_learner() && !plan.stays_learner {
             let mut members = reader.members();
             members.retain(|other| other.id != id);
-            let seen = others.look(member.ids.cluster_id, members).await;
+            let view = others.look(member.ids.cluster_id, members).await;
             match others
-                .change(&seen, MemberPromoteRequest { id: id.0 })
+                .change(&view, MemberPromoteRequest { id: id.0 })
                 .await
             {
                 Ok(_) => break,

@@ -1,4 +1,4 @@
-//! The metrics of the budget, and the pace of its log lines.
+//! The metrics of the budget, and the rate limit of its log lines.
 
 use std::time::Duration;
 

@@ -28,10 +28,10 @@ pub struct Transfer {
 /// Watches the progress of one call or connection. It has a timer only while the client is waited for.
 #[derive(Default)]
 pub struct Stall {
-    watching: Option<Box<Watching>>,
+    watching: Option<Box<StallTimer>>,
 }
 
-struct Watching {
+struct StallTimer {
     timer: Pin<Box<Sleep>>,
     progress: u64,
     /// Checks since the last progress.
@@ -57,12 +57,12 @@ impl Stall {
     ) -> Poll<()> {
         let budget = &account.0.budget;
         let interval = budget.options.stall / CHECKS;
-        let gates = || MEMORY.iter().map(|kind| account.gate(*kind));
-        let shortages = || gates().map(|gate| gate.shortages()).sum();
+        let semaphores = || MEMORY.iter().map(|kind| account.semaphore(*kind));
+        let shortages = || semaphores().map(|semaphore| semaphore.shortages()).sum();
         let watching = match (&mut self.watching, progress) {
             (Some(watching), _) => watching,
             (None, None) => return Poll::Pending,
-            (none, Some(progress)) => none.insert(Box::new(Watching {
+            (none, Some(progress)) => none.insert(Box::new(StallTimer {
                 timer: Box::pin(sleep(interval)),
                 progress,
                 checks: 0,
@@ -78,7 +78,7 @@ impl Stall {
             let has_moved = std::mem::replace(&mut watching.progress, progress) != progress;
             watching.checks = if has_moved { 0 } else { watching.checks + 1 };
             let before = std::mem::replace(&mut watching.shortages, shortages());
-            let others_wait = before != watching.shortages || gates().any(|g| g.has_waiters());
+            let others_wait = before != watching.shortages || semaphores().any(|g| g.has_waiters());
             if watching.checks >= CHECKS && others_wait {
                 budget.stalls.increment(1);
                 if budget.stall_logged.is_due() {

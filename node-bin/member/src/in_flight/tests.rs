@@ -72,7 +72,7 @@ async fn a_wait_fails_only_if_its_queue_stands_still() {
         Err(MemberError::TooManyRequests)
     );
     assert_eq!(begun.elapsed(), patience);
-    assert!(!client.gate(Kind::Proposal).has_waiters());
+    assert!(!client.semaphore(Kind::Proposal).has_waiters());
 }
 
 #[tokio::test]
@@ -155,7 +155,7 @@ async fn a_client_with_unread_answers_gets_no_turn_at_raft_once_the_headroom_is_
     assert!(hoarder.proposal_turn(1, true).now_or_never().is_some());
     let mut turn = pin!(hoarder.proposal_turn(MIB, false));
     assert!(turn.as_mut().now_or_never().is_none());
-    assert_eq!(hoarder.gate(Kind::Proposal).used(), 0);
+    assert_eq!(hoarder.semaphore(Kind::Proposal).used(), 0);
     drop(unread);
     assert!(turn.now_or_never().unwrap().is_ok());
 }
@@ -167,10 +167,10 @@ async fn any_number_of_writes_go_on_when_their_client_reads_again() {
     let write = |client: Account| async move { client.proposal_turn(1, false).await.map(drop) };
     let writes = JoinSet::from_iter((0..3000).map(|_| write(client.clone())));
     sleep(Duration::from_secs(1)).await;
-    let shortages = client.gate(Kind::Answer).shortages();
+    let shortages = client.semaphore(Kind::Answer).shortages();
     drop(unread);
     assert!(writes.join_all().await.iter().all(Result::is_ok));
-    assert_eq!(client.gate(Kind::Answer).shortages(), shortages);
+    assert_eq!(client.semaphore(Kind::Answer).shortages(), shortages);
 }
 
 proptest! {
@@ -182,8 +182,8 @@ proptest! {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().unwrap();
         let _runtime = runtime.enter();
         let accounts = accounts::<4>();
-        let gates = MEMORY.map(|kind| accounts[0].gate(kind));
-        let used = || gates.iter().map(|gate| gate.used()).sum::<usize>();
+        let semaphores = MEMORY.map(|kind| accounts[0].semaphore(kind));
+        let used = || semaphores.iter().map(|semaphore| semaphore.used()).sum::<usize>();
         let mut takings: Vec<(usize, Taking)> = Vec::new();
         for (account, kind, bytes, action) in steps {
             if action == 0 && !takings.is_empty() {
@@ -192,7 +192,7 @@ proptest! {
                 takings.push((bytes, accounts[account].take(MEMORY[kind], bytes)));
             }
             let demand: usize = takings.iter().map(|(bytes, _)| bytes).sum();
-            prop_assert!(demand > BUDGET / 4 || !gates.iter().any(|gate| gate.has_waiters()));
+            prop_assert!(demand > BUDGET / 4 || !semaphores.iter().any(|semaphore| semaphore.has_waiters()));
             prop_assert!(used() < BUDGET + 600_000);
         }
         while !takings.is_empty() {

@@ -13,7 +13,9 @@ use kvstore::{Reader, membership::Member, mvcc::KeyValueHash, pb::etcdserverpb::
 use tokio::time::MissedTickBehavior;
 use transport_core::MemberId;
 
-use self::rules::{PeerHash, Verdict, compare_compaction, contradicting, differing_at_start};
+use self::rules::{
+    HashComparison, PeerHash, compare_compaction, contradicting, differing_at_start,
+};
 use crate::{
     backend::ServerBackend,
     bootstrap::boot::blocking,
@@ -182,12 +184,12 @@ async fn check_compactions(member: &RunningMember, checked: i64) -> i64 {
         compared += 1;
         let peers = hashes_of_others(member, hash.revision).await;
         match compare_compaction(member.id(), hash, &peers) {
-            Verdict::Equal => {
+            HashComparison::Equal => {
                 checked = hash.revision;
                 break;
             }
-            Verdict::Incomplete => {}
-            Verdict::Corrupt(members) => {
+            HashComparison::Incomplete => {}
+            HashComparison::Corrupt(members) => {
                 for corrupt in members {
                     raise_corrupt(member, corrupt).await;
                 }

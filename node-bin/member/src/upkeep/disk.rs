@@ -26,7 +26,7 @@ const COMMIT_MAX: Duration = Duration::from_secs(10);
 
 /// How much space is left.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Room {
+enum FreeSpace {
     /// Less than the reserve.
     Full,
     /// Less than twice the reserve: the log gives back what it does not need.
@@ -55,34 +55,34 @@ impl Space {
         })
     }
 
-    fn room(self) -> Room {
+    fn room(self) -> FreeSpace {
         let reserve = (self.total / RESERVE_SHARE).min(RESERVE_BYTES_MAX);
         match self.free {
-            free if free < reserve => Room::Full,
-            free if free < 2 * reserve => Room::Tight,
-            _ => Room::Ample,
+            free if free < reserve => FreeSpace::Full,
+            free if free < 2 * reserve => FreeSpace::Tight,
+            _ => FreeSpace::Ample,
         }
     }
 }
 
 /// Runs until it is dropped.
 pub(super) async fn watch(member: Arc<RunningMember>) {
-    let (mut room, mut measured) = (Room::Ample, None);
+    let (mut room, mut measured) = (FreeSpace::Ample, None);
     let mut reclaimed: Option<Instant> = None;
     loop {
         let applied = member.node.status().applied;
         let is_due =
             |(index, at): (u64, Instant)| index != applied || at.elapsed() >= IDLE_INTERVAL;
-        if room == Room::Full || measured.is_none_or(is_due) {
+        if room == FreeSpace::Full || measured.is_none_or(is_due) {
             room = measure(&member).await.room();
             measured = Some((applied, Instant::now()));
         }
-        let is_full = room == Room::Full || member.reader.disk_is_full();
+        let is_full = room == FreeSpace::Full || member.reader.disk_is_full();
         let is_stalled = member.reader.commit_duration() > COMMIT_MAX;
         let trouble = is_full.then_some(Trouble::DiskFull);
         let trouble = trouble.or(is_stalled.then_some(Trouble::DiskStalled));
         member.node.report_trouble(trouble);
-        if (is_full || room == Room::Tight)
+        if (is_full || room == FreeSpace::Tight)
             && reclaimed.is_none_or(|at| at.elapsed() >= IDLE_INTERVAL)
         {
             reclaimed = Some(Instant::now());
@@ -107,12 +107,12 @@ mod tests {
     #[test]
     fn the_reserve_is_an_eighth_of_a_small_volume_and_64_mib_of_a_large_one() {
         for (total, free, room) in [
-            (400, 49, Room::Full),
-            (400, 50, Room::Tight),
-            (400, 100, Room::Ample),
-            (100_000, 63, Room::Full),
-            (100_000, 128, Room::Ample),
-            (0, 0, Room::Ample),
+            (400, 49, FreeSpace::Full),
+            (400, 50, FreeSpace::Tight),
+            (400, 100, FreeSpace::Ample),
+            (100_000, 63, FreeSpace::Full),
+            (100_000, 128, FreeSpace::Ample),
+            (0, 0, FreeSpace::Ample),
         ] {
             let [total, free] = [total, free].map(|mib: u64| mib << 20);
             assert_eq!(Space { total, free }.room(), room, "{free} of {total}");

@@ -4,8 +4,8 @@
 //! members apply too.
 
 mod ages;
-mod company;
 mod largest;
+mod peer_kinds;
 mod rules;
 
 use std::{fs, io, path::PathBuf, sync::Arc, time::Duration};
@@ -31,10 +31,10 @@ use tokio::{
 use transport_core::MemberId;
 
 use self::{
-    ages::Note,
-    company::Company,
+    ages::AgesFile,
     largest::{largest, size},
-    rules::{Limits, Rules, Seen, Step, TIDY_WAIT_MAX},
+    peer_kinds::PeerKinds,
+    rules::{Limits, Rules, SpaceUsage, Step, TIDY_WAIT_MAX},
 };
 use crate::{
     backend::ServerBackend,
@@ -48,24 +48,24 @@ const LOOK: Duration = Duration::from_secs(1);
 const KUBERNETES_KEY: &[u8] = b"compact_rev_key";
 const KUBERNETES_KEPT: Duration = Duration::from_secs(5 * 60);
 /// How long an alarm that this member does not clear lasts before the log names it, and the time until it does so again.
-const OTHERS_PATIENCE: Duration = Duration::from_secs(60);
+const OTHERS_TIMEOUT: Duration = Duration::from_secs(60);
 const OTHERS_INTERVAL: Duration = Duration::from_secs(10 * 60);
 
 /// A defragmentation that runs, with the size of the file and its free bytes before it.
-struct Shrinking {
+struct RunningDefrag {
     end: oneshot::Receiver<Result<(), FatalError>>,
     size: u64,
     free: u64,
 }
 
-struct Keeper {
+struct SpaceTask {
     member: Arc<RunningMember>,
     metrics: SpaceMetrics,
     limits: Limits,
     rules: Rules,
-    note: Note,
-    shrinking: Option<Shrinking>,
-    company: Company,
+    note: AgesFile,
+    shrinking: Option<RunningDefrag>,
+    peer_kinds: PeerKinds,
     /// Whether the own alarm was seen with a full file. Without that, a person has raised it. The file [`mark`] keeps this
     /// over a restart with a larger quota.
     was_full: bool,
@@ -91,16 +91,16 @@ pub async fn keep(member: Arc<RunningMember>, recorder: SharedRecorder) {
     };
     chores::show_auto_defrag(&recorder, limits.auto_defrag);
     let owner = [member.ids.cluster_id.0, member.id().0];
-    let note = Note::new(config.member_dir().join("space.ages"), owner, speed);
+    let note = AgesFile::new(config.member_dir().join("space.ages"), owner, speed);
     let mut rules = Rules::new(limits);
     rules.ages = note.read(member.reader.revision()).await;
-    let mut keeper = Keeper {
+    let mut task = SpaceTask {
         metrics: SpaceMetrics::register(&recorder),
         limits,
         rules,
         note,
         shrinking: None,
-        company: Company::default(),
+        peer_kinds: PeerKinds::default(),
         was_full: mark(&member).exists(),
         full_at: None,
         others_due: None,
@@ -108,7 +108,7 @@ pub async fn keep(member: Arc<RunningMember>, recorder: SharedRecorder) {
         member,
     };
     loop {
-        if let Err(error) = keeper.look().await {
+        if let Err(error) = task.look().await {
             tracing::warn!(%error, "failed to free space; trying again");
         }
         sleep(LOOK / speed).await;
@@ -133,7 +133,7 @@ fn mark(member: &RunningMember) -> PathBuf {
     member.config.member_dir().join("space.full")
 }
 
-impl Keeper {
+impl SpaceTask {
     /// The time of the rules.
     fn now(&self) -> Duration {
         self.begun
@@ -155,9 +155,9 @@ impl Keeper {
         self.follow_alarm().await;
         let may_compact = self.may_compact() && !self.is_corrupt();
         if may_compact && self.rules.may_fill_go(reader.size_in_use()) {
-            self.company.ask(&member, self.now()).await;
+            self.peer_kinds.ask(&member, self.now()).await;
         }
-        let seen = Seen {
+        let usage = SpaceUsage {
             size: reader.size(),
             in_use: reader.size_in_use(),
             revision: reader.revision(),
@@ -166,24 +166,24 @@ impl Keeper {
             is_defragmenting: self.shrinking.is_some(),
             has_alarm: self.was_full && self.alarmed().contains(&member.id()),
             may_compact,
-            is_beside_go: self.company.has_go(&member),
+            is_beside_go: self.peer_kinds.has_go(&member),
         };
         // After the revision was read, so that it is never taken for older than it is.
         let now = self.now();
-        let step = self.rules.next(now, seen);
+        let step = self.rules.next(now, usage);
         // Far from the quota, a member writes no note.
-        let is_needed = may_compact && self.rules.may_fill_go(seen.in_use);
+        let is_needed = may_compact && self.rules.may_fill_go(usage.in_use);
         let ages = is_needed.then_some(&self.rules.ages);
         self.note.keep(now, ages, self.limits.kept).await;
         match step {
-            Some(Step::Shrink(reason)) => self.shrink(reason, seen),
+            Some(Step::Shrink(reason)) => self.shrink(reason, usage),
             Some(Step::Compact(revision)) => self.compact(revision).await?,
             Some(Step::Disarm(lasted)) if self.disarm(member.id()).await? => {
                 let lasted = Duration::from_secs((lasted / member.config.upkeep_speed).as_secs());
-                let (size, refused_for) = (size(seen.size), duration::format(lasted));
+                let (size, refused_for) = (size(usage.size), duration::format(lasted));
                 tracing::info!(size, refused_for, "cleared the space alarm");
             }
-            Some(Step::Explain) => self.explain(seen).await?,
+            Some(Step::Explain) => self.explain(usage).await?,
             Some(Step::Disarm(_)) | None => {}
         }
         self.look_at_others(now).await
@@ -261,12 +261,12 @@ impl Keeper {
         }
     }
 
-    fn shrink(&mut self, reason: &str, seen: Seen) {
+    fn shrink(&mut self, reason: &str, usage: SpaceUsage) {
         let quota = self.limits.quota.map(size);
-        let (in_use, free) = (size(seen.in_use), seen.size.saturating_sub(seen.in_use));
+        let (in_use, free) = (size(usage.in_use), usage.size.saturating_sub(usage.in_use));
         tracing::info!(
             reason,
-            size = size(seen.size),
+            size = size(usage.size),
             in_use,
             quota,
             "shrinking the database"
@@ -276,8 +276,8 @@ impl Keeper {
         self.member
             .reader
             .defragment(|outcome| drop(ended.send(outcome)));
-        let size = seen.size;
-        self.shrinking = Some(Shrinking { end, size, free });
+        let size = usage.size;
+        self.shrinking = Some(RunningDefrag { end, size, free });
     }
 
     fn end_shrinking(&mut self, now: Duration) {
@@ -331,16 +331,16 @@ impl Keeper {
         Ok(true)
     }
 
-    async fn explain(&self, seen: Seen) -> Result<()> {
+    async fn explain(&self, usage: SpaceUsage) -> Result<()> {
         let (bytes, largest) = self
             .member
             .offload
             .read(&self.member.reader, largest)
             .await?;
-        let (live, history) = (size(bytes), size(seen.in_use.saturating_sub(bytes)));
-        if bytes >= seen.in_use / 2 {
+        let (live, history) = (size(bytes), size(usage.in_use.saturating_sub(bytes)));
+        if bytes >= usage.in_use / 2 {
             tracing::error!(live, largest, "live data fills the quota");
-        } else if seen.may_compact {
+        } else if usage.may_compact {
             tracing::warn!(
                 history,
                 live,
@@ -370,7 +370,7 @@ impl Keeper {
         }
         if staying.is_empty() {
             self.others_due = None;
-        } else if now >= *self.others_due.get_or_insert(now + OTHERS_PATIENCE) {
+        } else if now >= *self.others_due.get_or_insert(now + OTHERS_TIMEOUT) {
             self.others_due = Some(now + OTHERS_INTERVAL);
             staying
                 .into_iter()

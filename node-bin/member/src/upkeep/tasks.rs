@@ -39,7 +39,7 @@ const PUBLISH_RETRY: Duration = Duration::from_millis(100);
 /// Interval at which a task checks whether the database has committed.
 const COMMIT_POLL: Duration = Duration::from_millis(10);
 /// How long this member waits for the versions of silent members before it publishes itself.
-const PUBLISH_PATIENCE: Duration = Duration::from_secs(10);
+const PUBLISH_TIMEOUT: Duration = Duration::from_secs(10);
 /// Election timeouts without a leader after which a starting member counts as alone. With a leader it catches up first.
 const ALONE_AFTER_TIMEOUTS: u32 = 2;
 /// How long a removed member keeps running, so that the other members receive its acknowledgement.
@@ -104,11 +104,11 @@ async fn complete_restore(member: Arc<RunningMember>) {
 
 /// The encoding in which this member may publish itself. Asks the other members only while the cluster version is
 /// undecided.
-async fn publish_form(member: &RunningMember, patience_over: bool) -> Option<Form> {
+async fn publish_form(member: &RunningMember, has_timed_out: bool) -> Option<Form> {
     let decided = member.reader.cluster_version();
     match publish::form_by_cluster(decided) {
         Some(form) => Some(form),
-        None => publish::form(decided, &versions::others(member).await, patience_over),
+        None => publish::form(decided, &versions::others(member).await, has_timed_out),
     }
 }
 
@@ -118,15 +118,15 @@ async fn publish_form(member: &RunningMember, patience_over: bool) -> Option<For
 /// `OtherMember` when the cluster knows another member by this name. The check at start may have used an old store, so
 /// it is repeated once the store is up to date.
 pub async fn publish(member: &RunningMember, stop: &CancellationToken) -> Result<(), BootError> {
-    let patient_until = Instant::now() + PUBLISH_PATIENCE;
+    let wait_until = Instant::now() + PUBLISH_TIMEOUT;
     let client_urls = url::strings(&member.config.advertise_client_urls);
     let attempts = async {
         loop {
             // Attempts would fail at once. The node has logged why.
             let mut health = member.node.health();
             let _ = health.wait_for(|health| health.behind().is_none()).await;
-            let patience_over = Instant::now() > patient_until;
-            if publish_once(member, patience_over, &client_urls).await? {
+            let has_timed_out = Instant::now() > wait_until;
+            if publish_once(member, has_timed_out, &client_urls).await? {
                 return Ok::<(), BootError>(());
             }
             tokio::time::sleep(PUBLISH_RETRY).await;
@@ -146,7 +146,7 @@ pub async fn publish(member: &RunningMember, stop: &CancellationToken) -> Result
 /// all that its log shows as committed. And it has found no leader for a while, or cannot follow that leader.
 pub async fn cannot_get_ready(member: &RunningMember) {
     let committed = member.node.status().committed;
-    let patience = ALONE_AFTER_TIMEOUTS * member.config.election_timeout();
+    let alone_after = ALONE_AFTER_TIMEOUTS * member.config.election_timeout();
     let mut led_at = Instant::now();
     loop {
         tokio::time::sleep(PUBLISH_RETRY).await;
@@ -154,7 +154,7 @@ pub async fn cannot_get_ready(member: &RunningMember) {
         if status.leader.is_some() {
             led_at = Instant::now();
         }
-        let is_alone = led_at.elapsed() >= patience && status.applied >= status.committed;
+        let is_alone = led_at.elapsed() >= alone_after && status.applied >= status.committed;
         let behind = member.node.health().borrow().behind();
         // A member that only waits for a snapshot will get ready.
         let lacks_disk = behind.is_some_and(|trouble| trouble != Trouble::Stuck);
@@ -170,7 +170,7 @@ pub async fn cannot_get_ready(member: &RunningMember) {
 /// ready until an attempt succeeds.
 async fn publish_once(
     member: &RunningMember,
-    patience_over: bool,
+    has_timed_out: bool,
     client_urls: &[String],
 ) -> Result<bool, BootError> {
     let failed = |error: MemberError| {
@@ -181,7 +181,7 @@ async fn publish_once(
         return failed(error);
     }
     // The versions of the other members are not known yet.
-    let Some(form) = publish_form(member, patience_over).await else {
+    let Some(form) = publish_form(member, has_timed_out).await else {
         return Ok(false);
     };
     boot::check_owner(&member.config, member.id(), &member.reader.members())?;

@@ -19,7 +19,7 @@ use std::{
 };
 
 use disk::Area;
-use seed::{Seed, Seen};
+use seed::{Coverage, Seed};
 
 /// Number of seeds in a normal run.
 const SEEDS: u64 = 1200;
@@ -58,7 +58,7 @@ fn no_disk_fault_loses_or_changes_acknowledged_writes() {
     let next = AtomicU64::new(only.unwrap_or(0));
     let failed = Mutex::new(None);
     let work = || {
-        let mut seen = Seen::default();
+        let mut seen = Coverage::default();
         loop {
             let seed = next.fetch_add(1, Ordering::Relaxed);
             if seed >= end {
@@ -76,7 +76,7 @@ fn no_disk_fault_loses_or_changes_acknowledged_writes() {
             }
         }
     };
-    let mut seen = Seen::default();
+    let mut seen = Coverage::default();
     thread::scope(|scope| {
         let threads: Vec<_> = (0..THREADS).map(|_| scope.spawn(work)).collect();
         for thread in threads {
@@ -93,7 +93,7 @@ fn no_disk_fault_loses_or_changes_acknowledged_writes() {
 }
 
 /// Checks that the seeds have covered the interesting cases.
-fn is_worth_its_time(seen: &Seen) {
+fn is_worth_its_time(seen: &Coverage) {
     assert!(
         seen.processes > 4 * SEEDS && seen.acknowledged > 20 * SEEDS,
         "{seen:?}"

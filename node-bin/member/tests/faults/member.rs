@@ -86,18 +86,18 @@ impl SeedSettings {
 
 /// Settings that vary between processes.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Pace {
+pub(crate) struct FlushSettings {
     flush_interval: Duration,
     flush_bytes: usize,
     backlog_bytes_max: usize,
     row_cache_bytes: usize,
 }
 
-impl Pace {
+impl FlushSettings {
     pub(crate) fn of(random: &mut StdRng) -> Self {
         let millis = [0, 0, 1, 3, 1000][random.random_range(0..5)];
         let flush_bytes = [1, 1000, 1 << 20][random.random_range(0..3)];
-        Pace {
+        FlushSettings {
             flush_interval: Duration::from_millis(millis),
             flush_bytes,
             // Slightly more than one flush, so that the apply thread sometimes waits for the backend.
@@ -126,7 +126,7 @@ impl SimulatedMember {
     pub(crate) async fn start(
         disk: &WatchedDisk,
         settings: &SeedSettings,
-        pace: &Pace,
+        flush: &FlushSettings,
         seed: u64,
         ledger: Arc<Ledger>,
     ) -> Result<SimulatedMember, String> {
@@ -137,10 +137,10 @@ impl SimulatedMember {
         let failure = store_failed.clone();
         let store = StoreConfig {
             member_id: ID,
-            flush_interval: pace.flush_interval,
-            flush_bytes: pace.flush_bytes,
-            backlog_bytes_max: pace.backlog_bytes_max,
-            row_cache_bytes: pace.row_cache_bytes,
+            flush_interval: flush.flush_interval,
+            flush_bytes: flush.flush_bytes,
+            backlog_bytes_max: flush.backlog_bytes_max,
+            row_cache_bytes: flush.row_cache_bytes,
             on_fatal: Arc::new(move |error| *failure.lock() = Some(error.to_string())),
             ..StoreConfig::new(STORE_FILE)
         };

@@ -11,7 +11,7 @@ use tokio::runtime::Builder;
 
 use crate::{
     disk::{Area, FaultKind, FaultPlan, Operation, WatchedDisk},
-    member::{Pace, SeedSettings, SimulatedMember},
+    member::{FlushSettings, SeedSettings, SimulatedMember},
     model::{Ledger, Model, hash},
     workload::{Workload, revision},
 };
@@ -23,7 +23,7 @@ const STUCK: Duration = Duration::from_secs(60);
 
 /// Coverage counters of all seeds.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Seen {
+pub(crate) struct Coverage {
     pub processes: u64,
     pub acknowledged: u64,
     /// Requests without a response that were applied.
@@ -53,9 +53,9 @@ pub(crate) struct AreaSeen {
     pub half_names: u64,
 }
 
-impl Seen {
-    pub(crate) fn add(&mut self, other: Seen) {
-        let Seen { areas, .. } = other;
+impl Coverage {
+    pub(crate) fn add(&mut self, other: Coverage) {
+        let Coverage { areas, .. } = other;
         for (to, from) in self.areas.iter_mut().zip(areas) {
             to.operations += from.operations;
             to.stops += from.stops;
@@ -148,7 +148,7 @@ impl Seed {
     }
 
     /// Runs all processes, each on the disk that the previous one left.
-    pub(crate) fn run(mut self, seen: &mut Seen) -> Result<(), String> {
+    pub(crate) fn run(mut self, seen: &mut Coverage) -> Result<(), String> {
         let runtime = Builder::new_current_thread()
             .enable_all()
             .build()
@@ -200,16 +200,16 @@ impl Seed {
     async fn run_process(
         &mut self,
         plan: Option<FaultPlan>,
-        seen: &mut Seen,
+        seen: &mut Coverage,
     ) -> Result<(), String> {
         let disk = WatchedDisk::new(self.disk.clone(), plan);
-        let pace = Pace::of(&mut self.random);
+        let flush = FlushSettings::of(&mut self.random);
         seen.processes += 1;
         self.doing = "starting";
         match SimulatedMember::start(
             &disk,
             &self.settings,
-            &pace,
+            &flush,
             self.random.random(),
             self.ledger.clone(),
         )
@@ -240,7 +240,7 @@ impl Seed {
     }
 
     /// Ends the process and returns the disk for the next one.
-    fn end_process(&mut self, disk: &WatchedDisk, seen: &mut Seen) -> FaultDisk {
+    fn end_process(&mut self, disk: &WatchedDisk, seen: &mut Coverage) -> FaultDisk {
         let stopped = disk
             .injected()
             .is_some_and(|injected| injected.fault_kind == FaultKind::Stop);
@@ -257,7 +257,7 @@ impl Seed {
         &mut self,
         disk: &WatchedDisk,
         member: SimulatedMember,
-        seen: &mut Seen,
+        seen: &mut Coverage,
     ) -> Result<(), String> {
         self.doing = "ending";
         if disk.injected().is_none() && self.random.random_bool(0.2) {
@@ -279,7 +279,7 @@ impl Seed {
         &mut self,
         disk: &WatchedDisk,
         member: &SimulatedMember,
-        seen: &mut Seen,
+        seen: &mut Coverage,
     ) -> Result<(), String> {
         self.doing = "waiting for the log to be applied";
         if let Err(error) = member.node.read_index().await {
@@ -301,7 +301,7 @@ impl Seed {
     }
 
     /// Checks that every acknowledged write exists and nothing else.
-    fn check_state(&mut self, member: &SimulatedMember, seen: &mut Seen) -> Result<(), String> {
+    fn check_state(&mut self, member: &SimulatedMember, seen: &mut Coverage) -> Result<(), String> {
         self.ledger.broken().map_or(Ok(()), Err)?;
         if member.opened_at < self.durable {
             return Err(format!(
@@ -369,7 +369,7 @@ impl Seed {
         &self,
         id: u64,
         member: &SimulatedMember,
-        seen: &mut Seen,
+        seen: &mut Coverage,
     ) -> Result<(), String> {
         let done = self.model.done(id);
         match (self.outcomes[&id], done) {
@@ -428,7 +428,7 @@ impl Seed {
         &mut self,
         disk: &WatchedDisk,
         member: &SimulatedMember,
-        seen: &mut Seen,
+        seen: &mut Coverage,
     ) -> Result<(), String> {
         let requests = self.random.random_range(0..60);
         let at_a_time = self.random.random_range(1..10);

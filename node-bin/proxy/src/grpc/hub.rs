@@ -49,7 +49,7 @@ const FRAGMENT_BYTES: usize = 1 << 20;
 
 /// What the watchers of a group have in common.
 #[derive(Clone, PartialEq, Eq, Hash)]
-pub(super) struct Subject {
+pub(super) struct GroupKey {
     /// The encoded request without id and revision.
     request: Vec<u8>,
     /// The address of the stream's outbox, if the stream has a token.
@@ -58,18 +58,18 @@ pub(super) struct Subject {
     in_fragments: bool,
 }
 
-impl Subject {
+impl GroupKey {
     pub(super) fn new(
         request: &WatchCreateRequest,
         caller: &Caller,
         outbox: &Arc<Outbox>,
-    ) -> Subject {
+    ) -> GroupKey {
         let common = WatchCreateRequest {
             start_revision: 0,
             watch_id: 0,
             ..request.clone()
         };
-        Subject {
+        GroupKey {
             request: common.encode_to_vec(),
             owner: caller.token().map(|_| Arc::as_ptr(outbox).addr()),
             requires_leader: caller.requires_leader(),
@@ -96,7 +96,7 @@ struct State {
     /// A group has the number of its first watcher.
     groups: HashMap<u64, Group>,
     /// For each subject, a group that is up to date.
-    current: HashMap<Subject, u64>,
+    current: HashMap<GroupKey, u64>,
     group_of: HashMap<u64, u64>,
     numbers: u64,
 }
@@ -104,7 +104,7 @@ struct State {
 /// What a group's watch is made from.
 #[derive(Clone)]
 pub(super) struct Source {
-    pub(super) subject: Subject,
+    pub(super) subject: GroupKey,
     pub(super) cluster: Client,
     pub(super) request: WatchCreateRequest,
 }
@@ -301,7 +301,7 @@ impl Hub {
     }
 
     /// Ends the streams of a group, if `why` returns a status for them.
-    fn end(&self, number: u64, why: impl FnOnce(&Subject) -> Option<Status>) {
+    fn end(&self, number: u64, why: impl FnOnce(&GroupKey) -> Option<Status>) {
         let state = &mut *self.state.lock();
         if let Some(group) = state.groups.get(&number)
             && let Some(status) = why(&group.source.subject)

@@ -36,7 +36,7 @@ use tonic::Status;
 pub(super) static WINDOW_BYTES: LazyLock<usize> =
     LazyLock::new(|| (InFlightOptions::default().bytes / 512).max(512 << 10));
 /// Time for which a call with a deadline tries to reach a member. Its client would not repeat a write after an error.
-const LONG_PATIENCE: Duration = Duration::from_secs(60);
+const LONG_RETRY_TIME: Duration = Duration::from_secs(60);
 /// The proxy does not know a lease's seconds. With these, it leaves a member after 2 s without an answer.
 const ASSUMED_TTL: i64 = 8;
 /// Renewals of one stream that are on their way together.
@@ -84,7 +84,7 @@ pub(super) async fn relay(
     let waits = call.caller.deadline().is_some() && !call.caller.requires_leader();
     let mut cluster = cluster.with_metadata(call.metadata);
     if waits {
-        cluster = cluster.with_patience(LONG_PATIENCE);
+        cluster = cluster.with_patience(LONG_RETRY_TIME);
     }
     let (path, mut requests) = (call.path, call.requests);
     if path == LeaseKeepAliveRequest::PATH {

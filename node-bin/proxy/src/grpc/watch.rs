@@ -24,7 +24,7 @@ use node_client::{
 use tonic::{Code, Status};
 
 use super::{
-    hub::{ALL_WATCHERS, Hub, Source, Subject, Subscription},
+    hub::{ALL_WATCHERS, GroupKey, Hub, Source, Subscription},
     outbox::{Encoded, Outbox},
     relay::{Incoming, Messages, status},
 };
@@ -118,7 +118,7 @@ impl WatchStream {
             return Ok(());
         }
         request.translate(&self.namespace);
-        let subject = Subject::new(&request, &self.caller, &self.outbox);
+        let subject = GroupKey::new(&request, &self.caller, &self.outbox);
         let mut watch = Watch::without_leader(&self.cluster, request.clone()).resume_as_go();
         let created = loop {
             match watch.created().await {

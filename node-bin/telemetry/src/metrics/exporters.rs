@@ -27,9 +27,9 @@ pub(super) struct Exporters {
     pub backups: PrometheusRecorder,
 }
 
-struct Both([Counter; 2]);
+struct Fanout([Counter; 2]);
 
-impl CounterFn for Both {
+impl CounterFn for Fanout {
     fn increment(&self, value: u64) {
         self.0.iter().for_each(|counter| counter.increment(value));
     }
@@ -76,7 +76,7 @@ impl Recorder for Exporters {
         let counter = self.of_counter(key.name()).register_counter(key, metadata);
         if key.name() == HANDLED && key.labels().any(|label| label.value() == "Snapshot") {
             let second = self.backups.register_counter(key, metadata);
-            return Counter::from_arc(Arc::new(Both([counter, second])));
+            return Counter::from_arc(Arc::new(Fanout([counter, second])));
         }
         counter
     }

@@ -12,7 +12,7 @@ use serde_json::json;
 use transport_core::raftpb::SnapshotMetadata;
 
 use super::{
-    PROBLEMS, UNKNOWN, Verdict,
+    Diagnosis, PROBLEMS, UNKNOWN,
     observe::{Observer, reason},
     report::counted,
 };
@@ -22,7 +22,7 @@ use crate::{
     password::Input,
 };
 
-pub(super) async fn check(file: &Path, connection: &Connection) -> Result<Verdict, ToolError> {
+pub(super) async fn check(file: &Path, connection: &Connection) -> Result<Diagnosis, ToolError> {
     let client = connection.client(SHORT, Input::Unused)?;
     let no_place = |error: &dyn ToString| {
         let error = error.to_string();
@@ -37,7 +37,7 @@ pub(super) async fn check(file: &Path, connection: &Connection) -> Result<Verdic
             return Err(no_place(&source));
         }
         Err(error) => {
-            return Ok(Verdict {
+            return Ok(Diagnosis {
                 text: format!(
                     "PROBLEM  {} cannot be restored: {error}\n  Do: Make a new backup now.",
                     file.display()
@@ -87,7 +87,7 @@ pub(super) async fn check(file: &Path, connection: &Connection) -> Result<Verdic
         Some(false) => ("problem", "PROBLEM  ", PROBLEMS),
         None => ("unknown", "UNKNOWN  ", UNKNOWN),
     };
-    Ok(Verdict {
+    Ok(Diagnosis {
         text: format!(
             "{} has the right checksum, and can be restored: {} in {}, at revision {revision}.{since}\n{label}{why}",
             file.display(),

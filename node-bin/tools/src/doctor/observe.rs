@@ -22,13 +22,13 @@ use tokio::time::sleep;
 use transport_http::{net::PeerUrl, tls::TlsConnector};
 
 use self::{
-    find::{Target, Way},
+    find::{Route, Target},
     metrics::Scrape,
 };
 use crate::client::Connection;
 
 /// Time for a member to answer, unless `--command-timeout` is given. It is etcdctl's time for connecting.
-const PATIENCE: Duration = Duration::from_secs(2);
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 /// Longest reason from a member, in characters. Beyond it, the text is cut.
 const REASON_CHARS_MAX: usize = 200;
 const LIST: MemberListRequest = MemberListRequest {
@@ -48,9 +48,9 @@ pub(super) struct Observer<'a> {
 }
 
 /// What a member has answered at one look.
-struct Look<'a> {
-    /// The way that has brought its status, and the revision in that. The error says why it has shown only its metrics.
-    status: Result<(&'a Way, i64), String>,
+struct Observation<'a> {
+    /// The route that has brought its status, and the revision in that. The error says why it has shown only its metrics.
+    status: Result<(&'a Route, i64), String>,
     scrape: Scrape,
     unread: Option<String>,
 }
@@ -122,14 +122,14 @@ impl Observer<'_> {
     /// Each member's hash of a revision.
     pub(super) async fn hashes(&self, revision: i64) -> Vec<Result<Hash, String>> {
         let hash = async |target| {
-            let (way, _) = self.look(target).await?.status?;
-            self.hash_at(way, revision).await
+            let (route, _) = self.look(target).await?.status?;
+            self.hash_at(route, revision).await
         };
         join_all(self.targets.iter().map(hash)).await
     }
 
-    async fn hash_at(&self, way: &Way, revision: i64) -> Result<Hash, String> {
-        let client = self.connection.unhurried(&way.client);
+    async fn hash_at(&self, route: &Route, revision: i64) -> Result<Hash, String> {
+        let client = self.connection.unhurried(&route.client);
         let answer = client.call(HashKvRequest { revision }).await;
         answer.map_err(|error| reason(&error)).map(|answer| Hash {
             value: answer.hash,
@@ -140,24 +140,24 @@ impl Observer<'_> {
     async fn member(
         &self,
         target: &Target,
-        before: Option<Look<'_>>,
-        now: Result<Look<'_>, String>,
+        before: Option<Observation<'_>>,
+        now: Result<Observation<'_>, String>,
         hash_revision: Option<i64>,
     ) -> (Member, Details) {
         let (listed, look) = (&target.listed, now.as_ref().ok());
-        let way = look.and_then(|look| Some(look.status.as_ref().ok()?.0));
+        let route = look.and_then(|look| Some(look.status.as_ref().ok()?.0));
         let hash = async {
             let revision = hash_revision?;
             Some(match &look?.status {
-                Ok((way, _)) => self.hash_at(way, revision).await,
+                Ok((route, _)) => self.hash_at(route, revision).await,
                 Err(why) => Err(why.clone()),
             })
         };
         let tells = look.is_some_and(|look| look.scrape.extras.has_certificates());
         let (list, (shown, is_all), is_open, hash) = tokio::join!(
-            async { way?.client.call(LIST).await.ok() },
-            self.shown_certificates(target, way.map(|way| &way.url), tells),
-            async { self.is_open(target, &way?.url).await },
+            async { route?.client.call(LIST).await.ok() },
+            self.shown_certificates(target, route.map(|route| &route.url), tells),
+            async { self.probe_anonymous_read(target, &route?.url).await },
             hash
         );
         let ids = |members: Vec<pb::Member>| {
@@ -186,7 +186,7 @@ impl Observer<'_> {
                 (member.unread, member.no_status) = (now.unread, now.status.err());
                 member.clock_ahead = now.scrape.clock_ahead;
                 (member.now, details.now) = (Some(now.scrape.reading), now.scrape.extras);
-                if let Some(Look { scrape, .. }) = before {
+                if let Some(Observation { scrape, .. }) = before {
                     (member.before, details.before) = (Some(scrape.reading), scrape.extras);
                 }
             }
@@ -194,17 +194,17 @@ impl Observer<'_> {
         (member, details)
     }
 
-    /// Looks at a member on the first of its ways that works. Without one, its metrics URL may still answer.
-    async fn look<'t>(&self, target: &'t Target) -> Result<Look<'t>, String> {
+    /// Looks at a member on the first of its routes that works. Without one, its metrics URL may still answer.
+    async fn look<'t>(&self, target: &'t Target) -> Result<Observation<'t>, String> {
         let (id, metrics, mut first_error) =
             (Some(target.listed.id), target.metrics.as_ref(), None);
-        let advertised = target.own.iter().map(|way| &way.url);
-        for ways in [&target.given, &target.own] {
-            let looks = ways.iter().map(async |way| {
+        let advertised = target.own.iter().map(|route| &route.url);
+        for routes in [&target.given, &target.own] {
+            let looks = routes.iter().map(async |route| {
                 // Behind a gateway, another connection leads to another member.
-                let others = advertised.clone().filter(|url| **url != way.url);
-                let urls = metrics.into_iter().chain([&way.url]).chain(others);
-                self.look_at(way, id, &urls.collect::<Vec<_>>()).await
+                let others = advertised.clone().filter(|url| **url != route.url);
+                let urls = metrics.into_iter().chain([&route.url]).chain(others);
+                self.look_at(route, id, &urls.collect::<Vec<_>>()).await
             });
             let mut looks: FuturesOrdered<_> = looks.collect();
             while let Some(look) = looks.next().await {
@@ -216,30 +216,30 @@ impl Observer<'_> {
         }
         let why = first_error.unwrap_or_else(|| "it has no valid client URL".into());
         match async { self.scrape_at(metrics?, id).await.ok() }.await {
-            Some(scrape) => Ok(Look::without_status(why, scrape)),
+            Some(scrape) => Ok(Observation::without_status(why, scrape)),
             None => Err(why),
         }
     }
 
     /// Asks for the status and the metrics of the member with this id, or of any. Those are from the first of `urls`
-    /// that has them, by default from the way's.
+    /// that has them, by default from the route's.
     async fn look_at<'t>(
         &self,
-        way: &'t Way,
+        route: &'t Route,
         id: Option<u64>,
         urls: &[&PeerUrl],
-    ) -> Result<Look<'t>, String> {
-        let url = urls.first().copied().unwrap_or(&way.url);
-        let status = match way.client.call(StatusRequest {}).await {
+    ) -> Result<Observation<'t>, String> {
+        let url = urls.first().copied().unwrap_or(&route.url);
+        let status = match route.client.call(StatusRequest {}).await {
             Ok(status) => status,
             Err(error) => {
-                let look = self.only_metrics(way, url, id, &error).await;
+                let look = self.only_metrics(route, url, id, &error).await;
                 return look.ok_or_else(|| reason(&error));
             }
         };
         let header = status.header.unwrap_or_default();
         if id.is_some_and(|id| id != header.member_id) {
-            return Err(format!("another member answers at {}", way.url));
+            return Err(format!("another member answers at {}", route.url));
         }
         let mut scrape = self.scrape_at(url, Some(header.member_id)).await;
         for other in urls.iter().skip(1) {
@@ -256,8 +256,8 @@ impl Observer<'_> {
             scrape.reading.at = unix_time();
         }
         add_status(&mut scrape.reading, &status);
-        Ok(Look {
-            status: Ok((way, header.revision)),
+        Ok(Observation {
+            status: Ok((route, header.revision)),
             scrape,
             unread,
         })
@@ -266,30 +266,33 @@ impl Observer<'_> {
     /// A look at a member that refuses its status, or has no leader for a login. Its metrics need no user.
     async fn only_metrics<'t>(
         &self,
-        way: &Way,
+        route: &Route,
         url: &PeerUrl,
         id: Option<u64>,
         error: &Error,
-    ) -> Option<Look<'t>> {
+    ) -> Option<Observation<'t>> {
         let is_refused = matches!(error, Error::Status { .. });
-        let logs_in = way.is_trusted && self.connection.has_user();
+        let logs_in = route.is_trusted && self.connection.has_user();
         if !is_refused && !logs_in {
             return None;
         }
         let scrape = self.scrape_at(url, id).await.ok()?;
         let why = match is_refused {
-            true if way.is_trusted => reason(error),
-            true => format!("{} gets no password unless `--endpoints` names it", way.url),
+            true if route.is_trusted => reason(error),
+            true => format!(
+                "{} gets no password unless `--endpoints` names it",
+                route.url
+            ),
             false if scrape.reading.has_leader == Some(false) => "a login needs a leader".into(),
             false => return None,
         };
-        Some(Look::without_status(why, scrape))
+        Some(Observation::without_status(why, scrape))
     }
 }
 
-impl Look<'_> {
+impl Observation<'_> {
     fn without_status(why: String, scrape: Scrape) -> Self {
-        Look {
+        Observation {
             status: Err(why),
             scrape,
             unread: None,

@@ -12,7 +12,7 @@ use node_client::{Client, Watch};
 use serde_json::{Value, json};
 use tokio::time::timeout;
 
-use super::{Verdict, report::counted};
+use super::{Diagnosis, report::counted};
 use crate::{
     ToolError,
     client::{Connection, SHORT},
@@ -68,7 +68,7 @@ fn prefix(key: &[u8]) -> &[u8] {
         .map_or(key, |at| &key[..=at])
 }
 
-pub(super) async fn list(connection: &Connection) -> Result<Verdict, ToolError> {
+pub(super) async fn list(connection: &Connection) -> Result<Diagnosis, ToolError> {
     let client = connection.client(SHORT, Input::Unused)?;
     let newest = client
         .call(StatusRequest {})
@@ -96,7 +96,7 @@ pub(super) async fn list(connection: &Connection) -> Result<Verdict, ToolError> 
     let json = json!({
         "first_revision": first, "last_revision": last, "changes": changes, "prefixes": prefixes, "keys": keys,
     });
-    Ok(Verdict {
+    Ok(Diagnosis {
         text,
         json,
         status: 0,

@@ -40,13 +40,13 @@ async fn endpoints(cx: &Context) -> Outcome<Vec<(String, Client)>> {
 }
 
 /// The output for one endpoint, in every format.
-struct Found {
+struct EndpointRow {
     json: String,
     fields: String,
     cells: Vec<String>,
 }
 
-impl Found {
+impl EndpointRow {
     /// The answer to a request, as `name` in JSON. The lines begin with its header.
     fn new<R: Method>(
         cx: &Context,
@@ -54,7 +54,7 @@ impl Found {
         mut answer: R::Response,
         lines: &[(&str, &dyn Display)],
         cells: &[&dyn Display],
-    ) -> Found {
+    ) -> EndpointRow {
         let json = message::json(R::PATH, &answer.encode_to_vec(), false).unwrap_or_default();
         let endpoint = message::quoted_json(endpoint);
         // Every answer begins with the header, so this type stands for all of them.
@@ -63,7 +63,7 @@ impl Found {
             alarms: Vec::new(),
         };
         let header = message::fields(AlarmRequest::PATH, &header.encode_to_vec(), cx.is_hex);
-        Found {
+        EndpointRow {
             json: format!("{{\"Endpoint\":{endpoint},\"{name}\":{json}}}"),
             fields: header.unwrap_or_default() + &fields(lines),
             cells: texts(cells),
@@ -83,7 +83,7 @@ fn texts(cells: &[&dyn Display]) -> Vec<String> {
     cells.iter().map(ToString::to_string).collect()
 }
 
-fn show(cx: &Context, headings: &str, found: Vec<Found>) -> Outcome {
+fn show(cx: &Context, headings: &str, found: Vec<EndpointRow>) -> Outcome {
     print(match cx.format {
         Format::Json | Format::Protobuf if found.is_empty() => "null\n".into(),
         Format::Json | Format::Protobuf => {
@@ -119,7 +119,7 @@ pub(crate) async fn health(cx: Context) -> Outcome {
             true => String::new(),
             false => format!(",\"error\":{text}"),
         };
-        found.push(Found {
+        found.push(EndpointRow {
             json: format!("{{\"endpoint\":{url},\"health\":{is_healthy},\"took\":{time}{text}}}"),
             fields: fields(&[
                 ("Endpoint", &quoted(endpoint.as_bytes())),
@@ -195,7 +195,7 @@ pub(crate) async fn status(cx: Context) -> Outcome {
         let id = status.header.unwrap_or_default().member_id;
         let downgrade = status.downgrade_info.clone().unwrap_or_default();
         let in_use = (status.db_size_in_use * 100).checked_div(status.db_size);
-        Found::new::<StatusRequest>(
+        EndpointRow::new::<StatusRequest>(
             &cx,
             (&endpoint, "Status"),
             status.clone(),
@@ -243,7 +243,7 @@ pub(crate) async fn hash(cx: Context) -> Outcome {
     let (answers, all) = ask(&cx, "hash", HashKvRequest { revision }).await?;
     let found = answers.into_iter().map(|(endpoint, answer)| {
         let (hash, revision) = (answer.hash, answer.hash_revision);
-        Found::new::<HashKvRequest>(
+        EndpointRow::new::<HashKvRequest>(
             &cx,
             (&endpoint, "HashKV"),
             answer,

@@ -20,7 +20,7 @@ use prost::Message;
 use tokio::time::sleep;
 
 use super::{
-    Context, Failure, Format, Given, Outcome, lease_id,
+    Arguments, Context, Failure, Format, Outcome, lease_id,
     options::{Number, Switch, Text},
     print,
 };
@@ -104,7 +104,7 @@ pub(crate) async fn compaction(cx: Context) -> Outcome {
 }
 
 /// The request of `get`.
-pub(crate) fn range(given: &Given) -> Outcome<RangeRequest> {
+pub(crate) fn range(given: &Arguments) -> Outcome<RangeRequest> {
     if given.is(Switch::KeysOnly) && given.is(Switch::CountOnly) {
         return Err(exclusive(Switch::KeysOnly, Switch::CountOnly));
     }
@@ -163,7 +163,7 @@ fn exclusive(one: Switch, other: Switch) -> Failure {
 }
 
 /// Whether the member may answer with the data it has.
-pub(crate) fn is_serializable(given: &Given) -> Outcome<bool> {
+pub(crate) fn is_serializable(given: &Arguments) -> Outcome<bool> {
     match given.option(Text::Consistency) {
         "s" => Ok(true),
         "l" => Ok(false),
@@ -174,7 +174,7 @@ pub(crate) fn is_serializable(given: &Given) -> Outcome<bool> {
 }
 
 /// The request of `put`. Reads the value from the standard input if it is absent.
-pub(crate) fn put_request(given: &Given) -> Outcome<PutRequest> {
+pub(crate) fn put_request(given: &Arguments) -> Outcome<PutRequest> {
     let ignore_value = given.is(Switch::IgnoreValue);
     let value = match (given.words.get(1), ignore_value) {
         (Some(_), true) => {
@@ -204,7 +204,7 @@ pub(crate) fn put_request(given: &Given) -> Outcome<PutRequest> {
 }
 
 /// The request of `del`.
-pub(crate) fn deletion(given: &Given) -> Outcome<DeleteRangeRequest> {
+pub(crate) fn deletion(given: &Arguments) -> Outcome<DeleteRangeRequest> {
     let (key, range_end) = key_range(given)?;
     Ok(DeleteRangeRequest {
         key,
@@ -214,7 +214,7 @@ pub(crate) fn deletion(given: &Given) -> Outcome<DeleteRangeRequest> {
 }
 
 /// The keys that the arguments, `--prefix` and `--from-key` select.
-fn key_range(given: &Given) -> Outcome<(Bytes, Bytes)> {
+fn key_range(given: &Arguments) -> Outcome<(Bytes, Bytes)> {
     let (prefix, from_key) = (given.is(Switch::Prefix), given.is(Switch::FromKey));
     if prefix && from_key {
         return Err(exclusive(Switch::Prefix, Switch::FromKey));

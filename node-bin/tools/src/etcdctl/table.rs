@@ -5,10 +5,10 @@ use std::{ffi::OsString, ops::RangeInclusive};
 use clap::{Arg, ArgAction, ArgMatches, Args, Command, FromArgMatches, value_parser};
 
 use super::{
-    Failure,
+    Arguments, Failure,
     Format::{self, Fields, Json, Protobuf, Simple, Table},
-    Given, Outcome, Prepared, check, completion, endpoints, files, help, keys, leases, locks,
-    manual, members, mirror, misunderstood,
+    Outcome, Prepared, check, completion, endpoints, files, help, keys, leases, locks, manual,
+    members, mirror, misunderstood,
     options::{Number, Switch, Text},
     txn, users, version, watch,
 };
@@ -36,7 +36,7 @@ pub(crate) struct Entry {
 /// Runs a command.
 pub(crate) enum Run {
     /// It needs no member, so that the options for the connection have no effect.
-    Alone(fn(Given) -> Outcome),
+    Alone(fn(Arguments) -> Outcome),
     WithMembers(fn(Prepared) -> Outcome),
     /// It has the arguments and options of the same command in `etcdutl` or `node-bin`. The first function adds them to a parser.
     OfEtcdutl(fn(Command) -> Command, fn(&ArgMatches) -> Outcome),

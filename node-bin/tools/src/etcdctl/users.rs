@@ -16,7 +16,7 @@ use kvstore::pb::{
 use node_client::keys::{OPEN_END, prefix_end};
 
 use super::{
-    Context, Failure, Given, Outcome,
+    Arguments, Context, Failure, Outcome,
     options::{Switch, Text},
     print,
 };
@@ -82,7 +82,7 @@ pub(crate) async fn change_password(cx: Context) -> Outcome {
 }
 
 /// Asks twice for a password, or reads it once without a prompt.
-fn new_password(given: &Given, user: &str) -> Outcome<String> {
+fn new_password(given: &Arguments, user: &str) -> Outcome<String> {
     if !given.is(Switch::Interactive) {
         let mut line = String::new();
         let read = io::stdin().read_line(&mut line);
@@ -250,7 +250,7 @@ pub(crate) async fn revoke_permission(cx: Context) -> Outcome {
 }
 
 /// The keys that a permission is for: the argument at this place, and what follows it.
-fn permitted(given: &Given, at: usize) -> Outcome<(Bytes, Bytes)> {
+fn permitted(given: &Arguments, at: usize) -> Outcome<(Bytes, Bytes)> {
     let (prefix, from_key) = (given.is(Switch::Prefix), given.is(Switch::FromKey));
     let (key, end) = (given.word(at), given.words.get(at + 1));
     let open = Bytes::from(OPEN_END);

@@ -19,7 +19,7 @@ use node_client::{Watch, keys::prefix};
 use tokio::sync::{mpsc, watch};
 
 use super::{
-    Context, Failure, Given, Outcome, given, keys,
+    Arguments, Context, Failure, Outcome, given, keys,
     options::{Number, Switch},
     print, program, wait_out,
 };
@@ -49,7 +49,7 @@ pub(crate) async fn watch(cx: Context) -> Outcome {
 }
 
 /// The watch that the arguments describe, and the command for each event.
-fn request(given: &Given, named: &[String; 2]) -> Outcome<(WatchCreateRequest, Vec<Bytes>)> {
+fn request(given: &Arguments, named: &[String; 2]) -> Outcome<(WatchCreateRequest, Vec<Bytes>)> {
     let mut keys = given.words.clone();
     if !named[0].is_empty() {
         if !keys.is_empty() {

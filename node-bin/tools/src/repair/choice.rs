@@ -14,7 +14,7 @@ use crate::progress;
 const STEP_ENTRIES: usize = 10_000;
 
 /// A base with the entries after it.
-pub(super) struct Built<'e> {
+pub(super) struct Candidate<'e> {
     pub base: &'e Base,
     pub store: Rebuilt,
     /// Entries that were applied although no hard state covers them.
@@ -22,14 +22,14 @@ pub(super) struct Built<'e> {
     /// Whether this member was the only voter, so that those are committed too.
     pub is_alone: bool,
     /// Another base that it was compared with.
-    pub witness: Option<(&'e Base, Verdict)>,
+    pub witness: Option<(&'e Base, Comparison)>,
     /// Bases and entries that could not be used.
     pub failures: Vec<String>,
 }
 
 /// The result of a comparison.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Verdict {
+pub(super) enum Comparison {
     Same,
     /// The other one ends earlier, and has the same keys at its last revision.
     SameKeysAt(i64),
@@ -37,9 +37,9 @@ pub(super) enum Verdict {
     Differs(&'static str),
 }
 
-impl Built<'_> {
+impl Candidate<'_> {
     pub(super) fn is_proved(&self) -> bool {
-        self.base.is_whole() && !matches!(self.witness, Some((_, Verdict::Differs(_))))
+        self.base.is_whole() && !matches!(self.witness, Some((_, Comparison::Differs(_))))
     }
 
     fn revision(&self) -> i64 {
@@ -58,7 +58,7 @@ pub(super) struct Choice<'e> {
 impl<'e> Choice<'e> {
     /// The best whole state; `None` if there is none with any content. A doubtful state with more revisions comes before it,
     /// because it may well be right. With `salvage`, so does a damaged one that is newer.
-    pub(super) fn best(&self) -> Result<Option<Built<'e>>, OpenError> {
+    pub(super) fn best(&self) -> Result<Option<Candidate<'e>>, OpenError> {
         let mut ranked: Vec<(u64, &Base)> = (self.evidence.bases.iter())
             .map(|base| (self.evidence.reach(base), base))
             .filter(|(reach, base)| *reach > 0 || base.may_have_keys())
@@ -89,12 +89,12 @@ impl<'e> Choice<'e> {
         }
         // A state whose place in the log is lost has reach 0, and may yet be the newest.
         let reach = best.as_ref().map(|best| self.evidence.reach(best.base));
-        let revision = best.as_ref().map(Built::revision);
+        let revision = best.as_ref().map(Candidate::revision);
         damaged.retain(|(its, base)| {
             (base.has_sound_pages() && base.revision() > revision.unwrap_or(1))
                 || (self.salvage && (*its == 0 || reach < Some(*its)))
         });
-        let is_newer = |salvaged: &Built<'_>| {
+        let is_newer = |salvaged: &Candidate<'_>| {
             let has_index = !salvaged.base.has_sound_pages() || revision.is_none();
             (has_index && salvaged.base.index() > 0) || salvaged.revision() > revision.unwrap_or(1)
         };
@@ -108,14 +108,14 @@ impl<'e> Choice<'e> {
     }
 
     /// Ends before an entry that cannot be applied.
-    fn build(&self, base: &'e Base) -> Result<Built<'e>, OpenError> {
+    fn build(&self, base: &'e Base) -> Result<Candidate<'e>, OpenError> {
         use FatalError::{Impossible, UnknownRequest};
         match self.build_before(base, u64::MAX) {
             Err(OpenError::Fatal(
                 ref error @ (UnknownRequest { index, .. } | Impossible { index, .. }),
             )) => {
                 let failures = vec![error.to_string()];
-                Ok(Built {
+                Ok(Candidate {
                     failures,
                     ..self.build_before(base, index)?
                 })
@@ -124,7 +124,7 @@ impl<'e> Choice<'e> {
         }
     }
 
-    fn build_before(&self, base: &'e Base, end: u64) -> Result<Built<'e>, OpenError> {
+    fn build_before(&self, base: &'e Base, end: u64) -> Result<Candidate<'e>, OpenError> {
         let entries = self
             .evidence
             .after(base)
@@ -156,7 +156,7 @@ impl<'e> Choice<'e> {
         });
         let unmarked: Vec<Entry> = next.map(|(entry, _)| entry.clone()).collect();
         store.apply(&unmarked)?;
-        Ok(Built {
+        Ok(Candidate {
             base,
             store,
             unmarked: unmarked.len(),
@@ -168,27 +168,27 @@ impl<'e> Choice<'e> {
 }
 
 /// Returns the first if both agree. Otherwise the one with more revisions, because old pages lack rows; or the witness.
-fn compare<'e>(first: Built<'e>, witness: Built<'e>) -> Result<Built<'e>, OpenError> {
+fn compare<'e>(first: Candidate<'e>, witness: Candidate<'e>) -> Result<Candidate<'e>, OpenError> {
     let verdict = progress::step("comparing both results", 0, |_| verdict(&first, &witness));
     let verdict = verdict.map_err(|reason| OpenError::Damaged {
         bucket: "key",
         reason,
     })?;
     let is_refuted =
-        matches!(verdict, Some(Verdict::Differs(_))) && first.revision() <= witness.revision();
+        matches!(verdict, Some(Comparison::Differs(_))) && first.revision() <= witness.revision();
     let (kept, other) = if is_refuted {
         (witness, first)
     } else {
         (first, witness)
     };
-    Ok(Built {
+    Ok(Candidate {
         witness: verdict.map(|verdict| (other.base, verdict)),
         ..kept
     })
 }
 
 /// `None` if the witness ends before a compaction of the first.
-fn verdict(first: &Built<'_>, witness: &Built<'_>) -> Result<Option<Verdict>, String> {
+fn verdict(first: &Candidate<'_>, witness: &Candidate<'_>) -> Result<Option<Comparison>, String> {
     let (own, its, revision) = (
         first.store.reader(),
         witness.store.reader(),
@@ -197,7 +197,7 @@ fn verdict(first: &Built<'_>, witness: &Built<'_>) -> Result<Option<Verdict>, St
     let ends_earlier = witness.store.applied().0 < first.store.applied().0;
     // The index in a database without checksums can be wrong too.
     if revision > first.revision() || (!ends_earlier && revision < first.revision()) {
-        return Ok(Some(Verdict::Differs("the revision")));
+        return Ok(Some(Comparison::Differs("the revision")));
     }
     if ends_earlier && own.compact_revision() != its.compact_revision() {
         return Ok(None);
@@ -205,14 +205,16 @@ fn verdict(first: &Built<'_>, witness: &Built<'_>) -> Result<Option<Verdict>, St
     let [own, its] =
         [own, its].map(|reader| reader.hash_kv(revision).map_err(|error| error.to_string()));
     if own.ok().map(|(hash, _)| hash) != Some(its?.0) {
-        return Ok(Some(Verdict::Differs("keys or values")));
+        return Ok(Some(Comparison::Differs("keys or values")));
     }
     if ends_earlier {
-        return Ok(Some(Verdict::SameKeysAt(revision)));
+        return Ok(Some(Comparison::SameKeysAt(revision)));
     }
     let difference = first.store.difference_beside_keys(&witness.store);
     let difference = difference.map_err(|error| error.to_string())?;
-    Ok(Some(difference.map_or(Verdict::Same, Verdict::Differs)))
+    Ok(Some(
+        difference.map_or(Comparison::Same, Comparison::Differs),
+    ))
 }
 
 /// The only voter acknowledges an entry as soon as that is on its disk, and writes the hard state later. Its next start

@@ -10,7 +10,7 @@ use kvstore::{
 use raft_node::wal::salvage::Flaw;
 
 use super::{
-    choice::{Built, Verdict},
+    choice::{Candidate, Comparison},
     evidence::{Base, Evidence},
 };
 use crate::{output, quotes::for_shell, restore::BUMP};
@@ -118,7 +118,7 @@ pub(super) fn without_state(evidence: &Evidence) -> String {
 }
 
 /// The members, what the state is made of, and what it lacks.
-pub(super) fn state(evidence: &Evidence, best: &Built<'_>) -> String {
+pub(super) fn state(evidence: &Evidence, best: &Candidate<'_>) -> String {
     let reader = best.store.reader();
     let membership = match reader.membership() {
         known if known.members().len() > 0 && best.store.applied().0 >= evidence.commit() => {
@@ -133,7 +133,7 @@ pub(super) fn state(evidence: &Evidence, best: &Built<'_>) -> String {
     members(evidence, &membership) + &data + &losses
 }
 
-fn data(best: &Built<'_>) -> Vec<String> {
+fn data(best: &Candidate<'_>) -> Vec<String> {
     let (reader, base) = (best.store.reader(), best.base);
     let all = RangeRequest {
         key: vec![0].into(),
@@ -176,13 +176,13 @@ fn data(best: &Built<'_>) -> Vec<String> {
     }
     lines.push(match best.witness.map(|(other, verdict)| (&other.name, verdict)) {
         None => "Not compared: no second state leads there.".into(),
-        Some((other, Verdict::Same)) => format!("Compared: {other} leads to the same keys, leases, users, roles and alarms."),
-        Some((other, Verdict::SameKeysAt(revision))) => {
+        Some((other, Comparison::Same)) => format!("Compared: {other} leads to the same keys, leases, users, roles and alarms."),
+        Some((other, Comparison::SameKeysAt(revision))) => {
             format!("Compared only in part: {other} leads to the same keys at revision {revision}, and no further.")
         }
-        Some((other, Verdict::Differs(what))) => format!("But {other} leads to other data: {what}. One of them is damaged."),
+        Some((other, Comparison::Differs(what))) => format!("But {other} leads to other data: {what}. One of them is damaged."),
     });
-    if let Some((other, Verdict::Same | Verdict::SameKeysAt(_))) = best.witness
+    if let Some((other, Comparison::Same | Comparison::SameKeysAt(_))) = best.witness
         && other.index() > 0
     {
         lines.push(format!(
@@ -209,7 +209,7 @@ fn data(best: &Built<'_>) -> Vec<String> {
     lines
 }
 
-fn losses(evidence: &Evidence, best: &Built<'_>, membership: &Membership) -> Vec<String> {
+fn losses(evidence: &Evidence, best: &Candidate<'_>, membership: &Membership) -> Vec<String> {
     let (applied, commit) = (best.store.applied().0, evidence.commit());
     let mut lines = flaws(best.base);
     lines.extend(
@@ -217,7 +217,7 @@ fn losses(evidence: &Evidence, best: &Built<'_>, membership: &Membership) -> Vec
             .iter()
             .map(|text| text.replace(char::is_control, " ")),
     );
-    if let Some((_, Verdict::Differs(what))) = best.witness {
+    if let Some((_, Comparison::Differs(what))) = best.witness {
         lines.push(format!(
             "Two states disagree, so this may be wrong: {what}."
         ));
@@ -309,7 +309,7 @@ fn losses(evidence: &Evidence, best: &Built<'_>, membership: &Membership) -> Vec
 }
 
 /// The command that makes a cluster of one from the output.
-pub(super) fn saved(evidence: &Evidence, best: &Built<'_>, file: &Path, bytes: u64) -> String {
+pub(super) fn saved(evidence: &Evidence, best: &Candidate<'_>, file: &Path, bytes: u64) -> String {
     let id = evidence
         .log
         .owner

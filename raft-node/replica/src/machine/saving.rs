@@ -14,7 +14,7 @@ use raft_node::{Damage, Snapshot, SnapshotError};
 use super::{Machine, background::Writing, change_state, give_up};
 use crate::{
     bookmark::Bookmark,
-    shared::{Backup, BackupWish, Standing},
+    shared::{Backup, BackupWish, HashAgreement},
     snapshots::{self, Opened, SnapshotFile, Snapshots},
     state::{Application, View},
 };
@@ -128,7 +128,7 @@ impl<S: Application> Machine<S> {
     pub(super) fn file_to_send(&mut self) -> Result<(Snapshot, Arc<SnapshotFile>), SnapshotError> {
         let not_yet = |reason| SnapshotError::new("writing a snapshot", reason);
         // It is about to hand the leadership over. In a tie nobody has a better claim, and the receiver may be needed.
-        if *self.shared.standing.borrow() == Standing::Outvoted {
+        if *self.shared.standing.borrow() == HashAgreement::Outvoted {
             return Err(not_yet(
                 "the state of this member differs from that of most others",
             ));

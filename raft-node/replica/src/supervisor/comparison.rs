@@ -13,7 +13,7 @@ use crate::{
     entry::{self, Mark},
     metrics::states_differ,
     port::Report,
-    shared::{Hash, Standing},
+    shared::{Hash, HashAgreement},
     state::Application,
 };
 
@@ -63,7 +63,7 @@ impl<S: Application> Running<S> {
                 // The apply thread saves the state at the next mark.
                 self.propose_mark().await;
             }
-            if standing == Standing::Outvoted && self.node.status().leader == Some(shared.id) {
+            if standing == HashAgreement::Outvoted && self.node.status().leader == Some(shared.id) {
                 self.hand_over(&reports, "another state than most members")
                     .await;
             }
@@ -93,7 +93,7 @@ impl Comparison {
         different.map(|(id, _)| *id).collect()
     }
 
-    fn standing(&self) -> Standing {
+    fn standing(&self) -> HashAgreement {
         let count = |hash: &u64| self.others.values().filter(|other| *other == hash).count();
         let rivals = self.others.values().filter(|hash| **hash != self.own.hash);
         match rivals
@@ -102,9 +102,9 @@ impl Comparison {
             .unwrap_or(0)
             .cmp(&(count(&self.own.hash) + 1))
         {
-            Ordering::Less => Standing::Sound,
-            Ordering::Equal => Standing::Tied,
-            Ordering::Greater => Standing::Outvoted,
+            Ordering::Less => HashAgreement::Sound,
+            Ordering::Equal => HashAgreement::Tied,
+            Ordering::Greater => HashAgreement::Outvoted,
         }
     }
 
@@ -168,10 +168,13 @@ mod tests {
     fn only_equal_indexes_are_compared_and_only_equal_hashes_outvote() {
         assert_eq!(beside(&[&[(7, 3)]]), None);
         let standing = |others| beside(others).unwrap().standing();
-        assert_eq!(standing(&[&[(5, 1)], &[(5, 1), (9, 3)]]), Standing::Tied);
-        assert_eq!(standing(&[&[(9, 2)], &[(9, 3)]]), Standing::Sound);
-        assert_eq!(standing(&[&[(9, 4)], &[(9, 3)]]), Standing::Tied);
-        assert_eq!(standing(&[&[(9, 3)], &[(9, 3)]]), Standing::Outvoted);
+        assert_eq!(
+            standing(&[&[(5, 1)], &[(5, 1), (9, 3)]]),
+            HashAgreement::Tied
+        );
+        assert_eq!(standing(&[&[(9, 2)], &[(9, 3)]]), HashAgreement::Sound);
+        assert_eq!(standing(&[&[(9, 4)], &[(9, 3)]]), HashAgreement::Tied);
+        assert_eq!(standing(&[&[(9, 3)], &[(9, 3)]]), HashAgreement::Outvoted);
     }
 
     #[test]

@@ -22,7 +22,7 @@ const OPERATIONS: usize = 40;
 
 #[test]
 fn nothing_acknowledged_is_lost_and_nothing_is_misread() {
-    let mut seen = Seen::default();
+    let mut seen = Coverage::default();
     for seed in std::env::var("SEED").map_or(0, |s| s.parse().unwrap())..SEEDS {
         let mut run = Run::new(seed);
         for life in 0..LIVES {
@@ -43,7 +43,7 @@ fn nothing_acknowledged_is_lost_and_nothing_is_misread() {
 }
 
 #[derive(Debug, Default)]
-struct Seen {
+struct Coverage {
     stopped: u32,
     stopped_in_open: u32,
     failed: u32,
@@ -81,7 +81,7 @@ impl Run {
     }
 
     /// Runs one process: it starts, works, and ends with or without a crash of the machine.
-    fn live(&mut self, seen: &mut Seen) -> Result<(), String> {
+    fn live(&mut self, seen: &mut Coverage) -> Result<(), String> {
         let fault = self.random.random_range(1..200);
         let plan = match self.random.random_range(0..4) {
             0 => Plan::default(),
@@ -138,7 +138,7 @@ impl Run {
     fn start(
         &mut self,
         disk: &Arc<dyn Disk>,
-        seen: &mut Seen,
+        seen: &mut Coverage,
     ) -> Result<Result<Wal, WalError>, String> {
         let exists = match wal::exists(&**disk, dir()) {
             Ok(exists) => exists,
@@ -180,7 +180,7 @@ impl Run {
         Ok(Ok(wal))
     }
 
-    fn work(&mut self, mut wal: Wal, seen: &mut Seen) -> Result<(), String> {
+    fn work(&mut self, mut wal: Wal, seen: &mut Coverage) -> Result<(), String> {
         // After an incomplete snapshot, the leader sends the same one again.
         if let Some(received) = self.model.half_received()
             && let Err(error) = self.receive(&mut wal, &received, seen)
@@ -267,7 +267,7 @@ impl Run {
         bytes.into()
     }
 
-    fn take_snapshot(&mut self, wal: &mut Wal, seen: &mut Seen) -> Result<(), WalError> {
+    fn take_snapshot(&mut self, wal: &mut Wal, seen: &mut Coverage) -> Result<(), WalError> {
         let now = self.model.found();
         let committed = now
             .entries
@@ -286,7 +286,7 @@ impl Run {
     }
 
     /// Receives a snapshot from the leader, ahead of the log or in place of entries that differ.
-    fn receive_snapshot(&mut self, wal: &mut Wal, seen: &mut Seen) -> Result<(), WalError> {
+    fn receive_snapshot(&mut self, wal: &mut Wal, seen: &mut Coverage) -> Result<(), WalError> {
         let now = self.model.found();
         let last = now.last_index();
         let index = self.random.random_range(now.hard_state.commit..=last + 50) + 1;
@@ -298,7 +298,7 @@ impl Run {
         &mut self,
         wal: &mut Wal,
         received: &WalSnapshot,
-        seen: &mut Seen,
+        seen: &mut Coverage,
     ) -> Result<(), WalError> {
         let (term, index) = (received.term, received.index);
         let following = [entry(term, index + 1, self.payload())];

@@ -22,15 +22,15 @@ use transport_http_net::BoxIo;
 const ALERT_DEADLINE: Duration = Duration::from_secs(1);
 
 /// The connection of a client. If a write fails and an alert has arrived, the alert is the error.
-pub(super) struct Alerted {
+pub(super) struct AlertingStream {
     io: TlsStream<BoxIo>,
     /// The error of a write, while its cause is awaited.
     failed: Option<(io::Error, Pin<Box<Sleep>>)>,
 }
 
-impl Alerted {
-    pub(super) fn new(io: TlsStream<BoxIo>) -> Alerted {
-        Alerted { io, failed: None }
+impl AlertingStream {
+    pub(super) fn new(io: TlsStream<BoxIo>) -> AlertingStream {
+        AlertingStream { io, failed: None }
     }
 
     fn write<T>(
@@ -58,7 +58,7 @@ impl Alerted {
     }
 }
 
-impl AsyncRead for Alerted {
+impl AsyncRead for AlertingStream {
     fn poll_read(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -68,7 +68,7 @@ impl AsyncRead for Alerted {
     }
 }
 
-impl AsyncWrite for Alerted {
+impl AsyncWrite for AlertingStream {
     fn poll_write(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,

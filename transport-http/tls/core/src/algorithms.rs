@@ -18,7 +18,7 @@ use rustls::{
 };
 use webpki::ring as usual;
 
-use super::fields::Keyed;
+use super::fields::AlgorithmBytes;
 
 /// All algorithms of certificates, and those of each signature scheme of TLS. In TLS 1.3 only the first one of a scheme
 /// applies.
@@ -76,7 +76,10 @@ pub(super) static ALGORITHMS: WebPkiSupportedAlgorithms = WebPkiSupportedAlgorit
 };
 
 /// With the feature `rare-keys`, no key or signature lacks a feature.
-pub(super) fn unsupported(_: &Keyed<'_>, _: Option<&Keyed<'_>>) -> Option<&'static str> {
+pub(super) fn unsupported(
+    _: &AlgorithmBytes<'_>,
+    _: Option<&AlgorithmBytes<'_>>,
+) -> Option<&'static str> {
     None
 }
 

@@ -11,7 +11,7 @@ use super::{
     algorithms::{ALGORITHMS, unsupported},
     constraints,
     elements::{Elements, INTEGER, SEQUENCE},
-    fields::{Fields, Keyed},
+    fields::{AlgorithmBytes, Fields},
     policies,
 };
 
@@ -95,7 +95,7 @@ pub(super) fn check_certificate(
 }
 
 /// Go's limit for the exponent of an RSA key is 31 bits. That of ring and RustCrypto is 33.
-fn has_large_exponent(key: &Keyed<'_>) -> bool {
+fn has_large_exponent(key: &AlgorithmBytes<'_>) -> bool {
     let exponent = || {
         let mut numbers = Elements(key.bytes).read(SEQUENCE)?;
         numbers.read(INTEGER)?;

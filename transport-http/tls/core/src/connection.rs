@@ -18,7 +18,7 @@ use transport_http_net::{
 };
 
 use super::{
-    alert::Alerted,
+    alert::AlertingStream,
     certificate::CertificateNames,
     fields::Fields,
     lifetime::{Lifetime, shown_in},
@@ -157,7 +157,9 @@ pub struct SecureConnection {
 
 impl Tls {
     async fn connect(&self, io: BoxIo, url: &PeerUrl) -> Result<BoxIo, HandshakeError> {
-        Ok(Box::new(Alerted::new(self.handshake(io, url).await?)))
+        Ok(Box::new(AlertingStream::new(
+            self.handshake(io, url).await?,
+        )))
     }
 
     async fn handshake(

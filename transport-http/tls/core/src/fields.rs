@@ -40,13 +40,13 @@ pub(super) struct Fields<'a> {
     pub(super) common_name: String,
     pub(super) owner: Owner<'a>,
     pub(super) names: Names<'a>,
-    pub(super) key: Keyed<'a>,
+    pub(super) key: AlgorithmBytes<'a>,
     pub(super) version: i64,
     /// The name of the issuer in DER.
     pub(super) issuer: &'a [u8],
     /// The bytes that the issuer has signed.
     pub(super) signed: &'a [u8],
-    pub(super) signature: Keyed<'a>,
+    pub(super) signature: AlgorithmBytes<'a>,
     dates: Elements<'a>,
     /// The extended key usages in DER. Without any, it serves all.
     pub(super) usages: Vec<&'a [u8]>,
@@ -73,16 +73,18 @@ pub(super) struct Owner<'a> {
 
 /// A key or a signature.
 #[derive(Debug, Default)]
-pub(super) struct Keyed<'a> {
+pub(super) struct AlgorithmBytes<'a> {
     /// The identifier of its algorithm with the parameters, in DER.
     pub(super) algorithm: &'a [u8],
     pub(super) bytes: &'a [u8],
 }
 
-impl<'a> Keyed<'a> {
-    fn read(mut parts: Elements<'a>) -> Option<Keyed<'a>> {
+impl<'a> AlgorithmBytes<'a> {
+    fn read(mut parts: Elements<'a>) -> Option<AlgorithmBytes<'a>> {
         let (algorithm, bytes) = (parts.read(SEQUENCE)?.0, parts.bytes()?);
-        parts.is_empty().then_some(Keyed { algorithm, bytes })
+        parts
+            .is_empty()
+            .then_some(AlgorithmBytes { algorithm, bytes })
     }
 }
 
@@ -119,7 +121,7 @@ impl<'a> Fields<'a> {
         let (algorithm, issuer, dates) = (next("algorithm")?, next("issuer")?, next("validity")?);
         let (subject, key) = (next("subject")?, next("public key")?);
         common_name(issuer).ok_or_else(|| invalid("text in the name of the issuer"))?;
-        let signature = Keyed::read(parts).filter(|outer| outer.algorithm == algorithm.0);
+        let signature = AlgorithmBytes::read(parts).filter(|outer| outer.algorithm == algorithm.0);
         let mut fields = Fields {
             common_name: common_name(subject).ok_or_else(|| invalid("text in the subject"))?,
             owner: Owner {
@@ -287,8 +289,8 @@ fn common_name(name: Elements<'_>) -> Option<String> {
 }
 
 /// Go refuses compressed points, which RustCrypto accepts.
-fn public_key(key: Elements<'_>) -> Option<Keyed<'_>> {
-    let key = Keyed::read(key)?;
+fn public_key(key: Elements<'_>) -> Option<AlgorithmBytes<'_>> {
+    let key = AlgorithmBytes::read(key)?;
     let kind = Elements(key.algorithm).identifier()?;
     (kind != ELLIPTIC_KEY || key.bytes.starts_with(&[4])).then_some(key)
 }

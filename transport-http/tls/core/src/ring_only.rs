@@ -11,7 +11,7 @@ use webpki::ring::*;
 
 use super::{
     elements::{Elements, INTEGER, SEQUENCE},
-    fields::Keyed,
+    fields::AlgorithmBytes,
 };
 
 /// All algorithms of certificates, and those of each signature scheme of TLS. In TLS 1.3 only the first one of a scheme
@@ -91,7 +91,10 @@ impl SignatureVerificationAlgorithm for RefusedP521 {
 }
 
 /// Describes a key, or a signature that it has made, if only the feature can verify it.
-pub(super) fn unsupported(key: &Keyed<'_>, signature: Option<&Keyed<'_>>) -> Option<&'static str> {
+pub(super) fn unsupported(
+    key: &AlgorithmBytes<'_>,
+    signature: Option<&AlgorithmBytes<'_>>,
+) -> Option<&'static str> {
     let is_short = || {
         let modulus = Elements(key.bytes).read(SEQUENCE)?.read(INTEGER)?;
         // DER puts a zero before a modulus of 2048 bits.

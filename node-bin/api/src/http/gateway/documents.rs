@@ -17,11 +17,11 @@ pub(crate) struct Documents {
     /// Number of open objects and lists at that position.
     depth: usize,
     /// Whether that position is inside a string.
-    within: Within,
+    within: LexerState,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Within {
+enum LexerState {
     Structure,
     Text,
     /// Directly after a backslash.
@@ -50,7 +50,7 @@ impl Documents {
             bytes_max,
             seen: 0,
             depth: 0,
-            within: Within::Structure,
+            within: LexerState::Structure,
         }
     }
 
@@ -89,22 +89,22 @@ impl Documents {
             }
             self.seen += 1;
             self.within = match (self.within, byte) {
-                (Within::Structure, b'"') => Within::Text,
-                (Within::Structure, b'{' | b'[') => {
+                (LexerState::Structure, b'"') => LexerState::Text,
+                (LexerState::Structure, b'{' | b'[') => {
                     self.depth += 1;
-                    Within::Structure
+                    LexerState::Structure
                 }
-                (Within::Structure, b'}' | b']') => {
+                (LexerState::Structure, b'}' | b']') => {
                     self.depth -= 1;
                     if self.depth == 0 {
                         let document = self.received.split_to(std::mem::take(&mut self.seen));
                         return Ok(Some(document.freeze()));
                     }
-                    Within::Structure
+                    LexerState::Structure
                 }
-                (Within::Text, b'"') => Within::Structure,
-                (Within::Text, b'\\') => Within::Escape,
-                (Within::Escape, _) => Within::Text,
+                (LexerState::Text, b'"') => LexerState::Structure,
+                (LexerState::Text, b'\\') => LexerState::Escape,
+                (LexerState::Escape, _) => LexerState::Text,
                 (within, _) => within,
             };
         }

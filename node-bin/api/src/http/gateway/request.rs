@@ -15,7 +15,7 @@ use super::{BODY_DEADLINE, SMALL_BYTES_MAX, documents::Documents, from_json};
 use crate::grpc::{
     error::{Result, ServerError},
     frames::{RequestMessages, too_large},
-    intake::Room,
+    intake::RequestPermit,
 };
 
 /// Largest ratio of a JSON document to its message: base64 adds a third; the rest is for escapes and spaces.
@@ -79,14 +79,14 @@ impl Reader {
         &self,
         announced: Option<usize>,
         body: Body,
-    ) -> Result<(BytesMut, Option<Room>)> {
+    ) -> Result<(BytesMut, Option<RequestPermit>)> {
         let mut body = body.into_data_stream();
         let (mut json, mut room) = (BytesMut::new(), None);
         let expected = announced.unwrap_or(UNKNOWN_BYTES).min(self.json_max());
         loop {
             if room.is_none() && announced.unwrap_or(json.len()) > UNCOUNTED_BYTES_MAX {
                 if let Err(error) = room
-                    .insert(Room::new(&self.account, expected))
+                    .insert(RequestPermit::new(&self.account, expected))
                     .granted()
                     .await
                 {
@@ -139,7 +139,7 @@ impl Reader {
         body: &mut BodyDataStream,
         documents: &mut Documents,
     ) -> Result<Option<Bytes>> {
-        let mut room: Option<Room> = None;
+        let mut room: Option<RequestPermit> = None;
         loop {
             if let Some(json) = documents.next().map_err(|error| invalid(&error))? {
                 if room.is_some() {
@@ -148,7 +148,8 @@ impl Reader {
                 return self.convert(&json).map(Some);
             }
             if documents.unread() > UNCOUNTED_BYTES_MAX {
-                let room = room.get_or_insert_with(|| Room::new(&self.account, UNKNOWN_BYTES));
+                let room =
+                    room.get_or_insert_with(|| RequestPermit::new(&self.account, UNKNOWN_BYTES));
                 room.granted().await?;
                 room.resize(UNKNOWN_BYTES.max(documents.unread()));
             }
@@ -175,7 +176,7 @@ impl Reader {
 /// The next piece of a body. `received` is the length of the current document so far.
 async fn next_piece(
     body: &mut BodyDataStream,
-    room: &mut Option<Room>,
+    room: &mut Option<RequestPermit>,
     received: usize,
 ) -> Result<Option<Bytes>> {
     let stalled = OptionFuture::from(room.as_mut().map(|room| room.stalled(received)));

@@ -15,13 +15,13 @@ fn member(id: u64) -> Member {
 }
 
 /// Voters 1 to `voters`, and the leader that each of those which answer names.
-fn seen(voters: u64, answers: &[(u64, u64)]) -> Seen {
-    let answer = |(id, leader): &(u64, u64)| Answer {
+fn view(voters: u64, answers: &[(u64, u64)]) -> ClusterView {
+    let answer = |(id, leader): &(u64, u64)| MemberStatus {
         id: MemberId(*id),
         leader: MemberId(*leader),
-        ..Answer::default()
+        ..MemberStatus::default()
     };
-    Seen {
+    ClusterView {
         members: (1..=voters).map(member).collect(),
         is_current: true,
         answers: answers.iter().map(answer).collect(),
@@ -29,11 +29,11 @@ fn seen(voters: u64, answers: &[(u64, u64)]) -> Seen {
     }
 }
 
-fn own(seen: &Seen) -> Own {
-    Own {
+fn own(view: &ClusterView) -> LocalMember {
+    LocalMember {
         id: None,
         is_empty: true,
-        matching: seen.members[..1].to_vec(),
+        matching: view.members[..1].to_vec(),
         called: vec![OLD],
     }
 }
@@ -53,24 +53,24 @@ fn a_healing_needs_a_majority_of_all_voters_with_one_leader() {
         (3, &[(2, 2), (9, 2)], "1 healthy"),
         (3, &[(1, 2), (2, 2), (3, 2)], "Alive"),
     ] {
-        let seen = seen(voters, answers);
-        let found = format!("{:?}", decide(&own(&seen), &seen, 1));
+        let view = view(voters, answers);
+        let found = format!("{:?}", decide(&own(&view), &view, 1));
         assert!(found.contains(expected), "{voters} {answers:?}: {found}");
     }
 }
 
 #[test]
 fn a_member_takes_an_id_only_if_it_is_empty_and_that_id_has_never_started() {
-    type Change = fn(&mut Seen, &mut Own);
+    type Change = fn(&mut ClusterView, &mut LocalMember);
     let cases: [(Change, &str); 10] = [
         (|_, own| own.id = Some(OLD), "Replace"),
         (|_, own| own.id = Some(MemberId(9)), "OtherMember"),
         (|_, own| own.called.clear(), "reach this process"),
         (|_, own| own.matching.clear(), "never healed"),
-        (|seen, _| seen.is_current = false, "Wait"),
+        (|view, _| view.is_current = false, "Wait"),
         (
-            |seen, _| {
-                seen.members.push(Member {
+            |view, _| {
+                view.members.push(Member {
                     is_learner: true,
                     ..member(4)
                 })
@@ -89,10 +89,10 @@ fn a_member_takes_an_id_only_if_it_is_empty_and_that_id_has_never_started() {
         (|_, own| own.matching.push(Member::default()), "Replace"),
     ];
     for (change, expected) in cases {
-        let mut seen = seen(3, &[(2, 2), (3, 2)]);
-        let mut own = own(&seen);
-        change(&mut seen, &mut own);
-        let found = format!("{:?}", decide(&own, &seen, 1));
+        let mut view = view(3, &[(2, 2), (3, 2)]);
+        let mut own = own(&view);
+        change(&mut view, &mut own);
+        let found = format!("{:?}", decide(&own, &view, 1));
         assert!(found.contains(expected), "{expected}: {found}");
     }
 }
@@ -124,11 +124,11 @@ fn the_members_tell_the_next_step_after_a_crash() {
             peer_urls: member(1).peer_urls,
             ..Plan::default()
         };
-        let mut seen = seen(3, &[(2, 2), (3, 2)]);
-        seen.members.splice(..1, holder);
-        let found = format!("{:?}", place(&plan, &seen));
+        let mut view = view(3, &[(2, 2), (3, 2)]);
+        view.members.splice(..1, holder);
+        let found = format!("{:?}", place(&plan, &view));
         assert!(found.starts_with(expected), "{found}");
-        seen.answers.pop();
-        assert!(matches!(place(&plan, &seen), Place::Unknown(_)));
+        view.answers.pop();
+        assert!(matches!(place(&plan, &view), Replacement::Unknown(_)));
     }
 }

@@ -20,7 +20,7 @@ pub(super) struct PeerHash {
 
 /// Result of comparing the hashes of one compaction.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Verdict {
+pub(super) enum HashComparison {
     /// All members have the same data.
     Equal,
     /// The known hashes are equal, but some members did not respond.
@@ -124,7 +124,7 @@ pub(super) fn compare_compaction(
     leader: MemberId,
     own: &KeyValueHash,
     peers: &[PeerHash],
-) -> Verdict {
+) -> HashComparison {
     let mut members_by_hash = BTreeMap::from([(own.hash, vec![leader])]);
     let mut checked = 0;
     for peer in peers {
@@ -174,13 +174,13 @@ pub(super) fn compare_compaction(
             "Detected compaction hash mismatch"
         );
     }
-    Verdict::Corrupt(match majority {
+    HashComparison::Corrupt(match majority {
         Some(_) => members_by_hash.into_values().flatten().collect(),
         None => vec![MemberId(0)],
     })
 }
 
-fn all_agree(own: &KeyValueHash, checked: usize, peers: usize) -> Verdict {
+fn all_agree(own: &KeyValueHash, checked: usize, peers: usize) -> HashComparison {
     if checked == peers {
         tracing::info!(
             number_of_peers_checked = checked,
@@ -188,7 +188,7 @@ fn all_agree(own: &KeyValueHash, checked: usize, peers: usize) -> Verdict {
             compact_revision = own.compact_revision,
             "successfully checked hash on whole cluster"
         );
-        return Verdict::Equal;
+        return HashComparison::Equal;
     }
     tracing::warn!(
         number_of_peers_checked = checked,
@@ -197,7 +197,7 @@ fn all_agree(own: &KeyValueHash, checked: usize, peers: usize) -> Verdict {
         compact_revision = own.compact_revision,
         "skipped revision in compaction hash check; was not able to check all peers"
     );
-    Verdict::Incomplete
+    HashComparison::Incomplete
 }
 
 #[cfg(test)]
@@ -275,16 +275,20 @@ mod tests {
                 .collect();
             compare_compaction(LEADER, &OWN, &peers)
         };
-        let corrupt = |ids: &[u64]| Verdict::Corrupt(ids.iter().copied().map(MemberId).collect());
+        let corrupt =
+            |ids: &[u64]| HashComparison::Corrupt(ids.iter().copied().map(MemberId).collect());
         let silent = || Err(HashError::Other("no answer".into()));
         assert_eq!(
             verdict([remote(10, 7, 5), remote(11, 7, 5)]),
-            Verdict::Equal
+            HashComparison::Equal
         );
-        assert_eq!(verdict([remote(10, 7, 5), silent()]), Verdict::Incomplete);
+        assert_eq!(
+            verdict([remote(10, 7, 5), silent()]),
+            HashComparison::Incomplete
+        );
         assert_eq!(
             verdict([remote(10, 7, 5), remote(11, 8, 4)]),
-            Verdict::Incomplete
+            HashComparison::Incomplete
         );
         assert_eq!(verdict([remote(10, 7, 5), remote(11, 8, 5)]), corrupt(&[3]));
         assert_eq!(verdict([remote(10, 8, 5), remote(11, 8, 5)]), corrupt(&[1]));

@@ -61,7 +61,7 @@ impl Ages {
 }
 
 /// The file that keeps [`Ages`] over a restart. It is never synced, and Go's server does not look at it.
-pub(super) struct Note {
+pub(super) struct AgesFile {
     path: PathBuf,
     /// The ids of cluster and member. They are part of the checksum, so the note of another member is invalid.
     owner: [u64; 2],
@@ -72,9 +72,9 @@ pub(super) struct Note {
     has_failed: bool,
 }
 
-impl Note {
-    pub(super) fn new(path: PathBuf, owner: [u64; 2], speed: u32) -> Note {
-        Note {
+impl AgesFile {
+    pub(super) fn new(path: PathBuf, owner: [u64; 2], speed: u32) -> AgesFile {
+        AgesFile {
             path,
             owner,
             speed,
@@ -164,8 +164,8 @@ mod tests {
     const KEPT: Duration = Duration::from_secs(300);
     const SECOND: Duration = Duration::from_secs(1);
 
-    fn note(owner: [u64; 2]) -> Note {
-        Note::new(PathBuf::new(), owner, 1)
+    fn note(owner: [u64; 2]) -> AgesFile {
+        AgesFile::new(PathBuf::new(), owner, 1)
     }
 
     /// A note of the revisions 10 and 20, which are 60 s and 0 s old.

@@ -35,7 +35,7 @@ const PAUSES_PER_KEPT_TIME: u32 = 10;
 
 /// What a member sees of itself.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Seen {
+pub(super) struct SpaceUsage {
     pub size: u64,
     pub in_use: u64,
     pub revision: i64,
@@ -132,8 +132,8 @@ impl Rules {
         self.reaches(in_use, NEAR_BESIDE_GO)
     }
 
-    fn needs_compaction(&self, seen: Seen) -> bool {
-        self.is_near(seen.in_use) || (seen.is_beside_go && self.may_fill_go(seen.in_use))
+    fn needs_compaction(&self, usage: SpaceUsage) -> bool {
+        self.is_near(usage.in_use) || (usage.is_beside_go && self.may_fill_go(usage.in_use))
     }
 
     fn reaches(&self, bytes: u64, percent: u64) -> bool {
@@ -142,11 +142,11 @@ impl Rules {
     }
 
     /// Call it about once a second, and carry out the step.
-    pub(super) fn next(&mut self, now: Duration, seen: Seen) -> Option<Step> {
-        self.remember(now, seen);
-        (self.disarm(now).or_else(|| self.compact(now, seen)))
-            .or_else(|| self.shrink(now, seen))
-            .or_else(|| self.explain(now, seen))
+    pub(super) fn next(&mut self, now: Duration, usage: SpaceUsage) -> Option<Step> {
+        self.remember(now, usage);
+        (self.disarm(now).or_else(|| self.compact(now, usage)))
+            .or_else(|| self.shrink(now, usage))
+            .or_else(|| self.explain(now, usage))
     }
 
     /// Call it when a defragmentation has ended or failed. Of `free` bytes, `freed` have come back.
@@ -156,37 +156,40 @@ impl Rules {
         (self.wasteful_since, self.free_then) = (None, free);
     }
 
-    fn remember(&mut self, now: Duration, seen: Seen) {
+    fn remember(&mut self, now: Duration, usage: SpaceUsage) {
         match self.peaks.back_mut() {
-            Some((at, peak)) if now - *at < MINUTE => *peak = seen.in_use.max(*peak),
-            _ => self.peaks.push_back((now, seen.in_use)),
+            Some((at, peak)) if now - *at < MINUTE => *peak = usage.in_use.max(*peak),
+            _ => self.peaks.push_back((now, usage.in_use)),
         }
         self.peaks
             .retain(|(at, _)| now - *at < PEAK_WINDOW + MINUTE);
-        self.ages.record(now, seen.revision, self.limits.kept);
-        let freed = seen
+        self.ages.record(now, usage.revision, self.limits.kept);
+        let freed = usage
             .size
-            .saturating_sub(seen.in_use)
+            .saturating_sub(usage.in_use)
             .saturating_sub(self.free_then);
         // After a deletion, the next defragmentation has other pages to work on.
         if self.reaches(freed, SHRINK_GAIN) {
             self.shrunk = self.shrunk.map(|(at, _)| (at, 0));
         }
         self.alarms.retain(|at| now - *at < HOUR);
-        if seen.has_alarm && self.alarm_since.is_none() {
+        if usage.has_alarm && self.alarm_since.is_none() {
             self.alarms.push_back(now);
         }
         let since = |since: Option<Duration>, holds: bool| holds.then(|| since.unwrap_or(now));
         let peak = self.peaks.iter().map(|(_, peak)| *peak).max().unwrap_or(0);
         // After a start, nothing is known of the use before it.
         let is_wasteful = now >= PEAK_WINDOW
-            && seen.size / 2 >= peak
-            && seen.size.saturating_sub(seen.in_use) >= TIDY_GAIN_BYTES;
+            && usage.size / 2 >= peak
+            && usage.size.saturating_sub(usage.in_use) >= TIDY_GAIN_BYTES;
         self.wasteful_since = since(self.wasteful_since, is_wasteful);
-        self.alarm_since = since(self.alarm_since, seen.has_alarm);
-        self.calm_since = since(self.calm_since, seen.has_alarm && !self.is_full(seen.size));
-        self.near_since = since(self.near_since, self.reaches(seen.in_use, NEAR));
-        if !self.needs_compaction(seen) {
+        self.alarm_since = since(self.alarm_since, usage.has_alarm);
+        self.calm_since = since(
+            self.calm_since,
+            usage.has_alarm && !self.is_full(usage.size),
+        );
+        self.near_since = since(self.near_since, self.reaches(usage.in_use, NEAR));
+        if !self.needs_compaction(usage) {
             self.compactions.0 = 0;
         }
     }
@@ -197,12 +200,12 @@ impl Rules {
         is_due.then_some(Step::Disarm(now - self.alarm_since?))
     }
 
-    fn compact(&mut self, now: Duration, seen: Seen) -> Option<Step> {
+    fn compact(&mut self, now: Duration, usage: SpaceUsage) -> Option<Step> {
         let ((age, oldest), (count, last)) = (self.ages.at(now).next()?, self.compactions);
-        let oldest = oldest.min(seen.revision.saturating_sub(self.limits.kept_revisions));
-        let (kept, compacted) = (self.limits.kept, seen.compacted.max(1));
+        let oldest = oldest.min(usage.revision.saturating_sub(self.limits.kept_revisions));
+        let (kept, compacted) = (self.limits.kept, usage.compacted.max(1));
         let is_resting = count > HALVES && now - last < kept / PAUSES_PER_KEPT_TIME;
-        let is_due = self.needs_compaction(seen) && seen.may_compact && !seen.is_compacting;
+        let is_due = self.needs_compaction(usage) && usage.may_compact && !usage.is_compacting;
         if !is_due || is_resting || age < kept || oldest <= compacted {
             return None;
         }
@@ -215,28 +218,28 @@ impl Rules {
         Some(Step::Compact(oldest - left))
     }
 
-    fn shrink(&self, now: Duration, seen: Seen) -> Option<Step> {
-        let interval = if seen.has_alarm {
+    fn shrink(&self, now: Duration, usage: SpaceUsage) -> Option<Step> {
+        let interval = if usage.has_alarm {
             SECOND
         } else {
             SHRINK_INTERVAL
         };
         let is_resting = (self.shrunk).is_some_and(|(at, vain)| now - at < doubled(interval, vain));
-        if !self.limits.auto_defrag || is_resting || seen.is_defragmenting || seen.is_compacting {
+        if !self.limits.auto_defrag || is_resting || usage.is_defragmenting || usage.is_compacting {
             return None;
         }
-        let free = seen.size.saturating_sub(seen.in_use);
+        let free = usage.size.saturating_sub(usage.in_use);
         // A smaller gain counts too if it ends the alarm.
-        let ends_alarm = seen.has_alarm && self.is_full(seen.size) && !self.is_full(seen.in_use);
-        if ends_alarm || (self.reaches(seen.size, NEAR) && self.reaches(free, SHRINK_GAIN)) {
+        let ends_alarm = usage.has_alarm && self.is_full(usage.size) && !self.is_full(usage.in_use);
+        if ends_alarm || (self.reaches(usage.size, NEAR) && self.reaches(free, SHRINK_GAIN)) {
             return Some(Step::Shrink("near-quota"));
         }
         (now - self.wasteful_since? >= self.limits.tidy_wait).then_some(Step::Shrink("tidy"))
     }
 
-    fn explain(&mut self, now: Duration, seen: Seen) -> Option<Step> {
+    fn explain(&mut self, now: Duration, usage: SpaceUsage) -> Option<Step> {
         // A compaction that helps has ended within this time.
-        let is_stuck = now - self.near_since? >= CALM && !seen.is_compacting;
+        let is_stuck = now - self.near_since? >= CALM && !usage.is_compacting;
         if !is_stuck || self.explained.is_some_and(|at| now - at < EXPLAIN_INTERVAL) {
             return None;
         }

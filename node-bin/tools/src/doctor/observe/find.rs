@@ -1,4 +1,4 @@
-//! Finds the members of a cluster, and the ways to them.
+//! Finds the members of a cluster, and the routes to them.
 //!
 //! Invariant: a password or a token goes only to the given endpoints, and to URLs of members that are as safe as those.
 
@@ -10,7 +10,7 @@ use node_checks::text::printable;
 use node_client::{Client, Error};
 use transport_http::net::PeerUrl;
 
-use super::{LIST, Observer, PATIENCE, REASON_CHARS_MAX, reason};
+use super::{ANSWER_TIMEOUT, LIST, Observer, REASON_CHARS_MAX, reason};
 use crate::{
     ToolError,
     client::{Connection, each_member},
@@ -20,15 +20,16 @@ use crate::{
 pub(super) struct Target {
     pub listed: pb::Member,
     /// The given endpoints at which it has answered, such as a forwarded port.
-    pub given: Vec<Way>,
+    pub given: Vec<Route>,
     /// Its other URLs. They are asked only if those fail.
-    pub own: Vec<Way>,
+    pub own: Vec<Route>,
     /// The one of `--metrics-urls` that has shown its metrics.
     pub metrics: Option<PeerUrl>,
 }
 
+/// One client URL of a member, with the client that calls it.
 #[derive(Clone)]
-pub(super) struct Way {
+pub(super) struct Route {
     pub url: PeerUrl,
     pub client: Client,
     /// Whether the client has the password or the token of the command line, if there is one.
@@ -65,16 +66,16 @@ impl<'a> Observer<'a> {
     }
 
     async fn list(connection: &'a Connection) -> Result<Observer<'a>, ToolError> {
-        let client = connection.client(PATIENCE, Input::Unused)?;
+        let client = connection.client(ANSWER_TIMEOUT, Input::Unused)?;
         let mut given = Vec::new();
         for (endpoint, client) in each_member(&client, connection.endpoints())? {
-            given.push(Way {
+            given.push(Route {
                 url: connection.url(&endpoint)?,
                 client,
                 is_trusted: true,
             });
         }
-        let answers = join_all(given.iter().map(|way| way.client.call(LIST))).await;
+        let answers = join_all(given.iter().map(|route| route.client.call(LIST))).await;
         let mut observer = Observer {
             connector: connection.connector("http/1.1")?,
             connection,
@@ -102,21 +103,23 @@ impl<'a> Observer<'a> {
             return observer.with_only(given, &errors).await;
         };
 
-        let nobody = connection.anonymous().client(PATIENCE, Input::Unused)?;
-        let endpoints: Vec<_> = given.iter().map(|way| way.url.clone()).collect();
-        let way = |advertised: &String| {
+        let nobody = connection
+            .anonymous()
+            .client(ANSWER_TIMEOUT, Input::Unused)?;
+        let endpoints: Vec<_> = given.iter().map(|route| route.url.clone()).collect();
+        let route = |advertised: &String| {
             let url = connection.url(advertised).ok()?;
             let is_trusted = is_trusted(&url, &endpoints);
             let client = if is_trusted { &client } else { &nobody };
-            Some(Way {
+            Some(Route {
                 client: client.with_endpoints(slice::from_ref(advertised)).ok()?,
                 url,
                 is_trusted,
             })
         };
         for listed in list.members.iter().cloned() {
-            let mut own: Vec<_> = listed.client_urls.iter().filter_map(way).collect();
-            own.sort_by_key(|way| !way.is_trusted);
+            let mut own: Vec<_> = listed.client_urls.iter().filter_map(route).collect();
+            own.sort_by_key(|route| !route.is_trusted);
             observer.targets.push(Target {
                 listed,
                 given: Vec::new(),
@@ -125,21 +128,21 @@ impl<'a> Observer<'a> {
             });
         }
         let cluster_id = list.header.unwrap_or_default().cluster_id;
-        for (way, answer) in given.into_iter().zip(&answers) {
+        for (route, answer) in given.into_iter().zip(&answers) {
             let answer = match answer {
                 Ok(answer) if !is_real(&answer) => {
                     observer
                         .unused
-                        .push(format!("{} of `--endpoints` is a gRPC proxy", way.url));
+                        .push(format!("{} of `--endpoints` is a gRPC proxy", route.url));
                     continue;
                 }
                 Ok(answer) => answer,
                 Err(error) => {
-                    let mut ways = observer.targets.iter().flat_map(|target| &target.own);
-                    if ways.all(|own| own.url != way.url) {
+                    let mut routes = observer.targets.iter().flat_map(|target| &target.own);
+                    if routes.all(|own| own.url != route.url) {
                         observer.unused.push(format!(
                             "{} of `--endpoints`: {}",
-                            way.url,
+                            route.url,
                             reason(error)
                         ));
                     }
@@ -152,10 +155,10 @@ impl<'a> Observer<'a> {
             };
             match observer.targets.iter_mut().find(is_it) {
                 Some(target) => {
-                    target.own.retain(|own| own.url != way.url);
-                    target.given.push(way);
+                    target.own.retain(|own| own.url != route.url);
+                    target.given.push(route);
                 }
-                None => observer.strangers.push(way.url.to_string()),
+                None => observer.strangers.push(route.url.to_string()),
             }
         }
         Ok(observer)
@@ -164,7 +167,7 @@ impl<'a> Observer<'a> {
     /// Takes the endpoints for the members. `errors` say why none of them has sent the list.
     async fn with_only(
         mut self,
-        given: Vec<Way>,
+        given: Vec<Route>,
         errors: &[Error],
     ) -> Result<Observer<'a>, ToolError> {
         let mut reasons: Vec<_> = errors
@@ -192,7 +195,7 @@ impl<'a> Observer<'a> {
         {
             return Err(failure);
         }
-        let looks = join_all(given.iter().map(|way| self.look_at(way, None, &[]))).await;
+        let looks = join_all(given.iter().map(|route| self.look_at(route, None, &[]))).await;
         let ids = looks
             .into_iter()
             .map(|look| u64::from_str_radix(&look.ok()?.scrape.reading.id?, 16).ok());
@@ -200,15 +203,15 @@ impl<'a> Observer<'a> {
         if ids.iter().all(Option::is_none) {
             return Err(failure);
         }
-        for (way, id) in given.into_iter().zip(ids) {
+        for (route, id) in given.into_iter().zip(ids) {
             if self.targets.iter().all(|known| Some(known.listed.id) != id) {
                 self.targets.push(Target {
                     listed: pb::Member {
                         id: id.unwrap_or_default(),
-                        name: way.url.authority().into(),
+                        name: route.url.authority().into(),
                         ..pb::Member::default()
                     },
-                    given: vec![way],
+                    given: vec![route],
                     own: Vec::new(),
                     metrics: None,
                 });

@@ -49,7 +49,10 @@ impl Observer<'_> {
 
     /// The metrics of the member with this id, or of any.
     pub(super) async fn scrape_at(&self, url: &PeerUrl, id: Option<u64>) -> Result<Scrape, String> {
-        let client = HttpClient::over(Arc::new(Only(self.connector.clone(), url.clone())), SHORT);
+        let client = HttpClient::over(
+            Arc::new(FixedConnector(self.connector.clone(), url.clone())),
+            SHORT,
+        );
         // The path of a socket does not fit into a request's URL.
         let base = url.socket().map_or(url.as_str(), |_| "http://localhost:0");
         let (asked, path) = (unix_time(), format!("{base}/metrics"));
@@ -83,9 +86,9 @@ impl Observer<'_> {
 }
 
 /// A connector that always dials this URL. It ignores the URL of the request.
-struct Only(TlsConnector, PeerUrl);
+struct FixedConnector(TlsConnector, PeerUrl);
 
-impl Connector for Only {
+impl Connector for FixedConnector {
     fn connect<'a>(
         &'a self,
         _: &'a PeerUrl,

@@ -9,7 +9,7 @@ use tokio::time::timeout;
 use transport_http::net::PeerUrl;
 
 use super::{
-    Observer, PATIENCE,
+    ANSWER_TIMEOUT, Observer,
     find::{Target, is_local},
 };
 use crate::password::Input;
@@ -43,7 +43,7 @@ impl Observer<'_> {
         tells: bool,
     ) -> (BTreeMap<String, Lifetime>, bool) {
         let first = target.given.iter().chain(&target.own).next();
-        let client_url = client_url.or(first.map(|way| &way.url));
+        let client_url = client_url.or(first.map(|route| &route.url));
         let peer_urls = target.listed.peer_urls.iter();
         let mut peer_urls = peer_urls.filter_map(|url| PeerUrl::parse(url).ok());
         let peer_url = peer_urls.find(PeerUrl::is_https).filter(|_| !tells);
@@ -53,7 +53,11 @@ impl Observer<'_> {
         let peer_url = peer_url.filter(|_| !is_hidden);
         let show = async |url: Option<&PeerUrl>| {
             let url = url.filter(|url| url.is_https())?;
-            let shown = timeout(PATIENCE, self.connector.lifetime_at(url, PATIENCE)).await;
+            let shown = timeout(
+                ANSWER_TIMEOUT,
+                self.connector.lifetime_at(url, ANSWER_TIMEOUT),
+            )
+            .await;
             Some(shown.ok().flatten())
         };
         let (client, peer) = tokio::join!(show(client_url), show(peer_url.as_ref()));
@@ -67,7 +71,11 @@ impl Observer<'_> {
 
     /// Whether a member has a URL for other machines, and lets a caller without a certificate and a name read there. It
     /// has just answered at `working`.
-    pub(super) async fn is_open(&self, target: &Target, working: &PeerUrl) -> Option<bool> {
+    pub(super) async fn probe_anonymous_read(
+        &self,
+        target: &Target,
+        working: &PeerUrl,
+    ) -> Option<bool> {
         let is_everywhere = |url: &PeerUrl| matches!(url.host(), "0.0.0.0" | "::");
         let urls = target.listed.client_urls.iter();
         let urls = urls.filter_map(|url| self.connection.url(url).ok());
@@ -87,7 +95,7 @@ impl Observer<'_> {
             count_only: true,
             ..RangeRequest::default()
         };
-        let nobody = stranger.client(PATIENCE, Input::Unused).ok()?;
+        let nobody = stranger.client(ANSWER_TIMEOUT, Input::Unused).ok()?;
         match nobody.call(read).await {
             Ok(_) => Some(true),
             Err(error) => match error.cause() {

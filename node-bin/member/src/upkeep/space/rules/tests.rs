@@ -7,7 +7,7 @@ const MB: u64 = 1 << 20;
 /// A member with a quota of 1000 MB that keeps 5 minutes.
 struct Member {
     rules: Rules,
-    seen: Seen,
+    usage: SpaceUsage,
     now: u64,
 }
 
@@ -21,33 +21,37 @@ impl Member {
                 kept_revisions: 0,
                 tidy_wait: 2 * MINUTE,
             }),
-            seen: Seen {
+            usage: SpaceUsage {
                 size: size * MB,
                 in_use: in_use * MB,
                 revision: 1,
                 compacted: -1,
-                ..Seen::default()
+                ..SpaceUsage::default()
             },
             now: 0,
         }
     }
 
     /// Runs so many seconds, each after `change`. Returns the steps with their times, but no explanations.
-    fn run(&mut self, seconds: u64, mut change: impl FnMut(u64, &mut Seen)) -> Vec<(u64, Step)> {
+    fn run(
+        &mut self,
+        seconds: u64,
+        mut change: impl FnMut(u64, &mut SpaceUsage),
+    ) -> Vec<(u64, Step)> {
         let mut steps = Vec::new();
         for second in self.now..self.now + seconds {
-            let (now, seen) = (Duration::from_secs(second), &mut self.seen);
-            change(second, seen);
-            seen.size = seen.size.max(seen.in_use);
-            let step = self.rules.next(now, *seen);
+            let (now, usage) = (Duration::from_secs(second), &mut self.usage);
+            change(second, usage);
+            usage.size = usage.size.max(usage.in_use);
+            let step = self.rules.next(now, *usage);
             match step {
                 Some(Step::Shrink(_)) => {
-                    let free = seen.size - seen.in_use;
+                    let free = usage.size - usage.in_use;
                     self.rules.shrunk(now, free, free);
-                    seen.size = seen.in_use;
+                    usage.size = usage.in_use;
                 }
-                Some(Step::Compact(at)) => seen.compacted = at,
-                Some(Step::Disarm(_)) => seen.has_alarm = false,
+                Some(Step::Compact(at)) => usage.compacted = at,
+                Some(Step::Disarm(_)) => usage.has_alarm = false,
                 Some(Step::Explain) | None => continue,
             }
             steps.extend(step.map(|step| (second, step)));
@@ -59,7 +63,7 @@ impl Member {
 
 #[test]
 fn a_day_of_kubernetes_saw_tooth_needs_at_most_one_defragmentation() {
-    let saw = |second, seen: &mut Seen| seen.in_use = (50 + second % 300) * MB;
+    let saw = |second, usage: &mut SpaceUsage| usage.in_use = (50 + second % 300) * MB;
     assert_eq!(Member::new(350, 50).run(24 * 3600, saw), []);
     let tidied = Member::new(750, 50).run(24 * 3600, saw);
     assert_eq!(tidied, [(32 * 60, Step::Shrink("tidy"))]);
@@ -67,7 +71,7 @@ fn a_day_of_kubernetes_saw_tooth_needs_at_most_one_defragmentation() {
 
 #[test]
 fn a_file_near_the_quota_shrinks_at_once_and_then_every_five_minutes() {
-    let steps = Member::new(0, 700).run(601, |_, seen| seen.size = 800 * MB);
+    let steps = Member::new(0, 700).run(601, |_, usage| usage.size = 800 * MB);
     assert_eq!(
         steps,
         [0, 300, 600].map(|at| (at, Step::Shrink("near-quota")))
@@ -80,13 +84,13 @@ fn a_file_near_the_quota_shrinks_at_once_and_then_every_five_minutes() {
 fn shrinks_that_bring_little_back_wait_twice_as_long_each_time() {
     let Member {
         mut rules,
-        mut seen,
+        mut usage,
         ..
     } = Member::new(1000, 100);
-    seen.has_alarm = true;
+    usage.has_alarm = true;
     let mut times = (0..100_000).filter(|second| {
         let now = Duration::from_secs(*second);
-        let shrinks = matches!(rules.next(now, seen), Some(Step::Shrink(_)));
+        let shrinks = matches!(rules.next(now, usage), Some(Step::Shrink(_)));
         if shrinks {
             rules.shrunk(now, 900 * MB, 0);
         }
@@ -95,18 +99,18 @@ fn shrinks_that_bring_little_back_wait_twice_as_long_each_time() {
     assert_eq!(times.by_ref().take(4).collect::<Vec<_>>(), [0, 2, 6, 14]);
     let late: Vec<u64> = times.skip(10).take(2).collect();
     assert_eq!(late[1] - late[0], 3600);
-    seen.in_use = 10 * MB;
-    let step = rules.next(Duration::from_secs(late[1] + 1), seen);
+    usage.in_use = 10 * MB;
+    let step = rules.next(Duration::from_secs(late[1] + 1), usage);
     assert_eq!(step, Some(Step::Shrink("near-quota")));
 }
 
 #[test]
 fn only_history_older_than_the_kept_time_goes_and_only_if_permitted() {
-    let write = |second, seen: &mut Seen| seen.revision = 1001 + second as i64;
+    let write = |second, usage: &mut SpaceUsage| usage.revision = 1001 + second as i64;
     let mut member = Member::new(900, 900);
     assert_eq!(member.run(1000, write), []);
     member = Member::new(900, 900);
-    member.seen.may_compact = true;
+    member.usage.may_compact = true;
     let expected = [
         (300, 501),
         (301, 751),
@@ -116,12 +120,12 @@ fn only_history_older_than_the_kept_time_goes_and_only_if_permitted() {
     ];
     let expected = expected.map(|(at, revision)| (at, Step::Compact(revision)));
     assert_eq!(member.run(370, write), expected);
-    member.seen.in_use = 799 * MB;
-    member.seen.size = 799 * MB;
+    member.usage.in_use = 799 * MB;
+    member.usage.size = 799 * MB;
     assert_eq!(member.run(1000, write), []);
-    (member.seen.in_use, member.seen.is_beside_go) = (399 * MB, true);
+    (member.usage.in_use, member.usage.is_beside_go) = (399 * MB, true);
     assert_eq!(member.run(1, write), []);
-    member.seen.in_use = 400 * MB;
+    member.usage.in_use = 400 * MB;
     assert!(matches!(member.run(1, write)[..], [(_, Step::Compact(_))]));
 }
 
@@ -129,18 +133,18 @@ fn only_history_older_than_the_kept_time_goes_and_only_if_permitted() {
 fn the_kept_number_of_revisions_stays_however_old_they_are() {
     let mut member = Member::new(900, 900);
     member.rules.limits.kept_revisions = 1000;
-    (member.seen.may_compact, member.seen.revision) = (true, 1001);
+    (member.usage.may_compact, member.usage.revision) = (true, 1001);
     assert_eq!(member.run(1000, |_, _| {}), []);
-    member.seen.revision = 1500;
+    member.usage.revision = 1500;
     member.run(1000, |_, _| {});
-    assert_eq!(member.seen.compacted, 500);
+    assert_eq!(member.usage.compacted, 500);
 }
 
 #[test]
 fn the_kept_time_goes_on_after_a_start() {
     let mut member = Member::new(900, 900);
     member.rules.ages = Ages::resumed(&[(4 * MINUTE, 101), (MINUTE, 900)]);
-    (member.seen.may_compact, member.seen.revision) = (true, 1000);
+    (member.usage.may_compact, member.usage.revision) = (true, 1000);
     let expected =
         [(60, 51), (61, 76), (62, 101)].map(|(at, revision)| (at, Step::Compact(revision)));
     assert_eq!(member.run(200, |_, _| {}), expected);
@@ -149,14 +153,18 @@ fn the_kept_time_goes_on_after_a_start() {
 #[test]
 fn the_alarm_ends_below_90_percent_and_later_each_time_within_an_hour() {
     let mut member = Member::new(1000, 950);
-    member.seen.has_alarm = true;
+    member.usage.has_alarm = true;
     assert_eq!(
         member.run(100, |_, _| {}),
         [(0, Step::Shrink("near-quota"))]
     );
     let mut wait = |pause| {
         member.run(pause, |_, _| {});
-        (member.seen.size, member.seen.in_use, member.seen.has_alarm) = (MB, MB, true);
+        (
+            member.usage.size,
+            member.usage.in_use,
+            member.usage.has_alarm,
+        ) = (MB, MB, true);
         let begun = member.now;
         member.run(100, |_, _| {})[0].0 - begun
     };
@@ -166,14 +174,14 @@ fn the_alarm_ends_below_90_percent_and_later_each_time_within_an_hour() {
 #[test]
 fn without_the_flags_a_member_only_explains() {
     let Member {
-        rules, mut seen, ..
+        rules, mut usage, ..
     } = Member::new(1000, 850);
     let mut rules = Rules::new(Limits {
         auto_defrag: false,
         ..rules.limits
     });
-    seen.has_alarm = true;
-    let step = |second| Some((second, rules.next(Duration::from_secs(second), seen)?));
+    usage.has_alarm = true;
+    let step = |second| Some((second, rules.next(Duration::from_secs(second), usage)?));
     let steps: Vec<_> = (0..1300).filter_map(step).collect();
     assert_eq!(steps, [10, 610, 1210].map(|at| (at, Step::Explain)));
 }

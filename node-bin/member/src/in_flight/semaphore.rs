@@ -1,7 +1,7 @@
-//! The limit of one kind, its shares, and the wait for one.
+//! A weighted semaphore with a fair queue: the limit of one kind, its permits ([`Share`]), and the wait for one.
 //!
-//! The gate counts each account's bytes rounded down to whole steps. So most small shares change only their account.
-//! Invariant: a call waits only while some account holds a whole step, and giving back a step serves every line that
+//! It counts each account's bytes rounded down to whole steps. So most small shares change only their account.
+//! Invariant: a call waits only while some account holds a whole step, and giving back a step serves every queue that
 //! gains room by it.
 
 use std::{
@@ -24,39 +24,39 @@ use tokio::{
 };
 
 use super::{
-    Account, Budget, Holder, Kind, MEMORY, SMALL_BYTES,
-    line::{Line, Ticket},
+    Account, AccountState, Budget, Kind, MEMORY, SMALL_BYTES,
     metrics::{KindMetrics, OnceAMinute},
+    queue::{FairQueue, Ticket},
 };
 use crate::error::{MemberError, Result};
 
 /// Shorter waits are part of taking turns, and are not logged.
 const LOGGED_WAIT: Duration = Duration::from_millis(100);
 
-pub(super) struct Rules {
+pub(super) struct Limits {
     /// Bytes of all accounts at which calls wait. For memory, this is only the reserve.
     pub(super) limit: usize,
     /// For memory, the size of the budget.
     pub(super) shared: Option<usize>,
     /// A power of two.
     pub(super) step: usize,
-    pub(super) patience: Duration,
+    pub(super) timeout: Duration,
 }
 
-pub(super) struct Gate {
-    rules: Rules,
+pub(super) struct Semaphore {
+    limits: Limits,
     limit: AtomicUsize,
     /// Below zero for a moment if one thread gives back a step before another has added it.
     used: AtomicIsize,
     /// When a waiter was last served.
     served: Mutex<Instant>,
     /// The largest account that has grown while there was no room, for the log.
-    largest: Mutex<Weak<Holder>>,
-    /// The length of the line.
+    largest: Mutex<Weak<AccountState>>,
+    /// The length of the queue.
     waiting: AtomicUsize,
     /// Number of waits and refusals so far.
     shortages: AtomicU64,
-    line: Mutex<Line<Waiter>>,
+    queue: Mutex<FairQueue<Waiter>>,
     logged: OnceAMinute,
     metrics: KindMetrics,
 }
@@ -66,27 +66,27 @@ struct Waiter {
     granted: oneshot::Sender<Share>,
 }
 
-impl Gate {
-    pub(super) fn new(rules: Rules, metrics: KindMetrics) -> Gate {
+impl Semaphore {
+    pub(super) fn new(limits: Limits, metrics: KindMetrics) -> Semaphore {
         metrics
             .limit
-            .set(rules.shared.unwrap_or(rules.limit) as f64);
-        Gate {
-            limit: rules.limit.into(),
-            rules,
+            .set(limits.shared.unwrap_or(limits.limit) as f64);
+        Semaphore {
+            limit: limits.limit.into(),
+            limits,
             used: AtomicIsize::new(0),
             served: Mutex::new(Instant::now()),
             largest: Mutex::default(),
             waiting: AtomicUsize::new(0),
             shortages: AtomicU64::new(0),
-            line: Mutex::new(Line::new()),
+            queue: Mutex::new(FairQueue::new()),
             logged: OnceAMinute::default(),
             metrics,
         }
     }
 
     pub(super) fn step(&self) -> usize {
-        self.rules.step
+        self.limits.step
     }
 
     pub(super) fn limit(&self) -> usize {
@@ -113,7 +113,7 @@ impl Gate {
     }
 
     fn counted(&self, held: usize) -> usize {
-        held & !(self.rules.step - 1)
+        held & !(self.limits.step - 1)
     }
 
     /// A share that completes no step. A counted account gets none while others wait, or it could keep its steps for ever.
@@ -128,15 +128,15 @@ impl Gate {
 
     pub(super) fn try_take(&self, account: &Account, kind: Kind, bytes: usize) -> Option<Share> {
         self.take_within_step(account, kind, bytes).or_else(|| {
-            let line = self.line.lock();
-            // With room, only accounts at their own limit are in the line.
+            let queue = self.queue.lock();
+            // With room, only accounts at their own limit are in the queue.
             let share = (account.has_room(kind)).then(|| self.add(account, kind, bytes));
-            self.serve(line, &account.0.budget, kind);
+            self.serve(queue, &account.0.budget, kind);
             share
         })
     }
 
-    /// Adds a share while the line is locked.
+    /// Adds a share while the queue is locked.
     fn add(&self, account: &Account, kind: Kind, bytes: usize) -> Share {
         let before = account.held(kind).fetch_add(bytes, Relaxed);
         self.count(account, kind, before, before + bytes);
@@ -148,26 +148,26 @@ impl Gate {
         if self.counted(after) == self.counted(before) {
             return;
         }
-        let (line, budget) = (self.line.lock(), &account.0.budget);
+        let (queue, budget) = (self.queue.lock(), &account.0.budget);
         self.count(account, kind, before, after);
-        self.serve(line, budget, kind);
-        if after < before && self.rules.shared.is_some() {
+        self.serve(queue, budget, kind);
+        if after < before && self.limits.shared.is_some() {
             for other in MEMORY.into_iter().filter(|other| *other != kind) {
-                let gate = budget.gate(other);
-                if gate.has_waiters() {
-                    gate.serve(gate.line.lock(), budget, other);
+                let semaphore = budget.semaphore(other);
+                if semaphore.has_waiters() {
+                    semaphore.serve(semaphore.queue.lock(), budget, other);
                 }
             }
         }
     }
 
-    /// As [`changed`](Self::changed), while the line is locked.
+    /// As [`changed`](Self::changed), while the queue is locked.
     fn count(&self, account: &Account, kind: Kind, before: usize, after: usize) {
         let (before, after) = (self.counted(before), self.counted(after));
         (self.used).fetch_add(after as isize - before as isize, SeqCst);
         if after > before && !account.has_room(kind) {
             let mut largest = self.largest.lock();
-            let held = |holder: Arc<Holder>| holder.held[kind as usize].load(Relaxed);
+            let held = |holder: Arc<AccountState>| holder.held[kind as usize].load(Relaxed);
             if largest.upgrade().map_or(0, held) < after {
                 *largest = Arc::downgrade(&account.0);
             }
@@ -175,50 +175,55 @@ impl Gate {
     }
 
     /// Lets waiters in while there is room.
-    fn serve(&self, mut line: MutexGuard<'_, Line<Waiter>>, budget: &Budget, kind: Kind) {
+    fn serve(&self, mut queue: MutexGuard<'_, FairQueue<Waiter>>, budget: &Budget, kind: Kind) {
         let mut served = Vec::new();
-        while line.len() > 0
+        while queue.len() > 0
             && budget.free(kind) > 0
-            && let Some(turn) = line.pop(|waiter| waiter.account.has_room(kind))
+            && let Some(turn) = queue.pop(|waiter| waiter.account.has_room(kind))
         {
             let Waiter { account, granted } = turn.waiter;
-            account.0.next_turns[kind as usize][flow(turn.bytes)].store(turn.place, Relaxed);
+            account.0.start_tags[kind as usize][flow(turn.bytes)].store(turn.start_tag, Relaxed);
             served.push((granted, self.add(&account, kind, turn.bytes)));
             *self.served.lock() = Instant::now();
         }
-        if self.waiting.swap(line.len(), SeqCst) != line.len() {
-            self.metrics.waiting.set(line.len() as f64);
+        if self.waiting.swap(queue.len(), SeqCst) != queue.len() {
+            self.metrics.waiting.set(queue.len() as f64);
         }
         self.metrics.used.set(self.used() as f64);
-        drop(line);
+        drop(queue);
         for (granted, share) in served {
             // The share of a waiter that has just left is dropped here, which takes the lock.
             let _ = granted.send(share);
         }
     }
 
-    fn join(&self, account: &Account, kind: Kind, bytes: usize) -> Waiting {
+    fn join(&self, account: &Account, kind: Kind, bytes: usize) -> Queued {
         let (granted, share) = oneshot::channel();
         let waiter = Waiter {
             account: account.clone(),
             granted,
         };
         self.shortages.fetch_add(1, Relaxed);
-        let mut line = self.line.lock();
-        let place = account.0.next_turns[kind as usize][flow(bytes)].load(Relaxed);
-        let ticket = line.push(2 * account.0.id + flow(bytes) as u64, place, bytes, waiter);
+        let mut queue = self.queue.lock();
+        let start_tag = account.0.start_tags[kind as usize][flow(bytes)].load(Relaxed);
+        let ticket = queue.push(
+            2 * account.0.id + flow(bytes) as u64,
+            start_tag,
+            bytes,
+            waiter,
+        );
         // Before the look for room, so that another kind that gives some back sees this waiter.
         self.metrics
             .waiting
             .set((self.waiting.fetch_add(1, SeqCst) + 1) as f64);
-        self.serve(line, &account.0.budget, kind);
-        Waiting {
+        self.serve(queue, &account.0.budget, kind);
+        Queued {
             account: account.clone(),
             kind,
             ticket: Some(ticket),
             share,
             begun: Instant::now(),
-            timer: Box::pin(sleep(self.rules.patience)),
+            timer: Box::pin(sleep(self.limits.timeout)),
         }
     }
 
@@ -236,7 +241,7 @@ impl Gate {
         let holder = largest.map_or(account.0.remote, |largest| largest.remote);
         tracing::warn!(
             remote = %account.0.remote, %holder, kind = self.metrics.name, waited = node_go::duration::format(waited),
-            in_flight_bytes = self.used(), limit_bytes = self.rules.shared.unwrap_or(self.limit()),
+            in_flight_bytes = self.used(), limit_bytes = self.limits.shared.unwrap_or(self.limit()),
             waiting = self.waiting.load(Relaxed),
             "a client is held back because too much is in flight"
         );
@@ -250,6 +255,7 @@ fn flow(bytes: usize) -> usize {
 
 /// Bytes of the budget. Dropping the share gives them back.
 #[must_use]
+#[doc(alias = "Permit")]
 pub struct Share {
     pub(super) account: Account,
     pub(super) kind: Kind,
@@ -282,8 +288,8 @@ impl Share {
         if old != bytes {
             let change = bytes.wrapping_sub(old);
             let before = self.account.held(self.kind).fetch_add(change, Relaxed);
-            let gate = self.account.gate(self.kind);
-            gate.changed(
+            let semaphore = self.account.semaphore(self.kind);
+            semaphore.changed(
                 &self.account,
                 self.kind,
                 before,
@@ -299,17 +305,18 @@ impl Drop for Share {
     }
 }
 
-/// The future of [`Account::take`]. It has its place in the line from its creation on.
+/// The future of [`Account::take`]. It has its place in the queue from its creation on.
 #[must_use]
+#[doc(alias = "Acquire")]
 pub struct Taking(State);
 
 enum State {
     Granted(Option<Share>),
     /// Boxed, because the space for it would be part of every call.
-    Waiting(Box<Waiting>),
+    Queued(Box<Queued>),
 }
 
-struct Waiting {
+struct Queued {
     account: Account,
     kind: Kind,
     /// `None` once the turn has come.
@@ -321,17 +328,17 @@ struct Waiting {
 
 impl Taking {
     pub(super) fn new(account: &Account, kind: Kind, bytes: usize) -> Taking {
-        let gate = account.gate(kind);
-        Taking(match gate.try_take(account, kind, bytes) {
+        let semaphore = account.semaphore(kind);
+        Taking(match semaphore.try_take(account, kind, bytes) {
             Some(share) => State::Granted(Some(share)),
-            None => State::Waiting(Box::new(gate.join(account, kind, bytes))),
+            None => State::Queued(Box::new(semaphore.join(account, kind, bytes))),
         })
     }
 
     /// Waits until the account has room, and takes none of it. So such waiters do not hold each other up.
     pub(super) fn of_room(account: &Account, kind: Kind) -> Taking {
-        Taking(State::Waiting(Box::new(
-            account.gate(kind).join(account, kind, 0),
+        Taking(State::Queued(Box::new(
+            account.semaphore(kind).join(account, kind, 0),
         )))
     }
 }
@@ -342,46 +349,46 @@ impl Future for Taking {
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Result<Share>> {
         let share = match &mut self.0 {
             State::Granted(share) => share.take(),
-            State::Waiting(waiting) => ready!(waiting.poll(cx)),
+            State::Queued(waiting) => ready!(waiting.poll(cx)),
         };
         self.0 = State::Granted(None);
         Poll::Ready(share.ok_or(MemberError::TooManyRequests))
     }
 }
 
-impl Waiting {
-    /// The share, or `None` if the line has stood still for too long.
+impl Queued {
+    /// The share, or `None` if the queue has stood still for too long.
     fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Option<Share>> {
         if let Poll::Ready(share) = Pin::new(&mut self.share).poll(cx) {
             self.ticket = None;
             return Poll::Ready(share.ok());
         }
-        let gate = self.account.gate(self.kind);
+        let semaphore = self.account.semaphore(self.kind);
         loop {
             ready!(self.timer.as_mut().poll(cx));
-            let still = gate.served.lock().elapsed();
-            if still >= gate.rules.patience {
+            let still = semaphore.served.lock().elapsed();
+            if still >= semaphore.limits.timeout {
                 break;
             }
-            self.timer.set(sleep(gate.rules.patience - still));
+            self.timer.set(sleep(semaphore.limits.timeout - still));
         }
-        gate.refused(&self.account, self.begun.elapsed());
+        semaphore.refused(&self.account, self.begun.elapsed());
         Poll::Ready(None)
     }
 }
 
-impl Drop for Waiting {
+impl Drop for Queued {
     fn drop(&mut self) {
-        let gate = self.account.gate(self.kind);
+        let semaphore = self.account.semaphore(self.kind);
         if let Some(ticket) = self.ticket {
-            let mut line = gate.line.lock();
-            line.remove(ticket);
-            gate.serve(line, &self.account.0.budget, self.kind);
+            let mut queue = semaphore.queue.lock();
+            queue.remove(ticket);
+            semaphore.serve(queue, &self.account.0.budget, self.kind);
         }
         let waited = self.begun.elapsed();
-        gate.metrics.waits.record(waited.as_secs_f64());
+        semaphore.metrics.waits.record(waited.as_secs_f64());
         if waited >= LOGGED_WAIT {
-            gate.log(&self.account, waited);
+            semaphore.log(&self.account, waited);
         }
     }
 }

@@ -11,18 +11,18 @@ use governor::{
 use tokio::time::{Instant, sleep};
 
 /// Allows one cell per period. Idle time saves at most a burst.
-pub(crate) struct Pace {
+pub(crate) struct RateLimit {
     clock: TokioClock,
     limiter: RateLimiter<NotKeyed, InMemoryState, TokioClock, NoOpMiddleware<Duration>>,
 }
 
-impl Pace {
+impl RateLimit {
     pub(crate) fn new(period: Duration, burst: NonZeroU32) -> Self {
         // `with_period` returns `None` only for a period of zero.
         let quota = Quota::with_period(period).unwrap_or(Quota::per_second(NonZeroU32::MAX));
         let clock = TokioClock(Instant::now());
         let limiter = RateLimiter::direct_with_clock(quota.allow_burst(burst), clock.clone());
-        Pace { clock, limiter }
+        RateLimit { clock, limiter }
     }
 
     /// Waits until so many cells are allowed, which must be at most a burst. A wait that is dropped takes none.

@@ -18,12 +18,12 @@ const INTERVAL: Duration = Duration::from_secs(60);
 
 /// What the other members have answered last.
 #[derive(Default)]
-pub(super) struct Company {
+pub(super) struct PeerKinds {
     is_go: BTreeMap<MemberId, bool>,
     asked: Option<Duration>,
 }
 
-impl Company {
+impl PeerKinds {
     /// Asks all other members, unless that was done a short time ago.
     pub(super) async fn ask(&mut self, member: &RunningMember, now: Duration) {
         if self.asked.is_some_and(|at| now - at < INTERVAL) {

@@ -9,22 +9,23 @@ use std::sync::{
 
 use crate::error::ApplyError;
 
-/// Controls a long read. The read regularly calls the function with the number of bytes read since the last call. If it
+/// Cancels a long read. The read regularly calls the function with the number of bytes read since the last call. If it
 /// returns false, the read fails with [`ApplyError::Interrupted`]. The default never interrupts.
 #[derive(Clone, Default)]
+#[doc(alias = "Cancellation")]
 pub struct Pace {
     goes_on: Option<Arc<dyn Fn(usize) -> bool + Send + Sync>>,
 }
 
 impl Pace {
-    /// A pace that calls `goes_on`, which must return quickly.
+    /// Cancels a read when `goes_on` returns false. It must return quickly.
     pub fn new(goes_on: impl Fn(usize) -> bool + Send + Sync + 'static) -> Pace {
         Pace {
             goes_on: Some(Arc::new(goes_on)),
         }
     }
 
-    /// A pace that interrupts all reads once they have read more than `bytes_max` together.
+    /// Cancels all reads once they have read more than `bytes_max` together.
     pub(crate) fn within(bytes_max: usize) -> Pace {
         let seen = AtomicUsize::new(0);
         Pace::new(move |bytes| seen.fetch_add(bytes, Relaxed) + bytes <= bytes_max)

@@ -42,7 +42,7 @@ const PONG: [u8; 5] = [0, 0, 8, 6, 1];
 const PONG_BYTES: usize = 17;
 
 /// The socket, as the connection sees it.
-pub(super) struct Gathering<T>(Arc<Mutex<BufferedOutput<T>>>);
+pub(super) struct CoalescingIo<T>(Arc<Mutex<BufferedOutput<T>>>);
 
 /// The buffer, for the task of the connection.
 pub(super) struct Output<T> {
@@ -69,7 +69,7 @@ struct BufferedOutput<T> {
 }
 
 /// Returns the socket as the connection sees it, and its buffer.
-pub(super) fn gather<T>(io: T) -> (Gathering<T>, Output<T>) {
+pub(super) fn coalesce<T>(io: T) -> (CoalescingIo<T>, Output<T>) {
     let output = Arc::new(Mutex::new(BufferedOutput {
         io,
         unsent: BytesMut::new(),
@@ -80,12 +80,12 @@ pub(super) fn gather<T>(io: T) -> (Gathering<T>, Output<T>) {
         is_responding: false,
         last_read: Instant::now(),
     }));
-    let gathering = Gathering(Arc::clone(&output));
+    let coalescing = CoalescingIo(Arc::clone(&output));
     let output = Output {
         shared: output,
         pong_timer: None,
     };
-    (gathering, output)
+    (coalescing, output)
 }
 
 impl<T: AsyncWrite + Unpin> Output<T> {
@@ -157,7 +157,7 @@ impl<T: AsyncWrite + Unpin> BufferedOutput<T> {
     }
 }
 
-impl<T: AsyncRead + Unpin> AsyncRead for Gathering<T> {
+impl<T: AsyncRead + Unpin> AsyncRead for CoalescingIo<T> {
     fn poll_read(
         self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -172,7 +172,7 @@ impl<T: AsyncRead + Unpin> AsyncRead for Gathering<T> {
     }
 }
 
-impl<T: AsyncWrite + Unpin> AsyncWrite for Gathering<T> {
+impl<T: AsyncWrite + Unpin> AsyncWrite for CoalescingIo<T> {
     fn poll_write(
         self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -252,7 +252,7 @@ mod tests {
     #[tokio::test]
     async fn data_is_sent_after_each_turn() {
         let (near, mut far) = tokio::io::duplex(1000);
-        let (mut io, mut output) = gather(near);
+        let (mut io, mut output) = coalesce(near);
         let mut cx = Context::from_waker(Waker::noop());
         output.begin_turn(false);
         for piece in [&b"one"[..], b"two"] {
@@ -267,7 +267,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn the_answer_to_a_ping_after_a_response_waits_for_the_next_one() {
         let (near, mut far) = tokio::io::duplex(1000);
-        let (mut io, mut output) = gather(near);
+        let (mut io, mut output) = coalesce(near);
         let mut turn = |written: &[u8]| {
             io.write_all(written).now_or_never().unwrap().unwrap();
             output.end_turn(&mut Context::from_waker(Waker::noop()));
@@ -291,7 +291,7 @@ mod tests {
         const TURNS: usize = 10;
         const LENGTH: usize = TURNS * GATHERED_BYTES_MAX;
         let (near, mut far) = tokio::io::duplex(2 * LENGTH);
-        let (mut io, mut output) = gather(near);
+        let (mut io, mut output) = coalesce(near);
         let mut response = Box::pin(async move {
             for _ in 0..TURNS {
                 io.write_all(&[1; GATHERED_BYTES_MAX]).await.unwrap();
@@ -317,7 +317,7 @@ mod tests {
         const FRAME: [u8; 10_000] = [1; 10_000];
         const SOCKET_BYTES: usize = 1000;
         let (near, mut far) = tokio::io::duplex(SOCKET_BYTES);
-        let mut io = gather(near).0;
+        let mut io = coalesce(near).0;
         let mut taken = 0;
         while let Some(written) = io.write(&FRAME).now_or_never() {
             taken += written.unwrap();

@@ -1,0 +1,201 @@
+//! The order in which waiting clients are served: start-time fair queuing by bytes.
+//!
+//! Virtual time counts bytes. Each client is a flow with a start tag. The lowest tag goes next, and then grows
+//! by the bytes that it got. Invariant: two clients that both keep waiting get the same bytes, give or take one request
+//! of each.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+/// Identifies a waiter in its queue.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Ticket {
+    client: u64,
+    number: u64,
+}
+
+/// The waiters of all clients.
+pub(super) struct FairQueue<W> {
+    /// The start tag of a client that has had nothing for a while.
+    virtual_time: u64,
+    /// The highest start tag that was served.
+    served: u64,
+    /// Start tag, time of joining and id of each client that waits.
+    order: BTreeSet<(u64, u64, u64)>,
+    clients: BTreeMap<u64, Flow<W>>,
+    /// Source of the numbers of tickets and of the times of joining.
+    events: u64,
+    waiters: usize,
+}
+
+struct Flow<W> {
+    start_tag: u64,
+    joined: u64,
+    /// Bytes and waiter by the number of the ticket. Never empty.
+    waiters: BTreeMap<u64, (usize, W)>,
+}
+
+/// A waiter whose turn has come.
+pub(super) struct Dequeued<W> {
+    pub(super) waiter: W,
+    pub(super) bytes: usize,
+    /// The start tag of its client from now on.
+    pub(super) start_tag: u64,
+}
+
+impl<W> FairQueue<W> {
+    pub(super) fn new() -> FairQueue<W> {
+        FairQueue {
+            virtual_time: 0,
+            served: 0,
+            order: BTreeSet::new(),
+            clients: BTreeMap::new(),
+            events: 0,
+            waiters: 0,
+        }
+    }
+
+    pub(super) fn len(&self) -> usize {
+        self.waiters
+    }
+
+    /// Adds a waiter behind the others of its client. `start_tag` is that of the client's last [`Dequeued`].
+    pub(super) fn push(&mut self, client: u64, start_tag: u64, bytes: usize, waiter: W) -> Ticket {
+        self.events += 1;
+        self.waiters += 1;
+        let (number, start_tag) = (self.events, start_tag.max(self.virtual_time));
+        let entry = self.clients.entry(client).or_insert_with(|| {
+            self.order.insert((start_tag, number, client));
+            Flow {
+                start_tag,
+                joined: number,
+                waiters: BTreeMap::new(),
+            }
+        });
+        entry.waiters.insert(number, (bytes, waiter));
+        Ticket { client, number }
+    }
+
+    /// Removes a waiter, unless its turn has come.
+    pub(super) fn remove(&mut self, ticket: Ticket) -> Option<W> {
+        let client = self.clients.get_mut(&ticket.client)?;
+        let (_, waiter) = client.waiters.remove(&ticket.number)?;
+        self.waiters -= 1;
+        if client.waiters.is_empty() {
+            self.order
+                .remove(&(client.start_tag, client.joined, ticket.client));
+            self.clients.remove(&ticket.client);
+        }
+        Some(waiter)
+    }
+
+    /// Takes the next waiter. A client whose first waiter may not go is passed over.
+    pub(super) fn pop(&mut self, may_go: impl Fn(&W) -> bool) -> Option<Dequeued<W>> {
+        let key @ (start_tag, _, id) = *self.order.iter().find(|(.., id)| {
+            let first = self.clients[id].waiters.first_key_value();
+            first.is_some_and(|(_, (_, waiter))| may_go(waiter))
+        })?;
+        let client = self.clients.get_mut(&id)?;
+        let (_, (bytes, waiter)) = client.waiters.pop_first()?;
+        self.served = self.served.max(start_tag);
+        // A client that was passed over saves up nothing beyond one turn.
+        let next = start_tag.saturating_add(bytes as u64).max(self.served);
+        // The clock moves even if only new clients are served, so they cannot keep out the others.
+        let share = bytes.div_ceil(self.order.len()) as u64;
+        self.virtual_time = self
+            .virtual_time
+            .saturating_add(share)
+            .min(next)
+            .max(self.served);
+        self.order.remove(&key);
+        self.waiters -= 1;
+        if client.waiters.is_empty() {
+            self.clients.remove(&id);
+        } else {
+            self.events += 1;
+            (client.start_tag, client.joined) = (next, self.events);
+            self.order.insert((next, self.events, id));
+        }
+        Some(Dequeued {
+            waiter,
+            bytes,
+            start_tag: next,
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn queue(clients: &[(char, usize, usize)]) -> FairQueue<char> {
+        let mut queue = FairQueue::new();
+        for &(name, count, bytes) in clients {
+            for _ in 0..count {
+                queue.push(name.into(), 0, bytes, name);
+            }
+        }
+        queue
+    }
+
+    fn served(queue: &mut FairQueue<char>, count: usize) -> String {
+        let turns = std::iter::from_fn(|| queue.pop(|_| true));
+        turns.take(count).map(|turn| turn.waiter).collect()
+    }
+
+    #[test]
+    fn clients_take_turns_by_bytes() {
+        let mut queue = queue(&[('L', 3, 400), ('s', 9, 100)]);
+        assert_eq!(served(&mut queue, 99), "LssssLssssLs");
+        assert_eq!(queue.len(), 0);
+    }
+
+    #[test]
+    fn a_new_client_waits_for_one_turn_of_the_others_at_most() {
+        let mut queue = queue(&[('a', 1000, 100), ('b', 1000, 100)]);
+        served(&mut queue, 501);
+        queue.push('n'.into(), 0, 1 << 20, 'n');
+        assert!(served(&mut queue, 3).contains('n'));
+    }
+
+    #[test]
+    fn a_client_that_leaves_and_returns_pays_for_its_last_turn() {
+        let mut queue = queue(&[('L', 1, 400), ('s', 9, 100)]);
+        let start_tag = queue.pop(|_| true).unwrap().start_tag;
+        queue.push('L'.into(), start_tag, 400, 'L');
+        assert_eq!(served(&mut queue, 6), "ssssLs");
+    }
+
+    #[test]
+    fn ever_new_clients_do_not_keep_out_an_old_one() {
+        let mut queue = queue(&[('o', 2, 1000)]);
+        assert_eq!(served(&mut queue, 1), "o");
+        let mut order = String::new();
+        for id in 1000..1030 {
+            queue.push(id, 0, 100, 'n');
+            order += &served(&mut queue, 1);
+        }
+        assert!(order.contains('o'), "{order}");
+    }
+
+    #[test]
+    fn a_client_that_may_not_go_is_passed_over_and_saves_up_nothing() {
+        let mut queue = queue(&[('a', 9, 100), ('b', 99, 100)]);
+        for _ in 0..50 {
+            assert_eq!(queue.pop(|name| *name != 'a').unwrap().waiter, 'b');
+        }
+        assert!(queue.pop(|_| false).is_none());
+        assert!(served(&mut queue, 4).contains('b'));
+    }
+
+    #[test]
+    fn a_waiter_is_removed_once() {
+        let mut queue = FairQueue::new();
+        let tickets = [1, 1, 2].map(|client| queue.push(client, 0, 1, client));
+        assert_eq!(queue.remove(tickets[2]), Some(2));
+        assert_eq!(queue.remove(tickets[2]), None);
+        assert_eq!(queue.pop(|_| true).unwrap().waiter, 1);
+        assert_eq!(queue.remove(tickets[0]), None);
+        assert_eq!(queue.remove(tickets[1]), Some(1));
+        assert!(queue.len() == 0 && queue.order.is_empty() && queue.clients.is_empty());
+    }
+}
