@@ -20,7 +20,7 @@ const EVIDENCE_WIDTH: usize = 3 * WIDTH;
 
 /// The result of a run.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-pub struct Verdict {
+pub struct RunResult {
     pub summary: Summary,
     /// How many kills, answered requests and so on it had.
     pub counts: BTreeMap<String, u64>,

@@ -22,7 +22,7 @@ use crate::{
     operator::Operator,
     plan::{Plan, What},
     replicas,
-    report::{self, Verdict},
+    report::{self, RunResult},
     scheduler::Clock,
     system::{self, Process},
     work::{clear_alarm, put, read_all, work},
@@ -36,7 +36,7 @@ const MISTAKES_OVERTIME_MAX: Duration = Duration::from_secs(300);
 const PATIENCE: Duration = Duration::from_secs(3);
 
 /// Runs a plan. Call it once in a process. It can print each step of the scheduler, and the whole log.
-pub fn run(plan: Plan, prints_steps: bool, prints_log: bool) -> Outcome<Verdict> {
+pub fn run(plan: Plan, prints_steps: bool, prints_log: bool) -> Outcome<RunResult> {
     let journal = Journal::install()?;
     let ((), summary) = system::simulate(plan.settings.seed, prints_steps, || {
         calibrate();
@@ -54,7 +54,7 @@ pub fn run(plan: Plan, prints_steps: bool, prints_log: bool) -> Outcome<Verdict>
     pages.counts.extend(watched);
     let failure = check(&pages.history).err();
     let failure = failure.map(|violation| report::failure(violation, &pages.lines));
-    Ok(Verdict {
+    Ok(RunResult {
         summary,
         counts: pages.counts,
         failure,

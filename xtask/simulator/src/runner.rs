@@ -16,7 +16,7 @@ use xtask::workspace::Outcome;
 
 use crate::{
     plan::Plan,
-    report::{Failure, Verdict},
+    report::{Failure, RunResult},
     system,
 };
 
@@ -43,12 +43,12 @@ impl Runner {
         }
     }
 
-    pub fn run(&self, plan: &Plan) -> Outcome<Verdict> {
+    pub fn run(&self, plan: &Plan) -> Outcome<RunResult> {
         Ok(self.printing(plan, "none")?.0)
     }
 
     /// Runs a plan. Also returns its `log`, its `steps`, or `none`.
-    pub fn printing(&self, plan: &Plan, what: &str) -> Outcome<(Verdict, String)> {
+    pub fn printing(&self, plan: &Plan, what: &str) -> Outcome<(RunResult, String)> {
         let mut command = Command::new(&self.program);
         command
             .args(["--here", what])
@@ -75,16 +75,16 @@ impl Runner {
                 _ => format!("the simulation has ended with {}", output.status),
             };
             let page = String::from_utf8_lossy(&output.stderr).into();
-            Verdict {
+            RunResult {
                 failure: Some(Failure { rule, page }),
-                ..Verdict::default()
+                ..RunResult::default()
             }
         });
         Ok((verdict, printed.into()))
     }
 
     /// Runs a plan twice. If the runs differ, the error shows the first step that does.
-    pub fn twice(&self, plan: &Plan) -> Outcome<Verdict> {
+    pub fn twice(&self, plan: &Plan) -> Outcome<RunResult> {
         let verdict = self.run(plan)?;
         if self.run(plan)? == verdict {
             return Ok(verdict);
@@ -110,8 +110,8 @@ impl Runner {
 /// Runs plans on all processors, and passes each result to `take` until that has found what it looks for.
 pub fn run_all<T>(
     plans: impl Iterator<Item = Plan> + Send,
-    run: impl Fn(&Plan) -> Outcome<Verdict> + Sync,
-    mut take: impl FnMut(Plan, Verdict) -> ControlFlow<T>,
+    run: impl Fn(&Plan) -> Outcome<RunResult> + Sync,
+    mut take: impl FnMut(Plan, RunResult) -> ControlFlow<T>,
 ) -> Outcome<Option<T>> {
     let (plans, run) = (&Mutex::new(plans), &run);
     thread::scope(|scope| {

@@ -40,7 +40,7 @@ const DEADLINE: Duration = Duration::from_secs(600);
 
 /// The result of a test.
 #[derive(Clone, Copy, Debug, PartialEq)]
-enum Verdict {
+enum TestResult {
     Passed,
     /// It failed beside other tests, and passed alone.
     PassedAtSecondTry,
@@ -105,9 +105,9 @@ pub fn suites(mut args: Arguments) -> Outcome {
         let filter = filter.as_deref().unwrap_or_default();
         let verdicts = run(&tests, &page, suite, filter, sample)?;
         let count = |verdict| verdicts.iter().filter(|other| **other == verdict).count();
-        let (passed, failed) = (count(Verdict::Passed), count(Verdict::Failed));
-        let (skipped, others) = (count(Verdict::Skipped), count(Verdict::NotApplicable));
-        let late = count(Verdict::PassedAtSecondTry);
+        let (passed, failed) = (count(TestResult::Passed), count(TestResult::Failed));
+        let (skipped, others) = (count(TestResult::Skipped), count(TestResult::NotApplicable));
+        let late = count(TestResult::PassedAtSecondTry);
         table.push(format!(
             "{suite:<8}{passed:>8}{late:>15}{failed:>8}{skipped:>9}{others:>16}"
         ));
@@ -130,7 +130,7 @@ fn run(
     suite: &str,
     filter: &str,
     sample: Option<u64>,
-) -> Outcome<Vec<Verdict>> {
+) -> Outcome<Vec<TestResult>> {
     let program = tests.build(suite)?;
     // An empty pattern would run the tests.
     let mut list = workspace::program(&program);
@@ -148,8 +148,8 @@ fn run(
         let begun = Instant::now();
         let in_suite = || not_applicable(page, &format!("{suite} {name}"));
         let (verdict, why) = match not_applicable(page, name).or_else(in_suite) {
-            Some(why) => (Verdict::NotApplicable, why),
-            None => run_one(tests, &program, name).unwrap_or_else(|why| (Verdict::Failed, why)),
+            Some(why) => (TestResult::NotApplicable, why),
+            None => run_one(tests, &program, name).unwrap_or_else(|why| (TestResult::Failed, why)),
         };
         let seconds = begun.elapsed().as_secs();
         let result = format!("{name}: {verdict:?} after {seconds} s. {why}");
@@ -165,8 +165,8 @@ fn run(
         verdicts.into_iter().collect::<Result<Vec<_>, _>>()
     })?;
     // Some tests wait only for seconds, which may be too short while others run.
-    let alone = |(at, verdict): (usize, Verdict)| match verdict {
-        Verdict::Failed => second_try(tests, names[at], || run_and_print((at, names[at])).1),
+    let alone = |(at, verdict): (usize, TestResult)| match verdict {
+        TestResult::Failed => second_try(tests, names[at], || run_and_print((at, names[at])).1),
         _ => verdict,
     };
     Ok(verdicts.concat().into_iter().map(alone).collect())
@@ -181,30 +181,30 @@ fn sampled(mut names: Vec<&str>, seed: u64) -> Vec<&str> {
 }
 
 /// Runs a failed test again, and keeps the output of its first try.
-fn second_try(tests: &Release, name: &str, run: impl FnOnce() -> Verdict) -> Verdict {
+fn second_try(tests: &Release, name: &str, run: impl FnOnce() -> TestResult) -> TestResult {
     let log = tests.dir.join(format!("{name}.log"));
     let first = log.with_extension("first.log");
     // There is none if the test could not start.
     let _ = fs::rename(log, &first);
-    if run() != Verdict::Passed {
-        return Verdict::Failed;
+    if run() != TestResult::Passed {
+        return TestResult::Failed;
     }
     println!(
         "{name} passed only at the second try; the first is in {}",
         first.display()
     );
-    Verdict::PassedAtSecondTry
+    TestResult::PassedAtSecondTry
 }
 
 /// Runs a test. The second value is what a failed test says.
-fn run_one(tests: &Release, program: &Path, name: &str) -> Outcome<(Verdict, String)> {
+fn run_one(tests: &Release, program: &Path, name: &str) -> Outcome<(TestResult, String)> {
     let output = tests.run(program, name, &format!("^{name}$"), DEADLINE)?;
     // The exit code also counts what a test leaves behind when no other one follows.
     let says = |result: &str| output.contains(&format!("--- {result}: {name} "));
     Ok(match (says("PASS"), says("SKIP")) {
-        (true, _) => (Verdict::Passed, String::new()),
-        (_, true) => (Verdict::Skipped, reason(&output)),
-        _ => (Verdict::Failed, reason(&output)),
+        (true, _) => (TestResult::Passed, String::new()),
+        (_, true) => (TestResult::Skipped, reason(&output)),
+        _ => (TestResult::Failed, reason(&output)),
     })
 }
 
@@ -229,8 +229,8 @@ mod tests {
         };
         fs::write(tests.dir.join("TestA.log"), "why").unwrap();
         let again = |verdict| second_try(&tests, "TestA", || verdict);
-        assert_eq!(again(Verdict::Passed), Verdict::PassedAtSecondTry);
-        assert_eq!(again(Verdict::Skipped), Verdict::Failed);
+        assert_eq!(again(TestResult::Passed), TestResult::PassedAtSecondTry);
+        assert_eq!(again(TestResult::Skipped), TestResult::Failed);
         assert_eq!(fs::read(tests.dir.join("TestA.first.log")).unwrap(), b"why");
     }
 

@@ -21,7 +21,7 @@ use serde_json::{Value, json};
 use self::{
     container::Container,
     observers::Observers,
-    report::{Rule, Weathered},
+    report::{Rule, StormResult},
     rows::{Place, Row},
 };
 use super::{
@@ -140,7 +140,12 @@ fn raise_limit_of_files() {
 }
 
 /// Runs one storm on a new cluster.
-fn weather(program: &Path, row: &Row, options: &Options, clients: &Clients) -> Outcome<Weathered> {
+fn weather(
+    program: &Path,
+    row: &Row,
+    options: &Options,
+    clients: &Clients,
+) -> Outcome<StormResult> {
     // Declared first, so that the members end before their containers are removed.
     let mut containers = Vec::new();
     let mut cluster = Cluster::new(&[program; 3], FLAGS)?;
@@ -179,7 +184,7 @@ fn weather(program: &Path, row: &Row, options: &Options, clients: &Clients) -> O
                 Err(error) => lost = Some(format!("a member does not answer afterwards: {error}")),
             }
         }
-        Ok(Weathered {
+        Ok(StormResult {
             peak_mb,
             lost,
             elections,

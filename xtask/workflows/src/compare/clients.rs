@@ -20,7 +20,7 @@ use std::{
 use self::{
     mix::{Mix, Mixes},
     servers::Limit,
-    verdict::{LIMIT_BYTES, Verdict},
+    verdict::{LIMIT_BYTES, MixVerdict},
 };
 use crate::{
     arguments::Arguments,
@@ -148,7 +148,7 @@ impl Comparison {
         let mut earlier = String::new();
         for _ in 1..TRIES {
             match self.run_once(&mix) {
-                Ok((Verdict::Slower(why), _)) => earlier += &format!("; repeated after: {why}"),
+                Ok((MixVerdict::Slower(why), _)) => earlier += &format!("; repeated after: {why}"),
                 // Another process can take a port before the server binds it.
                 Err(why) => eprintln!("mix {seed} runs again: {why}"),
                 Ok(judged) => return Ok(report(&mix, judged, &earlier)),
@@ -158,7 +158,7 @@ impl Comparison {
     }
 
     /// Returns the verdict, and the figures of both servers as a table.
-    fn run_once(&self, mix: &Mix) -> Outcome<(Verdict, String)> {
+    fn run_once(&self, mix: &Mix) -> Outcome<(MixVerdict, String)> {
         // Go's server does not adapt to a limit. Without one, its peak shows what it needs.
         let go = servers::run(&self.go, Limit::None, mix);
         let go = go.map_err(|error| format!("the run with Go's server broke off: {error}"))?;
@@ -174,12 +174,12 @@ impl Comparison {
     }
 }
 
-fn report(mix: &Mix, (verdict, table): (Verdict, String), earlier: &str) -> (Ending, String) {
+fn report(mix: &Mix, (verdict, table): (MixVerdict, String), earlier: &str) -> (Ending, String) {
     let title = mix.title();
     match verdict {
-        Verdict::Passed(how) => (Ending::Passed, format!("{title}: passed, {how}{earlier}")),
-        Verdict::NotJudged(why) => (Ending::NotJudged, format!("{title}: not judged, {why}")),
-        Verdict::Slower(why) | Verdict::Failed(why) => (
+        MixVerdict::Passed(how) => (Ending::Passed, format!("{title}: passed, {how}{earlier}")),
+        MixVerdict::NotJudged(why) => (Ending::NotJudged, format!("{title}: not judged, {why}")),
+        MixVerdict::Slower(why) | MixVerdict::Failed(why) => (
             Ending::Failed,
             format!("{title}: FAILED: {why}\n{}\n{table}", mix.words()),
         ),

@@ -25,7 +25,7 @@ use tokio::runtime::Handle;
 use self::{
     fault::{Fault, FaultyCluster, Role},
     observe::{Load, Observers},
-    verdict::Seen,
+    verdict::ClientRecord,
 };
 use crate::{
     arguments::Arguments,
@@ -198,7 +198,7 @@ fn run_row(row: Row, server: &Path, go: &Path) -> Outcome<Ending> {
 }
 
 /// Takes a new cluster of one server through the fault of a row.
-fn run(row: Row, program: &Path, logs: &Path) -> Outcome<Seen> {
+fn run(row: Row, program: &Path, logs: &Path) -> Outcome<ClientRecord> {
     let mut cluster = FaultyCluster::start(program, row.fault, row.role, logs)?;
     let mut observers = Observers::start(&cluster.endpoints(), row.load)?;
     cluster.make_fault()?;

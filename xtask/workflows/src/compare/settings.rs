@@ -22,7 +22,7 @@ use std::{
 use self::{
     cases::Case,
     known::Known,
-    start::{Started, Verdict},
+    start::{StartResult, Started},
 };
 use crate::{cluster::free_ports, go_etcd::GoEtcd, workspace::Outcome};
 
@@ -108,7 +108,7 @@ fn differences(theirs: &Started, own: &Started) -> Vec<(String, String, String)>
     if theirs.verdict != own.verdict {
         return vec![("verdict".into(), theirs.to_string(), own.to_string())];
     }
-    if theirs.verdict == Verdict::Refuses {
+    if theirs.verdict == StartResult::Refuses {
         return Vec::new();
     }
     let fields = theirs.settings.iter().map(|(name, value)| {

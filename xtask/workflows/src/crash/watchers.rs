@@ -34,7 +34,7 @@ const FIRST_CHANGE: i64 = 2;
 
 /// The events that one watcher has seen.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Seen {
+struct EventSummary {
     /// The last revision.
     revision: i64,
     events: u64,
@@ -42,7 +42,7 @@ struct Seen {
     hash: u64,
 }
 
-const NOTHING: Seen = Seen {
+const NOTHING: EventSummary = EventSummary {
     revision: FIRST_CHANGE - 1,
     events: 0,
     hash: 0,
@@ -50,7 +50,7 @@ const NOTHING: Seen = Seen {
 
 /// Running watchers.
 pub struct Watchers {
-    tasks: JoinSet<Outcome<(Seen, usize)>>,
+    tasks: JoinSet<Outcome<(EventSummary, usize)>>,
     /// The last revision to watch; `i64::MAX` while it is not known.
     last: Arc<AtomicI64>,
 }
@@ -118,7 +118,7 @@ async fn watch(
     first: usize,
     last: Arc<AtomicI64>,
     behind: Behind,
-) -> Outcome<(Seen, usize)> {
+) -> Outcome<(EventSummary, usize)> {
     let mut behind = Some(behind);
     let mut seen = NOTHING;
     let mut attempt = 0;
@@ -150,7 +150,7 @@ async fn watch_by_product(
     client: node_client::Client,
     last: Arc<AtomicI64>,
     behind: Behind,
-) -> Outcome<(Seen, usize)> {
+) -> Outcome<(EventSummary, usize)> {
     let (mut behind, mut seen) = (Some(behind), NOTHING);
     let mut watch = node_client::Watch::new(&client, watch_request("", "\0", FIRST_CHANGE));
     while seen.revision < last.load(Ordering::Relaxed) {
@@ -166,7 +166,7 @@ async fn watch_by_product(
 }
 
 /// Records the events of a response. It is an error if a revision is missing, repeated or split.
-fn note(seen: &mut Seen, response: &WatchResponse) -> Outcome {
+fn note(seen: &mut EventSummary, response: &WatchResponse) -> Outcome {
     if response.canceled {
         return Err(format!("the watch was ended: {response:?}"));
     }
@@ -209,7 +209,7 @@ mod tests {
 
     #[test]
     fn gaps_repetitions_and_ends_are_noticed() {
-        let start = Seen {
+        let start = EventSummary {
             revision: 1,
             events: 0,
             hash: 0,

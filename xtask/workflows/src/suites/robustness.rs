@@ -49,7 +49,7 @@ const LOGGING: [&str; 5] = [
 ];
 
 #[derive(Clone, Copy, Debug, PartialEq)]
-enum Verdict {
+enum ScenarioResult {
     Passed,
     Failed,
     /// No check has failed, but the machine was too slow for all of them.
@@ -63,7 +63,7 @@ struct Scenario {
     name: String,
     /// The injected fault, if the suite chose one at random.
     fault: Option<String>,
-    verdict: Verdict,
+    verdict: ScenarioResult,
     /// What the test printed about the checks that did not pass.
     why: String,
     /// Whether a server of the release before took part.
@@ -116,15 +116,15 @@ pub fn robustness(
         let these = &all[first..];
         println!(
             "round {round}/{rounds}: {} passed, {} failed, {} undecided, {} skipped after {} s",
-            count(these, Verdict::Passed),
-            count(these, Verdict::Failed),
-            count(these, Verdict::Undecided),
-            count(these, Verdict::Skipped),
+            count(these, ScenarioResult::Passed),
+            count(these, ScenarioResult::Failed),
+            count(these, ScenarioResult::Undecided),
+            count(these, ScenarioResult::Skipped),
             begun.elapsed().as_secs(),
         );
         for scenario in these {
             let Scenario { name, why, .. } = scenario;
-            if scenario.verdict != Verdict::Passed {
+            if scenario.verdict != ScenarioResult::Passed {
                 println!(
                     "    {name} {}: {why}",
                     scenario.fault.as_deref().unwrap_or_default()
@@ -136,7 +136,7 @@ pub fn robustness(
     print_table(&all, |scenario| scenario.fault.as_ref(), "fault");
     let mixed = all.iter().filter(|scenario| scenario.is_mixed).count();
     println!("\n{mixed} of {} with servers of etcd {before}", all.len());
-    match (count(&all, Verdict::Failed), all.len()) {
+    match (count(&all, ScenarioResult::Failed), all.len()) {
         (_, 0) => Err("no scenario has such a name".into()),
         (0, _) => Ok(()),
         (failed, _) => Err(format!(
@@ -155,7 +155,7 @@ fn build_server() -> Outcome<PathBuf> {
     workspace::executable(&mut workspace::cargo(build), "node-bin")
 }
 
-fn count(scenarios: &[Scenario], verdict: Verdict) -> usize {
+fn count(scenarios: &[Scenario], verdict: ScenarioResult) -> usize {
     let with_it = scenarios.iter().filter(|other| other.verdict == verdict);
     with_it.count()
 }
@@ -180,7 +180,7 @@ impl Scenario {
         Scenario {
             name: test.into(),
             fault: None,
-            verdict: Verdict::Failed,
+            verdict: ScenarioResult::Failed,
             why,
             is_mixed: false,
         }
@@ -188,7 +188,7 @@ impl Scenario {
 
     /// Replays the history of an undecided scenario, which is in a folder below `failed`. A contradiction is a failure.
     fn replay(&mut self, failed: &Path, test: &str) {
-        if self.verdict != Verdict::Undecided {
+        if self.verdict != ScenarioResult::Undecided {
             return;
         }
         let fault = self.fault.iter().map(String::as_str);
@@ -205,7 +205,7 @@ impl Scenario {
         match last.map(|folder| replay::check(&folder)) {
             None => {}
             Some(Ok(())) => self.why += "; the revisions explain all answers",
-            Some(Err(why)) => (self.verdict, self.why) = (Verdict::Failed, reason(&why)),
+            Some(Err(why)) => (self.verdict, self.why) = (ScenarioResult::Failed, reason(&why)),
         }
     }
 }
@@ -225,17 +225,17 @@ fn scenarios(output: &str, test: &str) -> Vec<Scenario> {
         let why = errors(text);
         let is_undecided = |error: &String| UNDECIDED.iter().any(|begin| error.starts_with(begin));
         let verdict = match result {
-            "PASS" => Verdict::Passed,
-            "SKIP" => Verdict::Skipped,
-            _ if !why.is_empty() && why.iter().all(is_undecided) => Verdict::Undecided,
-            _ => Verdict::Failed,
+            "PASS" => ScenarioResult::Passed,
+            "SKIP" => ScenarioResult::Skipped,
+            _ if !why.is_empty() && why.iter().all(is_undecided) => ScenarioResult::Undecided,
+            _ => ScenarioResult::Failed,
         };
         Some(Scenario {
             name: name.into(),
             fault: fault.map(Into::into),
             verdict,
             why: match verdict {
-                Verdict::Passed => String::new(),
+                ScenarioResult::Passed => String::new(),
                 _ if why.is_empty() => reason(text),
                 _ => why.join("; "),
             },
@@ -244,8 +244,12 @@ fn scenarios(output: &str, test: &str) -> Vec<Scenario> {
     };
     let mut scenarios: Vec<_> = output.lines().filter_map(scenario).collect();
     let has_ended = output.contains(&format!("--- PASS: {test} ("));
-    let has_failed =
-        |scenario: &Scenario| matches!(scenario.verdict, Verdict::Failed | Verdict::Undecided);
+    let has_failed = |scenario: &Scenario| {
+        matches!(
+            scenario.verdict,
+            ScenarioResult::Failed | ScenarioResult::Undecided
+        )
+    };
     if !has_ended && !scenarios.iter().any(has_failed) {
         scenarios.push(Scenario::lost(test, reason(output)));
     }
@@ -334,21 +338,21 @@ FAIL
                 scenario(
                     "EtcdHighTraffic/ClusterOfSize1",
                     "Kill",
-                    Verdict::Passed,
+                    ScenarioResult::Passed,
                     "",
                     false
                 ),
                 scenario(
                     "KubernetesLowTraffic/ClusterOfSize3",
                     "Kill",
-                    Verdict::Undecided,
+                    ScenarioResult::Undecided,
                     slow,
                     true
                 ),
                 scenario(
                     "EtcdHighTraffic/ClusterOfSize3",
                     "MemberReplace",
-                    Verdict::Failed,
+                    ScenarioResult::Failed,
                     &both,
                     false
                 ),

@@ -31,7 +31,7 @@ pub enum Rule {
 
 /// How a cluster has come through a storm.
 #[derive(Default)]
-pub struct Weathered {
+pub struct StormResult {
     /// Of the member with the most memory.
     pub peak_mb: f64,
     /// What has happened, if a member was lost. The storm ends then.
@@ -42,7 +42,7 @@ pub struct Weathered {
     pub busy: Value,
 }
 
-impl Weathered {
+impl StormResult {
     /// The limits that were missed.
     pub fn misses(&self, rule: Rule) -> Vec<String> {
         if let Some(lost) = &self.lost {
@@ -91,7 +91,7 @@ impl Weathered {
     }
 
     /// Says so if the busy clients got clearly less than from another server that has survived.
-    pub fn is_behind(&self, other: &Weathered) -> Option<String> {
+    pub fn is_behind(&self, other: &StormResult) -> Option<String> {
         let share = self.busy_mb_per_second() / other.busy_mb_per_second();
         let is_comparable = self.lost.is_none() && other.lost.is_none();
         (is_comparable && share < BUSY_SHARE_MIN)
@@ -122,7 +122,7 @@ impl Weathered {
     }
 }
 
-impl fmt::Display for Weathered {
+impl fmt::Display for StormResult {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(out, "peak {:4.0} MB; ", self.peak_mb)?;
         if let Some(lost) = &self.lost {
@@ -165,7 +165,7 @@ mod tests {
 
     #[test]
     fn each_rule_counts_its_own_limits() {
-        type Change = fn(&mut Weathered);
+        type Change = fn(&mut StormResult);
         // Whether it misses the rules `Survival`, `Short` and `Full`.
         let cases: [(Change, [bool; 3]); 10] = [
             (|_| {}, [false; 3]),
@@ -192,7 +192,7 @@ mod tests {
             (|row| row.peak_mb = 1001.0, [false, false, true]),
         ];
         for (number, (change, expected)) in cases.into_iter().enumerate() {
-            let mut row = Weathered::default();
+            let mut row = StormResult::default();
             change(&mut row);
             let rules = [Rule::Survival, Rule::Short, Rule::Full];
             assert_eq!(
@@ -205,14 +205,14 @@ mod tests {
 
     #[test]
     fn busy_clients_are_compared_only_with_a_server_that_survives() {
-        let gave = |bytes: u64| Weathered {
+        let gave = |bytes: u64| StormResult {
             busy: json!({ "bytes": bytes, "seconds": 1 }),
-            ..Weathered::default()
+            ..StormResult::default()
         };
         assert!(gave(79).is_behind(&gave(100)).is_some());
         assert!(gave(81).is_behind(&gave(100)).is_none());
         assert!(gave(0).is_behind(&gave(0)).is_none());
-        let killed = Weathered {
+        let killed = StormResult {
             lost: Some("killed".into()),
             ..gave(100)
         };

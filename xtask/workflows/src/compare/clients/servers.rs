@@ -4,7 +4,7 @@ use std::{fs::File, path::Path, process::Stdio, time::Duration};
 
 use super::{
     mix::Mix,
-    verdict::{LIMIT_BYTES, Seen},
+    verdict::{LIMIT_BYTES, MixResult},
 };
 use crate::{
     bench::{Container, usage},
@@ -33,7 +33,7 @@ pub struct Proxy {
 }
 
 /// Runs the mix. A server that it kills is a finding, not an error.
-pub fn run(program: &Path, limit: Limit, mix: &Mix) -> Outcome<Seen> {
+pub fn run(program: &Path, limit: Limit, mix: &Mix) -> Outcome<MixResult> {
     let container = || (limit == Limit::Cgroup).then(|| Container::new(LIMIT_BYTES));
     // Declared first, so that the servers end before their containers are removed.
     let (of_member, of_proxy) = (container().transpose()?, container().transpose()?);
@@ -55,7 +55,7 @@ pub fn run(program: &Path, limit: Limit, mix: &Mix) -> Outcome<Seen> {
             .and_then(|()| proxy.as_mut().map_or(Ok(()), Proxy::wait_healthy));
         // A process that has ended has no peak.
         let peak_mb = |process| usage::process_peak_mb(process).unwrap_or_default();
-        Ok(Seen {
+        Ok(MixResult {
             member_mb: peak_mb(member.process()?),
             proxy_mb: proxy.as_ref().map_or(0.0, |proxy| peak_mb(&proxy.process)),
             clients: match survived {

@@ -14,7 +14,7 @@ const SHORT_SLACK_SECONDS: f64 = 10.0;
 
 /// The result of a mix at one server.
 #[derive(Default)]
-pub struct Seen {
+pub struct MixResult {
     /// The healthy clients, by their names.
     pub clients: BTreeMap<String, Figures>,
     /// Peaks of memory.
@@ -34,7 +34,7 @@ pub struct Figures {
 
 /// The result of one run of a mix at both servers, with its reason.
 #[derive(Debug)]
-pub enum Verdict {
+pub enum MixVerdict {
     Passed(String),
     /// Go's server needed too much memory to be the oracle. Ours has survived.
     NotJudged(String),
@@ -43,12 +43,12 @@ pub enum Verdict {
     Failed(String),
 }
 
-pub fn judge(ours: &Seen, go: &Seen, is_limited: bool, is_short: bool) -> Verdict {
+pub fn judge(ours: &MixResult, go: &MixResult, is_limited: bool, is_short: bool) -> MixVerdict {
     if let Some(why) = &ours.lost {
-        return Verdict::Failed(format!("ours has not survived: {why}"));
+        return MixVerdict::Failed(format!("ours has not survived: {why}"));
     }
     if let Some(why) = &go.lost {
-        return Verdict::NotJudged(format!("Go's has not survived: {why}"));
+        return MixVerdict::NotJudged(format!("Go's has not survived: {why}"));
     }
     let memory = format!("{:.0} MB, Go's {:.0} MB", ours.peak_mb(), go.peak_mb());
     if go.peak_mb()
@@ -58,7 +58,7 @@ pub fn judge(ours: &Seen, go: &Seen, is_limited: bool, is_short: bool) -> Verdic
             JUDGED_MB
         }
     {
-        return Verdict::NotJudged(memory);
+        return MixVerdict::NotJudged(memory);
     }
     let slack = if is_short {
         SHORT_SLACK_SECONDS
@@ -82,11 +82,11 @@ pub fn judge(ours: &Seen, go: &Seen, is_limited: bool, is_short: bool) -> Verdic
         errors => format!(" and {errors} errors"),
     };
     if !failing.is_empty() {
-        Verdict::Failed(format!("more errors for {}", failing.join(", ")))
+        MixVerdict::Failed(format!("more errors for {}", failing.join(", ")))
     } else if !slower.is_empty() {
-        Verdict::Slower(format!("longer waits for {}", slower.join(", ")))
+        MixVerdict::Slower(format!("longer waits for {}", slower.join(", ")))
     } else {
-        Verdict::Passed(format!(
+        MixVerdict::Passed(format!(
             "{:.0} % of the allowed wait, {memory}{go_errors}",
             closest * 100.0
         ))
@@ -94,9 +94,9 @@ pub fn judge(ours: &Seen, go: &Seen, is_limited: bool, is_short: bool) -> Verdic
 }
 
 /// The figures of both servers, with a line for each client.
-pub fn table(ours: &Seen, go: &Seen) -> String {
+pub fn table(ours: &MixResult, go: &MixResult) -> String {
     let line = |name: &str, own: String, theirs: String| format!("  {name:<48} {own:<22} {theirs}");
-    let memory = |seen: &Seen| format!("{:.0} MB, {:.0} MB", seen.member_mb, seen.proxy_mb);
+    let memory = |seen: &MixResult| format!("{:.0} MB, {:.0} MB", seen.member_mb, seen.proxy_mb);
     let mut lines = vec![
         line("", "ours".into(), "Go's".into()),
         line(
@@ -121,14 +121,14 @@ pub fn table(ours: &Seen, go: &Seen) -> String {
 
 /// The clients that ran at both servers. A client is missing only after an error of another one.
 fn pairs<'a>(
-    ours: &'a Seen,
-    go: &'a Seen,
+    ours: &'a MixResult,
+    go: &'a MixResult,
 ) -> impl Iterator<Item = (&'a str, &'a Figures, &'a Figures)> {
     let clients = ours.clients.iter();
     clients.filter_map(|(name, own)| Some((&**name, own, go.clients.get(name)?)))
 }
 
-impl Seen {
+impl MixResult {
     fn peak_mb(&self) -> f64 {
         self.member_mb.max(self.proxy_mb)
     }
@@ -146,10 +146,10 @@ impl fmt::Display for Figures {
 
 #[cfg(test)]
 mod tests {
-    use super::{Verdict::*, *};
+    use super::{MixVerdict::*, *};
 
     /// A run whose clients have these errors and waits.
-    fn seen(clients: &[(u64, f64)]) -> Seen {
+    fn seen(clients: &[(u64, f64)]) -> MixResult {
         let client = |(at, &(errors, seconds)): (usize, _)| {
             let first_error = String::new();
             (
@@ -161,13 +161,13 @@ mod tests {
                 },
             )
         };
-        Seen {
+        MixResult {
             clients: clients.iter().enumerate().map(client).collect(),
-            ..Seen::default()
+            ..MixResult::default()
         }
     }
 
-    fn verdict(ours: &[(u64, f64)], go: &[(u64, f64)]) -> Verdict {
+    fn verdict(ours: &[(u64, f64)], go: &[(u64, f64)]) -> MixVerdict {
         judge(&seen(ours), &seen(go), false, false)
     }
 
@@ -209,7 +209,7 @@ mod tests {
             (999.0, 0.0, false, true),
             (1000.0, 0.0, false, false),
         ] {
-            let go = Seen {
+            let go = MixResult {
                 member_mb,
                 proxy_mb,
                 ..seen(&[(0, 1.0)])

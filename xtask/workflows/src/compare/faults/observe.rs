@@ -23,7 +23,7 @@ use tokio::{
 use super::{
     fault::{FAULTY, WELL},
     probes,
-    verdict::{ABANDONED_TTL, PATIENCE, Seen},
+    verdict::{ABANDONED_TTL, ClientRecord, PATIENCE},
 };
 use crate::{
     client::{Client, block_on, clients, put},
@@ -86,7 +86,7 @@ struct Shared {
 
 #[derive(Default)]
 struct Notes {
-    seen: Seen,
+    seen: ClientRecord,
     /// When the put of each key was acknowledged, and when the watcher first reported it.
     acknowledged: BTreeMap<Vec<u8>, Instant>,
     reported: BTreeMap<Vec<u8>, Instant>,
@@ -102,7 +102,7 @@ struct Caller {
     at: usize,
     returned: Instant,
     /// Where its longest wait is noted.
-    longest: fn(&mut Seen) -> &mut Duration,
+    longest: fn(&mut ClientRecord) -> &mut Duration,
 }
 
 impl Observers {
@@ -154,7 +154,7 @@ impl Observers {
     }
 
     /// Stops the clients, and looks for every acknowledged put: at all members if they have recovered, else at one.
-    pub fn finish(mut self, has_recovered: bool) -> Outcome<Seen> {
+    pub fn finish(mut self, has_recovered: bool) -> Outcome<ClientRecord> {
         block_on(self.putters.shutdown());
         let shared = &self.shared;
         let caught_up = eventually(WATCH_DEADLINE, || {
@@ -243,7 +243,7 @@ impl Shared {
 }
 
 impl Caller {
-    fn new(shared: &Arc<Shared>, longest: fn(&mut Seen) -> &mut Duration) -> Caller {
+    fn new(shared: &Arc<Shared>, longest: fn(&mut ClientRecord) -> &mut Duration) -> Caller {
         Caller {
             shared: shared.clone(),
             at: FAULTY,

@@ -20,7 +20,7 @@ const CHANCE: Duration = Duration::from_secs(3);
 
 /// What the clients of one cluster saw.
 #[derive(Clone, Debug, Default)]
-pub struct Seen {
+pub struct ClientRecord {
     /// Number of acknowledged puts.
     pub puts: usize,
     /// The longest put, read and renewal, with all retries.
@@ -51,7 +51,7 @@ pub struct Seen {
 /// A line of the table.
 struct Time {
     name: &'static str,
-    of: fn(&Seen) -> Duration,
+    of: fn(&ClientRecord) -> Duration,
     /// By how much ours may be longer; `None` if longer is not worse.
     tolerance: Option<Duration>,
 }
@@ -81,7 +81,7 @@ const TIMES: [Time; 15] = [
     judged("recovery", |seen| seen.recovery),
 ];
 
-const fn judged(name: &'static str, of: fn(&Seen) -> Duration) -> Time {
+const fn judged(name: &'static str, of: fn(&ClientRecord) -> Duration) -> Time {
     Time {
         name,
         of,
@@ -89,7 +89,7 @@ const fn judged(name: &'static str, of: fn(&Seen) -> Duration) -> Time {
     }
 }
 
-const fn shown(name: &'static str, of: fn(&Seen) -> Duration) -> Time {
+const fn shown(name: &'static str, of: fn(&ClientRecord) -> Duration) -> Time {
     Time {
         name,
         of,
@@ -97,7 +97,7 @@ const fn shown(name: &'static str, of: fn(&Seen) -> Duration) -> Time {
     }
 }
 
-impl Seen {
+impl ClientRecord {
     /// Adds a round of probes that stands for this much time. `serves` says whether the member answered a read.
     pub fn add_probes(&mut self, passes: Probes<bool>, serves: bool, time: Duration) {
         let add = |sum: &mut Duration, counts: bool| *sum += time * u32::from(counts);
@@ -114,18 +114,18 @@ impl Seen {
 }
 
 impl Time {
-    fn is_worse(&self, ours: &Seen, go: &Seen) -> bool {
+    fn is_worse(&self, ours: &ClientRecord, go: &ClientRecord) -> bool {
         let excess = (self.of)(ours).saturating_sub((self.of)(go));
         self.tolerance.is_some_and(|tolerance| excess > tolerance)
     }
 
-    fn text(&self, seen: &Seen) -> String {
+    fn text(&self, seen: &ClientRecord) -> String {
         format!("{:.1} s", (self.of)(seen).as_secs_f64())
     }
 }
 
 /// Everything in which ours is worse.
-pub fn worse(ours: &Seen, go: &Seen) -> Vec<String> {
+pub fn worse(ours: &ClientRecord, go: &ClientRecord) -> Vec<String> {
     let mut worse = ours.wrong.clone();
     if loses_lease_alone(ours, go) {
         worse.push("the renewed lease ended".into());
@@ -137,14 +137,14 @@ pub fn worse(ours: &Seen, go: &Seen) -> Vec<String> {
     worse
 }
 
-fn loses_lease_alone(ours: &Seen, go: &Seen) -> bool {
+fn loses_lease_alone(ours: &ClientRecord, go: &ClientRecord) -> bool {
     ours.lost_lease && !go.lost_lease
 }
 
 /// Ours beside Go's, with a mark where ours is worse.
-pub fn table(title: &str, ours: &Seen, go: &Seen) -> String {
+pub fn table(title: &str, ours: &ClientRecord, go: &ClientRecord) -> String {
     let mut lines = vec![format!("== {title:<31} {:>8} {:>8}", "ours", "Go")];
-    let mut add = |name: &str, text: &dyn Fn(&Seen) -> String, is_worse: bool| {
+    let mut add = |name: &str, text: &dyn Fn(&ClientRecord) -> String, is_worse: bool| {
         let mark = if is_worse { "  WORSE" } else { "" };
         lines.push(format!(
             "   {name:<31} {:>8} {:>8}{mark}",
@@ -173,14 +173,14 @@ pub fn table(title: &str, ours: &Seen, go: &Seen) -> String {
 mod tests {
     use super::*;
 
-    fn seen(change: impl FnOnce(&mut Seen)) -> Seen {
-        let mut seen = Seen::default();
+    fn seen(change: impl FnOnce(&mut ClientRecord)) -> ClientRecord {
+        let mut seen = ClientRecord::default();
         change(&mut seen);
         seen
     }
 
     /// Ten seconds in which all probes give one answer.
-    fn probed(pass: bool, serves: bool) -> Seen {
+    fn probed(pass: bool, serves: bool) -> ClientRecord {
         let passes = Probes {
             health: pass,
             readyz: pass,
@@ -192,7 +192,7 @@ mod tests {
 
     #[test]
     fn a_wait_is_worse_only_beyond_chance() {
-        let waits: [fn(&mut Seen) -> &mut Duration; 5] = [
+        let waits: [fn(&mut ClientRecord) -> &mut Duration; 5] = [
             |seen| &mut seen.put,
             |seen| &mut seen.read,
             |seen| &mut seen.event,
@@ -212,12 +212,12 @@ mod tests {
     fn a_lost_write_is_worse_even_if_go_loses_it_too() {
         let lost = seen(|seen| seen.wrong.push("lost".into()));
         assert_eq!(worse(&lost, &lost), ["lost"]);
-        assert!(worse(&Seen::default(), &lost).is_empty());
+        assert!(worse(&ClientRecord::default(), &lost).is_empty());
     }
 
     #[test]
     fn a_renewed_lease_must_live_where_gos_does() {
-        let (lost, kept) = (seen(|seen| seen.lost_lease = true), Seen::default());
+        let (lost, kept) = (seen(|seen| seen.lost_lease = true), ClientRecord::default());
         assert_eq!(worse(&lost, &kept), ["the renewed lease ended"]);
         assert!(worse(&lost, &lost).is_empty() && worse(&kept, &lost).is_empty());
     }

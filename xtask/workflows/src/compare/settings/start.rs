@@ -36,7 +36,7 @@ const PROGRAM: [&str; 6] = [
 
 /// How a start ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Verdict {
+pub enum StartResult {
     /// It serves clients, or waits for other members.
     Starts,
     /// The process ended.
@@ -45,7 +45,7 @@ pub enum Verdict {
 
 /// The outcome of a start.
 pub struct Started {
-    pub verdict: Verdict,
+    pub verdict: StartResult,
     /// The fields of the log line `starting an etcd server`.
     pub settings: Map<String, Value>,
     /// Why the process ended.
@@ -68,7 +68,7 @@ pub fn start(case: &Case, program: &Path, dir: &Path, ports: &[u16]) -> Outcome<
     if case.restarts {
         let first = Case::default();
         let started = run(&first, program, dir, ports)?;
-        if started.verdict != Verdict::Starts {
+        if started.verdict != StartResult::Starts {
             return Err(format!("{}: {started}", program.display()));
         }
     }
@@ -95,16 +95,16 @@ fn run(case: &Case, program: &Path, dir: &Path, ports: &[u16]) -> Outcome<Starte
         let is_running = process.is_running();
         let log = logs(dir);
         if log.contains("ready to serve client requests") {
-            return Ok(Verdict::Starts);
+            return Ok(StartResult::Starts);
         }
         if !is_running {
-            return Ok(Verdict::Refuses);
+            return Ok(StartResult::Refuses);
         }
         let waits = log.contains("now serving peer/client/metrics")
             && open.get_or_insert_with(Instant::now).elapsed() > WAITS_AFTER;
         let is_silent = !log.contains("Running: ") && begun.elapsed() > SILENT_AFTER;
         if waits || is_silent && http_client::get(&client).is_ok() {
-            return Ok(Verdict::Starts);
+            return Ok(StartResult::Starts);
         }
         Err(format!(
             "{}: {} neither serves nor ends",
@@ -117,7 +117,7 @@ fn run(case: &Case, program: &Path, dir: &Path, ports: &[u16]) -> Outcome<Starte
     Ok(Started {
         verdict,
         settings: settings(&log),
-        why: if verdict == Verdict::Refuses {
+        why: if verdict == StartResult::Refuses {
             why(&log)
         } else {
             String::new()
