@@ -226,14 +226,14 @@ impl Machine {
     ) -> Result<Applied, FatalError> {
         self.clock.begin();
         self.outcome.reset(self.writer.current, false);
-        let decoded =
-            decode(data).map_err(|reason| FatalError::UnknownRequest { index, reason })?;
+        let unknown = |reason| FatalError::UnknownRequest { index, reason };
+        let decoded = decode(data).map_err(|error| unknown(error.to_string()))?;
         let mut applied = Applied::nothing(index, 0);
         match decoded {
             Decoded::Empty => {}
             Decoded::V2(request) => {
                 applied.request_id = Some(request.id).filter(|id| *id != 0);
-                let effect = request.effect();
+                let effect = request.effect().map_err(|error| error.to_string());
                 let effect = effect.map_err(|reason| FatalError::Impossible { index, reason })?;
                 self.take_effect(&mut applied, effect)?;
                 self.clock.end();

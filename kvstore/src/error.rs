@@ -258,6 +258,30 @@ pub enum FatalError {
     Closed,
 }
 
+/// Why the data of an entry is no request that can be applied.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum EntryError {
+    #[error("it is not a protobuf message")]
+    NotProtobuf,
+    #[error(transparent)]
+    Decode(#[from] prost::DecodeError),
+    /// Neither prost nor the decoder for deep transactions can read it.
+    #[error("{0} ({1})")]
+    Nested(prost::DecodeError, Box<EntryError>),
+    #[error("it has more than {0} levels of transactions")]
+    TooDeep(usize),
+    #[error("its transaction is malformed")]
+    MalformedTxn,
+    #[error("its v2 request is malformed")]
+    MalformedV2,
+    #[error("it has neither id nor header")]
+    NoId,
+    #[error("it holds no request this version knows")]
+    UnknownRequest,
+    #[error("attributes of member {0:x}: {1}")]
+    Attributes(u64, serde_json::Error),
+}
+
 /// Why a store cannot be opened, or a snapshot cannot be installed.
 #[derive(Debug, thiserror::Error)]
 pub enum OpenError {

@@ -12,6 +12,7 @@ use prost::Message;
 use super::nested;
 use crate::{
     auth::Identity,
+    error::EntryError,
     fields::{Value, fields},
     pb::etcdserverpb::{
         InternalRaftRequest, LeaseCheckpointRequest, LeaseGrantRequest, LeaseRevokeRequest,
@@ -47,7 +48,7 @@ pub(crate) struct V2Request {
 const V2_METHODS: [&[u8]; 6] = [b"GET", b"PUT", b"POST", b"DELETE", b"QGET", b"SYNC"];
 
 /// Decodes an entry's data.
-pub(crate) fn decode(data: &Bytes) -> Result<Decoded, String> {
+pub(crate) fn decode(data: &Bytes) -> Result<Decoded, EntryError> {
     if data.is_empty() {
         return Ok(Decoded::Empty);
     }
@@ -56,7 +57,7 @@ pub(crate) fn decode(data: &Bytes) -> Result<Decoded, String> {
     }
     let mut second = None;
     for field in fields(data) {
-        let field = field.map_err(|_| "it is not a protobuf message")?;
+        let field = field.map_err(|_| EntryError::NotProtobuf)?;
         if let (2, Value::Bytes(bytes)) = (field.number, field.value) {
             second = Some(data.slice_ref(bytes));
         }
@@ -69,18 +70,18 @@ pub(crate) fn decode(data: &Bytes) -> Result<Decoded, String> {
     let message = match InternalRaftRequest::decode(data.clone()) {
         Ok(message) => message,
         // It is malformed, or only nested deeper than prost allows.
-        Err(error) => nested::decode(data).map_err(|why| format!("{error} ({why})"))?,
+        Err(error) => nested::decode(data).map_err(|why| EntryError::Nested(error, why.into()))?,
     };
     let id = match (message.id, &message.header) {
         (0, Some(RequestHeader { id, .. })) => *id,
-        (0, None) => return Err("it has neither id nor header".into()),
+        (0, None) => return Err(EntryError::NoId),
         (id, _) => id,
     };
     let user = message.header.as_ref().map(Identity::from);
     Ok(Decoded::V3 {
         id,
         user: user.unwrap_or_default(),
-        request: Request::new(message).ok_or("it holds no request this version knows")?,
+        request: Request::new(message).ok_or(EntryError::UnknownRequest)?,
     })
 }
 
@@ -140,10 +141,10 @@ pub(crate) fn concerns_cluster(data: &Bytes) -> bool {
             .any(|field| matches!(field.number, 2 | 1300 | 1301))
 }
 
-fn v2(data: &Bytes) -> Result<V2Request, String> {
+fn v2(data: &Bytes) -> Result<V2Request, EntryError> {
     let mut request = V2Request::default();
     for field in fields(data) {
-        let field = field.map_err(|_| "its v2 request is malformed")?;
+        let field = field.map_err(|_| EntryError::MalformedV2)?;
         match (field.number, field.value) {
             (1, Value::Number(id)) => request.id = id,
             (2, Value::Bytes(bytes)) => request.method = data.slice_ref(bytes),

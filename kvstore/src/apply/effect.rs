@@ -13,7 +13,7 @@ use super::{
     schema_row, write_schema,
 };
 use crate::{
-    error::FatalError,
+    error::{EntryError, FatalError},
     membership::json,
     request::Request,
     response::{Applied, Duty},
@@ -39,7 +39,7 @@ pub(crate) enum Effect {
 
 impl Decoded {
     /// Returns the effect of the entry, or why its request is malformed.
-    pub(crate) fn effect(&self) -> Result<Effect, String> {
+    pub(crate) fn effect(&self) -> Result<Effect, EntryError> {
         match self {
             Decoded::Empty => Ok(Effect::Nothing),
             Decoded::V2(request) => request.effect(),
@@ -68,7 +68,7 @@ impl From<&Request> for Effect {
 
 impl V2Request {
     /// Returns the effect of the request, or why it is malformed.
-    pub(crate) fn effect(&self) -> Result<Effect, String> {
+    pub(crate) fn effect(&self) -> Result<Effect, EntryError> {
         let writes = [&b"PUT"[..], b"POST"].contains(&&self.method[..]);
         if !writes {
             return Ok(Effect::Nothing);
@@ -79,7 +79,7 @@ impl V2Request {
         }
         if let Some(member) = attributes_path(&self.path) {
             let attributes = json::parse_member(&self.val)
-                .map_err(|error| format!("attributes of member {member:x}: {error}"))?;
+                .map_err(|error| EntryError::Attributes(member, error))?;
             return Ok(Effect::Attributes {
                 member,
                 name: attributes.name,

@@ -10,6 +10,7 @@ use bytes::Bytes;
 use prost::Message;
 
 use crate::{
+    error::EntryError,
     fields::{Field, Value, fields},
     pb::etcdserverpb::{InternalRaftRequest, RequestOp, TxnRequest, request_op::Request},
 };
@@ -18,12 +19,11 @@ use crate::{
 /// the stack of the apply thread.
 pub(super) const NESTING_MAX: usize = 256;
 
-const MALFORMED: &str = "its transaction is malformed";
 /// The field of a transaction in `InternalRaftRequest`.
 const TXN: u64 = 6;
 
 /// Decodes a request with a deeply nested transaction.
-pub(super) fn decode(data: &Bytes) -> Result<InternalRaftRequest, String> {
+pub(super) fn decode(data: &Bytes) -> Result<InternalRaftRequest, EntryError> {
     let (mut rest, mut found) = (Vec::new(), None);
     each_field(data, |field| {
         match field.number {
@@ -32,17 +32,14 @@ pub(super) fn decode(data: &Bytes) -> Result<InternalRaftRequest, String> {
         }
         Ok(())
     })?;
-    let request = InternalRaftRequest::decode(Bytes::from(rest));
-    let mut request = request.map_err(|error| error.to_string())?;
+    let mut request = InternalRaftRequest::decode(Bytes::from(rest))?;
     request.txn = found;
     Ok(request)
 }
 
-fn txn(data: &Bytes, depth: usize) -> Result<TxnRequest, String> {
+fn txn(data: &Bytes, depth: usize) -> Result<TxnRequest, EntryError> {
     if depth > NESTING_MAX {
-        return Err(format!(
-            "it has more than {NESTING_MAX} levels of transactions"
-        ));
+        return Err(EntryError::TooDeep(NESTING_MAX));
     }
     let mut txn = TxnRequest::default();
     each_field(data, |field| {
@@ -57,7 +54,7 @@ fn txn(data: &Bytes, depth: usize) -> Result<TxnRequest, String> {
     Ok(txn)
 }
 
-fn op(data: &Bytes, depth: usize) -> Result<RequestOp, String> {
+fn op(data: &Bytes, depth: usize) -> Result<RequestOp, EntryError> {
     let mut request = None;
     each_field(data, |field| {
         request = Some(match field.number {
@@ -74,20 +71,20 @@ fn op(data: &Bytes, depth: usize) -> Result<RequestOp, String> {
 
 fn each_field<'a>(
     data: &'a [u8],
-    mut read: impl FnMut(Field<'a>) -> Result<(), String>,
-) -> Result<(), String> {
-    fields(data).try_for_each(|field| read(field.map_err(|_| MALFORMED)?))
+    mut read: impl FnMut(Field<'a>) -> Result<(), EntryError>,
+) -> Result<(), EntryError> {
+    fields(data).try_for_each(|field| read(field.map_err(|_| EntryError::MalformedTxn)?))
 }
 
-fn message(data: &Bytes, field: &Field<'_>) -> Result<Bytes, String> {
+fn message(data: &Bytes, field: &Field<'_>) -> Result<Bytes, EntryError> {
     match field.value {
         Value::Bytes(bytes) => Ok(data.slice_ref(bytes)),
-        Value::Number(_) | Value::Fixed => Err(MALFORMED.into()),
+        Value::Number(_) | Value::Fixed => Err(EntryError::MalformedTxn),
     }
 }
 
-fn decoded<M: Message + Default>(data: &Bytes, field: &Field<'_>) -> Result<M, String> {
-    M::decode(message(data, field)?).map_err(|error| error.to_string())
+fn decoded<M: Message + Default>(data: &Bytes, field: &Field<'_>) -> Result<M, EntryError> {
+    Ok(M::decode(message(data, field)?)?)
 }
 
 #[cfg(test)]
@@ -145,10 +142,10 @@ mod tests {
             let data = Bytes::from(request.encode_to_vec());
             let by_prost = InternalRaftRequest::decode(data.clone());
             assert_eq!(by_prost.is_ok(), depth < 50, "{depth}");
-            assert_eq!(decode(&data).as_ref(), Ok(&request), "{depth}");
+            assert_eq!(decode(&data).unwrap(), request, "{depth}");
         }
         let data = Bytes::from(request(NESTING_MAX + 1).encode_to_vec());
-        let error = decode(&data).unwrap_err();
+        let error = decode(&data).unwrap_err().to_string();
         assert_eq!(error, "it has more than 256 levels of transactions");
     }
 

@@ -2,6 +2,8 @@
 //!
 //! Invariant: a suggested value is one that the setting accepts.
 
+use std::fmt::Display;
+
 use super::{
     features::parse_bool,
     flags::{Effect, Flag},
@@ -27,11 +29,11 @@ const REMOVED: [(&str, &str); 9] = [
 const ALIKE_MIN: f64 = 0.85;
 
 /// Adds to the reason why a value is refused what would be right.
-pub(crate) fn explain(flag: &Flag, text: &str, reason: &str) -> String {
+pub(crate) fn explain(flag: &Flag, text: &str, reason: &impl Display) -> String {
     match correction(flag, text) {
         Some(right) => format!("{reason}; did you mean {right:?}?"),
         None => match expected(flag) {
-            "" => reason.to_owned(),
+            "" => reason.to_string(),
             expected => format!("{reason}; it must be {expected}"),
         },
     }

@@ -3,7 +3,13 @@
 //!
 //! Invariant: the error texts begin with Go's, and end with what would be right.
 
-use super::{advice, settings::Settings, table::find, value::Kind};
+use super::{
+    LoadError::{self, Usage},
+    advice,
+    settings::Settings,
+    table::find,
+    value::Kind,
+};
 
 /// A parsed command line.
 #[derive(Debug, Default, PartialEq)]
@@ -18,8 +24,8 @@ pub(crate) struct CommandLine {
     pub help: bool,
 }
 
-/// Parses the arguments, without the program name. The error is a text for the terminal.
-pub(crate) fn parse(args: &[String]) -> Result<CommandLine, String> {
+/// Parses the arguments, without the program name.
+pub(crate) fn parse(args: &[String]) -> Result<CommandLine, LoadError> {
     let mut line = CommandLine::default();
     let mut before: Option<&String> = None;
     let mut args = args.iter();
@@ -35,7 +41,7 @@ pub(crate) fn parse(args: &[String]) -> Result<CommandLine, String> {
             break;
         }
         if body.starts_with(['-', '=']) {
-            return Err(format!("bad flag syntax: {arg}"));
+            return Err(Usage(format!("bad flag syntax: {arg}")));
         }
         let (name, text) = body
             .split_once('=')
@@ -46,7 +52,9 @@ pub(crate) fn parse(args: &[String]) -> Result<CommandLine, String> {
                 break;
             }
             let instead = advice::instead_of(name);
-            return Err(format!("flag provided but not defined: -{name}{instead}"));
+            return Err(Usage(format!(
+                "flag provided but not defined: -{name}{instead}"
+            )));
         };
         let switch = matches!(flag.kind, Kind::Bool | Kind::Anything);
         let text = match (text, switch) {
@@ -54,7 +62,7 @@ pub(crate) fn parse(args: &[String]) -> Result<CommandLine, String> {
             (None, true) => "true",
             (None, false) => match args.next() {
                 Some(text) => text,
-                None => return Err(format!("flag needs an argument: -{name}")),
+                None => return Err(Usage(format!("flag needs an argument: -{name}"))),
             },
         };
         let value = flag.parse(text).map_err(|reason| {
@@ -66,7 +74,7 @@ pub(crate) fn parse(args: &[String]) -> Result<CommandLine, String> {
             } else {
                 advice::explain(flag, text, &reason)
             };
-            format!("invalid {what} {text:?} {of} -{name}: {reason}")
+            Usage(format!("invalid {what} {text:?} {of} -{name}: {reason}"))
         })?;
         line.settings.insert(flag, value);
         before = Some(arg);
@@ -78,7 +86,7 @@ pub(crate) fn parse(args: &[String]) -> Result<CommandLine, String> {
 mod tests {
     use super::*;
 
-    fn line(words: &str) -> Result<CommandLine, String> {
+    fn line(words: &str) -> Result<CommandLine, LoadError> {
         parse(
             &words
                 .split_whitespace()
@@ -181,7 +189,7 @@ mod tests {
             ),
         ];
         for (words, message) in cases {
-            let error = line(words).unwrap_err();
+            let error = line(words).unwrap_err().to_string();
             assert!(error.starts_with(message), "{words}: {error}");
         }
     }

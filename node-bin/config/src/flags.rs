@@ -7,7 +7,7 @@ use serde_json::Value;
 
 use super::{
     human,
-    value::{Kind, parse},
+    value::{Kind, ValueError, parse},
 };
 
 /// What a setting does in this server.
@@ -60,7 +60,7 @@ impl Flag {
     }
 
     /// Parses a value of this setting, as [`parse`] does.
-    pub(crate) fn parse(&self, text: &str) -> Result<Value, String> {
+    pub(crate) fn parse(&self, text: &str) -> Result<Value, ValueError> {
         match (self.kind, self.takes_human_forms()) {
             (Kind::List, true) => Ok(human::list(text).collect()),
             (Kind::Uint, true) => parse(self.kind, text)

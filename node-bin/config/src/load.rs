@@ -22,7 +22,7 @@ pub fn load(
     variables: &[(String, String)],
     notes: &mut Vec<Note>,
 ) -> Result<Outcome, LoadError> {
-    let line = command_line::parse(args).map_err(LoadError::Usage)?;
+    let line = command_line::parse(args)?;
     if line.help {
         return Ok(Outcome::Print(help::help()));
     }
@@ -58,13 +58,10 @@ pub fn load(
         settings = read;
         false
     };
-    let config = match settings.resolve() {
-        Ok(more) => {
-            notes.extend(more);
-            validate::build(&settings, advertise_unset, notes)
-        }
-        Err(message) => Err(LoadError::Invalid(message)),
-    };
+    let config = settings.resolve().and_then(|more| {
+        notes.extend(more);
+        validate::build(&settings, advertise_unset, notes)
+    });
     match config {
         Ok(config) => Ok(Outcome::Run(Box::new(config))),
         Err(LoadError::Invalid(message)) => Err(LoadError::Invalid(settings.locate(message))),
@@ -87,9 +84,7 @@ fn replaced_by_file(line: &Settings, variables: &[(String, String)]) -> impl Ite
 
 /// Builds the configuration of an embedded member. Unlike the server, it has no URLs by default.
 pub fn embedded(flags: &[String], notes: &mut Vec<Note>) -> Result<Config, LoadError> {
-    let given = command_line::parse(flags)
-        .map_err(LoadError::Usage)?
-        .settings;
+    let given = command_line::parse(flags)?.settings;
     let mut config = match load(flags, &[], notes)? {
         Outcome::Run(config) => *config,
         Outcome::Print(text) => return Err(LoadError::Usage(text)),

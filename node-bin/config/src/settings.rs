@@ -8,9 +8,10 @@ use serde::de::DeserializeOwned;
 use serde_json::Value;
 
 use super::{
-    Audience,
+    Audience, LoadError,
     features::FeatureGates,
     flags::{Effect, Flag},
+    invalid,
     table::{find, flags},
     url::Url,
     value::Kind,
@@ -157,7 +158,7 @@ impl Settings {
 
     /// Replaces old names by the current ones, merges old switches into the feature gates, and reports settings without
     /// effect. Errors about a setting that is given under two names are etcd's.
-    pub(crate) fn resolve(&mut self) -> Result<Vec<Note>, String> {
+    pub(crate) fn resolve(&mut self) -> Result<Vec<Note>, LoadError> {
         let mut notes = Vec::new();
         let gates = self.text("feature-gates").to_owned();
         for flag in flags() {
@@ -166,7 +167,7 @@ impl Settings {
             };
             let (target, value, instead) = match flag.effect {
                 Effect::Alias(target) if self.is_given(target) => {
-                    return Err(both_spellings(flag.name, target));
+                    return invalid(both_spellings(flag.name, target));
                 }
                 Effect::Alias(target) => {
                     if let Some(place) = self.places.remove(flag.name) {
@@ -176,7 +177,7 @@ impl Settings {
                 }
                 Effect::Gate(gate) if gates.contains(gate) => {
                     let enabled = self.gates().enabled(gate);
-                    return Err(switch_and_gate(flag.name, &value, gate, enabled));
+                    return invalid(switch_and_gate(flag.name, &value, gate, enabled));
                 }
                 Effect::Gate(gate) => {
                     let gate = format!("{gate}={value}");
@@ -315,7 +316,7 @@ mod tests {
     use super::*;
     use crate::command_line;
 
-    fn resolved(words: &[impl ToString]) -> Result<(Settings, Vec<Note>), String> {
+    fn resolved(words: &[impl ToString]) -> Result<(Settings, Vec<Note>), LoadError> {
         let words: Vec<String> = words.iter().map(|word| word.to_string()).collect();
         let mut settings = command_line::parse(&words)?.settings;
         let notes = settings.resolve()?;
@@ -354,7 +355,7 @@ mod tests {
 
     #[test]
     fn old_and_new_name_together_are_refused() {
-        let refused = |words: &[&str]| resolved(words).unwrap_err();
+        let refused = |words: &[&str]| resolved(words).unwrap_err().to_string();
         assert_eq!(
             refused(&[
                 "--experimental-corrupt-check-time=1s",

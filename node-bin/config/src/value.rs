@@ -7,6 +7,7 @@ use std::collections::BTreeSet;
 
 use serde_json::Value;
 
+use self::ValueError::{Range, Syntax, Uint32};
 use super::{
     duration,
     features::{FeatureGates, parse_bool},
@@ -46,22 +47,39 @@ pub enum Kind {
     Anything,
 }
 
+/// Why a text is no value of its type, in Go's words.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum ValueError {
+    #[error("parse error")]
+    Syntax,
+    #[error("value out of range")]
+    Range,
+    #[error("strconv.ParseUint: parsing {0:?}: {1}")]
+    Uint32(String, &'static str),
+    #[error(transparent)]
+    Url(url::UrlError),
+    #[error("invalid value")]
+    Choice,
+    #[error("invalid value {0:?}")]
+    Word(String),
+    #[error("{0}")]
+    Gates(String),
+}
+
 /// Parses a value of the given type. Durations are stored in nanoseconds. Null means the default: an empty list of URLs,
-/// or an obsolete flag. The error is the reason in Go's words.
-pub(crate) fn parse(kind: Kind, text: &str) -> Result<Value, String> {
+/// or an obsolete flag.
+pub(crate) fn parse(kind: Kind, text: &str) -> Result<Value, ValueError> {
     match kind {
-        Kind::Bool => Ok(parse_bool(text).ok_or(SYNTAX)?.into()),
+        Kind::Bool => Ok(parse_bool(text).ok_or(Syntax)?.into()),
         Kind::Uint => Ok(parse_uint(text, u64::MAX)?.into()),
         Kind::Uint32 => match parse_uint(text, u64::from(u32::MAX)) {
             Ok(number) => Ok(number.into()),
-            Err(reason) => {
-                let reason = reason.replace(SYNTAX, "invalid syntax");
-                Err(format!("strconv.ParseUint: parsing {text:?}: {reason}"))
-            }
+            Err(Syntax) => Err(Uint32(text.into(), "invalid syntax")),
+            Err(_) => Err(Uint32(text.into(), "value out of range")),
         },
         Kind::Int => Ok(parse_int(text)?.into()),
         Kind::Duration => {
-            let duration = duration::parse_setting(text).ok_or(SYNTAX)?;
+            let duration = duration::parse_setting(text).ok_or(Syntax)?;
             // Go's durations have 63 bits.
             Ok((duration.as_nanos() as u64).into())
         }
@@ -72,16 +90,18 @@ pub(crate) fn parse(kind: Kind, text: &str) -> Result<Value, String> {
         Kind::Origins if text == "*" => Ok(set(["*"])),
         Kind::Urls | Kind::Origins => match Url::parse_list(text) {
             Ok(urls) => Ok(url::strings(&urls).into()),
-            Err(error) => Err(error.to_string()),
+            Err(error) => Err(ValueError::Url(error)),
         },
         Kind::OneOf(words) if words.contains(&text) => Ok(text.into()),
-        Kind::OneOf(_) => Err("invalid value".into()),
+        Kind::OneOf(_) => Err(ValueError::Choice),
         Kind::SomeOf(words) => match text.split(',').find(|word| !words.contains(word)) {
-            Some(word) => Err(format!("invalid value {word:?}")),
+            Some(word) => Err(ValueError::Word(word.into())),
             None => Ok(text.into()),
         },
         Kind::Anything => Ok(Value::Null),
-        Kind::Gates => FeatureGates::parse(text).map(|_| text.into()),
+        Kind::Gates => FeatureGates::parse(text)
+            .map(|_| text.into())
+            .map_err(ValueError::Gates),
     }
 }
 
@@ -94,11 +114,8 @@ pub(crate) fn set<'a>(words: impl IntoIterator<Item = &'a str>) -> Value {
         .collect()
 }
 
-const SYNTAX: &str = "parse error";
-const RANGE: &str = "value out of range";
-
 /// Parses a number with Go's optional base prefix (`0x`, `0o`, `0b`, `0`) and underscores between digits.
-fn parse_uint(text: &str, max: u64) -> Result<u64, &'static str> {
+fn parse_uint(text: &str, max: u64) -> Result<u64, ValueError> {
     let (digits, radix) = match text.as_bytes() {
         [b'0', b'x' | b'X', ..] => (&text[2..], 16),
         [b'0', b'o' | b'O', ..] => (&text[2..], 8),
@@ -109,26 +126,30 @@ fn parse_uint(text: &str, max: u64) -> Result<u64, &'static str> {
     let misplaced = text.starts_with('_') || text.ends_with('_') || text.contains("__");
     let digits: String = digits.chars().filter(|c| *c != '_').collect();
     if misplaced || digits.is_empty() || !digits.chars().all(|c| c.is_digit(radix)) {
-        return Err(SYNTAX);
+        return Err(Syntax);
     }
     match u64::from_str_radix(&digits, radix) {
         Ok(number) if number <= max => Ok(number),
-        _ => Err(RANGE),
+        _ => Err(Range),
     }
 }
 
-fn parse_int(text: &str) -> Result<i64, &'static str> {
+fn parse_int(text: &str) -> Result<i64, ValueError> {
     let (sign, digits) = match text.strip_prefix('-') {
         Some(digits) => (-1, digits),
         None => (1, text.strip_prefix('+').unwrap_or(text)),
     };
     let number = sign * i128::from(parse_uint(digits, u64::MAX)?);
-    i64::try_from(number).map_err(|_| RANGE)
+    i64::try_from(number).map_err(|_| Range)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    fn parse(kind: Kind, text: &str) -> Result<Value, String> {
+        super::parse(kind, text).map_err(|error| error.to_string())
+    }
 
     #[test]
     fn numbers_have_go_s_syntax() {

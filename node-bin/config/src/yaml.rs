@@ -25,8 +25,25 @@ pub(crate) struct Document {
     pub lines: HashMap<String, usize>,
 }
 
-/// Parses the first document, in UTF-8 or UTF-16. The error names the line.
-pub(crate) fn parse(bytes: &[u8]) -> Result<Document, String> {
+/// Why a file is no YAML that can be read.
+#[derive(Debug, PartialEq, thiserror::Error)]
+pub(crate) enum YamlError {
+    #[error("line {0}: {1}")]
+    Syntax(usize, String),
+    #[error("the file is no valid UTF-16")]
+    Utf16,
+    #[error("nested too deeply")]
+    TooDeep,
+    #[error("too many values")]
+    TooManyValues,
+}
+
+fn at(line: usize, problem: impl Into<String>) -> YamlError {
+    YamlError::Syntax(line, problem.into())
+}
+
+/// Parses the first document, in UTF-8 or UTF-16.
+pub(crate) fn parse(bytes: &[u8]) -> Result<Document, YamlError> {
     let text = text(bytes)?;
     let mut reader = Reader {
         parser: Parser::new_from_str(&text),
@@ -55,7 +72,7 @@ pub(crate) fn parse(bytes: &[u8]) -> Result<Document, String> {
 }
 
 /// Decodes the file. Some editors of Windows save UTF-16 with a byte order mark.
-fn text(bytes: &[u8]) -> Result<String, String> {
+fn text(bytes: &[u8]) -> Result<String, YamlError> {
     let unit = match bytes {
         [0xff, 0xfe, ..] => Some(u16::from_le_bytes as fn([u8; 2]) -> u16),
         [0xfe, 0xff, ..] => Some(u16::from_be_bytes as fn([u8; 2]) -> u16),
@@ -66,24 +83,21 @@ fn text(bytes: &[u8]) -> Result<String, String> {
             let (pairs, rest) = bytes[2..].as_chunks();
             let units: Vec<u16> = pairs.iter().map(|pair| unit(*pair)).collect();
             let text = String::from_utf16(&units).ok().filter(|_| rest.is_empty());
-            text.ok_or("the file is no valid UTF-16")?
+            text.ok_or(YamlError::Utf16)?
         }
         None => {
             let text = String::from_utf8(bytes.to_vec());
             text.map_err(|error| {
                 let valid = &bytes[..error.utf8_error().valid_up_to()];
                 let line = 1 + valid.iter().filter(|byte| **byte == b'\n').count();
-                format!("line {line}: the text is not in UTF-8")
+                at(line, "the text is not in UTF-8")
             })?
         }
     };
     let is_text =
         |line: &str| !line.contains(|c: char| c.is_control() && !"\t\r\n\u{85}".contains(c));
     match text.lines().position(|line| !is_text(line)) {
-        Some(at) => Err(format!(
-            "line {}: control characters are not allowed",
-            at + 1
-        )),
+        Some(line) => Err(at(line + 1, "control characters are not allowed")),
         None => Ok(text.split_inclusive('\n').map(without_tab).collect()),
     }
 }
@@ -112,22 +126,22 @@ struct Reader<'a> {
 }
 
 impl<'a> Reader<'a> {
-    fn next(&mut self) -> Result<Event<'a>, String> {
+    fn next(&mut self) -> Result<Event<'a>, YamlError> {
         match self.parser.next() {
             Some(Ok((event, span))) => {
                 self.line = span.start.line();
                 Ok(event)
             }
-            Some(Err(error)) => Err(format!("line {}: {}", error.marker().line(), error.info())),
+            Some(Err(error)) => Err(at(error.marker().line(), error.info())),
             None => Ok(Event::StreamEnd),
         }
     }
 
     /// Reads the value that begins with this event. `path` is the key that it belongs to.
-    fn value(&mut self, event: Event<'a>, depth: usize, path: &str) -> Result<Value, String> {
+    fn value(&mut self, event: Event<'a>, depth: usize, path: &str) -> Result<Value, YamlError> {
         self.count(1)?;
         if depth > DEPTH_MAX {
-            return Err("nested too deeply".into());
+            return Err(YamlError::TooDeep);
         }
         let (value, anchor) = match event {
             Event::Scalar(text, style, anchor, tag) => {
@@ -147,11 +161,11 @@ impl<'a> Reader<'a> {
             Event::MappingStart(anchor, _) => (self.mapping(depth, path)?, anchor),
             Event::Alias(anchor) => {
                 let value = self.anchors.get(&anchor).cloned();
-                let value = value.ok_or_else(|| format!("line {}: unknown alias", self.line))?;
+                let value = value.ok_or_else(|| at(self.line, "unknown alias"))?;
                 self.count(size(&value))?;
                 (value, 0)
             }
-            _ => return Err(format!("line {}: a value is missing", self.line)),
+            _ => return Err(at(self.line, "a value is missing")),
         };
         if anchor > 0 {
             self.anchors.insert(anchor, value.clone());
@@ -159,16 +173,13 @@ impl<'a> Reader<'a> {
         Ok(value)
     }
 
-    fn scalar(&self, tag: Option<&Tag>, text: &str, is_plain: bool) -> Result<Value, String> {
+    fn scalar(&self, tag: Option<&Tag>, text: &str, is_plain: bool) -> Result<Value, YamlError> {
         match tag {
             None if is_plain => Ok(plain(text)),
             Some(tag) if tag.is_yaml_core_schema() && tag.suffix != "str" => match plain(text) {
                 Value::String(_) => {
                     let name = &tag.suffix;
-                    Err(format!(
-                        "line {}: {text:?} is not of type {name}",
-                        self.line
-                    ))
+                    Err(at(self.line, format!("{text:?} is not of type {name}")))
                 }
                 value => Ok(value),
             },
@@ -176,16 +187,16 @@ impl<'a> Reader<'a> {
         }
     }
 
-    fn mapping(&mut self, depth: usize, path: &str) -> Result<Value, String> {
+    fn mapping(&mut self, depth: usize, path: &str) -> Result<Value, YamlError> {
         let mut map = Map::new();
         loop {
             let (key, is_plain) = match self.next()? {
                 Event::MappingEnd => return Ok(Value::Object(map)),
                 Event::Scalar(text, style, ..) => (text.into_owned(), style == ScalarStyle::Plain),
-                _ => return Err(format!("line {}: a key is not a text", self.line)),
+                _ => return Err(at(self.line, "a key is not a text")),
             };
             if is_plain && plain(&key).is_null() {
-                return Err(format!("line {}: a key is missing", self.line));
+                return Err(at(self.line, "a key is missing"));
             }
             let inner = key_path(path, &key);
             self.lines.insert(inner.clone(), self.line);
@@ -199,10 +210,10 @@ impl<'a> Reader<'a> {
         }
     }
 
-    fn count(&mut self, values: usize) -> Result<(), String> {
+    fn count(&mut self, values: usize) -> Result<(), YamlError> {
         self.values = self.values.saturating_add(values);
         if self.values > VALUES_MAX {
-            Err("too many values".into())
+            Err(YamlError::TooManyValues)
         } else {
             Ok(())
         }
@@ -271,7 +282,7 @@ mod tests {
 
     use super::*;
 
-    fn read(text: &str) -> Result<Value, String> {
+    fn read(text: &str) -> Result<Value, YamlError> {
         parse(text.as_bytes()).map(|document| document.value)
     }
 
@@ -347,7 +358,10 @@ mod tests {
             "a: 1\n\nnull: x",
             "a: 1\nb: !!int x",
         ] {
-            assert!(read(text).unwrap_err().contains("line "), "{text}");
+            assert!(
+                read(text).unwrap_err().to_string().contains("line "),
+                "{text}"
+            );
         }
         assert!(read("a: [1, 2").is_err());
         assert!(parse(b"a: \xff").is_err() && parse(b"\xff\xfea").is_err());
@@ -360,7 +374,7 @@ mod tests {
             let aliases = vec![format!("*a{}", i - 1); 10].join(", ");
             text += &format!("a{i}: &a{i} [{aliases}]\n");
         }
-        assert_eq!(read(&text), Err("too many values".into()));
+        assert_eq!(read(&text), Err(YamlError::TooManyValues));
         let deep = format!("{}{}", "[".repeat(200), "]".repeat(200));
         assert!(read(&deep).is_err());
     }

@@ -77,12 +77,26 @@ pub enum FailpointError {
     },
 }
 
+/// Why a point cannot be set.
+#[derive(Debug, thiserror::Error)]
+enum SetError {
+    #[error("there is no failpoint {0:?}")]
+    Unknown(String),
+    #[error("{0} has invalid terms: {1:?}")]
+    InvalidTerms(String, String),
+    #[error("{0:?} has no terms")]
+    NoTerms(String),
+    #[error("{0} is off")]
+    Off(String),
+}
+
 /// Reads the variables, and sets what they ask for. The failpoints can be changed until the listener is dropped.
 pub fn start() -> Result<Option<Listener>, FailpointError> {
     failpoint::install(&*FAILPOINTS);
     let variable = |name| env::var(name).ok().filter(|value| !value.is_empty());
     if let Some(list) = variable("GOFAIL_FAILPOINTS") {
-        FAILPOINTS.set_all(&list).map_err(FailpointError::Invalid)?;
+        let set = FAILPOINTS.set_all(&list);
+        set.map_err(|error| FailpointError::Invalid(error.to_string()))?;
     }
     let Some(address) = variable("GOFAIL_HTTP") else {
         return Ok(None);
@@ -159,26 +173,26 @@ impl Failpoints {
     }
 
     /// Sets the terms of a point, or switches it off. Returns false if it was off.
-    fn set(&self, name: &str, terms: Option<Terms>) -> Result<bool, String> {
+    fn set(&self, name: &str, terms: Option<Terms>) -> Result<bool, SetError> {
         let point = self.points.get(name);
-        let point = point.ok_or_else(|| format!("there is no failpoint {name:?}"))?;
+        let point = point.ok_or_else(|| SetError::Unknown(name.into()))?;
         let before = std::mem::replace(&mut *point.lock(), terms);
         Ok(before.is_some())
     }
 
-    fn set_terms(&self, name: &str, text: &str) -> Result<(), String> {
+    fn set_terms(&self, name: &str, text: &str) -> Result<(), SetError> {
         let terms = Terms::parse(text);
-        let terms = terms.ok_or_else(|| format!("{name} has invalid terms: {text:?}"))?;
+        let terms = terms.ok_or_else(|| SetError::InvalidTerms(name.into(), text.into()))?;
         self.set(name, Some(terms)).map(drop)
     }
 
     /// Sets points from a list such as `raftBeforeSave=panic;beforeCommit=sleep(10)`.
-    fn set_all(&self, list: &str) -> Result<(), String> {
+    fn set_all(&self, list: &str) -> Result<(), SetError> {
         let points = list.split(';').filter(|point| !point.is_empty());
         for point in points {
             let (name, terms) = point
                 .split_once('=')
-                .ok_or_else(|| format!("{point:?} has no terms"))?;
+                .ok_or_else(|| SetError::NoTerms(point.into()))?;
             self.set_terms(name, terms)?;
         }
         Ok(())
@@ -187,7 +201,7 @@ impl Failpoints {
     /// Answers an HTTP request (gofail: runtime/http.go).
     fn answer(&self, method: &Method, path: &str, body: &str) -> (StatusCode, String) {
         let name = path.strip_prefix('/').unwrap_or(path);
-        let refused = |why: String| (StatusCode::BAD_REQUEST, why + "\n");
+        let refused = |why: SetError| (StatusCode::BAD_REQUEST, format!("{why}\n"));
         let done = |()| (StatusCode::NO_CONTENT, String::new());
         match *method {
             Method::PUT if name.eq_ignore_ascii_case("failpoints") => {
@@ -196,7 +210,7 @@ impl Failpoints {
             Method::PUT => self.set_terms(name, body).map_or_else(refused, done),
             Method::DELETE => match self.set(name, None) {
                 Ok(true) => done(()),
-                Ok(false) => refused(format!("{name} is off")),
+                Ok(false) => refused(SetError::Off(name.into())),
                 Err(why) => refused(why),
             },
             Method::GET if name.is_empty() => {

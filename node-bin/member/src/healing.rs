@@ -35,7 +35,7 @@ use transport_http::net::Connector;
 use self::{
     callers::Callers,
     inquiry::Inquiry,
-    others::Others,
+    others::{ChangeError, Others},
     plan::{Files, Plan},
     rules::{Replacement, has_started},
 };
@@ -245,10 +245,8 @@ impl Healer {
         let (step, done) = match rules::place(plan, &view) {
             Replacement::Unknown(text) => {
                 let file = self.files.plan_path();
-                (
-                    "waiting",
-                    Err(format!("{text} (cluster {cluster}, by {})", file.display())),
-                )
+                let text = format!("{text} (cluster {cluster}, by {})", file.display());
+                return Ok(Next::Wait("waiting", text));
             }
             Replacement::Alive => return Err(HealError::Alive(old)),
             Replacement::Taken => return Err(HealError::Removed),
@@ -276,7 +274,8 @@ impl Healer {
                 ));
             }
         };
-        Ok(done.map_or_else(|text| Next::Wait(step, text), |()| Next::Proceed))
+        let wait = |error: ChangeError| Next::Wait(step, error.to_string());
+        Ok(done.map_or_else(wait, |()| Next::Proceed))
     }
 
     fn starting(&self, first_start: FirstStart, id: Option<MemberId>, promotes: bool) -> Config {

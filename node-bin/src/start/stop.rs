@@ -38,10 +38,10 @@ impl Running {
         log("closing etcd server");
         let stopped = self.stop_all().await;
         log("closed etcd server");
-        stopped.map_err(EmbedError::Failed)
+        stopped
     }
 
-    async fn stop_all(self) -> Result<(), String> {
+    async fn stop_all(self) -> Result<(), EmbedError> {
         self.hand_over().await;
         self.clients.stop.cancel();
         self.clients.tasks.close();
@@ -55,11 +55,11 @@ impl Running {
             tracing::info!(address = url.address(), "stopped serving peer traffic");
         }
         if let Some(Ended::Fatal(reason)) = &*self.ended.borrow() {
-            return Err(reason.clone());
+            return Err(EmbedError::Failed(reason.clone()));
         }
         // The task that watched the raft node has ended.
         match self.member.node.fatal().now_or_never() {
-            Some(reason) => Err(reason.to_string()),
+            Some(reason) => Err(EmbedError::Failed(reason.to_string())),
             None => Ok(()),
         }
     }

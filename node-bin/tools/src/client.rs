@@ -4,6 +4,7 @@ use std::{io, slice, sync::Arc, time::Duration};
 
 use clap::{Arg, ArgAction, Args, Command};
 use http::HeaderValue;
+use kvstore::ApplyError;
 use node_client::{Client, Config, Error, User, endpoint};
 use node_go::duration;
 use tokio::time::timeout;
@@ -58,6 +59,11 @@ pub(crate) fn terse(error: &Error) -> String {
         Error::Timeout(_) => Error::Timeout(None).to_string(),
         _ => error.to_string(),
     }
+}
+
+/// Whether a member has answered with this error. In etcd's API, the message of a status identifies it.
+pub(crate) fn is_status(error: &Error, known: ApplyError) -> bool {
+    matches!(error, Error::Status { message, .. } if *message == known.to_string())
 }
 
 /// The options that select members and the credentials. The environment variables are those of `etcdctl`.

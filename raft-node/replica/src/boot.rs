@@ -410,7 +410,7 @@ impl Boot<'_> {
         for answer in port::ask(self.client, &others, self.settings.report_timeout()).await {
             match answer {
                 Ok(report) => reports.push(report),
-                Err(error) => errors.push(error),
+                Err(error) => errors.push(error.to_string()),
             }
         }
         if others.is_empty() {

@@ -11,7 +11,7 @@ use tokio_util::sync::CancellationToken;
 #[cfg(feature = "tls-light")]
 use transport_http::tls::{Tls, TlsAcceptor, TlsConnector, TlsError};
 use transport_http::{
-    PeerBody,
+    ClientError, PeerBody,
     client::Client,
     net::{Accepted, Acceptor, BoxFuture, Connector, PeerUrl, TcpConnector},
     serve_peers,
@@ -66,22 +66,31 @@ pub(crate) struct Report {
     pub is_diverged: bool,
 }
 
+/// Why a member has given no report.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum ReportError {
+    #[error(transparent)]
+    Request(#[from] ClientError),
+    #[error("{0} is not a replica: it answers {1}")]
+    NoReplica(String, StatusCode),
+}
+
 /// Asks the members at these URLs for their reports, all at once.
 pub(crate) async fn ask(
     client: &Client,
     urls: &[String],
     within: Duration,
-) -> Vec<Result<Report, String>> {
+) -> Vec<Result<Report, ReportError>> {
     let ask_one = async |url: String| {
         let path = format!("{url}{REPORT_PATH}");
         let answer = client
             .get(&path, HeaderMap::new(), within, REPORT_BYTES_MAX)
             .await;
-        let (status, _, body) = answer.map_err(|error| error.to_string())?;
+        let (status, _, body) = answer?;
         let report = Report::decode(body)
             .ok()
             .filter(|report| status == StatusCode::OK && report.id != 0);
-        report.ok_or_else(|| format!("{url} is not a replica: it answers {status}"))
+        report.ok_or(ReportError::NoReplica(url, status))
     };
     let asked: Vec<_> = urls.iter().cloned().map(ask_one).collect();
     join_all(asked).await

@@ -182,7 +182,7 @@ impl<'h> Inquiry<'h> {
                         let plan = Plan::new((cluster, old), &view.members, self.finding.as_ref());
                         Next::Begin(plan, sizes.max().unwrap_or(0))
                     }
-                    Err(text) => wait(text),
+                    Err(error) => wait(error.to_string()),
                 },
             },
         )

@@ -51,6 +51,15 @@ use crate::{
     },
 };
 
+/// Why a request to the cluster has not succeeded yet.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum ChangeError {
+    #[error("waiting for a member that answers")]
+    NoMember,
+    #[error("waiting for {0} at {text}", text = .1.text)]
+    Failed(&'static str, CallError),
+}
+
 /// The other members.
 pub(super) struct Others {
     peers: PeerClient,
@@ -244,12 +253,16 @@ impl Others {
     }
 
     /// Checks that this member's user is root, with a read that only root may make.
-    pub(super) async fn check_root(&self, view: &ClusterView) -> Result<(), String> {
+    pub(super) async fn check_root(&self, view: &ClusterView) -> Result<(), ChangeError> {
         let listed = self.change(view, AuthUserListRequest {}).await;
         listed.map(drop)
     }
 
-    pub(super) async fn add_learner(&self, view: &ClusterView, plan: &Plan) -> Result<(), String> {
+    pub(super) async fn add_learner(
+        &self,
+        view: &ClusterView,
+        plan: &Plan,
+    ) -> Result<(), ChangeError> {
         self.clear_alarms(view, MemberId(plan.old_id)).await?;
         let (peer_urls, is_learner) = (plan.peer_urls.clone(), true);
         (self
@@ -264,7 +277,7 @@ impl Others {
             .map(drop)
     }
 
-    async fn clear_alarms(&self, view: &ClusterView, of: MemberId) -> Result<(), String> {
+    async fn clear_alarms(&self, view: &ClusterView, of: MemberId) -> Result<(), ChangeError> {
         let alarms = self.change(view, AlarmRequest::default()).await?.alarms;
         let own = || alarms.iter().filter(|alarm| alarm.member_id == of.0);
         // Go 3.5 stops enforcing both kinds when the last alarm of one ends, and would apply puts that others refuse.
@@ -283,20 +296,16 @@ impl Others {
         Ok(())
     }
 
-    /// Sends a request to the leader, or else to another voter. The error is a text for the log.
+    /// Sends a request to the leader, or else to another voter.
     pub(super) async fn change<R: Method>(
         &self,
         view: &ClusterView,
         request: R,
-    ) -> Result<R::Response, String> {
-        let url = &view
-            .answers
-            .first()
-            .ok_or("waiting for a member that answers")?
-            .url;
+    ) -> Result<R::Response, ChangeError> {
+        let url = &view.answers.first().ok_or(ChangeError::NoMember)?.url;
         let method = R::PATH.rsplit('/').next().unwrap_or_default();
         let response = self.call(url, request, self.config.request_timeout()).await;
-        response.map_err(|error| format!("waiting for {method} at {}", error.text))
+        response.map_err(|error| ChangeError::Failed(method, error))
     }
 
     /// One attempt.

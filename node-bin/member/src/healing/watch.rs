@@ -82,7 +82,7 @@ impl Healer {
                 .await
             {
                 Ok(_) => break,
-                Err(text) => self.show("learning", text),
+                Err(error) => self.show("learning", error.to_string()),
             }
             sleep(RETRY).await;
         }

@@ -237,7 +237,12 @@ impl Load<'_> {
             };
             match answer {
                 Ok(taken) => answers.seconds.push(taken.as_secs_f64()),
-                Err(error) => *answers.errors.entry(error).or_default() += 1,
+                Err(error) => {
+                    *answers
+                        .errors
+                        .entry(crate::client::terse(&error))
+                        .or_default() += 1
+                }
             }
             self.bar.inc(1);
             clients.push(self.client(client, &next));
@@ -249,7 +254,7 @@ impl Load<'_> {
         &self,
         cluster: &'c Client,
         next: &Cell<Instant>,
-    ) -> Option<(&'c Client, Result<Duration, String>)> {
+    ) -> Option<(&'c Client, node_client::Result<Duration>)> {
         // A slow server is not made to catch up.
         let due = next.get().max(Instant::now());
         next.set(due + self.pause);
@@ -267,10 +272,7 @@ impl Load<'_> {
         };
         let began = Instant::now();
         let done = cluster.call(put).await;
-        let answer = done
-            .map(|_| began.elapsed())
-            .map_err(|error| crate::client::terse(&error));
-        Some((cluster, answer))
+        Some((cluster, done.map(|_| began.elapsed())))
     }
 }
 

@@ -4,6 +4,7 @@ use std::{fmt::Display, time::Instant};
 
 use futures_util::{StreamExt, stream::FuturesUnordered};
 use kvstore::{
+    ApplyError,
     methods::Method,
     pb::etcdserverpb::{
         AlarmRequest, AlarmResponse, HashKvRequest, MemberListRequest, RangeRequest, StatusRequest,
@@ -19,7 +20,7 @@ use super::{
     print,
 };
 use crate::{
-    client::{each_member, terse},
+    client::{each_member, is_status, terse},
     defragment::defragment_all,
     message, output,
     quotes::quoted,
@@ -147,11 +148,11 @@ async fn check((endpoint, member): (String, Client)) -> (String, String, String)
         key,
         ..RangeRequest::default()
     });
-    let read = read.await.map_err(|error| terse(&error));
+    let read = read.await;
     let took = duration::format(began.elapsed());
     let error = match read {
         // A member refuses a read only after a majority has confirmed it.
-        Err(error) if error != "etcdserver: permission denied" => error,
+        Err(error) if !is_status(&error, ApplyError::PermissionDenied) => terse(&error),
         _ => match member.call(AlarmRequest::default()).await {
             Err(_) => "Unable to fetch the alarm list".into(),
             Ok(AlarmResponse { alarms, .. }) if alarms.is_empty() => String::new(),

@@ -3,14 +3,17 @@
 use std::io;
 
 use bytes::Bytes;
-use kvstore::pb::{
-    authpb::{Permission, UserAddOptions, permission::Type},
-    etcdserverpb::{
-        AuthDisableRequest, AuthEnableRequest, AuthRoleAddRequest, AuthRoleDeleteRequest,
-        AuthRoleGetRequest, AuthRoleGrantPermissionRequest, AuthRoleListRequest,
-        AuthRoleRevokePermissionRequest, AuthStatusRequest, AuthUserAddRequest,
-        AuthUserChangePasswordRequest, AuthUserDeleteRequest, AuthUserGetRequest,
-        AuthUserGrantRoleRequest, AuthUserListRequest, AuthUserRevokeRoleRequest,
+use kvstore::{
+    ApplyError,
+    pb::{
+        authpb::{Permission, UserAddOptions, permission::Type},
+        etcdserverpb::{
+            AuthDisableRequest, AuthEnableRequest, AuthRoleAddRequest, AuthRoleDeleteRequest,
+            AuthRoleGetRequest, AuthRoleGrantPermissionRequest, AuthRoleListRequest,
+            AuthRoleRevokePermissionRequest, AuthStatusRequest, AuthUserAddRequest,
+            AuthUserChangePasswordRequest, AuthUserDeleteRequest, AuthUserGetRequest,
+            AuthUserGrantRoleRequest, AuthUserListRequest, AuthUserRevokeRoleRequest,
+        },
     },
 };
 use node_client::keys::{OPEN_END, prefix_end};
@@ -20,13 +23,16 @@ use super::{
     options::{Switch, Text},
     print,
 };
-use crate::password::{Input, password};
+use crate::{
+    client::is_status,
+    password::{Input, password},
+};
 
 const ROOT: &str = "root";
 
 pub(crate) async fn enable(cx: Context) -> Outcome {
     match cx.cluster.call(AuthEnableRequest {}).await {
-        Err(error) if error.to_string() == "etcdserver: root user does not have root role" => {
+        Err(error) if is_status(&error, ApplyError::RootRoleNotExist) => {
             let [name, user, role] = [ROOT; 3].map(Bytes::from);
             // The role may exist already.
             let _ = cx.cluster.call(AuthRoleAddRequest { name }).await;

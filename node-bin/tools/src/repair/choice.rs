@@ -169,11 +169,7 @@ impl<'e> Choice<'e> {
 
 /// Returns the first if both agree. Otherwise the one with more revisions, because old pages lack rows; or the witness.
 fn compare<'e>(first: Candidate<'e>, witness: Candidate<'e>) -> Result<Candidate<'e>, OpenError> {
-    let verdict = progress::step("comparing both results", 0, |_| verdict(&first, &witness));
-    let verdict = verdict.map_err(|reason| OpenError::Damaged {
-        bucket: "key",
-        reason,
-    })?;
+    let verdict = progress::step("comparing both results", 0, |_| verdict(&first, &witness))?;
     let is_refuted =
         matches!(verdict, Some(Comparison::Differs(_))) && first.revision() <= witness.revision();
     let (kept, other) = if is_refuted {
@@ -188,7 +184,14 @@ fn compare<'e>(first: Candidate<'e>, witness: Candidate<'e>) -> Result<Candidate
 }
 
 /// `None` if the witness ends before a compaction of the first.
-fn verdict(first: &Candidate<'_>, witness: &Candidate<'_>) -> Result<Option<Comparison>, String> {
+fn verdict(
+    first: &Candidate<'_>,
+    witness: &Candidate<'_>,
+) -> Result<Option<Comparison>, OpenError> {
+    let damaged = |reason| OpenError::Damaged {
+        bucket: "key",
+        reason,
+    };
     let (own, its, revision) = (
         first.store.reader(),
         witness.store.reader(),
@@ -202,16 +205,16 @@ fn verdict(first: &Candidate<'_>, witness: &Candidate<'_>) -> Result<Option<Comp
     if ends_earlier && own.compact_revision() != its.compact_revision() {
         return Ok(None);
     }
-    let [own, its] =
-        [own, its].map(|reader| reader.hash_kv(revision).map_err(|error| error.to_string()));
-    if own.ok().map(|(hash, _)| hash) != Some(its?.0) {
+    let [own, its] = [own, its].map(|reader| reader.hash_kv(revision));
+    let (its, _) = its.map_err(|error| damaged(error.to_string()))?;
+    if own.ok().map(|(hash, _)| hash) != Some(its) {
         return Ok(Some(Comparison::Differs("keys or values")));
     }
     if ends_earlier {
         return Ok(Some(Comparison::SameKeysAt(revision)));
     }
     let difference = first.store.difference_beside_keys(&witness.store);
-    let difference = difference.map_err(|error| error.to_string())?;
+    let difference = difference.map_err(|error| damaged(error.to_string()))?;
     Ok(Some(
         difference.map_or(Comparison::Same, Comparison::Differs),
     ))

@@ -47,7 +47,7 @@ pub(super) struct Base {
     /// Why the log must not be applied to it.
     pub detached: Option<String>,
     /// Why it is not proved although its pages are sound.
-    pub doubt: Option<String>,
+    pub doubt: Option<proof::Doubt>,
     /// The first entry of the log that it was checked against.
     pub checked_from: Option<u64>,
 }
@@ -147,7 +147,7 @@ impl Evidence {
             }
             let name = format!("checking {} against the log", base.name);
             let proof = match base.detached {
-                Some(_) => Err("it cannot be checked against the log".into()),
+                Some(_) => Err(proof::Doubt::Detached),
                 None => progress::step(&name, 0, |_| proof::check(&evidence.log, survey)),
             };
             (base.checked_from, base.doubt) =

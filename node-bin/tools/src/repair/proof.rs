@@ -4,15 +4,38 @@
 //!
 //! Invariant: a state passes only if the log has its last entry, and the entries up to there agree with its rows.
 
-use kvstore::salvage::{Rebuilt, Survey};
+use kvstore::{
+    OpenError,
+    salvage::{Mismatch, Rebuilt, Survey},
+};
 use raft_node::wal::salvage::{Flaw, LogRemains};
 use transport_core::raftpb::Entry;
 
+/// Why a state with sound pages may be wrong.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum Doubt {
+    #[error("it cannot be checked against the log")]
+    Detached,
+    #[error(
+        "it names entry {0} as its last, which the log lacks; so its index may be wrong, and no row is checked"
+    )]
+    NotInLog(u64),
+    #[error(
+        "its revision {revision} comes from an entry after {index}, which it names as its last"
+    )]
+    AheadOfIndex { index: u64, revision: i64 },
+    #[error(
+        "the log is damaged before entry {index}; so revisions after {revision} may be missing"
+    )]
+    LogDamaged { index: u64, revision: i64 },
+    #[error(transparent)]
+    Open(#[from] OpenError),
+    #[error(transparent)]
+    Mismatch(#[from] Mismatch),
+}
+
 /// Returns the first entry that the state was checked against; `None` if a snapshot stands for them all.
-///
-/// # Errors
-/// What is in doubt.
-pub(super) fn check(log: &LogRemains, survey: &Survey) -> Result<Option<u64>, String> {
+pub(super) fn check(log: &LogRemains, survey: &Survey) -> Result<Option<u64>, Doubt> {
     let (index, term) = survey.stored.applied();
     // A database may be ahead of the last hard state.
     let is_applied = |entry: &Entry| (entry.index, entry.term) == (index, term);
@@ -26,24 +49,17 @@ pub(super) fn check(log: &LogRemains, survey: &Survey) -> Result<Option<u64>, St
     let mut runs = all.chunk_by(|entry, next| entry.index + 1 == next.index);
     let run = runs.find(|run| run.iter().any(|entry| entry.index == index));
     if run.is_none() && !log.snapshots.iter().any(|saved| saved.index == index) {
-        return Err(format!(
-            "it names entry {index} as its last, which the log lacks; so its index may be wrong, and no row is checked"
-        ));
+        return Err(Doubt::NotInLog(index));
     }
-    let store = Rebuilt::open(Some(survey), None, &mut drop).map_err(|error| error.to_string())?;
-    let audit = store.audit(run.unwrap_or_default());
-    if !audit.map_err(|error| error.to_string())?.has_last_write {
+    let store = Rebuilt::open(Some(survey), None, &mut drop)?;
+    if !store.audit(run.unwrap_or_default())?.has_last_write {
         let revision = survey.revision;
         if survey.is_ahead_of_its_index(log.committed.values().chain(&log.uncommitted)) {
-            return Err(format!(
-                "its revision {revision} comes from an entry after {index}, which it names as its last"
-            ));
+            return Err(Doubt::AheadOfIndex { index, revision });
         }
         let is_gap = |(_, flaw): &(_, Flaw)| !matches!(flaw, Flaw::End(_));
         if run.is_none_or(|run| run[0].index > 1) && log.flaws.iter().any(is_gap) {
-            return Err(format!(
-                "the log is damaged before entry {index}; so revisions after {revision} may be missing"
-            ));
+            return Err(Doubt::LogDamaged { index, revision });
         }
     }
     Ok(run.map(|run| run[0].index))

@@ -28,7 +28,9 @@ fn section(title: &str, lines: &[String]) -> String {
 fn flaws(base: &Base) -> Vec<String> {
     let flaws = base.survey.iter().flat_map(|survey| &survey.flaws);
     let flaws = flaws.map(ToString::to_string);
-    flaws.chain(base.doubt.clone()).collect()
+    flaws
+        .chain(base.doubt.iter().map(ToString::to_string))
+        .collect()
 }
 
 /// The part of the report that names the damage.

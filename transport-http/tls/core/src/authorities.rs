@@ -15,6 +15,7 @@ use rustls::{
 
 use super::{
     chain::{self, ChainError, Purpose},
+    error::ParseError,
     fields::Fields,
 };
 
@@ -33,7 +34,7 @@ struct Trusted {
 }
 
 impl Authorities {
-    pub(super) fn add(&mut self, certificate: CertificateDer<'static>) -> Result<(), String> {
+    pub(super) fn add(&mut self, certificate: CertificateDer<'static>) -> Result<(), ParseError> {
         let subject = Fields::read(&certificate)?.owner.subject.to_vec();
         self.0.push(Trusted {
             subject,

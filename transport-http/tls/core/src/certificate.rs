@@ -10,7 +10,7 @@ use x509_cert::{
     der::{self, Decode, Encode, Tagged, asn1::Any},
 };
 
-use super::fields::Fields;
+use super::{error::ParseError, fields::Fields};
 
 /// Every PEM file contains this text.
 const PEM_BEGIN: &[u8] = b"-----BEGIN ";
@@ -26,7 +26,7 @@ pub(super) struct CertificateNames {
 
 impl CertificateNames {
     /// Reads a certificate in DER.
-    pub(super) fn read(certificate: &[u8]) -> Result<CertificateNames, String> {
+    pub(super) fn read(certificate: &[u8]) -> Result<CertificateNames, ParseError> {
         let fields = Fields::read(certificate)?;
         Ok(CertificateNames {
             common_name: fields.common_name,
@@ -42,8 +42,8 @@ pub(super) fn public_key(certificate: &[u8]) -> der::Result<Vec<u8>> {
 }
 
 /// The serial number of a certificate in DER, without leading zeros.
-pub(super) fn serial(certificate: &[u8]) -> Result<Vec<u8>, String> {
-    let serial = field(certificate, 0).map_err(|error| error.to_string())?;
+pub(super) fn serial(certificate: &[u8]) -> Result<Vec<u8>, ParseError> {
+    let serial = field(certificate, 0).map_err(ParseError::Der)?;
     Ok(without_leading_zeros(serial.value()))
 }
 
@@ -65,7 +65,7 @@ pub(super) struct RevokedSerials(HashSet<Vec<u8>>);
 
 impl RevokedSerials {
     /// Reads one list in DER, or any number of them in PEM.
-    pub(super) fn read(file: &[u8]) -> Result<RevokedSerials, String> {
+    pub(super) fn read(file: &[u8]) -> Result<RevokedSerials, ParseError> {
         let is_pem = file
             .windows(PEM_BEGIN.len())
             .any(|window| window == PEM_BEGIN);
@@ -76,9 +76,9 @@ impl RevokedSerials {
         }
         let lists = CertificateRevocationListDer::pem_slice_iter(file)
             .collect::<Result<Vec<_>, _>>()
-            .map_err(|error| error.to_string())?;
+            .map_err(|error| ParseError::Pem(error.to_string()))?;
         if lists.is_empty() {
-            return Err("there is no X509 CRL in it".into());
+            return Err(ParseError::NoCrl);
         }
         for list in lists {
             add_serials(&list, &mut serials)?;
@@ -91,9 +91,8 @@ impl RevokedSerials {
     }
 }
 
-fn add_serials(list: &[u8], serials: &mut HashSet<Vec<u8>>) -> Result<(), String> {
-    let list: CertificateList =
-        CertificateList::from_der(list).map_err(|error| error.to_string())?;
+fn add_serials(list: &[u8], serials: &mut HashSet<Vec<u8>>) -> Result<(), ParseError> {
+    let list: CertificateList = CertificateList::from_der(list).map_err(ParseError::Der)?;
     let revoked = list.tbs_cert_list.revoked_certificates;
     serials.extend(
         revoked

@@ -11,6 +11,7 @@ use super::{
     algorithms::{ALGORITHMS, unsupported},
     constraints,
     elements::{Elements, INTEGER, SEQUENCE},
+    error::ParseError,
     fields::{AlgorithmBytes, Fields},
     policies,
 };
@@ -24,7 +25,7 @@ const CLIENT_USAGE: &[u8] = &[0x2b, 6, 1, 5, 5, 7, 3, 2];
 #[derive(Debug, PartialEq)]
 pub(super) enum ChainError {
     /// One of the certificates that the other side has sent cannot be read.
-    Unreadable(String),
+    Unreadable(ParseError),
     Expired {
         time: UnixTime,
         not_after: UnixTime,
@@ -77,7 +78,7 @@ pub(super) fn check_certificate(
     if has_large_exponent(&fields.key) {
         return Err(ChainError::LargeExponent);
     }
-    let invalid = || ChainError::Unreadable("x509: invalid validity".into());
+    let invalid = || ChainError::Unreadable(ParseError::Invalid("validity"));
     let [not_before, not_after] = fields.validity().ok_or_else(invalid)?;
     if time < not_before {
         return Err(ChainError::NotValidYet { time, not_before });

@@ -13,6 +13,24 @@ const KEY_KINDS: &str = match cfg!(feature = "rare-keys") {
     }
 };
 
+/// Why a certificate or a revocation list cannot be read.
+#[derive(Debug, PartialEq, thiserror::Error)]
+pub(super) enum ParseError {
+    /// Names the invalid part.
+    #[error("x509: invalid {0}")]
+    Invalid(&'static str),
+    #[error("x509: negative serial number")]
+    NegativeSerial,
+    #[error("x509: certificate contains duplicate extension")]
+    DuplicateExtension,
+    #[error("{0}")]
+    Der(x509_cert::der::Error),
+    #[error("{0}")]
+    Pem(String),
+    #[error("there is no X509 CRL in it")]
+    NoCrl,
+}
+
 /// Why the TLS settings or files cannot be used.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]

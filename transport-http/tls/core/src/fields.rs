@@ -10,6 +10,7 @@ use rustls::pki_types::UnixTime;
 use super::{
     constraints::{Constraints, Names, URI},
     elements::{BIT_STRING, Elements, FIELD, INTEGER, NESTED_FIELD, OCTET_STRING, SEQUENCE, SET},
+    error::ParseError::{self, Invalid},
     syntax,
 };
 
@@ -103,52 +104,51 @@ pub(super) struct Policies<'a> {
 }
 
 impl<'a> Fields<'a> {
-    /// Reads a certificate in DER. The error names the invalid part.
-    pub(super) fn read(certificate: &'a [u8]) -> Result<Fields<'a>, String> {
-        let invalid = |part: &str| format!("x509: invalid {part}");
+    /// Reads a certificate in DER.
+    pub(super) fn read(certificate: &'a [u8]) -> Result<Fields<'a>, ParseError> {
         let mut whole = Elements(certificate);
         let parts = whole.read(SEQUENCE).filter(|_| whole.is_empty());
-        let mut parts = parts.ok_or_else(|| invalid("certificate"))?;
-        let signed_bytes = parts.whole().ok_or_else(|| invalid("certificate"))?;
+        let mut parts = parts.ok_or(Invalid("certificate"))?;
+        let signed_bytes = parts.whole().ok_or(Invalid("certificate"))?;
         let signed = Elements(signed_bytes).read(SEQUENCE);
-        let mut signed = signed.ok_or_else(|| invalid("certificate"))?;
-        let version = version(&mut signed).ok_or_else(|| invalid("version"))?;
+        let mut signed = signed.ok_or(Invalid("certificate"))?;
+        let version = version(&mut signed).ok_or(Invalid("version"))?;
         let serial = signed.big_integer(INTEGER);
-        if serial.ok_or_else(|| invalid("serial number"))?[0] >= 0x80 {
-            return Err("x509: negative serial number".into());
+        if serial.ok_or(Invalid("serial number"))?[0] >= 0x80 {
+            return Err(ParseError::NegativeSerial);
         }
-        let mut next = |part| signed.read(SEQUENCE).ok_or_else(|| invalid(part));
+        let mut next = |part| signed.read(SEQUENCE).ok_or(Invalid(part));
         let (algorithm, issuer, dates) = (next("algorithm")?, next("issuer")?, next("validity")?);
         let (subject, key) = (next("subject")?, next("public key")?);
-        common_name(issuer).ok_or_else(|| invalid("text in the name of the issuer"))?;
+        common_name(issuer).ok_or(Invalid("text in the name of the issuer"))?;
         let signature = AlgorithmBytes::read(parts).filter(|outer| outer.algorithm == algorithm.0);
         let mut fields = Fields {
-            common_name: common_name(subject).ok_or_else(|| invalid("text in the subject"))?,
+            common_name: common_name(subject).ok_or(Invalid("text in the subject"))?,
             owner: Owner {
                 subject: subject.0,
                 key: key.0,
                 names: &[],
             },
-            key: public_key(key).ok_or_else(|| invalid("public key"))?,
+            key: public_key(key).ok_or(Invalid("public key"))?,
             version,
             issuer: issuer.0,
             signed: signed_bytes,
-            signature: signature.ok_or_else(|| invalid("signature"))?,
+            signature: signature.ok_or(Invalid("signature"))?,
             dates,
             ..Fields::default()
         };
         if version < 3 {
             return Ok(fields);
         }
-        let mut extensions = extensions(signed).ok_or_else(|| invalid("extensions"))?;
+        let mut extensions = extensions(signed).ok_or(Invalid("extensions"))?;
         let mut seen = BTreeSet::new();
         while !extensions.is_empty() {
-            let read = extension(&mut extensions).ok_or_else(|| invalid("extension"))?;
+            let read = extension(&mut extensions).ok_or(Invalid("extension"))?;
             let (id, is_critical, value) = read;
             if !seen.insert(id) {
-                return Err("x509: certificate contains duplicate extension".into());
+                return Err(ParseError::DuplicateExtension);
             }
-            let is_known = fields.add(id, is_critical, value).map_err(invalid)?;
+            let is_known = fields.add(id, is_critical, value).map_err(Invalid)?;
             fields.has_unknown_limit |= is_critical && !is_known;
         }
         Ok(fields)

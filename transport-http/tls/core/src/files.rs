@@ -285,7 +285,7 @@ fn authorities(
 fn rules(settings: &TlsSettings, contents: &FileContents) -> Result<CertificateRules, TlsError> {
     let revoked = match contents.file(&settings.crl_file) {
         Some((path, bytes)) => {
-            let read = RevokedSerials::read(bytes);
+            let read = RevokedSerials::read(bytes).map_err(|error| error.to_string());
             Some(read.map_err(|reason| TlsError::Crl { path, reason })?)
         }
         None => None,

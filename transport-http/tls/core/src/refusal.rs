@@ -9,9 +9,12 @@ use rustls::{
 };
 use transport_http_net::{HandshakeCause, HandshakeError};
 
-use super::{chain::ChainError, error::NEEDS_FEATURE};
+use super::{
+    chain::ChainError,
+    error::{NEEDS_FEATURE, ParseError},
+};
 
-pub(super) fn unreadable(reason: String) -> HandshakeError {
+pub(super) fn unreadable(reason: ParseError) -> HandshakeError {
     HandshakeError::new(
         HandshakeCause::BadCertificate,
         format!("the certificate of the other side cannot be read: {reason}"),
