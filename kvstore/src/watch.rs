@@ -35,6 +35,7 @@
 
 mod catch_up;
 mod delivery;
+mod encoding;
 mod follow;
 mod interval_index;
 mod limits;
@@ -57,9 +58,6 @@ use std::{
 
 use parking_lot::{Mutex, MutexGuard};
 
-pub use self::notification::{
-    Content, EventBatch, MessageCursor, Messages, NO_WATCHER, Notification, WatchMessage,
-};
 use self::{
     catch_up::catch_up,
     follow::follow,
@@ -69,6 +67,10 @@ use self::{
     queue::{Queue, Taken},
     registry::{Registry, Stream},
     signal::Signal,
+};
+pub use self::{
+    encoding::{MessageCursor, Messages, WatchMessage},
+    notification::{Content, EventBatch, NO_WATCHER, Notification},
 };
 use crate::{
     error::ApplyError, mvcc::keyspace::Keyspace, pb::etcdserverpb::WatchCreateRequest,

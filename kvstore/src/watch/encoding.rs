@@ -1,0 +1,386 @@
+//! Encodes a notification as `WatchResponse` messages, in fragments if the client accepts them.
+//!
+//! The messages for the watchers of one notification differ only in the watcher's id, so header and events are encoded
+//! once.
+//!
+//! Invariant: the encoding equals that of prost for the same `WatchResponse`.
+
+mod cursor;
+
+use bytes::BufMut;
+use prost::{
+    Message,
+    encoding::{encode_varint, encoded_len_varint},
+};
+
+pub use self::cursor::MessageCursor;
+use super::notification::{Content, Notification};
+use crate::{
+    fields::field_len,
+    mvcc::Event,
+    pb::etcdserverpb::{ResponseHeader, WatchResponse},
+};
+
+impl Notification {
+    /// The messages to send. `header` names the responding member; its revision is filled in. If the client accepts
+    /// fragments, events are split into messages of less than `fragment_bytes`.
+    pub fn messages(&self, header: &ResponseHeader, fragment_bytes: usize) -> Messages<'_> {
+        Messages {
+            notification: self,
+            header: HeaderField::new(ResponseHeader {
+                revision: self.revision,
+                ..*header
+            }),
+            shared: match &self.content {
+                Content::Events { batch, prev_kv, .. } if !self.others.is_empty() => {
+                    encoded(batch.events(), *prev_kv)
+                }
+                _ => Vec::new(),
+            },
+            fragment_bytes,
+        }
+    }
+}
+
+/// The messages of a notification.
+pub struct Messages<'a> {
+    notification: &'a Notification,
+    header: HeaderField,
+    /// The encoded events, shared by all messages. Empty if there is only one watcher.
+    shared: Vec<u8>,
+    fragment_bytes: usize,
+}
+
+impl Messages<'_> {
+    /// One message per watcher, or several if the events must be split.
+    pub fn iter(&self) -> impl Iterator<Item = WatchMessage<'_>> {
+        let content = &self.notification.content;
+        let whole = WatchMessage {
+            watch_id: self.notification.watch_id,
+            content,
+            header: &self.header,
+            events: match content {
+                Content::Events { batch, .. } => batch.events(),
+                _ => &[],
+            },
+            encoded_events: &self.shared,
+            more: false,
+        };
+        let is_split = matches!(content, Content::Events { fragment: true, .. })
+            && whole.encoded_len() >= self.fragment_bytes;
+        let mut others = self.notification.others.iter();
+        let mut next = Some(whole);
+        std::iter::from_fn(move || {
+            let (message, rest) = match next.take()? {
+                message if is_split => message.part(self.fragment_bytes),
+                message => (message, None),
+            };
+            next = rest.or_else(|| {
+                let watch_id = *others.next()?;
+                Some(WatchMessage { watch_id, ..whole })
+            });
+            Some(message)
+        })
+    }
+}
+
+/// The header of a response with its encoding.
+#[derive(Debug)]
+struct HeaderField {
+    header: ResponseHeader,
+    encoded: [u8; HEADER_BYTES_MAX],
+    length: u8,
+}
+
+/// Longest header field: its tag and length, then four numbers of up to ten bytes, each with a tag.
+const HEADER_BYTES_MAX: usize = 2 + 4 * 11;
+
+impl HeaderField {
+    fn new(header: ResponseHeader) -> HeaderField {
+        let mut encoded = [0; HEADER_BYTES_MAX];
+        let mut rest = &mut encoded[..];
+        rest.put_u8(HEADER);
+        encode_varint(header.encoded_len() as u64, &mut rest);
+        header.encode_raw(&mut rest);
+        let length = HEADER_BYTES_MAX - rest.len();
+        HeaderField {
+            header,
+            encoded,
+            length: length as u8,
+        }
+    }
+
+    fn encoded(&self) -> &[u8] {
+        &self.encoded[..usize::from(self.length)]
+    }
+}
+
+/// One `WatchResponse` that is not encoded yet.
+#[derive(Clone, Copy, Debug)]
+pub struct WatchMessage<'a> {
+    watch_id: i64,
+    content: &'a Content,
+    header: &'a HeaderField,
+    events: &'a [Event],
+    /// The encoded `events`, or empty if they must be encoded.
+    encoded_events: &'a [u8],
+    /// Whether further events of the same notification follow.
+    more: bool,
+}
+
+/// Fields of `WatchResponse`, each with its wire type.
+const HEADER: u8 = 1 << 3 | 2;
+const WATCH_ID: u8 = 2 << 3;
+const FRAGMENT: u8 = 7 << 3;
+const EVENTS: u8 = 11 << 3 | 2;
+
+impl<'a> WatchMessage<'a> {
+    /// Splits off a message of less than `bytes`, with at least one event. Returns it and the message with the other
+    /// events.
+    fn part(mut self, bytes: usize) -> (WatchMessage<'a>, Option<WatchMessage<'a>>) {
+        let prev_kv = self.prev_kv();
+        self.encoded_events = &[];
+        self.more = true;
+        let mut len = WatchMessage {
+            events: &[],
+            ..self
+        }
+        .encoded_len();
+        let fits = self.events.iter().take_while(|event| {
+            len += field_len(event.encoded_len(prev_kv));
+            len < bytes
+        });
+        let (first, others) = self.events.split_at(fits.count().max(1));
+        let rest = (!others.is_empty()).then_some(WatchMessage {
+            events: others,
+            more: false,
+            ..self
+        });
+        let first = WatchMessage {
+            events: first,
+            more: rest.is_some(),
+            ..self
+        };
+        (first, rest)
+    }
+
+    fn prev_kv(&self) -> bool {
+        matches!(self.content, Content::Events { prev_kv: true, .. })
+    }
+
+    /// The message as a `WatchResponse`.
+    pub fn to_pb(&self) -> WatchResponse {
+        let mut response = WatchResponse {
+            header: Some(self.header.header),
+            watch_id: self.watch_id,
+            fragment: self.more,
+            ..Default::default()
+        };
+        match self.content {
+            Content::Created => response.created = true,
+            Content::Refused(reason) => {
+                (response.created, response.canceled) = (true, true);
+                response.cancel_reason = reason.clone();
+            }
+            Content::Canceled => response.canceled = true,
+            Content::Compacted(revision) => {
+                response.canceled = true;
+                response.compact_revision = *revision;
+            }
+            Content::Progress => {}
+            Content::Events { prev_kv, .. } => {
+                response.events = self.events.iter().map(|e| e.to_pb(*prev_kv)).collect();
+            }
+        }
+        response
+    }
+
+    /// Length of the bytes that [`Self::encode`] writes.
+    pub fn encoded_len(&self) -> usize {
+        let Content::Events { prev_kv, .. } = *self.content else {
+            return self.to_pb().encoded_len();
+        };
+        let id = match self.watch_id {
+            0 => 0,
+            id => 1 + encoded_len_varint(id as u64),
+        };
+        let events = match self.encoded_events {
+            [] => events_len(self.events, prev_kv),
+            encoded => encoded.len(),
+        };
+        self.header.encoded().len() + id + usize::from(self.more) * 2 + events
+    }
+
+    /// Appends the encoded message.
+    pub fn encode(&self, to: &mut impl BufMut) {
+        let Content::Events { prev_kv, .. } = *self.content else {
+            self.to_pb().encode_raw(to);
+            return;
+        };
+        to.put_slice(self.header.encoded());
+        if self.watch_id != 0 {
+            to.put_u8(WATCH_ID);
+            encode_varint(self.watch_id as u64, to);
+        }
+        if self.more {
+            to.put_slice(&[FRAGMENT, 1]);
+        }
+        match self.encoded_events {
+            [] => encode_events(self.events, prev_kv, to),
+            encoded => to.put_slice(encoded),
+        }
+    }
+}
+
+/// The encoded field `events`.
+fn encoded(events: &[Event], prev_kv: bool) -> Vec<u8> {
+    let mut encoded = Vec::with_capacity(events_len(events, prev_kv));
+    encode_events(events, prev_kv, &mut encoded);
+    encoded
+}
+
+fn events_len(events: &[Event], prev_kv: bool) -> usize {
+    let lengths = events.iter().map(|event| event.encoded_len(prev_kv));
+    lengths.map(field_len).sum()
+}
+
+fn encode_events(events: &[Event], prev_kv: bool, to: &mut impl BufMut) {
+    for event in events {
+        to.put_u8(EVENTS);
+        encode_varint(event.encoded_len(prev_kv) as u64, to);
+        event.encode(prev_kv, to);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use super::*;
+    use crate::{
+        mvcc::{
+            EventKind, Revision,
+            revision::RowKey,
+            row::{Put, Row},
+        },
+        watch::notification::{BatchedBytes, EventBatch, NO_WATCHER},
+    };
+
+    pub(super) const HEADER: ResponseHeader = ResponseHeader {
+        cluster_id: 1 << 60,
+        member_id: 2,
+        revision: 0,
+        raft_term: 3,
+    };
+
+    fn event(main: i64, size: usize) -> Event {
+        let revision = Revision::new(main, 0);
+        let put = Put {
+            key: b"k",
+            value: &vec![b'v'; size],
+            create: 2,
+            version: 1,
+            lease: 0,
+        };
+        let row = Row::put(
+            RowKey {
+                revision,
+                tombstone: false,
+            },
+            &put,
+        );
+        Event::new(EventKind::Put, revision, row.value)
+    }
+
+    pub(super) fn events(sizes: &[usize], fragment: bool) -> Notification {
+        let events: Vec<Event> = sizes
+            .iter()
+            .zip(5..)
+            .map(|(size, at)| event(at, *size))
+            .collect();
+        let content = Content::Events {
+            batch: Arc::new(EventBatch::new(events, &BatchedBytes::default())),
+            prev_kv: false,
+            fragment,
+        };
+        Notification::new(7, 9, content)
+    }
+
+    #[test]
+    fn each_watcher_gets_messages_of_its_own() {
+        let shared = |fragment| Notification {
+            others: vec![0, -5, 300],
+            ..events(&[400, 700], fragment)
+        };
+        for (fragment, parts) in [(false, vec![2]), (true, vec![1, 1])] {
+            let (notification, mut got) = (shared(fragment), Vec::new());
+            for message in notification.messages(&HEADER, 1000).iter() {
+                let mut encoded = Vec::new();
+                message.encode(&mut encoded);
+                assert_eq!(encoded.len(), message.encoded_len());
+                let response = WatchResponse::decode(&encoded[..]).unwrap();
+                assert_eq!(response, message.to_pb());
+                got.push((response.watch_id, response.events.len()));
+            }
+            let expected = [7, 0, -5, 300].into_iter();
+            let expected = expected.flat_map(|id| parts.iter().map(move |events| (id, *events)));
+            assert_eq!(got, expected.collect::<Vec<_>>());
+        }
+    }
+
+    #[test]
+    fn every_notification_is_encoded_as_the_api_defines_it() {
+        let other = |watch_id, content| Notification::new(watch_id, 9, content);
+        let cases = [
+            events(&[3, 300], false),
+            events(&[10, 10, 10], true),
+            other(0, Content::Created),
+            other(NO_WATCHER, Content::Refused("because".into())),
+            other(3, Content::Canceled),
+            other(3, Content::Compacted(12)),
+            other(NO_WATCHER, Content::Progress),
+        ];
+        for notification in cases {
+            for message in notification.messages(&HEADER, 60).iter() {
+                let mut encoded = Vec::new();
+                message.encode(&mut encoded);
+                assert_eq!(encoded, message.to_pb().encode_to_vec());
+                assert_eq!(encoded.len(), message.encoded_len());
+                assert_eq!(message.to_pb().header.unwrap().revision, 9);
+            }
+        }
+    }
+
+    /// The value sizes in each message, and its `fragment` flag.
+    fn parts(sizes: &[usize], fragment: bool, bytes: usize) -> Vec<(Vec<usize>, bool)> {
+        let notification = events(sizes, fragment);
+        let messages = notification.messages(&HEADER, bytes);
+        let messages = messages.iter().map(|message| {
+            assert!(message.events.len() == 1 || message.encoded_len() < bytes || !fragment);
+            let response = message.to_pb();
+            let values = response
+                .events
+                .iter()
+                .map(|event| event.kv.as_ref().unwrap().value.len());
+            (values.collect(), response.fragment)
+        });
+        messages.collect()
+    }
+
+    #[test]
+    fn events_are_split_below_the_limit_and_all_fragments_but_the_last_are_marked() {
+        let sizes = [400, 400, 400, 2000, 10];
+        assert_eq!(
+            parts(&sizes, true, 1000),
+            [
+                (vec![400, 400], true),
+                (vec![400], true),
+                (vec![2000], true),
+                (vec![10], false)
+            ]
+        );
+        assert_eq!(parts(&sizes, false, 1000), [(sizes.to_vec(), false)]);
+        assert_eq!(parts(&sizes, true, 10_000), [(sizes.to_vec(), false)]);
+        assert_eq!(parts(&[2000], true, 1000), [(vec![2000], false)]);
+    }
+}
