@@ -43,10 +43,10 @@ pub const FREE_BYTES: f64 = 100e6;
 pub const HISTORY_REVISIONS: f64 = 1e6;
 /// The time without a compaction; Kubernetes compacts every 5 minutes.
 pub const HISTORY_TIME: f64 = 3600.0;
-/// The share of a certificate's life that must be left, up to a year. It is a month of a year, and less than automatic
-/// renewals leave.
+/// A certificate gets a warning when less than this share of its lifetime, and less than a year, is left: a month for a
+/// one-year certificate. Automatic renewals come earlier.
 pub(crate) const LIFE_SHARE: f64 = 0.08;
-/// With less than this share, its end is a problem. It is a week of a year.
+/// The warning becomes a problem when less than this share of the lifetime is left: a week for a one-year certificate.
 pub(crate) const LIFE_SHARE_PROBLEM: f64 = 0.02;
 /// The end of a certificate is no problem before this time, however long it has lived.
 pub const CERTIFICATE: f64 = 30.0 * 86_400.0;

@@ -13,7 +13,7 @@ use crate::name::HistoryId;
 /// Read indexes that wait for their entries. The oldest are forgotten, which only delays the coverage.
 const ASKED_MAX: usize = 4096;
 
-/// What is stored of the current history.
+/// The part of the current history that the bucket has.
 #[derive(Clone, Copy)]
 pub(super) struct Sent {
     pub history: HistoryId,

@@ -1,4 +1,4 @@
-//! Whatever happens to an object, the result is an error or the right data.
+//! Exports from a bucket with deleted, truncated, swapped or corrupt objects. Each must fail or return the right data.
 
 use std::{fs, io::Write, ops::ControlFlow};
 

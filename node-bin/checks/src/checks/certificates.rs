@@ -13,7 +13,8 @@ const METRIC: &str = "seconds until the certificate ends";
 /// A released [`Member::certificate_left`] has no begin.
 const YEAR: f64 = 365.0 * 86_400.0;
 
-/// What is wrong with a certificate, how bad that is, and the seconds that are left with their limit.
+/// Checks the validity period at the time `at`. Returns `None` if the certificate is valid and does not expire soon.
+/// Otherwise returns the level, a text such as "ends in 3 days", and `[seconds left, warning threshold]`.
 fn judge(lifetime: Lifetime, at: f64) -> Option<(Level, String, [f64; 2])> {
     let (left, life) = (lifetime.end - at, lifetime.end - lifetime.begin);
     let limit = (life * limits::LIFE_SHARE).min(YEAR);

@@ -62,7 +62,7 @@ impl Observer<'_> {
         };
         let (client, peer) = tokio::join!(show(client_url), show(peer_url.as_ref()));
         let is_all = !is_hidden && client != Some(None) && peer != Some(None);
-        // Nobody verifies that of `--peer-auto-tls`.
+        // Peers do not verify the self-signed certificate of `--peer-auto-tls`, so its expiry does no harm.
         let peer = peer.flatten().filter(|peer| !peer.is_self_issued);
         let all = [("cert-file", client.flatten()), ("peer-cert-file", peer)].into_iter();
         let all = all.filter_map(|(flag, one)| Some((flag.into(), lifetime(one?.begin, one?.end))));
