@@ -25,8 +25,8 @@ use tokio::{
 
 use super::{
     Account, AccountState, Budget, Kind, MEMORY, SMALL_BYTES,
+    fair_queue::{FairQueue, Ticket},
     metrics::{KindMetrics, OnceAMinute},
-    queue::{FairQueue, Ticket},
 };
 use crate::error::{MemberError, Result};
 
