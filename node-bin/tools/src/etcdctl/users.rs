@@ -3,30 +3,36 @@
 use std::io;
 
 use bytes::Bytes;
-use kvstore::pb::{
-    authpb::{Permission, UserAddOptions, permission::Type},
-    etcdserverpb::{
-        AuthDisableRequest, AuthEnableRequest, AuthRoleAddRequest, AuthRoleDeleteRequest,
-        AuthRoleGetRequest, AuthRoleGrantPermissionRequest, AuthRoleListRequest,
-        AuthRoleRevokePermissionRequest, AuthStatusRequest, AuthUserAddRequest,
-        AuthUserChangePasswordRequest, AuthUserDeleteRequest, AuthUserGetRequest,
-        AuthUserGrantRoleRequest, AuthUserListRequest, AuthUserRevokeRoleRequest,
+use kvstore::{
+    ApplyError,
+    pb::{
+        authpb::{Permission, UserAddOptions, permission::Type},
+        etcdserverpb::{
+            AuthDisableRequest, AuthEnableRequest, AuthRoleAddRequest, AuthRoleDeleteRequest,
+            AuthRoleGetRequest, AuthRoleGrantPermissionRequest, AuthRoleListRequest,
+            AuthRoleRevokePermissionRequest, AuthStatusRequest, AuthUserAddRequest,
+            AuthUserChangePasswordRequest, AuthUserDeleteRequest, AuthUserGetRequest,
+            AuthUserGrantRoleRequest, AuthUserListRequest, AuthUserRevokeRoleRequest,
+        },
     },
 };
 use node_client::keys::{OPEN_END, prefix_end};
 
 use super::{
-    Context, Failure, Given, Outcome,
+    Arguments, Context, Failure, Outcome,
     options::{Switch, Text},
     print,
 };
-use crate::password::{Input, password};
+use crate::{
+    client::is_status,
+    password::{Input, password},
+};
 
 const ROOT: &str = "root";
 
 pub(crate) async fn enable(cx: Context) -> Outcome {
     match cx.cluster.call(AuthEnableRequest {}).await {
-        Err(error) if error.to_string() == "etcdserver: root user does not have root role" => {
+        Err(error) if is_status(&error, ApplyError::RootRoleNotExist) => {
             let [name, user, role] = [ROOT; 3].map(Bytes::from);
             // The role may exist already.
             let _ = cx.cluster.call(AuthRoleAddRequest { name }).await;
@@ -82,7 +88,7 @@ pub(crate) async fn change_password(cx: Context) -> Outcome {
 }
 
 /// Asks twice for a password, or reads it once without a prompt.
-fn new_password(given: &Given, user: &str) -> Outcome<String> {
+fn new_password(given: &Arguments, user: &str) -> Outcome<String> {
     if !given.is(Switch::Interactive) {
         let mut line = String::new();
         let read = io::stdin().read_line(&mut line);
@@ -250,7 +256,7 @@ pub(crate) async fn revoke_permission(cx: Context) -> Outcome {
 }
 
 /// The keys that a permission is for: the argument at this place, and what follows it.
-fn permitted(given: &Given, at: usize) -> Outcome<(Bytes, Bytes)> {
+fn permitted(given: &Arguments, at: usize) -> Outcome<(Bytes, Bytes)> {
     let (prefix, from_key) = (given.is(Switch::Prefix), given.is(Switch::FromKey));
     let (key, end) = (given.word(at), given.words.get(at + 1));
     let open = Bytes::from(OPEN_END);

@@ -10,6 +10,7 @@ use rustls::pki_types::UnixTime;
 use super::{
     constraints::{Constraints, Names, URI},
     elements::{BIT_STRING, Elements, FIELD, INTEGER, NESTED_FIELD, OCTET_STRING, SEQUENCE, SET},
+    error::ParseError::{self, Invalid},
     syntax,
 };
 
@@ -40,13 +41,13 @@ pub(super) struct Fields<'a> {
     pub(super) common_name: String,
     pub(super) owner: Owner<'a>,
     pub(super) names: Names<'a>,
-    pub(super) key: Keyed<'a>,
+    pub(super) key: AlgorithmBytes<'a>,
     pub(super) version: i64,
     /// The name of the issuer in DER.
     pub(super) issuer: &'a [u8],
     /// The bytes that the issuer has signed.
     pub(super) signed: &'a [u8],
-    pub(super) signature: Keyed<'a>,
+    pub(super) signature: AlgorithmBytes<'a>,
     dates: Elements<'a>,
     /// The extended key usages in DER. Without any, it serves all.
     pub(super) usages: Vec<&'a [u8]>,
@@ -73,16 +74,18 @@ pub(super) struct Owner<'a> {
 
 /// A key or a signature.
 #[derive(Debug, Default)]
-pub(super) struct Keyed<'a> {
+pub(super) struct AlgorithmBytes<'a> {
     /// The identifier of its algorithm with the parameters, in DER.
     pub(super) algorithm: &'a [u8],
     pub(super) bytes: &'a [u8],
 }
 
-impl<'a> Keyed<'a> {
-    fn read(mut parts: Elements<'a>) -> Option<Keyed<'a>> {
+impl<'a> AlgorithmBytes<'a> {
+    fn read(mut parts: Elements<'a>) -> Option<AlgorithmBytes<'a>> {
         let (algorithm, bytes) = (parts.read(SEQUENCE)?.0, parts.bytes()?);
-        parts.is_empty().then_some(Keyed { algorithm, bytes })
+        parts
+            .is_empty()
+            .then_some(AlgorithmBytes { algorithm, bytes })
     }
 }
 
@@ -101,52 +104,51 @@ pub(super) struct Policies<'a> {
 }
 
 impl<'a> Fields<'a> {
-    /// Reads a certificate in DER. The error names the invalid part.
-    pub(super) fn read(certificate: &'a [u8]) -> Result<Fields<'a>, String> {
-        let invalid = |part: &str| format!("x509: invalid {part}");
+    /// Reads a certificate in DER.
+    pub(super) fn read(certificate: &'a [u8]) -> Result<Fields<'a>, ParseError> {
         let mut whole = Elements(certificate);
         let parts = whole.read(SEQUENCE).filter(|_| whole.is_empty());
-        let mut parts = parts.ok_or_else(|| invalid("certificate"))?;
-        let signed_bytes = parts.whole().ok_or_else(|| invalid("certificate"))?;
+        let mut parts = parts.ok_or(Invalid("certificate"))?;
+        let signed_bytes = parts.whole().ok_or(Invalid("certificate"))?;
         let signed = Elements(signed_bytes).read(SEQUENCE);
-        let mut signed = signed.ok_or_else(|| invalid("certificate"))?;
-        let version = version(&mut signed).ok_or_else(|| invalid("version"))?;
+        let mut signed = signed.ok_or(Invalid("certificate"))?;
+        let version = version(&mut signed).ok_or(Invalid("version"))?;
         let serial = signed.big_integer(INTEGER);
-        if serial.ok_or_else(|| invalid("serial number"))?[0] >= 0x80 {
-            return Err("x509: negative serial number".into());
+        if serial.ok_or(Invalid("serial number"))?[0] >= 0x80 {
+            return Err(ParseError::NegativeSerial);
         }
-        let mut next = |part| signed.read(SEQUENCE).ok_or_else(|| invalid(part));
+        let mut next = |part| signed.read(SEQUENCE).ok_or(Invalid(part));
         let (algorithm, issuer, dates) = (next("algorithm")?, next("issuer")?, next("validity")?);
         let (subject, key) = (next("subject")?, next("public key")?);
-        common_name(issuer).ok_or_else(|| invalid("text in the name of the issuer"))?;
-        let signature = Keyed::read(parts).filter(|outer| outer.algorithm == algorithm.0);
+        common_name(issuer).ok_or(Invalid("text in the name of the issuer"))?;
+        let signature = AlgorithmBytes::read(parts).filter(|outer| outer.algorithm == algorithm.0);
         let mut fields = Fields {
-            common_name: common_name(subject).ok_or_else(|| invalid("text in the subject"))?,
+            common_name: common_name(subject).ok_or(Invalid("text in the subject"))?,
             owner: Owner {
                 subject: subject.0,
                 key: key.0,
                 names: &[],
             },
-            key: public_key(key).ok_or_else(|| invalid("public key"))?,
+            key: public_key(key).ok_or(Invalid("public key"))?,
             version,
             issuer: issuer.0,
             signed: signed_bytes,
-            signature: signature.ok_or_else(|| invalid("signature"))?,
+            signature: signature.ok_or(Invalid("signature"))?,
             dates,
             ..Fields::default()
         };
         if version < 3 {
             return Ok(fields);
         }
-        let mut extensions = extensions(signed).ok_or_else(|| invalid("extensions"))?;
+        let mut extensions = extensions(signed).ok_or(Invalid("extensions"))?;
         let mut seen = BTreeSet::new();
         while !extensions.is_empty() {
-            let read = extension(&mut extensions).ok_or_else(|| invalid("extension"))?;
+            let read = extension(&mut extensions).ok_or(Invalid("extension"))?;
             let (id, is_critical, value) = read;
             if !seen.insert(id) {
-                return Err("x509: certificate contains duplicate extension".into());
+                return Err(ParseError::DuplicateExtension);
             }
-            let is_known = fields.add(id, is_critical, value).map_err(invalid)?;
+            let is_known = fields.add(id, is_critical, value).map_err(Invalid)?;
             fields.has_unknown_limit |= is_critical && !is_known;
         }
         Ok(fields)
@@ -287,8 +289,8 @@ fn common_name(name: Elements<'_>) -> Option<String> {
 }
 
 /// Go refuses compressed points, which RustCrypto accepts.
-fn public_key(key: Elements<'_>) -> Option<Keyed<'_>> {
-    let key = Keyed::read(key)?;
+fn public_key(key: Elements<'_>) -> Option<AlgorithmBytes<'_>> {
+    let key = AlgorithmBytes::read(key)?;
     let kind = Elements(key.algorithm).identifier()?;
     (kind != ELLIPTIC_KEY || key.bytes.starts_with(&[4])).then_some(key)
 }
