@@ -3,6 +3,10 @@
 
 #[allow(missing_docs, clippy::all)]
 mod generated;
+// For the server, the client and the proxy.
+#[doc(hidden)]
+#[macro_use]
+pub mod method_table;
 pub mod methods;
 
 pub use generated::{authpb, etcdserverpb, leasepb, membershippb, mvccpb, v3electionpb, v3lockpb};

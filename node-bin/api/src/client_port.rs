@@ -36,6 +36,7 @@ use h2::{
     server::{self, SendResponse},
 };
 use http::{Request, Response, Version, header::CONTENT_TYPE};
+use kvstore::pb::method_table::Traffic;
 use node_config::Config;
 use node_host::listen::{ListeningSocket, PeerListener};
 use node_member::{
@@ -71,7 +72,6 @@ use crate::{
         methods::GrpcRequest,
         response::{self, ResponseBody},
         services::Services,
-        traffic::Traffic,
     },
     http::gateway,
 };

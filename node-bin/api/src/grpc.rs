@@ -1,6 +1,6 @@
 //! The gRPC API of the client port.
 //!
-//! `methods` has the table of all methods and says how to add one. `call` handles each call from request to response.
+//! `methods` dispatches each method and says how to add one. `call` handles each call from request to response.
 //! The modules with the names of etcd's services have their methods. [`member::backend`](node_member::backend) is the
 //! interface to the running member.
 //!
@@ -42,5 +42,4 @@ mod snapshot;
 mod space;
 mod storage;
 pub mod stream;
-pub(crate) mod traffic;
 pub mod watch;

@@ -23,7 +23,7 @@ use crate::{
     connection::Connection,
     members::Members,
     namespace::Namespace,
-    retry::{self, Backoff, Nature, OLD_REVISION, OLD_TOKEN},
+    retry::{self, Backoff, OLD_REVISION, OLD_TOKEN, RetryPolicy},
 };
 
 const TOKEN: HeaderName = HeaderName::from_static("token");
@@ -175,7 +175,7 @@ impl Client {
     }
 
     /// A clone that sees only the keys with this prefix, and sees them without it. That holds for all requests, watches,
-    /// locks and elections, but not for the key ranges of roles. Namespaces nest.
+    /// locks and elections, but not for the key ranges of roles. An unknown method is refused. Namespaces nest.
     pub fn with_namespace(&self, prefix: impl AsRef<[u8]>) -> Client {
         Client {
             namespace: Namespace([&self.namespace.0, prefix.as_ref()].concat().into()),
@@ -299,14 +299,17 @@ impl Client {
         last: &mut Option<Error>,
     ) -> Option<Result<(Call, Bytes)>> {
         let (begun, mut backoff) = (Instant::now(), Backoff::new());
-        let (mut nature, mut has_new_token) = (Nature::of(path, &request), false);
+        let (mut policy, mut has_new_token) = (RetryPolicy::of(path, &request), false);
         loop {
             let (error, of_failed) = match self.token().await {
-                Ok(token) => match self.attempt((path, &request), nature, flow, token).await {
+                Ok(token) => match self.attempt((path, &request), policy, flow, token).await {
                     Ok(done) => return Some(Ok(done)),
-                    Err(error) => (error, nature),
+                    Err(error) => (error, policy),
                 },
-                Err(error) => (error, Nature::of(AuthenticateRequest::PATH, &Bytes::new())),
+                Err(error) => (
+                    error,
+                    RetryPolicy::of(AuthenticateRequest::PATH, &Bytes::new()),
+                ),
             };
             let config = &self.shared.config;
             let repeats = match &error {
@@ -330,7 +333,7 @@ impl Client {
             *last = Some(error);
             // If no member has a leader, the last attempt may as well wait for one.
             if begun.elapsed() >= self.patience
-                && !(is_leaderless && mem::take(&mut nature.needs_leader))
+                && !(is_leaderless && mem::take(&mut policy.needs_leader))
             {
                 return None;
             }
@@ -341,7 +344,7 @@ impl Client {
     async fn attempt(
         &self,
         (path, request): (&str, &Bytes),
-        nature: Nature,
+        policy: RetryPolicy,
         flow: Flow,
         token: Option<HeaderValue>,
     ) -> Result<(Call, Bytes)> {
@@ -351,7 +354,7 @@ impl Client {
         let mut headers = self.metadata.clone();
         headers.extend(token.map(|token| (TOKEN, token)));
         // A lone member may as well wait for its leader. So may a stream, which would end at each long election.
-        if nature.needs_leader && flow != Flow::Duplex && self.has_other_members() {
+        if policy.needs_leader && flow != Flow::Duplex && self.has_other_members() {
             headers.extend([HAS_LEADER]);
         }
         let place = members.place(config).await?;
@@ -415,7 +418,7 @@ impl Client {
         };
         let login = (AuthenticateRequest::PATH, &request.encode_to_vec().into());
         let token = match self
-            .attempt(login, Nature::of(login.0, login.1), Flow::Unary, None)
+            .attempt(login, RetryPolicy::of(login.0, login.1), Flow::Unary, None)
             .await
         {
             Ok((_, response)) => {

@@ -5,18 +5,10 @@
 
 use bytes::Bytes;
 use kvstore_pb::{
-    etcdserverpb::{
-        DeleteRangeRequest, DeleteRangeResponse, LeaseTimeToLiveResponse, PutRequest, PutResponse,
-        RangeRequest, RangeResponse, RangeStreamResponse, TxnRequest, TxnResponse,
-        WatchCreateRequest, WatchRequest, WatchResponse, request_op::Request,
-        response_op::Response, watch_request::RequestUnion,
-    },
+    etcdserverpb::{request_op::Request, response_op::Response, watch_request::RequestUnion, *},
     mvccpb::KeyValue,
-    v3electionpb::{
-        CampaignRequest, CampaignResponse, LeaderKey, LeaderRequest, LeaderResponse,
-        ProclaimRequest, ResignRequest,
-    },
-    v3lockpb::{LockRequest, LockResponse, UnlockRequest},
+    v3electionpb::*,
+    v3lockpb::*,
 };
 use prost::Message;
 use tonic::Code;
@@ -28,15 +20,36 @@ use crate::{
 
 /// Changes an encoded message.
 type Rewrite = fn(&Namespace, Bytes) -> Result<Bytes, prost::DecodeError>;
+/// For the requests of a method, and for its responses.
+type Rewrites = (Option<Rewrite>, Option<Rewrite>);
+
+/// Reads the table of methods. A message with keys that lacks [`Keys`] does not compile.
+macro_rules! rewrites {
+    (Neither $q:ident $a:ident) => { (None, None) };
+    (Request $q:ident $a:ident) => { (Some(rewrite::<$q>), None) };
+    (Response $q:ident $a:ident) => { (None, Some(rewrite::<$a>)) };
+    (Both $q:ident $a:ident) => { (Some(rewrite::<$q>), Some(rewrite::<$a>)) };
+    ($($path:literal $_t:ident $_b:ident $_l:ident $_e:ident $keys:ident $_impl:tt $q:ident $a:ident)*) => {
+        fn rewrites_of(path: &str) -> Option<Rewrites> {
+            let rewrites: Rewrites = match path {
+                $($path => rewrites!($keys $q $a),)*
+                _ => return None,
+            };
+            Some(rewrites)
+        }
+    };
+}
+
+kvstore_pb::with_method_table!(rewrites);
 
 /// The prefix of all keys; empty for none.
 #[derive(Clone, Default)]
 pub struct Namespace(pub Bytes);
 
 impl Namespace {
-    /// A request as the cluster gets it.
+    /// A request as the cluster gets it. An unknown method is refused, because it may have keys.
     pub fn request(&self, path: &str, request: Bytes) -> Result<Bytes> {
-        match self.rewrites(path).0 {
+        match self.rewrites(path)?.0 {
             Some(rewrite) => rewrite(self, request).map_err(|error| {
                 Error::status(
                     Code::Internal,
@@ -49,7 +62,7 @@ impl Namespace {
 
     /// A response as the client gets it.
     pub fn response(&self, path: &str, response: Bytes) -> Result<Bytes> {
-        match self.rewrites(path).1 {
+        match self.rewrites(path)?.1 {
             Some(rewrite) => rewrite(self, response).map_err(Error::malformed),
             None => Ok(response),
         }
@@ -57,35 +70,17 @@ impl Namespace {
 
     /// Whether the responses of this method are translated.
     pub fn changes_responses(&self, path: &str) -> bool {
-        self.rewrites(path).1.is_some()
+        !matches!(self.rewrites(path), Ok((_, None)))
     }
 
-    /// The rewrites of a method's request and responses.
-    fn rewrites(&self, path: &str) -> (Option<Rewrite>, Option<Rewrite>) {
-        fn both<Q: Keys, A: Keys>() -> (Option<Rewrite>, Option<Rewrite>) {
-            (Some(rewrite::<Q>), Some(rewrite::<A>))
+    fn rewrites(&self, path: &str) -> Result<Rewrites> {
+        if self.0.is_empty() {
+            return Ok((None, None));
         }
-        match path {
-            _ if self.0.is_empty() => (None, None),
-            "/etcdserverpb.KV/Range" => both::<RangeRequest, RangeResponse>(),
-            "/etcdserverpb.KV/RangeStream" => both::<RangeRequest, RangeStreamResponse>(),
-            "/etcdserverpb.KV/Put" => both::<PutRequest, PutResponse>(),
-            "/etcdserverpb.KV/DeleteRange" => both::<DeleteRangeRequest, DeleteRangeResponse>(),
-            "/etcdserverpb.KV/Txn" => both::<TxnRequest, TxnResponse>(),
-            "/etcdserverpb.Watch/Watch" => both::<WatchRequest, WatchResponse>(),
-            "/etcdserverpb.Lease/LeaseTimeToLive" => {
-                (None, Some(rewrite::<LeaseTimeToLiveResponse>))
-            }
-            "/v3lockpb.Lock/Lock" => both::<LockRequest, LockResponse>(),
-            "/v3lockpb.Lock/Unlock" => (Some(rewrite::<UnlockRequest>), None),
-            "/v3electionpb.Election/Campaign" => both::<CampaignRequest, CampaignResponse>(),
-            "/v3electionpb.Election/Proclaim" => (Some(rewrite::<ProclaimRequest>), None),
-            "/v3electionpb.Election/Resign" => (Some(rewrite::<ResignRequest>), None),
-            "/v3electionpb.Election/Leader" | "/v3electionpb.Election/Observe" => {
-                both::<LeaderRequest, LeaderResponse>()
-            }
-            _ => (None, None),
-        }
+        rewrites_of(path).ok_or_else(|| {
+            let text = format!("unknown method {path} in a namespace");
+            Error::status(Code::Unimplemented, text)
+        })
     }
 
     /// Puts the prefix before a key.
@@ -221,6 +216,21 @@ impl Keys for TxnResponse {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_a_namespace_refuses_an_unknown_method() {
+        let call =
+            |prefix: &'static str, path| Namespace(prefix.into()).request(path, Bytes::new());
+        assert!(call("", "/etcdserverpb.KV/Scan").is_ok());
+        assert!(call("n/", "/etcdserverpb.KV/Compact").is_ok());
+        assert!(matches!(
+            call("n/", "/etcdserverpb.KV/Scan"),
+            Err(Error::Status {
+                code: Code::Unimplemented,
+                ..
+            })
+        ));
+    }
 
     #[test]
     fn no_range_leaves_the_namespace() {

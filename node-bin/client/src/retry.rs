@@ -5,9 +5,12 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use kvstore_pb::etcdserverpb::{
-    AlarmRequest, MemberListRequest, RangeRequest, TxnRequest, alarm_request::AlarmAction,
-    request_op::Request,
+use kvstore_pb::{
+    etcdserverpb::{
+        AlarmRequest, MemberListRequest, RangeRequest, TxnRequest, alarm_request::AlarmAction,
+        request_op::Request,
+    },
+    method_table::{Effect, Properties},
 };
 use prost::Message;
 use tokio::time::sleep;
@@ -30,78 +33,64 @@ pub(crate) const OLD_TOKEN: [&str; 3] = [
     "etcdserver: user name is empty",
 ];
 
-/// What a request does.
+/// When a request may be retried, and where.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Nature {
+pub(crate) struct RetryPolicy {
     /// Whether it does no harm to apply it twice.
-    pub(crate) is_repeatable: bool,
+    pub(crate) is_idempotent: bool,
     /// Whether a member without a leader cannot answer it.
     pub(crate) needs_leader: bool,
 }
 
-impl Nature {
-    const WRITE: Nature = Nature {
-        is_repeatable: false,
+impl RetryPolicy {
+    const WRITE: RetryPolicy = RetryPolicy {
+        is_idempotent: false,
         needs_leader: true,
     };
 
-    fn read(needs_leader: bool) -> Nature {
-        Nature {
-            is_repeatable: true,
+    fn read(needs_leader: bool) -> RetryPolicy {
+        RetryPolicy {
+            is_idempotent: true,
             needs_leader,
         }
     }
 
-    pub(crate) fn of(path: &str, request: &Bytes) -> Nature {
+    pub(crate) fn of(path: &str, request: &Bytes) -> RetryPolicy {
         fn read<Q: Message + Default>(request: &Bytes) -> Q {
             // A member refuses a malformed request.
             Q::decode(request.clone()).unwrap_or_default()
         }
-        match path.rsplit_once('.').map_or(path, |(_, method)| method) {
-            "KV/Range" | "KV/RangeStream" => {
-                Nature::read(!read::<RangeRequest>(request).serializable)
-            }
-            "KV/Txn" if request.len() <= DECODED_BYTES_MAX => Nature::of_txn(&read(request)),
-            "Cluster/MemberList" => Nature::read(read::<MemberListRequest>(request).linearizable),
-            "Maintenance/Alarm" if read::<AlarmRequest>(request).action() == AlarmAction::Get => {
-                Nature::read(true)
-            }
-            "Maintenance/Status"
-            | "Maintenance/Hash"
-            | "Maintenance/HashKV"
-            | "Maintenance/Snapshot"
-            | "Lease/LeaseLeases"
-            | "Watch/Watch"
-            | "Election/Observe"
-            | "Health/Check"
-            | "Health/List"
-            | "Health/Watch" => Nature::read(false),
-            "Lease/LeaseKeepAlive"
-            | "Lease/LeaseTimeToLive"
-            | "Auth/Authenticate"
-            | "Auth/AuthStatus"
-            | "Auth/UserGet"
-            | "Auth/UserList"
-            | "Auth/RoleGet"
-            | "Auth/RoleList"
-            | "Election/Leader" => Nature::read(true),
-            "Maintenance/Defragment" | "Maintenance/MoveLeader" => Nature {
+        // An unknown method may change anything.
+        match Properties::of(path).map_or(Effect::Write, |method| method.effect) {
+            Effect::Write => RetryPolicy::WRITE,
+            Effect::LocalWrite => RetryPolicy {
                 needs_leader: false,
-                ..Nature::WRITE
+                ..RetryPolicy::WRITE
             },
-            _ => Nature::WRITE,
+            Effect::Read => RetryPolicy::read(true),
+            Effect::LocalRead => RetryPolicy::read(false),
+            Effect::OfRange => RetryPolicy::read(!read::<RangeRequest>(request).serializable),
+            Effect::OfTxn if request.len() > DECODED_BYTES_MAX => RetryPolicy::WRITE,
+            Effect::OfTxn => RetryPolicy::of_txn(&read(request)),
+            Effect::OfMemberList => {
+                RetryPolicy::read(read::<MemberListRequest>(request).linearizable)
+            }
+            Effect::OfAlarm => match read::<AlarmRequest>(request).action() {
+                AlarmAction::Get => RetryPolicy::read(true),
+                _ => RetryPolicy::WRITE,
+            },
         }
     }
 
-    fn of_txn(txn: &TxnRequest) -> Nature {
+    fn of_txn(txn: &TxnRequest) -> RetryPolicy {
         let mut needs_leader = false;
         for operation in txn.success.iter().chain(&txn.failure) {
             match &operation.request {
                 Some(Request::RequestRange(range)) => needs_leader |= !range.serializable,
-                _ => return Nature::WRITE,
+                _ => return RetryPolicy::WRITE,
             }
         }
-        Nature::read(needs_leader)
+        RetryPolicy::read(needs_leader)
     }
 
     /// Whether the request is sent again after this error. `has_others` says whether there is another member to ask.
@@ -111,7 +100,7 @@ impl Nature {
             // A member checks both before it looks at the request.
             _ if error.says(FOR_LEARNER) => has_others,
             _ if error.says(NO_LEADER) => true,
-            _ => self.is_repeatable && error.is_transient(),
+            _ => self.is_idempotent && error.is_transient(),
         }
     }
 }
@@ -150,12 +139,12 @@ mod tests {
 
     use super::*;
 
-    fn nature<R: Method>(request: R) -> Nature {
-        Nature::of(R::PATH, &request.encode_to_vec().into())
+    fn policy<R: Method>(request: R) -> RetryPolicy {
+        RetryPolicy::of(R::PATH, &request.encode_to_vec().into())
     }
 
     #[test]
-    fn a_transaction_is_repeatable_only_if_neither_branch_writes() {
+    fn a_transaction_is_idempotent_only_if_neither_branch_writes() {
         let txn = |request| TxnRequest {
             failure: vec![RequestOp {
                 request: Some(request),
@@ -167,13 +156,16 @@ mod tests {
             ..Default::default()
         };
         assert_eq!(
-            nature(txn(Request::RequestRange(local))),
-            Nature::read(false)
+            policy(txn(Request::RequestRange(local))),
+            RetryPolicy::read(false)
         );
-        assert_eq!(nature(RangeRequest::default()), Nature::read(true));
+        assert_eq!(policy(RangeRequest::default()), RetryPolicy::read(true));
         let put = txn(Request::RequestPut(PutRequest::default()));
-        assert_eq!(nature(txn(Request::RequestTxn(put.clone()))), Nature::WRITE);
-        assert_eq!(nature(put), Nature::WRITE);
+        assert_eq!(
+            policy(txn(Request::RequestTxn(put.clone()))),
+            RetryPolicy::WRITE
+        );
+        assert_eq!(policy(put), RetryPolicy::WRITE);
     }
 
     #[test]
@@ -195,10 +187,10 @@ mod tests {
             (Error::Broken(String::new()), false, true),
             (Error::status(Code::PermissionDenied, ""), false, false),
         ] {
-            let repeats =
-                [Nature::WRITE, Nature::read(true)].map(|one| one.repeats_after(&error, true));
+            let repeats = [RetryPolicy::WRITE, RetryPolicy::read(true)]
+                .map(|one| one.repeats_after(&error, true));
             assert_eq!(repeats, [write, read], "{error:?}");
         }
-        assert!(!Nature::read(true).repeats_after(&unavailable(FOR_LEARNER), false));
+        assert!(!RetryPolicy::read(true).repeats_after(&unavailable(FOR_LEARNER), false));
     }
 }

@@ -12,6 +12,7 @@ use bytes::Bytes;
 use h2::{Reason, SendStream, server::SendResponse};
 use http::{Request, Response, header::CONTENT_LENGTH};
 use http_body::Body;
+use kvstore::pb::method_table::Traffic;
 use node_member::in_flight::{Account, Kind, Share};
 use tokio_util::task::TaskTracker;
 
@@ -19,7 +20,6 @@ use super::outgoing::{Outgoing, Piece};
 use crate::grpc::{
     intake::{Intake, Received},
     response::{ResponseBody, success},
-    traffic::Traffic,
 };
 
 /// Memory of a call beside its headers and its request: its future, and its stream in h2.

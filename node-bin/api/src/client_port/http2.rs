@@ -238,6 +238,7 @@ mod tests {
     use bytes::Bytes;
     use h2::client::{self, ResponseFuture, SendRequest};
     use http::Response;
+    use kvstore::pb::method_table::Traffic;
     use node_member::in_flight::InFlight;
     use tokio::{
         io::{BufWriter, DuplexStream, duplex},
@@ -247,7 +248,7 @@ mod tests {
     use super::*;
     use crate::{
         client_port::answer::{Arrival, Respond, answer},
-        grpc::{intake::Received, response::ResponseBody, traffic::Traffic},
+        grpc::{intake::Received, response::ResponseBody},
     };
 
     const PATIENCE: Duration = Duration::from_secs(20);

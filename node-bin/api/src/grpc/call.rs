@@ -12,7 +12,10 @@ use std::{
 };
 
 use bytes::Bytes;
-use kvstore::pb::etcdserverpb::{RangeRequest, StatusRequest, TxnRequest};
+use kvstore::pb::{
+    etcdserverpb::{RangeRequest, TxnRequest},
+    method_table::{AtLearner, Traffic, WhenBehind},
+};
 use node_member::backend::ServerBackend;
 use prost::Message;
 use tokio::time::Instant;
@@ -22,18 +25,13 @@ use super::{
     check,
     error::{Result, ServerError},
     frames::{self, PREFIX_BYTES, RequestMessages},
-    interruption::WhenBehind,
     long_work::UnaryResponse,
     metrics::MethodMetrics,
     pieces::{Answered, IntoAnswered},
     record::Record,
     services::{Call, Services},
     stream::{ReplyStream, Responses},
-    traffic::Traffic,
 };
-
-/// The only streaming method that a learner serves.
-const SNAPSHOT: &str = "/etcdserverpb.Maintenance/Snapshot";
 
 /// The result of a successful call. Messages include their gRPC prefix ([`PREFIX_BYTES`]).
 pub enum Reply {
@@ -66,7 +64,7 @@ impl<B: ServerBackend> Call<'_, B> {
         let mut record = record.with(caller.span());
         record.received(message, &request);
         let handled = async {
-            services.admit(method, caller, || is_for_learners(&request))?;
+            services.admit(method, caller, (&request as &dyn Any).downcast_ref())?;
             let served = pin!(service(request));
             let response = match caller.deadline().map(|deadline| (Instant::now(), deadline)) {
                 None => served.await?,
@@ -127,14 +125,15 @@ impl<B: ServerBackend> Call<'_, B> {
     /// Runs a call that waits for changes of the store, unless the member is or falls behind.
     pub(super) async fn while_following<A>(
         &self,
+        rule: WhenBehind,
         call: impl Future<Output = Result<A>>,
     ) -> Result<A> {
         let interruptions = &self.services.interruptions;
-        if let Some(error) = interruptions.refusal(WhenBehind::Ends) {
+        if let Some(error) = interruptions.refusal(rule) {
             return Err(error);
         }
         // At a stop, calls in progress may finish.
-        let behind = interruptions.ended(WhenBehind::Ends);
+        let behind = interruptions.ended(rule);
         let behind = async { Some(behind.await).filter(|error| *error != ServerError::Stopped) };
         tokio::select! {
             biased;
@@ -158,15 +157,14 @@ impl<B: ServerBackend> Services<B> {
     {
         let record = Record::begin(method, caller.remote(), self.options.slow);
         let mut record = record.with(caller.span());
-        let rule = WhenBehind::of_stream(method.path);
-        let admitted = self.admit(method, &caller, || method.path == SNAPSHOT);
+        let (rule, traffic) = (method.properties.when_behind, method.properties.traffic);
+        let admitted = self.admit(method, &caller, None);
         if let Some(error) = admitted.err().or_else(|| self.interruptions.refusal(rule)) {
             record.failed(&error);
             return Err(error);
         }
         let (backend, pause) = (Arc::clone(&self.backend), self.options.election_timeout);
         let interrupted = self.interruptions.of_stream(rule, &caller, backend, pause);
-        let traffic = Traffic::of(method.path);
         let account = (traffic == Traffic::Events).then(|| caller.account().clone());
         let run = |responses| {
             let service = serve(caller, responses);
@@ -174,7 +172,7 @@ impl<B: ServerBackend> Services<B> {
                 tokio::select! {
                     biased;
                     outcome = service => outcome.map_err(|error| match error {
-                        ServerError::TooManyRequests => traffic.refusal(),
+                        ServerError::TooManyRequests => ServerError::overloaded(traffic),
                         error => error,
                     }),
                     error = interrupted => Err(error),
@@ -188,13 +186,18 @@ impl<B: ServerBackend> Services<B> {
         Ok(Reply::Stream(Box::new(stream)))
     }
 
-    /// The checks for every call.
+    /// The checks for every call. `range` is the request of a unary range.
     fn admit(
         &self,
         method: &MethodMetrics,
         caller: &Caller,
-        is_for_learners: impl FnOnce() -> bool,
+        range: Option<&RangeRequest>,
     ) -> Result<()> {
+        let is_for_learners = || match method.properties.at_learner {
+            AtLearner::Serves => true,
+            AtLearner::Serializable => range.is_some_and(|range| range.serializable),
+            AtLearner::Refuses => false,
+        };
         if self.backend.is_learner() && !is_for_learners() {
             return Err(ServerError::NotSupportedForLearner);
         }
@@ -204,13 +207,5 @@ impl<B: ServerBackend> Services<B> {
             return Err(ServerError::NoLeader);
         }
         Ok(())
-    }
-}
-
-/// Whether a learner serves this unary request.
-fn is_for_learners(request: &dyn Any) -> bool {
-    match request.downcast_ref::<RangeRequest>() {
-        Some(range) => range.serializable,
-        None => request.is::<StatusRequest>(),
     }
 }

@@ -3,7 +3,7 @@
 //! Errors of the state machine are in kvstore. Invariant: the texts are identical to etcd's, because clients tell
 //! errors apart by them.
 
-use kvstore::ApplyError;
+use kvstore::{ApplyError, pb::method_table::Traffic};
 use node_member::error::MemberError;
 use tonic::{Code, Status};
 
@@ -97,6 +97,16 @@ pub enum ServerError {
 }
 
 impl ServerError {
+    /// The error of a call that admission control refuses. After any code but `Unavailable`, etcd's client ends its
+    /// watchers.
+    pub(crate) fn overloaded(traffic: Traffic) -> ServerError {
+        let error = ServerError::TooManyRequests;
+        match traffic {
+            Traffic::Events => ServerError::Grpc(Code::Unavailable, error.to_string()),
+            _ => error,
+        }
+    }
+
     /// The gRPC code that etcd returns for this error.
     pub fn code(&self) -> Code {
         use ServerError::*;

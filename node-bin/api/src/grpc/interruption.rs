@@ -2,6 +2,7 @@
 
 use std::{future::pending, sync::Arc, time::Duration};
 
+use kvstore::pb::method_table::WhenBehind;
 use node_member::{backend::ServerBackend, error::MemberError};
 use parking_lot::Mutex;
 use raft_node::Trouble;
@@ -11,27 +12,6 @@ use super::{caller::Caller, error::ServerError};
 
 /// Number of successive checks without a leader after which a stream that requires one ends.
 const LEADERLESS_MAX: u32 = 3;
-
-/// What happens to a call while the member is [behind](raft_node::Health::Behind).
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum WhenBehind {
-    /// It waits for changes that would not come. So it ends, and so does each new one.
-    Ends,
-    /// It ends, so that its client tries another member. A new one is served, because only the leader answers it.
-    Moves,
-    /// It needs no further change.
-    Continues,
-}
-
-impl WhenBehind {
-    pub(super) fn of_stream(path: &str) -> WhenBehind {
-        match path {
-            "/etcdserverpb.Watch/Watch" | "/v3electionpb.Election/Observe" => WhenBehind::Ends,
-            "/etcdserverpb.Lease/LeaseKeepAlive" => WhenBehind::Moves,
-            _ => WhenBehind::Continues,
-        }
-    }
-}
 
 /// Tells long calls when they must end.
 pub(super) struct Interruptions {

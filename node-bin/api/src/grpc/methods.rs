@@ -1,4 +1,6 @@
-//! The table of all gRPC methods, and the way of a call to its method.
+//! The dispatch of all gRPC methods: the way of a call to its function.
+//!
+//! A new method needs a row in `kvstore/pb/src/method_table.rs`, which states its properties, and a row here.
 //!
 //! To add a **unary** method, write `async fn name(&self, request: Q) -> Result<A>` for [`Call`] in the module of its
 //! service, and name it in its row of [the table](METHODS). `Q` and `A` are messages of `kvstore::pb`. The future is
@@ -8,7 +10,7 @@
 //! To add a **streaming** method, write `async fn name(&self, requests: Requests<Q>, responses: Responses<A>) ->
 //! Result<()>`. A `ServerStream` takes `request: Q` in place of `requests`. Read with `requests.next()` and write with
 //! `responses.send(&response)`, which waits for slow clients. The returned result ends the stream. The stream also ends
-//! when the server stops or a required leader is lost; `interruption` says which streams end when the member is behind.
+//! when the server stops or a required leader is lost.
 //!
 //! `call` handles what all methods have in common, such as metrics and the check for a leader. Each method checks the
 //! permissions of its caller with the methods of [`Call`].
@@ -16,6 +18,7 @@
 use std::{sync::Arc, time::Duration};
 
 use http::{Request, Response, Uri};
+use kvstore::pb::method_table::Traffic;
 use node_member::{
     backend::ServerBackend,
     in_flight::{Account, Kind},
@@ -37,14 +40,15 @@ use super::{
     response::{self, ResponseBody},
     services::{Call, Services},
     stream::Requests,
-    traffic::Traffic,
 };
 
-/// Generates the table of methods and the dispatch from each row to its function.
+/// Generates the list of methods and the dispatch from each row to its function.
 macro_rules! methods {
     ($($flow:ident $path:literal => $([$mode:ident])? $function:ident $(($kind:ident))?;)*) => {
         /// All methods by path, the most frequent first.
         pub const METHODS: &[(&str, Flow)] = &[$(($path, Flow::$flow)),*];
+        #[cfg(test)]
+        const MODES: &[&str] = &[$(stringify!($($mode)?)),*];
 
         impl<B: ServerBackend> Services<B> {
             async fn serve(
@@ -73,12 +77,13 @@ macro_rules! serve {
         let function = |request| call.$function(request);
         call.unary($method, $requests, function).await
     }};
-    // Errors of locks and elections have no code.
+    // Errors of locks and elections have no code. No other unary call ends when the member is behind.
     (Unary ($services:ident, $method:ident, $caller:ident, $requests:ident) [uncoded] $function:ident) => {{
         let call = Call::new($services, $caller);
         let function = async |request| {
             let served = async { call.$function(request).await.map_err(uncoded) };
-            call.while_following(served).await
+            call.while_following($method.properties.when_behind, served)
+                .await
         };
         Box::pin(call.unary($method, $requests, function)).await
     }};
@@ -255,7 +260,7 @@ impl<B: ServerBackend> Services<B> {
 
     /// Counts a call that the budget refuses before it begins, and returns its error.
     pub(crate) fn refuse(&self, path: &str) -> ServerError {
-        let error = Traffic::of(path).refusal();
+        let error = ServerError::overloaded(Traffic::of(path));
         if let Some(method) = self.metrics.method(path) {
             method.started();
             method.handled(error.code(), Duration::ZERO);
@@ -280,7 +285,7 @@ impl<B: ServerBackend> Services<B> {
             ServerError::TooManyRequests => self.refuse(path),
             error => error,
         };
-        if !account.may_answer() && Traffic::of(path) != Traffic::Urgent {
+        if !account.may_answer() && method.properties.traffic != Traffic::Urgent {
             let has_read = Box::pin(account.has_read_answers()).await;
             has_read.map_err(|error| counted(error.into()))?;
         }
@@ -290,7 +295,7 @@ impl<B: ServerBackend> Services<B> {
             let message = requests.only().await.map_err(counted)?;
             let (is_large, length) = (is_large_request(path, &message), message.len());
             let source = std::mem::replace(requests, RequestMessages::Read(message));
-            if Traffic::of(path) == Traffic::Contest {
+            if method.properties.traffic == Traffic::Contest {
                 _share = account.charge(Kind::Arrived, length);
                 drop(source);
             } else {
@@ -329,7 +334,45 @@ fn unknown(path: &str) -> ServerError {
 
 #[cfg(test)]
 mod tests {
+    use kvstore::pb::method_table::{KeysIn, Properties, WhenBehind};
+    use node_schema::{Kind, Message, generated::api};
+
     use super::*;
+
+    /// Whether a message has a key or the name of a lock, at most `depth` messages deep. Transactions nest without end.
+    fn has_keys(message: &Message, depth: u32) -> bool {
+        message.0.iter().any(|field| match field.kind {
+            Kind::Bytes => ["key", "keys", "name"].contains(&field.name),
+            Kind::Message(inner) => depth > 0 && has_keys(inner, depth - 1),
+            _ => false,
+        })
+    }
+
+    #[test]
+    fn every_generated_method_has_a_row_that_names_its_messages_with_keys() {
+        for method in api::METHODS {
+            let path = method.path;
+            assert!(METHODS.iter().any(|(served, _)| *served == path), "{path}");
+            let expected = match [method.request, method.response].map(|it| has_keys(it, 8)) {
+                _ if path.starts_with("/etcdserverpb.Auth/") => KeysIn::Neither,
+                [false, false] => KeysIn::Neither,
+                [true, false] => KeysIn::Request,
+                [false, true] => KeysIn::Response,
+                [true, true] => KeysIn::Both,
+            };
+            let stated = Properties::of(path).map(|row| row.keys_in);
+            assert_eq!(stated, Some(expected), "{path}");
+        }
+    }
+
+    #[test]
+    fn every_served_method_has_a_row_that_its_dispatch_obeys() {
+        for ((path, flow), mode) in METHODS.iter().zip(MODES) {
+            let continues = Properties::of(path).expect(path).when_behind == WhenBehind::Continues;
+            let may_end = *flow != Flow::Unary || *mode == "uncoded";
+            assert!(continues || may_end, "{path}");
+        }
+    }
 
     #[test]
     fn unknown_methods_are_unimplemented() {

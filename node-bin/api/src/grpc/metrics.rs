@@ -8,7 +8,10 @@ use std::{
     time::Duration,
 };
 
-use kvstore::watch::{Content, Notification};
+use kvstore::{
+    pb::method_table::Properties,
+    watch::{Content, Notification},
+};
 use node_config::MetricsDetail;
 use node_telemetry::metrics::{RequestKind, declared::*};
 use tonic::Code;
@@ -143,6 +146,7 @@ pub struct MethodMetrics {
     pub path: &'static str,
     /// Number of messages in each direction.
     pub flow: Flow,
+    pub(super) properties: Properties,
     started: Counter,
     received: Counter,
     received_bytes: Counter,
@@ -194,6 +198,7 @@ impl MethodMetrics {
         detail: MetricsDetail,
         path: &'static str,
         flow: Flow,
+        properties: Properties,
     ) -> MethodMetrics {
         let (service, method) = path[1..].split_once('/').unwrap_or_default();
         let labels = [
@@ -212,6 +217,7 @@ impl MethodMetrics {
         MethodMetrics {
             path,
             flow,
+            properties,
             started: CALLS_STARTED.counter(recorder, &labels),
             received: MESSAGES_RECEIVED.counter(recorder, &labels),
             received_bytes: CLIENT_RECEIVED_BYTES.counter(recorder, &[]),
@@ -236,15 +242,16 @@ pub struct GrpcMetrics {
 
 impl GrpcMetrics {
     /// Registers the metrics of these methods. The durations of calls and of sending to watchers exist only with
-    /// extensive metrics.
+    /// extensive metrics. A path that is not a method of etcd is left out.
     pub fn register(
         recorder: &SharedRecorder,
         methods: &[(&'static str, Flow)],
         detail: MetricsDetail,
     ) -> GrpcMetrics {
-        let methods = methods.iter().map(|(path, flow)| {
-            let method = MethodMetrics::register(recorder, detail, path, *flow);
-            Arc::new(method)
+        let methods = methods.iter().filter_map(|(path, flow)| {
+            let properties = *Properties::of(path)?;
+            let method = MethodMetrics::register(recorder, detail, path, *flow, properties);
+            Some(Arc::new(method))
         });
         GrpcMetrics {
             methods: methods.collect(),

@@ -25,6 +25,7 @@ use axum::{
 };
 use http::{HeaderMap, HeaderName, Method, Response, StatusCode, header};
 use http_body_util::{BodyExt, Limited};
+use kvstore::pb::method_table::Traffic;
 use node_go::http::error;
 use node_member::{backend::ServerBackend, in_flight::Account};
 use tonic::Code;
@@ -35,7 +36,6 @@ use crate::grpc::{
     error::ServerError,
     pieces::Answered,
     services::Services,
-    traffic::Traffic,
 };
 
 /// Prefixes of all paths. The second is an old name of the first.
