@@ -22,7 +22,7 @@ use crate::{
     peer_port::{MoreEndpoints, PeerSecurity},
     peers::{
         inbound::{Inbound, PeerTransport},
-        raft_transport::{Noting, RaftTransport},
+        raft_transport::{LeaseTrackingTransport, RaftTransport},
     },
     server::RunningMember,
     state_machine::KvStateMachine,
@@ -82,7 +82,8 @@ impl RaftThread {
         leases: Arc<LeaseTimers>,
     ) -> Result<Node<ProposalResult>, raft_node::StartError> {
         let _here = self.runtime.handle().enter();
-        Node::start(config, log, machine, Arc::new(Noting { transport, leases }))
+        let transport = Arc::new(LeaseTrackingTransport { transport, leases });
+        Node::start(config, log, machine, transport)
     }
 
     /// Serves the other members until `stop`, and then ends the thread. Stop the node and the transport first. `tasks`

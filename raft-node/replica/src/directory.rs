@@ -16,12 +16,12 @@ use raft_node::{
 };
 
 use crate::{
-    bookmark::Bookmark, error::StartError, machine::Saved, membership::Beginning,
+    bookmark::Bookmark, error::StartError, join::marker, machine::Saved, membership::Beginning,
     settings::Settings, snapshots::Snapshots, state::Application,
 };
 
-/// Longest text of a note that is shown, in bytes.
-const NOTE_BYTES_MAX: usize = 1024;
+/// Longest record of a beginning that is read, in bytes.
+const BEGINNING_BYTES_MAX: usize = 1024;
 
 /// Opens the log of this member, if it has one. `has_state` says whether the state's own disk has a bookmark.
 pub(crate) fn open(
@@ -171,27 +171,18 @@ pub(crate) enum Note {
 }
 
 impl Note {
-    /// The name has the member's id, so it does not hinder a new member in the same place.
     fn path(self, settings: &Settings) -> PathBuf {
-        let kind = if self == Note::Lost {
-            "lost"
-        } else {
-            "replaced"
+        let extension = match self {
+            Note::Lost => marker::LOST,
+            Note::Replaced => "replaced",
         };
-        settings.dir.join(format!("{}.{kind}", settings.id))
+        marker::path(&settings.dir, settings.id, extension)
     }
 }
 
-/// Keeps this member down from now on. The cluster may not reach it in time at its next start.
+/// Keeps this member down from now on.
 pub(crate) fn keep_down(settings: &Settings, note: Note, reason: &str) {
-    let written = settings.disk.create(&note.path(settings)).and_then(|file| {
-        // The name counts, and needs less space than the text.
-        let written = file
-            .write_at(reason.as_bytes(), 0)
-            .and_then(|()| file.sync_data());
-        settings.disk.sync_dir(&settings.dir).and(written)
-    });
-    if let Err(error) = written {
+    if let Err(error) = marker::write(&*settings.disk, &note.path(settings), reason) {
         tracing::error!(%error, dir = %settings.dir.display(), reason, "failed to note that a directory is out of date; do not start it again");
     }
 }
@@ -204,7 +195,7 @@ pub(crate) fn keep_beginning(
 ) -> io::Result<()> {
     let path = settings.dir.join(format!("{cluster}.beginning"));
     let read = |file: Box<dyn DiskFile>| {
-        let mut bytes = [0; NOTE_BYTES_MAX];
+        let mut bytes = [0; BEGINNING_BYTES_MAX];
         let length = file.read_at(&mut bytes, 0).ok()?;
         Beginning::decode(&bytes[..length]).ok()
     };
@@ -240,18 +231,12 @@ pub(crate) fn retire(settings: &Settings, old_dir: &Path) {
 
 fn check_note(settings: &Settings, note: Note) -> Result<(), StartError> {
     let path = note.path(settings);
-    let file = match settings.disk.open(&path, Access::Read) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
-        file => file.map_err(StartError::io(format!("read {}", settings.dir.display())))?,
+    let unreadable = StartError::io(format!("read {}", settings.dir.display()));
+    let Some(reason) = marker::read(&*settings.disk, &path).map_err(unreadable)? else {
+        return Ok(());
     };
-    let mut text = [0; NOTE_BYTES_MAX];
-    let length = file.read_at(&mut text, 0).unwrap_or(0);
-    let text = format!(
-        "member {} stays down while {} exists ({})",
-        settings.id.0,
-        path.display(),
-        String::from_utf8_lossy(&text[..length])
-    );
+    let (id, path) = (settings.id.0, path.display());
+    let text = format!("member {id} stays down while {path} exists ({reason})");
     Err(match note {
         Note::Lost => StartError::LostData(text),
         Note::Replaced => StartError::Replaced(format!(

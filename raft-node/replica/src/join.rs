@@ -1,14 +1,24 @@
-//! What joins `raft-node` with `transport-http`, for this crate and for the server. It may change in any version.
+//! What this crate shares with the server: the adapter between `raft-node` and `transport-http`, its thread, and the guards
+//! against split brain. It may change in any version.
 
-use std::{io, thread};
+pub mod founder;
+pub mod marker;
 
-use raft_node::{Message, Node, StepError};
+use std::{
+    io,
+    sync::{Arc, OnceLock, Weak},
+    thread,
+};
+
+use raft_node::{MemberId, Message, Node, Snapshot, StepError};
 use tokio::{
     runtime::{Builder, Handle},
     sync::oneshot,
 };
 use transport_core::raftpb::MessageType;
-use transport_http::{ProcessError, Tried};
+use transport_http::{
+    OutgoingSnapshot, ProcessError, Raft, SnapshotSource, SnapshotStatus, Transport, Tried,
+};
 
 /// The thread for raft and the sockets to the other members. Whatever blocks it can cost an election.
 ///
@@ -68,12 +78,78 @@ impl RaftRuntime {
     }
 }
 
-/// [`Raft::process`](transport_http::Raft::process) for a node. Check the file of a snapshot first.
+/// The methods of [`Raft`] for a node. The transport starts first, so the node may not run yet.
+pub struct NodeAdapter<'a, R>(pub &'a OnceLock<Weak<Node<R>>>);
+
+impl<R: Send + 'static> NodeAdapter<'_, R> {
+    fn node(&self) -> Option<Arc<Node<R>>> {
+        self.0.get()?.upgrade()
+    }
+
+    /// [`Raft::process`]. For a new snapshot, `check` gets the `files` and the applied index on a blocking thread. Without
+    /// a sound file, raft would record the snapshot, and the member would end.
+    pub async fn process<F: Clone + Send + 'static>(
+        self,
+        message: Message,
+        files: &F,
+        check: fn(F, &Snapshot, u64) -> Result<(), ProcessError>,
+    ) -> Result<(), ProcessError> {
+        let node = self.node().ok_or(ProcessError::Stopped)?;
+        if message.kind() == Some(MessageType::Snapshot) {
+            let snapshot = message.snapshot.clone().unwrap_or_default();
+            let (files, applied) = (files.clone(), node.status().applied);
+            // Raft ignores an old snapshot, and replies with this member's log position.
+            if snapshot.index() > applied {
+                let checked = tokio::task::spawn_blocking(move || check(files, &snapshot, applied));
+                checked.await.map_err(|error| {
+                    ProcessError::Dropped(format!(
+                        "the check of a received snapshot panicked: {error}"
+                    ))
+                })??;
+            }
+        }
+        step(&node, message).await
+    }
+
+    /// [`Raft::try_process`].
+    pub fn try_process(self, message: Message) -> Tried {
+        try_step(self.node().as_deref(), message)
+    }
+
+    /// [`Raft::report_unreachable`].
+    pub fn report_unreachable(self, id: MemberId) {
+        if let Some(node) = self.node() {
+            node.report_unreachable(id);
+        }
+    }
+
+    /// [`Raft::report_snapshot`].
+    pub fn report_snapshot(self, id: MemberId, status: SnapshotStatus) {
+        if let Some(node) = self.node() {
+            node.report_snapshot(id, status == SnapshotStatus::Finish);
+        }
+    }
+}
+
+/// Sends a snapshot of a node. Its outcome arrives at [`Raft::report_snapshot`].
+pub fn send_snapshot<R: Raft>(
+    peers: &Transport<R>,
+    message: Message,
+    source: impl SnapshotSource + 'static,
+) {
+    peers.send_snapshot(OutgoingSnapshot {
+        message,
+        source: Box::new(source),
+        done: None,
+    });
+}
+
+/// [`Raft::process`] for a node. Check the file of a snapshot first.
 pub async fn step<R: Send + 'static>(node: &Node<R>, message: Message) -> Result<(), ProcessError> {
     node.step(message).await.map_err(refused)
 }
 
-/// [`Raft::try_process`](transport_http::Raft::try_process) for a node, if it runs. A snapshot waits for its check.
+/// [`Raft::try_process`] for a node, if it runs. A snapshot waits for its check.
 pub fn try_step<R: Send + 'static>(node: Option<&Node<R>>, message: Message) -> Tried {
     if message.kind() == Some(MessageType::Snapshot) {
         return Tried::Busy(message);

@@ -21,6 +21,7 @@ use crate::{
     directory::{self, Note},
     entry,
     error::{Ended, REPLACE, StartError},
+    join::founder,
     membership::Change,
     metrics::Metrics,
     port::{self, Listener, Report},
@@ -31,9 +32,8 @@ use crate::{
     wire::Peers,
 };
 
-/// How long a member that has founded its cluster alone listens before it serves: three calls of each other member.
-const LISTEN: Duration = Duration::from_millis(300);
-const LISTEN_STEP: Duration = Duration::from_millis(100);
+/// Interval between two checks for a member of an older cluster.
+const FOUNDER_CHECK: Duration = Duration::from_millis(100);
 /// Interval between two checks that the snapshot for the next start is still there.
 const FILES_CHECK: Duration = Duration::from_secs(2);
 
@@ -120,7 +120,7 @@ impl<S: Application> Running<S> {
                 StartError::Removed => return Ended::Removed,
                 other => return Ended::Failed(other.to_string()),
             },
-            stranger = self.old_member() => {
+            stranger = founder::watch(FOUNDER_CHECK, || self.shared.is_alone(), || self.stranger()) => {
                 format!("this member has lost data: it has founded its cluster anew, and member {} calls", stranger.0)
             }
             never = background => return never,
@@ -269,10 +269,9 @@ impl<S: Application> Running<S> {
                 }
             }
             if self.shared.past.has_founded_alone {
-                sleep(LISTEN).await;
+                founder::listen(|| self.stranger()).await;
             }
-            let is_failing = self.node.fatal().now_or_never().is_some();
-            if is_failing || self.stranger().is_some() {
+            if self.node.fatal().now_or_never().is_some() {
                 pending::<()>().await;
             }
         };
@@ -283,19 +282,7 @@ impl<S: Application> Running<S> {
         }
     }
 
-    /// Returns a member of an older cluster with the same id.
-    ///
-    /// A wiped member whose settings name only itself cannot ask the members that were added later. But they call it.
-    async fn old_member(&self) -> MemberId {
-        while self.shared.is_alone() {
-            if let Some(stranger) = self.stranger() {
-                return stranger;
-            }
-            sleep(LISTEN_STEP).await;
-        }
-        pending().await
-    }
-
+    /// A member of an older cluster with the same id that has called.
     fn stranger(&self) -> Option<MemberId> {
         let caller = self.peers.remotes().first().copied();
         caller.filter(|_| self.shared.is_alone())

@@ -2,12 +2,12 @@
 
 use std::sync::Arc;
 
-use raft_node::{MemberId, Message};
+use raft_node::{MemberId, Message, Snapshot};
 use transport_core::raftpb::MessageType;
-use transport_http::{OutgoingSnapshot, ProcessError, Raft, SnapshotStatus, Transport, Tried};
+use transport_http::{ProcessError, Raft, SnapshotStatus, Transport, Tried};
 
 use crate::{
-    join,
+    join::{self, NodeAdapter},
     shared::Shared,
     snapshots::{Reader, SnapshotFile, Snapshots},
     state::Application,
@@ -29,20 +29,15 @@ impl<S: Application> Raft for Inbound<S> {
                 "this member still checks its directory".into(),
             ));
         }
-        let node = self.shared.node().ok_or(ProcessError::Stopped)?;
-        let index = message
-            .snapshot
-            .as_ref()
-            .map_or(0, |snapshot| snapshot.index());
-        // Raft ignores an old snapshot. A new one that has come without its file would be recorded, and end this member.
-        if message.kind() == Some(MessageType::Snapshot) && index > node.status().applied {
-            let (disk, path) = (self.snapshots.disk.clone(), self.snapshots.path(index));
-            let exists = tokio::task::spawn_blocking(move || disk.exists(&path)).await;
-            if !matches!(exists, Ok(Ok(true))) {
-                return Err(ProcessError::Dropped("the snapshot has no file".into()));
-            }
-        }
-        join::step(&node, message).await
+        let check = |snapshots: Snapshots, snapshot: &Snapshot, _| match snapshots
+            .disk
+            .exists(&snapshots.path(snapshot.index()))
+        {
+            Ok(true) => Ok(()),
+            _ => Err(ProcessError::Dropped("the snapshot has no file".into())),
+        };
+        let node = NodeAdapter(&self.shared.node);
+        node.process(message, &self.snapshots, check).await
     }
 
     fn try_process(&self, message: Message) -> Tried {
@@ -50,7 +45,7 @@ impl<S: Application> Raft for Inbound<S> {
             // Raft repeats what is lost.
             return Tried::Done(Ok(()));
         }
-        join::try_step(self.shared.node().as_deref(), message)
+        NodeAdapter(&self.shared.node).try_process(message)
     }
 
     fn is_id_removed(&self, id: MemberId) -> bool {
@@ -58,15 +53,11 @@ impl<S: Application> Raft for Inbound<S> {
     }
 
     fn report_unreachable(&self, id: MemberId) {
-        if let Some(node) = self.shared.node() {
-            node.report_unreachable(id);
-        }
+        NodeAdapter(&self.shared.node).report_unreachable(id);
     }
 
     fn report_snapshot(&self, id: MemberId, status: SnapshotStatus) {
-        if let Some(node) = self.shared.node() {
-            node.report_snapshot(id, status == SnapshotStatus::Finish);
-        }
+        NodeAdapter(&self.shared.node).report_snapshot(id, status);
     }
 }
 
@@ -82,12 +73,7 @@ impl<S: Application> raft_node::Transport<Arc<SnapshotFile>> for Outbound<S> {
     }
 
     fn send_snapshot(&self, message: Message, file: Arc<SnapshotFile>) {
-        let source = Box::new(Reader::new(file));
-        self.peers.send_snapshot(OutgoingSnapshot {
-            message,
-            source,
-            done: None,
-        });
+        join::send_snapshot(&self.peers, message, Reader::new(file));
     }
 
     fn is_removed(&self, id: MemberId) -> bool {

@@ -1,17 +1,10 @@
-//! Self-fencing: keeps a member down once it is known that its data is not the cluster's.
-//!
-//! A wiped member whose flags name only itself would found a second cluster (split brain) at each start, and the real one
-//! may not reach it in time. So the member leaves a note in its directory. Invariant: the note names a member id, so it
-//! does not hinder a member that was added anew.
+//! Self-fencing: the note `member/ID.lost` keeps a member down once it is known that its data is not the cluster's.
 
-use std::{
-    fs::{self, File},
-    io::{self, Write},
-    path::{Path, PathBuf},
-};
+use std::{fs, path::PathBuf};
 
 use node_config::Config;
-use raft_node::DurableLog;
+use raft_node::{DurableLog, disk::RealDisk};
+use raft_node_replica::join::marker;
 use transport_core::MemberId;
 
 /// What an operator can do.
@@ -38,27 +31,19 @@ pub struct LostData {
 }
 
 fn note_of(config: &Config, id: MemberId) -> PathBuf {
-    config.member_dir().join(format!("{id}.lost"))
+    marker::path(&config.member_dir(), id, marker::LOST)
 }
 
 /// Leaves the note for the next start. Blocks.
 pub fn record(config: &Config, id: MemberId, reason: String) -> LostData {
     let note = note_of(config, id);
-    if let Err(error) = write_durably(&note, &reason) {
+    if let Err(error) = marker::write(&RealDisk, &note, &format!("{reason}\n")) {
         tracing::error!(path = %note.display(), %error, "failed to note that this member has lost data; do not start it again");
     }
     LostData { id, reason, note }
 }
 
-fn write_durably(note: &Path, reason: &str) -> io::Result<()> {
-    let mut file = File::create(note)?;
-    // The name counts, and needs less space than the text.
-    let written = writeln!(file, "{reason}").and_then(|()| file.sync_all());
-    File::open(note.parent().unwrap_or(note))?.sync_all()?;
-    written
-}
-
-/// Whether there is a note. Its text is only for the operator.
+/// Whether there is a note.
 pub fn is_noted(config: &Config, id: MemberId) -> bool {
     note_of(config, id).exists()
 }
@@ -68,17 +53,17 @@ pub fn check(config: &Config, id: MemberId) -> Result<(), LostData> {
     let note = note_of(config, id);
     let files = fs::read_dir(config.member_dir()).into_iter().flatten();
     for other in files.flatten().map(|file| file.path()) {
-        if other != note && other.extension() == Some("lost".as_ref()) {
+        if other != note && other.extension() == Some(marker::LOST.as_ref()) {
             tracing::warn!(note = %other.display(), local_member_id = %id, "ignoring the note of lost data of another member; delete it");
         }
     }
-    let Ok(text) = fs::read(&note) else {
+    let Ok(Some(text)) = marker::read(&RealDisk, &note) else {
         return Ok(());
     };
     if config.force_new_cluster && fs::remove_file(&note).is_ok() {
         return Ok(());
     }
-    let reason = match String::from_utf8_lossy(&text).trim() {
+    let reason = match text.trim() {
         "" => "this member has lost data".into(),
         reason => reason.into(),
     };

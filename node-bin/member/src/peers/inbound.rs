@@ -7,10 +7,10 @@ use std::sync::{Arc, OnceLock, Weak};
 
 use kvstore::Reader;
 use raft_node::Node;
-use raft_node_replica::join;
+use raft_node_replica::join::NodeAdapter;
 use transport_core::{
     MemberId,
-    raftpb::{Message, MessageType},
+    raftpb::{Message, Snapshot},
 };
 use transport_http::{ProcessError, Raft, SnapshotStatus, Transport, Tried};
 
@@ -33,17 +33,16 @@ pub struct Inbound {
 
 impl Raft for Inbound {
     async fn process(&self, message: Message) -> Result<(), ProcessError> {
-        let Some(node) = self.node() else {
-            return Err(ProcessError::Stopped);
+        let check = |databases: Arc<ReceivedDatabases>, snapshot: &Snapshot, applied| {
+            let checked = databases.check(snapshot, applied);
+            checked.map_err(|error| ProcessError::Dropped(error.to_string()))
         };
-        if message.kind() == Some(MessageType::Snapshot) {
-            self.check_database(&message, node.status().applied).await?;
-        }
-        join::step(&node, message).await
+        let node = NodeAdapter(&self.node);
+        node.process(message, &self.databases, check).await
     }
 
     fn try_process(&self, message: Message) -> Tried {
-        join::try_step(self.node().as_deref(), message)
+        NodeAdapter(&self.node).try_process(message)
     }
 
     fn is_id_removed(&self, id: MemberId) -> bool {
@@ -51,39 +50,10 @@ impl Raft for Inbound {
     }
 
     fn report_unreachable(&self, id: MemberId) {
-        if let Some(node) = self.node() {
-            node.report_unreachable(id);
-        }
+        NodeAdapter(&self.node).report_unreachable(id);
     }
 
     fn report_snapshot(&self, id: MemberId, status: SnapshotStatus) {
-        if let Some(node) = self.node() {
-            node.report_snapshot(id, status == SnapshotStatus::Finish);
-        }
-    }
-}
-
-impl Inbound {
-    fn node(&self) -> Option<Arc<Node<ProposalResult>>> {
-        self.node.get()?.upgrade()
-    }
-
-    async fn check_database(&self, message: &Message, applied: u64) -> Result<(), ProcessError> {
-        let snapshot = message.snapshot.clone().unwrap_or_default();
-        let index = snapshot.metadata.as_ref().map_or(0, |m| m.index);
-        if index <= applied {
-            // raft ignores an old snapshot and replies with this member's log position.
-            return Ok(());
-        }
-        let databases = self.databases.clone();
-        let checked =
-            tokio::task::spawn_blocking(move || databases.check(&snapshot, applied)).await;
-        match checked {
-            Ok(Ok(())) => Ok(()),
-            Ok(Err(error)) => Err(ProcessError::Dropped(error.to_string())),
-            Err(error) => Err(ProcessError::Dropped(format!(
-                "the check of a received database panicked: {error}"
-            ))),
-        }
+        NodeAdapter(&self.node).report_snapshot(id, status);
     }
 }

@@ -4,8 +4,9 @@ use std::{io, sync::Arc};
 
 use kvstore::{Image, Reader};
 use raft_node::Transport;
+use raft_node_replica::join;
 use transport_core::{MemberId, raftpb::Message};
-use transport_http::{OutgoingSnapshot, SnapshotSource};
+use transport_http::SnapshotSource;
 
 use super::inbound::PeerTransport;
 use crate::lease_timers::LeaseTimers;
@@ -28,12 +29,7 @@ impl Transport<Image> for RaftTransport {
             remote_peer_id = %MemberId(message.to), index = image.index(), bytes = image.bytes(),
             "sending database snapshot"
         );
-        let source = Box::new(Database { image, sent: 0 });
-        self.transport.send_snapshot(OutgoingSnapshot {
-            message,
-            source,
-            done: None,
-        });
+        join::send_snapshot(&self.transport, message, Database { image, sent: 0 });
     }
 
     fn is_removed(&self, id: MemberId) -> bool {
@@ -42,12 +38,12 @@ impl Transport<Image> for RaftTransport {
 }
 
 /// Tells the timers of leases which changes of leases leave this member.
-pub(crate) struct Noting {
+pub(crate) struct LeaseTrackingTransport {
     pub transport: RaftTransport,
     pub leases: Arc<LeaseTimers>,
 }
 
-impl Transport<Image> for Noting {
+impl Transport<Image> for LeaseTrackingTransport {
     fn send(&self, messages: Vec<Message>) {
         self.leases.sent.note(&messages);
         self.transport.send(messages);
