@@ -2,7 +2,9 @@
 //!
 //! Rustdoc describes the published crates of the older revision and of the working tree, with all features. Each
 //! description becomes a list of facts, and every old fact must still hold. An item may move, also to another crate, if
-//! its old paths still lead to it. Paths that the documentation hides count too.
+//! its old paths still lead to it.
+//!
+//! An item with `#[doc(hidden)]` is for sibling crates and may change. But all of [`FIRST_RELEASE`] holds, hidden or not.
 
 mod crates;
 mod facts;
@@ -21,8 +23,13 @@ use xtask::{
     workspace::{self, Outcome},
 };
 
-use self::{crates::Crates, facts::facts};
+use self::{
+    crates::Crates,
+    facts::{Facts, facts},
+};
 
+/// Its users had no way to know that hidden items may change.
+const FIRST_RELEASE: &str = "ce58276";
 /// The script that cargo runs in place of rustdoc.
 const RUSTDOC: &str = "xtask/src/api/rustdoc.sh";
 
@@ -34,39 +41,78 @@ pub fn api(mut args: Arguments) -> Outcome {
     let since = since
         .or_else(|| git(&root, "describe --tags --abbrev=0").ok())
         .unwrap_or_else(|| "origin/main".into());
-    let commit = git(&root, &format!("rev-parse --verify {since}^{{commit}}"))?;
-
-    // Paths in the standard library differ between compilers, so each compiler has its own description.
-    let compiler = workspace::output_of(&mut workspace::command("rustc --version"))?;
-    let compiler = compiler.split(' ').nth(1).unwrap_or_default();
-    let old = workspace::folder("api")?.join(format!("{commit}-{compiler}"));
-    if !old.is_dir() {
-        describe(&check_out(&commit)?, &old)?;
-    }
+    let commit_of =
+        |revision: &str| git(&root, &format!("rev-parse --verify {revision}^{{commit}}"));
+    let (commit, first) = (commit_of(&since)?, commit_of(FIRST_RELEASE)?);
     let new = workspace::folder("api")?.join("now");
     describe(&root, &new)?;
+    let new = read(&new)?;
 
-    let (old, new) = compare(&read(&old)?, &read(&new)?);
-    let (broken, added) = (&old - &new, &new - &old);
+    let first_release = check(
+        FIRST_RELEASE,
+        compare(&described_at(&first)?, &new, true),
+        shows_new && commit == first,
+    );
+    if commit == first {
+        return first_release;
+    }
+    check(
+        &since,
+        compare(&described_at(&commit)?, &new, false),
+        shows_new,
+    )
+    .and(first_release)
+}
+
+/// Prints the facts of a revision that no longer hold, and fails if there are any.
+fn check(revision: &str, (old, new): (Facts, Facts), shows_new: bool) -> Outcome {
+    let broken = missing(&old, &new);
     broken.iter().for_each(|fact| println!("- {fact}"));
     // A changed item is on both sides.
     let changed: BTreeSet<&str> = broken.iter().map(|fact| subject(fact)).collect();
-    let is_shown = |fact: &&String| shows_new || changed.contains(subject(fact));
+    let added = missing(&new, &old);
+    let is_documented = |fact: &&&str| !new[**fact];
+    let is_shown =
+        |fact: &&&str| shows_new && is_documented(fact) || changed.contains(subject(fact));
     for fact in added.iter().filter(is_shown) {
         println!("+ {fact}");
     }
-    let (all, added) = (old.len(), added.len());
+    let (all, added) = (old.len(), added.iter().filter(is_documented).count());
     match broken.len() {
-        0 => println!("no change breaks the {all} facts of the API at {since}; {added} are new"),
-        count => return Err(format!("{count} of {all} facts at {since} no longer hold")),
+        0 => println!("no change breaks the {all} facts of the API at {revision}; {added} are new"),
+        count => {
+            return Err(format!(
+                "{count} of {all} facts at {revision} no longer hold"
+            ));
+        }
     }
     Ok(())
 }
 
-/// The facts of both sides, with the same names for the same items.
-fn compare(old: &[Value], new: &[Value]) -> (BTreeSet<String>, BTreeSet<String>) {
+/// The old facts that must hold and all new ones, with the same names for the same items.
+fn compare(old: &[Value], new: &[Value], holds_hidden: bool) -> (Facts, Facts) {
     let (old, new) = (Crates::new(old), Crates::new(new));
-    (facts(&old, &old), facts(&new, &old))
+    let mut held = facts(&old, &old);
+    held.retain(|_, is_hidden| holds_hidden || !*is_hidden);
+    (held, facts(&new, &old))
+}
+
+/// The facts that `others` lacks.
+fn missing<'a>(facts: &'a Facts, others: &Facts) -> Vec<&'a str> {
+    let missing = facts.keys().filter(|fact| !others.contains_key(*fact));
+    missing.map(String::as_str).collect()
+}
+
+/// The descriptions of a commit. They are made once.
+fn described_at(commit: &str) -> Outcome<Vec<Value>> {
+    // Paths in the standard library differ between compilers, so each compiler has its own description.
+    let compiler = workspace::output_of(&mut workspace::command("rustc --version"))?;
+    let compiler = compiler.split(' ').nth(1).unwrap_or_default();
+    let folder = workspace::folder("api")?.join(format!("{commit}-{compiler}"));
+    if !folder.is_dir() {
+        describe(&check_out(commit)?, &folder)?;
+    }
+    read(&folder)
 }
 
 /// The path with which a fact begins.

@@ -283,6 +283,7 @@ pub fn serve_router(
 }
 
 /// As [`serve_router`], with this budget.
+#[doc(hidden)]
 pub fn serve_router_within(
     in_flight: InFlight,
     listener: TcpListener,

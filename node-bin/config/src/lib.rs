@@ -20,6 +20,7 @@ mod file;
 mod flags;
 pub mod healing;
 pub mod help;
+#[doc(hidden)]
 pub mod human;
 mod load;
 mod log_settings;

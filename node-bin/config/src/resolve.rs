@@ -41,6 +41,7 @@ impl SystemResolver {
     }
 
     /// Tries each name once.
+    #[doc(hidden)]
     pub fn once() -> SystemResolver {
         let deadline = Instant::now();
         SystemResolver { deadline }

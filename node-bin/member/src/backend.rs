@@ -66,6 +66,7 @@ pub trait ServerBackend: LeaseBackend + MembershipBackend + Sized + Send + Sync 
     }
 
     /// Whether new proposals wait before raft. Dropping one then withdraws it.
+    #[doc(hidden)]
     fn holds_proposals(&self) -> bool {
         self.status().leader.is_none()
     }

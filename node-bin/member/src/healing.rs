@@ -162,6 +162,7 @@ impl Healer {
     }
 
     /// Returns the settings for a start on the log that is there. Without one, that start fails with `BootError::Unlisted`.
+    #[doc(hidden)]
     pub async fn restart(&self) -> Result<Config, HealError> {
         let named = self.settings.cluster_id;
         let plan = self.files.run(move |files| files.fitting(named)).await?;

@@ -47,6 +47,7 @@ pub const QUIET_BYTES: usize = 64 << 10;
 /// Usual size of a piece of a large answer.
 pub const PIECE_BYTES: usize = 256 << 10;
 /// Largest request or answer of a small call. It does not wait behind large ones.
+#[doc(hidden)]
 pub const SMALL_BYTES: usize = 16 << 10;
 
 /// Cost of a proposal beside its bytes. A small put takes the cluster as long as 4 KiB of a large one.
@@ -289,6 +290,7 @@ impl Account {
     }
 
     /// Whether the account would get a share of any size at once.
+    #[doc(hidden)]
     pub fn has_room(&self, kind: Kind) -> bool {
         let free = self.0.budget.free(kind);
         match MEMORY.contains(&kind) {
@@ -303,12 +305,14 @@ impl Account {
     }
 
     /// Whether more than a quarter of the budget is in use. Then buffers shrink.
+    #[doc(hidden)]
     pub fn is_under_pressure(&self) -> bool {
         let used = MEMORY.iter().map(|kind| self.gate(*kind).used());
         used.sum::<usize>() > self.0.budget.options.bytes / 4
     }
 
     /// How much of a long answer to encode now. That is what a stream holds if its client freezes.
+    #[doc(hidden)]
     pub fn piece_bytes(&self) -> usize {
         match self.held(Kind::Answer).load(Relaxed) > QUEUED_BYTES || self.is_under_pressure() {
             true => 2 * SMALL_BYTES,
@@ -317,6 +321,7 @@ impl Account {
     }
 
     /// What the connection has moved.
+    #[doc(hidden)]
     pub fn transfer(&self) -> &Transfer {
         &self.0.transfer
     }
@@ -327,6 +332,7 @@ impl Account {
     }
 
     /// Whether the account may have a small answer, or one to a write, without a share.
+    #[doc(hidden)]
     pub fn may_answer(&self) -> bool {
         self.is_quiet(Kind::Answer) || self.0.budget.has_headroom(Kind::Answer)
     }

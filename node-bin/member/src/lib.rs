@@ -22,6 +22,7 @@ pub mod bootstrap {
     pub mod v2_data;
 }
 
+#[doc(hidden)]
 pub mod damage;
 pub mod deadlines;
 pub mod error;
@@ -75,6 +76,7 @@ pub mod upkeep {
     pub mod corruption;
     mod disk;
     pub mod election;
+    #[doc(hidden)]
     pub mod files;
     pub mod founder;
     pub mod space;

@@ -34,6 +34,11 @@ impl<'a> Item<'a> {
         variant(&self.json["inner"])
     }
 
+    /// Whether it has `#[doc(hidden)]` itself.
+    pub fn is_hidden(self) -> bool {
+        list(&self.json["attrs"]).any(|attribute| attribute["other"] == "#[doc(hidden)]")
+    }
+
     pub fn is_type(self) -> bool {
         matches!(self.inner().0, "struct" | "enum" | "union" | "trait")
     }
@@ -62,6 +67,8 @@ pub struct Crates<'a> {
     defined: HashMap<String, Item<'a>>,
     /// Every path that a caller can write.
     pub paths: BTreeMap<(String, Namespace), Target<'a>>,
+    /// The paths that pass something with `#[doc(hidden)]`.
+    pub hidden_paths: HashSet<(String, Namespace)>,
 }
 
 impl<'a> Crates<'a> {
@@ -70,6 +77,7 @@ impl<'a> Crates<'a> {
             descriptions,
             defined: HashMap::new(),
             paths: BTreeMap::new(),
+            hidden_paths: HashSet::new(),
         };
         for home in descriptions {
             for item in items(home) {
@@ -80,7 +88,7 @@ impl<'a> Crates<'a> {
         }
         for home in descriptions {
             if let Some(root) = Item::local(home, &home["root"]) {
-                crates.add(root.name().into(), Target::Own(root), &[]);
+                crates.add(root.name().into(), Target::Own(root), &[], false);
             }
         }
         crates
@@ -112,11 +120,25 @@ impl<'a> Crates<'a> {
             .collect()
     }
 
+    /// The items that have paths, but only hidden ones.
+    pub fn hidden_items(&self) -> HashSet<*const Value> {
+        let items = |is_hidden: bool| -> HashSet<_> {
+            let own = self.paths.iter().filter_map(|(key, target)| match target {
+                Target::Own(item) if self.hidden_paths.contains(key) == is_hidden => {
+                    Some(item.key())
+                }
+                _ => None,
+            });
+            own.collect()
+        };
+        &items(true) - &items(false)
+    }
+
     /// Adds a path, and the paths below it. `above` has the modules on the way there.
-    fn add(&mut self, path: String, target: Target<'a>, above: &[*const Value]) {
-        let kind = match &target {
-            Target::Own(item) => item.inner().0,
-            Target::Foreign(_) => "",
+    fn add(&mut self, path: String, target: Target<'a>, above: &[*const Value], is_hidden: bool) {
+        let (kind, is_hidden) = match &target {
+            Target::Own(item) => (item.inner().0, is_hidden || item.is_hidden()),
+            Target::Foreign(_) => ("", is_hidden),
         };
         let namespace = match kind {
             "function" | "constant" | "static" => "value",
@@ -127,14 +149,23 @@ impl<'a> Crates<'a> {
         if self.paths.contains_key(&key) {
             return;
         }
+        if is_hidden {
+            self.hidden_paths.insert(key.clone());
+        }
         self.paths.insert(key, target.clone());
         if let (Target::Own(module), "module") = (target, kind) {
-            self.add_contents(&path, module, above);
+            self.add_contents(&path, module, above, is_hidden);
         }
     }
 
     /// Adds what a module or an enum contains, below a path.
-    fn add_contents(&mut self, path: &str, parent: Item<'a>, above: &[*const Value]) {
+    fn add_contents(
+        &mut self,
+        path: &str,
+        parent: Item<'a>,
+        above: &[*const Value],
+        is_hidden: bool,
+    ) {
         // Re-exports may form a circle.
         if above.contains(&parent.key()) {
             return;
@@ -151,10 +182,11 @@ impl<'a> Crates<'a> {
                 "use" => (text(&inner["name"]), self.resolve(item.home, &inner["id"])),
                 _ => (item.name(), Target::Own(item)),
             };
+            let is_hidden = is_hidden || item.is_hidden();
             match (inner["is_glob"] == true, target) {
-                (true, Target::Own(source)) => self.add_contents(path, source, &above),
-                (true, source) => self.add(format!("{path}::*{name}"), source, &above),
-                (false, target) => self.add(format!("{path}::{name}"), target, &above),
+                (true, Target::Own(source)) => self.add_contents(path, source, &above, is_hidden),
+                (true, source) => self.add(format!("{path}::*{name}"), source, &above, is_hidden),
+                (false, target) => self.add(format!("{path}::{name}"), target, &above, is_hidden),
             }
         }
     }

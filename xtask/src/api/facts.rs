@@ -3,7 +3,7 @@
 //! A fact begins with the path that it is about. Invariant: a change that breaks no caller removes no fact, unless it
 //! writes a signature in another way.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 
 use serde_json::Value;
 
@@ -17,8 +17,11 @@ const UNSTABLE: [&str; 4] = [
     "core::clone::TrivialClone",
 ];
 
+/// Each fact, and whether it is about something that the documentation hides.
+pub type Facts = BTreeMap<String, bool>;
+
 /// The facts of some crates. An item with several paths is named by the shortest one that `old` has too.
-pub fn facts(crates: &Crates, old: &Crates) -> BTreeSet<String> {
+pub fn facts(crates: &Crates, old: &Crates) -> Facts {
     let mut paths: Vec<_> = crates.paths.iter().collect();
     paths.sort_by_key(|(key, _)| (!old.paths.contains_key(key), key.0.len()));
     // A type without a path may get one. It then keeps its old name.
@@ -26,7 +29,8 @@ pub fn facts(crates: &Crates, old: &Crates) -> BTreeSet<String> {
     let mut writer = Writer {
         crates,
         names: HashMap::new(),
-        facts: BTreeSet::new(),
+        hidden: crates.hidden_items(),
+        facts: Facts::new(),
     };
     for (key @ (path, _), target) in paths {
         let name = match target {
@@ -39,13 +43,18 @@ pub fn facts(crates: &Crates, old: &Crates) -> BTreeSet<String> {
             Target::Foreign(name) => name.as_str(),
         };
         if name != path {
-            writer.facts.insert(format!("{path} = {name}"));
+            let is_hidden = match target {
+                // The hidden old path of an item that has moved is as public as the item.
+                Target::Own(item) if name != "mod" => writer.is_hidden(*item),
+                _ => crates.hidden_paths.contains(key),
+            };
+            writer.add(format!("{path} = {name}"), is_hidden);
         }
     }
     for home in crates.descriptions {
         let root = Item::local(home, &home["root"]).map_or("", Item::name);
         for feature in list(&home["features"]) {
-            writer.facts.insert(format!("{root} feature {feature}"));
+            writer.add(format!("{root} feature {feature}"), false);
         }
         for item in items(home) {
             match item.inner().0 {
@@ -53,7 +62,7 @@ pub fn facts(crates: &Crates, old: &Crates) -> BTreeSet<String> {
                 "module" => {}
                 // A type without a path can still be the result of a function. Rustdoc leaves out its methods.
                 _ if item.is_type() || writer.names.contains_key(&item.key()) => {
-                    writer.item(&writer.name(item), item)
+                    writer.item(&writer.name(item), item, false)
                 }
                 _ => {}
             }
@@ -66,7 +75,8 @@ struct Writer<'a> {
     crates: &'a Crates<'a>,
     /// The name of each item that has a public path.
     names: HashMap<*const Value, &'a str>,
-    facts: BTreeSet<String>,
+    hidden: HashSet<*const Value>,
+    facts: Facts,
 }
 
 impl<'a> Writer<'a> {
@@ -77,8 +87,29 @@ impl<'a> Writer<'a> {
         }
     }
 
-    /// Adds the facts of an item and of its parts.
-    fn item(&mut self, name: &str, item: Item<'a>) {
+    fn add(&mut self, fact: String, is_hidden: bool) {
+        // Types without a path may share a name.
+        *self.facts.entry(fact).or_insert(true) &= is_hidden;
+    }
+
+    fn is_hidden(&self, item: Item) -> bool {
+        item.is_hidden() || self.hidden.contains(&item.key())
+    }
+
+    /// Whether a type or a trait is hidden, or one of its arguments.
+    fn names_hidden(&self, home: &'a Value, value: &Value) -> bool {
+        let is_hidden =
+            |id| matches!(self.crates.resolve(home, id), Target::Own(item) if self.is_hidden(item));
+        let fields = value.as_object().into_iter().flat_map(|map| map.values());
+        value.get("id").is_some_and(is_hidden)
+            || fields
+                .chain(list(value))
+                .any(|part| self.names_hidden(home, part))
+    }
+
+    /// Adds the facts of an item and of its parts. `is_hidden` is that of its parent.
+    fn item(&mut self, name: &str, item: Item<'a>, is_hidden: bool) {
+        let is_hidden = is_hidden || self.is_hidden(item);
         let (kind, inner) = item.inner();
         let show = |value| self.show(item.home, value);
         let (form, fields) = variant(&inner["kind"]);
@@ -123,7 +154,7 @@ impl<'a> Writer<'a> {
         }
         for fact in facts {
             let words: Vec<_> = fact.split_whitespace().collect();
-            self.facts.insert(format!("{name} {}", words.join(" ")));
+            self.add(format!("{name} {}", words.join(" ")), is_hidden);
         }
         for part in parts {
             let separator = if part.inner().0 == "struct_field" {
@@ -131,7 +162,11 @@ impl<'a> Writer<'a> {
             } else {
                 "::"
             };
-            self.item(&format!("{name}{separator}{}", part.name()), part);
+            self.item(
+                &format!("{name}{separator}{}", part.name()),
+                part,
+                is_hidden,
+            );
         }
     }
 
@@ -146,12 +181,14 @@ impl<'a> Writer<'a> {
         {
             return;
         }
+        let names_hidden = |key: &str| self.names_hidden(block.home, &inner[key]);
+        let is_hidden = block.is_hidden() || names_hidden("for") || names_hidden("trait");
         let mut name = show(&inner["for"]);
         if !generics.is_empty() {
             name += &format!("[{generics}]");
         }
         if !of.is_empty() {
-            self.facts.insert(format!("{name} implements {of}"));
+            self.add(format!("{name} implements {of}"), is_hidden);
             name = format!("<{name}:{of}>");
         }
         // The trait decides the signatures of its methods.
@@ -160,7 +197,7 @@ impl<'a> Writer<'a> {
             false => part.inner().0 == "assoc_type",
         };
         for part in block.parts(&inner["items"]).filter(is_own) {
-            self.item(&format!("{name}::{}", part.name()), part);
+            self.item(&format!("{name}::{}", part.name()), part, is_hidden);
         }
     }
 

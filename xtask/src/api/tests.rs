@@ -42,8 +42,8 @@ fn described(folder: &str, low: &str, top: &str) -> Vec<Value> {
 /// The facts of [`OLD`] in `top` that these crates break.
 fn broken(folder: &str, low: &str, top: &str) -> Vec<String> {
     static BEFORE: LazyLock<Vec<Value>> = LazyLock::new(|| described("old", "", OLD));
-    let (old, new) = compare(&BEFORE, &described(folder, low, top));
-    (&old - &new).into_iter().collect()
+    let (old, new) = compare(&BEFORE, &described(folder, low, top), true);
+    missing(&old, &new).into_iter().map(Into::into).collect()
 }
 
 /// The same, after all has moved to `low` and was changed there.
@@ -148,6 +148,31 @@ fn a_feature_must_stay() {
     let mut old = new.clone();
     old.iter_mut()
         .for_each(|json| json["features"] = ["tls"].into());
-    let (old, new) = compare(&old, &new);
-    assert!((&old - &new).contains(r#"top feature "tls""#), "{old:?}");
+    let (old, new) = compare(&old, &new, false);
+    assert!(
+        missing(&old, &new).contains(&r#"top feature "tls""#),
+        "{old:?}"
+    );
+}
+
+#[test]
+fn hidden_items_hold_only_in_the_first_release() {
+    let shown = "#[non_exhaustive] pub struct Line {}";
+    let top = "
+        #[non_exhaustive] pub struct Line { #[doc(hidden)] pub width: u8 }
+        impl Line { #[doc(hidden)] pub fn end() {} }
+        impl From<inner::Point> for Line { fn from(_: inner::Point) -> Line { loop {} } }
+        #[doc(hidden)] pub mod inner { pub struct Point; impl Point { pub fn new() {} } }
+        #[doc(hidden)] pub use low::origin;
+        #[doc(hidden)] pub use Line as Moved;";
+    let old = described("hidden", "#![doc(hidden)] pub fn origin() {}", top);
+    let new = described("hidden", "", shown);
+    let (held, now) = compare(&old, &new, false);
+    assert_eq!(missing(&held, &now), ["top::Moved = top::Line"]);
+
+    let (held, now) = compare(&old, &new, true);
+    let lost: Vec<_> = missing(&held, &now).into_iter().map(subject).collect();
+    for path in "Line Line.width Line::end inner inner::Point inner::Point::new origin".split(' ') {
+        assert!(lost.contains(&&*format!("top::{path}")), "{path}: {lost:?}");
+    }
 }

@@ -164,6 +164,7 @@ fn inside_path(wal_dir: &Path) -> PathBuf {
 
 /// Records whether the log is within the member's directory. Without the record, a missing log only proves less. So it
 /// needs no sync, and a full disk does not stop the start.
+#[doc(hidden)]
 pub fn note_place_of_log(config: &Config) {
     let usual = config.member_dir().join("wal");
     let path = inside_path(&usual);
@@ -183,6 +184,7 @@ pub fn note_place_of_log(config: &Config) {
 
 /// Whether the last start had its log in `wal_dir`, on the volume of the database. If not, a log that is not there may
 /// be whole: `--wal-dir` may be forgotten or wrong, or its volume late.
+#[doc(hidden)]
 pub fn had_log_in(wal_dir: &Path) -> bool {
     inside_path(wal_dir).exists()
 }

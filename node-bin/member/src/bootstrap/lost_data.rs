@@ -44,6 +44,7 @@ pub fn record(config: &Config, id: MemberId, reason: String) -> LostData {
 }
 
 /// Whether there is a note.
+#[doc(hidden)]
 pub fn is_noted(config: &Config, id: MemberId) -> bool {
     note_of(config, id).exists()
 }

@@ -17,6 +17,7 @@ pub enum HealError {
     Tls(#[from] TlsError),
     /// The flags do not tell the members.
     #[error(transparent)]
+    #[doc(hidden)]
     Flags(#[from] BootError),
     /// A file cannot be read or changed.
     #[error("--self-heal: cannot {doing} {}: {source}", path.display())]
@@ -80,6 +81,7 @@ pub enum HealError {
     #[error(
         "--self-heal-cluster-id is {given}, but the data directory belongs to cluster {stored}; correct one of them"
     )]
+    #[doc(hidden)]
     OtherCluster {
         /// The id in the flag.
         given: ClusterId,
@@ -88,11 +90,13 @@ pub enum HealError {
     },
     /// A plan is left over from another cluster or directory.
     #[error("{} is the plan of a healing that does not fit this directory or --self-heal-cluster-id; if they are right, delete it", .0.display())]
+    #[doc(hidden)]
     Leftover(PathBuf),
     /// The cluster has removed this id, and no person is known to have done it.
     #[error(
         "member {0} was removed before it got ready. If a healing has replaced it, this is an old volume: move its files away, \
          and start again. If a person has removed it, stop this service"
     )]
+    #[doc(hidden)]
     Superseded(MemberId),
 }

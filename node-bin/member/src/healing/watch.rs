@@ -25,6 +25,7 @@ const PAUSES: (Duration, Duration) = (Duration::from_secs(1), Duration::from_sec
 const HASH_TIME: Duration = Duration::from_secs(60);
 
 /// Whether a healing will make this member a voter, and has not yet. Until then, the cluster cannot spare another member.
+#[doc(hidden)]
 pub fn awaits_promotion(member: &RunningMember) -> bool {
     let promotes = (member.config.healing.as_ref()).is_some_and(|healing| healing.promotes);
     promotes && (member.reader.member(member.id())).is_none_or(|own| own.is_learner)

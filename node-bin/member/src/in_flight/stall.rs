@@ -16,6 +16,7 @@ const CHECKS: u32 = 6;
 /// The progress of a connection. It tells a call that has stalled from one that waits behind its siblings.
 #[derive(Default)]
 #[non_exhaustive]
+#[doc(hidden)]
 pub struct Transfer {
     /// Bytes of large requests that have arrived.
     pub received: AtomicU64,

@@ -20,6 +20,7 @@ use transport_http::SnapDir;
 use crate::damage;
 
 /// Why a database cannot be installed, and the damage that is the cause.
+#[doc(hidden)]
 pub type Unusable = (SnapshotError, Option<Damage>);
 
 /// The received databases in the snapshot directory.
@@ -74,6 +75,7 @@ impl ReceivedDatabases {
     }
 
     /// As [`to_install`](Self::to_install), with the cause of a failure.
+    #[doc(hidden)]
     pub fn recorded(&self, snapshot: &Snapshot) -> Result<PathBuf, Unusable> {
         let path = self.path(index_of(snapshot));
         if !path.try_exists().unwrap_or(true) {

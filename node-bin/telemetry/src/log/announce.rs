@@ -46,6 +46,7 @@ pub fn report(error: &LoadError, notes: &[Note], args: &[String]) -> u8 {
 }
 
 /// Logs one message about the configuration.
+#[doc(hidden)]
 pub fn note(note: &Note) {
     match note {
         Note::VariableUsed { name, value } => tracing::info!(
