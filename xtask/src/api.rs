@@ -4,7 +4,7 @@
 //! description becomes a list of facts, and every old fact must still hold. An item may move, also to another crate, if
 //! its old paths still lead to it.
 //!
-//! An item with `#[doc(hidden)]` is for sibling crates and may change. But all of [`FIRST_RELEASE`] holds, hidden or not.
+//! An item with `#[doc(hidden)]` is for sibling crates and may change, unless [`FIRST_RELEASE`] has it.
 
 mod crates;
 mod facts;
@@ -28,7 +28,7 @@ use self::{
     facts::{Facts, facts},
 };
 
-/// Its users had no way to know that hidden items may change.
+/// All paths of this release hold, hidden or not. Hiding became a rule only after it.
 const FIRST_RELEASE: &str = "ce58276";
 /// The script that cargo runs in place of rustdoc.
 const RUSTDOC: &str = "xtask/src/api/rustdoc.sh";

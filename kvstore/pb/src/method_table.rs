@@ -4,9 +4,8 @@
 
 /// Passes the table to the macro `$reader`.
 ///
-/// A row has the path, the [`Traffic`], [`WhenBehind`], [`AtLearner`], the [`Effect`] and [`KeysIn`]. Then `impl` says that
-/// the request implements [`Method`](crate::methods::Method). The request and the response are last. The most frequent
-/// methods come first.
+/// A row has the path, `Traffic`, `WhenBehind`, `AtLearner`, `Effect` and `KeysIn`. Then `impl` says that the request
+/// implements `Method`. The request and the response are last. The most frequent methods come first.
 #[doc(hidden)]
 #[macro_export]
 macro_rules! with_method_table { ($reader:ident) => { $reader! {
