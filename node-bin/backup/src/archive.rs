@@ -86,6 +86,7 @@ impl Archive {
     }
 
     fn list(&self, only: Option<HistoryId>) -> Result<Vec<History>, BackupError> {
+        (self.progress)(Progress::Step(&format!("listing {}", self.url), 0));
         let (mut histories, mut objects) = (BTreeMap::new(), 0);
         let listed = self.bucket.list(only, &mut |name, bytes| {
             let id = name.history();
@@ -108,7 +109,7 @@ impl Archive {
         let bytes = bytes.ok_or_else(|| {
             BackupError::damaged(
                 history.id,
-                "its object `info` is missing; delete what is left of it",
+                "its object `info` is missing, so it cannot be replayed; `age -d` and `gunzip` still open a base",
             )
         })?;
         Info::parse(name, &self.content(name, bytes, INFO_BYTES_MAX)?)

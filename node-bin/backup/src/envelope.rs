@@ -95,6 +95,11 @@ impl Identities {
             keys.ok_or_else(|| "each line must be a key that begins with AGE-SECRET-KEY-".into())
         })
     }
+
+    /// Adds further keys.
+    pub fn add(&mut self, more: Identities) {
+        self.0.extend(more.0);
+    }
 }
 
 fn identity(key: &str) -> Option<Box<dyn Identity>> {

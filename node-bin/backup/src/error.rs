@@ -60,6 +60,8 @@ pub enum BackupError {
     Newer(String),
     #[error("there is no history {0}; `backup list` shows those that exist")]
     NoHistory(String),
+    #[error("{0} has no history; check the URL")]
+    Empty(String),
     #[error("history {0} has no base; use another history")]
     NoBase(String),
     #[error("history {history} has only the states from {first} to {last}")]

@@ -290,7 +290,7 @@ impl Sender {
             _ => Reason::Bucket,
         };
         if error.kind() == ErrorKind::NotFound && !matches!(name, Name::Info(_)) {
-            // The folder or the bucket is gone, and the earlier objects with it.
+            // The bucket or the history's directory is gone, and the earlier objects with it.
             self.coverage.lock().lost(name.history());
             self.queue.end(run);
         }

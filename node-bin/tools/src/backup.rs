@@ -46,7 +46,7 @@ pub(crate) enum Backup {
         #[arg(long)]
         prefix: Option<String>,
         /// Only changes of this last time, such as 1h
-        #[arg(long, value_parser = duration::flag)]
+        #[arg(long, value_parser = span)]
         since: Option<Duration>,
     },
     Export(Export),
@@ -62,7 +62,7 @@ pub(crate) enum Backup {
         #[command(flatten)]
         source: Source,
         /// All states of this last time stay, such as 168h
-        #[arg(long, value_parser = duration::flag)]
+        #[arg(long, value_parser = span)]
         keep: Duration,
         /// Delete; without it, only print what would go
         #[arg(long)]
@@ -74,9 +74,9 @@ pub(crate) enum Backup {
 pub(crate) struct Source {
     /// s3://bucket/path or file:///path
     url: String,
-    /// File with the private key, from age-keygen
+    /// File with the private key, from age-keygen; may be repeated
     #[arg(long)]
-    identity: Option<PathBuf>,
+    identity: Vec<PathBuf>,
 }
 
 /// Writes a state of a history as a snapshot file
@@ -115,7 +115,10 @@ impl Backup {
 
     fn run_with(self, bar: &ProgressBar, out: &mut dyn Write) -> Result<(), ToolError> {
         let report = match self {
-            Backup::List { url } => list(&open(&url)?)?,
+            Backup::List { url } => {
+                let identity = Vec::new();
+                list(&Source { url, identity }.open(bar)?)?
+            }
             Backup::Log {
                 source,
                 history,
@@ -152,16 +155,16 @@ impl Backup {
     }
 }
 
-fn open(url: &str) -> Result<Archive, BackupError> {
-    let network = Arc::new(TcpConnector::default());
-    Archive::open(url, &|name| env::var(name).ok(), network)
+fn span(text: &str) -> Result<Duration, &'static str> {
+    duration::parse(text).ok_or("give a time such as 30m or 168h; hours are the largest unit")
 }
 
 impl Source {
     fn open(&self, bar: &ProgressBar) -> Result<Archive, BackupError> {
-        let mut archive = open(&self.url)?;
-        if let Some(path) = &self.identity {
-            archive.identities = Identities::read(path)?;
+        let network = Arc::new(TcpConnector::default());
+        let mut archive = Archive::open(&self.url, &|name| env::var(name).ok(), network)?;
+        for path in &self.identity {
+            archive.identities.add(Identities::read(path)?);
         }
         let bar = bar.clone();
         archive.progress = Box::new(move |progress| {

@@ -92,6 +92,10 @@ impl Archive {
                 history,
             });
         }
+        if candidates.is_empty() {
+            // S3 lists a mistyped path as empty, and a cron job would never notice.
+            return Err(BackupError::Empty(self.url.clone()));
+        }
         // A history is judged after all that could replace it.
         candidates.sort_by_key(|own| Reverse((own.end.revision, own.end.index, own.info.began_ms)));
         let (mut staying, mut removals) = (Vec::new(), Vec::new());

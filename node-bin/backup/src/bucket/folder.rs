@@ -43,10 +43,7 @@ impl Folder {
         let own = fs::metadata(self.root.join("."))?.dev();
         let is_mounted = fs::metadata(self.root.join("..")).is_ok_and(|above| above.dev() != own);
         match self.was_mounted.fetch_or(is_mounted, Relaxed) && !is_mounted {
-            true => Err(io::Error::new(
-                ErrorKind::NotFound,
-                "its volume is no longer mounted",
-            )),
+            true => Err(io::Error::other("its volume is no longer mounted")),
             false => Ok(()),
         }
     }
@@ -104,8 +101,12 @@ impl Sink for Folder {
 
     fn create(&self, name: Name, content: Content<'_>) -> io::Result<()> {
         let history = name.history();
+        // Not `NotFound`: the history is not lost, and goes on when its volume is back.
+        self.check_volume().map_err(|error| match error.kind() {
+            ErrorKind::NotFound => io::Error::other("the folder is missing; create or mount it"),
+            _ => error,
+        })?;
         if let Name::Info(_) = name {
-            self.check_volume()?;
             for inner in DIRECTORIES {
                 let dir = self.path(format!("{history}/{inner}"));
                 match DirBuilder::new().mode(0o700).create(&dir) {
@@ -184,7 +185,7 @@ mod tests {
         let error = folder
             .create(Name::Info(HISTORY), &mut |_| Ok(()))
             .unwrap_err();
-        assert_eq!(error.to_string(), "its volume is no longer mounted");
+        assert!(error.to_string().contains("no longer mounted"), "{error}");
         assert_eq!(fs::read_dir(root).unwrap().count(), 0);
     }
 

@@ -58,6 +58,21 @@ async fn the_coverage_stands_still_while_the_bucket_fails() {
 }
 
 #[tokio::test]
+async fn a_history_goes_on_after_its_folder_was_away() {
+    let (folder, mut member) = (Folder::new(false), Member::new(1, RULES, 0));
+    member.start(&folder);
+    member.covered().await;
+    let aside = folder.key().with_file_name("aside");
+    fs::rename(folder.path(""), &aside).unwrap();
+    member.put("late");
+    until("failing", || member.failures("bucket") > 2.0).await;
+    fs::rename(&aside, folder.path("")).unwrap();
+    member.covered().await;
+    assert_eq!(folder.archive().histories().unwrap().len(), 1);
+    assert_eq!(exported(&folder), member.now());
+}
+
+#[tokio::test]
 async fn a_new_history_begins_when_the_folder_was_emptied() {
     let (folder, mut member) = (Folder::new(false), Member::new(1, RULES, 0));
     member.start(&folder);
