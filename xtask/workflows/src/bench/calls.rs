@@ -29,6 +29,7 @@ pub const FIGURES: [&str; 4] = [
 
 pub const CASES: &[Case] = &[
     rounds("put, 1 client", |server| calls(server, "put", (1, 1))),
+    rounds("put, 8 clients", |server| calls(server, "put", (8, 1))),
     rounds("put, 1000 clients", |server| calls(server, "put", MANY)),
     rounds("linearizable range, 1000 clients", |server| {
         calls(server, "linearizable_range", MANY)

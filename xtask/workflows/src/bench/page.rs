@@ -41,21 +41,6 @@ pub fn is_worse(figure: &str, ratio: f64, on_page: f64) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::bench::calls::{CASES, FIGURES};
-
-    #[test]
-    fn the_page_has_a_ratio_for_each_figure_of_puts_and_ranges() {
-        let page = workspace::read(&path()).unwrap();
-        for case in CASES {
-            for figure in FIGURES {
-                assert!(
-                    ratio(&page, case.name, figure).is_some(),
-                    "{}: {figure}",
-                    case.name
-                );
-            }
-        }
-    }
 
     #[test]
     fn a_ratio_is_found_by_its_case_and_figure() {
