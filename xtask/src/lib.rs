@@ -53,7 +53,7 @@ pub const WORKFLOWS: &[(&str, &str)] = &[
     (
         "bench",
         "measure puts and ranges, or one of these, against Go's server; \
-         [tls | generator | kubernetes | transport | links | replica | ranges | watch | lease | tools | \
+         [tls | generator | kubernetes | backup | transport | links | replica | ranges | watch | lease | tools | \
          store [--keys N] [--value-bytes N] [--only-ours] | \
          storms [--short] [--seconds N] [--workers N] [--container] [--only-ours]] [--case TEXT] \
          [--server PROGRAM] [--against PROGRAM] [--json FILE]",

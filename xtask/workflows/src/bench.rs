@@ -5,6 +5,7 @@
 //! | none, or `tls` | puts and ranges of one key | `calls` |
 //! | `generator` | the same with etcd's own load generator | `generator` |
 //! | `kubernetes` | three members under a real API server | `kubernetes` |
+//! | `backup` | puts with a continuous backup and without | `backup` |
 //! | `transport` | messages between two transports | `transport` |
 //! | `links` | catching up and puts over slow links | `links` |
 //! | `replica` | commands of `raft-node-replica`, beside Go's raft libraries | `replica` |
@@ -22,6 +23,7 @@
 //! Both servers take turns, so that other load on the machine slows both. The figures are medians over the rounds and
 //! ratios of these medians. A ratio to Go's server that is clearly worse than in the docs is marked.
 
+mod backup;
 mod calls;
 mod clients;
 mod generator;
@@ -94,6 +96,7 @@ pub fn bench(mut args: Arguments) -> Outcome {
         Some("watch") => measure(watch::CASES, false),
         Some("lease") => measure(lease::CASES, false),
         Some("kubernetes") if case.is_none() => kubernetes::bench(&programs),
+        Some("backup") if case.is_none() && programs.against.is_none() => backup::bench(&programs),
         Some("links") => links::bench(part, &programs),
         Some("tools") if case.is_none() && names_no_program => tools::bench(),
         Some("transport") if case.is_none() && names_no_program => transport::bench(),

@@ -1,6 +1,6 @@
 //! What several scenarios do with a cluster.
 
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 
 use kvstore::pb::etcdserverpb::{
     MemberAddRequest, MemberListRequest, MemberPromoteRequest, MemberRemoveRequest,
@@ -75,6 +75,17 @@ pub fn same_everywhere(cluster: &Cluster) -> Outcome {
     let revision = settled(&clients)?;
     equal_hashes(&clients, revision / 2)?;
     equal_hashes(&clients, revision)
+}
+
+/// Waits until the backup that the first member sends has all writes so far.
+pub fn wait_backed_up(cluster: &Cluster) -> Outcome {
+    let now = UNIX_EPOCH.elapsed().unwrap_or_default().as_secs_f64();
+    eventually(CATCH_UP_DEADLINE, || {
+        let covered = cluster.members[0].metric("node_bin_backup_covered_timestamp_seconds");
+        (covered > Some(now))
+            .then_some(())
+            .ok_or(format!("the backup covers only {covered:?}"))
+    })
 }
 
 /// The id of the member with this peer URL.

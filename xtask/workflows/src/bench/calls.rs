@@ -46,7 +46,7 @@ pub const CASES: &[Case] = &[
 ];
 
 /// Lets all clients call for [`ROUND`], and measures the CPU time of the servers.
-fn calls(
+pub fn calls(
     server: &Server,
     operation: &str,
     (connections, clients): (usize, usize),

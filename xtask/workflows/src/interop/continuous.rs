@@ -3,10 +3,7 @@
 //! After each step, Go's `etcdutl` of that release restores an export. Go's server must then have the hash that the
 //! cluster had.
 
-use std::{
-    path::Path,
-    time::{Duration, UNIX_EPOCH},
-};
+use std::{path::Path, time::Duration};
 
 use kvstore::pb::etcdserverpb::{LeaseGrantRequest, PutRequest};
 
@@ -17,7 +14,7 @@ use crate::{
     go_etcd::GoEtcd,
     http_client,
     process::eventually,
-    steps::{put_many, same_everywhere},
+    steps::{put_many, same_everywhere, wait_backed_up},
     workspace::{self, Outcome},
 };
 
@@ -35,7 +32,7 @@ pub(super) fn continuous(server: &Path, first: &GoEtcd) -> Outcome {
     let flags = [&format!("--backup-url={url}"), "--backup-recipient=none"];
     cluster.members[0].extra.extend(flags.map(String::from));
     cluster.run(|cluster| {
-        covered(cluster)?;
+        wait_backed_up(cluster)?;
         for (release, id) in MIXED.iter().zip(1..) {
             let Some(go) = workspace::or_skip(GoEtcd::obtain(release))? else {
                 break;
@@ -64,7 +61,7 @@ pub(super) fn continuous(server: &Path, first: &GoEtcd) -> Outcome {
                     .then_some(())
                     .ok_or(found)
             })?;
-            covered(cluster)?;
+            wait_backed_up(cluster)?;
             let file = dir.path().join(format!("{release}.db"));
             export(server, &url, &file)?;
             let found = restored(&go, &file)?.run(|restored| {
@@ -78,17 +75,6 @@ pub(super) fn continuous(server: &Path, first: &GoEtcd) -> Outcome {
             println!("etcd {release} restores the export of a cluster at version {version}");
         }
         Ok(())
-    })
-}
-
-/// Waits until the backup has all writes so far.
-fn covered(cluster: &Cluster) -> Outcome {
-    let now = UNIX_EPOCH.elapsed().unwrap_or_default().as_secs_f64();
-    eventually(DEADLINE, || {
-        let covered = cluster.members[0].metric("node_bin_backup_covered_timestamp_seconds");
-        (covered > Some(now))
-            .then_some(())
-            .ok_or(format!("the backup covers only {covered:?}"))
     })
 }
 
