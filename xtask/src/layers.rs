@@ -122,8 +122,8 @@ const ORDERS: &[(&str, &str)] = &[
         "verify
         api layers nightly test_programs up
         traffic
-        cluster gateway go_etcd
-        arguments http_client process
+        cluster gateway go_etcd series
+        arguments conclusion http_client process
         workspace",
     ),
     (

@@ -5,10 +5,12 @@
 
 pub mod arguments;
 pub mod cluster;
+pub mod conclusion;
 pub mod gateway;
 pub mod go_etcd;
 pub mod http_client;
 pub mod process;
+pub mod series;
 pub mod traffic;
 pub mod workspace;
 

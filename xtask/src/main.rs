@@ -1,7 +1,7 @@
 //! `cargo xtask VERB`: runs a workflow of this workspace.
 //!
-//! Each verb is a function that takes the arguments after it. If a workflow fails, it prints the error on stderr and
-//! exits with 1. An unknown verb prints the list of verbs and exits with 2. The product does not need this package.
+//! Each verb is a function that takes the arguments after it. A workflow exits with 1 if it fails, and with 77 if it has
+//! skipped a check. An unknown verb prints the list of verbs and exits with 2. The product does not need this package.
 
 #![allow(unreachable_pub, reason = "a program exports nothing")]
 
@@ -64,7 +64,7 @@ const VERBS: &[(&str, Verb, &str)] = &[
     (
         "nightly",
         nightly::nightly,
-        "run all long workflows and print a table of their results",
+        "run the long workflows that have not passed on this commit, and print a table of all; [TEXT]",
     ),
     (
         "go",
@@ -99,13 +99,7 @@ fn main() -> ExitCode {
         }
         return ExitCode::from(2);
     };
-    match outcome {
-        Ok(()) => ExitCode::SUCCESS,
-        Err(error) => {
-            eprintln!("xtask {name}: {error}");
-            ExitCode::FAILURE
-        }
-    }
+    xtask::conclusion::exit_code(&name, outcome)
 }
 
 /// Replaces this process with a program, so signals and exit codes need no forwarding.

@@ -1,20 +1,14 @@
-//! `cargo xtask nightly`: runs all long workflows, one after the other, and prints a table of their results.
-
-use std::{
-    env,
-    fs::File,
-    path::Path,
-    time::{Duration, Instant},
-};
+//! `cargo xtask nightly [TEXT]`: runs the long workflows that have not passed on this commit, and prints a table of all.
 
 use xtask::{
     arguments::Arguments,
-    process::Process,
-    workspace::{self, Outcome},
+    conclusion::Conclusion,
+    series::{Series, select},
+    workspace::Outcome,
 };
 
 /// The workflows with their arguments.
-const RUNS: [&str; 53] = [
+const RUNS: &[&str] = &[
     "interop",
     "crash --seed 1",
     "crash --seed 2",
@@ -57,84 +51,31 @@ const RUNS: [&str; 53] = [
     "fuzz --seconds 20",
     "bench",
     "bench tls",
+    "bench generator",
     "bench kubernetes",
+    "bench backup",
     "bench transport",
     "bench replica",
     "bench ranges",
     "bench watch",
     "bench lease",
     "bench store",
+    "bench tools",
     "bench storms",
     "bench links",
     "pgo",
     "dist",
 ];
-/// Time between two lines of progress.
-const PROGRESS: Duration = Duration::from_secs(60);
-/// Longest time for one workflow.
-const DEADLINE: Duration = Duration::from_secs(3 * 3600);
 
-/// Runs all of them, also after a failure.
-pub fn nightly(args: Arguments) -> Outcome {
+/// Runs those whose names contain TEXT, also after a failure.
+pub fn nightly(mut args: Arguments) -> Outcome {
+    let text = args.word().unwrap_or_default();
     args.end()?;
-    let dir = workspace::folder("nightly")?;
-    let (mut rows, mut failed) = (Vec::new(), 0);
-    for name in RUNS {
-        let (log, begun) = (
-            dir.join(name.replace(' ', "-")).with_extension("log"),
-            Instant::now(),
-        );
-        println!("== {name}");
-        let outcome = run(name, &log);
-        let result = if outcome.is_ok() { "passed" } else { "failed" };
-        failed += usize::from(outcome.is_err());
-        let seconds = begun.elapsed().as_secs();
-        rows.push(format!(
-            "{name:<44} {result:<8} {seconds:>5} s  {}",
-            log.display()
-        ));
-        println!("{}", outcome.err().unwrap_or_else(|| result.into()));
-    }
-    println!("\n{}", rows.join("\n"));
-    match failed {
-        0 => Ok(()),
-        _ => Err(format!("{failed} of {} workflows failed", RUNS.len())),
-    }
-}
-
-/// Runs a workflow with its output in a file, and prints the last line of it every minute.
-fn run(words: &str, log: &Path) -> Outcome {
-    let unwritable = |error| format!("cannot write {}: {error}", log.display());
-    let stdout = File::create(log).map_err(unwritable)?;
-    let stderr = stdout.try_clone().map_err(unwritable)?;
-    let this = env::current_exe().map_err(|error| format!("cannot find this program: {error}"))?;
-    let mut command = workspace::program(this);
-    command.args(words.split(' ')).stdout(stdout).stderr(stderr);
-    let (mut process, begun) = (Process::start(&mut command)?, Instant::now());
-    while begun.elapsed() < DEADLINE {
-        let ended = process.wait(PROGRESS);
-        let output = workspace::read(log)?;
-        let last = output.lines().last().unwrap_or_default();
-        match ended {
-            Ok(status) if status.success() => return Ok(()),
-            Ok(status) => return Err(format!("{status}: {last}")),
-            Err(_) => println!("{:>4} min: {last}", begun.elapsed().as_secs() / 60),
+    let series = Series::open("nightly")?;
+    for name in select(RUNS, &text)? {
+        if !matches!(series.result(name), Some((Conclusion::Passed, _))) {
+            series.run(name, &[])?;
         }
     }
-    Err(format!("it did not end within {DEADLINE:?}"))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn the_output_is_in_the_file_and_the_result_is_that_of_the_program() {
-        // In a test, the present program is libtest.
-        let log = workspace::folder("nightly").unwrap().join("test.log");
-        run("--list", &log).unwrap();
-        assert!(workspace::read(&log).unwrap().contains("nightly::tests"));
-        let error = run("--no-such-flag", &log).unwrap_err();
-        assert!(error.contains("no-such-flag"), "{error}");
-    }
+    series.conclude(RUNS)
 }

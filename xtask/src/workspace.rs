@@ -8,6 +8,7 @@ use std::{
     fs,
     path::{Path, PathBuf},
     process::{Command, Stdio},
+    sync::OnceLock,
 };
 
 use serde_json::Value;
@@ -27,6 +28,9 @@ pub const DOCUMENT: &str =
 /// have no library, so they add nothing to a build that names its targets. `cargo xtask layers` checks the features.
 pub const WORKSPACE_FEATURES: &str =
     "--all-features --package workflows --package simulator --package codegen";
+
+/// Why this process has first skipped a check.
+static FIRST_SKIP: OnceLock<String> = OnceLock::new();
 
 /// The workspace's root folder.
 pub fn root() -> PathBuf {
@@ -135,16 +139,24 @@ pub fn in_ci() -> bool {
     env::var_os("CI").is_some_and(|value| !value.is_empty() && value != "false")
 }
 
-/// Returns what a check needs. If it is missing, the check is skipped with a note; in CI this is an error.
-pub fn or_skip<T>(needed: Outcome<T>) -> Outcome<Option<T>> {
-    match needed {
-        Ok(needed) => Ok(Some(needed)),
-        Err(why) if in_ci() => Err(why),
-        Err(why) => {
-            eprintln!("skipped: {why}");
-            Ok(None)
-        }
+/// Notes that a check is skipped: the workflow goes on, and ends as not tried. In CI this is an error.
+pub fn skip(why: String) -> Outcome {
+    if in_ci() {
+        return Err(why);
     }
+    eprintln!("skipped: {why}");
+    FIRST_SKIP.get_or_init(|| why);
+    Ok(())
+}
+
+/// The reason of the first [`skip`].
+pub fn first_skip() -> Option<&'static String> {
+    FIRST_SKIP.get()
+}
+
+/// Returns what a check needs. If it is missing, this is a [`skip`].
+pub fn or_skip<T>(needed: Outcome<T>) -> Outcome<Option<T>> {
+    needed.map(Some).or_else(|why| skip(why).map(|()| None))
 }
 
 /// A command line without quotes, to run in the workspace's root.

@@ -1,7 +1,6 @@
 //! `cargo xtask clients [--short | faults [TEXT] [--sample SEED]]`: runs unmodified clients of etcd against three members.
 //!
-//! A client that cannot be installed is skipped with a note. In CI this is an error if the client belongs to the short
-//! form.
+//! A client that cannot be installed is skipped with a note. In CI this is an error.
 
 mod etcdctl;
 mod faults;
@@ -79,7 +78,7 @@ pub fn clients(mut args: Arguments) -> Outcome {
     for release in RELEASES {
         match (GoEtcd::obtain(release), &go) {
             (Ok(client), Some(go)) => etcdctl::etcdctl(&client, &server, go)?,
-            (Err(why), _) => eprintln!("skipped: {why}"),
+            (Err(why), _) => workspace::skip(why)?,
             _ => {}
         }
     }
@@ -87,7 +86,7 @@ pub fn clients(mut args: Arguments) -> Outcome {
         for program in [scripts::python(), scripts::npm(), scripts::rust()] {
             match program {
                 Ok(program) => run(program, endpoints)?,
-                Err(why) => eprintln!("skipped: {why}"),
+                Err(why) => workspace::skip(why)?,
             }
         }
         Ok(())

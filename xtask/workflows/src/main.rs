@@ -1,7 +1,7 @@
 //! The workflows of `cargo xtask` that need gRPC clients, TLS or the crates of the workspace.
 //!
 //! `cargo xtask` builds and runs this program for the verbs in [`VERBS`]. Each verb is a module with a function that
-//! takes the arguments after the verb. If a workflow fails, it prints the error on stderr and exits with 1.
+//! takes the arguments after the verb. The exit status is that of a [`xtask::conclusion::Conclusion`].
 
 #![allow(unreachable_pub, reason = "a program exports nothing")]
 
@@ -68,13 +68,7 @@ fn main() -> ExitCode {
             let _entered = runtime.enter();
             run(args)
         });
-    match outcome {
-        Ok(()) => ExitCode::SUCCESS,
-        Err(error) => {
-            eprintln!("xtask {name}: {error}");
-            ExitCode::FAILURE
-        }
-    }
+    xtask::conclusion::exit_code(&name, outcome)
 }
 
 /// The seed of a run: from `--seed`, or from the clock.

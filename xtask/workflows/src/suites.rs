@@ -100,7 +100,7 @@ pub fn suites(mut args: Arguments) -> Outcome {
 
     let mut table =
         vec!["          passed  at second try  failed  skipped  not applicable".to_string()];
-    let mut failures = 0;
+    let (mut passes, mut failures) = (0, 0);
     for suite in only.as_deref().map_or(USUAL.to_vec(), |only| vec![only]) {
         let filter = filter.as_deref().unwrap_or_default();
         let verdicts = run(&tests, &page, suite, filter, sample)?;
@@ -111,10 +111,12 @@ pub fn suites(mut args: Arguments) -> Outcome {
         table.push(format!(
             "{suite:<8}{passed:>8}{late:>15}{failed:>8}{skipped:>9}{others:>16}"
         ));
+        passes += passed + late;
         failures += failed;
     }
     println!("\n{}", table.join("\n"));
     match failures {
+        0 if passes == 0 => workspace::skip("no test was decided".into()),
         0 => Ok(()),
         _ => Err(format!(
             "{failures} tests failed; their output is in {}",

@@ -36,11 +36,11 @@ pub fn train(program: &Path) -> Outcome {
     // Most users have Go's client, whose pings and metadata take paths that ours leave out.
     match go_etcd::load_generator() {
         Ok(_) => cases.push((generator::CASES, false)),
-        Err(reason) => eprintln!("without Go's client: {reason}"),
+        Err(reason) => workspace::skip(format!("the load of Go's client: {reason}"))?,
     }
     match crate::kubernetes::obtain() {
         Ok(_) => kubernetes::train(program)?,
-        Err(reason) => eprintln!("without Kubernetes: {reason}"),
+        Err(reason) => workspace::skip(format!("the load of Kubernetes: {reason}"))?,
     }
     let files = tempfile::tempdir().map_err(|error| format!("no temporary folder: {error}"))?;
     let certificates = Certificates::new(files.path())?;

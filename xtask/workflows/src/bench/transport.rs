@@ -43,7 +43,7 @@ pub fn bench() -> Outcome<Vec<Value>> {
     let mut benchers = vec![("ours", start("transport")?), ("tcp", start("tcp")?)];
     match go_etcd::build_peer("bench") {
         Ok(go) => benchers.push(("go", Background::start(&mut workspace::program(go))?)),
-        Err(reason) => eprintln!("without Go: {reason}"),
+        Err(reason) => workspace::skip(reason)?,
     }
     println!(
         "{:<16} {:<5} {:>11} {:>9} {:>11} {:>8}  ours is",

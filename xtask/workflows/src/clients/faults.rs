@@ -81,7 +81,9 @@ pub fn faults(server: &Path, ours: &Path, go: &GoEtcd, text: &str, seed: Option<
     }
     for (setup, (name, trouble)) in rows {
         if trouble == Trouble::Nginx && !workspace::is_installed("nginx") {
-            eprintln!("skipped: the first member {name}: `apt install nginx-light` installs it");
+            workspace::skip(format!(
+                "the first member {name}: `apt install nginx-light` installs it"
+            ))?;
             continue;
         }
         println!(

@@ -11,6 +11,8 @@ use std::{
     time::{Duration, Instant},
 };
 
+use xtask::conclusion::Conclusion;
+
 use super::{
     gofail,
     release::{FAILED, Release, reason},
@@ -136,13 +138,27 @@ pub fn robustness(
     print_table(&all, |scenario| scenario.fault.as_ref(), "fault");
     let mixed = all.iter().filter(|scenario| scenario.is_mixed).count();
     println!("\n{mixed} of {} with servers of etcd {before}", all.len());
-    match (count(&all, Verdict::Failed), all.len()) {
-        (_, 0) => Err("no scenario has such a name".into()),
-        (0, _) => Ok(()),
-        (failed, _) => Err(format!(
+    let (passed, failed) = (count(&all, Verdict::Passed), count(&all, Verdict::Failed));
+    match conclusion(&all) {
+        _ if all.is_empty() => Err("no scenario has such a name".into()),
+        Conclusion::Passed => {
+            println!("passed: {passed} of {} scenarios were decided", all.len());
+            Ok(())
+        }
+        Conclusion::NotTried => workspace::skip("no scenario was decided".into()),
+        Conclusion::Failed => Err(format!(
             "{failed} scenarios failed; their output and data are in {}",
             tests.dir.display()
         )),
+    }
+}
+
+/// Some scenarios stay undecided in most runs on a small machine. But a run that decides none has shown nothing.
+fn conclusion(all: &[Scenario]) -> Conclusion {
+    match (count(all, Verdict::Failed), count(all, Verdict::Passed)) {
+        (0, 0) => Conclusion::NotTried,
+        (0, _) => Conclusion::Passed,
+        _ => Conclusion::Failed,
     }
 }
 
@@ -371,6 +387,22 @@ FAIL
         assert_eq!(errors(&fault).len(), 2);
         let waits = "    network.go:135: clusterRevision: 9, minEntriesToGuarantee: 200\n";
         assert_eq!(errors(&format!("{waits}{fault}")), [NOT_BEHIND]);
+    }
+
+    #[test]
+    fn a_run_passes_only_if_it_has_decided_a_scenario() {
+        use Verdict::{Failed, Passed, Skipped, Undecided};
+        for (verdicts, expected) in [
+            ([Undecided, Skipped], Conclusion::NotTried),
+            ([Undecided, Passed], Conclusion::Passed),
+            ([Failed, Passed], Conclusion::Failed),
+        ] {
+            let all = verdicts.map(|verdict| Scenario {
+                verdict,
+                ..Scenario::lost(TEST, String::new())
+            });
+            assert_eq!(conclusion(&all), expected);
+        }
     }
 
     #[test]

@@ -1,0 +1,156 @@
+//! Runs long workflows one after the other, and keeps their results for each commit, so that a later call can continue.
+
+use std::{
+    env,
+    fs::{self, File},
+    path::{Path, PathBuf},
+    process::Command,
+    time::{Duration, Instant},
+};
+
+use crate::{
+    conclusion::{self, Conclusion},
+    process::Process,
+    workspace::{self, Outcome},
+};
+
+/// Time between two lines of progress.
+const PROGRESS: Duration = Duration::from_secs(60);
+/// Longest time for one workflow.
+const DEADLINE: Duration = Duration::from_secs(3 * 3600);
+
+/// The results of workflows on one commit. A workflow's name is its command line.
+pub struct Series {
+    /// `None` if the sources have changes that are not committed.
+    pub commit: Option<String>,
+    dir: PathBuf,
+    program: PathBuf,
+}
+
+impl Series {
+    /// Opens `target/FOLDER/COMMIT`. With uncommitted changes, no earlier result counts.
+    pub fn open(folder: &str) -> Outcome<Series> {
+        let commit = clean_commit()?;
+        let uncommitted = format!("{folder}/uncommitted");
+        // There may be none.
+        let _ = fs::remove_dir_all(workspace::target().join(&uncommitted));
+        let own = commit.as_ref().map(|commit| format!("{folder}/{commit}"));
+        Ok(Series {
+            dir: workspace::folder(&own.unwrap_or(uncommitted))?,
+            program: env::current_exe()
+                .map_err(|error| format!("cannot find this program: {error}"))?,
+            commit,
+        })
+    }
+
+    /// A file that belongs to a workflow.
+    pub fn file(&self, name: &str, extension: &str) -> PathBuf {
+        let name = name.replace(' ', "-");
+        self.dir.join(format!("{name}.{extension}"))
+    }
+
+    /// The result of a workflow and its seconds, if it has run.
+    pub fn result(&self, name: &str) -> Option<(Conclusion, u64)> {
+        let text = fs::read_to_string(self.file(name, "result")).ok()?;
+        let (code, seconds) = text.split_once(' ')?;
+        Some((
+            Conclusion::of_code(code.parse().ok()),
+            seconds.parse().ok()?,
+        ))
+    }
+
+    /// Runs a workflow of this program with more arguments, and keeps its result. A failure of it is no error.
+    pub fn run(&self, name: &str, more: &[&Path]) -> Outcome {
+        println!("== {name}");
+        let (mut command, begun) = (workspace::program(&self.program), Instant::now());
+        let log = self.file(name, "log");
+        let conclusion = run(command.args(name.split(' ')).args(more), &log)?;
+        if self.commit.is_some() && clean_commit()? != self.commit {
+            // The figures of a benchmark would count for the commit.
+            let _ = fs::remove_file(self.file(name, "json"));
+            return Err(format!("the sources have changed while `{name}` ran"));
+        }
+        let result = format!("{} {}", conclusion as u8, begun.elapsed().as_secs());
+        workspace::write(&self.file(name, "result"), result)
+    }
+
+    /// Prints the table of these workflows, and concludes from all of them. One that has not run is not tried.
+    pub fn conclude(&self, names: &[&str]) -> Outcome {
+        println!(
+            "\nThe output of each workflow is in {}.",
+            self.dir.display()
+        );
+        let row = |name: &&str| {
+            let result = self.result(name);
+            let conclusion = result.map_or(Conclusion::NotTried, |(conclusion, _)| conclusion);
+            let time = result.map_or("not run".into(), |(_, seconds)| format!("{seconds} s"));
+            println!("{name:<58} {conclusion:<9} {time:>8}");
+            conclusion
+        };
+        conclusion::conclude(&Vec::from_iter(names.iter().map(row)), "workflows")
+    }
+}
+
+/// The names that contain the text.
+pub fn select<'a>(names: &[&'a str], text: &str) -> Outcome<Vec<&'a str>> {
+    let names = Vec::from_iter(names.iter().copied().filter(|name| name.contains(text)));
+    match names.is_empty() {
+        true => Err(format!("no workflow contains `{text}`")),
+        false => Ok(names),
+    }
+}
+
+fn clean_commit() -> Outcome<Option<String>> {
+    let ask = |line| workspace::output_of(&mut workspace::command(line));
+    let changes = ask("git status --porcelain --untracked-files=no")?;
+    let commit = ask("git rev-parse --short=8 HEAD")?;
+    Ok(changes.is_empty().then(|| commit.trim().into()))
+}
+
+/// Runs a command with its output in a file, and prints the last line of it every minute.
+fn run(command: &mut Command, log: &Path) -> Outcome<Conclusion> {
+    let unwritable = |error| format!("cannot write {}: {error}", log.display());
+    let stdout = File::create(log).map_err(unwritable)?;
+    let stderr = stdout.try_clone().map_err(unwritable)?;
+    let mut process = Process::start(command.stdout(stdout).stderr(stderr))?;
+    let begun = Instant::now();
+    while begun.elapsed() < DEADLINE {
+        let ended = process.wait(PROGRESS);
+        let output = workspace::read(log)?;
+        let last = output.lines().last().unwrap_or_default();
+        if let Ok(status) = ended {
+            let conclusion = Conclusion::of_code(status.code());
+            println!("{conclusion}: {last}");
+            return Ok(conclusion);
+        }
+        println!("{:>4} min: {last}", begun.elapsed().as_secs() / 60);
+    }
+    println!("failed: it did not end within {DEADLINE:?}");
+    Ok(Conclusion::Failed)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_exit_status_decides_and_a_later_call_finds_the_result() {
+        let series = || Series {
+            commit: None,
+            dir: workspace::folder("nightly/test").unwrap(),
+            program: "sh".into(),
+        };
+        let conclusion = |name| series().result(name).map(|(conclusion, _)| conclusion);
+        for (script, expected) in [
+            ("echo passed; exit 77", Conclusion::NotTried),
+            ("echo passed; kill $$", Conclusion::Failed),
+            ("echo passed; exit 1", Conclusion::Failed),
+            ("echo passed", Conclusion::Passed),
+        ] {
+            series().run("-c", &[script.as_ref()]).unwrap();
+            assert_eq!(conclusion("-c"), Some(expected), "{script}");
+            assert_eq!(fs::read(series().file("-c", "log")).unwrap(), b"passed\n");
+        }
+        assert_eq!(conclusion("other"), None);
+    }
+}
