@@ -54,7 +54,8 @@ pub const WORKFLOWS: &[(&str, &str)] = &[
     ),
     (
         "bench",
-        "measure puts and ranges, or one of these, against Go's server; \
+        "measure puts and ranges, or one of these, against Go's server, and judge each ratio; `all` writes the performance page; \
+         all [TEXT] | \
          [tls | generator | kubernetes | backup | transport | links | replica | ranges | watch | lease | tools | \
          store [--keys N] [--value-bytes N] [--only-ours] | \
          storms [--short] [--seconds N] [--workers N] [--container] [--only-ours]] [--case TEXT] \

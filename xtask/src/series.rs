@@ -31,12 +31,13 @@ impl Series {
     /// Opens `target/FOLDER/COMMIT`. With uncommitted changes, no earlier result counts.
     pub fn open(folder: &str) -> Outcome<Series> {
         let commit = clean_commit()?;
-        let uncommitted = format!("{folder}/uncommitted");
-        // There may be none.
-        let _ = fs::remove_dir_all(workspace::target().join(&uncommitted));
-        let own = commit.as_ref().map(|commit| format!("{folder}/{commit}"));
+        let folder = format!("{folder}/{}", commit.as_deref().unwrap_or("uncommitted"));
+        if commit.is_none() {
+            // There may be none.
+            let _ = fs::remove_dir_all(workspace::target().join(&folder));
+        }
         Ok(Series {
-            dir: workspace::folder(&own.unwrap_or(uncommitted))?,
+            dir: workspace::folder(&folder)?,
             program: env::current_exe()
                 .map_err(|error| format!("cannot find this program: {error}"))?,
             commit,

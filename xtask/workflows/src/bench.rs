@@ -15,17 +15,20 @@
 //! | `store` | one member with many keys | `store` |
 //! | `storms` | busy clients that ask for too much | `storms` |
 //! | `tools` | commands of `etcdctl` and `etcdutl` | `tools` |
+//! | `all` | all of these, and writes the performance page | `all` |
 //!
 //! With `--against PROGRAM` it compares our server with another one, such as an earlier build of it. `--server PROGRAM`
 //! measures a server that is already built, such as that of `pgo` or `dist`. `--case TEXT` selects the cases whose names
 //! contain the text.
 //!
 //! Both servers take turns, so that other load on the machine slows both. The figures are medians over the rounds and
-//! ratios of these medians. A ratio to Go's server that is clearly worse than in the docs is marked.
+//! ratios of these medians. The module `report` judges each ratio.
 
+mod all;
 mod backup;
 mod calls;
 mod clients;
+mod figure;
 mod generator;
 mod kubernetes;
 mod lease;
@@ -34,6 +37,7 @@ mod page;
 mod ranges;
 mod reading;
 mod replica;
+mod report;
 mod rounds;
 mod store;
 mod storms;
@@ -49,11 +53,14 @@ use std::{path::PathBuf, time::Duration};
 use serde_json::Value;
 pub use training::train;
 
-use self::rounds::Programs;
 pub use self::{
     links::wire::{Shape, Wires},
     storms::container::Container,
     usage::{cpu_seconds, own_bytes},
+};
+use self::{
+    report::{Reference, Report},
+    rounds::Programs,
 };
 use crate::{
     arguments::Arguments,
@@ -67,53 +74,65 @@ pub fn bench(mut args: Arguments) -> Outcome {
         server: args.option("--server")?,
         against: args.option("--against")?,
     };
-    let names_no_program = programs.server.is_none() && programs.against.is_none();
     let case: Option<String> = args.option("--case")?;
-    let part = case.as_deref().unwrap_or_default();
-    if args.flag("storms") {
-        let options = storms::Options::take(&mut args)?;
-        args.end()?;
-        let (results, missed) = storms::bench(&options, part, &programs)?;
-        save(json, results)?;
-        return match missed.is_empty() {
-            true => Ok(()),
-            false => Err(format!("our server missed limits:\n{}", missed.join("\n"))),
-        };
+    let storms = args
+        .flag("storms")
+        .then(|| storms::Options::take(&mut args));
+    let store = args.flag("store").then(|| store::Options::take(&mut args));
+    let (storms, store) = (storms.transpose()?, store.transpose()?);
+    let what = match (&storms, &store) {
+        (Some(_), None) => "storms".into(),
+        (None, Some(_)) => "store".into(),
+        (None, None) => args.word().unwrap_or_default(),
+        _ => return Err("takes `storms` or `store`, not both".into()),
+    };
+    let names_no_other = case.is_none() && programs.against.is_none();
+    let has_no_options = names_no_other && programs.server.is_none();
+    if what == "all" && has_no_options && json.is_none() {
+        let text = args.word().unwrap_or_default();
+        return args.end().and_then(|()| all::bench(&text));
     }
-    if case.is_none() && args.flag("store") {
-        let options = store::Options::take(&mut args)?;
-        args.end()?;
-        return save(json, store::bench(&options, &programs)?);
-    }
-    let what = args.word();
     args.end()?;
-    let measure = |cases, secure| rounds::measure(cases, part, secure, &programs);
-    let results = match what.as_deref() {
-        None => measure(calls::CASES, false),
-        Some("tls") => measure(calls::CASES, true),
-        Some("generator") => measure(generator::CASES, false),
-        Some("ranges") => measure(ranges::CASES, false),
-        Some("watch") => measure(watch::CASES, false),
-        Some("lease") => measure(lease::CASES, false),
-        Some("kubernetes") if case.is_none() => kubernetes::bench(&programs),
-        Some("backup") if case.is_none() && programs.against.is_none() => backup::bench(&programs),
-        Some("links") => links::bench(part, &programs),
-        Some("tools") if case.is_none() && names_no_program => tools::bench(),
-        Some("transport") if case.is_none() && names_no_program => transport::bench(),
-        Some("replica") if case.is_none() && names_no_program => replica::bench(),
-        Some(other) => Err(format!(
-            "does not take `{other}`, or not with these options"
-        )),
-    }?;
-    save(json, results)
-}
 
-/// Writes the figures to the file of `--json`.
-fn save(json: Option<PathBuf>, results: Vec<Value>) -> Outcome {
-    match json {
-        Some(path) => workspace::write(&path, format!("{:#}\n", Value::from(results))),
-        None => Ok(()),
+    let mut report = Report::new(match &*what {
+        "backup" => Reference::WithoutBackup,
+        _ if programs.against.is_some() => Reference::OtherBuild,
+        _ if store
+            .as_ref()
+            .is_some_and(|store| !store.has_default_size()) =>
+        {
+            Reference::Page(Vec::new())
+        }
+        _ => {
+            let page = workspace::read(&page::path())?;
+            Reference::Page(
+                page::read(&page, format!("bench {what}").trim_end()).unwrap_or_default(),
+            )
+        }
+    });
+    let part = case.as_deref().unwrap_or_default();
+    let measure = |cases, secure, report| rounds::measure(cases, part, secure, &programs, report);
+    match (&*what, storms, store) {
+        (_, Some(options), _) => storms::bench(&options, part, &programs, &mut report),
+        (_, _, Some(options)) if case.is_none() => store::bench(&options, &programs, &mut report),
+        ("", ..) => measure(calls::CASES, false, &mut report),
+        ("tls", ..) => measure(calls::CASES, true, &mut report),
+        ("generator", ..) => measure(generator::CASES, false, &mut report),
+        ("ranges", ..) => measure(ranges::CASES, false, &mut report),
+        ("watch", ..) => measure(watch::CASES, false, &mut report),
+        ("lease", ..) => measure(lease::CASES, false, &mut report),
+        ("kubernetes", ..) if case.is_none() => kubernetes::bench(&programs, &mut report),
+        ("backup", ..) if names_no_other => backup::bench(&programs, &mut report),
+        ("links", ..) => links::bench(part, &programs, &mut report),
+        ("tools", ..) if has_no_options => tools::bench(&mut report),
+        ("transport", ..) if has_no_options => transport::bench(&mut report),
+        ("replica", ..) if has_no_options => replica::bench(&mut report),
+        _ => Err(format!("does not take `{what}`, or not with these options")),
+    }?;
+    if let Some(path) = json {
+        workspace::write(&path, format!("{:#}\n", Value::from(&*report.cases)))?;
     }
+    report.conclude()
 }
 
 /// The median; of an even number of values the greater of the two in the middle. 0 without values.

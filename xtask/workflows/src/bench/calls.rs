@@ -7,7 +7,13 @@ use std::time::Duration;
 
 use serde_json::json;
 
-use super::rounds::{Case, Figure, Server, rounds};
+use super::{
+    figure::{
+        Figure,
+        Kind::{Cost, NoisyCost, Rate},
+    },
+    rounds::{Case, Server, rounds},
+};
 use crate::workspace::Outcome;
 
 /// Length of one round.
@@ -18,14 +24,6 @@ const WARM_UP: Duration = Duration::from_millis(500);
 pub const VALUE_BYTES: usize = 256;
 /// Number of connections and of clients for each, if there are many.
 pub const MANY: (usize, usize) = (100, 10);
-
-/// The figures of each case, as the benchmark prints them.
-pub const FIGURES: [&str; 4] = [
-    "operations per second",
-    "server CPU per operation, µs",
-    "median latency, µs",
-    "p99 latency, µs",
-];
 
 pub const CASES: &[Case] = &[
     rounds("put, 1 client", |server| calls(server, "put", (1, 1))),
@@ -70,5 +68,15 @@ pub fn calls(
         measured.figure("/latency_us/p50")?,
         measured.figure("/latency_us/p99")?,
     ];
-    Ok(FIGURES.into_iter().zip(values).collect())
+    Ok(named(values))
+}
+
+/// The figures of each case.
+pub fn named([rate, cpu_us, median_us, p99_us]: [f64; 4]) -> Vec<Figure> {
+    vec![
+        Rate.of("operations per second", rate),
+        Cost.of("server CPU per operation, µs", cpu_us),
+        Cost.of("median latency, µs", median_us),
+        NoisyCost.of("p99 latency, µs", p99_us),
+    ]
 }

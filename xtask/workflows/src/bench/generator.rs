@@ -3,8 +3,9 @@
 //! It uses Go's client, which sends more metadata and pings than ours, and needs more of the cores for itself.
 
 use super::{
-    calls::{FIGURES, MANY, VALUE_BYTES},
-    rounds::{Case, Figure, Server, rounds},
+    calls::{MANY, VALUE_BYTES, named},
+    figure::Figure,
+    rounds::{Case, Server, rounds},
 };
 use crate::{
     client::{Client, block_on},
@@ -58,8 +59,7 @@ fn run(server: &Server, load: &str, (connections, each): (usize, usize)) -> Outc
     let report = workspace::output_of(&mut generator)?;
     let cpu_us = (server.cpu_seconds_of_all()? - before) * 1e6 / calls as f64;
     let [rate, median, p99] = figures(&report).ok_or_else(|| format!("it reports:\n{report}"))?;
-    let values = [rate, cpu_us, median * 1e6, p99 * 1e6];
-    Ok(FIGURES.into_iter().zip(values).collect())
+    Ok(named([rate, cpu_us, median * 1e6, p99 * 1e6]))
 }
 
 /// Calls per second, and the median and p99 of their latencies in seconds. `None` if a call has failed.

@@ -14,7 +14,9 @@ use tokio::{
 };
 
 use super::{
-    rounds::{Figure, PEAK, Programs, report},
+    figure::{Figure, Kind::Cost, PEAK},
+    report::Report,
+    rounds::Programs,
     usage::{cpu_seconds, peak_mb},
 };
 use crate::{
@@ -48,7 +50,7 @@ struct Stage {
     leases: Vec<Value>,
 }
 
-pub fn bench(programs: &Programs) -> Outcome<Vec<Value>> {
+pub fn bench(programs: &Programs, report: &mut Report) -> Outcome {
     let (server, baseline) = (programs.server()?, programs.baseline()?);
     let mut stages = [
         Stage::start(&server, "ours")?,
@@ -61,12 +63,8 @@ pub fn bench(programs: &Programs) -> Outcome<Vec<Value>> {
             figures.push(stage.round(round)?);
         }
     }
-    Ok(vec![report(
-        "Kubernetes",
-        &figures[0],
-        baseline.name,
-        &figures[1],
-    )])
+    report.add("Kubernetes", &figures[0], &figures[1]);
+    Ok(())
 }
 
 /// Runs the load for `pgo`, and stops the members so that they can write their records.
@@ -184,16 +182,16 @@ impl Stage {
             growth("sum") / growth("count") * 1e6
         };
         Ok(vec![
-            ("CPU of the members, ms", cores * 1e3),
-            (
+            Cost.of("CPU time in a second, ms", cores * 1e3),
+            Cost.of(
                 "mean latency of an update in etcd, µs",
                 mean_us("etcd_request_duration_seconds", "operation=\"update\""),
             ),
-            (
+            Cost.of(
                 "mean latency of a PUT in the API server, µs",
                 mean_us("apiserver_request_duration_seconds", "verb=\"PUT\""),
             ),
-            (PEAK, peak_mb(&self.cluster.members)?),
+            Cost.of(PEAK, peak_mb(&self.cluster.members)?),
         ])
     }
 }

@@ -20,8 +20,12 @@ use tokio::{
 use tokio_stream::wrappers::ReceiverStream;
 
 use super::{
+    figure::{
+        Figure,
+        Kind::{Cost, Detail, NoisyCost, Rate},
+    },
     median,
-    rounds::{Case, Figure, Server, once, rounds},
+    rounds::{Case, Server, once, rounds},
     writing::puts_beside,
 };
 use crate::{
@@ -84,8 +88,8 @@ async fn keep_alive(server: &Server<'_>) -> Outcome<Vec<Figure>> {
     keepers.shutdown().await;
     change_all(server, 1..1 + KEEPERS * KEPT, revoke).await?;
     Ok(vec![
-        ("renewals per second", renewed / elapsed.as_secs_f64()),
-        ("server CPU per renewal, µs", cpu * 1e6 / renewed),
+        Rate.of("renewals per second", renewed / elapsed.as_secs_f64()),
+        Cost.of("server CPU per renewal, µs", cpu * 1e6 / renewed),
     ])
 }
 
@@ -144,10 +148,9 @@ async fn end_together(server: &Server<'_>) -> Outcome<Vec<Figure>> {
         .len();
     change_all(server, 1..1 + ENDING, revoke).await?;
     Ok(vec![
-        ("put p99 without, µs", without),
-        ("put p99 beside, µs", beside),
-        ("beside to without", beside / without),
-        ("leases ended meanwhile", (ENDING - left as i64) as f64),
+        NoisyCost.of("put p99 without, µs", without),
+        NoisyCost.of("put p99 beside, µs", beside),
+        Detail.of("leases ended meanwhile", (ENDING - left as i64) as f64),
     ])
 }
 

@@ -14,7 +14,6 @@ use bytes::Bytes;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use kvstore::pb::etcdserverpb::{RequestOp, TxnRequest, request_op::Request};
 use rand::Rng;
-use serde_json::{Value, json};
 use tokio::{
     io::{self, AsyncReadExt},
     net::{TcpListener, TcpStream},
@@ -22,7 +21,15 @@ use tokio::{
 };
 
 use self::wire::{Shape, Wires};
-use super::{rounds::Programs, writing::puts_beside};
+use super::{
+    figure::{
+        Figure,
+        Kind::{Cost, Detail, NoisyCost, Plain, Rate},
+    },
+    report::Report,
+    rounds::Programs,
+    writing::puts_beside,
+};
 use crate::{
     client::{Client, block_on, put},
     cluster::Cluster,
@@ -56,18 +63,14 @@ struct Row {
     has_real_objects: bool,
 }
 
-/// Seconds from the start of the follower until it is healthy, and the MB on all links meanwhile.
-type CatchUp = (f64, f64);
-
 /// Runs the rows whose names contain `part`.
-pub fn bench(part: &str, programs: &Programs) -> Outcome<Vec<Value>> {
+pub fn bench(part: &str, programs: &Programs, report: &mut Report) -> Outcome {
     let rows = Vec::from_iter(rows().filter(|row| row.name.contains(part)));
     if rows.is_empty() {
         return Err(format!("no case contains `{part}`"));
     }
     let (server, baseline) = (programs.server()?, programs.baseline()?);
     let (ours, other) = (("ours", &*server), (baseline.name, &*baseline.program));
-    let mut results = Vec::new();
     for row in rows {
         let values = match row.has_real_objects {
             true => workspace::or_skip(kubernetes::objects(&server))?,
@@ -75,24 +78,26 @@ pub fn bench(part: &str, programs: &Programs) -> Outcome<Vec<Value>> {
         };
         let Some(values) = values else { continue };
         let tcp = block_on(plain_tcp(&row)).map_err(|error| format!("plain TCP: {error}"))?;
-        let mb = row.bytes as f64 / 1e6;
-        println!("{}: {mb} MB take one TCP connection {tcp:.1} s", row.name);
-        println!("  leader, follower     by entries        by snapshot     puts/s    99 %");
-        for (leader, follower) in [(ours, ours), (other, other), (ours, other), (other, ours)] {
-            let pair = format!("{}, {}", leader.0, follower.0);
-            let measured = measure(&row, &values, [leader.1, leader.1, follower.1]);
-            let ([entries, snapshot], puts, p99_ms) =
-                measured.map_err(|error| format!("{}, {pair}: {error}", row.name))?;
-            let shown = |(seconds, mb): CatchUp| format!("{seconds:5.1} s {mb:6.1} MB");
-            let catching_up = [entries, snapshot].map(shown).join("  ");
-            println!("  {pair:<17} {catching_up}  {puts:7.0} {p99_ms:5.0} ms");
-            results.push(json!({
-                "case": row.name, "pair": pair, "mb": mb, "tcp_seconds": tcp, "entries": entries, "snapshot": snapshot,
-                "puts_per_second": puts, "p99_ms": p99_ms,
-            }));
+        let pair = |leader: (&str, &Path), follower: (&str, &Path)| {
+            let name = format!("{}, {} leads, {} follows", row.name, leader.0, follower.0);
+            match measure(&row, &values, [leader.1, leader.1, follower.1]) {
+                Ok(figures) => Ok((name, figures)),
+                Err(error) => Err(format!("{name}: {error}")),
+            }
+        };
+        let mut figures = vec![
+            Plain.of("data, MB", row.bytes as f64 / 1e6),
+            Plain.of("plain TCP, s", tcp),
+        ];
+        figures.extend(pair(ours, ours)?.1);
+        report.add(&row.name, &[figures], &[pair(other, other)?.1]);
+        for (leader, follower) in [(ours, other), (other, ours)] {
+            let (name, figures) = pair(leader, follower)?;
+            let details = figures.iter().map(|one| Detail.of(one.name, one.value));
+            report.add(&name, &[details.collect()], &[]);
         }
     }
-    Ok(results)
+    Ok(())
 }
 
 fn rows() -> impl Iterator<Item = Row> {
@@ -142,8 +147,9 @@ async fn plain_tcp(row: &Row) -> io::Result<f64> {
     Ok(begun.elapsed().as_secs_f64())
 }
 
-/// Returns both ways to catch up, the puts a second, and the time of 99 % of them in ms.
-fn measure(row: &Row, values: &[Bytes], programs: [&Path; 3]) -> Outcome<([CatchUp; 2], f64, f64)> {
+/// Measures the puts, and both ways to catch up: the time from the start of the follower until it is healthy, and the bytes on
+/// all links meanwhile.
+fn measure(row: &Row, values: &[Bytes], programs: [&Path; 3]) -> Outcome<Vec<Figure>> {
     let (mut cluster, mut wires) = (Cluster::new(&programs, FLAGS)?, Wires::default());
     for member in &mut cluster.members {
         let own = member.peer_url.trim_start_matches("http://").parse();
@@ -190,11 +196,14 @@ fn measure(row: &Row, values: &[Bytes], programs: [&Path; 3]) -> Outcome<([Catch
             sleep(PUT_TIME).await;
             Ok(())
         }))?;
-        Ok((
-            [by_entries, by_snapshot],
-            puts.puts_per_second,
-            puts.p99_us / 1e3,
-        ))
+        Ok(vec![
+            Cost.of("entries, s", by_entries.0),
+            Cost.of("entries, MB", by_entries.1),
+            Cost.of("snapshot, s", by_snapshot.0),
+            Cost.of("snapshot, MB", by_snapshot.1),
+            Rate.of("puts per second", puts.puts_per_second),
+            NoisyCost.of("put p99, ms", puts.p99_us / 1e3),
+        ])
     })
 }
 

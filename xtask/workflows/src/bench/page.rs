@@ -1,41 +1,147 @@
-//! The ratios to Go's server in `node-bin/docs/performance.md`, with which a run compares its own.
+//! The tables of `node-bin/docs/performance.md`: writes them between markers, and reads them as the reference of a run.
 
-use std::path::PathBuf;
+use std::{ops::Range, path::PathBuf};
 
-use crate::workspace;
+use crate::workspace::{self, Outcome};
 
-/// How much worse than on the page a ratio must be to be reported. Runs differ by less.
-const TOLERANCE: f64 = 1.25;
+/// What stands for a table without figures.
+const EMPTY: &str = "Not measured yet.";
+/// The head of the only column of [`Layout::List`].
+const LIST_HEAD: &str = "ours / Go's = ratio";
+
+/// A figure of a case, as the page shows it.
+#[derive(Debug, PartialEq)]
+pub struct Cell {
+    case: String,
+    figure: String,
+    pub text: String,
+}
+
+#[derive(Clone, Copy)]
+pub enum Layout {
+    /// A row for each case, and a column for each figure.
+    Grid,
+    /// A row for each figure of each case; for cases that have few figures in common.
+    List,
+}
+
+impl Cell {
+    pub fn new(case: &str, figure: &str, text: &str) -> Cell {
+        Cell {
+            case: case.into(),
+            figure: figure.into(),
+            text: text.into(),
+        }
+    }
+
+    pub fn ratio(&self) -> Option<f64> {
+        self.text.split("**").nth(1)?.parse().ok()
+    }
+}
 
 /// The file.
 pub fn path() -> PathBuf {
     workspace::root().join("node-bin/docs/performance.md")
 }
 
-/// The ratio of a figure, if the page has it: in the column `ratio` of the row `CASE: FIGURE`. The names are those that
-/// the run prints; the unit of the figure does not count.
-pub fn ratio(page: &str, case: &str, figure: &str) -> Option<f64> {
-    let name = format!("{case}: {}", figure.split(", ").next()?);
-    page.split("\n\n").find_map(|table| {
-        let column = cells(table.lines().next()?).position(|title| title == "ratio")?;
-        let is_named = |line: &&str| cells(line).nth(1) == Some(&name);
-        cells(table.lines().find(is_named)?)
-            .nth(column)?
-            .parse()
-            .ok()
-    })
+pub fn find<'a>(cells: &'a [Cell], case: &str, figure: &str) -> Option<&'a Cell> {
+    let is_named = |cell: &&Cell| cell.case == case && cell.figure == figure;
+    cells.iter().find(is_named)
 }
 
-fn cells(row: &str) -> impl Iterator<Item = &str> {
-    row.split('|').map(str::trim)
+/// The text of a cell: `OURS / THEIRS = **RATIO**`.
+pub fn text(ours: f64, theirs: Option<f64>, ratio: Option<f64>) -> String {
+    let mut text = rounded(ours);
+    text.extend(theirs.map(|theirs| format!(" / {}", rounded(theirs))));
+    text.extend(ratio.map(|ratio| format!(" = **{}**", rounded_ratio(ratio))));
+    text
 }
 
-/// Whether a ratio is clearly worse than the one on the page. Only of figures per second, more is better.
-pub fn is_worse(figure: &str, ratio: f64, on_page: f64) -> bool {
-    match figure.contains("per second") {
-        true => ratio * TOLERANCE < on_page,
-        false => ratio > on_page * TOLERANCE,
+/// A figure with three significant digits. An infinite one is that of a member that has died.
+fn rounded(value: f64) -> String {
+    if value.is_infinite() {
+        return "died".into();
     }
+    let value: f64 = format!("{value:.2e}").parse().unwrap_or(value);
+    let mut text = value.to_string();
+    if value >= 10_000.0 {
+        for at in (1..text.len() - 2).rev().step_by(3) {
+            text.insert(at, ' ');
+        }
+    }
+    text
+}
+
+/// A ratio with two decimals, or more if a later run needs them as its reference.
+pub fn rounded_ratio(ratio: f64) -> String {
+    match ratio {
+        10.0.. => format!("{ratio:.0}"),
+        0.1.. => format!("{ratio:.2}"),
+        _ => rounded(format!("{ratio:.1e}").parse().unwrap_or(ratio)),
+    }
+}
+
+/// The table of these cells, in their order.
+pub fn render(cells: &[Cell], layout: Layout) -> String {
+    if cells.is_empty() {
+        return EMPTY.into();
+    }
+    let place = |cell: &Cell| match layout {
+        Layout::Grid => [cell.case.clone(), cell.figure.clone()],
+        Layout::List => [format!("{}: {}", cell.case, cell.figure), LIST_HEAD.into()],
+    };
+    let [rows, columns] = [0, 1].map(|axis| {
+        let mut names = Vec::new();
+        for name in cells.iter().map(|cell| place(cell)[axis].clone()) {
+            if !names.contains(&name) {
+                names.push(name);
+            }
+        }
+        names
+    });
+    let mut table = format!("| | {} |\n|---|", columns.join(" | "));
+    table += &"---|".repeat(columns.len());
+    for row in &rows {
+        table += &format!("\n| {row} |");
+        for column in &columns {
+            let cell = cells.iter().find(|cell| place(cell) == [&**row, &**column]);
+            table += &cell.map_or(" |".into(), |cell| format!(" {} |", cell.text));
+        }
+    }
+    table
+}
+
+/// The cells of the table between the markers of this name.
+pub fn read(page: &str, name: &str) -> Outcome<Vec<Cell>> {
+    let lines = page[between_markers(page, name)?].lines();
+    let mut rows = lines.map(|line| Vec::from_iter(line.split('|').skip(1).map(str::trim)));
+    let (head, mut cells) = (rows.next().unwrap_or_default(), Vec::new());
+    for row in rows.skip(1) {
+        for (column, text) in head.iter().zip(&row).skip(1) {
+            let listed = row[0].split_once(": ").filter(|_| *column == LIST_HEAD);
+            let (case, figure) = listed.unwrap_or((row[0], column));
+            cells.extend((!text.is_empty()).then(|| Cell::new(case, figure, text)));
+        }
+    }
+    Ok(cells)
+}
+
+/// Replaces what stands between the markers of this name.
+pub fn replace(page: &mut String, name: &str, text: &str) -> Outcome {
+    page.replace_range(between_markers(page, name)?, text);
+    Ok(())
+}
+
+/// The lines between `<!-- begin NAME -->` and `<!-- end -->`. An empty line parts them from each marker.
+fn between_markers(page: &str, name: &str) -> Outcome<Range<usize>> {
+    let marker = format!("<!-- begin {name} -->\n\n");
+    let range = page.find(&marker).and_then(|at| {
+        let start = at + marker.len();
+        let end = start + page[start..].find("\n\n<!-- end -->")?;
+        // Otherwise the end is that of the next table, and the prose before it would be lost.
+        (!page[start..end].contains("<!--")).then_some(start..end)
+    });
+    range.ok_or_else(|| format!("the markers of `{name}` are missing"))
 }
 
 #[cfg(test)]
@@ -43,32 +149,50 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_ratio_is_found_by_its_case_and_figure() {
-        let page = "\
-| | ours | Go | ratio |
-|---|---|---|---|
-| put: operations per second | 17 | 10 | 1.7 |
-| reads: p99 latency | 5 µs | 6 µs | |
-
-| | ratio | ours | Go |
-|---|---|---|---|
-| put: memory | 0.51 | 10 MB | 20 MB |
-";
-        for (case, figure, expected) in [
-            ("put", "operations per second", Some(1.7)),
-            ("put", "memory, MB", Some(0.51)),
-            ("put", "CPU", None),
-            ("reads", "p99 latency, µs", None),
+    fn figures_have_three_digits_and_small_ratios_two() {
+        for (ours, theirs, expected) in [
+            (1000.4, 734.2, "1000 / 734 = **1.36**"),
+            (20_649.0, 9996.0, "20 600 / 10 000 = **2.07**"),
+            (1_301_000.0, 5700.0, "1 300 000 / 5700 = **228**"),
+            (0.6123, 388.0, "0.612 / 388 = **0.0016**"),
+            (0.0, 171_000.0, "0 / 171 000 = **0**"),
         ] {
-            assert_eq!(ratio(page, case, figure), expected, "{case}: {figure}");
+            assert_eq!(text(ours, Some(theirs), Some(ours / theirs)), expected);
         }
+        assert_eq!(text(240.0, Some(f64::INFINITY), None), "240 / died");
     }
 
     #[test]
-    fn only_a_clear_loss_is_reported() {
-        assert!(is_worse("operations per second", 1.0, 2.0));
-        assert!(!is_worse("operations per second", 1.9, 2.0));
-        assert!(is_worse("p99 latency, µs", 1.0, 0.5));
-        assert!(!is_worse("p99 latency, µs", 0.2, 0.5));
+    fn a_table_is_read_as_it_was_written() {
+        let cells = [
+            Cell::new("put", "time, s", "1 / 2 = **0.50**"),
+            Cell::new("get", "reads", "7"),
+        ];
+        let grid =
+            "| | time, s | reads |\n|---|---|---|\n| put | 1 / 2 = **0.50** | |\n| get | | 7 |";
+        let list = "| | ours / Go's = ratio |\n|---|---|\n| put: time, s | 1 / 2 = **0.50** |\n| get: reads | 7 |";
+        for (cells, layout, table) in [
+            (&cells[..], Layout::Grid, grid),
+            (&cells[..], Layout::List, list),
+            (&[], Layout::Grid, EMPTY),
+        ] {
+            assert_eq!(render(cells, layout), table);
+            let page = format!("<!-- begin a -->\n\n{table}\n\n<!-- end -->");
+            assert_eq!(read(&page, "a").unwrap(), cells);
+        }
+        assert_eq!(cells.map(|cell| cell.ratio()), [Some(0.5), None]);
+    }
+
+    #[test]
+    fn only_the_text_between_its_own_markers_is_replaced() {
+        let part = |name, text| format!("prose\n<!-- begin {name} -->\n\n{text}\n\n<!-- end -->\n");
+        let mut page = part("a b", "old") + &part("a", "old") + &part("c", "old");
+        replace(&mut page, "a", "new").unwrap();
+        assert_eq!(
+            page,
+            part("a b", "old") + &part("a", "new") + &part("c", "old")
+        );
+        assert!(replace(&mut page, "b", "new").is_err());
+        assert!(replace(&mut page.replacen("<!-- end -->", "", 1), "a b", "new").is_err());
     }
 }

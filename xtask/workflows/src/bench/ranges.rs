@@ -17,9 +17,13 @@ use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
 use super::{
+    figure::{
+        Figure,
+        Kind::{Detail, NoisyCost, Rate},
+    },
     percentile,
     reading::{READ_DEADLINE, bytes},
-    rounds::{Case, Figure, Server, once},
+    rounds::{Case, Server, once},
     writing::load,
 };
 use crate::{
@@ -90,13 +94,13 @@ fn round(
     ))?;
     let after = counters();
     Ok(vec![
-        ("put median, ms", percentile(&mut puts, 0.5) / 1e3),
-        ("put p99, ms", percentile(&mut puts, 0.99) / 1e3),
-        ("longest put, ms", percentile(&mut puts, 1.0) / 1e3),
-        ("longest /health, ms", percentile(&mut healths, 1.0) / 1e3),
-        ("reads", reads as f64),
-        ("leader changes", after.0 - before.0),
-        ("late heartbeats", after.1 - before.1),
+        NoisyCost.of("put median, ms", percentile(&mut puts, 0.5) / 1e3),
+        NoisyCost.of("put p99, ms", percentile(&mut puts, 0.99) / 1e3),
+        Detail.of("longest put, ms", percentile(&mut puts, 1.0) / 1e3),
+        Detail.of("longest /health, ms", percentile(&mut healths, 1.0) / 1e3),
+        Rate.of("reads", reads as f64),
+        Detail.of("leader changes", after.0 - before.0),
+        Detail.of("late heartbeats", after.1 - before.1),
     ])
 }
 

@@ -5,10 +5,16 @@
 
 use std::path::Path;
 
-use serde_json::{Value, json};
+use serde_json::Value;
 use xtask::cluster::free_ports;
 
-use super::median;
+use super::{
+    figure::{
+        Figure,
+        Kind::{Cost, NoisyCost, Plain, Rate},
+    },
+    report::Report,
+};
 use crate::{
     go_etcd,
     workspace::{self, Outcome},
@@ -16,72 +22,45 @@ use crate::{
 
 const ROUNDS: usize = 3;
 /// Clients, milliseconds of a run, and bytes of the state. The last run is long enough for snapshots.
-const LOADS: [[usize; 3]; 3] = [[1, 2000, 0], [1000, 2000, 0], [1000, 6000, 200_000_000]];
-/// The first two are ours.
-const LIBRARIES: [&str; 5] = [
-    "view",
-    "no-view",
-    "hashicorp",
-    "dragonboat",
-    "dragonboat-tan",
+const LOADS: [(&str, [usize; 3]); 3] = [
+    ("1 client", [1, 2000, 0]),
+    ("1000 clients", [1000, 2000, 0]),
+    ("1000 clients, 200 MB", [1000, 6000, 200_000_000]),
+];
+/// Go's libraries: their names in the output, and for the program.
+const LIBRARIES: [(&str, &str); 3] = [
+    ("hashicorp/raft", "hashicorp"),
+    ("dragonboat with Pebble", "dragonboat"),
+    ("dragonboat with Tan", "dragonboat-tan"),
 ];
 
-/// Commands per second; then CPU time, median, 99th percentile and longest latency of one command, in microseconds.
-type Figures = [f64; 5];
-
 /// Runs the workflow.
-pub fn bench() -> Outcome<Vec<Value>> {
+pub fn bench(report: &mut Report) -> Outcome {
     let ours = workspace::build_bench("raft-node-replica", "commands")?;
     let go = go_etcd::build_peer("replicas")?;
-    println!(
-        "clients  state MB  library         per second    CPU µs  median µs    99 % µs  longest ms  ours, relative to it"
-    );
-    let mut results = Vec::new();
-    for load @ [clients, _, state_bytes] in LOADS {
-        let libraries = LIBRARIES
-            .into_iter()
-            .filter(|name| state_bytes > 0 || *name != "no-view");
-        let libraries = Vec::from_iter(libraries);
-        let mut rounds = vec![Vec::new(); libraries.len()];
+    for (name, load @ [.., state_bytes]) in LOADS {
+        let (mut with_view, mut without_view) = (Vec::new(), Vec::new());
+        let mut of_go = LIBRARIES.map(|_| Vec::new());
         for _ in 0..ROUNDS {
-            for (library, figures) in libraries.iter().zip(&mut rounds) {
-                let program = if LIBRARIES[..2].contains(library) {
-                    &ours
-                } else {
-                    &go
-                };
-                figures.push(run(program, library, load)?);
+            with_view.push(run(&ours, "view", load)?);
+            if state_bytes > 0 {
+                without_view.push(run(&ours, "no-view", load)?);
+            }
+            for ((_, library), rounds) in LIBRARIES.iter().zip(&mut of_go) {
+                rounds.push(run(&go, library, load)?);
             }
         }
-        let medians = |rounds: &[Figures]| -> Figures {
-            std::array::from_fn(|at| median(rounds.iter().map(|figures| figures[at]).collect()))
-        };
-        for (library, figures) in libraries.iter().zip(&rounds) {
-            let name = match *library {
-                "view" => "ours",
-                "no-view" => "ours, no view",
-                other => other,
-            };
-            let (figures, state_mb) = (medians(figures), state_bytes / 1_000_000);
-            let ratios = medians(&rounds[0]).into_iter().zip(figures);
-            let ratios: String = ratios
-                .map(|(ours, other)| format!(" {:5.2}", ours / other))
-                .collect();
-            let [rate, cpu, p50, p99, longest] = figures;
-            let longest = longest / 1e3;
-            println!(
-                "{clients:>7} {state_mb:>9}  {name:<15} {rate:>10.0} {cpu:>9.1} {p50:>10.0} {p99:>10.0} {longest:>11.0} {ratios}"
-            );
-            results.push(json!({
-                "clients": clients, "impl": name, "per_second": rate, "cpu_us": cpu, "p50_us": p50, "p99_us": p99,
-                "state_mb": state_mb, "longest_ms": longest,
-            }));
+        for ((library, _), rounds) in LIBRARIES.iter().zip(&of_go) {
+            report.add(&format!("{name}, {library}"), &with_view, rounds);
+        }
+        if state_bytes > 0 {
+            report.add(&format!("{name}, ours without a view"), &without_view, &[]);
         }
     }
-    Ok(results)
+    Ok(())
 }
 
-fn run(program: &Path, library: &str, load: [usize; 3]) -> Outcome<Figures> {
+fn run(program: &Path, library: &str, load: [usize; 3]) -> Outcome<Vec<Figure>> {
     // Not the system's folder for temporary files, which may be in memory.
     let dir =
         tempfile::tempdir_in(workspace::folder("bench")?).map_err(|error| error.to_string())?;
@@ -94,15 +73,15 @@ fn run(program: &Path, library: &str, load: [usize; 3]) -> Outcome<Figures> {
     figures(&printed).ok_or_else(|| format!("no figures in `{printed}`"))
 }
 
-fn figures(printed: &str) -> Option<Figures> {
+fn figures(printed: &str) -> Option<Vec<Figure>> {
     let answer: Value = serde_json::from_str(printed.lines().last()?).ok()?;
     let commands = answer["commands"].as_f64()?;
     let micros = |name: &str| Some(answer[name].as_f64()? / 1e3);
-    Some([
-        commands / micros("ns")? * 1e6,
-        micros("cpu_ns")? / commands,
-        micros("p50_ns")?,
-        micros("p99_ns")?,
-        micros("max_ns")?,
+    Some(vec![
+        Rate.of("commands per second", commands / micros("ns")? * 1e6),
+        Cost.of("CPU time, µs", micros("cpu_ns")? / commands),
+        Cost.of("median latency, ms", micros("p50_ns")? / 1e3),
+        NoisyCost.of("p99 latency, ms", micros("p99_ns")? / 1e3),
+        Plain.of("longest wait, ms", micros("max_ns")? / 1e3),
     ])
 }

@@ -4,12 +4,13 @@
 
 use std::path::{Path, PathBuf};
 
-use serde_json::{Value, json};
+use serde_json::Value;
 use xtask::cluster::Member;
 
 use super::{
     clients::{Clients, Measured},
-    median, page,
+    figure::{Figure, Kind::Cost, PEAK},
+    report::Report,
     usage::{cpu_seconds, forget_peaks, peak_mb},
 };
 use crate::{
@@ -27,12 +28,6 @@ const MEMBERS: usize = 3;
 pub const GO: &str = "Go";
 /// Largest number of attempts at a round in which the leader changes.
 const ROUND_TRIES_MAX: usize = 3;
-
-/// The figure that every case has: of the member with the most memory, and the largest of all rounds.
-pub const PEAK: &str = "peak memory, MB";
-
-/// One figure of a round: its name and value.
-pub type Figure = (&'static str, f64);
 
 /// A workload, and the figures it gives.
 pub struct Case {
@@ -159,7 +154,8 @@ pub fn measure(
     part: &str,
     secure: bool,
     programs: &Programs,
-) -> Outcome<Vec<Value>> {
+    report: &mut Report,
+) -> Outcome {
     let cases: Vec<&Case> = cases
         .iter()
         .filter(|case| case.name.contains(part))
@@ -185,7 +181,6 @@ pub fn measure(
         cluster.start_all()?;
         Ok::<_, String>(cluster)
     };
-    let mut results = Vec::new();
     for cases in cases.chunk_by(|one, next| one.members == next.members) {
         let members = cases[0].members;
         let mut ours = cluster(&server, members)?;
@@ -199,11 +194,10 @@ pub fn measure(
                     figures.push(figure.map_err(|error| format!("{}: {error}", case.name))?);
                 }
             }
-            let title = format!("{}{}", if secure { "TLS, " } else { "" }, case.name);
-            results.push(report(&title, &of_ours, baseline.name, &of_theirs));
+            report.add(case.name, &of_ours, &of_theirs);
         }
     }
-    Ok(results)
+    Ok(())
 }
 
 /// Runs one round. If the leader changes, the round is repeated, except for a long one.
@@ -217,7 +211,7 @@ pub fn round(
         let leader = cluster.leader()?;
         forget_peaks(&cluster.members)?;
         let mut figures = (case.run)(&Server::new(cluster, leader, authority, clients))?;
-        figures.push((PEAK, peak_mb(&cluster.members)?));
+        figures.push(Cost.of(PEAK, peak_mb(&cluster.members)?));
         if case.once || cluster.leader()? == leader {
             return Ok(figures);
         }
@@ -225,37 +219,4 @@ pub fn round(
     Err(format!(
         "the leader changed in each of {ROUND_TRIES_MAX} rounds"
     ))
-}
-
-/// Prints the medians of the rounds and their ratio. Those of the baseline may be missing.
-pub fn report(case: &str, ours: &[Vec<Figure>], baseline: &str, theirs: &[Vec<Figure>]) -> Value {
-    let page = workspace::read(&page::path()).unwrap_or_default();
-    println!("{case}:");
-    let names = ours[0].iter().map(|(name, _)| *name).enumerate();
-    let figures = names.map(|(at, name)| {
-        let of = |rounds: &[Vec<Figure>]| {
-            let values = rounds.iter().map(|round| round[at].1);
-            match name {
-                PEAK => values.fold(0.0, f64::max),
-                _ => median(values.collect()),
-            }
-        };
-        let us = of(ours);
-        if theirs.is_empty() {
-            println!("  {name:<44} ours {us:>12.2}");
-            return json!({ "figure": name, "ours": us });
-        }
-        let them = of(theirs);
-        // Both may be zero.
-        let ratio = if us == them { 1.0 } else { us / them };
-        let worse = match page::ratio(&page, case, name) {
-            Some(documented) if baseline == GO && page::is_worse(name, ratio, documented) => {
-                format!("  WORSE than {documented} in the docs")
-            }
-            _ => String::new(),
-        };
-        println!("  {name:<44} ours {us:>12.2}  {baseline} {them:>12.2}  ratio {ratio:.2}{worse}");
-        json!({ "figure": name, "ours": us, baseline.to_lowercase(): them, "ratio": ratio })
-    });
-    json!({ "case": case, "figures": figures.collect::<Vec<_>>() })
 }

@@ -1,8 +1,8 @@
 //! `cargo xtask bench store`: one member with many keys, ours and Go's in turn.
 //!
 //! Both run the same steps, and each step is a row: put the keys, read them, send snapshots to a client, kill and restart
-//! the member, add a learner, put the keys again, compact and defragment. Puts during a step are compared with the same
-//! puts alone.
+//! the member, add a learner, put the keys again, compact and defragment. One row has the same puts as beside those steps,
+//! but alone.
 
 use std::{
     fs,
@@ -16,17 +16,23 @@ use kvstore::pb::etcdserverpb::{
     CompactionRequest, DefragmentRequest, MemberAddRequest, MemberRemoveRequest, RangeRequest,
     StatusRequest,
 };
-use serde_json::{Value, json};
+use serde_json::json;
 use tokio::task::block_in_place;
-use xtask::cluster::Member;
+use xtask::{cluster::Member, conclusion::Conclusion};
 
 use super::{
     clients::Clients,
+    figure::{
+        Figure,
+        Kind::{Cost, Detail, NoisyCost, Plain},
+        PEAK,
+    },
     median,
     reading::bytes,
-    rounds::{Figure, PEAK, Programs, report},
+    report::Report,
+    rounds::Programs,
     usage::{forget_peaks, peak_mb, resident_bytes},
-    writing::{Puts, load, puts_beside},
+    writing::{load, puts_beside},
 };
 use crate::{
     arguments::Arguments,
@@ -59,6 +65,8 @@ const ENTRIES_UNTIL_CUT: u64 = 20_000;
 
 /// The figure that most steps have.
 const SECONDS: &str = "time, s";
+/// The figure that must be zero for our server. A run without another server has no other check.
+const ELECTIONS: &str = "elections";
 
 /// The options of the workflow.
 pub struct Options {
@@ -77,30 +85,40 @@ impl Options {
             only_ours: args.flag("--only-ours") || keys > KEYS,
         })
     }
+
+    /// The ratios on the page hold only for this size.
+    pub fn has_default_size(&self) -> bool {
+        (self.keys, self.value_bytes) == (KEYS, VALUE_BYTES)
+    }
 }
 
 /// A step, and its figures.
 type Row = (&'static str, Vec<Figure>);
 
 /// Runs the workflow.
-pub fn bench(options: &Options, programs: &Programs) -> Outcome<Vec<Value>> {
+pub fn bench(options: &Options, programs: &Programs, report: &mut Report) -> Outcome {
     let (server, clients) = (programs.server()?, Clients::build()?);
     let ours = measure(&server, options, &clients)?;
-    let (mut name, mut theirs) = ("", Vec::new());
-    if !options.only_ours {
-        let baseline = programs.baseline()?;
-        (name, theirs) = (
-            baseline.name,
-            measure(&baseline.program, options, &clients)?,
-        );
-    }
+    let theirs = match options.only_ours {
+        true => Vec::new(),
+        false => measure(&programs.baseline()?.program, options, &clients)?,
+    };
     println!(
         "{} keys with {} bytes each",
         options.keys, options.value_bytes
     );
     let mut theirs = theirs.into_iter().map(|(_, figures)| figures);
-    let print = |(step, ours): Row| report(step, &[ours], name, theirs.next().as_slice());
-    Ok(ours.into_iter().map(print).collect())
+    for (step, ours) in ours {
+        if let Some(elections) = ours.iter().find(|figure| figure.name == ELECTIONS) {
+            let conclusion = match elections.value == 0.0 {
+                true => Conclusion::Passed,
+                false => Conclusion::Failed,
+            };
+            report.count(conclusion, format!("{step}: {} elections", elections.value));
+        }
+        report.add(step, &[ours], theirs.next().as_slice());
+    }
+    Ok(())
 }
 
 fn measure(program: &Path, options: &Options, clients: &Clients) -> Outcome<Vec<Row>> {
@@ -121,26 +139,29 @@ fn measure(program: &Path, options: &Options, clients: &Clients) -> Outcome<Vec<
             let seconds = begun.elapsed().as_secs_f64();
             sleep(SETTLING);
             Ok(vec![
-                (SECONDS, seconds),
+                NoisyCost.of(SECONDS, seconds),
                 memory_afterwards(cluster)?,
-                ("data directory, MB", disk_mb(cluster)?),
+                Cost.of("data directory, MB", disk_mb(cluster)?),
             ])
         })?;
         steps.run("all keys with --keys-only", |_| timed(|| read_keys(client)))?;
         steps.run("snapshot to a client", |_| timed(|| snapshot(clients, url)))?;
         steps.restart()?;
 
-        let pause = async {
-            tokio::time::sleep(ALONE).await;
-            Ok(())
-        };
-        let alone = &block_on(puts_beside(url, PUTTERS, pause))?;
+        steps.run("puts alone", |_| {
+            let mut figures = beside_puts(url, || {
+                sleep(ALONE);
+                Ok(())
+            })?;
+            figures.retain(|figure| figure.name != SECONDS);
+            Ok(figures)
+        })?;
         steps.run("snapshot to a client beside puts", |_| {
-            beside_puts(url, alone, || snapshot(clients, url))
+            beside_puts(url, || snapshot(clients, url))
         })?;
         block_on(puts_beside(url, PUTTERS, log_is_cut(client)))?;
         steps.run("snapshot to a learner beside puts", |cluster| {
-            teach(cluster, learner, client, alone)
+            teach(cluster, learner, client)
         })?;
 
         put_all()?;
@@ -149,14 +170,12 @@ fn measure(program: &Path, options: &Options, clients: &Clients) -> Outcome<Vec<
             physical: true,
         };
         steps.run("compaction of half the data beside puts", |_| {
-            beside_puts(url, alone, || {
-                Ok(block_on(client.call(compaction)).map(drop)?)
-            })
+            beside_puts(url, || Ok(block_on(client.call(compaction)).map(drop)?))
         })?;
         steps.run("defragmentation beside puts", |cluster| {
             let defragment = || Ok(block_on(client.call(DefragmentRequest {})).map(drop)?);
-            let mut figures = beside_puts(url, alone, defragment)?;
-            figures.push(("data directory, MB", disk_mb(cluster)?));
+            let mut figures = beside_puts(url, defragment)?;
+            figures.push(Cost.of("data directory, MB", disk_mb(cluster)?));
             Ok(figures)
         })?;
         sleep(SETTLING);
@@ -184,8 +203,8 @@ impl Steps<'_> {
         forget_peaks(&self.cluster.members)?;
         let before = term()?;
         let mut figures = step(self.cluster).map_err(|error| format!("{name}: {error}"))?;
-        figures.push((PEAK, peak_mb(&self.cluster.members)?));
-        figures.push(("elections", (term()? - before) as f64));
+        figures.push(Cost.of(PEAK, peak_mb(&self.cluster.members)?));
+        figures.push(Detail.of(ELECTIONS, (term()? - before) as f64));
         self.rows.push((name, figures));
         Ok(())
     }
@@ -202,9 +221,9 @@ impl Steps<'_> {
             peak = peak.max(peak_mb(&cluster.members)?);
         }
         let figures = vec![
-            (SECONDS, median(times)),
+            Cost.of(SECONDS, median(times)),
             memory_afterwards(cluster)?,
-            (PEAK, peak),
+            Cost.of(PEAK, peak),
         ];
         self.rows.push(("start after kill -9", figures));
         // The first call may still find the old connection.
@@ -213,7 +232,7 @@ impl Steps<'_> {
 }
 
 fn memory_afterwards(cluster: &Cluster) -> Outcome<Figure> {
-    Ok((
+    Ok(Cost.of(
         "memory afterwards, MB",
         resident_bytes(&cluster.members[0])? / 1e6,
     ))
@@ -226,22 +245,17 @@ fn timed(work: impl Fn() -> Outcome) -> Outcome<Vec<Figure>> {
         work().map(|()| begun.elapsed().as_secs_f64())
     };
     let times = (0..ROUNDS).map(round).collect::<Outcome<_>>()?;
-    Ok(vec![(SECONDS, median(times))])
+    Ok(vec![Cost.of(SECONDS, median(times))])
 }
 
-/// The time of some work, and how it slows down puts.
-fn beside_puts(url: &str, alone: &Puts, work: impl FnOnce() -> Outcome) -> Outcome<Vec<Figure>> {
+/// The time of some work, and the puts beside it.
+fn beside_puts(url: &str, work: impl FnOnce() -> Outcome) -> Outcome<Vec<Figure>> {
     let beside = block_on(puts_beside(url, PUTTERS, async { block_in_place(work) }))?;
     Ok(vec![
-        (SECONDS, beside.seconds),
-        (
-            "puts per second, relative to alone",
-            beside.puts_per_second / alone.puts_per_second,
-        ),
-        (
-            "p99 of the puts, relative to alone",
-            beside.p99_us / alone.p99_us,
-        ),
+        NoisyCost.of(SECONDS, beside.seconds),
+        // Go's server answers almost none during a defragmentation.
+        Plain.of("puts per second", beside.puts_per_second),
+        NoisyCost.of("put p99, ms", beside.p99_us / 1e3),
     ])
 }
 
@@ -270,12 +284,7 @@ async fn log_is_cut(client: &Client) -> Outcome {
 }
 
 /// Adds a learner, waits until it has the keys, and removes it.
-fn teach(
-    cluster: &mut Cluster,
-    learner: Member,
-    client: &Client,
-    alone: &Puts,
-) -> Outcome<Vec<Figure>> {
+fn teach(cluster: &mut Cluster, learner: Member, client: &Client) -> Outcome<Vec<Figure>> {
     let add = MemberAddRequest {
         peer_urls: vec![learner.peer_url.clone()],
         is_learner: true,
@@ -285,7 +294,7 @@ fn teach(
         Client::lazy(&learner.client_url)?,
     );
     let id = block_on(client.call(add))?.member.unwrap_or_default().id;
-    let mut figures = beside_puts(&client.endpoint, alone, || {
+    let mut figures = beside_puts(&client.endpoint, || {
         cluster.join(learner)?;
         eventually(STEP_DEADLINE, || match block_on(pupil.revision()) {
             Ok(own) if own >= revision => Ok(Ok(())),
@@ -293,12 +302,12 @@ fn teach(
             other => Err(format!("the learner is at {other:?}, not at {revision}")),
         })?
     })?;
-    figures.push((
+    figures.push(Detail.of(
         "the learner's peak memory, MB",
         peak_mb([&cluster.members[1]])?,
     ));
     let received = cluster.members[1].metric("etcd_network_snapshot_receive_success");
-    figures.push((
+    figures.push(Detail.of(
         "snapshots that it has received",
         received.unwrap_or_default(),
     ));
@@ -318,7 +327,7 @@ fn nearly_idle(cluster: &Cluster, client: &Client) -> Outcome<Vec<Figure>> {
         sleep(IDLE_PAUSE);
     }
     let written = (written_bytes(cluster)? - before) / begun.elapsed().as_secs_f64();
-    Ok(vec![("written to the disk, KB/s", written / 1e3)])
+    Ok(vec![Detail.of("written to the disk, KB/s", written / 1e3)])
 }
 
 /// Bytes written so far to the disk of the data directory, by all processes. The kernel's figure for one process counts

@@ -16,7 +16,7 @@ use std::{
 };
 
 use kvstore::pb::etcdserverpb::StatusRequest;
-use serde_json::{Value, json};
+use xtask::conclusion::Conclusion;
 
 use self::{
     container::Container,
@@ -26,6 +26,7 @@ use self::{
 };
 use super::{
     clients::Clients,
+    report::Report,
     rounds::{GO, Programs},
     usage::{forget_peaks, peak_mb},
     writing::load,
@@ -83,25 +84,20 @@ impl Options {
     }
 }
 
-/// Runs the rows whose names contain `part`. Returns their figures, and the limits that our server has missed.
-pub fn bench(
-    options: &Options,
-    part: &str,
-    programs: &Programs,
-) -> Outcome<(Vec<Value>, Vec<String>)> {
+/// Runs the rows whose names contain `part`. Each row is one check.
+pub fn bench(options: &Options, part: &str, programs: &Programs, report: &mut Report) -> Outcome {
     let mut rows = rows::all(options.is_short);
     rows.retain(|row| row.name().contains(part));
     if rows.is_empty() {
         return Err(format!("no case contains `{part}`"));
     }
     if options.in_container && workspace::or_skip(Container::new(CONTAINER_BYTES))?.is_none() {
-        return Ok(Default::default());
+        return Ok(());
     }
     raise_limit_of_files();
     let (server, clients) = (programs.server()?, Clients::build()?);
     let baseline = (!options.only_ours).then(|| programs.baseline());
     let baseline = baseline.transpose()?;
-    let (mut results, mut missed) = (Vec::new(), Vec::new());
     for row in rows {
         let name = row.name();
         println!("{name}:");
@@ -112,22 +108,25 @@ pub fn bench(
             Ok::<_, String>(weathered)
         };
         let ours = run("ours", &server)?;
-        let mut result = json!({ "case": name, "ours": ours.json() });
+        let mut of_theirs = Vec::new();
         let mut misses = ours.misses(options.rule());
         if let Some(baseline) = &baseline {
             let theirs = run(baseline.name, &baseline.program)?;
-            result[baseline.name.to_lowercase()] = theirs.json();
+            of_theirs.push(theirs.figures());
             if baseline.name != GO && options.rule() == Rule::Full {
                 misses.extend(ours.is_behind(&theirs));
             }
         }
-        for miss in misses {
-            println!("  MISSED: {miss}");
-            missed.push(format!("{name}: {miss}"));
-        }
-        results.push(result);
+        report.record(&name, &[ours.figures()], &of_theirs);
+        let conclusion = match misses.is_empty() {
+            true => Conclusion::Passed,
+            false => Conclusion::Failed,
+        };
+        let misses = misses.join("; ");
+        println!("  {conclusion}  {misses}");
+        report.count(conclusion, format!("{name}: {misses}"));
     }
-    Ok((results, missed))
+    Ok(())
 }
 
 /// The busy clients inherit the limit, and need a socket each at the gateway.

@@ -3,12 +3,7 @@
 
 use std::{path::Path, time::Instant};
 
-use serde_json::Value;
-
-use super::{
-    rounds::{GO, report},
-    writing::load,
-};
+use super::{figure::Kind::Cost, report::Report, writing::load};
 use crate::{
     client::block_on,
     cluster::Cluster,
@@ -24,7 +19,7 @@ const FLAGS: &[&str] = &["--quota-backend-bytes=-1"];
 const RUNS: usize = 20;
 
 /// Runs the workflow.
-pub fn bench() -> Outcome<Vec<Value>> {
+pub fn bench(report: &mut Report) -> Outcome {
     let (server, go) = (
         workspace::build_measured_server()?,
         GoEtcd::obtain(COMPARED)?,
@@ -50,19 +45,16 @@ pub fn bench() -> Outcome<Vec<Value>> {
             &["snapshot", "status", &file],
         ),
     ];
-    let results = commands.map(|(title, gos, words)| {
-        let ours = [&title[.."etcdctl".len()]];
+    for (title, gos, words) in commands {
+        let ours = [&[&title[.."etcdctl".len()]], words].concat();
         let (mut of_ours, mut of_go) = (Vec::new(), Vec::new());
         for _ in 0..RUNS {
-            of_ours.push(vec![(
-                "ms",
-                milliseconds(&server, &[&ours, words].concat())?,
-            )]);
-            of_go.push(vec![("ms", milliseconds(gos, words)?)]);
+            of_ours.push(vec![Cost.of("time, ms", milliseconds(&server, &ours)?)]);
+            of_go.push(vec![Cost.of("time, ms", milliseconds(gos, words)?)]);
         }
-        Ok(report(title, &of_ours, GO, &of_go))
-    });
-    results.into_iter().collect()
+        report.add(title, &of_ours, &of_go);
+    }
+    Ok(())
 }
 
 fn milliseconds(program: &Path, words: &[&str]) -> Outcome<f64> {

@@ -2,9 +2,10 @@
 
 use std::fmt;
 
-use serde_json::{Value, json};
+use serde_json::Value;
 
 use super::observers::Observed;
+use crate::bench::figure::{Figure, Kind::Plain, PEAK};
 
 /// Largest memory of a member.
 const MEMORY_MB_MAX: f64 = 1000.0;
@@ -104,21 +105,22 @@ impl Weathered {
         figure("bytes") / 1e6 / figure("seconds")
     }
 
-    pub fn json(&self) -> Value {
-        let Observed {
-            quiet,
-            peer_port,
-            livez,
-        } = &self.observed;
-        json!({
-            "peak_mb": self.peak_mb,
-            "lost": self.lost,
-            "elections": self.elections,
-            "quiet": { "calls": quiet.times.len(), "errors": quiet.errors, "p99_ms": quiet.ms(0.99) },
-            "peer_port": { "errors": peer_port.errors, "longest_ms": peer_port.ms(1.0) },
-            "livez": { "errors": livez.errors, "longest_ms": livez.ms(1.0) },
-            "busy": self.busy,
-        })
+    /// The figures for the page. They are infinite if a member was lost.
+    pub fn figures(&self) -> Vec<Figure> {
+        let figures = [
+            (PEAK, self.peak_mb),
+            ("p99 of the quiet client, ms", self.observed.quiet.ms(0.99)),
+            (
+                "longest answer of a peer port, ms",
+                self.observed.peer_port.ms(1.0),
+            ),
+            ("the busy clients get, MB/s", self.busy_mb_per_second()),
+        ];
+        let figure = |(name, value)| match self.lost {
+            Some(_) => Plain.of(name, f64::INFINITY),
+            None => Plain.of(name, value),
+        };
+        figures.map(figure).into()
     }
 }
 
@@ -156,6 +158,8 @@ impl fmt::Display for Weathered {
 #[cfg(test)]
 mod tests {
     use std::time::Duration;
+
+    use serde_json::json;
 
     use super::*;
 

@@ -14,8 +14,12 @@ use super::client::Counting;
 use crate::{
     bench::{
         clients::Measured,
+        figure::{
+            Figure,
+            Kind::{Cost, NoisyCost, Plain, Rate},
+        },
         median,
-        rounds::{Case, Figure, Server, once, rounds},
+        rounds::{Case, Server, once, rounds},
         usage::resident_bytes,
     },
     client::{Client, block_on},
@@ -86,9 +90,9 @@ fn put_to_event(server: &Server<'_>, key: &str) -> Outcome<Measured> {
 fn latency(server: &Server<'_>) -> Outcome<Vec<Figure>> {
     let measured = put_to_event(server, "latency")?;
     Ok(vec![
-        ("p50, µs", measured.figure("/event_us/p50")?),
-        ("p99, µs", measured.figure("/event_us/p99")?),
-        ("p50 of the answer, µs", measured.figure("/answer_us/p50")?),
+        Cost.of("p50, µs", measured.figure("/event_us/p50")?),
+        NoisyCost.of("p99, µs", measured.figure("/event_us/p99")?),
+        Cost.of("p50 of the answer, µs", measured.figure("/answer_us/p50")?),
     ])
 }
 
@@ -112,8 +116,8 @@ fn fan_out(server: &Server<'_>) -> Outcome<Vec<Figure>> {
     let measured = fan_out_at(server, &server.endpoint)?;
     let events = measured.figure("/events")?;
     Ok(vec![
-        ("events per second", events / measured.figure("/seconds")?),
-        (
+        Rate.of("events per second", events / measured.figure("/seconds")?),
+        Cost.of(
             "server CPU per event, µs",
             measured.cpu_seconds * 1e6 / events.max(1.0),
         ),
@@ -135,7 +139,7 @@ fn through_proxy(server: &Server<'_>) -> Outcome<Vec<Figure>> {
     eventually(PROXY_DEADLINE, || block_on(Client::lazy(&url)?.revision()))?;
     let measured = fan_out_at(server, &url)?;
     let rate = measured.figure("/events")? / measured.figure("/seconds")?;
-    Ok(vec![("events per second", rate)])
+    Ok(vec![Rate.of("events per second", rate)])
 }
 
 /// Puts per second by several clients.
@@ -175,7 +179,7 @@ async fn history(server: &Server<'_>) -> Outcome<Vec<Figure>> {
     timeout(HISTORY_DEADLINE, read)
         .await
         .map_err(|_| format!("the history did not arrive within {HISTORY_DEADLINE:?}"))??;
-    Ok(vec![(
+    Ok(vec![Rate.of(
         "events per second",
         HISTORY as f64 / begun.elapsed().as_secs_f64(),
     )])
@@ -223,9 +227,9 @@ async fn stopped_reader(server: &Server<'_>) -> Outcome<Vec<Figure>> {
     let beside = put_to_event(server, KEY)?.figure("/event_us/p99")?;
     let grown = resident_bytes(server.members[0])? - before;
     Ok(vec![
-        ("p99 without it, µs", without),
-        ("p99 beside it, µs", beside),
-        ("memory grown beside it, MiB", grown / f64::from(1 << 20)),
+        NoisyCost.of("p99 without it, µs", without),
+        NoisyCost.of("p99 beside it, µs", beside),
+        Plain.of("memory grown beside it, MiB", grown / f64::from(1 << 20)),
     ])
 }
 
@@ -252,9 +256,8 @@ async fn idle(server: &Server<'_>) -> Outcome<Vec<Figure>> {
     let (without, beside) = (median(without), median(beside));
     let watchers = (IDLE_CONNECTIONS * IDLE_STREAMS * IDLE_WATCHERS) as f64;
     Ok(vec![
-        ("memory per watcher, bytes", grown / watchers),
-        ("puts per second without", without),
-        ("puts per second beside", beside),
-        ("beside to without", beside / without),
+        NoisyCost.of("memory per watcher, bytes", grown / watchers),
+        Rate.of("puts per second without", without),
+        Rate.of("puts per second beside", beside),
     ])
 }

@@ -1,0 +1,159 @@
+//! `cargo xtask bench all [TEXT]`: measures all tables of the performance page on one commit, and writes them and the README's.
+//!
+//! The figures of each part stay in `target/bench/COMMIT/`, so a later call measures only what is missing. A part that has
+//! failed a check keeps its figures: to repeat it until it passes would put the luckiest run on the page.
+
+use std::thread::available_parallelism;
+
+use xtask::series::{Series, select};
+
+use super::{
+    page::{
+        self,
+        Layout::{self, Grid, List},
+    },
+    report,
+};
+use crate::{
+    go_etcd::COMPARED,
+    workspace::{self, Outcome},
+};
+
+/// The command of each table. It is also the name of its markers.
+const PARTS: [(&str, Layout); 15] = [
+    ("bench kubernetes", Grid),
+    ("bench", Grid),
+    ("bench tls", Grid),
+    ("bench generator", Grid),
+    ("bench backup", Grid),
+    ("bench ranges", Grid),
+    ("bench watch", List),
+    ("bench lease", List),
+    ("bench store", Grid),
+    ("bench tools", Grid),
+    ("bench transport", Grid),
+    ("bench replica", Grid),
+    ("bench storms", Grid),
+    ("bench links", Grid),
+    (
+        "bench store --keys 800000 --value-bytes 10000 --only-ours",
+        Grid,
+    ),
+];
+
+/// The rows of the README: the title, and the part, case and figure on the page.
+#[rustfmt::skip]
+const HEADLINES: [[&str; 4]; 12] = [
+    ["three members under a real `kube-apiserver`: CPU time in a second, ms", "bench kubernetes", "Kubernetes", "CPU time in a second, ms"],
+    ["three members, 1000 clients: puts per second", "bench", "put, 1000 clients", "operations per second"],
+    ["CPU time for one of these puts, µs", "bench", "put, 1000 clients", "server CPU per operation, µs"],
+    ["memory while 40 clients list 100 MB, MB; a member dies above 2 GB", "bench storms", "lists, leader", "peak memory, MB"],
+    ["1000 watchers of one key: events per second", "bench watch", "1000 watchers of one key", "events per second"],
+    ["memory with a million keys, MB", "bench store", "load", "memory afterwards, MB"],
+    ["start after `kill -9` with a million keys, s", "bench store", "start after kill -9", "time, s"],
+    ["a snapshot of Kubernetes' objects over 10 MB/s, s", "bench links", "Kubernetes objects, at 10 MB/s and 30 ms", "snapshot, s"],
+    ["transport: an append of 1 KiB, 2048 in flight, µs", "bench transport", "1 KiB, 2048 in flight", "time, µs"],
+    ["transport: a single append of 64 bytes, µs", "bench transport", "64 B, 1 in flight", "time, µs"],
+    ["your own state machine, against dragonboat: commands per second of 1000 clients", "bench replica", "1000 clients, dragonboat with Pebble", "commands per second"],
+    ["the same against hashicorp/raft, with one client", "bench replica", "1 client, hashicorp/raft", "commands per second"],
+];
+
+/// Measures the missing parts whose commands contain the text. Writes the pages once no part is missing.
+pub fn bench(text: &str) -> Outcome {
+    let (series, names) = (Series::open("bench")?, PARTS.map(|(name, _)| name));
+    let Some(commit) = &series.commit else {
+        return Err("the page names a commit, so commit your changes first".into());
+    };
+    if workspace::uses_test_builds() {
+        return Err("the page is about an optimised server, so unset SERVER_PROFILE".into());
+    }
+    let figures = |name: &str| {
+        let json = workspace::read(&series.file(name, "json")).ok()?;
+        series.result(name)?;
+        report::cells(&serde_json::from_str(&json).ok()?)
+    };
+    for name in select(&names, text)? {
+        if figures(name).is_none() {
+            series.run(name, &["--json".as_ref(), &series.file(name, "json")])?;
+        }
+    }
+    if let Some(tables) = names.into_iter().map(figures).collect::<Option<Vec<_>>>() {
+        let readme_path = workspace::root().join("README.md");
+        let (mut page, mut readme) = (
+            workspace::read(&page::path())?,
+            workspace::read(&readme_path)?,
+        );
+        let origin =
+            format!("The figures are of commit `{commit}`, built with the profile `dist`.");
+        page::replace(&mut page, "method", &method(&origin, &machine()?))?;
+        for ((name, layout), cells) in PARTS.into_iter().zip(tables) {
+            page::replace(&mut page, name, &page::render(&cells, layout))?;
+        }
+        page::replace(&mut readme, "bench all", &headlines(&page)?)?;
+        workspace::write(&page::path(), page)?;
+        workspace::write(&readme_path, readme)?;
+        println!("\nThe performance page and the README have the new figures.");
+    } else {
+        println!("\nThe pages stay as they are until all parts have figures.");
+    }
+    series.conclude(&names)
+}
+
+fn method(origin: &str, machine: &str) -> String {
+    format!(
+        "{origin} The machine has {machine}.\n\n\
+         Our server and Go's {COMPARED} take turns on it, and the clients use the same cores. A figure is the median of the rounds\n\
+         of a case; a long case has one round. Peak memory is that of the largest member in any round."
+    )
+}
+
+fn machine() -> Outcome<String> {
+    let field = |file: &str, key: &str| {
+        let text = workspace::read(file.as_ref()).ok()?;
+        let line = text.lines().find(|line| line.starts_with(key))?;
+        Some(line.split_once(':')?.1.trim().to_owned())
+    };
+    let cores = available_parallelism().map_err(|error| format!("no number of cores: {error}"))?;
+    let model = field("/proc/cpuinfo", "model name").unwrap_or(std::env::consts::ARCH.into());
+    let kib = field("/proc/meminfo", "MemTotal");
+    let kib = kib.and_then(|kib| kib.strip_suffix(" kB")?.parse::<f64>().ok());
+    let gib = kib.ok_or("cannot read the size of the memory")? / f64::from(1 << 20);
+    let mut df = workspace::command("df --output=fstype");
+    let printed = workspace::output_of(df.arg(workspace::target()))?;
+    let file_system = printed.lines().last().unwrap_or_default().trim();
+    Ok(format!(
+        "{cores} cores ({model}), {gib:.0} GiB of memory and {file_system}"
+    ))
+}
+
+/// The table of the README. Its cells are copies from the page.
+fn headlines(page: &str) -> Outcome<String> {
+    let mut table = String::from("| | ours / Go's = ratio |\n|---|---|");
+    for [title, part, case, figure] in HEADLINES {
+        let cells = page::read(page, part)?;
+        let cell = page::find(&cells, case, figure);
+        let cell = cell.ok_or_else(|| format!("`{part}` has no figure `{case}: {figure}`"))?;
+        table += &format!("\n| {title} | {} |", cell.text);
+    }
+    Ok(table)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_page_and_the_readme_are_as_the_command_writes_them() {
+        let page = workspace::read(&page::path()).unwrap();
+        let readme = workspace::read(&workspace::root().join("README.md")).unwrap();
+        let (mut new_page, mut new_readme) = (page.clone(), readme.clone());
+        for (name, layout) in PARTS {
+            let table = page::render(&page::read(&page, name).unwrap(), layout);
+            page::replace(&mut new_page, name, &table).unwrap();
+        }
+        page::replace(&mut new_readme, "bench all", &headlines(&page).unwrap()).unwrap();
+        assert_eq!((&new_page, new_readme), (&page, readme));
+        assert!(page.contains(method("", "").split_once('\n').unwrap().1));
+        page::replace(&mut new_page, "method", &machine().unwrap()).unwrap();
+    }
+}
