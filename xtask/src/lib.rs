@@ -5,10 +5,12 @@
 
 pub mod arguments;
 pub mod cluster;
+pub mod conclusion;
 pub mod gateway;
 pub mod go_etcd;
 pub mod http_client;
 pub mod process;
+pub mod series;
 pub mod traffic;
 pub mod workspace;
 
@@ -52,8 +54,9 @@ pub const WORKFLOWS: &[(&str, &str)] = &[
     ),
     (
         "bench",
-        "measure puts and ranges, or one of these, against Go's server; \
-         [tls | generator | kubernetes | transport | links | replica | ranges | watch | lease | tools | \
+        "measure puts and ranges, or one of these, against Go's server, and judge each ratio; `all` writes the performance page; \
+         all [TEXT] | \
+         [tls | generator | kubernetes | backup | transport | links | replica | ranges | watch | lease | tools | \
          store [--keys N] [--value-bytes N] [--only-ours] | \
          storms [--short] [--seconds N] [--workers N] [--container] [--only-ours]] [--case TEXT] \
          [--server PROGRAM] [--against PROGRAM] [--json FILE]",

@@ -1,0 +1,64 @@
+//! `cargo xtask bench backup`: what a continuous backup costs the puts of three members.
+//!
+//! Two clusters of our server take turns. The leader of one sends an encrypted backup to a folder. It is the busiest member,
+//! so that is the worst place for the sender.
+
+use super::{
+    calls::{MANY, calls},
+    clients::Clients,
+    figure::Kind,
+    report::Report,
+    rounds::{Case, Programs, round, rounds},
+};
+use crate::{
+    cluster::Cluster,
+    steps::{move_leader, wait_backed_up},
+    workspace::{self, Outcome},
+};
+
+const CASES: [Case; 2] = [
+    rounds("put, 1 client", |server| calls(server, "put", (1, 1))),
+    rounds("put, 1000 clients", |server| calls(server, "put", MANY)),
+];
+/// Number of pairs of rounds: one with the backup, and one without.
+const PAIRS: usize = 7;
+
+/// Runs the workflow.
+pub fn bench(programs: &Programs, report: &mut Report) -> Outcome {
+    let (server, clients) = (programs.server()?, Clients::build()?);
+    // Not the system's folder for temporary files, which may be in memory.
+    let dir =
+        tempfile::tempdir_in(workspace::folder("bench")?).map_err(|error| error.to_string())?;
+    #[allow(deprecated, reason = "most users have such a key")]
+    let recipient = age::x25519::Identity::generate().to_public();
+    let mut with = Cluster::new(&[&*server; 3], &[])?;
+    with.members[0].extra.extend([
+        format!("--backup-url=file://{}", dir.path().display()),
+        format!("--backup-recipient={recipient}"),
+    ]);
+    let mut without = Cluster::new(&[&*server; 3], &[])?;
+    without.start_all()?;
+    with.run(|with| {
+        move_leader(with, 0)?;
+        wait_backed_up(with)?;
+        for case in &CASES {
+            let (mut ours, mut theirs) = (Vec::new(), Vec::new());
+            for _ in 0..PAIRS {
+                ours.push(round(with, case, None, &clients)?);
+                // A backup that does nothing would cost nothing, and one that lags would slow the other cluster.
+                wait_backed_up(with)?;
+                theirs.push(round(&mut without, case, None, &clients)?);
+            }
+            // Only the rate has a limit.
+            for figure in ours
+                .iter_mut()
+                .flatten()
+                .filter(|figure| figure.kind != Kind::Rate)
+            {
+                figure.kind = Kind::Plain;
+            }
+            report.add(case.name, &ours, &theirs);
+        }
+        Ok(())
+    })
+}
