@@ -75,6 +75,12 @@ pub fn bench(mut args: Arguments) -> Outcome {
         against: args.option("--against")?,
     };
     let case: Option<String> = args.option("--case")?;
+    let names_no_other = case.is_none() && programs.against.is_none();
+    let has_no_options = names_no_other && programs.server.is_none();
+    if has_no_options && json.is_none() && args.flag("all") {
+        let text = args.word().unwrap_or_default();
+        return args.end().and_then(|()| all::bench(&text));
+    }
     let storms = args
         .flag("storms")
         .then(|| storms::Options::take(&mut args));
@@ -86,29 +92,15 @@ pub fn bench(mut args: Arguments) -> Outcome {
         (None, None) => args.word().unwrap_or_default(),
         _ => return Err("takes `storms` or `store`, not both".into()),
     };
-    let names_no_other = case.is_none() && programs.against.is_none();
-    let has_no_options = names_no_other && programs.server.is_none();
-    if what == "all" && has_no_options && json.is_none() {
-        let text = args.word().unwrap_or_default();
-        return args.end().and_then(|()| all::bench(&text));
-    }
     args.end()?;
 
+    let is_on_page = store.as_ref().is_none_or(store::Options::has_default_size);
+    let page = workspace::read(&page::path())?;
+    let table = page::read(&page, format!("bench {what}").trim_end());
     let mut report = Report::new(match &*what {
         "backup" => Reference::WithoutBackup,
         _ if programs.against.is_some() => Reference::OtherBuild,
-        _ if store
-            .as_ref()
-            .is_some_and(|store| !store.has_default_size()) =>
-        {
-            Reference::Page(Vec::new())
-        }
-        _ => {
-            let page = workspace::read(&page::path())?;
-            Reference::Page(
-                page::read(&page, format!("bench {what}").trim_end()).unwrap_or_default(),
-            )
-        }
+        _ => Reference::Page(table.ok().filter(|_| is_on_page).unwrap_or_default()),
     });
     let part = case.as_deref().unwrap_or_default();
     let measure = |cases, secure, report| rounds::measure(cases, part, secure, &programs, report);
