@@ -17,11 +17,11 @@ use std::{
 
 use bytes::{Buf, BufMut, Bytes};
 use kvstore::pb::etcdserverpb::{
-    HashKvRequest, MemberAddRequest, PutRequest, RangeRequest, RequestOp, TxnRequest,
-    request_op::Request,
+    HashKvRequest, MemberAddRequest, RangeRequest, RequestOp, TxnRequest, request_op::Request,
 };
 use parking_lot::Mutex;
 use prost::Message;
+use testkit::request::{self, txn};
 use tonic::{
     Status,
     codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder},
@@ -196,24 +196,6 @@ impl Load {
 /// Number of connections for the requests.
 const CONNECTIONS: usize = 10;
 
-fn put(key: String, value: Bytes) -> PutRequest {
-    PutRequest {
-        key: key.into(),
-        value,
-        ..Default::default()
-    }
-}
-
-fn txn(success: Vec<Request>) -> TxnRequest {
-    let ops = success.into_iter().map(|request| RequestOp {
-        request: Some(request),
-    });
-    TxnRequest {
-        success: ops.collect(),
-        ..Default::default()
-    }
-}
-
 /// A transaction with `levels` nested levels, followed by four branches of `width` levels. The innermost transactions
 /// put one key each.
 fn nested(levels: usize, width: usize) -> TxnRequest {
@@ -221,28 +203,23 @@ fn nested(levels: usize, width: usize) -> TxnRequest {
     let mut level: Vec<Request> = (0..width.pow(4))
         .map(|_| {
             let key = format!("{:06x}", keys.next().unwrap());
-            Request::RequestPut(put(key, Bytes::new()))
+            Request::RequestPut(request::put(key, ""))
         })
         .collect();
     for _ in 0..3 {
         let mut inner = level.into_iter();
         level = Vec::new();
         while inner.len() > 0 {
-            level.push(Request::RequestTxn(txn(inner
-                .by_ref()
-                .take(width)
-                .collect())));
+            level.push(Request::RequestTxn(txn(inner.by_ref().take(width))));
         }
     }
-    (0..levels).fold(txn(level), |inner, _| txn(vec![Request::RequestTxn(inner)]))
+    (0..levels).fold(txn(level), |inner, _| txn([inner]))
 }
 
 fn whole_store() -> RangeRequest {
     RangeRequest {
-        key: "\0".into(),
-        range_end: "\0".into(),
         serializable: true,
-        ..Default::default()
+        ..request::all_keys()
     }
 }
 
@@ -257,11 +234,10 @@ fn loads() -> Vec<Load> {
         sort_order: 2,
         ..whole_store()
     };
-    let ranges = txn(vec![Request::RequestRange(whole_store()); 4]);
+    let ranges = txn(vec![whole_store(); 4]);
     let values = RangeRequest {
-        key: "large".into(),
         serializable: true,
-        ..Default::default()
+        ..request::get("large")
     };
     let urls = MemberAddRequest {
         peer_urls: (0..2_000).map(|at| format!("http://m{at}:2380")).collect(),
@@ -278,16 +254,13 @@ fn loads() -> Vec<Load> {
         Load::new(
             "txns of nothing",
             TXN,
-            &TxnRequest {
-                success: vec![RequestOp::default(); 600_000],
-                ..Default::default()
-            },
+            &txn(vec![RequestOp::default(); 600_000]),
             10,
         ),
         Load::new(
             "large puts",
             "/etcdserverpb.KV/Put",
-            &put("large".into(), vec![7; 1_500_000].into()),
+            &request::put("large", vec![7; 1_500_000]),
             20,
         ),
         Load::new("large reads of one key", RANGE, &values, 40),
@@ -297,7 +270,7 @@ fn loads() -> Vec<Load> {
         Load::new(
             "txns of large values",
             TXN,
-            &txn(vec![Request::RequestRange(values.clone()); 40]),
+            &txn(vec![values.clone(); 40]),
             10,
         ),
         Load::new(
@@ -347,10 +320,9 @@ fn no_request_delays_heartbeats() {
 
     let (keys, value_bytes) = KEYS;
     for first in (0..keys).step_by(100) {
-        let value = Bytes::from(vec![7; value_bytes]);
-        let keys = first..first + 100;
-        let puts = keys.map(|key| Request::RequestPut(put(format!("k{key}"), value.clone())));
-        let fill = Load::new("", "/etcdserverpb.KV/Txn", &txn(puts.collect()), 1);
+        let value = vec![7; value_bytes];
+        let puts = (first..first + 100).map(|key| request::put(format!("k{key}"), &value));
+        let fill = Load::new("", "/etcdserverpb.KV/Txn", &txn(puts), 1);
         runtime.block_on(fill.send(port));
     }
 

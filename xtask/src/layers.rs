@@ -161,6 +161,8 @@ const ORDERS: &[(&str, &str)] = &[
 const NEVER: &[(&str, &str)] = &[
     // Every workflow must first build this crate.
     ("xtask", "syn tokio transport-core"),
+    // The tests of these crates use the kit, and its model must share no code with the store.
+    ("testkit", "kvstore raft transport-http"),
     (
         "node-client",
         "kvstore kvstore-bolt raft raft-node node-member",

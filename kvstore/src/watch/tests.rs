@@ -9,6 +9,10 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use prost::Message;
+use testkit::{
+    internal,
+    request::{self, watch},
+};
 
 use super::{Content, Notification, WatchHub, WatchStream, limits::Limits};
 use crate::{
@@ -16,8 +20,8 @@ use crate::{
     backend::memory::MemoryBackend,
     pb::{
         etcdserverpb::{
-            CompactionRequest, DeleteRangeRequest, InternalRaftRequest, PutRequest, RequestHeader,
-            RequestOp, ResponseHeader, TxnRequest, WatchCreateRequest, request_op::Request,
+            InternalRaftRequest, RequestHeader, ResponseHeader, WatchCreateRequest,
+            request_op::Request,
         },
         mvccpb::{self, event::EventType},
     },
@@ -112,66 +116,20 @@ impl Watched {
     }
 }
 
-fn watch(key: &str, end: &str, start_revision: i64) -> WatchCreateRequest {
-    WatchCreateRequest {
-        key: Bytes::copy_from_slice(key.as_bytes()),
-        range_end: Bytes::copy_from_slice(end.as_bytes()),
-        start_revision,
-        ..Default::default()
-    }
-}
-
-fn put_request(key: &str, value: &str) -> PutRequest {
-    PutRequest {
-        key: Bytes::copy_from_slice(key.as_bytes()),
-        value: Bytes::copy_from_slice(value.as_bytes()),
-        ..Default::default()
-    }
-}
-
-fn delete_request(key: &str, end: &str) -> DeleteRangeRequest {
-    DeleteRangeRequest {
-        key: Bytes::copy_from_slice(key.as_bytes()),
-        range_end: Bytes::copy_from_slice(end.as_bytes()),
-        prev_kv: false,
-    }
-}
-
 fn put(key: &str, value: &str) -> InternalRaftRequest {
-    InternalRaftRequest {
-        put: Some(put_request(key, value)),
-        ..Default::default()
-    }
+    internal!(put = request::put(key, value))
 }
 
 fn delete(key: &str, end: &str) -> InternalRaftRequest {
-    InternalRaftRequest {
-        delete_range: Some(delete_request(key, end)),
-        ..Default::default()
-    }
+    internal!(delete_range = request::delete(key, end))
 }
 
 fn compaction(revision: i64) -> InternalRaftRequest {
-    InternalRaftRequest {
-        compaction: Some(CompactionRequest {
-            revision,
-            physical: false,
-        }),
-        ..Default::default()
-    }
+    internal!(compaction = request::compaction(revision))
 }
 
 fn txn(operations: Vec<Request>) -> InternalRaftRequest {
-    let success = operations.into_iter().map(|request| RequestOp {
-        request: Some(request),
-    });
-    InternalRaftRequest {
-        txn: Some(TxnRequest {
-            success: success.collect(),
-            ..Default::default()
-        }),
-        ..Default::default()
-    }
+    internal!(txn = request::txn(operations))
 }
 
 /// All queued notifications of a stream, one per watcher.

@@ -8,11 +8,12 @@ use kvstore::{
     ApplyError, Code, Duty, Response, StoreConfig,
     backend::memory::MemoryBackend,
     pb::etcdserverpb::{
-        AlarmMember, AlarmResponse, AlarmType, CompactionRequest, InternalRaftRequest,
-        LeaseCheckpoint, LeaseCheckpointRequest, LeaseGrantRequest, LeaseRevokeRequest, PutRequest,
-        TxnRequest, alarm_request::AlarmAction, request_op::Request,
+        AlarmMember, AlarmResponse, AlarmType, InternalRaftRequest, LeaseCheckpoint,
+        LeaseCheckpointRequest, LeaseGrantRequest, LeaseRevokeRequest, PutRequest,
+        alarm_request::AlarmAction, request_op::Request,
     },
 };
+use testkit::{internal, request};
 
 use crate::common::*;
 
@@ -46,12 +47,7 @@ fn alarms_are_raised_listed_and_lowered() {
 
 /// One request of each kind that alarms treat differently.
 fn kinds() -> Vec<(&'static str, InternalRaftRequest)> {
-    let txn_of = |request: Request| {
-        internal(txn(TxnRequest {
-            success: vec![op(request)],
-            ..Default::default()
-        }))
-    };
+    let txn_of = |request: Request| internal(txn(request::txn([request])));
     vec![
         ("put", internal(put("k", "v"))),
         ("range", internal(range("k", ""))),
@@ -60,39 +56,26 @@ fn kinds() -> Vec<(&'static str, InternalRaftRequest)> {
         ("deleting txn", txn_of(delete("none", ""))),
         (
             "compaction",
-            InternalRaftRequest {
-                compaction: Some(CompactionRequest {
-                    revision: 99,
-                    physical: false,
-                }),
-                ..Default::default()
-            },
+            internal!(compaction = request::compaction(99)),
         ),
         (
             "grant",
-            InternalRaftRequest {
-                lease_grant: Some(LeaseGrantRequest { id: 5, ttl: 10 }),
-                ..Default::default()
-            },
+            internal!(lease_grant = LeaseGrantRequest { id: 5, ttl: 10 }),
         ),
         (
             "revoke",
-            InternalRaftRequest {
-                lease_revoke: Some(LeaseRevokeRequest { id: 99 }),
-                ..Default::default()
-            },
+            internal!(lease_revoke = LeaseRevokeRequest { id: 99 }),
         ),
         (
             "checkpoint",
-            InternalRaftRequest {
-                lease_checkpoint: Some(LeaseCheckpointRequest {
+            internal!(
+                lease_checkpoint = LeaseCheckpointRequest {
                     checkpoints: vec![LeaseCheckpoint {
                         id: 5,
                         remaining_ttl: 3,
                     }],
-                }),
-                ..Default::default()
-            },
+                }
+            ),
         ),
     ]
 }
@@ -148,12 +131,12 @@ fn a_member_over_its_quota_executes_the_request_but_responds_no_space() {
     assert_eq!(applied.outcome, Err(ApplyError::NoSpace));
     assert_eq!(applied.revision, 2, "executed as on every member");
     assert_eq!(applied.duty, Some(Duty::RaiseNoSpace));
-    assert_eq!(log.show(&range_request("k", "")), "k=v");
+    assert_eq!(log.show(&request::range("k", "")), "k=v");
     // Requests without cost, or with another error, get their normal response.
     log.ok(internal(delete("k", "")));
     let missing = PutRequest {
         lease: 4,
-        ..put_request("k", "v")
+        ..request::put("k", "v")
     };
     assert_eq!(
         log.err(internal(Request::RequestPut(missing))),
@@ -166,5 +149,5 @@ fn a_member_over_its_quota_executes_the_request_but_responds_no_space() {
         (applied.outcome, applied.duty),
         (Err(ApplyError::NoSpace), None)
     );
-    assert_eq!(log.show(&range_request("k", "")), "");
+    assert_eq!(log.show(&request::range("k", "")), "");
 }

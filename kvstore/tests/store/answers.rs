@@ -15,12 +15,12 @@ use kvstore::{
     backend::bolt::BoltBackend,
     bolt::disk::{Disk, MemoryDisk},
     pb::etcdserverpb::{
-        DeleteRangeRequest, RangeRequest, TxnRequest,
+        DeleteRangeRequest, RangeRequest,
         range_request::{SortOrder, SortTarget},
-        request_op::Request,
     },
 };
 use prost::Message;
+use testkit::request;
 use transport_core::raftpb::SnapshotMetadata;
 
 use crate::common::*;
@@ -84,7 +84,7 @@ fn fill(log: &mut Log, letter: &str) {
 }
 
 fn all() -> RangeRequest {
-    range_request("k", "l")
+    request::range("k", "l")
 }
 
 fn answer(reader: &Reader, request: &RangeRequest) -> Answer {
@@ -131,10 +131,7 @@ fn a_key_that_a_transaction_wrote_in_any_order_costs_about_one_leaf() {
         let value = "v".repeat(1000);
         for first in (0..KEYS).step_by(100) {
             let scattered = |at| op(put(&format!("k{:05}", at * 7919 % KEYS), &value));
-            let request = TxnRequest {
-                success: (first..first + 100).map(scattered).collect(),
-                ..Default::default()
-            };
+            let request = request::txn((first..first + 100).map(scattered));
             run_txn(log, request);
         }
     });
@@ -149,10 +146,7 @@ fn a_key_that_a_transaction_wrote_in_any_order_costs_about_one_leaf() {
 fn a_transaction_that_reads_everything_many_times_holds_little() {
     let (log, read) = cold_store();
     let reader = log.store.reader();
-    let request = TxnRequest {
-        success: vec![op(Request::RequestRange(all())); 1000],
-        ..Default::default()
-    };
+    let request = request::txn(vec![all(); 1000]);
     let answer = reader.answer(&reader.defer_txn(&request).unwrap()).unwrap();
     assert!(answer.bytes_left() > (1000 * KEYS * VALUE_BYTES) as u64);
     assert!(answer.bytes_held() < 1000 * 1000);
@@ -270,16 +264,12 @@ fn an_entry_reads_little_for_its_response_and_nothing_if_no_caller_waits() {
     for (is_awaited, bytes_max) in [(true, 512 << 10), (false, 0)] {
         let (mut log, read) = cold_store();
         log.store.defer_reads(move |_| is_awaited);
-        let mut success = vec![op(Request::RequestRange(all())); 100];
-        success.push(op(Request::RequestDeleteRange(DeleteRangeRequest {
-            key: "k".into(),
-            range_end: "l".into(),
+        let mut success = vec![op(all()); 100];
+        success.push(op(DeleteRangeRequest {
             prev_kv: true,
-        })));
-        let request = TxnRequest {
-            success,
-            ..Default::default()
-        };
+            ..request::delete("k", "l")
+        }));
+        let request = request::txn(success);
         // Not published, so the flush thread reads nothing either.
         let mut entry = internal(txn(request));
         entry.id = 1;
@@ -300,11 +290,11 @@ fn an_entry_reads_little_for_its_response_and_nothing_if_no_caller_waits() {
 fn a_read_in_memory_reads_no_row_from_the_file_and_scans_few_keys() {
     let (mut log, read) = cold_store();
     let reader = log.store.reader();
-    for request in [range_request("k0001", ""), range_request("k0002", "k0009")] {
-        let txn = TxnRequest {
-            success: vec![op(Request::RequestRange(request.clone()))],
-            ..Default::default()
-        };
+    for request in [
+        request::range("k0001", ""),
+        request::range("k0002", "k0009"),
+    ] {
+        let txn = request::txn([request.clone()]);
         read.store(0, SeqCst);
         assert_eq!(reader.range_in_memory(&request), None);
         assert_eq!(reader.txn_in_memory(&txn), None);
@@ -325,7 +315,7 @@ fn writes_leave_only_the_newest_row_of_a_key_in_the_cache() {
     let is_cached = |key, revision| {
         let request = RangeRequest {
             revision,
-            ..range_request(key, "")
+            ..request::range(key, "")
         };
         reader.range_in_memory(&request).is_some()
     };

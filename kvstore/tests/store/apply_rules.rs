@@ -8,15 +8,15 @@ use kvstore::{
     backend::memory::MemoryBackend,
     pb::{
         etcdserverpb::{
-            AlarmType, CompactionRequest, DowngradeVersionTestRequest, InternalRaftRequest,
-            LeaseGrantRequest, LeaseRevokeRequest, PutRequest, RequestHeader,
-            alarm_request::AlarmAction, request_op::Request,
+            AlarmType, DowngradeVersionTestRequest, LeaseGrantRequest, LeaseRevokeRequest,
+            PutRequest, RequestHeader, alarm_request::AlarmAction, request_op::Request,
         },
         membershippb::ClusterVersionSetRequest,
     },
     version::Version,
 };
 use prost::Message;
+use testkit::{internal, request};
 
 use crate::common::*;
 
@@ -30,21 +30,17 @@ fn fatal(data: &[u8]) -> String {
 
 #[test]
 fn an_entry_that_cannot_be_applied_is_fatal() {
-    let header = InternalRaftRequest {
-        header: Some(RequestHeader {
+    let header = internal!(
+        header = RequestHeader {
             id: 9,
             ..Default::default()
-        }),
-        ..Default::default()
-    };
+        }
+    );
     assert!(fatal(&header.encode_to_vec()).contains("no request this version knows"));
     // A request of a newer member, in the unknown field 777.
     let unknown = [&header.encode_to_vec()[..], b"\xca\x30\x02\x08\x01"].concat();
     assert!(fatal(&unknown).contains("no request this version knows"));
-    let bare = InternalRaftRequest {
-        put: Some(PutRequest::default()),
-        ..Default::default()
-    };
+    let bare = internal!(put = PutRequest::default());
     assert!(fatal(&bare.encode_to_vec()).contains("neither id nor header"));
     assert!(fatal(b"\xff\xff\xff").contains("entry 1"));
 }
@@ -66,10 +62,7 @@ fn an_unknown_field_beside_a_known_request_is_ignored() {
 fn every_entry_advances_the_index_even_if_it_fails() {
     let mut log = Log::new();
     log.try_apply_bytes(Bytes::new()).unwrap();
-    log.err(InternalRaftRequest {
-        lease_revoke: Some(LeaseRevokeRequest { id: 3 }),
-        ..Default::default()
-    });
+    log.err(internal!(lease_revoke = LeaseRevokeRequest { id: 3 }));
     log.put("k", "v");
     assert_eq!(log.store.applied(), (3, 1));
     log.store.flush().unwrap();
@@ -140,10 +133,8 @@ fn v2_requests_set_the_cluster_version_or_change_nothing() {
 #[test]
 fn the_cluster_version_may_fall_and_the_member_learns_it() {
     let mut log = Log::new();
-    let set = |ver: &str| InternalRaftRequest {
-        cluster_version_set: Some(ClusterVersionSetRequest { ver: ver.into() }),
-        ..Default::default()
-    };
+    let set =
+        |ver: &str| internal!(cluster_version_set = ClusterVersionSetRequest { ver: ver.into() });
     log.ok(set("3.6.0"));
     let applied = log.apply(set("3.5.0"));
     let (previous, current) = (Some(Version::new(3, 6, 0)), Version::new(3, 5, 0));
@@ -151,20 +142,14 @@ fn the_cluster_version_may_fall_and_the_member_learns_it() {
         applied.duty,
         Some(Duty::ClusterVersion { previous, current })
     );
-    let test = InternalRaftRequest {
-        downgrade_version_test: Some(DowngradeVersionTestRequest::default()),
-        ..Default::default()
-    };
+    let test = internal!(downgrade_version_test = DowngradeVersionTestRequest::default());
     assert_eq!(log.ok(test), Response::Empty);
 }
 
 #[test]
 fn leases_are_granted_once_and_for_at_least_the_minimum() {
     let mut log = Log::new();
-    let grant = |id, ttl| InternalRaftRequest {
-        lease_grant: Some(LeaseGrantRequest { id, ttl }),
-        ..Default::default()
-    };
+    let grant = |id, ttl| internal!(lease_grant = LeaseGrantRequest { id, ttl });
     let Response::LeaseGrant(response) = log.ok(grant(1, 1)) else {
         panic!()
     };
@@ -186,13 +171,7 @@ fn a_compaction_begins_at_once_and_names_the_revision_to_wait_for() {
     let mut log = Log::with(config, Arc::new(MemoryBackend::default()));
     log.put("k", "1");
     log.put("k", "2");
-    let applied = log.apply(InternalRaftRequest {
-        compaction: Some(CompactionRequest {
-            revision: 3,
-            physical: true,
-        }),
-        ..Default::default()
-    });
+    let applied = log.apply(internal!(compaction = request::physical_compaction(3)));
     assert_eq!(applied.duty, Some(Duty::Compacted(3)));
     let reader = log.store.reader();
     let deadline = std::time::Instant::now() + std::time::Duration::from_secs(20);
@@ -200,7 +179,7 @@ fn a_compaction_begins_at_once_and_names_the_revision_to_wait_for() {
         assert!(std::time::Instant::now() < deadline);
         std::thread::sleep(std::time::Duration::from_millis(5));
     }
-    assert_eq!(log.show(&range_request("k", "")), "k=2");
+    assert_eq!(log.show(&request::range("k", "")), "k=2");
 }
 
 #[test]

@@ -6,10 +6,9 @@ use bytes::Bytes;
 use kvstore::{
     Store,
     backend::{Backend, Bucket, memory::MemoryBackend},
-    pb::etcdserverpb::{
-        AuthRoleAddRequest, AuthUserGetRequest, AuthUserGrantRoleRequest, InternalRaftRequest,
-    },
+    pb::etcdserverpb::{AuthRoleAddRequest, AuthUserGetRequest, AuthUserGrantRoleRequest},
 };
+use testkit::internal;
 
 use crate::common::{Log, config};
 
@@ -26,21 +25,18 @@ fn names_need_not_be_text() {
     let add = b"\xa2\x06\x02\x08\x07\xe2\x44\x0e\x0a\x02\xffu\x22\x08JDJhJA==";
     let added = log.try_apply_bytes(Bytes::from_static(add)).unwrap();
     assert!(added.outcome.is_ok(), "{:?}", added.outcome);
-    log.ok(InternalRaftRequest {
-        auth_role_add: Some(AuthRoleAddRequest { name: role.clone() }),
-        ..Default::default()
-    });
-    log.ok(InternalRaftRequest {
-        auth_user_grant_role: Some(AuthUserGrantRoleRequest {
+    log.ok(internal!(
+        auth_role_add = AuthRoleAddRequest { name: role.clone() }
+    ));
+    log.ok(internal!(
+        auth_user_grant_role = AuthUserGrantRoleRequest {
             user: user.clone(),
             role: role.clone(),
-        }),
-        ..Default::default()
-    });
-    log.ok(InternalRaftRequest {
-        auth_user_get: Some(AuthUserGetRequest { name: user.clone() }),
-        ..Default::default()
-    });
+        }
+    ));
+    log.ok(internal!(
+        auth_user_get = AuthUserGetRequest { name: user.clone() }
+    ));
     log.store.close().unwrap();
 
     let row = backend.view().unwrap().get(Bucket::AuthUsers, &user);

@@ -8,9 +8,8 @@ use kvstore::{
     backend::{Backend, memory::MemoryBackend},
     pb::{
         etcdserverpb::{
-            AlarmRequest, AlarmType, CompactionRequest, DeleteRangeRequest, InternalRaftRequest,
-            LeaseGrantRequest, PutRequest, RangeRequest, RangeResponse, RequestHeader, RequestOp,
-            TxnRequest, TxnResponse, WatchCreateRequest, alarm_request::AlarmAction,
+            AlarmType, InternalRaftRequest, LeaseGrantRequest, RangeRequest, RangeResponse,
+            RequestHeader, TxnRequest, TxnResponse, alarm_request::AlarmAction,
             request_op::Request,
         },
         membershippb::ClusterVersionSetRequest,
@@ -19,6 +18,9 @@ use kvstore::{
     watch::Content,
 };
 use prost::Message;
+use testkit::{internal, request};
+
+pub(crate) use request::op;
 
 /// A store and the entries applied to it.
 pub(crate) struct Log {
@@ -84,32 +86,19 @@ impl Log {
     }
 
     pub(crate) fn grant(&mut self, id: i64) {
-        self.ok(InternalRaftRequest {
-            lease_grant: Some(LeaseGrantRequest { id, ttl: 100 }),
-            ..Default::default()
-        });
+        self.ok(internal!(lease_grant = LeaseGrantRequest { id, ttl: 100 }));
     }
 
     pub(crate) fn compact(&mut self, revision: i64) -> Result<Response, ApplyError> {
-        self.apply(InternalRaftRequest {
-            compaction: Some(CompactionRequest {
-                revision,
-                physical: false,
-            }),
-            ..Default::default()
-        })
-        .outcome
+        self.apply(internal!(compaction = request::compaction(revision)))
+            .outcome
     }
 
     /// The events since `revision`, as watchers see them.
     pub(crate) fn events(&self, revision: i64) -> Vec<Event> {
         let hub = self.store.watch_hub();
         let stream = hub.open();
-        let everything = WatchCreateRequest {
-            range_end: Bytes::from_static(b"\0"),
-            start_revision: revision,
-            ..Default::default()
-        };
+        let everything = request::watch("", "\0", revision);
         stream.create(everything, |_, _| Ok(()));
         while hub.deliver().unwrap() {}
         while hub.catch_up().unwrap() {}
@@ -123,12 +112,11 @@ impl Log {
     }
 
     pub(crate) fn set_cluster_version(&mut self, version: &str) {
-        self.ok(InternalRaftRequest {
-            cluster_version_set: Some(ClusterVersionSetRequest {
+        self.ok(internal!(
+            cluster_version_set = ClusterVersionSetRequest {
                 ver: version.into(),
-            }),
-            ..Default::default()
-        });
+            }
+        ));
     }
 
     /// The records of a range as `key=value`, separated by spaces.
@@ -167,42 +155,16 @@ pub(crate) fn internal(request: impl Into<Request>) -> InternalRaftRequest {
     internal
 }
 
-pub(crate) fn op(request: Request) -> RequestOp {
-    RequestOp {
-        request: Some(request),
-    }
-}
-
-pub(crate) fn put_request(key: &str, value: &str) -> PutRequest {
-    PutRequest {
-        key: Bytes::copy_from_slice(key.as_bytes()),
-        value: Bytes::copy_from_slice(value.as_bytes()),
-        ..Default::default()
-    }
-}
-
 pub(crate) fn put(key: &str, value: &str) -> Request {
-    Request::RequestPut(put_request(key, value))
-}
-
-pub(crate) fn range_request(key: &str, end: &str) -> RangeRequest {
-    RangeRequest {
-        key: Bytes::copy_from_slice(key.as_bytes()),
-        range_end: Bytes::copy_from_slice(end.as_bytes()),
-        ..Default::default()
-    }
+    Request::RequestPut(request::put(key, value))
 }
 
 pub(crate) fn range(key: &str, end: &str) -> Request {
-    Request::RequestRange(range_request(key, end))
+    Request::RequestRange(request::range(key, end))
 }
 
 pub(crate) fn delete(key: &str, end: &str) -> Request {
-    Request::RequestDeleteRange(DeleteRangeRequest {
-        key: Bytes::copy_from_slice(key.as_bytes()),
-        range_end: Bytes::copy_from_slice(end.as_bytes()),
-        prev_kv: false,
-    })
+    Request::RequestDeleteRange(request::delete(key, end))
 }
 
 pub(crate) fn txn(request: TxnRequest) -> Request {
@@ -215,7 +177,7 @@ pub(crate) fn range_of(log: &Log, request: &RangeRequest) -> RangeResponse {
 
 /// The record of an existing key.
 pub(crate) fn get(log: &Log, key: &str) -> KeyValue {
-    range_of(log, &range_request(key, "")).kvs.swap_remove(0)
+    range_of(log, &request::range(key, "")).kvs.swap_remove(0)
 }
 
 pub(crate) fn run_txn(log: &mut Log, request: TxnRequest) -> TxnResponse {
@@ -236,12 +198,5 @@ pub(crate) fn five() -> Log {
 
 /// A request for an alarm of `member_id`.
 pub(crate) fn alarm(action: AlarmAction, member_id: u64, alarm: AlarmType) -> InternalRaftRequest {
-    InternalRaftRequest {
-        alarm: Some(AlarmRequest {
-            action: action as i32,
-            member_id,
-            alarm: alarm as i32,
-        }),
-        ..Default::default()
-    }
+    internal!(alarm = request::alarm(action, member_id, alarm))
 }

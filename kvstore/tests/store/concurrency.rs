@@ -13,13 +13,14 @@ use kvstore::{
     backend::bolt::BoltBackend,
     pb::etcdserverpb::{RangeRequest, TxnRequest, response_op::Response},
 };
+use testkit::{internal, request};
 
 use crate::common::*;
 
 fn everything(revision: i64) -> RangeRequest {
     RangeRequest {
         revision,
-        ..range_request("\0", "\0")
+        ..request::range("\0", "\0")
     }
 }
 
@@ -33,10 +34,7 @@ fn round(number: u64) -> TxnRequest {
         .map(|key| op(put(&format!("{key:04}"), &number.to_string())))
         .collect();
     success.push(op(delete(&format!("{:04}", number % KEYS as u64), "")));
-    TxnRequest {
-        success,
-        ..Default::default()
-    }
+    request::txn(success)
 }
 
 /// At every revision there are all keys but one, and all values belong to that revision.
@@ -74,15 +72,12 @@ fn read_on(reader: &Reader, done: &AtomicBool, compacted: &AtomicU64) -> u64 {
                 Err(other) => panic!("{other}"),
             }
         }
-        let one = range_request("0000", "");
+        let one = request::range("0000", "");
         assert!(
             reader.range(&one).is_ok(),
             "a read of now is never compacted"
         );
-        let both = TxnRequest {
-            success: vec![op(range("0001", "")), op(range("0002", ""))],
-            ..Default::default()
-        };
+        let both = request::txn([range("0001", ""), range("0002", "")]);
         let both = reader.txn_read_only(&both).unwrap();
         let values: Vec<_> = both
             .responses
@@ -158,10 +153,7 @@ fn a_count_over_a_million_keys_does_not_hold_up_puts() {
     let mut log = Log::with(config(), Arc::new(backend));
     for chunk in 0..TOTAL / PER_TXN {
         let put = |at: usize| op(put(&format!("/registry/{:08}", chunk * PER_TXN + at), "v"));
-        log.ok(internal(txn(TxnRequest {
-            success: (0..PER_TXN).map(put).collect(),
-            ..Default::default()
-        })));
+        log.ok(internal(txn(request::txn((0..PER_TXN).map(put)))));
     }
     log.store.flush().unwrap();
     let count = RangeRequest {
@@ -242,10 +234,7 @@ fn a_reader_never_combines_keys_and_permissions_of_different_entries() {
             };
             let request = match index % 3 {
                 2 => internal(put("key", "value")),
-                _ => InternalRaftRequest {
-                    auth_role_add: Some(role),
-                    ..Default::default()
-                },
+                _ => internal!(auth_role_add = role),
             };
             let request = InternalRaftRequest {
                 header: Some(Default::default()),

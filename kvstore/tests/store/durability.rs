@@ -12,8 +12,8 @@ use std::{
 use kvstore::{
     FatalError, Store, StoreConfig,
     backend::{Backend, BackendError, Batch, Bucket, Op, View, memory::MemoryBackend},
-    pb::etcdserverpb::TxnRequest,
 };
+use testkit::request;
 use transport_core::raftpb::ConfState;
 
 use crate::common::*;
@@ -76,14 +76,11 @@ fn history(log: &mut Log) {
     for round in 0..30 {
         let key = format!("k{}", round % 7);
         log.put(&key, &format!("{round}"));
-        log.ok(internal(txn(TxnRequest {
-            success: vec![
-                op(put(&format!("t{round}"), "x")),
-                op(put("shared", &key)),
-                op(delete("k2", "k4")),
-            ],
-            ..Default::default()
-        })));
+        log.ok(internal(txn(request::txn([
+            put(&format!("t{round}"), "x"),
+            put("shared", &key),
+            delete("k2", "k4"),
+        ]))));
         if round % 5 == 0 {
             log.grant(round + 1);
             log.try_apply_bytes(bytes::Bytes::new()).unwrap();
@@ -105,7 +102,7 @@ fn after_any_commit_the_backend_is_the_state_after_some_entry() {
     history(&mut log);
     log.store.flush().unwrap();
     let expected = log.store.reader().hash_kv(0).unwrap();
-    let everything = log.show(&range_request("\0", "\0"));
+    let everything = log.show(&request::range("\0", "\0"));
     let entries = std::mem::take(&mut log.entries);
     log.store.close().unwrap();
 
@@ -136,7 +133,7 @@ fn after_any_commit_the_backend_is_the_state_after_some_entry() {
             store,
             entries: Vec::new(),
         };
-        assert_eq!(log.show(&range_request("\0", "\0")), everything);
+        assert_eq!(log.show(&request::range("\0", "\0")), everything);
         assert_eq!(log.store.reader().leases().read().len(), 6);
         log.store.flush().unwrap();
     }
@@ -299,7 +296,7 @@ fn unflushed_changes_can_be_read() {
     backend.gate(true);
     log.put("a", "new");
     log.put("b", "1");
-    assert_eq!(log.show(&range_request("\0", "\0")), "a=new b=1");
+    assert_eq!(log.show(&request::range("\0", "\0")), "a=new b=1");
     let hash = log.store.reader().hash_kv(0).unwrap();
     let image = log.store.image().unwrap();
     assert_eq!(

@@ -11,29 +11,21 @@ use kvstore::{
         LeaseRevokeRequest,
     },
 };
+use testkit::internal;
 
 use crate::common::*;
 
 fn grant(id: i64, ttl: i64) -> InternalRaftRequest {
-    InternalRaftRequest {
-        lease_grant: Some(LeaseGrantRequest { id, ttl }),
-        ..Default::default()
-    }
+    internal!(lease_grant = LeaseGrantRequest { id, ttl })
 }
 
 fn revoke(id: i64) -> InternalRaftRequest {
-    InternalRaftRequest {
-        lease_revoke: Some(LeaseRevokeRequest { id }),
-        ..Default::default()
-    }
+    internal!(lease_revoke = LeaseRevokeRequest { id })
 }
 
 fn checkpoint(id: i64, remaining_ttl: i64) -> InternalRaftRequest {
     let checkpoints = vec![LeaseCheckpoint { id, remaining_ttl }];
-    InternalRaftRequest {
-        lease_checkpoint: Some(LeaseCheckpointRequest { checkpoints }),
-        ..Default::default()
-    }
+    internal!(lease_checkpoint = LeaseCheckpointRequest { checkpoints })
 }
 
 #[test]

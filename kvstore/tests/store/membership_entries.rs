@@ -17,6 +17,7 @@ use kvstore::{
     v2store,
 };
 use prost::Message;
+use testkit::internal;
 use transport_core::{
     MemberId,
     raftpb::{self, ConfChange, ConfChangeType, ConfState, EntryType, Snapshot},
@@ -464,12 +465,11 @@ fn the_schema_version_follows_the_cluster_version() {
         row.map(|row| String::from_utf8(row).unwrap())
     };
     for (version, expected) in [("3.5.0", None), ("3.6.0", Some("3.6.0")), ("3.5.0", None)] {
-        let applied = log.apply(InternalRaftRequest {
-            cluster_version_set: Some(ClusterVersionSetRequest {
+        let applied = log.apply(internal!(
+            cluster_version_set = ClusterVersionSetRequest {
                 ver: version.into(),
-            }),
-            ..Default::default()
-        });
+            }
+        ));
         assert_eq!(applied.outcome, Ok(Response::Empty));
         assert!(matches!(applied.duty, Some(Duty::ClusterVersion { .. })));
         assert_eq!(storage(&mut log).as_deref(), expected);

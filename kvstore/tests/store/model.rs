@@ -13,13 +13,12 @@ use kvstore::{
     ApplyError, Store, StoreConfig,
     backend::{Backend, BackendError, Batch, View, memory::MemoryBackend},
     pb::{
-        etcdserverpb::{
-            DeleteRangeRequest, PutRequest, RangeRequest, TxnRequest, request_op::Request,
-        },
+        etcdserverpb::{PutRequest, RangeRequest, request_op::Request},
         mvccpb::KeyValue,
     },
 };
 use proptest::prelude::*;
+use testkit::request;
 
 use crate::common::*;
 
@@ -177,16 +176,10 @@ fn step() -> impl Strategy<Value = Step> {
 fn request(change: &Change) -> Request {
     match change {
         Change::Put(key, value, lease) => Request::RequestPut(PutRequest {
-            key: key.clone().into(),
-            value: value.clone().into(),
             lease: *lease,
-            ..Default::default()
+            ..request::put(key, value)
         }),
-        Change::Delete(key, end) => Request::RequestDeleteRange(DeleteRangeRequest {
-            key: key.clone().into(),
-            range_end: end.clone().into(),
-            prev_kv: false,
-        }),
+        Change::Delete(key, end) => Request::RequestDeleteRange(request::delete(key, end)),
     }
 }
 
@@ -225,10 +218,7 @@ impl World {
             Step::Txn(changes) => {
                 let internal = match &changes[..] {
                     [one] => internal(request(one)),
-                    many => internal(txn(TxnRequest {
-                        success: many.iter().map(|change| op(request(change))).collect(),
-                        ..Default::default()
-                    })),
+                    many => internal(txn(request::txn(many.iter().map(request)))),
                 };
                 self.model.run(&changes);
                 let applied = self.log.apply(internal);
@@ -274,11 +264,9 @@ impl World {
         assert_eq!(reader.compact_revision(), self.model.compacted);
         let revision = (current - back).max(1);
         let request = RangeRequest {
-            key: key.to_vec().into(),
-            range_end: end.to_vec().into(),
             revision,
             limit,
-            ..Default::default()
+            ..request::range(key, end)
         };
         let answer = reader.range(&request);
         if revision < self.model.compacted {

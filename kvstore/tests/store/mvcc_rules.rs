@@ -8,6 +8,7 @@ use kvstore::{
         request_op::Request,
     },
 };
+use testkit::request;
 
 use crate::common::*;
 
@@ -44,7 +45,7 @@ fn put_options() {
     let mut log = Log::new();
     log.grant(7);
     let put = |change: &dyn Fn(&mut PutRequest)| {
-        let mut request = put_request("k", "new");
+        let mut request = request::put("k", "new");
         change(&mut request);
         internal(Request::RequestPut(request))
     };
@@ -109,18 +110,18 @@ fn deletes_follow_the_interval_rules_and_return_previous_records() {
         (response.deleted, show_kvs(&response.prev_kvs)),
         (2, "c=c d=d".to_owned())
     );
-    assert_eq!(log.show(&range_request("\0", "\0")), "a=a");
+    assert_eq!(log.show(&request::range("\0", "\0")), "a=a");
     assert_eq!(
         log.show(&RangeRequest {
             revision: 7,
-            ..range_request("b", "\0")
+            ..request::range("b", "\0")
         }),
         "c=c d=d"
     );
 }
 
 fn all(change: impl Fn(&mut RangeRequest)) -> RangeRequest {
-    let mut request = range_request("\0", "\0");
+    let mut request = request::range("\0", "\0");
     change(&mut request);
     request
 }
@@ -234,7 +235,7 @@ fn range_reads_the_past_down_to_the_compaction() {
     assert_eq!(log.store.reader().range(&at(3)), Err(compacted.clone()));
     let one = RangeRequest {
         revision: 3,
-        ..range_request("a", "")
+        ..request::range("a", "")
     };
     assert_eq!(log.store.reader().range(&one), Err(compacted.clone()));
     assert_eq!(log.compact(4), Err(compacted.clone()));
@@ -268,7 +269,7 @@ fn keys_change_their_lease_and_are_deleted_with_it() {
     let put = |log: &mut Log, key: &str, lease| {
         let request = PutRequest {
             lease,
-            ..put_request(key, "v")
+            ..request::put(key, "v")
         };
         log.ok(internal(Request::RequestPut(request)));
     };
@@ -305,5 +306,5 @@ fn keys_change_their_lease_and_are_deleted_with_it() {
         before + 2,
         "a lease without keys takes no revision"
     );
-    assert_eq!(log.show(&range_request("\0", "\0")), "freed=v gone=again");
+    assert_eq!(log.show(&request::range("\0", "\0")), "freed=v gone=again");
 }

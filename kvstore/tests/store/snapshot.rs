@@ -8,6 +8,7 @@ use kvstore::{
     mvcc::KeyValueHash,
     prepare_received,
 };
+use testkit::request;
 use transport_core::raftpb::{ConfState, SnapshotMetadata};
 
 use crate::common::*;
@@ -80,7 +81,7 @@ fn a_database_of_go_is_a_store() {
             .iter()
             .any(|id| !reader.leases().read().keys(*id).is_empty())
     );
-    let all = reader.range(&range_request("\0", "\0")).unwrap();
+    let all = reader.range(&request::range("\0", "\0")).unwrap();
     assert!(all.count > 5);
     assert!(
         all.kvs
@@ -181,7 +182,7 @@ fn an_installed_image_is_the_same_store() {
     assert!(!reader.file_is_gone());
     let expected = sender.store.reader().hash_kv(0).unwrap();
     assert_eq!(reader.hash_kv(0).unwrap(), expected);
-    assert_eq!(reader.range(&range_request("stale", "")).unwrap().count, 0);
+    assert_eq!(reader.range(&request::range("stale", "")).unwrap().count, 0);
     assert_eq!(reader.conf_state().voters, [1, 2]);
     assert!(reader.leases().read().exists(77));
     assert_eq!(receiver.applied(), (metadata.index, metadata.term));
@@ -198,7 +199,7 @@ fn an_installed_image_is_the_same_store() {
         entries: sender.entries.clone(),
     };
     receiver.put("after", "1");
-    assert_eq!(receiver.show(&range_request("after", "")), "after=1");
+    assert_eq!(receiver.show(&request::range("after", "")), "after=1");
     receiver.store.close().unwrap();
     // A reader keeps the file open.
     drop(reader);
@@ -208,7 +209,7 @@ fn an_installed_image_is_the_same_store() {
     assert_eq!(
         reopened
             .reader()
-            .range(&range_request("after", ""))
+            .range(&request::range("after", ""))
             .unwrap()
             .count,
         1
@@ -300,7 +301,7 @@ fn a_reader_tells_that_a_read_has_met_a_damaged_page() {
     log.store.close().unwrap();
 
     let store = Store::open(config.clone()).unwrap();
-    let (reader, request) = (store.reader(), range_request("key", ""));
+    let (reader, request) = (store.reader(), request::range("key", ""));
     assert!(!reader.has_found_corruption());
     let length = std::fs::read(&config.path).unwrap().len();
     std::fs::write(&config.path, vec![0; length]).unwrap();

@@ -10,6 +10,7 @@ use kvstore::{
     FatalError, Obstacle, Reader, StoreConfig,
     backend::{bolt::BoltBackend, memory::MemoryBackend},
 };
+use testkit::request;
 
 use crate::common::*;
 
@@ -56,7 +57,7 @@ fn a_defragmentation_waits_for_an_answer_that_holds_a_compaction_back() {
     let mut log = Log::new();
     overwrite(&mut log);
     let reader = log.store.reader();
-    let list = reader.defer_range(&range_request("a", "z")).unwrap();
+    let list = reader.defer_range(&request::range("a", "z")).unwrap();
     let revision = log.put("k", "short");
     log.compact(revision).unwrap();
     let end = defragment(&reader);
@@ -84,7 +85,7 @@ fn a_compacted_value_is_in_no_image_and_after_a_defragmentation_not_in_the_file(
     log.store.flush().unwrap();
     let earlier = defragment(&reader);
     await_obstacle(&reader, Obstacle::OldPages);
-    let list = reader.defer_range(&range_request("a", "z")).unwrap();
+    let list = reader.defer_range(&request::range("a", "z")).unwrap();
     let revision = log.put("secret", "encrypted");
     log.compact(revision).unwrap();
     let end = defragment(&reader);
@@ -129,5 +130,5 @@ fn a_compaction_beside_an_image_stays_below_the_quota() {
     assert_eq!(end.recv_timeout(PATIENCE), Ok(Ok(())));
     assert_eq!(reader.finished_compaction(), revision);
     assert!(reader.size() < QUOTA * 70 / 100, "{}", reader.size());
-    assert_eq!(log.show(&range_request("beside", "")), "beside=it");
+    assert_eq!(log.show(&request::range("beside", "")), "beside=it");
 }

@@ -3,31 +3,23 @@
 use bytes::Bytes;
 use kvstore::{
     ApplyError, FatalError, Response,
-    pb::etcdserverpb::{
-        PutRequest, RangeRequest, RequestOp, TxnRequest, request_op::Request, response_op,
-    },
+    pb::etcdserverpb::{PutRequest, RangeRequest, RequestOp, TxnRequest, response_op},
 };
+use testkit::request;
 
-use crate::common::{Log, delete, five, internal, op, put, put_request, range_request, txn};
+use crate::common::{Log, delete, five, internal, op, put, txn};
 
 fn keep(key: &str) -> RequestOp {
-    op(Request::RequestPut(PutRequest {
+    op(PutRequest {
         ignore_value: true,
-        ..put_request(key, "")
-    }))
-}
-
-fn transaction(success: Vec<RequestOp>) -> TxnRequest {
-    TxnRequest {
-        success,
-        ..Default::default()
-    }
+        ..request::put(key, "")
+    })
 }
 
 /// A put within `depth` nested transactions.
 fn nested(depth: usize) -> TxnRequest {
-    let innermost = transaction(vec![op(put("k", "deep"))]);
-    (1..depth).fold(innermost, |inner, _| transaction(vec![op(txn(inner))]))
+    let innermost = request::txn(vec![op(put("k", "deep"))]);
+    (1..depth).fold(innermost, |inner, _| request::txn(vec![op(txn(inner))]))
 }
 
 #[test]
@@ -38,25 +30,25 @@ fn a_put_that_keeps_a_value_deleted_by_its_transaction_is_refused() {
         vec![op(put("a", "new")), all(), keep("c")],
         vec![op(delete("b", "")), keep("b")],
         vec![op(delete("a", "d")), keep("c")],
-        vec![op(txn(transaction(vec![all()]))), keep("c")],
-        vec![all(), op(txn(transaction(vec![keep("c")])))],
+        vec![op(txn(request::txn(vec![all()]))), keep("c")],
+        vec![all(), op(txn(request::txn(vec![keep("c")])))],
         vec![keep("missing")],
     ];
     for ops in cases {
         let mut log = Log::new();
         log.put("b", "1");
         let before = log.put("c", "2");
-        let applied = log.apply(internal(txn(transaction(ops.clone()))));
+        let applied = log.apply(internal(txn(request::txn(ops.clone()))));
         assert_eq!(applied.outcome, Err(ApplyError::KeyNotFound), "{ops:?}");
         assert_eq!(applied.revision, before);
-        assert_eq!(log.show(&range_request("\0", "\0")), "b=1 c=2");
+        assert_eq!(log.show(&request::range("\0", "\0")), "b=1 c=2");
     }
     let mut log = Log::new();
     log.put("b", "1");
     log.put("c", "2");
     let ops = vec![keep("c"), op(delete("c", "\0")), keep("b")];
-    log.ok(internal(txn(transaction(ops))));
-    assert_eq!(log.show(&range_request("\0", "\0")), "b=1");
+    log.ok(internal(txn(request::txn(ops))));
+    assert_eq!(log.show(&request::range("\0", "\0")), "b=1");
 }
 
 #[test]
@@ -77,7 +69,7 @@ fn transactions_deeper_than_the_protobuf_limit_are_applied() {
             Some(response_op::Response::ResponsePut(_))
         ));
     }
-    assert_eq!(log.show(&range_request("k", "")), "k=deep");
+    assert_eq!(log.show(&request::range("k", "")), "k=deep");
     let refused = log.try_apply(internal(txn(nested(257))));
     assert!(
         matches!(&refused, Err(FatalError::UnknownRequest { reason, .. }) if reason.contains("more than 256 levels"))
@@ -95,12 +87,9 @@ fn the_error_of_a_damaged_request_names_the_reason() {
 fn write_and_read(revision: i64) -> TxnRequest {
     let range = RangeRequest {
         revision,
-        ..range_request("a", "")
+        ..request::range("a", "")
     };
-    transaction(vec![
-        op(put("w", "written")),
-        op(Request::RequestRange(range)),
-    ])
+    request::txn(vec![op(put("w", "written")), op(range)])
 }
 
 #[test]
@@ -122,14 +111,14 @@ fn up_to_3_6_writes_are_applied_though_what_is_read_beside_them_is_gone_or_to_co
             let unread = ApplyError::AppliedUnread(Box::new(reason.clone()));
             assert_eq!((applied.outcome, applied.revision), (Err(unread), 7));
             // Go members that did not receive the transaction apply it without the range.
-            others.ok(internal(txn(transaction(vec![op(put("w", "written"))]))));
+            others.ok(internal(txn(request::txn(vec![op(put("w", "written"))]))));
             let hash = |log: &Log| log.store.reader().hash_kv(0).unwrap();
             assert_eq!(hash(&log), hash(&others), "{revision} at {version:?}");
         }
         // From 3.7 on all members refuse it. If the range is in a nested transaction, members of all versions do.
         let mut log = five();
         log.compact(3).unwrap();
-        let deeper = transaction(vec![op(txn(write_and_read(revision)))]);
+        let deeper = request::txn(vec![op(txn(write_and_read(revision)))]);
         assert_eq!(log.err(internal(txn(deeper))), reason);
         log.set_cluster_version("3.7.0");
         let refused = log.apply(internal(txn(write_and_read(revision))));
@@ -150,7 +139,7 @@ fn unreadable_ranges_are_found_before_a_transaction_is_proposed() {
     ] {
         let request = write_and_read(revision);
         assert_eq!(reader.check_txn(&request), outcome, "{revision}");
-        let deeper = transaction(vec![op(txn(request.clone()))]);
+        let deeper = request::txn(vec![op(txn(request.clone()))]);
         assert_eq!(reader.check_txn(&deeper), outcome, "{revision}");
         // In the branch that is not taken, the range does not matter.
         let not_taken = TxnRequest {

@@ -9,6 +9,7 @@ use kvstore::{
         response_op,
     },
 };
+use testkit::request;
 
 use crate::common::*;
 
@@ -29,7 +30,7 @@ fn compares() {
     log.put("k", "b"); // 2
     log.ok(internal(Request::RequestPut(PutRequest {
         lease: 7,
-        ..put_request("k", "b")
+        ..request::put("k", "b")
     }))); // 3
     log.put("l", "b"); // 4
     use {Is::*, TargetUnion::*};
@@ -151,7 +152,7 @@ fn a_transaction_is_decided_on_the_state_before_it_and_reads_its_own_writes() {
     };
     let old = RangeRequest {
         revision: 3,
-        ..range_request("\0", "\0")
+        ..request::range("\0", "\0")
     };
     let response = run_txn(
         &mut log,
@@ -165,7 +166,7 @@ fn a_transaction_is_decided_on_the_state_before_it_and_reads_its_own_writes() {
                 op(txn(nested.clone())),
                 RequestOp::default(),
                 op(delete("x", "")),
-                op(Request::RequestRange(old)),
+                op(old),
                 op(range("\0", "\0")),
             ],
             failure: vec![op(put("k", "failed"))],
@@ -188,7 +189,7 @@ fn a_transaction_is_decided_on_the_state_before_it_and_reads_its_own_writes() {
         },
     );
     assert_eq!(shape(&response), "false:txn(false:put@5) put@5");
-    assert_eq!(log.show(&range_request("\0", "\0")), "f=1 k=2 n=no");
+    assert_eq!(log.show(&request::range("\0", "\0")), "f=1 k=2 n=no");
 }
 
 #[test]
@@ -197,10 +198,11 @@ fn changes_of_a_transaction_are_numbered_in_the_order_of_execution() {
     for key in ["c", "a", "b"] {
         log.put(key, "x");
     }
-    let applied = log.apply(internal(txn(TxnRequest {
-        success: vec![op(put("z", "1")), op(delete("a", "c")), op(put("y", "2"))],
-        ..Default::default()
-    })));
+    let applied = log.apply(internal(txn(request::txn([
+        put("z", "1"),
+        delete("a", "c"),
+        put("y", "2"),
+    ]))));
     let show = |event: &Event| {
         let kv = event.key_value();
         let kind = if event.kind() == EventKind::Put {
@@ -235,22 +237,22 @@ fn a_transaction_that_is_refused_writes_nothing() {
     let at = |revision| {
         Request::RequestRange(RangeRequest {
             revision,
-            ..range_request("a", "")
+            ..request::range("a", "")
         })
     };
     let lease = Request::RequestPut(PutRequest {
         lease: 99,
-        ..put_request("a", "z")
+        ..request::put("a", "z")
     });
     let ignore = Request::RequestPut(PutRequest {
         ignore_value: true,
-        ..put_request("none", "")
+        ..request::put("none", "")
     });
     // A single put checks its lease first.
     let both = Request::RequestPut(PutRequest {
         ignore_value: true,
         lease: 99,
-        ..put_request("none", "")
+        ..request::put("none", "")
     });
     let cases = [
         (both, ApplyError::KeyNotFound),
@@ -261,15 +263,9 @@ fn a_transaction_that_is_refused_writes_nothing() {
         (ignore, ApplyError::KeyNotFound),
     ];
     for (request, error) in cases {
-        let nested = TxnRequest {
-            success: vec![op(request.clone())],
-            ..Default::default()
-        };
+        let nested = request::txn([request.clone()]);
         for last in [request.clone(), txn(nested)] {
-            let request = TxnRequest {
-                success: vec![op(put("a", "written")), op(last)],
-                ..Default::default()
-            };
+            let request = request::txn([put("a", "written"), last]);
             let applied = log.apply(internal(txn(request)));
             assert_eq!((applied.outcome, applied.revision), (Err(error.clone()), 6));
         }

@@ -21,6 +21,7 @@ use node_member::{
 use prost::Message;
 use raft_node::StateMachine;
 use tempfile::TempDir;
+use testkit::internal;
 use tokio::sync::mpsc;
 use transport_core::{
     ClusterId, MemberId,
@@ -88,12 +89,11 @@ fn encoded(request: InternalRaftRequest) -> Bytes {
 }
 
 fn version_entry(version: &str) -> Bytes {
-    encoded(InternalRaftRequest {
-        cluster_version_set: Some(ClusterVersionSetRequest {
+    encoded(internal!(
+        cluster_version_set = ClusterVersionSetRequest {
             ver: version.into(),
-        }),
-        ..Default::default()
-    })
+        }
+    ))
 }
 
 fn change(kind: ConfChangeType, node: u64, context: Vec<u8>) -> ConfChange {
@@ -149,10 +149,7 @@ impl Fixture {
 #[tokio::test]
 async fn leases_have_timers_while_this_member_leads() {
     let mut fixture = fixture(3);
-    let grant = |id| InternalRaftRequest {
-        lease_grant: Some(LeaseGrantRequest { id, ttl: 100 - id }),
-        ..Default::default()
-    };
+    let grant = |id| internal!(lease_grant = LeaseGrantRequest { id, ttl: 100 - id });
     let apply = |fixture: &mut Fixture, request| {
         let entry = fixture.entry(encoded(request));
         fixture
@@ -168,10 +165,7 @@ async fn leases_have_timers_while_this_member_leads() {
     fixture.state_machine.leadership(true, 2);
     assert_eq!(fixture.leases.term(), Some(2));
     assert_eq!(apply(&mut fixture, grant(3)), Some(vec![3, 2, 1]));
-    let revoke = InternalRaftRequest {
-        lease_revoke: Some(LeaseRevokeRequest { id: 2 }),
-        ..Default::default()
-    };
+    let revoke = internal!(lease_revoke = LeaseRevokeRequest { id: 2 });
     assert_eq!(apply(&mut fixture, revoke), Some(vec![3, 1]));
     fixture.state_machine.leadership(false, 3);
     assert_eq!(fixture.leases.by_expiry(), None);

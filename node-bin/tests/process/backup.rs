@@ -8,12 +8,13 @@ use std::{
 };
 
 use kvstore::pb::etcdserverpb::{
-    AuthEnableRequest, AuthEnableResponse, AuthUserAddRequest, AuthUserAddResponse,
-    AuthUserGrantRoleRequest, AuthUserGrantRoleResponse, CompactionRequest, CompactionResponse,
-    HashKvRequest, HashKvResponse, RangeRequest, RangeResponse, StatusRequest, StatusResponse,
+    AuthEnableRequest, AuthEnableResponse, AuthUserAddResponse, AuthUserGrantRoleResponse,
+    CompactionResponse, HashKvRequest, HashKvResponse, RangeRequest, RangeResponse, StatusRequest,
+    StatusResponse,
 };
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
+use testkit::request;
 
 use crate::{
     cluster::Cluster,
@@ -71,10 +72,7 @@ fn get(member: &MemberProcess, request: RangeRequest) -> Result<RangeResponse, t
 }
 
 fn value(member: &MemberProcess, key: &'static str) -> Option<Vec<u8>> {
-    let request = RangeRequest {
-        key: key.into(),
-        ..Default::default()
-    };
+    let request = request::get(key);
     let found = get(member, request).unwrap().kvs;
     found.first().map(|found| found.value.to_vec())
 }
@@ -169,9 +167,8 @@ fn a_restore_can_raise_the_revision_above_all_seen_ones() {
     member.until(SERVING);
     assert_eq!(value(&member, "k3").unwrap(), b"value 43");
     let at = |revision| RangeRequest {
-        key: "k3".into(),
         revision,
-        ..Default::default()
+        ..request::get("k3")
     };
     let refused = get(&member, at(51)).unwrap_err();
     assert!(refused.message().contains("compacted"), "{refused}");
@@ -288,10 +285,7 @@ fn a_database_is_defragmented_while_no_member_uses_it() {
     let status =
         member.call::<_, StatusResponse>("/etcdserverpb.Maintenance/Status", StatusRequest {});
     let revision = status.unwrap().header.unwrap().revision;
-    let compact = CompactionRequest {
-        revision,
-        physical: true,
-    };
+    let compact = request::physical_compaction(revision);
     let compacted = member.call::<_, CompactionResponse>("/etcdserverpb.KV/Compact", compact);
     compacted.unwrap();
     let hash = hash_kv(&member, 0);
@@ -314,17 +308,10 @@ fn a_database_is_defragmented_while_no_member_uses_it() {
 fn a_user_with_the_role_root_may_save_a_snapshot() {
     let dir = tempfile::tempdir().unwrap();
     let member = MemberProcess::alone(&dir.path().join("m"), &["--bcrypt-cost=4"]);
-    let user = AuthUserAddRequest {
-        name: "root".into(),
-        password: "secret".into(),
-        ..Default::default()
-    };
+    let user = request::add_user("root", "secret");
     let added = member.call::<_, AuthUserAddResponse>("/etcdserverpb.Auth/UserAdd", user);
     added.unwrap();
-    let role = AuthUserGrantRoleRequest {
-        user: "root".into(),
-        role: "root".into(),
-    };
+    let role = request::grant_role("root", "root");
     let call = "/etcdserverpb.Auth/UserGrantRole";
     let granted = member.call::<_, AuthUserGrantRoleResponse>(call, role);
     granted.unwrap();

@@ -12,11 +12,11 @@ use std::{
 };
 
 use kvstore::pb::etcdserverpb::{
-    AuthEnableRequest, AuthRoleAddRequest, AuthUserAddRequest, AuthUserGrantRoleRequest,
-    PutRequest, StatusRequest,
+    AuthEnableRequest, AuthRoleAddRequest, AuthUserGrantRoleRequest, PutRequest, StatusRequest,
 };
 use node_client::{Client, Config, Error, User, Watch};
 use rustix::process::Signal;
+use testkit::request;
 use tokio::time::{sleep, timeout};
 
 use crate::{
@@ -61,11 +61,7 @@ pub(crate) async fn events(watch: &mut Watch) -> Vec<String> {
 /// Turns authentication on, with `root:secret` and the user `nobody:secret`, who may do nothing.
 pub(crate) async fn enable_auth(client: &Client) {
     for name in ["root", "nobody"] {
-        let user = AuthUserAddRequest {
-            name: name.into(),
-            password: "secret".into(),
-            ..Default::default()
-        };
+        let user = request::add_user(name, "secret");
         client.call(user).await.unwrap();
     }
     let [name, user, role] = ["root"; 3].map(Into::into);

@@ -1,12 +1,10 @@
 //! The everyday tasks of `node-client`, and watches that cannot go on.
 
 use futures_util::{StreamExt, TryStreamExt};
-use kvstore::pb::{
-    etcdserverpb::{CompactionRequest, WatchCreateRequest},
-    mvccpb::KeyValue,
-};
+use kvstore::pb::mvccpb::KeyValue;
 use node_client::{Client, Code, Error, User, Watch};
 use tempfile::TempDir;
+use testkit::request;
 use tokio::time::timeout;
 
 use crate::{
@@ -30,20 +28,13 @@ fn keys(pairs: &[KeyValue]) -> Vec<&str> {
 pub(crate) async fn compact(client: &Client) -> i64 {
     client.put("k", "old").await.unwrap();
     let revision = client.put("k", "new").await.unwrap();
-    let request = CompactionRequest {
-        revision,
-        physical: true,
-    };
+    let request = request::physical_compaction(revision);
     client.call(request).await.unwrap();
     revision
 }
 
 fn from_the_start(client: &Client) -> Watch {
-    let request = WatchCreateRequest {
-        key: "k".into(),
-        start_revision: 1,
-        ..Default::default()
-    };
+    let request = request::watch("k", "", 1);
     Watch::new(client, request)
 }
 

@@ -2,9 +2,10 @@
 
 use std::time::Duration;
 
-use kvstore::pb::etcdserverpb::{StatusRequest, WatchCreateRequest};
+use kvstore::pb::etcdserverpb::StatusRequest;
 use node_client::{Client, Error, Watch};
 use rustix::process::Signal;
+use testkit::request;
 use tokio::time::timeout;
 
 use crate::{
@@ -15,11 +16,7 @@ use crate::{
 };
 
 fn from(client: &Client, start_revision: i64) -> Watch {
-    let request = WatchCreateRequest {
-        key: "k".into(),
-        start_revision,
-        ..Default::default()
-    };
+    let request = request::watch("k", "", start_revision);
     Watch::new(client, request)
 }
 

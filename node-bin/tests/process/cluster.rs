@@ -8,11 +8,12 @@ use std::{
 };
 
 use kvstore::pb::etcdserverpb::{
-    CompactionRequest, CompactionResponse, MemberAddRequest, MemberAddResponse,
-    MemberPromoteRequest, MemberPromoteResponse, RangeRequest, RangeResponse,
+    CompactionResponse, MemberAddResponse, MemberPromoteRequest, MemberPromoteResponse,
+    RangeResponse,
 };
 use rustix::process::Signal;
 use serde_json::Value;
+use testkit::request;
 
 use crate::{
     member::{MemberProcess, Ports, SERVING, command, eventually, get, refusal, request, url},
@@ -109,17 +110,11 @@ fn members_export_the_metrics_of_go_members() {
     leader_first(&mut members);
     for member in &members {
         member.put("key", "value").unwrap();
-        let range = RangeRequest {
-            key: "key".into(),
-            ..Default::default()
-        };
+        let range = request::get("key");
         let found: RangeResponse = member.call("/etcdserverpb.KV/Range", range).unwrap();
         assert_eq!(found.count, 1);
     }
-    let compaction = CompactionRequest {
-        revision: 3,
-        physical: true,
-    };
+    let compaction = request::physical_compaction(3);
     let _: CompactionResponse = members[0]
         .call("/etcdserverpb.KV/Compact", compaction)
         .unwrap();
@@ -352,10 +347,7 @@ fn promotions_are_counted_and_an_added_member_s_directory_is_its_own() {
         leader.put("key", "value").unwrap();
     }
     let ports = Ports::free();
-    let add = MemberAddRequest {
-        peer_urls: vec![url(ports.peer)],
-        is_learner: true,
-    };
+    let add = request::add_learner(url(ports.peer));
     let added: MemberAddResponse = leader.call("/etcdserverpb.Cluster/MemberAdd", add).unwrap();
     let id = added.member.unwrap().id;
     let promote = || {

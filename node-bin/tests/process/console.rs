@@ -8,8 +8,9 @@ use std::{
     time::Duration,
 };
 
-use kvstore::pb::etcdserverpb::{MemberAddRequest, MemberAddResponse};
+use kvstore::pb::etcdserverpb::MemberAddResponse;
 use serde_json::{Value, json};
+use testkit::request;
 
 use crate::{
     cluster::Cluster,
@@ -204,10 +205,7 @@ fn requests_that_wait_for_a_silent_member_leave_connections_for_probes() {
     let data = tempfile::tempdir().unwrap();
     let member = MemberProcess::alone(data.path(), &[]);
     let silent = TcpListener::bind("127.0.0.1:0").unwrap();
-    let add = MemberAddRequest {
-        peer_urls: vec![url(silent.local_addr().unwrap().port())],
-        is_learner: true,
-    };
+    let add = request::add_learner(url(silent.local_addr().unwrap().port()));
     let _: MemberAddResponse = member.call("/etcdserverpb.Cluster/MemberAdd", add).unwrap();
     let port = member.ports.metrics;
     patiently("turned away", || {

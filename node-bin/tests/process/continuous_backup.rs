@@ -14,10 +14,10 @@ use std::{
 
 use age::{pq, secrecy::ExposeSecret};
 use kvstore::pb::etcdserverpb::{
-    Compare, DeleteRangeRequest, RangeRequest, RangeResponse, RequestOp, TxnRequest, TxnResponse,
-    compare::TargetUnion, request_op::Request,
+    Compare, RangeRequest, RangeResponse, TxnRequest, TxnResponse, compare::TargetUnion,
 };
 use rustix::process::Signal;
+use testkit::request;
 
 use crate::{
     backup::output_of,
@@ -139,10 +139,8 @@ fn failures(member: &MemberProcess, reason: &str) -> f64 {
 
 fn count(member: &MemberProcess) -> i64 {
     let all = RangeRequest {
-        key: "\0".into(),
-        range_end: "\0".into(),
         count_only: true,
-        ..Default::default()
+        ..request::all_keys()
     };
     let found: RangeResponse = member.call("/etcdserverpb.KV/Range", all).unwrap();
     found.count
@@ -237,19 +235,7 @@ fn the_log_shows_only_what_transactions_and_leases_have_done() {
     let backup = Backup::in_folder();
     let mut member = backup.start_alone();
     wait_covered(&member);
-    let operation = |request| {
-        vec![RequestOp {
-            request: Some(request),
-        }]
-    };
-    let delete = |key: &'static str, end: &'static str| {
-        let (key, range_end) = (key.into(), end.into());
-        operation(Request::RequestDeleteRange(DeleteRangeRequest {
-            key,
-            range_end,
-            prev_kv: false,
-        }))
-    };
+    let delete = |key, end| vec![request::op(request::delete(key, end))];
     // The key does not exist, so this compare fails.
     let exists = Compare {
         key: "absent".into(),
@@ -264,7 +250,7 @@ fn the_log_shows_only_what_transactions_and_leases_have_done() {
     let txn = TxnRequest {
         compare: vec![exists],
         success: delete("/b/outer", ""),
-        failure: operation(Request::RequestTxn(nested)),
+        failure: vec![request::op(nested)],
     };
     member.put("/b/1", "v").unwrap();
     // The second one finds nothing to delete.

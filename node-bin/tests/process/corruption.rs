@@ -5,10 +5,9 @@ use std::{ops::ControlFlow, path::Path};
 use kvstore::{
     backend::WHOLE,
     bolt::{Change, Database, Edit},
-    pb::etcdserverpb::{
-        AlarmRequest, AlarmResponse, AlarmType, CompactionRequest, CompactionResponse,
-    },
+    pb::etcdserverpb::{AlarmRequest, AlarmResponse, AlarmType, CompactionResponse},
 };
+use testkit::request;
 use tonic::Code;
 
 use crate::{
@@ -110,10 +109,7 @@ fn compaction_hashes_identify_the_corrupt_member() {
     let cluster = Cluster::new(3, &flags);
     let members = with_a_corrupt_follower(&cluster);
     let expected = id(&members[2]);
-    let compaction = CompactionRequest {
-        revision: 4,
-        physical: false,
-    };
+    let compaction = request::compaction(4);
     let compacted = members[0].call("/etcdserverpb.KV/Compact", compaction);
     let _: CompactionResponse = compacted.unwrap();
     assert_eq!(corrupt_member(&members[0]), expected);

@@ -8,9 +8,10 @@ use std::{
 };
 
 use kvstore::pb::etcdserverpb::{
-    AlarmRequest, AlarmResponse, AlarmType, CompactionRequest, CompactionResponse,
-    DefragmentRequest, DefragmentResponse, RangeRequest, RangeResponse, alarm_request::AlarmAction,
+    AlarmRequest, AlarmResponse, AlarmType, CompactionResponse, DefragmentRequest,
+    DefragmentResponse, RangeRequest, RangeResponse, alarm_request::AlarmAction,
 };
+use testkit::request;
 
 use raft_node::{DurableLog, DurableLogOptions, disk::RealDisk, wal::Metadata};
 use transport_core::{
@@ -249,10 +250,8 @@ fn a_full_disk_is_reported_and_loses_no_acknowledged_write() {
 
     let member = MemberProcess::alone(&path, &["--unsafe-wal-segment-bytes=65536"]);
     let all = RangeRequest {
-        key: "0".into(),
-        range_end: "1".into(),
         count_only: true,
-        ..Default::default()
+        ..request::range("0", "1")
     };
     let found: RangeResponse = member.call("/etcdserverpb.KV/Range", all).unwrap();
     assert!(found.count >= acknowledged as i64, "{}", found.count);
@@ -268,10 +267,7 @@ fn a_member_over_its_quota_recovers_after_compaction_and_defragmentation() {
     let text = "etcdserver: mvcc: database space exceeded";
     assert_eq!(refused.unwrap().message(), text);
 
-    let compaction = CompactionRequest {
-        revision: member.revision(),
-        physical: true,
-    };
+    let compaction = request::physical_compaction(member.revision());
     let compacted = member.call("/etcdserverpb.KV/Compact", compaction);
     let _: CompactionResponse = compacted.unwrap();
     let packed = member.call("/etcdserverpb.Maintenance/Defragment", DefragmentRequest {});
@@ -280,11 +276,11 @@ fn a_member_over_its_quota_recovers_after_compaction_and_defragmentation() {
     assert_eq!(member.put("key", "value").unwrap_err().message(), text);
     let alarm = "/etcdserverpb.Maintenance/Alarm";
     let listed: AlarmResponse = member.call(alarm, AlarmRequest::default()).unwrap();
-    let disarm = AlarmRequest {
-        action: AlarmAction::Deactivate as i32,
-        member_id: listed.alarms[0].member_id,
-        alarm: AlarmType::Nospace as i32,
-    };
+    let disarm = request::alarm(
+        AlarmAction::Deactivate,
+        listed.alarms[0].member_id,
+        AlarmType::Nospace,
+    );
     let _: AlarmResponse = member.call(alarm, disarm).unwrap();
     member.put("key", "value").unwrap();
 }

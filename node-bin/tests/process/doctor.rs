@@ -3,10 +3,10 @@
 use std::{fs, process::Command};
 
 use kvstore::pb::etcdserverpb::{
-    AlarmRequest, AlarmResponse, AlarmType, MemberAddRequest, MemberAddResponse,
-    alarm_request::AlarmAction,
+    AlarmResponse, AlarmType, MemberAddResponse, alarm_request::AlarmAction,
 };
 use serde_json::{Value, json};
+use testkit::request;
 
 use crate::{
     backup::output_of,
@@ -121,11 +121,7 @@ fn it_reads_alarms_and_history_without_a_write() {
         member.put(key, "value").unwrap();
     }
     output_of(&["etcdctl", "compact", "3", &endpoint]);
-    let alarm = AlarmRequest {
-        action: AlarmAction::Activate.into(),
-        member_id: 0xabc,
-        alarm: AlarmType::Nospace.into(),
-    };
+    let alarm = request::alarm(AlarmAction::Activate, 0xabc, AlarmType::Nospace);
     let _: AlarmResponse = member
         .call("/etcdserverpb.Maintenance/Alarm", alarm)
         .unwrap();
@@ -228,10 +224,7 @@ fn at_a_learner_it_judges_that_one_and_asks_for_a_voter() {
         MemberProcess::alone(&data.path().join("m"), &[]),
         Ports::free(),
     );
-    let add = MemberAddRequest {
-        peer_urls: vec![url(ports.peer)],
-        is_learner: true,
-    };
+    let add = request::add_learner(url(ports.peer));
     let _: MemberAddResponse = leader.call("/etcdserverpb.Cluster/MemberAdd", add).unwrap();
     let path = data.path().join("added");
     let mut learner = MemberProcess::spawn(join("added", &path, ports, leader.ports), ports);

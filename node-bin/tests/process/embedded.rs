@@ -7,16 +7,16 @@ use kvstore::{
     ApplyError,
     pb::etcdserverpb::{
         AuthEnableRequest, AuthEnableResponse, AuthRoleAddRequest, AuthRoleAddResponse,
-        AuthUserAddRequest, AuthUserAddResponse, AuthUserGrantRoleRequest,
-        AuthUserGrantRoleResponse, CompactionRequest, LeaseGrantRequest, LeaseKeepAliveRequest,
-        LeaseRevokeRequest, LeaseTimeToLiveRequest, MemberListRequest, PutRequest, RangeRequest,
-        WatchCreateRequest, WatchResponse,
+        AuthUserAddResponse, AuthUserGrantRoleResponse, LeaseGrantRequest, LeaseKeepAliveRequest,
+        LeaseRevokeRequest, LeaseTimeToLiveRequest, MemberListRequest, WatchCreateRequest,
+        WatchResponse,
     },
 };
 use node_bin::{
     LocalClient, Member, config::LoadError, embed::EmbedError, grpc::error::ServerError,
     local_client::ResponseStream,
 };
+use testkit::request;
 
 use crate::{member::get, ports};
 
@@ -29,26 +29,12 @@ async fn soon<T>(future: impl Future<Output = T>) -> T {
     future.await.expect("not done in time")
 }
 
-fn put(key: &'static str, value: &'static str) -> PutRequest {
-    PutRequest {
-        key: key.into(),
-        value: value.into(),
-        ..Default::default()
-    }
-}
-
 fn watch(key: &'static str) -> WatchCreateRequest {
-    WatchCreateRequest {
-        key: key.into(),
-        ..Default::default()
-    }
+    request::watch(key, "", 0)
 }
 
 async fn value(client: &LocalClient, key: &'static str) -> String {
-    let range = RangeRequest {
-        key: key.into(),
-        ..Default::default()
-    };
+    let range = request::get(key);
     let kvs = client.range(range).await.unwrap().kvs;
     String::from_utf8(kvs[0].value.to_vec()).unwrap()
 }
@@ -94,7 +80,7 @@ async fn three_members_in_one_process_survive_the_stop_of_one() {
     let [first, second] = [0, 1].map(|index: usize| members[index].client());
 
     let mut events = second.watch(watch("k")).await.unwrap();
-    first.put(put("k", "1")).await.unwrap();
+    first.put(request::put("k", "1")).await.unwrap();
     assert_eq!(watched(&mut events).await, ["1"]);
     for member in &members {
         assert_eq!(value(&member.client(), "k").await, "1");
@@ -105,8 +91,11 @@ async fn three_members_in_one_process_survive_the_stop_of_one() {
     let stopped = members.pop().unwrap();
     let third = stopped.client();
     soon(stopped.stop()).await.unwrap();
-    assert_eq!(third.put(put("k", "x")).await, Err(ServerError::Stopped));
-    first.put(put("k", "2")).await.unwrap();
+    assert_eq!(
+        third.put(request::put("k", "x")).await,
+        Err(ServerError::Stopped)
+    );
+    first.put(request::put("k", "2")).await.unwrap();
     assert_eq!(watched(&mut events).await, ["2"]);
 
     // `third` still exists, but it must not keep the files locked.
@@ -146,7 +135,7 @@ async fn raft_and_the_peer_port_go_on_while_the_threads_of_clients_block() {
         }
         thread::sleep(Duration::from_millis(100));
     }
-    client.put(put("k", "v")).await.unwrap();
+    client.put(request::put("k", "v")).await.unwrap();
     assert_eq!(client.status().await.unwrap().raft_term, term);
     let metrics = members[0].metrics().render();
     let ticks = metrics
@@ -164,7 +153,7 @@ fn a_member_ends_with_its_runtime() {
     let runtime = tokio::runtime::Runtime::new().unwrap();
     runtime.block_on(async {
         let member = alone(dir.path()).await;
-        member.client().put(put("k", "v")).await.unwrap();
+        member.client().put(request::put("k", "v")).await.unwrap();
     });
     drop(runtime);
     tokio::runtime::Runtime::new()
@@ -210,15 +199,12 @@ async fn a_client_uses_leases_and_compacts() {
     assert_eq!(unknown.await.unwrap().ttl, 0);
 
     for value in ["1", "2"] {
-        client.put(put("k", value)).await.unwrap();
+        client.put(request::put("k", value)).await.unwrap();
     }
     let status = client.status().await.unwrap();
     assert_eq!(status.leader, status.header.as_ref().unwrap().member_id);
     let revision = status.header.unwrap().revision;
-    let compaction = CompactionRequest {
-        revision,
-        physical: true,
-    };
+    let compaction = request::physical_compaction(revision);
     client.compact(compaction).await.unwrap();
     let early = WatchCreateRequest {
         start_revision: 1,
@@ -237,11 +223,7 @@ async fn a_call_needs_a_user_if_auth_is_on() {
     let member = alone(dir.path()).await;
     let client = member.client();
     let (name, role) = ("root", "root");
-    let user = AuthUserAddRequest {
-        name: name.into(),
-        password: "secret".into(),
-        ..Default::default()
-    };
+    let user = request::add_user(name, "secret");
     let _: AuthUserAddResponse = client
         .call("/etcdserverpb.Auth/UserAdd", user)
         .await
@@ -251,10 +233,7 @@ async fn a_call_needs_a_user_if_auth_is_on() {
         .call("/etcdserverpb.Auth/RoleAdd", role_add)
         .await
         .unwrap();
-    let grant = AuthUserGrantRoleRequest {
-        user: name.into(),
-        role: role.into(),
-    };
+    let grant = request::grant_role(name, role);
     let _: AuthUserGrantRoleResponse = client
         .call("/etcdserverpb.Auth/UserGrantRole", grant)
         .await
@@ -265,7 +244,7 @@ async fn a_call_needs_a_user_if_auth_is_on() {
         .await
         .unwrap();
 
-    let refused = client.put(put("k", "v")).await;
+    let refused = client.put(request::put("k", "v")).await;
     assert_eq!(refused, Err(ApplyError::UserEmpty.into()));
     let refused = client.watch(watch("k")).await.err().unwrap();
     assert!(
@@ -276,7 +255,7 @@ async fn a_call_needs_a_user_if_auth_is_on() {
     assert_eq!(wrong, Some(ApplyError::AuthFailed.into()));
 
     let root = client.log_in(name, "secret").await.unwrap();
-    root.put(put("k", "v")).await.unwrap();
+    root.put(request::put("k", "v")).await.unwrap();
     drop(root.watch(watch("k")).await.unwrap());
     member.stop().await.unwrap();
 }
@@ -305,7 +284,7 @@ async fn a_watch_ends_when_it_is_dropped_and_when_the_member_stops() {
     let mut read = client.watch(watch("k")).await.unwrap();
     let _unread = client.watch(watch("k")).await.unwrap();
     for _ in 0..100 {
-        client.put(put("k", "v")).await.unwrap();
+        client.put(request::put("k", "v")).await.unwrap();
         watched(&mut read).await;
     }
     soon(member.stop()).await.unwrap();

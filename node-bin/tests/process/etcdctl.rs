@@ -7,14 +7,14 @@ use std::{
 };
 
 use kvstore::pb::etcdserverpb::{
-    AuthenticateRequest, AuthenticateResponse, DowngradeVersionTestRequest, InternalRaftRequest,
-    StatusRequest, StatusResponse,
+    AuthenticateResponse, DowngradeVersionTestRequest, StatusRequest, StatusResponse,
 };
 use prost::Message;
 use raft_node::{
     disk::RealDisk,
     wal::{Wal, WalOptions},
 };
+use testkit::{internal, request};
 use transport_core::raftpb::{Entry, HardState};
 
 use crate::{
@@ -105,10 +105,7 @@ fn a_token_takes_the_place_of_a_user() {
     let etcdctl = ["etcdctl", "--endpoints", &endpoint];
     output_of(&[&etcdctl[..], &["user", "add", "root:secret"]].concat());
     output_of(&[&etcdctl[..], &["auth", "enable"]].concat());
-    let request = AuthenticateRequest {
-        name: "root".into(),
-        password: "secret".into(),
-    };
+    let request = request::authenticate("root", "secret");
     let login = member.call("/etcdserverpb.Auth/Authenticate", request);
     let login: AuthenticateResponse = login.unwrap();
     let token = str::from_utf8(&login.token).unwrap();
@@ -250,12 +247,11 @@ fn a_migration_needs_a_log_that_the_older_version_understands() {
     let opened = Wal::open(Arc::new(RealDisk), &wal, None, WalOptions::default());
     let (mut log, replay) = opened.unwrap();
     let last = replay.entries.last().unwrap();
-    let request = InternalRaftRequest {
-        downgrade_version_test: Some(DowngradeVersionTestRequest {
+    let request = internal!(
+        downgrade_version_test = DowngradeVersionTestRequest {
             ver: "3.6.0".into(),
-        }),
-        ..InternalRaftRequest::default()
-    };
+        }
+    );
     let entry = Entry {
         index: last.index + 1,
         term: last.term,

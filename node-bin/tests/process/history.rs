@@ -6,9 +6,10 @@ use std::{
 };
 
 use kvstore::pb::etcdserverpb::{
-    MemberAddRequest, MemberAddResponse, MemberListRequest, MemberListResponse,
-    MemberRemoveRequest, MemberRemoveResponse, RangeRequest, RangeResponse,
+    MemberAddResponse, MemberListRequest, MemberListResponse, MemberRemoveRequest,
+    MemberRemoveResponse, RangeRequest, RangeResponse,
 };
+use testkit::request;
 
 use crate::{
     backup::output_of,
@@ -113,11 +114,9 @@ fn put_keys(member: &MemberProcess, numbers: std::ops::Range<u32>) {
 
 fn keys(member: &MemberProcess) -> i64 {
     let all = RangeRequest {
-        key: "key".into(),
-        range_end: "kez".into(),
         count_only: true,
         serializable: true,
-        ..Default::default()
+        ..request::range("key", "kez")
     };
     let found: RangeResponse = member.call("/etcdserverpb.KV/Range", all).unwrap();
     found.count
@@ -275,10 +274,7 @@ fn a_removed_member_can_be_forced_to_become_a_cluster() {
 fn a_learner_can_be_forced_to_become_a_cluster_before_its_database_knows_it() {
     let split = Split::used(&[]);
     let (voter, ports) = (split.start(&[]), Ports::free());
-    let add = MemberAddRequest {
-        peer_urls: vec![url(ports.peer)],
-        is_learner: true,
-    };
+    let add = request::add_learner(url(ports.peer));
     let _: MemberAddResponse = voter.call("/etcdserverpb.Cluster/MemberAdd", add).unwrap();
     let list = format!(
         "--initial-cluster=m={},l={}",

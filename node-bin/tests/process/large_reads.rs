@@ -2,10 +2,9 @@
 
 use std::fs;
 
-use kvstore::pb::etcdserverpb::{
-    PutRequest, RangeRequest, RequestOp, TxnRequest, TxnResponse, request_op::Request,
-};
+use kvstore::pb::etcdserverpb::TxnResponse;
 use serde_json::{Value, json};
+use testkit::request::{self, op};
 
 use crate::{
     http_client::{HttpResponse, send},
@@ -83,26 +82,10 @@ fn the_memory_of_a_member_does_not_follow_the_length_of_a_response() {
     let length: usize = chunks.map(|chunk| chunk.len()).sum();
     assert!(length > 40 * KEYS * VALUE_BYTES);
 
-    let op = |request| RequestOp {
-        request: Some(request),
-    };
-    let read = RangeRequest {
-        key: "\0".into(),
-        range_end: "\x01".into(),
-        ..Default::default()
-    };
-    let mut success = vec![op(Request::RequestRange(read)); 1500];
-    success.push(op(Request::RequestPut(PutRequest {
-        key: "written".into(),
-        ..Default::default()
-    })));
-    let (revision, request) = (
-        member.revision(),
-        TxnRequest {
-            success,
-            ..Default::default()
-        },
-    );
+    let read = request::range("\0", "\x01");
+    let mut success = vec![op(read); 1500];
+    success.push(op(request::put("written", "")));
+    let (revision, request) = (member.revision(), request::txn(success));
     let refused = member.call::<_, TxnResponse>("/etcdserverpb.KV/Txn", request);
     assert_eq!(refused.unwrap_err().code(), tonic::Code::ResourceExhausted);
     assert_eq!(member.revision(), revision + 1);

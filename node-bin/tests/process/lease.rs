@@ -4,10 +4,10 @@ use std::time::{Duration, Instant};
 
 use kvstore::pb::etcdserverpb::{
     LeaseGrantRequest, LeaseGrantResponse, LeaseKeepAliveRequest, LeaseKeepAliveResponse,
-    LeaseTimeToLiveRequest, LeaseTimeToLiveResponse, PutRequest, PutResponse, RangeRequest,
-    RangeResponse,
+    LeaseTimeToLiveRequest, LeaseTimeToLiveResponse, PutRequest, PutResponse, RangeResponse,
 };
 use rustix::process::Signal;
+use testkit::request;
 use tonic::Status;
 
 use crate::{
@@ -55,11 +55,7 @@ impl MemberProcess {
 
     /// Number of keys.
     fn count(&self) -> i64 {
-        let all = RangeRequest {
-            key: "\0".into(),
-            range_end: "\0".into(),
-            ..Default::default()
-        };
+        let all = request::all_keys();
         let found: Result<RangeResponse, _> = self.call("/etcdserverpb.KV/Range", all);
         found.unwrap().count
     }

@@ -9,6 +9,7 @@ use std::{
 
 use kvstore::pb::etcdserverpb::{PutRequest, PutResponse, RangeRequest, RangeResponse};
 use serde_json::Value;
+use testkit::request;
 use transport_core::MemberId;
 
 use crate::{
@@ -155,9 +156,8 @@ fn history_is_compacted_as_the_flags_say() {
         member.metric("etcd_debugging_mvcc_compact_revision") == Some(revision as f64)
     });
     let old = RangeRequest {
-        key: "key".into(),
         revision: revision - 1,
-        ..Default::default()
+        ..request::get("key")
     };
     let refused = member
         .call::<_, RangeResponse>("/etcdserverpb.KV/Range", old)
@@ -253,11 +253,7 @@ fn slow_requests_are_named_without_their_values() {
     ];
     let mut member = MemberProcess::alone(&data.path().join("m"), &flags);
     member.put("/pods/a", "confidential").unwrap();
-    let range = RangeRequest {
-        key: "/pods/".into(),
-        range_end: "/pods0".into(),
-        ..Default::default()
-    };
+    let range = request::range("/pods/", "/pods0");
     let read: Result<RangeResponse, _> = member.call("/etcdserverpb.KV/Range", range);
     assert_eq!(read.unwrap().count, 1);
     let refused = PutRequest {

@@ -2,8 +2,9 @@
 
 use std::{fs, path::Path, process::Command};
 
-use kvstore::pb::etcdserverpb::{MemberAddRequest, MemberAddResponse};
+use kvstore::pb::etcdserverpb::MemberAddResponse;
 use serde_json::Value;
+use testkit::request;
 
 use crate::{
     backup::output_of,
@@ -29,10 +30,7 @@ pub(crate) fn grow(cluster: &Cluster) -> Vec<MemberProcess> {
         if let Some(first) = members.first() {
             wait_for_cluster_version(first.ports);
             eventually("added", || {
-                let request = MemberAddRequest {
-                    peer_urls: vec![url(ports.peer)],
-                    is_learner: false,
-                };
+                let request = request::add_voter(url(ports.peer));
                 let method = "/etcdserverpb.Cluster/MemberAdd";
                 first.call::<_, MemberAddResponse>(method, request).is_ok()
             });

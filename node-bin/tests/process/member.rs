@@ -11,10 +11,11 @@ use std::{
 };
 
 use futures_util::TryStreamExt;
-use kvstore::pb::etcdserverpb::{PutRequest, PutResponse, RangeRequest, RangeResponse};
+use kvstore::pb::etcdserverpb::{PutResponse, RangeResponse};
 use prost::Message;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
+use testkit::request;
 use tonic::transport::{Channel, Endpoint};
 
 use crate::ports::free_port;
@@ -101,11 +102,7 @@ impl Ports {
     }
 
     pub(crate) fn put(self, key: &str, value: &str) -> Result<PutResponse, tonic::Status> {
-        let request = PutRequest {
-            key: key.to_string().into(),
-            value: value.to_string().into(),
-            ..Default::default()
-        };
+        let request = request::put(key, value);
         self.call("/etcdserverpb.KV/Put", request)
     }
 }
@@ -278,10 +275,7 @@ impl MemberProcess {
 
     /// The current revision of the store.
     pub(crate) fn revision(&self) -> i64 {
-        let read = RangeRequest {
-            key: "key".into(),
-            ..Default::default()
-        };
+        let read = request::get("key");
         let found: Result<RangeResponse, _> = self.call("/etcdserverpb.KV/Range", read);
         found.unwrap().header.unwrap().revision
     }

@@ -10,12 +10,12 @@ use std::{
 };
 
 use kvstore::pb::etcdserverpb::{
-    AlarmRequest, AlarmResponse, AlarmType, HashRequest, HashResponse, LeaseKeepAliveResponse,
-    MemberAddRequest, MemberAddResponse, PutRequest, StatusRequest, StatusResponse,
-    alarm_request::AlarmAction,
+    AlarmResponse, AlarmType, HashRequest, HashResponse, LeaseKeepAliveResponse, MemberAddResponse,
+    StatusRequest, StatusResponse, alarm_request::AlarmAction,
 };
 use node_telemetry::metrics::{Metric, declared_metrics};
 use rustix::process::Signal;
+use testkit::request;
 
 use crate::{
     cluster::{Cluster, leader_first},
@@ -173,11 +173,7 @@ fn load(cluster: &Cluster, leader: &MemberProcess, waiting: &mut Waiting) {
     run("endpoint hashkv");
     let _ = leader.call::<_, HashResponse>("/etcdserverpb.Maintenance/Hash", HashRequest {});
 
-    let alarm = AlarmRequest {
-        action: AlarmAction::Activate.into(),
-        member_id: 1,
-        alarm: AlarmType::Nospace.into(),
-    };
+    let alarm = request::alarm(AlarmAction::Activate, 1, AlarmType::Nospace);
     let _ = leader.call::<_, AlarmResponse>("/etcdserverpb.Maintenance/Alarm", alarm);
     get(ports.metrics, "/health");
     get(ports.metrics, "/livez");
@@ -190,10 +186,7 @@ fn load(cluster: &Cluster, leader: &MemberProcess, waiting: &mut Waiting) {
             .success()
     });
 
-    let learner = MemberAddRequest {
-        peer_urls: vec![url(Ports::free().peer)],
-        is_learner: true,
-    };
+    let learner = request::add_learner(url(Ports::free().peer));
     if let Ok(MemberAddResponse {
         member: Some(added),
         ..
@@ -208,10 +201,7 @@ fn load(cluster: &Cluster, leader: &MemberProcess, waiting: &mut Waiting) {
 fn mistakes(member: &MemberProcess) {
     let ports = member.ports;
     // Its first field has another type than that of a renewal.
-    let other = PutRequest {
-        key: "k".into(),
-        ..PutRequest::default()
-    };
+    let other = request::put("k", "");
     let renewed = member
         .stream::<_, LeaseKeepAliveResponse>("/etcdserverpb.Lease/LeaseKeepAlive", vec![other]);
     assert!(renewed.is_err());

@@ -9,10 +9,9 @@ use http_body::Frame;
 use http_body_util::StreamBody;
 use hyper::{server::conn::http2, service::service_fn};
 use hyper_util::rt::{TokioExecutor, TokioIo};
-use kvstore::pb::etcdserverpb::{
-    AuthRoleAddRequest, AuthUserChangePasswordRequest, AuthenticateRequest,
-};
+use kvstore::pb::etcdserverpb::{AuthRoleAddRequest, AuthUserChangePasswordRequest};
 use node_client::{Client, Code, Error};
+use testkit::request;
 use tokio::{net::TcpListener, time::sleep};
 
 use crate::{
@@ -29,10 +28,7 @@ fn headers(lines: &[(&str, &str)]) -> HeaderMap {
 }
 
 async fn token_of_root(client: &Client) -> String {
-    let login = AuthenticateRequest {
-        name: "root".into(),
-        password: "secret".into(),
-    };
+    let login = request::authenticate("root", "secret");
     String::from_utf8(client.call(login).await.unwrap().token.into()).unwrap()
 }
 

@@ -15,6 +15,7 @@ use kvstore::{
 use node_client::{Call, Client, Error, User, Watch};
 use prost::Message;
 use rustix::process::Signal;
+use testkit::request;
 use tokio::time::{sleep, timeout};
 
 use crate::{
@@ -37,11 +38,7 @@ fn watchers_of(member: &MemberProcess) -> f64 {
 }
 
 pub(crate) fn of_key(start_revision: i64) -> WatchCreateRequest {
-    WatchCreateRequest {
-        key: "k".into(),
-        start_revision,
-        ..Default::default()
-    }
+    request::watch("k", "", start_revision)
 }
 
 /// A watch stream that nothing opens again.

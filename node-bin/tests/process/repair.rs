@@ -13,12 +13,11 @@ use std::{
 };
 
 use kvstore::{
-    Store, StoreConfig,
-    backend::bolt::BoltBackend,
-    bolt::disk::MemoryDisk,
-    pb::etcdserverpb::{RangeRequest, RangeResponse},
+    Store, StoreConfig, backend::bolt::BoltBackend, bolt::disk::MemoryDisk,
+    pb::etcdserverpb::RangeResponse,
 };
 use rand::{Rng, SeedableRng, rngs::SmallRng};
+use testkit::request;
 
 use self::directory::{Beside, Keys, Model};
 use crate::{
@@ -60,14 +59,6 @@ fn seeds() -> std::ops::Range<u64> {
     0..env::var("REPAIR_SEEDS").map_or(8, |seeds| seeds.parse().unwrap())
 }
 
-fn all_keys() -> RangeRequest {
-    RangeRequest {
-        key: vec![0].into(),
-        range_end: vec![0].into(),
-        ..Default::default()
-    }
-}
-
 /// The report of a repair, and the content of its output.
 fn repair(source: &Files, flags: &[&str]) -> (String, Option<(Beside, Keys)>) {
     let dir = tempfile::tempdir().unwrap();
@@ -97,7 +88,7 @@ fn repair(source: &Files, flags: &[&str]) -> (String, Option<(Beside, Keys)>) {
     let reader = Store::open_on(StoreConfig::new("memory"), Arc::new(backend))
         .unwrap()
         .reader();
-    let found = reader.range(&all_keys()).unwrap().kvs.into_iter();
+    let found = reader.range(&request::all_keys()).unwrap().kvs.into_iter();
     let keys = found.map(|kv| (kv.key, (kv.value, kv.mod_revision, kv.lease)));
     let lease = reader.leases().read().iter().map(|(id, _)| id).sum();
     let roles = (1..100).filter(|count| reader.auth().role(format!("role{count}")).is_some());
@@ -343,7 +334,9 @@ fn a_member_that_refuses_to_start_comes_back_by_the_printed_command() {
     output_of(&restore.split_whitespace().collect::<Vec<_>>());
     let mut member = MemberProcess::spawn(command("m", new.as_ref(), ports), ports);
     member.until(SERVING);
-    let found: RangeResponse = member.call("/etcdserverpb.KV/Range", all_keys()).unwrap();
+    let found: RangeResponse = member
+        .call("/etcdserverpb.KV/Range", request::all_keys())
+        .unwrap();
     assert_eq!(found.count, 20);
 
     // The log of a restored member begins at index 1, but lacks the data.

@@ -11,10 +11,11 @@ use std::{
     time::{Duration, Instant},
 };
 
-use kvstore::pb::etcdserverpb::{PutRequest, PutResponse, RangeRequest, RangeResponse};
+use kvstore::pb::etcdserverpb::{PutResponse, RangeResponse};
 use prost::Message;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
+use testkit::request;
 
 use crate::{backup::output_of, member, ports};
 
@@ -136,21 +137,13 @@ where
 }
 
 fn put(port: u16, key: &str) {
-    let request = PutRequest {
-        key: key.to_owned().into(),
-        value: "v".into(),
-        ..Default::default()
-    };
+    let request = request::put(key, "v");
     let _: PutResponse = call(port, "/etcdserverpb.KV/Put", request);
 }
 
 /// All keys and values.
 fn everything(port: u16) -> RangeResponse {
-    let request = RangeRequest {
-        key: "\0".into(),
-        range_end: "\0".into(),
-        ..Default::default()
-    };
+    let request = request::all_keys();
     let response: RangeResponse = call(port, "/etcdserverpb.KV/Range", request);
     RangeResponse {
         header: None,

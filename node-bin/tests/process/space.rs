@@ -4,12 +4,12 @@ use std::time::{Duration, Instant};
 
 use kvstore::pb::{
     etcdserverpb::{
-        AlarmRequest, AlarmType, CompactionRequest, DeleteRangeRequest, MemberAddRequest,
-        MemberRemoveRequest, PutRequest, RangeRequest, RequestOp, StatusRequest, TxnRequest,
-        alarm_request::AlarmAction, request_op::Request,
+        AlarmRequest, AlarmType, CompactionRequest, MemberRemoveRequest, RangeRequest,
+        StatusRequest, alarm_request::AlarmAction,
     },
     methods::Method,
 };
+use testkit::request;
 
 use crate::{
     cluster::Cluster,
@@ -41,19 +41,14 @@ fn alarmed(member: &MemberProcess) -> Vec<u64> {
 }
 
 fn delete(member: &MemberProcess, key: &'static str, end: &'static str) {
-    let request = DeleteRangeRequest {
-        key: key.into(),
-        range_end: end.into(),
-        ..Default::default()
-    };
+    let request = request::delete(key, end);
     call(member, request).unwrap();
 }
 
 fn has_revision(member: &MemberProcess, revision: i64) -> bool {
     let request = RangeRequest {
-        key: "key".into(),
         revision,
-        ..Default::default()
+        ..request::get("key")
     };
     call(member, request).is_ok()
 }
@@ -204,16 +199,8 @@ fn an_alarm_of_one_large_put_ends_but_not_while_the_data_counts_as_corrupt() {
         .unwrap()
         .member_id;
     for alarm in [AlarmType::Corrupt, AlarmType::Nospace] {
-        let (action, alarm) = (AlarmAction::Activate as i32, alarm as i32);
-        call(
-            &member,
-            AlarmRequest {
-                action,
-                member_id,
-                alarm,
-            },
-        )
-        .unwrap();
+        let raise = request::alarm(AlarmAction::Activate, member_id, alarm);
+        call(&member, raise).unwrap();
     }
     member.until("a space alarm stays while the alarm CORRUPT is on");
     assert_eq!(alarmed(&member).len(), 2);
@@ -223,18 +210,11 @@ fn an_alarm_of_one_large_put_ends_but_not_while_the_data_counts_as_corrupt() {
 fn an_alarm_that_a_person_has_raised_stays_unless_its_member_is_removed() {
     let data = tempfile::tempdir().unwrap();
     let mut member = MemberProcess::alone(data.path(), &["--unsafe-upkeep-speed=100"]);
-    let learner = MemberAddRequest {
-        peer_urls: vec![url(Ports::free().peer)],
-        is_learner: true,
-    };
+    let learner = request::add_learner(url(Ports::free().peer));
     let added = call(&member, learner).unwrap();
     let (own, id) = (added.header.unwrap().member_id, added.member.unwrap().id);
     for member_id in [own, id] {
-        let raise = AlarmRequest {
-            action: AlarmAction::Activate as i32,
-            member_id,
-            alarm: AlarmType::Nospace as i32,
-        };
+        let raise = request::alarm(AlarmAction::Activate, member_id, AlarmType::Nospace);
         call(&member, raise).unwrap();
     }
     // It comes long after the time at which an own alarm would end.
@@ -257,18 +237,10 @@ fn a_full_prefix_refuses_only_its_own_new_keys() {
     assert!((39..=44).contains(&keys.count()));
     // A measurement may miss the put that is under way. So fill it up to where all of them see it full.
     member.put("/wild/0", &value.repeat(5)).unwrap();
-    let put = PutRequest {
-        key: "/wild/new".into(),
-        ..Default::default()
-    };
+    let put = request::put("/wild/new", "");
     let metric = "node_bin_prefix_bytes{prefix=\"/wild/\"}";
     eventually("measured", || member.metric(metric) >= Some(400_000.0));
-    let txn = TxnRequest {
-        success: vec![RequestOp {
-            request: Some(Request::RequestPut(put.clone())),
-        }],
-        ..Default::default()
-    };
+    let txn = request::txn([put.clone()]);
     assert_eq!(call(&member, put.clone()).unwrap_err().message(), NO_SPACE);
     assert_eq!(call(&member, txn).unwrap_err().message(), NO_SPACE);
     member.put("/wild/1", &value).unwrap();

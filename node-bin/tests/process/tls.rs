@@ -2,7 +2,8 @@
 
 use std::{io::Write, net::TcpStream, path::Path, process::Command};
 
-use kvstore::pb::etcdserverpb::{MemberAddRequest, MemberAddResponse, RangeRequest, RangeResponse};
+use kvstore::pb::etcdserverpb::{MemberAddResponse, RangeResponse};
+use testkit::request;
 
 use crate::{
     authority::{Authority, Files, LEAF, Leaf},
@@ -49,10 +50,7 @@ fn found_and_join(data: &Path, flags: &[String]) {
     };
     let mut members: Vec<MemberProcess> = (0..2).map(|at| start(&ports[..2], at, flags)).collect();
     members.iter().for_each(MemberProcess::wait_healthy);
-    let request = MemberAddRequest {
-        peer_urls: vec![secure_url(ports[2])],
-        is_learner: false,
-    };
+    let request = request::add_voter(secure_url(ports[2]));
     let _: MemberAddResponse = members[0]
         .call("/etcdserverpb.Cluster/MemberAdd", request)
         .unwrap();
@@ -64,11 +62,7 @@ fn found_and_join(data: &Path, flags: &[String]) {
         member.put(&format!("key{at}"), "value").unwrap();
     }
     for member in &members {
-        let range = RangeRequest {
-            key: "key".into(),
-            range_end: "kez".into(),
-            ..Default::default()
-        };
+        let range = request::range("key", "kez");
         let found: RangeResponse = member.call("/etcdserverpb.KV/Range", range).unwrap();
         assert_eq!(found.count, 3);
     }

@@ -14,10 +14,9 @@ use http_body_util::{BodyExt, Full, combinators::WithTrailers};
 use hyper::{body::Incoming, server::conn::http2, service::service_fn};
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use kvstore::pb::etcdserverpb::{
-    CompactionRequest, CompactionResponse, Compare, DeleteRangeRequest, DeleteRangeResponse,
-    LeaseKeepAliveRequest, LeaseKeepAliveResponse, PutRequest, PutResponse, RangeRequest,
-    RangeResponse, RequestOp, TxnRequest, TxnResponse, WatchCancelRequest, WatchCreateRequest,
-    WatchRequest, WatchResponse, request_op::Request as Op, watch_request::RequestUnion,
+    CompactionResponse, Compare, DeleteRangeResponse, LeaseKeepAliveRequest,
+    LeaseKeepAliveResponse, PutResponse, RangeRequest, RangeResponse, TxnRequest, TxnResponse,
+    WatchCancelRequest, WatchRequest, WatchResponse, watch_request::RequestUnion,
 };
 use opentelemetry_proto::tonic::{
     collector::trace::v1::ExportTraceServiceRequest,
@@ -25,6 +24,7 @@ use opentelemetry_proto::tonic::{
     trace::v1::{Span, span::SpanKind, status::StatusCode},
 };
 use prost::Message;
+use testkit::request;
 use tokio::net::TcpListener;
 
 use crate::member::{DEADLINE, MemberProcess};
@@ -130,13 +130,6 @@ fn traced<Q>(parent: &'static str, request: Q) -> tonic::Request<Q> {
     request
 }
 
-fn put(key: &str) -> PutRequest {
-    PutRequest {
-        key: key.to_owned().into(),
-        ..Default::default()
-    }
-}
-
 fn member(collector: &Collector, data: &tempfile::TempDir, rate: u32) -> MemberProcess {
     let address = format!("--distributed-tracing-address={}", collector.address);
     let rate = format!("--distributed-tracing-sampling-rate={rate}");
@@ -161,7 +154,9 @@ fn a_call_is_recorded_if_its_caller_records_it() {
             "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01",
         ),
     ] {
-        let put: Result<PutResponse, _> = member.ports.send(path, traced(parent, put(key)));
+        let put: Result<PutResponse, _> = member
+            .ports
+            .send(path, traced(parent, request::put(key, "")));
         put.unwrap();
     }
     // The last spans are sent before the end.
@@ -207,9 +202,8 @@ fn calls_without_a_trace_are_recorded_at_the_sampling_rate() {
     let member = member(&collector, &data, 1_000_000);
     member.put("key", "value").unwrap();
     let future = RangeRequest {
-        key: "key".into(),
         revision: 100,
-        ..Default::default()
+        ..request::get("key")
     };
     let read: Result<RangeResponse, _> = member.call("/etcdserverpb.KV/Range", future);
     read.unwrap_err();
@@ -218,7 +212,7 @@ fn calls_without_a_trace_are_recorded_at_the_sampling_rate() {
     let renewed: Vec<LeaseKeepAliveResponse> = renewed.unwrap();
     assert_eq!(renewed[0].ttl, 0);
     let unknown: Result<PutResponse, _> =
-        member.call("/etcdserverpb.Maintenance/Downgrade", put("x"));
+        member.call("/etcdserverpb.Maintenance/Downgrade", request::put("x", ""));
     unknown.unwrap_err();
 
     let names = [
@@ -266,42 +260,22 @@ fn inner_spans_are_those_of_go_s_server() {
     let (collector, data) = (Collector::start(), tempfile::tempdir().unwrap());
     let mut member = member(&collector, &data, 1_000_000);
     let range = |range_end: &'static str, revision| RangeRequest {
-        key: "foo".into(),
-        range_end: range_end.into(),
         revision,
-        ..Default::default()
+        ..request::range("foo", range_end)
     };
-    let operation = |request| RequestOp {
-        request: Some(request),
-    };
-    let get = |key: &'static str| {
-        let range = RangeRequest {
-            key: key.into(),
-            ..Default::default()
-        };
-        operation(Op::RequestRange(range))
-    };
+    let get = |key| request::op(request::get(key));
     let compare = Compare {
         key: "foo".into(),
         ..Default::default()
     };
     let write = TxnRequest {
         compare: vec![compare],
-        success: vec![operation(Op::RequestPut(put("a"))), get("foo")],
+        success: vec![request::op(request::put("a", "")), get("foo")],
         failure: vec![get("c")],
     };
-    let read = TxnRequest {
-        success: vec![get("foo")],
-        ..Default::default()
-    };
-    let deletion = DeleteRangeRequest {
-        key: "foo".into(),
-        ..Default::default()
-    };
-    let watch = WatchCreateRequest {
-        key: "foo".into(),
-        ..Default::default()
-    };
+    let read = request::txn([get("foo")]);
+    let deletion = request::delete("foo", "");
+    let watch = request::watch("foo", "", 0);
     // The stream ends when its only watcher is canceled.
     let watch = [
         RequestUnion::CreateRequest(watch),
@@ -310,10 +284,7 @@ fn inner_spans_are_those_of_go_s_server() {
     let watch = watch.map(|request| WatchRequest {
         request_union: Some(request),
     });
-    let compaction = CompactionRequest {
-        revision: 3,
-        physical: false,
-    };
+    let compaction = request::compaction(3);
 
     member.put("foo", "").unwrap();
     let call = "/etcdserverpb.KV/Range";

@@ -9,12 +9,11 @@ use std::{
 };
 
 use kvstore::pb::etcdserverpb::{
-    CompactionRequest, CompactionResponse, DefragmentRequest, DefragmentResponse,
-    DeleteRangeRequest, DeleteRangeResponse, RangeRequest, RangeResponse, SnapshotRequest,
-    SnapshotResponse, StatusRequest, StatusResponse, WatchCreateRequest, WatchRequest,
-    WatchResponse, watch_request::RequestUnion,
+    CompactionResponse, DefragmentRequest, DefragmentResponse, DeleteRangeResponse, RangeRequest,
+    RangeResponse, SnapshotRequest, SnapshotResponse, StatusRequest, StatusResponse, WatchResponse,
 };
 use node_bin::grpc::health::{HealthCheckRequest, HealthCheckResponse, ServingStatus};
+use testkit::request;
 use tonic::{Code, Status};
 
 use crate::{
@@ -63,11 +62,9 @@ impl MemberProcess {
 
     fn read(&self, serializable: bool) -> Result<i64, Status> {
         let request = RangeRequest {
-            key: "k".into(),
-            range_end: "l".into(),
             count_only: true,
             serializable,
-            ..Default::default()
+            ..request::range("k", "l")
         };
         let found: RangeResponse = self.call("/etcdserverpb.KV/Range", request)?;
         Ok(found.count)
@@ -75,13 +72,8 @@ impl MemberProcess {
 
     /// Watches a key that never changes. Returns why the stream has ended.
     pub(crate) fn watch_to_the_end(ports: Ports) -> Status {
-        let create = WatchCreateRequest {
-            key: "quiet".into(),
-            ..Default::default()
-        };
-        let request = WatchRequest {
-            request_union: Some(RequestUnion::CreateRequest(create)),
-        };
+        let create = request::watch("quiet", "", 0);
+        let request = request::create(create);
         let responses =
             ports.stream::<_, WatchResponse>("/etcdserverpb.Watch/Watch", vec![request]);
         responses.unwrap_err()
@@ -182,16 +174,10 @@ fn a_volume_full_of_history_is_freed_by_compaction_and_defragmentation() {
         }
     });
     assert_eq!(member.read(false).unwrap(), 1, "it has all committed data");
-    let deletion = DeleteRangeRequest {
-        key: "key".into(),
-        ..Default::default()
-    };
+    let deletion = request::delete("key", "");
     let deleted = member.call("/etcdserverpb.KV/DeleteRange", deletion);
     let _: DeleteRangeResponse = deleted.unwrap();
-    let compaction = CompactionRequest {
-        revision: member.revision(),
-        physical: true,
-    };
+    let compaction = request::physical_compaction(member.revision());
     let compacted = member.call("/etcdserverpb.KV/Compact", compaction);
     let _: CompactionResponse = compacted.unwrap();
     let packed = member.call("/etcdserverpb.Maintenance/Defragment", DefragmentRequest {});

@@ -6,8 +6,9 @@ use futures_util::Stream;
 use http::uri::PathAndQuery;
 use kvstore::{
     methods::Method,
-    pb::etcdserverpb::{HashKvRequest, PutRequest, RangeRequest, StatusRequest},
+    pb::etcdserverpb::{HashKvRequest, StatusRequest},
 };
+use testkit::request;
 use tokio::runtime::Handle;
 use tonic::{
     Code, Request, Status, Streaming,
@@ -225,16 +226,13 @@ impl Client {
 
     /// Puts and returns the revision.
     pub async fn put(&self, key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> Outcome<i64> {
-        let answer = self.call(put(key, value)).await?;
+        let answer = self.call(request::put(key, value)).await?;
         Ok(answer.header.unwrap_or_default().revision)
     }
 
     /// The value of `key`, read linearizably.
     pub async fn get(&self, key: &str) -> Result<Option<Vec<u8>>, CallError> {
-        let request = RangeRequest {
-            key: key.to_string().into(),
-            ..Default::default()
-        };
+        let request = request::get(key);
         let answer = self.call(request).await?;
         Ok(answer.kvs.first().map(|kv| kv.value.to_vec()))
     }
@@ -252,15 +250,6 @@ impl Client {
             hash: answer.hash,
             compact_revision: answer.compact_revision,
         })
-    }
-}
-
-/// A request that puts a key.
-pub fn put(key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> PutRequest {
-    PutRequest {
-        key: key.as_ref().to_vec().into(),
-        value: value.as_ref().to_vec().into(),
-        ..Default::default()
     }
 }
 

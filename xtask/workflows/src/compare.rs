@@ -22,6 +22,7 @@ use kvstore::pb::etcdserverpb::{
     AuthDisableRequest, AuthEnableRequest, HashKvRequest, WatchCreateRequest,
 };
 use rand::{Rng, SeedableRng, rngs::SmallRng};
+use testkit::request;
 
 pub use self::faults::fault::{Fault, FaultyCluster, Role, WELL, delay_syncs};
 use self::{
@@ -35,7 +36,7 @@ use crate::{
     client::{Client, block_on},
     cluster::Cluster,
     go_etcd::{COMPARED, GoEtcd},
-    watching::{Watching, watch_request},
+    watching::Watching,
     workspace::{self, Outcome},
 };
 
@@ -247,7 +248,7 @@ impl BothServers {
     async fn watch(&mut self, random: &mut SmallRng, caller: &Caller) -> Outcome {
         let request = WatchCreateRequest {
             prev_kv: random.random(),
-            ..watch_request(
+            ..request::watch(
                 "\0",
                 "\0",
                 self.revision - random.random_range(0..CALLS as i64),

@@ -9,10 +9,11 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use kvstore::pb::{etcdserverpb::RangeRequest, mvccpb::Event};
+use testkit::request;
 
 use crate::{
     client::Client,
-    watching::{Watching, is_delete, watch_request},
+    watching::{Watching, is_delete},
     workspace::Outcome,
 };
 
@@ -99,7 +100,7 @@ impl Explained {
 /// The events of a member from revision `first` to `last`.
 pub async fn read(client: &Client, first: i64, last: i64) -> Outcome<Vec<Event>> {
     let mut stream = Watching::open(client);
-    stream.create(watch_request("", "\0", first)).await?;
+    stream.create(request::watch("", "\0", first)).await?;
     let mut events: Vec<Event> = Vec::new();
     while events.last().is_none_or(|event| revision(event) < last) {
         events.extend(stream.next().await?.events);
@@ -135,11 +136,9 @@ pub async fn same_state(client: &Client, events: &[Event], first: i64, at: i64) 
 /// All keys and values of a member at a revision.
 async fn state(client: &Client, revision: i64) -> Outcome<BTreeMap<Bytes, Bytes>> {
     let request = RangeRequest {
-        key: "\0".into(),
-        range_end: "\0".into(),
         revision,
         serializable: true,
-        ..Default::default()
+        ..request::all_keys()
     };
     let kvs = client.call(request).await?.kvs;
     Ok(kvs.into_iter().map(|kv| (kv.key, kv.value)).collect())

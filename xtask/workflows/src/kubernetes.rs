@@ -9,9 +9,9 @@ use std::{
 };
 
 use bytes::Bytes;
-use kvstore::pb::etcdserverpb::RangeRequest;
 use rcgen::KeyPair;
 use serde_json::{Value, json};
+use testkit::request;
 
 pub use self::connection::Connection;
 use crate::{
@@ -48,11 +48,7 @@ pub fn objects(server: &Path) -> Outcome<Vec<Bytes>> {
             let object = json!({"apiVersion": "apps/v1", "kind": "Deployment", "metadata": {"name": name}, "spec": spec});
             api.call("POST", "/apis/apps/v1/namespaces/default/deployments", &object)?;
         }
-        let all = RangeRequest {
-            key: "/registry/".into(),
-            range_end: "/registry0".into(),
-            ..Default::default()
-        };
+        let all = request::range("/registry/", "/registry0");
         let found = block_on(Client::lazy(url)?.call(all))?.kvs;
         Ok(found.into_iter().map(|pair| pair.value).collect())
     })

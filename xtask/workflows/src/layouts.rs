@@ -4,9 +4,8 @@
 
 use std::{fmt, path::Path};
 
-use kvstore::pb::etcdserverpb::{
-    AuthEnableRequest, AuthUserAddRequest, AuthUserGrantRoleRequest, AuthenticateRequest,
-};
+use kvstore::pb::etcdserverpb::{AuthEnableRequest, AuthUserAddRequest, AuthUserGrantRoleRequest};
+use testkit::request;
 
 use crate::{
     certificates::{Authority, Certificates},
@@ -221,10 +220,7 @@ impl Deployment<'_> {
         {
             return Ok(client);
         }
-        let login = AuthenticateRequest {
-            name: ROOT.into(),
-            password: ROOT.into(),
-        };
+        let login = request::authenticate(ROOT, ROOT);
         let answer = eventually(CHANGE_DEADLINE, || {
             Ok(block_on(client.call(login.clone()))?)
         })?;

@@ -12,13 +12,13 @@ use std::{
 };
 
 use bytes::Bytes;
-use kvstore::pb::etcdserverpb::{DeleteRangeRequest, RequestOp, TxnRequest, request_op::Request};
 use rand::{Rng, SeedableRng, rngs::StdRng};
+use testkit::request::{self, put};
 use tokio::task::JoinSet;
 use tonic::Code;
 
 use crate::{
-    client::{CALL_DEADLINE, CallError, Client, clients, put},
+    client::{CALL_DEADLINE, CallError, Client, clients},
     history::{Attempt, Change},
     workspace::Outcome,
 };
@@ -215,30 +215,16 @@ impl Worker {
 async fn send(client: &Client, changes: &[Change]) -> Result<i64, CallError> {
     let header = match changes {
         [Change::Put(key, value)] => client.call(put(key, value)).await?.header,
-        [Change::Delete(key, _)] => client.call(delete(key)).await?.header,
+        [Change::Delete(key, _)] => client.call(request::delete(key, "")).await?.header,
         _ => {
             let operations = changes.iter().map(|change| match change {
-                Change::Put(key, value) => Request::RequestPut(put(key, value)),
-                Change::Delete(key, _) => Request::RequestDeleteRange(delete(key)),
+                Change::Put(key, value) => request::op(put(key, value)),
+                Change::Delete(key, _) => request::op(request::delete(key, "")),
             });
-            let operations = operations.map(|request| RequestOp {
-                request: Some(request),
-            });
-            let request = TxnRequest {
-                success: operations.collect(),
-                ..Default::default()
-            };
-            client.call(request).await?.header
+            client.call(request::txn(operations)).await?.header
         }
     };
     Ok(header.unwrap_or_default().revision)
-}
-
-fn delete(key: &Bytes) -> DeleteRangeRequest {
-    DeleteRangeRequest {
-        key: key.clone(),
-        ..Default::default()
-    }
 }
 
 /// Whether the same call may succeed later or at another member. A lost connection has one of several codes.

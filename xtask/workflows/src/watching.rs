@@ -93,16 +93,6 @@ impl Watching {
     }
 }
 
-/// A request for a watcher of the keys from `key` up to `range_end`, with etcd's special cases.
-pub fn watch_request(key: &str, range_end: &str, start_revision: i64) -> WatchCreateRequest {
-    WatchCreateRequest {
-        key: key.as_bytes().to_vec().into(),
-        range_end: range_end.as_bytes().to_vec().into(),
-        start_revision,
-        ..Default::default()
-    }
-}
-
 /// Whether an event is a deletion.
 pub fn is_delete(event: &Event) -> bool {
     event.r#type == EventType::Delete as i32

@@ -1,5 +1,7 @@
 //! The permission checks, as tables.
 
+use testkit::request::{self, op, range};
+
 use super::*;
 
 fn put(key: &'static str, lease: i64, prev_kv: bool) -> PutRequest {
@@ -13,23 +15,8 @@ fn put(key: &'static str, lease: i64, prev_kv: bool) -> PutRequest {
 
 fn delete(key: &'static str, end: &'static str, prev_kv: bool) -> DeleteRangeRequest {
     DeleteRangeRequest {
-        key: key.into(),
-        range_end: end.into(),
         prev_kv,
-    }
-}
-
-fn range(key: &'static str, end: &'static str) -> RangeRequest {
-    RangeRequest {
-        key: key.into(),
-        range_end: end.into(),
-        ..Default::default()
-    }
-}
-
-fn op(request: request_op::Request) -> RequestOp {
-    RequestOp {
-        request: Some(request),
+        ..request::delete(key, end)
     }
 }
 
@@ -93,49 +80,23 @@ fn key_permissions_table() {
             request(|r| r.lease_revoke = Some(LeaseRevokeRequest { id: 8 })),
             false,
         ),
-        (
-            txn(&["b"], vec![op(RequestPut(put("a", 0, false)))], vec![]),
-            true,
-        ),
+        (txn(&["b"], vec![op(put("a", 0, false))], vec![]), true),
         (txn(&["a"], vec![], vec![]), false),
         (
-            txn(
-                &[],
-                vec![op(RequestRange(range("b", "")))],
-                vec![op(RequestRange(range("a", "")))],
-            ),
+            txn(&[], vec![op(range("b", ""))], vec![op(range("a", ""))]),
             false,
         ),
+        (txn(&[], vec![op(delete("a", "c", true))], vec![]), false),
         (
-            txn(
-                &[],
-                vec![op(RequestDeleteRange(delete("a", "c", true)))],
-                vec![],
-            ),
-            false,
-        ),
-        (
-            txn(
-                &[],
-                vec![op(nested(op(RequestPut(put("a", 0, false)))))],
-                vec![],
-            ),
+            txn(&[], vec![op(nested(op(put("a", 0, false))))], vec![]),
             true,
         ),
         (
-            txn(
-                &[],
-                vec![op(nested(op(RequestPut(put("x", 0, false)))))],
-                vec![],
-            ),
+            txn(&[], vec![op(nested(op(put("x", 0, false))))], vec![]),
             false,
         ),
         (
-            txn(
-                &[],
-                vec![op(nested(op(RequestPut(put("a", 8, false)))))],
-                vec![],
-            ),
+            txn(&[], vec![op(nested(op(put("a", 8, false))))], vec![]),
             false,
         ),
         (txn(&[], vec![RequestOp { request: None }], vec![]), true),

@@ -5,6 +5,7 @@ use std::{sync::Arc, time::Instant};
 use bytes::Bytes;
 use proptest::{collection::vec, prelude::*};
 use prost::Message;
+use testkit::{internal, request};
 
 use crate::{
     Answer, ApplyError, Deferred, Response, Store, StoreConfig,
@@ -33,10 +34,7 @@ impl Member {
     fn after(history: &[Step]) -> Member {
         let mut member = Member::open(Arc::new(MemoryBackend::default()));
         for id in LEASES {
-            let grant = InternalRaftRequest {
-                lease_grant: Some(LeaseGrantRequest { id, ttl: 100 }),
-                ..Default::default()
-            };
+            let grant = internal!(lease_grant = LeaseGrantRequest { id, ttl: 100 });
             member.apply_entry(grant).unwrap();
         }
         for step in history {
@@ -285,18 +283,14 @@ proptest! {
 
 #[test]
 fn an_answer_fails_as_compacted_once_a_compaction_has_stopped_waiting_for_it() {
-    let put = Request::RequestPut(PutRequest {
-        key: "k".into(),
-        ..Default::default()
-    });
+    let put = Request::RequestPut(request::put("k", ""));
     for sort_order in [0, 2] {
         let mut member = Member::after(&[Step::Write(put.clone(), 1)]);
         let (reader, request) = (
             member.store.reader(),
             RangeRequest {
-                key: "k".into(),
                 sort_order,
-                ..Default::default()
+                ..request::get("k")
             },
         );
         let deferred = reader.defer_range(&request).unwrap();

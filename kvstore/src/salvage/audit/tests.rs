@@ -2,6 +2,7 @@
 
 use bytes::Bytes;
 use rand::{Rng, SeedableRng, rngs::SmallRng};
+use testkit::request;
 use transport_core::raftpb::Entry;
 
 use super::Mismatch;
@@ -185,10 +186,8 @@ fn a_true_state_has_no_mismatch_after_a_write() {
 
 fn put(key: &'static str, value: &'static str, lease: i64) -> Request {
     Request::Put(PutRequest {
-        key: key.into(),
-        value: value.into(),
         lease,
-        ..Default::default()
+        ..request::put(key, value)
     })
 }
 
@@ -202,9 +201,7 @@ fn creation(value: &'static str) -> Request {
             key: created.key.clone(),
             ..Default::default()
         }],
-        success: vec![RequestOp {
-            request: Some(Op::RequestPut(created)),
-        }],
+        success: vec![request::op(created)],
         failure: Vec::new(),
     })
 }
@@ -221,10 +218,7 @@ fn a_state_that_lacks_an_entry_has_a_mismatch() {
         Request::LeaseGrant(LeaseGrantRequest { id: 2, ttl: 100 }),
         put("kept", "2", 0),
         creation("1"),
-        Request::DeleteRange(DeleteRangeRequest {
-            key: "deleted".into(),
-            ..Default::default()
-        }),
+        Request::DeleteRange(request::delete("deleted", "")),
         Request::LeaseRevoke(LeaseRevokeRequest { id: 1 }),
         Request::AuthRoleGrantPermission(AuthRoleGrantPermissionRequest {
             name: "r".into(),

@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 
 use proptest::{prelude::*, sample::Index};
+use testkit::request;
 use transport_core::raftpb::SnapshotMetadata;
 
 use super::*;
@@ -178,7 +179,7 @@ impl Run {
                 let puts = keys
                     .iter()
                     .rev()
-                    .map(|key| Request::RequestPut(put_request(&name(*key), &value)));
+                    .map(|key| Request::RequestPut(request::put(name(*key), &value)));
                 let changes = keys.iter().rev().map(|key| (*key, true)).collect();
                 self.log(txn(puts.collect()), changes);
             }
@@ -205,7 +206,7 @@ impl Run {
                 let start = start.map_or(0, |at| 1 + at.index(self.revision as usize + 3) as i64);
                 let request = WatchCreateRequest {
                     prev_kv,
-                    ..watch(&name(first), &name(last.max(first) + 1), start)
+                    ..watch(name(first), name(last.max(first) + 1), start)
                 };
                 let expected = Expected {
                     keys: (first, last.max(first)),

@@ -6,6 +6,7 @@ use std::{
 };
 
 use parking_lot::Mutex;
+use testkit::request;
 
 use super::*;
 use crate::backend::{Backend, BackendError, Batch, Bucket, View, Visit};
@@ -156,7 +157,7 @@ fn watchers_come_and_go_while_a_delivery_reads_the_disk() {
     watched.store.flush().unwrap();
     let staying = watched.watch(with_previous(watch("a", "", 0)));
     let leaving = watched.watch(watch("c", "", 0));
-    let puts = ["a", "b", "c"].map(|key| Request::RequestPut(put_request(key, "new")));
+    let puts = ["a", "b", "c"].map(|key| Request::RequestPut(request::put(key, "new")));
     let revision = watched.run(txn(puts.into()));
     let coming = Arc::new(watched.hub.open());
     let stream = coming.clone();

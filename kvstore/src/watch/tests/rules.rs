@@ -1,5 +1,7 @@
 //! The rules of etcd's watches.
 
+use testkit::request;
+
 use super::*;
 use crate::pb::etcdserverpb::watch_create_request::FilterType;
 
@@ -31,9 +33,9 @@ fn a_transaction_is_one_response_with_its_events_in_order() {
     watched.put("b", "0");
     let stream = watched.watch(watch("a", "z", 0));
     watched.run(txn(vec![
-        Request::RequestPut(put_request("c", "1")),
-        Request::RequestDeleteRange(delete_request("b", "")),
-        Request::RequestPut(put_request("a", "2")),
+        Request::RequestPut(request::put("c", "1")),
+        Request::RequestDeleteRange(request::delete("b", "")),
+        Request::RequestPut(request::put("a", "2")),
     ]));
     assert_eq!(watched.sent(&stream), ["0@2 created", "0@3 c=1 -b a=2"]);
 }
@@ -229,8 +231,8 @@ fn filters_leave_out_events_and_silence_revisions_without_any() {
     watched.put("a", "1");
     watched.settle();
     watched.run(txn(vec![
-        Request::RequestDeleteRange(delete_request("a", "")),
-        Request::RequestPut(put_request("b", "2")),
+        Request::RequestDeleteRange(request::delete("a", "")),
+        Request::RequestPut(request::put("b", "2")),
     ]));
     let mut sent = watched.sent(&stream).split_off(3);
     sent.sort();
@@ -351,7 +353,7 @@ fn watchers_of_one_stream_share_notifications_with_equal_events() {
         stream.create(request.clone(), |_, _| Ok(()));
     }
     taken(&stream);
-    let put = |key, value| Request::RequestPut(put_request(key, value));
+    let put = |key, value| Request::RequestPut(request::put(key, value));
     watched.run(txn(vec![put("a", "1"), put("b", "2")]));
     watched.put("a", "3");
     watched.settle();

@@ -6,14 +6,13 @@ use std::{future::poll_fn, ops::Range, sync::atomic::Ordering::SeqCst, time::Dur
 
 use bytes::Bytes;
 use h2::{RecvStream, client::SendRequest};
-use kvstore::pb::etcdserverpb::{
-    RangeRequest, WatchCreateRequest, WatchRequest, watch_request::RequestUnion,
-};
+use kvstore::pb::etcdserverpb::RangeRequest;
 use node_api::grpc::frames;
 use node_host::listen::PeerListener;
 use node_member::{in_flight::InFlightOptions, offload::Offload};
 use prost::Message;
 use rand::{Rng, SeedableRng, rngs::StdRng};
+use testkit::request;
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt, DuplexStream, duplex, split},
     sync::{Semaphore, mpsc},
@@ -22,7 +21,7 @@ use tokio::{
 };
 use transport_http::net::Accepted;
 
-use super::{Server, backend::TestMember, put_of, range_of, server_options, service_options};
+use super::{Server, backend::TestMember, server_options, service_options};
 
 const BUDGET: usize = 16 << 20;
 const MEMORY: [&str; 4] = ["arrived", "request", "whole", "answer"];
@@ -138,13 +137,8 @@ impl Connection {
 
     /// Watches the key `w`, and reads the confirmation.
     async fn watch(&self) -> (RecvStream, h2::SendStream<Bytes>) {
-        let create = WatchCreateRequest {
-            key: "w".into(),
-            ..Default::default()
-        };
-        let request = WatchRequest {
-            request_union: Some(RequestUnion::CreateRequest(create)),
-        };
+        let create = request::watch("w", "", 0);
+        let request = request::create(create);
         let (response, stream) = self.open("Watch/Watch", frames::encode(&request), false);
         let mut events = response.await.unwrap().into_body();
         read(&mut events).await;
@@ -178,7 +172,7 @@ async fn mix(network: &Network, seed: u64, frozen_calls: Range<usize>) -> usize 
             match random.random_range(0..4) {
                 0 => frozen_watches.push(connection.watch().await),
                 1 => {
-                    let half = frames::encode(&put_of("half", &value)).slice(..5000);
+                    let half = frames::encode(&request::put("half", &value)).slice(..5000);
                     frozen.push(connection.open(PUT, half, false));
                 }
                 _ => frozen.push(connection.open(RANGE, frames::encode(&list()), true)),
@@ -200,7 +194,7 @@ async fn mix(network: &Network, seed: u64, frozen_calls: Range<usize>) -> usize 
         for _ in 0..3 {
             let put = healthy
                 .clone()
-                .call(PUT, put_of("w", &value), Duration::ZERO);
+                .call(PUT, request::put("w", &value), Duration::ZERO);
             assert!(put.await < LARGE_WAIT);
             assert!(healthy.clone().call(RANGE, list(), Duration::ZERO).await < LARGE_WAIT);
         }
@@ -218,11 +212,11 @@ async fn mix(network: &Network, seed: u64, frozen_calls: Range<usize>) -> usize 
                 sleep(pause).await;
                 let put = connection
                     .clone()
-                    .call(PUT, put_of("s", "v"), Duration::ZERO);
+                    .call(PUT, request::put("s", "v"), Duration::ZERO);
                 assert!(put.await < SMALL_WAIT);
                 let get = connection
                     .clone()
-                    .call(RANGE, range_of("s"), Duration::ZERO);
+                    .call(RANGE, request::get("s"), Duration::ZERO);
                 assert!(get.await < SMALL_WAIT);
             }
         });
@@ -289,7 +283,7 @@ async fn a_write_that_is_abandoned_without_a_leader_is_withdrawn() {
     member.leader.store(0, SeqCst);
     member.gate.forget_permits(Semaphore::MAX_PERMITS);
     let applied = member.status_applied();
-    let put = connection.call(PUT, put_of("old", "v"), Duration::ZERO);
+    let put = connection.call(PUT, request::put("old", "v"), Duration::ZERO);
     assert!(timeout(SMALL_WAIT, put).await.is_err());
     sleep(SMALL_WAIT).await;
     member.gate.add_permits(1);

@@ -18,8 +18,12 @@ use node_api::grpc::{
     metrics::Flow,
 };
 use prost::Message;
+use testkit::{
+    internal,
+    request::{self, txn},
+};
 
-use super::{Server, put_of, range_of, server_options, service_options};
+use super::{Server, server_options, service_options};
 
 /// How a client identifies itself.
 #[derive(Clone, Default)]
@@ -79,10 +83,7 @@ impl Server {
         name: &str,
         password: &str,
     ) -> Result<Credentials, ServerError> {
-        let request = AuthenticateRequest {
-            name: name.to_owned().into(),
-            password: password.to_owned().into(),
-        };
+        let request = request::authenticate(name, password);
         let nobody = Credentials::default();
         let response = self.by(&nobody, "etcdserverpb.Auth/Authenticate", request);
         let response = AuthenticateResponse::decode(response.await?).unwrap();
@@ -94,7 +95,7 @@ impl Server {
 
     /// Reads a key for which user u has read permission.
     pub(crate) async fn get(&self, client: &Credentials) -> Outcome {
-        self.by(client, "etcdserverpb.KV/Range", range_of("r"))
+        self.by(client, "etcdserverpb.KV/Range", request::get("r"))
             .await
     }
 
@@ -130,18 +131,11 @@ impl Server {
 }
 
 pub(crate) fn user(name: &'static str) -> AuthUserAddRequest {
-    AuthUserAddRequest {
-        name: name.into(),
-        password: name.into(),
-        ..Default::default()
-    }
+    request::add_user(name, name)
 }
 
 pub(crate) fn grant(user: &'static str, role: &'static str) -> AuthUserGrantRoleRequest {
-    AuthUserGrantRoleRequest {
-        user: user.into(),
-        role: role.into(),
-    }
+    request::grant_role(user, role)
 }
 
 pub(crate) fn permit(
@@ -161,19 +155,8 @@ pub(crate) fn permit(
 
 fn delete(key: &'static str, prev_kv: bool) -> DeleteRangeRequest {
     DeleteRangeRequest {
-        key: key.into(),
         prev_kv,
-        ..Default::default()
-    }
-}
-
-fn txn(requests: Vec<Request>) -> TxnRequest {
-    let op = |request| RequestOp {
-        request: Some(request),
-    };
-    TxnRequest {
-        success: requests.into_iter().map(op).collect(),
-        ..Default::default()
+        ..request::delete(key, "")
     }
 }
 
@@ -243,7 +226,7 @@ fn matrix() -> Vec<(For, &'static str, Vec<u8>)> {
     use For::{Admin, AnyUser, User};
     let prev_kv = |key| PutRequest {
         prev_kv: true,
-        ..put_of(key, "")
+        ..request::put(key, "")
     };
     let alarm = |action| AlarmRequest {
         action: action as i32,
@@ -252,8 +235,8 @@ fn matrix() -> Vec<(For, &'static str, Vec<u8>)> {
     let name = |name: &'static str| AuthUserGetRequest { name: name.into() };
     let role = |role: &'static str| AuthRoleGetRequest { role: role.into() };
     let secret_read = txn(vec![
-        Request::RequestPut(put_of("w", "")),
-        Request::RequestRange(range_of("x")),
+        Request::RequestPut(request::put("w", "")),
+        Request::RequestRange(request::get("x")),
     ]);
     macro_rules! rows {
         ($($who:ident $method:literal $request:expr;)*) => {
@@ -262,7 +245,7 @@ fn matrix() -> Vec<(For, &'static str, Vec<u8>)> {
     }
     let attach = |key, lease| PutRequest {
         lease,
-        ..put_of(key, "")
+        ..request::put(key, "")
     };
     let time_to_live = |id, keys| LeaseTimeToLiveRequest { id, keys };
     let revoke = |id| LeaseRevokeRequest { id };
@@ -276,15 +259,15 @@ fn matrix() -> Vec<(For, &'static str, Vec<u8>)> {
         Admin "KV/Put" attach("w", READABLE);
         Admin "Lease/LeaseRevoke" revoke(READABLE);
         User "Lease/LeaseRevoke" revoke(EMPTY);
-        User "KV/Range" range_of("r");
-        Admin "KV/Range" range_of("w");
-        User "KV/Put" put_of("w", "");
-        Admin "KV/Put" put_of("r", "");
+        User "KV/Range" request::get("r");
+        Admin "KV/Range" request::get("w");
+        User "KV/Put" request::put("w", "");
+        Admin "KV/Put" request::put("r", "");
         Admin "KV/Put" prev_kv("w");
         User "KV/DeleteRange" delete("w", false);
         Admin "KV/DeleteRange" delete("w", true);
-        User "KV/Txn" txn(vec![Request::RequestRange(range_of("r"))]);
-        Admin "KV/Txn" txn(vec![Request::RequestRange(range_of("x"))]);
+        User "KV/Txn" txn(vec![Request::RequestRange(request::get("r"))]);
+        Admin "KV/Txn" txn(vec![Request::RequestRange(request::get("x"))]);
         Admin "KV/Txn" secret_read;
         Admin "KV/Compact" CompactionRequest::default();
         AnyUser "Cluster/MemberList" MemberListRequest::default();
@@ -337,7 +320,7 @@ async fn permissions_are_those_of_etcd() {
         if let Some(key) = key {
             let put = PutRequest {
                 lease: id,
-                ..put_of(key, "")
+                ..request::put(key, "")
             };
             let attached = server.by(&root, "etcdserverpb.KV/Put", put);
             attached.await.unwrap();
@@ -396,15 +379,8 @@ async fn from_3_7_on_everybody_may_ask_whether_auth_is_enabled() {
 async fn a_denied_request_is_not_proposed_while_an_alarm_is_active() {
     let server = Server::with_users("simple").await;
     let u = server.log_in("u", "u").await.unwrap();
-    let alarm = AlarmRequest {
-        action: alarm_request::AlarmAction::Activate as i32,
-        member_id: 1,
-        alarm: AlarmType::Nospace as i32,
-    };
-    let raise = InternalRaftRequest {
-        alarm: Some(alarm),
-        ..Default::default()
-    };
+    let alarm = request::alarm(alarm_request::AlarmAction::Activate, 1, AlarmType::Nospace);
+    let raise = internal!(alarm = alarm);
     server.member.apply(raise).unwrap();
     let applied = server.member.status_applied();
     for (client, method, request, error) in [
@@ -414,7 +390,7 @@ async fn a_denied_request_is_not_proposed_while_an_alarm_is_active() {
             delete("r", false).encode_to_vec(),
             PermissionDenied,
         ),
-        (&u, "KV/Put", put_of("w", "").encode_to_vec(), NoSpace),
+        (&u, "KV/Put", request::put("w", "").encode_to_vec(), NoSpace),
         (
             &u,
             "Auth/UserAdd",

@@ -37,6 +37,7 @@ use node_member::{
 use parking_lot::Mutex;
 use prost::Message;
 use raft_node::{Role, Status};
+use testkit::internal;
 use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 use transport_core::{
@@ -157,10 +158,7 @@ impl TestMember {
         let set = ClusterVersionSetRequest {
             ver: version.into(),
         };
-        let request = InternalRaftRequest {
-            cluster_version_set: Some(set),
-            ..Default::default()
-        };
+        let request = internal!(cluster_version_set = set);
         self.apply(request).unwrap();
     }
 

@@ -7,12 +7,10 @@ use h2::{
     Reason, RecvStream, SendStream,
     client::{ResponseFuture, SendRequest},
 };
-use kvstore::pb::etcdserverpb::{
-    LeaseKeepAliveRequest, StatusRequest, StatusResponse, WatchCreateRequest, WatchRequest,
-    watch_request::RequestUnion,
-};
+use kvstore::pb::etcdserverpb::{LeaseKeepAliveRequest, StatusRequest, StatusResponse};
 use node_api::grpc::frames;
 use node_member::in_flight::{InFlightOptions, Kind, Share};
+use testkit::request;
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     net::TcpStream,
@@ -21,9 +19,7 @@ use tokio::{
     time::timeout,
 };
 
-use super::{
-    LARGE_BYTES, Server, put_of, range_of, refusal, server_options, service_options, until,
-};
+use super::{LARGE_BYTES, Server, refusal, server_options, service_options, until};
 
 const PATIENCE: Duration = Duration::from_secs(30);
 const SHORT: Duration = Duration::from_millis(120);
@@ -129,13 +125,8 @@ impl Raw {
 
     /// Watches `k`, and reads the confirmation.
     async fn watch(&mut self) -> (RecvStream, SendStream<Bytes>) {
-        let create = WatchCreateRequest {
-            key: "k".into(),
-            ..Default::default()
-        };
-        let request = WatchRequest {
-            request_union: Some(RequestUnion::CreateRequest(create)),
-        };
+        let create = request::watch("k", "", 0);
+        let request = request::create(create);
         let (response, stream) = self.open(WATCH, frames::encode(&request));
         let mut events = response.await.unwrap().into_body();
         read(&mut events, 1).await.unwrap();
@@ -144,7 +135,7 @@ impl Raw {
 
     /// Begins three large puts, and sends half of each.
     fn half_puts(&mut self) -> [(ResponseFuture, SendStream<Bytes>); 3] {
-        let half = frames::encode(&put_of("k", &value())).slice(..45_000);
+        let half = frames::encode(&request::put("k", &value())).slice(..45_000);
         [(); 3].map(|()| self.open(PUT, half.clone()))
     }
 }
@@ -344,7 +335,7 @@ async fn a_client_that_leaves_many_small_answers_unread_gets_no_more() {
     server.client().await.put("k", &value).await.unwrap();
     let mut raw = Raw::connect(&server).await;
     let gets = [(); 300].map(|()| {
-        let (response, mut request) = raw.open(RANGE, frames::encode(&range_of("k")));
+        let (response, mut request) = raw.open(RANGE, frames::encode(&request::get("k")));
         request.send_data(Bytes::new(), true).unwrap();
         response
     });
@@ -451,7 +442,7 @@ async fn large_requests_of_the_gateway_wait_for_memory() {
 async fn a_compressed_request_waits_for_the_memory_of_its_message() {
     let server = Server::small(NEVER, NEVER).await;
     let (all, raw) = (server.use_up(Kind::Request), Raw::connect(&server).await);
-    let put = frames::encode(&put_of("k", &value()));
+    let put = frames::encode(&request::put("k", &value()));
     let mut frame = vec![1, 0, 0, 0, 0];
     let mut packed = flate2::read::GzEncoder::new(&put[5..], flate2::Compression::fast());
     let length = std::io::Read::read_to_end(&mut packed, &mut frame).unwrap() as u32;

@@ -4,19 +4,20 @@ use std::sync::atomic::Ordering::SeqCst;
 
 use kvstore::{
     pb::etcdserverpb::{
-        AlarmMember, AlarmRequest, AlarmResponse, CompactionRequest, CompactionResponse, Compare,
-        DeleteRangeRequest, DeleteRangeResponse, PutRequest, PutResponse, RangeRequest,
-        RangeResponse, RequestOp, ResponseHeader, TxnRequest, TxnResponse,
-        alarm_request::AlarmAction, request_op::Request, response_op,
+        AlarmMember, AlarmRequest, AlarmResponse, CompactionResponse, Compare, DeleteRangeRequest,
+        DeleteRangeResponse, PutRequest, PutResponse, RangeRequest, RangeResponse, RequestOp,
+        ResponseHeader, TxnRequest, TxnResponse, alarm_request::AlarmAction, request_op::Request,
+        response_op,
     },
     quota::Quota,
 };
+use testkit::request::{self, op};
 use tonic::Code;
 
 use super::{
     Server,
     backend::{CLUSTER, MEMBER, REQUEST_MAX, TERM},
-    put_of, range_of, refusal, server_options, service_options,
+    refusal, server_options, service_options,
 };
 
 fn header_at(revision: i64) -> Option<ResponseHeader> {
@@ -26,12 +27,6 @@ fn header_at(revision: i64) -> Option<ResponseHeader> {
         revision,
         raft_term: TERM,
     })
-}
-
-fn op(request: Request) -> RequestOp {
-    RequestOp {
-        request: Some(request),
-    }
 }
 
 fn prefix_of(key: &str, end: &str) -> RangeRequest {
@@ -62,9 +57,8 @@ async fn responses_have_a_header_with_member_and_revision() {
     assert_eq!((range.header, range.count), (header_at(3), 2));
 
     let delete = DeleteRangeRequest {
-        key: "a".into(),
-        range_end: "z".into(),
         prev_kv: true,
+        ..request::delete("a", "z")
     };
     let deleted: DeleteRangeResponse = client
         .call("etcdserverpb.KV/DeleteRange", delete)
@@ -96,14 +90,14 @@ async fn only_serializable_reads_work_without_a_quorum() {
     assert_eq!(reads(), 1);
 
     let txn = |success: RangeRequest, failure: RangeRequest| TxnRequest {
-        success: vec![op(Request::RequestRange(success))],
-        failure: vec![op(Request::RequestRange(failure))],
+        success: vec![op(success)],
+        failure: vec![op(failure)],
         ..Default::default()
     };
     let both = txn(serializable.clone(), serializable.clone());
     let _: TxnResponse = client.call("etcdserverpb.KV/Txn", both).await.unwrap();
     assert_eq!(reads(), 1);
-    let one = txn(serializable, range_of("a"));
+    let one = txn(serializable, request::get("a"));
     let _: TxnResponse = client.call("etcdserverpb.KV/Txn", one).await.unwrap();
     assert_eq!(reads(), 2);
     server.stop().await;
@@ -118,10 +112,7 @@ async fn a_transaction_has_one_revision() {
             key: "a".into(),
             ..Default::default()
         }],
-        success: vec![
-            op(Request::RequestPut(put_of("a", "1"))),
-            op(Request::RequestRange(prefix_of("a", "z"))),
-        ],
+        success: vec![op(request::put("a", "1")), op(prefix_of("a", "z"))],
         ..Default::default()
     };
     let response: TxnResponse = client.call("etcdserverpb.KV/Txn", txn).await.unwrap();
@@ -133,10 +124,7 @@ async fn a_transaction_has_one_revision() {
     // Only the outer header identifies the member.
     assert_eq!(range.header.map(|header| header.member_id), Some(0));
 
-    let read = TxnRequest {
-        success: vec![op(Request::RequestRange(prefix_of("a", "z")))],
-        ..Default::default()
-    };
+    let read = request::txn([prefix_of("a", "z")]);
     let response: TxnResponse = client.call("etcdserverpb.KV/Txn", read).await.unwrap();
     assert_eq!(
         (
@@ -156,10 +144,7 @@ async fn a_physical_compaction_returns_after_the_rows_are_deleted() {
     for value in ["1", "2", "3"] {
         client.put("a", value).await.unwrap();
     }
-    let compaction = CompactionRequest {
-        revision: 3,
-        physical: true,
-    };
+    let compaction = request::physical_compaction(3);
     let response: CompactionResponse = client
         .call("etcdserverpb.KV/Compact", compaction)
         .await
@@ -183,10 +168,7 @@ async fn invalid_requests_get_etcd_s_errors() {
     for value in ["1", "2", "3"] {
         client.put("a", value).await.unwrap();
     }
-    let compaction = CompactionRequest {
-        revision: 3,
-        physical: false,
-    };
+    let compaction = request::compaction(3);
     let _: CompactionResponse = client
         .call("etcdserverpb.KV/Compact", compaction)
         .await
@@ -195,14 +177,11 @@ async fn invalid_requests_get_etcd_s_errors() {
         |request: RangeRequest| client.call::<_, RangeResponse>("etcdserverpb.KV/Range", request);
     let put = |request: PutRequest| client.call::<_, PutResponse>("etcdserverpb.KV/Put", request);
     let txn = |success: Vec<RequestOp>| {
-        let request = TxnRequest {
-            success,
-            ..Default::default()
-        };
+        let request = request::txn(success);
         client.call::<_, TxnResponse>("etcdserverpb.KV/Txn", request)
     };
 
-    let empty = refusal(range(range_of("")).await);
+    let empty = refusal(range(request::get("")).await);
     assert_eq!(
         empty,
         (
@@ -210,7 +189,7 @@ async fn invalid_requests_get_etcd_s_errors() {
             "etcdserver: key is not provided".into()
         )
     );
-    assert_eq!(refusal(put(put_of("", "v")).await), empty);
+    assert_eq!(refusal(put(request::put("", "v")).await), empty);
     let nothing = DeleteRangeRequest::default();
     assert_eq!(
         refusal(
@@ -291,12 +270,12 @@ async fn invalid_requests_get_etcd_s_errors() {
             "etcdserver: requested lease not found",
         ),
         (
-            refusal(txn(vec![op(Request::RequestRange(range_of("a"))); 5]).await),
+            refusal(txn(vec![op(request::get("a")); 5]).await),
             Code::InvalidArgument,
             "etcdserver: too many operations in txn request",
         ),
         (
-            refusal(txn(vec![op(Request::RequestPut(put_of("a", ""))); 2]).await),
+            refusal(txn(vec![op(request::put("a", "")); 2]).await),
             Code::InvalidArgument,
             "etcdserver: duplicate key given in txn request",
         ),
@@ -325,10 +304,7 @@ async fn a_transaction_that_cannot_read_history_is_refused_before_it_is_proposed
     for value in ["1", "2", "3"] {
         client.put("a", value).await.unwrap();
     }
-    let compaction = CompactionRequest {
-        revision: 3,
-        physical: false,
-    };
+    let compaction = request::compaction(3);
     let _: CompactionResponse = client
         .call("etcdserverpb.KV/Compact", compaction)
         .await
@@ -338,13 +314,10 @@ async fn a_transaction_that_cannot_read_history_is_refused_before_it_is_proposed
             revision,
             ..range_of("a")
         };
-        let request = TxnRequest {
-            success: vec![
-                op(Request::RequestPut(put_of("b", ""))),
-                op(Request::RequestRange(range)),
-            ],
-            ..Default::default()
-        };
+        let request = request::txn([
+            Request::RequestPut(request::put("b", "")),
+            Request::RequestRange(range),
+        ]);
         client.call::<_, TxnResponse>("etcdserverpb.KV/Txn", request)
     };
     let proposed = server.member.status_applied();
@@ -394,10 +367,7 @@ async fn a_full_store_raises_one_alarm_and_still_allows_reads_and_deletes() {
     };
     assert_eq!(alarms.alarms, [raised]);
     assert_eq!(client.get("a").await.unwrap().count, 0);
-    let delete = DeleteRangeRequest {
-        key: "a".into(),
-        ..Default::default()
-    };
+    let delete = request::delete("a", "");
     let _: DeleteRangeResponse = client
         .call("etcdserverpb.KV/DeleteRange", delete)
         .await

@@ -11,7 +11,7 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::UnboundedReceiverStream;
 use tonic::{Code, Status};
 
-use super::{Client, Server, put_of, refusal};
+use super::{Client, Server, refusal};
 
 const KEEP_ALIVE: &str = "etcdserverpb.Lease/LeaseKeepAlive";
 

@@ -4,10 +4,11 @@ use std::time::Duration;
 
 use kvstore::pb::v3lockpb::{LockRequest, LockResponse, UnlockRequest, UnlockResponse};
 use node_member::backend::ServerBackend;
+use testkit::request;
 use tokio::{task::JoinHandle, time::timeout};
 use tonic::{Code, Status};
 
-use super::{Client, Server, range_of, refusal};
+use super::{Client, Server, refusal};
 
 const DEADLINE: Duration = Duration::from_secs(20);
 
@@ -109,7 +110,7 @@ async fn a_stopping_member_keeps_the_keys_of_waiting_callers() {
     server.stop().await;
     let stopped = (Code::Unavailable, "etcdserver: server stopped".to_string());
     assert_eq!(refusal(waiting.await.unwrap()), stopped);
-    let place = member.reader().range(&range_of("l/2")).unwrap();
+    let place = member.reader().range(&request::get("l/2")).unwrap();
     assert_eq!(place.count, 1);
 }
 

@@ -12,11 +12,11 @@ use kvstore::{
 };
 use node_api::grpc::error::ServerError;
 use prost::Message;
+use testkit::request;
 
 use super::{
     Server,
     auth::{Credentials, permit, refused, user},
-    put_of,
 };
 
 #[tokio::test]
@@ -78,7 +78,7 @@ async fn a_token_with_a_future_index_is_refused_at_once() {
         token: Some("aaa.99999999".into()),
         common_name: None,
     };
-    let put = server.by(&client, "etcdserverpb.KV/Put", put_of("w", ""));
+    let put = server.by(&client, "etcdserverpb.KV/Put", request::put("w", ""));
     assert_eq!(put.now_or_never(), Some(refused(InvalidAuthToken)));
     assert_eq!(server.member.reads.load(SeqCst), reads + 1);
     server.stop().await;
@@ -96,7 +96,7 @@ async fn signed_tokens_are_valid_until_the_auth_revision_changes() {
         server.log_in("root", "root").await,
     );
     let (u, root) = (u.unwrap(), root.unwrap());
-    let put = |client| server.by(client, "etcdserverpb.KV/Put", put_of("w", ""));
+    let put = |client| server.by(client, "etcdserverpb.KV/Put", request::put("w", ""));
     assert!(server.get(&u).await.is_ok() && put(&u).await.is_ok());
     let role = AuthRoleAddRequest {
         name: "more".into(),
@@ -132,10 +132,8 @@ async fn authentication_errors_are_those_of_etcd() {
     let server = Server::with_users("simple").await;
     let root = server.log_in("root", "root").await.unwrap();
     let certified = AuthUserAddRequest {
-        name: "cert".into(),
-        password: "left out".into(),
         options: Some(UserAddOptions { no_password: true }),
-        ..Default::default()
+        ..request::add_user("cert", "left out")
     };
     server
         .by(&root, "etcdserverpb.Auth/UserAdd", certified)

@@ -50,6 +50,7 @@ use node_host::listen::PeerListener;
 use node_member::in_flight::{InFlight, InFlightOptions};
 use node_telemetry::metrics::{Metrics, ServerMetrics};
 use prost::Message;
+use testkit::request;
 use tokio::{net::TcpListener, task::JoinHandle};
 use tokio_util::sync::CancellationToken;
 use tonic::{
@@ -249,26 +250,12 @@ impl Client {
     }
 
     async fn put(&self, key: &str, value: &str) -> Result<PutResponse, Status> {
-        self.call("etcdserverpb.KV/Put", put_of(key, value)).await
+        self.call("etcdserverpb.KV/Put", request::put(key, value))
+            .await
     }
 
     async fn get(&self, key: &str) -> Result<RangeResponse, Status> {
-        self.call("etcdserverpb.KV/Range", range_of(key)).await
-    }
-}
-
-fn put_of(key: &str, value: &str) -> PutRequest {
-    PutRequest {
-        key: key.to_string().into(),
-        value: value.to_string().into(),
-        ..Default::default()
-    }
-}
-
-fn range_of(key: &str) -> RangeRequest {
-    RangeRequest {
-        key: key.to_string().into(),
-        ..Default::default()
+        self.call("etcdserverpb.KV/Range", request::get(key)).await
     }
 }
 

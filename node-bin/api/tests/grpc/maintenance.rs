@@ -11,11 +11,11 @@ use kvstore::{
     bolt::{FileView, disk::MemoryDisk},
     pb::{
         etcdserverpb::{
-            AlarmRequest, AlarmResponse, CompactionRequest, CompactionResponse, DefragmentRequest,
-            DefragmentResponse, DowngradeInfo, DowngradeRequest, DowngradeResponse, HashKvRequest,
-            HashKvResponse, HashRequest, HashResponse, InternalRaftRequest, MoveLeaderRequest,
-            MoveLeaderResponse, RangeRequest, RangeResponse, SnapshotRequest, SnapshotResponse,
-            StatusRequest, StatusResponse, alarm_request::AlarmAction,
+            AlarmRequest, AlarmResponse, CompactionResponse, DefragmentRequest, DefragmentResponse,
+            DowngradeInfo, DowngradeRequest, DowngradeResponse, HashKvRequest, HashKvResponse,
+            HashRequest, HashResponse, MoveLeaderRequest, MoveLeaderResponse, RangeResponse,
+            SnapshotRequest, SnapshotResponse, StatusRequest, StatusResponse,
+            alarm_request::AlarmAction,
         },
         membershippb::ClusterVersionSetRequest,
     },
@@ -23,6 +23,7 @@ use kvstore::{
 use node_api::grpc::health::{HealthCheckRequest, HealthCheckResponse};
 use node_config::version::ANNOUNCED;
 use node_member::{backend::ServerBackend, error::MemberError};
+use testkit::{internal, request};
 use tonic::Code;
 
 use super::{
@@ -68,10 +69,7 @@ async fn the_status_needs_no_other_member() {
     };
     server
         .member
-        .apply(InternalRaftRequest {
-            cluster_version_set: Some(version),
-            ..Default::default()
-        })
+        .apply(internal!(cluster_version_set = version))
         .unwrap();
     let alarm = AlarmRequest {
         action: AlarmAction::Activate as i32,
@@ -297,10 +295,7 @@ async fn a_defragmentation_shrinks_the_file() {
         client.put("k", &"v".repeat(50_000)).await.unwrap();
     }
     let revision = server.member.reader().revision();
-    let compaction = CompactionRequest {
-        revision,
-        physical: true,
-    };
+    let compaction = request::physical_compaction(revision);
     let path = "etcdserverpb.KV/Compact";
     let _: CompactionResponse = client.call(path, compaction).await.unwrap();
     let deadline = Instant::now() + Duration::from_secs(20);
@@ -312,10 +307,7 @@ async fn a_defragmentation_shrinks_the_file() {
     let _: DefragmentResponse = client.call(path, DefragmentRequest {}).await.unwrap();
     let reader = server.member.reader();
     assert!(reader.size() < 500_000, "{}", reader.size());
-    let key = RangeRequest {
-        key: "k".into(),
-        ..Default::default()
-    };
+    let key = request::get("k");
     let range: RangeResponse = client.call("etcdserverpb.KV/Range", key).await.unwrap();
     assert_eq!(range.kvs[0].value.len(), 50_000);
     server.stop().await;
@@ -326,16 +318,10 @@ async fn a_defragmentation_names_its_obstacle_before_the_deadline() {
     let server = Server::start().await;
     let client = server.client().await;
     client.put("k", "old").await.unwrap();
-    let key = RangeRequest {
-        key: "k".into(),
-        ..Default::default()
-    };
+    let key = request::get("k");
     let paused = server.member.reader().defer_range(&key).unwrap();
     client.put("k", "new").await.unwrap();
-    let compaction = CompactionRequest {
-        revision: server.member.reader().revision(),
-        physical: false,
-    };
+    let compaction = request::compaction(server.member.reader().revision());
     let path = "etcdserverpb.KV/Compact";
     let _: CompactionResponse = client.call(path, compaction).await.unwrap();
     let path = "etcdserverpb.Maintenance/Defragment";

@@ -4,9 +4,8 @@ use std::{sync::atomic::Ordering::SeqCst, time::Duration};
 
 use h2::RecvStream;
 use kvstore::pb::etcdserverpb::{
-    DeleteRangeRequest, DeleteRangeResponse, InternalRaftRequest, RangeRequest, RangeResponse,
-    RequestOp, StatusRequest, StatusResponse, TxnRequest, TxnResponse, range_request::SortOrder,
-    request_op::Request,
+    DeleteRangeRequest, DeleteRangeResponse, RangeRequest, RangeResponse, StatusRequest,
+    StatusResponse, TxnResponse, range_request::SortOrder, request_op::Request,
 };
 use node_api::grpc::frames;
 use node_member::{
@@ -14,12 +13,14 @@ use node_member::{
     in_flight::{InFlightOptions, Kind, PIECE_BYTES},
 };
 use prost::Message;
+use testkit::{
+    internal,
+    request::{self, txn},
+};
 use tokio::task::JoinSet;
 use tonic::Code;
 
-use super::{
-    Server, budget::Raw, put_of, range_of, refusal, server_options, service_options, until,
-};
+use super::{Server, budget::Raw, refusal, server_options, service_options, until};
 
 const KEYS: usize = 400;
 const VALUE_BYTES: usize = 10_000;
@@ -30,10 +31,8 @@ const TXN: &str = "etcdserverpb.KV/Txn";
 impl Server {
     pub(super) fn fill(&self, keys: usize, letter: &str) {
         for key in 0..keys {
-            let put = InternalRaftRequest {
-                put: Some(put_of(&format!("k{key:04}"), &letter.repeat(VALUE_BYTES))),
-                ..Default::default()
-            };
+            let put =
+                internal!(put = request::put(&format!("k{key:04}"), &letter.repeat(VALUE_BYTES)));
             self.member.apply(put).unwrap();
         }
         self.member.flush();
@@ -59,16 +58,6 @@ fn all() -> RangeRequest {
     RangeRequest {
         range_end: "l".into(),
         ..range_of("k")
-    }
-}
-
-fn txn(requests: impl IntoIterator<Item = Request>) -> TxnRequest {
-    let op = |request| RequestOp {
-        request: Some(request),
-    };
-    TxnRequest {
-        success: requests.into_iter().map(op).collect(),
-        ..Default::default()
     }
 }
 
@@ -151,7 +140,7 @@ async fn a_response_that_is_too_long_is_refused_unread_but_its_writes_are_applie
     server.fill(KEYS, "v");
     let client = server.client().await;
     let reads = vec![Request::RequestRange(all()); 600];
-    let put = Request::RequestPut(put_of("written", "yes"));
+    let put = Request::RequestPut(request::put("written", "yes"));
     for request in [txn(reads.clone()), txn(reads.into_iter().chain([put]))] {
         let before = server.member.disk.bytes_read();
         let (code, text) = refusal::<TxnResponse>(client.call(TXN, request).await);
@@ -172,9 +161,8 @@ async fn a_large_delete_returns_its_previous_records() {
     server.fill(KEYS, "v");
     let before = server.whole(&all());
     let delete = DeleteRangeRequest {
-        key: "k".into(),
-        range_end: "l".into(),
         prev_kv: true,
+        ..request::delete("k", "l")
     };
     let client = server.client().await;
     let deleted = client.call("etcdserverpb.KV/DeleteRange", delete).await;
@@ -193,9 +181,8 @@ async fn an_applied_delete_whose_records_cannot_be_read_says_that_it_was_applied
     server.fill(KEYS, "v");
     let turns = server.use_up(Kind::Read);
     let delete = DeleteRangeRequest {
-        key: "k".into(),
-        range_end: "l".into(),
         prev_kv: true,
+        ..request::delete("k", "l")
     };
     let client = server.client().await;
     let deleted = client.call("etcdserverpb.KV/DeleteRange", delete).await;

@@ -19,7 +19,7 @@ use tonic::Code;
 use super::{
     RECEIVE_MAX, Server,
     backend::{CLUSTER, MEMBER, TERM, TestMember},
-    range_of, refusal, until,
+    refusal, until,
 };
 
 const PUT: &str = "grpc_method=\"Put\",grpc_service=\"etcdserverpb.KV\",grpc_type=\"unary\"";

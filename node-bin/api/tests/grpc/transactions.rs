@@ -15,6 +15,7 @@ use kvstore::{
 use node_api::grpc::check;
 use proptest::prelude::*;
 use prost::Message;
+use testkit::{internal, request};
 
 const OPS_MAX: usize = 128;
 
@@ -88,18 +89,16 @@ fn compare() -> impl Strategy<Value = Compare> {
 
 fn transaction(keeps: bool) -> impl Strategy<Value = TxnRequest> {
     let op = prop_oneof![4 => put(keeps), 2 => delete(), 1 => range()];
-    let leaf = op.prop_map(|request| RequestOp {
-        request: Some(request),
-    });
+    let leaf = op.prop_map(request::op);
     let ops = leaf.prop_recursive(4, 24, 4, |inner| {
         let list = || prop::collection::vec(inner.clone(), 0..4);
         (prop::collection::vec(compare(), 0..2), list(), list()).prop_map(
-            |(compare, success, failure)| RequestOp {
-                request: Some(Request::RequestTxn(TxnRequest {
+            |(compare, success, failure)| {
+                request::op(TxnRequest {
                     compare,
                     success,
                     failure,
-                })),
+                })
             },
         )
     });
@@ -172,12 +171,7 @@ impl<'a> Writes<'a> {
 }
 
 fn wrapped(txn: TxnRequest, depth: usize) -> TxnRequest {
-    (0..depth).fold(txn, |inner, _| TxnRequest {
-        success: vec![RequestOp {
-            request: Some(Request::RequestTxn(inner)),
-        }],
-        ..Default::default()
-    })
+    (0..depth).fold(txn, |inner, _| request::txn([inner]))
 }
 
 fn entry(id: u64, mut request: InternalRaftRequest) -> Bytes {
@@ -191,20 +185,16 @@ fn entry(id: u64, mut request: InternalRaftRequest) -> Bytes {
 fn store() -> Store {
     let config = StoreConfig::new("unused");
     let mut store = Store::open_on(config, Arc::new(MemoryBackend::default())).expect("open");
-    let grant = InternalRaftRequest {
-        lease_grant: Some(LeaseGrantRequest { id: 7, ttl: 100 }),
-        ..Default::default()
-    };
+    let grant = internal!(lease_grant = LeaseGrantRequest { id: 7, ttl: 100 });
     store.apply(1, 1, &entry(1, grant)).expect("grant");
     for (index, key) in (2..).zip(["a", "b", "d", "e"]) {
-        let put = InternalRaftRequest {
-            put: Some(PutRequest {
+        let put = internal!(
+            put = PutRequest {
                 key: key.into(),
                 lease: 7,
                 ..Default::default()
-            }),
-            ..Default::default()
-        };
+            }
+        );
         store
             .apply(index, 1, &entry(index, put))
             .expect("a first key");
@@ -250,22 +240,12 @@ proptest! {
 /// This request passes etcd's validation, but its members crash when they apply it.
 #[test]
 fn requests_that_would_crash_the_cluster_are_not_proposed() {
-    let op = |request| RequestOp {
-        request: Some(request),
-    };
-    let delete = Request::RequestDeleteRange(DeleteRangeRequest {
-        key: "a".into(),
-        range_end: Bytes::from_static(b"\0"),
-        prev_kv: false,
-    });
+    let delete = Request::RequestDeleteRange(request::delete("a", "\0"));
     let put = Request::RequestPut(PutRequest {
         key: "b".into(),
         ignore_value: true,
         ..Default::default()
     });
-    let txn = TxnRequest {
-        success: vec![op(delete), op(put)],
-        ..Default::default()
-    };
+    let txn = request::txn([delete, put]);
     assert!(check::txn(&txn, OPS_MAX).is_err());
 }

@@ -6,12 +6,13 @@ use kvstore::pb::{
     authpb::UserAddOptions,
     etcdserverpb::{
         AuthEnableRequest, AuthRoleAddRequest, AuthUserAddRequest, AuthUserGrantRoleRequest,
-        DeleteRangeRequest, DeleteRangeResponse, InternalRaftRequest, RequestHeader,
-        WatchCancelRequest, WatchCreateRequest, WatchProgressRequest, WatchRequest, WatchResponse,
+        DeleteRangeResponse, InternalRaftRequest, RequestHeader, WatchCancelRequest,
+        WatchCreateRequest, WatchProgressRequest, WatchRequest, WatchResponse,
         watch_request::RequestUnion,
     },
 };
 use node_member::backend::ServerBackend;
+use testkit::{internal, request};
 use tokio::{sync::mpsc, time::timeout};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Status, Streaming};
@@ -19,7 +20,6 @@ use tonic::{Request, Status, Streaming};
 use super::{
     Client, Server,
     backend::{CLUSTER, MEMBER, TERM},
-    put_of,
 };
 
 const DEADLINE: Duration = Duration::from_secs(20);
@@ -73,11 +73,7 @@ impl Watching {
 }
 
 fn watch(key: &str, range_end: &str) -> WatchCreateRequest {
-    WatchCreateRequest {
-        key: key.to_string().into(),
-        range_end: range_end.to_string().into(),
-        ..Default::default()
-    }
+    request::watch(key, range_end, 0)
 }
 
 fn values(response: &WatchResponse) -> Vec<String> {
@@ -144,11 +140,7 @@ async fn a_large_revision_is_sent_in_fragments_on_request() {
     whole.create(request(false)).await;
     let mut parted = Watching::open(&client).await;
     parted.create(request(true)).await;
-    let everything = DeleteRangeRequest {
-        key: "a".into(),
-        range_end: "z".into(),
-        ..Default::default()
-    };
+    let everything = request::delete("a", "z");
     let deleted = client.call::<_, DeleteRangeResponse>("etcdserverpb.KV/DeleteRange", everything);
     assert_eq!(deleted.await.unwrap().deleted, 4);
     let response = whole.next().await;
@@ -178,11 +170,7 @@ async fn a_revision_of_megabytes_reaches_each_watcher_of_a_stream_in_order() {
         };
         watching.create(request).await;
     }
-    let everything = DeleteRangeRequest {
-        key: "k".into(),
-        range_end: "l".into(),
-        ..Default::default()
-    };
+    let everything = request::delete("k", "l");
     let deleted = client.call::<_, DeleteRangeResponse>("etcdserverpb.KV/DeleteRange", everything);
     assert_eq!(deleted.await.unwrap().deleted, KEYS as i64);
     client.put("k", "later").await.unwrap();
@@ -288,7 +276,7 @@ async fn permissions_are_checked_only_when_a_watch_is_created() {
     };
     let put = InternalRaftRequest {
         header: Some(header),
-        put: Some(put_of("k", "seen")),
+        put: Some(request::put("k", "seen")),
         ..Default::default()
     };
     server.member.apply(put).unwrap();
@@ -314,29 +302,21 @@ async fn a_user_watches_only_keys_it_may_read() {
 fn enable_auth(server: &Server) {
     let root = || "root".into();
     let requests = [
-        InternalRaftRequest {
-            auth_user_add: Some(AuthUserAddRequest {
+        internal!(
+            auth_user_add = AuthUserAddRequest {
                 name: root(),
                 options: Some(UserAddOptions { no_password: true }),
                 ..Default::default()
-            }),
-            ..Default::default()
-        },
-        InternalRaftRequest {
-            auth_role_add: Some(AuthRoleAddRequest { name: root() }),
-            ..Default::default()
-        },
-        InternalRaftRequest {
-            auth_user_grant_role: Some(AuthUserGrantRoleRequest {
+            }
+        ),
+        internal!(auth_role_add = AuthRoleAddRequest { name: root() }),
+        internal!(
+            auth_user_grant_role = AuthUserGrantRoleRequest {
                 user: root(),
                 role: root(),
-            }),
-            ..Default::default()
-        },
-        InternalRaftRequest {
-            auth_enable: Some(AuthEnableRequest {}),
-            ..Default::default()
-        },
+            }
+        ),
+        internal!(auth_enable = AuthEnableRequest {}),
     ];
     for request in requests {
         server.member.apply(request).unwrap();

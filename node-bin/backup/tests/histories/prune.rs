@@ -2,8 +2,9 @@
 
 use std::fs;
 
-use kvstore::{Request, pb::etcdserverpb::PutRequest};
+use kvstore::Request;
 use node_backup::{BackupError, Name, Removal, Target};
+use testkit::request;
 use transport_core::raftpb::{ConfChangeType, EntryType};
 
 use crate::rig::{Folder, Member, NOW_MS, RULES, export};
@@ -167,11 +168,7 @@ async fn a_good_base_stays_if_the_sender_was_damaged_before_the_next_one() {
     member.start(&folder);
     member.covered().await;
     let put = |value: &'static str| {
-        let put = PutRequest {
-            key: "k".into(),
-            value: value.into(),
-            ..Default::default()
-        };
+        let put = request::put("k", value);
         Request::Put(put).encode(&Default::default())
     };
     member.apply_as(EntryType::Normal, put("wrong"), put("right"));

@@ -13,6 +13,7 @@ use kvstore::{
 };
 use node_backup::{BackupError, Target};
 use rand::{Rng, SeedableRng, rngs::SmallRng, seq::IndexedRandom};
+use testkit::request;
 use transport_core::raftpb::{ConfChangeType, EntryType};
 
 use crate::rig::{Folder, Member, NAMES, RULES, export};
@@ -185,11 +186,7 @@ async fn exports_equal_the_recorded_states_under_any_settings() {
 }
 
 fn put(value: &'static str) -> Bytes {
-    let put = PutRequest {
-        key: "k".into(),
-        value: value.into(),
-        ..Default::default()
-    };
+    let put = request::put("k", value);
     Request::Put(put).encode(&RequestHeader {
         id: 1,
         ..Default::default()

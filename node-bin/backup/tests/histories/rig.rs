@@ -18,7 +18,7 @@ use kvstore::{
     Reader, Request, SharedRecorder, Store, StoreConfig,
     backend::bolt::BoltBackend,
     bolt::disk::MemoryDisk,
-    pb::etcdserverpb::{PutRequest, RangeRequest, RequestHeader},
+    pb::etcdserverpb::{PutRequest, RequestHeader},
     salvage::ApplyRules,
 };
 use metrics_exporter_prometheus::{PrometheusBuilder, PrometheusHandle};
@@ -28,6 +28,7 @@ use node_backup::{
 };
 use prost::Message;
 use tempfile::TempDir;
+use testkit::request;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 use transport_core::{
@@ -124,11 +125,7 @@ fn open(disk: MemoryDisk, config: StoreConfig) -> Store {
 
 /// All that a store shows, as text. It shares no code with the comparison of `verify`.
 fn state(reader: &Reader) -> String {
-    let all = RangeRequest {
-        key: "\0".into(),
-        range_end: "\0".into(),
-        ..Default::default()
-    };
+    let all = request::all_keys();
     let keys = reader.range(&all).unwrap().kvs;
     let (auth, leases) = (reader.auth(), reader.leases());
     let mut leases: Vec<_> = leases
@@ -248,21 +245,15 @@ impl Member {
     }
 
     pub(crate) fn put(&mut self, key: &str) {
-        let put = PutRequest {
-            key: key.to_owned().into(),
-            value: format!("secret {}", self.store.applied().0).into(),
-            ..Default::default()
-        };
+        let put = request::put(key, format!("secret {}", self.store.applied().0));
         self.request("", Request::Put(put));
     }
 
     /// An entry of about this size that changes nothing.
     pub(crate) fn waste(&mut self, bytes: usize) {
         let put = PutRequest {
-            key: "k".into(),
-            value: vec![0; bytes].into(),
             lease: 999,
-            ..Default::default()
+            ..request::put("k", vec![0; bytes])
         };
         self.request("", Request::Put(put));
     }

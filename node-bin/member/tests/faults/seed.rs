@@ -7,6 +7,7 @@ use futures_util::{StreamExt, stream::FuturesUnordered};
 use kvstore::{Response, pb::etcdserverpb::RangeRequest};
 use raft_node::{ProposeError, disk::fault::FaultDisk};
 use rand::{Rng, SeedableRng, rngs::StdRng};
+use testkit::request;
 use tokio::runtime::Builder;
 
 use crate::{
@@ -335,11 +336,7 @@ impl Seed {
                 "present and compact revision are {revisions:?} instead of {expected:?}"
             ));
         }
-        let all = RangeRequest {
-            key: "\0".into(),
-            range_end: "\0".into(),
-            ..RangeRequest::default()
-        };
+        let all = request::all_keys();
         let found = reader.range(&all).map_err(|error| error.to_string())?;
         if !found.kvs.iter().eq(model.rows()) {
             let expected: Vec<_> = model.rows().collect();
@@ -408,9 +405,8 @@ impl Seed {
             return Ok(());
         }
         let request = RangeRequest {
-            key: key.clone(),
             revision,
-            ..RangeRequest::default()
+            ..request::get(key)
         };
         let found = member
             .reader

@@ -2,11 +2,10 @@
 
 use std::{fs, path::Path};
 
-use kvstore::pb::etcdserverpb::{
-    PutRequest, RequestOp, TxnRequest, TxnResponse, request_op::Request,
-};
+use kvstore::pb::etcdserverpb::{TxnRequest, TxnResponse};
 use rand::{RngCore, SeedableRng, rngs::SmallRng};
 use rustix::process::Signal;
+use testkit::request;
 
 use super::{Backup, COVERED, count, failures, minio::Minio, now, wait_covered};
 use crate::member::{MemberProcess, eventually, get};
@@ -23,19 +22,9 @@ fn backup_in(minio: &Minio, keys: &Path) -> Backup {
 
 /// Puts `value`. The entry also has `unused`, which makes the database no larger.
 fn put(member: &MemberProcess, key: &str, value: Vec<u8>, unused: Vec<u8>) {
-    let [success, failure] = [value, unused].map(|value| {
-        let (key, value) = (key.to_owned().into(), value.into());
-        let request = Some(Request::RequestPut(PutRequest {
-            key,
-            value,
-            ..Default::default()
-        }));
-        vec![RequestOp { request }]
-    });
     let txn = TxnRequest {
-        compare: Vec::new(),
-        success,
-        failure,
+        failure: vec![request::op(request::put(key, unused))],
+        ..request::txn([request::put(key, value)])
     };
     let _: TxnResponse = member.call("/etcdserverpb.KV/Txn", txn).unwrap();
 }

@@ -13,9 +13,8 @@ use kvstore::{
     Request, Store, StoreConfig,
     membership::{Member, json},
     pb::etcdserverpb::{
-        AuthRoleAddRequest, CompactionRequest, Compare, DeleteRangeRequest, LeaseGrantRequest,
-        LeaseRevokeRequest, PutRequest, RequestHeader, RequestOp, TxnRequest, compare::TargetUnion,
-        request_op,
+        AuthRoleAddRequest, Compare, DeleteRangeRequest, LeaseGrantRequest, LeaseRevokeRequest,
+        PutRequest, RequestHeader, TxnRequest, compare::TargetUnion,
     },
 };
 use raft_node::{
@@ -25,6 +24,7 @@ use raft_node::{
     wal::{Metadata, Prepare, Wal, WalOptions},
 };
 use rand::{Rng, SeedableRng, rngs::SmallRng};
+use testkit::request;
 use transport_core::{
     ClusterId, MemberId,
     raftpb::{Entry, HardState},
@@ -81,10 +81,7 @@ impl Model {
         let request = match random.random_range(0..40) {
             0 if revision - 5 > self.compacted => {
                 self.compacted = revision - 5;
-                Request::Compaction(CompactionRequest {
-                    revision: self.compacted,
-                    physical: false,
-                })
+                Request::Compaction(request::compaction(self.compacted))
             }
             1..3 if self.lease == 0 => {
                 self.lease = revision;
@@ -120,9 +117,7 @@ impl Model {
                         target_union: Some(TargetUnion::Version(0)),
                         ..Default::default()
                     }],
-                    success: vec![RequestOp {
-                        request: Some(request_op::Request::RequestPut(put)),
-                    }],
+                    success: vec![request::op(put)],
                     failure: Vec::new(),
                 })
             }
@@ -205,10 +200,7 @@ pub(super) fn write(dir: &Path, seed: u64) -> Model {
     for round in 0..8 {
         for _ in 0..random.random_range(5..30) {
             if !is_alone && random.random_bool(0.1) {
-                let lost = Request::Put(PutRequest {
-                    key: "never committed".into(),
-                    ..Default::default()
-                });
+                let lost = Request::Put(request::put("never committed", ""));
                 let lost = [1, 2].map(|step| entry(state.term, state.commit + step, &lost));
                 wal.append(Some(&state), &lost).unwrap();
                 state.term += 1;

@@ -13,6 +13,7 @@ use kvstore::{
     },
 };
 use node_bin::grpc::error::ServerError;
+use testkit::request;
 
 use super::*;
 use crate::{
@@ -99,9 +100,8 @@ impl History {
 
     fn read(&mut self, at: u64, serializable: bool, revision: i64, found: KeyValue) {
         let request = RangeRequest {
-            key: "key".into(),
             serializable,
-            ..Default::default()
+            ..request::get("key")
         };
         let response = RangeResponse {
             header: header(revision),
@@ -123,10 +123,8 @@ impl History {
             ..Default::default()
         };
         let request = WatchCreateRequest {
-            key: "key".into(),
-            start_revision: 1,
             prev_kv,
-            ..Default::default()
+            ..request::watch("key", "", 1)
         };
         self.watches.push(Watch {
             member: 0,
@@ -137,13 +135,7 @@ impl History {
     }
 
     fn compact(&mut self, revision: i64) {
-        self.apply(
-            8,
-            Request::Compaction(CompactionRequest {
-                revision,
-                physical: false,
-            }),
-        );
+        self.apply(8, Request::Compaction(request::compaction(revision)));
     }
 
     fn renew(&mut self, at: u64, ttl: i64) {
@@ -261,10 +253,7 @@ fn a_write_is_applied_as_its_answer_says() {
     rejects("refused", |h| {
         h.call(4, put(4), Err(ServerError::TooManyRequests))
     });
-    let compaction = CompactionRequest {
-        revision: 3,
-        physical: false,
-    };
+    let compaction = request::compaction(3);
     rejects("is lost", |h| h.call(9, compaction, Ok(Default::default())));
 }
 

@@ -15,6 +15,7 @@ use futures_util::{StreamExt, TryStreamExt, stream};
 use kvstore::pb::etcdserverpb::{RequestOp, TxnRequest, request_op::Request};
 use rand::Rng;
 use serde_json::{Value, json};
+use testkit::request::put;
 use tokio::{
     io::{self, AsyncReadExt},
     net::{TcpListener, TcpStream},
@@ -24,7 +25,7 @@ use tokio::{
 use self::wire::{Shape, Wires};
 use super::{rounds::Programs, writing::puts_beside};
 use crate::{
-    client::{Client, block_on, put},
+    client::{Client, block_on},
     cluster::Cluster,
     kubernetes,
     steps::move_leader,

@@ -6,14 +6,12 @@ use std::{
 };
 
 use kvstore::pb::etcdserverpb::{RequestOp, TxnRequest, request_op::Request};
+use testkit::request::put;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
 use super::percentile;
-use crate::{
-    client::{Client, put},
-    workspace::Outcome,
-};
+use crate::{client::Client, workspace::Outcome};
 
 /// Number of clients that put many keys.
 const LOADERS: u64 = 16;

@@ -12,7 +12,8 @@ use std::{
     time::{Duration, Instant},
 };
 
-use kvstore::pb::etcdserverpb::{DeleteRangeRequest, LeaseGrantRequest, LeaseTimeToLiveRequest};
+use kvstore::pb::etcdserverpb::{LeaseGrantRequest, LeaseTimeToLiveRequest};
+use testkit::request;
 
 use self::trouble::{Stage, TROUBLES, Trouble};
 use crate::{
@@ -195,10 +196,7 @@ impl Run<'_> {
 
     /// Does what the command waits for.
     fn prompt(&self, client: &Client) -> Outcome {
-        let deletion = DeleteRangeRequest {
-            key: self.other().into(),
-            ..Default::default()
-        };
+        let deletion = request::delete(self.other(), "");
         match self.proof {
             Proof::Event => block_on(client.put(self.other(), "")).map(drop)?,
             Proof::Turn => block_on(client.call(deletion)).map(drop)?,

@@ -1,7 +1,8 @@
 //! The callers: one without a token, one with an invalid token, and the users that have logged in at both servers.
 
-use kvstore::pb::etcdserverpb::{AuthenticateRequest, AuthenticateResponse};
+use kvstore::pb::etcdserverpb::AuthenticateResponse;
 use rand::{Rng, rngs::SmallRng, seq::IndexedRandom};
+use testkit::request;
 
 use super::{
     calls::{Answer, answer},
@@ -55,10 +56,7 @@ pub async fn log_in(
     name: &'static str,
     password: &'static str,
 ) -> (Answer, Option<String>) {
-    let request = AuthenticateRequest {
-        name: name.into(),
-        password: password.into(),
-    };
+    let request = request::authenticate(name, password);
     let mut token = None;
     let take = |response: &mut AuthenticateResponse| {
         token = String::from_utf8(std::mem::take(&mut response.token).into()).ok();

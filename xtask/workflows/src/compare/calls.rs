@@ -12,6 +12,7 @@ use kvstore::{
     },
 };
 use rand::{Rng, rngs::SmallRng, seq::IndexedRandom};
+use testkit::request;
 
 use super::keys::{key, range_end};
 use crate::client::Client;
@@ -300,9 +301,7 @@ fn operation(random: &mut SmallRng, scene: Scene, kind: TxnKind) -> RequestOp {
             Request::RequestPut(put)
         }
     };
-    RequestOp {
-        request: Some(request),
-    }
+    request::op(request)
 }
 
 fn compare(random: &mut SmallRng, scene: Scene) -> Compare {

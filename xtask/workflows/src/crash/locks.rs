@@ -13,12 +13,12 @@ use std::time::Duration;
 use bytes::Bytes;
 use kvstore::pb::{
     etcdserverpb::{
-        Compare, LeaseRevokeRequest, RequestOp, TxnRequest,
+        Compare, LeaseRevokeRequest, TxnRequest,
         compare::{CompareResult, CompareTarget, TargetUnion},
-        request_op::Request,
     },
     v3lockpb::LockRequest,
 };
+use testkit::request::{self, put};
 use tokio::{
     task::JoinSet,
     time::{sleep, timeout},
@@ -31,7 +31,7 @@ use super::{
     lock_history::{COUNTER, Count, LOCK, LockAnswers},
 };
 use crate::{
-    client::{CallError, Client, clients, of_product, put},
+    client::{CallError, Client, clients, of_product},
     workspace::Outcome,
 };
 
@@ -209,9 +209,7 @@ async fn count(client: &Client, key: &Bytes, answers: &mut LockAnswers) -> Resul
             target_union: Some(TargetUnion::CreateRevision(0)),
             ..Default::default()
         }],
-        success: vec![RequestOp {
-            request: Some(Request::RequestPut(put(COUNTER, count.written()))),
-        }],
+        success: vec![request::op(put(COUNTER, count.written()))],
         ..Default::default()
     };
     let done = client.call(request).await?;

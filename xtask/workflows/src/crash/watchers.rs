@@ -14,12 +14,13 @@ use std::{
 };
 
 use kvstore::pb::etcdserverpb::WatchResponse;
+use testkit::request;
 use tokio::{sync::mpsc, task::JoinSet, time::timeout};
 
 use crate::{
     client::{Client, clients, of_product},
     history::revision,
-    watching::{Watching, is_delete, watch_request},
+    watching::{Watching, is_delete},
     workspace::Outcome,
 };
 
@@ -126,7 +127,7 @@ async fn watch(
         let client = &clients[(first + attempt) % clients.len()];
         // If a stream ends for any reason, the watcher continues at the next member.
         let mut stream = Watching::open(client);
-        let request = watch_request("", "\0", seen.revision + 1);
+        let request = request::watch("", "\0", seen.revision + 1);
         if stream.create(request).await.is_ok() {
             while let Ok(Some(response)) = stream.next_within(SILENCE_MAX).await {
                 note(&mut seen, &response)
@@ -152,7 +153,7 @@ async fn watch_by_product(
     behind: Behind,
 ) -> Outcome<(Seen, usize)> {
     let (mut behind, mut seen) = (Some(behind), NOTHING);
-    let mut watch = node_client::Watch::new(&client, watch_request("", "\0", FIRST_CHANGE));
+    let mut watch = node_client::Watch::new(&client, request::watch("", "\0", FIRST_CHANGE));
     while seen.revision < last.load(Ordering::Relaxed) {
         let noted = match timeout(SILENCE_MAX, watch.next()).await {
             Ok(Ok(response)) => note(&mut seen, &response),

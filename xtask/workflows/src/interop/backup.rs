@@ -5,13 +5,12 @@
 
 use std::{fs, path::Path};
 
-use kvstore::pb::etcdserverpb::{
-    CompactionRequest, DeleteRangeRequest, LeaseGrantRequest, PutRequest,
-};
+use kvstore::pb::etcdserverpb::{LeaseGrantRequest, PutRequest};
+use testkit::request::{self, put};
 
 use super::members::PUTS;
 use crate::{
-    client::{Client, HashKv, block_on, put},
+    client::{Client, HashKv, block_on},
     cluster::Cluster,
     go_etcd::GoEtcd,
     steps::{put_many, settled},
@@ -122,19 +121,10 @@ fn fill(endpoint: &str) -> Outcome {
     block_on(async {
         let client = Client::lazy(endpoint)?;
         client.put("long", [b'x'; 300_000]).await?;
-        let deleted = DeleteRangeRequest {
-            key: "backup/1".into(),
-            range_end: "backup/2".into(),
-            ..Default::default()
-        };
+        let deleted = request::delete("backup/1", "backup/2");
         client.call(deleted).await?;
         let revision = PUTS as i64 / 2;
-        client
-            .call(CompactionRequest {
-                revision,
-                physical: true,
-            })
-            .await?;
+        client.call(request::physical_compaction(revision)).await?;
         Ok::<_, String>(())
     })?;
     put_many(endpoint, "backup", PUTS / 2)

@@ -9,10 +9,11 @@ use std::{
 };
 
 use kvstore::pb::etcdserverpb::{LeaseGrantRequest, PutRequest};
+use testkit::request::put;
 
 use super::MIXED;
 use crate::{
-    client::{Client, block_on, put},
+    client::{Client, block_on},
     cluster::Cluster,
     go_etcd::GoEtcd,
     http_client,

@@ -5,11 +5,12 @@ use std::{path::Path, time::Duration};
 use kvstore::{
     bolt::{Change, Database, Edit},
     pb::{
-        etcdserverpb::{AlarmRequest, AlarmType, CompactionRequest, StatusRequest},
+        etcdserverpb::{AlarmRequest, AlarmType, StatusRequest},
         mvccpb::KeyValue,
     },
 };
 use prost::Message;
+use testkit::request;
 
 use super::{GO, mixed_cluster};
 use crate::{
@@ -96,10 +97,7 @@ pub fn write_another_value(database: &Path, revision: i64) -> Result<(), kvstore
 /// other kind cannot compare a revision for which Go's server has the hash of a compaction, so a put follows.
 fn alarmed(client: &Client, revision: i64) -> Outcome<u64> {
     // The periodic comparison may have raised the alarm already. The cluster then refuses both.
-    let _ = block_on(client.call(CompactionRequest {
-        revision,
-        physical: false,
-    }));
+    let _ = block_on(client.call(request::compaction(revision)));
     let _ = block_on(client.put("other", ""));
     eventually(FOUND_DEADLINE, || {
         let alarms = block_on(client.call(AlarmRequest::default()))?.alarms;

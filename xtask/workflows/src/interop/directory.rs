@@ -8,15 +8,15 @@ use kvstore::pb::{
     authpb::{Permission, permission::Type},
     etcdserverpb::{
         self as pb, AlarmRequest, AlarmType, AuthEnableRequest, AuthRoleAddRequest,
-        AuthRoleGrantPermissionRequest, AuthUserAddRequest, AuthUserGrantRoleRequest,
-        AuthUserListRequest, AuthenticateRequest, CompactionRequest, DeleteRangeRequest,
-        LeaseGrantRequest, LeaseLeasesRequest, MemberAddRequest, MemberListRequest, PutRequest,
+        AuthRoleGrantPermissionRequest, AuthUserAddRequest, AuthUserListRequest, LeaseGrantRequest,
+        LeaseLeasesRequest, MemberAddRequest, MemberListRequest, PutRequest,
         alarm_request::AlarmAction,
     },
 };
+use testkit::request::{self, put};
 
 use crate::{
-    client::{Client, HashKv, block_on, put},
+    client::{Client, HashKv, block_on},
     cluster::{Cluster, Member},
     go_etcd::GoEtcd,
     process::eventually,
@@ -133,19 +133,10 @@ pub(super) async fn work(url: &str, lease: i64) -> Outcome<Contents> {
         let lease = if at % 10 == 0 { lease } else { 0 };
         client.call(PutRequest { lease, ..key }).await?;
     }
-    let delete = DeleteRangeRequest {
-        key: "key/1".into(),
-        range_end: "key/2".into(),
-        ..Default::default()
-    };
+    let delete = request::delete("key/1", "key/2");
     client.call(delete).await?;
     let revision = client.revision().await? - 100;
-    client
-        .call(CompactionRequest {
-            revision,
-            physical: true,
-        })
-        .await?;
+    client.call(request::physical_compaction(revision)).await?;
     client.call(alarm(AlarmAction::Activate)).await?;
     contents(url).await
 }
@@ -173,11 +164,7 @@ pub(super) async fn contents(url: &str) -> Outcome<Contents> {
 
 /// A request about the alarm that [`work`] raises.
 pub(super) fn alarm(action: AlarmAction) -> AlarmRequest {
-    AlarmRequest {
-        action: action as i32,
-        member_id: 0,
-        alarm: AlarmType::Nospace as i32,
-    }
+    request::alarm(action, 0, AlarmType::Nospace)
 }
 
 /// Adds `root` and a user with permissions for the keys that begin with its name, and turns auth on. Their passwords
@@ -189,12 +176,7 @@ pub(super) async fn set_up_users(url: &str) -> Outcome {
         client
             .call(AuthRoleAddRequest { name: name.into() })
             .await?;
-        client
-            .call(AuthUserGrantRoleRequest {
-                user: name.into(),
-                role: name.into(),
-            })
-            .await?;
+        client.call(request::grant_role(name, name)).await?;
     }
     let permission = Permission {
         perm_type: Type::Readwrite as i32,
@@ -212,20 +194,13 @@ pub(super) async fn set_up_users(url: &str) -> Outcome {
 
 /// A new user whose password is its name.
 pub(super) fn user(name: &'static str) -> AuthUserAddRequest {
-    AuthUserAddRequest {
-        name: name.into(),
-        password: name.into(),
-        ..Default::default()
-    }
+    request::add_user(name, name)
 }
 
 /// Logs in a user whose password is its name, and returns the token.
 pub(super) fn log_in(url: &str, name: &'static str) -> Outcome<String> {
     let client = Client::lazy(url)?;
-    let request = AuthenticateRequest {
-        name: name.into(),
-        password: name.into(),
-    };
+    let request = request::authenticate(name, name);
     let answer = eventually(LOG_IN_DEADLINE, || {
         Ok(block_on(client.call(request.clone()))?)
     })?;

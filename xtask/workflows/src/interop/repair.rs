@@ -11,10 +11,11 @@ use std::{
 };
 
 use kvstore::pb::etcdserverpb::{CompactionRequest, LeaseGrantRequest, PutRequest};
+use testkit::request::put;
 
 pub(super) use self::lost_writes::lost_writes;
 use crate::{
-    client::{Client, HashKv, block_on, put},
+    client::{Client, HashKv, block_on},
     cluster::Cluster,
     go_etcd::{COMPARED, GoEtcd},
     steps::put_many,

@@ -8,10 +8,9 @@ use std::path::Path;
 
 use kvstore::{
     methods::Method,
-    pb::etcdserverpb::{
-        AuthDisableRequest, AuthUserListRequest, DeleteRangeRequest, alarm_request::AlarmAction,
-    },
+    pb::etcdserverpb::{AuthDisableRequest, AuthUserListRequest, alarm_request::AlarmAction},
 };
+use testkit::request::{self, put};
 use tonic::Code;
 
 use super::{
@@ -20,7 +19,7 @@ use super::{
     mixed_cluster,
 };
 use crate::{
-    client::{Client, block_on, clients, put},
+    client::{Client, block_on, clients},
     go_etcd::GoEtcd,
     steps::same_everywhere,
     workspace::Outcome,
@@ -61,10 +60,7 @@ fn rights_hold_under_an_alarm(endpoints: &[String], members: &[Client]) -> Outco
     expect(&first, alarm(AlarmAction::Activate), Code::Ok)?;
     let token = log_in(&endpoints[0], USER)?;
     for member in &members[..GO] {
-        let delete = DeleteRangeRequest {
-            key: SECRET.into(),
-            ..Default::default()
-        };
+        let delete = request::delete(SECRET, "");
         expect(&member.by(Some(&token)), delete, Code::PermissionDenied)?;
         expect(member, user("intruder"), Code::InvalidArgument)?;
     }

@@ -10,9 +10,10 @@ mod mixed;
 use std::{collections::BTreeMap, path::Path, time::Duration};
 
 use kvstore::pb::{
-    etcdserverpb::{CompactionRequest, TxnRequest, WatchResponse},
+    etcdserverpb::WatchResponse,
     mvccpb::{Event, KeyValue},
 };
+use testkit::request;
 
 use self::cases::{CASES, Case, Step};
 pub(super) use self::mixed::mixed;
@@ -72,21 +73,11 @@ async fn run(endpoint: &str, case: &Case) -> Outcome<Responses> {
     for step in (case.steps)() {
         match step {
             Step::Txn(operations) => {
-                client
-                    .call(TxnRequest {
-                        success: operations,
-                        ..Default::default()
-                    })
-                    .await?;
+                client.call(request::txn(operations)).await?;
             }
             Step::Compact(revision) => {
                 let revision = base + revision;
-                client
-                    .call(CompactionRequest {
-                        revision,
-                        physical: true,
-                    })
-                    .await?;
+                client.call(request::physical_compaction(revision)).await?;
             }
             Step::Create(mut request) => {
                 if request.start_revision > 0 {

@@ -4,9 +4,10 @@
 use std::{path::Path, process::Stdio, time::Duration};
 
 use kvstore::pb::etcdserverpb::{
-    AlarmRequest, AlarmType, MoveLeaderRequest, StatusRequest, alarm_request::AlarmAction,
+    AlarmType, MoveLeaderRequest, StatusRequest, alarm_request::AlarmAction,
 };
 use serde_json::Value;
+use testkit::request;
 
 use super::run_cases;
 use crate::{
@@ -395,11 +396,11 @@ fn apart(operator: &mut Operator<'_, '_>) -> Outcome {
 }
 
 fn corrupt(operator: &mut Operator<'_, '_>) -> Outcome {
-    let alarm = AlarmRequest {
-        action: AlarmAction::Activate.into(),
-        member_id: operator.id(FAULTY)?,
-        alarm: AlarmType::Corrupt.into(),
-    };
+    let alarm = request::alarm(
+        AlarmAction::Activate,
+        operator.id(FAULTY)?,
+        AlarmType::Corrupt,
+    );
     block_on(operator.deployment.client(LEADER)?.call(alarm))?;
     operator
         .advice(&["corrupt"], Some(FAULTY))?

@@ -7,11 +7,12 @@ use std::{
 
 use kvstore::pb::etcdserverpb::{PutRequest, WatchCreateRequest};
 use node_client::{Client, Lease, Watch};
+use testkit::request::put;
 use tokio::{task::JoinSet, time::sleep};
 use tokio_util::sync::CancellationToken;
 
 use crate::{
-    client::{block_on, of_product, put},
+    client::{block_on, of_product},
     workspace::Outcome,
 };
 

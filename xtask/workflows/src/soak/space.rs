@@ -6,9 +6,8 @@ use std::{
     time::{Duration, Instant},
 };
 
-use kvstore::pb::etcdserverpb::{
-    AlarmRequest, CompactionRequest, DeleteRangeRequest, StatusRequest,
-};
+use kvstore::pb::etcdserverpb::{AlarmRequest, CompactionRequest, StatusRequest};
+use testkit::request;
 
 use super::add_flags;
 use crate::{
@@ -124,11 +123,7 @@ fn history(cluster: &mut Cluster) -> Outcome {
 
 /// Deletes the keys from this one to the end of its folder, and compacts.
 fn free(client: &Client, key: &'static str) -> Outcome {
-    let deletion = DeleteRangeRequest {
-        key: key.into(),
-        range_end: "/reports0".into(),
-        ..Default::default()
-    };
+    let deletion = request::delete(key, "/reports0");
     block_on(client.call(deletion))?;
     let (revision, physical) = (block_on(client.revision())?, false);
     Ok(block_on(client.call(CompactionRequest { revision, physical })).map(drop)?)

@@ -1,5 +1,7 @@
 //! Spoiled histories of roles, alarms and backups.
 
+use testkit::request;
+
 use super::*;
 use crate::history::Backup;
 
@@ -64,11 +66,7 @@ fn a_write_needs_the_newest_revision_of_auth() {
 
 #[test]
 fn an_alarm_is_listed_and_refuses_puts() {
-    let alarm = |action| AlarmRequest {
-        action: action as i32,
-        member_id: 1,
-        alarm: AlarmType::Nospace as i32,
-    };
+    let alarm = |action| request::alarm(action, 1, AlarmType::Nospace);
     let raise = |h: &mut History| {
         h.apply(
             20,

@@ -1,5 +1,7 @@
 //! Spoiled histories of three members. Member 0 leads, and its disk hangs from second 20 to 50.
 
+use testkit::request;
+
 use super::*;
 use crate::{
     history::{Miss, Probe},
@@ -156,11 +158,7 @@ fn a_watch_advances_or_ends() {
             h.watches.push(Watch {
                 member: 0,
                 time: s(15)..s(end),
-                request: WatchCreateRequest {
-                    key: "key".into(),
-                    start_revision: 5,
-                    ..Default::default()
-                },
+                request: request::watch("key", "", 5),
                 responses: Vec::from_iter(arrival.map(|at| (s(at), response))),
             });
         }

@@ -7,12 +7,13 @@ use std::{
 
 use futures_util::stream;
 use kvstore::pb::etcdserverpb::{LeaseGrantRequest, LeaseKeepAliveRequest, PutRequest};
+use testkit::request::put;
 use tokio::{task, time};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use crate::{
     bench::percentile,
-    client::{Client, block_on, put},
+    client::{Client, block_on},
     cluster::Cluster,
     http_client,
     workspace::Outcome,

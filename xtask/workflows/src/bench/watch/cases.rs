@@ -8,6 +8,7 @@ use std::{
 
 use kvstore::pb::etcdserverpb::WatchCreateRequest;
 use serde_json::json;
+use testkit::request;
 use tokio::{task::JoinSet, time::timeout};
 
 use super::client::Counting;
@@ -21,7 +22,6 @@ use crate::{
     client::{Client, block_on},
     cluster::free_ports,
     process::{Process, eventually},
-    watching::watch_request,
     workspace::{self, Outcome},
 };
 
@@ -163,7 +163,7 @@ async fn history(server: &Server<'_>) -> Outcome<Vec<Figure>> {
         None => fill(server).await?,
     };
     let begun = Instant::now();
-    let request = watch_request("history/", "history0", first);
+    let request = request::watch("history/", "history0", first);
     let mut stream = Counting::open(&client, vec![request]).await?;
     let read = async {
         let mut events = 0;
@@ -209,13 +209,13 @@ async fn stopped_reader(server: &Server<'_>) -> Outcome<Vec<Figure>> {
     let (events, mut readers) = (Arc::new(AtomicU64::new(0)), JoinSet::new());
     let client = Client::lazy(&server.endpoint)?;
     for _ in 0..READERS {
-        let stream = Counting::open(&client, vec![watch_request(KEY, "", 0)]).await?;
+        let stream = Counting::open(&client, vec![request::watch(KEY, "", 0)]).await?;
         stream.count(&events, &mut readers);
     }
     let without = put_to_event(server, KEY)?.figure("/event_us/p99")?;
     let everything = WatchCreateRequest {
         prev_kv: true,
-        ..watch_request(KEY, "", 0)
+        ..request::watch(KEY, "", 0)
     };
     let other = Client::lazy(&server.endpoint)?;
     let _stopped = Counting::open(&other, vec![everything; FAN_WATCHERS]).await?;
@@ -239,7 +239,7 @@ async fn idle(server: &Server<'_>) -> Outcome<Vec<Figure>> {
         let client = Client::lazy(&server.endpoint)?;
         for stream in 0..IDLE_STREAMS {
             let key = |at| format!("idle/{connection}/{stream}/{at}");
-            let watchers = (0..IDLE_WATCHERS).map(|at| watch_request(&key(at), "", 0));
+            let watchers = (0..IDLE_WATCHERS).map(|at| request::watch(key(at), "", 0));
             streams.push(Counting::open(&client, watchers.collect()).await?);
         }
     }

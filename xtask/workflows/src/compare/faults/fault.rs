@@ -8,7 +8,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use kvstore::pb::etcdserverpb::MemberAddRequest;
+use testkit::request;
 
 use crate::{
     client::{Client, block_on},
@@ -281,10 +281,7 @@ fn grow(cluster: &mut Cluster) -> Outcome {
         member.extra = vec![format!("--initial-cluster={}", listed.join(","))];
         if at > 0 {
             member.extra.push("--initial-cluster-state=existing".into());
-            let request = MemberAddRequest {
-                peer_urls: vec![member.peer_url.clone()],
-                is_learner: false,
-            };
+            let request = request::add_voter(&member.peer_url);
             eventually(CHANGE_DEADLINE, || {
                 Ok(block_on(first.call(request.clone()))?)
             })?;

@@ -15,6 +15,7 @@ use kvstore::{
         LeaseGrantRequest, LeaseKeepAliveRequest, PutRequest, RangeRequest, RangeResponse,
     },
 };
+use testkit::request::{self, put};
 use tokio::{
     task::JoinSet,
     time::{sleep, timeout},
@@ -26,9 +27,9 @@ use super::{
     verdict::{ABANDONED_TTL, PATIENCE, Seen},
 };
 use crate::{
-    client::{Client, block_on, clients, put},
+    client::{Client, block_on, clients},
     process::eventually,
-    watching::{Watching, watch_request},
+    watching::Watching,
     workspace::Outcome,
 };
 
@@ -222,7 +223,7 @@ impl Shared {
         let request = RangeRequest {
             range_end: PUTS.1.into(),
             keys_only: true,
-            ..range(PUTS.0)
+            ..request::get(PUTS.0)
         };
         let stored = block_on(client.call(request))?.kvs;
         let stored: BTreeSet<&[u8]> = stored.iter().map(|kv| &kv.key[..]).collect();
@@ -306,7 +307,7 @@ async fn read(shared: Arc<Shared>) {
     let mut caller = Caller::new(&shared, |seen| &mut seen.read);
     loop {
         let acknowledged = shared.notes().revision;
-        shared.is_fresh(caller.call(range(RENEWED.1)).await, acknowledged);
+        shared.is_fresh(caller.call(request::get(RENEWED.1)).await, acknowledged);
         sleep(READ_PAUSE).await;
     }
 }
@@ -316,7 +317,7 @@ async fn watch(shared: Arc<Shared>) {
     let (mut at, mut next) = (FAULTY, 1);
     loop {
         let mut stream = Watching::open(&shared.clients[at].requiring_leader());
-        let created = stream.create(watch_request(PUTS.0, PUTS.1, next)).await;
+        let created = stream.create(request::watch(PUTS.0, PUTS.1, next)).await;
         let mut patience = PATIENCE;
         while created.is_ok()
             && let Ok(Some(response)) = stream.next_within(patience).await
@@ -358,7 +359,7 @@ async fn await_expiry(shared: Arc<Shared>) {
     let granted = Instant::now();
     let request = RangeRequest {
         serializable: true,
-        ..range(ABANDONED.1)
+        ..request::get(ABANDONED.1)
     };
     loop {
         let answer = shared.clients[WELL].call(request.clone()).await;
@@ -377,7 +378,7 @@ async fn probe(shared: Arc<Shared>) {
         let (begun, acknowledged) = (Instant::now(), shared.notes().revision);
         let (passes, answer, ()) = tokio::join!(
             probes::ask(&client.endpoint, PATIENCE),
-            timeout(PATIENCE, client.call(range(RENEWED.1))),
+            timeout(PATIENCE, client.call(request::get(RENEWED.1))),
             sleep(READ_PAUSE)
         );
         let answer = answer.ok().and_then(Result::ok);
@@ -386,12 +387,5 @@ async fn probe(shared: Arc<Shared>) {
             .notes()
             .seen
             .add_probes(passes, serves, begun.elapsed());
-    }
-}
-
-fn range(key: &'static str) -> RangeRequest {
-    RangeRequest {
-        key: key.into(),
-        ..Default::default()
     }
 }

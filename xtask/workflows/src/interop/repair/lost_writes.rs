@@ -17,20 +17,19 @@ use kvstore::{
     bolt::{disk::MemoryDisk, salvage::Remains},
     pb::{
         etcdserverpb::{
-            AuthRoleAddRequest, CompactionRequest, Compare, DeleteRangeRequest, LeaseGrantRequest,
-            LeaseLeasesRequest, LeaseRevokeRequest, PutRequest, RangeRequest, RequestOp,
-            SnapshotRequest, TxnRequest,
+            AuthRoleAddRequest, CompactionRequest, Compare, LeaseGrantRequest, LeaseLeasesRequest,
+            LeaseRevokeRequest, PutRequest, SnapshotRequest, TxnRequest,
             compare::{CompareTarget, TargetUnion},
-            request_op::Request,
         },
         mvccpb::KeyValue,
     },
 };
 use rand::{Rng, SeedableRng, rngs::SmallRng, seq::SliceRandom};
+use testkit::request::{self, put};
 
 use super::segment;
 use crate::{
-    client::{Client, block_on, put},
+    client::{Client, block_on},
     cluster::Cluster,
     go_etcd::GoEtcd,
     workspace::{self, Outcome},
@@ -96,14 +95,6 @@ fn failed(error: impl ToString) -> String {
     error.to_string()
 }
 
-fn all_keys() -> RangeRequest {
-    RangeRequest {
-        key: vec![0].into(),
-        range_end: vec![0].into(),
-        ..Default::default()
-    }
-}
-
 /// Writes a history. Returns the database after each commit, and the data at the end.
 async fn fill(endpoint: &str, db: &Path, random: &mut SmallRng) -> Outcome<(Vec<Vec<u8>>, Data)> {
     let client = Client::lazy(endpoint)?;
@@ -129,7 +120,7 @@ async fn fill(endpoint: &str, db: &Path, random: &mut SmallRng) -> Outcome<(Vec<
         client.call(SnapshotRequest {}).await?;
         images.push(fs::read(db).map_err(failed)?);
     }
-    let found = client.call(all_keys()).await?;
+    let found = client.call(request::all_keys()).await?;
     let leases = client.call(LeaseLeasesRequest {}).await?.leases;
     let leases = leases.iter().map(|lease| lease.id).collect();
     Ok((images, (client.revision().await?, found.kvs, leases)))
@@ -159,10 +150,7 @@ async fn change(client: &Client, leases: &mut Vec<i64>, random: &mut SmallRng) -
             client.call(AuthRoleAddRequest { name }).await?;
         }
         5..8 => {
-            let delete = DeleteRangeRequest {
-                key: key.into(),
-                ..Default::default()
-            };
+            let delete = request::delete(key, "");
             client.call(delete).await?;
         }
         8..14 => _ = client.call(creation(request)).await?,
@@ -180,9 +168,7 @@ fn creation(request: PutRequest) -> TxnRequest {
             target_union: Some(TargetUnion::ModRevision(0)),
             ..Default::default()
         }],
-        success: vec![RequestOp {
-            request: Some(Request::RequestPut(request)),
-        }],
+        success: vec![request::op(request)],
         failure: Vec::new(),
     }
 }
@@ -247,7 +233,7 @@ fn taken(file: &Path) -> Outcome<Data> {
     let backend = Arc::new(BoltBackend::on(disk, 0).map_err(failed)?);
     let store = Store::open_on(StoreConfig::new("memory"), backend).map_err(failed)?;
     let reader = store.reader();
-    let keys = reader.range(&all_keys()).map_err(failed)?.kvs;
+    let keys = reader.range(&request::all_keys()).map_err(failed)?.kvs;
     let leases = reader.leases().read().iter().map(|(id, _)| id).collect();
     Ok((reader.revision(), keys, leases))
 }

@@ -1,11 +1,7 @@
 //! The cases of the comparison: behaviour of watches that is not obvious.
 
-use kvstore::pb::etcdserverpb::{
-    DeleteRangeRequest, PutRequest, RequestOp, WatchCreateRequest, request_op::Request,
-    watch_create_request::FilterType,
-};
-
-use crate::watching::watch_request as watch;
+use kvstore::pb::etcdserverpb::{RequestOp, WatchCreateRequest, watch_create_request::FilterType};
+use testkit::request::{self, watch};
 
 /// One step of a case. Revisions are relative to the one before the case.
 pub enum Step {
@@ -24,26 +20,12 @@ pub struct Case {
     pub steps: fn() -> Vec<Step>,
 }
 
-fn operation(request: Request) -> RequestOp {
-    RequestOp {
-        request: Some(request),
-    }
-}
-
 fn put(key: &str, value: &str) -> RequestOp {
-    operation(Request::RequestPut(PutRequest {
-        key: key.as_bytes().to_vec().into(),
-        value: value.as_bytes().to_vec().into(),
-        ..Default::default()
-    }))
+    request::op(request::put(key, value))
 }
 
 fn delete(key: &str, range_end: &str) -> RequestOp {
-    operation(Request::RequestDeleteRange(DeleteRangeRequest {
-        key: key.as_bytes().to_vec().into(),
-        range_end: range_end.as_bytes().to_vec().into(),
-        prev_kv: false,
-    }))
+    request::op(request::delete(key, range_end))
 }
 
 fn with_id(watch_id: i64) -> Step {

@@ -5,12 +5,14 @@
 
 use std::path::Path;
 
+use testkit::request;
+
 use crate::{
     client::{block_on, clients},
     go_etcd::GoEtcd,
     interop::{FLAGS, GO, mixed_cluster},
     steps::{move_leader, same_everywhere},
-    watching::{Watching, watch_request},
+    watching::Watching,
     workspace::Outcome,
 };
 
@@ -34,7 +36,7 @@ async fn every_event_at_each_member(endpoints: &[String]) -> Outcome {
     let mut watches = Vec::new();
     for client in &clients {
         let mut watch = Watching::open(client);
-        let request = watch_request("watched/", "watched0", first);
+        let request = request::watch("watched/", "watched0", first);
         watch.create(request).await?;
         watches.push(watch);
     }

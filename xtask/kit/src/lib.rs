@@ -1,0 +1,8 @@
+//! The test kit: what the tests of all crates, the workflows and the simulator share. It is not published.
+//!
+//! Invariant: it depends on no store, raft node or transport, so their tests can use it and its model stays independent.
+
+pub mod request;
+
+#[doc(hidden)]
+pub use kvstore_pb::etcdserverpb::InternalRaftRequest;
