@@ -8,9 +8,7 @@ use std::{
 };
 
 use kvstore::pb::etcdserverpb::{
-    AuthEnableRequest, AuthEnableResponse, AuthUserAddResponse, AuthUserGrantRoleResponse,
-    CompactionResponse, HashKvRequest, HashKvResponse, RangeRequest, RangeResponse, StatusRequest,
-    StatusResponse,
+    AuthEnableRequest, HashKvRequest, HashKvResponse, RangeRequest, RangeResponse, StatusRequest,
 };
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
@@ -59,8 +57,7 @@ fn save(member: &MemberProcess, to: &Path) {
 }
 
 fn hash_kv(member: &MemberProcess, revision: i64) -> HashKvResponse {
-    let call = "/etcdserverpb.Maintenance/HashKV";
-    let hash = member.call::<_, HashKvResponse>(call, HashKvRequest { revision });
+    let hash = member.call(HashKvRequest { revision });
     HashKvResponse {
         header: None,
         ..hash.unwrap()
@@ -68,7 +65,7 @@ fn hash_kv(member: &MemberProcess, revision: i64) -> HashKvResponse {
 }
 
 fn get(member: &MemberProcess, request: RangeRequest) -> Result<RangeResponse, tonic::Status> {
-    member.call("/etcdserverpb.KV/Range", request)
+    member.call(request)
 }
 
 fn value(member: &MemberProcess, key: &'static str) -> Option<Vec<u8>> {
@@ -282,12 +279,9 @@ fn a_database_is_defragmented_while_no_member_uses_it() {
     for at in 0..100 {
         member.put("large", &format!("{at}{large}")).unwrap();
     }
-    let status =
-        member.call::<_, StatusResponse>("/etcdserverpb.Maintenance/Status", StatusRequest {});
+    let status = member.call(StatusRequest {});
     let revision = status.unwrap().header.unwrap().revision;
-    let compact = request::physical_compaction(revision);
-    let compacted = member.call::<_, CompactionResponse>("/etcdserverpb.KV/Compact", compact);
-    compacted.unwrap();
+    member.call(request::physical_compaction(revision)).unwrap();
     let hash = hash_kv(&member, 0);
     let data_flag = format!("--data-dir={}", dir.path().display());
     let reason = error_of(&["defrag", &data_flag]);
@@ -309,15 +303,10 @@ fn a_user_with_the_role_root_may_save_a_snapshot() {
     let dir = tempfile::tempdir().unwrap();
     let member = MemberProcess::alone(&dir.path().join("m"), &["--bcrypt-cost=4"]);
     let user = request::add_user("root", "secret");
-    let added = member.call::<_, AuthUserAddResponse>("/etcdserverpb.Auth/UserAdd", user);
+    let added = member.call(user);
     added.unwrap();
-    let role = request::grant_role("root", "root");
-    let call = "/etcdserverpb.Auth/UserGrantRole";
-    let granted = member.call::<_, AuthUserGrantRoleResponse>(call, role);
-    granted.unwrap();
-    let call = "/etcdserverpb.Auth/AuthEnable";
-    let enabled = member.call::<_, AuthEnableResponse>(call, AuthEnableRequest {});
-    enabled.unwrap();
+    member.call(request::grant_role("root", "root")).unwrap();
+    member.call(AuthEnableRequest {}).unwrap();
 
     let endpoint = format!("--endpoints={}", url(member.ports.client));
     let to = dir.path().join("backup.db");

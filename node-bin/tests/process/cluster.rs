@@ -7,10 +7,7 @@ use std::{
     time::Duration,
 };
 
-use kvstore::pb::etcdserverpb::{
-    CompactionResponse, MemberAddResponse, MemberPromoteRequest, MemberPromoteResponse,
-    RangeResponse,
-};
+use kvstore::pb::etcdserverpb::MemberPromoteRequest;
 use rustix::process::Signal;
 use serde_json::Value;
 use testkit::request;
@@ -110,14 +107,10 @@ fn members_export_the_metrics_of_go_members() {
     leader_first(&mut members);
     for member in &members {
         member.put("key", "value").unwrap();
-        let range = request::get("key");
-        let found: RangeResponse = member.call("/etcdserverpb.KV/Range", range).unwrap();
+        let found = member.call(request::get("key")).unwrap();
         assert_eq!(found.count, 1);
     }
-    let compaction = request::physical_compaction(3);
-    let _: CompactionResponse = members[0]
-        .call("/etcdserverpb.KV/Compact", compaction)
-        .unwrap();
+    members[0].call(request::physical_compaction(3)).unwrap();
 
     let mut left_out: BTreeSet<&(&str, &str)> = BTreeSet::new();
     for list in [
@@ -347,13 +340,9 @@ fn promotions_are_counted_and_an_added_member_s_directory_is_its_own() {
         leader.put("key", "value").unwrap();
     }
     let ports = Ports::free();
-    let add = request::add_learner(url(ports.peer));
-    let added: MemberAddResponse = leader.call("/etcdserverpb.Cluster/MemberAdd", add).unwrap();
+    let added = leader.call(request::add_learner(url(ports.peer))).unwrap();
     let id = added.member.unwrap().id;
-    let promote = || {
-        let request = MemberPromoteRequest { id };
-        leader.call::<_, MemberPromoteResponse>("/etcdserverpb.Cluster/MemberPromote", request)
-    };
+    let promote = || leader.call(MemberPromoteRequest { id });
     let lags = "etcdserver: can only promote a learner member which is in sync with leader";
     assert_eq!(promote().unwrap_err().message(), lags);
     let counted = |line: &str| get(leader.ports.metrics, "/metrics").1.contains(line);

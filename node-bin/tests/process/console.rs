@@ -8,7 +8,6 @@ use std::{
     time::Duration,
 };
 
-use kvstore::pb::etcdserverpb::MemberAddResponse;
 use serde_json::{Value, json};
 use testkit::request;
 
@@ -206,7 +205,7 @@ fn requests_that_wait_for_a_silent_member_leave_connections_for_probes() {
     let member = MemberProcess::alone(data.path(), &[]);
     let silent = TcpListener::bind("127.0.0.1:0").unwrap();
     let add = request::add_learner(url(silent.local_addr().unwrap().port()));
-    let _: MemberAddResponse = member.call("/etcdserverpb.Cluster/MemberAdd", add).unwrap();
+    member.call(add).unwrap();
     let port = member.ports.metrics;
     patiently("turned away", || {
         let statuses = thread::scope(|threads| {

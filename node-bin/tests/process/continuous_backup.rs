@@ -13,9 +13,7 @@ use std::{
 };
 
 use age::{pq, secrecy::ExposeSecret};
-use kvstore::pb::etcdserverpb::{
-    Compare, RangeRequest, RangeResponse, TxnRequest, TxnResponse, compare::TargetUnion,
-};
+use kvstore::pb::etcdserverpb::{Compare, RangeRequest, TxnRequest, compare::TargetUnion};
 use rustix::process::Signal;
 use testkit::request;
 
@@ -142,8 +140,7 @@ fn count(member: &MemberProcess) -> i64 {
         count_only: true,
         ..request::all_keys()
     };
-    let found: RangeResponse = member.call("/etcdserverpb.KV/Range", all).unwrap();
-    found.count
+    member.call(all).unwrap().count
 }
 
 fn etcdctl(member: &MemberProcess, words: &str) -> String {
@@ -255,7 +252,7 @@ fn the_log_shows_only_what_transactions_and_leases_have_done() {
     member.put("/b/1", "v").unwrap();
     // The second one finds nothing to delete.
     for _ in 0..2 {
-        let _: TxnResponse = member.call("/etcdserverpb.KV/Txn", txn.clone()).unwrap();
+        member.call(txn.clone()).unwrap();
     }
     let granted = etcdctl(&member, "lease grant 1000");
     let lease = granted.split(' ').nth(1).unwrap();

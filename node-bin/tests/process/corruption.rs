@@ -5,7 +5,7 @@ use std::{ops::ControlFlow, path::Path};
 use kvstore::{
     backend::WHOLE,
     bolt::{Change, Database, Edit},
-    pb::etcdserverpb::{AlarmRequest, AlarmResponse, AlarmType, CompactionResponse},
+    pb::etcdserverpb::{AlarmRequest, AlarmType},
 };
 use testkit::request;
 use tonic::Code;
@@ -63,9 +63,8 @@ fn with_a_corrupt_follower(cluster: &Cluster) -> Vec<MemberProcess> {
 fn corrupt_member(member: &MemberProcess) -> u64 {
     let mut alarms = Vec::new();
     eventually("alarmed", || {
-        let list = AlarmRequest::default();
-        let listed = member.call("/etcdserverpb.Maintenance/Alarm", list);
-        alarms = listed.map_or_else(|_| Vec::new(), |listed: AlarmResponse| listed.alarms);
+        let listed = member.call(AlarmRequest::default());
+        alarms = listed.map_or_else(|_| Vec::new(), |listed| listed.alarms);
         !alarms.is_empty()
     });
     assert_eq!(alarms[0].alarm, AlarmType::Corrupt as i32);
@@ -109,8 +108,6 @@ fn compaction_hashes_identify_the_corrupt_member() {
     let cluster = Cluster::new(3, &flags);
     let members = with_a_corrupt_follower(&cluster);
     let expected = id(&members[2]);
-    let compaction = request::compaction(4);
-    let compacted = members[0].call("/etcdserverpb.KV/Compact", compaction);
-    let _: CompactionResponse = compacted.unwrap();
+    members[0].call(request::compaction(4)).unwrap();
     assert_eq!(corrupt_member(&members[0]), expected);
 }

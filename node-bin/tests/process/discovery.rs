@@ -11,7 +11,7 @@ use domain::{
     base::{Message, MessageBuilder, Name, iana::Rcode},
     rdata::Srv,
 };
-use kvstore::pb::etcdserverpb::{MemberListRequest, MemberListResponse};
+use kvstore::pb::etcdserverpb::MemberListRequest;
 
 use crate::member::{MemberProcess, Ports, SERVING, command, refusal, url};
 
@@ -55,8 +55,7 @@ fn form_a_cluster(dir: &Path, ports: &[Ports], flags: &[String]) {
         member.until(SERVING);
     }
     let request = MemberListRequest { linearizable: true };
-    let path = "/etcdserverpb.Cluster/MemberList";
-    let found: MemberListResponse = members[0].call(path, request).unwrap();
+    let found = members[0].call(request).unwrap();
     let mut found: Vec<String> = found.members.into_iter().map(|found| found.name).collect();
     found.sort();
     assert_eq!(found, names);

@@ -8,8 +8,7 @@ use std::{
 };
 
 use kvstore::pb::etcdserverpb::{
-    AlarmRequest, AlarmResponse, AlarmType, CompactionResponse, DefragmentRequest,
-    DefragmentResponse, RangeRequest, RangeResponse, alarm_request::AlarmAction,
+    AlarmRequest, AlarmType, DefragmentRequest, RangeRequest, alarm_request::AlarmAction,
 };
 use testkit::request;
 
@@ -253,7 +252,7 @@ fn a_full_disk_is_reported_and_loses_no_acknowledged_write() {
         count_only: true,
         ..request::range("0", "1")
     };
-    let found: RangeResponse = member.call("/etcdserverpb.KV/Range", all).unwrap();
+    let found = member.call(all).unwrap();
     assert!(found.count >= acknowledged as i64, "{}", found.count);
 }
 
@@ -267,20 +266,17 @@ fn a_member_over_its_quota_recovers_after_compaction_and_defragmentation() {
     let text = "etcdserver: mvcc: database space exceeded";
     assert_eq!(refused.unwrap().message(), text);
 
-    let compaction = request::physical_compaction(member.revision());
-    let compacted = member.call("/etcdserverpb.KV/Compact", compaction);
-    let _: CompactionResponse = compacted.unwrap();
-    let packed = member.call("/etcdserverpb.Maintenance/Defragment", DefragmentRequest {});
-    let _: DefragmentResponse = packed.unwrap();
+    let compacted = member.call(request::physical_compaction(member.revision()));
+    compacted.unwrap();
+    member.call(DefragmentRequest {}).unwrap();
     // The alarm stays active until an operator clears it.
     assert_eq!(member.put("key", "value").unwrap_err().message(), text);
-    let alarm = "/etcdserverpb.Maintenance/Alarm";
-    let listed: AlarmResponse = member.call(alarm, AlarmRequest::default()).unwrap();
+    let listed = member.call(AlarmRequest::default()).unwrap();
     let disarm = request::alarm(
         AlarmAction::Deactivate,
         listed.alarms[0].member_id,
         AlarmType::Nospace,
     );
-    let _: AlarmResponse = member.call(alarm, disarm).unwrap();
+    member.call(disarm).unwrap();
     member.put("key", "value").unwrap();
 }

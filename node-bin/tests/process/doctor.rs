@@ -2,9 +2,7 @@
 
 use std::{fs, process::Command};
 
-use kvstore::pb::etcdserverpb::{
-    AlarmResponse, AlarmType, MemberAddResponse, alarm_request::AlarmAction,
-};
+use kvstore::pb::etcdserverpb::{AlarmType, alarm_request::AlarmAction};
 use serde_json::{Value, json};
 use testkit::request;
 
@@ -122,9 +120,7 @@ fn it_reads_alarms_and_history_without_a_write() {
     }
     output_of(&["etcdctl", "compact", "3", &endpoint]);
     let alarm = request::alarm(AlarmAction::Activate, 0xabc, AlarmType::Nospace);
-    let _: AlarmResponse = member
-        .call("/etcdserverpb.Maintenance/Alarm", alarm)
-        .unwrap();
+    member.call(alarm).unwrap();
 
     expect(ports, "--writers", 0, |json| {
         let prefixes = json!([{"prefix": "/a/", "changes": 3, "bytes": 27}, {"prefix": "/b/", "changes": 1, "bytes": 9}]);
@@ -224,8 +220,7 @@ fn at_a_learner_it_judges_that_one_and_asks_for_a_voter() {
         MemberProcess::alone(&data.path().join("m"), &[]),
         Ports::free(),
     );
-    let add = request::add_learner(url(ports.peer));
-    let _: MemberAddResponse = leader.call("/etcdserverpb.Cluster/MemberAdd", add).unwrap();
+    leader.call(request::add_learner(url(ports.peer))).unwrap();
     let path = data.path().join("added");
     let mut learner = MemberProcess::spawn(join("added", &path, ports, leader.ports), ports);
     learner.until(SERVING);

@@ -1,8 +1,7 @@
 //! Tests with clusters that go back one minor version. To do so, members announce the older version.
 
 use kvstore::pb::etcdserverpb::{
-    DowngradeRequest, DowngradeResponse, StatusRequest, StatusResponse,
-    downgrade_request::DowngradeAction,
+    DowngradeRequest, StatusRequest, downgrade_request::DowngradeAction,
 };
 use rustix::process::Signal;
 use serde_json::{Value, json};
@@ -23,14 +22,13 @@ fn downgrade(member: &MemberProcess, action: DowngradeAction) -> Result<String, 
         action: action as i32,
         version: "3.5".into(),
     };
-    let response = member.call("/etcdserverpb.Maintenance/Downgrade", request);
-    response.map(|response: DowngradeResponse| response.version)
+    let response = member.call(request);
+    response.map(|response| response.version)
 }
 
 /// The target of the downgrade in progress; empty if there is none.
 fn target(member: &MemberProcess) -> String {
-    let status = member.call("/etcdserverpb.Maintenance/Status", StatusRequest {});
-    let status: StatusResponse = status.unwrap();
+    let status = member.call(StatusRequest {}).unwrap();
     status.downgrade_info.unwrap().target_version
 }
 

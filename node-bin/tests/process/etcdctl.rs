@@ -6,9 +6,7 @@ use std::{
     sync::Arc,
 };
 
-use kvstore::pb::etcdserverpb::{
-    AuthenticateResponse, DowngradeVersionTestRequest, StatusRequest, StatusResponse,
-};
+use kvstore::pb::etcdserverpb::{DowngradeVersionTestRequest, StatusRequest};
 use prost::Message;
 use raft_node::{
     disk::RealDisk,
@@ -105,9 +103,8 @@ fn a_token_takes_the_place_of_a_user() {
     let etcdctl = ["etcdctl", "--endpoints", &endpoint];
     output_of(&[&etcdctl[..], &["user", "add", "root:secret"]].concat());
     output_of(&[&etcdctl[..], &["auth", "enable"]].concat());
-    let request = request::authenticate("root", "secret");
-    let login = member.call("/etcdserverpb.Auth/Authenticate", request);
-    let login: AuthenticateResponse = login.unwrap();
+    let login = member.call(request::authenticate("root", "secret"));
+    let login = login.unwrap();
     let token = str::from_utf8(&login.token).unwrap();
     let put = [&etcdctl[..], &["put", "k", "v", "--auth-jwt-token", token]];
     assert_eq!(output_of(&put.concat()), "OK\n");
@@ -219,8 +216,8 @@ fn a_migration_needs_a_log_that_the_older_version_understands() {
     let dir = tempfile::tempdir().unwrap();
     let mut member = MemberProcess::alone(dir.path(), &[]);
     eventually("the cluster has its version", || {
-        let status = member.call("/etcdserverpb.Maintenance/Status", StatusRequest {});
-        status.is_ok_and(|status: StatusResponse| status.storage_version == "3.6.0")
+        let status = member.call(StatusRequest {});
+        status.is_ok_and(|status| status.storage_version == "3.6.0")
     });
     assert!(member.terminate().success());
     // Returns the last line.

@@ -9,7 +9,7 @@ use std::{
     time::Duration,
 };
 
-use kvstore::pb::etcdserverpb::{LeaseGrantRequest, LeaseGrantResponse};
+use kvstore::pb::etcdserverpb::LeaseGrantRequest;
 
 use crate::{
     cluster::Cluster,
@@ -81,9 +81,7 @@ fn a_member_is_reached_through_the_proxy_of_the_environment() {
 fn a_lease_is_kept_alive_over_an_outage_that_is_longer_than_the_command_timeout() {
     let cluster = Cluster::new(1, &[]);
     let members = cluster.start();
-    let grant = LeaseGrantRequest { ttl: 27, id: 16 };
-    let granted: Result<LeaseGrantResponse, _> =
-        members[0].call("/etcdserverpb.Lease/LeaseGrant", grant);
+    let granted = members[0].call(LeaseGrantRequest { ttl: 27, id: 16 });
     granted.unwrap();
     let words = "lease keep-alive 10 --command-timeout=3s";
     let mut tool = etcdctl(&url(members[0].ports.client), words);

@@ -8,9 +8,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use kvstore::pb::etcdserverpb::{
-    DefragmentRequest, DefragmentResponse, LeaseRevokeRequest, LeaseRevokeResponse,
-};
+use kvstore::pb::etcdserverpb::{DefragmentRequest, LeaseRevokeRequest};
 
 use crate::{
     cluster::Cluster,
@@ -86,10 +84,7 @@ fn a_member_that_ends_at_a_failpoint_keeps_all_acknowledged_writes() {
 fn failpoints_delay_and_fail_steps_while_the_member_goes_on() {
     let data = tempfile::tempdir().unwrap();
     let member = Member::start(data.path(), r#"defragdbFail=1*return("no luck")"#);
-    let defragment = || -> Result<DefragmentResponse, _> {
-        let method = "/etcdserverpb.Maintenance/Defragment";
-        member.process.call(method, DefragmentRequest::default())
-    };
+    let defragment = || member.process.call(DefragmentRequest::default());
     let refusal = defragment().unwrap_err();
     assert!(refusal.message().contains("no luck"), "{refusal}");
     defragment().unwrap();
@@ -199,9 +194,7 @@ fn a_leader_whose_disk_hangs_in_a_quiet_cluster_hands_over_and_sends_its_clients
     let ports = leader.ports;
     let watcher = thread::spawn(move || MemberProcess::watch_to_the_end(ports));
     let writer = thread::spawn(move || ports.put("key", "value"));
-    let revocation = LeaseRevokeRequest { id: revoked };
-    let answer = other.call("/etcdserverpb.Lease/LeaseRevoke", revocation);
-    let _: LeaseRevokeResponse = answer.unwrap();
+    other.call(LeaseRevokeRequest { id: revoked }).unwrap();
     assert_eq!(
         other.renew_again(revoked),
         0,

@@ -14,7 +14,6 @@ use crate::{
     corruption::VALUE,
     lost_data::{grow, grown},
     member::{MemberProcess, Ports, SERVING, command, eventually, get, refusal, try_get, url},
-    space::call,
 };
 
 const FLAGS: [&str; 4] = [
@@ -57,7 +56,7 @@ fn with_one_stopped() -> (Cluster, Vec<MemberProcess>) {
 fn listed(member: &MemberProcess) -> Vec<Member> {
     let mut members = None;
     eventually("listed", || {
-        members = call(member, MemberListRequest { linearizable: true }).ok();
+        members = member.call(MemberListRequest { linearizable: true }).ok();
         members.is_some()
     });
     members.unwrap().members
@@ -82,8 +81,9 @@ fn assert_heals(healed: &mut MemberProcess, other: &MemberProcess, old: u64) {
     );
     assert_eq!(members.len(), 3);
     eventually("put", || healed.put("after", "healing").is_ok());
-    let hash = |member| {
-        call(member, HashKvRequest { revision: 0 })
+    let hash = |member: &MemberProcess| {
+        member
+            .call(HashKvRequest { revision: 0 })
             .map(|hash| hash.hash)
             .ok()
     };
@@ -91,7 +91,9 @@ fn assert_heals(healed: &mut MemberProcess, other: &MemberProcess, old: u64) {
         hash(healed).is_some_and(|own| hash(other) == Some(own))
     });
     eventually("without alarms", || {
-        call(other, AlarmRequest::default()).is_ok_and(|listed| listed.alarms.is_empty())
+        other
+            .call(AlarmRequest::default())
+            .is_ok_and(|listed| listed.alarms.is_empty())
     });
 }
 
@@ -173,7 +175,7 @@ fn a_founding_takes_all_founders_and_a_wiped_member_waits_for_its_cluster() {
     let dir = cluster.path(2);
     let plan = fs::read_to_string(dir.join("member.healed")).unwrap();
     let mut plan: serde_json::Value = serde_json::from_str(&plan).unwrap();
-    let listed = call(&first, MemberListRequest::default()).unwrap().members;
+    let listed = first.call(MemberListRequest::default()).unwrap().members;
     plan["new_id"] = listed
         .iter()
         .find(|member| member.name == "n2")
@@ -271,7 +273,7 @@ fn without_a_majority_or_after_its_removal_a_member_changes_nothing() {
     assert_eq!(id_of_last(&members[0]), old);
     eventually("removed", || {
         // The list shows the result.
-        let _ = call(&members[0], MemberRemoveRequest { id: old });
+        let _ = members[0].call(MemberRemoveRequest { id: old });
         members.iter().all(|member| listed(member).len() == 2)
     });
     waits_for("never healed");

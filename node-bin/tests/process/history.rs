@@ -5,10 +5,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use kvstore::pb::etcdserverpb::{
-    MemberAddResponse, MemberListRequest, MemberListResponse, MemberRemoveRequest,
-    MemberRemoveResponse, RangeRequest, RangeResponse,
-};
+use kvstore::pb::etcdserverpb::{MemberListRequest, MemberRemoveRequest, RangeRequest};
 use testkit::request;
 
 use crate::{
@@ -118,8 +115,7 @@ fn keys(member: &MemberProcess) -> i64 {
         serializable: true,
         ..request::range("key", "kez")
     };
-    let found: RangeResponse = member.call("/etcdserverpb.KV/Range", all).unwrap();
-    found.count
+    member.call(all).unwrap().count
 }
 
 #[test]
@@ -231,11 +227,7 @@ fn a_member_starts_without_snap_files() {
 }
 
 fn member_ids(member: &MemberProcess) -> (u64, Vec<u64>) {
-    let list = member.call(
-        "/etcdserverpb.Cluster/MemberList",
-        MemberListRequest::default(),
-    );
-    let list: MemberListResponse = list.unwrap();
+    let list = member.call(MemberListRequest::default()).unwrap();
     let ids = list.members.iter().map(|member| member.id);
     (list.header.unwrap().member_id, ids.collect())
 }
@@ -261,9 +253,7 @@ fn a_removed_member_can_be_forced_to_become_a_cluster() {
     put_keys(&members[0], 0..10);
     // The leader applies its own removal. It may end before it answers.
     let id = member_ids(&members[0]).0;
-    let remove = MemberRemoveRequest { id };
-    let _: Result<MemberRemoveResponse, _> =
-        members[0].call("/etcdserverpb.Cluster/MemberRemove", remove);
+    let _ = members[0].call(MemberRemoveRequest { id });
     members[0].end();
     let ports = members[0].ports;
     drop(members);
@@ -274,8 +264,7 @@ fn a_removed_member_can_be_forced_to_become_a_cluster() {
 fn a_learner_can_be_forced_to_become_a_cluster_before_its_database_knows_it() {
     let split = Split::used(&[]);
     let (voter, ports) = (split.start(&[]), Ports::free());
-    let add = request::add_learner(url(ports.peer));
-    let _: MemberAddResponse = voter.call("/etcdserverpb.Cluster/MemberAdd", add).unwrap();
+    voter.call(request::add_learner(url(ports.peer))).unwrap();
     let list = format!(
         "--initial-cluster=m={},l={}",
         url(voter.ports.peer),

@@ -2,7 +2,6 @@
 
 use std::fs;
 
-use kvstore::pb::etcdserverpb::TxnResponse;
 use serde_json::{Value, json};
 use testkit::request::{self, op};
 
@@ -86,7 +85,7 @@ fn the_memory_of_a_member_does_not_follow_the_length_of_a_response() {
     let mut success = vec![op(read); 1500];
     success.push(op(request::put("written", "")));
     let (revision, request) = (member.revision(), request::txn(success));
-    let refused = member.call::<_, TxnResponse>("/etcdserverpb.KV/Txn", request);
+    let refused = member.call(request);
     assert_eq!(refused.unwrap_err().code(), tonic::Code::ResourceExhausted);
     assert_eq!(member.revision(), revision + 1);
     let grown = peak(&member) - before;

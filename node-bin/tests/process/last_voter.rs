@@ -2,9 +2,7 @@
 
 use std::{path::Path, sync::Arc};
 
-use kvstore::pb::etcdserverpb::{
-    MemberListRequest, MemberListResponse, MemberRemoveRequest, MemberRemoveResponse,
-};
+use kvstore::pb::etcdserverpb::{MemberListRequest, MemberRemoveRequest};
 use raft_node::{
     disk::RealDisk,
     wal::{Wal, WalOptions},
@@ -14,12 +12,7 @@ use transport_core::raftpb::{ConfChange, ConfChangeType, Entry, EntryType, HardS
 use crate::member::MemberProcess;
 
 fn only_member(member: &MemberProcess) -> u64 {
-    let list: MemberListResponse = member
-        .call(
-            "/etcdserverpb.Cluster/MemberList",
-            MemberListRequest::default(),
-        )
-        .unwrap();
+    let list = member.call(MemberListRequest::default()).unwrap();
     assert_eq!(list.members.len(), 1);
     list.members[0].id
 }
@@ -31,8 +24,7 @@ fn the_last_voter_is_not_removed_even_without_the_strict_check() {
     let remove = MemberRemoveRequest {
         id: only_member(&member),
     };
-    let refused: Result<MemberRemoveResponse, _> =
-        member.call("/etcdserverpb.Cluster/MemberRemove", remove);
+    let refused = member.call(remove);
     assert_eq!(
         refused.unwrap_err().message(),
         "etcdserver: re-configuration failed due to not enough started members"

@@ -3,8 +3,8 @@
 use std::time::{Duration, Instant};
 
 use kvstore::pb::etcdserverpb::{
-    LeaseGrantRequest, LeaseGrantResponse, LeaseKeepAliveRequest, LeaseKeepAliveResponse,
-    LeaseTimeToLiveRequest, LeaseTimeToLiveResponse, PutRequest, PutResponse, RangeResponse,
+    LeaseGrantRequest, LeaseKeepAliveRequest, LeaseTimeToLiveRequest, LeaseTimeToLiveResponse,
+    PutRequest,
 };
 use rustix::process::Signal;
 use testkit::request;
@@ -18,17 +18,14 @@ use crate::{
 impl MemberProcess {
     /// Grants a lease and attaches a key of the same name.
     pub(crate) fn grant(&self, id: i64, ttl: i64) {
-        let request = LeaseGrantRequest { id, ttl };
-        let granted: LeaseGrantResponse = self
-            .call("/etcdserverpb.Lease/LeaseGrant", request)
-            .unwrap();
+        let granted = self.call(LeaseGrantRequest { id, ttl }).unwrap();
         assert_eq!(granted.ttl, ttl);
         let request = PutRequest {
             key: format!("{id}").into(),
             lease: id,
             ..Default::default()
         };
-        let _: PutResponse = self.call("/etcdserverpb.KV/Put", request).unwrap();
+        self.call(request).unwrap();
     }
 
     /// Renews leases over one stream. Returns the time to live of each.
@@ -37,8 +34,7 @@ impl MemberProcess {
             .iter()
             .map(|id| LeaseKeepAliveRequest { id: *id })
             .collect();
-        let renewed: Vec<LeaseKeepAliveResponse> =
-            self.stream("/etcdserverpb.Lease/LeaseKeepAlive", requests)?;
+        let renewed = self.stream(requests)?;
         Ok(renewed.iter().map(|renewed| renewed.ttl).collect())
     }
 
@@ -49,15 +45,12 @@ impl MemberProcess {
     }
 
     pub(crate) fn time_to_live(&self, id: i64) -> Result<LeaseTimeToLiveResponse, Status> {
-        let request = LeaseTimeToLiveRequest { id, keys: true };
-        self.call("/etcdserverpb.Lease/LeaseTimeToLive", request)
+        self.call(LeaseTimeToLiveRequest { id, keys: true })
     }
 
     /// Number of keys.
     fn count(&self) -> i64 {
-        let all = request::all_keys();
-        let found: Result<RangeResponse, _> = self.call("/etcdserverpb.KV/Range", all);
-        found.unwrap().count
+        self.call(request::all_keys()).unwrap().count
     }
 }
 

@@ -7,7 +7,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use kvstore::pb::etcdserverpb::{PutRequest, PutResponse, RangeRequest, RangeResponse};
+use kvstore::pb::etcdserverpb::{PutRequest, RangeRequest};
 use serde_json::Value;
 use testkit::request;
 use transport_core::MemberId;
@@ -159,9 +159,7 @@ fn history_is_compacted_as_the_flags_say() {
         revision: revision - 1,
         ..request::get("key")
     };
-    let refused = member
-        .call::<_, RangeResponse>("/etcdserverpb.KV/Range", old)
-        .unwrap_err();
+    let refused = member.call(old).unwrap_err();
     assert_eq!(
         refused.message(),
         "etcdserver: mvcc: required revision has been compacted"
@@ -254,15 +252,14 @@ fn slow_requests_are_named_without_their_values() {
     let mut member = MemberProcess::alone(&data.path().join("m"), &flags);
     member.put("/pods/a", "confidential").unwrap();
     let range = request::range("/pods/", "/pods0");
-    let read: Result<RangeResponse, _> = member.call("/etcdserverpb.KV/Range", range);
+    let read = member.call(range);
     assert_eq!(read.unwrap().count, 1);
     let refused = PutRequest {
         key: "/pods/b".into(),
         lease: 7,
         ..Default::default()
     };
-    let refused: Result<PutResponse, _> = member.call("/etcdserverpb.KV/Put", refused);
-    refused.unwrap_err();
+    member.call(refused).unwrap_err();
     let counted = member.metric("etcd_server_slow_apply_total").unwrap();
     member.signal_to_end();
     let (lines, _) = member.end();

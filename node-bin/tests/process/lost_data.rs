@@ -2,7 +2,6 @@
 
 use std::{fs, path::Path, process::Command};
 
-use kvstore::pb::etcdserverpb::MemberAddResponse;
 use serde_json::Value;
 use testkit::request;
 
@@ -30,9 +29,7 @@ pub(crate) fn grow(cluster: &Cluster) -> Vec<MemberProcess> {
         if let Some(first) = members.first() {
             wait_for_cluster_version(first.ports);
             eventually("added", || {
-                let request = request::add_voter(url(ports.peer));
-                let method = "/etcdserverpb.Cluster/MemberAdd";
-                first.call::<_, MemberAddResponse>(method, request).is_ok()
+                first.call(request::add_voter(url(ports.peer))).is_ok()
             });
         }
         let mut member = MemberProcess::spawn(grown(cluster, at), *ports);

@@ -11,7 +11,7 @@ use std::{
 };
 
 use futures_util::TryStreamExt;
-use kvstore::pb::etcdserverpb::{PutResponse, RangeResponse};
+use kvstore::{methods::Method, pb::etcdserverpb::PutResponse};
 use prost::Message;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
@@ -44,16 +44,12 @@ impl Ports {
         }
     }
 
-    /// Calls a method.
-    pub(crate) fn call<Q, A>(self, path: &'static str, request: Q) -> Result<A, tonic::Status>
-    where
-        Q: Message + 'static,
-        A: Message + Default + 'static,
-    {
-        self.send(path, tonic::Request::new(request))
+    /// Calls the method of this request.
+    pub(crate) fn call<Q: Method>(self, request: Q) -> Result<Q::Response, tonic::Status> {
+        self.send(Q::PATH, tonic::Request::new(request))
     }
 
-    /// Calls a method with metadata.
+    /// Calls any method, also with metadata.
     pub(crate) fn send<Q, A>(
         self,
         path: &'static str,
@@ -102,8 +98,7 @@ impl Ports {
     }
 
     pub(crate) fn put(self, key: &str, value: &str) -> Result<PutResponse, tonic::Status> {
-        let request = request::put(key, value);
-        self.call("/etcdserverpb.KV/Put", request)
+        self.call(request::put(key, value))
     }
 }
 
@@ -247,26 +242,15 @@ impl MemberProcess {
         });
     }
 
-    /// Calls a method.
-    pub(crate) fn call<Q, A>(&self, path: &'static str, request: Q) -> Result<A, tonic::Status>
-    where
-        Q: Message + 'static,
-        A: Message + Default + 'static,
-    {
-        self.ports.call(path, request)
+    pub(crate) fn call<Q: Method>(&self, request: Q) -> Result<Q::Response, tonic::Status> {
+        self.ports.call(request)
     }
 
-    /// Calls a method with a stream of requests. Returns all responses.
-    pub(crate) fn stream<Q, A>(
+    pub(crate) fn stream<Q: Method>(
         &self,
-        path: &'static str,
         requests: Vec<Q>,
-    ) -> Result<Vec<A>, tonic::Status>
-    where
-        Q: Message + 'static,
-        A: Message + Default + 'static,
-    {
-        self.ports.stream(path, requests)
+    ) -> Result<Vec<Q::Response>, tonic::Status> {
+        self.ports.stream(Q::PATH, requests)
     }
 
     pub(crate) fn put(&self, key: &str, value: &str) -> Result<PutResponse, tonic::Status> {
@@ -275,8 +259,7 @@ impl MemberProcess {
 
     /// The current revision of the store.
     pub(crate) fn revision(&self) -> i64 {
-        let read = request::get("key");
-        let found: Result<RangeResponse, _> = self.call("/etcdserverpb.KV/Range", read);
+        let found = self.call(request::get("key"));
         found.unwrap().header.unwrap().revision
     }
 }

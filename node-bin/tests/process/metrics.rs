@@ -10,8 +10,8 @@ use std::{
 };
 
 use kvstore::pb::etcdserverpb::{
-    AlarmResponse, AlarmType, HashRequest, HashResponse, LeaseKeepAliveResponse, MemberAddResponse,
-    StatusRequest, StatusResponse, alarm_request::AlarmAction,
+    AlarmType, HashRequest, HashResponse, LeaseKeepAliveResponse, MemberAddResponse, StatusRequest,
+    alarm_request::AlarmAction,
 };
 use node_telemetry::metrics::{Metric, declared_metrics};
 use rustix::process::Signal;
@@ -171,10 +171,11 @@ fn load(cluster: &Cluster, leader: &MemberProcess, waiting: &mut Waiting) {
     run(&format!("snapshot save {}", cluster.path(9).display()));
     run("defrag");
     run("endpoint hashkv");
-    let _ = leader.call::<_, HashResponse>("/etcdserverpb.Maintenance/Hash", HashRequest {});
+    let hash = tonic::Request::new(HashRequest {});
+    let _ = ports.send::<_, HashResponse>("/etcdserverpb.Maintenance/Hash", hash);
 
     let alarm = request::alarm(AlarmAction::Activate, 1, AlarmType::Nospace);
-    let _ = leader.call::<_, AlarmResponse>("/etcdserverpb.Maintenance/Alarm", alarm);
+    let _ = leader.call(alarm);
     get(ports.metrics, "/health");
     get(ports.metrics, "/livez");
     waiting.look_at(leader);
@@ -190,7 +191,7 @@ fn load(cluster: &Cluster, leader: &MemberProcess, waiting: &mut Waiting) {
     if let Ok(MemberAddResponse {
         member: Some(added),
         ..
-    }) = leader.call("/etcdserverpb.Cluster/MemberAdd", learner)
+    }) = leader.call(learner)
     {
         run(&format!("member promote {:x}", added.id));
         run(&format!("member remove {:x}", added.id));
@@ -202,7 +203,7 @@ fn mistakes(member: &MemberProcess) {
     let ports = member.ports;
     // Its first field has another type than that of a renewal.
     let other = request::put("k", "");
-    let renewed = member
+    let renewed = ports
         .stream::<_, LeaseKeepAliveResponse>("/etcdserverpb.Lease/LeaseKeepAlive", vec![other]);
     assert!(renewed.is_err());
     let mut plain = TcpStream::connect(("127.0.0.1", ports.client)).unwrap();
@@ -219,8 +220,7 @@ fn mistakes(member: &MemberProcess) {
     send(ports.peer, "POST", "/raft", &cluster, "\x0f");
 
     // An append without a term, from member 1.
-    let status: Result<StatusResponse, _> =
-        member.call("/etcdserverpb.Maintenance/Status", StatusRequest {});
+    let status = member.call(StatusRequest {});
     let to = status
         .ok()
         .and_then(|status| status.header)

@@ -8,10 +8,7 @@ use std::{
     thread,
 };
 
-use kvstore::pb::etcdserverpb::{
-    LeaseGrantRequest, LeaseGrantResponse, LeaseKeepAliveRequest, LeaseKeepAliveResponse,
-    MemberListRequest, MemberListResponse,
-};
+use kvstore::pb::etcdserverpb::{LeaseGrantRequest, LeaseKeepAliveRequest, MemberListRequest};
 use tonic::Code;
 
 use crate::{
@@ -67,19 +64,13 @@ fn the_grpc_proxy_passes_calls_and_publishes_metrics_and_health() {
 
     proxy.put("key", "value").unwrap();
     assert_eq!(proxy.revision(), 2);
-    let grant = LeaseGrantRequest { ttl: 60, id: 7 };
-    let granted: Result<LeaseGrantResponse, _> =
-        proxy.call("/etcdserverpb.Lease/LeaseGrant", grant);
+    let granted = proxy.call(LeaseGrantRequest { ttl: 60, id: 7 });
     assert_eq!(granted.unwrap().ttl, 60);
     let renew = vec![LeaseKeepAliveRequest { id: 7 }; 2];
-    let renewed = proxy.stream("/etcdserverpb.Lease/LeaseKeepAlive", renew);
-    let renewed: Vec<LeaseKeepAliveResponse> = renewed.unwrap();
+    let renewed = proxy.stream(renew);
+    let renewed = renewed.unwrap();
     assert_eq!(renewed.len(), 2);
-    let members = proxy.call(
-        "/etcdserverpb.Cluster/MemberList",
-        MemberListRequest::default(),
-    );
-    let members: MemberListResponse = members.unwrap();
+    let members = proxy.call(MemberListRequest::default()).unwrap();
     assert_eq!(members.members[0].client_urls, ["127.0.0.1:23790"]);
 
     // The first endpoint does not run, and the metrics are always those of the first.

@@ -12,10 +12,7 @@ use std::{
     sync::Arc,
 };
 
-use kvstore::{
-    Store, StoreConfig, backend::bolt::BoltBackend, bolt::disk::MemoryDisk,
-    pb::etcdserverpb::RangeResponse,
-};
+use kvstore::{Store, StoreConfig, backend::bolt::BoltBackend, bolt::disk::MemoryDisk};
 use rand::{Rng, SeedableRng, rngs::SmallRng};
 use testkit::request;
 
@@ -334,9 +331,7 @@ fn a_member_that_refuses_to_start_comes_back_by_the_printed_command() {
     output_of(&restore.split_whitespace().collect::<Vec<_>>());
     let mut member = MemberProcess::spawn(command("m", new.as_ref(), ports), ports);
     member.until(SERVING);
-    let found: RangeResponse = member
-        .call("/etcdserverpb.KV/Range", request::all_keys())
-        .unwrap();
+    let found = member.call(request::all_keys()).unwrap();
     assert_eq!(found.count, 20);
 
     // The log of a restored member begins at index 1, but lacks the data.

@@ -2,12 +2,9 @@
 
 use std::time::{Duration, Instant};
 
-use kvstore::pb::{
-    etcdserverpb::{
-        AlarmRequest, AlarmType, CompactionRequest, MemberRemoveRequest, RangeRequest,
-        StatusRequest, alarm_request::AlarmAction,
-    },
-    methods::Method,
+use kvstore::pb::etcdserverpb::{
+    AlarmRequest, AlarmType, CompactionRequest, MemberRemoveRequest, RangeRequest, StatusRequest,
+    alarm_request::AlarmAction,
 };
 use testkit::request;
 
@@ -20,13 +17,6 @@ const QUOTA: &str = "--quota-backend-bytes=2097152";
 const FAST: &str = "--unsafe-upkeep-speed=50";
 const NO_SPACE: &str = "etcdserver: mvcc: database space exceeded";
 
-pub(crate) fn call<Q>(member: &MemberProcess, request: Q) -> Result<Q::Response, tonic::Status>
-where
-    Q: Method<Response: 'static> + 'static,
-{
-    member.call(Q::PATH, request)
-}
-
 /// Puts values of 50 kB until the quota refuses one.
 fn fill(member: &MemberProcess, key: impl Fn(usize) -> String) {
     let value = "v".repeat(50_000);
@@ -36,13 +26,12 @@ fn fill(member: &MemberProcess, key: impl Fn(usize) -> String) {
 }
 
 fn alarmed(member: &MemberProcess) -> Vec<u64> {
-    let alarms = call(member, AlarmRequest::default()).unwrap().alarms;
+    let alarms = member.call(AlarmRequest::default()).unwrap().alarms;
     alarms.iter().map(|alarm| alarm.member_id).collect()
 }
 
 fn delete(member: &MemberProcess, key: &'static str, end: &'static str) {
-    let request = request::delete(key, end);
-    call(member, request).unwrap();
+    member.call(request::delete(key, end)).unwrap();
 }
 
 fn has_revision(member: &MemberProcess, revision: i64) -> bool {
@@ -50,7 +39,7 @@ fn has_revision(member: &MemberProcess, revision: i64) -> bool {
         revision,
         ..request::get("key")
     };
-    call(member, request).is_ok()
+    member.call(request).is_ok()
 }
 
 #[test]
@@ -66,10 +55,12 @@ fn live_data_keeps_the_alarm_on_until_it_is_deleted_and_the_log_names_it() {
 
     delete(&member, "/registry/reports/", "/registry/reports0");
     let (revision, physical) = (member.revision(), false);
-    call(&member, CompactionRequest { revision, physical }).unwrap();
+    member
+        .call(CompactionRequest { revision, physical })
+        .unwrap();
     member.until("cleared the space alarm");
     member.put("key", "value").unwrap();
-    assert!(call(&member, StatusRequest {}).unwrap().db_size < 1_800_000);
+    assert!(member.call(StatusRequest {}).unwrap().db_size < 1_800_000);
     assert!(member.metric("node_bin_space_freed_bytes_total") > Some(0.0));
 }
 
@@ -188,19 +179,20 @@ fn an_alarm_of_one_large_put_ends_but_not_while_the_data_counts_as_corrupt() {
     let large = "v".repeat(1_300_000);
     member.put("key", &large).unwrap();
     eventually("written", || {
-        call(&member, StatusRequest {}).unwrap().db_size > 1_000_000
+        member.call(StatusRequest {}).unwrap().db_size > 1_000_000
     });
     assert_eq!(member.put("key", &large).unwrap_err().message(), NO_SPACE);
     member.until("cleared the space alarm");
 
-    let member_id = call(&member, StatusRequest {})
+    let member_id = member
+        .call(StatusRequest {})
         .unwrap()
         .header
         .unwrap()
         .member_id;
     for alarm in [AlarmType::Corrupt, AlarmType::Nospace] {
         let raise = request::alarm(AlarmAction::Activate, member_id, alarm);
-        call(&member, raise).unwrap();
+        member.call(raise).unwrap();
     }
     member.until("a space alarm stays while the alarm CORRUPT is on");
     assert_eq!(alarmed(&member).len(), 2);
@@ -211,18 +203,18 @@ fn an_alarm_that_a_person_has_raised_stays_unless_its_member_is_removed() {
     let data = tempfile::tempdir().unwrap();
     let mut member = MemberProcess::alone(data.path(), &["--unsafe-upkeep-speed=100"]);
     let learner = request::add_learner(url(Ports::free().peer));
-    let added = call(&member, learner).unwrap();
+    let added = member.call(learner).unwrap();
     let (own, id) = (added.header.unwrap().member_id, added.member.unwrap().id);
     for member_id in [own, id] {
         let raise = request::alarm(AlarmAction::Activate, member_id, AlarmType::Nospace);
-        call(&member, raise).unwrap();
+        member.call(raise).unwrap();
     }
     // It comes long after the time at which an own alarm would end.
     member.until(
         "the space alarm of another member stays; if that is Go's, run `etcdctl defrag` on it, then `etcdctl alarm disarm`",
     );
     assert_eq!(alarmed(&member).len(), 2);
-    call(&member, MemberRemoveRequest { id }).unwrap();
+    member.call(MemberRemoveRequest { id }).unwrap();
     member.until("cleared the space alarm of a removed member");
     assert_eq!(alarmed(&member), [own]);
 }
@@ -241,8 +233,8 @@ fn a_full_prefix_refuses_only_its_own_new_keys() {
     let metric = "node_bin_prefix_bytes{prefix=\"/wild/\"}";
     eventually("measured", || member.metric(metric) >= Some(400_000.0));
     let txn = request::txn([put.clone()]);
-    assert_eq!(call(&member, put.clone()).unwrap_err().message(), NO_SPACE);
-    assert_eq!(call(&member, txn).unwrap_err().message(), NO_SPACE);
+    assert_eq!(member.call(put.clone()).unwrap_err().message(), NO_SPACE);
+    assert_eq!(member.call(txn).unwrap_err().message(), NO_SPACE);
     member.put("/wild/1", &value).unwrap();
     member.put("/a=b/key", &value).unwrap();
     member.put("/wild0", &value).unwrap();
@@ -250,5 +242,5 @@ fn a_full_prefix_refuses_only_its_own_new_keys() {
     let metrics = get(member.ports.metrics, "/metrics").1;
     assert!(metrics.contains("node_bin_prefix_refusals_total{prefix=\"/wild/\"} 3"));
     delete(&member, "/wild/1", "/wild/3");
-    eventually("free", || call(&member, put.clone()).is_ok());
+    eventually("free", || member.call(put.clone()).is_ok());
 }

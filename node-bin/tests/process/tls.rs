@@ -2,7 +2,6 @@
 
 use std::{io::Write, net::TcpStream, path::Path, process::Command};
 
-use kvstore::pb::etcdserverpb::{MemberAddResponse, RangeResponse};
 use testkit::request;
 
 use crate::{
@@ -51,9 +50,7 @@ fn found_and_join(data: &Path, flags: &[String]) {
     let mut members: Vec<MemberProcess> = (0..2).map(|at| start(&ports[..2], at, flags)).collect();
     members.iter().for_each(MemberProcess::wait_healthy);
     let request = request::add_voter(secure_url(ports[2]));
-    let _: MemberAddResponse = members[0]
-        .call("/etcdserverpb.Cluster/MemberAdd", request)
-        .unwrap();
+    members[0].call(request).unwrap();
     let mut joining = flags.to_vec();
     joining.push("--initial-cluster-state=existing".into());
     members.push(start(&ports, 2, &joining));
@@ -62,8 +59,7 @@ fn found_and_join(data: &Path, flags: &[String]) {
         member.put(&format!("key{at}"), "value").unwrap();
     }
     for member in &members {
-        let range = request::range("key", "kez");
-        let found: RangeResponse = member.call("/etcdserverpb.KV/Range", range).unwrap();
+        let found = member.call(request::range("key", "kez")).unwrap();
         assert_eq!(found.count, 3);
     }
     for member in &mut members {

@@ -14,9 +14,8 @@ use http_body_util::{BodyExt, Full, combinators::WithTrailers};
 use hyper::{body::Incoming, server::conn::http2, service::service_fn};
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use kvstore::pb::etcdserverpb::{
-    CompactionResponse, Compare, DeleteRangeResponse, LeaseKeepAliveRequest,
-    LeaseKeepAliveResponse, PutResponse, RangeRequest, RangeResponse, TxnRequest, TxnResponse,
-    WatchCancelRequest, WatchRequest, WatchResponse, watch_request::RequestUnion,
+    Compare, LeaseKeepAliveRequest, PutResponse, RangeRequest, TxnRequest, WatchCancelRequest,
+    WatchRequest, watch_request::RequestUnion,
 };
 use opentelemetry_proto::tonic::{
     collector::trace::v1::ExportTraceServiceRequest,
@@ -205,14 +204,15 @@ fn calls_without_a_trace_are_recorded_at_the_sampling_rate() {
         revision: 100,
         ..request::get("key")
     };
-    let read: Result<RangeResponse, _> = member.call("/etcdserverpb.KV/Range", future);
-    read.unwrap_err();
+    member.call(future).unwrap_err();
     let unknown = vec![LeaseKeepAliveRequest { id: 7 }];
-    let renewed = member.stream("/etcdserverpb.Lease/LeaseKeepAlive", unknown);
-    let renewed: Vec<LeaseKeepAliveResponse> = renewed.unwrap();
+    let renewed = member.stream(unknown);
+    let renewed = renewed.unwrap();
     assert_eq!(renewed[0].ttl, 0);
-    let unknown: Result<PutResponse, _> =
-        member.call("/etcdserverpb.Maintenance/Downgrade", request::put("x", ""));
+    let unknown: Result<PutResponse, _> = member.ports.send(
+        "/etcdserverpb.Maintenance/Downgrade",
+        tonic::Request::new(request::put("x", "")),
+    );
     unknown.unwrap_err();
 
     let names = [
@@ -287,19 +287,15 @@ fn inner_spans_are_those_of_go_s_server() {
     let compaction = request::compaction(3);
 
     member.put("foo", "").unwrap();
-    let call = "/etcdserverpb.KV/Range";
-    let _: RangeResponse = member.call(call, range("fop", 0)).unwrap();
-    let future: Result<RangeResponse, _> = member.call(call, range("", 100));
-    future.unwrap_err();
+    member.call(range("fop", 0)).unwrap();
+    member.call(range("", 100)).unwrap_err();
     for txn in [write, read] {
-        let _: TxnResponse = member.call("/etcdserverpb.KV/Txn", txn).unwrap();
+        member.call(txn).unwrap();
     }
-    let call = "/etcdserverpb.KV/DeleteRange";
-    let _: DeleteRangeResponse = member.call(call, deletion).unwrap();
-    let watched = member.stream("/etcdserverpb.Watch/Watch", watch.into());
-    let _: Vec<WatchResponse> = watched.unwrap();
-    let call = "/etcdserverpb.KV/Compact";
-    let _: CompactionResponse = member.call(call, compaction).unwrap();
+    member.call(deletion).unwrap();
+    let watched = member.stream(watch.into());
+    watched.unwrap();
+    member.call(compaction).unwrap();
     assert!(member.terminate().success());
 
     let spans = collector.spans(&["compact"]);

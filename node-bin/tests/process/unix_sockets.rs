@@ -8,7 +8,7 @@ use std::{
     process::Command,
 };
 
-use kvstore::pb::etcdserverpb::{MemberListRequest, MemberListResponse};
+use kvstore::pb::etcdserverpb::MemberListRequest;
 use rustix::process::Signal;
 
 use crate::member::{DEADLINE, MemberProcess, Ports, SERVING, command};
@@ -127,8 +127,7 @@ fn members_connect(scheme: &str, flags: &[&str]) {
     assert_eq!(members[1].revision(), 3);
 
     let request = MemberListRequest { linearizable: true };
-    let path = "/etcdserverpb.Cluster/MemberList";
-    let found: MemberListResponse = members[1].call(path, request).unwrap();
+    let found = members[1].call(request).unwrap();
     let mut found: Vec<_> = found.members.iter().map(|m| m.peer_urls.clone()).collect();
     let mut expected: Vec<_> = ports.iter().map(|ports| vec![url(ports)]).collect();
     found.sort();

@@ -8,9 +8,12 @@ use std::{
     thread,
 };
 
-use kvstore::pb::etcdserverpb::{
-    CompactionResponse, DefragmentRequest, DefragmentResponse, DeleteRangeResponse, RangeRequest,
-    RangeResponse, SnapshotRequest, SnapshotResponse, StatusRequest, StatusResponse, WatchResponse,
+use kvstore::{
+    methods::Method,
+    pb::etcdserverpb::{
+        DefragmentRequest, RangeRequest, SnapshotRequest, SnapshotResponse, StatusRequest,
+        StatusResponse, WatchResponse,
+    },
 };
 use node_bin::grpc::health::{HealthCheckRequest, HealthCheckResponse, ServingStatus};
 use testkit::request;
@@ -66,7 +69,7 @@ impl MemberProcess {
             serializable,
             ..request::range("k", "l")
         };
-        let found: RangeResponse = self.call("/etcdserverpb.KV/Range", request)?;
+        let found = self.call(request)?;
         Ok(found.count)
     }
 
@@ -74,31 +77,24 @@ impl MemberProcess {
     pub(crate) fn watch_to_the_end(ports: Ports) -> Status {
         let create = request::watch("quiet", "", 0);
         let request = request::create(create);
-        let responses =
-            ports.stream::<_, WatchResponse>("/etcdserverpb.Watch/Watch", vec![request]);
+        let responses = ports.stream::<_, WatchResponse>(WatchRequest::PATH, vec![request]);
         responses.unwrap_err()
     }
 
     fn backup(&self) -> Result<Vec<SnapshotResponse>, Status> {
-        self.stream(
-            "/etcdserverpb.Maintenance/Snapshot",
-            vec![SnapshotRequest {}],
-        )
+        self.stream(vec![SnapshotRequest {}])
     }
 
     fn status(&self) -> StatusResponse {
-        let status = self.call("/etcdserverpb.Maintenance/Status", StatusRequest {});
-        status.unwrap()
+        self.call(StatusRequest {}).unwrap()
     }
 
     /// Whether `/health`, `/readyz` and the gRPC health service pass. `/livez` must always pass.
     pub(crate) fn probes(&self) -> [bool; 3] {
         let passes = |path| get(self.ports.client, path).0 == 200;
         assert!(passes("/livez"));
-        let check = self.call(
-            "/grpc.health.v1.Health/Check",
-            HealthCheckRequest::default(),
-        );
+        let request = tonic::Request::new(HealthCheckRequest::default());
+        let check = self.ports.send("/grpc.health.v1.Health/Check", request);
         let check: HealthCheckResponse = check.unwrap();
         [
             passes("/health"),
@@ -174,14 +170,10 @@ fn a_volume_full_of_history_is_freed_by_compaction_and_defragmentation() {
         }
     });
     assert_eq!(member.read(false).unwrap(), 1, "it has all committed data");
-    let deletion = request::delete("key", "");
-    let deleted = member.call("/etcdserverpb.KV/DeleteRange", deletion);
-    let _: DeleteRangeResponse = deleted.unwrap();
-    let compaction = request::physical_compaction(member.revision());
-    let compacted = member.call("/etcdserverpb.KV/Compact", compaction);
-    let _: CompactionResponse = compacted.unwrap();
-    let packed = member.call("/etcdserverpb.Maintenance/Defragment", DefragmentRequest {});
-    let _: DefragmentResponse = packed.unwrap();
+    member.call(request::delete("key", "")).unwrap();
+    let compacted = member.call(request::physical_compaction(member.revision()));
+    compacted.unwrap();
+    member.call(DefragmentRequest {}).unwrap();
     assert!(member.status().db_size < 1 << 20);
     eventually("well", || member.probes() == [true; 3]);
     member.put("key", &value).unwrap();

@@ -125,8 +125,7 @@ impl Raw {
 
     /// Watches `k`, and reads the confirmation.
     async fn watch(&mut self) -> (RecvStream, SendStream<Bytes>) {
-        let create = request::watch("k", "", 0);
-        let request = request::create(create);
+        let request = request::create(request::watch("k", "", 0));
         let (response, stream) = self.open(WATCH, frames::encode(&request));
         let mut events = response.await.unwrap().into_body();
         read(&mut events, 1).await.unwrap();
@@ -135,7 +134,7 @@ impl Raw {
 
     /// Begins three large puts, and sends half of each.
     fn half_puts(&mut self) -> [(ResponseFuture, SendStream<Bytes>); 3] {
-        let half = frames::encode(&request::put("k", &value())).slice(..45_000);
+        let half = frames::encode(&request::put("k", value())).slice(..45_000);
         [(); 3].map(|()| self.open(PUT, half.clone()))
     }
 }
@@ -273,7 +272,7 @@ async fn a_client_without_room_to_wait_in_is_refused_except_for_urgent_calls() {
         refusal(calls.join_next().await.unwrap().unwrap()).1,
         TOO_MANY
     );
-    let status = client.call("etcdserverpb.Maintenance/Status", StatusRequest::default());
+    let status = client.call(StatusRequest::default());
     let _: StatusResponse = status.await.unwrap();
     server.client().await.get("k").await.unwrap();
     assert!(server.in_flight("bytes", "arrived") <= 3 << 20);
@@ -442,7 +441,7 @@ async fn large_requests_of_the_gateway_wait_for_memory() {
 async fn a_compressed_request_waits_for_the_memory_of_its_message() {
     let server = Server::small(NEVER, NEVER).await;
     let (all, raw) = (server.use_up(Kind::Request), Raw::connect(&server).await);
-    let put = frames::encode(&request::put("k", &value()));
+    let put = frames::encode(&request::put("k", value()));
     let mut frame = vec![1, 0, 0, 0, 0];
     let mut packed = flate2::read::GzEncoder::new(&put[5..], flate2::Compression::fast());
     let length = std::io::Read::read_to_end(&mut packed, &mut frame).unwrap() as u32;

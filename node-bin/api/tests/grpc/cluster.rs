@@ -3,9 +3,8 @@
 use std::sync::atomic::Ordering::SeqCst;
 
 use kvstore::pb::etcdserverpb::{
-    MemberAddRequest, MemberAddResponse, MemberListRequest, MemberListResponse,
-    MemberPromoteRequest, MemberPromoteResponse, MemberRemoveRequest, MemberRemoveResponse,
-    MemberUpdateRequest, MemberUpdateResponse, ResponseHeader,
+    MemberAddRequest, MemberListRequest, MemberPromoteRequest, MemberRemoveRequest,
+    MemberUpdateRequest, ResponseHeader,
 };
 use node_member::error::MemberError;
 use tonic::Code;
@@ -30,12 +29,7 @@ async fn the_membership_is_listed_and_changed() {
         revision: 0,
         raft_term: TERM,
     });
-    let list = |linearizable| {
-        client.call::<_, MemberListResponse>(
-            "etcdserverpb.Cluster/MemberList",
-            MemberListRequest { linearizable },
-        )
-    };
+    let list = |linearizable| client.call(MemberListRequest { linearizable });
     let listed = list(false).await.unwrap();
     assert_eq!(
         (
@@ -56,10 +50,7 @@ async fn the_membership_is_listed_and_changed() {
         peer_urls: urls(&["http://b:2", " http://a:1"]),
         is_learner: true,
     };
-    let added: MemberAddResponse = client
-        .call("etcdserverpb.Cluster/MemberAdd", add)
-        .await
-        .unwrap();
+    let added = client.call(add).await.unwrap();
     let learner = added.member.unwrap();
     assert_eq!(
         (added.header, added.members.len(), learner.is_learner),
@@ -68,20 +59,14 @@ async fn the_membership_is_listed_and_changed() {
     assert_eq!(learner.peer_urls, ["http://a:1", "http://b:2"]);
 
     let promote = MemberPromoteRequest { id: learner.id };
-    let promoted: MemberPromoteResponse = client
-        .call("etcdserverpb.Cluster/MemberPromote", promote)
-        .await
-        .unwrap();
+    let promoted = client.call(promote).await.unwrap();
     assert!(!promoted.members.iter().any(|member| member.is_learner));
 
     let update = MemberUpdateRequest {
         id: learner.id,
         peer_urls: urls(&["http://c:3"]),
     };
-    let updated: MemberUpdateResponse = client
-        .call("etcdserverpb.Cluster/MemberUpdate", update)
-        .await
-        .unwrap();
+    let updated = client.call(update).await.unwrap();
     let member = updated
         .members
         .iter()
@@ -90,10 +75,7 @@ async fn the_membership_is_listed_and_changed() {
     assert_eq!(member.peer_urls, ["http://c:3"]);
 
     let remove = MemberRemoveRequest { id: learner.id };
-    let removed: MemberRemoveResponse = client
-        .call("etcdserverpb.Cluster/MemberRemove", remove)
-        .await
-        .unwrap();
+    let removed = client.call(remove).await.unwrap();
     assert_eq!((removed.header, removed.members.len()), (header, 1));
     server.stop().await;
 }
@@ -107,14 +89,14 @@ async fn impossible_changes_are_refused() {
             peer_urls: urls(texts),
             is_learner: false,
         };
-        client.call::<_, MemberAddResponse>("etcdserverpb.Cluster/MemberAdd", request)
+        client.call(request)
     };
     let update = |id, texts: &[&str]| {
         let request = MemberUpdateRequest {
             id,
             peer_urls: urls(texts),
         };
-        client.call::<_, MemberUpdateResponse>("etcdserverpb.Cluster/MemberUpdate", request)
+        client.call(request)
     };
     let bad_urls = (
         Code::InvalidArgument,
@@ -131,17 +113,9 @@ async fn impossible_changes_are_refused() {
     assert_eq!(refusal(add(&["http://127.0.0.1:2380"]).await), taken);
     let not_found = (Code::NotFound, "etcdserver: member not found".to_string());
     assert_eq!(refusal(update(9, &["http://a:1"]).await), not_found);
-    let remove = client.call::<_, MemberRemoveResponse>(
-        "etcdserverpb.Cluster/MemberRemove",
-        MemberRemoveRequest { id: 9 },
-    );
+    let remove = client.call(MemberRemoveRequest { id: 9 });
     assert_eq!(refusal(remove.await), not_found);
-    let promote = |id| {
-        client.call::<_, MemberPromoteResponse>(
-            "etcdserverpb.Cluster/MemberPromote",
-            MemberPromoteRequest { id },
-        )
-    };
+    let promote = |id| client.call(MemberPromoteRequest { id });
     let voter = (
         Code::FailedPrecondition,
         "etcdserver: can only promote a learner member".to_string(),

@@ -21,7 +21,8 @@ impl Client {
             lease,
             value: value.to_string().into(),
         };
-        self.call("v3electionpb.Election/Campaign", request).await
+        self.call_at("v3electionpb.Election/Campaign", request)
+            .await
     }
 
     async fn proclaim(&self, leader: &LeaderKey, value: &str) -> Result<ProclaimResponse, Status> {
@@ -29,18 +30,19 @@ impl Client {
             leader: Some(leader.clone()),
             value: value.to_string().into(),
         };
-        self.call("v3electionpb.Election/Proclaim", request).await
+        self.call_at("v3electionpb.Election/Proclaim", request)
+            .await
     }
 
     async fn resign(&self, leader: Option<LeaderKey>) -> Result<ResignResponse, Status> {
         let request = ResignRequest { leader };
-        self.call("v3electionpb.Election/Resign", request).await
+        self.call_at("v3electionpb.Election/Resign", request).await
     }
 
     /// The proclamation of the leader.
     async fn leader(&self) -> Result<String, Status> {
         let request = LeaderRequest { name: "e".into() };
-        let leader = self.call("v3electionpb.Election/Leader", request).await;
+        let leader = self.call_at("v3electionpb.Election/Leader", request).await;
         leader.map(|leader| value(&leader))
     }
 }

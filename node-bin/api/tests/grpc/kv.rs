@@ -4,9 +4,8 @@ use std::sync::atomic::Ordering::SeqCst;
 
 use kvstore::{
     pb::etcdserverpb::{
-        AlarmMember, AlarmRequest, AlarmResponse, CompactionResponse, Compare, DeleteRangeRequest,
-        DeleteRangeResponse, PutRequest, PutResponse, RangeRequest, RangeResponse, RequestOp,
-        ResponseHeader, TxnRequest, TxnResponse, alarm_request::AlarmAction, request_op::Request,
+        AlarmMember, AlarmRequest, Compare, DeleteRangeRequest, PutRequest, RangeRequest,
+        RequestOp, ResponseHeader, TxnRequest, alarm_request::AlarmAction, request_op::Request,
         response_op,
     },
     quota::Quota,
@@ -32,7 +31,7 @@ fn header_at(revision: i64) -> Option<ResponseHeader> {
 fn prefix_of(key: &str, end: &str) -> RangeRequest {
     RangeRequest {
         range_end: end.to_string().into(),
-        ..range_of(key)
+        ..request::get(key)
     }
 }
 
@@ -50,20 +49,14 @@ async fn responses_have_a_header_with_member_and_revision() {
     );
     assert_eq!(range.kvs[0].value, "1");
 
-    let range: RangeResponse = client
-        .call("etcdserverpb.KV/Range", prefix_of("a", "z"))
-        .await
-        .unwrap();
+    let range = client.call(prefix_of("a", "z")).await.unwrap();
     assert_eq!((range.header, range.count), (header_at(3), 2));
 
     let delete = DeleteRangeRequest {
         prev_kv: true,
         ..request::delete("a", "z")
     };
-    let deleted: DeleteRangeResponse = client
-        .call("etcdserverpb.KV/DeleteRange", delete)
-        .await
-        .unwrap();
+    let deleted = client.call(delete).await.unwrap();
     assert_eq!(
         (deleted.header, deleted.deleted, deleted.prev_kvs.len()),
         (header_at(4), 2, 2)
@@ -81,12 +74,9 @@ async fn only_serializable_reads_work_without_a_quorum() {
 
     let serializable = RangeRequest {
         serializable: true,
-        ..range_of("a")
+        ..request::get("a")
     };
-    let _: RangeResponse = client
-        .call("etcdserverpb.KV/Range", serializable.clone())
-        .await
-        .unwrap();
+    client.call(serializable.clone()).await.unwrap();
     assert_eq!(reads(), 1);
 
     let txn = |success: RangeRequest, failure: RangeRequest| TxnRequest {
@@ -95,10 +85,10 @@ async fn only_serializable_reads_work_without_a_quorum() {
         ..Default::default()
     };
     let both = txn(serializable.clone(), serializable.clone());
-    let _: TxnResponse = client.call("etcdserverpb.KV/Txn", both).await.unwrap();
+    client.call(both).await.unwrap();
     assert_eq!(reads(), 1);
     let one = txn(serializable, request::get("a"));
-    let _: TxnResponse = client.call("etcdserverpb.KV/Txn", one).await.unwrap();
+    client.call(one).await.unwrap();
     assert_eq!(reads(), 2);
     server.stop().await;
 }
@@ -115,7 +105,7 @@ async fn a_transaction_has_one_revision() {
         success: vec![op(request::put("a", "1")), op(prefix_of("a", "z"))],
         ..Default::default()
     };
-    let response: TxnResponse = client.call("etcdserverpb.KV/Txn", txn).await.unwrap();
+    let response = client.call(txn).await.unwrap();
     assert_eq!((response.header, response.succeeded), (header_at(2), true));
     let Some(response_op::Response::ResponseRange(range)) = &response.responses[1].response else {
         panic!("{response:?}")
@@ -125,7 +115,7 @@ async fn a_transaction_has_one_revision() {
     assert_eq!(range.header.map(|header| header.member_id), Some(0));
 
     let read = request::txn([prefix_of("a", "z")]);
-    let response: TxnResponse = client.call("etcdserverpb.KV/Txn", read).await.unwrap();
+    let response = client.call(read).await.unwrap();
     assert_eq!(
         (
             response.header,
@@ -145,18 +135,14 @@ async fn a_physical_compaction_returns_after_the_rows_are_deleted() {
         client.put("a", value).await.unwrap();
     }
     let compaction = request::physical_compaction(3);
-    let response: CompactionResponse = client
-        .call("etcdserverpb.KV/Compact", compaction)
-        .await
-        .unwrap();
+    let response = client.call(compaction).await.unwrap();
     assert_eq!(response.header, header_at(4));
     assert_eq!(
         node_member::backend::ServerBackend::reader(&*server.member).finished_compaction(),
         3
     );
 
-    let again: Result<CompactionResponse, _> =
-        client.call("etcdserverpb.KV/Compact", compaction).await;
+    let again = client.call(compaction).await;
     assert_eq!(refusal(again).0, Code::OutOfRange);
     server.stop().await;
 }
@@ -168,18 +154,10 @@ async fn invalid_requests_get_etcd_s_errors() {
     for value in ["1", "2", "3"] {
         client.put("a", value).await.unwrap();
     }
-    let compaction = request::compaction(3);
-    let _: CompactionResponse = client
-        .call("etcdserverpb.KV/Compact", compaction)
-        .await
-        .unwrap();
-    let range =
-        |request: RangeRequest| client.call::<_, RangeResponse>("etcdserverpb.KV/Range", request);
-    let put = |request: PutRequest| client.call::<_, PutResponse>("etcdserverpb.KV/Put", request);
-    let txn = |success: Vec<RequestOp>| {
-        let request = request::txn(success);
-        client.call::<_, TxnResponse>("etcdserverpb.KV/Txn", request)
-    };
+    client.call(request::compaction(3)).await.unwrap();
+    let range = |request: RangeRequest| client.call(request);
+    let put = |request: PutRequest| client.call(request);
+    let txn = |success: Vec<RequestOp>| client.call(request::txn(success));
 
     let empty = refusal(range(request::get("")).await);
     assert_eq!(
@@ -191,22 +169,15 @@ async fn invalid_requests_get_etcd_s_errors() {
     );
     assert_eq!(refusal(put(request::put("", "v")).await), empty);
     let nothing = DeleteRangeRequest::default();
-    assert_eq!(
-        refusal(
-            client
-                .call::<_, DeleteRangeResponse>("etcdserverpb.KV/DeleteRange", nothing)
-                .await
-        ),
-        empty
-    );
+    assert_eq!(refusal(client.call(nothing).await), empty);
 
     let at = |revision| RangeRequest {
         revision,
-        ..range_of("a")
+        ..request::get("a")
     };
     let sorted = RangeRequest {
         sort_target: 9,
-        ..range_of("a")
+        ..request::get("a")
     };
     let cases = [
         (
@@ -228,7 +199,7 @@ async fn invalid_requests_get_etcd_s_errors() {
             refusal(
                 put(PutRequest {
                     ignore_value: true,
-                    ..put_of("a", "v")
+                    ..request::put("a", "v")
                 })
                 .await,
             ),
@@ -240,7 +211,7 @@ async fn invalid_requests_get_etcd_s_errors() {
                 put(PutRequest {
                     ignore_lease: true,
                     lease: 5,
-                    ..put_of("a", "v")
+                    ..request::put("a", "v")
                 })
                 .await,
             ),
@@ -251,7 +222,7 @@ async fn invalid_requests_get_etcd_s_errors() {
             refusal(
                 put(PutRequest {
                     ignore_value: true,
-                    ..put_of("new", "")
+                    ..request::put("new", "")
                 })
                 .await,
             ),
@@ -262,7 +233,7 @@ async fn invalid_requests_get_etcd_s_errors() {
             refusal(
                 put(PutRequest {
                     lease: 5,
-                    ..put_of("a", "v")
+                    ..request::put("a", "v")
                 })
                 .await,
             ),
@@ -304,21 +275,17 @@ async fn a_transaction_that_cannot_read_history_is_refused_before_it_is_proposed
     for value in ["1", "2", "3"] {
         client.put("a", value).await.unwrap();
     }
-    let compaction = request::compaction(3);
-    let _: CompactionResponse = client
-        .call("etcdserverpb.KV/Compact", compaction)
-        .await
-        .unwrap();
+    client.call(request::compaction(3)).await.unwrap();
     let write_and_read = |revision| {
         let range = RangeRequest {
             revision,
-            ..range_of("a")
+            ..request::get("a")
         };
         let request = request::txn([
             Request::RequestPut(request::put("b", "")),
             Request::RequestRange(range),
         ]);
-        client.call::<_, TxnResponse>("etcdserverpb.KV/Txn", request)
+        client.call(request)
     };
     let proposed = server.member.status_applied();
     for (revision, text) in [
@@ -356,32 +323,21 @@ async fn a_full_store_raises_one_alarm_and_still_allows_reads_and_deletes() {
         "one alarm was proposed"
     );
 
-    let get = AlarmRequest::default();
-    let alarms: AlarmResponse = client
-        .call("etcdserverpb.Maintenance/Alarm", get)
-        .await
-        .unwrap();
+    let alarms = client.call(AlarmRequest::default()).await.unwrap();
     let raised = AlarmMember {
         member_id: MEMBER.0,
         alarm: 1,
     };
     assert_eq!(alarms.alarms, [raised]);
     assert_eq!(client.get("a").await.unwrap().count, 0);
-    let delete = request::delete("a", "");
-    let _: DeleteRangeResponse = client
-        .call("etcdserverpb.KV/DeleteRange", delete)
-        .await
-        .unwrap();
+    client.call(request::delete("a", "")).await.unwrap();
 
     let disarm = AlarmRequest {
         action: AlarmAction::Deactivate as i32,
         member_id: MEMBER.0,
         alarm: 1,
     };
-    let disarmed: AlarmResponse = client
-        .call("etcdserverpb.Maintenance/Alarm", disarm)
-        .await
-        .unwrap();
+    let disarmed = client.call(disarm).await.unwrap();
     assert_eq!(disarmed.alarms, [raised]);
     server.stop().await;
 }

@@ -3,10 +3,11 @@
 use futures_util::{FutureExt, stream};
 use kvstore::pb::etcdserverpb::{
     LeaseGrantRequest, LeaseGrantResponse, LeaseKeepAliveRequest, LeaseKeepAliveResponse,
-    LeaseLeasesRequest, LeaseLeasesResponse, LeaseRevokeRequest, LeaseRevokeResponse,
-    LeaseTimeToLiveRequest, LeaseTimeToLiveResponse, PutRequest, PutResponse,
+    LeaseLeasesRequest, LeaseRevokeRequest, LeaseRevokeResponse, LeaseTimeToLiveRequest,
+    LeaseTimeToLiveResponse, PutRequest, PutResponse,
 };
 use node_member::error::MemberError;
+use testkit::request;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::UnboundedReceiverStream;
 use tonic::{Code, Status};
@@ -17,27 +18,24 @@ const KEEP_ALIVE: &str = "etcdserverpb.Lease/LeaseKeepAlive";
 
 impl Client {
     pub(crate) async fn grant(&self, id: i64, ttl: i64) -> Result<LeaseGrantResponse, Status> {
-        let request = LeaseGrantRequest { id, ttl };
-        self.call("etcdserverpb.Lease/LeaseGrant", request).await
+        self.call(LeaseGrantRequest { id, ttl }).await
     }
 
     pub(crate) async fn revoke(&self, id: i64) -> Result<LeaseRevokeResponse, Status> {
-        let request = LeaseRevokeRequest { id };
-        self.call("etcdserverpb.Lease/LeaseRevoke", request).await
+        self.call(LeaseRevokeRequest { id }).await
     }
 
     pub(crate) async fn time_to_live(&self, id: i64) -> LeaseTimeToLiveResponse {
-        let request = LeaseTimeToLiveRequest { id, keys: true };
-        let lease = self.call("etcdserverpb.Lease/LeaseTimeToLive", request);
+        let lease = self.call(LeaseTimeToLiveRequest { id, keys: true });
         lease.await.unwrap()
     }
 
     async fn attach(&self, key: &str, lease: i64) -> Result<PutResponse, Status> {
         let request = PutRequest {
             lease,
-            ..put_of(key, "")
+            ..request::put(key, "")
         };
-        self.call("etcdserverpb.KV/Put", request).await
+        self.call(request).await
     }
 }
 
@@ -93,10 +91,7 @@ async fn a_revoked_lease_deletes_its_keys() {
     client.grant(6, 50).await.unwrap();
     client.attach("a", 5).await.unwrap();
     let leases = async || -> Vec<i64> {
-        let listed: LeaseLeasesResponse = client
-            .call("etcdserverpb.Lease/LeaseLeases", LeaseLeasesRequest {})
-            .await
-            .unwrap();
+        let listed = client.call(LeaseLeasesRequest {}).await.unwrap();
         listed.leases.iter().map(|lease| lease.id).collect()
     };
     assert_eq!(leases().await, [6, 5], "the one that ends first in front");

@@ -15,13 +15,12 @@ const DEADLINE: Duration = Duration::from_secs(20);
 impl Client {
     async fn lock(&self, name: &str, lease: i64) -> Result<LockResponse, Status> {
         let name = name.to_string().into();
-        self.call("v3lockpb.Lock/Lock", LockRequest { name, lease })
-            .await
+        self.call(LockRequest { name, lease }).await
     }
 
     async fn unlock(&self, key: &str) -> Result<UnlockResponse, Status> {
         let key = key.to_string().into();
-        self.call("v3lockpb.Lock/Unlock", UnlockRequest { key })
+        self.call_at("v3lockpb.Lock/Unlock", UnlockRequest { key })
             .await
     }
 

@@ -32,6 +32,7 @@ use std::{net::SocketAddr, sync::Arc, time::Duration};
 use axum::routing::get;
 use futures_util::Stream;
 use kvstore::{
+    methods::Method,
     pb::etcdserverpb::{PutRequest, PutResponse, RangeRequest, RangeResponse},
     quota::Quota,
 };
@@ -206,8 +207,13 @@ impl Client {
         client
     }
 
+    /// Calls the method of this request.
+    async fn call<Q: Method>(&self, request: Q) -> Result<Q::Response, Status> {
+        self.call_at(&Q::PATH[1..], request).await
+    }
+
     /// Calls `package.Service/Method`.
-    async fn call<Q, A>(&self, method: &str, request: Q) -> Result<A, Status>
+    async fn call_at<Q, A>(&self, method: &str, request: Q) -> Result<A, Status>
     where
         Q: Message + Default + 'static,
         A: Message + Default + 'static,
@@ -250,12 +256,11 @@ impl Client {
     }
 
     async fn put(&self, key: &str, value: &str) -> Result<PutResponse, Status> {
-        self.call("etcdserverpb.KV/Put", request::put(key, value))
-            .await
+        self.call(request::put(key, value)).await
     }
 
     async fn get(&self, key: &str) -> Result<RangeResponse, Status> {
-        self.call("etcdserverpb.KV/Range", request::get(key)).await
+        self.call(request::get(key)).await
     }
 }
 

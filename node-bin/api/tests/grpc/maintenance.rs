@@ -11,11 +11,9 @@ use kvstore::{
     bolt::{FileView, disk::MemoryDisk},
     pb::{
         etcdserverpb::{
-            AlarmRequest, AlarmResponse, CompactionResponse, DefragmentRequest, DefragmentResponse,
-            DowngradeInfo, DowngradeRequest, DowngradeResponse, HashKvRequest, HashKvResponse,
-            HashRequest, HashResponse, MoveLeaderRequest, MoveLeaderResponse, RangeResponse,
-            SnapshotRequest, SnapshotResponse, StatusRequest, StatusResponse,
-            alarm_request::AlarmAction,
+            AlarmRequest, DefragmentRequest, DowngradeInfo, DowngradeRequest, HashKvRequest,
+            HashRequest, HashResponse, MoveLeaderRequest, MoveLeaderResponse, SnapshotRequest,
+            SnapshotResponse, StatusRequest, alarm_request::AlarmAction,
         },
         membershippb::ClusterVersionSetRequest,
     },
@@ -36,8 +34,7 @@ use super::{
 async fn the_status_needs_no_other_member() {
     let server = Server::start().await;
     let client = server.client().await;
-    let status =
-        || client.call::<_, StatusResponse>("etcdserverpb.Maintenance/Status", StatusRequest {});
+    let status = || client.call(StatusRequest {});
     client.put("a", "1").await.unwrap();
     server.member.flush();
 
@@ -76,10 +73,7 @@ async fn the_status_needs_no_other_member() {
         member_id: 7,
         alarm: 2,
     };
-    let raised: AlarmResponse = client
-        .call("etcdserverpb.Maintenance/Alarm", alarm)
-        .await
-        .unwrap();
+    let raised = client.call(alarm).await.unwrap();
     assert_eq!(raised.alarms.len(), 1);
     server.member.leader.store(0, SeqCst);
     let later = status().await.unwrap();
@@ -100,7 +94,7 @@ async fn a_downgrade_is_checked_begins_and_is_cancelled() {
             action,
             version: version.into(),
         };
-        client.call::<_, DowngradeResponse>("etcdserverpb.Maintenance/Downgrade", request)
+        client.call(request)
     };
     let (validate, enable, cancel, unknown) = (0, 1, 2, 3);
     let refused = async |action, version, code, text: &str| {
@@ -140,12 +134,7 @@ async fn a_downgrade_is_checked_begins_and_is_cancelled() {
 async fn hashes_are_of_the_requested_revision() {
     let server = Server::start().await;
     let client = server.client().await;
-    let hash_kv = |revision| {
-        client.call::<_, HashKvResponse>(
-            "etcdserverpb.Maintenance/HashKV",
-            HashKvRequest { revision },
-        )
-    };
+    let hash_kv = |revision| client.call(HashKvRequest { revision });
     client.put("greeting", "hello").await.unwrap();
     let first = hash_kv(0).await.unwrap();
     // The hash of etcd 3.6.16 after the same put.
@@ -168,7 +157,7 @@ async fn hashes_are_of_the_requested_revision() {
 
     server.member.flush();
     let hash: HashResponse = client
-        .call("etcdserverpb.Maintenance/Hash", HashRequest {})
+        .call_at("etcdserverpb.Maintenance/Hash", HashRequest {})
         .await
         .unwrap();
     assert_ne!(hash.hash, 0);
@@ -180,12 +169,7 @@ async fn hashes_are_of_the_requested_revision() {
 async fn leadership_moves_from_the_leader_to_a_voter() {
     let server = Server::start().await;
     let client = server.client().await;
-    let move_to = |target_id| {
-        client.call::<_, MoveLeaderResponse>(
-            "etcdserverpb.Maintenance/MoveLeader",
-            MoveLeaderRequest { target_id },
-        )
-    };
+    let move_to = |target_id| client.call(MoveLeaderRequest { target_id });
     let bad = (
         Code::FailedPrecondition,
         "etcdserver: bad leader transferee".to_string(),
@@ -220,7 +204,7 @@ async fn the_health_service_reports_the_status_that_was_set() {
     let client = server.client().await;
     let check = |service: &str| {
         let service = service.to_string();
-        client.call::<_, HealthCheckResponse>(
+        client.call_at::<_, HealthCheckResponse>(
             "grpc.health.v1.Health/Check",
             HealthCheckRequest { service },
         )
@@ -296,19 +280,16 @@ async fn a_defragmentation_shrinks_the_file() {
     }
     let revision = server.member.reader().revision();
     let compaction = request::physical_compaction(revision);
-    let path = "etcdserverpb.KV/Compact";
-    let _: CompactionResponse = client.call(path, compaction).await.unwrap();
+    client.call(compaction).await.unwrap();
     let deadline = Instant::now() + Duration::from_secs(20);
     while server.member.reader().finished_compaction() < revision {
         assert!(Instant::now() < deadline);
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
-    let path = "etcdserverpb.Maintenance/Defragment";
-    let _: DefragmentResponse = client.call(path, DefragmentRequest {}).await.unwrap();
+    client.call(DefragmentRequest {}).await.unwrap();
     let reader = server.member.reader();
     assert!(reader.size() < 500_000, "{}", reader.size());
-    let key = request::get("k");
-    let range: RangeResponse = client.call("etcdserverpb.KV/Range", key).await.unwrap();
+    let range = client.call(request::get("k")).await.unwrap();
     assert_eq!(range.kvs[0].value.len(), 50_000);
     server.stop().await;
 }
@@ -322,14 +303,12 @@ async fn a_defragmentation_names_its_obstacle_before_the_deadline() {
     let paused = server.member.reader().defer_range(&key).unwrap();
     client.put("k", "new").await.unwrap();
     let compaction = request::compaction(server.member.reader().revision());
-    let path = "etcdserverpb.KV/Compact";
-    let _: CompactionResponse = client.call(path, compaction).await.unwrap();
-    let path = "etcdserverpb.Maintenance/Defragment";
+    client.call(compaction).await.unwrap();
     let hurried = client.with("grpc-timeout", "3S");
-    let refused: Result<DefragmentResponse, _> = hurried.call(path, DefragmentRequest {}).await;
+    let refused = hurried.call(DefragmentRequest {}).await;
     let cause = kvstore::Obstacle::OldRevision.to_string();
     assert_eq!(refused.unwrap_err().message(), cause);
     drop(paused);
-    let _: DefragmentResponse = client.call(path, DefragmentRequest {}).await.unwrap();
+    client.call(DefragmentRequest {}).await.unwrap();
     server.stop().await;
 }

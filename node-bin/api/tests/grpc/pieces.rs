@@ -5,7 +5,7 @@ use std::{sync::atomic::Ordering::SeqCst, time::Duration};
 use h2::RecvStream;
 use kvstore::pb::etcdserverpb::{
     DeleteRangeRequest, DeleteRangeResponse, RangeRequest, RangeResponse, StatusRequest,
-    StatusResponse, TxnResponse, range_request::SortOrder, request_op::Request,
+    StatusResponse, range_request::SortOrder, request_op::Request,
 };
 use node_api::grpc::frames;
 use node_member::{
@@ -26,13 +26,12 @@ const KEYS: usize = 400;
 const VALUE_BYTES: usize = 10_000;
 const NEVER: Duration = Duration::from_secs(3600);
 const RANGE: &str = "etcdserverpb.KV/Range";
-const TXN: &str = "etcdserverpb.KV/Txn";
 
 impl Server {
     pub(super) fn fill(&self, keys: usize, letter: &str) {
         for key in 0..keys {
             let put =
-                internal!(put = request::put(&format!("k{key:04}"), &letter.repeat(VALUE_BYTES)));
+                internal!(put = request::put(format!("k{key:04}"), letter.repeat(VALUE_BYTES)));
             self.member.apply(put).unwrap();
         }
         self.member.flush();
@@ -57,7 +56,7 @@ impl Server {
 fn all() -> RangeRequest {
     RangeRequest {
         range_end: "l".into(),
-        ..range_of("k")
+        ..request::get("k")
     }
 }
 
@@ -121,9 +120,9 @@ async fn a_sorted_range_waits_for_the_memory_of_its_list() {
     };
     let everything = server.use_up(Kind::Whole);
     let (client, request) = (server.client().await, sorted.clone());
-    let call = tokio::spawn(async move { client.call(RANGE, request).await });
+    let call = tokio::spawn(async move { client.call(request).await });
     until(|| server.in_flight("waiting", "whole") == 1).await;
-    let unsorted: RangeResponse = server.client().await.call(RANGE, all()).await.unwrap();
+    let unsorted = server.client().await.call(all()).await.unwrap();
     assert_eq!(unsorted.kvs.len(), 3 * KEYS);
     drop(everything);
     let response: RangeResponse = call.await.unwrap().unwrap();
@@ -143,7 +142,7 @@ async fn a_response_that_is_too_long_is_refused_unread_but_its_writes_are_applie
     let put = Request::RequestPut(request::put("written", "yes"));
     for request in [txn(reads.clone()), txn(reads.into_iter().chain([put]))] {
         let before = server.member.disk.bytes_read();
-        let (code, text) = refusal::<TxnResponse>(client.call(TXN, request).await);
+        let (code, text) = refusal(client.call(request).await);
         assert!(server.member.disk.bytes_read() - before < 1 << 20);
         assert_eq!(code, Code::ResourceExhausted);
         let length = text.strip_prefix("grpc: trying to send message larger than max (");
@@ -165,13 +164,13 @@ async fn a_large_delete_returns_its_previous_records() {
         ..request::delete("k", "l")
     };
     let client = server.client().await;
-    let deleted = client.call("etcdserverpb.KV/DeleteRange", delete).await;
+    let deleted = client.call(delete).await;
     let expected = DeleteRangeResponse {
         header: server.whole(&all()).header,
         deleted: KEYS as i64,
         prev_kvs: before.kvs,
     };
-    assert!(deleted.is_ok_and(|deleted: DeleteRangeResponse| deleted == expected));
+    assert!(deleted.is_ok_and(|deleted| deleted == expected));
     server.stop_empty().await;
 }
 
@@ -185,7 +184,7 @@ async fn an_applied_delete_whose_records_cannot_be_read_says_that_it_was_applied
         ..request::delete("k", "l")
     };
     let client = server.client().await;
-    let deleted = client.call("etcdserverpb.KV/DeleteRange", delete).await;
+    let deleted = client.call(delete).await;
     let (code, text) = refusal::<DeleteRangeResponse>(deleted);
     assert!(
         code == Code::Unknown && text.contains("was applied"),
@@ -211,15 +210,13 @@ async fn a_disk_that_hangs_holds_up_only_the_reads_that_need_it() {
         let (client, key) = (client.clone(), format!("k{:04}", number % 10));
         let old = RangeRequest {
             revision,
-            ..range_of(&key)
+            ..request::get(&key)
         };
         misses.spawn(async move {
             let length = match number % 2 {
-                0 => {
-                    (client.call(RANGE, old).await).map(|range: RangeResponse| range.encoded_len())
-                }
-                _ => (client.call(TXN, txn([Request::RequestRange(old)])).await)
-                    .map(|txn: TxnResponse| txn.encoded_len()),
+                0 => (client.call(old).await).map(|range| range.encoded_len()),
+                _ => (client.call(txn([Request::RequestRange(old)])).await)
+                    .map(|txn| txn.encoded_len()),
             };
             assert!(length.unwrap() > VALUE_BYTES);
         });
@@ -227,9 +224,9 @@ async fn a_disk_that_hangs_holds_up_only_the_reads_that_need_it() {
     until(|| server.member.reads.load(SeqCst) == 200).await;
     until(|| server.member.disk.bytes_read() > before).await;
     assert_eq!(client.get("k0001").await.unwrap().kvs[0].value[0], b'w');
-    let few: RangeResponse = client.call(RANGE, all()).await.unwrap();
+    let few = client.call(all()).await.unwrap();
     assert_eq!(few.kvs.len(), 10);
-    let status = client.call("etcdserverpb.Maintenance/Status", StatusRequest {});
+    let status = client.call(StatusRequest {});
     let _: StatusResponse = status.await.unwrap();
     assert!(misses.try_join_next().is_none());
     server.member.disk.set_hanging(false);

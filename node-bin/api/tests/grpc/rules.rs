@@ -6,14 +6,14 @@ use bytes::Bytes;
 use kvstore::{
     ApplyError,
     pb::etcdserverpb::{
-        MemberListRequest, MemberListResponse, PutRequest, RangeRequest, RangeResponse,
-        ResponseHeader, StatusRequest, StatusResponse,
+        MemberListRequest, PutRequest, RangeRequest, RangeResponse, ResponseHeader, StatusRequest,
     },
 };
 use node_member::{
     backend::ServerBackend,
     error::MemberError::{self, *},
 };
+use testkit::request;
 use tonic::Code;
 
 use super::{
@@ -82,25 +82,16 @@ async fn a_learner_serves_few_methods() {
     );
     assert_eq!(refusal(client.put("a", "1").await), refused);
     assert_eq!(refusal(client.get("a").await), refused);
-    let list = client.call::<_, MemberListResponse>(
-        "etcdserverpb.Cluster/MemberList",
-        MemberListRequest::default(),
-    );
+    let list = client.call(MemberListRequest::default());
     assert_eq!(refusal(list.await), refused);
 
     let serializable = RangeRequest {
         serializable: true,
-        ..range_of("a")
+        ..request::get("a")
     };
-    let range: RangeResponse = client
-        .call("etcdserverpb.KV/Range", serializable)
-        .await
-        .unwrap();
+    let range = client.call(serializable).await.unwrap();
     assert_eq!(range.count, 0);
-    let status: StatusResponse = client
-        .call("etcdserverpb.Maintenance/Status", StatusRequest {})
-        .await
-        .unwrap();
+    let status = client.call(StatusRequest {}).await.unwrap();
     assert!(status.is_learner);
     server.stop().await;
 }
@@ -117,7 +108,7 @@ async fn only_requests_have_a_size_limit() {
     };
     let refused = refusal(
         client
-            .call::<_, RangeResponse>("etcdserverpb.KV/Put", put.clone())
+            .call_at::<_, RangeResponse>("etcdserverpb.KV/Put", put.clone())
             .await,
     );
     let size = prost::Message::encoded_len(&put);
@@ -132,9 +123,9 @@ async fn only_requests_have_a_size_limit() {
     }
     let all = RangeRequest {
         range_end: "z".into(),
-        ..range_of("k")
+        ..request::get("k")
     };
-    let range: RangeResponse = client.call("etcdserverpb.KV/Range", all).await.unwrap();
+    let range = client.call(all).await.unwrap();
     assert!(prost::Message::encoded_len(&range) > 5 << 20);
     server.stop().await;
 }
@@ -145,7 +136,7 @@ async fn unknown_methods_are_unimplemented() {
     let client = server.client().await;
     let (code, text) = refusal(
         client
-            .call::<_, RangeResponse>("a.B/C", RangeRequest::default())
+            .call_at::<_, RangeResponse>("a.B/C", RangeRequest::default())
             .await,
     );
     assert_eq!((code, &*text), (Code::Unimplemented, "unknown service a.B"));
@@ -164,7 +155,7 @@ async fn an_invalid_message_is_refused() {
     }
     let refused = refusal(
         client
-            .call::<_, RangeResponse>("etcdserverpb.KV/Put", Wrong { key: 1 })
+            .call_at::<_, RangeResponse>("etcdserverpb.KV/Put", Wrong { key: 1 })
             .await,
     );
     assert_eq!(refused.0, Code::Internal);

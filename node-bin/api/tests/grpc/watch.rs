@@ -6,9 +6,8 @@ use kvstore::pb::{
     authpb::UserAddOptions,
     etcdserverpb::{
         AuthEnableRequest, AuthRoleAddRequest, AuthUserAddRequest, AuthUserGrantRoleRequest,
-        DeleteRangeResponse, InternalRaftRequest, RequestHeader, WatchCancelRequest,
-        WatchCreateRequest, WatchProgressRequest, WatchRequest, WatchResponse,
-        watch_request::RequestUnion,
+        InternalRaftRequest, RequestHeader, WatchCancelRequest, WatchCreateRequest,
+        WatchProgressRequest, WatchRequest, WatchResponse, watch_request::RequestUnion,
     },
 };
 use node_member::backend::ServerBackend;
@@ -140,8 +139,7 @@ async fn a_large_revision_is_sent_in_fragments_on_request() {
     whole.create(request(false)).await;
     let mut parted = Watching::open(&client).await;
     parted.create(request(true)).await;
-    let everything = request::delete("a", "z");
-    let deleted = client.call::<_, DeleteRangeResponse>("etcdserverpb.KV/DeleteRange", everything);
+    let deleted = client.call(request::delete("a", "z"));
     assert_eq!(deleted.await.unwrap().deleted, 4);
     let response = whole.next().await;
     assert_eq!((response.events.len(), response.fragment), (4, false));
@@ -170,8 +168,7 @@ async fn a_revision_of_megabytes_reaches_each_watcher_of_a_stream_in_order() {
         };
         watching.create(request).await;
     }
-    let everything = request::delete("k", "l");
-    let deleted = client.call::<_, DeleteRangeResponse>("etcdserverpb.KV/DeleteRange", everything);
+    let deleted = client.call(request::delete("k", "l"));
     assert_eq!(deleted.await.unwrap().deleted, KEYS as i64);
     client.put("k", "later").await.unwrap();
     // The sizes of the previous values, by watcher. The later put has none.

@@ -2,7 +2,7 @@
 
 use std::{fs, path::Path};
 
-use kvstore::pb::etcdserverpb::{TxnRequest, TxnResponse};
+use kvstore::pb::etcdserverpb::TxnRequest;
 use rand::{RngCore, SeedableRng, rngs::SmallRng};
 use rustix::process::Signal;
 use testkit::request;
@@ -26,7 +26,7 @@ fn put(member: &MemberProcess, key: &str, value: Vec<u8>, unused: Vec<u8>) {
         failure: vec![request::op(request::put(key, unused))],
         ..request::txn([request::put(key, value)])
     };
-    let _: TxnResponse = member.call("/etcdserverpb.KV/Txn", txn).unwrap();
+    member.call(txn).unwrap();
 }
 
 #[test]

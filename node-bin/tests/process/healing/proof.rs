@@ -6,7 +6,7 @@ use super::*;
 use crate::{corruption::corrupt, life::Systemd, lost_data::copy};
 
 fn cluster_id(member: &MemberProcess) -> u64 {
-    let status = call(member, StatusRequest {}).unwrap();
+    let status = member.call(StatusRequest {}).unwrap();
     status.header.unwrap().cluster_id
 }
 
@@ -128,7 +128,7 @@ fn a_member_that_a_person_removes_ends_with_success() {
     let id = id_of_last(&members[0]);
     eventually("removed", || {
         // The list shows the result.
-        let _ = call(&members[0], MemberRemoveRequest { id });
+        let _ = members[0].call(MemberRemoveRequest { id });
         listed(&members[0]).len() == 2
     });
     assert_eq!(last.end().1, Some(0));
