@@ -4,6 +4,7 @@
 //! (3.4.23 in bookworm) from its packages. The programs stay in the target directory; nothing is installed.
 
 use std::{
+    fs,
     path::{Path, PathBuf},
     process::Command,
 };
@@ -61,9 +62,9 @@ impl GoEtcd {
                 DEBIAN => unpack_debian(&dir),
                 _ => {
                     eprintln!("building Go etcd {release} (about two minutes the first time)");
-                    let module = format!("etcd-{release}");
-                    build(&module, "go.etcd.io/etcd/etcdctl/v3", &etcdctl)
-                        .and_then(|()| build(&module, "go.etcd.io/etcd/server/v3", &etcd))
+                    build_etcdctl(release)
+                        .and_then(|_| build_once(release, "server/v3", "etcd"))
+                        .map(drop)
                 }
             };
             unpacked.map_err(|error| format!("no etcd {release}: {error}"))?;
@@ -88,15 +89,7 @@ impl GoEtcd {
 
     /// Builds `etcdutl`, if the Go module of this release names it.
     pub fn etcdutl(&self) -> Outcome<PathBuf> {
-        let program = self.etcd.with_file_name("etcdutl");
-        if !program.is_file() {
-            build(
-                &format!("etcd-{}", self.release),
-                "go.etcd.io/etcd/etcdutl/v3",
-                &program,
-            )?;
-        }
-        Ok(program)
+        build_once(self.release, "etcdutl/v3", "etcdutl")
     }
 }
 
@@ -127,9 +120,23 @@ pub fn build_suite(release: &str, suite: &str, dir: &Path) -> Outcome<PathBuf> {
 
 /// Builds etcd's own load generator.
 pub fn load_generator() -> Outcome<PathBuf> {
-    let program = workspace::folder("go-etcd/3.7.3")?.join("benchmark");
+    build_once("3.7.3", "v3/tools/benchmark", "benchmark")
+}
+
+/// Builds only the client of a release.
+pub fn build_etcdctl(release: &str) -> Outcome<PathBuf> {
+    build_once(release, "etcdctl/v3", "etcdctl")
+}
+
+/// Builds a package of a release of etcd, unless its program is there.
+fn build_once(release: &str, package: &str, name: &str) -> Outcome<PathBuf> {
+    let program = workspace::folder(&format!("go-etcd/{release}"))?.join(name);
     if !program.is_file() {
-        build("etcd-3.7.3", "go.etcd.io/etcd/v3/tools/benchmark", &program)?;
+        // Other processes may build it as well, so it is renamed when it is complete.
+        let unfinished = program.with_extension(std::process::id().to_string());
+        let package = format!("go.etcd.io/etcd/{package}");
+        build(&format!("etcd-{release}"), &package, &unfinished)?;
+        fs::rename(unfinished, &program).map_err(|error| format!("no {name}: {error}"))?;
     }
     Ok(program)
 }

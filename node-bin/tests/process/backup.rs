@@ -4,11 +4,10 @@ use std::{
     fs,
     net::TcpListener,
     path::{Path, PathBuf},
-    process::{Command, Output},
 };
 
 use kvstore::pb::etcdserverpb::{
-    AuthEnableRequest, HashKvRequest, HashKvResponse, RangeRequest, RangeResponse, StatusRequest,
+    AuthEnableRequest, HashKvRequest, HashKvResponse, RangeRequest, StatusRequest,
 };
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
@@ -16,34 +15,9 @@ use testkit::request;
 
 use crate::{
     cluster::Cluster,
-    member::{MemberProcess, Ports, SERVING, command, eventually, url},
+    member::{MemberProcess, Ports, command, eventually, program, url},
+    tool::{error_of, output_of},
 };
-
-fn run(arguments: &[&str]) -> Output {
-    let mut tool = Command::new(env!("CARGO_BIN_EXE_node-bin"));
-    tool.args(arguments).output().unwrap()
-}
-
-/// Runs a tool that must succeed, and returns its output.
-pub(crate) fn output_of(arguments: &[&str]) -> String {
-    let Output {
-        status,
-        stdout,
-        stderr,
-    } = run(arguments);
-    let errors = String::from_utf8_lossy(&stderr);
-    assert!(status.success(), "{arguments:?}: {errors}");
-    String::from_utf8(stdout).unwrap()
-}
-
-/// Runs a tool that must fail, and returns its error.
-pub(crate) fn error_of(arguments: &[&str]) -> String {
-    let output = run(arguments);
-    assert_eq!(output.status.code(), Some(1), "{arguments:?}");
-    let errors = String::from_utf8(output.stderr).unwrap();
-    let last = errors.lines().last().unwrap();
-    last.strip_prefix("Error: ").unwrap().into()
-}
 
 fn text(path: &Path) -> &str {
     path.to_str().unwrap()
@@ -64,13 +38,8 @@ fn hash_kv(member: &MemberProcess, revision: i64) -> HashKvResponse {
     }
 }
 
-fn get(member: &MemberProcess, request: RangeRequest) -> Result<RangeResponse, tonic::Status> {
-    member.call(request)
-}
-
 fn value(member: &MemberProcess, key: &'static str) -> Option<Vec<u8>> {
-    let request = request::get(key);
-    let found = get(member, request).unwrap().kvs;
+    let found = member.call(request::get(key)).unwrap().kvs;
     found.first().map(|found| found.value.to_vec())
 }
 
@@ -160,14 +129,13 @@ fn a_restore_can_raise_the_revision_above_all_seen_ones() {
 
     let mut server = command("m", &data, ports);
     server.arg(&wal_flag);
-    let mut member = MemberProcess::spawn(server, ports);
-    member.until(SERVING);
+    let member = MemberProcess::serving(server, ports);
     assert_eq!(value(&member, "k3").unwrap(), b"value 43");
     let at = |revision| RangeRequest {
         revision,
         ..request::get("k3")
     };
-    let refused = get(&member, at(51)).unwrap_err();
+    let refused = member.call(at(51)).unwrap_err();
     assert!(refused.message().contains("compacted"), "{refused}");
     let put = member.put("k3", "new").unwrap();
     assert_eq!(put.header.unwrap().revision, 1_000_052);
@@ -218,8 +186,8 @@ fn an_interrupted_save_leaves_no_file() {
     // Accepts the connection and says nothing.
     let silent = TcpListener::bind("127.0.0.1:0").unwrap();
     let endpoint = format!("--endpoints={}", silent.local_addr().unwrap());
-    let mut tool = Command::new(env!("CARGO_BIN_EXE_node-bin"));
-    tool.args(["snapshot", "save", &endpoint, "--dial-timeout=60s"]);
+    let mut tool = program("snapshot save");
+    tool.args([&endpoint, "--dial-timeout=60s"]);
     let mut tool = tool.arg(dir.path().join("backup.db")).spawn().unwrap();
     let files = || fs::read_dir(dir.path()).unwrap().count();
     eventually("writing", || files() == 1);
@@ -302,12 +270,9 @@ fn a_database_is_defragmented_while_no_member_uses_it() {
 fn a_user_with_the_role_root_may_save_a_snapshot() {
     let dir = tempfile::tempdir().unwrap();
     let member = MemberProcess::alone(&dir.path().join("m"), &["--bcrypt-cost=4"]);
-    let user = request::add_user("root", "secret");
-    let added = member.call(user);
-    added.unwrap();
+    member.call(request::add_user("root", "secret")).unwrap();
     member.call(request::grant_role("root", "root")).unwrap();
     member.call(AuthEnableRequest {}).unwrap();
-
     let endpoint = format!("--endpoints={}", url(member.ports.client));
     let to = dir.path().join("backup.db");
     let save = ["snapshot", "save", text(&to), &endpoint];

@@ -11,9 +11,7 @@ use std::{
     time::Duration,
 };
 
-use kvstore::pb::etcdserverpb::{
-    AuthEnableRequest, AuthRoleAddRequest, AuthUserGrantRoleRequest, PutRequest, StatusRequest,
-};
+use kvstore::pb::etcdserverpb::{AuthEnableRequest, AuthRoleAddRequest, PutRequest, StatusRequest};
 use node_client::{Client, Config, Error, User, Watch};
 use rustix::process::Signal;
 use testkit::request;
@@ -34,6 +32,13 @@ pub(crate) fn config(ports: impl IntoIterator<Item = u16>) -> Config {
 
 pub(crate) fn client(ports: impl IntoIterator<Item = u16>) -> Client {
     Client::new(config(ports)).unwrap()
+}
+
+/// A client of a user that [`enable_auth`] has added.
+pub(crate) fn client_of(name: &str, port: u16) -> Client {
+    let mut config = config([port]);
+    config.user = Some(User::new(name, "secret"));
+    Client::new(config).unwrap()
 }
 
 pub(crate) fn ports(members: &[MemberProcess]) -> Vec<u16> {
@@ -64,12 +69,12 @@ pub(crate) async fn enable_auth(client: &Client) {
         let user = request::add_user(name, "secret");
         client.call(user).await.unwrap();
     }
-    let [name, user, role] = ["root"; 3].map(Into::into);
-    client.call(AuthRoleAddRequest { name }).await.unwrap();
-    client
-        .call(AuthUserGrantRoleRequest { user, role })
-        .await
-        .unwrap();
+    let role = AuthRoleAddRequest {
+        name: "root".into(),
+    };
+    client.call(role).await.unwrap();
+    let grant = request::grant_role("root", "root");
+    client.call(grant).await.unwrap();
     client.call(AuthEnableRequest {}).await.unwrap();
 }
 
@@ -172,8 +177,7 @@ pub(crate) fn lossy_relay(to: u16) -> (u16, Arc<AtomicBool>) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_read_whose_answer_is_lost_is_repeated_and_a_write_is_not() {
-    let data = tempfile::tempdir().unwrap();
-    let member = MemberProcess::alone(data.path(), &[]);
+    let member = MemberProcess::fresh(&[]);
     let (port, loses) = lossy_relay(member.ports.client);
     let client = client([port]);
     client.put("k", "1").await.unwrap();
@@ -208,8 +212,7 @@ async fn a_user_and_a_watch_outlast_a_restart_and_the_start_of_authentication() 
 
 #[tokio::test(flavor = "multi_thread")]
 async fn watches_that_nobody_reads_hold_up_no_other_call() {
-    let data = tempfile::tempdir().unwrap();
-    let member = MemberProcess::alone(data.path(), &["--max-concurrent-streams=4"]);
+    let member = MemberProcess::fresh(&["--max-concurrent-streams=4"]);
     let client = client([member.ports.client]);
     let mut unread = Vec::new();
     for _ in 0..7 {
@@ -223,8 +226,7 @@ async fn watches_that_nobody_reads_hold_up_no_other_call() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn contenders_take_turns_and_learn_that_they_have_lost() {
-    let data = tempfile::tempdir().unwrap();
-    let member = MemberProcess::alone(data.path(), &[]);
+    let member = MemberProcess::fresh(&[]);
     let client = client([member.ports.client]);
     let mut observer = client.observe("e");
     let mut winner = async || observer.next().await.unwrap().1.value;

@@ -6,12 +6,12 @@ use futures_util::FutureExt;
 use kvstore::pb::etcdserverpb::{
     AuthUserGrantRoleRequest, AuthUserRevokeRoleRequest, LeaseRevokeRequest,
 };
-use node_client::{Client, Error, User};
+use node_client::{Client, Error};
 use rustix::process::Signal;
 use tokio::time::{sleep, timeout};
 
 use crate::{
-    client::{at_first, client, config, enable_auth, lossy_relay, ports},
+    client::{at_first, client, client_of, config, enable_auth, lossy_relay, ports},
     client_tasks::{compact, served},
     cluster::{Cluster, leader_first},
     member::DEADLINE,
@@ -87,7 +87,7 @@ async fn a_lock_waits_out_a_leader_change() {
 
 #[tokio::test]
 async fn a_lock_whose_answer_is_lost_is_taken_once() {
-    let (direct, (member, _data)) = served();
+    let (direct, member) = served();
     let (port, loses) = lossy_relay(member.ports.client);
     let client = client([port]);
     // Each round loses the answer of a later step.
@@ -113,7 +113,7 @@ async fn a_lock_whose_answer_is_lost_is_taken_once() {
 
 #[tokio::test]
 async fn a_lock_fails_with_the_cause_if_no_member_can_be_reached() {
-    let (_, (member, _data)) = served();
+    let (_, member) = served();
     let mut config = config([member.ports.client]);
     config.endpoints[0] = config.endpoints[0].replace("http:", "https:");
     config.timeout = Duration::from_secs(3);
@@ -151,13 +151,9 @@ async fn a_plain_key_blocks_a_lock_and_a_waiter_fails_when_its_key_is_deleted() 
 
 #[tokio::test]
 async fn a_holder_without_permission_learns_that_its_key_is_deleted() {
-    let (anonymous, (member, _data)) = served();
+    let (anonymous, member) = served();
     enable_auth(&anonymous).await;
-    let [root, holder] = ["root", "nobody"].map(|name| {
-        let mut config = config([member.ports.client]);
-        config.user = Some(User::new(name, "secret"));
-        Client::new(config).unwrap()
-    });
+    let [root, holder] = ["root", "nobody"].map(|name| client_of(name, member.ports.client));
     let [user, role] = ["nobody", "root"].map(Into::into);
     root.call(AuthUserGrantRoleRequest { user, role })
         .await

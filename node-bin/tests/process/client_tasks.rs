@@ -2,21 +2,19 @@
 
 use futures_util::{StreamExt, TryStreamExt};
 use kvstore::pb::mvccpb::KeyValue;
-use node_client::{Client, Code, Error, User, Watch};
-use tempfile::TempDir;
+use node_client::{Client, Code, Error, Watch};
 use testkit::request;
 use tokio::time::timeout;
 
 use crate::{
-    client::{client, config, enable_auth, events},
+    client::{client, client_of, enable_auth, events},
     member::{DEADLINE, MemberProcess},
 };
 
-/// A client, and what keeps its member alive.
-pub(crate) fn served() -> (Client, (MemberProcess, TempDir)) {
-    let data = tempfile::tempdir().unwrap();
-    let member = MemberProcess::alone(data.path(), &["--bcrypt-cost=4"]);
-    (client([member.ports.client]), (member, data))
+/// A client, and its member.
+pub(crate) fn served() -> (Client, MemberProcess) {
+    let member = MemberProcess::fresh(&["--bcrypt-cost=4"]);
+    (client([member.ports.client]), member)
 }
 
 fn keys(pairs: &[KeyValue]) -> Vec<&str> {
@@ -40,11 +38,9 @@ fn from_the_start(client: &Client) -> Watch {
 
 #[tokio::test]
 async fn a_refused_watch_fails_with_the_cause() {
-    let (anonymous, (member, _data)) = served();
+    let (anonymous, member) = served();
     enable_auth(&anonymous).await;
-    let mut config = config([member.ports.client]);
-    config.user = Some(User::new("nobody", "secret"));
-    let nobody = Client::new(config).unwrap();
+    let nobody = client_of("nobody", member.ports.client);
     let mut raw = from_the_start(&nobody);
     assert!(raw.next().await.unwrap().canceled);
     for error in [

@@ -13,9 +13,9 @@ use transport_http::{
 
 use crate::{
     authority::{Authority, Files, LEAF, Leaf},
-    backup::{error_of, output_of},
     member::{MemberProcess, Ports, command, eventually},
     real_clients::{Curl, CurlResponse, Etcdctl},
+    tool::{error_of, output_of},
 };
 
 const SECURE: &str = "serving client traffic securely";
@@ -295,8 +295,7 @@ fn a_certificate_is_made_at_start_and_kept() {
 #[test]
 fn clients_with_the_wrong_scheme_are_logged() {
     let secure = Secure::start(&["--auto-tls".into()]);
-    let data = tempfile::tempdir().unwrap();
-    let plain = MemberProcess::alone(data.path(), &[]);
+    let plain = MemberProcess::fresh(&[]);
     let cases = [
         (secure.member, &b"GET / HTTP/1.1\r\n\r\n"[..], "uses http,"),
         (plain, &[0x16, 3, 1, 2, 0, 1, 0], "uses https,"),

@@ -52,7 +52,7 @@ async fn a_watch_fails_for_good_when_the_revision_went_back() {
 
 #[tokio::test]
 async fn a_watch_fails_at_another_cluster() {
-    let ((client, _first), (other, (second, _data))) = (served(), served());
+    let ((client, _first), (other, second)) = (served(), served());
     let mut watch = client.watch_prefix("k").await.unwrap();
     other.put("k", "foreign").await.unwrap();
     let endpoints = config([second.ports.client]).endpoints;
@@ -119,8 +119,7 @@ async fn a_watch_follows_the_calls_that_leave_a_member_that_hangs() {
 
 #[tokio::test]
 async fn an_idle_list_and_watch_resumes_after_a_compaction() {
-    let data = tempfile::tempdir().unwrap();
-    let member = MemberProcess::alone(data.path(), &["--watch-progress-notify-interval=200ms"]);
+    let member = MemberProcess::fresh(&["--watch-progress-notify-interval=200ms"]);
     let client = client([member.ports.client]);
     let (_, mut watch) = client.list_and_watch("idle").await.unwrap();
     let revision = compact(&client).await;

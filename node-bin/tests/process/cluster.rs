@@ -60,17 +60,18 @@ impl Cluster {
         self.ports.iter().position(has).unwrap()
     }
 
+    /// Starts a member, and does not wait for it.
+    pub(crate) fn spawn(&self, at: usize) -> MemberProcess {
+        MemberProcess::spawn(self.command(at), self.ports[at])
+    }
+
     /// Restarts a member and waits until it serves clients. With a corruption alarm, it is never healthy.
     pub(crate) fn restart(&self, at: usize) -> MemberProcess {
-        let mut member = MemberProcess::spawn(self.command(at), self.ports[at]);
-        member.until(SERVING);
-        member
+        MemberProcess::serving(self.command(at), self.ports[at])
     }
 
     pub(crate) fn start(&self) -> Vec<MemberProcess> {
-        let mut members: Vec<_> = (0..self.ports.len())
-            .map(|at| MemberProcess::spawn(self.command(at), self.ports[at]))
-            .collect();
+        let mut members: Vec<_> = (0..self.ports.len()).map(|at| self.spawn(at)).collect();
         for member in &mut members {
             // A healthy member may not serve yet. If a test stopped the others now, it never would.
             member.until(SERVING);
@@ -206,7 +207,7 @@ fn a_member_without_a_quorum_counts_failed_writes_and_logs_why_it_is_not_ready()
     assert_eq!(failed(&last), before + 1.0);
 
     drop(last);
-    last = MemberProcess::spawn(cluster.command(2), cluster.ports[2]);
+    last = cluster.spawn(2);
     let lines = last.until("failed to publish local member to cluster through raft");
     let error = &lines.last().unwrap()["error"];
     assert_eq!(error, "etcdserver: request timed out");
@@ -220,8 +221,7 @@ fn a_member_may_restart_with_other_urls_and_another_name() {
     member.put("key", "value").unwrap();
     assert_eq!(member.terminate().code(), Some(0));
     let ports = Ports::free();
-    let mut renamed = MemberProcess::spawn(command("renamed", data.path(), ports), ports);
-    renamed.until(SERVING);
+    let renamed = MemberProcess::serving(command("renamed", data.path(), ports), ports);
     assert_eq!(
         renamed
             .put("key", "value")
@@ -241,8 +241,8 @@ fn members_of_different_clusters_refuse_each_other_and_run_on() {
         ports: one.ports.clone(),
         flags: vec!["--initial-cluster-token=two".into()],
     };
-    let mut first = MemberProcess::spawn(one.command(0), one.ports[0]);
-    let mut second = MemberProcess::spawn(two.command(1), two.ports[1]);
+    let mut first = one.spawn(0);
+    let mut second = two.spawn(1);
     let headers = "x-etcd-cluster-id: 7\r\nx-raft-to: 1\r\nx-server-version: 3.6.0\r\n\
                    x-min-cluster-version: 3.0.0\r\n";
     for member in [&first, &second] {
@@ -350,8 +350,7 @@ fn promotions_are_counted_and_an_added_member_s_directory_is_its_own() {
     assert!(counted(&failure) && counted("etcd_server_learner_promote_successes 0"));
 
     let path = data.path().join("added");
-    let mut learner = MemberProcess::spawn(join("added", &path, ports, leader.ports), ports);
-    learner.until(SERVING);
+    let learner = MemberProcess::serving(join("added", &path, ports, leader.ports), ports);
     eventually("promoted", || promote().is_ok());
     assert!(counted("etcd_server_learner_promote_successes 1"));
 

@@ -1,12 +1,13 @@
 //! Tests of the command line: output and exit codes of a process that starts no member.
 
-use std::process::{Command, Output};
+use std::process::Output;
 
 use serde_json::Value;
 
+use crate::member::program;
+
 fn run(args: &[&str], variables: &[(&str, &str)]) -> Output {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_node-bin"));
-    command
+    program("")
         .args(args)
         .envs(variables.iter().copied())
         .output()

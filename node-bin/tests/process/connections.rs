@@ -7,7 +7,7 @@ use std::{
     process::{Command, Stdio},
 };
 
-use crate::member::{MemberProcess, Ports, SERVING, command, get, refusal};
+use crate::member::{MemberProcess, Ports, command, get, refusal};
 
 /// A member whose process starts with these soft and hard limits of open files.
 fn with_files(data: &Path, soft: u32, hard: u32, ports: Ports) -> Command {
@@ -24,8 +24,7 @@ fn with_files(data: &Path, soft: u32, hard: u32, ports: Ports) -> Command {
 fn the_soft_limit_of_open_files_is_raised() {
     let data = tempfile::tempdir().unwrap();
     let ports = Ports::free();
-    let mut member = MemberProcess::spawn(with_files(data.path(), 100, 900, ports), ports);
-    member.until(SERVING);
+    let member = MemberProcess::serving(with_files(data.path(), 100, 900, ports), ports);
     assert_eq!(member.metric("process_max_fds"), Some(900.0));
 }
 
@@ -44,8 +43,7 @@ fn many_connections_leave_files_for_probes_and_the_disk() {
     let mut limited = with_files(data.path(), 200, 200, ports);
     // Snapshots and log segments need open files, too.
     limited.args(["--snapshot-count=5", "--unsafe-wal-segment-bytes=65536"]);
-    let mut member = MemberProcess::spawn(limited, ports);
-    member.until(SERVING);
+    let mut member = MemberProcess::serving(limited, ports);
     let mut strangers = Vec::new();
     for _ in 0..100 {
         for port in [ports.client, ports.peer, ports.metrics] {

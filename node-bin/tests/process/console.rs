@@ -14,7 +14,7 @@ use testkit::request;
 use crate::{
     cluster::Cluster,
     http_client::send,
-    member::{MemberProcess, SERVING, get, patiently, request, url},
+    member::{MemberProcess, get, patiently, request, url},
 };
 
 /// Repeats the request for the data until they are as expected: a busy machine makes members miss the deadline.
@@ -144,8 +144,7 @@ fn it_shows_all_members_and_a_bad_answer_costs_the_cells_of_one() {
     drop(members.remove(1));
     let mut without = cluster.command(1);
     without.arg("--enable-console=false");
-    let mut without = MemberProcess::spawn(without, ports[1]);
-    without.until(SERVING);
+    let _without = MemberProcess::serving(without, ports[1]);
     for (port, path) in [
         (ports[1].client, ""),
         (ports[1].metrics, ""),
@@ -201,8 +200,7 @@ fn it_shows_all_members_and_a_bad_answer_costs_the_cells_of_one() {
 
 #[test]
 fn requests_that_wait_for_a_silent_member_leave_connections_for_probes() {
-    let data = tempfile::tempdir().unwrap();
-    let member = MemberProcess::alone(data.path(), &[]);
+    let member = MemberProcess::fresh(&[]);
     let silent = TcpListener::bind("127.0.0.1:0").unwrap();
     let add = request::add_learner(url(silent.local_addr().unwrap().port()));
     member.call(add).unwrap();

@@ -18,10 +18,10 @@ use rustix::process::Signal;
 use testkit::request;
 
 use crate::{
-    backup::output_of,
     cluster::Cluster,
     member::{
-        MemberProcess, Ports, SERVING, command, eventually, patiently, refusal, try_get, url,
+        MemberProcess, Ports, SERVING, command, eventually, patiently, program, refusal, try_get,
+        url,
     },
 };
 
@@ -70,14 +70,12 @@ impl Backup {
         let ports = Ports::free();
         let mut member = self.sent_by(command("m", &self.dir.path().join("data"), ports));
         member.arg("--bcrypt-cost=4");
-        let mut member = MemberProcess::spawn(member, ports);
-        member.until(SERVING);
-        member
+        MemberProcess::serving(member, ports)
     }
 
     /// Runs a command with the URL, the key and further words. Returns its output or its error.
     fn run(&self, verb: &str, words: &str) -> Result<String, String> {
-        let mut tool = Command::new(env!("CARGO_BIN_EXE_node-bin"));
+        let mut tool = program("");
         tool.current_dir(&self.dir)
             .env_clear()
             .envs(self.variables.clone());
@@ -109,7 +107,7 @@ impl Backup {
             .run("backup export", &format!("{history} out.db {state}"))
             .unwrap();
         let words = printed.lines().last().unwrap().split_whitespace();
-        let mut restore = Command::new(env!("CARGO_BIN_EXE_node-bin"));
+        let mut restore = program("");
         let restored = restore.current_dir(&self.dir).args(words).arg("--name=m");
         let restored = restored
             .arg("--initial-cluster=m=http://localhost:2380")
@@ -143,13 +141,6 @@ fn count(member: &MemberProcess) -> i64 {
     member.call(all).unwrap().count
 }
 
-fn etcdctl(member: &MemberProcess, words: &str) -> String {
-    let endpoint = url(member.ports.client);
-    let mut arguments = vec!["etcdctl", "--endpoints", &endpoint];
-    arguments.extend(words.split(' '));
-    output_of(&arguments)
-}
-
 #[test]
 fn the_state_before_a_deletion_is_found_and_restored() {
     let backup = Backup::in_folder();
@@ -165,7 +156,7 @@ fn the_state_before_a_deletion_is_found_and_restored() {
         "--user=root:secret del /config/ --prefix",
         "--user=root:secret put /later secret",
     ] {
-        etcdctl(&member, words);
+        member.etcdctl(words);
     }
     // A clean stop sends the rest.
     assert!(member.terminate().success());
@@ -209,7 +200,7 @@ fn the_state_before_a_deletion_is_found_and_restored() {
         .nth(2)
         .unwrap();
     let restored = backup.restored(&format!("--before {index}"));
-    let keys = etcdctl(&restored, "--user=root:secret get / --prefix --keys-only");
+    let keys = restored.etcdctl("--user=root:secret get / --prefix --keys-only");
     assert_eq!(keys, "/config/\u{1b}[2J\n\n\n/config/a\n\n/other\n\n");
     for (words, reason) in [
         ("out.db --end", "out.db exists"),
@@ -254,10 +245,10 @@ fn the_log_shows_only_what_transactions_and_leases_have_done() {
     for _ in 0..2 {
         member.call(txn.clone()).unwrap();
     }
-    let granted = etcdctl(&member, "lease grant 1000");
+    let granted = member.etcdctl("lease grant 1000");
     let lease = granted.split(' ').nth(1).unwrap();
-    etcdctl(&member, &format!("put /b/2 v --lease={lease}"));
-    etcdctl(&member, &format!("lease revoke {lease}"));
+    member.etcdctl(&format!("put /b/2 v --lease={lease}"));
+    member.etcdctl(&format!("lease revoke {lease}"));
     assert!(member.terminate().success());
 
     let log = backup

@@ -3,9 +3,9 @@
 use std::{fs, path::Path};
 
 use crate::{
-    backup::output_of,
     healing::waits_for,
     member::{MemberProcess, Ports, SERVING, command, refusal},
+    tool::output_of,
 };
 
 /// Starts a sole member, writes a key, and harms its files. Returns its last revision, and why it has ended.

@@ -10,7 +10,7 @@ use std::{
 use kvstore::pb::etcdserverpb::{
     AlarmRequest, AlarmType, DefragmentRequest, RangeRequest, alarm_request::AlarmAction,
 };
-use testkit::request;
+use testkit::{request, skip::skip};
 
 use raft_node::{DurableLog, DurableLogOptions, disk::RealDisk, wal::Metadata};
 use transport_core::{
@@ -18,10 +18,7 @@ use transport_core::{
     raftpb::{ConfState, Snapshot, SnapshotMetadata},
 };
 
-use crate::{
-    member::{MemberProcess, Ports, SERVING, arguments, command, eventually, get, refusal},
-    skip::skip,
-};
+use crate::member::{MemberProcess, Ports, arguments, command, eventually, get, refusal};
 
 /// Every file below a directory, with its content.
 pub(crate) fn contents(dir: &Path) -> Vec<(PathBuf, Vec<u8>)> {
@@ -189,8 +186,7 @@ fn a_member_works_where_system_calls_are_interrupted_or_unsupported() {
                 .args(arguments("m", &data.path().join("m"), ports))
                 .arg("--unsafe-wal-segment-bytes=65536")
                 .stderr(Stdio::piped());
-            let mut member = MemberProcess::spawn(traced, ports);
-            member.until(SERVING);
+            let mut member = MemberProcess::serving(traced, ports);
             for _ in 0..4 {
                 member.put("key", &"v".repeat(30_000)).unwrap();
             }
@@ -227,8 +223,7 @@ fn a_full_disk_is_reported_and_loses_no_acknowledged_write() {
         .arg("--unsafe-wal-segment-bytes=65536")
         .stdout(Stdio::null())
         .stderr(Stdio::piped());
-    let mut member = MemberProcess::spawn(limited, ports);
-    member.until(SERVING);
+    let mut member = MemberProcess::serving(limited, ports);
     let value = "v".repeat(512 * 1024);
     let acknowledged = (0..100)
         .take_while(|number| member.put(&format!("{number:03}"), &value).is_ok())
@@ -258,9 +253,8 @@ fn a_full_disk_is_reported_and_loses_no_acknowledged_write() {
 
 #[test]
 fn a_member_over_its_quota_recovers_after_compaction_and_defragmentation() {
-    let data = tempfile::tempdir().unwrap();
     let flags = ["--quota-backend-bytes=8388608", "--auto-defrag=false"];
-    let member = MemberProcess::alone(&data.path().join("m"), &flags);
+    let member = MemberProcess::fresh(&flags);
     let value = "v".repeat(1 << 20);
     let refused = (0..100).find_map(|_| member.put("key", &value).err());
     let text = "etcdserver: mvcc: database space exceeded";

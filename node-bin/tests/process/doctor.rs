@@ -1,23 +1,21 @@
 //! Tests of `doctor` with real members. They select checks that do not depend on the speed of this machine.
 
-use std::{fs, process::Command};
+use std::fs;
 
 use kvstore::pb::etcdserverpb::{AlarmType, alarm_request::AlarmAction};
 use serde_json::{Value, json};
 use testkit::request;
 
 use crate::{
-    backup::output_of,
     cluster::{Cluster, join},
-    member::{MemberProcess, Ports, SERVING, command, patiently, url},
+    member::{MemberProcess, Ports, command, patiently, program, url},
+    tool::{etcdctl, output_of},
 };
 
 /// Runs the program with a member's endpoint, and returns the exit status and all output.
 fn run(ports: Ports, words: &str) -> (i32, String) {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_node-bin"));
-    command
-        .args(words.split(' '))
-        .args(["--sample=1s", "--endpoints", &url(ports.client)]);
+    let mut command = program(words);
+    command.args(["--sample=1s", "--endpoints", &url(ports.client)]);
     let output = command.output().unwrap();
     let text = [output.stdout, output.stderr].concat();
     (
@@ -105,12 +103,8 @@ fn it_finds_the_other_members_and_names_the_one_that_is_down() {
 
 #[test]
 fn it_reads_alarms_and_history_without_a_write() {
-    let data = tempfile::tempdir().unwrap();
-    let member = MemberProcess::alone(data.path(), &[]);
-    let (ports, endpoint) = (
-        member.ports,
-        format!("--endpoints={}", url(member.ports.client)),
-    );
+    let member = MemberProcess::fresh(&[]);
+    let ports = member.ports;
     expect(ports, "--writers", 0, |json| json["changes"] == 0);
     expect(ports, "--only=backup", 1, |json| {
         json["verdict"] == "unknown"
@@ -118,7 +112,7 @@ fn it_reads_alarms_and_history_without_a_write() {
     for key in ["gone", "/a/1", "/a/1", "/a/2", "/b/\u{1b}"] {
         member.put(key, "value").unwrap();
     }
-    output_of(&["etcdctl", "compact", "3", &endpoint]);
+    member.etcdctl("compact 3");
     let alarm = request::alarm(AlarmAction::Activate, 0xabc, AlarmType::Nospace);
     member.call(alarm).unwrap();
 
@@ -152,13 +146,8 @@ fn it_tells_a_good_backup_from_a_damaged_and_a_foreign_one() {
         file.to_str().unwrap(),
         format!("--backup={}", file.display()),
     );
-    output_of(&[
-        "snapshot",
-        "save",
-        path,
-        "--endpoints",
-        &url(own.ports.client),
-    ]);
+    let endpoint = url(own.ports.client);
+    output_of(&["snapshot", "save", path, "--endpoints", &endpoint]);
     own.put("key", "later").unwrap();
     expect(own.ports, &option, 0, |json| {
         json["equals_cluster"] == true && json["keys"] == 1 && json["revisions_since"] == 1
@@ -167,13 +156,7 @@ fn it_tells_a_good_backup_from_a_damaged_and_a_foreign_one() {
         json["restores"] == true && json["equals_cluster"] == false
     });
     other.put("key", "later").unwrap();
-    output_of(&[
-        "etcdctl",
-        "compact",
-        "3",
-        "--endpoints",
-        &url(other.ports.client),
-    ]);
+    other.etcdctl("compact 3");
     expect(other.ports, &option, 1, |json| {
         json["restores"] == true && json["verdict"] == "unknown"
     });
@@ -197,9 +180,7 @@ fn with_auth_and_without_a_majority_it_reads_the_metrics() {
     ] {
         // An election can cost the answer.
         patiently(words, || {
-            let mut command = Command::new(env!("CARGO_BIN_EXE_node-bin"));
-            command.args(["etcdctl", "--endpoints", &url(ports.client)]);
-            let output = command.args(words.split(' ')).output().unwrap();
+            let output = etcdctl(ports, words).output().unwrap();
             output.status.success() || String::from_utf8_lossy(&output.stderr).contains(if_repeated)
         });
     }
@@ -222,8 +203,7 @@ fn at_a_learner_it_judges_that_one_and_asks_for_a_voter() {
     );
     leader.call(request::add_learner(url(ports.peer))).unwrap();
     let path = data.path().join("added");
-    let mut learner = MemberProcess::spawn(join("added", &path, ports, leader.ports), ports);
-    learner.until(SERVING);
+    let _learner = MemberProcess::serving(join("added", &path, ports, leader.ports), ports);
     expect(ports, "--only=reach,quorum", 1, |json| {
         let why = json["unlisted"].as_str().unwrap_or_default();
         json["members"][0]["kind"] == "ours" && why.contains("add a voter")
@@ -239,8 +219,7 @@ fn it_reads_the_metrics_elsewhere_and_names_a_full_prefix() {
         &format!("--listen-client-http-urls={http}"),
         "--quota-prefix=/full/=1",
     ]);
-    let mut member = MemberProcess::spawn(member, ports);
-    member.until(SERVING);
+    let member = MemberProcess::serving(member, ports);
     let (only, named) = (
         "--only=cut-off,prefix,reach",
         format!("--metrics-urls={http}/metrics"),

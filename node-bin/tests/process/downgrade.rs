@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 use crate::{
     cluster::{Cluster, leader_first},
     http_client::send,
-    member::{MemberProcess, Ports, SERVING, eventually, get, refusal, try_get},
+    member::{MemberProcess, Ports, eventually, get, refusal, try_get},
 };
 
 /// Makes a member one of the older version.
@@ -51,8 +51,7 @@ fn wait_for_versions(cluster: &Cluster, [server, cluster_version, storage]: [&st
 fn start_older(cluster: &Cluster, at: usize) -> MemberProcess {
     let mut command = cluster.command(at);
     command.arg(OLDER);
-    let mut member = MemberProcess::spawn(command, cluster.ports[at]);
-    member.until(SERVING);
+    let member = MemberProcess::serving(command, cluster.ports[at]);
     member.wait_healthy();
     member
 }

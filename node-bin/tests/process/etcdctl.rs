@@ -1,7 +1,6 @@
 //! Tests of `etcdctl` with members and leases that end, of the tools' exit statuses, and of their work on files.
 
 use std::{
-    io::{BufRead, BufReader},
     process::{Command, Stdio},
     sync::Arc,
 };
@@ -12,37 +11,23 @@ use raft_node::{
     disk::RealDisk,
     wal::{Wal, WalOptions},
 };
-use testkit::{internal, request};
+use testkit::{background::Background, internal, request};
 use transport_core::raftpb::{Entry, HardState};
 
 use crate::{
-    backup::{error_of, output_of},
     cluster::Cluster,
-    member::{MemberProcess, Ports, command, eventually, url},
+    member::{DEADLINE, MemberProcess, Ports, command, eventually, program, url},
+    tool::{self, error_of, output_of},
 };
 
 #[test]
 fn a_watch_goes_on_after_the_end_of_its_member() {
     let cluster = Cluster::new(3, &[]);
     let mut members = cluster.start();
-    let endpoints: Vec<String> = cluster
-        .ports
-        .iter()
-        .map(|ports| url(ports.client))
-        .collect();
-    let endpoints = endpoints.join(",");
-    let mut tool = Command::new(env!("CARGO_BIN_EXE_node-bin"));
-    tool.args([
-        "etcdctl",
-        "--endpoints",
-        &endpoints,
-        "watch",
-        "--rev=1",
-        "k",
-    ]);
-    let mut watch = tool.stdout(Stdio::piped()).spawn().unwrap();
-    let mut lines = BufReader::new(watch.stdout.take().unwrap()).lines();
-    let mut event = || [(); 3].map(|()| lines.next().unwrap().unwrap());
+    let endpoints = Vec::from_iter(cluster.ports.iter().map(|ports| url(ports.client))).join(",");
+    let mut tool = program(&format!("etcdctl --endpoints {endpoints} watch --rev=1 k"));
+    let mut watch = Background::start(&mut tool).unwrap();
+    let mut event = || [(); 3].map(|()| watch.line_within(DEADLINE).unwrap());
 
     members[0].put("k", "1").unwrap();
     assert_eq!(event(), ["PUT", "k", "1"]);
@@ -50,24 +35,14 @@ fn a_watch_goes_on_after_the_end_of_its_member() {
     drop(members.remove(0));
     eventually("writing", || members[0].put("k", "2").is_ok());
     assert_eq!(event(), ["PUT", "k", "2"]);
-    watch.kill().unwrap();
-    watch.wait().unwrap();
-
-    let get = [
-        "etcdctl",
-        "get",
-        "k",
-        "--print-value-only",
-        "--endpoints",
-        &endpoints,
-    ];
-    assert_eq!(output_of(&get), "2\n");
+    drop(watch);
+    let get = format!("etcdctl get k --print-value-only --endpoints {endpoints}");
+    assert_eq!(output_of(&Vec::from_iter(get.split(' '))), "2\n");
 }
 
 #[test]
 fn a_waiter_whose_lease_has_ended_gets_no_lock_and_does_not_lead() {
-    let dir = tempfile::tempdir().unwrap();
-    let member = MemberProcess::alone(dir.path(), &[]);
+    let member = MemberProcess::fresh(&[]);
     let endpoint = url(member.ports.client);
     let etcdctl = ["etcdctl", "--endpoints", &endpoint];
     let run = |words: &[&str]| output_of(&[&etcdctl[..], words].concat());
@@ -77,7 +52,7 @@ fn a_waiter_whose_lease_has_ended_gets_no_lock_and_does_not_lead() {
         &["elect", "job", "me"],
     ] {
         run(&["put", "job/holder", ""]);
-        let mut tool = Command::new(env!("CARGO_BIN_EXE_node-bin"));
+        let mut tool = program("");
         tool.args(etcdctl).args(waiter);
         let waiting = tool.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn();
         // The hexadecimal id of the lease sorts before "holder".
@@ -97,16 +72,14 @@ fn a_waiter_whose_lease_has_ended_gets_no_lock_and_does_not_lead() {
 
 #[test]
 fn a_token_takes_the_place_of_a_user() {
-    let dir = tempfile::tempdir().unwrap();
-    let member = MemberProcess::alone(dir.path(), &["--bcrypt-cost=4"]);
+    let member = MemberProcess::fresh(&["--bcrypt-cost=4"]);
     let endpoint = url(member.ports.client);
     let etcdctl = ["etcdctl", "--endpoints", &endpoint];
-    output_of(&[&etcdctl[..], &["user", "add", "root:secret"]].concat());
-    output_of(&[&etcdctl[..], &["auth", "enable"]].concat());
+    member.etcdctl("user add root:secret");
+    member.etcdctl("auth enable");
     let login = member.call(request::authenticate("root", "secret"));
-    let login = login.unwrap();
-    let token = str::from_utf8(&login.token).unwrap();
-    let put = [&etcdctl[..], &["put", "k", "v", "--auth-jwt-token", token]];
+    let token = String::from_utf8(login.unwrap().token.into()).unwrap();
+    let put = [&etcdctl[..], &["put", "k", "v", "--auth-jwt-token", &token]];
     assert_eq!(output_of(&put.concat()), "OK\n");
     let refused = error_of(&[&etcdctl[..], &["get", "k"]].concat());
     assert_eq!(refused, "etcdserver: user name is empty");
@@ -130,8 +103,7 @@ fn etcdutl_has_the_exit_statuses_of_gos_tool_for_wrong_arguments() {
         ("version x -w x", 0),
         ("migrate --data-dir=d --target-version=3.4", 128),
     ] {
-        let mut tool = Command::new(env!("CARGO_BIN_EXE_node-bin"));
-        let ended = tool.arg("etcdutl").args(line.split(' ')).output().unwrap();
+        let ended = program("etcdutl").args(line.split(' ')).output().unwrap();
         assert_eq!(ended.status.code(), Some(expected), "{line}");
     }
 }
@@ -139,8 +111,7 @@ fn etcdutl_has_the_exit_statuses_of_gos_tool_for_wrong_arguments() {
 #[test]
 fn an_unknown_or_missing_command_fails_in_every_tool() {
     let status = |line: &str| {
-        let mut tool = Command::new(env!("CARGO_BIN_EXE_node-bin"));
-        let ended = tool.args(line.split_whitespace()).output().unwrap();
+        let ended = program(line).output().unwrap();
         (
             ended.status.success(),
             String::from_utf8(ended.stderr).unwrap(),
@@ -201,14 +172,7 @@ fn etcdctl_works_on_files_as_until_3_5() {
     fail(&["defrag", "--data-dir", &path("missing")]);
     fail(&["snapshot", "status", &path("missing")]);
     let member = MemberProcess::alone(restored.as_ref(), &[]);
-    let get = [
-        "etcdctl",
-        "--endpoints",
-        &url(member.ports.client),
-        "get",
-        "k",
-    ];
-    assert_eq!(output_of(&get), "k\nv\n");
+    assert_eq!(member.etcdctl("get k"), "k\nv\n");
 }
 
 #[test]
@@ -222,9 +186,9 @@ fn a_migration_needs_a_log_that_the_older_version_understands() {
     assert!(member.terminate().success());
     // Returns the last line.
     let migrate = |target: &str, more: &[&str]| {
-        let mut tool = Command::new(env!("CARGO_BIN_EXE_node-bin"));
-        tool.args(["etcdutl", "migrate", "--target-version", target]);
-        tool.args(more).arg("--data-dir").arg(dir.path());
+        let mut tool = program("etcdutl migrate --target-version");
+        tool.arg(target).args(more);
+        tool.arg("--data-dir").arg(dir.path());
         let errors = String::from_utf8(tool.output().unwrap().stderr).unwrap();
         errors.lines().last().unwrap().to_owned()
     };
@@ -274,8 +238,7 @@ fn a_migration_needs_a_log_that_the_older_version_understands() {
 
 #[test]
 fn a_lock_is_waited_for_only_so_long_and_its_loss_stops_the_command() {
-    let dir = tempfile::tempdir().unwrap();
-    let member = MemberProcess::alone(dir.path(), &[]);
+    let member = MemberProcess::fresh(&[]);
     let endpoint = format!("--endpoints=[:{}, ]", member.ports.client);
     let etcdctl = [
         "etcdctl",
@@ -286,15 +249,10 @@ fn a_lock_is_waited_for_only_so_long_and_its_loss_stops_the_command() {
     let words = |words: &[&'static str]| [&etcdctl[..], words].concat();
     let script =
         "trap 'echo stopped; exit 0' TERM; echo $ETCD_LOCK_KEY; while sleep 0.1; do :; done";
-    let mut tool = Command::new(env!("CARGO_BIN_EXE_node-bin"));
+    let mut tool = program("");
     tool.args(words(&["lock", "--ttl=3", "job", "--", "sh", "-c", script]));
-    let mut holder = tool
-        .stdout(Stdio::piped())
-        .stderr(Stdio::null())
-        .spawn()
-        .unwrap();
-    let mut lines = BufReader::new(holder.stdout.take().unwrap()).lines();
-    let key = lines.next().unwrap().unwrap();
+    let mut holder = Background::start(tool.stderr(Stdio::null())).unwrap();
+    let key = holder.line_within(DEADLINE).unwrap();
     let late = error_of(&words(&["lock", "--timeout=1s", "job", "true"]));
     assert_eq!(late, "the lock was not free within --timeout=1s");
     let keys = output_of(&words(&[
@@ -306,19 +264,18 @@ fn a_lock_is_waited_for_only_so_long_and_its_loss_stops_the_command() {
     ]));
     assert_eq!(keys.trim(), key);
     output_of(&[&etcdctl[..], &["lease", "revoke", &key["job/".len()..]]].concat());
-    assert_eq!(lines.next().unwrap().unwrap(), "stopped");
+    assert_eq!(holder.line_within(DEADLINE).unwrap(), "stopped");
     assert_eq!(holder.wait().unwrap().code(), Some(1));
 }
 
 #[test]
 fn a_password_comes_from_a_pipe_and_is_not_shown() {
-    let dir = tempfile::tempdir().unwrap();
-    let member = MemberProcess::alone(dir.path(), &["--bcrypt-cost=4"]);
+    let member = MemberProcess::fresh(&["--bcrypt-cost=4"]);
     let endpoint = url(member.ports.client);
     let etcdctl = ["etcdctl", "--endpoints", &endpoint];
     member.put("k", "the-value").unwrap();
-    output_of(&[&etcdctl[..], &["user", "add", "root:secret"]].concat());
-    output_of(&[&etcdctl[..], &["auth", "enable"]].concat());
+    member.etcdctl("user add root:secret");
+    member.etcdctl("auth enable");
     let output = Command::new("sh")
         .args(["-c", r#"echo secret | "$0" "$@" --user root get k 2>&1"#])
         .arg(env!("CARGO_BIN_EXE_node-bin"))
@@ -335,19 +292,8 @@ fn a_password_comes_from_a_pipe_and_is_not_shown() {
 fn a_backup_job_waits_for_a_restart_and_needs_no_authentication_for_its_user() {
     let dir = tempfile::tempdir().unwrap();
     let (ports, file) = (Ports::free(), dir.path().join("backup.db"));
-    let mut job = Command::new(env!("CARGO_BIN_EXE_node-bin"))
-        .args([
-            "etcdctl",
-            "--endpoints",
-            &url(ports.client),
-            "--user=root:secret",
-        ])
-        .args([
-            "--dial-timeout=30s",
-            "--command-timeout=30s",
-            "snapshot",
-            "save",
-        ])
+    let line = "--user=root:secret --dial-timeout=30s --command-timeout=30s snapshot save";
+    let mut job = tool::etcdctl(ports, line)
         .arg(&file)
         .stdout(Stdio::null())
         .stderr(Stdio::null())

@@ -3,23 +3,23 @@
 use std::{
     io::{self, BufRead, BufReader, Write},
     net::{TcpListener, TcpStream},
-    process::{Command, Stdio},
+    process::Command,
     sync::mpsc::{self, Receiver},
     thread,
     time::Duration,
 };
 
 use kvstore::pb::etcdserverpb::LeaseGrantRequest;
+use testkit::{background::Background, process::Process};
 
 use crate::{
     cluster::Cluster,
-    member::{DEADLINE, MemberProcess, eventually, url},
+    member::{DEADLINE, MemberProcess, eventually, program, url},
 };
 
 fn etcdctl(endpoint: &str, words: &str) -> Command {
-    let mut tool = Command::new(env!("CARGO_BIN_EXE_node-bin"));
-    tool.args(["etcdctl", "--endpoints", endpoint]);
-    tool.args(words.split(' ')).env_clear();
+    let mut tool = program(&format!("etcdctl --endpoints {endpoint} {words}"));
+    tool.env_clear();
     tool
 }
 
@@ -50,8 +50,7 @@ fn bastion(to: u16) -> (u16, Receiver<Vec<String>>) {
 
 #[test]
 fn a_member_is_reached_through_the_proxy_of_the_environment() {
-    let data = tempfile::tempdir().unwrap();
-    let member = MemberProcess::alone(data.path(), &[]);
+    let member = MemberProcess::fresh(&[]);
     let (port, heads) = bastion(member.ports.client);
     let put = |endpoint: &str, user: &str, words: &str| {
         let mut tool = etcdctl(endpoint, words);
@@ -85,16 +84,13 @@ fn a_lease_is_kept_alive_over_an_outage_that_is_longer_than_the_command_timeout(
     granted.unwrap();
     let words = "lease keep-alive 10 --command-timeout=3s";
     let mut tool = etcdctl(&url(members[0].ports.client), words);
-    let mut tool = tool.stdout(Stdio::piped()).spawn().unwrap();
-    let mut lines = BufReader::new(tool.stdout.take().unwrap()).lines();
-    let first = lines.next();
+    let mut tool = Background::start(&mut tool).unwrap();
+    let first = tool.line_within(DEADLINE).ok();
     drop(members);
     // The next renewal is due after 9 s.
     thread::sleep(Duration::from_millis(12_500));
     let _member = cluster.restart(0);
-    let renewals = [first, lines.next()].map(|line| line?.ok());
-    let _ = tool.kill();
-    tool.wait().unwrap();
+    let renewals = [first, tool.line_within(DEADLINE).ok()];
     let renewed = Some("lease 0000000000000010 keepalived with TTL(27)".to_owned());
     assert_eq!(renewals, [renewed.clone(), renewed]);
 }
@@ -107,12 +103,10 @@ fn options_that_are_0_mean_what_they_mean_in_go() {
     let run = |words: &str| String::from_utf8(etcdctl(&endpoint, words).output().unwrap().stdout);
     let zeros = "--dial-timeout=0 --command-timeout=0 --keepalive-time=0 --keepalive-timeout=0";
     let mut lock = etcdctl(&endpoint, &format!("lock --ttl=0 job {zeros}"));
-    let mut lock = lock.stdout(Stdio::piped()).spawn().unwrap();
-    let mut lines = BufReader::new(lock.stdout.take().unwrap()).lines();
-    let key = lines.next().unwrap().unwrap();
+    let mut lock = Background::start(&mut lock).unwrap();
+    let key = lock.line_within(DEADLINE).unwrap();
     let lease = run(&format!("lease timetolive {}", &key["job/".len()..]));
-    lock.kill().unwrap();
-    lock.wait().unwrap();
+    drop(lock);
     assert!(lease.unwrap().contains("granted with TTL(60s)"));
 
     for key in ["a/1", "a/2"] {
@@ -121,12 +115,11 @@ fn options_that_are_0_mean_what_they_mean_in_go() {
     run("del --prefix a/").unwrap();
     let to = url(copy.ports.client);
     let words = format!("make-mirror --max-txn-ops=0 --rev=2 --prefix=a/ {to}");
-    let mut mirror = etcdctl(&endpoint, &words).spawn().unwrap();
+    let mirror = Process::start(&mut etcdctl(&endpoint, &words)).unwrap();
     member.put("a/3", "v").unwrap();
     let has_last = || !etcdctl(&to, "get a/3").output().unwrap().stdout.is_empty();
     eventually("copied", has_last);
-    mirror.kill().unwrap();
-    mirror.wait().unwrap();
+    drop(mirror);
     // Both keys were deleted in one revision.
     assert_eq!(copy.revision(), 5);
 }

@@ -174,8 +174,7 @@ impl Replay {
 
 #[test]
 fn responses_are_those_recorded_from_etcd() {
-    let data = tempfile::tempdir().unwrap();
-    let member = MemberProcess::alone(data.path(), &[]);
+    let member = MemberProcess::fresh(&[]);
     let url = |port| format!("\"http://127.0.0.1:{port}\"");
     let names = vec![
         (url(33300), url(member.ports.client)),
@@ -191,8 +190,7 @@ fn responses_are_those_recorded_from_etcd() {
 
 #[test]
 fn requests_have_the_size_limit_of_grpc() {
-    let data = tempfile::tempdir().unwrap();
-    let member = MemberProcess::alone(data.path(), &[]);
+    let member = MemberProcess::fresh(&[]);
     let put = |letters: usize| {
         let body = format!(
             "{{\"key\":\"Ymln\",\"value\":\"{}\"}}",
@@ -212,8 +210,7 @@ fn requests_have_the_size_limit_of_grpc() {
 
 #[test]
 fn the_gateway_can_be_turned_off() {
-    let data = tempfile::tempdir().unwrap();
-    let member = MemberProcess::alone(data.path(), &["--enable-grpc-gateway=false"]);
+    let member = MemberProcess::fresh(&["--enable-grpc-gateway=false"]);
     let mut response = send(member.ports.client, "POST", "/v3/kv/put", &[], "{}");
     assert_eq!(
         (response.status, &*response.text()),
@@ -223,8 +220,7 @@ fn the_gateway_can_be_turned_off() {
 
 #[test]
 fn a_request_may_have_long_headers() {
-    let data = tempfile::tempdir().unwrap();
-    let member = MemberProcess::alone(data.path(), &[]);
+    let member = MemberProcess::fresh(&[]);
     let headers = [("cookie", &*"x".repeat(300 << 10))];
     let response = send(
         member.ports.client,

@@ -9,7 +9,6 @@ use kvstore::pb::etcdserverpb::{
 };
 
 use crate::{
-    backup::output_of,
     cluster::Cluster,
     corruption::VALUE,
     lost_data::{grow, grown},
@@ -284,14 +283,13 @@ fn without_a_majority_or_after_its_removal_a_member_changes_nothing() {
 fn a_wiped_member_whose_flags_name_only_itself_heals_with_the_password_of_root() {
     let cluster = Cluster::new(3, &FLAGS);
     let mut members = grow(&cluster);
-    let endpoint = format!("--endpoints={}", url(cluster.ports[1].client));
+
     for line in [
         "user add root:secret",
         "user grant-role root root",
         "auth enable",
     ] {
-        let words: Vec<&str> = line.split(' ').collect();
-        output_of(&[&["etcdctl", &endpoint, "--command-timeout=60s"], &words[..]].concat());
+        members[1].etcdctl(&format!("--command-timeout=60s {line}"));
     }
     members[0].terminate();
     fs::remove_dir_all(cluster.path(0)).unwrap();

@@ -9,10 +9,10 @@ use kvstore::pb::etcdserverpb::{MemberListRequest, MemberRemoveRequest, RangeReq
 use testkit::request;
 
 use crate::{
-    backup::output_of,
     cluster::Cluster,
     disk::contents,
     member::{MemberProcess, Ports, SERVING, command, eventually, refusal, url},
+    tool::output_of,
 };
 
 const SMALL_SEGMENTS: &str = "--unsafe-wal-segment-bytes=262144";
@@ -45,9 +45,7 @@ impl Split {
     }
 
     fn start(&self, flags: &[&str]) -> MemberProcess {
-        let mut member = MemberProcess::spawn(self.command(flags), self.ports);
-        member.until(SERVING);
-        member
+        MemberProcess::serving(self.command(flags), self.ports)
     }
 
     /// Runs the member, writes ten keys and stops it.
@@ -237,8 +235,7 @@ fn is_forced(command: impl Fn() -> std::process::Command, ports: Ports) {
     for flags in [&["--force-new-cluster"][..], &[], &["--force-new-cluster"]] {
         let mut command = command();
         command.args(flags);
-        let mut member = MemberProcess::spawn(command, ports);
-        member.until(SERVING);
+        let member = MemberProcess::serving(command, ports);
         member.put("other", "value").unwrap();
         let (own, ids) = member_ids(&member);
         assert_eq!((keys(&member), ids), (10, vec![own]));

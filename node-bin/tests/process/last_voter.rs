@@ -19,8 +19,7 @@ fn only_member(member: &MemberProcess) -> u64 {
 
 #[test]
 fn the_last_voter_is_not_removed_even_without_the_strict_check() {
-    let data = tempfile::tempdir().unwrap();
-    let mut member = MemberProcess::alone(data.path(), &["--strict-reconfig-check=false"]);
+    let mut member = MemberProcess::fresh(&["--strict-reconfig-check=false"]);
     let remove = MemberRemoveRequest {
         id: only_member(&member),
     };

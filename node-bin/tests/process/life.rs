@@ -142,12 +142,11 @@ fn a_signal_ends_a_member_that_waits_for_dns() {
 
 #[test]
 fn history_is_compacted_as_the_flags_say() {
-    let data = tempfile::tempdir().unwrap();
     let flags = [
         "--auto-compaction-mode=periodic",
         "--auto-compaction-retention=200ms",
     ];
-    let member = MemberProcess::alone(&data.path().join("m"), &flags);
+    let member = MemberProcess::fresh(&flags);
     let revision = (0..5)
         .map(|_| member.put("key", "value").unwrap().header.unwrap().revision)
         .max()
@@ -244,12 +243,11 @@ fn with_message<'a>(lines: &'a [Value], message: &str) -> Vec<&'a Value> {
 
 #[test]
 fn slow_requests_are_named_without_their_values() {
-    let data = tempfile::tempdir().unwrap();
     let flags = [
         "--warning-apply-duration=1ns",
         "--warning-unary-request-duration=1ns",
     ];
-    let mut member = MemberProcess::alone(&data.path().join("m"), &flags);
+    let mut member = MemberProcess::fresh(&flags);
     member.put("/pods/a", "confidential").unwrap();
     let range = request::range("/pods/", "/pods0");
     let read = member.call(range);

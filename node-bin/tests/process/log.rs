@@ -5,16 +5,19 @@ use std::{
     io::{BufRead, BufReader, Write},
     os::{fd::OwnedFd, unix::net::UnixStream},
     path::Path,
-    process::{Child, Command},
+    process::Command,
 };
 
 use rustix::process::{Pid, Signal, kill_process};
+use testkit::process::Process;
 
-use crate::member::{DEADLINE, MemberProcess, Ports, SERVING, command, eventually, get, try_get};
+use crate::member::{
+    DEADLINE, MemberProcess, Ports, SERVING, command, eventually, get, program, try_get, wait,
+};
 
 /// A process whose standard error is a full socket, as when journald hangs.
 struct Unheard {
-    child: Child,
+    process: Process,
     journal: UnixStream,
 }
 
@@ -25,8 +28,8 @@ impl Unheard {
         while stderr.write(b"\n").is_ok() {}
         stderr.set_nonblocking(false).unwrap();
         journal.set_read_timeout(Some(DEADLINE)).unwrap();
-        let child = command.stderr(OwnedFd::from(stderr)).spawn().unwrap();
-        Unheard { child, journal }
+        let process = Process::start(command.stderr(OwnedFd::from(stderr))).unwrap();
+        Unheard { process, journal }
     }
 
     /// Starts a member that also logs to a file, and waits until it serves.
@@ -41,16 +44,8 @@ impl Unheard {
 
     /// Sends SIGTERM and returns the exit code.
     fn terminate(&mut self) -> Option<i32> {
-        kill_process(Pid::from_child(&self.child), Signal::TERM).unwrap();
-        eventually("ended", || self.child.try_wait().unwrap().is_some());
-        self.child.wait().unwrap().code()
-    }
-}
-
-impl Drop for Unheard {
-    fn drop(&mut self) {
-        let _ = self.child.kill();
-        let _ = self.child.wait();
+        kill_process(Pid::from_child(&self.process.child), Signal::TERM).unwrap();
+        wait(&mut self.process).code()
     }
 }
 
@@ -80,9 +75,9 @@ fn an_output_that_is_read_again_gets_all_lines() {
     while !read.last().is_some_and(|line| line.contains(SERVING)) {
         read.push(lines.next().unwrap());
     }
-    kill_process(Pid::from_child(&member.child), Signal::TERM).unwrap();
+    kill_process(Pid::from_child(&member.process.child), Signal::TERM).unwrap();
     read.extend(lines);
-    assert!(member.child.wait().unwrap().success());
+    assert!(wait(&mut member.process).success());
     let log = fs::read_to_string(data.path().join("log")).unwrap();
     let mut in_file: Vec<&str> = log.lines().collect();
     // Lines that two threads log at the same time may be in either order.
@@ -95,17 +90,14 @@ fn an_output_that_is_read_again_gets_all_lines() {
 fn a_member_that_cannot_start_ends_although_its_log_is_not_read() {
     let data = tempfile::NamedTempFile::new().unwrap();
     let mut member = Unheard::spawn(command("m", data.path(), Ports::free()));
-    eventually("ended", || member.child.try_wait().unwrap().is_some());
-    assert_eq!(member.child.wait().unwrap().code(), Some(1));
+    assert_eq!(wait(&mut member.process).code(), Some(1));
 }
 
 #[test]
 fn a_proxy_whose_log_is_not_read_serves_and_ends_on_a_signal() {
-    let data = tempfile::tempdir().unwrap();
-    let member = MemberProcess::alone(&data.path().join("m"), &[]);
+    let member = MemberProcess::fresh(&[]);
     let port = crate::ports::free_port();
-    let mut command = Command::new(env!("CARGO_BIN_EXE_node-bin"));
-    command.args(["gateway", "start"]);
+    let mut command = program("gateway start");
     command.arg(format!("--endpoints=127.0.0.1:{}", member.ports.client));
     command.arg(format!("--listen-addr=127.0.0.1:{port}"));
     let mut proxy = Unheard::spawn(command);
@@ -116,9 +108,8 @@ fn a_proxy_whose_log_is_not_read_serves_and_ends_on_a_signal() {
 #[test]
 #[cfg(target_os = "linux")]
 fn lines_that_a_full_disk_refuses_are_counted() {
-    let data = tempfile::tempdir().unwrap();
     let flags = ["--log-outputs=/dev/full,stderr"];
-    let member = MemberProcess::alone(&data.path().join("m"), &flags);
+    let member = MemberProcess::fresh(&flags);
     let dropped = || member.metric("node_bin_dropped_log_lines_total");
     eventually("counted", || dropped() > Some(0.0));
 }

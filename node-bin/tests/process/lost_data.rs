@@ -6,9 +6,9 @@ use serde_json::Value;
 use testkit::request;
 
 use crate::{
-    backup::output_of,
     cluster::{Cluster, leader_first, wait_for_cluster_version},
     member::{MemberProcess, Ports, SERVING, command, eventually, refusal, url},
+    tool::output_of,
 };
 
 /// The command of a member whose flags name itself and those before it, as kubeadm writes them.
@@ -32,8 +32,7 @@ pub(crate) fn grow(cluster: &Cluster) -> Vec<MemberProcess> {
                 first.call(request::add_voter(url(ports.peer))).is_ok()
             });
         }
-        let mut member = MemberProcess::spawn(grown(cluster, at), *ports);
-        member.until(SERVING);
+        let member = MemberProcess::serving(grown(cluster, at), *ports);
         members.push(member);
     }
     members
@@ -89,8 +88,7 @@ fn the_hash_of_a_wiped_first_member_does_not_end_the_others() {
     members[1].terminate();
     drop(members);
     fs::remove_dir_all(cluster.path(0)).unwrap();
-    let mut wiped = MemberProcess::spawn(grown(&cluster, 0), cluster.ports[0]);
-    wiped.until(SERVING);
+    let mut wiped = MemberProcess::serving(grown(&cluster, 0), cluster.ports[0]);
     wiped.put("key", "stray").unwrap();
     let mut checking = grown(&cluster, 1);
     checking.arg("--feature-gates=InitialCorruptCheck=true");

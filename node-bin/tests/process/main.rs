@@ -51,10 +51,9 @@ mod restart;
 #[allow(dead_code, reason = "each test uses its part")]
 #[path = "../common/scrape.rs"]
 mod scrape;
-#[path = "../../../transport-http/tests/common/skip.rs"]
-mod skip;
 mod space;
 mod tls;
+mod tool;
 mod traces;
 mod unix_sockets;
 mod unwell;

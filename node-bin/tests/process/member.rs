@@ -5,7 +5,7 @@ use std::{
     io::{BufRead, BufReader, Read, Write},
     net::TcpStream,
     path::Path,
-    process::{Child, Command, ExitStatus, Stdio},
+    process::{Command, ExitStatus, Stdio},
     sync::mpsc::{self, RecvTimeoutError},
     time::{Duration, Instant},
 };
@@ -15,7 +15,8 @@ use kvstore::{methods::Method, pb::etcdserverpb::PutResponse};
 use prost::Message;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
-use testkit::request;
+use tempfile::TempDir;
+use testkit::{process::Process, request};
 use tonic::transport::{Channel, Endpoint};
 
 use crate::ports::free_port;
@@ -122,9 +123,16 @@ pub(crate) fn arguments(name: &str, data: &Path, ports: Ports) -> Vec<OsString> 
     arguments
 }
 
+/// The server's program with the words of this line.
+pub(crate) fn program(line: &str) -> Command {
+    let mut command = Command::new(env!("CARGO_BIN_EXE_node-bin"));
+    command.args(line.split_whitespace());
+    command
+}
+
 /// The command that starts a member; without further flags, the only one of its cluster.
 pub(crate) fn command(name: &str, data: &Path, ports: Ports) -> Command {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_node-bin"));
+    let mut command = program("");
     command.args(arguments(name, data, ports));
     command.stdout(Stdio::null()).stderr(Stdio::piped());
     command
@@ -143,16 +151,18 @@ pub(crate) fn refusal(command: Command) -> String {
 
 /// A member process.
 pub(crate) struct MemberProcess {
-    child: Child,
+    process: Process,
     /// The log lines; the channel closes with the process.
     log: mpsc::Receiver<Value>,
     pub ports: Ports,
+    /// The directory of a fresh member. It is deleted after the process has ended.
+    _data: Option<TempDir>,
 }
 
 impl MemberProcess {
     pub(crate) fn spawn(mut command: Command, ports: Ports) -> MemberProcess {
-        let mut child = command.spawn().unwrap();
-        let stderr = BufReader::new(child.stderr.take().unwrap());
+        let mut process = Process::start(&mut command).unwrap();
+        let stderr = BufReader::new(process.child.stderr.take().unwrap());
         let (lines, log) = mpsc::channel();
         std::thread::spawn(move || {
             for line in stderr.lines().map_while(Result::ok) {
@@ -161,7 +171,27 @@ impl MemberProcess {
                 let _ = lines.send(line);
             }
         });
-        MemberProcess { child, log, ports }
+        MemberProcess {
+            process,
+            log,
+            ports,
+            _data: None,
+        }
+    }
+
+    /// Starts a member and waits until it serves clients.
+    pub(crate) fn serving(command: Command, ports: Ports) -> MemberProcess {
+        let mut own = MemberProcess::spawn(command, ports);
+        own.until(SERVING);
+        own
+    }
+
+    /// As [`Self::alone`], in a new directory.
+    pub(crate) fn fresh(flags: &[&str]) -> MemberProcess {
+        let data = tempfile::tempdir().unwrap();
+        let mut member = MemberProcess::alone(&data.path().join("m"), flags);
+        member._data = Some(data);
+        member
     }
 
     /// Starts the only member of a cluster and waits until it serves clients.
@@ -169,9 +199,7 @@ impl MemberProcess {
         let ports = Ports::free();
         let mut command = command("m", data, ports);
         command.args(flags);
-        let mut member = MemberProcess::spawn(command, ports);
-        member.until(SERVING);
-        member
+        MemberProcess::serving(command, ports)
     }
 
     /// Reads log lines up to one with this message. Panics at the deadline.
@@ -198,12 +226,12 @@ impl MemberProcess {
                 Err(RecvTimeoutError::Timeout) => panic!("it does not end: {lines:#?}"),
             }
         }
-        (lines, wait(&mut self.child).code())
+        (lines, wait(&mut self.process).code())
     }
 
     pub(crate) fn terminate(&mut self) -> ExitStatus {
         self.signal_to_end();
-        wait(&mut self.child)
+        wait(&mut self.process)
     }
 
     pub(crate) fn signal_to_end(&self) {
@@ -211,15 +239,15 @@ impl MemberProcess {
     }
 
     pub(crate) fn signal(&self, signal: Signal) {
-        kill_process(Pid::from_child(&self.child), signal).unwrap();
+        kill_process(Pid::from_child(&self.process.child), signal).unwrap();
     }
 
     pub(crate) fn pid(&self) -> u32 {
-        self.child.id()
+        self.process.child.id()
     }
 
     pub(crate) fn is_running(&mut self) -> bool {
-        self.child.try_wait().unwrap().is_none()
+        self.process.is_running()
     }
 
     /// The value of a metric without labels; `None` if the member does not respond.
@@ -264,13 +292,6 @@ impl MemberProcess {
     }
 }
 
-impl Drop for MemberProcess {
-    fn drop(&mut self) {
-        let _ = self.child.kill();
-        let _ = self.child.wait();
-    }
-}
-
 /// Runs a call. Panics at the deadline.
 fn block_on<T>(call: impl Future<Output = T>) -> T {
     let mut runtime = tokio::runtime::Builder::new_current_thread();
@@ -279,13 +300,10 @@ fn block_on<T>(call: impl Future<Output = T>) -> T {
     ended.expect("the call is not answered")
 }
 
-fn wait(child: &mut Child) -> ExitStatus {
-    let mut status = None;
-    eventually("ended", || {
-        status = child.try_wait().unwrap();
-        status.is_some()
-    });
-    status.unwrap()
+/// Waits until a process ends. Panics at the deadline.
+pub(crate) fn wait(process: &mut Process) -> ExitStatus {
+    eventually("ended", || !process.is_running());
+    process.child.wait().unwrap()
 }
 
 /// Waits until a condition is true. Panics at the deadline.

@@ -4,7 +4,6 @@ use std::{
     collections::BTreeMap,
     io::{Read, Write},
     net::TcpStream,
-    process::{Command, Stdio},
     thread,
     time::{Duration, Instant},
 };
@@ -22,6 +21,7 @@ use crate::{
     http_client::send,
     member::{DEADLINE, MemberProcess, Ports, SERVING, get, patiently, request, try_get, url},
     scrape::Scrape,
+    tool::etcdctl,
 };
 
 /// Metrics that this test cannot move, by the begin of their names, with what would.
@@ -131,13 +131,6 @@ fn lack(metric: &Metric, scrape: &Scrape, bounds: &[f64]) -> Option<&'static str
         () if up_to(*first) == all && !is_etcds => Some("has all samples in its first bucket"),
         () => None,
     }
-}
-
-fn etcdctl(ports: Ports, line: &str) -> Command {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_node-bin"));
-    command.args(["etcdctl", "--endpoints", &url(ports.client)]);
-    command.args(line.split(' ')).stdin(Stdio::null());
-    command
 }
 
 /// Uses every part of the API once. A call may fail because of an election; then the next round repeats it.
@@ -309,8 +302,7 @@ fn with_load_and_faults_every_metric_moves_and_fits_its_buckets() {
 
 #[test]
 fn no_text_of_a_client_makes_a_series_appear_twice() {
-    let data = tempfile::tempdir().unwrap();
-    let member = MemberProcess::alone(data.path(), &[]);
+    let member = MemberProcess::fresh(&[]);
     let port = member.ports.client;
     let texts = [
         "", "a", r"a\", r"a\\", "a\"", r#"a\""#, r"a\n", "\"} 1", "é\t#",
@@ -337,8 +329,7 @@ fn no_text_of_a_client_makes_a_series_appear_twice() {
 
 #[test]
 fn the_backlog_is_empty_after_the_last_commit() {
-    let data = tempfile::tempdir().unwrap();
-    let member = MemberProcess::alone(data.path(), &[]);
+    let member = MemberProcess::fresh(&[]);
     let port = member.ports.client;
     assert_eq!(
         send(port, "POST", "/v3/kv/put", &[], r#"{"key":"YQ=="}"#).status,

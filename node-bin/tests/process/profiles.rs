@@ -9,7 +9,7 @@ use std::{
 
 use flate2::read::GzDecoder;
 
-use crate::member::{DEADLINE, MemberProcess, Ports, SERVING, command, eventually, get};
+use crate::member::{DEADLINE, MemberProcess, Ports, command, eventually, get};
 
 /// Returns the head of a response, and its body without compression.
 fn get_gzip(port: u16, path: &str) -> (String, Vec<u8>) {
@@ -34,8 +34,7 @@ fn a_cpu_profile_names_functions() {
     // As in the container image.
     command.env("TMPDIR", data.path().join("missing"));
     command.arg("--enable-pprof");
-    let mut member = MemberProcess::spawn(command, ports);
-    member.until(SERVING);
+    let member = MemberProcess::serving(command, ports);
     let port = ports.client;
     let profile = thread::scope(|scope| {
         let recording = scope.spawn(|| get_gzip(port, "/debug/pprof/profile?seconds=2").1);
@@ -57,8 +56,7 @@ fn a_cpu_profile_names_functions() {
 #[test]
 #[cfg(target_os = "linux")]
 fn profiles_leave_little_memory_behind() {
-    let data = tempfile::tempdir().unwrap();
-    let member = MemberProcess::alone(&data.path().join("m"), &["--enable-pprof"]);
+    let member = MemberProcess::fresh(&["--enable-pprof"]);
     let resident = || member.metric("process_resident_memory_bytes").unwrap();
     let before = resident();
     for _ in 0..2 {
@@ -69,8 +67,7 @@ fn profiles_leave_little_memory_behind() {
 
 #[test]
 fn one_profile_runs_at_a_time_and_ends_when_its_client_leaves() {
-    let data = tempfile::tempdir().unwrap();
-    let member = MemberProcess::alone(&data.path().join("m"), &["--enable-pprof"]);
+    let member = MemberProcess::fresh(&["--enable-pprof"]);
     let ask = |seconds: u32| {
         let mut stream = TcpStream::connect(("127.0.0.1", member.ports.client)).unwrap();
         let path = format!("/debug/pprof/profile?seconds={seconds}");
@@ -92,16 +89,14 @@ fn one_profile_runs_at_a_time_and_ends_when_its_client_leaves() {
 #[test]
 #[cfg(target_os = "linux")]
 fn a_member_takes_no_huge_pages() {
-    let data = tempfile::tempdir().unwrap();
-    let member = MemberProcess::alone(&data.path().join("m"), &[]);
+    let member = MemberProcess::fresh(&[]);
     let status = std::fs::read_to_string(format!("/proc/{}/status", member.pid())).unwrap();
     assert!(status.contains("THP_enabled:\t0"), "{status}");
 }
 
 #[test]
 fn metrics_are_compressed_if_the_client_asks_for_it() {
-    let data = tempfile::tempdir().unwrap();
-    let member = MemberProcess::alone(&data.path().join("m"), &[]);
+    let member = MemberProcess::fresh(&[]);
     let (head, text) = get_gzip(member.ports.metrics, "/metrics");
     assert!(head.contains("\r\ncontent-encoding: gzip\r\n"), "{head}");
     let text = String::from_utf8(text).unwrap();

@@ -1,29 +1,23 @@
 //! The two proxies in front of a member.
 
-use std::{
-    fs,
-    net::TcpListener,
-    os::unix::process::ExitStatusExt,
-    process::{Command, Stdio},
-    thread,
-};
+use std::{fs, net::TcpListener, os::unix::process::ExitStatusExt, process::Stdio, thread};
 
 use kvstore::pb::etcdserverpb::{LeaseGrantRequest, LeaseKeepAliveRequest, MemberListRequest};
 use tonic::Code;
 
 use crate::{
     authority::{Authority, Files, LEAF, Leaf},
-    backup::error_of,
     cluster::Cluster,
-    member::{MemberProcess, Ports, eventually, get},
+    member::{MemberProcess, Ports, eventually, get, program},
     ports::free_port,
     real_clients::Curl,
+    tool::error_of,
 };
 
 /// Starts a proxy in front of these ports.
 pub(crate) fn proxy(kind: &str, members: &[u16], flags: &[&str]) -> MemberProcess {
     let ports = Ports::free();
-    let mut command = Command::new(env!("CARGO_BIN_EXE_node-bin"));
+    let mut command = program("");
     let endpoints: Vec<String> = members
         .iter()
         .map(|port| format!("127.0.0.1:{port}"))
@@ -40,8 +34,7 @@ pub(crate) fn proxy(kind: &str, members: &[u16], flags: &[&str]) -> MemberProces
 
 #[test]
 fn the_gateway_passes_connections_to_a_member_that_runs() {
-    let data = tempfile::tempdir().unwrap();
-    let member = MemberProcess::alone(&data.path().join("m"), &[]);
+    let member = MemberProcess::fresh(&[]);
     let mut gateway = proxy("gateway", &[free_port(), member.ports.client], &[]);
     gateway.until("ready to proxy client requests");
     for _ in 0..3 {
@@ -55,8 +48,7 @@ fn the_gateway_passes_connections_to_a_member_that_runs() {
 
 #[test]
 fn the_grpc_proxy_passes_calls_and_publishes_metrics_and_health() {
-    let data = tempfile::tempdir().unwrap();
-    let mut member = MemberProcess::alone(&data.path().join("m"), &[]);
+    let mut member = MemberProcess::fresh(&[]);
     let metrics = free_port();
     let url = format!("--metrics-addr=http://127.0.0.1:{metrics}");
     let mut proxy = proxy("grpc-proxy", &[free_port(), member.ports.client], &[&url]);
@@ -232,13 +224,9 @@ fn a_proxy_says_what_is_wrong_with_its_flags() {
             "--cert-file",
         ),
     ] {
-        let mut command = Command::new(env!("CARGO_BIN_EXE_node-bin"));
         let listen = format!("--listen-addr=127.0.0.1:{}", free_port());
-        let output = command
-            .args([kind, "start", &listen])
-            .args(flag.split(' '))
-            .output()
-            .unwrap();
+        let mut command = program(&format!("{kind} start {listen} {flag}"));
+        let output = command.output().unwrap();
         let text = String::from_utf8(output.stderr).unwrap();
         assert!(
             !output.status.success() && text.contains(reason),
@@ -249,8 +237,7 @@ fn a_proxy_says_what_is_wrong_with_its_flags() {
 
 #[test]
 fn the_proxies_take_the_flags_of_etcds_guides() {
-    let data = tempfile::tempdir().unwrap();
-    let member = MemberProcess::alone(data.path(), &[]);
+    let member = MemberProcess::fresh(&[]);
     let files = Files::new(&Authority::new("ca"), LEAF);
     let authority = format!("--trusted-ca-file={}", files.path("ca.pem").display());
     for line in [

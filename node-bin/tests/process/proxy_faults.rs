@@ -71,8 +71,7 @@ async fn late_refusals() -> u16 {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_refusal_after_the_head_of_a_response_leads_to_the_next_member() {
-    let data = tempfile::tempdir().unwrap();
-    let member = MemberProcess::alone(data.path(), &[]);
+    let member = MemberProcess::fresh(&[]);
     let members = [late_refusals().await, member.ports.client];
     // A proxy each, because it stays with the member that has answered.
     let ((_one, writer), (_other, watcher)) = (started(&members, &[]), started(&members, &[]));
@@ -104,8 +103,7 @@ async fn calls_end_at_their_deadline_although_their_client_does_not_cancel_them(
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_slow_watcher_outlasts_its_token() {
-    let data = tempfile::tempdir().unwrap();
-    let member = MemberProcess::alone(data.path(), &["--bcrypt-cost=4"]);
+    let member = MemberProcess::fresh(&["--bcrypt-cost=4"]);
     let (_proxy, client) = started(&[member.ports.client], &[]);
     enable_auth(&client).await;
     let old = as_root(&client, "authorization").await;
@@ -123,13 +121,12 @@ async fn a_slow_watcher_outlasts_its_token() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_old_token_is_refused_at_once_in_either_header() {
-    let data = tempfile::tempdir().unwrap();
     let key = concat!(
         env!("CARGO_MANIFEST_DIR"),
         "/member/tests/fixtures/jwt/rsa.pem"
     );
     let tokens = format!("--auth-token=jwt,sign-method=RS256,priv-key={key}");
-    let member = MemberProcess::alone(data.path(), &["--bcrypt-cost=4", &tokens]);
+    let member = MemberProcess::fresh(&["--bcrypt-cost=4", &tokens]);
     let (_proxy, client) = started(&[member.ports.client], &[]);
     enable_auth(&client).await;
     let token = token_of_root(&client).await;

@@ -12,14 +12,14 @@ use kvstore::{
         v3lockpb::LockRequest,
     },
 };
-use node_client::{Call, Client, Error, User, Watch};
+use node_client::{Call, Client, Error, Watch};
 use prost::Message;
 use rustix::process::Signal;
 use testkit::request;
 use tokio::time::{sleep, timeout};
 
 use crate::{
-    client::{client, config, enable_auth, events, ports},
+    client::{client, client_of, enable_auth, events, ports},
     cluster::Cluster,
     member::{DEADLINE, MemberProcess, eventually},
     proxies::proxy,
@@ -93,8 +93,7 @@ impl Plain {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn equal_watches_become_one_and_each_gets_its_own_revisions() {
-    let data = tempfile::tempdir().unwrap();
-    let member = MemberProcess::alone(data.path(), &[]);
+    let member = MemberProcess::fresh(&[]);
     let (_proxy, client) = started(&[member.ports.client], &[]);
     let writer = client.clone();
     let writes = tokio::spawn(async move {
@@ -160,8 +159,7 @@ async fn a_stream_has_ids_and_reports_as_at_a_member_and_outlasts_its_restart() 
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_client_that_reads_nothing_delays_nobody_and_loses_nothing() {
-    let data = tempfile::tempdir().unwrap();
-    let member = MemberProcess::alone(data.path(), &[]);
+    let member = MemberProcess::fresh(&[]);
     let (_proxy, client) = started(&[member.ports.client], &[]);
     let [mut fast, mut slow] = [
         Plain::open(&client, of_key(0)).await,
@@ -186,17 +184,12 @@ async fn a_client_that_reads_nothing_delays_nobody_and_loses_nothing() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_watcher_joins_nothing_that_its_user_may_not_read() {
-    let data = tempfile::tempdir().unwrap();
-    let member = MemberProcess::alone(data.path(), &["--bcrypt-cost=4"]);
+    let member = MemberProcess::fresh(&["--bcrypt-cost=4"]);
     let (proxy, anonymous) = started(&[member.ports.client], &[]);
     // It was allowed when it began, and has the same credentials as later ones without a user.
     let _early = anonymous.watch_prefix("k").await.unwrap();
     enable_auth(&anonymous).await;
-    let [root, nobody] = ["root", "nobody"].map(|name| {
-        let mut config = config([proxy.ports.client]);
-        config.user = Some(User::new(name, "secret"));
-        Client::new(config).unwrap()
-    });
+    let [root, nobody] = ["root", "nobody"].map(|name| client_of(name, proxy.ports.client));
     let mut allowed = root.watch_prefix("k").await.unwrap();
     for other in [nobody, anonymous] {
         let refused = other.watch_prefix("k").await.unwrap_err();
@@ -208,8 +201,7 @@ async fn a_watcher_joins_nothing_that_its_user_may_not_read() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn clients_of_a_namespace_see_only_its_keys_and_its_proxies() {
-    let data = tempfile::tempdir().unwrap();
-    let member = MemberProcess::alone(data.path(), &[]);
+    let member = MemberProcess::fresh(&[]);
     let flags = [
         "--namespace=n/",
         "--resolver-prefix=proxies",
@@ -262,11 +254,7 @@ async fn a_client_logs_in_again_if_its_watch_cannot_go_on_with_its_token() {
     let members = cluster.start();
     let (proxy, anonymous) = started(&ports(&members), &[]);
     enable_auth(&anonymous).await;
-    let root = || {
-        let mut config = config([proxy.ports.client]);
-        config.user = Some(User::new("root", "secret"));
-        Client::new(config).unwrap()
-    };
+    let root = || client_of("root", proxy.ports.client);
     let mut watch = root().watch_prefix("k").await.unwrap();
     drop(members);
     proxy.signal(Signal::STOP);
@@ -280,8 +268,7 @@ async fn a_client_logs_in_again_if_its_watch_cannot_go_on_with_its_token() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn many_watchers_of_one_stream_all_get_a_large_event() {
-    let data = tempfile::tempdir().unwrap();
-    let member = MemberProcess::alone(data.path(), &[]);
+    let member = MemberProcess::fresh(&[]);
     let (_proxy, client) = started(&[member.ports.client], &[]);
     let mut stream = Plain::open(&client, of_key(0)).await;
     for _ in 1..12 {

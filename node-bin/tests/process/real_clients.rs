@@ -3,23 +3,12 @@
 //! Without the client a test is skipped; in CI it fails.
 
 use std::{
-    fs,
-    path::{Path, PathBuf},
+    path::PathBuf,
     process::{Command, Output},
     sync::OnceLock,
 };
 
-use crate::skip::skip;
-
-/// The release of etcdctl, built from the same module as in `cargo xtask interop`.
-const RELEASE: &str = "3.6.16";
-
-fn installed(program: &str) -> Result<(), String> {
-    let found = Command::new(program).arg("--help").output();
-    found
-        .map(drop)
-        .map_err(|_| format!("{program} is not installed"))
-}
+use testkit::{go_etcd, skip::skip, workspace};
 
 /// A response to curl.
 #[derive(Debug, PartialEq, Eq)]
@@ -35,10 +24,11 @@ pub(crate) struct Curl(());
 
 impl Curl {
     pub(crate) fn find() -> Option<Curl> {
-        installed("curl")
-            .map(Curl)
-            .inspect_err(|why| skip(why))
-            .ok()
+        if !workspace::is_installed("curl") {
+            skip("curl is not installed");
+            return None;
+        }
+        Some(Curl(()))
     }
 
     /// The response, or curl's error if the connection failed.
@@ -71,7 +61,8 @@ pub(crate) struct Etcdctl(PathBuf);
 impl Etcdctl {
     pub(crate) fn find() -> Option<Etcdctl> {
         static FOUND: OnceLock<Result<PathBuf, String>> = OnceLock::new();
-        let found = FOUND.get_or_init(build).clone();
+        let found = FOUND.get_or_init(|| go_etcd::build_etcdctl(go_etcd::COMPARED));
+        let found = found.clone();
         found.map(Etcdctl).inspect_err(|why| skip(why)).ok()
     }
 
@@ -85,34 +76,4 @@ impl Etcdctl {
             Err(text(output.stderr))
         }
     }
-}
-
-fn build() -> Result<PathBuf, String> {
-    let target = Path::new(env!("CARGO_BIN_EXE_node-bin"))
-        .ancestors()
-        .nth(2)
-        .unwrap();
-    let dir = target.join("go-etcd").join(RELEASE);
-    let program = dir.join("etcdctl");
-    if program.exists() {
-        return Ok(program);
-    }
-    installed("go")?;
-    fs::create_dir_all(&dir).unwrap();
-    // Other processes may build it as well, so it is renamed when it is complete.
-    let unfinished = dir.join(format!("etcdctl.{}", std::process::id()));
-    let module = format!("../xtask/peers/etcd-{RELEASE}");
-    let built = Command::new("go")
-        .current_dir(Path::new(env!("CARGO_MANIFEST_DIR")).join(module))
-        .args(["build", "-o"])
-        .arg(&unfinished)
-        .arg("go.etcd.io/etcd/etcdctl/v3")
-        .output()
-        .unwrap();
-    if !built.status.success() {
-        let reason = String::from_utf8_lossy(&built.stderr);
-        return Err(format!("etcdctl {RELEASE} cannot be built: {reason}"));
-    }
-    fs::rename(&unfinished, &program).unwrap();
-    Ok(program)
 }

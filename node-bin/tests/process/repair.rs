@@ -8,7 +8,6 @@ use std::{
     collections::BTreeMap,
     env, fs,
     path::{Path, PathBuf},
-    process::Command,
     sync::Arc,
 };
 
@@ -18,8 +17,8 @@ use testkit::request;
 
 use self::directory::{Beside, Keys, Model};
 use crate::{
-    backup::{error_of, output_of},
-    member::{MemberProcess, Ports, SERVING, command},
+    member::{MemberProcess, Ports, command, program},
+    tool::{error_of, output_of},
 };
 
 const PAGE: usize = 4096;
@@ -65,14 +64,9 @@ fn repair(source: &Files, flags: &[&str]) -> (String, Option<(Beside, Keys)>) {
         fs::create_dir_all(data.join(path).parent().unwrap()).unwrap();
         fs::write(data.join(path), bytes).unwrap();
     }
-    let mut tool = Command::new(env!("CARGO_BIN_EXE_node-bin"));
-    tool.args(["etcdutl", "repair", "--data-dir"]).arg(&data);
-    let ran = tool
-        .arg("--output")
-        .arg(&output)
-        .args(flags)
-        .output()
-        .unwrap();
+    let mut tool = program("etcdutl repair --data-dir");
+    tool.arg(&data).arg("--output").arg(&output);
+    let ran = tool.args(flags).output().unwrap();
     let report = String::from_utf8([ran.stdout, ran.stderr].concat()).unwrap();
     assert!(files(&data) == *source, "the source has changed: {report}");
     let left = fs::read_dir(dir.path()).unwrap().count();
@@ -329,8 +323,7 @@ fn a_member_that_refuses_to_start_comes_back_by_the_printed_command() {
     assert!(error_of(&with(&saved)).ends_with("exists; name a new file"));
     let restore = report.lines().last().unwrap().replace("NEW_DIR", &new);
     output_of(&restore.split_whitespace().collect::<Vec<_>>());
-    let mut member = MemberProcess::spawn(command("m", new.as_ref(), ports), ports);
-    member.until(SERVING);
+    let member = MemberProcess::serving(command("m", new.as_ref(), ports), ports);
     let found = member.call(request::all_keys()).unwrap();
     assert_eq!(found.count, 20);
 

@@ -44,8 +44,7 @@ fn has_revision(member: &MemberProcess, revision: i64) -> bool {
 
 #[test]
 fn live_data_keeps_the_alarm_on_until_it_is_deleted_and_the_log_names_it() {
-    let data = tempfile::tempdir().unwrap();
-    let mut member = MemberProcess::alone(data.path(), &[QUOTA, FAST]);
+    let mut member = MemberProcess::fresh(&[QUOTA, FAST]);
     member.put("/registry/pods/a", "small").unwrap();
     fill(&member, |count| format!("/registry/reports/{count}"));
     let line = member.until("live data fills the quota").pop().unwrap();
@@ -99,9 +98,8 @@ fn kubernetes_loses_no_history_that_the_retention_keeps() {
             "--auto-compaction-retention=1000",
         ],
     ] {
-        let data = tempfile::tempdir().unwrap();
         let flags = [[QUOTA, "--unsafe-upkeep-speed=300"], retention].concat();
-        let mut member = MemberProcess::alone(data.path(), &flags);
+        let mut member = MemberProcess::fresh(&flags);
         member.put("compact_rev_key", "0").unwrap();
         fill(&member, |_| "key".into());
         // The second one comes after ten minutes, which is longer than the time that Kubernetes keeps.
@@ -174,8 +172,7 @@ fn an_alarm_of_a_full_file_ends_after_a_restart_with_a_larger_quota() {
 
 #[test]
 fn an_alarm_of_one_large_put_ends_but_not_while_the_data_counts_as_corrupt() {
-    let data = tempfile::tempdir().unwrap();
-    let mut member = MemberProcess::alone(data.path(), &[QUOTA, "--unsafe-upkeep-speed=100"]);
+    let mut member = MemberProcess::fresh(&[QUOTA, "--unsafe-upkeep-speed=100"]);
     let large = "v".repeat(1_300_000);
     member.put("key", &large).unwrap();
     eventually("written", || {
@@ -200,8 +197,7 @@ fn an_alarm_of_one_large_put_ends_but_not_while_the_data_counts_as_corrupt() {
 
 #[test]
 fn an_alarm_that_a_person_has_raised_stays_unless_its_member_is_removed() {
-    let data = tempfile::tempdir().unwrap();
-    let mut member = MemberProcess::alone(data.path(), &["--unsafe-upkeep-speed=100"]);
+    let mut member = MemberProcess::fresh(&["--unsafe-upkeep-speed=100"]);
     let learner = request::add_learner(url(Ports::free().peer));
     let added = member.call(learner).unwrap();
     let (own, id) = (added.header.unwrap().member_id, added.member.unwrap().id);
@@ -221,9 +217,8 @@ fn an_alarm_that_a_person_has_raised_stays_unless_its_member_is_removed() {
 
 #[test]
 fn a_full_prefix_refuses_only_its_own_new_keys() {
-    let data = tempfile::tempdir().unwrap();
     let flags = ["--quota-prefix=/wild/=400kB", "--quota-prefix=/a=b/=1GiB"];
-    let member = MemberProcess::alone(data.path(), &flags);
+    let member = MemberProcess::fresh(&flags);
     let value = "v".repeat(10_000);
     let keys = (0..100).take_while(|count| member.put(&format!("/wild/{count}"), &value).is_ok());
     assert!((39..=44).contains(&keys.count()));

@@ -5,13 +5,12 @@ use std::{
     io::{Read, Write},
     os::unix::net::UnixStream,
     path::Path,
-    process::Command,
 };
 
 use kvstore::pb::etcdserverpb::MemberListRequest;
 use rustix::process::Signal;
 
-use crate::member::{DEADLINE, MemberProcess, Ports, SERVING, command};
+use crate::member::{DEADLINE, MemberProcess, Ports, SERVING, command, program};
 
 /// Sends a request without a body to a socket. Returns the whole response.
 fn get(socket: &Path, path: &str) -> String {
@@ -53,7 +52,7 @@ fn clients_connect_through_unix_sockets() {
     assert!(path("client.sock").exists());
 
     let mut member = start();
-    let mut save = Command::new(env!("CARGO_BIN_EXE_node-bin"));
+    let mut save = program("");
     let endpoint = flag("endpoints", "client.sock");
     let saved = save
         .args(["snapshot", "save", &endpoint])
@@ -73,8 +72,8 @@ fn clients_use_tls_on_unix_sockets() {
     command.args(["--auto-tls", "--listen-client-urls", &url]);
     let mut member = MemberProcess::spawn(command, ports);
     member.until("serving client traffic securely");
-    let mut save = Command::new(env!("CARGO_BIN_EXE_node-bin"));
-    save.args(["snapshot", "save", "--endpoints", &url]);
+    let mut save = program("snapshot save --endpoints");
+    save.args([&url]);
     let saved = save.arg(dir.path().join("backup")).output().unwrap();
     assert!(
         !saved.status.success(),

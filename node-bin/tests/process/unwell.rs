@@ -12,17 +12,16 @@ use kvstore::{
     methods::Method,
     pb::etcdserverpb::{
         DefragmentRequest, RangeRequest, SnapshotRequest, SnapshotResponse, StatusRequest,
-        StatusResponse, WatchResponse,
+        StatusResponse, WatchRequest, WatchResponse,
     },
 };
 use node_bin::grpc::health::{HealthCheckRequest, HealthCheckResponse, ServingStatus};
-use testkit::request;
+use testkit::{request, skip::skip};
 use tonic::{Code, Status};
 
 use crate::{
     cluster::Cluster,
     member::{MemberProcess, Ports, SERVING, command, eventually, get},
-    skip::skip,
 };
 
 const NO_SPACE: &str = "etcdserver: no space left on the disk of this member";
@@ -75,8 +74,7 @@ impl MemberProcess {
 
     /// Watches a key that never changes. Returns why the stream has ended.
     pub(crate) fn watch_to_the_end(ports: Ports) -> Status {
-        let create = request::watch("quiet", "", 0);
-        let request = request::create(create);
+        let request = request::create(request::watch("quiet", "", 0));
         let responses = ports.stream::<_, WatchResponse>(WatchRequest::PATH, vec![request]);
         responses.unwrap_err()
     }
@@ -110,10 +108,9 @@ fn a_follower_with_a_full_disk_sends_its_clients_away_and_comes_back() {
     let Some(small) = on_volume(&cluster.command(2), &cluster.path(2), 32) else {
         return;
     };
-    let mut others = [0, 1].map(|at| MemberProcess::spawn(cluster.command(at), cluster.ports[at]));
+    let mut others = [0, 1].map(|at| cluster.spawn(at));
     others[0].until(SERVING);
-    let mut full = MemberProcess::spawn(small, cluster.ports[2]);
-    full.until(SERVING);
+    let mut full = MemberProcess::serving(small, cluster.ports[2]);
     let ports = full.ports;
     let watcher = thread::spawn(move || MemberProcess::watch_to_the_end(ports));
     eventually("watched", || {
@@ -149,9 +146,10 @@ fn alone_on_volume(data: &Path, megabytes: u32, flags: &[&str]) -> Option<Member
     let ports = Ports::free();
     let mut server = command("m", data, ports);
     server.arg(SMALL_SEGMENTS).args(flags);
-    let mut member = MemberProcess::spawn(on_volume(&server, data, megabytes)?, ports);
-    member.until(SERVING);
-    Some(member)
+    Some(MemberProcess::serving(
+        on_volume(&server, data, megabytes)?,
+        ports,
+    ))
 }
 
 #[test]
@@ -210,7 +208,7 @@ fn the_last_member_gives_status_and_backup_after_a_restart() {
     drop(members);
     assert_eq!(last.terminate().code(), Some(0));
 
-    let mut last = MemberProcess::spawn(cluster.command(2), cluster.ports[2]);
+    let mut last = cluster.spawn(2);
     let log = last
         .until("this member is not ready; answering only status, backups and serializable reads");
     assert!(
@@ -221,7 +219,7 @@ fn the_last_member_gives_status_and_backup_after_a_restart() {
     assert_eq!(last.read(true).unwrap(), 1);
     assert!(!last.backup().unwrap().is_empty());
     assert_eq!(last.probes(), [false; 3]);
-    let _second = MemberProcess::spawn(cluster.command(1), cluster.ports[1]);
+    let _second = cluster.spawn(1);
     last.until("ready to serve client requests");
     eventually("well", || last.probes() == [true; 3]);
 }

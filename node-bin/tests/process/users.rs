@@ -69,8 +69,7 @@ fn etcdctl_manages_users_and_their_permissions() {
     let Some(etcdctl) = Etcdctl::find() else {
         return;
     };
-    let data = tempfile::tempdir().unwrap();
-    let member = MemberProcess::alone(data.path(), &[CHEAP_HASHES]);
+    let member = MemberProcess::fresh(&[CHEAP_HASHES]);
     let ctl = Ctl {
         etcdctl,
         member: &member,
@@ -120,13 +119,12 @@ fn etcdctl_logs_in_where_tokens_are_signed() {
     let Some(etcdctl) = Etcdctl::find() else {
         return;
     };
-    let data = tempfile::tempdir().unwrap();
     let key = concat!(
         env!("CARGO_MANIFEST_DIR"),
         "/member/tests/fixtures/jwt/rsa.pem"
     );
     let tokens = format!("--auth-token=jwt,sign-method=RS256,priv-key={key}");
-    let member = MemberProcess::alone(data.path(), &[CHEAP_HASHES, &tokens]);
+    let member = MemberProcess::fresh(&[CHEAP_HASHES, &tokens]);
     let ctl = Ctl {
         etcdctl,
         member: &member,

@@ -12,9 +12,8 @@ use tokio_tungstenite::tungstenite::{
 };
 
 use crate::{
-    backup::output_of,
     http_client::send,
-    member::{DEADLINE, MemberProcess, eventually, url},
+    member::{DEADLINE, MemberProcess, eventually},
 };
 
 /// Watches the key `k`.
@@ -66,8 +65,7 @@ impl Socket {
 
 #[test]
 fn a_watch_has_events_of_any_size_and_ends_with_its_client_or_its_member() {
-    let data = tempfile::tempdir().unwrap();
-    let mut member = MemberProcess::alone(data.path(), &[]);
+    let mut member = MemberProcess::fresh(&[]);
     let mut socket = Socket::open(&member, "/v3/watch", "");
     // The example of RFC 6455.
     assert!(socket.head.contains("s3pPLMBiTxaQ9kYGzzhZRbK+xOo="));
@@ -95,8 +93,7 @@ fn a_watch_has_events_of_any_size_and_ends_with_its_client_or_its_member() {
 
 #[test]
 fn a_unary_call_is_one_message_each_way_and_a_large_request_is_refused() {
-    let data = tempfile::tempdir().unwrap();
-    let member = MemberProcess::alone(data.path(), &[]);
+    let member = MemberProcess::fresh(&[]);
     for key in ["a", "b", "c", "d"] {
         member.put(key, &"v".repeat(1 << 20)).unwrap();
     }
@@ -114,12 +111,10 @@ fn a_unary_call_is_one_message_each_way_and_a_large_request_is_refused() {
 
 #[test]
 fn tokens_hosts_and_origins_count_as_for_other_requests() {
-    let data = tempfile::tempdir().unwrap();
     let flags = ["--bcrypt-cost=4", "--cors=https://page.example:8443"];
-    let member = MemberProcess::alone(data.path(), &flags);
-    let endpoint = format!("--endpoints={}", url(member.ports.client));
-    output_of(&["etcdctl", &endpoint, "user", "add", "root:secret"]);
-    output_of(&["etcdctl", &endpoint, "auth", "enable"]);
+    let member = MemberProcess::fresh(&flags);
+    member.etcdctl("user add root:secret");
+    member.etcdctl("auth enable");
     let login = r#"{"name":"root","password":"secret"}"#;
     let mut login = send(
         member.ports.client,
@@ -152,8 +147,7 @@ fn tokens_hosts_and_origins_count_as_for_other_requests() {
     }
     let foreign = Socket::open(&member, "/v3/watch", "Origin: https://other.example\r\n");
     assert!(foreign.head.starts_with("HTTP/1.1 403"));
-    let data = tempfile::tempdir().unwrap();
-    let named = MemberProcess::alone(data.path(), &["--host-whitelist=localhost,127.0.0.1"]);
+    let named = MemberProcess::fresh(&["--host-whitelist=localhost,127.0.0.1"]);
     assert!(
         Socket::open(&named, "/v3/watch", "")
             .head
@@ -163,8 +157,7 @@ fn tokens_hosts_and_origins_count_as_for_other_requests() {
 
 #[test]
 fn a_socket_without_its_request_is_told_that_the_member_stops() {
-    let data = tempfile::tempdir().unwrap();
-    let mut member = MemberProcess::alone(data.path(), &[]);
+    let mut member = MemberProcess::fresh(&[]);
     let mut socket = Socket::open(&member, "/v3/kv/range", "");
     member.terminate();
     assert_eq!(socket.next()["message"], "etcdserver: server stopped");

@@ -6,7 +6,6 @@ pub(crate) mod authority;
 pub(crate) mod memory;
 pub(crate) mod raw;
 pub(crate) mod recorder;
-pub(crate) mod skip;
 
 use std::{
     future::Future,

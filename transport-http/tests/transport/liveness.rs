@@ -7,7 +7,8 @@ use std::{
     time::{Duration, Instant},
 };
 
-use crate::common::{Member, message, raw::open_stream, skip::skip, soon};
+use crate::common::{Member, message, raw::open_stream, soon};
+use testkit::skip::skip;
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     net::{

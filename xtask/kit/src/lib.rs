@@ -2,7 +2,12 @@
 //!
 //! Invariant: it depends on no store, raft node or transport, so their tests can use it and its model stays independent.
 
+pub mod background;
 pub mod request;
+pub mod skip;
+
+// `cargo xtask up` needs these too, and must not wait for the dependencies of this crate.
+pub use xtask::{go_etcd, process, workspace};
 
 #[doc(hidden)]
 pub use kvstore_pb::etcdserverpb::InternalRaftRequest;

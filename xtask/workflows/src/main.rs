@@ -5,7 +5,6 @@
 
 #![allow(unreachable_pub, reason = "a program exports nothing")]
 
-mod background;
 mod bench;
 mod certificates;
 mod client;
@@ -33,6 +32,7 @@ mod watching;
 use std::process::ExitCode;
 
 use arguments::Arguments;
+use testkit::background;
 use workspace::Outcome;
 use xtask::{arguments, cluster, go_etcd, http_client, process, workspace};
 

@@ -3,27 +3,26 @@
 use std::{
     env, fs,
     path::{Path, PathBuf},
-    process::{Child, Command, Stdio},
+    process::{Command, Stdio},
 };
 
 use rustix::process::{Pid, Signal, kill_process};
+use testkit::{process::Process, skip::skip, workspace};
 
-use crate::{member::patiently, ports::free_port, real_clients::Curl, skip::skip};
+use crate::{member::patiently, ports::free_port, real_clients::Curl};
 
 const ROOT: [&str; 2] = ["tester", "only-for-this-test"];
 
 /// `minio` with the bucket `backups`, which has object lock.
 pub(super) struct Minio {
-    child: Child,
+    process: Process,
     curl: Curl,
     pub endpoint: String,
     dir: tempfile::TempDir,
 }
 
 fn program() -> Option<PathBuf> {
-    let target = Path::new(env!("CARGO_BIN_EXE_node-bin"))
-        .ancestors()
-        .nth(2)?;
+    let target = workspace::target();
     let path = env::var_os("PATH").unwrap_or_default();
     let dirs = [target.join("minio/bin")]
         .into_iter()
@@ -67,11 +66,7 @@ impl Minio {
             .env("MINIO_UPDATE", "off")
             .env("MINIO_BROWSER", "off");
         let minio = Minio {
-            child: server
-                .stdout(Stdio::null())
-                .stderr(Stdio::null())
-                .spawn()
-                .unwrap(),
+            process: Process::start(server.stdout(Stdio::null()).stderr(Stdio::null())).unwrap(),
             endpoint: format!("http{}://{address}", if tls.is_some() { "s" } else { "" }),
             curl,
             dir,
@@ -146,13 +141,6 @@ impl Minio {
     }
 
     pub(super) fn signal(&self, signal: Signal) {
-        kill_process(Pid::from_child(&self.child), signal).unwrap();
-    }
-}
-
-impl Drop for Minio {
-    fn drop(&mut self) {
-        let _ = self.child.kill();
-        let _ = self.child.wait();
+        kill_process(Pid::from_child(&self.process.child), signal).unwrap();
     }
 }

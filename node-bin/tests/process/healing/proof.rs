@@ -44,7 +44,7 @@ fn a_caller_does_not_name_the_cluster_but_the_flag_does() {
 #[test]
 fn a_founder_that_comes_late_takes_its_id_and_its_first_entries_from_the_others() {
     let cluster = Cluster::new(3, &FLAGS);
-    let _first = MemberProcess::spawn(cluster.command(0), cluster.ports[0]);
+    let _first = cluster.spawn(0);
     let mut second = spawn(&cluster, 1);
     second.until("healing: joining as a member that has never started");
     second.until(SERVING);

@@ -1,9 +1,12 @@
 //! Damage that leaves the structure of the files sound, and what the report must not keep silent.
 
-use std::{fs, path::Path, process::Command};
+use std::{fs, path::Path};
 
 use super::{DB, Files, PAGE, directory, pages_of_kind, repair, written};
-use crate::{backup::error_of, member::MemberProcess};
+use crate::{
+    member::{MemberProcess, program},
+    tool::error_of,
+};
 
 /// The files with a database as Go's server writes it, without checksums, after `change` has seen each leaf.
 pub(super) fn unchecked(sound: &Files, change: impl Fn(&mut [u8])) -> Files {
@@ -139,14 +142,9 @@ fn the_file_is_written_although_the_report_cannot_be_printed() {
     directory::write(&data, 0);
     let (reader, closed) = std::io::pipe().unwrap();
     drop(reader);
-    let mut tool = Command::new(env!("CARGO_BIN_EXE_node-bin"));
-    tool.args(["etcdutl", "repair", "--data-dir"]).arg(&data);
-    let ran = tool
-        .arg("--output")
-        .arg(&output)
-        .stdout(closed)
-        .output()
-        .unwrap();
+    let mut tool = program("etcdutl repair --data-dir");
+    tool.arg(&data).arg("--output").arg(&output);
+    let ran = tool.stdout(closed).output().unwrap();
     // A process that another test is starting may hold the pipe for a moment. Then the report is printed.
     assert!(
         matches!(ran.status.code(), Some(0 | 1)) && output.exists(),

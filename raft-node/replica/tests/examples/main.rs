@@ -12,13 +12,14 @@ mod sqlite;
 
 use std::{
     env,
-    io::{BufRead, BufReader, Write},
     path::Path,
-    process::{Child, Command, Stdio},
-    sync::{LazyLock, mpsc},
+    process::Command,
+    sync::LazyLock,
     thread,
     time::{Duration, Instant},
 };
+
+use testkit::background::Background;
 
 const PATIENCE: Duration = Duration::from_secs(60);
 
@@ -29,49 +30,28 @@ static URLS: LazyLock<Vec<(u64, String)>> = LazyLock::new(|| addresses::urls("ht
 const IS_EXAMPLE: &str = "RUNS_AN_EXAMPLE";
 
 /// It is killed when it is dropped.
-struct Process {
-    child: Child,
-    lines: mpsc::Receiver<String>,
-}
+struct Process(Background);
 
 impl Process {
     fn start(test: &str, id: u64, root: &Path, members: &[(u64, String)]) -> Process {
         let urls: Vec<_> = members.iter().map(|(_, url)| url.as_str()).collect();
-        let mut child = Command::new(env::current_exe().unwrap())
+        let mut command = Command::new(env::current_exe().unwrap());
+        command
             .args(["--exact", test, "--nocapture"])
             .envs([
                 (IS_EXAMPLE, "1"),
                 ("ID", &id.to_string()),
                 ("URLS", &urls.join(" ")),
             ])
-            .env("DIR", root.join(id.to_string()))
-            .stdin(Stdio::piped())
-            .stdout(Stdio::piped())
-            .spawn()
-            .unwrap();
-        let ((sender, lines), stdout) = (
-            mpsc::channel(),
-            BufReader::new(child.stdout.take().unwrap()),
-        );
-        thread::spawn(move || {
-            stdout
-                .lines()
-                .map_while(Result::ok)
-                .try_for_each(|line| sender.send(line))
-        });
-        let process = Process { child, lines };
-        while !process
-            .lines
-            .recv_timeout(PATIENCE)
-            .unwrap()
-            .ends_with("ready")
-        {}
-        process
+            .env("DIR", root.join(id.to_string()));
+        let mut process = Background::start(&mut command).unwrap();
+        while !process.line_within(PATIENCE).unwrap().ends_with("ready") {}
+        Process(process)
     }
 
     fn ask(&mut self, line: &str) -> String {
-        writeln!(self.child.stdin.as_mut().unwrap(), "{line}").unwrap();
-        self.lines.recv_timeout(PATIENCE).unwrap()
+        self.0.say(line).unwrap();
+        self.0.line_within(PATIENCE).unwrap()
     }
 
     /// Repeats a line that is safe to repeat until it is no error.
@@ -85,13 +65,6 @@ impl Process {
             assert!(begun.elapsed() < PATIENCE, "{answer}");
             thread::sleep(PATIENCE / 1000);
         }
-    }
-}
-
-impl Drop for Process {
-    fn drop(&mut self) {
-        self.child.kill().unwrap();
-        self.child.wait().unwrap();
     }
 }
 

@@ -1,4 +1,4 @@
-//! A program that runs in the background of a workflow, and its output.
+//! A program that runs in the background of a test or a workflow, and its output.
 
 use std::{
     io::{Read, Write},

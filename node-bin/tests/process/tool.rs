@@ -1,0 +1,39 @@
+//! Runs the command-line tools of the server's program.
+
+use std::process::Command;
+
+use crate::member::{MemberProcess, Ports, program, url};
+
+/// Runs a tool that must succeed, and returns its output.
+fn output(tool: &mut Command) -> String {
+    let output = tool.output().unwrap();
+    let errors = String::from_utf8_lossy(&output.stderr);
+    assert!(output.status.success(), "{tool:?}: {errors}");
+    String::from_utf8(output.stdout).unwrap()
+}
+
+/// The output of the tool with these arguments. It must succeed.
+pub(crate) fn output_of(arguments: &[&str]) -> String {
+    output(program("").args(arguments))
+}
+
+/// Runs a tool that must fail, and returns its error.
+pub(crate) fn error_of(arguments: &[&str]) -> String {
+    let output = program("").args(arguments).output().unwrap();
+    assert_eq!(output.status.code(), Some(1), "{arguments:?}");
+    let errors = String::from_utf8(output.stderr).unwrap();
+    let last = errors.lines().last().unwrap();
+    last.strip_prefix("Error: ").unwrap().into()
+}
+
+/// Our `etcdctl` for this member, with the words of a line.
+pub(crate) fn etcdctl(ports: Ports, line: &str) -> Command {
+    program(&format!("etcdctl --endpoints {} {line}", url(ports.client)))
+}
+
+impl MemberProcess {
+    /// The output of [`etcdctl`]. It must succeed.
+    pub(crate) fn etcdctl(&self, line: &str) -> String {
+        output(&mut etcdctl(self.ports, line))
+    }
+}
