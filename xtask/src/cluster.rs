@@ -14,6 +14,7 @@ use std::{
 use crate::{
     http_client,
     process::{Process, eventually},
+    scrape,
     workspace::{self, Outcome},
 };
 
@@ -274,7 +275,7 @@ impl Member {
     /// Sum of a metric over its labels; `None` if the member does not answer or lacks the metric.
     pub fn metric(&self, name: &str) -> Option<f64> {
         let text = http_client::get(&self.page("metrics")).ok()?;
-        http_client::metric_sum(&text, name)
+        scrape::sum(&text, name)
     }
 
     /// Kills the process with SIGKILL.

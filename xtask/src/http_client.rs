@@ -1,4 +1,4 @@
-//! A small HTTP client for members on loopback, and a parser of Prometheus text.
+//! A small HTTP client for members on loopback.
 
 use std::{
     io::{BufRead, BufReader, Read, Take, Write},
@@ -68,36 +68,4 @@ fn request(method: &str, url: &str, body: &str) -> Outcome<Body> {
         }
     }
     Ok(response)
-}
-
-/// Every sample of `name` in a scrape: its labels as written, and its value.
-pub fn samples<'a>(scrape: &'a str, name: &'a str) -> impl Iterator<Item = (&'a str, f64)> + 'a {
-    scrape.lines().filter_map(move |line| {
-        let rest = line.strip_prefix(name)?;
-        let (labels, value) = match rest.strip_prefix('{') {
-            Some(rest) => rest.split_once("} ")?,
-            None => ("", rest.strip_prefix(' ')?),
-        };
-        Some((labels, value.trim().parse().ok()?))
-    })
-}
-
-/// Sum of a metric over its label sets; `None` when the scrape lacks it.
-pub fn metric_sum(scrape: &str, name: &str) -> Option<f64> {
-    samples(scrape, name)
-        .map(|(_, value)| value)
-        .reduce(|sum, value| sum + value)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn sums_label_sets_and_ignores_longer_names() {
-        let scrape = "# TYPE a counter\na{To=\"1\"} 2\na{To=\"2\"} 3.5\nab 7\nb 1\n";
-        assert_eq!(metric_sum(scrape, "a"), Some(5.5));
-        assert_eq!(metric_sum(scrape, "b"), Some(1.0));
-        assert_eq!(metric_sum(scrape, "c"), None);
-    }
 }

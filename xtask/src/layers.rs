@@ -123,7 +123,7 @@ const ORDERS: &[(&str, &str)] = &[
         api layers nightly test_programs up
         traffic
         cluster gateway go_etcd
-        arguments http_client process
+        arguments http_client process scrape
         workspace",
     ),
     (

@@ -9,6 +9,7 @@ pub mod gateway;
 pub mod go_etcd;
 pub mod http_client;
 pub mod process;
+pub mod scrape;
 pub mod traffic;
 pub mod workspace;
 

@@ -20,6 +20,7 @@ use xtask::{
     gateway::Gateway,
     http_client,
     process::eventually,
+    scrape,
     traffic::Traffic,
     workspace::{self, Outcome},
 };
@@ -224,7 +225,7 @@ fn has_streams(
     }: &Member,
 ) -> Outcome {
     let scrape = http_client::get(&format!("{client_url}/metrics"))?;
-    let sum = |metric| http_client::metric_sum(&scrape, metric).unwrap_or_default();
+    let sum = |metric| scrape::sum(&scrape, metric).unwrap_or_default();
     let (attached, expected) = (sum("rafthttp_stream_attached"), 2 * (MEMBERS - 1));
     if attached != expected as f64 {
         return Err(format!(
@@ -233,8 +234,8 @@ fn has_streams(
     }
     // Sent link heartbeats count for their receiver. Received ones count for no member, so two followers may have
     // received nothing from each other.
-    let sent = http_client::samples(&scrape, "etcd_network_peer_sent_bytes_total");
-    let carried = sent.filter(|(_, value)| *value > 0.0).count();
+    let sent = scrape::select(&scrape, "etcd_network_peer_sent_bytes_total");
+    let carried = sent.filter(|sample| sample.value > 0.0).count();
     if carried != MEMBERS - 1 {
         return Err(format!("{name} has sent bytes to {carried} other members"));
     }

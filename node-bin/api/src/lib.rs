@@ -13,7 +13,3 @@ pub mod grpc;
 pub mod healing_probes;
 pub mod http;
 pub mod local_client;
-#[cfg(test)]
-#[allow(dead_code, reason = "each test uses its part")]
-#[path = "../../tests/common/scrape.rs"]
-mod scrape;

@@ -13,10 +13,6 @@ mod exporters;
 #[cfg(test)]
 mod page;
 mod process;
-#[cfg(test)]
-#[allow(dead_code, reason = "each test uses its part")]
-#[path = "../../tests/common/scrape.rs"]
-mod scrape;
 mod server;
 
 use std::{
@@ -144,7 +140,9 @@ pub const CONTENT_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
 #[cfg(test)]
 mod tests {
 
-    use super::{scrape::Scrape, *};
+    use testkit::scrape::{self, Scrape};
+
+    use super::*;
 
     const FIXTURE: &str = include_str!("../../tests/fixtures/metrics-3.6.16.txt");
 

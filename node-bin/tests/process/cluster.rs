@@ -10,11 +10,13 @@ use std::{
 use kvstore::pb::etcdserverpb::MemberPromoteRequest;
 use rustix::process::Signal;
 use serde_json::Value;
-use testkit::request;
-
-use crate::{
-    member::{MemberProcess, Ports, SERVING, command, eventually, get, refusal, request, url},
+use testkit::{
+    request,
     scrape::{Family, Scrape, parse_families},
+};
+
+use crate::member::{
+    MemberProcess, Ports, SERVING, command, eventually, get, refusal, request, url,
 };
 
 /// Members `n0`, `n1`, … of one cluster, below one directory.

@@ -16,7 +16,7 @@ use node_bin::{
     LocalClient, Member, config::LoadError, embed::EmbedError, grpc::error::ServerError,
     local_client::ResponseStream,
 };
-use testkit::request;
+use testkit::{request, scrape};
 
 use crate::{member::get, ports};
 
@@ -34,8 +34,7 @@ fn watch(key: &'static str) -> WatchCreateRequest {
 }
 
 async fn value(client: &LocalClient, key: &'static str) -> String {
-    let range = request::get(key);
-    let kvs = client.range(range).await.unwrap().kvs;
+    let kvs = client.range(request::get(key)).await.unwrap().kvs;
     String::from_utf8(kvs[0].value.to_vec()).unwrap()
 }
 
@@ -138,10 +137,8 @@ async fn raft_and_the_peer_port_go_on_while_the_threads_of_clients_block() {
     client.put(request::put("k", "v")).await.unwrap();
     assert_eq!(client.status().await.unwrap().raft_term, term);
     let metrics = members[0].metrics().render();
-    let ticks = metrics
-        .lines()
-        .find_map(|line| line.strip_prefix("raft_node_tick_delay_seconds_count "));
-    assert!(ticks.unwrap().parse::<u64>().unwrap() >= 20, "{ticks:?}");
+    let ticks = scrape::value(&metrics, "raft_node_tick_delay_seconds_count");
+    assert!(ticks >= 20.0, "{ticks}");
     for member in members {
         soon(member.stop()).await.unwrap();
     }
@@ -266,20 +263,14 @@ async fn a_watch_ends_when_it_is_dropped_and_when_the_member_stops() {
     let member = alone(dir.path()).await;
     let (client, metrics) = (member.client(), member.metrics().clone());
     let handled = |code: &str| {
-        let text = metrics.render();
-        let mut series = text.lines().filter(|line| {
-            line.starts_with("grpc_server_handled_total{")
-                && line.contains("grpc_method=\"Watch\"")
-                && line.contains("grpc_service=\"etcdserverpb.Watch\"")
-                && line.contains(&format!("grpc_code=\"{code}\""))
-        });
-        let series = series.next().unwrap();
-        series.rsplit(' ').next().unwrap().parse::<u64>().unwrap()
+        let watch = r#"grpc_method="Watch",grpc_service="etcdserverpb.Watch""#;
+        let series = format!("grpc_server_handled_total{{{watch},grpc_code=\"{code}\"}}");
+        scrape::sum(&metrics.render(), &series).unwrap()
     };
     drop(client.watch(watch("k")).await.unwrap());
     // This runtime has one thread, so the watch notices the drop before the next call runs.
     client.status().await.unwrap();
-    assert_eq!((handled("Canceled"), handled("Unavailable")), (1, 0));
+    assert_eq!((handled("Canceled"), handled("Unavailable")), (1.0, 0.0));
 
     let mut read = client.watch(watch("k")).await.unwrap();
     let _unread = client.watch(watch("k")).await.unwrap();

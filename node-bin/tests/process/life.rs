@@ -9,13 +9,15 @@ use std::{
 
 use kvstore::pb::etcdserverpb::{PutRequest, RangeRequest};
 use serde_json::Value;
-use testkit::request;
+use testkit::{
+    request,
+    scrape::{Family, Scrape, parse_families},
+};
 use transport_core::MemberId;
 
 use crate::{
     cluster::{Cluster, leader_first},
     member::{DEADLINE, MemberProcess, Ports, SERVING, command, eventually, get, refusal, url},
-    scrape::{Family, Scrape, parse_families},
 };
 
 /// Excludes metrics that a single member lacks: those of other members, the v2 store and the gRPC proxy.

@@ -48,9 +48,6 @@ mod proxy_watches;
 mod real_clients;
 mod repair;
 mod restart;
-#[allow(dead_code, reason = "each test uses its part")]
-#[path = "../common/scrape.rs"]
-mod scrape;
 mod space;
 mod tls;
 mod tool;

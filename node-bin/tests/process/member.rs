@@ -16,7 +16,7 @@ use prost::Message;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 use tempfile::TempDir;
-use testkit::{process::Process, request};
+use testkit::{process::Process, request, scrape};
 use tonic::transport::{Channel, Endpoint};
 
 use crate::ports::free_port;
@@ -250,13 +250,10 @@ impl MemberProcess {
         self.process.is_running()
     }
 
-    /// The value of a metric without labels; `None` if the member does not respond.
+    /// The value of a series; `None` if the member does not respond.
     pub(crate) fn metric(&self, name: &str) -> Option<f64> {
         let (status, text) = try_get(self.ports.metrics, "/metrics")?;
-        let line = text
-            .lines()
-            .find(|line| line.starts_with(&format!("{name} ")));
-        (status == 200).then(|| line.unwrap()[name.len() + 1..].parse().unwrap())
+        (status == 200).then(|| scrape::value(&text, name))
     }
 
     pub(crate) fn leads(&self) -> bool {

@@ -14,13 +14,12 @@ use kvstore::pb::etcdserverpb::{
 };
 use node_telemetry::metrics::{Metric, declared_metrics};
 use rustix::process::Signal;
-use testkit::request;
+use testkit::{request, scrape::Scrape};
 
 use crate::{
     cluster::{Cluster, leader_first},
     http_client::send,
     member::{DEADLINE, MemberProcess, Ports, SERVING, get, patiently, request, try_get, url},
-    scrape::Scrape,
     tool::etcdctl,
 };
 

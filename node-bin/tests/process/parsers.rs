@@ -13,10 +13,7 @@ use node_bin::{
     member::peers::versions::Versions,
 };
 use proptest::prelude::*;
-
-use crate::scrape;
-
-use scrape::Scrape;
+use testkit::scrape::Scrape;
 
 /// Texts that resemble URLs.
 fn url_like() -> impl Strategy<Value = String> {

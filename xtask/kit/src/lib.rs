@@ -7,7 +7,7 @@ pub mod request;
 pub mod skip;
 
 // `cargo xtask up` needs these too, and must not wait for the dependencies of this crate.
-pub use xtask::{go_etcd, process, workspace};
+pub use xtask::{go_etcd, process, scrape, workspace};
 
 #[doc(hidden)]
 pub use kvstore_pb::etcdserverpb::InternalRaftRequest;

@@ -260,8 +260,8 @@ impl GrpcMetrics {
 
 #[cfg(test)]
 mod tests {
-    use crate::scrape::Scrape;
     use node_telemetry::metrics::Metrics;
+    use testkit::scrape::Scrape;
 
     use super::*;
     use crate::grpc::methods::METHODS;

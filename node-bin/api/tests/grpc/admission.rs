@@ -12,7 +12,7 @@ use node_host::listen::PeerListener;
 use node_member::{in_flight::InFlightOptions, offload::Offload};
 use prost::Message;
 use rand::{Rng, SeedableRng, rngs::StdRng};
-use testkit::request;
+use testkit::{request, scrape};
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt, DuplexStream, duplex, split},
     sync::{Semaphore, mpsc},
@@ -76,9 +76,10 @@ impl Network {
     fn total(&self, metric: &str) -> usize {
         let text = self.server.metrics.render();
         let value = |kind| {
-            let series = format!("\nnode_bin_in_flight_{metric}{{kind=\"{kind}\"}} ");
-            let (_, rest) = text.split_once(&series).unwrap();
-            rest.lines().next().unwrap().parse::<usize>().unwrap()
+            let series = format!("node_bin_in_flight_{metric}{{kind=\"{kind}\"}}");
+            let value = scrape::value(&text, &series);
+            assert!(value >= 0.0, "{series} is {value}");
+            value as usize
         };
         MEMORY.into_iter().map(value).sum()
     }
@@ -137,8 +138,7 @@ impl Connection {
 
     /// Watches the key `w`, and reads the confirmation.
     async fn watch(&self) -> (RecvStream, h2::SendStream<Bytes>) {
-        let create = request::watch("w", "", 0);
-        let request = request::create(create);
+        let request = request::create(request::watch("w", "", 0));
         let (response, stream) = self.open("Watch/Watch", frames::encode(&request), false);
         let mut events = response.await.unwrap().into_body();
         read(&mut events).await;
@@ -157,7 +157,7 @@ async fn read(body: &mut RecvStream) -> usize {
 fn list() -> RangeRequest {
     RangeRequest {
         range_end: "l".into(),
-        ..range_of("k")
+        ..request::get("k")
     }
 }
 

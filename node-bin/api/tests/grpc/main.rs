@@ -18,9 +18,6 @@ mod maintenance;
 mod metrics;
 mod pieces;
 mod rules;
-#[allow(dead_code, reason = "each test uses its part")]
-#[path = "../../../tests/common/scrape.rs"]
-mod scrape;
 mod security;
 mod server;
 mod streams;
@@ -51,7 +48,7 @@ use node_host::listen::PeerListener;
 use node_member::in_flight::{InFlight, InFlightOptions};
 use node_telemetry::metrics::{Metrics, ServerMetrics};
 use prost::Message;
-use testkit::request;
+use testkit::{request, scrape};
 use tokio::{net::TcpListener, task::JoinHandle};
 use tokio_util::sync::CancellationToken;
 use tonic::{
@@ -179,13 +176,7 @@ impl Server {
 
     /// The value of a series in the rendered metrics.
     fn metric(&self, series: &str) -> f64 {
-        let text = self.metrics.render();
-        let line = text
-            .lines()
-            .find_map(|line| line.strip_prefix(series)?.strip_prefix(' '));
-        line.unwrap_or_else(|| panic!("{series} in\n{text}"))
-            .parse()
-            .unwrap()
+        scrape::value(&self.metrics.render(), series)
     }
 
     async fn stop(self) {

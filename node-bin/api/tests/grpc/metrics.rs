@@ -3,8 +3,7 @@
 use node_api::grpc::{methods::METHODS, metrics::GrpcMetrics};
 use node_config::{FeatureGates, MetricsDetail, version};
 use node_telemetry::metrics::{Metrics, RequestKind, ServerMetrics};
-
-use crate::scrape::{self, Scrape};
+use testkit::scrape::{self, Scrape};
 
 const FIXTURE: &str = include_str!("../../../tests/fixtures/metrics-3.6.16.txt");
 

@@ -21,10 +21,11 @@ use node_api::grpc::{
 };
 use node_config::{FeatureGates, MetricsDetail, version::ANNOUNCED};
 use node_telemetry::metrics::{Metrics, ServerMetrics};
+use testkit::scrape;
 use tokio_util::sync::CancellationToken;
 use tonic::Request;
 
-use super::{Server, backend::TestMember, scrape::Scrape, service_options};
+use super::{Server, backend::TestMember, service_options};
 
 const WATCH: &str = "/etcdserverpb.Watch/Watch";
 const SNAPSHOT: &str = "/etcdserverpb.Maintenance/Snapshot";
@@ -86,12 +87,8 @@ impl Streams {
     }
 
     fn handled(&self, code: &str) -> f64 {
-        let scrape = Scrape::parse(&self.metrics.render()).unwrap();
-        let handled = scrape.values("grpc_server_handled_total");
-        handled
-            .filter(|sample| sample.label("grpc_code") == Some(code))
-            .map(|sample| sample.value)
-            .sum()
+        let handled = format!("grpc_server_handled_total{{grpc_code=\"{code}\"}}");
+        scrape::sum(&self.metrics.render(), &handled).unwrap_or_default()
     }
 }
 

@@ -28,7 +28,7 @@ use node_backup::{
 };
 use prost::Message;
 use tempfile::TempDir;
-use testkit::request;
+use testkit::{request, scrape};
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 use transport_core::{
@@ -320,10 +320,7 @@ impl Member {
 
     pub(crate) fn metric(&self, name: &str) -> f64 {
         let text = self.sending.as_ref().unwrap().metrics.render();
-        let value = text
-            .lines()
-            .find_map(|line| line.strip_prefix(&format!("node_bin_backup_{name} ")));
-        value.unwrap().parse().unwrap()
+        scrape::value(&text, &format!("node_bin_backup_{name}"))
     }
 
     pub(crate) fn failures(&self, reason: &str) -> f64 {

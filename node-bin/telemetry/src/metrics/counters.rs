@@ -122,7 +122,8 @@ impl<R: Recorder> Recorder for CountingRecorder<R> {
 mod tests {
     use std::thread::scope;
 
-    use crate::metrics::{Metrics, scrape::Scrape};
+    use crate::metrics::Metrics;
+    use testkit::scrape::Scrape;
 
     #[test]
     fn each_text_is_a_series_of_its_own_and_reads_back_unchanged() {

@@ -211,7 +211,8 @@ fn series<'v>(requests: &[Requests], kind: RequestKind, version: &'v str) -> &'v
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::metrics::{Metrics, scrape::Scrape};
+    use crate::metrics::Metrics;
+    use testkit::scrape::Scrape;
 
     #[test]
     fn the_number_of_client_versions_is_limited() {

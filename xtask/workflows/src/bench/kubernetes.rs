@@ -8,6 +8,7 @@ use std::{path::Path, time::Duration};
 use futures_util::future::try_join_all;
 use http::Method;
 use serde_json::{Value, json};
+use testkit::scrape;
 use tokio::{
     task::JoinSet,
     time::{Instant, sleep_until},
@@ -21,7 +22,6 @@ use crate::{
     certificates::Certificates,
     client::block_on,
     cluster::{Cluster, free_ports},
-    http_client::samples,
     kubernetes::{self, ApiServer, Connection},
     workspace::{self, Outcome},
 };
@@ -174,11 +174,8 @@ impl Stage {
         let after = block_on(self.connection.text("/metrics"))?;
         let mean_us = |name: &str, label: &str| {
             let growth = |part: &str| {
-                let name = format!("{name}_{part}");
-                let sum = |text| -> f64 {
-                    let chosen = samples(text, &name).filter(|(labels, _)| labels.contains(label));
-                    chosen.map(|(_, value)| value).sum()
-                };
+                let selector = format!("{name}_{part}{{{label}}}");
+                let sum = |text| scrape::sum(text, &selector).unwrap_or_default();
                 sum(&after) - sum(&before)
             };
             growth("sum") / growth("count") * 1e6

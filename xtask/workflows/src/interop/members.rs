@@ -8,7 +8,6 @@ use crate::{
     client::{Client, HashKv, block_on},
     cluster::Cluster,
     go_etcd::GoEtcd,
-    http_client,
     process::eventually,
     steps::{move_leader, put_many, rejoin, same_everywhere, settled},
     workspace::{self, Outcome},
@@ -216,11 +215,8 @@ fn streams(cluster: &Cluster) -> f64 {
 
 /// Number of handshakes in which another member refused its certificate.
 fn refusals(cluster: &Cluster) -> f64 {
-    let url = format!("{}/metrics", cluster.members[ROTATED].client_url);
-    let scrape = http_client::get(&url).unwrap_or_default();
-    let failures = http_client::samples(&scrape, "rafthttp_handshake_failures_total");
-    let refused = failures.filter(|(labels, _)| labels.contains("cause=\"refused\""));
-    refused.map(|(_, count)| count).sum()
+    let refused = "rafthttp_handshake_failures_total{cause=\"refused\"}";
+    cluster.members[ROTATED].metric(refused).unwrap_or_default()
 }
 
 /// Number of reloads, from its log.

@@ -2,10 +2,10 @@
 
 use std::sync::Mutex;
 
-use crate::scrape::Scrape;
 use axum::body::Body;
 use http_body_util::BodyExt;
 use node_config::{FeatureGates, version};
+use testkit::scrape::Scrape;
 use tower::ServiceExt;
 
 use super::*;

@@ -5,6 +5,7 @@
 use std::{fs, path::Path, str::FromStr, sync::Arc, time::Instant};
 
 use metrics_exporter_prometheus::{PrometheusBuilder, PrometheusHandle};
+use testkit::scrape;
 use tokio::{net::TcpListener, sync::mpsc, task::JoinHandle};
 use tokio_util::sync::CancellationToken;
 use transport_core::{ClusterId, MemberId, handshake::Version, raftpb::Message};
@@ -15,7 +16,7 @@ use transport_http::{
 };
 
 use super::DEADLINE;
-use crate::{http_client, workspace::Outcome};
+use crate::workspace::Outcome;
 
 /// Largest number of unread messages and reports.
 const RECEIVED_MAX: usize = 4096;
@@ -169,12 +170,9 @@ impl Ours {
             .ok_or_else(|| "the transport is stopped".to_string())
     }
 
-    /// Sum of a metric over all labels that contain `label`.
+    /// Sum of a metric over the series that have `label`, such as `From="0"`.
     pub fn metric(&self, name: &str, label: &str) -> f64 {
-        http_client::samples(&self.metrics.render(), name)
-            .filter(|(labels, _)| labels.contains(label))
-            .map(|(_, value)| value)
-            .sum()
+        scrape::sum(&self.metrics.render(), &format!("{name}{{{label}}}")).unwrap_or_default()
     }
 
     /// Waits until the metric has this value.

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// A metric: name, type, label names and bucket bounds.
 #[derive(Clone, Debug, PartialEq)]
-pub(crate) struct Family {
+pub struct Family {
     /// Name.
     pub name: String,
     /// `counter`, `gauge`, `histogram` or `summary`.
@@ -19,7 +19,7 @@ pub(crate) struct Family {
 
 /// One value with its labels.
 #[derive(Clone, Debug, PartialEq)]
-pub(crate) struct Sample {
+pub struct Sample {
     /// Name, including the suffix `_bucket`, `_sum` or `_count`.
     pub name: String,
     /// Labels in the order of the text.
@@ -30,7 +30,7 @@ pub(crate) struct Sample {
 
 impl Sample {
     /// The value of a label.
-    pub(crate) fn label(&self, name: &str) -> Option<&str> {
+    pub fn label(&self, name: &str) -> Option<&str> {
         self.labels
             .iter()
             .find(|(label, _)| label == name)
@@ -40,7 +40,7 @@ impl Sample {
 
 /// A parsed text of `/metrics`.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Scrape {
+pub struct Scrape {
     /// Metrics by name, including those without samples.
     pub families: BTreeMap<String, Family>,
     /// All samples.
@@ -48,9 +48,8 @@ pub(crate) struct Scrape {
 }
 
 /// A line that is not in the text format of Prometheus.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("line {line} is not in the text format of Prometheus: {text}")]
-pub(crate) struct ScrapeError {
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ScrapeError {
     /// Number of the line, from 1.
     pub line: usize,
     /// The line.
@@ -59,7 +58,7 @@ pub(crate) struct ScrapeError {
 
 impl Scrape {
     /// Parses a text.
-    pub(crate) fn parse(text: &str) -> Result<Scrape, ScrapeError> {
+    pub fn parse(text: &str) -> Result<Scrape, ScrapeError> {
         let mut scrape = Scrape::default();
         for (at, line) in text.lines().enumerate() {
             let parsed = match line.strip_prefix("# TYPE ") {
@@ -80,7 +79,7 @@ impl Scrape {
     }
 
     /// Describes the expected metrics that are missing or different, one per line. Additional metrics are ignored.
-    pub(crate) fn differences(&self, expected: &[Family]) -> Vec<String> {
+    pub fn differences(&self, expected: &[Family]) -> Vec<String> {
         let mut differences = Vec::new();
         for family in expected {
             match self.families.get(&family.name) {
@@ -98,7 +97,7 @@ impl Scrape {
     }
 
     /// The samples with this name.
-    pub(crate) fn values<'a>(&'a self, name: &'a str) -> impl Iterator<Item = &'a Sample> {
+    pub fn values<'a>(&'a self, name: &'a str) -> impl Iterator<Item = &'a Sample> {
         self.samples
             .iter()
             .filter(move |sample| sample.name == name)
@@ -134,6 +133,31 @@ impl Scrape {
         self.samples.push(sample);
         Some(())
     }
+}
+
+/// The samples that a selector such as `name` or `name{label="value"}` matches. They may have further labels.
+pub fn select<'a>(text: &'a str, selector: &str) -> impl Iterator<Item = Sample> + use<'a> {
+    let wanted = sample(&format!("{selector} 0")).expect("selectors are written by callers");
+    text.lines().filter_map(move |line| {
+        let found = sample(line.starts_with(&wanted.name).then_some(line)?)?;
+        let has_labels = wanted.labels.iter().all(|one| found.labels.contains(one));
+        (found.name == wanted.name && has_labels).then_some(found)
+    })
+}
+
+/// The sum of the samples that a selector matches; `None` if there is none.
+pub fn sum(text: &str, selector: &str) -> Option<f64> {
+    let values = select(text, selector).map(|sample| sample.value);
+    values.reduce(|sum, value| sum + value)
+}
+
+/// The value of the series with exactly this name and these labels. Panics if there is none.
+pub fn value(text: &str, series: &str) -> f64 {
+    let labels = sample(&format!("{series} 0")).map(|wanted| wanted.labels);
+    let found = select(text, series).find(|found| Some(&found.labels) == labels.as_ref());
+    found
+        .unwrap_or_else(|| panic!("no {series} in\n{text}"))
+        .value
 }
 
 fn sample(line: &str) -> Option<Sample> {
@@ -181,7 +205,7 @@ fn labels(mut rest: &str) -> Option<(Vec<(String, String)>, &str)> {
 }
 
 /// Parses a list of metrics. Each line has name, type, label names and bucket bounds; `-` means none.
-pub(crate) fn parse_families(text: &str) -> Result<Vec<Family>, ScrapeError> {
+pub fn parse_families(text: &str) -> Result<Vec<Family>, ScrapeError> {
     let family = |line: &str| {
         let mut words = line.split(' ');
         let (name, kind) = (words.next()?.to_string(), words.next()?.to_string());
@@ -242,6 +266,15 @@ mod tests {
                 .collect::<Vec<_>>(),
             [4.5]
         );
+    }
+
+    #[test]
+    fn sums_label_sets_and_ignores_longer_names() {
+        let scrape = "# TYPE a counter\na{To=\"1\"} 2\na{To=\"2\"} 3.5\nab 7\nb 1\n";
+        assert_eq!(sum(scrape, "a"), Some(5.5));
+        assert_eq!(sum(scrape, "a{To=\"2\"}"), Some(3.5));
+        assert_eq!(sum(scrape, "b"), Some(1.0));
+        assert_eq!(sum(scrape, "c"), None);
     }
 
     #[test]
