@@ -1,6 +1,6 @@
 //! The contents of entries, who may refuse them, and what the member must do afterwards.
 
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use kvstore::{
@@ -16,7 +16,7 @@ use kvstore::{
     version::Version,
 };
 use prost::Message;
-use testkit::{internal, request};
+use testkit::{internal, recorder::TestRecorder, request};
 
 use crate::common::*;
 
@@ -255,52 +255,7 @@ fn every_error_has_the_text_and_code_of_etcd() {
 
 #[test]
 fn answers_are_counted_under_etcds_names() {
-    #[derive(Default)]
-    struct Seen(Mutex<Vec<String>>);
-    impl metrics::Recorder for Seen {
-        fn describe_counter(
-            &self,
-            _: metrics::KeyName,
-            _: Option<metrics::Unit>,
-            _: metrics::SharedString,
-        ) {
-        }
-        fn describe_gauge(
-            &self,
-            _: metrics::KeyName,
-            _: Option<metrics::Unit>,
-            _: metrics::SharedString,
-        ) {
-        }
-        fn describe_histogram(
-            &self,
-            _: metrics::KeyName,
-            _: Option<metrics::Unit>,
-            _: metrics::SharedString,
-        ) {
-        }
-        fn register_counter(
-            &self,
-            key: &metrics::Key,
-            _: &metrics::Metadata<'_>,
-        ) -> metrics::Counter {
-            self.0.lock().unwrap().push(key.to_string());
-            metrics::Counter::noop()
-        }
-        fn register_gauge(&self, key: &metrics::Key, _: &metrics::Metadata<'_>) -> metrics::Gauge {
-            self.0.lock().unwrap().push(key.to_string());
-            metrics::Gauge::noop()
-        }
-        fn register_histogram(
-            &self,
-            key: &metrics::Key,
-            _: &metrics::Metadata<'_>,
-        ) -> metrics::Histogram {
-            self.0.lock().unwrap().push(key.to_string());
-            metrics::Histogram::noop()
-        }
-    }
-    let seen = Arc::new(Seen::default());
+    let seen = TestRecorder::default();
     let observed = StoreConfig {
         recorder: SharedRecorder::new(seen.clone()),
         ..config()
@@ -309,17 +264,17 @@ fn answers_are_counted_under_etcds_names() {
     log.put("k", "v");
     log.err(internal(Request::RequestPut(PutRequest {
         lease: 4,
-        ..put_request("k", "v")
+        ..request::put("k", "v")
     })));
     log.ok(alarm(AlarmAction::Activate, 0xab, AlarmType::Nospace));
-    let names = seen.0.lock().unwrap().clone();
+    let names = seen.names();
     for expected in [
         "etcd_mvcc_put_total",
         "etcd_disk_backend_commit_duration_seconds",
-        "etcd_server_apply_duration_seconds, [version = v3, op = Put, success = true]",
-        "etcd_server_apply_duration_seconds, [version = v3, op = Put, success = false]",
-        "etcd_debugging_server_alarms, [server_id = ab, alarm_type = NOSPACE]",
-        "etcd_server_range_duration_seconds, [success = true]",
+        "etcd_server_apply_duration_seconds{version=v3,op=Put,success=true}",
+        "etcd_server_apply_duration_seconds{version=v3,op=Put,success=false}",
+        "etcd_debugging_server_alarms{server_id=ab,alarm_type=NOSPACE}",
+        "etcd_server_range_duration_seconds{success=true}",
     ] {
         assert!(
             names.iter().any(|name| name.contains(expected)),

@@ -5,6 +5,7 @@ mod monitoring;
 use std::{fs, io::Write, net::TcpStream, path::Path, sync::Arc, time::Duration};
 
 use http::HeaderMap;
+use testkit::authority::{Authority, Files, LEAF, Leaf};
 use transport_http::{
     SharedRecorder,
     client::Client,
@@ -12,7 +13,6 @@ use transport_http::{
 };
 
 use crate::{
-    authority::{Authority, Files, LEAF, Leaf},
     member::{MemberProcess, Ports, command, eventually},
     real_clients::{Curl, CurlResponse, Etcdctl},
     tool::{error_of, output_of},

@@ -1,9 +1,6 @@
 //! Tests with member processes: logs, probes, metrics, shutdown, disk errors and clusters.
 
 mod alerts;
-#[allow(dead_code, reason = "each test uses its part")]
-#[path = "../../../transport-http/tests/common/authority.rs"]
-mod authority;
 mod backup;
 mod client;
 mod client_cancel;

@@ -3,10 +3,10 @@
 use std::{fs, net::TcpListener, os::unix::process::ExitStatusExt, process::Stdio, thread};
 
 use kvstore::pb::etcdserverpb::{LeaseGrantRequest, LeaseKeepAliveRequest, MemberListRequest};
+use testkit::authority::{Authority, Files, LEAF, Leaf};
 use tonic::Code;
 
 use crate::{
-    authority::{Authority, Files, LEAF, Leaf},
     cluster::Cluster,
     member::{MemberProcess, Ports, eventually, get, program},
     ports::free_port,

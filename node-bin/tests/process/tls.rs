@@ -2,12 +2,12 @@
 
 use std::{io::Write, net::TcpStream, path::Path, process::Command};
 
-use testkit::request;
-
-use crate::{
+use testkit::{
     authority::{Authority, Files, LEAF, Leaf},
-    member::{MemberProcess, Ports, SERVING, command, refusal},
+    request,
 };
+
+use crate::member::{MemberProcess, Ports, SERVING, command, refusal};
 
 fn secure_url(ports: Ports) -> String {
     format!("https://127.0.0.1:{}", ports.peer)

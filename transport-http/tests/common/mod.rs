@@ -2,10 +2,8 @@
 
 #![allow(dead_code, reason = "each test uses its part")]
 
-pub(crate) mod authority;
 pub(crate) mod memory;
 pub(crate) mod raw;
-pub(crate) mod recorder;
 
 use std::{
     future::Future,
@@ -20,6 +18,7 @@ use std::{
 use bytes::Bytes;
 use http::{Request, Response, StatusCode};
 use hyper::body::Incoming;
+use testkit::recorder::TestRecorder;
 use tokio::{
     net::TcpListener,
     sync::{Semaphore, mpsc},
@@ -34,8 +33,6 @@ use transport_http::{
     NoSnapshots, PeerBody, ProcessError, Raft, SharedRecorder, SnapshotSink, SnapshotStatus,
     Transport, TransportConfig, net::Acceptor, serve_peers,
 };
-
-use self::recorder::TestRecorder;
 
 pub(crate) const CLUSTER: ClusterId = ClusterId(0x5d94_8785_6336_506b);
 /// A test that waits this long has failed.

@@ -3,7 +3,7 @@
 //!
 //! Each of them costs only its own connection and a log line. Incomplete messages are never delivered.
 
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use crate::common::{
     Member, append, hurried, message,
@@ -12,12 +12,8 @@ use crate::common::{
 };
 use bytes::BytesMut;
 use rand::{Rng, SeedableRng, rngs::SmallRng};
+use testkit::warnings::Warnings;
 use tokio::net::TcpListener;
-use tracing::{
-    Event, Level, Metadata, Subscriber,
-    field::{Field, Visit},
-    span,
-};
 use transport_core::{
     MemberId,
     frame::{MessageEncoder, MsgAppEncoder, snapshot::encode_envelope},
@@ -289,45 +285,9 @@ async fn a_post_reset_at_any_byte_leaves_nothing() {
     assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 0);
 }
 
-/// Collects the texts of warnings and errors, in order.
-#[derive(Clone, Default)]
-struct Warnings(Arc<Mutex<Vec<String>>>);
-
-impl Subscriber for Warnings {
-    fn enabled(&self, metadata: &Metadata<'_>) -> bool {
-        *metadata.level() <= Level::WARN
-    }
-
-    fn new_span(&self, _: &span::Attributes<'_>) -> span::Id {
-        span::Id::from_u64(1)
-    }
-
-    fn record(&self, _: &span::Id, _: &span::Record<'_>) {}
-
-    fn record_follows_from(&self, _: &span::Id, _: &span::Id) {}
-
-    fn event(&self, event: &Event<'_>) {
-        struct Text(String);
-        impl Visit for Text {
-            fn record_debug(&mut self, field: &Field, value: &dyn std::fmt::Debug) {
-                if field.name() == "message" {
-                    self.0 = format!("{value:?}");
-                }
-            }
-        }
-        let mut text = Text(String::new());
-        event.record(&mut text);
-        self.0.lock().unwrap().push(text.0);
-    }
-
-    fn enter(&self, _: &span::Id) {}
-
-    fn exit(&self, _: &span::Id) {}
-}
-
 #[tokio::test]
 async fn a_bad_frame_costs_one_log_line_besides_the_peers_new_status() {
-    let warnings = Warnings::default();
+    let warnings = Warnings::of("");
     let _here = tracing::subscriber::set_default(warnings.clone());
     let (mut a, listener) = member(|_| {}).await;
     let mut others = Vec::new();
@@ -336,7 +296,7 @@ async fn a_bad_frame_costs_one_log_line_besides_the_peers_new_status() {
     raw.write(chunk(&[7])).await;
     assert!(!raw.fill().await);
     still_works(&mut a, &listener, "msgapp").await;
-    let logged = warnings.0.lock().unwrap().clone();
+    let logged = warnings.messages();
     let of = |text: &str| logged.iter().filter(|line| line.contains(text)).count();
     assert_eq!(of("lost TCP streaming connection"), 1, "{logged:?}");
     assert_eq!(of("peer became inactive"), 1, "{logged:?}");
@@ -348,7 +308,7 @@ async fn a_bad_frame_costs_one_log_line_besides_the_peers_new_status() {
         raw.write(chunk(&[7])).await;
         assert!(!raw.fill().await);
     }
-    let logged = warnings.0.lock().unwrap().clone();
+    let logged = warnings.messages();
     let lost = logged
         .iter()
         .filter(|line| line.contains("lost TCP streaming connection"))

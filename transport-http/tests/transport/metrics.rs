@@ -186,7 +186,7 @@ fn buckets_are_etcds() {
 
 #[tokio::test]
 async fn the_default_recorder_is_that_of_the_process() {
-    let recorder = common::recorder::TestRecorder::default();
+    let recorder = testkit::recorder::TestRecorder::default();
     let (transport, _events) = metrics::with_local_recorder(&recorder, || {
         let config = TransportConfig::new(MemberId(1), common::CLUSTER);
         let started = Transport::start_with_events(config).unwrap();

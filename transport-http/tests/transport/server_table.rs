@@ -68,7 +68,7 @@ fn table(urls: &str) -> Vec<Case> {
 
 async fn member() -> (Member, tempfile::TempDir) {
     let dir = tempfile::tempdir().unwrap();
-    let recorder = common::recorder::TestRecorder::default();
+    let recorder = testkit::recorder::TestRecorder::default();
     let sink = Arc::new(SnapDir::new(dir.path(), &SharedRecorder::new(recorder)));
     let small =
         |config: &mut transport_http::TransportConfig| config.limits.post_body_bytes = LIMIT;
@@ -113,7 +113,7 @@ async fn every_rule_of_the_peer_port() {
 #[tokio::test]
 async fn a_broken_or_stalled_body_ends_its_connection_only() {
     let dir = tempfile::tempdir().unwrap();
-    let recorder = common::recorder::TestRecorder::default();
+    let recorder = testkit::recorder::TestRecorder::default();
     let sink = Arc::new(SnapDir::new(dir.path(), &SharedRecorder::new(recorder)));
     let mut member = Member::start_full(LOCAL, common::hurried, sink).await;
     // A body that is announced and never sent fails after the read timeout.

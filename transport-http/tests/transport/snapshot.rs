@@ -15,9 +15,9 @@ use std::{
 use crate::common::{
     self, Member, Report,
     raw::{Raw, answer, chunk, request},
-    recorder::TestRecorder,
     snapshot, soon,
 };
+use testkit::recorder::TestRecorder;
 use tokio::sync::oneshot;
 use transport_core::{MemberId, frame::snapshot::encode_envelope, raftpb::Message};
 use transport_http::{

@@ -7,14 +7,15 @@ mod forms;
 use std::{sync::Arc, time::Duration};
 
 use crate::common::{
-    self, Member, PATIENCE, append,
-    authority::{Authority, Files, LEAF, Leaf},
-    message,
+    self, Member, PATIENCE, append, message,
     raw::{Raw, request},
-    recorder::TestRecorder,
     soon,
 };
 use http::{HeaderMap, StatusCode};
+use testkit::{
+    authority::{Authority, Files, LEAF, Leaf},
+    recorder::TestRecorder,
+};
 use tokio::{io::AsyncWriteExt, net::TcpListener, runtime::Builder, task::spawn_blocking};
 use transport_core::raftpb::MessageType;
 use transport_http::{

@@ -2,14 +2,12 @@
 
 use std::{future::Future, io, net::SocketAddr, sync::Arc, time::Duration};
 
-use crate::common::{
-    self, Member, append,
+use crate::common::{self, Member, append, memory::listen, message};
+use http::HeaderMap;
+use testkit::{
     authority::{Authority, Files, LEAF, Leaf},
-    memory::listen,
-    message,
     recorder::TestRecorder,
 };
-use http::HeaderMap;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use transport_core::raftpb::MessageType;
 use transport_http::{

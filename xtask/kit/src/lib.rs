@@ -2,9 +2,12 @@
 //!
 //! Invariant: it depends on no store, raft node or transport, so their tests can use it and its model stays independent.
 
+pub mod authority;
 pub mod background;
+pub mod recorder;
 pub mod request;
 pub mod skip;
+pub mod warnings;
 
 // `cargo xtask up` needs these too, and must not wait for the dependencies of this crate.
 pub use xtask::{go_etcd, process, scrape, workspace};

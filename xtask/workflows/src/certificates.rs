@@ -5,11 +5,8 @@ use std::{
     time::{Duration, UNIX_EPOCH},
 };
 
-use rcgen::{
-    BasicConstraints, CertificateParams, CertificateRevocationListParams, CertifiedIssuer, DnType,
-    ExtendedKeyUsagePurpose, IsCa, KeyIdMethod, KeyPair, KeyUsagePurpose, RevokedCertParams,
-    SanType, date_time_ymd,
-};
+use rcgen::{CertificateParams, SanType, date_time_ymd};
+use testkit::authority;
 use transport_http::tls::TlsSettings;
 
 use crate::{
@@ -19,7 +16,7 @@ use crate::{
 
 /// Signs the certificates of one cluster.
 pub struct Authority {
-    issuer: CertifiedIssuer<'static, KeyPair>,
+    issuer: authority::Authority,
     dir: PathBuf,
 }
 
@@ -27,7 +24,7 @@ impl Authority {
     /// Creates an authority. All files are written to `dir`.
     pub fn new(dir: &Path) -> Outcome<Authority> {
         let authority = Authority {
-            issuer: issuer().map_err(unmade)?,
+            issuer: authority::Authority::new("interop authority"),
             dir: dir.to_path_buf(),
         };
         write(&authority.path(), authority.issuer.pem())?;
@@ -46,24 +43,8 @@ impl Authority {
     }
 
     /// A revocation list in DER with these serial numbers.
-    pub fn revoke(&self, serials: &[u8]) -> Outcome<Vec<u8>> {
-        let (begin, end) = (date_time_ymd(2020, 1, 1), date_time_ymd(2100, 1, 1));
-        let revoked = serials.iter().map(|serial| RevokedCertParams {
-            serial_number: vec![*serial].into(),
-            revocation_time: begin,
-            reason_code: None,
-            invalidity_date: None,
-        });
-        let params = CertificateRevocationListParams {
-            this_update: begin,
-            next_update: end,
-            crl_number: vec![1].into(),
-            issuing_distribution_point: None,
-            revoked_certs: revoked.collect(),
-            key_identifier_method: KeyIdMethod::Sha256,
-        };
-        let list = params.signed_by(&self.issuer).map_err(unmade)?;
-        Ok(list.der().to_vec())
+    pub fn revoke(&self, serials: &[u8]) -> Vec<u8> {
+        self.issuer.revoke_until(serials, 2100).1
     }
 
     /// Replaces a certificate and its key by new ones from the same authority.
@@ -79,8 +60,9 @@ impl Authority {
         self.replace(certificates, params)
     }
 
-    fn replace(&self, certificates: &Certificates, params: CertificateParams) -> Outcome {
-        let (certificate, key) = leaf(&self.issuer, params).map_err(unmade)?;
+    fn replace(&self, certificates: &Certificates, mut params: CertificateParams) -> Outcome {
+        params.subject_alt_names = vec![SanType::IpAddress([127, 0, 0, 1].into())];
+        let (certificate, key) = self.issuer.sign(params, authority::LEAF.keys);
         write(&certificates.certificate, certificate)?;
         write(&certificates.key, key)
     }
@@ -130,33 +112,4 @@ impl Certificates {
         ]));
         member.extra.push("--peer-client-cert-auth".into());
     }
-}
-
-fn unmade(error: rcgen::Error) -> String {
-    format!("cannot make certificates: {error}")
-}
-
-fn issuer() -> Result<CertifiedIssuer<'static, KeyPair>, rcgen::Error> {
-    let mut params = CertificateParams::default();
-    params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-    params
-        .distinguished_name
-        .push(DnType::CommonName, "interop authority");
-    params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
-    CertifiedIssuer::self_signed(params, KeyPair::generate()?)
-}
-
-/// Certificate and key.
-fn leaf(
-    issuer: &CertifiedIssuer<'static, KeyPair>,
-    mut params: CertificateParams,
-) -> Result<(String, String), rcgen::Error> {
-    params.subject_alt_names = vec![SanType::IpAddress([127, 0, 0, 1].into())];
-    params.extended_key_usages = vec![
-        ExtendedKeyUsagePurpose::ServerAuth,
-        ExtendedKeyUsagePurpose::ClientAuth,
-    ];
-    let key = KeyPair::generate()?;
-    let certificate = params.signed_by(&key, issuer)?;
-    Ok((certificate.pem(), key.serialize_pem()))
 }

@@ -2,9 +2,6 @@
 
 mod admission;
 mod auth;
-#[allow(dead_code, reason = "each test uses its part")]
-#[path = "../../../../transport-http/tests/common/authority.rs"]
-mod authority;
 mod backend;
 mod budget;
 mod cluster;
@@ -30,7 +27,7 @@ use axum::routing::get;
 use futures_util::Stream;
 use kvstore::{
     methods::Method,
-    pb::etcdserverpb::{PutRequest, PutResponse, RangeRequest, RangeResponse},
+    pb::etcdserverpb::{PutResponse, RangeResponse},
     quota::Quota,
 };
 use node_api::{

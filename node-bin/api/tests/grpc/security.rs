@@ -7,6 +7,7 @@ use node_api::{
     client_port::{Endpoint, Security, serve},
     grpc::caller::ClientInfo,
 };
+use testkit::authority::{Authority, Files, LEAF, Leaf};
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     net::TcpListener,
@@ -18,11 +19,7 @@ use transport_http::{
     tls::{Tls, TlsConnector, TlsSettings},
 };
 
-use super::{
-    authority::{Authority, Files, LEAF, Leaf},
-    backend::TestMember,
-    server_options,
-};
+use super::{backend::TestMember, server_options};
 
 const PATIENCE: Duration = Duration::from_secs(20);
 

@@ -1,13 +1,12 @@
 //! Members on real sockets: TLS, metrics, and a member that moves.
 
-use std::{fmt::Debug, fs, sync::Mutex};
+use std::fs;
 
 use raft_node_replica::{StartError, declared_metrics};
-use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, IsCa, KeyPair};
-use tracing::{
-    Event, Level, Metadata, Subscriber,
-    field::Field,
-    span::{Attributes, Id, Record},
+use rcgen::CertificateParams;
+use testkit::{
+    authority::{Authority, LEAF},
+    warnings::Warnings,
 };
 
 use crate::{
@@ -17,23 +16,14 @@ use crate::{
 
 /// A certificate for these members, its key, and its new authority.
 fn certificate(members: &[(u64, String)]) -> [String; 3] {
-    let mut authority = CertificateParams::default();
-    authority.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-    authority
-        .distinguished_name
-        .push(rcgen::DnType::CommonName, "authority");
-    let authority = CertifiedIssuer::self_signed(authority, KeyPair::generate().unwrap()).unwrap();
+    let authority = Authority::new("authority");
     let hosts = members
         .iter()
         .map(|(_, url)| url.split(['/', ':']).nth(3).unwrap());
     // Connections to any loopback address come from this one.
     let names: Vec<_> = hosts.chain(["127.0.0.1"]).map(String::from).collect();
-    let key = KeyPair::generate().unwrap();
-    let own = CertificateParams::new(names)
-        .unwrap()
-        .signed_by(&key, &authority)
-        .unwrap();
-    [own.pem(), key.serialize_pem(), authority.pem()]
+    let (own, key) = authority.sign(CertificateParams::new(names).unwrap(), LEAF.keys);
+    [own, key, authority.pem()]
 }
 
 #[tokio::test]
@@ -165,35 +155,10 @@ async fn a_member_moves_to_another_url_and_all_layers_have_metrics() {
     }
 }
 
-/// The values of each warning of the crate.
-static WARNINGS: Mutex<Vec<String>> = Mutex::new(Vec::new());
-
-struct Warnings;
-
-impl Subscriber for Warnings {
-    fn enabled(&self, event: &Metadata<'_>) -> bool {
-        *event.level() == Level::WARN && event.target().starts_with("raft_node_replica")
-    }
-
-    fn event(&self, event: &Event<'_>) {
-        let mut text = String::new();
-        event.record(&mut |_: &Field, value: &dyn Debug| text += &format!("{value:?} "));
-        WARNINGS.lock().unwrap().push(text);
-    }
-
-    fn new_span(&self, _: &Attributes<'_>) -> Id {
-        Id::from_u64(1)
-    }
-
-    fn record(&self, _: &Id, _: &Record<'_>) {}
-    fn record_follows_from(&self, _: &Id, _: &Id) {}
-    fn enter(&self, _: &Id) {}
-    fn exit(&self, _: &Id) {}
-}
-
 #[tokio::test]
 async fn a_restart_at_another_url_warns_with_both() {
-    tracing::subscriber::set_global_default(Warnings).unwrap();
+    let all = Warnings::of("raft_node_replica");
+    tracing::subscriber::set_global_default(all.clone()).unwrap();
     tracing::callsite::rebuild_interest_cache();
     let (root, members) = (tempfile::tempdir().unwrap(), urls("http", 2));
     let (old, new) = (&members[0].1, &members[1].1);
@@ -206,7 +171,7 @@ async fn a_restart_at_another_url_warns_with_both() {
             .stop()
             .await
             .unwrap();
-        let warnings = WARNINGS.lock().unwrap();
+        let warnings = all.texts();
         let own = warnings
             .iter()
             .filter(|text| text.contains(old) && text.contains(url));

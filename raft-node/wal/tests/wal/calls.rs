@@ -1,22 +1,18 @@
 //! The write-ahead log through its public API.
 
 use std::{
-    collections::BTreeMap,
     fs, io,
     os::unix::fs::PermissionsExt,
     path::Path,
-    sync::{Arc, Mutex},
+    sync::Arc,
     time::{Duration, Instant},
 };
 
-use metrics::{
-    Counter, Gauge, GaugeFn, Histogram, HistogramFn, Key, KeyName, Metadata, Recorder,
-    SharedString, Unit,
-};
 use raft_node_wal::{
     self as wal, Prepare, Wal, WalError, WalMetrics, WalOptions,
     disk::{Disk, RealDisk, fault::Plan},
 };
+use testkit::recorder::TestRecorder;
 use transport_core::metrics::SharedRecorder;
 
 use crate::support::{
@@ -421,54 +417,11 @@ fn leftovers_of_a_crash_are_removed() {
     assert!(!disk.exists(Path::new("member/wal.tmp")).expect("exists"));
 }
 
-/// Records the number and sum of the values of each metric.
-#[derive(Clone, Default)]
-struct Counting(Arc<Mutex<BTreeMap<String, (u64, f64)>>>);
-
-struct Slot(String, Counting);
-
-impl Slot {
-    fn add(&self, value: f64) {
-        let mut slots = self.1.0.lock().expect("not poisoned");
-        let slot = slots.entry(self.0.clone()).or_default();
-        *slot = (slot.0 + 1, slot.1 + value);
-    }
-}
-
-impl GaugeFn for Slot {
-    fn increment(&self, value: f64) {
-        self.add(value);
-    }
-    fn decrement(&self, _: f64) {}
-    fn set(&self, _: f64) {}
-}
-
-impl HistogramFn for Slot {
-    fn record(&self, value: f64) {
-        self.add(value);
-    }
-}
-
-impl Recorder for Counting {
-    fn describe_counter(&self, _: KeyName, _: Option<Unit>, _: SharedString) {}
-    fn describe_gauge(&self, _: KeyName, _: Option<Unit>, _: SharedString) {}
-    fn describe_histogram(&self, _: KeyName, _: Option<Unit>, _: SharedString) {}
-    fn register_counter(&self, _: &Key, _: &Metadata<'_>) -> Counter {
-        Counter::noop()
-    }
-    fn register_gauge(&self, key: &Key, _: &Metadata<'_>) -> Gauge {
-        Gauge::from_arc(Arc::new(Slot(key.name().into(), self.clone())))
-    }
-    fn register_histogram(&self, key: &Key, _: &Metadata<'_>) -> Histogram {
-        Histogram::from_arc(Arc::new(Slot(key.name().into(), self.clone())))
-    }
-}
-
 #[test]
 fn writes_and_syncs_are_measured_under_etcds_names() {
     let (_, disk) = memory();
     create(&disk, 4096).expect("create").close().expect("close");
-    let counting = Counting::default();
+    let counting = TestRecorder::default();
     let measured = WalOptions {
         metrics: WalMetrics::register(&SharedRecorder::new(counting.clone())),
         ..options(4096)
@@ -480,8 +433,7 @@ fn writes_and_syncs_are_measured_under_etcds_names() {
     }
     wal.sync().expect("sync");
     wal.sync().expect("nothing to do");
-    let seen = counting.0.lock().expect("not poisoned");
-    let count = |name: &str| seen.get(name).copied().unwrap_or_default();
+    let count = |name| (counting.updates(name), counting.value(name));
     assert_eq!(count("etcd_disk_wal_write_duration_seconds").0, 3);
     assert_eq!(count("etcd_disk_wal_fsync_duration_seconds").0, 1);
     // With one sync mark.

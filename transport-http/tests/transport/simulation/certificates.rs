@@ -4,10 +4,10 @@
 //! length too.
 
 use rcgen::PKCS_ED25519;
+use testkit::authority::{Authority, Files, LEAF, Leaf};
 use transport_http::tls::TlsSettings;
 
 use super::message::Id;
-use crate::common::authority::{Authority, Files, LEAF, Leaf};
 
 /// The host names of `network::host`, with the addresses that turmoil assigns.
 const NAMES: [&[&str]; 5] = [

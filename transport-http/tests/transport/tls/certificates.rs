@@ -3,6 +3,7 @@
 use std::{io, sync::Arc};
 
 use rcgen::{CertificateParams, DnType, DnValue, KeyPair};
+use testkit::authority::{Authority, Files, LEAF};
 use transport_http::{
     HandshakeError, SharedRecorder,
     net::{Acceptor, BoxIo, Connector, PeerUrl, memory::MemoryNetwork},
@@ -10,10 +11,7 @@ use transport_http::{
 };
 
 use super::forms::{self, Form, REVOKED};
-use crate::common::{
-    PATIENCE,
-    authority::{Authority, Files, LEAF},
-};
+use crate::common::PATIENCE;
 
 /// Does a handshake. Returns what each side says about the other.
 async fn shake(

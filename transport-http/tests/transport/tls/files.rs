@@ -2,20 +2,14 @@
 
 use std::{fs, os::unix::fs::PermissionsExt, sync::Arc, time::Duration};
 
+use testkit::authority::{Authority, Files, LEAF};
 use tokio::net::TcpListener;
 use transport_http::{
     NoSnapshots, SharedRecorder,
     tls::{Tls, TlsAcceptor, TlsError, TlsSettings},
 };
 
-use super::{
-    Asker,
-    common::{
-        Member,
-        authority::{Authority, Files, LEAF},
-    },
-    secure, url,
-};
+use super::{Asker, common::Member, secure, url};
 
 #[tokio::test]
 async fn changed_files_count_from_the_next_handshake_on_and_broken_ones_never() {

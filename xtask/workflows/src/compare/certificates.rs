@@ -124,7 +124,7 @@ impl Stage {
         };
         let authority = Authority::new(&folder("usual")?)?;
         let revoked = dir.join("revoked.crl");
-        write(&revoked, authority.revoke(&[REVOKED])?)?;
+        write(&revoked, authority.revoke(&[REVOKED]))?;
         let usual = authority.issue("usual")?;
         let shown = Certificates {
             certificate: folder("shown")?.join("shown.pem"),

@@ -7,21 +7,28 @@ use rcgen::{
     ExtendedKeyUsagePurpose, IsCa, KeyIdMethod, KeyPair, KeyUsagePurpose, PKCS_ECDSA_P256_SHA256,
     RevokedCertParams, SignatureAlgorithm, date_time_ymd,
 };
-use transport_http::tls::TlsSettings;
+use transport_http_tls_core::TlsSettings;
 
-pub(crate) struct Authority(CertifiedIssuer<'static, KeyPair>);
+/// A self-signed certificate with its key.
+pub struct Authority(CertifiedIssuer<'static, KeyPair>);
 
 /// The content of a certificate. The default is valid for a member on the loopback address.
 #[derive(Clone, Copy)]
-pub(crate) struct Leaf {
+pub struct Leaf {
+    /// The common name of the subject.
     pub common_name: &'static str,
+    /// Its DNS names and IP addresses.
     pub names: &'static [&'static str],
+    /// Its serial number.
     pub serial: u8,
+    /// Whether it has expired.
     pub expired: bool,
+    /// The type of its key.
     pub keys: &'static SignatureAlgorithm,
 }
 
-pub(crate) const LEAF: Leaf = Leaf {
+/// The default.
+pub const LEAF: Leaf = Leaf {
     common_name: "member",
     names: &["127.0.0.1"],
     serial: 7,
@@ -30,12 +37,13 @@ pub(crate) const LEAF: Leaf = Leaf {
 };
 
 impl Authority {
-    pub(crate) fn new(name: &str) -> Authority {
+    /// Creates one with this common name.
+    pub fn new(name: &str) -> Authority {
         Authority::with_keys(name, LEAF.keys)
     }
 
     /// Uses a key of this type.
-    pub(crate) fn with_keys(name: &str, keys: &'static SignatureAlgorithm) -> Authority {
+    pub fn with_keys(name: &str, keys: &'static SignatureAlgorithm) -> Authority {
         let mut params = CertificateParams::default();
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         params.distinguished_name.push(DnType::CommonName, name);
@@ -44,29 +52,49 @@ impl Authority {
         Authority(CertifiedIssuer::self_signed(params, key).unwrap())
     }
 
+    /// Its own certificate.
+    pub fn pem(&self) -> String {
+        self.0.pem()
+    }
+
     /// Certificate and key in PEM.
-    pub(crate) fn issue(&self, leaf: Leaf) -> (String, String) {
+    pub fn issue(&self, leaf: Leaf) -> (String, String) {
         let names: Vec<String> = leaf.names.iter().map(ToString::to_string).collect();
         let mut params = CertificateParams::new(names).unwrap();
         params
             .distinguished_name
             .push(DnType::CommonName, leaf.common_name);
         params.serial_number = Some(vec![leaf.serial].into());
+
+        if leaf.expired {
+            params.not_after = date_time_ymd(2020, 1, 1);
+        }
+        self.sign(params, leaf.keys)
+    }
+
+    /// As [`Self::issue`], with any content. The certificate is valid for servers and clients.
+    pub fn sign(
+        &self,
+        mut params: CertificateParams,
+        keys: &'static SignatureAlgorithm,
+    ) -> (String, String) {
         params.extended_key_usages = vec![
             ExtendedKeyUsagePurpose::ServerAuth,
             ExtendedKeyUsagePurpose::ClientAuth,
         ];
-        if leaf.expired {
-            params.not_after = date_time_ymd(2020, 1, 1);
-        }
-        let key = KeyPair::generate_for(leaf.keys).unwrap();
+        let key = KeyPair::generate_for(keys).unwrap();
         let certificate = params.signed_by(&key, &self.0).unwrap();
         (certificate.pem(), key.serialize_pem())
     }
 
-    /// A revocation list in PEM and in DER.
-    pub(crate) fn revoke(&self, serials: &[u8]) -> (String, Vec<u8>) {
-        let (begin, end) = (date_time_ymd(2020, 1, 1), date_time_ymd(2021, 1, 1));
+    /// A revocation list in PEM and in DER, whose next update is overdue.
+    pub fn revoke(&self, serials: &[u8]) -> (String, Vec<u8>) {
+        self.revoke_until(serials, 2021)
+    }
+
+    /// As [`Self::revoke`], with the next update in this year.
+    pub fn revoke_until(&self, serials: &[u8], year: i32) -> (String, Vec<u8>) {
+        let (begin, end) = (date_time_ymd(2020, 1, 1), date_time_ymd(year, 1, 1));
         let entry = |serial: &u8| RevokedCertParams {
             serial_number: vec![*serial].into(),
             revocation_time: begin,
@@ -87,36 +115,38 @@ impl Authority {
 }
 
 /// The files of one member.
-pub(crate) struct Files(tempfile::TempDir);
+pub struct Files(tempfile::TempDir);
 
 impl Files {
     /// Writes a certificate, and `authority` as the trusted one.
-    pub(crate) fn new(authority: &Authority, leaf: Leaf) -> Files {
+    pub fn new(authority: &Authority, leaf: Leaf) -> Files {
         let files = Files(tempfile::tempdir().unwrap());
         files.put(authority, leaf);
         files
     }
 
     /// Replaces the certificate, the key and the trusted authority.
-    pub(crate) fn put(&self, authority: &Authority, leaf: Leaf) {
+    pub fn put(&self, authority: &Authority, leaf: Leaf) {
         let (certificate, key) = authority.issue(leaf);
         self.write("cert.pem", certificate);
         self.write("key.pem", key);
-        self.write("ca.pem", authority.0.pem());
+        self.write("ca.pem", authority.pem());
     }
 
-    pub(crate) fn write(&self, name: &str, bytes: impl AsRef<[u8]>) -> PathBuf {
+    /// Writes a file beside the others.
+    pub fn write(&self, name: &str, bytes: impl AsRef<[u8]>) -> PathBuf {
         let path = self.path(name);
         fs::write(&path, bytes).unwrap();
         path
     }
 
-    pub(crate) fn path(&self, name: &str) -> PathBuf {
+    /// The path of `cert.pem`, `key.pem`, `ca.pem` or another file.
+    pub fn path(&self, name: &str) -> PathBuf {
         self.0.path().join(name)
     }
 
     /// Settings with these files that require client certificates.
-    pub(crate) fn settings(&self) -> TlsSettings {
+    pub fn settings(&self) -> TlsSettings {
         TlsSettings {
             cert_file: Some(self.path("cert.pem")),
             key_file: Some(self.path("key.pem")),
