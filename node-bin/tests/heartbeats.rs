@@ -8,10 +8,8 @@ mod member;
 mod ports;
 
 use std::{
-    io::{Read, Write},
-    net::{Shutdown, TcpListener, TcpStream},
+    cell::Cell,
     sync::Arc,
-    thread,
     time::{Duration, Instant},
 };
 
@@ -21,7 +19,10 @@ use kvstore::pb::etcdserverpb::{
 };
 use parking_lot::Mutex;
 use prost::Message;
-use testkit::request::{self, txn};
+use testkit::{
+    relay::{Relay, Step},
+    request::{self, txn},
+};
 use tonic::{
     Status,
     codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder},
@@ -37,8 +38,8 @@ const GAP_MAX: Duration = Duration::from_millis(if cfg!(debug_assertions) { 500 
 const ATTEMPTS: usize = 4;
 
 /// A proxy in front of a member's peer port that measures the gaps in raft's messages.
-struct Relay {
-    port: u16,
+struct GapMeter {
+    relay: Relay,
     silence: Arc<Mutex<Silence>>,
 }
 
@@ -61,19 +62,26 @@ impl Silence {
     }
 }
 
-impl Relay {
-    fn before(to: u16) -> Relay {
-        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-        let port = listener.local_addr().unwrap().port();
+impl GapMeter {
+    fn before(to: u16) -> GapMeter {
         let silence = Arc::new(Mutex::new(Silence::new()));
-        let watched = Arc::clone(&silence);
-        thread::spawn(move || {
-            for client in listener.incoming().map_while(Result::ok) {
-                let watched = Arc::clone(&watched);
-                thread::spawn(move || connect(client, to, &watched));
+        let shared = Arc::clone(&silence);
+        let gate = move |_| {
+            let (silence, is_watched) = (Arc::clone(&shared), Cell::new(false));
+            async move |step: Step<'_>| {
+                match step {
+                    // Heartbeats use the message stream.
+                    Step::Request(head) if head.starts_with(b"GET /raft/stream/message/") => {
+                        is_watched.set(true)
+                    }
+                    Step::Response([_, ..]) if is_watched.get() => silence.lock().heard(),
+                    _ => {}
+                }
+                true
             }
-        });
-        Relay { port, silence }
+        };
+        let relay = Relay::start(0, to, gate).unwrap();
+        GapMeter { relay, silence }
     }
 
     /// The longest gap during `work`.
@@ -84,34 +92,6 @@ impl Relay {
         silence.heard();
         silence.longest
     }
-}
-
-/// Copies data between two members until one closes the connection. Heartbeats use the message stream.
-fn connect(mut client: TcpStream, to: u16, silence: &Mutex<Silence>) {
-    let Ok(mut server) = TcpStream::connect(("127.0.0.1", to)) else {
-        return;
-    };
-    let mut head = [0; 1024];
-    let Ok(length) = client.read(&mut head) else {
-        return;
-    };
-    let is_watched = head.starts_with(b"GET /raft/stream/message/");
-    let (mut requests, mut to_server) = (client.try_clone().unwrap(), server.try_clone().unwrap());
-    let _ = server.write_all(&head[..length]);
-    thread::spawn(move || {
-        let _ = std::io::copy(&mut requests, &mut to_server);
-        let _ = to_server.shutdown(Shutdown::Write);
-    });
-    let mut piece = vec![0; 64 << 10];
-    while let Ok(length @ 1..) = server.read(&mut piece) {
-        if is_watched {
-            silence.lock().heard();
-        }
-        if client.write_all(&piece[..length]).is_err() {
-            break;
-        }
-    }
-    let _ = client.shutdown(Shutdown::Both);
 }
 
 /// A codec for requests that are encoded already. It discards the responses.
@@ -293,11 +273,11 @@ fn spawn(
     at: usize,
     data: &std::path::Path,
     ports: [Ports; 2],
-    relays: &[Relay; 2],
+    relays: &[GapMeter; 2],
 ) -> MemberProcess {
     let mut command = command(&format!("n{at}"), &data.join(at.to_string()), ports[at]);
-    let peers = [0, 1].map(|at: usize| format!("n{at}={}", url(relays[at].port)));
-    command.args(["--initial-advertise-peer-urls", &url(relays[at].port)]);
+    let peers = [0, 1].map(|at: usize| format!("n{at}={}", url(relays[at].relay.port)));
+    command.args(["--initial-advertise-peer-urls", &url(relays[at].relay.port)]);
     command.args(["--initial-cluster", &peers.join(",")]);
     command.arg(format!("--heartbeat-interval={HEARTBEAT_MS}"));
     command.args(["--election-timeout=5000", "--snapshot-count=100000"]);
@@ -308,7 +288,7 @@ fn spawn(
 fn no_request_delays_heartbeats() {
     let data = tempfile::tempdir().unwrap();
     let ports = [Ports::free(), Ports::free()];
-    let relays = ports.map(|ports| Relay::before(ports.peer));
+    let relays = ports.map(|ports| GapMeter::before(ports.peer));
     let members = [0, 1].map(|at| spawn(at, data.path(), ports, &relays));
     members.iter().for_each(MemberProcess::wait_healthy);
     let leader = usize::from(members[1].leads());

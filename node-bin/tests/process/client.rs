@@ -1,20 +1,20 @@
 //! `node-client` against members that hang, end, or have no leader.
 
 use std::{
-    io::Write,
-    net::{Shutdown, TcpListener, TcpStream},
     sync::{
         Arc,
         atomic::{AtomicBool, Ordering::SeqCst},
     },
-    thread,
     time::Duration,
 };
 
 use kvstore::pb::etcdserverpb::{AuthEnableRequest, AuthRoleAddRequest, PutRequest, StatusRequest};
 use node_client::{Client, Config, Error, User, Watch};
 use rustix::process::Signal;
-use testkit::request;
+use testkit::{
+    relay::{Relay, Step},
+    request,
+};
 use tokio::time::{sleep, timeout};
 
 use crate::{
@@ -142,44 +142,22 @@ async fn a_member_without_a_leader_is_left_by_all_calls_that_need_one() {
 }
 
 /// Passes connections to a port. While the flag is set, it closes one in place of passing a response.
-pub(crate) fn lossy_relay(to: u16) -> (u16, Arc<AtomicBool>) {
-    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-    let (port, loses) = (
-        listener.local_addr().unwrap().port(),
-        Arc::new(AtomicBool::new(false)),
-    );
-    struct Lossy(TcpStream, Arc<AtomicBool>);
-    impl Write for Lossy {
-        fn write(&mut self, bytes: &[u8]) -> std::io::Result<usize> {
-            // Shorter ones acknowledge settings and pings.
-            if bytes.len() > 40 && self.1.swap(false, SeqCst) {
-                self.0.shutdown(Shutdown::Both)?;
-            }
-            self.0.write(bytes)
-        }
-
-        fn flush(&mut self) -> std::io::Result<()> {
-            Ok(())
-        }
-    }
+pub(crate) fn lossy_relay(to: u16) -> (Relay, Arc<AtomicBool>) {
+    let loses = Arc::new(AtomicBool::new(false));
     let flag = Arc::clone(&loses);
-    thread::spawn(move || {
-        for mut near in listener.incoming().flatten() {
-            let mut far = TcpStream::connect(("127.0.0.1", to)).unwrap();
-            let mut back = Lossy(near.try_clone().unwrap(), Arc::clone(&flag));
-            let mut from_far = far.try_clone().unwrap();
-            thread::spawn(move || std::io::copy(&mut near, &mut far));
-            thread::spawn(move || std::io::copy(&mut from_far, &mut back));
-        }
-    });
-    (port, loses)
+    let gate = move |_| {
+        let loses = Arc::clone(&flag);
+        // Shorter ones acknowledge settings and pings.
+        async move |step: Step<'_>| !matches!(step, Step::Response(bytes) if bytes.len() > 40 && loses.swap(false, SeqCst))
+    };
+    (Relay::start(0, to, gate).unwrap(), loses)
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_read_whose_answer_is_lost_is_repeated_and_a_write_is_not() {
     let member = MemberProcess::fresh(&[]);
-    let (port, loses) = lossy_relay(member.ports.client);
-    let client = client([port]);
+    let (relay, loses) = lossy_relay(member.ports.client);
+    let client = client([relay.port]);
     client.put("k", "1").await.unwrap();
     loses.store(true, SeqCst);
     assert!(matches!(client.put("k", "2").await, Err(Error::Broken(_))));

@@ -88,8 +88,8 @@ async fn a_lock_waits_out_a_leader_change() {
 #[tokio::test]
 async fn a_lock_whose_answer_is_lost_is_taken_once() {
     let (direct, member) = served();
-    let (port, loses) = lossy_relay(member.ports.client);
-    let client = client([port]);
+    let (relay, loses) = lossy_relay(member.ports.client);
+    let client = client([relay.port]);
     // Each round loses the answer of a later step.
     for step in 1.. {
         client.get("k").await.unwrap();

@@ -1,23 +1,17 @@
 //! Links that fail silently, on real sockets: a relay that stops forwarding, and a network that drops packets.
 
 use std::{
-    io,
-    net::SocketAddr,
+    future::pending,
     process::{Command, Stdio},
     time::{Duration, Instant},
 };
 
 use crate::common::{Member, message, raw::open_stream, soon};
-use testkit::skip::skip;
-use tokio::{
-    io::{AsyncReadExt, AsyncWriteExt},
-    net::{
-        TcpListener, TcpStream,
-        tcp::{OwnedReadHalf, OwnedWriteHalf},
-    },
-    sync::watch,
-    task::JoinHandle,
+use testkit::{
+    relay::{Relay, Step},
+    skip::skip,
 };
+use tokio::sync::watch;
 use transport_core::{MemberId, raftpb::MessageType};
 use transport_http::TransportConfig;
 
@@ -29,74 +23,14 @@ fn patient_writer(config: &mut TransportConfig) {
     config.write_timeout = Duration::from_secs(3600);
 }
 
-/// Forwards connections to a member. It can stop to serve the open ones without closing them.
-struct Relay {
-    address: SocketAddr,
-    /// How often it has stopped so far.
-    swallowed: watch::Sender<u64>,
-    accepting: JoinHandle<()>,
-}
-
-impl Relay {
-    async fn start(to: SocketAddr) -> Relay {
-        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let address = listener.local_addr().unwrap();
-        let (swallowed, swallows) = watch::channel(0);
-        let accepting = tokio::spawn(async move {
-            loop {
-                let (near, _) = listener.accept().await.unwrap();
-                tokio::spawn(forward(near, to, swallows.clone()));
-            }
-        });
-        Relay {
-            address,
-            swallowed,
-            accepting,
-        }
-    }
-
-    /// Stops reading from and writing to the open connections, without closing them. New connections work.
-    fn swallow(&self) {
-        self.swallowed.send_modify(|times| *times += 1);
-    }
-}
-
-impl Drop for Relay {
-    fn drop(&mut self) {
-        self.accepting.abort();
-    }
-}
-
-async fn forward(near: TcpStream, to: SocketAddr, mut swallows: watch::Receiver<u64>) {
-    swallows.mark_unchanged();
-    let Ok(far) = TcpStream::connect(to).await else {
-        return;
+/// Forwards connections to a member. Each change of `outages` silences the open ones without closing them.
+fn relay(to: &Member, outages: &watch::Sender<()>) -> Relay {
+    let outages = outages.clone();
+    let gate = move |_| {
+        let since = outages.subscribe();
+        async move |_: Step<'_>| !since.has_changed().unwrap() || pending().await
     };
-    let ((mut near_in, mut near_out), (mut far_in, mut far_out)) =
-        (near.into_split(), far.into_split());
-    let both = async {
-        tokio::join!(
-            copy(&mut near_in, &mut far_out),
-            copy(&mut far_in, &mut near_out)
-        )
-    };
-    tokio::select! {
-        _ = both => {}
-        Ok(()) = swallows.changed() => {
-            // The sockets stay open and unused.
-            std::future::pending::<()>().await;
-        }
-    }
-}
-
-async fn copy(from: &mut OwnedReadHalf, to: &mut OwnedWriteHalf) -> io::Result<()> {
-    let mut piece = [0; 16 << 10];
-    loop {
-        match from.read(&mut piece).await? {
-            0 => return to.shutdown().await,
-            read => to.write_all(&piece[..read]).await?,
-        }
-    }
+    Relay::start(0, to.address.port(), gate).unwrap()
 }
 
 /// Sends messages from one member to the other until one arrives.
@@ -121,8 +55,9 @@ async fn gets_through(from: &Member, to: &mut Member) {
 async fn a_black_holed_link_carries_again_within_the_read_timeout_and_a_second() {
     let mut a = Member::start_with(1, patient_writer).await;
     let mut b = Member::start_with(2, patient_writer).await;
-    let (to_a, to_b) = (Relay::start(a.address).await, Relay::start(b.address).await);
-    let url = |relay: &Relay| vec![format!("http://{}", relay.address)];
+    let outages = watch::Sender::new(());
+    let (to_a, to_b) = (relay(&a, &outages), relay(&b, &outages));
+    let url = |relay: &Relay| vec![format!("http://127.0.0.1:{}", relay.port)];
     a.transport.add_peer(b.id, &url(&to_b)).unwrap();
     b.transport.add_peer(a.id, &url(&to_a)).unwrap();
     a.streams_up(1).await;
@@ -131,8 +66,7 @@ async fn a_black_holed_link_carries_again_within_the_read_timeout_and_a_second()
         gets_through(&a, &mut b).await;
         gets_through(&b, &mut a).await;
         let begun = Instant::now();
-        to_a.swallow();
-        to_b.swallow();
+        outages.send_replace(());
         gets_through(&a, &mut b).await;
         gets_through(&b, &mut a).await;
         let took = begun.elapsed();

@@ -5,6 +5,7 @@
 pub mod authority;
 pub mod background;
 pub mod recorder;
+pub mod relay;
 pub mod request;
 pub mod skip;
 pub mod warnings;

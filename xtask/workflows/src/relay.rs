@@ -3,19 +3,15 @@
 //! A cut is silent: connections stay open, and their bytes wait until it is healed. It covers the connections to the
 //! member and those that the member opens. Not every request names its sender, so `/proc` tells who has dialed.
 
-use std::{fs, io, net::Ipv4Addr, sync::Arc};
+use std::{fs, net::Ipv4Addr, sync::Arc};
 
+use testkit::relay::{Relay, Step};
 use tokio::{
-    io::{AsyncReadExt, AsyncWriteExt},
-    net::{
-        TcpListener, TcpStream,
-        tcp::{ReadHalf, WriteHalf},
-    },
     sync::{Mutex, watch},
-    task::{JoinSet, spawn_blocking},
+    task::spawn_blocking,
 };
 
-use crate::{client::block_on, workspace::Outcome};
+use crate::workspace::Outcome;
 
 /// Tries to find a socket: `/proc/net/tcp` can skip a line while other sockets change.
 const LOOKUPS: usize = 3;
@@ -24,7 +20,7 @@ const LOOKUPS: usize = 3;
 #[derive(Default)]
 pub struct Relays {
     cut: watch::Sender<Option<Arc<[Cut]>>>,
-    listeners: JoinSet<()>,
+    relays: Vec<Relay>,
 }
 
 /// Who still has a network.
@@ -50,23 +46,23 @@ struct Link {
 impl Relays {
     /// Passes the connections at port `through` on to port `to`.
     pub fn add(&mut self, through: u16, to: u16) -> Outcome {
-        let listener = block_on(TcpListener::bind(("127.0.0.1", through)));
-        let listener = listener.map_err(|error| format!("cannot listen at {through}: {error}"))?;
         let cut = self.cut.subscribe();
-        self.listeners.spawn(async move {
-            let mut connections = JoinSet::new();
-            while let Ok((dialer, address)) = listener.accept().await {
-                let link = Link {
-                    from: address.port(),
-                    through,
-                    to,
-                    cut: cut.clone(),
-                    spared_by: Mutex::default(),
-                };
-                connections.spawn(link.relay(dialer));
-                while connections.try_join_next().is_some() {}
+        let gate = move |from| {
+            let link = Link {
+                from,
+                through,
+                to,
+                cut: cut.clone(),
+                spared_by: Mutex::default(),
+            };
+            async move |_: Step<'_>| {
+                link.wait_until_open().await;
+                true
             }
-        });
+        };
+        let relay = Relay::start(through, to, gate);
+        self.relays
+            .push(relay.map_err(|error| format!("cannot listen at {through}: {error}"))?);
         Ok(())
     }
 
@@ -86,29 +82,6 @@ impl Relays {
 }
 
 impl Link {
-    async fn relay(self, mut dialer: TcpStream) -> io::Result<()> {
-        self.wait_until_open().await;
-        let mut member = TcpStream::connect(("127.0.0.1", self.to)).await?;
-        dialer.set_nodelay(true)?;
-        member.set_nodelay(true)?;
-        let ((requests, to_dialer), (responses, to_member)) = (dialer.split(), member.split());
-        let forth = self.copy(requests, to_member);
-        tokio::try_join!(forth, self.copy(responses, to_dialer)).map(drop)
-    }
-
-    async fn copy(&self, mut source: ReadHalf<'_>, mut sink: WriteHalf<'_>) -> io::Result<()> {
-        let mut bytes = vec![0; 16 << 10];
-        loop {
-            let read = source.read(&mut bytes).await;
-            // The end of a connection does not cross a cut either.
-            self.wait_until_open().await;
-            match read? {
-                0 => return sink.shutdown().await,
-                count => sink.write_all(&bytes[..count]).await?,
-            }
-        }
-    }
-
     async fn wait_until_open(&self) {
         let Some(cut) = self.cut.borrow().clone() else {
             return;
@@ -123,7 +96,7 @@ impl Link {
         let (from, through, to, groups) = (self.from, self.through, self.to, cut.clone());
         let allows =
             move |cut: &Cut| cut.ports.contains(&to) && has_dialed(&cut.processes, from, through);
-        // The lookup reads all sockets. Repeated, or on the runtime, it would delay the other members and the clients.
+        // The lookup reads all sockets. Repeated, or on the runtime, it would delay the other connections.
         if spawn_blocking(move || groups.iter().any(allows))
             .await
             .unwrap_or(false)
@@ -159,7 +132,11 @@ fn inode_of(local: u16, remote: u16) -> Option<String> {
 mod tests {
     use std::time::Duration;
 
-    use tokio::time::timeout;
+    use tokio::{
+        io::{AsyncReadExt, AsyncWriteExt},
+        net::{TcpListener, TcpStream},
+        time::timeout,
+    };
 
     use super::*;
     use crate::cluster::free_ports;
