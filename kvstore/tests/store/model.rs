@@ -1,12 +1,9 @@
 //! Compares the store with a model that keeps every past state: at all revisions, after compactions, and after crashes
 //! that lose everything not yet in the backend.
 
-use std::{
-    collections::BTreeMap,
-    sync::{
-        Arc, Mutex,
-        atomic::{AtomicBool, Ordering::*},
-    },
+use std::sync::{
+    Arc, Mutex,
+    atomic::{AtomicBool, Ordering::*},
 };
 
 use kvstore::{
@@ -18,7 +15,7 @@ use kvstore::{
     },
 };
 use proptest::prelude::*;
-use testkit::request;
+use testkit::{keyspace::Keyspace, request};
 
 use crate::common::*;
 
@@ -64,64 +61,6 @@ impl Backend for CutBackend {
 
 /// The lease of some keys.
 const LEASE: i64 = 7;
-
-type State = BTreeMap<Vec<u8>, KeyValue>;
-
-/// All states of the keys by revision. The first one is revision 1.
-struct Model {
-    states: Vec<State>,
-    compacted: i64,
-}
-
-impl Model {
-    fn current(&self) -> i64 {
-        self.states.len() as i64
-    }
-
-    fn at(&self, revision: i64) -> &State {
-        &self.states[revision as usize - 1]
-    }
-
-    /// Applies the puts and interval deletes of one transaction.
-    fn run(&mut self, ops: &[Change]) {
-        let mut state = self.at(self.current()).clone();
-        let main = self.current() + 1;
-        let mut changed = false;
-        for op in ops {
-            match op {
-                Change::Put(key, value, lease) => {
-                    let old = state.get(key);
-                    let kv = KeyValue {
-                        key: key.clone().into(),
-                        value: value.clone().into(),
-                        create_revision: old.map_or(main, |old| old.create_revision),
-                        mod_revision: main,
-                        version: old.map_or(1, |old| old.version + 1),
-                        lease: *lease,
-                    };
-                    state.insert(key.clone(), kv);
-                    changed = true;
-                }
-                Change::Delete(key, end) => {
-                    let before = state.len();
-                    state.retain(|at, _| !inside(at, key, end));
-                    changed |= state.len() != before;
-                }
-            }
-        }
-        if changed {
-            self.states.push(state);
-        }
-    }
-}
-
-fn inside(at: &[u8], key: &[u8], end: &[u8]) -> bool {
-    match end {
-        [] => at == key,
-        [0] => at >= key,
-        end => at >= key && at < end,
-    }
-}
 
 #[derive(Clone, Debug)]
 enum Change {
@@ -195,7 +134,8 @@ fn test_config() -> StoreConfig {
 struct World {
     log: Log,
     backend: Arc<CutBackend>,
-    model: Model,
+    model: Keyspace,
+    compacted: i64,
 }
 
 impl World {
@@ -206,10 +146,8 @@ impl World {
         World {
             log,
             backend,
-            model: Model {
-                states: vec![State::new()],
-                compacted: -1,
-            },
+            model: Keyspace::default(),
+            compacted: -1,
         }
     }
 
@@ -220,16 +158,25 @@ impl World {
                     [one] => internal(request(one)),
                     many => internal(txn(request::txn(many.iter().map(request)))),
                 };
-                self.model.run(&changes);
+                for change in &changes {
+                    match request(change) {
+                        Request::RequestPut(put) => _ = self.model.put(&put),
+                        Request::RequestDeleteRange(of) => {
+                            _ = self.model.delete(&of.key, &of.range_end)
+                        }
+                        other => unreachable!("{other:?}"),
+                    }
+                }
+                self.model.commit();
                 let applied = self.log.apply(internal);
                 assert!(applied.outcome.is_ok());
-                assert_eq!(applied.revision, self.model.current());
+                assert_eq!(applied.revision, self.model.revision);
             }
             Step::Compact(below) => {
-                let at = self.model.current() - below;
-                let expected = at > self.model.compacted;
+                let at = self.model.revision - below;
+                let expected = at > self.compacted;
                 assert_eq!(self.log.compact(at).is_ok(), expected);
-                self.model.compacted = self.model.compacted.max(at);
+                self.compacted = self.compacted.max(at);
             }
             Step::Flush => self.log.store.flush().unwrap(),
             Step::Cut => self.backend.cut.store(true, Release),
@@ -253,15 +200,15 @@ impl World {
                 entries: self.log.entries,
             },
             backend,
-            model: self.model,
+            ..self
         }
     }
 
     fn check(&self, key: &[u8], end: &[u8], back: i64, limit: i64) {
         let reader = self.log.store.reader();
-        let current = self.model.current();
+        let current = self.model.revision;
         assert_eq!(reader.revision(), current);
-        assert_eq!(reader.compact_revision(), self.model.compacted);
+        assert_eq!(reader.compact_revision(), self.compacted);
         let revision = (current - back).max(1);
         let request = RangeRequest {
             revision,
@@ -269,18 +216,12 @@ impl World {
             ..request::range(key, end)
         };
         let answer = reader.range(&request);
-        if revision < self.model.compacted {
+        if revision < self.compacted {
             assert_eq!(answer, Err(ApplyError::Compacted));
             return;
         }
         let answer = answer.unwrap();
-        let expected: Vec<KeyValue> = self
-            .model
-            .at(revision)
-            .iter()
-            .filter(|(at, _)| inside(at, key, end))
-            .map(|(_, kv)| kv.clone())
-            .collect();
+        let expected = self.model.range(key, end, revision);
         assert_eq!(answer.count, expected.len() as i64);
         let cut = if limit > 0 {
             expected.len().min(limit as usize)
@@ -318,16 +259,16 @@ proptest! {
         // Check the whole readable history, also in a store that was built only from the log.
         let twin = Log::new().replay_all(&world.log.entries);
         let (ours, theirs) = (world.log.store.reader(), twin.store.reader());
-        for revision in world.model.compacted.max(1)..=world.model.current() {
-            world.check(b"\0", b"\0", world.model.current() - revision, 0);
-            if revision >= world.model.compacted {
+        for revision in world.compacted.max(1)..=world.model.revision {
+            world.check(b"\0", b"\0", world.model.revision - revision, 0);
+            if revision >= world.compacted {
                 // One store may return a stored hash, which assumes the previous compaction to be finished. Members
                 // compare only hashes with the same compact revision.
                 let (ours, theirs) = (ours.hash_kv(revision).unwrap().0, theirs.hash_kv(revision).unwrap().0);
                 if ours.compact_revision == theirs.compact_revision {
                     prop_assert_eq!(ours, theirs);
                 } else {
-                    prop_assert_eq!(revision, world.model.compacted);
+                    prop_assert_eq!(revision, world.compacted);
                 }
             }
         }

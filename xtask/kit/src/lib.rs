@@ -4,6 +4,7 @@
 
 pub mod authority;
 pub mod background;
+pub mod keyspace;
 pub mod recorder;
 pub mod relay;
 pub mod request;

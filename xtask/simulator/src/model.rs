@@ -2,26 +2,20 @@
 
 mod auth;
 
-use std::{
-    collections::{BTreeMap, HashMap},
-    ops::Range,
-    time::Duration,
-};
+use std::{collections::HashMap, ops::Range, time::Duration};
 
-use bytes::Bytes;
 use kvstore::{
     ApplyError, Request,
     pb::{
         etcdserverpb::{
-            Compare, DeleteRangeRequest, InternalRaftRequest, PutRequest, RequestHeader, RequestOp,
-            alarm_request::AlarmAction,
-            compare::{CompareResult, TargetUnion},
+            InternalRaftRequest, PutRequest, RequestHeader, RequestOp, alarm_request::AlarmAction,
             request_op::Request as Operation,
         },
-        mvccpb::{Event, KeyValue, event::EventType},
+        mvccpb::KeyValue,
     },
 };
 use prost::Message;
+use testkit::keyspace::Keyspace;
 
 use self::auth::Auth;
 use crate::history::{Applied, Entry};
@@ -29,9 +23,7 @@ use crate::history::{Applied, Entry};
 /// The state after each entry of a log.
 #[derive(Default)]
 pub struct Model {
-    pub revision: i64,
-    /// All changes, in order.
-    pub events: Vec<Event>,
+    pub keys: Keyspace,
     /// The entries of writes, by their encoded requests.
     pub writes: HashMap<Vec<u8>, Vec<Written>>,
     /// The revisions of compactions, and when the first member applied them.
@@ -42,8 +34,6 @@ pub struct Model {
     /// Whether the alarm `NOSPACE` is raised.
     pub alarm: Timeline<bool>,
     pub auth: Auth,
-    /// All versions of each key. A deletion has version 0.
-    versions: BTreeMap<Bytes, Vec<KeyValue>>,
 }
 
 /// The values of something, with the times at which the first member applied them. It begins with the default.
@@ -102,41 +92,18 @@ pub fn request_of(entry: &Entry) -> Option<(Request, RequestHeader)> {
     Some((Request::new(message)?, header))
 }
 
-/// Whether a key is in a range of a request.
-pub fn is_within(key: &Bytes, first: &Bytes, end: &Bytes) -> bool {
-    match end.is_empty() {
-        true => key == first,
-        false => first <= key && key < end,
-    }
-}
-
 impl Model {
     pub fn replay(log: &[&Applied]) -> Model {
-        let mut model = Model {
-            revision: 1,
-            ..Model::default()
-        };
+        let mut model = Model::default();
         for applied in log {
             if let Some((request, header)) = request_of(&applied.entry) {
                 model.apply(applied, request, &header);
             }
             model
                 .revised
-                .resize(model.revision as usize - 1, applied.at);
+                .resize(model.keys.revision as usize - 1, applied.at);
         }
         model
-    }
-
-    /// The keys of a range at a revision.
-    pub fn range(&self, first: &Bytes, end: &Bytes, revision: i64) -> Vec<KeyValue> {
-        let keys = self
-            .versions
-            .range(first.clone()..)
-            .take_while(|(key, _)| is_within(key, first, end));
-        let found = keys.filter_map(|(_, all)| {
-            all[..all.partition_point(|kv| kv.mod_revision <= revision)].last()
-        });
-        found.filter(|kv| kv.version > 0).cloned().collect()
     }
 
     /// When the first member applied a revision that has an event.
@@ -174,7 +141,7 @@ impl Model {
                 vec![Operation::RequestDeleteRange(delete)],
             ),
             Request::Txn(txn) => {
-                let holds = txn.compare.iter().all(|compare| self.holds(compare));
+                let holds = txn.compare.iter().all(|compare| self.keys.holds(compare));
                 let branch = if holds { &txn.success } else { &txn.failure };
                 let operations = branch
                     .iter()
@@ -182,7 +149,7 @@ impl Model {
                 (txn.encode_to_vec(), operations.collect())
             }
             Request::Compaction(to)
-                if (self.compacted(at) + 1..=self.revision).contains(&to.revision) =>
+                if (self.compacted(at) + 1..=self.keys.revision).contains(&to.revision) =>
             {
                 return self.compactions.push((at, to.revision));
             }
@@ -216,31 +183,10 @@ impl Model {
             .push((applied.index, result));
     }
 
-    fn now(&self, first: &Bytes, end: &Bytes) -> Vec<KeyValue> {
-        self.range(first, end, i64::MAX)
-    }
-
     fn living(&self, id: i64) -> Option<usize> {
         self.leases
             .iter()
             .position(|lease| lease.id == id && lease.revoked.is_none())
-    }
-
-    /// Knows the comparisons of simulated clients and of locks.
-    fn holds(&self, compare: &Compare) -> bool {
-        let kv = self
-            .now(&compare.key, &Bytes::new())
-            .pop()
-            .unwrap_or_default();
-        match (compare.result(), &compare.target_union) {
-            (CompareResult::Less, Some(TargetUnion::ModRevision(revision))) => {
-                kv.mod_revision < *revision
-            }
-            (CompareResult::Equal, Some(TargetUnion::CreateRevision(revision))) => {
-                kv.create_revision == *revision
-            }
-            _ => false,
-        }
     }
 
     /// Runs operations in one revision.
@@ -252,82 +198,42 @@ impl Model {
         {
             return Err(ApplyError::LeaseNotFound);
         }
-        let (before, mut keys) = (self.events.len(), Vec::new());
+        let mut keys = Vec::new();
         for operation in operations {
             match operation {
                 Operation::RequestRange(range) => {
-                    keys.extend(self.now(&range.key, &range.range_end))
+                    keys.extend(self.keys.now(&range.key, &range.range_end))
                 }
-                Operation::RequestPut(put) => keys.extend(self.put(put)),
-                Operation::RequestDeleteRange(DeleteRangeRequest {
-                    key,
-                    range_end,
-                    prev_kv,
-                }) => {
-                    let deleted = self.now(&key, &range_end);
-                    self.delete(&deleted);
-                    keys.extend(deleted.into_iter().filter(|_| prev_kv));
+                Operation::RequestPut(put) => {
+                    keys.extend(self.keys.put(&put).filter(|_| put.prev_kv))
+                }
+                Operation::RequestDeleteRange(delete) => {
+                    let deleted = self.keys.delete(&delete.key, &delete.range_end);
+                    keys.extend(deleted.into_iter().filter(|_| delete.prev_kv));
                 }
                 // No simulated client nests transactions.
                 Operation::RequestTxn(_) => {}
             }
         }
-        let changed = self.events.len() > before;
-        self.revision += i64::from(changed);
+        let changed = self.keys.commit();
         Ok(Answer {
-            revision: self.revision,
+            revision: self.keys.revision,
             changed,
             keys,
         })
     }
 
-    fn put(&mut self, put: PutRequest) -> Option<KeyValue> {
-        let (previous, revision) = (self.now(&put.key, &Bytes::new()).pop(), self.revision + 1);
-        let kv = KeyValue {
-            key: put.key,
-            value: put.value,
-            lease: put.lease,
-            mod_revision: revision,
-            create_revision: previous.as_ref().map_or(revision, |kv| kv.create_revision),
-            version: previous.as_ref().map_or(1, |kv| kv.version + 1),
-        };
-        self.change(EventType::Put, kv, previous.clone());
-        previous.filter(|_| put.prev_kv)
-    }
-
-    fn delete(&mut self, keys: &[KeyValue]) {
-        for previous in keys {
-            let (key, mod_revision) = (previous.key.clone(), self.revision + 1);
-            let kv = KeyValue {
-                key,
-                mod_revision,
-                ..KeyValue::default()
-            };
-            self.change(EventType::Delete, kv, Some(previous.clone()));
-        }
-    }
-
     fn revoke(&mut self, id: i64, at: Duration, may_write: bool) {
-        let newest = self.versions.values().filter_map(|all| all.last());
-        let keys: Vec<_> = newest.filter(|kv| kv.lease == id).cloned().collect();
+        let mut keys = self.keys.now(b"", b"\0");
+        keys.retain(|kv| kv.lease == id);
         if let Some(lease) = self.living(id)
             && (may_write || keys.is_empty())
         {
             self.leases[lease].revoked = Some(at);
-            self.delete(&keys);
-            self.revision += i64::from(!keys.is_empty());
+            for kv in keys {
+                self.keys.delete(&kv.key, b"");
+            }
+            self.keys.commit();
         }
-    }
-
-    fn change(&mut self, kind: EventType, kv: KeyValue, prev_kv: Option<KeyValue>) {
-        self.versions
-            .entry(kv.key.clone())
-            .or_default()
-            .push(kv.clone());
-        self.events.push(Event {
-            r#type: kind as i32,
-            kv: Some(kv),
-            prev_kv,
-        });
     }
 }

@@ -1,28 +1,23 @@
 //! The expected state of the member: the applied entries and two states computed from them.
 //!
 //! [`Ledger`] records the entries that the state machine applies; an applied entry must keep its index forever.
-//! [`Model`] is a simple implementation of etcd's key space. It also contains a real store without faults, for
+//! [`Model`] applies them to the reference model of the keyspace. It also contains a real store without faults, for
 //! comparing hashes.
 
-use std::{
-    collections::{BTreeMap, HashMap},
-    sync::Arc,
-};
+use std::{collections::HashMap, sync::Arc};
 
 use bytes::Bytes;
 use kvstore::{
     KeyValueHash, Reader, Store, StoreConfig,
     backend::memory::MemoryBackend,
     pb::{
-        etcdserverpb::{
-            Compare, DeleteRangeRequest, InternalRaftRequest, PutRequest, RequestOp, TxnRequest,
-            compare::TargetUnion, request_op::Request,
-        },
+        etcdserverpb::{InternalRaftRequest, RequestOp, request_op::Request},
         mvccpb::KeyValue,
     },
 };
 use parking_lot::Mutex;
 use prost::Message;
+use testkit::{keyspace::Keyspace, request::op};
 use transport_core::raftpb::{ConfState, Entry, decode_conf_change};
 
 /// The applied entries by index, starting with 1.
@@ -89,8 +84,7 @@ pub(crate) struct Done {
 
 /// The key space after a number of entries.
 pub(crate) struct Model {
-    rows: BTreeMap<Bytes, KeyValue>,
-    revision: i64,
+    keys: Keyspace,
     pub compacted: i64,
     applied: u64,
     done: HashMap<u64, Done>,
@@ -104,8 +98,7 @@ impl Model {
             Arc::new(MemoryBackend::default()),
         );
         Model {
-            rows: BTreeMap::new(),
-            revision: 1,
+            keys: Keyspace::default(),
             compacted: -1,
             applied: 0,
             done: HashMap::new(),
@@ -149,93 +142,50 @@ impl Model {
     }
 
     fn apply(&mut self, request: &InternalRaftRequest) {
-        let mut writes = Vec::new();
-        if let Some(put) = &request.put {
-            self.put(put, &mut writes);
-        }
-        if let Some(delete) = &request.delete_range {
-            self.delete(delete, &mut writes);
-        }
+        let mut operations = Vec::from_iter(request.put.clone().map(op));
+        operations.extend(request.delete_range.clone().map(op));
         if let Some(txn) = &request.txn {
-            self.txn(txn, &mut writes);
+            let holds = txn.compare.iter().all(|compare| self.keys.holds(compare));
+            operations.clone_from(if holds { &txn.success } else { &txn.failure });
+        }
+        let mut writes = Vec::new();
+        for RequestOp { request } in operations {
+            match request {
+                Some(Request::RequestPut(put)) => {
+                    self.keys.put(&put);
+                    writes.push((put.key, Some(put.value)));
+                }
+                Some(Request::RequestDeleteRange(delete)) => {
+                    let deleted = self.keys.delete(&delete.key, &delete.range_end);
+                    writes.extend(deleted.into_iter().map(|kv| (kv.key, None)));
+                }
+                _ => {}
+            }
         }
         if let Some(compaction) = &request.compaction
             && compaction.revision > self.compacted
-            && compaction.revision <= self.revision
+            && compaction.revision <= self.keys.revision
         {
             self.compacted = compaction.revision;
         }
-        self.revision += i64::from(!writes.is_empty());
+        self.keys.commit();
         let id = request.header.as_ref().map_or(0, |header| header.id);
         self.done.insert(
             id,
             Done {
-                revision: self.revision,
+                revision: self.keys.revision,
                 writes,
             },
         );
     }
 
-    fn put(&mut self, put: &PutRequest, writes: &mut Vec<(Bytes, Option<Bytes>)>) {
-        let main = self.revision + 1;
-        let old = self.rows.get(&put.key);
-        let row = KeyValue {
-            key: put.key.clone(),
-            value: put.value.clone(),
-            create_revision: old.map_or(main, |old| old.create_revision),
-            mod_revision: main,
-            version: old.map_or(1, |old| old.version + 1),
-            lease: 0,
-        };
-        self.rows.insert(put.key.clone(), row);
-        writes.push((put.key.clone(), Some(put.value.clone())));
-    }
-
-    fn delete(&mut self, delete: &DeleteRangeRequest, writes: &mut Vec<(Bytes, Option<Bytes>)>) {
-        let inside = |key: &Bytes| match &delete.range_end[..] {
-            [] => *key == delete.key,
-            end => *key >= delete.key && key[..] < *end,
-        };
-        let gone: Vec<_> = self
-            .rows
-            .keys()
-            .filter(|key| inside(key))
-            .cloned()
-            .collect();
-        for key in gone {
-            self.rows.remove(&key);
-            writes.push((key, None));
-        }
-    }
-
-    fn txn(&mut self, txn: &TxnRequest, writes: &mut Vec<(Bytes, Option<Bytes>)>) {
-        let holds = txn.compare.iter().all(|compare| self.holds(compare));
-        for RequestOp { request } in if holds { &txn.success } else { &txn.failure } {
-            match request {
-                Some(Request::RequestPut(put)) => self.put(put, writes),
-                Some(Request::RequestDeleteRange(delete)) => self.delete(delete, writes),
-                _ => {}
-            }
-        }
-    }
-
-    /// Evaluates an equality comparison.
-    fn holds(&self, compare: &Compare) -> bool {
-        let row = self.rows.get(&compare.key);
-        match &compare.target_union {
-            Some(TargetUnion::Version(version)) => row.map_or(0, |row| row.version) == *version,
-            Some(TargetUnion::Value(value)) => row.is_some_and(|row| row.value == *value),
-            _ => false,
-        }
-    }
-
     pub(crate) fn revision(&self) -> i64 {
-        self.revision
+        self.keys.revision
     }
 
     /// The current keys and values.
-    pub(crate) fn rows(&self) -> impl Iterator<Item = &KeyValue> {
-        self.rows.values()
+    pub(crate) fn rows(&self) -> Vec<KeyValue> {
+        self.keys.now(b"", b"\0")
     }
 
     /// The effect of the request with this id; `None` if it was not applied.

@@ -338,8 +338,8 @@ impl Seed {
         }
         let all = request::all_keys();
         let found = reader.range(&all).map_err(|error| error.to_string())?;
-        if !found.kvs.iter().eq(model.rows()) {
-            let expected: Vec<_> = model.rows().collect();
+        let expected = model.rows();
+        if found.kvs != expected {
             return Err(format!(
                 "the rows are {:?} instead of {expected:?}",
                 found.kvs

@@ -69,8 +69,8 @@ pub fn backups(history: &History, model: &Model) -> Checked {
             }
         };
         let revision = response.header.unwrap_or_default().revision;
-        let keys = model.range(&"a".into(), &"z".into(), revision);
-        if !(*known..=model.revision).contains(&revision) || response.kvs != keys {
+        let keys = model.keys.range(b"a", b"z", revision);
+        if !(*known..=model.keys.revision).contains(&revision) || response.kvs != keys {
             let (restored, keys) = (brief(response), brief(&keys));
             let evidence =
                 format!("{saved}\nthe restored member has {restored}\nthe log has {keys}");

@@ -133,8 +133,8 @@ fn read(call: &Call<RangeRequest>, model: &Model) -> Checked {
             } else {
                 newest
             };
-            let keys = model.range(&request.key, &request.range_end, revision);
-            if (revision..=model.revision).contains(&newest)
+            let keys = model.keys.range(&request.key, &request.range_end, revision);
+            if (revision..=model.keys.revision).contains(&newest)
                 && response.kvs == keys
                 && response.count == keys.len() as i64
             {
@@ -142,7 +142,7 @@ fn read(call: &Call<RangeRequest>, model: &Model) -> Checked {
             }
             format!(
                 "at revision {revision} of {}, the log has {}",
-                model.revision,
+                model.keys.revision,
                 brief(&keys)
             )
         }

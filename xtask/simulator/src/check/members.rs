@@ -97,14 +97,14 @@ pub fn liveness(history: &History) -> Checked {
 /// The memory of a member stays below a constant and three times the data that is not compacted.
 pub fn memory(history: &History, model: &Model) -> Checked {
     let after = |revision| {
-        let versions = model.events.iter().flat_map(|event| &event.kv);
+        let versions = model.keys.events.iter().flat_map(|event| &event.kv);
         versions
             .filter(|kv| kv.mod_revision > revision)
             .map(Message::encoded_len)
             .sum::<usize>()
     };
     let compacted = model.compacted(history.end);
-    let older = model.range(&"a".into(), &"z".into(), compacted);
+    let older = model.keys.range(b"a", b"z", compacted);
     let data = after(compacted) + older.iter().map(Message::encoded_len).sum::<usize>();
     let buffers = CACHES_BYTES + history.unread_watches * UNREAD_WATCH_BYTES;
     let most = BASE_BYTES + buffers.min(2 * after(0)) + 3 * data;

@@ -1,11 +1,12 @@
 //! A watcher gets each event of its keys once, in order, and a revision in one piece.
 
 use kvstore::pb::{etcdserverpb::WatchCreateRequest, mvccpb::Event};
+use testkit::keyspace::is_within;
 
 use super::{Checked, broken};
 use crate::{
     history::{History, Time, Watch, brief},
-    model::{Model, is_within},
+    model::Model,
 };
 
 /// Checks each connection. A watcher begins the next one after its last revision, so nothing can be missing between them.
@@ -32,6 +33,7 @@ pub fn due<'a>(
             .any(|kv| is_within(&kv.key, &request.key, &request.range_end))
     };
     let due = model
+        .keys
         .events
         .iter()
         .filter(|event| revision(event) >= request.start_revision);

@@ -1,0 +1,120 @@
+//! A reference model of etcd's MVCC keyspace. It keeps every version, and shares no code with the store.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use kvstore_pb::{
+    etcdserverpb::{
+        Compare, PutRequest,
+        compare::{CompareResult, TargetUnion},
+    },
+    mvccpb::{Event, KeyValue, event::EventType},
+};
+
+/// The keys at all revisions. The writes up to a call of [`Self::commit`] are one transaction.
+pub struct Keyspace {
+    /// The revision of the last commit.
+    pub revision: i64,
+    /// All changes, in order.
+    pub events: Vec<Event>,
+    /// All versions of each key. A deletion has version 0.
+    versions: BTreeMap<Bytes, Vec<KeyValue>>,
+}
+
+impl Default for Keyspace {
+    fn default() -> Keyspace {
+        Keyspace {
+            revision: 1,
+            events: Vec::new(),
+            versions: BTreeMap::new(),
+        }
+    }
+}
+
+/// Whether a key is in the range of a request.
+pub fn is_within(key: &[u8], first: &[u8], end: &[u8]) -> bool {
+    match end {
+        [] => key == first,
+        [0] => first <= key,
+        end => first <= key && key < end,
+    }
+}
+
+impl Keyspace {
+    /// The keys of a range at a revision.
+    pub fn range(&self, first: &[u8], end: &[u8], revision: i64) -> Vec<KeyValue> {
+        let keys = self.versions.range(Bytes::copy_from_slice(first)..);
+        let keys = keys.take_while(|(key, _)| is_within(key, first, end));
+        let found = keys.filter_map(|(_, all)| {
+            all[..all.partition_point(|kv| kv.mod_revision <= revision)].last()
+        });
+        found.filter(|kv| kv.version > 0).cloned().collect()
+    }
+
+    /// The keys of a range, with the writes of the open transaction.
+    pub fn now(&self, first: &[u8], end: &[u8]) -> Vec<KeyValue> {
+        self.range(first, end, i64::MAX)
+    }
+
+    /// Evaluates a comparison of one key.
+    pub fn holds(&self, compare: &Compare) -> bool {
+        let kv = self.now(&compare.key, b"").pop().unwrap_or_default();
+        let order = match &compare.target_union {
+            Some(TargetUnion::Version(version)) => kv.version.cmp(version),
+            Some(TargetUnion::CreateRevision(revision)) => kv.create_revision.cmp(revision),
+            Some(TargetUnion::ModRevision(revision)) => kv.mod_revision.cmp(revision),
+            Some(TargetUnion::Value(value)) if kv.version > 0 => kv.value.cmp(value),
+            _ => return false,
+        };
+        match compare.result() {
+            CompareResult::Equal => order.is_eq(),
+            CompareResult::NotEqual => order.is_ne(),
+            CompareResult::Less => order.is_lt(),
+            CompareResult::Greater => order.is_gt(),
+        }
+    }
+
+    /// Puts a key, and returns its previous version.
+    pub fn put(&mut self, put: &PutRequest) -> Option<KeyValue> {
+        let (previous, revision) = (self.now(&put.key, b"").pop(), self.revision + 1);
+        let kv = KeyValue {
+            key: put.key.clone(),
+            value: put.value.clone(),
+            lease: put.lease,
+            mod_revision: revision,
+            create_revision: previous.as_ref().map_or(revision, |kv| kv.create_revision),
+            version: previous.as_ref().map_or(1, |kv| kv.version + 1),
+        };
+        self.change(EventType::Put, kv, previous.clone());
+        previous
+    }
+
+    /// Deletes the keys of a range, and returns them.
+    pub fn delete(&mut self, first: &[u8], end: &[u8]) -> Vec<KeyValue> {
+        let deleted = self.now(first, end);
+        for previous in &deleted {
+            let mut kv = KeyValue::default();
+            (kv.key, kv.mod_revision) = (previous.key.clone(), self.revision + 1);
+            self.change(EventType::Delete, kv, Some(previous.clone()));
+        }
+        deleted
+    }
+
+    /// Ends the transaction. Returns whether it has changed a key, and so the revision.
+    pub fn commit(&mut self) -> bool {
+        let last = self.events.last().and_then(|event| event.kv.as_ref());
+        let changed = last.is_some_and(|kv| kv.mod_revision > self.revision);
+        self.revision += i64::from(changed);
+        changed
+    }
+
+    fn change(&mut self, kind: EventType, kv: KeyValue, prev_kv: Option<KeyValue>) {
+        let versions = self.versions.entry(kv.key.clone()).or_default();
+        versions.push(kv.clone());
+        self.events.push(Event {
+            r#type: kind as i32,
+            kv: Some(kv),
+            prev_kv,
+        });
+    }
+}
