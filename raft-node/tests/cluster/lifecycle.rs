@@ -1,0 +1,169 @@
+//! Starts, restarts and ends of nodes.
+
+use std::{
+    sync::{Arc, atomic::Ordering},
+    time::Duration,
+};
+
+use raft_node::{
+    DurableLog, ProposeError, ReadError, StartError,
+    disk::{Disk, RealDisk, fault::Plan},
+};
+use transport_core::MemberId;
+
+use crate::{
+    harness::{self, Cluster, Nowhere, fault_disks, lock, metadata, options, put},
+    machine,
+};
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_whole_cluster_restarts() {
+    let mut cluster = Cluster::with(3, 30, &|_| Arc::new(RealDisk));
+    for round in 1..=4 {
+        for _ in 0..25 {
+            cluster.put(round % 3 + 1).await.expect("a result");
+        }
+        let mut stopped = Vec::new();
+        for id in 1..=3 {
+            stopped.push(cluster.stop(id).await);
+        }
+        for member in stopped {
+            cluster
+                .restart(member, Arc::new(RealDisk))
+                .expect("it starts again");
+        }
+        let index = cluster.node(2).read_index().await.expect("an index");
+        cluster.node(3).wait_applied(index).await.expect("applied");
+        let seen = lock(&cluster.members[&3].published).requests.len();
+        assert_eq!(seen, 25 * round as usize);
+    }
+    cluster.stop_all().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn power_loss_loses_no_acknowledged_proposal() {
+    let disks = fault_disks(3);
+    let all = disks.clone();
+    let mut cluster = Cluster::with(3, 40, &move |id| Arc::new(all[&id].clone()));
+    let mut disks = disks;
+    let mut acknowledged = Vec::new();
+    for round in 0..12_u64 {
+        let id = round % 3 + 1;
+        let disk = disks[&id].clone();
+        let stop_at = disk.operations() + 20 + 7 * round;
+        disk.plan(Plan {
+            stop_at: Some(stop_at),
+            ..Plan::default()
+        });
+        // Propose through all members until one of them has lost its disk.
+        while !disk.is_stopped() {
+            for at in 1..=3 {
+                let request = cluster.request();
+                let node = cluster.node(at);
+                let deadline = Duration::from_secs(3);
+                let result = tokio::time::timeout(deadline, put(&node, request)).await;
+                if matches!(result, Ok(Ok(_))) {
+                    acknowledged.push(request);
+                }
+            }
+        }
+        let reason = tokio::time::timeout(harness::PATIENCE, cluster.node(id).fatal()).await;
+        assert!(
+            reason.expect("in time").contains("raft-wal"),
+            "the disk has failed"
+        );
+        let stopped = cluster.stop(id).await;
+        let survivor = disk.crash();
+        disks.insert(id, survivor.clone());
+        cluster
+            .restart(stopped, Arc::new(survivor))
+            .expect("it starts again");
+        cluster.leader().await;
+    }
+    cluster.put(1).await.expect("a result");
+    let state = cluster.agreed().await;
+    for request in &acknowledged {
+        let times = state.requests.iter().filter(|r| *r == request).count();
+        assert_eq!(times, 1, "request {request}");
+    }
+    assert!(acknowledged.len() > 50);
+    cluster.stop_all().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_panic_in_the_state_machine_ends_the_node_with_its_reason() {
+    let mut cluster = Cluster::new(1);
+    cluster.put(1).await.expect("a result");
+    cluster.members[&1]
+        .machine
+        .panics
+        .store(true, Ordering::SeqCst);
+    let node = cluster.node(1);
+    assert_eq!(cluster.put(1).await, Err(ProposeError::Stopped));
+    let reason = tokio::time::timeout(harness::PATIENCE, node.fatal()).await;
+    let reason = reason.expect("in time");
+    assert!(
+        reason.contains("raft-apply") && reason.contains("asked to panic"),
+        "{reason}"
+    );
+    cluster.stop_all().await;
+}
+
+#[tokio::test]
+async fn a_stop_reports_that_the_commit_index_was_not_written() {
+    let disks = fault_disks(1);
+    let disk = disks[&1].clone();
+    let cluster = Cluster::with(1, 1_000_000, &move |id| Arc::new(disks[&id].clone()));
+    cluster.put_surely(1).await;
+    // The commit index of the put is not durable yet.
+    disk.plan(Plan {
+        fail_at: Some((disk.operations() + 1, std::io::ErrorKind::StorageFull)),
+        ..Plan::default()
+    });
+    let node = cluster.node(1);
+    node.stop().await;
+    let reason = tokio::time::timeout(Duration::ZERO, node.fatal()).await;
+    let reason = reason.expect("known after the stop");
+    assert!(reason.contains("raft-wal"), "{reason}");
+}
+
+/// Starts a node as member `id` on an empty log of member 5.
+fn start_alone(dir: &std::path::Path, id: u64) -> Result<raft_node::Node<u64>, StartError> {
+    let disk: Arc<dyn Disk> = Arc::new(RealDisk);
+    disk.create_dir(&dir.join("snap")).expect("a directory");
+    let options = options(disk, dir);
+    drop(DurableLog::create(&options, metadata(5)).expect("a new log"));
+    let storage = DurableLog::open(&options).expect("it opens");
+    assert!(storage.is_empty() && storage.metadata() == metadata(5));
+    let config = raft_node::NodeConfig::new(MemberId(id), harness::CLUSTER);
+    let machine = machine::Machine::open(machine::MachineDisk::default(), Arc::default());
+    raft_node::Node::start(config, storage, machine, Arc::new(Nowhere))
+}
+
+#[tokio::test]
+async fn a_log_of_another_member_is_refused() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let started = start_alone(dir.path(), 6);
+    assert!(matches!(started, Err(StartError::WrongMember { .. })));
+}
+
+#[test]
+fn a_node_needs_a_runtime_and_ends_with_it() {
+    let dirs = [(); 2].map(|()| tempfile::tempdir().expect("a directory"));
+    let started = start_alone(dirs[0].path(), 5);
+    assert!(matches!(started, Err(StartError::NoRuntime)));
+
+    let runtime = || {
+        let mut builder = tokio::runtime::Builder::new_current_thread();
+        builder.enable_all().build().expect("a runtime")
+    };
+    let its_own = runtime();
+    let node = its_own
+        .block_on(async { start_alone(dirs[1].path(), 5) })
+        .expect("it starts");
+    drop(its_own);
+    runtime().block_on(async {
+        assert_eq!(node.read_index().await, Err(ReadError::Stopped));
+        node.stop().await;
+    });
+}
