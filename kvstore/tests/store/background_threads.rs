@@ -14,6 +14,7 @@ use kvstore::{
     FatalError, StoreConfig,
     backend::{Backend, BackendError, Batch, Bucket, View, Visit, memory::MemoryBackend},
 };
+use testkit::{internal, request};
 
 use crate::common::*;
 
@@ -108,15 +109,7 @@ fn a_panic_under_a_background_thread_ends_the_store_with_its_reason() {
         let durable = log.store.durable().load(Acquire);
         breaks_at.store(place, Release);
         // Gives both threads some work. The entry itself may succeed or fail.
-        let compaction = kvstore::pb::etcdserverpb::CompactionRequest {
-            revision: 4,
-            physical: false,
-        };
-        let request = kvstore::pb::etcdserverpb::InternalRaftRequest {
-            compaction: Some(compaction),
-            ..Default::default()
-        };
-        drop(log.try_apply(request));
+        drop(log.try_apply(internal!(compaction = request::compaction(4))));
         let reported = reports.recv_timeout(Duration::from_secs(10)).unwrap();
         let expected = FatalError::Panicked {
             thread,

@@ -345,3 +345,11 @@ pub(crate) fn options(disk: Arc<dyn Disk>, dir: &Path) -> DurableLogOptions {
 pub(crate) fn fault_disks(count: u64) -> BTreeMap<u64, FaultDisk> {
     (1..=count).map(|id| (id, FaultDisk::new(id))).collect()
 }
+
+/// A transport that loses everything.
+pub(crate) struct Nowhere;
+
+impl raft_node::Transport<State> for Nowhere {
+    fn send(&self, _messages: Vec<Message>) {}
+    fn send_snapshot(&self, _message: Message, _image: State) {}
+}

@@ -14,8 +14,7 @@ use raft_node::{DurableLog, Node, NodeConfig, ProposeError, ReadError, disk::Rea
 use transport_core::MemberId;
 
 use crate::{
-    Nowhere,
-    harness::{CLUSTER, PATIENCE, lock, metadata, options},
+    harness::{CLUSTER, Nowhere, PATIENCE, lock, metadata, options},
     machine::{Machine, MachineDisk},
 };
 

@@ -9,13 +9,13 @@ const LOCAL: MemberId = MemberId(0xb66b_2921_ec55_2136);
 const PEER: MemberId = MemberId(0x8129_e037_1791_2765);
 const CLUSTER: ClusterId = ClusterId(0x5d94_8785_6336_506b);
 
-fn identity() -> Identity {
+pub(crate) fn identity() -> Identity {
     Identity::new(LOCAL, CLUSTER, Version::new(3, 5, 1))
 }
 
 /// A cluster with one peer, which may be removed.
-struct Members {
-    removed: bool,
+pub(crate) struct Members {
+    pub removed: bool,
 }
 
 impl Membership for Members {

@@ -3,36 +3,15 @@
 use bytes::Bytes;
 use http::{HeaderMap, Method, StatusCode};
 use transport_core::{
-    ClusterId, MemberId,
     frame::snapshot::{ENVELOPE_BYTES_MAX, EnvelopeDecoder},
     handshake::*,
     raftpb::decode_message,
 };
 
-use crate::support::{find, fixture, header};
-
-const LOCAL: MemberId = MemberId(0xb66b_2921_ec55_2136);
-const PEER: MemberId = MemberId(0x8129_e037_1791_2765);
-const CLUSTER: ClusterId = ClusterId(0x5d94_8785_6336_506b);
-
-fn identity() -> Identity {
-    Identity::new(LOCAL, CLUSTER, Version::new(3, 5, 1))
-}
-
-/// A cluster with one peer, which may be removed.
-struct Members {
-    removed: bool,
-}
-
-impl Membership for Members {
-    fn is_removed(&self, id: MemberId) -> bool {
-        self.removed && id == PEER
-    }
-
-    fn is_peer(&self, id: MemberId) -> bool {
-        !self.removed && id == PEER
-    }
-}
+use crate::{
+    handshake::{Members, identity},
+    support::{find, fixture, header},
+};
 
 /// An answer: status, headers and body.
 type Answer = (StatusCode, HeaderMap, String);
