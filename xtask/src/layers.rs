@@ -123,7 +123,7 @@ const ORDERS: &[(&str, &str)] = &[
         api layers nightly test_programs up
         traffic
         cluster gateway go_etcd series
-        arguments conclusion http_client process
+        arguments conclusion http_client process scrape
         workspace",
     ),
     (
@@ -151,7 +151,7 @@ const ORDERS: &[(&str, &str)] = &[
         crash layouts
         load steps
         etcdctl history kubernetes
-        background certificates relay sandbox watching
+        certificates relay sandbox watching
         client",
     ),
 ];
@@ -161,6 +161,8 @@ const ORDERS: &[(&str, &str)] = &[
 const NEVER: &[(&str, &str)] = &[
     // Every workflow must first build this crate.
     ("xtask", "syn tokio transport-core"),
+    // The tests of these crates use the kit, and its model must share no code with the store.
+    ("testkit", "kvstore raft transport-http"),
     (
         "node-client",
         "kvstore kvstore-bolt raft raft-node node-member",

@@ -1,22 +1,20 @@
 //! `node-client` against members that hang, end, or have no leader.
 
 use std::{
-    io::Write,
-    net::{Shutdown, TcpListener, TcpStream},
     sync::{
         Arc,
         atomic::{AtomicBool, Ordering::SeqCst},
     },
-    thread,
     time::Duration,
 };
 
-use kvstore::pb::etcdserverpb::{
-    AuthEnableRequest, AuthRoleAddRequest, AuthUserAddRequest, AuthUserGrantRoleRequest,
-    PutRequest, StatusRequest,
-};
+use kvstore::pb::etcdserverpb::{AuthEnableRequest, AuthRoleAddRequest, PutRequest, StatusRequest};
 use node_client::{Client, Config, Error, User, Watch};
 use rustix::process::Signal;
+use testkit::{
+    relay::{Relay, Step},
+    request,
+};
 use tokio::time::{sleep, timeout};
 
 use crate::{
@@ -34,6 +32,13 @@ pub(crate) fn config(ports: impl IntoIterator<Item = u16>) -> Config {
 
 pub(crate) fn client(ports: impl IntoIterator<Item = u16>) -> Client {
     Client::new(config(ports)).unwrap()
+}
+
+/// A client of a user that [`enable_auth`] has added.
+pub(crate) fn client_of(name: &str, port: u16) -> Client {
+    let mut config = config([port]);
+    config.user = Some(User::new(name, "secret"));
+    Client::new(config).unwrap()
 }
 
 pub(crate) fn ports(members: &[MemberProcess]) -> Vec<u16> {
@@ -61,19 +66,15 @@ pub(crate) async fn events(watch: &mut Watch) -> Vec<String> {
 /// Turns authentication on, with `root:secret` and the user `nobody:secret`, who may do nothing.
 pub(crate) async fn enable_auth(client: &Client) {
     for name in ["root", "nobody"] {
-        let user = AuthUserAddRequest {
-            name: name.into(),
-            password: "secret".into(),
-            ..Default::default()
-        };
+        let user = request::add_user(name, "secret");
         client.call(user).await.unwrap();
     }
-    let [name, user, role] = ["root"; 3].map(Into::into);
-    client.call(AuthRoleAddRequest { name }).await.unwrap();
-    client
-        .call(AuthUserGrantRoleRequest { user, role })
-        .await
-        .unwrap();
+    let role = AuthRoleAddRequest {
+        name: "root".into(),
+    };
+    client.call(role).await.unwrap();
+    let grant = request::grant_role("root", "root");
+    client.call(grant).await.unwrap();
     client.call(AuthEnableRequest {}).await.unwrap();
 }
 
@@ -141,45 +142,22 @@ async fn a_member_without_a_leader_is_left_by_all_calls_that_need_one() {
 }
 
 /// Passes connections to a port. While the flag is set, it closes one in place of passing a response.
-pub(crate) fn lossy_relay(to: u16) -> (u16, Arc<AtomicBool>) {
-    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-    let (port, loses) = (
-        listener.local_addr().unwrap().port(),
-        Arc::new(AtomicBool::new(false)),
-    );
-    struct Lossy(TcpStream, Arc<AtomicBool>);
-    impl Write for Lossy {
-        fn write(&mut self, bytes: &[u8]) -> std::io::Result<usize> {
-            // Shorter ones acknowledge settings and pings.
-            if bytes.len() > 40 && self.1.swap(false, SeqCst) {
-                self.0.shutdown(Shutdown::Both)?;
-            }
-            self.0.write(bytes)
-        }
-
-        fn flush(&mut self) -> std::io::Result<()> {
-            Ok(())
-        }
-    }
+pub(crate) fn lossy_relay(to: u16) -> (Relay, Arc<AtomicBool>) {
+    let loses = Arc::new(AtomicBool::new(false));
     let flag = Arc::clone(&loses);
-    thread::spawn(move || {
-        for mut near in listener.incoming().flatten() {
-            let mut far = TcpStream::connect(("127.0.0.1", to)).unwrap();
-            let mut back = Lossy(near.try_clone().unwrap(), Arc::clone(&flag));
-            let mut from_far = far.try_clone().unwrap();
-            thread::spawn(move || std::io::copy(&mut near, &mut far));
-            thread::spawn(move || std::io::copy(&mut from_far, &mut back));
-        }
-    });
-    (port, loses)
+    let gate = move |_| {
+        let loses = Arc::clone(&flag);
+        // Shorter ones acknowledge settings and pings.
+        async move |step: Step<'_>| !matches!(step, Step::Response(bytes) if bytes.len() > 40 && loses.swap(false, SeqCst))
+    };
+    (Relay::start(0, to, gate).unwrap(), loses)
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_read_whose_answer_is_lost_is_repeated_and_a_write_is_not() {
-    let data = tempfile::tempdir().unwrap();
-    let member = MemberProcess::alone(data.path(), &[]);
-    let (port, loses) = lossy_relay(member.ports.client);
-    let client = client([port]);
+    let member = MemberProcess::fresh(&[]);
+    let (relay, loses) = lossy_relay(member.ports.client);
+    let client = client([relay.port]);
     client.put("k", "1").await.unwrap();
     loses.store(true, SeqCst);
     assert!(matches!(client.put("k", "2").await, Err(Error::Broken(_))));
@@ -212,8 +190,7 @@ async fn a_user_and_a_watch_outlast_a_restart_and_the_start_of_authentication() 
 
 #[tokio::test(flavor = "multi_thread")]
 async fn watches_that_nobody_reads_hold_up_no_other_call() {
-    let data = tempfile::tempdir().unwrap();
-    let member = MemberProcess::alone(data.path(), &["--max-concurrent-streams=4"]);
+    let member = MemberProcess::fresh(&["--max-concurrent-streams=4"]);
     let client = client([member.ports.client]);
     let mut unread = Vec::new();
     for _ in 0..7 {
@@ -227,8 +204,7 @@ async fn watches_that_nobody_reads_hold_up_no_other_call() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn contenders_take_turns_and_learn_that_they_have_lost() {
-    let data = tempfile::tempdir().unwrap();
-    let member = MemberProcess::alone(data.path(), &[]);
+    let member = MemberProcess::fresh(&[]);
     let client = client([member.ports.client]);
     let mut observer = client.observe("e");
     let mut winner = async || observer.next().await.unwrap().1.value;

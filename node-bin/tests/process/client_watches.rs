@@ -2,9 +2,10 @@
 
 use std::time::Duration;
 
-use kvstore::pb::etcdserverpb::{StatusRequest, WatchCreateRequest};
+use kvstore::pb::etcdserverpb::StatusRequest;
 use node_client::{Client, Error, Watch};
 use rustix::process::Signal;
+use testkit::request;
 use tokio::time::timeout;
 
 use crate::{
@@ -15,11 +16,7 @@ use crate::{
 };
 
 fn from(client: &Client, start_revision: i64) -> Watch {
-    let request = WatchCreateRequest {
-        key: "k".into(),
-        start_revision,
-        ..Default::default()
-    };
+    let request = request::watch("k", "", start_revision);
     Watch::new(client, request)
 }
 
@@ -55,7 +52,7 @@ async fn a_watch_fails_for_good_when_the_revision_went_back() {
 
 #[tokio::test]
 async fn a_watch_fails_at_another_cluster() {
-    let ((client, _first), (other, (second, _data))) = (served(), served());
+    let ((client, _first), (other, second)) = (served(), served());
     let mut watch = client.watch_prefix("k").await.unwrap();
     other.put("k", "foreign").await.unwrap();
     let endpoints = config([second.ports.client]).endpoints;
@@ -122,8 +119,7 @@ async fn a_watch_follows_the_calls_that_leave_a_member_that_hangs() {
 
 #[tokio::test]
 async fn an_idle_list_and_watch_resumes_after_a_compaction() {
-    let data = tempfile::tempdir().unwrap();
-    let member = MemberProcess::alone(data.path(), &["--watch-progress-notify-interval=200ms"]);
+    let member = MemberProcess::fresh(&["--watch-progress-notify-interval=200ms"]);
     let client = client([member.ports.client]);
     let (_, mut watch) = client.list_and_watch("idle").await.unwrap();
     let revision = compact(&client).await;

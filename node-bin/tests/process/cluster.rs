@@ -7,16 +7,16 @@ use std::{
     time::Duration,
 };
 
-use kvstore::pb::etcdserverpb::{
-    CompactionRequest, CompactionResponse, MemberAddRequest, MemberAddResponse,
-    MemberPromoteRequest, MemberPromoteResponse, RangeRequest, RangeResponse,
-};
+use kvstore::pb::etcdserverpb::MemberPromoteRequest;
 use rustix::process::Signal;
 use serde_json::Value;
-
-use crate::{
-    member::{MemberProcess, Ports, SERVING, command, eventually, get, refusal, request, url},
+use testkit::{
+    request,
     scrape::{Family, Scrape, parse_families},
+};
+
+use crate::member::{
+    MemberProcess, Ports, SERVING, command, eventually, get, refusal, request, url,
 };
 
 /// Members `n0`, `n1`, … of one cluster, below one directory.
@@ -62,17 +62,18 @@ impl Cluster {
         self.ports.iter().position(has).unwrap()
     }
 
+    /// Starts a member, and does not wait for it.
+    pub(crate) fn spawn(&self, at: usize) -> MemberProcess {
+        MemberProcess::spawn(self.command(at), self.ports[at])
+    }
+
     /// Restarts a member and waits until it serves clients. With a corruption alarm, it is never healthy.
     pub(crate) fn restart(&self, at: usize) -> MemberProcess {
-        let mut member = MemberProcess::spawn(self.command(at), self.ports[at]);
-        member.until(SERVING);
-        member
+        MemberProcess::serving(self.command(at), self.ports[at])
     }
 
     pub(crate) fn start(&self) -> Vec<MemberProcess> {
-        let mut members: Vec<_> = (0..self.ports.len())
-            .map(|at| MemberProcess::spawn(self.command(at), self.ports[at]))
-            .collect();
+        let mut members: Vec<_> = (0..self.ports.len()).map(|at| self.spawn(at)).collect();
         for member in &mut members {
             // A healthy member may not serve yet. If a test stopped the others now, it never would.
             member.until(SERVING);
@@ -109,20 +110,10 @@ fn members_export_the_metrics_of_go_members() {
     leader_first(&mut members);
     for member in &members {
         member.put("key", "value").unwrap();
-        let range = RangeRequest {
-            key: "key".into(),
-            ..Default::default()
-        };
-        let found: RangeResponse = member.call("/etcdserverpb.KV/Range", range).unwrap();
+        let found = member.call(request::get("key")).unwrap();
         assert_eq!(found.count, 1);
     }
-    let compaction = CompactionRequest {
-        revision: 3,
-        physical: true,
-    };
-    let _: CompactionResponse = members[0]
-        .call("/etcdserverpb.KV/Compact", compaction)
-        .unwrap();
+    members[0].call(request::physical_compaction(3)).unwrap();
 
     let mut left_out: BTreeSet<&(&str, &str)> = BTreeSet::new();
     for list in [
@@ -218,7 +209,7 @@ fn a_member_without_a_quorum_counts_failed_writes_and_logs_why_it_is_not_ready()
     assert_eq!(failed(&last), before + 1.0);
 
     drop(last);
-    last = MemberProcess::spawn(cluster.command(2), cluster.ports[2]);
+    last = cluster.spawn(2);
     let lines = last.until("failed to publish local member to cluster through raft");
     let error = &lines.last().unwrap()["error"];
     assert_eq!(error, "etcdserver: request timed out");
@@ -232,8 +223,7 @@ fn a_member_may_restart_with_other_urls_and_another_name() {
     member.put("key", "value").unwrap();
     assert_eq!(member.terminate().code(), Some(0));
     let ports = Ports::free();
-    let mut renamed = MemberProcess::spawn(command("renamed", data.path(), ports), ports);
-    renamed.until(SERVING);
+    let renamed = MemberProcess::serving(command("renamed", data.path(), ports), ports);
     assert_eq!(
         renamed
             .put("key", "value")
@@ -253,8 +243,8 @@ fn members_of_different_clusters_refuse_each_other_and_run_on() {
         ports: one.ports.clone(),
         flags: vec!["--initial-cluster-token=two".into()],
     };
-    let mut first = MemberProcess::spawn(one.command(0), one.ports[0]);
-    let mut second = MemberProcess::spawn(two.command(1), two.ports[1]);
+    let mut first = one.spawn(0);
+    let mut second = two.spawn(1);
     let headers = "x-etcd-cluster-id: 7\r\nx-raft-to: 1\r\nx-server-version: 3.6.0\r\n\
                    x-min-cluster-version: 3.0.0\r\n";
     for member in [&first, &second] {
@@ -352,16 +342,9 @@ fn promotions_are_counted_and_an_added_member_s_directory_is_its_own() {
         leader.put("key", "value").unwrap();
     }
     let ports = Ports::free();
-    let add = MemberAddRequest {
-        peer_urls: vec![url(ports.peer)],
-        is_learner: true,
-    };
-    let added: MemberAddResponse = leader.call("/etcdserverpb.Cluster/MemberAdd", add).unwrap();
+    let added = leader.call(request::add_learner(url(ports.peer))).unwrap();
     let id = added.member.unwrap().id;
-    let promote = || {
-        let request = MemberPromoteRequest { id };
-        leader.call::<_, MemberPromoteResponse>("/etcdserverpb.Cluster/MemberPromote", request)
-    };
+    let promote = || leader.call(MemberPromoteRequest { id });
     let lags = "etcdserver: can only promote a learner member which is in sync with leader";
     assert_eq!(promote().unwrap_err().message(), lags);
     let counted = |line: &str| get(leader.ports.metrics, "/metrics").1.contains(line);
@@ -369,8 +352,7 @@ fn promotions_are_counted_and_an_added_member_s_directory_is_its_own() {
     assert!(counted(&failure) && counted("etcd_server_learner_promote_successes 0"));
 
     let path = data.path().join("added");
-    let mut learner = MemberProcess::spawn(join("added", &path, ports, leader.ports), ports);
-    learner.until(SERVING);
+    let learner = MemberProcess::serving(join("added", &path, ports, leader.ports), ports);
     eventually("promoted", || promote().is_ok());
     assert!(counted("etcd_server_learner_promote_successes 1"));
 

@@ -8,9 +8,9 @@ use std::{
 };
 
 use kvstore::pb::etcdserverpb::{
-    AlarmRequest, AlarmResponse, AlarmType, CompactionRequest, CompactionResponse,
-    DefragmentRequest, DefragmentResponse, RangeRequest, RangeResponse, alarm_request::AlarmAction,
+    AlarmRequest, AlarmType, DefragmentRequest, RangeRequest, alarm_request::AlarmAction,
 };
+use testkit::{request, skip::skip};
 
 use raft_node::{DurableLog, DurableLogOptions, disk::RealDisk, wal::Metadata};
 use transport_core::{
@@ -18,10 +18,7 @@ use transport_core::{
     raftpb::{ConfState, Snapshot, SnapshotMetadata},
 };
 
-use crate::{
-    member::{MemberProcess, Ports, SERVING, arguments, command, eventually, get, refusal},
-    skip::skip,
-};
+use crate::member::{MemberProcess, Ports, arguments, command, eventually, get, refusal};
 
 /// Every file below a directory, with its content.
 pub(crate) fn contents(dir: &Path) -> Vec<(PathBuf, Vec<u8>)> {
@@ -189,8 +186,7 @@ fn a_member_works_where_system_calls_are_interrupted_or_unsupported() {
                 .args(arguments("m", &data.path().join("m"), ports))
                 .arg("--unsafe-wal-segment-bytes=65536")
                 .stderr(Stdio::piped());
-            let mut member = MemberProcess::spawn(traced, ports);
-            member.until(SERVING);
+            let mut member = MemberProcess::serving(traced, ports);
             for _ in 0..4 {
                 member.put("key", &"v".repeat(30_000)).unwrap();
             }
@@ -227,8 +223,7 @@ fn a_full_disk_is_reported_and_loses_no_acknowledged_write() {
         .arg("--unsafe-wal-segment-bytes=65536")
         .stdout(Stdio::null())
         .stderr(Stdio::piped());
-    let mut member = MemberProcess::spawn(limited, ports);
-    member.until(SERVING);
+    let mut member = MemberProcess::serving(limited, ports);
     let value = "v".repeat(512 * 1024);
     let acknowledged = (0..100)
         .take_while(|number| member.put(&format!("{number:03}"), &value).is_ok())
@@ -249,42 +244,33 @@ fn a_full_disk_is_reported_and_loses_no_acknowledged_write() {
 
     let member = MemberProcess::alone(&path, &["--unsafe-wal-segment-bytes=65536"]);
     let all = RangeRequest {
-        key: "0".into(),
-        range_end: "1".into(),
         count_only: true,
-        ..Default::default()
+        ..request::range("0", "1")
     };
-    let found: RangeResponse = member.call("/etcdserverpb.KV/Range", all).unwrap();
+    let found = member.call(all).unwrap();
     assert!(found.count >= acknowledged as i64, "{}", found.count);
 }
 
 #[test]
 fn a_member_over_its_quota_recovers_after_compaction_and_defragmentation() {
-    let data = tempfile::tempdir().unwrap();
     let flags = ["--quota-backend-bytes=8388608", "--auto-defrag=false"];
-    let member = MemberProcess::alone(&data.path().join("m"), &flags);
+    let member = MemberProcess::fresh(&flags);
     let value = "v".repeat(1 << 20);
     let refused = (0..100).find_map(|_| member.put("key", &value).err());
     let text = "etcdserver: mvcc: database space exceeded";
     assert_eq!(refused.unwrap().message(), text);
 
-    let compaction = CompactionRequest {
-        revision: member.revision(),
-        physical: true,
-    };
-    let compacted = member.call("/etcdserverpb.KV/Compact", compaction);
-    let _: CompactionResponse = compacted.unwrap();
-    let packed = member.call("/etcdserverpb.Maintenance/Defragment", DefragmentRequest {});
-    let _: DefragmentResponse = packed.unwrap();
+    let compacted = member.call(request::physical_compaction(member.revision()));
+    compacted.unwrap();
+    member.call(DefragmentRequest {}).unwrap();
     // The alarm stays active until an operator clears it.
     assert_eq!(member.put("key", "value").unwrap_err().message(), text);
-    let alarm = "/etcdserverpb.Maintenance/Alarm";
-    let listed: AlarmResponse = member.call(alarm, AlarmRequest::default()).unwrap();
-    let disarm = AlarmRequest {
-        action: AlarmAction::Deactivate as i32,
-        member_id: listed.alarms[0].member_id,
-        alarm: AlarmType::Nospace as i32,
-    };
-    let _: AlarmResponse = member.call(alarm, disarm).unwrap();
+    let listed = member.call(AlarmRequest::default()).unwrap();
+    let disarm = request::alarm(
+        AlarmAction::Deactivate,
+        listed.alarms[0].member_id,
+        AlarmType::Nospace,
+    );
+    member.call(disarm).unwrap();
     member.put("key", "value").unwrap();
 }

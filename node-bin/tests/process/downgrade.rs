@@ -1,8 +1,7 @@
 //! Tests with clusters that go back one minor version. To do so, members announce the older version.
 
 use kvstore::pb::etcdserverpb::{
-    DowngradeRequest, DowngradeResponse, StatusRequest, StatusResponse,
-    downgrade_request::DowngradeAction,
+    DowngradeRequest, StatusRequest, downgrade_request::DowngradeAction,
 };
 use rustix::process::Signal;
 use serde_json::{Value, json};
@@ -10,7 +9,7 @@ use serde_json::{Value, json};
 use crate::{
     cluster::{Cluster, leader_first},
     http_client::send,
-    member::{MemberProcess, Ports, SERVING, eventually, get, refusal, try_get},
+    member::{MemberProcess, Ports, eventually, get, refusal, try_get},
 };
 
 /// Makes a member one of the older version.
@@ -23,14 +22,13 @@ fn downgrade(member: &MemberProcess, action: DowngradeAction) -> Result<String, 
         action: action as i32,
         version: "3.5".into(),
     };
-    let response = member.call("/etcdserverpb.Maintenance/Downgrade", request);
-    response.map(|response: DowngradeResponse| response.version)
+    let response = member.call(request);
+    response.map(|response| response.version)
 }
 
 /// The target of the downgrade in progress; empty if there is none.
 fn target(member: &MemberProcess) -> String {
-    let status = member.call("/etcdserverpb.Maintenance/Status", StatusRequest {});
-    let status: StatusResponse = status.unwrap();
+    let status = member.call(StatusRequest {}).unwrap();
     status.downgrade_info.unwrap().target_version
 }
 
@@ -53,8 +51,7 @@ fn wait_for_versions(cluster: &Cluster, [server, cluster_version, storage]: [&st
 fn start_older(cluster: &Cluster, at: usize) -> MemberProcess {
     let mut command = cluster.command(at);
     command.arg(OLDER);
-    let mut member = MemberProcess::spawn(command, cluster.ports[at]);
-    member.until(SERVING);
+    let member = MemberProcess::serving(command, cluster.ports[at]);
     member.wait_healthy();
     member
 }

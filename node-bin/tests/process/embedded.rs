@@ -7,16 +7,16 @@ use kvstore::{
     ApplyError,
     pb::etcdserverpb::{
         AuthEnableRequest, AuthEnableResponse, AuthRoleAddRequest, AuthRoleAddResponse,
-        AuthUserAddRequest, AuthUserAddResponse, AuthUserGrantRoleRequest,
-        AuthUserGrantRoleResponse, CompactionRequest, LeaseGrantRequest, LeaseKeepAliveRequest,
-        LeaseRevokeRequest, LeaseTimeToLiveRequest, MemberListRequest, PutRequest, RangeRequest,
-        WatchCreateRequest, WatchResponse,
+        AuthUserAddResponse, AuthUserGrantRoleResponse, LeaseGrantRequest, LeaseKeepAliveRequest,
+        LeaseRevokeRequest, LeaseTimeToLiveRequest, MemberListRequest, WatchCreateRequest,
+        WatchResponse,
     },
 };
 use node_bin::{
     LocalClient, Member, config::LoadError, embed::EmbedError, grpc::error::ServerError,
     local_client::ResponseStream,
 };
+use testkit::{request, scrape};
 
 use crate::{member::get, ports};
 
@@ -29,27 +29,12 @@ async fn soon<T>(future: impl Future<Output = T>) -> T {
     future.await.expect("not done in time")
 }
 
-fn put(key: &'static str, value: &'static str) -> PutRequest {
-    PutRequest {
-        key: key.into(),
-        value: value.into(),
-        ..Default::default()
-    }
-}
-
 fn watch(key: &'static str) -> WatchCreateRequest {
-    WatchCreateRequest {
-        key: key.into(),
-        ..Default::default()
-    }
+    request::watch(key, "", 0)
 }
 
 async fn value(client: &LocalClient, key: &'static str) -> String {
-    let range = RangeRequest {
-        key: key.into(),
-        ..Default::default()
-    };
-    let kvs = client.range(range).await.unwrap().kvs;
+    let kvs = client.range(request::get(key)).await.unwrap().kvs;
     String::from_utf8(kvs[0].value.to_vec()).unwrap()
 }
 
@@ -94,7 +79,7 @@ async fn three_members_in_one_process_survive_the_stop_of_one() {
     let [first, second] = [0, 1].map(|index: usize| members[index].client());
 
     let mut events = second.watch(watch("k")).await.unwrap();
-    first.put(put("k", "1")).await.unwrap();
+    first.put(request::put("k", "1")).await.unwrap();
     assert_eq!(watched(&mut events).await, ["1"]);
     for member in &members {
         assert_eq!(value(&member.client(), "k").await, "1");
@@ -105,8 +90,11 @@ async fn three_members_in_one_process_survive_the_stop_of_one() {
     let stopped = members.pop().unwrap();
     let third = stopped.client();
     soon(stopped.stop()).await.unwrap();
-    assert_eq!(third.put(put("k", "x")).await, Err(ServerError::Stopped));
-    first.put(put("k", "2")).await.unwrap();
+    assert_eq!(
+        third.put(request::put("k", "x")).await,
+        Err(ServerError::Stopped)
+    );
+    first.put(request::put("k", "2")).await.unwrap();
     assert_eq!(watched(&mut events).await, ["2"]);
 
     // `third` still exists, but it must not keep the files locked.
@@ -146,13 +134,11 @@ async fn raft_and_the_peer_port_go_on_while_the_threads_of_clients_block() {
         }
         thread::sleep(Duration::from_millis(100));
     }
-    client.put(put("k", "v")).await.unwrap();
+    client.put(request::put("k", "v")).await.unwrap();
     assert_eq!(client.status().await.unwrap().raft_term, term);
     let metrics = members[0].metrics().render();
-    let ticks = metrics
-        .lines()
-        .find_map(|line| line.strip_prefix("raft_node_tick_delay_seconds_count "));
-    assert!(ticks.unwrap().parse::<u64>().unwrap() >= 20, "{ticks:?}");
+    let ticks = scrape::value(&metrics, "raft_node_tick_delay_seconds_count");
+    assert!(ticks >= 20.0, "{ticks}");
     for member in members {
         soon(member.stop()).await.unwrap();
     }
@@ -164,7 +150,7 @@ fn a_member_ends_with_its_runtime() {
     let runtime = tokio::runtime::Runtime::new().unwrap();
     runtime.block_on(async {
         let member = alone(dir.path()).await;
-        member.client().put(put("k", "v")).await.unwrap();
+        member.client().put(request::put("k", "v")).await.unwrap();
     });
     drop(runtime);
     tokio::runtime::Runtime::new()
@@ -210,15 +196,12 @@ async fn a_client_uses_leases_and_compacts() {
     assert_eq!(unknown.await.unwrap().ttl, 0);
 
     for value in ["1", "2"] {
-        client.put(put("k", value)).await.unwrap();
+        client.put(request::put("k", value)).await.unwrap();
     }
     let status = client.status().await.unwrap();
     assert_eq!(status.leader, status.header.as_ref().unwrap().member_id);
     let revision = status.header.unwrap().revision;
-    let compaction = CompactionRequest {
-        revision,
-        physical: true,
-    };
+    let compaction = request::physical_compaction(revision);
     client.compact(compaction).await.unwrap();
     let early = WatchCreateRequest {
         start_revision: 1,
@@ -237,11 +220,7 @@ async fn a_call_needs_a_user_if_auth_is_on() {
     let member = alone(dir.path()).await;
     let client = member.client();
     let (name, role) = ("root", "root");
-    let user = AuthUserAddRequest {
-        name: name.into(),
-        password: "secret".into(),
-        ..Default::default()
-    };
+    let user = request::add_user(name, "secret");
     let _: AuthUserAddResponse = client
         .call("/etcdserverpb.Auth/UserAdd", user)
         .await
@@ -251,10 +230,7 @@ async fn a_call_needs_a_user_if_auth_is_on() {
         .call("/etcdserverpb.Auth/RoleAdd", role_add)
         .await
         .unwrap();
-    let grant = AuthUserGrantRoleRequest {
-        user: name.into(),
-        role: role.into(),
-    };
+    let grant = request::grant_role(name, role);
     let _: AuthUserGrantRoleResponse = client
         .call("/etcdserverpb.Auth/UserGrantRole", grant)
         .await
@@ -265,7 +241,7 @@ async fn a_call_needs_a_user_if_auth_is_on() {
         .await
         .unwrap();
 
-    let refused = client.put(put("k", "v")).await;
+    let refused = client.put(request::put("k", "v")).await;
     assert_eq!(refused, Err(ApplyError::UserEmpty.into()));
     let refused = client.watch(watch("k")).await.err().unwrap();
     assert!(
@@ -276,7 +252,7 @@ async fn a_call_needs_a_user_if_auth_is_on() {
     assert_eq!(wrong, Some(ApplyError::AuthFailed.into()));
 
     let root = client.log_in(name, "secret").await.unwrap();
-    root.put(put("k", "v")).await.unwrap();
+    root.put(request::put("k", "v")).await.unwrap();
     drop(root.watch(watch("k")).await.unwrap());
     member.stop().await.unwrap();
 }
@@ -287,25 +263,19 @@ async fn a_watch_ends_when_it_is_dropped_and_when_the_member_stops() {
     let member = alone(dir.path()).await;
     let (client, metrics) = (member.client(), member.metrics().clone());
     let handled = |code: &str| {
-        let text = metrics.render();
-        let mut series = text.lines().filter(|line| {
-            line.starts_with("grpc_server_handled_total{")
-                && line.contains("grpc_method=\"Watch\"")
-                && line.contains("grpc_service=\"etcdserverpb.Watch\"")
-                && line.contains(&format!("grpc_code=\"{code}\""))
-        });
-        let series = series.next().unwrap();
-        series.rsplit(' ').next().unwrap().parse::<u64>().unwrap()
+        let watch = r#"grpc_method="Watch",grpc_service="etcdserverpb.Watch""#;
+        let series = format!("grpc_server_handled_total{{{watch},grpc_code=\"{code}\"}}");
+        scrape::sum(&metrics.render(), &series).unwrap()
     };
     drop(client.watch(watch("k")).await.unwrap());
     // This runtime has one thread, so the watch notices the drop before the next call runs.
     client.status().await.unwrap();
-    assert_eq!((handled("Canceled"), handled("Unavailable")), (1, 0));
+    assert_eq!((handled("Canceled"), handled("Unavailable")), (1.0, 0.0));
 
     let mut read = client.watch(watch("k")).await.unwrap();
     let _unread = client.watch(watch("k")).await.unwrap();
     for _ in 0..100 {
-        client.put(put("k", "v")).await.unwrap();
+        client.put(request::put("k", "v")).await.unwrap();
         watched(&mut read).await;
     }
     soon(member.stop()).await.unwrap();

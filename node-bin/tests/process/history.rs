@@ -5,16 +5,14 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use kvstore::pb::etcdserverpb::{
-    MemberAddRequest, MemberAddResponse, MemberListRequest, MemberListResponse,
-    MemberRemoveRequest, MemberRemoveResponse, RangeRequest, RangeResponse,
-};
+use kvstore::pb::etcdserverpb::{MemberListRequest, MemberRemoveRequest, RangeRequest};
+use testkit::request;
 
 use crate::{
-    backup::output_of,
     cluster::Cluster,
     disk::contents,
     member::{MemberProcess, Ports, SERVING, command, eventually, refusal, url},
+    tool::output_of,
 };
 
 const SMALL_SEGMENTS: &str = "--unsafe-wal-segment-bytes=262144";
@@ -47,9 +45,7 @@ impl Split {
     }
 
     fn start(&self, flags: &[&str]) -> MemberProcess {
-        let mut member = MemberProcess::spawn(self.command(flags), self.ports);
-        member.until(SERVING);
-        member
+        MemberProcess::serving(self.command(flags), self.ports)
     }
 
     /// Runs the member, writes ten keys and stops it.
@@ -113,14 +109,11 @@ fn put_keys(member: &MemberProcess, numbers: std::ops::Range<u32>) {
 
 fn keys(member: &MemberProcess) -> i64 {
     let all = RangeRequest {
-        key: "key".into(),
-        range_end: "kez".into(),
         count_only: true,
         serializable: true,
-        ..Default::default()
+        ..request::range("key", "kez")
     };
-    let found: RangeResponse = member.call("/etcdserverpb.KV/Range", all).unwrap();
-    found.count
+    member.call(all).unwrap().count
 }
 
 #[test]
@@ -232,11 +225,7 @@ fn a_member_starts_without_snap_files() {
 }
 
 fn member_ids(member: &MemberProcess) -> (u64, Vec<u64>) {
-    let list = member.call(
-        "/etcdserverpb.Cluster/MemberList",
-        MemberListRequest::default(),
-    );
-    let list: MemberListResponse = list.unwrap();
+    let list = member.call(MemberListRequest::default()).unwrap();
     let ids = list.members.iter().map(|member| member.id);
     (list.header.unwrap().member_id, ids.collect())
 }
@@ -246,8 +235,7 @@ fn is_forced(command: impl Fn() -> std::process::Command, ports: Ports) {
     for flags in [&["--force-new-cluster"][..], &[], &["--force-new-cluster"]] {
         let mut command = command();
         command.args(flags);
-        let mut member = MemberProcess::spawn(command, ports);
-        member.until(SERVING);
+        let member = MemberProcess::serving(command, ports);
         member.put("other", "value").unwrap();
         let (own, ids) = member_ids(&member);
         assert_eq!((keys(&member), ids), (10, vec![own]));
@@ -262,9 +250,7 @@ fn a_removed_member_can_be_forced_to_become_a_cluster() {
     put_keys(&members[0], 0..10);
     // The leader applies its own removal. It may end before it answers.
     let id = member_ids(&members[0]).0;
-    let remove = MemberRemoveRequest { id };
-    let _: Result<MemberRemoveResponse, _> =
-        members[0].call("/etcdserverpb.Cluster/MemberRemove", remove);
+    let _ = members[0].call(MemberRemoveRequest { id });
     members[0].end();
     let ports = members[0].ports;
     drop(members);
@@ -275,11 +261,7 @@ fn a_removed_member_can_be_forced_to_become_a_cluster() {
 fn a_learner_can_be_forced_to_become_a_cluster_before_its_database_knows_it() {
     let split = Split::used(&[]);
     let (voter, ports) = (split.start(&[]), Ports::free());
-    let add = MemberAddRequest {
-        peer_urls: vec![url(ports.peer)],
-        is_learner: true,
-    };
-    let _: MemberAddResponse = voter.call("/etcdserverpb.Cluster/MemberAdd", add).unwrap();
+    voter.call(request::add_learner(url(ports.peer))).unwrap();
     let list = format!(
         "--initial-cluster=m={},l={}",
         url(voter.ports.peer),

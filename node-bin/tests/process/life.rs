@@ -7,14 +7,17 @@ use std::{
     time::{Duration, Instant},
 };
 
-use kvstore::pb::etcdserverpb::{PutRequest, PutResponse, RangeRequest, RangeResponse};
+use kvstore::pb::etcdserverpb::{PutRequest, RangeRequest};
 use serde_json::Value;
+use testkit::{
+    request,
+    scrape::{Family, Scrape, parse_families},
+};
 use transport_core::MemberId;
 
 use crate::{
     cluster::{Cluster, leader_first},
     member::{DEADLINE, MemberProcess, Ports, SERVING, command, eventually, get, refusal, url},
-    scrape::{Family, Scrape, parse_families},
 };
 
 /// Excludes metrics that a single member lacks: those of other members, the v2 store and the gRPC proxy.
@@ -141,12 +144,11 @@ fn a_signal_ends_a_member_that_waits_for_dns() {
 
 #[test]
 fn history_is_compacted_as_the_flags_say() {
-    let data = tempfile::tempdir().unwrap();
     let flags = [
         "--auto-compaction-mode=periodic",
         "--auto-compaction-retention=200ms",
     ];
-    let member = MemberProcess::alone(&data.path().join("m"), &flags);
+    let member = MemberProcess::fresh(&flags);
     let revision = (0..5)
         .map(|_| member.put("key", "value").unwrap().header.unwrap().revision)
         .max()
@@ -155,13 +157,10 @@ fn history_is_compacted_as_the_flags_say() {
         member.metric("etcd_debugging_mvcc_compact_revision") == Some(revision as f64)
     });
     let old = RangeRequest {
-        key: "key".into(),
         revision: revision - 1,
-        ..Default::default()
+        ..request::get("key")
     };
-    let refused = member
-        .call::<_, RangeResponse>("/etcdserverpb.KV/Range", old)
-        .unwrap_err();
+    let refused = member.call(old).unwrap_err();
     assert_eq!(
         refused.message(),
         "etcdserver: mvcc: required revision has been compacted"
@@ -246,27 +245,21 @@ fn with_message<'a>(lines: &'a [Value], message: &str) -> Vec<&'a Value> {
 
 #[test]
 fn slow_requests_are_named_without_their_values() {
-    let data = tempfile::tempdir().unwrap();
     let flags = [
         "--warning-apply-duration=1ns",
         "--warning-unary-request-duration=1ns",
     ];
-    let mut member = MemberProcess::alone(&data.path().join("m"), &flags);
+    let mut member = MemberProcess::fresh(&flags);
     member.put("/pods/a", "confidential").unwrap();
-    let range = RangeRequest {
-        key: "/pods/".into(),
-        range_end: "/pods0".into(),
-        ..Default::default()
-    };
-    let read: Result<RangeResponse, _> = member.call("/etcdserverpb.KV/Range", range);
+    let range = request::range("/pods/", "/pods0");
+    let read = member.call(range);
     assert_eq!(read.unwrap().count, 1);
     let refused = PutRequest {
         key: "/pods/b".into(),
         lease: 7,
         ..Default::default()
     };
-    let refused: Result<PutResponse, _> = member.call("/etcdserverpb.KV/Put", refused);
-    refused.unwrap_err();
+    member.call(refused).unwrap_err();
     let counted = member.metric("etcd_server_slow_apply_total").unwrap();
     member.signal_to_end();
     let (lines, _) = member.end();

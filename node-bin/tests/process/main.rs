@@ -1,9 +1,6 @@
 //! Tests with member processes: logs, probes, metrics, shutdown, disk errors and clusters.
 
 mod alerts;
-#[allow(dead_code, reason = "each test uses its part")]
-#[path = "../../../transport-http/tests/common/authority.rs"]
-mod authority;
 mod backup;
 mod client;
 mod client_cancel;
@@ -48,13 +45,9 @@ mod proxy_watches;
 mod real_clients;
 mod repair;
 mod restart;
-#[allow(dead_code, reason = "each test uses its part")]
-#[path = "../common/scrape.rs"]
-mod scrape;
-#[path = "../../../transport-http/tests/common/skip.rs"]
-mod skip;
 mod space;
 mod tls;
+mod tool;
 mod traces;
 mod unix_sockets;
 mod unwell;

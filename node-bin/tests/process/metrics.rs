@@ -4,24 +4,23 @@ use std::{
     collections::BTreeMap,
     io::{Read, Write},
     net::TcpStream,
-    process::{Command, Stdio},
     thread,
     time::{Duration, Instant},
 };
 
 use kvstore::pb::etcdserverpb::{
-    AlarmRequest, AlarmResponse, AlarmType, HashRequest, HashResponse, LeaseKeepAliveResponse,
-    MemberAddRequest, MemberAddResponse, PutRequest, StatusRequest, StatusResponse,
+    AlarmType, HashRequest, HashResponse, LeaseKeepAliveResponse, MemberAddResponse, StatusRequest,
     alarm_request::AlarmAction,
 };
 use node_telemetry::metrics::{Metric, declared_metrics};
 use rustix::process::Signal;
+use testkit::{request, scrape::Scrape};
 
 use crate::{
     cluster::{Cluster, leader_first},
     http_client::send,
     member::{DEADLINE, MemberProcess, Ports, SERVING, get, patiently, request, try_get, url},
-    scrape::Scrape,
+    tool::etcdctl,
 };
 
 /// Metrics that this test cannot move, by the begin of their names, with what would.
@@ -133,13 +132,6 @@ fn lack(metric: &Metric, scrape: &Scrape, bounds: &[f64]) -> Option<&'static str
     }
 }
 
-fn etcdctl(ports: Ports, line: &str) -> Command {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_node-bin"));
-    command.args(["etcdctl", "--endpoints", &url(ports.client)]);
-    command.args(line.split(' ')).stdin(Stdio::null());
-    command
-}
-
 /// Uses every part of the API once. A call may fail because of an election; then the next round repeats it.
 fn load(cluster: &Cluster, leader: &MemberProcess, waiting: &mut Waiting) {
     let ports = leader.ports;
@@ -171,14 +163,11 @@ fn load(cluster: &Cluster, leader: &MemberProcess, waiting: &mut Waiting) {
     run(&format!("snapshot save {}", cluster.path(9).display()));
     run("defrag");
     run("endpoint hashkv");
-    let _ = leader.call::<_, HashResponse>("/etcdserverpb.Maintenance/Hash", HashRequest {});
+    let hash = tonic::Request::new(HashRequest {});
+    let _ = ports.send::<_, HashResponse>("/etcdserverpb.Maintenance/Hash", hash);
 
-    let alarm = AlarmRequest {
-        action: AlarmAction::Activate.into(),
-        member_id: 1,
-        alarm: AlarmType::Nospace.into(),
-    };
-    let _ = leader.call::<_, AlarmResponse>("/etcdserverpb.Maintenance/Alarm", alarm);
+    let alarm = request::alarm(AlarmAction::Activate, 1, AlarmType::Nospace);
+    let _ = leader.call(alarm);
     get(ports.metrics, "/health");
     get(ports.metrics, "/livez");
     waiting.look_at(leader);
@@ -190,14 +179,11 @@ fn load(cluster: &Cluster, leader: &MemberProcess, waiting: &mut Waiting) {
             .success()
     });
 
-    let learner = MemberAddRequest {
-        peer_urls: vec![url(Ports::free().peer)],
-        is_learner: true,
-    };
+    let learner = request::add_learner(url(Ports::free().peer));
     if let Ok(MemberAddResponse {
         member: Some(added),
         ..
-    }) = leader.call("/etcdserverpb.Cluster/MemberAdd", learner)
+    }) = leader.call(learner)
     {
         run(&format!("member promote {:x}", added.id));
         run(&format!("member remove {:x}", added.id));
@@ -208,11 +194,8 @@ fn load(cluster: &Cluster, leader: &MemberProcess, waiting: &mut Waiting) {
 fn mistakes(member: &MemberProcess) {
     let ports = member.ports;
     // Its first field has another type than that of a renewal.
-    let other = PutRequest {
-        key: "k".into(),
-        ..PutRequest::default()
-    };
-    let renewed = member
+    let other = request::put("k", "");
+    let renewed = ports
         .stream::<_, LeaseKeepAliveResponse>("/etcdserverpb.Lease/LeaseKeepAlive", vec![other]);
     assert!(renewed.is_err());
     let mut plain = TcpStream::connect(("127.0.0.1", ports.client)).unwrap();
@@ -229,8 +212,7 @@ fn mistakes(member: &MemberProcess) {
     send(ports.peer, "POST", "/raft", &cluster, "\x0f");
 
     // An append without a term, from member 1.
-    let status: Result<StatusResponse, _> =
-        member.call("/etcdserverpb.Maintenance/Status", StatusRequest {});
+    let status = member.call(StatusRequest {});
     let to = status
         .ok()
         .and_then(|status| status.header)
@@ -319,8 +301,7 @@ fn with_load_and_faults_every_metric_moves_and_fits_its_buckets() {
 
 #[test]
 fn no_text_of_a_client_makes_a_series_appear_twice() {
-    let data = tempfile::tempdir().unwrap();
-    let member = MemberProcess::alone(data.path(), &[]);
+    let member = MemberProcess::fresh(&[]);
     let port = member.ports.client;
     let texts = [
         "", "a", r"a\", r"a\\", "a\"", r#"a\""#, r"a\n", "\"} 1", "é\t#",
@@ -347,8 +328,7 @@ fn no_text_of_a_client_makes_a_series_appear_twice() {
 
 #[test]
 fn the_backlog_is_empty_after_the_last_commit() {
-    let data = tempfile::tempdir().unwrap();
-    let member = MemberProcess::alone(data.path(), &[]);
+    let member = MemberProcess::fresh(&[]);
     let port = member.ports.client;
     assert_eq!(
         send(port, "POST", "/v3/kv/put", &[], r#"{"key":"YQ=="}"#).status,

@@ -1,32 +1,23 @@
 //! The two proxies in front of a member.
 
-use std::{
-    fs,
-    net::TcpListener,
-    os::unix::process::ExitStatusExt,
-    process::{Command, Stdio},
-    thread,
-};
+use std::{fs, net::TcpListener, os::unix::process::ExitStatusExt, process::Stdio, thread};
 
-use kvstore::pb::etcdserverpb::{
-    LeaseGrantRequest, LeaseGrantResponse, LeaseKeepAliveRequest, LeaseKeepAliveResponse,
-    MemberListRequest, MemberListResponse,
-};
+use kvstore::pb::etcdserverpb::{LeaseGrantRequest, LeaseKeepAliveRequest, MemberListRequest};
+use testkit::authority::{Authority, Files, LEAF, Leaf};
 use tonic::Code;
 
 use crate::{
-    authority::{Authority, Files, LEAF, Leaf},
-    backup::error_of,
     cluster::Cluster,
-    member::{MemberProcess, Ports, eventually, get},
+    member::{MemberProcess, Ports, eventually, get, program},
     ports::free_port,
     real_clients::Curl,
+    tool::error_of,
 };
 
 /// Starts a proxy in front of these ports.
 pub(crate) fn proxy(kind: &str, members: &[u16], flags: &[&str]) -> MemberProcess {
     let ports = Ports::free();
-    let mut command = Command::new(env!("CARGO_BIN_EXE_node-bin"));
+    let mut command = program("");
     let endpoints: Vec<String> = members
         .iter()
         .map(|port| format!("127.0.0.1:{port}"))
@@ -43,8 +34,7 @@ pub(crate) fn proxy(kind: &str, members: &[u16], flags: &[&str]) -> MemberProces
 
 #[test]
 fn the_gateway_passes_connections_to_a_member_that_runs() {
-    let data = tempfile::tempdir().unwrap();
-    let member = MemberProcess::alone(&data.path().join("m"), &[]);
+    let member = MemberProcess::fresh(&[]);
     let mut gateway = proxy("gateway", &[free_port(), member.ports.client], &[]);
     gateway.until("ready to proxy client requests");
     for _ in 0..3 {
@@ -58,8 +48,7 @@ fn the_gateway_passes_connections_to_a_member_that_runs() {
 
 #[test]
 fn the_grpc_proxy_passes_calls_and_publishes_metrics_and_health() {
-    let data = tempfile::tempdir().unwrap();
-    let mut member = MemberProcess::alone(&data.path().join("m"), &[]);
+    let mut member = MemberProcess::fresh(&[]);
     let metrics = free_port();
     let url = format!("--metrics-addr=http://127.0.0.1:{metrics}");
     let mut proxy = proxy("grpc-proxy", &[free_port(), member.ports.client], &[&url]);
@@ -67,19 +56,13 @@ fn the_grpc_proxy_passes_calls_and_publishes_metrics_and_health() {
 
     proxy.put("key", "value").unwrap();
     assert_eq!(proxy.revision(), 2);
-    let grant = LeaseGrantRequest { ttl: 60, id: 7 };
-    let granted: Result<LeaseGrantResponse, _> =
-        proxy.call("/etcdserverpb.Lease/LeaseGrant", grant);
+    let granted = proxy.call(LeaseGrantRequest { ttl: 60, id: 7 });
     assert_eq!(granted.unwrap().ttl, 60);
     let renew = vec![LeaseKeepAliveRequest { id: 7 }; 2];
-    let renewed = proxy.stream("/etcdserverpb.Lease/LeaseKeepAlive", renew);
-    let renewed: Vec<LeaseKeepAliveResponse> = renewed.unwrap();
+    let renewed = proxy.stream(renew);
+    let renewed = renewed.unwrap();
     assert_eq!(renewed.len(), 2);
-    let members = proxy.call(
-        "/etcdserverpb.Cluster/MemberList",
-        MemberListRequest::default(),
-    );
-    let members: MemberListResponse = members.unwrap();
+    let members = proxy.call(MemberListRequest::default()).unwrap();
     assert_eq!(members.members[0].client_urls, ["127.0.0.1:23790"]);
 
     // The first endpoint does not run, and the metrics are always those of the first.
@@ -241,13 +224,9 @@ fn a_proxy_says_what_is_wrong_with_its_flags() {
             "--cert-file",
         ),
     ] {
-        let mut command = Command::new(env!("CARGO_BIN_EXE_node-bin"));
         let listen = format!("--listen-addr=127.0.0.1:{}", free_port());
-        let output = command
-            .args([kind, "start", &listen])
-            .args(flag.split(' '))
-            .output()
-            .unwrap();
+        let mut command = program(&format!("{kind} start {listen} {flag}"));
+        let output = command.output().unwrap();
         let text = String::from_utf8(output.stderr).unwrap();
         assert!(
             !output.status.success() && text.contains(reason),
@@ -258,8 +237,7 @@ fn a_proxy_says_what_is_wrong_with_its_flags() {
 
 #[test]
 fn the_proxies_take_the_flags_of_etcds_guides() {
-    let data = tempfile::tempdir().unwrap();
-    let member = MemberProcess::alone(data.path(), &[]);
+    let member = MemberProcess::fresh(&[]);
     let files = Files::new(&Authority::new("ca"), LEAF);
     let authority = format!("--trusted-ca-file={}", files.path("ca.pem").display());
     for line in [

@@ -8,22 +8,17 @@ use std::{
     collections::BTreeMap,
     env, fs,
     path::{Path, PathBuf},
-    process::Command,
     sync::Arc,
 };
 
-use kvstore::{
-    Store, StoreConfig,
-    backend::bolt::BoltBackend,
-    bolt::disk::MemoryDisk,
-    pb::etcdserverpb::{RangeRequest, RangeResponse},
-};
+use kvstore::{Store, StoreConfig, backend::bolt::BoltBackend, bolt::disk::MemoryDisk};
 use rand::{Rng, SeedableRng, rngs::SmallRng};
+use testkit::request;
 
 use self::directory::{Beside, Keys, Model};
 use crate::{
-    backup::{error_of, output_of},
-    member::{MemberProcess, Ports, SERVING, command},
+    member::{MemberProcess, Ports, command, program},
+    tool::{error_of, output_of},
 };
 
 const PAGE: usize = 4096;
@@ -60,14 +55,6 @@ fn seeds() -> std::ops::Range<u64> {
     0..env::var("REPAIR_SEEDS").map_or(8, |seeds| seeds.parse().unwrap())
 }
 
-fn all_keys() -> RangeRequest {
-    RangeRequest {
-        key: vec![0].into(),
-        range_end: vec![0].into(),
-        ..Default::default()
-    }
-}
-
 /// The report of a repair, and the content of its output.
 fn repair(source: &Files, flags: &[&str]) -> (String, Option<(Beside, Keys)>) {
     let dir = tempfile::tempdir().unwrap();
@@ -77,14 +64,9 @@ fn repair(source: &Files, flags: &[&str]) -> (String, Option<(Beside, Keys)>) {
         fs::create_dir_all(data.join(path).parent().unwrap()).unwrap();
         fs::write(data.join(path), bytes).unwrap();
     }
-    let mut tool = Command::new(env!("CARGO_BIN_EXE_node-bin"));
-    tool.args(["etcdutl", "repair", "--data-dir"]).arg(&data);
-    let ran = tool
-        .arg("--output")
-        .arg(&output)
-        .args(flags)
-        .output()
-        .unwrap();
+    let mut tool = program("etcdutl repair --data-dir");
+    tool.arg(&data).arg("--output").arg(&output);
+    let ran = tool.args(flags).output().unwrap();
     let report = String::from_utf8([ran.stdout, ran.stderr].concat()).unwrap();
     assert!(files(&data) == *source, "the source has changed: {report}");
     let left = fs::read_dir(dir.path()).unwrap().count();
@@ -97,7 +79,7 @@ fn repair(source: &Files, flags: &[&str]) -> (String, Option<(Beside, Keys)>) {
     let reader = Store::open_on(StoreConfig::new("memory"), Arc::new(backend))
         .unwrap()
         .reader();
-    let found = reader.range(&all_keys()).unwrap().kvs.into_iter();
+    let found = reader.range(&request::all_keys()).unwrap().kvs.into_iter();
     let keys = found.map(|kv| (kv.key, (kv.value, kv.mod_revision, kv.lease)));
     let lease = reader.leases().read().iter().map(|(id, _)| id).sum();
     let roles = (1..100).filter(|count| reader.auth().role(format!("role{count}")).is_some());
@@ -341,9 +323,8 @@ fn a_member_that_refuses_to_start_comes_back_by_the_printed_command() {
     assert!(error_of(&with(&saved)).ends_with("exists; name a new file"));
     let restore = report.lines().last().unwrap().replace("NEW_DIR", &new);
     output_of(&restore.split_whitespace().collect::<Vec<_>>());
-    let mut member = MemberProcess::spawn(command("m", new.as_ref(), ports), ports);
-    member.until(SERVING);
-    let found: RangeResponse = member.call("/etcdserverpb.KV/Range", all_keys()).unwrap();
+    let member = MemberProcess::serving(command("m", new.as_ref(), ports), ports);
+    let found = member.call(request::all_keys()).unwrap();
     assert_eq!(found.count, 20);
 
     // The log of a restored member begins at index 1, but lacks the data.

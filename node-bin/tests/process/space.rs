@@ -2,14 +2,11 @@
 
 use std::time::{Duration, Instant};
 
-use kvstore::pb::{
-    etcdserverpb::{
-        AlarmRequest, AlarmType, CompactionRequest, DeleteRangeRequest, MemberAddRequest,
-        MemberRemoveRequest, PutRequest, RangeRequest, RequestOp, StatusRequest, TxnRequest,
-        alarm_request::AlarmAction, request_op::Request,
-    },
-    methods::Method,
+use kvstore::pb::etcdserverpb::{
+    AlarmRequest, AlarmType, CompactionRequest, MemberRemoveRequest, RangeRequest, StatusRequest,
+    alarm_request::AlarmAction,
 };
+use testkit::request;
 
 use crate::{
     cluster::Cluster,
@@ -20,13 +17,6 @@ const QUOTA: &str = "--quota-backend-bytes=2097152";
 const FAST: &str = "--unsafe-upkeep-speed=50";
 const NO_SPACE: &str = "etcdserver: mvcc: database space exceeded";
 
-pub(crate) fn call<Q>(member: &MemberProcess, request: Q) -> Result<Q::Response, tonic::Status>
-where
-    Q: Method<Response: 'static> + 'static,
-{
-    member.call(Q::PATH, request)
-}
-
 /// Puts values of 50 kB until the quota refuses one.
 fn fill(member: &MemberProcess, key: impl Fn(usize) -> String) {
     let value = "v".repeat(50_000);
@@ -36,32 +26,25 @@ fn fill(member: &MemberProcess, key: impl Fn(usize) -> String) {
 }
 
 fn alarmed(member: &MemberProcess) -> Vec<u64> {
-    let alarms = call(member, AlarmRequest::default()).unwrap().alarms;
+    let alarms = member.call(AlarmRequest::default()).unwrap().alarms;
     alarms.iter().map(|alarm| alarm.member_id).collect()
 }
 
 fn delete(member: &MemberProcess, key: &'static str, end: &'static str) {
-    let request = DeleteRangeRequest {
-        key: key.into(),
-        range_end: end.into(),
-        ..Default::default()
-    };
-    call(member, request).unwrap();
+    member.call(request::delete(key, end)).unwrap();
 }
 
 fn has_revision(member: &MemberProcess, revision: i64) -> bool {
     let request = RangeRequest {
-        key: "key".into(),
         revision,
-        ..Default::default()
+        ..request::get("key")
     };
-    call(member, request).is_ok()
+    member.call(request).is_ok()
 }
 
 #[test]
 fn live_data_keeps_the_alarm_on_until_it_is_deleted_and_the_log_names_it() {
-    let data = tempfile::tempdir().unwrap();
-    let mut member = MemberProcess::alone(data.path(), &[QUOTA, FAST]);
+    let mut member = MemberProcess::fresh(&[QUOTA, FAST]);
     member.put("/registry/pods/a", "small").unwrap();
     fill(&member, |count| format!("/registry/reports/{count}"));
     let line = member.until("live data fills the quota").pop().unwrap();
@@ -71,10 +54,12 @@ fn live_data_keeps_the_alarm_on_until_it_is_deleted_and_the_log_names_it() {
 
     delete(&member, "/registry/reports/", "/registry/reports0");
     let (revision, physical) = (member.revision(), false);
-    call(&member, CompactionRequest { revision, physical }).unwrap();
+    member
+        .call(CompactionRequest { revision, physical })
+        .unwrap();
     member.until("cleared the space alarm");
     member.put("key", "value").unwrap();
-    assert!(call(&member, StatusRequest {}).unwrap().db_size < 1_800_000);
+    assert!(member.call(StatusRequest {}).unwrap().db_size < 1_800_000);
     assert!(member.metric("node_bin_space_freed_bytes_total") > Some(0.0));
 }
 
@@ -113,9 +98,8 @@ fn kubernetes_loses_no_history_that_the_retention_keeps() {
             "--auto-compaction-retention=1000",
         ],
     ] {
-        let data = tempfile::tempdir().unwrap();
         let flags = [[QUOTA, "--unsafe-upkeep-speed=300"], retention].concat();
-        let mut member = MemberProcess::alone(data.path(), &flags);
+        let mut member = MemberProcess::fresh(&flags);
         member.put("compact_rev_key", "0").unwrap();
         fill(&member, |_| "key".into());
         // The second one comes after ten minutes, which is longer than the time that Kubernetes keeps.
@@ -188,32 +172,24 @@ fn an_alarm_of_a_full_file_ends_after_a_restart_with_a_larger_quota() {
 
 #[test]
 fn an_alarm_of_one_large_put_ends_but_not_while_the_data_counts_as_corrupt() {
-    let data = tempfile::tempdir().unwrap();
-    let mut member = MemberProcess::alone(data.path(), &[QUOTA, "--unsafe-upkeep-speed=100"]);
+    let mut member = MemberProcess::fresh(&[QUOTA, "--unsafe-upkeep-speed=100"]);
     let large = "v".repeat(1_300_000);
     member.put("key", &large).unwrap();
     eventually("written", || {
-        call(&member, StatusRequest {}).unwrap().db_size > 1_000_000
+        member.call(StatusRequest {}).unwrap().db_size > 1_000_000
     });
     assert_eq!(member.put("key", &large).unwrap_err().message(), NO_SPACE);
     member.until("cleared the space alarm");
 
-    let member_id = call(&member, StatusRequest {})
+    let member_id = member
+        .call(StatusRequest {})
         .unwrap()
         .header
         .unwrap()
         .member_id;
     for alarm in [AlarmType::Corrupt, AlarmType::Nospace] {
-        let (action, alarm) = (AlarmAction::Activate as i32, alarm as i32);
-        call(
-            &member,
-            AlarmRequest {
-                action,
-                member_id,
-                alarm,
-            },
-        )
-        .unwrap();
+        let raise = request::alarm(AlarmAction::Activate, member_id, alarm);
+        member.call(raise).unwrap();
     }
     member.until("a space alarm stays while the alarm CORRUPT is on");
     assert_eq!(alarmed(&member).len(), 2);
@@ -221,56 +197,39 @@ fn an_alarm_of_one_large_put_ends_but_not_while_the_data_counts_as_corrupt() {
 
 #[test]
 fn an_alarm_that_a_person_has_raised_stays_unless_its_member_is_removed() {
-    let data = tempfile::tempdir().unwrap();
-    let mut member = MemberProcess::alone(data.path(), &["--unsafe-upkeep-speed=100"]);
-    let learner = MemberAddRequest {
-        peer_urls: vec![url(Ports::free().peer)],
-        is_learner: true,
-    };
-    let added = call(&member, learner).unwrap();
+    let mut member = MemberProcess::fresh(&["--unsafe-upkeep-speed=100"]);
+    let learner = request::add_learner(url(Ports::free().peer));
+    let added = member.call(learner).unwrap();
     let (own, id) = (added.header.unwrap().member_id, added.member.unwrap().id);
     for member_id in [own, id] {
-        let raise = AlarmRequest {
-            action: AlarmAction::Activate as i32,
-            member_id,
-            alarm: AlarmType::Nospace as i32,
-        };
-        call(&member, raise).unwrap();
+        let raise = request::alarm(AlarmAction::Activate, member_id, AlarmType::Nospace);
+        member.call(raise).unwrap();
     }
     // It comes long after the time at which an own alarm would end.
     member.until(
         "the space alarm of another member stays; if that is Go's, run `etcdctl defrag` on it, then `etcdctl alarm disarm`",
     );
     assert_eq!(alarmed(&member).len(), 2);
-    call(&member, MemberRemoveRequest { id }).unwrap();
+    member.call(MemberRemoveRequest { id }).unwrap();
     member.until("cleared the space alarm of a removed member");
     assert_eq!(alarmed(&member), [own]);
 }
 
 #[test]
 fn a_full_prefix_refuses_only_its_own_new_keys() {
-    let data = tempfile::tempdir().unwrap();
     let flags = ["--quota-prefix=/wild/=400kB", "--quota-prefix=/a=b/=1GiB"];
-    let member = MemberProcess::alone(data.path(), &flags);
+    let member = MemberProcess::fresh(&flags);
     let value = "v".repeat(10_000);
     let keys = (0..100).take_while(|count| member.put(&format!("/wild/{count}"), &value).is_ok());
     assert!((39..=44).contains(&keys.count()));
     // A measurement may miss the put that is under way. So fill it up to where all of them see it full.
     member.put("/wild/0", &value.repeat(5)).unwrap();
-    let put = PutRequest {
-        key: "/wild/new".into(),
-        ..Default::default()
-    };
+    let put = request::put("/wild/new", "");
     let metric = "node_bin_prefix_bytes{prefix=\"/wild/\"}";
     eventually("measured", || member.metric(metric) >= Some(400_000.0));
-    let txn = TxnRequest {
-        success: vec![RequestOp {
-            request: Some(Request::RequestPut(put.clone())),
-        }],
-        ..Default::default()
-    };
-    assert_eq!(call(&member, put.clone()).unwrap_err().message(), NO_SPACE);
-    assert_eq!(call(&member, txn).unwrap_err().message(), NO_SPACE);
+    let txn = request::txn([put.clone()]);
+    assert_eq!(member.call(put.clone()).unwrap_err().message(), NO_SPACE);
+    assert_eq!(member.call(txn).unwrap_err().message(), NO_SPACE);
     member.put("/wild/1", &value).unwrap();
     member.put("/a=b/key", &value).unwrap();
     member.put("/wild0", &value).unwrap();
@@ -278,5 +237,5 @@ fn a_full_prefix_refuses_only_its_own_new_keys() {
     let metrics = get(member.ports.metrics, "/metrics").1;
     assert!(metrics.contains("node_bin_prefix_refusals_total{prefix=\"/wild/\"} 3"));
     delete(&member, "/wild/1", "/wild/3");
-    eventually("free", || call(&member, put.clone()).is_ok());
+    eventually("free", || member.call(put.clone()).is_ok());
 }

@@ -2,12 +2,12 @@
 
 use std::{io::Write, net::TcpStream, path::Path, process::Command};
 
-use kvstore::pb::etcdserverpb::{MemberAddRequest, MemberAddResponse, RangeRequest, RangeResponse};
-
-use crate::{
+use testkit::{
     authority::{Authority, Files, LEAF, Leaf},
-    member::{MemberProcess, Ports, SERVING, command, refusal},
+    request,
 };
+
+use crate::member::{MemberProcess, Ports, SERVING, command, refusal};
 
 fn secure_url(ports: Ports) -> String {
     format!("https://127.0.0.1:{}", ports.peer)
@@ -49,13 +49,8 @@ fn found_and_join(data: &Path, flags: &[String]) {
     };
     let mut members: Vec<MemberProcess> = (0..2).map(|at| start(&ports[..2], at, flags)).collect();
     members.iter().for_each(MemberProcess::wait_healthy);
-    let request = MemberAddRequest {
-        peer_urls: vec![secure_url(ports[2])],
-        is_learner: false,
-    };
-    let _: MemberAddResponse = members[0]
-        .call("/etcdserverpb.Cluster/MemberAdd", request)
-        .unwrap();
+    let request = request::add_voter(secure_url(ports[2]));
+    members[0].call(request).unwrap();
     let mut joining = flags.to_vec();
     joining.push("--initial-cluster-state=existing".into());
     members.push(start(&ports, 2, &joining));
@@ -64,12 +59,7 @@ fn found_and_join(data: &Path, flags: &[String]) {
         member.put(&format!("key{at}"), "value").unwrap();
     }
     for member in &members {
-        let range = RangeRequest {
-            key: "key".into(),
-            range_end: "kez".into(),
-            ..Default::default()
-        };
-        let found: RangeResponse = member.call("/etcdserverpb.KV/Range", range).unwrap();
+        let found = member.call(request::range("key", "kez")).unwrap();
         assert_eq!(found.count, 3);
     }
     for member in &mut members {

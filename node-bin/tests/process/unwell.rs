@@ -8,19 +8,20 @@ use std::{
     thread,
 };
 
-use kvstore::pb::etcdserverpb::{
-    CompactionRequest, CompactionResponse, DefragmentRequest, DefragmentResponse,
-    DeleteRangeRequest, DeleteRangeResponse, RangeRequest, RangeResponse, SnapshotRequest,
-    SnapshotResponse, StatusRequest, StatusResponse, WatchCreateRequest, WatchRequest,
-    WatchResponse, watch_request::RequestUnion,
+use kvstore::{
+    methods::Method,
+    pb::etcdserverpb::{
+        DefragmentRequest, RangeRequest, SnapshotRequest, SnapshotResponse, StatusRequest,
+        StatusResponse, WatchRequest, WatchResponse,
+    },
 };
 use node_bin::grpc::health::{HealthCheckRequest, HealthCheckResponse, ServingStatus};
+use testkit::{request, skip::skip};
 use tonic::{Code, Status};
 
 use crate::{
     cluster::Cluster,
     member::{MemberProcess, Ports, SERVING, command, eventually, get},
-    skip::skip,
 };
 
 const NO_SPACE: &str = "etcdserver: no space left on the disk of this member";
@@ -63,50 +64,35 @@ impl MemberProcess {
 
     fn read(&self, serializable: bool) -> Result<i64, Status> {
         let request = RangeRequest {
-            key: "k".into(),
-            range_end: "l".into(),
             count_only: true,
             serializable,
-            ..Default::default()
+            ..request::range("k", "l")
         };
-        let found: RangeResponse = self.call("/etcdserverpb.KV/Range", request)?;
+        let found = self.call(request)?;
         Ok(found.count)
     }
 
     /// Watches a key that never changes. Returns why the stream has ended.
     pub(crate) fn watch_to_the_end(ports: Ports) -> Status {
-        let create = WatchCreateRequest {
-            key: "quiet".into(),
-            ..Default::default()
-        };
-        let request = WatchRequest {
-            request_union: Some(RequestUnion::CreateRequest(create)),
-        };
-        let responses =
-            ports.stream::<_, WatchResponse>("/etcdserverpb.Watch/Watch", vec![request]);
+        let request = request::create(request::watch("quiet", "", 0));
+        let responses = ports.stream::<_, WatchResponse>(WatchRequest::PATH, vec![request]);
         responses.unwrap_err()
     }
 
     fn backup(&self) -> Result<Vec<SnapshotResponse>, Status> {
-        self.stream(
-            "/etcdserverpb.Maintenance/Snapshot",
-            vec![SnapshotRequest {}],
-        )
+        self.stream(vec![SnapshotRequest {}])
     }
 
     fn status(&self) -> StatusResponse {
-        let status = self.call("/etcdserverpb.Maintenance/Status", StatusRequest {});
-        status.unwrap()
+        self.call(StatusRequest {}).unwrap()
     }
 
     /// Whether `/health`, `/readyz` and the gRPC health service pass. `/livez` must always pass.
     pub(crate) fn probes(&self) -> [bool; 3] {
         let passes = |path| get(self.ports.client, path).0 == 200;
         assert!(passes("/livez"));
-        let check = self.call(
-            "/grpc.health.v1.Health/Check",
-            HealthCheckRequest::default(),
-        );
+        let request = tonic::Request::new(HealthCheckRequest::default());
+        let check = self.ports.send("/grpc.health.v1.Health/Check", request);
         let check: HealthCheckResponse = check.unwrap();
         [
             passes("/health"),
@@ -122,10 +108,9 @@ fn a_follower_with_a_full_disk_sends_its_clients_away_and_comes_back() {
     let Some(small) = on_volume(&cluster.command(2), &cluster.path(2), 32) else {
         return;
     };
-    let mut others = [0, 1].map(|at| MemberProcess::spawn(cluster.command(at), cluster.ports[at]));
+    let mut others = [0, 1].map(|at| cluster.spawn(at));
     others[0].until(SERVING);
-    let mut full = MemberProcess::spawn(small, cluster.ports[2]);
-    full.until(SERVING);
+    let mut full = MemberProcess::serving(small, cluster.ports[2]);
     let ports = full.ports;
     let watcher = thread::spawn(move || MemberProcess::watch_to_the_end(ports));
     eventually("watched", || {
@@ -161,9 +146,10 @@ fn alone_on_volume(data: &Path, megabytes: u32, flags: &[&str]) -> Option<Member
     let ports = Ports::free();
     let mut server = command("m", data, ports);
     server.arg(SMALL_SEGMENTS).args(flags);
-    let mut member = MemberProcess::spawn(on_volume(&server, data, megabytes)?, ports);
-    member.until(SERVING);
-    Some(member)
+    Some(MemberProcess::serving(
+        on_volume(&server, data, megabytes)?,
+        ports,
+    ))
 }
 
 #[test]
@@ -182,20 +168,10 @@ fn a_volume_full_of_history_is_freed_by_compaction_and_defragmentation() {
         }
     });
     assert_eq!(member.read(false).unwrap(), 1, "it has all committed data");
-    let deletion = DeleteRangeRequest {
-        key: "key".into(),
-        ..Default::default()
-    };
-    let deleted = member.call("/etcdserverpb.KV/DeleteRange", deletion);
-    let _: DeleteRangeResponse = deleted.unwrap();
-    let compaction = CompactionRequest {
-        revision: member.revision(),
-        physical: true,
-    };
-    let compacted = member.call("/etcdserverpb.KV/Compact", compaction);
-    let _: CompactionResponse = compacted.unwrap();
-    let packed = member.call("/etcdserverpb.Maintenance/Defragment", DefragmentRequest {});
-    let _: DefragmentResponse = packed.unwrap();
+    member.call(request::delete("key", "")).unwrap();
+    let compacted = member.call(request::physical_compaction(member.revision()));
+    compacted.unwrap();
+    member.call(DefragmentRequest {}).unwrap();
     assert!(member.status().db_size < 1 << 20);
     eventually("well", || member.probes() == [true; 3]);
     member.put("key", &value).unwrap();
@@ -232,7 +208,7 @@ fn the_last_member_gives_status_and_backup_after_a_restart() {
     drop(members);
     assert_eq!(last.terminate().code(), Some(0));
 
-    let mut last = MemberProcess::spawn(cluster.command(2), cluster.ports[2]);
+    let mut last = cluster.spawn(2);
     let log = last
         .until("this member is not ready; answering only status, backups and serializable reads");
     assert!(
@@ -243,7 +219,7 @@ fn the_last_member_gives_status_and_backup_after_a_restart() {
     assert_eq!(last.read(true).unwrap(), 1);
     assert!(!last.backup().unwrap().is_empty());
     assert_eq!(last.probes(), [false; 3]);
-    let _second = MemberProcess::spawn(cluster.command(1), cluster.ports[1]);
+    let _second = cluster.spawn(1);
     last.until("ready to serve client requests");
     eventually("well", || last.probes() == [true; 3]);
 }

@@ -4,19 +4,19 @@ use std::sync::atomic::Ordering::SeqCst;
 
 use kvstore::{
     pb::etcdserverpb::{
-        AlarmMember, AlarmRequest, AlarmResponse, CompactionRequest, CompactionResponse, Compare,
-        DeleteRangeRequest, DeleteRangeResponse, PutRequest, PutResponse, RangeRequest,
-        RangeResponse, RequestOp, ResponseHeader, TxnRequest, TxnResponse,
-        alarm_request::AlarmAction, request_op::Request, response_op,
+        AlarmMember, AlarmRequest, Compare, DeleteRangeRequest, PutRequest, RangeRequest,
+        RequestOp, ResponseHeader, TxnRequest, alarm_request::AlarmAction, request_op::Request,
+        response_op,
     },
     quota::Quota,
 };
+use testkit::request::{self, op};
 use tonic::Code;
 
 use super::{
     Server,
     backend::{CLUSTER, MEMBER, REQUEST_MAX, TERM},
-    put_of, range_of, refusal, server_options, service_options,
+    refusal, server_options, service_options,
 };
 
 fn header_at(revision: i64) -> Option<ResponseHeader> {
@@ -28,16 +28,10 @@ fn header_at(revision: i64) -> Option<ResponseHeader> {
     })
 }
 
-fn op(request: Request) -> RequestOp {
-    RequestOp {
-        request: Some(request),
-    }
-}
-
 fn prefix_of(key: &str, end: &str) -> RangeRequest {
     RangeRequest {
         range_end: end.to_string().into(),
-        ..range_of(key)
+        ..request::get(key)
     }
 }
 
@@ -55,21 +49,14 @@ async fn responses_have_a_header_with_member_and_revision() {
     );
     assert_eq!(range.kvs[0].value, "1");
 
-    let range: RangeResponse = client
-        .call("etcdserverpb.KV/Range", prefix_of("a", "z"))
-        .await
-        .unwrap();
+    let range = client.call(prefix_of("a", "z")).await.unwrap();
     assert_eq!((range.header, range.count), (header_at(3), 2));
 
     let delete = DeleteRangeRequest {
-        key: "a".into(),
-        range_end: "z".into(),
         prev_kv: true,
+        ..request::delete("a", "z")
     };
-    let deleted: DeleteRangeResponse = client
-        .call("etcdserverpb.KV/DeleteRange", delete)
-        .await
-        .unwrap();
+    let deleted = client.call(delete).await.unwrap();
     assert_eq!(
         (deleted.header, deleted.deleted, deleted.prev_kvs.len()),
         (header_at(4), 2, 2)
@@ -87,24 +74,21 @@ async fn only_serializable_reads_work_without_a_quorum() {
 
     let serializable = RangeRequest {
         serializable: true,
-        ..range_of("a")
+        ..request::get("a")
     };
-    let _: RangeResponse = client
-        .call("etcdserverpb.KV/Range", serializable.clone())
-        .await
-        .unwrap();
+    client.call(serializable.clone()).await.unwrap();
     assert_eq!(reads(), 1);
 
     let txn = |success: RangeRequest, failure: RangeRequest| TxnRequest {
-        success: vec![op(Request::RequestRange(success))],
-        failure: vec![op(Request::RequestRange(failure))],
+        success: vec![op(success)],
+        failure: vec![op(failure)],
         ..Default::default()
     };
     let both = txn(serializable.clone(), serializable.clone());
-    let _: TxnResponse = client.call("etcdserverpb.KV/Txn", both).await.unwrap();
+    client.call(both).await.unwrap();
     assert_eq!(reads(), 1);
-    let one = txn(serializable, range_of("a"));
-    let _: TxnResponse = client.call("etcdserverpb.KV/Txn", one).await.unwrap();
+    let one = txn(serializable, request::get("a"));
+    client.call(one).await.unwrap();
     assert_eq!(reads(), 2);
     server.stop().await;
 }
@@ -118,13 +102,10 @@ async fn a_transaction_has_one_revision() {
             key: "a".into(),
             ..Default::default()
         }],
-        success: vec![
-            op(Request::RequestPut(put_of("a", "1"))),
-            op(Request::RequestRange(prefix_of("a", "z"))),
-        ],
+        success: vec![op(request::put("a", "1")), op(prefix_of("a", "z"))],
         ..Default::default()
     };
-    let response: TxnResponse = client.call("etcdserverpb.KV/Txn", txn).await.unwrap();
+    let response = client.call(txn).await.unwrap();
     assert_eq!((response.header, response.succeeded), (header_at(2), true));
     let Some(response_op::Response::ResponseRange(range)) = &response.responses[1].response else {
         panic!("{response:?}")
@@ -133,11 +114,8 @@ async fn a_transaction_has_one_revision() {
     // Only the outer header identifies the member.
     assert_eq!(range.header.map(|header| header.member_id), Some(0));
 
-    let read = TxnRequest {
-        success: vec![op(Request::RequestRange(prefix_of("a", "z")))],
-        ..Default::default()
-    };
-    let response: TxnResponse = client.call("etcdserverpb.KV/Txn", read).await.unwrap();
+    let read = request::txn([prefix_of("a", "z")]);
+    let response = client.call(read).await.unwrap();
     assert_eq!(
         (
             response.header,
@@ -156,22 +134,15 @@ async fn a_physical_compaction_returns_after_the_rows_are_deleted() {
     for value in ["1", "2", "3"] {
         client.put("a", value).await.unwrap();
     }
-    let compaction = CompactionRequest {
-        revision: 3,
-        physical: true,
-    };
-    let response: CompactionResponse = client
-        .call("etcdserverpb.KV/Compact", compaction)
-        .await
-        .unwrap();
+    let compaction = request::physical_compaction(3);
+    let response = client.call(compaction).await.unwrap();
     assert_eq!(response.header, header_at(4));
     assert_eq!(
         node_member::backend::ServerBackend::reader(&*server.member).finished_compaction(),
         3
     );
 
-    let again: Result<CompactionResponse, _> =
-        client.call("etcdserverpb.KV/Compact", compaction).await;
+    let again = client.call(compaction).await;
     assert_eq!(refusal(again).0, Code::OutOfRange);
     server.stop().await;
 }
@@ -183,26 +154,12 @@ async fn invalid_requests_get_etcd_s_errors() {
     for value in ["1", "2", "3"] {
         client.put("a", value).await.unwrap();
     }
-    let compaction = CompactionRequest {
-        revision: 3,
-        physical: false,
-    };
-    let _: CompactionResponse = client
-        .call("etcdserverpb.KV/Compact", compaction)
-        .await
-        .unwrap();
-    let range =
-        |request: RangeRequest| client.call::<_, RangeResponse>("etcdserverpb.KV/Range", request);
-    let put = |request: PutRequest| client.call::<_, PutResponse>("etcdserverpb.KV/Put", request);
-    let txn = |success: Vec<RequestOp>| {
-        let request = TxnRequest {
-            success,
-            ..Default::default()
-        };
-        client.call::<_, TxnResponse>("etcdserverpb.KV/Txn", request)
-    };
+    client.call(request::compaction(3)).await.unwrap();
+    let range = |request: RangeRequest| client.call(request);
+    let put = |request: PutRequest| client.call(request);
+    let txn = |success: Vec<RequestOp>| client.call(request::txn(success));
 
-    let empty = refusal(range(range_of("")).await);
+    let empty = refusal(range(request::get("")).await);
     assert_eq!(
         empty,
         (
@@ -210,24 +167,17 @@ async fn invalid_requests_get_etcd_s_errors() {
             "etcdserver: key is not provided".into()
         )
     );
-    assert_eq!(refusal(put(put_of("", "v")).await), empty);
+    assert_eq!(refusal(put(request::put("", "v")).await), empty);
     let nothing = DeleteRangeRequest::default();
-    assert_eq!(
-        refusal(
-            client
-                .call::<_, DeleteRangeResponse>("etcdserverpb.KV/DeleteRange", nothing)
-                .await
-        ),
-        empty
-    );
+    assert_eq!(refusal(client.call(nothing).await), empty);
 
     let at = |revision| RangeRequest {
         revision,
-        ..range_of("a")
+        ..request::get("a")
     };
     let sorted = RangeRequest {
         sort_target: 9,
-        ..range_of("a")
+        ..request::get("a")
     };
     let cases = [
         (
@@ -249,7 +199,7 @@ async fn invalid_requests_get_etcd_s_errors() {
             refusal(
                 put(PutRequest {
                     ignore_value: true,
-                    ..put_of("a", "v")
+                    ..request::put("a", "v")
                 })
                 .await,
             ),
@@ -261,7 +211,7 @@ async fn invalid_requests_get_etcd_s_errors() {
                 put(PutRequest {
                     ignore_lease: true,
                     lease: 5,
-                    ..put_of("a", "v")
+                    ..request::put("a", "v")
                 })
                 .await,
             ),
@@ -272,7 +222,7 @@ async fn invalid_requests_get_etcd_s_errors() {
             refusal(
                 put(PutRequest {
                     ignore_value: true,
-                    ..put_of("new", "")
+                    ..request::put("new", "")
                 })
                 .await,
             ),
@@ -283,7 +233,7 @@ async fn invalid_requests_get_etcd_s_errors() {
             refusal(
                 put(PutRequest {
                     lease: 5,
-                    ..put_of("a", "v")
+                    ..request::put("a", "v")
                 })
                 .await,
             ),
@@ -291,12 +241,12 @@ async fn invalid_requests_get_etcd_s_errors() {
             "etcdserver: requested lease not found",
         ),
         (
-            refusal(txn(vec![op(Request::RequestRange(range_of("a"))); 5]).await),
+            refusal(txn(vec![op(request::get("a")); 5]).await),
             Code::InvalidArgument,
             "etcdserver: too many operations in txn request",
         ),
         (
-            refusal(txn(vec![op(Request::RequestPut(put_of("a", ""))); 2]).await),
+            refusal(txn(vec![op(request::put("a", "")); 2]).await),
             Code::InvalidArgument,
             "etcdserver: duplicate key given in txn request",
         ),
@@ -325,27 +275,17 @@ async fn a_transaction_that_cannot_read_history_is_refused_before_it_is_proposed
     for value in ["1", "2", "3"] {
         client.put("a", value).await.unwrap();
     }
-    let compaction = CompactionRequest {
-        revision: 3,
-        physical: false,
-    };
-    let _: CompactionResponse = client
-        .call("etcdserverpb.KV/Compact", compaction)
-        .await
-        .unwrap();
+    client.call(request::compaction(3)).await.unwrap();
     let write_and_read = |revision| {
         let range = RangeRequest {
             revision,
-            ..range_of("a")
+            ..request::get("a")
         };
-        let request = TxnRequest {
-            success: vec![
-                op(Request::RequestPut(put_of("b", ""))),
-                op(Request::RequestRange(range)),
-            ],
-            ..Default::default()
-        };
-        client.call::<_, TxnResponse>("etcdserverpb.KV/Txn", request)
+        let request = request::txn([
+            Request::RequestPut(request::put("b", "")),
+            Request::RequestRange(range),
+        ]);
+        client.call(request)
     };
     let proposed = server.member.status_applied();
     for (revision, text) in [
@@ -383,35 +323,21 @@ async fn a_full_store_raises_one_alarm_and_still_allows_reads_and_deletes() {
         "one alarm was proposed"
     );
 
-    let get = AlarmRequest::default();
-    let alarms: AlarmResponse = client
-        .call("etcdserverpb.Maintenance/Alarm", get)
-        .await
-        .unwrap();
+    let alarms = client.call(AlarmRequest::default()).await.unwrap();
     let raised = AlarmMember {
         member_id: MEMBER.0,
         alarm: 1,
     };
     assert_eq!(alarms.alarms, [raised]);
     assert_eq!(client.get("a").await.unwrap().count, 0);
-    let delete = DeleteRangeRequest {
-        key: "a".into(),
-        ..Default::default()
-    };
-    let _: DeleteRangeResponse = client
-        .call("etcdserverpb.KV/DeleteRange", delete)
-        .await
-        .unwrap();
+    client.call(request::delete("a", "")).await.unwrap();
 
     let disarm = AlarmRequest {
         action: AlarmAction::Deactivate as i32,
         member_id: MEMBER.0,
         alarm: 1,
     };
-    let disarmed: AlarmResponse = client
-        .call("etcdserverpb.Maintenance/Alarm", disarm)
-        .await
-        .unwrap();
+    let disarmed = client.call(disarm).await.unwrap();
     assert_eq!(disarmed.alarms, [raised]);
     server.stop().await;
 }

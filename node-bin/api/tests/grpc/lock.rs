@@ -4,23 +4,23 @@ use std::time::Duration;
 
 use kvstore::pb::v3lockpb::{LockRequest, LockResponse, UnlockRequest, UnlockResponse};
 use node_member::backend::ServerBackend;
+use testkit::request;
 use tokio::{task::JoinHandle, time::timeout};
 use tonic::{Code, Status};
 
-use super::{Client, Server, range_of, refusal};
+use super::{Client, Server, refusal};
 
 const DEADLINE: Duration = Duration::from_secs(20);
 
 impl Client {
     async fn lock(&self, name: &str, lease: i64) -> Result<LockResponse, Status> {
         let name = name.to_string().into();
-        self.call("v3lockpb.Lock/Lock", LockRequest { name, lease })
-            .await
+        self.call(LockRequest { name, lease }).await
     }
 
     async fn unlock(&self, key: &str) -> Result<UnlockResponse, Status> {
         let key = key.to_string().into();
-        self.call("v3lockpb.Lock/Unlock", UnlockRequest { key })
+        self.call_at("v3lockpb.Lock/Unlock", UnlockRequest { key })
             .await
     }
 
@@ -109,7 +109,7 @@ async fn a_stopping_member_keeps_the_keys_of_waiting_callers() {
     server.stop().await;
     let stopped = (Code::Unavailable, "etcdserver: server stopped".to_string());
     assert_eq!(refusal(waiting.await.unwrap()), stopped);
-    let place = member.reader().range(&range_of("l/2")).unwrap();
+    let place = member.reader().range(&request::get("l/2")).unwrap();
     assert_eq!(place.count, 1);
 }
 

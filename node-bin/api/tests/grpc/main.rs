@@ -2,9 +2,6 @@
 
 mod admission;
 mod auth;
-#[allow(dead_code, reason = "each test uses its part")]
-#[path = "../../../../transport-http/tests/common/authority.rs"]
-mod authority;
 mod backend;
 mod budget;
 mod cluster;
@@ -18,9 +15,6 @@ mod maintenance;
 mod metrics;
 mod pieces;
 mod rules;
-#[allow(dead_code, reason = "each test uses its part")]
-#[path = "../../../tests/common/scrape.rs"]
-mod scrape;
 mod security;
 mod server;
 mod streams;
@@ -32,7 +26,8 @@ use std::{net::SocketAddr, sync::Arc, time::Duration};
 use axum::routing::get;
 use futures_util::Stream;
 use kvstore::{
-    pb::etcdserverpb::{PutRequest, PutResponse, RangeRequest, RangeResponse},
+    methods::Method,
+    pb::etcdserverpb::{PutResponse, RangeResponse},
     quota::Quota,
 };
 use node_api::{
@@ -50,6 +45,7 @@ use node_host::listen::PeerListener;
 use node_member::in_flight::{InFlight, InFlightOptions};
 use node_telemetry::metrics::{Metrics, ServerMetrics};
 use prost::Message;
+use testkit::{request, scrape};
 use tokio::{net::TcpListener, task::JoinHandle};
 use tokio_util::sync::CancellationToken;
 use tonic::{
@@ -177,13 +173,7 @@ impl Server {
 
     /// The value of a series in the rendered metrics.
     fn metric(&self, series: &str) -> f64 {
-        let text = self.metrics.render();
-        let line = text
-            .lines()
-            .find_map(|line| line.strip_prefix(series)?.strip_prefix(' '));
-        line.unwrap_or_else(|| panic!("{series} in\n{text}"))
-            .parse()
-            .unwrap()
+        scrape::value(&self.metrics.render(), series)
     }
 
     async fn stop(self) {
@@ -205,8 +195,13 @@ impl Client {
         client
     }
 
+    /// Calls the method of this request.
+    async fn call<Q: Method>(&self, request: Q) -> Result<Q::Response, Status> {
+        self.call_at(&Q::PATH[1..], request).await
+    }
+
     /// Calls `package.Service/Method`.
-    async fn call<Q, A>(&self, method: &str, request: Q) -> Result<A, Status>
+    async fn call_at<Q, A>(&self, method: &str, request: Q) -> Result<A, Status>
     where
         Q: Message + Default + 'static,
         A: Message + Default + 'static,
@@ -249,26 +244,11 @@ impl Client {
     }
 
     async fn put(&self, key: &str, value: &str) -> Result<PutResponse, Status> {
-        self.call("etcdserverpb.KV/Put", put_of(key, value)).await
+        self.call(request::put(key, value)).await
     }
 
     async fn get(&self, key: &str) -> Result<RangeResponse, Status> {
-        self.call("etcdserverpb.KV/Range", range_of(key)).await
-    }
-}
-
-fn put_of(key: &str, value: &str) -> PutRequest {
-    PutRequest {
-        key: key.to_string().into(),
-        value: value.to_string().into(),
-        ..Default::default()
-    }
-}
-
-fn range_of(key: &str) -> RangeRequest {
-    RangeRequest {
-        key: key.to_string().into(),
-        ..Default::default()
+        self.call(request::get(key)).await
     }
 }
 

@@ -14,6 +14,7 @@ use bytes::Bytes;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use kvstore::pb::etcdserverpb::{RequestOp, TxnRequest, request_op::Request};
 use rand::Rng;
+use testkit::request::put;
 use tokio::{
     io::{self, AsyncReadExt},
     net::{TcpListener, TcpStream},
@@ -31,7 +32,7 @@ use super::{
     writing::puts_beside,
 };
 use crate::{
-    client::{Client, block_on, put},
+    client::{Client, block_on},
     cluster::Cluster,
     kubernetes,
     steps::move_leader,

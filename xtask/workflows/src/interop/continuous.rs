@@ -6,10 +6,11 @@
 use std::{path::Path, time::Duration};
 
 use kvstore::pb::etcdserverpb::{LeaseGrantRequest, PutRequest};
+use testkit::request::put;
 
 use super::MIXED;
 use crate::{
-    client::{Client, block_on, put},
+    client::{Client, block_on},
     cluster::Cluster,
     go_etcd::GoEtcd,
     http_client,

@@ -1,0 +1,18 @@
+//! The test kit: what the tests of all crates, the workflows and the simulator share. It is not published.
+//!
+//! Invariant: it depends on no store, raft node or transport, so their tests can use it and its model stays independent.
+
+pub mod authority;
+pub mod background;
+pub mod keyspace;
+pub mod recorder;
+pub mod relay;
+pub mod request;
+pub mod skip;
+pub mod warnings;
+
+// `cargo xtask up` needs these too, and must not wait for the dependencies of this crate.
+pub use xtask::{go_etcd, process, scrape, workspace};
+
+#[doc(hidden)]
+pub use kvstore_pb::etcdserverpb::InternalRaftRequest;
