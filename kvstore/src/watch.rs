@@ -60,7 +60,7 @@ use parking_lot::{Mutex, MutexGuard};
 
 use self::{
     catch_up::catch_up,
-    follow::{follow, skip_unwatched},
+    follow::follow,
     interval_index::Interval,
     options::Options,
     piece::RowSource,
@@ -121,13 +121,7 @@ impl WatchHub {
 
     /// Signals that there are new revisions. Never blocks.
     pub(crate) fn publish(&self) {
-        // Waking the thread that delivers costs more than looking at the keys.
-        let is_delivered = self.inner.registry.try_lock().is_some_and(|mut registry| {
-            skip_unwatched(&mut registry, &self.inner.shared.load().state.keyspace)
-        });
-        if !is_delivered {
-            self.inner.published.notify();
-        }
+        self.inner.published.notify();
     }
 
     /// Sets how many bytes of events all streams together hold for slow clients; by default 64 MiB. Beyond that, a stream

@@ -59,29 +59,6 @@ pub(super) fn follow(
     Ok(Some(registry.send(keyspace, piece, notifications, wakers)))
 }
 
-/// Passes over a single new revision that no watcher wants. Returns whether nothing is left to deliver.
-pub(super) fn skip_unwatched(registry: &mut Registry, keyspace: &Arc<Keyspace>) -> bool {
-    let published = keyspace.current();
-    let Some(head) = registry.head.as_mut() else {
-        return false;
-    };
-    if !Arc::ptr_eq(&head.keyspace, keyspace)
-        || head.delivered + 1 != published
-        || !registry.progress_requested.is_empty()
-    {
-        return false;
-    }
-    let (view, span) = (keyspace.unpinned_view(), (published, published));
-    let (index, limits) = (Some(&registry.index), registry.limits.step);
-    let piece = Piece::read_rows(&view, index, span, limits, RowSource::Memory);
-    // The delivery reports an error.
-    let is_unwatched = matches!(piece, Ok(Some(piece)) if piece.hits.is_empty());
-    if is_unwatched && head.partly_delivered.is_none() {
-        head.advance(published);
-    }
-    head.delivered == published
-}
-
 /// Reads a piece while others use the registry. Its hits and previous records are those for the watchers at the return.
 /// `None` if the synced watchers no longer need it.
 fn read_unlocked(
