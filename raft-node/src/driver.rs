@@ -112,6 +112,8 @@ pub(crate) struct Driver {
     appended: Appended,
     forwarded: Forwarded,
     commits: Commits,
+    /// Whether a heartbeat has come since the last append.
+    follows_heartbeat: bool,
     flows: Flows,
     /// Reused for the ids of the followers. Empty between calls.
     followers: Vec<u64>,
@@ -184,6 +186,7 @@ impl Driver {
             appended: Appended::default(),
             forwarded: Forwarded::default(),
             commits: Commits::default(),
+            follows_heartbeat: false,
             flows: Flows::default(),
             followers: Vec::new(),
             changes: Changes::default(),

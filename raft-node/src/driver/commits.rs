@@ -3,16 +3,19 @@
 //! raft-rs would send an empty append after each commit, and every follower would answer it. With one client, that is
 //! half of all messages of a put. Appends and heartbeats carry the commit index anyway, so it waits a moment for one
 //! of them. It is sent at once if the client of a follower waits for the entry, and during a configuration change.
-//! A follower does not answer an append that only brings the commit index.
+//! A follower mostly does not answer an append that only brings the commit index.
 //!
 //! Invariants:
 //!
 //! * A reachable follower with room in its window learns of a commit at most `commit_delay` after the leader.
-//! * An append that a leader repeats is answered.
+//! * The first append after a heartbeat is answered, and so is one that commits a configuration change.
 
-use std::time::Duration;
+use std::{mem, time::Duration};
 
-use raft::{StateRole, eraftpb};
+use raft::{
+    GetEntriesContext, StateRole,
+    eraftpb::{self, EntryType},
+};
 
 use super::Driver;
 
@@ -68,14 +71,27 @@ impl Driver {
     /// Steps an append, and drops the response if the append has only raised the commit index.
     ///
     /// The leader needs no such response: an entry of its own term came with an earlier append, which had one. If that was
-    /// lost, the leader asks again after a heartbeat, and then the commit index does not rise.
+    /// lost, the leader asks again after a heartbeat.
     pub(super) fn step_append(&mut self, append: eraftpb::Message) -> raft::Result<()> {
+        let may_be_probe = mem::take(&mut self.follows_heartbeat);
         let is_known = append.entries.is_empty() && append.log_term == append.term;
         let raft = &self.raw.raft;
-        let (committed, messages) = (raft.raft_log.committed, raft.msgs.len());
+        let (before, messages) = (raft.raft_log.committed, raft.msgs.len());
         self.raw.step(append)?;
         let raft = &mut self.raw.raft;
-        if is_known && raft.raft_log.committed > committed {
+        let log = &raft.raft_log;
+        if may_be_probe || !is_known || log.committed == before {
+            return Ok(());
+        }
+        // A leader that removes itself waits for the commit index in the response; see `changes`.
+        let is_normal = |entry: &eraftpb::Entry| entry.get_entry_type() == EntryType::EntryNormal;
+        let committed = log.slice(
+            before + 1,
+            log.committed + 1,
+            None,
+            GetEntriesContext::empty(false),
+        );
+        if committed.is_ok_and(|entries| entries.iter().all(is_normal)) {
             raft.msgs.truncate(messages);
         }
         Ok(())
@@ -125,7 +141,7 @@ impl Driver {
 mod tests {
     use transport_core::{
         MemberId,
-        raftpb::{Entry, Message, MessageType},
+        raftpb::{ConfChange, Entry, Message, MessageType},
     };
 
     use crate::driver::harness::{Harness, from};
@@ -192,35 +208,67 @@ mod tests {
         assert_eq!(alone.driver.due(), None);
     }
 
-    #[test]
-    fn a_follower_answers_all_appends_but_one_that_only_raises_the_commit_index() {
-        let mut harness = Harness::new(3);
-        let mut answers = |term, (index, log_term), entries, commit| {
-            harness.receive(Message {
-                index,
-                log_term,
-                entries,
-                commit,
-                ..from(2, MessageType::Append, term)
-            });
-            harness.persist();
-            let answers = harness.sent(MessageType::AppendResponse);
-            let answers: Vec<_> = answers.iter().map(|m| (m.index, m.reject)).collect();
-            (answers, harness.driver.status().committed)
-        };
-        let entry = |index| Entry {
+    /// Gives a follower an append at the index and term `at`. Returns index and commit index of its response.
+    fn answer(
+        follower: &mut Harness,
+        at: (u64, u64),
+        entries: Vec<Entry>,
+        commit: u64,
+    ) -> Option<(u64, u64)> {
+        follower.receive(Message {
+            index: at.0,
+            log_term: at.1,
+            entries,
+            commit,
+            ..from(2, MessageType::Append, 2)
+        });
+        follower.persist();
+        assert_eq!(follower.driver.status().committed, commit);
+        let answer = follower.sent(MessageType::AppendResponse).pop();
+        answer.map(|answer| (answer.index, answer.commit))
+    }
+
+    fn entry(index: u64) -> Entry {
+        Entry {
             index,
             term: 2,
             ..Entry::default()
+        }
+    }
+
+    #[test]
+    fn a_follower_does_not_answer_an_append_that_only_raises_the_commit_index() {
+        let follower = &mut Harness::new(3);
+        assert_eq!(
+            answer(follower, (1, 1), (2..=5).map(entry).collect(), 2),
+            Some((5, 2))
+        );
+        assert_eq!(answer(follower, (5, 2), vec![], 3), None);
+        assert_eq!(
+            answer(follower, (5, 2), vec![], 3),
+            Some((5, 3)),
+            "repeated"
+        );
+        follower.receive(from(2, MessageType::Heartbeat, 2));
+        assert_eq!(answer(follower, (5, 2), vec![], 4), Some((5, 4)), "a probe");
+        assert_eq!(answer(follower, (5, 2), vec![], 5), None);
+    }
+
+    #[test]
+    fn a_follower_confirms_the_commit_of_a_configuration_change() {
+        let follower = &mut Harness::new(2);
+        let change = Entry {
+            entry_type: 1,
+            data: ConfChange {
+                change_type: 1,
+                node_id: 2,
+                ..ConfChange::default()
+            }
+            .encode_gogo(),
+            ..entry(2)
         };
-        let stored = |index| vec![(index, false)];
-        assert_eq!(answers(2, (1, 1), vec![entry(2)], 1), (stored(2), 1));
-        assert_eq!(answers(2, (2, 2), vec![], 2), (vec![], 2));
-        assert_eq!(answers(2, (2, 2), vec![], 2), (stored(2), 2), "repeated");
-        let two = vec![entry(3), entry(4)];
-        assert_eq!(answers(2, (2, 2), two, 3), (stored(4), 3));
-        assert_eq!(answers(2, (5, 2), vec![], 5), (vec![(5, true)], 3));
-        assert_eq!(answers(3, (4, 2), vec![], 4), (stored(4), 4), "a new term");
+        assert_eq!(answer(follower, (1, 1), vec![change], 1), Some((2, 1)));
+        assert_eq!(answer(follower, (2, 2), vec![], 2), Some((2, 2)));
     }
 
     #[test]

@@ -80,6 +80,7 @@ impl Driver {
                 return;
             }
             MessageType::Append | MessageType::Propose => copy_small_payloads(&mut message),
+            MessageType::Heartbeat => self.follows_heartbeat = true,
             // Leadership would come back at once.
             MessageType::TimeoutNow if self.holds_up().is_some() => return,
             _ if self.is_leader() => self.notice_response(kind, &message),

@@ -42,7 +42,7 @@ const MAPS: &str = "/api/v1/namespaces/default/configmaps";
 
 /// A cluster with its API server.
 struct Stage {
-    _watches: JoinSet<Outcome>,
+    watches: JoinSet<Outcome>,
     connection: Connection,
     _api: ApiServer,
     cluster: Cluster,
@@ -122,7 +122,7 @@ impl Stage {
             watches.spawn(async move { connection.watch(path).await });
         }
         Ok(Stage {
-            _watches: watches,
+            watches,
             connection,
             _api: api,
             cluster,
@@ -169,6 +169,9 @@ impl Stage {
         });
         block_on(async { tokio::try_join!(try_join_all(renewals), try_join_all(changes)) })?;
         let cores = (cpu(&self.cluster)? - used) / begun.elapsed().as_secs_f64();
+        if let Some(ended) = self.watches.try_join_next() {
+            return Err(format!("a watch has ended: {ended:?}"));
+        }
         let after = block_on(self.connection.text("/metrics"))?;
         let mean_us = |name: &str, label: &str| {
             let growth = |part: &str| {

@@ -1,4 +1,4 @@
-//! A cluster of one Go member and one of ours, whose leader removes itself.
+//! Clusters of two members, whose leader removes itself.
 //!
 //! Our member stays until one of ours confirms the removal. Go's members never do, so it must not wait for them.
 
@@ -17,10 +17,14 @@ use crate::{
 
 /// Lets our leader leave, and then Go's.
 pub fn pairs(server: &Path, go: &GoEtcd) -> Outcome {
-    if !Cluster::new(&[server, &go.etcd], &[])?.run(first_leaves)? {
-        return Err("our leader left, but did not report success".into());
+    for (other, name) in [(server, "our other member"), (&go.etcd, "the Go member")] {
+        if !Cluster::new(&[server, other], &[])?.run(first_leaves)? {
+            return Err(format!(
+                "our leader left {name}, but did not report success"
+            ));
+        }
+        println!("our leader left, and {name} takes writes");
     }
-    println!("our leader left, and the Go member takes writes");
     // Go's leader may end before it has answered.
     Cluster::new(&[&go.etcd, server], &[])?.run(first_leaves)?;
     println!("Go's leader left, and our member takes writes");
