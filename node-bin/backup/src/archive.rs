@@ -109,7 +109,7 @@ impl Archive {
         let bytes = bytes.ok_or_else(|| {
             BackupError::damaged(
                 history.id,
-                "its object `info` is missing, so it cannot be replayed; `age -d` and `gunzip` still open a base",
+                "its object `info` is missing, so it cannot be replayed; move it away, and open its bases with `age` and `gunzip`",
             )
         })?;
         Info::parse(name, &self.content(name, bytes, INFO_BYTES_MAX)?)

@@ -37,9 +37,9 @@ pub(crate) trait Sink: Send + Sync {
         Ok(())
     }
 
-    /// Stores an object durably, whole or not at all. If it exists, it stays and the call succeeds: names are unique, so
-    /// an earlier attempt has stored it.
-    fn create(&self, name: Name, content: Content<'_>) -> io::Result<()>;
+    /// Stores an object durably, whole or not at all. Returns whether it is new. If it exists, it stays: names are
+    /// unique, so an earlier attempt has stored it.
+    fn create(&self, name: Name, content: Content<'_>) -> io::Result<bool>;
 }
 
 /// What the commands can do with a bucket.

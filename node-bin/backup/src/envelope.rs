@@ -118,8 +118,14 @@ pub(crate) fn read_keys<T>(
         let text = io::read_to_string(File::open(path)?.take(KEY_FILE_BYTES_MAX))?;
         parse(&text).map_err(io::Error::other)
     };
+    // People give the key in place of its file.
+    let is_key = path.to_string_lossy().contains("AGE-SECRET-KEY-");
     read().map_err(|source| BackupError::KeyFile {
-        path: path.into(),
+        path: if is_key {
+            "(a key, not a file)".into()
+        } else {
+            path.into()
+        },
         source,
     })
 }

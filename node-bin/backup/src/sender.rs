@@ -19,7 +19,6 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-use bytes::Bytes;
 use kvstore::{Reader, SharedRecorder, Store};
 use node_telemetry::metrics::declared::{BACKUP_COVERED, BACKUP_QUEUE};
 use parking_lot::Mutex;
@@ -95,6 +94,30 @@ impl Destination {
             }
         }
     }
+
+    /// Returns whether the object is new. It is not encrypted, so that `list` needs no key.
+    fn create_info(&self, history: HistoryId, info: &Info) -> io::Result<bool> {
+        let (name, json) = (Name::Info(history), serde_json::to_vec(info)?);
+        let plain = Recipients::default();
+        (self.sink).create(name, &mut |to| plain.seal(name, &mut &json[..], to))
+    }
+
+    /// Fails with [`Lost`] if the bucket no longer has the history. The sender cannot read, so it creates `info` again. No
+    /// error proves a loss: a proxy may answer 404 while the bucket restarts.
+    fn confirm(&self, history: HistoryId, info: &Info) -> io::Result<()> {
+        match self.create_info(history, info)? {
+            true => Err(io::Error::other(Lost)),
+            false => Ok(()),
+        }
+    }
+}
+
+#[derive(Debug, thiserror::Error)]
+#[error("the earlier objects of this history are gone, so a new one begins")]
+struct Lost;
+
+fn is_lost(error: &io::Error) -> bool {
+    error.get_ref().is_some_and(|error| error.is::<Lost>())
 }
 
 /// The settings of a [`Sender`].
@@ -209,20 +232,34 @@ impl Sender {
     /// Returns `None` when the run of entries has ended, and `Some` when the queue is closed and empty.
     async fn send_history(&self, run: Run) -> Option<()> {
         let history = HistoryId(rand::random());
-        let mut info = self.options.info.clone();
-        info.began_ms = self.now_ms();
-        // Numbers and texts always serialise.
-        let info = serde_json::to_vec(&info).unwrap_or_default();
-        self.store(run, Name::Info(history), info).await?;
-        self.coverage.lock().began(history, run);
+        let info = self.info(self.now_ms());
+        let own = info.clone();
+        let create = move |to: &Destination, _| to.create_info(history, &own).map(drop);
+        self.store(run, Name::Info(history), create).await?;
+        self.coverage.lock().began(history, info.began_ms, run);
         tracing::info!(%history, url = self.destination.url, "began a backup history");
         loop {
             match self.queue.next(run).await {
-                Next::Segment(name, content) => {
-                    let bytes = content.len() as u64;
-                    self.store(run, Name::Segment(history, name), content)
-                        .await?;
-                    self.coverage.lock().stored_segment(name.last, bytes);
+                Next::Segment(segment, content) => {
+                    let (name, bytes) = (Name::Segment(history, segment), content.len() as u64);
+                    // A retry sends the same bytes.
+                    let (info, mut sealed) = (info.clone(), Vec::new());
+                    let create = move |to: &Destination, is_retry| {
+                        if is_retry {
+                            // The bucket may have come back empty.
+                            to.confirm(history, &info)?;
+                        }
+                        if sealed.is_empty() {
+                            let mut object = Vec::new();
+                            to.recipients.seal(name, &mut &content[..], &mut object)?;
+                            sealed = object;
+                        }
+                        to.sink
+                            .create(name, &mut |to| to.write_all(&sealed))
+                            .map(drop)
+                    };
+                    self.store(run, name, create).await?;
+                    self.coverage.lock().stored_segment(segment.last, bytes);
                 }
                 Next::Gap => return None,
                 Next::Closed => return Some(()),
@@ -230,30 +267,17 @@ impl Sender {
         }
     }
 
-    /// Uploads the same bytes until that succeeds. Returns `None` if the run has ended before.
-    async fn store(&self, run: Run, name: Name, content: Vec<u8>) -> Option<()> {
-        let (content, mut sealed) = (Bytes::from(content), None::<Bytes>);
+    /// Repeats `create` until it succeeds, and tells it whether it has failed before. Returns `None` if the run ends first.
+    async fn store(
+        &self,
+        run: Run,
+        name: Name,
+        create: impl FnMut(&Destination, bool) -> io::Result<()> + Send + 'static,
+    ) -> Option<()> {
+        let (create, mut is_retry) = (Arc::new(Mutex::new(create)), false);
         while self.queue.run() == run {
-            let (to, content, earlier) = (self.destination.clone(), content.clone(), sealed.take());
-            let attempt = self.blocking(move || {
-                let sealed = match earlier {
-                    Some(sealed) => sealed,
-                    None => {
-                        let mut sealed = Vec::new();
-                        let plain = Recipients::default();
-                        let keys = if let Name::Info(_) = name {
-                            &plain
-                        } else {
-                            &to.recipients
-                        };
-                        keys.seal(name, &mut &content[..], &mut sealed)?;
-                        sealed.into()
-                    }
-                };
-                let created = to.sink.create(name, &mut |to| to.write_all(&sealed));
-                Ok((sealed, created))
-            });
-            let mut attempt = pin!(attempt);
+            let (to, create) = (self.destination.clone(), create.clone());
+            let mut attempt = pin!(self.blocking(move || create.lock()(&to, is_retry)));
             let outcome = loop {
                 match timeout(STALLED, &mut attempt).await {
                     Ok(outcome) => break outcome,
@@ -264,15 +288,11 @@ impl Sender {
                     ),
                 }
             };
-            let error = match outcome {
-                Ok((_, Ok(()))) => return Some(()),
-                Ok((bytes, Err(error))) => {
-                    sealed = Some(bytes);
-                    error
-                }
-                Err(error) => error,
+            let Err(error) = outcome else {
+                return Some(());
             };
             self.upload_failed(run, name, error);
+            is_retry = true;
             let pause = self
                 .draining
                 .run_until_cancelled(sleep(self.scaled(INTERVAL)));
@@ -289,8 +309,7 @@ impl Sender {
             ErrorKind::InvalidData => Reason::Disk,
             _ => Reason::Bucket,
         };
-        if error.kind() == ErrorKind::NotFound && !matches!(name, Name::Info(_)) {
-            // The bucket or the history's directory is gone, and the earlier objects with it.
+        if is_lost(&error) {
             self.coverage.lock().lost(name.history());
             self.queue.end(run);
         }
@@ -304,6 +323,12 @@ impl Sender {
         work: impl FnOnce() -> io::Result<T> + Send + 'static,
     ) -> io::Result<T> {
         self.threads.spawn_blocking(work).await?
+    }
+
+    fn info(&self, began_ms: u64) -> Info {
+        let mut info = self.options.info.clone();
+        info.began_ms = began_ms;
+        info
     }
 
     fn scaled(&self, time: Duration) -> Duration {

@@ -1,7 +1,7 @@
 //! A bucket in a folder.
 //!
 //! Invariant: only `info` creates directories, and never the folder itself. So nothing is written where a volume is not
-//! mounted any more, or into a history that was deleted.
+//! mounted any more, and the sender notices a history that was deleted.
 
 use std::{
     fs::{self, DirBuilder, DirEntry, File},
@@ -99,20 +99,17 @@ impl Sink for Folder {
             .map_err(|source| BackupError::Folder { path, source })
     }
 
-    fn create(&self, name: Name, content: Content<'_>) -> io::Result<()> {
-        let history = name.history();
-        // Not `NotFound`: the history is not lost, and goes on when its volume is back.
-        self.check_volume().map_err(|error| match error.kind() {
-            ErrorKind::NotFound => io::Error::other("the folder is missing; create or mount it"),
-            _ => error,
-        })?;
+    fn create(&self, name: Name, content: Content<'_>) -> io::Result<bool> {
+        let (history, mut is_new) = (name.history(), false);
         if let Name::Info(_) = name {
+            self.check_volume()?;
             for inner in DIRECTORIES {
                 let dir = self.path(format!("{history}/{inner}"));
                 match DirBuilder::new().mode(0o700).create(&dir) {
                     Err(error) if error.kind() != ErrorKind::AlreadyExists => return Err(error),
-                    _ => sync_parent(&dir)?,
+                    created => is_new |= created.is_ok(),
                 }
+                sync_parent(&dir)?;
             }
         }
         let mut unfinished = tempfile::Builder::new();
@@ -125,8 +122,9 @@ impl Sink for Folder {
         // Many network file systems have no exclusive rename. None is needed: a history has one writer.
         if !exists(&path)? {
             file.persist(&path)?;
+            is_new = true;
         }
-        sync_parent(&path)
+        sync_parent(&path).map(|()| is_new)
     }
 }
 
@@ -193,7 +191,7 @@ mod tests {
     fn a_listing_ends_with_the_segments_that_were_there_when_it_began() {
         let dir = tempfile::tempdir().unwrap();
         let folder = Folder::new(dir.path().to_str().unwrap());
-        let create = |name| folder.create(name, &mut |_| Ok(())).unwrap();
+        let create = |name| drop(folder.create(name, &mut |_| Ok(())));
         let segment = |index| {
             let name = SegmentName {
                 first: index,

@@ -150,6 +150,11 @@ fn classified(error: Error) -> io::Error {
         _ => ErrorKind::Other,
     };
     let text = error.to_string().replace(char::is_control, " ");
+    // The rest of S3's answer only repeats the request, perhaps with its token.
+    let text = text
+        .split_inclusive("</Message>")
+        .next()
+        .unwrap_or_default();
     io::Error::new(kind, text.chars().take(ERROR_CHARS_MAX).collect::<String>())
 }
 
@@ -178,12 +183,12 @@ impl Upload<'_> {
         Ok(())
     }
 
-    fn finish(&mut self) -> io::Result<()> {
+    fn finish(&mut self) -> io::Result<bool> {
         if self.parts.is_some() {
             self.send_part()?;
         }
         if let Some(parts) = &mut self.parts {
-            return self.s3.wait(parts.complete()).map(drop);
+            return self.s3.wait(parts.complete()).map(|_| true);
         }
         let (bytes, mode) = (mem::take(&mut self.buffer), PutMode::Create);
         self.s3.wait(async {
@@ -197,9 +202,9 @@ impl Upload<'_> {
                 Err(Error::AlreadyExists { source, .. })
                     if matches!(source.downcast_ref(), Some(Error::Precondition { .. })) =>
                 {
-                    Ok(())
+                    Ok(false)
                 }
-                outcome => outcome.map(drop),
+                outcome => outcome.map(|_| true),
             }
         })
     }
@@ -222,7 +227,7 @@ impl Write for Upload<'_> {
 }
 
 impl Sink for S3 {
-    fn create(&self, name: Name, content: Content<'_>) -> io::Result<()> {
+    fn create(&self, name: Name, content: Content<'_>) -> io::Result<bool> {
         let mut upload = Upload {
             s3: self,
             path: self.path(name),
@@ -234,11 +239,6 @@ impl Sink for S3 {
         if let (Err(_), Some(parts)) = (&outcome, &mut upload.parts) {
             // Parts are no object yet. If they stay, a lifecycle rule removes them.
             let _ = self.wait(parts.abort());
-            // If the answer to its last request is lost, the retry does not find the upload. The bucket is still there.
-            return outcome.map_err(|error| match error.kind() {
-                ErrorKind::NotFound => io::Error::other(error),
-                _ => error,
-            });
         }
         outcome
     }

@@ -14,7 +14,7 @@ use ring::digest::{Context, SHA256};
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
-use super::{INTERVAL, Sender, coverage::Sent, failures::Reason};
+use super::{INTERVAL, Sender, coverage::Sent, failures::Reason, is_lost};
 use crate::{
     name::{BaseName, Name},
     scratch::{Checksum, Scratch},
@@ -122,7 +122,9 @@ impl Sender {
         loop {
             let name = Name::Base(sent.history, base.name);
             let (to, local) = (self.destination.clone(), base.clone());
+            let info = self.info(sent.began_ms);
             let uploaded = self.blocking(move || {
+                to.confirm(sent.history, &info)?;
                 to.sink.create(name, &mut |object| {
                     let mut snapshot = local
                         .file
@@ -138,7 +140,7 @@ impl Sender {
                 self.coverage.lock().stored_base(sent.history, index);
                 return tracing::info!(history = %sent.history, index, revision, "stored a backup base");
             };
-            let is_hopeless = matches!(error.kind(), ErrorKind::NotFound | ErrorKind::InvalidData);
+            let is_hopeless = is_lost(&error) || error.kind() == ErrorKind::InvalidData;
             self.upload_failed(sent.run, name, error);
             if is_hopeless {
                 return;

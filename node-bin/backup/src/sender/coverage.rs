@@ -17,6 +17,7 @@ const ASKED_MAX: usize = 4096;
 #[derive(Clone, Copy)]
 pub(super) struct Sent {
     pub history: HistoryId,
+    pub began_ms: u64,
     pub run: Run,
     pub has_base: bool,
     /// Bytes of its segments, before compression.
@@ -56,9 +57,10 @@ impl Coverage {
         self.current.filter(|_| self.has_caught_up)
     }
 
-    pub(super) fn began(&mut self, history: HistoryId, run: Run) {
+    pub(super) fn began(&mut self, history: HistoryId, began_ms: u64, run: Run) {
         self.current = Some(Sent {
             history,
+            began_ms,
             run,
             has_base: false,
             bytes: 0,
@@ -130,12 +132,12 @@ mod tests {
     fn a_lost_history_covers_nothing_and_does_not_hinder_the_next() {
         let (old, new) = (HistoryId(1), HistoryId(2));
         let mut coverage = Coverage::new(BACKUP_COVERED.gauge(&Default::default(), &[]));
-        coverage.began(old, Run::default());
+        coverage.began(old, 0, Run::default());
         coverage.stored_base(old, 5);
         coverage.lost(old);
         coverage.stored_base(old, 6);
         assert_eq!(coverage.reach, 0);
-        coverage.began(new, Run::default());
+        coverage.began(new, 0, Run::default());
         // The upload of a base fails only now.
         coverage.lost(old);
         coverage.stored_base(new, 7);

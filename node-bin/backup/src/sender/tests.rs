@@ -21,8 +21,9 @@ impl Sink for Hanging {
         Ok(())
     }
 
-    fn create(&self, _: Name, _: Content<'_>) -> io::Result<()> {
-        self.0.lock().recv().map_err(io::Error::other)
+    fn create(&self, _: Name, _: Content<'_>) -> io::Result<bool> {
+        let _ = self.0.lock().recv();
+        Ok(true)
     }
 }
 

@@ -11,11 +11,12 @@ pub fn announce(notes: &[Note], args: &[String]) {
 
 /// Hides secrets that people give to the flags of the backup by mistake: a private key, or keys in the URL.
 fn redacted(value: &str) -> &str {
-    // An abstract Unix socket has an `@` too, but no password before it.
+    // An abstract Unix socket has an `@` too, but no user before it.
     let user = value
         .split_once("://")
         .and_then(|(_, rest)| rest.split_once('@'));
-    let has_keys = user.is_some_and(|(user, _)| user.contains(':'));
+    let has_keys = user
+        .is_some_and(|(user, _)| user.contains(':') || !(user.is_empty() || user.contains('/')));
     match has_keys || value.to_ascii_uppercase().contains("AGE-SECRET-KEY-") {
         true => "(secret)",
         false => value,
@@ -145,6 +146,7 @@ mod tests {
     fn misplaced_secrets_are_hidden() {
         for secret in [
             "--backup-url=s3://id:se/cret@bucket",
+            "s3://secret@bucket",
             "https://id:secret@host/bucket",
             "ETCD_BACKUP_IDENTITY=AGE-SECRET-KEY-1ABC",
         ] {

@@ -140,6 +140,12 @@ impl Minio {
         path
     }
 
+    /// Loses all objects, as a new disk would. Object lock forbids that through the API.
+    pub(super) fn empty_bucket(&self) {
+        let files = fs::read_dir(self.dir.path().join("data/backups")).unwrap();
+        files.for_each(|file| fs::remove_dir_all(file.unwrap().path()).unwrap());
+    }
+
     pub(super) fn signal(&self, signal: Signal) {
         kill_process(Pid::from_child(&self.process.child), signal).unwrap();
     }

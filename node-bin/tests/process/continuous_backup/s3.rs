@@ -90,3 +90,25 @@ fn a_bucket_over_tls_needs_a_trusted_certificate() {
     wait_covered(&backup.start_alone());
     backup.run("backup verify", &backup.histories()[0]).unwrap();
 }
+
+#[test]
+fn a_new_history_begins_when_the_bucket_comes_back_empty() {
+    let Some(minio) = Minio::start(None) else {
+        return;
+    };
+    let keys = minio.keys_for(&["s3:*"]);
+    let backup = backup_in(&minio, &keys);
+    let member = backup.start_alone();
+    wait_covered(&member);
+    // Without keys the member sends nothing, so no request meets the loss.
+    let aside = keys.with_extension("aside");
+    fs::rename(&keys, &aside).unwrap();
+    member.put("key", "value").unwrap();
+    eventually("failing", || {
+        failures(&member, "denied") + failures(&member, "bucket") > 0.0
+    });
+    minio.empty_bucket();
+    fs::rename(&aside, &keys).unwrap();
+    wait_covered(&member);
+    assert_eq!(count(&backup.restored("--end")), 1);
+}
