@@ -58,9 +58,14 @@ pub fn check(config: &Config, id: MemberId) -> Result<(), LostData> {
             tracing::warn!(note = %other.display(), local_member_id = %id, "ignoring the note of lost data of another member; delete it");
         }
     }
-    let Ok(Some(text)) = marker::read(&RealDisk, &note) else {
+    if !is_noted(config, id) {
         return Ok(());
-    };
+    }
+    // A note counts even if another user has written it, and only that one can read it.
+    let text = marker::read(&RealDisk, &note)
+        .ok()
+        .flatten()
+        .unwrap_or_default();
     if config.force_new_cluster && fs::remove_file(&note).is_ok() {
         return Ok(());
     }

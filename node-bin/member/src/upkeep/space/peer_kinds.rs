@@ -32,7 +32,10 @@ impl PeerKinds {
         self.asked = Some(now);
         let mut others = member.reader.members();
         others.retain(|other| other.id != member.id());
-        let asking: Vec<_> = others.iter().map(|other| is_go(member, other)).collect();
+        let asking: Vec<_> = others
+            .iter()
+            .map(|other| ask_whether_go(member, other))
+            .collect();
         let answers = others.iter().zip(join_all(asking).await);
         let known = answers.filter_map(|(other, is_go)| {
             Some((other.id, is_go.or(self.is_go.get(&other.id).copied())?))
@@ -46,7 +49,7 @@ impl PeerKinds {
 }
 
 /// `None` if no answer tells.
-async fn is_go(member: &RunningMember, other: &Member) -> Option<bool> {
+async fn ask_whether_go(member: &RunningMember, other: &Member) -> Option<bool> {
     let within = member.config.peer_dial_timeout();
     for url in &other.peer_urls {
         if let Ok(response) = member.peers.get(&format!("{url}{OURS}"), within).await
