@@ -4,7 +4,7 @@ use xtask::{
     arguments::Arguments,
     conclusion::Conclusion,
     series::{Series, select},
-    workspace::Outcome,
+    workspace::{self, Outcome},
 };
 
 /// The workflows with their arguments.
@@ -71,6 +71,9 @@ const RUNS: &[&str] = &[
 pub fn nightly(mut args: Arguments) -> Outcome {
     let text = args.word().unwrap_or_default();
     args.end()?;
+    if workspace::uses_test_builds() {
+        return Err("its results are about an optimised server, so unset SERVER_PROFILE".into());
+    }
     let series = Series::open("nightly")?;
     for name in select(RUNS, &text)? {
         if !matches!(series.result(name), Some((Conclusion::Passed, _))) {

@@ -103,7 +103,7 @@ pub fn select<'a>(names: &[&'a str], text: &str) -> Outcome<Vec<&'a str>> {
 
 fn clean_commit() -> Outcome<Option<String>> {
     let ask = |line| workspace::output_of(&mut workspace::command(line));
-    let changes = ask("git status --porcelain --untracked-files=no")?;
+    let changes = ask("git status --porcelain")?;
     let commit = ask("git rev-parse --short=8 HEAD")?;
     Ok(changes.is_empty().then(|| commit.trim().into()))
 }

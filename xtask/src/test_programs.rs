@@ -107,8 +107,11 @@ pub fn test(mut args: Arguments) -> Outcome {
         return Err(format!("no test has `{filter}` in its name"));
     }
     let seconds = begun.elapsed().as_secs();
-    println!("{passed} tests passed in {seconds} s, {skipped} were skipped");
-    Ok(())
+    println!("{passed} tests passed in {seconds} s");
+    match skipped {
+        0 => Ok(()),
+        _ => workspace::skip(format!("{skipped} tests were skipped")),
+    }
 }
 
 /// Cargo's options for the packages, and those for their targets with a space before each.

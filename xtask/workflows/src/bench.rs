@@ -121,7 +121,8 @@ pub fn bench(mut args: Arguments) -> Outcome {
         ("replica", ..) if has_no_options => replica::bench(&mut report),
         _ => Err(format!("does not take `{what}`, or not with these options")),
     }?;
-    if let Some(path) = json {
+    // With a case missing, `bench all` would take the file for the whole table.
+    if let Some(path) = json.filter(|_| workspace::first_skip().is_none()) {
         workspace::write(&path, format!("{:#}\n", Value::from(&*report.cases)))?;
     }
     report.conclude()

@@ -50,11 +50,12 @@ impl Reference {
         };
         let ratio = ratio(figure.name, values);
         // Memory can shrink, and a mean of no calls is no number.
-        let Some(expected) = expected.filter(|expected| *expected >= 0.0 && ratio >= 0.0) else {
+        let is_measured = ratio >= 0.0 && ratio.is_finite();
+        let Some(expected) = expected.filter(|expected| *expected >= 0.0 && is_measured) else {
             return (Conclusion::NotTried, None);
         };
         let is_worse = match figure.kind {
-            Kind::Rate => ratio * noise < expected,
+            Kind::Rate => ratio * noise < expected || summary(figure.name, values[0]) == 0.0,
             Kind::NoisyCost => ratio > expected * noise * TAIL_NOISE,
             _ => ratio > expected * noise,
         };

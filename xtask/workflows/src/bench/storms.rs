@@ -102,10 +102,10 @@ pub fn bench(options: &Options, part: &str, programs: &Programs, report: &mut Re
         let name = row.name();
         println!("{name}:");
         let run = |label: &str, program: &Path| {
-            let weathered = weather(program, &row, options, &clients);
-            let weathered = weathered.map_err(|error| format!("{name}, {label}: {error}"))?;
-            println!("  {label:<5} {weathered}");
-            Ok::<_, String>(weathered)
+            let result = run_storm(program, &row, options, &clients);
+            let result = result.map_err(|error| format!("{name}, {label}: {error}"))?;
+            println!("  {label:<5} {result}");
+            Ok::<_, String>(result)
         };
         let ours = run("ours", &server)?;
         let mut of_theirs = Vec::new();
@@ -139,7 +139,7 @@ fn raise_limit_of_files() {
 }
 
 /// Runs one storm on a new cluster.
-fn weather(
+fn run_storm(
     program: &Path,
     row: &Row,
     options: &Options,
