@@ -15,7 +15,10 @@ use std::{
     io::{self, ErrorKind},
     path::PathBuf,
     pin::pin,
-    sync::Arc,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
     time::{Duration, SystemTime},
 };
 
@@ -61,6 +64,8 @@ pub struct Destination {
     sink: Arc<dyn Sink>,
     recipients: Recipients,
     abort: CancellationToken,
+    /// Whether the bucket takes an existing object for a new one. Some services of S3 ignore `If-None-Match`.
+    overwrites: AtomicBool,
 }
 
 impl Destination {
@@ -77,6 +82,7 @@ impl Destination {
             recipients: Recipients::parse(recipients)?,
             sink: bucket::open(url, environment, network, abort.clone())?,
             abort,
+            overwrites: AtomicBool::new(false),
         })
     }
 
@@ -102,10 +108,18 @@ impl Destination {
         (self.sink).create(name, &mut |to| plain.seal(name, &mut &json[..], to))
     }
 
+    /// Stores the first object of a history. Doing that twice shows whether the bucket can [confirm](Self::confirm) it.
+    fn begin(&self, history: HistoryId, info: &Info) -> io::Result<()> {
+        self.create_info(history, info)?;
+        self.overwrites
+            .store(self.create_info(history, info)?, Relaxed);
+        Ok(())
+    }
+
     /// Fails with [`Lost`] if the bucket no longer has the history. The sender cannot read, so it creates `info` again. No
     /// error proves a loss: a proxy may answer 404 while the bucket restarts.
     fn confirm(&self, history: HistoryId, info: &Info) -> io::Result<()> {
-        match self.create_info(history, info)? {
+        match self.create_info(history, info)? && !self.overwrites.load(Relaxed) {
             true => Err(io::Error::other(Lost)),
             false => Ok(()),
         }
@@ -234,7 +248,7 @@ impl Sender {
         let history = HistoryId(rand::random());
         let info = self.info(self.now_ms());
         let own = info.clone();
-        let create = move |to: &Destination, _| to.create_info(history, &own).map(drop);
+        let create = move |to: &Destination, _| to.begin(history, &own);
         self.store(run, Name::Info(history), create).await?;
         self.coverage.lock().began(history, info.began_ms, run);
         tracing::info!(%history, url = self.destination.url, "began a backup history");

@@ -1,4 +1,4 @@
-//! A bucket that hangs, as a folder on a lost NFS server does.
+//! Buckets that no test can get for real.
 
 use std::sync::mpsc;
 
@@ -12,7 +12,7 @@ use transport_core::{ClusterId, MemberId};
 use super::*;
 use crate::bucket::Content;
 
-/// No call returns before the test ends.
+/// A folder on a lost NFS server: no call returns while the channel is open. After that, each object counts as new.
 struct Hanging(Mutex<mpsc::Receiver<()>>);
 
 impl Sink for Hanging {
@@ -25,6 +25,27 @@ impl Sink for Hanging {
         let _ = self.0.lock().recv();
         Ok(true)
     }
+}
+
+fn hanging() -> (mpsc::Sender<()>, Destination) {
+    let (hangs, released) = mpsc::channel();
+    let destination = Destination {
+        url: "file:///lost".into(),
+        sink: Arc::new(Hanging(Mutex::new(released))),
+        recipients: Recipients::default(),
+        abort: CancellationToken::new(),
+        overwrites: AtomicBool::new(false),
+    };
+    (hangs, destination)
+}
+
+fn info() -> Info {
+    let rules = ApplyRules {
+        max_learners: 1,
+        min_lease_ttl_s: 2,
+        persist_lease_checkpoints: false,
+    };
+    Info::new(ClusterId(1), MemberId(1), "m", rules)
 }
 
 /// Fails if `work` takes over a minute. A paused clock does not advance by itself beside a blocked thread.
@@ -43,26 +64,15 @@ async fn within_a_minute<T>(work: impl Future<Output = T>) -> T {
 
 #[tokio::test(start_paused = true)]
 async fn a_hanging_bucket_is_reported_and_holds_up_neither_start_nor_stop() {
-    let (_hangs, released) = mpsc::channel();
-    let destination = Destination {
-        url: "file:///lost".into(),
-        sink: Arc::new(Hanging(Mutex::new(released))),
-        recipients: Recipients::default(),
-        abort: CancellationToken::new(),
-    };
+    let (_hangs, destination) = hanging();
     within_a_minute(destination.check()).await.unwrap();
 
     let backend = BoltBackend::on(MemoryDisk::default(), 1 << 20).unwrap();
     let store = Store::open_on(StoreConfig::new("member"), Arc::new(backend)).unwrap();
     let recorder = PrometheusBuilder::new().build_recorder();
     let metrics = recorder.handle();
-    let rules = ApplyRules {
-        max_learners: 1,
-        min_lease_ttl_s: 2,
-        persist_lease_checkpoints: false,
-    };
     let options = SenderOptions {
-        info: Info::new(ClusterId(1), MemberId(1), "m", rules),
+        info: info(),
         scratch: PathBuf::new(),
         speed: 1,
         clock: SystemTime::now,
@@ -84,4 +94,13 @@ async fn a_hanging_bucket_is_reported_and_holds_up_neither_start_nor_stop() {
         stop.cancel();
     };
     within_a_minute(async { tokio::join!(sender.run(read_index, stop.clone()), observe) }).await;
+}
+
+#[test]
+fn a_bucket_that_overwrites_objects_proves_no_loss() {
+    let ((hangs, destination), history) = (hanging(), HistoryId(1));
+    drop(hangs);
+    assert!(is_lost(&destination.confirm(history, &info()).unwrap_err()));
+    destination.begin(history, &info()).unwrap();
+    destination.confirm(history, &info()).unwrap();
 }
