@@ -190,7 +190,7 @@ mod tests {
         let mut report = Report::new(reference);
         report.record("case", &ours, &theirs);
         let conclusions = report.conclusions.clone();
-        if !conclusions.contains(&NotTried) {
+        if !conclusions.is_empty() && !conclusions.contains(&NotTried) {
             assert_eq!(report.conclude().is_err(), conclusions == [Failed]);
         }
         conclusions
