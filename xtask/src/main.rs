@@ -79,7 +79,7 @@ const VERBS: &[(&str, Verb, &str)] = &[
     (
         "simulate",
         |args| become_program(&workspace::build_simulator()?, args.rest()),
-        "run clusters with faults under simulated time; [--seed N | --seeds A..B] [--seconds N] [--replica | --heal | --mistakes] [--plan FILE] [--twice] [--log] [--bug NAME] | --planted",
+        "run clusters with faults under simulated time; [--seed N | --seeds A..B] [--seconds N] [--replica | --heal | --mistakes | --backup] [--plan FILE] [--twice] [--log] [--bug NAME] | --planted",
     ),
 ];
 
