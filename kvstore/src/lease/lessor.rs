@@ -1,7 +1,7 @@
 //! The lessor decides when leases expire, by the timers that the leader keeps (etcd: server/lease/lessor.go).
 //!
 //! The caller reports applied entries and the time to the [`Lessor`]. In return it says which leases to revoke and
-//! which checkpoints to propose. It has no clock and no thread. It has timers only while this member leads.
+//! which lease checkpoints to propose. It has no clock and no thread. It has timers only while this member leads.
 //!
 //! Invariant: while this member leads, every lease has exactly one timer.
 

@@ -1,4 +1,4 @@
-//! Randomized election timeouts (Raft thesis, §3.4). Pre-vote (§9.6) and CheckQuorum (§6.2) are left to raft-rs.
+//! Randomized election timeouts (Raft thesis, §3.4). PreVote (§9.6) and CheckQuorum (§6.2) are left to raft-rs.
 //!
 //! raft-rs draws a random timeout at each reset. This module replaces it with one of its own, so that a seed makes
 //! elections reproducible.

@@ -1,7 +1,7 @@
 //! Log replication with pipelining (Raft thesis, §10.2.2) and flow control in bytes: what each follower is sent, and when.
 //!
-//! raft-rs counts messages, and repeats a probe with its entries after each heartbeat response. So it only finds out where
-//! the log of a follower ends. Its own window is kept shut, and the appends from there on are built here.
+//! raft-rs counts inflight messages, and repeats a probe with its entries after each heartbeat response. So it only finds out
+//! where the log of a follower ends. Its own window is kept shut, and the appends from there on are built here.
 //!
 //! Invariants:
 //!

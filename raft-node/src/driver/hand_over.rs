@@ -1,4 +1,4 @@
-//! Leadership transfer (Raft thesis, §3.10) by a leader that is [behind](crate::Health::Behind).
+//! Leader transfer (Raft thesis, §3.10) by a leader that is [behind](crate::Health::Behind).
 //!
 //! The followers commit without it, but it applies nothing: its clients wait, and leases do not end. It is behind only if
 //! the others are faster, so a cluster in which all disks hang keeps its leader. A leader whose log must not grow any more

@@ -1,4 +1,5 @@
-//! Snapshots and log compaction (Raft thesis, chapter 5): when to take one, what to compact, and who is receiving one.
+//! Snapshots and log compaction (Raft thesis, chapter 5): when to take one, what to compact, and who is receiving one
+//! (InstallSnapshot; etcd: `MsgSnap`).
 //!
 //! Invariant: compaction stops at the index of the last durable `.snap` file, at raft's applied index, and at the
 //! next entry that a member with a new snapshot needs.
