@@ -2,6 +2,8 @@
 //!
 //! Three loops run side by side. One asks for a ReadIndex, one uploads segments, and one makes bases. `coverage` joins
 //! their results. Compression, disk and network run on blocking threads.
+//!
+//! Invariant: if the bucket loses a history, the next confirmation sees that, or it fails and a base becomes due.
 
 mod bases;
 mod coverage;
@@ -66,6 +68,8 @@ pub struct Destination {
     abort: CancellationToken,
     /// Whether the bucket takes an existing object for a new one. Some services of S3 ignore `If-None-Match`.
     overwrites: AtomicBool,
+    /// Whether a [confirmation](Self::confirm) has failed. It may have created `info` again, and so hidden a loss.
+    is_in_doubt: AtomicBool,
 }
 
 impl Destination {
@@ -83,6 +87,7 @@ impl Destination {
             sink: bucket::open(url, environment, network, abort.clone())?,
             abort,
             overwrites: AtomicBool::new(false),
+            is_in_doubt: AtomicBool::new(false),
         })
     }
 
@@ -119,7 +124,12 @@ impl Destination {
     /// Fails with [`Lost`] if the bucket no longer has the history. The sender cannot read, so it creates `info` again. No
     /// error proves a loss: a proxy may answer 404 while the bucket restarts.
     fn confirm(&self, history: HistoryId, info: &Info) -> io::Result<()> {
-        match self.create_info(history, info)? && !self.overwrites.load(Relaxed) {
+        if self.overwrites.load(Relaxed) {
+            return Ok(());
+        }
+        let is_new = self.create_info(history, info);
+        self.is_in_doubt.fetch_or(is_new.is_err(), Relaxed);
+        match is_new? {
             true => Err(io::Error::other(Lost)),
             false => Ok(()),
         }

@@ -112,15 +112,15 @@ impl Sink for Folder {
                 sync_parent(&dir)?;
             }
         }
-        let mut unfinished = tempfile::Builder::new();
-        let file = unfinished.suffix(".part").tempfile_in(self.path(history))?;
-        let mut buffered = BufWriter::new(file);
-        content(&mut buffered)?;
-        let file = buffered.into_inner().map_err(|error| error.into_error())?;
-        file.as_file().sync_all()?;
         let path = self.path(name);
         // Many network file systems have no exclusive rename. None is needed: a history has one writer.
         if !exists(&path)? {
+            let mut unfinished = tempfile::Builder::new();
+            let file = unfinished.suffix(".part").tempfile_in(self.path(history))?;
+            let mut buffered = BufWriter::new(file);
+            content(&mut buffered)?;
+            let file = buffered.into_inner().map_err(|error| error.into_error())?;
+            file.as_file().sync_all()?;
             file.persist(&path)?;
             is_new = true;
         }

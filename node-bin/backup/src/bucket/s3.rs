@@ -45,6 +45,8 @@ const ERROR_CHARS_MAX: usize = 1000;
 
 pub(super) struct S3 {
     store: AmazonS3,
+    /// For `info`. After a lost response, a retry would find the object that the first request has created.
+    without_retries: AmazonS3,
     root: Path,
     /// `None` only while it is dropped.
     runtime: Option<Runtime>,
@@ -79,7 +81,7 @@ impl S3 {
             let tls = Tls::load(settings, &SharedRecorder::default())?;
             network = Arc::new(TlsConnector::over(network, tls));
         }
-        let store = AmazonS3Builder::new()
+        let builder = AmazonS3Builder::new()
             .with_endpoint(endpoint)
             .with_credentials(Arc::new(credentials))
             .with_http_connector(Endpoint::new(url, network))
@@ -88,17 +90,19 @@ impl S3 {
             // A bucket with object lock refuses uploads without a checksum.
             .with_checksum_algorithm(Checksum::SHA256)
             // Some services cannot delete in bulk.
-            .with_disable_bulk_delete(true)
-            .with_retry(RetryConfig {
-                max_retries: RETRIES_MAX,
+            .with_disable_bulk_delete(true);
+        let client = |max_retries| {
+            let builder = builder.clone().with_retry(RetryConfig {
+                max_retries,
                 retry_timeout: RETRY_DEADLINE,
                 ..RetryConfig::default()
-            })
-            .build();
-        let store = store.map_err(|error| BackupError::Client(classified(error)))?;
+            });
+            (builder.build()).map_err(|error| BackupError::Client(classified(error)))
+        };
         let runtime = Builder::new_current_thread().enable_all().build();
         Ok(S3 {
-            store,
+            store: client(RETRIES_MAX)?,
+            without_retries: client(0)?,
             root,
             runtime: Some(runtime.map_err(BackupError::Client)?),
             abort,
@@ -161,6 +165,7 @@ fn classified(error: Error) -> io::Error {
 /// An object on its way. It holds one part in memory.
 struct Upload<'a> {
     s3: &'a S3,
+    store: &'a AmazonS3,
     path: Path,
     buffer: Vec<u8>,
     parts: Option<Box<dyn MultipartUpload>>,
@@ -175,7 +180,7 @@ impl Upload<'_> {
         }
         let parts = match &mut self.parts {
             Some(parts) => parts,
-            none => none.insert(self.s3.wait(self.s3.store.put_multipart(&self.path))?),
+            none => none.insert(self.s3.wait(self.store.put_multipart(&self.path))?),
         };
         self.s3
             .wait(parts.put_part(mem::take(&mut self.buffer).into()))?;
@@ -193,7 +198,6 @@ impl Upload<'_> {
         let (bytes, mode) = (mem::take(&mut self.buffer), PutMode::Create);
         self.s3.wait(async {
             match self
-                .s3
                 .store
                 .put_opts(&self.path, bytes.into(), mode.into())
                 .await
@@ -230,6 +234,10 @@ impl Sink for S3 {
     fn create(&self, name: Name, content: Content<'_>) -> io::Result<bool> {
         let mut upload = Upload {
             s3: self,
+            store: match name {
+                Name::Info(_) => &self.without_retries,
+                _ => &self.store,
+            },
             path: self.path(name),
             buffer: Vec::new(),
             parts: None,

@@ -6,6 +6,7 @@
 use std::{
     io::{self, ErrorKind, Read},
     path::Path,
+    sync::atomic::Ordering::Relaxed,
     time::Duration,
 };
 
@@ -24,6 +25,8 @@ use crate::{
 const AGE_MAX: Duration = Duration::from_secs(6 * 3600);
 /// Shortest time between two copies of the database, and longest pause between two attempts to upload one.
 const PAUSE: Duration = Duration::from_secs(600);
+/// Time between two checks that the bucket still has the history.
+const CONFIRM_INTERVAL: Duration = Duration::from_secs(60);
 const POLL: Duration = Duration::from_secs(1);
 const COMMIT_POLL: Duration = Duration::from_millis(10);
 const COMMIT_DEADLINE: Duration = Duration::from_secs(60);
@@ -44,15 +47,21 @@ impl Sender {
     pub(super) async fn send_bases(&self) {
         // When the last copy was made, and how many bytes of segments its history had then.
         let mut last: Option<(Instant, u64)> = None;
+        let (mut confirmed, mut is_in_doubt) = (Instant::now(), false);
         loop {
             sleep(self.scaled(POLL)).await;
             let Some(sent) = self.coverage.lock().current() else {
                 continue;
             };
+            if confirmed.elapsed() >= self.scaled(CONFIRM_INTERVAL) {
+                is_in_doubt |= self.confirm(sent).await;
+                confirmed = Instant::now();
+            }
             let is_due = last.is_none_or(|(time, bytes)| {
                 let has_outgrown = sent.bytes.saturating_sub(bytes) > self.reader.size();
                 let is_old = time.elapsed() >= self.scaled(AGE_MAX);
-                time.elapsed() >= self.scaled(PAUSE) && (!sent.has_base || has_outgrown || is_old)
+                let is_needed = !sent.has_base || is_in_doubt || has_outgrown || is_old;
+                is_needed && time.elapsed() >= self.scaled(PAUSE)
             });
             if !is_due || sent.run != self.queue.run() {
                 continue;
@@ -75,7 +84,10 @@ impl Sender {
                 .blocking(move || copy(image, time_ms, &dir, abort))
                 .await
             {
-                Ok(base) => self.upload(sent, base).await,
+                Ok(base) => {
+                    is_in_doubt = false;
+                    self.upload(sent, base).await;
+                }
                 Err(error) => {
                     let is_damaged = error.kind() == ErrorKind::InvalidData;
                     let reason = if is_damaged {
@@ -86,6 +98,18 @@ impl Sender {
                     self.failures
                         .report(reason, &format!("cannot copy the database: {error}"));
                 }
+            }
+        }
+    }
+
+    /// Ends the history if the bucket has lost it. Returns whether the bucket answers again after a failed confirmation.
+    async fn confirm(&self, sent: Sent) -> bool {
+        let (to, info) = (self.destination.clone(), self.info(sent.began_ms));
+        match self.blocking(move || to.confirm(sent.history, &info)).await {
+            Ok(()) => self.destination.is_in_doubt.swap(false, Relaxed),
+            Err(error) => {
+                self.upload_failed(sent.run, Name::Info(sent.history), error);
+                false
             }
         }
     }

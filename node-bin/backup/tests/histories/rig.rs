@@ -167,6 +167,8 @@ pub(crate) struct Member {
     rules: ApplyRules,
     /// The state after each entry that was recorded, by index.
     pub states: Vec<(u64, String)>,
+    /// Divides the intervals of its sender.
+    pub speed: u32,
     applied: Arc<AtomicU64>,
     sending: Option<Sending>,
 }
@@ -189,6 +191,7 @@ impl Member {
             id,
             rules,
             states: Vec::new(),
+            speed: 2000,
             applied: Arc::default(),
             sending: None,
         };
@@ -207,7 +210,7 @@ impl Member {
         let options = SenderOptions {
             info: Info::new(ClusterId(7), MemberId(self.id), "m", self.rules),
             scratch: folder.dir.path().into(),
-            speed: 2000,
+            speed: self.speed,
             clock: || SystemTime::UNIX_EPOCH + Duration::from_millis(NOW_MS.get()),
             recorder: SharedRecorder::new(recorder),
         };

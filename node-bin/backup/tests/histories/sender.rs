@@ -83,6 +83,43 @@ async fn a_new_history_begins_when_the_folder_was_emptied() {
     assert_eq!(exported(&folder), member.now());
 }
 
+/// A member with a base, whose next one is not due by age before a test gives up.
+async fn covered_for_long() -> (Folder, Member) {
+    let (folder, mut member) = (Folder::new(false), Member::new(1, RULES, 0));
+    member.speed = 300;
+    member.start(&folder);
+    member.covered().await;
+    (folder, member)
+}
+
+fn has_base(folder: &Folder) -> bool {
+    let histories = folder.archive().histories().unwrap();
+    histories.iter().any(|history| !history.bases.is_empty())
+}
+
+#[tokio::test]
+async fn an_idle_member_notices_that_the_folder_was_emptied() {
+    let (folder, member) = covered_for_long().await;
+    fs::rename(folder.path(folder.newest().id), folder.path("aside")).unwrap();
+    until("a base", || has_base(&folder)).await;
+    assert_eq!(exported(&folder), member.now());
+}
+
+#[tokio::test]
+async fn a_base_follows_when_a_failed_confirmation_has_hidden_a_loss() {
+    let (folder, member) = covered_for_long().await;
+    let (id, aside) = (folder.newest().id, folder.key().with_file_name("aside"));
+    fs::rename(folder.path(""), &aside).unwrap();
+    until("failing", || member.failures("bucket") > 0.0).await;
+    // This is left if the folder was emptied, and only the response to `info` was lost.
+    let bases = aside.join(format!("{id}/base"));
+    fs::remove_dir_all(&bases).unwrap();
+    fs::create_dir(&bases).unwrap();
+    fs::rename(&aside, folder.path("")).unwrap();
+    until("a base", || has_base(&folder)).await;
+    assert_eq!(exported(&folder), member.now());
+}
+
 #[tokio::test]
 async fn a_full_queue_is_dropped_and_a_new_history_follows() {
     let (folder, mut member) = (Folder::new(false), Member::new(1, RULES, 0));
