@@ -1,4 +1,4 @@
-//! The WAL loop: writes all queued tasks and syncs them once (group commit).
+//! The WAL loop: writes all queued tasks with one fsync (group commit).
 //!
 //! Invariant: messages and reports that promise durability leave after the sync. A failed write or sync ends the node
 //! and is never repeated. If the disk is full, writes wait for space, and proposers get an error.

@@ -102,7 +102,7 @@ transport_core::declare_metrics! {
         "While it is above 0, freed pages cannot be used again, and the file grows.";
     DB_SIZE = Gauge Bytes "etcd_mvcc_db_total_size_in_bytes" [],
         "Size of the backend.",
-        "At the quota all writes stop.";
+        "At the quota, puts and new leases are refused.";
     DB_IN_USE = Gauge Bytes "etcd_mvcc_db_total_size_in_use_in_bytes" [],
         "Size of what the backend holds.",
         "Near the quota, only deleting keys and compacting helps.";

@@ -1,4 +1,4 @@
-//! Progress notifications, for clients whose keys do not change.
+//! Progress notify (etcd's `progress_notify` and `RequestProgress`), for clients whose keys do not change.
 //!
 //! Invariant: a report for revision R is queued after all events up to R of the watchers it covers.
 

@@ -1,4 +1,4 @@
-//! Stops a member.
+//! Graceful shutdown of a member.
 
 use std::{
     sync::Arc,

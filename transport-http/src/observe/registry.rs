@@ -33,7 +33,7 @@ transport_core::declare_metrics! {
         "Above 50 ms the network is too slow for the default election timeout.";
     SNAPSHOT_SEND_SUCCESS = Counter Count "etcd_network_snapshot_send_success" [To],
         "Snapshots the receiver accepted.",
-        "Repeated snapshots mean that the receiver does not keep up with the log.";
+        "Repeated snapshots mean that the receiver does not keep up with the raft log.";
     SNAPSHOT_SEND_INFLIGHTS = Gauge Count "etcd_network_snapshot_send_inflights_total" [To],
         "Snapshots being sent.",
         "While it is above 0, the receiver does not count for the majority.";
@@ -45,7 +45,7 @@ transport_core::declare_metrics! {
         "After a long transfer, the receiver may need the next snapshot at once.";
     SNAPSHOT_RECEIVE_SUCCESS = Counter Count "etcd_network_snapshot_receive_success" [From],
         "Snapshots received, saved and accepted.",
-        "Repeated snapshots mean that this member does not keep up with the log.";
+        "Repeated snapshots mean that this member does not keep up with the raft log.";
     SNAPSHOT_RECEIVE_INFLIGHTS = Gauge Count "etcd_network_snapshot_receive_inflights_total" [From],
         "Snapshots being received.",
         "While it is above 0, this member has old data.";

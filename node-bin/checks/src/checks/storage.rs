@@ -157,7 +157,7 @@ pub(super) fn quota(cluster: &Cluster, notes: &mut Notes) {
                     "has a database that is nearly full",
                 )
                 .because(format!(
-                    "It has {} of {}. At the quota all writes stop.",
+                    "It has {} of {}. At the quota, puts and new leases are refused.",
                     size(used),
                     size(quota)
                 ))
