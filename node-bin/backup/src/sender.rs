@@ -1,7 +1,7 @@
 //! Log shipping: the sender in a member.
 //!
-//! Three loops run side by side. One asks for a ReadIndex, one uploads segments, and one makes bases. `coverage` joins
-//! their results. Compression, disk and network run on blocking threads.
+//! Four loops run side by side. One asks for a ReadIndex, one uploads segments, one makes bases, and one confirms that the
+//! bucket still has the history. `coverage` joins their results. Compression, disk and network run on blocking threads.
 //!
 //! Invariant: if the bucket loses a history, the next confirmation sees that, or it fails and a base becomes due.
 
@@ -19,7 +19,7 @@ use std::{
     pin::pin,
     sync::{
         Arc,
-        atomic::{AtomicBool, Ordering::Relaxed},
+        atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
     },
     time::{Duration, SystemTime},
 };
@@ -50,6 +50,8 @@ use crate::{
 
 /// Time between two segments, and between two attempts to upload one.
 const INTERVAL: Duration = Duration::from_secs(5);
+/// Time between two checks that the bucket still has the history.
+const CONFIRM_INTERVAL: Duration = Duration::from_secs(60);
 /// Time between two attempts while the member stops.
 const LAST_TRIES: Duration = Duration::from_millis(500);
 /// An upload of a segment that takes this long counts as a failure. It goes on, because a call to a folder cannot be ended.
@@ -68,8 +70,8 @@ pub struct Destination {
     abort: CancellationToken,
     /// Whether the bucket takes an existing object for a new one. Some services of S3 ignore `If-None-Match`.
     overwrites: AtomicBool,
-    /// Whether a [confirmation](Self::confirm) has failed. It may have created `info` again, and so hidden a loss.
-    is_in_doubt: AtomicBool,
+    /// Failed [confirmations](Self::confirm). Each may have created `info` again, and so hidden a loss.
+    doubts: AtomicU64,
 }
 
 impl Destination {
@@ -87,7 +89,7 @@ impl Destination {
             sink: bucket::open(url, environment, network, abort.clone())?,
             abort,
             overwrites: AtomicBool::new(false),
-            is_in_doubt: AtomicBool::new(false),
+            doubts: AtomicU64::new(0),
         })
     }
 
@@ -128,7 +130,7 @@ impl Destination {
             return Ok(());
         }
         let is_new = self.create_info(history, info);
-        self.is_in_doubt.fetch_or(is_new.is_err(), Relaxed);
+        self.doubts.fetch_add(is_new.is_err().into(), Relaxed);
         match is_new? {
             true => Err(io::Error::other(Lost)),
             false => Ok(()),
@@ -207,6 +209,7 @@ impl Sender {
                 biased;
                 () = stop.cancelled() => {}
                 () = self.ask(read_index) => {}
+                () = self.confirm_histories() => {}
                 () = &mut segments => {}
                 () = &mut bases => {}
             }
@@ -248,6 +251,22 @@ impl Sender {
         }
     }
 
+    /// Never returns.
+    async fn confirm_histories(&self) {
+        loop {
+            sleep(self.scaled(CONFIRM_INTERVAL)).await;
+            let Some(sent) = self.coverage.lock().current() else {
+                continue;
+            };
+            let (name, info) = (Name::Info(sent.history), self.info(sent.began_ms));
+            let confirm = move |to: &Destination| to.confirm(sent.history, &info);
+            if self.store(sent.run, name, confirm).await.is_some() {
+                let doubts = self.destination.doubts.load(Relaxed);
+                self.coverage.lock().confirmed(self.now_ms(), doubts);
+            }
+        }
+    }
+
     /// Returns when the queue is closed and empty.
     async fn send_histories(&self) {
         while self.send_history(self.queue.run()).await.is_none() {}
@@ -255,24 +274,19 @@ impl Sender {
 
     /// Returns `None` when the run of entries has ended, and `Some` when the queue is closed and empty.
     async fn send_history(&self, run: Run) -> Option<()> {
-        let history = HistoryId(rand::random());
-        let info = self.info(self.now_ms());
-        let own = info.clone();
-        let create = move |to: &Destination, _| to.begin(history, &own);
+        let (history, began_ms) = (HistoryId(rand::random()), self.now_ms());
+        let info = self.info(began_ms);
+        let create = move |to: &Destination| to.begin(history, &info);
         self.store(run, Name::Info(history), create).await?;
-        self.coverage.lock().began(history, info.began_ms, run);
+        (self.coverage.lock()).began(history, began_ms, run, self.now_ms());
         tracing::info!(%history, url = self.destination.url, "began a backup history");
         loop {
             match self.queue.next(run).await {
                 Next::Segment(segment, content) => {
                     let (name, bytes) = (Name::Segment(history, segment), content.len() as u64);
                     // A retry sends the same bytes.
-                    let (info, mut sealed) = (info.clone(), Vec::new());
-                    let create = move |to: &Destination, is_retry| {
-                        if is_retry {
-                            // The bucket may have come back empty.
-                            to.confirm(history, &info)?;
-                        }
+                    let mut sealed = Vec::new();
+                    let create = move |to: &Destination| {
                         if sealed.is_empty() {
                             let mut object = Vec::new();
                             to.recipients.seal(name, &mut &content[..], &mut object)?;
@@ -291,17 +305,17 @@ impl Sender {
         }
     }
 
-    /// Repeats `create` until it succeeds, and tells it whether it has failed before. Returns `None` if the run ends first.
+    /// Repeats `create` until it succeeds. Returns `None` if the run ends first.
     async fn store(
         &self,
         run: Run,
         name: Name,
-        create: impl FnMut(&Destination, bool) -> io::Result<()> + Send + 'static,
+        create: impl FnMut(&Destination) -> io::Result<()> + Send + 'static,
     ) -> Option<()> {
-        let (create, mut is_retry) = (Arc::new(Mutex::new(create)), false);
+        let create = Arc::new(Mutex::new(create));
         while self.queue.run() == run {
             let (to, create) = (self.destination.clone(), create.clone());
-            let mut attempt = pin!(self.blocking(move || create.lock()(&to, is_retry)));
+            let mut attempt = pin!(self.blocking(move || create.lock()(&to)));
             let outcome = loop {
                 match timeout(STALLED, &mut attempt).await {
                     Ok(outcome) => break outcome,
@@ -316,7 +330,6 @@ impl Sender {
                 return Some(());
             };
             self.upload_failed(run, name, error);
-            is_retry = true;
             let pause = self
                 .draining
                 .run_until_cancelled(sleep(self.scaled(INTERVAL)));
@@ -333,6 +346,8 @@ impl Sender {
             ErrorKind::InvalidData => Reason::Disk,
             _ => Reason::Bucket,
         };
+        // The bucket may come back empty.
+        self.coverage.lock().await_confirmation();
         if is_lost(&error) {
             self.coverage.lock().lost(name.history());
             self.queue.end(run);

@@ -84,6 +84,10 @@ impl Archive {
     pub fn plan_removals(&self, cutoff_ms: u64) -> Result<Vec<Removal>, BackupError> {
         let mut candidates = Vec::new();
         for history in self.histories()? {
+            // Segments that a sender has stored in an emptied bucket. Nothing shows whose they are, so they stay.
+            if history.info_bytes.is_none() && history.bases.is_empty() {
+                continue;
+            }
             candidates.push(Candidate {
                 info: self.info(&history)?,
                 end: history.end(),

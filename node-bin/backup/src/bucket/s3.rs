@@ -204,7 +204,10 @@ impl Upload<'_> {
             {
                 // Status 409 has this variant too, but only says that another request is in progress.
                 Err(Error::AlreadyExists { source, .. })
-                    if matches!(source.downcast_ref(), Some(Error::Precondition { .. })) =>
+                    if matches!(
+                        source.downcast_ref(),
+                        Some(Error::Precondition { .. } | Error::NotModified { .. })
+                    ) =>
                 {
                     Ok(false)
                 }

@@ -25,8 +25,6 @@ use crate::{
 const AGE_MAX: Duration = Duration::from_secs(6 * 3600);
 /// Shortest time between two copies of the database, and longest pause between two attempts to upload one.
 const PAUSE: Duration = Duration::from_secs(600);
-/// Time between two checks that the bucket still has the history.
-const CONFIRM_INTERVAL: Duration = Duration::from_secs(60);
 const POLL: Duration = Duration::from_secs(1);
 const COMMIT_POLL: Duration = Duration::from_millis(10);
 const COMMIT_DEADLINE: Duration = Duration::from_secs(60);
@@ -47,25 +45,24 @@ impl Sender {
     pub(super) async fn send_bases(&self) {
         // When the last copy was made, and how many bytes of segments its history had then.
         let mut last: Option<(Instant, u64)> = None;
-        let (mut confirmed, mut is_in_doubt) = (Instant::now(), false);
+        // The failed confirmations before the last stored base. What they may have hidden no longer matters.
+        let mut settled = 0;
         loop {
             sleep(self.scaled(POLL)).await;
             let Some(sent) = self.coverage.lock().current() else {
                 continue;
             };
-            if confirmed.elapsed() >= self.scaled(CONFIRM_INTERVAL) {
-                is_in_doubt |= self.confirm(sent).await;
-                confirmed = Instant::now();
-            }
             let is_due = last.is_none_or(|(time, bytes)| {
                 let has_outgrown = sent.bytes.saturating_sub(bytes) > self.reader.size();
                 let is_old = time.elapsed() >= self.scaled(AGE_MAX);
+                let is_in_doubt = sent.doubts > settled;
                 let is_needed = !sent.has_base || is_in_doubt || has_outgrown || is_old;
                 is_needed && time.elapsed() >= self.scaled(PAUSE)
             });
             if !is_due || sent.run != self.queue.run() {
                 continue;
             }
+            let doubts = self.destination.doubts.load(Relaxed);
             let image = match self.image().await {
                 // The first entries of the history must continue the base.
                 Ok(image) if image.index() < sent.run.after => continue,
@@ -85,8 +82,9 @@ impl Sender {
                 .await
             {
                 Ok(base) => {
-                    is_in_doubt = false;
-                    self.upload(sent, base).await;
+                    if self.upload(sent, base).await {
+                        settled = doubts;
+                    }
                 }
                 Err(error) => {
                     let is_damaged = error.kind() == ErrorKind::InvalidData;
@@ -98,18 +96,6 @@ impl Sender {
                     self.failures
                         .report(reason, &format!("cannot copy the database: {error}"));
                 }
-            }
-        }
-    }
-
-    /// Ends the history if the bucket has lost it. Returns whether the bucket answers again after a failed confirmation.
-    async fn confirm(&self, sent: Sent) -> bool {
-        let (to, info) = (self.destination.clone(), self.info(sent.began_ms));
-        match self.blocking(move || to.confirm(sent.history, &info)).await {
-            Ok(()) => self.destination.is_in_doubt.swap(false, Relaxed),
-            Err(error) => {
-                self.upload_failed(sent.run, Name::Info(sent.history), error);
-                false
             }
         }
     }
@@ -140,8 +126,8 @@ impl Sender {
         image.map_err(|error| (Reason::Database, error))
     }
 
-    /// Goes on after the history has ended: a base alone is a backup, too.
-    async fn upload(&self, sent: Sent, mut base: LocalBase) {
+    /// Returns whether the base is stored. Goes on after the history has ended: a base alone is a backup, too.
+    async fn upload(&self, sent: Sent, mut base: LocalBase) -> bool {
         let mut pause = INTERVAL;
         loop {
             let name = Name::Base(sent.history, base.name);
@@ -162,12 +148,13 @@ impl Sender {
                     index, revision, ..
                 } = base.name;
                 self.coverage.lock().stored_base(sent.history, index);
-                return tracing::info!(history = %sent.history, index, revision, "stored a backup base");
+                tracing::info!(history = %sent.history, index, revision, "stored a backup base");
+                return true;
             };
             let is_hopeless = is_lost(&error) || error.kind() == ErrorKind::InvalidData;
             self.upload_failed(sent.run, name, error);
             if is_hopeless {
-                return;
+                return false;
             }
             sleep(self.scaled(pause)).await;
             pause = PAUSE.min(2 * pause);

@@ -2,16 +2,19 @@
 //!
 //! Invariant: a time is covered only if the read index of that time is in a stored base, or in stored segments that
 //! continue a base of their own history.
+//! Invariant: a time is covered only soon after a confirmation, with no failure since. That holds for an idle member too.
 
 use std::collections::VecDeque;
 
 use transport_core::metrics::Gauge;
 
-use super::queue::Run;
+use super::{CONFIRM_INTERVAL, queue::Run};
 use crate::name::HistoryId;
 
 /// Read indexes that wait for their entries. The oldest are forgotten, which only delays the coverage.
 const ASKED_MAX: usize = 4096;
+/// How long a confirmation holds.
+const CONFIRMED_MS: u64 = 2 * CONFIRM_INTERVAL.as_millis() as u64;
 
 /// The part of the current history that the bucket has.
 #[derive(Clone, Copy)]
@@ -22,7 +25,9 @@ pub(super) struct Sent {
     pub has_base: bool,
     /// Bytes of its segments, before compression.
     pub bytes: u64,
-    /// Index of the last entry in them.
+    /// The sender's failed confirmations, up to the last one that has succeeded.
+    pub doubts: u64,
+    /// Index of the last entry in its segments.
     last: u64,
 }
 
@@ -33,6 +38,8 @@ pub(super) struct Coverage {
     /// Each read index that is not covered, with the time of asking.
     asked: VecDeque<(u64, u64)>,
     has_caught_up: bool,
+    /// The last confirmation holds until then.
+    valid_until_ms: u64,
     /// The last history whose earlier objects are gone. A base of it may still be on its way.
     lost: Option<HistoryId>,
     covered: Gauge,
@@ -46,6 +53,7 @@ impl Coverage {
             reach: 0,
             asked: VecDeque::new(),
             has_caught_up: false,
+            valid_until_ms: 0,
             lost: None,
             covered,
         }
@@ -57,15 +65,29 @@ impl Coverage {
         self.current.filter(|_| self.has_caught_up)
     }
 
-    pub(super) fn began(&mut self, history: HistoryId, began_ms: u64, run: Run) {
+    pub(super) fn began(&mut self, history: HistoryId, began_ms: u64, run: Run, now_ms: u64) {
+        self.valid_until_ms = now_ms + CONFIRMED_MS;
         self.current = Some(Sent {
             history,
             began_ms,
             run,
             has_base: false,
             bytes: 0,
+            doubts: 0,
             last: 0,
         });
+    }
+
+    pub(super) fn await_confirmation(&mut self) {
+        self.valid_until_ms = 0;
+    }
+
+    pub(super) fn confirmed(&mut self, now_ms: u64, doubts: u64) {
+        self.valid_until_ms = now_ms + CONFIRMED_MS;
+        if let Some(sent) = &mut self.current {
+            sent.doubts = doubts;
+        }
+        self.advance();
     }
 
     /// The bucket has lost the objects of `history`, which may have ended already.
@@ -112,10 +134,10 @@ impl Coverage {
         if let Some(sent) = self.current.filter(|sent| sent.has_base) {
             self.reach = self.reach.max(sent.last);
         }
-        let reach = self.reach;
+        let (reach, until_ms) = (self.reach, self.valid_until_ms);
         while let Some((_, time_ms)) = self
             .asked
-            .pop_front_if(|(index, _)| *index <= reach && reach > 0)
+            .pop_front_if(|(index, time_ms)| *index <= reach && reach > 0 && *time_ms <= until_ms)
         {
             self.covered.set(time_ms as f64 / 1000.0);
         }
@@ -132,16 +154,31 @@ mod tests {
     fn a_lost_history_covers_nothing_and_does_not_hinder_the_next() {
         let (old, new) = (HistoryId(1), HistoryId(2));
         let mut coverage = Coverage::new(BACKUP_COVERED.gauge(&Default::default(), &[]));
-        coverage.began(old, 0, Run::default());
+        coverage.began(old, 0, Run::default(), 0);
         coverage.stored_base(old, 5);
         coverage.lost(old);
         coverage.stored_base(old, 6);
         assert_eq!(coverage.reach, 0);
-        coverage.began(new, 0, Run::default());
+        coverage.began(new, 0, Run::default(), 0);
         // The upload of a base fails only now.
         coverage.lost(old);
         coverage.stored_base(new, 7);
         coverage.stored_segment(9, 1);
         assert_eq!(coverage.reach, 9);
+    }
+
+    #[test]
+    fn an_idle_member_is_covered_only_while_the_bucket_confirms() {
+        let mut coverage = Coverage::new(BACKUP_COVERED.gauge(&Default::default(), &[]));
+        coverage.began(HistoryId(1), 0, Run::default(), 0);
+        coverage.stored_base(HistoryId(1), 5);
+        coverage.asked(5, CONFIRMED_MS);
+        coverage.asked(5, CONFIRMED_MS + 1);
+        assert_eq!(coverage.asked, [(5, CONFIRMED_MS + 1)]);
+        coverage.confirmed(1, 0);
+        assert_eq!(coverage.asked, []);
+        coverage.await_confirmation();
+        coverage.asked(5, 2);
+        assert_eq!(coverage.asked, [(5, 2)]);
     }
 }

@@ -35,7 +35,7 @@ fn hanging() -> (mpsc::Sender<()>, Destination) {
         recipients: Recipients::default(),
         abort: CancellationToken::new(),
         overwrites: AtomicBool::new(false),
-        is_in_doubt: AtomicBool::new(false),
+        doubts: AtomicU64::new(0),
     };
     (hangs, destination)
 }

@@ -3,7 +3,7 @@
 use std::fs;
 
 use kvstore::Request;
-use node_backup::{BackupError, Name, Removal, Target};
+use node_backup::{BackupError, HistoryId, Name, Removal, Target};
 use testkit::request;
 use transport_core::raftpb::{ConfChangeType, EntryType};
 
@@ -67,6 +67,19 @@ async fn every_state_since_the_cutoff_stays() {
     }
     export(&archive, &history, Target::Before(3)).unwrap_err();
     assert!(foreign.exists());
+}
+
+#[tokio::test]
+async fn segments_in_an_emptied_bucket_stay_and_hinder_nothing() {
+    let folder = Folder::new(false);
+    restarted(&folder).await;
+    let newest = folder.newest();
+    let (segment, other) = (newest.segments[0].0, HistoryId(1));
+    let path = folder.path(Name::Segment(other, segment));
+    fs::create_dir_all(path.parent().unwrap()).unwrap();
+    fs::write(&path, "a segment").unwrap();
+    assert!(!prune(&folder, FUTURE).is_empty());
+    assert!(path.exists());
 }
 
 #[tokio::test]
