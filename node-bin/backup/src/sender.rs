@@ -126,12 +126,9 @@ impl Destination {
     /// Fails with [`Lost`] if the bucket no longer has the history. The sender cannot read, so it creates `info` again. No
     /// error proves a loss: a proxy may answer 404 while the bucket restarts.
     fn confirm(&self, history: HistoryId, info: &Info) -> io::Result<()> {
-        if self.overwrites.load(Relaxed) {
-            return Ok(());
-        }
         let is_new = self.create_info(history, info);
         self.doubts.fetch_add(is_new.is_err().into(), Relaxed);
-        match is_new? {
+        match is_new? && !self.overwrites.load(Relaxed) {
             true => Err(io::Error::other(Lost)),
             false => Ok(()),
         }

@@ -84,7 +84,6 @@ impl S3 {
         let builder = AmazonS3Builder::new()
             .with_endpoint(endpoint)
             .with_credentials(Arc::new(credentials))
-            .with_http_connector(Endpoint::new(url, network))
             .with_bucket_name(bucket)
             .with_region(region)
             // A bucket with object lock refuses uploads without a checksum.
@@ -92,7 +91,10 @@ impl S3 {
             // Some services cannot delete in bulk.
             .with_disable_bulk_delete(true);
         let client = |max_retries| {
-            let builder = builder.clone().with_retry(RetryConfig {
+            // Each client keeps its own connection: one without retries must not meet a connection that was closed while idle.
+            let endpoint = Endpoint::new(url.clone(), network.clone());
+            let builder = builder.clone().with_http_connector(endpoint);
+            let builder = builder.with_retry(RetryConfig {
                 max_retries,
                 retry_timeout: RETRY_DEADLINE,
                 ..RetryConfig::default()

@@ -103,6 +103,8 @@ impl Coverage {
     }
 
     pub(super) fn asked(&mut self, index: u64, time_ms: u64) {
+        // After the clock was set back, a time from the future would hold up all later ones.
+        self.asked.retain(|(_, earlier)| *earlier <= time_ms);
         if self.asked.len() == ASKED_MAX {
             self.asked.pop_front();
         }
@@ -180,5 +182,8 @@ mod tests {
         coverage.await_confirmation();
         coverage.asked(5, 2);
         assert_eq!(coverage.asked, [(5, 2)]);
+        // The clock is set back.
+        coverage.asked(5, 1);
+        assert_eq!(coverage.asked, [(5, 1)]);
     }
 }
