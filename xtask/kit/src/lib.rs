@@ -1,10 +1,12 @@
 //! The test kit: what the tests of all crates, the workflows and the simulator share. It is not published.
 //!
-//! Invariant: it depends on no store, raft node or transport, so their tests can use it and its model stays independent.
+//! Invariant: it depends on no store, raft node or network transport, only on their messages. So their tests can use it,
+//! and its model stays independent.
 
 pub mod authority;
 pub mod background;
 pub mod keyspace;
+pub mod raftpb;
 pub mod recorder;
 pub mod relay;
 pub mod request;

@@ -1,8 +1,12 @@
-//! Short forms of etcd's requests. For other fields, write `PutRequest { lease, ..request::put("k", "v") }`.
+//! Short forms of etcd's requests. For other fields, write `RangeRequest { limit, ..request::get("k") }`.
 
 use bytes::Bytes;
 use kvstore_pb::etcdserverpb::{
-    alarm_request::AlarmAction, request_op::Request, watch_request::RequestUnion, *,
+    alarm_request::AlarmAction,
+    compare::{CompareResult, CompareTarget, TargetUnion},
+    request_op::Request,
+    watch_request::RequestUnion,
+    *,
 };
 
 fn bytes(data: impl AsRef<[u8]>) -> Bytes {
@@ -15,6 +19,14 @@ pub fn put(key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> PutRequest {
         key: bytes(key),
         value: bytes(value),
         ..Default::default()
+    }
+}
+
+/// Puts a key with a lease.
+pub fn leased_put(key: impl AsRef<[u8]>, value: impl AsRef<[u8]>, lease: i64) -> PutRequest {
+    PutRequest {
+        lease,
+        ..put(key, value)
     }
 }
 
@@ -32,9 +44,40 @@ pub fn range(key: impl AsRef<[u8]>, end: impl AsRef<[u8]>) -> RangeRequest {
     }
 }
 
+/// Reads one key at a revision.
+pub fn get_at(key: impl AsRef<[u8]>, revision: i64) -> RangeRequest {
+    range_at(key, "", revision)
+}
+
+/// Reads the keys from `key` up to `end` at a revision.
+pub fn range_at(key: impl AsRef<[u8]>, end: impl AsRef<[u8]>, revision: i64) -> RangeRequest {
+    RangeRequest {
+        revision,
+        ..range(key, end)
+    }
+}
+
 /// Reads all keys.
 pub fn all_keys() -> RangeRequest {
     range("\0", "\0")
+}
+
+/// The same read, without a ReadIndex.
+pub fn serializable(mut read: RangeRequest) -> RangeRequest {
+    read.serializable = true;
+    read
+}
+
+/// The same read, for the number of keys alone.
+pub fn count_only(mut read: RangeRequest) -> RangeRequest {
+    read.count_only = true;
+    read
+}
+
+/// The same read, without values.
+pub fn keys_only(mut read: RangeRequest) -> RangeRequest {
+    read.keys_only = true;
+    read
 }
 
 /// Deletes the keys from `key` up to `end`; only `key` if `end` is empty.
@@ -51,6 +94,32 @@ pub fn txn(operations: impl IntoIterator<Item: Operation>) -> TxnRequest {
     TxnRequest {
         success: operations.into_iter().map(op).collect(),
         ..Default::default()
+    }
+}
+
+/// A comparison of one key. Its target is that of the value.
+pub fn compare(key: impl AsRef<[u8]>, result: CompareResult, value: TargetUnion) -> Compare {
+    let target = match value {
+        TargetUnion::Version(_) => CompareTarget::Version,
+        TargetUnion::CreateRevision(_) => CompareTarget::Create,
+        TargetUnion::ModRevision(_) => CompareTarget::Mod,
+        TargetUnion::Value(_) => CompareTarget::Value,
+        TargetUnion::Lease(_) => CompareTarget::Lease,
+    };
+    Compare {
+        result: result.into(),
+        target: target.into(),
+        key: bytes(key),
+        range_end: Bytes::new(),
+        target_union: Some(value),
+    }
+}
+
+/// A transaction that does one operation if the comparison holds, and else nothing.
+pub fn txn_if(compare: Compare, operation: impl Operation) -> TxnRequest {
+    TxnRequest {
+        compare: vec![compare],
+        ..txn([operation])
     }
 }
 
@@ -91,6 +160,30 @@ impl Operation for RequestOp {
     }
 }
 
+/// The same request, for the previous records too.
+pub fn with_prev_kv<R: HasPrevKv>(mut request: R) -> R {
+    *request.prev_kv() = true;
+    request
+}
+
+/// A request that can ask for the previous records.
+pub trait HasPrevKv {
+    /// Its field `prev_kv`.
+    fn prev_kv(&mut self) -> &mut bool;
+}
+
+macro_rules! has_prev_kv {
+    ($($kind:ty),*) => {$(
+        impl HasPrevKv for $kind {
+            fn prev_kv(&mut self) -> &mut bool {
+                &mut self.prev_kv
+            }
+        }
+    )*};
+}
+
+has_prev_kv!(PutRequest, DeleteRangeRequest, WatchCreateRequest);
+
 /// A compaction that is answered before the rows are removed.
 pub fn compaction(revision: i64) -> CompactionRequest {
     let physical = false;
@@ -117,6 +210,11 @@ pub fn watch(key: impl AsRef<[u8]>, end: impl AsRef<[u8]>, revision: i64) -> Wat
 pub fn create(watch: WatchCreateRequest) -> WatchRequest {
     let request_union = Some(RequestUnion::CreateRequest(watch));
     WatchRequest { request_union }
+}
+
+/// Grants a lease for `ttl` seconds. With id 0, the server chooses one.
+pub fn grant_lease(id: i64, ttl: i64) -> LeaseGrantRequest {
+    LeaseGrantRequest { id, ttl }
 }
 
 /// Raises or clears an alarm.
@@ -163,6 +261,14 @@ pub fn grant_role(user: &str, role: &str) -> AuthUserGrantRoleRequest {
 pub fn authenticate(name: &str, password: &str) -> AuthenticateRequest {
     let (name, password) = (bytes(name), bytes(password));
     AuthenticateRequest { name, password }
+}
+
+/// The header of a raft entry, without a user.
+pub fn header(id: u64) -> RequestHeader {
+    RequestHeader {
+        id,
+        ..Default::default()
+    }
 }
 
 /// The data of a raft entry, with one field set: `internal!(put = request::put("k", "v"))`.
