@@ -162,10 +162,13 @@ pub(crate) struct MemberProcess {
 impl MemberProcess {
     pub(crate) fn spawn(mut command: Command, ports: Ports) -> MemberProcess {
         let mut process = Process::start(&mut command).unwrap();
+        let pid = process.child.id();
         let stderr = BufReader::new(process.child.stderr.take().unwrap());
         let (lines, log) = mpsc::channel();
         std::thread::spawn(move || {
             for line in stderr.lines().map_while(Result::ok) {
+                // The test harness shows this only if the test fails.
+                eprintln!("[{pid}] {line}");
                 let line = serde_json::from_str(&line).unwrap_or_else(|_| panic!("{line}"));
                 // The receiver may be gone.
                 let _ = lines.send(line);
