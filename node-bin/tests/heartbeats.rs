@@ -197,10 +197,7 @@ fn nested(levels: usize, width: usize) -> TxnRequest {
 }
 
 fn whole_store() -> RangeRequest {
-    RangeRequest {
-        serializable: true,
-        ..request::all_keys()
-    }
+    request::serializable(request::all_keys())
 }
 
 /// Number of keys in the store, and the size of each value in bytes.
@@ -215,10 +212,7 @@ fn loads() -> Vec<Load> {
         ..whole_store()
     };
     let ranges = txn(vec![whole_store(); 4]);
-    let values = RangeRequest {
-        serializable: true,
-        ..request::get("large")
-    };
+    let values = request::serializable(request::get("large"));
     let urls = MemberAddRequest {
         peer_urls: (0..2_000).map(|at| format!("http://m{at}:2380")).collect(),
         is_learner: true,

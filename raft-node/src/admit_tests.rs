@@ -1,6 +1,6 @@
 //! One table per kind of message: valid messages, and variants that raft must not see.
 
-use transport_core::raftpb::SnapshotMetadata;
+use testkit::raftpb;
 
 use super::*;
 
@@ -30,21 +30,11 @@ fn decide(
 }
 
 fn message(kind: MessageType) -> Message {
-    Message {
-        msg_type: kind as i32,
-        to: 1,
-        from: 2,
-        term: 5,
-        ..Message::default()
-    }
+    raftpb::message(kind, 2, 1, 5)
 }
 
 fn entry(index: u64, term: u64) -> Entry {
-    Entry {
-        index,
-        term,
-        ..Entry::default()
-    }
+    raftpb::entry(index, term, "")
 }
 
 fn append(index: u64, log_term: u64, entries: &[(u64, u64)]) -> Message {
@@ -65,14 +55,7 @@ fn typed(entry_type: i32, data: &'static [u8]) -> Message {
 
 fn snapshot_of(index: u64, term: u64, conf_state: Option<ConfState>) -> Message {
     Message {
-        snapshot: Some(Box::new(Snapshot {
-            data: Bytes::new(),
-            metadata: Some(SnapshotMetadata {
-                conf_state,
-                index,
-                term,
-            }),
-        })),
+        snapshot: Some(Box::new(raftpb::snapshot(index, term, conf_state, ""))),
         ..message(MessageType::Snapshot)
     }
 }
@@ -399,10 +382,7 @@ fn proposal_and_read_rules() {
         entries,
         ..message(T::ReadIndex)
     };
-    let long = Entry {
-        data: vec![0; 1025].into(),
-        ..Entry::default()
-    };
+    let long = raftpb::proposal(vec![0; 1025]);
     let answer = |entries| Message {
         entries,
         ..message(T::ReadIndexResponse)

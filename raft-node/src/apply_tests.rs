@@ -1,9 +1,10 @@
 //! The apply loop, with a state machine that records its calls.
 
 use parking_lot::Mutex;
+use testkit::raftpb;
 use transport_core::{
     ClusterId,
-    raftpb::{ConfChange, ConfChangeType, SnapshotMetadata},
+    raftpb::{ConfChange, ConfChangeType},
 };
 
 use super::*;
@@ -90,35 +91,15 @@ impl Transport<()> for Sent {
 }
 
 fn at(index: u64) -> Snapshot {
-    Snapshot {
-        data: bytes::Bytes::new(),
-        metadata: Some(SnapshotMetadata {
-            conf_state: Some(ConfState {
-                voters: vec![1, 2],
-                ..ConfState::default()
-            }),
-            index,
-            term: 1,
-        }),
-    }
+    raftpb::snapshot(index, 1, raftpb::voters(&[1, 2]), "")
 }
 
 fn normal(index: u64, id: u8) -> Entry {
-    Entry {
-        term: 1,
-        index,
-        data: vec![id].into(),
-        ..Entry::default()
-    }
+    raftpb::entry(index, 1, vec![id])
 }
 
 fn change(index: u64, node_id: u64) -> Entry {
-    let change = ConfChange {
-        id: 7,
-        change_type: ConfChangeType::AddNode as i32,
-        node_id,
-        ..ConfChange::default()
-    };
+    let change = raftpb::conf_change(7, ConfChangeType::AddNode, node_id, "");
     Entry {
         entry_type: 1,
         data: change.encode_gogo(),
@@ -168,10 +149,7 @@ fn entries(entries: Vec<Entry>) -> ApplyTask {
 }
 
 fn conf_state(voters: &[u64]) -> ApplyTask {
-    ApplyTask::ConfState(ConfState {
-        voters: voters.into(),
-        ..ConfState::default()
-    })
+    ApplyTask::ConfState(raftpb::voters(voters))
 }
 
 #[test]

@@ -1,6 +1,7 @@
 //! Each way in which a log and a state machine can fit together or not.
 
-use transport_core::raftpb::{ConfChange, ConfState, Entry, Snapshot, SnapshotMetadata};
+use testkit::raftpb::{self, voters};
+use transport_core::raftpb::{ConfChange, ConfState, Entry, Snapshot};
 
 use super::*;
 use crate::ConfChangeVerdict;
@@ -37,33 +38,14 @@ impl StateMachine for FixedMachine {
     }
 }
 
-fn voters(voters: &[u64]) -> ConfState {
-    ConfState {
-        voters: voters.into(),
-        ..ConfState::default()
-    }
-}
-
 /// A log with a snapshot at index `snapshot` (none at 0), and entries of the given terms after it.
 fn contents(snapshot: u64, terms: &[u64], term: u64, vote: u64, commit: u64) -> Contents {
-    let metadata = SnapshotMetadata {
-        conf_state: Some(voters(&[1, 2])),
-        index: snapshot,
-        term: 2,
-    };
     let entries = (snapshot + 1..).zip(terms);
     Contents {
-        snapshot: (snapshot > 0).then(|| Snapshot {
-            metadata: Some(metadata),
-            ..Snapshot::default()
-        }),
+        snapshot: (snapshot > 0).then(|| raftpb::snapshot(snapshot, 2, voters(&[1, 2]), "")),
         hard_state: HardState { term, vote, commit },
         entries: entries
-            .map(|(index, term)| Entry {
-                index,
-                term: *term,
-                ..Entry::default()
-            })
+            .map(|(index, term)| raftpb::entry(index, *term, ""))
             .collect(),
     }
 }

@@ -9,9 +9,10 @@ use raft_node::{
     snap::{SnapMetrics, Snapshotter},
     wal::{Metadata, Prepare, Wal, WalOptions, WalSnapshot},
 };
+use testkit::raftpb;
 use transport_core::{
     ClusterId, MemberId,
-    raftpb::{ConfState, Entry, HardState, Snapshot, SnapshotMetadata},
+    raftpb::{Entry, HardState, Snapshot},
 };
 
 const SNAP: &str = "member/snap";
@@ -37,20 +38,12 @@ fn wal_options() -> WalOptions {
 }
 
 fn entries(term: u64, indexes: RangeInclusive<u64>) -> Vec<Entry> {
-    let entry = |index| Entry {
-        term,
-        index,
-        data: vec![index as u8; 10].into(),
-        ..Entry::default()
-    };
+    let entry = |index| raftpb::entry(index, term, vec![index as u8; 10]);
     indexes.map(entry).collect()
 }
 
 fn snapshot(index: u64, term: u64) -> WalSnapshot {
-    let conf_state = Some(ConfState {
-        voters: vec![1, 2, 3],
-        ..ConfState::default()
-    });
+    let conf_state = Some(raftpb::voters(&[1, 2, 3]));
     WalSnapshot {
         index,
         term,
@@ -75,14 +68,7 @@ fn log() -> (FaultDisk, Arc<dyn Disk>, Wal) {
 }
 
 fn recorded_as(record: &WalSnapshot) -> Snapshot {
-    Snapshot {
-        metadata: Some(SnapshotMetadata {
-            conf_state: record.conf_state.clone(),
-            index: record.index,
-            term: record.term,
-        }),
-        ..Snapshot::default()
-    }
+    raftpb::snapshot(record.index, record.term, record.conf_state.clone(), "")
 }
 
 /// Saves the file, then the record, as a member does.

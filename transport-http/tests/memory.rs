@@ -14,12 +14,12 @@ use std::{
     time::Duration,
 };
 
-use bytes::Bytes;
 use parking_lot::Mutex;
+use testkit::raftpb;
 use tokio::{sync::Notify, time::timeout};
 use transport_core::{
     ClusterId, MemberId,
-    raftpb::{Entry, Message, MessageType},
+    raftpb::{Message, MessageType},
 };
 use transport_http::{ProcessError, Raft, SnapshotStatus, Transport, TransportConfig};
 
@@ -143,23 +143,8 @@ impl Member {
 }
 
 fn appends(from: u64, to: u64, count: u64) -> Vec<Message> {
-    let entry = |index| Entry {
-        term: 5,
-        index,
-        data: Bytes::from(vec![7; 256]),
-        ..Entry::default()
-    };
-    let append = |index| Message {
-        msg_type: MessageType::Append as i32,
-        from,
-        to,
-        term: 5,
-        log_term: 5,
-        index: index - 1,
-        commit: index - 1,
-        entries: vec![entry(index)],
-        ..Message::default()
-    };
+    let entry = |index| raftpb::entry(index, 5, vec![7; 256]);
+    let append = |index| raftpb::append(from, to, index - 1, 5, vec![entry(index)]);
     (1..=count).map(append).collect()
 }
 

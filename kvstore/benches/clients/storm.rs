@@ -16,12 +16,9 @@ use http::{Request, header::HOST};
 use http_body_util::{BodyExt, Full};
 use hyper::client::conn::http1;
 use hyper_util::rt::TokioIo;
-use kvstore::pb::etcdserverpb::{
-    RangeRequest, RequestOp, TxnRequest, WatchCreateRequest, WatchRequest, request_op,
-    watch_request::RequestUnion,
-};
 use serde::Deserialize;
 use serde_json::{Value, json};
+use testkit::request;
 use tokio::{task::JoinSet, time::sleep};
 
 use crate::{
@@ -213,19 +210,11 @@ impl Crowd {
 }
 
 fn as_protobuf(work: Work, key: usize) -> Call {
-    let list = RangeRequest {
-        key: FIRST.into(),
-        range_end: END.into(),
-        ..Default::default()
-    };
+    let list = request::range(FIRST, END);
     let (path, body) = match work {
         Work::List => (RANGE, framed(&list)),
         Work::Txn => {
-            let request = Some(request_op::Request::RequestRange(list));
-            let txn = TxnRequest {
-                success: vec![RequestOp { request }; READS_PER_TXN],
-                ..Default::default()
-            };
+            let txn = request::txn(vec![list; READS_PER_TXN]);
             ("/etcdserverpb.KV/Txn", framed(&txn))
         }
         Work::Put(bytes) => (
@@ -233,17 +222,8 @@ fn as_protobuf(work: Work, key: usize) -> Call {
             put(format!("busy/{key}").into(), vec![b'v'; bytes].into()),
         ),
         Work::Watch => {
-            let create = WatchCreateRequest {
-                key: list.key,
-                range_end: list.range_end,
-                start_revision: 1,
-                ..Default::default()
-            };
-            let request_union = Some(RequestUnion::CreateRequest(create));
-            (
-                "/etcdserverpb.Watch/Watch",
-                framed(&WatchRequest { request_union }),
-            )
+            let create = request::create(request::watch(FIRST, END, 1));
+            ("/etcdserverpb.Watch/Watch", framed(&create))
         }
     };
     Call { path, body }

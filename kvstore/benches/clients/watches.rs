@@ -10,10 +10,10 @@ use std::{
 
 use bytes::{Buf, Bytes, BytesMut};
 use h2::{RecvStream, SendStream};
-use kvstore::pb::etcdserverpb::{WatchCreateRequest, WatchRequest, watch_request::RequestUnion};
 use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, skip_field};
 use serde::Deserialize;
 use serde_json::{Value, json};
+use testkit::request;
 use tokio::{task::JoinSet, time::timeout};
 
 use crate::{
@@ -138,13 +138,7 @@ impl Watch {
     /// Opens a stream with this many watchers of `key`.
     async fn open(connection: &Connection, key: &str, watchers: usize) -> Outcome<Watch> {
         let (response, mut requests) = connection.call("/etcdserverpb.Watch/Watch").await?;
-        let create = WatchCreateRequest {
-            key: key.as_bytes().to_vec().into(),
-            ..Default::default()
-        };
-        let create = framed(&WatchRequest {
-            request_union: Some(RequestUnion::CreateRequest(create)),
-        });
+        let create = framed(&request::create(request::watch(key, "", 0)));
         for _ in 0..watchers {
             requests
                 .send_data(create.clone(), false)

@@ -119,27 +119,18 @@ fn user_add(name: &str) -> InternalRaftRequest {
 }
 
 fn user_delete(name: &str) -> InternalRaftRequest {
-    request(|r| {
-        r.auth_user_delete = Some(AuthUserDeleteRequest {
-            name: name.to_owned().into(),
-        })
-    })
+    let name = name.to_owned().into();
+    request(|r| r.auth_user_delete = Some(AuthUserDeleteRequest { name }))
 }
 
 fn role_add(name: &str) -> InternalRaftRequest {
-    request(|r| {
-        r.auth_role_add = Some(AuthRoleAddRequest {
-            name: name.to_owned().into(),
-        })
-    })
+    let name = name.to_owned().into();
+    request(|r| r.auth_role_add = Some(AuthRoleAddRequest { name }))
 }
 
 fn role_delete(role: &str) -> InternalRaftRequest {
-    request(|r| {
-        r.auth_role_delete = Some(AuthRoleDeleteRequest {
-            role: role.to_owned().into(),
-        })
-    })
+    let role = role.to_owned().into();
+    request(|r| r.auth_role_delete = Some(AuthRoleDeleteRequest { role }))
 }
 
 fn grant_role(user: &str, role: &str) -> InternalRaftRequest {

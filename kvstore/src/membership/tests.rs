@@ -1,5 +1,7 @@
 //! The rules of configuration changes, and the rows they write.
 
+use testkit::raftpb;
+
 use super::*;
 use crate::backend::{Backend, memory::MemoryBackend};
 
@@ -21,12 +23,7 @@ fn learner(id: u64, url: &str) -> Member {
 }
 
 fn change(kind: ConfChangeType, id: u64, context: Vec<u8>) -> ConfChange {
-    ConfChange {
-        id: 99,
-        change_type: kind as i32,
-        node_id: id,
-        context: context.into(),
-    }
+    raftpb::conf_change(99, kind, id, context)
 }
 
 fn add(one: &Member) -> ConfChange {

@@ -3,6 +3,7 @@
 use bytes::{Buf, Bytes};
 use proptest::prelude::*;
 use prost::encoding::decode_varint;
+use testkit::raftpb;
 
 use super::*;
 use crate::version::Version;
@@ -130,10 +131,7 @@ fn writes_of_v2_clients_are_found_in_a_log() {
             &field(0x1a, path),
             &field(0x22, "1"),
         ];
-        Entry {
-            data: data.concat().into(),
-            ..Entry::default()
-        }
+        raftpb::proposal(data.concat())
     };
     let own = [
         v2("QGET", ""),

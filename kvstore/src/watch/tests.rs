@@ -20,8 +20,7 @@ use crate::{
     backend::memory::MemoryBackend,
     pb::{
         etcdserverpb::{
-            InternalRaftRequest, RequestHeader, ResponseHeader, WatchCreateRequest,
-            request_op::Request,
+            InternalRaftRequest, ResponseHeader, WatchCreateRequest, request_op::Request,
         },
         mvccpb::{self, event::EventType},
     },
@@ -54,10 +53,7 @@ impl Watched {
     /// Applies an entry without publishing it.
     fn apply(&mut self, request: &InternalRaftRequest) {
         self.index += 1;
-        let header = Some(RequestHeader {
-            id: self.index,
-            ..Default::default()
-        });
+        let header = Some(request::header(self.index));
         let request = InternalRaftRequest {
             header,
             ..request.clone()

@@ -9,8 +9,8 @@ use kvstore::{
     backend::memory::MemoryBackend,
     pb::etcdserverpb::{
         AlarmMember, AlarmResponse, AlarmType, InternalRaftRequest, LeaseCheckpoint,
-        LeaseCheckpointRequest, LeaseGrantRequest, LeaseRevokeRequest, PutRequest,
-        alarm_request::AlarmAction, request_op::Request,
+        LeaseCheckpointRequest, LeaseGrantRequest, LeaseRevokeRequest, alarm_request::AlarmAction,
+        request_op::Request,
     },
 };
 use testkit::{internal, request};
@@ -134,14 +134,8 @@ fn a_member_over_its_quota_executes_the_request_but_responds_no_space() {
     assert_eq!(log.show(&request::range("k", "")), "k=v");
     // Requests without cost, or with another error, get their normal response.
     log.ok(internal(delete("k", "")));
-    let missing = PutRequest {
-        lease: 4,
-        ..request::put("k", "v")
-    };
-    assert_eq!(
-        log.err(internal(Request::RequestPut(missing))),
-        ApplyError::LeaseNotFound
-    );
+    let missing = request::leased_put("k", "v", 4);
+    assert_eq!(log.err(internal!(put = missing)), ApplyError::LeaseNotFound);
     // Once the alarm is active, it is not requested again and nothing is executed.
     log.ok(alarm(Activate, 1, Nospace));
     let applied = log.apply(internal(put("k", "v")));

@@ -15,13 +15,12 @@ use kvstore::{
     backend::bolt::BoltBackend,
     bolt::disk::{Disk, MemoryDisk},
     pb::etcdserverpb::{
-        DeleteRangeRequest, RangeRequest,
+        RangeRequest,
         range_request::{SortOrder, SortTarget},
     },
 };
 use prost::Message;
-use testkit::request;
-use transport_core::raftpb::SnapshotMetadata;
+use testkit::{raftpb, request};
 
 use crate::common::*;
 
@@ -243,12 +242,9 @@ fn an_answer_outlives_one_snapshot_but_not_two() {
         let mut leader = Log::on(backend.clone());
         leader.put("k", "other");
         leader.store.close().unwrap();
-        let metadata = SnapshotMetadata {
-            index: 1,
-            term: 1,
-            conf_state: None,
-        };
-        log.store.install_on(backend, &metadata).unwrap();
+        log.store
+            .install_on(backend, &raftpb::metadata(1, 1, None))
+            .unwrap();
     };
     install();
     assert_eq!(reader.range(&all()).unwrap().count, 1);
@@ -265,10 +261,7 @@ fn an_entry_reads_little_for_its_response_and_nothing_if_no_caller_waits() {
         let (mut log, read) = cold_store();
         log.store.defer_reads(move |_| is_awaited);
         let mut success = vec![op(all()); 100];
-        success.push(op(DeleteRangeRequest {
-            prev_kv: true,
-            ..request::delete("k", "l")
-        }));
+        success.push(op(request::with_prev_kv(request::delete("k", "l"))));
         let request = request::txn(success);
         // Not published, so the flush thread reads nothing either.
         let mut entry = internal(txn(request));
@@ -313,11 +306,9 @@ fn writes_leave_only_the_newest_row_of_a_key_in_the_cache() {
     let mut log = Log::new();
     let reader = log.store.reader();
     let is_cached = |key, revision| {
-        let request = RangeRequest {
-            revision,
-            ..request::range(key, "")
-        };
-        reader.range_in_memory(&request).is_some()
+        reader
+            .range_in_memory(&request::get_at(key, revision))
+            .is_some()
     };
     let (first, deleted) = (log.put("a", "1"), log.put("b", "1"));
     log.store.flush().unwrap();

@@ -9,7 +9,7 @@ use kvstore::{
     pb::{
         etcdserverpb::{
             AlarmType, DowngradeVersionTestRequest, LeaseGrantRequest, LeaseRevokeRequest,
-            PutRequest, RequestHeader, alarm_request::AlarmAction, request_op::Request,
+            PutRequest, alarm_request::AlarmAction,
         },
         membershippb::ClusterVersionSetRequest,
     },
@@ -30,12 +30,7 @@ fn fatal(data: &[u8]) -> String {
 
 #[test]
 fn an_entry_that_cannot_be_applied_is_fatal() {
-    let header = internal!(
-        header = RequestHeader {
-            id: 9,
-            ..Default::default()
-        }
-    );
+    let header = internal!(header = request::header(9));
     assert!(fatal(&header.encode_to_vec()).contains("no request this version knows"));
     // A request of a newer member, in the unknown field 777.
     let unknown = [&header.encode_to_vec()[..], b"\xca\x30\x02\x08\x01"].concat();
@@ -49,10 +44,7 @@ fn an_entry_that_cannot_be_applied_is_fatal() {
 fn an_unknown_field_beside_a_known_request_is_ignored() {
     let mut log = Log::new();
     let mut put = internal(put("k", "v"));
-    put.header = Some(RequestHeader {
-        id: 5,
-        ..Default::default()
-    });
+    put.header = Some(request::header(5));
     let data = [&put.encode_to_vec()[..], b"\xca\x30\x02\x08\x01"].concat();
     let applied = log.try_apply_bytes(data.into()).unwrap();
     assert_eq!((applied.request_id, applied.revision), (Some(5), 2));
@@ -262,10 +254,7 @@ fn answers_are_counted_under_etcds_names() {
     };
     let mut log = Log::with(observed, Arc::new(MemoryBackend::default()));
     log.put("k", "v");
-    log.err(internal(Request::RequestPut(PutRequest {
-        lease: 4,
-        ..request::put("k", "v")
-    })));
+    log.err(internal!(put = request::leased_put("k", "v", 4)));
     log.ok(alarm(AlarmAction::Activate, 0xab, AlarmType::Nospace));
     let names = seen.names();
     for expected in [

@@ -6,7 +6,7 @@
 use std::{
     fs::{self, File},
     ops::ControlFlow,
-    path::{Path, PathBuf},
+    path::Path,
     sync::Arc,
 };
 
@@ -17,15 +17,11 @@ use kvstore::{
     prepare_received, v2store,
     version::Version,
 };
-use transport_core::raftpb::SnapshotMetadata;
+use testkit::raftpb;
+
+use crate::common::fixture;
 
 type Rows = Vec<(Vec<u8>, Vec<u8>)>;
-
-fn fixture(name: &str) -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR"))
-        .join("tests/fixtures")
-        .join(name)
-}
 
 fn rows_of(path: &Path) -> Vec<(String, Rows)> {
     let file = FileView::open(path, 1 << 20).unwrap();
@@ -113,11 +109,7 @@ fn a_received_database_is_installed_unchanged() {
         .unwrap();
     prepare_received(&received, image.snapshot()).unwrap();
     let mut other = Store::open(StoreConfig::new(dir.path().join("other"))).unwrap();
-    let metadata = SnapshotMetadata {
-        conf_state: Some(store.reader().conf_state().as_ref().clone()),
-        index: 27,
-        term: 2,
-    };
+    let metadata = raftpb::metadata(27, 2, store.reader().conf_state().as_ref().clone());
     other.install(&received, &metadata).unwrap();
     let (ours, theirs) = (other.reader(), store.reader());
     assert_eq!(ours.hash_kv(0).unwrap(), theirs.hash_kv(0).unwrap());

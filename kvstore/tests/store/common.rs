@@ -1,6 +1,6 @@
 //! Helpers of the integration tests: a store with its log, and short forms of requests.
 
-use std::sync::Arc;
+use std::{path::PathBuf, sync::Arc};
 
 use bytes::Bytes;
 use kvstore::{
@@ -21,6 +21,11 @@ use prost::Message;
 use testkit::{internal, request};
 
 pub(crate) use request::op;
+
+/// The path of a file in `tests/fixtures`.
+pub(crate) fn fixture(name: &str) -> PathBuf {
+    format!("{}/tests/fixtures/{name}", env!("CARGO_MANIFEST_DIR")).into()
+}
 
 /// A store and the entries applied to it.
 pub(crate) struct Log {

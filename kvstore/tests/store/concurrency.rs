@@ -18,10 +18,7 @@ use testkit::{internal, request};
 use crate::common::*;
 
 fn everything(revision: i64) -> RangeRequest {
-    RangeRequest {
-        revision,
-        ..request::range("\0", "\0")
-    }
+    request::range_at("\0", "\0", revision)
 }
 
 /// Each transaction writes its number to all of these keys. It also deletes one key, which the next transaction writes
@@ -156,10 +153,7 @@ fn a_count_over_a_million_keys_does_not_hold_up_puts() {
         log.ok(internal(txn(request::txn((0..PER_TXN).map(put)))));
     }
     log.store.flush().unwrap();
-    let count = RangeRequest {
-        count_only: true,
-        ..everything(0)
-    };
+    let count = request::count_only(everything(0));
     let reader = log.store.reader();
     let began = Instant::now();
     assert_eq!(reader.range(&count).unwrap().count, TOTAL as i64);

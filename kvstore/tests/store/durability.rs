@@ -13,8 +13,7 @@ use kvstore::{
     FatalError, Store, StoreConfig,
     backend::{Backend, BackendError, Batch, Bucket, Op, View, memory::MemoryBackend},
 };
-use testkit::request;
-use transport_core::raftpb::ConfState;
+use testkit::{raftpb, request};
 
 use crate::common::*;
 
@@ -317,11 +316,9 @@ fn a_snapshot_has_all_applied_entries() {
     assert_eq!(log.store.snapshot(), None);
     backend.gate(true);
     log.put("a", "1");
-    let state = ConfState {
-        voters: vec![1],
-        ..ConfState::default()
-    };
-    log.store.set_conf_state(2, 1, &state).unwrap();
+    log.store
+        .set_conf_state(2, 1, &raftpb::voters(&[1]))
+        .unwrap();
     let early = log.store.snapshot().unwrap();
     assert_eq!(early.index(), 2);
     backend.gate(false);

@@ -5,7 +5,6 @@
 
 use std::{
     ops::ControlFlow,
-    path::Path,
     sync::Arc,
     time::{Duration, Instant},
 };
@@ -29,6 +28,8 @@ use transport_core::{
     MemberId,
     raftpb::{self, ConfState},
 };
+
+use crate::common::fixture;
 
 type Rows = Vec<(Vec<u8>, Vec<u8>)>;
 
@@ -54,12 +55,6 @@ fn entries() -> Vec<(u32, u64, u64, Bytes)> {
         .filter(|line| line.starts_with("ENTRY"))
         .map(entry)
         .collect()
-}
-
-fn fixture(name: &str) -> std::path::PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR"))
-        .join("tests/fixtures")
-        .join(name)
 }
 
 fn applied() -> (Store, Arc<MemoryBackend>) {

@@ -11,16 +11,16 @@ use kvstore::{
     backend::{Backend, Batch, Bucket, memory::MemoryBackend},
     membership::{MembershipError, MembershipEvent},
     pb::{
-        etcdserverpb::{InternalRaftRequest, RequestHeader},
+        etcdserverpb::InternalRaftRequest,
         membershippb::{Attributes, ClusterMemberAttrSetRequest, ClusterVersionSetRequest},
     },
     v2store,
 };
 use prost::Message;
-use testkit::internal;
+use testkit::{internal, raftpb, request};
 use transport_core::{
     MemberId,
-    raftpb::{self, ConfChange, ConfChangeType, ConfState, EntryType, Snapshot},
+    raftpb::{ConfChange, ConfChangeType, ConfState, EntryType, Snapshot},
 };
 
 fn add(id: u64, kind: ConfChangeType) -> ConfChange {
@@ -30,29 +30,16 @@ fn add(id: u64, kind: ConfChangeType) -> ConfChange {
         ""
     };
     let context = format!(r#"{{"id":{id},"peerURLs":["http://127.0.0.1:{id}"]{learner}}}"#);
-    ConfChange {
-        id: 1000 + id,
-        change_type: kind as i32,
-        node_id: id,
-        context: context.into(),
-    }
+    raftpb::conf_change(1000 + id, kind, id, context)
 }
 
 fn remove(id: u64) -> ConfChange {
-    ConfChange {
-        id: 2000 + id,
-        change_type: ConfChangeType::RemoveNode as i32,
-        node_id: id,
-        context: Bytes::new(),
-    }
+    raftpb::conf_change(2000 + id, ConfChangeType::RemoveNode, id, "")
 }
 
 fn publish_attributes(id: u64, name: &str) -> Bytes {
     let request = InternalRaftRequest {
-        header: Some(RequestHeader {
-            id: 77,
-            ..Default::default()
-        }),
+        header: Some(request::header(77)),
         cluster_member_attr_set: Some(ClusterMemberAttrSetRequest {
             member_id: id,
             member_attributes: Some(Attributes {
@@ -84,12 +71,12 @@ use crate::common::*;
 
 impl Entry {
     /// As the log has it.
-    fn at(&self, index: u64) -> raftpb::Entry {
+    fn at(&self, index: u64) -> transport_core::raftpb::Entry {
         let (kind, data) = match self {
             Normal(data) => (EntryType::Normal, data.clone()),
             Change(change) => (EntryType::ConfChange, change.encode_gogo()),
         };
-        raftpb::Entry {
+        transport_core::raftpb::Entry {
             entry_type: kind as i32,
             term: 1,
             index,

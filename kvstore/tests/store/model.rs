@@ -10,7 +10,7 @@ use kvstore::{
     ApplyError, Store, StoreConfig,
     backend::{Backend, BackendError, Batch, View, memory::MemoryBackend},
     pb::{
-        etcdserverpb::{PutRequest, RangeRequest, request_op::Request},
+        etcdserverpb::{RangeRequest, request_op::Request},
         mvccpb::KeyValue,
     },
 };
@@ -114,10 +114,9 @@ fn step() -> impl Strategy<Value = Step> {
 
 fn request(change: &Change) -> Request {
     match change {
-        Change::Put(key, value, lease) => Request::RequestPut(PutRequest {
-            lease: *lease,
-            ..request::put(key, value)
-        }),
+        Change::Put(key, value, lease) => {
+            Request::RequestPut(request::leased_put(key, value, *lease))
+        }
         Change::Delete(key, end) => Request::RequestDeleteRange(request::delete(key, end)),
     }
 }
@@ -230,10 +229,7 @@ impl World {
         };
         assert_eq!(answer.kvs, expected[..cut]);
         assert_eq!(answer.more, cut < expected.len());
-        let keys = reader.range(&RangeRequest {
-            keys_only: true,
-            ..request
-        });
+        let keys = reader.range(&request::keys_only(request));
         let without_value = |kv: &KeyValue| KeyValue {
             value: Default::default(),
             ..kv.clone()

@@ -8,7 +8,7 @@ use kvstore::{
         request_op::Request,
     },
 };
-use testkit::request;
+use testkit::{internal, request};
 
 use crate::common::*;
 
@@ -111,13 +111,7 @@ fn deletes_follow_the_interval_rules_and_return_previous_records() {
         (2, "c=c d=d".to_owned())
     );
     assert_eq!(log.show(&request::range("\0", "\0")), "a=a");
-    assert_eq!(
-        log.show(&RangeRequest {
-            revision: 7,
-            ..request::range("b", "\0")
-        }),
-        "c=c d=d"
-    );
+    assert_eq!(log.show(&request::range_at("b", "\0", 7)), "c=c d=d");
 }
 
 fn all(change: impl Fn(&mut RangeRequest)) -> RangeRequest {
@@ -233,10 +227,7 @@ fn range_reads_the_past_down_to_the_compaction() {
     );
     let compacted = ApplyError::Compacted;
     assert_eq!(log.store.reader().range(&at(3)), Err(compacted.clone()));
-    let one = RangeRequest {
-        revision: 3,
-        ..request::range("a", "")
-    };
+    let one = request::get_at("a", 3);
     assert_eq!(log.store.reader().range(&one), Err(compacted.clone()));
     assert_eq!(log.compact(4), Err(compacted.clone()));
     assert_eq!(log.compact(0), Err(compacted));
@@ -267,11 +258,7 @@ fn keys_change_their_lease_and_are_deleted_with_it() {
     log.grant(7);
     log.grant(8);
     let put = |log: &mut Log, key: &str, lease| {
-        let request = PutRequest {
-            lease,
-            ..request::put(key, "v")
-        };
-        log.ok(internal(Request::RequestPut(request)));
+        log.ok(internal!(put = request::leased_put(key, "v", lease)));
     };
     for (key, lease) in [
         ("b", 7),

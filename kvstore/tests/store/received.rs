@@ -1,9 +1,6 @@
 //! Databases that are refused when they are received with a snapshot.
 
-use std::{
-    fs,
-    path::{Path, PathBuf},
-};
+use std::fs;
 
 use bytes::Bytes;
 use kvstore::{
@@ -13,10 +10,10 @@ use kvstore::{
     membership::Membership,
     prepare_received, v2store,
 };
-use transport_core::{
-    MemberId,
-    raftpb::{Snapshot, SnapshotMetadata},
-};
+use testkit::raftpb;
+use transport_core::{MemberId, raftpb::Snapshot};
+
+use crate::common::fixture;
 
 type Row<'a> = (&'a [u8], &'a [u8]);
 /// The expected error, and the buckets of the file.
@@ -43,13 +40,7 @@ fn bolt(buckets: &[(&str, Vec<Row<'_>>)]) -> Vec<u8> {
 }
 
 fn snapshot_at(index: u64) -> Snapshot {
-    Snapshot {
-        metadata: Some(SnapshotMetadata {
-            index,
-            ..Default::default()
-        }),
-        ..Default::default()
-    }
+    raftpb::snapshot(index, 0, None, "")
 }
 
 /// Everything that a store reads on opening is checked before raft records the snapshot, which cannot be undone.
@@ -189,12 +180,6 @@ fn an_index_of_3_5_may_lag_behind_the_snapshot() {
             assert_eq!(index.unwrap(), 9u64.to_be_bytes());
         }
     }
-}
-
-fn fixture(name: &str) -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR"))
-        .join("tests/fixtures")
-        .join(name)
 }
 
 #[test]

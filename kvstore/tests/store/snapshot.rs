@@ -8,8 +8,8 @@ use kvstore::{
     mvcc::KeyValueHash,
     prepare_received,
 };
-use testkit::request;
-use transport_core::raftpb::{ConfState, SnapshotMetadata};
+use testkit::{raftpb, request};
+use transport_core::raftpb::SnapshotMetadata;
 
 use crate::common::*;
 
@@ -140,10 +140,7 @@ fn an_installed_image_is_the_same_store() {
     let image = sender.store.image().unwrap();
     let mut metadata = image.snapshot().metadata.clone().unwrap();
     assert_eq!(metadata.index, sender.entries.len() as u64);
-    metadata.conf_state = Some(ConfState {
-        voters: vec![1, 2],
-        ..Default::default()
-    });
+    metadata.conf_state = Some(raftpb::voters(&[1, 2]));
     let file = dir.path().join("sent.db");
     let written = image.write_to(&mut File::create(&file).unwrap()).unwrap();
     assert_eq!(std::fs::metadata(&file).unwrap().len(), written);

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use kvstore::{
     ApplyError, FatalError, Response,
-    pb::etcdserverpb::{PutRequest, RangeRequest, RequestOp, TxnRequest, response_op},
+    pb::etcdserverpb::{PutRequest, RequestOp, TxnRequest, response_op},
 };
 use testkit::request;
 
@@ -85,11 +85,10 @@ fn the_error_of_a_damaged_request_names_the_reason() {
 
 /// Writes `w` and reads `a` at the given revision.
 fn write_and_read(revision: i64) -> TxnRequest {
-    let range = RangeRequest {
-        revision,
-        ..request::range("a", "")
-    };
-    request::txn(vec![op(put("w", "written")), op(range)])
+    request::txn(vec![
+        op(put("w", "written")),
+        op(request::get_at("a", revision)),
+    ])
 }
 
 #[test]

@@ -3,13 +3,13 @@
 use kvstore::{
     ApplyError, Event, EventKind,
     pb::etcdserverpb::{
-        Compare, PutRequest, RangeRequest, RequestOp, TxnRequest, TxnResponse,
+        Compare, PutRequest, RequestOp, TxnRequest, TxnResponse,
         compare::{CompareResult as Is, CompareTarget as Of, TargetUnion},
         request_op::Request,
         response_op,
     },
 };
-use testkit::request;
+use testkit::{internal, request};
 
 use crate::common::*;
 
@@ -28,10 +28,7 @@ fn compares() {
     let mut log = Log::new();
     log.grant(7);
     log.put("k", "b"); // 2
-    log.ok(internal(Request::RequestPut(PutRequest {
-        lease: 7,
-        ..request::put("k", "b")
-    }))); // 3
+    log.ok(internal!(put = request::leased_put("k", "b", 7))); // 3
     log.put("l", "b"); // 4
     use {Is::*, TargetUnion::*};
     let missing = |of, is, target| compare("none", of, is, target);
@@ -150,10 +147,7 @@ fn a_transaction_is_decided_on_the_state_before_it_and_reads_its_own_writes() {
         success: vec![op(put("n", "yes")), op(range("k", ""))],
         failure: vec![op(put("n", "no"))],
     };
-    let old = RangeRequest {
-        revision: 3,
-        ..request::range("\0", "\0")
-    };
+    let old = request::range_at("\0", "\0", 3);
     let response = run_txn(
         &mut log,
         TxnRequest {
@@ -234,16 +228,8 @@ fn a_transaction_that_is_refused_writes_nothing() {
     let mut log = five();
     log.compact(3).unwrap();
     log.set_cluster_version("3.7.0");
-    let at = |revision| {
-        Request::RequestRange(RangeRequest {
-            revision,
-            ..request::range("a", "")
-        })
-    };
-    let lease = Request::RequestPut(PutRequest {
-        lease: 99,
-        ..request::put("a", "z")
-    });
+    let at = |revision| Request::RequestRange(request::get_at("a", revision));
+    let lease = Request::RequestPut(request::leased_put("a", "z", 99));
     let ignore = Request::RequestPut(PutRequest {
         ignore_value: true,
         ..request::put("none", "")

@@ -8,7 +8,7 @@ use kvstore::{
     backend::memory::MemoryBackend,
     membership::{Member, json},
     pb::{
-        etcdserverpb::{InternalRaftRequest, LeaseGrantRequest, LeaseRevokeRequest, RequestHeader},
+        etcdserverpb::{InternalRaftRequest, LeaseGrantRequest, LeaseRevokeRequest},
         membershippb::ClusterVersionSetRequest,
     },
     version::Version,
@@ -21,11 +21,11 @@ use node_member::{
 use prost::Message;
 use raft_node::StateMachine;
 use tempfile::TempDir;
-use testkit::internal;
+use testkit::{internal, raftpb, request};
 use tokio::sync::mpsc;
 use transport_core::{
     ClusterId, MemberId,
-    raftpb::{ConfChange, ConfChangeType, ConfState, Entry},
+    raftpb::{ConfChange, ConfChangeType, Entry},
 };
 use transport_http::{SnapDir, Transport, TransportConfig};
 
@@ -79,10 +79,7 @@ fn fixture(capacity: usize) -> Fixture {
 
 fn encoded(request: InternalRaftRequest) -> Bytes {
     let id = 7;
-    let header = Some(RequestHeader {
-        id,
-        ..Default::default()
-    });
+    let header = Some(request::header(id));
     InternalRaftRequest { header, ..request }
         .encode_to_vec()
         .into()
@@ -97,12 +94,7 @@ fn version_entry(version: &str) -> Bytes {
 }
 
 fn change(kind: ConfChangeType, node: u64, context: Vec<u8>) -> ConfChange {
-    ConfChange {
-        id: 1,
-        change_type: kind as i32,
-        node_id: node,
-        context: context.into(),
-    }
+    raftpb::conf_change(1, kind, node, context)
 }
 
 fn member(id: u64) -> Vec<u8> {
@@ -116,12 +108,7 @@ fn member(id: u64) -> Vec<u8> {
 impl Fixture {
     fn entry(&mut self, data: Bytes) -> Entry {
         self.index += 1;
-        Entry {
-            index: self.index,
-            term: 1,
-            data,
-            ..Default::default()
-        }
+        raftpb::entry(self.index, 1, data)
     }
 
     fn set_version(&mut self, version: &str) {
@@ -137,10 +124,7 @@ impl Fixture {
     fn configure(&mut self, change: ConfChange) -> bool {
         let entry = self.entry(Bytes::new());
         let accepted = self.state_machine.conf_change(&entry, &change).accepted;
-        let state = ConfState {
-            voters: vec![1],
-            ..Default::default()
-        };
+        let state = raftpb::voters(&[1]);
         self.state_machine.set_conf_state(self.index, 1, state);
         accepted
     }

@@ -6,9 +6,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use kvstore::pb::etcdserverpb::{
-    AuthEnableRequest, HashKvRequest, HashKvResponse, RangeRequest, StatusRequest,
-};
+use kvstore::pb::etcdserverpb::{AuthEnableRequest, HashKvRequest, HashKvResponse, StatusRequest};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 use testkit::request;
@@ -131,10 +129,7 @@ fn a_restore_can_raise_the_revision_above_all_seen_ones() {
     server.arg(&wal_flag);
     let member = MemberProcess::serving(server, ports);
     assert_eq!(value(&member, "k3").unwrap(), b"value 43");
-    let at = |revision| RangeRequest {
-        revision,
-        ..request::get("k3")
-    };
+    let at = |revision| request::get_at("k3", revision);
     let refused = member.call(at(51)).unwrap_err();
     assert!(refused.message().contains("compacted"), "{refused}");
     let put = member.put("k3", "new").unwrap();

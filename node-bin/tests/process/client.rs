@@ -8,7 +8,7 @@ use std::{
     time::Duration,
 };
 
-use kvstore::pb::etcdserverpb::{AuthEnableRequest, AuthRoleAddRequest, PutRequest, StatusRequest};
+use kvstore::pb::etcdserverpb::{AuthEnableRequest, AuthRoleAddRequest, StatusRequest};
 use node_client::{Client, Config, Error, User, Watch};
 use rustix::process::Signal;
 use testkit::{
@@ -99,11 +99,7 @@ async fn calls_and_renewals_leave_a_member_that_hangs() {
     let lease = connected.lease(24).await.unwrap();
     let of_proxied = proxied.lease(24).await.unwrap();
     proxy.until("set etcd endpoints by autoSync");
-    let put = PutRequest {
-        key: "k".into(),
-        lease: lease.id(),
-        ..Default::default()
-    };
+    let put = request::leased_put("k", "", lease.id());
     connected.call(put).await.unwrap();
     members[0].signal(Signal::STOP);
     let lifetime = sleep(Duration::from_secs(25));

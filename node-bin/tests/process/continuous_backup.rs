@@ -13,7 +13,10 @@ use std::{
 };
 
 use age::{pq, secrecy::ExposeSecret};
-use kvstore::pb::etcdserverpb::{Compare, RangeRequest, TxnRequest, compare::TargetUnion};
+use kvstore::pb::etcdserverpb::{
+    TxnRequest,
+    compare::{CompareResult, TargetUnion},
+};
 use rustix::process::Signal;
 use testkit::request;
 
@@ -134,11 +137,10 @@ fn failures(member: &MemberProcess, reason: &str) -> f64 {
 }
 
 fn count(member: &MemberProcess) -> i64 {
-    let all = RangeRequest {
-        count_only: true,
-        ..request::all_keys()
-    };
-    member.call(all).unwrap().count
+    member
+        .call(request::count_only(request::all_keys()))
+        .unwrap()
+        .count
 }
 
 #[test]
@@ -225,11 +227,7 @@ fn the_log_shows_only_what_transactions_and_leases_have_done() {
     wait_covered(&member);
     let delete = |key, end| vec![request::op(request::delete(key, end))];
     // The key does not exist, so this compare fails.
-    let exists = Compare {
-        key: "absent".into(),
-        target_union: Some(TargetUnion::Version(1)),
-        ..Default::default()
-    };
+    let exists = request::compare("absent", CompareResult::Equal, TargetUnion::Version(1));
     let nested = TxnRequest {
         compare: Vec::new(),
         success: delete("/a", "/c"),

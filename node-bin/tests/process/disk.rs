@@ -8,15 +8,12 @@ use std::{
 };
 
 use kvstore::pb::etcdserverpb::{
-    AlarmRequest, AlarmType, DefragmentRequest, RangeRequest, alarm_request::AlarmAction,
+    AlarmRequest, AlarmType, DefragmentRequest, alarm_request::AlarmAction,
 };
-use testkit::{request, skip::skip};
+use testkit::{raftpb, request, skip::skip};
 
 use raft_node::{DurableLog, DurableLogOptions, disk::RealDisk, wal::Metadata};
-use transport_core::{
-    ClusterId, MemberId,
-    raftpb::{ConfState, Snapshot, SnapshotMetadata},
-};
+use transport_core::{ClusterId, MemberId};
 
 use crate::member::{MemberProcess, Ports, arguments, command, eventually, get, refusal};
 
@@ -87,17 +84,7 @@ fn keys_of_the_v2_api_are_not_lost_without_permission() {
     };
     let options = DurableLogOptions::new(Arc::new(RealDisk), wal, snap);
     let document = br#"{"Root":{"Children":{"0":{},"1":{"Children":{"old":{"Value":"1"}}}}}}"#;
-    let snapshot = Snapshot {
-        data: document[..].into(),
-        metadata: Some(SnapshotMetadata {
-            conf_state: Some(ConfState {
-                voters: vec![1],
-                ..ConfState::default()
-            }),
-            index: 7,
-            term: 2,
-        }),
-    };
+    let snapshot = raftpb::snapshot(7, 2, raftpb::voters(&[1]), &document[..]);
     let mut log = DurableLog::create(&options, metadata).unwrap();
     log.begin_with(snapshot).unwrap();
     drop(log);
@@ -243,10 +230,7 @@ fn a_full_disk_is_reported_and_loses_no_acknowledged_write() {
     );
 
     let member = MemberProcess::alone(&path, &["--unsafe-wal-segment-bytes=65536"]);
-    let all = RangeRequest {
-        count_only: true,
-        ..request::range("0", "1")
-    };
+    let all = request::count_only(request::range("0", "1"));
     let found = member.call(all).unwrap();
     assert!(found.count >= acknowledged as i64, "{}", found.count);
 }

@@ -11,8 +11,8 @@ use raft_node::{
     disk::RealDisk,
     wal::{Wal, WalOptions},
 };
-use testkit::{background::Background, internal, request};
-use transport_core::raftpb::{Entry, HardState};
+use testkit::{background::Background, internal, raftpb, request};
+use transport_core::raftpb::HardState;
 
 use crate::{
     cluster::Cluster,
@@ -213,12 +213,7 @@ fn a_migration_needs_a_log_that_the_older_version_understands() {
             ver: "3.6.0".into(),
         }
     );
-    let entry = Entry {
-        index: last.index + 1,
-        term: last.term,
-        data: request.encode_to_vec().into(),
-        ..Entry::default()
-    };
+    let entry = raftpb::entry(last.index + 1, last.term, request.encode_to_vec());
     let state = HardState {
         commit: entry.index,
         ..replay.hard_state

@@ -5,7 +5,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use kvstore::pb::etcdserverpb::{MemberListRequest, MemberRemoveRequest, RangeRequest};
+use kvstore::pb::etcdserverpb::{MemberListRequest, MemberRemoveRequest};
 use testkit::request;
 
 use crate::{
@@ -108,11 +108,7 @@ fn put_keys(member: &MemberProcess, numbers: std::ops::Range<u32>) {
 }
 
 fn keys(member: &MemberProcess) -> i64 {
-    let all = RangeRequest {
-        count_only: true,
-        serializable: true,
-        ..request::range("key", "kez")
-    };
+    let all = request::serializable(request::count_only(request::range("key", "kez")));
     member.call(all).unwrap().count
 }
 

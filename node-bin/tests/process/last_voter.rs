@@ -7,7 +7,8 @@ use raft_node::{
     disk::RealDisk,
     wal::{Wal, WalOptions},
 };
-use transport_core::raftpb::{ConfChange, ConfChangeType, Entry, EntryType, HardState};
+use testkit::raftpb;
+use transport_core::raftpb::{ConfChangeType, Entry, EntryType, HardState};
 
 use crate::member::MemberProcess;
 
@@ -45,12 +46,7 @@ fn log_removal(data: &Path, id: u64) {
         commit: wal.last_index() + 1,
         ..replay.hard_state
     };
-    let change = ConfChange {
-        id: 1,
-        change_type: ConfChangeType::RemoveNode as i32,
-        node_id: id,
-        ..ConfChange::default()
-    };
+    let change = raftpb::conf_change(1, ConfChangeType::RemoveNode, id, "");
     let entry = Entry {
         entry_type: EntryType::ConfChange as i32,
         term: state.term,

@@ -4,7 +4,6 @@ use std::time::{Duration, Instant};
 
 use kvstore::pb::etcdserverpb::{
     LeaseGrantRequest, LeaseKeepAliveRequest, LeaseTimeToLiveRequest, LeaseTimeToLiveResponse,
-    PutRequest,
 };
 use rustix::process::Signal;
 use testkit::request;
@@ -20,12 +19,8 @@ impl MemberProcess {
     pub(crate) fn grant(&self, id: i64, ttl: i64) {
         let granted = self.call(LeaseGrantRequest { id, ttl }).unwrap();
         assert_eq!(granted.ttl, ttl);
-        let request = PutRequest {
-            key: format!("{id}").into(),
-            lease: id,
-            ..Default::default()
-        };
-        self.call(request).unwrap();
+        self.call(request::leased_put(format!("{id}"), "", id))
+            .unwrap();
     }
 
     /// Renews leases over one stream. Returns the time to live of each.

@@ -7,7 +7,6 @@ use std::{
     time::{Duration, Instant},
 };
 
-use kvstore::pb::etcdserverpb::{PutRequest, RangeRequest};
 use serde_json::Value;
 use testkit::{
     request,
@@ -156,10 +155,7 @@ fn history_is_compacted_as_the_flags_say() {
     eventually("compacted", || {
         member.metric("etcd_debugging_mvcc_compact_revision") == Some(revision as f64)
     });
-    let old = RangeRequest {
-        revision: revision - 1,
-        ..request::get("key")
-    };
+    let old = request::get_at("key", revision - 1);
     let refused = member.call(old).unwrap_err();
     assert_eq!(
         refused.message(),
@@ -254,11 +250,7 @@ fn slow_requests_are_named_without_their_values() {
     let range = request::range("/pods/", "/pods0");
     let read = member.call(range);
     assert_eq!(read.unwrap().count, 1);
-    let refused = PutRequest {
-        key: "/pods/b".into(),
-        lease: 7,
-        ..Default::default()
-    };
+    let refused = request::leased_put("/pods/b", "", 7);
     member.call(refused).unwrap_err();
     let counted = member.metric("etcd_server_slow_apply_total").unwrap();
     member.signal_to_end();

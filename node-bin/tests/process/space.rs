@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use kvstore::pb::etcdserverpb::{
-    AlarmRequest, AlarmType, CompactionRequest, MemberRemoveRequest, RangeRequest, StatusRequest,
+    AlarmRequest, AlarmType, CompactionRequest, MemberRemoveRequest, StatusRequest,
     alarm_request::AlarmAction,
 };
 use testkit::request;
@@ -35,11 +35,7 @@ fn delete(member: &MemberProcess, key: &'static str, end: &'static str) {
 }
 
 fn has_revision(member: &MemberProcess, revision: i64) -> bool {
-    let request = RangeRequest {
-        revision,
-        ..request::get("key")
-    };
-    member.call(request).is_ok()
+    member.call(request::get_at("key", revision)).is_ok()
 }
 
 #[test]

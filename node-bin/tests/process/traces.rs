@@ -14,8 +14,8 @@ use http_body_util::{BodyExt, Full, combinators::WithTrailers};
 use hyper::{body::Incoming, server::conn::http2, service::service_fn};
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use kvstore::pb::etcdserverpb::{
-    Compare, LeaseKeepAliveRequest, PutResponse, RangeRequest, TxnRequest, WatchCancelRequest,
-    WatchRequest, watch_request::RequestUnion,
+    Compare, LeaseKeepAliveRequest, PutResponse, TxnRequest, WatchCancelRequest, WatchRequest,
+    watch_request::RequestUnion,
 };
 use opentelemetry_proto::tonic::{
     collector::trace::v1::ExportTraceServiceRequest,
@@ -200,10 +200,7 @@ fn calls_without_a_trace_are_recorded_at_the_sampling_rate() {
     let (collector, data) = (Collector::start(), tempfile::tempdir().unwrap());
     let member = member(&collector, &data, 1_000_000);
     member.put("key", "value").unwrap();
-    let future = RangeRequest {
-        revision: 100,
-        ..request::get("key")
-    };
+    let future = request::get_at("key", 100);
     member.call(future).unwrap_err();
     let unknown = vec![LeaseKeepAliveRequest { id: 7 }];
     let renewed = member.stream(unknown);
@@ -259,10 +256,7 @@ fn a_collector_that_is_missing_stops_neither_calls_nor_the_end() {
 fn inner_spans_are_those_of_go_s_server() {
     let (collector, data) = (Collector::start(), tempfile::tempdir().unwrap());
     let mut member = member(&collector, &data, 1_000_000);
-    let range = |range_end: &'static str, revision| RangeRequest {
-        revision,
-        ..request::range("foo", range_end)
-    };
+    let range = |range_end: &'static str, revision| request::range_at("foo", range_end, revision);
     let get = |key| request::op(request::get(key));
     let compare = Compare {
         key: "foo".into(),

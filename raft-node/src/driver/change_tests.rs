@@ -1,7 +1,7 @@
 //! Changes of the configuration: members that are added or removed.
 
-use bytes::Bytes;
-use transport_core::raftpb::{Entry, MessageType, Snapshot, SnapshotMetadata};
+use testkit::raftpb;
+use transport_core::raftpb::{Entry, MessageType};
 
 use super::{
     harness::{Harness, append, change, from, proposal},
@@ -144,14 +144,7 @@ fn configuration_changes_have_etcds_numbers() {
         }],
         ..from(2, MessageType::Propose, 0)
     });
-    assert_eq!(
-        harness.jobs[0].entries[0],
-        Entry {
-            index: 4,
-            term: 2,
-            ..Entry::default()
-        }
-    );
+    assert_eq!(harness.jobs[0].entries[0], raftpb::entry(4, 2, ""));
 }
 
 #[test]
@@ -162,19 +155,9 @@ fn a_change_before_a_snapshot_does_not_alter_its_configuration() {
         ..append(2, 1, 1, 2)
     });
     harness.persist();
-    let conf_state = ConfState {
-        voters: vec![1, 2],
-        ..ConfState::default()
-    };
+    let conf_state = raftpb::voters(&[1, 2]);
     harness.receive(Message {
-        snapshot: Some(Box::new(Snapshot {
-            data: Bytes::new(),
-            metadata: Some(SnapshotMetadata {
-                conf_state: Some(conf_state),
-                index: 50,
-                term: 2,
-            }),
-        })),
+        snapshot: Some(Box::new(raftpb::snapshot(50, 2, conf_state, ""))),
         ..from(2, MessageType::Snapshot, 2)
     });
     // The state machine applies the change at index 3 only now; the snapshot is already past it.

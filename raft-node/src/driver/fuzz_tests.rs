@@ -7,10 +7,11 @@ use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 use rand::{Rng, SeedableRng, rngs::SmallRng};
+use testkit::raftpb;
 use tokio::sync::oneshot;
 use transport_core::{
     ClusterId,
-    raftpb::{Entry, EntryType as EntryKind, MessageType, Snapshot, SnapshotMetadata},
+    raftpb::{Entry, EntryType as EntryKind, MessageType, Snapshot},
 };
 
 use super::*;
@@ -184,14 +185,7 @@ impl Fuzz {
         } else {
             max_term
         };
-        Snapshot {
-            data: Bytes::new(),
-            metadata: Some(SnapshotMetadata {
-                conf_state: Some(state),
-                index,
-                term,
-            }),
-        }
+        raftpb::snapshot(index, term, state, "")
     }
 
     fn message(&mut self) -> Message {

@@ -1,6 +1,7 @@
 //! A member whose disk or state machine is slow.
 
-use transport_core::raftpb::{MessageType, Snapshot, SnapshotMetadata};
+use testkit::raftpb;
+use transport_core::raftpb::MessageType;
 
 use super::{
     harness::{Harness, append, from},
@@ -10,19 +11,9 @@ use super::{
 /// A member that received a snapshot up to index 50 in term 2. It is durable, but not installed.
 fn installing() -> Harness {
     let mut harness = Harness::new(3);
-    let metadata = SnapshotMetadata {
-        conf_state: Some(ConfState {
-            voters: vec![1, 2, 3],
-            ..ConfState::default()
-        }),
-        index: 50,
-        term: 2,
-    };
+    let snapshot = raftpb::snapshot(50, 2, raftpb::voters(&[1, 2, 3]), "");
     harness.receive(Message {
-        snapshot: Some(Box::new(Snapshot {
-            metadata: Some(metadata),
-            ..Snapshot::default()
-        })),
+        snapshot: Some(Box::new(snapshot)),
         ..from(2, MessageType::Snapshot, 2)
     });
     harness.persist();

@@ -1,7 +1,8 @@
 //! One behaviour of the driver per test.
 
 use bytes::Bytes;
-use transport_core::raftpb::{Entry, MessageType, Snapshot, SnapshotMetadata};
+use testkit::raftpb;
+use transport_core::raftpb::{MessageType, Snapshot};
 
 use std::sync::atomic::Ordering;
 
@@ -109,10 +110,7 @@ fn a_remote_read_is_answered_with_its_own_context() {
     let theirs = Bytes::from_static(b"8 bytes.");
     harness.driver.read(harness.now, 5);
     harness.receive(Message {
-        entries: vec![Entry {
-            data: theirs.clone(),
-            ..Entry::default()
-        }],
+        entries: vec![raftpb::proposal(theirs.clone())],
         ..from(3, MessageType::ReadIndex, 0)
     });
     let beats = harness.sent(MessageType::Heartbeat);
@@ -283,14 +281,8 @@ fn leadership_is_announced_after_all_earlier_entries() {
 }
 
 fn snapshot(harness: &Harness, index: u64) -> Box<Snapshot> {
-    Box::new(Snapshot {
-        data: Bytes::new(),
-        metadata: Some(SnapshotMetadata {
-            conf_state: Some(harness.driver.configuration.clone()),
-            index,
-            term: 2,
-        }),
-    })
+    let members = harness.driver.configuration.clone();
+    Box::new(raftpb::snapshot(index, 2, members, ""))
 }
 
 /// A cluster of one that has applied this many proposals, the first at index 3.

@@ -7,6 +7,7 @@ use raft_node::{
     DurableLogOptions, Entry, Message, Node, NodeConfig, ProposeError, Snapshot, SnapshotError,
     SnapshotMetadata, StateMachine, Transport, disk::fault::FaultDisk,
 };
+use testkit::raftpb;
 
 use crate::harness::{metadata, put, until};
 
@@ -44,11 +45,7 @@ impl StateMachine for Counter {
     }
 
     fn set_conf_state(&mut self, index: u64, term: u64, conf_state: ConfState) {
-        self.at = SnapshotMetadata {
-            conf_state: Some(conf_state),
-            index,
-            term,
-        };
+        self.at = raftpb::metadata(index, term, conf_state);
     }
 
     fn is_saved_by_snapshots(&self) -> bool {
@@ -114,12 +111,7 @@ async fn a_state_in_memory_gets_snapshots_and_starts_from_them() {
 async fn a_refused_change_of_members_is_an_error() {
     let node = start(&FaultDisk::new(1));
     for (node_id, expected) in [(13, Err(ChangeError::Refused(13))), (14, Ok(14))] {
-        let change = ConfChange {
-            id: 1,
-            change_type: ConfChangeType::AddLearnerNode as i32,
-            node_id,
-            ..ConfChange::default()
-        };
+        let change = raftpb::conf_change(1, ConfChangeType::AddLearnerNode, node_id, "");
         let outcome = loop {
             match node.change_members(change.clone()).await {
                 Err(ChangeError::Propose(ProposeError::ConfChangePending)) => {

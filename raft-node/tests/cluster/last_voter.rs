@@ -1,17 +1,13 @@
 //! The last voter cannot be removed.
 
 use raft_node::ProposeError;
+use testkit::raftpb;
 use transport_core::raftpb::{ConfChange, ConfChangeType};
 
 use super::harness::{Cluster, until};
 
 fn removal(cluster: &Cluster, node_id: u64) -> ConfChange {
-    ConfChange {
-        id: cluster.request(),
-        change_type: ConfChangeType::RemoveNode as i32,
-        node_id,
-        ..ConfChange::default()
-    }
+    raftpb::conf_change(cluster.request(), ConfChangeType::RemoveNode, node_id, "")
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -8,11 +8,9 @@ use std::{
     },
 };
 
-use bytes::Bytes;
 use raft_node::{ConfChangeVerdict, SnapshotError, StateMachine};
-use transport_core::raftpb::{
-    ConfChange, ConfChangeType, ConfState, Entry, Snapshot, SnapshotMetadata,
-};
+use testkit::raftpb;
+use transport_core::raftpb::{ConfChange, ConfChangeType, ConfState, Entry, Snapshot};
 
 use super::harness::lock;
 
@@ -70,14 +68,8 @@ impl Machine {
     }
 
     fn snapshot(state: &State) -> Snapshot {
-        Snapshot {
-            data: Bytes::from_static(b"data"),
-            metadata: Some(SnapshotMetadata {
-                conf_state: state.conf_state.clone(),
-                index: state.applied.0,
-                term: state.applied.1,
-            }),
-        }
+        let (index, term) = state.applied;
+        raftpb::snapshot(index, term, state.conf_state.clone(), "data")
     }
 
     fn flush(&mut self) {

@@ -3,10 +3,8 @@
 use std::{sync::Arc, time::Duration};
 
 use raft_node::{StepError, disk::RealDisk};
-use transport_core::{
-    MemberId,
-    raftpb::{Message, MessageType},
-};
+use testkit::raftpb;
+use transport_core::{MemberId, raftpb::MessageType};
 
 use crate::harness::{Cluster, lock, put, until};
 
@@ -55,13 +53,7 @@ async fn a_learner_joins_is_promoted_and_a_member_leaves() {
     cluster.put_surely(other).await;
     let conf_state = cluster.agreed().await.conf_state.expect("a configuration");
     assert_eq!(conf_state.voters.len(), 3);
-    let from_removed = Message {
-        msg_type: MessageType::Heartbeat as i32,
-        from: leader,
-        to: other,
-        term: 9,
-        ..Message::default()
-    };
+    let from_removed = raftpb::message(MessageType::Heartbeat, leader, other, 9);
     let refused = cluster.node(other).step(from_removed).await;
     assert_eq!(refused, Err(StepError::Removed(MemberId(leader))));
     cluster.stop_all().await;

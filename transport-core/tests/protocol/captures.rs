@@ -5,27 +5,15 @@ use std::collections::BTreeMap;
 use bytes::{Bytes, BytesMut};
 use transport_core::{
     MemberId,
-    frame::{MessageDecoder, MessageEncoder, MsgAppDecoder, MsgAppEncoder, snapshot},
+    frame::{MessageEncoder, MsgAppDecoder, MsgAppEncoder, snapshot},
     handshake::{DialVerdict, Headers, PostVerdict, StreamKind, Version},
     raftpb::{Message, MessageType, decode_message, encode_message},
 };
 
-use crate::support::{Exchange, exchanges, fixture, pieces, stream_body};
+use crate::support::{Exchange, exchanges, fixture, pieces, read_messages, stream_body};
 
 /// The ways to feed a decoder: all at once, byte by byte, and in uneven pieces.
 const SIZES: [&[usize]; 4] = [&[usize::MAX >> 1], &[1], &[7, 1, 64, 3], &[4096]];
-
-fn read_message_stream(body: &Bytes, sizes: &[usize]) -> Vec<Message> {
-    let mut decoder = MessageDecoder::new();
-    let mut messages = Vec::new();
-    for piece in pieces(body, sizes) {
-        decoder.feed(piece);
-        while let Some(message) = decoder.next().unwrap() {
-            messages.push(message);
-        }
-    }
-    messages
-}
 
 fn read_append_stream(body: &Bytes, sizes: &[usize]) -> Vec<Message> {
     let mut decoder = MsgAppDecoder::new(MemberId(0x22), MemberId(0x11));
@@ -131,10 +119,10 @@ fn message_streams_of_all_versions() {
     ];
     for (name, counts) in expected {
         let body = stream_body(name);
-        let messages = read_message_stream(&body, SIZES[0]);
+        let messages = read_messages(&body, SIZES[0]).unwrap();
         assert_eq!(count(&messages), counts.iter().copied().collect(), "{name}");
         for sizes in SIZES {
-            assert_eq!(read_message_stream(&body, sizes), messages, "{name}");
+            assert_eq!(read_messages(&body, sizes).unwrap(), messages, "{name}");
         }
         assert!(messages.iter().all(|m| m.snapshot.is_none()), "{name}");
         assert!(messages.iter().all(|m| !m.is_local()), "{name}");
@@ -143,7 +131,7 @@ fn message_streams_of_all_versions() {
             MessageEncoder::new().encode(message, &mut ours).unwrap();
         }
         let ours = ours.freeze();
-        assert_eq!(read_message_stream(&ours, SIZES[0]), messages, "{name}");
+        assert_eq!(read_messages(&ours, SIZES[0]).unwrap(), messages, "{name}");
         assert!(
             ours.len() <= body.len(),
             "{name}: nothing is written longer"
@@ -159,7 +147,7 @@ fn our_bytes_are_those_of_3_7() {
     ] {
         let body = stream_body(name);
         let mut ours = BytesMut::new();
-        for message in read_message_stream(&body, SIZES[0]) {
+        for message in read_messages(&body, SIZES[0]).unwrap() {
             MessageEncoder::new().encode(&message, &mut ours).unwrap();
         }
         assert_eq!(ours, body[..ours.len()], "{name}");

@@ -6,12 +6,12 @@ use proptest::{collection::vec, prelude::*};
 use prost::Message as _;
 use transport_core::{
     ClusterId, MemberId,
-    frame::{FrameError, MessageDecoder, MessageEncoder, MsgAppDecoder, MsgAppEncoder, snapshot},
+    frame::{FrameError, MessageEncoder, MsgAppDecoder, MsgAppEncoder, snapshot},
     handshake::{Headers, Version},
     raftpb::*,
 };
 
-use crate::support::{appends, entry, message, pieces, snapshot};
+use crate::support::{appends, entry, message, pieces, read_messages, snapshot};
 
 fn sizes() -> impl Strategy<Value = Vec<usize>> {
     vec(prop_oneof![1usize..20, 1000usize..50_000], 1..5)
@@ -44,40 +44,15 @@ fn almost_messages() -> impl Strategy<Value = Bytes> {
     prop_oneof![noise, small.prop_map(Bytes::from), damaged]
 }
 
-fn drain(
-    body: &Bytes,
-    sizes: &[usize],
-    mut feed: impl FnMut(Bytes) -> Result<Vec<Message>, FrameError>,
-) -> Result<Vec<Message>, FrameError> {
-    let mut messages = Vec::new();
+fn read_appends(body: &Bytes, sizes: &[usize]) -> Result<Vec<Message>, FrameError> {
+    let (mut decoder, mut messages) = (MsgAppDecoder::new(MemberId(2), MemberId(1)), Vec::new());
     for piece in pieces(body, sizes) {
-        messages.extend(feed(piece)?);
+        decoder.feed(piece);
+        while let Some(message) = decoder.next()? {
+            messages.push(message);
+        }
     }
     Ok(messages)
-}
-
-fn read_messages(body: &Bytes, sizes: &[usize]) -> Result<Vec<Message>, FrameError> {
-    let mut decoder = MessageDecoder::new();
-    drain(body, sizes, |piece| {
-        decoder.feed(piece);
-        let mut found = Vec::new();
-        while let Some(message) = decoder.next()? {
-            found.push(message);
-        }
-        Ok(found)
-    })
-}
-
-fn read_appends(body: &Bytes, sizes: &[usize]) -> Result<Vec<Message>, FrameError> {
-    let mut decoder = MsgAppDecoder::new(MemberId(2), MemberId(1));
-    drain(body, sizes, |piece| {
-        decoder.feed(piece);
-        let mut found = Vec::new();
-        while let Some(message) = decoder.next()? {
-            found.push(message);
-        }
-        Ok(found)
-    })
 }
 
 /// Whether a piece refers to the memory of a payload.

@@ -9,7 +9,10 @@ use std::{fs, path::PathBuf};
 use bytes::Bytes;
 use http::{HeaderMap, HeaderName, HeaderValue};
 use proptest::{collection::vec, option, prelude::*};
-use transport_core::raftpb::{ConfState, Entry, Message, MessageType, Snapshot, SnapshotMetadata};
+use transport_core::{
+    frame::{FrameError, MessageDecoder},
+    raftpb::{ConfState, Entry, Message, MessageType, Snapshot, SnapshotMetadata},
+};
 
 /// Reads a file in `tests/fixtures`.
 pub(crate) fn fixture(name: &str) -> Vec<u8> {
@@ -228,6 +231,18 @@ pub(crate) fn appends() -> impl Strategy<Value = Vec<Message>> {
         }
         messages
     })
+}
+
+/// Decodes the body of a message stream that arrives in [`pieces`].
+pub(crate) fn read_messages(body: &Bytes, sizes: &[usize]) -> Result<Vec<Message>, FrameError> {
+    let (mut decoder, mut messages) = (MessageDecoder::new(), Vec::new());
+    for piece in pieces(body, sizes) {
+        decoder.feed(piece);
+        while let Some(message) = decoder.next()? {
+            messages.push(message);
+        }
+    }
+    Ok(messages)
 }
 
 /// Cuts `bytes` into pieces whose sizes repeat `sizes`.

@@ -10,9 +10,10 @@ use std::{
 
 use bytes::Bytes;
 use parking_lot::Mutex;
+use testkit::raftpb;
 use transport_core::{
     ClusterId, MemberId,
-    raftpb::{Entry, Message, MessageType},
+    raftpb::{Message, MessageType},
 };
 use transport_http::{
     ProcessError, Raft, SharedRecorder, SnapshotStatus, Transport, TransportConfig, Tried,
@@ -38,21 +39,9 @@ impl Shared {
     fn next(&self, count: u64) -> Vec<Message> {
         let first = self.index.fetch_add(count, Relaxed);
         let data = self.data.lock();
-        let append = |index| Message {
-            msg_type: MessageType::Append as i32,
-            from: SENDER,
-            to: RECEIVER,
-            term: 1,
-            log_term: 1,
-            index,
-            commit: index,
-            entries: vec![Entry {
-                term: 1,
-                index: index + 1,
-                data: data.clone(),
-                ..Entry::default()
-            }],
-            ..Message::default()
+        let append = |index| {
+            let entry = raftpb::entry(index + 1, 1, data.clone());
+            raftpb::append(SENDER, RECEIVER, index, 1, vec![entry])
         };
         (first..first + count).map(append).collect()
     }

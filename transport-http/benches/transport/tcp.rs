@@ -9,15 +9,13 @@ use std::{
 };
 
 use parking_lot::Mutex as SyncMutex;
+use testkit::raftpb;
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     net::{TcpListener, TcpStream, tcp::OwnedWriteHalf},
     sync::Mutex,
 };
-use transport_core::{
-    frame::MsgAppEncoder,
-    raftpb::{Entry, Message, MessageType},
-};
+use transport_core::frame::MsgAppEncoder;
 
 use bytes::{Bytes, BytesMut};
 
@@ -122,20 +120,8 @@ impl Carrier for Tcp {
         for index in 0..2 {
             // The second frame is compact.
             frame.clear();
-            let append = Message {
-                msg_type: MessageType::Append as i32,
-                term: 1,
-                log_term: 1,
-                index: 1_000_000 + index,
-                commit: 1_000_000 + index,
-                entries: vec![Entry {
-                    term: 1,
-                    index: 1_000_001 + index,
-                    data: vec![0; size].into(),
-                    ..Entry::default()
-                }],
-                ..Message::default()
-            };
+            let entry = raftpb::entry(1_000_001 + index, 1, vec![0; size]);
+            let append = raftpb::append(0, 0, 1_000_000 + index, 1, vec![entry]);
             if let Err(error) = encoder.encode(&append, &mut frame) {
                 panic!("an append cannot be encoded: {error}");
             }

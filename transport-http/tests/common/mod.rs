@@ -15,10 +15,9 @@ use std::{
     time::Duration,
 };
 
-use bytes::Bytes;
 use http::{Request, Response, StatusCode};
 use hyper::body::Incoming;
-use testkit::recorder::TestRecorder;
+use testkit::{raftpb, recorder::TestRecorder};
 use tokio::{
     net::TcpListener,
     sync::{Semaphore, mpsc},
@@ -27,7 +26,7 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 use transport_core::{
     ClusterId, MemberId,
-    raftpb::{Entry, Message, MessageType, Snapshot, SnapshotMetadata},
+    raftpb::{Message, MessageType},
 };
 use transport_http::{
     NoSnapshots, PeerBody, ProcessError, Raft, SharedRecorder, SnapshotSink, SnapshotStatus,
@@ -236,42 +235,17 @@ async fn fallback(request: Request<Incoming>) -> Response<PeerBody> {
 }
 
 pub(crate) fn message(kind: MessageType, from: u64, to: u64) -> Message {
-    Message {
-        msg_type: kind as i32,
-        from,
-        to,
-        term: 5,
-        ..Message::default()
-    }
+    raftpb::message(kind, from, to, 5)
 }
 
 /// An append of one entry of `bytes` bytes at `index`.
 pub(crate) fn append(from: u64, to: u64, index: u64, bytes: usize) -> Message {
-    let entry = Entry {
-        term: 5,
-        index,
-        data: Bytes::from(vec![b'x'; bytes]),
-        ..Entry::default()
-    };
-    Message {
-        log_term: 5,
-        index: index - 1,
-        commit: index - 1,
-        entries: vec![entry],
-        ..message(MessageType::Append, from, to)
-    }
+    let entry = raftpb::entry(index, 5, vec![b'x'; bytes]);
+    raftpb::append(from, to, index - 1, 5, vec![entry])
 }
 
 pub(crate) fn snapshot(from: u64, to: u64, index: u64) -> Message {
-    let metadata = Some(SnapshotMetadata {
-        index,
-        term: 5,
-        ..SnapshotMetadata::default()
-    });
-    let snapshot = Snapshot {
-        data: Bytes::from_static(b"{}"),
-        metadata,
-    };
+    let snapshot = raftpb::snapshot(index, 5, None, "{}");
     Message {
         snapshot: Some(Box::new(snapshot)),
         ..message(MessageType::Snapshot, from, to)

@@ -1,6 +1,7 @@
 //! An entry is encoded once, for any number of followers, channels and positions.
 
 use crate::common::Member;
+use testkit::raftpb;
 use transport_core::raftpb::{Entry, Message, MessageType};
 
 const ENCODES: &str = "rafthttp_entry_encodes_total";
@@ -16,17 +17,7 @@ impl Follower {
     fn appends(&self, log: &[Entry], most: usize) -> Vec<Message> {
         let mut index = self.position;
         let append = |entries: &[Entry]| {
-            let message = Message {
-                msg_type: MessageType::Append as i32,
-                from: 1,
-                to: self.member.id.0,
-                term: 1,
-                log_term: 1,
-                index: index as u64,
-                commit: index as u64,
-                entries: entries.to_vec(),
-                ..Message::default()
-            };
+            let message = raftpb::append(1, self.member.id.0, index as u64, 1, entries.to_vec());
             index += entries.len();
             message
         };
@@ -54,12 +45,7 @@ fn propose(log: &mut Vec<Entry>, round: usize) {
     for n in 0..1 + round % 7 {
         let size = [0, 17, 64, 256, 1024, 4095, 4096, 20_000][(round + 3 * n) % 8];
         let index = log.len() as u64 + 1;
-        log.push(Entry {
-            entry_type: 0,
-            term: 1,
-            index,
-            data: vec![index as u8; size].into(),
-        });
+        log.push(raftpb::entry(index, 1, vec![index as u8; size]));
     }
 }
 

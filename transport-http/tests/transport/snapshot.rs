@@ -72,6 +72,15 @@ impl SnapshotSource for Database {
     }
 }
 
+impl Member {
+    /// Sends a snapshot. The receiver tells whether it was accepted.
+    fn send_snapshot(&self, message: Message, source: Database) -> oneshot::Receiver<bool> {
+        let (out, done) = outgoing(message, source);
+        self.transport.send_snapshot(out);
+        done
+    }
+}
+
 fn outgoing(message: Message, source: Database) -> (OutgoingSnapshot, oneshot::Receiver<bool>) {
     let (done, waits) = oneshot::channel();
     (

@@ -4,16 +4,14 @@ use std::time::Duration;
 
 use crate::common::{Member, Report, append, memory, message, pair, snapshot, soon};
 use bytes::Bytes;
+use testkit::raftpb;
 use tokio::time::{sleep, timeout};
-use transport_core::raftpb::{Entry, Message, MessageType};
+use transport_core::raftpb::{Message, MessageType};
 use transport_http::{SnapshotStatus, net::memory::MemoryNetwork};
 
 fn kinds(from: u64, to: u64) -> Vec<Message> {
     let context = Bytes::from_static(b"\x01read");
-    let entry = Entry {
-        data: Bytes::from_static(b"hi"),
-        ..Entry::default()
-    };
+    let entry = raftpb::proposal("hi");
     vec![
         Message {
             term: 0,

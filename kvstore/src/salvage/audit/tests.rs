@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use rand::{Rng, SeedableRng, rngs::SmallRng};
-use testkit::request;
+use testkit::{raftpb, request};
 use transport_core::raftpb::Entry;
 
 use super::Mismatch;
@@ -21,12 +21,7 @@ fn entry(index: usize, user: &'static str, request: &Request) -> Entry {
         username: user.into(),
         auth_revision: u64::MAX,
     };
-    Entry {
-        entry_type: 0,
-        term: 2,
-        index: index as u64,
-        data: request.encode(&header),
-    }
+    raftpb::entry(index as u64, 2, request.encode(&header))
 }
 
 fn entries(requests: &[Request]) -> Vec<Entry> {
@@ -109,14 +104,11 @@ fn is_proposable(txn: &TxnRequest) -> bool {
 }
 
 fn request(random: &mut SmallRng, revision: i64, has_gates: bool) -> Request {
-    let (id, root) = (random.random_range(1..3), Bytes::from("root"));
+    let id = random.random_range(1..3);
     match random.random_range(0..if has_gates { 46 } else { 40 }) {
         0..3 => Request::LeaseGrant(LeaseGrantRequest { id, ttl: 100 }),
         3..5 => Request::LeaseRevoke(LeaseRevokeRequest { id }),
-        5..7 => Request::Compaction(CompactionRequest {
-            revision: revision - random.random_range(-1..4),
-            physical: false,
-        }),
+        5..7 => Request::Compaction(request::compaction(revision - random.random_range(-1..4))),
         7..40 => match operation(random, 0) {
             Op::RequestPut(put) => Request::Put(put),
             Op::RequestDeleteRange(delete) => Request::DeleteRange(delete),
@@ -130,10 +122,7 @@ fn request(random: &mut SmallRng, revision: i64, has_gates: bool) -> Request {
         }),
         43 => Request::AuthEnable(AuthEnableRequest {}),
         44 => Request::AuthDisable(AuthDisableRequest {}),
-        _ => Request::AuthUserGrantRole(AuthUserGrantRoleRequest {
-            user: root.clone(),
-            role: root,
-        }),
+        _ => Request::AuthUserGrantRole(request::grant_role("root", "root")),
     }
 }
 
@@ -185,10 +174,7 @@ fn a_true_state_has_no_mismatch_after_a_write() {
 }
 
 fn put(key: &'static str, value: &'static str, lease: i64) -> Request {
-    Request::Put(PutRequest {
-        lease,
-        ..request::put(key, value)
-    })
+    Request::Put(request::leased_put(key, value, lease))
 }
 
 /// A transaction that creates a key if it does not exist.
@@ -196,14 +182,11 @@ fn creation(value: &'static str) -> Request {
     let Request::Put(created) = put("created", value, 0) else {
         unreachable!()
     };
-    Request::Txn(TxnRequest {
-        compare: vec![Compare {
-            key: created.key.clone(),
-            ..Default::default()
-        }],
-        success: vec![request::op(created)],
-        failure: Vec::new(),
-    })
+    let absent = Compare {
+        key: created.key.clone(),
+        ..Default::default()
+    };
+    Request::Txn(request::txn_if(absent, created))
 }
 
 #[test]

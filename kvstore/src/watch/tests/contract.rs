@@ -4,8 +4,7 @@
 use std::collections::BTreeMap;
 
 use proptest::{prelude::*, sample::Index};
-use testkit::request;
-use transport_core::raftpb::SnapshotMetadata;
+use testkit::{raftpb, request};
 
 use super::*;
 use crate::watch::{NO_WATCHER, piece::PieceLimits};
@@ -251,11 +250,7 @@ impl Run {
         // Two stores must not write to one backend.
         leader.store.close().unwrap();
         if leader.index > self.watched.index {
-            let metadata = SnapshotMetadata {
-                index: leader.index,
-                term: 1,
-                ..Default::default()
-            };
+            let metadata = raftpb::metadata(leader.index, 1, None);
             let installed = self
                 .watched
                 .store

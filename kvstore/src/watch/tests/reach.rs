@@ -95,13 +95,6 @@ fn cold() -> (Watched, Arc<Reads>) {
     (watched, reads)
 }
 
-fn with_previous(request: WatchCreateRequest) -> WatchCreateRequest {
-    WatchCreateRequest {
-        prev_kv: true,
-        ..request
-    }
-}
-
 #[test]
 fn catching_up_with_large_previous_records_reads_each_only_a_few_times() {
     const KEYS: usize = 400;
@@ -115,7 +108,7 @@ fn catching_up_with_large_previous_records_reads_each_only_a_few_times() {
     }
     watched.store.flush().unwrap();
     reads.bytes.store(0, Relaxed);
-    let stream = watched.watch(with_previous(watch("k", "l", first)));
+    let stream = watched.watch(request::with_prev_kv(watch("k", "l", first)));
     let sent = watched.sent(&stream).concat();
     assert_eq!(sent.matches("(v").count(), KEYS);
     let read = reads.bytes.load(Relaxed);
@@ -129,7 +122,7 @@ fn a_brief_delivery_leaves_the_disk_and_large_revisions_to_others() {
         watched.put(&format!("k{number}"), "old");
     }
     watched.store.flush().unwrap();
-    let stream = watched.watch(with_previous(watch("k1", "", 0)));
+    let stream = watched.watch(request::with_prev_kv(watch("k1", "", 0)));
     taken(&stream);
     let needs_others = |watched: &Watched, expected: &str| {
         reads.bytes.store(0, Relaxed);
@@ -155,7 +148,7 @@ fn watchers_come_and_go_while_a_delivery_reads_the_disk() {
     watched.put("a", "old");
     watched.put("b", "old");
     watched.store.flush().unwrap();
-    let staying = watched.watch(with_previous(watch("a", "", 0)));
+    let staying = watched.watch(request::with_prev_kv(watch("a", "", 0)));
     let leaving = watched.watch(watch("c", "", 0));
     let puts = ["a", "b", "c"].map(|key| Request::RequestPut(request::put(key, "new")));
     let revision = watched.run(txn(puts.into()));
@@ -164,7 +157,9 @@ fn watchers_come_and_go_while_a_delivery_reads_the_disk() {
     *reads.meanwhile.lock() = Some(Box::new(move || {
         // The new watcher takes the place of the old one in the registry.
         drop(leaving);
-        stream.create(with_previous(watch("b", "", revision)), |_, _| Ok(()));
+        stream.create(request::with_prev_kv(watch("b", "", revision)), |_, _| {
+            Ok(())
+        });
     }));
     assert!(!watched.hub.deliver().unwrap());
     let shown = |stream| taken(stream).iter().map(show).collect::<Vec<_>>();

@@ -244,10 +244,7 @@ fn filters_leave_out_events_and_silence_revisions_without_any() {
 #[test]
 fn events_contain_the_previous_record_if_there_is_one() {
     let mut watched = Watched::new();
-    let request = WatchCreateRequest {
-        prev_kv: true,
-        ..watch("a", "", 0)
-    };
+    let request = request::with_prev_kv(watch("a", "", 0));
     let live = watched.watch(request.clone());
     let plain = watched.watch(watch("a", "", 0));
     for value in ["2", "3", "", "5", "6"] {
@@ -343,10 +340,7 @@ fn a_canceled_watcher_receives_nothing() {
 fn watchers_of_one_stream_share_notifications_with_equal_events() {
     let mut watched = Watched::new();
     let stream = watched.hub.open();
-    let with_previous = WatchCreateRequest {
-        prev_kv: true,
-        ..watch("a", "", 0)
-    };
+    let with_previous = request::with_prev_kv(watch("a", "", 0));
     let same = watch("a", "", 0);
     let other_key = watch("b", "", 0);
     for request in [&same, &same, &with_previous, &same, &other_key] {

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use transport_core::raftpb::SnapshotMetadata;
+use testkit::raftpb;
 
 use super::*;
 
@@ -122,11 +122,7 @@ fn watchers_continue_in_the_history_of_an_installed_snapshot() {
         .map(|(key, start)| watched.watch(watch(key, "", start)));
     watched.run(entries[0].clone());
     watched.settle();
-    let metadata = SnapshotMetadata {
-        index: leader.index,
-        term: 1,
-        ..Default::default()
-    };
+    let metadata = raftpb::metadata(leader.index, 1, None);
     watched
         .store
         .install_on(leader.backend.clone(), &metadata)
@@ -154,11 +150,7 @@ fn a_snapshot_that_was_compacted_beyond_a_watcher_ends_it() {
     }
     leader.compact(3);
     leader.store.flush().unwrap();
-    let metadata = SnapshotMetadata {
-        index: leader.index,
-        term: 1,
-        ..Default::default()
-    };
+    let metadata = raftpb::metadata(leader.index, 1, None);
     let installed = watched.store.install_on(leader.backend.clone(), &metadata);
     installed.unwrap();
     assert_eq!(watched.sent(&stream), ["0@1 created", "0@0 compacted 3"]);

@@ -155,10 +155,7 @@ async fn read(body: &mut RecvStream) -> usize {
 }
 
 fn list() -> RangeRequest {
-    RangeRequest {
-        range_end: "l".into(),
-        ..request::get("k")
-    }
+    request::range("k", "l")
 }
 
 /// Healthy and slow clients beside connections with a number of frozen calls each. Returns the largest use of the budget.

@@ -224,10 +224,7 @@ const EMPTY: i64 = 3;
 
 fn matrix() -> Vec<(For, &'static str, Vec<u8>)> {
     use For::{Admin, AnyUser, User};
-    let prev_kv = |key| PutRequest {
-        prev_kv: true,
-        ..request::put(key, "")
-    };
+    let prev_kv = |key| request::with_prev_kv(request::put(key, ""));
     let alarm = |action| AlarmRequest {
         action: action as i32,
         ..Default::default()
@@ -243,10 +240,7 @@ fn matrix() -> Vec<(For, &'static str, Vec<u8>)> {
             vec![$(($who, concat!("etcdserverpb.", $method), $request.encode_to_vec())),*]
         };
     }
-    let attach = |key, lease| PutRequest {
-        lease,
-        ..request::put(key, "")
-    };
+    let attach = |key, lease| request::leased_put(key, "", lease);
     let time_to_live = |id, keys| LeaseTimeToLiveRequest { id, keys };
     let revoke = |id| LeaseRevokeRequest { id };
     rows! {
@@ -318,10 +312,7 @@ async fn permissions_are_those_of_etcd() {
         let granted = server.by(&root, "etcdserverpb.Lease/LeaseGrant", grant);
         granted.await.unwrap();
         if let Some(key) = key {
-            let put = PutRequest {
-                lease: id,
-                ..request::put(key, "")
-            };
+            let put = request::leased_put(key, "", id);
             let attached = server.by(&root, "etcdserverpb.KV/Put", put);
             attached.await.unwrap();
         }

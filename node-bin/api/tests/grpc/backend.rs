@@ -37,12 +37,12 @@ use node_member::{
 use parking_lot::Mutex;
 use prost::Message;
 use raft_node::{Role, Status};
-use testkit::internal;
+use testkit::{internal, raftpb};
 use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 use transport_core::{
     ClusterId, MemberId,
-    raftpb::{ConfChange, ConfChangeType, ConfState},
+    raftpb::{ConfChangeType, ConfState},
 };
 
 use super::disk::TestDisk;
@@ -224,12 +224,7 @@ fn change(
     id: MemberId,
     context: Vec<u8>,
 ) -> Result<(), ApplyError> {
-    let change = ConfChange {
-        change_type: kind as i32,
-        node_id: id.0,
-        context: context.into(),
-        ..Default::default()
-    };
+    let change = raftpb::conf_change(0, kind, id.0, context);
     let outcome = store.conf_change(index, &change);
     store
         .set_conf_state(index, TERM, &ConfState::default())

@@ -21,8 +21,7 @@ fn urls(texts: &[&str]) -> Vec<String> {
 
 #[tokio::test]
 async fn the_membership_is_listed_and_changed() {
-    let server = Server::start().await;
-    let client = server.client().await;
+    let (server, client) = Server::with_client().await;
     let header = Some(ResponseHeader {
         cluster_id: CLUSTER.0,
         member_id: MEMBER.0,
@@ -82,8 +81,7 @@ async fn the_membership_is_listed_and_changed() {
 
 #[tokio::test]
 async fn impossible_changes_are_refused() {
-    let server = Server::start().await;
-    let client = server.client().await;
+    let (server, client) = Server::with_client().await;
     let add = |texts: &[&str]| {
         let request = MemberAddRequest {
             peer_urls: urls(texts),

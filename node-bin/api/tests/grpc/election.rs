@@ -10,7 +10,7 @@ use kvstore::pb::v3electionpb::{
 use tokio::time::timeout;
 use tonic::{Code, Status, Streaming};
 
-use super::{Client, Server, refusal};
+use super::{Client, Server, lock::with_two_leases, refusal};
 
 const DEADLINE: Duration = Duration::from_secs(20);
 
@@ -60,8 +60,7 @@ async fn observed(observing: &mut Streaming<LeaderResponse>) -> String {
 
 #[tokio::test]
 async fn candidates_lead_in_order_and_observers_see_each() {
-    let server = Server::start().await;
-    let client = server.client().await;
+    let (server, client) = Server::with_client().await;
     let requests = stream::iter([LeaderRequest { name: "e".into() }]);
     let mut observing: Streaming<LeaderResponse> = client
         .open("v3electionpb.Election/Observe", requests)
@@ -96,10 +95,7 @@ async fn candidates_lead_in_order_and_observers_see_each() {
 
 #[tokio::test]
 async fn a_candidate_whose_lease_expired_does_not_lead() {
-    let server = Server::start().await;
-    let client = server.client().await;
-    client.grant(1, 100).await.unwrap();
-    client.grant(2, 100).await.unwrap();
+    let (server, client) = with_two_leases().await;
     let first = client.campaign(1, "one").await.unwrap().leader;
     let next = client.clone();
     let next = tokio::spawn(async move { next.campaign(2, "two").await });
@@ -114,8 +110,7 @@ async fn a_candidate_whose_lease_expired_does_not_lead() {
 
 #[tokio::test]
 async fn a_repeated_campaign_updates_the_value() {
-    let server = Server::start().await;
-    let client = server.client().await;
+    let (server, client) = Server::with_client().await;
     client.grant(1, 100).await.unwrap();
     let first = client.campaign(1, "one").await.unwrap().leader;
     let again = client.campaign(1, "uno").await.unwrap().leader;
@@ -126,8 +121,7 @@ async fn a_repeated_campaign_updates_the_value() {
 
 #[tokio::test]
 async fn a_lost_leadership_is_resigned_without_effect() {
-    let server = Server::start().await;
-    let client = server.client().await;
+    let (server, client) = Server::with_client().await;
     let unknown = |text: &str| (Code::Unknown, text.to_string());
     let no_leader = unknown("election: no leader");
     assert_eq!(refusal(client.leader().await), no_leader);

@@ -4,9 +4,9 @@ use std::sync::atomic::Ordering::SeqCst;
 
 use kvstore::{
     pb::etcdserverpb::{
-        AlarmMember, AlarmRequest, Compare, DeleteRangeRequest, PutRequest, RangeRequest,
-        RequestOp, ResponseHeader, TxnRequest, alarm_request::AlarmAction, request_op::Request,
-        response_op,
+        AlarmMember, AlarmRequest, AlarmType, Compare, DeleteRangeRequest, PutRequest,
+        RangeRequest, RequestOp, ResponseHeader, TxnRequest, alarm_request::AlarmAction,
+        request_op::Request, response_op,
     },
     quota::Quota,
 };
@@ -28,17 +28,9 @@ fn header_at(revision: i64) -> Option<ResponseHeader> {
     })
 }
 
-fn prefix_of(key: &str, end: &str) -> RangeRequest {
-    RangeRequest {
-        range_end: end.to_string().into(),
-        ..request::get(key)
-    }
-}
-
 #[tokio::test]
 async fn responses_have_a_header_with_member_and_revision() {
-    let server = Server::start().await;
-    let client = server.client().await;
+    let (server, client) = Server::with_client().await;
     assert_eq!(client.put("a", "1").await.unwrap().header, header_at(2));
     assert_eq!(client.put("b", "2").await.unwrap().header, header_at(3));
 
@@ -49,13 +41,10 @@ async fn responses_have_a_header_with_member_and_revision() {
     );
     assert_eq!(range.kvs[0].value, "1");
 
-    let range = client.call(prefix_of("a", "z")).await.unwrap();
+    let range = client.call(request::range("a", "z")).await.unwrap();
     assert_eq!((range.header, range.count), (header_at(3), 2));
 
-    let delete = DeleteRangeRequest {
-        prev_kv: true,
-        ..request::delete("a", "z")
-    };
+    let delete = request::with_prev_kv(request::delete("a", "z"));
     let deleted = client.call(delete).await.unwrap();
     assert_eq!(
         (deleted.header, deleted.deleted, deleted.prev_kvs.len()),
@@ -66,16 +55,12 @@ async fn responses_have_a_header_with_member_and_revision() {
 
 #[tokio::test]
 async fn only_serializable_reads_work_without_a_quorum() {
-    let server = Server::start().await;
-    let client = server.client().await;
+    let (server, client) = Server::with_client().await;
     let reads = || server.member.reads.load(SeqCst);
     client.get("a").await.unwrap();
     assert_eq!(reads(), 1);
 
-    let serializable = RangeRequest {
-        serializable: true,
-        ..request::get("a")
-    };
+    let serializable = request::serializable(request::get("a"));
     client.call(serializable.clone()).await.unwrap();
     assert_eq!(reads(), 1);
 
@@ -95,14 +80,13 @@ async fn only_serializable_reads_work_without_a_quorum() {
 
 #[tokio::test]
 async fn a_transaction_has_one_revision() {
-    let server = Server::start().await;
-    let client = server.client().await;
+    let (server, client) = Server::with_client().await;
     let txn = TxnRequest {
         compare: vec![Compare {
             key: "a".into(),
             ..Default::default()
         }],
-        success: vec![op(request::put("a", "1")), op(prefix_of("a", "z"))],
+        success: vec![op(request::put("a", "1")), op(request::range("a", "z"))],
         ..Default::default()
     };
     let response = client.call(txn).await.unwrap();
@@ -114,7 +98,7 @@ async fn a_transaction_has_one_revision() {
     // Only the outer header identifies the member.
     assert_eq!(range.header.map(|header| header.member_id), Some(0));
 
-    let read = request::txn([prefix_of("a", "z")]);
+    let read = request::txn([request::range("a", "z")]);
     let response = client.call(read).await.unwrap();
     assert_eq!(
         (
@@ -129,8 +113,7 @@ async fn a_transaction_has_one_revision() {
 
 #[tokio::test]
 async fn a_physical_compaction_returns_after_the_rows_are_deleted() {
-    let server = Server::start().await;
-    let client = server.client().await;
+    let (server, client) = Server::with_client().await;
     for value in ["1", "2", "3"] {
         client.put("a", value).await.unwrap();
     }
@@ -149,8 +132,7 @@ async fn a_physical_compaction_returns_after_the_rows_are_deleted() {
 
 #[tokio::test]
 async fn invalid_requests_get_etcd_s_errors() {
-    let server = Server::start().await;
-    let client = server.client().await;
+    let (server, client) = Server::with_client().await;
     for value in ["1", "2", "3"] {
         client.put("a", value).await.unwrap();
     }
@@ -171,10 +153,7 @@ async fn invalid_requests_get_etcd_s_errors() {
     let nothing = DeleteRangeRequest::default();
     assert_eq!(refusal(client.call(nothing).await), empty);
 
-    let at = |revision| RangeRequest {
-        revision,
-        ..request::get("a")
-    };
+    let at = |revision| request::get_at("a", revision);
     let sorted = RangeRequest {
         sort_target: 9,
         ..request::get("a")
@@ -230,13 +209,7 @@ async fn invalid_requests_get_etcd_s_errors() {
             "etcdserver: key not found",
         ),
         (
-            refusal(
-                put(PutRequest {
-                    lease: 5,
-                    ..request::put("a", "v")
-                })
-                .await,
-            ),
+            refusal(put(request::leased_put("a", "v", 5)).await),
             Code::NotFound,
             "etcdserver: requested lease not found",
         ),
@@ -270,17 +243,13 @@ async fn invalid_requests_get_etcd_s_errors() {
 /// Members up to 3.6 handle such a transaction differently once it is in the log.
 #[tokio::test]
 async fn a_transaction_that_cannot_read_history_is_refused_before_it_is_proposed() {
-    let server = Server::start().await;
-    let client = server.client().await;
+    let (server, client) = Server::with_client().await;
     for value in ["1", "2", "3"] {
         client.put("a", value).await.unwrap();
     }
     client.call(request::compaction(3)).await.unwrap();
     let write_and_read = |revision| {
-        let range = RangeRequest {
-            revision,
-            ..request::get("a")
-        };
+        let range = request::get_at("a", revision);
         let request = request::txn([
             Request::RequestPut(request::put("b", "")),
             Request::RequestRange(range),
@@ -332,11 +301,7 @@ async fn a_full_store_raises_one_alarm_and_still_allows_reads_and_deletes() {
     assert_eq!(client.get("a").await.unwrap().count, 0);
     client.call(request::delete("a", "")).await.unwrap();
 
-    let disarm = AlarmRequest {
-        action: AlarmAction::Deactivate as i32,
-        member_id: MEMBER.0,
-        alarm: 1,
-    };
+    let disarm = request::alarm(AlarmAction::Deactivate, MEMBER.0, AlarmType::Nospace);
     let disarmed = client.call(disarm).await.unwrap();
     assert_eq!(disarmed.alarms, [raised]);
     server.stop().await;

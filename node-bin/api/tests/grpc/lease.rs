@@ -4,7 +4,7 @@ use futures_util::{FutureExt, stream};
 use kvstore::pb::etcdserverpb::{
     LeaseGrantRequest, LeaseGrantResponse, LeaseKeepAliveRequest, LeaseKeepAliveResponse,
     LeaseLeasesRequest, LeaseRevokeRequest, LeaseRevokeResponse, LeaseTimeToLiveRequest,
-    LeaseTimeToLiveResponse, PutRequest, PutResponse,
+    LeaseTimeToLiveResponse, PutResponse,
 };
 use node_member::error::MemberError;
 use testkit::request;
@@ -31,18 +31,13 @@ impl Client {
     }
 
     async fn attach(&self, key: &str, lease: i64) -> Result<PutResponse, Status> {
-        let request = PutRequest {
-            lease,
-            ..request::put(key, "")
-        };
-        self.call(request).await
+        self.call(request::leased_put(key, "", lease)).await
     }
 }
 
 #[tokio::test]
 async fn a_lease_gets_at_least_the_minimum_ttl_and_an_id() {
-    let server = Server::start().await;
-    let client = server.client().await;
+    let (server, client) = Server::with_client().await;
     let granted = client.grant(0, -5).await.unwrap();
     assert_eq!(
         (granted.id, granted.ttl, granted.error.as_str()),
@@ -68,8 +63,7 @@ async fn a_lease_gets_at_least_the_minimum_ttl_and_an_id() {
 
 #[tokio::test]
 async fn the_time_to_live_is_rounded_down_and_minus_one_without_a_lease() {
-    let server = Server::start().await;
-    let client = server.client().await;
+    let (server, client) = Server::with_client().await;
     client.grant(5, 100).await.unwrap();
     client.attach("b", 5).await.unwrap();
     client.attach("a", 5).await.unwrap();
@@ -85,8 +79,7 @@ async fn the_time_to_live_is_rounded_down_and_minus_one_without_a_lease() {
 
 #[tokio::test]
 async fn a_revoked_lease_deletes_its_keys() {
-    let server = Server::start().await;
-    let client = server.client().await;
+    let (server, client) = Server::with_client().await;
     client.grant(5, 100).await.unwrap();
     client.grant(6, 50).await.unwrap();
     client.attach("a", 5).await.unwrap();
@@ -110,8 +103,7 @@ async fn a_revoked_lease_deletes_its_keys() {
 
 #[tokio::test]
 async fn renewals_are_answered_in_order_even_for_unknown_leases() {
-    let server = Server::start().await;
-    let client = server.client().await;
+    let (server, client) = Server::with_client().await;
     client.grant(5, 100).await.unwrap();
     let (requests, sent) = mpsc::unbounded_channel();
     let keep = |id| requests.send(LeaseKeepAliveRequest { id }).unwrap();
@@ -140,8 +132,7 @@ async fn renewals_are_answered_in_order_even_for_unknown_leases() {
 
 #[tokio::test]
 async fn a_renewal_stream_ends_with_the_error_of_the_leader() {
-    let server = Server::start().await;
-    let client = server.client().await;
+    let (server, client) = Server::with_client().await;
     server
         .member
         .failures

@@ -48,10 +48,17 @@ impl Client {
     }
 }
 
+/// A server with the leases 1 and 2, and its client.
+pub(crate) async fn with_two_leases() -> (Server, Client) {
+    let (server, client) = Server::with_client().await;
+    client.grant(1, 100).await.unwrap();
+    client.grant(2, 100).await.unwrap();
+    (server, client)
+}
+
 #[tokio::test]
 async fn a_released_lock_goes_to_the_next_caller() {
-    let server = Server::start().await;
-    let client = server.client().await;
+    let (server, client) = Server::with_client().await;
     client.grant(0x1f, 100).await.unwrap();
     client.grant(-2, 100).await.unwrap();
     let first = client.lock("l", 0x1f).await.unwrap();
@@ -70,10 +77,7 @@ async fn a_released_lock_goes_to_the_next_caller() {
 
 #[tokio::test]
 async fn a_cancelled_lock_call_deletes_its_key() {
-    let server = Server::start().await;
-    let client = server.client().await;
-    client.grant(1, 100).await.unwrap();
-    client.grant(2, 100).await.unwrap();
+    let (server, client) = with_two_leases().await;
     client.lock("l", 1).await.unwrap();
     client.wait_for_lock("l", 2).await.abort();
     client.until_exists("l/2", false).await;
@@ -83,10 +87,7 @@ async fn a_cancelled_lock_call_deletes_its_key() {
 
 #[tokio::test]
 async fn a_caller_whose_lease_expired_gets_no_lock() {
-    let server = Server::start().await;
-    let client = server.client().await;
-    client.grant(1, 100).await.unwrap();
-    client.grant(2, 100).await.unwrap();
+    let (server, client) = with_two_leases().await;
     client.lock("l", 1).await.unwrap();
     let waiting = client.wait_for_lock("l", 2).await;
     client.revoke(2).await.unwrap();
@@ -99,10 +100,7 @@ async fn a_caller_whose_lease_expired_gets_no_lock() {
 
 #[tokio::test]
 async fn a_stopping_member_keeps_the_keys_of_waiting_callers() {
-    let server = Server::start().await;
-    let client = server.client().await;
-    client.grant(1, 100).await.unwrap();
-    client.grant(2, 100).await.unwrap();
+    let (server, client) = with_two_leases().await;
     client.lock("l", 1).await.unwrap();
     let waiting = client.wait_for_lock("l", 2).await;
     let member = server.member.clone();
@@ -115,8 +113,7 @@ async fn a_stopping_member_keeps_the_keys_of_waiting_callers() {
 
 #[tokio::test]
 async fn errors_have_texts_but_no_code() {
-    let server = Server::start().await;
-    let client = server.client().await;
+    let (server, client) = Server::with_client().await;
     let unknown = |text: &str| (Code::Unknown, text.to_string());
     assert_eq!(
         refusal(client.lock("l", 9).await),
@@ -131,8 +128,7 @@ async fn errors_have_texts_but_no_code() {
 
 #[tokio::test]
 async fn a_caller_without_a_lease_gets_one() {
-    let server = Server::start().await;
-    let client = server.client().await;
+    let (server, client) = Server::with_client().await;
     let locked = client.lock("l", 0).await.unwrap();
     // The lease id that the member generated.
     assert_eq!(locked.key, "l/4d");

@@ -163,6 +163,13 @@ impl Server {
         }
     }
 
+    /// Starts a server, and connects to it.
+    async fn with_client() -> (Server, Client) {
+        let server = Server::start().await;
+        let client = server.client().await;
+        (server, client)
+    }
+
     async fn client(&self) -> Client {
         let endpoint = ChannelEndpoint::from_shared(format!("http://{}", self.address)).unwrap();
         Client {
@@ -209,16 +216,10 @@ impl Client {
         let mut client =
             tonic::client::Grpc::new(self.channel.clone()).max_decoding_message_size(usize::MAX);
         client.ready().await.unwrap();
-        let mut request = Request::new(request);
-        for (key, value) in &self.metadata {
-            request.metadata_mut().insert(*key, value.parse().unwrap());
-        }
         let path = format!("/{method}").parse().unwrap();
         let codec = tonic_prost::ProstCodec::<Q, A>::default();
-        client
-            .unary(request, path, codec)
-            .await
-            .map(|response| response.into_inner())
+        let answered = client.unary(self.request(request), path, codec).await;
+        answered.map(|response| response.into_inner())
     }
 
     /// Calls a method with a stream of requests. Returns `Err` if it is refused at once.
@@ -235,12 +236,17 @@ impl Client {
         client.ready().await.unwrap();
         let path = format!("/{method}").parse().unwrap();
         let codec = tonic_prost::ProstCodec::<Q, A>::default();
-        let mut request = Request::new(requests);
+        let opened = client.streaming(self.request(requests), path, codec).await;
+        opened.map(|response| response.into_inner())
+    }
+
+    /// A request with the client's metadata.
+    fn request<T>(&self, message: T) -> Request<T> {
+        let mut request = Request::new(message);
         for (key, value) in &self.metadata {
             request.metadata_mut().insert(*key, value.parse().unwrap());
         }
-        let opened = client.streaming(request, path, codec).await;
-        opened.map(|response| response.into_inner())
+        request
     }
 
     async fn put(&self, key: &str, value: &str) -> Result<PutResponse, Status> {

@@ -11,7 +11,7 @@ use kvstore::{
     bolt::{FileView, disk::MemoryDisk},
     pb::{
         etcdserverpb::{
-            AlarmRequest, DefragmentRequest, DowngradeInfo, DowngradeRequest, HashKvRequest,
+            AlarmType, DefragmentRequest, DowngradeInfo, DowngradeRequest, HashKvRequest,
             HashRequest, HashResponse, MoveLeaderRequest, MoveLeaderResponse, SnapshotRequest,
             SnapshotResponse, StatusRequest, alarm_request::AlarmAction,
         },
@@ -32,8 +32,7 @@ use super::{
 
 #[tokio::test]
 async fn the_status_needs_no_other_member() {
-    let server = Server::start().await;
-    let client = server.client().await;
+    let (server, client) = Server::with_client().await;
     let status = || client.call(StatusRequest {});
     client.put("a", "1").await.unwrap();
     server.member.flush();
@@ -68,11 +67,7 @@ async fn the_status_needs_no_other_member() {
         .member
         .apply(internal!(cluster_version_set = version))
         .unwrap();
-    let alarm = AlarmRequest {
-        action: AlarmAction::Activate as i32,
-        member_id: 7,
-        alarm: 2,
-    };
+    let alarm = request::alarm(AlarmAction::Activate, 7, AlarmType::Corrupt);
     let raised = client.call(alarm).await.unwrap();
     assert_eq!(raised.alarms.len(), 1);
     server.member.leader.store(0, SeqCst);
@@ -87,8 +82,7 @@ async fn the_status_needs_no_other_member() {
 
 #[tokio::test]
 async fn a_downgrade_is_checked_begins_and_is_cancelled() {
-    let server = Server::start().await;
-    let client = server.client().await;
+    let (server, client) = Server::with_client().await;
     let downgrade = |action, version: &str| {
         let request = DowngradeRequest {
             action,
@@ -132,8 +126,7 @@ async fn a_downgrade_is_checked_begins_and_is_cancelled() {
 
 #[tokio::test]
 async fn hashes_are_of_the_requested_revision() {
-    let server = Server::start().await;
-    let client = server.client().await;
+    let (server, client) = Server::with_client().await;
     let hash_kv = |revision| client.call(HashKvRequest { revision });
     client.put("greeting", "hello").await.unwrap();
     let first = hash_kv(0).await.unwrap();
@@ -167,8 +160,7 @@ async fn hashes_are_of_the_requested_revision() {
 
 #[tokio::test]
 async fn leadership_moves_from_the_leader_to_a_voter() {
-    let server = Server::start().await;
-    let client = server.client().await;
+    let (server, client) = Server::with_client().await;
     let move_to = |target_id| client.call(MoveLeaderRequest { target_id });
     let bad = (
         Code::FailedPrecondition,
@@ -200,8 +192,7 @@ async fn leadership_moves_from_the_leader_to_a_voter() {
 
 #[tokio::test]
 async fn the_health_service_reports_the_status_that_was_set() {
-    let server = Server::start().await;
-    let client = server.client().await;
+    let (server, client) = Server::with_client().await;
     let check = |service: &str| {
         let service = service.to_string();
         client.call_at::<_, HealthCheckResponse>(
@@ -232,8 +223,7 @@ fn rows(database: &[u8]) -> usize {
 
 #[tokio::test]
 async fn a_snapshot_is_the_current_database_with_its_checksum() {
-    let server = Server::start().await;
-    let client = server.client().await;
+    let (server, client) = Server::with_client().await;
     for key in 0..30 {
         client
             .put(&format!("k{key}"), &"v".repeat(50_000))
@@ -273,8 +263,7 @@ async fn a_snapshot_is_the_current_database_with_its_checksum() {
 
 #[tokio::test]
 async fn a_defragmentation_shrinks_the_file() {
-    let server = Server::start().await;
-    let client = server.client().await;
+    let (server, client) = Server::with_client().await;
     for _ in 0..200 {
         client.put("k", &"v".repeat(50_000)).await.unwrap();
     }
@@ -296,8 +285,7 @@ async fn a_defragmentation_shrinks_the_file() {
 
 #[tokio::test]
 async fn a_defragmentation_names_its_obstacle_before_the_deadline() {
-    let server = Server::start().await;
-    let client = server.client().await;
+    let (server, client) = Server::with_client().await;
     client.put("k", "old").await.unwrap();
     let key = request::get("k");
     let paused = server.member.reader().defer_range(&key).unwrap();

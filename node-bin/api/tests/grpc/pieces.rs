@@ -4,8 +4,8 @@ use std::{sync::atomic::Ordering::SeqCst, time::Duration};
 
 use h2::RecvStream;
 use kvstore::pb::etcdserverpb::{
-    DeleteRangeRequest, DeleteRangeResponse, RangeRequest, RangeResponse, StatusRequest,
-    StatusResponse, range_request::SortOrder, request_op::Request,
+    DeleteRangeResponse, RangeRequest, RangeResponse, StatusRequest, StatusResponse,
+    range_request::SortOrder, request_op::Request,
 };
 use node_api::grpc::frames;
 use node_member::{
@@ -54,10 +54,7 @@ impl Server {
 }
 
 fn all() -> RangeRequest {
-    RangeRequest {
-        range_end: "l".into(),
-        ..request::get("k")
-    }
+    request::range("k", "l")
 }
 
 async fn rest(mut body: RecvStream) -> Vec<u8> {
@@ -159,10 +156,7 @@ async fn a_large_delete_returns_its_previous_records() {
     let server = Server::start().await;
     server.fill(KEYS, "v");
     let before = server.whole(&all());
-    let delete = DeleteRangeRequest {
-        prev_kv: true,
-        ..request::delete("k", "l")
-    };
+    let delete = request::with_prev_kv(request::delete("k", "l"));
     let client = server.client().await;
     let deleted = client.call(delete).await;
     let expected = DeleteRangeResponse {
@@ -179,10 +173,7 @@ async fn an_applied_delete_whose_records_cannot_be_read_says_that_it_was_applied
     let server = Server::small(Duration::from_millis(50), Duration::ZERO).await;
     server.fill(KEYS, "v");
     let turns = server.use_up(Kind::Read);
-    let delete = DeleteRangeRequest {
-        prev_kv: true,
-        ..request::delete("k", "l")
-    };
+    let delete = request::with_prev_kv(request::delete("k", "l"));
     let client = server.client().await;
     let deleted = client.call(delete).await;
     let (code, text) = refusal::<DeleteRangeResponse>(deleted);
@@ -208,10 +199,7 @@ async fn a_disk_that_hangs_holds_up_only_the_reads_that_need_it() {
     let mut misses = JoinSet::new();
     for number in 0..200 {
         let (client, key) = (client.clone(), format!("k{:04}", number % 10));
-        let old = RangeRequest {
-            revision,
-            ..request::get(&key)
-        };
+        let old = request::get_at(&key, revision);
         misses.spawn(async move {
             let length = match number % 2 {
                 0 => (client.call(old).await).map(|range| range.encoded_len()),

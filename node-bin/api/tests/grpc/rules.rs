@@ -6,7 +6,7 @@ use bytes::Bytes;
 use kvstore::{
     ApplyError,
     pb::etcdserverpb::{
-        MemberListRequest, PutRequest, RangeRequest, RangeResponse, ResponseHeader, StatusRequest,
+        MemberListRequest, RangeRequest, RangeResponse, ResponseHeader, StatusRequest,
     },
 };
 use node_member::{
@@ -26,8 +26,7 @@ const PUT: &str = "grpc_method=\"Put\",grpc_service=\"etcdserverpb.KV\",grpc_typ
 
 #[tokio::test]
 async fn server_errors_reach_the_client_with_etcd_s_text() {
-    let server = Server::start().await;
-    let client = server.client().await;
+    let (server, client) = Server::with_client().await;
     let errors: [(MemberError, Code); 9] = [
         (TooManyRequests, Code::Unknown),
         (Stopped, Code::Unavailable),
@@ -50,8 +49,7 @@ async fn server_errors_reach_the_client_with_etcd_s_text() {
 
 #[tokio::test]
 async fn a_call_that_requires_a_leader_fails_without_one() {
-    let server = Server::start().await;
-    let client = server.client().await;
+    let (server, client) = Server::with_client().await;
     let demanding = client.with("hasleader", "true");
     assert!(demanding.put("a", "1").await.is_ok());
     server.member.leader.store(0, SeqCst);
@@ -73,8 +71,7 @@ async fn a_call_that_requires_a_leader_fails_without_one() {
 
 #[tokio::test]
 async fn a_learner_serves_few_methods() {
-    let server = Server::start().await;
-    let client = server.client().await;
+    let (server, client) = Server::with_client().await;
     server.member.learner.store(true, SeqCst);
     let refused = (
         Code::FailedPrecondition,
@@ -85,10 +82,7 @@ async fn a_learner_serves_few_methods() {
     let list = client.call(MemberListRequest::default());
     assert_eq!(refusal(list.await), refused);
 
-    let serializable = RangeRequest {
-        serializable: true,
-        ..request::get("a")
-    };
+    let serializable = request::serializable(request::get("a"));
     let range = client.call(serializable).await.unwrap();
     assert_eq!(range.count, 0);
     let status = client.call(StatusRequest {}).await.unwrap();
@@ -98,14 +92,9 @@ async fn a_learner_serves_few_methods() {
 
 #[tokio::test]
 async fn only_requests_have_a_size_limit() {
-    let server = Server::start().await;
-    let client = server.client().await;
+    let (server, client) = Server::with_client().await;
     let value = Bytes::from(vec![7; RECEIVE_MAX]);
-    let put = PutRequest {
-        key: "a".into(),
-        value,
-        ..Default::default()
-    };
+    let put = request::put("a", value);
     let refused = refusal(
         client
             .call_at::<_, RangeResponse>("etcdserverpb.KV/Put", put.clone())
@@ -121,19 +110,14 @@ async fn only_requests_have_a_size_limit() {
             .await
             .unwrap();
     }
-    let all = RangeRequest {
-        range_end: "z".into(),
-        ..request::get("k")
-    };
-    let range = client.call(all).await.unwrap();
+    let range = client.call(request::range("k", "z")).await.unwrap();
     assert!(prost::Message::encoded_len(&range) > 5 << 20);
     server.stop().await;
 }
 
 #[tokio::test]
 async fn unknown_methods_are_unimplemented() {
-    let server = Server::start().await;
-    let client = server.client().await;
+    let (server, client) = Server::with_client().await;
     let (code, text) = refusal(
         client
             .call_at::<_, RangeResponse>("a.B/C", RangeRequest::default())
@@ -145,8 +129,7 @@ async fn unknown_methods_are_unimplemented() {
 
 #[tokio::test]
 async fn an_invalid_message_is_refused() {
-    let server = Server::start().await;
-    let client = server.client().await;
+    let (server, client) = Server::with_client().await;
     // A key whose announced length exceeds the message.
     #[derive(Clone, PartialEq, prost::Message)]
     struct Wrong {
@@ -169,8 +152,7 @@ async fn an_invalid_message_is_refused() {
 
 #[tokio::test]
 async fn calls_are_counted_by_method_code_and_client() {
-    let server = Server::start().await;
-    let client = server.client().await;
+    let (server, client) = Server::with_client().await;
     client.put("a", "1").await.unwrap();
     client.put("", "1").await.unwrap_err();
     let handled = |code: &str| {

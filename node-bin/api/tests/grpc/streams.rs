@@ -155,8 +155,7 @@ async fn a_stream_dropped_by_its_client_counts_as_canceled() {
 
 #[tokio::test]
 async fn a_health_watch_reports_each_change() {
-    let server = Server::start().await;
-    let client = server.client().await;
+    let (server, client) = Server::with_client().await;
     let mut grpc = tonic::client::Grpc::new(client.channel.clone());
     grpc.ready().await.unwrap();
     let path = "/grpc.health.v1.Health/Watch".parse().unwrap();

@@ -8,8 +8,7 @@ use kvstore::{
     backend::memory::MemoryBackend,
     pb::etcdserverpb::{
         Compare, DeleteRangeRequest, InternalRaftRequest, LeaseGrantRequest, PutRequest,
-        RangeRequest, RequestHeader, RequestOp, TxnRequest, compare::TargetUnion,
-        request_op::Request,
+        RangeRequest, RequestOp, TxnRequest, compare::TargetUnion, request_op::Request,
     },
 };
 use node_api::grpc::check;
@@ -175,10 +174,7 @@ fn wrapped(txn: TxnRequest, depth: usize) -> TxnRequest {
 }
 
 fn entry(id: u64, mut request: InternalRaftRequest) -> Bytes {
-    request.header = Some(RequestHeader {
-        id,
-        ..Default::default()
-    });
+    request.header = Some(request::header(id));
     request.encode_to_vec().into()
 }
 
@@ -188,13 +184,7 @@ fn store() -> Store {
     let grant = internal!(lease_grant = LeaseGrantRequest { id: 7, ttl: 100 });
     store.apply(1, 1, &entry(1, grant)).expect("grant");
     for (index, key) in (2..).zip(["a", "b", "d", "e"]) {
-        let put = internal!(
-            put = PutRequest {
-                key: key.into(),
-                lease: 7,
-                ..Default::default()
-            }
-        );
+        let put = internal!(put = request::leased_put(key, "", 7));
         store
             .apply(index, 1, &entry(index, put))
             .expect("a first key");

@@ -5,9 +5,9 @@ use std::time::Duration;
 use kvstore::pb::{
     authpb::UserAddOptions,
     etcdserverpb::{
-        AuthEnableRequest, AuthRoleAddRequest, AuthUserAddRequest, AuthUserGrantRoleRequest,
-        InternalRaftRequest, RequestHeader, WatchCancelRequest, WatchCreateRequest,
-        WatchProgressRequest, WatchRequest, WatchResponse, watch_request::RequestUnion,
+        AuthEnableRequest, AuthRoleAddRequest, AuthUserAddRequest, InternalRaftRequest,
+        RequestHeader, WatchCancelRequest, WatchCreateRequest, WatchProgressRequest, WatchRequest,
+        WatchResponse, watch_request::RequestUnion,
     },
 };
 use node_member::backend::ServerBackend;
@@ -85,8 +85,7 @@ fn values(response: &WatchResponse) -> Vec<String> {
 
 #[tokio::test]
 async fn events_continue_after_the_client_s_last_request() {
-    let server = Server::start().await;
-    let client = server.client().await;
+    let (_server, client) = Server::with_client().await;
     let mut watching = Watching::open(&client).await;
     let created = watching.create(watch("k", "")).await;
     let header = created.header.unwrap();
@@ -125,8 +124,7 @@ async fn a_stream_without_watches_ends_after_the_last_request() {
 
 #[tokio::test]
 async fn a_large_revision_is_sent_in_fragments_on_request() {
-    let server = Server::start().await;
-    let client = server.client().await;
+    let (_server, client) = Server::with_client().await;
     for key in ["a", "b", "c", "d"] {
         client.put(key, &"v".repeat(90_000)).await.unwrap();
     }
@@ -151,8 +149,7 @@ async fn a_large_revision_is_sent_in_fragments_on_request() {
 #[tokio::test]
 async fn a_revision_of_megabytes_reaches_each_watcher_of_a_stream_in_order() {
     const KEYS: usize = 30;
-    let server = Server::start().await;
-    let client = server.client().await;
+    let (_server, client) = Server::with_client().await;
     for key in 0..KEYS {
         client
             .put(&format!("k{key}"), &"v".repeat(90_000))
@@ -188,8 +185,7 @@ async fn a_revision_of_megabytes_reaches_each_watcher_of_a_stream_in_order() {
 
 #[tokio::test]
 async fn progress_is_reported_periodically_and_on_request() {
-    let server = Server::start().await;
-    let client = server.client().await;
+    let (_server, client) = Server::with_client().await;
     let mut watching = Watching::open(&client).await;
     let notified = WatchCreateRequest {
         progress_notify: true,
@@ -218,8 +214,7 @@ async fn progress_is_reported_periodically_and_on_request() {
 #[tokio::test]
 async fn a_slow_client_delays_no_other_and_gets_all_events() {
     const PUTS: usize = 3000;
-    let server = Server::start().await;
-    let client = server.client().await;
+    let (server, client) = Server::with_client().await;
     let mut stopped = Watching::open(&server.client().await).await;
     stopped.create(watch("k", "")).await;
     let mut reading = Watching::open(&client).await;
@@ -250,8 +245,7 @@ async fn a_slow_client_delays_no_other_and_gets_all_events() {
 
 #[tokio::test]
 async fn permissions_are_checked_only_when_a_watch_is_created() {
-    let server = Server::start().await;
-    let client = server.client().await;
+    let (server, client) = Server::with_client().await;
     let mut watching = Watching::open(&client).await;
     watching.create(watch("k", "")).await;
     enable_auth(&server);
@@ -307,12 +301,7 @@ fn enable_auth(server: &Server) {
             }
         ),
         internal!(auth_role_add = AuthRoleAddRequest { name: root() }),
-        internal!(
-            auth_user_grant_role = AuthUserGrantRoleRequest {
-                user: root(),
-                role: root(),
-            }
-        ),
+        internal!(auth_user_grant_role = request::grant_role("root", "root")),
         internal!(auth_enable = AuthEnableRequest {}),
     ];
     for request in requests {

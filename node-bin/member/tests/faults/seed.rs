@@ -4,7 +4,7 @@ use std::{collections::HashMap, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use futures_util::{StreamExt, stream::FuturesUnordered};
-use kvstore::{Response, pb::etcdserverpb::RangeRequest};
+use kvstore::Response;
 use raft_node::{ProposeError, disk::fault::FaultDisk};
 use rand::{Rng, SeedableRng, rngs::StdRng};
 use testkit::request;
@@ -404,10 +404,7 @@ impl Seed {
         if revision < self.model.compacted {
             return Ok(());
         }
-        let request = RangeRequest {
-            revision,
-            ..request::get(key)
-        };
+        let request = request::get_at(key, revision);
         let found = member
             .reader
             .range(&request)

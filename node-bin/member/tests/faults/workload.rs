@@ -4,13 +4,12 @@ use bytes::Bytes;
 use kvstore::{
     Request, Response,
     pb::etcdserverpb::{
-        CompactionRequest, Compare, DeleteRangeRequest, PutRequest, RequestHeader, RequestOp,
-        TxnRequest,
-        compare::{CompareResult, CompareTarget, TargetUnion},
-        request_op::Request as Op,
+        DeleteRangeRequest, PutRequest, RequestOp, TxnRequest,
+        compare::{CompareResult, TargetUnion},
     },
 };
 use rand::{Rng, rngs::StdRng};
+use testkit::request;
 
 const KEYS: usize = 12;
 
@@ -32,18 +31,11 @@ impl Workload {
             0..55 => Request::Put(put(random, id)),
             55..70 => Request::DeleteRange(delete(random)),
             70..97 => Request::Txn(txn(random, id)),
-            _ => Request::Compaction(CompactionRequest {
-                revision: (revision - random.random_range(0..20)).max(1),
-                physical: false,
-            }),
+            _ => Request::Compaction(request::compaction(
+                (revision - random.random_range(0..20)).max(1),
+            )),
         };
-        (
-            id,
-            proposal.encode(&RequestHeader {
-                id,
-                ..RequestHeader::default()
-            }),
-        )
+        (id, proposal.encode(&request::header(id)))
     }
 }
 
@@ -74,11 +66,7 @@ fn value(random: &mut StdRng, id: u64) -> Bytes {
 }
 
 fn put(random: &mut StdRng, id: u64) -> PutRequest {
-    PutRequest {
-        key: key(random),
-        value: value(random, id),
-        ..PutRequest::default()
-    }
+    request::put(key(random), value(random, id))
 }
 
 fn delete(random: &mut StdRng) -> DeleteRangeRequest {
@@ -96,14 +84,8 @@ fn delete(random: &mut StdRng) -> DeleteRangeRequest {
 }
 
 fn txn(random: &mut StdRng, id: u64) -> TxnRequest {
-    let compared = key(random);
-    let compare = Compare {
-        result: CompareResult::Equal as i32,
-        target: CompareTarget::Version as i32,
-        key: compared,
-        range_end: Bytes::new(),
-        target_union: Some(TargetUnion::Version(random.random_range(0..3))),
-    };
+    let (key, version) = (key(random), random.random_range(0..3));
+    let compare = request::compare(key, CompareResult::Equal, TargetUnion::Version(version));
     TxnRequest {
         compare: vec![compare],
         success: ops(random, id),
@@ -118,23 +100,12 @@ fn ops(random: &mut StdRng, id: u64) -> Vec<RequestOp> {
     let op = |number: usize, random: &mut StdRng| {
         let key = name((first + number) % KEYS);
         if random.random_bool(0.3) {
-            Op::RequestDeleteRange(DeleteRangeRequest {
-                key,
-                ..DeleteRangeRequest::default()
-            })
+            request::op(request::delete(key, ""))
         } else {
-            Op::RequestPut(PutRequest {
-                key,
-                value: value(random, id),
-                ..PutRequest::default()
-            })
+            request::op(request::put(key, value(random, id)))
         }
     };
-    (0..count)
-        .map(|number| RequestOp {
-            request: Some(op(number, random)),
-        })
-        .collect()
+    (0..count).map(|number| op(number, random)).collect()
 }
 
 /// The revision in a response; `None` if it does not show when the request was applied.

@@ -13,8 +13,8 @@ use kvstore::{
     Request, Store, StoreConfig,
     membership::{Member, json},
     pb::etcdserverpb::{
-        AuthRoleAddRequest, Compare, DeleteRangeRequest, LeaseGrantRequest, LeaseRevokeRequest,
-        PutRequest, RequestHeader, TxnRequest, compare::TargetUnion,
+        AuthRoleAddRequest, LeaseRevokeRequest,
+        compare::{CompareResult, TargetUnion},
     },
 };
 use raft_node::{
@@ -24,7 +24,7 @@ use raft_node::{
     wal::{Metadata, Prepare, Wal, WalOptions},
 };
 use rand::{Rng, SeedableRng, rngs::SmallRng};
-use testkit::request;
+use testkit::{raftpb, request};
 use transport_core::{
     ClusterId, MemberId,
     raftpb::{Entry, HardState},
@@ -72,12 +72,7 @@ impl Model {
         } else {
             0
         };
-        let put = PutRequest {
-            key: key.clone(),
-            value: value.clone(),
-            lease,
-            ..Default::default()
-        };
+        let put = request::leased_put(&key, &value, lease);
         let request = match random.random_range(0..40) {
             0 if revision - 5 > self.compacted => {
                 self.compacted = revision - 5;
@@ -85,10 +80,7 @@ impl Model {
             }
             1..3 if self.lease == 0 => {
                 self.lease = revision;
-                Request::LeaseGrant(LeaseGrantRequest {
-                    id: revision,
-                    ttl: 1000,
-                })
+                Request::LeaseGrant(request::grant_lease(revision, 1000))
             }
             1 => {
                 let id = std::mem::take(&mut self.lease);
@@ -102,24 +94,14 @@ impl Model {
             }
             3..8 => {
                 keys.remove(&key);
-                Request::DeleteRange(DeleteRangeRequest {
-                    key,
-                    ..Default::default()
-                })
+                Request::DeleteRange(request::delete(key, ""))
             }
             // It creates the key only if that does not exist.
             8..16 => {
                 keys.entry(key.clone())
                     .or_insert((value, revision + 1, lease));
-                Request::Txn(TxnRequest {
-                    compare: vec![Compare {
-                        key,
-                        target_union: Some(TargetUnion::Version(0)),
-                        ..Default::default()
-                    }],
-                    success: vec![request::op(put)],
-                    failure: Vec::new(),
-                })
+                let absent = request::compare(key, CompareResult::Equal, TargetUnion::Version(0));
+                Request::Txn(request::txn_if(absent, put))
             }
             _ => {
                 keys.insert(key, (value, revision + 1, lease));
@@ -136,16 +118,7 @@ impl Model {
 }
 
 fn entry(term: u64, index: u64, request: &Request) -> Entry {
-    let header = RequestHeader {
-        id: index,
-        ..Default::default()
-    };
-    Entry {
-        entry_type: 0,
-        term,
-        index,
-        data: request.encode(&header),
-    }
+    raftpb::entry(index, term, request.encode(&request::header(index)))
 }
 
 /// Writes the directory of a member that has crashed. Odd seeds have three members, changes of the leader, and received

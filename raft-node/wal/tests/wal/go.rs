@@ -6,9 +6,10 @@ use raft_node_wal::{
     self as wal, Metadata, Wal,
     disk::{Disk, fault::FaultDisk},
 };
+use testkit::raftpb;
 use transport_core::{
     ClusterId, MemberId,
-    raftpb::{ConfState, Entry, HardState},
+    raftpb::{Entry, HardState},
 };
 
 use crate::support::{METADATA, create, dir, entry, open, options, state};
@@ -127,10 +128,10 @@ fn the_records_of_an_etcd_member_survive_a_round_trip() {
                 let snapshot = wal::WalSnapshot {
                     index: field(line, 1),
                     term: field(line, 2),
-                    conf_state: Some(ConfState {
-                        voters: vec![0x5696_c2ec_878f_0ce2, 0xa0d9_fd87_f918_8517],
-                        ..ConfState::default()
-                    }),
+                    conf_state: Some(raftpb::voters(&[
+                        0x5696_c2ec_878f_0ce2,
+                        0xa0d9_fd87_f918_8517,
+                    ])),
                 };
                 wal.save_snapshot(&snapshot).expect("save");
             }

@@ -10,22 +10,13 @@ use raft_node_wal::{
     },
     snap::{self, SnapError, SnapMetrics, Snapshotter},
 };
-use transport_core::raftpb::{ConfState, Snapshot, SnapshotMetadata};
+use testkit::raftpb;
+use transport_core::raftpb::Snapshot;
 
 use crate::support::snapshot as recorded;
 
 fn snapshot(index: u64, term: u64, data: &str) -> Snapshot {
-    Snapshot {
-        data: data.as_bytes().to_vec().into(),
-        metadata: Some(SnapshotMetadata {
-            conf_state: Some(ConfState {
-                voters: vec![1, 2, 3],
-                ..ConfState::default()
-            }),
-            index,
-            term,
-        }),
-    }
+    raftpb::snapshot(index, term, raftpb::voters(&[1, 2, 3]), data.to_owned())
 }
 
 fn memory() -> (FaultDisk, Snapshotter) {

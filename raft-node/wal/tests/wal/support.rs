@@ -11,9 +11,10 @@ use raft_node_wal::{
     self as wal, Metadata, Prepare, Replay, Wal, WalError, WalMetrics, WalOptions, WalSnapshot,
     disk::{Disk, fault::FaultDisk},
 };
+use testkit::raftpb;
 use transport_core::{
     ClusterId, MemberId,
-    raftpb::{ConfState, Entry, HardState},
+    raftpb::{Entry, HardState},
 };
 
 pub(crate) const METADATA: Metadata = Metadata {
@@ -35,12 +36,7 @@ pub(crate) fn options(segment_bytes: u64) -> WalOptions {
 }
 
 pub(crate) fn entry(term: u64, index: u64, data: impl Into<Bytes>) -> Entry {
-    Entry {
-        entry_type: 0,
-        term,
-        index,
-        data: data.into(),
-    }
+    raftpb::entry(index, term, data)
 }
 
 pub(crate) fn state(term: u64, vote: u64, commit: u64) -> HardState {
@@ -51,10 +47,7 @@ pub(crate) fn snapshot(index: u64, term: u64) -> WalSnapshot {
     WalSnapshot {
         index,
         term,
-        conf_state: (index > 0).then(|| ConfState {
-            voters: vec![1, 2, 3],
-            ..ConfState::default()
-        }),
+        conf_state: (index > 0).then(|| raftpb::voters(&[1, 2, 3])),
     }
 }
 

@@ -3,7 +3,8 @@
 //! So a receiver can check every bit of a message, and the simulation needs no copies.
 
 use bytes::{BufMut, Bytes, BytesMut};
-use transport_core::raftpb::{Entry, Message, MessageType, Snapshot, SnapshotMetadata};
+use testkit::raftpb;
+use transport_core::raftpb::{Entry, Message, MessageType};
 
 /// Members are numbered from 1.
 pub(crate) type Id = u64;
@@ -88,15 +89,7 @@ impl Stamp {
                 ..message
             },
             Class::Snapshot => {
-                let metadata = SnapshotMetadata {
-                    index: self.number,
-                    term: self.life,
-                    ..SnapshotMetadata::default()
-                };
-                let snapshot = Snapshot {
-                    data: self.encode(),
-                    metadata: Some(metadata),
-                };
+                let snapshot = raftpb::snapshot(self.number, self.life, None, self.encode());
                 Message {
                     snapshot: Some(Box::new(snapshot)),
                     ..message
@@ -145,12 +138,7 @@ impl Stamp {
         };
         let mut data = BytesMut::from(&self.encode()[..]);
         data.put_bytes(self.number as u8, padding);
-        Entry {
-            term,
-            index,
-            data: data.freeze(),
-            ..Entry::default()
-        }
+        raftpb::entry(index, term, data.freeze())
     }
 
     fn encode(&self) -> Bytes {

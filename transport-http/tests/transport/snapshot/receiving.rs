@@ -19,15 +19,13 @@ async fn only_so_many_are_received_at_once() {
         .await;
     let inflights = "etcd_network_snapshot_receive_inflights_total{From=1}";
     b.recorder.until(inflights, |count| count == 1.0).await;
-    let (out, done) = outgoing(snapshot(1, 2, 8), Database::of(10));
-    a.transport.send_snapshot(out);
+    let done = a.send_snapshot(snapshot(1, 2, 8), Database::of(10));
     assert!(!accepted(done).await);
     // The first snapshot is not disturbed.
     first.write(chunk(b"database")).await;
     first.write("0\r\n\r\n").await;
     assert_eq!(first.head().await.unwrap().status(), 204);
-    let (out, done) = outgoing(snapshot(1, 2, 8), Database::of(10));
-    a.transport.send_snapshot(out);
+    let done = a.send_snapshot(snapshot(1, 2, 8), Database::of(10));
     assert!(accepted(done).await);
     assert_eq!(
         names(dir.path()),
@@ -84,8 +82,7 @@ async fn a_sender_that_trickles_loses_its_place() {
         raw.write(chunk(b"x")).await;
     };
     assert_eq!(head.status(), 500);
-    let (out, done) = outgoing(snapshot(1, 2, 8), Database::of(10));
-    a.transport.send_snapshot(out);
+    let done = a.send_snapshot(snapshot(1, 2, 8), Database::of(10));
     assert!(accepted(done).await);
     a.stop().await;
     b.stop().await;
@@ -152,8 +149,7 @@ async fn the_database_is_never_whole_in_memory_and_a_failed_commit_is_answered()
         let a = Member::start(1).await;
         let mut b = Member::start_full(2, |_| {}, watching).await;
         a.add(&b);
-        let (out, done) = outgoing(snapshot(1, 2, 7), Database::of(16 << 20));
-        a.transport.send_snapshot(out);
+        let done = a.send_snapshot(snapshot(1, 2, 7), Database::of(16 << 20));
         assert_eq!(accepted(done).await, commits);
         let largest = *largest.lock().unwrap();
         assert!(largest > 0 && largest <= 1 << 20, "{largest}");
@@ -208,8 +204,7 @@ async fn a_full_disk_takes_no_snapshot_and_is_not_filled_by_one() {
         (RESERVE + (8 << 20), 100 << 20, false),
     ] {
         *free.lock().unwrap() = before;
-        let (out, done) = outgoing(snapshot(1, 2, 7), Database::of(bytes));
-        a.transport.send_snapshot(out);
+        let done = a.send_snapshot(snapshot(1, 2, 7), Database::of(bytes));
         assert_eq!(accepted(done).await, is_accepted, "{before} {bytes}");
         // The free space is checked every MiB, so the transfer fails long before its end.
         assert!(*free.lock().unwrap() + (1 << 20) > RESERVE - 10);
@@ -225,8 +220,7 @@ async fn a_snapshot_needs_little_more_space_than_its_size() {
     let b = Member::start_full(2, |_| {}, Arc::new(filling)).await;
     a.add(&b);
     b.add(&a);
-    let (out, done) = outgoing(snapshot(1, 2, 7), Database::of(20 << 20));
-    a.transport.send_snapshot(out);
+    let done = a.send_snapshot(snapshot(1, 2, 7), Database::of(20 << 20));
     assert!(accepted(done).await);
     a.stop().await;
     b.stop().await;

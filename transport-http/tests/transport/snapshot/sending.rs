@@ -54,8 +54,7 @@ async fn a_database_crosses_whole() {
             >= total
     );
     // The same snapshot again: the existing file is kept.
-    let (out, done) = outgoing(snapshot(1, 2, 0x1c27), Database::of(10));
-    a.transport.send_snapshot(out);
+    let done = a.send_snapshot(snapshot(1, 2, 0x1c27), Database::of(10));
     assert!(accepted(done).await);
     assert_eq!(
         fs::metadata(dir.path().join("0000000000001c27.snap.db"))
@@ -65,8 +64,7 @@ async fn a_database_crosses_whole() {
     );
     assert_eq!(names(dir.path()).len(), 1);
     // An empty database is accepted. In the other direction, the receiver accepts no snapshots.
-    let (out, done) = outgoing(snapshot(1, 2, 9), Database::of(0));
-    a.transport.send_snapshot(out);
+    let done = a.send_snapshot(snapshot(1, 2, 9), Database::of(0));
     assert!(accepted(done).await);
     assert_eq!(
         fs::metadata(dir.path().join("0000000000000009.snap.db"))
@@ -74,8 +72,7 @@ async fn a_database_crosses_whole() {
             .len(),
         0
     );
-    let (out, done) = outgoing(snapshot(2, 1, 9), Database::of(10));
-    b.transport.send_snapshot(out);
+    let done = b.send_snapshot(snapshot(2, 1, 9), Database::of(10));
     assert!(!accepted(done).await);
     a.stop().await;
     b.stop().await;
@@ -91,7 +88,7 @@ async fn a_database_of_another_length_is_not_stored() {
     ] {
         let dir = tempfile::tempdir().unwrap();
         let (mut a, b) = pair(dir.path(), |_| {}).await;
-        let (out, done) = outgoing(
+        let done = a.send_snapshot(
             snapshot(1, 2, 7),
             Database {
                 announced,
@@ -100,7 +97,6 @@ async fn a_database_of_another_length_is_not_stored() {
                 at: 0,
             },
         );
-        a.transport.send_snapshot(out);
         assert!(!accepted(done).await, "{announced} {actual} {error:?}");
         assert_eq!(a.report().await, Report::Unreachable(MemberId(2)));
         assert_eq!(
@@ -138,8 +134,7 @@ async fn a_database_of_another_length_is_not_stored() {
 #[tokio::test]
 async fn a_snapshot_nobody_can_take_is_reported() {
     let mut a = Member::start(1).await;
-    let (out, done) = outgoing(snapshot(1, 9, 7), Database::of(10));
-    a.transport.send_snapshot(out);
+    let done = a.send_snapshot(snapshot(1, 9, 7), Database::of(10));
     assert!(!accepted(done).await);
     assert_eq!(
         a.report().await,
@@ -148,8 +143,7 @@ async fn a_snapshot_nobody_can_take_is_reported() {
     a.transport
         .add_peer(MemberId(9), &["http://127.0.0.1:1".to_owned()])
         .unwrap();
-    let (out, done) = outgoing(snapshot(1, 9, 7), Database::of(10));
-    a.transport.send_snapshot(out);
+    let done = a.send_snapshot(snapshot(1, 9, 7), Database::of(10));
     assert!(!accepted(done).await);
     assert_eq!(a.report().await, Report::Unreachable(MemberId(9)));
     assert_eq!(
@@ -168,8 +162,7 @@ async fn one_at_a_time_per_peer_and_a_bound_per_member() {
     }
     let mut under_way = Vec::new();
     for (to, refused) in [(2, false), (2, true), (3, false), (4, true)] {
-        let (out, done) = outgoing(snapshot(1, to, 7), Database::of(10));
-        a.transport.send_snapshot(out);
+        let done = a.send_snapshot(snapshot(1, to, 7), Database::of(10));
         if refused {
             assert!(!accepted(done).await);
             assert_eq!(
@@ -221,8 +214,7 @@ async fn the_request_looks_like_one_of_gos() {
     let (listener, urls) = fake_peer().await;
     let mut a = Member::start(1).await;
     a.transport.add_peer(MemberId(2), &urls).unwrap();
-    let (out, done) = outgoing(snapshot(1, 2, 7), Database::of(600_000));
-    a.transport.send_snapshot(out);
+    let done = a.send_snapshot(snapshot(1, 2, 7), Database::of(600_000));
     let (mut raw, head) = loop {
         let mut raw = Raw::accept(&listener).await;
         match raw.head().await {
@@ -279,8 +271,7 @@ async fn a_receiver_that_does_not_answer_is_given_up() {
     };
     let a = Member::start_with(1, hasty).await;
     a.transport.add_peer(MemberId(2), &urls).unwrap();
-    let (out, done) = outgoing(snapshot(1, 2, 7), Database::of(10));
-    a.transport.send_snapshot(out);
+    let done = a.send_snapshot(snapshot(1, 2, 7), Database::of(10));
     assert!(!accepted(done).await);
     a.stop().await;
 }
@@ -290,8 +281,7 @@ async fn a_receiver_that_takes_nothing_is_given_up() {
     let (_listener, urls) = fake_peer().await;
     let a = Member::start_with(1, common::hurried).await;
     a.transport.add_peer(MemberId(2), &urls).unwrap();
-    let (out, done) = outgoing(snapshot(1, 2, 7), Database::of(64 << 20));
-    a.transport.send_snapshot(out);
+    let done = a.send_snapshot(snapshot(1, 2, 7), Database::of(64 << 20));
     assert!(!accepted(done).await);
     a.stop().await;
 }
@@ -330,14 +320,12 @@ async fn a_database_that_cannot_be_read_is_given_up_and_keeps_its_place_until_it
     let failed = Report::Snapshot(MemberId(2), SnapshotStatus::Failure);
     while a.report().await != failed {}
     // The reading thread still hangs, so a second one must not start.
-    let (out, done) = outgoing(snapshot(1, 2, 8), Database::of(10));
-    a.transport.send_snapshot(out);
+    let done = a.send_snapshot(snapshot(1, 2, 8), Database::of(10));
     assert!(!accepted(done).await);
     drop(release);
     let sent = async {
         loop {
-            let (out, done) = outgoing(snapshot(1, 2, 9), Database::of(10));
-            a.transport.send_snapshot(out);
+            let done = a.send_snapshot(snapshot(1, 2, 9), Database::of(10));
             if accepted(done).await {
                 break;
             }
@@ -360,8 +348,7 @@ async fn snapshots_leave_at_the_pace_that_is_set() {
     a.add(&b);
     b.add(&a);
     let begun = std::time::Instant::now();
-    let (out, done) = outgoing(snapshot(1, 2, 7), Database::of(300 << 10));
-    a.transport.send_snapshot(out);
+    let done = a.send_snapshot(snapshot(1, 2, 7), Database::of(300 << 10));
     assert!(accepted(done).await);
     // The bytes for a quarter of a second are sent at once, and the rest at the rate.
     assert!(begun.elapsed() >= Duration::from_millis(240));

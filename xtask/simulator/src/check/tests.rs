@@ -36,12 +36,7 @@ fn header(revision: i64) -> Option<ResponseHeader> {
 
 /// The put that makes this revision.
 fn put(revision: i64) -> PutRequest {
-    let (key, value) = ("key".into(), revision.to_string().into());
-    PutRequest {
-        key,
-        value,
-        ..Default::default()
-    }
+    request::put("key", revision.to_string())
 }
 
 /// The key at this revision.
@@ -59,10 +54,7 @@ fn kv(revision: i64) -> KeyValue {
 
 impl History {
     fn apply(&mut self, at: u64, request: Request) {
-        let data = request.encode(&RequestHeader {
-            id: 1,
-            ..Default::default()
-        });
+        let data = request.encode(&request::header(1));
         let entry = Entry {
             term: 1,
             changes_members: false,

@@ -8,14 +8,15 @@ use kvstore::{
         authpb::Permission,
         etcdserverpb::{
             AlarmRequest, AlarmType, AuthEnableRequest, AuthRoleAddRequest, AuthRoleDeleteRequest,
-            AuthRoleGetRequest, AuthRoleGrantPermissionRequest, AuthUserAddRequest,
-            AuthUserGrantRoleRequest, CompactionRequest, DowngradeRequest, HashKvRequest,
-            StatusRequest, alarm_request::AlarmAction, downgrade_request::DowngradeAction,
+            AuthRoleGetRequest, AuthRoleGrantPermissionRequest, CompactionRequest,
+            DowngradeRequest, HashKvRequest, StatusRequest, alarm_request::AlarmAction,
+            downgrade_request::DowngradeAction,
         },
     },
 };
 use node_bin::grpc::error::{Result, ServerError};
 use rand::Rng;
+use testkit::request;
 
 use super::keys::{key, read_all};
 use crate::{
@@ -59,17 +60,8 @@ pub async fn enable_auth(client: &mut Client) {
             Ok(_) | Err(ServerError::Apply(_))
         ) {}
     }
-    let (name, password, user, role) = (ROOT.into(), ROOT.into(), ROOT.into(), ROOT.into());
-    insist(
-        client,
-        AuthUserAddRequest {
-            name,
-            password,
-            ..Default::default()
-        },
-    )
-    .await;
-    insist(client, AuthUserGrantRoleRequest { user, role }).await;
+    insist(client, request::add_user(ROOT, ROOT)).await;
+    insist(client, request::grant_role(ROOT, ROOT)).await;
     insist(client, AuthEnableRequest {}).await;
 }
 
@@ -110,11 +102,7 @@ pub async fn clear_alarm(client: &mut Client) -> Result<()> {
 }
 
 fn alarm(action: AlarmAction) -> AlarmRequest {
-    AlarmRequest {
-        action: action as i32,
-        member_id: 1,
-        alarm: AlarmType::Nospace as i32,
-    }
+    request::alarm(action, 1, AlarmType::Nospace)
 }
 
 pub async fn downgrade(client: &mut Client) {

@@ -2,12 +2,12 @@
 
 use bytes::Bytes;
 use kvstore::pb::etcdserverpb::{
-    Compare, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest,
-    compare::{CompareResult, CompareTarget, TargetUnion},
-    request_op::Request,
+    DeleteRangeRequest, PutRequest, RangeRequest, TxnRequest,
+    compare::{CompareResult, TargetUnion},
 };
 use node_bin::grpc::error::Result;
 use rand::Rng;
+use testkit::request;
 
 use crate::client::Client;
 
@@ -16,10 +16,7 @@ const KEYS: u32 = 8;
 /// Sends a random request, with values of up to `bytes`.
 pub async fn any(client: &mut Client, bytes: usize) -> Result<()> {
     let (key, bytes) = (key(client), client.random.random_range(0..=bytes));
-    let mut read = RangeRequest {
-        key: key.clone(),
-        ..Default::default()
-    };
+    let mut read = request::get(&key);
     let recently = (client.revision - client.random.random_range(0..20)).max(1);
     match client.random.random_range(0..20) {
         0..6 => {
@@ -35,22 +32,13 @@ pub async fn any(client: &mut Client, bytes: usize) -> Result<()> {
             return client.call(request).await.map(drop);
         }
         7..9 => {
-            let unchanged = Compare {
-                key: key.clone(),
-                result: CompareResult::Less as i32,
-                target: CompareTarget::Mod as i32,
-                target_union: Some(TargetUnion::ModRevision(recently)),
-                range_end: Bytes::new(),
-            };
-            let operation = |request| RequestOp {
-                request: Some(request),
-            };
-            let puts = [key, "last".into()]
-                .map(|key| operation(Request::RequestPut(put(client, key, bytes))));
+            let recently = TargetUnion::ModRevision(recently);
+            let unchanged = request::compare(&key, CompareResult::Less, recently);
+            let puts = [key, "last".into()].map(|key| request::op(put(client, key, bytes)));
             let request = TxnRequest {
                 compare: vec![unchanged],
                 success: puts.into(),
-                failure: vec![operation(Request::RequestRange(read))],
+                failure: vec![request::op(read)],
             };
             return client.call(request).await.map(drop);
         }
@@ -79,9 +67,5 @@ pub fn put(client: &mut Client, key: Bytes, bytes: usize) -> PutRequest {
 
 /// A linearizable read of all keys.
 pub fn read_all() -> RangeRequest {
-    RangeRequest {
-        key: "a".into(),
-        range_end: "z".into(),
-        ..Default::default()
-    }
+    request::range("a", "z")
 }

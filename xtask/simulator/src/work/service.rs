@@ -8,6 +8,7 @@ use kvstore::{
     pb::etcdserverpb::{LeaseGrantRequest, LeaseKeepAliveRequest, RangeRequest},
 };
 use node_bin::grpc::error::{Result, ServerError};
+use testkit::request;
 use tokio::time::sleep;
 
 use super::keys::{key, put};
@@ -110,8 +111,5 @@ async fn probe(cluster: &Arc<Cluster>, member: usize) {
 }
 
 fn read(client: &mut Client) -> RangeRequest {
-    RangeRequest {
-        key: key(client),
-        ..Default::default()
-    }
+    request::get(key(client))
 }

@@ -7,6 +7,7 @@ use kvstore::pb::etcdserverpb::{WatchCreateRequest, WatchResponse};
 use node_bin::grpc::error::{Result, ServerError};
 use prost::Message;
 use rand::Rng;
+use testkit::request;
 use tokio::time::timeout;
 
 use super::keys::{key, read_all};
@@ -93,9 +94,5 @@ pub fn leave_unread(client: &Client) {
 
 fn watch_all() -> WatchCreateRequest {
     let all = read_all();
-    WatchCreateRequest {
-        key: all.key,
-        range_end: all.range_end,
-        ..Default::default()
-    }
+    request::watch(all.key, all.range_end, 0)
 }
