@@ -212,8 +212,7 @@ impl Cluster {
     pub fn wipe(&mut self, at: usize) -> Outcome {
         let member = &mut self.members[at];
         member.state = "existing";
-        fs::remove_dir_all(&member.data_dir)
-            .map_err(|error| format!("cannot remove {}: {error}", member.data_dir.display()))
+        workspace::remove_dir(&member.data_dir)
     }
 }
 

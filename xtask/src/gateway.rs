@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 
 use crate::{
     http_client::{self, Body},
-    workspace::Outcome,
+    workspace::{Outcome, parsed},
 };
 
 /// The gateway of one member.
@@ -99,10 +99,6 @@ impl Watch {
         puts.map(|kv| Ok((number(&kv["mod_revision"])?, decoded(&kv["value"])?)))
             .collect()
     }
-}
-
-fn parsed(json: &str) -> Outcome<Value> {
-    serde_json::from_str(json).map_err(|error| format!("`{json}` is not JSON: {error}"))
 }
 
 /// Keys and values are base64 in JSON.

@@ -151,7 +151,7 @@ const ORDERS: &[(&str, &str)] = &[
         crash layouts
         load steps
         etcdctl history kubernetes
-        certificates relay sandbox watching
+        certificates relay sandbox watching workers
         client",
     ),
 ];

@@ -1,8 +1,7 @@
 //! Runs long workflows one after the other, and keeps their results for each commit, so that a later call can continue.
 
 use std::{
-    env,
-    fs::{self, File},
+    env, fs,
     path::{Path, PathBuf},
     process::Command,
     time::{Duration, Instant},
@@ -110,10 +109,8 @@ fn clean_commit() -> Outcome<Option<String>> {
 
 /// Runs a command with its output in a file, and prints the last line of it every minute.
 fn run(command: &mut Command, log: &Path) -> Outcome<Conclusion> {
-    let unwritable = |error| format!("cannot write {}: {error}", log.display());
-    let stdout = File::create(log).map_err(unwritable)?;
-    let stderr = stdout.try_clone().map_err(unwritable)?;
-    let mut process = Process::start(command.stdout(stdout).stderr(stderr))?;
+    workspace::log_to(command, log)?;
+    let mut process = Process::start(command)?;
     let begun = Instant::now();
     while begun.elapsed() < DEADLINE {
         let ended = process.wait(PROGRESS);

@@ -9,7 +9,6 @@
 
 use std::{
     collections::BTreeMap,
-    fs::File,
     path::{Path, PathBuf},
     process::{Command, Stdio},
     sync::Mutex,
@@ -21,7 +20,7 @@ use serde_json::Value;
 use xtask::{
     arguments::Arguments,
     process::Process,
-    workspace::{self, Outcome, Package},
+    workspace::{self, Outcome, Package, ensure},
 };
 
 /// Number of programs that run at a time. Each also runs its own tests in parallel.
@@ -231,19 +230,9 @@ impl Program {
     }
 
     fn status(&mut self) -> Outcome {
-        let log = File::create(&self.log).and_then(|log| Ok((log.try_clone()?, log)));
-        let (stdout, stderr) =
-            log.map_err(|error| format!("cannot write {}: {error}", self.log.display()))?;
-        self.command
-            .stdin(Stdio::null())
-            .stdout(stdout)
-            .stderr(stderr);
+        workspace::log_to(self.command.stdin(Stdio::null()), &self.log)?;
         let status = Process::start(&mut self.command)?.wait(DEADLINE)?;
-        if status.success() {
-            Ok(())
-        } else {
-            Err(status.to_string())
-        }
+        ensure(status.success(), || status.to_string())
     }
 }
 

@@ -22,7 +22,7 @@ use xtask::{
     process::eventually,
     scrape,
     traffic::Traffic,
-    workspace::{self, Outcome},
+    workspace::{self, Outcome, ensure},
 };
 
 const MEMBERS: usize = 3;
@@ -78,8 +78,7 @@ pub fn up(mut args: Arguments) -> Outcome {
 /// Lets a member back up to a folder beside its data. Returns the URL.
 fn back_up(member: &mut Member) -> Outcome<String> {
     let folder = member.data_dir.with_file_name("backup");
-    std::fs::create_dir(&folder)
-        .map_err(|error| format!("cannot create {}: {error}", folder.display()))?;
+    workspace::create_dir(&folder)?;
     let url = format!("file://{}", folder.display());
     member.extra.extend([
         format!("--backup-url={url}"),
@@ -92,9 +91,7 @@ fn back_up(member: &mut Member) -> Outcome<String> {
 fn print_backup(server: &Path, url: &str, member: &Member) -> Outcome {
     eventually(BACKUP_DEADLINE, || {
         let covered = member.metric("node_bin_backup_covered_timestamp_seconds");
-        (covered > Some(0.0))
-            .then_some(())
-            .ok_or("the backup covers nothing".into())
+        ensure(covered > Some(0.0), || "the backup covers nothing".into())
     })?;
     let run =
         |words: &[&str]| workspace::output_of(workspace::program(server).arg("backup").args(words));
@@ -121,11 +118,9 @@ fn put_and_get(gateways: &[Gateway]) -> Outcome {
         gateway.put(&key, &value)?;
         for (reader, gateway) in gateways.iter().enumerate() {
             let found = gateway.get(&key)?;
-            if found.as_ref() != Some(&value) {
-                return Err(format!(
-                    "{key}, {value}, reads {found:?} via member {reader}"
-                ));
-            }
+            ensure(found.as_ref() == Some(&value), || {
+                format!("{key}, {value}, reads {found:?} via member {reader}")
+            })?;
         }
     }
     println!("all members return the keys that were put at each of them");
@@ -227,11 +222,9 @@ fn has_streams(
     let scrape = http_client::get(&format!("{client_url}/metrics"))?;
     let sum = |metric| scrape::sum(&scrape, metric).unwrap_or_default();
     let (attached, expected) = (sum("rafthttp_stream_attached"), 2 * (MEMBERS - 1));
-    if attached != expected as f64 {
-        return Err(format!(
-            "{name} has {attached} outgoing streams attached, not {expected}"
-        ));
-    }
+    ensure(attached == expected as f64, || {
+        format!("{name} has {attached} outgoing streams attached, not {expected}")
+    })?;
     // Sent link heartbeats count for their receiver. Received ones count for no member, so two followers may have
     // received nothing from each other.
     let sent = scrape::select(&scrape, "etcd_network_peer_sent_bytes_total");
@@ -255,10 +248,9 @@ fn check_console(cluster: &Cluster, has_load: bool) -> Outcome {
             let numbers = &data["members"][at]["numbers"];
             numbers.is_object() && (!has_load || numbers["requests"].as_f64() > Some(1.0))
         };
-        (0..MEMBERS)
-            .all(is_shown)
-            .then_some(())
-            .ok_or(format!("the console shows {text}"))
+        ensure((0..MEMBERS).all(is_shown), || {
+            format!("the console shows {text}")
+        })
     })?;
     println!("the console shows every member");
     Ok(())

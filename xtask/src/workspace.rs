@@ -5,7 +5,7 @@
 use std::{
     env,
     ffi::OsStr,
-    fs,
+    fs::{self, File},
     path::{Path, PathBuf},
     process::{Command, Stdio},
     sync::OnceLock,
@@ -32,6 +32,11 @@ pub const WORKSPACE_FEATURES: &str =
 /// Why this process has first skipped a check.
 static FIRST_SKIP: OnceLock<String> = OnceLock::new();
 
+/// Fails with this message unless the condition holds.
+pub fn ensure(holds: bool, why: impl FnOnce() -> String) -> Outcome {
+    if holds { Ok(()) } else { Err(why()) }
+}
+
 /// The workspace's root folder.
 pub fn root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR"))
@@ -51,10 +56,30 @@ pub fn target() -> PathBuf {
 /// A new folder in the target directory.
 pub fn folder(name: &str) -> Outcome<PathBuf> {
     let path = target().join(name);
-    match fs::create_dir_all(&path) {
-        Ok(()) => Ok(path),
-        Err(error) => Err(format!("cannot create {}: {error}", path.display())),
-    }
+    create_dir(&path).map(|()| path)
+}
+
+/// Creates a folder, and those above it.
+pub fn create_dir(path: &Path) -> Outcome {
+    fs::create_dir_all(path).map_err(|error| format!("cannot create {}: {error}", path.display()))
+}
+
+/// Deletes a folder with all in it.
+pub fn remove_dir(path: &Path) -> Outcome {
+    fs::remove_dir_all(path).map_err(|error| format!("cannot remove {}: {error}", path.display()))
+}
+
+/// Creates a file, or empties it.
+pub fn create(path: &Path) -> Outcome<File> {
+    File::create(path).map_err(|error| format!("cannot write {}: {error}", path.display()))
+}
+
+/// Sends the stdout and the stderr of a command to a new file.
+pub fn log_to(command: &mut Command, log: &Path) -> Outcome {
+    let file = create(log)?;
+    let shared = file.try_clone().map_err(|error| error.to_string())?;
+    command.stdout(shared).stderr(file);
+    Ok(())
 }
 
 /// Writes a file.
@@ -68,6 +93,11 @@ pub fn read(path: &Path) -> Outcome<String> {
         Ok(bytes) => Ok(String::from_utf8_lossy(&bytes).into_owned()),
         Err(error) => Err(format!("cannot read {}: {error}", path.display())),
     }
+}
+
+/// Parses a JSON document.
+pub fn parsed(json: &str) -> Outcome<Value> {
+    serde_json::from_str(json).map_err(|error| format!("`{json}` is not JSON: {error}"))
 }
 
 /// Copies the files that git knows from the workspace, or from a copy of it. Equal files keep their time, so that cargo
@@ -264,6 +294,15 @@ pub fn build_server_with(profile: &str) -> Outcome<PathBuf> {
 /// Builds the server for a workflow that checks it.
 pub fn build_server() -> Outcome<PathBuf> {
     build_server_with("release")
+}
+
+/// The program of `--server`, or else [`build_server`].
+pub fn given_or_built_server(given: Option<impl AsRef<Path>>) -> Outcome<PathBuf> {
+    let Some(path) = given else {
+        return build_server();
+    };
+    // Members run in another folder.
+    std::path::absolute(&path).map_err(|error| format!("{}: {error}", path.as_ref().display()))
 }
 
 /// Builds the server for a workflow that measures it.

@@ -6,7 +6,7 @@ use futures_util::Stream;
 use http::uri::PathAndQuery;
 use kvstore::{
     methods::Method,
-    pb::etcdserverpb::{HashKvRequest, StatusRequest},
+    pb::etcdserverpb::{HashKvRequest, LeaseRevokeRequest, StatusRequest},
 };
 use testkit::request;
 use tokio::runtime::Handle;
@@ -235,6 +235,14 @@ impl Client {
         let request = request::get(key);
         let answer = self.call(request).await?;
         Ok(answer.kvs.first().map(|kv| kv.value.to_vec()))
+    }
+
+    /// Revokes a lease if it exists.
+    pub async fn revoke(self, id: i64) -> Result<(), CallError> {
+        match self.call(LeaseRevokeRequest { id }).await {
+            Err(error) if error.code() != Code::NotFound => Err(error),
+            _ => Ok(()),
+        }
     }
 
     /// The member's revision.

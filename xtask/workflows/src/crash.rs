@@ -31,7 +31,7 @@ use crate::{
     go_etcd::{COMPARED, GoEtcd},
     process::eventually,
     steps::rejoin,
-    workspace::{self, Outcome},
+    workspace::{self, Outcome, ensure},
 };
 
 /// The size of a run.
@@ -174,13 +174,12 @@ fn rejoin_by_snapshot(cluster: &mut Cluster, victim: usize) -> Outcome {
             .metric("etcd_network_snapshot_receive_success")
             .unwrap_or_default();
         let installed = workspace::read(&member.log)?[log_before..].contains("applied snapshot");
-        match sent >= 1.0 && received >= 1.0 && installed {
-            true => Ok(()),
-            false => Err(format!(
+        ensure(sent >= 1.0 && received >= 1.0 && installed, || {
+            format!(
                 "{} was wiped, but snapshots sent: {sent}, received: {received}, installed: {installed}",
                 member.name
-            )),
-        }
+            )
+        })
     })?;
     println!(
         "{} lost its data and joined again: a snapshot was sent, received and installed",

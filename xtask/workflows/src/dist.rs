@@ -25,7 +25,7 @@ use self::{
 use crate::{
     arguments::Arguments,
     pgo::named_by_content,
-    workspace::{self, Outcome},
+    workspace::{self, Outcome, ensure},
 };
 
 /// A program and the command that installs it.
@@ -104,8 +104,7 @@ fn make(
         // What an earlier run has left.
         let _ = fs::remove_dir_all(folder);
     }
-    let cannot = |error| format!("cannot create {}: {error}", packages.display());
-    fs::create_dir_all(&packages).map_err(cannot)?;
+    workspace::create_dir(&packages)?;
     for (architecture, packed) in ARCHITECTURES.iter().zip(&built) {
         let name = architecture.release();
         let parts = parts.join(&name);
@@ -139,8 +138,5 @@ fn require(programs: &[Program]) -> Outcome {
         .filter(|(program, _)| !workspace::is_installed(program))
         .map(|(program, install)| format!("{program} is missing: `{install}` installs it"))
         .collect();
-    match missing.is_empty() {
-        true => Ok(()),
-        false => Err(missing.join("\n")),
-    }
+    ensure(missing.is_empty(), || missing.join("\n"))
 }

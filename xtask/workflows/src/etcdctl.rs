@@ -7,7 +7,11 @@ use std::{
     time::Duration,
 };
 
-use crate::{background::Background, process::eventually, workspace::Outcome};
+use crate::{
+    background::Background,
+    process::eventually,
+    workspace::{Outcome, ensure, parsed},
+};
 
 /// Longest time until a command works and prints the expected output.
 const DEADLINE: Duration = Duration::from_secs(30);
@@ -59,13 +63,10 @@ impl Etcdctl {
     pub fn answer(&mut self, command: &str, input: &str, printed: &str) -> Outcome {
         let found = without_ids(&self.call(command, input)?);
         self.record(command, &found);
-        if found.split_whitespace().eq(printed.split_whitespace()) {
-            Ok(())
-        } else {
-            Err(format!(
-                "`etcdctl {command}` prints {found:?}, not {printed:?}"
-            ))
-        }
+        ensure(
+            found.split_whitespace().eq(printed.split_whitespace()),
+            || format!("`etcdctl {command}` prints {found:?}, not {printed:?}"),
+        )
     }
 
     /// Runs each of these commands. The expected output is beside it.
@@ -176,9 +177,7 @@ pub fn id_in(printed: &str) -> Outcome<String> {
 
 /// The revision in the header of a JSON output.
 pub fn revision_in(printed: &str) -> Outcome<u64> {
-    let answer: serde_json::Value =
-        serde_json::from_str(printed).map_err(|error| format!("{printed:?}: {error}"))?;
-    answer["header"]["revision"]
+    parsed(printed)?["header"]["revision"]
         .as_u64()
         .ok_or_else(|| format!("there is no revision in {printed:?}"))
 }

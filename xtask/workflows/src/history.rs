@@ -14,7 +14,7 @@ use testkit::request;
 use crate::{
     client::Client,
     watching::{Watching, is_delete},
-    workspace::Outcome,
+    workspace::{Outcome, ensure},
 };
 
 /// One change of one key.
@@ -124,13 +124,12 @@ pub async fn same_state(client: &Client, events: &[Event], first: i64, at: i64) 
             expected.insert(kv.key, kv.value);
         }
     }
-    match state(client, at).await? == expected {
-        true => Ok(()),
-        false => Err(format!(
+    ensure(state(client, at).await? == expected, || {
+        format!(
             "{}: the keys at revision {at} are not those of its history",
             client.endpoint
-        )),
-    }
+        )
+    })
 }
 
 /// All keys and values of a member at a revision.

@@ -18,7 +18,7 @@ use crate::{
     client::{Client, block_on},
     cluster::{Cluster, free_ports},
     process::{Process, eventually},
-    workspace::{self, Outcome},
+    workspace::{self, Outcome, ensure},
 };
 
 /// Longest time of its start.
@@ -144,9 +144,6 @@ impl ApiServer {
             &format!("{}{path}", self.url),
         ]);
         let answer = workspace::output_of(curl.arg(format!("-d@{}", self.body.display())))?;
-        match answer.contains("\"resourceVersion\"") {
-            true => Ok(()),
-            false => Err(answer),
-        }
+        ensure(answer.contains("\"resourceVersion\""), || answer)
     }
 }

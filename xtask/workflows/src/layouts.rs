@@ -4,7 +4,7 @@
 
 use std::{fmt, path::Path};
 
-use kvstore::pb::etcdserverpb::{AuthEnableRequest, AuthUserAddRequest, AuthUserGrantRoleRequest};
+use kvstore::pb::etcdserverpb::AuthEnableRequest;
 use testkit::request;
 
 use crate::{
@@ -197,14 +197,8 @@ impl Deployment<'_> {
         }
         let leader = self.cluster.leader()?;
         let client = self.client(leader)?;
-        let (name, password) = (ROOT.into(), ROOT.into());
-        block_on(client.call(AuthUserAddRequest {
-            name,
-            password,
-            ..Default::default()
-        }))?;
-        let (user, role) = (ROOT.into(), "root".into());
-        block_on(client.call(AuthUserGrantRoleRequest { user, role }))?;
+        block_on(client.call(request::add_user(ROOT, ROOT)))?;
+        block_on(client.call(request::grant_role(ROOT, "root")))?;
         block_on(client.call(AuthEnableRequest {}))?;
         self.options.push(format!("--user={ROOT}:{ROOT}"));
         Ok(())

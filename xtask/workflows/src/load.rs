@@ -5,8 +5,8 @@
 
 use std::{
     sync::{
-        Arc, Mutex,
-        atomic::{AtomicBool, AtomicUsize, Ordering},
+        Arc,
+        atomic::{AtomicUsize, Ordering},
     },
     time::{Duration, Instant},
 };
@@ -14,12 +14,13 @@ use std::{
 use bytes::Bytes;
 use rand::{Rng, SeedableRng, rngs::StdRng};
 use testkit::request::{self, put};
-use tokio::task::JoinSet;
+use tokio_util::sync::CancellationToken;
 use tonic::Code;
 
 use crate::{
     client::{CALL_DEADLINE, CallError, Client, clients},
     history::{Attempt, Change},
+    workers::Workers,
     workspace::Outcome,
 };
 
@@ -43,11 +44,10 @@ pub struct Report {
 }
 
 /// A running load.
+#[derive(Default)]
 pub struct Load {
-    stop: Arc<AtomicBool>,
     acknowledged: Arc<AtomicUsize>,
-    report: Arc<Mutex<Report>>,
-    workers: JoinSet<Outcome>,
+    workers: Workers<Report>,
 }
 
 impl Load {
@@ -58,12 +58,7 @@ impl Load {
         pause: Duration,
         seed: u64,
     ) -> Outcome<Load> {
-        let mut load = Load {
-            stop: Arc::default(),
-            acknowledged: Arc::default(),
-            report: Arc::default(),
-            workers: JoinSet::new(),
-        };
+        let mut load = Load::default();
         for id in 0..workers {
             let clients = clients(endpoints)?;
             let worker = Worker {
@@ -77,10 +72,8 @@ impl Load {
                 fresh: 0,
                 report: Report::default(),
             };
-            let (stop, acknowledged) = (load.stop.clone(), load.acknowledged.clone());
-            let report = load.report.clone();
-            load.workers
-                .spawn(worker.run(pause, stop, acknowledged, report));
+            let running = worker.run(pause, load.workers.stop(), load.acknowledged.clone());
+            load.workers.spawn(running);
         }
         Ok(load)
     }
@@ -93,12 +86,13 @@ impl Load {
     /// Stops the workers after their current call and returns the record. It is an error if a worker has given up or
     /// does not end in time.
     pub async fn finish(self) -> Outcome<Report> {
-        self.stop.store(true, Ordering::Relaxed);
-        let ended = tokio::time::timeout(FINISH_DEADLINE, self.workers.join_all()).await;
-        let ended =
-            ended.map_err(|_| format!("the load did not end within {FINISH_DEADLINE:?}"))?;
-        ended.into_iter().collect::<Outcome>()?;
-        let mut report = std::mem::take(&mut *self.report.lock().map_err(|_| "a worker panicked")?);
+        let ended = self.workers.finish_within(FINISH_DEADLINE, "the load");
+        let mut report = Report::default();
+        for one in ended.await? {
+            report.attempts.extend(one.attempts);
+            report.acknowledged_at.extend(one.acknowledged_at);
+            report.slowest = report.slowest.max(one.slowest);
+        }
         report.acknowledged_at.sort_unstable();
         Ok(report)
     }
@@ -120,26 +114,21 @@ impl Worker {
     async fn run(
         mut self,
         pause: Duration,
-        stop: Arc<AtomicBool>,
+        stop: CancellationToken,
         acknowledged: Arc<AtomicUsize>,
-        report: Arc<Mutex<Report>>,
-    ) -> Outcome {
-        while !stop.load(Ordering::Relaxed) {
+    ) -> Outcome<Report> {
+        while !stop.is_cancelled() {
             if self.operate(&stop).await? {
                 acknowledged.fetch_add(1, Ordering::Relaxed);
             }
             tokio::time::sleep(pause).await;
         }
-        let mut all = report.lock().map_err(|_| "a worker panicked")?;
-        all.attempts.append(&mut self.report.attempts);
-        all.acknowledged_at.append(&mut self.report.acknowledged_at);
-        all.slowest = all.slowest.max(self.report.slowest);
-        Ok(())
+        Ok(self.report)
     }
 
     /// Repeats one operation until it is acknowledged or the load stops, each time with new keys and values. Returns
     /// whether it was acknowledged. An error that no retry can fix is returned.
-    async fn operate(&mut self, stop: &AtomicBool) -> Outcome<bool> {
+    async fn operate(&mut self, stop: &CancellationToken) -> Outcome<bool> {
         let started = Instant::now();
         let kind = self.rng.random_range(0..100);
         loop {
@@ -164,7 +153,7 @@ impl Worker {
                 Err(error) if !may_pass(error.code(), error.status.message()) => {
                     return Err(format!("refused permanently: {}", String::from(error)));
                 }
-                Err(_) if stop.load(Ordering::Relaxed) => return Ok(false),
+                Err(_) if stop.is_cancelled() => return Ok(false),
                 Err(_) => {
                     self.at = (self.at + 1) % self.clients.len();
                     tokio::time::sleep(RETRY_PAUSE).await;

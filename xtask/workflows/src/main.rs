@@ -28,6 +28,7 @@ mod soak;
 mod steps;
 mod suites;
 mod watching;
+mod workers;
 
 use std::process::ExitCode;
 
@@ -69,6 +70,11 @@ fn main() -> ExitCode {
             run(args)
         });
     xtask::conclusion::exit_code(&name, outcome)
+}
+
+/// A new folder for temporary files. Dropping it deletes it.
+fn tempdir() -> Outcome<tempfile::TempDir> {
+    tempfile::tempdir().map_err(|error| format!("no temporary folder: {error}"))
 }
 
 /// The seed of a run: from `--seed`, or from the clock.

@@ -40,13 +40,7 @@ pub fn monitoring(mut args: Arguments) -> Outcome {
         "lint" => return browser::lint(),
         _ => return Err(format!("`{part}` is no part; `cargo xtask` lists them")),
     };
-    let server = match server {
-        // Members run in another folder.
-        Some(path) => {
-            std::path::absolute(&path).map_err(|error| format!("{}: {error}", path.display()))?
-        }
-        None => workspace::build_server()?,
-    };
+    let server = workspace::given_or_built_server(server)?;
     run(&server, &text)
 }
 

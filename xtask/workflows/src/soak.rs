@@ -92,7 +92,7 @@ fn add_flags(member: &mut Member, flags: &[&str]) {
 }
 
 fn run(cluster: &mut Cluster, ours: usize, time: Duration, seed: u64) -> Outcome {
-    let (load, begun) = (Load::start(&cluster.endpoints())?, Instant::now());
+    let (mut load, begun) = (Load::start(&cluster.endpoints())?, Instant::now());
     let victims: Vec<usize> = (0..ours).filter(|at| *at != STEADY).collect();
     let (random, mut samples) = (&mut StdRng::seed_from_u64(seed), Vec::new());
     for part in 1..=PARTS {

@@ -1,18 +1,21 @@
 //! What several scenarios do with a cluster.
 
-use std::time::{Duration, UNIX_EPOCH};
+use std::{
+    path::Path,
+    time::{Duration, UNIX_EPOCH},
+};
 
 use kvstore::pb::etcdserverpb::{
     MemberAddRequest, MemberListRequest, MemberPromoteRequest, MemberRemoveRequest,
     MoveLeaderRequest,
 };
-use tokio::task::JoinSet;
 
 use crate::{
-    client::{Client, block_on, clients},
+    client::{Client, HashKv, block_on, clients},
     cluster::Cluster,
     process::eventually,
-    workspace::Outcome,
+    workers::spread,
+    workspace::{self, Outcome, ensure},
 };
 
 /// Number of concurrent puts.
@@ -25,20 +28,11 @@ const CATCH_UP_DEADLINE: Duration = Duration::from_secs(60);
 
 /// Puts different keys at one member, several at a time.
 pub fn put_many(endpoint: &str, prefix: &str, count: usize) -> Outcome {
-    let mut tasks = JoinSet::new();
-    let client = Client::lazy(endpoint)?;
-    for worker in 0..WORKERS {
-        let (client, prefix) = (client.clone(), prefix.to_string());
-        tasks.spawn(async move {
-            for at in (worker..count).step_by(WORKERS) {
-                client
-                    .put(format!("{prefix}/{at}"), format!("value {at}"))
-                    .await?;
-            }
-            Ok(())
-        });
-    }
-    block_on(tasks.join_all()).into_iter().collect()
+    let (clients, prefix) = (vec![Client::lazy(endpoint)?; WORKERS], prefix.to_string());
+    block_on(spread(clients, 0..count, move |client, at| {
+        let (key, value) = (format!("{prefix}/{at}"), format!("value {at}"));
+        async move { client.put(key, value).await.map(drop) }
+    }))
 }
 
 /// Waits until all members are at the same revision, and returns it.
@@ -77,14 +71,34 @@ pub fn same_everywhere(cluster: &Cluster) -> Outcome {
     equal_hashes(&clients, revision)
 }
 
+/// The hash of the first member's keyspace.
+pub fn first_hash(cluster: &Cluster) -> Outcome<HashKv> {
+    block_on(Client::lazy(&cluster.members[0].client_url)?.hash_kv(0))
+}
+
+/// A cluster of one member, not started, whose directory `tool` has restored from a snapshot file.
+pub fn restore(server: &Path, tool: &Path, file: &Path, flags: &[&str]) -> Outcome<Cluster> {
+    let (cluster, mut tool) = (Cluster::new(&[server], &[])?, workspace::program(tool));
+    let member = &cluster.members[0];
+    tool.args(["snapshot", "restore"]).arg(file).args(flags);
+    workspace::output_of(tool.args([
+        format!("--name={}", member.name),
+        format!("--initial-cluster={}={}", member.name, member.peer_url),
+        format!("--initial-cluster-token={}", cluster.token),
+        format!("--initial-advertise-peer-urls={}", member.peer_url),
+        format!("--data-dir={}", member.data_dir.display()),
+    ]))?;
+    Ok(cluster)
+}
+
 /// Waits until the backup that the first member sends has all writes so far.
 pub fn wait_backed_up(cluster: &Cluster) -> Outcome {
     let now = UNIX_EPOCH.elapsed().unwrap_or_default().as_secs_f64();
     eventually(CATCH_UP_DEADLINE, || {
         let covered = cluster.members[0].metric("node_bin_backup_covered_timestamp_seconds");
-        (covered > Some(now))
-            .then_some(())
-            .ok_or(format!("the backup covers only {covered:?}"))
+        ensure(covered > Some(now), || {
+            format!("the backup covers only {covered:?}")
+        })
     })
 }
 

@@ -6,7 +6,7 @@ use serde_json::Value;
 
 use crate::{
     background::Background,
-    workspace::{self, Outcome},
+    workspace::{self, Outcome, parsed},
 };
 
 /// Longest time for a load. A snapshot of many GB beside puts takes minutes.
@@ -56,9 +56,7 @@ impl Clients {
 impl Started {
     /// Waits for the end of the measured time.
     pub fn figures(&mut self) -> Outcome<Value> {
-        let figures = self.0.line_within(LOAD_DEADLINE)?;
-        serde_json::from_str(&figures)
-            .map_err(|error| format!("invalid figures `{figures}`: {error}"))
+        parsed(&self.0.line_within(LOAD_DEADLINE)?)
     }
 }
 

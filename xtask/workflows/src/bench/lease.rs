@@ -9,9 +9,8 @@ use std::{
     time::Duration,
 };
 
-use kvstore::pb::etcdserverpb::{
-    LeaseGrantRequest, LeaseKeepAliveRequest, LeaseLeasesRequest, LeaseRevokeRequest,
-};
+use kvstore::pb::etcdserverpb::{LeaseGrantRequest, LeaseKeepAliveRequest, LeaseLeasesRequest};
+use testkit::request;
 use tokio::{
     sync::mpsc,
     task::JoinSet,
@@ -29,7 +28,8 @@ use super::{
     writing::puts_beside,
 };
 use crate::{
-    client::{CallError, Client, block_on},
+    client::{Client, block_on, clients},
+    workers::spread,
     workspace::Outcome,
 };
 
@@ -50,7 +50,7 @@ const ENDING: i64 = 100_000;
 /// Longest time to grant them.
 const GRANT_DEADLINE: Duration = Duration::from_secs(40);
 /// Number of clients that grant and revoke them.
-const GRANTERS: i64 = 128;
+const GRANTERS: usize = 128;
 /// Number of clients that put meanwhile.
 const PUTTERS: usize = 16;
 
@@ -86,7 +86,7 @@ async fn keep_alive(server: &Server<'_>) -> Outcome<Vec<Figure>> {
         ended.map_err(|error| format!("a client panicked: {error}"))??;
     }
     keepers.shutdown().await;
-    change_all(server, 1..1 + KEEPERS * KEPT, revoke).await?;
+    revoke_all(server, 1..1 + KEEPERS * KEPT).await?;
     Ok(vec![
         Rate.of("renewals per second", renewed / elapsed.as_secs_f64()),
         Cost.of("server CPU per renewal, µs", cpu * 1e6 / renewed),
@@ -125,15 +125,10 @@ async fn end_together(server: &Server<'_>) -> Outcome<Vec<Figure>> {
     let end = Instant::now() + GRANT_DEADLINE;
     let grant = move |client: Client, id| async move {
         let left = end.saturating_duration_since(Instant::now());
-        client
-            .call(LeaseGrantRequest {
-                id,
-                ttl: left.as_secs() as i64,
-            })
-            .await
-            .map(drop)
+        let grant = request::grant_lease(id, left.as_secs() as i64);
+        Ok(client.call(grant).await.map(drop)?)
     };
-    change_all(server, 1..1 + ENDING, grant).await?;
+    spread(granters(server)?, 1..1 + ENDING, grant).await?;
     if Instant::now() + ROUND > end {
         return Err(format!(
             "{ENDING} leases are not granted within {GRANT_DEADLINE:?}"
@@ -146,7 +141,7 @@ async fn end_together(server: &Server<'_>) -> Outcome<Vec<Figure>> {
         .await?
         .leases
         .len();
-    change_all(server, 1..1 + ENDING, revoke).await?;
+    revoke_all(server, 1..1 + ENDING).await?;
     Ok(vec![
         NoisyCost.of("put p99 without, µs", without),
         NoisyCost.of("put p99 beside, µs", beside),
@@ -167,32 +162,12 @@ async fn put_p99(server: &Server<'_>) -> Outcome<f64> {
     Ok(median(rounds))
 }
 
-/// Runs the same call for all these leases, many at a time.
-async fn change_all<F>(
-    server: &Server<'_>,
-    ids: Range<i64>,
-    change: impl Fn(Client, i64) -> F + Copy + Send + 'static,
-) -> Outcome
-where
-    F: Future<Output = Result<(), CallError>> + Send,
-{
-    let mut tasks = JoinSet::new();
-    for first in 0..GRANTERS {
-        let (client, ids) = (Client::lazy(&server.endpoint)?, ids.clone());
-        tasks.spawn(async move {
-            for id in ids.skip(first as usize).step_by(GRANTERS as usize) {
-                change(client.clone(), id).await?;
-            }
-            Ok::<_, String>(())
-        });
-    }
-    tasks.join_all().await.into_iter().collect()
+/// Clients with a connection each.
+fn granters(server: &Server<'_>) -> Outcome<Vec<Client>> {
+    clients(&vec![server.endpoint.clone(); GRANTERS])
 }
 
-/// Revokes a lease if it exists.
-async fn revoke(client: Client, id: i64) -> Result<(), CallError> {
-    match client.call(LeaseRevokeRequest { id }).await {
-        Err(error) if error.code() != tonic::Code::NotFound => Err(error),
-        _ => Ok(()),
-    }
+async fn revoke_all(server: &Server<'_>, ids: Range<i64>) -> Outcome {
+    let revoke = |client: Client, id| async move { Ok(client.revoke(id).await?) };
+    spread(granters(server)?, ids, revoke).await
 }

@@ -12,9 +12,9 @@ use std::{
 
 use bytes::Bytes;
 use futures_util::{StreamExt, TryStreamExt, stream};
-use kvstore::pb::etcdserverpb::{RequestOp, TxnRequest, request_op::Request};
+use kvstore::pb::etcdserverpb::TxnRequest;
 use rand::Rng;
-use testkit::request::put;
+use testkit::request::{self, put};
 use tokio::{
     io::{self, AsyncReadExt},
     net::{TcpListener, TcpStream},
@@ -224,14 +224,7 @@ fn entries(values: &[Bytes], bytes: usize) -> Vec<TxnRequest> {
 }
 
 fn txn(puts: Vec<(usize, Bytes)>) -> TxnRequest {
-    let operation = |(key, value)| RequestOp {
-        request: Some(Request::RequestPut(put(
-            format!("/registry/{key:08}"),
-            value,
-        ))),
-    };
-    TxnRequest {
-        success: puts.into_iter().map(operation).collect(),
-        ..Default::default()
-    }
+    let operation = |(key, value)| put(format!("/registry/{key:08}"), value);
+
+    request::txn(puts.into_iter().map(operation))
 }

@@ -4,17 +4,10 @@
 //! leader at a low rate. The figures are the latencies of the puts and of `/health`, leader changes and late heartbeats.
 //! Readers do not decode the answers, so that they use little CPU time.
 
-use std::{
-    sync::{
-        Arc,
-        atomic::{AtomicU64, Ordering},
-    },
-    time::{Duration, Instant},
-};
+use std::time::{Duration, Instant};
 
 use kvstore::pb::etcdserverpb::RangeRequest;
-use tokio::task::JoinSet;
-use tokio_util::sync::CancellationToken;
+use testkit::request;
 
 use super::{
     figure::{
@@ -29,6 +22,7 @@ use super::{
 use crate::{
     client::{Client, block_on},
     http_client,
+    workers::Workers,
     workspace::Outcome,
 };
 
@@ -80,10 +74,8 @@ fn round(
         block_on(Client::lazy(&server.endpoint)?.put("bench-filled", ""))?;
     }
     let everything = RangeRequest {
-        key: b"\0".as_slice().into(),
-        range_end: b"\0".as_slice().into(),
         serializable,
-        ..Default::default()
+        ..request::all_keys()
     };
     let before = counters();
     let (mut puts, mut healths, reads) = block_on(run(
@@ -112,26 +104,22 @@ async fn run(
     readers: usize,
     everything: RangeRequest,
 ) -> Outcome<(Vec<Duration>, Vec<Duration>, u64)> {
-    let (stop, reads, mut tasks) = (
-        CancellationToken::new(),
-        Arc::new(AtomicU64::new(0)),
-        JoinSet::new(),
-    );
+    let mut workers = Workers::default();
     for _ in 0..readers {
-        let (stop, reads, everything) = (stop.clone(), reads.clone(), everything.clone());
+        let (stop, everything, mut reads) = (workers.stop(), everything.clone(), 0u64);
         let reader = Client::patient(asked, READ_DEADLINE)?;
-        tasks.spawn(async move {
+        workers.spawn(async move {
             while !stop.is_cancelled() {
                 let read = reader.call_with(everything.clone(), bytes()).await?;
                 if read < KEYS as usize * VALUE_BYTES {
                     return Err(format!("a read of all keys returned only {read} bytes"));
                 }
-                reads.fetch_add(1, Ordering::Relaxed);
+                reads += 1;
             }
-            Ok(())
+            Ok(reads)
         });
     }
-    let (url, stop_health) = (format!("{leader}/health"), stop.clone());
+    let (url, stop_health) = (format!("{leader}/health"), workers.stop());
     let health = tokio::task::spawn_blocking(move || {
         let mut took = Vec::new();
         while !stop_health.is_cancelled() {
@@ -150,10 +138,9 @@ async fn run(
         took.push(put.elapsed());
         tokio::time::sleep(PUT_PAUSE).await;
     }
-    stop.cancel();
-    tasks.join_all().await.into_iter().collect::<Outcome>()?;
+    let reads: u64 = workers.finish().await?.iter().sum();
     let health = health
         .await
         .map_err(|error| format!("a client panicked: {error}"))??;
-    Ok((took, health, reads.load(Ordering::Relaxed)))
+    Ok((took, health, reads))
 }

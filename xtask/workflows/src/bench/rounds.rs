@@ -165,7 +165,7 @@ pub fn measure(
     }
     let (server, clients) = (programs.server()?, Clients::build()?);
     let baseline = programs.baseline()?;
-    let files = tempfile::tempdir().map_err(|error| format!("no temporary folder: {error}"))?;
+    let files = crate::tempdir()?;
     let certificates = secure
         .then(|| Certificates::new(files.path()))
         .transpose()?;

@@ -12,11 +12,9 @@ use std::{
     time::{Duration, Instant},
 };
 
-use kvstore::pb::etcdserverpb::{
-    CompactionRequest, DefragmentRequest, MemberAddRequest, MemberRemoveRequest, RangeRequest,
-    StatusRequest,
-};
+use kvstore::pb::etcdserverpb::{DefragmentRequest, MemberRemoveRequest, StatusRequest};
 use serde_json::json;
+use testkit::request;
 use tokio::task::block_in_place;
 use xtask::{cluster::Member, conclusion::Conclusion};
 
@@ -165,10 +163,7 @@ fn measure(program: &Path, options: &Options, clients: &Clients) -> Outcome<Vec<
         })?;
 
         put_all()?;
-        let compaction = CompactionRequest {
-            revision: block_on(client.revision())?,
-            physical: true,
-        };
+        let compaction = request::physical_compaction(block_on(client.revision())?);
         steps.run("compaction of half the data beside puts", |_| {
             beside_puts(url, || Ok(block_on(client.call(compaction)).map(drop)?))
         })?;
@@ -266,12 +261,7 @@ fn snapshot(clients: &Clients, url: &str) -> Outcome {
 }
 
 fn read_keys(client: &Client) -> Outcome {
-    let everything = RangeRequest {
-        key: b"\0".as_slice().into(),
-        range_end: b"\0".as_slice().into(),
-        keys_only: true,
-        ..Default::default()
-    };
+    let everything = request::keys_only(request::all_keys());
     Ok(block_on(client.call_with(everything, bytes())).map(drop)?)
 }
 
@@ -285,10 +275,7 @@ async fn log_is_cut(client: &Client) -> Outcome {
 
 /// Adds a learner, waits until it has the keys, and removes it.
 fn teach(cluster: &mut Cluster, learner: Member, client: &Client) -> Outcome<Vec<Figure>> {
-    let add = MemberAddRequest {
-        peer_urls: vec![learner.peer_url.clone()],
-        is_learner: true,
-    };
+    let add = request::add_learner(&learner.peer_url);
     let (revision, pupil) = (
         block_on(client.revision())?,
         Client::lazy(&learner.client_url)?,

@@ -42,7 +42,7 @@ pub fn train(program: &Path) -> Outcome {
         Ok(_) => kubernetes::train(program)?,
         Err(reason) => workspace::skip(format!("the load of Kubernetes: {reason}"))?,
     }
-    let files = tempfile::tempdir().map_err(|error| format!("no temporary folder: {error}"))?;
+    let files = crate::tempdir()?;
     let certificates = Certificates::new(files.path())?;
     let authority = workspace::read(&certificates.authority)?;
     let mut cluster = Cluster::new(&[program; 3], &[])?;

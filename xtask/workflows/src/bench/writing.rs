@@ -5,16 +5,17 @@ use std::{
     time::{Duration, Instant},
 };
 
-use kvstore::pb::etcdserverpb::{RequestOp, TxnRequest, request_op::Request};
-use testkit::request::put;
-use tokio::task::JoinSet;
-use tokio_util::sync::CancellationToken;
+use testkit::request::{self, put};
 
 use super::percentile;
-use crate::{client::Client, workspace::Outcome};
+use crate::{
+    client::Client,
+    workers::{Workers, spread},
+    workspace::Outcome,
+};
 
 /// Number of clients that put many keys.
-const LOADERS: u64 = 16;
+const LOADERS: usize = 16;
 /// Largest number of keys in one transaction, and of bytes in their values.
 const TXN_KEYS_MAX: u64 = 100;
 const TXN_BYTES_MAX: u64 = 1 << 20;
@@ -25,32 +26,16 @@ const VALUE_BYTES: usize = 256;
 
 /// Puts the keys with these numbers.
 pub async fn load(endpoint: &str, keys: Range<u64>, value_bytes: usize) -> Outcome {
-    let client = Client::lazy(endpoint)?;
+    let clients = vec![Client::lazy(endpoint)?; LOADERS];
     let per_txn = (TXN_BYTES_MAX / value_bytes.max(1) as u64).clamp(1, TXN_KEYS_MAX);
-    let mut loaders = JoinSet::new();
-    for loader in 0..LOADERS {
-        let (client, keys) = (client.clone(), keys.clone());
-        let firsts =
-            (keys.start + loader * per_txn..keys.end).step_by((LOADERS * per_txn) as usize);
-        loaders.spawn(async move {
-            for first in firsts {
-                let keys = first..keys.end.min(first + per_txn);
-                let puts = keys.map(|key| {
-                    let request = put(format!("bench/{key:08}"), vec![b'v'; value_bytes]);
-                    RequestOp {
-                        request: Some(Request::RequestPut(request)),
-                    }
-                });
-                let txn = TxnRequest {
-                    success: puts.collect(),
-                    ..Default::default()
-                };
-                persistently(|| client.call(txn.clone())).await?;
-            }
-            Ok(())
-        });
-    }
-    loaders.join_all().await.into_iter().collect()
+    let (end, firsts) = (keys.end, keys.step_by(per_txn as usize));
+    let write = move |client: Client, first: u64| async move {
+        let put = |key: u64| put(format!("bench/{key:08}"), vec![b'v'; value_bytes]);
+        let txn = request::txn((first..end.min(first + per_txn)).map(put));
+        persistently(|| client.call(txn.clone())).await?;
+        Ok(())
+    };
+    spread(clients, firsts, write).await
 }
 
 /// Repeats a write that has failed. After some gigabytes, a virtual disk may pause for longer than a call can wait.
@@ -79,10 +64,10 @@ pub async fn puts_beside(
     putters: usize,
     work: impl Future<Output = Outcome>,
 ) -> Outcome<Puts> {
-    let (stop, mut tasks) = (CancellationToken::new(), JoinSet::new());
+    let mut workers = Workers::default();
     for putter in 0..putters {
-        let (client, stop) = (Client::lazy(url)?, stop.clone());
-        tasks.spawn(async move {
+        let (client, stop) = (Client::lazy(url)?, workers.stop());
+        workers.spawn(async move {
             let (key, mut times) = (format!("beside/{putter}"), Vec::new());
             while !stop.is_cancelled() {
                 let begun = Instant::now();
@@ -95,13 +80,7 @@ pub async fn puts_beside(
     let begun = Instant::now();
     work.await?;
     let seconds = begun.elapsed().as_secs_f64();
-    stop.cancel();
-    let times = tasks
-        .join_all()
-        .await
-        .into_iter()
-        .collect::<Outcome<Vec<Vec<Duration>>>>()?;
-    let mut times = times.concat();
+    let mut times: Vec<Duration> = workers.finish().await?.concat();
     Ok(Puts {
         seconds,
         puts_per_second: times.len() as f64 / seconds,

@@ -21,7 +21,7 @@ use crate::{
     client::{Client, block_on},
     go_etcd::GoEtcd,
     layouts::{Deployment, Setup},
-    workspace::{self, Outcome},
+    workspace::{self, Outcome, ensure},
 };
 
 /// Runs of each command with each tool.
@@ -102,15 +102,14 @@ pub fn faults(server: &Path, ours: &Path, go: &GoEtcd, text: &str, seed: Option<
             }
         }
     }
-    match worse.is_empty() {
-        true => Ok(()),
-        false => Err(format!("our etcdctl is worse at {}", worse.join(", "))),
-    }
+    ensure(worse.is_empty(), || {
+        format!("our etcdctl is worse at {}", worse.join(", "))
+    })
 }
 
 /// Returns whether each run works: by command, then by tool.
 fn try_all(stage: &mut Stage<'_, '_>, tools: [&Path; 2]) -> Outcome<Vec<bool>> {
-    let files = tempfile::tempdir().map_err(|error| format!("no folder for files: {error}"))?;
+    let files = crate::tempdir()?;
     let well = stage.deployment.client(1)?;
     let mut runs = Vec::new();
     for (command, proof) in COMMANDS {

@@ -44,7 +44,7 @@ pub fn files(server: &Path, ours: &Path, go: &GoEtcd) -> Outcome {
 
 /// Runs all command lines on a copy of a data directory.
 fn record(data: &Path, etcdutl: &Path) -> Outcome<Vec<Printed>> {
-    let dir = tempfile::tempdir().map_err(|error| format!("no temporary folder: {error}"))?;
+    let dir = crate::tempdir()?;
     workspace::run(
         workspace::command("cp -r")
             .arg(data.join("member"))

@@ -257,8 +257,7 @@ fn record(cluster: &mut Cluster, etcdctl: &Path) -> Outcome<Vec<Printed>> {
         member.client_url.clone(),
         member.log.with_extension("files"),
     );
-    fs::create_dir_all(&dir)
-        .map_err(|error| format!("cannot create {}: {error}", dir.display()))?;
+    workspace::create_dir(&dir)?;
     cluster.start_all()?;
     let id = i64::from_str_radix(LEASE, 16).unwrap_or_default();
     let lease = format!(r#"{{"TTL":1000,"ID":{id}}}"#);

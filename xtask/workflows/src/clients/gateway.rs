@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 
 use crate::{
     background::Background,
-    workspace::{self, Outcome},
+    workspace::{self, Outcome, ensure, parsed},
 };
 
 /// Puts, reads, watches and leases through different members, then logs in.
@@ -87,16 +87,10 @@ fn request(member: &str, path: &str, body: &Value) -> Command {
     curl
 }
 
-fn parsed(answer: &str) -> Outcome<Value> {
-    serde_json::from_str(answer).map_err(|error| format!("invalid answer {answer:?}: {error}"))
-}
-
 /// Checks one field of an answer.
 fn expect(answer: &Value, field: &str, expected: impl Into<Value>) -> Outcome {
     let expected = expected.into();
-    if answer.pointer(field) == Some(&expected) {
-        Ok(())
-    } else {
-        Err(format!("{field} should be {expected} in {answer}"))
-    }
+    ensure(answer.pointer(field) == Some(&expected), || {
+        format!("{field} should be {expected} in {answer}")
+    })
 }

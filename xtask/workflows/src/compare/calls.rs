@@ -6,9 +6,8 @@ use kvstore::{
     methods::Method,
     pb::etcdserverpb::{
         AlarmRequest, CompactionRequest, Compare, DeleteRangeRequest, HashKvRequest,
-        LeaseGrantRequest, LeaseKeepAliveRequest, LeaseLeasesRequest, LeaseRevokeRequest,
-        LeaseTimeToLiveRequest, PutRequest, RangeRequest, RequestOp, TxnRequest,
-        compare::TargetUnion, request_op::Request,
+        LeaseKeepAliveRequest, LeaseLeasesRequest, LeaseRevokeRequest, LeaseTimeToLiveRequest,
+        PutRequest, RangeRequest, RequestOp, TxnRequest, compare::TargetUnion, request_op::Request,
     },
 };
 use rand::{Rng, rngs::SmallRng, seq::IndexedRandom};
@@ -141,11 +140,7 @@ impl Call {
             0..3 => {
                 // No lease may expire during a run.
                 let ttl = [100_000, 9_000_000_000, 9_000_000_001].choose(random);
-                LeaseGrantRequest {
-                    id,
-                    ttl: *ttl.unwrap_or(&0),
-                }
-                .into()
+                request::grant_lease(id, *ttl.unwrap_or(&0)).into()
             }
             3..5 => LeaseRevokeRequest { id }.into(),
             5..7 => {

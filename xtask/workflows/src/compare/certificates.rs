@@ -30,7 +30,7 @@ use crate::{
     cluster::Cluster,
     go_etcd::{self, GoEtcd},
     interop::transport::go_peer::GoPeer,
-    workspace::{Outcome, write},
+    workspace::{self, Outcome, write},
 };
 
 /// Longest time until our server notices changed files. It checks them at most once a second.
@@ -44,7 +44,7 @@ const DEADLINE: Duration = Duration::from_secs(15);
 /// Runs the comparison.
 pub fn compare(server: &Path, go: &GoEtcd) -> Outcome {
     let peer = go_etcd::build_peer("rafthttp")?;
-    let dir = tempfile::tempdir().map_err(|error| format!("no folder for files: {error}"))?;
+    let dir = crate::tempdir()?;
     let forms = forms::all();
     println!(
         "== {} certificates at Go {} and at ours",
@@ -118,9 +118,7 @@ impl Stage {
     fn new(dir: &Path, go: &GoEtcd, peer: &Path, server: &Path, forms: &[Form]) -> Outcome<Stage> {
         let folder = |name| {
             let path = dir.join(name);
-            let made = fs::create_dir(&path);
-            made.map(|()| path)
-                .map_err(|error| format!("cannot create a folder: {error}"))
+            workspace::create_dir(&path).map(|()| path)
         };
         let authority = Authority::new(&folder("usual")?)?;
         let revoked = dir.join("revoked.crl");

@@ -76,11 +76,7 @@ pub fn compare(mut args: Arguments, seed: Option<u64>) -> Outcome {
     let mut command = String::from("cargo xtask compare clients");
     command.extend(is_short.then_some(" --short"));
     command.extend(server.iter().map(|path| format!(" --server {path}")));
-    let ours = match server {
-        // Members run in another folder.
-        Some(path) => std::path::absolute(&path).map_err(|error| format!("{path}: {error}"))?,
-        None => workspace::build_server()?,
-    };
+    let ours = workspace::given_or_built_server(server)?;
     println!(
         "== mixes {seeds:?} of clients at Go {} and at ours, {jobs} at a time",
         go.version

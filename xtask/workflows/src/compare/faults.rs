@@ -73,11 +73,7 @@ pub fn compare(mut args: Arguments) -> Outcome {
     let Some(go) = workspace::or_skip(needed)? else {
         return Ok(());
     };
-    let server = match server {
-        // Members run in another folder.
-        Some(path) => std::path::absolute(&path).map_err(|error| format!("{path}: {error}"))?,
-        None => workspace::build_server()?,
-    };
+    let server = workspace::given_or_built_server(server)?;
     if sandbox::is_inside() {
         sandbox::set_up()?;
         return run_table(rows, &server, &go);

@@ -40,7 +40,7 @@ pub fn compare(ours: &Path, go: &GoEtcd, part: &str) -> Outcome {
         cases.len(),
         go.version
     );
-    let folder = tempfile::tempdir().map_err(|error| format!("cannot make a folder: {error}"))?;
+    let folder = crate::tempdir()?;
     let (next, begun) = (AtomicUsize::new(0), Instant::now());
     let (differences, used) = (Mutex::new(Vec::new()), Mutex::new(Vec::new()));
     let work = || {

@@ -5,18 +5,17 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
+use futures_util::FutureExt;
 use kvstore::pb::etcdserverpb::{LeaseGrantRequest, LeaseKeepAliveRequest, LeaseLeasesRequest};
-use tokio::{
-    task::{JoinHandle, JoinSet},
-    time::{sleep, timeout},
-};
+use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tonic::Code;
 
 use crate::{
     client::{CallError, Client, block_on, clients, of_product},
     process::eventually,
-    workspace::Outcome,
+    workers::Workers,
+    workspace::{Outcome, ensure},
 };
 
 /// Number of renewed leases. Their ids start at 1.
@@ -41,11 +40,9 @@ const LATE_MAX: Duration = Duration::from_secs(10);
 /// The tasks that renew leases.
 pub struct Leases {
     clients: Vec<Client>,
-    keepers: JoinSet<Outcome<usize>>,
+    keepers: Workers<usize>,
     of_product: node_client::Lease,
-    abandoning: JoinHandle<i64>,
-    stop_abandoning: CancellationToken,
-    stop_keeping: CancellationToken,
+    abandoning: Workers<i64>,
 }
 
 impl Leases {
@@ -55,23 +52,22 @@ impl Leases {
         let of_product =
             of_product.map_err(|error| format!("node-client gets no lease: {error}"))?;
         let clients = clients(endpoints)?;
-        let (stop_abandoning, stop_keeping) = (CancellationToken::new(), CancellationToken::new());
-        let keepers = (1..=KEPT).map(|id| keep(clients.clone(), id, stop_keeping.clone()));
+        let (mut keepers, mut abandoning) = (Workers::default(), Workers::default());
+        for id in 1..=KEPT {
+            keepers.spawn(keep(clients.clone(), id, keepers.stop()));
+        }
+        abandoning.spawn(abandon(clients.clone(), abandoning.stop()).map(Ok));
         Ok(Leases {
-            of_product,
-            keepers: keepers.collect(),
-            abandoning: tokio::spawn(abandon(clients.clone(), stop_abandoning.clone())),
             clients,
-            stop_abandoning,
-            stop_keeping,
+            keepers,
+            of_product,
+            abandoning,
         })
     }
 
     /// Waits until every member has the renewed leases and no others.
     pub fn finish(self) -> Outcome {
-        self.stop_abandoning.cancel();
-        let abandoned = block_on(self.abandoning);
-        let abandoned = abandoned.map_err(|error| format!("a client panicked: {error}"))?;
+        let abandoned: i64 = block_on(self.abandoning.finish())?.iter().sum();
         if self.of_product.has_ended() {
             return Err("node-client has not kept its lease".into());
         }
@@ -80,19 +76,15 @@ impl Leases {
             eventually(Duration::from_secs(ABANDONED_S as u64) + LATE_MAX, || {
                 let leases = block_on(client.call(LeaseLeasesRequest {}))?.leases;
                 let ids: BTreeSet<i64> = leases.iter().map(|lease| lease.id).collect();
-                match ids == renewed {
-                    true => Ok(()),
-                    false => Err(format!(
+                ensure(ids == renewed, || {
+                    format!(
                         "{} has leases {ids:?}, but {renewed:?} are renewed",
                         client.endpoint
-                    )),
-                }
+                    )
+                })
             })?;
         }
-        self.stop_keeping.cancel();
-        let renewals = block_on(self.keepers.join_all())
-            .into_iter()
-            .sum::<Outcome<usize>>()?;
+        let renewals: usize = block_on(self.keepers.finish())?.iter().sum();
         println!("{KEPT} leases survived with {renewals} renewals, and {abandoned} others expired");
         Ok(())
     }

@@ -8,7 +8,10 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use kvstore::pb::mvccpb::Event;
 
-use crate::{watching::is_delete, workspace::Outcome};
+use crate::{
+    watching::is_delete,
+    workspace::{Outcome, ensure},
+};
 
 pub const LOCK: &str = "locks/counter";
 /// Smallest number of holders in a run.
@@ -99,11 +102,9 @@ impl History {
             let count = Count::read(&kv.value).ok_or("the counter has no number")?;
             let last = self.counted.values().next_back();
             let next = last.map_or(1, |last| last.number + 1);
-            if count.number != next {
-                return Err(format!(
-                    "revision {revision} has {count:?} instead of {next}"
-                ));
-            }
+            ensure(count.number == next, || {
+                format!("revision {revision} has {count:?} instead of {next}")
+            })?;
             self.is_holder(revision, &count.key)?;
             self.counted.insert(revision, count);
         } else if kv.key.starts_with(LOCK.as_bytes()) {

@@ -11,20 +11,14 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::FutureExt;
 use kvstore::pb::{
-    etcdserverpb::{
-        Compare, LeaseRevokeRequest, TxnRequest,
-        compare::{CompareResult, CompareTarget, TargetUnion},
-    },
+    etcdserverpb::compare::{CompareResult, TargetUnion},
     v3lockpb::LockRequest,
 };
 use testkit::request::{self, put};
-use tokio::{
-    task::JoinSet,
-    time::{sleep, timeout},
-};
+use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
-use tonic::Code;
 
 use super::{
     leases::{anywhere, grant, renew},
@@ -32,6 +26,7 @@ use super::{
 };
 use crate::{
     client::{CallError, Client, clients, of_product},
+    workers::Workers,
     workspace::Outcome,
 };
 
@@ -57,40 +52,27 @@ const ABANDONED: i64 = 16;
 const FINISH_DEADLINE: Duration = Duration::from_secs(30);
 
 /// Running clients.
-pub struct Locks {
-    clients: JoinSet<LockAnswers>,
-    stop: CancellationToken,
-}
+pub struct Locks(Workers<LockAnswers>);
 
 impl Locks {
     /// Starts the clients on the current runtime.
     pub fn start(endpoints: &[String]) -> Outcome<Locks> {
-        let (mut competing, stop) = (JoinSet::new(), CancellationToken::new());
+        let mut workers = Workers::default();
         for id in 0..CLIENTS {
-            competing.spawn(compete(clients(endpoints)?, id, stop.clone()));
+            workers.spawn(compete(clients(endpoints)?, id, workers.stop()).map(Ok));
         }
         for first in 0..PRODUCT_CLIENTS {
-            let client = of_product(endpoints, first)?;
-            competing.spawn(compete_by_product(
-                client,
-                clients(endpoints)?,
-                stop.clone(),
-            ));
+            let (client, members) = (of_product(endpoints, first)?, clients(endpoints)?);
+            workers.spawn(compete_by_product(client, members, workers.stop()).map(Ok));
         }
-        Ok(Locks {
-            clients: competing,
-            stop,
-        })
+        Ok(Locks(workers))
     }
 
     /// Stops the clients and returns the answers they got. No client leaves a key or a lease behind.
     pub async fn finish(self) -> Outcome<LockAnswers> {
-        self.stop.cancel();
-        let ended = timeout(FINISH_DEADLINE, self.clients.join_all()).await;
-        let ended = ended
-            .map_err(|_| format!("clients of the lock did not end within {FINISH_DEADLINE:?}"))?;
+        let ended = self.0.finish_within(FINISH_DEADLINE, "clients of the lock");
         let mut answers = LockAnswers::default();
-        for one in ended {
+        for one in ended.await? {
             answers.locked.extend(one.locked);
             answers.counted.extend(one.counted);
             answers.outlived += one.outlived;
@@ -127,7 +109,7 @@ async fn compete(clients: Vec<Client>, id: i64, stop: CancellationToken) -> Lock
             answers.outlived += usize::from(ended.is_ok());
         }
         // The lock key is deleted with the lease. A write that is still pending then fails.
-        anywhere(&clients, first, |client| revoke(client, lease)).await;
+        anywhere(&clients, first, |client| client.revoke(lease)).await;
         sleep(PAUSE).await;
     }
     answers
@@ -154,7 +136,7 @@ async fn compete_by_product(
             let _ = count(member, &own.key, &mut answers).await;
         }
         if contender.leave().await.is_err() {
-            anywhere(&members, 0, |member| revoke(member, own.lease)).await;
+            anywhere(&members, 0, |member| member.revoke(own.lease)).await;
         }
     }
     answers
@@ -201,29 +183,12 @@ async fn count(client: &Client, key: &Bytes, answers: &mut LockAnswers) -> Resul
         number: last + 1,
         key: key.clone(),
     };
-    let request = TxnRequest {
-        compare: vec![Compare {
-            result: CompareResult::NotEqual as i32,
-            target: CompareTarget::Create as i32,
-            key: key.clone(),
-            target_union: Some(TargetUnion::CreateRevision(0)),
-            ..Default::default()
-        }],
-        success: vec![request::op(put(COUNTER, count.written()))],
-        ..Default::default()
-    };
+    let exists = request::compare(key, CompareResult::NotEqual, TargetUnion::CreateRevision(0));
+    let request = request::txn_if(exists, put(COUNTER, count.written()));
     let done = client.call(request).await?;
     if done.succeeded {
         let revision = done.header.unwrap_or_default().revision;
         answers.counted.push((revision, count));
     }
     Ok(done.succeeded)
-}
-
-/// Revokes a lease if it exists.
-async fn revoke(client: Client, id: i64) -> Result<(), CallError> {
-    match client.call(LeaseRevokeRequest { id }).await {
-        Err(error) if error.code() != Code::NotFound => Err(error),
-        _ => Ok(()),
-    }
 }

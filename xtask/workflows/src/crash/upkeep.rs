@@ -10,14 +10,12 @@ use kvstore::{
     offline::SnapshotFile,
     pb::etcdserverpb::{CompactionRequest, DefragmentRequest, SnapshotRequest},
 };
-use tokio::{
-    task::JoinHandle,
-    time::{sleep, timeout},
-};
+use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
 use crate::{
     client::{CALL_DEADLINE, Client, clients},
+    workers::Workers,
     workspace::Outcome,
 };
 
@@ -43,10 +41,7 @@ struct Done {
 }
 
 /// The running maintenance.
-pub struct Upkeep {
-    stop: CancellationToken,
-    task: JoinHandle<Outcome<Done>>,
-}
+pub struct Upkeep(Workers<Done>);
 
 impl Upkeep {
     /// Writes the changes that may be compacted, and returns their revisions.
@@ -62,18 +57,15 @@ impl Upkeep {
 
     /// Starts on the current runtime. `saved` is the path for snapshots; each one replaces the last.
     pub fn start(endpoints: &[String], saved: &Path) -> Outcome<Upkeep> {
-        let (clients, stop) = (clients(endpoints)?, CancellationToken::new());
-        let task = tokio::spawn(work(clients, saved.into(), stop.clone()));
-        Ok(Upkeep { stop, task })
+        let mut workers = Workers::default();
+        workers.spawn(work(clients(endpoints)?, saved.into(), workers.stop()));
+        Ok(Upkeep(workers))
     }
 
     /// Stops the maintenance. It is an error if a snapshot was wrong or one kind of maintenance succeeded too rarely.
     pub async fn finish(self) -> Outcome {
-        self.stop.cancel();
-        let ended = timeout(FINISH_DEADLINE, self.task).await;
-        let ended =
-            ended.map_err(|_| format!("maintenance did not end within {FINISH_DEADLINE:?}"))?;
-        let done = ended.map_err(|error| format!("maintenance panicked: {error}"))??;
+        let ended = self.0.finish_within(FINISH_DEADLINE, "maintenance");
+        let done = ended.await?.remove(0);
         println!("maintenance during the load: {done:?}");
         let least = done.snapshots.min(done.defragmentations);
         if least.min(done.compactions) < TIMES_MIN {

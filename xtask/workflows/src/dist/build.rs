@@ -6,7 +6,7 @@ use std::{
 };
 
 use super::VERSION;
-use crate::workspace::{self, Outcome};
+use crate::workspace::{self, Outcome, ensure};
 
 /// A kind of processor.
 pub struct Architecture {
@@ -121,10 +121,7 @@ pub fn check_targets() -> Outcome {
             missing += &format!(" {target}");
         }
     }
-    match missing.is_empty() {
-        true => Ok(()),
-        false => Err(format!(
-            "the compiler lacks targets: `rustup target add{missing}` installs them"
-        )),
-    }
+    ensure(missing.is_empty(), || {
+        format!("the compiler lacks targets: `rustup target add{missing}` installs them")
+    })
 }

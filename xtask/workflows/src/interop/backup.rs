@@ -5,16 +5,15 @@
 
 use std::{fs, path::Path};
 
-use kvstore::pb::etcdserverpb::{LeaseGrantRequest, PutRequest};
-use testkit::request::{self, put};
+use testkit::request;
 
 use super::members::PUTS;
 use crate::{
     client::{Client, HashKv, block_on},
     cluster::Cluster,
     go_etcd::GoEtcd,
-    steps::{put_many, settled},
-    workspace::{self, Outcome},
+    steps::{self, first_hash, put_many, settled},
+    workspace::{self, Outcome, ensure},
 };
 
 /// Output formats of both tools.
@@ -59,7 +58,7 @@ pub(super) fn backup(server: &Path, go: &GoEtcd) -> Outcome {
             files: &etcdutl,
         },
     ];
-    let dir = tempfile::tempdir().map_err(|error| format!("no temporary directory: {error}"))?;
+    let dir = crate::tempdir()?;
     for source in &kinds {
         Cluster::new(&[source.server], &[])?
             .run(|cluster| exchanged(&kinds, source, &dir.path().join("backup.db"), cluster))
@@ -106,7 +105,7 @@ fn exchanged(
         kind.tell(&["defrag", "--data-dir"], &cluster.members[0].data_dir)?;
         cluster.start_all()?;
         expect(
-            hash(cluster)?,
+            first_hash(cluster)?,
             saved,
             &format!("defragmented by {}", kind.name),
         )?;
@@ -133,14 +132,8 @@ fn fill(endpoint: &str) -> Outcome {
 /// Puts a key with a lease, and returns the hash of the keyspace.
 fn attach_lease(endpoint: &str) -> Outcome<HashKv> {
     let client = Client::lazy(endpoint)?;
-    block_on(client.call(LeaseGrantRequest {
-        ttl: 100_000,
-        id: 7,
-    }))?;
-    block_on(client.call(PutRequest {
-        lease: 7,
-        ..put("leased", "value")
-    }))?;
+    block_on(client.call(request::grant_lease(7, 100_000)))?;
+    block_on(client.call(request::leased_put("leased", "value", 7)))?;
     block_on(client.hash_kv(0))
 }
 
@@ -189,32 +182,17 @@ fn restore(
     file: &Path,
     flags: &[&str],
 ) -> Outcome<HashKv> {
-    let cluster = Cluster::new(&[server.server], &[])?;
-    let member = &cluster.members[0];
-    let settings = [
-        ("name", &member.name),
-        (
-            "initial-cluster",
-            &format!("{}={}", member.name, member.peer_url),
-        ),
-        ("initial-cluster-token", &cluster.token),
-        ("initial-advertise-peer-urls", &member.peer_url),
-        ("data-dir", &member.data_dir.display().to_string()),
-    ];
-    let mut tool = workspace::program(restorer.files);
-    tool.args(["snapshot", "restore"]).arg(file).args(flags);
-    workspace::output_of(tool.args(settings.map(|(name, value)| format!("--{name}={value}"))))?;
-    cluster.run(|cluster| {
-        let restored = hash(cluster)?;
+    steps::restore(server.server, restorer.files, file, flags)?.run(|cluster| {
+        let restored = first_hash(cluster)?;
         let client = Client::lazy(&cluster.members[0].client_url)?;
         block_on(client.put("after", "the restore"))?;
         settled(std::slice::from_ref(&client))?;
-        let left = hash(cluster)?;
+        let left = first_hash(cluster)?;
         cluster.members[0].terminate()?;
         cluster.members[0].program = other.server.into();
         cluster.start_all()?;
         expect(
-            hash(cluster)?,
+            first_hash(cluster)?,
             left,
             &format!("continued by {}", other.name),
         )?;
@@ -222,14 +200,8 @@ fn restore(
     })
 }
 
-/// The hash of the only member's keyspace.
-fn hash(cluster: &Cluster) -> Outcome<HashKv> {
-    block_on(Client::lazy(&cluster.members[0].client_url)?.hash_kv(0))
-}
-
 fn expect(found: HashKv, expected: HashKv, what: &str) -> Outcome {
-    match found == expected {
-        true => Ok(()),
-        false => Err(format!("{what} it has {found:?}, expected {expected:?}")),
-    }
+    ensure(found == expected, || {
+        format!("{what} it has {found:?}, expected {expected:?}")
+    })
 }

@@ -5,8 +5,8 @@
 
 use std::{path::Path, time::Duration};
 
-use kvstore::pb::etcdserverpb::{LeaseGrantRequest, PutRequest};
-use testkit::request::put;
+use kvstore::pb::etcdserverpb::LeaseGrantRequest;
+use testkit::request;
 
 use super::MIXED;
 use crate::{
@@ -15,15 +15,15 @@ use crate::{
     go_etcd::GoEtcd,
     http_client,
     process::eventually,
-    steps::{put_many, same_everywhere, wait_backed_up},
-    workspace::{self, Outcome},
+    steps::{first_hash, put_many, restore, same_everywhere, wait_backed_up},
+    workspace::{self, Outcome, ensure},
 };
 
 const PUTS: usize = 200;
 const DEADLINE: Duration = Duration::from_secs(60);
 
 pub(super) fn continuous(server: &Path, first: &GoEtcd) -> Outcome {
-    let dir = tempfile::tempdir().map_err(|error| format!("no temporary directory: {error}"))?;
+    let dir = crate::tempdir()?;
     let url = format!("file://{}", dir.path().display());
     // Go's 3.7 panics on the v2 requests of 3.5, so a snapshot must replace them in its log.
     let mut cluster = Cluster::new(
@@ -46,10 +46,7 @@ pub(super) fn continuous(server: &Path, first: &GoEtcd) -> Outcome {
             }
             let client = Client::lazy(&cluster.members[1].client_url)?;
             block_on(client.call(LeaseGrantRequest { id, ttl: 100_000 }))?;
-            block_on(client.call(PutRequest {
-                lease: id,
-                ..put("leased", "value")
-            }))?;
+            block_on(client.call(request::leased_put("leased", "value", id)))?;
             same_everywhere(cluster)?;
             let expected = block_on(client.hash_kv(0))?;
             // Our member announces 3.6, so the cluster stays there.
@@ -57,22 +54,19 @@ pub(super) fn continuous(server: &Path, first: &GoEtcd) -> Outcome {
             eventually(DEADLINE, || {
                 let found =
                     http_client::get(&format!("{}/version", cluster.members[0].client_url))?;
-                found
-                    .contains(&format!("\"etcdcluster\":\"{version}"))
-                    .then_some(())
-                    .ok_or(found)
+                ensure(
+                    found.contains(&format!("\"etcdcluster\":\"{version}")),
+                    || found,
+                )
             })?;
             wait_backed_up(cluster)?;
             let file = dir.path().join(format!("{release}.db"));
             export(server, &url, &file)?;
-            let found = restored(&go, &file)?.run(|restored| {
-                block_on(Client::lazy(&restored.members[0].client_url)?.hash_kv(0))
+            let restored = restore(&go.etcd, &go.etcdutl()?, &file, &[])?;
+            let found = restored.run(|cluster| first_hash(cluster))?;
+            ensure(found == expected, || {
+                format!("restored by {release}, it has {found:?} instead of {expected:?}")
             })?;
-            if found != expected {
-                return Err(format!(
-                    "restored by {release}, it has {found:?} instead of {expected:?}"
-                ));
-            }
             println!("etcd {release} restores the export of a cluster at version {version}");
         }
         Ok(())
@@ -93,19 +87,4 @@ fn export(server: &Path, url: &str, file: &Path) -> Outcome {
             .arg(file),
     )
     .map(drop)
-}
-
-/// A cluster of one Go member on the file.
-fn restored(go: &GoEtcd, file: &Path) -> Outcome<Cluster> {
-    let cluster = Cluster::new(&[&go.etcd], &[])?;
-    let member = &cluster.members[0];
-    let mut tool = workspace::program(go.etcdutl()?);
-    tool.args(["snapshot", "restore"]).arg(file).args([
-        format!("--name={}", member.name),
-        format!("--initial-cluster={}={}", member.name, member.peer_url),
-        format!("--initial-advertise-peer-urls={}", member.peer_url),
-        format!("--data-dir={}", member.data_dir.display()),
-    ]);
-    workspace::output_of(&mut tool)?;
-    Ok(cluster)
 }

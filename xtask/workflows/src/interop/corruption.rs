@@ -19,7 +19,7 @@ use crate::{
     go_etcd::GoEtcd,
     process::eventually,
     steps::{move_leader, settled},
-    workspace::{self, Outcome},
+    workspace::{self, Outcome, ensure},
 };
 
 /// Flags for the two kinds of comparison: periodic, or at each compaction.
@@ -121,11 +121,7 @@ fn refuses_to_start(cluster: &mut Cluster, at: usize) -> Outcome {
         )),
         false => Ok(()),
     })?;
-    match workspace::read(&member.log)?.contains(REASON) {
-        true => Ok(()),
-        false => Err(format!(
-            "n{at} ended for another reason\n{}",
-            member.log_tail()
-        )),
-    }
+    ensure(workspace::read(&member.log)?.contains(REASON), || {
+        format!("n{at} ended for another reason\n{}", member.log_tail())
+    })
 }

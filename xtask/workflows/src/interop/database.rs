@@ -9,7 +9,7 @@ use rand::{Rng, SeedableRng, rngs::StdRng};
 
 use crate::{
     go_etcd::{self, GoEtcd},
-    workspace::{self, Outcome},
+    workspace::{self, Outcome, ensure},
 };
 
 /// Number of turns for each engine.
@@ -22,7 +22,7 @@ const VALUE_BYTES_MAX: usize = 30_000;
 
 pub(super) fn alternate(_: &Path, _: &GoEtcd) -> Outcome {
     let program = go_etcd::build_peer("bolt")?;
-    let dir = tempfile::tempdir().map_err(|error| format!("no temporary directory: {error}"))?;
+    let dir = crate::tempdir()?;
     let path = dir.path().join("db");
     for turn in 0..TURNS {
         let ours = our_turn(&path, turn).map_err(|error| format!("our turn {turn}: {error}"))?;
@@ -33,11 +33,9 @@ pub(super) fn alternate(_: &Path, _: &GoEtcd) -> Outcome {
         let found = database
             .and_then(|database| checksum(&database))
             .map_err(|error| format!("after Go's turn {turn}: {error}"))?;
-        if found != left.trim() {
-            return Err(format!(
-                "after Go's turn {turn} the rows have checksum {found}, not {left}"
-            ));
-        }
+        ensure(found == left.trim(), || {
+            format!("after Go's turn {turn} the rows have checksum {found}, not {left}")
+        })?;
     }
     println!("our engine and Go's took {TURNS} turns each on one database file");
     Ok(())

@@ -8,9 +8,8 @@ use kvstore::pb::{
     authpb::{Permission, permission::Type},
     etcdserverpb::{
         self as pb, AlarmRequest, AlarmType, AuthEnableRequest, AuthRoleAddRequest,
-        AuthRoleGrantPermissionRequest, AuthUserAddRequest, AuthUserListRequest, LeaseGrantRequest,
-        LeaseLeasesRequest, MemberAddRequest, MemberListRequest, PutRequest,
-        alarm_request::AlarmAction,
+        AuthRoleGrantPermissionRequest, AuthUserAddRequest, AuthUserListRequest,
+        LeaseLeasesRequest, MemberListRequest, PutRequest, alarm_request::AlarmAction,
     },
 };
 use testkit::request::{self, put};
@@ -50,11 +49,7 @@ pub(super) fn alternate(server: &Path, go: &GoEtcd) -> Outcome {
         block_on(async {
             set_up_users(&url).await?;
             // This learner never starts.
-            let peer_urls = vec!["http://127.0.0.1:1".into()];
-            let learner = MemberAddRequest {
-                peer_urls,
-                is_learner: true,
-            };
+            let learner = request::add_learner("http://127.0.0.1:1");
             logged_in(&url, "root")?.call(learner).await?;
             Ok::<_, String>(())
         })?;
@@ -122,12 +117,7 @@ pub(super) fn share_token_key(cluster: &mut Cluster) -> Outcome {
 pub(super) async fn work(url: &str, lease: i64) -> Outcome<Contents> {
     let client = logged_in(url, "root")?;
     client.call(alarm(AlarmAction::Deactivate)).await?;
-    client
-        .call(LeaseGrantRequest {
-            ttl: LEASE_S,
-            id: lease,
-        })
-        .await?;
+    client.call(request::grant_lease(lease, LEASE_S)).await?;
     for at in 0..PUTS {
         let key = put(format!("key/{}", at % 50), format!("value {lease} {at}"));
         let lease = if at % 10 == 0 { lease } else { 0 };

@@ -37,7 +37,7 @@ pub fn dns(server: &Path, go: &GoEtcd) -> Outcome {
     if env::var_os(ALONE).is_some() {
         return form_cluster(server, go);
     }
-    let dir = tempfile::tempdir().map_err(|error| format!("no folder for a file: {error}"))?;
+    let dir = crate::tempdir()?;
     let list = dir.path().join("resolv.conf");
     workspace::write(&list, "nameserver 127.0.0.1\n")?;
     let program = env::current_exe().map_err(|error| format!("cannot run again: {error}"))?;

@@ -16,7 +16,7 @@ use crate::{
     http_client,
     process::eventually,
     steps::{move_leader, put_many, same_everywhere},
-    workspace::{self, Outcome},
+    workspace::{self, Outcome, ensure},
 };
 
 /// The release that members go back to.
@@ -163,10 +163,9 @@ fn all_answer(cluster: &Cluster, path: &str, expected: &str) -> Outcome {
     for member in &cluster.members {
         eventually(DEADLINE, || {
             let answer = http_client::get(&format!("{}{path}", member.peer_url))?;
-            let found = answer.contains(expected);
-            found
-                .then_some(())
-                .ok_or(format!("{}: {answer}, not {expected}", member.name))
+            ensure(answer.contains(expected), || {
+                format!("{}: {answer}, not {expected}", member.name)
+            })
         })?;
     }
     Ok(())
@@ -175,9 +174,8 @@ fn all_answer(cluster: &Cluster, path: &str, expected: &str) -> Outcome {
 fn wait_for_line(member: &Member, line: &str) -> Outcome {
     eventually(DEADLINE, || {
         let log = workspace::read(&member.log)?;
-        let found = log.contains(line);
-        found
-            .then_some(())
-            .ok_or(format!("{} does not log {line:?}", member.name))
+        ensure(log.contains(line), || {
+            format!("{} does not log {line:?}", member.name)
+        })
     })
 }

@@ -40,7 +40,7 @@ fn build_release() -> Outcome<PathBuf> {
     let program = dir.join("bin/node-bin");
     if !program.is_file() {
         eprintln!("building {RELEASED} (some minutes the first time)");
-        let source = tempfile::tempdir().map_err(|error| format!("no folder: {error}"))?;
+        let source = crate::tempdir()?;
         let mut clone = workspace::command("git clone --quiet --shared --no-checkout .");
         workspace::run(clone.arg(source.path()))?;
         let mut check_out = workspace::command(&format!("git checkout --quiet {RELEASED}"));

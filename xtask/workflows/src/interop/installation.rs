@@ -12,7 +12,7 @@ use crate::{
     go_etcd::GoEtcd,
     process::eventually,
     steps::{move_leader, put_many, same_everywhere},
-    workspace::Outcome,
+    workspace::{Outcome, ensure},
 };
 
 const MEMBERS: usize = 3;
@@ -77,8 +77,8 @@ fn has_received(data_dir: &Path) -> Outcome {
         .flatten()
         .flatten();
     let mut names = entries.map(|entry| entry.file_name());
-    match names.any(|name| name.to_string_lossy().ends_with(".snap.db")) {
-        true => Ok(()),
-        false => Err("the receiver ended without a snapshot".into()),
-    }
+    ensure(
+        names.any(|name| name.to_string_lossy().ends_with(".snap.db")),
+        || "the receiver ended without a snapshot".into(),
+    )
 }

@@ -14,7 +14,7 @@ use crate::{
     go_etcd::GoEtcd,
     process::eventually,
     steps::{move_leader, same_everywhere},
-    workspace::Outcome,
+    workspace::{Outcome, ensure},
 };
 
 /// Time to live of the leases that must not expire, in seconds.
@@ -100,13 +100,12 @@ fn ended_and_kept(members: &mut [Etcdctl]) -> Outcome {
     }
     let unkept = Instant::now();
     until_gone(members, "kept")?;
-    match unkept.elapsed() > Duration::from_secs(SHORT - 1) {
-        true => Ok(()),
-        false => Err(format!(
+    ensure(unkept.elapsed() > Duration::from_secs(SHORT - 1), || {
+        format!(
             "the lease ended {:?} after its last renewal",
             unkept.elapsed()
-        )),
-    }
+        )
+    })
 }
 
 /// Waits until the key is gone at every member.
@@ -136,8 +135,7 @@ fn keeps(member: &mut Etcdctl, lease: &str, key: &str) -> Outcome {
         let time = format!("granted with TTL({LONG}s), remaining({remaining}s)");
         printed.trim() == format!("lease {lease} {time}, attached keys([{key}])")
     });
-    match is_whole {
-        true => Ok(()),
-        false => Err(format!("{lease} was just renewed, but: {printed}")),
-    }
+    ensure(is_whole, || {
+        format!("{lease} was just renewed, but: {printed}")
+    })
 }

@@ -1,6 +1,6 @@
 //! Mixed clusters, with and without TLS, and logs exchanged between servers.
 
-use std::{fs, path::Path, thread::sleep, time::Duration};
+use std::{path::Path, thread::sleep, time::Duration};
 
 use super::{FLAGS, GO, mixed_cluster};
 use crate::{
@@ -10,7 +10,7 @@ use crate::{
     go_etcd::GoEtcd,
     process::eventually,
     steps::{move_leader, put_many, rejoin, same_everywhere, settled},
-    workspace::{self, Outcome},
+    workspace::{self, Outcome, ensure},
 };
 
 /// Number of puts at each member.
@@ -47,11 +47,10 @@ pub fn mixed(server: &Path, go: &GoEtcd) -> Outcome {
 /// The same over TLS with client certificates. It also replaces the files of a running member, by a certificate that the
 /// others accept and by one that they refuse.
 pub fn secured(server: &Path, go: &GoEtcd) -> Outcome {
-    let dir = tempfile::tempdir().map_err(|error| format!("no folder for files: {error}"))?;
+    let dir = crate::tempdir()?;
     let authority = |name| {
         let path = dir.path().join(name);
-        fs::create_dir(&path)
-            .map_err(|error| format!("cannot create {}: {error}", path.display()))?;
+        workspace::create_dir(&path)?;
         Authority::new(&path)
     };
     let (authority, stranger) = (authority("ours")?, authority("stranger")?);
@@ -137,10 +136,9 @@ pub fn caught_up_by_snapshot(cluster: &mut Cluster, member: usize, leader: usize
     }
     healthy?;
     same_everywhere(cluster)?;
-    match sent(cluster) > before {
-        true => Ok(()),
-        false => Err(format!("member {leader} sent no snapshot to {member}")),
-    }
+    ensure(sent(cluster) > before, || {
+        format!("member {leader} sent no snapshot to {member}")
+    })
 }
 
 /// Stops a member, starts it again, and puts keys at it.
@@ -197,13 +195,7 @@ fn rotated(
 }
 
 fn until(cluster: &Cluster, what: &str, holds: impl Fn(&Cluster) -> bool) -> Outcome {
-    let check = || {
-        if holds(cluster) {
-            Ok(())
-        } else {
-            Err(format!("no {what}"))
-        }
-    };
+    let check = || ensure(holds(cluster), || format!("no {what}"));
     eventually(RECONNECT_DEADLINE, check)
 }
 
@@ -250,14 +242,12 @@ fn starts_on_log(from: (&Path, &[&str]), onto: (&Path, &[&str])) -> Outcome {
         let target = Cluster::new(&[onto.0], onto.1)?;
         let [from, to] =
             [&*source, &target].map(|cluster| cluster.members[0].data_dir.join("member"));
-        fs::create_dir_all(&to)
-            .map_err(|error| format!("cannot create {}: {error}", to.display()))?;
+        workspace::create_dir(&to)?;
         workspace::run(workspace::command("cp -R").arg(from.join("wal")).arg(to))?;
         let found = target.run(|target| state(target))?;
-        match found == expected {
-            true => Ok(()),
-            false => Err(format!("the copy has {found:?}, the original {expected:?}")),
-        }
+        ensure(found == expected, || {
+            format!("the copy has {found:?}, the original {expected:?}")
+        })
     })
 }
 

@@ -12,17 +12,16 @@ use crate::{
     go_etcd::GoEtcd,
     process::eventually,
     steps::{CHANGE_DEADLINE, member_id, move_leader},
-    workspace::Outcome,
+    workspace::{Outcome, ensure},
 };
 
 /// Lets our leader leave, and then Go's.
 pub fn pairs(server: &Path, go: &GoEtcd) -> Outcome {
     for (other, name) in [(server, "our other member"), (&go.etcd, "the Go member")] {
-        if !Cluster::new(&[server, other], &[])?.run(first_leaves)? {
-            return Err(format!(
-                "our leader left {name}, but did not report success"
-            ));
-        }
+        let has_succeeded = Cluster::new(&[server, other], &[])?.run(first_leaves)?;
+        ensure(has_succeeded, || {
+            format!("our leader left {name}, but did not report success")
+        })?;
         println!("our leader left, and {name} takes writes");
     }
     // Go's leader may end before it has answered.

@@ -10,15 +10,15 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use kvstore::pb::etcdserverpb::{CompactionRequest, LeaseGrantRequest, PutRequest};
-use testkit::request::put;
+use kvstore::pb::etcdserverpb::{LeaseGrantRequest, PutRequest};
+use testkit::request::{self, put};
 
 pub(super) use self::lost_writes::lost_writes;
 use crate::{
     client::{Client, HashKv, block_on},
     cluster::Cluster,
     go_etcd::{COMPARED, GoEtcd},
-    steps::put_many,
+    steps::{first_hash, put_many, restore},
     workspace::{self, Outcome},
 };
 
@@ -61,7 +61,7 @@ pub(super) fn repair(server: &Path, go: &GoEtcd) -> Outcome {
         let hashes = fill(&cluster.members[0].client_url)?;
         cluster.members[0].kill();
         for (name, may_lose, damage) in DAMAGES {
-            let dir = tempfile::tempdir().map_err(|error| format!("no directory: {error}"))?;
+            let dir = crate::tempdir()?;
             let (copy, saved) = (dir.path().join("data"), dir.path().join("saved.db"));
             let source = &cluster.members[0].data_dir;
             workspace::run(workspace::command("cp -r").arg(source).arg(&copy))?;
@@ -70,7 +70,8 @@ pub(super) fn repair(server: &Path, go: &GoEtcd) -> Outcome {
             tool.args(["etcdutl", "repair", "--data-dir"]).arg(&copy);
             tool.args(may_lose.then_some("--salvage"));
             let report = workspace::output_of(tool.arg("--output").arg(&saved))?;
-            let found = restored(go, &restorer, &saved)?;
+            let restored = restore(&go.etcd, &restorer, &saved, &[])?;
+            let found = restored.run(|cluster| first_hash(cluster))?;
             let (revision, _) = (hashes.iter().find(|(_, hash)| **hash == found))
                 .ok_or_else(|| format!("{name}: the member never had {found:?}\n{report}"))?;
             let is_complete = hashes.keys().last() == Some(revision);
@@ -92,10 +93,7 @@ fn fill(endpoint: &str) -> Outcome<BTreeMap<i64, HashKv>> {
         client.put("long", [b'x'; 30_000]).await?;
         let (ttl, id) = (100_000, 7);
         client.call(LeaseGrantRequest { ttl, id }).await?;
-        let (revision, physical) = (250, true);
-        client
-            .call(CompactionRequest { revision, physical })
-            .await?;
+        client.call(request::physical_compaction(250)).await?;
         let mut hashes = BTreeMap::from([(502, client.hash_kv(502).await?)]);
         for revision in 503..520 {
             let put = put(format!("last/{revision}"), "value");
@@ -104,19 +102,4 @@ fn fill(endpoint: &str) -> Outcome<BTreeMap<i64, HashKv>> {
         }
         Ok(hashes)
     })
-}
-
-/// The hash of a member of Go that was restored from the file.
-fn restored(go: &GoEtcd, restorer: &Path, file: &Path) -> Outcome<HashKv> {
-    let cluster = Cluster::new(&[&go.etcd], &[])?;
-    let (member, mut tool) = (&cluster.members[0], workspace::program(restorer));
-    let (name, url) = (&member.name, &member.peer_url);
-    tool.args(["snapshot", "restore"]).arg(file).args([
-        format!("--name={name}"),
-        format!("--initial-cluster={name}={url}"),
-        format!("--initial-advertise-peer-urls={url}"),
-        format!("--data-dir={}", member.data_dir.display()),
-    ]);
-    workspace::output_of(&mut tool)?;
-    cluster.run(|cluster| block_on(Client::lazy(&cluster.members[0].client_url)?.hash_kv(0)))
 }

@@ -16,7 +16,7 @@ use crate::{
 /// Members find each other by sockets in their working directory. Go's client and `curl` use a socket elsewhere, of a
 /// member of ours and of Go's.
 pub fn sockets(server: &Path, go: &GoEtcd) -> Outcome {
-    let dir = tempfile::tempdir().map_err(|error| format!("no folder for sockets: {error}"))?;
+    let dir = crate::tempdir()?;
     let mut cluster = mixed_cluster(server, go, FLAGS)?;
     let socket = |name: &str| dir.path().join(name).display().to_string();
     for member in &mut cluster.members {

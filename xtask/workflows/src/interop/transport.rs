@@ -27,7 +27,7 @@ use crate::{
     certificates::Certificates,
     client::block_on,
     go_etcd::{self, GoEtcd},
-    workspace::{self, Outcome},
+    workspace::{self, Outcome, ensure},
 };
 
 /// Longest time for any wait.
@@ -94,8 +94,7 @@ fn in_a_folder(scenario: impl FnOnce(&Path) -> Outcome) -> Outcome {
 async fn exchange(program: &Path, acquaintance: Acquaintance, secure: bool, dir: &Path) -> Outcome {
     let (our_dir, go_dir) = (dir.join("ours"), dir.join("go"));
     for dir in [&our_dir, &go_dir] {
-        std::fs::create_dir(dir)
-            .map_err(|error| format!("cannot create {}: {error}", dir.display()))?;
+        workspace::create_dir(dir)?;
     }
     let certificates = secure.then(|| Certificates::new(dir)).transpose()?;
     let mut ours = Ours::start(&Settings {
@@ -177,11 +176,9 @@ fn same(
         texts
     };
     for (sent, received) in sorted(sent).iter().zip(sorted(received)) {
-        if *sent != received {
-            return Err(format!(
-                "{direction}: {sent:.400} arrived as {received:.400}"
-            ));
-        }
+        ensure(*sent == received, || {
+            format!("{direction}: {sent:.400} arrived as {received:.400}")
+        })?;
     }
     let appends = |messages: &[Message]| -> Vec<u64> {
         messages
@@ -263,11 +260,7 @@ impl SnapshotSource for Pattern {
 fn is_pattern(database: &[u8]) -> Outcome {
     let whole = database.len() as u64 == DATABASE_BYTES;
     let equal = |(at, byte): (usize, &u8)| *byte == pattern_at(at as u64);
-    match whole && database.iter().enumerate().all(equal) {
-        true => Ok(()),
-        false => Err(format!(
-            "a different database of {} bytes arrived",
-            database.len()
-        )),
-    }
+    ensure(whole && database.iter().enumerate().all(equal), || {
+        format!("a different database of {} bytes arrived", database.len())
+    })
 }

@@ -22,7 +22,7 @@ use crate::{
     client::{Client, block_on, clients},
     go_etcd::GoEtcd,
     steps::same_everywhere,
-    workspace::Outcome,
+    workspace::{Outcome, ensure},
 };
 
 /// A user with permission for all keys that begin with its name.
@@ -83,8 +83,7 @@ fn expect<R: Method>(member: &Client, request: R, code: Code) -> Outcome {
     let found = answer
         .as_ref()
         .map_or_else(|error| error.code(), |_| Code::Ok);
-    match found == code {
-        true => Ok(()),
-        false => Err(format!("{code:?} was expected, not {answer:?}")),
-    }
+    ensure(found == code, || {
+        format!("{code:?} was expected, not {answer:?}")
+    })
 }

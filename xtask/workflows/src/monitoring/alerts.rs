@@ -17,7 +17,7 @@ use crate::{
     compare::{Fault, delay_syncs},
     process::{Process, eventually},
     steps::move_leader,
-    workspace::{self, Outcome},
+    workspace::{self, Outcome, ensure},
 };
 
 /// Longest time until alerts fire, and until they end. A smoothed round trip time takes a minute to fall.
@@ -104,10 +104,7 @@ impl Stage<'_> {
             step(self.cluster)?;
             sleep(STEP);
             silent = &silent - &self.prometheus.firing()?;
-            silent
-                .is_empty()
-                .then_some(())
-                .ok_or_else(|| format!("{silent:?} do not fire"))
+            ensure(silent.is_empty(), || format!("{silent:?} do not fire"))
         })
     }
 
@@ -115,10 +112,7 @@ impl Stage<'_> {
         eventually(DEADLINE, || {
             sleep(STEP);
             let firing = &self.prometheus.firing()? & &self.alerts;
-            firing
-                .is_empty()
-                .then_some(())
-                .ok_or_else(|| format!("{firing:?} do not end"))
+            ensure(firing.is_empty(), || format!("{firing:?} do not end"))
         })
     }
 
@@ -193,9 +187,9 @@ fn restarts(stage: &mut Stage) -> Outcome {
                 .query(&query)?
                 .iter()
                 .any(|series| series["value"][1] != "NaN");
-            has_data
-                .then_some(())
-                .ok_or(format!("the panel {} has no data", panel["title"]))
+            ensure(has_data, || {
+                format!("the panel {} has no data", panel["title"])
+            })
         })?;
     }
     println!("promtool accepts our metrics, and each panel has data");
@@ -204,10 +198,7 @@ fn restarts(stage: &mut Stage) -> Outcome {
         stage.etcdctl("snapshot save backup.db")?;
         sleep(10 * STEP);
         let firing = &stage.prometheus.firing()? & &stage.alerts;
-        firing
-            .is_empty()
-            .then_some(())
-            .ok_or(format!("{firing:?} do not end"))
+        ensure(firing.is_empty(), || format!("{firing:?} do not end"))
     })
 }
 

@@ -15,7 +15,7 @@ use crate::{
     go_etcd::{COMPARED, GoEtcd},
     relay::{Cut, Relays},
     steps::move_leader,
-    workspace::{self, Outcome},
+    workspace::{self, Outcome, ensure},
 };
 
 const SCREENSHOT: &str = "node-bin/docs/console.png";
@@ -170,14 +170,13 @@ pub fn idle(server: &Path) -> Outcome {
                 cores * 100.0,
                 bytes / 1e6
             );
-            match cores <= IDLE_COST[0] && bytes <= IDLE_COST[1] {
-                true => Ok(()),
-                false => Err(format!(
+            ensure(cores <= IDLE_COST[0] && bytes <= IDLE_COST[1], || {
+                format!(
                     "the limits are {} % and {} MB",
                     IDLE_COST[0] * 100.0,
                     IDLE_COST[1] / 1e6
-                )),
-            }
+                )
+            })
         })
     })
 }

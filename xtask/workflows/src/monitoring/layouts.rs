@@ -17,7 +17,7 @@ use crate::{
     layouts::{Deployment, Layout, Setup},
     process::eventually,
     sandbox,
-    workspace::{self, Outcome},
+    workspace::{self, Outcome, ensure},
 };
 
 /// The follower that gets the faults.
@@ -276,13 +276,10 @@ fn healthy(operator: &mut Operator<'_, '_>) -> Outcome {
             let findings = &data["report"]["findings"];
             let is_wrong =
                 |finding: &Value| !SKIPPED.contains(finding["id"].as_str().unwrap_or("?"));
-            match findings
-                .as_array()
-                .is_some_and(|all| !all.iter().any(is_wrong))
-            {
-                true => Ok(()),
-                false => Err(format!("the console of {} finds {findings}", member.name)),
-            }
+            let all = findings.as_array();
+            ensure(all.is_some_and(|all| !all.iter().any(is_wrong)), || {
+                format!("the console of {} finds {findings}", member.name)
+            })
         })?;
     }
     Ok(())
@@ -377,9 +374,7 @@ fn apart(operator: &mut Operator<'_, '_>) -> Outcome {
         operator.lead()?;
         let said = operator.doctor(&restart)?;
         let is_told = said["answer"] != "yes" && said["why"].to_string().contains("between");
-        is_told
-            .then_some(())
-            .ok_or_else(|| format!("doctor says {said}"))
+        ensure(is_told, || format!("doctor says {said}"))
     })?;
     operator.deployment.heal();
     operator.until(&restart, answers("yes"))?;

@@ -180,8 +180,7 @@ impl Installation {
             "scrape_configs": [{ "job_name": "etcd", "static_configs": [{ "targets": targets }] }],
         });
         workspace::write(&dir.with_extension("yaml"), config.to_string())?;
-        let log = File::create(dir.with_extension("log"))
-            .map_err(|error| format!("cannot write a log: {error}"))?;
+        let log = workspace::create(&dir.with_extension("log"))?;
         let address = format!("127.0.0.1:{}", free_ports(1)?[0]);
         let mut command = workspace::program(self.programs.join("prometheus"));
         command.arg("--config.file").arg(dir.with_extension("yaml"));

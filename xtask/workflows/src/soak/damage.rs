@@ -132,7 +132,7 @@ impl Damage {
         }
         println!("{self:?} at n{at}: {sign}; a person empties its directory");
         member.kill();
-        fs::remove_dir_all(&member.data_dir).map_err(|error| error.to_string())?;
+        workspace::remove_dir(&member.data_dir)?;
         eventually(HEALED_DEADLINE, || {
             alarms()?.into_iter().try_for_each(|alarm| {
                 let request = AlarmRequest {

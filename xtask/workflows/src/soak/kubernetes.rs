@@ -1,7 +1,6 @@
 //! `soak kubernetes`: a real API server fills the quota, and loses the disks of a cluster that has grown as kubeadm's does.
 
 use std::{
-    fs,
     path::Path,
     time::{Duration, Instant},
 };
@@ -135,7 +134,7 @@ fn heals(server: &Path, program: &Path, dir: &Path) -> Outcome {
         for at in 0..3 {
             let member = &mut cluster.members[at];
             member.kill();
-            fs::remove_dir_all(&member.data_dir).map_err(|error| error.to_string())?;
+            workspace::remove_dir(&member.data_dir)?;
             cluster.start(at)?;
             let begun = Instant::now();
             eventually(DEADLINE, || api.update(&format!("without n{at}")))?;

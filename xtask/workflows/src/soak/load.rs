@@ -1,18 +1,15 @@
 //! Steady writers, a watcher and a lease holder, which fail as soon as the cluster breaks a promise.
 
-use std::{
-    sync::{Arc, OnceLock},
-    time::{Duration, Instant},
-};
+use std::time::{Duration, Instant};
 
-use kvstore::pb::etcdserverpb::{PutRequest, WatchCreateRequest};
 use node_client::{Client, Lease, Watch};
-use testkit::request::put;
-use tokio::{task::JoinSet, time::sleep};
+use testkit::request;
+use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
 use crate::{
     client::{block_on, of_product},
+    workers::Workers,
     workspace::Outcome,
 };
 
@@ -25,55 +22,30 @@ const PAUSE: Duration = Duration::from_millis(30);
 const REFUSAL_MAX: Duration = Duration::from_secs(30);
 const LEASE_TTL: i64 = 30;
 
-/// The clients.
-pub(super) struct Load {
-    /// Each returns the most that it has waited for one put.
-    tasks: JoinSet<Duration>,
-    failure: Arc<OnceLock<String>>,
-    stop: CancellationToken,
-}
+/// The clients. Each returns the most that it has waited for one put.
+pub(super) struct Load(Workers<Duration>);
 
 impl Load {
     pub(super) fn start(endpoints: &[String]) -> Outcome<Load> {
-        let mut load = Load {
-            tasks: JoinSet::new(),
-            failure: Arc::default(),
-            stop: CancellationToken::new(),
-        };
+        let mut load = Workers::default();
         for writer in 0..WRITERS {
-            load.spawn(write(
-                of_product(endpoints, writer)?,
-                writer,
-                load.stop.clone(),
-            ));
+            load.spawn(write(of_product(endpoints, writer)?, writer, load.stop()));
         }
-        load.spawn(watch(of_product(endpoints, 0)?, load.stop.clone()));
+        load.spawn(watch(of_product(endpoints, 0)?, load.stop()));
         // Before the first damage, which could break this call off.
         let lease = block_on(of_product(endpoints, 0)?.lease(LEASE_TTL));
         let lease = lease.map_err(|error| format!("no lease: {error}"))?;
-        load.spawn(hold(lease, load.stop.clone()));
-        Ok(load)
-    }
-
-    fn spawn(&mut self, client: impl Future<Output = Outcome<Duration>> + Send + 'static) {
-        let failure = self.failure.clone();
-        self.tasks.spawn(async move {
-            client.await.unwrap_or_else(|error| {
-                failure.get_or_init(|| error);
-                Duration::ZERO
-            })
-        });
+        load.spawn(hold(lease, load.stop()));
+        Ok(Load(load))
     }
 
     /// The first failure so far.
-    pub(super) fn check(&self) -> Outcome {
-        self.failure.get().cloned().map_or(Ok(()), Err)
+    pub(super) fn check(&mut self) -> Outcome {
+        self.0.check()
     }
 
-    pub(super) fn finish(mut self) -> Outcome {
-        self.stop.cancel();
-        let waits = block_on(std::mem::take(&mut self.tasks).join_all());
-        self.check()?;
+    pub(super) fn finish(self) -> Outcome {
+        let waits = block_on(self.0.finish())?;
         let longest = waits.into_iter().max().unwrap_or_default();
         println!("no write, event or lease was lost; the slowest put took {longest:.1?}");
         Ok(())
@@ -87,10 +59,8 @@ async fn write(client: Client, writer: usize, stop: CancellationToken) -> Outcom
     loop {
         let is_last = stop.is_cancelled();
         for (key, acknowledged) in acknowledged.iter_mut().enumerate() {
-            let request = PutRequest {
-                prev_kv: true,
-                ..put(format!("/soak/{writer}/{key}"), [b'v'; VALUE_BYTES])
-            };
+            let put = request::put(format!("/soak/{writer}/{key}"), [b'v'; VALUE_BYTES]);
+            let request = request::with_prev_kv(put);
             let begun = Instant::now();
             let response = loop {
                 match client.call(request.clone()).await {
@@ -123,11 +93,7 @@ async fn write(client: Client, writer: usize, stop: CancellationToken) -> Outcom
 /// Watches all keys. No revision may be missing.
 async fn watch(client: Client, stop: CancellationToken) -> Outcome<Duration> {
     let (key, range_end) = node_client::keys::prefix(b"");
-    let request = WatchCreateRequest {
-        key,
-        range_end,
-        ..Default::default()
-    };
+    let request = request::watch(key, range_end, 0);
     let (mut watch, mut last) = (Watch::new(&client, request), None);
     while let Some(response) = stop.run_until_cancelled(watch.next()).await {
         let events = match response {

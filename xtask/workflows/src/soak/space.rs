@@ -16,7 +16,7 @@ use crate::{
     go_etcd::{COMPARED, GoEtcd},
     process::eventually,
     steps::{equal_hashes, member_id, move_leader, settled},
-    workspace::{self, Outcome},
+    workspace::{self, Outcome, ensure},
 };
 
 const QUOTA_BYTES: usize = 256 << 20;
@@ -82,10 +82,9 @@ fn is_beside_go(cluster: &Cluster) -> bool {
 }
 
 pub(super) fn has_logged(member: &Member, text: &str) -> Outcome {
-    match workspace::read(&member.log)?.contains(text) {
-        true => Ok(()),
-        false => Err(format!("{} has not logged {text:?}", member.name)),
-    }
+    ensure(workspace::read(&member.log)?.contains(text), || {
+        format!("{} has not logged {text:?}", member.name)
+    })
 }
 
 /// Beside Go, kills our member as soon as it has logged this step, and starts it again.
@@ -208,9 +207,7 @@ fn shrinks_beside_puts(cluster: &mut Cluster) -> Outcome {
         "all files are small after {:.1?}; 99 % of the puts took {during:.1?} meanwhile, and {before:.1?} before",
         begun.elapsed()
     );
-    (terms()? == term)
-        .then_some(())
-        .ok_or("there was an election".into())
+    ensure(terms()? == term, || "there was an election".into())
 }
 
 /// Puts until `is_done` says so. Returns the time that 99 % of the puts have needed at most.

@@ -1,7 +1,7 @@
 //! A release of etcd's tests: the folder with the programs that they start, and how a test program runs.
 
 use std::{
-    fs::{self, File},
+    fs,
     os::unix::fs::symlink,
     path::{Path, PathBuf},
     time::Duration,
@@ -46,8 +46,7 @@ impl Release {
     /// Uses a folder below `target/suites`.
     pub fn new(version: &'static str, folder: &str) -> Outcome<Release> {
         let dir = workspace::folder(&format!("suites/{folder}"))?;
-        fs::create_dir_all(dir.join("bin"))
-            .map_err(|error| format!("cannot create a folder in {}: {error}", dir.display()))?;
+        workspace::create_dir(&dir.join("bin"))?;
         Ok(Release { version, dir })
     }
 
@@ -85,11 +84,8 @@ impl Release {
         let dir = self.dir.join(name);
         let log = self.dir.join(format!("{name}.log"));
         // A socket's path must be short, and the target directory may be deep.
-        let data = tempfile::tempdir().map_err(|error| format!("no folder for data: {error}"))?;
-        let unwritable = |error| format!("cannot write {}: {error}", log.display());
-        fs::create_dir_all(&dir).map_err(unwritable)?;
-        let stdout = File::create(&log).map_err(unwritable)?;
-        let stderr = stdout.try_clone().map_err(unwritable)?;
+        let data = crate::tempdir()?;
+        workspace::create_dir(&dir)?;
         let mut alone = workspace::command(ALONE);
         alone.args(["sh", "-c", START, "sh"]).arg(program);
         alone.args(["-test.v", "-test.run", pattern]);
@@ -100,9 +96,8 @@ impl Release {
             .envs([VERBOSE])
             .envs(settings(self.version))
             .env("RESULTS_DIR", self.dir.join(FAILED))
-            .current_dir(&dir)
-            .stdout(stdout)
-            .stderr(stderr);
+            .current_dir(&dir);
+        workspace::log_to(&mut alone, &log)?;
         let ended = Process::start(&mut alone)?.wait(deadline + GRACE);
         // What the test leaves in its folder would fill the disk.
         let _ = fs::remove_dir_all(&dir);

@@ -13,7 +13,7 @@ use std::{
 
 use serde_json::{Deserializer, Value};
 
-use crate::workspace::{self, Outcome};
+use crate::workspace::{self, Outcome, ensure};
 
 /// All changes of each key, by revision: the new value, or `None` if the key was deleted.
 #[derive(Default)]
@@ -196,10 +196,10 @@ impl Changes {
             limit => answered.len() == found.len().min(limit as usize),
         };
         let is_equal = range["KeysOnly"] == true || found.starts_with(&answered);
-        match is_complete && is_equal && number(&answer["Count"]) == found.len() as i64 {
-            true => Ok(()),
-            false => Err(format!("at revision {at} there was {found:?}")),
-        }
+        let is_counted = number(&answer["Count"]) == found.len() as i64;
+        ensure(is_complete && is_equal && is_counted, || {
+            format!("at revision {at} there was {found:?}")
+        })
     }
 }
 

@@ -6,8 +6,8 @@ use std::{
 };
 
 use futures_util::stream;
-use kvstore::pb::etcdserverpb::{LeaseGrantRequest, LeaseKeepAliveRequest, PutRequest};
-use testkit::request::put;
+use kvstore::pb::etcdserverpb::LeaseKeepAliveRequest;
+use testkit::request;
 use tokio::{task, time};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
@@ -16,7 +16,7 @@ use crate::{
     client::{Client, block_on},
     cluster::Cluster,
     http_client,
-    workspace::Outcome,
+    workspace::{Outcome, ensure},
 };
 
 /// The quiet client's lease, the timeout of its calls, and its pause after each.
@@ -56,10 +56,7 @@ impl Observers {
     /// Starts the probes of all members, and the quiet client at `url`.
     pub fn start(cluster: &Cluster, url: &str) -> Outcome<Observers> {
         let client = Client::lazy(url)?;
-        let grant = LeaseGrantRequest {
-            ttl: LEASE_SECONDS,
-            ..Default::default()
-        };
+        let grant = request::grant_lease(0, LEASE_SECONDS);
         let lease = block_on(client.call(grant))?.id;
         let stop = CancellationToken::new();
         let (mut peer_ports, mut livez) = (Vec::new(), Vec::new());
@@ -123,9 +120,8 @@ fn probe(url: String, expected: &'static str, stop: CancellationToken) -> JoinHa
         let mut calls = Calls::default();
         while !stop.is_cancelled() {
             let begun = Instant::now();
-            let answer = http_client::get(&url).and_then(|text| match text.contains(expected) {
-                true => Ok(()),
-                false => Err(format!("{url} says {text:?}")),
+            let answer = http_client::get(&url).and_then(|text| {
+                ensure(text.contains(expected), || format!("{url} says {text:?}"))
             });
             calls.record(begun, answer);
             thread::sleep(PROBE_PAUSE);
@@ -142,10 +138,7 @@ async fn call_quietly(client: Client, lease: i64, stop: CancellationToken) -> Ca
             match calls.times.len() % 3 {
                 0 => renew(&client, lease).await,
                 1 => {
-                    let request = PutRequest {
-                        lease,
-                        ..put("quiet", "v")
-                    };
+                    let request = request::leased_put("quiet", "v", lease);
                     Ok(client.call(request).await.map(drop)?)
                 }
                 _ => Ok(client.get("quiet").await.map(drop)?),

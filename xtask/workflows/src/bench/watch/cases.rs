@@ -6,7 +6,6 @@ use std::{
     time::{Duration, Instant},
 };
 
-use kvstore::pb::etcdserverpb::WatchCreateRequest;
 use serde_json::json;
 use testkit::request;
 use tokio::{task::JoinSet, time::timeout};
@@ -26,6 +25,7 @@ use crate::{
     client::{Client, block_on},
     cluster::free_ports,
     process::{Process, eventually},
+    workers::spread,
     workspace::{self, Outcome},
 };
 
@@ -126,7 +126,7 @@ fn fan_out(server: &Server<'_>) -> Outcome<Vec<Figure>> {
 
 /// The proxy is the same program as the members.
 fn through_proxy(server: &Server<'_>) -> Outcome<Vec<Figure>> {
-    let dir = tempfile::tempdir().map_err(|error| format!("no folder for the proxy: {error}"))?;
+    let dir = crate::tempdir()?;
     let address = format!("127.0.0.1:{}", free_ports(1)?[0]);
     let mut proxy = workspace::program(&server.members[0].program);
     proxy
@@ -190,19 +190,11 @@ async fn fill(server: &Server<'_>) -> Outcome<i64> {
     const CLIENTS: usize = 64;
     let client = Client::lazy(&server.endpoint)?;
     let first = client.put("history-begins", "").await? + 1;
-    let mut tasks = JoinSet::new();
-    for at in 0..CLIENTS {
-        let client = client.clone();
-        tasks.spawn(async move {
-            for key in (at..HISTORY).step_by(CLIENTS) {
-                client
-                    .put(format!("history/{key:08}"), [b'v'; VALUE_BYTES])
-                    .await?;
-            }
-            Ok(())
-        });
-    }
-    tasks.join_all().await.into_iter().collect::<Outcome>()?;
+    let put = |client: Client, key| async move {
+        let key = format!("history/{key:08}");
+        client.put(key, [b'v'; VALUE_BYTES]).await.map(drop)
+    };
+    spread(vec![client.clone(); CLIENTS], 0..HISTORY, put).await?;
     client.put("history-begins-at", first.to_string()).await?;
     Ok(first)
 }
@@ -217,10 +209,7 @@ async fn stopped_reader(server: &Server<'_>) -> Outcome<Vec<Figure>> {
         stream.count(&events, &mut readers);
     }
     let without = put_to_event(server, KEY)?.figure("/event_us/p99")?;
-    let everything = WatchCreateRequest {
-        prev_kv: true,
-        ..request::watch(KEY, "", 0)
-    };
+    let everything = request::with_prev_kv(request::watch(KEY, "", 0));
     let other = Client::lazy(&server.endpoint)?;
     let _stopped = Counting::open(&other, vec![everything; FAN_WATCHERS]).await?;
     let before = resident_bytes(server.members[0])?;

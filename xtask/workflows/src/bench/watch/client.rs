@@ -9,8 +9,9 @@ use std::{
 };
 
 use bytes::Buf;
-use kvstore::pb::etcdserverpb::{WatchCreateRequest, WatchRequest, watch_request::RequestUnion};
+use kvstore::pb::etcdserverpb::{WatchCreateRequest, WatchRequest};
 use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, skip_field};
+use testkit::request;
 use tokio::{sync::mpsc, task::JoinSet, time::timeout};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Status, Streaming};
@@ -36,9 +37,8 @@ impl Counting {
         let (requests, sent) = mpsc::channel(16);
         let mut missing = watchers.len();
         let asked = async {
-            for request in watchers {
-                let request_union = Some(RequestUnion::CreateRequest(request));
-                let sent = requests.send(WatchRequest { request_union }).await;
+            for watcher in watchers {
+                let sent = requests.send(request::create(watcher)).await;
                 sent.map_err(|_| "the watch stream has ended")?;
             }
             Ok::<_, String>(())

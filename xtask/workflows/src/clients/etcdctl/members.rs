@@ -3,7 +3,7 @@
 use crate::{
     cluster::Cluster,
     etcdctl::{Etcdctl, id_in, without_ids},
-    workspace::{self, Outcome},
+    workspace::{self, Outcome, parsed},
 };
 
 /// Status and health of each member, and equal hashes.
@@ -23,9 +23,7 @@ pub fn endpoints(ctl: &mut Etcdctl) -> Outcome {
     if hashes.lines().count() != all || distinct.len() != 1 {
         return Err(format!("the hashes of {all} members are {hashes:?}"));
     }
-    let status = ctl.call("endpoint status -w json", "")?;
-    let status: serde_json::Value =
-        serde_json::from_str(&status).map_err(|error| format!("{status:?}: {error}"))?;
+    let status = parsed(&ctl.call("endpoint status -w json", "")?)?;
     let leaders: Vec<_> = (0..all).map(|at| &status[at]["Status"]["leader"]).collect();
     if leaders[0].as_u64().is_none_or(|leader| leader == 0)
         || leaders.iter().any(|l| *l != leaders[0])

@@ -99,8 +99,7 @@ impl Mix {
 }
 
 fn json_of(command: &mut Command) -> Outcome<Value> {
-    let printed = workspace::output_of(command)?;
-    serde_json::from_str(&printed).map_err(|error| format!("invalid JSON `{printed}`: {error}"))
+    workspace::parsed(&workspace::output_of(command)?)
 }
 
 fn text(value: &Value) -> String {

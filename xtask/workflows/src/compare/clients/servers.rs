@@ -1,6 +1,6 @@
 //! Runs a mix against a new member, and against its `grpc-proxy` if the mix needs one.
 
-use std::{fs::File, path::Path, process::Stdio, time::Duration};
+use std::{path::Path, process::Stdio, time::Duration};
 
 use super::{
     mix::Mix,
@@ -76,8 +76,7 @@ impl Proxy {
     pub fn start(member: &Member, container: Option<&Container>) -> Outcome<Proxy> {
         let own = format!("127.0.0.1:{}", free_ports(1)?[0]);
         let log = member.log.with_file_name("proxy.log");
-        let log = File::create(&log)
-            .map_err(|error| format!("cannot write {}: {error}", log.display()))?;
+        let log = workspace::create(&log)?;
         let mut words: Vec<String> = container
             .into_iter()
             .flat_map(Container::launcher)

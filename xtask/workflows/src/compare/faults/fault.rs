@@ -17,7 +17,7 @@ use crate::{
     relay::{Cut, Relays},
     sandbox::{self, Volume},
     steps::{CHANGE_DEADLINE, move_leader, rejoin},
-    workspace::{self, Outcome},
+    workspace::{self, Outcome, ensure},
 };
 
 /// Position of the member with the fault.
@@ -174,8 +174,7 @@ impl FaultyCluster {
                 // It takes longer to replace a disk than to elect a leader.
                 self.cluster.leader()?;
                 let dir = &self.faulty().data_dir;
-                fs::remove_dir_all(dir)
-                    .map_err(|error| format!("cannot remove {}: {error}", dir.display()))?;
+                workspace::remove_dir(dir)?;
                 self.cluster.start(FAULTY)
             }
         }
@@ -198,10 +197,9 @@ impl FaultyCluster {
             Fault::Slow | Fault::Hang => {
                 // The kernel lets a process go on when its tracer is killed.
                 self.tracer = None;
-                match workspace::read(&self.trace)?.contains("sync(") {
-                    true => Ok(()),
-                    false => Err("the member made no sync, so it had no fault".into()),
-                }
+                ensure(workspace::read(&self.trace)?.contains("sync("), || {
+                    "the member made no sync, so it had no fault".into()
+                })
             }
             Fault::Pause => self.faulty().process()?.signal("CONT"),
             Fault::Cut => {

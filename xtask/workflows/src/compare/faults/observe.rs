@@ -11,9 +11,7 @@ use std::{
 
 use kvstore::{
     methods::Method,
-    pb::etcdserverpb::{
-        LeaseGrantRequest, LeaseKeepAliveRequest, PutRequest, RangeRequest, RangeResponse,
-    },
+    pb::etcdserverpb::{LeaseGrantRequest, LeaseKeepAliveRequest, RangeResponse},
 };
 use testkit::request::{self, put};
 use tokio::{
@@ -30,7 +28,7 @@ use crate::{
     client::{Client, block_on, clients},
     process::eventually,
     watching::Watching,
-    workspace::Outcome,
+    workspace::{Outcome, ensure},
 };
 
 /// Pause before the next member is tried.
@@ -116,9 +114,9 @@ impl Observers {
         let (mut putters, mut probes, mut others) =
             (JoinSet::new(), JoinSet::new(), JoinSet::new());
         others.spawn(watch(shared.clone()));
-        eventually(WATCH_DEADLINE, || match shared.notes().is_watching {
-            true => Ok(()),
-            false => Err("the watch does not begin".into()),
+        eventually(WATCH_DEADLINE, || {
+            let is_watching = shared.notes().is_watching;
+            ensure(is_watching, || "the watch does not begin".into())
         })?;
         block_on(shared.grant(RENEWED, RENEWED_TTL))?;
         block_on(shared.grant(ABANDONED, ABANDONED_TTL))?;
@@ -209,22 +207,14 @@ impl Shared {
     async fn grant(&self, (id, key): (i64, &str), ttl: Duration) -> Outcome {
         let (client, ttl) = (&self.clients[WELL], ttl.as_secs() as i64);
         client.call(LeaseGrantRequest { id, ttl }).await?;
-        let request = PutRequest {
-            lease: id,
-            ..put(key, "")
-        };
-        let header = client.call(request).await?.header;
+        let header = client.call(request::leased_put(key, "", id)).await?.header;
         self.notes().revision = header.unwrap_or_default().revision;
         Ok(())
     }
 
     /// The acknowledged keys that a member does not have.
     fn missing_at(&self, client: &Client) -> Outcome<Vec<Vec<u8>>> {
-        let request = RangeRequest {
-            range_end: PUTS.1.into(),
-            keys_only: true,
-            ..request::get(PUTS.0)
-        };
+        let request = request::keys_only(request::range(PUTS.0, PUTS.1));
         let stored = block_on(client.call(request))?.kvs;
         let stored: BTreeSet<&[u8]> = stored.iter().map(|kv| &kv.key[..]).collect();
         let notes = self.notes();
@@ -357,10 +347,7 @@ async fn renew(shared: Arc<Shared>) {
 /// Notes how long a well member has the key of the abandoned lease.
 async fn await_expiry(shared: Arc<Shared>) {
     let granted = Instant::now();
-    let request = RangeRequest {
-        serializable: true,
-        ..request::get(ABANDONED.1)
-    };
+    let request = request::serializable(request::get(ABANDONED.1));
     loop {
         let answer = shared.clients[WELL].call(request.clone()).await;
         shared.notes().seen.abandoned = granted.elapsed();

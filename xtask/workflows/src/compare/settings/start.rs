@@ -1,8 +1,7 @@
 //! One start of one server, until it serves, waits for other members, or has ended.
 
 use std::{
-    fmt,
-    fs::{self, File},
+    fmt, fs,
     path::Path,
     process::{Command, Stdio},
     time::{Duration, Instant},
@@ -14,7 +13,7 @@ use super::cases::Case;
 use crate::{
     http_client,
     process::{Process, eventually},
-    workspace::Outcome,
+    workspace::{self, Outcome},
 };
 
 /// A member whose ports are open for this long without a leader waits for other members.
@@ -76,17 +75,14 @@ pub fn start(case: &Case, program: &Path, dir: &Path, ports: &[u16]) -> Outcome<
 }
 
 fn run(case: &Case, program: &Path, dir: &Path, ports: &[u16]) -> Outcome<Started> {
-    let failed = |error| format!("cannot start {}: {error}", program.display());
-    let log = File::create(dir.join("start.log")).map_err(failed)?;
     let mut command = Command::new(program);
     command
         .args(case.arguments(ports))
         .env_clear()
         .envs(case.variables(ports))
         .current_dir(dir)
-        .stdin(Stdio::null())
-        .stdout(log.try_clone().map_err(failed)?)
-        .stderr(log);
+        .stdin(Stdio::null());
+    workspace::log_to(&mut command, &dir.join("start.log"))?;
     let mut process = Process::start(&mut command)?;
     let client = format!("http://127.0.0.1:{}/version", ports[0]);
     let begun = Instant::now();

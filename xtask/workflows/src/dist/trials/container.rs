@@ -4,7 +4,7 @@
 //! The container has its own network, so the default ports are free.
 
 use std::{
-    fs::{self, File, Permissions},
+    fs::{self, Permissions},
     os::unix::fs::PermissionsExt,
     path::{Path, PathBuf},
     process::{Command, Stdio},
@@ -31,7 +31,7 @@ struct Image {
 
 /// Tries an image with arguments, with variables and without both.
 pub fn run(image: &Path) -> Outcome {
-    let dir = tempfile::tempdir().map_err(|error| format!("no temporary folder: {error}"))?;
+    let dir = crate::tempdir()?;
     let image = Image::unpack(image, dir.path())?;
     image.serves(&[], &[], "default")?;
     image.serves(
@@ -52,8 +52,7 @@ impl Image {
     fn unpack(archive: &Path, dir: &Path) -> Outcome<Image> {
         let unpack = |archive: &Path, to: &str| {
             let to = dir.join(to);
-            fs::create_dir_all(&to)
-                .map_err(|error| format!("cannot create {}: {error}", to.display()))?;
+            workspace::create_dir(&to)?;
             let mut tar = workspace::command("tar --extract --file");
             workspace::run(tar.arg(archive).arg("--directory").arg(to))
         };
@@ -113,11 +112,8 @@ impl Image {
             "linux": {"namespaces": namespaces},
         });
         place(&self.dir.join("config.json"), config.to_string(), 0o644)?;
-        let output = File::create(&log).map_err(cannot)?;
         let mut run = self.runtime("run", name);
-        run.stdin(Stdio::null())
-            .stdout(output.try_clone().map_err(cannot)?)
-            .stderr(output);
+        workspace::log_to(run.stdin(Stdio::null()), &log)?;
         let mut container = Process::start(&mut run)?;
         let inside = |command: &[&str]| {
             workspace::output_of(self.runtime("exec", name).args(command))

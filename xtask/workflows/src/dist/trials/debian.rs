@@ -4,7 +4,7 @@
 //! lost at the end, so the folder is made only once.
 
 use std::{
-    fs::{self, File},
+    fs,
     path::{Path, PathBuf},
     process::Stdio,
     time::Duration,
@@ -149,10 +149,7 @@ impl Machine {
             .arg("--directory")
             .arg(root);
         let log = root.with_extension("log");
-        let output = File::create(&log).and_then(|log| Ok((log.try_clone()?, log)));
-        let (stdout, stderr) =
-            output.map_err(|error| format!("cannot write {}: {error}", log.display()))?;
-        nspawn.stdin(Stdio::null()).stdout(stdout).stderr(stderr);
+        workspace::log_to(nspawn.stdin(Stdio::null()), &log)?;
         let nspawn = Process::start(&mut nspawn)?;
         let mut machine = Machine {
             init: String::new(),

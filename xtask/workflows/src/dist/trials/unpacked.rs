@@ -8,12 +8,12 @@ use crate::{
     dist::{archive::place, build::Architecture, packages::NAMES},
     etcdctl::Etcdctl,
     http_client,
-    workspace::{self, Outcome},
+    workspace::{self, Outcome, ensure},
 };
 
 /// Tries the tarball for an architecture.
 pub fn run(tarball: &Path, architecture: &Architecture) -> Outcome {
-    let dir = tempfile::tempdir().map_err(|error| format!("no temporary folder: {error}"))?;
+    let dir = crate::tempdir()?;
     let dir = dir.path();
     let mut unpack = workspace::command("tar --extract --strip-components=1 --file");
     workspace::run(unpack.arg(tarball).arg("--directory").arg(dir))?;
@@ -69,11 +69,9 @@ fn profile(url: &str, dir: &Path) -> Outcome {
     let text = unpacked
         .map_err(|_| format!("no profile: {}", workspace::read(&file).unwrap_or_default()))?;
     for name in ["node_telemetry::metrics", "tokio::runtime"] {
-        if !text.contains(name) {
-            return Err(format!(
-                "the CPU profile has no function of {name}: {text:?}"
-            ));
-        }
+        ensure(text.contains(name), || {
+            format!("the CPU profile has no function of {name}: {text:?}")
+        })?;
     }
     Ok(())
 }

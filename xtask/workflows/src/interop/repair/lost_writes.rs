@@ -17,9 +17,9 @@ use kvstore::{
     bolt::{disk::MemoryDisk, salvage::Remains},
     pb::{
         etcdserverpb::{
-            AuthRoleAddRequest, CompactionRequest, Compare, LeaseGrantRequest, LeaseLeasesRequest,
+            AuthRoleAddRequest, CompactionRequest, LeaseGrantRequest, LeaseLeasesRequest,
             LeaseRevokeRequest, PutRequest, SnapshotRequest, TxnRequest,
-            compare::{CompareTarget, TargetUnion},
+            compare::{CompareResult, TargetUnion},
         },
         mvccpb::KeyValue,
     },
@@ -50,10 +50,7 @@ pub(in crate::interop) fn lost_writes(server: &Path, go: &GoEtcd) -> Outcome {
     println!("seed {seed}");
     let random = &mut SmallRng::seed_from_u64(seed);
     Cluster::new(&[&go.etcd], &["--snapshot-count=200"])?.run(|cluster| {
-        let (member, dir) = (
-            &mut cluster.members[0],
-            tempfile::tempdir().map_err(failed)?,
-        );
+        let (member, dir) = (&mut cluster.members[0], crate::tempdir()?);
         let (data, saved) = (member.data_dir.clone(), dir.path().join("saved.db"));
         let db = data.join("member/snap/db");
         let (images, expected) = block_on(fill(&member.client_url, &db, random))?;
@@ -161,16 +158,9 @@ async fn change(client: &Client, leases: &mut Vec<i64>, random: &mut SmallRng) -
 
 /// A transaction that creates a key as Kubernetes does. It fails if the key exists.
 fn creation(request: PutRequest) -> TxnRequest {
-    TxnRequest {
-        compare: vec![Compare {
-            key: request.key.clone(),
-            target: CompareTarget::Mod as i32,
-            target_union: Some(TargetUnion::ModRevision(0)),
-            ..Default::default()
-        }],
-        success: vec![request::op(request)],
-        failure: Vec::new(),
-    }
+    let never = TargetUnion::ModRevision(0);
+    let absent = request::compare(&request.key, CompareResult::Equal, never);
+    request::txn_if(absent, request)
 }
 
 fn lose_first_entry(segment: &Path) -> Outcome {

@@ -1,6 +1,6 @@
 //! A process with Go's `rafthttp` (`xtask/peers/rafthttp`), controlled by lines of JSON.
 
-use std::{fs::File, path::Path, time::Instant};
+use std::{path::Path, time::Instant};
 
 use serde_json::{Value, json};
 use transport_core::{ClusterId, MemberId, raftpb::Message};
@@ -9,7 +9,7 @@ use super::{DEADLINE, json};
 use crate::{
     background::Background,
     certificates::Certificates,
-    workspace::{self, Outcome},
+    workspace::{self, Outcome, ensure},
 };
 
 /// The process and its events.
@@ -31,8 +31,7 @@ impl GoPeer {
         certificates: Option<&Certificates>,
     ) -> Outcome<GoPeer> {
         let log = dir.join("rafthttp.log");
-        let stderr = File::create(&log)
-            .map_err(|error| format!("cannot create {}: {error}", log.display()))?;
+        let stderr = workspace::create(&log)?;
         let mut command = workspace::program(program);
         if let Some(files) = certificates {
             command.args(["-listen", "https://127.0.0.1:0"]);
@@ -146,9 +145,8 @@ impl GoPeer {
     /// Stops the process. Its exit code must be 0.
     pub fn stop(mut self) -> Outcome {
         let status = self.program.wait()?;
-        match status.success() {
-            true => Ok(()),
-            false => Err(format!("Go's transport ended with {status}")),
-        }
+        ensure(status.success(), || {
+            format!("Go's transport ended with {status}")
+        })
     }
 }

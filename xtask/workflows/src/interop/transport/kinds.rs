@@ -1,9 +1,8 @@
 //! One message of every kind between members, with all fields of its kind.
 
 use bytes::Bytes;
-use transport_core::raftpb::{
-    ConfState, Entry, EntryType, Message, MessageType, Snapshot, SnapshotMetadata,
-};
+use testkit::raftpb;
+use transport_core::raftpb::{ConfState, Entry, EntryType, Message, MessageType};
 
 /// The term of the messages.
 const TERM: u64 = 5;
@@ -19,13 +18,7 @@ pub fn all(from: u64, to: u64) -> Vec<Message> {
 }
 
 fn of(kind: MessageType, from: u64, to: u64) -> Message {
-    Message {
-        msg_type: kind as i32,
-        from,
-        to,
-        term: TERM,
-        ..Message::default()
-    }
+    raftpb::message(kind, from, to, TERM)
 }
 
 fn entry(index: u64, kind: EntryType, data: Vec<u8>) -> Entry {
@@ -67,10 +60,7 @@ pub fn appends(from: u64, to: u64) -> Vec<Message> {
 /// All kinds but appends and snapshots.
 fn others(from: u64, to: u64) -> Vec<Message> {
     let context = Bytes::from_static(b"\x00read\xff");
-    let proposal = Entry {
-        data: Bytes::from_static(b"proposed"),
-        ..Entry::default()
-    };
+    let proposal = raftpb::proposal("proposed");
     let with = |kind, change: &dyn Fn(&mut Message)| {
         let mut message = of(kind, from, to);
         change(&mut message);
@@ -116,15 +106,9 @@ pub fn snapshot(from: u64, to: u64, index: u64) -> Message {
         learners_next: vec![3],
         auto_leave: true,
     };
+    let snapshot = raftpb::snapshot(index, 4, conf_state, r#"{"members":{}}"#);
     Message {
-        snapshot: Some(Box::new(Snapshot {
-            data: Bytes::from_static(b"{\"members\":{}}"),
-            metadata: Some(SnapshotMetadata {
-                conf_state: Some(conf_state),
-                index,
-                term: 4,
-            }),
-        })),
+        snapshot: Some(Box::new(snapshot)),
         ..of(MessageType::Snapshot, from, to)
     }
 }

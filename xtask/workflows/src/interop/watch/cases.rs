@@ -147,12 +147,7 @@ pub const CASES: &[Case] = &[
     Case {
         name: "the previous value, live, from history and compacted",
         steps: || {
-            let previous = |start| {
-                Step::Create(WatchCreateRequest {
-                    prev_kv: true,
-                    ..watch("p", "", start)
-                })
-            };
+            let previous = |start| Step::Create(request::with_prev_kv(watch("p", "", start)));
             let mut steps = vec![previous(0), Step::Await(1)];
             steps.extend(write(vec![
                 put("p", "1"),

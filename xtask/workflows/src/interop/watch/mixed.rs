@@ -13,7 +13,7 @@ use crate::{
     interop::{FLAGS, GO, mixed_cluster},
     steps::{move_leader, same_everywhere},
     watching::Watching,
-    workspace::Outcome,
+    workspace::{Outcome, ensure},
 };
 
 /// Number of puts, to the members in turn.
@@ -55,11 +55,9 @@ async fn every_event_at_each_member(endpoints: &[String]) -> Outcome {
             let kvs = events.into_iter().filter_map(|event| event.kv);
             received.extend(kvs.map(|kv| kv.mod_revision));
         }
-        if received != put {
-            return Err(format!(
-                "put at revisions {put:?}, {endpoint} reported {received:?}"
-            ));
-        }
+        ensure(received == put, || {
+            format!("put at revisions {put:?}, {endpoint} reported {received:?}")
+        })?;
     }
     Ok(())
 }

@@ -11,7 +11,6 @@ use std::{
     time::{Duration, Instant},
 };
 
-use serde_json::Value;
 use tokio::{task::JoinSet, time::interval};
 
 use crate::{
@@ -24,7 +23,7 @@ use crate::{
     },
     process::eventually,
     steps::move_leader,
-    workspace::{self, Outcome},
+    workspace::{self, Outcome, ensure, parsed},
 };
 
 const DEADLINE: Duration = Duration::from_secs(90);
@@ -78,9 +77,8 @@ pub fn prove(server: &Path) -> Outcome {
     let Some(installation) = workspace::or_skip(Installation::obtain())? else {
         return Ok(());
     };
-    let dashboard = json(&workspace::read(
-        &workspace::root().join(FILES).join("dashboard.json"),
-    )?)?;
+    let dashboard = workspace::root().join(FILES).join("dashboard.json");
+    let dashboard = parsed(&workspace::read(&dashboard)?)?;
     let panels = dashboard["panels"].as_array().into_iter().flatten();
     let panels = panels.filter_map(|panel| {
         panel["title"]
@@ -105,7 +103,7 @@ pub fn prove(server: &Path) -> Outcome {
         }
         eventually(DEADLINE, || {
             sleep(LOOK_PAUSE);
-            let data = json(&http_client::get(&format!("{}/console/data", urls[0]))?)?;
+            let data = parsed(&http_client::get(&format!("{}/console/data", urls[0]))?)?;
             let rate =
                 f64::from(reads.load(Relaxed)) / begun.elapsed().as_secs_f64() / urls.len() as f64;
             for (name, expected) in PLOTS
@@ -137,7 +135,7 @@ pub fn prove(server: &Path) -> Outcome {
                 .clone()
                 .filter_map(|panel| check(panel).err())
                 .collect();
-            wrong.is_empty().then_some(()).ok_or(wrong.join("\n"))
+            ensure(wrong.is_empty(), || wrong.join("\n"))
         })?;
         // Reads, and the proposals that a follower forwards, travel as entries too.
         let _puts = Puts::light(&urls[1])?;
@@ -149,10 +147,6 @@ pub fn prove(server: &Path) -> Outcome {
         println!("reads: each panel and each plot shows what its text says");
         Ok(())
     })
-}
-
-fn json(text: &str) -> Outcome<Value> {
-    serde_json::from_str(text).map_err(|error| format!("{error}: {text}"))
 }
 
 /// What a panel draws now. Grafana leaves a gap for NaN.
@@ -172,6 +166,7 @@ fn compare(name: &str, values: &[f64], expected: &Expected) -> Outcome {
         Some(range) => !values.is_empty() && values.iter().all(|value| range.contains(value)),
         None => values.is_empty(),
     };
-    fits.then_some(())
-        .ok_or(format!("{name} shows {values:?} instead of {expected:?}"))
+    ensure(fits, || {
+        format!("{name} shows {values:?} instead of {expected:?}")
+    })
 }
