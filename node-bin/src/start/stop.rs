@@ -42,7 +42,12 @@ impl Running {
     }
 
     async fn stop_all(self) -> Result<(), EmbedError> {
-        self.hand_over().await;
+        tokio::select! {
+            biased;
+            () = self.hand_over() => {}
+            // Peers refuse a removed member, so it would never hear of its successor.
+            _ = self.member.transport.critical_error() => {}
+        }
         self.clients.stop.cancel();
         self.clients.tasks.close();
         self.clients.tasks.wait().await;
