@@ -346,6 +346,8 @@ impl Sender {
         // The bucket may come back empty.
         self.coverage.lock().await_confirmation();
         if is_lost(&error) {
+            // The report below is not logged so soon after an outage.
+            tracing::warn!(history = %name.history(), "the bucket has lost a backup history");
             self.coverage.lock().lost(name.history());
             self.queue.end(run);
         }

@@ -31,18 +31,23 @@ const RESPONSE_BYTES_MAX: usize = 16 << 20;
 
 type Connection = SendRequest<HttpRequestBody>;
 
-/// An HTTP client for one endpoint. It keeps one connection.
+/// An HTTP client for one endpoint. It keeps at most one connection.
 #[derive(Clone)]
 pub(super) struct Endpoint {
+    keeps_alive: bool,
     url: PeerUrl,
     network: Arc<dyn Connector>,
     idle: Arc<Mutex<Option<(Instant, Connection)>>>,
 }
 
 impl Endpoint {
-    pub(super) fn new(url: PeerUrl, network: Arc<dyn Connector>) -> Endpoint {
-        let idle = Arc::default();
-        Endpoint { url, network, idle }
+    pub(super) fn new(url: PeerUrl, network: Arc<dyn Connector>, keeps_alive: bool) -> Endpoint {
+        Endpoint {
+            keeps_alive,
+            url,
+            network,
+            idle: Arc::default(),
+        }
     }
 
     async fn connection(&self) -> io::Result<Connection> {
@@ -77,7 +82,7 @@ impl Endpoint {
             .unwrap_or_default();
         let (head, body) = connection.send_request(request).await?.into_parts();
         let body = Limited::new(body, RESPONSE_BYTES_MAX).collect().await?;
-        *self.idle.lock() = Some((Instant::now(), connection));
+        *self.idle.lock() = self.keeps_alive.then(|| (Instant::now(), connection));
         let body = Full::new(body.to_bytes()).map_err(|never| match never {});
         Ok(Response::from_parts(head, HttpResponseBody::new(body)))
     }

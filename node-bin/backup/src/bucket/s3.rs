@@ -91,8 +91,8 @@ impl S3 {
             // Some services cannot delete in bulk.
             .with_disable_bulk_delete(true);
         let client = |max_retries| {
-            // Each client keeps its own connection: one without retries must not meet a connection that was closed while idle.
-            let endpoint = Endpoint::new(url.clone(), network.clone());
+            // Only a retry gets past a kept connection that the server has closed, as MinIO does after status 412.
+            let endpoint = Endpoint::new(url.clone(), network.clone(), max_retries > 0);
             let builder = builder.clone().with_http_connector(endpoint);
             let builder = builder.with_retry(RetryConfig {
                 max_retries,

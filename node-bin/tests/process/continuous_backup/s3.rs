@@ -87,7 +87,11 @@ fn a_bucket_over_tls_needs_a_trusted_certificate() {
     backup
         .variables
         .push(("AWS_CA_BUNDLE", certificate.display().to_string()));
-    wait_covered(&backup.start_alone());
+    let member = backup.start_alone();
+    wait_covered(&member);
+    // MinIO closes each connection on which it refuses `info`.
+    assert_eq!(failures(&member, "bucket"), 0.0);
+    drop(member);
     backup.run("backup verify", &backup.histories()[0]).unwrap();
 }
 
