@@ -40,6 +40,10 @@ const PONG_DELAY_MAX: Duration = Duration::from_millis(100);
 const PONG: [u8; 5] = [0, 0, 8, 6, 1];
 /// Length of this frame.
 const PONG_BYTES: usize = 17;
+/// Place of a frame's type, and the types with which a connection opens.
+const TYPE_AT: usize = 3;
+const SETTINGS: u8 = 4;
+const WINDOW_UPDATE: u8 = 8;
 
 /// The socket, as the connection sees it.
 pub(super) struct CoalescingIo<T>(Arc<Mutex<BufferedOutput<T>>>);
@@ -63,7 +67,7 @@ struct BufferedOutput<T> {
     has_more: bool,
     /// Whether `io` may buffer data itself, as TLS does while the socket is full.
     is_unflushed: bool,
-    /// Whether the last write to the socket had more than the answer to a ping.
+    /// Whether the last write to the socket was a response.
     is_responding: bool,
     last_read: Instant,
 }
@@ -117,7 +121,12 @@ impl<T: AsyncWrite + Unpin> Output<T> {
         }
         self.pong_timer.take_if(|timer| timer.is_elapsed());
         if !output.unsent.is_empty() {
-            output.is_responding = !output.is_pong();
+            // A client may ping after the handshake, and wait for the answer before its first call.
+            let is_handshake = matches!(
+                output.unsent.get(TYPE_AT),
+                Some(&(SETTINGS | WINDOW_UPDATE))
+            );
+            output.is_responding = !output.is_pong() && !is_handshake;
         }
         // The connection gets an error at its next read or write. A full socket wakes it when there is space again.
         if output.poll_send(cx).is_ready() && mem::take(&mut output.has_more) {
@@ -273,6 +282,11 @@ mod tests {
             output.end_turn(&mut Context::from_waker(Waker::noop()));
             received(&mut far)
         };
+        for kind in [SETTINGS, WINDOW_UPDATE] {
+            let handshake = [0, 0, 0, kind, 0, 0, 0, 0, 0];
+            assert_eq!(turn(&handshake), handshake);
+            assert_eq!(turn(&ANSWER), ANSWER);
+        }
         assert_eq!(turn(b"one"), b"one");
         assert_eq!(turn(&ANSWER), b"");
         assert_eq!(turn(b"two"), [&ANSWER[..], b"two"].concat());
