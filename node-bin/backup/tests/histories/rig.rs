@@ -87,7 +87,9 @@ impl Folder {
     /// The history that reaches furthest.
     pub(crate) fn newest(&self) -> History {
         let histories = self.archive().histories().unwrap().into_iter();
-        histories.max_by_key(|history| history.end().index).unwrap()
+        histories
+            .max_by_key(|history| (history.end().index, !history.bases.is_empty()))
+            .unwrap()
     }
 }
 

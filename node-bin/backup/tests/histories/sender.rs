@@ -79,6 +79,7 @@ async fn a_new_history_begins_when_the_folder_was_emptied() {
     member.covered().await;
     fs::rename(folder.path(folder.newest().id), folder.path("aside")).unwrap();
     member.put("next");
+    until("a base", || has_base(&folder)).await;
     member.covered().await;
     assert_eq!(exported(&folder), member.now());
 }
