@@ -53,7 +53,8 @@ pub const SMALL_BYTES: usize = 16 << 10;
 /// Cost of a proposal beside its bytes. A small put takes the cluster as long as 4 KiB of a large one.
 const PROPOSAL_BYTES: usize = 4 << 10;
 /// Cost of the proposals that an account makes without being counted: three small ones, or one of 12 KiB.
-const QUIET_PROPOSAL_BYTES: usize = 16 << 10;
+#[doc(hidden)]
+pub const QUIET_PROPOSAL_BYTES: usize = 16 << 10;
 /// How much more than the free memory one account may hold. Alone, it gets eight ninths.
 const FREE_FACTOR: usize = 8;
 /// This part of the budget is kept for urgent calls, and again for small answers.

@@ -56,6 +56,8 @@ pub struct Caller {
     /// Set if the call is recorded.
     span: Option<Arc<CallSpan>>,
     account: Option<Account>,
+    /// Whether admission control counts even its first small write.
+    pub(crate) is_never_quiet: bool,
 }
 
 impl Caller {
@@ -74,6 +76,7 @@ impl Caller {
             deadline,
             span: None,
             account: None,
+            is_never_quiet: false,
         })
     }
 
@@ -93,6 +96,7 @@ impl Caller {
             deadline: None,
             span: None,
             account: None,
+            is_never_quiet: false,
         }
     }
 

@@ -12,6 +12,7 @@ use kvstore::{Request, Response, auth::Identity};
 use node_member::{
     backend::ServerBackend,
     error::{MemberError, ProposalResult},
+    in_flight::QUIET_PROPOSAL_BYTES,
     request::limits,
 };
 use prost::Message;
@@ -30,8 +31,12 @@ impl<'a, B: ServerBackend> Call<'a, B> {
         user: Identity,
         request: Request,
     ) -> Result<Response, MemberError> {
+        let bytes = match self.caller.is_never_quiet {
+            true => size(&request).max(QUIET_PROPOSAL_BYTES),
+            false => size(&request),
+        };
         let account = self.caller.account();
-        let turn = account.proposal_turn(size(&request), limits::is_urgent(&request));
+        let turn = account.proposal_turn(bytes, limits::is_urgent(&request));
         let turn = turn.await.map_err(|error| self.cause_of(error))?;
         let span = self.caller.span();
         if let Some(span) = span {

@@ -23,7 +23,7 @@ use axum::{
     extract::{Request, State},
     routing::any,
 };
-use http::{HeaderMap, HeaderName, Method, Response, StatusCode, header};
+use http::{HeaderMap, HeaderName, Method, Response, StatusCode, Version, header};
 use http_body_util::{BodyExt, Limited};
 use kvstore::pb::method_table::Traffic;
 use node_go::http::error;
@@ -113,6 +113,9 @@ async fn handle<B: ServerBackend>(
             ..client
         };
         let mut caller = Caller::new(client, metadata(&head.headers))?;
+        // Over HTTP/1.1 each call has its own connection, so a crowd of writers would look quiet and pass the window.
+        caller.is_never_quiet =
+            head.version < Version::HTTP_2 && Traffic::of(method.path) != Traffic::Urgent;
         if let Some(account) = head.extensions.get::<Account>() {
             caller.count_on(account);
         }

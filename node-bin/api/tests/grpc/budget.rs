@@ -412,15 +412,38 @@ async fn a_client_with_100_000_waiting_renewals_keeps_its_connection() {
 
 /// Puts a value that is valid base64 through the gateway, and returns the whole response.
 async fn gateway_put(server: &Server, value: &str) -> String {
-    let mut socket = TcpStream::connect(server.address).await.unwrap();
     let body = format!(r#"{{"key":"aw==","value":"{value}"}}"#);
+    gateway_call(server, "kv/put", &body).await
+}
+
+async fn gateway_call(server: &Server, path: &str, body: &str) -> String {
+    let mut socket = TcpStream::connect(server.address).await.unwrap();
     let length = body.len();
-    let head = "POST /v3/kv/put HTTP/1.1\r\nhost: a\r\nconnection: close";
+    let head = format!("POST /v3/{path} HTTP/1.1\r\nhost: a\r\nconnection: close");
     let request = format!("{head}\r\ncontent-length: {length}\r\n\r\n{body}");
     socket.write_all(request.as_bytes()).await.unwrap();
     let mut response = String::new();
     socket.read_to_string(&mut response).await.unwrap();
     response
+}
+
+#[tokio::test]
+async fn a_put_over_http1_waits_for_the_window_but_no_quiet_or_urgent_call() {
+    let server = Server::small(NEVER, NEVER).await;
+    let window = server.use_up(Kind::Proposal);
+    let others = async {
+        until(|| server.in_flight("waiting", "proposal") == 1).await;
+        server.client().await.put("k", "quiet").await.unwrap();
+        let unlocked = gateway_call(&server, "lock/unlock", r#"{"key":"bA=="}"#).await;
+        assert_eq!(server.in_flight("waiting", "proposal"), 1);
+        drop(window);
+        unlocked
+    };
+    let (put, unlocked) = tokio::join!(gateway_put(&server, "dg=="), others);
+    for response in [put, unlocked] {
+        assert!(response.starts_with("HTTP/1.1 200"), "{response}");
+    }
+    server.stop_empty().await;
 }
 
 #[tokio::test]
