@@ -4,71 +4,71 @@
 
 /// Passes the table to the macro `$reader`.
 ///
-/// A row has the path, `Traffic`, `WhenBehind`, `AtLearner`, `Effect` and `KeysIn`. Then `impl` says that the request
-/// implements `Method`. The request and the response are last. The most frequent methods come first.
+/// A row has the path, `Traffic`, `WhenBehind`, `AtLearner`, `Effect`, `KeysIn` and `Reserve`. Then `impl` says that the
+/// request implements `Method`. The request and the response are last. The most frequent methods come first.
 #[doc(hidden)]
 #[macro_export]
 macro_rules! with_method_table { ($reader:ident) => { $reader! {
-    "/etcdserverpb.KV/Put"         Plain  Continues Refuses      Write   Both    impl PutRequest PutResponse
-    "/etcdserverpb.KV/Range"       Plain  Continues Serializable OfRange Both    impl RangeRequest RangeResponse
-    "/etcdserverpb.KV/Txn"         Plain  Continues Refuses      OfTxn   Both    impl TxnRequest TxnResponse
-    "/etcdserverpb.KV/DeleteRange" Plain  Continues Refuses      Write   Both    impl DeleteRangeRequest DeleteRangeResponse
-    "/etcdserverpb.KV/Compact"     Urgent Continues Refuses      Write   Neither impl CompactionRequest CompactionResponse
-    "/etcdserverpb.KV/RangeStream" Plain  Continues Refuses      OfRange Both    -    RangeRequest RangeStreamResponse
+    "/etcdserverpb.KV/Put"         Plain  Continues Refuses      Write   Both    None    impl PutRequest PutResponse
+    "/etcdserverpb.KV/Range"       Plain  Continues Serializable OfRange Both    OfRange impl RangeRequest RangeResponse
+    "/etcdserverpb.KV/Txn"         Plain  Continues Refuses      OfTxn   Both    OfTxn   impl TxnRequest TxnResponse
+    "/etcdserverpb.KV/DeleteRange" Plain  Continues Refuses      Write   Both    None    impl DeleteRangeRequest DeleteRangeResponse
+    "/etcdserverpb.KV/Compact"     Urgent Continues Refuses      Write   Neither None    impl CompactionRequest CompactionResponse
+    "/etcdserverpb.KV/RangeStream" Plain  Continues Refuses      OfRange Both    Long    -    RangeRequest RangeStreamResponse
 
-    "/etcdserverpb.Watch/Watch" Events Ends Refuses LocalRead Both impl WatchRequest WatchResponse
+    "/etcdserverpb.Watch/Watch" Events Ends Refuses LocalRead Both None impl WatchRequest WatchResponse
 
-    "/etcdserverpb.Lease/LeaseKeepAlive"  Urgent Moves     Refuses Read      Neither  impl LeaseKeepAliveRequest LeaseKeepAliveResponse
-    "/etcdserverpb.Lease/LeaseGrant"      Plain  Continues Refuses Write     Neither  impl LeaseGrantRequest LeaseGrantResponse
-    "/etcdserverpb.Lease/LeaseRevoke"     Urgent Continues Refuses Write     Neither  impl LeaseRevokeRequest LeaseRevokeResponse
-    "/etcdserverpb.Lease/LeaseTimeToLive" Plain  Continues Refuses Read      Response impl LeaseTimeToLiveRequest LeaseTimeToLiveResponse
-    "/etcdserverpb.Lease/LeaseLeases"     Plain  Continues Refuses LocalRead Neither  impl LeaseLeasesRequest LeaseLeasesResponse
+    "/etcdserverpb.Lease/LeaseKeepAlive"  Urgent Moves     Refuses Read      Neither  None impl LeaseKeepAliveRequest LeaseKeepAliveResponse
+    "/etcdserverpb.Lease/LeaseGrant"      Plain  Continues Refuses Write     Neither  None impl LeaseGrantRequest LeaseGrantResponse
+    "/etcdserverpb.Lease/LeaseRevoke"     Urgent Continues Refuses Write     Neither  None impl LeaseRevokeRequest LeaseRevokeResponse
+    "/etcdserverpb.Lease/LeaseTimeToLive" Plain  Continues Refuses Read      Response None impl LeaseTimeToLiveRequest LeaseTimeToLiveResponse
+    "/etcdserverpb.Lease/LeaseLeases"     Plain  Continues Refuses LocalRead Neither  None impl LeaseLeasesRequest LeaseLeasesResponse
 
-    "/etcdserverpb.Cluster/MemberAdd"     Urgent Continues Refuses Write        Neither impl MemberAddRequest MemberAddResponse
-    "/etcdserverpb.Cluster/MemberRemove"  Urgent Continues Refuses Write        Neither impl MemberRemoveRequest MemberRemoveResponse
-    "/etcdserverpb.Cluster/MemberUpdate"  Urgent Continues Refuses Write        Neither impl MemberUpdateRequest MemberUpdateResponse
-    "/etcdserverpb.Cluster/MemberList"    Urgent Continues Refuses OfMemberList Neither impl MemberListRequest MemberListResponse
-    "/etcdserverpb.Cluster/MemberPromote" Urgent Continues Refuses Write        Neither impl MemberPromoteRequest MemberPromoteResponse
+    "/etcdserverpb.Cluster/MemberAdd"     Urgent Continues Refuses Write        Neither None impl MemberAddRequest MemberAddResponse
+    "/etcdserverpb.Cluster/MemberRemove"  Urgent Continues Refuses Write        Neither None impl MemberRemoveRequest MemberRemoveResponse
+    "/etcdserverpb.Cluster/MemberUpdate"  Urgent Continues Refuses Write        Neither None impl MemberUpdateRequest MemberUpdateResponse
+    "/etcdserverpb.Cluster/MemberList"    Urgent Continues Refuses OfMemberList Neither None impl MemberListRequest MemberListResponse
+    "/etcdserverpb.Cluster/MemberPromote" Urgent Continues Refuses Write        Neither None impl MemberPromoteRequest MemberPromoteResponse
 
-    "/etcdserverpb.Maintenance/Alarm"      Urgent Continues Refuses OfAlarm    Neither impl AlarmRequest AlarmResponse
-    "/etcdserverpb.Maintenance/Status"     Urgent Continues Serves  LocalRead  Neither impl StatusRequest StatusResponse
-    "/etcdserverpb.Maintenance/Hash"       Plain  Continues Refuses LocalRead  Neither -    HashRequest HashResponse
-    "/etcdserverpb.Maintenance/HashKV"     Plain  Continues Refuses LocalRead  Neither impl HashKvRequest HashKvResponse
-    "/etcdserverpb.Maintenance/MoveLeader" Urgent Continues Refuses LocalWrite Neither impl MoveLeaderRequest MoveLeaderResponse
-    "/etcdserverpb.Maintenance/Defragment" Plain  Continues Refuses LocalWrite Neither impl DefragmentRequest DefragmentResponse
-    "/etcdserverpb.Maintenance/Downgrade"  Plain  Continues Refuses Write      Neither impl DowngradeRequest DowngradeResponse
-    "/etcdserverpb.Maintenance/Snapshot"   Plain  Continues Serves  LocalRead  Neither impl SnapshotRequest SnapshotResponse
+    "/etcdserverpb.Maintenance/Alarm"      Urgent Continues Refuses OfAlarm    Neither None impl AlarmRequest AlarmResponse
+    "/etcdserverpb.Maintenance/Status"     Urgent Continues Serves  LocalRead  Neither None impl StatusRequest StatusResponse
+    "/etcdserverpb.Maintenance/Hash"       Plain  Continues Refuses LocalRead  Neither None -    HashRequest HashResponse
+    "/etcdserverpb.Maintenance/HashKV"     Plain  Continues Refuses LocalRead  Neither None impl HashKvRequest HashKvResponse
+    "/etcdserverpb.Maintenance/MoveLeader" Urgent Continues Refuses LocalWrite Neither None impl MoveLeaderRequest MoveLeaderResponse
+    "/etcdserverpb.Maintenance/Defragment" Plain  Continues Refuses LocalWrite Neither None impl DefragmentRequest DefragmentResponse
+    "/etcdserverpb.Maintenance/Downgrade"  Plain  Continues Refuses Write      Neither None impl DowngradeRequest DowngradeResponse
+    "/etcdserverpb.Maintenance/Snapshot"   Plain  Continues Serves  LocalRead  Neither Long impl SnapshotRequest SnapshotResponse
 
-    "/etcdserverpb.Auth/AuthEnable"           Plain Continues Refuses Write Neither impl AuthEnableRequest AuthEnableResponse
-    "/etcdserverpb.Auth/AuthDisable"          Plain Continues Refuses Write Neither impl AuthDisableRequest AuthDisableResponse
-    "/etcdserverpb.Auth/AuthStatus"           Plain Continues Refuses Read  Neither impl AuthStatusRequest AuthStatusResponse
-    "/etcdserverpb.Auth/Authenticate"         Plain Continues Refuses Read  Neither impl AuthenticateRequest AuthenticateResponse
-    "/etcdserverpb.Auth/UserAdd"              Plain Continues Refuses Write Neither impl AuthUserAddRequest AuthUserAddResponse
-    "/etcdserverpb.Auth/UserGet"              Plain Continues Refuses Read  Neither impl AuthUserGetRequest AuthUserGetResponse
-    "/etcdserverpb.Auth/UserList"             Plain Continues Refuses Read  Neither impl AuthUserListRequest AuthUserListResponse
-    "/etcdserverpb.Auth/UserDelete"           Plain Continues Refuses Write Neither impl AuthUserDeleteRequest AuthUserDeleteResponse
-    "/etcdserverpb.Auth/UserChangePassword"   Plain Continues Refuses Write Neither impl AuthUserChangePasswordRequest AuthUserChangePasswordResponse
-    "/etcdserverpb.Auth/UserGrantRole"        Plain Continues Refuses Write Neither impl AuthUserGrantRoleRequest AuthUserGrantRoleResponse
-    "/etcdserverpb.Auth/UserRevokeRole"       Plain Continues Refuses Write Neither impl AuthUserRevokeRoleRequest AuthUserRevokeRoleResponse
-    "/etcdserverpb.Auth/RoleAdd"              Plain Continues Refuses Write Neither impl AuthRoleAddRequest AuthRoleAddResponse
-    "/etcdserverpb.Auth/RoleGet"              Plain Continues Refuses Read  Neither impl AuthRoleGetRequest AuthRoleGetResponse
-    "/etcdserverpb.Auth/RoleList"             Plain Continues Refuses Read  Neither impl AuthRoleListRequest AuthRoleListResponse
-    "/etcdserverpb.Auth/RoleDelete"           Plain Continues Refuses Write Neither impl AuthRoleDeleteRequest AuthRoleDeleteResponse
-    "/etcdserverpb.Auth/RoleGrantPermission"  Plain Continues Refuses Write Neither impl AuthRoleGrantPermissionRequest AuthRoleGrantPermissionResponse
-    "/etcdserverpb.Auth/RoleRevokePermission" Plain Continues Refuses Write Neither impl AuthRoleRevokePermissionRequest AuthRoleRevokePermissionResponse
+    "/etcdserverpb.Auth/AuthEnable"           Plain Continues Refuses Write Neither None impl AuthEnableRequest AuthEnableResponse
+    "/etcdserverpb.Auth/AuthDisable"          Plain Continues Refuses Write Neither None impl AuthDisableRequest AuthDisableResponse
+    "/etcdserverpb.Auth/AuthStatus"           Plain Continues Refuses Read  Neither None impl AuthStatusRequest AuthStatusResponse
+    "/etcdserverpb.Auth/Authenticate"         Plain Continues Refuses Read  Neither None impl AuthenticateRequest AuthenticateResponse
+    "/etcdserverpb.Auth/UserAdd"              Plain Continues Refuses Write Neither None impl AuthUserAddRequest AuthUserAddResponse
+    "/etcdserverpb.Auth/UserGet"              Plain Continues Refuses Read  Neither None impl AuthUserGetRequest AuthUserGetResponse
+    "/etcdserverpb.Auth/UserList"             Plain Continues Refuses Read  Neither None impl AuthUserListRequest AuthUserListResponse
+    "/etcdserverpb.Auth/UserDelete"           Plain Continues Refuses Write Neither None impl AuthUserDeleteRequest AuthUserDeleteResponse
+    "/etcdserverpb.Auth/UserChangePassword"   Plain Continues Refuses Write Neither None impl AuthUserChangePasswordRequest AuthUserChangePasswordResponse
+    "/etcdserverpb.Auth/UserGrantRole"        Plain Continues Refuses Write Neither None impl AuthUserGrantRoleRequest AuthUserGrantRoleResponse
+    "/etcdserverpb.Auth/UserRevokeRole"       Plain Continues Refuses Write Neither None impl AuthUserRevokeRoleRequest AuthUserRevokeRoleResponse
+    "/etcdserverpb.Auth/RoleAdd"              Plain Continues Refuses Write Neither None impl AuthRoleAddRequest AuthRoleAddResponse
+    "/etcdserverpb.Auth/RoleGet"              Plain Continues Refuses Read  Neither None impl AuthRoleGetRequest AuthRoleGetResponse
+    "/etcdserverpb.Auth/RoleList"             Plain Continues Refuses Read  Neither None impl AuthRoleListRequest AuthRoleListResponse
+    "/etcdserverpb.Auth/RoleDelete"           Plain Continues Refuses Write Neither None impl AuthRoleDeleteRequest AuthRoleDeleteResponse
+    "/etcdserverpb.Auth/RoleGrantPermission"  Plain Continues Refuses Write Neither None impl AuthRoleGrantPermissionRequest AuthRoleGrantPermissionResponse
+    "/etcdserverpb.Auth/RoleRevokePermission" Plain Continues Refuses Write Neither None impl AuthRoleRevokePermissionRequest AuthRoleRevokePermissionResponse
 
-    "/v3lockpb.Lock/Lock"   Contest Ends Refuses Write Both    impl LockRequest LockResponse
-    "/v3lockpb.Lock/Unlock" Urgent  Ends Refuses Write Request -    UnlockRequest UnlockResponse
+    "/v3lockpb.Lock/Lock"   Contest Ends Refuses Write Both    None impl LockRequest LockResponse
+    "/v3lockpb.Lock/Unlock" Urgent  Ends Refuses Write Request None -    UnlockRequest UnlockResponse
 
-    "/v3electionpb.Election/Campaign" Contest Ends Refuses Write     Both    - CampaignRequest CampaignResponse
-    "/v3electionpb.Election/Proclaim" Plain   Ends Refuses Write     Request - ProclaimRequest ProclaimResponse
-    "/v3electionpb.Election/Leader"   Plain   Ends Refuses Read      Both    - LeaderRequest LeaderResponse
-    "/v3electionpb.Election/Resign"   Urgent  Ends Refuses Write     Request - ResignRequest ResignResponse
-    "/v3electionpb.Election/Observe"  Events  Ends Refuses LocalRead Both    - LeaderRequest LeaderResponse
+    "/v3electionpb.Election/Campaign" Contest Ends Refuses Write     Both    None - CampaignRequest CampaignResponse
+    "/v3electionpb.Election/Proclaim" Plain   Ends Refuses Write     Request None - ProclaimRequest ProclaimResponse
+    "/v3electionpb.Election/Leader"   Plain   Ends Refuses Read      Both    None - LeaderRequest LeaderResponse
+    "/v3electionpb.Election/Resign"   Urgent  Ends Refuses Write     Request None - ResignRequest ResignResponse
+    "/v3electionpb.Election/Observe"  Events  Ends Refuses LocalRead Both    None - LeaderRequest LeaderResponse
 
-    "/grpc.health.v1.Health/Check" Urgent Continues Refuses LocalRead Neither - HealthCheckRequest HealthCheckResponse
-    "/grpc.health.v1.Health/List"  Urgent Continues Refuses LocalRead Neither - HealthListRequest HealthListResponse
-    "/grpc.health.v1.Health/Watch" Urgent Continues Refuses LocalRead Neither - HealthCheckRequest HealthCheckResponse
+    "/grpc.health.v1.Health/Check" Urgent Continues Refuses LocalRead Neither None - HealthCheckRequest HealthCheckResponse
+    "/grpc.health.v1.Health/List"  Urgent Continues Refuses LocalRead Neither None - HealthListRequest HealthListResponse
+    "/grpc.health.v1.Health/Watch" Urgent Continues Refuses LocalRead Neither None - HealthCheckRequest HealthCheckResponse
 } } }
 
 /// One row of the table.
@@ -80,10 +80,11 @@ pub struct Properties {
     pub at_learner: AtLearner,
     pub effect: Effect,
     pub keys_in: KeysIn,
+    pub reserve: Reserve,
 }
 
 macro_rules! lookup {
-    ($($path:literal $traffic:ident $behind:ident $learner:ident $effect:ident $keys:ident $_impl:tt $_q:ident $_a:ident)*) => {
+    ($($path:literal $traffic:ident $behind:ident $learner:ident $effect:ident $keys:ident $reserve:ident $_impl:tt $_q:ident $_a:ident)*) => {
         impl Properties {
             /// The row of the method with this path; `None` if there is no such method.
             #[inline]
@@ -95,6 +96,7 @@ macro_rules! lookup {
                         at_learner: AtLearner::$learner,
                         effect: Effect::$effect,
                         keys_in: KeysIn::$keys,
+                        reserve: Reserve::$reserve,
                     }),)*
                     _ => None,
                 }
@@ -176,4 +178,17 @@ pub enum KeysIn {
     Request,
     Response,
     Both,
+}
+
+/// The memory that the proxy reserves for a call before it knows the length of the answer.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Reserve {
+    /// The answer is short as a rule, or the call may wait for ever, as a lock does.
+    None,
+    /// That for a long answer.
+    Long,
+    /// That for a long answer, unless the range is a single key.
+    OfRange,
+    /// That for a long answer if an operation may return many keys.
+    OfTxn,
 }

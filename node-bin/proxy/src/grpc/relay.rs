@@ -19,6 +19,7 @@ use kvstore::{
     pb::etcdserverpb::{
         LeaseKeepAliveRequest, RangeRequest, RequestOp, TxnRequest, request_op::Request as Op,
     },
+    pb::method_table::{Properties, Reserve},
 };
 use node_api::grpc::{
     caller::Caller,
@@ -124,7 +125,7 @@ pub(super) async fn before<T>(
 }
 
 /// What a call takes of the budget before the length of its answer is known. A call for single keys is a small one, and
-/// passes the lists. `None` for methods that have short answers, or that wait for ever as locks do.
+/// passes the lists.
 fn expected_bytes(path: &str, request: &Bytes) -> Option<usize> {
     let is_long = |op: &RequestOp| match &op.request {
         Some(Op::RequestRange(range)) => !range.range_end.is_empty(),
@@ -132,17 +133,17 @@ fn expected_bytes(path: &str, request: &Bytes) -> Option<usize> {
         Some(Op::RequestDeleteRange(delete)) => delete.prev_kv && !delete.range_end.is_empty(),
         Some(Op::RequestTxn(_)) => true,
     };
-    let is_long = match path {
-        RangeRequest::PATH => {
+    let is_long = match Properties::of(path)?.reserve {
+        Reserve::OfRange => {
             RangeRequest::decode(request.clone()).is_ok_and(|range| !range.range_end.is_empty())
         }
-        TxnRequest::PATH => {
+        Reserve::OfTxn => {
             check::encoded_txn(request, 0).is_ok()
                 && TxnRequest::decode(request.clone())
                     .is_ok_and(|txn| txn.success.iter().chain(&txn.failure).any(is_long))
         }
-        _ if path.ends_with("/RangeStream") || path.ends_with("/Snapshot") => true,
-        _ => return None,
+        Reserve::Long => true,
+        Reserve::None => return None,
     };
     Some(if is_long { *WINDOW_BYTES } else { SMALL_BYTES })
 }
