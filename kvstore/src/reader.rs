@@ -143,7 +143,10 @@ impl Reader {
             }
         }
         let view = published.state.keyspace.view(request.revision);
-        range(&limited(view.paced(&self.cancellation)), request)
+        range(
+            &limited(view.with_cancellation(&self.cancellation)),
+            request,
+        )
     }
 
     /// Decides the revision of a range, and reads nothing yet. Continue with [`answer`](Self::answer).
@@ -168,7 +171,10 @@ impl Reader {
     pub fn range_part(&self, request: &RangeRequest) -> Result<RangeResponse, ApplyError> {
         let published = self.shared.load();
         let view = published.state.keyspace.view(request.revision);
-        range(&view.within_limit().paced(&self.cancellation), request)
+        range(
+            &view.within_limit().with_cancellation(&self.cancellation),
+            request,
+        )
     }
 
     /// As [`range_part`](Self::range_part), but the part also ends with the record that makes it `bytes` long.
@@ -189,14 +195,21 @@ impl Reader {
             limit: i64::try_from(keys).unwrap_or(i64::MAX),
             ..request.clone()
         };
-        range(&view.within_limit().paced(&self.cancellation), &request)
+        range(
+            &view.within_limit().with_cancellation(&self.cancellation),
+            &request,
+        )
     }
 
     /// Executes a transaction that consists only of ranges (see [`is_read_only`](crate::is_read_only)) at the current
     /// revision.
     pub fn txn_read_only(&self, request: &TxnRequest) -> Result<TxnResponse, ApplyError> {
         let published = self.shared.load();
-        let mut view = published.state.keyspace.view(0).paced(&self.cancellation);
+        let mut view = published
+            .state
+            .keyspace
+            .view(0)
+            .with_cancellation(&self.cancellation);
         txn_read_only(&mut view, request, &mut Reads::at_once())
     }
 
@@ -214,7 +227,11 @@ impl Reader {
     /// Those of [`range`](Self::range).
     pub fn defer_txn(&self, request: &TxnRequest) -> Result<Deferred, ApplyError> {
         let (published, mut reads) = (self.shared.load(), Reads::within(0));
-        let mut view = published.state.keyspace.view(0).paced(&self.cancellation);
+        let mut view = published
+            .state
+            .keyspace
+            .view(0)
+            .with_cancellation(&self.cancellation);
         let response = txn_read_only(&mut view, request, &mut reads)?;
         Ok(reads.defer(Op::ResponseTxn(response), &published.state.answered))
     }
@@ -283,7 +300,11 @@ impl Reader {
         visit: &mut dyn FnMut(&[u8], u64),
     ) -> Result<(), ApplyError> {
         let published = self.shared.load();
-        let view = published.state.keyspace.view(0).paced(&self.cancellation);
+        let view = published
+            .state
+            .keyspace
+            .view(0)
+            .with_cancellation(&self.cancellation);
         view.each_size(interval, visit)
     }
 

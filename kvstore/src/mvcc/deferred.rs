@@ -195,7 +195,7 @@ impl ReadPin {
             return Err(ApplyError::Compacted);
         };
         pin.advance(Instant::now());
-        let view = keyspace.unpinned_view().paced(cancellation);
+        let view = keyspace.unpinned_view().with_cancellation(cancellation);
         // The floor rises before rows are deleted. So it is checked after the view is taken.
         if keyspace.index.floor() > self.at {
             return Err(ApplyError::Compacted);

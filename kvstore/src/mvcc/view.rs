@@ -107,7 +107,7 @@ impl<'k> ReadView<'k> {
     }
 
     /// Lets `cancellation` interrupt the reads.
-    pub(crate) fn paced(mut self, cancellation: &Pace) -> Self {
+    pub(crate) fn with_cancellation(mut self, cancellation: &Pace) -> Self {
         self.set_cancellation(cancellation);
         self
     }

@@ -97,6 +97,7 @@ impl Identities {
     }
 
     /// Adds further keys.
+    #[doc(hidden)]
     pub fn add(&mut self, more: Identities) {
         self.0.extend(more.0);
     }

@@ -60,7 +60,7 @@ const NO_AUTH: &str = "etcdserver: authentication is not enabled";
 pub struct Client {
     shared: Arc<Shared>,
     pub(crate) timeout: Duration,
-    patience: Duration,
+    retry_timeout: Duration,
     /// Time after which a member that has not answered is left.
     pub(crate) attempt_timeout: Duration,
     pub(crate) metadata: HeaderMap,
@@ -124,7 +124,7 @@ impl Client {
     pub fn new(config: Config) -> Result<Client> {
         Ok(Client {
             timeout: config.timeout,
-            patience: Duration::MAX,
+            retry_timeout: Duration::MAX,
             attempt_timeout: Duration::MAX,
             metadata: HeaderMap::new(),
             namespace: Namespace::default(),
@@ -160,9 +160,9 @@ impl Client {
     /// A clone that begins no further attempt after this time. With a long timeout, it waits for a member that works on
     /// its call, but not for one that is down.
     #[doc(alias = "retry_timeout")]
-    pub fn with_patience(&self, patience: Duration) -> Client {
+    pub fn with_patience(&self, retry_timeout: Duration) -> Client {
         Client {
-            patience,
+            retry_timeout,
             ..self.clone()
         }
     }
@@ -245,7 +245,7 @@ impl Client {
                 Err(error) if error.is_transient() => error,
                 outcome => return outcome,
             };
-            if begun.elapsed() >= self.patience.min(LEADER_CHANGE_MAX)
+            if begun.elapsed() >= self.retry_timeout.min(LEADER_CHANGE_MAX)
                 || (self.shared.members.slot(&self.shared.config).await).is_err()
             {
                 return Err(error);
@@ -291,7 +291,7 @@ impl Client {
         }
     }
 
-    /// Returns `None` when the patience is over.
+    /// Returns `None` when the time for retries is over.
     async fn attempts(
         &self,
         path: &str,
@@ -333,7 +333,7 @@ impl Client {
             let is_leaderless = error.is_leaderless();
             *last = Some(error);
             // If no member has a leader, the last attempt may as well wait for one.
-            if begun.elapsed() >= self.patience
+            if begun.elapsed() >= self.retry_timeout
                 && !(is_leaderless && mem::take(&mut policy.needs_leader))
             {
                 return None;

@@ -20,18 +20,18 @@ const WAITING_MAX: usize = 1000;
 /// Hashes and verifies passwords.
 pub struct Passwords {
     cost: u32,
-    patience: Duration,
+    timeout: Duration,
     places: Arc<Semaphore>,
     waiting: Arc<Semaphore>,
 }
 
 impl Passwords {
-    /// `cost` is `--bcrypt-cost`. A caller that has waited for `patience` gets `TooManyRequests`.
-    pub fn new(cost: u32, patience: Duration) -> Passwords {
+    /// `cost` is `--bcrypt-cost`. A caller that has waited for `timeout` gets `TooManyRequests`.
+    pub fn new(cost: u32, timeout: Duration) -> Passwords {
         let cores = thread::available_parallelism().map_or(1, NonZero::get);
         Passwords {
             cost,
-            patience,
+            timeout,
             places: Arc::new(Semaphore::new((cores / 2).max(1))),
             waiting: Arc::new(Semaphore::new(WAITING_MAX)),
         }
@@ -63,7 +63,7 @@ impl Passwords {
         let waiting = self.waiting.try_acquire();
         let waiting = waiting.map_err(|_| MemberError::TooManyRequests)?;
         let place = Arc::clone(&self.places).acquire_owned();
-        let place = tokio::time::timeout(self.patience, place).await;
+        let place = tokio::time::timeout(self.timeout, place).await;
         let place = place.map_err(|_| MemberError::TooManyRequests)?;
         drop(waiting);
         let holding = move || {

@@ -1,4 +1,6 @@
 //! TCP relays with a rate and a delay. Each direction of a relay is one link, which its connections share.
+//!
+//! The kit's relay holds or drops the bytes of one connection. It has no queue in which bytes travel.
 
 use std::{
     io,
