@@ -188,11 +188,18 @@ pub fn measure(
         for case in cases {
             let (mut of_ours, mut of_theirs) = (Vec::new(), Vec::new());
             for _ in 0..if case.once { 1 } else { ROUNDS } {
-                for (cluster, figures) in [(&mut ours, &mut of_ours), (&mut theirs, &mut of_theirs)]
-                {
-                    let figure = round(cluster, case, authority.as_deref(), &clients);
-                    figures.push(figure.map_err(|error| format!("{}: {error}", case.name))?);
+                let run = |cluster: &mut Cluster, name| {
+                    let figures = round(cluster, case, authority.as_deref(), &clients);
+                    figures.map_err(|error| format!("{}, {name}: {error}", case.name))
+                };
+                of_ours.push(run(&mut ours, "ours")?);
+                let mut figures = run(&mut theirs, baseline.name);
+                // Go's proxy ends a watch stream that is full for 50 ms, and that says nothing about ours.
+                if let (Err(error), GO, false) = (&figures, baseline.name, case.once) {
+                    println!("{error}; the round is repeated");
+                    figures = run(&mut theirs, GO);
                 }
+                of_theirs.push(figures?);
             }
             report.add(case.name, &of_ours, &of_theirs);
         }
