@@ -76,7 +76,7 @@ fn rounded(value: f64) -> String {
 pub fn rounded_ratio(ratio: f64) -> String {
     match ratio {
         10.0.. => format!("{ratio:.0}"),
-        0.1.. => format!("{ratio:.2}"),
+        0.0995.. => format!("{ratio:.2}"),
         _ => rounded(format!("{ratio:.1e}").parse().unwrap_or(ratio)),
     }
 }

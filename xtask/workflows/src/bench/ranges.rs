@@ -90,7 +90,8 @@ fn round(
         NoisyCost.of("put p99, ms", percentile(&mut puts, 0.99) / 1e3),
         Detail.of("longest put, ms", percentile(&mut puts, 1.0) / 1e3),
         Detail.of("longest /health, ms", percentile(&mut healths, 1.0) / 1e3),
-        Rate.of("reads", reads as f64),
+        // A rate of zero would fail.
+        (if readers == 0 { Detail } else { Rate }).of("reads", reads as f64),
         Detail.of("leader changes", after.0 - before.0),
         Detail.of("late heartbeats", after.1 - before.1),
     ])

@@ -114,7 +114,11 @@ impl StormResult {
                 "longest answer of a peer port, ms",
                 self.observed.peer_port.ms(1.0),
             ),
-            ("the busy clients get, MB/s", self.busy_mb_per_second()),
+            // Rounded, because a few errors are not worth a figure.
+            (
+                "the busy clients get, MB/s",
+                (self.busy_mb_per_second() * 100.0).round() / 100.0,
+            ),
         ];
         let figure = |(name, value)| match self.lost {
             Some(_) => Plain.of(name, f64::INFINITY),
