@@ -47,7 +47,7 @@ const CASES: [(&str, Case); 15] = [
     ("light: backup away", ("", backup_away, "EtcdBackupBehind")),
     ("load: hanging disk", ("", hanging_disk, "EtcdMemberUnwell EtcdFollowerBehind")),
     ("load: slow database", ("", slow_database, "EtcdStoreBehind")),
-    ("load: full queue", ("--raft-read-timeout=300s --raft-write-timeout=300s", full_queue, "EtcdMessagesDropped")),
+    ("load: full queue", ("--raft-read-timeout=300s --raft-write-timeout=300s --max-request-bytes=60000000", full_queue, "EtcdMessagesDropped")),
     ("load: free space", ("", free_space, "etcdDatabaseHighFragmentationRatio")),
 ];
 
@@ -348,10 +348,19 @@ fn slow_database(stage: &mut Stage) -> Outcome {
     stage.until_fired(|_| Ok(()))
 }
 
-/// The long timeouts keep the streams to a member that reads nothing.
+/// The long timeouts keep the streams to a member that reads nothing. Flow control allows 32 MiB in flight and one more
+/// append, so only a huge entry overflows the queue of 64 MiB.
 fn full_queue(stage: &mut Stage) -> Outcome {
+    let client = Client::lazy(&stage.first)?;
+    let put = |megabytes| block_on(client.put("large", vec![b'v'; megabytes * MEGABYTE]));
+    // The window grows by what is acknowledged.
+    put(32)?;
+    block_on(Client::lazy(&stage.cluster.members[LAST].client_url)?.get("absent"))?;
     stage.cluster.members[LAST].process()?.signal("STOP")?;
-    let _load = Puts::start(&stage.first, 2, MEGABYTE, 50)?;
+    // The first blocks the stream, and the second stays in the queue.
+    for megabytes in [15, 15, 55] {
+        put(megabytes)?;
+    }
     stage.until_fired(|_| Ok(()))?;
     stage.cluster.members[LAST].process()?.signal("CONT")
 }
