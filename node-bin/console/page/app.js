@@ -11,7 +11,7 @@ import { clock } from "./units.js";
 
 const PAUSE_MS = 5000;
 /** The member waits up to 4 s for the others. */
-const PATIENCE_MS = 15000;
+const TIMEOUT_MS = 15000;
 
 const dialog = /** @type {HTMLDialogElement} */ (byId("dialog"));
 const namesDialog = /** @type {HTMLDialogElement} */ (byId("names-dialog"));
@@ -108,7 +108,7 @@ async function refresh() {
   isAsking = true;
   let trouble = "";
   try {
-    const response = await fetch("console/data", { signal: AbortSignal.timeout(PATIENCE_MS) });
+    const response = await fetch("console/data", { signal: AbortSignal.timeout(TIMEOUT_MS) });
     if (!response.ok) throw new Error(`status ${response.status}`);
     const data = await response.json();
     if (!isPaused) show(data);

@@ -1,9 +1,10 @@
 //! The numbers of this member. They come from the text of its `/metrics`, through the code that also reads Go's members.
 //!
-//! Invariant: one reading is taken at a time, on a blocking thread, also if its caller has left.
+//! Invariant: one reading is taken at a time, on a thread of its own, also if its caller has left.
 
 use std::{
     sync::Arc,
+    thread,
     time::{Duration, SystemTime},
 };
 
@@ -66,12 +67,19 @@ impl LocalMetrics {
         let mut history = self.history.clone().lock_owned().await;
         let (metrics, leases) = (self.metrics.clone(), self.reader.leases());
         let is_downgrading = self.reader.membership().downgrade().is_some();
-        let read = spawn_blocking(move || {
+        let read = move || {
             let (at, text) = (unix_time(), metrics.render_brief());
             let mut now = Reading::from_metrics(&text, at).ok_or("it has no metrics of raft")?;
             (now.leases, now.is_downgrading) = (Some(leases.read().len() as f64), is_downgrading);
             Ok(then(&mut history, now, Extras::from_metrics(&text)))
+        };
+        // The allocator keeps freed memory for each thread. The pool's threads take turns, and the checks of the disk keep
+        // them alive, so each would keep the memory of a reading.
+        let on_new_thread = spawn_blocking(|| {
+            let thread = thread::Builder::new().name("console".into()).spawn(read);
+            let thread = thread.map_err(|error| format!("it cannot start a thread: {error}"))?;
+            thread.join().map_err(|_| "its reading has panicked")?
         });
-        read.await.map_err(|error| error.to_string())?
+        on_new_thread.await.map_err(|error| error.to_string())?
     }
 }
