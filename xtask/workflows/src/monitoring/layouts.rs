@@ -97,6 +97,19 @@ struct Operator<'a, 'd> {
 struct Advice(String);
 
 impl Advice {
+    /// A finding of one of these checks, about this member if there is one. No other member may be blamed.
+    fn find(report: &Value, ids: &[&str], name: Option<&str>) -> Option<Advice> {
+        let mut findings = report["findings"].as_array()?.iter();
+        let fits = |finding: &Value| name.is_none() || finding["member"].as_str() == name;
+        let blames_other = |finding: &Value| !finding["member"].is_null() && !fits(finding);
+        if findings.clone().any(blames_other) {
+            return None;
+        }
+        let finding = findings.find(|any| fits(any) && ids.iter().any(|id| any["id"] == *id))?;
+        let steps = finding["do"].as_array()?.iter().filter_map(Value::as_str);
+        Some(Advice(Vec::from_iter(steps).join(" ")))
+    }
+
     /// Fails unless it has these words. The caller then does what they say.
     fn says(&self, words: &str) -> Outcome {
         let has = self.0.contains(words).then_some(());
@@ -219,28 +232,20 @@ impl Operator<'_, '_> {
         })
     }
 
-    /// Waits for a finding of one of these checks, about this member if there is one. No other member may be blamed.
+    /// As [`until`](Self::until), while [`LEADER`] leads. On a busy machine, a new partition can cause an election.
+    fn until_led<T>(&mut self, options: &str, found: impl Fn(&Value) -> Option<T>) -> Outcome<T> {
+        eventually(DEADLINE, || {
+            self.lead()?;
+            let report = self.doctor(options)?;
+            found(&report).ok_or_else(|| format!("doctor {options} says {report}"))
+        })
+    }
+
+    /// Waits for [a finding](Advice::find).
     fn advice(&self, ids: &[&str], about: Option<usize>) -> Outcome<Advice> {
         let name = about.map(|at| self.name(at));
-        self.until("--sample=4s", |report| {
-            let mut findings = report["findings"].as_array()?.iter();
-            let fits =
-                |finding: &Value| name.is_none() || finding["member"].as_str() == name.as_deref();
-            if !findings
-                .clone()
-                .all(|any| any["member"].is_null() || fits(any))
-            {
-                return None;
-            }
-            let finding =
-                findings.find(|any| fits(any) && ids.iter().any(|id| any["id"] == *id))?;
-            let steps: Vec<_> = finding["do"]
-                .as_array()?
-                .iter()
-                .filter_map(Value::as_str)
-                .collect();
-            Some(Advice(steps.join(" ")))
-        })
+        let found = |report: &Value| Advice::find(report, ids, name.as_deref());
+        self.until("--sample=4s", found)
     }
 
     /// The positions of all members but this one.
@@ -295,9 +300,10 @@ fn ended(operator: &mut Operator<'_, '_>) -> Outcome {
 
 fn cut_off(operator: &mut Operator<'_, '_>) -> Outcome {
     operator.deployment.partition(&[operator.others(FAULTY)])?;
-    operator
-        .advice(&["cut-off", "reach"], Some(FAULTY))?
-        .says("network")?;
+    // A forwarded port must reach the leader: Go's followers keep a silent link for minutes.
+    let name = operator.name(FAULTY);
+    let found = |report: &Value| Advice::find(report, &["cut-off", "reach"], Some(&name));
+    operator.until_led("--sample=4s", found)?.says("network")?;
     operator.deployment.heal();
     Ok(())
 }
@@ -369,12 +375,8 @@ fn apart(operator: &mut Operator<'_, '_>) -> Outcome {
         .map(|at| vec![LEADER, at])
         .collect();
     operator.deployment.partition(&pairs)?;
-    eventually(DEADLINE, || {
-        // On a busy machine, the begin of a partition can cause an election.
-        operator.lead()?;
-        let said = operator.doctor(&restart)?;
-        let is_told = said["answer"] != "yes" && said["why"].to_string().contains("between");
-        ensure(is_told, || format!("doctor says {said}"))
+    operator.until_led(&restart, |said| {
+        (said["answer"] != "yes" && said["why"].to_string().contains("between")).then_some(())
     })?;
     operator.deployment.heal();
     operator.until(&restart, answers("yes"))?;
