@@ -14,7 +14,10 @@ use std::{
     os::unix::fs::symlink,
     path::{Path, PathBuf},
     process::Command,
+    sync::Arc,
 };
+
+use signal_hook::consts::SIGINT;
 
 use crate::{
     arguments::Arguments,
@@ -39,6 +42,9 @@ pub fn clients(mut args: Arguments) -> Outcome {
     if let Some(part) = part.as_ref().filter(|part| *part != "faults") {
         return Err(format!("there is no part `{part}`, only `faults`"));
     }
+    // A shell starts a background job with SIGINT ignored. Clients would inherit that, but they inherit no handler.
+    signal_hook::flag::register_conditional_default(SIGINT, Arc::new(true.into()))
+        .map_err(|error| format!("cannot handle SIGINT: {error}"))?;
     let server = workspace::build_server()?;
     if part.is_some() {
         return faults::faults(
