@@ -28,7 +28,7 @@ const WINDOW: u64 = 256;
 /// If no message was acknowledged for this long, the missing ones are sent again.
 const REPEAT: Duration = Duration::from_millis(200);
 /// The pump fails after this time.
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 /// How long a finished process still answers, because its last acknowledgement may be lost.
 const LINGER: Duration = Duration::from_millis(600);
 /// Any number that both processes use. A member of another cluster is refused.
@@ -170,7 +170,7 @@ pub(crate) async fn pump(arguments: &[String]) -> Result<String, Box<dyn Error>>
         received: 0,
         remote_is_done: false,
     };
-    let outcome = timeout(PATIENCE, pump.run(events)).await;
+    let outcome = timeout(TIMEOUT, pump.run(events)).await;
 
     transport.stop().await;
     outcome.map_err(|_| "gave up: the other end does not answer")??;

@@ -50,7 +50,7 @@ static ALLOCATOR: Counting = Counting;
 
 const SPOKES: u64 = 8;
 /// A test that waits this long has failed.
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 const IDLE_PEER_BYTES_MAX: usize = 256 << 10;
 /// For a payload of 256 bytes. A read buffer has at least 8 KiB.
 const KEPT_MESSAGE_BYTES_MAX: usize = 1 << 10;
@@ -73,7 +73,7 @@ impl Counter {
                 self.came.notified().await;
             }
         };
-        timeout(PATIENCE, came).await.expect("all messages in time");
+        timeout(TIMEOUT, came).await.expect("all messages in time");
     }
 }
 
@@ -130,7 +130,7 @@ impl Member {
                 let _ = timeout(Duration::from_millis(20), other.raft.came.notified()).await;
             }
         };
-        timeout(PATIENCE, reaching).await.expect("a stream in time");
+        timeout(TIMEOUT, reaching).await.expect("a stream in time");
     }
 
     /// Sends prepared messages, and waits until all of them have arrived.
@@ -199,7 +199,7 @@ async fn an_idle_peer_is_small_and_a_message_takes_one_allocation() {
             tokio::time::sleep(Duration::from_millis(200)).await;
         }
     };
-    let idle = timeout(PATIENCE, shrunk)
+    let idle = timeout(TIMEOUT, shrunk)
         .await
         .expect("an idle peer gives back what it took");
     println!("{idle} bytes for an idle peer");

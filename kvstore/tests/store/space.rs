@@ -14,7 +14,7 @@ use testkit::request;
 
 use crate::common::*;
 
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 fn defragment(reader: &Reader) -> mpsc::Receiver<Result<(), FatalError>> {
     let (ended, end) = mpsc::channel();
@@ -23,7 +23,7 @@ fn defragment(reader: &Reader) -> mpsc::Receiver<Result<(), FatalError>> {
 }
 
 fn await_obstacle(reader: &Reader, obstacle: Obstacle) {
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TIMEOUT;
     while reader.defragmentation_obstacle() != Some(obstacle) {
         assert!(Instant::now() < deadline, "no {obstacle:?}");
         yield_now();
@@ -47,7 +47,7 @@ fn a_defragmentation_waits_for_an_image_and_then_frees_its_pages() {
     await_obstacle(&reader, Obstacle::OldPages);
     assert!(end.try_recv().is_err());
     drop(image);
-    assert_eq!(end.recv_timeout(PATIENCE), Ok(Ok(())));
+    assert_eq!(end.recv_timeout(TIMEOUT), Ok(Ok(())));
     assert!(reader.size() < 1_000_000, "{}", reader.size());
     assert_eq!(reader.defragmentation_obstacle(), None);
 }
@@ -64,7 +64,7 @@ fn a_defragmentation_waits_for_an_answer_that_holds_a_compaction_back() {
     await_obstacle(&reader, Obstacle::OldRevision);
     assert!(end.try_recv().is_err());
     drop(list);
-    assert_eq!(end.recv_timeout(PATIENCE), Ok(Ok(())));
+    assert_eq!(end.recv_timeout(TIMEOUT), Ok(Ok(())));
     assert!(reader.size() < 200_000, "{}", reader.size());
 }
 
@@ -90,11 +90,11 @@ fn a_compacted_value_is_in_no_image_and_after_a_defragmentation_not_in_the_file(
     log.compact(revision).unwrap();
     let end = defragment(&reader);
     drop(image);
-    assert_eq!(earlier.recv_timeout(PATIENCE), Ok(Ok(())));
+    assert_eq!(earlier.recv_timeout(TIMEOUT), Ok(Ok(())));
     await_obstacle(&reader, Obstacle::OldRevision);
     assert!(has_secret(&std::fs::read(&path).unwrap()));
     drop(list);
-    assert_eq!(end.recv_timeout(PATIENCE), Ok(Ok(())));
+    assert_eq!(end.recv_timeout(TIMEOUT), Ok(Ok(())));
     let mut backup = Vec::new();
     reader.image().unwrap().write_to(&mut backup).unwrap();
     assert!(!has_secret(&backup) && !has_secret(&std::fs::read(&path).unwrap()));
@@ -127,7 +127,7 @@ fn a_compaction_beside_an_image_stays_below_the_quota() {
     log.store.flush().unwrap();
     assert!(reader.size() < QUOTA * 95 / 100, "{}", reader.size());
     drop(image);
-    assert_eq!(end.recv_timeout(PATIENCE), Ok(Ok(())));
+    assert_eq!(end.recv_timeout(TIMEOUT), Ok(Ok(())));
     assert_eq!(reader.finished_compaction(), revision);
     assert!(reader.size() < QUOTA * 70 / 100, "{}", reader.size());
     assert_eq!(log.show(&request::range("beside", "")), "beside=it");

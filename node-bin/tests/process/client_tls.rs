@@ -21,7 +21,7 @@ use crate::{
 const SECURE: &str = "serving client traffic securely";
 
 /// Timeout of a request.
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A member whose client and metrics URLs are https.
 struct Secure {
@@ -323,8 +323,8 @@ fn rejected_connections_are_logged_with_etcd_s_words_and_fields() {
     let runtime = tokio::runtime::Runtime::new().unwrap();
     let connect = |settings| {
         let tls = Tls::load(settings, &SharedRecorder::default()).unwrap();
-        let client = Client::over(Arc::new(TlsConnector::new(tls)), PATIENCE);
-        let answer = client.get(&url, HeaderMap::new(), PATIENCE, 4096);
+        let client = Client::over(Arc::new(TlsConnector::new(tls)), TIMEOUT);
+        let answer = client.get(&url, HeaderMap::new(), TIMEOUT, 4096);
         runtime.block_on(answer).unwrap_err();
     };
     let mut logged = |error: &str| {

@@ -216,14 +216,14 @@ fn requests_that_wait_for_a_silent_member_leave_connections_for_probes() {
 
 /// Sends this answer to each request for a reading, and keeps its connection open. Closes all others.
 fn answer_readings(listener: &TcpListener, answer: &str, has_ended: &mpsc::Receiver<()>) {
-    let (mut open, patience) = (Vec::new(), Some(Duration::from_secs(1)));
+    let (mut open, timeout) = (Vec::new(), Some(Duration::from_secs(1)));
     while has_ended.try_recv() == Err(TryRecvError::Empty) {
         let Ok((mut stream, _)) = listener.accept() else {
             thread::sleep(Duration::from_millis(10));
             continue;
         };
-        stream.set_read_timeout(patience).unwrap();
-        stream.set_write_timeout(patience).unwrap();
+        stream.set_read_timeout(timeout).unwrap();
+        stream.set_write_timeout(timeout).unwrap();
         let first = BufReader::new(&stream).lines().next();
         if first.is_some_and(|line| line.is_ok_and(|line| line.contains("/console/reading"))) {
             // The member stops reading at its limit.

@@ -72,7 +72,7 @@ const UNMOVED: [(&str, &str); 26] = [
 ];
 
 /// Time after which no further round of load and faults begins.
-const PATIENCE: Duration = Duration::from_secs(240);
+const TIMEOUT: Duration = Duration::from_secs(240);
 
 /// The declared metrics that have not shown a useful value yet, with what they lack.
 struct Waiting(BTreeMap<&'static str, &'static str>);
@@ -283,7 +283,7 @@ fn with_load_and_faults_every_metric_moves_and_fits_its_buckets() {
     let mut waiting = Waiting(moving.map(|name| (name, "is missing")).collect());
     let begun = Instant::now();
     while !waiting.0.is_empty() {
-        assert!(begun.elapsed() < PATIENCE, "{:#?}", waiting.0);
+        assert!(begun.elapsed() < TIMEOUT, "{:#?}", waiting.0);
         leader_first(&mut members);
         load(&cluster, &members[0], &mut waiting);
         mistakes(&members[0]);

@@ -74,8 +74,8 @@ fn one_profile_runs_at_a_time_and_ends_when_its_client_leaves() {
         write!(stream, "GET {path} HTTP/1.1\r\nhost: localhost\r\n\r\n").unwrap();
         stream
     };
-    let is_answered = |mut stream: &TcpStream, status: &str, patience| {
-        stream.set_read_timeout(Some(patience)).unwrap();
+    let is_answered = |mut stream: &TcpStream, status: &str, timeout| {
+        stream.set_read_timeout(Some(timeout)).unwrap();
         let mut start = [0; 12];
         stream.read_exact(&mut start).is_ok() && start.ends_with(status.as_bytes())
     };

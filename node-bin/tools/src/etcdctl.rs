@@ -55,7 +55,7 @@ use super::{
 };
 
 /// The commands that have no timeout in etcdctl.
-const PATIENT: [&str; 9] = [
+const LONG_RUNNING: [&str; 9] = [
     "user ",
     "role ",
     "lease timetolive",
@@ -177,8 +177,8 @@ impl Prepared {
     fn run(mut self, work: fn(Context) -> LocalBoxFuture<'static, Outcome>) -> Outcome {
         let runtime = runtime()?;
         runtime.block_on(self.discover())?;
-        let is_patient = PATIENT.iter().any(|name| self.name.starts_with(name));
-        let time = if is_patient { LONG } else { SHORT };
+        let is_long = LONG_RUNNING.iter().any(|name| self.name.starts_with(name));
+        let time = if is_long { LONG } else { SHORT };
         runtime.block_on(work(Context {
             cluster: self.connection.client(time, self.input())?,
             is_hex: self.given.is(Switch::Hex),

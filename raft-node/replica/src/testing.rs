@@ -22,7 +22,7 @@ use crate::{
 };
 
 /// How long the cluster waits for a leader or a change.
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 const POLL: Duration = Duration::from_millis(10);
 
 /// Real members on a network and on disks in memory. Their ids count from 1.
@@ -122,7 +122,7 @@ impl<S: Application> Cluster<S> {
 
     /// Waits for a leader that a majority confirms.
     pub async fn leader(&self) -> Replica<S> {
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + TIMEOUT;
         loop {
             for replica in self
                 .machines
@@ -135,7 +135,7 @@ impl<S: Application> Cluster<S> {
                     return replica.clone();
                 }
             }
-            assert!(Instant::now() < deadline, "no leader within {PATIENCE:?}");
+            assert!(Instant::now() < deadline, "no leader within {TIMEOUT:?}");
             sleep(POLL).await;
         }
     }
@@ -185,7 +185,7 @@ impl<S: Application> Cluster<S> {
             .catch_up_commands(5);
         builder.settings.origin = self.machine(id).origin.clone();
         // On a busy machine a thread may wait for long. These disks never do.
-        builder.settings.disk_stall_max = PATIENCE;
+        builder.settings.disk_stall_max = TIMEOUT;
         let started = (self.configure)(builder).start((self.new_state)(id)).await;
         let replica =
             started.unwrap_or_else(|error| panic!("member {} does not start: {error}", id.0));
@@ -196,7 +196,7 @@ impl<S: Application> Cluster<S> {
     pub async fn add_learner(&mut self) -> Replica<S> {
         let (id, deadline) = (
             MemberId(self.machines.len() as u64 + 1),
-            Instant::now() + PATIENCE,
+            Instant::now() + TIMEOUT,
         );
         while let Err(error) = self.leader().await.add_learner(id, network::url(id)).await {
             let is_refused = matches!(
@@ -222,7 +222,7 @@ impl<S: Application> Cluster<S> {
     /// It compares their [hashes](crate::Replicated::state_hash). Without those, it compares the bytes of their snapshots in
     /// any order, which misses values that have only changed places.
     pub async fn compare_states(&self) -> Result<(), String> {
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + TIMEOUT;
         self.leader().await;
         loop {
             let sums = self

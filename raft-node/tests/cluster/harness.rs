@@ -24,7 +24,7 @@ use transport_core::{
 use super::machine::{Machine, MachineDisk, State};
 
 pub(crate) const CLUSTER: ClusterId = ClusterId(0xc1);
-pub(crate) const PATIENCE: Duration = Duration::from_secs(20);
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(20);
 
 pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
@@ -248,7 +248,7 @@ impl Cluster {
         let node = self.node(id);
         let start = Instant::now();
         loop {
-            assert!(start.elapsed() < PATIENCE, "no result in time");
+            assert!(start.elapsed() < TIMEOUT, "no result in time");
             let try_one = put(&node, self.request());
             let result = tokio::time::timeout(Duration::from_millis(500), try_one).await;
             if let Ok(Ok(index)) = result {
@@ -322,7 +322,7 @@ pub(crate) async fn put(node: &Node<u64>, request: u64) -> Result<u64, ProposeEr
 pub(crate) async fn until(what: &str, mut holds: impl FnMut() -> bool) {
     let start = Instant::now();
     while !holds() {
-        assert!(start.elapsed() < PATIENCE, "no {what} in time");
+        assert!(start.elapsed() < TIMEOUT, "no {what} in time");
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
 }

@@ -46,7 +46,7 @@ async fn leadership_is_transferred_on_request() {
         .await
         .expect("it begins");
     let moved = leadership.wait_for(|l| l.is_self);
-    tokio::time::timeout(harness::PATIENCE, moved)
+    tokio::time::timeout(harness::TIMEOUT, moved)
         .await
         .expect("in time")
         .expect("it runs");

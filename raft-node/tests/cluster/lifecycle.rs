@@ -67,7 +67,7 @@ async fn power_loss_loses_no_acknowledged_proposal() {
                 }
             }
         }
-        let reason = tokio::time::timeout(harness::PATIENCE, cluster.node(id).fatal()).await;
+        let reason = tokio::time::timeout(harness::TIMEOUT, cluster.node(id).fatal()).await;
         assert!(
             reason.expect("in time").contains("raft-wal"),
             "the disk has failed"
@@ -100,7 +100,7 @@ async fn a_panic_in_the_state_machine_ends_the_node_with_its_reason() {
         .store(true, Ordering::SeqCst);
     let node = cluster.node(1);
     assert_eq!(cluster.put(1).await, Err(ProposeError::Stopped));
-    let reason = tokio::time::timeout(harness::PATIENCE, node.fatal()).await;
+    let reason = tokio::time::timeout(harness::TIMEOUT, node.fatal()).await;
     let reason = reason.expect("in time");
     assert!(
         reason.contains("raft-apply") && reason.contains("asked to panic"),

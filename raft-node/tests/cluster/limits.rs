@@ -14,7 +14,7 @@ use raft_node::{DurableLog, Node, NodeConfig, ProposeError, ReadError, disk::Rea
 use transport_core::MemberId;
 
 use crate::{
-    harness::{CLUSTER, Nowhere, PATIENCE, lock, metadata, options},
+    harness::{CLUSTER, Nowhere, TIMEOUT, lock, metadata, options},
     machine::{Machine, MachineDisk},
 };
 
@@ -67,7 +67,7 @@ async fn readers_that_give_up_free_their_budget() {
             () = ready(()) => break,
         };
         assert_eq!(refused, Err(ReadError::TooManyRequests));
-        assert!(started.elapsed() < PATIENCE, "both gave up long ago");
+        assert!(started.elapsed() < TIMEOUT, "both gave up long ago");
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
     node.stop().await;

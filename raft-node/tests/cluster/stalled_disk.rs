@@ -5,7 +5,7 @@ use std::sync::Arc;
 use raft_node::disk::fault::FaultDisk;
 use tokio::time::timeout;
 
-use super::harness::{Cluster, PATIENCE, put, until};
+use super::harness::{Cluster, TIMEOUT, put, until};
 
 /// The runtime has one thread, so a single write on it would stop this test.
 #[tokio::test]
@@ -24,7 +24,7 @@ async fn raft_and_its_runtime_go_on_while_the_disk_stalls() {
         until("an entry", || node.status().last_index > last).await;
         let reader = node.clone();
         let read = tokio::spawn(async move { reader.read_index().await });
-        let read = timeout(PATIENCE, read).await.expect("in time");
+        let read = timeout(TIMEOUT, read).await.expect("in time");
         assert_eq!(read.expect("no panic"), Ok(last));
         assert!(!stalled.is_finished(), "it is not durable");
         disk.stall(false);

@@ -35,11 +35,11 @@ use transport_http::{
 
 pub(crate) const CLUSTER: ClusterId = ClusterId(0x5d94_8785_6336_506b);
 /// A test that waits this long has failed.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(30);
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Awaits the future, and panics after [`PATIENCE`].
+/// Awaits the future, and panics after [`TIMEOUT`].
 pub(crate) async fn soon<F: Future>(what: &str, future: F) -> F::Output {
-    match tokio::time::timeout(PATIENCE, future).await {
+    match tokio::time::timeout(TIMEOUT, future).await {
         Ok(output) => output,
         Err(_) => panic!("waited in vain for {what}"),
     }

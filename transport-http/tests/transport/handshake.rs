@@ -2,7 +2,7 @@
 
 use std::{io, time::Duration};
 
-use crate::common::{Member, PATIENCE, raw::Raw, raw::request};
+use crate::common::{Member, TIMEOUT, raw::Raw, raw::request};
 use tokio::net::TcpListener;
 use transport_http::{
     NoSnapshots,
@@ -86,8 +86,8 @@ async fn tls_on_a_plain_port_is_counted_as_a_mismatch_of_schemes() {
 
 /// The timeouts are long, so that only the limit closes a connection.
 fn patient(config: &mut transport_http::TransportConfig) {
-    config.read_timeout = 2 * PATIENCE;
-    config.limits.handshake_timeout = 2 * PATIENCE;
+    config.read_timeout = 2 * TIMEOUT;
+    config.limits.handshake_timeout = 2 * TIMEOUT;
 }
 
 #[tokio::test]

@@ -17,14 +17,14 @@ use transport_http::{RaftEvent, Transport, TransportConfig};
 use self::member::{ELECTION_TICKS, MEMBERS, Member, TICK};
 
 /// A step that takes this long has failed.
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 #[test]
 fn every_member_of_the_example_reads_the_put() {
     let (done, outcome) = mpsc::channel();
     // The example has a runtime of its own.
     thread::spawn(move || done.send(example::main().map_err(|error| error.to_string())));
-    assert_eq!(outcome.recv_timeout(PATIENCE), Ok(Ok(())));
+    assert_eq!(outcome.recv_timeout(TIMEOUT), Ok(Ok(())));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -47,7 +47,7 @@ async fn three_members_elect_replicate_lose_their_streams_and_recover() {
     for member in &mut members {
         // With `check_quorum`, a leader without connections steps down, and its followers cannot win an election.
         let no_leader = member.view.wait_for(|view| view.leader == 0);
-        timeout(PATIENCE, no_leader).await.unwrap().unwrap();
+        timeout(TIMEOUT, no_leader).await.unwrap().unwrap();
     }
 
     for member in &mut members {
@@ -122,5 +122,5 @@ async fn replicate(members: &mut [Member], numbers: Range<u64>) {
             }
         }
     };
-    timeout(PATIENCE, replicating).await.unwrap();
+    timeout(TIMEOUT, replicating).await.unwrap();
 }

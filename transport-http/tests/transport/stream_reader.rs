@@ -4,7 +4,7 @@
 use std::time::{Duration, Instant};
 
 use crate::common::{
-    Member, PATIENCE, append, hurried, message,
+    Member, TIMEOUT, append, hurried, message,
     raw::{Raw, STREAM_OK, accept_stream, answer, chunk, fake_peer},
     soon,
 };
@@ -316,7 +316,7 @@ async fn a_versionless_stream_that_never_ends_is_not_waited_for() {
         .await;
     let begun = Instant::now();
     assert!(!raw.fill().await, "closed, though the body goes on");
-    assert!(begun.elapsed() < PATIENCE / 2);
+    assert!(begun.elapsed() < TIMEOUT / 2);
     accept_stream(&listener, "message", &mut others).await;
     a.stop().await;
 }

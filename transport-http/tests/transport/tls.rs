@@ -7,7 +7,7 @@ mod forms;
 use std::{sync::Arc, time::Duration};
 
 use crate::common::{
-    self, Member, PATIENCE, append, message,
+    self, Member, TIMEOUT, append, message,
     raw::{Raw, request},
     soon,
 };
@@ -68,16 +68,13 @@ struct Asker {
 impl Asker {
     fn new(settings: TlsSettings) -> Asker {
         let (tls, recorder) = load(settings);
-        let client = Client::over(Arc::new(TlsConnector::new(tls)), PATIENCE);
+        let client = Client::over(Arc::new(TlsConnector::new(tls)), TIMEOUT);
         Asker { client, recorder }
     }
 
     async fn ask(&self, url: &str) -> Result<StatusCode, ClientError> {
         let url = format!("{url}/raft/probing");
-        let answer = self
-            .client
-            .get(&url, HeaderMap::new(), PATIENCE, 4096)
-            .await;
+        let answer = self.client.get(&url, HeaderMap::new(), TIMEOUT, 4096).await;
         answer.map(|(status, ..)| status)
     }
 
@@ -142,7 +139,7 @@ async fn a_write_that_fails_before_the_refusal_is_read_reports_the_refusal() {
     let url = PeerUrl::parse(&url(&member)).unwrap();
     let client = async move {
         let connector = TlsConnector::new(tls);
-        let mut io = connector.connect(&url, PATIENCE).await.unwrap();
+        let mut io = connector.connect(&url, TIMEOUT).await.unwrap();
         // This never yields, so its runtime does not learn that the alert has arrived.
         loop {
             std::thread::sleep(Duration::from_millis(50));
@@ -362,7 +359,7 @@ async fn versions_without_overlap_are_refused() {
 async fn silent_connections_make_room_for_members_over_tls() {
     let files = Files::new(&Authority::new("ca"), LEAF);
     let member = secure_with(1, files.settings(), |config| {
-        config.limits.handshake_timeout = 2 * PATIENCE;
+        config.limits.handshake_timeout = 2 * TIMEOUT;
         config.limits.connections = 4;
     })
     .await;

@@ -83,13 +83,13 @@ impl Background {
     }
 
     /// As [`Self::line`], for a program that prints nothing for a long time.
-    pub fn line_within(&mut self, patience: Duration) -> Outcome<String> {
+    pub fn line_within(&mut self, time_max: Duration) -> Outcome<String> {
         loop {
             if let Some(end) = self.printed.iter().position(|byte| *byte == b'\n') {
                 let line = self.printed.drain(..=end).collect::<Vec<u8>>();
                 return Ok(String::from_utf8_lossy(&line[..end]).into_owned());
             }
-            match self.pieces.recv_timeout(patience) {
+            match self.pieces.recv_timeout(time_max) {
                 Ok(piece) => self.printed.extend(piece),
                 Err(error) => return Err(format!("{} prints no line: {error}", self.name)),
             }

@@ -9,7 +9,7 @@ use metrics::{
 use tokio::{sync::watch, time::timeout};
 
 /// A test that waits this long has failed.
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The value of each series and the number of its updates, by names such as `name{Label=value,…}`. The value of a
 /// histogram is its number of samples.
@@ -40,7 +40,7 @@ impl TestRecorder {
                 changes.changed().await.unwrap();
             }
         };
-        let is_so = timeout(PATIENCE, waiting).await.is_ok();
+        let is_so = timeout(TIMEOUT, waiting).await.is_ok();
         assert!(is_so, "{name} stays at {}", self.value(name));
     }
 

@@ -12,7 +12,7 @@ use prost::Message;
 use rand::{Rng, SeedableRng, rngs::SmallRng, seq::IndexedRandom};
 use tokio::time::{sleep, timeout};
 
-pub use self::calls::{is_ready, save_backup};
+pub use self::calls::{ask_readiness, save_backup};
 use crate::{
     channel::{Receiver, Sender},
     cluster::Cluster,
@@ -40,7 +40,7 @@ pub struct Client {
     /// The revision in the last answer.
     pub revision: i64,
     /// The deadline of its calls.
-    pub patience: Duration,
+    pub timeout: Duration,
     /// Whether its connections are slow or break now and then.
     pub is_unlucky: bool,
     /// Whether it turns to the next member after an error, and not to a random one.
@@ -77,7 +77,7 @@ impl Client {
             cluster,
             member: 0,
             revision: 1,
-            patience: Duration::from_millis(random.random_range(500..8000)),
+            timeout: Duration::from_millis(random.random_range(500..8000)),
             is_unlucky: true,
             goes_in_order: false,
             random,
@@ -141,16 +141,16 @@ impl Client {
     }
 
     /// The deadline of the next call. An unlucky one is late, or loses its connection soon.
-    pub async fn next_patience(&mut self) -> Duration {
-        let mut patience = self.patience;
+    pub async fn next_timeout(&mut self) -> Duration {
+        let mut time_max = self.timeout;
         match self.random.random_range(0..UNLUCKY) {
             0 if self.is_unlucky => self.rest(UNLUCKY_MAX).await,
             1 if self.is_unlucky => {
-                patience = UNLUCKY_MAX.mul_f64(self.random.random::<f64>().powi(3))
+                time_max = UNLUCKY_MAX.mul_f64(self.random.random::<f64>().powi(3))
             }
             _ => {}
         }
-        patience
+        time_max
     }
 
     /// Makes a call without a record.
@@ -162,7 +162,7 @@ impl Client {
     where
         A: Message + Default + 'static,
     {
-        let patience = self.next_patience().await;
+        let time_max = self.next_timeout().await;
         let mut answers = self.open(move |connection, _| async move {
             let member = connection.lock().clone();
             let response: A = match path {
@@ -175,7 +175,7 @@ impl Client {
             };
             Ok(response.encode_to_vec())
         })?;
-        let answer = timeout(patience, answers.next()).await;
+        let answer = timeout(time_max, answers.next()).await;
         answer.unwrap_or(Err(ServerError::DeadlineExceeded))
     }
 
@@ -217,7 +217,7 @@ impl Client {
             *connection.lock() = member.log_in(ROOT, ROOT).await?;
             Ok(Vec::new())
         })?;
-        let answer = timeout(self.patience, answers.next::<()>()).await;
+        let answer = timeout(self.timeout, answers.next::<()>()).await;
         answer.unwrap_or(Err(ServerError::DeadlineExceeded))?;
         self.cluster.journal.open().count("logins");
         Ok(())

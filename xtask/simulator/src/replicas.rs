@@ -19,13 +19,13 @@ const BEAT: Duration = Duration::from_millis(250);
 /// Pause after an error.
 const BACKOFF: Duration = Duration::from_millis(100);
 /// Longer than a replica's own timeout, so that its errors are checked too.
-const LONG_PATIENCE: Duration = Duration::from_secs(13);
+const LONG_TIMEOUT: Duration = Duration::from_secs(13);
 
 /// Appends and reads, spread over `time`. Faults can make it take longer.
 pub async fn work(cluster: Arc<Cluster>, work: Work, time: Duration) {
     let client = &mut Client::new(cluster, work.seed.into());
     if client.random.random_ratio(1, 4) {
-        client.patience = LONG_PATIENCE;
+        client.timeout = LONG_TIMEOUT;
     }
     let bytes = match work.client {
         Task::Keys { bytes } => bytes,
@@ -55,9 +55,9 @@ pub async fn work(cluster: Arc<Cluster>, work: Work, time: Duration) {
 }
 
 /// Checks that each member takes a command and lists all numbers, after all faults.
-pub async fn examine(cluster: &Arc<Cluster>, patience: Duration) {
+pub async fn examine(cluster: &Arc<Cluster>, time_max: Duration) {
     let client = &mut Client::new(cluster.clone(), 0);
-    (client.patience, client.is_unlucky) = (patience, false);
+    (client.timeout, client.is_unlucky) = (time_max, false);
     for member in cluster.numbers() {
         for request in [append(0, false), Request::List] {
             client.member = member;
@@ -83,9 +83,9 @@ pub async fn examine(cluster: &Arc<Cluster>, patience: Duration) {
 
 /// Loses all members but one, just after that one has acknowledged a command. It recovers the cluster, and loses its power
 /// meanwhile.
-pub async fn recover(cluster: &Arc<Cluster>, patience: Duration) {
+pub async fn recover(cluster: &Arc<Cluster>, time_max: Duration) {
     let client = &mut Client::new(cluster.clone(), rand::random());
-    (client.patience, client.is_unlucky) = (patience, false);
+    (client.timeout, client.is_unlucky) = (time_max, false);
     client.change_member();
     let survivor = client.member;
     if call(client, append(0, false)).await.is_err() {
@@ -102,7 +102,7 @@ pub async fn recover(cluster: &Arc<Cluster>, patience: Duration) {
         ))
         .await;
     }
-    let deadline = Instant::now() + patience;
+    let deadline = Instant::now() + time_max;
     while Instant::now() < deadline
         && !cluster
             .member(survivor)
@@ -110,7 +110,7 @@ pub async fn recover(cluster: &Arc<Cluster>, patience: Duration) {
     {
         sleep(BACKOFF).await;
     }
-    examine(cluster, patience).await;
+    examine(cluster, time_max).await;
     let mut pages = cluster.journal.open();
     pages.count("recoveries");
     let after = mem::replace(&mut pages.history, before);
@@ -137,9 +137,9 @@ pub async fn ask(client: &mut Client, request: Request) -> Answer {
     let Some(member) = member.filter(|member| member.is_ready()) else {
         return failure("connection refused", false);
     };
-    let patience = client.next_patience().await;
+    let time_max = client.next_timeout().await;
     let mut answers = member.ask(request);
-    let answer = timeout(patience, member.gone.run_until_cancelled(answers.receive())).await;
+    let answer = timeout(time_max, member.gone.run_until_cancelled(answers.receive())).await;
     answer
         .ok()
         .flatten()

@@ -13,7 +13,7 @@ use xtask::workspace::Outcome;
 
 use crate::{
     check::{check, watched_seconds},
-    client::{Client, is_ready},
+    client::{Client, ask_readiness},
     cluster::Cluster,
     disk::{Drive, empty_disks},
     exports,
@@ -33,7 +33,7 @@ const OVERTIME_MAX: Duration = Duration::from_secs(60);
 /// Mistakes wait for each other, and a rollout for each member.
 const MISTAKES_OVERTIME_MAX: Duration = Duration::from_secs(300);
 /// The deadline of calls after all faults.
-const PATIENCE: Duration = Duration::from_secs(3);
+const TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Runs a plan. Call it once in a process. It can print each step of the scheduler, and the whole log.
 pub fn run(plan: Plan, prints_steps: bool, prints_log: bool) -> Outcome<RunResult> {
@@ -113,8 +113,8 @@ async fn play(plan: Plan, journal: Journal) {
     let calm = journal.open().history.calm();
     sleep((calm + RECOVERY_MAX).saturating_sub(system::now())).await;
     if cluster.settings.replica {
-        replicas::examine(&cluster, PATIENCE).await;
-        return replicas::recover(&cluster, PATIENCE).await;
+        replicas::examine(&cluster, TIMEOUT).await;
+        return replicas::recover(&cluster, TIMEOUT).await;
     }
     for member in cluster.numbers() {
         let survivor = examine(&cluster, member).await;
@@ -128,7 +128,7 @@ async fn play(plan: Plan, journal: Journal) {
 /// Asks a member for a put, all keys, their hash, and whether it is ready.
 async fn examine(cluster: &Arc<Cluster>, member: usize) -> Survivor {
     let client = &mut Client::new(cluster.clone(), 0);
-    (client.member, client.patience, client.is_unlucky) = (member, PATIENCE, false);
+    (client.member, client.timeout, client.is_unlucky) = (member, TIMEOUT, false);
     let serves = async {
         // Fails if auth is off.
         let _ = client.log_in().await;
@@ -138,7 +138,7 @@ async fn examine(cluster: &Arc<Cluster>, member: usize) -> Survivor {
         client.call(request).await?;
         client.call(read_all()).await?;
         client.call(HashKvRequest { revision: 0 }).await?;
-        match is_ready(client).await? {
+        match ask_readiness(client).await? {
             true => Ok(()),
             false => Err(ServerError::Other("it says that it is not ready".into())),
         }

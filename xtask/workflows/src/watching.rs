@@ -83,8 +83,8 @@ impl Watching {
     }
 
     /// The next response; `None` if none arrives in time.
-    pub async fn next_within(&mut self, patience: Duration) -> Outcome<Option<WatchResponse>> {
-        match timeout(patience, self.responses.try_next()).await {
+    pub async fn next_within(&mut self, time_max: Duration) -> Outcome<Option<WatchResponse>> {
+        match timeout(time_max, self.responses.try_next()).await {
             Err(_) => Ok(None),
             Ok(Ok(Some(response))) => Ok(Some(response)),
             Ok(Ok(None)) => Err("the watch stream has ended".into()),

@@ -7,8 +7,8 @@ use testkit::raftpb;
 use super::*;
 
 /// Waits until the rows of a compaction are deleted. Returns false after a timeout.
-fn finishes(watched: &Watched, revision: i64, patience: Duration) -> bool {
-    let deadline = Instant::now() + patience;
+fn finishes(watched: &Watched, revision: i64, timeout: Duration) -> bool {
+    let deadline = Instant::now() + timeout;
     while watched.store.reader().finished_compaction() < revision {
         if Instant::now() > deadline {
             return false;

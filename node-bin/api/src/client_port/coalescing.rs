@@ -246,7 +246,7 @@ mod tests {
 
     use super::*;
 
-    const PATIENCE: Duration = Duration::from_secs(20);
+    const TIMEOUT: Duration = Duration::from_secs(20);
     /// The answer to a ping.
     const ANSWER: [u8; PONG_BYTES] = [0, 0, 8, 6, 1, 0, 0, 0, 0, 1, 2, 3, 4, 5, 6, 7, 8];
 
@@ -343,7 +343,7 @@ mod tests {
             let ended = poll_fn(|cx| Pin::new(&mut io).poll_shutdown(cx));
             tokio::try_join!(ended, far.read_to_end(&mut received))
         };
-        tokio::time::timeout(PATIENCE, both).await.unwrap().unwrap();
+        tokio::time::timeout(TIMEOUT, both).await.unwrap().unwrap();
         assert_eq!(received.len(), taken);
     }
 }

@@ -251,7 +251,7 @@ mod tests {
         grpc::{intake::Received, response::ResponseBody},
     };
 
-    const PATIENCE: Duration = Duration::from_secs(20);
+    const TIMEOUT: Duration = Duration::from_secs(20);
 
     /// Counts that it is dropped.
     struct Counted(Arc<AtomicUsize>);
@@ -343,7 +343,7 @@ mod tests {
             assert_eq!(body.trailers().await?.unwrap()["grpc-status"], "0");
             Ok(length)
         };
-        timeout(PATIENCE, reading).await.expect("no response comes")
+        timeout(TIMEOUT, reading).await.expect("no response comes")
     }
 
     #[tokio::test]

@@ -195,7 +195,7 @@ mod tests {
     /// Recorded bytes of clients up to their first request: name and hexadecimal digits.
     const FIRST_REQUESTS: &str = include_str!("../../tests/fixtures/first-requests.txt");
 
-    const PATIENCE: Duration = Duration::from_secs(20);
+    const TIMEOUT: Duration = Duration::from_secs(20);
 
     fn from_hex(digits: &str) -> Vec<u8> {
         let pairs = (0..digits.len()).step_by(2).map(|at| &digits[at..at + 2]);
@@ -231,7 +231,7 @@ mod tests {
         let mut ignored = tokio::io::sink();
         tokio::select! {
             both = async { [requests.recv().await, requests.recv().await] } => both,
-            () = tokio::time::sleep(PATIENCE) => panic!("no two requests come"),
+            () = tokio::time::sleep(TIMEOUT) => panic!("no two requests come"),
             ended = async {
                 tokio::join!(
                     serving,

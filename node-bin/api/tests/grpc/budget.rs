@@ -21,7 +21,7 @@ use tokio::{
 
 use super::{LARGE_BYTES, Server, refusal, server_options, service_options, until};
 
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 const SHORT: Duration = Duration::from_millis(120);
 const NEVER: Duration = Duration::from_secs(3600);
 const PUT: &str = "/etcdserverpb.KV/Put";
@@ -142,7 +142,7 @@ impl Raw {
 /// Reads at least this many bytes.
 async fn read(body: &mut RecvStream, mut bytes: usize) -> Result<(), h2::Error> {
     while bytes > 0 {
-        let data = timeout(PATIENCE, body.data()).await;
+        let data = timeout(TIMEOUT, body.data()).await;
         let length = data.expect("nothing came").expect("the body ended")?.len();
         body.flow_control().release_capacity(length)?;
         bytes = bytes.saturating_sub(length);
@@ -151,7 +151,7 @@ async fn read(body: &mut RecvStream, mut bytes: usize) -> Result<(), h2::Error> 
 }
 
 async fn succeed(calls: JoinSet<Result<(), String>>) {
-    let outcomes = timeout(PATIENCE, calls.join_all()).await.unwrap();
+    let outcomes = timeout(TIMEOUT, calls.join_all()).await.unwrap();
     outcomes.into_iter().for_each(Result::unwrap);
 }
 
@@ -301,7 +301,7 @@ async fn a_watcher_that_reads_nothing_loses_its_call_only_when_others_wait() {
         server.use_up(Kind::Answer),
         other.take(Kind::Answer, 1 << 20),
     );
-    let reset = timeout(PATIENCE, std::future::poll_fn(|cx| requests.poll_reset(cx)));
+    let reset = timeout(TIMEOUT, std::future::poll_fn(|cx| requests.poll_reset(cx)));
     assert_eq!(reset.await.unwrap().unwrap(), Reason::INTERNAL_ERROR);
     drop((waiting, events, requests));
     // The connection stays.
@@ -363,7 +363,7 @@ async fn a_socket_that_takes_nothing_is_closed_when_others_wait() {
         until(|| server.in_flight("bytes", "answer") >= LARGE_BYTES).await;
         let half = (server.in_flight.local_account()).charge(Kind::Answer, 1 << 20);
         let waiting = server.in_flight.local_account().take(Kind::Answer, 1 << 20);
-        drop((timeout(PATIENCE, waiting).await.unwrap().unwrap(), half));
+        drop((timeout(TIMEOUT, waiting).await.unwrap().unwrap(), half));
         server.stop_empty().await;
     }
 }
@@ -382,7 +382,7 @@ async fn idle_streams_take_nothing_of_the_window() {
     let mut body = response.await.unwrap().into_body();
     let mut window = 65_535;
     while window > 0 {
-        let data = timeout(PATIENCE, body.data()).await;
+        let data = timeout(TIMEOUT, body.data()).await;
         window -= data.expect("the window is held").unwrap().unwrap().len();
     }
     drop((idle, body, raw));

@@ -21,7 +21,7 @@ use transport_http::{
 
 use super::{backend::TestMember, server_options};
 
-const PATIENCE: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 
 async fn who(Extension(client): Extension<ClientInfo>) -> String {
     format!("{} {:?}", client.is_secure, client.common_name)
@@ -53,7 +53,7 @@ async fn seen(authority: &Authority, client_cert_auth: bool, common_name: &'stat
     };
     let files = Files::new(authority, leaf);
     let connector = TlsConnector::new(Tls::load(files.settings(), &recorder).unwrap());
-    let mut connection = connector.connect(&url, PATIENCE).await.unwrap();
+    let mut connection = connector.connect(&url, TIMEOUT).await.unwrap();
     let request = b"GET /who HTTP/1.1\r\nhost: a\r\nconnection: close\r\n\r\n";
     connection.write_all(request).await.unwrap();
     let mut response = String::new();
@@ -72,7 +72,7 @@ async fn handlers_get_the_certificate_s_name_only_with_client_cert_auth() {
         (false, "alice", "true None"),
     ] {
         let seen = seen(&authority, client_cert_auth, common_name);
-        let seen = tokio::time::timeout(PATIENCE, seen).await.unwrap();
+        let seen = tokio::time::timeout(TIMEOUT, seen).await.unwrap();
         assert_eq!(seen, expected);
     }
 }

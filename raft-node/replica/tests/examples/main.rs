@@ -21,7 +21,7 @@ use std::{
 
 use testkit::background::Background;
 
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Three for each test. All are found before the first process starts.
 static URLS: LazyLock<Vec<(u64, String)>> = LazyLock::new(|| addresses::urls("http", 6));
@@ -45,13 +45,13 @@ impl Process {
             ])
             .env("DIR", root.join(id.to_string()));
         let mut process = Background::start(&mut command).unwrap();
-        while !process.line_within(PATIENCE).unwrap().ends_with("ready") {}
+        while !process.line_within(TIMEOUT).unwrap().ends_with("ready") {}
         Process(process)
     }
 
     fn ask(&mut self, line: &str) -> String {
         self.0.say(line).unwrap();
-        self.0.line_within(PATIENCE).unwrap()
+        self.0.line_within(TIMEOUT).unwrap()
     }
 
     /// Repeats a line that is safe to repeat until it is no error.
@@ -62,8 +62,8 @@ impl Process {
             if !answer.starts_with("error") {
                 return answer;
             }
-            assert!(begun.elapsed() < PATIENCE, "{answer}");
-            thread::sleep(PATIENCE / 1000);
+            assert!(begun.elapsed() < TIMEOUT, "{answer}");
+            thread::sleep(TIMEOUT / 1000);
         }
     }
 }

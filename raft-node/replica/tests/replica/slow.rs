@@ -14,7 +14,7 @@ use std::{
 use futures_util::FutureExt;
 use raft_node_replica::{Error, ErrorKind, Health, Replicated, Trouble, testing::Cluster};
 
-use crate::support::{PATIENCE, awaited, once, surely, until};
+use crate::support::{TIMEOUT, awaited, once, surely, until};
 
 /// Holds the application until it is opened.
 #[derive(Default)]
@@ -100,7 +100,7 @@ async fn a_slow_snapshot_causes_only_transient_errors() {
 
 #[tokio::test]
 async fn readers_that_wait_for_a_command_do_not_block_their_thread() {
-    let (cluster, gate) = cluster(1, PATIENCE * 2, 1000).await;
+    let (cluster, gate) = cluster(1, TIMEOUT * 2, 1000).await;
     let (replica, proposer) = (cluster.replica(1), cluster.replica(1));
     let command = tokio::spawn(async move { proposer.propose(true).await });
     until(|| gate.is_reached.load(SeqCst)).await;
@@ -108,10 +108,10 @@ async fn readers_that_wait_for_a_command_do_not_block_their_thread() {
     let (mut first, begun) = (pin!(replica.read_local(|_| ())), Instant::now());
     assert_eq!(first.as_mut().now_or_never(), None);
     // A millisecond for each would be too much.
-    for _ in 0..PATIENCE.as_millis() {
+    for _ in 0..TIMEOUT.as_millis() {
         assert_eq!(replica.read_local(|_| ()).now_or_never(), None);
     }
-    assert!(begun.elapsed() < PATIENCE);
+    assert!(begun.elapsed() < TIMEOUT);
 
     gate.is_open.store(true, SeqCst);
     assert_eq!(awaited(first).await, Ok(()));

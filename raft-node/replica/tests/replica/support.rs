@@ -11,7 +11,7 @@ use raft_node_replica::{
 };
 use serde::{Deserialize, Serialize};
 
-pub(crate) const PATIENCE: Duration = Duration::from_secs(60);
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The numbers of all commands, in order. The output is the position.
 #[derive(Default, Serialize, Deserialize)]
@@ -44,7 +44,7 @@ pub(crate) async fn cluster(voters: u64) -> Cluster<List> {
 }
 
 pub(crate) async fn awaited<T>(event: impl Future<Output = T>) -> T {
-    tokio::time::timeout(PATIENCE, event)
+    tokio::time::timeout(TIMEOUT, event)
         .await
         .expect("no end within a minute")
 }

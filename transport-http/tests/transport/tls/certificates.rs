@@ -11,7 +11,7 @@ use transport_http::{
 };
 
 use super::forms::{self, Form, REVOKED};
-use crate::common::PATIENCE;
+use crate::common::TIMEOUT;
 
 /// Does a handshake. Returns what each side says about the other.
 async fn shake(
@@ -24,8 +24,8 @@ async fn shake(
     let url = PeerUrl::parse(&format!("https://{}", listener.local_addr())).unwrap();
     let mut acceptor = TlsAcceptor::new(listener, load(server));
     let connector = TlsConnector::over(Arc::new(net), load(client));
-    tokio::join!(connector.connect(&url, PATIENCE), async {
-        acceptor.accept(PATIENCE).await.unwrap().handshake.await
+    tokio::join!(connector.connect(&url, TIMEOUT), async {
+        acceptor.accept(TIMEOUT).await.unwrap().handshake.await
     })
 }
 

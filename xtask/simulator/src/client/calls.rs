@@ -15,7 +15,7 @@ use tokio::time::timeout;
 use super::Client;
 
 /// What the gRPC health service of the client's member says.
-pub async fn is_ready(client: &mut Client) -> Result<bool> {
+pub async fn ask_readiness(client: &mut Client) -> Result<bool> {
     let request = HealthCheckRequest::default();
     let health: HealthCheckResponse = client.send("/grpc.health.v1.Health/Check", request).await?;
     Ok(health.status() == ServingStatus::Serving)
@@ -34,7 +34,7 @@ pub async fn save_backup(client: &mut Client) -> Result<bytes::Bytes> {
         };
         Ok(whole.encode_to_vec())
     })?;
-    let saved = timeout(client.patience, answers.next::<SnapshotResponse>()).await;
+    let saved = timeout(client.timeout, answers.next::<SnapshotResponse>()).await;
     let file = saved.unwrap_or(Err(ServerError::DeadlineExceeded))?.blob;
     // The streams of a `LocalClient` end without an error when its member stops.
     let is_up = client

@@ -8,7 +8,7 @@ use tokio::time::{sleep, timeout};
 
 use super::{Operator, RETRY, loss::damage};
 use crate::{
-    client::{Client, is_ready, save_backup},
+    client::{Client, ask_readiness, save_backup},
     disk::{Disks, empty_disks},
     history::{Harm, Sign},
     plan::{Fault, Part, Strike},
@@ -16,7 +16,7 @@ use crate::{
 };
 
 /// How long a rollout waits for one member. Then it gives up.
-const ROLLOUT_PATIENCE: Duration = Duration::from_secs(18);
+const ROLLOUT_TIMEOUT: Duration = Duration::from_secs(18);
 
 /// The disks of a machine, and whether a file on them is missing or damaged.
 type Files = (Disks, bool);
@@ -173,7 +173,7 @@ impl Operator {
                 client.member = number;
                 // A learner refuses the probe, but the simulated port opens only when its member says that it is ready.
                 if !self.cluster.is_stranger(number)
-                    && let Ok(true) | Err(NotSupportedForLearner) = is_ready(client).await
+                    && let Ok(true) | Err(NotSupportedForLearner) = ask_readiness(client).await
                     && let Ok(status) = client.call(StatusRequest {}).await
                 {
                     return status.is_learner;
@@ -181,6 +181,6 @@ impl Operator {
                 sleep(RETRY).await;
             }
         };
-        timeout(ROLLOUT_PATIENCE, asking).await.ok()
+        timeout(ROLLOUT_TIMEOUT, asking).await.ok()
     }
 }

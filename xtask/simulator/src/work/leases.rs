@@ -52,7 +52,7 @@ pub async fn session(mut client: Client, task: Task) {
 /// Renews a lease until it is gone or `done`: every third of its time, or always at about its end.
 async fn keep_alive(mut client: Client, id: i64, ttl: Duration, done: &CancellationToken) {
     let is_late = client.random.random_ratio(1, 3);
-    client.patience = ttl / client.random.random_range(2..20);
+    client.timeout = ttl / client.random.random_range(2..20);
     loop {
         let pause = match is_late {
             true => ttl.mul_f64(client.random.random_range(0.8..1.3)),

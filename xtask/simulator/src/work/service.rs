@@ -13,14 +13,14 @@ use tokio::time::sleep;
 
 use super::keys::{key, put};
 use crate::{
-    client::{Client, is_ready},
+    client::{Client, ask_readiness},
     cluster::Cluster,
     history::{Miss, Probe},
     system,
 };
 
 /// The deadline of each try.
-const PATIENCE: Duration = Duration::from_millis(500);
+const TIMEOUT: Duration = Duration::from_millis(500);
 /// Pause between two renewals.
 const RENEWAL_PAUSE: Duration = Duration::from_secs(1);
 /// Time to live of a renewed lease. By the fastest clock it covers that pause, three election timeouts, and a try at
@@ -65,7 +65,7 @@ async fn errand<M: Method<Response: Clone>>(
     client: &mut Client,
     request: impl Fn(&mut Client) -> M,
 ) -> Result<M::Response> {
-    (client.patience, client.is_unlucky, client.goes_in_order) = (PATIENCE, false, true);
+    (client.timeout, client.is_unlucky, client.goes_in_order) = (TIMEOUT, false, true);
     let mut misses = Vec::new();
     loop {
         let (member, sent, request) = (client.member, system::now(), request(client));
@@ -92,9 +92,9 @@ pub async fn probe_all(cluster: &Arc<Cluster>) {
 
 async fn probe(cluster: &Arc<Cluster>, member: usize) {
     let client = &mut Client::new(cluster.clone(), rand::random());
-    (client.member, client.patience, client.is_unlucky) = (member, PATIENCE, false);
+    (client.member, client.timeout, client.is_unlucky) = (member, TIMEOUT, false);
     let (sent, request) = (system::now(), read(client));
-    let is_ready = is_ready(client).await.ok();
+    let is_ready = ask_readiness(client).await.ok();
     let error = match is_ready {
         Some(true) => client.call(request).await.err(),
         _ => None,

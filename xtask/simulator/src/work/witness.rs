@@ -7,15 +7,15 @@ use kvstore::pb::etcdserverpb::RangeRequest;
 
 use super::{put, read_all};
 use crate::{
-    client::{Client, is_ready},
+    client::{Client, ask_readiness},
     history::Sign,
 };
 
-const PATIENCE: Duration = Duration::from_millis(500);
+const TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Writes a new key at one member, and reads all keys at another.
 pub async fn write_and_look(client: &mut Client, acknowledged: &mut BTreeSet<Bytes>) {
-    (client.patience, client.is_unlucky) = (PATIENCE, false);
+    (client.timeout, client.is_unlucky) = (TIMEOUT, false);
     let is_own = |client: &Client| !client.cluster.is_stranger(client.member);
     let key = Bytes::from([b"k", &client.unique(0)[..]].concat());
     let request = put(client, key.clone(), 0);
@@ -24,7 +24,7 @@ pub async fn write_and_look(client: &mut Client, acknowledged: &mut BTreeSet<Byt
     }
     client.change_member();
     let (member, keys_only) = (client.member, true);
-    if is_ready(client).await.is_ok_and(|is_ready| is_ready)
+    if ask_readiness(client).await.is_ok_and(|is_ready| is_ready)
         && is_own(client)
         && let Ok(found) = client
             .call(RangeRequest {

@@ -31,7 +31,7 @@ const LEASE_S: i64 = 8;
 /// Time for the first commands to connect.
 const HEAD_START: Duration = Duration::from_secs(3);
 /// Time from the trouble to the verdict. A ping finds a member that hangs within 17 s.
-const PATIENCE: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 
 /// When a command starts, and what shows that it works.
 #[derive(Clone, Copy, PartialEq)]
@@ -132,7 +132,7 @@ fn try_all(stage: &mut Stage<'_, '_>, tools: [&Path; 2]) -> Outcome<Vec<bool>> {
     }
     sleep(HEAD_START);
     stage.strike()?;
-    let end = Instant::now() + PATIENCE;
+    let end = Instant::now() + TIMEOUT;
     for run in late {
         run.start(stage.deployment, files.path())?;
     }

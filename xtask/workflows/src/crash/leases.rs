@@ -31,7 +31,7 @@ const ABANDONED_S: i64 = 2;
 /// Pause between two abandoned leases.
 const ABANDONING_PAUSE: Duration = Duration::from_millis(500);
 /// Time after which a call is sent to the next member.
-const PATIENCE: Duration = Duration::from_secs(2);
+const TIMEOUT: Duration = Duration::from_secs(2);
 /// Pause before the next member is tried.
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
 /// Longest time for abandoned leases to expire. A new leader gives them their full time to live again.
@@ -135,7 +135,7 @@ where
     let mut at = first;
     loop {
         let client = clients[at % clients.len()].clone();
-        if let Ok(Ok(answer)) = timeout(PATIENCE, ask(client)).await {
+        if let Ok(Ok(answer)) = timeout(TIMEOUT, ask(client)).await {
             return answer;
         }
         at += 1;

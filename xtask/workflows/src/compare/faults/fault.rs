@@ -29,7 +29,7 @@ const VOLUME_SIZE: &str = "512m";
 /// Megabytes that are put after the disk is full: more than the 64 that a log has reserved.
 const BALLAST_MB: usize = 80;
 /// Timeout of one put of the ballast. A leader that ends loses the put.
-const BALLAST_PATIENCE: Duration = Duration::from_secs(2);
+const BALLAST_TIMEOUT: Duration = Duration::from_secs(2);
 /// Time of a sync on a slow disk: two heartbeats are late, but no election is due.
 const SLOW_SYNC: &str = "250ms";
 /// Time of a sync on a hanging disk.
@@ -305,7 +305,7 @@ fn fill(path: &Path) -> Outcome {
 
 fn put_ballast(endpoint: &str) -> Outcome {
     let (client, value) = (
-        Client::patient(endpoint, BALLAST_PATIENCE)?,
+        Client::patient(endpoint, BALLAST_TIMEOUT)?,
         vec![b'x'; 1_000_000],
     );
     (0..BALLAST_MB).try_for_each(|_| {

@@ -22,7 +22,7 @@ use tokio::{
 use super::{
     fault::{FAULTY, WELL},
     probes,
-    verdict::{ABANDONED_TTL, ClientRecord, PATIENCE},
+    verdict::{ABANDONED_TTL, ClientRecord, TIMEOUT},
 };
 use crate::{
     client::{Client, block_on, clients},
@@ -251,7 +251,7 @@ impl Caller {
         }
         loop {
             let client = &self.shared.clients[self.at];
-            let answer = timeout(PATIENCE, client.call(request.clone())).await;
+            let answer = timeout(TIMEOUT, client.call(request.clone())).await;
             // Also after an error: the call may never succeed.
             self.note_wait(begun.elapsed());
             if let Ok(Ok(response)) = answer {
@@ -308,13 +308,13 @@ async fn watch(shared: Arc<Shared>) {
     loop {
         let mut stream = Watching::open(&shared.clients[at].requiring_leader());
         let created = stream.create(request::watch(PUTS.0, PUTS.1, next)).await;
-        let mut patience = PATIENCE;
+        let mut time_max = TIMEOUT;
         while created.is_ok()
-            && let Ok(Some(response)) = stream.next_within(patience).await
+            && let Ok(Some(response)) = stream.next_within(time_max).await
             && !response.canceled
         {
             // Once the watcher exists, silence is no error.
-            patience = Duration::MAX;
+            time_max = Duration::MAX;
             let mut notes = shared.notes();
             notes.is_watching = true;
             for kv in response.events.into_iter().filter_map(|event| event.kv) {
@@ -364,8 +364,8 @@ async fn probe(shared: Arc<Shared>) {
     loop {
         let (begun, acknowledged) = (Instant::now(), shared.notes().revision);
         let (passes, answer, ()) = tokio::join!(
-            probes::ask(&client.endpoint, PATIENCE),
-            timeout(PATIENCE, client.call(request::get(RENEWED.1))),
+            probes::ask(&client.endpoint, TIMEOUT),
+            timeout(TIMEOUT, client.call(request::get(RENEWED.1))),
             sleep(READ_PAUSE)
         );
         let answer = answer.ok().and_then(Result::ok);

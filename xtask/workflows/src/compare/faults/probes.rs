@@ -24,13 +24,18 @@ pub struct Probes<T> {
 }
 
 /// Which probes pass in time. Each has a new connection.
-pub async fn ask(endpoint: &str, patience: Duration) -> Probes<bool> {
-    let http = async |path| matches!(timeout(patience, is_ok(endpoint, path)).await, Ok(Ok(true)));
+pub async fn ask(endpoint: &str, time_max: Duration) -> Probes<bool> {
+    let http = async |path| {
+        matches!(
+            timeout(time_max, probe_http(endpoint, path)).await,
+            Ok(Ok(true))
+        )
+    };
     let (health, readyz, livez, grpc) = tokio::join!(
         http("/health"),
         http("/readyz"),
         http("/livez"),
-        timeout(patience, grpc_status(endpoint))
+        timeout(time_max, grpc_status(endpoint))
     );
     Probes {
         health,
@@ -41,7 +46,7 @@ pub async fn ask(endpoint: &str, patience: Duration) -> Probes<bool> {
 }
 
 /// Whether the status of `GET path` is 200.
-async fn is_ok(endpoint: &str, path: &str) -> io::Result<bool> {
+async fn probe_http(endpoint: &str, path: &str) -> io::Result<bool> {
     let host = endpoint.trim_start_matches("http://");
     let mut stream = TcpStream::connect(host).await?;
     let request = format!("GET {path} HTTP/1.1\r\nHost: {host}\r\nConnection: close\r\n\r\n");

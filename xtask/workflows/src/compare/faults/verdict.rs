@@ -11,7 +11,7 @@ use std::time::Duration;
 use super::probes::Probes;
 
 /// Timeout of a call and of a probe.
-pub const PATIENCE: Duration = Duration::from_millis(1500);
+pub const TIMEOUT: Duration = Duration::from_millis(1500);
 /// Time to live of the lease that nobody renews.
 pub const ABANDONED_TTL: Duration = Duration::from_secs(3);
 /// What chance adds to a wait. An election takes one to two seconds, a split vote repeats it, and a client notices its
