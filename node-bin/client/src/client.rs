@@ -107,13 +107,15 @@ impl Drop for PendingAttempt<'_> {
 
 /// What an attempt sends and waits for.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Flow {
+pub(crate) enum Flow {
     /// One request, and the whole response.
     Unary,
     /// One request, and the first bytes of the response.
     Stream,
     /// The first request, and the first bytes of the response.
     Duplex,
+    /// The first renewal and its response. The stream stays open.
+    KeepAlive,
 }
 
 impl Client {
@@ -281,7 +283,12 @@ impl Client {
         is_old
     }
 
-    async fn exchange(&self, path: &str, request: Bytes, flow: Flow) -> Result<(Call, Bytes)> {
+    pub(crate) async fn exchange(
+        &self,
+        path: &str,
+        request: Bytes,
+        flow: Flow,
+    ) -> Result<(Call, Bytes)> {
         let (request, mut last) = (self.namespace.request(path, request)?, None);
         // Boxed, because the space for it would be part of every caller's future.
         let attempts = Box::pin(self.attempts(path, request, flow, &mut last));
@@ -371,7 +378,7 @@ impl Client {
             let first = (&request[..], flow != Flow::Duplex && !is_renewal);
             let mut call = Call::begin(slot, config, (path, headers), first).await?;
             call.set_namespace(&self.namespace, path);
-            if flow != Flow::Unary {
+            if matches!(flow, Flow::Stream | Flow::Duplex) {
                 let begun = call.responses.begun();
                 if flow == Flow::Duplex || path.ends_with("Election/Observe") {
                     let wait = REFUSAL_WAIT.min(self.timeout / 2);
@@ -382,6 +389,9 @@ impl Client {
                 return Ok((call, Bytes::new()));
             }
             let response = call.responses.next_encoded().await?;
+            if let (Flow::KeepAlive, Some(response)) = (flow, &response) {
+                return Ok((call, response.clone()));
+            }
             if is_renewal {
                 call.requests.finish();
             }

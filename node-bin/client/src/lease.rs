@@ -18,7 +18,7 @@ use tokio::{
 };
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::{Client, Code, Error, Result, retry::Backoff};
+use crate::{Client, Code, Error, Result, keep_alive::KeepAliveStream, retry::Backoff};
 
 /// Renewals within the time to live. Each can leave a member that does not answer.
 const RENEWALS: u32 = 3;
@@ -79,9 +79,24 @@ impl Client {
     pub async fn renew(&self, id: i64, ttl: i64) -> Result<LeaseKeepAliveResponse> {
         let mut client = self.clone();
         if ttl > 0 && self.has_other_members() {
-            client.attempt_timeout = Lease::interval(ttl) * 3 / 4;
+            client.attempt_timeout = silence_max(ttl);
         }
         client.call(LeaseKeepAliveRequest { id }).await
+    }
+
+    /// As [`renew`](Self::renew), for a series of renewals. With one endpoint, they share a stream.
+    #[doc(hidden)]
+    pub async fn renew_on(
+        &self,
+        stream: &mut KeepAliveStream,
+        id: i64,
+        ttl: i64,
+    ) -> Result<LeaseKeepAliveResponse> {
+        if self.has_other_members() {
+            *stream = KeepAliveStream::default();
+            return self.renew(id, ttl).await;
+        }
+        stream.renew(self, id, silence_max(ttl)).await
     }
 }
 
@@ -178,18 +193,26 @@ async fn revoke(client: &Client, id: i64) -> Result<()> {
     }
 }
 
+/// Time after which a renewal leaves a silent member.
+fn silence_max(ttl: i64) -> Duration {
+    Lease::interval(ttl) * 3 / 4
+}
+
 fn time_to_live(ttl: i64) -> Duration {
     Duration::from_secs(ttl.clamp(0, u32::MAX.into()).unsigned_abs())
 }
 
 async fn keep_alive(client: Client, id: i64, mut ttl: i64, end: watch::Sender<Instant>) {
+    let mut stream = KeepAliveStream::default();
+    // The first renewal opens the stream, so it comes early. A lock that is held for a moment still needs none.
+    let mut pause = Lease::interval(ttl) / if client.has_other_members() { 1 } else { 8 };
     loop {
         let (until, mut backoff) = (*end.borrow(), Backoff::new());
-        sleep_until(until - (RENEWALS - 1) * Lease::interval(ttl)).await;
+        sleep_until(until - (time_to_live(ttl) - pause)).await;
         let renewal = async {
             loop {
                 let asked = Instant::now();
-                match client.renew(id, ttl).await {
+                match client.renew_on(&mut stream, id, ttl).await {
                     Ok(renewed) => return (asked, renewed.ttl),
                     Err(_) => backoff.pause().await,
                 }
@@ -198,7 +221,7 @@ async fn keep_alive(client: Client, id: i64, mut ttl: i64, end: watch::Sender<In
         match timeout_at(until, renewal).await {
             // After a pause of this process, an answer may come after the end.
             Ok((asked, renewed)) if renewed > 0 && Instant::now() < until => {
-                ttl = renewed;
+                (ttl, pause) = (renewed, Lease::interval(renewed));
                 end.send_replace(asked + time_to_live(ttl));
             }
             _ => {

@@ -11,6 +11,8 @@ pub mod contest;
 mod cut_off;
 pub mod endpoint;
 mod error;
+#[doc(hidden)]
+pub mod keep_alive;
 pub mod keys;
 mod lease;
 mod members;

@@ -19,7 +19,7 @@ use tokio::time::{sleep, timeout};
 
 use crate::{
     cluster::{Cluster, leader_first},
-    member::{DEADLINE, MemberProcess, eventually, url},
+    member::{DEADLINE, MemberProcess, eventually, get, url},
     proxy_watches::started,
 };
 
@@ -239,4 +239,21 @@ async fn a_lease_and_a_write_through_the_proxy_wait_for_a_member_that_is_down() 
     let _member = cluster.restart(0);
     assert!(!lease.await.unwrap().unwrap().has_ended());
     put.await.unwrap().unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn renewals_at_one_endpoint_share_a_stream_that_ends_in_order() {
+    let member = MemberProcess::fresh(&[]);
+    let (_proxy, proxied) = started(&[member.ports.client], &[]);
+    let direct = client([member.ports.client]);
+    let count = |name: &str, more: &str| {
+        let series = format!("grpc_server_{name}_total{{grpc_method=\"LeaseKeepAlive\"{more}}}");
+        testkit::scrape::sum(&get(member.ports.metrics, "/metrics").1, &series)
+    };
+    let leases = tokio::try_join!(direct.lease(15), proxied.lease(15)).unwrap();
+    eventually("renewed twice", || count("msg_sent", "") >= Some(4.0));
+    assert_eq!(count("started", ""), Some(2.0));
+    drop(leases);
+    let ended = || count("handled", ",grpc_code=\"OK\"");
+    eventually("closed", || ended() > Some(0.0));
 }

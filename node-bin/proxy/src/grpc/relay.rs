@@ -3,7 +3,13 @@
 //! Invariant: the proxy holds one request of a call at a time, or a few renewals. Without a namespace, responses pass as they
 //! arrive. What a member may send ahead of a client counts in the budget. Nothing is sent after a call's deadline.
 
-use std::{convert::Infallible, future::poll_fn, sync::LazyLock, task::Poll, time::Duration};
+use std::{
+    convert::Infallible,
+    future::poll_fn,
+    sync::{Arc, LazyLock},
+    task::Poll,
+    time::Duration,
+};
 
 use axum::{body::Body, extract::Request, response::Response};
 use bytes::{BufMut, Bytes, BytesMut};
@@ -29,6 +35,7 @@ use node_api::grpc::{
 };
 use node_client::{Client, Error, Responses, namespace::Namespace};
 use node_member::in_flight::{Account, InFlightOptions, Kind, SMALL_BYTES, Share};
+use parking_lot::Mutex;
 use prost::Message;
 use tokio::time::{Instant, timeout_at};
 use tonic::Status;
@@ -177,7 +184,7 @@ fn passed(
     })
 }
 
-/// Answers a stream of renewals. Each is a call of its own, so that it can leave a member that hangs.
+/// Answers a stream of renewals. Each has an upstream call to itself, so that it can leave a member that hangs.
 fn renewals(
     cluster: Client,
     requests: FrameReader<Body>,
@@ -186,11 +193,15 @@ fn renewals(
         let request = requests.next().await?.map(frames::decode).transpose()?;
         Ok(request.map(|LeaseKeepAliveRequest { id }| (id, requests)))
     });
+    // Open streams outlast a graceful shutdown of Go's server. There are at most `RENEWALS_AT_ONCE`.
+    let idle = Arc::new(Mutex::new(Vec::new()));
     let renew = move |id| {
-        let cluster = cluster.clone();
+        let (cluster, idle) = (cluster.clone(), idle.clone());
         async move {
-            let renewed = cluster.renew(id, ASSUMED_TTL).await.map_err(status)?;
-            Ok(frames::encode(&renewed))
+            let mut stream = idle.lock().pop().unwrap_or_default();
+            let renewed = cluster.renew_on(&mut stream, id, ASSUMED_TTL).await;
+            idle.lock().push(stream);
+            Ok(frames::encode(&renewed.map_err(status)?))
         }
     };
     ids.map_ok(renew).try_buffered(RENEWALS_AT_ONCE)

@@ -9,7 +9,7 @@ use kvstore::{
         LeaseRevokeRequest, LeaseTimeToLiveRequest,
     },
 };
-use node_client::{Client, Lease};
+use node_client::{Client, Lease, keep_alive::KeepAliveStream};
 use tokio::time::{sleep, timeout};
 
 use super::{Context, Failure, Format, Outcome, lease_id, options::Switch, print};
@@ -65,7 +65,11 @@ pub(crate) async fn list(cx: Context) -> Outcome {
 
 pub(crate) async fn keep_alive(cx: Context) -> Outcome {
     let id = lease_id(&cx.given.text(0))?;
-    let first = cx.cluster.renew(id, 0).await;
+    let stream = &mut KeepAliveStream::default();
+    let first = match cx.given.is(Switch::Once) {
+        true => cx.cluster.renew(id, 0).await,
+        false => cx.cluster.renew_on(stream, id, 0).await,
+    };
     let mut last = Some(first.map_err(|error| no_connection(error.into()))?);
     while let Some(renewed) = last.filter(|renewed| renewed.ttl > 0) {
         cx.show(LeaseKeepAliveRequest::PATH, &renewed, |lease| {
@@ -75,7 +79,7 @@ pub(crate) async fn keep_alive(cx: Context) -> Outcome {
         if cx.given.is(Switch::Once) {
             return Ok(());
         }
-        last = next_renewal(&cx.cluster, id, renewed.ttl).await;
+        last = next_renewal(&cx.cluster, stream, id, renewed.ttl).await;
     }
     match cx.format {
         _ if cx.given.is(Switch::Once) => {
@@ -88,13 +92,18 @@ pub(crate) async fn keep_alive(cx: Context) -> Outcome {
 }
 
 /// Renews a lease when that is due, and tries until its time is over. As in Go, `--command-timeout` does not count.
-async fn next_renewal(cluster: &Client, id: i64, ttl: i64) -> Option<LeaseKeepAliveResponse> {
+async fn next_renewal(
+    cluster: &Client,
+    stream: &mut KeepAliveStream,
+    id: i64,
+    ttl: i64,
+) -> Option<LeaseKeepAliveResponse> {
     let (cluster, interval) = (cluster.with_timeout(RENEWAL_TIMEOUT), Lease::interval(ttl));
     sleep(interval).await;
     let mut cause = String::from("no answer");
     let renewal = async {
         loop {
-            match cluster.renew(id, ttl).await {
+            match cluster.renew_on(stream, id, ttl).await {
                 Ok(renewed) => return renewed,
                 Err(error) => cause = error.cause().to_string(),
             }
