@@ -1,7 +1,7 @@
 //! A socket that counts what it reads, and may read slowly, as a client on a bad link or short of CPU time does.
 
 use std::{
-    io::{self, IoSlice},
+    io,
     pin::Pin,
     sync::{
         Arc,
@@ -12,8 +12,8 @@ use std::{
 };
 
 use tokio::{
-    io::{AsyncRead, AsyncWrite, ReadBuf},
-    net::TcpStream,
+    io::{AsyncRead, Join, ReadBuf, join},
+    net::{TcpStream, tcp},
     time::{Instant, Sleep, sleep},
 };
 
@@ -22,30 +22,32 @@ use crate::{Outcome, error_text};
 /// Time that a slow socket takes for a byte: 1 MB a second.
 const SLOW_BYTE: Duration = Duration::from_micros(1);
 
-pub(crate) struct Socket {
-    stream: TcpStream,
+pub(crate) type Socket = Join<Reader, tcp::OwnedWriteHalf>;
+
+pub(crate) struct Reader {
+    stream: tcp::OwnedReadHalf,
     /// Of a slow socket: until the next read.
     pause: Option<Pin<Box<Sleep>>>,
     received_bytes: Arc<AtomicU64>,
 }
 
-impl Socket {
-    pub(crate) async fn connect(
-        address: &str,
-        is_slow: bool,
-        received_bytes: Arc<AtomicU64>,
-    ) -> Outcome<Socket> {
-        let stream = TcpStream::connect(address).await.map_err(error_text)?;
-        stream.set_nodelay(true).map_err(error_text)?;
-        Ok(Socket {
-            stream,
-            pause: is_slow.then(|| Box::pin(sleep(Duration::ZERO))),
-            received_bytes,
-        })
-    }
+pub(crate) async fn connect(
+    address: &str,
+    is_slow: bool,
+    received_bytes: Arc<AtomicU64>,
+) -> Outcome<Socket> {
+    let stream = TcpStream::connect(address).await.map_err(error_text)?;
+    stream.set_nodelay(true).map_err(error_text)?;
+    let (stream, writer) = stream.into_split();
+    let reader = Reader {
+        stream,
+        pause: is_slow.then(|| Box::pin(sleep(Duration::ZERO))),
+        received_bytes,
+    };
+    Ok(join(reader, writer))
 }
 
-impl AsyncRead for Socket {
+impl AsyncRead for Reader {
     fn poll_read(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
@@ -64,35 +66,5 @@ impl AsyncRead for Socket {
                 .reset(Instant::now() + SLOW_BYTE * read as u32);
         }
         Poll::Ready(Ok(()))
-    }
-}
-
-impl AsyncWrite for Socket {
-    fn poll_write(
-        mut self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-        bytes: &[u8],
-    ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.stream).poll_write(context, bytes)
-    }
-
-    fn poll_write_vectored(
-        mut self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-        pieces: &[IoSlice<'_>],
-    ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.stream).poll_write_vectored(context, pieces)
-    }
-
-    fn is_write_vectored(&self) -> bool {
-        self.stream.is_write_vectored()
-    }
-
-    fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.stream).poll_flush(context)
-    }
-
-    fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.stream).poll_shutdown(context)
     }
 }

@@ -26,7 +26,7 @@ use crate::{
     calls::{PUT, RANGE, put},
     connection::{Connection, framed},
     error_text,
-    socket::Socket,
+    socket::{self, Socket},
 };
 
 /// The range of the keys that are read.
@@ -140,7 +140,7 @@ impl Crowd {
 
     async fn connect(&self) -> Outcome<Socket> {
         let received_bytes = Arc::clone(&self.received_bytes);
-        Socket::connect(self.address(), self.load.slow, received_bytes).await
+        socket::connect(self.address(), self.load.slow, received_bytes).await
     }
 
     fn address(&self) -> &str {

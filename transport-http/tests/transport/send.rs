@@ -3,9 +3,7 @@
 use std::{
     io,
     net::SocketAddr,
-    pin::Pin,
     sync::{Arc, Mutex},
-    task::{Context, Poll},
     time::Duration,
 };
 
@@ -14,12 +12,12 @@ use crate::common::{
     memory::{self, listen},
     message,
 };
-use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio_util::io::InspectWriter;
 use transport_core::raftpb::MessageType;
 use transport_http::{
     NoSnapshots, Transport,
     net::{
-        Accepted, Acceptor, BoxIo,
+        Accepted, Acceptor,
         memory::{CONNECTION_BYTES_MAX, MemoryListener, MemoryNetwork},
     },
 };
@@ -82,46 +80,15 @@ impl Acceptor for Interrupted {
         let accepted = self.listener.accept(user_timeout).await?;
         let io = accepted.handshake.await.map_err(io::Error::other)?;
         let hook = Arc::clone(&self.hook);
-        Ok(Accepted::ready(InterruptedIo { io, hook }, accepted.remote))
-    }
-}
-
-struct InterruptedIo {
-    io: BoxIo,
-    hook: Hook,
-}
-
-impl AsyncRead for InterruptedIo {
-    fn poll_read(
-        mut self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
-        buf: &mut ReadBuf<'_>,
-    ) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.io).poll_read(cx, buf)
-    }
-}
-
-impl AsyncWrite for InterruptedIo {
-    fn poll_write(
-        mut self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
-        buf: &[u8],
-    ) -> Poll<io::Result<usize>> {
-        // The function may itself cause a write, and is not called for that one.
-        if let Ok(mut hook) = self.hook.try_lock()
-            && let Some(hook) = &mut *hook
-        {
-            hook();
-        }
-        Pin::new(&mut self.io).poll_write(cx, buf)
-    }
-
-    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.io).poll_flush(cx)
-    }
-
-    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.io).poll_shutdown(cx)
+        let io = InspectWriter::new(io, move |_| {
+            // The function may itself cause a write, and is not called for that one.
+            if let Ok(mut hook) = hook.try_lock()
+                && let Some(hook) = &mut *hook
+            {
+                hook();
+            }
+        });
+        Ok(Accepted::ready(io, accepted.remote))
     }
 }
 
