@@ -1,6 +1,6 @@
 //! The arguments of a workflow.
 
-use std::{fmt::Display, str::FromStr};
+use std::{fmt::Display, ops::Range, str::FromStr};
 
 use crate::workspace::Outcome;
 
@@ -30,6 +30,17 @@ impl Arguments {
         self.0.remove(at);
         let value = text.parse().map(Some);
         value.map_err(|error| format!("{name} {text}: {error}"))
+    }
+
+    /// The range of `--seeds A..B`, or else that of this one seed.
+    pub fn seeds(&mut self, seed: Option<u64>) -> Outcome<Option<Range<u64>>> {
+        let Some(text) = self.option::<String>("--seeds")? else {
+            return Ok(seed.map(|seed| seed..seed.saturating_add(1)));
+        };
+        match text.split_once("..").map(|(a, b)| (a.parse(), b.parse())) {
+            Some((Ok(first), Ok(end))) if first < end => Ok(Some(first..end)),
+            _ => Err(format!("--seeds {text}: this is no range like 0..100")),
+        }
     }
 
     /// The next word that is no flag.
@@ -77,6 +88,14 @@ mod tests {
         assert_eq!(args.end(), Err("does not take `two`".into()));
         assert_eq!(args.word().as_deref(), Some("two"));
         assert_eq!((args.word(), args.end()), (None, Ok(())));
+    }
+
+    #[test]
+    fn seeds_are_a_range_that_is_not_empty() {
+        let seeds = |text| Arguments::from(&*format!("--seeds {text}")).seeds(None);
+        assert_eq!(seeds("3..5"), Ok(Some(3..5)));
+        let malformed = ["3", "5..5", "..5", "a..b"];
+        assert!(malformed.map(seeds).iter().all(Result::is_err));
     }
 
     #[test]

@@ -124,6 +124,8 @@ fn run(command: &mut Command, log: &Path) -> Outcome<Conclusion> {
         println!("{:>4} min: {last}", begun.elapsed().as_secs() / 60);
     }
     println!("failed: it did not end within {DEADLINE:?}");
+    // Its members would disturb the later workflows. It may have none.
+    let _ = workspace::command(&format!("pkill -KILL -P {}", process.child.id())).status();
     Ok(Conclusion::Failed)
 }
 

@@ -28,13 +28,7 @@ const MESSAGES_DIR: &str = "kvstore/pb/src/generated";
 const SCHEMA_DIR: &str = "node-bin/schema/src/generated";
 
 fn main() -> ExitCode {
-    match run(Arguments::of_program()) {
-        Ok(()) => ExitCode::SUCCESS,
-        Err(error) => {
-            eprintln!("xtask codegen: {error}");
-            ExitCode::FAILURE
-        }
-    }
+    xtask::conclusion::exit_code("codegen", run(Arguments::of_program()))
 }
 
 /// Generates everything. With `--check` it fails if a checked-in file differs from the generated one.

@@ -47,13 +47,7 @@ const RUN_SECONDS_MAX: u32 = 300;
 const PLANTED_SEEDS: Range<u64> = 0..1000;
 
 fn main() -> ExitCode {
-    match simulate(Arguments::of_program()) {
-        Ok(()) => ExitCode::SUCCESS,
-        Err(error) => {
-            eprintln!("xtask simulate: {error}");
-            ExitCode::FAILURE
-        }
-    }
+    xtask::conclusion::exit_code("simulate", simulate(Arguments::of_program()))
 }
 
 fn simulate(mut args: Arguments) -> Outcome {
@@ -64,7 +58,8 @@ fn simulate(mut args: Arguments) -> Outcome {
     if let Err(error) = system::fix_addresses() {
         eprintln!("Runs may not repeat, because random addresses cannot be switched off: {error}");
     }
-    let seeds = seeds(&mut args)?;
+    let seed = args.option("--seed")?;
+    let seeds = args.seeds(seed)?;
     if args.flag("--planted") {
         args.end()?;
         return planted::find_all(seeds.unwrap_or(PLANTED_SEEDS));
@@ -102,21 +97,6 @@ fn simulate(mut args: Arguments) -> Outcome {
     match seeds {
         Some(seeds) => search.run(seeds.map(|seed| plan.with_seed(seed))),
         None => search.run([plan].into_iter()),
-    }
-}
-
-fn seeds(args: &mut Arguments) -> Outcome<Option<Range<u64>>> {
-    let Some(range) = args.option::<String>("--seeds")? else {
-        return Ok(args
-            .option("--seed")?
-            .map(|seed: u64| seed..seed.saturating_add(1)));
-    };
-    match range
-        .split_once("..")
-        .map(|(first, end)| (first.parse(), end.parse()))
-    {
-        Some((Ok(first), Ok(end))) if first < end => Ok(Some(first..end)),
-        _ => Err(format!("--seeds {range}: this is no range like 0..100")),
     }
 }
 

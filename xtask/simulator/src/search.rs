@@ -67,6 +67,7 @@ impl Search {
             listed(&sums)
         );
         println!("{} passed, {failed} failed", runs - failed);
+        workspace::ensure(runs > 0, || "no run has begun; raise --seconds".into())?;
         first.map_or(Ok(()), |(plan, failure)| self.explain(plan, failure))
     }
 

@@ -107,11 +107,11 @@ impl Client {
     /// Creates a client that connects at the first call and reconnects when needed. The URL may have a token; see
     /// [`with_token`].
     pub fn lazy(endpoint: &str) -> Outcome<Client> {
-        Client::patient(endpoint, CALL_DEADLINE)
+        Client::with_timeout(endpoint, CALL_DEADLINE)
     }
 
     /// A client whose calls may take this long.
-    pub fn patient(endpoint: &str, deadline: Duration) -> Outcome<Client> {
+    pub fn with_timeout(endpoint: &str, deadline: Duration) -> Outcome<Client> {
         let (scheme, rest) = endpoint.split_once("://").unwrap_or(("http", endpoint));
         let (token, address) = rest.split_once('@').unwrap_or(("", rest));
         let endpoint = format!("{scheme}://{address}");

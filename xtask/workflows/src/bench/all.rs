@@ -83,8 +83,7 @@ pub fn bench(text: &str) -> Outcome {
             workspace::read(&page::path())?,
             workspace::read(&readme_path)?,
         );
-        let origin =
-            format!("The figures are of commit `{commit}`, built with the profile `dist`.");
+        let origin = format!("The tables are of commit `{commit}`, built with the profile `dist`.");
         page::replace(&mut page, "method", &method(&origin, &machine()?))?;
         for ((name, layout), cells) in PARTS.into_iter().zip(tables) {
             page::replace(&mut page, name, &page::render(&cells, layout))?;

@@ -108,7 +108,7 @@ async fn run(
     let mut workers = Workers::default();
     for _ in 0..readers {
         let (stop, everything, mut reads) = (workers.stop(), everything.clone(), 0u64);
-        let reader = Client::patient(asked, READ_DEADLINE)?;
+        let reader = Client::with_timeout(asked, READ_DEADLINE)?;
         workers.spawn(async move {
             while !stop.is_cancelled() {
                 let read = reader.call_with(everything.clone(), bytes()).await?;

@@ -124,7 +124,7 @@ fn measure(program: &Path, options: &Options, clients: &Clients) -> Outcome<Vec<
     let learner = cluster.members.remove(1);
     cluster.run(|cluster| {
         let url = &cluster.members[0].client_url.clone();
-        let client = &Client::patient(url, STEP_DEADLINE)?;
+        let client = &Client::with_timeout(url, STEP_DEADLINE)?;
         let mut steps = Steps {
             cluster,
             client,

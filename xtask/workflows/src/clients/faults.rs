@@ -31,7 +31,7 @@ const LEASE_S: i64 = 8;
 /// Time for the first commands to connect.
 const HEAD_START: Duration = Duration::from_secs(3);
 /// Time from the trouble to the verdict. A ping finds a member that hangs within 17 s.
-const TIMEOUT: Duration = Duration::from_secs(20);
+const OBSERVATION: Duration = Duration::from_secs(20);
 
 /// When a command starts, and what shows that it works.
 #[derive(Clone, Copy, PartialEq)]
@@ -93,6 +93,9 @@ pub fn faults(server: &Path, ours: &Path, go: &GoEtcd, text: &str, seed: Option<
         let works = trouble.run(setup, [server, &go.etcd], |stage| {
             try_all(stage, [&go.etcdctl, ours])
         })?;
+        ensure(works.contains(&true), || {
+            "no command works with either tool".into()
+        })?;
         for ((command, _), runs) in COMMANDS.iter().zip(works.chunks(2 * RUNS)) {
             let count = |runs: &[bool]| runs.iter().filter(|works| **works).count();
             let (of_go, of_ours) = (count(&runs[..RUNS]), count(&runs[RUNS..]));
@@ -132,7 +135,7 @@ fn try_all(stage: &mut Stage<'_, '_>, tools: [&Path; 2]) -> Outcome<Vec<bool>> {
     }
     sleep(HEAD_START);
     stage.strike()?;
-    let end = Instant::now() + TIMEOUT;
+    let end = Instant::now() + OBSERVATION;
     for run in late {
         run.start(stage.deployment, files.path())?;
     }

@@ -60,12 +60,8 @@ enum Ending {
 /// Runs the mixes of `--seeds`, or that of one seed.
 pub fn compare(mut args: Arguments, seed: Option<u64>) -> Outcome {
     let is_short = args.flag("--short");
-    let seeds = match (args.option::<String>("--seeds")?, seed) {
-        (Some(text), _) => range(&text)?,
-        (None, Some(seed)) => seed..seed.saturating_add(1),
-        (None, None) if is_short => SHORT_SEEDS,
-        (None, None) => SEEDS,
-    };
+    let usual = if is_short { SHORT_SEEDS } else { SEEDS };
+    let seeds = args.seeds(seed)?.unwrap_or(usual);
     let jobs = args.option("--jobs")?.unwrap_or(JOBS).max(1);
     let server: Option<String> = args.option("--server")?;
     args.end()?;
@@ -99,14 +95,6 @@ pub fn compare(mut args: Arguments, seed: Option<u64>) -> Outcome {
         command,
     };
     summarize(comparison.run_all(seeds, jobs))
-}
-
-fn range(text: &str) -> Outcome<Range<u64>> {
-    let ends = text.split_once("..");
-    match ends.map(|(first, end)| (first.parse(), end.parse())) {
-        Some((Ok(first), Ok(end))) if first < end => Ok(first..end),
-        _ => Err(format!("--seeds {text}: this is no range like 0..100")),
-    }
 }
 
 impl Comparison {
@@ -198,6 +186,9 @@ fn summarize(mut endings: Vec<(u64, Ending)>) -> Outcome {
             "{summary}: Go's server needed too much memory for every mix"
         ));
     }
+    if passed.is_empty() {
+        return workspace::skip(summary);
+    }
     println!("{summary}");
     Ok(())
 }
@@ -205,16 +196,6 @@ fn summarize(mut endings: Vec<(u64, Ending)>) -> Outcome {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn seeds_are_a_range_that_is_not_empty() {
-        assert_eq!(range("3..5"), Ok(3..5));
-        assert!(
-            ["3", "5..5", "..5", "a..b"]
-                .iter()
-                .all(|text| range(text).is_err())
-        );
-    }
 
     #[test]
     fn a_run_fails_with_one_mix_or_if_it_judges_nothing() {

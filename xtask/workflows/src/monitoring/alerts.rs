@@ -7,8 +7,7 @@ use serde_json::Value;
 
 use super::{
     prometheus::{FILES, Installation, Prometheus},
-    puts::Puts,
-    run_cases,
+    puts, run_cases,
 };
 use crate::{
     certificates::{Authority, Certificates},
@@ -165,7 +164,7 @@ fn paused_follower(stage: &mut Stage) -> Outcome {
 
 /// Also checks what needs a cluster that has had load and a failed dial.
 fn restarts(stage: &mut Stage) -> Outcome {
-    let _load = Puts::light(&stage.first)?;
+    let _load = puts::light(&stage.first)?;
     stage.until_fired(|cluster| restart(cluster, LAST))?;
     stage.installation.check_text(&stage.first)?;
     let dashboard = workspace::read(&workspace::root().join(FILES).join("dashboard.json"))?;
@@ -203,7 +202,7 @@ fn restarts(stage: &mut Stage) -> Outcome {
 }
 
 fn no_majority(stage: &mut Stage) -> Outcome {
-    let load = Puts::start(&stage.first, 150, 100, 1000)?;
+    let load = puts::start(&stage.first, 150, 100, 1000)?;
     stage.cluster.members[1..]
         .iter_mut()
         .for_each(|member| member.kill());
@@ -213,7 +212,7 @@ fn no_majority(stage: &mut Stage) -> Outcome {
 }
 
 fn slow_disk(stage: &mut Stage) -> Outcome {
-    let _held = (Puts::light(&stage.first)?, stage.delay("1200ms", None)?);
+    let _held = (puts::light(&stage.first)?, stage.delay("1200ms", None)?);
     stage.until_fired(|_| Ok(()))
 }
 
@@ -281,7 +280,7 @@ fn wrong_ways(stage: &mut Stage) -> Outcome {
 }
 
 fn quota(stage: &mut Stage) -> Outcome {
-    let load = Puts::start(&stage.first, 1, MEGABYTE / 5, 100)?;
+    let load = puts::start(&stage.first, 1, MEGABYTE / 5, 100)?;
     stage.until_fired(|_| Ok(()))?;
     drop(load);
     stage.compact()?;
@@ -317,7 +316,7 @@ fn backup_away(stage: &mut Stage) -> Outcome {
         "--unsafe-upkeep-speed=30".into(),
     ]);
     restart(stage.cluster, LAST)?;
-    let _load = Puts::light(&stage.first)?;
+    let _load = puts::light(&stage.first)?;
     let covered = "node_bin_backup_covered_timestamp_seconds > 0";
     eventually(DEADLINE, || {
         stage
@@ -335,7 +334,7 @@ fn backup_away(stage: &mut Stage) -> Outcome {
 fn hanging_disk(stage: &mut Stage) -> Outcome {
     let _held = (
         stage.delay("3600s", None)?,
-        Puts::start(&stage.first, 50, 10, 50)?,
+        puts::start(&stage.first, 50, 10, 50)?,
     );
     stage.until_fired(|_| Ok(()))
 }
@@ -343,7 +342,7 @@ fn hanging_disk(stage: &mut Stage) -> Outcome {
 fn slow_database(stage: &mut Stage) -> Outcome {
     let _held = (
         stage.delay("4s", Some("member/snap/db"))?,
-        Puts::start(&stage.first, 2, MEGABYTE, 50)?,
+        puts::start(&stage.first, 2, MEGABYTE, 50)?,
     );
     stage.until_fired(|_| Ok(()))
 }

@@ -5,7 +5,7 @@ use std::{path::Path, thread::sleep, time::Duration};
 
 use serde_json::Value;
 
-use super::{puts::Puts, run_cases};
+use super::{puts, run_cases};
 use crate::{
     client::{block_on, clients},
     cluster::Cluster,
@@ -129,7 +129,7 @@ fn faulty(server: &Path, program: &Path, fault: Fault, role: Role) -> Outcome<St
     block_on(clients(&endpoints)?[WELL].put(KEPT, ""))?;
     cluster.make_fault()?;
     // A disk shows its fault only under writes. An election blocks a client, so there are several.
-    let _load = Puts::start(&endpoints[WELL], 2, 100, 50)?;
+    let _load = puts::start(&endpoints[WELL], 2, 100, 50)?;
     sleep(SETTLING);
     let found = findings(server, &endpoints)?;
     if fault == Fault::Wipe && !is_ours && found.is_empty() {
@@ -169,7 +169,7 @@ fn healthy(server: &Path, program: &Path) -> Outcome<String> {
         let endpoints = cluster.endpoints();
         let load = endpoints
             .iter()
-            .map(|endpoint| Puts::start(endpoint, 4, 1000, 40));
+            .map(|endpoint| puts::start(endpoint, 4, 1000, 40));
         let _load = load.collect::<Outcome<Vec<_>>>()?;
         for run in 1..=HEALTHY_RUNS {
             let found = findings(server, &endpoints[..1])?;

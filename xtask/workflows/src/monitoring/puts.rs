@@ -2,33 +2,26 @@
 
 use std::time::Duration;
 
-use tokio::{task::JoinSet, time::sleep};
+use tokio::time::sleep;
 
-use crate::{client::Client, workspace::Outcome};
+use crate::{client::Client, workers::Workers, workspace::Outcome};
 
-/// Clients that put. Dropping them ends the load.
-pub struct Puts {
-    _clients: JoinSet<()>,
+/// Starts clients that each put values of this size to a key of their own, with a pause after each, until they are dropped.
+pub fn start(endpoint: &str, clients: usize, bytes: usize, pause_ms: u64) -> Outcome<Workers<()>> {
+    let (client, mut workers) = (Client::lazy(endpoint)?, Workers::default());
+    for number in 0..clients {
+        let (client, value) = (client.clone(), vec![b'v'; bytes]);
+        workers.spawn(async move {
+            loop {
+                let _ = client.put(format!("load/{number}"), &value).await;
+                sleep(Duration::from_millis(pause_ms)).await;
+            }
+        });
+    }
+    Ok(workers)
 }
 
-impl Puts {
-    /// Starts clients that each put values of this size to a key of their own, with a pause after each.
-    pub fn start(endpoint: &str, clients: usize, bytes: usize, pause_ms: u64) -> Outcome<Puts> {
-        let (client, mut tasks) = (Client::lazy(endpoint)?, JoinSet::new());
-        for number in 0..clients {
-            let (client, value) = (client.clone(), vec![b'v'; bytes]);
-            tasks.spawn(async move {
-                loop {
-                    let _ = client.put(format!("load/{number}"), &value).await;
-                    sleep(Duration::from_millis(pause_ms)).await;
-                }
-            });
-        }
-        Ok(Puts { _clients: tasks })
-    }
-
-    /// About 40 small puts a second.
-    pub fn light(endpoint: &str) -> Outcome<Puts> {
-        Puts::start(endpoint, 1, 100, 25)
-    }
+/// About 40 small puts a second.
+pub fn light(endpoint: &str) -> Outcome<Workers<()>> {
+    start(endpoint, 1, 100, 25)
 }

@@ -18,6 +18,9 @@ const SHORT_PEER_PORT_MS_MAX: f64 = 1000.0;
 const LIVEZ_MS_MAX: f64 = 1000.0;
 /// The least that busy clients get, relative to what another build of ours gives them.
 const BUSY_SHARE_MIN: f64 = 0.8;
+/// Upper bounds for received bytes that are no data: those of all connections, and those of one error.
+const HANDSHAKES_BYTES: f64 = 100e3;
+const ERROR_BYTES: f64 = 1e3;
 
 /// Which limits count. Under each rule, no member ends and no election happens.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -70,6 +73,10 @@ impl StormResult {
             ],
         };
         let mut misses = Vec::new();
+        // An unoptimised server may need all of a short storm for its first answer.
+        if !self.has_served() && (rule != Rule::Short || self.busy("failed") > 0.0) {
+            misses.push("the busy clients were not served".into());
+        }
         if self.elections > 0 {
             misses.push(format!("{} elections", self.elections));
         }
@@ -99,10 +106,23 @@ impl StormResult {
             .then(|| format!("the busy clients got {share:.2} of what the other server gave them"))
     }
 
+    /// Whether the storm has made the member work. Slow readers finish no call, and the transaction's answer is too large.
+    fn has_served(&self) -> bool {
+        let error = self.busy["last_error"].as_str().unwrap_or_default();
+        self.busy("done") > 0.0
+            || self.busy("bytes") > HANDSHAKES_BYTES + ERROR_BYTES * self.busy("failed")
+            || error
+                .replace("%20", " ")
+                .contains("send message larger than max")
+    }
+
+    fn busy(&self, figure: &str) -> f64 {
+        self.busy[figure].as_f64().unwrap_or_default()
+    }
+
     /// What the busy clients have put or read.
     fn busy_mb_per_second(&self) -> f64 {
-        let figure = |name: &str| self.busy[name].as_f64().unwrap_or_default();
-        figure("bytes") / 1e6 / figure("seconds")
+        self.busy("bytes") / 1e6 / self.busy("seconds")
     }
 
     /// The figures for the page. They are infinite if a member was lost.
@@ -175,8 +195,13 @@ mod tests {
     fn each_rule_counts_its_own_limits() {
         type Change = fn(&mut StormResult);
         // Whether it misses the rules `Survival`, `Short` and `Full`.
-        let cases: [(Change, [bool; 3]); 10] = [
+        let cases: [(Change, [bool; 3]); 12] = [
             (|_| {}, [false; 3]),
+            (|row| row.busy = json!({}), [true, false, true]),
+            (
+                |row| row.busy = json!({ "failed": 9e3, "bytes": 2e6 }),
+                [true; 3],
+            ),
             (|row| row.lost = Some("ended".into()), [true; 3]),
             (|row| row.elections = 1, [true; 3]),
             (
@@ -201,6 +226,7 @@ mod tests {
         ];
         for (number, (change, expected)) in cases.into_iter().enumerate() {
             let mut row = StormResult::default();
+            row.busy["done"] = 1.into();
             change(&mut row);
             let rules = [Rule::Survival, Rule::Short, Rule::Full];
             assert_eq!(

@@ -305,7 +305,7 @@ fn fill(path: &Path) -> Outcome {
 
 fn put_ballast(endpoint: &str) -> Outcome {
     let (client, value) = (
-        Client::patient(endpoint, BALLAST_TIMEOUT)?,
+        Client::with_timeout(endpoint, BALLAST_TIMEOUT)?,
         vec![b'x'; 1_000_000],
     );
     (0..BALLAST_MB).try_for_each(|_| {

@@ -19,7 +19,7 @@ use crate::{
     http_client,
     monitoring::{
         prometheus::{FILES, Installation, Prometheus},
-        puts::Puts,
+        puts,
     },
     process::eventually,
     steps::move_leader,
@@ -138,7 +138,7 @@ pub fn prove(server: &Path) -> Outcome {
             ensure(wrong.is_empty(), || wrong.join("\n"))
         })?;
         // Reads, and the proposals that a follower forwards, travel as entries too.
-        let _puts = Puts::light(&urls[1])?;
+        let _puts = puts::light(&urls[1])?;
         let mut encoded = panels.filter(|(title, _)| title.starts_with(ENCODED));
         let (title, query) = encoded.next().ok_or("a panel is missing")?;
         eventually(DEADLINE, || {
