@@ -162,8 +162,8 @@ fn inside_path(wal_dir: &Path) -> PathBuf {
     wal_dir.with_extension("inside")
 }
 
-/// Records whether the log is within the member's directory. Without the record, a missing log only proves less. So it
-/// needs no sync, and a full disk does not stop the start.
+/// Records whether the log is within the member's directory. Without the record, a missing log only proves less. So a
+/// full disk does not stop the start.
 #[doc(hidden)]
 pub fn note_place_of_log(config: &Config) {
     let usual = config.member_dir().join("wal");
@@ -175,10 +175,15 @@ pub fn note_place_of_log(config: &Config) {
             .map(|dir| (dir.dev(), dir.is_dir()))
     };
     let is_apart = |dir: &Path| place(dir) != place(&config.member_dir());
-    if config.wal_dir() != usual || is_apart(&usual) || is_apart(&config.snap_dir()) {
-        let _ = RealDisk.remove(&path);
-    } else if !path.exists() {
-        let _ = RealDisk.create(&path);
+    let is_inside = config.wal_dir() == usual && !is_apart(&usual) && !is_apart(&config.snap_dir());
+    let changed = match (is_inside, path.exists()) {
+        (true, false) => RealDisk.create(&path).map(drop),
+        (false, true) => RealDisk.remove(&path),
+        _ => Ok(()),
+    };
+    // The sync also covers a note of lost data that `--force-new-cluster` has removed.
+    if let Err(error) = RealDisk.sync_dir(&config.member_dir()).and(changed) {
+        tracing::warn!(path = %path.display(), %error, "failed to record where the WAL is");
     }
 }
 
