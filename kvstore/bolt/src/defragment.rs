@@ -4,7 +4,7 @@
 //! That takes two rounds, because pages freed by the first one are pending for a while. Then the file is truncated, and
 //! its free pages are erased. A long-lived view keeps its pages. The store waits for such views; other callers gain less.
 //!
-//! Invariant: after a patient defragmentation, the file has no row that was deleted or replaced before it began.
+//! Invariant: after a defragmentation that waits for views, the file has no row that was deleted or replaced before it began.
 
 use std::{ops::Range, time::Duration};
 
@@ -47,7 +47,7 @@ pub struct Defragmentation {
     /// How long the disk worked for the last step.
     pub disk_time: Duration,
     /// Whether each phase waits until the pages that the one before it has left are free.
-    is_patient: bool,
+    awaits_views: bool,
     /// The views of states before this transaction must end first.
     awaited: Option<u64>,
     is_waiting: bool,
@@ -55,14 +55,15 @@ pub struct Defragmentation {
 
 impl Defragmentation {
     /// A defragmentation whose steps do nothing while views of older states hold pages.
+    #[doc(alias = "wait_for_readers")]
     pub fn patient() -> Self {
         Defragmentation {
-            is_patient: true,
+            awaits_views: true,
             ..Defragmentation::default()
         }
     }
 
-    /// Keeps the file below `limit` bytes, as [`Database::commit_below`] does. Even a defragmentation that is not patient
+    /// Keeps the file below `limit` bytes, as [`Database::commit_below`] does. Even the default defragmentation
     /// then waits for views, if it has no other room.
     #[must_use]
     pub fn below(self, limit: u64) -> Self {
@@ -115,7 +116,7 @@ impl Database {
         // Beside a view that holds much, each step would only use up the free pages that other commits need.
         let rewrites = matches!(progress.phase, Phase::Pack | Phase::Move { .. });
         progress.awaited.is_some_and(is_read)
-            || (progress.is_patient
+            || (progress.awaits_views
                 && rewrites
                 && writer.is_held(&self.file, newest.txid + 1, &readers))
     }
@@ -141,7 +142,7 @@ impl Database {
                     };
                     (progress.bucket, progress.from) = (0, Bytes::new());
                     progress.has_begun = false;
-                    progress.awaited = progress.is_patient.then(|| self.readers.now().0.txid);
+                    progress.awaited = progress.awaits_views.then(|| self.readers.now().0.txid);
                 }
                 Ok(false)
             }

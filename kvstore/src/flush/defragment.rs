@@ -115,11 +115,11 @@ impl Background {
         self.log_sizes("defragmenting");
         self.metrics.defragmenting.set(1.0);
         failpoint!("defragBeforeCopy");
-        let patient = Defragmentation::patient();
+        let progress = Defragmentation::patient();
         Defragmenting {
             progress: match self.quota() {
-                Some(quota) => patient.below(quota),
-                None => patient,
+                Some(quota) => progress.below(quota),
+                None => progress,
             },
             // Counted first, so that `compacted` is not older than any of their requests.
             callers: self.backlog.defragmenting(),

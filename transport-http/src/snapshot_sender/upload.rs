@@ -126,7 +126,7 @@ impl<'a> Upload<'a> {
     async fn attempt(&mut self, can_seek: bool) -> Result<(), SendError> {
         let PeerContext { env, picker, .. } = self.peer;
         // The receiver takes no bytes while its disk pauses.
-        let patient = Dialer {
+        let dialer = Dialer {
             write_timeout: env.config.limits.snapshot_chunk_timeout,
             user_timeout: env.config.limits.snapshot_chunk_timeout,
             ..env.dialer.clone()
@@ -135,7 +135,7 @@ impl<'a> Upload<'a> {
             // A break costs little here, so it is noticed as soon as that of a stream.
             let quick = Dialer {
                 user_timeout: env.dialer.user_timeout,
-                ..patient.clone()
+                ..dialer.clone()
             };
             let mut connection = quick.connect_any(picker).await?;
             let resuming = async {
@@ -150,7 +150,7 @@ impl<'a> Upload<'a> {
             }
         }
         self.confirmed = None;
-        let mut connection = patient.connect_any(picker).await?;
+        let mut connection = dialer.connect_any(picker).await?;
         let posted = self.post(&mut connection, None).await;
         posted.inspect_err(|_| picker.unreachable(connection.url()))
     }
