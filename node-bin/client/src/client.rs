@@ -256,7 +256,8 @@ impl Client {
         }
     }
 
-    pub(crate) fn has_other_members(&self) -> bool {
+    #[doc(hidden)]
+    pub fn has_other_members(&self) -> bool {
         self.shared.members.count() > 1
     }
 

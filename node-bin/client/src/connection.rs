@@ -16,6 +16,7 @@ use std::{
 };
 
 use bytes::Bytes;
+use futures_util::FutureExt;
 use h2::{
     Ping, PingPong, Reason, SendStream,
     client::{Builder, ResponseFuture, SendRequest},
@@ -149,6 +150,12 @@ impl Connection {
 
     pub(crate) fn has_ended(&self) -> bool {
         self.state.ended.get().is_some()
+    }
+
+    /// Whether the member has sent a GOAWAY.
+    pub(crate) fn is_draining(&self) -> bool {
+        let ready = self.requests.clone().ready().now_or_never();
+        matches!(ready, Some(Err(error)) if error.is_go_away())
     }
 
     pub(crate) fn is_full(&self) -> bool {

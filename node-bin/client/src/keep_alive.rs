@@ -3,61 +3,111 @@
 //! During its graceful shutdown, Go's server refuses new streams for 7 s, but serves those that are open. A client with one
 //! endpoint has no other way to keep a short lease.
 //!
-//! Invariant: a stream is kept only while all its requests have responses. So a response never counts for a later renewal.
+//! Invariant: each request on the stream belongs to a renewal in the queue. So a response never counts for a later renewal.
 
-use std::time::Duration;
+use std::{collections::VecDeque, time::Duration};
 
 use kvstore_pb::{
     etcdserverpb::{LeaseKeepAliveRequest, LeaseKeepAliveResponse},
     methods::Method,
 };
 use prost::Message;
-use tokio::{runtime::Handle, time::timeout};
+use tokio::{
+    runtime::Handle,
+    time::{sleep, timeout},
+};
 
 use crate::{Call, Client, Result, call::decode, client::Flow};
 
 /// Longest wait for the member to end a stream that is dropped.
 const CLOSE_MAX: Duration = Duration::from_secs(5);
+/// Time for which Go's server serves open streams after SIGTERM, with the default election timeout.
+const DRAIN: Duration = Duration::from_secs(7);
 
-/// The stream of the last renewal, if there is one.
+/// Time after which a renewal leaves a silent member.
+pub(crate) fn silence_max(ttl: i64) -> Duration {
+    time_to_live(ttl) / 4
+}
+
+pub(crate) fn time_to_live(ttl: i64) -> Duration {
+    Duration::from_secs(ttl.clamp(0, u32::MAX.into()).unsigned_abs())
+}
+
+/// A queue of renewals, which are pipelined on one stream.
 #[derive(Default)]
-pub struct KeepAliveStream(Option<Call>);
+pub struct KeepAliveStream {
+    /// The open stream, and how many of the queue's first renewals it has carried.
+    open: Option<(Call, usize)>,
+    queue: VecDeque<i64>,
+}
 
 impl KeepAliveStream {
-    /// Renews on the open stream. If that fails or is silent for `silence_max`, it opens another one.
-    pub(crate) async fn renew(
-        &mut self,
-        client: &Client,
-        id: i64,
-        silence_max: Duration,
-    ) -> Result<LeaseKeepAliveResponse> {
-        let request = LeaseKeepAliveRequest { id }.encode_to_vec();
-        if let Some(mut call) = self.0.take() {
+    /// Replaces the queue with renewals of these leases.
+    pub fn begin(&mut self, ids: impl Into<VecDeque<i64>>) {
+        self.open.take_if(|(_, sent)| *sent > 0);
+        self.queue = ids.into();
+    }
+
+    /// Whether all renewals have their responses.
+    pub fn is_idle(&self) -> bool {
+        self.queue.is_empty()
+    }
+
+    /// Sends the queue, which must not be empty, and returns the next response. A stream that fails is replaced. If it is
+    /// silent, another one is tried beside it (a hedged request).
+    ///
+    /// # Errors
+    /// As [`Client::renew`].
+    pub async fn next(&mut self, client: &Client, ttl: i64) -> Result<LeaseKeepAliveResponse> {
+        let request = |&id: &i64| LeaseKeepAliveRequest { id }.encode_to_vec();
+        let reopen = || async {
+            let (client, first) = (client.for_renewal(ttl), request(&self.queue[0]).into());
+            let opening = client.exchange(LeaseKeepAliveRequest::PATH, first, Flow::KeepAlive);
+            opening.await.map(|(call, response)| (call, 1, response))
+        };
+        let mut renewed = None;
+        if let Some((mut call, sent)) = self.open.take() {
+            let connection = call.responses.slot.connection.clone();
+            // An error that lasts comes again on the new stream.
             let renewal = async {
-                call.requests.send(&request).await?;
-                call.responses.next().await
-            };
-            match timeout(silence_max.min(client.timeout), renewal).await {
-                Ok(Ok(Some(response))) => {
-                    self.0 = Some(call);
-                    return Ok(response);
+                for id in self.queue.range(sent..) {
+                    call.requests.send(&request(id)).await.ok()?;
                 }
-                // An error that lasts comes again on the new stream.
-                Ok(_) => {}
-                Err(_) => client.leave(&call.responses.slot.connection),
-            }
+                let response = call.responses.next_encoded().await.ok()??;
+                Some((call, self.queue.len(), response))
+            };
+            let hedge = async {
+                sleep(silence_max(ttl).min(client.timeout)).await;
+                client.leave(&connection);
+                let opened = reopen().await;
+                if opened.is_err() && connection.is_draining() {
+                    sleep(DRAIN).await;
+                }
+                opened
+            };
+            renewed = tokio::select! {
+                biased;
+                renewed = renewal => renewed,
+                opened = hedge => Some(opened?),
+            };
         }
-        let opening = client.exchange(LeaseKeepAliveRequest::PATH, request.into(), Flow::KeepAlive);
-        let (call, response) = opening.await?;
-        self.0 = Some(call);
-        decode(response)
+        let (call, sent, response) = match renewed {
+            Some(renewed) => renewed,
+            None => reopen().await?,
+        };
+        let response: LeaseKeepAliveResponse = decode(response)?;
+        // Go's gRPC proxy answers in any order.
+        let answered = self.queue.range(..sent).position(|id| *id == response.id);
+        self.queue.remove(answered.unwrap_or(0));
+        self.open = Some((call, sent - 1));
+        Ok(response)
     }
 }
 
 /// Go's server counts a cancelled stream as a failure, so a task awaits its end.
 impl Drop for KeepAliveStream {
     fn drop(&mut self) {
-        if let (Some(mut call), Ok(runtime)) = (self.0.take(), Handle::try_current()) {
+        if let (Some((mut call, _)), Ok(runtime)) = (self.open.take(), Handle::try_current()) {
             call.requests.finish();
             runtime.spawn(async move { timeout(CLOSE_MAX, call.responses.next_bytes()).await });
         }

@@ -18,7 +18,11 @@ use tokio::{
 };
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::{Client, Code, Error, Result, keep_alive::KeepAliveStream, retry::Backoff};
+use crate::{
+    Client, Code, Error, Result,
+    keep_alive::{KeepAliveStream, silence_max, time_to_live},
+    retry::Backoff,
+};
 
 /// Renewals within the time to live. Each can leave a member that does not answer.
 const RENEWALS: u32 = 3;
@@ -77,11 +81,16 @@ impl Client {
     /// # Errors
     /// As [`call`](Self::call).
     pub async fn renew(&self, id: i64, ttl: i64) -> Result<LeaseKeepAliveResponse> {
+        let request = LeaseKeepAliveRequest { id };
+        self.for_renewal(ttl).call(request).await
+    }
+
+    pub(crate) fn for_renewal(&self, ttl: i64) -> Client {
         let mut client = self.clone();
         if ttl > 0 && self.has_other_members() {
             client.attempt_timeout = silence_max(ttl);
         }
-        client.call(LeaseKeepAliveRequest { id }).await
+        client
     }
 
     /// As [`renew`](Self::renew), for a series of renewals. With one endpoint, they share a stream.
@@ -96,7 +105,8 @@ impl Client {
             *stream = KeepAliveStream::default();
             return self.renew(id, ttl).await;
         }
-        stream.renew(self, id, silence_max(ttl)).await
+        stream.begin([id]);
+        stream.next(self, ttl).await
     }
 }
 
@@ -191,15 +201,6 @@ async fn revoke(client: &Client, id: i64) -> Result<()> {
         Err(error) if !error.says(NOT_FOUND) => Err(error),
         _ => Ok(()),
     }
-}
-
-/// Time after which a renewal leaves a silent member.
-fn silence_max(ttl: i64) -> Duration {
-    Lease::interval(ttl) * 3 / 4
-}
-
-fn time_to_live(ttl: i64) -> Duration {
-    Duration::from_secs(ttl.clamp(0, u32::MAX.into()).unsigned_abs())
 }
 
 async fn keep_alive(client: Client, id: i64, mut ttl: i64, end: watch::Sender<Instant>) {

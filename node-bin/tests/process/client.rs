@@ -8,8 +8,12 @@ use std::{
     time::Duration,
 };
 
-use kvstore::pb::etcdserverpb::{AuthEnableRequest, AuthRoleAddRequest, StatusRequest};
+use kvstore::pb::etcdserverpb::{
+    AuthEnableRequest, AuthRoleAddRequest, LeaseKeepAliveRequest, LeaseKeepAliveResponse,
+    StatusRequest,
+};
 use node_client::{Client, Config, Error, User, Watch};
+use prost::Message;
 use rustix::process::Signal;
 use testkit::{
     relay::{Relay, Step},
@@ -256,4 +260,35 @@ async fn renewals_at_one_endpoint_share_a_stream_that_ends_in_order() {
     drop(leases);
     let ended = || count("handled", ",grpc_code=\"OK\"");
     eventually("closed", || ended() > Some(0.0));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn slow_and_overlapping_renewals_use_the_open_stream_if_no_other_can_open() {
+    static DRAINS: AtomicBool = AtomicBool::new(false);
+    static HEDGES: AtomicBool = AtomicBool::new(false);
+    let member = MemberProcess::fresh(&[]);
+    let gate = async |step: Step<'_>| {
+        if matches!(step, Step::Connect) && DRAINS.load(SeqCst) {
+            HEDGES.store(true, SeqCst);
+            std::future::pending::<()>().await;
+        }
+        true
+    };
+    let relay = Relay::start(0, member.ports.client, move |_| gate).unwrap();
+    let (_proxy, proxied) = started(&[relay.port], &[]);
+    let call = proxied.duplex("/etcdserverpb.Lease/LeaseKeepAlive", Default::default());
+    let mut call = call.await.unwrap();
+    call.responses.next_encoded().await.unwrap().unwrap();
+    DRAINS.store(true, SeqCst);
+    member.signal(Signal::STOP);
+    for id in 1..3000 {
+        let request = LeaseKeepAliveRequest { id }.encode_to_vec();
+        call.requests.send(&request).await.unwrap();
+    }
+    eventually("hedged", || HEDGES.load(SeqCst));
+    member.signal(Signal::CONT);
+    for id in 1..3000 {
+        let renewed = call.responses.next::<LeaseKeepAliveResponse>().await;
+        assert_eq!(renewed.unwrap().unwrap().id, id);
+    }
 }

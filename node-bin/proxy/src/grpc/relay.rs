@@ -3,13 +3,7 @@
 //! Invariant: the proxy holds one request of a call at a time, or a few renewals. Without a namespace, responses pass as they
 //! arrive. What a member may send ahead of a client counts in the budget. Nothing is sent after a call's deadline.
 
-use std::{
-    convert::Infallible,
-    future::poll_fn,
-    sync::{Arc, LazyLock},
-    task::Poll,
-    time::Duration,
-};
+use std::{convert::Infallible, future::poll_fn, sync::LazyLock, task::Poll, time::Duration};
 
 use axum::{body::Body, extract::Request, response::Response};
 use bytes::{BufMut, Bytes, BytesMut};
@@ -33,9 +27,8 @@ use node_api::grpc::{
     error::ServerError,
     frames::{self, FrameReader},
 };
-use node_client::{Client, Error, Responses, namespace::Namespace};
+use node_client::{Client, Error, Responses, keep_alive::KeepAliveStream, namespace::Namespace};
 use node_member::in_flight::{Account, InFlightOptions, Kind, SMALL_BYTES, Share};
-use parking_lot::Mutex;
 use prost::Message;
 use tokio::time::{Instant, timeout_at};
 use tonic::Status;
@@ -47,8 +40,9 @@ pub(super) static WINDOW_BYTES: LazyLock<usize> =
 const LONG_RETRY_TIME: Duration = Duration::from_secs(60);
 /// The proxy does not know a lease's seconds. With these, it leaves a member after 2 s without an answer.
 const ASSUMED_TTL: i64 = 8;
-/// Renewals of one stream that are on their way together.
+/// Renewals of one stream that are in flight together: as calls of their own, and on one upstream stream.
 const RENEWALS_AT_ONCE: usize = 64;
+const RENEWALS_PIPELINED: usize = 1024;
 
 /// The responses of a call, each with its prefix. An error ends them.
 pub(super) type Messages = BoxStream<'static, Result<Bytes, Status>>;
@@ -96,7 +90,7 @@ pub(super) async fn relay(
     }
     let (path, mut requests) = (call.path, call.requests);
     if path == LeaseKeepAliveRequest::PATH {
-        return Ok(renewals(cluster, requests).boxed());
+        return Ok(renewals(cluster, requests));
     }
     let request = requests.next().await?.unwrap_or_default();
     // A namespace decodes the request, which could take far more memory than its bytes.
@@ -184,27 +178,33 @@ fn passed(
     })
 }
 
-/// Answers a stream of renewals. Each has an upstream call to itself, so that it can leave a member that hangs.
-fn renewals(
-    cluster: Client,
-    requests: FrameReader<Body>,
-) -> impl Stream<Item = Result<Bytes, Status>> {
+/// Answers a stream of renewals. With several endpoints, each is a call of its own, which delays no member's shutdown.
+fn renewals(cluster: Client, requests: FrameReader<Body>) -> Messages {
     let ids = stream::try_unfold(requests, async |mut requests| {
         let request = requests.next().await?.map(frames::decode).transpose()?;
         Ok(request.map(|LeaseKeepAliveRequest { id }| (id, requests)))
     });
-    // Open streams outlast a graceful shutdown of Go's server. There are at most `RENEWALS_AT_ONCE`.
-    let idle = Arc::new(Mutex::new(Vec::new()));
-    let renew = move |id| {
-        let (cluster, idle) = (cluster.clone(), idle.clone());
-        async move {
-            let mut stream = idle.lock().pop().unwrap_or_default();
-            let renewed = cluster.renew_on(&mut stream, id, ASSUMED_TTL).await;
-            idle.lock().push(stream);
-            Ok(frames::encode(&renewed.map_err(status)?))
+    if cluster.has_other_members() {
+        let renew = move |id| {
+            let cluster = cluster.clone();
+            async move { cluster.renew(id, ASSUMED_TTL).await.map_err(status) }
+        };
+        let renewed = ids.map_ok(renew).try_buffered(RENEWALS_AT_ONCE);
+        return renewed.map_ok(|renewed| frames::encode(&renewed)).boxed();
+    }
+    let batches = ids.try_ready_chunks(RENEWALS_PIPELINED).boxed();
+    let state = (cluster, batches, KeepAliveStream::default());
+    Box::pin(stream::try_unfold(state, async |mut state| {
+        let (cluster, batches, upstream) = &mut state;
+        if upstream.is_idle() {
+            match batches.try_next().await.map_err(|failed| failed.1)? {
+                Some(ids) => upstream.begin(ids),
+                None => return Ok(None),
+            }
         }
-    };
-    ids.map_ok(renew).try_buffered(RENEWALS_AT_ONCE)
+        let renewed = upstream.next(cluster, ASSUMED_TTL).await.map_err(status)?;
+        Ok(Some((frames::encode(&renewed), state)))
+    }))
 }
 
 fn framed(message: &[u8]) -> Bytes {
