@@ -185,6 +185,11 @@ impl Member {
         self.transport.add_peer(other.id, &other.urls()).unwrap();
     }
 
+    pub(crate) fn add_at_port(&self, id: u64, port: u16) {
+        let urls = [format!("http://127.0.0.1:{port}")];
+        self.transport.add_peer(MemberId(id), &urls).unwrap();
+    }
+
     /// Waits for the next message to raft.
     pub(crate) async fn message(&mut self) -> Message {
         soon("a message", self.messages.recv()).await.unwrap()
@@ -193,6 +198,14 @@ impl Member {
     /// Waits for the next report to raft.
     pub(crate) async fn report(&mut self) -> Report {
         soon("a report", self.reports.recv()).await.unwrap()
+    }
+
+    pub(crate) async fn expect_snapshot_report(&mut self, to: u64, status: SnapshotStatus) {
+        assert_eq!(self.report().await, Report::Snapshot(MemberId(to), status));
+    }
+
+    pub(crate) fn metric(&self, name: &str) -> f64 {
+        self.recorder.value(name)
     }
 
     /// Waits for the first link heartbeat on both streams from `other`.

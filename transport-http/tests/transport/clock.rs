@@ -31,7 +31,7 @@ async fn an_idle_hour_opens_no_new_connection() {
     assert_eq!(net.opened(), 6);
     assert!(a.transport.active_since(b.id).is_some() && b.transport.active_since(a.id).is_some());
     let disconnected = "etcd_network_disconnected_peers_total{Local=1,Remote=2}";
-    assert_eq!(a.recorder.value(disconnected), 0.0);
+    assert_eq!(a.metric(disconnected), 0.0);
     a.stop().await;
     b.stop().await;
 }
@@ -49,9 +49,7 @@ async fn a_long_read_timeout_does_not_starve_readers_of_go_3_4() {
         |config| config.read_timeout = Duration::from_secs(30),
         Arc::new(NoSnapshots),
     );
-    a.transport
-        .add_peer(MemberId(2), &["http://127.0.0.1:2".to_owned()])
-        .unwrap();
+    a.add_at_port(2, 2);
     let url = PeerUrl::parse("http://127.0.0.1:1").unwrap();
     let mut io = net.connect(&url, GO_3_4_READ_TIMEOUT).await.unwrap();
     let request = raw::request("GET", "/raft/stream/message/2", &[("X-Raft-To", "1")]);
@@ -68,9 +66,9 @@ async fn both_probers_measure_a_round_trip_every_4_s() {
     let net = MemoryNetwork::default();
     let (a, b) = pair(&net).await;
     sleep(Duration::from_secs(5)).await;
-    let before = a.recorder.value(ROUND_TRIPS);
+    let before = a.metric(ROUND_TRIPS);
     sleep(Duration::from_secs(40)).await;
-    assert_eq!(a.recorder.value(ROUND_TRIPS) - before, 20.0);
+    assert_eq!(a.metric(ROUND_TRIPS) - before, 20.0);
     a.stop().await;
     b.stop().await;
 }
@@ -79,11 +77,9 @@ async fn both_probers_measure_a_round_trip_every_4_s() {
 async fn an_unreachable_peer_has_no_round_trip() {
     let net = MemoryNetwork::default();
     let a = member(&net, 1);
-    a.transport
-        .add_peer(MemberId(2), &["http://127.0.0.1:2".to_owned()])
-        .unwrap();
+    a.add_at_port(2, 2);
     sleep(Duration::from_secs(60)).await;
-    assert_eq!(a.recorder.value(ROUND_TRIPS), 0.0);
+    assert_eq!(a.metric(ROUND_TRIPS), 0.0);
     a.stop().await;
 }
 
@@ -121,9 +117,7 @@ async fn a_dial_under_way_does_not_hold_up_stopping() {
     let a = member(&net, 1);
     // The connection is accepted, and the request is never answered.
     let mut silent = listen(&net, 2);
-    a.transport
-        .add_peer(MemberId(2), &["http://127.0.0.1:2".to_owned()])
-        .unwrap();
+    a.add_at_port(2, 2);
     let mut dials = Vec::new();
     while dials.len() < 4 {
         let accepted = silent.accept(Duration::ZERO).await.unwrap();
@@ -165,9 +159,7 @@ async fn a_connect_under_way_does_not_hold_up_stopping() {
         |config| config.connector = connector,
         Arc::new(NoSnapshots),
     );
-    a.transport
-        .add_peer(MemberId(2), &["http://127.0.0.1:2".to_owned()])
-        .unwrap();
+    a.add_at_port(2, 2);
     // Two streams, and a message for the pipeline.
     a.transport
         .send(vec![message(MessageType::TimeoutNow, 1, 2)]);
@@ -200,8 +192,7 @@ async fn an_idle_pipeline_connection_is_given_up_before_the_server_does() {
     let net = MemoryNetwork::default();
     let a = member(&net, 1);
     let mut acceptor = listen(&net, 2);
-    let urls = ["http://127.0.0.1:2".to_owned()];
-    a.transport.add_peer(MemberId(2), &urls).unwrap();
+    a.add_at_port(2, 2);
     a.transport
         .send(vec![message(MessageType::TimeoutNow, 1, 2)]);
     // Picks the POST among the stream and probe requests.
@@ -244,10 +235,10 @@ async fn remotes_end_when_they_expire_or_their_member_is_removed() {
     }
     let unknown = "rafthttp_dropped_messages_total{Remote=unknown,queue=none,reason=unknown_peer}";
     let known = |id| {
-        let before = a.recorder.value(unknown);
+        let before = a.metric(unknown);
         a.transport
             .send(vec![message(MessageType::AppendResponse, 1, id)]);
-        a.recorder.value(unknown) == before
+        a.metric(unknown) == before
     };
     sleep(Duration::from_secs(10)).await;
     assert_eq!([5, 7, 8].map(known), [true; 3]);

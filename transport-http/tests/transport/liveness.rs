@@ -12,7 +12,7 @@ use testkit::{
     skip::skip,
 };
 use tokio::sync::watch;
-use transport_core::{MemberId, raftpb::MessageType};
+use transport_core::raftpb::MessageType;
 use transport_http::TransportConfig;
 
 const READ_TIMEOUT: Duration = Duration::from_millis(1000);
@@ -74,7 +74,7 @@ async fn a_black_holed_link_carries_again_within_the_read_timeout_and_a_second()
         assert!(took < READ_TIMEOUT + Duration::from_secs(1), "{took:?}");
     }
     let silent = "rafthttp_reconnects_total{Remote=2,stream=streamMsg,cause=silent}";
-    assert_eq!(a.recorder.value(silent), 2.0);
+    assert_eq!(a.metric(silent), 2.0);
     a.stop().await;
     b.stop().await;
 }
@@ -130,15 +130,14 @@ fn inside_a_network_of_its_own() {
     let runtime = { runtime }.enable_all().build().unwrap();
     runtime.block_on(async {
         let a = Member::start_with(1, patient_writer).await;
-        let urls = ["http://127.0.0.1:1".to_owned()];
-        a.transport.add_peer(MemberId(2), &urls).unwrap();
+        a.add_at_port(2, 1);
         let (mut stream, _) = open_stream(a.address, "message", 2, 1).await;
         stream.chunk().await.unwrap();
         let attached = "rafthttp_stream_attached{Remote=2,stream=streamMsg}";
-        assert_eq!(a.recorder.value(attached), 1.0);
+        assert_eq!(a.metric(attached), 1.0);
         // While the device is up, link heartbeats are acknowledged.
         tokio::time::sleep(READ_TIMEOUT * 2).await;
-        assert_eq!(a.recorder.value(attached), 1.0);
+        assert_eq!(a.metric(attached), 1.0);
         assert!(runs("ip", &["link", "set", "lo", "down"]));
         let begun = Instant::now();
         a.recorder.until(attached, |attached| attached == 0.0).await;

@@ -94,8 +94,7 @@ async fn adding_updating_and_removing_is_idempotent() {
         (vec![], 0)
     );
     assert_eq!(
-        a.recorder
-            .value("etcd_network_active_peers{Local=1,Remote=2}"),
+        a.metric("etcd_network_active_peers{Local=1,Remote=2}"),
         0.0,
         "the gauge forgets it"
     );

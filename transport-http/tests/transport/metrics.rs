@@ -145,12 +145,12 @@ async fn streams_tell_why_they_are_dialled_again_and_why_they_write() {
     let (a, b) = common::pair().await;
     let drained = "rafthttp_flushes_total{stream=streamMsg,cause=drained}";
     let heartbeat = "rafthttp_flushes_total{stream=streamMsg,cause=heartbeat}";
-    assert_eq!(a.recorder.value(drained), 0.0);
-    assert!(a.recorder.value(heartbeat) >= 1.0, "with the headers");
+    assert_eq!(a.metric(drained), 0.0);
+    assert!(a.metric(heartbeat) >= 1.0, "with the headers");
     (a.transport).send(vec![message(MessageType::TimeoutNow, 1, 2)]);
     a.recorder.until(drained, |writes| writes == 1.0).await;
     let waits = "rafthttp_queue_wait_seconds{queue=streamMsg}";
-    assert_eq!(a.recorder.value(waits), 1.0);
+    assert_eq!(a.metric(waits), 1.0);
     // The stream ends with a complete response, and the peer stays removed.
     b.stop().await;
     let ended = "rafthttp_reconnects_total{Remote=2,stream=streamMsg,cause=ended}";

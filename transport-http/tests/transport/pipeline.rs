@@ -158,7 +158,7 @@ const SENT: &str = "etcd_network_peer_sent_bytes_total{To=2}";
 
 /// Sends an append and answers it. Returns the connection and the request on it.
 async fn delivered(a: &Member, peer: &mut FakePeer, index: u64, answer: &str) -> (usize, usize) {
-    let sent = a.recorder.value(SENT);
+    let sent = a.metric(SENT);
     a.transport.send(vec![append(1, 2, index, 1)]);
     let posted = peer.next().await;
     let place = (posted.connection, posted.request);
@@ -227,15 +227,12 @@ async fn four_at_once_and_64_behind_them() {
     a.transport.send(vec![append(1, 2, 69, 1)]);
     assert_eq!(a.report().await, Report::Unreachable(MemberId(2)));
     let failures = "etcd_network_peer_sent_failures_total{To=2}";
-    assert_eq!(a.recorder.value(failures), 1.0);
+    assert_eq!(a.metric(failures), 1.0);
     // A snapshot without a database that does not fit is also reported as failed.
     a.transport.send(vec![snapshot(1, 2, 7)]);
     assert_eq!(a.report().await, Report::Unreachable(MemberId(2)));
-    assert_eq!(
-        a.report().await,
-        Report::Snapshot(MemberId(2), SnapshotStatus::Failure)
-    );
-    assert_eq!(a.recorder.value(failures), 2.0);
+    a.expect_snapshot_report(2, SnapshotStatus::Failure).await;
+    assert_eq!(a.metric(failures), 2.0);
     // All queued messages arrive, and then the queue has room again.
     let mut seen = Vec::new();
     for _ in 0..68 {
@@ -252,7 +249,7 @@ async fn four_at_once_and_64_behind_them() {
     let next = peer.next().await;
     assert_eq!(next.message.index, 69);
     peer.answer(next, NO_CONTENT).await;
-    assert_eq!(a.recorder.value(failures), 2.0);
+    assert_eq!(a.metric(failures), 2.0);
     a.stop().await;
 }
 
@@ -305,10 +302,7 @@ async fn every_answer_but_204_is_a_failure() {
                 failures == 1.0
             })
             .await;
-        assert_eq!(
-            a.recorder.value("etcd_network_peer_sent_bytes_total{To=2}"),
-            0.0
-        );
+        assert_eq!(a.metric("etcd_network_peer_sent_bytes_total{To=2}"), 0.0);
         assert!(
             tokio::time::timeout(Duration::ZERO, a.transport.critical_error())
                 .await
@@ -381,10 +375,7 @@ async fn a_snapshot_message_that_got_through_is_told_to_raft() {
     let posted = peer.next().await;
     assert_eq!(posted.message, snapshot(1, 2, 9));
     peer.answer(posted, NO_CONTENT).await;
-    assert_eq!(
-        a.report().await,
-        Report::Snapshot(MemberId(2), SnapshotStatus::Finish)
-    );
+    a.expect_snapshot_report(2, SnapshotStatus::Finish).await;
     a.stop().await;
 }
 
@@ -399,7 +390,7 @@ async fn a_peer_with_streams_stays_active_though_a_post_fails() {
     assert_eq!(a.report().await, Report::Unreachable(b.id));
     assert_eq!(a.transport.active_since(b.id), since);
     let disconnected = "etcd_network_disconnected_peers_total{Local=1,Remote=2}";
-    assert_eq!(a.recorder.value(disconnected), 0.0);
+    assert_eq!(a.metric(disconnected), 0.0);
     a.stop().await;
     b.stop().await;
 }
@@ -461,12 +452,8 @@ async fn a_blocked_pipeline_stops_at_once() {
         begun.elapsed()
     );
     let stopped = "rafthttp_dropped_messages_total{Remote=2,queue=pipeline,reason=stopped}";
-    assert_eq!(a.recorder.value(stopped), 68.0, "four were under way");
-    assert_eq!(
-        a.recorder
-            .value("etcd_network_active_peers{Local=1,Remote=2}"),
-        0.0
-    );
+    assert_eq!(a.metric(stopped), 68.0, "four were under way");
+    assert_eq!(a.metric("etcd_network_active_peers{Local=1,Remote=2}"), 0.0);
     a.stop().await;
 }
 

@@ -46,9 +46,9 @@ async fn a_full_socket_does_not_disturb_a_caller_outside_of_the_runtime() {
 #[tokio::test(start_paused = true)]
 async fn a_single_message_is_written_at_once_and_a_batch_by_the_connections_task() {
     let (a, mut b) = memory::pair(&MemoryNetwork::default()).await;
-    let before = a.recorder.value(SENT);
+    let before = a.metric(SENT);
     a.transport.send(vec![append(1, 2, 1, 10)]);
-    let alone = a.recorder.value(SENT);
+    let alone = a.metric(SENT);
     assert!(alone > before, "written by its caller");
     assert_eq!(b.message().await, append(1, 2, 1, 10));
     // The messages alternate between the streams, so each run has one message.
@@ -59,7 +59,7 @@ async fn a_single_message_is_written_at_once_and_a_batch_by_the_connections_task
         ]
     });
     a.transport.send(batch.collect());
-    assert_eq!(a.recorder.value(SENT), alone, "left to the tasks");
+    assert_eq!(a.metric(SENT), alone, "left to the tasks");
     for _ in 0..16 {
         b.message().await;
     }
@@ -122,9 +122,9 @@ async fn a_caller_does_not_write_what_others_send_meanwhile() {
             transport.send(vec![append(1, 2, sent, 10)]);
         }
     }));
-    let before = a.recorder.value(SENT);
+    let before = a.metric(SENT);
     a.transport.send(vec![append(1, 2, 1, 10)]);
-    let one = a.recorder.value(SENT) - before;
+    let one = a.metric(SENT) - before;
     assert!(
         one > 0.0 && one < 100.0,
         "{one} bytes are more than one message"

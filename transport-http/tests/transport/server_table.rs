@@ -73,10 +73,7 @@ async fn member() -> (Member, tempfile::TempDir) {
     let small =
         |config: &mut transport_http::TransportConfig| config.limits.post_body_bytes = LIMIT;
     let member = Member::start_full(LOCAL, small, sink).await;
-    member
-        .transport
-        .add_peer(MemberId(PEER), &["http://127.0.0.1:1".to_owned()])
-        .unwrap();
+    member.add_at_port(PEER, 1);
     member.raft.removed.lock().unwrap().push(MemberId(REMOVED));
     (member, dir)
 }

@@ -83,11 +83,7 @@ async fn every_kind_arrives_as_it_was_sent() {
         a.report().await,
         Report::Snapshot(b.id, SnapshotStatus::Finish)
     );
-    assert_eq!(
-        a.recorder
-            .value("etcd_network_peer_sent_failures_total{To=2}"),
-        0.0
-    );
+    assert_eq!(a.metric("etcd_network_peer_sent_failures_total{To=2}"), 0.0);
     assert!(a.transport.active_since(b.id).is_some());
     assert_eq!(a.transport.active_peers(), 1);
     a.stop().await;
@@ -100,17 +96,16 @@ async fn a_batch_keeps_its_order_and_leaves_in_few_writes() {
     const COUNT: u64 = 5000;
     let (a, mut b) = pair().await;
     let flushes = "rafthttp_flush_bytes{stream=streamMsgAppV2}";
-    let before = a.recorder.value(flushes);
+    let before = a.metric(flushes);
     a.transport
         .send((1..=COUNT).map(|index| append(1, 2, index, 64)).collect());
     for index in 1..=COUNT {
         assert_eq!(b.message().await, append(1, 2, index, 64));
     }
-    let written = a.recorder.value(flushes) - before;
+    let written = a.metric(flushes) - before;
     assert!(written <= COUNT as f64 / 100.0, "{written} writes");
     assert_eq!(
-        a.recorder
-            .value("rafthttp_queue_bytes{Remote=2,queue=streamMsgAppV2}"),
+        a.metric("rafthttp_queue_bytes{Remote=2,queue=streamMsgAppV2}"),
         0.0
     );
     a.stop().await;
@@ -136,7 +131,7 @@ async fn large_messages_cross_in_both_directions_at_once() {
 async fn a_cut_peer_hears_and_says_nothing_until_it_is_mended() {
     let (mut a, mut b) = pair().await;
     let received = "etcd_network_peer_received_bytes_total{From=2}";
-    let before = a.recorder.value(received);
+    let before = a.metric(received);
     a.transport.cut_peer(b.id);
     a.transport
         .send(vec![message(MessageType::Heartbeat, 1, 2)]);

@@ -129,8 +129,7 @@ async fn the_bytes_of_real_members_are_understood() {
         got.sort_by_key(|message| message.msg_type);
         assert_eq!(got, expected, "{file}");
         assert_eq!(
-            a.recorder
-                .value("etcd_network_peer_received_failures_total{From=2}"),
+            a.metric("etcd_network_peer_received_failures_total{From=2}"),
             0.0,
             "{file}"
         );
@@ -281,7 +280,7 @@ async fn refusals_mean_what_they_mean_to_go() {
         // While the stream is open, no refusal of the other one makes the peer inactive.
         for _ in 0..3 {
             let (mut raw, _) = accept_stream(&listener, "msgapp", &mut Vec::new()).await;
-            assert_eq!(a.recorder.value(active), 1.0, "{status} {headers}");
+            assert_eq!(a.metric(active), 1.0, "{status} {headers}");
             refuse(&mut raw).await;
         }
         up.write("0\r\n\r\n").await;
@@ -292,7 +291,7 @@ async fn refusals_mean_what_they_mean_to_go() {
         if deactivates {
             a.recorder.until(active, |active| active == 0.0).await;
         } else {
-            assert_eq!(a.recorder.value(active), 1.0, "{status} {headers}");
+            assert_eq!(a.metric(active), 1.0, "{status} {headers}");
         }
         if removed {
             let error = soon("the critical error", a.transport.critical_error()).await;
@@ -373,14 +372,13 @@ async fn local_and_unknown_kinds_are_dropped_and_the_stream_stays() {
     raw.write(chunk(&frames)).await;
     assert_eq!(a.message().await, vote);
     let dropped = |reason| {
-        a.recorder.value(&format!(
+        a.metric(&format!(
             "rafthttp_dropped_messages_total{{Remote=2,queue=receive,reason={reason}}}"
         ))
     };
     assert_eq!((dropped("local_type"), dropped("unknown_type")), (2.0, 1.0));
     assert_eq!(
-        a.recorder
-            .value("etcd_network_peer_received_failures_total{From=2}"),
+        a.metric("etcd_network_peer_received_failures_total{From=2}"),
         3.0
     );
     a.stop().await;

@@ -12,9 +12,7 @@ use transport_core::{
 #[tokio::test]
 async fn link_heartbeats_keep_an_idle_stream_alive() {
     let a = Member::start_with(1, hurried).await;
-    a.transport
-        .add_peer(MemberId(2), &["http://127.0.0.1:1".to_owned()])
-        .unwrap();
+    a.add_at_port(2, 1);
     for (kind, frame) in [
         ("msgapp", &[0][..]),
         ("message", &[0, 0, 0, 0, 0, 0, 0, 2, 8, 8]),
@@ -38,9 +36,7 @@ async fn a_new_stream_replaces_the_old_one() {
     // The timeouts are long, so that only the replacement closes a connection.
     let mut a =
         Member::start_with(1, |config| config.write_timeout = Duration::from_secs(3600)).await;
-    a.transport
-        .add_peer(MemberId(2), &["http://127.0.0.1:1".to_owned()])
-        .unwrap();
+    a.add_at_port(2, 1);
     let (mut first, _) = open_stream(a.address, "msgapp", 2, 1).await;
     assert_eq!(first.chunk().await.unwrap().unwrap(), [0]);
     // The first connection fills the buffers of the sockets and then blocks, with a full queue.
@@ -53,7 +49,7 @@ async fn a_new_stream_replaces_the_old_one() {
     let lost =
         "rafthttp_dropped_messages_total{Remote=2,queue=streamMsgAppV2,reason=connection_lost}";
     a.recorder.until(lost, |messages| messages > 0.0).await;
-    assert_eq!(a.recorder.value(queued), 0.0);
+    assert_eq!(a.metric(queued), 0.0);
     // Dials fail too, but only the messages of the replaced connection are reported.
     assert_eq!(a.report().await, Report::Unreachable(MemberId(2)));
     assert!(a.reports.try_recv().is_err(), "reported once");
@@ -80,9 +76,7 @@ async fn a_new_stream_replaces_the_old_one() {
 async fn unwritten_messages_of_a_replaced_connection_are_counted_and_reported() {
     let mut a =
         Member::start_with(1, |config| config.write_timeout = Duration::from_secs(3600)).await;
-    a.transport
-        .add_peer(MemberId(2), &["http://127.0.0.1:1".to_owned()])
-        .unwrap();
+    a.add_at_port(2, 1);
     let (_first, _) = open_stream(a.address, "msgapp", 2, 1).await;
     // One message that exceeds the buffers of the sockets, and an empty queue.
     a.transport.send(vec![append(1, 2, 1, 40 << 20)]);
@@ -99,9 +93,7 @@ async fn unwritten_messages_of_a_replaced_connection_are_counted_and_reported() 
 #[tokio::test]
 async fn a_broken_stream_is_noticed_and_reported() {
     let mut a = Member::start(1).await;
-    a.transport
-        .add_peer(MemberId(2), &["http://127.0.0.1:1".to_owned()])
-        .unwrap();
+    a.add_at_port(2, 1);
     let (mut raw, _) = open_stream(a.address, "message", 2, 1).await;
     raw.chunk().await.unwrap();
     a.transport
@@ -134,9 +126,7 @@ async fn a_broken_stream_is_noticed_and_reported() {
 #[tokio::test]
 async fn a_peer_that_takes_nothing_loses_its_stream_at_the_write_timeout() {
     let mut a = Member::start_with(1, hurried).await;
-    a.transport
-        .add_peer(MemberId(2), &["http://127.0.0.1:1".to_owned()])
-        .unwrap();
+    a.add_at_port(2, 1);
     let (_stuck, _) = open_stream(a.address, "msgapp", 2, 1).await;
     a.transport
         .send((1..=40).map(|index| append(1, 2, index, 1 << 20)).collect());
@@ -153,13 +143,11 @@ async fn a_peer_that_takes_nothing_loses_its_stream_at_the_write_timeout() {
 #[tokio::test]
 async fn a_full_lane_drops_bulk_but_never_a_heartbeat() {
     let mut a = Member::start_with(1, |config| config.limits.stream.bulk_bytes = 4 << 20).await;
-    a.transport
-        .add_peer(MemberId(2), &["http://127.0.0.1:1".to_owned()])
-        .unwrap();
+    a.add_at_port(2, 1);
     let (mut raw, _) = open_stream(a.address, "message", 2, 1).await;
     assert_eq!(raw.chunk().await.unwrap().unwrap().len(), 10);
     let dropped = "rafthttp_dropped_messages_total{Remote=2,queue=streamMsg,reason=bulk_full}";
-    while a.recorder.value(dropped) == 0.0 {
+    while a.metric(dropped) == 0.0 {
         a.transport
             .send((1..=8).map(|index| append(1, 2, index, 1 << 20)).collect());
         tokio::task::yield_now().await;
@@ -168,7 +156,7 @@ async fn a_full_lane_drops_bulk_but_never_a_heartbeat() {
     let failures = a
         .recorder
         .value("etcd_network_peer_sent_failures_total{To=2}");
-    assert_eq!(failures, a.recorder.value(dropped));
+    assert_eq!(failures, a.metric(dropped));
     let beat = Message {
         commit: 77,
         ..message(MessageType::Heartbeat, 1, 2)

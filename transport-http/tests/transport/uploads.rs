@@ -63,8 +63,7 @@ fn large_snapshot() -> Message {
 async fn a_snapshot_message_may_take_long_if_it_makes_progress() {
     let net = MemoryNetwork::default();
     let (mut a, mut peer) = (member(&net, 1), listen(&net, 2));
-    let urls = ["http://127.0.0.1:2".to_owned()];
-    a.transport.add_peer(MemberId(2), &urls).unwrap();
+    a.add_at_port(2, 2);
     a.transport.send(vec![large_snapshot()]);
     let mut others = Vec::new();
     let (mut io, head) = posted(&mut peer, "/raft", &mut others).await;
@@ -79,8 +78,7 @@ async fn a_snapshot_message_may_take_long_if_it_makes_progress() {
     // The receiver may need time for the snapshot, too.
     sleep(Duration::from_secs(60)).await;
     io.write_all(DELIVERED).await.unwrap();
-    let finished = Report::Snapshot(MemberId(2), SnapshotStatus::Finish);
-    assert_eq!(a.report().await, finished);
+    a.expect_snapshot_report(2, SnapshotStatus::Finish).await;
     a.stop().await;
 }
 
@@ -88,16 +86,14 @@ async fn a_snapshot_message_may_take_long_if_it_makes_progress() {
 async fn a_snapshot_message_without_progress_fails_at_its_deadline() {
     let net = MemoryNetwork::default();
     let (mut a, mut peer) = (member(&net, 1), listen(&net, 2));
-    let urls = ["http://127.0.0.1:2".to_owned()];
-    a.transport.add_peer(MemberId(2), &urls).unwrap();
+    a.add_at_port(2, 2);
     a.transport.send(vec![large_snapshot()]);
     let mut others = Vec::new();
     let _unread = posted(&mut peer, "/raft", &mut others).await;
     let begun = Instant::now();
     assert_eq!(a.report().await, Report::Unreachable(MemberId(2)));
     assert_eq!(begun.elapsed().as_secs(), 15);
-    let failed = Report::Snapshot(MemberId(2), SnapshotStatus::Failure);
-    assert_eq!(a.report().await, failed);
+    a.expect_snapshot_report(2, SnapshotStatus::Failure).await;
     a.stop().await;
 }
 
@@ -154,8 +150,7 @@ async fn a_database_continues_after_the_receiver_has_paused() {
         |config| config.connector = through,
         Arc::new(NoSnapshots),
     );
-    let urls = ["http://127.0.0.1:2".to_owned()];
-    a.transport.add_peer(MemberId(2), &urls).unwrap();
+    a.add_at_port(2, 2);
     let (done, accepted) = oneshot::channel();
     a.transport.send_snapshot(OutgoingSnapshot {
         message: snapshot(1, 2, 9),

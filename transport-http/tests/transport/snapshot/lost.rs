@@ -7,8 +7,7 @@ use crate::common::raw::fake_peer;
 async fn a_snapshot_message_to_an_unknown_member_is_reported() {
     let mut a = Member::start(1).await;
     a.transport.send(vec![snapshot(1, 9, 7)]);
-    let failed = Report::Snapshot(MemberId(9), SnapshotStatus::Failure);
-    assert_eq!(a.report().await, failed);
+    a.expect_snapshot_report(9, SnapshotStatus::Failure).await;
     a.stop().await;
 }
 

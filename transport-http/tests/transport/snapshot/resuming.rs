@@ -128,11 +128,7 @@ async fn a_snapshot_goes_on_after_each_break_and_arrives_once() {
         );
         assert_eq!(b.message().await.term, 1);
         assert!(b.messages.try_recv().is_err());
-        assert_eq!(
-            a.recorder
-                .value("etcd_network_snapshot_send_failures{To=2}"),
-            0.0
-        );
+        assert_eq!(a.metric("etcd_network_snapshot_send_failures{To=2}"), 0.0);
     }
 }
 

@@ -13,10 +13,7 @@ async fn a_database_crosses_whole() {
     let total = out.total_bytes() as f64;
     a.transport.send_snapshot(out);
     assert!(accepted(done).await);
-    assert_eq!(
-        a.report().await,
-        Report::Snapshot(MemberId(2), SnapshotStatus::Finish)
-    );
+    a.expect_snapshot_report(2, SnapshotStatus::Finish).await;
     assert_eq!(b.message().await, snapshot(1, 2, 0x1c27));
     assert_eq!(names(dir.path()), ["0000000000001c27.snap.db"]);
     assert_eq!(
@@ -47,12 +44,8 @@ async fn a_database_crosses_whole() {
     ] {
         assert_eq!(member.recorder.value(name), value, "{name}");
     }
-    assert!(a.recorder.value("etcd_network_peer_sent_bytes_total{To=2}") >= total);
-    assert!(
-        b.recorder
-            .value("etcd_network_peer_received_bytes_total{From=1}")
-            >= total
-    );
+    assert!(a.metric("etcd_network_peer_sent_bytes_total{To=2}") >= total);
+    assert!(b.metric("etcd_network_peer_received_bytes_total{From=1}") >= total);
     // The same snapshot again: the existing file is kept.
     let done = a.send_snapshot(snapshot(1, 2, 0x1c27), Database::of(10));
     assert!(accepted(done).await);
@@ -99,15 +92,8 @@ async fn a_database_of_another_length_is_not_stored() {
         );
         assert!(!accepted(done).await, "{announced} {actual} {error:?}");
         assert_eq!(a.report().await, Report::Unreachable(MemberId(2)));
-        assert_eq!(
-            a.report().await,
-            Report::Snapshot(MemberId(2), SnapshotStatus::Failure)
-        );
-        assert_eq!(
-            a.recorder
-                .value("etcd_network_snapshot_send_failures{To=2}"),
-            1.0
-        );
+        a.expect_snapshot_report(2, SnapshotStatus::Failure).await;
+        assert_eq!(a.metric("etcd_network_snapshot_send_failures{To=2}"), 1.0);
         // If the database has no bytes, the request may never be sent.
         if actual > 0 {
             b.recorder
@@ -136,20 +122,12 @@ async fn a_snapshot_nobody_can_take_is_reported() {
     let mut a = Member::start(1).await;
     let done = a.send_snapshot(snapshot(1, 9, 7), Database::of(10));
     assert!(!accepted(done).await);
-    assert_eq!(
-        a.report().await,
-        Report::Snapshot(MemberId(9), SnapshotStatus::Failure)
-    );
-    a.transport
-        .add_peer(MemberId(9), &["http://127.0.0.1:1".to_owned()])
-        .unwrap();
+    a.expect_snapshot_report(9, SnapshotStatus::Failure).await;
+    a.add_at_port(9, 1);
     let done = a.send_snapshot(snapshot(1, 9, 7), Database::of(10));
     assert!(!accepted(done).await);
     assert_eq!(a.report().await, Report::Unreachable(MemberId(9)));
-    assert_eq!(
-        a.report().await,
-        Report::Snapshot(MemberId(9), SnapshotStatus::Failure)
-    );
+    a.expect_snapshot_report(9, SnapshotStatus::Failure).await;
     a.stop().await;
 }
 
@@ -165,10 +143,7 @@ async fn one_at_a_time_per_peer_and_a_bound_per_member() {
         let done = a.send_snapshot(snapshot(1, to, 7), Database::of(10));
         if refused {
             assert!(!accepted(done).await);
-            assert_eq!(
-                a.report().await,
-                Report::Snapshot(MemberId(to), SnapshotStatus::Failure)
-            );
+            a.expect_snapshot_report(to, SnapshotStatus::Failure).await;
         } else {
             under_way.push(done);
         }
@@ -256,10 +231,7 @@ async fn the_request_looks_like_one_of_gos() {
     .await;
     assert!(!accepted(done).await);
     assert_eq!(a.report().await, Report::Unreachable(MemberId(2)));
-    assert_eq!(
-        a.report().await,
-        Report::Snapshot(MemberId(2), SnapshotStatus::Failure)
-    );
+    a.expect_snapshot_report(2, SnapshotStatus::Failure).await;
     a.stop().await;
 }
 
