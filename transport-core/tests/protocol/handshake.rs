@@ -118,6 +118,7 @@ fn stream_requests_row_by_row() {
         id: MemberId(0x1234),
         urls: vec!["http://a:1".into(), "http://b:2".into()],
     };
+    let incompatible = || Err(Verdict::IncompatibleVersion);
     let message = || accepted(StreamKind::Message);
     for (path, changes, expected) in [
         (good, &[][..], message()),
@@ -184,33 +185,13 @@ fn stream_requests_row_by_row() {
         // The local version is 3.5.1 with a minimum of 3.0.0. Only major and minor are compared.
         (good, &[("x-server-version", "3.0.0-alpha")], message()),
         (good, &[("x-server-version", "4.9.9")], message()),
-        (
-            good,
-            &[("x-server-version", "2.9.9")],
-            Err(Verdict::IncompatibleVersion),
-        ),
-        (
-            good,
-            &[("x-server-version", "")],
-            Err(Verdict::IncompatibleVersion),
-        ),
-        (
-            good,
-            &[("x-server-version", "v3.5.0")],
-            Err(Verdict::IncompatibleVersion),
-        ),
+        (good, &[("x-server-version", "2.9.9")], incompatible()),
+        (good, &[("x-server-version", "")], incompatible()),
+        (good, &[("x-server-version", "v3.5.0")], incompatible()),
         (good, &[("x-min-cluster-version", "")], message()),
         (good, &[("x-min-cluster-version", "3.5.99")], message()),
-        (
-            good,
-            &[("x-min-cluster-version", "3.6.0")],
-            Err(Verdict::IncompatibleVersion),
-        ),
-        (
-            good,
-            &[("x-min-cluster-version", "3")],
-            Err(Verdict::IncompatibleVersion),
-        ),
+        (good, &[("x-min-cluster-version", "3.6.0")], incompatible()),
+        (good, &[("x-min-cluster-version", "3")], incompatible()),
     ] {
         assert_eq!(stream(path, changes), expected, "{path} {changes:?}");
     }
