@@ -154,10 +154,13 @@ impl<N: Fn() -> PeerNetwork> Starts<N> {
                 return Ok(start::start_on(self.config.clone(), metrics, (self.network)()).await?);
             };
             healer.show_on(&metrics.recorder());
-            let config = match finding.is_some() || is_empty {
+            let has_failed = finding.is_some() || is_empty;
+            let config = match has_failed {
                 true => self.prepare(healer, finding, &metrics).await?,
                 false => healer.restart().await?,
             };
+            // A start that writes before it fails must not be repeated for ever.
+            healer.note_files(!has_failed).await?;
             (is_empty, finding) = match start::start_on(config, metrics, (self.network)()).await {
                 Ok(running) => return Ok(running),
                 Err(StartError::Boot(BootError::Unlisted(_) | BootError::Bootstrapped(_))) => {
@@ -214,13 +217,16 @@ impl<N: Fn() -> PeerNetwork> Starts<N> {
         };
         let members = running.member.reader.members();
         let is_alone = matches!(&members[..], [sole] if sole.id == running.member.id());
-        match finding_of(damage, &reason).filter(|_| self.healer.is_some() && !is_alone) {
+        match finding_of(damage, &reason).zip(self.healer.as_ref().filter(|_| !is_alone)) {
             // Whole files may have taken the place of those that are gone.
             Some(_) if damage == Some(Damage::Missing) => {
                 tracing::error!(reason, "the member failed; starting it again");
                 Ok(Outcome::Restarts(None))
             }
-            Some(finding) => Ok(Outcome::Restarts(Some(finding))),
+            Some((finding, healer)) => {
+                healer.note_files(false).await?;
+                Ok(Outcome::Restarts(Some(finding)))
+            }
             None => Err(Failure::Running {
                 reason,
                 is_damage: damage.is_some(),

@@ -36,7 +36,7 @@ use self::{
     callers::Callers,
     inquiry::Inquiry,
     others::{ChangeError, Others},
-    plan::{Files, Plan},
+    plan::{FileIdentity, Files, Plan},
     rules::{Replacement, has_started},
 };
 pub use self::{
@@ -92,6 +92,8 @@ pub struct Healer {
     network: Arc<dyn Connector>,
     /// The ids of the last member that ran in this process. Its files may be gone.
     ran_as: Mutex<Option<Metadata>>,
+    /// The files that the last start or run can have judged, and whether a write makes them other files.
+    seen: Mutex<Option<(Vec<FileIdentity>, bool)>>,
     /// What log and probes say, and the metrics.
     shown: Mutex<(String, HealMetrics)>,
 }
@@ -128,6 +130,7 @@ impl Healer {
             settings,
             network: network(),
             ran_as: Mutex::default(),
+            seen: Mutex::default(),
             shown: Mutex::new(("asking the other members".into(), metrics)),
         }))
     }
@@ -170,6 +173,14 @@ impl Healer {
         Ok(self.starting(FirstStart::Refused, None, promotes))
     }
 
+    /// Notes the files, before a member starts or stops. Its failure proves nothing about those that arrive later (TOCTOU).
+    /// With `writes_count`, it also proves nothing about those that change.
+    #[doc(hidden)]
+    pub async fn note_files(&self, writes_count: bool) -> Result<(), HealError> {
+        *self.seen.lock() = Some((self.files.run(Files::identity).await?.0, writes_count));
+        Ok(())
+    }
+
     /// Returns the settings for a first start, and waits without end for the proof that it needs. `finding` is why the last
     /// start or run has failed; `None` if the member is empty.
     pub async fn prepare(
@@ -195,15 +206,13 @@ impl Healer {
     ) -> Result<Config, HealError> {
         let mut plan = (self.files.unfinished()?).filter(|plan| plan.is_moved && finding.is_none());
         let (mut judged, mut inquiry) = (self.files.run(Files::identity).await?, None);
+        match self.seen.lock().take() {
+            Some((seen, true)) => judged.0 = seen,
+            Some((seen, false)) => judged.0.retain(|file| !plan::has_arrived(file, &seen)),
+            None => {}
+        }
+        let mut next = Next::Proceed;
         loop {
-            let next = match (&plan, &mut inquiry) {
-                (Some(plan), _) => self.carry_out(plan, others).await?,
-                (None, Some(inquiry)) => Inquiry::ask(inquiry, callers).await?,
-                (None, None) => {
-                    inquiry = Some(Inquiry::new(self, others, finding.take()).await?);
-                    continue;
-                }
-            };
             // A late volume or a person may bring other files at any time. Only a start can judge them.
             if self.files.run(Files::identity).await? != judged {
                 self.show("waiting", "files are arriving; waiting until they rest");
@@ -235,6 +244,14 @@ impl Healer {
                 Next::Inquire => plan = None,
                 Next::Proceed => {}
             }
+            next = match (&plan, &mut inquiry) {
+                (Some(plan), _) => self.carry_out(plan, others).await?,
+                (None, Some(inquiry)) => Inquiry::ask(inquiry, callers).await?,
+                (None, None) => {
+                    inquiry = Some(Inquiry::new(self, others, finding.take()).await?);
+                    Next::Proceed
+                }
+            };
         }
     }
 

@@ -24,7 +24,7 @@ use ports::free_port;
 
 const DEADLINE: Duration = Duration::from_secs(60);
 
-async fn soon<T>(future: impl Future<Output = T>) -> T {
+pub(crate) async fn soon<T>(future: impl Future<Output = T>) -> T {
     let future = tokio::time::timeout(DEADLINE, future);
     future.await.expect("not done in time")
 }

@@ -81,7 +81,14 @@ pub(super) fn now() -> u64 {
 }
 
 /// The path of a file, with its device, inode, size and time. Two new volumes can agree in all but the first.
-type FileIdentity = (PathBuf, Option<[u64; 4]>);
+pub(super) type FileIdentity = (PathBuf, Option<[u64; 4]>);
+
+/// Whether this is a database or a WAL segment whose inode is not among the `earlier` files.
+pub(super) fn has_arrived(file: &FileIdentity, earlier: &[FileIdentity]) -> bool {
+    let inode = |(_, numbers): &FileIdentity| numbers.map(|[device, inode, ..]| (device, inode));
+    let has_data = file.0.ends_with("snap/db") || file.0.extension() == Some("wal".as_ref());
+    has_data && earlier.iter().all(|old| inode(old) != inode(file))
+}
 
 /// The directories of a member.
 #[derive(Clone)]

@@ -1,9 +1,14 @@
 //! What a member with `--self-heal` does not do without proof.
 
+use std::cell::Cell;
+
+use futures_util::FutureExt;
 use kvstore::pb::etcdserverpb::StatusRequest;
+use node_bin::config::Config;
+use tokio::runtime::Runtime;
 
 use super::*;
-use crate::{corruption::corrupt, life::Systemd, lost_data::copy};
+use crate::{corruption::corrupt, embedded::soon, life::Systemd, lost_data::copy};
 
 fn cluster_id(member: &MemberProcess) -> u64 {
     let status = member.call(StatusRequest {}).unwrap();
@@ -132,4 +137,35 @@ fn a_member_that_a_person_removes_ends_with_success() {
         listed(&members[0]).len() == 2
     });
     assert_eq!(last.end().1, Some(0));
+}
+
+/// Runs the last member until it has started. Files `arrive` between its first start, which fails, and the healer's first look.
+fn start_with_late_files(cluster: &Cluster, arrive: impl Fn()) {
+    let command = healing(cluster.command(2));
+    let flags = Vec::from_iter(command.get_args().map(|flag| flag.to_str().unwrap()));
+    let (config, calls) = (Config::from_flags(&flags).unwrap(), Cell::new(0));
+    // The third call opens the healer's port.
+    let network = || {
+        (calls.replace(calls.get() + 1) == 2).then(&arrive);
+        Default::default()
+    };
+    let started = tokio::sync::Notify::new();
+    let signal = soon(started.notified()).map(|()| "");
+    let life = node_bin::life::live(config, network, signal, |_| {
+        started.notify_one();
+        Box::pin(async {})
+    });
+    Runtime::new().unwrap().block_on(life).unwrap();
+    assert_eq!(names(&cluster.path(2)), ["member"]);
+}
+
+#[test]
+fn files_that_arrive_just_after_a_failed_start_are_not_put_aside() {
+    let (cluster, _others) = with_one_stopped();
+    let (dir, away) = (cluster.path(2), cluster.path(3));
+    fs::rename(&dir, &away).unwrap();
+    start_with_late_files(&cluster, || fs::rename(&away, &dir).unwrap());
+    let whole = fs::read(dir.join(DB)).unwrap();
+    fs::write(dir.join(DB), [0; 8192]).unwrap();
+    start_with_late_files(&cluster, || fs::write(dir.join(DB), &whole).unwrap());
 }
