@@ -8,8 +8,13 @@ use std::{
 };
 
 use kvstore::{
-    OpenError, Reader, SharedRecorder, Store, StoreConfig, Stored, convert_store, quota::Quota,
-    salvage::ApplyRules, version::detect_downgrade,
+    OpenError, Reader, SharedRecorder, Store, StoreConfig, Stored,
+    backend::BackendError,
+    bolt::{disk::DatabaseFile, salvage::Remains},
+    convert_store,
+    quota::Quota,
+    salvage::ApplyRules,
+    version::detect_downgrade,
 };
 use node_config::{ClusterState, Config};
 use node_host::memory;
@@ -68,7 +73,11 @@ fn check(config: &Config, log: &DurableLog) -> Result<Stored, StartError> {
     convert_store(&earlier_store(config), &config.database_path())
         .map_err(StartError::Conversion)?;
     let stored = Stored::read(&config.database_path())?;
-    history::check(config, log, &stored)?;
+    let fits = history::check(config, log, &stored);
+    if fits.is_err() && stored.applied().0 < log.snapshot().map_or(0, Snapshot::index) {
+        check_meta_pages(config.database_path())?;
+    }
+    fits?;
     let membership = stored.corrected_membership(log.snapshot(), log.entries())?;
     let members: Vec<_> = membership.members().cloned().collect();
     boot::check_owner(config, log.metadata().node_id, &members)?;
@@ -81,6 +90,17 @@ fn check(config: &Config, log: &DurableLog) -> Result<Stored, StartError> {
     detect_downgrade(config.highest_version(), membership.cluster_version())?;
     to_install(config, log, stored.applied().0)?;
     Ok(stored)
+}
+
+/// Tells a damaged database from an old one: if its newer meta page is invalid, it opens at the commit before its last.
+fn check_meta_pages(path: PathBuf) -> Result<(), OpenError> {
+    let remains = DatabaseFile::open_to_read(&path).and_then(Remains::on);
+    if remains.is_ok_and(|remains| remains.lists().len() == 1) {
+        let reason = "a meta page is invalid, and the other one is older than the WAL's snapshot";
+        let source = BackendError::Damaged(reason.into());
+        return Err(OpenError::Backend { path, source });
+    }
+    Ok(())
 }
 
 /// Checks and returns the received database that must replace one which has `applied` this index.

@@ -22,7 +22,7 @@ use testkit::{
 use tokio::time::{sleep, timeout};
 
 use crate::{
-    cluster::{Cluster, leader_first},
+    cluster::Cluster,
     member::{DEADLINE, MemberProcess, eventually, get, url},
     proxy_watches::started,
 };
@@ -94,8 +94,7 @@ pub(crate) async fn at_first(ports: &[u16]) -> Client {
 #[tokio::test(flavor = "multi_thread")]
 async fn calls_and_renewals_leave_a_member_that_hangs() {
     let cluster = Cluster::new(3, &["--election-timeout=3000"]);
-    let mut members = cluster.start();
-    leader_first(&mut members);
+    let mut members = cluster.start_leader_first();
     members.reverse();
     let ports = ports(&members);
     let (connected, hurried) = (at_first(&ports).await, at_first(&ports).await);

@@ -13,7 +13,7 @@ use tokio::time::{sleep, timeout};
 use crate::{
     client::{at_first, client, client_of, config, enable_auth, lossy_relay, ports},
     client_tasks::{compact, served},
-    cluster::{Cluster, leader_first},
+    cluster::Cluster,
     member::DEADLINE,
 };
 
@@ -49,8 +49,7 @@ async fn cleanup_outlasts_an_outage() {
 #[tokio::test]
 async fn cleanup_and_lost_leave_a_member_that_hangs() {
     let cluster = Cluster::new(3, &["--election-timeout=3000"]);
-    let mut members = cluster.start();
-    leader_first(&mut members);
+    let mut members = cluster.start_leader_first();
     members.reverse();
     let ports = ports(&members);
     let hold = async |name| {
@@ -77,8 +76,7 @@ async fn cleanup_and_lost_leave_a_member_that_hangs() {
 #[tokio::test]
 async fn a_lock_waits_out_a_leader_change() {
     let cluster = Cluster::new(3, &[]);
-    let mut members = cluster.start();
-    leader_first(&mut members);
+    let mut members = cluster.start_leader_first();
     let client = at_first(&ports(&members[1..])).await;
     // The follower forwards the first proposal to the dead leader.
     members.remove(0);

@@ -11,7 +11,7 @@ use tokio::time::timeout;
 use crate::{
     client::{client, config, events, ports},
     client_tasks::{compact, served},
-    cluster::{Cluster, leader_first},
+    cluster::Cluster,
     member::{DEADLINE, MemberProcess},
 };
 
@@ -99,8 +99,7 @@ async fn a_watch_of_a_future_revision_resumes() {
 #[tokio::test]
 async fn a_watch_follows_the_calls_that_leave_a_member_that_hangs() {
     let cluster = Cluster::new(3, &["--election-timeout=3000"]);
-    let mut members = cluster.start();
-    leader_first(&mut members);
+    let mut members = cluster.start_leader_first();
     members.reverse();
     // Without pings, only a call can find that the member hangs.
     let mut first = config(ports(&members[..1]));

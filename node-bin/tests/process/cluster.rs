@@ -81,6 +81,12 @@ impl Cluster {
         }
         members
     }
+
+    pub(crate) fn start_leader_first(&self) -> Vec<MemberProcess> {
+        let mut members = self.start();
+        leader_first(&mut members);
+        members
+    }
 }
 
 /// Moves the leader to the front. There is one, because the members are healthy.
@@ -106,8 +112,7 @@ const NOT_OURS: [(&str, &str); 2] = [
 #[test]
 fn members_export_the_metrics_of_go_members() {
     let cluster = Cluster::new(3, &["--metrics=extensive"]);
-    let mut members = cluster.start();
-    leader_first(&mut members);
+    let members = cluster.start_leader_first();
     for member in &members {
         member.put("key", "value").unwrap();
         let found = member.call(request::get("key")).unwrap();
@@ -153,8 +158,7 @@ fn members_export_the_metrics_of_go_members() {
 #[test]
 fn a_stopping_leader_transfers_leadership() {
     let cluster = Cluster::new(3, &[]);
-    let mut members = cluster.start();
-    leader_first(&mut members);
+    let mut members = cluster.start_leader_first();
     members[0].signal_to_end();
     let (log, code) = members[0].end();
     assert_eq!(code, Some(0));
@@ -170,8 +174,7 @@ fn a_stopping_leader_transfers_leadership() {
 #[test]
 fn a_stopping_member_finishes_writes() {
     let cluster = Cluster::new(2, &["--election-timeout=10000"]);
-    let mut members = cluster.start();
-    leader_first(&mut members);
+    let mut members = cluster.start_leader_first();
     let [leader, follower] = &mut members[..] else {
         unreachable!()
     };

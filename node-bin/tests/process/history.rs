@@ -176,6 +176,20 @@ fn an_old_log_with_snapshots_is_not_applied_to_a_restored_database() {
 }
 
 #[test]
+fn a_database_before_the_snapshot_is_damaged_only_if_a_meta_page_is_invalid() {
+    let split = Split::used(&[]);
+    let path = split.path("data/member/snap/db");
+    let mut old = fs::read(&path).unwrap();
+    take_snapshots(split.start(&OFTEN), &split.path("data"));
+    for (zeroed, reason) in [(0, "do not belong together"), (512, "damaged: a meta page")] {
+        old[..zeroed].fill(0);
+        fs::write(&path, &old).unwrap();
+        let error = refusal(split.command(&[]));
+        assert!(error.contains(reason), "{error}");
+    }
+}
+
+#[test]
 fn the_log_of_another_cluster_is_refused() {
     let (split, other) = (Split::used(&[]), Split::used(&[]));
     put_keys(&other.start(&[]), 0..5);
@@ -241,8 +255,7 @@ fn is_forced(command: impl Fn() -> std::process::Command, ports: Ports) {
 #[test]
 fn a_removed_member_can_be_forced_to_become_a_cluster() {
     let cluster = Cluster::new(2, &["--strict-reconfig-check=false"]);
-    let mut members = cluster.start();
-    crate::cluster::leader_first(&mut members);
+    let mut members = cluster.start_leader_first();
     put_keys(&members[0], 0..10);
     // The leader applies its own removal. It may end before it answers.
     let id = member_ids(&members[0]).0;

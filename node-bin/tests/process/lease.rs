@@ -10,7 +10,7 @@ use testkit::request;
 use tonic::Status;
 
 use crate::{
-    cluster::{Cluster, leader_first},
+    cluster::Cluster,
     member::{MemberProcess, eventually},
 };
 
@@ -52,8 +52,7 @@ impl MemberProcess {
 #[test]
 fn a_lease_is_renewed_through_every_member_and_restarts_under_the_next_leader() {
     let cluster = Cluster::new(3, &[]);
-    let mut members = cluster.start();
-    leader_first(&mut members);
+    let mut members = cluster.start_leader_first();
     let ttl = 4;
     members[1].grant(7, ttl);
     for member in &members {
@@ -83,8 +82,7 @@ fn a_lease_is_renewed_through_every_member_and_restarts_under_the_next_leader() 
 #[test]
 fn a_resumed_leader_does_not_revoke_leases_renewed_by_its_successor() {
     let cluster = Cluster::new(3, &[]);
-    let mut members = cluster.start();
-    leader_first(&mut members);
+    let members = cluster.start_leader_first();
     let ttl = 5;
     let leases: Vec<i64> = (1..=10).collect();
     for id in &leases {

@@ -15,7 +15,7 @@ use testkit::{
 use transport_core::MemberId;
 
 use crate::{
-    cluster::{Cluster, leader_first},
+    cluster::Cluster,
     member::{DEADLINE, MemberProcess, Ports, SERVING, command, eventually, get, refusal, url},
 };
 
@@ -341,8 +341,7 @@ fn start_and_end_have_the_lines_that_harnesses_wait_for() {
 #[test]
 fn a_leader_that_loses_its_majority_says_so() {
     let cluster = Cluster::new(2, &[]);
-    let mut members = cluster.start();
-    leader_first(&mut members);
+    let mut members = cluster.start_leader_first();
     let header = members[0].put("key", "value").unwrap().header.unwrap();
     let (id, term) = (MemberId(header.member_id), header.raft_term);
     drop(members.pop());

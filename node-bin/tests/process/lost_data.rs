@@ -6,7 +6,7 @@ use serde_json::Value;
 use testkit::request;
 
 use crate::{
-    cluster::{Cluster, leader_first, wait_for_cluster_version},
+    cluster::{Cluster, wait_for_cluster_version},
     member::{MemberProcess, Ports, SERVING, command, eventually, refusal, url},
     tool::output_of,
 };
@@ -138,8 +138,7 @@ pub(crate) fn copy(from: &Path, to: &Path) {
 #[test]
 fn a_member_on_an_old_copy_of_its_directory_ends() {
     let cluster = Cluster::new(3, &["--unsafe-wal-segment-bytes=65536"]);
-    let mut members = cluster.start();
-    leader_first(&mut members);
+    let mut members = cluster.start_leader_first();
     let mut follower = members.pop().unwrap();
     let at = cluster.position(follower.ports);
     let (path, old) = (cluster.path(at), cluster.path(9));
