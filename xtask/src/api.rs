@@ -33,14 +33,15 @@ const FIRST_RELEASE: &str = "ce58276";
 /// The script that cargo runs in place of rustdoc.
 const RUSTDOC: &str = "xtask/src/api/rustdoc.sh";
 
-/// Compares the working tree with a revision: by default the last tag, or `origin/main` if there is no tag.
+/// Compares the working tree with a revision: by default the last tag, else `origin/main`, else the first release.
 pub fn api(mut args: Arguments) -> Outcome {
     let (since, shows_new) = (args.option::<String>("--since")?, args.flag("--new"));
     args.end()?;
     let root = workspace::root();
     let since = since
         .or_else(|| git(&root, "describe --tags --abbrev=0").ok())
-        .unwrap_or_else(|| "origin/main".into());
+        .or_else(|| git(&root, "rev-parse --verify --abbrev-ref origin/main").ok())
+        .unwrap_or_else(|| FIRST_RELEASE.into());
     let commit_of =
         |revision: &str| git(&root, &format!("rev-parse --verify {revision}^{{commit}}"));
     let (commit, first) = (commit_of(&since)?, commit_of(FIRST_RELEASE)?);
