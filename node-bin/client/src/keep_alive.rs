@@ -25,8 +25,16 @@ const CLOSE_MAX: Duration = Duration::from_secs(5);
 const DRAIN: Duration = Duration::from_secs(7);
 
 /// Time after which a renewal leaves a silent member.
-pub(crate) fn silence_max(ttl: i64) -> Duration {
+fn silence_max(ttl: i64) -> Duration {
     time_to_live(ttl) / 4
+}
+
+pub(crate) fn for_renewal(client: &Client, ttl: i64) -> Client {
+    let mut client = client.clone();
+    if ttl > 0 && client.has_other_members() {
+        client.attempt_timeout = silence_max(ttl);
+    }
+    client
 }
 
 pub(crate) fn time_to_live(ttl: i64) -> Duration {
@@ -61,7 +69,7 @@ impl KeepAliveStream {
     pub async fn next(&mut self, client: &Client, ttl: i64) -> Result<LeaseKeepAliveResponse> {
         let request = |&id: &i64| LeaseKeepAliveRequest { id }.encode_to_vec();
         let reopen = || async {
-            let (client, first) = (client.for_renewal(ttl), request(&self.queue[0]).into());
+            let (client, first) = (for_renewal(client, ttl), request(&self.queue[0]).into());
             let opening = client.exchange(LeaseKeepAliveRequest::PATH, first, Flow::KeepAlive);
             opening.await.map(|(call, response)| (call, 1, response))
         };
@@ -80,6 +88,7 @@ impl KeepAliveStream {
                 sleep(silence_max(ttl).min(client.timeout)).await;
                 client.leave(&connection);
                 let opened = reopen().await;
+                // After a GOAWAY, only the open stream can still renew the lease.
                 if opened.is_err() && connection.is_draining() {
                     sleep(DRAIN).await;
                 }

@@ -20,7 +20,7 @@ use tokio_util::task::AbortOnDropHandle;
 
 use crate::{
     Client, Code, Error, Result,
-    keep_alive::{KeepAliveStream, silence_max, time_to_live},
+    keep_alive::{KeepAliveStream, for_renewal, time_to_live},
     retry::Backoff,
 };
 
@@ -82,15 +82,7 @@ impl Client {
     /// As [`call`](Self::call).
     pub async fn renew(&self, id: i64, ttl: i64) -> Result<LeaseKeepAliveResponse> {
         let request = LeaseKeepAliveRequest { id };
-        self.for_renewal(ttl).call(request).await
-    }
-
-    pub(crate) fn for_renewal(&self, ttl: i64) -> Client {
-        let mut client = self.clone();
-        if ttl > 0 && self.has_other_members() {
-            client.attempt_timeout = silence_max(ttl);
-        }
-        client
+        for_renewal(self, ttl).call(request).await
     }
 
     /// As [`renew`](Self::renew), for a series of renewals. With one endpoint, they share a stream.

@@ -1,7 +1,7 @@
 //! Passes a call to a member, and its responses back.
 //!
-//! Invariant: the proxy holds one request of a call at a time, or a few renewals. Without a namespace, responses pass as they
-//! arrive. What a member may send ahead of a client counts in the budget. Nothing is sent after a call's deadline.
+//! Invariant: the proxy holds one request of a call at a time, or a batch of renewals. Without a namespace, responses pass as
+//! they arrive. What a member may send ahead of a client counts in the budget. Nothing is sent after a call's deadline.
 
 use std::{convert::Infallible, future::poll_fn, sync::LazyLock, task::Poll, time::Duration};
 

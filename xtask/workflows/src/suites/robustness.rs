@@ -36,7 +36,7 @@ const NOT_BEHIND: &str = "failed triggering failpoint, err: context deadline exc
 /// The failpoints around a WAL write sleep for 1 s, and may still sleep when the test asks for gRPC health. Unlike Go's, our
 /// member then says that it does not serve, and the test ends its traffic early.
 const STILL_ASLEEP: &str = "the test asked for health while the WAL's failpoint still slept";
-/// Errors that say nothing about the server: the clients sent too few requests, or no order of them was found in time.
+/// Errors that show no violation: those above, too few requests, or no order of them that was found in time.
 const UNDECIDED: [&str; 6] = [
     NOT_BEHIND,
     STILL_ASLEEP,
