@@ -204,6 +204,14 @@ impl Member {
         assert_eq!(self.report().await, Report::Snapshot(MemberId(to), status));
     }
 
+    pub(crate) fn send(&self, message: Message) {
+        self.transport.send(vec![message]);
+    }
+
+    pub(crate) async fn until_metric(&self, name: &str, wanted: f64) {
+        self.recorder.until(name, |value| value == wanted).await;
+    }
+
     pub(crate) fn metric(&self, name: &str) -> f64 {
         self.recorder.value(name)
     }

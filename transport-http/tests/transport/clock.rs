@@ -92,8 +92,7 @@ async fn a_black_holed_link_is_left_within_the_read_timeout() {
     net.swallow();
     // Writes succeed and their bytes are lost, so only the readers notice, each on its side.
     loop {
-        b.transport
-            .send(vec![message(MessageType::TimeoutNow, 2, 1)]);
+        b.send(message(MessageType::TimeoutNow, 2, 1));
         if tokio::time::timeout(Duration::from_millis(50), a.messages.recv())
             .await
             .is_ok()
@@ -161,8 +160,7 @@ async fn a_connect_under_way_does_not_hold_up_stopping() {
     );
     a.add_at_port(2, 2);
     // Two streams, and a message for the pipeline.
-    a.transport
-        .send(vec![message(MessageType::TimeoutNow, 1, 2)]);
+    a.send(message(MessageType::TimeoutNow, 1, 2));
     let _dials = begun.acquire_many(3).await.unwrap();
     let stopping = Instant::now();
     a.transport.stop().await;
@@ -177,8 +175,7 @@ async fn a_slow_raft_does_not_hold_up_stopping() {
     let (a, b) = pair(&net).await;
     let raft = Arc::clone(&a.raft);
     let _closed = raft.gate.acquire_many(1000).await.unwrap();
-    b.transport
-        .send(vec![message(MessageType::TimeoutNow, 2, 1)]);
+    b.send(message(MessageType::TimeoutNow, 2, 1));
     sleep(Duration::from_millis(100)).await;
     let begun = Instant::now();
     a.transport.stop().await;
@@ -193,8 +190,7 @@ async fn an_idle_pipeline_connection_is_given_up_before_the_server_does() {
     let a = member(&net, 1);
     let mut acceptor = listen(&net, 2);
     a.add_at_port(2, 2);
-    a.transport
-        .send(vec![message(MessageType::TimeoutNow, 1, 2)]);
+    a.send(message(MessageType::TimeoutNow, 1, 2));
     // Picks the POST among the stream and probe requests.
     let mut others = Vec::new();
     let mut posted = loop {
@@ -236,8 +232,7 @@ async fn remotes_end_when_they_expire_or_their_member_is_removed() {
     let unknown = "rafthttp_dropped_messages_total{Remote=unknown,queue=none,reason=unknown_peer}";
     let known = |id| {
         let before = a.metric(unknown);
-        a.transport
-            .send(vec![message(MessageType::AppendResponse, 1, id)]);
+        a.send(message(MessageType::AppendResponse, 1, id));
         a.metric(unknown) == before
     };
     sleep(Duration::from_secs(10)).await;

@@ -87,9 +87,9 @@ async fn every_entry_is_encoded_once_for_all_followers() {
             let broken = &mut followers[1];
             broken.member.transport.remove_peer(leader.id);
             let attached = attached(broken);
-            leader.recorder.until(&attached, |is| is == 0.0).await;
+            leader.until_metric(&attached, 0.0).await;
             broken.member.add(&leader);
-            leader.recorder.until(&attached, |is| is == 1.0).await;
+            leader.until_metric(&attached, 1.0).await;
             broken.position -= 20;
         }
     }

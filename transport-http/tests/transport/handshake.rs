@@ -59,7 +59,7 @@ async fn a_stuck_handshake_holds_up_nobody_and_ends_at_its_deadline() {
     assert_eq!(probe(&mut other).await, 200);
     assert!(!stuck.fill().await, "the stuck connection must be closed");
     let timeouts = "rafthttp_handshake_failures_total{side=accept,cause=timeout}";
-    member.recorder.until(timeouts, |value| value == 1.0).await;
+    member.until_metric(timeouts, 1.0).await;
     member.stop().await;
 }
 
@@ -71,10 +71,7 @@ async fn tls_on_a_plain_port_is_counted_as_a_mismatch_of_schemes() {
     hello.write([0x16, 3, 1, 0, 200, 1, 0, 0, 196, 3, 3]).await;
     assert!(!hello.fill().await, "the connection must be closed");
     let mismatches = "rafthttp_handshake_failures_total{side=accept,cause=scheme_mismatch}";
-    member
-        .recorder
-        .until(mismatches, |value| value == 1.0)
-        .await;
+    member.until_metric(mismatches, 1.0).await;
     // Other bytes that are not HTTP do not count as TLS.
     let mut garbage = Raw::connect(member.address).await;
     garbage.write([0x17; 11]).await;

@@ -140,7 +140,7 @@ fn inside_a_network_of_its_own() {
         assert_eq!(a.metric(attached), 1.0);
         assert!(runs("ip", &["link", "set", "lo", "down"]));
         let begun = Instant::now();
-        a.recorder.until(attached, |attached| attached == 0.0).await;
+        a.until_metric(attached, 0.0).await;
         let took = begun.elapsed();
         println!("the stream ended {took:?} after the network");
         assert!(took < READ_TIMEOUT * 2 + Duration::from_secs(1), "{took:?}");

@@ -124,8 +124,7 @@ async fn an_update_leads_to_the_new_address() {
     a.streams_up(1).await;
     b.transport.update_peer(a.id, &a.urls()).unwrap();
     b.streams_up(1).await;
-    a.transport
-        .send(vec![message(MessageType::TimeoutNow, 1, 2)]);
+    a.send(message(MessageType::TimeoutNow, 1, 2));
     assert_eq!(b.message().await, message(MessageType::TimeoutNow, 1, 2));
     a.stop().await;
     b.stop().await;
@@ -146,9 +145,7 @@ async fn introduce(member: &Member, from: u64, urls: &str) {
 
 /// Whether a message to `to` is posted to `listener`.
 async fn reaches(member: &Member, to: u64, listener: &TcpListener) -> bool {
-    member
-        .transport
-        .send(vec![message(MessageType::AppendResponse, 1, to)]);
+    member.send(message(MessageType::AppendResponse, 1, to));
     match tokio::time::timeout(Duration::from_millis(300), listener.accept()).await {
         Ok(accepted) => Raw::new(accepted.unwrap().0)
             .head()
@@ -242,8 +239,7 @@ async fn a_peer_is_preferred_to_a_remote_of_its_id() {
     let mut b = Member::start(2).await;
     introduce(&a, 2, &urls).await;
     a.add(&b);
-    a.transport
-        .send(vec![message(MessageType::TimeoutNow, 1, 2)]);
+    a.send(message(MessageType::TimeoutNow, 1, 2));
     assert_eq!(b.message().await, message(MessageType::TimeoutNow, 1, 2));
     a.stop().await;
     b.stop().await;

@@ -135,7 +135,7 @@ async fn stream_messages_that_raft_refuses_are_counted() {
     *b.raft.answer.lock().unwrap() = Err(ProcessError::Dropped("no".to_owned()));
     let counted = "rafthttp_dropped_messages_total{Remote=1,queue=receive,reason=refused}";
     (a.transport).send(vec![message(MessageType::TimeoutNow, 1, 2)]);
-    b.recorder.until(counted, |count| count == 1.0).await;
+    b.until_metric(counted, 1.0).await;
     a.stop().await;
     b.stop().await;
 }
@@ -148,13 +148,13 @@ async fn streams_tell_why_they_are_dialled_again_and_why_they_write() {
     assert_eq!(a.metric(drained), 0.0);
     assert!(a.metric(heartbeat) >= 1.0, "with the headers");
     (a.transport).send(vec![message(MessageType::TimeoutNow, 1, 2)]);
-    a.recorder.until(drained, |writes| writes == 1.0).await;
+    a.until_metric(drained, 1.0).await;
     let waits = "rafthttp_queue_wait_seconds{queue=streamMsg}";
     assert_eq!(a.metric(waits), 1.0);
     // The stream ends with a complete response, and the peer stays removed.
     b.stop().await;
     let ended = "rafthttp_reconnects_total{Remote=2,stream=streamMsg,cause=ended}";
-    a.recorder.until(ended, |streams| streams == 1.0).await;
+    a.until_metric(ended, 1.0).await;
     let failed = "rafthttp_dial_failures_total{Remote=2,stream=streamMsg,cause=connect}";
     a.recorder.until(failed, |dials| dials >= 1.0).await;
     a.stop().await;

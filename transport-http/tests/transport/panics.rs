@@ -31,11 +31,11 @@ async fn messages_after_one_that_raft_panicked_on_are_delivered() {
         panicked(&b).await;
         assert_eq!(b.message().await, message(kind, 1, 2));
         assert_eq!(b.message().await, message(kind, 1, 2));
-        a.transport.send(vec![message(kind, 1, 2)]);
+        a.send(message(kind, 1, 2));
         assert_eq!(b.message().await, message(kind, 1, 2));
     }
     let refused = "rafthttp_dropped_messages_total{Remote=1,queue=receive,reason=refused}";
-    b.recorder.until(refused, |messages| messages == 1.0).await;
+    b.until_metric(refused, 1.0).await;
     a.stop().await;
     b.stop().await;
 }
@@ -67,11 +67,11 @@ async fn a_panic_at_a_report_ends_no_worker_of_the_pipeline() {
     // One panic per worker.
     for index in 1..=4 {
         panics(&a, 1);
-        a.transport.send(vec![append(1, 2, index, 1)]);
+        a.send(append(1, 2, index, 1));
         panicked(&a).await;
     }
     a.transport.update_peer(MemberId(2), &b.urls()).unwrap();
-    a.transport.send(vec![append(1, 2, 5, 1)]);
+    a.send(append(1, 2, 5, 1));
     assert_eq!(b.message().await, append(1, 2, 5, 1));
     a.stop().await;
     b.stop().await;

@@ -146,10 +146,7 @@ async fn a_post_looks_like_one_of_gos() {
         posted.headers.contains("\r\nContent-Length: ") && !posted.headers.contains("X-Raft-To")
     );
     peer.answer(posted, NO_CONTENT).await;
-    a.recorder
-        .until("etcd_network_active_peers{Local=1,Remote=2}", |active| {
-            active == 1.0
-        })
+    a.until_metric("etcd_network_active_peers{Local=1,Remote=2}", 1.0)
         .await;
     a.stop().await;
 }
@@ -159,7 +156,7 @@ const SENT: &str = "etcd_network_peer_sent_bytes_total{To=2}";
 /// Sends an append and answers it. Returns the connection and the request on it.
 async fn delivered(a: &Member, peer: &mut FakePeer, index: u64, answer: &str) -> (usize, usize) {
     let sent = a.metric(SENT);
-    a.transport.send(vec![append(1, 2, index, 1)]);
+    a.send(append(1, 2, index, 1));
     let posted = peer.next().await;
     let place = (posted.connection, posted.request);
     peer.answer(posted, answer).await;
@@ -203,9 +200,9 @@ async fn a_message_that_was_read_is_never_sent_twice() {
     drop(read);
     assert_eq!(a.report().await, Report::Unreachable(MemberId(2)));
     let failed = "rafthttp_dropped_messages_total{Remote=2,queue=pipeline,reason=request_failed}";
-    a.recorder.until(failed, |count| count == 1.0).await;
+    a.until_metric(failed, 1.0).await;
     // The old message is not sent again.
-    a.transport.send(vec![append(1, 2, 2, 1)]);
+    a.send(append(1, 2, 2, 1));
     let next = peer.next().await;
     assert_eq!(next.message, append(1, 2, 2, 1));
     peer.answer(next, NO_CONTENT).await;
@@ -218,13 +215,13 @@ async fn four_at_once_and_64_behind_them() {
     let (mut a, mut peer) = start().await;
     let mut posted = Vec::new();
     for index in 1..=4 {
-        a.transport.send(vec![append(1, 2, index, 1)]);
+        a.send(append(1, 2, index, 1));
         posted.push(peer.next().await);
     }
     a.transport
         .send((5..=68).map(|index| append(1, 2, index, 1)).collect());
     assert!(a.reports.try_recv().is_err(), "4 + 64 are taken");
-    a.transport.send(vec![append(1, 2, 69, 1)]);
+    a.send(append(1, 2, 69, 1));
     assert_eq!(a.report().await, Report::Unreachable(MemberId(2)));
     let failures = "etcd_network_peer_sent_failures_total{To=2}";
     assert_eq!(a.metric(failures), 1.0);
@@ -245,7 +242,7 @@ async fn four_at_once_and_64_behind_them() {
     }
     seen.sort_unstable();
     assert_eq!(seen, (1..=68).collect::<Vec<u64>>());
-    a.transport.send(vec![append(1, 2, 70, 1)]);
+    a.send(append(1, 2, 70, 1));
     let next = peer.next().await;
     assert_eq!(next.message.index, 69);
     peer.answer(next, NO_CONTENT).await;
@@ -289,7 +286,7 @@ async fn every_answer_but_204_is_a_failure() {
         ("403 Forbidden", "RBAC: access denied"),
     ] {
         let (mut a, mut peer) = start().await;
-        a.transport.send(vec![append(1, 2, 1, 1)]);
+        a.send(append(1, 2, 1, 1));
         let posted = peer.next().await;
         peer.answer(posted, &answer(status, "", body)).await;
         assert_eq!(
@@ -297,10 +294,7 @@ async fn every_answer_but_204_is_a_failure() {
             Report::Unreachable(MemberId(2)),
             "{status}"
         );
-        a.recorder
-            .until("etcd_network_peer_sent_failures_total{To=2}", |failures| {
-                failures == 1.0
-            })
+        a.until_metric("etcd_network_peer_sent_failures_total{To=2}", 1.0)
             .await;
         assert_eq!(a.metric("etcd_network_peer_sent_bytes_total{To=2}"), 0.0);
         assert!(
@@ -309,7 +303,7 @@ async fn every_answer_but_204_is_a_failure() {
                 .is_err()
         );
         // The next message is sent as usual.
-        a.transport.send(vec![append(1, 2, 2, 1)]);
+        a.send(append(1, 2, 2, 1));
         assert_eq!(peer.next().await.message.index, 1);
         a.stop().await;
     }
@@ -334,10 +328,7 @@ async fn every_message_is_tried_though_each_fails() {
     // Four messages are posted at the same time, so the order may vary.
     tried.sort_unstable();
     assert_eq!(tried, (1..=COUNT).collect::<Vec<_>>());
-    a.recorder
-        .until("etcd_network_peer_sent_failures_total{To=2}", |failures| {
-            failures == COUNT as f64
-        })
+    a.until_metric("etcd_network_peer_sent_failures_total{To=2}", COUNT as f64)
         .await;
     a.stop().await;
 }
@@ -345,7 +336,7 @@ async fn every_message_is_tried_though_each_fails() {
 #[tokio::test]
 async fn an_aborted_error_answer_of_go_is_a_failure() {
     let (mut a, mut peer) = start().await;
-    a.transport.send(vec![append(1, 2, 1, 1)]);
+    a.send(append(1, 2, 1, 1));
     let mut posted = peer.next().await;
     let text =
         "HTTP/1.1 500 Internal Server Error\r\nTransfer-Encoding: chunked\r\n\r\n5\r\nerror\r\n";
@@ -358,7 +349,7 @@ async fn an_aborted_error_answer_of_go_is_a_failure() {
 #[tokio::test]
 async fn forbidden_means_removed() {
     let (a, mut peer) = start().await;
-    a.transport.send(vec![append(1, 2, 1, 1)]);
+    a.send(append(1, 2, 1, 1));
     let posted = peer.next().await;
     let cluster = "X-Etcd-Cluster-Id: 5d9487856336506b\r\n";
     let removed = answer("403 Forbidden", cluster, "the member has been removed\n");
@@ -407,8 +398,7 @@ async fn a_failure_turns_to_the_next_url() {
         .unwrap();
     let delivered = async {
         loop {
-            a.transport
-                .send(vec![message(MessageType::TimeoutNow, 1, 2)]);
+            a.send(message(MessageType::TimeoutNow, 1, 2));
             tokio::select! {
                 posted = peer.next() => return posted,
                 Some(Report::Unreachable(_)) = a.reports.recv() => {}
@@ -428,7 +418,7 @@ async fn an_answer_that_does_not_come_fails_at_its_deadline() {
     })
     .await;
     a.transport.add_peer(MemberId(2), &peer.urls).unwrap();
-    a.transport.send(vec![append(1, 2, 1, 1)]);
+    a.send(append(1, 2, 1, 1));
     let _unanswered = peer.next().await;
     assert_eq!(a.report().await, Report::Unreachable(MemberId(2)));
     a.stop().await;
@@ -439,7 +429,7 @@ async fn a_blocked_pipeline_stops_at_once() {
     let (a, mut peer) = start().await;
     let mut held = Vec::new();
     for index in 1..=4 {
-        a.transport.send(vec![append(1, 2, index, 1)]);
+        a.send(append(1, 2, index, 1));
         held.push(peer.next().await);
     }
     a.transport

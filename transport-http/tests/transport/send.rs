@@ -47,7 +47,7 @@ async fn a_full_socket_does_not_disturb_a_caller_outside_of_the_runtime() {
 async fn a_single_message_is_written_at_once_and_a_batch_by_the_connections_task() {
     let (a, mut b) = memory::pair(&MemoryNetwork::default()).await;
     let before = a.metric(SENT);
-    a.transport.send(vec![append(1, 2, 1, 10)]);
+    a.send(append(1, 2, 1, 10));
     let alone = a.metric(SENT);
     assert!(alone > before, "written by its caller");
     assert_eq!(b.message().await, append(1, 2, 1, 10));
@@ -123,7 +123,7 @@ async fn a_caller_does_not_write_what_others_send_meanwhile() {
         }
     }));
     let before = a.metric(SENT);
-    a.transport.send(vec![append(1, 2, 1, 10)]);
+    a.send(append(1, 2, 1, 10));
     let one = a.metric(SENT) - before;
     assert!(
         one > 0.0 && one < 100.0,

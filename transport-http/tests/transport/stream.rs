@@ -116,8 +116,8 @@ async fn a_batch_keeps_its_order_and_leaves_in_few_writes() {
 async fn large_messages_cross_in_both_directions_at_once() {
     let (mut a, mut b) = pair().await;
     for index in 1..=8 {
-        a.transport.send(vec![append(1, 2, index, 3 << 20)]);
-        b.transport.send(vec![append(2, 1, index, 3 << 20)]);
+        a.send(append(1, 2, index, 3 << 20));
+        b.send(append(2, 1, index, 3 << 20));
     }
     for index in 1..=8 {
         assert_eq!(b.message().await, append(1, 2, index, 3 << 20));
@@ -133,10 +133,8 @@ async fn a_cut_peer_hears_and_says_nothing_until_it_is_mended() {
     let received = "etcd_network_peer_received_bytes_total{From=2}";
     let before = a.metric(received);
     a.transport.cut_peer(b.id);
-    a.transport
-        .send(vec![message(MessageType::Heartbeat, 1, 2)]);
-    b.transport
-        .send(vec![message(MessageType::TimeoutNow, 2, 1)]);
+    a.send(message(MessageType::Heartbeat, 1, 2));
+    b.send(message(MessageType::TimeoutNow, 2, 1));
     // Messages are read and dropped, but still counted.
     a.recorder.until(received, |bytes| bytes > before).await;
     a.transport.mend_peer(b.id);
@@ -151,11 +149,9 @@ async fn a_cut_peer_hears_and_says_nothing_until_it_is_mended() {
         "connections stayed up"
     );
     a.transport.pause();
-    a.transport
-        .send(vec![message(MessageType::Heartbeat, 1, 2)]);
+    a.send(message(MessageType::Heartbeat, 1, 2));
     a.transport.resume();
-    a.transport
-        .send(vec![message(MessageType::TransferLeader, 1, 2)]);
+    a.send(message(MessageType::TransferLeader, 1, 2));
     assert_eq!(
         b.message().await,
         message(MessageType::TransferLeader, 1, 2)
@@ -171,10 +167,7 @@ async fn streams_come_back_when_a_member_does() {
     b.stop().await;
     let gone = async {
         while a.transport.active_since(id).is_some() {
-            a.recorder
-                .until("etcd_network_active_peers{Local=1,Remote=2}", |active| {
-                    active == 0.0
-                })
+            a.until_metric("etcd_network_active_peers{Local=1,Remote=2}", 0.0)
                 .await;
         }
     };
@@ -212,8 +205,7 @@ async fn a_heartbeat_gets_through_soon_after_every_connection_is_cut() {
         let mut sends = 0;
         let beat = loop {
             sends += 1;
-            a.transport
-                .send(vec![message(MessageType::Heartbeat, 1, 2)]);
+            a.send(message(MessageType::Heartbeat, 1, 2));
             if let Ok(beat) = timeout(Duration::from_millis(1), b.messages.recv()).await {
                 break beat.unwrap();
             }

@@ -109,9 +109,7 @@ async fn the_bytes_of_real_members_are_understood() {
         let (mut raw, _) = accept_stream(&listener, kind, &mut Vec::new()).await;
         raw.write(&capture[start..]).await;
         let received = "etcd_network_peer_received_bytes_total{From=2}";
-        a.recorder
-            .until(received, |value| value == bytes as f64)
-            .await;
+        a.until_metric(received, bytes as f64).await;
         // Queued heartbeats may be merged, other messages never.
         let solid = |message: &Message| {
             !matches!(
@@ -271,7 +269,7 @@ async fn refusals_mean_what_they_mean_to_go() {
         up.write(STREAM_OK).await;
         up.write(chunk(&[0, 0, 0, 0, 0, 0, 0, 2, 8, 8])).await;
         let active = "etcd_network_active_peers{Local=1,Remote=2}";
-        a.recorder.until(active, |active| active == 1.0).await;
+        a.until_metric(active, 1.0).await;
         let refuse = async |raw: &mut Raw| raw.write(answer(status, headers, body)).await;
         // The first dial may have been accepted while the test waited for the message stream.
         for raw in &mut others {
@@ -289,7 +287,7 @@ async fn refusals_mean_what_they_mean_to_go() {
             refuse(&mut raw).await;
         }
         if deactivates {
-            a.recorder.until(active, |active| active == 0.0).await;
+            a.until_metric(active, 0.0).await;
         } else {
             assert_eq!(a.metric(active), 1.0, "{status} {headers}");
         }

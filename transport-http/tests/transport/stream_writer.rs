@@ -79,14 +79,14 @@ async fn unwritten_messages_of_a_replaced_connection_are_counted_and_reported() 
     a.add_at_port(2, 1);
     let (_first, _) = open_stream(a.address, "msgapp", 2, 1).await;
     // One message that exceeds the buffers of the sockets, and an empty queue.
-    a.transport.send(vec![append(1, 2, 1, 40 << 20)]);
+    a.send(append(1, 2, 1, 40 << 20));
     let queued = "rafthttp_queue_bytes{Remote=2,queue=streamMsgAppV2}";
-    a.recorder.until(queued, |bytes| bytes == 0.0).await;
+    a.until_metric(queued, 0.0).await;
     let (_second, _) = open_stream(a.address, "msgapp", 2, 1).await;
     assert_eq!(a.report().await, Report::Unreachable(MemberId(2)));
     let lost =
         "rafthttp_dropped_messages_total{Remote=2,queue=streamMsgAppV2,reason=connection_lost}";
-    a.recorder.until(lost, |messages| messages == 1.0).await;
+    a.until_metric(lost, 1.0).await;
     a.stop().await;
 }
 
@@ -96,8 +96,7 @@ async fn a_broken_stream_is_noticed_and_reported() {
     a.add_at_port(2, 1);
     let (mut raw, _) = open_stream(a.address, "message", 2, 1).await;
     raw.chunk().await.unwrap();
-    a.transport
-        .send(vec![message(MessageType::Heartbeat, 1, 2)]);
+    a.send(message(MessageType::Heartbeat, 1, 2));
     let mut decoder = MessageDecoder::new();
     decoder.feed(raw.chunk().await.unwrap().unwrap().into());
     assert_eq!(
@@ -112,13 +111,9 @@ async fn a_broken_stream_is_noticed_and_reported() {
         })
         .await;
     // Without a stream, the message takes the pipeline, and no server answers.
-    a.transport
-        .send(vec![message(MessageType::Heartbeat, 1, 2)]);
+    a.send(message(MessageType::Heartbeat, 1, 2));
     assert_eq!(a.report().await, Report::Unreachable(MemberId(2)));
-    a.recorder
-        .until("etcd_network_active_peers{Local=1,Remote=2}", |active| {
-            active == 0.0
-        })
+    a.until_metric("etcd_network_active_peers{Local=1,Remote=2}", 0.0)
         .await;
     a.stop().await;
 }
@@ -131,11 +126,7 @@ async fn a_peer_that_takes_nothing_loses_its_stream_at_the_write_timeout() {
     a.transport
         .send((1..=40).map(|index| append(1, 2, index, 1 << 20)).collect());
     assert_eq!(a.report().await, Report::Unreachable(MemberId(2)));
-    a.recorder
-        .until(
-            "rafthttp_queue_bytes{Remote=2,queue=streamMsgAppV2}",
-            |bytes| bytes == 0.0,
-        )
+    a.until_metric("rafthttp_queue_bytes{Remote=2,queue=streamMsgAppV2}", 0.0)
         .await;
     a.stop().await;
 }

@@ -87,10 +87,7 @@ impl Asker {
         let name = format!("rafthttp_handshake_failures_total{{side=accept,cause={cause}}}");
         let before = member.recorder.value(&name);
         self.ask(&url(member)).await.unwrap_err();
-        member
-            .recorder
-            .until(&name, |value| value == before + 1.0)
-            .await;
+        member.until_metric(&name, before + 1.0).await;
     }
 
     /// The client must refuse the member for this cause.
@@ -118,10 +115,9 @@ async fn members_exchange_messages_over_either_version() {
         b.transport.add_peer(a.id, &[url(&a)]).unwrap();
         a.streams_up(1).await;
         b.streams_up(1).await;
-        a.transport.send(vec![append(1, 2, 5, 100_000)]);
+        a.send(append(1, 2, 5, 100_000));
         assert_eq!(b.message().await.entries[0].data.len(), 100_000);
-        b.transport
-            .send(vec![message(MessageType::HeartbeatResponse, 2, 1)]);
+        b.send(message(MessageType::HeartbeatResponse, 2, 1));
         assert_eq!(a.message().await.from, 2);
         a.stop().await;
         b.stop().await;
@@ -383,7 +379,7 @@ async fn a_silent_peer_is_let_go_at_the_deadline() {
     Asker::new(files.settings()).comes_in(&member).await;
     assert!(!silent.fill().await, "the connection must be closed");
     let timeouts = "rafthttp_handshake_failures_total{side=accept,cause=timeout}";
-    member.recorder.until(timeouts, |value| value == 1.0).await;
+    member.until_metric(timeouts, 1.0).await;
     member.stop().await;
 }
 
@@ -396,10 +392,7 @@ async fn schemes_that_do_not_match_are_told_apart_from_other_failures() {
     plain.write(request("GET", "/raft/probing", &[])).await;
     while plain.fill().await {}
     let mismatches = "rafthttp_handshake_failures_total{side=accept,cause=scheme_mismatch}";
-    member
-        .recorder
-        .until(mismatches, |value| value == 1.0)
-        .await;
+    member.until_metric(mismatches, 1.0).await;
     member.stop().await;
 
     let member = Member::start(2).await;

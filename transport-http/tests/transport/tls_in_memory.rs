@@ -54,6 +54,14 @@ fn url(address: SocketAddr) -> PeerUrl {
     PeerUrl::parse(&format!("https://{address}")).unwrap()
 }
 
+async fn dial(connector: &impl Connector, member: &Member) -> io::Result<BoxIo> {
+    connector.connect(&url(member.address), TIMEOUT).await
+}
+
+async fn handshake(acceptor: &mut impl Acceptor) -> Result<BoxIo, HandshakeError> {
+    acceptor.accept(TIMEOUT).await.unwrap().handshake.await
+}
+
 fn introduce(a: &Member, b: &Member) {
     let url = url(b.address).to_string();
     a.transport.add_peer(b.id, &[url]).unwrap();
@@ -76,10 +84,9 @@ async fn members_exchange_messages_and_stay_connected_for_hours() {
     a.streams_up(1).await;
     b.streams_up(1).await;
     tokio::time::sleep(Duration::from_secs(3 * 3600)).await;
-    a.transport.send(vec![append(1, 2, 5, 300_000)]);
+    a.send(append(1, 2, 5, 300_000));
     assert_eq!(b.message().await.entries[0].data.len(), 300_000);
-    b.transport
-        .send(vec![message(MessageType::HeartbeatResponse, 2, 1)]);
+    b.send(message(MessageType::HeartbeatResponse, 2, 1));
     assert_eq!(a.message().await.from, 2);
     // Two streams and a prober on each side.
     assert_eq!(net.opened(), 6);
@@ -101,8 +108,7 @@ async fn a_stranger_s_certificate_is_refused_and_counted_on_both_sides() {
     b.recorder
         .until(&failures("accept", "refused"), |count| count >= 3.0)
         .await;
-    a.transport
-        .send(vec![message(MessageType::RequestVote, 1, 2)]);
+    a.send(message(MessageType::RequestVote, 1, 2));
     assert_eq!(a.report().await, common::Report::Unreachable(b.id));
     a.stop().await;
     b.stop().await;
@@ -118,10 +124,7 @@ async fn a_client_must_connect_from_an_address_of_its_certificate() {
     let connect = async |from: &str| {
         let there = net.seen_from(from.parse().unwrap());
         let (connector, _) = dialler(&there, files.settings());
-        let mut io = connector
-            .connect(&url(member.address), TIMEOUT)
-            .await
-            .unwrap();
+        let mut io = dial(&connector, &member).await.unwrap();
         // The other side refuses the certificate after this side has finished its handshake.
         io.write_all(b"GET /raft/probing HTTP/1.1\r\nHost: a\r\nConnection: close\r\n\r\n")
             .await
@@ -143,11 +146,7 @@ async fn schemes_that_do_not_match_come_to_nothing() {
     let files = Files::new(&Authority::new("ca"), LEAF);
     let (member, _) = secure(&net, 1, files.settings());
     // Without TLS, an https URL is not dialled.
-    let error = net
-        .connect(&url(member.address), TIMEOUT)
-        .await
-        .err()
-        .unwrap();
+    let error = dial(&net, &member).await.err().unwrap();
     assert_eq!(
         (error.kind(), net.opened()),
         (io::ErrorKind::Unsupported, 0)
@@ -158,17 +157,12 @@ async fn schemes_that_do_not_match_come_to_nothing() {
         .unwrap();
     plain.write_all(b"GET / HTTP/1.1\r\n\r\n").await.unwrap();
     let mismatch = failures("accept", "scheme_mismatch");
-    member.recorder.until(&mismatch, |count| count == 1.0).await;
+    member.until_metric(&mismatch, 1.0).await;
     member.stop().await;
 
     let member = common::memory::member(&net, 2);
     let (connector, dials) = dialler(&net, files.settings());
-    assert!(
-        connector
-            .connect(&url(member.address), TIMEOUT)
-            .await
-            .is_err()
-    );
+    assert!(dial(&connector, &member).await.is_err());
     assert_eq!(dials.value(&failures("dial", "scheme_mismatch")), 1.0);
     // An http URL needs no TLS.
     let plain = url(member.address).to_plain();
@@ -242,14 +236,7 @@ async fn the_handshake_underneath_comes_first_and_its_failure_is_the_outcome() {
     let tls = load(files.settings()).0;
     let failing = async { Err(HandshakeError::new(HandshakeCause::Refused, "not today")) };
     let mut acceptor = TlsAcceptor::new(Staged(Some(failing)), tls.clone());
-    let error = acceptor
-        .accept(TIMEOUT)
-        .await
-        .unwrap()
-        .handshake
-        .await
-        .err()
-        .unwrap();
+    let error = handshake(&mut acceptor).await.err().unwrap();
     assert_eq!(
         (error.cause, &error.message[..]),
         (HandshakeCause::Refused, "not today")
@@ -270,23 +257,11 @@ async fn the_handshake_underneath_comes_first_and_its_failure_is_the_outcome() {
         assert_eq!(&line, b"PROXY\n");
         Ok(Box::new(io) as BoxIo)
     };
-    let mut near = listener
-        .accept(TIMEOUT)
-        .await
-        .unwrap()
-        .handshake
-        .await
-        .unwrap();
+    let mut near = handshake(&mut listener).await.unwrap();
     let forwarding =
         tokio::spawn(async move { tokio::io::copy_bidirectional(&mut near, &mut announced).await });
     let mut acceptor = TlsAcceptor::new(Staged(Some(staged)), tls);
-    let mut far = acceptor
-        .accept(TIMEOUT)
-        .await
-        .unwrap()
-        .handshake
-        .await
-        .unwrap();
+    let mut far = handshake(&mut acceptor).await.unwrap();
     let mut near = dialled.await.unwrap().unwrap();
     near.write_all(b"ping").await.unwrap();
     near.flush().await.unwrap();
@@ -307,8 +282,6 @@ async fn files_read_once_are_not_read_again() {
     let mut acceptor = TlsAcceptor::new(listener, once.clone());
     files.put(&Authority::new("after"), LEAF);
     let connector = TlsConnector::over(Arc::new(net), once);
-    let (near, far) = tokio::join!(connector.connect(&url, TIMEOUT), async {
-        acceptor.accept(TIMEOUT).await.unwrap().handshake.await
-    });
+    let (near, far) = tokio::join!(connector.connect(&url, TIMEOUT), handshake(&mut acceptor));
     assert!(near.is_ok() && far.is_ok());
 }

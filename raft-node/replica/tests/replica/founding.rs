@@ -7,7 +7,7 @@ use raft_node_replica::{Builder, Ended, Replica, StartError};
 
 use crate::{
     addresses::urls,
-    support::{List, awaited, builder, fill, list, surely},
+    support::{List, awaited, builder, fill, joiner, list, surely},
 };
 
 async fn start(builder: Builder<List>) -> Replica<List> {
@@ -35,12 +35,7 @@ async fn the_first_state_reaches_a_later_member_and_a_later_start() {
         .unwrap();
     let one = start(first()).await;
     surely(async || one.add_learner(2, &members[1].1).await).await;
-    let two = start(
-        builder(2, root.path())
-            .listen(&members[1].1)
-            .join(&members[0].1),
-    )
-    .await;
+    let two = start(joiner(root.path(), &members)).await;
     assert_eq!((list(&one).await, list(&two).await), (vec![7], vec![7]));
 }
 

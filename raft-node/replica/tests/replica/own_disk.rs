@@ -12,7 +12,7 @@ use rusqlite::types::Value;
 use self::sqlite::Database;
 use crate::{
     addresses::urls,
-    support::{builder, once, surely, until},
+    support::{builder, joiner, once, surely, until},
 };
 
 #[tokio::test]
@@ -39,9 +39,7 @@ async fn an_existing_database_grows_into_a_cluster_and_is_backed_up_recovered_an
     }
     let one = founder("first").start(existing).await.unwrap();
     surely(async || one.add_learner(2, &members[1].1).await).await;
-    let two = builder(2, root.path())
-        .listen(&members[1].1)
-        .join(&members[0].1);
+    let two = joiner(root.path(), &members);
     let two = two.start(database("other")).await.unwrap();
     assert_eq!(sum(&two).await, Value::Integer(1));
     surely(async || two.backup(path("backup")).await).await;
@@ -103,11 +101,7 @@ async fn a_database_is_sent_to_a_new_member_and_must_fit_its_log() {
     let own = |id: u64| root.path().join(format!("database-{id}"));
     let database = |id| OnDisk(Database::open(&own(id)).unwrap());
     let first = || builder(1, root.path()).bootstrap(members[..1].to_vec());
-    let second = || {
-        builder(2, root.path())
-            .listen(&members[1].1)
-            .join(&members[0].1)
-    };
+    let second = || joiner(root.path(), &members);
     let one = first().start(database(1)).await.unwrap();
     once(&one, "create table jobs (number)".into())
         .await

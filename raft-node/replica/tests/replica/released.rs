@@ -10,7 +10,7 @@ use raft_node_replica::{Codec, Replicated, Token};
 
 use crate::{
     addresses::urls,
-    support::{builder, once, surely, until},
+    support::{builder, joiner, once, surely, until},
 };
 
 /// The commands in the log also have a field `note`.
@@ -72,9 +72,7 @@ async fn a_directory_of_the_last_release_opens_whole_and_takes_a_new_member() {
         one.stop().await.unwrap();
         let one = first().start(Paid::default()).await.unwrap();
         surely(async || one.add_learner(2, &members[1].1).await).await;
-        let two = builder(2, root.path())
-            .listen(&members[1].1)
-            .join(&members[0].1);
+        let two = joiner(root.path(), &members);
         let two = two.start(Paid::default()).await.unwrap();
         let paid = surely(async || two.read(|paid| paid.0.clone()).await).await;
         assert_eq!(paid, Vec::from_iter(0..=count), "{name}");

@@ -14,7 +14,7 @@ use raft_node_replica::{
 
 use crate::{
     addresses::urls,
-    support::{List, awaited, builder, fill, list, once, surely, until},
+    support::{List, awaited, builder, fill, joiner, list, once, surely, until},
 };
 
 /// Has a block of 1 MiB for each command, made when it is written.
@@ -102,9 +102,7 @@ async fn a_leader_whose_snapshot_is_damaged_sends_a_new_one() {
             disk.set_content(&path, &bytes).unwrap();
         }
     }
-    let second = builder(2, "/".as_ref())
-        .listen(&members[1].1)
-        .join(&members[0].1);
+    let second = joiner("/".as_ref(), &members);
     let two = second
         .disk(FaultDisk::new(2))
         .start(List::default())

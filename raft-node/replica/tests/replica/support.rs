@@ -102,3 +102,8 @@ pub(crate) fn builder<S: Application>(id: u64, root: &Path) -> Builder<S> {
         .snapshot_after(20, u64::MAX)
         .catch_up_commands(5)
 }
+
+/// The second of the members, which joins the first.
+pub(crate) fn joiner<S: Application>(root: &Path, members: &[(u64, String)]) -> Builder<S> {
+    builder(2, root).listen(&members[1].1).join(&members[0].1)
+}

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     addresses::urls,
-    support::{List, POISON, awaited, builder, cluster, fill, list, once, surely, until},
+    support::{List, POISON, awaited, builder, cluster, fill, joiner, list, once, surely, until},
 };
 
 #[tokio::test]
@@ -72,11 +72,7 @@ async fn an_old_member_ends_at_a_field_that_it_does_not_know() {
     let new = builder(1, root.path()).bootstrap(members[..1].to_vec());
     let new = new.start(count::<New>(0)).await.unwrap();
     surely(async || new.add_learner(2, &members[1].1).await).await;
-    let second = || {
-        builder(2, root.path())
-            .listen(&members[1].1)
-            .join(&members[0].1)
-    };
+    let second = || joiner(root.path(), &members);
     let old = second().start(count::<Old>(0)).await.unwrap();
     once(&old, Old { amount: 1 }).await;
     once(
@@ -135,11 +131,7 @@ async fn a_restart_needs_only_the_log_if_another_cluster_has_the_address_to_join
             .cluster_name(name)
             .bootstrap(members[..1].to_vec())
     };
-    let second = || {
-        builder(2, root.path())
-            .listen(&members[1].1)
-            .join(&members[0].1)
-    };
+    let second = || joiner(root.path(), &members);
     let one = first("own").start(List::default()).await.unwrap();
     surely(async || one.add_learner(2, &members[1].1).await).await;
     let two = second().start(List::default()).await.unwrap();

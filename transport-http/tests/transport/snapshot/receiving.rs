@@ -18,7 +18,7 @@ async fn only_so_many_are_received_at_once() {
         .write(chunk(&encode_envelope(&snapshot(1, 2, 7))))
         .await;
     let inflights = "etcd_network_snapshot_receive_inflights_total{From=1}";
-    b.recorder.until(inflights, |count| count == 1.0).await;
+    b.until_metric(inflights, 1.0).await;
     let done = a.send_snapshot(snapshot(1, 2, 8), Database::of(10));
     assert!(!accepted(done).await);
     // The first snapshot is not disturbed.
@@ -43,7 +43,7 @@ async fn half_received(b: &Member) -> Raw {
     raw.write(chunk(&encode_envelope(&snapshot(1, 2, 7)))).await;
     raw.write(chunk(&[1; 100_000])).await;
     let inflights = "etcd_network_snapshot_receive_inflights_total{From=1}";
-    b.recorder.until(inflights, |count| count == 1.0).await;
+    b.until_metric(inflights, 1.0).await;
     raw
 }
 
@@ -94,11 +94,7 @@ async fn a_sender_that_goes_away_leaves_nothing() {
     let (a, b) = pair(dir.path(), |_| {}).await;
     let raw = half_received(&b).await;
     drop(raw);
-    b.recorder
-        .until(
-            "etcd_network_snapshot_receive_failures{From=1}",
-            |failures| failures == 1.0,
-        )
+    b.until_metric("etcd_network_snapshot_receive_failures{From=1}", 1.0)
         .await;
     b.transport.stop().await;
     assert_eq!(names(dir.path()), Vec::<String>::new());

@@ -96,19 +96,11 @@ async fn a_database_of_another_length_is_not_stored() {
         assert_eq!(a.metric("etcd_network_snapshot_send_failures{To=2}"), 1.0);
         // If the database has no bytes, the request may never be sent.
         if actual > 0 {
-            b.recorder
-                .until(
-                    "etcd_network_snapshot_receive_failures{From=1}",
-                    |failures| failures == 1.0,
-                )
+            b.until_metric("etcd_network_snapshot_receive_failures{From=1}", 1.0)
                 .await;
         }
         a.stop().await;
-        b.recorder
-            .until(
-                "etcd_network_snapshot_receive_inflights_total{From=1}",
-                |count| count == 0.0,
-            )
+        b.until_metric("etcd_network_snapshot_receive_inflights_total{From=1}", 0.0)
             .await;
         b.transport.stop().await;
         assert_eq!(names(dir.path()), Vec::<String>::new());
