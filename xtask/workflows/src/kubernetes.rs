@@ -56,7 +56,7 @@ pub fn objects(server: &Path) -> Outcome<Vec<Bytes>> {
 
 /// `kube-apiserver` from conda-forge.
 pub fn obtain() -> Outcome<PathBuf> {
-    let dir = workspace::target().join("kubernetes");
+    let dir = workspace::target().join("kubernetes-server");
     let program = dir.join("bin/kube-apiserver");
     if !program.is_file() {
         let mut install =
