@@ -8,6 +8,9 @@ use std::{
     path::{Path, PathBuf},
 };
 
+#[cfg(feature = "ring")]
+use ring::digest::{Context as Sha256, SHA256};
+#[cfg(not(feature = "ring"))]
 use sha2::{Digest, Sha256};
 
 use super::{CHECKSUM_BYTES, OfflineError, SECTOR_BYTES, io_error};
@@ -47,7 +50,7 @@ impl SnapshotFile {
     }
 
     /// Checks and syncs the file and gives it its name. Returns its length in bytes.
-    pub fn finish(mut self) -> Result<u64, OfflineError> {
+    pub fn finish(self) -> Result<u64, OfflineError> {
         if !has_checksum(self.bytes) {
             return Err(OfflineError::Unsigned(self.bytes));
         }
@@ -74,11 +77,22 @@ pub(super) fn has_checksum(bytes: u64) -> bool {
 }
 
 /// Computes the SHA-256 of everything but the last 32 bytes, and compares it with them.
-#[derive(Default)]
 pub(super) struct RunningSum {
     sum: Sha256,
     /// The last bytes added, at most [`CHECKSUM_BYTES`].
     last: Vec<u8>,
+}
+
+impl Default for RunningSum {
+    fn default() -> RunningSum {
+        RunningSum {
+            #[cfg(feature = "ring")]
+            sum: Sha256::new(&SHA256),
+            #[cfg(not(feature = "ring"))]
+            sum: Sha256::new(),
+            last: Vec::new(),
+        }
+    }
 }
 
 impl RunningSum {
@@ -92,8 +106,11 @@ impl RunningSum {
         self.last.extend_from_slice(end);
     }
 
-    pub(super) fn check(&mut self) -> Result<(), OfflineError> {
-        let found = self.sum.finalize_reset();
+    pub(super) fn check(&self) -> Result<(), OfflineError> {
+        #[cfg(feature = "ring")]
+        let found = self.sum.clone().finish().as_ref().to_vec();
+        #[cfg(not(feature = "ring"))]
+        let found = self.sum.clone().finalize();
         if found[..] == self.last[..] {
             return Ok(());
         }
@@ -115,7 +132,7 @@ mod tests {
     use super::*;
 
     fn signed(body: &[u8]) -> Vec<u8> {
-        [body, &Sha256::digest(body)].concat()
+        [body, &<sha2::Sha256 as sha2::Digest>::digest(body)].concat()
     }
 
     proptest! {
