@@ -47,8 +47,8 @@ const KEPT_S: i64 = 600;
 
 /// Number of leases that expire together.
 const ENDING: i64 = 100_000;
-/// Longest time to grant them. Go's server can need 40 s.
-const GRANT_DEADLINE: Duration = Duration::from_secs(60);
+/// Longest time to grant them. Go's server can need more than a minute on a slow machine.
+const GRANT_DEADLINE: Duration = Duration::from_secs(120);
 /// Number of clients that grant and revoke them.
 const GRANTERS: usize = 128;
 /// Number of clients that put meanwhile.
