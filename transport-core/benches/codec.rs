@@ -66,54 +66,32 @@ fn appends(entries: u64, bytes: usize) -> Vec<Message> {
         .collect()
 }
 
-fn append_stream(name: &str, messages: &[Message]) {
-    let mut body = BytesMut::with_capacity(2 * BATCH_BYTES);
-    let encode = best(|| {
-        body.clear();
-        let mut encoder = MsgAppEncoder::new();
-        let start = Instant::now();
-        for message in messages {
-            black_box(encoder.encode(message, &mut body)).ok();
-        }
-        start.elapsed()
-    });
-    report(name, "encode", encode, messages.len());
-    let body = Bytes::copy_from_slice(&body);
-    let decode = best(|| {
-        let mut decoder = MsgAppDecoder::new(MemberId(2), MemberId(1));
-        let start = Instant::now();
-        decoder.feed(body.clone());
-        while let Ok(Some(message)) = decoder.next() {
-            black_box(message);
-        }
-        start.elapsed()
-    });
-    report(name, "decode", decode, messages.len());
-}
-
-fn message_stream(name: &str, messages: &[Message]) {
-    let mut body = BytesMut::with_capacity(2 * BATCH_BYTES);
-    let encode = best(|| {
-        body.clear();
-        let mut encoder = MessageEncoder::new();
-        let start = Instant::now();
-        for message in messages {
-            black_box(encoder.encode(message, &mut body)).ok();
-        }
-        start.elapsed()
-    });
-    report(name, "encode", encode, messages.len());
-    let body = Bytes::copy_from_slice(&body);
-    let decode = best(|| {
-        let mut decoder = MessageDecoder::new();
-        let start = Instant::now();
-        decoder.feed(body.clone());
-        while let Ok(Some(message)) = decoder.next() {
-            black_box(message);
-        }
-        start.elapsed()
-    });
-    report(name, "decode", decode, messages.len());
+/// A macro, because the two codecs share no trait.
+macro_rules! stream {
+    ($name:expr, $messages:ident, $encoder:expr, $decoder:expr) => {
+        let mut body = BytesMut::with_capacity(2 * BATCH_BYTES);
+        let encode = best(|| {
+            body.clear();
+            let mut encoder = $encoder();
+            let start = Instant::now();
+            for message in &$messages {
+                black_box(encoder.encode(message, &mut body)).ok();
+            }
+            start.elapsed()
+        });
+        report($name, "encode", encode, $messages.len());
+        let body = Bytes::copy_from_slice(&body);
+        let decode = best(|| {
+            let mut decoder = $decoder();
+            let start = Instant::now();
+            decoder.feed(body.clone());
+            while let Ok(Some(message)) = decoder.next() {
+                black_box(message);
+            }
+            start.elapsed()
+        });
+        report($name, "decode", decode, $messages.len());
+    };
 }
 
 fn lane(name: &str, messages: &[Message]) {
@@ -179,12 +157,14 @@ fn main() {
         ("append 64 x 256 B", 64, 256),
     ] {
         let messages = appends(entries, bytes);
-        append_stream(name, &messages);
-        message_stream(&format!("{name}, message"), &messages);
+        let decoder = || MsgAppDecoder::new(MemberId(2), MemberId(1));
+        stream!(name, messages, MsgAppEncoder::new, decoder);
+        let plain = format!("{name}, message");
+        stream!(&plain, messages, MessageEncoder::new, MessageDecoder::new);
         lane(name, &messages);
     }
-    let heartbeats = vec![heartbeat(); 4000];
-    message_stream("heartbeat", &heartbeats);
+    let beats = vec![heartbeat(); 4000];
+    stream!("heartbeat", beats, MessageEncoder::new, MessageDecoder::new);
     for (entries, bytes) in [(1, 64), (1, 256), (64, 256), (1, 16 << 10)] {
         let messages = appends(entries, bytes);
         for followers in [2, 4] {

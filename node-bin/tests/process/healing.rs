@@ -62,11 +62,11 @@ fn listed(member: &MemberProcess) -> Vec<Member> {
 }
 
 fn id_of_last(member: &MemberProcess) -> u64 {
-    listed(member)
-        .iter()
-        .find(|member| member.name == "n2")
-        .unwrap()
-        .id
+    last_id(&listed(member))
+}
+
+fn last_id(members: &[Member]) -> u64 {
+    members.iter().find(|one| one.name == "n2").unwrap().id
 }
 
 /// Waits until the member has healed, and checks that it is one of three voters with equal data and no alarm.
@@ -175,12 +175,7 @@ fn a_founding_takes_all_founders_and_a_wiped_member_waits_for_its_cluster() {
     let plan = fs::read_to_string(dir.join("member.healed")).unwrap();
     let mut plan: serde_json::Value = serde_json::from_str(&plan).unwrap();
     let listed = first.call(MemberListRequest::default()).unwrap().members;
-    plan["new_id"] = listed
-        .iter()
-        .find(|member| member.name == "n2")
-        .unwrap()
-        .id
-        .into();
+    plan["new_id"] = last_id(&listed).into();
     fs::write(dir.join("member.healing"), plan.to_string()).unwrap();
     spawn(&cluster, 2).until(HEALED);
 }
