@@ -92,7 +92,7 @@ pub struct Healer {
     network: Arc<dyn Connector>,
     /// The ids of the last member that ran in this process. Its files may be gone.
     ran_as: Mutex<Option<Metadata>>,
-    /// The files that the last start or run can have judged, and whether a write makes them other files.
+    /// The files at the last call of `note_files`, and its `writes_count`.
     seen: Mutex<Option<(Vec<FileIdentity>, bool)>>,
     /// What log and probes say, and the metrics.
     shown: Mutex<(String, HealMetrics)>,
@@ -173,8 +173,8 @@ impl Healer {
         Ok(self.starting(FirstStart::Refused, None, promotes))
     }
 
-    /// Notes the files, before a member starts or stops. Its failure proves nothing about those that arrive later (TOCTOU).
-    /// With `writes_count`, it also proves nothing about those that change.
+    /// Records the files before a member starts or stops. If others arrive, a new start must check them (TOCTOU).
+    /// With `writes_count`, any change counts as an arrival. Without it, only a new inode does.
     #[doc(hidden)]
     pub async fn note_files(&self, writes_count: bool) -> Result<(), HealError> {
         *self.seen.lock() = Some((self.files.run(Files::identity).await?.0, writes_count));

@@ -92,7 +92,7 @@ fn check(config: &Config, log: &DurableLog) -> Result<Stored, StartError> {
     Ok(stored)
 }
 
-/// Tells a damaged database from an old one: if its newer meta page is invalid, it opens at the commit before its last.
+/// Fails if one meta page is invalid. The database may then open at an earlier commit, and only look old.
 fn check_meta_pages(path: PathBuf) -> Result<(), OpenError> {
     let remains = DatabaseFile::open_to_read(&path).and_then(Remains::on);
     if remains.is_ok_and(|remains| remains.lists().len() == 1) {
