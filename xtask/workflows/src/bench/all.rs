@@ -49,7 +49,7 @@ const HEADLINES: [[&str; 4]; 12] = [
     ["CPU time for one of these puts, µs", "bench", "put, 1000 clients", "server CPU per operation, µs"],
     ["memory while 40 clients list 100 MB, MB; the benchmark kills a member above 2 GB", "bench storms", "lists, leader", "peak memory, MB"],
     ["1000 watchers of one key: events per second", "bench watch", "1000 watchers of one key", "events per second"],
-    ["memory with a million keys, MB", "bench store", "load", "memory afterwards, MB"],
+    ["peak memory while a million keys are put, MB", "bench store", "load", "peak memory, MB"],
     ["start after `kill -9` with a million keys, s", "bench store", "start after kill -9", "time, s"],
     ["a compressed snapshot of similar Kubernetes objects over 10 MB/s, s", "bench links", "Kubernetes objects, at 10 MB/s and 30 ms", "snapshot, s"],
     ["transport: an append of 1 KiB, 2048 in flight, µs", "bench transport", "1 KiB, 2048 in flight", "time, µs"],
