@@ -49,7 +49,7 @@ const KEPT_S: i64 = 600;
 const ENDING: i64 = 100_000;
 /// Longest time to grant them. Go's server can need more than a minute on a slow machine.
 const GRANT_DEADLINE: Duration = Duration::from_secs(120);
-/// Number of clients that grant and revoke them.
+/// Number of clients that grant or revoke leases.
 const GRANTERS: usize = 128;
 /// Number of clients that put meanwhile.
 const PUTTERS: usize = 16;
@@ -86,7 +86,8 @@ async fn keep_alive(server: &Server<'_>) -> Outcome<Vec<Figure>> {
         ended.map_err(|error| format!("a client panicked: {error}"))??;
     }
     keepers.shutdown().await;
-    revoke_all(server, 1..1 + KEEPERS * KEPT).await?;
+    let revoke = |client: Client, id| async move { Ok(client.revoke(id).await?) };
+    spread(granters(server)?, 1..1 + KEEPERS * KEPT, revoke).await?;
     Ok(vec![
         Rate.of("renewals per second", renewed / elapsed.as_secs_f64()),
         Cost.of("server CPU per renewal, µs", cpu * 1e6 / renewed),
@@ -119,7 +120,7 @@ async fn renew(client: Client, ids: Range<i64>, renewals: Arc<AtomicU64>) -> Out
     }
 }
 
-/// Latency of puts, without leases and while the leader revokes them.
+/// Latency of puts, without leases and while the leader revokes them. Stops the members, so it is the last case.
 async fn end_together(server: &Server<'_>) -> Outcome<Vec<Figure>> {
     let without = put_p99(server).await?;
     let end = Instant::now() + GRANT_DEADLINE;
@@ -141,7 +142,10 @@ async fn end_together(server: &Server<'_>) -> Outcome<Vec<Figure>> {
         .await?
         .leases
         .len();
-    revoke_all(server, 1..1 + ENDING).await?;
+    // The other leases would disturb the next server, and Go's needs many minutes to revoke them.
+    for member in &server.members {
+        member.process()?.signal("STOP")?;
+    }
     Ok(vec![
         NoisyCost.of("put p99 without, µs", without),
         NoisyCost.of("put p99 beside, µs", beside),
@@ -165,9 +169,4 @@ async fn put_p99(server: &Server<'_>) -> Outcome<f64> {
 /// Clients with a connection each.
 fn granters(server: &Server<'_>) -> Outcome<Vec<Client>> {
     clients(&vec![server.endpoint.clone(); GRANTERS])
-}
-
-async fn revoke_all(server: &Server<'_>, ids: Range<i64>) -> Outcome {
-    let revoke = |client: Client, id| async move { Ok(client.revoke(id).await?) };
-    spread(granters(server)?, ids, revoke).await
 }
