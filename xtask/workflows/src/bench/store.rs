@@ -142,6 +142,8 @@ fn measure(program: &Path, options: &Options, clients: &Clients) -> Outcome<Vec<
                 Cost.of("data directory, MB", disk_mb(cluster)?),
             ])
         })?;
+        // mimalloc returns freed memory only during later work. Until then, the peak of the load would count for the reads.
+        read_keys(client)?;
         steps.run("all keys with --keys-only", |_| timed(|| read_keys(client)))?;
         steps.run("snapshot to a client", |_| timed(|| snapshot(clients, url)))?;
         steps.restart()?;
@@ -227,10 +229,8 @@ impl Steps<'_> {
 }
 
 fn memory_afterwards(cluster: &Cluster) -> Outcome<Figure> {
-    Ok(Cost.of(
-        "memory afterwards, MB",
-        resident_bytes(&cluster.members[0])? / 1e6,
-    ))
+    let mb = resident_bytes(&cluster.members[0])? / 1e6;
+    Ok(NoisyCost.of("memory afterwards, MB", mb))
 }
 
 /// The median time of some work.
