@@ -47,8 +47,8 @@ fn frees_space(cluster: &mut Cluster, server: &Path, program: &Path, dir: &Path)
     eventually(DEADLINE, || {
         block_on(client.get("compact_rev_key"))?.ok_or("no compaction".into())
     })?;
-    let refusal =
-        (0..1000).find_map(|count| api.update(&format!("{count:03} ").repeat(50_000)).err());
+    let mut updates = (0..).map(|count| api.update(&format!("{count:03} ").repeat(50_000)));
+    let refusal = updates.by_ref().take(1000).find_map(Result::err);
     if !refusal
         .as_ref()
         .is_some_and(|text| text.contains("database space exceeded"))
@@ -62,12 +62,12 @@ fn frees_space(cluster: &mut Cluster, server: &Path, program: &Path, dir: &Path)
     }
     (0..3).try_for_each(|at| cluster.start(at))?;
     let begun = Instant::now();
-    eventually(FREED_DEADLINE, || api.update("freed"))?;
-    let compactions = cluster
-        .members
-        .iter()
-        .map(|member| has_logged(member, COMPACTING));
-    compactions.reduce(Result::or).unwrap_or(Ok(()))?;
+    let compacted = |at: usize| has_logged(&cluster.members[at], COMPACTING);
+    // Defragmenting Go's files can clear the alarm, so updates go on until one succeeds after a compaction.
+    eventually(FREED_DEADLINE, || {
+        let compaction = compacted(0).or(compacted(1)).or(compacted(2));
+        updates.next().transpose().and(compaction)
+    })?;
     println!(
         "a full cluster of Kubernetes takes writes again after {:.0?}",
         begun.elapsed()
