@@ -4,6 +4,8 @@
 //! the next read.
 //!
 //! Invariant: entries are applied in order and once. After a restart, only configuration changes may be passed again.
+//!
+//! Invariant: an entry that the log had at the start answers no proposal. Its id may be in use again.
 
 use std::{collections::VecDeque, mem, sync::Arc};
 
@@ -30,6 +32,8 @@ pub(crate) struct ApplyLoop<S: StateMachine, T> {
     transport: Arc<T>,
     /// Last entry in the state machine when the node started.
     contained: u64,
+    /// Term and index of the log's last entry when the node started.
+    log_end_at_start: (u64, u64),
     /// Last entry in the state machine now.
     applied: u64,
     queue: VecDeque<ApplyTask>,
@@ -80,7 +84,12 @@ impl ApplyError {
 }
 
 impl<S: StateMachine, T: Transport<S::Image>> ApplyLoop<S, T> {
-    pub(crate) fn new(shared: Arc<Shared<S::Response>>, machine: S, transport: Arc<T>) -> Self {
+    pub(crate) fn new(
+        shared: Arc<Shared<S::Response>>,
+        machine: S,
+        transport: Arc<T>,
+        log_end_at_start: (u64, u64),
+    ) -> Self {
         let contained = machine.applied().0;
         ApplyLoop {
             shared,
@@ -88,6 +97,7 @@ impl<S: StateMachine, T: Transport<S::Image>> ApplyLoop<S, T> {
             machine,
             transport,
             contained,
+            log_end_at_start,
             applied: contained,
             queue: VecDeque::new(),
             entries: VecDeque::new(),
@@ -175,15 +185,18 @@ impl<S: StateMachine, T: Transport<S::Image>> ApplyLoop<S, T> {
         // The simulator compares the members by these events.
         #[cfg(debug_assertions)]
         tracing::trace!(target: "applied", index, entry.term, entry.entry_type, data = &entry.data[..]);
+        // The term comes first: a later leader may replace the end of the log with new proposals.
+        let is_new = !is_contained && (entry.term, index) > self.log_end_at_start;
         match entry.kind() {
             Some(EntryType::Normal) => {
                 if !is_contained {
-                    self.responses.extend(self.machine.apply(entry));
+                    let response = self.machine.apply(entry);
+                    self.responses.extend(response.filter(|_| is_new));
                 }
                 self.last = Some(index);
                 Ok(())
             }
-            Some(EntryType::ConfChange) => self.conf_change(entry, is_contained),
+            Some(EntryType::ConfChange) => self.conf_change(entry, is_new),
             _ => Err(ApplyError::Kind {
                 index,
                 kind: entry.entry_type,
@@ -191,7 +204,7 @@ impl<S: StateMachine, T: Transport<S::Image>> ApplyLoop<S, T> {
         }
     }
 
-    fn conf_change(&mut self, entry: Entry, is_contained: bool) -> Result<(), ApplyError> {
+    fn conf_change(&mut self, entry: Entry, is_new: bool) -> Result<(), ApplyError> {
         let index = entry.index;
         let mut change = parse_conf_change(&entry.data).ok_or(ApplyError::ConfChange { index })?;
         // Nothing may become durable between the change and raft's answer.
@@ -199,12 +212,11 @@ impl<S: StateMachine, T: Transport<S::Image>> ApplyLoop<S, T> {
         let verdict = self.machine.conf_change(&entry, &change);
         self.waiting = Some(PendingConfChange {
             entry,
-            // After a restart, the proposer of an old change is gone.
-            response: (!is_contained).then_some((change.id, verdict.response)),
+            response: is_new.then_some((change.id, verdict.response)),
         });
         if !verdict.accepted {
             change.node_id = 0;
-            if !is_contained {
+            if is_new {
                 self.shared.refusals.refused(change.id);
             }
         }

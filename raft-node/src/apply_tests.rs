@@ -121,7 +121,7 @@ impl Harness {
         let sent = Arc::new(Sent::default());
         machine.shared = Some(shared.clone());
         Harness {
-            apply: ApplyLoop::new(shared.clone(), machine, sent.clone()),
+            apply: ApplyLoop::new(shared.clone(), machine, sent.clone(), (0, 0)),
             shared,
             sent,
         }
@@ -221,6 +221,24 @@ fn entries_in_the_state_machine_are_not_applied_again() {
     assert_eq!(results, [None, None, Some(Ok(4))]);
     let calls = ["flush", "change 2", "entry 4", "flush"];
     assert_eq!(harness.apply.machine.calls, calls);
+}
+
+#[test]
+fn an_entry_from_before_the_start_answers_nobody_but_its_replacement_does() {
+    let mut harness = Harness::new(CallRecorder {
+        refused: 4,
+        ..CallRecorder::default()
+    });
+    harness.apply.log_end_at_start = (1, 3);
+    let shared = harness.shared.clone();
+    let callers = [1, 7, 9].map(|id| shared.waiters.register(id).expect("free"));
+    let watched = shared.refusals.watch(7).expect("free");
+    let replacement = raftpb::entry(3, 2, vec![9]);
+    harness.run([entries(vec![normal(1, 1), change(2, 4), replacement])]);
+    harness.run([conf_state(&[1])]);
+    let results = callers.map(|mut caller| caller.answer.try_recv().ok());
+    assert_eq!(results, [None, None, Some(Ok(3))]);
+    assert!(!watched.is_refused());
 }
 
 #[test]

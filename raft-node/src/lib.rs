@@ -63,7 +63,7 @@ pub use durable_log::{DurableLog, DurableLogError, DurableLogOptions};
 pub use error::{ChangeError, ProposeError, ReadError, SnapshotError, StepError, TransferError};
 pub use health::{Health, Trouble};
 pub use metrics::declared_metrics;
-pub use node::Node;
+pub use node::{Node, request_id};
 #[doc(inline)]
 pub use raft_node_wal::{self as wal, disk, snap};
 pub use recovery::StartError;

@@ -31,6 +31,11 @@ use crate::{
     waiters::ReadWaiter,
 };
 
+/// An id for [`Node::propose`] that is safe across members and restarts. It has 64 random bits.
+pub fn request_id() -> u64 {
+    rand::random()
+}
+
 /// A running node; `R` is the state machine's response. Clones share the node, which stops when the last one is
 /// dropped.
 ///
@@ -98,7 +103,11 @@ impl<R: Send + 'static> Node<R> {
     }
 
     /// Proposes an entry and returns the state machine's result. `id` must be the id that the state machine returns
-    /// with the result, and unique among all proposals in progress in the cluster.
+    /// with the result. Take it from [`request_id`].
+    ///
+    /// The first applied entry with this id answers the call, unless the log had it when the node started. So the id must
+    /// differ from that of every proposal that this member may still apply: of any member, also after its caller has given
+    /// up or its process has ended. A counter that begins anew in each process is not enough.
     ///
     /// Waits for a leader if there is none, as etcd does. The caller should set a deadline. Dropping the future
     /// withdraws an entry that is still [held](Node::holds_proposals); any other may still be applied.

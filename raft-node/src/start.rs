@@ -47,6 +47,7 @@ pub(crate) fn assemble<S: StateMachine, T: Transport<S::Image>>(
     check(&storage.contents, machine.applied())?;
     storage.repair()?;
     let Initial { log, applied } = recover(storage.contents, &mut machine)?;
+    let log_end = (log.term_at(log.last()).unwrap_or_default(), log.last());
 
     let (sender, removals) = (transport.clone(), transport.clone());
     let send: SendMessages = Arc::new(move |messages| sender.send(messages));
@@ -63,7 +64,7 @@ pub(crate) fn assemble<S: StateMachine, T: Transport<S::Image>>(
     let metrics = shared.metrics.clone();
     let driver = Driver::new(config, log, applied, durable, is_removed, metrics)
         .map_err(|error| StartError::Config(error.to_string()))?;
-    let apply = ApplyLoop::new(shared.clone(), machine, transport);
+    let apply = ApplyLoop::new(shared.clone(), machine, transport, log_end);
     let outputs = Outputs {
         send: send.clone(),
         wal: Arc::new(Mailbox::new()),
