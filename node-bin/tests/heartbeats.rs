@@ -4,8 +4,6 @@
 #[allow(dead_code, reason = "each test uses its part")]
 #[path = "process/member.rs"]
 mod member;
-#[path = "process/ports.rs"]
-mod ports;
 
 use std::{
     cell::Cell,
@@ -279,6 +277,7 @@ fn spawn(
 }
 
 #[test]
+#[ignore = "needs idle cores"]
 fn no_request_delays_heartbeats() {
     let data = tempfile::tempdir().unwrap();
     let ports = [Ports::free(), Ports::free()];

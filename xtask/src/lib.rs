@@ -9,6 +9,7 @@ pub mod conclusion;
 pub mod gateway;
 pub mod go_etcd;
 pub mod http_client;
+pub mod ports;
 pub mod process;
 pub mod scrape;
 pub mod series;

@@ -295,16 +295,12 @@ mod tests {
     }
 
     #[tokio::test]
+    #[ignore = "needs IPv6"]
     async fn ipv4_is_enough_if_there_is_no_ipv6_socket() {
-        let Ok(other) = Socket::new(Domain::IPV6, Type::STREAM, None) else {
-            // The test above has shown the same.
-            return;
-        };
+        let other = Socket::new(Domain::IPV6, Type::STREAM, None).unwrap();
         other.set_only_v6(true).unwrap();
         let any = SocketAddr::from((Ipv6Addr::UNSPECIFIED, 0));
-        if other.bind(&any.into()).is_err() {
-            return;
-        }
+        other.bind(&any.into()).unwrap();
         other.listen(1).unwrap();
         let port = other.local_addr().unwrap().as_socket().unwrap().port();
         let listener = bind(&format!("0.0.0.0:{port}"), &BindRules::default()).unwrap();

@@ -102,8 +102,9 @@ fn words(arguments: &[String]) -> Vec<&str> {
 }
 
 #[test]
+#[ignore = "needs curl"]
 fn one_port_speaks_http_1_1_and_http_2_over_tls() {
-    let Some(curl) = Curl::find() else { return };
+    let curl = Curl::find();
     let files = Files::new(&Authority::new("ca"), LEAF);
     let secure = Secure::start(&own(&files));
     let authority = files.path("ca.pem").display().to_string();
@@ -131,8 +132,9 @@ fn one_port_speaks_http_1_1_and_http_2_over_tls() {
 }
 
 #[test]
+#[ignore = "needs curl"]
 fn a_trusted_ca_makes_client_certificates_mandatory() {
-    let Some(curl) = Curl::find() else { return };
+    let curl = Curl::find();
     let authority = Authority::new("ca");
     let files = Files::new(&authority, LEAF);
     let secure = Secure::start(&mutual(&files));
@@ -148,8 +150,9 @@ fn a_trusted_ca_makes_client_certificates_mandatory() {
 }
 
 #[test]
+#[ignore = "needs curl"]
 fn revoked_certificates_and_other_names_are_refused() {
-    let Some(curl) = Curl::find() else { return };
+    let curl = Curl::find();
     let authority = Authority::new("ca");
     let files = Files::new(&authority, LEAF);
     let client = |serial, names| {
@@ -177,8 +180,9 @@ fn revoked_certificates_and_other_names_are_refused() {
 }
 
 #[test]
+#[ignore = "needs curl"]
 fn a_certificate_names_no_user_of_the_json_gateway() {
-    let Some(curl) = Curl::find() else { return };
+    let curl = Curl::find();
     let authority = Authority::new("ca");
     let named = Files::new(&authority, LEAF);
     let leaf = Leaf {
@@ -215,10 +219,9 @@ fn a_certificate_names_no_user_of_the_json_gateway() {
 }
 
 #[test]
+#[ignore = "needs Go"]
 fn etcd_s_client_calls_over_tls_while_certificates_change() {
-    let Some(etcdctl) = Etcdctl::find() else {
-        return;
-    };
+    let etcdctl = Etcdctl::find();
     let (before, after) = (Authority::new("before"), Authority::new("after"));
     let files = Files::new(&before, LEAF);
     let mut flags = mutual(&files);
@@ -241,10 +244,9 @@ fn etcd_s_client_calls_over_tls_while_certificates_change() {
 }
 
 #[test]
+#[ignore = "needs Go and curl"]
 fn with_client_cert_auth_a_certificate_names_the_user() {
-    let (Some(etcdctl), Some(curl)) = (Etcdctl::find(), Curl::find()) else {
-        return;
-    };
+    let (etcdctl, curl) = (Etcdctl::find(), Curl::find());
     let authority = Authority::new("ca");
     let files = Files::new(&authority, LEAF);
     let mut flags = mutual(&files);
@@ -282,8 +284,9 @@ fn with_client_cert_auth_a_certificate_names_the_user() {
 }
 
 #[test]
+#[ignore = "needs curl"]
 fn a_certificate_is_made_at_start_and_kept() {
-    let Some(curl) = Curl::find() else { return };
+    let curl = Curl::find();
     let secure = Secure::start(&["--auto-tls".into()]);
     let certificate = secure.data.path().join("fixtures/client/cert.pem");
     let trusted = certificate.display().to_string();
@@ -375,8 +378,9 @@ fn rejected_connections_are_logged_with_etcd_s_words_and_fields() {
 }
 
 #[test]
+#[ignore = "needs curl"]
 fn http_and_https_share_an_address_and_http_may_have_its_own() {
-    let Some(curl) = Curl::find() else { return };
+    let curl = Curl::find();
     let files = Files::new(&Authority::new("ca"), LEAF);
     let data = tempfile::tempdir().unwrap();
     let (ports, http) = (Ports::free(), Ports::free().client);

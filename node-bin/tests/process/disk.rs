@@ -10,7 +10,7 @@ use std::{
 use kvstore::pb::etcdserverpb::{
     AlarmRequest, AlarmType, DefragmentRequest, alarm_request::AlarmAction,
 };
-use testkit::{raftpb, request, skip::skip};
+use testkit::{raftpb, request, workspace};
 
 use raft_node::{DurableLog, DurableLogOptions, disk::RealDisk, wal::Metadata};
 use transport_core::{ClusterId, MemberId};
@@ -148,13 +148,9 @@ fn a_damaged_store_is_reported_and_not_changed() {
 }
 
 #[test]
+#[ignore = "needs strace"]
 fn a_member_works_where_system_calls_are_interrupted_or_unsupported() {
-    let probe = Command::new("strace")
-        .args(["-o/dev/null", "true"])
-        .status();
-    if !probe.is_ok_and(|status| status.success()) {
-        return skip("strace cannot run here");
-    }
+    workspace::output_of(&mut workspace::command("strace -o/dev/null true")).unwrap();
     let calls = "fallocate,flock,fsync,fdatasync,ftruncate,?rename,?renameat,?unlink,?mkdir";
     for fault in [
         format!("{calls}:error=EINTR:when=1+2"),

@@ -16,11 +16,9 @@ use node_bin::{
     LocalClient, Member, config::LoadError, embed::EmbedError, grpc::error::ServerError,
     local_client::ResponseStream,
 };
-use testkit::{request, scrape};
+use testkit::{free_port, request, scrape};
 
-use crate::{member::get, ports};
-
-use ports::free_port;
+use crate::member::get;
 
 const DEADLINE: Duration = Duration::from_secs(60);
 

@@ -9,11 +9,11 @@ use std::{
 };
 
 use kvstore::pb::etcdserverpb::{DefragmentRequest, LeaseRevokeRequest};
+use testkit::free_port;
 
 use crate::{
     cluster::Cluster,
     member::{MemberProcess, Ports, SERVING, command, eventually, get, request, url},
-    ports::free_port,
 };
 
 /// A member whose failpoints can be set at `port`.

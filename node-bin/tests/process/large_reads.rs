@@ -1,9 +1,6 @@
 //! Responses that are far larger than the memory that a member needs for them.
 
-use std::fs;
-
 use serde_json::{Value, json};
-use testkit::request::{self, op};
 
 use crate::{
     http_client::{HttpResponse, send},
@@ -23,8 +20,9 @@ fn filled(data: &tempfile::TempDir) -> MemberProcess {
 }
 
 /// The most memory that the member has had, in bytes.
+#[cfg(target_os = "linux")]
 fn peak(member: &MemberProcess) -> usize {
-    let status = fs::read_to_string(format!("/proc/{}/status", member.pid())).unwrap();
+    let status = std::fs::read_to_string(format!("/proc/{}/status", member.pid())).unwrap();
     let line = status.lines().find_map(|line| line.strip_prefix("VmHWM:"));
     let kib = line.unwrap().trim().strip_suffix(" kB").unwrap();
     kib.parse::<usize>().unwrap() << 10
@@ -71,7 +69,10 @@ fn the_gateway_sends_a_long_response_as_one_document() {
 }
 
 #[test]
+#[cfg(target_os = "linux")]
 fn the_memory_of_a_member_does_not_follow_the_length_of_a_response() {
+    use testkit::request::{self, op};
+
     let data = tempfile::tempdir().unwrap();
     let member = filled(&data);
     let before = peak(&member);

@@ -53,22 +53,30 @@ impl MemberProcess {
 fn a_lease_is_renewed_through_every_member_and_restarts_under_the_next_leader() {
     let cluster = Cluster::new(3, &[]);
     let mut members = cluster.start_leader_first();
-    let ttl = 4;
+    let ttl = 10;
+    // A slow machine loses time between two calls, but no more than the test has seen pass.
+    let is_full_since =
+        |since: Instant, left: i64| left >= ttl - 1 - since.elapsed().as_secs() as i64;
     members[1].grant(7, ttl);
     for member in &members {
+        let renewed = Instant::now();
         assert_eq!(member.renew(&[7, 8]).unwrap(), [ttl, 0]);
         let lease = member.time_to_live(7).unwrap();
-        assert_eq!((lease.ttl, lease.granted_ttl), (ttl - 1, ttl));
+        assert!(
+            lease.ttl < ttl && is_full_since(renewed, lease.ttl),
+            "{lease:?}"
+        );
+        assert_eq!(lease.granted_ttl, ttl);
         assert_eq!(lease.keys, ["7"]);
         assert_eq!(member.time_to_live(8).unwrap().ttl, -1);
     }
     eventually("half over", || {
         members[1].time_to_live(7).unwrap().ttl < ttl / 2
     });
-    drop(members.remove(0));
     let killed = Instant::now();
+    drop(members.remove(0));
     let lease = members[0].time_to_live(7).unwrap();
-    assert!(lease.ttl >= ttl - 1, "{lease:?}");
+    assert!(is_full_since(killed, lease.ttl), "{lease:?}");
     eventually("gone", || members[0].count() == 0);
     assert!(killed.elapsed() > Duration::from_secs(ttl as u64));
     assert_eq!(members[1].renew(&[7]).unwrap(), [0]);

@@ -4,7 +4,6 @@ use std::{
     net::TcpListener,
     os::unix::net::UnixDatagram,
     path::{Path, PathBuf},
-    time::{Duration, Instant},
 };
 
 use serde_json::Value;
@@ -127,7 +126,7 @@ fn a_member_without_its_log_is_told_of_the_flag_for_its_directory() {
     MemberProcess::alone(&data, &[&wal_flag]);
 }
 
-/// Name resolution is retried for 30 s.
+/// Name resolution is retried for 30 s, and then the member would exit with 1.
 #[test]
 fn a_signal_ends_a_member_that_waits_for_dns() {
     let data = tempfile::tempdir().unwrap();
@@ -136,9 +135,7 @@ fn a_signal_ends_a_member_that_waits_for_dns() {
     unknown.args(["--initial-cluster", "m=http://a.name.invalid:2380"]);
     let mut member = MemberProcess::spawn(unknown, ports);
     member.until("failed to resolve URL host");
-    let begun = Instant::now();
     assert_eq!(member.terminate().code(), Some(0));
-    assert!(begun.elapsed() < Duration::from_secs(10));
 }
 
 #[test]

@@ -96,7 +96,7 @@ fn a_member_that_cannot_start_ends_although_its_log_is_not_read() {
 #[test]
 fn a_proxy_whose_log_is_not_read_serves_and_ends_on_a_signal() {
     let member = MemberProcess::fresh(&[]);
-    let port = crate::ports::free_port();
+    let port = testkit::free_port();
     let mut command = program("gateway start");
     command.arg(format!("--endpoints=127.0.0.1:{}", member.ports.client));
     command.arg(format!("--listen-addr=127.0.0.1:{port}"));

@@ -37,7 +37,6 @@ mod lost_data;
 mod member;
 mod metrics;
 mod parsers;
-mod ports;
 mod profiles;
 mod proxies;
 mod proxy_faults;

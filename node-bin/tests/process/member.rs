@@ -16,10 +16,8 @@ use prost::Message;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 use tempfile::TempDir;
-use testkit::{process::Process, request, scrape};
+use testkit::{free_port, process::Process, request, scrape};
 use tonic::transport::{Channel, Endpoint};
-
-use crate::ports::free_port;
 
 pub(crate) const DEADLINE: Duration = Duration::from_secs(30);
 const POLL: Duration = Duration::from_millis(10);

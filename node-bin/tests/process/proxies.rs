@@ -3,13 +3,15 @@
 use std::{fs, net::TcpListener, os::unix::process::ExitStatusExt, process::Stdio, thread};
 
 use kvstore::pb::etcdserverpb::{LeaseGrantRequest, LeaseKeepAliveRequest, MemberListRequest};
-use testkit::authority::{Authority, Files, LEAF, Leaf};
+use testkit::{
+    authority::{Authority, Files, LEAF, Leaf},
+    free_port,
+};
 use tonic::Code;
 
 use crate::{
     cluster::Cluster,
     member::{MemberProcess, Ports, eventually, get, program},
-    ports::free_port,
     real_clients::Curl,
     tool::error_of,
 };
@@ -84,8 +86,9 @@ fn the_grpc_proxy_passes_calls_and_publishes_metrics_and_health() {
 }
 
 #[test]
+#[ignore = "needs curl"]
 fn the_grpc_proxy_uses_tls_if_it_has_a_certificate() {
-    let Some(curl) = Curl::find() else { return };
+    let curl = Curl::find();
     let data = tempfile::tempdir().unwrap();
     let member = MemberProcess::alone(&data.path().join("m"), &[]);
     let folder = format!("--data-dir={}", data.path().display());

@@ -11,14 +11,13 @@ use hyper::{server::conn::http2, service::service_fn};
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use kvstore::pb::etcdserverpb::{AuthRoleAddRequest, AuthUserChangePasswordRequest};
 use node_client::{Client, Code, Error};
-use testkit::request;
+use testkit::{free_port, request};
 use tokio::{net::TcpListener, time::sleep};
 
 use crate::{
     client::{client, enable_auth, ports},
     cluster::Cluster,
     member::{MemberProcess, eventually},
-    ports::free_port,
     proxy_watches::{Plain, of_key, started},
 };
 

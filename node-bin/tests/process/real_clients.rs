@@ -1,6 +1,4 @@
 //! Real clients for the tests: curl and etcdctl.
-//!
-//! Without the client a test is skipped; in CI it fails.
 
 use std::{
     path::PathBuf,
@@ -8,7 +6,7 @@ use std::{
     sync::OnceLock,
 };
 
-use testkit::{go_etcd, skip::skip, workspace};
+use testkit::{go_etcd, workspace};
 
 /// A response to curl.
 #[derive(Debug, PartialEq, Eq)]
@@ -19,16 +17,13 @@ pub(crate) struct CurlResponse {
     pub body: String,
 }
 
-/// curl, if it is installed.
+/// The installed curl.
 pub(crate) struct Curl(());
 
 impl Curl {
-    pub(crate) fn find() -> Option<Curl> {
-        if !workspace::is_installed("curl") {
-            skip("curl is not installed");
-            return None;
-        }
-        Some(Curl(()))
+    pub(crate) fn find() -> Curl {
+        assert!(workspace::is_installed("curl"), "curl is not installed");
+        Curl(())
     }
 
     /// The response, or curl's error if the connection failed.
@@ -55,15 +50,14 @@ impl Curl {
     }
 }
 
-/// etcdctl, if it is installed or can be built.
+/// Go's etcdctl. The first use builds it.
 pub(crate) struct Etcdctl(PathBuf);
 
 impl Etcdctl {
-    pub(crate) fn find() -> Option<Etcdctl> {
-        static FOUND: OnceLock<Result<PathBuf, String>> = OnceLock::new();
-        let found = FOUND.get_or_init(|| go_etcd::build_etcdctl(go_etcd::COMPARED));
-        let found = found.clone();
-        found.map(Etcdctl).inspect_err(|why| skip(why)).ok()
+    pub(crate) fn find() -> Etcdctl {
+        static BUILT: OnceLock<PathBuf> = OnceLock::new();
+        let build = || go_etcd::build_etcdctl(go_etcd::COMPARED).unwrap();
+        Etcdctl(BUILT.get_or_init(build).clone())
     }
 
     /// Runs a command. Returns its output, or its error.

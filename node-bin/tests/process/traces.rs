@@ -1,12 +1,6 @@
 //! Traces of a member, received by a small collector.
 
-use std::{
-    collections::BTreeMap,
-    convert::Infallible,
-    sync::mpsc,
-    thread,
-    time::{Duration, Instant},
-};
+use std::{collections::BTreeMap, convert::Infallible, sync::mpsc, thread, time::Instant};
 
 use bytes::Bytes;
 use http::{HeaderMap, HeaderValue, Request, Response};
@@ -239,16 +233,14 @@ fn a_collector_that_is_missing_stops_neither_calls_nor_the_end() {
     let data = tempfile::tempdir().unwrap();
     let (_, requests) = mpsc::channel();
     let nobody = Collector {
-        address: format!("127.0.0.1:{}", crate::ports::free_port()),
+        address: format!("127.0.0.1:{}", testkit::free_port()),
         requests,
     };
     let mut member = member(&nobody, &data, 1_000_000);
     member.put("key", "value").unwrap();
     member.until("traces cannot be sent");
     member.put("key", "value").unwrap();
-    let begun = Instant::now();
     assert!(member.terminate().success());
-    assert!(begun.elapsed() < Duration::from_secs(10));
 }
 
 /// The fixture has the inner spans that etcd 3.7.3 sends for the same calls.

@@ -16,7 +16,7 @@ use kvstore::{
     },
 };
 use node_bin::grpc::health::{HealthCheckRequest, HealthCheckResponse, ServingStatus};
-use testkit::{request, skip::skip};
+use testkit::{request, workspace};
 use tonic::{Code, Status};
 
 use crate::{
@@ -27,8 +27,8 @@ use crate::{
 const NO_SPACE: &str = "etcdserver: no space left on the disk of this member";
 const SMALL_SEGMENTS: &str = "--unsafe-wal-segment-bytes=1048576";
 
-/// Runs a command in a mount namespace of its own, with a volume of this size at `dir`. `None` if that is not permitted.
-fn on_volume(server: &Command, dir: &Path, megabytes: u32) -> Option<Command> {
+/// Runs a command in a mount namespace of its own, with a volume of this size at `dir`.
+fn on_volume(server: &Command, dir: &Path, megabytes: u32) -> Command {
     fs::create_dir_all(dir).unwrap();
     let mounted = || {
         let script = format!("mount -t tmpfs -o size={megabytes}m none \"$0\" && exec \"$@\"");
@@ -40,13 +40,10 @@ fn on_volume(server: &Command, dir: &Path, megabytes: u32) -> Option<Command> {
             .stderr(Stdio::piped());
         command
     };
-    if !(mounted().arg("true").output()).is_ok_and(|tried| tried.status.success()) {
-        skip("`unshare` cannot mount a small volume here");
-        return None;
-    }
+    workspace::output_of(mounted().arg("true")).expect("this user may mount in a namespace");
     let mut command = mounted();
     command.arg(server.get_program()).args(server.get_args());
-    Some(command)
+    command
 }
 
 impl MemberProcess {
@@ -103,11 +100,10 @@ impl MemberProcess {
 }
 
 #[test]
+#[ignore = "needs namespaces"]
 fn a_follower_with_a_full_disk_sends_its_clients_away_and_comes_back() {
     let cluster = Cluster::new(3, &[SMALL_SEGMENTS]);
-    let Some(small) = on_volume(&cluster.command(2), &cluster.path(2), 32) else {
-        return;
-    };
+    let small = on_volume(&cluster.command(2), &cluster.path(2), 32);
     let mut others = [0, 1].map(|at| cluster.spawn(at));
     others[0].until(SERVING);
     let mut full = MemberProcess::serving(small, cluster.ports[2]);
@@ -142,22 +138,18 @@ fn a_follower_with_a_full_disk_sends_its_clients_away_and_comes_back() {
 }
 
 /// The only member of a cluster on a small volume.
-fn alone_on_volume(data: &Path, megabytes: u32, flags: &[&str]) -> Option<MemberProcess> {
+fn alone_on_volume(data: &Path, megabytes: u32, flags: &[&str]) -> MemberProcess {
     let ports = Ports::free();
     let mut server = command("m", data, ports);
     server.arg(SMALL_SEGMENTS).args(flags);
-    Some(MemberProcess::serving(
-        on_volume(&server, data, megabytes)?,
-        ports,
-    ))
+    MemberProcess::serving(on_volume(&server, data, megabytes), ports)
 }
 
 #[test]
+#[ignore = "needs namespaces"]
 fn a_volume_full_of_history_is_freed_by_compaction_and_defragmentation() {
     let data = tempfile::tempdir().unwrap();
-    let Some(member) = alone_on_volume(data.path(), 64, &[]) else {
-        return;
-    };
+    let member = alone_on_volume(data.path(), 64, &[]);
     let value = "v".repeat(100_000);
     // Puts pass again whenever the log has given back space, until the database has nearly all of it.
     eventually("full of history", || match member.put("key", &value) {
@@ -178,13 +170,12 @@ fn a_volume_full_of_history_is_freed_by_compaction_and_defragmentation() {
 }
 
 #[test]
+#[ignore = "needs namespaces"]
 fn backups_fail_at_once_while_the_database_lacks_space() {
     let data = tempfile::tempdir().unwrap();
     let (volume, wal) = (data.path().join("m"), data.path().join("wal"));
     let wal = format!("--wal-dir={}", wal.display());
-    let Some(member) = alone_on_volume(&volume, 32, &[&wal, "--backend-batch-interval=1h"]) else {
-        return;
-    };
+    let member = alone_on_volume(&volume, 32, &[&wal, "--backend-batch-interval=1h"]);
     member.put("key", &"v".repeat(1_000_000)).unwrap();
     let filler = member.fill(&volume);
     for _ in 0..20 {

@@ -1,8 +1,8 @@
 //! Tests of users and permissions with etcdctl.
 
 use crate::{
-    member::{MemberProcess, url},
-    real_clients::{Curl, Etcdctl},
+    member::{MemberProcess, get, url},
+    real_clients::Etcdctl,
 };
 
 /// Makes logins fast in unoptimised builds.
@@ -65,10 +65,9 @@ const ROOT: &str = "root:secret";
 const ANN: &str = "ann:pw";
 
 #[test]
+#[ignore = "needs Go"]
 fn etcdctl_manages_users_and_their_permissions() {
-    let Some(etcdctl) = Etcdctl::find() else {
-        return;
-    };
+    let etcdctl = Etcdctl::find();
     let member = MemberProcess::fresh(&[CHEAP_HASHES]);
     let ctl = Ctl {
         etcdctl,
@@ -86,10 +85,7 @@ fn etcdctl_manages_users_and_their_permissions() {
         "get a1",
         "authentication failed, invalid user ID or password",
     );
-    if let Some(curl) = Curl::find() {
-        let health = curl.request(&format!("{}/health", url(member.ports.client)), &[]);
-        assert_eq!(health.unwrap().status, 200);
-    }
+    assert_eq!(get(member.ports.client, "/health").0, 200);
 
     ctl.succeeds(
         ROOT,
@@ -115,10 +111,9 @@ fn etcdctl_manages_users_and_their_permissions() {
 }
 
 #[test]
+#[ignore = "needs Go"]
 fn etcdctl_logs_in_where_tokens_are_signed() {
-    let Some(etcdctl) = Etcdctl::find() else {
-        return;
-    };
+    let etcdctl = Etcdctl::find();
     let key = concat!(
         env!("CARGO_MANIFEST_DIR"),
         "/member/tests/fixtures/jwt/rsa.pem"

@@ -45,6 +45,13 @@ pub(crate) async fn soon<F: Future>(what: &str, future: F) -> F::Output {
     }
 }
 
+/// Timeouts that no test lives to see: what ends in a test has not waited for them.
+pub(crate) fn endless(config: &mut TransportConfig) {
+    const HOUR: Duration = Duration::from_secs(3600);
+    (config.read_timeout, config.write_timeout) = (HOUR, HOUR);
+    config.limits.post_timeout = HOUR;
+}
+
 /// A report of the transport to raft.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Report {

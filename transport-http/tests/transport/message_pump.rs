@@ -2,7 +2,6 @@
 
 use std::{
     env,
-    net::TcpListener,
     process::{Command, Stdio},
 };
 
@@ -12,19 +11,18 @@ mod example;
 /// The arguments of the example, separated by spaces. Set in the two processes.
 const END: &str = "MESSAGE_PUMP_END";
 
-#[tokio::test]
-#[ignore = "the test below runs it in two processes"]
-async fn one_end() {
-    let arguments = env::var(END).unwrap();
+#[tokio::main(flavor = "current_thread")]
+async fn one_end(arguments: &str) {
     let arguments: Vec<String> = arguments.split(' ').map(str::to_owned).collect();
     println!("{}", example::pump(&arguments).await.unwrap());
 }
 
 #[test]
 fn two_processes_exchange_a_thousand_messages_each_way() {
-    // Both listeners stay open until both ports are known, so that the ports differ.
-    let listeners = [(), ()].map(|()| TcpListener::bind("127.0.0.1:0").unwrap());
-    let [one, two] = listeners.map(|listener| format!("http://{}", listener.local_addr().unwrap()));
+    if let Ok(arguments) = env::var(END) {
+        return one_end(&arguments);
+    }
+    let [one, two] = [(), ()].map(|()| format!("http://127.0.0.1:{}", testkit::free_port()));
     let ends = [
         format!("1 {one} 2 {two} 1000"),
         format!("2 {two} 1 {one} 1000"),
@@ -33,8 +31,7 @@ fn two_processes_exchange_a_thousand_messages_each_way() {
         Command::new(env::current_exe().unwrap())
             .args([
                 "--exact",
-                "message_pump::one_end",
-                "--ignored",
+                "message_pump::two_processes_exchange_a_thousand_messages_each_way",
                 "--nocapture",
             ])
             .env(END, arguments)

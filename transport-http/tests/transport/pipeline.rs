@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use crate::common::{
-    Member, Report, append, message, pair,
+    Member, Report, append, endless, message, pair,
     raw::{Raw, answer, fake_peer},
     snapshot, soon,
 };
@@ -426,7 +426,11 @@ async fn an_answer_that_does_not_come_fails_at_its_deadline() {
 
 #[tokio::test]
 async fn a_blocked_pipeline_stops_at_once() {
-    let (a, mut peer) = start().await;
+    let (a, mut peer) = (
+        Member::start_with(1, endless).await,
+        FakePeer::start().await,
+    );
+    a.transport.add_peer(MemberId(2), &peer.urls).unwrap();
     let mut held = Vec::new();
     for index in 1..=4 {
         a.send(append(1, 2, index, 1));
@@ -434,13 +438,7 @@ async fn a_blocked_pipeline_stops_at_once() {
     }
     a.transport
         .send((5..=68).map(|index| append(1, 2, index, 1)).collect());
-    let begun = std::time::Instant::now();
-    a.transport.stop().await;
-    assert!(
-        begun.elapsed() < Duration::from_secs(1),
-        "{:?}",
-        begun.elapsed()
-    );
+    soon("the stop", a.transport.stop()).await;
     let stopped = "rafthttp_dropped_messages_total{Remote=2,queue=pipeline,reason=stopped}";
     assert_eq!(a.metric(stopped), 68.0, "four were under way");
     assert_eq!(a.metric("etcd_network_active_peers{Local=1,Remote=2}"), 0.0);

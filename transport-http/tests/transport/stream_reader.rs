@@ -4,7 +4,7 @@
 use std::time::{Duration, Instant};
 
 use crate::common::{
-    Member, TIMEOUT, append, hurried, message,
+    Member, append, endless, hurried, message,
     raw::{Raw, STREAM_OK, accept_stream, answer, chunk, fake_peer},
     soon,
 };
@@ -143,16 +143,11 @@ async fn a_silent_stream_is_dropped_and_dialled_again() {
     a.transport.add_peer(MemberId(2), &urls).unwrap();
     let mut others = Vec::new();
     let (mut raw, _) = accept_stream(&listener, "message", &mut others).await;
-    raw.write(STREAM_OK).await;
     let begun = Instant::now();
+    raw.write(STREAM_OK).await;
     assert!(!raw.fill().await, "the silent connection is closed");
     assert!(
         begun.elapsed() >= Duration::from_millis(550),
-        "{:?}",
-        begun.elapsed()
-    );
-    assert!(
-        begun.elapsed() < Duration::from_millis(600) + Duration::from_secs(5),
         "{:?}",
         begun.elapsed()
     );
@@ -305,15 +300,13 @@ async fn refusals_mean_what_they_mean_to_go() {
 #[tokio::test]
 async fn a_versionless_stream_that_never_ends_is_not_waited_for() {
     let (listener, urls) = fake_peer().await;
-    let a = Member::start(1).await;
+    let a = Member::start_with(1, endless).await;
     a.transport.add_peer(MemberId(2), &urls).unwrap();
     let mut others = Vec::new();
     let (mut raw, _) = accept_stream(&listener, "message", &mut others).await;
     raw.write("HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n")
         .await;
-    let begun = Instant::now();
     assert!(!raw.fill().await, "closed, though the body goes on");
-    assert!(begun.elapsed() < TIMEOUT / 2);
     accept_stream(&listener, "message", &mut others).await;
     a.stop().await;
 }

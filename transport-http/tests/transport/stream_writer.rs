@@ -17,8 +17,8 @@ async fn link_heartbeats_keep_an_idle_stream_alive() {
         ("msgapp", &[0][..]),
         ("message", &[0, 0, 0, 0, 0, 0, 0, 2, 8, 8]),
     ] {
-        let (mut raw, _) = open_stream(a.address, kind, 2, 1).await;
         let begun = Instant::now();
+        let (mut raw, _) = open_stream(a.address, kind, 2, 1).await;
         for _ in 0..4 {
             assert_eq!(raw.chunk().await.unwrap().unwrap(), frame);
         }

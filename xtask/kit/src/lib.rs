@@ -10,7 +10,6 @@ pub mod raftpb;
 pub mod recorder;
 pub mod relay;
 pub mod request;
-pub mod skip;
 pub mod warnings;
 
 // `cargo xtask up` needs these too, and must not wait for the dependencies of this crate.
@@ -18,3 +17,8 @@ pub use xtask::{go_etcd, process, scrape, workspace};
 
 #[doc(hidden)]
 pub use kvstore_pb::etcdserverpb::InternalRaftRequest;
+
+/// A free port on 127.0.0.1 that no other test gets.
+pub fn free_port() -> u16 {
+    xtask::ports::free_port().unwrap()
+}

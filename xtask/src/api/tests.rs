@@ -1,7 +1,5 @@
 //! The real rustdoc describes small crates before and after a change.
 
-use std::sync::LazyLock;
-
 use super::*;
 
 const OLD: &str = "
@@ -41,8 +39,8 @@ fn described(folder: &str, low: &str, top: &str) -> Vec<Value> {
 
 /// The facts of [`OLD`] in `top` that these crates break.
 fn broken(folder: &str, low: &str, top: &str) -> Vec<String> {
-    static BEFORE: LazyLock<Vec<Value>> = LazyLock::new(|| described("old", "", OLD));
-    let (old, new) = compare(&BEFORE, &described(folder, low, top), true);
+    let before = described(&format!("{folder}-before"), "", OLD);
+    let (old, new) = compare(&before, &described(folder, low, top), true);
     missing(&old, &new).into_iter().map(Into::into).collect()
 }
 

@@ -1,5 +1,6 @@
 //! Compares the index with a list of all changes, from which every answer can be derived.
 
+#[cfg(target_os = "linux")]
 mod figures;
 
 use std::{

@@ -1,9 +1,6 @@
 //! Tests of the client port: protocols, limits and shutdown.
 
-use std::{
-    sync::atomic::Ordering::SeqCst,
-    time::{Duration, Instant},
-};
+use std::{sync::atomic::Ordering::SeqCst, time::Duration};
 
 use node_api::client_port::ServerOptions;
 use tokio::{
@@ -258,7 +255,12 @@ async fn connections_with_one_byte_do_not_wake_the_server() {
 
 #[tokio::test]
 async fn a_stop_lets_calls_finish_and_closes_idle_connections() {
-    let server = Server::start().await;
+    // The stop must not wait for this.
+    let options = ServerOptions {
+        shutdown_deadline: Duration::from_secs(3600),
+        ..server_options()
+    };
+    let server = Server::with(service_options(), options).await;
     let (busy, idle) = (server.client().await, server.client().await);
     idle.put("a", "1").await.unwrap();
     let silent = TcpStream::connect(server.address).await.unwrap();
@@ -288,9 +290,8 @@ async fn a_stop_lets_calls_finish_and_closes_idle_connections() {
             .map(|header| header.revision),
         Some(3)
     );
-    let began = Instant::now();
+    until(|| server.task.is_finished()).await;
     server.task.await.unwrap();
-    assert!(began.elapsed() < server_options().shutdown_deadline);
     drop((idle, silent, kept_alive));
 }
 

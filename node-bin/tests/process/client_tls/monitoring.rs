@@ -27,6 +27,7 @@ fn the_doctor_reads_metrics_and_the_certificate_over_tls() {
 }
 
 #[test]
+#[ignore = "needs curl"]
 fn neither_the_doctor_nor_the_console_gives_away_what_tls_protects() {
     let files = Files::new(&Authority::new("ca"), LEAF);
     let (plain, metrics) = (
@@ -55,18 +56,18 @@ fn neither_the_doctor_nor_the_console_gives_away_what_tls_protects() {
     assert!(plain.accept().is_err(), "the plain URL was dialled");
 
     // This is kubeadm's layout. The certificate is the right to the names, and the plain port never has them.
-    if let Some(curl) = Curl::find() {
-        let named = curl.request(&secure.url("/console/data"), &words(&flags));
-        assert!(named.unwrap().body.contains(r#""observer":"m""#));
-    }
+    let curl = Curl::find();
+    let named = curl.request(&secure.url("/console/data"), &words(&flags));
+    assert!(named.unwrap().body.contains(r#""observer":"m""#));
     let data: serde_json::Value = serde_json::from_str(&get(metrics, "/console/data").1).unwrap();
     let own = &data["members"][0];
     assert!(own["id"].is_string() && own["name"] == own["id"], "{own}");
 }
 
 #[test]
+#[ignore = "needs curl"]
 fn with_auth_a_certificate_gets_the_names_only_if_it_may_list_the_members() {
-    let Some(curl) = Curl::find() else { return };
+    let curl = Curl::find();
     let files = Files::new(&Authority::new("ca"), LEAF);
     let certificate = certificate_flags(&files);
     for names_a_user in [true, false] {
@@ -91,8 +92,9 @@ fn with_auth_a_certificate_gets_the_names_only_if_it_may_list_the_members() {
 }
 
 #[test]
+#[ignore = "needs curl"]
 fn a_foreign_page_cannot_use_a_client_certificate() {
-    let Some(curl) = Curl::find() else { return };
+    let curl = Curl::find();
     let files = Files::new(&Authority::new("ca"), LEAF);
     let certificate = certificate_flags(&files);
     for (cors, named, version) in [
@@ -124,8 +126,9 @@ fn a_foreign_page_cannot_use_a_client_certificate() {
 }
 
 #[test]
+#[ignore = "needs curl"]
 fn the_console_reads_the_metrics_of_another_member_over_tls() {
-    let Some(curl) = Curl::find() else { return };
+    let curl = Curl::find();
     let (files, cluster) = (
         Files::new(&Authority::new("ca"), LEAF),
         Cluster::new(2, &[]),

@@ -7,9 +7,9 @@ use std::{
 };
 
 use rustix::process::{Pid, Signal, kill_process};
-use testkit::{process::Process, skip::skip, workspace};
+use testkit::{free_port, process::Process, workspace};
 
-use crate::{member::patiently, ports::free_port, real_clients::Curl};
+use crate::{member::patiently, real_clients::Curl};
 
 const ROOT: [&str; 2] = ["tester", "only-for-this-test"];
 
@@ -21,7 +21,7 @@ pub(super) struct Minio {
     dir: tempfile::TempDir,
 }
 
-fn program() -> Option<PathBuf> {
+fn program() -> PathBuf {
     let target = workspace::target();
     let path = env::var_os("PATH").unwrap_or_default();
     let dirs = [target.join("minio/bin")]
@@ -30,18 +30,15 @@ fn program() -> Option<PathBuf> {
     let found = dirs
         .map(|dir| dir.join("minio"))
         .find(|file| file.is_file());
-    if found.is_none() {
-        skip(
+    found.expect(
             "minio is not installed; run `micromamba create -p target/minio -c conda-forge minio-server`",
-        );
-    }
-    found
+        )
 }
 
 impl Minio {
-    /// Serves TLS if it gets a certificate and its key. `None` if the test is skipped.
-    pub(super) fn start(tls: Option<(&Path, &Path)>) -> Option<Minio> {
-        let (program, curl, dir) = (program()?, Curl::find()?, tempfile::tempdir().unwrap());
+    /// Serves TLS if it gets a certificate and its key.
+    pub(super) fn start(tls: Option<(&Path, &Path)>) -> Minio {
+        let (program, curl, dir) = (program(), Curl::find(), tempfile::tempdir().unwrap());
         if let Some((certificate, key)) = tls {
             fs::copy(certificate, dir.path().join("public.crt")).unwrap();
             fs::copy(key, dir.path().join("private.key")).unwrap();
@@ -82,7 +79,7 @@ impl Minio {
         patiently("serving S3", || {
             minio.signed("s3", "/backups", &create).is_some()
         });
-        Some(minio)
+        minio
     }
 
     /// The body of a successful request of the root user.

@@ -30,10 +30,9 @@ fn put(member: &MemberProcess, key: &str, value: Vec<u8>, unused: Vec<u8>) {
 }
 
 #[test]
+#[ignore = "needs minio and curl"]
 fn writes_go_on_while_the_bucket_hangs_and_a_new_history_follows() {
-    let Some(minio) = Minio::start(None) else {
-        return;
-    };
+    let minio = Minio::start(None);
     let keys = minio.keys_for(&["s3:GetObject", "s3:ListBucket"]);
     let backup = backup_in(&minio, &keys);
     let mut member = backup.start_alone();
@@ -72,15 +71,14 @@ fn writes_go_on_while_the_bucket_hangs_and_a_new_history_follows() {
 }
 
 #[test]
+#[ignore = "needs minio and curl"]
 fn a_bucket_over_tls_needs_a_trusted_certificate() {
     let dir = tempfile::tempdir().unwrap();
     let (certificate, key) = (dir.path().join("crt"), dir.path().join("key"));
     let made = rcgen::generate_simple_self_signed(["127.0.0.1".into()]).unwrap();
     fs::write(&certificate, made.cert.pem()).unwrap();
     fs::write(&key, made.signing_key.serialize_pem()).unwrap();
-    let Some(minio) = Minio::start(Some((&certificate, &key))) else {
-        return;
-    };
+    let minio = Minio::start(Some((&certificate, &key)));
     let mut backup = backup_in(&minio, &minio.keys_for(&["s3:*"]));
     let error = backup.run("backup list", "").unwrap_err();
     assert!(error.contains("certificate"), "{error}");
@@ -96,10 +94,9 @@ fn a_bucket_over_tls_needs_a_trusted_certificate() {
 }
 
 #[test]
+#[ignore = "needs minio and curl"]
 fn a_new_history_begins_when_the_bucket_comes_back_empty() {
-    let Some(minio) = Minio::start(None) else {
-        return;
-    };
+    let minio = Minio::start(None);
     let keys = minio.keys_for(&["s3:*"]);
     let backup = backup_in(&minio, &keys);
     let member = backup.start_alone();

@@ -14,14 +14,10 @@ use crate::{
     support::{List, awaited, builder, fill, list, surely, until},
 };
 
-/// A certificate for these members, its key, and its new authority.
-fn certificate(members: &[(u64, String)]) -> [String; 3] {
+/// A certificate for 127.0.0.1, its key, and its new authority.
+fn certificate() -> [String; 3] {
     let authority = Authority::new("authority");
-    let hosts = members
-        .iter()
-        .map(|(_, url)| url.split(['/', ':']).nth(3).unwrap());
-    // Connections to any loopback address come from this one.
-    let names: Vec<_> = hosts.chain(["127.0.0.1"]).map(String::from).collect();
+    let names = ["127.0.0.1".into()];
     let (own, key) = authority.sign(CertificateParams::new(names).unwrap(), LEAF.keys);
     [own, key, authority.pem()]
 }
@@ -29,7 +25,7 @@ fn certificate(members: &[(u64, String)]) -> [String; 3] {
 #[tokio::test]
 async fn members_with_tls_from_files_and_from_memory_keep_a_stranger_out() {
     let (root, members) = (tempfile::tempdir().unwrap(), urls("https", 3));
-    let (root, [cert, key, ca]) = (root.path(), certificate(&members));
+    let (root, [cert, key, ca]) = (root.path(), certificate());
     for (name, text) in [("cert", &cert), ("key", &key), ("ca", &ca)] {
         fs::write(root.join(name), text).unwrap();
     }
@@ -45,7 +41,7 @@ async fn members_with_tls_from_files_and_from_memory_keep_a_stranger_out() {
     assert_eq!(list(&two).await, [0, 1, 2]);
 
     surely(async || one.add_learner(3, &members[2].1).await).await;
-    let [cert, key, _] = certificate(&members);
+    let [cert, key, _] = certificate();
     let stranger = builder(3, root)
         .listen(&members[2].1)
         .join(&members[0].1)
@@ -64,7 +60,7 @@ async fn members_with_tls_from_files_and_from_memory_keep_a_stranger_out() {
 async fn the_lack_of_a_leader_names_a_refused_certificate() {
     let (root, members) = (tempfile::tempdir().unwrap(), urls("https", 2));
     let start = async |id| {
-        let [cert, key, ca] = certificate(&members);
+        let [cert, key, ca] = certificate();
         let first = builder(id, root.path()).bootstrap(members.clone());
         let first = first
             .tls_pem(cert, key, ca)

@@ -55,9 +55,7 @@ async fn stopping_does_not_wait_for_a_snapshot_that_is_being_received() {
     })
     .await;
     let mut raw = half_received(&b).await;
-    let begun = std::time::Instant::now();
-    b.transport.stop().await;
-    assert!(begun.elapsed() < Duration::from_secs(1));
+    soon("the stop", b.transport.stop()).await;
     assert_eq!(names(dir.path()), Vec::<String>::new());
     assert_eq!(raw.head().await.unwrap().status(), 500);
     a.stop().await;
