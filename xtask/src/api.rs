@@ -17,11 +17,9 @@ use std::{
     path::{Path, PathBuf},
 };
 
+use anyhow::{Context, Result, bail};
 use serde_json::Value;
-use xtask::{
-    arguments::Arguments,
-    workspace::{self, Outcome},
-};
+use xtask::workspace;
 
 use self::{
     crates::Crates,
@@ -34,9 +32,7 @@ const FIRST_RELEASE: &str = "ce58276";
 const RUSTDOC: &str = "xtask/src/api/rustdoc.sh";
 
 /// Compares the working tree with a revision: by default the last tag, else `origin/main`, else the first release.
-pub fn api(mut args: Arguments) -> Outcome {
-    let (since, shows_new) = (args.option::<String>("--since")?, args.flag("--new"));
-    args.end()?;
+pub fn api(since: Option<String>, shows_new: bool) -> Result<()> {
     let root = workspace::root();
     let since = since
         .or_else(|| git(&root, "describe --tags --abbrev=0").ok())
@@ -66,7 +62,7 @@ pub fn api(mut args: Arguments) -> Outcome {
 }
 
 /// Prints the facts of a revision that no longer hold, and fails if there are any.
-fn check(revision: &str, (old, new): (Facts, Facts), shows_new: bool) -> Outcome {
+fn check(revision: &str, (old, new): (Facts, Facts), shows_new: bool) -> Result<()> {
     let broken = missing(&old, &new);
     broken.iter().for_each(|fact| println!("- {fact}"));
     // A changed item is on both sides.
@@ -82,9 +78,7 @@ fn check(revision: &str, (old, new): (Facts, Facts), shows_new: bool) -> Outcome
     match broken.len() {
         0 => println!("no change breaks the {all} facts of the API at {revision}; {added} are new"),
         count => {
-            return Err(format!(
-                "{count} of {all} facts at {revision} no longer hold"
-            ));
+            bail!("{count} of {all} facts at {revision} no longer hold");
         }
     }
     Ok(())
@@ -105,7 +99,7 @@ fn missing<'a>(facts: &'a Facts, others: &Facts) -> Vec<&'a str> {
 }
 
 /// The descriptions of a commit. They are made once.
-fn described_at(commit: &str) -> Outcome<Vec<Value>> {
+fn described_at(commit: &str) -> Result<Vec<Value>> {
     // Paths in the standard library differ between compilers, so each compiler has its own description.
     let compiler = workspace::output_of(&mut workspace::command("rustc --version"))?;
     let compiler = compiler.split(' ').nth(1).unwrap_or_default();
@@ -122,7 +116,7 @@ fn subject(fact: &str) -> &str {
 }
 
 /// Checks out a commit in the target directory and returns the folder. The working tree is not touched.
-fn check_out(commit: &str) -> Outcome<PathBuf> {
+fn check_out(commit: &str) -> Result<PathBuf> {
     let folder = workspace::target().join("api/source");
     if !folder.is_dir() {
         let mut clone = workspace::command("git clone --quiet --shared --no-checkout .");
@@ -134,7 +128,7 @@ fn check_out(commit: &str) -> Outcome<PathBuf> {
 
 /// Fills a folder with rustdoc's JSON for each published library of a workspace, with the package's features added.
 /// The folder exists only if it is complete.
-fn describe(source: &Path, folder: &Path) -> Outcome {
+fn describe(source: &Path, folder: &Path) -> Result<()> {
     let libraries: Vec<_> = workspace::packages(source)?
         .into_iter()
         .filter(|package| package.is_published)
@@ -162,8 +156,8 @@ fn describe(source: &Path, folder: &Path) -> Outcome {
     }
     workspace::run(&mut cargo)?;
 
-    let cannot = |error| format!("cannot create {}: {error}", folder.display());
-    fs::create_dir(&partial).map_err(cannot)?;
+    let cannot = || format!("cannot create {}", folder.display());
+    fs::create_dir(&partial).with_context(cannot)?;
     for (name, features) in libraries {
         let file = format!("{name}.json");
         let (json, features) = (workspace::read(&output.join(&file))?, Value::from(features));
@@ -171,24 +165,23 @@ fn describe(source: &Path, folder: &Path) -> Outcome {
         let json = format!(r#"{{"features":{features},{rest}"#);
         workspace::write(&partial.join(file), json)?;
     }
-    fs::rename(partial, folder).map_err(cannot)
+    fs::rename(partial, folder).with_context(cannot)
 }
 
 /// Reads the descriptions in a folder.
-fn read(folder: &Path) -> Outcome<Vec<Value>> {
-    let cannot =
-        |error: &dyn std::error::Error| format!("cannot read {}: {error}", folder.display());
-    let files = fs::read_dir(folder).map_err(|error| cannot(&error))?;
+fn read(folder: &Path) -> Result<Vec<Value>> {
+    let cannot = || format!("cannot read {}", folder.display());
+    let files = fs::read_dir(folder).with_context(cannot)?;
     files
         .map(|file| {
-            let json = workspace::read(&file.map_err(|error| cannot(&error))?.path())?;
-            serde_json::from_str(&json).map_err(|error| cannot(&error))
+            let json = workspace::read(&file.with_context(cannot)?.path())?;
+            serde_json::from_str(&json).with_context(cannot)
         })
         .collect()
 }
 
 /// Runs git in a folder and returns the line that it printed.
-fn git(folder: &Path, words: &str) -> Outcome<String> {
+fn git(folder: &Path, words: &str) -> Result<String> {
     let mut git = workspace::command(&format!("git {words}"));
     workspace::output_of(git.current_dir(folder)).map(|line| line.trim().into())
 }

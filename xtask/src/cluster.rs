@@ -11,11 +11,12 @@ use std::{
     time::{Duration, UNIX_EPOCH},
 };
 
+use anyhow::{Context, Result, anyhow, bail};
+
 use crate::{
     http_client,
     process::{Process, eventually},
-    scrape,
-    workspace::{self, Outcome},
+    scrape, workspace,
 };
 
 /// Longest time for a member to become healthy.
@@ -65,7 +66,7 @@ pub struct Cluster {
 
 impl Cluster {
     /// Creates one member for each program and starts none.
-    pub fn new(programs: &[&Path], extra: &[&str]) -> Outcome<Cluster> {
+    pub fn new(programs: &[&Path], extra: &[&str]) -> Result<Cluster> {
         let ports = free_ports(programs.len() * 2)?;
         let now = UNIX_EPOCH.elapsed().unwrap_or_default().as_secs();
         let dir = workspace::folder(&format!("clusters/cluster-{now}-{}", ports[0]))?;
@@ -93,14 +94,14 @@ impl Cluster {
     }
 
     /// Starts all members and runs a scenario. If it fails, the files are kept and the error says where.
-    pub fn run<T>(mut self, scenario: impl FnOnce(&mut Cluster) -> Outcome<T>) -> Outcome<T> {
+    pub fn run<T>(mut self, scenario: impl FnOnce(&mut Cluster) -> Result<T>) -> Result<T> {
         let done = self.start_all().and_then(|()| scenario(&mut self));
         self.keeps_files = done.is_err();
-        done.map_err(|error| format!("{error}\ndata and logs are in {}", self.dir.display()))
+        done.map_err(|error| anyhow!("{error:#}\ndata and logs are in {}", self.dir.display()))
     }
 
     /// Gives each member a second client URL, over TLS with these files. Call this before the first start.
-    pub fn secure_clients(&mut self, certificate: &Path, key: &Path) -> Outcome {
+    pub fn secure_clients(&mut self, certificate: &Path, key: &Path) -> Result<()> {
         let ports = free_ports(self.members.len())?;
         for (member, port) in self.members.iter_mut().zip(ports) {
             member.secure_url = Some(format!("https://127.0.0.1:{port}"));
@@ -112,7 +113,7 @@ impl Cluster {
     }
 
     /// Starts the members that do not run, and waits until all are healthy.
-    pub fn start_all(&mut self) -> Outcome {
+    pub fn start_all(&mut self) -> Result<()> {
         for at in 0..self.members.len() {
             if !self.members[at].is_running() {
                 self.start(at)?;
@@ -122,7 +123,7 @@ impl Cluster {
     }
 
     /// Starts one member's process; does not wait for it.
-    pub fn start(&mut self, at: usize) -> Outcome {
+    pub fn start(&mut self, at: usize) -> Result<()> {
         let all = self
             .members
             .iter()
@@ -132,7 +133,7 @@ impl Cluster {
         let log = File::options().create(true).append(true).open(&member.log);
         let log = log.and_then(|log| Ok((log.try_clone()?, log)));
         let (stdout, stderr) =
-            log.map_err(|error| format!("cannot write {}: {error}", member.log.display()))?;
+            log.with_context(|| format!("cannot write {}", member.log.display()))?;
         let listen: Vec<&str> = [&member.client_url]
             .into_iter()
             .chain(&member.secure_url)
@@ -172,7 +173,7 @@ impl Cluster {
     }
 
     /// Waits until every running member is healthy.
-    pub fn wait_healthy(&mut self) -> Outcome {
+    pub fn wait_healthy(&mut self) -> Result<()> {
         let mut started = self
             .members
             .iter_mut()
@@ -189,7 +190,7 @@ impl Cluster {
     }
 
     /// Waits until a running member leads, and returns its position.
-    pub fn leader(&mut self) -> Outcome<usize> {
+    pub fn leader(&mut self) -> Result<usize> {
         let leads = |member: &mut Member| {
             member.is_running() && member.metric("etcd_server_is_leader") == Some(1.0)
         };
@@ -197,19 +198,19 @@ impl Cluster {
             self.members
                 .iter_mut()
                 .position(leads)
-                .ok_or("no member leads".into())
+                .context("no member leads")
         })
     }
 
     /// Starts a member that the running cluster has just added; does not wait for it.
-    pub fn join(&mut self, mut member: Member) -> Outcome {
+    pub fn join(&mut self, mut member: Member) -> Result<()> {
         member.state = "existing";
         self.members.push(member);
         self.start(self.members.len() - 1)
     }
 
     /// Deletes the data of a stopped member. At its next start it joins the existing cluster.
-    pub fn wipe(&mut self, at: usize) -> Outcome {
+    pub fn wipe(&mut self, at: usize) -> Result<()> {
         let member = &mut self.members[at];
         member.state = "existing";
         workspace::remove_dir(&member.data_dir)
@@ -234,10 +235,10 @@ impl Member {
     }
 
     /// The process, while it runs.
-    pub fn process(&self) -> Outcome<&Process> {
+    pub fn process(&self) -> Result<&Process> {
         self.process
             .as_ref()
-            .ok_or_else(|| format!("{} does not run", self.name))
+            .with_context(|| format!("{} does not run", self.name))
     }
 
     /// The URL of one of its HTTP endpoints.
@@ -249,7 +250,7 @@ impl Member {
     }
 
     /// Waits until `/health` says true.
-    pub fn wait_healthy(&mut self, deadline: Duration) -> Outcome {
+    pub fn wait_healthy(&mut self, deadline: Duration) -> Result<()> {
         let url = self.page("health");
         let answered = eventually(deadline, || {
             let answer = http_client::get(&url);
@@ -262,12 +263,13 @@ impl Member {
             if !self.is_running() {
                 return Ok(false);
             }
-            Err(format!("{} is not healthy: {answer:?}", self.name))
+            let answer = answer.map_err(|error| format!("{error:#}"));
+            bail!("{} is not healthy: {answer:?}", self.name)
         });
         match answered {
             Ok(true) => Ok(()),
-            Ok(false) => Err(format!("{} has ended\n{}", self.name, self.log_tail())),
-            Err(why) => Err(format!("{why}\n{}", self.log_tail())),
+            Ok(false) => bail!("{} has ended\n{}", self.name, self.log_tail()),
+            Err(why) => bail!("{why:#}\n{}", self.log_tail()),
         }
     }
 
@@ -283,12 +285,18 @@ impl Member {
     }
 
     /// Sends SIGTERM and waits for the exit.
-    pub fn terminate(&mut self) -> Outcome<ExitStatus> {
+    pub fn terminate(&mut self) -> Result<ExitStatus> {
         let process = self.process.take();
-        let mut process = process.ok_or_else(|| format!("{} does not run", self.name))?;
+        let mut process = process.with_context(|| format!("{} does not run", self.name))?;
         process.signal("TERM")?;
         let ended = process.wait(TERMINATE_DEADLINE);
-        ended.map_err(|error| format!("{}, after SIGTERM: {error}\n{}", self.name, self.log_tail()))
+        ended.map_err(|error| {
+            anyhow!(
+                "{}, after SIGTERM: {error:#}\n{}",
+                self.name,
+                self.log_tail()
+            )
+        })
     }
 
     /// The last lines of its log, for error messages.
@@ -300,7 +308,7 @@ impl Member {
 }
 
 /// Asks the system for free ports.
-pub fn free_ports(count: usize) -> Outcome<Vec<u16>> {
+pub fn free_ports(count: usize) -> Result<Vec<u16>> {
     let listeners: Result<Vec<_>, _> = (0..count)
         .map(|_| TcpListener::bind("127.0.0.1:0"))
         .collect();
@@ -310,5 +318,5 @@ pub fn free_ports(count: usize) -> Outcome<Vec<u16>> {
             .map(|listener| Ok(listener.local_addr()?.port()));
         ports.collect()
     });
-    ports.map_err(|error| format!("cannot find free ports: {error}"))
+    ports.context("cannot find free ports")
 }

@@ -2,7 +2,9 @@
 
 use std::{fmt, process::ExitCode};
 
-use crate::workspace::{self, Outcome};
+use anyhow::{Result, bail};
+
+use crate::workspace;
 
 /// The result of a check, with its exit status.
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -35,7 +37,7 @@ impl fmt::Display for Conclusion {
 }
 
 /// Concludes from the parts of a workflow, which `parts` names. It passes only if there are some, and each has passed.
-pub fn conclude(all: &[Conclusion], parts: &str) -> Outcome {
+pub fn conclude(all: &[Conclusion], parts: &str) -> Result<()> {
     let count = |wanted| all.iter().filter(|one| **one == wanted).count();
     let (failed, not_tried) = (count(Conclusion::Failed), count(Conclusion::NotTried));
     let passed = count(Conclusion::Passed);
@@ -46,16 +48,16 @@ pub fn conclude(all: &[Conclusion], parts: &str) -> Outcome {
             Ok(())
         }
         (0, _) => workspace::skip(counts),
-        _ => Err(counts),
+        _ => bail!(counts),
     }
 }
 
 /// The exit status of the workflow of this process. Prints why, unless it has passed.
-pub fn exit_code(verb: &str, outcome: Outcome) -> ExitCode {
+pub fn exit_code(verb: &str, outcome: Result<()>) -> ExitCode {
     let (conclusion, why) = match (outcome, workspace::first_skip()) {
         (Ok(()), None) => return ExitCode::SUCCESS,
         (Ok(()), Some(why)) => (Conclusion::NotTried, format!("not all was tried: {why}")),
-        (Err(error), _) => (Conclusion::Failed, error),
+        (Err(error), _) => (Conclusion::Failed, format!("{error:#}")),
     };
     eprintln!("xtask {verb}: {why}");
     ExitCode::from(conclusion as u8)

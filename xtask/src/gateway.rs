@@ -2,12 +2,13 @@
 
 use std::io::BufRead;
 
+use anyhow::{Context, Result, bail};
 use base64::{Engine, prelude::BASE64_STANDARD};
 use serde_json::{Value, json};
 
 use crate::{
     http_client::{self, Body},
-    workspace::{Outcome, parsed},
+    workspace::parsed,
 };
 
 /// The gateway of one member.
@@ -33,14 +34,14 @@ impl Gateway {
     }
 
     /// Puts and returns the revision.
-    pub fn put(&self, key: &str, value: &str) -> Outcome<u64> {
+    pub fn put(&self, key: &str, value: &str) -> Result<u64> {
         let request = json!({ "key": encoded(key), "value": encoded(value) });
         let response = self.call("kv/put", &request)?;
         number(&response["header"]["revision"])
     }
 
     /// The value of `key`, read linearizably.
-    pub fn get(&self, key: &str) -> Outcome<Option<String>> {
+    pub fn get(&self, key: &str) -> Result<Option<String>> {
         let response = self.call("kv/range", &json!({ "key": encoded(key) }))?;
         match &response["kvs"][0] {
             Value::Null => Ok(None),
@@ -49,7 +50,7 @@ impl Gateway {
     }
 
     /// The ids that the member reports.
-    pub fn ids(&self) -> Outcome<Ids> {
+    pub fn ids(&self) -> Result<Ids> {
         let header = self.call("maintenance/status", &json!({}))?["header"].take();
         Ok(Ids {
             cluster: number(&header["cluster_id"])?,
@@ -58,7 +59,7 @@ impl Gateway {
     }
 
     /// Watches the keys from `key` up to `range_end`, starting at this revision.
-    pub fn watch(&self, key: &str, range_end: &str, revision: u64) -> Outcome<Watch> {
+    pub fn watch(&self, key: &str, range_end: &str, revision: u64) -> Result<Watch> {
         let request = json!({ "create_request": {
             "key": encoded(key), "range_end": encoded(range_end), "start_revision": revision
         } });
@@ -66,11 +67,11 @@ impl Gateway {
         Ok(Watch { responses })
     }
 
-    pub(crate) fn call(&self, method: &str, request: &Value) -> Outcome<Value> {
+    pub(crate) fn call(&self, method: &str, request: &Value) -> Result<Value> {
         let url = format!("{}{method}", self.base);
         let response = parsed(&http_client::post(&url, &request.to_string())?)?;
         match response["message"].as_str() {
-            Some(error) => Err(format!("{url}: {error}")),
+            Some(error) => bail!("{url}: {error}"),
             None => Ok(response),
         }
     }
@@ -83,16 +84,16 @@ pub struct Watch {
 
 impl Watch {
     /// Revision and value of each put in the next response.
-    pub fn puts(&mut self) -> Outcome<Vec<(u64, String)>> {
+    pub fn puts(&mut self) -> Result<Vec<(u64, String)>> {
         let mut line = String::new();
         match self.responses.read_line(&mut line) {
-            Ok(0) => return Err("the watch has ended".into()),
+            Ok(0) => bail!("the watch has ended"),
             Ok(_) => {}
-            Err(error) => return Err(format!("the watch broke off: {error}")),
+            Err(error) => bail!("the watch broke off: {error}"),
         }
         let response = parsed(&line)?;
         if response["result"].is_null() || response["result"]["canceled"] == true {
-            return Err(format!("the watch was refused: {response}"));
+            bail!("the watch was refused: {response}");
         }
         let events = response["result"]["events"].as_array();
         let puts = events.into_iter().flatten().map(|event| &event["kv"]);
@@ -106,15 +107,15 @@ fn encoded(text: &str) -> String {
     BASE64_STANDARD.encode(text)
 }
 
-fn decoded(value: &Value) -> Outcome<String> {
+fn decoded(value: &Value) -> Result<String> {
     let encoded = value.as_str().unwrap_or_default();
     let bytes = BASE64_STANDARD.decode(encoded);
     let text = bytes.map(|bytes| String::from_utf8_lossy(&bytes).into_owned());
-    text.map_err(|error| format!("`{encoded}` is not base64: {error}"))
+    text.with_context(|| format!("`{encoded}` is not base64"))
 }
 
 /// Numbers of 64 bits are strings in JSON.
-fn number(value: &Value) -> Outcome<u64> {
+fn number(value: &Value) -> Result<u64> {
     let number = value.as_str().and_then(|text| text.parse().ok());
-    number.ok_or_else(|| format!("{value} is not a number"))
+    number.with_context(|| format!("{value} is not a number"))
 }

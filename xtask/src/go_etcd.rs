@@ -9,7 +9,9 @@ use std::{
     process::Command,
 };
 
-use crate::workspace::{self, Outcome};
+use anyhow::{Context, Result, anyhow, bail};
+
+use crate::workspace;
 
 /// The release of the packages `etcd-server` and `etcd-client`.
 pub const DEBIAN: &str = "debian";
@@ -23,7 +25,7 @@ pub const CLIENTS: [&str; 2] = ["clientv3", "clientv3-3.5.0"];
 pub const MIXES: &str = "mixes";
 
 /// Builds the Go programs that CI runs. Each workflow builds what it needs anyway; this can run while Rust builds.
-pub fn build_for_ci() -> Outcome {
+pub fn build_for_ci() -> Result<()> {
     let [(release, before), _] = SUITE_RELEASES;
     for release in [COMPARED, release] {
         GoEtcd::obtain(release)?.etcdutl()?;
@@ -54,7 +56,7 @@ pub struct GoEtcd {
 
 impl GoEtcd {
     /// Gets a release. The first build takes about two minutes. The error says what is missing: Go or the network.
-    pub fn obtain(release: &'static str) -> Outcome<GoEtcd> {
+    pub fn obtain(release: &'static str) -> Result<GoEtcd> {
         let dir = workspace::folder(&format!("go-etcd/{release}"))?;
         let (etcd, etcdctl) = (dir.join("etcd"), dir.join("etcdctl"));
         if !(etcd.is_file() && etcdctl.is_file()) {
@@ -67,7 +69,7 @@ impl GoEtcd {
                         .map(drop)
                 }
             };
-            unpacked.map_err(|error| format!("no etcd {release}: {error}"))?;
+            unpacked.with_context(|| format!("no etcd {release}"))?;
         }
         let printed = workspace::output_of(workspace::program(&etcd).arg("--version"))?;
         match version_in(&printed) {
@@ -80,21 +82,18 @@ impl GoEtcd {
                     etcdctl,
                 })
             }
-            _ => Err(format!(
-                "{} is not etcd {release}: {printed}",
-                etcd.display()
-            )),
+            _ => bail!("{} is not etcd {release}: {printed}", etcd.display()),
         }
     }
 
     /// Builds `etcdutl`, if the Go module of this release names it.
-    pub fn etcdutl(&self) -> Outcome<PathBuf> {
+    pub fn etcdutl(&self) -> Result<PathBuf> {
         build_once(self.release, "etcdutl/v3", "etcdutl")
     }
 }
 
 /// Builds the program in `xtask/peers/NAME`, which runs one part of Go's etcd.
-pub fn build_peer(name: &str) -> Outcome<PathBuf> {
+pub fn build_peer(name: &str) -> Result<PathBuf> {
     let program = workspace::folder(&format!("go-etcd/{name}"))?.join(name);
     build(name, ".", &program)?;
     Ok(program)
@@ -110,7 +109,7 @@ pub fn suite_package(suite: &str) -> (String, &'static str) {
 }
 
 /// Builds the program of one of etcd's test suites in a folder.
-pub fn build_suite(release: &str, suite: &str, dir: &Path) -> Outcome<PathBuf> {
+pub fn build_suite(release: &str, suite: &str, dir: &Path) -> Result<PathBuf> {
     let program = dir.join(suite).with_extension("test");
     let (package, tags) = suite_package(suite);
     let mut build = go(&format!("etcd-{release}"), "test -c -o")?;
@@ -119,37 +118,37 @@ pub fn build_suite(release: &str, suite: &str, dir: &Path) -> Outcome<PathBuf> {
 }
 
 /// Builds etcd's own load generator.
-pub fn load_generator() -> Outcome<PathBuf> {
+pub fn load_generator() -> Result<PathBuf> {
     build_once("3.7.3", "v3/tools/benchmark", "benchmark")
 }
 
 /// Builds only the client of a release.
-pub fn build_etcdctl(release: &str) -> Outcome<PathBuf> {
+pub fn build_etcdctl(release: &str) -> Result<PathBuf> {
     build_once(release, "etcdctl/v3", "etcdctl")
 }
 
 /// Builds a package of a release of etcd, unless its program is there.
-fn build_once(release: &str, package: &str, name: &str) -> Outcome<PathBuf> {
+fn build_once(release: &str, package: &str, name: &str) -> Result<PathBuf> {
     let program = workspace::folder(&format!("go-etcd/{release}"))?.join(name);
     if !program.is_file() {
         // Other processes may build it as well, so it is renamed when it is complete.
         let unfinished = program.with_extension(std::process::id().to_string());
         let package = format!("go.etcd.io/etcd/{package}");
         build(&format!("etcd-{release}"), &package, &unfinished)?;
-        fs::rename(unfinished, &program).map_err(|error| format!("no {name}: {error}"))?;
+        fs::rename(unfinished, &program).with_context(|| format!("no {name}"))?;
     }
     Ok(program)
 }
 
 /// Builds a package with the Go module in `xtask/peers/MODULE`.
-fn build(module: &str, package: &str, program: &Path) -> Outcome {
+fn build(module: &str, package: &str, program: &Path) -> Result<()> {
     workspace::run(go(module, "build -o")?.arg(program).arg(package))
 }
 
 /// `go` with these words, in the Go module `xtask/peers/MODULE`.
-pub fn go(module: &str, words: &str) -> Outcome<Command> {
+pub fn go(module: &str, words: &str) -> Result<Command> {
     if !workspace::is_installed("go") {
-        return Err(format!("Go is not installed, so {module} cannot be built"));
+        bail!("Go is not installed, so {module} cannot be built");
     }
     let mut go = workspace::command(&format!("go {words}"));
     go.current_dir(workspace::root().join("xtask/peers").join(module));
@@ -165,10 +164,10 @@ fn version_in(printed: &str) -> Option<&str> {
 }
 
 /// Unpacks the programs from the Debian packages of this system.
-fn unpack_debian(dir: &Path) -> Outcome {
+fn unpack_debian(dir: &Path) -> Result<()> {
     let mut download = workspace::command("apt-get download etcd-server etcd-client");
     workspace::output_of(download.current_dir(dir))
-        .map_err(|error| format!("{error} (does `apt-get update` help?)"))?;
+        .map_err(|error| anyhow!("{error:#} (does `apt-get update` help?)"))?;
     let unpack =
         "for package in *.deb; do dpkg -x \"$package\" .; done; mv usr/bin/etcd usr/bin/etcdctl .";
     workspace::run(

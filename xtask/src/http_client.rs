@@ -6,7 +6,7 @@ use std::{
     time::Duration,
 };
 
-use crate::workspace::Outcome;
+use anyhow::{Context, Result, bail};
 
 /// Timeout of a connect, a read and a write.
 const DEADLINE: Duration = Duration::from_secs(10);
@@ -17,54 +17,58 @@ const RESPONSE_BYTES_MAX: u64 = 16 << 20;
 pub type Body = BufReader<Take<TcpStream>>;
 
 /// Body of the response to `GET url`. The status is ignored; only a failed connection is an error.
-pub fn get(url: &str) -> Outcome<String> {
+pub fn get(url: &str) -> Result<String> {
     text(url, request("GET", url, "")?)
 }
 
 /// Sends `GET url` and returns after the headers of the response, for a body that is no text.
-pub fn download(url: &str) -> Outcome<Body> {
+pub fn download(url: &str) -> Result<Body> {
     request("GET", url, "")
 }
 
 /// Body of the response to `POST url`, with the same errors as [`get`].
-pub fn post(url: &str, body: &str) -> Outcome<String> {
+pub fn post(url: &str, body: &str) -> Result<String> {
     text(url, open(url, body)?)
 }
 
 /// Sends `POST url` and returns after the headers of the response, for responses that do not end.
-pub fn open(url: &str, body: &str) -> Outcome<Body> {
+pub fn open(url: &str, body: &str) -> Result<Body> {
     request("POST", url, body)
 }
 
-fn text(url: &str, mut body: Body) -> Outcome<String> {
+fn text(url: &str, mut body: Body) -> Result<String> {
     let mut bytes = Vec::new();
     body.read_to_end(&mut bytes)
-        .map_err(|error| format!("{url}: {error}"))?;
+        .with_context(|| url.to_owned())?;
     Ok(String::from_utf8_lossy(&bytes).into_owned())
 }
 
-fn request(method: &str, url: &str, body: &str) -> Outcome<Body> {
-    let failed = |error: std::io::Error| format!("{method} {url}: {error}");
+fn request(method: &str, url: &str, body: &str) -> Result<Body> {
+    let failed = || format!("{method} {url}");
     let rest = url
         .strip_prefix("http://")
-        .ok_or_else(|| format!("{url} is not a plain HTTP URL"))?;
+        .with_context(|| format!("{url} is not a plain HTTP URL"))?;
     let (host, path) = rest.split_once('/').unwrap_or((rest, ""));
-    let address = host.parse().map_err(|error| format!("{url}: {error}"))?;
-    let mut stream = TcpStream::connect_timeout(&address, DEADLINE).map_err(failed)?;
-    stream.set_read_timeout(Some(DEADLINE)).map_err(failed)?;
-    stream.set_write_timeout(Some(DEADLINE)).map_err(failed)?;
+    let address = host.parse().with_context(|| url.to_owned())?;
+    let mut stream = TcpStream::connect_timeout(&address, DEADLINE).with_context(failed)?;
+    stream
+        .set_read_timeout(Some(DEADLINE))
+        .with_context(failed)?;
+    stream
+        .set_write_timeout(Some(DEADLINE))
+        .with_context(failed)?;
     // With HTTP/1.0 the body is not chunked and ends with the connection.
     let length = body.len();
     let request = format!(
         "{method} /{path} HTTP/1.0\r\nHost: {host}\r\nContent-Length: {length}\r\n\r\n{body}"
     );
-    stream.write_all(request.as_bytes()).map_err(failed)?;
+    stream.write_all(request.as_bytes()).with_context(failed)?;
     let mut response = BufReader::new(stream.take(RESPONSE_BYTES_MAX));
     let mut line = Vec::new();
     while line != b"\r\n" {
         line.clear();
-        if response.read_until(b'\n', &mut line).map_err(failed)? == 0 {
-            return Err(format!("{method} {url}: no response"));
+        if response.read_until(b'\n', &mut line).with_context(failed)? == 0 {
+            bail!("{method} {url}: no response");
         }
     }
     Ok(response)

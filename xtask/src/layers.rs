@@ -14,10 +14,8 @@ mod modules;
 
 use std::{collections::BTreeSet, fs};
 
-use xtask::{
-    arguments::Arguments,
-    workspace::{self, Outcome},
-};
+use anyhow::{Result, bail};
+use xtask::workspace;
 
 use self::modules::{Arrow, Modules};
 
@@ -122,8 +120,8 @@ const ORDERS: &[(&str, &str)] = &[
         "verify
         api layers nightly test_programs up
         traffic
-        cluster gateway go_etcd series
-        arguments conclusion http_client process scrape
+        cli cluster gateway go_etcd series
+        conclusion http_client process scrape
         workspace",
     ),
     (
@@ -160,7 +158,7 @@ const ORDERS: &[(&str, &str)] = &[
 /// refuses a dependency on a crate that depends on this one.
 const NEVER: &[(&str, &str)] = &[
     // Every workflow must first build this crate.
-    ("xtask", "syn tokio transport-core"),
+    ("xtask", "tokio transport-core"),
     // The tests of these crates use the kit, and its model must share no code with the store.
     ("testkit", "kvstore raft transport-http"),
     (
@@ -188,9 +186,7 @@ const NEVER: &[(&str, &str)] = &[
 const TOP_LEVEL: &str = "Cargo.lock Cargo.toml LICENSE README.md kvstore node-bin raft-node transport-core transport-http xtask";
 
 /// Checks all rules and prints every problem.
-pub fn layers(mut args: Arguments) -> Outcome {
-    let revision: Option<String> = args.option("--at")?;
-    args.end()?;
+pub fn layers(revision: Option<String>) -> Result<()> {
     let source = |path: &str| match &revision {
         Some(revision) => ask(&format!("git show {revision}:{path}")).ok(),
         None => fs::read_to_string(workspace::root().join(path)).ok(),
@@ -215,14 +211,14 @@ pub fn layers(mut args: Arguments) -> Outcome {
         problems.extend(place_problems(&ask("git ls-files")?));
         // No other build updates this file.
         let lock = "cargo update --workspace --locked --manifest-path xtask/fuzz/Cargo.toml";
-        problems.extend(ask(lock).err());
+        problems.extend(ask(lock).err().map(|error| format!("{error:#}")));
     }
     for problem in &problems {
         println!("layers: {problem}");
     }
     match problems.len() {
         0 => Ok(()),
-        count => Err(format!("{count} problem(s)")),
+        count => bail!("{count} problem(s)"),
     }
 }
 
@@ -326,7 +322,7 @@ fn place_problems(tracked: &str) -> Vec<String> {
 }
 
 /// Runs a command in the workspace's root and returns what it printed.
-fn ask(line: &str) -> Outcome<String> {
+fn ask(line: &str) -> Result<String> {
     workspace::output_of(&mut workspace::command(line))
 }
 

@@ -1,10 +1,11 @@
 //! `cargo xtask nightly [TEXT]`: runs the long workflows that have not passed on this commit, and prints a table of all.
 
+use anyhow::{Result, bail};
 use xtask::{
-    arguments::Arguments,
+    cli,
     conclusion::Conclusion,
     series::{Series, select},
-    workspace::{self, Outcome},
+    workspace,
 };
 
 /// The workflows with their arguments.
@@ -68,11 +69,10 @@ const RUNS: &[&str] = &[
 ];
 
 /// Runs those whose names contain TEXT, also after a failure.
-pub fn nightly(mut args: Arguments) -> Outcome {
-    let text = args.word().unwrap_or_default();
-    args.end()?;
+pub fn nightly(options: cli::Nightly) -> Result<()> {
+    let text = options.text.unwrap_or_default();
     if workspace::uses_test_builds() {
-        return Err("its results are about an optimised server, so unset SERVER_PROFILE".into());
+        bail!("its results are about an optimised server, so unset SERVER_PROFILE");
     }
     let series = Series::open("nightly")?;
     for name in select(RUNS, &text)? {

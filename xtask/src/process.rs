@@ -6,18 +6,20 @@ use std::{
     time::{Duration, Instant},
 };
 
-use crate::workspace::{self, Outcome};
+use anyhow::{Result, bail};
+
+use crate::workspace;
 
 /// Time between two checks.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Repeats a check until it succeeds. After the deadline it returns the last error.
-pub fn eventually<T>(deadline: Duration, mut check: impl FnMut() -> Outcome<T>) -> Outcome<T> {
+pub fn eventually<T>(deadline: Duration, mut check: impl FnMut() -> Result<T>) -> Result<T> {
     let begun = Instant::now();
     loop {
         match check() {
             Err(why) if begun.elapsed() > deadline => {
-                return Err(format!("{why}, also after {deadline:?}"));
+                bail!("{why:#}, also after {deadline:?}");
             }
             Err(_) => thread::sleep(POLL_INTERVAL),
             done => return done,
@@ -34,11 +36,11 @@ pub struct Process {
 
 impl Process {
     /// Starts a program.
-    pub fn start(command: &mut Command) -> Outcome<Process> {
+    pub fn start(command: &mut Command) -> Result<Process> {
         let name = command.get_program().to_string_lossy().into_owned();
         match command.spawn() {
             Ok(child) => Ok(Process { name, child }),
-            Err(error) => Err(format!("cannot run {name}: {error}")),
+            Err(error) => bail!("cannot run {name}: {error}"),
         }
     }
 
@@ -48,7 +50,7 @@ impl Process {
     }
 
     /// Sends a signal: `TERM`, `INT`, `STOP` or `CONT`.
-    pub fn signal(&self, name: &str) -> Outcome {
+    pub fn signal(&self, name: &str) -> Result<()> {
         workspace::run(&mut workspace::command(&format!(
             "kill -{name} {}",
             self.child.id()
@@ -56,11 +58,11 @@ impl Process {
     }
 
     /// Waits until it ends.
-    pub fn wait(&mut self, deadline: Duration) -> Outcome<ExitStatus> {
+    pub fn wait(&mut self, deadline: Duration) -> Result<ExitStatus> {
         eventually(deadline, || match self.child.try_wait() {
             Ok(Some(status)) => Ok(status),
-            Ok(None) => Err(format!("{} does not end", self.name)),
-            Err(error) => Err(format!("cannot wait for {}: {error}", self.name)),
+            Ok(None) => bail!("{} does not end", self.name),
+            Err(error) => bail!("cannot wait for {}: {error}", self.name),
         })
     }
 }

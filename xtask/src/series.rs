@@ -7,10 +7,12 @@ use std::{
     time::{Duration, Instant},
 };
 
+use anyhow::{Context, Result, bail};
+
 use crate::{
     conclusion::{self, Conclusion},
     process::Process,
-    workspace::{self, Outcome},
+    workspace,
 };
 
 /// Time between two lines of progress.
@@ -28,7 +30,7 @@ pub struct Series {
 
 impl Series {
     /// Opens `target/FOLDER/COMMIT`. With uncommitted changes, no earlier result counts.
-    pub fn open(folder: &str) -> Outcome<Series> {
+    pub fn open(folder: &str) -> Result<Series> {
         let commit = clean_commit()?;
         let folder = format!("{folder}/{}", commit.as_deref().unwrap_or("uncommitted"));
         if commit.is_none() {
@@ -37,8 +39,7 @@ impl Series {
         }
         Ok(Series {
             dir: workspace::folder(&folder)?,
-            program: env::current_exe()
-                .map_err(|error| format!("cannot find this program: {error}"))?,
+            program: env::current_exe().context("cannot find this program")?,
             commit,
         })
     }
@@ -60,7 +61,7 @@ impl Series {
     }
 
     /// Runs a workflow of this program with more arguments, and keeps its result. A failure of it is no error.
-    pub fn run(&self, name: &str, more: &[&Path]) -> Outcome {
+    pub fn run(&self, name: &str, more: &[&Path]) -> Result<()> {
         println!("== {name}");
         let (mut command, begun) = (workspace::program(&self.program), Instant::now());
         let log = self.file(name, "log");
@@ -68,14 +69,14 @@ impl Series {
         if self.commit.is_some() && clean_commit()? != self.commit {
             // The figures of a benchmark would count for the commit.
             let _ = fs::remove_file(self.file(name, "json"));
-            return Err(format!("the sources have changed while `{name}` ran"));
+            bail!("the sources have changed while `{name}` ran");
         }
         let result = format!("{} {}", conclusion as u8, begun.elapsed().as_secs());
         workspace::write(&self.file(name, "result"), result)
     }
 
     /// Prints the table of these workflows, and concludes from all of them. One that has not run is not tried.
-    pub fn conclude(&self, names: &[&str]) -> Outcome {
+    pub fn conclude(&self, names: &[&str]) -> Result<()> {
         println!(
             "\nThe output of each workflow is in {}.",
             self.dir.display()
@@ -92,15 +93,15 @@ impl Series {
 }
 
 /// The names that contain the text.
-pub fn select<'a>(names: &[&'a str], text: &str) -> Outcome<Vec<&'a str>> {
+pub fn select<'a>(names: &[&'a str], text: &str) -> Result<Vec<&'a str>> {
     let names = Vec::from_iter(names.iter().copied().filter(|name| name.contains(text)));
     match names.is_empty() {
-        true => Err(format!("no workflow contains `{text}`")),
+        true => bail!("no workflow contains `{text}`"),
         false => Ok(names),
     }
 }
 
-fn clean_commit() -> Outcome<Option<String>> {
+fn clean_commit() -> Result<Option<String>> {
     let ask = |line| workspace::output_of(&mut workspace::command(line));
     let changes = ask("git status --porcelain")?;
     let commit = ask("git rev-parse --short=8 HEAD")?;
@@ -108,7 +109,7 @@ fn clean_commit() -> Outcome<Option<String>> {
 }
 
 /// Runs a command with its output in a file, and prints the last line of it every minute.
-fn run(command: &mut Command, log: &Path) -> Outcome<Conclusion> {
+fn run(command: &mut Command, log: &Path) -> Result<Conclusion> {
     workspace::log_to(command, log)?;
     let mut process = Process::start(command)?;
     let begun = Instant::now();

@@ -16,11 +16,12 @@ use std::{
     time::{Duration, Instant},
 };
 
+use anyhow::{Result, bail, ensure};
 use serde_json::Value;
 use xtask::{
-    arguments::Arguments,
+    cli,
     process::Process,
-    workspace::{self, Outcome, Package, ensure},
+    workspace::{self, Package},
 };
 
 /// Number of programs that run at a time. Each also runs its own tests in parallel.
@@ -42,20 +43,23 @@ const CRASHES: [&str; 2] = ["tests::crashes::", "sim::"];
 const ALONE: &str = "node-bin/tests/heartbeats.rs";
 
 /// Runs the tests of a crate or of all, and of these the ones whose names contain the filter.
-pub fn test(mut args: Arguments) -> Outcome {
-    let fast = args.flag("--fast");
-    let first = args.word();
+pub fn test(options: cli::Test) -> Result<()> {
+    let fast = options.fast;
+    let first = options.package;
     let all = workspace::packages(&workspace::root())?;
     let wanted = first.as_deref().map(|word| word.trim_end_matches('/'));
     let package = all
         .iter()
         .find(|package| [Some(&*package.name), Some(&*package.folder)].contains(&wanted));
     let filter = if package.is_some() {
-        args.word()
+        options.filter
     } else {
+        ensure!(
+            options.filter.is_none(),
+            "the first of two words must name a crate"
+        );
         first
     };
-    args.end()?;
 
     let (packages, targets) = selection(package, fast);
     let build = format!("test --no-run {packages}{targets}");
@@ -97,13 +101,13 @@ pub fn test(mut args: Arguments) -> Outcome {
     let failed = failed.inspect(|failure| println!("{}", failure.report));
     let failed: Vec<&str> = failed.map(|failure| &*failure.name).collect();
     if !failed.is_empty() {
-        return Err(format!("failed: {}", failed.join(", ")));
+        bail!("failed: {}", failed.join(", "));
     }
     let counts = || results.iter().flatten();
     let passed: usize = counts().map(|counts| counts.passed).sum();
     let skipped: usize = counts().map(|counts| counts.skipped).sum();
     if let (0, Some(filter)) = (passed + skipped, filter) {
-        return Err(format!("no test has `{filter}` in its name"));
+        bail!("no test has `{filter}` in its name");
     }
     let seconds = begun.elapsed().as_secs();
     println!("{passed} tests passed in {seconds} s");
@@ -219,7 +223,7 @@ impl Program {
                 Ok(Counts { passed, skipped })
             }
             Err(problem) => {
-                println!("{seconds:6.1} s  {}: failed: {problem}", self.name);
+                println!("{seconds:6.1} s  {}: failed: {problem:#}", self.name);
                 let report = output[output.find("\nfailures:\n").unwrap_or(0)..].into();
                 Err(Failure {
                     name: self.name,
@@ -229,10 +233,11 @@ impl Program {
         }
     }
 
-    fn status(&mut self) -> Outcome {
+    fn status(&mut self) -> Result<()> {
         workspace::log_to(self.command.stdin(Stdio::null()), &self.log)?;
         let status = Process::start(&mut self.command)?.wait(DEADLINE)?;
-        ensure(status.success(), || status.to_string())
+        ensure!(status.success(), "{status}");
+        Ok(())
     }
 }
 

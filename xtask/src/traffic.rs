@@ -77,7 +77,7 @@ fn run(gateway: &Gateway, number: usize, is_over: &AtomicBool) {
             if round % ROUNDS[1] == 0 {
                 gateway.call("lease/grant", &json!({ "TTL": 60 }))?;
             }
-            Ok::<_, String>(())
+            anyhow::Ok(())
         };
         let wave = (begun.elapsed().as_secs_f64() / 18.0 + 2.0 * number as f64).sin();
         sleep(step().map_or(RETRY_PAUSE, |()| {

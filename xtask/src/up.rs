@@ -10,19 +10,20 @@ use std::{
     time::{Duration, Instant},
 };
 
+use anyhow::{Context, Result, bail, ensure};
 use signal_hook::{
     consts::{SIGINT, SIGTERM},
     iterator::Signals,
 };
 use xtask::{
-    arguments::Arguments,
+    cli,
     cluster::{Cluster, Member},
     gateway::Gateway,
     http_client,
     process::eventually,
     scrape,
     traffic::Traffic,
-    workspace::{self, Outcome, ensure},
+    workspace,
 };
 
 const MEMBERS: usize = 3;
@@ -34,10 +35,9 @@ const CONSOLE_DEADLINE: Duration = Duration::from_secs(60);
 const BACKUP_DEADLINE: Duration = Duration::from_secs(60);
 
 /// Runs the workflow. If it fails, it keeps the logs.
-pub fn up(mut args: Arguments) -> Outcome {
-    let (checks, release) = (args.flag("--check"), args.flag("--release"));
-    let (has_load, has_backup) = (args.flag("--load"), args.flag("--backup"));
-    args.end()?;
+pub fn up(options: cli::Up) -> Result<()> {
+    let (checks, release) = (options.check, options.release);
+    let (has_load, has_backup) = (options.load, options.backup);
     println!("building the server; the first time this takes some minutes");
     let server = workspace::build_server_with(if release { "release" } else { "dev" })?;
     let begun = Instant::now();
@@ -69,14 +69,14 @@ pub fn up(mut args: Arguments) -> Outcome {
         print_stream_request(cluster)?;
         println!("\nCtrl-C stops them.");
         let signals = Signals::new([SIGINT, SIGTERM]);
-        let mut signals = signals.map_err(|error| format!("cannot wait for Ctrl-C: {error}"))?;
+        let mut signals = signals.context("cannot wait for Ctrl-C")?;
         signals.forever().next();
         Ok(())
     })
 }
 
 /// Lets a member back up to a folder beside its data. Returns the URL.
-fn back_up(member: &mut Member) -> Outcome<String> {
+fn back_up(member: &mut Member) -> Result<String> {
     let folder = member.data_dir.with_file_name("backup");
     workspace::create_dir(&folder)?;
     let url = format!("file://{}", folder.display());
@@ -88,17 +88,18 @@ fn back_up(member: &mut Member) -> Outcome<String> {
 }
 
 /// Waits until the backup covers something, verifies it, and prints commands for it.
-fn print_backup(server: &Path, url: &str, member: &Member) -> Outcome {
+fn print_backup(server: &Path, url: &str, member: &Member) -> Result<()> {
     eventually(BACKUP_DEADLINE, || {
         let covered = member.metric("node_bin_backup_covered_timestamp_seconds");
-        ensure(covered > Some(0.0), || "the backup covers nothing".into())
+        ensure!(covered > Some(0.0), "the backup covers nothing");
+        Ok(())
     })?;
     let run =
         |words: &[&str]| workspace::output_of(workspace::program(server).arg("backup").args(words));
     let table = run(&["list", url])?;
     let row = table.lines().find(|row| row.contains(" to "));
     let history = row.and_then(|row| row.split_whitespace().nth(1));
-    let history = history.ok_or_else(|| format!("the backup has no base:\n{table}"))?;
+    let history = history.with_context(|| format!("the backup has no base:\n{table}"))?;
     run(&["verify", url, history])?;
     let server = server.display();
     println!(
@@ -112,15 +113,16 @@ fn print_backup(server: &Path, url: &str, member: &Member) -> Outcome {
 }
 
 /// Puts a key at each member and reads it at all members.
-fn put_and_get(gateways: &[Gateway]) -> Outcome {
+fn put_and_get(gateways: &[Gateway]) -> Result<()> {
     for (writer, gateway) in gateways.iter().enumerate() {
         let (key, value) = (format!("up/{writer}"), format!("put via member {writer}"));
         gateway.put(&key, &value)?;
         for (reader, gateway) in gateways.iter().enumerate() {
             let found = gateway.get(&key)?;
-            ensure(found.as_ref() == Some(&value), || {
-                format!("{key}, {value}, reads {found:?} via member {reader}")
-            })?;
+            ensure!(
+                found.as_ref() == Some(&value),
+                "{key}, {value}, reads {found:?} via member {reader}"
+            );
         }
     }
     println!("all members return the keys that were put at each of them");
@@ -128,7 +130,7 @@ fn put_and_get(gateways: &[Gateway]) -> Outcome {
 }
 
 /// Opens a watch at each member. It must report the earlier puts, and a new one at the next member.
-fn watch(gateways: &[Gateway]) -> Outcome {
+fn watch(gateways: &[Gateway]) -> Result<()> {
     for (watched, gateway) in gateways.iter().enumerate() {
         let value = format!("seen via member {watched}");
         let mut watch = gateway.watch("up/", "up0", 1)?;
@@ -138,7 +140,7 @@ fn watch(gateways: &[Gateway]) -> Outcome {
             events.extend(watch.puts()?);
         }
         if events.len() != gateways.len() + watched + 1 || !events.is_sorted() {
-            return Err(format!("a watch via member {watched} saw {events:?}"));
+            bail!("a watch via member {watched} saw {events:?}");
         }
     }
     println!("a watch at each member reports earlier puts and new ones at another member");
@@ -173,11 +175,11 @@ fn gateway_request(cluster: &Cluster) -> String {
 }
 
 /// Runs [`gateway_request`].
-fn check_gateway(cluster: &Cluster) -> Outcome {
+fn check_gateway(cluster: &Cluster) -> Result<()> {
     let answers =
         workspace::output_of(workspace::program("sh").args(["-c", &gateway_request(cluster)]))?;
     if !answers.contains("\"value\":\"aGVsbG8=\"") {
-        return Err(format!("a put at the JSON gateway was not read: {answers}"));
+        bail!("a put at the JSON gateway was not read: {answers}");
     }
     println!("a put at the JSON gateway of one member was read at that of another");
     Ok(())
@@ -185,7 +187,7 @@ fn check_gateway(cluster: &Cluster) -> Outcome {
 
 /// Prints how to read the stream between two followers. The receiving one must be stopped first, because it would
 /// reconnect and take its stream back.
-fn print_stream_request(cluster: &mut Cluster) -> Outcome {
+fn print_stream_request(cluster: &mut Cluster) -> Result<()> {
     let leader = cluster.leader()?;
     let [asked, ended] = [1, 2].map(|next| &cluster.members[(leader + next) % MEMBERS]);
     let asked_ids = Gateway::new(&asked.client_url).ids()?;
@@ -206,7 +208,7 @@ fn print_stream_request(cluster: &mut Cluster) -> Outcome {
 }
 
 /// Checks that every member has both streams to every other member and has sent bytes on them.
-fn check_streams(cluster: &Cluster) -> Outcome {
+fn check_streams(cluster: &Cluster) -> Result<()> {
     eventually(STREAMS_DEADLINE, || {
         cluster.members.iter().try_for_each(has_streams)
     })?;
@@ -218,28 +220,29 @@ fn has_streams(
     Member {
         name, client_url, ..
     }: &Member,
-) -> Outcome {
+) -> Result<()> {
     let scrape = http_client::get(&format!("{client_url}/metrics"))?;
     let sum = |metric| scrape::sum(&scrape, metric).unwrap_or_default();
     let (attached, expected) = (sum("rafthttp_stream_attached"), 2 * (MEMBERS - 1));
-    ensure(attached == expected as f64, || {
-        format!("{name} has {attached} outgoing streams attached, not {expected}")
-    })?;
+    ensure!(
+        attached == expected as f64,
+        "{name} has {attached} outgoing streams attached, not {expected}"
+    );
     // Sent link heartbeats count for their receiver. Received ones count for no member, so two followers may have
     // received nothing from each other.
     let sent = scrape::select(&scrape, "etcd_network_peer_sent_bytes_total");
     let carried = sent.filter(|sample| sample.value > 0.0).count();
     if carried != MEMBERS - 1 {
-        return Err(format!("{name} has sent bytes to {carried} other members"));
+        bail!("{name} has sent bytes to {carried} other members");
     }
     if sum("etcd_network_peer_received_bytes_total") <= 0.0 {
-        return Err(format!("{name} has received no bytes"));
+        bail!("{name} has received no bytes");
     }
     Ok(())
 }
 
 /// Checks that the console has the numbers of every member, and that they show the load.
-fn check_console(cluster: &Cluster, has_load: bool) -> Outcome {
+fn check_console(cluster: &Cluster, has_load: bool) -> Result<()> {
     let url = format!("{}/console/data", cluster.members[0].client_url);
     eventually(CONSOLE_DEADLINE, || {
         let text = http_client::get(&url)?;
@@ -248,23 +251,22 @@ fn check_console(cluster: &Cluster, has_load: bool) -> Outcome {
             let numbers = &data["members"][at]["numbers"];
             numbers.is_object() && (!has_load || numbers["requests"].as_f64() > Some(1.0))
         };
-        ensure((0..MEMBERS).all(is_shown), || {
-            format!("the console shows {text}")
-        })
+        ensure!((0..MEMBERS).all(is_shown), "the console shows {text}");
+        Ok(())
     })?;
     println!("the console shows every member");
     Ok(())
 }
 
-fn terminate(cluster: &mut Cluster) -> Outcome {
+fn terminate(cluster: &mut Cluster) -> Result<()> {
     for member in &mut cluster.members {
         let status = member.terminate()?;
         if !status.success() {
-            return Err(format!(
+            bail!(
                 "{} exited with {status} after SIGTERM\n{}",
                 member.name,
                 member.log_tail()
-            ));
+            );
         }
     }
     println!("every member exited with 0 after SIGTERM");

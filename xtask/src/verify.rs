@@ -2,11 +2,8 @@
 
 use std::{collections::BTreeSet, time::Instant};
 
-use xtask::{
-    arguments::Arguments,
-    cluster,
-    workspace::{self, Outcome},
-};
+use anyhow::{Result, bail};
+use xtask::{cli, cluster, workspace};
 
 use crate::{layers, test_programs};
 
@@ -20,9 +17,7 @@ const LIGHT_BUILDS: [(&str, &str); 2] = [
 const LIGHT_CRATES_MAX: usize = 140;
 
 /// Runs all checks, with `--no-tests` all but the tests. Changes no file.
-pub fn verify(mut args: Arguments) -> Outcome {
-    let skips_tests = args.flag("--no-tests");
-    args.end()?;
+pub fn verify(skips_tests: bool) -> Result<()> {
     let lints = "clippy --workspace --all-targets --all-features --quiet -- -D warnings";
     // Not `--bins`: a program with the name of a library would overwrite its pages.
     let programs = "--bin codegen --bin simulator --bin workflows";
@@ -37,7 +32,7 @@ pub fn verify(mut args: Arguments) -> Outcome {
             workspace::run(check.env("RUSTDOCFLAGS", "-D warnings"))
         })?;
     }
-    timed("layers", || layers::layers("".into()))?;
+    timed("layers", || layers::layers(None))?;
     timed("planted bugs", || {
         workspace::run(workspace::command("git apply --check").args(workspace::planted_bugs()?))
     })?;
@@ -48,24 +43,21 @@ pub fn verify(mut args: Arguments) -> Outcome {
     if skips_tests {
         return Ok(());
     }
-    timed("tests", || test_programs::test("".into()))
+    timed("tests", || test_programs::test(cli::Test::default()))
 }
 
 /// Checks these crates, or all published ones, each by itself: in the workspace, a crate may use a feature that only
 /// another one asks for. With `--minimal` their default features are off. `--light` checks the light builds instead, and
 /// `--abort` one with `panic = "abort"`.
-pub fn alone(mut args: Arguments) -> Outcome {
-    if args.flag("--abort") {
-        args.end()?;
+pub fn alone(options: cli::Alone) -> Result<()> {
+    if options.abort {
         return aborting_build();
     }
-    if args.flag("--light") {
-        args.end()?;
+    if options.light {
         return light_builds();
     }
-    let minimal = args.flag("--minimal").then_some("--no-default-features");
-    let mut names: Vec<String> = std::iter::from_fn(|| args.word()).collect();
-    args.end()?;
+    let minimal = options.minimal.then_some("--no-default-features");
+    let mut names = options.crates;
     if names.is_empty() {
         let all = workspace::packages(&workspace::root())?.into_iter();
         names.extend(
@@ -85,16 +77,14 @@ pub fn alone(mut args: Arguments) -> Outcome {
 }
 
 /// Checks that the light builds are small, compile, and refuse unusual certificates with the cause.
-fn light_builds() -> Outcome {
+fn light_builds() -> Result<()> {
     for (name, features) in LIGHT_BUILDS {
         let build = format!("--package {name} --no-default-features --features {features}");
         let tree = format!("cargo tree {build} --edges normal,build --prefix none");
         let count = crates_in(&workspace::output_of(&mut workspace::command(&tree))?);
         println!("{name} with {features} needs {count} crates");
         if count > LIGHT_CRATES_MAX {
-            return Err(format!(
-                "the limit is {LIGHT_CRATES_MAX} crates; `{tree}` lists them"
-            ));
+            bail!("the limit is {LIGHT_CRATES_MAX} crates; `{tree}` lists them");
         }
         let mut lints = workspace::cargo(&format!("clippy --quiet {build} -- -D warnings"));
         timed(name, || workspace::run(&mut lints))?;
@@ -106,7 +96,7 @@ fn light_builds() -> Outcome {
 }
 
 /// Checks that a replica names the cause of its end, although that ends the process.
-fn aborting_build() -> Outcome {
+fn aborting_build() -> Result<()> {
     let mut build = workspace::cargo(
         "build --package raft-node-replica --example abort --config profile.dev.panic='abort'",
     );
@@ -118,10 +108,13 @@ fn aborting_build() -> Outcome {
     // `cargo clean` deletes what is left.
     let _ = std::fs::remove_dir_all(dir);
     match ended {
-        Err(why) if why.contains("SIGABRT") && why.contains("the planted cause") => Ok(()),
-        ended => Err(format!(
-            "the replica does not abort with its cause: {ended:?}"
-        )),
+        Err(why)
+            if format!("{why:#}").contains("SIGABRT")
+                && format!("{why:#}").contains("the planted cause") =>
+        {
+            Ok(())
+        }
+        ended => bail!("the replica does not abort with its cause: {ended:?}"),
     }
 }
 
@@ -132,8 +125,7 @@ fn crates_in(tree: &str) -> usize {
 }
 
 /// Formats, and applies the fixes that lints suggest.
-pub fn fix(args: Arguments) -> Outcome {
-    args.end()?;
+pub fn fix() -> Result<()> {
     let lints =
         "clippy --workspace --all-targets --all-features --fix --allow-dirty --allow-staged";
     workspace::run(&mut workspace::cargo(lints))?;
@@ -141,7 +133,7 @@ pub fn fix(args: Arguments) -> Outcome {
 }
 
 /// Runs a step and prints how long it took.
-fn timed(name: &str, step: impl FnOnce() -> Outcome) -> Outcome {
+fn timed(name: &str, step: impl FnOnce() -> Result<()>) -> Result<()> {
     let begun = Instant::now();
     println!("== {name}");
     step()?;

@@ -11,10 +11,8 @@ use std::{
     sync::OnceLock,
 };
 
+use anyhow::{Context, Result, bail};
 use serde_json::Value;
-
-/// Result of a workflow. The error is a message for the user.
-pub type Outcome<T = ()> = Result<T, String>;
 
 /// The words with which cargo builds an optimised simulator.
 pub const BUILD_SIMULATOR: &str = "build --profile simulation --package simulator";
@@ -31,11 +29,6 @@ pub const WORKSPACE_FEATURES: &str =
 
 /// Why this process has first skipped a check.
 static FIRST_SKIP: OnceLock<String> = OnceLock::new();
-
-/// Fails with this message unless the condition holds.
-pub fn ensure(holds: bool, why: impl FnOnce() -> String) -> Outcome {
-    if holds { Ok(()) } else { Err(why()) }
-}
 
 /// The workspace's root folder.
 pub fn root() -> PathBuf {
@@ -54,61 +47,61 @@ pub fn target() -> PathBuf {
 }
 
 /// A new folder in the target directory.
-pub fn folder(name: &str) -> Outcome<PathBuf> {
+pub fn folder(name: &str) -> Result<PathBuf> {
     let path = target().join(name);
     create_dir(&path).map(|()| path)
 }
 
 /// Creates a folder, and those above it.
-pub fn create_dir(path: &Path) -> Outcome {
-    fs::create_dir_all(path).map_err(|error| format!("cannot create {}: {error}", path.display()))
+pub fn create_dir(path: &Path) -> Result<()> {
+    fs::create_dir_all(path).with_context(|| format!("cannot create {}", path.display()))
 }
 
 /// Deletes a folder with all in it.
-pub fn remove_dir(path: &Path) -> Outcome {
-    fs::remove_dir_all(path).map_err(|error| format!("cannot remove {}: {error}", path.display()))
+pub fn remove_dir(path: &Path) -> Result<()> {
+    fs::remove_dir_all(path).with_context(|| format!("cannot remove {}", path.display()))
 }
 
 /// Creates a file, or empties it.
-pub fn create(path: &Path) -> Outcome<File> {
-    File::create(path).map_err(|error| format!("cannot write {}: {error}", path.display()))
+pub fn create(path: &Path) -> Result<File> {
+    File::create(path).with_context(|| format!("cannot write {}", path.display()))
 }
 
 /// Sends the stdout and the stderr of a command to a new file.
-pub fn log_to(command: &mut Command, log: &Path) -> Outcome {
+pub fn log_to(command: &mut Command, log: &Path) -> Result<()> {
     let file = create(log)?;
-    let shared = file.try_clone().map_err(|error| error.to_string())?;
+    let shared = file.try_clone()?;
     command.stdout(shared).stderr(file);
     Ok(())
 }
 
 /// Writes a file.
-pub fn write(path: &Path, bytes: impl AsRef<[u8]>) -> Outcome {
-    fs::write(path, bytes).map_err(|error| format!("cannot write {}: {error}", path.display()))
+pub fn write(path: &Path, bytes: impl AsRef<[u8]>) -> Result<()> {
+    fs::write(path, bytes).with_context(|| format!("cannot write {}", path.display()))
 }
 
 /// Reads a file, with replacements for bytes that are no UTF-8.
-pub fn read(path: &Path) -> Outcome<String> {
+pub fn read(path: &Path) -> Result<String> {
     match fs::read(path) {
         Ok(bytes) => Ok(String::from_utf8_lossy(&bytes).into_owned()),
-        Err(error) => Err(format!("cannot read {}: {error}", path.display())),
+        Err(error) => bail!("cannot read {}: {error}", path.display()),
     }
 }
 
 /// Parses a JSON document.
-pub fn parsed(json: &str) -> Outcome<Value> {
-    serde_json::from_str(json).map_err(|error| format!("`{json}` is not JSON: {error}"))
+pub fn parsed(json: &str) -> Result<Value> {
+    serde_json::from_str(json).with_context(|| format!("`{json}` is not JSON"))
 }
 
 /// Copies the files that git knows from the workspace, or from a copy of it. Equal files keep their time, so that cargo
 /// does not build them again.
-pub fn copy_sources(from: &Path, to: &Path) -> Outcome {
-    let cannot = |error| format!("cannot copy the sources to {}: {error}", to.display());
+pub fn copy_sources(from: &Path, to: &Path) -> Result<()> {
+    let cannot = || format!("cannot copy the sources to {}", to.display());
     for name in output_of(&mut command("git ls-files"))?.lines() {
         let (source, copy) = (from.join(name), to.join(name));
-        if fs::read(&copy).ok() != Some(fs::read(&source).map_err(cannot)?) {
-            fs::create_dir_all(copy.parent().unwrap_or(to)).map_err(cannot)?;
-            fs::copy(source, copy).map_err(cannot)?;
+        if fs::read(&copy).ok() != Some(fs::read(&source).with_context(cannot)?) {
+            fs::create_dir_all(copy.parent().unwrap_or(to)).with_context(cannot)?;
+            fs::copy(source, copy).with_context(cannot)?;
         }
     }
     Ok(())
@@ -131,7 +124,7 @@ pub struct Package {
 }
 
 /// The members of the workspace in this folder, nested ones too.
-pub fn packages(root: &Path) -> Outcome<Vec<Package>> {
+pub fn packages(root: &Path) -> Result<Vec<Package>> {
     let metadata = output_of(cargo("metadata --no-deps --format-version 1").current_dir(root))?;
     let metadata: Value = serde_json::from_str(&metadata).unwrap_or_default();
     let package = |json: &Value| {
@@ -155,11 +148,11 @@ pub fn packages(root: &Path) -> Outcome<Vec<Package>> {
     let packages = metadata["packages"].as_array();
     packages
         .and_then(|packages| packages.iter().map(package).collect())
-        .ok_or_else(|| "cannot read the output of `cargo metadata`".into())
+        .context("cannot read the output of `cargo metadata`")
 }
 
 /// The patches that plant bugs for the simulator to find.
-pub fn planted_bugs() -> Outcome<Vec<PathBuf>> {
+pub fn planted_bugs() -> Result<Vec<PathBuf>> {
     let names = output_of(&mut command("git ls-files xtask/simulator/planted"))?;
     Ok(names.lines().map(|name| root().join(name)).collect())
 }
@@ -170,9 +163,9 @@ pub fn in_ci() -> bool {
 }
 
 /// Notes that a check is skipped: the workflow goes on, and ends as not tried. In CI this is an error.
-pub fn skip(why: String) -> Outcome {
+pub fn skip(why: String) -> Result<()> {
     if in_ci() {
-        return Err(why);
+        bail!(why);
     }
     eprintln!("skipped: {why}");
     FIRST_SKIP.get_or_init(|| why);
@@ -185,8 +178,10 @@ pub fn first_skip() -> Option<&'static String> {
 }
 
 /// Returns what a check needs. If it is missing, this is a [`skip`].
-pub fn or_skip<T>(needed: Outcome<T>) -> Outcome<Option<T>> {
-    needed.map(Some).or_else(|why| skip(why).map(|()| None))
+pub fn or_skip<T>(needed: Result<T>) -> Result<Option<T>> {
+    needed
+        .map(Some)
+        .or_else(|why| skip(format!("{why:#}")).map(|()| None))
 }
 
 /// A command line without quotes, to run in the workspace's root.
@@ -221,28 +216,28 @@ pub fn program(path: impl AsRef<OsStr>) -> Command {
 }
 
 /// Runs `command` and shows its output. An exit code other than 0 is an error.
-pub fn run(command: &mut Command) -> Outcome {
+pub fn run(command: &mut Command) -> Result<()> {
     match command.status() {
         Ok(status) if status.success() => Ok(()),
-        Ok(status) => Err(format!("`{}` failed: {status}", shown(command))),
-        Err(error) => Err(format!("cannot run `{}`: {error}", shown(command))),
+        Ok(status) => bail!("`{}` failed: {status}", shown(command)),
+        Err(error) => bail!("cannot run `{}`: {error}", shown(command)),
     }
 }
 
 /// Runs `command` and returns its stdout. If it fails, the error contains its stderr.
-pub fn output_of(command: &mut Command) -> Outcome<String> {
+pub fn output_of(command: &mut Command) -> Result<String> {
     let output = command.stdin(Stdio::null()).output();
-    let output = output.map_err(|error| format!("cannot run `{}`: {error}", shown(command)))?;
+    let output = output.with_context(|| format!("cannot run `{}`", shown(command)))?;
     if output.status.success() {
         return Ok(String::from_utf8_lossy(&output.stdout).into_owned());
     }
     let stderr = String::from_utf8_lossy(&output.stderr);
-    Err(format!(
+    bail!(
         "`{}` failed: {}: {}",
         shown(command),
         output.status,
         stderr.trim()
-    ))
+    )
 }
 
 fn shown(command: &Command) -> String {
@@ -267,7 +262,7 @@ pub fn is_installed(program: &str) -> bool {
 /// builds again what the other has built.
 ///
 /// With `XTASK_BUILT` set, the program is taken as it is. CI builds once, and then no step waits for cargo's lock.
-pub fn build(program: &str) -> Outcome<PathBuf> {
+pub fn build(program: &str) -> Result<PathBuf> {
     if env::var_os("XTASK_BUILT").is_some() {
         return Ok(target().join("debug").join(program));
     }
@@ -283,7 +278,7 @@ pub fn uses_test_builds() -> bool {
 }
 
 /// Builds only the server, with its default features and this profile of cargo, unless [`uses_test_builds`].
-pub fn build_server_with(profile: &str) -> Outcome<PathBuf> {
+pub fn build_server_with(profile: &str) -> Result<PathBuf> {
     if uses_test_builds() {
         return build("node-bin");
     }
@@ -292,26 +287,26 @@ pub fn build_server_with(profile: &str) -> Outcome<PathBuf> {
 }
 
 /// Builds the server for a workflow that checks it.
-pub fn build_server() -> Outcome<PathBuf> {
+pub fn build_server() -> Result<PathBuf> {
     build_server_with("release")
 }
 
 /// The program of `--server`, or else [`build_server`].
-pub fn given_or_built_server(given: Option<impl AsRef<Path>>) -> Outcome<PathBuf> {
+pub fn given_or_built_server(given: Option<impl AsRef<Path>>) -> Result<PathBuf> {
     let Some(path) = given else {
         return build_server();
     };
     // Members run in another folder.
-    std::path::absolute(&path).map_err(|error| format!("{}: {error}", path.as_ref().display()))
+    std::path::absolute(&path).with_context(|| path.as_ref().display().to_string())
 }
 
 /// Builds the server for a workflow that measures it.
-pub fn build_measured_server() -> Outcome<PathBuf> {
+pub fn build_measured_server() -> Result<PathBuf> {
     build_server_with("dist")
 }
 
 /// Builds the simulator and returns its path. It is optimised, unless [`uses_test_builds`].
-pub fn build_simulator() -> Outcome<PathBuf> {
+pub fn build_simulator() -> Result<PathBuf> {
     match uses_test_builds() {
         true => build("simulator"),
         false => executable(&mut cargo(BUILD_SIMULATOR), "simulator"),
@@ -319,7 +314,7 @@ pub fn build_simulator() -> Outcome<PathBuf> {
 }
 
 /// Builds a bench target and returns the path of its program. It is optimised, unless [`uses_test_builds`].
-pub fn build_bench(package: &str, name: &str) -> Outcome<PathBuf> {
+pub fn build_bench(package: &str, name: &str) -> Result<PathBuf> {
     let how = match uses_test_builds() {
         true => "--profile test --workspace --all-features".into(),
         false => format!("--profile dist --package {package}"),
@@ -331,18 +326,18 @@ pub fn build_bench(package: &str, name: &str) -> Outcome<PathBuf> {
 }
 
 /// Runs a build and returns the path of the program with this name.
-pub fn executable(build: &mut Command, name: &str) -> Outcome<PathBuf> {
+pub fn executable(build: &mut Command, name: &str) -> Result<PathBuf> {
     let artifacts = artifacts(build)?;
     let mut named = artifacts
         .iter()
         .filter(|artifact| artifact["target"]["name"] == name);
     let path = named.find_map(|artifact| artifact["executable"].as_str());
     path.map(Into::into)
-        .ok_or_else(|| format!("`{}` has not built {name}", shown(build)))
+        .with_context(|| format!("`{}` has not built {name}", shown(build)))
 }
 
 /// Runs a build and returns what cargo tells about each part of it.
-pub fn artifacts(build: &mut Command) -> Outcome<Vec<Value>> {
+pub fn artifacts(build: &mut Command) -> Result<Vec<Value>> {
     build
         .arg("--message-format=json-render-diagnostics")
         .stderr(Stdio::inherit());

@@ -13,12 +13,24 @@ fn without_a_verb_it_knows_all_of_them_are_listed() {
         let output = xtask(args);
         assert_eq!(output.status.code(), Some(2), "{args:?}");
         let list = String::from_utf8(output.stderr).unwrap();
-        for verb in ["up", "test", "layers"] {
+        for verb in ["up", "test", "layers", "simulate", "crash", "dist"] {
             assert!(list.contains(&format!("\n  {verb} ")), "{list}");
         }
-        for (verb, help) in xtask::WORKFLOWS {
-            assert!(list.contains(verb) && list.contains(help), "{list}");
-        }
+    }
+}
+
+#[test]
+fn help_builds_nothing() {
+    for verb in ["codegen", "simulate", "bench storms", "interop tls"] {
+        let mut xtask = Command::new(env!("CARGO_BIN_EXE_xtask"));
+        xtask.env("CARGO", "false").env_remove("XTASK_BUILT");
+        let output = xtask.args(verb.split(' ')).arg("--help").output().unwrap();
+        assert!(output.status.success(), "{verb}");
+        assert!(
+            String::from_utf8(output.stdout)
+                .unwrap()
+                .contains("Needs: ")
+        );
     }
 }
 
@@ -29,6 +41,7 @@ fn arguments_that_a_verb_does_not_take_are_refused() {
         ["up", "--now"],
         ["layers", "all"],
         ["api", "all"],
+        ["soak", "all"],
     ] {
         let output = xtask(&args);
         assert_eq!(output.status.code(), Some(1), "{args:?}");

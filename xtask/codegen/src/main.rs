@@ -13,11 +13,12 @@ use std::{
     process::ExitCode,
 };
 
+use anyhow::{Context, Result, anyhow};
 use prost_build::Config;
 use protox::prost_reflect::prost_types::DescriptorProto;
 use xtask::{
-    arguments::Arguments,
-    workspace::{self, Outcome, write},
+    cli::{self, Verb},
+    workspace::{self, write},
 };
 
 /// The .proto files, from the workspace root.
@@ -28,15 +29,16 @@ const MESSAGES_DIR: &str = "kvstore/pb/src/generated";
 const SCHEMA_DIR: &str = "node-bin/schema/src/generated";
 
 fn main() -> ExitCode {
-    xtask::conclusion::exit_code("codegen", run(Arguments::of_program()))
+    cli::run(Some("codegen"), |verb| match verb {
+        Verb::Codegen { check } => run(check),
+        _ => unreachable!("the verb is implied"),
+    })
 }
 
 /// Generates everything. With `--check` it fails if a checked-in file differs from the generated one.
-fn run(mut args: Arguments) -> Outcome {
-    let check = args.flag("--check");
-    args.end()?;
+fn run(check: bool) -> Result<()> {
     let (root, fresh) = (workspace::root(), tempfile::tempdir());
-    let fresh = fresh.map_err(|error| format!("cannot make a temporary directory: {error}"))?;
+    let fresh = fresh.context("cannot make a temporary directory")?;
     generate(&root, fresh.path())?;
     for dir in [MESSAGES_DIR, SCHEMA_DIR] {
         let (present, fresh) = (root.join(dir), fresh.path().join(dir));
@@ -44,21 +46,21 @@ fn run(mut args: Arguments) -> Outcome {
             update(&present, &fresh)?;
         }
         compare(&present, &fresh)
-            .map_err(|_| format!("{dir} is out of date; run `cargo xtask codegen`"))?;
+            .ok()
+            .with_context(|| format!("{dir} is out of date; run `cargo xtask codegen`"))?;
     }
     println!("codegen: every generated file is current");
     Ok(())
 }
 
 /// Writes all generated files below `out`, under the paths they have in the workspace.
-fn generate(root: &Path, out: &Path) -> Outcome {
+fn generate(root: &Path, out: &Path) -> Result<()> {
     let protos = files(&root.join(PROTO_DIR))?;
     let mut descriptors = protox::compile(&protos, [root.join(PROTO_DIR)])
-        .map_err(|error| format!("{}: {error}", error.file().unwrap_or(PROTO_DIR)))?;
+        .map_err(|error| anyhow!("{}: {error}", error.file().unwrap_or(PROTO_DIR)))?;
     let (schema, messages) = (out.join(SCHEMA_DIR), out.join(MESSAGES_DIR));
     for dir in [&schema, &messages] {
-        fs::create_dir_all(dir)
-            .map_err(|error| format!("cannot create {}: {error}", dir.display()))?;
+        fs::create_dir_all(dir).with_context(|| format!("cannot create {}", dir.display()))?;
     }
     write(&schema.join("api.rs"), schema::generate(&descriptors)?)?;
     for file in &mut descriptors.file {
@@ -68,7 +70,7 @@ fn generate(root: &Path, out: &Path) -> Outcome {
         .bytes(["."])
         .out_dir(&messages)
         .compile_fds(descriptors)
-        .map_err(|error| format!("cannot generate code: {error}"))?;
+        .context("cannot generate code")?;
 
     let files = [files(&schema)?, files(&messages)?].concat();
     for path in &files {
@@ -103,9 +105,9 @@ fn with_header(text: &str) -> String {
 }
 
 /// The files of a folder.
-fn files(dir: &Path) -> Outcome<Vec<PathBuf>> {
+fn files(dir: &Path) -> Result<Vec<PathBuf>> {
     let entries = fs::read_dir(dir).and_then(Iterator::collect::<Result<Vec<_>, _>>);
-    let entries = entries.map_err(|error| format!("cannot list {}: {error}", dir.display()))?;
+    let entries = entries.with_context(|| format!("cannot list {}", dir.display()))?;
     let mut files: Vec<PathBuf> = entries.iter().map(fs::DirEntry::path).collect();
     files.sort();
     Ok(files)
@@ -113,14 +115,14 @@ fn files(dir: &Path) -> Outcome<Vec<PathBuf>> {
 
 /// Makes the generated files in `present` equal to those in `fresh`. Does not touch files that are equal already, so that
 /// cargo does not build them again.
-fn update(present: &Path, fresh: &Path) -> Outcome {
+fn update(present: &Path, fresh: &Path) -> Result<()> {
     for stale in files(present)? {
         if stale
             .file_name()
             .is_some_and(|name| !fresh.join(name).exists())
         {
             fs::remove_file(&stale)
-                .map_err(|error| format!("cannot remove {}: {error}", stale.display()))?;
+                .with_context(|| format!("cannot remove {}", stale.display()))?;
         }
     }
     for file in files(fresh)? {
@@ -137,7 +139,7 @@ fn update(present: &Path, fresh: &Path) -> Outcome {
 }
 
 /// Prints the differences between the generated files of two folders. Any difference is an error.
-fn compare(present: &Path, fresh: &Path) -> Outcome {
+fn compare(present: &Path, fresh: &Path) -> Result<()> {
     workspace::run(workspace::command("git --no-pager diff --no-index").args([present, fresh]))
 }
 

@@ -5,12 +5,11 @@
 use std::collections::{BTreeMap, btree_map::Entry};
 use std::fmt::Write;
 
+use anyhow::{Context, Result, bail};
 use protox::prost_reflect::prost_types::{
     DescriptorProto, EnumDescriptorProto, FieldDescriptorProto, FileDescriptorSet,
     field_descriptor_proto::{Label, Type},
 };
-
-use xtask::workspace::Outcome;
 
 /// The message in a log entry.
 const ENTRY: &str = ".etcdserverpb.InternalRaftRequest";
@@ -23,7 +22,7 @@ struct Types<'a> {
 }
 
 /// The Rust module with a table of all methods, and a table for each message and enum that they use.
-pub fn generate(files: &FileDescriptorSet) -> Outcome<String> {
+pub fn generate(files: &FileDescriptorSet) -> Result<String> {
     let mut types = Types::default();
     for file in &files.file {
         let package = format!(".{}", file.package());
@@ -80,7 +79,7 @@ impl<'a> Types<'a> {
     }
 
     /// The table of a message or an enum. The types of its fields are added to `needed`.
-    fn table(&self, name: &str, needed: &mut Vec<String>) -> Outcome<String> {
+    fn table(&self, name: &str, needed: &mut Vec<String>) -> Result<String> {
         let constant = constant(name);
         if let Some(choice) = self.enums.get(name) {
             let values = choice.value.iter();
@@ -90,12 +89,12 @@ impl<'a> Types<'a> {
             return Ok(format!("\nstatic {constant}: Enum = Enum(&[{values}]);\n"));
         }
         let message = self.messages.get(name);
-        let message = message.ok_or_else(|| format!("{name} is not defined"))?;
+        let message = message.with_context(|| format!("{name} is not defined"))?;
         let mut fields: Vec<_> = message.field.iter().collect();
         fields.sort_by_key(|field| field.number());
         let mut table = String::new();
         for field in fields {
-            table += &entry(message, field).map_err(|error| format!("{name}: {error}"))?;
+            table += &entry(message, field).with_context(|| name.to_owned())?;
             if !field.type_name().is_empty() {
                 needed.push(field.type_name().to_owned());
             }
@@ -107,7 +106,7 @@ impl<'a> Types<'a> {
 }
 
 /// One field of a message's table.
-fn entry(message: &DescriptorProto, field: &FieldDescriptorProto) -> Outcome<String> {
+fn entry(message: &DescriptorProto, field: &FieldDescriptorProto) -> Result<String> {
     let kind = match field.r#type() {
         Type::Bool => "Bool".to_owned(),
         Type::Int64 => "Int64".to_owned(),
@@ -118,7 +117,7 @@ fn entry(message: &DescriptorProto, field: &FieldDescriptorProto) -> Outcome<Str
         Type::Bytes => "Bytes".to_owned(),
         Type::Enum => format!("Enum(&{})", constant(field.type_name())),
         Type::Message => format!("Message(&{})", constant(field.type_name())),
-        other => return Err(format!("field {}: no JSON for {other:?}", field.name())),
+        other => bail!("field {}: no JSON for {other:?}", field.name()),
     };
     let mut entry = format!(
         "field({}, {:?}, Kind::{kind})",

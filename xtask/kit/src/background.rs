@@ -8,7 +8,9 @@ use std::{
     time::Duration,
 };
 
-use crate::{process::Process, workspace::Outcome};
+use anyhow::{Context, Result, bail};
+
+use crate::process::Process;
 
 /// Longest time for a program to print the expected text, or to exit.
 const DEADLINE: Duration = Duration::from_secs(20);
@@ -24,14 +26,14 @@ pub struct Background {
 
 impl Background {
     /// Starts the program.
-    pub fn start(command: &mut Command) -> Outcome<Background> {
+    pub fn start(command: &mut Command) -> Result<Background> {
         let name = command.get_program().to_string_lossy().into_owned();
         let mut process = Process::start(command.stdin(Stdio::piped()).stdout(Stdio::piped()))?;
         let mut output = process
             .child
             .stdout
             .take()
-            .ok_or("a program has no output")?;
+            .context("a program has no output")?;
         let (sender, pieces) = mpsc::channel();
         // This thread ends with the process or with the receiver.
         thread::spawn(move || {
@@ -51,18 +53,18 @@ impl Background {
     }
 
     /// Writes a line to its stdin.
-    pub fn say(&mut self, line: &str) -> Outcome {
+    pub fn say(&mut self, line: &str) -> Result<()> {
         let input = self
             .process
             .child
             .stdin
             .as_mut()
-            .ok_or("a program has no input")?;
-        writeln!(input, "{line}").map_err(|error| format!("{} does not read: {error}", self.name))
+            .context("a program has no input")?;
+        writeln!(input, "{line}").with_context(|| format!("{} does not read", self.name))
     }
 
     /// Waits until the program prints `text`. Any other output is an error.
-    pub fn expect(&mut self, text: &str) -> Outcome {
+    pub fn expect(&mut self, text: &str) -> Result<()> {
         while self.printed.len() < text.len() {
             let Ok(piece) = self.pieces.recv_timeout(DEADLINE) else {
                 break;
@@ -71,19 +73,19 @@ impl Background {
         }
         if !self.printed.starts_with(text.as_bytes()) {
             let printed = String::from_utf8_lossy(&self.printed);
-            return Err(format!("{} prints {printed:?}, not {text:?}", self.name));
+            bail!("{} prints {printed:?}, not {text:?}", self.name);
         }
         self.printed.drain(..text.len());
         Ok(())
     }
 
     /// Waits for a line and returns it without the line break.
-    pub fn line(&mut self) -> Outcome<String> {
+    pub fn line(&mut self) -> Result<String> {
         self.line_within(DEADLINE)
     }
 
     /// As [`Self::line`], for a program that prints nothing for a long time.
-    pub fn line_within(&mut self, time_max: Duration) -> Outcome<String> {
+    pub fn line_within(&mut self, time_max: Duration) -> Result<String> {
         loop {
             if let Some(end) = self.printed.iter().position(|byte| *byte == b'\n') {
                 let line = self.printed.drain(..=end).collect::<Vec<u8>>();
@@ -91,13 +93,13 @@ impl Background {
             }
             match self.pieces.recv_timeout(time_max) {
                 Ok(piece) => self.printed.extend(piece),
-                Err(error) => return Err(format!("{} prints no line: {error}", self.name)),
+                Err(error) => bail!("{} prints no line: {error}", self.name),
             }
         }
     }
 
     /// Closes its stdin and waits until the program exits. Returns the rest of its output.
-    pub fn rest(&mut self) -> Outcome<String> {
+    pub fn rest(&mut self) -> Result<String> {
         self.wait()?;
         // The thread that reads the output ends with the process.
         while let Ok(piece) = self.pieces.recv_timeout(DEADLINE) {
@@ -108,13 +110,13 @@ impl Background {
 
     /// Interrupts the program as Ctrl-C does, and waits for its exit. The program must handle SIGINT itself: a shell can
     /// start background programs so that they ignore it.
-    pub fn interrupt(&mut self) -> Outcome<ExitStatus> {
+    pub fn interrupt(&mut self) -> Result<ExitStatus> {
         self.process.signal("INT")?;
         self.process.wait(DEADLINE)
     }
 
     /// Closes its stdin and waits until the program exits.
-    pub fn wait(&mut self) -> Outcome<ExitStatus> {
+    pub fn wait(&mut self) -> Result<ExitStatus> {
         self.process.child.stdin = None;
         self.process.wait(DEADLINE)
     }

@@ -31,14 +31,15 @@ mod shrink;
 mod system;
 mod work;
 
-use std::{io, ops::Range, path::PathBuf, process::ExitCode, time::Duration};
+use std::{io, ops::Range, process::ExitCode, time::Duration};
 
+use anyhow::{Context, Result};
 use plan::Plan;
 use runner::Runner;
 use search::Search;
 use xtask::{
-    arguments::Arguments,
-    workspace::{self, Outcome},
+    cli::{self, Verb},
+    workspace,
 };
 
 /// Longest real time of a run.
@@ -47,53 +48,54 @@ const RUN_SECONDS_MAX: u32 = 300;
 const PLANTED_SEEDS: Range<u64> = 0..1000;
 
 fn main() -> ExitCode {
-    xtask::conclusion::exit_code("simulate", simulate(Arguments::of_program()))
+    cli::run(Some("simulate"), |verb| match verb {
+        Verb::Simulate(options) => simulate(options),
+        _ => unreachable!("the verb is implied"),
+    })
 }
 
-fn simulate(mut args: Arguments) -> Outcome {
-    if let Some(printed) = args.option::<String>("--here")? {
+fn simulate(options: cli::Simulate) -> Result<()> {
+    if let Some(printed) = options.here {
         return here(&printed);
     }
     // Containers often forbid it.
     if let Err(error) = system::fix_addresses() {
         eprintln!("Runs may not repeat, because random addresses cannot be switched off: {error}");
     }
-    let seed = args.option("--seed")?;
-    let seeds = args.seeds(seed)?;
-    if args.flag("--planted") {
-        args.end()?;
+    let seeds = cli::chosen_seeds(options.seed, options.seeds);
+    if options.planted {
         return planted::find_all(seeds.unwrap_or(PLANTED_SEEDS));
     }
-    let file: Option<PathBuf> = args.option("--plan")?;
-    let bug = args.option("--bug")?;
-    let plan_of =
-        match ["--replica", "--heal", "--mistakes", "--backup"].map(|flag| args.flag(flag)) {
-            [false, false, false, false] => Plan::of,
-            [true, false, false, false] => |seed| Plan::of(seed).for_replicas(),
-            [false, true, false, false] => Plan::of_healing,
-            [false, false, true, false] => Plan::of_mistakes,
-            [false, false, false, true] => Plan::of_backup,
-            _ => return Err("choose one of --replica, --heal, --mistakes and --backup".into()),
-        };
+    let plan_of = if options.replica {
+        |seed| Plan::of(seed).for_replicas()
+    } else if options.heal {
+        Plan::of_healing
+    } else if options.mistakes {
+        Plan::of_mistakes
+    } else if options.backup {
+        Plan::of_backup
+    } else {
+        Plan::of
+    };
     let mut search = Search {
         runner: Runner::this(),
-        twice: args.flag("--twice"),
-        prints_log: args.flag("--log"),
-        shrinks: file.is_none(),
-        time_max: args.option("--seconds")?.map(Duration::from_secs),
+        twice: options.twice,
+        prints_log: options.log,
+        shrinks: options.plan.is_none(),
+        time_max: options.seconds.map(Duration::from_secs),
     };
-    args.end()?;
-    if let Some(bug) = bug {
+    if let Some(bug) = options.bug {
         search.runner = planted::runner(bug)?;
     }
-    let Some(file) = file else {
+    let Some(file) = options.plan else {
         let new = u64::from(rand::random::<u32>());
         let seeds = seeds.unwrap_or(new..search.time_max.map_or(new + 1, |_| u64::MAX));
         return search.run(seeds.map(plan_of));
     };
     let plan: Plan = workspace::read(&file)?
         .parse()
-        .map_err(|error| format!("{}: {error}", file.display()))?;
+        .map_err(anyhow::Error::msg)
+        .with_context(|| file.display().to_string())?;
     match seeds {
         Some(seeds) => search.run(seeds.map(|seed| plan.with_seed(seed))),
         None => search.run([plan].into_iter()),
@@ -101,13 +103,14 @@ fn simulate(mut args: Arguments) -> Outcome {
 }
 
 /// The process of one run: reads its plan, and prints its verdict in the last line.
-fn here(printed: &str) -> Outcome {
+fn here(printed: &str) -> Result<()> {
     system::end_after(RUN_SECONDS_MAX);
-    let plan = io::read_to_string(io::stdin()).map_err(|error| error.to_string())?;
-    let verdict = run::run(plan.parse()?, printed == "steps", printed == "log")?;
-    println!(
-        "{}",
-        serde_json::to_string(&verdict).map_err(|error| error.to_string())?
-    );
+    let plan = io::read_to_string(io::stdin())?;
+    let verdict = run::run(
+        plan.parse().map_err(anyhow::Error::msg)?,
+        printed == "steps",
+        printed == "log",
+    )?;
+    println!("{}", serde_json::to_string(&verdict)?);
     Ok(())
 }

@@ -8,7 +8,8 @@ use std::{
     path::PathBuf,
 };
 
-use xtask::workspace::{self, Outcome};
+use anyhow::{Context, Result, bail};
+use xtask::workspace;
 
 use crate::{
     plan::Plan,
@@ -16,21 +17,19 @@ use crate::{
 };
 
 /// A simulator whose server has this bug.
-pub fn runner(bug: String) -> Outcome<Runner> {
+pub fn runner(bug: String) -> Result<Runner> {
     let patches = workspace::planted_bugs()?;
     let names = names(&patches);
     if !names.contains(&&*bug) {
         let names = names.join(", ");
-        return Err(format!(
-            "no planted bug is called `{bug}`; there are {names}"
-        ));
+        bail!("no planted bug is called `{bug}`; there are {names}");
     }
     let (program, bug) = (build(&patches)?, Some(bug));
     Ok(Runner { program, bug })
 }
 
 /// Looks for each bug until a seed finds it.
-pub fn find_all(seeds: Range<u64>) -> Outcome {
+pub fn find_all(seeds: Range<u64>) -> Result<()> {
     let patches = workspace::planted_bugs()?;
     let program = build(&patches)?;
     let runner = |bug: Option<&str>| Runner {
@@ -42,10 +41,10 @@ pub fn find_all(seeds: Range<u64>) -> Outcome {
         let run = |plan: &Plan| {
             let verdict = runner(Some(name)).run(plan)?;
             match verdict.failure.is_some() && runner(None).run(plan)?.failure.is_some() {
-                true => Err(format!(
+                true => bail!(
                     "seed {} also fails without a planted bug",
                     plan.settings.seed
-                )),
+                ),
                 false => Ok(verdict),
             }
         };
@@ -72,10 +71,7 @@ pub fn find_all(seeds: Range<u64>) -> Outcome {
     }
     match missed.is_empty() {
         true => Ok(()),
-        false => Err(format!(
-            "the seeds {seeds:?} do not find {}",
-            missed.join(", ")
-        )),
+        false => bail!("the seeds {seeds:?} do not find {}", missed.join(", ")),
     }
 }
 
@@ -85,7 +81,7 @@ fn names(patches: &[PathBuf]) -> Vec<&str> {
 }
 
 /// Builds the simulator from a copy of the workspace with all patches.
-fn build(patches: &[PathBuf]) -> Outcome<PathBuf> {
+fn build(patches: &[PathBuf]) -> Result<PathBuf> {
     let draft = workspace::folder("planted-draft")?;
     workspace::copy_sources(&workspace::root(), &draft)?;
     // Outside of a repository, git patches the files below its working directory.
@@ -107,7 +103,6 @@ fn build(patches: &[PathBuf]) -> Outcome<PathBuf> {
         workspace::executable(&mut cargo, "simulator")?,
         copy.join("simulator"),
     );
-    fs::rename(built, &program)
-        .map_err(|error| format!("cannot create {}: {error}", program.display()))?;
+    fs::rename(built, &program).with_context(|| format!("cannot create {}", program.display()))?;
     Ok(program)
 }

@@ -2,6 +2,7 @@
 
 use std::{mem, sync::Arc, thread, time::Duration};
 
+use anyhow::Result;
 use kvstore::pb::etcdserverpb::HashKvRequest;
 use node_bin::{grpc::error::ServerError, metrics::Metrics};
 use tokio::{
@@ -9,7 +10,6 @@ use tokio::{
     task::JoinSet,
     time::{sleep, timeout},
 };
-use xtask::workspace::Outcome;
 
 use crate::{
     check::{check, watched_seconds},
@@ -36,8 +36,8 @@ const MISTAKES_OVERTIME_MAX: Duration = Duration::from_secs(300);
 const TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Runs a plan. Call it once in a process. It can print each step of the scheduler, and the whole log.
-pub fn run(plan: Plan, prints_steps: bool, prints_log: bool) -> Outcome<RunResult> {
-    let journal = Journal::install()?;
+pub fn run(plan: Plan, prints_steps: bool, prints_log: bool) -> Result<RunResult> {
+    let journal = Journal::install().map_err(anyhow::Error::msg)?;
     let ((), summary) = system::simulate(plan.settings.seed, prints_steps, || {
         calibrate();
         let runtime = Builder::new_current_thread().enable_time().build();

@@ -11,8 +11,8 @@ use std::{
     thread,
 };
 
+use anyhow::{Context, Result, bail};
 use parking_lot::Mutex;
-use xtask::workspace::Outcome;
 
 use crate::{
     plan::Plan,
@@ -43,12 +43,12 @@ impl Runner {
         }
     }
 
-    pub fn run(&self, plan: &Plan) -> Outcome<RunResult> {
+    pub fn run(&self, plan: &Plan) -> Result<RunResult> {
         Ok(self.printing(plan, "none")?.0)
     }
 
     /// Runs a plan. Also returns its `log`, its `steps`, or `none`.
-    pub fn printing(&self, plan: &Plan, what: &str) -> Outcome<(RunResult, String)> {
+    pub fn printing(&self, plan: &Plan, what: &str) -> Result<(RunResult, String)> {
         let mut command = Command::new(&self.program);
         command
             .args(["--here", what])
@@ -65,8 +65,7 @@ impl Runner {
             }
             child.wait_with_output()
         });
-        let output =
-            output.map_err(|error| format!("cannot run {}: {error}", self.program.display()))?;
+        let output = output.with_context(|| format!("cannot run {}", self.program.display()))?;
         let stdout = String::from_utf8_lossy(&output.stdout);
         let (printed, last) = stdout.trim_end().rsplit_once('\n').unwrap_or(("", &stdout));
         let verdict = serde_json::from_str(last).unwrap_or_else(|_| {
@@ -84,7 +83,7 @@ impl Runner {
     }
 
     /// Runs a plan twice. If the runs differ, the error shows the first step that does.
-    pub fn twice(&self, plan: &Plan) -> Outcome<RunResult> {
+    pub fn twice(&self, plan: &Plan) -> Result<RunResult> {
         let verdict = self.run(plan)?;
         if self.run(plan)? == verdict {
             return Ok(verdict);
@@ -101,18 +100,16 @@ impl Runner {
             .count();
         let before = first[same.saturating_sub(STEPS_SHOWN)..same].join("\n");
         let (seed, first, second) = (plan.settings.seed, first.get(same), second.get(same));
-        Err(format!(
-            "two runs of seed {seed} differ:\n{before}\n{first:?}\n{second:?}"
-        ))
+        bail!("two runs of seed {seed} differ:\n{before}\n{first:?}\n{second:?}")
     }
 }
 
 /// Runs plans on all processors, and passes each result to `take` until that has found what it looks for.
 pub fn run_all<T>(
     plans: impl Iterator<Item = Plan> + Send,
-    run: impl Fn(&Plan) -> Outcome<RunResult> + Sync,
+    run: impl Fn(&Plan) -> Result<RunResult> + Sync,
     mut take: impl FnMut(Plan, RunResult) -> ControlFlow<T>,
-) -> Outcome<Option<T>> {
+) -> Result<Option<T>> {
     let (plans, run) = (&Mutex::new(plans), &run);
     thread::scope(|scope| {
         let (sender, results) = mpsc::sync_channel(0);

@@ -6,7 +6,8 @@ use std::{
     time::{Duration, Instant},
 };
 
-use xtask::workspace::{self, Outcome};
+use anyhow::{Result, bail, ensure};
+use xtask::workspace;
 
 use crate::{
     plan::Plan,
@@ -29,7 +30,7 @@ pub struct Search {
 
 impl Search {
     /// Runs all plans, also after a failure. Prints a line for each.
-    pub fn run(&self, plans: impl Iterator<Item = Plan> + Send) -> Outcome {
+    pub fn run(&self, plans: impl Iterator<Item = Plan> + Send) -> Result<()> {
         let (runner, begun) = (&self.runner, Instant::now());
         let plans = plans.take_while(|_| self.time_max.is_none_or(|most| begun.elapsed() < most));
         let run = |plan: &Plan| {
@@ -67,12 +68,12 @@ impl Search {
             listed(&sums)
         );
         println!("{} passed, {failed} failed", runs - failed);
-        workspace::ensure(runs > 0, || "no run has begun; raise --seconds".into())?;
+        ensure!(runs > 0, "no run has begun; raise --seconds");
         first.map_or(Ok(()), |(plan, failure)| self.explain(plan, failure))
     }
 
     /// Prints the report of a failure, and saves its plan.
-    fn explain(&self, mut plan: Plan, mut failure: Failure) -> Outcome {
+    fn explain(&self, mut plan: Plan, mut failure: Failure) -> Result<()> {
         let (runner, seed, begun) = (&self.runner, plan.settings.seed, Instant::now());
         if self.shrinks && !self.prints_log {
             eprint!(
@@ -103,11 +104,11 @@ impl Search {
         workspace::write(&file, format!("# {rule}\n{plan}"))?;
         println!("\n{rule}\n{page}\nThe plan:\n{plan}");
         let bug = runner.bug.as_ref().map(|bug| format!(" --bug {bug}"));
-        Err(format!(
+        bail!(
             "`cargo xtask simulate --plan {}{} --log` repeats this run with all logs",
             file.display(),
             bug.unwrap_or_default()
-        ))
+        )
     }
 }
 

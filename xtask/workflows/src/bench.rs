@@ -1,25 +1,6 @@
 //! `cargo xtask bench`: measures our server and Go's in the same run.
 //!
-//! | argument | measures | module |
-//! |---|---|---|
-//! | none, or `tls` | puts and ranges of one key | `calls` |
-//! | `generator` | the same with etcd's own load generator | `generator` |
-//! | `kubernetes` | three members under a real API server | `kubernetes` |
-//! | `backup` | puts with a continuous backup and without | `backup` |
-//! | `transport` | messages between two transports | `transport` |
-//! | `links` | catching up and puts over slow links | `links` |
-//! | `replica` | commands of `raft-node-replica`, beside Go's raft libraries | `replica` |
-//! | `ranges` | puts during reads of all keys | `ranges` |
-//! | `watch` | watches | `watch` |
-//! | `lease` | leases | `lease` |
-//! | `store` | one member with many keys | `store` |
-//! | `storms` | busy clients that ask for too much | `storms` |
-//! | `tools` | commands of `etcdctl` and `etcdutl` | `tools` |
-//! | `all` | all of these, and writes the performance page | `all` |
-//!
-//! With `--against PROGRAM` it compares our server with another one, such as an earlier build of it. `--server PROGRAM`
-//! measures a server that is already built, such as that of `pgo` or `dist`. `--case TEXT` selects the cases whose names
-//! contain the text.
+//! Each [`Benchmark`] is a module; `calls` has the default one and `tls`.
 //!
 //! Both servers take turns, so that other load on the machine slows both. The figures are medians over the rounds and
 //! ratios of these medians. The module `report` judges each ratio.
@@ -48,10 +29,12 @@ pub mod usage;
 mod watch;
 mod writing;
 
-use std::{path::PathBuf, time::Duration};
+use std::time::Duration;
 
+use anyhow::{Result, bail};
 use serde_json::Value;
 pub use training::train;
+use xtask::cli::{self, Benchmark};
 
 pub use self::{
     links::wire::{Shape, Wires},
@@ -62,70 +45,78 @@ use self::{
     report::{Reference, Report},
     rounds::Programs,
 };
-use crate::{
-    arguments::Arguments,
-    workspace::{self, Outcome},
-};
+use crate::workspace;
 
 /// Runs the workflow.
-pub fn bench(mut args: Arguments) -> Outcome {
-    let json: Option<PathBuf> = args.option("--json")?;
+pub fn bench(options: cli::Bench) -> Result<()> {
+    let (what, case, json) = (options.part, options.case, options.json);
     let programs = Programs {
-        server: args.option("--server")?,
-        against: args.option("--against")?,
+        server: options.server,
+        against: options.against,
     };
-    let case: Option<String> = args.option("--case")?;
     let names_no_other = case.is_none() && programs.against.is_none();
     let has_no_options = names_no_other && programs.server.is_none();
-    if has_no_options && json.is_none() && args.flag("all") {
-        let text = args.word().unwrap_or_default();
-        return args.end().and_then(|()| all::bench(&text));
-    }
-    let storms = args
-        .flag("storms")
-        .then(|| storms::Options::take(&mut args));
-    let store = args.flag("store").then(|| store::Options::take(&mut args));
-    let (storms, store) = (storms.transpose()?, store.transpose()?);
-    let what = match (&storms, &store) {
-        (Some(_), None) => "storms".into(),
-        (None, Some(_)) => "store".into(),
-        (None, None) => args.word().unwrap_or_default(),
-        _ => return Err("takes `storms` or `store`, not both".into()),
-    };
-    args.end()?;
 
-    let is_on_page = store.as_ref().is_none_or(store::Options::has_default_size);
+    let is_on_page = !matches!(&what, Some(Benchmark::Store(store)) if !store.has_default_size());
     let page = workspace::read(&page::path())?;
-    let table = page::read(&page, format!("bench {what}").trim_end());
-    let mut report = Report::new(match &*what {
-        "backup" => Reference::WithoutBackup,
+    let name = what.as_ref().map_or("", name);
+    let table = page::read(&page, format!("bench {name}").trim_end());
+    let mut report = Report::new(match what {
+        Some(Benchmark::Backup) => Reference::WithoutBackup,
         _ if programs.against.is_some() => Reference::OtherBuild,
         _ => Reference::Page(table.ok().filter(|_| is_on_page).unwrap_or_default()),
     });
     let part = case.as_deref().unwrap_or_default();
     let measure = |cases, secure, report| rounds::measure(cases, part, secure, &programs, report);
-    match (&*what, storms, store) {
-        (_, Some(options), _) => storms::bench(&options, part, &programs, &mut report),
-        (_, _, Some(options)) if case.is_none() => store::bench(&options, &programs, &mut report),
-        ("", ..) => measure(calls::CASES, false, &mut report),
-        ("tls", ..) => measure(calls::CASES, true, &mut report),
-        ("generator", ..) => measure(generator::CASES, false, &mut report),
-        ("ranges", ..) => measure(ranges::CASES, false, &mut report),
-        ("watch", ..) => measure(watch::CASES, false, &mut report),
-        ("lease", ..) => measure(lease::CASES, false, &mut report),
-        ("kubernetes", ..) if case.is_none() => kubernetes::bench(&programs, &mut report),
-        ("backup", ..) if names_no_other => backup::bench(&programs, &mut report),
-        ("links", ..) => links::bench(part, &programs, &mut report),
-        ("tools", ..) if has_no_options => tools::bench(&mut report),
-        ("transport", ..) if has_no_options => transport::bench(&mut report),
-        ("replica", ..) if has_no_options => replica::bench(&mut report),
-        _ => Err(format!("does not take `{what}`, or not with these options")),
+    match what {
+        Some(Benchmark::All { text }) if has_no_options && json.is_none() => {
+            return all::bench(&text.unwrap_or_default());
+        }
+        Some(Benchmark::Storms(options)) => {
+            storms::bench(&options.into(), part, &programs, &mut report)
+        }
+        Some(Benchmark::Store(options)) if case.is_none() => {
+            store::bench(&options, &programs, &mut report)
+        }
+        None => measure(calls::CASES, false, &mut report),
+        Some(Benchmark::Tls) => measure(calls::CASES, true, &mut report),
+        Some(Benchmark::Generator) => measure(generator::CASES, false, &mut report),
+        Some(Benchmark::Ranges) => measure(ranges::CASES, false, &mut report),
+        Some(Benchmark::Watch) => measure(watch::CASES, false, &mut report),
+        Some(Benchmark::Lease) => measure(lease::CASES, false, &mut report),
+        Some(Benchmark::Kubernetes) if case.is_none() => kubernetes::bench(&programs, &mut report),
+        Some(Benchmark::Backup) if names_no_other => backup::bench(&programs, &mut report),
+        Some(Benchmark::Links) => links::bench(part, &programs, &mut report),
+        Some(Benchmark::Tools) if has_no_options => tools::bench(&mut report),
+        Some(Benchmark::Transport) if has_no_options => transport::bench(&mut report),
+        Some(Benchmark::Replica) if has_no_options => replica::bench(&mut report),
+        _ => bail!("`{name}` does not take these options"),
     }?;
     // With a case missing, `bench all` would take the file for the whole table.
     if let Some(path) = json.filter(|_| workspace::first_skip().is_none()) {
         workspace::write(&path, format!("{:#}\n", Value::from(&*report.cases)))?;
     }
     report.conclude()
+}
+
+/// The sub-verb, which also names the table on the page.
+fn name(benchmark: &Benchmark) -> &'static str {
+    match benchmark {
+        Benchmark::All { .. } => "all",
+        Benchmark::Tls => "tls",
+        Benchmark::Generator => "generator",
+        Benchmark::Kubernetes => "kubernetes",
+        Benchmark::Backup => "backup",
+        Benchmark::Transport => "transport",
+        Benchmark::Links => "links",
+        Benchmark::Replica => "replica",
+        Benchmark::Ranges => "ranges",
+        Benchmark::Watch => "watch",
+        Benchmark::Lease => "lease",
+        Benchmark::Tools => "tools",
+        Benchmark::Store(_) => "store",
+        Benchmark::Storms(_) => "storms",
+    }
 }
 
 /// The median; of an even number of values the greater of the two in the middle. 0 without values.

@@ -5,14 +5,12 @@ use std::{
     time::{Duration, UNIX_EPOCH},
 };
 
+use anyhow::Result;
 use rcgen::{CertificateParams, SanType, date_time_ymd};
 use testkit::authority;
 use transport_http::tls::TlsSettings;
 
-use crate::{
-    cluster::Member,
-    workspace::{Outcome, write},
-};
+use crate::{cluster::Member, workspace::write};
 
 /// Signs the certificates of one cluster.
 pub struct Authority {
@@ -22,7 +20,7 @@ pub struct Authority {
 
 impl Authority {
     /// Creates an authority. All files are written to `dir`.
-    pub fn new(dir: &Path) -> Outcome<Authority> {
+    pub fn new(dir: &Path) -> Result<Authority> {
         let authority = Authority {
             issuer: authority::Authority::new("interop authority"),
             dir: dir.to_path_buf(),
@@ -32,7 +30,7 @@ impl Authority {
     }
 
     /// Creates one certificate for each name.
-    pub fn issue(&self, name: &str) -> Outcome<Certificates> {
+    pub fn issue(&self, name: &str) -> Result<Certificates> {
         let certificates = Certificates {
             certificate: self.dir.join(format!("{name}.pem")),
             key: self.dir.join(format!("{name}-key.pem")),
@@ -48,19 +46,19 @@ impl Authority {
     }
 
     /// Replaces a certificate and its key by new ones from the same authority.
-    pub fn renew(&self, certificates: &Certificates) -> Outcome {
+    pub fn renew(&self, certificates: &Certificates) -> Result<()> {
         self.replace(certificates, CertificateParams::default())
     }
 
     /// As [`Self::renew`], with a certificate of one year that has about these days left.
-    pub fn age(&self, certificates: &Certificates, days: u32) -> Outcome {
+    pub fn age(&self, certificates: &Certificates, days: u32) -> Result<()> {
         let now = date_time_ymd(1970, 1, 1) + UNIX_EPOCH.elapsed().unwrap_or_default();
         let (mut params, day) = (CertificateParams::default(), Duration::from_secs(86_400));
         (params.not_before, params.not_after) = (now - day * (365 - days), now + day * days);
         self.replace(certificates, params)
     }
 
-    fn replace(&self, certificates: &Certificates, mut params: CertificateParams) -> Outcome {
+    fn replace(&self, certificates: &Certificates, mut params: CertificateParams) -> Result<()> {
         params.subject_alt_names = vec![SanType::IpAddress([127, 0, 0, 1].into())];
         let (certificate, key) = self.issuer.sign(params, authority::LEAF.keys);
         write(&certificates.certificate, certificate)?;
@@ -81,7 +79,7 @@ pub struct Certificates {
 
 impl Certificates {
     /// Creates the files in `dir`, with a new authority.
-    pub fn new(dir: &Path) -> Outcome<Certificates> {
+    pub fn new(dir: &Path) -> Result<Certificates> {
         Authority::new(dir)?.issue("member")
     }
 

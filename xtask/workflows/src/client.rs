@@ -1,7 +1,8 @@
 //! A client of etcd's gRPC API.
 
-use std::time::Duration;
+use std::{fmt, time::Duration};
 
+use anyhow::{Context, Result};
 use futures_util::Stream;
 use http::uri::PathAndQuery;
 use kvstore::{
@@ -18,8 +19,6 @@ use tonic::{
     transport::{Channel, Endpoint},
 };
 use tonic_prost::ProstCodec;
-
-use crate::workspace::Outcome;
 
 /// Timeout of a connect.
 const CONNECT_DEADLINE: Duration = Duration::from_secs(2);
@@ -56,21 +55,18 @@ impl CallError {
     }
 }
 
-impl From<CallError> for String {
-    fn from(
-        CallError {
-            status,
-            path,
-            endpoint,
-        }: CallError,
-    ) -> String {
-        format!(
-            "{path} at {endpoint}: {:?}: {}",
-            status.code(),
-            status.message()
+impl fmt::Display for CallError {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let (code, message) = (self.code(), self.status.message());
+        write!(
+            out,
+            "{} at {}: {code:?}: {message}",
+            self.path, self.endpoint
         )
     }
 }
+
+impl std::error::Error for CallError {}
 
 /// Adds a token to a member's URL, in the place of the user name. [`Client::lazy`] accepts such URLs.
 pub fn with_token(endpoint: &str, token: &str) -> String {
@@ -78,18 +74,18 @@ pub fn with_token(endpoint: &str, token: &str) -> String {
 }
 
 /// The crate `node-client` for all members, beginning with this one. The first URL may have a token.
-pub fn of_product(endpoints: &[String], first: usize) -> Outcome<node_client::Client> {
+pub fn of_product(endpoints: &[String], first: usize) -> Result<node_client::Client> {
     let mut members = clients(endpoints)?;
     let token = members.first().and_then(|member| member.token.clone());
     members.rotate_left(first % endpoints.len());
     let urls: Vec<_> = members.into_iter().map(|member| member.endpoint).collect();
     let mut config = node_client::Config::new(&urls.join(","));
     config.token = token.and_then(|token| token.as_encoded_bytes().try_into().ok());
-    node_client::Client::new(config).map_err(|error| error.to_string())
+    Ok(node_client::Client::new(config)?)
 }
 
 /// A client for each member.
-pub fn clients(endpoints: &[String]) -> Outcome<Vec<Client>> {
+pub fn clients(endpoints: &[String]) -> Result<Vec<Client>> {
     endpoints.iter().map(|url| Client::lazy(url)).collect()
 }
 
@@ -106,17 +102,17 @@ pub struct Client {
 impl Client {
     /// Creates a client that connects at the first call and reconnects when needed. The URL may have a token; see
     /// [`with_token`].
-    pub fn lazy(endpoint: &str) -> Outcome<Client> {
+    pub fn lazy(endpoint: &str) -> Result<Client> {
         Client::with_timeout(endpoint, CALL_DEADLINE)
     }
 
     /// A client whose calls may take this long.
-    pub fn with_timeout(endpoint: &str, deadline: Duration) -> Outcome<Client> {
+    pub fn with_timeout(endpoint: &str, deadline: Duration) -> Result<Client> {
         let (scheme, rest) = endpoint.split_once("://").unwrap_or(("http", endpoint));
         let (token, address) = rest.split_once('@').unwrap_or(("", rest));
         let endpoint = format!("{scheme}://{address}");
         let parsed = Endpoint::from_shared(endpoint.clone());
-        let parsed = parsed.map_err(|error| format!("{endpoint}: {error}"))?;
+        let parsed = parsed.with_context(|| endpoint.to_owned())?;
         let configured = parsed
             .connect_timeout(CONNECT_DEADLINE)
             .timeout(deadline)
@@ -225,7 +221,7 @@ impl Client {
     }
 
     /// Puts and returns the revision.
-    pub async fn put(&self, key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> Outcome<i64> {
+    pub async fn put(&self, key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> Result<i64> {
         let answer = self.call(request::put(key, value)).await?;
         Ok(answer.header.unwrap_or_default().revision)
     }
@@ -246,13 +242,13 @@ impl Client {
     }
 
     /// The member's revision.
-    pub async fn revision(&self) -> Outcome<i64> {
+    pub async fn revision(&self) -> Result<i64> {
         let status = self.call(StatusRequest {}).await?;
         Ok(status.header.unwrap_or_default().revision)
     }
 
     /// The hash of the keyspace at `revision`, 0 for the current one.
-    pub async fn hash_kv(&self, revision: i64) -> Outcome<HashKv> {
+    pub async fn hash_kv(&self, revision: i64) -> Result<HashKv> {
         let answer = self.call(HashKvRequest { revision }).await?;
         Ok(HashKv {
             hash: answer.hash,

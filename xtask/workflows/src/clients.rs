@@ -17,13 +17,14 @@ use std::{
     sync::Arc,
 };
 
+use anyhow::{Context, Result};
 use signal_hook::consts::SIGINT;
+use xtask::cli;
 
 use crate::{
-    arguments::Arguments,
     cluster::Cluster,
     go_etcd::{self, COMPARED, DEBIAN, GoEtcd},
-    workspace::{self, Outcome},
+    workspace,
 };
 
 /// Number of members.
@@ -34,25 +35,24 @@ const FLAGS: &[&str] = &["--bcrypt-cost=4"];
 const RELEASES: [&str; 3] = [DEBIAN, "3.5.35", "3.7.3"];
 
 /// Runs every client, or only the quick ones. The long form goes on without clients that cannot be installed.
-pub fn clients(mut args: Arguments) -> Outcome {
-    let short = args.flag("--short");
-    let seed = args.option("--sample")?;
-    let (part, text) = (args.word(), args.word().unwrap_or_default());
-    args.end()?;
-    if let Some(part) = part.as_ref().filter(|part| *part != "faults") {
-        return Err(format!("there is no part `{part}`, only `faults`"));
-    }
+pub fn clients(
+    cli::Clients {
+        part,
+        short,
+        sample,
+    }: cli::Clients,
+) -> Result<()> {
     // A shell starts a background job with SIGINT ignored. Clients would inherit that, but they inherit no handler.
     signal_hook::flag::register_conditional_default(SIGINT, Arc::new(true.into()))
-        .map_err(|error| format!("cannot handle SIGINT: {error}"))?;
+        .context("cannot handle SIGINT")?;
     let server = workspace::build_server()?;
-    if part.is_some() {
+    if let Some(cli::ClientsPart::Faults(filter)) = part {
         return faults::faults(
             &server,
             &ours(&server, "etcdctl")?,
             &GoEtcd::obtain(COMPARED)?,
-            &text,
-            seed,
+            &filter.text,
+            sample,
         );
     }
     let go = workspace::or_skip(GoEtcd::obtain(COMPARED))?;
@@ -84,7 +84,7 @@ pub fn clients(mut args: Arguments) -> Outcome {
     for release in RELEASES {
         match (GoEtcd::obtain(release), &go) {
             (Ok(client), Some(go)) => etcdctl::etcdctl(&client, &server, go)?,
-            (Err(why), _) => workspace::skip(why)?,
+            (Err(why), _) => workspace::skip(format!("{why:#}"))?,
             _ => {}
         }
     }
@@ -92,7 +92,7 @@ pub fn clients(mut args: Arguments) -> Outcome {
         for program in [scripts::python(), scripts::npm(), scripts::rust()] {
             match program {
                 Ok(program) => run(program, endpoints)?,
-                Err(why) => workspace::skip(why)?,
+                Err(why) => workspace::skip(format!("{why:#}"))?,
             }
         }
         Ok(())
@@ -100,21 +100,21 @@ pub fn clients(mut args: Arguments) -> Outcome {
 }
 
 /// Our server under the name of a tool.
-fn ours(server: &Path, tool: &str) -> Outcome<PathBuf> {
+fn ours(server: &Path, tool: &str) -> Result<PathBuf> {
     let link = workspace::folder("clients/ours")?.join(tool);
     // There is none before the first run.
     let _ = fs::remove_file(&link);
     let linked = symlink(server, &link);
-    linked.map_err(|error| format!("cannot link {}: {error}", link.display()))?;
+    linked.with_context(|| format!("cannot link {}", link.display()))?;
     Ok(link)
 }
 
 /// Starts three members and calls `run` with their URLs.
-fn on_three(server: &Path, run: impl FnOnce(&[String]) -> Outcome) -> Outcome {
+fn on_three(server: &Path, run: impl FnOnce(&[String]) -> Result<()>) -> Result<()> {
     Cluster::new(&[server; MEMBERS], FLAGS)?.run(|cluster| run(&cluster.endpoints()))
 }
 
 /// Runs a program that uses a client library.
-fn run(mut program: Command, endpoints: &[String]) -> Outcome {
+fn run(mut program: Command, endpoints: &[String]) -> Result<()> {
     workspace::run(program.arg(endpoints.join(",")))
 }

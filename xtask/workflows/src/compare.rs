@@ -18,11 +18,13 @@ mod users;
 
 use std::{collections::BTreeSet, path::Path, time::Instant};
 
+use anyhow::{Context, Result, bail};
 use kvstore::pb::etcdserverpb::{
     AuthDisableRequest, AuthEnableRequest, HashKvRequest, WatchCreateRequest,
 };
 use rand::{Rng, SeedableRng, rngs::SmallRng};
 use testkit::request;
+use xtask::cli::{self, ComparePart};
 
 pub use self::faults::fault::{Fault, FaultyCluster, Role, WELL, delay_syncs};
 use self::{
@@ -32,18 +34,15 @@ use self::{
     users::{PASSWORDS, ROOT},
 };
 use crate::{
-    arguments::Arguments,
     client::{Client, block_on},
     cluster::Cluster,
     go_etcd::{COMPARED, GoEtcd},
     watching::Watching,
-    workspace::{self, Outcome},
+    workspace,
 };
 
 /// Number of random calls in a sequence.
 const CALLS: usize = 50;
-/// Default number of sequences.
-const SEQUENCES: u64 = 10_000;
 /// Number of sequences between two lines of progress.
 const PROGRESS: u64 = 1000;
 /// Flags for cheap password hashes and for tokens that do not expire.
@@ -54,35 +53,29 @@ const GO_FLAGS: &[&str] = &[FLAGS[0], FLAGS[1], "--unsafe-no-fsync"];
 const WITH_USERS: u32 = 3;
 
 /// Runs a comparison: of clients, of faults, of certificates, of settings, or of random calls until the first difference.
-pub fn compare(mut args: Arguments) -> Outcome {
-    let seed = args.option("--seed")?;
-    let sequences = args.option("--sequences")?.unwrap_or(SEQUENCES);
-    let what = args.word();
-    match what.as_deref() {
-        Some("clients") => return clients::compare(args, seed),
-        Some("faults") => return faults::compare(args),
-        _ => {}
-    }
-    let part = args.word().unwrap_or_default();
-    args.end()?;
-    let Some(go) = workspace::or_skip(GoEtcd::obtain(COMPARED))? else {
-        return Ok(());
-    };
-    let server = workspace::build_server()?;
-    match what.as_deref() {
-        None => calls(
-            &server,
-            &go,
-            seed.unwrap_or_else(crate::new_seed),
-            sequences,
-        ),
-        Some("certificates") => certificates::compare(&server, &go),
-        Some("settings") => settings::compare(&server, &go, &part),
-        Some(other) => Err(format!("does not take `{other}`")),
+pub fn compare(options: cli::Compare) -> Result<()> {
+    match options.part {
+        None => {
+            let seed = options.seed.unwrap_or_else(crate::new_seed);
+            with_servers(|server, go| calls(server, go, seed, options.sequences))
+        }
+        Some(ComparePart::Certificates) => with_servers(certificates::compare),
+        Some(ComparePart::Settings(filter)) => {
+            with_servers(|server, go| settings::compare(server, go, &filter.text))
+        }
+        Some(ComparePart::Faults(faults)) => faults::compare(faults),
+        Some(ComparePart::Clients(clients)) => clients::compare(clients, options.seed),
     }
 }
 
-fn calls(server: &Path, go: &GoEtcd, seed: u64, sequences: u64) -> Outcome {
+fn with_servers(compare: impl FnOnce(&Path, &GoEtcd) -> Result<()>) -> Result<()> {
+    match workspace::or_skip(GoEtcd::obtain(COMPARED))? {
+        Some(go) => compare(&workspace::build_server()?, &go),
+        None => Ok(()),
+    }
+}
+
+fn calls(server: &Path, go: &GoEtcd, seed: u64, sequences: u64) -> Result<()> {
     println!(
         "== {sequences} sequences of calls to Go {} and to ours, seed {seed}",
         go.version
@@ -119,11 +112,11 @@ struct BothServers {
 }
 
 impl BothServers {
-    async fn run(mut self, seed: u64, sequences: u64) -> Outcome {
+    async fn run(mut self, seed: u64, sequences: u64) -> Result<()> {
         let (mut random, begun) = (SmallRng::seed_from_u64(seed), Instant::now());
         for number in 1..=sequences {
             let sequence = self.sequence(&mut random).await;
-            sequence.map_err(|error| format!("seed {seed}, sequence {number}: {error}"))?;
+            sequence.with_context(|| format!("seed {seed}, sequence {number}"))?;
             if number % PROGRESS == 0 || number == sequences {
                 println!(
                     "{number} sequences have equal answers, after {:?}",
@@ -134,7 +127,7 @@ impl BothServers {
         Ok(())
     }
 
-    async fn sequence(&mut self, random: &mut SmallRng) -> Outcome {
+    async fn sequence(&mut self, random: &mut SmallRng) -> Result<()> {
         let (has_users, mut caller) = (random.random_ratio(1, WITH_USERS), Caller::default());
         if has_users {
             self.add_users(random).await?;
@@ -168,7 +161,7 @@ impl BothServers {
             .await
     }
 
-    async fn call(&mut self, call: impl Into<Call>, caller: &Caller) -> Outcome {
+    async fn call(&mut self, call: impl Into<Call>, caller: &Caller) -> Result<()> {
         let call = call.into();
         if call
             .compacts
@@ -194,7 +187,7 @@ impl BothServers {
     }
 
     /// Returns whether the password was right.
-    async fn log_in(&mut self, name: &'static str, password: &'static str) -> Outcome<bool> {
+    async fn log_in(&mut self, name: &'static str, password: &'static str) -> Result<bool> {
         let (way, ours) = self.next_way();
         let ((theirs, at_go), (own, at_ours)) = tokio::join!(
             log_in(&self.go, name, password),
@@ -217,7 +210,7 @@ impl BothServers {
     }
 
     /// Creates users and roles, and usually turns auth on.
-    async fn add_users(&mut self, random: &mut SmallRng) -> Outcome {
+    async fn add_users(&mut self, random: &mut SmallRng) -> Result<()> {
         let nobody = Caller::default();
         for call in users::first_calls(random) {
             self.call(call, &nobody).await?;
@@ -236,7 +229,7 @@ impl BothServers {
     }
 
     /// Turns auth off if it is on.
-    async fn turn_auth_off(&mut self) -> Outcome {
+    async fn turn_auth_off(&mut self) -> Result<()> {
         for password in PASSWORDS {
             self.log_in(ROOT, password).await?;
         }
@@ -245,7 +238,7 @@ impl BothServers {
     }
 
     /// Watches all keys from a random revision up to the current one.
-    async fn watch(&mut self, random: &mut SmallRng, caller: &Caller) -> Outcome {
+    async fn watch(&mut self, random: &mut SmallRng, caller: &Caller) -> Result<()> {
         let request = WatchCreateRequest {
             prev_kv: random.random(),
             ..request::watch(
@@ -273,11 +266,12 @@ impl BothServers {
 /// Reads a watch up to this revision, or until it is canceled.
 async fn watched(mut stream: Watching, request: WatchCreateRequest, revision: i64) -> Answer {
     let is_over = request.start_revision > revision;
-    stream.create(request).await?;
+    let text = |error| format!("{error:#}");
+    stream.create(request).await.map_err(text)?;
     let mut events = Vec::new();
     let mut seen = if is_over { revision } else { 0 };
     loop {
-        let response = stream.next().await?;
+        let response = stream.next().await.map_err(text)?;
         if response.canceled {
             let (reason, compacted) = (response.cancel_reason, response.compact_revision);
             return Err(format!("{events:?}, canceled at {compacted}: {reason}"));
@@ -293,11 +287,9 @@ async fn watched(mut stream: Watching, request: WatchCreateRequest, revision: i6
     }
 }
 
-fn same(call: &str, caller: &str, theirs: &Answer, (way, own): (&str, &Answer)) -> Outcome {
+fn same(call: &str, caller: &str, theirs: &Answer, (way, own): (&str, &Answer)) -> Result<()> {
     if theirs == own {
         return Ok(());
     }
-    Err(format!(
-        "answered differently\n  call: {call} by `{caller}`\n  Go: {theirs:?}\n  {way}: {own:?}"
-    ))
+    bail!("answered differently\n  call: {call} by `{caller}`\n  Go: {theirs:?}\n  {way}: {own:?}")
 }

@@ -21,17 +21,17 @@ use std::{
     time::{Duration, Instant},
 };
 
+use anyhow::{Context, Result, bail, ensure};
 use rand::{Rng, SeedableRng, rngs::StdRng};
 
 pub use self::activity::Activity;
 use crate::{
-    arguments::Arguments,
     client::block_on,
     cluster::Cluster,
     go_etcd::{COMPARED, GoEtcd},
     process::eventually,
     steps::rejoin,
-    workspace::{self, Outcome, ensure},
+    workspace,
 };
 
 /// The size of a run.
@@ -73,20 +73,18 @@ const FLAGS: &[&str] = &[
 ];
 
 /// Runs the workflow.
-pub fn crash(mut args: Arguments) -> Outcome {
-    let seed = crate::seed(&mut args)?;
-    let size = if args.flag("--short") { SHORT } else { LONG };
-    args.end()?;
+pub fn crash(seed: u64, short: bool) -> Result<()> {
+    let size = if short { SHORT } else { LONG };
     let server = workspace::build_server()?;
     // Without Go's client, our own puts the records.
     let go = workspace::or_skip(GoEtcd::obtain(COMPARED))?;
     println!("seed {seed}");
     Cluster::new(&[server.as_path(); 3], FLAGS)?
         .run(|cluster| scenario(cluster, go.map(|go| go.etcdctl).as_deref(), &size, seed))
-        .map_err(|error| format!("seed {seed}: {error}"))
+        .with_context(|| format!("seed {seed}"))
 }
 
-fn scenario(cluster: &mut Cluster, etcdctl: Option<&Path>, size: &Size, seed: u64) -> Outcome {
+fn scenario(cluster: &mut Cluster, etcdctl: Option<&Path>, size: &Size, seed: u64) -> Result<()> {
     let (begun, endpoints) = (Instant::now(), cluster.endpoints());
     let clients = block_on(Activity::start(cluster, &endpoints, (WORKERS, PAUSE), seed))?;
     let deadline = begun + LOAD_DURATION_MAX;
@@ -106,12 +104,10 @@ fn scenario(cluster: &mut Cluster, etcdctl: Option<&Path>, size: &Size, seed: u6
     }
     let ended = block_on(clients.finish())?;
     killed?;
-    let records = written.map_err(|_| "the writer of records panicked")??;
+    let records = written.ok().context("the writer of records panicked")??;
     let acknowledged = ended.report.acknowledged_at.len();
     if acknowledged < size.operations {
-        return Err(format!(
-            "only {acknowledged} operations were acknowledged within {LOAD_DURATION_MAX:?}"
-        ));
+        bail!("only {acknowledged} operations were acknowledged within {LOAD_DURATION_MAX:?}");
     }
     println!(
         "{} records; {:.0} s so far",
@@ -127,13 +123,13 @@ fn scenario(cluster: &mut Cluster, etcdctl: Option<&Path>, size: &Size, seed: u6
     let took = begun.elapsed();
     println!("verified after {:.0} s in all", took.as_secs_f64());
     if took > DURATION_MAX {
-        return Err(format!("took {took:.0?}, more than {DURATION_MAX:?}"));
+        bail!("took {took:.0?}, more than {DURATION_MAX:?}");
     }
     Ok(())
 }
 
 /// Kills members, and wipes one of them in between.
-fn kill_members(cluster: &mut Cluster, kills: usize, seed: u64) -> Outcome {
+fn kill_members(cluster: &mut Cluster, kills: usize, seed: u64) -> Result<()> {
     let mut rng = StdRng::seed_from_u64(seed);
     for round in 0..kills {
         sleep(Duration::from_millis(rng.random_range(500..2500)));
@@ -156,7 +152,7 @@ fn kill_members(cluster: &mut Cluster, kills: usize, seed: u64) -> Outcome {
 }
 
 /// Deletes the data of a dead member and adds it again. It must receive a snapshot from another member.
-fn rejoin_by_snapshot(cluster: &mut Cluster, victim: usize) -> Outcome {
+fn rejoin_by_snapshot(cluster: &mut Cluster, victim: usize) -> Result<()> {
     let sent = |cluster: &Cluster| -> f64 {
         let members = cluster.members.iter();
         members
@@ -174,12 +170,12 @@ fn rejoin_by_snapshot(cluster: &mut Cluster, victim: usize) -> Outcome {
             .metric("etcd_network_snapshot_receive_success")
             .unwrap_or_default();
         let installed = workspace::read(&member.log)?[log_before..].contains("applied snapshot");
-        ensure(sent >= 1.0 && received >= 1.0 && installed, || {
-            format!(
-                "{} was wiped, but snapshots sent: {sent}, received: {received}, installed: {installed}",
-                member.name
-            )
-        })
+        ensure!(
+            sent >= 1.0 && received >= 1.0 && installed,
+            "{} was wiped, but snapshots sent: {sent}, received: {received}, installed: {installed}",
+            member.name
+        );
+        Ok(())
     })?;
     println!(
         "{} lost its data and joined again: a snapshot was sent, received and installed",
@@ -189,7 +185,7 @@ fn rejoin_by_snapshot(cluster: &mut Cluster, victim: usize) -> Outcome {
 }
 
 /// Checks on the disk of every member that segments were cut and snapshots taken.
-fn check_files(cluster: &Cluster) -> Outcome {
+fn check_files(cluster: &Cluster) -> Result<()> {
     for member in &cluster.members {
         let names = |folder: &str| {
             let entries = fs::read_dir(member.data_dir.join(folder))
@@ -210,10 +206,7 @@ fn check_files(cluster: &Cluster) -> Outcome {
             member.name
         );
         if cut == 0 || taken == 0 {
-            return Err(format!(
-                "{} cut no segment or took no snapshot",
-                member.name
-            ));
+            bail!("{} cut no segment or took no snapshot", member.name);
         }
     }
     Ok(())

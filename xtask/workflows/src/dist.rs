@@ -10,23 +10,18 @@ mod image;
 mod packages;
 mod trials;
 
-use std::{
-    env, fs,
-    path::{Path, PathBuf},
-};
+use std::{env, fs, path::Path};
 
+use anyhow::{Context, Result, bail, ensure};
 use rustix::{fs::Mode, process};
+use xtask::cli;
 
 use self::{
     archive::Archiver,
     build::{ARCHITECTURES, Architecture},
     packages::Programs,
 };
-use crate::{
-    arguments::Arguments,
-    pgo::named_by_content,
-    workspace::{self, Outcome, ensure},
-};
+use crate::{pgo::named_by_content, workspace};
 
 /// A program and the command that installs it.
 type Program = (&'static str, &'static str);
@@ -40,26 +35,27 @@ const MAKERS: [Program; 2] = [
 ];
 
 /// Runs the workflow.
-pub fn dist(mut args: Arguments) -> Outcome {
-    let (only_make, only_try) = (args.flag("--only-make"), args.flag("--only-try"));
-    let profile: Option<PathBuf> = args.option("--profile")?;
-    args.end()?;
-    let profile = profile.as_deref().map(named_by_content).transpose()?;
+pub fn dist(options: cli::Dist) -> Result<()> {
+    let profile = options
+        .profile
+        .as_deref()
+        .map(named_by_content)
+        .transpose()?;
     let mut needed = Vec::new();
-    if !only_try {
+    if !options.only_try {
         build::check_targets()?;
         needed.extend(MAKERS);
     }
-    if !only_make {
+    if !options.only_make {
         needed.extend(trials::PROGRAMS);
     }
     require(&needed)?;
-    if !only_make && !process::geteuid().is_root() {
-        return Err("only root can try the packages; --only-make makes them".into());
+    if !options.only_make && !process::geteuid().is_root() {
+        bail!("only root can try the packages; --only-make makes them");
     }
     let dir = workspace::folder("dist")?;
     let packages = dir.join("packages");
-    if only_try {
+    if options.only_try {
         return trials::run(&packages);
     }
     // The modes of the packed files must not depend on the user.
@@ -68,7 +64,7 @@ pub fn dist(mut args: Arguments) -> Outcome {
     let make = |sources: &Path, dir: &Path| make(&archiver, sources, profile.as_deref(), dir);
     let sums = make(&workspace::root(), &dir)?;
     println!("{sums}\nThe packages are in {}.", packages.display());
-    if only_make {
+    if options.only_make {
         return Ok(());
     }
     trials::run(&packages)?;
@@ -77,28 +73,20 @@ pub fn dist(mut args: Arguments) -> Outcome {
     workspace::copy_sources(&workspace::root(), &again)?;
     if make(&again, &again)? != sums {
         let other = again.join("packages");
-        return Err(format!(
-            "a second build gives other bytes, in {}",
-            other.display()
-        ));
+        bail!("a second build gives other bytes, in {}", other.display());
     }
     println!("A second build gives the same bytes.");
     Ok(())
 }
 
 /// Builds the programs and makes the packages in `dir`. Returns their checksums.
-fn make(
-    archiver: &Archiver,
-    sources: &Path,
-    profile: Option<&Path>,
-    dir: &Path,
-) -> Outcome<String> {
+fn make(archiver: &Archiver, sources: &Path, profile: Option<&Path>, dir: &Path) -> Result<String> {
     let built = ARCHITECTURES
         .iter()
         .map(|architecture| architecture.build(sources, profile));
-    let built = built.collect::<Outcome<Vec<_>>>()?;
+    let built = built.collect::<Result<Vec<_>>>()?;
     let own = ARCHITECTURES.iter().position(Architecture::is_own);
-    let runnable = &built[own.ok_or("packages can be made on x86-64 and arm64 only")?];
+    let runnable = &built[own.context("packages can be made on x86-64 and arm64 only")?];
     let (parts, packages) = (dir.join("parts"), dir.join("packages"));
     for folder in [&parts, &packages] {
         // What an earlier run has left.
@@ -132,11 +120,12 @@ fn make(
 }
 
 /// Names all programs that are missing, and the commands that install them.
-fn require(programs: &[Program]) -> Outcome {
+fn require(programs: &[Program]) -> Result<()> {
     let missing: Vec<String> = programs
         .iter()
         .filter(|(program, _)| !workspace::is_installed(program))
         .map(|(program, install)| format!("{program} is missing: `{install}` installs it"))
         .collect();
-    ensure(missing.is_empty(), || missing.join("\n"))
+    ensure!(missing.is_empty(), missing.join("\n"));
+    Ok(())
 }

@@ -7,11 +7,9 @@ use std::{
     time::Duration,
 };
 
-use crate::{
-    background::Background,
-    process::eventually,
-    workspace::{Outcome, ensure, parsed},
-};
+use anyhow::{Context, Result, bail, ensure};
+
+use crate::{background::Background, process::eventually, workspace::parsed};
 
 /// Longest time until a command works and prints the expected output.
 const DEADLINE: Duration = Duration::from_secs(30);
@@ -55,87 +53,86 @@ impl Etcdctl {
 
     /// Runs a command that must print this text, with `<id>` for ids and `<address>` for addresses. Blanks may differ,
     /// because some releases print two between the fields of a message.
-    pub fn expect(&mut self, command: &str, printed: &str) -> Outcome {
+    pub fn expect(&mut self, command: &str, printed: &str) -> Result<()> {
         self.answer(command, "", printed)
     }
 
     /// [`Etcdctl::expect`] for a command that reads its stdin.
-    pub fn answer(&mut self, command: &str, input: &str, printed: &str) -> Outcome {
+    pub fn answer(&mut self, command: &str, input: &str, printed: &str) -> Result<()> {
         let found = without_ids(&self.call(command, input)?);
         self.record(command, &found);
-        ensure(
+        ensure!(
             found.split_whitespace().eq(printed.split_whitespace()),
-            || format!("`etcdctl {command}` prints {found:?}, not {printed:?}"),
-        )
+            "`etcdctl {command}` prints {found:?}, not {printed:?}"
+        );
+        Ok(())
     }
 
     /// Runs each of these commands. The expected output is beside it.
-    pub fn expect_all(&mut self, commands: &[(&str, &str)]) -> Outcome {
+    pub fn expect_all(&mut self, commands: &[(&str, &str)]) -> Result<()> {
         commands
             .iter()
             .try_for_each(|(command, printed)| self.expect(command, printed))
     }
 
     /// Runs a command that must fail. The error must contain this text.
-    pub fn refused(&mut self, command: &str, reason: &str) -> Outcome {
+    pub fn refused(&mut self, command: &str, reason: &str) -> Result<()> {
         match self.call(command, "") {
-            Ok(printed) => Err(format!(
-                "`etcdctl {command}` prints {printed:?} and does not fail"
-            )),
-            Err(error) if error.contains(reason) => {
-                self.record(command, &without_ids(&error));
+            Ok(printed) => bail!("`etcdctl {command}` prints {printed:?} and does not fail"),
+            Err(error) if format!("{error:#}").contains(reason) => {
+                self.record(command, &without_ids(&format!("{error:#}")));
                 Ok(())
             }
-            Err(error) => Err(format!("{error}\nexpected was: {reason}")),
+            Err(error) => bail!("{error:#}\nexpected was: {reason}"),
         }
     }
 
     /// Runs a command that must succeed. Its output is compared with that of the other cluster.
-    pub fn run(&mut self, command: &str) -> Outcome<String> {
+    pub fn run(&mut self, command: &str) -> Result<String> {
         let printed = self.call(command, "")?;
         self.record(command, &without_ids(&printed));
         Ok(printed)
     }
 
     /// Repeats a command until it succeeds and `holds` accepts its output.
-    pub fn until(&mut self, command: &str, holds: impl Fn(&str) -> bool) -> Outcome<String> {
+    pub fn until(&mut self, command: &str, holds: impl Fn(&str) -> bool) -> Result<String> {
         eventually(DEADLINE, || match self.call(command, "")? {
             printed if holds(&printed) => Ok(printed),
-            printed => Err(format!("`etcdctl {command}` prints {printed:?}")),
+            printed => bail!("`etcdctl {command}` prints {printed:?}"),
         })
     }
 
     /// Runs a command and returns its stdout and stderr without the log. If it fails, they are the error.
-    pub fn call(&mut self, command: &str, input: &str) -> Outcome<String> {
-        let cannot = |error| format!("cannot run `etcdctl {command}`: {error}");
+    pub fn call(&mut self, command: &str, input: &str) -> Result<String> {
+        let cannot = || format!("cannot run `etcdctl {command}`");
         let mut child = self
             .prepare(command)
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .stderr(Stdio::piped())
             .spawn()
-            .map_err(cannot)?;
+            .with_context(cannot)?;
         if let Some(mut stdin) = child.stdin.take() {
-            stdin.write_all(input.as_bytes()).map_err(cannot)?;
+            stdin.write_all(input.as_bytes()).with_context(cannot)?;
         }
-        let output = child.wait_with_output().map_err(cannot)?;
+        let output = child.wait_with_output().with_context(cannot)?;
         let mut printed = String::from_utf8_lossy(&output.stdout).into_owned();
         let stderr = String::from_utf8_lossy(&output.stderr);
         printed.extend(stderr.split_inclusive('\n').filter(|line| !is_log(line)));
         if output.status.success() {
             Ok(printed)
         } else {
-            Err(format!("`etcdctl {command}`: {}: {printed}", output.status))
+            bail!("`etcdctl {command}`: {}: {printed}", output.status)
         }
     }
 
     /// Starts a command that runs until it is stopped, without its log.
-    pub fn start(&mut self, command: &str) -> Outcome<Background> {
+    pub fn start(&mut self, command: &str) -> Result<Background> {
         Background::start(self.prepare(command).stderr(Stdio::null()))
     }
 
     /// The commands in its help that were never run.
-    pub fn untried(&mut self) -> Outcome<Vec<String>> {
+    pub fn untried(&mut self) -> Result<Vec<String>> {
         let help = self.call("help", "")?;
         let mut commands = commands_in(&help);
         commands.retain(|command| !self.tried.iter().any(|tried| tried.starts_with(command)));
@@ -143,7 +140,7 @@ impl Etcdctl {
     }
 
     /// Whether this release has the command.
-    pub fn knows(&mut self, command: &str) -> Outcome<bool> {
+    pub fn knows(&mut self, command: &str) -> Result<bool> {
         let help = self.call("help", "")?;
         Ok(commands_in(&help).iter().any(|known| known == command))
     }
@@ -167,19 +164,19 @@ impl Etcdctl {
 }
 
 /// The first id in an output.
-pub fn id_in(printed: &str) -> Outcome<String> {
+pub fn id_in(printed: &str) -> Result<String> {
     printed
         .split(|letter: char| !letter.is_ascii_hexdigit())
         .find(|word| word.len() >= ID_DIGITS)
         .map(Into::into)
-        .ok_or_else(|| format!("there is no id in {printed:?}"))
+        .with_context(|| format!("there is no id in {printed:?}"))
 }
 
 /// The revision in the header of a JSON output.
-pub fn revision_in(printed: &str) -> Outcome<u64> {
+pub fn revision_in(printed: &str) -> Result<u64> {
     parsed(printed)?["header"]["revision"]
         .as_u64()
-        .ok_or_else(|| format!("there is no revision in {printed:?}"))
+        .with_context(|| format!("there is no revision in {printed:?}"))
 }
 
 /// Whether a line of stderr is a log line of the client library.
@@ -245,7 +242,7 @@ mod tests {
             without_ids(printed),
             "lease <id> of http://<address>, \"raft_term\":<term>, dead 7"
         );
-        assert_eq!(id_in(printed).as_deref(), Ok("94d8f1c2a3b4c5d"));
+        assert_eq!(id_in(printed).unwrap(), "94d8f1c2a3b4c5d");
         assert!(id_in("nothing").is_err());
     }
 

@@ -5,12 +5,13 @@ use std::{
     time::{Duration, Instant},
 };
 
+use anyhow::{Result, bail};
+
 use crate::{
-    arguments::Arguments,
     client::block_on,
     cluster::Cluster,
     load::{Load, Report},
-    workspace::{self, Outcome},
+    workspace,
 };
 
 /// Number of kills.
@@ -27,8 +28,7 @@ const OPERATION_MAX: Duration = Duration::from_secs(10);
 const PAUSE: Duration = Duration::from_secs(3);
 
 /// Runs the workflow.
-pub fn failover(args: Arguments) -> Outcome {
-    args.end()?;
+pub fn failover() -> Result<()> {
     let server = workspace::build_server()?;
     Cluster::new(&[server.as_path(); 3], &[])?.run(|cluster| {
         let load = Load::start(&cluster.endpoints(), WORKERS, THINK_TIME, 1)?;
@@ -46,7 +46,7 @@ pub fn failover(args: Arguments) -> Outcome {
     })
 }
 
-fn judge(report: &Report, kills: &[Instant], ended: Instant) -> Outcome {
+fn judge(report: &Report, kills: &[Instant], ended: Instant) -> Result<()> {
     // The last gap lasts until the end if writes never recover.
     let mut acknowledged = report.acknowledged_at.clone();
     acknowledged.push(ended);
@@ -62,15 +62,13 @@ fn judge(report: &Report, kills: &[Instant], ended: Instant) -> Outcome {
         report.slowest.as_secs_f64(),
     );
     if report.slowest > OPERATION_MAX {
-        return Err(format!(
+        bail!(
             "an operation took {:?}, more than {OPERATION_MAX:?}",
             report.slowest
-        ));
+        );
     }
     if median > 2 * ELECTION_TIMEOUT {
-        return Err(format!(
-            "the median write gap is {median:?}, more than twice the election timeout"
-        ));
+        bail!("the median write gap is {median:?}, more than twice the election timeout");
     }
     Ok(())
 }
@@ -99,7 +97,7 @@ mod tests {
         };
         let kill = start + Duration::from_secs(1);
         let ended = start + Duration::from_secs(6);
-        let error = judge(&report, &[kill], ended).unwrap_err();
+        let error = format!("{:#}", judge(&report, &[kill], ended).unwrap_err());
         assert!(error.contains("the median write gap is 5.1s"), "{error}");
     }
 

@@ -15,11 +15,10 @@ mod package {
 
 use std::path::PathBuf;
 
+use anyhow::{Result, anyhow, bail, ensure};
+
 use self::package::seeds;
-use crate::{
-    arguments::Arguments,
-    workspace::{self, Outcome},
-};
+use crate::workspace;
 
 /// The targets, with the names of `xtask/fuzz/src/targets/`.
 const TARGETS: &[&str] = &[
@@ -40,16 +39,14 @@ const TARGETS: &[&str] = &[
     "v2store",
     "backup",
 ];
-/// Default time for each target.
-const SECONDS: u64 = 60;
 /// Longest input, in bytes.
 const INPUT_BYTES_MAX: usize = 64 << 10;
 /// Largest single allocation of a target, in MiB. Honest inputs need far less; a length field can ask for far more.
 const ALLOCATION_MIB_MAX: usize = 64;
 
-/// Runs the given targets, or all. `--seconds N` sets the time for each.
-pub fn fuzz(args: Arguments) -> Outcome {
-    let (targets, seconds) = parse(args)?;
+/// Runs the given targets, or all, for so many seconds each.
+pub fn fuzz(names: &[String], seconds: u64) -> Result<()> {
+    let targets = select(names)?;
     let tool = cargo_fuzz()?;
     for target in targets {
         println!("== {target}: {seconds} s");
@@ -75,26 +72,28 @@ pub fn fuzz(args: Arguments) -> Outcome {
                 .arg(format!("-artifact_prefix={}/", artifacts.display()))
                 .args(["-print_final_stats=1", "-verbosity=0"]),
         );
-        run.map_err(|error| format!("{target}: {error}\nthe input is in {}", artifacts.display()))?;
+        run.map_err(|error| {
+            anyhow!(
+                "{target}: {error:#}\nthe input is in {}",
+                artifacts.display()
+            )
+        })?;
     }
     Ok(())
 }
 
-/// The targets and the time for each.
-fn parse(mut args: Arguments) -> Outcome<(Vec<&'static str>, u64)> {
-    let seconds = args.option("--seconds")?.unwrap_or(SECONDS);
-    let mut chosen = Vec::new();
-    while let Some(name) = args.word() {
-        let known = TARGETS.iter().find(|target| **target == name);
-        chosen.push(*known.ok_or_else(|| format!("no target `{name}`; there are {TARGETS:?}"))?);
+/// The targets with these names, or all.
+fn select(names: &[String]) -> Result<Vec<&str>> {
+    if names.is_empty() {
+        return Ok(TARGETS.to_vec());
     }
-    args.end()?;
-    let targets = if chosen.is_empty() {
-        TARGETS.to_vec()
-    } else {
-        chosen
-    };
-    Ok((targets, seconds))
+    for name in names {
+        ensure!(
+            TARGETS.contains(&&**name),
+            "no target `{name}`; there are {TARGETS:?}"
+        );
+    }
+    Ok(names.iter().map(String::as_str).collect())
 }
 
 /// Seeds and regressions of a target.
@@ -107,10 +106,10 @@ fn inputs(target: &str) -> Vec<(String, Vec<u8>)> {
 }
 
 /// Finds cargo-fuzz, or installs it in the target directory. It needs a nightly compiler.
-fn cargo_fuzz() -> Outcome<PathBuf> {
+fn cargo_fuzz() -> Result<PathBuf> {
     let toolchains = workspace::output_of(&mut workspace::command("rustup toolchain list"))?;
     if !toolchains.lines().any(|line| line.starts_with("nightly")) {
-        return Err("fuzzing needs a nightly compiler: rustup toolchain install nightly".into());
+        bail!("fuzzing needs a nightly compiler: rustup toolchain install nightly");
     }
     if workspace::is_installed("cargo-fuzz") {
         return Ok("cargo-fuzz".into());
@@ -148,9 +147,8 @@ mod tests {
 
     #[test]
     fn targets_are_chosen_by_name() {
-        assert_eq!(parse("admit --seconds 5".into()), Ok((vec!["admit"], 5)));
-        assert_eq!(parse("".into()), Ok((TARGETS.to_vec(), SECONDS)));
-        assert!(parse("nothing".into()).is_err());
-        assert!(parse("--seconds".into()).is_err());
+        assert_eq!(select(&["admit".into()]).unwrap(), ["admit"]);
+        assert_eq!(select(&[]).unwrap(), TARGETS);
+        assert!(select(&["nothing".into()]).is_err());
     }
 }

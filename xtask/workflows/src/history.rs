@@ -7,6 +7,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use anyhow::{Result, bail, ensure};
 use bytes::Bytes;
 use kvstore::pb::{etcdserverpb::RangeRequest, mvccpb::Event};
 use testkit::request;
@@ -14,7 +15,6 @@ use testkit::request;
 use crate::{
     client::Client,
     watching::{Watching, is_delete},
-    workspace::{Outcome, ensure},
 };
 
 /// One change of one key.
@@ -79,26 +79,26 @@ struct Explained(BTreeMap<i64, String>);
 
 impl Explained {
     /// Records that `who` made revision `at`. Two clients for one revision are an error.
-    fn by(&mut self, at: i64, who: &str) -> Outcome {
+    fn by(&mut self, at: i64, who: &str) -> Result<()> {
         match self.0.insert(at, who.into()) {
             None => Ok(()),
-            Some(other) => Err(format!("both {other} and {who} made revision {at}")),
+            Some(other) => bail!("both {other} and {who} made revision {at}"),
         }
     }
 
     /// Checks that every revision from 2 to `last` has a client. Revision 1 is the empty store.
-    fn dense(&self, last: i64) -> Outcome {
+    fn dense(&self, last: i64) -> Result<()> {
         let gap = (2..=last).find(|at| !self.0.contains_key(at));
         match (gap, self.0.range(last + 1..).next()) {
-            (Some(gap), _) => Err(format!("no client made revision {gap} of {last}")),
-            (None, Some((at, who))) => Err(format!("{who} made revision {at}, beyond {last}")),
+            (Some(gap), _) => bail!("no client made revision {gap} of {last}"),
+            (None, Some((at, who))) => bail!("{who} made revision {at}, beyond {last}"),
             (None, None) => Ok(()),
         }
     }
 }
 
 /// The events of a member from revision `first` to `last`.
-pub async fn read(client: &Client, first: i64, last: i64) -> Outcome<Vec<Event>> {
+pub async fn read(client: &Client, first: i64, last: i64) -> Result<Vec<Event>> {
     let mut stream = Watching::open(client);
     stream.create(request::watch("", "\0", first)).await?;
     let mut events: Vec<Event> = Vec::new();
@@ -114,7 +114,7 @@ pub fn revision(event: &Event) -> i64 {
 }
 
 /// Checks that a member returns for a past revision the keys that its history gives. `events` begin at revision `first`.
-pub async fn same_state(client: &Client, events: &[Event], first: i64, at: i64) -> Outcome {
+pub async fn same_state(client: &Client, events: &[Event], first: i64, at: i64) -> Result<()> {
     let mut expected = state(client, first - 1).await?;
     for event in events.iter().filter(|event| revision(event) <= at) {
         let kv = event.kv.clone().unwrap_or_default();
@@ -124,16 +124,16 @@ pub async fn same_state(client: &Client, events: &[Event], first: i64, at: i64) 
             expected.insert(kv.key, kv.value);
         }
     }
-    ensure(state(client, at).await? == expected, || {
-        format!(
-            "{}: the keys at revision {at} are not those of its history",
-            client.endpoint
-        )
-    })
+    ensure!(
+        state(client, at).await? == expected,
+        "{}: the keys at revision {at} are not those of its history",
+        client.endpoint
+    );
+    Ok(())
 }
 
 /// All keys and values of a member at a revision.
-async fn state(client: &Client, revision: i64) -> Outcome<BTreeMap<Bytes, Bytes>> {
+async fn state(client: &Client, revision: i64) -> Result<BTreeMap<Bytes, Bytes>> {
     let request = RangeRequest {
         revision,
         serializable: true,
@@ -150,7 +150,7 @@ pub fn verify(
     attempts: &[Attempt],
     repeated: &[Repeated],
     others: &[i64],
-) -> Outcome<Verified> {
+) -> Result<Verified> {
     // The values of each key by revision; `None` is a deletion.
     let mut keys: BTreeMap<&[u8], BTreeMap<i64, Option<&[u8]>>> = BTreeMap::new();
     for event in events {
@@ -183,7 +183,7 @@ pub fn verify(
                 found.took_effect += usize::from(told.is_none());
             }
             (Some(None), None) if effects.len() == 1 => found.absent += 1,
-            _ => return Err(format!("{attempt:?} took effect at {effects:?}")),
+            _ => bail!("{attempt:?} took effect at {effects:?}"),
         }
     }
     for one in repeated {
@@ -203,23 +203,19 @@ pub fn verify(
 
 /// Checks a repeated key: every revision has its value, there are no more revisions than attempts, and no acknowledged
 /// one is missing.
-fn expect_history(one: &Repeated, history: &BTreeMap<i64, Option<&[u8]>>) -> Outcome {
+fn expect_history(one: &Repeated, history: &BTreeMap<i64, Option<&[u8]>>) -> Result<()> {
     let (key, puts, tries) = (&one.key, history.len(), one.tries);
     if let Some((at, _)) = history
         .iter()
         .find(|(_, value)| **value != Some(one.value.as_bytes()))
     {
-        return Err(format!("{key} has another value at revision {at}"));
+        bail!("{key} has another value at revision {at}");
     }
     if puts > tries {
-        return Err(format!(
-            "{key} was put {puts} times, but tried {tries} times"
-        ));
+        bail!("{key} was put {puts} times, but tried {tries} times");
     }
     match one.acknowledged.iter().find(|at| !history.contains_key(at)) {
-        Some(lost) => Err(format!(
-            "{key} was acknowledged at revision {lost}, which is not its own"
-        )),
+        Some(lost) => bail!("{key} was acknowledged at revision {lost}, which is not its own"),
         None => Ok(()),
     }
 }
@@ -285,7 +281,7 @@ mod tests {
             absent: 1,
             repeated: 0,
         };
-        assert_eq!(found, Ok(expected));
+        assert_eq!(found.unwrap(), expected);
 
         let half = [Change::Delete("a".into(), 2), put("b", "other")];
         for (wrong, why) in [
@@ -298,7 +294,7 @@ mod tests {
             ),
             (&[(&first, Some(2)), (&first, None)], "made revision 2"),
         ] {
-            let error = check(wrong).unwrap_err();
+            let error = format!("{:#}", check(wrong).unwrap_err());
             assert!(error.contains(why), "{error}");
         }
     }
@@ -308,7 +304,7 @@ mod tests {
         let mut explained = Explained::default();
         explained.by(2, "a").unwrap();
         explained.by(3, "b").unwrap();
-        let error = explained.by(3, "c").unwrap_err();
+        let error = format!("{:#}", explained.by(3, "c").unwrap_err());
         assert_eq!(error, "both b and c made revision 3");
     }
 
@@ -318,11 +314,11 @@ mod tests {
         explained.by(2, "a").unwrap();
         explained.by(4, "b").unwrap();
         assert_eq!(
-            explained.dense(2).unwrap_err(),
+            explained.dense(2).unwrap_err().to_string(),
             "b made revision 4, beyond 2"
         );
         assert_eq!(
-            explained.dense(4).unwrap_err(),
+            explained.dense(4).unwrap_err().to_string(),
             "no client made revision 3 of 4"
         );
         explained.by(3, "c").unwrap();
@@ -345,7 +341,7 @@ mod tests {
             (history(&[(7, "v"), (4, "v"), (3, "v")]), "tried 2 times"),
             (history(&[(6, "v")]), "not its own"),
         ] {
-            let error = expect_history(&one, &wrong).unwrap_err();
+            let error = format!("{:#}", expect_history(&one, &wrong).unwrap_err());
             assert!(error.contains(why), "{error}");
         }
     }

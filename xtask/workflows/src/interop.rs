@@ -24,11 +24,13 @@ mod watch;
 
 use std::path::Path;
 
+use anyhow::{Context, Result};
+use xtask::cli::InteropPart as Part;
+
 use crate::{
-    arguments::Arguments,
     cluster::Cluster,
     go_etcd::{COMPARED, DEBIAN, GoEtcd},
-    workspace::{self, Outcome},
+    workspace,
 };
 
 /// Flags of every member of a mixed cluster.
@@ -39,17 +41,17 @@ const GO: usize = 2;
 /// A test that runs our server together with a release of Go's.
 struct Scenario {
     /// Scenarios of one part can be run alone.
-    part: &'static str,
+    part: Part,
     name: &'static str,
     releases: &'static [&'static str],
-    run: fn(&Path, &GoEtcd) -> Outcome,
+    run: fn(&Path, &GoEtcd) -> Result<()>,
 }
 
 const fn scenario(
-    part: &'static str,
+    part: Part,
     name: &'static str,
     releases: &'static [&'static str],
-    run: fn(&Path, &GoEtcd) -> Outcome,
+    run: fn(&Path, &GoEtcd) -> Result<()>,
 ) -> Scenario {
     Scenario {
         part,
@@ -64,106 +66,121 @@ const MIXED: &[&str] = &["3.5.35", COMPARED, "3.7.3"];
 
 const SCENARIOS: &[Scenario] = &[
     scenario(
-        "members",
+        Part::Members,
         "a mixed cluster",
         &[COMPARED, "3.5.4"],
         members::mixed,
     ),
-    scenario("members", "exchanged logs", MIXED, members::exchanged_logs),
     scenario(
-        "earlier",
+        Part::Members,
+        "exchanged logs",
+        MIXED,
+        members::exchanged_logs,
+    ),
+    scenario(
+        Part::Earlier,
         "a mixed cluster with a member of our last release",
         &[COMPARED],
         earlier::earlier,
     ),
     scenario(
-        "pairs",
+        Part::Pairs,
         "a leader leaves one other member",
         MIXED,
         pairs::pairs,
     ),
     scenario(
-        "transport",
+        Part::Transport,
         "our transport and Go's rafthttp",
         &[COMPARED],
         transport::exchanges,
     ),
     scenario(
-        "transport",
+        Part::Transport,
         "our transport as a member",
         &[DEBIAN, "3.5.4", "3.5.35", COMPARED, "3.7.3"],
         transport::members_of_two,
     ),
     scenario(
-        "tls",
+        Part::Tls,
         "a mixed cluster over TLS",
         &[COMPARED],
         members::secured,
     ),
     scenario(
-        "sockets",
+        Part::Sockets,
         "a mixed cluster on Unix sockets",
         &[COMPARED],
         sockets::sockets,
     ),
     scenario(
-        "discovery",
+        Part::Discovery,
         "a mixed cluster from a discovery service",
         &[COMPARED],
         discovery::discovery,
     ),
-    scenario("dns", "a mixed cluster from DNS", &[COMPARED], dns::dns),
+    scenario(Part::Dns, "a mixed cluster from DNS", &[COMPARED], dns::dns),
     scenario(
-        "database",
+        Part::Database,
         "one database file, in turn",
         &[COMPARED],
         database::alternate,
     ),
     scenario(
-        "swap",
+        Part::Swap,
         "one data directory, in turn",
         &[DEBIAN, "3.5.35", COMPARED, "3.7.3"],
         directory::alternate,
     ),
     scenario(
-        "swap",
+        Part::Swap,
         "members replaced one by one",
         &["3.5.35", COMPARED],
         swap::replace_members,
     ),
     scenario(
-        "swap",
+        Part::Swap,
         "snapshots that one server receives and the other installs",
         &["3.5.35", COMPARED],
         installation::interrupted,
     ),
     scenario(
-        "upgrade",
+        Part::Upgrade,
         "an upgrade",
         &[DEBIAN, "3.5.4", "3.5.35"],
         upgrade::upgrade,
     ),
     scenario(
-        "downgrade",
+        Part::Downgrade,
         "a downgrade",
         &[COMPARED],
         downgrade::downgrade,
     ),
-    scenario("watch", "the same watches", &[COMPARED], watch::compare),
-    scenario("watch", "watches in a mixed cluster", MIXED, watch::mixed),
-    scenario("lease", "leases in a mixed cluster", MIXED, lease::lease),
-    scenario("auth", "users in a mixed cluster", MIXED, users::users),
-    scenario("backup", "backups", &[COMPARED], backup::backup),
+    scenario(Part::Watch, "the same watches", &[COMPARED], watch::compare),
     scenario(
-        "backup",
+        Part::Watch,
+        "watches in a mixed cluster",
+        MIXED,
+        watch::mixed,
+    ),
+    scenario(
+        Part::Lease,
+        "leases in a mixed cluster",
+        MIXED,
+        lease::lease,
+    ),
+    scenario(Part::Auth, "users in a mixed cluster", MIXED, users::users),
+    scenario(Part::Backup, "backups", &[COMPARED], backup::backup),
+    scenario(
+        Part::Backup,
         "a continuous backup through an upgrade",
         &["3.5.35"],
         continuous::continuous,
     ),
-    scenario("repair", "damaged directories", MIXED, repair::repair),
-    scenario("repair", "lost writes", MIXED, repair::lost_writes),
+    scenario(Part::Repair, "damaged directories", MIXED, repair::repair),
+    scenario(Part::Repair, "lost writes", MIXED, repair::lost_writes),
     scenario(
-        "corruption",
+        Part::Corruption,
         "a member with other data",
         &[COMPARED],
         corruption::corruption,
@@ -171,17 +188,7 @@ const SCENARIOS: &[Scenario] = &[
 ];
 
 /// Runs every scenario, or those of one part. The short form uses only one release.
-pub fn interop(mut args: Arguments) -> Outcome {
-    let (short, part) = (args.flag("--short"), args.word());
-    args.end()?;
-    let mut parts: Vec<&str> = SCENARIOS.iter().map(|scenario| scenario.part).collect();
-    parts.dedup();
-    if part
-        .as_ref()
-        .is_some_and(|part| !parts.contains(&part.as_str()))
-    {
-        return Err(format!("takes one of {parts:?} or nothing"));
-    }
+pub fn interop(part: Option<Part>, short: bool) -> Result<()> {
     let server = workspace::build_server()?;
     for Scenario {
         part: its_part,
@@ -199,8 +206,7 @@ pub fn interop(mut args: Arguments) -> Outcome {
         {
             if let Some(go) = workspace::or_skip(GoEtcd::obtain(release))? {
                 println!("== {name}: etcd {}", go.version);
-                run(&server, &go)
-                    .map_err(|error| format!("{name}: etcd {}: {error}", go.version))?;
+                run(&server, &go).with_context(|| format!("{name}: etcd {}", go.version))?;
             }
         }
     }
@@ -208,6 +214,6 @@ pub fn interop(mut args: Arguments) -> Outcome {
 }
 
 /// Two members of ours and one of Go.
-fn mixed_cluster(server: &Path, go: &GoEtcd, flags: &[&str]) -> Outcome<Cluster> {
+fn mixed_cluster(server: &Path, go: &GoEtcd, flags: &[&str]) -> Result<Cluster> {
     Cluster::new(&[server, server, &go.etcd], flags)
 }

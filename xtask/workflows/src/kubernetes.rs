@@ -8,6 +8,7 @@ use std::{
     time::Duration,
 };
 
+use anyhow::{Context, Result, anyhow, ensure};
 use bytes::Bytes;
 use rcgen::KeyPair;
 use serde_json::{Value, json};
@@ -18,7 +19,7 @@ use crate::{
     client::{Client, block_on},
     cluster::{Cluster, free_ports},
     process::{Process, eventually},
-    workspace::{self, Outcome, ensure},
+    workspace,
 };
 
 /// Longest time of its start.
@@ -27,7 +28,7 @@ const TOKEN: &str = "soak";
 
 /// The objects of a real API server: its own, and some deployments. They are more than a block of a snapshot holds, so they
 /// can be repeated without making its compression look better.
-pub fn objects(server: &Path) -> Outcome<Vec<Bytes>> {
+pub fn objects(server: &Path) -> Result<Vec<Bytes>> {
     const DEPLOYMENTS: usize = 200;
     let (program, dir) = (obtain()?, workspace::folder("kubernetes/run")?);
     Cluster::new(&[server], &[])?.run(|cluster| {
@@ -55,14 +56,13 @@ pub fn objects(server: &Path) -> Outcome<Vec<Bytes>> {
 }
 
 /// `kube-apiserver` from conda-forge.
-pub fn obtain() -> Outcome<PathBuf> {
+pub fn obtain() -> Result<PathBuf> {
     let dir = workspace::target().join("kubernetes-server");
     let program = dir.join("bin/kube-apiserver");
     if !program.is_file() {
         let mut install =
             workspace::command("micromamba create -y -c conda-forge kubernetes-server -p");
-        workspace::output_of(install.arg(&dir))
-            .map_err(|error| format!("no kube-apiserver: {error}"))?;
+        workspace::output_of(install.arg(&dir)).context("no kube-apiserver")?;
     }
     Ok(program)
 }
@@ -74,18 +74,18 @@ pub struct ApiServer {
 }
 
 impl ApiServer {
-    pub fn start(program: &Path, dir: &Path, flags: &[String]) -> Outcome<ApiServer> {
+    pub fn start(program: &Path, dir: &Path, flags: &[String]) -> Result<ApiServer> {
         let (port, file) = (free_ports(1)?[0], |name| {
             dir.join(name).display().to_string()
         });
-        let key = KeyPair::generate().map_err(|error| error.to_string())?;
+        let key = KeyPair::generate()?;
         workspace::write(&dir.join("accounts.key"), key.serialize_pem())?;
         workspace::write(&dir.join("accounts.pub"), key.public_key_pem())?;
         workspace::write(
             &dir.join("tokens"),
             format!("{TOKEN},admin,1,system:masters\n"),
         )?;
-        let log = File::create(file("log")).map_err(|error| format!("no log: {error}"))?;
+        let log = File::create(file("log")).context("no log")?;
         let mut command = workspace::program(program);
         command.args(flags).stderr(log).args([
             format!("--secure-port={port}"),
@@ -110,8 +110,8 @@ impl ApiServer {
             body: dir.join("body.json"),
         };
         eventually(DEADLINE, || server.send("POST", "", "first")).map_err(|error| {
-            format!(
-                "the API server does not start: {error}; see {}",
+            anyhow!(
+                "the API server does not start: {error:#}; see {}",
                 file("log")
             )
         })?;
@@ -119,22 +119,22 @@ impl ApiServer {
     }
 
     /// Opens a connection for many requests.
-    pub async fn connect(&self) -> Outcome<Connection> {
+    pub async fn connect(&self) -> Result<Connection> {
         Connection::open(&self.url).await
     }
 
     /// Replaces the value of the one object.
-    pub fn update(&self, value: &str) -> Outcome {
+    pub fn update(&self, value: &str) -> Result<()> {
         self.send("PUT", "/soak", value)
     }
 
-    fn send(&self, method: &str, path: &str, value: &str) -> Outcome {
+    fn send(&self, method: &str, path: &str, value: &str) -> Result<()> {
         let object = json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "soak"}, "data": {"value": value}});
         let path = format!("/api/v1/namespaces/default/configmaps{path}");
         self.call(method, &path, &object)
     }
 
-    fn call(&self, method: &str, path: &str, object: &Value) -> Outcome {
+    fn call(&self, method: &str, path: &str, object: &Value) -> Result<()> {
         workspace::write(&self.body, object.to_string())?;
         let mut curl = workspace::command("curl -sSk -m 20 -H content-type:application/json -X");
         curl.args([
@@ -144,6 +144,7 @@ impl ApiServer {
             &format!("{}{path}", self.url),
         ]);
         let answer = workspace::output_of(curl.arg(format!("-d@{}", self.body.display())))?;
-        ensure(answer.contains("\"resourceVersion\""), || answer)
+        ensure!(answer.contains("\"resourceVersion\""), answer);
+        Ok(())
     }
 }

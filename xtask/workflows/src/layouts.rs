@@ -4,6 +4,7 @@
 
 use std::{fmt, path::Path};
 
+use anyhow::{Result, bail};
 use kvstore::pb::etcdserverpb::AuthEnableRequest;
 use testkit::request;
 
@@ -15,7 +16,7 @@ use crate::{
     relay::{Cut, Relays},
     sandbox,
     steps::CHANGE_DEADLINE,
-    workspace::{self, Outcome},
+    workspace,
 };
 
 /// The name and the password of the only user.
@@ -67,7 +68,7 @@ pub struct Deployment<'a> {
 
 impl Setup {
     /// The setups whose names contain `text`. With a seed, it is one of them.
-    pub fn select(text: &str, seed: Option<u64>) -> Outcome<Vec<Setup>> {
+    pub fn select(text: &str, seed: Option<u64>) -> Result<Vec<Setup>> {
         use Layout::*;
         let mut all = Vec::new();
         for layout in [Plain, Kubeadm, K3s, Users, Names, Forwarded] {
@@ -76,9 +77,7 @@ impl Setup {
         }
         all.retain(|setup| setup.to_string().contains(text));
         match seed {
-            _ if all.is_empty() => Err(format!(
-                "no layout contains `{text}`; one is `kubeadm mixed`"
-            )),
+            _ if all.is_empty() => bail!("no layout contains `{text}`; one is `kubeadm mixed`"),
             Some(seed) => Ok(vec![all[(seed % all.len() as u64) as usize]]),
             None => Ok(all),
         }
@@ -90,8 +89,8 @@ impl Setup {
         self,
         [ours, go]: [&Path; 2],
         (flags, front): (&[&str], usize),
-        scenario: impl FnOnce(&mut Deployment<'_>) -> Outcome<T>,
-    ) -> Outcome<T> {
+        scenario: impl FnOnce(&mut Deployment<'_>) -> Result<T>,
+    ) -> Result<T> {
         let Setup { layout, servers } = self;
         let programs = (0..if layout == Layout::Names { 5 } else { 3 }).map(|at| match servers {
             Servers::Ours => ours,
@@ -181,7 +180,7 @@ impl fmt::Display for Setup {
     }
 }
 
-fn ports<const N: usize>() -> Outcome<[u16; N]> {
+fn ports<const N: usize>() -> Result<[u16; N]> {
     if sandbox::is_inside() {
         return Ok([(); N].map(|()| sandbox::port()));
     }
@@ -191,7 +190,7 @@ fn ports<const N: usize>() -> Outcome<[u16; N]> {
 
 impl Deployment<'_> {
     /// Turns authentication on, if the layout has it. Until then the steps of other workflows need no user.
-    pub fn add_users(&mut self) -> Outcome {
+    pub fn add_users(&mut self) -> Result<()> {
         if self.layout != Layout::Users {
             return Ok(());
         }
@@ -205,7 +204,7 @@ impl Deployment<'_> {
     }
 
     /// A client of one member, with all rights.
-    pub fn client(&self, at: usize) -> Outcome<Client> {
+    pub fn client(&self, at: usize) -> Result<Client> {
         let client = Client::lazy(&self.cluster.members[at].client_url)?;
         if !self
             .options
@@ -228,22 +227,22 @@ impl Deployment<'_> {
     }
 
     /// From now on, members reach each other only within these groups. What they send across waits in silence.
-    pub fn partition(&self, groups: &[Vec<usize>]) -> Outcome {
+    pub fn partition(&self, groups: &[Vec<usize>]) -> Result<()> {
         let cuts = groups.iter().map(|group| {
             let processes = group
                 .iter()
                 .map(|at| Ok(self.cluster.members[*at].process()?.child.id()));
             Ok(Cut {
                 ports: group.iter().map(|at| self.peer_ports[*at]).collect(),
-                processes: processes.collect::<Outcome<_>>()?,
+                processes: processes.collect::<Result<_>>()?,
             })
         });
-        self.relays.cut_into(cuts.collect::<Outcome<_>>()?);
+        self.relays.cut_into(cuts.collect::<Result<_>>()?);
         Ok(())
     }
 
     /// From now on, what is sent to the peer port of this member waits in silence.
-    pub fn close_peer_port(&self, at: usize) -> Outcome {
+    pub fn close_peer_port(&self, at: usize) -> Result<()> {
         let processes = self
             .cluster
             .members
@@ -253,7 +252,7 @@ impl Deployment<'_> {
         ports.remove(at);
         self.relays.cut(Cut {
             ports,
-            processes: processes.collect::<Outcome<_>>()?,
+            processes: processes.collect::<Result<_>>()?,
         });
         Ok(())
     }

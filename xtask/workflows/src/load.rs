@@ -11,6 +11,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use anyhow::{Result, bail};
 use bytes::Bytes;
 use rand::{Rng, SeedableRng, rngs::StdRng};
 use testkit::request::{self, put};
@@ -21,7 +22,6 @@ use crate::{
     client::{CALL_DEADLINE, CallError, Client, clients},
     history::{Attempt, Change},
     workers::Workers,
-    workspace::Outcome,
 };
 
 /// Largest number of existing keys of a worker.
@@ -52,12 +52,7 @@ pub struct Load {
 
 impl Load {
     /// Starts `workers` workers on the current runtime. Each has its own connections and pauses between two operations.
-    pub fn start(
-        endpoints: &[String],
-        workers: usize,
-        pause: Duration,
-        seed: u64,
-    ) -> Outcome<Load> {
+    pub fn start(endpoints: &[String], workers: usize, pause: Duration, seed: u64) -> Result<Load> {
         let mut load = Load::default();
         for id in 0..workers {
             let clients = clients(endpoints)?;
@@ -85,7 +80,7 @@ impl Load {
 
     /// Stops the workers after their current call and returns the record. It is an error if a worker has given up or
     /// does not end in time.
-    pub async fn finish(self) -> Outcome<Report> {
+    pub async fn finish(self) -> Result<Report> {
         let ended = self.workers.finish_within(FINISH_DEADLINE, "the load");
         let mut report = Report::default();
         for one in ended.await? {
@@ -116,7 +111,7 @@ impl Worker {
         pause: Duration,
         stop: CancellationToken,
         acknowledged: Arc<AtomicUsize>,
-    ) -> Outcome<Report> {
+    ) -> Result<Report> {
         while !stop.is_cancelled() {
             if self.operate(&stop).await? {
                 acknowledged.fetch_add(1, Ordering::Relaxed);
@@ -128,7 +123,7 @@ impl Worker {
 
     /// Repeats one operation until it is acknowledged or the load stops, each time with new keys and values. Returns
     /// whether it was acknowledged. An error that no retry can fix is returned.
-    async fn operate(&mut self, stop: &CancellationToken) -> Outcome<bool> {
+    async fn operate(&mut self, stop: &CancellationToken) -> Result<bool> {
         let started = Instant::now();
         let kind = self.rng.random_range(0..100);
         loop {
@@ -151,7 +146,7 @@ impl Worker {
             match sent {
                 Ok(_) => return Ok(true),
                 Err(error) if !may_pass(error.code(), error.status.message()) => {
-                    return Err(format!("refused permanently: {}", String::from(error)));
+                    bail!("refused permanently: {error}");
                 }
                 Err(_) if stop.is_cancelled() => return Ok(false),
                 Err(_) => {

@@ -1,7 +1,7 @@
 //! The workflows of `cargo xtask` that need gRPC clients, TLS or the crates of the workspace.
 //!
-//! `cargo xtask` builds and runs this program for the verbs in [`VERBS`]. Each verb is a module with a function that
-//! takes the arguments after the verb. The exit status is that of a [`xtask::conclusion::Conclusion`].
+//! `cargo xtask` builds and runs this program for the verbs of [`Workflow`]. Each verb is a module.
+//! The exit status is that of a [`xtask::conclusion::Conclusion`].
 
 #![allow(unreachable_pub, reason = "a program exports nothing")]
 
@@ -32,68 +32,46 @@ mod workers;
 
 use std::process::ExitCode;
 
-use arguments::Arguments;
+use anyhow::{Context, Result, bail};
 use testkit::background;
-use workspace::Outcome;
-use xtask::{arguments, cluster, go_etcd, http_client, process, workspace};
-
-/// A workflow. It gets the arguments after the verb.
-type Verb = fn(Arguments) -> Outcome;
-
-/// The verbs that [`xtask::WORKFLOWS`] describes.
-const VERBS: &[(&str, Verb)] = &[
-    ("crash", crash::crash),
-    ("soak", soak::soak),
-    ("failover", failover::failover),
-    ("compare", compare::compare),
-    ("clients", clients::clients),
-    ("interop", interop::interop),
-    ("suites", suites::suites),
-    ("monitoring", monitoring::monitoring),
-    ("bench", bench::bench),
-    ("pgo", pgo::pgo),
-    ("fuzz", fuzz::fuzz),
-    ("dist", dist::dist),
-];
+use xtask::{
+    cli::{self, Verb, Workflow},
+    cluster, go_etcd, http_client, process, workspace,
+};
 
 fn main() -> ExitCode {
-    let mut args = Arguments::of_program();
-    let name = args.word().unwrap_or_default();
-    let Some((_, run)) = VERBS.iter().find(|(verb, _)| *verb == name) else {
-        eprintln!("`{name}` is no workflow; `cargo xtask` lists them");
-        return ExitCode::from(2);
-    };
-    let outcome = tokio::runtime::Runtime::new()
-        .map_err(|error| format!("cannot start a runtime: {error}"))
-        .and_then(|runtime| {
-            let _entered = runtime.enter();
-            run(args)
-        });
-    xtask::conclusion::exit_code(&name, outcome)
+    cli::run(None, |verb| match verb {
+        Verb::Workflow(workflow) => run(workflow),
+        _ => bail!("only `cargo xtask` runs this verb"),
+    })
+}
+
+fn run(workflow: Workflow) -> Result<()> {
+    let runtime = tokio::runtime::Runtime::new().context("cannot start a runtime")?;
+    let _entered = runtime.enter();
+    match workflow {
+        Workflow::Crash { seed, short } => crash::crash(seed.unwrap_or_else(new_seed), short),
+        Workflow::Soak(options) => soak::soak(options),
+        Workflow::Failover => failover::failover(),
+        Workflow::Compare(options) => compare::compare(options),
+        Workflow::Clients(options) => clients::clients(options),
+        Workflow::Interop { part, short } => interop::interop(part, short),
+        Workflow::Suites(options) => suites::suites(options),
+        Workflow::Monitoring(options) => monitoring::monitoring(options),
+        Workflow::Bench(options) => bench::bench(options),
+        Workflow::Pgo { profile } => pgo::pgo(profile),
+        Workflow::Fuzz { targets, seconds } => fuzz::fuzz(&targets, seconds),
+        Workflow::Dist(options) => dist::dist(options),
+    }
 }
 
 /// A new folder for temporary files. Dropping it deletes it.
-fn tempdir() -> Outcome<tempfile::TempDir> {
-    tempfile::tempdir().map_err(|error| format!("no temporary folder: {error}"))
+fn tempdir() -> Result<tempfile::TempDir> {
+    tempfile::tempdir().context("no temporary folder")
 }
 
-/// The seed of a run: from `--seed`, or from the clock.
-fn seed(args: &mut Arguments) -> Outcome<u64> {
-    Ok(args.option("--seed")?.unwrap_or_else(new_seed))
-}
-
+/// The seed of a run without `--seed`.
 fn new_seed() -> u64 {
     let now = std::time::UNIX_EPOCH.elapsed();
     now.unwrap_or_default().as_secs()
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn every_verb_that_cargo_xtask_lists_is_here() {
-        let listed = xtask::WORKFLOWS.iter().map(|(name, _)| *name);
-        assert!(listed.eq(VERBS.iter().map(|(name, _)| *name)));
-    }
 }

@@ -10,46 +10,37 @@ mod prometheus;
 mod puts;
 
 use std::{
-    path::{Path, PathBuf},
     sync::atomic::{AtomicUsize, Ordering},
     thread,
 };
 
+use anyhow::{Result, bail};
 use tokio::runtime::Handle;
+use xtask::cli::{self, MonitoringPart as Part};
 
-use crate::{
-    arguments::Arguments,
-    workspace::{self, Outcome},
-};
+use crate::workspace;
 
 /// Runs the cases of a part whose names contain a text.
-pub fn monitoring(mut args: Arguments) -> Outcome {
-    let server: Option<PathBuf> = args.option("--server")?;
-    let seed: Option<u64> = args.option("--sample")?;
-    let part = args.word().unwrap_or_else(|| "alerts".into());
-    let has_cases = matches!(&*part, "alerts" | "doctor" | "layouts");
-    let text = has_cases.then(|| args.word()).flatten().unwrap_or_default();
-    args.end()?;
-    let run: &dyn Fn(&Path, &str) -> Outcome = match &*part {
-        "alerts" => &alerts::prove,
-        "doctor" => &doctor::prove,
-        "console" => &|server, _| console::prove(server),
-        "idle" => &|server, _| console::idle(server),
-        "screenshot" => &|server, _| console::screenshot(server),
-        "layouts" => &|server, text| layouts::prove(server, text, seed),
-        "lint" => return browser::lint(),
-        _ => return Err(format!("`{part}` is no part; `cargo xtask` lists them")),
-    };
-    let server = workspace::given_or_built_server(server)?;
-    run(&server, &text)
+pub fn monitoring(options: cli::Monitoring) -> Result<()> {
+    let server = || workspace::given_or_built_server(options.server);
+    match options.part {
+        None => alerts::prove(&server()?, ""),
+        Some(Part::Alerts(filter)) => alerts::prove(&server()?, &filter.text),
+        Some(Part::Doctor(filter)) => doctor::prove(&server()?, &filter.text),
+        Some(Part::Layouts(filter)) => layouts::prove(&server()?, &filter.text, options.sample),
+        Some(Part::Console) => console::prove(&server()?),
+        Some(Part::Idle) => console::idle(&server()?),
+        Some(Part::Screenshot) => console::screenshot(&server()?),
+        Some(Part::Lint) => browser::lint(),
+    }
 }
 
 /// Runs the cases whose names contain `text`, some at a time, and prints the result of each.
 fn run_cases<C: Sync>(
     cases: &[(String, C)],
     (text, at_once): (&str, usize),
-    run: impl Fn(&C) -> Outcome<String> + Sync,
-) -> Outcome {
+    run: impl Fn(&C) -> Result<String> + Sync,
+) -> Result<()> {
     let cases: Vec<_> = cases
         .iter()
         .filter(|(name, _)| name.contains(text))
@@ -62,14 +53,14 @@ fn run_cases<C: Sync>(
             passed.fetch_add(outcome.is_ok().into(), Ordering::Relaxed);
             println!(
                 "{name:<22} {}",
-                outcome.unwrap_or_else(|why| format!("FAILED: {why}"))
+                outcome.unwrap_or_else(|why| format!("FAILED: {why:#}"))
             );
         }
     };
     thread::scope(|threads| (0..at_once).for_each(|_| drop(threads.spawn(work))));
     match cases.len() - passed.into_inner() {
-        _ if cases.is_empty() => Err(format!("no case contains `{text}`")),
+        _ if cases.is_empty() => bail!("no case contains `{text}`"),
         0 => Ok(()),
-        failed => Err(format!("{failed} of {} cases failed", cases.len())),
+        failed => bail!("{failed} of {} cases failed", cases.len()),
     }
 }

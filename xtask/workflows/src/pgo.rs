@@ -8,16 +8,12 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use crate::{
-    arguments::Arguments,
-    bench::train,
-    workspace::{self, Outcome},
-};
+use anyhow::{Context, Result, bail};
+
+use crate::{bench::train, workspace};
 
 /// Runs the workflow.
-pub fn pgo(mut args: Arguments) -> Outcome {
-    let given: Option<PathBuf> = args.option("--profile")?;
-    args.end()?;
+pub fn pgo(given: Option<PathBuf>) -> Result<()> {
     let dir = workspace::folder("pgo")?;
     let profile = match given {
         Some(file) => file,
@@ -31,9 +27,8 @@ pub fn pgo(mut args: Arguments) -> Outcome {
 
 /// Copies a profile to a file for builds. Cargo does not see that the content of a file has changed, so each content has
 /// its own name.
-pub fn named_by_content(profile: &Path) -> Outcome<PathBuf> {
-    let bytes =
-        fs::read(profile).map_err(|error| format!("cannot read {}: {error}", profile.display()))?;
+pub fn named_by_content(profile: &Path) -> Result<PathBuf> {
+    let bytes = fs::read(profile).with_context(|| format!("cannot read {}", profile.display()))?;
     let name = format!("{:08x}.profdata", crc32c::crc32c(&bytes));
     let named = workspace::folder("pgo")?.join(name);
     workspace::write(&named, bytes)?;
@@ -41,14 +36,14 @@ pub fn named_by_content(profile: &Path) -> Outcome<PathBuf> {
 }
 
 /// Records a profile and returns its file.
-fn record(dir: &Path) -> Outcome<PathBuf> {
+fn record(dir: &Path) -> Result<PathBuf> {
     let libraries = workspace::output_of(&mut workspace::command("rustc --print target-libdir"))?;
     let merge = Path::new(libraries.trim()).with_file_name("bin/llvm-profdata");
     if !merge.is_file() {
-        return Err(format!(
+        bail!(
             "{} is missing: `rustup component add llvm-tools` installs it",
             merge.display()
-        ));
+        );
     }
     let records = dir.join("records");
     // The folder of an earlier run, if there was one.
@@ -62,7 +57,7 @@ fn record(dir: &Path) -> Outcome<PathBuf> {
 
 /// Builds the server with an option of rustc that takes a path. These builds have their own folder, so that other
 /// builds need not start again.
-fn build(dir: &Path, option: &str, path: &Path) -> Outcome<PathBuf> {
+fn build(dir: &Path, option: &str, path: &Path) -> Result<PathBuf> {
     let host = workspace::output_of(&mut workspace::command("rustc --print host-tuple"))?;
     let given = env::var("RUSTFLAGS").unwrap_or_default();
     let option = format!("-C{option}={}", path.display());

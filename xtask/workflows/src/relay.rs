@@ -5,13 +5,12 @@
 
 use std::{fs, net::Ipv4Addr, sync::Arc};
 
+use anyhow::{Context, Result};
 use testkit::relay::{Relay, Step};
 use tokio::{
     sync::{Mutex, watch},
     task::spawn_blocking,
 };
-
-use crate::workspace::Outcome;
 
 /// Tries to find a socket: `/proc/net/tcp` can skip a line while other sockets change.
 const LOOKUPS: usize = 3;
@@ -45,7 +44,7 @@ struct Link {
 
 impl Relays {
     /// Passes the connections at port `through` on to port `to`.
-    pub fn add(&mut self, through: u16, to: u16) -> Outcome {
+    pub fn add(&mut self, through: u16, to: u16) -> Result<()> {
         let cut = self.cut.subscribe();
         let gate = move |from| {
             let link = Link {
@@ -62,7 +61,7 @@ impl Relays {
         };
         let relay = Relay::start(through, to, gate);
         self.relays
-            .push(relay.map_err(|error| format!("cannot listen at {through}: {error}"))?);
+            .push(relay.with_context(|| format!("cannot listen at {through}"))?);
         Ok(())
     }
 

@@ -12,44 +12,43 @@ use std::{
     thread,
 };
 
-use crate::{
-    process::Process,
-    workspace::{self, Outcome},
-};
+use anyhow::{Context, Result, bail};
+
+use crate::{process::Process, workspace};
 
 const UNSHARE: &str = "unshare --net --pid --mount-proc --fork --kill-child --map-root-user";
 /// Set for the program inside.
 const INSIDE: &str = "COMPARE_FAULTS_INSIDE";
 
 /// Says what is missing, if this system cannot make a sandbox.
-pub fn check() -> Outcome {
+pub fn check() -> Result<()> {
     let tried = workspace::output_of(&mut workspace::command(&format!(
         "{UNSHARE} ip link set lo up"
     )));
-    tried.map(drop).map_err(|error| {
-        format!("faults need Linux, `unshare`, `ip`, and root or user namespaces: {error}")
-    })
+    tried
+        .map(drop)
+        .context("faults need Linux, `unshare`, `ip`, and root or user namespaces")
 }
 
 /// This program in a new sandbox, without arguments.
-pub fn command() -> Outcome<Command> {
-    let this = env::current_exe().map_err(|error| format!("cannot find this program: {error}"))?;
+pub fn command() -> Result<Command> {
+    let this = env::current_exe().context("cannot find this program")?;
     let mut command = workspace::command(UNSHARE);
     command.arg(this).env(INSIDE, "1");
     Ok(command)
 }
 
 /// Runs a [`command`]. If it fails, it has printed why, and this process exits with its code.
-pub fn run(command: &mut Command) -> Outcome {
+pub fn run(command: &mut Command) -> Result<()> {
     let mut inside = Process::start(command.stdin(Stdio::piped()))?;
     // Process 1 ignores Ctrl-C. It ends when this pipe closes, which `wait` would do.
     let _pipe = inside.child.stdin.take();
     let status = inside.child.wait();
-    let status = status.map_err(|error| format!("cannot wait for the sandbox: {error}"))?;
+    let status = status.context("cannot wait for the sandbox")?;
     match status.code() {
         Some(0) => Ok(()),
         Some(code) => process::exit(code),
-        None => Err(format!("the sandbox ended with {status}")),
+        None => bail!("the sandbox ended with {status}"),
     }
 }
 
@@ -59,7 +58,7 @@ pub fn is_inside() -> bool {
 }
 
 /// Makes the sandbox ready for clusters. Call it first inside.
-pub fn set_up() -> Outcome {
+pub fn set_up() -> Result<()> {
     thread::spawn(|| {
         // An error also means that the process outside is gone.
         let _ = io::copy(&mut io::stdin(), &mut io::sink());
@@ -82,7 +81,7 @@ pub struct Volume {
 
 impl Volume {
     /// Mounts one. The size is written as for tmpfs.
-    pub fn mount(name: &str, size: &str) -> Outcome<Volume> {
+    pub fn mount(name: &str, size: &str) -> Result<Volume> {
         let path = workspace::folder(&format!("clusters/{name}"))?;
         mount(&path, size)?;
         Ok(Volume { path })
@@ -96,7 +95,7 @@ impl Drop for Volume {
     }
 }
 
-fn mount(path: &Path, size: &str) -> Outcome {
+fn mount(path: &Path, size: &str) -> Result<()> {
     let mut mount = workspace::command(&format!("mount -t tmpfs -o size={size} none"));
     workspace::run(mount.arg(path))
 }

@@ -16,15 +16,16 @@ use std::{
     time::{Duration, Instant},
 };
 
+use anyhow::{Context, Result, bail};
 use rand::{SeedableRng, rngs::StdRng, seq::IndexedRandom};
+use xtask::cli::{self, SoakPart};
 
 use self::{damage::Damage, load::Load};
 use crate::{
-    arguments::Arguments,
     bench::usage::resident_bytes,
     cluster::{Cluster, Member},
     go_etcd::{COMPARED, GoEtcd},
-    workspace::{self, Outcome},
+    workspace,
 };
 
 /// Flags of all members.
@@ -52,28 +53,21 @@ const GROWTH_MAX: f64 = 1.5;
 const STEADY: usize = 1;
 
 /// Runs the workflow.
-pub fn soak(mut args: Arguments) -> Outcome {
-    let (seed, minutes) = (crate::seed(&mut args)?, args.option("--minutes")?);
-    let part = args.word();
-    args.end()?;
+pub fn soak(options: cli::Soak) -> Result<()> {
+    let (part, seed) = (options.part, options.seed.unwrap_or_else(crate::new_seed));
     let server = workspace::build_server()?;
-    match part.as_deref() {
-        None | Some("ours" | "mixed") => {}
-        Some("space") => return space::space(&server),
-        Some("healing") => return healing::beside_each_release(&server),
-        Some("kubernetes") => return kubernetes::kubernetes(&server),
-        Some(other) => {
-            return Err(format!(
-                "takes ours, mixed, space, healing, kubernetes or nothing, not {other}"
-            ));
-        }
+    match part {
+        None | Some(SoakPart::Ours | SoakPart::Mixed) => {}
+        Some(SoakPart::Space) => return space::space(&server),
+        Some(SoakPart::Healing) => return healing::beside_each_release(&server),
+        Some(SoakPart::Kubernetes) => return kubernetes::kubernetes(&server),
     }
-    let time = Duration::from_secs(60) * minutes.unwrap_or(30);
-    let go = match part.as_deref() {
-        Some("ours") => None,
+    let time = Duration::from_secs(60) * options.minutes;
+    let go = match part {
+        Some(SoakPart::Ours) => None,
         _ => workspace::or_skip(GoEtcd::obtain(COMPARED))?,
     };
-    let ours = Some(&server).filter(|_| part.as_deref() != Some("mixed"));
+    let ours = Some(&server).filter(|_| part != Some(SoakPart::Mixed));
     let thirds = [ours, go.as_ref().map(|go| &go.etcd)];
     for third in thirds.into_iter().flatten() {
         println!("== seed {seed}, beside {}", third.display());
@@ -91,7 +85,7 @@ fn add_flags(member: &mut Member, flags: &[&str]) {
     member.extra.extend(flags.iter().map(ToString::to_string));
 }
 
-fn run(cluster: &mut Cluster, ours: usize, time: Duration, seed: u64) -> Outcome {
+fn run(cluster: &mut Cluster, ours: usize, time: Duration, seed: u64) -> Result<()> {
     let (mut load, begun) = (Load::start(&cluster.endpoints())?, Instant::now());
     let victims: Vec<usize> = (0..ours).filter(|at| *at != STEADY).collect();
     let (random, mut samples) = (&mut StdRng::seed_from_u64(seed), Vec::new());
@@ -118,16 +112,16 @@ fn run(cluster: &mut Cluster, ours: usize, time: Duration, seed: u64) -> Outcome
         let (first, second) = (peak(first), peak(second));
         println!("most {name}: {first} in the first half, {second} in the second");
         if second > GROWTH_MAX * first {
-            return Err(format!("the {name} of a member keep growing"));
+            bail!("the {name} of a member keep growing");
         }
     }
     Ok(())
 }
 
 /// Memory, open files and disk of a member.
-fn usage(member: &Member) -> Outcome<[f64; 3]> {
+fn usage(member: &Member) -> Result<[f64; 3]> {
     let files = fs::read_dir(format!("/proc/{}/fd", member.process()?.child.id()));
-    let files = files.map_err(|error| format!("{} has ended: {error}", member.name))?;
+    let files = files.with_context(|| format!("{} has ended", member.name))?;
     let disk = bytes_below(&member.data_dir) as f64;
     Ok([resident_bytes(member)?, files.count() as f64, disk])
 }

@@ -5,6 +5,7 @@ use std::{
     time::{Duration, UNIX_EPOCH},
 };
 
+use anyhow::{Result, bail, ensure};
 use kvstore::pb::etcdserverpb::{
     MemberAddRequest, MemberListRequest, MemberPromoteRequest, MemberRemoveRequest,
     MoveLeaderRequest,
@@ -15,7 +16,7 @@ use crate::{
     cluster::Cluster,
     process::eventually,
     workers::spread,
-    workspace::{self, Outcome, ensure},
+    workspace,
 };
 
 /// Number of concurrent puts.
@@ -27,7 +28,7 @@ pub const CHANGE_DEADLINE: Duration = Duration::from_secs(20);
 const CATCH_UP_DEADLINE: Duration = Duration::from_secs(60);
 
 /// Puts different keys at one member, several at a time.
-pub fn put_many(endpoint: &str, prefix: &str, count: usize) -> Outcome {
+pub fn put_many(endpoint: &str, prefix: &str, count: usize) -> Result<()> {
     let (clients, prefix) = (vec![Client::lazy(endpoint)?; WORKERS], prefix.to_string());
     block_on(spread(clients, 0..count, move |client, at| {
         let (key, value) = (format!("{prefix}/{at}"), format!("value {at}"));
@@ -36,25 +37,25 @@ pub fn put_many(endpoint: &str, prefix: &str, count: usize) -> Outcome {
 }
 
 /// Waits until all members are at the same revision, and returns it.
-pub fn settled(clients: &[Client]) -> Outcome<i64> {
+pub fn settled(clients: &[Client]) -> Result<i64> {
     eventually(CATCH_UP_DEADLINE, || {
         let revisions = clients.iter().map(|client| block_on(client.revision()));
-        let revisions = revisions.collect::<Outcome<Vec<_>>>()?;
+        let revisions = revisions.collect::<Result<Vec<_>>>()?;
         match revisions.iter().all(|revision| *revision == revisions[0]) {
             true => Ok(revisions[0]),
-            false => Err(format!("members are at different revisions: {revisions:?}")),
+            false => bail!("members are at different revisions: {revisions:?}"),
         }
     })
 }
 
 /// Checks that all members return the same `HashKV` at `revision`.
-pub fn equal_hashes(clients: &[Client], revision: i64) -> Outcome {
+pub fn equal_hashes(clients: &[Client], revision: i64) -> Result<()> {
     let hashes = clients
         .iter()
         .map(|client| block_on(client.hash_kv(revision)));
-    let hashes = hashes.collect::<Outcome<Vec<_>>>()?;
+    let hashes = hashes.collect::<Result<Vec<_>>>()?;
     if hashes.iter().any(|hash| *hash != hashes[0]) {
-        return Err(format!("HashKV at revision {revision} differs: {hashes:?}"));
+        bail!("HashKV at revision {revision} differs: {hashes:?}");
     }
     println!(
         "HashKV at revision {revision} is {} on all members",
@@ -64,7 +65,7 @@ pub fn equal_hashes(clients: &[Client], revision: i64) -> Outcome {
 }
 
 /// Checks that all members reach the same revision, and have equal hashes of it and of an earlier one.
-pub fn same_everywhere(cluster: &Cluster) -> Outcome {
+pub fn same_everywhere(cluster: &Cluster) -> Result<()> {
     let clients = clients(&cluster.endpoints())?;
     let revision = settled(&clients)?;
     equal_hashes(&clients, revision / 2)?;
@@ -72,12 +73,12 @@ pub fn same_everywhere(cluster: &Cluster) -> Outcome {
 }
 
 /// The hash of the first member's keyspace.
-pub fn first_hash(cluster: &Cluster) -> Outcome<HashKv> {
+pub fn first_hash(cluster: &Cluster) -> Result<HashKv> {
     block_on(Client::lazy(&cluster.members[0].client_url)?.hash_kv(0))
 }
 
 /// A cluster of one member, not started, whose directory `tool` has restored from a snapshot file.
-pub fn restore(server: &Path, tool: &Path, file: &Path, flags: &[&str]) -> Outcome<Cluster> {
+pub fn restore(server: &Path, tool: &Path, file: &Path, flags: &[&str]) -> Result<Cluster> {
     let (cluster, mut tool) = (Cluster::new(&[server], &[])?, workspace::program(tool));
     let member = &cluster.members[0];
     tool.args(["snapshot", "restore"]).arg(file).args(flags);
@@ -92,18 +93,17 @@ pub fn restore(server: &Path, tool: &Path, file: &Path, flags: &[&str]) -> Outco
 }
 
 /// Waits until the backup that the first member sends has all writes so far.
-pub fn wait_backed_up(cluster: &Cluster) -> Outcome {
+pub fn wait_backed_up(cluster: &Cluster) -> Result<()> {
     let now = UNIX_EPOCH.elapsed().unwrap_or_default().as_secs_f64();
     eventually(CATCH_UP_DEADLINE, || {
         let covered = cluster.members[0].metric("node_bin_backup_covered_timestamp_seconds");
-        ensure(covered > Some(now), || {
-            format!("the backup covers only {covered:?}")
-        })
+        ensure!(covered > Some(now), "the backup covers only {covered:?}");
+        Ok(())
     })
 }
 
 /// The id of the member with this peer URL.
-pub fn member_id(client: &Client, peer_url: &str) -> Outcome<Option<u64>> {
+pub fn member_id(client: &Client, peer_url: &str) -> Result<Option<u64>> {
     let list = block_on(client.call(MemberListRequest { linearizable: true }))?;
     let mut members = list.members.iter();
     let member = members.find(|member| member.peer_urls.iter().any(|url| url == peer_url));
@@ -111,7 +111,7 @@ pub fn member_id(client: &Client, peer_url: &str) -> Outcome<Option<u64>> {
 }
 
 /// Makes a member the leader.
-pub fn move_leader(cluster: &mut Cluster, to: usize) -> Outcome {
+pub fn move_leader(cluster: &mut Cluster, to: usize) -> Result<()> {
     eventually(CHANGE_DEADLINE, || {
         let leader = cluster.leader()?;
         if leader == to {
@@ -123,12 +123,12 @@ pub fn move_leader(cluster: &mut Cluster, to: usize) -> Outcome {
             target_id: target.unwrap_or_default(),
         };
         block_on(client.call(request))?;
-        Err(format!("member {leader} still leads, not {to}"))
+        bail!("member {leader} still leads, not {to}")
     })
 }
 
 /// Removes a stopped member from the cluster, deletes its data, and starts it as a new member. A learner is promoted.
-pub fn rejoin(cluster: &mut Cluster, at: usize, is_learner: bool) -> Outcome {
+pub fn rejoin(cluster: &mut Cluster, at: usize, is_learner: bool) -> Result<()> {
     let id = readd(cluster, at, is_learner)?;
     if is_learner {
         let client = survivor(cluster, at)?;
@@ -140,12 +140,12 @@ pub fn rejoin(cluster: &mut Cluster, at: usize, is_learner: bool) -> Outcome {
 }
 
 /// A client of another member than this one.
-fn survivor(cluster: &Cluster, at: usize) -> Outcome<Client> {
+fn survivor(cluster: &Cluster, at: usize) -> Result<Client> {
     Client::lazy(&cluster.members[(at + 1) % cluster.members.len()].client_url)
 }
 
 /// As [`rejoin`], but a learner remains one. Returns the new id.
-pub fn readd(cluster: &mut Cluster, at: usize, is_learner: bool) -> Outcome<u64> {
+pub fn readd(cluster: &mut Cluster, at: usize, is_learner: bool) -> Result<u64> {
     let peer_url = cluster.members[at].peer_url.clone();
     let client = survivor(cluster, at)?;
     eventually(CHANGE_DEADLINE, || {

@@ -1,5 +1,4 @@
-//! `cargo xtask suites [common | e2e | proxy | robustness] [TEST] [--release VERSION] [--rounds N] [--sample SEED] [--go]
-//! [--tools]`: runs etcd's own tests against our server.
+//! `cargo xtask suites`: runs etcd's own tests against our server.
 //!
 //! The tests are in the Go module `go.etcd.io/etcd/tests/v3`. They start the programs of a folder: our server as `etcd`
 //! (with `--go`, Go's), Go's `etcdctl` and `etcdutl` (with `--tools`, ours), and the server of the release before. Each
@@ -18,19 +17,16 @@ use std::{
     time::{Duration, Instant},
 };
 
+use anyhow::{Context, Result, bail, ensure};
 use rand::{SeedableRng, rngs::StdRng, seq::SliceRandom};
+use xtask::cli::{self, Suite};
 
 use self::release::{Release, reason};
 use crate::{
-    arguments::Arguments,
     go_etcd::{GoEtcd, SUITE_RELEASES},
-    workspace::{self, Outcome},
+    workspace,
 };
 
-/// The suites with a table of results. `robustness` runs alone, because it has rounds.
-const SUITES: [&str; 3] = ["common", "e2e", "proxy"];
-/// Those that run without a name.
-const USUAL: [&str; 2] = ["common", "e2e"];
 /// Number of tests that run at the same time. Most of their time they wait.
 const AT_ONCE: usize = 4;
 /// Tests that take minutes. They start first, so that the others run meanwhile. A sample leaves them out.
@@ -52,35 +48,32 @@ enum TestResult {
 }
 
 /// Runs the tests whose names contain TEST, and prints how many passed.
-pub fn suites(mut args: Arguments) -> Outcome {
-    let (with_go, wanted) = (args.flag("--go"), args.option::<String>("--release")?);
-    let (rounds, sample) = (args.option("--rounds")?, args.option("--sample")?);
-    let with_tools = args.flag("--tools");
-    let (first, second) = (args.word(), args.word());
-    args.end()?;
+pub fn suites(options: cli::Suites) -> Result<()> {
+    let (with_go, with_tools, sample) = (options.go, options.tools, options.sample);
+    let (wanted, filter) = (options.release, options.test);
     let mut releases = SUITE_RELEASES.into_iter();
     let (release, before) = releases
         .find(|(release, _)| wanted.as_ref().is_none_or(|wanted| wanted == release))
-        .ok_or_else(|| {
+        .with_context(|| {
             format!(
                 "--release takes one of {:?}",
                 SUITE_RELEASES.map(|(name, _)| name)
             )
         })?;
 
-    if first.as_deref() == Some("robustness") {
-        if with_tools || sample.is_some() {
-            return Err("the suite `robustness` takes neither --tools nor --sample".into());
+    let suites: &[&str] = match options.part {
+        None => &["common", "e2e"],
+        Some(Suite::Common) => &["common"],
+        Some(Suite::E2e) => &["e2e"],
+        Some(Suite::Proxy) => &["proxy"],
+        Some(Suite::Robustness { rounds }) => {
+            ensure!(
+                !with_tools && sample.is_none(),
+                "the suite `robustness` takes neither --tools nor --sample"
+            );
+            return robustness::robustness((release, before), filter, rounds, with_go);
         }
-        return robustness::robustness((release, before), second, rounds, with_go);
-    }
-    let (only, filter) = match first {
-        Some(word) if SUITES.contains(&word.as_str()) => (Some(word), second),
-        word => (None, word),
     };
-    if rounds.is_some() {
-        return Err("only the suite `robustness` takes --rounds".into());
-    }
     let go = GoEtcd::obtain(release)?;
     let tests = Release::new(release, release)?;
     let page = workspace::read(&workspace::root().join("node-bin/docs/compatibility.md"))?;
@@ -101,7 +94,7 @@ pub fn suites(mut args: Arguments) -> Outcome {
     let mut table =
         vec!["          passed  at second try  failed  skipped  not applicable".to_string()];
     let (mut passes, mut failures) = (0, 0);
-    for suite in only.as_deref().map_or(USUAL.to_vec(), |only| vec![only]) {
+    for suite in suites {
         let filter = filter.as_deref().unwrap_or_default();
         let verdicts = run(&tests, &page, suite, filter, sample)?;
         let count = |verdict| verdicts.iter().filter(|other| **other == verdict).count();
@@ -118,10 +111,10 @@ pub fn suites(mut args: Arguments) -> Outcome {
     match failures {
         0 if passes == 0 => workspace::skip("no test was decided".into()),
         0 => Ok(()),
-        _ => Err(format!(
+        _ => bail!(
             "{failures} tests failed; their output is in {}",
             tests.dir.display()
-        )),
+        ),
     }
 }
 
@@ -132,7 +125,7 @@ fn run(
     suite: &str,
     filter: &str,
     sample: Option<u64>,
-) -> Outcome<Vec<TestResult>> {
+) -> Result<Vec<TestResult>> {
     let program = tests.build(suite)?;
     // An empty pattern would run the tests.
     let mut list = workspace::program(&program);
@@ -151,7 +144,8 @@ fn run(
         let in_suite = || not_applicable(page, &format!("{suite} {name}"));
         let (verdict, why) = match not_applicable(page, name).or_else(in_suite) {
             Some(why) => (TestResult::NotApplicable, why),
-            None => run_one(tests, &program, name).unwrap_or_else(|why| (TestResult::Failed, why)),
+            None => run_one(tests, &program, name)
+                .unwrap_or_else(|why| (TestResult::Failed, format!("{why:#}"))),
         };
         let seconds = begun.elapsed().as_secs();
         let result = format!("{name}: {verdict:?} after {seconds} s. {why}");
@@ -163,7 +157,7 @@ fn run(
     let worker = || std::iter::from_fn(|| take().map(run_and_print)).collect::<Vec<_>>();
     let verdicts = thread::scope(|scope| {
         let workers = [(); AT_ONCE].map(|()| scope.spawn(worker));
-        let verdicts = workers.map(|worker| worker.join().map_err(|_| "a test was lost"));
+        let verdicts = workers.map(|worker| worker.join().ok().context("a test was lost"));
         verdicts.into_iter().collect::<Result<Vec<_>, _>>()
     })?;
     // Some tests wait only for seconds, which may be too short while others run.
@@ -199,7 +193,7 @@ fn second_try(tests: &Release, name: &str, run: impl FnOnce() -> TestResult) -> 
 }
 
 /// Runs a test. The second value is what a failed test says.
-fn run_one(tests: &Release, program: &Path, name: &str) -> Outcome<(TestResult, String)> {
+fn run_one(tests: &Release, program: &Path, name: &str) -> Result<(TestResult, String)> {
     let output = tests.run(program, name, &format!("^{name}$"), DEADLINE)?;
     // The exit code also counts what a test leaves behind when no other one follows.
     let says = |result: &str| output.contains(&format!("--- {result}: {name} "));

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use anyhow::{Context, Result, anyhow, bail};
 use futures_util::{StreamExt, TryFutureExt, TryStreamExt, stream::BoxStream};
 use kvstore::pb::{
     etcdserverpb::{
@@ -14,7 +15,7 @@ use tokio::{sync::mpsc, time::timeout};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 
-use crate::{client::Client, workspace::Outcome};
+use crate::client::Client;
 
 /// Largest number of requests that are not sent yet.
 const REQUESTS_MAX: usize = 64;
@@ -24,7 +25,7 @@ const RESPONSE_DEADLINE: Duration = Duration::from_secs(10);
 /// A watch stream.
 pub struct Watching {
     requests: mpsc::Sender<WatchRequest>,
-    responses: BoxStream<'static, Outcome<WatchResponse>>,
+    responses: BoxStream<'static, Result<WatchResponse>>,
 }
 
 impl Watching {
@@ -41,7 +42,7 @@ impl Watching {
         };
         // Both servers of a comparison must have the same text here, so it does not name the member.
         let broken =
-            |status: Status| format!("the watch broke: {:?}: {}", status.code(), status.message());
+            |status: Status| anyhow!("the watch broke: {:?}: {}", status.code(), status.message());
         let responses = responses.try_flatten_stream().map_err(broken).boxed();
         Watching {
             requests,
@@ -50,44 +51,44 @@ impl Watching {
     }
 
     /// Requests a watcher.
-    pub async fn create(&mut self, request: WatchCreateRequest) -> Outcome {
+    pub async fn create(&mut self, request: WatchCreateRequest) -> Result<()> {
         self.request(RequestUnion::CreateRequest(request)).await
     }
 
     /// Cancels a watcher.
-    pub async fn cancel(&mut self, watch_id: i64) -> Outcome {
+    pub async fn cancel(&mut self, watch_id: i64) -> Result<()> {
         let request = WatchCancelRequest { watch_id };
         self.request(RequestUnion::CancelRequest(request)).await
     }
 
     /// Requests a progress notification.
-    pub async fn ask_progress(&mut self) -> Outcome {
+    pub async fn ask_progress(&mut self) -> Result<()> {
         self.request(RequestUnion::ProgressRequest(WatchProgressRequest {}))
             .await
     }
 
-    async fn request(&mut self, request: RequestUnion) -> Outcome {
+    async fn request(&mut self, request: RequestUnion) -> Result<()> {
         let request = WatchRequest {
             request_union: Some(request),
         };
         let sent = self.requests.send(request).await;
-        sent.map_err(|_| "the watch stream has ended".to_string())
+        sent.ok().context("the watch stream has ended")
     }
 
     /// The next response. It is an error if none arrives in time.
-    pub async fn next(&mut self) -> Outcome<WatchResponse> {
+    pub async fn next(&mut self) -> Result<WatchResponse> {
         match self.next_within(RESPONSE_DEADLINE).await? {
             Some(response) => Ok(response),
-            None => Err(format!("no response within {RESPONSE_DEADLINE:?}")),
+            None => bail!("no response within {RESPONSE_DEADLINE:?}"),
         }
     }
 
     /// The next response; `None` if none arrives in time.
-    pub async fn next_within(&mut self, time_max: Duration) -> Outcome<Option<WatchResponse>> {
+    pub async fn next_within(&mut self, time_max: Duration) -> Result<Option<WatchResponse>> {
         match timeout(time_max, self.responses.try_next()).await {
             Err(_) => Ok(None),
             Ok(Ok(Some(response))) => Ok(Some(response)),
-            Ok(Ok(None)) => Err("the watch stream has ended".into()),
+            Ok(Ok(None)) => bail!("the watch stream has ended"),
             Ok(Err(error)) => Err(error),
         }
     }

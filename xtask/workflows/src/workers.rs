@@ -2,19 +2,20 @@
 
 use std::time::Duration;
 
+use anyhow::{Context, Result};
 use tokio::{
     task::{JoinError, JoinSet},
     time::timeout,
 };
 use tokio_util::sync::CancellationToken;
 
-use crate::{client::Client, workspace::Outcome};
+use crate::client::Client;
 
 /// Tasks with one signal to stop. Dropping them aborts them.
 #[derive(Default)]
 pub struct Workers<T> {
     stop: CancellationToken,
-    tasks: JoinSet<Outcome<T>>,
+    tasks: JoinSet<Result<T>>,
 }
 
 impl<T: Send + 'static> Workers<T> {
@@ -24,18 +25,18 @@ impl<T: Send + 'static> Workers<T> {
     }
 
     /// Starts a worker on the current runtime.
-    pub fn spawn(&mut self, worker: impl Future<Output = Outcome<T>> + Send + 'static) {
+    pub fn spawn(&mut self, worker: impl Future<Output = Result<T>> + Send + 'static) {
         self.tasks.spawn(worker);
     }
 
     /// Returns the error of a worker that has ended before the stop.
-    pub fn check(&mut self) -> Outcome {
+    pub fn check(&mut self) -> Result<()> {
         let ended = self.tasks.try_join_next();
         ended.map_or(Ok(()), |ended| outcome(ended).map(drop))
     }
 
     /// Stops the workers. Returns their results, or the first error.
-    pub async fn finish(mut self) -> Outcome<Vec<T>> {
+    pub async fn finish(mut self) -> Result<Vec<T>> {
         self.stop.cancel();
         let mut results = Vec::new();
         while let Some(ended) = self.tasks.join_next().await {
@@ -45,22 +46,22 @@ impl<T: Send + 'static> Workers<T> {
     }
 
     /// As [`Self::finish`], with a deadline. The error has the name.
-    pub async fn finish_within(self, deadline: Duration, name: &str) -> Outcome<Vec<T>> {
+    pub async fn finish_within(self, deadline: Duration, name: &str) -> Result<Vec<T>> {
         let ended = timeout(deadline, self.finish()).await;
-        ended.map_err(|_| format!("{name} did not end within {deadline:?}"))?
+        ended.with_context(|| format!("{name} did not end within {deadline:?}"))?
     }
 }
 
-fn outcome<T>(ended: Result<Outcome<T>, JoinError>) -> Outcome<T> {
-    ended.map_err(|error| format!("a client panicked: {error}"))?
+fn outcome<T>(ended: Result<Result<T>, JoinError>) -> Result<T> {
+    ended.context("a client panicked")?
 }
 
 /// Deals the items to the clients, round robin. Each client works on one item at a time.
-pub async fn spread<I: Send, F: Future<Output = Outcome> + Send>(
+pub async fn spread<I: Send, F: Future<Output = Result<()>> + Send>(
     clients: Vec<Client>,
     items: impl Iterator<Item = I> + Clone + Send + 'static,
     work: impl Fn(Client, I) -> F + Clone + Send + 'static,
-) -> Outcome {
+) -> Result<()> {
     let (count, mut workers) = (clients.len(), Workers::default());
     for (first, client) in clients.into_iter().enumerate() {
         let (own, work) = (items.clone().skip(first).step_by(count), work.clone());

@@ -5,6 +5,7 @@
 
 use std::thread::available_parallelism;
 
+use anyhow::{Context, Result, bail};
 use xtask::series::{Series, select};
 
 use super::{
@@ -14,10 +15,7 @@ use super::{
     },
     report,
 };
-use crate::{
-    go_etcd::COMPARED,
-    workspace::{self, Outcome},
-};
+use crate::{go_etcd::COMPARED, workspace};
 
 /// The command of each table. It is also the name of its markers.
 const PARTS: [(&str, Layout); 15] = [
@@ -59,13 +57,13 @@ const HEADLINES: [[&str; 4]; 12] = [
 ];
 
 /// Measures the missing parts whose commands contain the text. Writes the pages once no part is missing.
-pub fn bench(text: &str) -> Outcome {
+pub fn bench(text: &str) -> Result<()> {
     let (series, names) = (Series::open("bench")?, PARTS.map(|(name, _)| name));
     let Some(commit) = &series.commit else {
-        return Err("the page names a commit, so commit your changes first".into());
+        bail!("the page names a commit, so commit your changes first");
     };
     if workspace::uses_test_builds() {
-        return Err("the page is about an optimised server, so unset SERVER_PROFILE".into());
+        bail!("the page is about an optimised server, so unset SERVER_PROFILE");
     }
     let figures = |name: &str| {
         let json = workspace::read(&series.file(name, "json")).ok()?;
@@ -106,17 +104,17 @@ fn method(origin: &str, machine: &str) -> String {
     )
 }
 
-fn machine() -> Outcome<String> {
+fn machine() -> Result<String> {
     let field = |file: &str, key: &str| {
         let text = workspace::read(file.as_ref()).ok()?;
         let line = text.lines().find(|line| line.starts_with(key))?;
         Some(line.split_once(':')?.1.trim().to_owned())
     };
-    let cores = available_parallelism().map_err(|error| format!("no number of cores: {error}"))?;
+    let cores = available_parallelism().context("no number of cores")?;
     let model = field("/proc/cpuinfo", "model name").unwrap_or(std::env::consts::ARCH.into());
     let kib = field("/proc/meminfo", "MemTotal");
     let kib = kib.and_then(|kib| kib.strip_suffix(" kB")?.parse::<f64>().ok());
-    let gib = kib.ok_or("cannot read the size of the memory")? / f64::from(1 << 20);
+    let gib = kib.context("cannot read the size of the memory")? / f64::from(1 << 20);
     let mut df = workspace::command("df --output=fstype");
     let printed = workspace::output_of(df.arg(workspace::target()))?;
     let file_system = printed.lines().last().unwrap_or_default().trim();
@@ -126,12 +124,12 @@ fn machine() -> Outcome<String> {
 }
 
 /// The table of the README. Its cells are copies from the page.
-fn headlines(page: &str) -> Outcome<String> {
+fn headlines(page: &str) -> Result<String> {
     let mut table = String::from("| | ours / Go's = ratio |\n|---|---|");
     for [title, part, case, figure] in HEADLINES {
         let cells = page::read(page, part)?;
         let cell = page::find(&cells, case, figure);
-        let cell = cell.ok_or_else(|| format!("`{part}` has no figure `{case}: {figure}`"))?;
+        let cell = cell.with_context(|| format!("`{part}` has no figure `{case}: {figure}`"))?;
         table += &format!("\n| {title} | {} |", cell.text);
     }
     Ok(table)

@@ -3,6 +3,8 @@
 //! Two clusters of our server take turns. The leader of one sends an encrypted backup to a folder. It is the busiest member,
 //! so that is the worst place for the sender.
 
+use anyhow::Result;
+
 use super::{
     calls::{MANY, calls},
     clients::Clients,
@@ -13,7 +15,7 @@ use super::{
 use crate::{
     cluster::Cluster,
     steps::{move_leader, wait_backed_up},
-    workspace::{self, Outcome},
+    workspace,
 };
 
 const CASES: [Case; 2] = [
@@ -24,11 +26,10 @@ const CASES: [Case; 2] = [
 const PAIRS: usize = 7;
 
 /// Runs the workflow.
-pub fn bench(programs: &Programs, report: &mut Report) -> Outcome {
+pub fn bench(programs: &Programs, report: &mut Report) -> Result<()> {
     let (server, clients) = (programs.server()?, Clients::build()?);
     // Not the system's folder for temporary files, which may be in memory.
-    let dir =
-        tempfile::tempdir_in(workspace::folder("bench")?).map_err(|error| error.to_string())?;
+    let dir = tempfile::tempdir_in(workspace::folder("bench")?)?;
     #[allow(deprecated, reason = "most users have such a key")]
     let recipient = age::x25519::Identity::generate().to_public();
     let mut with = Cluster::new(&[&*server; 3], &[])?;

@@ -5,6 +5,7 @@
 
 use std::time::Duration;
 
+use anyhow::Result;
 use serde_json::json;
 
 use super::{
@@ -14,7 +15,6 @@ use super::{
     },
     rounds::{Case, Server, rounds},
 };
-use crate::workspace::Outcome;
 
 /// Length of one round.
 const ROUND: Duration = Duration::from_secs(3);
@@ -48,7 +48,7 @@ pub fn calls(
     server: &Server,
     operation: &str,
     (connections, clients): (usize, usize),
-) -> Outcome<Vec<Figure>> {
+) -> Result<Vec<Figure>> {
     let load = json!({
         "load": "calls",
         "operation": operation,

@@ -2,11 +2,12 @@
 
 use std::{path::PathBuf, process::Command, time::Duration};
 
+use anyhow::{Context, Result};
 use serde_json::Value;
 
 use crate::{
     background::Background,
-    workspace::{self, Outcome, parsed},
+    workspace::{self, parsed},
 };
 
 /// Longest time for a load. A snapshot of many GB beside puts takes minutes.
@@ -28,12 +29,12 @@ pub struct Measured {
 
 impl Clients {
     /// Builds the program.
-    pub fn build() -> Outcome<Clients> {
+    pub fn build() -> Result<Clients> {
         workspace::build_bench("kvstore", "clients").map(Clients)
     }
 
     /// Runs a load. `cpu_seconds` returns the CPU time of the servers so far.
-    pub fn run(&self, load: &Value, cpu_seconds: impl Fn() -> Outcome<f64>) -> Outcome<Measured> {
+    pub fn run(&self, load: &Value, cpu_seconds: impl Fn() -> Result<f64>) -> Result<Measured> {
         let mut started = self.start(load)?;
         let before = cpu_seconds()?;
         let figures = started.figures()?;
@@ -44,7 +45,7 @@ impl Clients {
     }
 
     /// Starts a load, and waits until its measured time begins.
-    pub fn start(&self, load: &Value) -> Outcome<Started> {
+    pub fn start(&self, load: &Value) -> Result<Started> {
         let mut clients = Background::start(&mut Command::new(&self.0))?;
         clients.say(&load.to_string())?;
         // It prints one line at the start of the measured time and one at its end.
@@ -55,15 +56,15 @@ impl Clients {
 
 impl Started {
     /// Waits for the end of the measured time.
-    pub fn figures(&mut self) -> Outcome<Value> {
+    pub fn figures(&mut self) -> Result<Value> {
         parsed(&self.0.line_within(LOAD_DEADLINE)?)
     }
 }
 
 impl Measured {
     /// One of the clients' figures, such as `/event_us/p50`.
-    pub fn figure(&self, path: &str) -> Outcome<f64> {
+    pub fn figure(&self, path: &str) -> Result<f64> {
         let figure = self.figures.pointer(path).and_then(Value::as_f64);
-        figure.ok_or_else(|| format!("no {path} in the figures: {}", self.figures))
+        figure.with_context(|| format!("no {path} in the figures: {}", self.figures))
     }
 }

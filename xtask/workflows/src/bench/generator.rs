@@ -2,6 +2,8 @@
 //!
 //! It uses Go's client, which sends more metadata and pings than ours, and needs more of the cores for itself.
 
+use anyhow::{Context, Result};
+
 use super::{
     calls::{MANY, VALUE_BYTES, named},
     figure::Figure,
@@ -9,8 +11,7 @@ use super::{
 };
 use crate::{
     client::{Client, block_on},
-    go_etcd,
-    workspace::{self, Outcome},
+    go_etcd, workspace,
 };
 
 /// Number of calls in a round of one client, and of many.
@@ -35,12 +36,12 @@ pub const CASES: &[Case] = &[
     },
 ];
 
-fn put(server: &Server, clients: (usize, usize)) -> Outcome<Vec<Figure>> {
+fn put(server: &Server, clients: (usize, usize)) -> Result<Vec<Figure>> {
     let load = format!("put --val-size {VALUE_BYTES} --key-space-size 100000");
     run(server, &load, clients)
 }
 
-fn range(server: &Server, consistency: &str) -> Outcome<Vec<Figure>> {
+fn range(server: &Server, consistency: &str) -> Result<Vec<Figure>> {
     let value = [b'v'; VALUE_BYTES];
     block_on(async { Client::lazy(&server.endpoint)?.put(KEY, value).await })?;
     let load = format!("range {KEY} --consistency {consistency}");
@@ -48,7 +49,7 @@ fn range(server: &Server, consistency: &str) -> Outcome<Vec<Figure>> {
 }
 
 /// Runs the generator, and measures the CPU time of the servers.
-fn run(server: &Server, load: &str, (connections, each): (usize, usize)) -> Outcome<Vec<Figure>> {
+fn run(server: &Server, load: &str, (connections, each): (usize, usize)) -> Result<Vec<Figure>> {
     let clients = connections * each;
     let calls = if clients == 1 { CALLS.0 } else { CALLS.1 };
     let urls = server.endpoints[..connections.min(server.endpoints.len())].join(",");
@@ -58,7 +59,7 @@ fn run(server: &Server, load: &str, (connections, each): (usize, usize)) -> Outc
     let before = server.cpu_seconds_of_all()?;
     let report = workspace::output_of(&mut generator)?;
     let cpu_us = (server.cpu_seconds_of_all()? - before) * 1e6 / calls as f64;
-    let [rate, median, p99] = figures(&report).ok_or_else(|| format!("it reports:\n{report}"))?;
+    let [rate, median, p99] = figures(&report).with_context(|| format!("it reports:\n{report}"))?;
     Ok(named([rate, cpu_us, median * 1e6, p99 * 1e6]))
 }
 

@@ -5,6 +5,7 @@
 
 use std::{path::Path, time::Duration};
 
+use anyhow::{Result, bail};
 use futures_util::future::try_join_all;
 use http::Method;
 use serde_json::{Value, json};
@@ -25,7 +26,7 @@ use crate::{
     client::block_on,
     cluster::{Cluster, free_ports},
     kubernetes::{self, ApiServer, Connection},
-    workspace::{self, Outcome},
+    workspace,
 };
 
 const ROUNDS: usize = 5;
@@ -42,7 +43,7 @@ const MAPS: &str = "/api/v1/namespaces/default/configmaps";
 
 /// A cluster with its API server.
 struct Stage {
-    watches: JoinSet<Outcome>,
+    watches: JoinSet<Result<()>>,
     connection: Connection,
     _api: ApiServer,
     cluster: Cluster,
@@ -50,7 +51,7 @@ struct Stage {
     leases: Vec<Value>,
 }
 
-pub fn bench(programs: &Programs, report: &mut Report) -> Outcome {
+pub fn bench(programs: &Programs, report: &mut Report) -> Result<()> {
     let (server, baseline) = (programs.server()?, programs.baseline()?);
     let mut stages = [
         Stage::start(&server, "ours")?,
@@ -68,7 +69,7 @@ pub fn bench(programs: &Programs, report: &mut Report) -> Outcome {
 }
 
 /// Runs the load for `pgo`, and stops the members so that they can write their records.
-pub fn train(program: &Path) -> Outcome {
+pub fn train(program: &Path) -> Result<()> {
     let mut stage = Stage::start(program, "ours")?;
     (0..ROUNDS).try_for_each(|round| stage.round(round).map(drop))?;
     let Stage {
@@ -82,7 +83,7 @@ pub fn train(program: &Path) -> Outcome {
 }
 
 impl Stage {
-    fn start(program: &Path, name: &str) -> Outcome<Stage> {
+    fn start(program: &Path, name: &str) -> Result<Stage> {
         println!("starting three members and kube-apiserver ({name})");
         let dir = workspace::folder(&format!("kubernetes/{name}"))?;
         let files = Certificates::new(&dir)?;
@@ -130,14 +131,8 @@ impl Stage {
         })
     }
 
-    fn round(&mut self, round: usize) -> Outcome<Vec<Figure>> {
-        let cpu = |cluster: &Cluster| {
-            cluster
-                .members
-                .iter()
-                .map(cpu_seconds)
-                .sum::<Outcome<f64>>()
-        };
+    fn round(&mut self, round: usize) -> Result<Vec<Figure>> {
+        let cpu = |cluster: &Cluster| cluster.members.iter().map(cpu_seconds).sum::<Result<f64>>();
         let before = block_on(self.connection.text("/metrics"))?;
         let (used, begun) = (cpu(&self.cluster)?, Instant::now());
         let connection = &self.connection;
@@ -147,7 +142,7 @@ impl Stage {
             *lease = connection
                 .send(Method::PUT, &format!("{LEASES}/node-{node}"), lease)
                 .await?;
-            Ok::<_, String>(())
+            anyhow::Ok(())
         });
         let changes = (0..OBJECTS).map(|number| async move {
             let name = format!("object-{round}-{number}");
@@ -165,12 +160,12 @@ impl Stage {
                     }
                 };
             }
-            Ok::<_, String>(())
+            anyhow::Ok(())
         });
         block_on(async { tokio::try_join!(try_join_all(renewals), try_join_all(changes)) })?;
         let cores = (cpu(&self.cluster)? - used) / begun.elapsed().as_secs_f64();
         if let Some(ended) = self.watches.try_join_next() {
-            return Err(format!("a watch has ended: {ended:?}"));
+            bail!("a watch has ended: {ended:?}");
         }
         let after = block_on(self.connection.text("/metrics"))?;
         let mean_us = |name: &str, label: &str| {

@@ -9,6 +9,7 @@ use std::{
     time::Duration,
 };
 
+use anyhow::{Context, Result, bail};
 use kvstore::pb::etcdserverpb::{LeaseGrantRequest, LeaseKeepAliveRequest, LeaseLeasesRequest};
 use testkit::request;
 use tokio::{
@@ -30,7 +31,6 @@ use super::{
 use crate::{
     client::{Client, block_on, clients},
     workers::spread,
-    workspace::Outcome,
 };
 
 /// Length of a round.
@@ -63,7 +63,7 @@ pub const CASES: &[Case] = &[
     }),
 ];
 
-async fn keep_alive(server: &Server<'_>) -> Outcome<Vec<Figure>> {
+async fn keep_alive(server: &Server<'_>) -> Result<Vec<Figure>> {
     let (renewals, mut keepers) = (Arc::new(AtomicU64::new(0)), JoinSet::new());
     for keeper in 0..KEEPERS {
         let client = Client::lazy(&server.endpoint)?;
@@ -83,7 +83,7 @@ async fn keep_alive(server: &Server<'_>) -> Outcome<Vec<Figure>> {
     let renewed = (renewals.load(Relaxed) - before).max(1) as f64;
     let (elapsed, cpu) = (begun.elapsed(), server.cpu_seconds()? - cpu_before);
     if let Some(ended) = keepers.try_join_next() {
-        ended.map_err(|error| format!("a client panicked: {error}"))??;
+        ended.context("a client panicked")??;
     }
     keepers.shutdown().await;
     let revoke = |client: Client, id| async move { Ok(client.revoke(id).await?) };
@@ -95,33 +95,30 @@ async fn keep_alive(server: &Server<'_>) -> Outcome<Vec<Figure>> {
 }
 
 /// Renews leases on one stream until the task is aborted.
-async fn renew(client: Client, ids: Range<i64>, renewals: Arc<AtomicU64>) -> Outcome {
-    let ended = || "the stream of renewals has ended".to_string();
+async fn renew(client: Client, ids: Range<i64>, renewals: Arc<AtomicU64>) -> Result<()> {
+    let ended = "the stream of renewals has ended";
     let (requests, sent) = mpsc::channel(KEPT as usize);
     for id in ids {
         requests
             .send(LeaseKeepAliveRequest { id })
             .await
-            .map_err(|_| ended())?;
+            .context(ended)?;
     }
     let mut answers = client.stream(ReceiverStream::new(sent)).await?;
     loop {
-        let renewed = answers
-            .message()
-            .await
-            .map_err(|status| status.to_string())?;
-        let renewed = renewed.ok_or_else(ended)?;
+        let renewed = answers.message().await?;
+        let renewed = renewed.context(ended)?;
         if renewed.ttl != KEPT_S {
-            return Err(format!("lease {} has expired", renewed.id));
+            bail!("lease {} has expired", renewed.id);
         }
         renewals.fetch_add(1, Relaxed);
         let request = LeaseKeepAliveRequest { id: renewed.id };
-        requests.send(request).await.map_err(|_| ended())?;
+        requests.send(request).await.context(ended)?;
     }
 }
 
 /// Latency of puts, without leases and while the leader revokes them. Stops the members, so it is the last case.
-async fn end_together(server: &Server<'_>) -> Outcome<Vec<Figure>> {
+async fn end_together(server: &Server<'_>) -> Result<Vec<Figure>> {
     let without = put_p99(server).await?;
     let end = Instant::now() + GRANT_DEADLINE;
     let grant = move |client: Client, id| async move {
@@ -131,9 +128,7 @@ async fn end_together(server: &Server<'_>) -> Outcome<Vec<Figure>> {
     };
     spread(granters(server)?, 1..1 + ENDING, grant).await?;
     if Instant::now() + ROUND > end {
-        return Err(format!(
-            "{ENDING} leases are not granted within {GRANT_DEADLINE:?}"
-        ));
+        bail!("{ENDING} leases are not granted within {GRANT_DEADLINE:?}");
     }
     sleep_until(end).await;
     let beside = put_p99(server).await?;
@@ -154,7 +149,7 @@ async fn end_together(server: &Server<'_>) -> Outcome<Vec<Figure>> {
 }
 
 /// The median of the 99th percentiles of several rounds, in microseconds.
-async fn put_p99(server: &Server<'_>) -> Outcome<f64> {
+async fn put_p99(server: &Server<'_>) -> Result<f64> {
     let mut rounds = Vec::new();
     for _ in 0..WINDOWS {
         let round = async {
@@ -167,6 +162,6 @@ async fn put_p99(server: &Server<'_>) -> Outcome<f64> {
 }
 
 /// Clients with a connection each.
-fn granters(server: &Server<'_>) -> Outcome<Vec<Client>> {
+fn granters(server: &Server<'_>) -> Result<Vec<Client>> {
     clients(&vec![server.endpoint.clone(); GRANTERS])
 }

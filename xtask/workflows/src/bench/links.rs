@@ -10,6 +10,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use anyhow::{Context, Result, bail};
 use bytes::Bytes;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use kvstore::pb::etcdserverpb::TxnRequest;
@@ -36,7 +37,7 @@ use crate::{
     cluster::Cluster,
     kubernetes,
     steps::move_leader,
-    workspace::{self, Outcome},
+    workspace,
 };
 
 const MB_PER_SECOND: [u64; 3] = [1, 10, 100];
@@ -65,10 +66,10 @@ struct Row {
 }
 
 /// Runs the rows whose names contain `part`.
-pub fn bench(part: &str, programs: &Programs, report: &mut Report) -> Outcome {
+pub fn bench(part: &str, programs: &Programs, report: &mut Report) -> Result<()> {
     let rows = Vec::from_iter(rows().filter(|row| row.name.contains(part)));
     if rows.is_empty() {
-        return Err(format!("no case contains `{part}`"));
+        bail!("no case contains `{part}`");
     }
     let (server, baseline) = (programs.server()?, programs.baseline()?);
     let (ours, other) = (("ours", &*server), (baseline.name, &*baseline.program));
@@ -78,12 +79,12 @@ pub fn bench(part: &str, programs: &Programs, report: &mut Report) -> Outcome {
             false => Some(Vec::from_iter((0..8).map(|_| noise()))),
         };
         let Some(values) = values else { continue };
-        let tcp = block_on(plain_tcp(&row)).map_err(|error| format!("plain TCP: {error}"))?;
+        let tcp = block_on(plain_tcp(&row)).context("plain TCP")?;
         let pair = |leader: (&str, &Path), follower: (&str, &Path)| {
             let name = format!("{}, {} leads, {} follows", row.name, leader.0, follower.0);
             match measure(&row, &values, [leader.1, leader.1, follower.1]) {
                 Ok(figures) => Ok((name, figures)),
-                Err(error) => Err(format!("{name}: {error}")),
+                Err(error) => bail!("{name}: {error:#}"),
             }
         };
         let mut figures = vec![
@@ -150,12 +151,12 @@ async fn plain_tcp(row: &Row) -> io::Result<f64> {
 
 /// Measures the puts, and both ways to catch up: the time from the start of the follower until it is healthy, and the bytes on
 /// all links meanwhile.
-fn measure(row: &Row, values: &[Bytes], programs: [&Path; 3]) -> Outcome<Vec<Figure>> {
+fn measure(row: &Row, values: &[Bytes], programs: [&Path; 3]) -> Result<Vec<Figure>> {
     let (mut cluster, mut wires) = (Cluster::new(&programs, FLAGS)?, Wires::default());
     for member in &mut cluster.members {
         let own = member.peer_url.trim_start_matches("http://").parse();
-        let own = own.map_err(|error| format!("{}: {error}", member.peer_url))?;
-        let relay = block_on(async { wires.add(own) }).map_err(|error| error.to_string())?;
+        let own = own.with_context(|| member.peer_url.to_owned())?;
+        let relay = block_on(async { wires.add(own) })?;
         member
             .extra
             .push(format!("--listen-peer-urls=http://{own}"));
@@ -187,7 +188,7 @@ fn measure(row: &Row, values: &[Bytes], programs: [&Path; 3]) -> Outcome<Vec<Fig
             );
             match block_on(follower.hash_kv(revision))? == block_on(leader.hash_kv(revision))? {
                 true => Ok(measured),
-                false => Err("the follower has other data than the leader".to_owned()),
+                false => bail!("the follower has other data than the leader"),
             }
         };
         let by_entries = catch_up(entries(values, row.bytes), 4)?;

@@ -2,7 +2,9 @@
 
 use std::{ops::Range, path::PathBuf};
 
-use crate::workspace::{self, Outcome};
+use anyhow::{Context, Result};
+
+use crate::workspace;
 
 /// What stands for a table without figures.
 const EMPTY: &str = "Not measured yet.";
@@ -112,7 +114,7 @@ pub fn render(cells: &[Cell], layout: Layout) -> String {
 }
 
 /// The cells of the table between the markers of this name.
-pub fn read(page: &str, name: &str) -> Outcome<Vec<Cell>> {
+pub fn read(page: &str, name: &str) -> Result<Vec<Cell>> {
     let lines = page[between_markers(page, name)?].lines();
     let mut rows = lines.map(|line| Vec::from_iter(line.split('|').skip(1).map(str::trim)));
     let (head, mut cells) = (rows.next().unwrap_or_default(), Vec::new());
@@ -127,13 +129,13 @@ pub fn read(page: &str, name: &str) -> Outcome<Vec<Cell>> {
 }
 
 /// Replaces what stands between the markers of this name.
-pub fn replace(page: &mut String, name: &str, text: &str) -> Outcome {
+pub fn replace(page: &mut String, name: &str, text: &str) -> Result<()> {
     page.replace_range(between_markers(page, name)?, text);
     Ok(())
 }
 
 /// The lines between `<!-- begin NAME -->` and `<!-- end -->`. An empty line parts them from each marker.
-fn between_markers(page: &str, name: &str) -> Outcome<Range<usize>> {
+fn between_markers(page: &str, name: &str) -> Result<Range<usize>> {
     let marker = format!("<!-- begin {name} -->\n\n");
     let range = page.find(&marker).and_then(|at| {
         let start = at + marker.len();
@@ -141,7 +143,7 @@ fn between_markers(page: &str, name: &str) -> Outcome<Range<usize>> {
         // Otherwise the end is that of the next table, and the prose before it would be lost.
         (!page[start..end].contains("<!--")).then_some(start..end)
     });
-    range.ok_or_else(|| format!("the markers of `{name}` are missing"))
+    range.with_context(|| format!("the markers of `{name}` are missing"))
 }
 
 #[cfg(test)]

@@ -6,6 +6,7 @@
 
 use std::time::{Duration, Instant};
 
+use anyhow::{Context, Result, bail};
 use kvstore::pb::etcdserverpb::RangeRequest;
 use testkit::request;
 
@@ -23,7 +24,6 @@ use crate::{
     client::{Client, block_on},
     http_client,
     workers::Workers,
-    workspace::Outcome,
 };
 
 /// Number of keys.
@@ -57,7 +57,7 @@ fn round(
     readers: usize,
     member: usize,
     serializable: bool,
-) -> Outcome<Vec<Figure>> {
+) -> Result<Vec<Figure>> {
     let sum = |name: &str| {
         let members = server.members.iter();
         members
@@ -104,7 +104,7 @@ async fn run(
     asked: &str,
     readers: usize,
     everything: RangeRequest,
-) -> Outcome<(Vec<Duration>, Vec<Duration>, u64)> {
+) -> Result<(Vec<Duration>, Vec<Duration>, u64)> {
     let mut workers = Workers::default();
     for _ in 0..readers {
         let (stop, everything, mut reads) = (workers.stop(), everything.clone(), 0u64);
@@ -113,7 +113,7 @@ async fn run(
             while !stop.is_cancelled() {
                 let read = reader.call_with(everything.clone(), bytes()).await?;
                 if read < KEYS as usize * VALUE_BYTES {
-                    return Err(format!("a read of all keys returned only {read} bytes"));
+                    bail!("a read of all keys returned only {read} bytes");
                 }
                 reads += 1;
             }
@@ -129,7 +129,7 @@ async fn run(
             took.push(begun.elapsed());
             std::thread::sleep(HEALTH_PAUSE);
         }
-        Ok::<_, String>(took)
+        anyhow::Ok(took)
     });
     let client = Client::lazy(leader)?;
     let (begun, mut took) = (Instant::now(), Vec::new());
@@ -140,8 +140,6 @@ async fn run(
         tokio::time::sleep(PUT_PAUSE).await;
     }
     let reads: u64 = workers.finish().await?.iter().sum();
-    let health = health
-        .await
-        .map_err(|error| format!("a client panicked: {error}"))??;
+    let health = health.await.context("a client panicked")??;
     Ok((took, health, reads))
 }

@@ -5,6 +5,7 @@
 
 use std::path::Path;
 
+use anyhow::{Context, Result};
 use serde_json::Value;
 use xtask::cluster::free_ports;
 
@@ -15,10 +16,7 @@ use super::{
     },
     report::Report,
 };
-use crate::{
-    go_etcd,
-    workspace::{self, Outcome},
-};
+use crate::{go_etcd, workspace};
 
 const ROUNDS: usize = 3;
 /// Clients, milliseconds of a run, and bytes of the state. The last run is long enough for snapshots.
@@ -35,7 +33,7 @@ const LIBRARIES: [(&str, &str); 3] = [
 ];
 
 /// Runs the workflow.
-pub fn bench(report: &mut Report) -> Outcome {
+pub fn bench(report: &mut Report) -> Result<()> {
     let ours = workspace::build_bench("raft-node-replica", "commands")?;
     let go = go_etcd::build_peer("replicas")?;
     for (name, load @ [.., state_bytes]) in LOADS {
@@ -60,17 +58,16 @@ pub fn bench(report: &mut Report) -> Outcome {
     Ok(())
 }
 
-fn run(program: &Path, library: &str, load: [usize; 3]) -> Outcome<Vec<Figure>> {
+fn run(program: &Path, library: &str, load: [usize; 3]) -> Result<Vec<Figure>> {
     // Not the system's folder for temporary files, which may be in memory.
-    let dir =
-        tempfile::tempdir_in(workspace::folder("bench")?).map_err(|error| error.to_string())?;
+    let dir = tempfile::tempdir_in(workspace::folder("bench")?)?;
     let mut command = workspace::program(program);
     command
         .arg(library)
         .arg(dir.path())
         .args(load.map(|number| number.to_string()));
     let printed = workspace::output_of(command.args(free_ports(3)?.iter().map(u16::to_string)))?;
-    figures(&printed).ok_or_else(|| format!("no figures in `{printed}`"))
+    figures(&printed).with_context(|| format!("no figures in `{printed}`"))
 }
 
 fn figures(printed: &str) -> Option<Vec<Figure>> {

@@ -1,5 +1,6 @@
 //! Prints the figures of a run, and judges each ratio: passed, failed, or not tried for lack of a reference.
 
+use anyhow::Result;
 use serde_json::{Value, json};
 use xtask::conclusion::{self, Conclusion};
 
@@ -8,7 +9,6 @@ use super::{
     median,
     page::{self, Cell},
 };
-use crate::workspace::Outcome;
 
 /// The factor by which two runs of one program can differ on a shared machine with two cores.
 const NOISE: f64 = 1.25;
@@ -140,7 +140,7 @@ impl Report {
     }
 
     /// Concludes from all checks.
-    pub fn conclude(self) -> Outcome {
+    pub fn conclude(self) -> Result<()> {
         for failure in self.failures {
             println!("FAILED: {failure}");
         }

@@ -4,6 +4,7 @@
 
 use std::path::{Path, PathBuf};
 
+use anyhow::{Context, Result, bail};
 use serde_json::Value;
 use xtask::cluster::Member;
 
@@ -17,7 +18,7 @@ use crate::{
     certificates::Certificates,
     cluster::Cluster,
     go_etcd::{COMPARED, GoEtcd},
-    workspace::{self, Outcome},
+    workspace,
 };
 
 /// Number of rounds of each case for each cluster.
@@ -36,11 +37,11 @@ pub struct Case {
     pub members: usize,
     /// Whether it runs only once, because it takes long.
     pub once: bool,
-    pub run: fn(&Server) -> Outcome<Vec<Figure>>,
+    pub run: fn(&Server) -> Result<Vec<Figure>>,
 }
 
 /// A case with several rounds.
-pub const fn rounds(name: &'static str, run: fn(&Server) -> Outcome<Vec<Figure>>) -> Case {
+pub const fn rounds(name: &'static str, run: fn(&Server) -> Result<Vec<Figure>>) -> Case {
     Case {
         name,
         members: MEMBERS,
@@ -50,7 +51,7 @@ pub const fn rounds(name: &'static str, run: fn(&Server) -> Outcome<Vec<Figure>>
 }
 
 /// A case that takes long.
-pub const fn once(name: &'static str, run: fn(&Server) -> Outcome<Vec<Figure>>) -> Case {
+pub const fn once(name: &'static str, run: fn(&Server) -> Result<Vec<Figure>>) -> Case {
     Case {
         name,
         members: MEMBERS,
@@ -97,17 +98,17 @@ impl Server<'_> {
 
     /// Runs a load with the clients of [`Clients`]. Measures the CPU time of the leader, because the followers only
     /// replicate.
-    pub fn run(&self, load: &Value) -> Outcome<Measured> {
+    pub fn run(&self, load: &Value) -> Result<Measured> {
         self.clients.run(load, || self.cpu_seconds())
     }
 
     /// CPU time of all members so far.
-    pub fn cpu_seconds_of_all(&self) -> Outcome<f64> {
+    pub fn cpu_seconds_of_all(&self) -> Result<f64> {
         self.members.iter().map(|member| cpu_seconds(member)).sum()
     }
 
     /// CPU time of the leader so far, user and system.
-    pub fn cpu_seconds(&self) -> Outcome<f64> {
+    pub fn cpu_seconds(&self) -> Result<f64> {
         cpu_seconds(self.members[0])
     }
 }
@@ -127,14 +128,14 @@ pub struct Programs {
 
 impl Programs {
     /// The named server, or else that of the workspace.
-    pub fn server(&self) -> Outcome<PathBuf> {
+    pub fn server(&self) -> Result<PathBuf> {
         self.server
             .clone()
             .map_or_else(workspace::build_measured_server, Ok)
     }
 
     /// The named program to compare with, or else Go's server.
-    pub fn baseline(&self) -> Outcome<Baseline> {
+    pub fn baseline(&self) -> Result<Baseline> {
         Ok(match self.against.clone() {
             Some(program) => Baseline {
                 name: "other",
@@ -155,13 +156,13 @@ pub fn measure(
     secure: bool,
     programs: &Programs,
     report: &mut Report,
-) -> Outcome {
+) -> Result<()> {
     let cases: Vec<&Case> = cases
         .iter()
         .filter(|case| case.name.contains(part))
         .collect();
     if cases.is_empty() {
-        return Err(format!("no case contains `{part}`"));
+        bail!("no case contains `{part}`");
     }
     let (server, clients) = (programs.server()?, Clients::build()?);
     let baseline = programs.baseline()?;
@@ -179,7 +180,7 @@ pub fn measure(
             cluster.secure_clients(&files.certificate, &files.key)?;
         }
         cluster.start_all()?;
-        Ok::<_, String>(cluster)
+        anyhow::Ok(cluster)
     };
     for cases in cases.chunk_by(|one, next| one.members == next.members) {
         let members = cases[0].members;
@@ -190,13 +191,13 @@ pub fn measure(
             for _ in 0..if case.once { 1 } else { ROUNDS } {
                 let run = |cluster: &mut Cluster, name| {
                     let figures = round(cluster, case, authority.as_deref(), &clients);
-                    figures.map_err(|error| format!("{}, {name}: {error}", case.name))
+                    figures.with_context(|| format!("{}, {name}", case.name))
                 };
                 of_ours.push(run(&mut ours, "ours")?);
                 let mut figures = run(&mut theirs, baseline.name);
                 // Go's proxy ends a watch stream that is full for 50 ms, and that says nothing about ours.
                 if let (Err(error), GO, false) = (&figures, baseline.name, case.once) {
-                    println!("{error}; the round is repeated");
+                    println!("{error:#}; the round is repeated");
                     figures = run(&mut theirs, GO);
                 }
                 of_theirs.push(figures?);
@@ -213,7 +214,7 @@ pub fn round(
     case: &Case,
     authority: Option<&str>,
     clients: &Clients,
-) -> Outcome<Vec<Figure>> {
+) -> Result<Vec<Figure>> {
     for _ in 0..ROUND_TRIES_MAX {
         let leader = cluster.leader()?;
         forget_peaks(&cluster.members)?;
@@ -223,7 +224,5 @@ pub fn round(
             return Ok(figures);
         }
     }
-    Err(format!(
-        "the leader changed in each of {ROUND_TRIES_MAX} rounds"
-    ))
+    bail!("the leader changed in each of {ROUND_TRIES_MAX} rounds")
 }

@@ -12,10 +12,12 @@ use std::{
     time::{Duration, Instant},
 };
 
+use anyhow::{Context, Result, anyhow, bail};
 use kvstore::pb::etcdserverpb::{DefragmentRequest, MemberRemoveRequest, StatusRequest};
 use serde_json::json;
 use testkit::request;
 use tokio::task::block_in_place;
+use xtask::cli;
 use xtask::{cluster::Member, conclusion::Conclusion};
 
 use super::{
@@ -33,16 +35,12 @@ use super::{
     writing::{load, puts_beside},
 };
 use crate::{
-    arguments::Arguments,
     client::{Client, block_on},
     cluster::Cluster,
     process::eventually,
-    workspace::{self, Outcome},
+    workspace,
 };
 
-/// Default number of keys, and size of a value.
-const KEYS: u64 = 1_000_000;
-const VALUE_BYTES: usize = 256;
 /// Flags for a database that is large enough.
 const FLAGS: &[&str] = &["--quota-backend-bytes=-1"];
 /// Number of measured reads and starts.
@@ -66,38 +64,15 @@ const SECONDS: &str = "time, s";
 /// The figure that must be zero for our server. A run without another server has no other check.
 const ELECTIONS: &str = "elections";
 
-/// The options of the workflow.
-pub struct Options {
-    keys: u64,
-    value_bytes: usize,
-    only_ours: bool,
-}
-
-impl Options {
-    pub fn take(args: &mut Arguments) -> Outcome<Options> {
-        let keys = args.option("--keys")?.unwrap_or(KEYS);
-        Ok(Options {
-            keys,
-            value_bytes: args.option("--value-bytes")?.unwrap_or(VALUE_BYTES),
-            // With more keys, Go's server would take hours.
-            only_ours: args.flag("--only-ours") || keys > KEYS,
-        })
-    }
-
-    /// The ratios on the page hold only for this size.
-    pub fn has_default_size(&self) -> bool {
-        (self.keys, self.value_bytes) == (KEYS, VALUE_BYTES)
-    }
-}
-
 /// A step, and its figures.
 type Row = (&'static str, Vec<Figure>);
 
 /// Runs the workflow.
-pub fn bench(options: &Options, programs: &Programs, report: &mut Report) -> Outcome {
+pub fn bench(options: &cli::Store, programs: &Programs, report: &mut Report) -> Result<()> {
     let (server, clients) = (programs.server()?, Clients::build()?);
     let ours = measure(&server, options, &clients)?;
-    let theirs = match options.only_ours {
+    // With more keys, Go's server would take hours.
+    let theirs = match options.only_ours || options.keys > cli::Store::KEYS {
         true => Vec::new(),
         false => measure(&programs.baseline()?.program, options, &clients)?,
     };
@@ -119,7 +94,7 @@ pub fn bench(options: &Options, programs: &Programs, report: &mut Report) -> Out
     Ok(())
 }
 
-fn measure(program: &Path, options: &Options, clients: &Clients) -> Outcome<Vec<Row>> {
+fn measure(program: &Path, options: &cli::Store, clients: &Clients) -> Result<Vec<Row>> {
     let mut cluster = Cluster::new(&[program; 2], FLAGS)?;
     let learner = cluster.members.remove(1);
     cluster.run(|cluster| {
@@ -193,13 +168,13 @@ impl Steps<'_> {
     fn run(
         &mut self,
         name: &'static str,
-        step: impl FnOnce(&mut Cluster) -> Outcome<Vec<Figure>>,
-    ) -> Outcome {
+        step: impl FnOnce(&mut Cluster) -> Result<Vec<Figure>>,
+    ) -> Result<()> {
         eprintln!("{name} …");
-        let term = || Ok::<_, String>(block_on(self.client.call(StatusRequest {}))?.raft_term);
+        let term = || anyhow::Ok(block_on(self.client.call(StatusRequest {}))?.raft_term);
         forget_peaks(&self.cluster.members)?;
         let before = term()?;
-        let mut figures = step(self.cluster).map_err(|error| format!("{name}: {error}"))?;
+        let mut figures = step(self.cluster).with_context(|| name.to_owned())?;
         figures.push(Cost.of(PEAK, peak_mb(&self.cluster.members)?));
         figures.push(Detail.of(ELECTIONS, (term()? - before) as f64));
         self.rows.push((name, figures));
@@ -207,7 +182,7 @@ impl Steps<'_> {
     }
 
     /// Kills and starts the member. Each start has an election, so this row counts none.
-    fn restart(&mut self) -> Outcome {
+    fn restart(&mut self) -> Result<()> {
         let (cluster, mut times, mut peak) = (&mut *self.cluster, Vec::new(), 0.0_f64);
         for _ in 0..ROUNDS {
             cluster.members[0].kill();
@@ -228,23 +203,23 @@ impl Steps<'_> {
     }
 }
 
-fn memory_afterwards(cluster: &Cluster) -> Outcome<Figure> {
+fn memory_afterwards(cluster: &Cluster) -> Result<Figure> {
     let mb = resident_bytes(&cluster.members[0])? / 1e6;
     Ok(NoisyCost.of("memory afterwards, MB", mb))
 }
 
 /// The median time of some work.
-fn timed(work: impl Fn() -> Outcome) -> Outcome<Vec<Figure>> {
+fn timed(work: impl Fn() -> Result<()>) -> Result<Vec<Figure>> {
     let round = |_| {
         let begun = Instant::now();
         work().map(|()| begun.elapsed().as_secs_f64())
     };
-    let times = (0..ROUNDS).map(round).collect::<Outcome<_>>()?;
+    let times = (0..ROUNDS).map(round).collect::<Result<_>>()?;
     Ok(vec![Cost.of(SECONDS, median(times))])
 }
 
 /// The time of some work, and the puts beside it.
-fn beside_puts(url: &str, work: impl FnOnce() -> Outcome) -> Outcome<Vec<Figure>> {
+fn beside_puts(url: &str, work: impl FnOnce() -> Result<()>) -> Result<Vec<Figure>> {
     let beside = block_on(puts_beside(url, PUTTERS, async { block_in_place(work) }))?;
     Ok(vec![
         NoisyCost.of(SECONDS, beside.seconds),
@@ -255,18 +230,18 @@ fn beside_puts(url: &str, work: impl FnOnce() -> Outcome) -> Outcome<Vec<Figure>
 }
 
 /// Receives a snapshot.
-fn snapshot(clients: &Clients, url: &str) -> Outcome {
+fn snapshot(clients: &Clients, url: &str) -> Result<()> {
     let load = json!({ "load": "snapshot", "url": url });
     clients.start(&load)?.figures().map(drop)
 }
 
-fn read_keys(client: &Client) -> Outcome {
+fn read_keys(client: &Client) -> Result<()> {
     let everything = request::keys_only(request::all_keys());
     Ok(block_on(client.call_with(everything, bytes())).map(drop)?)
 }
 
 /// Waits until other clients have put [`ENTRIES_UNTIL_CUT`] entries into the log.
-async fn log_is_cut(client: &Client) -> Outcome {
+async fn log_is_cut(client: &Client) -> Result<()> {
     while client.call(StatusRequest {}).await?.raft_index < ENTRIES_UNTIL_CUT {
         tokio::time::sleep(IDLE_PAUSE).await;
     }
@@ -274,7 +249,7 @@ async fn log_is_cut(client: &Client) -> Outcome {
 }
 
 /// Adds a learner, waits until it has the keys, and removes it.
-fn teach(cluster: &mut Cluster, learner: Member, client: &Client) -> Outcome<Vec<Figure>> {
+fn teach(cluster: &mut Cluster, learner: Member, client: &Client) -> Result<Vec<Figure>> {
     let add = request::add_learner(&learner.peer_url);
     let (revision, pupil) = (
         block_on(client.revision())?,
@@ -285,8 +260,8 @@ fn teach(cluster: &mut Cluster, learner: Member, client: &Client) -> Outcome<Vec
         cluster.join(learner)?;
         eventually(STEP_DEADLINE, || match block_on(pupil.revision()) {
             Ok(own) if own >= revision => Ok(Ok(())),
-            _ if !cluster.members[1].is_running() => Ok(Err("the learner has ended".to_string())),
-            other => Err(format!("the learner is at {other:?}, not at {revision}")),
+            _ if !cluster.members[1].is_running() => Ok(Err(anyhow!("the learner has ended"))),
+            other => bail!("the learner is at {other:?}, not at {revision}"),
         })?
     })?;
     figures.push(Detail.of(
@@ -305,7 +280,7 @@ fn teach(cluster: &mut Cluster, learner: Member, client: &Client) -> Outcome<Vec
     Ok(figures)
 }
 
-fn nearly_idle(cluster: &Cluster, client: &Client) -> Outcome<Vec<Figure>> {
+fn nearly_idle(cluster: &Cluster, client: &Client) -> Result<Vec<Figure>> {
     // What the steps before have left in the cache would count, too.
     rustix::fs::sync();
     let (before, begun) = (written_bytes(cluster)?, Instant::now());
@@ -319,24 +294,24 @@ fn nearly_idle(cluster: &Cluster, client: &Client) -> Outcome<Vec<Figure>> {
 
 /// Bytes written so far to the disk of the data directory, by all processes. The kernel's figure for one process counts
 /// whole pieces of its cache, which are up to 2 MiB.
-fn written_bytes(cluster: &Cluster) -> Outcome<f64> {
+fn written_bytes(cluster: &Cluster) -> Result<f64> {
     const SECTOR_BYTES: f64 = 512.0;
-    let told = |error| format!("cannot measure the disk: {error}");
+    let told = "cannot measure the disk";
     let device = fs::metadata(&cluster.members[0].data_dir)
-        .map_err(told)?
+        .context(told)?
         .dev();
     let (major, minor) = (rustix::fs::major(device), rustix::fs::minor(device));
-    let stat = fs::read_to_string(format!("/sys/dev/block/{major}:{minor}/stat")).map_err(told)?;
+    let stat = fs::read_to_string(format!("/sys/dev/block/{major}:{minor}/stat")).context(told)?;
     let sectors = stat.split_whitespace().nth(6);
     let sectors: Option<f64> = sectors.and_then(|sectors| sectors.parse().ok());
-    Ok(sectors.ok_or("the disk has no statistics")? * SECTOR_BYTES)
+    Ok(sectors.context("the disk has no statistics")? * SECTOR_BYTES)
 }
 
 /// Disk space of the data directory, in MB.
-fn disk_mb(cluster: &Cluster) -> Outcome<f64> {
+fn disk_mb(cluster: &Cluster) -> Result<f64> {
     let mut du = workspace::command("du -sk");
     let printed = workspace::output_of(du.arg(&cluster.members[0].data_dir))?;
     let kib = printed.split_whitespace().next();
     let kib: Option<f64> = kib.and_then(|kib| kib.parse().ok());
-    Ok(kib.ok_or_else(|| format!("du says {printed}"))? * 1024.0 / 1e6)
+    Ok(kib.with_context(|| format!("du says {printed}"))? * 1024.0 / 1e6)
 }

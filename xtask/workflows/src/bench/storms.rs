@@ -15,7 +15,9 @@ use std::{
     time::{Duration, Instant},
 };
 
+use anyhow::{Context, Result, bail};
 use kvstore::pb::etcdserverpb::StatusRequest;
+use xtask::cli;
 use xtask::conclusion::Conclusion;
 
 use self::{
@@ -32,10 +34,9 @@ use super::{
     writing::load,
 };
 use crate::{
-    arguments::Arguments,
     client::{Client, block_on},
     cluster::Cluster,
-    workspace::{self, Outcome},
+    workspace,
 };
 
 /// The members have their default settings, but large puts would soon fill the default quota.
@@ -62,19 +63,20 @@ pub struct Options {
     workers: Option<usize>,
 }
 
-impl Options {
-    pub fn take(args: &mut Arguments) -> Outcome<Options> {
-        let is_short = args.flag("--short");
-        let usual = if is_short { SHORT_SECONDS } else { SECONDS };
-        Ok(Options {
-            is_short,
-            only_ours: args.flag("--only-ours") || is_short,
-            in_container: args.flag("--container"),
-            length: Duration::from_secs(args.option("--seconds")?.unwrap_or(usual)),
-            workers: args.option("--workers")?,
-        })
+impl From<cli::Storms> for Options {
+    fn from(given: cli::Storms) -> Options {
+        let usual = if given.short { SHORT_SECONDS } else { SECONDS };
+        Options {
+            is_short: given.short,
+            only_ours: given.only_ours || given.short,
+            in_container: given.container,
+            length: Duration::from_secs(given.seconds.unwrap_or(usual)),
+            workers: given.workers,
+        }
     }
+}
 
+impl Options {
     fn rule(&self) -> Rule {
         match (self.is_short, self.in_container) {
             (true, _) => Rule::Short,
@@ -85,11 +87,16 @@ impl Options {
 }
 
 /// Runs the rows whose names contain `part`. Each row is one check.
-pub fn bench(options: &Options, part: &str, programs: &Programs, report: &mut Report) -> Outcome {
+pub fn bench(
+    options: &Options,
+    part: &str,
+    programs: &Programs,
+    report: &mut Report,
+) -> Result<()> {
     let mut rows = rows::all(options.is_short);
     rows.retain(|row| row.name().contains(part));
     if rows.is_empty() {
-        return Err(format!("no case contains `{part}`"));
+        bail!("no case contains `{part}`");
     }
     if options.in_container && workspace::or_skip(Container::new(CONTAINER_BYTES))?.is_none() {
         return Ok(());
@@ -103,9 +110,9 @@ pub fn bench(options: &Options, part: &str, programs: &Programs, report: &mut Re
         println!("{name}:");
         let run = |label: &str, program: &Path| {
             let result = run_storm(program, &row, options, &clients);
-            let result = result.map_err(|error| format!("{name}, {label}: {error}"))?;
+            let result = result.with_context(|| format!("{name}, {label}"))?;
             println!("  {label:<5} {result}");
-            Ok::<_, String>(result)
+            anyhow::Ok(result)
         };
         let ours = run("ours", &server)?;
         let mut of_theirs = Vec::new();
@@ -144,7 +151,7 @@ fn run_storm(
     row: &Row,
     options: &Options,
     clients: &Clients,
-) -> Outcome<StormResult> {
+) -> Result<StormResult> {
     // Declared first, so that the members end before their containers are removed.
     let mut containers = Vec::new();
     let mut cluster = Cluster::new(&[program; 3], FLAGS)?;
@@ -180,7 +187,9 @@ fn run_storm(
         if lost.is_none() {
             match highest_term(cluster) {
                 Ok(term) => elections = term - term_before,
-                Err(error) => lost = Some(format!("a member does not answer afterwards: {error}")),
+                Err(error) => {
+                    lost = Some(format!("a member does not answer afterwards: {error:#}"))
+                }
             }
         }
         Ok(StormResult {
@@ -219,7 +228,7 @@ fn look_after(cluster: &mut Cluster, length: Duration) -> (f64, Option<String>) 
 }
 
 /// Each election raises the term, also one that the old leader wins.
-fn highest_term(cluster: &Cluster) -> Outcome<u64> {
+fn highest_term(cluster: &Cluster) -> Result<u64> {
     cluster.members.iter().try_fold(0, |highest, member| {
         let status = block_on(Client::lazy(&member.client_url)?.call(StatusRequest {}))?;
         Ok(status.raft_term.max(highest))

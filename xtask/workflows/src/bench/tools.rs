@@ -3,12 +3,14 @@
 
 use std::{path::Path, time::Instant};
 
+use anyhow::Result;
+
 use super::{figure::Kind::Cost, report::Report, writing::load};
 use crate::{
     client::block_on,
     cluster::Cluster,
     go_etcd::{COMPARED, GoEtcd},
-    workspace::{self, Outcome},
+    workspace,
 };
 
 /// Together 400 MB.
@@ -19,7 +21,7 @@ const FLAGS: &[&str] = &["--quota-backend-bytes=-1"];
 const RUNS: usize = 20;
 
 /// Runs the workflow.
-pub fn bench(report: &mut Report) -> Outcome {
+pub fn bench(report: &mut Report) -> Result<()> {
     let (server, go) = (
         workspace::build_measured_server()?,
         GoEtcd::obtain(COMPARED)?,
@@ -57,7 +59,7 @@ pub fn bench(report: &mut Report) -> Outcome {
     Ok(())
 }
 
-fn milliseconds(program: &Path, words: &[&str]) -> Outcome<f64> {
+fn milliseconds(program: &Path, words: &[&str]) -> Result<f64> {
     let begun = Instant::now();
     workspace::output_of(workspace::program(program).args(words))?;
     Ok(begun.elapsed().as_secs_f64() * 1e3)

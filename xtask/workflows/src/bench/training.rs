@@ -2,6 +2,8 @@
 
 use std::{path::Path, thread::sleep, time::Duration};
 
+use anyhow::Result;
+
 use super::{
     calls,
     clients::Clients,
@@ -10,12 +12,7 @@ use super::{
     watch,
 };
 use crate::{
-    certificates::Certificates,
-    client::block_on,
-    cluster::Cluster,
-    go_etcd,
-    load::Load,
-    workspace::{self, Outcome},
+    certificates::Certificates, client::block_on, cluster::Cluster, go_etcd, load::Load, workspace,
 };
 
 /// The cases, and whether clients use TLS. Those that take long or need another cluster are left out.
@@ -30,17 +27,17 @@ const WORKERS: usize = 32;
 const CHANGES: Duration = Duration::from_secs(5);
 
 /// Runs the load against three members, and stops them so that they can write their records.
-pub fn train(program: &Path) -> Outcome {
+pub fn train(program: &Path) -> Result<()> {
     let clients = Clients::build()?;
     let mut cases = CASES.to_vec();
     // Most users have Go's client, whose pings and metadata take paths that ours leave out.
     match go_etcd::load_generator() {
         Ok(_) => cases.push((generator::CASES, false)),
-        Err(reason) => workspace::skip(format!("the load of Go's client: {reason}"))?,
+        Err(reason) => workspace::skip(format!("the load of Go's client: {reason:#}"))?,
     }
     match crate::kubernetes::obtain() {
         Ok(_) => kubernetes::train(program)?,
-        Err(reason) => workspace::skip(format!("the load of Kubernetes: {reason}"))?,
+        Err(reason) => workspace::skip(format!("the load of Kubernetes: {reason:#}"))?,
     }
     let files = crate::tempdir()?;
     let certificates = Certificates::new(files.path())?;

@@ -7,6 +7,7 @@
 
 use std::time::Duration;
 
+use anyhow::{Context, Result};
 use serde_json::Value;
 
 use super::{
@@ -16,11 +17,7 @@ use super::{
     },
     report::Report,
 };
-use crate::{
-    background::Background,
-    go_etcd,
-    workspace::{self, Outcome},
-};
+use crate::{background::Background, go_etcd, workspace};
 
 const ROUNDS: usize = 5;
 /// Length of one run.
@@ -31,7 +28,7 @@ const SIZES: [usize; 6] = [64, 256, 1 << 10, 4 << 10, 64 << 10, 1 << 20];
 const WINDOWS: [(usize, usize); 3] = [(1, 1 << 20), (64, 1 << 20), (2048, 16 << 10)];
 
 /// Runs the workflow.
-pub fn bench(report: &mut Report) -> Outcome {
+pub fn bench(report: &mut Report) -> Result<()> {
     let program = workspace::build_bench("transport-http", "transport")?;
     let start = |mode| Background::start(workspace::program(&program).arg(mode));
     let (mut ours, mut tcp) = (start("transport")?, start("tcp")?);
@@ -44,7 +41,7 @@ pub fn bench(report: &mut Report) -> Outcome {
             let run = |program: &mut Background| {
                 program.say(&format!("{size} {window} {}", RUN.as_millis()))?;
                 let answer = program.line()?;
-                figures(&answer).ok_or_else(|| format!("no figures in `{answer}`"))
+                figures(&answer).with_context(|| format!("no figures in `{answer}`"))
             };
             let (mut of_ours, mut of_go) = (Vec::new(), Vec::new());
             for _ in 0..ROUNDS {

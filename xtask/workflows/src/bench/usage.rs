@@ -2,53 +2,54 @@
 
 use std::path::PathBuf;
 
+use anyhow::{Context, Result};
 use xtask::{cluster::Member, process::Process};
 
-use crate::workspace::{self, Outcome};
+use crate::workspace;
 
 /// CPU time so far, user and system.
-pub fn cpu_seconds(member: &Member) -> Outcome<f64> {
+pub fn cpu_seconds(member: &Member) -> Result<f64> {
     /// Linux reports CPU times in ticks of this length.
     const TICKS_PER_SECOND: f64 = 100.0;
     let stat = workspace::read(&proc_file(member.process()?, "stat"))?;
-    let ticks = process_ticks(&stat).ok_or_else(|| format!("no times in {stat}"))?;
+    let ticks = process_ticks(&stat).with_context(|| format!("no times in {stat}"))?;
     Ok(ticks / TICKS_PER_SECOND)
 }
 
 /// Memory in use, in bytes.
-pub fn resident_bytes(member: &Member) -> Outcome<f64> {
+pub fn resident_bytes(member: &Member) -> Result<f64> {
     status_bytes(member.process()?, "VmRSS:")
 }
 
 /// Memory in use without the pages of the program, which all members share, in bytes.
-pub fn own_bytes(member: &Member) -> Outcome<f64> {
+pub fn own_bytes(member: &Member) -> Result<f64> {
     status_bytes(member.process()?, "RssAnon:")
 }
 
 /// The most memory that one of the members has used since its start or [`forget_peaks`], in MB.
-pub fn peak_mb<'a>(members: impl IntoIterator<Item = &'a Member>) -> Outcome<f64> {
+pub fn peak_mb<'a>(members: impl IntoIterator<Item = &'a Member>) -> Result<f64> {
     let larger = |peak: f64, member: &Member| Ok(peak.max(process_peak_mb(member.process()?)?));
     members.into_iter().try_fold(0.0, larger)
 }
 
 /// The most memory that a process has used, in MB.
-pub fn process_peak_mb(process: &Process) -> Outcome<f64> {
+pub fn process_peak_mb(process: &Process) -> Result<f64> {
     Ok(status_bytes(process, "VmHWM:")? / 1e6)
 }
 
 /// Lets the peaks begin again at the memory in use.
-pub fn forget_peaks<'a>(members: impl IntoIterator<Item = &'a Member>) -> Outcome {
+pub fn forget_peaks<'a>(members: impl IntoIterator<Item = &'a Member>) -> Result<()> {
     let forget =
         |member: &Member| workspace::write(&proc_file(member.process()?, "clear_refs"), "5");
     members.into_iter().try_for_each(forget)
 }
 
-fn status_bytes(process: &Process, key: &str) -> Outcome<f64> {
+fn status_bytes(process: &Process, key: &str) -> Result<f64> {
     let status = workspace::read(&proc_file(process, "status"))?;
     let line = status.lines().find_map(|line| line.strip_prefix(key));
     let kib = line.and_then(|line| line.trim().strip_suffix(" kB")?.parse::<f64>().ok());
     Ok(
-        kib.ok_or_else(|| format!("cannot read the memory of process {}", process.child.id()))?
+        kib.with_context(|| format!("cannot read the memory of process {}", process.child.id()))?
             * 1024.0,
     )
 }

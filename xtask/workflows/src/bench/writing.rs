@@ -5,13 +5,13 @@ use std::{
     time::{Duration, Instant},
 };
 
+use anyhow::Result;
 use testkit::request::{self, put};
 
 use super::percentile;
 use crate::{
     client::Client,
     workers::{Workers, spread},
-    workspace::Outcome,
 };
 
 /// Number of clients that put many keys.
@@ -25,7 +25,7 @@ const WRITE_TRIES: usize = 4;
 const VALUE_BYTES: usize = 256;
 
 /// Puts the keys with these numbers.
-pub async fn load(endpoint: &str, keys: Range<u64>, value_bytes: usize) -> Outcome {
+pub async fn load(endpoint: &str, keys: Range<u64>, value_bytes: usize) -> Result<()> {
     let clients = vec![Client::lazy(endpoint)?; LOADERS];
     let per_txn = (TXN_BYTES_MAX / value_bytes.max(1) as u64).clamp(1, TXN_KEYS_MAX);
     let (end, firsts) = (keys.end, keys.step_by(per_txn as usize));
@@ -62,8 +62,8 @@ pub struct Puts {
 pub async fn puts_beside(
     url: &str,
     putters: usize,
-    work: impl Future<Output = Outcome>,
-) -> Outcome<Puts> {
+    work: impl Future<Output = Result<()>>,
+) -> Result<Puts> {
     let mut workers = Workers::default();
     for putter in 0..putters {
         let (client, stop) = (Client::lazy(url)?, workers.stop());

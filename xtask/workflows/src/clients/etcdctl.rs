@@ -11,12 +11,13 @@ mod users;
 
 use std::{path::Path, thread};
 
+use anyhow::{Context, Result, bail};
+
 use super::{FLAGS, MEMBERS};
 use crate::{
     cluster::Cluster,
     etcdctl::{Etcdctl, Exchange},
     go_etcd::GoEtcd,
-    workspace::Outcome,
 };
 
 /// Commands that need no server.
@@ -36,25 +37,23 @@ enum Server {
 }
 
 /// Runs all commands of `client` against three members of ours and three of `server`.
-pub fn etcdctl(client: &GoEtcd, ours: &Path, server: &GoEtcd) -> Outcome {
+pub fn etcdctl(client: &GoEtcd, ours: &Path, server: &GoEtcd) -> Result<()> {
     let (ours, gos) = thread::scope(|scope| {
         let ours = scope.spawn(|| on_three(&client.etcdctl, ours, Server::Ours));
         let gos = on_three(&client.etcdctl, &server.etcd, Server::Go);
         (ours.join(), gos)
     });
-    let ours = ours.map_err(|_| "the commands to our cluster panicked")??;
-    let gos = gos.map_err(|error| format!("on Go's own cluster: {error}"))?;
+    let ours = ours
+        .ok()
+        .context("the commands to our cluster panicked")??;
+    let gos = gos.context("on Go's own cluster")?;
     for (ours, go) in ours.iter().zip(&gos) {
         if ours != go {
-            return Err(format!("ours and Go's differ:\n{ours:#?}\n{go:#?}"));
+            bail!("ours and Go's differ:\n{ours:#?}\n{go:#?}");
         }
     }
     if ours.len() != gos.len() {
-        return Err(format!(
-            "{} commands to ours, {} to Go's",
-            ours.len(),
-            gos.len()
-        ));
+        bail!("{} commands to ours, {} to Go's", ours.len(), gos.len());
     }
     println!(
         "etcdctl {}: {} commands print the same of ours and of Go {}",
@@ -65,7 +64,7 @@ pub fn etcdctl(client: &GoEtcd, ours: &Path, server: &GoEtcd) -> Outcome {
     Ok(())
 }
 
-fn on_three(program: &Path, server: &Path, kind: Server) -> Outcome<Vec<Exchange>> {
+fn on_three(program: &Path, server: &Path, kind: Server) -> Result<Vec<Exchange>> {
     Cluster::new(&[server; MEMBERS], FLAGS)?.run(|cluster| {
         let mut ctl = Etcdctl::new(program, cluster.endpoints());
         scenario(&mut ctl, cluster, kind)?;
@@ -73,7 +72,7 @@ fn on_three(program: &Path, server: &Path, kind: Server) -> Outcome<Vec<Exchange
     })
 }
 
-fn scenario(ctl: &mut Etcdctl, cluster: &mut Cluster, kind: Server) -> Outcome {
+fn scenario(ctl: &mut Etcdctl, cluster: &mut Cluster, kind: Server) -> Result<()> {
     keys::keys(ctl)?;
     keys::watches(ctl)?;
     members::endpoints(ctl)?;
@@ -99,7 +98,7 @@ fn scenario(ctl: &mut Etcdctl, cluster: &mut Cluster, kind: Server) -> Outcome {
     let mut untried = ctl.untried()?;
     untried.retain(|command| !LOCAL.iter().any(|local| command.starts_with(local)));
     if !untried.is_empty() {
-        return Err(format!("these commands were not tried: {untried:?}"));
+        bail!("these commands were not tried: {untried:?}");
     }
     Ok(())
 }

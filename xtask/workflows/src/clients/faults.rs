@@ -12,6 +12,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use anyhow::{Context, Result, ensure};
 use kvstore::pb::etcdserverpb::{LeaseGrantRequest, LeaseTimeToLiveRequest};
 use testkit::request;
 
@@ -21,7 +22,7 @@ use crate::{
     client::{Client, block_on},
     go_etcd::GoEtcd,
     layouts::{Deployment, Setup},
-    workspace::{self, Outcome, ensure},
+    workspace,
 };
 
 /// Runs of each command with each tool.
@@ -68,7 +69,13 @@ const COMMANDS: [(&str, Proof); 14] = [
 
 /// Prints a table for each trouble, and fails where our tool is worse. `text` selects layouts, and a seed one
 /// trouble in one of them.
-pub fn faults(server: &Path, ours: &Path, go: &GoEtcd, text: &str, seed: Option<u64>) -> Outcome {
+pub fn faults(
+    server: &Path,
+    ours: &Path,
+    go: &GoEtcd,
+    text: &str,
+    seed: Option<u64>,
+) -> Result<()> {
     let setups = Setup::select(text, None)?;
     let mut worse = Vec::new();
     let rows = setups
@@ -93,9 +100,7 @@ pub fn faults(server: &Path, ours: &Path, go: &GoEtcd, text: &str, seed: Option<
         let works = trouble.run(setup, [server, &go.etcd], |stage| {
             try_all(stage, [&go.etcdctl, ours])
         })?;
-        ensure(works.contains(&true), || {
-            "no command works with either tool".into()
-        })?;
+        ensure!(works.contains(&true), "no command works with either tool");
         for ((command, _), runs) in COMMANDS.iter().zip(works.chunks(2 * RUNS)) {
             let count = |runs: &[bool]| runs.iter().filter(|works| **works).count();
             let (of_go, of_ours) = (count(&runs[..RUNS]), count(&runs[RUNS..]));
@@ -105,13 +110,16 @@ pub fn faults(server: &Path, ours: &Path, go: &GoEtcd, text: &str, seed: Option<
             }
         }
     }
-    ensure(worse.is_empty(), || {
-        format!("our etcdctl is worse at {}", worse.join(", "))
-    })
+    ensure!(
+        worse.is_empty(),
+        "our etcdctl is worse at {}",
+        worse.join(", ")
+    );
+    Ok(())
 }
 
 /// Returns whether each run works: by command, then by tool.
-fn try_all(stage: &mut Stage<'_, '_>, tools: [&Path; 2]) -> Outcome<Vec<bool>> {
+fn try_all(stage: &mut Stage<'_, '_>, tools: [&Path; 2]) -> Result<Vec<bool>> {
     let files = crate::tempdir()?;
     let well = stage.deployment.client(1)?;
     let mut runs = Vec::new();
@@ -165,7 +173,7 @@ impl Run<'_> {
         format!("{}/1", self.name())
     }
 
-    fn prepare(&self, client: &Client) -> Outcome {
+    fn prepare(&self, client: &Client) -> Result<()> {
         let (id, ttl) = (self.id, LEASE_S);
         match self.proof {
             Proof::Turn => block_on(client.put(self.other(), "")).map(drop)?,
@@ -175,7 +183,7 @@ impl Run<'_> {
         Ok(())
     }
 
-    fn start(&mut self, deployment: &Deployment<'_>, files: &Path) -> Outcome {
+    fn start(&mut self, deployment: &Deployment<'_>, files: &Path) -> Result<()> {
         let endpoints = &deployment.endpoints;
         // A backup is of one member.
         let count = if self.command.contains("FILE") {
@@ -199,7 +207,7 @@ impl Run<'_> {
     }
 
     /// Does what the command waits for.
-    fn prompt(&self, client: &Client) -> Outcome {
+    fn prompt(&self, client: &Client) -> Result<()> {
         let deletion = request::delete(self.other(), "");
         match self.proof {
             Proof::Event => block_on(client.put(self.other(), "")).map(drop)?,
@@ -209,8 +217,8 @@ impl Run<'_> {
         Ok(())
     }
 
-    fn works(&mut self, client: &Client) -> Outcome<bool> {
-        let process = self.process.as_mut().ok_or("a command was not started")?;
+    fn works(&mut self, client: &Client) -> Result<bool> {
+        let process = self.process.as_mut().context("a command was not started")?;
         let Ok(line) = process.line_within(Duration::ZERO) else {
             return Ok(false);
         };

@@ -5,6 +5,8 @@
 
 use std::path::Path;
 
+use anyhow::Result;
+
 use super::{
     FLAGS,
     formats::{
@@ -12,12 +14,7 @@ use super::{
         Printed, compare, run,
     },
 };
-use crate::{
-    cluster::Cluster,
-    go_etcd::GoEtcd,
-    steps::put_many,
-    workspace::{self, Outcome},
-};
+use crate::{cluster::Cluster, go_etcd::GoEtcd, steps::put_many, workspace};
 
 /// Number of keys.
 const KEYS: usize = 100;
@@ -29,7 +26,7 @@ const VERSIONS: [&str; 10] =
     ["3.6", "3.5", "3.5", "3.7", "3.6", "3.7 --force", "3.6", "3.6 --force", "3.4", "3.6.0"];
 
 /// Compares our `etcdutl` with Go's.
-pub fn files(server: &Path, ours: &Path, go: &GoEtcd) -> Outcome {
+pub fn files(server: &Path, ours: &Path, go: &GoEtcd) -> Result<()> {
     let gos = go.etcdutl()?;
     for source in [server, &go.etcd] {
         let mut cluster = Cluster::new(&[source], FLAGS)?;
@@ -43,7 +40,7 @@ pub fn files(server: &Path, ours: &Path, go: &GoEtcd) -> Outcome {
 }
 
 /// Runs all command lines on a copy of a data directory.
-fn record(data: &Path, etcdutl: &Path) -> Outcome<Vec<Printed>> {
+fn record(data: &Path, etcdutl: &Path) -> Result<Vec<Printed>> {
     let dir = crate::tempdir()?;
     workspace::run(
         workspace::command("cp -r")

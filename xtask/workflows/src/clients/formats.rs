@@ -10,12 +10,9 @@ use std::{
     process::{Command, Stdio},
 };
 
-use crate::{
-    cluster::Cluster,
-    etcdctl::without_ids,
-    go_etcd::GoEtcd,
-    workspace::{self, Outcome},
-};
+use anyhow::{Context, Result, bail};
+
+use crate::{cluster::Cluster, etcdctl::without_ids, go_etcd::GoEtcd, workspace};
 
 use Compared::{Bytes, Shape, Status, Words};
 
@@ -212,7 +209,7 @@ pub struct Printed {
 }
 
 /// Compares our `etcdctl` with Go's.
-pub fn formats(server: &Path, ours: &Path, go: &GoEtcd) -> Outcome {
+pub fn formats(server: &Path, ours: &Path, go: &GoEtcd) -> Result<()> {
     let mut cluster = Cluster::new(&[server], super::FLAGS)?;
     let go_prints = record(&mut cluster, &go.etcdctl)?;
     let ours = record(&mut cluster, ours)?;
@@ -220,7 +217,7 @@ pub fn formats(server: &Path, ours: &Path, go: &GoEtcd) -> Outcome {
 }
 
 /// Compares what both tools have printed.
-pub fn compare(tool: &str, ours: &[Printed], go_prints: &[Printed], go: &GoEtcd) -> Outcome {
+pub fn compare(tool: &str, ours: &[Printed], go_prints: &[Printed], go: &GoEtcd) -> Result<()> {
     let different = ours.iter().zip(go_prints).filter(|(ours, go)| {
         let is_same = match ours.compared {
             Bytes => ours.output == go.output,
@@ -244,11 +241,11 @@ pub fn compare(tool: &str, ours: &[Printed], go_prints: &[Printed], go: &GoEtcd)
         return Ok(());
     }
     let (count, lines) = (different.len(), different.join("\n"));
-    Err(format!("{count} command lines differ:\n{lines}"))
+    bail!("{count} command lines differ:\n{lines}")
 }
 
 /// Runs all command lines against a new member.
-fn record(cluster: &mut Cluster, etcdctl: &Path) -> Outcome<Vec<Printed>> {
+fn record(cluster: &mut Cluster, etcdctl: &Path) -> Result<Vec<Printed>> {
     let member = &mut cluster.members[0];
     member.kill();
     // There is none before the first start.
@@ -289,14 +286,14 @@ pub fn run(
     (dir, endpoint): (&Path, &str),
     (compared, line): (Compared, String),
     input: &str,
-) -> Outcome<Printed> {
+) -> Result<Printed> {
     let mut command = workspace::program("sh");
     command
         .args(["-c", &format!("exec \"$0\" {line}")])
         .arg(tool);
     command.env("ETCDCTL_ENDPOINTS", endpoint).current_dir(dir);
-    let (status, output) = output_of(&mut command, input)
-        .map_err(|error| format!("`{} {line}`: {error}", tool.display()))?;
+    let (status, output) =
+        output_of(&mut command, input).with_context(|| format!("`{} {line}`", tool.display()))?;
     Ok(Printed {
         line,
         compared,

@@ -2,18 +2,19 @@
 
 use std::process::Command;
 
+use anyhow::{Result, bail, ensure};
 use base64::{Engine, prelude::BASE64_STANDARD};
 use serde_json::{Value, json};
 
 use crate::{
     background::Background,
-    workspace::{self, Outcome, ensure, parsed},
+    workspace::{self, parsed},
 };
 
 /// Puts, reads, watches and leases through different members, then logs in.
-pub fn curl(endpoints: &[String]) -> Outcome {
+pub fn curl(endpoints: &[String]) -> Result<()> {
     let [first, second, third] = endpoints else {
-        return Err(format!("three members are expected, not {endpoints:?}"));
+        bail!("three members are expected, not {endpoints:?}");
     };
     let (key, value) = (BASE64_STANDARD.encode("curl"), BASE64_STANDARD.encode("1"));
     let mut watch = Background::start(&mut request(
@@ -52,7 +53,7 @@ pub fn curl(endpoints: &[String]) -> Outcome {
 }
 
 /// With authentication on, a call without a token is refused.
-fn log_in(member: &str, key: &str) -> Outcome {
+fn log_in(member: &str, key: &str) -> Result<()> {
     let root = json!({"name": "root", "password": "toor"});
     post(member, "auth/user/add", &root, &[])?;
     post(member, "auth/role/add", &json!({"name": "root"}), &[])?;
@@ -68,13 +69,13 @@ fn log_in(member: &str, key: &str) -> Outcome {
     let allowed = post(member, "kv/range", &range, &token)?;
     post(member, "auth/disable", &json!({}), &token)?;
     if allowed["header"]["revision"].is_null() {
-        return Err(format!("a logged-in user got {allowed}"));
+        bail!("a logged-in user got {allowed}");
     }
     Ok(())
 }
 
 /// Posts to one member and returns the answer. It may be an error of the API.
-fn post(member: &str, path: &str, body: &Value, arguments: &[&str]) -> Outcome<Value> {
+fn post(member: &str, path: &str, body: &Value, arguments: &[&str]) -> Result<Value> {
     parsed(&workspace::output_of(
         request(member, path, body).args(arguments),
     )?)
@@ -88,9 +89,11 @@ fn request(member: &str, path: &str, body: &Value) -> Command {
 }
 
 /// Checks one field of an answer.
-fn expect(answer: &Value, field: &str, expected: impl Into<Value>) -> Outcome {
+fn expect(answer: &Value, field: &str, expected: impl Into<Value>) -> Result<()> {
     let expected = expected.into();
-    ensure(answer.pointer(field) == Some(&expected), || {
-        format!("{field} should be {expected} in {answer}")
-    })
+    ensure!(
+        answer.pointer(field) == Some(&expected),
+        "{field} should be {expected} in {answer}"
+    );
+    Ok(())
 }

@@ -8,10 +8,12 @@ use std::{
     process::Command,
 };
 
-use crate::workspace::{self, Outcome};
+use anyhow::{Context, Result};
+
+use crate::workspace;
 
 /// Installs Python's `etcd3` and `etcd3gw` into a virtual environment.
-pub fn python() -> Outcome<Command> {
+pub fn python() -> Result<Command> {
     let scripts = workspace::root().join("xtask/peers/python");
     let python = environment(
         &workspace::folder("clients/python")?,
@@ -23,7 +25,7 @@ pub fn python() -> Outcome<Command> {
 }
 
 /// Creates a virtual environment with these packages, and returns its Python.
-fn environment(dir: &Path, requirements: &Path) -> Outcome<PathBuf> {
+fn environment(dir: &Path, requirements: &Path) -> Result<PathBuf> {
     workspace::output_of(workspace::command("python3 -m venv").arg(dir))?;
     let python = dir.join("bin/python");
     let mut install = Command::new(&python);
@@ -33,7 +35,7 @@ fn environment(dir: &Path, requirements: &Path) -> Outcome<PathBuf> {
 }
 
 /// Builds the program that uses the crate `etcd-client`.
-pub fn rust() -> Outcome<Command> {
+pub fn rust() -> Result<Command> {
     let package = workspace::root().join("xtask/peers/etcd-client");
     let dir = workspace::folder("clients/rust")?;
     // The crate needs protoc at build time. A Python package has it.
@@ -45,7 +47,7 @@ pub fn rust() -> Outcome<Command> {
     );
     workspace::write(&protoc, script)?;
     fs::set_permissions(&protoc, fs::Permissions::from_mode(0o755))
-        .map_err(|error| format!("cannot make {} executable: {error}", protoc.display()))?;
+        .with_context(|| format!("cannot make {} executable", protoc.display()))?;
     let mut build = workspace::cargo("build --quiet --locked --manifest-path");
     build.arg(package.join("Cargo.toml"));
     build.env("CARGO_TARGET_DIR", &dir).env("PROTOC", &protoc);
@@ -54,7 +56,7 @@ pub fn rust() -> Outcome<Command> {
 }
 
 /// Installs npm's `etcd3`.
-pub fn npm() -> Outcome<Command> {
+pub fn npm() -> Result<Command> {
     let dir = workspace::folder("clients")?;
     workspace::run(workspace::command("cp -R xtask/peers/npm").arg(&dir))?;
     let dir = dir.join("npm");

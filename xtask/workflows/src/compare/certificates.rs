@@ -14,6 +14,7 @@ use std::{
     time::Duration,
 };
 
+use anyhow::{Context, Result, bail};
 use http::HeaderMap;
 use tokio::{process::Command, time::sleep};
 use transport_core::{ClusterId, MemberId};
@@ -30,7 +31,7 @@ use crate::{
     cluster::Cluster,
     go_etcd::{self, GoEtcd},
     interop::transport::go_peer::GoPeer,
-    workspace::{self, Outcome, write},
+    workspace::{self, write},
 };
 
 /// Longest time until our server notices changed files. It checks them at most once a second.
@@ -42,7 +43,7 @@ const ETCDCTL: [&str; 2] = ["1s", "15s"];
 const DEADLINE: Duration = Duration::from_secs(15);
 
 /// Runs the comparison.
-pub fn compare(server: &Path, go: &GoEtcd) -> Outcome {
+pub fn compare(server: &Path, go: &GoEtcd) -> Result<()> {
     let peer = go_etcd::build_peer("rafthttp")?;
     let dir = crate::tempdir()?;
     let forms = forms::all();
@@ -60,11 +61,11 @@ pub fn compare(server: &Path, go: &GoEtcd) -> Outcome {
         println!("all answers are equal");
         return Ok(());
     }
-    Err(format!(
+    bail!(
         "{} answers differ:\n{}",
         differences.len(),
         differences.join("\n")
-    ))
+    )
 }
 
 /// A server of Go and one of ours with the same files.
@@ -83,8 +84,8 @@ impl Pair {
         go: &GoEtcd,
         peer: &Path,
         server: &Path,
-    ) -> Outcome<Pair> {
-        let start = |program: &Path| -> Outcome<Cluster> {
+    ) -> Result<Pair> {
+        let start = |program: &Path| -> Result<Cluster> {
             let mut cluster = Cluster::new(&[program], &[])?;
             cluster.secure_clients(&files.certificate, &files.key)?;
             let member = &mut cluster.members[0];
@@ -115,7 +116,7 @@ struct Stage {
 }
 
 impl Stage {
-    fn new(dir: &Path, go: &GoEtcd, peer: &Path, server: &Path, forms: &[Form]) -> Outcome<Stage> {
+    fn new(dir: &Path, go: &GoEtcd, peer: &Path, server: &Path, forms: &[Form]) -> Result<Stage> {
         let folder = |name| {
             let path = dir.join(name);
             workspace::create_dir(&path).map(|()| path)
@@ -131,7 +132,7 @@ impl Stage {
         };
         authority.renew(&shown)?;
         // All servers and clients trust all authorities.
-        let own = fs::read_to_string(&usual.authority).map_err(|error| error.to_string())?;
+        let own = fs::read_to_string(&usual.authority)?;
         let others = forms::file(forms.iter().flat_map(|form| &form.trusted));
         write(&usual.authority, own + &others)?;
         Ok(Stage {
@@ -142,7 +143,7 @@ impl Stage {
     }
 
     /// Returns the answers that differ from the form's.
-    async fn show(&mut self, form: &Form) -> Outcome<Vec<String>> {
+    async fn show(&mut self, form: &Form) -> Result<Vec<String>> {
         write(&self.shown.files.certificate, forms::file(&form.chain))?;
         write(&self.shown.files.key, &form.key)?;
         sleep(UNSEEN_MAX).await;
@@ -184,7 +185,8 @@ async fn connect(
     let client_url = |cluster: &Cluster| cluster.members[0].secure_url.clone().unwrap_or_default();
     let peer_url = |cluster: &Cluster| format!("{}/version", cluster.members[0].peer_url);
     let mut differences = Vec::new();
-    let mut check = |connection: String, expected, accepted| {
+    let mut check = |connection: String, expected, accepted: Result<bool>| {
+        let accepted = accepted.map_err(|error| format!("{error:#}"));
         if accepted != Ok(expected) {
             differences.push(format!("{connection}: accepted is {accepted:?}"));
         }
@@ -224,7 +226,7 @@ async fn etcdctl(
     files: &Certificates,
     url: String,
     expected: bool,
-) -> Outcome<bool> {
+) -> Result<bool> {
     for timeout in ETCDCTL {
         let mut command = Command::new(program);
         command
@@ -235,7 +237,7 @@ async fn etcdctl(
             .arg(format!("--command-timeout={timeout}"))
             .args(["get", "a"]);
         let output = command.output().await;
-        let output = output.map_err(|error| format!("cannot run etcdctl: {error}"))?;
+        let output = output.context("cannot run etcdctl")?;
         if output.status.success() || !expected {
             return Ok(output.status.success());
         }
@@ -244,7 +246,7 @@ async fn etcdctl(
 }
 
 /// Whether our client with these files gets an answer.
-async fn reaches(files: &Certificates, url: &str) -> Outcome<bool> {
+async fn reaches(files: &Certificates, url: &str) -> Result<bool> {
     let settings = TlsSettings {
         client_cert_auth: false,
         ..files.settings()

@@ -17,23 +17,23 @@ use std::{
     time::Instant,
 };
 
+use anyhow::{Context, Result, bail};
+use xtask::cli;
+
 use self::{
     mix::{Mix, Mixes},
     servers::Limit,
     verdict::{LIMIT_BYTES, MixVerdict},
 };
 use crate::{
-    arguments::Arguments,
     bench::Container,
     go_etcd::{COMPARED, GoEtcd},
-    workspace::{self, Outcome},
+    workspace,
 };
 
 /// Default seeds, and those of `--short`.
 const SEEDS: Range<u64> = 0..200;
 const SHORT_SEEDS: Range<u64> = 0..4;
-/// Default number of mixes that run at the same time. They mostly wait.
-const JOBS: usize = 2;
 /// Most runs of one mix.
 const TRIES: u32 = 3;
 
@@ -58,13 +58,10 @@ enum Ending {
 }
 
 /// Runs the mixes of `--seeds`, or that of one seed.
-pub fn compare(mut args: Arguments, seed: Option<u64>) -> Outcome {
-    let is_short = args.flag("--short");
+pub fn compare(options: cli::CompareClients, seed: Option<u64>) -> Result<()> {
+    let (is_short, jobs, server) = (options.short, options.jobs.max(1), options.server);
     let usual = if is_short { SHORT_SEEDS } else { SEEDS };
-    let seeds = args.seeds(seed)?.unwrap_or(usual);
-    let jobs = args.option("--jobs")?.unwrap_or(JOBS).max(1);
-    let server: Option<String> = args.option("--server")?;
-    args.end()?;
+    let seeds = cli::chosen_seeds(seed, options.seeds).unwrap_or(usual);
     let needed = GoEtcd::obtain(COMPARED).and_then(|go| Ok((go, Mixes::build(is_short)?)));
     let Some((go, mixes)) = workspace::or_skip(needed)? else {
         return Ok(());
@@ -80,7 +77,7 @@ pub fn compare(mut args: Arguments, seed: Option<u64>) -> Outcome {
     let limit = Container::new(LIMIT_BYTES).map_or_else(
         |why| {
             println!(
-                "{why}; instead, our member gets a quarter of the limit as --max-in-flight-bytes"
+                "{why:#}; instead, our member gets a quarter of the limit as --max-in-flight-bytes"
             );
             Limit::Flag
         },
@@ -114,7 +111,7 @@ impl Comparison {
             }
             for (seed, result) in results {
                 let (ending, text) =
-                    result.unwrap_or_else(|why| (Ending::Failed, format!("FAILED: {why}")));
+                    result.unwrap_or_else(|why| (Ending::Failed, format!("FAILED: {why:#}")));
                 endings.push((seed, ending));
                 let (done, seconds) = (endings.len(), begun.elapsed().as_secs());
                 println!("{done} of {count}, {seconds} s: mix {seed}, {text}");
@@ -127,14 +124,14 @@ impl Comparison {
     }
 
     /// Runs one mix until it has a result. Returns that, and the text for the user.
-    fn run(&self, seed: u64) -> Outcome<(Ending, String)> {
+    fn run(&self, seed: u64) -> Result<(Ending, String)> {
         let mix = self.mixes.draw(seed)?;
         let mut earlier = String::new();
         for _ in 1..TRIES {
             match self.run_once(&mix) {
                 Ok((MixVerdict::Slower(why), _)) => earlier += &format!("; repeated after: {why}"),
                 // Another process can take a port before the server binds it.
-                Err(why) => eprintln!("mix {seed} runs again: {why}"),
+                Err(why) => eprintln!("mix {seed} runs again: {why:#}"),
                 Ok(judged) => return Ok(report(&mix, judged, &earlier)),
             }
         }
@@ -142,17 +139,17 @@ impl Comparison {
     }
 
     /// Returns the verdict, and the figures of both servers as a table.
-    fn run_once(&self, mix: &Mix) -> Outcome<(MixVerdict, String)> {
+    fn run_once(&self, mix: &Mix) -> Result<(MixVerdict, String)> {
         // Go's server does not adapt to a limit. Without one, its peak shows what it needs.
         let go = servers::run(&self.go, Limit::None, mix);
-        let go = go.map_err(|error| format!("the run with Go's server broke off: {error}"))?;
+        let go = go.context("the run with Go's server broke off")?;
         let limit = if mix.is_limited {
             self.limit
         } else {
             Limit::None
         };
         let ours = servers::run(&self.ours, limit, mix);
-        let ours = ours.map_err(|error| format!("the run with our server broke off: {error}"))?;
+        let ours = ours.context("the run with our server broke off")?;
         let verdict = verdict::judge(&ours, &go, mix.is_limited, self.is_short);
         Ok((verdict, verdict::table(&ours, &go)))
     }
@@ -170,7 +167,7 @@ fn report(mix: &Mix, (verdict, table): (MixVerdict, String), earlier: &str) -> (
     }
 }
 
-fn summarize(mut endings: Vec<(u64, Ending)>) -> Outcome {
+fn summarize(mut endings: Vec<(u64, Ending)>) -> Result<()> {
     endings.sort_by_key(|(seed, _)| *seed);
     let [passed, not_judged, failed] =
         [Ending::Passed, Ending::NotJudged, Ending::Failed].map(|wanted| {
@@ -179,12 +176,10 @@ fn summarize(mut endings: Vec<(u64, Ending)>) -> Outcome {
         });
     let summary = format!("{} passed, {} not judged", passed.len(), not_judged.len());
     if !failed.is_empty() {
-        return Err(format!("{summary}, {} failed: {failed:?}", failed.len()));
+        bail!("{summary}, {} failed: {failed:?}", failed.len());
     }
     if passed.is_empty() && not_judged.len() > 1 {
-        return Err(format!(
-            "{summary}: Go's server needed too much memory for every mix"
-        ));
+        bail!("{summary}: Go's server needed too much memory for every mix");
     }
     if passed.is_empty() {
         return workspace::skip(summary);
@@ -201,7 +196,7 @@ mod tests {
     fn a_run_fails_with_one_mix_or_if_it_judges_nothing() {
         use Ending::*;
         let run = |endings: [Ending; 2]| summarize((0..).zip(endings).collect());
-        assert_eq!(run([Passed, NotJudged]), Ok(()));
+        run([Passed, NotJudged]).unwrap();
         assert!(run([Passed, Failed]).is_err() && run([NotJudged, NotJudged]).is_err());
     }
 }

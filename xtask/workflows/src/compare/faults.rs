@@ -20,7 +20,9 @@ use std::{
     time::{Duration, Instant},
 };
 
+use anyhow::{Context, Result, bail};
 use tokio::runtime::Handle;
+use xtask::cli;
 
 use self::{
     fault::{Fault, FaultyCluster, Role},
@@ -28,10 +30,8 @@ use self::{
     verdict::ClientRecord,
 };
 use crate::{
-    arguments::Arguments,
     go_etcd::{COMPARED, GoEtcd},
-    sandbox,
-    workspace::{self, Outcome},
+    sandbox, workspace,
 };
 
 /// How long a fault lasts: a wait until its end is longer than any that [`verdict`] tolerates.
@@ -63,17 +63,14 @@ enum Ending {
 }
 
 /// Runs the rows whose names contain a text.
-pub fn compare(mut args: Arguments) -> Outcome {
-    let is_short = args.flag("--short");
-    let server: Option<String> = args.option("--server")?;
-    let text = args.word().unwrap_or_default();
-    args.end()?;
+pub fn compare(options: cli::CompareFaults) -> Result<()> {
+    let (text, is_short) = (options.text.unwrap_or_default(), options.short);
     let rows = select(&text, is_short)?;
     let needed = sandbox::check().and_then(|()| GoEtcd::obtain(COMPARED));
     let Some(go) = workspace::or_skip(needed)? else {
         return Ok(());
     };
-    let server = workspace::given_or_built_server(server)?;
+    let server = workspace::given_or_built_server(options.server)?;
     if sandbox::is_inside() {
         sandbox::set_up()?;
         return run_table(rows, &server, &go);
@@ -84,7 +81,7 @@ pub fn compare(mut args: Arguments) -> Outcome {
 }
 
 /// The rows whose names contain `text`. Neighbours have different faults, so the costly ones do not run together.
-fn select(text: &str, is_short: bool) -> Outcome<Vec<Row>> {
+fn select(text: &str, is_short: bool) -> Result<Vec<Row>> {
     let mut rows = Vec::new();
     for load in [Load::Quiet, Load::Busy] {
         for role in [Role::Leader, Role::Follower] {
@@ -96,18 +93,18 @@ fn select(text: &str, is_short: bool) -> Outcome<Vec<Row>> {
         name.contains(text) && (!is_short || SHORT.contains(&&*name))
     });
     if rows.is_empty() {
-        return Err(format!(
+        bail!(
             "no row contains `{text}`; rows have names like `{}`",
             SHORT[0]
-        ));
+        );
     }
     Ok(rows)
 }
 
-fn run_table(all: Vec<Row>, server: &Path, go: &GoEtcd) -> Outcome {
+fn run_table(all: Vec<Row>, server: &Path, go: &GoEtcd) -> Result<()> {
     let mut rows = Vec::new();
     for row in all {
-        let possible = row.fault.check().map_err(|why| format!("{row}: {why}"));
+        let possible = row.fault.check().with_context(|| format!("{row}"));
         rows.extend(workspace::or_skip(possible)?.map(|()| row));
     }
     let count = rows.len();
@@ -125,7 +122,10 @@ fn run_table(all: Vec<Row>, server: &Path, go: &GoEtcd) -> Outcome {
         let mut endings = Vec::new();
         while let Some(&row) = rows.get(next.fetch_add(1, Ordering::Relaxed)) {
             let ending = run_row(row, server, &go.etcd);
-            endings.push((row, ending.unwrap_or_else(Ending::Failed)));
+            endings.push((
+                row,
+                ending.unwrap_or_else(|why| Ending::Failed(format!("{why:#}"))),
+            ));
             let done = done.fetch_add(1, Ordering::Relaxed) + 1;
             println!("{done} of {count}, {} s", begun.elapsed().as_secs());
         }
@@ -135,11 +135,11 @@ fn run_table(all: Vec<Row>, server: &Path, go: &GoEtcd) -> Outcome {
         let workers: Vec<_> = (0..AT_ONCE).map(|_| threads.spawn(work)).collect();
         workers.into_iter().map(|worker| worker.join()).collect()
     });
-    let endings = endings.map_err(|_| "a row panicked")?;
+    let endings = endings.ok().context("a row panicked")?;
     summarize(endings.into_iter().flatten().collect())
 }
 
-fn summarize(mut endings: Vec<(Row, Ending)>) -> Outcome {
+fn summarize(mut endings: Vec<(Row, Ending)>) -> Result<()> {
     endings.sort_by_key(|(row, _)| row.to_string());
     println!();
     let mut failed = 0;
@@ -156,29 +156,27 @@ fn summarize(mut endings: Vec<(Row, Ending)>) -> Outcome {
     }
     match failed {
         0 => Ok(()),
-        _ => Err(format!(
+        _ => bail!(
             "{failed} of {} rows failed; the logs of the members are in {}",
             endings.len(),
             workspace::folder("faults")?.display()
-        )),
+        ),
     }
 }
 
-fn run_row(row: Row, server: &Path, go: &Path) -> Outcome<Ending> {
+fn run_row(row: Row, server: &Path, go: &Path) -> Result<Ending> {
     let mut worse = Vec::new();
     for (attempt, passed) in [(1, Ending::Passed), (2, Ending::PassedSecondTry)] {
         let at = |program, name| {
             let logs = format!("faults/{row}/{name}-{attempt}").replace(' ', "-");
             let seen = run(row, program, &workspace::folder(&logs)?);
-            seen.map_err(|error| format!("the run with {name} broke off: {error}"))
+            seen.with_context(|| format!("the run with {name} broke off"))
         };
         let (theirs, own) = (at(go, "go")?, at(server, "ours")?);
         if theirs.put >= FAULT_TIME.mul_f32(0.75) {
             // Then ours could not be worse.
             let took = theirs.put;
-            return Err(format!(
-                "a put at Go's took {took:?}: its majority did not work"
-            ));
+            bail!("a put at Go's took {took:?}: its majority did not work");
         }
         let title = format!("{row}, try {attempt}");
         println!("\n{}", verdict::table(&title, &own, &theirs));
@@ -194,7 +192,7 @@ fn run_row(row: Row, server: &Path, go: &Path) -> Outcome<Ending> {
 }
 
 /// Takes a new cluster of one server through the fault of a row.
-fn run(row: Row, program: &Path, logs: &Path) -> Outcome<ClientRecord> {
+fn run(row: Row, program: &Path, logs: &Path) -> Result<ClientRecord> {
     let mut cluster = FaultyCluster::start(program, row.fault, row.role, logs)?;
     let mut observers = Observers::start(&cluster.endpoints(), row.load)?;
     cluster.make_fault()?;
@@ -209,7 +207,7 @@ fn run(row: Row, program: &Path, logs: &Path) -> Outcome<ClientRecord> {
     seen.ended = ended;
     match recovery {
         Ok(took) => seen.recovery = took,
-        Err(why) => seen.wrong.push(why),
+        Err(why) => seen.wrong.push(format!("{why:#}")),
     }
     Ok(seen)
 }
@@ -228,9 +226,9 @@ mod tests {
     #[test]
     fn a_text_selects_rows() {
         let count = |text, is_short| select(text, is_short).map(|rows| rows.len());
-        assert_eq!(count("", false), Ok(24));
-        assert_eq!(count("hang leader", false), Ok(2));
-        assert_eq!(count("", true), Ok(SHORT.len()));
+        assert_eq!(count("", false).unwrap(), 24);
+        assert_eq!(count("hang leader", false).unwrap(), 2);
+        assert_eq!(count("", true).unwrap(), SHORT.len());
         assert!(count("flood", false).is_err());
     }
 }

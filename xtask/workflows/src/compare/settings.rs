@@ -19,12 +19,14 @@ use std::{
     time::Instant,
 };
 
+use anyhow::{Result, bail};
+
 use self::{
     cases::Case,
     known::Known,
     start::{StartResult, Started},
 };
-use crate::{cluster::free_ports, go_etcd::GoEtcd, workspace::Outcome};
+use crate::{cluster::free_ports, go_etcd::GoEtcd};
 
 /// Cases that run at the same time.
 const AT_ONCE: usize = 4;
@@ -32,7 +34,7 @@ const AT_ONCE: usize = 4;
 const PROGRESS: usize = 50;
 
 /// Runs the cases whose names contain `part`, and lists every difference.
-pub fn compare(ours: &Path, go: &GoEtcd, part: &str) -> Outcome {
+pub fn compare(ours: &Path, go: &GoEtcd, part: &str) -> Result<()> {
     let mut cases = cases::all();
     cases.retain(|case| case.name.contains(part));
     println!(
@@ -51,7 +53,7 @@ pub fn compare(ours: &Path, go: &GoEtcd, part: &str) -> Outcome {
             match run(case, &dir, &go.etcd, ours) {
                 Ok(known) => lock(&used).extend(known),
                 Err(difference) => {
-                    println!("{difference}\n");
+                    println!("{difference:#}\n");
                     lock(&differences).push(at);
                 }
             }
@@ -69,12 +71,12 @@ pub fn compare(ours: &Path, go: &GoEtcd, part: &str) -> Outcome {
     });
     let different = lock(&differences).len();
     if different > 0 {
-        return Err(format!("{different} configurations have another effect"));
+        bail!("{different} configurations have another effect");
     }
     let used = lock(&used);
     let gone = known::ALL.iter().find(|known| !used.contains(known));
     match gone.filter(|_| part.is_empty()) {
-        Some(known) => Err(format!("this difference is gone: {known}")),
+        Some(known) => bail!("this difference is gone: {known}"),
         None => {
             let (count, took) = (cases.len(), begun.elapsed());
             println!("{count} configurations have the same effect, after {took:?}");
@@ -84,7 +86,7 @@ pub fn compare(ours: &Path, go: &GoEtcd, part: &str) -> Outcome {
 }
 
 /// Starts both servers, one after the other, on the same ports. Returns the known differences, or describes a new one.
-fn run(case: &Case, dir: &Path, go: &Path, ours: &Path) -> Outcome<Vec<&'static Known>> {
+fn run(case: &Case, dir: &Path, go: &Path, ours: &Path) -> Result<Vec<&'static Known>> {
     let ports = free_ports(3)?;
     let begin = |program: &Path, name: &str| start::start(case, program, &dir.join(name), &ports);
     let (theirs, own) = (begin(go, "go")?, begin(ours, "ours")?);
@@ -93,10 +95,10 @@ fn run(case: &Case, dir: &Path, go: &Path, ours: &Path) -> Outcome<Vec<&'static 
         match known::find(&case.name, &what) {
             Some(difference) => known.push(difference),
             None => {
-                return Err(format!(
+                bail!(
                     "{}\n  {what} at Go's: {theirs}\n  {what} at ours: {own}",
                     case.name
-                ));
+                );
             }
         }
     }

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use anyhow::{Result, bail};
 use futures_util::future::try_join_all;
 
 use super::{
@@ -17,7 +18,6 @@ use crate::{
     history::{self, Repeated},
     load::{Load, Report},
     steps::{equal_hashes, settled},
-    workspace::Outcome,
 };
 
 /// The running clients.
@@ -49,7 +49,7 @@ impl Activity {
         endpoints: &[String],
         (writers, pause): (usize, Duration),
         seed: u64,
-    ) -> Outcome<Activity> {
+    ) -> Result<Activity> {
         let early = Upkeep::prepare(&endpoints[0]).await?;
         let saved = cluster.members[0].data_dir.with_file_name("saved.db");
         let newest = early.last().copied().unwrap_or_default();
@@ -70,7 +70,7 @@ impl Activity {
 
     /// Stops the clients that write. Watchers run until they have seen the last revision. Leases are renewed until
     /// then.
-    pub async fn finish(self) -> Outcome<Ended> {
+    pub async fn finish(self) -> Result<Ended> {
         let report = self.load.finish().await?;
         let locked = self.locks.finish().await?;
         self.upkeep.finish().await?;
@@ -93,7 +93,7 @@ impl Activity {
 impl Ended {
     /// Compares all members with the answers that clients got. `records` were put by other clients. All members must
     /// have the same history, and the same keys and hashes at three revisions. Returns the answers about locks.
-    pub fn compare(self, endpoints: &[String], records: &[Repeated]) -> Outcome<LockAnswers> {
+    pub fn compare(self, endpoints: &[String], records: &[Repeated]) -> Result<LockAnswers> {
         let clients = clients(endpoints)?;
         let first = self.early.last().map_or(2, |last| last + 1);
         let last = settled(&clients)?;
@@ -103,7 +103,7 @@ impl Ended {
         let histories = block_on(try_join_all(histories))?;
         let events = &histories[0];
         if let Some(at) = histories.iter().position(|other| other != events) {
-            return Err(format!("member {at} has another history than the first"));
+            bail!("member {at} has another history than the first");
         }
         let mut others = lock_history::verify(events, &self.locked)?;
         others.extend(&self.early);

@@ -5,6 +5,7 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
+use anyhow::{Context, Result, bail, ensure};
 use futures_util::FutureExt;
 use kvstore::pb::etcdserverpb::{LeaseGrantRequest, LeaseKeepAliveRequest, LeaseLeasesRequest};
 use tokio::time::{sleep, timeout};
@@ -15,7 +16,6 @@ use crate::{
     client::{CallError, Client, block_on, clients, of_product},
     process::eventually,
     workers::Workers,
-    workspace::{Outcome, ensure},
 };
 
 /// Number of renewed leases. Their ids start at 1.
@@ -47,10 +47,9 @@ pub struct Leases {
 
 impl Leases {
     /// Grants leases on the current runtime, and renews some of them.
-    pub async fn start(endpoints: &[String]) -> Outcome<Leases> {
+    pub async fn start(endpoints: &[String]) -> Result<Leases> {
         let of_product = of_product(endpoints, 0)?.lease(PRODUCT_S).await;
-        let of_product =
-            of_product.map_err(|error| format!("node-client gets no lease: {error}"))?;
+        let of_product = of_product.context("node-client gets no lease")?;
         let clients = clients(endpoints)?;
         let (mut keepers, mut abandoning) = (Workers::default(), Workers::default());
         for id in 1..=KEPT {
@@ -66,22 +65,22 @@ impl Leases {
     }
 
     /// Waits until every member has the renewed leases and no others.
-    pub fn finish(self) -> Outcome {
+    pub fn finish(self) -> Result<()> {
         let abandoned: i64 = block_on(self.abandoning.finish())?.iter().sum();
         if self.of_product.has_ended() {
-            return Err("node-client has not kept its lease".into());
+            bail!("node-client has not kept its lease");
         }
         let renewed: BTreeSet<i64> = (1..=KEPT).chain([self.of_product.id()]).collect();
         for client in &self.clients {
             eventually(Duration::from_secs(ABANDONED_S as u64) + LATE_MAX, || {
                 let leases = block_on(client.call(LeaseLeasesRequest {}))?.leases;
                 let ids: BTreeSet<i64> = leases.iter().map(|lease| lease.id).collect();
-                ensure(ids == renewed, || {
-                    format!(
-                        "{} has leases {ids:?}, but {renewed:?} are renewed",
-                        client.endpoint
-                    )
-                })
+                ensure!(
+                    ids == renewed,
+                    "{} has leases {ids:?}, but {renewed:?} are renewed",
+                    client.endpoint
+                );
+                Ok(())
             })?;
         }
         let renewals: usize = block_on(self.keepers.finish())?.iter().sum();
@@ -91,7 +90,7 @@ impl Leases {
 }
 
 /// Renews a lease, and returns the number of renewals. It is an error if the lease expires.
-async fn keep(clients: Vec<Client>, id: i64, stop: CancellationToken) -> Outcome<usize> {
+async fn keep(clients: Vec<Client>, id: i64, stop: CancellationToken) -> Result<usize> {
     anywhere(&clients, id as usize, |client| grant(client, id, KEPT_S)).await;
     let mut renewals = 0;
     while stop
@@ -102,7 +101,7 @@ async fn keep(clients: Vec<Client>, id: i64, stop: CancellationToken) -> Outcome
         let first = id as usize + renewals;
         let left = anywhere(&clients, first, |client| renew(client, id)).await;
         if left != KEPT_S {
-            return Err(format!("lease {id} expired after {renewals} renewals"));
+            bail!("lease {id} expired after {renewals} renewals");
         }
         renewals += 1;
     }

@@ -5,13 +5,11 @@
 
 use std::collections::BTreeMap;
 
+use anyhow::{Context, Result, bail, ensure};
 use bytes::Bytes;
 use kvstore::pb::mvccpb::Event;
 
-use crate::{
-    watching::is_delete,
-    workspace::{Outcome, ensure},
-};
+use crate::watching::is_delete;
 
 pub const LOCK: &str = "locks/counter";
 /// Smallest number of holders in a run.
@@ -58,16 +56,14 @@ pub struct LockAnswers {
 
 impl LockAnswers {
     /// Prints the number of holders. Too few are an error, because they prove nothing.
-    pub fn check(&self) -> Outcome {
+    pub fn check(&self) -> Result<()> {
         let (locked, counted, outlived) = (self.locked.len(), self.counted.len(), self.outlived);
         println!(
             "a lock had {locked} holders in turn, who counted to {counted}; {outlived} abandoned their lease, {} used node-client",
             self.by_product
         );
         if locked < HOLDERS_MIN || outlived == 0 || self.by_product == 0 {
-            return Err(format!(
-                "less than {HOLDERS_MIN} holders, no abandoned lease, or none with node-client"
-            ));
+            bail!("less than {HOLDERS_MIN} holders, no abandoned lease, or none with node-client");
         }
         Ok(())
     }
@@ -86,7 +82,7 @@ struct History {
 }
 
 /// Compares the history with the answers that clients got. Returns the revisions of the lock and the counter.
-pub fn verify(events: &[Event], answers: &LockAnswers) -> Outcome<Vec<i64>> {
+pub fn verify(events: &[Event], answers: &LockAnswers) -> Result<Vec<i64>> {
     let mut history = History::default();
     events.iter().try_for_each(|event| history.add(event))?;
     history.agrees(answers)?;
@@ -95,16 +91,17 @@ pub fn verify(events: &[Event], answers: &LockAnswers) -> Outcome<Vec<i64>> {
 
 impl History {
     /// Records an event. It is an error if a number is out of order or not written by the holder.
-    fn add(&mut self, event: &Event) -> Outcome {
+    fn add(&mut self, event: &Event) -> Result<()> {
         let kv = event.kv.clone().unwrap_or_default();
         let revision = kv.mod_revision;
         if kv.key == COUNTER {
-            let count = Count::read(&kv.value).ok_or("the counter has no number")?;
+            let count = Count::read(&kv.value).context("the counter has no number")?;
             let last = self.counted.values().next_back();
             let next = last.map_or(1, |last| last.number + 1);
-            ensure(count.number == next, || {
-                format!("revision {revision} has {count:?} instead of {next}")
-            })?;
+            ensure!(
+                count.number == next,
+                "revision {revision} has {count:?} instead of {next}"
+            );
             self.is_holder(revision, &count.key)?;
             self.counted.insert(revision, count);
         } else if kv.key.starts_with(LOCK.as_bytes()) {
@@ -122,23 +119,23 @@ impl History {
         Ok(())
     }
 
-    fn is_holder(&self, revision: i64, key: &Bytes) -> Outcome {
+    fn is_holder(&self, revision: i64, key: &Bytes) -> Result<()> {
         let holder = self.holders.range(..=revision).next_back();
         match holder.and_then(|(_, holder)| holder.as_ref()) {
             Some(holder) if holder == key => Ok(()),
-            holder => Err(format!(
-                "{key:?} has the lock at revision {revision}, but its holder is {holder:?}"
-            )),
+            holder => {
+                bail!("{key:?} has the lock at revision {revision}, but its holder is {holder:?}")
+            }
         }
     }
 
-    fn agrees(&self, answers: &LockAnswers) -> Outcome {
+    fn agrees(&self, answers: &LockAnswers) -> Result<()> {
         for (revision, key) in &answers.locked {
             self.is_holder(*revision, key)?;
         }
         for (revision, count) in &answers.counted {
             if self.counted.get(revision) != Some(count) {
-                return Err(format!("{count:?} is not at revision {revision}"));
+                bail!("{count:?} is not at revision {revision}");
             }
         }
         Ok(())
@@ -187,7 +184,7 @@ mod tests {
         event(revision, COUNTER.into(), Some(value))
     }
 
-    fn history(events: &[Event]) -> Outcome<History> {
+    fn history(events: &[Event]) -> Result<History> {
         let mut history = History::default();
         events.iter().try_for_each(|event| history.add(event))?;
         Ok(history)
@@ -204,7 +201,7 @@ mod tests {
             (vec![count(6, 1, "a")], "instead of 2"),
             (vec![count(6, 3, "a")], "instead of 2"),
         ] {
-            let error = after(&wrong).unwrap_err();
+            let error = format!("{:#}", after(&wrong).unwrap_err());
             assert!(error.contains(why), "{error}");
         }
     }

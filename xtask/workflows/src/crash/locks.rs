@@ -10,6 +10,7 @@
 
 use std::time::Duration;
 
+use anyhow::Result;
 use bytes::Bytes;
 use futures_util::FutureExt;
 use kvstore::pb::{
@@ -27,7 +28,6 @@ use super::{
 use crate::{
     client::{CallError, Client, clients, of_product},
     workers::Workers,
-    workspace::Outcome,
 };
 
 /// Number of clients.
@@ -56,7 +56,7 @@ pub struct Locks(Workers<LockAnswers>);
 
 impl Locks {
     /// Starts the clients on the current runtime.
-    pub fn start(endpoints: &[String]) -> Outcome<Locks> {
+    pub fn start(endpoints: &[String]) -> Result<Locks> {
         let mut workers = Workers::default();
         for id in 0..CLIENTS {
             workers.spawn(compete(clients(endpoints)?, id, workers.stop()).map(Ok));
@@ -69,7 +69,7 @@ impl Locks {
     }
 
     /// Stops the clients and returns the answers they got. No client leaves a key or a lease behind.
-    pub async fn finish(self) -> Outcome<LockAnswers> {
+    pub async fn finish(self) -> Result<LockAnswers> {
         let ended = self.0.finish_within(FINISH_DEADLINE, "clients of the lock");
         let mut answers = LockAnswers::default();
         for one in ended.await? {

@@ -11,10 +11,12 @@ use std::{
     time::{Duration, Instant},
 };
 
+use anyhow::{Context, Result, bail};
+
 use crate::{
     client::{Client, block_on},
     history::Repeated,
-    workspace::{self, Outcome},
+    workspace,
 };
 
 /// Number of generated records if the system has no package database.
@@ -58,7 +60,7 @@ pub fn put_all(
     endpoints: &[String],
     etcdctl: Option<&Path>,
     deadline: Instant,
-) -> Outcome<Vec<Repeated>> {
+) -> Result<Vec<Repeated>> {
     for record in &mut records {
         loop {
             let endpoint = &endpoints[record.tries % endpoints.len()];
@@ -69,7 +71,7 @@ pub fn put_all(
                     break;
                 }
                 Err(error) if Instant::now() > deadline => {
-                    return Err(format!("{} cannot be put in time: {error}", record.key));
+                    bail!("{} cannot be put in time: {error:#}", record.key);
                 }
                 Err(_) => thread::sleep(RETRY_PAUSE),
             }
@@ -80,7 +82,7 @@ pub fn put_all(
 }
 
 /// Puts one record and returns the acknowledged revision.
-fn put(record: &Repeated, endpoint: &str, etcdctl: Option<&Path>) -> Outcome<i64> {
+fn put(record: &Repeated, endpoint: &str, etcdctl: Option<&Path>) -> Result<i64> {
     let Some(program) = etcdctl else {
         return block_on(Client::lazy(endpoint)?.put(&record.key, &record.value));
     };
@@ -90,7 +92,7 @@ fn put(record: &Repeated, endpoint: &str, etcdctl: Option<&Path>) -> Outcome<i64
         .arg(format!("--endpoints={endpoint}"))
         .args(flags.split(' '));
     let printed = workspace::output_of(etcdctl.args([&record.key, &record.value]))?;
-    revision_of(&printed).ok_or_else(|| format!("etcdctl printed no revision: {printed}"))
+    revision_of(&printed).with_context(|| format!("etcdctl printed no revision: {printed}"))
 }
 
 /// The revision in the JSON output of etcdctl.

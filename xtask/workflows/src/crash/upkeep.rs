@@ -6,6 +6,7 @@ use std::{
     time::Duration,
 };
 
+use anyhow::{Context, Result, bail};
 use kvstore::{
     offline::SnapshotFile,
     pb::etcdserverpb::{CompactionRequest, DefragmentRequest, SnapshotRequest},
@@ -16,7 +17,6 @@ use tokio_util::sync::CancellationToken;
 use crate::{
     client::{CALL_DEADLINE, Client, clients},
     workers::Workers,
-    workspace::Outcome,
 };
 
 /// Number of changes before the load. Only they are compacted, because the checks at the end read all later revisions.
@@ -45,7 +45,7 @@ pub struct Upkeep(Workers<Done>);
 
 impl Upkeep {
     /// Writes the changes that may be compacted, and returns their revisions.
-    pub async fn prepare(endpoint: &str) -> Outcome<Vec<i64>> {
+    pub async fn prepare(endpoint: &str) -> Result<Vec<i64>> {
         let client = Client::lazy(endpoint)?;
         let mut revisions = Vec::new();
         for change in 0..EARLY_CHANGES {
@@ -56,26 +56,26 @@ impl Upkeep {
     }
 
     /// Starts on the current runtime. `saved` is the path for snapshots; each one replaces the last.
-    pub fn start(endpoints: &[String], saved: &Path) -> Outcome<Upkeep> {
+    pub fn start(endpoints: &[String], saved: &Path) -> Result<Upkeep> {
         let mut workers = Workers::default();
         workers.spawn(work(clients(endpoints)?, saved.into(), workers.stop()));
         Ok(Upkeep(workers))
     }
 
     /// Stops the maintenance. It is an error if a snapshot was wrong or one kind of maintenance succeeded too rarely.
-    pub async fn finish(self) -> Outcome {
+    pub async fn finish(self) -> Result<()> {
         let ended = self.0.finish_within(FINISH_DEADLINE, "maintenance");
         let done = ended.await?.remove(0);
         println!("maintenance during the load: {done:?}");
         let least = done.snapshots.min(done.defragmentations);
         if least.min(done.compactions) < TIMES_MIN {
-            return Err(format!("too little maintenance succeeded: {done:?}"));
+            bail!("too little maintenance succeeded: {done:?}");
         }
         Ok(())
     }
 }
 
-async fn work(clients: Vec<Client>, saved: PathBuf, stop: CancellationToken) -> Outcome<Done> {
+async fn work(clients: Vec<Client>, saved: PathBuf, stop: CancellationToken) -> Result<Done> {
     let (mut done, mut compacted) = (Done::default(), FIRST_CHANGE);
     for client in clients.iter().cycle() {
         if stop.is_cancelled() {
@@ -101,19 +101,19 @@ async fn work(clients: Vec<Client>, saved: PathBuf, stop: CancellationToken) -> 
 }
 
 /// Whether the member sent a complete snapshot. It is an error if a complete one has a wrong checksum.
-async fn save(client: &Client, path: &Path) -> Outcome<bool> {
+async fn save(client: &Client, path: &Path) -> Result<bool> {
     let Ok(mut sent) = client.stream(tokio_stream::once(SnapshotRequest {})).await else {
         return Ok(false);
     };
-    let failed = |error| format!("a snapshot of {}: {error}", client.endpoint);
-    let mut file = SnapshotFile::create(path).map_err(failed)?;
+    let failed = || format!("a snapshot of {}", client.endpoint);
+    let mut file = SnapshotFile::create(path).with_context(failed)?;
     loop {
         match sent.message().await {
-            Ok(Some(piece)) => file.write(&piece.blob).map_err(failed)?,
+            Ok(Some(piece)) => file.write(&piece.blob).with_context(failed)?,
             Ok(None) => break,
             Err(_) => return Ok(false),
         }
     }
-    file.finish().map_err(failed)?;
+    file.finish().with_context(failed)?;
     Ok(true)
 }

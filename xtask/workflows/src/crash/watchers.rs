@@ -13,6 +13,7 @@ use std::{
     time::Duration,
 };
 
+use anyhow::{Context, Result, bail};
 use kvstore::pb::etcdserverpb::WatchResponse;
 use testkit::request;
 use tokio::{sync::mpsc, task::JoinSet, time::timeout};
@@ -21,7 +22,6 @@ use crate::{
     client::{Client, clients, of_product},
     history::revision,
     watching::{Watching, is_delete},
-    workspace::Outcome,
 };
 
 /// Pause before a watcher tries the next member.
@@ -51,7 +51,7 @@ const NOTHING: EventSummary = EventSummary {
 
 /// Running watchers.
 pub struct Watchers {
-    tasks: JoinSet<Outcome<(EventSummary, usize)>>,
+    tasks: JoinSet<Result<(EventSummary, usize)>>,
     /// The last revision to watch; `i64::MAX` while it is not known.
     last: Arc<AtomicI64>,
 }
@@ -59,7 +59,7 @@ pub struct Watchers {
 impl Watchers {
     /// Starts the watchers on the current runtime, and waits until all have seen `revision`. Revisions up to it may
     /// then be compacted.
-    pub async fn start(endpoints: &[String], revision: i64) -> Outcome<Watchers> {
+    pub async fn start(endpoints: &[String], revision: i64) -> Result<Watchers> {
         let last = Arc::new(AtomicI64::new(i64::MAX));
         let mut tasks = JoinSet::new();
         let (behind, mut caught_up) = mpsc::channel(1);
@@ -76,25 +76,21 @@ impl Watchers {
         // Nothing is sent. The channel closes when the last sender is dropped.
         match timeout(FINISH_DEADLINE, caught_up.recv()).await {
             Ok(_) => Ok(Watchers { tasks, last }),
-            Err(_) => Err(format!(
-                "watchers did not see revision {revision} within {FINISH_DEADLINE:?}"
-            )),
+            Err(_) => bail!("watchers did not see revision {revision} within {FINISH_DEADLINE:?}"),
         }
     }
 
     /// Waits until all watchers have seen `revision`, and compares their events.
-    pub async fn finish(self, revision: i64) -> Outcome {
+    pub async fn finish(self, revision: i64) -> Result<()> {
         self.last.store(revision, Ordering::Relaxed);
         let ended = timeout(FINISH_DEADLINE, self.tasks.join_all()).await;
-        let ended = ended.map_err(|_| {
+        let ended = ended.with_context(|| {
             format!("watchers did not see revision {revision} within {FINISH_DEADLINE:?}")
         })?;
-        let all = ended.into_iter().collect::<Outcome<Vec<_>>>()?;
-        let first = all.first().ok_or("there were no watchers")?.0;
+        let all = ended.into_iter().collect::<Result<Vec<_>>>()?;
+        let first = all.first().context("there were no watchers")?.0;
         if let Some((other, _)) = all.iter().find(|(seen, _)| *seen != first) {
-            return Err(format!(
-                "watchers saw different events: {first:?}, {other:?}"
-            ));
+            bail!("watchers saw different events: {first:?}, {other:?}");
         }
         let reconnects: usize = all.iter().map(|(_, reconnects)| reconnects).sum();
         println!(
@@ -119,7 +115,7 @@ async fn watch(
     first: usize,
     last: Arc<AtomicI64>,
     behind: Behind,
-) -> Outcome<(EventSummary, usize)> {
+) -> Result<(EventSummary, usize)> {
     let mut behind = Some(behind);
     let mut seen = NOTHING;
     let mut attempt = 0;
@@ -130,8 +126,7 @@ async fn watch(
         let request = request::watch("", "\0", seen.revision + 1);
         if stream.create(request).await.is_ok() {
             while let Ok(Some(response)) = stream.next_within(SILENCE_MAX).await {
-                note(&mut seen, &response)
-                    .map_err(|error| format!("{}: {error}", client.endpoint))?;
+                note(&mut seen, &response).with_context(|| client.endpoint.to_owned())?;
                 behind = behind.filter(|behind| seen.revision < behind.revision);
                 if seen.revision >= last.load(Ordering::Relaxed) {
                     return Ok((seen, attempt));
@@ -151,30 +146,30 @@ async fn watch_by_product(
     client: node_client::Client,
     last: Arc<AtomicI64>,
     behind: Behind,
-) -> Outcome<(EventSummary, usize)> {
+) -> Result<(EventSummary, usize)> {
     let (mut behind, mut seen) = (Some(behind), NOTHING);
     let mut watch = node_client::Watch::new(&client, request::watch("", "\0", FIRST_CHANGE));
     while seen.revision < last.load(Ordering::Relaxed) {
         let noted = match timeout(SILENCE_MAX, watch.next()).await {
             Ok(Ok(response)) => note(&mut seen, &response),
-            Ok(Err(error)) if !error.is_transient() => Err(error.to_string()),
+            Ok(Err(error)) if !error.is_transient() => Err(error.into()),
             _ => Ok(()),
         };
-        noted.map_err(|error| format!("node-client: {error}"))?;
+        noted.context("node-client")?;
         behind = behind.filter(|behind| seen.revision < behind.revision);
     }
     Ok((seen, 0))
 }
 
 /// Records the events of a response. It is an error if a revision is missing, repeated or split.
-fn note(seen: &mut EventSummary, response: &WatchResponse) -> Outcome {
+fn note(seen: &mut EventSummary, response: &WatchResponse) -> Result<()> {
     if response.canceled {
-        return Err(format!("the watch was ended: {response:?}"));
+        bail!("the watch was ended: {response:?}");
     }
     for events in response.events.chunk_by(|a, b| revision(a) == revision(b)) {
         let next = revision(&events[0]);
         if next != seen.revision + 1 {
-            return Err(format!("revision {next} came after {}", seen.revision));
+            bail!("revision {next} came after {}", seen.revision);
         }
         seen.revision = next;
         for event in events {
@@ -219,13 +214,16 @@ mod tests {
             let mut seen = start;
             let mut responses = responses.iter();
             responses.try_for_each(|revisions| note(&mut seen, &response(revisions)))?;
-            Ok::<_, String>((seen.revision, seen.events))
+            anyhow::Ok((seen.revision, seen.events))
         };
-        assert_eq!(noted(&[&[2, 3, 3], &[], &[4]]), Ok((4, 4)));
-        assert_eq!(noted(&[&[2], &[4]]), Err("revision 4 came after 2".into()));
+        assert_eq!(noted(&[&[2, 3, 3], &[], &[4]]).unwrap(), (4, 4));
         assert_eq!(
-            noted(&[&[2, 3], &[3]]),
-            Err("revision 3 came after 3".into())
+            noted(&[&[2], &[4]]).unwrap_err().to_string(),
+            "revision 4 came after 2"
+        );
+        assert_eq!(
+            noted(&[&[2, 3], &[3]]).unwrap_err().to_string(),
+            "revision 3 came after 3"
         );
         let ended = WatchResponse {
             canceled: true,

@@ -2,7 +2,9 @@
 
 use std::{env, fs, os::unix::fs::PermissionsExt, path::Path};
 
-use crate::workspace::{self, Outcome};
+use anyhow::{Context, Result};
+
+use crate::workspace;
 
 /// Writes archives whose files all have the same time.
 pub struct Archiver {
@@ -12,7 +14,7 @@ pub struct Archiver {
 
 impl Archiver {
     /// Uses the time in `SOURCE_DATE_EPOCH`, or that of the commit.
-    pub fn new() -> Outcome<Archiver> {
+    pub fn new() -> Result<Archiver> {
         let time = match env::var("SOURCE_DATE_EPOCH") {
             Ok(time) => time,
             Err(_) => workspace::output_of(&mut workspace::command("git log -1 --format=%ct"))?,
@@ -22,7 +24,7 @@ impl Archiver {
     }
 
     /// The time as text, such as `2026-01-31T12:00:00Z`.
-    pub fn date(&self) -> Outcome<String> {
+    pub fn date(&self) -> Result<String> {
         let date = format!("date --utc --date=@{} +%FT%TZ", self.time);
         Ok(workspace::output_of(&mut workspace::command(&date))?
             .trim()
@@ -30,7 +32,7 @@ impl Archiver {
     }
 
     /// Packs a file or folder of `dir`. Everything in the archive belongs to root.
-    pub fn tar(&self, dir: &Path, name: &str, archive: &Path) -> Outcome {
+    pub fn tar(&self, dir: &Path, name: &str, archive: &Path) -> Result<()> {
         let options = "--create --sort=name --format=gnu --owner=0 --group=0 --numeric-owner";
         let mut tar = workspace::command(&format!("tar {options} --mtime=@{}", self.time));
         tar.arg("--file").arg(archive).arg("--directory").arg(dir);
@@ -38,7 +40,7 @@ impl Archiver {
     }
 
     /// Packs a folder that has the control files in `DEBIAN`.
-    pub fn deb(&self, dir: &Path, package: &Path) -> Outcome {
+    pub fn deb(&self, dir: &Path, package: &Path) -> Result<()> {
         let mut deb = workspace::command("dpkg-deb --root-owner-group -Zxz --build");
         deb.env("SOURCE_DATE_EPOCH", &self.time);
         workspace::output_of(deb.args([dir, package])).map(drop)
@@ -46,18 +48,18 @@ impl Archiver {
 }
 
 /// Compresses a file, which gets the ending `.gz`.
-pub fn gzip(file: &Path) -> Outcome {
+pub fn gzip(file: &Path) -> Result<()> {
     workspace::run(workspace::command("gzip -9 --no-name --force").arg(file))
 }
 
 /// The SHA-256 of a file in hexadecimal digits.
-pub fn checksum(file: &Path) -> Outcome<String> {
+pub fn checksum(file: &Path) -> Result<String> {
     let printed = workspace::output_of(workspace::program("sha256sum").arg(file))?;
     Ok(printed.split(' ').next().unwrap_or_default().into())
 }
 
 /// The checksums of all files in a folder, as `sha256sum --check` reads them.
-pub fn checksums(dir: &Path) -> Outcome<String> {
+pub fn checksums(dir: &Path) -> Result<String> {
     let mut find = workspace::command("find -type f -exec sha256sum {} +");
     let sums = workspace::output_of(find.current_dir(dir))?;
     let mut lines: Vec<String> = sums.lines().map(|line| line.replace(" ./", " ")).collect();
@@ -66,11 +68,11 @@ pub fn checksums(dir: &Path) -> Outcome<String> {
 }
 
 /// Writes a file of a package with this mode, and the folders above it.
-pub fn place(path: &Path, bytes: impl AsRef<[u8]>, mode: u32) -> Outcome {
-    let cannot = |error| format!("cannot write {}: {error}", path.display());
-    fs::create_dir_all(path.parent().unwrap_or(path)).map_err(cannot)?;
-    fs::write(path, bytes).map_err(cannot)?;
-    fs::set_permissions(path, fs::Permissions::from_mode(mode)).map_err(cannot)
+pub fn place(path: &Path, bytes: impl AsRef<[u8]>, mode: u32) -> Result<()> {
+    let cannot = || format!("cannot write {}", path.display());
+    fs::create_dir_all(path.parent().unwrap_or(path)).with_context(cannot)?;
+    fs::write(path, bytes).with_context(cannot)?;
+    fs::set_permissions(path, fs::Permissions::from_mode(mode)).with_context(cannot)
 }
 
 #[cfg(test)]

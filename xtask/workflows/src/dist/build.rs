@@ -5,8 +5,10 @@ use std::{
     path::{Path, PathBuf},
 };
 
+use anyhow::{Result, ensure};
+
 use super::VERSION;
-use crate::workspace::{self, Outcome, ensure};
+use crate::workspace;
 
 /// A kind of processor.
 pub struct Architecture {
@@ -60,7 +62,7 @@ impl Architecture {
     }
 
     /// Compiles a file that replaces slow functions of the C libraries, and returns the object file.
-    fn compile(&self, name: &str) -> Outcome<PathBuf> {
+    fn compile(&self, name: &str) -> Result<PathBuf> {
         let object = workspace::folder("dist")?.join(format!("{name}-{}.o", self.name));
         let target = format!("-target {}-linux-musl", self.name);
         let options = format!("-O3 -ffreestanding -c node-bin/dist/{name}.c -o");
@@ -70,7 +72,7 @@ impl Architecture {
     }
 
     /// Builds the server of the workspace in `sources`. With `SERVER_PROFILE=dev` it is not optimised.
-    pub fn build(&self, sources: &Path, profile: Option<&Path>) -> Outcome<PathBuf> {
+    pub fn build(&self, sources: &Path, profile: Option<&Path>) -> Result<PathBuf> {
         let home = env::var_os("HOME").unwrap_or_default();
         let crates =
             env::var_os("CARGO_HOME").map_or(Path::new(&home).join(".cargo"), PathBuf::from);
@@ -112,7 +114,7 @@ impl Architecture {
 }
 
 /// Checks that the compiler has the libraries of all targets.
-pub fn check_targets() -> Outcome {
+pub fn check_targets() -> Result<()> {
     let mut missing = String::new();
     for target in ARCHITECTURES.iter().map(Architecture::target) {
         let libraries = format!("rustc --print target-libdir --target {target}");
@@ -121,7 +123,9 @@ pub fn check_targets() -> Outcome {
             missing += &format!(" {target}");
         }
     }
-    ensure(missing.is_empty(), || {
-        format!("the compiler lacks targets: `rustup target add{missing}` installs them")
-    })
+    ensure!(
+        missing.is_empty(),
+        "the compiler lacks targets: `rustup target add{missing}` installs them"
+    );
+    Ok(())
 }

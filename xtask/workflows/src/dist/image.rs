@@ -8,6 +8,7 @@ use std::{
     path::Path,
 };
 
+use anyhow::{Context, Result};
 use serde_json::{Value, json};
 
 use super::{
@@ -15,7 +16,6 @@ use super::{
     archive::{Archiver, checksum, gzip, place},
     packages,
 };
-use crate::workspace::Outcome;
 
 /// Folder for the data, below which is the default data directory.
 const DATA: &str = "/var/lib/etcd";
@@ -50,8 +50,8 @@ pub fn image(
     architecture: &str,
     dir: &Path,
     archive: &Path,
-) -> Outcome {
-    let cannot = |error| format!("cannot write {}: {error}", dir.display());
+) -> Result<()> {
+    let cannot = || format!("cannot write {}", dir.display());
     let root = dir.join("root");
     packages::install(program, &root.join("usr/local/bin"))?;
     // Docker and Podman provide this file, `ctr run` does not.
@@ -62,8 +62,8 @@ pub fn image(
     )?;
     let data = root.join(&DATA[1..]);
     // The container may run as any user.
-    fs::create_dir_all(&data).map_err(cannot)?;
-    fs::set_permissions(&data, Permissions::from_mode(0o1777)).map_err(cannot)?;
+    fs::create_dir_all(&data).with_context(cannot)?;
+    fs::set_permissions(&data, Permissions::from_mode(0o1777)).with_context(cannot)?;
 
     let layer = dir.join("layer.tar");
     archiver.tar(&root, ".", &layer)?;
@@ -71,18 +71,21 @@ pub fn image(
     gzip(&layer)?;
     let layout = dir.join("layout");
     let blobs = layout.join("blobs/sha256");
-    fs::create_dir_all(&blobs).map_err(cannot)?;
+    fs::create_dir_all(&blobs).with_context(cannot)?;
     // Moves a file to the blobs, whose names are their checksums.
     let blob = |file: &Path, kind: &str| {
-        let (sum, size) = (checksum(file)?, fs::metadata(file).map_err(cannot)?.len());
-        fs::rename(file, blobs.join(&sum)).map_err(cannot)?;
+        let (sum, size) = (
+            checksum(file)?,
+            fs::metadata(file).with_context(cannot)?.len(),
+        );
+        fs::rename(file, blobs.join(&sum)).with_context(cannot)?;
         let kind = format!("application/vnd.oci.image.{kind}");
-        Ok::<_, String>(json!({"mediaType": kind, "digest": format!("sha256:{sum}"), "size": size}))
+        anyhow::Ok(json!({"mediaType": kind, "digest": format!("sha256:{sum}"), "size": size}))
     };
     let write = |value: Value| {
         let file = dir.join("part.json");
         place(&file, value.to_string(), 0o644)?;
-        Ok::<_, String>(file)
+        anyhow::Ok(file)
     };
     let layer = blob(&dir.join("layer.tar.gz"), "layer.v1.tar+gzip")?;
     let config = write(json!({

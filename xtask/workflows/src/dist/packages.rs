@@ -2,11 +2,13 @@
 
 use std::{fs, os::unix::fs::symlink, path::Path};
 
+use anyhow::{Context, Result};
+
 use super::{
     VERSION,
     archive::{self, Archiver, place},
 };
-use crate::workspace::{self, Outcome};
+use crate::workspace;
 
 /// The names that the program answers to, besides its own.
 pub const NAMES: [&str; 3] = ["etcd", "etcdctl", "etcdutl"];
@@ -27,7 +29,7 @@ pub struct Programs<'a> {
 
 impl Programs<'_> {
     /// Packs a folder `name`, whose content belongs in `/usr/local`. `dir` is an empty folder for its files.
-    pub fn tarball(&self, archiver: &Archiver, name: &str, dir: &Path, out: &Path) -> Outcome {
+    pub fn tarball(&self, archiver: &Archiver, name: &str, dir: &Path, out: &Path) -> Result<()> {
         let files = dir.join(name);
         self.fill(&files)?;
         let sums = archive::checksums(&files)?;
@@ -44,13 +46,13 @@ impl Programs<'_> {
         architecture: &str,
         dir: &Path,
         out: &Path,
-    ) -> Outcome {
+    ) -> Result<()> {
         let shared = dir.join("usr/share");
         self.fill(&dir.join("usr"))?;
         // Debian's zsh looks there.
         let zsh = shared.join("zsh");
         fs::rename(zsh.join("site-functions"), zsh.join("vendor-completions"))
-            .map_err(|error| format!("cannot rename a folder of {}: {error}", zsh.display()))?;
+            .with_context(|| format!("cannot rename a folder of {}", zsh.display()))?;
         copy("LICENSE", &shared.join("doc/etcd-server/copyright"), 0o644)?;
         let drop_in = "usr/lib/systemd/system/etcd.service.d/debian.conf";
         copy(
@@ -67,13 +69,13 @@ impl Programs<'_> {
     }
 
     /// Fills a folder with what a machine needs: programs, manual pages, completions, alerts, unit and licence.
-    fn fill(&self, dir: &Path) -> Outcome {
+    fn fill(&self, dir: &Path) -> Result<()> {
         install(self.packed, &dir.join("bin"))?;
         for name in NAMES {
             let print = |words: &str| {
                 let mut program = workspace::program(self.runnable);
                 let text = workspace::output_of(program.arg(name).args(words.split(' ')))?;
-                Ok::<_, String>(renamed(&text))
+                anyhow::Ok(renamed(&text))
             };
             let page = dir.join(format!("share/man/man1/{name}.1"));
             place(&page, print("man")?, 0o644)?;
@@ -127,20 +129,20 @@ fn control(architecture: &str) -> String {
 }
 
 /// Puts the program and its other names into a folder.
-pub fn install(program: &Path, dir: &Path) -> Outcome {
-    let cannot = |error| format!("cannot copy {}: {error}", program.display());
+pub fn install(program: &Path, dir: &Path) -> Result<()> {
+    let cannot = || format!("cannot copy {}", program.display());
     place(
         &dir.join("node-bin"),
-        fs::read(program).map_err(cannot)?,
+        fs::read(program).with_context(cannot)?,
         0o755,
     )?;
     NAMES
         .iter()
-        .try_for_each(|name| symlink("node-bin", dir.join(name)).map_err(cannot))
+        .try_for_each(|name| symlink("node-bin", dir.join(name)).with_context(cannot))
 }
 
 /// Copies a file of the workspace.
-fn copy(name: &str, to: &Path, mode: u32) -> Outcome {
+fn copy(name: &str, to: &Path, mode: u32) -> Result<()> {
     place(to, workspace::read(&workspace::root().join(name))?, mode)
 }
 

@@ -6,8 +6,9 @@ mod unpacked;
 
 use std::path::Path;
 
+use anyhow::Result;
+
 use super::{Program, build::ARCHITECTURES};
-use crate::workspace::Outcome;
 
 /// The programs that the trials need.
 pub const PROGRAMS: [Program; 4] = [
@@ -18,7 +19,7 @@ pub const PROGRAMS: [Program; 4] = [
 ];
 
 /// Tries all packages in a folder. An emulator can run the program for the other processor, but no system with it.
-pub fn run(packages: &Path) -> Outcome {
+pub fn run(packages: &Path) -> Result<()> {
     for architecture in &ARCHITECTURES {
         println!("trying {}", architecture.tarball());
         unpacked::run(&packages.join(architecture.tarball()), architecture)?;

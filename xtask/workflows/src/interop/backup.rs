@@ -5,6 +5,7 @@
 
 use std::{fs, path::Path};
 
+use anyhow::{Context, Result, bail, ensure};
 use testkit::request;
 
 use super::members::PUTS;
@@ -13,7 +14,7 @@ use crate::{
     cluster::Cluster,
     go_etcd::GoEtcd,
     steps::{self, first_hash, put_many, settled},
-    workspace::{self, Outcome, ensure},
+    workspace,
 };
 
 /// Output formats of both tools.
@@ -30,19 +31,19 @@ struct Kind<'a> {
 }
 
 impl Kind<'_> {
-    fn save(&self, endpoint: &str, to: &Path) -> Outcome {
+    fn save(&self, endpoint: &str, to: &Path) -> Result<()> {
         let endpoint = format!("--endpoints={endpoint}");
         let mut tool = workspace::program(self.saving);
         workspace::output_of(tool.args(["snapshot", "save", &endpoint]).arg(to)).map(drop)
     }
 
     /// Runs the tool for files and returns its output.
-    fn tell(&self, words: &[&str], file: &Path) -> Outcome<String> {
+    fn tell(&self, words: &[&str], file: &Path) -> Result<String> {
         workspace::output_of(workspace::program(self.files).args(words).arg(file))
     }
 }
 
-pub(super) fn backup(server: &Path, go: &GoEtcd) -> Outcome {
+pub(super) fn backup(server: &Path, go: &GoEtcd) -> Result<()> {
     let etcdutl = go.etcdutl()?;
     let kinds = [
         Kind {
@@ -62,7 +63,7 @@ pub(super) fn backup(server: &Path, go: &GoEtcd) -> Outcome {
     for source in &kinds {
         Cluster::new(&[source.server], &[])?
             .run(|cluster| exchanged(&kinds, source, &dir.path().join("backup.db"), cluster))
-            .map_err(|error| format!("backups of a member of {}: {error}", source.name))?;
+            .with_context(|| format!("backups of a member of {}", source.name))?;
     }
     Ok(())
 }
@@ -73,12 +74,12 @@ fn exchanged(
     source: &Kind<'_>,
     file: &Path,
     cluster: &mut Cluster,
-) -> Outcome {
+) -> Result<()> {
     let endpoint = cluster.members[0].client_url.clone();
     fill(&endpoint)?;
     for saver in kinds {
         saver.save(&endpoint, file)?;
-        told_alike(kinds, file).map_err(|error| format!("saved by {}: {error}", saver.name))?;
+        told_alike(kinds, file).with_context(|| format!("saved by {}", saver.name))?;
     }
     println!(
         "both tools print the same about snapshots of {}",
@@ -89,9 +90,9 @@ fn exchanged(
     for saver in kinds {
         saver.save(&endpoint, file)?;
         for restorer in kinds {
-            restored(kinds, restorer, file, saved).map_err(|error| {
+            restored(kinds, restorer, file, saved).with_context(|| {
                 let (saver, restorer) = (saver.name, restorer.name);
-                format!("saved by {saver}, restored by {restorer}: {error}")
+                format!("saved by {saver}, restored by {restorer}")
             })?;
         }
     }
@@ -115,7 +116,7 @@ fn exchanged(
 }
 
 /// Writes a history with deleted, compacted and long values.
-fn fill(endpoint: &str) -> Outcome {
+fn fill(endpoint: &str) -> Result<()> {
     put_many(endpoint, "backup", PUTS)?;
     block_on(async {
         let client = Client::lazy(endpoint)?;
@@ -124,13 +125,13 @@ fn fill(endpoint: &str) -> Outcome {
         client.call(deleted).await?;
         let revision = PUTS as i64 / 2;
         client.call(request::physical_compaction(revision)).await?;
-        Ok::<_, String>(())
+        anyhow::Ok(())
     })?;
     put_many(endpoint, "backup", PUTS / 2)
 }
 
 /// Puts a key with a lease, and returns the hash of the keyspace.
-fn attach_lease(endpoint: &str) -> Outcome<HashKv> {
+fn attach_lease(endpoint: &str) -> Result<HashKv> {
     let client = Client::lazy(endpoint)?;
     block_on(client.call(request::grant_lease(7, 100_000)))?;
     block_on(client.call(request::leased_put("leased", "value", 7)))?;
@@ -138,7 +139,7 @@ fn attach_lease(endpoint: &str) -> Outcome<HashKv> {
 }
 
 /// Checks that both tools print the same about a file, in every format.
-fn told_alike(kinds: &[Kind<'_>; 2], file: &Path) -> Outcome {
+fn told_alike(kinds: &[Kind<'_>; 2], file: &Path) -> Result<()> {
     let revision = format!("--rev={PUTS}");
     for format in FORMATS {
         let out = format!("--write-out={format}");
@@ -150,12 +151,12 @@ fn told_alike(kinds: &[Kind<'_>; 2], file: &Path) -> Outcome {
             let tell = |kind: &Kind<'_>| {
                 // Go's `hashkv` writes to the file, and its checksum is then wrong.
                 let copy = file.with_extension("copy");
-                fs::copy(file, &copy).map_err(|error| format!("cannot copy it: {error}"))?;
+                fs::copy(file, &copy).context("cannot copy it")?;
                 kind.tell(words, &copy)
             };
             let (ours, theirs) = (tell(&kinds[0])?, tell(&kinds[1])?);
             if ours != theirs {
-                return Err(format!("{words:?} prints\n{ours}and Go's\n{theirs}"));
+                bail!("{words:?} prints\n{ours}and Go's\n{theirs}");
             }
         }
     }
@@ -163,7 +164,7 @@ fn told_alike(kinds: &[Kind<'_>; 2], file: &Path) -> Outcome {
 }
 
 /// Starts a restored member with each server, and then with the other one.
-fn restored(kinds: &[Kind<'_>; 2], restorer: &Kind<'_>, file: &Path, saved: HashKv) -> Outcome {
+fn restored(kinds: &[Kind<'_>; 2], restorer: &Kind<'_>, file: &Path, saved: HashKv) -> Result<()> {
     let mut raised = Vec::new();
     for (first, second) in [(&kinds[0], &kinds[1]), (&kinds[1], &kinds[0])] {
         let found = restore(first, second, restorer, file, &[])?;
@@ -181,7 +182,7 @@ fn restore(
     restorer: &Kind<'_>,
     file: &Path,
     flags: &[&str],
-) -> Outcome<HashKv> {
+) -> Result<HashKv> {
     steps::restore(server.server, restorer.files, file, flags)?.run(|cluster| {
         let restored = first_hash(cluster)?;
         let client = Client::lazy(&cluster.members[0].client_url)?;
@@ -200,8 +201,10 @@ fn restore(
     })
 }
 
-fn expect(found: HashKv, expected: HashKv, what: &str) -> Outcome {
-    ensure(found == expected, || {
-        format!("{what} it has {found:?}, expected {expected:?}")
-    })
+fn expect(found: HashKv, expected: HashKv, what: &str) -> Result<()> {
+    ensure!(
+        found == expected,
+        "{what} it has {found:?}, expected {expected:?}"
+    );
+    Ok(())
 }

@@ -5,6 +5,7 @@
 
 use std::{path::Path, time::Duration};
 
+use anyhow::{Result, bail, ensure};
 use kvstore::pb::etcdserverpb::LeaseGrantRequest;
 use testkit::request;
 
@@ -16,13 +17,13 @@ use crate::{
     http_client,
     process::eventually,
     steps::{first_hash, put_many, restore, same_everywhere, wait_backed_up},
-    workspace::{self, Outcome, ensure},
+    workspace,
 };
 
 const PUTS: usize = 200;
 const DEADLINE: Duration = Duration::from_secs(60);
 
-pub(super) fn continuous(server: &Path, first: &GoEtcd) -> Outcome {
+pub(super) fn continuous(server: &Path, first: &GoEtcd) -> Result<()> {
     let dir = crate::tempdir()?;
     let url = format!("file://{}", dir.path().display());
     // Go's 3.7 panics on the v2 requests of 3.5, so a snapshot must replace them in its log.
@@ -54,19 +55,21 @@ pub(super) fn continuous(server: &Path, first: &GoEtcd) -> Outcome {
             eventually(DEADLINE, || {
                 let found =
                     http_client::get(&format!("{}/version", cluster.members[0].client_url))?;
-                ensure(
+                ensure!(
                     found.contains(&format!("\"etcdcluster\":\"{version}")),
-                    || found,
-                )
+                    found
+                );
+                Ok(())
             })?;
             wait_backed_up(cluster)?;
             let file = dir.path().join(format!("{release}.db"));
             export(server, &url, &file)?;
             let restored = restore(&go.etcd, &go.etcdutl()?, &file, &[])?;
             let found = restored.run(|cluster| first_hash(cluster))?;
-            ensure(found == expected, || {
-                format!("restored by {release}, it has {found:?} instead of {expected:?}")
-            })?;
+            ensure!(
+                found == expected,
+                "restored by {release}, it has {found:?} instead of {expected:?}"
+            );
             println!("etcd {release} restores the export of a cluster at version {version}");
         }
         Ok(())
@@ -74,11 +77,11 @@ pub(super) fn continuous(server: &Path, first: &GoEtcd) -> Outcome {
 }
 
 /// Exports the end of the only history.
-fn export(server: &Path, url: &str, file: &Path) -> Outcome {
+fn export(server: &Path, url: &str, file: &Path) -> Result<()> {
     let table = workspace::output_of(workspace::program(server).args(["backup", "list", url]))?;
     let rows: Vec<&str> = table.lines().filter(|row| row.contains(" to ")).collect();
     let [row] = rows[..] else {
-        return Err(format!("expected one history:\n{table}"));
+        bail!("expected one history:\n{table}");
     };
     let history = row.split_whitespace().nth(1).unwrap_or_default();
     let mut tool = workspace::program(server);

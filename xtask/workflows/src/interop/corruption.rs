@@ -2,6 +2,7 @@
 
 use std::{path::Path, time::Duration};
 
+use anyhow::{Context, Result, bail, ensure};
 use kvstore::{
     bolt::{Change, Database, Edit},
     pb::{
@@ -19,7 +20,7 @@ use crate::{
     go_etcd::GoEtcd,
     process::eventually,
     steps::{move_leader, settled},
-    workspace::{self, Outcome, ensure},
+    workspace,
 };
 
 /// Flags for the two kinds of comparison: periodic, or at each compaction.
@@ -38,7 +39,7 @@ const CACHE_BYTES: usize = 1 << 20;
 const FOUND_DEADLINE: Duration = Duration::from_secs(30);
 
 /// Runs each kind of comparison with each kind of leader.
-pub(super) fn corruption(server: &Path, go: &GoEtcd) -> Outcome {
+pub(super) fn corruption(server: &Path, go: &GoEtcd) -> Result<()> {
     for flags in CHECKS {
         for (leader, corrupt) in [(0, GO), (GO, 1)] {
             println!("{}: n{leader} compares, n{corrupt} differs", flags[0]);
@@ -48,7 +49,7 @@ pub(super) fn corruption(server: &Path, go: &GoEtcd) -> Outcome {
     Ok(())
 }
 
-fn is_found(cluster: &mut Cluster, leader: usize, corrupt: usize) -> Outcome {
+fn is_found(cluster: &mut Cluster, leader: usize, corrupt: usize) -> Result<()> {
     move_leader(cluster, leader)?;
     let clients = clients(&cluster.endpoints())?;
     let revision = block_on(clients[leader].put("key", "as it was written"))?;
@@ -58,11 +59,11 @@ fn is_found(cluster: &mut Cluster, leader: usize, corrupt: usize) -> Outcome {
     cluster.members[corrupt].terminate()?;
     let database = cluster.members[corrupt].data_dir.join("member/snap/db");
     write_another_value(&database, revision)
-        .map_err(|error| format!("cannot change {}: {error}", database.display()))?;
+        .with_context(|| format!("cannot change {}", database.display()))?;
     cluster.start(corrupt)?;
     let alarmed = alarmed(&clients[leader], revision)?;
     if alarmed != id {
-        return Err(format!("{id:x} differs, and {alarmed:x} has the alarm"));
+        bail!("{id:x} differs, and {alarmed:x} has the alarm");
     }
     let member = &mut cluster.members[corrupt];
     member.terminate()?;
@@ -95,7 +96,7 @@ pub fn write_another_value(database: &Path, revision: i64) -> Result<(), kvstore
 
 /// Waits for an alarm and returns its member. Compacts first, because one kind of comparison runs at compactions. The
 /// other kind cannot compare a revision for which Go's server has the hash of a compaction, so a put follows.
-fn alarmed(client: &Client, revision: i64) -> Outcome<u64> {
+fn alarmed(client: &Client, revision: i64) -> Result<u64> {
     // The periodic comparison may have raised the alarm already. The cluster then refuses both.
     let _ = block_on(client.call(request::compaction(revision)));
     let _ = block_on(client.put("other", ""));
@@ -107,21 +108,22 @@ fn alarmed(client: &Client, revision: i64) -> Outcome<u64> {
         corrupt
             .next()
             .map(|alarm| alarm.member_id)
-            .ok_or_else(|| "there is no alarm".into())
+            .context("there is no alarm")
     })
 }
 
 /// Waits until a member exits by itself, and checks the reason in its log.
-fn refuses_to_start(cluster: &mut Cluster, at: usize) -> Outcome {
+fn refuses_to_start(cluster: &mut Cluster, at: usize) -> Result<()> {
     const REASON: &str = "found data inconsistency with peers";
     let member = &mut cluster.members[at];
     eventually(FOUND_DEADLINE, || match member.is_running() {
-        true => Err(format!(
-            "n{at} runs although its data differs from its peers"
-        )),
+        true => bail!("n{at} runs although its data differs from its peers"),
         false => Ok(()),
     })?;
-    ensure(workspace::read(&member.log)?.contains(REASON), || {
-        format!("n{at} ended for another reason\n{}", member.log_tail())
-    })
+    ensure!(
+        workspace::read(&member.log)?.contains(REASON),
+        "n{at} ended for another reason\n{}",
+        member.log_tail()
+    );
+    Ok(())
 }

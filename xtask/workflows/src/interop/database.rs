@@ -4,12 +4,13 @@
 
 use std::{collections::BTreeMap, ops::ControlFlow, path::Path};
 
+use anyhow::{Context, Result, ensure};
 use kvstore::bolt::{BoltError, Change, Database, Edit};
 use rand::{Rng, SeedableRng, rngs::StdRng};
 
 use crate::{
     go_etcd::{self, GoEtcd},
-    workspace::{self, Outcome, ensure},
+    workspace,
 };
 
 /// Number of turns for each engine.
@@ -20,22 +21,23 @@ const COMMITS: usize = 12;
 const CACHE_BYTES: usize = 1 << 20;
 const VALUE_BYTES_MAX: usize = 30_000;
 
-pub(super) fn alternate(_: &Path, _: &GoEtcd) -> Outcome {
+pub(super) fn alternate(_: &Path, _: &GoEtcd) -> Result<()> {
     let program = go_etcd::build_peer("bolt")?;
     let dir = crate::tempdir()?;
     let path = dir.path().join("db");
     for turn in 0..TURNS {
-        let ours = our_turn(&path, turn).map_err(|error| format!("our turn {turn}: {error}"))?;
+        let ours = our_turn(&path, turn).with_context(|| format!("our turn {turn}"))?;
         let mut theirs = workspace::program(&program);
         let left = workspace::output_of(theirs.arg(&path).args([turn.to_string(), ours]))
-            .map_err(|error| format!("Go's turn {turn}: {error}"))?;
+            .with_context(|| format!("Go's turn {turn}"))?;
         let database = Database::open(&path, CACHE_BYTES);
         let found = database
             .and_then(|database| checksum(&database))
-            .map_err(|error| format!("after Go's turn {turn}: {error}"))?;
-        ensure(found == left.trim(), || {
-            format!("after Go's turn {turn} the rows have checksum {found}, not {left}")
-        })?;
+            .with_context(|| format!("after Go's turn {turn}"))?;
+        ensure!(
+            found == left.trim(),
+            "after Go's turn {turn} the rows have checksum {found}, not {left}"
+        );
     }
     println!("our engine and Go's took {TURNS} turns each on one database file");
     Ok(())

@@ -3,6 +3,7 @@
 
 use std::{path::Path, time::Duration};
 
+use anyhow::{Result, bail};
 use bytes::Bytes;
 use kvstore::pb::{
     authpb::{Permission, permission::Type},
@@ -19,7 +20,7 @@ use crate::{
     cluster::{Cluster, Member},
     go_etcd::GoEtcd,
     process::eventually,
-    workspace::{self, Outcome},
+    workspace,
 };
 
 /// Number of changes of the server.
@@ -43,7 +44,7 @@ pub(super) struct Contents {
 }
 
 /// Starts Go's server and ours in turn on one directory, and compares the data after each change.
-pub(super) fn alternate(server: &Path, go: &GoEtcd) -> Outcome {
+pub(super) fn alternate(server: &Path, go: &GoEtcd) -> Result<()> {
     Cluster::new(&[&go.etcd], &["--snapshot-count=100"])?.run(|cluster| {
         let url = cluster.members[0].client_url.clone();
         block_on(async {
@@ -51,7 +52,7 @@ pub(super) fn alternate(server: &Path, go: &GoEtcd) -> Outcome {
             // This learner never starts.
             let learner = request::add_learner("http://127.0.0.1:1");
             logged_in(&url, "root")?.call(learner).await?;
-            Ok::<_, String>(())
+            anyhow::Ok(())
         })?;
         let mut left = block_on(work(&url, 1))?;
         for turn in 1..=TURNS {
@@ -67,7 +68,7 @@ pub(super) fn alternate(server: &Path, go: &GoEtcd) -> Outcome {
             cluster.start(0)?;
             let found = block_on(contents(&url))?;
             if found != left {
-                return Err(format!("turn {turn}: found {found:?}, expected {left:?}"));
+                bail!("turn {turn}: found {found:?}, expected {left:?}");
             }
             left = block_on(work(&url, 1 + turn as i64))?;
         }
@@ -100,7 +101,7 @@ pub(super) fn replace(member: &mut Member, program: &Path, go: &GoEtcd) {
 }
 
 /// With a shared key every member accepts the tokens of the others, also after a restart.
-pub(super) fn share_token_key(cluster: &mut Cluster) -> Outcome {
+pub(super) fn share_token_key(cluster: &mut Cluster) -> Result<()> {
     let key = cluster.members[0].data_dir.with_file_name("token.key");
     workspace::write(&key, &cluster.token)?;
     let flag = format!(
@@ -114,7 +115,7 @@ pub(super) fn share_token_key(cluster: &mut Cluster) -> Outcome {
 }
 
 /// Changes data of every kind, and raises an alarm at the end. `lease` is the id of a new lease.
-pub(super) async fn work(url: &str, lease: i64) -> Outcome<Contents> {
+pub(super) async fn work(url: &str, lease: i64) -> Result<Contents> {
     let client = logged_in(url, "root")?;
     client.call(alarm(AlarmAction::Deactivate)).await?;
     client.call(request::grant_lease(lease, LEASE_S)).await?;
@@ -132,7 +133,7 @@ pub(super) async fn work(url: &str, lease: i64) -> Outcome<Contents> {
 }
 
 /// Reads the data of a member.
-pub(super) async fn contents(url: &str) -> Outcome<Contents> {
+pub(super) async fn contents(url: &str) -> Result<Contents> {
     let client = logged_in(url, "root")?;
     let mut users = client.call(AuthUserListRequest {}).await?.users;
     users.sort();
@@ -159,7 +160,7 @@ pub(super) fn alarm(action: AlarmAction) -> AlarmRequest {
 
 /// Adds `root` and a user with permissions for the keys that begin with its name, and turns auth on. Their passwords
 /// are their names.
-pub(super) async fn set_up_users(url: &str) -> Outcome {
+pub(super) async fn set_up_users(url: &str) -> Result<()> {
     let client = Client::lazy(url)?;
     for name in ["root", "ann"] {
         client.call(user(name)).await?;
@@ -188,16 +189,16 @@ pub(super) fn user(name: &'static str) -> AuthUserAddRequest {
 }
 
 /// Logs in a user whose password is its name, and returns the token.
-pub(super) fn log_in(url: &str, name: &'static str) -> Outcome<String> {
+pub(super) fn log_in(url: &str, name: &'static str) -> Result<String> {
     let client = Client::lazy(url)?;
     let request = request::authenticate(name, name);
     let answer = eventually(LOG_IN_DEADLINE, || {
         Ok(block_on(client.call(request.clone()))?)
     })?;
-    String::from_utf8(answer.token.into()).map_err(|error| error.to_string())
+    Ok(String::from_utf8(answer.token.into())?)
 }
 
 /// A client of a user whose password is its name.
-pub(super) fn logged_in(url: &str, name: &'static str) -> Outcome<Client> {
+pub(super) fn logged_in(url: &str, name: &'static str) -> Result<Client> {
     Ok(Client::lazy(url)?.by(Some(&log_in(url, name)?)))
 }

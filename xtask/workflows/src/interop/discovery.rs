@@ -2,13 +2,14 @@
 
 use std::path::Path;
 
+use anyhow::Result;
+
 use super::{FLAGS, mixed_cluster};
 use crate::{
     cluster::Cluster,
     etcdctl::Etcdctl,
     go_etcd::GoEtcd,
     steps::{put_many, same_everywhere},
-    workspace::Outcome,
 };
 
 /// Number of puts in the new cluster.
@@ -16,7 +17,7 @@ const PUTS: usize = 100;
 
 /// Go's server, and then ours, is the discovery service of two members of ours and one of Go. They form a cluster only if
 /// both read the same list from it, and compute the same ids.
-pub fn discovery(server: &Path, go: &GoEtcd) -> Outcome {
+pub fn discovery(server: &Path, go: &GoEtcd) -> Result<()> {
     for service in [&go.etcd, server] {
         Cluster::new(&[service], &[])?.run(|service| {
             let endpoints = service.endpoints();

@@ -7,6 +7,7 @@ use std::{
     thread,
 };
 
+use anyhow::{Context, Result};
 use domain::{
     base::{Message, MessageBuilder, Name, Rtype, iana::Rcode},
     rdata::{A, Srv},
@@ -16,7 +17,7 @@ use super::{FLAGS, mixed_cluster};
 use crate::{
     go_etcd::GoEtcd,
     steps::{put_many, same_everywhere},
-    workspace::{self, Outcome},
+    workspace,
 };
 
 /// Set for the run with its own network.
@@ -33,19 +34,19 @@ const PUTS: usize = 100;
 
 /// Two members of ours and one of Go form a cluster only if all read the same records, and compute the same ids. To have
 /// a name server of its own, the scenario runs again in a network and with a list of files of its own.
-pub fn dns(server: &Path, go: &GoEtcd) -> Outcome {
+pub fn dns(server: &Path, go: &GoEtcd) -> Result<()> {
     if env::var_os(ALONE).is_some() {
         return form_cluster(server, go);
     }
     let dir = crate::tempdir()?;
     let list = dir.path().join("resolv.conf");
     workspace::write(&list, "nameserver 127.0.0.1\n")?;
-    let program = env::current_exe().map_err(|error| format!("cannot run again: {error}"))?;
+    let program = env::current_exe().context("cannot run again")?;
     let mut alone = workspace::command("unshare --net --mount --map-root-user sh -c");
     workspace::run(alone.arg(START).arg(list).arg(program).env(ALONE, "1"))
 }
 
-fn form_cluster(server: &Path, go: &GoEtcd) -> Outcome {
+fn form_cluster(server: &Path, go: &GoEtcd) -> Result<()> {
     let mut cluster = mixed_cluster(server, go, FLAGS)?;
     for member in &mut cluster.members {
         // The host is that of the records.
@@ -56,7 +57,7 @@ fn form_cluster(server: &Path, go: &GoEtcd) -> Outcome {
         port.parse().ok()
     });
     let (ports, socket) = (ports.collect(), UdpSocket::bind(NAME_SERVER));
-    let socket = socket.map_err(|error| format!("cannot listen at {NAME_SERVER}: {error}"))?;
+    let socket = socket.with_context(|| format!("cannot listen at {NAME_SERVER}"))?;
     thread::spawn(move || answer(&socket, ports));
     cluster.discovery = vec!["--discovery-srv=cluster.test".into()];
     cluster.run(|cluster| {

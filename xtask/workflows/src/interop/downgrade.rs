@@ -6,6 +6,7 @@ use std::{
     time::Duration,
 };
 
+use anyhow::{Context, Result, ensure};
 use tokio::runtime::Handle;
 
 use super::{GO, directory::replace, mixed_cluster};
@@ -16,7 +17,7 @@ use crate::{
     http_client,
     process::eventually,
     steps::{move_leader, put_many, same_everywhere},
-    workspace::{self, Outcome, ensure},
+    workspace,
 };
 
 /// The release that members go back to.
@@ -28,12 +29,12 @@ const DEADLINE: Duration = Duration::from_secs(20);
 /// Number of puts between two changes.
 const PUTS: usize = 50;
 
-pub(super) fn downgrade(server: &Path, go: &GoEtcd) -> Outcome {
+pub(super) fn downgrade(server: &Path, go: &GoEtcd) -> Result<()> {
     let Some(older) = workspace::or_skip(GoEtcd::obtain(OLDER))? else {
         return Ok(());
     };
     let runtime = Handle::current();
-    let on_cluster = |scenario: &dyn Fn(&mut Cluster) -> Outcome| {
+    let on_cluster = |scenario: &dyn Fn(&mut Cluster) -> Result<()>| {
         let _entered = runtime.enter();
         mixed_cluster(server, go, FLAGS)?.run(scenario)
     };
@@ -47,7 +48,7 @@ pub(super) fn downgrade(server: &Path, go: &GoEtcd) -> Outcome {
             scope.spawn(|| on_cluster(&|cluster| too_early(cluster, go, &older))),
         ];
         let mut ended = scenarios.into_iter().map(ScopedJoinHandle::join);
-        ended.try_for_each(|ended| ended.map_err(|_| "a scenario panicked")?)
+        ended.try_for_each(|ended| ended.ok().context("a scenario panicked")?)
     })
 }
 
@@ -58,7 +59,7 @@ fn back_and_forward(
     server: &Path,
     (go, older): (&GoEtcd, &GoEtcd),
     leader: usize,
-) -> Outcome {
+) -> Result<()> {
     wait_for_version(cluster, "3.6.0")?;
     move_leader(cluster, leader)?;
     enable(cluster, go, 1)?;
@@ -102,7 +103,7 @@ fn back_and_forward(
 }
 
 /// A member of Go is replaced while the cluster version is still 3.6, because another member is down.
-fn too_early(cluster: &mut Cluster, go: &GoEtcd, older: &GoEtcd) -> Outcome {
+fn too_early(cluster: &mut Cluster, go: &GoEtcd, older: &GoEtcd) -> Result<()> {
     wait_for_version(cluster, "3.6.0")?;
     cluster.members[1].terminate()?;
     enable(cluster, go, 0)?;
@@ -131,7 +132,7 @@ fn etcdctl(cluster: &Cluster, go: &GoEtcd, at: usize) -> Etcdctl {
 }
 
 /// Starts the downgrade at one member.
-fn enable(cluster: &Cluster, go: &GoEtcd, at: usize) -> Outcome {
+fn enable(cluster: &Cluster, go: &GoEtcd, at: usize) -> Result<()> {
     let mut etcdctl = etcdctl(cluster, go, at);
     etcdctl.expect_all(&[
         (
@@ -146,7 +147,7 @@ fn enable(cluster: &Cluster, go: &GoEtcd, at: usize) -> Outcome {
 }
 
 /// Waits until all running members are at this cluster version.
-fn wait_for_version(cluster: &Cluster, version: &str) -> Outcome {
+fn wait_for_version(cluster: &Cluster, version: &str) -> Result<()> {
     all_answer(
         cluster,
         "/version",
@@ -155,27 +156,29 @@ fn wait_for_version(cluster: &Cluster, version: &str) -> Outcome {
 }
 
 /// Waits until the leader has ended the downgrade.
-fn wait_until_over(cluster: &Cluster) -> Outcome {
+fn wait_until_over(cluster: &Cluster) -> Result<()> {
     all_answer(cluster, "/downgrade/enabled", "false")
 }
 
-fn all_answer(cluster: &Cluster, path: &str, expected: &str) -> Outcome {
+fn all_answer(cluster: &Cluster, path: &str, expected: &str) -> Result<()> {
     for member in &cluster.members {
         eventually(DEADLINE, || {
             let answer = http_client::get(&format!("{}{path}", member.peer_url))?;
-            ensure(answer.contains(expected), || {
-                format!("{}: {answer}, not {expected}", member.name)
-            })
+            ensure!(
+                answer.contains(expected),
+                "{}: {answer}, not {expected}",
+                member.name
+            );
+            Ok(())
         })?;
     }
     Ok(())
 }
 
-fn wait_for_line(member: &Member, line: &str) -> Outcome {
+fn wait_for_line(member: &Member, line: &str) -> Result<()> {
     eventually(DEADLINE, || {
         let log = workspace::read(&member.log)?;
-        ensure(log.contains(line), || {
-            format!("{} does not log {line:?}", member.name)
-        })
+        ensure!(log.contains(line), "{} does not log {line:?}", member.name);
+        Ok(())
     })
 }

@@ -2,6 +2,8 @@
 
 use std::path::{Path, PathBuf};
 
+use anyhow::Result;
+
 use super::{
     FLAGS,
     members::{FILLING_PUTS, caught_up_by_snapshot, leaders, snapshots},
@@ -10,14 +12,14 @@ use crate::{
     cluster::Cluster,
     go_etcd::GoEtcd,
     steps::{move_leader, put_many},
-    workspace::{self, Outcome},
+    workspace,
 };
 
 /// The commit of the last release.
 const RELEASED: &str = "ce58276";
 
 /// Each member leads, and the two builds of ours send each other a snapshot.
-pub fn earlier(server: &Path, go: &GoEtcd) -> Outcome {
+pub fn earlier(server: &Path, go: &GoEtcd) -> Result<()> {
     let Some(released) = workspace::or_skip(build_release())? else {
         return Ok(());
     };
@@ -35,7 +37,7 @@ pub fn earlier(server: &Path, go: &GoEtcd) -> Outcome {
 }
 
 /// Builds the server of the release from the history of this repository, once and without optimisation.
-fn build_release() -> Outcome<PathBuf> {
+fn build_release() -> Result<PathBuf> {
     let dir = workspace::folder(&format!("earlier/{RELEASED}"))?;
     let program = dir.join("bin/node-bin");
     if !program.is_file() {

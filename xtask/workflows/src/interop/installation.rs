@@ -3,6 +3,8 @@
 
 use std::{fs, path::Path, thread::sleep, time::Duration};
 
+use anyhow::{Context, Result, anyhow, bail, ensure};
+
 use super::{
     directory::{replace, snapshot_flags},
     members::FILLING_PUTS,
@@ -12,7 +14,6 @@ use crate::{
     go_etcd::GoEtcd,
     process::eventually,
     steps::{move_leader, put_many, same_everywhere},
-    workspace::{Outcome, ensure},
 };
 
 const MEMBERS: usize = 3;
@@ -24,7 +25,7 @@ const RECEIVED_DEADLINE: Duration = Duration::from_secs(60);
 const SLEEP: Duration = Duration::from_secs(8);
 
 /// Interrupts the installation with each server, and finishes it with the other.
-pub(super) fn interrupted(server: &Path, go: &GoEtcd) -> Outcome {
+pub(super) fn interrupted(server: &Path, go: &GoEtcd) -> Result<()> {
     for (first, second, whose) in [(&*go.etcd, server, "Go's"), (server, &*go.etcd, "ours")] {
         println!("an installation that {whose} began");
         let mut cluster = Cluster::new(&[first; MEMBERS], &snapshot_flags(go))?;
@@ -36,7 +37,7 @@ pub(super) fn interrupted(server: &Path, go: &GoEtcd) -> Outcome {
     Ok(())
 }
 
-fn finished_by(second: &Path, cluster: &mut Cluster, go: &GoEtcd) -> Outcome {
+fn finished_by(second: &Path, cluster: &mut Cluster, go: &GoEtcd) -> Result<()> {
     move_leader(cluster, 0)?;
     let url = cluster.members[0].client_url.clone();
     put_many(&url, "before", 10)?;
@@ -51,17 +52,17 @@ fn finished_by(second: &Path, cluster: &mut Cluster, go: &GoEtcd) -> Outcome {
     let database = receiver.data_dir.join("member/snap/db");
     let old = database.with_extension("old");
     let blocked = fs::rename(&database, &old).and_then(|()| fs::create_dir_all(database.join("x")));
-    blocked.map_err(|error| format!("cannot replace {}: {error}", database.display()))?;
+    blocked.with_context(|| format!("cannot replace {}", database.display()))?;
     receiver.process()?.signal("CONT")?;
     let installs = eventually(RECEIVED_DEADLINE, || match receiver.is_running() {
-        true => Err("no snapshot is installed".into()),
+        true => bail!("no snapshot is installed"),
         false => Ok(()),
     });
     installs
         .and_then(|()| has_received(&receiver.data_dir))
-        .map_err(|error| format!("{error}\n{}", receiver.log_tail()))?;
+        .map_err(|error| anyhow!("{error:#}\n{}", receiver.log_tail()))?;
     let restored = fs::remove_dir_all(&database).and_then(|()| fs::rename(&old, &database));
-    restored.map_err(|error| format!("cannot restore {}: {error}", database.display()))?;
+    restored.with_context(|| format!("cannot restore {}", database.display()))?;
 
     replace(receiver, second, go);
     cluster.start(RECEIVER)?;
@@ -71,14 +72,15 @@ fn finished_by(second: &Path, cluster: &mut Cluster, go: &GoEtcd) -> Outcome {
 }
 
 /// Checks that a received database waits in the snapshot directory.
-fn has_received(data_dir: &Path) -> Outcome {
+fn has_received(data_dir: &Path) -> Result<()> {
     let entries = fs::read_dir(data_dir.join("member/snap"))
         .into_iter()
         .flatten()
         .flatten();
     let mut names = entries.map(|entry| entry.file_name());
-    ensure(
+    ensure!(
         names.any(|name| name.to_string_lossy().ends_with(".snap.db")),
-        || "the receiver ended without a snapshot".into(),
-    )
+        "the receiver ended without a snapshot"
+    );
+    Ok(())
 }

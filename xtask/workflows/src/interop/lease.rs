@@ -7,6 +7,8 @@ use std::{
     time::{Duration, Instant},
 };
 
+use anyhow::{Result, bail, ensure};
+
 use super::{FLAGS, GO, mixed_cluster};
 use crate::{
     cluster::Cluster,
@@ -14,7 +16,6 @@ use crate::{
     go_etcd::GoEtcd,
     process::eventually,
     steps::{move_leader, same_everywhere},
-    workspace::{Outcome, ensure},
 };
 
 /// Time to live of the leases that must not expire, in seconds.
@@ -26,11 +27,11 @@ const LATE_MAX: Duration = Duration::from_secs(3);
 /// Time between two renewals.
 const RENEWAL_PAUSE: Duration = Duration::from_millis(100);
 
-pub(super) fn lease(server: &Path, go: &GoEtcd) -> Outcome {
+pub(super) fn lease(server: &Path, go: &GoEtcd) -> Result<()> {
     mixed_cluster(server, go, FLAGS)?.run(|cluster| scenario(cluster, &go.etcdctl))
 }
 
-fn scenario(cluster: &mut Cluster, etcdctl: &Path) -> Outcome {
+fn scenario(cluster: &mut Cluster, etcdctl: &Path) -> Result<()> {
     let endpoints = cluster.endpoints().into_iter();
     let mut members: Vec<Etcdctl> = endpoints
         .map(|endpoint| Etcdctl::new(etcdctl, vec![endpoint]))
@@ -56,14 +57,14 @@ fn scenario(cluster: &mut Cluster, etcdctl: &Path) -> Outcome {
 }
 
 /// Each member grants a lease and a lock. The others renew, list and revoke the lease.
-fn every_call(members: &mut [Etcdctl]) -> Outcome {
+fn every_call(members: &mut [Etcdctl]) -> Result<()> {
     for at in 0..members.len() {
         members[at].expect("lock a-lock echo held", "held")?;
         let lease = grant(&mut members[at], LONG, "attached")?;
         for other in &mut *members {
             keeps(other, &lease, "attached")?;
             if !other.call("lease list", "")?.contains(&lease) {
-                return Err(format!("{lease} is not listed"));
+                bail!("{lease} is not listed");
             }
         }
         let other = (at + 1) % members.len();
@@ -80,7 +81,7 @@ fn every_call(members: &mut [Etcdctl]) -> Outcome {
 }
 
 /// Grants two equal leases and renews one of them, at all members in turn. Only the other one may expire.
-fn ended_and_kept(members: &mut [Etcdctl]) -> Outcome {
+fn ended_and_kept(members: &mut [Etcdctl]) -> Result<()> {
     let begun = Instant::now();
     grant(&mut members[0], SHORT, "ended")?;
     let renew = format!(
@@ -100,16 +101,16 @@ fn ended_and_kept(members: &mut [Etcdctl]) -> Outcome {
     }
     let unkept = Instant::now();
     until_gone(members, "kept")?;
-    ensure(unkept.elapsed() > Duration::from_secs(SHORT - 1), || {
-        format!(
-            "the lease ended {:?} after its last renewal",
-            unkept.elapsed()
-        )
-    })
+    ensure!(
+        unkept.elapsed() > Duration::from_secs(SHORT - 1),
+        "the lease ended {:?} after its last renewal",
+        unkept.elapsed()
+    );
+    Ok(())
 }
 
 /// Waits until the key is gone at every member.
-fn until_gone(members: &mut [Etcdctl], key: &str) -> Outcome {
+fn until_gone(members: &mut [Etcdctl], key: &str) -> Result<()> {
     let get = format!("get {key}");
     eventually(Duration::from_secs(SHORT) + LATE_MAX, || {
         members
@@ -119,14 +120,14 @@ fn until_gone(members: &mut [Etcdctl], key: &str) -> Outcome {
 }
 
 /// Grants a lease, puts a key with it, and returns the id.
-fn grant(member: &mut Etcdctl, seconds: u64, key: &str) -> Outcome<String> {
+fn grant(member: &mut Etcdctl, seconds: u64, key: &str) -> Result<String> {
     let lease = id_in(&member.call(&format!("lease grant {seconds}"), "")?)?;
     member.expect(&format!("put --lease={lease} {key} value"), "OK")?;
     Ok(lease)
 }
 
 /// Renews a long lease with this key, and reads its time to live.
-fn keeps(member: &mut Etcdctl, lease: &str, key: &str) -> Outcome {
+fn keeps(member: &mut Etcdctl, lease: &str, key: &str) -> Result<()> {
     let renewed = format!("lease <id> keepalived with TTL({LONG})");
     member.expect(&format!("lease keep-alive --once {lease}"), &renewed)?;
     let printed = member.call(&format!("lease timetolive --keys {lease}"), "")?;
@@ -135,7 +136,6 @@ fn keeps(member: &mut Etcdctl, lease: &str, key: &str) -> Outcome {
         let time = format!("granted with TTL({LONG}s), remaining({remaining}s)");
         printed.trim() == format!("lease {lease} {time}, attached keys([{key}])")
     });
-    ensure(is_whole, || {
-        format!("{lease} was just renewed, but: {printed}")
-    })
+    ensure!(is_whole, "{lease} was just renewed, but: {printed}");
+    Ok(())
 }

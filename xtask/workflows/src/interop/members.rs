@@ -2,6 +2,8 @@
 
 use std::{path::Path, thread::sleep, time::Duration};
 
+use anyhow::{Result, bail, ensure};
+
 use super::{FLAGS, GO, mixed_cluster};
 use crate::{
     certificates::{Authority, Certificates},
@@ -10,7 +12,7 @@ use crate::{
     go_etcd::GoEtcd,
     process::eventually,
     steps::{move_leader, put_many, rejoin, same_everywhere, settled},
-    workspace::{self, Outcome, ensure},
+    workspace,
 };
 
 /// Number of puts at each member.
@@ -29,7 +31,7 @@ const UNSEEN_MAX: Duration = Duration::from_secs(1);
 const RECONNECT_DEADLINE: Duration = Duration::from_secs(30);
 
 /// Puts at each member, leadership to Go and back, snapshots both ways, equal hashes.
-pub fn mixed(server: &Path, go: &GoEtcd) -> Outcome {
+pub fn mixed(server: &Path, go: &GoEtcd) -> Result<()> {
     let mut cluster = mixed_cluster(server, go, FLAGS)?;
     if go.version == "3.5.4" {
         // Without this flag the cluster version would rise to 3.6 while the Go member is removed. A member of 3.5 could
@@ -46,7 +48,7 @@ pub fn mixed(server: &Path, go: &GoEtcd) -> Outcome {
 
 /// The same over TLS with client certificates. It also replaces the files of a running member, by a certificate that the
 /// others accept and by one that they refuse.
-pub fn secured(server: &Path, go: &GoEtcd) -> Outcome {
+pub fn secured(server: &Path, go: &GoEtcd) -> Result<()> {
     let dir = crate::tempdir()?;
     let authority = |name| {
         let path = dir.path().join(name);
@@ -71,12 +73,12 @@ pub fn secured(server: &Path, go: &GoEtcd) -> Outcome {
     })
 }
 
-fn put(cluster: &Cluster, via: usize, prefix: &str, count: usize) -> Outcome {
+fn put(cluster: &Cluster, via: usize, prefix: &str, count: usize) -> Result<()> {
     put_many(&cluster.members[via].client_url, prefix, count)
 }
 
 /// Puts at each member and with each kind of leader.
-pub fn leaders(cluster: &mut Cluster) -> Outcome {
+pub fn leaders(cluster: &mut Cluster) -> Result<()> {
     for at in 0..cluster.members.len() {
         put(cluster, at, &format!("via{at}"), PUTS)?;
     }
@@ -90,7 +92,7 @@ pub fn leaders(cluster: &mut Cluster) -> Outcome {
 }
 
 /// A member without data receives a snapshot from a leader of the other kind, both ways.
-pub fn snapshots(cluster: &mut Cluster) -> Outcome {
+pub fn snapshots(cluster: &mut Cluster) -> Result<()> {
     for (leader, member, what) in [
         (1, GO, "a Go member without data received our snapshot"),
         (
@@ -109,7 +111,7 @@ pub fn snapshots(cluster: &mut Cluster) -> Outcome {
 }
 
 /// Deletes the data of `member`, adds it again, and checks that `leader` sent it a snapshot.
-pub fn caught_up_by_snapshot(cluster: &mut Cluster, member: usize, leader: usize) -> Outcome {
+pub fn caught_up_by_snapshot(cluster: &mut Cluster, member: usize, leader: usize) -> Result<()> {
     let sent = |cluster: &Cluster| {
         let sent = cluster.members[leader].metric("etcd_network_snapshot_send_success");
         sent.unwrap_or_default()
@@ -132,17 +134,19 @@ pub fn caught_up_by_snapshot(cluster: &mut Cluster, member: usize, leader: usize
     let healthy = cluster.wait_healthy();
     writes.abort();
     if let Ok(error) = block_on(writes) {
-        return Err(format!("a write while {member} joins failed: {error}"));
+        bail!("a write while {member} joins failed: {error}");
     }
     healthy?;
     same_everywhere(cluster)?;
-    ensure(sent(cluster) > before, || {
-        format!("member {leader} sent no snapshot to {member}")
-    })
+    ensure!(
+        sent(cluster) > before,
+        "member {leader} sent no snapshot to {member}"
+    );
+    Ok(())
 }
 
 /// Stops a member, starts it again, and puts keys at it.
-fn restarted(cluster: &mut Cluster, at: usize) -> Outcome {
+fn restarted(cluster: &mut Cluster, at: usize) -> Result<()> {
     cluster.members[at].terminate()?;
     cluster.start(at)?;
     cluster.wait_healthy()?;
@@ -157,7 +161,7 @@ fn rotated(
     files: &Certificates,
     authority: &Authority,
     stranger: &Authority,
-) -> Outcome {
+) -> Result<()> {
     let pid = cluster.members[ROTATED].process()?.child.id();
     let (reloads_before, refusals_before) = (reloads(cluster)?, refusals(cluster));
     authority.renew(files)?;
@@ -167,7 +171,7 @@ fn rotated(
         streams(cluster) == STREAMS
     })?;
     if reloads_before + 1 != reloads(cluster)? || refusals_before != refusals(cluster) {
-        return Err("the new certificate was not loaded exactly once, or was refused".into());
+        bail!("the new certificate was not loaded exactly once, or was refused");
     }
     println!("the certificate of a running member was replaced: loaded once, none refused");
 
@@ -187,15 +191,18 @@ fn rotated(
         streams(cluster) == STREAMS
     })?;
     if pid != cluster.members[ROTATED].process()?.child.id() {
-        return Err("the member restarted".into());
+        bail!("the member restarted");
     }
     println!("with a valid certificate it reconnects, in the same process");
     put(cluster, ROTATED, "rotated", PUTS)?;
     same_everywhere(cluster)
 }
 
-fn until(cluster: &Cluster, what: &str, holds: impl Fn(&Cluster) -> bool) -> Outcome {
-    let check = || ensure(holds(cluster), || format!("no {what}"));
+fn until(cluster: &Cluster, what: &str, holds: impl Fn(&Cluster) -> bool) -> Result<()> {
+    let check = || {
+        ensure!(holds(cluster), "no {what}");
+        Ok(())
+    };
     eventually(RECONNECT_DEADLINE, check)
 }
 
@@ -212,13 +219,13 @@ fn refusals(cluster: &Cluster) -> f64 {
 }
 
 /// Number of reloads, from its log.
-fn reloads(cluster: &Cluster) -> Outcome<usize> {
+fn reloads(cluster: &Cluster) -> Result<usize> {
     let log = workspace::read(&cluster.members[ROTATED].log)?;
     Ok(log.matches("reloaded changed TLS files").count())
 }
 
 /// Starts Go's server on a copy of our log, and ours on a copy of Go's. Keys and hashes must be equal.
-pub fn exchanged_logs(server: &Path, go: &GoEtcd) -> Outcome {
+pub fn exchanged_logs(server: &Path, go: &GoEtcd) -> Result<()> {
     // The log has the cluster version. No server starts in a cluster that is newer than itself.
     let announced = format!("--announced-server-version={}", go.version);
     starts_on_log(
@@ -232,7 +239,7 @@ pub fn exchanged_logs(server: &Path, go: &GoEtcd) -> Outcome {
 }
 
 /// Fills a member of `from` (a program and its flags), stops it, and starts `onto` on a copy of its log alone.
-fn starts_on_log(from: (&Path, &[&str]), onto: (&Path, &[&str])) -> Outcome {
+fn starts_on_log(from: (&Path, &[&str]), onto: (&Path, &[&str])) -> Result<()> {
     Cluster::new(&[from.0], from.1)?.run(|source| {
         put(source, 0, "disk", PUTS)?;
         let expected = state(source)?;
@@ -245,14 +252,16 @@ fn starts_on_log(from: (&Path, &[&str]), onto: (&Path, &[&str])) -> Outcome {
         workspace::create_dir(&to)?;
         workspace::run(workspace::command("cp -R").arg(from.join("wal")).arg(to))?;
         let found = target.run(|target| state(target))?;
-        ensure(found == expected, || {
-            format!("the copy has {found:?}, the original {expected:?}")
-        })
+        ensure!(
+            found == expected,
+            "the copy has {found:?}, the original {expected:?}"
+        );
+        Ok(())
     })
 }
 
 /// Revision and hash of the only member.
-fn state(cluster: &Cluster) -> Outcome<(i64, HashKv)> {
+fn state(cluster: &Cluster) -> Result<(i64, HashKv)> {
     let client = Client::lazy(&cluster.members[0].client_url)?;
     Ok((
         settled(std::slice::from_ref(&client))?,

@@ -4,6 +4,7 @@
 
 use std::path::Path;
 
+use anyhow::{Context, Result, bail, ensure};
 use kvstore::pb::etcdserverpb::MemberRemoveRequest;
 
 use crate::{
@@ -12,16 +13,16 @@ use crate::{
     go_etcd::GoEtcd,
     process::eventually,
     steps::{CHANGE_DEADLINE, member_id, move_leader},
-    workspace::{Outcome, ensure},
 };
 
 /// Lets our leader leave, and then Go's.
-pub fn pairs(server: &Path, go: &GoEtcd) -> Outcome {
+pub fn pairs(server: &Path, go: &GoEtcd) -> Result<()> {
     for (other, name) in [(server, "our other member"), (&go.etcd, "the Go member")] {
         let has_succeeded = Cluster::new(&[server, other], &[])?.run(first_leaves)?;
-        ensure(has_succeeded, || {
-            format!("our leader left {name}, but did not report success")
-        })?;
+        ensure!(
+            has_succeeded,
+            "our leader left {name}, but did not report success"
+        );
         println!("our leader left, and {name} takes writes");
     }
     // Go's leader may end before it has answered.
@@ -31,19 +32,19 @@ pub fn pairs(server: &Path, go: &GoEtcd) -> Outcome {
 }
 
 /// Removes the first member while it leads. Returns whether it reported success.
-fn first_leaves(cluster: &mut Cluster) -> Outcome<bool> {
+fn first_leaves(cluster: &mut Cluster) -> Result<bool> {
     move_leader(cluster, 0)?;
     let staying = Client::lazy(&cluster.members[1].client_url)?;
     let leader = &mut cluster.members[0];
     let client = Client::lazy(&leader.client_url)?;
-    let id = member_id(&client, &leader.peer_url)?.ok_or("the leader is no member")?;
+    let id = member_id(&client, &leader.peer_url)?.context("the leader is no member")?;
     let mut has_succeeded = false;
     // Members refuse changes during their first seconds.
     eventually(CHANGE_DEADLINE, || {
         let answer = block_on(client.call(MemberRemoveRequest { id })).map(drop);
         has_succeeded |= answer.is_ok();
         match leader.is_running() {
-            true => Err(format!("the leader still runs, and answers {answer:?}")),
+            true => bail!("the leader still runs, and answers {answer:?}"),
             false => Ok(()),
         }
     })?;

@@ -10,6 +10,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
+use anyhow::{Context, Result, bail};
 use kvstore::pb::etcdserverpb::{LeaseGrantRequest, PutRequest};
 use testkit::request::{self, put};
 
@@ -19,7 +20,7 @@ use crate::{
     cluster::Cluster,
     go_etcd::{COMPARED, GoEtcd},
     steps::{first_hash, put_many, restore},
-    workspace::{self, Outcome},
+    workspace,
 };
 
 const PAGE: u64 = 4096;
@@ -51,7 +52,7 @@ fn cut(file: &Path, pages: u64) -> io::Result<()> {
     file.set_len(pages * PAGE + 100)
 }
 
-pub(super) fn repair(server: &Path, go: &GoEtcd) -> Outcome {
+pub(super) fn repair(server: &Path, go: &GoEtcd) -> Result<()> {
     // `etcdctl` of 3.5 still restores.
     let restorer = match go.version.starts_with("3.5") {
         true => go.etcdctl.clone(),
@@ -65,7 +66,7 @@ pub(super) fn repair(server: &Path, go: &GoEtcd) -> Outcome {
             let (copy, saved) = (dir.path().join("data"), dir.path().join("saved.db"));
             let source = &cluster.members[0].data_dir;
             workspace::run(workspace::command("cp -r").arg(source).arg(&copy))?;
-            damage(&copy.join("member")).map_err(|error| format!("{name}: {error}"))?;
+            damage(&copy.join("member")).with_context(|| name.to_owned())?;
             let mut tool = workspace::program(server);
             tool.args(["etcdutl", "repair", "--data-dir"]).arg(&copy);
             tool.args(may_lose.then_some("--salvage"));
@@ -73,11 +74,11 @@ pub(super) fn repair(server: &Path, go: &GoEtcd) -> Outcome {
             let restored = restore(&go.etcd, &restorer, &saved, &[])?;
             let found = restored.run(|cluster| first_hash(cluster))?;
             let (revision, _) = (hashes.iter().find(|(_, hash)| **hash == found))
-                .ok_or_else(|| format!("{name}: the member never had {found:?}\n{report}"))?;
+                .with_context(|| format!("{name}: the member never had {found:?}\n{report}"))?;
             let is_complete = hashes.keys().last() == Some(revision);
             let is_whole = report.contains(&format!("whole up to revision {revision},"));
             if is_whole == may_lose || !(is_complete || may_lose) {
-                return Err(format!("{name}: restored revision {revision}\n{report}"));
+                bail!("{name}: restored revision {revision}\n{report}");
             }
             println!("{name}: Go's server has the data of revision {revision}");
         }
@@ -86,7 +87,7 @@ pub(super) fn repair(server: &Path, go: &GoEtcd) -> Outcome {
 }
 
 /// Writes a history. Returns the hashes of its last revisions, which the database may not have yet.
-fn fill(endpoint: &str) -> Outcome<BTreeMap<i64, HashKv>> {
+fn fill(endpoint: &str) -> Result<BTreeMap<i64, HashKv>> {
     put_many(endpoint, "repair", 500)?;
     block_on(async {
         let client = Client::lazy(endpoint)?;

@@ -2,20 +2,18 @@
 
 use std::{path::Path, process::Command};
 
+use anyhow::{Result, bail};
+
 use super::{
     FLAGS, GO,
     members::{leaders, snapshots},
     mixed_cluster,
 };
-use crate::{
-    etcdctl::Etcdctl,
-    go_etcd::GoEtcd,
-    workspace::{self, Outcome},
-};
+use crate::{etcdctl::Etcdctl, go_etcd::GoEtcd, workspace};
 
 /// Members find each other by sockets in their working directory. Go's client and `curl` use a socket elsewhere, of a
 /// member of ours and of Go's.
-pub fn sockets(server: &Path, go: &GoEtcd) -> Outcome {
+pub fn sockets(server: &Path, go: &GoEtcd) -> Result<()> {
     let dir = crate::tempdir()?;
     let mut cluster = mixed_cluster(server, go, FLAGS)?;
     let socket = |name: &str| dir.path().join(name).display().to_string();
@@ -38,20 +36,20 @@ pub fn sockets(server: &Path, go: &GoEtcd) -> Outcome {
             let listed = etcdctl.call("member list", "")?;
             for member in &cluster.members {
                 if !listed.contains(&member.peer_url) {
-                    return Err(format!("{} is missing in {listed}", member.peer_url));
+                    bail!("{} is missing in {listed}", member.peer_url);
                 }
             }
             let mut curl = Command::new("curl");
             let curl = curl.args(["-sS", "--max-time", "20", "--unix-socket", &socket]);
             let version = workspace::output_of(curl.arg("http://x/version"))?;
             if !version.contains("etcdserver") {
-                return Err(format!("curl gets {version:?} from {socket}"));
+                bail!("curl gets {version:?} from {socket}");
             }
         }
         println!("etcdctl and curl use the sockets of both servers");
         cluster.members[0].terminate()?;
         match Path::new(&socket("n0")).exists() {
-            true => Err("the socket of a stopped member is still there".into()),
+            true => bail!("the socket of a stopped member is still there"),
             false => Ok(()),
         }
     })

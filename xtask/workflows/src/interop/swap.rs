@@ -2,13 +2,14 @@
 
 use std::{path::Path, thread::sleep, time::Duration};
 
+use anyhow::Result;
+
 use super::directory::{log_in, replace, set_up_users, share_token_key, snapshot_flags};
 use crate::{
     client::{block_on, with_token},
     cluster::Cluster,
     crash::Activity,
     go_etcd::GoEtcd,
-    workspace::Outcome,
 };
 
 /// Number of concurrent clients.
@@ -19,7 +20,7 @@ const PAUSE: Duration = Duration::from_millis(20);
 pub(super) const BETWEEN: Duration = Duration::from_secs(3);
 pub(super) const MEMBERS: usize = 3;
 
-pub(super) fn replace_members(server: &Path, go: &GoEtcd) -> Outcome {
+pub(super) fn replace_members(server: &Path, go: &GoEtcd) -> Result<()> {
     let mut cluster = Cluster::new(&[go.etcd.as_path(); MEMBERS], &snapshot_flags(go))?;
     share_token_key(&mut cluster)?;
     cluster.run(|cluster| under_load(cluster, |cluster| replace_all(cluster, server, go)))
@@ -29,8 +30,8 @@ pub(super) fn replace_members(server: &Path, go: &GoEtcd) -> Outcome {
 /// members must have what the clients were told.
 pub(super) fn under_load(
     cluster: &mut Cluster,
-    change: impl FnOnce(&mut Cluster) -> Outcome,
-) -> Outcome {
+    change: impl FnOnce(&mut Cluster) -> Result<()>,
+) -> Result<()> {
     let plain = cluster.endpoints();
     block_on(set_up_users(&plain[0]))?;
     let root = log_in(&plain[0], "root")?;
@@ -44,7 +45,7 @@ pub(super) fn under_load(
 }
 
 /// Replaces all members by ours, then by Go's again. Every second one is killed instead of stopped.
-fn replace_all(cluster: &mut Cluster, server: &Path, go: &GoEtcd) -> Outcome {
+fn replace_all(cluster: &mut Cluster, server: &Path, go: &GoEtcd) -> Result<()> {
     for (program, whose) in [(server, "ours"), (&go.etcd, "Go's")] {
         for at in 0..MEMBERS {
             sleep(BETWEEN);

@@ -12,6 +12,7 @@ mod scripted;
 
 use std::{path::Path, time::Duration};
 
+use anyhow::{Context, Result, anyhow, bail, ensure};
 use tokio::sync::oneshot;
 use transport_core::{
     ClusterId, MemberId,
@@ -27,7 +28,7 @@ use crate::{
     certificates::Certificates,
     client::block_on,
     go_etcd::{self, GoEtcd},
-    workspace::{self, Outcome, ensure},
+    workspace,
 };
 
 /// Longest time for any wait.
@@ -50,7 +51,7 @@ enum Acquaintance {
 }
 
 /// Our transport and Go's `rafthttp` exchange every kind of message, in each acquaintance, without TLS and with it.
-pub(super) fn exchanges(_: &Path, _: &GoEtcd) -> Outcome {
+pub(super) fn exchanges(_: &Path, _: &GoEtcd) -> Result<()> {
     let program = go_etcd::build_peer("rafthttp")?;
     for secure in [false, true] {
         for acquaintance in [
@@ -60,7 +61,7 @@ pub(super) fn exchanges(_: &Path, _: &GoEtcd) -> Outcome {
         ] {
             let what = format!("{acquaintance:?}, {}", over(secure));
             in_a_folder(|dir| block_on(exchange(&program, acquaintance, secure, dir)))
-                .map_err(|error| format!("{what}: {error}"))?;
+                .with_context(|| what.to_owned())?;
             println!("{what}: every kind of message");
         }
     }
@@ -68,10 +69,9 @@ pub(super) fn exchanges(_: &Path, _: &GoEtcd) -> Outcome {
 }
 
 /// Our transport is a member beside a server, without TLS and with it.
-pub(super) fn members_of_two(_: &Path, go: &GoEtcd) -> Outcome {
+pub(super) fn members_of_two(_: &Path, go: &GoEtcd) -> Result<()> {
     for secure in [false, true] {
-        in_a_folder(|dir| scripted::member_of_two(go, secure, dir))
-            .map_err(|error| format!("{}: {error}", over(secure)))?;
+        in_a_folder(|dir| scripted::member_of_two(go, secure, dir)).context(over(secure))?;
     }
     Ok(())
 }
@@ -82,16 +82,21 @@ fn over(secure: bool) -> &'static str {
 }
 
 /// Runs a scenario with a folder, which is kept if the scenario fails.
-fn in_a_folder(scenario: impl FnOnce(&Path) -> Outcome) -> Outcome {
+fn in_a_folder(scenario: impl FnOnce(&Path) -> Result<()>) -> Result<()> {
     let dir = tempfile::Builder::new()
         .prefix("transport-")
         .tempdir_in(workspace::folder("clusters")?)
-        .map_err(|error| format!("cannot create a folder: {error}"))?;
-    scenario(dir.path()).map_err(|error| format!("{error}\nlogs are in {}", dir.keep().display()))
+        .context("cannot create a folder")?;
+    scenario(dir.path()).map_err(|error| anyhow!("{error:#}\nlogs are in {}", dir.keep().display()))
 }
 
 /// Sends every kind of message in both directions, and snapshots from each peer.
-async fn exchange(program: &Path, acquaintance: Acquaintance, secure: bool, dir: &Path) -> Outcome {
+async fn exchange(
+    program: &Path,
+    acquaintance: Acquaintance,
+    secure: bool,
+    dir: &Path,
+) -> Result<()> {
     let (our_dir, go_dir) = (dir.join("ours"), dir.join("go"));
     for dir in [&our_dir, &go_dir] {
         workspace::create_dir(dir)?;
@@ -111,7 +116,7 @@ async fn exchange(program: &Path, acquaintance: Acquaintance, secure: bool, dir:
 
     let sent = kinds::all(OURS.0, GO.0);
     ours.transport.send(sent.clone());
-    let received = go.messages(sent.len()).map_err(to("Go"))?;
+    let received = go.messages(sent.len()).context("messages to Go")?;
     same("from ours to Go", &sent, &received, acquaintance)?;
     // A snapshot message without a database always goes by the pipeline.
     go.posts(match acquaintance {
@@ -121,7 +126,10 @@ async fn exchange(program: &Path, acquaintance: Acquaintance, secure: bool, dir:
 
     let sent = kinds::all(GO.0, OURS.0);
     go.send(&sent)?;
-    let received = ours.messages(sent.len()).await.map_err(to("ours"))?;
+    let received = ours
+        .messages(sent.len())
+        .await
+        .context("messages to ours")?;
     same("from Go to ours", &sent, &received, acquaintance)?;
 
     if acquaintance != Acquaintance::GoIsRemote {
@@ -134,20 +142,15 @@ async fn exchange(program: &Path, acquaintance: Acquaintance, secure: bool, dir:
     ours.stop().await
 }
 
-fn to(whom: &str) -> impl Fn(String) -> String {
-    move |error| format!("messages to {whom}: {error}")
-}
-
 /// Adds each member to the other's transport, and waits until all expected streams are attached.
-async fn introduce(ours: &mut Ours, go: &mut GoPeer, acquaintance: Acquaintance) -> Outcome {
+async fn introduce(ours: &mut Ours, go: &mut GoPeer, acquaintance: Acquaintance) -> Result<()> {
     let go_urls = [go.url.clone()];
     let url = ours.url.clone();
     if acquaintance == Acquaintance::GoIsRemote {
         ours.transport.add_remote(GO, &go_urls)
     } else {
         ours.transport.add_peer(GO, &go_urls)
-    }
-    .map_err(|error| error.to_string())?;
+    }?;
     if acquaintance == Acquaintance::OursIsRemote {
         go.add("add_remote", OURS, &url)?;
         go.answered("/raft/stream/", 404)
@@ -169,16 +172,17 @@ fn same(
     sent: &[Message],
     received: &[Message],
     acquaintance: Acquaintance,
-) -> Outcome {
+) -> Result<()> {
     let sorted = |messages: &[Message]| {
         let mut texts: Vec<String> = messages.iter().map(|m| format!("{m:?}")).collect();
         texts.sort_unstable();
         texts
     };
     for (sent, received) in sorted(sent).iter().zip(sorted(received)) {
-        ensure(*sent == received, || {
-            format!("{direction}: {sent:.400} arrived as {received:.400}")
-        })?;
+        ensure!(
+            *sent == received,
+            "{direction}: {sent:.400} arrived as {received:.400}"
+        );
     }
     let appends = |messages: &[Message]| -> Vec<u64> {
         messages
@@ -188,12 +192,12 @@ fn same(
             .collect()
     };
     if acquaintance == Acquaintance::Peers && appends(sent) != appends(received) {
-        return Err(format!("{direction}: appends arrived in another order"));
+        bail!("{direction}: appends arrived in another order");
     }
     Ok(())
 }
 
-async fn snapshot_to_go(ours: &mut Ours, go: &mut GoPeer, dir: &Path) -> Outcome {
+async fn snapshot_to_go(ours: &mut Ours, go: &mut GoPeer, dir: &Path) -> Result<()> {
     let message = kinds::snapshot(OURS.0, GO.0, 101);
     let (done, accepted) = oneshot::channel();
     ours.transport.send_snapshot(OutgoingSnapshot {
@@ -202,31 +206,31 @@ async fn snapshot_to_go(ours: &mut Ours, go: &mut GoPeer, dir: &Path) -> Outcome
         done: Some(done),
     });
     if go.messages(1)? != [message] {
-        return Err("Go received a different snapshot message".into());
+        bail!("Go received a different snapshot message");
     }
     let accepted = tokio::time::timeout(DEADLINE, accepted).await;
     if accepted != Ok(Ok(true)) {
-        return Err(format!("our snapshot to Go ended with {accepted:?}"));
+        bail!("our snapshot to Go ended with {accepted:?}");
     }
     // The first report is for the message without a database, which went by the pipeline.
     for _ in 0..2 {
         if ours.report().await? != (GO, SnapshotStatus::Finish) {
-            return Err("a snapshot to Go was reported as failed".into());
+            bail!("a snapshot to Go was reported as failed");
         }
     }
     is_pattern(&received_database(dir, 101)?)
 }
 
-async fn snapshot_to_ours(ours: &mut Ours, go: &mut GoPeer, dir: &Path) -> Outcome {
+async fn snapshot_to_ours(ours: &mut Ours, go: &mut GoPeer, dir: &Path) -> Result<()> {
     let message = kinds::snapshot(GO.0, OURS.0, 102);
     go.send_snapshot(&message, DATABASE_BYTES)?;
     if ours.message().await? != message {
-        return Err("we received a different snapshot message".into());
+        bail!("we received a different snapshot message");
     }
     for _ in 0..2 {
         let report = go.event("snapshot", |_| true)?;
         if report["ok"] != true {
-            return Err(format!("Go's snapshot to us ended with {report}"));
+            bail!("Go's snapshot to us ended with {report}");
         }
     }
     is_pattern(&received_database(dir, 102)?)
@@ -257,10 +261,13 @@ impl SnapshotSource for Pattern {
     }
 }
 
-fn is_pattern(database: &[u8]) -> Outcome {
+fn is_pattern(database: &[u8]) -> Result<()> {
     let whole = database.len() as u64 == DATABASE_BYTES;
     let equal = |(at, byte): (usize, &u8)| *byte == pattern_at(at as u64);
-    ensure(whole && database.iter().enumerate().all(equal), || {
-        format!("a different database of {} bytes arrived", database.len())
-    })
+    ensure!(
+        whole && database.iter().enumerate().all(equal),
+        "a different database of {} bytes arrived",
+        database.len()
+    );
+    Ok(())
 }

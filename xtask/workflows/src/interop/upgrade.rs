@@ -6,6 +6,7 @@
 
 use std::{path::Path, thread::sleep};
 
+use anyhow::{Context, Result, bail};
 use kvstore::pb::etcdserverpb::{AuthDisableRequest, Member, alarm_request::AlarmAction};
 
 use super::{
@@ -18,7 +19,6 @@ use crate::{
     go_etcd::{DEBIAN, GoEtcd},
     http_client,
     steps::{equal_hashes, move_leader, put_many, rejoin, settled},
-    workspace::Outcome,
 };
 
 /// The member that is replaced last, while an alarm is active.
@@ -28,16 +28,16 @@ const PUTS: usize = 50;
 /// The lease of the last step is this one; clients use those below.
 const LEASE: i64 = 1_000_000;
 
-pub(super) fn upgrade(server: &Path, go: &GoEtcd) -> Outcome {
+pub(super) fn upgrade(server: &Path, go: &GoEtcd) -> Result<()> {
     let mut cluster = Cluster::new(&[go.etcd.as_path(); MEMBERS], &["--snapshot-count=1000"])?;
     directory::share_token_key(&mut cluster)?;
     cluster.run(|cluster| one_by_one(cluster, server, go))?;
-    refused_with_v2_keys(server, go).map_err(|error| format!("keys of the v2 API: {error}"))?;
+    refused_with_v2_keys(server, go).context("keys of the v2 API")?;
     println!("a directory with keys of the v2 API is refused");
     Ok(())
 }
 
-fn one_by_one(cluster: &mut Cluster, server: &Path, go: &GoEtcd) -> Outcome {
+fn one_by_one(cluster: &mut Cluster, server: &Path, go: &GoEtcd) -> Result<()> {
     for at in 1..MEMBERS {
         cluster.members[at].terminate()?;
         rejoin(cluster, at, true)?;
@@ -68,7 +68,7 @@ fn one_by_one(cluster: &mut Cluster, server: &Path, go: &GoEtcd) -> Outcome {
     upgrade_member(cluster, LAST, server, go)?;
     for (at, url) in urls.iter().enumerate() {
         let found = block_on(directory::contents(url))?;
-        check(&found, &left).map_err(|error| format!("member {at}: {error}"))?;
+        check(&found, &left).with_context(|| format!("member {at}"))?;
     }
     println!("users, a lease, an alarm and the members are the same at all members");
 
@@ -86,7 +86,7 @@ fn one_by_one(cluster: &mut Cluster, server: &Path, go: &GoEtcd) -> Outcome {
 
 /// Starts our server on the directory of a stopped member. It announces its own version, except to members of 3.4, whose
 /// log cannot contain entries of later versions.
-fn upgrade_member(cluster: &mut Cluster, at: usize, server: &Path, go: &GoEtcd) -> Outcome {
+fn upgrade_member(cluster: &mut Cluster, at: usize, server: &Path, go: &GoEtcd) -> Result<()> {
     if go.release == DEBIAN {
         replace(&mut cluster.members[at], server, go);
     } else {
@@ -96,7 +96,7 @@ fn upgrade_member(cluster: &mut Cluster, at: usize, server: &Path, go: &GoEtcd) 
 }
 
 /// Compares the data of a member with what the last member of Go had. Leases of other clients expire meanwhile.
-fn check(found: &Contents, left: &Contents) -> Outcome {
+fn check(found: &Contents, left: &Contents) -> Result<()> {
     let has_lease = |contents: &Contents| contents.leases.contains(&LEASE);
     let serves = |member: &&Member| !member.is_learner && !member.client_urls.is_empty();
     let voters = found.members.iter().filter(serves).count();
@@ -104,25 +104,25 @@ fn check(found: &Contents, left: &Contents) -> Outcome {
     if same && has_lease(found) && has_lease(left) && left.alarms == 1 && voters == MEMBERS {
         return Ok(());
     }
-    Err(format!("found {found:?}, expected {left:?}"))
+    bail!("found {found:?}, expected {left:?}")
 }
 
 /// Writes a key with the v2 API, and starts our server on the directory.
-fn refused_with_v2_keys(server: &Path, go: &GoEtcd) -> Outcome {
+fn refused_with_v2_keys(server: &Path, go: &GoEtcd) -> Result<()> {
     const REASON: &str = "detected disallowed v2 WAL";
     Cluster::new(&[&go.etcd], &["--enable-v2"])?.run(|cluster| {
         let url = format!("{}/v2/keys/queue?value=1", cluster.members[0].client_url);
         let answer = http_client::post(&url, "")?;
         if !answer.contains("\"action\":\"create\"") {
-            return Err(format!("the key was not written: {answer}"));
+            bail!("the key was not written: {answer}");
         }
         cluster.members[0].terminate()?;
         cluster.members[0].extra.clear();
         upgrade_member(cluster, 0, server, go)?;
         match cluster.wait_healthy() {
-            Err(error) if error.contains(REASON) => Ok(()),
+            Err(error) if format!("{error:#}").contains(REASON) => Ok(()),
             Err(error) => Err(error),
-            Ok(()) => Err("our server has started".into()),
+            Ok(()) => bail!("our server has started"),
         }
     })
 }

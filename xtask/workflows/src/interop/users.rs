@@ -6,6 +6,7 @@
 
 use std::path::Path;
 
+use anyhow::{Result, bail, ensure};
 use kvstore::{
     methods::Method,
     pb::etcdserverpb::{AuthDisableRequest, AuthUserListRequest, alarm_request::AlarmAction},
@@ -22,7 +23,6 @@ use crate::{
     client::{Client, block_on, clients},
     go_etcd::GoEtcd,
     steps::same_everywhere,
-    workspace::{Outcome, ensure},
 };
 
 /// A user with permission for all keys that begin with its name.
@@ -30,7 +30,7 @@ const USER: &str = "ann";
 /// A key that only root may use.
 const SECRET: &str = "secret";
 
-pub(super) fn users(server: &Path, go: &GoEtcd) -> Outcome {
+pub(super) fn users(server: &Path, go: &GoEtcd) -> Result<()> {
     mixed_cluster(server, go, FLAGS)?.run(|cluster| {
         let endpoints = cluster.endpoints();
         block_on(set_up_users(&endpoints[0]))?;
@@ -53,7 +53,7 @@ pub(super) fn users(server: &Path, go: &GoEtcd) -> Outcome {
 }
 
 /// Turns auth off at the end, so that the members' data can be compared.
-fn rights_hold_under_an_alarm(endpoints: &[String], members: &[Client]) -> Outcome {
+fn rights_hold_under_an_alarm(endpoints: &[String], members: &[Client]) -> Result<()> {
     let root = log_in(&endpoints[GO], "root")?;
     let first = members[0].by(Some(&root));
     expect(&first, put(SECRET, ""), Code::Ok)?;
@@ -67,7 +67,7 @@ fn rights_hold_under_an_alarm(endpoints: &[String], members: &[Client]) -> Outco
     for member in members {
         let users = block_on(member.by(Some(&root)).call(AuthUserListRequest {}))?.users;
         if users != [USER, "root"] {
-            return Err(format!("{} has the users {users:?}", member.endpoint));
+            bail!("{} has the users {users:?}", member.endpoint);
         }
     }
     expect(
@@ -78,12 +78,11 @@ fn rights_hold_under_an_alarm(endpoints: &[String], members: &[Client]) -> Outco
 }
 
 /// Sends a request and checks the code of the answer.
-fn expect<R: Method>(member: &Client, request: R, code: Code) -> Outcome {
+fn expect<R: Method>(member: &Client, request: R, code: Code) -> Result<()> {
     let answer = block_on(member.call(request));
     let found = answer
         .as_ref()
         .map_or_else(|error| error.code(), |_| Code::Ok);
-    ensure(found == code, || {
-        format!("{code:?} was expected, not {answer:?}")
-    })
+    ensure!(found == code, "{code:?} was expected, not {answer:?}");
+    Ok(())
 }

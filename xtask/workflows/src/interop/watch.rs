@@ -9,6 +9,7 @@ mod mixed;
 
 use std::{collections::BTreeMap, path::Path, time::Duration};
 
+use anyhow::{Context, Result, bail};
 use kvstore::pb::{
     etcdserverpb::WatchResponse,
     mvccpb::{Event, KeyValue},
@@ -22,7 +23,6 @@ use crate::{
     cluster::Cluster,
     go_etcd::GoEtcd,
     watching::{Watching, is_delete},
-    workspace::Outcome,
 };
 
 /// Time to wait for unexpected responses after the last expected one.
@@ -31,14 +31,14 @@ const SILENCE: Duration = Duration::from_millis(300);
 const PROGRESS: &str = "--watch-progress-notify-interval=200ms";
 
 /// Runs all cases.
-pub(super) fn compare(server: &Path, go: &GoEtcd) -> Outcome {
+pub(super) fn compare(server: &Path, go: &GoEtcd) -> Result<()> {
     let all_of = |program: &Path| {
         Cluster::new(&[program], &[PROGRESS])?.run(|cluster| {
             let url = &cluster.members[0].client_url;
-            let responses = CASES.iter().map(|case| {
-                block_on(run(url, case)).map_err(|error| format!("{}: {error}", case.name))
-            });
-            responses.collect::<Outcome<Vec<_>>>()
+            let responses = CASES
+                .iter()
+                .map(|case| block_on(run(url, case)).context(case.name));
+            responses.collect::<Result<Vec<_>>>()
         })
     };
     let (theirs, own) = (all_of(&go.etcd)?, all_of(server)?);
@@ -56,7 +56,7 @@ pub(super) fn compare(server: &Path, go: &GoEtcd) -> Outcome {
     }
     match differing {
         0 => Ok(()),
-        _ => Err(format!("{differing} cases are answered differently")),
+        _ => bail!("{differing} cases are answered differently"),
     }
 }
 
@@ -64,7 +64,7 @@ pub(super) fn compare(server: &Path, go: &GoEtcd) -> Outcome {
 type Responses = BTreeMap<i64, Vec<String>>;
 
 /// Runs a case at one server.
-async fn run(endpoint: &str, case: &Case) -> Outcome<Responses> {
+async fn run(endpoint: &str, case: &Case) -> Result<Responses> {
     let client = Client::lazy(endpoint)?;
     // Each case starts with a new revision, so compactions of earlier cases do not matter.
     let base = client.put("case", case.name).await?;
@@ -92,7 +92,7 @@ async fn run(endpoint: &str, case: &Case) -> Outcome<Responses> {
                     let received = note(&mut responses, &stream.next().await?, base);
                     count = count
                         .checked_sub(received)
-                        .ok_or("more responses than expected")?;
+                        .context("more responses than expected")?;
                 }
             }
         }

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use anyhow::{Context, Result, bail};
 use bytes::Bytes;
 use http::{Method, Request, header};
 use http_body_util::{BodyExt, Full};
@@ -16,7 +17,6 @@ use transport_http::{
 };
 
 use super::TOKEN;
-use crate::workspace::Outcome;
 
 /// Longest time of a request.
 const DEADLINE: Duration = Duration::from_secs(60);
@@ -28,22 +28,21 @@ pub struct Connection {
     url: String,
 }
 
-fn failed(error: impl ToString) -> String {
-    format!("the API server: {}", error.to_string())
-}
+/// The context of each error.
+const PEER: &str = "the API server";
 
 impl Connection {
-    pub(super) async fn open(url: &str) -> Outcome<Connection> {
+    pub(super) async fn open(url: &str) -> Result<Connection> {
         let settings = TlsSettings {
             self_signed: true,
             protocols: vec!["h2".into()],
             ..TlsSettings::default()
         };
-        let tls = Tls::load(settings, &SharedRecorder::default()).map_err(failed)?;
-        let (connector, parsed) = (TlsConnector::new(tls), PeerUrl::parse(url).map_err(failed)?);
-        let io = connector.connect(&parsed, DEADLINE).await.map_err(failed)?;
+        let tls = Tls::load(settings, &SharedRecorder::default()).context(PEER)?;
+        let (connector, parsed) = (TlsConnector::new(tls), PeerUrl::parse(url).context(PEER)?);
+        let io = connector.connect(&parsed, DEADLINE).await.context(PEER)?;
         let opened = http2::handshake(TokioExecutor::new(), TokioIo::new(io)).await;
-        let (sender, connection) = opened.map_err(failed)?;
+        let (sender, connection) = opened.context(PEER)?;
         // It ends with the last sender.
         tokio::spawn(connection);
         let url = url.into();
@@ -51,41 +50,41 @@ impl Connection {
     }
 
     /// Sends an object, and returns the one that was stored.
-    pub async fn send(&self, method: Method, path: &str, object: &Value) -> Outcome<Value> {
+    pub async fn send(&self, method: Method, path: &str, object: &Value) -> Result<Value> {
         let text = self.whole(method, path, object.to_string()).await?;
         let stored: Value = serde_json::from_str(&text).unwrap_or_default();
         match stored["metadata"]["resourceVersion"].is_string() {
             true => Ok(stored),
-            false => Err(failed(text)),
+            false => bail!("{PEER}: {text}"),
         }
     }
 
     /// The response to a GET.
-    pub async fn text(&self, path: &str) -> Outcome<String> {
+    pub async fn text(&self, path: &str) -> Result<String> {
         self.whole(Method::GET, path, String::new()).await
     }
 
     /// Reads the events of a collection until they end.
-    pub async fn watch(&self, path: &str) -> Outcome {
+    pub async fn watch(&self, path: &str) -> Result<()> {
         let path = format!("{path}?watch=true");
         let mut events = self.request(Method::GET, &path, String::new()).await?;
-        while events.frame().await.transpose().map_err(failed)?.is_some() {}
+        while events.frame().await.transpose().context(PEER)?.is_some() {}
         Ok(())
     }
 
-    async fn whole(&self, method: Method, path: &str, body: String) -> Outcome<String> {
+    async fn whole(&self, method: Method, path: &str, body: String) -> Result<String> {
         let read = async {
             self.request(method, path, body)
                 .await?
                 .collect()
                 .await
-                .map_err(failed)
+                .context(PEER)
         };
-        let bytes = timeout(DEADLINE, read).await.map_err(failed)??.to_bytes();
+        let bytes = timeout(DEADLINE, read).await.context(PEER)??.to_bytes();
         Ok(String::from_utf8_lossy(&bytes).into_owned())
     }
 
-    async fn request(&self, method: Method, path: &str, body: String) -> Outcome<Incoming> {
+    async fn request(&self, method: Method, path: &str, body: String) -> Result<Incoming> {
         let request = Request::builder()
             .method(method)
             .uri(format!("{}{path}", self.url))
@@ -95,8 +94,8 @@ impl Connection {
         let response = self
             .sender
             .clone()
-            .send_request(request.map_err(failed)?)
+            .send_request(request.context(PEER)?)
             .await;
-        Ok(response.map_err(failed)?.into_body())
+        Ok(response.context(PEER)?.into_body())
     }
 }

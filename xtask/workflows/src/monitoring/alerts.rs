@@ -3,6 +3,7 @@
 
 use std::{collections::BTreeSet, fs, path::Path, thread::sleep, time::Duration};
 
+use anyhow::{Context, Result, bail, ensure};
 use serde_json::Value;
 
 use super::{
@@ -16,7 +17,7 @@ use crate::{
     compare::{Fault, delay_syncs},
     process::{Process, eventually},
     steps::move_leader,
-    workspace::{self, Outcome, ensure},
+    workspace,
 };
 
 /// Longest time until alerts fire, and until they end. A smoothed round trip time takes a minute to fall.
@@ -27,7 +28,7 @@ const LAST: usize = 2;
 const MEGABYTE: usize = 1_000_000;
 
 /// A new cluster with these flags, what is done to it, and the alerts that this provokes.
-type Case = (&'static str, fn(&mut Stage) -> Outcome, &'static str);
+type Case = (&'static str, fn(&mut Stage) -> Result<()>, &'static str);
 
 #[rustfmt::skip]
 const CASES: [(&str, Case); 15] = [
@@ -60,7 +61,7 @@ struct Stage<'a> {
     first: String,
 }
 
-pub fn prove(server: &Path, text: &str) -> Outcome {
+pub fn prove(server: &Path, text: &str) -> Result<()> {
     let Some(installation) =
         workspace::or_skip(Fault::Slow.check().and_then(|()| Installation::obtain()))?
     else {
@@ -73,7 +74,7 @@ pub fn prove(server: &Path, text: &str) -> Outcome {
         .flat_map(|(_, (.., alerts))| names(alerts))
         .collect();
     if let Some(alert) = installation.alerts()?.difference(&provoked).next() {
-        return Err(format!("no case provokes {alert}"));
+        bail!("no case provokes {alert}");
     }
     let cases = CASES.map(|(name, case)| (name.to_string(), case));
     run_cases(&cases, (text, 4), |&(flags, provoke, alerts)| {
@@ -97,26 +98,28 @@ pub fn prove(server: &Path, text: &str) -> Outcome {
 
 impl Stage<'_> {
     /// Repeats a step until each alert of the case has fired.
-    fn until_fired(&mut self, mut step: impl FnMut(&mut Cluster) -> Outcome) -> Outcome {
+    fn until_fired(&mut self, mut step: impl FnMut(&mut Cluster) -> Result<()>) -> Result<()> {
         let mut silent = self.alerts.clone();
         eventually(DEADLINE, || {
             step(self.cluster)?;
             sleep(STEP);
             silent = &silent - &self.prometheus.firing()?;
-            ensure(silent.is_empty(), || format!("{silent:?} do not fire"))
+            ensure!(silent.is_empty(), "{silent:?} do not fire");
+            Ok(())
         })
     }
 
-    fn until_quiet(&self) -> Outcome {
+    fn until_quiet(&self) -> Result<()> {
         eventually(DEADLINE, || {
             sleep(STEP);
             let firing = &self.prometheus.firing()? & &self.alerts;
-            ensure(firing.is_empty(), || format!("{firing:?} do not end"))
+            ensure!(firing.is_empty(), "{firing:?} do not end");
+            Ok(())
         })
     }
 
     /// Runs a command of our `etcdctl` at all members, or at the first.
-    fn etcdctl(&self, words: &str) -> Outcome {
+    fn etcdctl(&self, words: &str) -> Result<()> {
         let mut etcdctl = workspace::program(&self.cluster.members[0].program);
         etcdctl.args([
             "etcdctl",
@@ -128,13 +131,13 @@ impl Stage<'_> {
         workspace::output_of(etcdctl.args(words.split(' '))).map(drop)
     }
 
-    fn compact(&self) -> Outcome {
+    fn compact(&self) -> Result<()> {
         let revision = block_on(Client::lazy(&self.first)?.revision())?;
         self.etcdctl(&format!("compact --physical {revision}"))
     }
 
     /// Delays the syncs of the last member until the result is dropped: all, or those of one file.
-    fn delay(&self, delay: &str, file: Option<&str>) -> Outcome<Process> {
+    fn delay(&self, delay: &str, file: Option<&str>) -> Result<Process> {
         let member = &self.cluster.members[LAST];
         let file = file.map(|file| member.data_dir.join(file));
         delay_syncs(
@@ -146,37 +149,36 @@ impl Stage<'_> {
     }
 }
 
-fn pause(cluster: &Cluster, at: usize, millis: u64) -> Outcome {
+fn pause(cluster: &Cluster, at: usize, millis: u64) -> Result<()> {
     let process = cluster.members[at].process()?;
     process.signal("STOP")?;
     sleep(Duration::from_millis(millis));
     process.signal("CONT")
 }
 
-fn restart(cluster: &mut Cluster, at: usize) -> Outcome {
+fn restart(cluster: &mut Cluster, at: usize) -> Result<()> {
     cluster.members[at].kill();
     cluster.start_all()
 }
 
-fn paused_follower(stage: &mut Stage) -> Outcome {
+fn paused_follower(stage: &mut Stage) -> Result<()> {
     stage.until_fired(|cluster| pause(cluster, LAST, 2500))
 }
 
 /// Also checks what needs a cluster that has had load and a failed dial.
-fn restarts(stage: &mut Stage) -> Outcome {
+fn restarts(stage: &mut Stage) -> Result<()> {
     let _load = puts::light(&stage.first)?;
     stage.until_fired(|cluster| restart(cluster, LAST))?;
     stage.installation.check_text(&stage.first)?;
     let dashboard = workspace::read(&workspace::root().join(FILES).join("dashboard.json"))?;
-    let dashboard: Value =
-        serde_json::from_str(&dashboard).map_err(|error| format!("dashboard.json: {error}"))?;
+    let dashboard: Value = serde_json::from_str(&dashboard).context("dashboard.json")?;
     let panels = dashboard["panels"]
         .as_array()
-        .ok_or("the dashboard has no panels")?;
+        .context("the dashboard has no panels")?;
     for panel in panels.iter().filter(|panel| panel["type"] != "row") {
         let query = panel["targets"][0]["expr"]
             .as_str()
-            .ok_or(format!("{} has no query", panel["title"]))?;
+            .with_context(|| format!("{} has no query", panel["title"]))?;
         let query = query
             .replace("$job", "etcd")
             .replace("$__rate_interval", "30s");
@@ -186,9 +188,8 @@ fn restarts(stage: &mut Stage) -> Outcome {
                 .query(&query)?
                 .iter()
                 .any(|series| series["value"][1] != "NaN");
-            ensure(has_data, || {
-                format!("the panel {} has no data", panel["title"])
-            })
+            ensure!(has_data, "the panel {} has no data", panel["title"]);
+            Ok(())
         })?;
     }
     println!("promtool accepts our metrics, and each panel has data");
@@ -197,11 +198,12 @@ fn restarts(stage: &mut Stage) -> Outcome {
         stage.etcdctl("snapshot save backup.db")?;
         sleep(10 * STEP);
         let firing = &stage.prometheus.firing()? & &stage.alerts;
-        ensure(firing.is_empty(), || format!("{firing:?} do not end"))
+        ensure!(firing.is_empty(), "{firing:?} do not end");
+        Ok(())
     })
 }
 
-fn no_majority(stage: &mut Stage) -> Outcome {
+fn no_majority(stage: &mut Stage) -> Result<()> {
     let load = puts::start(&stage.first, 150, 100, 1000)?;
     stage.cluster.members[1..]
         .iter_mut()
@@ -211,25 +213,27 @@ fn no_majority(stage: &mut Stage) -> Outcome {
     stage.cluster.start_all()
 }
 
-fn slow_disk(stage: &mut Stage) -> Outcome {
+fn slow_disk(stage: &mut Stage) -> Result<()> {
     let _held = (puts::light(&stage.first)?, stage.delay("1200ms", None)?);
     stage.until_fired(|_| Ok(()))
 }
 
-fn elections(stage: &mut Stage) -> Outcome {
+fn elections(stage: &mut Stage) -> Result<()> {
     stage.until_fired(|cluster| {
         let next = (cluster.leader()? + 1) % cluster.members.len();
         move_leader(cluster, next)
     })
 }
 
-fn starved_leader(stage: &mut Stage) -> Outcome {
+fn starved_leader(stage: &mut Stage) -> Result<()> {
     let member = &stage.cluster.members[LAST];
     let (id, [open, most]) = (
         member.process()?.child.id(),
         ["process_open_fds", "process_max_fds"].map(|name| member.metric(name)),
     );
-    let (open, most) = open.zip(most).ok_or("the member does not show its files")?;
+    let (open, most) = open
+        .zip(most)
+        .context("the member does not show its files")?;
     let limit = |files: f64| {
         workspace::run(&mut workspace::command(&format!(
             "prlimit --pid {id} --nofile={files}:"
@@ -245,7 +249,7 @@ fn starved_leader(stage: &mut Stage) -> Outcome {
 
 /// One member listens at another port than its peers dial, and its certificate ends soon. A client has one of another
 /// authority.
-fn wrong_ways(stage: &mut Stage) -> Outcome {
+fn wrong_ways(stage: &mut Stage) -> Result<()> {
     let authority = Authority::new(&workspace::folder("monitoring/own")?)?;
     let own = authority.issue("member")?;
     authority.age(&own, 2)?;
@@ -270,7 +274,7 @@ fn wrong_ways(stage: &mut Stage) -> Outcome {
             .arg("--key")
             .arg(&other.key);
         match workspace::output_of(curl.arg(format!("{secure}/version"))) {
-            Ok(_) => Err("the member accepts a foreign certificate".into()),
+            Ok(_) => bail!("the member accepts a foreign certificate"),
             Err(_) => Ok(()),
         }
     })?;
@@ -279,7 +283,7 @@ fn wrong_ways(stage: &mut Stage) -> Outcome {
     restart(stage.cluster, LAST)
 }
 
-fn quota(stage: &mut Stage) -> Outcome {
+fn quota(stage: &mut Stage) -> Result<()> {
     let load = puts::start(&stage.first, 1, MEGABYTE / 5, 100)?;
     stage.until_fired(|_| Ok(()))?;
     drop(load);
@@ -288,27 +292,27 @@ fn quota(stage: &mut Stage) -> Outcome {
 }
 
 /// It is a learner for 10 s, which is long here.
-fn wiped_member(stage: &mut Stage) -> Outcome {
+fn wiped_member(stage: &mut Stage) -> Result<()> {
     stage.cluster.members[LAST].kill();
     stage.cluster.wipe(LAST)?;
     stage.cluster.start(LAST)?;
     stage.until_fired(|_| Ok(()))
 }
 
-fn full_prefix(stage: &mut Stage) -> Outcome {
+fn full_prefix(stage: &mut Stage) -> Result<()> {
     let client = Client::lazy(&stage.first)?;
     block_on(client.put("full/first", ""))?;
     stage.until_fired(|_| match block_on(client.put("full/second", "")) {
-        Ok(_) => Err("the prefix has no limit".into()),
+        Ok(_) => bail!("the prefix has no limit"),
         Err(_) => Ok(()),
     })
 }
 
-fn backup_away(stage: &mut Stage) -> Outcome {
+fn backup_away(stage: &mut Stage) -> Result<()> {
     let member = &mut stage.cluster.members[LAST];
     let [folder, away] = ["backup", "away"].map(|name| member.log.with_file_name(name));
-    let failed = |error| format!("cannot change {}: {error}", folder.display());
-    fs::create_dir(&folder).map_err(failed)?;
+    let failed = || format!("cannot change {}", folder.display());
+    fs::create_dir(&folder).with_context(failed)?;
     member.extra.extend([
         format!("--backup-url=file://{}", folder.display()),
         "--backup-recipient=none".into(),
@@ -323,15 +327,15 @@ fn backup_away(stage: &mut Stage) -> Outcome {
             .prometheus
             .query(covered)?
             .pop()
-            .ok_or("nothing is covered".into())
+            .context("nothing is covered")
     })?;
     stage.until_quiet()?;
-    fs::rename(&folder, &away).map_err(failed)?;
+    fs::rename(&folder, &away).with_context(failed)?;
     stage.until_fired(|_| Ok(()))?;
-    fs::rename(&away, &folder).map_err(failed)
+    fs::rename(&away, &folder).with_context(failed)
 }
 
-fn hanging_disk(stage: &mut Stage) -> Outcome {
+fn hanging_disk(stage: &mut Stage) -> Result<()> {
     let _held = (
         stage.delay("3600s", None)?,
         puts::start(&stage.first, 50, 10, 50)?,
@@ -339,7 +343,7 @@ fn hanging_disk(stage: &mut Stage) -> Outcome {
     stage.until_fired(|_| Ok(()))
 }
 
-fn slow_database(stage: &mut Stage) -> Outcome {
+fn slow_database(stage: &mut Stage) -> Result<()> {
     let _held = (
         stage.delay("4s", Some("member/snap/db"))?,
         puts::start(&stage.first, 2, MEGABYTE, 50)?,
@@ -349,7 +353,7 @@ fn slow_database(stage: &mut Stage) -> Outcome {
 
 /// The long timeouts keep the streams to a member that reads nothing. Flow control allows 32 MiB in flight and one more
 /// append, so only a huge entry overflows the queue of 64 MiB.
-fn full_queue(stage: &mut Stage) -> Outcome {
+fn full_queue(stage: &mut Stage) -> Result<()> {
     let client = Client::lazy(&stage.first)?;
     let put = |megabytes| block_on(client.put("large", vec![b'v'; megabytes * MEGABYTE]));
     // The window grows by what is acknowledged.
@@ -365,7 +369,7 @@ fn full_queue(stage: &mut Stage) -> Outcome {
 }
 
 /// The alert wants more than 100 MiB in use, and more than that free.
-fn free_space(stage: &mut Stage) -> Outcome {
+fn free_space(stage: &mut Stage) -> Result<()> {
     let (client, value) = (Client::lazy(&stage.first)?, vec![b'v'; MEGABYTE]);
     // The keys that stay are written last, so that the file cannot just shrink.
     for number in (0..130).map(|_| 0).chain(0..110) {

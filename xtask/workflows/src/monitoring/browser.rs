@@ -5,7 +5,9 @@ use std::{
     process::Command,
 };
 
-use crate::workspace::{self, Outcome};
+use anyhow::{Context, Result};
+
+use crate::workspace;
 
 /// A folder with that program, its packages, and a copy of the page.
 pub struct Browser {
@@ -14,7 +16,7 @@ pub struct Browser {
 }
 
 /// Lints the scripts, and checks their types. It needs no browser.
-pub fn lint() -> Outcome {
+pub fn lint() -> Result<()> {
     let Some(dir) = workspace::or_skip(install())? else {
         return Ok(());
     };
@@ -28,7 +30,7 @@ pub fn lint() -> Outcome {
     Ok(())
 }
 
-fn install() -> Outcome<PathBuf> {
+fn install() -> Result<PathBuf> {
     let dir = workspace::folder("monitoring/browser")?;
     workspace::run(workspace::command("rm -rf").arg(dir.join("page")))?;
     workspace::run(
@@ -36,16 +38,17 @@ fn install() -> Outcome<PathBuf> {
     )?;
     let mut install =
         workspace::command("npm ci --ignore-scripts --no-audit --no-fund --prefer-offline");
-    workspace::output_of(install.current_dir(&dir))
-        .map_err(|error| format!("this needs Node.js and npm: {error}"))?;
+    workspace::output_of(install.current_dir(&dir)).context("this needs Node.js and npm")?;
     Ok(dir)
 }
 
 impl Browser {
-    pub fn obtain() -> Outcome<Browser> {
+    pub fn obtain() -> Result<Browser> {
         let found =
             workspace::output_of(workspace::program("sh").args(["-c", "command -v chromium"]));
-        let chromium = found.map_err(|_| "this needs Chromium: apt install chromium")?;
+        let chromium = found
+            .ok()
+            .context("this needs Chromium: apt install chromium")?;
         Ok(Browser {
             dir: install()?,
             chromium: chromium.trim().into(),
@@ -59,7 +62,7 @@ impl Browser {
         member_url: &str,
         list: &str,
         expected: &[[&str; 2]],
-    ) -> Outcome {
+    ) -> Result<()> {
         let pictures = workspace::folder("monitoring/pictures")?.join(scene);
         workspace::run(
             self.node("check", member_url, &pictures, expected)
@@ -73,7 +76,7 @@ impl Browser {
     }
 
     /// Writes a picture of the console of a member.
-    pub fn picture(&self, member_url: &str, file: &Path, expected: &[[&str; 2]]) -> Outcome {
+    pub fn picture(&self, member_url: &str, file: &Path, expected: &[[&str; 2]]) -> Result<()> {
         workspace::run(&mut self.node("picture", member_url, file, expected))
     }
 

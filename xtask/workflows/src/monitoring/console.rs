@@ -5,6 +5,7 @@ mod reads;
 
 use std::{path::Path, thread::sleep, time::Duration};
 
+use anyhow::{Result, ensure};
 use xtask::traffic::Traffic;
 
 use super::browser::Browser;
@@ -15,7 +16,7 @@ use crate::{
     go_etcd::{COMPARED, GoEtcd},
     relay::{Cut, Relays},
     steps::move_leader,
-    workspace::{self, Outcome, ensure},
+    workspace,
 };
 
 const SCREENSHOT: &str = "node-bin/docs/console.png";
@@ -27,7 +28,7 @@ const IDLE: [Duration; 2] = [Duration::from_secs(35), Duration::from_secs(120)];
 const IDLE_COST: [f64; 2] = [0.003, 1e6];
 
 /// Looks at clusters of several sizes and with several faults, and compares plots and panels with a known load.
-pub fn prove(server: &Path) -> Outcome {
+pub fn prove(server: &Path) -> Result<()> {
     reads::prove(server)?;
     let Some(browser) = workspace::or_skip(Browser::obtain())? else {
         return Ok(());
@@ -38,7 +39,7 @@ pub fn prove(server: &Path) -> Outcome {
 }
 
 /// Takes two of our members and one of Go's through a cut link, a hostile name and a stop.
-fn mixed(server: &Path, browser: &Browser) -> Outcome {
+fn mixed(server: &Path, browser: &Browser) -> Result<()> {
     let Some(go) = workspace::or_skip(GoEtcd::obtain(COMPARED))? else {
         return Ok(());
     };
@@ -82,7 +83,7 @@ fn mixed(server: &Path, browser: &Browser) -> Outcome {
         let well = [0, 2].map(|at| Ok(cluster.members[at].process()?.child.id()));
         relays.cut(Cut {
             ports: vec![listening[0], listening[2]],
-            processes: well.into_iter().collect::<Outcome<_>>()?,
+            processes: well.into_iter().collect::<Result<_>>()?,
         });
         let cut = [
             ["#findings", "n1 is cut off"],
@@ -123,7 +124,7 @@ fn mixed(server: &Path, browser: &Browser) -> Outcome {
 }
 
 /// Makes the picture of the README.
-pub fn screenshot(server: &Path) -> Outcome {
+pub fn screenshot(server: &Path) -> Result<()> {
     let browser = Fault::Slow.check().and_then(|()| Browser::obtain())?;
     Cluster::new(&[server; 3], &[])?.run(|cluster| {
         move_leader(cluster, 0)?;
@@ -149,15 +150,15 @@ pub fn screenshot(server: &Path) -> Outcome {
 }
 
 /// Compares idle clusters with and without the console, side by side.
-pub fn idle(server: &Path) -> Outcome {
+pub fn idle(server: &Path) -> Result<()> {
     let cluster = |flag| Cluster::new(&[server; 3], &[flag]);
-    let mean = |cluster: &Cluster, usage: fn(&Member) -> Outcome<f64>| {
-        let sum: Outcome<f64> = cluster.members.iter().map(usage).sum();
+    let mean = |cluster: &Cluster, usage: fn(&Member) -> Result<f64>| {
+        let sum: Result<f64> = cluster.members.iter().map(usage).sum();
         sum.map(|sum| sum / cluster.members.len() as f64)
     };
     cluster("--enable-console=true")?.run(|with| {
         cluster("--enable-console=false")?.run(|without| {
-            let more = |usage| Ok::<_, String>(mean(with, usage)? - mean(without, usage)?);
+            let more = |usage| anyhow::Ok(mean(with, usage)? - mean(without, usage)?);
             sleep(IDLE[0]);
             let begun = more(cpu_seconds)?;
             sleep(IDLE[1]);
@@ -170,13 +171,13 @@ pub fn idle(server: &Path) -> Outcome {
                 cores * 100.0,
                 bytes / 1e6
             );
-            ensure(cores <= IDLE_COST[0] && bytes <= IDLE_COST[1], || {
-                format!(
-                    "the limits are {} % and {} MB",
-                    IDLE_COST[0] * 100.0,
-                    IDLE_COST[1] / 1e6
-                )
-            })
+            ensure!(
+                cores <= IDLE_COST[0] && bytes <= IDLE_COST[1],
+                "the limits are {} % and {} MB",
+                IDLE_COST[0] * 100.0,
+                IDLE_COST[1] / 1e6
+            );
+            Ok(())
         })
     })
 }

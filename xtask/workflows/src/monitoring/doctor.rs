@@ -3,6 +3,7 @@
 
 use std::{path::Path, thread::sleep, time::Duration};
 
+use anyhow::{Context, Result, bail};
 use serde_json::Value;
 
 use super::{puts, run_cases};
@@ -14,7 +15,7 @@ use crate::{
     process::eventually,
     sandbox,
     steps::equal_hashes,
-    workspace::{self, Outcome},
+    workspace,
 };
 
 /// The name of the member with the fault.
@@ -26,7 +27,7 @@ const RECOVERY: Duration = Duration::from_secs(60);
 const KEPT: &str = "before the fault";
 const HEALTHY_RUNS: usize = 20;
 
-pub fn prove(server: &Path, text: &str) -> Outcome {
+pub fn prove(server: &Path, text: &str) -> Result<()> {
     let needed = sandbox::check().and_then(|()| Fault::Slow.check());
     let Some(go) = workspace::or_skip(needed.and_then(|()| GoEtcd::obtain(COMPARED)))? else {
         return Ok(());
@@ -84,7 +85,7 @@ fn remedies(fault: Fault) -> &'static [&'static str] {
 }
 
 /// Ends the fault. Then no problem may be left, and each member must have the key that was put before.
-fn follow_advice(server: &Path, cluster: &mut FaultyCluster) -> Outcome {
+fn follow_advice(server: &Path, cluster: &mut FaultyCluster) -> Result<()> {
     cluster.heal()?;
     cluster.recover()?;
     let endpoints = cluster.endpoints();
@@ -92,17 +93,15 @@ fn follow_advice(server: &Path, cluster: &mut FaultyCluster) -> Outcome {
         let mut found = findings(server, &endpoints)?.into_iter();
         // Round trips are smoothed, and stay high for minutes.
         let problem = found.find(|any| any["level"] == "problem" && any["id"] != "network");
-        problem.map_or(Ok(()), |problem| {
-            Err(format!("after the advice: {problem}"))
-        })
+        problem.map_or(Ok(()), |problem| bail!("after the advice: {problem}"))
     })?;
     clients(&endpoints)?.iter().try_for_each(|client| {
         let kept = block_on(client.get(KEPT))?.map(drop);
-        kept.ok_or_else(|| format!("{} has lost a key", client.endpoint))
+        kept.with_context(|| format!("{} has lost a key", client.endpoint))
     })
 }
 
-fn findings(server: &Path, endpoints: &[String]) -> Outcome<Vec<Value>> {
+fn findings(server: &Path, endpoints: &[String]) -> Result<Vec<Value>> {
     let mut doctor = workspace::program(server);
     doctor.args(["doctor", "-w", "json", "--fail-on=never", "--endpoints"]);
     let output = workspace::output_of(doctor.arg(endpoints.join(",")))?;
@@ -110,10 +109,10 @@ fn findings(server: &Path, endpoints: &[String]) -> Outcome<Vec<Value>> {
     json["findings"]
         .as_array()
         .cloned()
-        .ok_or(format!("the doctor prints {output}"))
+        .with_context(|| format!("the doctor prints {output}"))
 }
 
-fn faulty(server: &Path, program: &Path, fault: Fault, role: Role) -> Outcome<String> {
+fn faulty(server: &Path, program: &Path, fault: Fault, role: Role) -> Result<String> {
     let is_ours = program == server;
     let logs = format!(
         "monitoring/{fault:?}-{role:?}-{}",
@@ -160,21 +159,21 @@ fn faulty(server: &Path, program: &Path, fault: Fault, role: Role) -> Outcome<St
     };
     match found.iter().any(is_expected) && !found.iter().any(blames_another) {
         true => follow_advice(server, &mut cluster).map(|()| says.join("; ")),
-        false => Err(format!("the findings are {}", Value::from(found))),
+        false => bail!("the findings are {}", Value::from(found)),
     }
 }
 
-fn healthy(server: &Path, program: &Path) -> Outcome<String> {
+fn healthy(server: &Path, program: &Path) -> Result<String> {
     Cluster::new(&[program; 3], &[])?.run(|cluster| {
         let endpoints = cluster.endpoints();
         let load = endpoints
             .iter()
             .map(|endpoint| puts::start(endpoint, 4, 1000, 40));
-        let _load = load.collect::<Outcome<Vec<_>>>()?;
+        let _load = load.collect::<Result<Vec<_>>>()?;
         for run in 1..=HEALTHY_RUNS {
             let found = findings(server, &endpoints[..1])?;
             if !found.is_empty() {
-                return Err(format!("run {run} finds {}", Value::from(found)));
+                bail!("run {run} finds {}", Value::from(found));
             }
         }
         Ok(format!("no finding in {HEALTHY_RUNS} runs"))

@@ -3,6 +3,7 @@
 
 use std::{path::Path, process::Stdio, time::Duration};
 
+use anyhow::{Context, Result, bail, ensure};
 use kvstore::pb::etcdserverpb::{
     AlarmType, MoveLeaderRequest, StatusRequest, alarm_request::AlarmAction,
 };
@@ -16,8 +17,7 @@ use crate::{
     http_client,
     layouts::{Deployment, Layout, Setup},
     process::eventually,
-    sandbox,
-    workspace::{self, Outcome, ensure},
+    sandbox, workspace,
 };
 
 /// The follower that gets the faults.
@@ -28,7 +28,7 @@ const DEADLINE: Duration = Duration::from_secs(120);
 /// Their findings depend on the load of this machine, or on earlier faults.
 const SKIPPED: &str = "--skip=disk-log,disk-store,network,one-slow,apply,late,drops,elections";
 
-type Fault = fn(&mut Operator<'_, '_>) -> Outcome;
+type Fault = fn(&mut Operator<'_, '_>) -> Result<()>;
 
 const FAULTS: [(&str, Fault); 10] = [
     ("no fault", healthy),
@@ -43,7 +43,7 @@ const FAULTS: [(&str, Fault); 10] = [
     ("the majority is lost", no_majority),
 ];
 
-pub fn prove(server: &Path, text: &str, seed: Option<u64>) -> Outcome {
+pub fn prove(server: &Path, text: &str, seed: Option<u64>) -> Result<()> {
     let setups = Setup::select(text, seed)?;
     let Some(go) = workspace::or_skip(sandbox::check().and_then(|()| GoEtcd::obtain(COMPARED)))?
     else {
@@ -79,7 +79,7 @@ pub fn prove(server: &Path, text: &str, seed: Option<u64>) -> Outcome {
                 println!("{:<22} {name}", setup.to_string());
                 operator
                     .meet(name, fault)
-                    .map_err(|why| format!("{name}: {why}"))?;
+                    .with_context(|| name.to_owned())?;
             }
             Ok("the advice has helped each time".into())
         })
@@ -111,24 +111,24 @@ impl Advice {
     }
 
     /// Fails unless it has these words. The caller then does what they say.
-    fn says(&self, words: &str) -> Outcome {
+    fn says(&self, words: &str) -> Result<()> {
         let has = self.0.contains(words).then_some(());
-        has.ok_or_else(|| format!("the advice lacks `{words}`: {}", self.0))
+        has.with_context(|| format!("the advice lacks `{words}`: {}", self.0))
     }
 
     /// The arguments of the command of `etcdctl` that begins with these words.
-    fn command(&self, words: &str) -> Outcome<&str> {
+    fn command(&self, words: &str) -> Result<&str> {
         let mut commands = self
             .0
             .split('`')
             .filter_map(|part| part.strip_prefix("etcdctl "));
         let command = commands.find(|command| command.starts_with(words));
-        command.ok_or_else(|| format!("the advice lacks `etcdctl {words}`: {}", self.0))
+        command.with_context(|| format!("the advice lacks `etcdctl {words}`: {}", self.0))
     }
 }
 
 impl Operator<'_, '_> {
-    fn meet(&mut self, name: &'static str, fault: Fault) -> Outcome {
+    fn meet(&mut self, name: &'static str, fault: Fault) -> Result<()> {
         eventually(DEADLINE, || self.lead())?;
         eventually(DEADLINE, || {
             block_on(self.deployment.client(LEADER)?.put(name, ""))
@@ -146,13 +146,13 @@ impl Operator<'_, '_> {
             let client = self.deployment.client(at)?;
             for key in &self.written {
                 let value = eventually(DEADLINE, || Ok(block_on(client.get(key))?))?;
-                value.ok_or_else(|| format!("member {at} has lost the key `{key}`"))?;
+                value.with_context(|| format!("member {at} has lost the key `{key}`"))?;
             }
         }
         Ok(())
     }
 
-    fn lead(&mut self) -> Outcome {
+    fn lead(&mut self) -> Result<()> {
         let leader = self.deployment.cluster.leader()?;
         if leader != LEADER {
             let request = MoveLeaderRequest {
@@ -163,7 +163,7 @@ impl Operator<'_, '_> {
         Ok(())
     }
 
-    fn id(&self, at: usize) -> Outcome<u64> {
+    fn id(&self, at: usize) -> Result<u64> {
         let status = block_on(self.deployment.client(at)?.call(StatusRequest {}))?;
         Ok(status.header.unwrap_or_default().member_id)
     }
@@ -177,7 +177,7 @@ impl Operator<'_, '_> {
     }
 
     /// Runs `etcdctl` on the machine of a member, again if it fails.
-    fn etcdctl(&self, at: usize, words: &str) -> Outcome {
+    fn etcdctl(&self, at: usize, words: &str) -> Result<()> {
         let mut etcdctl = workspace::program(self.tool);
         etcdctl.args([
             "etcdctl",
@@ -197,7 +197,7 @@ impl Operator<'_, '_> {
     }
 
     /// The JSON of `doctor`. Under K3s it gets the metrics URLs, unless the options name some.
-    fn doctor(&self, options: &str) -> Outcome<Value> {
+    fn doctor(&self, options: &str) -> Result<Value> {
         let mut doctor = workspace::program(self.tool);
         doctor.args([
             "etcdctl",
@@ -220,29 +220,31 @@ impl Operator<'_, '_> {
             doctor.args(["--metrics-urls", &urls.join(",")]);
         }
         let output = doctor.stdin(Stdio::null()).output();
-        let output = output.map_err(|error| format!("cannot run doctor: {error}"))?;
-        serde_json::from_slice(&output.stdout).map_err(|_| format!("doctor prints {output:?}"))
+        let output = output.context("cannot run doctor")?;
+        serde_json::from_slice(&output.stdout)
+            .ok()
+            .with_context(|| format!("doctor prints {output:?}"))
     }
 
     /// Repeats `doctor` until `found` takes something from its JSON.
-    fn until<T>(&self, options: &str, found: impl Fn(&Value) -> Option<T>) -> Outcome<T> {
+    fn until<T>(&self, options: &str, found: impl Fn(&Value) -> Option<T>) -> Result<T> {
         eventually(DEADLINE, || {
             let report = self.doctor(options)?;
-            found(&report).ok_or_else(|| format!("doctor {options} says {report}"))
+            found(&report).with_context(|| format!("doctor {options} says {report}"))
         })
     }
 
     /// As [`until`](Self::until), while [`LEADER`] leads. On a busy machine, a new partition can cause an election.
-    fn until_led<T>(&mut self, options: &str, found: impl Fn(&Value) -> Option<T>) -> Outcome<T> {
+    fn until_led<T>(&mut self, options: &str, found: impl Fn(&Value) -> Option<T>) -> Result<T> {
         eventually(DEADLINE, || {
             self.lead()?;
             let report = self.doctor(options)?;
-            found(&report).ok_or_else(|| format!("doctor {options} says {report}"))
+            found(&report).with_context(|| format!("doctor {options} says {report}"))
         })
     }
 
     /// Waits for [a finding](Advice::find).
-    fn advice(&self, ids: &[&str], about: Option<usize>) -> Outcome<Advice> {
+    fn advice(&self, ids: &[&str], about: Option<usize>) -> Result<Advice> {
         let name = about.map(|at| self.name(at));
         let found = |report: &Value| Advice::find(report, ids, name.as_deref());
         self.until("--sample=4s", found)
@@ -256,7 +258,7 @@ impl Operator<'_, '_> {
     }
 }
 
-fn healthy(operator: &mut Operator<'_, '_>) -> Outcome {
+fn healthy(operator: &mut Operator<'_, '_>) -> Result<()> {
     let says = |verdict: &'static str| {
         move |report: &Value| {
             (report["verdict"] == verdict && report["findings"][0].is_null()).then_some(())
@@ -282,15 +284,18 @@ fn healthy(operator: &mut Operator<'_, '_>) -> Outcome {
             let is_wrong =
                 |finding: &Value| !SKIPPED.contains(finding["id"].as_str().unwrap_or("?"));
             let all = findings.as_array();
-            ensure(all.is_some_and(|all| !all.iter().any(is_wrong)), || {
-                format!("the console of {} finds {findings}", member.name)
-            })
+            ensure!(
+                all.is_some_and(|all| !all.iter().any(is_wrong)),
+                "the console of {} finds {findings}",
+                member.name
+            );
+            Ok(())
         })?;
     }
     Ok(())
 }
 
-fn ended(operator: &mut Operator<'_, '_>) -> Outcome {
+fn ended(operator: &mut Operator<'_, '_>) -> Result<()> {
     operator.deployment.cluster.members[FAULTY].kill();
     operator
         .advice(&["reach"], Some(FAULTY))?
@@ -298,7 +303,7 @@ fn ended(operator: &mut Operator<'_, '_>) -> Outcome {
     operator.deployment.cluster.start(FAULTY)
 }
 
-fn cut_off(operator: &mut Operator<'_, '_>) -> Outcome {
+fn cut_off(operator: &mut Operator<'_, '_>) -> Result<()> {
     operator.deployment.partition(&[operator.others(FAULTY)])?;
     // A forwarded port must reach the leader: Go's followers keep a silent link for minutes.
     let name = operator.name(FAULTY);
@@ -308,7 +313,7 @@ fn cut_off(operator: &mut Operator<'_, '_>) -> Outcome {
     Ok(())
 }
 
-fn unstarted(operator: &mut Operator<'_, '_>) -> Outcome {
+fn unstarted(operator: &mut Operator<'_, '_>) -> Result<()> {
     let add = format!(
         "member add typo --peer-urls=http://127.0.0.1:{}",
         sandbox::port()
@@ -322,11 +327,11 @@ fn unstarted(operator: &mut Operator<'_, '_>) -> Outcome {
     )
 }
 
-fn quota(operator: &mut Operator<'_, '_>) -> Outcome {
+fn quota(operator: &mut Operator<'_, '_>) -> Result<()> {
     let (client, value) = (operator.deployment.client(LEADER)?, vec![b'v'; 500_000]);
     eventually(DEADLINE, || match block_on(client.put("large", &value)) {
-        Err(why) if why.contains("space exceeded") => Ok(()),
-        put => Err(format!("a put gives {put:?}")),
+        Err(why) if format!("{why:#}").contains("space exceeded") => Ok(()),
+        put => bail!("a put gives {put:?}"),
     })?;
     let advice = operator.advice(&["space-alarm"], None)?;
     let revision = block_on(client.revision())?.to_string();
@@ -349,7 +354,7 @@ fn quota(operator: &mut Operator<'_, '_>) -> Outcome {
     eventually(DEADLINE, || block_on(client.put("large", "")).map(drop))
 }
 
-fn certificate(operator: &mut Operator<'_, '_>) -> Outcome {
+fn certificate(operator: &mut Operator<'_, '_>) -> Result<()> {
     let Some((authority, of_peers)) = &operator.deployment.authority else {
         return Ok(());
     };
@@ -360,7 +365,7 @@ fn certificate(operator: &mut Operator<'_, '_>) -> Outcome {
     authority.renew(&of_peers[FAULTY])
 }
 
-fn apart(operator: &mut Operator<'_, '_>) -> Outcome {
+fn apart(operator: &mut Operator<'_, '_>) -> Result<()> {
     let seconds = if operator.is(Layout::Names) { 11 } else { 5 };
     let restart = format!("--sample={seconds}s --restart={}", operator.name(LEADER));
     let answers =
@@ -392,7 +397,7 @@ fn apart(operator: &mut Operator<'_, '_>) -> Outcome {
     operator.deployment.cluster.start(LEADER)
 }
 
-fn corrupt(operator: &mut Operator<'_, '_>) -> Outcome {
+fn corrupt(operator: &mut Operator<'_, '_>) -> Result<()> {
     let alarm = request::alarm(
         AlarmAction::Activate,
         operator.id(FAULTY)?,
@@ -410,7 +415,7 @@ fn corrupt(operator: &mut Operator<'_, '_>) -> Outcome {
 }
 
 /// Packets to a follower's peer port are lost, but it still gets entries over the connections that it has dialled.
-fn firewall(operator: &mut Operator<'_, '_>) -> Outcome {
+fn firewall(operator: &mut Operator<'_, '_>) -> Result<()> {
     // One of ours goes on by its pipeline, so the leader alone shows nothing.
     if operator.is(Layout::Forwarded) {
         return Ok(());
@@ -428,7 +433,7 @@ fn firewall(operator: &mut Operator<'_, '_>) -> Outcome {
 }
 
 /// The survivor remains the only member.
-fn no_majority(operator: &mut Operator<'_, '_>) -> Outcome {
+fn no_majority(operator: &mut Operator<'_, '_>) -> Result<()> {
     for at in operator.others(LEADER) {
         operator.deployment.cluster.members[at].kill();
     }

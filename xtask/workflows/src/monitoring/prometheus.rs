@@ -8,13 +8,14 @@ use std::{
     time::Duration,
 };
 
+use anyhow::{Context, Result, anyhow, bail};
 use serde_json::{Value, json};
 
 use crate::{
     cluster::{Cluster, free_ports},
     go_etcd, http_client,
     process::{Process, eventually},
-    workspace::{self, Outcome},
+    workspace,
 };
 
 /// The alerts, their tests and the dashboard.
@@ -49,7 +50,7 @@ pub struct Installation {
 
 impl Installation {
     /// Unpacks Debian's packages into the target directory, so that no service starts.
-    pub fn obtain() -> Outcome<Installation> {
+    pub fn obtain() -> Result<Installation> {
         let dir = workspace::folder("monitoring")?;
         let programs = dir.join("usr/bin");
         if !["prometheus", "promtool", "jsonnet"]
@@ -64,7 +65,7 @@ impl Installation {
                     .args(["-ec", unpack])
                     .current_dir(&dir),
             )
-            .map_err(|error| format!("no Prometheus: {error} (does `apt-get update` help?)"))?;
+            .map_err(|error| anyhow!("no Prometheus: {error:#} (does `apt-get update` help?)"))?;
         }
         let module = workspace::output_of(&mut go_etcd::go(
             MIXIN_MODULE,
@@ -74,7 +75,7 @@ impl Installation {
         let mixin = Path::new(
             module["Dir"]
                 .as_str()
-                .ok_or("Go does not say where etcd's module is")?,
+                .context("Go does not say where etcd's module is")?,
         );
         let mut jsonnet = workspace::program(programs.join("jsonnet"));
         jsonnet.arg("-J").arg(mixin.join("contrib/mixin")).arg("-e");
@@ -110,7 +111,7 @@ impl Installation {
     }
 
     /// The names of all alerts.
-    pub fn alerts(&self) -> Outcome<BTreeSet<String>> {
+    pub fn alerts(&self) -> Result<BTreeSet<String>> {
         let text = workspace::read(&self.rules[0])? + &workspace::read(&self.rules[1])?;
         let names = text.lines().filter_map(|line| {
             let line = line.trim();
@@ -123,7 +124,7 @@ impl Installation {
     }
 
     /// Lets `promtool` check the rules as they are shipped, and run their tests.
-    pub fn check_rules(&self) -> Outcome {
+    pub fn check_rules(&self) -> Result<()> {
         for words in [
             ["check", "rules", "alerts.yaml"],
             ["test", "rules", "alerts-test.yaml"],
@@ -139,15 +140,15 @@ impl Installation {
     }
 
     /// Lets `promtool` check a member's text. Only etcd's own names may break its rules of style.
-    pub fn check_text(&self, member_url: &str) -> Outcome {
+    pub fn check_text(&self, member_url: &str) -> Result<()> {
         let path = workspace::folder("monitoring")?.join("metrics.txt");
         workspace::write(&path, http_client::get(&format!("{member_url}/metrics"))?)?;
-        let failed = |error| format!("cannot run promtool: {error}");
+        let failed = "cannot run promtool";
         let mut promtool = workspace::program(self.programs.join("promtool"));
         promtool
             .args(["check", "metrics"])
-            .stdin(File::open(path).map_err(failed)?);
-        let output = promtool.output().map_err(failed)?;
+            .stdin(File::open(path).context(failed)?);
+        let output = promtool.output().context(failed)?;
         let remarks =
             String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
         let is_ours = |line: &&str| {
@@ -159,15 +160,15 @@ impl Installation {
         let ours: Vec<_> = remarks.lines().filter(is_ours).collect();
         match output.status.code() {
             Some(0 | 3) if ours.is_empty() => Ok(()),
-            _ => Err(format!(
+            _ => bail!(
                 "promtool refuses our metrics, with {}: {ours:#?}",
                 output.status
-            )),
+            ),
         }
     }
 
     /// Starts a Prometheus that scrapes the members every second. Its files are beside theirs.
-    pub fn start(&self, cluster: &Cluster) -> Outcome<Prometheus> {
+    pub fn start(&self, cluster: &Cluster) -> Result<Prometheus> {
         let dir = cluster.members[0].log.with_file_name("prometheus");
         let targets: Vec<_> = cluster
             .endpoints()
@@ -195,7 +196,7 @@ impl Installation {
         eventually(START_DEADLINE, || {
             match prometheus.query("up == 1")?.len() {
                 count if count == targets.len() => Ok(()),
-                count => Err(format!("Prometheus scrapes {count} members")),
+                count => bail!("Prometheus scrapes {count} members"),
             }
         })?;
         Ok(prometheus)
@@ -210,7 +211,7 @@ pub struct Prometheus {
 
 impl Prometheus {
     /// The series that a query returns now.
-    pub fn query(&self, query: &str) -> Outcome<Vec<Value>> {
+    pub fn query(&self, query: &str) -> Result<Vec<Value>> {
         let encoded: String = query.bytes().map(|byte| format!("%{byte:02x}")).collect();
         let answer = http_client::get(&format!(
             "http://{}/api/v1/query?query={encoded}",
@@ -220,11 +221,11 @@ impl Prometheus {
         json["data"]["result"]
             .as_array()
             .cloned()
-            .ok_or(format!("{query}: {answer}"))
+            .with_context(|| format!("{query}: {answer}"))
     }
 
     /// The names of the alerts that fire.
-    pub fn firing(&self) -> Outcome<BTreeSet<String>> {
+    pub fn firing(&self) -> Result<BTreeSet<String>> {
         let series = self.query("ALERTS{alertstate=\"firing\"}")?;
         let names = series
             .iter()

@@ -2,12 +2,13 @@
 
 use std::time::Duration;
 
+use anyhow::Result;
 use tokio::time::sleep;
 
-use crate::{client::Client, workers::Workers, workspace::Outcome};
+use crate::{client::Client, workers::Workers};
 
 /// Starts clients that each put values of this size to a key of their own, with a pause after each, until they are dropped.
-pub fn start(endpoint: &str, clients: usize, bytes: usize, pause_ms: u64) -> Outcome<Workers<()>> {
+pub fn start(endpoint: &str, clients: usize, bytes: usize, pause_ms: u64) -> Result<Workers<()>> {
     let (client, mut workers) = (Client::lazy(endpoint)?, Workers::default());
     for number in 0..clients {
         let (client, value) = (client.clone(), vec![b'v'; bytes]);
@@ -22,6 +23,6 @@ pub fn start(endpoint: &str, clients: usize, bytes: usize, pause_ms: u64) -> Out
 }
 
 /// About 40 small puts a second.
-pub fn light(endpoint: &str) -> Outcome<Workers<()>> {
+pub fn light(endpoint: &str) -> Result<Workers<()>> {
     start(endpoint, 1, 100, 25)
 }

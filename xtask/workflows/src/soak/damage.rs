@@ -7,6 +7,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use anyhow::{Context, Result, anyhow, bail};
 use kvstore::pb::etcdserverpb::{AlarmRequest, MemberListRequest, alarm_request::AlarmAction};
 
 use crate::{
@@ -15,7 +16,7 @@ use crate::{
     interop::corruption::write_another_value,
     process::eventually,
     steps::{member_id, move_leader},
-    workspace::{self, Outcome},
+    workspace,
 };
 
 /// Longest time until a member is a voter with equal data again.
@@ -36,12 +37,12 @@ pub(super) enum Damage {
 
 impl Damage {
     /// Ends the member, damages its files, starts it with the same flags, and waits until it is back.
-    pub(super) fn inflict(self, cluster: &mut Cluster, at: usize) -> Outcome {
+    pub(super) fn inflict(self, cluster: &mut Cluster, at: usize) -> Result<()> {
         self.try_on(cluster, at)
-            .map_err(|error| format!("{self:?} at n{at}: {error}"))
+            .with_context(|| format!("{self:?} at n{at}"))
     }
 
-    fn try_on(self, cluster: &mut Cluster, at: usize) -> Outcome {
+    fn try_on(self, cluster: &mut Cluster, at: usize) -> Result<()> {
         let (clients, other) = (clients(&cluster.endpoints())?, (at + 1) % 3);
         let (dir, url) = (
             cluster.members[at].data_dir.clone(),
@@ -64,7 +65,7 @@ impl Damage {
             // Before its first snapshot, a member builds the database from its log.
             Damage::DeleteDatabase => {
                 eventually(HEALED_DEADLINE, || {
-                    last_file(&dir.join("member/snap"), "snap").map_err(|e| e.to_string())
+                    Ok(last_file(&dir.join("member/snap"), "snap")?)
                 })?;
             }
             Damage::ValueAtFollower | Damage::ValueAtLeader => {
@@ -87,7 +88,7 @@ impl Damage {
                 write_another_value(&database, revision).map_err(io::Error::other)
             }
         }
-        .map_err(|error| format!("cannot damage it: {error}"))?;
+        .context("cannot damage it")?;
         // A changed value shows only in a comparison of hashes.
         let check = match self {
             Damage::ValueAtFollower => Some("--feature-gates=InitialCorruptCheck=true"),
@@ -107,7 +108,7 @@ impl Damage {
         }
         let (begun, gone) = (Instant::now(), old.filter(|_| self != Damage::Kill));
         eventually(HEALED_DEADLINE, || is_whole(&clients, other, gone))
-            .map_err(|error| format!("{error}\n{}", cluster.members[at].log_tail()))?;
+            .map_err(|error| anyhow!("{error:#}\n{}", cluster.members[at].log_tail()))?;
         cluster.wait_healthy()?;
         println!(
             "{self:?} at n{at}: three voters with equal data after {:.0?}",
@@ -117,18 +118,18 @@ impl Damage {
     }
 
     /// Waits until the member ends or the alarm is on, and checks that its files are in place. Then it acts as the person.
-    fn needs_a_person(self, cluster: &mut Cluster, other: &Client, at: usize) -> Outcome {
-        let alarms = || Ok::<_, String>(block_on(other.call(AlarmRequest::default()))?.alarms);
+    fn needs_a_person(self, cluster: &mut Cluster, other: &Client, at: usize) -> Result<()> {
+        let alarms = || anyhow::Ok(block_on(other.call(AlarmRequest::default()))?.alarms);
         let member = &mut cluster.members[at];
         let sign = eventually(HEALED_DEADLINE, || match member.is_running() {
             false => Ok("ends"),
             true if !alarms()?.is_empty() => Ok("raises the alarm"),
-            true => Err(format!("it runs without an alarm\n{}", member.log_tail())),
+            true => bail!("it runs without an alarm\n{}", member.log_tail()),
         })?;
         if member.data_dir.join("member.healing").exists()
             || !member.data_dir.join("member/snap/db").exists()
         {
-            return Err("it has put a whole directory aside".into());
+            bail!("it has put a whole directory aside");
         }
         println!("{self:?} at n{at}: {sign}; a person empties its directory");
         member.kill();
@@ -148,27 +149,27 @@ impl Damage {
 }
 
 /// Checks that there are three voters with equal hashes, and that none has the id `gone`.
-fn is_whole(clients: &[Client], asked: usize, gone: Option<u64>) -> Outcome {
+fn is_whole(clients: &[Client], asked: usize, gone: Option<u64>) -> Result<()> {
     let members = block_on(clients[asked].call(MemberListRequest { linearizable: true }))?.members;
     if members.len() != 3
         || members
             .iter()
             .any(|member| member.is_learner || Some(member.id) == gone)
     {
-        return Err(format!("the members are {members:?}"));
+        bail!("the members are {members:?}");
     }
     let revisions = clients.iter().map(|client| block_on(client.revision()));
     let revision = revisions
-        .collect::<Outcome<Vec<_>>>()?
+        .collect::<Result<Vec<_>>>()?
         .into_iter()
         .min()
         .unwrap_or(0);
     let hashes = clients
         .iter()
         .map(|client| block_on(client.hash_kv(revision)));
-    match &hashes.collect::<Outcome<Vec<_>>>()?[..] {
+    match &hashes.collect::<Result<Vec<_>>>()?[..] {
         [a, b, c] if a == b && b == c => Ok(()),
-        hashes => Err(format!("the hashes at revision {revision} are {hashes:?}")),
+        hashes => bail!("the hashes at revision {revision} are {hashes:?}"),
     }
 }
 

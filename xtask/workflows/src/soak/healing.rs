@@ -2,12 +2,14 @@
 
 use std::path::Path;
 
+use anyhow::Result;
+
 use super::{Damage, HEALING, Load, add_flags};
 use crate::{
     client::{Client, block_on},
     cluster::Cluster,
     go_etcd::{COMPARED, GoEtcd},
-    workspace::{self, Outcome},
+    workspace,
 };
 
 const DAMAGES: [Damage; 7] = [
@@ -20,7 +22,7 @@ const DAMAGES: [Damage; 7] = [
     Damage::ValueAtLeader,
 ];
 
-pub(super) fn beside_each_release(server: &Path) -> Outcome {
+pub(super) fn beside_each_release(server: &Path) -> Result<()> {
     let mut others = vec![server.to_path_buf()];
     for release in ["3.5.35", COMPARED, "3.7.3"] {
         others.extend(workspace::or_skip(GoEtcd::obtain(release))?.map(|go| go.etcd));

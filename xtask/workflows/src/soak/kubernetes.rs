@@ -5,6 +5,8 @@ use std::{
     time::{Duration, Instant},
 };
 
+use anyhow::{Context, Result, bail};
+
 use super::{
     add_flags,
     space::{COMPACTING, has_logged},
@@ -16,7 +18,7 @@ use crate::{
     go_etcd::{COMPARED, GoEtcd},
     kubernetes::{ApiServer, obtain},
     process::eventually,
-    workspace::{self, Outcome},
+    workspace,
 };
 
 const DEADLINE: Duration = Duration::from_secs(120);
@@ -24,7 +26,7 @@ const DEADLINE: Duration = Duration::from_secs(120);
 const SPEED: &str = "--unsafe-upkeep-speed=30";
 const FREED_DEADLINE: Duration = Duration::from_secs(10 + 60);
 
-pub(super) fn kubernetes(server: &Path) -> Outcome {
+pub(super) fn kubernetes(server: &Path) -> Result<()> {
     let needed = obtain().and_then(|program| Ok((program, GoEtcd::obtain(COMPARED)?)));
     let Some((program, go)) = workspace::or_skip(needed)? else {
         return Ok(());
@@ -37,7 +39,7 @@ pub(super) fn kubernetes(server: &Path) -> Outcome {
 }
 
 /// Go's members raise the alarm, and Kubernetes cannot free itself. Then ours start on their directories.
-fn frees_space(cluster: &mut Cluster, server: &Path, program: &Path, dir: &Path) -> Outcome {
+fn frees_space(cluster: &mut Cluster, server: &Path, program: &Path, dir: &Path) -> Result<()> {
     let flags = [
         format!("--etcd-servers={}", cluster.endpoints().join(",")),
         "--etcd-compaction-interval=20s".into(),
@@ -45,15 +47,16 @@ fn frees_space(cluster: &mut Cluster, server: &Path, program: &Path, dir: &Path)
     let api = ApiServer::start(program, dir, &flags)?;
     let client = Client::lazy(&cluster.members[0].client_url)?;
     eventually(DEADLINE, || {
-        block_on(client.get("compact_rev_key"))?.ok_or("no compaction".into())
+        block_on(client.get("compact_rev_key"))?.context("no compaction")
     })?;
     let mut updates = (0..).map(|count| api.update(&format!("{count:03} ").repeat(50_000)));
     let refusal = updates.by_ref().take(1000).find_map(Result::err);
+    let refusal = refusal.map(|error| format!("{error:#}"));
     if !refusal
         .as_ref()
         .is_some_and(|text| text.contains("database space exceeded"))
     {
-        return Err(format!("the quota was not filled: {refusal:?}"));
+        bail!("the quota was not filled: {refusal:?}");
     }
     for member in &mut cluster.members {
         member.kill();
@@ -77,7 +80,7 @@ fn frees_space(cluster: &mut Cluster, server: &Path, program: &Path, dir: &Path)
 
 /// As with kubeadm, all ports need a certificate, probes go to the metrics URL, and the members join as learners. The flags of
 /// each name only itself and those before it.
-fn heals(server: &Path, program: &Path, dir: &Path) -> Outcome {
+fn heals(server: &Path, program: &Path, dir: &Path) -> Result<()> {
     let files = Certificates::new(dir)?;
     let [certificate, key, authority] =
         [&files.certificate, &files.key, &files.authority].map(|file| file.display());

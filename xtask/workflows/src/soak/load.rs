@@ -2,6 +2,7 @@
 
 use std::time::{Duration, Instant};
 
+use anyhow::{Context, Result, bail};
 use node_client::{Client, Lease, Watch};
 use testkit::request;
 use tokio::time::sleep;
@@ -10,7 +11,6 @@ use tokio_util::sync::CancellationToken;
 use crate::{
     client::{block_on, of_product},
     workers::Workers,
-    workspace::Outcome,
 };
 
 const WRITERS: usize = 3;
@@ -26,7 +26,7 @@ const LEASE_TTL: i64 = 30;
 pub(super) struct Load(Workers<Duration>);
 
 impl Load {
-    pub(super) fn start(endpoints: &[String]) -> Outcome<Load> {
+    pub(super) fn start(endpoints: &[String]) -> Result<Load> {
         let mut load = Workers::default();
         for writer in 0..WRITERS {
             load.spawn(write(of_product(endpoints, writer)?, writer, load.stop()));
@@ -34,17 +34,17 @@ impl Load {
         load.spawn(watch(of_product(endpoints, 0)?, load.stop()));
         // Before the first damage, which could break this call off.
         let lease = block_on(of_product(endpoints, 0)?.lease(LEASE_TTL));
-        let lease = lease.map_err(|error| format!("no lease: {error}"))?;
+        let lease = lease.context("no lease")?;
         load.spawn(hold(lease, load.stop()));
         Ok(Load(load))
     }
 
     /// The first failure so far.
-    pub(super) fn check(&mut self) -> Outcome {
+    pub(super) fn check(&mut self) -> Result<()> {
         self.0.check()
     }
 
-    pub(super) fn finish(self) -> Outcome {
+    pub(super) fn finish(self) -> Result<()> {
         let waits = block_on(self.0.finish())?;
         let longest = waits.into_iter().max().unwrap_or_default();
         println!("no write, event or lease was lost; the slowest put took {longest:.1?}");
@@ -54,7 +54,7 @@ impl Load {
 
 /// Overwrites its keys in turn. Each put returns the record before it, which must not be older than the last acknowledged
 /// one. After the stop, one more round checks the last writes.
-async fn write(client: Client, writer: usize, stop: CancellationToken) -> Outcome<Duration> {
+async fn write(client: Client, writer: usize, stop: CancellationToken) -> Result<Duration> {
     let (mut acknowledged, mut longest) = ([0; KEYS], Duration::ZERO);
     loop {
         let is_last = stop.is_cancelled();
@@ -66,10 +66,7 @@ async fn write(client: Client, writer: usize, stop: CancellationToken) -> Outcom
                 match client.call(request.clone()).await {
                     Ok(response) => break response,
                     Err(error) if begun.elapsed() > REFUSAL_MAX => {
-                        return Err(format!(
-                            "a put is refused for {REFUSAL_MAX:?}: {}",
-                            error.cause()
-                        ));
+                        bail!("a put is refused for {REFUSAL_MAX:?}: {}", error.cause());
                     }
                     Err(_) => sleep(PAUSE).await,
                 }
@@ -77,9 +74,7 @@ async fn write(client: Client, writer: usize, stop: CancellationToken) -> Outcom
             longest = longest.max(begun.elapsed());
             let before = response.prev_kv.map_or(0, |before| before.mod_revision);
             if before < *acknowledged {
-                return Err(format!(
-                    "the put of revision {acknowledged} is lost: its key is at {before}"
-                ));
+                bail!("the put of revision {acknowledged} is lost: its key is at {before}");
             }
             *acknowledged = response.header.unwrap_or_default().revision;
             sleep(PAUSE).await;
@@ -91,35 +86,35 @@ async fn write(client: Client, writer: usize, stop: CancellationToken) -> Outcom
 }
 
 /// Watches all keys. No revision may be missing.
-async fn watch(client: Client, stop: CancellationToken) -> Outcome<Duration> {
+async fn watch(client: Client, stop: CancellationToken) -> Result<Duration> {
     let (key, range_end) = node_client::keys::prefix(b"");
     let request = request::watch(key, range_end, 0);
     let (mut watch, mut last) = (Watch::new(&client, request), None);
     while let Some(response) = stop.run_until_cancelled(watch.next()).await {
         let events = match response {
             Ok(response) if response.canceled => {
-                return Err(format!("a watch has ended: {response:?}"));
+                bail!("a watch has ended: {response:?}");
             }
             Ok(response) => response.events,
             Err(error) if error.is_transient() => continue,
-            Err(error) => return Err(format!("a watch has failed: {error}")),
+            Err(error) => bail!("a watch has failed: {error}"),
         };
         for revision in events
             .into_iter()
             .filter_map(|event| Some(event.kv?.mod_revision))
         {
             if let Some(last) = last.replace(revision).filter(|last| revision != last + 1) {
-                return Err(format!("a watcher got revision {revision} after {last}"));
+                bail!("a watcher got revision {revision} after {last}");
             }
         }
     }
     last.map(|_| Duration::ZERO)
-        .ok_or("a watcher got no event".into())
+        .context("a watcher got no event")
 }
 
-async fn hold(lease: Lease, stop: CancellationToken) -> Outcome<Duration> {
+async fn hold(lease: Lease, stop: CancellationToken) -> Result<Duration> {
     match stop.run_until_cancelled(lease.ended()).await {
-        Some(()) => Err("a lease that was renewed has ended".into()),
+        Some(()) => bail!("a lease that was renewed has ended"),
         None => Ok(Duration::ZERO),
     }
 }

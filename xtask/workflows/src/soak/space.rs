@@ -6,6 +6,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use anyhow::{Result, bail, ensure};
 use kvstore::pb::etcdserverpb::{AlarmRequest, CompactionRequest, StatusRequest};
 use testkit::request;
 
@@ -16,7 +17,7 @@ use crate::{
     go_etcd::{COMPARED, GoEtcd},
     process::eventually,
     steps::{equal_hashes, member_id, move_leader, settled},
-    workspace::{self, Outcome, ensure},
+    workspace,
 };
 
 const QUOTA_BYTES: usize = 256 << 20;
@@ -35,22 +36,24 @@ const NAMED_DEADLINE: Duration = Duration::from_secs(60 + 30);
 pub(super) const COMPACTING: &str = "compacting to stay below the quota";
 const NO_SPACE: &str = "database space exceeded";
 
-pub(super) fn space(server: &Path) -> Outcome {
+pub(super) fn space(server: &Path) -> Result<()> {
     let go = workspace::or_skip(GoEtcd::obtain(COMPARED))?;
-    let run =
-        |name: &str, other: &Path, flags: &[&str], scenario: &dyn Fn(&mut Cluster) -> Outcome| {
-            println!("== {name}, beside two of {}", other.display());
-            let mut cluster = Cluster::new(&[server, other, other], FLAGS)?;
-            let members = cluster.members.iter_mut();
-            for member in members.filter(|member| member.program == server) {
-                add_flags(member, flags);
-            }
-            cluster.run(|cluster| {
-                move_leader(cluster, 1)?;
-                scenario(cluster)?;
-                hand_over(cluster, go.as_ref())
-            })
-        };
+    let run = |name: &str,
+               other: &Path,
+               flags: &[&str],
+               scenario: &dyn Fn(&mut Cluster) -> Result<()>| {
+        println!("== {name}, beside two of {}", other.display());
+        let mut cluster = Cluster::new(&[server, other, other], FLAGS)?;
+        let members = cluster.members.iter_mut();
+        for member in members.filter(|member| member.program == server) {
+            add_flags(member, flags);
+        }
+        cluster.run(|cluster| {
+            move_leader(cluster, 1)?;
+            scenario(cluster)?;
+            hand_over(cluster, go.as_ref())
+        })
+    };
     run("a deletion", server, &[], &shrinks_beside_puts)?;
     for other in [Some(server), go.as_ref().map(|go| &*go.etcd)]
         .into_iter()
@@ -63,7 +66,7 @@ pub(super) fn space(server: &Path) -> Outcome {
 }
 
 /// Checks that all have equal data, also when Go's server runs on the directory of the first member.
-fn hand_over(cluster: &mut Cluster, go: Option<&GoEtcd>) -> Outcome {
+fn hand_over(cluster: &mut Cluster, go: Option<&GoEtcd>) -> Result<()> {
     if let Some(go) = go {
         let first = &mut cluster.members[0];
         first.terminate()?;
@@ -81,14 +84,17 @@ fn is_beside_go(cluster: &Cluster) -> bool {
     cluster.members[0].program != cluster.members[1].program
 }
 
-pub(super) fn has_logged(member: &Member, text: &str) -> Outcome {
-    ensure(workspace::read(&member.log)?.contains(text), || {
-        format!("{} has not logged {text:?}", member.name)
-    })
+pub(super) fn has_logged(member: &Member, text: &str) -> Result<()> {
+    ensure!(
+        workspace::read(&member.log)?.contains(text),
+        "{} has not logged {text:?}",
+        member.name
+    );
+    Ok(())
 }
 
 /// Beside Go, kills our member as soon as it has logged this step, and starts it again.
-fn kill_at(cluster: &mut Cluster, step: &str) -> Outcome {
+fn kill_at(cluster: &mut Cluster, step: &str) -> Result<()> {
     if !is_beside_go(cluster) {
         return Ok(());
     }
@@ -98,7 +104,7 @@ fn kill_at(cluster: &mut Cluster, step: &str) -> Outcome {
 }
 
 /// Overwrites 10 MB until 20 times the quota is written. No put may be refused.
-fn history(cluster: &mut Cluster) -> Outcome {
+fn history(cluster: &mut Cluster) -> Result<()> {
     let (client, value) = (
         Client::lazy(&cluster.members[1].client_url)?,
         vec![b'v'; VALUE_BYTES],
@@ -121,7 +127,7 @@ fn history(cluster: &mut Cluster) -> Outcome {
 }
 
 /// Deletes the keys from this one to the end of its folder, and compacts.
-fn free(client: &Client, key: &'static str) -> Outcome {
+fn free(client: &Client, key: &'static str) -> Result<()> {
     let deletion = request::delete(key, "/reports0");
     block_on(client.call(deletion))?;
     let (revision, physical) = (block_on(client.revision())?, false);
@@ -129,21 +135,22 @@ fn free(client: &Client, key: &'static str) -> Outcome {
 }
 
 /// Live data fills the quota. After its deletion, our alarms end. Those of Go's members need a person.
-fn live_data(cluster: &mut Cluster) -> Outcome {
+fn live_data(cluster: &mut Cluster) -> Result<()> {
     let (clients, value) = (clients(&cluster.endpoints())?, vec![b'v'; VALUE_BYTES]);
     let refused =
         (0..).find_map(|key| block_on(clients[0].put(format!("/reports/{key}"), &value)).err());
+    let refused = refused.map(|error| format!("{error:#}"));
     if !refused
         .as_ref()
         .is_some_and(|error| error.contains(NO_SPACE))
     {
-        return Err(format!("the quota was not filled: {refused:?}"));
+        bail!("the quota was not filled: {refused:?}");
     }
     eventually(FREED_DEADLINE, || {
         has_logged(&cluster.members[0], r#""largest":"/reports/ "#)
     })?;
     if block_on(clients[0].put("key", "")).is_ok() {
-        return Err("the alarm has ended although the quota is full".into());
+        bail!("the alarm has ended although the quota is full");
     }
     let begun = Instant::now();
     free(&clients[0], "/reports/")?;
@@ -153,7 +160,7 @@ fn live_data(cluster: &mut Cluster) -> Outcome {
         let alarmed = eventually(FREED_DEADLINE, || {
             let alarms = block_on(clients[0].call(AlarmRequest::default()))?.alarms;
             match alarms.iter().any(|alarm| Some(alarm.member_id) == own) {
-                true => Err("our alarm stays".into()),
+                true => bail!("our alarm stays"),
                 false => Ok(alarms.len()),
             }
         })?;
@@ -181,21 +188,21 @@ fn live_data(cluster: &mut Cluster) -> Outcome {
 }
 
 /// Nine tenths of a file near the quota are deleted. All members shrink at once, beside steady puts.
-fn shrinks_beside_puts(cluster: &mut Cluster) -> Outcome {
+fn shrinks_beside_puts(cluster: &mut Cluster) -> Result<()> {
     let (clients, value) = (clients(&cluster.endpoints())?, vec![b'v'; VALUE_BYTES]);
     // The keys that stay are spread over the file.
     for key in 0..2200 {
         block_on(clients[1].put(format!("/reports/{}/{key}", key % 10), &value))?;
     }
     settled(&clients)?;
-    let terms = || -> Outcome<u64> { Ok(block_on(clients[1].call(StatusRequest {}))?.raft_term) };
+    let terms = || -> Result<u64> { Ok(block_on(clients[1].call(StatusRequest {}))?.raft_term) };
     let (term, begun) = (terms()?, Instant::now());
     let before = slow_put(&clients[1], || Ok(begun.elapsed() > Duration::from_secs(5)))?;
     free(&clients[1], "/reports/1")?;
     let begun = Instant::now();
     let during = slow_put(&clients[1], || {
         if begun.elapsed() > FREED_DEADLINE {
-            return Err("the files do not shrink to 1.3 times their use".into());
+            bail!("the files do not shrink to 1.3 times their use");
         }
         clients.iter().try_fold(true, |are_small, client| {
             let status = block_on(client.call(StatusRequest {}))?;
@@ -207,11 +214,12 @@ fn shrinks_beside_puts(cluster: &mut Cluster) -> Outcome {
         "all files are small after {:.1?}; 99 % of the puts took {during:.1?} meanwhile, and {before:.1?} before",
         begun.elapsed()
     );
-    ensure(terms()? == term, || "there was an election".into())
+    ensure!(terms()? == term, "there was an election");
+    Ok(())
 }
 
 /// Puts until `is_done` says so. Returns the time that 99 % of the puts have needed at most.
-fn slow_put(client: &Client, mut is_done: impl FnMut() -> Outcome<bool>) -> Outcome<Duration> {
+fn slow_put(client: &Client, mut is_done: impl FnMut() -> Result<bool>) -> Result<Duration> {
     let mut times = Vec::new();
     while times.is_empty() || !is_done()? {
         for _ in 0..20 {

@@ -5,16 +5,15 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use crate::{
-    go_etcd::go,
-    workspace::{self, Outcome},
-};
+use anyhow::{Result, bail};
+
+use crate::{go_etcd::go, workspace};
 
 /// The Go module of the server.
 const SERVER: &str = "go.etcd.io/etcd/server/v3";
 
 /// Builds the server of a release with its failpoints. The first build takes about a minute.
-pub fn server(release: &str) -> Outcome<PathBuf> {
+pub fn server(release: &str) -> Result<PathBuf> {
     let dir = workspace::folder(&format!("go-etcd/{release}-failpoints"))?;
     let program = dir.join("etcd");
     if program.is_file() {
@@ -51,9 +50,9 @@ pub fn server(release: &str) -> Outcome<PathBuf> {
     Ok(program)
 }
 
-fn copy_file(from: &Path, to: &Path) -> Outcome {
+fn copy_file(from: &Path, to: &Path) -> Result<()> {
     match fs::copy(from, to) {
         Ok(_) => Ok(()),
-        Err(error) => Err(format!("cannot copy {}: {error}", from.display())),
+        Err(error) => bail!("cannot copy {}: {error}", from.display()),
     }
 }

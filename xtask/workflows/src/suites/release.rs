@@ -7,11 +7,9 @@ use std::{
     time::Duration,
 };
 
-use crate::{
-    go_etcd,
-    process::Process,
-    workspace::{self, Outcome},
-};
+use anyhow::{Context, Result};
+
+use crate::{go_etcd, process::Process, workspace};
 
 /// The folder in which the suite `robustness` keeps the data of failed tests.
 pub const FAILED: &str = "failed";
@@ -44,22 +42,22 @@ pub struct Release {
 
 impl Release {
     /// Uses a folder below `target/suites`.
-    pub fn new(version: &'static str, folder: &str) -> Outcome<Release> {
+    pub fn new(version: &'static str, folder: &str) -> Result<Release> {
         let dir = workspace::folder(&format!("suites/{folder}"))?;
         workspace::create_dir(&dir.join("bin"))?;
         Ok(Release { version, dir })
     }
 
     /// Puts a program into the folder where the tests look for it.
-    pub fn link(&self, name: &str, program: &Path) -> Outcome {
+    pub fn link(&self, name: &str, program: &Path) -> Result<()> {
         let link = self.dir.join("bin").join(name);
         // There is none before the first run.
         let _ = fs::remove_file(&link);
-        symlink(program, &link).map_err(|error| format!("cannot link {}: {error}", link.display()))
+        symlink(program, &link).with_context(|| format!("cannot link {}", link.display()))
     }
 
     /// Builds the test program of a suite.
-    pub fn build(&self, suite: &str) -> Outcome<PathBuf> {
+    pub fn build(&self, suite: &str) -> Result<PathBuf> {
         let module = format!("etcd-{}", self.version);
         let (package, _) = go_etcd::suite_package(suite);
         println!("== {suite}, etcd {}", self.version);
@@ -80,7 +78,7 @@ impl Release {
         name: &str,
         pattern: &str,
         deadline: Duration,
-    ) -> Outcome<String> {
+    ) -> Result<String> {
         let dir = self.dir.join(name);
         let log = self.dir.join(format!("{name}.log"));
         // A socket's path must be short, and the target directory may be deep.

@@ -11,9 +11,10 @@ use std::{
     path::Path,
 };
 
+use anyhow::{Context, Result, anyhow, bail, ensure};
 use serde_json::{Deserializer, Value};
 
-use crate::workspace::{self, Outcome, ensure};
+use crate::workspace;
 
 /// All changes of each key, by revision: the new value, or `None` if the key was deleted.
 #[derive(Default)]
@@ -23,7 +24,7 @@ struct Changes(BTreeMap<String, BTreeMap<i64, Option<Value>>>);
 type Found<'a> = (&'a Value, i64, i64);
 
 /// Returns the first contradiction in the files of a test as an error.
-pub fn check(folder: &Path) -> Outcome {
+pub fn check(folder: &Path) -> Result<()> {
     let changes = Changes::read(&records(folder, "watch.json")?)?;
     let mut requests = records(folder, "operations.json")?;
     requests.retain(|request| {
@@ -46,21 +47,21 @@ pub fn check(folder: &Path) -> Outcome {
         let before = earlier.checked_sub(1).map_or(0, |last| answered[last].1);
         changes
             .explain(request, before)
-            .map_err(|why| format!("{why}: {request}"))?;
+            .map_err(|why| anyhow!("{why:#}: {request}"))?;
     }
     Ok(())
 }
 
 /// The records in the files with this name, of all clients.
-fn records(folder: &Path, name: &str) -> Outcome<Vec<Value>> {
-    let unreadable = |error| format!("cannot read {}: {error}", folder.display());
+fn records(folder: &Path, name: &str) -> Result<Vec<Value>> {
+    let unreadable = || format!("cannot read {}", folder.display());
     let mut records = Vec::new();
-    for client in fs::read_dir(folder).map_err(unreadable)? {
-        let file = client.map_err(unreadable)?.path().join(name);
+    for client in fs::read_dir(folder).with_context(unreadable)? {
+        let file = client.with_context(unreadable)?.path().join(name);
         if file.is_file() {
             let text = workspace::read(&file)?;
             for record in Deserializer::from_str(&text).into_iter() {
-                records.push(record.map_err(|error| format!("{}: {error}", file.display()))?);
+                records.push(record.with_context(|| file.display().to_string())?);
             }
         }
     }
@@ -85,7 +86,7 @@ fn revision(request: &Value) -> i64 {
 
 impl Changes {
     /// Collects the events of all watchers, which must agree.
-    fn read(watches: &[Value]) -> Outcome<Changes> {
+    fn read(watches: &[Value]) -> Result<Changes> {
         let mut changes = Changes::default();
         let responses = watches.iter().flat_map(|watch| list(&watch["Responses"]));
         for event in responses.flat_map(|response| list(&response["Events"])) {
@@ -95,7 +96,7 @@ impl Changes {
                 .entry(number(&event["Revision"]))
                 .or_insert_with(|| value.clone());
             if *known != value {
-                return Err(format!("watchers have seen {known:?} and {event}"));
+                bail!("watchers have seen {known:?} and {event}");
             }
         }
         Ok(changes)
@@ -115,13 +116,13 @@ impl Changes {
     }
 
     /// Checks an answer. `before` is the highest revision that any client knew when the request was sent.
-    fn explain(&self, request: &Value, before: i64) -> Outcome {
+    fn explain(&self, request: &Value, before: i64) -> Result<()> {
         let (input, output, now) = (&request["Input"], &request["Output"], revision(request));
         match text(&input["Type"]) {
             "range" => {
                 let wanted = number(&input["Range"]["Revision"]);
                 if wanted == 0 && now < before {
-                    return Err(format!("an old read: revision {before} was known"));
+                    bail!("an old read: revision {before} was known");
                 }
                 let at = if wanted == 0 { now } else { wanted };
                 self.explain_range(&input["Range"], &output["Range"], at)
@@ -131,7 +132,7 @@ impl Changes {
         }
     }
 
-    fn explain_txn(&self, txn: &Value, answer: &Value, now: i64, before: i64) -> Outcome {
+    fn explain_txn(&self, txn: &Value, answer: &Value, now: i64, before: i64) -> Result<()> {
         let has_failed = answer["Failure"] == true;
         let branch = match has_failed {
             true => &txn["OperationsOnFailure"],
@@ -142,7 +143,7 @@ impl Changes {
             step["Type"] == "put-operation" || number(&result["Deleted"]) > 0
         });
         if now < before + i64::from(writes) {
-            return Err(format!("revision {before} was known"));
+            bail!("revision {before} was known");
         }
         let earlier = now - i64::from(writes);
         let holds = list(&txn["Conditions"]).iter().all(|condition| {
@@ -154,20 +155,20 @@ impl Changes {
             }
         });
         if holds == has_failed {
-            return Err(format!("its conditions hold: {holds}"));
+            bail!("its conditions hold: {holds}");
         }
         for (step, result) in steps() {
             match text(&step["Type"]) {
                 // A read after a write of the same transaction would see that write.
                 "range-operation" if !writes => self.explain_range(&step["Range"], result, now)?,
                 "put-operation" if !self.has_changed(&step["Put"], now) => {
-                    return Err("no watcher has seen its put".into());
+                    bail!("no watcher has seen its put");
                 }
                 "delete-operation"
                     if number(&result["Deleted"]) > 0
                         && !self.has_changed(&step["Delete"], now) =>
                 {
-                    return Err("no watcher has seen its deletion".into());
+                    bail!("no watcher has seen its deletion");
                 }
                 _ => {}
             }
@@ -175,7 +176,7 @@ impl Changes {
         Ok(())
     }
 
-    fn explain_range(&self, range: &Value, answer: &Value, at: i64) -> Outcome {
+    fn explain_range(&self, range: &Value, answer: &Value, at: i64) -> Result<()> {
         let (start, end) = (text(&range["Start"]), text(&range["End"]));
         let end = match end {
             "" => Included(start),
@@ -197,9 +198,11 @@ impl Changes {
         };
         let is_equal = range["KeysOnly"] == true || found.starts_with(&answered);
         let is_counted = number(&answer["Count"]) == found.len() as i64;
-        ensure(is_complete && is_equal && is_counted, || {
-            format!("at revision {at} there was {found:?}")
-        })
+        ensure!(
+            is_complete && is_equal && is_counted,
+            "at revision {at} there was {found:?}"
+        );
+        Ok(())
     }
 }
 
@@ -231,7 +234,7 @@ mod tests {
         request(call, revision, range, json!({"KVs": [kv], "Count": 1}))
     }
 
-    fn checked(requests: &[Value]) -> Outcome {
+    fn checked(requests: &[Value]) -> Result<()> {
         let folder = tempfile::tempdir().unwrap();
         let client = folder.path().join("client-1");
         fs::create_dir(&client).unwrap();
@@ -251,7 +254,7 @@ mod tests {
             put(4, 3, 30),
             read(6, 3, 30, 3),
         ];
-        assert_eq!(checked(&history), Ok(()));
+        checked(&history).unwrap();
         for (wrong, why) in [
             (read(8, 2, 20, 2), "revision 3 was known"),
             (read(8, 3, 20, 2), "there was"),
@@ -260,7 +263,7 @@ mod tests {
         ] {
             let mut history = history.to_vec();
             history.push(wrong);
-            let error = checked(&history).unwrap_err();
+            let error = format!("{:#}", checked(&history).unwrap_err());
             assert!(error.contains(why), "{error}");
         }
         let condition = json!({"Key": "a", "ExpectedRevision": 2});
@@ -268,7 +271,12 @@ mod tests {
             let txn = json!({"Txn": {"Conditions": [condition]}});
             request(8, 3, txn, json!({"Failure": failed}))
         };
-        assert_eq!(checked(&[txn(true)]), Ok(()));
-        assert!(checked(&[txn(false)]).unwrap_err().contains("conditions"));
+        checked(&[txn(true)]).unwrap();
+        assert!(
+            checked(&[txn(false)])
+                .unwrap_err()
+                .to_string()
+                .contains("conditions")
+        );
     }
 }

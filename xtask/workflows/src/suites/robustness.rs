@@ -11,6 +11,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use anyhow::{Context, Result, bail};
 use xtask::conclusion::Conclusion;
 
 use super::{
@@ -18,10 +19,7 @@ use super::{
     release::{FAILED, Release, reason},
     replay,
 };
-use crate::{
-    go_etcd::GoEtcd,
-    workspace::{self, Outcome},
-};
+use crate::{go_etcd::GoEtcd, workspace};
 
 /// The tests, which run one after the other.
 const TESTS: [&str; 2] = ["TestRobustnessExploratory", "TestRobustnessRegression"];
@@ -82,7 +80,7 @@ pub fn robustness(
     filter: Option<String>,
     rounds: Option<usize>,
     with_go: bool,
-) -> Outcome {
+) -> Result<()> {
     let tests = Release::new(release, &format!("{release}-robustness"))?;
     let server = match with_go {
         true => gofail::server(release)?,
@@ -90,7 +88,7 @@ pub fn robustness(
     };
     // A later build must not replace the server between two rounds.
     let copy = tests.dir.join("server");
-    fs::copy(server, &copy).map_err(|error| format!("cannot copy the server: {error}"))?;
+    fs::copy(server, &copy).context("cannot copy the server")?;
     tests.link("etcd", &copy)?;
     tests.link("etcd-last-release", &gofail::server(before)?)?;
     tests.link("etcdctl", &GoEtcd::obtain(release)?.etcdctl)?;
@@ -116,7 +114,7 @@ pub fn robustness(
                     }
                     all.extend(scenarios);
                 }
-                Err(why) => all.push(Scenario::lost(test, why)),
+                Err(why) => all.push(Scenario::lost(test, format!("{why:#}"))),
             }
         }
         let these = &all[first..];
@@ -147,16 +145,16 @@ pub fn robustness(
         count(&all, ScenarioResult::Failed),
     );
     match conclusion(&all) {
-        _ if all.is_empty() => Err("no scenario has such a name".into()),
+        _ if all.is_empty() => bail!("no scenario has such a name"),
         Conclusion::Passed => {
             println!("passed: {passed} of {} scenarios were decided", all.len());
             Ok(())
         }
         Conclusion::NotTried => workspace::skip("no scenario was decided".into()),
-        Conclusion::Failed => Err(format!(
+        Conclusion::Failed => bail!(
             "{failed} scenarios failed; their output and data are in {}",
             tests.dir.display()
-        )),
+        ),
     }
 }
 
@@ -173,7 +171,7 @@ fn conclusion(all: &[Scenario]) -> Conclusion {
 }
 
 /// Builds our server with failpoints. The debug build has all features anyway.
-fn build_server() -> Outcome<PathBuf> {
+fn build_server() -> Result<PathBuf> {
     if workspace::uses_test_builds() {
         return workspace::build_server();
     }
@@ -231,7 +229,9 @@ impl Scenario {
         match last.map(|folder| replay::check(&folder)) {
             None => {}
             Some(Ok(())) => self.why += "; the revisions explain all answers",
-            Some(Err(why)) => (self.verdict, self.why) = (ScenarioResult::Failed, reason(&why)),
+            Some(Err(why)) => {
+                (self.verdict, self.why) = (ScenarioResult::Failed, reason(&format!("{why:#}")))
+            }
         }
     }
 }

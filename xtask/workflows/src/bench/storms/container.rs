@@ -7,27 +7,26 @@ use std::{
     sync::atomic::{AtomicU32, Ordering},
 };
 
-use crate::workspace::{self, Outcome};
+use anyhow::{Context, Result, bail};
+
+use crate::workspace;
 
 /// A cgroup. Dropping it removes it, if its processes have ended.
 pub struct Container(PathBuf);
 
 impl Container {
     /// Creates a cgroup whose processes may use this much memory, and no swap.
-    pub fn new(bytes: u64) -> Outcome<Container> {
+    pub fn new(bytes: u64) -> Result<Container> {
         static CREATED: AtomicU32 = AtomicU32::new(0);
         let own = workspace::read(Path::new("/proc/self/cgroup"))?;
-        let (own, [limit, swap]) = own_group(&own).ok_or("this process is in no cgroup")?;
+        let (own, [limit, swap]) = own_group(&own).context("this process is in no cgroup")?;
         let number = CREATED.fetch_add(1, Ordering::Relaxed);
         let dir = own.join(format!("storm-{}-{number}", process::id()));
         fs::create_dir(&dir)
-            .map_err(|error| format!("cannot create the cgroup {}: {error}", dir.display()))?;
+            .with_context(|| format!("cannot create the cgroup {}", dir.display()))?;
         let container = Container(dir);
         if !container.0.join(limit).exists() {
-            return Err(format!(
-                "the cgroups below {} cannot limit memory",
-                own.display()
-            ));
+            bail!("the cgroups below {} cannot limit memory", own.display());
         }
         workspace::write(&container.0.join(limit), bytes.to_string())?;
         // A kernel without swap lacks the file.

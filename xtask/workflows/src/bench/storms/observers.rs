@@ -5,6 +5,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use anyhow::{Context, Result, bail, ensure};
 use futures_util::stream;
 use kvstore::pb::etcdserverpb::LeaseKeepAliveRequest;
 use testkit::request;
@@ -16,7 +17,6 @@ use crate::{
     client::{Client, block_on},
     cluster::Cluster,
     http_client,
-    workspace::{Outcome, ensure},
 };
 
 /// The quiet client's lease, the timeout of its calls, and its pause after each.
@@ -54,7 +54,7 @@ pub struct Observers {
 
 impl Observers {
     /// Starts the probes of all members, and the quiet client at `url`.
-    pub fn start(cluster: &Cluster, url: &str) -> Outcome<Observers> {
+    pub fn start(cluster: &Cluster, url: &str) -> Result<Observers> {
         let client = Client::lazy(url)?;
         let grant = request::grant_lease(0, LEASE_SECONDS);
         let lease = block_on(client.call(grant))?.id;
@@ -79,20 +79,20 @@ impl Observers {
     }
 
     /// Waits for the calls that have begun.
-    pub fn finish(self) -> Outcome<Observed> {
+    pub fn finish(self) -> Result<Observed> {
         drop(self.stop);
         let joined = |probes: Vec<JoinHandle<Calls>>| {
             let mut all = Calls::default();
             for probe in probes {
-                let calls = probe.join().map_err(|_| "a probe has panicked")?;
+                let calls = probe.join().ok().context("a probe has panicked")?;
                 all.times.extend(calls.times);
                 all.errors += calls.errors;
                 all.last_error = all.last_error.max(calls.last_error);
             }
-            Ok::<_, String>(all)
+            anyhow::Ok(all)
         };
         Ok(Observed {
-            quiet: block_on(self.quiet).map_err(|error| error.to_string())?,
+            quiet: block_on(self.quiet)?,
             peer_port: joined(self.peer_ports)?,
             livez: joined(self.livez)?,
         })
@@ -105,11 +105,11 @@ impl Calls {
         percentile(&mut self.times.clone(), part) / 1e3
     }
 
-    fn record(&mut self, begun: Instant, answer: Outcome) {
+    fn record(&mut self, begun: Instant, answer: Result<()>) {
         self.times.push(begun.elapsed());
         if let Err(error) = answer {
             self.errors += 1;
-            self.last_error = error;
+            self.last_error = format!("{error:#}");
         }
     }
 }
@@ -121,7 +121,8 @@ fn probe(url: String, expected: &'static str, stop: CancellationToken) -> JoinHa
         while !stop.is_cancelled() {
             let begun = Instant::now();
             let answer = http_client::get(&url).and_then(|text| {
-                ensure(text.contains(expected), || format!("{url} says {text:?}"))
+                ensure!(text.contains(expected), "{url} says {text:?}");
+                Ok(())
             });
             calls.record(begun, answer);
             thread::sleep(PROBE_PAUSE);
@@ -146,25 +147,18 @@ async fn call_quietly(client: Client, lease: i64, stop: CancellationToken) -> Ca
         };
         let begun = Instant::now();
         let answer = time::timeout(QUIET_DEADLINE, call).await;
-        calls.record(
-            begun,
-            answer.unwrap_or_else(|_| Err("no answer in time".into())),
-        );
+        calls.record(begun, answer.unwrap_or_else(|_| bail!("no answer in time")));
         time::sleep(QUIET_PAUSE).await;
     }
     calls
 }
 
-async fn renew(client: &Client, id: i64) -> Outcome {
+async fn renew(client: &Client, id: i64) -> Result<()> {
     let mut answers = client
         .stream(stream::iter([LeaseKeepAliveRequest { id }]))
         .await?;
-    match answers
-        .message()
-        .await
-        .map_err(|status| status.to_string())?
-    {
+    match answers.message().await? {
         Some(answer) if answer.ttl > 0 => Ok(()),
-        _ => Err("the lease has expired".into()),
+        _ => bail!("the lease has expired"),
     }
 }

@@ -6,6 +6,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use anyhow::{Context, Result};
 use serde_json::json;
 use testkit::request;
 use tokio::{task::JoinSet, time::timeout};
@@ -26,7 +27,7 @@ use crate::{
     cluster::free_ports,
     process::{Process, eventually},
     workers::spread,
-    workspace::{self, Outcome},
+    workspace,
 };
 
 /// Length of a round.
@@ -75,7 +76,7 @@ pub const CASES: &[Case] = &[
 ];
 
 /// Puts one key after the other, and waits for the answer and the event of each.
-fn put_to_event(server: &Server<'_>, key: &str) -> Outcome<Measured> {
+fn put_to_event(server: &Server<'_>, key: &str) -> Result<Measured> {
     let load = json!({
         "load": "put_to_event",
         "url": server.endpoint,
@@ -87,7 +88,7 @@ fn put_to_event(server: &Server<'_>, key: &str) -> Outcome<Measured> {
     server.run(&load)
 }
 
-fn latency(server: &Server<'_>) -> Outcome<Vec<Figure>> {
+fn latency(server: &Server<'_>) -> Result<Vec<Figure>> {
     let measured = put_to_event(server, "latency")?;
     Ok(vec![
         Cost.of("p50, µs", measured.figure("/event_us/p50")?),
@@ -97,7 +98,7 @@ fn latency(server: &Server<'_>) -> Outcome<Vec<Figure>> {
 }
 
 /// Puts one key that many watch, all at this URL.
-fn fan_out_at(server: &Server<'_>, url: &str) -> Outcome<Measured> {
+fn fan_out_at(server: &Server<'_>, url: &str) -> Result<Measured> {
     let load = json!({
         "load": "fan_out",
         "url": url,
@@ -112,7 +113,7 @@ fn fan_out_at(server: &Server<'_>, url: &str) -> Outcome<Measured> {
     server.run(&load)
 }
 
-fn fan_out(server: &Server<'_>) -> Outcome<Vec<Figure>> {
+fn fan_out(server: &Server<'_>) -> Result<Vec<Figure>> {
     let measured = fan_out_at(server, &server.endpoint)?;
     let events = measured.figure("/events")?;
     Ok(vec![
@@ -125,7 +126,7 @@ fn fan_out(server: &Server<'_>) -> Outcome<Vec<Figure>> {
 }
 
 /// The proxy is the same program as the members.
-fn through_proxy(server: &Server<'_>) -> Outcome<Vec<Figure>> {
+fn through_proxy(server: &Server<'_>) -> Result<Vec<Figure>> {
     let dir = crate::tempdir()?;
     let address = format!("127.0.0.1:{}", free_ports(1)?[0]);
     let mut proxy = workspace::program(&server.members[0].program);
@@ -143,7 +144,7 @@ fn through_proxy(server: &Server<'_>) -> Outcome<Vec<Figure>> {
 }
 
 /// Puts per second by several clients.
-fn puts_per_second(server: &Server<'_>) -> Outcome<f64> {
+fn puts_per_second(server: &Server<'_>) -> Result<f64> {
     let load = json!({
         "load": "calls",
         "operation": "put",
@@ -159,7 +160,7 @@ fn puts_per_second(server: &Server<'_>) -> Outcome<f64> {
 }
 
 /// A late watcher reads the history. The first round writes it.
-async fn history(server: &Server<'_>) -> Outcome<Vec<Figure>> {
+async fn history(server: &Server<'_>) -> Result<Vec<Figure>> {
     let client = Client::lazy(&server.endpoint)?;
     let marked = client.get("history-begins-at").await?;
     let first = match marked.and_then(|revision| String::from_utf8(revision).ok()?.parse().ok()) {
@@ -174,11 +175,11 @@ async fn history(server: &Server<'_>) -> Outcome<Vec<Figure>> {
         while events < HISTORY as u64 {
             events += stream.next().await?.events;
         }
-        Ok::<_, String>(())
+        anyhow::Ok(())
     };
     timeout(HISTORY_DEADLINE, read)
         .await
-        .map_err(|_| format!("the history did not arrive within {HISTORY_DEADLINE:?}"))??;
+        .with_context(|| format!("the history did not arrive within {HISTORY_DEADLINE:?}"))??;
     Ok(vec![Rate.of(
         "events per second",
         HISTORY as f64 / begun.elapsed().as_secs_f64(),
@@ -186,7 +187,7 @@ async fn history(server: &Server<'_>) -> Outcome<Vec<Figure>> {
 }
 
 /// Writes the history, one revision for each key, and returns its first revision.
-async fn fill(server: &Server<'_>) -> Outcome<i64> {
+async fn fill(server: &Server<'_>) -> Result<i64> {
     const CLIENTS: usize = 64;
     let client = Client::lazy(&server.endpoint)?;
     let first = client.put("history-begins", "").await? + 1;
@@ -200,7 +201,7 @@ async fn fill(server: &Server<'_>) -> Outcome<i64> {
 }
 
 /// Latency of events for one of many readers, with and without a reader that has stopped.
-async fn stopped_reader(server: &Server<'_>) -> Outcome<Vec<Figure>> {
+async fn stopped_reader(server: &Server<'_>) -> Result<Vec<Figure>> {
     const KEY: &str = "stopped";
     let (events, mut readers) = (Arc::new(AtomicU64::new(0)), JoinSet::new());
     let client = Client::lazy(&server.endpoint)?;
@@ -222,9 +223,9 @@ async fn stopped_reader(server: &Server<'_>) -> Outcome<Vec<Figure>> {
     ])
 }
 
-async fn idle(server: &Server<'_>) -> Outcome<Vec<Figure>> {
+async fn idle(server: &Server<'_>) -> Result<Vec<Figure>> {
     let several =
-        || -> Outcome<Vec<f64>> { (0..IDLE_ROUNDS).map(|_| puts_per_second(server)).collect() };
+        || -> Result<Vec<f64>> { (0..IDLE_ROUNDS).map(|_| puts_per_second(server)).collect() };
     let mut without = several()?;
     let before = resident_bytes(server.members[0])?;
     let mut streams = Vec::new();

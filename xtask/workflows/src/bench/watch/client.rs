@@ -8,6 +8,7 @@ use std::{
     time::Duration,
 };
 
+use anyhow::{Context, Result, bail};
 use bytes::Buf;
 use kvstore::pb::etcdserverpb::{WatchCreateRequest, WatchRequest};
 use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, skip_field};
@@ -16,7 +17,7 @@ use tokio::{sync::mpsc, task::JoinSet, time::timeout};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Status, Streaming};
 
-use crate::{bench::reading::Reading, client::Client, workspace::Outcome};
+use crate::{bench::reading::Reading, client::Client};
 
 /// Longest time to open a stream with all its watchers.
 const OPEN_DEADLINE: Duration = Duration::from_secs(60);
@@ -33,15 +34,15 @@ pub struct Counting {
 
 impl Counting {
     /// Opens a stream and waits until all these watchers exist.
-    pub async fn open(client: &Client, watchers: Vec<WatchCreateRequest>) -> Outcome<Counting> {
+    pub async fn open(client: &Client, watchers: Vec<WatchCreateRequest>) -> Result<Counting> {
         let (requests, sent) = mpsc::channel(16);
         let mut missing = watchers.len();
         let asked = async {
             for watcher in watchers {
                 let sent = requests.send(request::create(watcher)).await;
-                sent.map_err(|_| "the watch stream has ended")?;
+                sent.ok().context("the watch stream has ended")?;
             }
-            Ok::<_, String>(())
+            anyhow::Ok(())
         };
         // Call and request run at the same time, because Go's server does not answer the call before the first request.
         let answered = async {
@@ -62,21 +63,22 @@ impl Counting {
         let opened = async { tokio::try_join!(asked, answered) };
         let ((), stream) = timeout(OPEN_DEADLINE, opened)
             .await
-            .map_err(|_| format!("watchers are not created within {OPEN_DEADLINE:?}"))??;
+            .ok()
+            .with_context(|| format!("watchers are not created within {OPEN_DEADLINE:?}"))??;
         Ok(stream)
     }
 
     /// The next response.
-    pub async fn next(&mut self) -> Outcome<Counted> {
+    pub async fn next(&mut self) -> Result<Counted> {
         match self.responses.message().await {
             Ok(Some(counted)) => Ok(counted),
-            Ok(None) => Err("the watch stream has ended".into()),
-            Err(status) => Err(format!("the watch stream broke: {status}")),
+            Ok(None) => bail!("the watch stream has ended"),
+            Err(status) => bail!("the watch stream broke: {status}"),
         }
     }
 
     /// Adds the number of events to `events` until the task is aborted.
-    pub fn count(mut self, events: &Arc<AtomicU64>, tasks: &mut JoinSet<Outcome>) {
+    pub fn count(mut self, events: &Arc<AtomicU64>, tasks: &mut JoinSet<Result<()>>) {
         let events = events.clone();
         tasks.spawn(async move {
             loop {

@@ -1,12 +1,11 @@
 //! Keys, transactions, compaction and watches.
 
-use crate::{
-    etcdctl::{Etcdctl, revision_in},
-    workspace::Outcome,
-};
+use anyhow::Result;
+
+use crate::etcdctl::{Etcdctl, revision_in};
 
 /// Puts, gets, deletions and transactions. The cluster must be new, so that the first put has revision 2.
-pub fn keys(ctl: &mut Etcdctl) -> Outcome {
+pub fn keys(ctl: &mut Etcdctl) -> Result<()> {
     ctl.expect_all(&[
         ("put fruit/apple red", "OK\n"),
         ("put fruit/banana green", "OK\n"),
@@ -67,7 +66,7 @@ pub fn keys(ctl: &mut Etcdctl) -> Outcome {
 }
 
 /// Watches, and the history after a compaction.
-pub fn watches(ctl: &mut Etcdctl) -> Outcome {
+pub fn watches(ctl: &mut Etcdctl) -> Result<()> {
     let put = "put watched/a 1 -w json";
     let printed = ctl.run(put)?;
     let from = revision_in(&printed)?;
@@ -101,7 +100,7 @@ pub fn watches(ctl: &mut Etcdctl) -> Outcome {
 }
 
 /// Mirrors one prefix to another.
-pub fn mirror(ctl: &mut Etcdctl) -> Outcome {
+pub fn mirror(ctl: &mut Etcdctl) -> Result<()> {
     ctl.expect("put original/old 1", "OK\n")?;
     let destination = ctl.endpoints[0].clone();
     let mirror = ctl.start(&format!(

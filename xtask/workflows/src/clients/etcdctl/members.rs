@@ -1,13 +1,15 @@
 //! Health, hashes, leadership, alarms and membership changes.
 
+use anyhow::{Result, bail};
+
 use crate::{
     cluster::Cluster,
     etcdctl::{Etcdctl, id_in, without_ids},
-    workspace::{self, Outcome, parsed},
+    workspace::{self, parsed},
 };
 
 /// Status and health of each member, and equal hashes.
-pub fn endpoints(ctl: &mut Etcdctl) -> Outcome {
+pub fn endpoints(ctl: &mut Etcdctl) -> Result<()> {
     let all = ctl.endpoints.len();
     let healthy = " is healthy: successfully committed";
     ctl.until("endpoint health --cluster", |printed| {
@@ -21,20 +23,20 @@ pub fn endpoints(ctl: &mut Etcdctl) -> Outcome {
         .collect();
     distinct.dedup();
     if hashes.lines().count() != all || distinct.len() != 1 {
-        return Err(format!("the hashes of {all} members are {hashes:?}"));
+        bail!("the hashes of {all} members are {hashes:?}");
     }
     let status = parsed(&ctl.call("endpoint status -w json", "")?)?;
     let leaders: Vec<_> = (0..all).map(|at| &status[at]["Status"]["leader"]).collect();
     if leaders[0].as_u64().is_none_or(|leader| leader == 0)
         || leaders.iter().any(|l| *l != leaders[0])
     {
-        return Err(format!("members name {leaders:?} as their leader"));
+        bail!("members name {leaders:?} as their leader");
     }
     Ok(())
 }
 
 /// An alarm is listed, makes the member unhealthy, and is disarmed.
-pub fn alarms(ctl: &mut Etcdctl) -> Outcome {
+pub fn alarms(ctl: &mut Etcdctl) -> Result<()> {
     ctl.expect("alarm list", "")?;
     // No command of etcdctl raises an alarm.
     workspace::output_of(workspace::program("curl").args([
@@ -50,7 +52,7 @@ pub fn alarms(ctl: &mut Etcdctl) -> Outcome {
 }
 
 /// Moves leadership to a member that is not the last one.
-pub fn leadership(ctl: &mut Etcdctl, cluster: &mut Cluster) -> Outcome {
+pub fn leadership(ctl: &mut Etcdctl, cluster: &mut Cluster) -> Result<()> {
     let leader = cluster.leader()?;
     let next = usize::from(leader == 0);
     let id = member_id(ctl, &cluster.members[next].peer_url)?;
@@ -60,13 +62,13 @@ pub fn leadership(ctl: &mut Etcdctl, cluster: &mut Cluster) -> Outcome {
     )?;
     let found = cluster.leader()?;
     if found != next {
-        return Err(format!("member {found} leads, not {next}"));
+        bail!("member {found} leads, not {next}");
     }
     Ok(())
 }
 
 /// Removes the last member, adds it again as a learner without data, and promotes it.
-pub fn members(ctl: &mut Etcdctl, cluster: &mut Cluster) -> Outcome {
+pub fn members(ctl: &mut Etcdctl, cluster: &mut Cluster) -> Result<()> {
     let last = cluster.members.len() - 1;
     let peer_url = cluster.members[last].peer_url.clone();
     ctl.endpoints.truncate(last);
@@ -88,7 +90,7 @@ pub fn members(ctl: &mut Etcdctl, cluster: &mut Cluster) -> Outcome {
     let id = id_in(&added)?;
     // 3.4 does not print here that it is a learner, but lists it as one.
     if !added.contains(" to cluster ") || !added.contains(&format!("back={peer_url}")) {
-        return Err(format!("an added learner is listed as {added:?}"));
+        bail!("an added learner is listed as {added:?}");
     }
     member_reads(ctl, &id, &format!("unstarted, , {peer_url}, , true"))?;
     ctl.refused(
@@ -110,14 +112,14 @@ pub fn members(ctl: &mut Etcdctl, cluster: &mut Cluster) -> Outcome {
 }
 
 /// The id of the member with this peer URL.
-fn member_id(ctl: &mut Etcdctl, peer_url: &str) -> Outcome<String> {
+fn member_id(ctl: &mut Etcdctl, peer_url: &str) -> Result<String> {
     let list = ctl.call("member list", "")?;
     let line = list.lines().find(|line| line.contains(peer_url));
     id_in(line.unwrap_or_default())
 }
 
 /// Waits until the list of members has this line.
-fn member_reads(ctl: &mut Etcdctl, id: &str, line: &str) -> Outcome {
+fn member_reads(ctl: &mut Etcdctl, id: &str, line: &str) -> Result<()> {
     let line = format!("{id}, {line}");
     let is_there = |list: &str| list.lines().any(|found| found == line);
     ctl.until("member list", is_there).map(drop)

@@ -1,12 +1,11 @@
 //! Leases, locks and elections.
 
-use crate::{
-    etcdctl::{Etcdctl, id_in},
-    workspace::Outcome,
-};
+use anyhow::{Result, bail};
+
+use crate::etcdctl::{Etcdctl, id_in};
 
 /// Grants, renews and lists leases. One is revoked, one expires.
-pub fn leases(ctl: &mut Etcdctl) -> Outcome {
+pub fn leases(ctl: &mut Etcdctl) -> Result<()> {
     ctl.expect("lease list", "found 0 leases\n")?;
     let granted = ctl.run("lease grant 100")?;
     let id = id_in(&granted)?;
@@ -46,12 +45,12 @@ pub fn leases(ctl: &mut Etcdctl) -> Outcome {
 }
 
 /// Two clients compete for a lock.
-pub fn lock(ctl: &mut Etcdctl) -> Outcome {
+pub fn lock(ctl: &mut Etcdctl) -> Result<()> {
     ctl.expect("lock mutex echo held", "held\n")?;
     let mut holder = ctl.start("lock mutex")?;
     let key = holder.line()?;
     if !key.starts_with("mutex/") {
-        return Err(format!("the holder of a lock prints {key:?}"));
+        bail!("the holder of a lock prints {key:?}");
     }
     let mut waiter = ctl.start("lock mutex echo mine")?;
     let both = |printed: &str| printed.matches("mutex/").count() == 2;
@@ -60,13 +59,13 @@ pub fn lock(ctl: &mut Etcdctl) -> Outcome {
     let ended = holder.interrupt()?;
     waiter.expect("mine\n")?;
     if !(ended.success() && waiter.wait()?.success()) {
-        return Err("a lock holder failed".into());
+        bail!("a lock holder failed");
     }
     ctl.expect("get --prefix mutex/", "")
 }
 
 /// Runs an election with two candidates and an observer.
-pub fn election(ctl: &mut Etcdctl) -> Outcome {
+pub fn election(ctl: &mut Etcdctl) -> Result<()> {
     let mut leader = ctl.start("elect race ann")?;
     let key = leader.line()?;
     leader.expect("ann\n")?;

@@ -1,16 +1,15 @@
 //! Users, roles and their permissions.
 
-use crate::{
-    etcdctl::{Etcdctl, revision_in},
-    workspace::Outcome,
-};
+use anyhow::Result;
+
+use crate::etcdctl::{Etcdctl, revision_in};
 
 const ROOT: Option<&str> = Some("root:toor");
 const ANN: Option<&str> = Some("ann:new");
 const DENIED: &str = "permission denied";
 
 /// Adds users and roles, turns authentication on, checks the permissions, and removes everything.
-pub fn users(ctl: &mut Etcdctl) -> Outcome {
+pub fn users(ctl: &mut Etcdctl) -> Result<()> {
     // With several members, one might not have applied yet what another has confirmed.
     ctl.endpoints.truncate(1);
     ctl.expect_all(&[
@@ -76,7 +75,7 @@ pub fn users(ctl: &mut Etcdctl) -> Outcome {
 }
 
 /// Checks the permissions without a user, with a wrong password, as a user and as root.
-fn rights(ctl: &mut Etcdctl) -> Outcome {
+fn rights(ctl: &mut Etcdctl) -> Result<()> {
     ctl.user = None;
     ctl.refused("get fruit/a", "user name is empty")?;
     ctl.user = Some("ann:old");

@@ -2,12 +2,14 @@
 
 use std::{path::Path, time::Duration};
 
+use anyhow::{Context, Result, bail};
+
 use crate::{
     cluster::{Cluster, free_ports},
     layouts::{Deployment, Layout, Setup},
     process::{Process, eventually},
     steps::{move_leader, readd},
-    workspace::{self, Outcome},
+    workspace,
 };
 
 /// Longest time until a trouble is in place.
@@ -46,8 +48,8 @@ impl Trouble {
         self,
         setup: Setup,
         servers: [&Path; 2],
-        scenario: impl FnOnce(&mut Stage<'_, '_>) -> Outcome<T>,
-    ) -> Outcome<T> {
+        scenario: impl FnOnce(&mut Stage<'_, '_>) -> Result<T>,
+    ) -> Result<T> {
         setup.run(servers, (&[], 0), |deployment| {
             let cluster = &mut *deployment.cluster;
             move_leader(cluster, 1)?;
@@ -70,7 +72,7 @@ impl Trouble {
 
 impl Stage<'_, '_> {
     /// Begins the trouble, unless it is there from the start.
-    pub fn strike(&mut self) -> Outcome {
+    pub fn strike(&mut self) -> Result<()> {
         let members = &mut self.deployment.cluster.members;
         match self.trouble {
             Trouble::Hang => members[0].process()?.signal("STOP"),
@@ -82,7 +84,7 @@ impl Stage<'_, '_> {
                 let first = &self.deployment.cluster.members[0];
                 eventually(DEADLINE, || match first.metric("etcd_server_has_leader") {
                     Some(0.0) => Ok(()),
-                    _ => Err("the member that is cut off has a leader".into()),
+                    _ => bail!("the member that is cut off has a leader"),
                 })
             }
             Trouble::Learner | Trouble::Nginx => Ok(()),
@@ -90,7 +92,7 @@ impl Stage<'_, '_> {
     }
 
     /// Starts a member again that has been stopped.
-    pub fn go_on(&mut self) -> Outcome {
+    pub fn go_on(&mut self) -> Result<()> {
         match self.trouble {
             Trouble::Restart => self.deployment.cluster.start(0),
             _ => Ok(()),
@@ -100,7 +102,7 @@ impl Stage<'_, '_> {
 
 /// Starts nginx in front of `endpoint`, and replaces that. It ends a connection after two calls, and a stream after two
 /// seconds of silence.
-fn nginx(cluster: &Cluster, port: u16, endpoint: &mut String) -> Outcome<Process> {
+fn nginx(cluster: &Cluster, port: u16, endpoint: &mut String) -> Result<Process> {
     let settings = cluster.members[0].log.with_file_name("nginx.conf");
     let dir = settings.parent().unwrap_or(Path::new("."));
     let member = endpoint.replace("http://", "grpc://");
@@ -123,7 +125,7 @@ fn nginx(cluster: &Cluster, port: u16, endpoint: &mut String) -> Outcome<Process
     let process = Process::start(command.arg(dir).arg("-c").arg(&settings))?;
     eventually(DEADLINE, || {
         let connected = std::net::TcpStream::connect(("127.0.0.1", port));
-        connected.map_err(|error| format!("nginx does not listen: {error}"))
+        connected.context("nginx does not listen")
     })?;
     *endpoint = format!("http://127.0.0.1:{port}");
     Ok(process)

@@ -2,13 +2,11 @@
 
 use std::{collections::BTreeMap, path::PathBuf, process::Command};
 
+use anyhow::{Context, Result};
 use serde_json::Value;
 
 use super::verdict::Figures;
-use crate::{
-    go_etcd,
-    workspace::{self, Outcome},
-};
+use crate::{go_etcd, workspace};
 
 /// The program.
 #[derive(Clone)]
@@ -30,12 +28,12 @@ pub struct Mix {
 
 impl Mixes {
     /// Builds the program. Short mixes have smaller loads.
-    pub fn build(is_short: bool) -> Outcome<Mixes> {
+    pub fn build(is_short: bool) -> Result<Mixes> {
         let program = go_etcd::build_peer(go_etcd::MIXES)?;
         Ok(Mixes { program, is_short })
     }
 
-    pub fn draw(&self, seed: u64) -> Outcome<Mix> {
+    pub fn draw(&self, seed: u64) -> Result<Mix> {
         let mix = json_of(&mut self.command(seed))?;
         let loads = mix["loads"].as_array().into_iter().flatten();
         let load = |load: &Value| (text(&load["name"]), text(&load["words"]));
@@ -57,7 +55,7 @@ impl Mixes {
 
 impl Mix {
     /// Runs the clients against an empty member. Returns the figures of the healthy ones, by their names.
-    pub fn play(&self, member: &str, proxy: Option<&str>) -> Outcome<BTreeMap<String, Figures>> {
+    pub fn play(&self, member: &str, proxy: Option<&str>) -> Result<BTreeMap<String, Figures>> {
         let mut command = self.mixes.command(self.seed);
         command.args(["-member", member, "-proxy", proxy.unwrap_or_default()]);
         let printed = json_of(&mut command)?;
@@ -71,7 +69,7 @@ impl Mix {
         };
         let clients = printed.as_object();
         let clients = clients.and_then(|clients| clients.iter().map(client).collect());
-        clients.ok_or_else(|| format!("invalid figures: {printed}"))
+        clients.with_context(|| format!("invalid figures: {printed}"))
     }
 
     /// The memory limit and the loads that set this mix apart, in one line.
@@ -98,7 +96,7 @@ impl Mix {
     }
 }
 
-fn json_of(command: &mut Command) -> Outcome<Value> {
+fn json_of(command: &mut Command) -> Result<Value> {
     workspace::parsed(&workspace::output_of(command)?)
 }
 

@@ -2,6 +2,8 @@
 
 use std::{path::Path, process::Stdio, time::Duration};
 
+use anyhow::{Result, anyhow, bail};
+
 use super::{
     mix::Mix,
     verdict::{LIMIT_BYTES, MixResult},
@@ -11,7 +13,7 @@ use crate::{
     cluster::{Cluster, Member, free_ports},
     http_client,
     process::{Process, eventually},
-    workspace::{self, Outcome},
+    workspace,
 };
 
 /// Longest time for a server to become healthy, before or after the mix.
@@ -33,7 +35,7 @@ pub struct Proxy {
 }
 
 /// Runs the mix. A server that it kills is a finding, not an error.
-pub fn run(program: &Path, limit: Limit, mix: &Mix) -> Outcome<MixResult> {
+pub fn run(program: &Path, limit: Limit, mix: &Mix) -> Result<MixResult> {
     let container = || (limit == Limit::Cgroup).then(|| Container::new(LIMIT_BYTES));
     // Declared first, so that the servers end before their containers are removed.
     let (of_member, of_proxy) = (container().transpose()?, container().transpose()?);
@@ -62,7 +64,7 @@ pub fn run(program: &Path, limit: Limit, mix: &Mix) -> Outcome<MixResult> {
                 Ok(()) => clients?,
                 Err(_) => clients.unwrap_or_default(),
             },
-            lost: survived.err(),
+            lost: survived.err().map(|why| format!("{why:#}")),
         })
     })
 }
@@ -73,7 +75,7 @@ fn address(member: &Member) -> &str {
 
 impl Proxy {
     /// Starts the program of the member as its proxy, and waits until it is healthy.
-    pub fn start(member: &Member, container: Option<&Container>) -> Outcome<Proxy> {
+    pub fn start(member: &Member, container: Option<&Container>) -> Result<Proxy> {
         let own = format!("127.0.0.1:{}", free_ports(1)?[0]);
         let log = member.log.with_file_name("proxy.log");
         let log = workspace::create(&log)?;
@@ -98,12 +100,12 @@ impl Proxy {
         proxy.wait_healthy().map(|()| proxy)
     }
 
-    fn wait_healthy(&mut self) -> Outcome {
+    fn wait_healthy(&mut self) -> Result<()> {
         let url = format!("http://{}/health", self.address);
         eventually(HEALTHY_DEADLINE, || match http_client::get(&url) {
             Ok(answer) if answer.contains(r#""health":"true""#) => Ok(Ok(())),
-            _ if !self.process.is_running() => Ok(Err("the proxy has ended".into())),
-            answer => Err(format!("the proxy is not healthy: {answer:?}")),
+            _ if !self.process.is_running() => Ok(Err(anyhow!("the proxy has ended"))),
+            answer => bail!("the proxy is not healthy: {answer:?}"),
         })?
     }
 }

@@ -8,6 +8,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use anyhow::{Context, Result, bail, ensure};
 use testkit::request;
 
 use crate::{
@@ -17,7 +18,7 @@ use crate::{
     relay::{Cut, Relays},
     sandbox::{self, Volume},
     steps::{CHANGE_DEADLINE, move_leader, rejoin},
-    workspace::{self, Outcome, ensure},
+    workspace,
 };
 
 /// Position of the member with the fault.
@@ -86,20 +87,18 @@ impl Fault {
     ];
 
     /// Says what is missing, if this system cannot make the fault.
-    pub fn check(self) -> Outcome {
+    pub fn check(self) -> Result<()> {
         if !matches!(self, Fault::Slow | Fault::Hang) {
             return Ok(());
         }
         let tried = workspace::output_of(&mut workspace::command("strace -e trace=none true"));
-        tried
-            .map(drop)
-            .map_err(|error| format!("this fault needs `strace`: {error}"))
+        tried.map(drop).context("this fault needs `strace`")
     }
 }
 
 impl FaultyCluster {
     /// Starts three healthy members. Their logs replace those in the folder `logs`.
-    pub fn start(program: &Path, fault: Fault, role: Role, logs: &Path) -> Outcome<FaultyCluster> {
+    pub fn start(program: &Path, fault: Fault, role: Role, logs: &Path) -> Result<FaultyCluster> {
         let mut cluster = Cluster::new(&[program; 3], &[])?;
         let (mut relays, mut peer_ports, mut volume) = (Relays::default(), Vec::new(), None);
         let url = |port| format!("http://127.0.0.1:{port}");
@@ -148,9 +147,9 @@ impl FaultyCluster {
     }
 
     /// Returns when the fault is in effect.
-    pub fn make_fault(&mut self) -> Outcome {
+    pub fn make_fault(&mut self) -> Result<()> {
         if self.cluster.leader()? != self.leader {
-            return Err("the leader changed before the fault".into());
+            bail!("the leader changed before the fault");
         }
         match self.fault {
             Fault::Full => {
@@ -165,7 +164,7 @@ impl FaultyCluster {
                 let processes = well.map(|member| Ok(member.process()?.child.id()));
                 self.relays.cut(Cut {
                     ports: self.peer_ports[WELL..].to_vec(),
-                    processes: processes.collect::<Outcome<_>>()?,
+                    processes: processes.collect::<Result<_>>()?,
                 });
                 Ok(())
             }
@@ -181,7 +180,7 @@ impl FaultyCluster {
     }
 
     /// Starts the faulty member again if it has ended, as systemd does. Returns whether it had.
-    pub fn restart_if_ended(&mut self) -> Outcome<bool> {
+    pub fn restart_if_ended(&mut self) -> Result<bool> {
         let has_ended = !self.faulty().is_running();
         if has_ended {
             self.cluster.start(FAULTY)?;
@@ -190,16 +189,17 @@ impl FaultyCluster {
     }
 
     /// Ends the fault. A wiped member is removed and added again.
-    pub fn heal(&mut self) -> Outcome {
+    pub fn heal(&mut self) -> Result<()> {
         match self.fault {
-            Fault::Full => fs::remove_file(self.filler()?)
-                .map_err(|error| format!("cannot free the disk: {error}")),
+            Fault::Full => fs::remove_file(self.filler()?).context("cannot free the disk"),
             Fault::Slow | Fault::Hang => {
                 // The kernel lets a process go on when its tracer is killed.
                 self.tracer = None;
-                ensure(workspace::read(&self.trace)?.contains("sync("), || {
-                    "the member made no sync, so it had no fault".into()
-                })
+                ensure!(
+                    workspace::read(&self.trace)?.contains("sync("),
+                    "the member made no sync, so it had no fault"
+                );
+                Ok(())
             }
             Fault::Pause => self.faulty().process()?.signal("CONT"),
             Fault::Cut => {
@@ -215,7 +215,7 @@ impl FaultyCluster {
     }
 
     /// Waits until all members are healthy, and returns how long that took. Only the faulty one may need a restart.
-    pub fn recover(&mut self) -> Outcome<Duration> {
+    pub fn recover(&mut self) -> Result<Duration> {
         let begun = Instant::now();
         let recovered = eventually(DEADLINE, || {
             self.restart_if_ended()?;
@@ -223,7 +223,9 @@ impl FaultyCluster {
             members.try_for_each(|member| {
                 // The error would repeat the log.
                 let healthy = member.wait_healthy(Duration::ZERO);
-                healthy.map_err(|_| format!("{} is not healthy after the fault", member.name))
+                healthy
+                    .ok()
+                    .with_context(|| format!("{} is not healthy after the fault", member.name))
             })
         });
         recovered.map(|()| begun.elapsed())
@@ -233,12 +235,12 @@ impl FaultyCluster {
         &mut self.cluster.members[FAULTY]
     }
 
-    fn filler(&self) -> Outcome<PathBuf> {
-        let volume = self.volume.as_ref().ok_or("the member has no volume")?;
+    fn filler(&self) -> Result<PathBuf> {
+        let volume = self.volume.as_ref().context("the member has no volume")?;
         Ok(volume.path.join("filler"))
     }
 
-    fn delay_syncs(&mut self, delay: &str) -> Outcome {
+    fn delay_syncs(&mut self, delay: &str) -> Result<()> {
         let id = self.faulty().process()?.child.id();
         self.tracer = Some(delay_syncs(id, delay, None, &self.trace)?);
         Ok(())
@@ -247,7 +249,7 @@ impl FaultyCluster {
 
 /// Delays the syncs of a process until the returned tracer is dropped: all of them, or those of one file. The tracer
 /// lists them in the file `trace`.
-pub fn delay_syncs(id: u32, delay: &str, file: Option<&Path>, trace: &Path) -> Outcome<Process> {
+pub fn delay_syncs(id: u32, delay: &str, file: Option<&Path>, trace: &Path) -> Result<Process> {
     let mut strace = workspace::command(&format!(
         "strace -f -qq -p {id} -e signal=none -e trace=fsync,fdatasync -e inject=fsync,fdatasync:delay_enter={delay} -o"
     ));
@@ -258,10 +260,10 @@ pub fn delay_syncs(id: u32, delay: &str, file: Option<&Path>, trace: &Path) -> O
     let tracer = Process::start(&mut strace)?;
     eventually(DEADLINE, || {
         let threads = fs::read_dir(format!("/proc/{id}/task"));
-        let threads = threads.map_err(|error| format!("the member has ended: {error}"))?;
+        let threads = threads.context("the member has ended")?;
         for thread in threads.flatten() {
             if workspace::read(&thread.path().join("status"))?.contains("TracerPid:\t0\n") {
-                return Err("strace has not attached to the member".into());
+                bail!("strace has not attached to the member");
             }
         }
         Ok(())
@@ -270,7 +272,7 @@ pub fn delay_syncs(id: u32, delay: &str, file: Option<&Path>, trace: &Path) -> O
 }
 
 /// Starts the first member alone and adds the others one by one, as kubeadm does.
-fn grow(cluster: &mut Cluster) -> Outcome {
+fn grow(cluster: &mut Cluster) -> Result<()> {
     let first = Client::lazy(&cluster.members[0].client_url)?;
     let mut listed = Vec::new();
     for at in 0..cluster.members.len() {
@@ -291,19 +293,19 @@ fn grow(cluster: &mut Cluster) -> Outcome {
 }
 
 /// Writes a file until its disk is full.
-fn fill(path: &Path) -> Outcome {
-    let failed = |error| format!("cannot write {}: {error}", path.display());
-    let (mut file, zeros) = (File::create(path).map_err(failed)?, vec![0; 1 << 20]);
+fn fill(path: &Path) -> Result<()> {
+    let failed = || format!("cannot write {}", path.display());
+    let (mut file, zeros) = (File::create(path).with_context(failed)?, vec![0; 1 << 20]);
     loop {
         match file.write_all(&zeros) {
             Ok(()) => {}
             Err(error) if error.kind() == io::ErrorKind::StorageFull => return Ok(()),
-            Err(error) => return Err(failed(error)),
+            Err(error) => return Err(error).with_context(failed),
         }
     }
 }
 
-fn put_ballast(endpoint: &str) -> Outcome {
+fn put_ballast(endpoint: &str) -> Result<()> {
     let (client, value) = (
         Client::with_timeout(endpoint, BALLAST_TIMEOUT)?,
         vec![b'x'; 1_000_000],

@@ -9,6 +9,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use anyhow::{Result, bail, ensure};
 use kvstore::{
     methods::Method,
     pb::etcdserverpb::{LeaseGrantRequest, LeaseKeepAliveRequest, RangeResponse},
@@ -28,7 +29,6 @@ use crate::{
     client::{Client, block_on, clients},
     process::eventually,
     watching::Watching,
-    workspace::{Outcome, ensure},
 };
 
 /// Pause before the next member is tried.
@@ -106,7 +106,7 @@ struct Caller {
 
 impl Observers {
     /// Grants the leases and starts the clients. Make the fault right after this.
-    pub fn start(endpoints: &[String], load: Load) -> Outcome<Observers> {
+    pub fn start(endpoints: &[String], load: Load) -> Result<Observers> {
         let shared = Arc::new(Shared {
             clients: clients(endpoints)?,
             notes: Mutex::default(),
@@ -116,7 +116,8 @@ impl Observers {
         others.spawn(watch(shared.clone()));
         eventually(WATCH_DEADLINE, || {
             let is_watching = shared.notes().is_watching;
-            ensure(is_watching, || "the watch does not begin".into())
+            ensure!(is_watching, "the watch does not begin");
+            Ok(())
         })?;
         block_on(shared.grant(RENEWED, RENEWED_TTL))?;
         block_on(shared.grant(ABANDONED, ABANDONED_TTL))?;
@@ -153,7 +154,7 @@ impl Observers {
     }
 
     /// Stops the clients, and looks for every acknowledged put: at all members if they have recovered, else at one.
-    pub fn finish(mut self, has_recovered: bool) -> Outcome<ClientRecord> {
+    pub fn finish(mut self, has_recovered: bool) -> Result<ClientRecord> {
         block_on(self.putters.shutdown());
         let shared = &self.shared;
         let caught_up = eventually(WATCH_DEADLINE, || {
@@ -164,7 +165,7 @@ impl Observers {
                 .count()
             {
                 0 => Ok(()),
-                count => Err(format!("the watcher missed {count} acknowledged puts")),
+                count => bail!("the watcher missed {count} acknowledged puts"),
             }
         });
         let mut lost = BTreeSet::new();
@@ -194,7 +195,8 @@ impl Observers {
                 notes.stale_reads
             ));
         }
-        seen.wrong.extend(caught_up.err());
+        seen.wrong
+            .extend(caught_up.err().map(|why| format!("{why:#}")));
         Ok(seen)
     }
 }
@@ -204,7 +206,7 @@ impl Shared {
         self.notes.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    async fn grant(&self, (id, key): (i64, &str), ttl: Duration) -> Outcome {
+    async fn grant(&self, (id, key): (i64, &str), ttl: Duration) -> Result<()> {
         let (client, ttl) = (&self.clients[WELL], ttl.as_secs() as i64);
         client.call(LeaseGrantRequest { id, ttl }).await?;
         let header = client.call(request::leased_put(key, "", id)).await?.header;
@@ -213,7 +215,7 @@ impl Shared {
     }
 
     /// The acknowledged keys that a member does not have.
-    fn missing_at(&self, client: &Client) -> Outcome<Vec<Vec<u8>>> {
+    fn missing_at(&self, client: &Client) -> Result<Vec<Vec<u8>>> {
         let request = request::keys_only(request::range(PUTS.0, PUTS.1));
         let stored = block_on(client.call(request))?.kvs;
         let stored: BTreeSet<&[u8]> = stored.iter().map(|kv| &kv.key[..]).collect();

@@ -7,13 +7,14 @@ use std::{
     time::{Duration, Instant},
 };
 
+use anyhow::{Context, Result, bail};
 use serde_json::{Map, Value};
 
 use super::cases::Case;
 use crate::{
     http_client,
     process::{Process, eventually},
-    workspace::{self, Outcome},
+    workspace,
 };
 
 /// A member whose ports are open for this long without a leader waits for other members.
@@ -58,23 +59,23 @@ impl fmt::Display for Started {
 }
 
 /// Starts a server in its own folder and ends it once the outcome is known.
-pub fn start(case: &Case, program: &Path, dir: &Path, ports: &[u16]) -> Outcome<Started> {
-    let failed = |error| format!("{}: {error}", dir.display());
-    fs::create_dir_all(dir).map_err(failed)?;
+pub fn start(case: &Case, program: &Path, dir: &Path, ports: &[u16]) -> Result<Started> {
+    let failed = || dir.display().to_string();
+    fs::create_dir_all(dir).with_context(failed)?;
     for (name, bytes) in case.files(ports) {
-        fs::write(dir.join(name), bytes).map_err(failed)?;
+        fs::write(dir.join(name), bytes).with_context(failed)?;
     }
     if case.restarts {
         let first = Case::default();
         let started = run(&first, program, dir, ports)?;
         if started.verdict != StartResult::Starts {
-            return Err(format!("{}: {started}", program.display()));
+            bail!("{}: {started}", program.display());
         }
     }
     run(case, program, dir, ports)
 }
 
-fn run(case: &Case, program: &Path, dir: &Path, ports: &[u16]) -> Outcome<Started> {
+fn run(case: &Case, program: &Path, dir: &Path, ports: &[u16]) -> Result<Started> {
     let mut command = Command::new(program);
     command
         .args(case.arguments(ports))
@@ -102,11 +103,11 @@ fn run(case: &Case, program: &Path, dir: &Path, ports: &[u16]) -> Outcome<Starte
         if waits || is_silent && http_client::get(&client).is_ok() {
             return Ok(StartResult::Starts);
         }
-        Err(format!(
+        bail!(
             "{}: {} neither serves nor ends",
             case.name,
             program.display()
-        ))
+        )
     })?;
     drop(process);
     let log = logs(dir);

@@ -11,12 +11,13 @@ use std::{
     time::Duration,
 };
 
+use anyhow::{Context, Result, anyhow, bail};
 use serde_json::{Value, json};
 
 use crate::{
     dist::archive::place,
     process::{Process, eventually},
-    workspace::{self, Outcome},
+    workspace,
 };
 
 /// Longest time until the health check succeeds, and until the server ends.
@@ -30,7 +31,7 @@ struct Image {
 }
 
 /// Tries an image with arguments, with variables and without both.
-pub fn run(image: &Path) -> Outcome {
+pub fn run(image: &Path) -> Result<()> {
     let dir = crate::tempdir()?;
     let image = Image::unpack(image, dir.path())?;
     image.serves(&[], &[], "default")?;
@@ -49,7 +50,7 @@ pub fn run(image: &Path) -> Outcome {
 
 impl Image {
     /// Follows the digests from the index to the files.
-    fn unpack(archive: &Path, dir: &Path) -> Outcome<Image> {
+    fn unpack(archive: &Path, dir: &Path) -> Result<Image> {
         let unpack = |archive: &Path, to: &str| {
             let to = dir.join(to);
             workspace::create_dir(&to)?;
@@ -63,7 +64,7 @@ impl Image {
         };
         let read = |path: &Path| {
             serde_json::from_str::<Value>(&workspace::read(path)?)
-                .map_err(|error| format!("{}: {error}", path.display()))
+                .with_context(|| path.display().to_string())
         };
         let index = read(&dir.join("layout/index.json"))?;
         let manifest = read(&blob(&index["manifests"][0]))?;
@@ -76,12 +77,12 @@ impl Image {
     }
 
     /// Runs a container until its health check succeeds, then calls it as a user does.
-    fn serves(&self, args: &[&str], variables: &[&str], name: &str) -> Outcome {
+    fn serves(&self, args: &[&str], variables: &[&str], name: &str) -> Result<()> {
         let data = self.dir.join(name);
         let log = self.dir.join("log");
-        let cannot = |error| format!("cannot prepare the container {name}: {error}");
-        fs::create_dir_all(&data).map_err(cannot)?;
-        fs::set_permissions(&data, Permissions::from_mode(0o777)).map_err(cannot)?;
+        let cannot = || format!("cannot prepare the container {name}");
+        fs::create_dir_all(&data).with_context(cannot)?;
+        fs::set_permissions(&data, Permissions::from_mode(0o777)).with_context(cannot)?;
         let words = |value: &Value| value.as_array().cloned().unwrap_or_default();
         let values = |words: &[&str]| words.iter().map(|word| json!(word)).collect::<Vec<_>>();
         let settings = &self.settings;
@@ -116,8 +117,9 @@ impl Image {
         workspace::log_to(run.stdin(Stdio::null()), &log)?;
         let mut container = Process::start(&mut run)?;
         let inside = |command: &[&str]| {
-            workspace::output_of(self.runtime("exec", name).args(command))
-                .map_err(|error| format!("{error}\n{}", workspace::read(&log).unwrap_or_default()))
+            workspace::output_of(self.runtime("exec", name).args(command)).map_err(|error| {
+                anyhow!("{error:#}\n{}", workspace::read(&log).unwrap_or_default())
+            })
         };
         let check = words(&settings["Healthcheck"]["Test"]);
         let check: Vec<&str> = check.iter().skip(1).filter_map(Value::as_str).collect();
@@ -128,13 +130,13 @@ impl Image {
         inside(&["etcdctl", "put", "greeting", "hello"])?;
         let members = inside(&["etcdctl", "member", "list"])?;
         if !members.contains(&format!(" {name},")) {
-            return Err(format!("the member is not {name}: {members}"));
+            bail!("the member is not {name}: {members}");
         }
         inside(&["etcdutl", "version"])?;
         workspace::run(&mut self.runtime("kill", name))?;
         match container.wait(DEADLINE)? {
             status if status.success() => Ok(()),
-            status => Err(format!("the container {name} ended with {status}")),
+            status => bail!("the container {name} ended with {status}"),
         }
     }
 

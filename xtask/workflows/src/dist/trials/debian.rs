@@ -10,9 +10,11 @@ use std::{
     time::Duration,
 };
 
+use anyhow::{Context, Result, bail};
+
 use crate::{
     process::{Process, eventually},
-    workspace::{self, Outcome},
+    workspace,
 };
 
 /// The release of Debian. Its etcd is 3.4.
@@ -98,13 +100,13 @@ const STEPS: &[(&str, &str)] = &[
 ];
 
 /// Tries a package.
-pub fn run(package: &Path) -> Outcome {
+pub fn run(package: &Path) -> Result<()> {
     let root = debian()?;
     let mut machine = Machine::boot(&root, package)?;
     for (command, printed) in STEPS {
         let found = machine.run(command)?;
         if found != *printed {
-            return Err(format!("`{command}` prints {found:?}, not {printed:?}"));
+            bail!("`{command}` prints {found:?}, not {printed:?}");
         }
     }
     machine.nspawn.signal("TERM")?;
@@ -112,7 +114,7 @@ pub fn run(package: &Path) -> Outcome {
 }
 
 /// A folder with Debian, systemd and Debian's etcd.
-fn debian() -> Outcome<PathBuf> {
+fn debian() -> Result<PathBuf> {
     let root = workspace::folder("dist")?.join(RELEASE);
     if !root.is_dir() {
         println!("installing Debian in {}", root.display());
@@ -123,8 +125,7 @@ fn debian() -> Outcome<PathBuf> {
             "debootstrap --variant=minbase --include=systemd,dbus,etcd-server,etcd-client";
         workspace::output_of(workspace::command(install).arg(RELEASE).arg(&part))?;
         workspace::write(&part.join("etc/hosts"), "127.0.0.1 localhost\n")?;
-        fs::rename(&part, &root)
-            .map_err(|error| format!("cannot rename {}: {error}", part.display()))?;
+        fs::rename(&part, &root).with_context(|| format!("cannot rename {}", part.display()))?;
     }
     Ok(root)
 }
@@ -139,7 +140,7 @@ struct Machine {
 
 impl Machine {
     /// Boots a folder and waits until Debian's server runs. The machine sees the folder of the package.
-    fn boot(root: &Path, package: &Path) -> Outcome<Machine> {
+    fn boot(root: &Path, package: &Path) -> Result<Machine> {
         let (dir, name) = (package.parent().unwrap_or(package), package.file_name());
         let options =
             "--boot --quiet --register=no --keep-unit --private-network --volatile=overlay";
@@ -168,7 +169,7 @@ impl Machine {
     }
 
     /// Runs a line of shell in the machine and returns what it prints.
-    fn run(&self, line: &str) -> Outcome<String> {
+    fn run(&self, line: &str) -> Result<String> {
         let mut enter = workspace::command(&format!("nsenter --all --target {}", self.init));
         let line = line.replace("PACKAGE", &self.package);
         let printed = workspace::output_of(enter.args(["sh", "-c", &line]))?;

@@ -3,16 +3,17 @@
 
 use std::{fs::File, io, path::Path, thread};
 
+use anyhow::{Context, Result, ensure};
+
 use crate::{
     cluster::Cluster,
     dist::{archive::place, build::Architecture, packages::NAMES},
     etcdctl::Etcdctl,
-    http_client,
-    workspace::{self, Outcome, ensure},
+    http_client, workspace,
 };
 
 /// Tries the tarball for an architecture.
-pub fn run(tarball: &Path, architecture: &Architecture) -> Outcome {
+pub fn run(tarball: &Path, architecture: &Architecture) -> Result<()> {
     let dir = crate::tempdir()?;
     let dir = dir.path();
     let mut unpack = workspace::command("tar --extract --strip-components=1 --file");
@@ -51,27 +52,29 @@ pub fn run(tarball: &Path, architecture: &Architecture) -> Outcome {
 }
 
 /// Takes a CPU profile of a busy member. It must name our functions, and the runtime that calls them.
-fn profile(url: &str, dir: &Path) -> Outcome {
+fn profile(url: &str, dir: &Path) -> Result<()> {
     let file = dir.join("profile.gz");
     thread::scope(|scope| {
         let download = scope.spawn(|| {
             let mut body = http_client::download(&format!("{url}/debug/pprof/profile?seconds=3"))?;
             let saved = File::create(&file).and_then(|mut file| io::copy(&mut body, &mut file));
-            saved.map_err(|error| format!("cannot save the profile: {error}"))
+            saved.context("cannot save the profile")
         });
         while !download.is_finished() {
             http_client::get(&format!("{url}/metrics"))?;
         }
-        download.join().map_err(|_| "the download has panicked")?
+        download.join().ok().context("the download has panicked")?
     })?;
     let unpacked =
         workspace::output_of(workspace::command("gzip --decompress --stdout").arg(&file));
     let text = unpacked
-        .map_err(|_| format!("no profile: {}", workspace::read(&file).unwrap_or_default()))?;
+        .ok()
+        .with_context(|| format!("no profile: {}", workspace::read(&file).unwrap_or_default()))?;
     for name in ["node_telemetry::metrics", "tokio::runtime"] {
-        ensure(text.contains(name), || {
-            format!("the CPU profile has no function of {name}: {text:?}")
-        })?;
+        ensure!(
+            text.contains(name),
+            "the CPU profile has no function of {name}: {text:?}"
+        );
     }
     Ok(())
 }

@@ -11,6 +11,7 @@ use std::{
     sync::Arc,
 };
 
+use anyhow::{Context, Result, bail};
 use kvstore::{
     Store, StoreConfig,
     backend::bolt::BoltBackend,
@@ -32,7 +33,7 @@ use crate::{
     client::{Client, block_on},
     cluster::Cluster,
     go_etcd::GoEtcd,
-    workspace::{self, Outcome},
+    workspace,
 };
 
 const PAGE: usize = 4096;
@@ -45,7 +46,7 @@ const FIRST_VALUE: &[u8] = b"the first value";
 /// The revision, the keys and the leases.
 type Data = (i64, Vec<KeyValue>, BTreeSet<i64>);
 
-pub(in crate::interop) fn lost_writes(server: &Path, go: &GoEtcd) -> Outcome {
+pub(in crate::interop) fn lost_writes(server: &Path, go: &GoEtcd) -> Result<()> {
     let seed = rand::random();
     println!("seed {seed}");
     let random = &mut SmallRng::seed_from_u64(seed);
@@ -57,29 +58,27 @@ pub(in crate::interop) fn lost_writes(server: &Path, go: &GoEtcd) -> Outcome {
         member.kill();
         lose_first_entry(&segment(&data.join("member")))?;
         let repair = |image: &[u8]| {
-            fs::write(&db, image).map_err(failed)?;
+            fs::write(&db, image)?;
             let mut tool = workspace::program(server);
             tool.args(["etcdutl", "repair", "--data-dir"]).arg(&data);
-            let ran = tool.arg("--output").arg(&saved).output().map_err(failed)?;
+            let ran = tool.arg("--output").arg(&saved).output()?;
             let report = String::from_utf8_lossy(&[ran.stdout, ran.stderr].concat()).into_owned();
             match ran.status.code() {
                 Some(0) if taken(&saved)? == expected => Ok((true, report)),
                 Some(1) if report.contains("--salvage") => Ok((false, report)),
-                _ => Err(format!("{}, without the right data\n{report}", ran.status)),
+                _ => bail!("{}, without the right data\n{report}", ran.status),
             }
         };
         for (commit, image) in images.iter().enumerate() {
             let (is_whole, report) = repair(image)?;
             // The older state in the file must not hide a false doubt about the newer one.
             if !is_whole || report.contains("snap/db: ") {
-                return Err(format!(
-                    "the database of commit {commit} is in doubt\n{report}"
-                ));
+                bail!("the database of commit {commit} is in doubt\n{report}");
             }
         }
         let mut whole = 0;
         for (image, name) in damaged(&images, random).take(TRIALS) {
-            let (is_whole, _) = repair(&image).map_err(|error| format!("{name}: {error}"))?;
+            let (is_whole, _) = repair(&image).with_context(|| name.to_owned())?;
             whole += usize::from(is_whole);
             println!("{name}: {}", if is_whole { "whole" } else { "refused" });
         }
@@ -88,12 +87,8 @@ pub(in crate::interop) fn lost_writes(server: &Path, go: &GoEtcd) -> Outcome {
     })
 }
 
-fn failed(error: impl ToString) -> String {
-    error.to_string()
-}
-
 /// Writes a history. Returns the database after each commit, and the data at the end.
-async fn fill(endpoint: &str, db: &Path, random: &mut SmallRng) -> Outcome<(Vec<Vec<u8>>, Data)> {
+async fn fill(endpoint: &str, db: &Path, random: &mut SmallRng) -> Result<(Vec<Vec<u8>>, Data)> {
     let client = Client::lazy(endpoint)?;
     // The record after a hole is lost with it.
     for value in [FIRST_VALUE, b"second", b"third"] {
@@ -115,7 +110,7 @@ async fn fill(endpoint: &str, db: &Path, random: &mut SmallRng) -> Outcome<(Vec<
         }
         // A backup forces a commit. Until the next request, the server then changes nothing.
         client.call(SnapshotRequest {}).await?;
-        images.push(fs::read(db).map_err(failed)?);
+        images.push(fs::read(db)?);
     }
     let found = client.call(request::all_keys()).await?;
     let leases = client.call(LeaseLeasesRequest {}).await?.leases;
@@ -123,7 +118,7 @@ async fn fill(endpoint: &str, db: &Path, random: &mut SmallRng) -> Outcome<(Vec<
     Ok((images, (client.revision().await?, found.kvs, leases)))
 }
 
-async fn change(client: &Client, leases: &mut Vec<i64>, random: &mut SmallRng) -> Outcome {
+async fn change(client: &Client, leases: &mut Vec<i64>, random: &mut SmallRng) -> Result<()> {
     let (key, id) = (
         format!("k{}", random.random_range(0..60)),
         random.random_range(1..i64::MAX),
@@ -163,15 +158,15 @@ fn creation(request: PutRequest) -> TxnRequest {
     request::txn_if(absent, request)
 }
 
-fn lose_first_entry(segment: &Path) -> Outcome {
-    let mut bytes = fs::read(segment).map_err(failed)?;
+fn lose_first_entry(segment: &Path) -> Result<()> {
+    let mut bytes = fs::read(segment)?;
     let at = bytes
         .windows(FIRST_VALUE.len())
         .position(|bytes| bytes == FIRST_VALUE);
-    bytes[at.ok_or("the log lacks the first value")?] = 0;
+    bytes[at.context("the log lacks the first value")?] = 0;
     // The rest is unused, and only takes time to read.
     bytes.truncate(bytes.iter().rposition(|byte| *byte != 0).unwrap_or(0) + PAGE);
-    fs::write(segment, bytes).map_err(failed)
+    Ok(fs::write(segment, bytes)?)
 }
 
 /// A hash of the rows of the newest state; `None` if its structure shows damage.
@@ -217,13 +212,13 @@ fn damaged<'i>(
 }
 
 /// Reads a snapshot file, and removes it.
-fn taken(file: &Path) -> Outcome<Data> {
-    let disk = MemoryDisk::new(fs::read(file).map_err(failed)?);
-    fs::remove_file(file).map_err(failed)?;
-    let backend = Arc::new(BoltBackend::on(disk, 0).map_err(failed)?);
-    let store = Store::open_on(StoreConfig::new("memory"), backend).map_err(failed)?;
+fn taken(file: &Path) -> Result<Data> {
+    let disk = MemoryDisk::new(fs::read(file)?);
+    fs::remove_file(file)?;
+    let backend = Arc::new(BoltBackend::on(disk, 0)?);
+    let store = Store::open_on(StoreConfig::new("memory"), backend)?;
     let reader = store.reader();
-    let keys = reader.range(&request::all_keys()).map_err(failed)?.kvs;
+    let keys = reader.range(&request::all_keys())?.kvs;
     let leases = reader.leases().read().iter().map(|(id, _)| id).collect();
     Ok((reader.revision(), keys, leases))
 }

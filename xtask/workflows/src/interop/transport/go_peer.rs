@@ -2,15 +2,12 @@
 
 use std::{path::Path, time::Instant};
 
+use anyhow::{Context, Result, bail, ensure};
 use serde_json::{Value, json};
 use transport_core::{ClusterId, MemberId, raftpb::Message};
 
 use super::{DEADLINE, json};
-use crate::{
-    background::Background,
-    certificates::Certificates,
-    workspace::{self, Outcome, ensure},
-};
+use crate::{background::Background, certificates::Certificates, workspace};
 
 /// The process and its events.
 pub struct GoPeer {
@@ -29,7 +26,7 @@ impl GoPeer {
         cluster: ClusterId,
         dir: &Path,
         certificates: Option<&Certificates>,
-    ) -> Outcome<GoPeer> {
+    ) -> Result<GoPeer> {
         let log = dir.join("rafthttp.log");
         let stderr = workspace::create(&log)?;
         let mut command = workspace::program(program);
@@ -57,7 +54,7 @@ impl GoPeer {
     }
 
     /// Waits for an event with this name that `fits` accepts.
-    pub fn event(&mut self, name: &str, fits: impl Fn(&Value) -> bool) -> Outcome<Value> {
+    pub fn event(&mut self, name: &str, fits: impl Fn(&Value) -> bool) -> Result<Value> {
         let wanted = |event: &Value| event["event"] == name && fits(event);
         if let Some(at) = self.kept.iter().position(&wanted) {
             return Ok(self.kept.remove(at));
@@ -70,27 +67,27 @@ impl GoPeer {
                 return Ok(event);
             }
             if event["event"] == "critical" || event["event"] == "failed" {
-                return Err(format!("Go's transport failed: {event}"));
+                bail!("Go's transport failed: {event}");
             }
             self.kept.push(event);
         }
-        Err(format!("Go's transport sent no event {name} in time"))
+        bail!("Go's transport sent no event {name} in time")
     }
 
     /// Waits for `count` messages.
-    pub fn messages(&mut self, count: usize) -> Outcome<Vec<Message>> {
+    pub fn messages(&mut self, count: usize) -> Result<Vec<Message>> {
         let mut messages = Vec::new();
         while messages.len() < count {
             let event = self
                 .event("message", |_| true)
-                .map_err(|error| format!("after {} of {count}: {error}", messages.len()))?;
+                .with_context(|| format!("after {} of {count}", messages.len()))?;
             messages.push(json::from_json(&event["message"])?);
         }
         Ok(messages)
     }
 
     /// Waits until it answers a request for a path with this prefix with `status`.
-    pub fn answered(&mut self, prefix: &str, status: u64) -> Outcome {
+    pub fn answered(&mut self, prefix: &str, status: u64) -> Result<()> {
         self.event("request", |event| {
             event["status"] == status
                 && event["path"]
@@ -98,55 +95,54 @@ impl GoPeer {
                     .is_some_and(|path| path.starts_with(prefix))
         })
         .map(drop)
-        .map_err(|error| format!("{prefix} {status}: {error}"))
+        .with_context(|| format!("{prefix} {status}"))
     }
 
     /// Waits for the answers to `count` messages of the pipeline. There must be no others.
-    pub fn posts(&mut self, count: usize) -> Outcome {
+    pub fn posts(&mut self, count: usize) -> Result<()> {
         const PIPELINE: &str = "/raft";
         for at in 0..count {
             self.event("request", |event| event["path"] == PIPELINE)
-                .map_err(|error| format!("{at} of {count} POSTs: {error}"))?;
+                .with_context(|| format!("{at} of {count} POSTs"))?;
         }
         match self.kept.iter().any(|event| event["path"] == PIPELINE) {
-            true => Err(format!("more than {count} POSTs arrived")),
+            true => bail!("more than {count} POSTs arrived"),
             false => Ok(()),
         }
     }
 
     /// Calls `add_peer` or `add_remote`.
-    pub fn add(&mut self, how: &str, id: MemberId, url: &str) -> Outcome {
+    pub fn add(&mut self, how: &str, id: MemberId, url: &str) -> Result<()> {
         self.command(json!({"op": how, "id": id.0, "url": url}))
     }
 
     /// Requests a URL over a new connection. Returns whether there was an answer.
-    pub fn reaches(&mut self, url: &str) -> Outcome<bool> {
+    pub fn reaches(&mut self, url: &str) -> Result<bool> {
         self.command(json!({"op": "get", "url": url}))?;
         let got = self.event("got", |event| event["path"] == url)?;
         Ok(got["ok"] == true)
     }
 
     /// Sends messages through its transport.
-    pub fn send(&mut self, messages: &[Message]) -> Outcome {
+    pub fn send(&mut self, messages: &[Message]) -> Result<()> {
         let messages: Vec<Value> = messages.iter().map(json::to_json).collect();
         self.command(json!({"op": "send", "messages": messages}))
     }
 
     /// Sends a snapshot with a database of `bytes` bytes, byte i being i modulo 251.
-    pub fn send_snapshot(&mut self, message: &Message, bytes: u64) -> Outcome {
+    pub fn send_snapshot(&mut self, message: &Message, bytes: u64) -> Result<()> {
         let messages = [json::to_json(message)];
         self.command(json!({"op": "send_snapshot", "messages": messages, "database": bytes}))
     }
 
-    fn command(&mut self, command: Value) -> Outcome {
+    fn command(&mut self, command: Value) -> Result<()> {
         self.program.say(&command.to_string())
     }
 
     /// Stops the process. Its exit code must be 0.
-    pub fn stop(mut self) -> Outcome {
+    pub fn stop(mut self) -> Result<()> {
         let status = self.program.wait()?;
-        ensure(status.success(), || {
-            format!("Go's transport ended with {status}")
-        })
+        ensure!(status.success(), "Go's transport ended with {status}");
+        Ok(())
     }
 }

@@ -3,12 +3,11 @@
 //! This checks every field independently: a message that our codec has written and Go has decoded is compared by field
 //! name.
 
+use anyhow::{Context, Result};
 use base64::{Engine, prelude::BASE64_STANDARD};
 use bytes::Bytes;
 use serde_json::{Value, json};
 use transport_core::raftpb::{ConfState, Entry, Message, Snapshot, SnapshotMetadata};
-
-use crate::workspace::Outcome;
 
 /// The message in Go's JSON.
 pub fn to_json(message: &Message) -> Value {
@@ -60,7 +59,7 @@ fn snapshot_to_json(snapshot: &Snapshot) -> Value {
 }
 
 /// The message from Go's JSON. Missing fields are zero; a field of the wrong type is an error.
-pub fn from_json(value: &Value) -> Outcome<Message> {
+pub fn from_json(value: &Value) -> Result<Message> {
     Ok(Message {
         msg_type: number(value, "type")? as i32,
         to: number(value, "to")?,
@@ -80,7 +79,7 @@ pub fn from_json(value: &Value) -> Outcome<Message> {
     })
 }
 
-fn entry_from_json(value: &Value) -> Outcome<Entry> {
+fn entry_from_json(value: &Value) -> Result<Entry> {
     Ok(Entry {
         entry_type: number(value, "Type")? as i32,
         term: number(value, "Term")?,
@@ -89,10 +88,10 @@ fn entry_from_json(value: &Value) -> Outcome<Entry> {
     })
 }
 
-fn snapshot_from_json(value: &Value) -> Outcome<Snapshot> {
+fn snapshot_from_json(value: &Value) -> Result<Snapshot> {
     let metadata = &value["metadata"];
     let members = &metadata["conf_state"];
-    let ids = |name| list(members, name, |id| id.as_u64().ok_or("not an id".into()));
+    let ids = |name| list(members, name, |id| id.as_u64().context("not an id"));
     Ok(Snapshot {
         data: bytes(value, "data")?,
         metadata: Some(SnapshotMetadata {
@@ -109,43 +108,43 @@ fn snapshot_from_json(value: &Value) -> Outcome<Snapshot> {
     })
 }
 
-fn number(value: &Value, name: &str) -> Outcome<u64> {
+fn number(value: &Value, name: &str) -> Result<u64> {
     match &value[name] {
         Value::Null => Ok(0),
         field => field
             .as_u64()
-            .ok_or_else(|| format!("{name} is {field}, not a number")),
+            .with_context(|| format!("{name} is {field}, not a number")),
     }
 }
 
-fn flag(value: &Value, name: &str) -> Outcome<bool> {
+fn flag(value: &Value, name: &str) -> Result<bool> {
     match &value[name] {
         Value::Null => Ok(false),
         field => field
             .as_bool()
-            .ok_or_else(|| format!("{name} is {field}, not a boolean")),
+            .with_context(|| format!("{name} is {field}, not a boolean")),
     }
 }
 
-fn bytes(value: &Value, name: &str) -> Outcome<Bytes> {
+fn bytes(value: &Value, name: &str) -> Result<Bytes> {
     let text = match &value[name] {
         Value::Null => "",
         field => field
             .as_str()
-            .ok_or_else(|| format!("{name} is {field}, not a string"))?,
+            .with_context(|| format!("{name} is {field}, not a string"))?,
     };
     BASE64_STANDARD
         .decode(text)
         .map(Bytes::from)
-        .map_err(|error| format!("{name}: {error}"))
+        .with_context(|| name.to_owned())
 }
 
-fn list<T>(value: &Value, name: &str, of: impl Fn(&Value) -> Outcome<T>) -> Outcome<Vec<T>> {
+fn list<T>(value: &Value, name: &str, of: impl Fn(&Value) -> Result<T>) -> Result<Vec<T>> {
     match &value[name] {
         Value::Null => Ok(Vec::new()),
         field => field
             .as_array()
-            .ok_or_else(|| format!("{name} is {field}, not a list"))?
+            .with_context(|| format!("{name} is {field}, not a list"))?
             .iter()
             .map(of)
             .collect(),

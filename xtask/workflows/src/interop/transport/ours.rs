@@ -4,6 +4,7 @@
 
 use std::{fs, path::Path, str::FromStr, sync::Arc, time::Instant};
 
+use anyhow::{Context, Result, bail};
 use metrics_exporter_prometheus::{PrometheusBuilder, PrometheusHandle};
 use testkit::scrape;
 use tokio::{net::TcpListener, sync::mpsc, task::JoinHandle};
@@ -16,7 +17,6 @@ use transport_http::{
 };
 
 use super::DEADLINE;
-use crate::workspace::Outcome;
 
 /// Largest number of unread messages and reports.
 const RECEIVED_MAX: usize = 4096;
@@ -77,13 +77,11 @@ pub struct Ours {
 
 impl Ours {
     /// Starts the transport without peers.
-    pub async fn start(settings: &Settings<'_>) -> Outcome<Ours> {
+    pub async fn start(settings: &Settings<'_>) -> Result<Ours> {
         let listener = TcpListener::bind(settings.listen)
             .await
-            .map_err(|error| format!("cannot listen on {}: {error}", settings.listen))?;
-        let address = listener
-            .local_addr()
-            .map_err(|error| format!("cannot read the address: {error}"))?;
+            .with_context(|| format!("cannot listen on {}", settings.listen))?;
+        let address = listener.local_addr().context("cannot read the address")?;
         let scheme = if settings.tls.is_some() {
             "https"
         } else {
@@ -95,12 +93,9 @@ impl Ours {
         let mut config = TransportConfig::new(settings.id, settings.cluster);
         config.recorder = SharedRecorder::new(recorder);
         config.advertise_urls = vec![url.clone()];
-        config.server_version =
-            Version::from_str(settings.version).map_err(|error| error.to_string())?;
+        config.server_version = Version::from_str(settings.version)?;
         let tls = match &settings.tls {
-            Some(settings) => Some(
-                Tls::load(settings.clone(), &config.recorder).map_err(|error| error.to_string())?,
-            ),
+            Some(settings) => Some(Tls::load(settings.clone(), &config.recorder)?),
             None => None,
         };
         if let Some(tls) = &tls {
@@ -113,7 +108,7 @@ impl Ours {
             messages: sender,
             reports: reporter,
         });
-        let transport = Transport::start(config, raft).map_err(|error| error.to_string())?;
+        let transport = Transport::start(config, raft)?;
         let closing = CancellationToken::new();
         let versions = format!(
             r#"{{"etcdserver":"{}","etcdcluster":"not_decided"}}"#,
@@ -143,31 +138,29 @@ impl Ours {
     }
 
     /// The next message.
-    pub async fn message(&mut self) -> Outcome<Message> {
+    pub async fn message(&mut self) -> Result<Message> {
         let received = tokio::time::timeout(DEADLINE, self.messages.recv()).await;
         received
-            .map_err(|_| "no message in time".to_string())?
-            .ok_or_else(|| "the transport is stopped".to_string())
+            .context("no message in time")?
+            .context("the transport is stopped")
     }
 
     /// Waits for `count` messages.
-    pub async fn messages(&mut self, count: usize) -> Outcome<Vec<Message>> {
+    pub async fn messages(&mut self, count: usize) -> Result<Vec<Message>> {
         let mut messages = Vec::new();
         while messages.len() < count {
             let next = self.message().await;
-            messages.push(
-                next.map_err(|error| format!("after {} of {count}: {error}", messages.len()))?,
-            );
+            messages.push(next.with_context(|| format!("after {} of {count}", messages.len()))?);
         }
         Ok(messages)
     }
 
     /// Waits for the report about a sent snapshot.
-    pub async fn report(&mut self) -> Outcome<(MemberId, SnapshotStatus)> {
+    pub async fn report(&mut self) -> Result<(MemberId, SnapshotStatus)> {
         let reported = tokio::time::timeout(DEADLINE, self.reports.recv()).await;
         reported
-            .map_err(|_| "no report in time".to_string())?
-            .ok_or_else(|| "the transport is stopped".to_string())
+            .context("no report in time")?
+            .context("the transport is stopped")
     }
 
     /// Sum of a metric over the series that have `label`, such as `From="0"`.
@@ -176,7 +169,7 @@ impl Ours {
     }
 
     /// Waits until the metric has this value.
-    pub async fn until(&self, name: &str, label: &str, wanted: impl Fn(f64) -> bool) -> Outcome {
+    pub async fn until(&self, name: &str, label: &str, wanted: impl Fn(f64) -> bool) -> Result<()> {
         let deadline = Instant::now() + DEADLINE;
         loop {
             let value = self.metric(name, label);
@@ -184,24 +177,22 @@ impl Ours {
                 return Ok(());
             }
             if Instant::now() > deadline {
-                return Err(format!("{name} stays at {value}"));
+                bail!("{name} stays at {value}");
             }
             tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
     /// Stops the transport and its port.
-    pub async fn stop(self) -> Outcome {
+    pub async fn stop(self) -> Result<()> {
         let stopping = async {
             self.transport.stop().await;
             self.closing.cancel();
-            self.port
-                .await
-                .map_err(|error| format!("the port: {error}"))
+            self.port.await.context("the port")
         };
         tokio::time::timeout(DEADLINE, stopping)
             .await
-            .map_err(|_| "our transport does not stop".to_string())?
+            .context("our transport does not stop")?
     }
 }
 
@@ -217,7 +208,7 @@ fn answer_other(path: &str, versions: String) -> http::Response<PeerBody> {
 }
 
 /// The received database of the snapshot at `index`.
-pub fn received_database(dir: &Path, index: u64) -> Outcome<Vec<u8>> {
+pub fn received_database(dir: &Path, index: u64) -> Result<Vec<u8>> {
     let path = dir.join(SnapDir::file_name(index));
-    fs::read(&path).map_err(|error| format!("cannot read {}: {error}", path.display()))
+    fs::read(&path).with_context(|| format!("cannot read {}", path.display()))
 }

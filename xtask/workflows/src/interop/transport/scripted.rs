@@ -10,6 +10,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use anyhow::{Result, anyhow, bail};
 use transport_core::{
     ClusterId, MemberId,
     raftpb::{Message, MessageType},
@@ -24,7 +25,6 @@ use crate::{
     client::{Client, block_on},
     cluster::Cluster,
     go_etcd::GoEtcd,
-    workspace::Outcome,
 };
 
 /// Longest time from the first message to a leader.
@@ -39,7 +39,7 @@ const KEY: &str = "scripted";
 const VALUE: &[u8] = b"acknowledged by a script";
 
 /// Starts the server, acts as the other member, and stops the server.
-pub fn member_of_two(go: &GoEtcd, secure: bool, dir: &Path) -> Outcome {
+pub fn member_of_two(go: &GoEtcd, secure: bool, dir: &Path) -> Result<()> {
     let mut cluster = Cluster::new(&[go.etcd.as_path(); 2], &[])?;
     let certificates = secure.then(|| Certificates::new(dir)).transpose()?;
     for member in &mut cluster.members {
@@ -47,7 +47,7 @@ pub fn member_of_two(go: &GoEtcd, secure: bool, dir: &Path) -> Outcome {
     }
     cluster.start(0)?;
     block_on(scenario(&cluster, go, certificates.as_ref(), dir))
-        .map_err(|error| format!("{error}\n{}", cluster.members[0].log_tail()))?;
+        .map_err(|error| anyhow!("{error:#}\n{}", cluster.members[0].log_tail()))?;
     println!(
         "{}: it elected itself, committed and kept its streams with our transport as the other member",
         over(secure),
@@ -60,7 +60,7 @@ async fn scenario(
     go: &GoEtcd,
     certificates: Option<&Certificates>,
     dir: &Path,
-) -> Outcome {
+) -> Result<()> {
     let ids: Vec<MemberId> = cluster
         .members
         .iter()
@@ -79,19 +79,17 @@ async fn scenario(
     })
     .await?;
     let url = cluster.members[0].peer_url.clone();
-    ours.transport
-        .add_peer(ids[0], &[url])
-        .map_err(|error| error.to_string())?;
+    ours.transport.add_peer(ids[0], &[url])?;
     ours.until("rafthttp_stream_attached", "", |attached| attached == 2.0)
         .await?;
     let seen = commits_through_us(&mut ours, &cluster.members[0].client_url).await?;
     let votes = [MessageType::RequestVote, MessageType::RequestPreVote];
     if !votes.iter().any(|vote| seen.contains(vote)) {
-        return Err(format!("it asked for no vote, but sent {seen:?}"));
+        bail!("it asked for no vote, but sent {seen:?}");
     }
     for needed in [MessageType::Append, MessageType::Heartbeat] {
         if !seen.contains(&needed) {
-            return Err(format!("it sent no {needed:?}, but {seen:?}"));
+            bail!("it sent no {needed:?}, but {seen:?}");
         }
     }
     keeps_streams(&mut ours, cluster).await?;
@@ -99,7 +97,7 @@ async fn scenario(
 }
 
 /// Answers the server until a put is acknowledged and read. Returns the kinds of received messages.
-async fn commits_through_us(ours: &mut Ours, client_url: &str) -> Outcome<BTreeSet<MessageType>> {
+async fn commits_through_us(ours: &mut Ours, client_url: &str) -> Result<BTreeSet<MessageType>> {
     let mut seen = BTreeSet::new();
     let mut carried = false;
     let put = put_and_get(client_url);
@@ -112,7 +110,7 @@ async fn commits_through_us(ours: &mut Ours, client_url: &str) -> Outcome<BTreeS
                 done?;
                 return match carried {
                     true => Ok(seen),
-                    false => Err("a put was acknowledged without an append".into()),
+                    false => bail!("a put was acknowledged without an append"),
                 };
             }
             message = ours.message() => {
@@ -124,26 +122,26 @@ async fn commits_through_us(ours: &mut Ours, client_url: &str) -> Outcome<BTreeS
                 ours.transport.send(answer(&message).into_iter().collect());
             }
             () = &mut until => {
-                return Err(format!("no put within {PUT_DEADLINE:?}; it sent {seen:?}"));
+                bail!("no put within {PUT_DEADLINE:?}; it sent {seen:?}");
             }
         }
     }
 }
 
 /// Repeats a put until the server leads, then reads it linearizably. The leader needs our answer for that, too.
-async fn put_and_get(client_url: &str) -> Outcome {
+async fn put_and_get(client_url: &str) -> Result<()> {
     let client = Client::lazy(client_url)?;
     while client.put(KEY, VALUE).await.is_err() {
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
     match client.get(KEY).await?.as_deref() {
         Some(VALUE) => Ok(()),
-        other => Err(format!("a put was acknowledged, but {other:?} is read")),
+        other => bail!("a put was acknowledged, but {other:?} is read"),
     }
 }
 
 /// Checks for longer than the read timeout that link heartbeats arrive in time and no stream is lost.
-async fn keeps_streams(ours: &mut Ours, cluster: &Cluster) -> Outcome {
+async fn keeps_streams(ours: &mut Ours, cluster: &Cluster) -> Result<()> {
     const RECEIVED: &str = "etcd_network_peer_received_bytes_total";
     // Messages without a sender are link heartbeats.
     const OF_THE_LINK: &str = "From=\"0\"";
@@ -161,15 +159,13 @@ async fn keeps_streams(ours: &mut Ours, cluster: &Cluster) -> Outcome {
             }
         }
         if ours.metric(RECEIVED, OF_THE_LINK) <= before {
-            return Err(format!("no link heartbeat within {LINK_HEARTBEAT_MAX:?}"));
+            bail!("no link heartbeat within {LINK_HEARTBEAT_MAX:?}");
         }
     }
     let lost = ours.metric("etcd_network_disconnected_peers_total", "");
     let lost_by_go = cluster.members[0].metric("etcd_network_disconnected_peers_total");
     if lost > 0.0 || lost_by_go.unwrap_or_default() > 0.0 {
-        return Err(format!(
-            "streams were lost: {lost} by us, {lost_by_go:?} by Go"
-        ));
+        bail!("streams were lost: {lost} by us, {lost_by_go:?} by Go");
     }
     Ok(())
 }

@@ -5,6 +5,7 @@
 
 use std::path::Path;
 
+use anyhow::{Result, ensure};
 use testkit::request;
 
 use crate::{
@@ -13,13 +14,12 @@ use crate::{
     interop::{FLAGS, GO, mixed_cluster},
     steps::{move_leader, same_everywhere},
     watching::Watching,
-    workspace::{Outcome, ensure},
 };
 
 /// Number of puts, to the members in turn.
 const PUTS: usize = 99;
 
-pub fn mixed(server: &Path, go: &GoEtcd) -> Outcome {
+pub fn mixed(server: &Path, go: &GoEtcd) -> Result<()> {
     mixed_cluster(server, go, FLAGS)?.run(|cluster| {
         for (leader, name) in [(0, "a member of ours"), (GO, "Go's")] {
             move_leader(cluster, leader)?;
@@ -30,7 +30,7 @@ pub fn mixed(server: &Path, go: &GoEtcd) -> Outcome {
     })
 }
 
-async fn every_event_at_each_member(endpoints: &[String]) -> Outcome {
+async fn every_event_at_each_member(endpoints: &[String]) -> Result<()> {
     let clients = clients(endpoints)?;
     let first = clients[0].put("watched", "v").await? + 1;
     let mut watches = Vec::new();
@@ -55,9 +55,10 @@ async fn every_event_at_each_member(endpoints: &[String]) -> Outcome {
             let kvs = events.into_iter().filter_map(|event| event.kv);
             received.extend(kvs.map(|kv| kv.mod_revision));
         }
-        ensure(received == put, || {
-            format!("put at revisions {put:?}, {endpoint} reported {received:?}")
-        })?;
+        ensure!(
+            received == put,
+            "put at revisions {put:?}, {endpoint} reported {received:?}"
+        );
     }
     Ok(())
 }

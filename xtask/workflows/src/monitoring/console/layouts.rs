@@ -2,6 +2,7 @@
 
 use std::{net::Ipv4Addr, path::Path, time::Duration};
 
+use anyhow::{Context, Result};
 use xtask::traffic::Traffic;
 
 use crate::{
@@ -9,7 +10,7 @@ use crate::{
     certificates::Certificates,
     cluster::{Cluster, free_ports},
     monitoring::browser::Browser,
-    workspace::{self, Outcome},
+    workspace,
 };
 
 /// Twice the limit of a slow link.
@@ -23,7 +24,7 @@ fn name(at: usize) -> String {
     format!("etcd-control-plane-{at}.eu-central-1.example.com")
 }
 
-fn cluster(server: &Path, size: usize) -> Outcome<Cluster> {
+fn cluster(server: &Path, size: usize) -> Result<Cluster> {
     let mut cluster = Cluster::new(&vec![server; size], &[])?;
     for (at, member) in cluster.members.iter_mut().enumerate() {
         member.name = name(at);
@@ -31,7 +32,7 @@ fn cluster(server: &Path, size: usize) -> Outcome<Cluster> {
     Ok(cluster)
 }
 
-pub fn alone(server: &Path, browser: &Browser) -> Outcome {
+pub fn alone(server: &Path, browser: &Browser) -> Result<()> {
     cluster(server, 1)?.run(|cluster| {
         let urls = cluster.endpoints();
         let _traffic = Traffic::start(&urls);
@@ -41,11 +42,11 @@ pub fn alone(server: &Path, browser: &Browser) -> Outcome {
 }
 
 /// Five members, of which one is far from the others.
-pub fn slow_links(server: &Path, browser: &Browser) -> Outcome {
+pub fn slow_links(server: &Path, browser: &Browser) -> Result<()> {
     let (mut cluster, mut wires) = (cluster(server, 5)?, Wires::default());
     let (port, far) = (free_ports(1)?[0], &mut cluster.members[4]);
     let relay = wires.add((Ipv4Addr::LOCALHOST, port).into());
-    let relay = relay.map_err(|error| format!("cannot open a relay: {error}"))?;
+    let relay = relay.context("cannot open a relay")?;
     far.peer_url = format!("http://{relay}");
     far.extra
         .push(format!("--listen-peer-urls=http://127.0.0.1:{port}"));
@@ -60,7 +61,7 @@ pub fn slow_links(server: &Path, browser: &Browser) -> Outcome {
 }
 
 /// Seven members whose clients need a certificate, and of which one is down. The browser is at the plain metrics URL.
-pub fn kubeadm(server: &Path, browser: &Browser) -> Outcome {
+pub fn kubeadm(server: &Path, browser: &Browser) -> Result<()> {
     let files = Certificates::new(&workspace::folder("monitoring/kubeadm")?)?;
     let [certificate, key, authority] =
         [&files.certificate, &files.key, &files.authority].map(|path| path.display());

@@ -11,6 +11,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use anyhow::{Context, Result, ensure};
 use tokio::{task::JoinSet, time::interval};
 
 use crate::{
@@ -23,7 +24,7 @@ use crate::{
     },
     process::eventually,
     steps::move_leader,
-    workspace::{self, Outcome, ensure, parsed},
+    workspace::{self, parsed},
 };
 
 const DEADLINE: Duration = Duration::from_secs(90);
@@ -73,7 +74,7 @@ const PLOTS: [(&str, Expected); 14] = [
     ("memory", SOME),
 ];
 
-pub fn prove(server: &Path) -> Outcome {
+pub fn prove(server: &Path) -> Result<()> {
     let Some(installation) = workspace::or_skip(Installation::obtain())? else {
         return Ok(());
     };
@@ -134,13 +135,15 @@ pub fn prove(server: &Path) -> Outcome {
             let wrong: Vec<_> = panels
                 .clone()
                 .filter_map(|panel| check(panel).err())
+                .map(|error| format!("{error:#}"))
                 .collect();
-            ensure(wrong.is_empty(), || wrong.join("\n"))
+            ensure!(wrong.is_empty(), wrong.join("\n"));
+            Ok(())
         })?;
         // Reads, and the proposals that a follower forwards, travel as entries too.
         let _puts = puts::light(&urls[1])?;
         let mut encoded = panels.filter(|(title, _)| title.starts_with(ENCODED));
-        let (title, query) = encoded.next().ok_or("a panel is missing")?;
+        let (title, query) = encoded.next().context("a panel is missing")?;
         eventually(DEADLINE, || {
             compare(title, &values(&prometheus, query)?, &Some(0.8..=1.2))
         })?;
@@ -150,7 +153,7 @@ pub fn prove(server: &Path) -> Outcome {
 }
 
 /// What a panel draws now. Grafana leaves a gap for NaN.
-fn values(prometheus: &Prometheus, query: &str) -> Outcome<Vec<f64>> {
+fn values(prometheus: &Prometheus, query: &str) -> Result<Vec<f64>> {
     let query = query
         .replace("$job", "etcd")
         .replace("$__rate_interval", "10s");
@@ -161,12 +164,11 @@ fn values(prometheus: &Prometheus, query: &str) -> Outcome<Vec<f64>> {
     Ok(values.filter(|value: &f64| !value.is_nan()).collect())
 }
 
-fn compare(name: &str, values: &[f64], expected: &Expected) -> Outcome {
+fn compare(name: &str, values: &[f64], expected: &Expected) -> Result<()> {
     let fits = match expected {
         Some(range) => !values.is_empty() && values.iter().all(|value| range.contains(value)),
         None => values.is_empty(),
     };
-    ensure(fits, || {
-        format!("{name} shows {values:?} instead of {expected:?}")
-    })
+    ensure!(fits, "{name} shows {values:?} instead of {expected:?}");
+    Ok(())
 }

@@ -1,0 +1,125 @@
+//! The benchmarks and their options.
+
+use std::path::PathBuf;
+
+use clap::{Args, Subcommand};
+
+use super::cost::{KUBERNETES, cost};
+
+/// The options of `bench`.
+#[derive(Args, Debug, PartialEq)]
+pub struct Bench {
+    /// The sub-verb.
+    #[command(subcommand)]
+    pub part: Option<Benchmark>,
+    /// Measure only the cases whose names contain this text.
+    #[arg(long, value_name = "TEXT", global = true)]
+    pub case: Option<String>,
+    /// Measure a server that is already built.
+    #[arg(long, value_name = "PROGRAM", global = true)]
+    pub server: Option<PathBuf>,
+    /// Compare with another build of ours instead of Go's server.
+    #[arg(long, value_name = "PROGRAM", global = true)]
+    pub against: Option<PathBuf>,
+    /// Also write the figures to this file.
+    #[arg(long, value_name = "FILE", global = true)]
+    pub json: Option<PathBuf>,
+}
+
+/// The sub-verbs of `bench`.
+#[derive(Debug, PartialEq, Subcommand)]
+pub enum Benchmark {
+    /// Measure all tables of the performance page, and write it; takes no option.
+    #[command(after_help = cost(
+        "Linux, Go, curl, micromamba, 24 GB of disk, and a commit without changes",
+        "more than an hour"
+    ))]
+    All {
+        /// Measure only the tables whose commands contain this text.
+        text: Option<String>,
+    },
+    /// Puts and ranges of one key over TLS.
+    #[command(after_help = cost("Linux and Go", "5 minutes"))]
+    Tls,
+    /// Puts and ranges from etcd's own load generator.
+    #[command(after_help = cost("Linux and Go", "5 minutes"))]
+    Generator,
+    /// Three members under a real API server; takes no --case.
+    #[command(after_help = cost(KUBERNETES, "10 minutes"))]
+    Kubernetes,
+    /// Puts with a continuous backup and without; takes neither --case nor --against.
+    #[command(after_help = cost("Linux", "5 minutes"))]
+    Backup,
+    /// Messages between two transports; takes only --json.
+    #[command(after_help = cost("Linux and Go", "5 minutes"))]
+    Transport,
+    /// Catching up and puts over slow links.
+    #[command(after_help = cost(KUBERNETES, "30 minutes"))]
+    Links,
+    /// Commands of raft-node-replica, beside Go's raft libraries; takes only --json.
+    #[command(after_help = cost("Linux and Go", "5 minutes"))]
+    Replica,
+    /// Puts during reads of all keys.
+    #[command(after_help = cost("Linux and Go", "5 minutes"))]
+    Ranges,
+    /// Watches.
+    #[command(after_help = cost("Linux and Go", "5 minutes"))]
+    Watch,
+    /// Leases.
+    #[command(after_help = cost("Linux and Go", "5 minutes"))]
+    Lease,
+    /// Commands of etcdctl and etcdutl; takes only --json.
+    #[command(after_help = cost("Linux and Go", "2 minutes"))]
+    Tools,
+    /// Time and peak memory of each step in the life of one large member; takes no --case.
+    #[command(after_help = cost("Linux, Go, and free disk space of three times the data", "10 minutes"))]
+    Store(Store),
+    /// Busy clients that ask a member for more than it can give.
+    #[command(after_help = cost("Linux and Go", "20 minutes; one with --short"))]
+    Storms(Storms),
+}
+
+/// The options of `bench store`.
+#[derive(Args, Debug, PartialEq)]
+pub struct Store {
+    /// The number of keys; more than the default implies --only-ours.
+    #[arg(long, value_name = "N", default_value_t = Store::KEYS)]
+    pub keys: u64,
+    /// The size of a value.
+    #[arg(long, value_name = "N", default_value_t = Store::VALUE_BYTES)]
+    pub value_bytes: usize,
+    /// Leave out the other server.
+    #[arg(long)]
+    pub only_ours: bool,
+}
+
+impl Store {
+    /// Default number of keys.
+    pub const KEYS: u64 = 1_000_000;
+    const VALUE_BYTES: usize = 256;
+
+    /// The ratios on the performance page hold only for this size.
+    pub fn has_default_size(&self) -> bool {
+        (self.keys, self.value_bytes) == (Store::KEYS, Store::VALUE_BYTES)
+    }
+}
+
+/// The options of `bench storms`.
+#[derive(Args, Debug, PartialEq)]
+pub struct Storms {
+    /// Run each storm once for 3 s, with a tenth of the data and the clients, and only our server.
+    #[arg(long)]
+    pub short: bool,
+    /// The length of a storm; by default 20.
+    #[arg(long, value_name = "N")]
+    pub seconds: Option<u64>,
+    /// Give our server this many threads for clients, by `TOKIO_WORKER_THREADS`.
+    #[arg(long, value_name = "N")]
+    pub workers: Option<usize>,
+    /// Limit each member to 512 MiB, in a new cgroup below the workflow's own; skipped if the system allows none.
+    #[arg(long)]
+    pub container: bool,
+    /// Leave out the other server.
+    #[arg(long)]
+    pub only_ours: bool,
+}

@@ -1,0 +1,123 @@
+use super::*;
+
+/// Command lines of CI, of the documentation, and of programs that run themselves again. `''` is an empty word.
+const LINES: &str = "
+    up; up --load --backup --check --release; fix; go; failover; verify --no-tests; codegen --check
+    test; test kvstore --fast; test node-bin/tools lease --all --jobs 8; test --ignored; nightly; nightly soak --long
+    alone; alone transport-http raft-node --minimal; alone --light; alone --abort
+    layers --at HEAD; api --since ce58276 --new; crash --seed 1 --short
+    simulate; simulate --seeds 0..500 --twice; simulate --seconds 3600; simulate --planted --seeds 0..9
+    simulate --replica --seed 1; simulate --heal; simulate --mistakes; simulate --backup; simulate --here none
+    simulate --plan file --bug name --log
+    soak --minutes 1 --seed 2; soak ours; soak mixed; soak space; soak healing; soak kubernetes
+    compare --seed 1 --sequences 100; compare certificates; compare settings; compare settings quota
+    compare faults '' --server file --short; compare clients --short --server file --seed 3
+    compare clients --seeds 0..9 --jobs 1; clients --short; clients faults; clients faults k3s --sample 1
+    interop; interop members --short; interop dns
+    suites; suites TestKV --go; suites common --sample 1; suites e2e TestCtl --tools; suites proxy
+    suites robustness Issue --rounds 5 --release 3.7.3
+    monitoring; monitoring alerts Leader; monitoring doctor '' --server file; monitoring console; monitoring lint
+    monitoring layouts '' --server file --sample 1; monitoring idle; monitoring screenshot
+    bench --json file; bench all; bench all watch; bench tls --case put --server a --against b --json file
+    bench generator; bench kubernetes; bench backup; bench transport; bench links; bench replica; bench ranges
+    bench watch; bench lease; bench tools; bench store --keys 800000 --value-bytes 10000 --only-ours
+    bench storms --short --seconds 1 --workers 2 --container --only-ours
+    pgo --profile file; fuzz; fuzz wal snap --seconds 20; dist --only-make --profile file; dist --only-try";
+
+fn parsed(line: &str) -> Result<Verb, clap::Error> {
+    let words = line.split_whitespace().map(|word| word.replace("''", ""));
+    parse(&verbs_first(words.collect()))
+}
+
+#[test]
+fn known_command_lines_are_accepted() {
+    for line in LINES.trim().split([';', '\n']) {
+        parsed(line).unwrap_or_else(|error| panic!("{line}: {error}"));
+    }
+}
+
+#[test]
+fn options_may_stand_before_their_verb() {
+    for (line, usual) in [
+        ("--release up", "up --release"),
+        ("alone a --minimal b", "alone a b --minimal"),
+        ("bench --short storms", "bench storms --short"),
+        ("bench --keys 5 store", "bench store --keys 5"),
+        ("bench --case lease watch", "bench watch --case lease"),
+        ("compare --short faults cut", "compare faults cut --short"),
+        ("compare --seed 1 clients", "compare clients --seed 1"),
+        (
+            "suites --rounds 2 robustness",
+            "suites robustness --rounds 2",
+        ),
+    ] {
+        assert_eq!(parsed(line).unwrap(), parsed(usual).unwrap(), "{line}");
+    }
+}
+
+#[test]
+fn a_verb_sees_its_arguments_after_a_sub_verb() {
+    for (line, part) in [
+        ("suites KV --go", None),
+        ("suites e2e KV --go", Some(Suite::E2e)),
+    ] {
+        let Ok(Verb::Workflow(Workflow::Suites(suites))) = parsed(line) else {
+            panic!("{line}");
+        };
+        assert_eq!(
+            (suites.part, suites.test, suites.go),
+            (part, Some("KV".into()), true)
+        );
+    }
+    let soak = parsed("soak ours --minutes 2").unwrap();
+    assert!(matches!(
+        soak,
+        Verb::Workflow(Workflow::Soak(Soak { minutes: 2, .. }))
+    ));
+}
+
+#[test]
+fn bad_arguments_are_refused() {
+    for line in [
+        "crash --seed",
+        "crash --seed x",
+        "simulate --seeds 3",
+        "simulate --seeds 5..5",
+        "simulate --seeds ..5",
+        "simulate --heal --backup",
+        "simulate --planted --heal",
+        "alone --light kvstore",
+        "test --all --ignored",
+        "bench storms store",
+        "bench watch --short",
+        "suites e2e --rounds 2",
+        "monitoring lint text",
+        "interop nothing",
+    ] {
+        assert!(parsed(line).is_err(), "{line}");
+    }
+}
+
+#[test]
+fn the_help_of_each_verb_has_its_options_its_needs_and_its_time() {
+    Verb::command().debug_assert();
+    let tree = Verb::command();
+    let mut verbs = Vec::from_iter(tree.get_subcommands());
+    while let Some(verb) = verbs.pop() {
+        let help = verb.clone().render_long_help().to_string();
+        assert!(
+            help.contains("\nNeeds: ") && help.contains("\nTakes"),
+            "{help}"
+        );
+        // Without a comment on the verb, clap takes that of its options.
+        assert!(
+            verb.get_about().is_some() && !help.starts_with("The options"),
+            "{help}"
+        );
+        assert!(
+            verb.get_arguments().all(|one| one.get_help().is_some()),
+            "{help}"
+        );
+        verbs.extend(verb.get_subcommands());
+    }
+}
