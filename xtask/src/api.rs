@@ -153,6 +153,8 @@ fn describe(source: &Path, folder: &Path) -> Result<()> {
         // Both trees share the builds of dependencies. Cargo keeps builds of the workspace's own crates apart by their
         // wrapper; without one, it would take those of one tree for the other.
         cargo.env("RUSTC_WORKSPACE_WRAPPER", "env");
+        // Releases up to `cf685a98` bring their `protoc`, and refuse a current one.
+        cargo.env_remove("PROTOC");
     }
     workspace::run(&mut cargo)?;
 

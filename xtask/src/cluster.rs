@@ -5,7 +5,6 @@
 
 use std::{
     fs::{self, File},
-    net::TcpListener,
     path::{Path, PathBuf},
     process::{ExitStatus, Stdio},
     time::{Duration, UNIX_EPOCH},
@@ -14,7 +13,7 @@ use std::{
 use anyhow::{Context, Result, anyhow, bail};
 
 use crate::{
-    http_client,
+    http_client, ports,
     process::{Process, eventually},
     scrape, workspace,
 };
@@ -307,16 +306,7 @@ impl Member {
     }
 }
 
-/// Asks the system for free ports.
+/// Ports that no other workflow or test gets.
 pub fn free_ports(count: usize) -> Result<Vec<u16>> {
-    let listeners: Result<Vec<_>, _> = (0..count)
-        .map(|_| TcpListener::bind("127.0.0.1:0"))
-        .collect();
-    let ports = listeners.and_then(|listeners| {
-        let ports = listeners
-            .iter()
-            .map(|listener| Ok(listener.local_addr()?.port()));
-        ports.collect()
-    });
-    ports.context("cannot find free ports")
+    (0..count).map(|_| Ok(ports::free_port()?)).collect()
 }

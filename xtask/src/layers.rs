@@ -118,10 +118,10 @@ const ORDERS: &[(&str, &str)] = &[
     (
         "xtask/src",
         "verify
-        api layers nightly test_programs up
+        api layers nightly test up
         traffic
         cli cluster gateway go_etcd series
-        conclusion http_client process scrape
+        conclusion http_client ports process scrape
         workspace",
     ),
     (

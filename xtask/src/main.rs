@@ -7,7 +7,7 @@
 mod api;
 mod layers;
 mod nightly;
-mod test_programs;
+mod test;
 mod up;
 mod verify;
 
@@ -23,7 +23,7 @@ fn main() -> ExitCode {
     let words = cli::verbs_first(env::args().skip(1).collect());
     cli::run(None, |verb| match verb {
         Verb::Up(options) => up::up(options),
-        Verb::Test(options) => test_programs::test(options),
+        Verb::Test(options) => test::test(options),
         Verb::Verify { no_tests } => verify::verify(no_tests),
         Verb::Fix => verify::fix(),
         Verb::Alone(options) => verify::alone(options),

@@ -1,84 +1,119 @@
-//! `cargo xtask nightly [TEXT]`: runs the long workflows that have not passed on this commit, and prints a table of all.
+//! `cargo xtask nightly`: runs the checks of correctness that CI lacks, and prints a table of their last results.
 
-use anyhow::{Result, bail};
+mod rows;
+
+use std::{collections::BTreeSet, thread};
+
+use anyhow::{Context, Result, anyhow, ensure};
 use xtask::{
     cli,
     conclusion::Conclusion,
-    series::{Series, select},
+    series::{Record, Series, select},
     workspace,
 };
 
-/// The workflows with their arguments.
-const RUNS: &[&str] = &[
-    "interop",
-    "crash --seed 1",
-    "crash --seed 2",
-    "crash --seed 3",
-    "simulate --seeds 0..500 --twice",
-    "simulate --seconds 3600",
-    "simulate --planted",
-    "simulate --replica --seeds 0..2000",
-    "simulate --heal --seeds 0..5000",
-    "simulate --mistakes --seeds 0..5000",
-    "simulate --backup --seeds 0..2000",
-    "soak",
-    "soak space",
-    "soak healing",
-    "soak kubernetes",
-    "clients",
-    "clients faults",
-    "suites",
-    "suites proxy",
-    "suites --release 3.7.3",
-    "suites robustness --rounds 5",
-    "suites robustness --rounds 5 --release 3.7.3",
-    "compare",
-    "compare certificates",
-    "compare settings",
-    "compare faults",
-    "compare clients",
-    "monitoring",
-    "monitoring doctor",
-    "monitoring layouts",
-    "monitoring console",
-    "monitoring lint",
-    "monitoring idle",
-    "failover",
-    "api",
-    "alone",
-    "alone --minimal",
-    "alone --light",
-    "alone --abort",
-    "fuzz --seconds 20",
-    "bench",
-    "bench tls",
-    "bench generator",
-    "bench kubernetes",
-    "bench backup",
-    "bench transport",
-    "bench replica",
-    "bench ranges",
-    "bench watch",
-    "bench lease",
-    "bench store",
-    "bench tools",
-    "bench storms",
-    "bench links",
-    "pgo",
-    "dist",
-];
+/// Runs the rows that lack a pass, or those that contain the text. It goes on after a failure.
+pub fn nightly(cli::Nightly { text, long }: cli::Nightly) -> Result<()> {
+    ensure!(
+        !workspace::uses_test_builds(),
+        "its results are about an optimised server, so unset SERVER_PROFILE"
+    );
+    let (stages, folder) = match long {
+        true => (
+            rows::LONG,
+            concat!("nightly/long-", env!("CARGO_PKG_VERSION")),
+        ),
+        false => (rows::GATE, "nightly/gate"),
+    };
+    let (series, names) = (Series::across_commits(folder)?, stages.concat().concat());
+    let counts = |record: Record| {
+        let is_current = record.commit.is_some() && record.commit == series.commit;
+        record.conclusion == Conclusion::Passed && (long || is_current)
+    };
+    let mut due = BTreeSet::from_iter(select(&names, text.as_deref().unwrap_or_default())?);
+    due.retain(|name| text.is_some() || !series.result(name).is_some_and(counts));
 
-/// Runs those whose names contain TEXT, also after a failure.
-pub fn nightly(options: cli::Nightly) -> Result<()> {
-    let text = options.text.unwrap_or_default();
-    if workspace::uses_test_builds() {
-        bail!("its results are about an optimised server, so unset SERVER_PROFILE");
+    if due.len() > 1 {
+        // Otherwise one row would build, and the others would wait for it in silence.
+        workspace::build("workflows")?;
+        workspace::build_server()?;
     }
-    let series = Series::open("nightly")?;
-    for name in select(RUNS, &text)? {
-        if !matches!(series.result(name), Some((Conclusion::Passed, _))) {
-            series.run(name, &[])?;
+    let seed = commit_seed()?;
+    let run = |name: &&str| {
+        let line = command_line(name, series.result(name), seed);
+        series.run_as(name, &line, rows::COMPUTING.contains(name))
+    };
+    for lanes in stages {
+        let run_lane = |lane: &[&str]| {
+            lane.iter()
+                .filter(|name| due.contains(*name))
+                .try_for_each(run)
+        };
+        thread::scope(|scope| {
+            let lanes = Vec::from_iter(lanes.iter().map(|lane| scope.spawn(|| run_lane(lane))));
+            lanes
+                .into_iter()
+                .try_for_each(|lane| lane.join().map_err(|_| anyhow!("a row has panicked"))?)
+        })?;
+    }
+    series.conclude(&names)
+}
+
+/// Each commit tries new seeds and samples. CI takes the first digits of the hash, so this takes the next ones.
+fn commit_seed() -> Result<u64> {
+    let hash = workspace::output_of(&mut workspace::command("git rev-parse HEAD"))?;
+    let digits = hash.get(8..16).context("git has printed no hash")?;
+    Ok(u64::from_str_radix(digits, 16)?)
+}
+
+/// Fills in a row's seed. A row that has failed keeps its old one, or the next commit would hide the failure.
+fn command_line(row: &str, last: Option<Record>, seed: u64) -> String {
+    if let Some(failed) = last.filter(|last| last.conclusion != Conclusion::Passed) {
+        return failed.line;
+    }
+    let word = |word: &str| match word.strip_prefix("SEED+").map(str::parse::<u64>) {
+        Some(Ok(count)) => format!("{seed}..{}", seed + count),
+        _ => word.replace("SEED", &seed.to_string()),
+    };
+    Vec::from_iter(row.split(' ').map(word)).join(" ")
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::ValueEnum;
+
+    use super::*;
+
+    #[test]
+    fn every_row_is_a_command() {
+        for row in [rows::GATE, rows::LONG].concat().concat().concat() {
+            let line = command_line(row, None, 7);
+            let parsed = cli::parse(&Vec::from_iter(line.split(' ')));
+            assert!(parsed.is_ok(), "{line}: {parsed:?}");
         }
     }
-    series.conclude(RUNS)
+
+    #[test]
+    fn the_gate_has_every_part_of_interop() {
+        let gate = rows::GATE.concat().concat();
+        for part in cli::InteropPart::value_variants() {
+            let row = format!("interop {part:?}").to_lowercase();
+            assert!(gate.contains(&&*row), "{row}");
+        }
+    }
+
+    #[test]
+    fn only_a_row_that_has_passed_gets_a_new_seed() {
+        let line = |conclusion| {
+            let last = Record {
+                conclusion,
+                seconds: 1,
+                commit: None,
+                line: "old".into(),
+            };
+            command_line("a SEED SEED+10", Some(last), 7)
+        };
+        assert_eq!(line(Conclusion::Passed), "a 7 7..17");
+        assert_eq!(line(Conclusion::Failed), "old");
+    }
 }

@@ -27,6 +27,13 @@ pub fn eventually<T>(deadline: Duration, mut check: impl FnMut() -> Result<T>) -
     }
 }
 
+/// Sends a signal to a process, or to a process group if the id is negative.
+pub fn signal(id: i64, name: &str) -> Result<()> {
+    // Small systems have `kill` only in their shell.
+    workspace::output_of(workspace::command("sh -c").arg(format!("kill -s {name} -- {id}")))
+        .map(drop)
+}
+
 /// A running program. Dropping it kills the program.
 pub struct Process {
     name: String,
@@ -51,10 +58,7 @@ impl Process {
 
     /// Sends a signal: `TERM`, `INT`, `STOP` or `CONT`.
     pub fn signal(&self, name: &str) -> Result<()> {
-        workspace::run(&mut workspace::command(&format!(
-            "kill -{name} {}",
-            self.child.id()
-        )))
+        signal(self.child.id().into(), name)
     }
 
     /// Waits until it ends.

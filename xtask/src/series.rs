@@ -1,4 +1,4 @@
-//! Runs long workflows one after the other, and keeps their results for each commit, so that a later call can continue.
+//! Runs long workflows and keeps their results, so that a later call can continue.
 
 use std::{
     env, fs,
@@ -19,8 +19,22 @@ use crate::{
 const PROGRESS: Duration = Duration::from_secs(60);
 /// Longest time for one workflow.
 const DEADLINE: Duration = Duration::from_secs(3 * 3600);
+/// Stands for the commit if the sources have changes.
+const UNCOMMITTED: &str = "uncommitted";
 
-/// The results of workflows on one commit. A workflow's name is its command line.
+/// The last run of a workflow.
+pub struct Record {
+    /// How it has ended.
+    pub conclusion: Conclusion,
+    /// How long it took.
+    pub seconds: u64,
+    /// `None` if the sources had changes.
+    pub commit: Option<String>,
+    /// The words after `cargo xtask`.
+    pub line: String,
+}
+
+/// The last result of each workflow.
 pub struct Series {
     /// `None` if the sources have changes that are not committed.
     pub commit: Option<String>,
@@ -32,15 +46,20 @@ impl Series {
     /// Opens `target/FOLDER/COMMIT`. With uncommitted changes, no earlier result counts.
     pub fn open(folder: &str) -> Result<Series> {
         let commit = clean_commit()?;
-        let folder = format!("{folder}/{}", commit.as_deref().unwrap_or("uncommitted"));
+        let folder = format!("{folder}/{}", commit.as_deref().unwrap_or(UNCOMMITTED));
         if commit.is_none() {
             // There may be none.
             let _ = fs::remove_dir_all(workspace::target().join(&folder));
         }
+        Series::across_commits(&folder)
+    }
+
+    /// Opens `target/FOLDER`, which has the results of any commit.
+    pub fn across_commits(folder: &str) -> Result<Series> {
         Ok(Series {
-            dir: workspace::folder(&folder)?,
+            dir: workspace::folder(folder)?,
             program: env::current_exe().context("cannot find this program")?,
-            commit,
+            commit: clean_commit()?,
         })
     }
 
@@ -50,29 +69,50 @@ impl Series {
         self.dir.join(format!("{name}.{extension}"))
     }
 
-    /// The result of a workflow and its seconds, if it has run.
-    pub fn result(&self, name: &str) -> Option<(Conclusion, u64)> {
+    /// The result of a workflow, if it has run.
+    pub fn result(&self, name: &str) -> Option<Record> {
         let text = fs::read_to_string(self.file(name, "result")).ok()?;
-        let (code, seconds) = text.split_once(' ')?;
-        Some((
-            Conclusion::of_code(code.parse().ok()),
-            seconds.parse().ok()?,
-        ))
+        let mut fields = text.splitn(4, ' ');
+        Some(Record {
+            conclusion: Conclusion::of_code(fields.next()?.parse().ok()),
+            seconds: fields.next()?.parse().ok()?,
+            commit: Some(fields.next()?.into()).filter(|commit| commit != UNCOMMITTED),
+            line: fields.next()?.into(),
+        })
     }
 
-    /// Runs a workflow of this program with more arguments, and keeps its result. A failure of it is no error.
+    /// Runs a workflow of this program with more arguments, and keeps its result. A failure of it is no error, but a
+    /// change of the sources is.
     pub fn run(&self, name: &str, more: &[&Path]) -> Result<()> {
-        println!("== {name}");
-        let (mut command, begun) = (workspace::program(&self.program), Instant::now());
-        let log = self.file(name, "log");
-        let conclusion = run(command.args(name.split(' ')).args(more), &log)?;
+        let mut command = workspace::program(&self.program);
+        self.record(name, name, command.args(name.split(' ')).args(more))?;
         if self.commit.is_some() && clean_commit()? != self.commit {
             // The figures of a benchmark would count for the commit.
             let _ = fs::remove_file(self.file(name, "json"));
             bail!("the sources have changed while `{name}` ran");
         }
-        let result = format!("{} {}", conclusion as u8, begun.elapsed().as_secs());
-        workspace::write(&self.file(name, "result"), result)
+        Ok(())
+    }
+
+    /// Runs a command line of this program, and keeps its result under a name. A failure of it is no error.
+    pub fn run_as(&self, name: &str, line: &str, has_low_priority: bool) -> Result<()> {
+        let mut command = workspace::command("nice -n");
+        command.arg(if has_low_priority { "15" } else { "0" });
+        self.record(name, line, command.arg(&self.program).args(line.split(' ')))
+    }
+
+    fn record(&self, name: &str, line: &str, command: &mut Command) -> Result<()> {
+        println!("== {line}");
+        let (commit, begun) = (clean_commit().ok().flatten(), Instant::now());
+        let code = run(line, command, &self.file(name, "log"))? as u8;
+        let (commit, seconds) = (
+            commit.as_deref().unwrap_or(UNCOMMITTED),
+            begun.elapsed().as_secs(),
+        );
+        workspace::write(
+            &self.file(name, "result"),
+            format!("{code} {seconds} {commit} {line}"),
+        )
     }
 
     /// Prints the table of these workflows, and concludes from all of them. One that has not run is not tried.
@@ -82,10 +122,18 @@ impl Series {
             self.dir.display()
         );
         let row = |name: &&str| {
-            let result = self.result(name);
-            let conclusion = result.map_or(Conclusion::NotTried, |(conclusion, _)| conclusion);
-            let time = result.map_or("not run".into(), |(_, seconds)| format!("{seconds} s"));
-            println!("{name:<58} {conclusion:<9} {time:>8}");
+            let Some(Record {
+                conclusion,
+                seconds,
+                commit,
+                line,
+            }) = self.result(name)
+            else {
+                println!("{:<29} {name}", "not run");
+                return Conclusion::NotTried;
+            };
+            let commit = commit.as_deref().unwrap_or(UNCOMMITTED);
+            println!("{conclusion:<9} {seconds:>5} s {commit:<11} {line}");
             conclusion
         };
         conclusion::conclude(&Vec::from_iter(names.iter().map(row)), "workflows")
@@ -109,7 +157,7 @@ fn clean_commit() -> Result<Option<String>> {
 }
 
 /// Runs a command with its output in a file, and prints the last line of it every minute.
-fn run(command: &mut Command, log: &Path) -> Result<Conclusion> {
+fn run(line: &str, command: &mut Command, log: &Path) -> Result<Conclusion> {
     workspace::log_to(command, log)?;
     let mut process = Process::start(command)?;
     let begun = Instant::now();
@@ -119,12 +167,15 @@ fn run(command: &mut Command, log: &Path) -> Result<Conclusion> {
         let last = output.lines().last().unwrap_or_default();
         if let Ok(status) = ended {
             let conclusion = Conclusion::of_code(status.code());
-            println!("{conclusion}: {last}");
+            println!("{conclusion}: {line}: {last:.150}");
             return Ok(conclusion);
         }
-        println!("{:>4} min: {last}", begun.elapsed().as_secs() / 60);
+        println!(
+            "{:>4} min: {line}: {last:.150}",
+            begun.elapsed().as_secs() / 60
+        );
     }
-    println!("failed: it did not end within {DEADLINE:?}");
+    println!("failed: {line} did not end within {DEADLINE:?}");
     // Its members would disturb the later workflows. It may have none.
     let _ = workspace::command(&format!("pkill -KILL -P {}", process.child.id())).status();
     Ok(Conclusion::Failed)
@@ -141,7 +192,7 @@ mod tests {
             dir: workspace::folder("nightly/test").unwrap(),
             program: "sh".into(),
         };
-        let conclusion = |name| series().result(name).map(|(conclusion, _)| conclusion);
+        let conclusion = |name| series().result(name).map(|record| record.conclusion);
         for (script, expected) in [
             ("echo passed; exit 77", Conclusion::NotTried),
             ("echo passed; kill $$", Conclusion::Failed),

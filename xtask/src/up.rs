@@ -1,11 +1,12 @@
 //! `cargo xtask up`: starts three members on loopback, with a put, a get and a watch at each.
 //!
-//! It builds only the server, without optimisation unless `--release` is given. With `--check` it also checks the JSON
-//! gateway, the streams between members and a clean exit on SIGTERM, and then ends. With `--load` it runs
+//! It builds only the server, without optimisation unless `--release` is given. With `--check` it also runs the commands
+//! that it prints, checks the streams between members and a clean exit on SIGTERM, and then ends. With `--load` it runs
 //! clients, so that the console has something to show. With `--backup` the first member sends a continuous backup to a
 //! folder.
 
 use std::{
+    net::TcpListener,
     path::Path,
     time::{Duration, Instant},
 };
@@ -27,12 +28,22 @@ use xtask::{
 };
 
 const MEMBERS: usize = 3;
+/// The client ports of etcd's own local cluster. Each peer port is the next one.
+const USUAL_PORTS: [u16; MEMBERS] = [2379, 22379, 32379];
 /// Longest time between healthy members and attached streams.
-const STREAMS_DEADLINE: Duration = Duration::from_secs(10);
+const STREAMS_DEADLINE: Duration = Duration::from_secs(60);
 /// Longest time until the console has rates.
 const CONSOLE_DEADLINE: Duration = Duration::from_secs(60);
 /// Longest time until the backup has a base.
 const BACKUP_DEADLINE: Duration = Duration::from_secs(60);
+
+/// A line that the user can paste into a shell, in any folder.
+struct Hint {
+    purpose: &'static str,
+    line: String,
+    /// A part of its output. `None` if it runs until Ctrl-C.
+    prints: Option<&'static str>,
+}
 
 /// Runs the workflow. If it fails, it keeps the logs.
 pub fn up(options: cli::Up) -> Result<()> {
@@ -42,6 +53,7 @@ pub fn up(options: cli::Up) -> Result<()> {
     let server = workspace::build_server_with(if release { "release" } else { "dev" })?;
     let begun = Instant::now();
     let mut cluster = Cluster::new(&[server.as_path(); MEMBERS], &[])?;
+    take_usual_ports(&mut cluster);
     let backup = has_backup
         .then(|| back_up(&mut cluster.members[0]))
         .transpose()?;
@@ -55,24 +67,45 @@ pub fn up(options: cli::Up) -> Result<()> {
         put_and_get(&gateways)?;
         watch(&gateways)?;
         print_endpoints(cluster);
+        let mut hints = client_hints(&server, cluster);
         if let Some(url) = &backup {
-            print_backup(&server, url, &cluster.members[0])?;
+            hints.extend(backup_hints(&server, url, &cluster.members[0])?);
+        }
+        for Hint { purpose, line, .. } in &hints {
+            println!("\n{purpose}:\n  {line}");
         }
         let traffic = has_load.then(|| Traffic::start(&cluster.endpoints()));
         if checks {
-            check_gateway(cluster)?;
+            check_hints(&hints)?;
             check_streams(cluster)?;
             check_console(cluster, has_load)?;
             drop(traffic);
             return terminate(cluster);
         }
-        print_stream_request(cluster)?;
+        if workspace::is_installed("curl") {
+            print_stream_request(cluster)?;
+        }
         println!("\nCtrl-C stops them.");
         let signals = Signals::new([SIGINT, SIGTERM]);
         let mut signals = signals.context("cannot wait for Ctrl-C")?;
         signals.forever().next();
         Ok(())
     })
+}
+
+/// A member keeps its other port where the usual one is taken.
+fn take_usual_ports(cluster: &mut Cluster) {
+    for (member, port) in cluster.members.iter_mut().zip(USUAL_PORTS) {
+        for (url, port) in [
+            (&mut member.client_url, port),
+            (&mut member.peer_url, port + 1),
+        ] {
+            match TcpListener::bind(("127.0.0.1", port)) {
+                Ok(_) => *url = format!("http://127.0.0.1:{port}"),
+                Err(_) => println!("port {port} is taken, so {} uses {url}", member.name),
+            }
+        }
+    }
 }
 
 /// Lets a member back up to a folder beside its data. Returns the URL.
@@ -87,8 +120,8 @@ fn back_up(member: &mut Member) -> Result<String> {
     Ok(url)
 }
 
-/// Waits until the backup covers something, verifies it, and prints commands for it.
-fn print_backup(server: &Path, url: &str, member: &Member) -> Result<()> {
+/// Waits until the backup covers something, verifies it, and returns commands for it.
+fn backup_hints(server: &Path, url: &str, member: &Member) -> Result<[Hint; 2]> {
     eventually(BACKUP_DEADLINE, || {
         let covered = member.metric("node_bin_backup_covered_timestamp_seconds");
         ensure!(covered > Some(0.0), "the backup covers nothing");
@@ -101,15 +134,25 @@ fn print_backup(server: &Path, url: &str, member: &Member) -> Result<()> {
     let history = row.and_then(|row| row.split_whitespace().nth(1));
     let history = history.with_context(|| format!("the backup has no base:\n{table}"))?;
     run(&["verify", url, history])?;
-    let server = server.display();
     println!(
-        "\n{} sends a backup every 5 s, in plain text; it is deleted with the cluster\n{}\n\
-         who changed what:   {server} backup log {url} {history}\n\
-         the state before:   {server} backup export {url} {history} out.db --before INDEX",
+        "\n{} sends a backup every 5 s, in plain text; it is deleted with the cluster\n{}",
         member.name,
         table.trim_end(),
     );
-    Ok(())
+    let (server, url) = (quoted(server.display()), quoted(url));
+    let file = quoted(member.data_dir.with_file_name("out.db").display());
+    Ok([
+        Hint {
+            purpose: "See who has changed what",
+            line: format!("{server} backup log {url} {history}"),
+            prints: Some(""),
+        },
+        Hint {
+            purpose: "Export the last state; `--before INDEX` takes an earlier one",
+            line: format!("{server} backup export {url} {history} {file}"),
+            prints: Some("out.db"),
+        },
+    ])
 }
 
 /// Puts a key at each member and reads it at all members.
@@ -159,11 +202,49 @@ fn print_endpoints(cluster: &Cluster) {
         println!("{name}  client {client_url}  peer {peer_url}  metrics {client_url}/metrics");
     }
     println!("\nopen: {}/console", cluster.members[0].client_url);
-    println!(
-        "\ntry: etcdctl --endpoints {0} watch greeting\nand: etcdctl --endpoints {0} put greeting hello\nor:  {1}",
-        cluster.endpoints().join(","),
-        gateway_request(cluster),
-    );
+}
+
+/// The server's program is also `etcdctl`.
+fn client_hints(server: &Path, cluster: &Cluster) -> Vec<Hint> {
+    let (server, endpoints) = (quoted(server.display()), cluster.endpoints());
+    let etcdctl = |purpose, member: usize, words, prints| Hint {
+        purpose,
+        line: format!("{server} etcdctl --endpoints {} {words}", endpoints[member]),
+        prints,
+    };
+    let mut hints = vec![
+        etcdctl(
+            "In another terminal, put a key at one member",
+            0,
+            "put greeting hello",
+            Some("OK"),
+        ),
+        etcdctl("Read it at the second", 1, "get greeting", Some("hello")),
+        etcdctl(
+            "Watch it at the third, until Ctrl-C",
+            2,
+            "watch greeting --rev 1",
+            None,
+        ),
+    ];
+    hints.extend(workspace::is_installed("curl").then(|| Hint {
+        purpose: "Put and read it as JSON",
+        line: gateway_request(cluster),
+        prints: Some(r#""value":"aGVsbG8=""#),
+    }));
+    hints
+}
+
+/// One word for a shell.
+fn quoted(word: impl ToString) -> String {
+    let word = word.to_string();
+    match word
+        .chars()
+        .all(|c| c.is_alphanumeric() || "/:._-".contains(c))
+    {
+        true => word,
+        false => format!("'{}'", word.replace('\'', r"'\''")),
+    }
 }
 
 /// A shell command that puts `greeting` at the JSON gateway of one member and reads it at another.
@@ -174,14 +255,13 @@ fn gateway_request(cluster: &Cluster) -> String {
     )
 }
 
-/// Runs [`gateway_request`].
-fn check_gateway(cluster: &Cluster) -> Result<()> {
-    let answers =
-        workspace::output_of(workspace::program("sh").args(["-c", &gateway_request(cluster)]))?;
-    if !answers.contains("\"value\":\"aGVsbG8=\"") {
-        bail!("a put at the JSON gateway was not read: {answers}");
+fn check_hints(hints: &[Hint]) -> Result<()> {
+    for Hint { line, prints, .. } in hints {
+        let Some(expected) = prints else { continue };
+        let output = workspace::output_of(workspace::command("sh -c").arg(line))?;
+        ensure!(output.contains(expected), "`{line}` has printed {output:?}");
     }
-    println!("a put at the JSON gateway of one member was read at that of another");
+    println!("\nthe commands above work in a shell");
     Ok(())
 }
 
@@ -193,9 +273,9 @@ fn print_stream_request(cluster: &mut Cluster) -> Result<()> {
     let asked_ids = Gateway::new(&asked.client_url).ids()?;
     let ended_ids = Gateway::new(&ended.client_url).ids()?;
     println!(
-        "\nlook at a stream: end {} and read what {} tells it\n  kill {}\n  \
+        "\nLook at a stream; end {} and read what {} tells it:\n  kill {}\n  \
          curl -sNi {}/raft/stream/message/{:x} -H 'X-Etcd-Cluster-ID: {:x}' -H 'X-Raft-To: {:x}' \
-         -H 'X-Server-Version: 3.6.0' -H 'X-Min-Cluster-Version: 3.0.0' | od -Ax -tx1z",
+         -H 'X-Server-Version: 3.6.0' -H 'X-Min-Cluster-Version: 3.0.0' | od -Ax -tx1",
         ended.name,
         asked.name,
         ended.process()?.child.id(),

@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, time::Instant};
 use anyhow::{Result, bail};
 use xtask::{cli, cluster, workspace};
 
-use crate::{layers, test_programs};
+use crate::{layers, test};
 
 /// The crates that offer a light build with TLS, and the features of that build.
 const LIGHT_BUILDS: [(&str, &str); 2] = [
@@ -43,7 +43,7 @@ pub fn verify(skips_tests: bool) -> Result<()> {
     if skips_tests {
         return Ok(());
     }
-    timed("tests", || test_programs::test(cli::Test::default()))
+    timed("tests", || test::test(cli::Test::default()))
 }
 
 /// Checks these crates, or all published ones, each by itself: in the workspace, a crate may use a feature that only

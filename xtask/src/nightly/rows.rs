@@ -1,0 +1,112 @@
+//! The workflows of `nightly`. `SEED` stands for the commit's seed, and `SEED+N` for N seeds from it on.
+
+/// Rows that run one after the other. Those that share files in the target directory are in one lane.
+type Lane = &'static [&'static str];
+/// Lanes that run side by side.
+type Stage = &'static [Lane];
+
+/// The gate. Its rows have deadlines, but compare no timings.
+pub const GATE: &[Stage] = &[&[WITH_GO_MEMBERS, WITH_CLIENTS, COMPUTING], &[ALONE]];
+
+const WITH_GO_MEMBERS: Lane = &[
+    "interop transport",
+    "interop tls",
+    "interop members",
+    "interop pairs",
+    "interop sockets",
+    "interop discovery",
+    "interop dns",
+    "interop database",
+    "interop swap",
+    "interop upgrade",
+    "interop downgrade",
+    "interop watch",
+    "interop lease",
+    "interop auth",
+    "interop backup",
+    "interop repair",
+    "interop corruption",
+    "interop earlier",
+    "crash --seed SEED",
+    "soak mixed --minutes 6 --seed SEED",
+    "soak healing --short --seed SEED",
+    "soak kubernetes",
+    "compare faults --no-timings",
+    "monitoring doctor",
+];
+
+const WITH_CLIENTS: Lane = &[
+    "compare --seed SEED --sequences 300",
+    "compare certificates",
+    "compare settings",
+    "compare clients --short --no-timings --seeds SEED+12",
+    "suites e2e --sample SEED",
+    "suites proxy --sample SEED",
+    "suites common --release 3.7.3 --sample SEED",
+    "clients",
+    "clients faults --sample SEED",
+    "monitoring alerts",
+    "monitoring layouts --sample SEED",
+    "monitoring console",
+];
+
+/// These never wait. They have a low priority, and use the cores while the others do.
+pub const COMPUTING: Lane = &[
+    "simulate --seeds SEED+100 --twice",
+    "simulate --replica --seeds SEED+200",
+    "simulate --heal --seeds SEED+150",
+    "simulate --mistakes --seeds SEED+150",
+    "simulate --backup --seeds SEED+100",
+    "macos",
+    "fuzz --seconds 5",
+    "alone",
+    "alone --minimal",
+    "alone --abort",
+];
+
+/// These need the cores and the disk. `robustness` also replaces the built server.
+const ALONE: Lane = &["soak space --short", "suites robustness Exploratory"];
+
+/// The full lengths. Some judge timings, so nothing runs side by side.
+pub const LONG: &[Stage] = &[&[&[
+    "interop",
+    "crash --seed 1",
+    "crash --seed 2",
+    "crash --seed 3",
+    "simulate --seeds 0..500 --twice",
+    "simulate --seconds 3600",
+    "simulate --planted",
+    "simulate --replica --seeds 0..2000",
+    "simulate --heal --seeds 0..5000",
+    "simulate --mistakes --seeds 0..5000",
+    "simulate --backup --seeds 0..2000",
+    "soak",
+    "soak space",
+    "soak healing",
+    "soak kubernetes",
+    "clients",
+    "clients faults",
+    "suites",
+    "suites proxy",
+    "suites --release 3.7.3",
+    "suites robustness --rounds 5",
+    "suites robustness --rounds 5 --release 3.7.3",
+    "compare",
+    "compare certificates",
+    "compare settings",
+    "compare faults",
+    "compare clients",
+    "monitoring",
+    "monitoring doctor",
+    "monitoring layouts",
+    "monitoring console",
+    "monitoring lint",
+    "monitoring idle",
+    "failover",
+    "api",
+    "alone",
+    "alone --minimal",
+    "alone --light",
+    "alone --abort",
+    "fuzz --seconds 20",
+]]];
