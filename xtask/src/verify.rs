@@ -114,7 +114,8 @@ fn aborting_build() -> Result<()> {
         {
             Ok(())
         }
-        ended => bail!("the replica does not abort with its cause: {ended:?}"),
+        Ok(text) => bail!("the replica does not abort with its cause: {text:?}"),
+        Err(error) => bail!("the replica does not abort with its cause: {error:#}"),
     }
 }
 

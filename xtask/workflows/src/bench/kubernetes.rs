@@ -5,7 +5,7 @@
 
 use std::{path::Path, time::Duration};
 
-use anyhow::{Result, bail};
+use anyhow::{Context, Result, bail};
 use futures_util::future::try_join_all;
 use http::Method;
 use serde_json::{Value, json};
@@ -165,7 +165,8 @@ impl Stage {
         block_on(async { tokio::try_join!(try_join_all(renewals), try_join_all(changes)) })?;
         let cores = (cpu(&self.cluster)? - used) / begun.elapsed().as_secs_f64();
         if let Some(ended) = self.watches.try_join_next() {
-            bail!("a watch has ended: {ended:?}");
+            ended?.context("a watch has failed")?;
+            bail!("a watch has ended");
         }
         let after = block_on(self.connection.text("/metrics"))?;
         let mean_us = |name: &str, label: &str| {

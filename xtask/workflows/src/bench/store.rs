@@ -261,7 +261,8 @@ fn teach(cluster: &mut Cluster, learner: Member, client: &Client) -> Result<Vec<
         eventually(STEP_DEADLINE, || match block_on(pupil.revision()) {
             Ok(own) if own >= revision => Ok(Ok(())),
             _ if !cluster.members[1].is_running() => Ok(Err(anyhow!("the learner has ended"))),
-            other => bail!("the learner is at {other:?}, not at {revision}"),
+            Ok(other) => bail!("the learner is at {other}, not at {revision}"),
+            Err(error) => bail!("the learner is not at {revision}: {error:#}"),
         })?
     })?;
     figures.push(Detail.of(

@@ -134,7 +134,7 @@ pub fn caught_up_by_snapshot(cluster: &mut Cluster, member: usize, leader: usize
     let healthy = cluster.wait_healthy();
     writes.abort();
     if let Ok(error) = block_on(writes) {
-        bail!("a write while {member} joins failed: {error}");
+        bail!("a write while {member} joins failed: {error:#}");
     }
     healthy?;
     same_everywhere(cluster)?;

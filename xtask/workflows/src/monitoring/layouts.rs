@@ -331,7 +331,8 @@ fn quota(operator: &mut Operator<'_, '_>) -> Result<()> {
     let (client, value) = (operator.deployment.client(LEADER)?, vec![b'v'; 500_000]);
     eventually(DEADLINE, || match block_on(client.put("large", &value)) {
         Err(why) if format!("{why:#}").contains("space exceeded") => Ok(()),
-        put => bail!("a put gives {put:?}"),
+        Err(why) => bail!("a put fails for another reason: {why:#}"),
+        Ok(_) => bail!("a put succeeds"),
     })?;
     let advice = operator.advice(&["space-alarm"], None)?;
     let revision = block_on(client.revision())?.to_string();

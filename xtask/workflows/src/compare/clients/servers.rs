@@ -105,7 +105,8 @@ impl Proxy {
         eventually(HEALTHY_DEADLINE, || match http_client::get(&url) {
             Ok(answer) if answer.contains(r#""health":"true""#) => Ok(Ok(())),
             _ if !self.process.is_running() => Ok(Err(anyhow!("the proxy has ended"))),
-            answer => bail!("the proxy is not healthy: {answer:?}"),
+            Ok(text) => bail!("the proxy is not healthy: {text:?}"),
+            Err(error) => bail!("the proxy is not healthy: {error:#}"),
         })?
     }
 }
