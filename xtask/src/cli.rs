@@ -53,6 +53,12 @@ pub enum Verb {
     /// Check that each crate builds by itself.
     #[command(after_help = cost(RUST, "a minute for each crate"))]
     Alone(Alone),
+    /// Type-check the workspace for macOS on Apple silicon.
+    #[command(after_help = cost(
+        "`rustup target add aarch64-apple-darwin`, or micromamba to install conda-forge's Rust in target/macos",
+        "5 minutes the first time"
+    ))]
+    Macos,
     /// Check that crates and modules depend only downwards.
     #[command(after_help = cost("git", "10 seconds"))]
     Layers {
@@ -165,7 +171,7 @@ pub enum Workflow {
     },
     /// Make the packages of a release, and try each.
     #[command(after_help = cost(
-        "cargo-zigbuild; for the trials also root and packages of Debian, which it names",
+        "Linux and cargo-zigbuild; for the trials also root and packages of Debian, which it names",
         "an hour for its builds"
     ))]
     Dist(Dist),

@@ -6,6 +6,7 @@
 
 mod api;
 mod layers;
+mod macos;
 mod nightly;
 mod test;
 mod up;
@@ -30,6 +31,7 @@ fn main() -> ExitCode {
         Verb::Layers { at } => layers::layers(at),
         Verb::Api { since, new } => api::api(since, new),
         Verb::Nightly(options) => nightly::nightly(options),
+        Verb::Macos => macos::macos(),
         Verb::Go => go_etcd::build_for_ci(),
         Verb::Codegen { .. } => become_program(&workspace::build("codegen")?, &words[1..]),
         Verb::Simulate(_) => become_program(&workspace::build_simulator()?, &words[1..]),

@@ -1,51 +1,62 @@
 //! `cargo xtask simulate`: runs clusters of real members under simulated time, with faults, and checks all answers.
 //!
 //! A seed decides the plan of a run, which thread runs, and what time it is. So a run can be repeated exactly.
-//! `README.md` beside this folder has the options.
+//! `README.md` beside this folder describes the faults and the checks.
 
 #![allow(unreachable_pub, reason = "a program exports nothing")]
 
-mod channel;
-mod check;
-mod client;
-mod cluster;
-mod disk;
-mod exports;
-mod history;
-mod journal;
-mod ledger;
-mod member;
-mod model;
-mod network;
-mod operator;
-mod plan;
-mod planted;
-mod replicas;
-mod report;
-mod restore;
-mod run;
-mod runner;
-mod scheduler;
-mod search;
-mod shrink;
-mod system;
-mod work;
+use std::process::ExitCode;
 
-use std::{io, ops::Range, process::ExitCode, time::Duration};
+use anyhow::Result;
+use xtask::cli::{self, Verb};
 
-use anyhow::{Context, Result};
-use plan::Plan;
-use runner::Runner;
-use search::Search;
-use xtask::{
-    cli::{self, Verb},
-    workspace,
-};
+// rustfmt finds the modules in this macro.
+cfg_if::cfg_if! {
+    if #[cfg(target_os = "linux")] {
+        mod channel;
+        mod check;
+        mod client;
+        mod cluster;
+        mod disk;
+        mod exports;
+        mod history;
+        mod journal;
+        mod ledger;
+        mod member;
+        mod model;
+        mod network;
+        mod operator;
+        mod plan;
+        mod planted;
+        mod replicas;
+        mod report;
+        mod restore;
+        mod run;
+        mod runner;
+        mod scheduler;
+        mod search;
+        mod shrink;
+        mod system;
+        mod work;
 
-/// Longest real time of a run.
-const RUN_SECONDS_MAX: u32 = 300;
-/// Each planted bug must be found by one of these seeds.
-const PLANTED_SEEDS: Range<u64> = 0..1000;
+        use std::{io, ops::Range, time::Duration};
+
+        use anyhow::Context;
+        use plan::Plan;
+        use runner::Runner;
+        use search::Search;
+        use xtask::workspace;
+
+        /// Longest real time of a run.
+        const RUN_SECONDS_MAX: u32 = 300;
+        /// Each planted bug must be found by one of these seeds.
+        const PLANTED_SEEDS: Range<u64> = 0..1000;
+    } else {
+        fn simulate(_: cli::Simulate) -> Result<()> {
+            xtask::workspace::skip("the simulator needs Linux: it replaces functions of glibc".into())
+        }
+    }
+}
 
 fn main() -> ExitCode {
     cli::run(Some("simulate"), |verb| match verb {
@@ -54,6 +65,7 @@ fn main() -> ExitCode {
     })
 }
 
+#[cfg(target_os = "linux")]
 fn simulate(options: cli::Simulate) -> Result<()> {
     if let Some(printed) = options.here {
         return here(&printed);
@@ -103,6 +115,7 @@ fn simulate(options: cli::Simulate) -> Result<()> {
 }
 
 /// The process of one run: reads its plan, and prints its verdict in the last line.
+#[cfg(target_os = "linux")]
 fn here(printed: &str) -> Result<()> {
     system::end_after(RUN_SECONDS_MAX);
     let plan = io::read_to_string(io::stdin())?;

@@ -1,5 +1,7 @@
 //! The saved plans: each has shown a bug.
 
+#![cfg(target_os = "linux")]
+
 use std::{fs, process::Command};
 
 /// Each change of the code changes the order of threads, so a plan is tried with several orders.

@@ -2,7 +2,7 @@ use super::*;
 
 /// Command lines of CI, of the documentation, and of programs that run themselves again. `''` is an empty word.
 const LINES: &str = "
-    up; up --load --backup --check --release; fix; go; failover; verify --no-tests; codegen --check
+    up; up --load --backup --check --release; fix; go; macos; failover; verify --no-tests; codegen --check
     test; test kvstore --fast; test node-bin/tools lease --all --jobs 8; test --ignored; nightly; nightly soak --long
     alone; alone transport-http raft-node --minimal; alone --light; alone --abort
     layers --at HEAD; api --since ce58276 --new; crash --seed 1 --short

@@ -47,6 +47,13 @@ fn main() -> ExitCode {
 }
 
 fn run(workflow: Workflow) -> Result<()> {
+    let needs_linux = matches!(
+        workflow,
+        Workflow::Soak(_) | Workflow::Suites(_) | Workflow::Bench(_) | Workflow::Dist(_)
+    );
+    if needs_linux && !cfg!(target_os = "linux") {
+        return workspace::skip("this workflow needs Linux, for /proc or namespaces".into());
+    }
     let runtime = tokio::runtime::Runtime::new().context("cannot start a runtime")?;
     let _entered = runtime.enter();
     match workflow {

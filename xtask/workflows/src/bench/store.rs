@@ -301,6 +301,8 @@ fn written_bytes(cluster: &Cluster) -> Result<f64> {
     let device = fs::metadata(&cluster.members[0].data_dir)
         .context(told)?
         .dev();
+    // The type is narrower on macOS.
+    let device = device as rustix::fs::Dev;
     let (major, minor) = (rustix::fs::major(device), rustix::fs::minor(device));
     let stat = fs::read_to_string(format!("/sys/dev/block/{major}:{minor}/stat")).context(told)?;
     let sectors = stat.split_whitespace().nth(6);

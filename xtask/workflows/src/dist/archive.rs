@@ -75,7 +75,8 @@ pub fn place(path: &Path, bytes: impl AsRef<[u8]>, mode: u32) -> Result<()> {
     fs::set_permissions(path, fs::Permissions::from_mode(mode)).with_context(cannot)
 }
 
-#[cfg(test)]
+// They need the options of GNU tar and date.
+#[cfg(all(test, target_os = "linux"))]
 mod tests {
     use super::*;
 

@@ -1,0 +1,65 @@
+//! `cargo xtask macos`: type-checks the workspace for Apple silicon. It links nothing, so it needs no SDK.
+
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context, Result};
+use xtask::workspace;
+
+const TARGET: &str = "aarch64-apple-darwin";
+/// The packages whose build scripts compile C, which would need Apple's headers.
+const WITH_C: [&str; 3] = ["libmimalloc-sys", "ring", "zstd-sys"];
+
+/// Checks all targets of all packages.
+pub fn macos() -> Result<()> {
+    let Some(rustc) = workspace::or_skip(compiler())? else {
+        return Ok(());
+    };
+    let mut check = workspace::cargo("check --workspace --all-targets --all-features --keep-going");
+    check.args(["--target", TARGET]).env("RUSTC", rustc);
+    // This build script must run, because it writes the bindings. With this variable it compiles no C.
+    check.env("LIBSQLITE3_SYS_USE_PKG_CONFIG", "1");
+    for library in c_libraries()? {
+        // Any setting for a `links` name replaces the package's build script.
+        check.arg(format!(
+            "--config=target.{TARGET}.{library}.rustc-link-lib=[]"
+        ));
+    }
+    workspace::run(&mut check)
+}
+
+/// The toolchain's compiler if it has the target, else that of conda-forge.
+fn compiler() -> Result<PathBuf> {
+    let prefix = workspace::target().join("macos");
+    let installed = prefix.join("bin/rustc");
+    let mut known = ["rustc".into(), installed.clone()].into_iter();
+    if let Some(rustc) = known.find(|rustc| has_target(rustc)) {
+        return Ok(rustc);
+    }
+    eprintln!("installing Rust for {TARGET} in {}, once", prefix.display());
+    let mut create = workspace::command(
+        "micromamba create --yes --override-channels --channel conda-forge --prefix",
+    );
+    // A standard library fits only one compiler, and the channel may lack it for the toolchain's version.
+    let library = format!("rust-std-{TARGET}>={}", env!("CARGO_PKG_RUST_VERSION"));
+    workspace::output_of(create.arg(prefix).args(["rust", &library])).with_context(|| {
+        format!("this needs `rustup target add {TARGET}`, or micromamba and conda-forge")
+    })?;
+    Ok(installed)
+}
+
+fn has_target(rustc: &Path) -> bool {
+    let mut ask = workspace::program(rustc);
+    ask.args(["--print", "target-libdir", "--target", TARGET]);
+    workspace::output_of(&mut ask).is_ok_and(|folder| Path::new(folder.trim()).is_dir())
+}
+
+/// The `links` names of [`WITH_C`]. That of ring changes with its version.
+fn c_libraries() -> Result<Vec<String>> {
+    let mut ask = workspace::cargo("metadata --format-version 1 --all-features --filter-platform");
+    let metadata = workspace::parsed(&workspace::output_of(ask.arg(TARGET))?)?;
+    let packages = metadata["packages"].as_array().into_iter().flatten();
+    Ok(packages
+        .filter(|package| WITH_C.iter().any(|name| package["name"] == *name))
+        .filter_map(|package| Some(package["links"].as_str()?.into()))
+        .collect())
+}
