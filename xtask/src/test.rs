@@ -157,7 +157,7 @@ fn selection(package: Option<&Package>, fast: bool) -> (String, String) {
     let targets = targets.filter(|target| !(fast && target.starts_with("--test")));
     (
         format!(
-            "{} --package {}",
+            "{} --package {1} --config profile.test.package.{1}.incremental=true",
             workspace::WORKSPACE_FEATURES,
             package.name
         ),

@@ -1,5 +1,7 @@
 //! The real rustdoc describes small crates before and after a change.
 
+use std::sync::OnceLock;
+
 use super::*;
 
 const OLD: &str = "
@@ -39,8 +41,10 @@ fn described(folder: &str, low: &str, top: &str) -> Vec<Value> {
 
 /// The facts of [`OLD`] in `top` that these crates break.
 fn broken(folder: &str, low: &str, top: &str) -> Vec<String> {
-    let before = described(&format!("{folder}-before"), "", OLD);
-    let (old, new) = compare(&before, &described(folder, low, top), true);
+    static BEFORE: OnceLock<Vec<Value>> = OnceLock::new();
+    // Other tests may run in other processes, so they share no folder.
+    let before = BEFORE.get_or_init(|| described(&format!("{folder}-before"), "", OLD));
+    let (old, new) = compare(before, &described(folder, low, top), true);
     missing(&old, &new).into_iter().map(Into::into).collect()
 }
 

@@ -1,8 +1,6 @@
 //! The log on a disk that gets full or is slow.
 
-use std::sync::Arc;
-
-use raft_node_wal::{Wal, WalError, WalOptions, disk::RealDisk};
+use raft_node_wal::{Wal, WalError, WalOptions};
 
 use crate::support::{METADATA, create, dir, entries, memory, names, open, options, snapshot};
 
@@ -104,7 +102,10 @@ fn written() -> u64 {
 #[test]
 fn a_start_writes_little_and_zeros_follow_the_use() {
     let home = tempfile::tempdir().expect("tempdir");
-    let (disk, dir) = (Arc::new(RealDisk), home.path());
+    let (disk, dir) = (
+        std::sync::Arc::new(raft_node_wal::disk::RealDisk),
+        home.path(),
+    );
     let before = written();
     let mut wal = Wal::create(disk.clone(), dir, METADATA, WalOptions::default()).expect("create");
     assert!(written() - before < 100_000);
