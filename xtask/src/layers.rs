@@ -118,7 +118,7 @@ const ORDERS: &[(&str, &str)] = &[
     (
         "xtask/src",
         "verify
-        api layers nightly test up
+        api layers macos nightly test up
         traffic
         cli cluster gateway go_etcd series
         conclusion http_client ports process scrape

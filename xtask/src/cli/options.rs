@@ -29,7 +29,7 @@ pub struct Test {
     pub package: Option<String>,
     /// Run only the tests whose names contain this text.
     pub filter: Option<String>,
-    /// Leave out the folders tests/ and the examples in the documentation.
+    /// Leave out the folders tests/, the simulated crashes and the examples in the documentation.
     #[arg(long)]
     pub fast: bool,
     /// Also run the tests that are marked `#[ignore = "needs …"]`.
@@ -38,7 +38,7 @@ pub struct Test {
     /// Run only those tests.
     #[arg(long, conflicts_with = "all")]
     pub ignored: bool,
-    /// How many run at the same time.
+    /// How many run at the same time; by default four for each core.
     #[arg(long, value_name = "N")]
     pub jobs: Option<usize>,
 }
@@ -63,7 +63,7 @@ pub struct Alone {
 /// The options of `nightly`.
 #[derive(Args, Debug, PartialEq)]
 pub struct Nightly {
-    /// Run only the workflows whose command lines contain this text.
+    /// Run only the workflows whose command lines contain this text, also if they have passed.
     pub text: Option<String>,
     /// Run them at their full lengths, as before a release.
     #[arg(long)]

@@ -26,7 +26,7 @@ pub struct Soak {
     /// The length of `ours` and of `mixed`.
     #[arg(long, value_name = "N", global = true, default_value_t = 30)]
     pub minutes: u32,
-    /// The seed of `ours` and of `mixed`; by default from the clock.
+    /// The seed of `ours`, `mixed` and `healing --short`; by default from the clock.
     #[arg(long, value_name = "N", global = true)]
     pub seed: Option<u64>,
 }
@@ -42,10 +42,18 @@ pub enum SoakPart {
     Mixed,
     /// Fill a quota of 256 MiB with history and with live data.
     #[command(after_help = cost("Linux and Go", "15 minutes"))]
-    Space,
+    Space {
+        /// Write three times the quota, instead of twenty.
+        #[arg(long)]
+        short: bool,
+    },
     /// Each damage once, with 100 MB: beside two of ours, and two of Go 3.5, 3.6 and 3.7.
     #[command(after_help = cost("Linux and Go", "15 minutes"))]
-    Healing,
+    Healing {
+        /// Run only beside the servers that --seed picks.
+        #[arg(long)]
+        short: bool,
+    },
     /// Fill the quota and wipe members under a real API server.
     #[command(after_help = cost(KUBERNETES, "10 minutes"))]
     Kubernetes,
@@ -90,6 +98,9 @@ pub struct CompareFaults {
     /// Run one row of each fault.
     #[arg(long)]
     pub short: bool,
+    /// Run only our server, and fail only on lost writes, wrong answers or no recovery.
+    #[arg(long)]
+    pub no_timings: bool,
     /// Use a server that is already built.
     #[arg(long, value_name = "PROGRAM")]
     pub server: Option<PathBuf>,
@@ -104,6 +115,9 @@ pub struct CompareClients {
     /// Run four mixes with smaller loads and wider limits.
     #[arg(long)]
     pub short: bool,
+    /// Judge errors, but not the lengths of waits.
+    #[arg(long)]
+    pub no_timings: bool,
     /// How many mixes run at the same time.
     #[arg(long, value_name = "N", default_value_t = 2)]
     pub jobs: usize,

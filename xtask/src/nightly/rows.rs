@@ -39,7 +39,7 @@ const WITH_CLIENTS: Lane = &[
     "compare --seed SEED --sequences 300",
     "compare certificates",
     "compare settings",
-    "compare clients --short --no-timings --seeds SEED+12",
+    "compare clients --no-timings --seeds SEED+12",
     "suites e2e --sample SEED",
     "suites proxy --sample SEED",
     "suites common --release 3.7.3 --sample SEED",

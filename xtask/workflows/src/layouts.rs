@@ -14,7 +14,6 @@ use crate::{
     cluster::{Cluster, free_ports},
     process::eventually,
     relay::{Cut, Relays},
-    sandbox,
     steps::CHANGE_DEADLINE,
     workspace,
 };
@@ -181,9 +180,6 @@ impl fmt::Display for Setup {
 }
 
 fn ports<const N: usize>() -> Result<[u16; N]> {
-    if sandbox::is_inside() {
-        return Ok([(); N].map(|()| sandbox::port()));
-    }
     let free = free_ports(N)?;
     Ok(std::array::from_fn(|at| free[at]))
 }

@@ -8,7 +8,6 @@ use std::{
     env, io,
     path::{Path, PathBuf},
     process::{self, Command, Stdio},
-    sync::atomic::{AtomicU16, Ordering},
     thread,
 };
 
@@ -66,12 +65,6 @@ pub fn set_up() -> Result<()> {
     });
     workspace::run(&mut workspace::command("ip link set lo up"))?;
     mount(&workspace::folder("clusters")?, "50%")
-}
-
-/// A port that no other caller gets. It is below those of outgoing connections, so it stays free during a restart.
-pub fn port() -> u16 {
-    static NEXT: AtomicU16 = AtomicU16::new(10_000);
-    NEXT.fetch_add(1, Ordering::Relaxed)
 }
 
 /// A file system of a fixed size. Dropping it frees its memory.

@@ -58,8 +58,12 @@ pub fn soak(options: cli::Soak) -> Result<()> {
     let server = workspace::build_server()?;
     match part {
         None | Some(SoakPart::Ours | SoakPart::Mixed) => {}
-        Some(SoakPart::Space) => return space::space(&server),
-        Some(SoakPart::Healing) => return healing::beside_each_release(&server),
+        Some(SoakPart::Space { short }) => {
+            return space::space(&server, if short { 3 } else { 20 });
+        }
+        Some(SoakPart::Healing { short }) => {
+            return healing::beside_each_release(&server, short.then_some(seed));
+        }
         Some(SoakPart::Kubernetes) => return kubernetes::kubernetes(&server),
     }
     let time = Duration::from_secs(60) * options.minutes;

@@ -45,6 +45,7 @@ struct Comparison {
     /// How our server learns of a memory limit.
     limit: Limit,
     is_short: bool,
+    judges_timings: bool,
     /// The command that repeats a mix, without its seed.
     command: String,
 }
@@ -68,6 +69,7 @@ pub fn compare(options: cli::CompareClients, seed: Option<u64>) -> Result<()> {
     };
     let mut command = String::from("cargo xtask compare clients");
     command.extend(is_short.then_some(" --short"));
+    command.extend(options.no_timings.then_some(" --no-timings"));
     command.extend(server.iter().map(|path| format!(" --server {path}")));
     let ours = workspace::given_or_built_server(server)?;
     println!(
@@ -89,6 +91,7 @@ pub fn compare(options: cli::CompareClients, seed: Option<u64>) -> Result<()> {
         ours,
         limit,
         is_short,
+        judges_timings: !options.no_timings,
         command,
     };
     summarize(comparison.run_all(seeds, jobs))
@@ -150,7 +153,10 @@ impl Comparison {
         };
         let ours = servers::run(&self.ours, limit, mix);
         let ours = ours.context("the run with our server broke off")?;
-        let verdict = verdict::judge(&ours, &go, mix.is_limited, self.is_short);
+        let verdict = match verdict::judge(&ours, &go, mix.is_limited, self.is_short) {
+            MixVerdict::Slower(why) if !self.judges_timings => MixVerdict::Passed(why),
+            verdict => verdict,
+        };
         Ok((verdict, verdict::table(&ours, &go)))
     }
 }

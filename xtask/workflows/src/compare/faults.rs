@@ -73,11 +73,12 @@ pub fn compare(options: cli::CompareFaults) -> Result<()> {
     let server = workspace::given_or_built_server(options.server)?;
     if sandbox::is_inside() {
         sandbox::set_up()?;
-        return run_table(rows, &server, &go);
+        return run_table(rows, &server, Some(&go).filter(|_| !options.no_timings));
     }
     let mut again = sandbox::command()?;
     again.args(["compare", "faults", &text, "--server"]);
-    sandbox::run(again.arg(server).args(is_short.then_some("--short")))
+    again.arg(server).args(is_short.then_some("--short"));
+    sandbox::run(again.args(options.no_timings.then_some("--no-timings")))
 }
 
 /// The rows whose names contain `text`. Neighbours have different faults, so the costly ones do not run together.
@@ -101,7 +102,8 @@ fn select(text: &str, is_short: bool) -> Result<Vec<Row>> {
     Ok(rows)
 }
 
-fn run_table(all: Vec<Row>, server: &Path, go: &GoEtcd) -> Result<()> {
+/// Without Go's server, no timing is judged.
+fn run_table(all: Vec<Row>, server: &Path, go: Option<&GoEtcd>) -> Result<()> {
     let mut rows = Vec::new();
     for row in all {
         let possible = row.fault.check().with_context(|| format!("{row}"));
@@ -112,8 +114,8 @@ fn run_table(all: Vec<Row>, server: &Path, go: &GoEtcd) -> Result<()> {
         return Ok(());
     }
     println!(
-        "== {count} faults at Go {} and at ours, {AT_ONCE} at a time; each takes about a minute",
-        go.version
+        "== {count} faults {}at ours, {AT_ONCE} at a time; each takes about a minute",
+        go.map_or(String::new(), |go| format!("at Go {} and ", go.version))
     );
     let (next, done) = (AtomicUsize::new(0), AtomicUsize::new(0));
     let (runtime, begun) = (Handle::current(), Instant::now());
@@ -121,7 +123,7 @@ fn run_table(all: Vec<Row>, server: &Path, go: &GoEtcd) -> Result<()> {
         let _entered = runtime.enter();
         let mut endings = Vec::new();
         while let Some(&row) = rows.get(next.fetch_add(1, Ordering::Relaxed)) {
-            let ending = run_row(row, server, &go.etcd);
+            let ending = run_row(row, server, go);
             endings.push((
                 row,
                 ending.unwrap_or_else(|why| Ending::Failed(format!("{why:#}"))),
@@ -145,8 +147,8 @@ fn summarize(mut endings: Vec<(Row, Ending)>) -> Result<()> {
     let mut failed = 0;
     for (row, ending) in &endings {
         let result = match ending {
-            Ending::Passed => "no worse than Go's".into(),
-            Ending::PassedSecondTry => "no worse than Go's at the second try".into(),
+            Ending::Passed => "passed".into(),
+            Ending::PassedSecondTry => "passed at the second try".into(),
             Ending::Failed(why) => {
                 failed += 1;
                 format!("FAILED: {why}")
@@ -164,7 +166,7 @@ fn summarize(mut endings: Vec<(Row, Ending)>) -> Result<()> {
     }
 }
 
-fn run_row(row: Row, server: &Path, go: &Path) -> Result<Ending> {
+fn run_row(row: Row, server: &Path, go: Option<&GoEtcd>) -> Result<Ending> {
     let mut worse = Vec::new();
     for (attempt, passed) in [(1, Ending::Passed), (2, Ending::PassedSecondTry)] {
         let at = |program, name| {
@@ -172,7 +174,15 @@ fn run_row(row: Row, server: &Path, go: &Path) -> Result<Ending> {
             let seen = run(row, program, &workspace::folder(&logs)?);
             seen.with_context(|| format!("the run with {name} broke off"))
         };
-        let (theirs, own) = (at(go, "go")?, at(server, "ours")?);
+        let Some(go) = go else {
+            let wrong = at(server, "ours")?.wrong;
+            return Ok(if wrong.is_empty() {
+                passed
+            } else {
+                Ending::Failed(wrong.join("; "))
+            });
+        };
+        let (theirs, own) = (at(&go.etcd, "go")?, at(server, "ours")?);
         if theirs.put >= FAULT_TIME.mul_f32(0.75) {
             // Then ours could not be worse.
             let took = theirs.put;

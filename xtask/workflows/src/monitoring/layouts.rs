@@ -316,7 +316,7 @@ fn cut_off(operator: &mut Operator<'_, '_>) -> Result<()> {
 fn unstarted(operator: &mut Operator<'_, '_>) -> Result<()> {
     let add = format!(
         "member add typo --peer-urls=http://127.0.0.1:{}",
-        sandbox::port()
+        xtask::ports::free_port()?
     );
     operator.etcdctl(LEADER, &add)?;
     operator.etcdctl(

@@ -22,10 +22,14 @@ const DAMAGES: [Damage; 7] = [
     Damage::ValueAtLeader,
 ];
 
-pub(super) fn beside_each_release(server: &Path) -> Result<()> {
+/// With a seed, it runs only beside one of them.
+pub(super) fn beside_each_release(server: &Path, seed: Option<u64>) -> Result<()> {
     let mut others = vec![server.to_path_buf()];
     for release in ["3.5.35", COMPARED, "3.7.3"] {
         others.extend(workspace::or_skip(GoEtcd::obtain(release))?.map(|go| go.etcd));
+    }
+    if let Some(seed) = seed {
+        others = vec![others.remove(seed as usize % others.len())];
     }
     // A server that is not optimised needs long for 100 MB.
     let megabytes = if workspace::uses_test_builds() {

@@ -36,7 +36,8 @@ const NAMED_DEADLINE: Duration = Duration::from_secs(60 + 30);
 pub(super) const COMPACTING: &str = "compacting to stay below the quota";
 const NO_SPACE: &str = "database space exceeded";
 
-pub(super) fn space(server: &Path) -> Result<()> {
+/// `quotas` is the size of the written history, as a multiple of the quota.
+pub(super) fn space(server: &Path, quotas: usize) -> Result<()> {
     let go = workspace::or_skip(GoEtcd::obtain(COMPARED))?;
     let run = |name: &str,
                other: &Path,
@@ -60,7 +61,9 @@ pub(super) fn space(server: &Path) -> Result<()> {
         .flatten()
     {
         run("live data", other, &[], &live_data)?;
-        run("history", other, &[KEPT], &history)?;
+        run("history", other, &[KEPT], &|cluster| {
+            history(cluster, quotas)
+        })?;
     }
     Ok(())
 }
@@ -103,14 +106,14 @@ fn kill_at(cluster: &mut Cluster, step: &str) -> Result<()> {
     cluster.start(0)
 }
 
-/// Overwrites 10 MB until 20 times the quota is written. No put may be refused.
-fn history(cluster: &mut Cluster) -> Result<()> {
+/// Overwrites 10 MB until this many times the quota is written. No put may be refused.
+fn history(cluster: &mut Cluster, quotas: usize) -> Result<()> {
     let (client, value) = (
         Client::lazy(&cluster.members[1].client_url)?,
         vec![b'v'; VALUE_BYTES],
     );
     let (per_quota, mut was_killed) = (QUOTA_BYTES / VALUE_BYTES, false);
-    for count in 1..=20 * per_quota {
+    for count in 1..=quotas * per_quota {
         let begun = Instant::now();
         block_on(client.put(format!("key{}", count % 100), &value))?;
         sleep(PACE.saturating_sub(begun.elapsed()));
@@ -119,7 +122,7 @@ fn history(cluster: &mut Cluster) -> Result<()> {
             cluster.wait_healthy()?;
             was_killed = true;
         }
-        if count % (5 * per_quota) == 0 {
+        if count % per_quota == 0 {
             println!("{} times the quota is written", count / per_quota);
         }
     }

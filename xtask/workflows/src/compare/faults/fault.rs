@@ -1,4 +1,4 @@
-//! Makes a fault at the first of three members, and heals it. It works only inside the [`sandbox`].
+//! Makes a fault at the first of three members, and heals it. It works only inside the [`crate::sandbox`].
 
 use std::{
     fs::{self, File},
@@ -10,13 +10,14 @@ use std::{
 
 use anyhow::{Context, Result, bail, ensure};
 use testkit::request;
+use xtask::ports::free_port;
 
 use crate::{
     client::{Client, block_on},
     cluster::{Cluster, Member},
     process::{Process, eventually},
     relay::{Cut, Relays},
-    sandbox::{self, Volume},
+    sandbox::Volume,
     steps::{CHANGE_DEADLINE, move_leader, rejoin},
     workspace,
 };
@@ -105,11 +106,11 @@ impl FaultyCluster {
         for member in &mut cluster.members {
             member.log = logs.join(format!("{}.log", member.name));
             workspace::write(&member.log, "")?;
-            let peer_port = sandbox::port();
-            (member.client_url, member.peer_url) = (url(sandbox::port()), url(peer_port));
+            let peer_port = free_port()?;
+            member.peer_url = url(peer_port);
             peer_ports.push(peer_port);
             if fault == Fault::Cut {
-                let through = sandbox::port();
+                let through = free_port()?;
                 relays.add(through, peer_port)?;
                 member.peer_url = url(through);
                 member.extra = vec![format!("--listen-peer-urls={}", url(peer_port))];
