@@ -61,6 +61,7 @@ pub const COMPUTING: Lane = &[
     "fuzz --seconds 5",
     "alone",
     "alone --minimal",
+    "alone --light",
     "alone --abort",
 ];
 
