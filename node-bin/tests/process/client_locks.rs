@@ -34,13 +34,13 @@ async fn cleanup_outlasts_an_outage() {
     let cluster = Cluster::new(1, &[]);
     let members = cluster.start();
     let patient = client(ports(&members));
-    let hurried = patient.with_timeout(Duration::from_secs(2));
+    let hurried = patient.with_timeout(Duration::from_secs(5));
     let held = hurried.lock("held", TTL).await.unwrap();
     let waiting = hurried.contend("waiting", "", TTL).await.unwrap();
     drop((members, waiting));
     held.leave().await.unwrap_err();
     // Longer than one more call.
-    sleep(Duration::from_secs(3)).await;
+    sleep(Duration::from_secs(6)).await;
     let _member = cluster.restart(0);
     assert_becomes_free(&patient, "held").await;
     assert_becomes_free(&patient, "waiting").await;

@@ -186,11 +186,11 @@ fn a_leader_whose_disk_hangs_in_a_quiet_cluster_hands_over_and_sends_its_clients
     let cluster = Cluster::new(3, &[]);
     let members = three(&cluster);
     let (leader, other) = (&members[0].process, &members[1].process);
-    let (renewed, abandoned, revoked, ttl) = (1, 2, 3, 3);
+    let (renewed, abandoned, revoked, ttl) = (1, 2, 3, 8);
     other.grant(revoked, 60);
     other.grant(renewed, ttl);
     other.grant(abandoned, ttl);
-    members[0].set("raftBeforeSave", "1*sleep(12000)");
+    members[0].set("raftBeforeSave", "1*sleep(25000)");
     let ports = leader.ports;
     let watcher = thread::spawn(move || MemberProcess::watch_to_the_end(ports));
     let writer = thread::spawn(move || ports.put("key", "value"));

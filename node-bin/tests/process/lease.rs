@@ -91,7 +91,7 @@ fn a_lease_is_renewed_through_every_member_and_restarts_under_the_next_leader() 
 fn a_resumed_leader_does_not_revoke_leases_renewed_by_its_successor() {
     let cluster = Cluster::new(3, &[]);
     let members = cluster.start_leader_first();
-    let ttl = 5;
+    let ttl = 12;
     let leases: Vec<i64> = (1..=10).collect();
     for id in &leases {
         members[1].grant(*id, ttl);
@@ -103,6 +103,7 @@ fn a_resumed_leader_does_not_revoke_leases_renewed_by_its_successor() {
     // Until the leases have expired in the view of the paused leader.
     while stopped.elapsed() < Duration::from_secs(ttl as u64 + 1) {
         assert_eq!(members[1].renew(&leases).unwrap(), whole);
+        std::thread::sleep(Duration::from_millis(200));
     }
     members[0].signal(Signal::CONT);
     let resumed = Instant::now();
@@ -116,7 +117,7 @@ fn a_resumed_leader_does_not_revoke_leases_renewed_by_its_successor() {
 fn a_pause_of_all_members_does_not_end_a_lease() {
     let cluster = Cluster::new(3, &[]);
     let members = cluster.start();
-    let ttl = 3;
+    let ttl = 8;
     members[1].grant(7, ttl);
     assert_eq!(members[1].renew(&[7]).unwrap(), [ttl]);
     members

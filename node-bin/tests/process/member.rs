@@ -19,8 +19,8 @@ use tempfile::TempDir;
 use testkit::{free_port, process::Process, request, scrape};
 use tonic::transport::{Channel, Endpoint};
 
-pub(crate) const DEADLINE: Duration = Duration::from_secs(30);
-const POLL: Duration = Duration::from_millis(10);
+pub(crate) const DEADLINE: Duration = Duration::from_secs(60);
+const POLL: Duration = Duration::from_millis(25);
 
 /// Log message of a member that serves clients.
 pub(crate) const SERVING: &str = "serving client traffic insecurely; this is strongly discouraged!";

@@ -50,6 +50,7 @@ pub(crate) fn endless(config: &mut TransportConfig) {
     const HOUR: Duration = Duration::from_secs(3600);
     (config.read_timeout, config.write_timeout) = (HOUR, HOUR);
     config.limits.post_timeout = HOUR;
+    config.limits.snapshot_chunk_timeout = HOUR;
 }
 
 /// A report of the transport to raft.

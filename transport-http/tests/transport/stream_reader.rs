@@ -138,8 +138,9 @@ async fn the_bytes_of_real_members_are_understood() {
 /// A deliberate difference: since 3.5, Go members notice a silent connection only after minutes.
 #[tokio::test]
 async fn a_silent_stream_is_dropped_and_dialled_again() {
+    const READ_TIMEOUT: Duration = Duration::from_secs(5);
     let (listener, urls) = fake_peer().await;
-    let a = Member::start_with(1, hurried).await;
+    let a = Member::start_with(1, |config| config.read_timeout = READ_TIMEOUT).await;
     a.transport.add_peer(MemberId(2), &urls).unwrap();
     let mut others = Vec::new();
     let (mut raw, _) = accept_stream(&listener, "message", &mut others).await;
@@ -147,7 +148,7 @@ async fn a_silent_stream_is_dropped_and_dialled_again() {
     raw.write(STREAM_OK).await;
     assert!(!raw.fill().await, "the silent connection is closed");
     assert!(
-        begun.elapsed() >= Duration::from_millis(550),
+        begun.elapsed() >= READ_TIMEOUT * 9 / 10,
         "{:?}",
         begun.elapsed()
     );
@@ -158,13 +159,13 @@ async fn a_silent_stream_is_dropped_and_dialled_again() {
     for byte in [0, 0, 0, 0, 0, 0, 0, 2] {
         again.write(chunk(&[byte])).await;
         assert!(
-            tokio::time::timeout(Duration::from_millis(150), again.fill())
+            tokio::time::timeout(READ_TIMEOUT / 7, again.fill())
                 .await
                 .is_err(),
             "still open"
         );
     }
-    assert!(begun.elapsed() > Duration::from_millis(600));
+    assert!(begun.elapsed() > READ_TIMEOUT);
     a.stop().await;
 }
 

@@ -50,10 +50,7 @@ async fn half_received(b: &Member) -> Raw {
 #[tokio::test]
 async fn stopping_does_not_wait_for_a_snapshot_that_is_being_received() {
     let dir = tempfile::tempdir().unwrap();
-    let (a, b) = pair(dir.path(), |config| {
-        config.read_timeout = Duration::from_secs(3600)
-    })
-    .await;
+    let (a, b) = pair(dir.path(), common::endless).await;
     let mut raw = half_received(&b).await;
     soon("the stop", b.transport.stop()).await;
     assert_eq!(names(dir.path()), Vec::<String>::new());
