@@ -59,6 +59,7 @@ impl GoEtcd {
     pub fn obtain(release: &'static str) -> Result<GoEtcd> {
         let dir = workspace::folder(&format!("go-etcd/{release}"))?;
         let (etcd, etcdctl) = (dir.join("etcd"), dir.join("etcdctl"));
+        let _lock = lock(&dir)?;
         if !(etcd.is_file() && etcdctl.is_file()) {
             let unpacked = match release {
                 DEBIAN => unpack_debian(&dir),
@@ -94,9 +95,17 @@ impl GoEtcd {
 
 /// Builds the program in `xtask/peers/NAME`, which runs one part of Go's etcd.
 pub fn build_peer(name: &str) -> Result<PathBuf> {
-    let program = workspace::folder(&format!("go-etcd/{name}"))?.join(name);
+    let dir = workspace::folder(&format!("go-etcd/{name}"))?;
+    let (_lock, program) = (lock(&dir)?, dir.join(name));
     build(name, ".", &program)?;
     Ok(program)
+}
+
+/// Waits until no other workflow builds in this folder.
+fn lock(dir: &Path) -> Result<fs::File> {
+    let file = workspace::create(&dir.join("lock"))?;
+    file.lock()?;
+    Ok(file)
 }
 
 /// The Go package of one of etcd's test suites, and its build tags. `proxy` is `e2e` with a gRPC proxy before each member.

@@ -33,9 +33,9 @@ pub fn nightly(cli::Nightly { text, long }: cli::Nightly) -> Result<()> {
     let mut due = BTreeSet::from_iter(select(&names, text.as_deref().unwrap_or_default())?);
     due.retain(|name| text.is_some() || !series.result(name).is_some_and(counts));
 
+    workspace::build("workflows")?;
     if due.len() > 1 {
         // Otherwise one row would build, and the others would wait for it in silence.
-        workspace::build("workflows")?;
         workspace::build_server()?;
     }
     let seed = commit_seed()?;
@@ -71,9 +71,16 @@ fn command_line(row: &str, last: Option<Record>, seed: u64) -> String {
     if let Some(failed) = last.filter(|last| last.conclusion != Conclusion::Passed) {
         return failed.line;
     }
+    let mut bits = seed;
     let word = |word: &str| match word.strip_prefix("SEED+").map(str::parse::<u64>) {
         Some(Ok(count)) => format!("{seed}..{}", seed + count),
-        _ => word.replace("SEED", &seed.to_string()),
+        _ => match word.split_once('|') {
+            Some((one, other)) => {
+                bits /= 2;
+                [one, other][bits as usize % 2].into()
+            }
+            None => word.replace("SEED", &seed.to_string()),
+        },
     };
     Vec::from_iter(row.split(' ').map(word)).join(" ")
 }
@@ -111,9 +118,9 @@ mod tests {
                 commit: None,
                 line: "old".into(),
             };
-            command_line("a SEED SEED+10", Some(last), 7)
+            command_line("a|b c|d e|f SEED SEED+10", Some(last), 7)
         };
-        assert_eq!(line(Conclusion::Passed), "a 7 7..17");
+        assert_eq!(line(Conclusion::Passed), "b d e 7 7..17");
         assert_eq!(line(Conclusion::Failed), "old");
     }
 }

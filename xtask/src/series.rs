@@ -95,9 +95,12 @@ impl Series {
     }
 
     /// Runs a command line of this program, and keeps its result under a name. A failure of it is no error.
+    /// The program `workflows` must be built.
     pub fn run_as(&self, name: &str, line: &str, has_low_priority: bool) -> Result<()> {
         let mut command = workspace::command("nice -n");
         command.arg(if has_low_priority { "15" } else { "0" });
+        // Otherwise it would wait for cargo's lock while a row beside it builds.
+        command.env("XTASK_BUILT", "1");
         self.record(name, line, command.arg(&self.program).args(line.split(' ')))
     }
 
@@ -105,6 +108,7 @@ impl Series {
         println!("== {line}");
         let (commit, begun) = (clean_commit().ok().flatten(), Instant::now());
         let code = run(line, command, &self.file(name, "log"))? as u8;
+        let commit = commit.filter(|commit| clean_commit().ok().flatten().as_ref() == Some(commit));
         let (commit, seconds) = (
             commit.as_deref().unwrap_or(UNCOMMITTED),
             begun.elapsed().as_secs(),

@@ -12,7 +12,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use anyhow::{Result, ensure};
+use anyhow::{Result, bail, ensure};
 use xtask::{
     cli,
     workspace::{self, Package},
@@ -87,10 +87,12 @@ pub fn test(options: cli::Test) -> Result<()> {
         }]);
     }
     let jobs = interleaved(programs);
-    ensure!(
-        filter.is_none() || jobs.len() + alone.len() + left_out.len() > 0,
-        "no such test; the filter is a part of a test's name"
-    );
+    if let (Some(filter), 0) = (filter, jobs.len() + alone.len()) {
+        match left_out.keys().next() {
+            Some(need) => bail!("the tests with `{filter}` in their names need {need}; add --all"),
+            None => bail!("no test has `{filter}` in its name"),
+        }
+    }
 
     let cores = thread::available_parallelism().map_or(1, usize::from);
     let at_once = options.jobs.unwrap_or(JOBS_MAX.min(JOBS_PER_CORE * cores));

@@ -98,7 +98,7 @@ pub struct CompareFaults {
     /// Run one row of each fault.
     #[arg(long)]
     pub short: bool,
-    /// Run only our server, and fail only on lost writes, wrong answers or no recovery.
+    /// Judge only lost writes and leases, wrong answers and recovery; Go's server runs only where ours has such a loss.
     #[arg(long)]
     pub no_timings: bool,
     /// Use a server that is already built.

@@ -1,4 +1,5 @@
-//! The workflows of `nightly`. `SEED` stands for the commit's seed, and `SEED+N` for N seeds from it on.
+//! The workflows of `nightly`. `SEED` stands for the commit's seed, and `SEED+N` for N seeds from it on. The seed
+//! also picks one side of each `A|B`.
 
 /// Rows that run one after the other. Those that share files in the target directory are in one lane.
 type Lane = &'static [&'static str];
@@ -28,19 +29,17 @@ const WITH_GO_MEMBERS: Lane = &[
     "interop corruption",
     "interop earlier",
     "crash --seed SEED",
-    "soak mixed --minutes 6 --seed SEED",
+    "soak ours|mixed --minutes 6 --seed SEED",
     "soak healing --short --seed SEED",
     "soak kubernetes",
     "compare faults --no-timings",
-    "monitoring doctor",
 ];
 
 const WITH_CLIENTS: Lane = &[
     "compare --seed SEED --sequences 300",
     "compare certificates",
     "compare settings",
-    "compare clients --no-timings --seeds SEED+12",
-    "suites e2e --sample SEED",
+    "suites e2e --release 3.6.14|3.7.3 --sample SEED",
     "suites proxy --sample SEED",
     "suites common --release 3.7.3 --sample SEED",
     "clients",
@@ -65,8 +64,13 @@ pub const COMPUTING: Lane = &[
     "alone --abort",
 ];
 
-/// These need the cores and the disk. `robustness` also replaces the built server.
-const ALONE: Lane = &["soak space --short", "suites robustness Exploratory"];
+/// Other load would time their clients out, or give `doctor` something to find. `robustness` also replaces the built server.
+const ALONE: Lane = &[
+    "compare clients --no-timings --seeds SEED+12",
+    "monitoring doctor",
+    "soak space --short",
+    "suites robustness Exploratory|Regression --release 3.6.14|3.7.3",
+];
 
 /// The full lengths. Some judge timings, so nothing runs side by side.
 pub const LONG: &[Stage] = &[&[&[

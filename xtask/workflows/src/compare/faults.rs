@@ -1,7 +1,7 @@
 //! `cargo xtask compare faults`: who is served while one of three members has a fault, at ours and at Go's.
 //!
-//! Each row of the table is a fault, the role of the faulty member, and a load. It runs with a new cluster of Go's
-//! server and then with one of ours, both with their default settings. [`fault`] makes and heals the fault, [`observe`]
+//! Each row of the table is a fault, the role of the faulty member, and a load. It runs with a new cluster of our
+//! server and then with one of Go's, both with their default settings. [`fault`] makes and heals the fault, [`observe`]
 //! has the clients, and [`verdict`] compares what they saw.
 //!
 //! Elections are random and cores are shared, so a row with longer waits runs a second time, and the output says so.
@@ -73,7 +73,7 @@ pub fn compare(options: cli::CompareFaults) -> Result<()> {
     let server = workspace::given_or_built_server(options.server)?;
     if sandbox::is_inside() {
         sandbox::set_up()?;
-        return run_table(rows, &server, Some(&go).filter(|_| !options.no_timings));
+        return run_table(rows, &server, &go, !options.no_timings);
     }
     let mut again = sandbox::command()?;
     again.args(["compare", "faults", &text, "--server"]);
@@ -102,8 +102,7 @@ fn select(text: &str, is_short: bool) -> Result<Vec<Row>> {
     Ok(rows)
 }
 
-/// Without Go's server, no timing is judged.
-fn run_table(all: Vec<Row>, server: &Path, go: Option<&GoEtcd>) -> Result<()> {
+fn run_table(all: Vec<Row>, server: &Path, go: &GoEtcd, judges_timings: bool) -> Result<()> {
     let mut rows = Vec::new();
     for row in all {
         let possible = row.fault.check().with_context(|| format!("{row}"));
@@ -114,8 +113,8 @@ fn run_table(all: Vec<Row>, server: &Path, go: Option<&GoEtcd>) -> Result<()> {
         return Ok(());
     }
     println!(
-        "== {count} faults {}at ours, {AT_ONCE} at a time; each takes about a minute",
-        go.map_or(String::new(), |go| format!("at Go {} and ", go.version))
+        "== {count} faults at Go {} and at ours, {AT_ONCE} at a time; each takes about a minute",
+        go.version
     );
     let (next, done) = (AtomicUsize::new(0), AtomicUsize::new(0));
     let (runtime, begun) = (Handle::current(), Instant::now());
@@ -123,7 +122,7 @@ fn run_table(all: Vec<Row>, server: &Path, go: Option<&GoEtcd>) -> Result<()> {
         let _entered = runtime.enter();
         let mut endings = Vec::new();
         while let Some(&row) = rows.get(next.fetch_add(1, Ordering::Relaxed)) {
-            let ending = run_row(row, server, go);
+            let ending = run_row(row, server, &go.etcd, judges_timings);
             endings.push((
                 row,
                 ending.unwrap_or_else(|why| Ending::Failed(format!("{why:#}"))),
@@ -166,7 +165,7 @@ fn summarize(mut endings: Vec<(Row, Ending)>) -> Result<()> {
     }
 }
 
-fn run_row(row: Row, server: &Path, go: Option<&GoEtcd>) -> Result<Ending> {
+fn run_row(row: Row, server: &Path, go: &Path, judges_timings: bool) -> Result<Ending> {
     let mut worse = Vec::new();
     for (attempt, passed) in [(1, Ending::Passed), (2, Ending::PassedSecondTry)] {
         let at = |program, name| {
@@ -174,23 +173,22 @@ fn run_row(row: Row, server: &Path, go: Option<&GoEtcd>) -> Result<Ending> {
             let seen = run(row, program, &workspace::folder(&logs)?);
             seen.with_context(|| format!("the run with {name} broke off"))
         };
-        let Some(go) = go else {
-            let wrong = at(server, "ours")?.wrong;
-            return Ok(if wrong.is_empty() {
-                passed
-            } else {
-                Ending::Failed(wrong.join("; "))
-            });
-        };
-        let (theirs, own) = (at(&go.etcd, "go")?, at(server, "ours")?);
-        if theirs.put >= FAULT_TIME.mul_f32(0.75) {
+        let own = at(server, "ours")?;
+        if !judges_timings && own.wrong.is_empty() && !own.lost_lease {
+            return Ok(passed);
+        }
+        let theirs = at(go, "go")?;
+        if judges_timings && theirs.put >= FAULT_TIME.mul_f32(0.75) {
             // Then ours could not be worse.
             let took = theirs.put;
             bail!("a put at Go's took {took:?}: its majority did not work");
         }
         let title = format!("{row}, try {attempt}");
         println!("\n{}", verdict::table(&title, &own, &theirs));
-        worse = verdict::worse(&own, &theirs);
+        worse = match judges_timings {
+            true => verdict::worse(&own, &theirs),
+            false => verdict::losses(&own, &theirs),
+        };
         if worse.is_empty() {
             return Ok(passed);
         }

@@ -50,6 +50,8 @@ fn build_release() -> Result<PathBuf> {
         let mut install = workspace::cargo("install --debug --locked --path node-bin --root");
         // In a shared target directory it would replace the present server.
         install.arg(&dir).env_remove("CARGO_TARGET_DIR");
+        // That release brings its `protoc`, and refuses a current one.
+        install.env_remove("PROTOC");
         workspace::run(install.current_dir(source.path()))?;
     }
     Ok(program)

@@ -21,7 +21,7 @@ use crate::{
 /// Time to live of the leases that must not expire, in seconds.
 const LONG: u64 = 500;
 /// Time to live of the leases that expire, in seconds.
-const SHORT: u64 = 3;
+const SHORT: u64 = 5;
 /// Longest delay of an expiry. etcd checks every 500 ms, and the machine may be busy.
 const LATE_MAX: Duration = Duration::from_secs(3);
 /// Time between two renewals.
@@ -88,7 +88,9 @@ fn ended_and_kept(members: &mut [Etcdctl]) -> Result<()> {
         "lease keep-alive --once {}",
         grant(&mut members[0], SHORT, "kept")?
     );
+    let mut unkept = begun;
     for at in (0..members.len()).cycle() {
+        unkept = Instant::now();
         members[at].call(&renew, "")?;
         if begun.elapsed() > Duration::from_secs(SHORT) + LATE_MAX {
             break;
@@ -99,7 +101,6 @@ fn ended_and_kept(members: &mut [Etcdctl]) -> Result<()> {
         member.expect("get ended", "")?;
         member.expect("get kept", "kept value")?;
     }
-    let unkept = Instant::now();
     until_gone(members, "kept")?;
     ensure!(
         unkept.elapsed() > Duration::from_secs(SHORT - 1),

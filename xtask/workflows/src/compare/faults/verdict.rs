@@ -124,12 +124,18 @@ impl Time {
     }
 }
 
-/// Everything in which ours is worse.
-pub fn worse(ours: &ClientRecord, go: &ClientRecord) -> Vec<String> {
+/// Everything but timings in which ours is worse.
+pub fn losses(ours: &ClientRecord, go: &ClientRecord) -> Vec<String> {
     let mut worse = ours.wrong.clone();
     if loses_lease_alone(ours, go) {
         worse.push("the renewed lease ended".into());
     }
+    worse
+}
+
+/// Everything in which ours is worse.
+pub fn worse(ours: &ClientRecord, go: &ClientRecord) -> Vec<String> {
+    let mut worse = losses(ours, go);
     for time in TIMES.iter().filter(|time| time.is_worse(ours, go)) {
         let (ours, go) = (time.text(ours), time.text(go));
         worse.push(format!("{}: {ours}, Go {go}", time.name));

@@ -32,8 +32,8 @@ const PUT_DEADLINE: Duration = Duration::from_secs(20);
 /// Time for which the streams are observed. It exceeds the read timeout of 5 s, after which both sides close a silent
 /// stream.
 const WATCHED: Duration = Duration::from_secs(6);
-/// Longest time between two link heartbeats. They are sent every 1.67 s.
-const LINK_HEARTBEAT_MAX: Duration = Duration::from_secs(2);
+/// Longest time between two link heartbeats. They are sent every 1.67 s, and must come within the read timeout.
+const LINK_HEARTBEAT_MAX: Duration = Duration::from_secs(4);
 const KEY: &str = "scripted";
 /// The value that is put at the server. An append must carry it to us.
 const VALUE: &[u8] = b"acknowledged by a script";
