@@ -24,7 +24,7 @@ use self::{
 };
 
 /// Tests that run at the same time, for each core and at most. Most wait for timers, disks and other processes.
-const JOBS_PER_CORE: usize = 4;
+const JOBS_PER_CORE: usize = 6;
 const JOBS_MAX: usize = 32;
 /// A test that takes this long hangs. The slowest take about a minute.
 const DEADLINE: Duration = Duration::from_secs(900);

@@ -167,6 +167,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs git"]
     fn missing_stale_and_changed_files_are_differences() {
         for difference in ["changed.rs", "stale.rs", "missing.rs"] {
             let dir = tempfile::tempdir().unwrap();

@@ -81,6 +81,7 @@ mod tests {
     use super::*;
 
     #[test]
+    #[ignore = "needs GNU tar"]
     fn archives_differ_only_if_their_files_do() {
         let archiver = Archiver {
             time: "86400".into(),
