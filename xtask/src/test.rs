@@ -26,10 +26,12 @@ use self::{
 /// Tests that run at the same time, for each core and at most. Most wait for timers, disks and other processes.
 const JOBS_PER_CORE: usize = 6;
 const JOBS_MAX: usize = 32;
-/// A test that takes this long hangs. The slowest take about a minute.
-const DEADLINE: Duration = Duration::from_secs(900);
+/// A test that takes this long hangs. The slowest take three minutes beside the others.
+const DEADLINE: Duration = Duration::from_secs(1800);
 /// Unit tests that simulate thousands of crashes. `--fast` leaves them out.
 const CRASHES: [&str; 2] = ["tests::crashes::", "sim::"];
+/// The slowest tests have this in their names. They start first, so that none of them runs alone at the end.
+const LONGEST: [&str; 2] = ["simulation::", "tls::certificates::"];
 /// A test with this need runs last, and alone.
 const IDLE_CORES: &str = "idle cores";
 
@@ -86,7 +88,8 @@ pub fn test(options: cli::Test) -> Result<()> {
             command: workspace::cargo(&format!("test --doc {packages}")),
         }]);
     }
-    let jobs = interleaved(programs);
+    let mut jobs = interleaved(programs);
+    jobs.sort_by_key(|job| !LONGEST.iter().any(|part| job.name.contains(part)));
     if let (Some(filter), 0) = (filter, jobs.len() + alone.len()) {
         match left_out.keys().next() {
             Some(need) => bail!("the tests with `{filter}` in their names need {need}; add --all"),
