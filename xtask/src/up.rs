@@ -6,7 +6,7 @@
 //! folder.
 
 use std::{
-    net::TcpListener,
+    net::{TcpListener, UdpSocket},
     path::Path,
     time::{Duration, Instant},
 };
@@ -53,7 +53,7 @@ pub fn up(options: cli::Up) -> Result<()> {
     let server = workspace::build_server_with(if release { "release" } else { "dev" })?;
     let begun = Instant::now();
     let mut cluster = Cluster::new(&[server.as_path(); MEMBERS], &[])?;
-    take_usual_ports(&mut cluster);
+    let _claim = take_usual_ports(&mut cluster);
     let backup = has_backup
         .then(|| back_up(&mut cluster.members[0]))
         .transpose()?;
@@ -93,19 +93,22 @@ pub fn up(options: cli::Up) -> Result<()> {
     })
 }
 
-/// A member keeps its other port where the usual one is taken.
-fn take_usual_ports(cluster: &mut Cluster) {
+/// A member keeps its other port where the usual one is taken. The members bind later, so the returned socket keeps
+/// a second `up` from choosing the same ports meanwhile.
+fn take_usual_ports(cluster: &mut Cluster) -> Option<UdpSocket> {
+    let claim = UdpSocket::bind(("127.0.0.1", USUAL_PORTS[0])).ok();
     for (member, port) in cluster.members.iter_mut().zip(USUAL_PORTS) {
         for (url, port) in [
             (&mut member.client_url, port),
             (&mut member.peer_url, port + 1),
         ] {
-            match TcpListener::bind(("127.0.0.1", port)) {
-                Ok(_) => *url = format!("http://127.0.0.1:{port}"),
-                Err(_) => println!("port {port} is taken, so {} uses {url}", member.name),
+            match claim.is_some() && TcpListener::bind(("127.0.0.1", port)).is_ok() {
+                true => *url = format!("http://127.0.0.1:{port}"),
+                false => println!("port {port} is taken, so {} uses {url}", member.name),
             }
         }
     }
+    claim
 }
 
 /// Lets a member back up to a folder beside its data. Returns the URL.
@@ -148,8 +151,8 @@ fn backup_hints(server: &Path, url: &str, member: &Member) -> Result<[Hint; 2]> 
             prints: Some(""),
         },
         Hint {
-            purpose: "Export the last state; `--before INDEX` takes an earlier one",
-            line: format!("{server} backup export {url} {history} {file}"),
+            purpose: "Export the last state; for an earlier one, name a new file and `--before INDEX`",
+            line: format!("{server} backup export {url} {history} {file} --end"),
             prints: Some("out.db"),
         },
     ])
@@ -273,9 +276,9 @@ fn print_stream_request(cluster: &mut Cluster) -> Result<()> {
     let asked_ids = Gateway::new(&asked.client_url).ids()?;
     let ended_ids = Gateway::new(&ended.client_url).ids()?;
     println!(
-        "\nLook at a stream; end {} and read what {} tells it:\n  kill {}\n  \
+        "\nLook at a stream; end {} and read what {} tells it, until Ctrl-C:\n  kill {}\n  \
          curl -sNi {}/raft/stream/message/{:x} -H 'X-Etcd-Cluster-ID: {:x}' -H 'X-Raft-To: {:x}' \
-         -H 'X-Server-Version: 3.6.0' -H 'X-Min-Cluster-Version: 3.0.0' | od -Ax -tx1",
+         -H 'X-Server-Version: 3.6.0' -H 'X-Min-Cluster-Version: 3.0.0' | od -Ax -c",
         ended.name,
         asked.name,
         ended.process()?.child.id(),
