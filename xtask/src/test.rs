@@ -93,7 +93,7 @@ pub fn test(options: cli::Test) -> Result<()> {
     if let (Some(filter), 0) = (filter, jobs.len() + alone.len()) {
         match left_out.keys().next() {
             Some(need) => bail!("the tests with `{filter}` in their names need {need}; add --all"),
-            None => bail!("no test has `{filter}` in its name"),
+            None => bail!("no crate is called `{filter}`, and no test has that in its name"),
         }
     }
 

@@ -3,7 +3,7 @@
 //! Invariant: a test that fails, hangs or is interrupted leaves no member behind. Each test is a process group.
 
 use std::{
-    fs,
+    env, fs,
     os::unix::process::CommandExt,
     path::PathBuf,
     process::{Command, Stdio},
@@ -12,10 +12,10 @@ use std::{
         atomic::{AtomicBool, Ordering},
     },
     thread,
-    time::{Duration, Instant},
+    time::{Duration, Instant, UNIX_EPOCH},
 };
 
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, ensure};
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
 use xtask::{
     process::{self, Process},
@@ -40,6 +40,8 @@ pub struct Pool {
     pub failures: Vec<String>,
     /// The folder that keeps the output of failed jobs.
     logs: PathBuf,
+    /// The `TMPDIR` of all jobs, because a killed test leaves its files. Its path is short enough for Unix sockets.
+    scratch: PathBuf,
     deadline: Duration,
     is_interrupted: Arc<AtomicBool>,
 }
@@ -55,7 +57,15 @@ struct Running {
 impl Pool {
     /// `folder` is in the target directory.
     pub fn new(folder: &str, deadline: Duration) -> Result<Pool> {
+        let name = format!(
+            "t{:x}-{:x}",
+            std::process::id(),
+            UNIX_EPOCH.elapsed()?.subsec_nanos()
+        );
+        let scratch = env::temp_dir().join(name);
+        fs::create_dir(&scratch).with_context(|| format!("cannot create {}", scratch.display()))?;
         Ok(Pool {
+            scratch,
             passed: 0,
             failures: Vec::new(),
             logs: workspace::folder(folder)?,
@@ -105,6 +115,7 @@ impl Pool {
         let log = self
             .logs
             .join(format!("{file:.230}.{}.log", std::process::id()));
+        command.env("TMPDIR", &self.scratch);
         workspace::log_to(command.stdin(Stdio::null()).process_group(0), &log)?;
         Ok(Running {
             process: Process::start(&mut command)?,
@@ -141,6 +152,15 @@ impl Pool {
             }
         }
         true
+    }
+}
+
+impl Drop for Pool {
+    fn drop(&mut self) {
+        // A member that was just killed may still add a file.
+        let _ = process::eventually(Duration::from_secs(5), || {
+            workspace::remove_dir(&self.scratch)
+        });
     }
 }
 
