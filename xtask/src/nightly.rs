@@ -105,7 +105,7 @@ mod tests {
         let gate = rows::GATE.concat().concat();
         for part in cli::InteropPart::value_variants() {
             let row = format!("interop {part:?}").to_lowercase();
-            assert!(gate.contains(&&*row), "{row}");
+            assert!(gate.iter().any(|any| any.starts_with(&row)), "{row}");
         }
     }
 

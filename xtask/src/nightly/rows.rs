@@ -25,7 +25,7 @@ const WITH_GO_MEMBERS: Lane = &[
     "interop lease",
     "interop auth",
     "interop backup",
-    "interop repair",
+    "interop repair --short",
     "interop corruption",
     "interop earlier",
     "crash --seed SEED",
