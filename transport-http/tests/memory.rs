@@ -1,7 +1,7 @@
 //! The memory of idle peers and of kept messages, and the allocations per message.
 //!
 //! This binary has only one test, because the allocator counts for the whole process. The memory of the metrics
-//! recorder is not counted.
+//! recorder is not counted. The test moves the clock itself: on a busy machine, timers would add their allocations.
 
 #![allow(unsafe_code)]
 
@@ -10,13 +10,17 @@ use std::{
     sync::{
         Arc,
         atomic::{AtomicUsize, Ordering::Relaxed},
+        mpsc,
     },
     time::Duration,
 };
 
 use parking_lot::Mutex;
 use testkit::raftpb;
-use tokio::{sync::Notify, time::timeout};
+use tokio::{
+    sync::Notify,
+    time::{advance, timeout},
+};
 use transport_core::{
     ClusterId, MemberId,
     raftpb::{Message, MessageType},
@@ -50,7 +54,9 @@ static ALLOCATOR: Counting = Counting;
 
 const SPOKES: u64 = 8;
 /// A test that waits this long has failed.
-const TIMEOUT: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(600);
+/// One step of the clock. The sockets are polled between two steps.
+const STEP: Duration = Duration::from_millis(20);
 const IDLE_PEER_BYTES_MAX: usize = 256 << 10;
 /// For a payload of 256 bytes. A read buffer has at least 8 KiB.
 const KEPT_MESSAGE_BYTES_MAX: usize = 1 << 10;
@@ -104,9 +110,7 @@ struct Member {
 
 impl Member {
     async fn start(id: u64) -> Member {
-        let mut config = TransportConfig::new(MemberId(id), ClusterId(7));
-        // Link heartbeats every 50 ms. An idle stream frees unused memory with them, step by step.
-        config.read_timeout = Duration::from_millis(150);
+        let config = TransportConfig::new(MemberId(id), ClusterId(7));
         let raft = Arc::new(Counter::default());
         let transport = Transport::start(config, Arc::clone(&raft)).unwrap();
         let url = format!("http://{}", transport.listen("127.0.0.1:0").await.unwrap());
@@ -127,7 +131,9 @@ impl Member {
         let reaching = async {
             while other.raft.messages.load(Relaxed) == 0 {
                 self.transport.send(appends(from, to, 1));
-                let _ = timeout(Duration::from_millis(20), other.raft.came.notified()).await;
+                for _ in 0..50 {
+                    advance(STEP).await;
+                }
             }
         };
         timeout(TIMEOUT, reaching).await.expect("a stream in time");
@@ -148,8 +154,11 @@ fn appends(from: u64, to: u64, count: u64) -> Vec<Message> {
     (1..=count).map(append).collect()
 }
 
-#[tokio::test(flavor = "current_thread")]
+#[tokio::test(flavor = "current_thread", start_paused = true)]
 async fn an_idle_peer_is_small_and_a_message_takes_one_allocation() {
+    // While a blocking task runs, the paused clock does not jump to the next timer.
+    let (_running, ended) = mpsc::channel::<()>();
+    tokio::task::spawn_blocking(move || ended.recv_timeout(TIMEOUT));
     let hub = Member::start(1).await;
     let mut spokes = Vec::new();
     for id in 2..2 + SPOKES {
@@ -196,7 +205,8 @@ async fn an_idle_peer_is_small_and_a_message_takes_one_allocation() {
             if idle <= IDLE_PEER_BYTES_MAX {
                 return idle;
             }
-            tokio::time::sleep(Duration::from_millis(200)).await;
+            // An idle stream frees some memory with each link heartbeat.
+            advance(STEP).await;
         }
     };
     let idle = timeout(TIMEOUT, shrunk)
