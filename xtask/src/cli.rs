@@ -36,8 +36,8 @@ pub enum Verb {
     Up(Up),
     /// Run tests.
     #[command(after_help = cost(
-        "Rust and a C compiler; for the ignored tests also Go, MinIO, curl, strace, ip and namespaces",
-        "5 minutes; seconds for one crate with --fast"
+        "Rust and a C compiler; for the ignored tests also Go, minio, curl, git, GNU tar, strace, ip, namespaces, IPv6 and idle cores",
+        "6 minutes; seconds for one crate with --fast"
     ))]
     Test(Test),
     /// Check format, lints, documentation, layers, planted bugs, generated code and tests.
@@ -79,7 +79,7 @@ pub enum Verb {
     /// Run the checks that CI lacks, and print one table.
     #[command(after_help = cost(
         "Linux, and all that its workflows need",
-        "100 minutes; many hours with --long"
+        "90 minutes; about 8 hours with --long"
     ))]
     Nightly(Nightly),
     /// Build the Go programs that CI runs; each workflow also builds those that it needs.
@@ -113,14 +113,14 @@ pub enum Workflow {
         #[arg(long)]
         short: bool,
     },
-    /// Damage members under load with a small quota, and run no command; by default `ours`, then `mixed`.
+    /// Damage members under load with a small quota; they must recover by themselves. By default `ours`, then `mixed`.
     #[command(after_help = cost("Linux and Go", "an hour"))]
     Soak(Soak),
     /// Measure how long writes stop when the leader is killed.
     #[command(after_help = cost(RUST, "a minute"))]
     Failover,
     /// Give the same input to Go's server and ours; by default random calls and watches.
-    #[command(after_help = cost("Go", "20 minutes"))]
+    #[command(after_help = cost("Go", "40 minutes"))]
     Compare(Compare),
     /// Run unmodified clients against three members.
     #[command(after_help = cost(
@@ -131,7 +131,7 @@ pub enum Workflow {
     /// Run our transport, members and data directories together with Go's.
     #[command(after_help = cost(
         "Linux, Go and apt; for `dns` also ip and namespaces",
-        "30 minutes; a few for one part"
+        "45 minutes, half of it for `repair`; a few for any other part"
     ))]
     Interop {
         /// Run only this part.
@@ -141,10 +141,10 @@ pub enum Workflow {
         short: bool,
     },
     /// Run etcd's own tests against our server; by default `common` and `e2e`.
-    #[command(after_help = cost(NAMESPACES, "30 minutes"))]
+    #[command(after_help = cost(NAMESPACES, "15 minutes"))]
     Suites(Suites),
     /// Prove alerts, `doctor` and the console with Prometheus, faults and Chromium; by default `alerts`.
-    #[command(after_help = cost(PROMETHEUS, "10 minutes"))]
+    #[command(after_help = cost(PROMETHEUS, "3 minutes"))]
     Monitoring(Monitoring),
     /// Measure our server and Go's in turn, and judge the ratios; by default puts and ranges of one key.
     #[command(after_help = cost("Linux and Go", "5 minutes"))]
@@ -187,8 +187,11 @@ pub fn run(implied: Option<&str>, run: impl FnOnce(Verb) -> Result<()>) -> ExitC
     let outcome = match parse(&words) {
         Ok(verb) => run(verb),
         Err(help) if !help.use_stderr() => help.exit(),
-        Err(_) if Verb::command().find_subcommand(name).is_none() => {
+        Err(error) if Verb::command().find_subcommand(name).is_none() => {
             eprint!("{}", Verb::command().render_help());
+            if !["", "help"].contains(&name) {
+                eprint!("\n{error}");
+            }
             return ExitCode::from(2);
         }
         Err(error) => {

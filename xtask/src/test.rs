@@ -26,7 +26,7 @@ use self::{
 /// Tests that run at the same time, for each core and at most. Most wait for timers, disks and other processes.
 const JOBS_PER_CORE: usize = 6;
 const JOBS_MAX: usize = 32;
-/// A test that takes this long hangs. The slowest take three minutes beside the others.
+/// A test that takes this long hangs. The slowest take a few minutes beside the others.
 const DEADLINE: Duration = Duration::from_secs(1800);
 /// Unit tests that simulate thousands of crashes. `--fast` leaves them out.
 const CRASHES: [&str; 2] = ["tests::crashes::", "sim::"];

@@ -38,7 +38,7 @@ pub struct Test {
     /// Run only those tests.
     #[arg(long, conflicts_with = "all")]
     pub ignored: bool,
-    /// How many run at the same time; by default four for each core.
+    /// How many run at the same time; by default six for each core.
     #[arg(long, value_name = "N")]
     pub jobs: Option<usize>,
 }

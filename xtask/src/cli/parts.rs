@@ -77,10 +77,10 @@ pub struct Compare {
 #[derive(Debug, PartialEq, Subcommand)]
 pub enum ComparePart {
     /// 630 command lines, environments and files.
-    #[command(after_help = cost("Go", "10 minutes"))]
+    #[command(after_help = cost("Go", "2 minutes"))]
     Settings(Filter),
     /// 157 kinds of certificates, from clients and members of both servers.
-    #[command(after_help = cost("Go", "5 minutes"))]
+    #[command(after_help = cost("Go", "6 minutes"))]
     Certificates,
     /// A fault at one of three members.
     #[command(after_help = cost(FAULTS, "10 minutes; two with --short"))]
@@ -216,13 +216,13 @@ pub struct Suites {
 #[derive(Debug, PartialEq, Subcommand)]
 pub enum Suite {
     /// The suite `common`.
-    #[command(after_help = cost(NAMESPACES, "15 minutes"))]
+    #[command(after_help = cost(NAMESPACES, "8 minutes; two with --sample"))]
     Common,
     /// The suite `e2e`.
-    #[command(after_help = cost(NAMESPACES, "15 minutes"))]
+    #[command(after_help = cost(NAMESPACES, "6 minutes"))]
     E2e,
     /// The suite `e2e` with a gRPC proxy before each member.
-    #[command(after_help = cost(NAMESPACES, "10 minutes"))]
+    #[command(after_help = cost(NAMESPACES, "4 minutes"))]
     Proxy,
     /// End, delay, cut off, replace and downgrade members under load, some of them Go's.
     #[command(after_help = cost(NAMESPACES, "10 minutes for each round"))]
@@ -251,7 +251,7 @@ pub struct Monitoring {
 #[derive(Debug, PartialEq, Subcommand)]
 pub enum MonitoringPart {
     /// Provoke each alert, and query each panel.
-    #[command(after_help = cost(PROMETHEUS, "10 minutes"))]
+    #[command(after_help = cost(PROMETHEUS, "3 minutes"))]
     Alerts(Filter),
     /// Show `doctor` each fault of `compare faults`, and follow its advice.
     #[command(after_help = cost(FAULTS, "10 minutes"))]
