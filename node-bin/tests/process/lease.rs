@@ -54,7 +54,7 @@ fn a_lease_is_renewed_through_every_member_and_restarts_under_the_next_leader() 
     let cluster = Cluster::new(3, &[]);
     let mut members = cluster.start_leader_first();
     let ttl = 10;
-    // A slow machine loses time between two calls, but no more than the test has seen pass.
+    // The TTL may fall only by the time that has passed in the test.
     let is_full_since =
         |since: Instant, left: i64| left >= ttl - 1 - since.elapsed().as_secs() as i64;
     members[1].grant(7, ttl);

@@ -45,7 +45,7 @@ pub(crate) async fn soon<F: Future>(what: &str, future: F) -> F::Output {
     }
 }
 
-/// Timeouts that no test lives to see: what ends in a test has not waited for them.
+/// Sets the timeouts to an hour, so that a test fails if the transport waits for one.
 pub(crate) fn endless(config: &mut TransportConfig) {
     const HOUR: Duration = Duration::from_secs(3600);
     (config.read_timeout, config.write_timeout) = (HOUR, HOUR);

@@ -49,7 +49,7 @@ const WITH_CLIENTS: Lane = &[
     "monitoring console",
 ];
 
-/// These never wait. They have a low priority, and use the cores while the others do.
+/// These rows are CPU-bound. They run with a low priority.
 pub const COMPUTING: Lane = &[
     "simulate --seeds SEED+100 --twice",
     "simulate --replica --seeds SEED+200",
@@ -64,7 +64,7 @@ pub const COMPUTING: Lane = &[
     "alone --abort",
 ];
 
-/// Other load would time their clients out, or give `doctor` something to find. `robustness` also replaces the built server.
+/// These rows fail beside other load. `robustness` also replaces the built server.
 const ALONE: Lane = &[
     "compare clients --no-timings --seeds SEED+12",
     "monitoring doctor",
