@@ -103,6 +103,7 @@ impl MemberBuilder {
             return Err(LoadError::Invalid(reason.into()).into());
         }
         log::announce(&notes, &flags);
+        log::warn_of_file(&config);
         let running = start::start_on(config, Metrics::new()?, network).await?;
         Ok(Member { running })
     }

@@ -61,6 +61,7 @@ fn run_program() -> ExitCode {
     }
     log::log_panics();
     log::announce(&notes, &args);
+    log::warn_of_file(&config);
     #[cfg(feature = "failpoints")]
     let _listener = match node_failpoints::start() {
         Ok(listener) => listener,

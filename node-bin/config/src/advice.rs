@@ -144,6 +144,9 @@ pub(crate) fn instead_of(name: &str) -> String {
     if let Some((_, instead)) = REMOVED.iter().find(|(removed, _)| *removed == name) {
         return format!("; {instead}");
     }
+    if name.contains(|c: char| c.is_whitespace() && !c.is_ascii()) {
+        return "; it has a no-break space, so replace that with a plain one".into();
+    }
     let plain = name.to_ascii_lowercase().replace('_', "-");
     let known = flags().filter(|flag| !matches!(flag.effect, Effect::Alias(_) | Effect::Gate(_)));
     let alike = known.map(|flag| (strsim::jaro_winkler(&plain, flag.name), flag.name));

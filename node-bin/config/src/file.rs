@@ -2,10 +2,11 @@
 //! settings and those of the v3 discovery service have sections of their own.
 //!
 //! Invariant: a value of the wrong type is refused, never converted. Exception: durations, lists and sizes may be texts
-//! like those of the flags; Go accepts only nanoseconds and lists.
+//! like those of the flags; Go accepts only nanoseconds and lists. Texts of our own settings need no quotes.
+
+mod placement;
 
 use std::{
-    collections::HashMap,
     fs,
     io::{self, Read},
     path::Path,
@@ -20,7 +21,7 @@ use super::{
     settings::{Note, Settings},
     table::find,
     value::{self, Kind},
-    yaml,
+    yaml::{self, Document},
 };
 
 /// Largest configuration file in bytes.
@@ -35,13 +36,21 @@ const FLAGS_ONLY: [&str; 3] = ["config-file", "discovery-fallback", "version"];
 /// Flags with the prefix `discovery-` that are keys of a file.
 const DISCOVERY_KEYS: [&str; 3] = ["discovery-proxy", "discovery-srv", "discovery-srv-name"];
 
+const CLIENT_SECTION: &str = "client-transport-security";
+const DISCOVERY_SECTION: &str = "discovery-config";
+const PEER_SECTION: &str = "peer-transport-security";
+const SOCKET_SECTION: &str = "socket-options";
+
 /// Sections, and the prefix that turns their keys into flag names.
 const SECTIONS: [(&str, &str); 4] = [
-    ("client-transport-security", ""),
-    ("discovery-config", DISCOVERY),
-    ("peer-transport-security", "peer-"),
-    ("socket-options", "socket-"),
+    (CLIENT_SECTION, ""),
+    (DISCOVERY_SECTION, DISCOVERY),
+    (PEER_SECTION, "peer-"),
+    (SOCKET_SECTION, "socket-"),
 ];
+
+/// Our own settings whose texts YAML takes for something else: `off` is false, and an id may be a number.
+const UNQUOTED: [&str; 2] = ["auto-compaction-at-quota", "self-heal-cluster-id"];
 
 /// Keys that differ from their flag names.
 const RENAMED: [(&str, &str); 7] = [
@@ -57,8 +66,17 @@ const RENAMED: [(&str, &str); 7] = [
     ),
 ];
 
+/// What a file contains.
+#[derive(Debug, Default, PartialEq)]
+pub(crate) struct ConfigFile {
+    pub settings: Settings,
+    pub notes: Vec<Note>,
+    /// Lines that may not do what their author meant. Each text names its line.
+    pub warnings: Vec<String>,
+}
+
 /// Reads and parses a file.
-pub(crate) fn read(path: &Path) -> Result<(Settings, Vec<Note>), LoadError> {
+pub(crate) fn read(path: &Path) -> Result<ConfigFile, LoadError> {
     let unreadable = |error: io::Error| {
         let reason = match error.kind() {
             io::ErrorKind::NotFound => "no such file or directory".into(),
@@ -83,39 +101,80 @@ pub(crate) fn read(path: &Path) -> Result<(Settings, Vec<Note>), LoadError> {
 }
 
 /// Parses the contents of a file. `name` is for error messages.
-pub(crate) fn parse(name: &str, bytes: &[u8]) -> Result<(Settings, Vec<Note>), LoadError> {
-    let document =
-        yaml::parse(bytes).map_err(|error| LoadError::Invalid(format!("{name}: {error}")))?;
-    let mut reader = Reader {
-        name,
-        lines: document.lines,
-        settings: Settings::default(),
-        notes: Vec::new(),
-    };
-    match document.value {
-        Json::Null => {}
-        Json::Object(map) => reader.section("", "", &map)?,
-        _ => {
-            return invalid(format!("{name} must have lines of the form `name: value`"));
+pub(crate) fn parse(name: &str, bytes: &[u8]) -> Result<ConfigFile, LoadError> {
+    let mut doubts = Vec::new();
+    let document = yaml::parse(bytes, &mut doubts);
+    let mut file = ConfigFile::default();
+    let located = |(line, doubt)| format!("{name}, line {line}: {doubt}");
+    file.warnings.extend(doubts.into_iter().map(located));
+    let read = match &document {
+        Ok(document) => Reader {
+            name,
+            document,
+            file: &mut file,
+            misplaced: Vec::new(),
         }
+        .read(),
+        Err(error) => invalid(format!("{name}: {error}")),
+    };
+    match read {
+        Ok(()) => Ok(file),
+        Err(error) => Err(with_warnings(error, &file.warnings)),
     }
-    Ok((reader.settings, reader.notes))
+}
+
+/// Adds the warnings about a file to an error, because they may name its cause.
+pub(crate) fn with_warnings(mut error: LoadError, warnings: &[String]) -> LoadError {
+    if let LoadError::Invalid(message) | LoadError::Terminal(message) = &mut error {
+        message.extend(warnings.iter().map(|warning| format!(". Note: {warning}")));
+    }
+    error
 }
 
 struct Reader<'a> {
     name: &'a str,
-    lines: HashMap<String, usize>,
-    settings: Settings,
-    notes: Vec<Note>,
+    document: &'a Document,
+    file: &'a mut ConfigFile,
+    /// Keys outside of their places, with their flags and values. They are read after all others.
+    misplaced: Vec<(String, &'static Flag, &'a Json)>,
 }
 
-impl Reader<'_> {
+impl<'a> Reader<'a> {
+    fn read(mut self) -> Result<(), LoadError> {
+        match &self.document.value {
+            Json::Null => {}
+            Json::Object(map) => self.section("", "", map)?,
+            _ => {
+                let name = self.name;
+                return invalid(format!("{name} must have lines of the form `name: value`"));
+            }
+        }
+        let placed = self.file.settings.clone();
+        for (key, flag, json) in std::mem::take(&mut self.misplaced) {
+            let home = match placement::home(flag.name) {
+                ("", key) => format!("at the top level, as {key} without indentation"),
+                (section, key) => format!("in {section}, as {key}"),
+            };
+            let objection = placement::objection(&placed, flag, json);
+            let effect = match objection {
+                Some(reason) => format!("it has no effect here, because {reason}"),
+                None => "it takes effect, but Go's server ignores it here".into(),
+            };
+            let warning = format!("{}: {key} belongs {home}; {effect}", self.place(&key));
+            self.file.warnings.push(warning);
+            if objection.is_none() {
+                self.set(flag, &key, json)?;
+            }
+        }
+        Ok(())
+    }
+
     /// Reads the keys of a section. `prefix` turns them into flag names; `path` is the section's key.
     fn section(
         &mut self,
         prefix: &str,
         path: &str,
-        map: &Map<String, Json>,
+        map: &'a Map<String, Json>,
     ) -> Result<(), LoadError> {
         for (key, json) in map {
             let inner = yaml::key_path(path, key);
@@ -142,31 +201,43 @@ impl Reader<'_> {
     }
 
     fn place(&self, key: &str) -> String {
-        let line = self.lines.get(key).copied().unwrap_or_default();
+        let line = self.document.lines.get(key).copied().unwrap_or_default();
         format!("{}, line {line}", self.name)
     }
 
-    fn insert(&mut self, name: &str, key: &str, json: &Json) -> Result<(), LoadError> {
+    fn insert(&mut self, name: &str, key: &str, json: &'a Json) -> Result<(), LoadError> {
         // The flags about client certificates have the prefix `client-`, which the keys lack.
         let name = match name {
             "cert-allowed-cn" => "client-cert-allowed-cn",
             "cert-allowed-hostname" => "client-cert-allowed-hostname",
             name => name,
         };
-        let is_outside =
-            key == name && name.starts_with(DISCOVERY) && !DISCOVERY_KEYS.contains(&name);
+        let is_outside = key == name && is_of_v3_discovery(name);
         let flag = find(name).filter(|flag| !matches!(flag.kind, Kind::Anything));
         let Some(flag) = flag.filter(|flag| !is_outside && !FLAGS_ONLY.contains(&flag.name)) else {
-            self.notes.push(Note::KeyUnknown(key.into()));
+            self.file.notes.push(Note::KeyUnknown(key.into()));
             return Ok(());
         };
         if json.is_null() {
             return Ok(());
         }
-        let place = self.place(key);
-        match convert(flag, json) {
+        if is_in_place(flag, &key.to_ascii_lowercase()) {
+            return self.set(flag, key, json);
+        }
+        self.misplaced.push((key.into(), flag, json));
+        Ok(())
+    }
+
+    fn set(&mut self, flag: &'static Flag, key: &str, json: &Json) -> Result<(), LoadError> {
+        let (place, name) = (self.place(key), flag.name);
+        let unquoted = self.document.unquoted.get(key);
+        let value = match unquoted.filter(|_| UNQUOTED.contains(&name)) {
+            Some(text) => convert(flag, &text.as_str().into()),
+            None => convert(flag, json),
+        };
+        match value {
             Ok(value) => {
-                self.settings.insert_from(place, flag, value);
+                self.file.settings.insert_from(place, flag, value);
                 Ok(())
             }
             Err(reason) if flag.kind == Kind::Urls => Err(LoadError::Terminal(format!(
@@ -174,6 +245,19 @@ impl Reader<'_> {
             ))),
             Err(reason) => invalid(format!("{place}: {key}: {reason}")),
         }
+    }
+}
+
+fn is_of_v3_discovery(flag: &str) -> bool {
+    flag.starts_with(DISCOVERY) && !DISCOVERY_KEYS.contains(&flag)
+}
+
+/// Whether this key, with the names of its sections, is the place of the flag.
+fn is_in_place(flag: &Flag, path: &str) -> bool {
+    match (placement::home(flag.name), path.split_once('.')) {
+        (("", _), inner) => inner.is_none(),
+        ((DISCOVERY_SECTION, _), Some((section, _))) => section == DISCOVERY_SECTION,
+        (home, inner) => inner == Some(home),
     }
 }
 
@@ -242,7 +326,47 @@ mod tests {
     use super::*;
 
     fn read_text(text: &str) -> Result<(Settings, Vec<Note>), LoadError> {
-        parse("f.yml", text.as_bytes())
+        parse("f.yml", text.as_bytes()).map(|file| (file.settings, file.notes))
+    }
+
+    #[test]
+    fn texts_of_our_own_settings_need_no_quotes() {
+        for (name, text) in [
+            ("auto-compaction-at-quota", "off"),
+            ("self-heal-cluster-id", "14841639068965178418"),
+            ("self-heal-cluster-id", "0123456701234567"),
+            ("self-heal-cluster-id", "12345678901234e5"),
+        ] {
+            let (settings, _) = read_text(&format!("{name}: {text}")).unwrap();
+            assert_eq!(settings.text(name), text);
+        }
+    }
+
+    #[test]
+    fn lines_that_are_dropped_are_named() {
+        let warnings = |text: &str| parse("f.yml", text.as_bytes()).unwrap().warnings;
+        assert_eq!(
+            warnings("name: a\nname: b\n---\nbackup-url: x\n"),
+            [
+                "f.yml, line 1: name has no effect, because line 2 has this key again",
+                "f.yml, line 3: a second document begins; it has no effect, so remove the line ---"
+            ]
+        );
+        for text in ["---\nname: a\n---\n", "x: &x {name: a}\n<<: *x\nname: b"] {
+            assert_eq!(warnings(text), [""; 0]);
+        }
+    }
+
+    #[test]
+    fn a_no_break_space_is_named() {
+        let cause = "f.yml, line 2: it has a no-break space or the like (U+00A0)";
+        for line in ["max-wals:\u{a0}5", "max-wals: \u{a0}5"] {
+            let error = read_text(&format!("name: a\n{line}")).unwrap_err();
+            assert!(error.to_string().contains(cause), "{error}");
+        }
+        let text = "peer-transport-security: # a\u{a0}b\n\u{a0}\u{a0}cert-file: x";
+        let warnings = parse("f.yml", text.as_bytes()).unwrap().warnings;
+        assert!(matches!(&warnings[..], [only] if only.starts_with(cause)));
     }
 
     #[test]

@@ -244,6 +244,9 @@ pub struct Config {
     /// `None` without `--backup-url`.
     #[doc(hidden)]
     pub backup: Option<backup::BackupConfig>,
+    /// Lines of `--config-file` that may not do what their author meant.
+    #[doc(hidden)]
+    pub file_warnings: Vec<String>,
     /// How many times faster the clocks of `space`, `healing` and `backup` run; 1 except in tests.
     pub upkeep_speed: u32,
     pub auth_token: AuthToken,

@@ -47,15 +47,16 @@ pub fn load(
         "" => variable,
         path => path,
     };
+    let mut warnings = Vec::new();
     let advertise_unset = if path.is_empty() {
         notes.extend(environment::apply(&mut settings, variables)?);
         settings.is_given("listen-client-urls") && !settings.is_given("advertise-client-urls")
     } else {
-        let (read, more) = file::read(path.as_ref())?;
+        let read = file::read(path.as_ref())?;
         notes.push(Note::FileUsed(path.into()));
-        notes.extend(more);
+        notes.extend(read.notes);
         notes.extend(replaced_by_file(&settings, variables));
-        settings = read;
+        (settings, warnings) = (read.settings, read.warnings);
         false
     };
     let config = settings.resolve().and_then(|more| {
@@ -63,8 +64,14 @@ pub fn load(
         validate::build(&settings, advertise_unset, notes)
     });
     match config {
-        Ok(config) => Ok(Outcome::Run(Box::new(config))),
-        Err(LoadError::Invalid(message)) => Err(LoadError::Invalid(settings.locate(message))),
+        Ok(mut config) => {
+            config.file_warnings = warnings;
+            Ok(Outcome::Run(Box::new(config)))
+        }
+        Err(LoadError::Invalid(message)) => {
+            let error = LoadError::Invalid(settings.locate(message));
+            Err(file::with_warnings(error, &warnings))
+        }
         Err(other) => Err(other),
     }
 }

@@ -93,7 +93,7 @@ mod tests {
     }
 
     fn from_file(text: &str) -> Result<Config, LoadError> {
-        let (settings, _) = file::parse("f.yml", text.as_bytes())?;
+        let settings = file::parse("f.yml", text.as_bytes())?.settings;
         validate::build(&settings, false, &mut Vec::new())
     }
 

@@ -126,6 +126,7 @@ pub(super) fn build(
         space: super::space::read(settings)?,
         healing: None,
         backup: super::backup::read(settings)?,
+        file_warnings: Vec::new(),
         upkeep_speed: settings.positive("unsafe-upkeep-speed"),
         auth_token: AuthToken::parse(settings.text_or_default("auth-token"))
             .map_err(|error| LoadError::Invalid(format!("--auth-token: {error}")))?,

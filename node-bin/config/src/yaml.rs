@@ -23,7 +23,12 @@ pub(crate) struct Document {
     pub value: Value,
     /// The line of each key, from 1. Keys within a section are written `section.key`.
     pub lines: HashMap<String, usize>,
+    /// The text of each key's value, if it has neither quotes nor a tag.
+    pub unquoted: HashMap<String, String>,
 }
+
+/// A line, and why it may not do what its author meant.
+pub(crate) type Doubt = (usize, String);
 
 /// Why a file is no YAML that can be read.
 #[derive(Debug, PartialEq, thiserror::Error)]
@@ -43,12 +48,15 @@ fn at(line: usize, problem: impl Into<String>) -> YamlError {
 }
 
 /// Parses the first document, in UTF-8 or UTF-16.
-pub(crate) fn parse(bytes: &[u8]) -> Result<Document, YamlError> {
+pub(crate) fn parse(bytes: &[u8], doubts: &mut Vec<Doubt>) -> Result<Document, YamlError> {
     let text = text(bytes)?;
+    doubts.extend((1..).zip(text.lines()).filter_map(unusual_space));
     let mut reader = Reader {
         parser: Parser::new_from_str(&text),
         anchors: HashMap::new(),
         lines: HashMap::new(),
+        unquoted: HashMap::new(),
+        doubts,
         line: 0,
         values: 0,
     };
@@ -60,6 +68,7 @@ pub(crate) fn parse(bytes: &[u8]) -> Result<Document, YamlError> {
                 let value = reader.value(first, 0, "")?;
                 // Fails if something follows that does not belong to the document.
                 reader.next()?;
+                reader.note_second_document();
                 break value;
             }
             _ => {}
@@ -68,7 +77,19 @@ pub(crate) fn parse(bytes: &[u8]) -> Result<Document, YamlError> {
     Ok(Document {
         value,
         lines: reader.lines,
+        unquoted: reader.unquoted,
     })
+}
+
+/// Text that is copied from a web page may have such spaces. For YAML they are letters.
+fn unusual_space((number, line): (usize, &str)) -> Option<Doubt> {
+    let mut before_comment = line.chars().take_while(|c| *c != '#');
+    let space = before_comment.find(|c| c.is_whitespace() && !c.is_ascii())?;
+    let code = u32::from(space);
+    let doubt = format!(
+        "it has a no-break space or the like (U+{code:04X}); replace that with a plain space"
+    );
+    Some((number, doubt))
 }
 
 /// Decodes the file. Some editors of Windows save UTF-16 with a byte order mark.
@@ -120,6 +141,8 @@ struct Reader<'a> {
     parser: Parser<'a, StrInput<'a>>,
     anchors: HashMap<usize, Value>,
     lines: HashMap<String, usize>,
+    unquoted: HashMap<String, String>,
+    doubts: &'a mut Vec<Doubt>,
     /// The line of the last event.
     line: usize,
     values: usize,
@@ -134,6 +157,18 @@ impl<'a> Reader<'a> {
             }
             Some(Err(error)) => Err(at(error.marker().line(), error.info())),
             None => Ok(Event::StreamEnd),
+        }
+    }
+
+    /// Like Go's server, this one reads only the first document, and accepts errors in the next.
+    fn note_second_document(&mut self) {
+        if !matches!(self.next(), Ok(Event::DocumentStart(_))) {
+            return;
+        }
+        let line = self.line;
+        if !matches!(self.next(), Ok(Event::Scalar(text, ..)) if plain(&text).is_null()) {
+            let doubt = "a second document begins; it has no effect, so remove the line ---";
+            self.doubts.push((line, doubt.into()));
         }
     }
 
@@ -189,6 +224,8 @@ impl<'a> Reader<'a> {
 
     fn mapping(&mut self, depth: usize, path: &str) -> Result<Value, YamlError> {
         let mut map = Map::new();
+        // Merged keys are not among them: they are there to be replaced.
+        let mut own_lines = HashMap::new();
         loop {
             let (key, is_plain) = match self.next()? {
                 Event::MappingEnd => return Ok(Value::Object(map)),
@@ -200,7 +237,20 @@ impl<'a> Reader<'a> {
             }
             let inner = key_path(path, &key);
             self.lines.insert(inner.clone(), self.line);
+            if let Some(earlier) = own_lines.insert(key.clone(), self.line)
+                && key != "<<"
+            {
+                let line = self.line;
+                let doubt = format!("{key} has no effect, because line {line} has this key again");
+                self.doubts.push((earlier, doubt));
+            }
             let event = self.next()?;
+            match &event {
+                Event::Scalar(text, ScalarStyle::Plain, _, None) => {
+                    self.unquoted.insert(inner.clone(), text.to_string())
+                }
+                _ => self.unquoted.remove(&inner),
+            };
             match self.value(event, depth + 1, &inner)? {
                 Value::Object(merged) if is_plain && key == "<<" => map.extend(merged),
                 value => {
@@ -281,6 +331,10 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+
+    fn parse(bytes: &[u8]) -> Result<Document, YamlError> {
+        super::parse(bytes, &mut Vec::new())
+    }
 
     fn read(text: &str) -> Result<Value, YamlError> {
         parse(text.as_bytes()).map(|document| document.value)

@@ -20,7 +20,7 @@ use std::{
 
 use tracing_subscriber::{layer::SubscriberExt, registry};
 
-pub use self::announce::{announce, note, report};
+pub use self::announce::{announce, note, report, warn_of_file};
 pub use self::sampler::Sampler;
 pub use self::trace::{TRACED_AFTER, trace};
 use node_config::LogConfig;

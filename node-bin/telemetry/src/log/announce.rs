@@ -1,12 +1,20 @@
 //! Logs messages about the configuration and the errors in it, in etcd's words (etcd: server/etcdmain).
 
-use node_config::{ADVERTISE_UNSET, Audience, LoadError, Note, usage};
+use node_config::{ADVERTISE_UNSET, Audience, Config, LoadError, Note, usage};
 
 /// Logs the messages that were collected while the configuration was read. Call it after the log is set up.
 pub fn announce(notes: &[Note], args: &[String]) {
     notes.iter().for_each(note);
     let args: Vec<_> = args.iter().map(|arg| redacted(arg)).collect();
     tracing::info!(?args, "Running: ");
+}
+
+/// Logs the lines of the configuration file that may not do what their author meant.
+#[doc(hidden)]
+pub fn warn_of_file(config: &Config) {
+    for problem in &config.file_warnings {
+        tracing::warn!(problem, "check this line of the configuration file");
+    }
 }
 
 /// Hides secrets that people give to the flags of the backup by mistake: a private key, or keys in the URL.

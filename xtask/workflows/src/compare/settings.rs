@@ -2,10 +2,11 @@
 //!
 //! Both must start or both refuse, and the settings in the log line `starting an etcd server` must be equal. Each start
 //! has a folder, ports on loopback and a data directory of its own, and ends as soon as its outcome is known. Differences
-//! that are meant are listed in `known`.
+//! that are meant are listed in `known`. `misplaced` compares whom they let in.
 
 mod cases;
 mod known;
+mod misplaced;
 mod start;
 
 use std::{
@@ -35,6 +36,7 @@ const PROGRESS: usize = 50;
 
 /// Runs the cases whose names contain `part`, and lists every difference.
 pub fn compare(ours: &Path, go: &GoEtcd, part: &str) -> Result<()> {
+    misplaced::compare(ours, &go.etcd, part)?;
     let mut cases = cases::all();
     cases.retain(|case| case.name.contains(part));
     println!(

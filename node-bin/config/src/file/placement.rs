@@ -1,0 +1,163 @@
+//! Decides what a key does that stands where Go's server does not read it.
+//!
+//! Such a key still acts: without it, a member could start empty or unprotected. Invariant: it never overrules a key in
+//! its place, lets nobody in whom the keys in their places keep out, and never risks data.
+
+use serde_json::Value as Json;
+
+use super::{CLIENT_SECTION, DISCOVERY_SECTION, PEER_SECTION, SOCKET_SECTION, is_of_v3_discovery};
+use crate::{
+    flags::{Effect, Flag},
+    settings::Settings,
+    url::Url,
+};
+
+/// The flags that are keys of both sections for TLS. Those for peers have the prefix `peer-`.
+const TLS_KEYS: [&str; 7] = [
+    "auto-tls",
+    "cert-file",
+    "client-cert-auth",
+    "client-cert-file",
+    "client-key-file",
+    "key-file",
+    "trusted-ca-file",
+];
+
+/// The section and the key at which Go's server reads a flag. The top level is the section with the empty name.
+pub(super) fn home(flag: &'static str) -> (&'static str, &'static str) {
+    match (flag, flag.split_once('-')) {
+        ("client-cert-allowed-cn", _) => (CLIENT_SECTION, "allowed-cn"),
+        ("client-cert-allowed-hostname", _) => (CLIENT_SECTION, "allowed-hostname"),
+        ("peer-cert-allowed-cn", _) => (PEER_SECTION, "allowed-cn"),
+        ("peer-cert-allowed-hostname", _) => (PEER_SECTION, "allowed-hostname"),
+        // Go's file has no key for the revocation lists.
+        ("client-crl-file", _) => (CLIENT_SECTION, flag),
+        _ if TLS_KEYS.contains(&flag) => (CLIENT_SECTION, flag),
+        (_, Some(("peer", key))) => (PEER_SECTION, key),
+        (_, Some(("socket", key))) => (SOCKET_SECTION, key),
+        (_, Some((_, key))) if is_of_v3_discovery(flag) => (DISCOVERY_SECTION, key),
+        _ => ("", flag),
+    }
+}
+
+/// Why a misplaced key has no effect, if it has none. `placed` has the keys in their places.
+pub(super) fn objection(placed: &Settings, flag: &Flag, value: &Json) -> Option<&'static str> {
+    let name = current_name(flag);
+    // Templates leave a text empty to say that they set none.
+    let is_set = |other: &Flag| placed.is_given(other.name) && placed.value(other.name) != "";
+    if crate::table::flags().any(|other| current_name(other) == name && is_set(other)) {
+        return Some("the setting is also given there");
+    }
+    let demands_certificates = |port: &str| {
+        placed.get(&format!("{port}client-cert-auth"))
+            || placed.path(&format!("{port}trusted-ca-file")).is_some()
+    };
+    let admits = match name {
+        "force-new-cluster" | "unsafe-no-fsync" => {
+            return (*value == true).then_some("it can lose data");
+        }
+        "trusted-ca-file" => demands_certificates(""),
+        "peer-trusted-ca-file" => demands_certificates("peer-"),
+        // Beside a CA, its only effect is that the name in a certificate logs a user in.
+        "client-cert-auth" => *value == true && demands_certificates(""),
+        "peer-skip-client-san-verification" => *value == true,
+        "auth-token" => true,
+        "listen-client-urls" | "listen-client-http-urls" => {
+            demands_certificates("") && has_plain_url(value)
+        }
+        "listen-peer-urls" => demands_certificates("peer-") && has_plain_url(value),
+        _ => false,
+    };
+    admits.then_some("it could let in clients that Go's server refuses")
+}
+
+fn current_name(flag: &Flag) -> &'static str {
+    match flag.effect {
+        Effect::Alias(name) => name,
+        _ => flag.name,
+    }
+}
+
+fn has_plain_url(value: &Json) -> bool {
+    let urls = value.as_str().and_then(|text| Url::parse_list(text).ok());
+    urls.is_some_and(|urls| urls.iter().any(|url| !url.is_secure()))
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::{
+        file::{ConfigFile, parse},
+        flags::Effect,
+        table::flags,
+        value::Kind,
+    };
+
+    fn read(text: &str) -> ConfigFile {
+        parse("f.yml", text.as_bytes()).unwrap()
+    }
+
+    #[test]
+    fn the_section_wins_key_by_key() {
+        let file = read(
+            "trusted-ca-file: old\ncert-file: top\nkey-file: top\n\
+             client-transport-security:\n  trusted-ca-file: ca\n  cert-file: ''\n  data-dir: d\n\
+             peer-transport-security:\n  allowed-cn: [a]\n  cert-allowed-cn: [b]\n",
+        );
+        let texts = ["trusted-ca-file", "cert-file", "key-file", "data-dir"];
+        assert_eq!(
+            texts.map(|name| file.settings.text(name)),
+            ["ca", "top", "top", "d"]
+        );
+        assert_eq!(file.settings.list("peer-cert-allowed-cn"), ["a"]);
+        assert_eq!(file.warnings.len(), 5, "{:?}", file.warnings);
+        let overruled = "f.yml, line 1: trusted-ca-file belongs in client-transport-security, as trusted-ca-file; \
+                         it has no effect here, because the setting is also given there";
+        assert!(file.warnings.contains(&overruled.to_owned()));
+    }
+
+    #[test]
+    fn a_misplaced_key_lets_nobody_in_and_risks_no_data() {
+        let clients = "client-transport-security:\n  client-cert-auth: true\n";
+        let peers = "peer-transport-security:\n  trusted-ca-file: ca\n";
+        for (placed, misplaced) in [
+            (clients, "  force-new-cluster: true"),
+            (clients, "  unsafe-no-fsync: true"),
+            (clients, "trusted-ca-file: old"),
+            (clients, "  listen-client-urls: http://0.0.0.0:2379"),
+            (clients, "  auth-token: jwt,pub-key=old"),
+            (
+                clients,
+                "  experimental-peer-skip-client-san-verification: true",
+            ),
+            (
+                "client-transport-security:\n  trusted-ca-file: ca\n",
+                "client-cert-auth: true",
+            ),
+            (peers, "peer-skip-client-san-verification: true"),
+            (peers, "peer-trusted-ca-file: ''"),
+        ] {
+            let file = read(&format!("{placed}{misplaced}"));
+            assert_eq!(file.settings, read(placed).settings, "{misplaced}");
+            assert!(file.warnings[0].starts_with("f.yml, line 3: "));
+        }
+        let secure = read(&format!("{clients}  listen-client-urls: https://0.0.0.0:1"));
+        assert!(secure.settings.is_given("listen-client-urls"));
+    }
+
+    #[test]
+    fn every_setting_has_a_place_without_a_warning() {
+        for flag in flags().filter(|flag| flag.effect == Effect::Used) {
+            let value = match flag.kind {
+                Kind::Bool if flag.name != "version" => "true",
+                Kind::Text | Kind::List if flag.name != "config-file" => "a",
+                _ => continue,
+            };
+            let file = read(&match super::home(flag.name) {
+                ("", key) => format!("{key}: {value}"),
+                (section, key) => format!("{section}:\n  {key}: {value}"),
+            });
+            assert!(file.settings.is_given(flag.name), "{}", flag.name);
+            assert_eq!(file.warnings, [""; 0]);
+        }
+    }
+}
