@@ -31,8 +31,10 @@ const WRITE_BYTES: usize = 1 << 20;
 const RESERVE_SHARE: u64 = 8;
 const RESERVE_BYTES_MIN: u64 = 64 << 10;
 const RESERVE_BYTES_MAX: u64 = 16 << 20;
-/// Pages of the widest leaf that the packer makes.
-const WIDE_PAGES: u64 = 4;
+/// Leaves are cut to fit into free runs once this share of the file is free, and more than a few commits' pages. Short
+/// leaves waste more.
+const FRAGMENTED_SHARE: u64 = 64;
+const FRAGMENTED_PAGES_MIN: u64 = 64;
 /// Readers hold much if they alone keep more than this share of the file, and more than a few commits' pages.
 const HELD_SHARE: u64 = 32;
 const HELD_PAGES_MIN: u64 = 32;
@@ -94,6 +96,7 @@ impl Writer {
         };
         self.pending.entry(reader).or_default().push(pending);
         self.pending_pages += pages;
+        self.space.retire(page);
     }
 
     /// Frees the pending pages that no reader needs when transaction `txid` begins. `readers` contains
@@ -225,6 +228,8 @@ pub(super) struct Transaction<'a> {
     branches: Vec<Page>,
     /// Most pages of the file. Beyond them, writing fails as on a full disk.
     pub ceiling: u64,
+    /// Whether leaves get their best length, even if the file grows for that.
+    pub packs_tightly: bool,
 }
 
 impl<'a> Transaction<'a> {
@@ -246,6 +251,7 @@ impl<'a> Transaction<'a> {
             removed: Vec::new(),
             branches: Vec::new(),
             ceiling: u64::MAX,
+            packs_tightly: false,
         }
     }
 
@@ -253,9 +259,31 @@ impl<'a> Transaction<'a> {
         self.file.page_size
     }
 
-    /// Whether leaves of several pages fit into free space, so that they do not make the file longer.
-    pub(crate) fn has_wide_places(&self) -> bool {
-        !self.writer.space.lacks_run(WIDE_PAGES)
+    /// Whether a leaf may grow from one number of pages to another. In a fragmented file, it must not outgrow the last
+    /// free runs that can take it.
+    pub(crate) fn may_grow(&mut self, from: usize, to: usize) -> bool {
+        let space = &mut self.writer.space;
+        let end = space.high_water();
+        self.packs_tightly
+            || space.free_pages() <= FRAGMENTED_PAGES_MIN.max(end / FRAGMENTED_SHARE)
+            || space.place_for(to as u64) < end
+            || space.place_for(from as u64) == end
+    }
+
+    /// The free pages, and the beginnings of the others.
+    pub(crate) fn space(&mut self) -> &mut Space {
+        &mut self.writer.space
+    }
+
+    /// Whether a page belongs to the bucket list. Each commit with changes writes that anew.
+    pub(crate) fn is_of_list(&self, number: u64) -> bool {
+        self.writer.list.iter().any(|(page, _)| *page == number)
+    }
+
+    /// Whether the transaction has removed more pages than it has written.
+    pub(crate) fn saves_pages(&self) -> bool {
+        let sum = |runs: &[(u64, u64)]| runs.iter().map(|(_, pages)| pages).sum::<u64>();
+        sum(&self.removed) > sum(self.writer.space.taken())
     }
 
     /// Whether the transaction needs more pages than its ceiling allows.
@@ -275,7 +303,7 @@ impl<'a> Transaction<'a> {
         self.removed.push((number, pages));
     }
 
-    fn read(&self, number: u64) -> Result<Page, BoltError> {
+    pub(crate) fn read(&self, number: u64) -> Result<Page, BoltError> {
         let high_water = self.writer.space.high_water();
         let page_size = self.page_size();
         let buffered = number.checked_sub(self.buffer_page).map(|at| at as usize);
@@ -295,7 +323,32 @@ impl<'a> Transaction<'a> {
     /// Writes a node to free pages and returns the number of the first.
     pub(crate) fn write(&mut self, node: &Node) -> Result<u64, BoltError> {
         let page_size = self.page_size();
-        let number = self.writer.space.take(node.pages(page_size) as u64);
+        let render = |number, out: &mut Vec<u8>| node.render_pages(number, page_size, out);
+        self.place(node.pages(page_size) as u64, node.is_branch(), render)
+    }
+
+    /// Replaces a page by a copy, with new numbers for the children at some places. Returns the number of the copy.
+    pub(crate) fn copy(
+        &mut self,
+        page: &Page,
+        children: &[(usize, u64)],
+    ) -> Result<u64, BoltError> {
+        let pages = page.pages(self.page_size());
+        self.discard(page.number, pages);
+        self.place(pages, !page.is_leaf, |number, out| {
+            page.copy_to(number, children, out);
+        })
+    }
+
+    /// Takes a run of pages, and lets `render` append their bytes.
+    fn place(
+        &mut self,
+        pages: u64,
+        is_branch: bool,
+        render: impl FnOnce(u64, &mut Vec<u8>),
+    ) -> Result<u64, BoltError> {
+        let page_size = self.page_size();
+        let number = self.writer.space.take(pages);
         if self.is_too_large() {
             return Err(BoltError::Full);
         }
@@ -305,8 +358,8 @@ impl<'a> Transaction<'a> {
             self.buffer_page = number;
         }
         let start = self.buffer.len();
-        node.render_pages(number, page_size, &mut self.buffer);
-        if node.is_branch() {
+        render(number, &mut self.buffer);
+        if is_branch {
             let bytes = Bytes::copy_from_slice(&self.buffer[start..]);
             let high_water = self.writer.space.high_water();
             let header = Header::parse(number, &bytes, page_size, high_water)?;
@@ -359,6 +412,11 @@ impl<'a> Transaction<'a> {
             self.discard(page, pages);
         }
         self.account_pages();
+        self.write_meta(root)
+    }
+
+    /// Makes the state with this bucket list the newest. All its pages must be durable.
+    pub(crate) fn write_meta(&mut self, root: u64) -> Result<Meta, BoltError> {
         self.writer.space.trim();
         let high_water = self.writer.space.high_water();
         let meta = meta(self.page_size(), root, high_water, self.txid);

@@ -137,7 +137,7 @@ impl Database {
         self.commit_if(changes, Some(limit))
     }
 
-    pub(super) fn commit_if(
+    fn commit_if(
         &self,
         changes: &[BucketChanges<'_>],
         limit: Option<u64>,
@@ -154,26 +154,52 @@ impl Database {
                 (size.max(limit * HELD_PERCENT / 100), Fit::Held)
             }
             Some(limit) if rows.nth(1).is_some() => {
-                let spare = (limit / 100).clamp(SPARE_PAGES_MIN, SPARE_PAGES_MAX);
                 let room = limit.saturating_sub(size) / ROOM_SHARE;
-                (size + room.max(spare), Fit::TooLarge)
+                (size + room.max(spare_pages(limit)), Fit::TooLarge)
             }
             _ => (u64::MAX, Fit::TooLarge),
         };
         let mut txn = Transaction::begin(&self.file, writer, txid, &readers);
         txn.ceiling = ceiling;
-        match apply(&mut txn, &before, changes) {
-            Ok(state) => self.readers.publish(state),
+        let applied = apply(&mut txn, &before, changes);
+        let applied = applied.and_then(|buckets| commit_buckets(&mut txn, buckets));
+        match applied {
+            Ok(state) => self.publish(writer, state),
             Err(error) => {
                 let is_too_large = txn.is_too_large();
                 txn.roll_back();
                 return is_too_large.then_some(refusal).ok_or(error);
             }
         }
+        Ok(Fit::Committed)
+    }
+
+    /// Runs a transaction. `work` commits it and returns the new state; with `None` or an error it is rolled back.
+    /// Returns the transaction's id if it was committed.
+    pub(super) fn transact(
+        &self,
+        work: impl FnOnce(&mut Transaction<'_>, &State) -> Result<Option<State>, BoltError>,
+    ) -> Result<Option<u64>, BoltError> {
+        let writer = &mut *self.working_writer()?;
+        let (before, readers) = self.readers.now();
+        let mut txn = Transaction::begin(&self.file, writer, before.txid + 1, &readers);
+        match work(&mut txn, &before) {
+            Ok(Some(state)) => {
+                self.publish(writer, state);
+                Ok(Some(before.txid + 1))
+            }
+            other => {
+                txn.roll_back();
+                other.map(|_| None)
+            }
+        }
+    }
+
+    fn publish(&self, writer: &Writer, state: State) {
+        self.readers.publish(state);
         let (size, size_in_use) = writer.sizes(self.file.page_size);
         self.size.store(size, Relaxed);
         self.size_in_use.store(size_in_use, Relaxed);
-        Ok(Fit::Committed)
     }
 
     /// The writer, unless a write has failed.
@@ -212,6 +238,11 @@ fn renew_meta(file: &PageFile, txid: u64) -> Result<(), BoltError> {
     Ok(file.disk.sync()?)
 }
 
+/// Pages that a commit may take at a limit of so many pages, or beyond it.
+pub(super) fn spare_pages(limit: u64) -> u64 {
+    (limit / 100).clamp(SPARE_PAGES_MIN, SPARE_PAGES_MAX)
+}
+
 fn fits(change: &Change<'_>) -> bool {
     let value = match change.edit {
         Edit::Put(value) => value.len(),
@@ -228,11 +259,12 @@ pub(super) fn create(disk: &impl Disk, page_size: usize) -> Result<(), BoltError
     Ok(disk.sync()?)
 }
 
-fn apply(
+/// Writes the changed trees, and returns all buckets.
+pub(super) fn apply(
     txn: &mut Transaction<'_>,
     before: &State,
     changes: &[BucketChanges<'_>],
-) -> Result<State, BoltError> {
+) -> Result<Vec<Bucket>, BoltError> {
     let mut buckets = before.buckets.clone();
     for (name, changes) in changes {
         let found = buckets.binary_search_by(|bucket| bucket.name[..].cmp(name));
@@ -253,6 +285,14 @@ fn apply(
             bucket.root = tree::update(txn, &bucket.root, changes)?;
         }
     }
+    Ok(buckets)
+}
+
+/// Writes the bucket list, and commits.
+pub(super) fn commit_buckets(
+    txn: &mut Transaction<'_>,
+    buckets: Vec<Bucket>,
+) -> Result<State, BoltError> {
     let values: Vec<_> = buckets.iter().map(Bucket::value).collect();
     let rows = buckets.iter().zip(&values);
     let before = txn.written();

@@ -19,6 +19,12 @@ pub(super) const GAP: usize = 1;
 const WIDE_PAGES: usize = 4;
 /// Leaves become wide if the average row is larger than this share of a page.
 const WIDE_SHARE: usize = 6;
+/// A leaf may leave this share of a page empty for each row. That is bbolt's average with two large rows in a leaf.
+const ROW_WASTE_SHARE: usize = 4;
+/// A leaf may always leave this share of itself empty.
+const LEAF_WASTE_SHARE: usize = 32;
+/// A row of so many pages has a leaf of its own. It wastes little, and a read of a neighbour need not load it.
+const ALONE_PAGES: usize = 48;
 
 /// An element of a page.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -73,6 +79,13 @@ impl Node {
     /// Number of pages of `page_size` that the node needs.
     pub(crate) fn pages(&self, page_size: usize) -> usize {
         (self.bytes() + GAP + TRAILER).div_ceil(page_size)
+    }
+
+    /// Whether the end of its last page is so empty that the node should take another row.
+    fn is_wasteful(&self, page_size: usize) -> bool {
+        let all = self.pages(page_size) * page_size;
+        let waste = all - self.bytes();
+        waste * LEAF_WASTE_SHARE > all && waste * ROW_WASTE_SHARE > self.len() * page_size
     }
 
     pub(crate) fn is_branch(&self) -> bool {
@@ -170,11 +183,17 @@ impl Node {
     pub(crate) fn render_pages(&self, number: u64, page_size: usize, out: &mut Vec<u8>) {
         let (start, pages) = (out.len(), self.pages(page_size));
         self.render(number, pages - 1, GAP, out);
-        out.resize(start + pages * page_size - TRAILER, 0);
-        out.extend(MARKER.to_le_bytes());
-        let crc = crc32c::crc32c(&out[start..]);
-        out.extend(crc.to_le_bytes());
+        out.resize(start + pages * page_size, 0);
+        seal(&mut out[start..]);
     }
+}
+
+/// Writes the marker and the checksum into the last bytes of a page.
+pub(super) fn seal(page: &mut [u8]) {
+    let (marker, sum) = (page.len() - TRAILER, page.len() - TRAILER / 2);
+    page[marker..sum].copy_from_slice(&MARKER.to_le_bytes());
+    let crc = crc32c::crc32c(&page[..sum]);
+    page[sum..].copy_from_slice(&crc.to_le_bytes());
 }
 
 pub(super) fn header(page: &mut Vec<u8>, number: u64, kind: u16, count: u16, overflow: u32) {
@@ -184,7 +203,8 @@ pub(super) fn header(page: &mut Vec<u8>, number: u64, kind: u16, count: u16, ove
     page.extend(overflow.to_le_bytes());
 }
 
-/// Distributes ascending elements over nodes that each fill a page.
+/// Distributes ascending elements over nodes that each fill a page. Large rows share several pages, until little of the
+/// last one is empty. That takes five rows at most.
 #[derive(Debug)]
 pub(super) struct Packer {
     page_size: usize,
@@ -202,9 +222,14 @@ impl Packer {
         }
     }
 
-    /// Adds an element. Returns a node when it is complete. `wide` allows leaves of several pages.
-    pub(crate) fn push(&mut self, element: Element<'_>, wide: bool) -> Option<Node> {
-        let complete = if self.has_room(&element, wide) {
+    /// Adds an element. Returns a node when it is complete. `may_grow` says whether a leaf may grow from one number of
+    /// pages to another.
+    pub(crate) fn push(
+        &mut self,
+        element: Element<'_>,
+        may_grow: impl FnOnce(usize, usize) -> bool,
+    ) -> Option<Node> {
+        let complete = if self.has_room(&element, may_grow) {
             None
         } else {
             let full = std::mem::take(&mut self.filling);
@@ -214,8 +239,8 @@ impl Packer {
         complete
     }
 
-    fn has_room(&self, element: &Element<'_>, wide: bool) -> bool {
-        let node = &self.filling;
+    fn has_room(&self, element: &Element<'_>, may_grow: impl FnOnce(usize, usize) -> bool) -> bool {
+        let (node, page_size) = (&self.filling, self.page_size);
         let is_leaf = !matches!(element.kind, Kind::Child(_));
         // A branch has at least two children, however long their keys are.
         if node.len() < if is_leaf { 1 } else { 2 } {
@@ -224,10 +249,19 @@ impl Packer {
         if node.len() == usize::from(u16::MAX) - 1 {
             return false;
         }
-        let bytes = node.bytes() + ELEMENT + element.key.len() + element.value.len();
+        let added = ELEMENT + element.key.len() + element.value.len();
+        let bytes = node.bytes() + added;
+        if bytes + GAP + TRAILER <= page_size {
+            return true;
+        }
+        if !is_leaf || node.bytes().max(added) >= ALONE_PAGES * page_size {
+            return false;
+        }
+        let pages = node.pages(page_size);
+        let grown = (bytes + GAP + TRAILER).div_ceil(page_size);
         let average = (bytes - PAGE_HEADER) / (node.len() + 1);
-        let is_wide = wide && is_leaf && average * WIDE_SHARE > self.page_size;
-        bytes + GAP + TRAILER <= self.page_size * if is_wide { WIDE_PAGES } else { 1 }
+        let is_wide = average * WIDE_SHARE > page_size && grown <= WIDE_PAGES;
+        grown == pages || ((is_wide || node.is_wasteful(page_size)) && may_grow(pages, grown))
     }
 
     /// The remaining nodes, at most two. They are balanced, unless `grows` says that more rows will soon follow the
@@ -236,7 +270,9 @@ impl Packer {
         if let Some(full) = &mut self.full {
             let is_branch = full.is_branch();
             let is_lonely = is_branch && self.filling.len() == 1;
-            if is_lonely || (!grows && self.filling.bytes() * 2 < full.bytes()) {
+            // The halves of a wide leaf could need more pages.
+            let may_balance = !grows && (is_branch || full.pages(self.page_size) == 1);
+            if is_lonely || (may_balance && self.filling.bytes() * 2 < full.bytes()) {
                 full.append(&self.filling);
                 self.filling = halve(full, is_branch);
             }

@@ -34,13 +34,13 @@ pub(super) fn open(file: &PageFile) -> Result<(State, Writer), BoltError> {
     let ends = (older.map_or(0, |older| older.high_water), newest.high_water);
     let mut writer = Writer::new(walk.list, reserved, ends);
     // The freelist that Go stored belongs to this meta, which may become the newest again after a crash.
-    let mut space = walk.space;
+    let (mut space, mut pending) = (walk.space, Vec::new());
     if newest.freelist != NO_FREELIST {
         let pages = freelist_pages(file, &newest)?;
         if !space.occupy(newest.freelist, pages) {
             return Err(damaged(newest.freelist, "it is used twice"));
         }
-        writer.add_pending(newest.txid, (newest.freelist, pages), 0);
+        pending.push((newest.txid, (newest.freelist, pages)));
     }
     if let Some(older) = older {
         let mut older_pages = OlderPages {
@@ -55,10 +55,13 @@ pub(super) fn open(file: &PageFile) -> Result<(State, Writer), BoltError> {
         }
         space = older_pages.space;
         for pages in older_pages.found {
-            writer.add_pending(newest.txid.saturating_sub(1), pages, 0);
+            pending.push((newest.txid.saturating_sub(1), pages));
         }
     }
     writer.space = space;
+    for (txid, pages) in pending {
+        writer.add_pending(txid, pages, 0);
+    }
     Ok((state, writer))
 }
 

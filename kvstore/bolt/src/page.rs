@@ -9,7 +9,7 @@ use bytes::Bytes;
 use super::{
     BRANCH, BoltError, ELEMENT, IS_BUCKET, KEY_BYTES_MAX, LEAF, PAGE_HEADER, VALUE_BYTES_MAX,
     damaged,
-    node::{Element, GAP, Kind, MARKER, TRAILER},
+    node::{Element, GAP, Kind, MARKER, TRAILER, seal},
     u16_at, u32_at, u64_at,
 };
 
@@ -209,6 +209,22 @@ impl Page {
     /// The bytes of the page up to the end of its last element.
     pub(crate) fn image(&self) -> &[u8] {
         &self.bytes[..self.used()]
+    }
+
+    /// Appends a copy of the page with another number, and with new numbers for the children at some places. The copy
+    /// is as long as the page, so a page of Go gets a checksum only if it has room for one.
+    pub(crate) fn copy_to(&self, number: u64, children: &[(usize, u64)], out: &mut Vec<u8>) {
+        let start = out.len();
+        out.extend_from_slice(self.image());
+        out.resize(start + self.bytes.len(), 0);
+        let copy = &mut out[start..];
+        copy[..8].copy_from_slice(&number.to_le_bytes());
+        for (place, child) in children {
+            copy[PAGE_HEADER + place * ELEMENT + 8..][..8].copy_from_slice(&child.to_le_bytes());
+        }
+        if self.used() + TRAILER <= copy.len() {
+            seal(copy);
+        }
     }
 
     pub(crate) fn element(&self, place: usize) -> Element<'_> {

@@ -1,11 +1,10 @@
 //! The freelist: the free pages of a file, as a bitmap.
 //!
-//! Each commit searches for free pages from the beginning of the file, and each search continues where the last one
-//! ended. A rollback returns everything the commit took.
+//! A run of pages goes to the first place that is long enough (first fit). A rollback returns everything the commit took.
 //!
 //! Invariant: no page is handed out twice. Between commits the last page before the high-water mark is in use.
 
-use std::ops::Range;
+use std::{collections::BTreeMap, ops::Range};
 
 const WORD: u64 = u64::BITS as u64;
 
@@ -17,12 +16,10 @@ pub(super) struct Space {
     free_pages: u64,
     /// Length of the file in pages; greater page numbers are unused.
     high_water: u64,
-    /// No single page before this one is free.
-    next_page: u64,
-    /// Where the search for a run of pages continues.
-    next_run: u64,
-    /// The shortest run of free pages that a search could not find.
-    missing_run: Option<u64>,
+    /// One bit per page, set if a leaf or branch of the newest state begins there.
+    starts: Vec<u64>,
+    /// For lengths that this commit has searched: no free run of that length begins before this page.
+    searched: BTreeMap<u64, u64>,
     /// Runs of pages taken since [`Self::begin`].
     taken: Vec<(u64, u64)>,
     /// `high_water` at [`Self::begin`].
@@ -34,6 +31,7 @@ impl Space {
     pub(crate) fn full(high_water: u64) -> Self {
         Space {
             free: vec![0; high_water.div_ceil(WORD) as usize],
+            starts: vec![0; high_water.div_ceil(WORD) as usize],
             high_water,
             high_water_before: high_water,
             ..Space::default()
@@ -50,8 +48,9 @@ impl Space {
     /// Marks pages as used. Returns false if one of them is not free.
     pub(crate) fn occupy(&mut self, page: u64, pages: u64) -> bool {
         let is_free = (page..page + pages).all(|page| self.is_free(page));
-        if is_free {
+        if is_free && pages > 0 {
             self.mark(page, pages, false);
+            self.mark_start(page);
         }
         is_free
     }
@@ -68,7 +67,7 @@ impl Space {
 
     /// Begins a commit.
     pub(crate) fn begin(&mut self) {
-        (self.next_page, self.next_run, self.missing_run) = (0, 0, None);
+        self.searched.clear();
         self.taken.clear();
         self.high_water_before = self.high_water;
     }
@@ -86,70 +85,56 @@ impl Space {
         &self.taken
     }
 
-    /// Whether the file should not grow for a run of so many pages: no such run is free, but single pages are.
-    pub(crate) fn lacks_run(&self, pages: u64) -> bool {
-        self.free_pages > 0 && self.missing_run.is_some_and(|missing| missing <= pages)
-    }
-
     /// Takes a run of pages and returns the first. The file grows if no such run is free.
     pub(crate) fn take(&mut self, pages: u64) -> u64 {
-        let found = if pages == 1 {
-            self.find_page()
+        let page = self.place_for(pages);
+        if page < self.high_water {
+            self.mark(page, pages, false);
         } else {
-            self.find_run(pages)
-        };
-        let page = match found {
-            Some(page) => {
-                self.mark(page, pages, false);
-                page
-            }
-            None => {
-                let page = self.high_water;
-                self.set_high_water(page + pages);
-                page
-            }
-        };
+            self.set_high_water(page + pages);
+        }
+        self.mark_start(page);
         self.taken.push((page, pages));
         page
     }
 
-    fn find_page(&mut self) -> Option<u64> {
-        let page = self.next(self.next_page, true);
-        self.next_page = page.map_or(self.high_water, |page| page + 1);
-        page
-    }
-
-    fn find_run(&mut self, pages: u64) -> Option<u64> {
-        if self.missing_run.is_some_and(|missing| missing <= pages) {
-            return None;
-        }
-        while let Some(start) = self.next(self.next_run, true) {
-            let end = self.next(start, false).unwrap_or(self.high_water);
-            if end - start >= pages {
-                self.next_run = start + pages;
-                return Some(start);
+    /// The page that [`Self::take`] would return. It is the high-water mark if no such run is free.
+    pub(crate) fn place_for(&mut self, pages: u64) -> u64 {
+        let shorter = self.searched.range(..=pages).map(|(_, from)| *from);
+        let mut from = shorter.max().unwrap_or(0);
+        let place = loop {
+            let Some(start) = self.next(from, true) else {
+                break self.high_water;
+            };
+            match (start..start + pages).find(|page| !self.is_free(*page)) {
+                Some(used) => from = used,
+                None => break start,
             }
-            self.next_run = end;
-        }
-        self.missing_run = Some(pages);
-        None
+        };
+        self.searched.insert(pages, place);
+        place
     }
 
     /// The first page from `from` on that is free, or with `free` false, in use.
     fn next(&self, from: u64, free: bool) -> Option<u64> {
-        let mut at = (from / WORD) as usize;
-        // Ignore the pages before `from` in its word.
-        let mut mask = u64::MAX << (from % WORD);
-        while let Some(word) = self.free.get(at) {
-            let wanted = mask & if free { *word } else { !*word };
-            if wanted != 0 {
-                let page = at as u64 * WORD + u64::from(wanted.trailing_zeros());
-                return (page < self.high_water).then_some(page);
-            }
-            mask = u64::MAX;
-            at += 1;
-        }
-        None
+        first_bit(&self.free, from, free).filter(|page| *page < self.high_water)
+    }
+
+    /// The first page from `from` on at which a leaf or branch of the newest state begins.
+    pub(crate) fn next_start(&self, from: u64) -> Option<u64> {
+        first_bit(&self.starts, from, true)
+    }
+
+    /// A page before which at most `count` pages are free, and a few more soon after it. If no more are free at all,
+    /// it is the high-water mark.
+    pub(crate) fn after_free_pages(&self, count: u64) -> u64 {
+        let mut seen = 0;
+        let word = self.free.iter().position(|word| {
+            seen += u64::from(word.count_ones());
+            seen > count
+        });
+        let page = word.and_then(|word| self.next(word as u64 * WORD, true));
+        page.unwrap_or(self.high_water)
     }
 
     /// The first run of pages from `from` on that are free or lie after the high-water mark.
@@ -160,6 +145,18 @@ impl Space {
 
     pub(crate) fn release(&mut self, page: u64, pages: u64) {
         self.mark(page, pages, true);
+        self.retire(page);
+    }
+
+    /// Notes that the newest state no longer has the run that begins at this page.
+    pub(crate) fn retire(&mut self, page: u64) {
+        if let Some(word) = self.starts.get_mut((page / WORD) as usize) {
+            *word &= !(1 << (page % WORD));
+        }
+    }
+
+    fn mark_start(&mut self, page: u64) {
+        self.starts[(page / WORD) as usize] |= 1 << (page % WORD);
     }
 
     fn mark(&mut self, page: u64, pages: u64, free: bool) {
@@ -200,8 +197,25 @@ impl Space {
             }
         }
         self.free.resize(words, 0);
+        self.starts.resize(words, 0);
         self.high_water = high_water;
     }
+}
+
+/// The first bit from `from` on that has this value.
+fn first_bit(words: &[u64], from: u64, is_set: bool) -> Option<u64> {
+    let mut at = (from / WORD) as usize;
+    // Ignore the bits before `from` in its word.
+    let mut mask = u64::MAX << (from % WORD);
+    while let Some(word) = words.get(at) {
+        let wanted = mask & if is_set { *word } else { !*word };
+        if wanted != 0 {
+            return Some(at as u64 * WORD + u64::from(wanted.trailing_zeros()));
+        }
+        mask = u64::MAX;
+        at += 1;
+    }
+    None
 }
 
 #[cfg(test)]
@@ -219,13 +233,13 @@ mod tests {
         space.begin();
         let before = space.clone();
         assert_eq!((space.take(4), space.take(1), space.take(1)), (60, 10, 64));
-        assert!(!space.lacks_run(4));
         assert_eq!(space.take(4), 200, "three pages are left of the run");
-        assert!(space.lacks_run(4) && !space.lacks_run(3));
+        assert_eq!((space.place_for(4), space.place_for(3)), (204, 65));
+        assert_eq!(space.next_start(11), Some(60));
         assert_eq!((space.high_water(), space.free_pages()), (204, 4));
         space.roll_back();
         assert_eq!((&space.free, space.high_water()), (&before.free, 200));
-        assert_eq!(space.free_pages(), 10);
+        assert_eq!((space.free_pages(), space.next_start(0)), (10, None));
         space.trim();
         assert_eq!((space.high_water(), space.free_pages()), (199, 9));
     }

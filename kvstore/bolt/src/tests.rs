@@ -4,8 +4,10 @@ mod crashes;
 mod damage;
 mod engine;
 mod images;
+mod mixes;
 mod room;
 mod simulated;
+mod sizes;
 
 use std::ops::{Bound, ControlFlow};
 

@@ -196,7 +196,7 @@ impl Run {
     }
 
     fn push(&mut self, txn: &mut Transaction<'_>, row: Element<'_>) -> Result<(), BoltError> {
-        if let Some(full) = self.packer.push(row, txn.has_wide_places()) {
+        if let Some(full) = self.packer.push(row, |from, to| txn.may_grow(from, to)) {
             self.written.push(write(txn, &full)?);
         }
         Ok(())
@@ -292,7 +292,7 @@ fn pack_branches(
             value: &[],
             kind: Kind::Child(*page),
         };
-        if let Some(full) = packer.push(child, false) {
+        if let Some(full) = packer.push(child, |_, _| false) {
             to.push(write(txn, &full)?);
         }
     }

@@ -2,6 +2,8 @@
 //
 // bolt FILE SEED SUM: the file must hold rows with the checksum SUM. Random rows are written and deleted; the new
 // checksum is printed. The caller reads the file with another engine and compares the checksum.
+//
+// bolt sizes FILE SCRIPT: see sizes.go.
 package main
 
 import (
@@ -25,21 +27,17 @@ const (
 
 func main() {
 	if len(os.Args) != 4 {
-		log.Fatal("usage: bolt FILE SEED SUM")
+		log.Fatal("usage: bolt FILE SEED SUM, or bolt sizes FILE SCRIPT")
+	}
+	if os.Args[1] == "sizes" {
+		sizes(os.Args[2], os.Args[3])
+		return
 	}
 	seed, err := strconv.ParseInt(os.Args[2], 10, 64)
 	if err != nil {
 		log.Fatalf("seed: %v", err)
 	}
-	// The options of etcd on Linux.
-	db, err := bolt.Open(os.Args[1], 0o600, &bolt.Options{
-		Timeout:        5 * time.Second,
-		NoFreelistSync: true,
-		FreelistType:   bolt.FreelistMapType,
-	})
-	if err != nil {
-		log.Fatalf("open: %v", err)
-	}
+	db := open(os.Args[1])
 	check(db)
 	if found := sum(db); found != os.Args[3] {
 		log.Fatalf("the rows have checksum %s, not %s", found, os.Args[3])
@@ -55,6 +53,19 @@ func main() {
 	if err := db.Close(); err != nil {
 		log.Fatalf("close: %v", err)
 	}
+}
+
+// open has the options of etcd on Linux.
+func open(path string) *bolt.DB {
+	db, err := bolt.Open(path, 0o600, &bolt.Options{
+		Timeout:        5 * time.Second,
+		NoFreelistSync: true,
+		FreelistType:   bolt.FreelistMapType,
+	})
+	if err != nil {
+		log.Fatalf("open: %v", err)
+	}
+	return db
 }
 
 // change appends rows, deletes some at random, and overwrites small ones.

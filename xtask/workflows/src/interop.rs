@@ -127,6 +127,12 @@ const SCENARIOS: &[Scenario] = &[
         database::alternate,
     ),
     scenario(
+        Part::Database,
+        "sizes of files, ours divided by bbolt's",
+        &[COMPARED],
+        database::sizes::compare,
+    ),
+    scenario(
         Part::Swap,
         "one data directory, in turn",
         &[DEBIAN, "3.5.35", COMPARED, "3.7.3"],

@@ -1,11 +1,12 @@
 //! A defragmentation leaves no old row in the file, and neither it nor a deletion uses up the room below a limit.
 
-use std::ops::Range;
+use std::{collections::BTreeMap, ops::Range};
 
 use rand::{Rng, SeedableRng, rngs::SmallRng};
 
 use super::{
     engine::{delete, on, put, rows},
+    mixes::Mix,
     open,
     simulated::{Fault, SimulatedDisk},
 };
@@ -58,10 +59,43 @@ fn a_defragmentation_erases_deleted_rows_beside_writes() {
 }
 
 #[test]
+fn a_defragmentation_beside_writes_of_any_mix_keeps_all_rows() {
+    for seed in 0..12 {
+        let mut random = SmallRng::seed_from_u64(seed);
+        let (mix, (disk, database)) = (Mix::draw(&mut random), wasteful(&mut random));
+        let mut expected = BTreeMap::from_iter(rows(&database.view()));
+        let mut progress = Defragmentation::patient().below(database.size());
+        while !database.defragment(&mut progress).unwrap() {
+            let key: u32 = random.random_range(0..400);
+            let length = mix.length(&mut random) % 200_000;
+            if random.random() {
+                put(&database, [(key, length)]);
+                expected.insert(key.to_be_bytes().into(), vec![key as u8; length]);
+            } else {
+                delete(&database, [key]);
+                expected.remove(&key.to_be_bytes()[..]);
+            }
+        }
+        let found = rows(&open(&disk.content()).unwrap());
+        assert!(found == Vec::from_iter(expected), "seed {seed}");
+    }
+}
+
+#[test]
 fn a_power_loss_during_a_defragmentation_changes_no_row() {
     let (disk, database) = on(Vec::new());
     put(&database, (0..300).map(|key| (key, 700)));
     delete(&database, (0..300).filter(|key| key % 40 < 25));
+    lose_power_at_each_call(&disk, &database);
+    // No hole is long enough for the last row, so the pages slide.
+    let (disk, database) = on(Vec::new());
+    put(&database, (0..24).map(|key| (key, 20_000)));
+    put(&database, [(24, 250_000)]);
+    (0..24).step_by(2).for_each(|key| delete(&database, [key]));
+    lose_power_at_each_call(&disk, &database);
+}
+
+fn lose_power_at_each_call(disk: &SimulatedDisk, database: &Database) {
     let expected = rows(&database.view());
     for calls in 1.. {
         let (disk, database) = on(disk.content());

@@ -2,6 +2,8 @@
 //!
 //! Go's checker runs after each of its commits, ours whenever it opens the file.
 
+pub(super) mod sizes;
+
 use std::{collections::BTreeMap, ops::ControlFlow, path::Path};
 
 use anyhow::{Context, Result, ensure};

@@ -1,0 +1,124 @@
+//! With any mix of lengths, rows need about as few pages as with bbolt, and a defragmentation only gains.
+
+use rand::{Rng, SeedableRng, rngs::SmallRng};
+
+use super::{
+    engine::{delete, put, rows},
+    image_of,
+    mixes::Mix,
+    open,
+};
+use crate::{Database, Defragmentation, ELEMENT, PAGE_HEADER, disk::MemoryDisk};
+
+const PAGE: usize = 4096;
+const KEY: usize = 4;
+/// Bytes of values in a file.
+const LOADED: usize = 6 << 20;
+
+/// Bytes of the leaves that bbolt makes of values in a defragmentation by etcd: two rows in each, and more up to nine
+/// tenths of a page.
+fn bytes_of_bbolt(lengths: impl Iterator<Item = usize>) -> u64 {
+    let (mut pages, mut rows, mut bytes) = (0, 0, PAGE_HEADER);
+    for row in lengths.map(|length| ELEMENT + KEY + length) {
+        if rows >= 2 && bytes + row > PAGE * 9 / 10 {
+            (pages, rows, bytes) = (pages + bytes.div_ceil(PAGE), 0, PAGE_HEADER);
+        }
+        (rows, bytes) = (rows + 1, bytes + row);
+    }
+    ((pages + bytes.div_ceil(PAGE)) * PAGE) as u64
+}
+
+fn assert_near_bbolt(bytes: u64, lengths: impl Iterator<Item = usize>, what: &str) {
+    let theirs = bytes_of_bbolt(lengths);
+    let most = theirs + theirs / 20 + (256 << 10);
+    assert!(bytes <= most, "{what}: {bytes}, and bbolt {theirs}");
+}
+
+/// Defragments, and checks the invariants.
+fn defragment(database: &Database, mut progress: Defragmentation, what: &str) -> u64 {
+    let (size, expected) = (database.size(), rows(&database.view()));
+    let (mut in_use, mut peak) = (database.size_in_use(), size);
+    while !database.defragment(&mut progress).unwrap() {
+        assert!(database.size_in_use() <= in_use, "{what}: {progress:?}");
+        (in_use, peak) = (database.size_in_use(), peak.max(database.size()));
+    }
+    assert!(
+        database.size() <= size,
+        "{what}: {size} to {}",
+        database.size()
+    );
+    let reopened = open(&image_of(&database.view())).unwrap();
+    assert!(rows(&reopened) == expected, "{what}: rows have changed");
+    peak
+}
+
+fn empty() -> Database {
+    Database::on(MemoryDisk::default(), 1 << 20).unwrap()
+}
+
+#[test]
+fn any_mix_is_stored_and_defragmented_as_tightly_as_by_bbolt() {
+    // A change of the packer or of the defragmentation deserves a run with `SEEDS=1000`.
+    let seeds = std::env::var("SEEDS").map_or(30, |seeds| seeds.parse().unwrap());
+    for seed in 0..seeds {
+        let mut random = SmallRng::seed_from_u64(seed);
+        let (mix, database) = (Mix::draw(&mut random), empty());
+        let what = format!("seed {seed}, {mix:?}");
+        let (mut all, mut bytes) = (Vec::new(), 0);
+        while bytes < LOADED && all.len() < 20_000 {
+            let length = mix.length(&mut random);
+            all.push((all.len() as u32, length));
+            bytes += length;
+        }
+        let commits = [3, 40, 400][random.random_range(0..3)];
+        for batch in all.chunks(all.len().div_ceil(commits)) {
+            put(&database, batch.iter().copied());
+        }
+        let lengths =
+            |all: &[(u32, usize)]| Vec::from_iter(all.iter().map(|row| row.1)).into_iter();
+        assert_near_bbolt(database.size_in_use(), lengths(&all), &what);
+
+        // The later rounds find the holes of the earlier ones.
+        for _ in 0..2 {
+            let share = random.random_range(0.0..0.6);
+            let gone: Vec<_> = all.extract_if(.., |_| random.random_bool(share)).collect();
+            for batch in gone.chunks(gone.len().div_ceil(commits).max(1)) {
+                delete(&database, batch.iter().map(|(key, _)| *key));
+            }
+            let limit = database.size() * random.random_range(95..130) / 100;
+            defragment(&database, Defragmentation::patient().below(limit), &what);
+            assert_near_bbolt(database.size(), lengths(&all), &what);
+            defragment(&database, Defragmentation::default(), &what);
+        }
+    }
+}
+
+#[test]
+fn holes_that_are_too_short_for_the_last_rows_are_joined_within_the_limit() {
+    let database = empty();
+    put(&database, (0..600).map(|key| (key, 20_000)));
+    put(&database, (600..680).map(|key| (key, 100_000)));
+    for key in (0..600).step_by(3) {
+        delete(&database, [key]);
+    }
+    let limit = database.size() + (1 << 20);
+    let peak = defragment(&database, Defragmentation::patient().below(limit), "");
+    assert!(peak < limit, "{peak} of {limit}");
+    let left = std::iter::repeat_n(20_000, 400).chain([100_000; 80]);
+    assert_near_bbolt(database.size(), left, "");
+}
+
+#[test]
+fn rows_that_each_have_a_leaf_are_packed_in_a_full_file() {
+    let database = empty();
+    // Each of these rows fills three pages, until it becomes shorter.
+    put(&database, (0..900).map(|key| (key, 12_200)));
+    let mut keys = Vec::from_iter(0..900);
+    keys.sort_by_key(|key| key * 7919 % 900);
+    keys.into_iter()
+        .for_each(|key| put(&database, [(key, 8300)]));
+    let limit = database.size() + (512 << 10);
+    let peak = defragment(&database, Defragmentation::patient().below(limit), "");
+    assert!(peak < limit, "{peak} of {limit}");
+    assert_near_bbolt(database.size(), [8300; 900].into_iter(), "");
+}
