@@ -16,6 +16,7 @@ use crate::{
     error::{ApplyError, FatalError},
     flush::{Background, Deletes, Obstacle},
     mvcc::{
+        PinTimeouts,
         compact::{Job, compact},
         hash::hash_of_compaction,
     },
@@ -64,7 +65,8 @@ impl Background {
             );
             self.keyspace.hashes.store(hash);
         }
-        while !self.keyspace.index.raise_floor(job.at) {
+        let timeouts = || PinTimeouts::of(self.keyspace.sizes.total(), self.quota());
+        while !(self.keyspace.index).raise_floor_at(job.at, Instant::now(), timeouts()) {
             self.note(Some(Obstacle::OldRevision));
             self.pause(READER_POLL)?;
         }

@@ -3,9 +3,12 @@
 //! [`ApplyError`] and [`FatalError`](crate::FatalError) keep their cause only as text, so the place that has the typed
 //! cause sets a flag. Invariant: an I/O error never sets it.
 
-use std::sync::{
-    Arc,
-    atomic::{AtomicBool, Ordering::Relaxed},
+use std::{
+    fmt::Display,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
 };
 
 use crate::{backend::BackendError, error::ApplyError};
@@ -19,21 +22,23 @@ impl Corruption {
         self.0.load(Relaxed)
     }
 
-    pub(crate) fn set(&self) {
-        self.0.store(true, Relaxed);
+    fn set(&self, reason: &dyn Display) {
+        if !self.0.swap(true, Relaxed) {
+            tracing::error!(%reason, "the database is damaged");
+        }
     }
 
     /// Passes an error of the backend on, and sets the flag if the error shows damage.
     pub(crate) fn note(&self, error: BackendError) -> BackendError {
         if matches!(error, BackendError::Damaged(_)) {
-            self.set();
+            self.set(&error);
         }
         error
     }
 
     /// Sets the flag, and returns the error for a row that cannot be decoded.
     pub(crate) fn row(&self, reason: String) -> ApplyError {
-        self.set();
+        self.set(&reason);
         ApplyError::Backend(reason)
     }
 }

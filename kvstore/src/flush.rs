@@ -67,10 +67,6 @@ impl Background {
         while let Some(work) = self.backlog.next(&self.config, rest_until) {
             match work {
                 Work::Commit(pending) => self.commit(pending)?,
-                Work::Fail(damage) => {
-                    self.keyspace.read_states.load().corruption.set();
-                    return Err(damage);
-                }
                 Work::Defragment => {
                     self.defragment(&mut defragmentation)?;
                     let rest = defragmentation.as_ref().map(Defragmenting::rest);
@@ -112,7 +108,7 @@ impl Background {
     }
 
     /// The quota in bytes.
-    fn quota(&self) -> Option<u64> {
+    pub(crate) fn quota(&self) -> Option<u64> {
         Quota::new(self.config.quota_bytes).limit()
     }
 

@@ -12,8 +12,8 @@ use transport_core::raftpb::{Snapshot, SnapshotMetadata};
 
 use crate::{
     backend::{BackendError, View},
-    error::{FatalError, ImageError},
-    flush::Backlog,
+    corruption::Corruption,
+    error::ImageError,
     membership::Membership,
     metrics::StoreMetrics,
     position::Position,
@@ -55,23 +55,26 @@ pub struct Image {
     view: Arc<dyn View>,
     snapshot: Snapshot,
     began: Instant,
-    backlog: Arc<Backlog>,
+    corruption: Corruption,
     metrics: Arc<StoreMetrics>,
 }
 
 impl Image {
     pub(crate) fn new(
         view: Arc<dyn View>,
-        backlog: Arc<Backlog>,
+        corruption: Corruption,
         metrics: Arc<StoreMetrics>,
     ) -> Result<Image, ImageError> {
-        let snapshot = snapshot_of(&*view)?;
+        let snapshot = snapshot_of(&*view).map_err(|error| match error {
+            ImageError::Backend(error) => ImageError::Backend(corruption.note(error)),
+            other => other,
+        })?;
         metrics.snapshot_began();
         Ok(Image {
             view,
             snapshot,
             began: Instant::now(),
-            backlog,
+            corruption,
             metrics,
         })
     }
@@ -99,21 +102,17 @@ impl Image {
     /// at the end of the file. Free pages are zeros.
     ///
     /// # Errors
-    /// A damaged page is never returned. It also ends the store, through
-    /// [`StoreConfig::on_fatal`](crate::StoreConfig::on_fatal): a leader that went on could never help a member that lags.
+    /// A damaged page is never returned. The store goes on, and
+    /// [`Reader::has_found_corruption`](crate::Reader::has_found_corruption) tells of it.
     pub fn read(&self, at: u64, buffer: &mut [u8]) -> io::Result<usize> {
         let left = self.bytes().saturating_sub(at);
         let len = left.min(buffer.len() as u64) as usize;
         let read = self.view.read_image(at, &mut buffer[..len]);
-        read.map(|()| len).map_err(|error| match error {
-            BackendError::Io(error) => error,
-            other => {
-                if let BackendError::Damaged(_) = other {
-                    self.backlog.report(FatalError::Read(other.to_string()));
-                }
-                io::Error::new(io::ErrorKind::InvalidData, other)
-            }
-        })
+        read.map(|()| len)
+            .map_err(|error| match self.corruption.note(error) {
+                BackendError::Io(error) => error,
+                other => io::Error::new(io::ErrorKind::InvalidData, other),
+            })
     }
 
     /// Writes the database file to `to` and returns its length. The caller must sync it.

@@ -33,6 +33,7 @@ pub(crate) mod view;
 pub(crate) mod write;
 
 pub use answer::Answer;
+pub(crate) use answer_pins::PinTimeouts;
 pub use deferred::Deferred;
 pub use event::{Event, EventKind};
 pub use interval::KeyInterval;

@@ -319,7 +319,11 @@ impl Reader {
         let began = Instant::now();
         let published = self.shared.load();
         let read_state = published.state.keyspace.read_states.load();
-        let hash = hash_backend(&*read_state.view, &self.cancellation)?;
+        let hash = hash_backend(
+            &*read_state.view,
+            &read_state.corruption,
+            &self.cancellation,
+        )?;
         self.shared.metrics.hash.record(began.elapsed());
         Ok((hash, published.state.keyspace.current()))
     }
@@ -440,9 +444,12 @@ impl Reader {
 
     /// The state of the backend's last commit, to be sent to another member.
     pub fn image(&self) -> Result<Image, ImageError> {
-        let published = self.shared.load();
-        let view = published.state.keyspace.read_states.load().view.clone();
-        Image::new(view, published.backlog.clone(), self.shared.metrics.clone())
+        let state = self.shared.load().state.keyspace.read_states.load();
+        Image::new(
+            state.view.clone(),
+            state.corruption.clone(),
+            self.shared.metrics.clone(),
+        )
     }
 
     /// Begins to commit all published changes, and returns at once.

@@ -81,8 +81,6 @@ struct State {
     deleted: Option<Fit>,
     /// The callers that wait for a defragmentation, the oldest first.
     defragmenting: Vec<OnDefragmented>,
-    /// Damage that a reader has found. The flush thread ends with it.
-    reported: Option<FatalError>,
     failed: Option<FatalError>,
 }
 
@@ -100,7 +98,6 @@ enum Action {
 pub(super) enum Work {
     Commit(Pending),
     Defragment,
-    Fail(FatalError),
 }
 
 /// Changes on their way from apply and compaction to the flush thread.
@@ -282,12 +279,6 @@ impl Backlog {
         self.progress.notify_all();
     }
 
-    /// Makes the flush thread end with this error. After the backlog is closed, that has no effect.
-    pub(crate) fn report(&self, error: FatalError) {
-        self.state.lock().reported.get_or_insert(error);
-        self.work.notify_one();
-    }
-
     /// Returns the error that stopped a thread, if any.
     pub(crate) fn check(&self) -> Result<(), FatalError> {
         self.state.lock().check()
@@ -300,9 +291,6 @@ impl Backlog {
     pub(super) fn next(&self, config: &StoreConfig, rest_until: Instant) -> Option<Work> {
         let mut state = self.state.lock();
         loop {
-            if let Some(error) = state.reported.take() {
-                return Some(Work::Fail(error));
-            }
             let now = Instant::now();
             let action = state.decide(now, config, rest_until, self.is_closing());
             state.working_since =

@@ -11,7 +11,7 @@ mod sorted;
 #[cfg(test)]
 mod tests;
 
-use std::{collections::VecDeque, sync::Arc};
+use std::{collections::VecDeque, net::SocketAddr, sync::Arc};
 
 use bytes::{Buf, BufMut, Bytes};
 use prost::encoding::{encode_varint, encoded_len_varint};
@@ -93,6 +93,12 @@ impl Answer {
             counts: message.counts,
             hold: deferred.hold.clone(),
         })
+    }
+
+    /// Names the client for the log line that says when a compaction stops waiting for it.
+    #[doc(hidden)]
+    pub fn set_client(&self, client: SocketAddr) {
+        self.hold.set_client(client);
     }
 
     /// Bytes that are not read yet; at first the length of the response.

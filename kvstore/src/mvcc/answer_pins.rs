@@ -1,8 +1,9 @@
 //! The revisions of answers that are being sent. A client decides how long that takes, so their pins expire.
 //!
-//! Invariant: no answer holds a compaction back for longer than [`AGE_MAX`].
+//! Invariant: no answer holds a compaction back for longer than [`AGE_MAX`], or for more than seconds near the quota.
 
 use std::{
+    net::SocketAddr,
     ops::Range,
     sync::Arc,
     time::{Duration, Instant},
@@ -16,6 +17,27 @@ pub(super) const IDLE_MAX: Duration = Duration::from_secs(3 * 60);
 /// Nor for an answer that is this old. Until then the database grows by what is written meanwhile.
 pub(super) const AGE_MAX: Duration = Duration::from_secs(10 * 60);
 
+/// How long a compaction waits for an answer.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct PinTimeouts {
+    idle: Duration,
+    age: Duration,
+}
+
+impl PinTimeouts {
+    /// For a file of `size` bytes. Near the quota, a few seconds of writes could stop the whole cluster.
+    pub(crate) fn of(size: u64, quota: Option<u64>) -> PinTimeouts {
+        let percent = quota.map_or(0, |quota| size.saturating_mul(100) / quota.max(1));
+        let short = Duration::from_secs(1);
+        let (idle, age) = match percent {
+            ..80 => (IDLE_MAX, AGE_MAX),
+            80..90 => (short, AGE_MAX),
+            90.. => (short, 2 * short),
+        };
+        PinTimeouts { idle, age }
+    }
+}
+
 /// The pins of all answers.
 #[derive(Default)]
 pub(super) struct AnswerPins(Mutex<Slab<Pinned>>);
@@ -24,6 +46,7 @@ struct Pinned {
     at: i64,
     began: Instant,
     advanced: Instant,
+    client: Option<SocketAddr>,
 }
 
 impl AnswerPins {
@@ -32,6 +55,7 @@ impl AnswerPins {
             at,
             began: now,
             advanced: now,
+            client: None,
         });
         AnswerPin {
             pins: self.clone(),
@@ -40,12 +64,34 @@ impl AnswerPins {
     }
 
     /// Whether a compaction must wait for an answer at one of these revisions.
-    pub(super) fn holds_any(&self, revisions: Range<i64>, now: Instant) -> bool {
+    pub(super) fn holds_any(
+        &self,
+        revisions: Range<i64>,
+        now: Instant,
+        timeouts: PinTimeouts,
+    ) -> bool {
         self.0.lock().iter().any(|(_, pinned)| {
             revisions.contains(&pinned.at)
-                && now < pinned.advanced + IDLE_MAX
-                && now < pinned.began + AGE_MAX
+                && now < pinned.advanced + timeouts.idle
+                && now < pinned.began + timeouts.age
         })
+    }
+
+    /// Logs the answers at these revisions, which a compaction has passed.
+    pub(super) fn log_passed(&self, revisions: Range<i64>, now: Instant) {
+        for (_, pinned) in self
+            .0
+            .lock()
+            .iter()
+            .filter(|(_, pinned)| revisions.contains(&pinned.at))
+        {
+            tracing::warn!(
+                remote = pinned.client.map(tracing::field::display),
+                revision = pinned.at,
+                paused = ?now.saturating_duration_since(pinned.advanced),
+                "a client reads a list too slowly; breaking the answer off, so that the compaction can free space"
+            );
+        }
     }
 }
 
@@ -57,6 +103,10 @@ pub(crate) struct AnswerPin {
 }
 
 impl AnswerPin {
+    pub(super) fn set_client(&self, client: SocketAddr) {
+        self.pins.0.lock()[self.slot].client = Some(client);
+    }
+
     /// Notes that the answer goes on.
     pub(super) fn advance(&self, now: Instant) {
         self.pins.0.lock()[self.slot].advanced = now;
@@ -76,15 +126,25 @@ mod tests {
     #[test]
     fn a_pin_lasts_while_its_answer_advances_but_not_for_ever() {
         let (pins, began) = (Arc::new(AnswerPins::default()), Instant::now());
-        let pin = pins.pin(5, began);
-        assert!(pins.holds_any(0..6, began));
-        assert!(!pins.holds_any(0..5, began) && !pins.holds_any(6..9, began));
-        assert!(!pins.holds_any(0..6, began + IDLE_MAX));
+        let (pin, usual) = (pins.pin(5, began), PinTimeouts::of(79, Some(100)));
+        assert!(pins.holds_any(0..6, began, usual));
+        assert!(!pins.holds_any(0..5, began, usual) && !pins.holds_any(6..9, began, usual));
+        assert!(!pins.holds_any(0..6, began + IDLE_MAX, usual));
         pin.advance(began + IDLE_MAX);
-        assert!(pins.holds_any(0..6, began + IDLE_MAX));
+        assert!(pins.holds_any(0..6, began + IDLE_MAX, usual));
         pin.advance(began + AGE_MAX);
-        assert!(!pins.holds_any(0..6, began + AGE_MAX));
+        assert!(!pins.holds_any(0..6, began + AGE_MAX, usual));
         drop(pin);
-        assert!(!pins.holds_any(0..6, began));
+        assert!(!pins.holds_any(0..6, began, usual));
+    }
+
+    #[test]
+    fn near_the_quota_a_pause_ends_a_pin_and_then_any_delay() {
+        let (pins, began) = (Arc::new(AnswerPins::default()), Instant::now());
+        let (pin, later) = (pins.pin(5, began), began + Duration::from_secs(5));
+        let holds = |size| pins.holds_any(0..6, later, PinTimeouts::of(size, Some(100)));
+        assert_eq!([79, 80, 90].map(holds), [true, false, false]);
+        pin.advance(later);
+        assert_eq!([79, 80, 90].map(holds), [true, true, false]);
     }
 }

@@ -9,6 +9,7 @@
 
 use std::{
     fmt,
+    net::SocketAddr,
     panic::{RefUnwindSafe, UnwindSafe},
     sync::{Arc, Weak},
     time::Instant,
@@ -32,8 +33,8 @@ use crate::{
 /// The response of a range, a delete or a transaction, without the records that it returns.
 /// [`Reader::answer`](crate::Reader::answer) adds them.
 ///
-/// Until it is dropped, compaction does not delete those records. That ends after ten minutes, or after a minute in
-/// which no piece is read.
+/// Until it is dropped, compaction does not delete those records. That ends after ten minutes, or after three in
+/// which no piece is read. Near the quota it ends within seconds.
 #[derive(Clone)]
 pub struct Deferred {
     pub(super) response: Response,
@@ -185,6 +186,12 @@ pub(super) struct ReadPin {
 }
 
 impl ReadPin {
+    pub(super) fn set_client(&self, client: SocketAddr) {
+        if let Some(pin) = &self.pin {
+            pin.set_client(client);
+        }
+    }
+
     /// Calls `read` with a view of the newest commit. It has the rows of the answer, unless that fails as `Compacted`.
     pub(super) fn with_view<T>(
         &self,

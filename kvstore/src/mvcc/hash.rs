@@ -15,6 +15,7 @@ use super::{
 use crate::{
     backend::{Bucket, View, WHOLE},
     cancellation::Pace,
+    corruption::Corruption,
     error::ApplyError,
 };
 
@@ -124,16 +125,26 @@ fn hash_rows(
 const LOCAL_META: [&[u8]; 3] = [b"term", b"consistent_index", b"storageVersion"];
 
 /// CRC-32C over all buckets of a backend view.
-pub(crate) fn hash_backend(view: &dyn View, cancellation: &Pace) -> Result<u32, ApplyError> {
-    let mut hash = 0;
+pub(crate) fn hash_backend(
+    view: &dyn View,
+    corruption: &Corruption,
+    cancellation: &Pace,
+) -> Result<u32, ApplyError> {
+    let (mut hash, mut advanced) = (0, Ok(()));
     for bucket in Bucket::ALL {
         hash = crc32c::crc32c_append(hash, bucket.name().as_bytes());
-        view.each_row(bucket, WHOLE, |key, value| {
+        let scanned = view.scan(bucket, WHOLE, &mut |key, value| {
             if bucket != Bucket::Meta || !LOCAL_META.contains(&key) {
                 hash = crc32c::crc32c_append(crc32c::crc32c_append(hash, key), value);
             }
-            cancellation.advance(key.len() + value.len())
-        })?;
+            advanced = cancellation.advance(key.len() + value.len());
+            match advanced {
+                Ok(()) => ControlFlow::Continue(()),
+                Err(_) => ControlFlow::Break(()),
+            }
+        });
+        scanned.map_err(|error| corruption.note(error))?;
+        advanced.clone()?;
     }
     Ok(hash)
 }

@@ -17,7 +17,7 @@ use std::{
 use parking_lot::{Mutex, RwLock, RwLockReadGuard};
 
 use super::{
-    answer_pins::{AnswerPin, AnswerPins},
+    answer_pins::{AnswerPin, AnswerPins, PinTimeouts},
     block::Block,
     history::{Generation, PutHead, RowShape},
     interval::KeyInterval,
@@ -219,14 +219,14 @@ impl Index {
 
 /// Compaction.
 impl Index {
-    /// Allows compaction to remove what is superseded at `at`. Returns false while a reader has pinned a lower
-    /// revision.
+    #[cfg(test)]
     pub(crate) fn raise_floor(&self, at: i64) -> bool {
-        self.raise_floor_at(at, Instant::now())
+        self.raise_floor_at(at, Instant::now(), PinTimeouts::of(0, None))
     }
 
-    /// As [`Self::raise_floor`], at the time `now`.
-    pub(crate) fn raise_floor_at(&self, at: i64, now: Instant) -> bool {
+    /// Allows compaction to remove what is superseded at `at`. Returns false while a reader has pinned a lower
+    /// revision.
+    pub(crate) fn raise_floor_at(&self, at: i64, now: Instant, timeouts: PinTimeouts) -> bool {
         let pins = self.pins.held.lock();
         if pins
             .first_key_value()
@@ -235,16 +235,17 @@ impl Index {
             return false;
         }
         // An answer is pinned while a view pins its revision, or before its compaction is decided. So none is missed.
-        if self.answers.holds_any(self.floor()..at, now) {
+        if self.answers.holds_any(self.floor()..at, now, timeouts) {
             return false;
         }
+        self.answers.log_passed(self.floor()..at, now);
         let mut guarded = self.tree.write();
         guarded.floor = guarded.floor.max(at);
         true
     }
 
     /// Removes the marks that a compaction at `at` supersedes, from key `resume` on. Stops after `limit` marks or
-    /// [`SCAN_KEYS`](super::tree::SCAN_KEYS) keys and returns the key to continue at, or `None` at the end. Call [`Self::raise_floor`] first.
+    /// [`SCAN_KEYS`](super::tree::SCAN_KEYS) keys and returns the key to continue at, or `None` at the end. Call [`Self::raise_floor_at`] first.
     pub(crate) fn compact(
         &self,
         at: i64,

@@ -258,17 +258,12 @@ fn a_damaged_row_is_refused_with_its_bucket() {
 }
 
 #[test]
-fn a_damaged_page_is_not_sent_and_ends_the_store() {
+fn a_damaged_page_is_not_sent_and_the_store_goes_on() {
     use std::os::unix::fs::FileExt;
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("db");
-    let (report, reports) = std::sync::mpsc::channel();
-    let config = StoreConfig {
-        on_fatal: Arc::new(move |error| report.send(error).unwrap()),
-        ..config()
-    };
     let backend = BoltBackend::open(&path, 1 << 20).unwrap();
-    let mut log = Log::with(config, Arc::new(backend));
+    let mut log = Log::with(config(), Arc::new(backend));
     log.put("large", &("v".repeat(20_000) + "the end"));
     let image = log.store.reader().flushed_image().unwrap();
     let content = std::fs::read(&path).unwrap();
@@ -279,9 +274,7 @@ fn a_damaged_page_is_not_sent_and_ends_the_store() {
 
     let refused = image.write_to(&mut std::io::sink()).unwrap_err();
     assert_eq!(refused.kind(), std::io::ErrorKind::InvalidData);
-    let reported = reports.recv_timeout(std::time::Duration::from_secs(30));
-    assert!(matches!(reported, Ok(kvstore::FatalError::Read(_))));
-    assert_eq!(log.store.publish().err(), reported.ok());
+    log.store.publish().unwrap();
     assert!(log.store.reader().has_found_corruption());
 }
 

@@ -273,6 +273,12 @@ struct AccountState {
 }
 
 impl Account {
+    /// The address of the client.
+    #[doc(hidden)]
+    pub fn remote(&self) -> SocketAddr {
+        self.0.remote
+    }
+
     /// Waits for a share. Dropping the future gives up its place. It fails with `TooManyRequests` if the queue stands still.
     #[doc(alias = "acquire")]
     pub fn take(&self, kind: Kind, bytes: usize) -> Taking {

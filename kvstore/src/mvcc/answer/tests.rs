@@ -297,7 +297,11 @@ fn an_answer_fails_as_compacted_once_a_compaction_has_stopped_waiting_for_it() {
         let mut answer: Answer = reader.answer(&deferred).unwrap();
         member.apply(&put).unwrap();
         let raise = |now| {
-            let raised = |view: &super::ReadView<'_>| Ok(view.index().raise_floor_at(3, now));
+            let raised = |view: &super::ReadView<'_>| {
+                Ok(view
+                    .index()
+                    .raise_floor_at(3, now, crate::mvcc::PinTimeouts::of(0, None)))
+            };
             deferred
                 .hold
                 .with_view(&Default::default(), raised)

@@ -62,6 +62,7 @@ pub(crate) struct Pieces {
 impl Pieces {
     pub(super) fn new(answer: Answer, mut share: Share, disk: DiskThreads) -> Box<Pieces> {
         share.resize(answer.bytes_held());
+        answer.set_client(share.account().remote());
         Box::new(Pieces {
             is_applied: false,
             answer,
