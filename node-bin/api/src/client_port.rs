@@ -4,7 +4,7 @@
 //! HTTP/2 on the library below hyper, `h2`: compared with hyper's server, a put costs a fifth less CPU time.
 //!
 //! Invariant: [`serve`] joins the tasks of all connections and streams, and they end within the shutdown deadline. A
-//! connection without a request is closed when its place is needed or its deadline passes.
+//! connection without an open request is closed when its place is needed; before its first one also at a deadline.
 
 mod answer;
 mod authority;
@@ -68,6 +68,7 @@ use self::{
 use crate::{
     grpc::{
         caller::ClientInfo,
+        error::ServerError,
         intake::Received,
         methods::GrpcRequest,
         response::{self, ResponseBody},
@@ -84,6 +85,8 @@ const FIRST_REQUEST_DEADLINE: Duration = Duration::from_secs(120);
 const SHUTDOWN_DEADLINE: Duration = Duration::from_secs(5);
 /// Time for a client without a request to close its connection after it was asked to.
 const GOODBYE_DEADLINE: Duration = Duration::from_secs(1);
+/// The same for an idle connection whose place is needed. A new connection waits meanwhile.
+const EVICTION_DEADLINE: Duration = Duration::from_millis(100);
 /// Largest head of a request over HTTP/2, in bytes: metadata holds tokens.
 const HEADERS_BYTES_MAX: u32 = 64 * 1024;
 /// Limit against floods: calls of a connection that the client cancels before they are started, and calls that end because
@@ -212,10 +215,7 @@ impl<B: ServerBackend> Port<B> {
                     pause = ACCEPT_PAUSES.0;
                     let port = Arc::clone(self);
                     self.tasks.spawn(async move {
-                        let ended = tokio::select! {
-                            ended = Arc::clone(&port).connection(stream, remote, permit.clone()) => ended,
-                            () = permit.evicted() => Err("closed because there are too many connections".into()),
-                        };
+                        let ended = port.connection(stream, remote, permit).await;
                         if let Err(error) = ended {
                             tracing::debug!(%remote, %error, "client connection ended");
                         }
@@ -277,8 +277,11 @@ impl<B: ServerBackend> Port<B> {
         let opening = self.endpoint.security.open(stream, remote);
         let opening = self.options.failures.watch(remote, opening);
         let opening = timeout_at(slot.due, opening);
-        let Some(opened) = self.stop.run_until_cancelled(opening).await else {
-            return Ok(());
+        let opened = tokio::select! {
+            biased;
+            () = self.stop.cancelled() => return Ok(()),
+            () = slot.permit.evicted() => return Err(EVICTED.into()),
+            opened = opening => opened,
         };
         let HttpConnection {
             io,
@@ -290,12 +293,12 @@ impl<B: ServerBackend> Port<B> {
             let (port, permit) = (Arc::clone(&self), slot.permit.clone());
             let of_calls = account.clone();
             let start = move |request: Request<RecvStream>, reply: SendResponse<Piece>| {
-                permit.activate();
+                let open = permit.begin_request();
                 let request = request.map(|body| Received::new(body, &of_calls));
                 let (arrival, mut opened) = port.open(request, client.clone(), &of_calls);
                 let port = Arc::clone(&port);
                 async move {
-                    let answered = answer(arrival, &mut opened, reply, &port.tasks);
+                    let answered = answer(arrival, open, &mut opened, reply, &port.tasks);
                     if let Err(error) = answered.await {
                         tracing::debug!(%error, "a response was not sent");
                     }
@@ -345,6 +348,10 @@ impl<B: ServerBackend> Port<B> {
             ended = connection.as_mut() => return ended.map_err(Into::into),
             () = stop.cancelled() => (self.options.shutdown_deadline, "calls were still open at the shutdown deadline"),
             () = slot.overdue() => (GOODBYE_DEADLINE, NO_REQUEST),
+            () = slot.permit.evicted() => match slot.permit.is_pending() {
+                true => return Err(EVICTED.into()),
+                false => (EVICTION_DEADLINE, EVICTED),
+            },
         };
         shut_down(connection.as_mut());
         match timeout(deadline, connection).await {
@@ -371,7 +378,12 @@ impl<B: ServerBackend> Port<B> {
                 let (port, account) = (Arc::clone(self), account.clone());
                 let request = request.map(axum::body::Body::new);
                 let response = async move { port.http(request, client, account).await };
-                (arrival, Opened::Http(Box::pin(response)))
+                let services = self.endpoint.grpc.as_ref();
+                let errors = services.map(|services| gateway::Errors::of(services.options.version));
+                (
+                    arrival,
+                    Opened::Http(Box::pin(response), errors.unwrap_or_default()),
+                )
             }
         }
     }
@@ -395,21 +407,23 @@ impl<B: ServerBackend> Port<B> {
 /// An HTTP/2 call that has not begun.
 enum Opened<B> {
     Grpc(Arc<Services<B>>, Box<GrpcRequest>),
-    Http(BoxFuture<'static, Response<ResponseBody>>),
+    Http(BoxFuture<'static, Response<ResponseBody>>, gateway::Errors),
 }
 
 impl<B: ServerBackend> Respond for Opened<B> {
     async fn respond(&mut self) -> Response<ResponseBody> {
         match self {
             Opened::Grpc(services, request) => services.grpc(request).await,
-            Opened::Http(response) => response.await,
+            Opened::Http(response, _) => response.await,
         }
     }
 
     fn refuse(&self) -> Response<ResponseBody> {
         match self {
             Opened::Grpc(services, request) => response::grpc(Err(services.refuse(request.path()))),
-            Opened::Http(_) => gateway::refusal().map(ResponseBody::Http),
+            Opened::Http(_, errors) => errors
+                .unary(&ServerError::TooManyRequests)
+                .map(ResponseBody::Http),
         }
     }
 }
@@ -427,6 +441,7 @@ pub fn tune(stream: &TcpStream) -> io::Result<()> {
 type EarlyEnd = Box<dyn std::error::Error + Send + Sync>;
 
 const NO_REQUEST: &str = "no request within the deadline";
+const EVICTED: &str = "closed because there are too many connections";
 
 /// A connection's place within the limit, and the deadline for its first request.
 struct ConnectionSlot {

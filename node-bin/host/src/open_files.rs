@@ -12,8 +12,10 @@ const OWN: u64 = 90;
 const PEERS_MIN: u64 = 50;
 /// Maximum for connections from other members.
 const PEERS_MAX: u64 = 1024;
-/// Connections to `--listen-metrics-urls`, so that probes work when clients use up their share.
-const MONITORING: u64 = 10;
+/// Minimum for connections to `--listen-metrics-urls`, so that probes work when clients use up their share.
+const MONITORING_MIN: u64 = 10;
+/// Maximum for these. Each node of a large cluster may have a scraper.
+const MONITORING_MAX: u64 = 1024;
 /// Client connections if the system has no limit.
 const CLIENTS_MAX: u64 = 1 << 20;
 
@@ -63,18 +65,19 @@ impl ConnectionShares {
 
     /// The shares for a given limit; `None` means no limit.
     fn of(limit: Option<u64>) -> Result<ConnectionShares, TooFewFiles> {
-        let needed = OWN + PEERS_MIN + MONITORING;
-        let limit = limit.unwrap_or(needed + PEERS_MAX + CLIENTS_MAX);
+        let needed = OWN + PEERS_MIN + MONITORING_MIN;
+        let limit = limit.unwrap_or(needed + PEERS_MAX + MONITORING_MAX + CLIENTS_MAX);
         let spare = match limit.checked_sub(needed) {
             Some(spare) if spare > 0 => spare,
             _ => return Err(TooFewFiles { limit, needed }),
         };
         let more_peers = (spare / 4).min(PEERS_MAX - PEERS_MIN);
+        let more_monitoring = (spare / 32).min(MONITORING_MAX - MONITORING_MIN);
         let count = |files: u64| usize::try_from(files).unwrap_or(usize::MAX);
         Ok(ConnectionShares {
             peers: count(PEERS_MIN + more_peers),
-            monitoring: count(MONITORING),
-            clients: count((spare - more_peers).min(CLIENTS_MAX)),
+            monitoring: count(MONITORING_MIN + more_monitoring),
+            clients: count((spare - more_peers - more_monitoring).min(CLIENTS_MAX)),
         })
     }
 }
@@ -90,10 +93,10 @@ mod tests {
             (shares.peers, shares.monitoring, shares.clients)
         };
         assert_eq!(shares(Some(151)), (50, 10, 1));
-        assert_eq!(shares(Some(200)), (62, 10, 38));
-        assert_eq!(shares(Some(1024)), (268, 10, 656));
-        assert_eq!(shares(Some(65_536)), (1024, 10, 64_412));
-        assert_eq!(shares(None), (1024, 10, 1 << 20));
+        assert_eq!(shares(Some(200)), (62, 11, 37));
+        assert_eq!(shares(Some(1024)), (268, 37, 629));
+        assert_eq!(shares(Some(65_536)), (1024, 1024, 63_398));
+        assert_eq!(shares(None), (1024, 1024, 1 << 20));
         for limit in (151..3000).chain([65_536, 1 << 20]) {
             let (peers, monitoring, clients) = shares(Some(limit));
             assert!((peers + monitoring + clients) as u64 + OWN <= limit);

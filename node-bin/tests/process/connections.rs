@@ -1,10 +1,11 @@
 //! Tests of members with more client connections than open files.
 
 use std::{
-    io::Write,
+    io::{Read, Write},
     net::TcpStream,
     path::Path,
     process::{Command, Stdio},
+    time::Duration,
 };
 
 use crate::member::{MemberProcess, Ports, command, get, refusal};
@@ -63,4 +64,28 @@ fn many_connections_leave_files_for_probes_and_the_disk() {
             .unwrap();
     }
     assert_eq!(member.terminate().code(), Some(0));
+}
+
+#[test]
+fn connections_that_are_idle_after_a_request_keep_nobody_out() {
+    let data = tempfile::tempdir().unwrap();
+    let ports = Ports::free();
+    let member = MemberProcess::serving(with_files(data.path(), 200, 200, ports), ports);
+    let mut idle = Vec::new();
+    for _ in 0..100 {
+        for port in [ports.client, ports.peer, ports.metrics] {
+            let mut scraper = TcpStream::connect(("127.0.0.1", port)).unwrap();
+            // The server would close idle connections after two minutes.
+            scraper
+                .set_read_timeout(Some(Duration::from_secs(60)))
+                .unwrap();
+            scraper
+                .write_all(b"GET /version HTTP/1.1\r\nHost: m\r\n\r\n")
+                .unwrap();
+            scraper.read_exact(&mut [0; 12]).unwrap();
+            idle.push(scraper);
+        }
+    }
+    assert_eq!(get(ports.metrics, "/livez").0, 200);
+    member.put("key", "value").unwrap();
 }

@@ -2,21 +2,30 @@
 
 use std::{
     collections::BTreeMap,
+    pin::pin,
     sync::{
         Arc,
         atomic::{AtomicBool, Ordering::Relaxed},
     },
+    time::Duration,
 };
 
 use parking_lot::Mutex;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::{
+    sync::{OwnedSemaphorePermit, Semaphore},
+    time::timeout,
+};
 use tokio_util::sync::CancellationToken;
 use transport_http_net::internal::LogGate;
 
+/// Interval at which a connection that waits looks for an idle one again.
+const RETRY: Duration = Duration::from_millis(250);
+
 /// Limits the open connections of one port, or of several ports together. Clones share the limit.
 ///
-/// A connection is pending until its first request, and then active. When the limit is reached, the oldest pending
-/// connection is closed for a new one. Active connections are never closed: if all are active, new connections wait.
+/// A connection is pending until its first request, and idle while it has no open one. When the limit is reached, the
+/// connection that has been pending or idle for the longest time is closed for a new one. Others are never closed: if
+/// all are in use, new connections wait.
 ///
 /// Invariant: at most `max` permits exist.
 #[derive(Clone)]
@@ -26,15 +35,15 @@ struct LimitState {
     endpoint: &'static str,
     max: usize,
     permits: Arc<Semaphore>,
-    pending: Mutex<PendingConnections>,
+    idle: Mutex<IdleConnections>,
     full: LogGate,
 }
 
-/// The pending connections, oldest first.
+/// The pending and idle connections, in the order in which they became so.
 #[derive(Default)]
-struct PendingConnections {
+struct IdleConnections {
     next: u64,
-    evictions: BTreeMap<u64, CancellationToken>,
+    evictions: BTreeMap<u64, Arc<CancellationToken>>,
 }
 
 impl ConnectionLimit {
@@ -45,7 +54,7 @@ impl ConnectionLimit {
             endpoint,
             max,
             permits: Arc::new(Semaphore::new(max)),
-            pending: Mutex::default(),
+            idle: Mutex::default(),
             full: LogGate::default(),
         }))
     }
@@ -57,30 +66,43 @@ impl ConnectionLimit {
         let permit = match free {
             Some(permit) => Some(permit),
             None => {
-                self.make_room();
-                // The semaphore is never closed.
-                Arc::clone(&shared.permits).acquire_owned().await.ok()
+                let mut freed = pin!(Arc::clone(&shared.permits).acquire_owned());
+                loop {
+                    self.make_room();
+                    // The semaphore is never closed.
+                    if let Ok(permit) = timeout(RETRY, &mut freed).await {
+                        break permit.ok();
+                    }
+                }
             }
         };
-        let evicted = CancellationToken::new();
-        let mut pending = shared.pending.lock();
-        let number = pending.next;
-        pending.next += 1;
-        pending.evictions.insert(number, evicted.clone());
-        drop(pending);
+        let evicted = Arc::default();
         ConnectionPermit(Arc::new(Permit {
-            number,
-            is_active: AtomicBool::new(false),
+            usage: Mutex::new(Usage::Idle(self.enter(&evicted))),
+            has_had_request: AtomicBool::new(false),
             evicted,
             limit: self.clone(),
             _permit: permit,
         }))
     }
 
-    /// Closes the oldest pending connection, if there is one, and logs that the limit is reached.
+    /// Adds a connection to the idle ones, and returns its number among them.
+    fn enter(&self, evicted: &Arc<CancellationToken>) -> u64 {
+        let mut idle = self.0.idle.lock();
+        idle.next += 1;
+        let number = idle.next;
+        idle.evictions.insert(number, Arc::clone(evicted));
+        number
+    }
+
+    fn leave(&self, number: u64) {
+        self.0.idle.lock().evictions.remove(&number);
+    }
+
+    /// Closes the connection that has been idle longest, if there is one, and logs that the limit is reached.
     fn make_room(&self) {
         let shared = &self.0;
-        let oldest = shared.pending.lock().evictions.pop_first();
+        let oldest = shared.idle.lock().evictions.pop_first();
         let outcome = match &oldest {
             Some((_, evicted)) => {
                 evicted.cancel();
@@ -105,43 +127,79 @@ impl ConnectionLimit {
 pub struct ConnectionPermit(Arc<Permit>);
 
 struct Permit {
-    number: u64,
-    is_active: AtomicBool,
-    evicted: CancellationToken,
+    usage: Mutex<Usage>,
+    has_had_request: AtomicBool,
+    evicted: Arc<CancellationToken>,
     limit: ConnectionLimit,
     _permit: Option<OwnedSemaphorePermit>,
 }
 
+#[derive(Clone, Copy)]
+enum Usage {
+    /// With its number among the idle connections.
+    Idle(u64),
+    /// With the number of open requests.
+    Busy(usize),
+}
+
 impl ConnectionPermit {
-    /// Marks the connection as active. Call it for each request; only the first call takes a lock.
+    /// Marks the connection as in use for the rest of its life. It may be called again.
     pub fn activate(&self) {
-        if self.is_pending() {
-            self.0.is_active.store(true, Relaxed);
-            self.0.remove_from_pending();
-        }
+        self.0.add_request();
+    }
+
+    /// Marks the connection as in use until the result is dropped.
+    #[doc(hidden)]
+    pub fn begin_request(&self) -> OpenRequest {
+        self.0.add_request();
+        OpenRequest(Arc::clone(&self.0))
     }
 
     /// Whether the connection has sent no request yet.
     pub fn is_pending(&self) -> bool {
-        !self.0.is_active.load(Relaxed)
+        !self.0.has_had_request.load(Relaxed)
     }
 
-    /// Waits until the connection must be closed for a newer one. This never happens to an active connection.
+    /// Waits until the connection must be closed for a newer one. That is decided only while it is not in use.
     pub async fn evicted(&self) {
         self.0.evicted.cancelled().await;
     }
 }
 
 impl Permit {
-    fn remove_from_pending(&self) {
-        let mut pending = self.limit.0.pending.lock();
-        pending.evictions.remove(&self.number);
+    fn add_request(&self) {
+        self.has_had_request.store(true, Relaxed);
+        let mut usage = self.usage.lock();
+        *usage = match *usage {
+            Usage::Idle(number) => {
+                self.limit.leave(number);
+                Usage::Busy(1)
+            }
+            Usage::Busy(requests) => Usage::Busy(requests.saturating_add(1)),
+        };
     }
 }
 
 impl Drop for Permit {
     fn drop(&mut self) {
-        self.remove_from_pending();
+        if let Usage::Idle(number) = *self.usage.get_mut() {
+            self.limit.leave(number);
+        }
+    }
+}
+
+/// A request whose response is not complete. Its connection is not idle.
+#[doc(hidden)]
+pub struct OpenRequest(Arc<Permit>);
+
+impl Drop for OpenRequest {
+    fn drop(&mut self) {
+        let permit = &self.0;
+        let mut usage = permit.usage.lock();
+        *usage = match *usage {
+            Usage::Busy(requests @ 2..) => Usage::Busy(requests - 1),
+            _ => Usage::Idle(permit.limit.enter(&permit.evicted)),
+        };
     }
 }
 
@@ -177,6 +235,23 @@ mod tests {
         assert!(active.evicted().now_or_never().is_none());
         drop(active);
         admission.await;
-        assert!(limit.0.pending.lock().evictions.is_empty());
+        assert!(limit.0.idle.lock().evictions.is_empty());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn the_connection_that_has_been_idle_longest_makes_room() {
+        let limit = ConnectionLimit::new("test", 2);
+        let (first, second) = (limit.admit().await, limit.admit().await);
+        let open = [&first, &first, &second].map(ConnectionPermit::begin_request);
+        let mut admission = pin!(limit.admit());
+        assert!(timeout(10 * RETRY, &mut admission).await.is_err());
+        let [one, _another, of_second] = open;
+        drop((one, of_second));
+        tokio::select! {
+            () = second.evicted() => drop(second),
+            _ = &mut admission => panic!("there is no room yet"),
+        }
+        admission.await;
+        assert!(first.evicted().now_or_never().is_none());
     }
 }

@@ -161,7 +161,7 @@ where
         };
         tokio::select! {
             () = served => {}
-            () = permit.evicted() => {
+            () = permit.evicted() => if permit.is_pending() {
                 let error = HandshakeError::new(
                     HandshakeCause::Evicted,
                     "closed without a request: there are too many connections",
@@ -188,7 +188,7 @@ where
         self.shutdown.run_until_cancelled(watched).await?.ok()
     }
 
-    /// Serves a connection. Its first request activates the permit.
+    /// Serves a connection. It is in use during each request, and as a stream.
     async fn serve(
         self: &Arc<Self>,
         io: BoxIo,
@@ -227,19 +227,22 @@ where
         let (port, accepting) = (Arc::clone(self), Arc::clone(&accepted));
         let service = service_fn(move |mut request: Request<HyperBody>| {
             let (port, accepting) = (Arc::clone(&port), Arc::clone(&accepting));
-            if let Some(permit) = &permit {
-                permit.activate();
-            }
+            let open = permit.as_ref().map(ConnectionPermit::begin_request);
+            let permit = permit.clone();
             // Only a GET can request a stream.
             if request.method() == Method::GET {
                 request.extensions_mut().insert(end.clone());
             }
             let version = request.version();
             async move {
+                let _open = open;
                 let response = match port.transport.serve(request, remote).await {
                     Ok(response) => response,
                     Err(request) => (port.fallback)(request).await,
                 };
+                if let Some(permit) = permit.filter(|_| response.body().is_stream()) {
+                    permit.activate();
+                }
                 // HTTP/1.0 has no chunks, so hyper serves the stream until the connection closes.
                 if version < Version::HTTP_11 || !response.body().is_stream() {
                     return Ok::<_, Infallible>(response);

@@ -15,6 +15,7 @@ use http_body::Body;
 use kvstore::pb::method_table::Traffic;
 use node_member::in_flight::{Account, Kind, Share};
 use tokio_util::task::TaskTracker;
+use transport_http::OpenRequest;
 
 use super::outgoing::{Outgoing, Piece};
 use crate::grpc::{
@@ -71,6 +72,7 @@ pub(super) trait Respond {
 /// long is sent by a task of its own.
 pub(super) async fn answer(
     mut arrival: Arrival,
+    open: OpenRequest,
     call: &mut impl Respond,
     mut reply: SendResponse<Piece>,
     tasks: &TaskTracker,
@@ -109,7 +111,7 @@ pub(super) async fn answer(
             stream.send_data(piece, false)?;
             return stream.send_trailers(success());
         }
-        let mut sending = Sending::new(arrival, ResponseBody::Empty, stream);
+        let mut sending = Sending::new(arrival, open, ResponseBody::Empty, stream);
         sending
             .stream
             .send_data(sending.body.follow(piece), false)?;
@@ -117,7 +119,7 @@ pub(super) async fn answer(
         sending.has_ended = true;
         return poll_fn(move |cx| sending.poll(cx)).await;
     }
-    let mut sending = Sending::new(arrival, body, stream);
+    let mut sending = Sending::new(arrival, open, body, stream);
     tasks.spawn(async move {
         if let Err(error) = poll_fn(|cx| sending.poll(cx)).await {
             tracing::debug!(%error, "a response ended early");
@@ -137,9 +139,14 @@ struct Sending {
 
 impl Sending {
     /// Boxed, because the space for it would be part of every call.
-    fn new(arrival: Arrival, body: ResponseBody, stream: SendStream<Piece>) -> Box<Sending> {
+    fn new(
+        arrival: Arrival,
+        open: OpenRequest,
+        body: ResponseBody,
+        stream: SendStream<Piece>,
+    ) -> Box<Sending> {
         Box::new(Sending {
-            body: Outgoing::new(body, arrival.share.account().clone()),
+            body: Outgoing::new(body, arrival.share.account().clone(), open),
             arrival,
             stream,
             has_ended: false,

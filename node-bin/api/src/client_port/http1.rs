@@ -30,14 +30,14 @@ impl<B: ServerBackend> Port<B> {
     ) -> Result<(), EarlyEnd> {
         let respond = |request: Request<Body>| {
             let (port, client, account) = (Arc::clone(&self), client.clone(), account.clone());
+            let open = slot.permit.begin_request();
             async move {
                 let response = port.http(request, client, account.clone()).await;
-                response.map(|body| Outgoing::new(body, account))
+                response.map(|body| Outgoing::new(body, account, open))
             }
         };
         let switched = Mutex::new(None);
         let service = service_fn(|mut request: Request<Incoming>| {
-            slot.permit.activate();
             let call = gateway::upgrade::call(&request);
             let upgrade = call.map(|call| (call, hyper::upgrade::on(&mut request)));
             let (response, switched) = (respond(request.map(Body::new)), &switched);
@@ -65,6 +65,7 @@ impl<B: ServerBackend> Port<B> {
         let Some((call, upgrade)) = switched.lock().take() else {
             return Ok(());
         };
+        slot.permit.activate();
         let io = TokioIo::new(upgrade.await?);
         let session = websocket::serve(io, |body| respond(call.map(|()| body)));
         // Boxed, because the space for it would be part of every connection. A stop ends its streams.

@@ -304,7 +304,11 @@ mod tests {
         let of_calls = tasks.clone();
         let account = InFlight::default().local_account();
         let counted_on = account.clone();
+        let permit = transport_http::ConnectionLimit::new("test", 1)
+            .admit()
+            .await;
         let start = move |request: Request<RecvStream>, reply| {
+            let open = permit.begin_request();
             let request = request.map(|body| Received::new(body, &counted_on));
             let arrival = Arrival::new(&request, Traffic::Plain, &counted_on);
             let tasks = of_calls.clone();
@@ -312,7 +316,11 @@ mod tests {
                 path: request.uri().path().into(),
                 _counted: Counted(Arc::clone(&cancelled)),
             };
-            async move { answer(arrival, &mut call, reply, &tasks).await.unwrap() }
+            async move {
+                answer(arrival, open, &mut call, reply, &tasks)
+                    .await
+                    .unwrap()
+            }
         };
         tasks.spawn(Http2::new(
             io,

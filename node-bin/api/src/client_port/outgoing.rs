@@ -19,6 +19,7 @@ use bytes::{Buf, Bytes};
 use futures_util::task::AtomicWaker;
 use http_body::{Body, Frame, SizeHint};
 use node_member::in_flight::{Account, Kind, SMALL_BYTES, Share, Stall};
+use transport_http::OpenRequest;
 
 use crate::grpc::response::ResponseBody;
 
@@ -80,13 +81,14 @@ impl Drop for Piece {
     }
 }
 
-#[derive(Default)]
 struct Progress {
     /// The writes of the connection when this response last moved, or began to wait.
     moved_at: AtomicU64,
     unwritten: AtomicUsize,
     /// Set only while the sender waits for a piece to be written.
     sender: AtomicWaker,
+    /// The connection is not idle before the last piece is written.
+    _open: OpenRequest,
 }
 
 /// The body of a response on its way to the socket.
@@ -100,11 +102,16 @@ pub(super) struct Outgoing {
 }
 
 impl Outgoing {
-    pub(super) fn new(body: ResponseBody, account: Account) -> Outgoing {
+    pub(super) fn new(body: ResponseBody, account: Account, open: OpenRequest) -> Outgoing {
         Outgoing {
             body,
             account,
-            progress: Arc::default(),
+            progress: Arc::new(Progress {
+                moved_at: AtomicU64::default(),
+                unwritten: AtomicUsize::default(),
+                sender: AtomicWaker::new(),
+                _open: open,
+            }),
             stall: Stall::default(),
             is_pulling: false,
         }

@@ -2,12 +2,13 @@
 //! server/embed/serve.go).
 //!
 //! `routes` maps paths to methods, `request` reads bodies, `documents` splits streaming ones, `from_json` and `to_json` convert messages,
-//! `converter` long ones piece by piece, `response` writes responses, `upgrade` begins WebSockets.
+//! `converter` long ones piece by piece, `response` and `errors` write responses, `upgrade` begins WebSockets.
 //! The call itself is handled like one over gRPC ([`Services::call`]). Invariant: every
 //! method that is served over gRPC is served here.
 
 mod converter;
 mod documents;
+mod errors;
 mod from_json;
 mod request;
 mod response;
@@ -30,6 +31,7 @@ use node_go::http::error;
 use node_member::{backend::ServerBackend, in_flight::Account};
 use tonic::Code;
 
+pub(crate) use self::errors::Errors;
 use crate::grpc::{
     call::Reply,
     caller::{Caller, ClientInfo},
@@ -73,16 +75,12 @@ pub(crate) fn traffic(path: &str) -> Traffic {
     }
 }
 
-/// The response for a request that has no room to wait in.
-pub(crate) fn refusal() -> Response<Body> {
-    response::unary_error(&ServerError::TooManyRequests)
-}
-
 async fn handle<B: ServerBackend>(
     State(services): State<Arc<Services<B>>>,
     Extension(client): Extension<ClientInfo>,
     request: Request,
 ) -> Response<Body> {
+    let errors = Errors::of(services.options.version);
     let is_named = client
         .common_name
         .as_ref()
@@ -94,7 +92,7 @@ async fn handle<B: ServerBackend>(
     }
     let Some(method) = route(request.uri().path()).and_then(routes::method) else {
         drain(request.into_body()).await;
-        return response::unary_error(&ServerError::Grpc(Code::NotFound, "Not Found".into()));
+        return errors.unary(&ServerError::Grpc(Code::NotFound, "Not Found".into()));
     };
     if upgrade::is_asked(&request) {
         return upgrade::respond(&request);
@@ -102,7 +100,7 @@ async fn handle<B: ServerBackend>(
     if request.method() != Method::POST {
         drain(request.into_body()).await;
         let text = "Method Not Allowed".into();
-        return response::unary_error(&ServerError::Grpc(Code::Unimplemented, text));
+        return errors.unary(&ServerError::Grpc(Code::Unimplemented, text));
     }
     let (head, body) = request.into_parts();
     let bytes_max = services.options.receive_max;
@@ -144,11 +142,14 @@ async fn handle<B: ServerBackend>(
     match call.await {
         Ok(Answered::Pieces(pieces)) => response::in_pieces(method.response, *pieces),
         Ok(Answered::Whole(Reply::One(framed))) => {
-            response::unary(services.backend.offload(), method.response, framed).await
+            let response = response::unary(services.backend.offload(), method.response, framed);
+            response.await.unwrap_or_else(|error| errors.unary(&error))
         }
-        Ok(Answered::Whole(Reply::Stream(reply))) => response::stream(method.response, reply).await,
-        Err(error) if method.is_streaming => response::stream_error(&error),
-        Err(error) => response::unary_error(&error),
+        Ok(Answered::Whole(Reply::Stream(reply))) => {
+            response::stream(method.response, reply, errors).await
+        }
+        Err(error) if method.is_streaming => errors.of_stream(&error),
+        Err(error) => errors.unary(&error),
     }
 }
 

@@ -16,10 +16,9 @@ use http_body::Frame;
 use node_go::http::{JSON, build_response};
 use node_member::offload::Offload;
 use node_schema::Message;
-use serde_json::json;
 use tonic::Code;
 
-use super::{SMALL_BYTES_MAX, converter::Converter, to_json};
+use super::{SMALL_BYTES_MAX, converter::Converter, errors::Errors, to_json};
 use crate::grpc::{
     error::ServerError,
     frames::{self, PREFIX_BYTES},
@@ -27,56 +26,9 @@ use crate::grpc::{
     stream::{Next, ReplyStream},
 };
 
-/// The HTTP status for a gRPC code.
-fn status(code: Code) -> StatusCode {
-    match code {
-        Code::Ok => StatusCode::OK,
-        // nginx's code for a client that has disconnected; `http` has no constant for it.
-        Code::Cancelled => StatusCode::from_u16(499).unwrap_or(StatusCode::BAD_REQUEST),
-        Code::Unknown | Code::Internal | Code::DataLoss => StatusCode::INTERNAL_SERVER_ERROR,
-        Code::InvalidArgument | Code::FailedPrecondition | Code::OutOfRange => {
-            StatusCode::BAD_REQUEST
-        }
-        Code::DeadlineExceeded => StatusCode::GATEWAY_TIMEOUT,
-        Code::NotFound => StatusCode::NOT_FOUND,
-        Code::AlreadyExists | Code::Aborted => StatusCode::CONFLICT,
-        Code::PermissionDenied => StatusCode::FORBIDDEN,
-        Code::ResourceExhausted => StatusCode::TOO_MANY_REQUESTS,
-        Code::Unimplemented => StatusCode::NOT_IMPLEMENTED,
-        Code::Unavailable => StatusCode::SERVICE_UNAVAILABLE,
-        Code::Unauthenticated => StatusCode::UNAUTHORIZED,
-    }
-}
-
 /// The usual size of a message as JSON: base64 adds a third, and there are the names of the fields.
 fn json_bytes(message_bytes: usize) -> usize {
     message_bytes + message_bytes / 2 + 128
-}
-
-/// An error as a JSON object.
-fn error_json(error: &ServerError) -> String {
-    json!({"code": error.code() as i32, "message": error.to_string()}).to_string()
-}
-
-/// The response for a unary call that failed.
-pub(crate) fn unary_error(error: &ServerError) -> Response<Body> {
-    let mut response = json_response(status(error.code()), error_json(error).into());
-    if error.code() == Code::Unauthenticated
-        && let Ok(text) = HeaderValue::from_str(&error.to_string())
-    {
-        let headers = response.headers_mut();
-        headers.insert(header::WWW_AUTHENTICATE, text);
-    }
-    response
-}
-
-/// The response for a streaming call that failed before its first message.
-pub(crate) fn stream_error(error: &ServerError) -> Response<Body> {
-    json_response(status(error.code()), failure_line(error).into())
-}
-
-fn failure_line(error: &ServerError) -> Vec<u8> {
-    format!("{{\"error\":{}}}\n", error_json(error)).into()
 }
 
 /// The response for a successful unary call. `framed` is the message with its gRPC prefix.
@@ -84,7 +36,7 @@ pub(crate) async fn unary(
     offload: &Offload,
     message: &'static Message,
     mut framed: Bytes,
-) -> Response<Body> {
+) -> Result<Response<Body>, ServerError> {
     framed.advance(PREFIX_BYTES);
     let size = framed.len();
     let convert = move || {
@@ -96,11 +48,12 @@ pub(crate) async fn unary(
     } else {
         offload.compute(convert).await
     };
-    match converted {
-        Ok(Ok(text)) => succeeded(json_response(StatusCode::OK, text.into())),
-        Ok(Err(malformed)) => unary_error(&internal(malformed)),
-        Err(error) => unary_error(&error.into()),
-    }
+    let text = converted?.map_err(internal)?;
+    Ok(succeeded(build_response(
+        StatusCode::OK,
+        JSON,
+        Bytes::from(text),
+    )))
 }
 
 /// The response for a unary call whose message comes in pieces. An error breaks it off, because its status is sent.
@@ -117,15 +70,17 @@ pub(crate) fn in_pieces(message: &'static Message, pieces: Pieces) -> Response<B
 pub(crate) async fn stream(
     message: &'static Message,
     mut reply: Box<ReplyStream>,
+    errors: Errors,
 ) -> Response<Body> {
     let frames = match poll_fn(|context| reply.poll_next(context)).await {
         Next::Messages(frames) => frames,
         Next::End(Ok(())) => return Response::new(Body::new(Lines::default())),
-        Next::End(Err(error)) => return stream_error(&error),
+        Next::End(Err(error)) => return errors.of_stream(&error),
     };
     let lines = Lines {
         reply: Some((message, reply)),
         frames,
+        errors,
     };
     let mut response = Response::new(Body::new(lines));
     response.headers_mut().insert(header::CONTENT_TYPE, JSON);
@@ -134,10 +89,6 @@ pub(crate) async fn stream(
 
 fn internal(malformed: to_json::Malformed) -> ServerError {
     ServerError::Grpc(Code::Internal, malformed.to_string())
-}
-
-fn json_response(status: StatusCode, text: Bytes) -> Response<Body> {
-    build_response(status, JSON, text)
 }
 
 /// Adds the header that marks the response of a service.
@@ -155,6 +106,7 @@ struct Lines {
     reply: Option<(&'static Message, Box<ReplyStream>)>,
     /// Messages that are not written yet, each with its gRPC prefix.
     frames: Bytes,
+    errors: Errors,
 }
 
 impl http_body::Body for Lines {
@@ -174,14 +126,14 @@ impl http_body::Body for Lines {
                 Next::Messages(frames) => lines.frames = frames,
                 Next::End(outcome) => {
                     lines.reply = None;
-                    let line = outcome.err().map(|error| failure_line(&error));
+                    let line = outcome.err().map(|error| lines.errors.line(&error));
                     return Poll::Ready(line.map(|line| Ok(Frame::data(line.into()))));
                 }
             }
         }
         let line = result_line(message, &mut lines.frames).unwrap_or_else(|malformed| {
             lines.reply = None;
-            failure_line(&internal(malformed))
+            lines.errors.line(&internal(malformed))
         });
         Poll::Ready(Some(Ok(Frame::data(line.into()))))
     }
@@ -247,7 +199,12 @@ mod tests {
     #[tokio::test]
     async fn each_response_is_a_frame_and_a_late_error_is_the_last_one() {
         let message = method("lease/keepalive").unwrap().response;
-        let response = stream(message, reply(&[1, 2], Err(ServerError::NoLeader))).await;
+        let response = stream(
+            message,
+            reply(&[1, 2], Err(ServerError::NoLeader)),
+            Errors::default(),
+        )
+        .await;
         assert_eq!(response.status(), 200);
         let expected = [
             "{\"result\":{\"ID\":\"1\"}}\n",
@@ -256,10 +213,15 @@ mod tests {
         ];
         assert_eq!(frames(response).await, expected);
 
-        let response = stream(message, reply(&[], Err(ServerError::NoLeader))).await;
+        let response = stream(
+            message,
+            reply(&[], Err(ServerError::NoLeader)),
+            Errors::default(),
+        )
+        .await;
         assert_eq!(response.status(), 503);
         assert_eq!(frames(response).await, [expected[2]]);
-        let response = stream(message, reply(&[], Ok(()))).await;
+        let response = stream(message, reply(&[], Ok(())), Errors::default()).await;
         assert_eq!(
             (response.status(), frames(response).await),
             (StatusCode::OK, vec![])
