@@ -19,7 +19,7 @@ use node_member::{
     upkeep::tasks::Ended,
 };
 use node_telemetry::metrics::Metrics;
-use raft_node::Damage;
+use raft_node::{Damage, Trouble};
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
@@ -204,6 +204,12 @@ impl<N: Fn() -> PeerNetwork> Starts<N> {
                 None => pending().await,
             }
         };
+        let spared = async {
+            match &self.healer {
+                Some(healer) => healer.until_spared(&running.member).await,
+                None => pending().await,
+            }
+        };
         let (reason, damage) = tokio::select! {
             ended = running.ended() => match ended {
                 // A healing on another volume of this machine may have removed it.
@@ -213,6 +219,7 @@ impl<N: Fn() -> PeerNetwork> Starts<N> {
                 Ended::Removed => return Ok(Outcome::Ends(End::Removed)),
                 Ended::Fatal(reason) => (reason, findings::at_end(&running.member)),
             },
+            () = spared => (Trouble::Damaged.to_string(), Some(Damage::Corrupt)),
             Err(error) = healing => (error.to_string(), None),
         };
         let members = running.member.reader.members();

@@ -244,7 +244,7 @@ impl Driver {
 
     /// Advances raft's clock by one tick. `reported` is a trouble that another thread or the owner has found.
     pub(crate) fn tick(&mut self, now: Duration, reported: Option<Trouble>) {
-        if self.is_leader() || self.may_campaign() {
+        if self.is_leader() || (self.may_campaign() && !self.stands_back()) {
             // A member that replays an old configuration, or has lost its log, must not depose a working leader.
             if self.leader().is_none_or(|leader| (self.is_removed)(leader)) {
                 self.election.advance_alone(&mut self.raw.raft);
@@ -252,7 +252,7 @@ impl Driver {
             self.raw.tick();
             self.election.settle(&mut self.raw.raft);
         } else if self.raw.raft.state == StateRole::Follower {
-            // This member cannot campaign before everything is durable. But the lease of a lost leader must expire,
+            // This member does not campaign now. But the lease of a lost leader must expire,
             // or this member would refuse its vote to others.
             self.raw.raft.election_elapsed += 1;
         }
@@ -367,6 +367,12 @@ impl Driver {
     fn leader(&self) -> Option<MemberId> {
         let leader = self.raw.raft.leader_id;
         (leader != raft::INVALID_ID).then_some(MemberId(leader))
+    }
+
+    /// Committed entries that the disk of this member does not have yet.
+    pub(crate) fn unpersisted(&self) -> u64 {
+        let log = &self.raw.raft.raft_log;
+        log.committed.saturating_sub(log.persisted)
     }
 
     /// Whether the state machine or its snapshots are too far behind for new entries.

@@ -50,6 +50,9 @@ pub enum Trouble {
     Ended,
     /// The state of this member has another hash than those of most others. Only `raft-node-replica` reports it, too.
     Diverged,
+    /// The state machine has found damage in its data. The member keeps its vote, is never behind for this, and leads
+    /// only if no other member can. Its owner [reports](crate::Node::report_trouble) it.
+    Damaged,
 }
 
 impl Trouble {
@@ -59,6 +62,7 @@ impl Trouble {
         Trouble::DiskStalled,
         Trouble::Stuck,
         Trouble::NoCommits,
+        Trouble::Damaged,
     ];
 
     /// The value of the metric's `cause` label.
@@ -70,12 +74,14 @@ impl Trouble {
             Trouble::NoCommits => "no_commits",
             Trouble::Ended => "ended",
             Trouble::Diverged => "diverged",
+            Trouble::Damaged => "damaged",
         }
     }
 
     /// A number for an atomic variable; 0 stands for no trouble.
     pub(crate) fn encode(trouble: Option<Trouble>) -> u8 {
-        trouble.map_or(0, |trouble| trouble as u8 + 1)
+        let place = Trouble::ALL.iter().position(|any| Some(*any) == trouble);
+        place.map_or(0, |place| place as u8 + 1)
     }
 
     pub(crate) fn decode(number: u8) -> Option<Trouble> {
@@ -94,6 +100,7 @@ impl fmt::Display for Trouble {
             Trouble::NoCommits => "nothing is committed, because no majority stores new entries",
             Trouble::Ended => "this member has ended",
             Trouble::Diverged => "the state of this member differs from that of others",
+            Trouble::Damaged => "the database of this member is damaged",
         })
     }
 }

@@ -287,6 +287,20 @@ impl<R: Send + 'static> Node<R> {
         self.inner.shared.health.subscribe()
     }
 
+    /// From now on, proposals and reads wait while this member is [behind](Health::Behind), unless its disk is full. The
+    /// caller must limit their time.
+    #[doc(hidden)]
+    pub fn let_callers_wait(&self) {
+        let numbers = &self.inner.shared.numbers;
+        numbers.callers_wait.store(true, Ordering::Relaxed);
+    }
+
+    /// The last entry that is committed and on this member's disk.
+    #[doc(hidden)]
+    pub fn applicable(&self) -> u64 {
+        self.inner.shared.applicable()
+    }
+
     /// Whether the disk of this member is full. [`propose`](Node::propose) then fails at once. Everything continues when
     /// there is space again.
     pub fn disk_is_full(&self) -> bool {
@@ -299,7 +313,7 @@ impl<R: Send + 'static> Node<R> {
         numbers.holds_proposals.load(Ordering::Relaxed)
     }
 
-    /// Reports a trouble of the state machine's disk, or its end. The node watches the log and its snapshot files by
+    /// Reports a trouble of the state machine's disk or data, or its end. The node watches the log and its snapshot files by
     /// itself.
     pub fn report_trouble(&self, trouble: Option<Trouble>) {
         let reported = &self.inner.shared.numbers.machine_trouble;

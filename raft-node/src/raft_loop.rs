@@ -201,6 +201,8 @@ impl<R> RaftLoop<R> {
             .store(self.driver.is_backlogged(), Ordering::Relaxed);
         to.holds_proposals
             .store(self.driver.must_wait(), Ordering::Relaxed);
+        to.unpersisted
+            .store(self.driver.unpersisted(), Ordering::Relaxed);
         to.committed.store(from.committed, Ordering::Relaxed);
         let committed = &shared.metrics.proposals_committed;
         committed.set(from.committed as f64);

@@ -67,6 +67,8 @@ pub(crate) struct AtomicStatus {
     pub leader: AtomicU64,
     pub role: AtomicU8,
     pub committed: AtomicU64,
+    /// Committed entries that wait for the disk.
+    pub unpersisted: AtomicU64,
     pub applied: AtomicU64,
     pub last_index: AtomicU64,
     pub last_term: AtomicU64,
@@ -81,7 +83,9 @@ pub(crate) struct AtomicStatus {
     pub snapshot_is_full: AtomicBool,
     /// The state machine's trouble, encoded; see [`Node::report_trouble`](crate::Node::report_trouble).
     pub machine_trouble: AtomicU8,
-    /// The trouble that keeps this member behind, encoded. Each request reads it, so it takes no lock.
+    /// See [`Node::let_callers_wait`](crate::Node::let_callers_wait).
+    pub callers_wait: AtomicBool,
+    /// The trouble for which callers are refused, encoded. Each request reads it, so it takes no lock.
     behind: AtomicU8,
 }
 
@@ -145,12 +149,14 @@ impl<R> Shared<R> {
     }
 
     pub(crate) fn set_health(&self, health: Health) {
-        let behind = Trouble::encode(health.behind());
+        let callers_wait = self.numbers.callers_wait.load(Ordering::Relaxed);
+        let refuses = |trouble: &Trouble| !callers_wait || *trouble == Trouble::DiskFull;
+        let behind = Trouble::encode(health.behind().filter(refuses));
         self.numbers.behind.store(behind, Ordering::Relaxed);
         self.health.send_replace(health);
     }
 
-    /// The trouble that keeps this member behind, if one does.
+    /// The trouble that keeps this member behind, if callers are refused for it.
     pub(crate) fn behind(&self) -> Option<Trouble> {
         Trouble::decode(self.numbers.behind.load(Ordering::Relaxed))
     }
@@ -166,13 +172,18 @@ impl<R> Shared<R> {
         if let Some(trouble) = lacks_space.then_some(Trouble::DiskFull).or(self.behind()) {
             return Err(trouble.into());
         }
-        let committed = numbers.committed.load(Ordering::Relaxed);
         let applied = numbers.applied.load(Ordering::Relaxed);
-        let behind = committed.saturating_sub(applied) > self.commit_gap_max;
+        let behind = self.applicable().saturating_sub(applied) > self.commit_gap_max;
         if behind || numbers.backlogged.load(Ordering::Relaxed) {
             return Err(ProposeError::TooManyRequests);
         }
         Ok(())
+    }
+
+    /// The last entry that is committed and on this member's disk.
+    pub(crate) fn applicable(&self) -> u64 {
+        let committed = self.numbers.committed.load(Ordering::Relaxed);
+        committed.saturating_sub(self.numbers.unpersisted.load(Ordering::Relaxed))
     }
 
     /// Entries in the log that are not applied yet.
@@ -379,5 +390,22 @@ mod tests {
                 "{committed}"
             );
         }
+    }
+
+    #[test]
+    fn callers_that_wait_are_refused_only_on_a_full_disk() {
+        let shared = shared();
+        let admits = |trouble| {
+            shared.set_health(Health::Behind(trouble));
+            shared.admits_proposals(Space::Needed).is_ok()
+        };
+        let troubles = [Trouble::DiskStalled, Trouble::Stuck, Trouble::DiskFull];
+        assert_eq!(troubles.map(admits), [false; 3]);
+        let numbers = &shared.numbers;
+        numbers.callers_wait.store(true, Ordering::Relaxed);
+        // Entries that wait for the disk are no sign of a slow state machine.
+        numbers.committed.store(9000, Ordering::Relaxed);
+        numbers.unpersisted.store(9000, Ordering::Relaxed);
+        assert_eq!(troubles.map(admits), [true, true, false]);
     }
 }

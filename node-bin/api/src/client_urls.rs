@@ -19,10 +19,11 @@ use node_member::{
     upkeep::{founder, tasks},
 };
 use node_telemetry::{metrics::Metrics, profiles};
+use raft_node::Trouble;
 use tokio::{
     net::TcpListener,
     sync::{mpsc, watch},
-    time::sleep,
+    time::{Instant, sleep, sleep_until},
 };
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use transport_http::{ConnectionLimit, HandshakeFailures, net::Accepted, tls::Tls};
@@ -154,14 +155,27 @@ impl ClientUrls {
     /// Passes each change of the member's state on to the services, until it is dropped.
     pub async fn show_health(self: Arc<Self>) {
         let (mut ready, mut health) = (self.ready.subscribe(), self.member.node.health());
+        // When the member counts as behind, it has lagged for an election timeout already.
+        let config = &self.member.config;
+        let patience = config
+            .request_timeout()
+            .saturating_sub(config.election_timeout());
+        let mut stalled_since = None;
         loop {
-            let is_ready = *ready.borrow_and_update();
-            self.services
-                .set_health(is_ready, *health.borrow_and_update());
+            let now = *health.borrow_and_update();
+            self.services.set_health(*ready.borrow_and_update(), now);
+            let is_stalled = now.behind() == Some(Trouble::DiskStalled);
+            stalled_since = is_stalled.then(|| stalled_since.unwrap_or_else(Instant::now));
+            // Streams outlast a stall that calls outlast. A member that is stuck has waited so long already.
+            let until = stalled_since.map(|since| since + patience);
+            let until = until.filter(|until| Instant::now() < *until);
+            let behind = now.behind().filter(|_| until.is_none());
+            self.services.send_streams_away(behind);
             // Neither fails: `self` keeps both senders.
             tokio::select! {
                 _ = ready.changed() => {}
                 _ = health.changed() => {}
+                () = sleep_until(until.unwrap_or_else(Instant::now)), if until.is_some() => {}
             }
         }
     }

@@ -83,7 +83,8 @@ impl RaftThread {
     ) -> Result<Node<ProposalResult>, raft_node::StartError> {
         let _here = self.runtime.handle().enter();
         let transport = Arc::new(LeaseTrackingTransport { transport, leases });
-        Node::start(config, log, machine, transport)
+        // Many clients know only one member. A disk that stalls for seconds must only delay them, as in Go.
+        Node::start(config, log, machine, transport).inspect(Node::let_callers_wait)
     }
 
     /// Serves the other members until `stop`, and then ends the thread. Stop the node and the transport first. `tasks`

@@ -107,7 +107,7 @@ impl RunningMember {
         } else {
             limits::may_propose
         };
-        check(bytes, bytes_max, status.committed, status.applied)
+        check(bytes, bytes_max, self.node.applicable(), status.applied)
     }
 
     /// Waits for the result of a proposal, at most for the request timeout.
@@ -150,7 +150,10 @@ impl RunningMember {
 
     /// The error for a request that started at `begun` and timed out.
     pub(super) fn timed_out(&self, begun: Instant) -> MemberError {
-        if let Some(trouble) = self.trouble() {
+        if let Some(trouble) = self
+            .trouble()
+            .filter(|trouble| *trouble != Trouble::Damaged)
+        {
             return trouble.into();
         }
         let since = begun.elapsed();

@@ -5,7 +5,8 @@ mod proof;
 use std::{fs, path::Path, process::Command};
 
 use kvstore::pb::etcdserverpb::{
-    AlarmRequest, HashKvRequest, Member, MemberListRequest, MemberRemoveRequest,
+    AlarmRequest, HashKvRequest, Member, MemberListRequest, MemberRemoveRequest, MoveLeaderRequest,
+    SnapshotRequest, StatusRequest,
 };
 
 use crate::{
@@ -301,4 +302,50 @@ fn a_wiped_member_whose_flags_name_only_itself_heals_with_the_password_of_root()
     let mut member = start(&[format!("--self-heal-user-file={}", file.display())]);
     member.until(JOINING);
     member.until(HEALED);
+}
+
+#[test]
+fn a_leader_whose_read_meets_damage_votes_until_the_others_are_a_majority() {
+    use std::os::unix::fs::FileExt;
+    let cluster = Cluster::new(3, &FLAGS);
+    let mut members = cluster.start();
+    members.pop().unwrap().terminate();
+    members.push(spawn(&cluster, 2));
+    members[2].until(SERVING);
+    let (old, mark) = (id_of_last(&members[0]), "MARK".repeat(5000));
+    eventually("put", || members[2].put("old", &mark).is_ok());
+    // Later rows keep commits away from its leaf.
+    for key in 0..20 {
+        eventually("put", || {
+            members[2]
+                .put(&format!("key{key}"), &"v".repeat(9000))
+                .is_ok()
+        });
+    }
+    members[2].stream(vec![SnapshotRequest {}]).unwrap();
+    eventually("leading", || {
+        let moved = |member: &MemberProcess| member.call(MoveLeaderRequest { target_id: old });
+        members[2].leads() || members.iter().any(|member| moved(member).is_ok())
+    });
+    members.remove(0).terminate();
+    let path = cluster.path(2).join(DB);
+    let (content, file) = (
+        fs::read(&path).unwrap(),
+        fs::File::options().write(true).open(&path).unwrap(),
+    );
+    for at in (0..content.len()).filter(|at| content[*at..].starts_with(b"MARKMARK")) {
+        file.write_all_at(b"x", at as u64).unwrap();
+    }
+
+    let [sound, damaged] = &mut members[..] else {
+        panic!("two members run");
+    };
+    assert!(damaged.stream(vec![SnapshotRequest {}]).is_err());
+    eventually("unwell", || damaged.probes() == [false; 3]);
+    let errors = damaged.call(StatusRequest {}).unwrap().errors;
+    assert!(errors.contains(&"etcdserver: the database of this member is damaged".into()));
+    eventually("handed over", || sound.leads());
+    eventually("put with its vote", || sound.put("after", "damage").is_ok());
+    let _third = cluster.restart(0);
+    assert_heals(damaged, sound, old);
 }

@@ -2,20 +2,23 @@
 //!
 //! The followers commit without it, but it applies nothing: its clients wait, and leases do not end. It is behind only if
 //! the others are faster, so a cluster in which all disks hang keeps its leader. A leader whose log must not grow any more
-//! hands over too, because nothing is committed while it leads.
+//! hands over too, because nothing is committed while it leads. So does a damaged one, which cannot send a snapshot.
 //!
 //! Invariants: the successor has stored all that is committed. A member that would hand over does not take over.
 
 use std::time::Duration;
 
+use raft::StateRole;
 use transport_core::MemberId;
 
 use super::Driver;
-use crate::Trouble;
+use crate::{Health, Trouble};
 
 /// Pause after the first transfer, in election timeouts. Each further transfer soon after doubles it.
 const PAUSE_TIMEOUTS: u32 = 2;
 const PAUSE_MAX: Duration = Duration::from_secs(60);
+/// Election timeouts without a leader after which a damaged member campaigns. The others begin within two.
+const DAMAGED_TIMEOUTS: usize = 3;
 
 /// Spaces transfers that do not help. Each one stops all proposals for a moment.
 #[derive(Default)]
@@ -40,11 +43,20 @@ impl HandOvers {
 }
 
 impl Driver {
-    /// Why this member is no good leader: it is behind, or takes no entries.
+    /// Why this member is no good leader: it is behind or damaged, or takes no entries.
     pub(super) fn holds_up(&self) -> Option<Trouble> {
         let health = self.monitor.health();
-        let refuses = health.trouble().filter(|_| self.snapshot_is_overdue());
-        health.behind().or(refuses)
+        let is_unfit =
+            |trouble: &Trouble| *trouble == Trouble::Damaged || self.snapshot_is_overdue();
+        health.behind().or(health.trouble().filter(is_unfit))
+    }
+
+    /// Whether this member leaves the next election to the others for now.
+    pub(super) fn stands_back(&self) -> bool {
+        let raft = &self.raw.raft;
+        self.monitor.health() == Health::Unwell(Trouble::Damaged)
+            && raft.state == StateRole::Follower
+            && raft.election_elapsed < DAMAGED_TIMEOUTS * self.config.election_ticks
     }
 
     /// Transfers leadership if this member leads, and holds up the cluster.

@@ -9,7 +9,7 @@ use raft::StateRole;
 use slog::{Drain, KV, Level, Logger, Never, OwnedKVList, Record, Serializer};
 use transport_core::MemberId;
 
-use crate::{Health, Leadership};
+use crate::{Health, Leadership, Trouble};
 
 /// Logs a change of this member's health.
 pub(crate) fn health(id: MemberId, health: Health) {
@@ -18,8 +18,11 @@ pub(crate) fn health(id: MemberId, health: Health) {
         Health::Unwell(reason) => {
             tracing::warn!(local_member_id = %id, %reason, "this member is unwell; it still answers reads");
         }
-        Health::Behind(reason) => {
+        Health::Behind(reason @ Trouble::DiskFull) => {
             tracing::error!(local_member_id = %id, %reason, "this member cannot follow the cluster; it sends clients away");
+        }
+        Health::Behind(reason) => {
+            tracing::error!(local_member_id = %id, %reason, "this member cannot follow the cluster; clients should use another");
         }
     }
 }

@@ -88,7 +88,9 @@ impl Monitor {
         let is_outrun = lag >= self.stall_ticks && self.quick_commits_missing == 0;
         let is_stalled =
             sync_ticks >= self.stall_ticks && (is_outrun || sync_ticks >= self.stuck_ticks);
-        let trouble = (facts.reported)
+        // Damage keeps no entry from being applied.
+        let is_damaged = facts.reported == Some(Trouble::Damaged);
+        let trouble = (facts.reported.filter(|_| !is_damaged))
             .or(is_stalled.then_some(Trouble::DiskStalled))
             .or(is_stuck.then_some(Trouble::Stuck));
         let health = match (trouble, self.health) {
@@ -98,6 +100,7 @@ impl Monitor {
             }
             (_, Health::Behind(before)) if facts.applied < self.missed => Health::Behind(before),
             (Some(trouble), _) => Health::Unwell(trouble),
+            (None, _) if is_damaged => Health::Unwell(Trouble::Damaged),
             (None, _) if is_blocked => Health::Unwell(Trouble::NoCommits),
             (None, _) => Health::Well,
         };
@@ -277,5 +280,16 @@ mod tests {
         let stuck = Health::Behind(Trouble::Stuck);
         assert_eq!(changes(|_| idle(true)), [(69, stuck)]);
         assert_eq!(changes(|_| idle(false)), []);
+    }
+
+    #[test]
+    fn damage_never_makes_a_member_behind() {
+        let slow = |tick| HealthInputs {
+            reported: Some(Trouble::Damaged),
+            committed: tick * 10,
+            applied: tick,
+            ..WELL
+        };
+        assert_eq!(changes(slow), [(0, Health::Unwell(Trouble::Damaged))]);
     }
 }

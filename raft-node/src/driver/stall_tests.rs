@@ -317,3 +317,32 @@ fn a_follower_that_gets_only_heartbeats_finds_out_that_it_is_stuck() {
     assert_eq!(harness.driver.monitor.health(), stuck);
     assert_eq!(harness.reads, [], "no reader has asked");
 }
+
+#[test]
+fn a_damaged_leader_hands_over() {
+    let mut harness = Harness::new(3).lead();
+    let (term, last) = (
+        harness.driver.status().term,
+        harness.driver.status().last_index,
+    );
+    harness.acknowledge(2, last);
+    harness.receive(from(2, MessageType::HeartbeatResponse, term));
+    harness.trouble = Some(Trouble::Damaged);
+    harness.tick();
+    assert_eq!(harness.sent(MessageType::TimeoutNow).len(), 1);
+}
+
+#[test]
+fn a_damaged_follower_campaigns_only_if_nobody_else_does() {
+    let mut harness = Harness::new(3);
+    harness.trouble = Some(Trouble::Damaged);
+    harness.receive(from(2, MessageType::Heartbeat, 2));
+    harness.persist();
+    harness.tick();
+    harness.receive(from(2, MessageType::TimeoutNow, 2));
+    let campaigns = |_: &usize| {
+        harness.tick();
+        harness.driver.status().role != Role::Follower
+    };
+    assert_eq!((2..100).find(campaigns), Some(31));
+}

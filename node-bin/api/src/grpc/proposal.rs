@@ -66,9 +66,9 @@ impl<'a, B: ServerBackend> Call<'a, B> {
     /// The error for a turn that never came. If raft stands still, the client learns that, and may try another member.
     fn cause_of(&self, error: MemberError) -> MemberError {
         match self.backend.trouble() {
-            Some(trouble) => trouble.into(),
-            None if self.backend.status().leader.is_none() => MemberError::Timeout,
-            None => error,
+            Some(trouble) if trouble != raft_node::Trouble::Damaged => trouble.into(),
+            _ if self.backend.status().leader.is_none() => MemberError::Timeout,
+            _ => error,
         }
     }
 }

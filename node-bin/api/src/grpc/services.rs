@@ -17,7 +17,7 @@ use node_telemetry::{
     traces::{Step, StepSpan, Tracer},
 };
 use parking_lot::Mutex;
-use raft_node::Health;
+use raft_node::{Health, Trouble};
 use tokio::{sync::watch, task::JoinSet};
 use tokio_util::sync::CancellationToken;
 
@@ -121,9 +121,13 @@ impl<B: ServerBackend> Services<B> {
         })
     }
 
-    /// Shows the member's state in the health service, and ends the streams of a member that is behind.
+    /// Ends the streams of a member that this trouble keeps behind. `None` takes new ones again.
+    pub(crate) fn send_streams_away(&self, behind: Option<Trouble>) {
+        self.interruptions.set_behind(behind);
+    }
+
+    /// Shows the member's state in the health service.
     pub(crate) fn set_health(&self, is_ready: bool, health: Health) {
-        self.interruptions.set_behind(health.behind());
         let is_serving = is_ready && health == Health::Well;
         let change = |shown: &mut bool| std::mem::replace(shown, is_serving) != is_serving;
         if self.is_serving.send_if_modified(change) && is_ready {

@@ -124,6 +124,10 @@ pub(super) fn unwell(cluster: &Cluster, notes: &mut Notes) {
             {
                 return Some(());
             }
+            Some("damaged") => (
+                "has a damaged database",
+                "Do not restart it: it still votes. Replace it once the others are a majority; `--self-heal` does that by itself.",
+            ),
             Some("no_commits") => (
                 "has a leader that commits nothing",
                 "No majority stores entries. Start the members that are down, and look for a disk that hangs or is full.",
@@ -134,7 +138,8 @@ pub(super) fn unwell(cluster: &Cluster, notes: &mut Notes) {
             ),
         };
         let effect = match now.is_behind {
-            true => "It is behind the others, and sends clients away.",
+            true => "It is behind the others, so its clients wait or are sent away.",
+            false if now.trouble.as_deref() == Some("damaged") => "Reads and copies that meet the damage fail.",
             false => "It still has all data, and answers reads.",
         };
         notes

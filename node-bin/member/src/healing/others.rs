@@ -32,6 +32,7 @@ use node_config::{
     healing::HealingConfig,
     url,
 };
+use raft_node::Trouble;
 use transport_core::{ClusterId, MemberId};
 use transport_http::net::Connector;
 
@@ -45,6 +46,7 @@ use crate::{
         boot::blocking,
         join::{self, RemoteCluster},
     },
+    error::MemberError,
     peers::{
         endpoints::{CLUSTER_ID, OURS},
         peer_client::{HttpGet, PeerClient},
@@ -245,6 +247,11 @@ impl Others {
                     url: url.clone(),
                     leader: MemberId(status.leader),
                     is_learner: status.is_learner,
+                    is_unwell: (status.errors.iter()).any(|text| {
+                        let is_it =
+                            |trouble: &Trouble| MemberError::from(*trouble).to_string() == *text;
+                        Trouble::ALL.iter().any(is_it)
+                    }),
                     database_bytes: status.db_size.try_into().unwrap_or(0),
                 });
             }

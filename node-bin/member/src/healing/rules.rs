@@ -26,6 +26,8 @@ pub(super) struct MemberStatus {
     pub leader: MemberId,
     pub is_learner: bool,
     pub database_bytes: u64,
+    /// Whether it reports a trouble of its own.
+    pub is_unwell: bool,
 }
 
 /// What the others say.
@@ -81,7 +83,6 @@ pub(super) fn decide(
     } else if view.answers.iter().any(|answer| answer.id == id) {
         return Err(HealError::Alive(id));
     }
-    let learners = (view.members.iter()).filter(|other| other.is_learner && other.id != id);
     Ok(match missing_majority(id, view) {
         Some(missing) => Decision::Wait(missing),
         None if is_other && has_started(member) => return Err(HealError::OtherMember(id)),
@@ -91,11 +92,24 @@ pub(super) fn decide(
             "waiting until the others reach this process at {}",
             member.peer_urls.join(",")
         )),
-        None if learners.count() >= max_learners => {
+        None if other_learners(id, view) >= max_learners => {
             Decision::Wait("waiting until a place for a learner is free".into())
         }
         None => Decision::Replace(id),
     })
+}
+
+fn other_learners(id: MemberId, view: &ClusterView) -> usize {
+    let members = view.members.iter();
+    members
+        .filter(|other| other.is_learner && other.id != id)
+        .count()
+}
+
+/// Whether a damaged member that still runs can stop, and heal at once. Others that are unwell may stop, too.
+pub(super) fn is_spared(id: MemberId, mut view: ClusterView, max_learners: usize) -> bool {
+    view.answers.retain(|answer| !answer.is_unwell);
+    missing_majority(id, &view).is_none() && other_learners(id, &view) < max_learners
 }
 
 /// Why a member waits that no cluster of its own side lists. `stranger` is another cluster that lists it.

@@ -1,9 +1,11 @@
-//! Learner promotion (Raft thesis, §4.2.1) at the end of a healing, once it keeps up and no member has another hash.
+//! The steps of a healing at which the member runs: the wait of a damaged one for a majority of others, and learner
+//! promotion (Raft thesis, §4.2.1), once it keeps up and no member has another hash.
 
 use std::{future::pending, time::Duration};
 
 use kvstore::{Reader, pb::etcdserverpb::MemberPromoteRequest};
 use node_go::duration;
+use raft_node::Trouble;
 use tokio::time::{Instant, sleep};
 use transport_core::MemberId;
 
@@ -11,6 +13,7 @@ use super::{
     Finding, HealError, Healer, RETRY,
     others::Others,
     plan::{self, Files, Plan},
+    rules,
 };
 use crate::{
     backend::ServerBackend, peers::peer_client::PeerClient, server::RunningMember,
@@ -49,6 +52,31 @@ impl Healer {
             None => {}
         }
         pending().await
+    }
+
+    /// Resolves when a read has met damage, and the others are a majority without this member. Until then it votes.
+    #[doc(hidden)]
+    pub async fn until_spared(&self, member: &RunningMember) {
+        let mut health = member.node.health();
+        let _ = health
+            .wait_for(|now| now.trouble() == Some(Trouble::Damaged))
+            .await;
+        let (others, id) = (Others::new(self, self.network.clone()), member.id());
+        let text =
+            "the database is damaged; waiting until the others are a majority without this member";
+        tracing::warn!("healing: {text}");
+        loop {
+            // A snapshot from the leader replaces the damaged file.
+            if member.reader.has_found_corruption() {
+                let mut members = member.reader.members();
+                members.retain(|other| other.id != id);
+                let view = others.look(member.ids.cluster_id, members).await;
+                if rules::is_spared(id, view, self.config.max_learners) {
+                    return;
+                }
+            }
+            sleep(RETRY).await;
+        }
     }
 
     async fn promote(&self, member: &RunningMember, plan: &Plan) -> Result<(), HealError> {

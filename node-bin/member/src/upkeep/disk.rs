@@ -81,6 +81,8 @@ pub(super) async fn watch(member: Arc<RunningMember>) {
         let is_stalled = member.reader.commit_duration() > COMMIT_MAX;
         let trouble = is_full.then_some(Trouble::DiskFull);
         let trouble = trouble.or(is_stalled.then_some(Trouble::DiskStalled));
+        let is_damaged = member.reader.has_found_corruption();
+        let trouble = trouble.or(is_damaged.then_some(Trouble::Damaged));
         member.node.report_trouble(trouble);
         if (is_full || room == FreeSpace::Tight)
             && reclaimed.is_none_or(|at| at.elapsed() >= IDLE_INTERVAL)

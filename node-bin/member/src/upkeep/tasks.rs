@@ -122,7 +122,7 @@ pub async fn publish(member: &RunningMember, stop: &CancellationToken) -> Result
     let client_urls = url::strings(&member.config.advertise_client_urls);
     let attempts = async {
         loop {
-            // Attempts would fail at once. The node has logged why.
+            // Attempts would fail. The node has logged why.
             let mut health = member.node.health();
             let _ = health.wait_for(|health| health.behind().is_none()).await;
             let has_timed_out = Instant::now() > wait_until;

@@ -27,6 +27,8 @@ use self::{
 };
 use crate::client::Connection;
 
+/// Time in which a member turns damage that it has found into a trouble.
+const REPORT_DELAY: Duration = Duration::from_secs(1);
 /// Time for a member to answer, unless `--command-timeout` is given. It is etcdctl's time for connecting.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 /// Longest reason from a member, in characters. Beyond it, the text is cut.
@@ -98,13 +100,21 @@ impl Observer<'_> {
         let look = || join_all(self.targets.iter().map(|target| self.look(target)));
         let before = look().await;
         sleep(sample).await;
-        let now = look().await;
+        let mut now = look().await;
         let statuses = now.iter().flatten().flat_map(|look| &look.status);
-        let common = statuses.map(|(_, revision)| *revision).min();
+        let hashes = match statuses.map(|(_, revision)| *revision).min() {
+            Some(common) if hashes => self.hashes(common).await,
+            _ => Vec::new(),
+        };
+        if hashes.iter().any(Result::is_err) {
+            // A member whose hash has met damage reports that soon.
+            sleep(REPORT_DELAY).await;
+            now = look().await;
+        }
+        let mut hashes = hashes.into_iter();
         let looks = self.targets.iter().zip(before).zip(now);
-        let members = looks.map(|((target, before), now)| {
-            self.member(target, before.ok(), now, common.filter(|_| hashes))
-        });
+        let members = looks
+            .map(|((target, before), now)| self.member(target, before.ok(), now, hashes.next()));
         let (members, details): (Vec<_>, Vec<_>) = join_all(members).await.into_iter().unzip();
         let ids = members.iter().map(|member| member.id.clone());
         let context = Context {
@@ -142,23 +152,15 @@ impl Observer<'_> {
         target: &Target,
         before: Option<Observation<'_>>,
         now: Result<Observation<'_>, String>,
-        hash_revision: Option<i64>,
+        hash: Option<Result<Hash, String>>,
     ) -> (Member, Details) {
         let (listed, look) = (&target.listed, now.as_ref().ok());
         let route = look.and_then(|look| Some(look.status.as_ref().ok()?.0));
-        let hash = async {
-            let revision = hash_revision?;
-            Some(match &look?.status {
-                Ok((route, _)) => self.hash_at(route, revision).await,
-                Err(why) => Err(why.clone()),
-            })
-        };
         let tells = look.is_some_and(|look| look.scrape.extras.has_certificates());
-        let (list, (shown, is_all), is_open, hash) = tokio::join!(
+        let (list, (shown, is_all), is_open) = tokio::join!(
             async { route?.client.call(LIST).await.ok() },
             self.shown_certificates(target, route.map(|route| &route.url), tells),
             async { self.probe_anonymous_read(target, &route?.url).await },
-            hash
         );
         let ids = |members: Vec<pb::Member>| {
             let ids = members.iter().map(|member| format!("{:x}", member.id));

@@ -13,15 +13,17 @@ use super::{
     wellness::{SERVICE_MAX, can_tell, faults, find_steady, majority, steady},
 };
 use crate::{
-    history::{History, Probe, RECOVERY_MAX, Time, Watch, brief},
+    history::{Harm, History, Probe, RECOVERY_MAX, Time, Watch, brief},
     model::Model,
-    plan::{CLOCK_RATES, Volume},
+    plan::{CLOCK_RATES, Fault, Volume},
 };
 
 /// Probes that are further apart say nothing about the time between them.
 const PROBE_GAP_MAX: Duration = Duration::from_secs(1);
 /// Longest time from a snapshot that is due to its failure. It waits for a commit of the database, at most 5 s.
 const SNAPSHOT_MAX: Duration = Duration::from_secs(6);
+/// The request timeout of 7 s, by the slowest clock.
+const STALL_MAX: Duration = Duration::from_millis(700_000 / CLOCK_RATES[0] as u64);
 /// Failed tries that a report shows.
 const MISSES_SHOWN: usize = 12;
 
@@ -80,7 +82,7 @@ pub fn probes(history: &History) -> Checked {
     Ok(())
 }
 
-/// A watch gets an event within [`SERVICE_MAX`], or ends.
+/// A watch gets an event within [`SERVICE_MAX`], or ends. It outlasts a disk that hangs for [`STALL_MAX`].
 pub fn watches(history: &History, model: &Model) -> Checked {
     for Watch {
         member,
@@ -97,7 +99,9 @@ pub fn watches(history: &History, model: &Model) -> Checked {
             let (applied, arrival) = (model.time_of(revision(event)), arrivals.next());
             let waits = time.start.max(applied)..arrival.unwrap_or(time.end);
             let fits = |time: &Range<Duration>| can_tell(history, *member, time);
-            if let Some(silent) = find_steady(history, waits, SERVICE_MAX, fits) {
+            let hangs = |(_, harm): &(_, Harm)| matches!(harm.fault, Fault::HungDisk { .. });
+            let stall = STALL_MAX * u32::from(faults(history, *member, &waits).any(hangs));
+            if let Some(silent) = find_steady(history, waits, SERVICE_MAX + stall, fits) {
                 let evidence = format!(
                     "{}  n{member} is asked {}\n{}  the cluster applies {}\n{}  the watch has neither got it nor ended",
                     Time(time.start),

@@ -10,6 +10,7 @@
 pub mod fault;
 mod observe;
 mod probes;
+mod stalls;
 mod verdict;
 
 use std::{
@@ -39,10 +40,11 @@ const FAULT_TIME: Duration = Duration::from_secs(16);
 /// Rows that run at the same time. They mostly wait.
 const AT_ONCE: usize = 3;
 /// The rows of `--short`: one of each fault.
-const SHORT: [&str; 6] = [
+const SHORT: [&str; 7] = [
     "full follower quiet",
     "slow leader busy",
     "hang leader quiet",
+    "stall follower busy",
     "pause leader busy",
     "cut follower busy",
     "wipe follower quiet",
@@ -89,6 +91,11 @@ fn select(text: &str, is_short: bool) -> Result<Vec<Row>> {
             rows.extend(Fault::ALL.map(|fault| Row { fault, role, load }));
         }
     }
+    rows.push(Row {
+        fault: Fault::Stall,
+        role: Role::Follower,
+        load: Load::Busy,
+    });
     rows.retain(|row| {
         let name = row.to_string();
         name.contains(text) && (!is_short || SHORT.contains(&&*name))
@@ -174,7 +181,7 @@ fn run_row(row: Row, server: &Path, go: &Path, judges_timings: bool) -> Result<E
             seen.with_context(|| format!("the run with {name} broke off"))
         };
         let own = at(server, "ours")?;
-        if !judges_timings && own.wrong.is_empty() && !own.lost_lease {
+        if !judges_timings && own.wrong.is_empty() && own.errors.is_empty() && !own.lost_lease {
             return Ok(passed);
         }
         let theirs = at(go, "go")?;
@@ -202,6 +209,9 @@ fn run_row(row: Row, server: &Path, go: &Path, judges_timings: bool) -> Result<E
 /// Takes a new cluster of one server through the fault of a row.
 fn run(row: Row, program: &Path, logs: &Path) -> Result<ClientRecord> {
     let mut cluster = FaultyCluster::start(program, row.fault, row.role, logs)?;
+    if row.fault == Fault::Stall {
+        return stalls::run(cluster);
+    }
     let mut observers = Observers::start(&cluster.endpoints(), row.load)?;
     cluster.make_fault()?;
     observers.fault_is_made();
@@ -234,7 +244,7 @@ mod tests {
     #[test]
     fn a_text_selects_rows() {
         let count = |text, is_short| select(text, is_short).map(|rows| rows.len());
-        assert_eq!(count("", false).unwrap(), 24);
+        assert_eq!(count("", false).unwrap(), 25);
         assert_eq!(count("hang leader", false).unwrap(), 2);
         assert_eq!(count("", true).unwrap(), SHORT.len());
         assert!(count("flood", false).is_err());

@@ -60,10 +60,10 @@ pub fn prove(server: &Path, text: &str) -> Result<()> {
 /// The ids of the checks that name a fault.
 fn expected(fault: Fault, is_ours: bool) -> &'static [&'static str] {
     match fault {
-        Fault::Full | Fault::Hang if is_ours => &["unwell"],
+        Fault::Full | Fault::Hang | Fault::Stall if is_ours => &["unwell"],
         Fault::Slow => &["disk-log"],
         // A commit that hangs also blocks its status.
-        Fault::Hang => &["behind", "reach"],
+        Fault::Hang | Fault::Stall => &["behind", "reach"],
         // Go's server ends on a full disk.
         Fault::Full | Fault::Pause => &["reach"],
         Fault::Cut => &["cut-off"],
@@ -77,7 +77,7 @@ fn remedies(fault: Fault) -> &'static [&'static str] {
     match fault {
         Fault::Full => &["Free space", "its disk may be full"],
         Fault::Slow => &["other programs on its disk"],
-        Fault::Hang => &["errors of the disk"],
+        Fault::Hang | Fault::Stall => &["errors of the disk"],
         Fault::Pause => &["is not paused"],
         Fault::Cut => &["Check the network"],
         Fault::Wipe => &["member remove", "its data lost"],

@@ -132,3 +132,14 @@ fn the_members_tell_the_next_step_after_a_crash() {
         assert!(matches!(place(&plan, &view), Replacement::Unknown(_)));
     }
 }
+
+#[test]
+fn a_damaged_member_runs_on_until_well_others_are_a_majority() {
+    let spares = |view| is_spared(MemberId(1), view, 1);
+    assert!(spares(view(3, &[(2, 2), (3, 2)])));
+    assert!(!spares(view(3, &[(2, 2)])) && !spares(view(2, &[(2, 2)])));
+    assert!(!spares(view(3, &[(2, 1), (3, 1)])), "it still leads");
+    let mut both = view(3, &[(2, 2), (3, 2)]);
+    both.answers[1].is_unwell = true;
+    assert!(!spares(both));
+}

@@ -163,9 +163,10 @@ fn a_watch_advances_or_ends() {
             });
         }
     };
-    accepts(with(HUNG, watch(Some(28), 55)));
-    accepts(with(HUNG, watch(None, 28)));
-    rejects("silent", with(HUNG, watch(None, 29)));
+    accepts(with(HUNG, watch(Some(34), 55)));
+    rejects("silent", with(HUNG, watch(None, 39)));
+    accepts(with(Fault::FullDisk, watch(None, 28)));
+    rejects("silent", with(Fault::FullDisk, watch(None, 29)));
     rejects("silent", with(Fault::FullDisk, watch(Some(51), 55)));
     accepts(with(Fault::Pause, watch(Some(51), 55)));
 }

@@ -47,6 +47,8 @@ pub enum Fault {
     Slow,
     /// No sync returns.
     Hang,
+    /// No sync returns for a few seconds, several times. It has only one row; see [`super::stalls`].
+    Stall,
     /// The process stands still, as in a paused machine.
     Pause,
     /// The member and its peers do not reach each other. Clients reach all members.
@@ -78,6 +80,7 @@ pub struct FaultyCluster {
 }
 
 impl Fault {
+    /// Those that have a row for each role and load.
     pub const ALL: [Fault; 6] = [
         Fault::Full,
         Fault::Slow,
@@ -89,7 +92,7 @@ impl Fault {
 
     /// Says what is missing, if this system cannot make the fault.
     pub fn check(self) -> Result<()> {
-        if !matches!(self, Fault::Slow | Fault::Hang) {
+        if !matches!(self, Fault::Slow | Fault::Hang | Fault::Stall) {
             return Ok(());
         }
         let tried = workspace::output_of(&mut workspace::command("strace -e trace=none true"));
@@ -158,7 +161,7 @@ impl FaultyCluster {
                 put_ballast(&self.cluster.members[WELL].client_url)
             }
             Fault::Slow => self.delay_syncs(SLOW_SYNC),
-            Fault::Hang => self.delay_syncs(HANGING_SYNC),
+            Fault::Hang | Fault::Stall => self.delay_syncs(HANGING_SYNC),
             Fault::Pause => self.faulty().process()?.signal("STOP"),
             Fault::Cut => {
                 let well = self.cluster.members[WELL..].iter();
@@ -193,7 +196,7 @@ impl FaultyCluster {
     pub fn heal(&mut self) -> Result<()> {
         match self.fault {
             Fault::Full => fs::remove_file(self.filler()?).context("cannot free the disk"),
-            Fault::Slow | Fault::Hang => {
+            Fault::Slow | Fault::Hang | Fault::Stall => {
                 // The kernel lets a process go on when its tracer is killed.
                 self.tracer = None;
                 ensure!(

@@ -3,10 +3,10 @@
 //! Our cluster is worse than Go's in three cases:
 //!
 //! - It loses a write or answers wrongly, even if Go's does too.
-//! - It loses a lease that Go's keeps.
+//! - It loses a lease that Go's keeps, or its clients get an error that Go's do not get.
 //! - It takes longer than Go's by more than the noise of a run.
 
-use std::time::Duration;
+use std::{collections::BTreeSet, time::Duration};
 
 use super::probes::Probes;
 
@@ -44,6 +44,8 @@ pub struct ClientRecord {
     pub ended: bool,
     /// Time from the end of the fault until all members were healthy.
     pub recovery: Duration,
+    /// The errors of clients that know only one member, and repeat no call.
+    pub errors: BTreeSet<String>,
     /// What must never happen: lost writes, stale reads, missed events, no recovery.
     pub wrong: Vec<String>,
 }
@@ -127,6 +129,7 @@ impl Time {
 /// Everything but timings in which ours is worse.
 pub fn losses(ours: &ClientRecord, go: &ClientRecord) -> Vec<String> {
     let mut worse = ours.wrong.clone();
+    worse.extend(ours.errors.difference(&go.errors).cloned());
     if loses_lease_alone(ours, go) {
         worse.push("the renewed lease ended".into());
     }
@@ -160,6 +163,12 @@ pub fn table(title: &str, ours: &ClientRecord, go: &ClientRecord) -> String {
     };
     let yes = |holds: bool| if holds { "yes" } else { "no" }.to_string();
     add("acknowledged puts", &|seen| seen.puts.to_string(), false);
+    let is_worse = !ours.errors.is_subset(&go.errors);
+    add(
+        "kinds of errors for users",
+        &|seen| seen.errors.len().to_string(),
+        is_worse,
+    );
     add("faulty member ends", &|seen| yes(seen.ended), false);
     let is_worse = loses_lease_alone(ours, go);
     add("renewed lease ends", &|seen| yes(seen.lost_lease), is_worse);
@@ -219,6 +228,14 @@ mod tests {
         let lost = seen(|seen| seen.wrong.push("lost".into()));
         assert_eq!(worse(&lost, &lost), ["lost"]);
         assert!(worse(&ClientRecord::default(), &lost).is_empty());
+    }
+
+    #[test]
+    fn an_error_is_worse_unless_go_has_it_too() {
+        let failed = seen(|seen| drop(seen.errors.insert("a put: Unavailable".into())));
+        let well = ClientRecord::default();
+        assert_eq!(losses(&failed, &well), ["a put: Unavailable"]);
+        assert!(losses(&failed, &failed).is_empty() && losses(&well, &failed).is_empty());
     }
 
     #[test]
