@@ -151,6 +151,6 @@ mod tests {
         page::replace(&mut new_readme, "bench all", &headlines(&page).unwrap()).unwrap();
         assert_eq!((&new_page, new_readme), (&page, readme));
         assert!(page.contains(method("", "").split_once('\n').unwrap().1));
-        page::replace(&mut new_page, "method", &machine().unwrap()).unwrap();
+        page::replace(&mut new_page, "method", "two cores").unwrap();
     }
 }
