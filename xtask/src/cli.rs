@@ -136,7 +136,7 @@ pub enum Workflow {
     Interop {
         /// Run only this part.
         part: Option<InteropPart>,
-        /// Use only etcd 3.6.16.
+        /// Use only etcd 3.6.18.
         #[arg(long)]
         short: bool,
     },

@@ -309,7 +309,7 @@ pub(crate) const SECTIONS: &[(&str, &[Flag])] = &[
         flag("snapshot-catchup-entries", Uint, "", Used,
             "Number of entries to keep behind a snapshot for slow followers. Without the flag it is 5000.").otherwise("5000").logged(),
         flag("announced-server-version", Text, "", Used,
-            "Version to announce to members and clients instead of 3.6.16, or 3.7.3 in a cluster of 3.7."),
+            "Version to announce to members and clients instead of 3.6.18, or 3.7.5 in a cluster of 3.7."),
         gate("experimental-initial-corrupt-check", "false", "InitialCorruptCheck"),
         gate("experimental-compact-hash-check-enabled", "false", "CompactHashCheck"),
         gate("experimental-enable-lease-checkpoint", "false", "LeaseCheckpoint"),

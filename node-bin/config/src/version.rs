@@ -6,10 +6,10 @@ pub use transport_core::handshake::{Version, VersionError};
 
 /// The default of `--announced-server-version`. Where etcd's versions differ, this server follows the rules of this
 /// one.
-pub const ANNOUNCED: Version = Version::new(3, 6, 16);
+pub const ANNOUNCED: Version = Version::new(3, 6, 18);
 
 /// The version that a member announces instead if its cluster has that version already.
-pub(crate) const NEWEST: Version = Version::new(3, 7, 3);
+pub(crate) const NEWEST: Version = Version::new(3, 7, 5);
 
 /// The version for which the tools stand: that of the member, if its variable is set.
 pub fn announced() -> Version {

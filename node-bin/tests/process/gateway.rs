@@ -177,6 +177,7 @@ fn responses_are_those_recorded_from_etcd() {
     let member = MemberProcess::fresh(&[]);
     let url = |port| format!("\"http://127.0.0.1:{port}\"");
     let names = vec![
+        ("3.6.16".into(), node_config::version::ANNOUNCED.to_string()),
         (url(33300), url(member.ports.client)),
         (url(33301), url(member.ports.peer)),
         ("\"g36\"".into(), "\"m\"".into()),

@@ -45,7 +45,7 @@ fn clients_connect_through_unix_sockets() {
         member
     };
     let member = start();
-    assert!(get(&path("client.sock"), "/version").contains("\"etcdserver\":\"3.6.16\""));
+    assert!(get(&path("client.sock"), "/version").contains("\"etcdserver\":\"3.6.18\""));
     assert!(get(&path("metrics.sock"), "/health").contains("\"health\":\"true\""));
     member.signal(Signal::KILL);
     drop(member);

@@ -10,7 +10,7 @@ use super::{
     Outcome, Prepared, check, completion, endpoints, files, help, keys, leases, locks, manual,
     members, mirror, misunderstood,
     options::{Number, Switch, Text},
-    txn, users, version, watch,
+    print, txn, users, version, watch,
 };
 use crate::{
     client::Connection, defragment::warn_of_members, doctor::Doctor, etcdutl::Status,
@@ -145,13 +145,23 @@ impl Entry {
             let command = Arg::new(AFTER_DASHES).last(true).num_args(1..).hide(true);
             own = own.arg(command.value_parser(value_parser!(OsString)));
         }
-        let own = own.next_help_heading(SHARED);
-        let common = COMMON
-            .iter()
-            .map(|(option, variable)| option.argument().env(variable));
         // The description of the options would take the place of that of the command.
-        Connection::augment_args(own.args(common)).about(self.about)
+        with_shared_options(own.next_help_heading(SHARED)).about(self.about)
     }
+}
+
+fn with_shared_options(command: Command) -> Command {
+    let common = COMMON
+        .iter()
+        .map(|(option, variable)| option.argument().env(variable));
+    Connection::augment_args(command.args(common))
+}
+
+fn shared_options(_: Arguments) -> Outcome {
+    let mut shared = with_shared_options(Command::new("etcdctl"))
+        .disable_help_flag(true)
+        .help_template("Options of all commands:\n\n{options}");
+    print(shared.render_help().to_string())
 }
 
 fn defragment(prepared: Prepared) -> Outcome {
@@ -383,6 +393,7 @@ pub(crate) const COMMANDS: &[Entry] = &[
     entry("doctor", NONE, ALL, OfEtcdutl(Doctor::in_etcdctl, doctor),
         "Finds out what is wrong with a cluster, and says what to do; changes nothing", &[]),
     entry("help", ("[COMMAND]", 0..=2), ALL, Alone(help), "Prints the help text of a command", &[]),
+    entry("options", UNREAD, ALL, Alone(shared_options), "Prints the options that all commands have", &[]),
     entry("version", UNREAD, ALL, Alone(version), "Prints the version", &[]),
     entry("completion", ("SHELL", 0..=1), ALL, Alone(completion), "Prints the completions for bash, zsh, fish or powershell", &[]),
     entry("man", NONE, ALL, Alone(manual), "Prints the manual page, for `man -l -`", &[]),

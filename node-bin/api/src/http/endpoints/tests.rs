@@ -1,4 +1,4 @@
-//! Tests of the client endpoints. The expected responses are those of etcd 3.6.16.
+//! Tests of the client endpoints. The expected responses are those of etcd 3.6.18.
 
 use std::sync::Mutex;
 
@@ -269,7 +269,7 @@ async fn version_and_metrics_have_their_types() {
     .await;
     assert_eq!(
         response.body,
-        "{\"etcdserver\":\"3.6.16\",\"etcdcluster\":\"not_decided\",\"storage\":\"unknown\"}"
+        "{\"etcdserver\":\"3.6.18\",\"etcdcluster\":\"not_decided\",\"storage\":\"unknown\"}"
     );
     assert_eq!(response.header("content-type"), "application/json");
     let response = send(

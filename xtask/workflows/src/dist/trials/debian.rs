@@ -44,7 +44,7 @@ const STEPS: &[(&str, &str)] = &[
         "tr '\\0' ' ' </proc/$(systemctl show -P MainPID etcd)/cmdline",
         "/usr/bin/etcd --max-txn-ops 7",
     ),
-    ("etcdctl version | head -n 1", "etcdctl version: 3.6.16"),
+    ("etcdctl version | head -n 1", "etcdctl version: 3.6.18"),
     ("dpkg --list etcd-client | tail -n 1 | cut -c 1-2", "un"),
     ("stat --format '%U %a' /var/lib/etcd", "etcd 700"),
     (
