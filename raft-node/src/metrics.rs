@@ -44,10 +44,10 @@ transport_core::declare_metrics! {
         "Delays near the election timeout cause elections; the process lacks CPU time or was paused.";
     TROUBLE = Gauge Flag "raft_node_trouble" [cause],
         "1 while this member has a trouble of this cause, 0 otherwise.",
-        "At 1 the disk is full or hangs, the member applies nothing, or the cluster commits nothing.";
+        "At 1 the disk is full or hangs, the database is damaged, the member applies nothing, or the cluster commits nothing.";
     BEHIND = Gauge Flag "raft_node_behind" [],
         "1 while a trouble keeps this member behind what is committed, 0 otherwise.",
-        "At 1 this member refuses writes and linearizable reads.";
+        "At 1 its writes and linearizable reads wait or fail.";
     MESSAGES_DROPPED = Counter Count "raft_node_messages_dropped_total" [reason],
         "Received messages that were not handed to raft, by reason.",
         "Steady growth means overload, or a member that sends impossible messages.";

@@ -24,8 +24,9 @@ const RETRY: Duration = Duration::from_millis(250);
 /// Limits the open connections of one port, or of several ports together. Clones share the limit.
 ///
 /// A connection is pending until its first request, and idle while it has no open one. When the limit is reached, the
-/// connection that has been pending or idle for the longest time is closed for a new one. Others are never closed: if
-/// all are in use, new connections wait.
+/// connection that has been idle longest is closed for a new one. The oldest pending one is closed instead if none is
+/// idle, or if more than a quarter are pending: a flood of silent connections must not displace real clients. If all
+/// are in use, new connections wait.
 ///
 /// Invariant: at most `max` permits exist.
 #[derive(Clone)]
@@ -39,11 +40,12 @@ struct LimitState {
     full: LogGate,
 }
 
-/// The pending and idle connections, in the order in which they became so.
+/// The connections without an open request, oldest first.
 #[derive(Default)]
 struct IdleConnections {
     next: u64,
-    evictions: BTreeMap<u64, Arc<CancellationToken>>,
+    pending: BTreeMap<u64, Arc<CancellationToken>>,
+    used: BTreeMap<u64, Arc<CancellationToken>>,
 }
 
 impl ConnectionLimit {
@@ -78,7 +80,7 @@ impl ConnectionLimit {
         };
         let evicted = Arc::default();
         ConnectionPermit(Arc::new(Permit {
-            usage: Mutex::new(Usage::Idle(self.enter(&evicted))),
+            usage: Mutex::new(Usage::Idle(self.enter(&evicted, true))),
             has_had_request: AtomicBool::new(false),
             evicted,
             limit: self.clone(),
@@ -87,22 +89,35 @@ impl ConnectionLimit {
     }
 
     /// Adds a connection to the idle ones, and returns its number among them.
-    fn enter(&self, evicted: &Arc<CancellationToken>) -> u64 {
+    fn enter(&self, evicted: &Arc<CancellationToken>, is_pending: bool) -> u64 {
         let mut idle = self.0.idle.lock();
         idle.next += 1;
         let number = idle.next;
-        idle.evictions.insert(number, Arc::clone(evicted));
+        let queue = if is_pending {
+            &mut idle.pending
+        } else {
+            &mut idle.used
+        };
+        queue.insert(number, Arc::clone(evicted));
         number
     }
 
     fn leave(&self, number: u64) {
-        self.0.idle.lock().evictions.remove(&number);
+        let mut idle = self.0.idle.lock();
+        idle.used
+            .remove(&number)
+            .or_else(|| idle.pending.remove(&number));
     }
 
-    /// Closes the connection that has been idle longest, if there is one, and logs that the limit is reached.
+    /// Closes a pending or idle connection, if there is one, and logs that the limit is reached.
     fn make_room(&self) {
         let shared = &self.0;
-        let oldest = shared.idle.lock().evictions.pop_first();
+        let mut idle = shared.idle.lock();
+        let oldest = match idle.used.is_empty() || idle.pending.len() > shared.max / 4 {
+            true => idle.pending.pop_first(),
+            false => idle.used.pop_first(),
+        };
+        drop(idle);
         let outcome = match &oldest {
             Some((_, evicted)) => {
                 evicted.cancel();
@@ -198,7 +213,7 @@ impl Drop for OpenRequest {
         let mut usage = permit.usage.lock();
         *usage = match *usage {
             Usage::Busy(requests @ 2..) => Usage::Busy(requests - 1),
-            _ => Usage::Idle(permit.limit.enter(&permit.evicted)),
+            _ => Usage::Idle(permit.limit.enter(&permit.evicted, false)),
         };
     }
 }
@@ -235,7 +250,7 @@ mod tests {
         assert!(active.evicted().now_or_never().is_none());
         drop(active);
         admission.await;
-        assert!(limit.0.idle.lock().evictions.is_empty());
+        assert!(limit.0.idle.lock().pending.is_empty());
     }
 
     #[tokio::test(start_paused = true)]

@@ -149,14 +149,17 @@ async fn a_client_may_renew_thousands_of_leases_together() {
 }
 
 #[tokio::test]
-async fn connections_beyond_the_limit_wait() {
+async fn connections_beyond_the_limit_wait_until_one_is_idle() {
     let options = ServerOptions {
         connections: ConnectionLimit::new("client", 1),
         ..server_options()
     };
     let server = Server::with(service_options(), options).await;
-    let first = server.client().await;
-    first.put("a", "1").await.unwrap();
+    // The server asks for the body once it works on the request.
+    let head =
+        b"POST /v3/kv/put HTTP/1.1\r\nhost: a\r\ncontent-length: 2\r\nexpect: 100-continue\r\n\r\n";
+    let mut first = begin(&server, head).await;
+    first.read_exact(&mut [0; 12]).await.unwrap();
     let mut second = TcpStream::connect(server.address).await.unwrap();
     second
         .write_all(b"GET /version HTTP/1.1\r\nhost: a\r\n\r\n")
@@ -165,7 +168,7 @@ async fn connections_beyond_the_limit_wait() {
     let mut response = [0; 12];
     let early = tokio::time::timeout(Duration::from_millis(50), second.read(&mut response)).await;
     assert!(early.is_err(), "served beside the first");
-    drop(first);
+    first.write_all(b"{}").await.unwrap();
     let read = tokio::time::timeout(Duration::from_secs(20), second.read_exact(&mut response));
     read.await.unwrap().unwrap();
     assert_eq!(&response, b"HTTP/1.1 200");

@@ -467,7 +467,7 @@ mod tests {
                 "GET",
                 "/version",
                 200,
-                "{\"etcdserver\":\"3.6.16\",\"etcdcluster\":\"not_decided\",\"storage\":\"unknown\"}",
+                "{\"etcdserver\":\"3.6.18\",\"etcdcluster\":\"not_decided\",\"storage\":\"unknown\"}",
             ),
             ("GET", "/downgrade/enabled", 200, "false"),
             ("GET", "/", 404, "404 page not found\n"),

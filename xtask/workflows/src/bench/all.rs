@@ -150,7 +150,8 @@ mod tests {
         }
         page::replace(&mut new_readme, "bench all", &headlines(&page).unwrap()).unwrap();
         assert_eq!((&new_page, new_readme), (&page, readme));
-        assert!(page.contains(method("", "").split_once('\n').unwrap().1));
+        // The page names the release that was measured.
+        assert!(page.contains(method("", "").split_once(COMPARED).unwrap().1));
         page::replace(&mut new_page, "method", "two cores").unwrap();
     }
 }
