@@ -55,7 +55,7 @@ impl Background {
     }
 
     fn carry_out(&self, job: Job, until_closed: &Pace) -> Result<(), ApplyError> {
-        if self.config.hash_compactions && job.hash {
+        if self.config.hash_compactions && job.hash && !self.is_damaged() {
             let hash = hash_of_compaction(&self.keyspace, job.previous, job.at, until_closed)?;
             tracing::info!(
                 hash = hash.hash,

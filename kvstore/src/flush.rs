@@ -107,6 +107,11 @@ impl Background {
         Ok(())
     }
 
+    /// Whether a read has met damage. Work that reads all rows would meet it too, and end the store.
+    pub(crate) fn is_damaged(&self) -> bool {
+        self.keyspace.read_states.load().corruption.is_found()
+    }
+
     /// The quota in bytes.
     pub(crate) fn quota(&self) -> Option<u64> {
         Quota::new(self.config.quota_bytes).limit()

@@ -244,7 +244,8 @@ impl Driver {
 
     /// Advances raft's clock by one tick. `reported` is a trouble that another thread or the owner has found.
     pub(crate) fn tick(&mut self, now: Duration, reported: Option<Trouble>) {
-        if self.is_leader() || (self.may_campaign() && !self.stands_back()) {
+        let stands_back = self.stands_back();
+        if self.is_leader() || (self.may_campaign() && !stands_back) {
             // A member that replays an old configuration, or has lost its log, must not depose a working leader.
             if self.leader().is_none_or(|leader| (self.is_removed)(leader)) {
                 self.election.advance_alone(&mut self.raw.raft);

@@ -87,6 +87,12 @@ impl Defragmentation {
         }
     }
 
+    /// Packs no leaves, and so reads only the pages that it moves.
+    #[doc(hidden)]
+    pub fn skip_packing(&mut self) {
+        self.waste = Waste::none();
+    }
+
     /// Whether the last step did nothing, because a view of an older state holds pages.
     pub fn waits_for_readers(&self) -> bool {
         self.is_waiting
@@ -98,7 +104,7 @@ impl Defragmentation {
         let (rounds, slack) = (&mut self.rounds, slack(used));
         let is_worth = self.waste.gain + self.began_with.saturating_sub(used) >= slack;
         if is_read || (rounds.packings == 0 && !is_worth) {
-            self.waste = Waste::default();
+            self.waste = Waste::none();
         }
         let dense = (used + slack / 2).min(self.began_with.max(used + SLACK_PAGES / 4));
         let has_grown = end > self.began_with && used + SLACK_PAGES / 2 < self.began_with;

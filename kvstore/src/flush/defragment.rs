@@ -115,7 +115,10 @@ impl Background {
         self.log_sizes("defragmenting");
         self.metrics.defragmenting.set(1.0);
         failpoint!("defragBeforeCopy");
-        let progress = Defragmentation::patient();
+        let mut progress = Defragmentation::patient();
+        if self.is_damaged() {
+            progress.skip_packing();
+        }
         Defragmenting {
             progress: match self.quota() {
                 Some(quota) => progress.below(quota),

@@ -354,7 +354,12 @@ impl<B: ServerBackend> Port<B> {
             },
         };
         shut_down(connection.as_mut());
-        match timeout(deadline, connection).await {
+        let mut ended = timeout(deadline, connection.as_mut()).await;
+        if ended.is_err() && !stop.is_cancelled() && slot.permit.is_in_use() {
+            // A request has crossed the goodbye.
+            ended = timeout(self.options.shutdown_deadline, connection).await;
+        }
+        match ended {
             Ok(ended) => ended.map_err(Into::into),
             Err(_) => Err(late.into()),
         }

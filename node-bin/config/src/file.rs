@@ -150,12 +150,15 @@ impl<'a> Reader<'a> {
             }
         }
         let placed = self.file.settings.clone();
+        let is_ca =
+            |(_, flag, json): &(_, &Flag, &Json)| flag.name == "trusted-ca-file" && *json != "";
+        let has_ca = placed.path("trusted-ca-file").is_some() || self.misplaced.iter().any(is_ca);
         for (key, flag, json) in std::mem::take(&mut self.misplaced) {
             let home = match placement::home(flag.name) {
                 ("", key) => format!("at the top level, as {key} without indentation"),
                 (section, key) => format!("in {section}, as {key}"),
             };
-            let objection = placement::objection(&placed, flag, json);
+            let objection = placement::objection(&placed, has_ca, flag, json);
             let effect = match objection {
                 Some(reason) => format!("it has no effect here, because {reason}"),
                 None => "it takes effect, but Go's server ignores it here".into(),

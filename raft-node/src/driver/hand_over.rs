@@ -27,6 +27,8 @@ pub(super) struct HandOvers {
     pause: Duration,
     /// The term and the target of the last transfer. If this member still leads in that term, it has failed.
     tried: (u64, u64),
+    /// Ticks since a leader was heard.
+    leaderless_ticks: usize,
 }
 
 impl HandOvers {
@@ -51,12 +53,18 @@ impl Driver {
         health.behind().or(health.trouble().filter(is_unfit))
     }
 
-    /// Whether this member leaves the next election to the others for now.
-    pub(super) fn stands_back(&self) -> bool {
-        let raft = &self.raw.raft;
+    /// Whether this member leaves the next election to the others for now. Call it once per tick.
+    pub(super) fn stands_back(&mut self) -> bool {
+        let (raft, timeout) = (&self.raw.raft, self.config.election_ticks);
+        let leaderless = &mut self.hand_overs.leaderless_ticks;
+        // raft's own count begins again with each vote request of a higher term.
+        *leaderless = match raft.leader_id != raft::INVALID_ID && raft.election_elapsed < timeout {
+            true => raft.election_elapsed,
+            false => leaderless.saturating_add(1),
+        };
         self.monitor.health() == Health::Unwell(Trouble::Damaged)
             && raft.state == StateRole::Follower
-            && raft.election_elapsed < DAMAGED_TIMEOUTS * self.config.election_ticks
+            && *leaderless < DAMAGED_TIMEOUTS * timeout
     }
 
     /// Transfers leadership if this member leads, and holds up the cluster.

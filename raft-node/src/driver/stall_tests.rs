@@ -346,3 +346,20 @@ fn a_damaged_follower_campaigns_only_if_nobody_else_does() {
     };
     assert_eq!((2..100).find(campaigns), Some(31));
 }
+
+#[test]
+fn lost_elections_of_another_member_do_not_keep_a_damaged_one_back() {
+    let mut harness = Harness::with(3, |config| config.pre_vote = false);
+    harness.trouble = Some(Trouble::Damaged);
+    harness.receive(append(2, 1, 1, 2));
+    let campaigns = (1..200).any(|tick| {
+        if tick % 19 == 0 {
+            let term = harness.driver.status().term + 1;
+            harness.receive(from(3, MessageType::RequestVote, term));
+        }
+        harness.persist();
+        harness.tick();
+        harness.driver.status().role != Role::Follower
+    });
+    assert!(campaigns);
+}

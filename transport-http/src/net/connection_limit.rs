@@ -170,6 +170,12 @@ impl ConnectionPermit {
         OpenRequest(Arc::clone(&self.0))
     }
 
+    /// Whether the connection has an open request.
+    #[doc(hidden)]
+    pub fn is_in_use(&self) -> bool {
+        matches!(*self.0.usage.lock(), Usage::Busy(_))
+    }
+
     /// Whether the connection has sent no request yet.
     pub fn is_pending(&self) -> bool {
         !self.0.has_had_request.load(Relaxed)

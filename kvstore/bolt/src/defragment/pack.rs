@@ -54,6 +54,14 @@ pub(super) struct Part {
 }
 
 impl Waste {
+    /// A finished survey that has found nothing.
+    pub(super) fn none() -> Waste {
+        Waste {
+            bucket: usize::MAX,
+            ..Waste::default()
+        }
+    }
+
     pub(super) fn is_empty(&self) -> bool {
         self.stretches.is_empty()
     }

@@ -40,13 +40,24 @@ pub(super) fn home(flag: &'static str) -> (&'static str, &'static str) {
     }
 }
 
-/// Why a misplaced key has no effect, if it has none. `placed` has the keys in their places.
-pub(super) fn objection(placed: &Settings, flag: &Flag, value: &Json) -> Option<&'static str> {
-    let name = current_name(flag);
-    // Templates leave a text empty to say that they set none.
-    let is_set = |other: &Flag| placed.is_given(other.name) && placed.value(other.name) != "";
-    if crate::table::flags().any(|other| current_name(other) == name && is_set(other)) {
-        return Some("the setting is also given there");
+/// Why a misplaced key has no effect, if it has none. `placed` has the keys in their places. `has_ca` says whether the
+/// file names a CA for clients anywhere.
+pub(super) fn objection(
+    placed: &Settings,
+    has_ca: bool,
+    flag: &Flag,
+    value: &Json,
+) -> Option<&'static str> {
+    let name = setting_of(flag);
+    // Templates leave a value empty to say that they set none.
+    let is_set = |other: &Flag| {
+        let given = placed
+            .is_given(other.name)
+            .then(|| placed.value(other.name));
+        given.is_some_and(|given| given != "" && given != Json::Array(Vec::new()))
+    };
+    if crate::table::flags().any(|other| setting_of(other) == name && is_set(other)) {
+        return Some("the setting is also given in its place");
     }
     let demands_certificates = |port: &str| {
         placed.get(&format!("{port}client-cert-auth"))
@@ -59,10 +70,10 @@ pub(super) fn objection(placed: &Settings, flag: &Flag, value: &Json) -> Option<
         "trusted-ca-file" => demands_certificates(""),
         "peer-trusted-ca-file" => demands_certificates("peer-"),
         // Beside a CA, its only effect is that the name in a certificate logs a user in.
-        "client-cert-auth" => *value == true && demands_certificates(""),
+        "client-cert-auth" => *value == true && has_ca && placed.path("cert-file").is_some(),
         "peer-skip-client-san-verification" => *value == true,
         "auth-token" => true,
-        "listen-client-urls" | "listen-client-http-urls" => {
+        "listen-client-urls" | "listen-client-http-urls" | "listen-metrics-urls" => {
             demands_certificates("") && has_plain_url(value)
         }
         "listen-peer-urls" => demands_certificates("peer-") && has_plain_url(value),
@@ -71,10 +82,13 @@ pub(super) fn objection(placed: &Settings, flag: &Flag, value: &Json) -> Option<
     admits.then_some("it could let in clients that Go's server refuses")
 }
 
-fn current_name(flag: &Flag) -> &'static str {
-    match flag.effect {
-        Effect::Alias(name) => name,
-        _ => flag.name,
+/// One name for the flags that exclude each other.
+fn setting_of(flag: &Flag) -> &'static str {
+    match (flag.effect, flag.name) {
+        (Effect::Alias(name), _) => name,
+        (_, "client-cert-allowed-hostname") => "client-cert-allowed-cn",
+        (_, "peer-cert-allowed-hostname") => "peer-cert-allowed-cn",
+        (_, name) => name,
     }
 }
 
@@ -111,7 +125,7 @@ mod tests {
         assert_eq!(file.settings.list("peer-cert-allowed-cn"), ["a"]);
         assert_eq!(file.warnings.len(), 5, "{:?}", file.warnings);
         let overruled = "f.yml, line 1: trusted-ca-file belongs in client-transport-security, as trusted-ca-file; \
-                         it has no effect here, because the setting is also given there";
+                         it has no effect here, because the setting is also given in its place";
         assert!(file.warnings.contains(&overruled.to_owned()));
     }
 
@@ -130,16 +144,28 @@ mod tests {
                 "  experimental-peer-skip-client-san-verification: true",
             ),
             (
-                "client-transport-security:\n  trusted-ca-file: ca\n",
+                "client-transport-security:\n  {trusted-ca-file: ca, cert-file: c}\n",
                 "client-cert-auth: true",
             ),
             (peers, "peer-skip-client-san-verification: true"),
             (peers, "peer-trusted-ca-file: ''"),
+            (clients, "  listen-metrics-urls: http://0.0.0.0:2381"),
+            (
+                "peer-transport-security:\n  allowed-hostname: [a]\n",
+                "peer-cert-allowed-cn: [b]",
+            ),
         ] {
             let file = read(&format!("{placed}{misplaced}"));
             assert_eq!(file.settings, read(placed).settings, "{misplaced}");
             assert!(file.warnings[0].starts_with("f.yml, line 3: "));
         }
+        let both = read(
+            "client-transport-security:\n  cert-file: c\ntrusted-ca-file: ca\nclient-cert-auth: true",
+        );
+        assert!(
+            both.settings.is_given("trusted-ca-file")
+                && !both.settings.is_given("client-cert-auth")
+        );
         let secure = read(&format!("{clients}  listen-client-urls: https://0.0.0.0:1"));
         assert!(secure.settings.is_given("listen-client-urls"));
     }

@@ -176,8 +176,6 @@ impl SpaceTask {
         let ages = is_needed.then_some(&self.rules.ages);
         self.note.keep(now, ages, self.limits.kept).await;
         match step {
-            // It would meet the damage, which ends the member.
-            Some(Step::Shrink(_)) if reader.has_found_corruption() => {}
             Some(Step::Shrink(reason)) => self.shrink(reason, usage),
             Some(Step::Compact(revision)) => self.compact(revision).await?,
             Some(Step::Disarm(lasted)) if self.disarm(member.id()).await? => {
