@@ -88,7 +88,7 @@ impl Background {
         let began = Instant::now();
         let deleted = match &mut pending.deletes {
             Some(deletes) => Some(self.write_with(&mut pending.batch, &mut deletes.batch)?),
-            None => self.write(&pending.batch, None).map(|_| None)?,
+            None => self.write(&pending.batch, None, false).map(|_| None)?,
         };
         failpoint!("compactAfterCommitScheduledCompact", if !pending.jobs.is_empty());
         self.metrics.committed(began.elapsed());
@@ -121,18 +121,19 @@ impl Background {
     fn write_with(&self, batch: &mut Batch, deletes: &mut Batch) -> Result<Fit, FatalError> {
         let applied = batch.len();
         batch.ops.append(&mut deletes.ops);
-        let fit = self.write(batch, self.quota())?;
+        let fit = self.write(batch, self.quota(), batch.len() > 1)?;
         if fit == Fit::Committed || applied == 0 {
             return Ok(fit);
         }
         // Applied changes cannot wait. They must not keep the deletes out either.
         deletes.ops = batch.ops.split_off(applied);
-        self.write(batch, None)?;
-        self.write(deletes, self.quota())
+        self.write(batch, None, false)?;
+        self.write(deletes, self.quota(), deletes.len() > 1)
     }
 
-    /// Commits a batch, unless it lacks room below `limit`. Waits while the disk is full.
-    fn write(&self, batch: &Batch, limit: Option<u64>) -> Result<Fit, FatalError> {
+    /// Commits a batch, unless it lacks room below `limit`. Waits while the disk is full, unless the caller `may_split`
+    /// the batch: a few deletes may fit, and free the pages for the next.
+    fn write(&self, batch: &Batch, limit: Option<u64>, may_split: bool) -> Result<Fit, FatalError> {
         let mut tries = 0u32;
         loop {
             failpoint!("beforeCommit");
@@ -142,6 +143,9 @@ impl Background {
             };
             failpoint!("afterCommit");
             let is_full = matches!(outcome, Err(BackendError::Full));
+            if is_full && may_split {
+                return Ok(Fit::TooLarge);
+            }
             self.keyspace.sizes.disk_is_full.store(is_full, Relaxed);
             if !is_full {
                 return outcome.map_err(|error| self.failure(error));

@@ -409,6 +409,12 @@ impl Reader {
         self.shared.load().state.keyspace.sizes.in_use()
     }
 
+    /// Bytes of applied changes that the database does not have yet.
+    #[doc(hidden)]
+    pub fn uncommitted_bytes(&self) -> usize {
+        self.shared.load().backlog.bytes()
+    }
+
     /// Whether changes cannot be stored because the disk is full.
     pub fn disk_is_full(&self) -> bool {
         self.shared

@@ -152,7 +152,8 @@ impl WatchHub {
     /// revision with many keys takes long. Streams can be used meanwhile.
     ///
     /// # Errors
-    /// The store is damaged; the member must stop.
+    /// The store cannot be read. The hub can go on: it finds the streams that need the unreadable rows, and these
+    /// [break](WatchStream::next_or_broken).
     pub fn deliver(&self) -> Result<bool, ApplyError> {
         Ok(self.follow(RowSource::Disk)?.unwrap_or(true))
     }
@@ -161,15 +162,21 @@ impl WatchHub {
     /// and returns `None`.
     ///
     /// # Errors
-    /// The store is damaged; the member must stop.
+    /// The store cannot be read. The hub can go on: it finds the streams that need the unreadable rows, and these
+    /// [break](WatchStream::next_or_broken).
     pub fn try_deliver(&self) -> Result<Option<bool>, ApplyError> {
         self.follow(RowSource::Memory)
     }
 
     fn follow(&self, source: RowSource) -> Result<Option<bool>, ApplyError> {
-        let step = self
-            .inner
-            .with(|registry, keyspace, wakers| follow(registry, keyspace, wakers, source))?;
+        let step = self.inner.with(|registry, keyspace, wakers| {
+            follow(registry, keyspace, wakers, source).inspect_err(|_| {
+                // `catch_up` finds the watchers that need the unreadable rows.
+                if let Some(old) = registry.head.take() {
+                    registry.restart_head(&old, keyspace);
+                }
+            })
+        })?;
         Ok(step.map(|step| {
             self.inner.shared.metrics.watch_events_queued(step.queued);
             step.more
@@ -185,7 +192,8 @@ impl WatchHub {
     /// disk.
     ///
     /// # Errors
-    /// The store is damaged; the member must stop.
+    /// The store cannot be read. The hub can go on: it finds the streams that need the unreadable rows, and these
+    /// [break](WatchStream::next_or_broken).
     pub fn catch_up(&self) -> Result<bool, ApplyError> {
         let round = self.inner.with(catch_up)?;
         self.inner
@@ -319,6 +327,15 @@ impl WatchStream {
     /// Waits for the next notification.
     pub async fn next(&self) -> Notification {
         poll_fn(|context| self.poll_next(context)).await
+    }
+
+    /// As [`Self::next`]. `None` after the last notification, if the events of one of the watchers cannot be read.
+    pub async fn next_or_broken(&self) -> Option<Notification> {
+        poll_fn(|context| match self.poll_next(context) {
+            Poll::Pending if self.queue.is_broken() => Poll::Ready(None),
+            polled => polled.map(Some),
+        })
+        .await
     }
 
     /// As [`Self::next`], for one task.

@@ -137,6 +137,10 @@ impl Writer {
         self.pending_pages - of_metas > HELD_PAGES_MIN.max(self.space.high_water() / HELD_SHARE)
     }
 
+    pub(crate) fn has_pending(&self) -> bool {
+        self.pending_pages > 0
+    }
+
     fn free(&mut self, file: &PageFile, page: u64, pages: u64) {
         // The page's number may soon belong to other content.
         file.cache.remove(page);

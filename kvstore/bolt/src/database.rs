@@ -35,6 +35,8 @@ const ROOM_SHARE: u64 = 8;
 /// full file could not be freed.
 const SPARE_PAGES_MIN: u64 = 8;
 const SPARE_PAGES_MAX: u64 = 64;
+/// After so many commits, the pages that the one before them has left are free.
+pub(super) const SETTLING: u32 = 2;
 /// While views hold old pages, a commit below a limit grows the file to this percentage of the limit at most.
 const HELD_PERCENT: u64 = 80;
 
@@ -142,6 +144,21 @@ impl Database {
         changes: &[BucketChanges<'_>],
         limit: Option<u64>,
     ) -> Result<Fit, BoltError> {
+        match self.try_commit(changes, limit) {
+            // On a full disk, no other commit would ever free the pending pages.
+            Err(BoltError::Full) if self.writer.lock().has_pending() => {
+                (0..SETTLING).try_for_each(|_| self.advance())?;
+                self.try_commit(changes, limit)
+            }
+            outcome => outcome,
+        }
+    }
+
+    fn try_commit(
+        &self,
+        changes: &[BucketChanges<'_>],
+        limit: Option<u64>,
+    ) -> Result<Fit, BoltError> {
         let writer = &mut *self.working_writer()?;
         let mut rows = changes.iter().flat_map(|(_, changes)| changes);
         if !rows.clone().all(fits) {
@@ -193,6 +210,20 @@ impl Database {
                 other.map(|_| None)
             }
         }
+    }
+
+    /// Commits the same state again. That needs no page, and brings pending ones closer to being free.
+    pub(super) fn advance(&self) -> Result<(), BoltError> {
+        let advanced = self.transact(|txn, before| {
+            let meta = txn.write_meta(before.list)?;
+            Ok(Some(State {
+                txid: meta.txid,
+                list: before.list,
+                high_water: meta.high_water,
+                buckets: before.buckets.clone(),
+            }))
+        });
+        advanced.map(drop)
     }
 
     fn publish(&self, writer: &Writer, state: State) {

@@ -20,7 +20,10 @@ use self::{
     pack::Waste,
     relocate::{Blocked, relocate},
 };
-use super::{BoltError, Database, database::spare_pages, state::State};
+use super::{
+    BoltError, Database,
+    database::{SETTLING, spare_pages},
+};
 
 /// Pages may stay free: one in so many that are in use, and [`SLACK_PAGES`] more. A page is copied before its old place
 /// is free, so the last ones cannot be had.
@@ -34,8 +37,6 @@ const LOWERINGS_MAX: u32 = 3;
 const SLIDES_MAX: u32 = 2;
 /// Packing pauses while it lacks room, and the other rounds make some. This limits how often.
 const PACKINGS_MAX: u32 = 16;
-/// After so many commits, the pages that the one before them has left are free.
-const SETTLING: u32 = 2;
 /// Bytes that the file is truncated by per step. File systems need some time for each.
 const TRUNCATE_BYTES: u64 = 32 << 20;
 /// Bytes of free pages that are erased per step.
@@ -284,20 +285,6 @@ impl Database {
             }
         }
         Ok(false)
-    }
-
-    /// Commits the same state again. That needs no page, and brings pending ones closer to being free.
-    fn advance(&self) -> Result<(), BoltError> {
-        let advanced = self.transact(|txn, before| {
-            let meta = txn.write_meta(before.list)?;
-            Ok(Some(State {
-                txid: meta.txid,
-                list: before.list,
-                high_water: meta.high_water,
-                buckets: before.buckets.clone(),
-            }))
-        });
-        advanced.map(drop)
     }
 
     /// Whether the next transaction can use all pages that this defragmentation has left.

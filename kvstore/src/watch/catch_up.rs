@@ -56,13 +56,14 @@ pub(super) fn catch_up(
         let piece = Piece::read(&view, watched, span, limits.round, source)?;
         Ok(piece.map(|piece| (piece, compacted)))
     };
-    let mut found = None;
+    let mut found = Ok(None);
     if last - round.first < limits.locked_revisions {
-        found = read(RowSource::Memory)?;
+        found = read(RowSource::Memory);
     }
-    if found.is_none() {
-        found = MutexGuard::unlocked(registry, || read(RowSource::Disk))?;
+    if matches!(found, Ok(None)) {
+        found = MutexGuard::unlocked(registry, || read(RowSource::Disk));
     }
+    let found = found.inspect_err(|_| registry.fail_round(&round, wakers))?;
     // Only `RowSource::Memory` returns no piece.
     let (piece, compacted) = found.expect("the disk has every piece");
     Ok(Some(registry.end_round(round, piece, compacted, wakers)))
@@ -85,7 +86,8 @@ impl Registry {
                 round.first = watcher.next;
             }
             let near = round.first..round.first.saturating_add(limits.round_revisions);
-            if !near.contains(&watcher.next) {
+            let reads_alone = watcher.reads_alone;
+            if !near.contains(&watcher.next) || (reads_alone && taken > 0) {
                 others.push(waiting);
                 continue;
             }
@@ -99,11 +101,33 @@ impl Registry {
             let group = &mut groups[group as usize];
             group.members.push(waiting);
             group.prev_kv |= watcher.options.prev_kv;
+            if reads_alone {
+                break;
+            }
         }
         for waiting in others.into_iter().rev() {
             self.ready.push_front(waiting);
         }
         (taken > 0).then_some(round)
+    }
+
+    /// Lets the watchers of a round that has failed try one by one. One that has failed alone breaks its stream.
+    fn fail_round(&mut self, round: &Round, wakers: &mut Vec<Waker>) {
+        let members = round.groups.iter().flat_map(|group| &group.members);
+        let is_alone = members.clone().count() == 1;
+        for member in members {
+            if !self.is_waiting(*member) {
+                continue;
+            }
+            let watcher = &mut self.watchers[member.key as usize];
+            watcher.reads_alone = true;
+            match is_alone {
+                true => self.streams[watcher.stream as usize]
+                    .queue
+                    .break_off(wakers),
+                false => self.ready.push_back(*member),
+            }
+        }
     }
 
     /// Whether a watcher still exists and is unsynced.
@@ -169,7 +193,7 @@ impl Registry {
         }
         watcher.next = watcher.next.max(next);
         if watcher.next > delivered {
-            watcher.sync_state = SyncState::Synced;
+            (watcher.sync_state, watcher.reads_alone) = (SyncState::Synced, false);
             self.unsynced -= 1;
         } else {
             self.ready.push_back(watcher.reference(key as usize));

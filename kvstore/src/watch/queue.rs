@@ -30,6 +30,8 @@ pub(super) struct State {
     /// The limit at which events were rejected, until the queue has room again.
     refused_at: Option<usize>,
     waker: Option<Waker>,
+    /// Whether the events of a watcher cannot be read.
+    is_broken: bool,
 }
 
 /// The queue between a stream's watchers and the task that sends to the client.
@@ -52,6 +54,7 @@ impl Queue {
             in_hand: 0,
             refused_at: None,
             waker: None,
+            is_broken: false,
         }))
     }
 
@@ -60,6 +63,18 @@ impl Queue {
     pub(super) fn push(&self, notification: Notification, wakers: &mut Vec<Waker>) {
         let mut state = self.0.lock();
         state.push(notification, size_of::<Entry>(), wakers);
+    }
+
+    /// Notes that the events of a watcher cannot be read. For `wakers` see [`Self::push`].
+    pub(super) fn break_off(&self, wakers: &mut Vec<Waker>) {
+        let mut state = self.0.lock();
+        state.is_broken = true;
+        wakers.extend(state.waker.take());
+    }
+
+    /// Whether [`Self::break_off`] was called. It wakes the waker of [`Self::take`].
+    pub(super) fn is_broken(&self) -> bool {
+        self.0.lock().is_broken
     }
 
     /// Locks the queue, to add events.

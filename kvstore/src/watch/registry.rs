@@ -54,6 +54,8 @@ pub(super) struct Watcher {
     pub options: Options,
     /// Whether nothing was sent since the last progress interval.
     pub quiet: bool,
+    /// Whether a read for it and others has failed. It catches up alone, which shows whose read that was.
+    pub reads_alone: bool,
 }
 
 /// The watchers of one interval.
@@ -152,23 +154,26 @@ impl Registry {
         let old = self.head.take();
         match old {
             Some(head) if Arc::ptr_eq(&head.keyspace, keyspace) => self.head.insert(head),
-            Some(old) => {
-                let head = Head::now(keyspace);
-                for (key, watcher) in &mut self.watchers {
-                    if watcher.sync_state != SyncState::Synced {
-                        continue;
-                    }
-                    watcher.next = watcher.next.max(old.delivered + 1);
-                    if watcher.next <= head.delivered {
-                        watcher.sync_state = SyncState::Unsynced;
-                        self.unsynced += 1;
-                        self.ready.push_back(watcher.reference(key));
-                    }
-                }
-                self.head.insert(head)
-            }
+            Some(old) => self.restart_head(&old, keyspace),
             None => self.head.insert(Head::now(keyspace)),
         }
+    }
+
+    /// Moves the head to the published revision. The synced watchers that it passes become unsynced.
+    pub(super) fn restart_head(&mut self, old: &Head, keyspace: &Arc<Keyspace>) -> &mut Head {
+        let head = Head::now(keyspace);
+        for (key, watcher) in &mut self.watchers {
+            if watcher.sync_state != SyncState::Synced {
+                continue;
+            }
+            watcher.next = watcher.next.max(old.delivered + 1);
+            if watcher.next <= head.delivered {
+                watcher.sync_state = SyncState::Unsynced;
+                self.unsynced += 1;
+                self.ready.push_back(watcher.reference(key));
+            }
+        }
+        self.head.insert(head)
     }
 
     /// The id for a new watcher of `stream`; `None` if the requested one is in use.
@@ -214,6 +219,7 @@ impl Registry {
             sync_state: SyncState::Unsynced,
             options,
             quiet: true,
+            reads_alone: false,
         };
         let key = self.watchers.insert(watcher) as u32;
         group_entry.members.push(key);

@@ -298,3 +298,45 @@ fn a_reader_tells_that_a_read_has_met_a_damaged_page() {
     assert!(reader.range(&request).is_err());
     assert!(reader.has_found_corruption());
 }
+
+#[test]
+fn damage_breaks_only_the_streams_whose_watchers_need_it() {
+    use std::{
+        os::unix::fs::FileExt,
+        task::{Context, Poll, Waker},
+    };
+    let dir = tempfile::tempdir().unwrap();
+    let mut config = StoreConfig::new(dir.path().join("db"));
+    config.row_cache_bytes = 0;
+    let mut log = Log {
+        store: Store::open(config.clone()).unwrap(),
+        entries: Vec::new(),
+    };
+    log.put("key", &"MARK".repeat(60_000));
+    log.put("other", "1");
+    drop(log.store.reader().flushed_image().unwrap());
+    let content = std::fs::read(&config.path).unwrap();
+    let at = content.windows(8).position(|bytes| bytes == b"MARKMARK");
+    let file = File::options().write(true).open(&config.path).unwrap();
+    file.write_all_at(b"x", at.unwrap() as u64).unwrap();
+
+    // Both get the next event. Only one needs the damaged previous value.
+    let hub = log.store.watch_hub();
+    let streams = [true, false].map(|prev_kv| {
+        let (stream, mut watch) = (hub.open(), request::watch("key", "", 0));
+        watch.prev_kv = prev_kv;
+        stream.create(watch, |_, _| Ok(()));
+        stream.try_next().unwrap();
+        stream
+    });
+    log.put("key", "new");
+    log.store.publish().unwrap();
+    assert!(hub.deliver().is_err());
+    while hub.catch_up() != Ok(false) {}
+    let events = streams.map(|stream| {
+        let next = std::pin::pin!(stream.next_or_broken());
+        let polled = next.poll(&mut Context::from_waker(Waker::noop()));
+        polled.map(|next| next.map(|notification| notification.event_count()))
+    });
+    assert_eq!(events, [Poll::Ready(None), Poll::Ready(Some(1))]);
+}

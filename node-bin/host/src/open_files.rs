@@ -16,6 +16,8 @@ const PEERS_MAX: u64 = 1024;
 const MONITORING_MIN: u64 = 10;
 /// Maximum for these. Each node of a large cluster may have a scraper.
 const MONITORING_MAX: u64 = 1024;
+/// The other ports get more than their minimum only beyond so many clients. Below, clients have as many as in Go.
+const CLIENTS_FIRST: u64 = 8192;
 /// Client connections if the system has no limit.
 const CLIENTS_MAX: u64 = 1 << 20;
 
@@ -71,8 +73,9 @@ impl ConnectionShares {
             Some(spare) if spare > 0 => spare,
             _ => return Err(TooFewFiles { limit, needed }),
         };
-        let more_peers = (spare / 4).min(PEERS_MAX - PEERS_MIN);
-        let more_monitoring = (spare / 32).min(MONITORING_MAX - MONITORING_MIN);
+        let ample = spare.saturating_sub(CLIENTS_FIRST);
+        let more_peers = (ample / 32).min(PEERS_MAX - PEERS_MIN);
+        let more_monitoring = (ample / 32).min(MONITORING_MAX - MONITORING_MIN);
         let count = |files: u64| usize::try_from(files).unwrap_or(usize::MAX);
         Ok(ConnectionShares {
             peers: count(PEERS_MIN + more_peers),
@@ -93,8 +96,8 @@ mod tests {
             (shares.peers, shares.monitoring, shares.clients)
         };
         assert_eq!(shares(Some(151)), (50, 10, 1));
-        assert_eq!(shares(Some(200)), (62, 11, 37));
-        assert_eq!(shares(Some(1024)), (268, 37, 629));
+        assert_eq!(shares(Some(200)), (50, 10, 50));
+        assert_eq!(shares(Some(1024)), (50, 10, 874));
         assert_eq!(shares(Some(65_536)), (1024, 1024, 63_398));
         assert_eq!(shares(None), (1024, 1024, 1 << 20));
         for limit in (151..3000).chain([65_536, 1 << 20]) {

@@ -11,7 +11,8 @@ use kvstore::{
     pb::etcdserverpb::{ResponseHeader, WatchRequest, WatchResponse, watch_request::RequestUnion},
     watch::{Content, MessageCursor, Notification, WatchMessage, WatchStream},
 };
-use node_member::{backend::ServerBackend, in_flight::SMALL_BYTES};
+use node_member::{backend::ServerBackend, error::MemberError, in_flight::SMALL_BYTES};
+use raft_node::Trouble;
 use tokio::time::{Instant, Interval, MissedTickBehavior, interval_at};
 
 use super::{
@@ -43,7 +44,9 @@ impl<B: ServerBackend> Call<'_, B> {
                     Some(request) => self.watch_request(&stream, request).await,
                     None => listening = false,
                 },
-                notification = stream.next() => {
+                notification = stream.next_or_broken() => {
+                    // The client resumes its watchers, at another member if it knows one.
+                    let notification = notification.ok_or_else(|| MemberError::from(Trouble::Damaged))?;
                     let sent = self.send_events(&stream, notification, &responses).await;
                     self.on_stream("send", "watch", sent)?;
                 }

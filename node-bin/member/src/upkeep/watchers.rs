@@ -9,33 +9,39 @@ use tokio_util::sync::CancellationToken;
 
 use crate::{backend::ServerBackend, error::MemberError, offload::Offload};
 
-/// Serves watchers until `stop`. Returns early only with an error, when the store cannot be read.
+/// Serves watchers until `stop`. Returns early only with an error, when the store cannot be read. Damage is a trouble
+/// instead, and ends only the streams that meet it.
 pub async fn drive(
     backend: Arc<impl ServerBackend>,
     stop: CancellationToken,
 ) -> Option<MemberError> {
-    let hub = backend.watch_hub();
     let driving = async {
         tokio::select! {
-            error = deliver(hub, backend.offload()) => error,
-            error = catch_up(hub, backend.offload()) => error,
+            error = deliver(&*backend) => error,
+            error = catch_up(&*backend) => error,
         }
     };
     stop.run_until_cancelled(driving).await
 }
 
 /// Delivers newly published events.
-async fn deliver(hub: &WatchHub, offload: &Offload) -> MemberError {
+async fn deliver(backend: &impl ServerBackend) -> MemberError {
+    let hub = backend.watch_hub();
     loop {
         hub.published().await;
         loop {
-            match deliver_some(hub, offload).await {
-                Ok(true) => tokio::task::yield_now().await,
+            match deliver_some(hub, backend.offload()).await {
                 Ok(false) => break,
-                Err(error) => return error,
+                Err(error) if !is_damage(backend, &error) => return error,
+                Ok(true) | Err(_) => tokio::task::yield_now().await,
             }
         }
     }
+}
+
+fn is_damage(backend: &impl ServerBackend, error: &MemberError) -> bool {
+    matches!(error, MemberError::Apply(ApplyError::Backend(_)))
+        && backend.reader().has_found_corruption()
 }
 
 /// One step of a delivery. Returns whether there is more to deliver.
@@ -48,7 +54,8 @@ async fn deliver_some(hub: &WatchHub, offload: &Offload) -> Result<bool, MemberE
 }
 
 /// Delivers history to watchers that are behind.
-async fn catch_up(hub: &WatchHub, offload: &Offload) -> MemberError {
+async fn catch_up(backend: &impl ServerBackend) -> MemberError {
+    let (hub, offload) = (backend.watch_hub(), backend.offload());
     loop {
         hub.behind().await;
         let reading = hub.clone();
@@ -56,7 +63,9 @@ async fn catch_up(hub: &WatchHub, offload: &Offload) -> MemberError {
             while reading.catch_up()? {}
             Ok(())
         });
-        if let Err(error) = caught_up.await.and_then(|outcome| Ok(outcome?)) {
+        if let Err(error) = caught_up.await.and_then(|outcome| Ok(outcome?))
+            && !is_damage(backend, &error)
+        {
             return error;
         }
     }

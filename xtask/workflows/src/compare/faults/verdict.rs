@@ -232,7 +232,7 @@ mod tests {
 
     #[test]
     fn an_error_is_worse_unless_go_has_it_too() {
-        let failed = seen(|seen| drop(seen.errors.insert("a put: Unavailable".into())));
+        let failed = seen(|seen| seen.errors = ["a put: Unavailable".into()].into());
         let well = ClientRecord::default();
         assert_eq!(losses(&failed, &well), ["a put: Unavailable"]);
         assert!(losses(&failed, &failed).is_empty() && losses(&well, &failed).is_empty());
