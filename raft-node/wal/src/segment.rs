@@ -202,7 +202,8 @@ impl<'a> SegmentReader<'a> {
 
     pub(crate) fn next(&mut self) -> Result<Step, WalError> {
         if !self.fill(LENGTH_BYTES)? {
-            return if self.window.is_empty() {
+            // The unused space of a segment may end anywhere, and a crash can undo its removal.
+            return if self.window.iter().all(|byte| *byte == 0) {
                 Ok(self.end(None))
             } else {
                 self.torn("the file ends inside of a frame's length")

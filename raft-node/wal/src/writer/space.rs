@@ -171,7 +171,11 @@ impl Wal {
     /// Reserves `size` bytes for the last segment. Returns false if the disk is full.
     fn grow(&self, size: u64) -> Result<bool, WalError> {
         let tail = self.tail()?;
-        match tail.file.allocate(size) {
+        // Go etcd refuses an earlier segment that ends inside of a frame's length, even if that is zero.
+        match tail
+            .file
+            .allocate(size.next_multiple_of(frame::LENGTH_BYTES as u64))
+        {
             Err(error) if is_full(&error) => Ok(false),
             grown => Ok(grown
                 .map(|()| true)

@@ -214,6 +214,20 @@ fn no_flipped_bit_is_misread() {
 }
 
 #[test]
+fn unused_space_of_any_length_may_follow_the_records_of_an_earlier_segment() {
+    let sample = sample();
+    let shared: Arc<dyn Disk> = Arc::new(sample.disk.clone());
+    let first = path_of(&names(&shared)[0]);
+    let mut content = sample.disk.content(&first).expect("content");
+    for zeros in 1..=17 {
+        content.push(0);
+        sample.disk.set_content(&first, &content).expect("grow");
+        let (_, replay) = open(&shared, 2048).unwrap_or_else(|e| panic!("{zeros}: {e}"));
+        assert_eq!(replay.entries, sample.entries, "{zeros}");
+    }
+}
+
+#[test]
 fn a_torn_record_before_the_last_segment_is_corruption() {
     let sample = sample();
     let shared: Arc<dyn Disk> = Arc::new(sample.disk.clone());

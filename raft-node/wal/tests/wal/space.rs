@@ -61,6 +61,18 @@ fn a_batch_larger_than_a_segment_waits_for_space_and_damages_nothing() {
 }
 
 #[test]
+fn a_segment_grows_to_a_size_at_which_a_frame_may_end() {
+    for len in 2000..2008 {
+        let (disk, shared) = memory();
+        let mut wal = create(&shared, 1024).expect("create");
+        wal.append(None, &entries(1, 1..=1, len)).expect("append");
+        let last = names(&shared).pop().expect("a segment");
+        let size = disk.content(&dir().join(last)).expect("content").len();
+        assert!(size > len && size.is_multiple_of(8), "{size} for {len}");
+    }
+}
+
+#[test]
 fn small_entries_get_through_when_no_segment_fits() {
     let (disk, shared) = memory();
     let mut wal = create(&shared, MIB).expect("create");
