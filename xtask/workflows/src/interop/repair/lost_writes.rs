@@ -65,7 +65,10 @@ pub(in crate::interop) fn lost_writes(server: &Path, go: &GoEtcd) -> Result<()> 
             let report = String::from_utf8_lossy(&[ran.stdout, ran.stderr].concat()).into_owned();
             match ran.status.code() {
                 Some(0) if taken(&saved)? == expected => Ok((true, report)),
-                Some(1) if report.contains("--salvage") => Ok((false, report)),
+                // An old page may give the state before the first write, of which nothing is worth salvaging.
+                Some(1) if report.contains("--salvage") || report.contains("restore a backup") => {
+                    Ok((false, report))
+                }
                 _ => bail!("{}, without the right data\n{report}", ran.status),
             }
         };
