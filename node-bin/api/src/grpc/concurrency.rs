@@ -126,10 +126,10 @@ impl<B: ServerBackend> Call<'_, B> {
 pub struct Changes(WatchStream);
 
 impl Changes {
-    /// The next events; `None` if history was compacted beyond them.
+    /// The next events; `None` if history was compacted beyond them, or if they cannot be read.
     pub async fn next(&mut self) -> Option<Arc<EventBatch>> {
         loop {
-            match self.0.next().await.content {
+            match self.0.next_or_broken().await?.content {
                 Content::Events { batch, .. } => return Some(batch),
                 Content::Created | Content::Progress => {}
                 Content::Compacted(_) | Content::Canceled | Content::Refused(_) => return None,

@@ -176,6 +176,8 @@ impl SpaceTask {
         let ages = is_needed.then_some(&self.rules.ages);
         self.note.keep(now, ages, self.limits.kept).await;
         match step {
+            // It may meet the damage, which ends the member. Only a lack of space is worth that.
+            Some(Step::Shrink(rules::TIDY)) if reader.has_found_corruption() => {}
             Some(Step::Shrink(reason)) => self.shrink(reason, usage),
             Some(Step::Compact(revision)) => self.compact(revision).await?,
             Some(Step::Disarm(lasted)) if self.disarm(member.id()).await? => {

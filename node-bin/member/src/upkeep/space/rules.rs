@@ -51,6 +51,9 @@ pub(super) struct SpaceUsage {
     pub is_beside_go: bool,
 }
 
+/// The reason of a defragmentation far from the quota.
+pub(super) const TIDY: &str = "tidy";
+
 /// What a member does next.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Step {
@@ -234,7 +237,7 @@ impl Rules {
         if ends_alarm || (self.reaches(usage.size, NEAR) && self.reaches(free, SHRINK_GAIN)) {
             return Some(Step::Shrink("near-quota"));
         }
-        (now - self.wasteful_since? >= self.limits.tidy_wait).then_some(Step::Shrink("tidy"))
+        (now - self.wasteful_since? >= self.limits.tidy_wait).then_some(Step::Shrink(TIDY))
     }
 
     fn explain(&mut self, now: Duration, usage: SpaceUsage) -> Option<Step> {
