@@ -15,6 +15,7 @@ use crate::{
 
 const QUOTA: &str = "--quota-backend-bytes=2097152";
 const FAST: &str = "--unsafe-upkeep-speed=50";
+const LARGE_REQUESTS: &str = "--max-request-bytes=2000000";
 const NO_SPACE: &str = "etcdserver: mvcc: database space exceeded";
 
 /// Puts values of 50 kB until the quota refuses one.
@@ -23,6 +24,13 @@ fn fill(member: &MemberProcess, key: impl Fn(usize) -> String) {
     let refused = (0..).find_map(|count| member.put(&key(count), &value).err());
     assert_eq!(refused.unwrap().message(), NO_SPACE);
     eventually("alarmed", || !alarmed(member).is_empty());
+}
+
+/// Live data passes 90 % with the first put, so no defragmentation beside the puts can end the alarm.
+fn fill_with_reports(member: &MemberProcess) {
+    let most = "v".repeat(1_900_000);
+    member.put("/registry/reports/most", &most).unwrap();
+    fill(member, |count| format!("/registry/reports/{count}"));
 }
 
 fn alarmed(member: &MemberProcess) -> Vec<u64> {
@@ -40,9 +48,9 @@ fn has_revision(member: &MemberProcess, revision: i64) -> bool {
 
 #[test]
 fn live_data_keeps_the_alarm_on_until_it_is_deleted_and_the_log_names_it() {
-    let mut member = MemberProcess::fresh(&[QUOTA, FAST]);
+    let mut member = MemberProcess::fresh(&[QUOTA, FAST, LARGE_REQUESTS]);
     member.put("/registry/pods/a", "small").unwrap();
-    fill(&member, |count| format!("/registry/reports/{count}"));
+    fill_with_reports(&member);
     let line = member.until("live data fills the quota").pop().unwrap();
     let largest = line["largest"].as_str().unwrap();
     assert!(largest.starts_with("/registry/reports/ "), "{largest}");
@@ -156,8 +164,8 @@ fn a_cluster_takes_several_times_its_quota_without_a_command() {
 #[test]
 fn an_alarm_of_a_full_file_ends_after_a_restart_with_a_larger_quota() {
     let data = tempfile::tempdir().unwrap();
-    let mut member = MemberProcess::alone(data.path(), &[QUOTA, FAST]);
-    fill(&member, |count| count.to_string());
+    let mut member = MemberProcess::alone(data.path(), &[QUOTA, FAST, LARGE_REQUESTS]);
+    fill_with_reports(&member);
     let mark = data.path().join("member/space.full");
     eventually("marked", || mark.exists());
     member.terminate();
