@@ -2,11 +2,12 @@
 
 use std::collections::BTreeMap;
 
+use kvstore::pb::etcdserverpb::StatusRequest;
 use serde::Deserialize;
 
 use crate::{
     http_client::{HttpResponse, send},
-    member::MemberProcess,
+    member::{MemberProcess, eventually},
 };
 
 /// Recorded requests and responses of a new member, in order.
@@ -175,6 +176,11 @@ impl Replay {
 #[test]
 fn responses_are_those_recorded_from_etcd() {
     let member = MemberProcess::fresh(&[]);
+    // A new member may serve before the cluster's version is decided.
+    eventually("versioned", || {
+        let status = member.call(StatusRequest {}).unwrap();
+        !status.storage_version.is_empty()
+    });
     let url = |port| format!("\"http://127.0.0.1:{port}\"");
     let names = vec![
         ("3.6.16".into(), node_config::version::ANNOUNCED.to_string()),
