@@ -80,7 +80,7 @@ pub struct FaultyCluster {
 }
 
 impl Fault {
-    /// Those that have a row for each role and load.
+    /// The faults that have a row for each role and load.
     pub const ALL: [Fault; 6] = [
         Fault::Full,
         Fault::Slow,
