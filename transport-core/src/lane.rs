@@ -36,7 +36,13 @@ pub enum Class {
 impl Class {
     /// The class of a message. Unknown message types are bulk, because they may be large.
     pub fn of(message: &Message) -> Class {
-        match message.kind() {
+        match message.route_kind() {
+            // A slot merges heartbeats by their context, which here is the content.
+            Some(MessageType::Heartbeat | MessageType::HeartbeatResponse)
+                if message.is_wrapped() =>
+            {
+                Class::Control
+            }
             Some(MessageType::Heartbeat) => Class::Heartbeat,
             Some(MessageType::HeartbeatResponse) => Class::HeartbeatResponse,
             Some(MessageType::Append | MessageType::Propose | MessageType::Snapshot) | None => {

@@ -3,7 +3,8 @@
 //! The feature `eraftpb` adds conversions from and to the types of the `raft` crate.
 //!
 //! Invariant: of a [`Message`], only the fields 1 to 12 are encoded and decoded. Implementations disagree about the
-//! others: field 13 is a vote in Go and a snapshot request in raft-rs.
+//! others: field 13 is a vote in Go and a snapshot request in raft-rs. A message of raft-rs with more fields
+//! [is wrapped](Message::is_wrapped).
 
 mod decode;
 mod encode;
@@ -14,6 +15,7 @@ mod reader;
 mod shared;
 mod target;
 pub mod types;
+mod wrapped;
 
 use bytes::Bytes;
 

@@ -44,7 +44,8 @@ pub struct TransportConfig {
     pub id: MemberId,
     /// Id of the cluster. Peers of another cluster are refused.
     pub cluster_id: ClusterId,
-    /// Peer URLs that the local member announces in `X-PeerURLs`. If empty, the header is left out.
+    /// Peer URLs that the local member announces in `X-PeerURLs`. Set them if members join: a new member can then
+    /// answer a leader that it does not know yet. If empty, the header is left out.
     pub advertise_urls: Vec<String>,
     /// Version that the local member announces in `X-Server-Version`. It must be the same as in its `/version`.
     pub server_version: Version,

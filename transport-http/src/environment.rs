@@ -46,6 +46,8 @@ pub(crate) struct Environment {
     pub(crate) metrics: Metrics,
     pub(crate) sent: SentEntries,
     pub(crate) reports: Arc<dyn Reports>,
+    /// The answer of [`Raft::takes_wrapped`](crate::Raft::takes_wrapped).
+    pub(crate) takes_wrapped: bool,
     pub(crate) links: broadcast::Sender<LinkEvent>,
     pub(crate) tracker: TaskTracker,
     pub(crate) cancel: CancellationToken,
@@ -73,6 +75,7 @@ impl Environment {
             dialer: config.dialer(),
             sent: SentEntries::new(&metrics),
             metrics,
+            takes_wrapped: reports.takes_wrapped(),
             reports,
             links: broadcast::Sender::new(LINK_EVENTS_MAX),
             tracker: TaskTracker::new(),
@@ -126,7 +129,7 @@ impl Environment {
     /// Tells raft that a message was lost, if it is a snapshot. Raft sends no entries to a member until it knows how the
     /// member's snapshot ended.
     pub(crate) fn report_if_snapshot(&self, to: MemberId, lost: &Message) {
-        if lost.kind() == Some(MessageType::Snapshot) {
+        if lost.route_kind() == Some(MessageType::Snapshot) {
             self.reports.report_snapshot(to, SnapshotStatus::Failure);
         }
     }
@@ -142,6 +145,7 @@ pub(crate) struct PeerContext {
     /// Whether all messages to and from the member are dropped, which only tests do. Connections stay open.
     pub(crate) paused: AtomicBool,
     pub(crate) cancel: CancellationToken,
+    lost_wrapped: LogGate,
 }
 
 impl PeerContext {
@@ -159,6 +163,7 @@ impl PeerContext {
             metrics,
             paused: AtomicBool::new(false),
             cancel: env.cancel.child_token(),
+            lost_wrapped: LogGate::default(),
         })
     }
 
@@ -184,6 +189,22 @@ impl PeerContext {
     pub(crate) fn send_failed(&self) {
         self.count_failure();
         self.env.reports.report_unreachable(self.id);
+    }
+
+    /// Reports a wrapped message that was dropped, because the member takes none.
+    #[cold]
+    pub(crate) fn takes_no_wrapped(&self, lost: &Message) {
+        self.send_failed();
+        if let Some(held_back) = self.lost_wrapped.open() {
+            tracing::warn!(
+                "message-type" = ?lost.route_kind(),
+                "local-member-id" = %self.env.config.id,
+                "remote-peer-id" = %self.id,
+                "held-back" = held_back,
+                "dropped Raft message with a field that only raft-rs has, such as an entry's context or a priority; the \
+                 peer needs this version of the transport, with `start_with_events` or `Raft::takes_wrapped`"
+            );
+        }
     }
 
     pub(crate) fn count_failure(&self) {

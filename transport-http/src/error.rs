@@ -73,6 +73,14 @@ pub enum ClientError {
         /// The system's error.
         source: io::Error,
     },
+    /// A new TLS connection ended before its first answer. A server checks the client's certificate only after the
+    /// client has finished its handshake, and may refuse it without an alert.
+    #[error(
+        "{0}; the connection ended right after the TLS handshake, so the other side probably refuses this member's \
+         certificate. It must be valid for clients and name the address that this member connects from; the other side's \
+         log has the reason"
+    )]
+    EndedAfterHandshake(#[source] Box<ClientError>),
     /// The answer was not HTTP.
     #[error("{url}: {source}")]
     Protocol {

@@ -22,7 +22,7 @@ pub const EVENT_MESSAGES_MAX: usize = 256;
 #[derive(Clone, Debug, PartialEq)]
 #[non_exhaustive]
 pub enum RaftEvent {
-    /// A message from another member.
+    /// A message from another member. One of raft-rs may be [wrapped](Message::is_wrapped).
     Message(Message),
     /// Messages to this member were lost.
     Unreachable(MemberId),
@@ -124,6 +124,10 @@ impl Raft for EventSender {
             Err(mpsc::error::TrySendError::Full(message)) => Tried::Busy(message),
             Err(mpsc::error::TrySendError::Closed(_)) => Tried::Done(Err(ProcessError::Stopped)),
         }
+    }
+
+    fn takes_wrapped(&self) -> bool {
+        true
     }
 
     fn is_id_removed(&self, _: MemberId) -> bool {

@@ -36,7 +36,7 @@
 //! | event | reported to |
 //! |---|---|
 //! | a setting or a URL cannot be used | the caller: [`StartError`], [`UrlError`] |
-//! | a message cannot be queued, or its stream breaks | [`Raft::report_unreachable`], once per message or stream |
+//! | a message cannot be queued, its stream breaks, or it is wrapped and its receiver takes no such messages | [`Raft::report_unreachable`], once per message or stream |
 //! | a snapshot was accepted or has failed | [`Raft::report_snapshot`] and [`OutgoingSnapshot::done`]; the cause is a [`LinkEvent`] |
 //! | a peer answers that this member was removed (410 on a stream, 403 on a POST) | [`Transport::critical_error`]: stop the member |
 //! | a peer refuses the connection: another cluster, an unknown member, an old version | the log; the next dial tries again |
@@ -77,6 +77,9 @@ mod config;
 mod environment;
 mod error;
 mod events;
+#[cfg(any(doc, doctest))]
+#[doc = include_str!("../GUIDE.md")]
+pub mod guide {}
 pub mod net;
 mod observe;
 #[cfg(feature = "test-util")]
@@ -96,6 +99,7 @@ mod snapshot;
 mod snapshot_sender;
 mod stream;
 mod transport;
+mod wrapped;
 
 pub use config::{DEFAULT_SERVER_VERSION, Limits, TransportConfig};
 pub use error::{ClientError, CriticalError, StartError};
@@ -119,6 +123,7 @@ pub use raft::{ProcessError, Raft, SnapshotStatus, Tried};
 #[cfg(feature = "raft")]
 pub use raft_rs::StepError;
 pub use snapshot::{
+    file::SnapshotFile,
     snap_dir::{NoSnapshots, SnapDir},
     traits::{OutgoingSnapshot, SnapshotSink, SnapshotSource, SnapshotWriter},
 };

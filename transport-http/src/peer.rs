@@ -85,7 +85,7 @@ impl Peer {
         let paused = self.context.is_paused();
         let (mut msgapp, mut other) = (self.msgapp.is_attached(), self.message.is_attached());
         while let Some(first) = messages.first().filter(|first| first.to == id.0) {
-            let channel_of = |message: &Message| Some(pick(message.kind()?, msgapp, other));
+            let channel_of = |message: &Message| Some(pick(message.route_kind()?, msgapp, other));
             let channel = channel_of(first);
             let belongs = |next: &Message| next.to == id.0 && channel_of(next) == channel;
             let run = iter::from_fn(|| messages.next_if(belongs));
@@ -134,7 +134,7 @@ impl Peer {
         env.report_if_snapshot(*id, message);
         if let Some(held_back) = self.dropped.open() {
             tracing::warn!(
-                "message-type" = ?message.kind(),
+                "message-type" = ?message.route_kind(),
                 "local-member-id" = %env.config.id,
                 from = %MemberId(message.from),
                 "remote-peer-id" = %id,

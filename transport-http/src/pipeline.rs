@@ -5,10 +5,16 @@
 pub(crate) mod post_error;
 mod queue;
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
+    time::Duration,
+};
 
 use bytes::{Bytes, BytesMut};
-use http::{HeaderValue, Method, header};
+use http::{HeaderValue, Method, StatusCode, header, response::Parts};
 use transport_core::{
     handshake::RAFT_PATH,
     lane::{DropReason, NotQueued},
@@ -28,6 +34,7 @@ use crate::{
     },
     queue::{encoded_message::EncodedMessage, metered_lane::TakenOut},
     raft::SnapshotStatus,
+    wrapped,
 };
 
 /// Posts the messages for one peer or remote.
@@ -41,6 +48,8 @@ pub(crate) struct Pipeline {
     peer: Arc<PeerContext>,
     dialer: Dialer,
     queue: PipelineQueue,
+    /// Whether the peer has said that it takes wrapped messages, and no request has failed since.
+    takes_wrapped: AtomicBool,
 }
 
 impl Pipeline {
@@ -54,6 +63,7 @@ impl Pipeline {
                 ..peer.env.dialer.clone()
             },
             queue: PipelineQueue::new(&peer.env.config, peer.metrics.queue("pipeline")),
+            takes_wrapped: AtomicBool::new(false),
         })
     }
 
@@ -110,7 +120,11 @@ impl Pipeline {
             Some(_) => limits.snapshot_answer_timeout,
             None => limits.post_timeout,
         };
-        match self.post(kept, body.freeze(), answer_timeout).await {
+        let is_wrapped = message.as_ref().is_wrapped();
+        match self
+            .post(kept, body.freeze(), is_wrapped, answer_timeout)
+            .await
+        {
             Ok(()) => {
                 activity.activate();
                 if let Some(snapshot) = &mut snapshot {
@@ -118,7 +132,12 @@ impl Pipeline {
                 }
                 self.peer.count_sent(bytes as u64);
             }
+            Err(PostError::TakesNoWrapped) => {
+                self.queue.dropped.count(DropReason::UnknownType, 1);
+                self.peer.takes_no_wrapped(message.as_ref());
+            }
             Err(error) => {
+                self.takes_wrapped.store(false, Relaxed);
                 if matches!(error, PostError::Removed) {
                     self.peer.says_removed();
                 }
@@ -129,14 +148,45 @@ impl Pipeline {
         }
     }
 
-    /// Posts a message on the kept connection, or on a new one if the server has closed it. After a failure the picker
-    /// moves to the next URL.
+    /// Posts a message. Before the first wrapped one, it asks whether the peer takes them.
     async fn post(
         &self,
         kept: &mut Option<HttpConnection>,
         message: Bytes,
+        is_wrapped: bool,
         answer_timeout: Duration,
     ) -> Result<(), PostError> {
+        let env = &self.peer.env;
+        if is_wrapped && !self.takes_wrapped.load(Relaxed) {
+            let judge = |head: &Parts, body: &[u8]| match head.status {
+                StatusCode::NOT_FOUND => Ok(false),
+                _ => check_answer(env, head, body).map(|()| wrapped::is_accepted(&head.headers)),
+            };
+            let within = env.config.limits.post_timeout;
+            if !self
+                .request(kept, wrapped::PATH, None, within, judge)
+                .await?
+            {
+                return Err(PostError::TakesNoWrapped);
+            }
+            self.takes_wrapped.store(true, Relaxed);
+        }
+        let path = if is_wrapped { wrapped::PATH } else { RAFT_PATH };
+        let judge = |head: &Parts, body: &[u8]| check_answer(env, head, body);
+        self.request(kept, path, Some(message), answer_timeout, judge)
+            .await
+    }
+
+    /// Sends a POST, or a GET without a message, on the kept connection or a new one. After a failure the picker moves to
+    /// the next URL.
+    async fn request<T>(
+        &self,
+        kept: &mut Option<HttpConnection>,
+        path: &str,
+        message: Option<Bytes>,
+        within: Duration,
+        judge: impl FnOnce(&Parts, &[u8]) -> Result<T, PostError>,
+    ) -> Result<T, PostError> {
         let PeerContext { env, picker, .. } = &*self.peer;
         let mut connection = match HttpConnection::reuse(kept, &picker.pick()).await {
             Some(connection) => connection,
@@ -145,17 +195,16 @@ impl Pipeline {
         let mut headers = env.identity.request_headers(None);
         let protobuf = HeaderValue::from_static("application/protobuf");
         headers.insert(header::CONTENT_TYPE, protobuf);
-        let posting = async {
-            let sent = connection.send(&Method::POST, RAFT_PATH, headers, message, answer_timeout);
+        let method = message.as_ref().map_or(Method::GET, |_| Method::POST);
+        let requesting = async {
+            let sent = connection.send(&method, path, headers, message.unwrap_or_default(), within);
             let head = sent.await?;
-            let body = connection.collect(answer_timeout, ANSWER_BYTES_MAX).await?;
-            check_answer(env, &head, &body)
+            judge(&head, &connection.collect(within, ANSWER_BYTES_MAX).await?)
         };
-        posting
-            .await
-            .inspect_err(|_| picker.unreachable(connection.url()))?;
+        let answer = requesting.await;
+        let answer = answer.inspect_err(|_| picker.unreachable(connection.url()))?;
         *kept = Some(connection);
-        Ok(())
+        Ok(answer)
     }
 }
 
@@ -168,7 +217,7 @@ struct PostedSnapshot<'a> {
 impl<'a> PostedSnapshot<'a> {
     /// Returns `None` if the message is not a snapshot.
     fn new(peer: &'a PeerContext, message: &Message) -> Option<Self> {
-        let is_snapshot = message.kind() == Some(MessageType::Snapshot);
+        let is_snapshot = message.route_kind() == Some(MessageType::Snapshot);
         let status = SnapshotStatus::Failure;
         is_snapshot.then(|| PostedSnapshot { peer, status })
     }

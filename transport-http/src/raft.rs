@@ -60,6 +60,14 @@ pub trait Raft: Send + Sync + 'static {
         Tried::Busy(message)
     }
 
+    /// Whether this raft takes [wrapped](Message::is_wrapped) messages. The transport asks once, at its start.
+    ///
+    /// Return true for raft-rs, if you convert received messages with `try_into` or [`Message::into_raft_rs_bytes`].
+    /// Otherwise the peers drop those with an entry's context, a priority or a request for a snapshot, and log that.
+    fn takes_wrapped(&self) -> bool {
+        false
+    }
+
     /// Whether the member was removed from the cluster. Its stream requests are then answered with 410.
     fn is_id_removed(&self, id: MemberId) -> bool;
 
@@ -120,6 +128,7 @@ pub(crate) trait Reports: Send + Sync {
         messages: &mut dyn Iterator<Item = Message>,
         refused: &dyn Fn(&ProcessError),
     ) -> Option<Message>;
+    fn takes_wrapped(&self) -> bool;
     fn report_unreachable(&self, id: MemberId);
     fn report_snapshot(&self, id: MemberId, status: SnapshotStatus);
     fn critical(&self, error: CriticalError);
@@ -185,6 +194,10 @@ impl<R: Raft> Reports for Owner<R> {
                 Err(panicked) => refused(&panicked),
             }
         }
+    }
+
+    fn takes_wrapped(&self) -> bool {
+        guard(|| self.raft.takes_wrapped()).unwrap_or(false)
     }
 
     fn report_unreachable(&self, id: MemberId) {

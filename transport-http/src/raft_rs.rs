@@ -50,18 +50,17 @@ impl RaftEvents {
 }
 
 impl<R: Raft> Transport<R> {
-    /// Like [`send`](Transport::send), for messages of the `raft` crate. Payloads are not copied.
+    /// Like [`send`](Transport::send), for messages of the `raft` crate. It always returns `Ok`.
     ///
-    /// Fails if raft uses a feature that etcd does not have. Then none of the messages is sent. The error names the
-    /// setting or the call to change, because the same message would fail again.
+    /// A message with a field that etcd lacks [is wrapped](Message::is_wrapped). If its receiver [takes
+    /// none](Raft::takes_wrapped), it is dropped and logged, and that member is reported as unreachable.
     pub fn send_raft(&self, messages: Vec<eraftpb::Message>) -> Result<(), UnsupportedField> {
-        let messages = messages.into_iter().map(Message::try_from);
-        self.send(messages.collect::<Result<_, _>>()?);
+        self.send(messages.into_iter().map(Message::from_raft_rs).collect());
         Ok(())
     }
 
     /// Sends the messages of a [`Ready`]. Call this when its entries and hard state are durable, because some of the
-    /// messages promise that. Fails like [`send_raft`](Self::send_raft).
+    /// messages promise that. See [`send_raft`](Self::send_raft).
     pub fn send_ready(&self, ready: &mut Ready) -> Result<(), UnsupportedField> {
         self.send_raft(ready.take_messages())?;
         self.send_raft(ready.take_persisted_messages())

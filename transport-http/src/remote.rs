@@ -69,7 +69,7 @@ impl Remote {
             env.report_if_snapshot(*id, message.as_ref());
             if let Some(held_back) = self.full.open() {
                 tracing::warn!(
-                    "message-type" = ?message.as_ref().kind(),
+                    "message-type" = ?message.as_ref().route_kind(),
                     "remote-peer-id" = %self.context.id,
                     reason = %reason,
                     "held-back" = held_back,

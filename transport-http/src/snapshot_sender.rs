@@ -10,7 +10,10 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use tokio::{sync::Semaphore, time::Instant};
 use tokio_util::sync::CancellationToken;
-use transport_core::status::{Action, Source};
+use transport_core::{
+    raftpb::Message,
+    status::{Action, Source},
+};
 
 use self::{
     database::{Database, SnapshotSlot},
@@ -48,7 +51,7 @@ impl SnapshotSender {
     /// Sends a snapshot in a task of its own. Fails at once if another one is being sent to the peer. Snapshots are sent
     /// even while the peer is paused.
     pub(crate) fn send(self: &Arc<Self>, snapshot: OutgoingSnapshot) {
-        match self.begin(snapshot.message.term) {
+        match self.begin(&snapshot.message) {
             Ok((slot, cancel)) => {
                 let sending = Arc::clone(self).run(snapshot, slot, cancel);
                 self.peer.env.spawn(sending);
@@ -63,7 +66,13 @@ impl SnapshotSender {
     }
 
     /// Returns what a new transfer must hold, and what ends it.
-    fn begin(&self, term: u64) -> Result<(SnapshotSlot, CancellationToken), &'static str> {
+    fn begin(&self, message: &Message) -> Result<(SnapshotSlot, CancellationToken), &'static str> {
+        if message.is_wrapped() {
+            return Err(
+                "the message has a field that etcd lacks; move it into the snapshot's data, or use `send`",
+            );
+        }
+        let term = message.term;
         let Ok(of_all) = Arc::clone(&self.peer.env.snapshot_sends).try_acquire_owned() else {
             return Err("too many snapshots are being sent");
         };

@@ -303,6 +303,20 @@ impl<R: Raft> Transport<R> {
         }
     }
 
+    /// Logs that raft's answers to an unknown sender will be lost.
+    pub(crate) fn warn_of_missing_urls(&self, id: MemberId) {
+        let is_wanted = !self.refuses(id) && !self.0.owner.is_id_removed(id);
+        if is_wanted && let Some(held_back) = self.0.refused_remotes.open() {
+            tracing::warn!(
+                "local-member-id" = %self.0.env.config.id,
+                "remote-peer-id" = %id,
+                "held-back" = held_back,
+                "cannot answer a member whose URL is unknown; set `TransportConfig::advertise_urls` on every member, or \
+                 call `add_peer` here"
+            );
+        }
+    }
+
     /// Whether the id can be neither peer nor remote.
     fn refuses(&self, id: MemberId) -> bool {
         id == MemberId(0)

@@ -104,7 +104,11 @@ impl MsgAppEncoder {
         to: &mut impl Target,
     ) -> Result<usize, EncodeError> {
         if message.msg_type != MessageType::Append as i32 {
-            return Err(EncodeError::NotAppend(message.msg_type));
+            // A wrapped append takes this stream too, so that all appends keep their order.
+            return match message.route_kind() {
+                Some(MessageType::Append) => self.full(message, entries, to),
+                _ => Err(EncodeError::NotAppend(message.msg_type)),
+            };
         }
         if self.position.continues(message) {
             self.compact(message, entries, to)

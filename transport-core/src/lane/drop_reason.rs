@@ -22,7 +22,7 @@ pub enum DropReason {
     UnknownPeer,
     /// The message type has a meaning only within one member.
     LocalType,
-    /// This version does not know the message type.
+    /// This version does not know the message type, or the receiver takes no wrapped messages.
     UnknownType,
     /// The message exceeds the limit that peers accept.
     TooLong,

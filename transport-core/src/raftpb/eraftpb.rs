@@ -2,20 +2,23 @@
 //!
 //! A conversion fails if the result would have another meaning: raft-rs has no such type, or etcd has no such field.
 //! Two fields of raft-rs are dropped, because they are only hints: `commit_term` of a vote, and `sync_log` of an entry.
+//! [`Message::from_raft_rs`] never fails, because it wraps what etcd cannot express.
 
-use protobuf::ProtobufEnum;
+use bytes::Bytes;
+use prost::Message as _;
+use protobuf::{Message as _, ProtobufEnum};
 use raft::eraftpb as theirs;
 
 use super::{
     ConfChange, ConfChangeType, ConfState, Entry, HardState, Message, MessageType, Snapshot,
-    SnapshotMetadata,
+    SnapshotMetadata, wrapped,
 };
 
 /// raft-rs does not have this type of message or entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum UnknownEnum {
-    /// See [`Message::msg_type`].
+    /// See [`Message::msg_type`]. A malformed [wrapped](Message::is_wrapped) message has this error too.
     #[error("raft-rs has no message type {0}")]
     MessageType(i32),
     /// See [`Entry::entry_type`].
@@ -24,6 +27,7 @@ pub enum UnknownEnum {
 }
 
 /// A field is set that messages of etcd do not have, so other members would not receive it.
+/// [`Message::from_raft_rs`] keeps it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum UnsupportedField {
@@ -58,10 +62,62 @@ pub fn conf_change_to_raft(change: &ConfChange) -> Option<theirs::ConfChange> {
     })
 }
 
+impl Message {
+    /// Converts any message of the `raft` crate, and `try_into` converts it back. If it has a field that etcd lacks, it
+    /// [is wrapped](Self::is_wrapped), which copies its payloads.
+    pub fn from_raft_rs(message: theirs::Message) -> Message {
+        if unsupported_field(&message).is_none() && message.deprecated_priority == 0 {
+            return common_fields(message);
+        }
+        // Only a missing required field can fail this, and proto3 has none. The receiver would refuse empty content.
+        let encoded = message.write_to_bytes().unwrap_or_default();
+        wrapped::wrap(&common_fields(message), encoded.into())
+    }
+}
+
+/// The fields that only raft-rs has. They are read with prost, so that rust-protobuf parses no bytes from the network.
+#[derive(prost::Message)]
+struct OwnFields {
+    #[prost(message, repeated, tag = "7")]
+    entries: Vec<OwnEntryFields>,
+    #[prost(uint64, tag = "13")]
+    request_snapshot: u64,
+    #[prost(uint64, tag = "14")]
+    deprecated_priority: u64,
+    #[prost(int64, tag = "16")]
+    priority: i64,
+}
+
+#[derive(prost::Message)]
+struct OwnEntryFields {
+    #[prost(bytes = "bytes", tag = "6")]
+    context: Bytes,
+}
+
+/// The content of a wrapped message. `None` if it is malformed, or has a type that raft-rs lacks.
+#[cold]
+fn content(outside: Message) -> Option<theirs::Message> {
+    let common = wrapped::common_fields(&outside).ok();
+    let mut message =
+        theirs::Message::try_from(common.filter(|common| !common.is_wrapped())?).ok()?;
+    let own = OwnFields::decode(outside.context).ok()?;
+    message.request_snapshot = own.request_snapshot;
+    message.deprecated_priority = own.deprecated_priority;
+    message.priority = own.priority;
+    for (entry, own) in message.entries.iter_mut().zip(own.entries) {
+        entry.context = own.context;
+    }
+    Some(message)
+}
+
 impl TryFrom<Message> for theirs::Message {
     type Error = UnknownEnum;
 
     fn try_from(message: Message) -> Result<Self, UnknownEnum> {
+        if message.is_wrapped() {
+            let unknown = UnknownEnum::MessageType(message.msg_type);
+            return content(message).ok_or(unknown);
+        }
         let entries = message.entries.into_iter().map(TryInto::try_into);
         let entries: Vec<theirs::Entry> = entries.collect::<Result<_, _>>()?;
         // raft-rs checks only whether a snapshot is present, so an empty one is removed.
@@ -90,30 +146,52 @@ impl TryFrom<Message> for theirs::Message {
 impl TryFrom<theirs::Message> for Message {
     type Error = UnsupportedField;
 
-    fn try_from(mut message: theirs::Message) -> Result<Self, UnsupportedField> {
-        if message.priority != 0 {
-            return Err(UnsupportedField::Priority(message.priority));
+    fn try_from(message: theirs::Message) -> Result<Self, UnsupportedField> {
+        match unsupported_field(&message) {
+            Some(field) => Err(field),
+            None => Ok(common_fields(message)),
         }
-        if message.request_snapshot != 0 {
-            return Err(UnsupportedField::RequestSnapshot(message.request_snapshot));
-        }
-        let entries = message.take_entries().into_vec().into_iter();
-        Ok(Message {
-            msg_type: message.get_msg_type() as i32,
-            to: message.to,
-            from: message.from,
-            term: message.term,
-            log_term: message.log_term,
-            index: message.index,
-            entries: entries.map(TryInto::try_into).collect::<Result<_, _>>()?,
-            commit: message.commit,
-            snapshot: message
-                .has_snapshot()
-                .then(|| Box::new(message.take_snapshot().into())),
-            reject: message.reject,
-            reject_hint: message.reject_hint,
-            context: message.take_context(),
-        })
+    }
+}
+
+fn unsupported_field(message: &theirs::Message) -> Option<UnsupportedField> {
+    if message.priority != 0 {
+        return Some(UnsupportedField::Priority(message.priority));
+    }
+    if message.request_snapshot != 0 {
+        return Some(UnsupportedField::RequestSnapshot(message.request_snapshot));
+    }
+    let has_context = message.entries.iter().any(|e| !e.context.is_empty());
+    has_context.then_some(UnsupportedField::EntryContext)
+}
+
+/// The fields that etcd has too.
+fn common_fields(mut message: theirs::Message) -> Message {
+    let entries = message.take_entries().into_vec().into_iter();
+    Message {
+        msg_type: message.get_msg_type() as i32,
+        to: message.to,
+        from: message.from,
+        term: message.term,
+        log_term: message.log_term,
+        index: message.index,
+        entries: entries.map(common_entry_fields).collect(),
+        commit: message.commit,
+        snapshot: message
+            .has_snapshot()
+            .then(|| Box::new(message.take_snapshot().into())),
+        reject: message.reject,
+        reject_hint: message.reject_hint,
+        context: message.take_context(),
+    }
+}
+
+fn common_entry_fields(mut entry: theirs::Entry) -> Entry {
+    Entry {
+        entry_type: entry.get_entry_type() as i32,
+        term: entry.term,
+        index: entry.index,
+        data: entry.take_data(),
     }
 }
 
@@ -135,16 +213,11 @@ impl TryFrom<Entry> for theirs::Entry {
 impl TryFrom<theirs::Entry> for Entry {
     type Error = UnsupportedField;
 
-    fn try_from(mut entry: theirs::Entry) -> Result<Self, UnsupportedField> {
+    fn try_from(entry: theirs::Entry) -> Result<Self, UnsupportedField> {
         if !entry.context.is_empty() {
             return Err(UnsupportedField::EntryContext);
         }
-        Ok(Entry {
-            entry_type: entry.get_entry_type() as i32,
-            term: entry.term,
-            index: entry.index,
-            data: entry.take_data(),
-        })
+        Ok(common_entry_fields(entry))
     }
 }
 

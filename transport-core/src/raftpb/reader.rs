@@ -41,6 +41,9 @@ pub enum DecodeError {
     /// A list of a configuration has more than [`CONF_STATE_IDS_MAX`](super::CONF_STATE_IDS_MAX) ids.
     #[error("too many members in a configuration")]
     TooManyMembers,
+    /// The content of a [wrapped](super::Message::is_wrapped) message has another type, member or term than its outside.
+    #[error("a wrapped message does not match its content")]
+    WrappedMismatch,
 }
 
 /// Reads protobuf fields from a part of a shared buffer. It allocates nothing, and payloads are slices of the buffer.

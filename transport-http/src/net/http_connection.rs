@@ -27,7 +27,7 @@ use hyper::{
     client::conn::http1::{Builder, Connection, SendRequest},
 };
 use hyper_util::rt::TokioIo;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 use transport_core::http1::{HEAD_BYTES_MAX, HttpError};
 
 use super::{PeerUrl, write_deadline::WriteDeadline};
@@ -36,6 +36,9 @@ use crate::error::ClientError;
 /// Longest answer to a stream, message or snapshot request, in bytes; an error text has a few dozen. Beyond it, the
 /// request has failed.
 pub(crate) const ANSWER_BYTES_MAX: usize = 64 << 10;
+
+/// A server refuses a certificate within this time. It may have to look up the names in it.
+const REFUSAL_DELAY_MAX: Duration = Duration::from_secs(5);
 
 type RequestBody = UnsyncBoxBody<Bytes, Infallible>;
 
@@ -46,6 +49,7 @@ type RequestBody = UnsyncBoxBody<Bytes, Infallible>;
 /// Invariant: a request is never sent twice.
 pub(crate) struct HttpConnection {
     url: Arc<PeerUrl>,
+    opened: Instant,
     sender: SendRequest<RequestBody>,
     /// Reads and writes the socket. `None` after the connection has ended.
     driver: Option<Box<Connection<TokioIo<WriteDeadline>, RequestBody>>>,
@@ -74,6 +78,7 @@ impl HttpConnection {
             .map_err(|error| failed(&url, error, false))?;
         Ok(HttpConnection {
             url,
+            opened: Instant::now(),
             sender,
             driver: Some(Box::new(driver)),
             is_write_blocked,
@@ -145,7 +150,7 @@ impl HttpConnection {
         let answered = poll_fn(|cx| {
             self.drive(cx);
             if let Poll::Ready(answer) = answer.as_mut().poll(cx) {
-                return Poll::Ready(answer.map_err(|error| failed(&self.url, error, false)));
+                return Poll::Ready(answer.map_err(|error| self.unanswered(error)));
             }
             let is_sent = Arc::strong_count(&unsent) == 1 && !self.is_write_blocked.load(Relaxed);
             if is_sent && timer.is_none() {
@@ -157,6 +162,22 @@ impl HttpConnection {
         let (head, body) = answered.await?.into_parts();
         self.body = Some(body);
         Ok(head)
+    }
+
+    /// The error of a request that got no answer.
+    fn unanswered(&self, error: hyper::Error) -> ClientError {
+        let error = failed(&self.url, error, false);
+        let has_ended = match &error {
+            ClientError::Broken { source, .. } => source.kind() != io::ErrorKind::TimedOut,
+            ClientError::Protocol { source, .. } => matches!(source, HttpError::Truncated),
+            ClientError::Http { source, .. } => source.is_canceled() || source.is_closed(),
+            _ => false,
+        };
+        let is_new = self.body.is_none() && self.opened.elapsed() < REFUSAL_DELAY_MAX;
+        match has_ended && is_new && self.url.is_https() {
+            true => ClientError::EndedAfterHandshake(Box::new(error)),
+            false => error,
+        }
     }
 
     /// Reads the body of the answer to its end. Fails if it exceeds `limit` bytes.

@@ -16,6 +16,8 @@ pub(crate) enum PostError {
     IncompatibleVersion,
     #[error("cluster ID mismatch")]
     ClusterIdMismatch,
+    #[error("the peer takes no wrapped messages")]
+    TakesNoWrapped,
     #[error("unexpected status {0}: {1:?}")]
     Status(StatusCode, String),
 }

@@ -28,30 +28,49 @@ use crate::{
     snapshot::transfer,
     stream::{inbox::Destination, writer::StreamBody},
     transport::Transport,
+    wrapped,
 };
 
 impl<R: Raft> Transport<R> {
     /// Answers all requests under `/raft`, and returns a request for any other path.
     ///
     /// The answer to a stream request has an endless body. Serve it over HTTP/1.1, without a read deadline on the
-    /// connection.
+    /// connection. For a router such as axum's, the transport is a [`Service`](tower_service::Service).
     pub async fn serve(
         &self,
         request: Request<HyperBody>,
         remote: SocketAddr,
     ) -> Result<Response<PeerBody>, Request<HyperBody>> {
+        let rest = request.uri().path().strip_prefix(RAFT_PATH);
+        match rest.is_some_and(|rest| rest.is_empty() || rest.starts_with('/')) {
+            true => Ok(self
+                .answer(request.map(PeerBody::boxed), Some(remote))
+                .await),
+            false => Err(request),
+        }
+    }
+
+    /// Answers any request. An unknown path gets 404.
+    pub(super) async fn answer(
+        &self,
+        request: Request<PeerBody>,
+        remote: Option<SocketAddr>,
+    ) -> Response<PeerBody> {
         let transfer = request.uri().path().strip_prefix(transfer::PATH_PREFIX);
         let transfer = transfer.and_then(|id| id.parse().ok());
         let endpoint = match request.uri().path() {
             _ if transfer.is_some() => Endpoint::Snapshot,
             RAFT_PATH => Endpoint::Raft,
             SNAPSHOT_PATH => Endpoint::Snapshot,
-            PROBING_PATH => return Ok(plain(StatusCode::OK, prober::answer())),
-            STREAM_PATH => return Ok(redirect_to_streams(&request)),
-            path => match path.strip_prefix(RAFT_PATH) {
-                Some(rest) if rest.starts_with("/stream/") => Endpoint::Stream,
-                Some(rest) if rest.starts_with('/') => return Ok(not_found()),
-                _ => return Err(request),
+            wrapped::PATH if self.0.env.takes_wrapped => match *request.method() {
+                http::Method::GET => return self.accepts_wrapped(),
+                _ => Endpoint::Raft,
+            },
+            PROBING_PATH => return plain(StatusCode::OK, prober::answer()),
+            STREAM_PATH => return redirect_to_streams(&request),
+            path => match path.strip_prefix(STREAM_PATH) {
+                Some(rest) if rest.starts_with('/') => Endpoint::Stream,
+                _ => return not_found(),
             },
         };
         let answer = match endpoint {
@@ -59,25 +78,31 @@ impl<R: Raft> Transport<R> {
             Endpoint::Snapshot => self.serve_snapshot(transfer, request).await,
             Endpoint::Stream => self.serve_stream(&request),
         };
-        Ok(answer.unwrap_or_else(|verdict| self.refuse(&verdict, endpoint, remote)))
+        answer.unwrap_or_else(|verdict| self.refuse(&verdict, endpoint, remote))
+    }
+
+    fn accepts_wrapped(&self) -> Response<PeerBody> {
+        let mut response = self.delivered();
+        response.headers_mut().extend([wrapped::ACCEPTED]);
+        response
     }
 
     fn refuse(
         &self,
         verdict: &Verdict,
         endpoint: Endpoint,
-        remote: SocketAddr,
+        remote: Option<SocketAddr>,
     ) -> Response<PeerBody> {
         let metrics = &self.0.env.metrics;
         metrics.request_refused(endpoint_label(endpoint), cause_label(verdict));
-        tracing::debug!(remote = %remote, endpoint = ?endpoint, reason = %verdict.text(), "refused a peer request");
+        tracing::debug!(remote = remote.map(tracing::field::display), endpoint = ?endpoint, reason = %verdict.text(), "refused a peer request");
         let mut response = Response::new(PeerBody::from(verdict.body()));
         *response.status_mut() = verdict.status();
         *response.headers_mut() = verdict.headers(&self.0.env.identity, endpoint);
         response
     }
 
-    fn serve_stream(&self, request: &Request<HyperBody>) -> Result<Response<PeerBody>, Verdict> {
+    fn serve_stream(&self, request: &Request<PeerBody>) -> Result<Response<PeerBody>, Verdict> {
         let identity = &self.0.env.identity;
         let checked = check_stream(
             identity,
@@ -95,8 +120,9 @@ impl<R: Raft> Transport<R> {
         let roster = self.roster();
         let peer = roster.peers.get(&stream.from.0);
         let end = request.extensions().get().cloned().unwrap_or_default();
+        let takes_wrapped = wrapped::is_accepted(request.headers());
         let body = peer
-            .and_then(|peer| StreamBody::attach(peer.outbox(stream.kind), end))
+            .and_then(|peer| StreamBody::attach(peer.outbox(stream.kind), end, takes_wrapped))
             // The peer was removed since the check, or is being stopped.
             .ok_or(Verdict::SenderNotFound(None))?;
         let mut response = Response::new(PeerBody::stream(body));
@@ -106,7 +132,7 @@ impl<R: Raft> Transport<R> {
 
     async fn serve_message(
         &self,
-        request: Request<HyperBody>,
+        request: Request<PeerBody>,
     ) -> Result<Response<PeerBody>, Verdict> {
         let shared = &self.0;
         let checked = check_post(&shared.env.identity, request.method(), request.headers());
@@ -128,18 +154,20 @@ impl<R: Raft> Transport<R> {
         let sender = self.roster().context(MemberId(message.from)).cloned();
         if let Some(sender) = &sender {
             sender.count_received(length);
+        } else if introduction.is_none() {
+            self.warn_of_missing_urls(MemberId(message.from));
         }
         let dropped = |reason| match &sender {
             Some(sender) => sender.metrics.posted.count(reason, 1),
             None => shared.env.metrics.posted_by_strangers.count(reason, 1),
         };
-        if let Destination::Nowhere(reason) = Destination::of(&message) {
+        if let Destination::Nowhere(reason) = Destination::of(&message, &shared.env) {
             // Raft would accept and ignore such a message, so the answer is the same.
             dropped(reason);
             return Ok(self.delivered());
         }
         let limits = &shared.env.config.limits;
-        let deadline = match message.kind() {
+        let deadline = match message.route_kind() {
             Some(MessageType::Snapshot) => limits.snapshot_answer_timeout,
             _ => limits.post_timeout,
         };
@@ -158,7 +186,7 @@ impl<R: Raft> Transport<R> {
     /// entries.
     async fn read_message(
         &self,
-        request: Request<HyperBody>,
+        request: Request<PeerBody>,
     ) -> Result<(Bytes, Reservation), Verdict> {
         let shared = &self.0;
         let config = &shared.env.config;
@@ -298,7 +326,7 @@ pub(super) fn not_found() -> Response<PeerBody> {
 }
 
 /// The redirect that Go's mux sends for a path that lacks its final slash.
-fn redirect_to_streams(request: &Request<HyperBody>) -> Response<PeerBody> {
+fn redirect_to_streams(request: &Request<PeerBody>) -> Response<PeerBody> {
     let query = request
         .uri()
         .query()

@@ -4,9 +4,9 @@ use std::{io, time::Duration};
 
 use bytes::Bytes;
 use http_body_util::BodyExt;
-use hyper::body::Incoming as HyperBody;
 use tokio::time::{Instant, timeout};
 
+use super::response_body::PeerBody;
 use crate::config::Limits;
 
 /// A request body that fails if its sender is silent for too long, or slower than
@@ -14,7 +14,7 @@ use crate::config::Limits;
 ///
 /// Only time spent waiting for the sender counts, and not the time that a local disk takes.
 pub(crate) struct TimedBody {
-    body: HyperBody,
+    body: PeerBody,
     silence_max: Duration,
     progress: BodyProgress,
 }
@@ -47,7 +47,7 @@ fn too_slow(text: &'static str) -> Option<io::Result<Bytes>> {
 
 impl TimedBody {
     /// A body whose sender may be silent for `silence_max`.
-    pub(crate) fn new(body: HyperBody, limits: &Limits, silence_max: Duration) -> Self {
+    pub(crate) fn new(body: PeerBody, limits: &Limits, silence_max: Duration) -> Self {
         TimedBody {
             body,
             silence_max,

@@ -5,7 +5,6 @@
 use std::{sync::Arc, time::Instant};
 
 use http::{HeaderMap, Method, Request, Response};
-use hyper::body::Incoming as HyperBody;
 use tokio::sync::OwnedSemaphorePermit;
 use transport_core::{
     MemberId,
@@ -34,7 +33,7 @@ impl<R: Raft> Transport<R> {
     pub(super) async fn serve_snapshot(
         &self,
         transfer: Option<u64>,
-        request: Request<HyperBody>,
+        request: Request<PeerBody>,
     ) -> Result<Response<PeerBody>, Verdict> {
         let receiving = async {
             match transfer {
@@ -50,10 +49,7 @@ impl<R: Raft> Transport<R> {
     }
 
     /// If this is dropped, the writing task ends and deletes its file.
-    async fn serve_whole(
-        &self,
-        request: Request<HyperBody>,
-    ) -> Result<Response<PeerBody>, Verdict> {
+    async fn serve_whole(&self, request: Request<PeerBody>) -> Result<Response<PeerBody>, Verdict> {
         let from = self.check_sender(request.method(), request.headers())?;
         let mut body = self.snapshot_body(request);
         // The permit comes first, because the message may be long too.
@@ -92,7 +88,7 @@ impl<R: Raft> Transport<R> {
         Ok(Headers::new(headers).server_from())
     }
 
-    pub(super) fn snapshot_body(&self, request: Request<HyperBody>) -> TimedBody {
+    pub(super) fn snapshot_body(&self, request: Request<PeerBody>) -> TimedBody {
         let limits = &self.0.env.config.limits;
         // The sender is silent while its disk pauses.
         TimedBody::new(request.into_body(), limits, limits.snapshot_chunk_timeout)

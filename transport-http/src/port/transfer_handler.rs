@@ -6,7 +6,6 @@ use std::{io, sync::Arc};
 
 use bytes::Bytes;
 use http::{Method, Request, Response};
-use hyper::body::Incoming as HyperBody;
 use parking_lot::Mutex;
 use tokio::sync::{Mutex as AsyncMutex, OwnedSemaphorePermit, watch};
 use transport_core::{
@@ -64,7 +63,7 @@ impl<R: Raft> Transport<R> {
     pub(super) async fn serve_transfer(
         &self,
         id: u64,
-        request: Request<HyperBody>,
+        request: Request<PeerBody>,
     ) -> Result<Response<PeerBody>, Verdict> {
         let known = self.0.transfers.find(id);
         if request.method() == Method::GET {

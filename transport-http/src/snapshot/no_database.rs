@@ -6,21 +6,18 @@ use transport_core::raftpb::Message;
 
 use super::traits::{OutgoingSnapshot, SnapshotSink, SnapshotSource, SnapshotWriter};
 
-/// A database of no bytes, and the default sink, which takes no other.
+/// The default sink. It takes only a database of no bytes.
 pub(crate) struct NoDatabase;
 
 impl OutgoingSnapshot {
     /// A snapshot whose message has the whole state, in `snapshot.data`. Its receiver needs no sink.
     pub fn without_database(message: Message) -> Self {
-        OutgoingSnapshot {
-            message,
-            source: Box::new(NoDatabase),
-            done: None,
-        }
+        OutgoingSnapshot::new(message, ())
     }
 }
 
-impl SnapshotSource for NoDatabase {
+/// No database: the message has the whole state.
+impl SnapshotSource for () {
     fn len(&self) -> u64 {
         0
     }

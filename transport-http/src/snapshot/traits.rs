@@ -86,6 +86,15 @@ pub struct OutgoingSnapshot {
 }
 
 impl OutgoingSnapshot {
+    /// A snapshot whose outcome goes only to raft.
+    pub fn new(message: Message, source: impl SnapshotSource) -> Self {
+        OutgoingSnapshot {
+            message,
+            source: Box::new(source),
+            done: None,
+        }
+    }
+
     /// Bytes of message and database, as the metric of sent bytes counts them.
     pub fn total_bytes(&self) -> u64 {
         encoded_len(&self.message) as u64 + self.source.len()

@@ -18,6 +18,7 @@ use crate::{
     error::ClientError,
     net::http_connection::{ANSWER_BYTES_MAX, HttpConnection},
     rate_limit::RateLimit,
+    wrapped,
 };
 
 /// Why a dial brought no stream.
@@ -40,9 +41,12 @@ pub(crate) enum DialError {
 }
 
 impl DialError {
-    /// Whether the peer answered and refused the stream.
+    /// Whether the peer has refused the stream, or probably this member's certificate.
     pub(crate) fn is_refusal(&self) -> bool {
-        !matches!(self, DialError::Client(_))
+        match self {
+            DialError::Client(error) => matches!(error, ClientError::EndedAfterHandshake(_)),
+            _ => true,
+        }
     }
 
     /// The cause's name in metrics.
@@ -110,7 +114,8 @@ async fn request_stream(
     mut connection: HttpConnection,
 ) -> Result<HttpConnection, DialError> {
     let (env, config) = (&peer.env, &peer.env.config);
-    let headers = env.identity.request_headers(Some(peer.id));
+    let mut headers = env.identity.request_headers(Some(peer.id));
+    headers.extend(env.takes_wrapped.then_some(wrapped::ACCEPTED));
     let (path, within) = (kind.path(config.id), config.read_timeout);
     let request = connection.send(&Method::GET, &path, headers, Bytes::new(), within);
     let head = request.await?;

@@ -13,7 +13,7 @@ use transport_core::{
 use transport_http_net::internal::LogGate;
 
 use crate::{
-    environment::PeerContext,
+    environment::{Environment, PeerContext},
     observe::metrics::DroppedMessages,
     queue::{
         encoded_message::MessageBatch,
@@ -56,8 +56,9 @@ pub(crate) enum Destination {
 
 impl Destination {
     #[inline]
-    pub(crate) fn of(message: &Message) -> Destination {
-        match message.kind() {
+    pub(crate) fn of(message: &Message, env: &Environment) -> Destination {
+        let wrapped = || message.route_kind().filter(|_| env.takes_wrapped);
+        match message.kind().or_else(wrapped) {
             None => Destination::Nowhere(DropReason::UnknownType),
             Some(kind) if kind.is_local() => Destination::Nowhere(DropReason::LocalType),
             Some(MessageType::Propose) => Destination::Proposal,
@@ -165,8 +166,9 @@ impl Inbox {
         if messages.first().is_some() && self.receive.is_idle() {
             returned = self.deliver(&mut messages);
         }
-        while let Some(to) = returned.as_ref().or(messages.first()).map(Destination::of) {
-            let rest = iter::from_fn(|| messages.next_if(|next| Destination::of(next) == to));
+        let destination = |message: &Message| Destination::of(message, &self.peer.env);
+        while let Some(to) = returned.as_ref().or(messages.first()).map(destination) {
+            let rest = iter::from_fn(|| messages.next_if(|next| destination(next) == to));
             let run = returned.take().into_iter().chain(rest);
             let refused = |refused: NotQueued| self.not_queued(&refused, to);
             match to {
@@ -184,7 +186,7 @@ impl Inbox {
     /// order of the stream is kept.
     fn deliver(&self, messages: &mut MessageBatch<'_>) -> Option<Message> {
         let mut received = iter::from_fn(|| {
-            messages.next_if(|next| Destination::of(next) == Destination::Receive)
+            messages.next_if(|next| Destination::of(next, &self.peer.env) == Destination::Receive)
         });
         let refused = |error: &ProcessError| self.not_processed(&self.receive, error);
         let raft = &self.peer.env.reports;
@@ -200,7 +202,7 @@ impl Inbox {
         self.peer.metrics.received_failures.increment(1);
         if let Some(held_back) = self.refused.open() {
             tracing::warn!(
-                "message-type" = ?refused.message.kind(),
+                "message-type" = ?refused.message.route_kind(),
                 "remote-peer-id" = %self.peer.id,
                 "remote-peer-active" = self.peer.activity.is_active(),
                 queue = queue.name,
@@ -270,7 +272,6 @@ mod tests {
     use super::*;
     use crate::{
         config::TransportConfig,
-        environment::Environment,
         error::CriticalError,
         net::PeerUrl,
         raft::{Reports, SnapshotStatus},
@@ -298,6 +299,10 @@ mod tests {
                 self.taken.lock().push(message.index);
             }
             None
+        }
+
+        fn takes_wrapped(&self) -> bool {
+            false
         }
 
         fn report_unreachable(&self, _: MemberId) {}

@@ -204,6 +204,8 @@ pub(crate) struct StreamBody {
     outbox: Arc<Outbox>,
     /// Number of this connection, from [`Outbox::attach`].
     number: u64,
+    /// Whether the request for this stream has asked for wrapped messages.
+    takes_wrapped: bool,
     encoder: StreamEncoder,
     output: Output,
     batch: Vec<EncodedMessage>,
@@ -215,12 +217,17 @@ pub(crate) struct StreamBody {
 
 impl StreamBody {
     /// Attaches a new connection to the outbox. `end` closes it. Returns `None` if the peer is stopped.
-    pub(crate) fn attach(outbox: &Arc<Outbox>, end: ConnectionEnd) -> Option<StreamBody> {
+    pub(crate) fn attach(
+        outbox: &Arc<Outbox>,
+        end: ConnectionEnd,
+        takes_wrapped: bool,
+    ) -> Option<StreamBody> {
         let number = outbox.attach(end)?;
         // The first heartbeat is sent with the headers, so that the peer knows at once that the stream works.
         let heartbeat_at = Instant::now();
         Some(StreamBody {
             number,
+            takes_wrapped,
             encoder: StreamEncoder::new(outbox.kind),
             outbox: Arc::clone(outbox),
             output: Output::new(),
@@ -279,6 +286,11 @@ impl StreamBody {
         let (mut sent, mut entries) = (0, 0);
         let mut batch = std::mem::take(&mut self.batch);
         for message in &batch {
+            if message.as_ref().is_wrapped() && !self.takes_wrapped {
+                self.outbox.dropped(DropReason::UnknownType);
+                self.outbox.peer.takes_no_wrapped(message.as_ref());
+                continue;
+            }
             match self.encoder.encode(message, &mut self.output) {
                 Ok(bytes) => {
                     sent += bytes;
@@ -346,7 +358,7 @@ impl StreamBody {
         self.outbox.dropped(DropReason::TooLong);
         self.outbox.peer.send_failed();
         tracing::warn!(
-            "message-type" = ?message.kind(),
+            "message-type" = ?message.route_kind(),
             "remote-peer-id" = %self.outbox.peer.id,
             error = %error,
             "dropped Raft message that cannot be encoded"

@@ -76,7 +76,7 @@ impl<R: Raft> Transport<R> {
                     .env
                     .report_if_snapshot(MemberId(to), message.as_ref());
                 tracing::debug!(
-                    "message-type" = ?message.as_ref().kind(),
+                    "message-type" = ?message.as_ref().route_kind(),
                     "unknown-target-peer-id" = %MemberId(to),
                     "ignored message send request; unknown remote peer target"
                 );

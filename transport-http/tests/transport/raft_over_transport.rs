@@ -8,11 +8,8 @@ mod example;
 use std::{ops::Range, sync::mpsc, thread, time::Duration};
 
 use tokio::time::timeout;
-use transport_core::{
-    ClusterId, MemberId,
-    raftpb::{Message, UnsupportedField},
-};
-use transport_http::{RaftEvent, Transport, TransportConfig};
+use transport_core::{MemberId, raftpb::Message};
+use transport_http::RaftEvent;
 
 use self::member::{ELECTION_TICKS, MEMBERS, Member, TICK};
 
@@ -60,18 +57,8 @@ async fn three_members_elect_replicate_lose_their_streams_and_recover() {
     }
 }
 
-#[tokio::test]
-async fn messages_that_cannot_be_converted_are_errors() {
-    let config = TransportConfig::new(MemberId(1), ClusterId(1));
-    let (transport, _events) = Transport::start_with_events(config).unwrap();
-    let unsupported = raft::eraftpb::Message {
-        to: 2,
-        priority: 3,
-        ..Default::default()
-    };
-    let refused = transport.send_raft(vec![unsupported]);
-    assert_eq!(refused, Err(UnsupportedField::Priority(3)));
-
+#[test]
+fn messages_that_cannot_be_converted_are_errors() {
     let mut node = member::raft_node(1);
     let unknown = Message {
         msg_type: 99,

@@ -1,0 +1,167 @@
+//! Carries the messages of raft-rs that etcd's messages cannot express.
+//!
+//! raft-rs has more fields than etcd: the context of an entry, a priority, a request for a snapshot, and whatever a
+//! fork adds. A message that uses one is *wrapped*: its encoded bytes become the context of a [`Message`] whose type is
+//! in a range of its own. So code that knows nothing of this sees an unknown type, and never half a message.
+//!
+//! Invariant: only a message that would lose a field is wrapped. The hints `commit_term` and `sync_log` do not count.
+
+use bytes::{Bytes, BytesMut};
+
+use super::{
+    DecodeError, Message, MessageType, decode_message, encode_message, encoded_len, reader::Reader,
+};
+
+/// The type of a wrapped message is this plus the type that decides its route.
+const WRAPPED: i32 = 0x2000;
+/// Types up to this one mean the same in etcd and in raft-rs.
+const LAST_COMMON_TYPE: i32 = MessageType::RequestPreVoteResponse as i32;
+
+impl Message {
+    /// Takes an encoded `eraftpb::Message` of raft-rs, with any codec, version or fork.
+    ///
+    /// If it has a field or a type that etcd lacks, the result [is wrapped](Self::is_wrapped). Otherwise it is the
+    /// message that etcd would send, without the hints `commit_term` and `sync_log`.
+    pub fn from_raft_rs_bytes(bytes: impl Into<Bytes>) -> Result<Message, DecodeError> {
+        let bytes = bytes.into();
+        let common = decode_message(bytes.clone())?;
+        let is_whole = (0..=LAST_COMMON_TYPE).contains(&common.msg_type)
+            && Part::Message.is_common(Reader::new(&bytes, 0, bytes.len()))?;
+        Ok(if is_whole {
+            common
+        } else {
+            wrap(&common, bytes)
+        })
+    }
+
+    /// Returns an encoded `eraftpb::Message` of raft-rs. Fails if the message is wrapped and malformed.
+    pub fn into_raft_rs_bytes(self) -> Result<Bytes, DecodeError> {
+        if self.is_wrapped() {
+            return common_fields(&self).map(|_| self.context);
+        }
+        let mut bytes = BytesMut::with_capacity(encoded_len(&self));
+        encode_message(&self, &mut bytes);
+        Ok(bytes.freeze())
+    }
+
+    /// Whether this holds a whole message of raft-rs, because that has a field which etcd lacks. Then only `to`, `from`
+    /// and `term` have their usual meaning, and [`kind`](Self::kind) is `None`.
+    ///
+    /// Send it only to a member that has asked for such messages.
+    #[inline]
+    pub fn is_wrapped(&self) -> bool {
+        (WRAPPED..=WRAPPED + LAST_COMMON_TYPE).contains(&self.msg_type)
+    }
+
+    /// The type that decides the channel and the queue. Unlike [`kind`](Self::kind), it looks into a wrapped message.
+    #[inline]
+    pub fn route_kind(&self) -> Option<MessageType> {
+        match self.kind() {
+            None if self.is_wrapped() => MessageType::try_from(self.msg_type - WRAPPED).ok(),
+            kind => kind,
+        }
+    }
+}
+
+/// Wraps `encoded`, which has the type, the members and the term of `common`.
+pub(super) fn wrap(common: &Message, encoded: Bytes) -> Message {
+    let route = match common.msg_type {
+        known @ 0..=LAST_COMMON_TYPE => known,
+        // A type of a fork may be large.
+        _ => MessageType::Append as i32,
+    };
+    Message {
+        msg_type: WRAPPED + route,
+        to: common.to,
+        from: common.from,
+        term: common.term,
+        context: encoded,
+        ..Message::default()
+    }
+}
+
+/// Decodes etcd's fields of a wrapped message, so the limits of [`decode_message`] hold for any later decoder too.
+pub(super) fn common_fields(wrapped: &Message) -> Result<Message, DecodeError> {
+    let common = decode_message(wrapped.context.clone())?;
+    // The transport has checked type, sender and receiver only on the outside.
+    let outside = |m: &Message| (m.msg_type, m.to, m.from, m.term);
+    match outside(&wrap(&common, Bytes::new())) == outside(wrapped) {
+        true => Ok(common),
+        false => Err(DecodeError::WrappedMismatch),
+    }
+}
+
+/// The types within a message.
+#[derive(Clone, Copy)]
+enum Part {
+    Message,
+    Entry,
+    Snapshot,
+    Metadata,
+    ConfState,
+}
+
+impl Part {
+    /// Whether all fields are etcd's, or hints. raft-rs does not encode a field that is zero or empty.
+    fn is_common(self, mut fields: Reader<'_>) -> Result<bool, DecodeError> {
+        while let Some(key) = fields.key()? {
+            let nested = match (self, key >> 3) {
+                (Part::Message, 7) => Part::Entry,
+                (Part::Message, 9) => Part::Snapshot,
+                (Part::Snapshot, 2) => Part::Metadata,
+                (Part::Metadata, 1) => Part::ConfState,
+                (Part::Message, ..=12 | 15)
+                | (Part::Entry | Part::ConfState, ..=5)
+                | (Part::Snapshot, 1)
+                | (Part::Metadata, ..=3) => {
+                    fields.skip(key, 0)?;
+                    continue;
+                }
+                _ => return Ok(false),
+            };
+            if !nested.is_common(fields.nested()?)? {
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_field_or_type_of_a_fork_is_kept_at_any_depth() {
+        for bytes in [
+            &b"\x08\x13"[..],
+            b"\x08\x03\x88\x01\x01",
+            b"\x08\x03\x3a\x00\x3a\x02\x38\x01",
+            b"\x08\x07\x4a\x02\x18\x01",
+            b"\x08\x07\x4a\x04\x12\x02\x20\x01",
+            b"\x08\x07\x4a\x06\x12\x04\x0a\x02\x30\x01",
+        ] {
+            let message = Message::from_raft_rs_bytes(bytes).unwrap();
+            assert!(message.is_wrapped() && message.kind().is_none());
+            assert!(!message.route_kind().unwrap().is_local());
+            assert_eq!(message.into_raft_rs_bytes().unwrap(), bytes);
+        }
+    }
+
+    #[test]
+    fn the_content_must_be_well_formed_and_match_the_outside() {
+        let vote = Message::from_raft_rs_bytes(&b"\x08\x05\x18\x01\x70\x01"[..]).unwrap();
+        let with = |content: &'static [u8]| {
+            let context = content.into();
+            Message {
+                context,
+                ..vote.clone()
+            }
+            .into_raft_rs_bytes()
+        };
+        assert_eq!(with(b"\x08\x05\x18\x02"), Err(DecodeError::WrappedMismatch));
+        assert_eq!(with(b"\x08\x01\x18\x01"), Err(DecodeError::WrappedMismatch));
+        let group = with(b"\x08\x05\x18\x01\x73\x74");
+        assert!(matches!(group, Err(DecodeError::WireType { .. })));
+    }
+}

@@ -1,0 +1,38 @@
+//! The peer port as a service of tower, for the application's own HTTP server.
+
+use std::{
+    convert::Infallible,
+    error::Error,
+    task::{Context, Poll},
+};
+
+use bytes::Bytes;
+use http::{Request, Response};
+use http_body::Body;
+use tower_service::Service;
+
+use super::response_body::PeerBody;
+use crate::{net::BoxFuture, raft::Raft, transport::Transport};
+
+/// Answers the requests under `/raft`, and all others with 404. With axum: `router.fallback_service(transport)`.
+///
+/// The [guide](crate::guide#on-the-port-of-your-server) says what the server must do.
+impl<R, B> Service<Request<B>> for Transport<R>
+where
+    R: Raft,
+    B: Body<Data = Bytes> + Send + 'static,
+    B::Error: Into<Box<dyn Error + Send + Sync>>,
+{
+    type Response = Response<PeerBody>;
+    type Error = Infallible;
+    type Future = BoxFuture<'static, Result<Response<PeerBody>, Infallible>>;
+
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn call(&mut self, request: Request<B>) -> Self::Future {
+        let (transport, request) = (self.clone(), request.map(PeerBody::boxed));
+        Box::pin(async move { Ok(transport.answer(request, None).await) })
+    }
+}

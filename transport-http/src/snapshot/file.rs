@@ -1,0 +1,55 @@
+//! Sends a file as the database of a snapshot.
+
+use std::{
+    fs::File,
+    io::{self, Read, Seek, SeekFrom},
+    path::Path,
+};
+
+use super::traits::SnapshotSource;
+
+/// A [`SnapshotSource`] for a file. Its transfer resumes after a broken connection.
+///
+/// The file must not change while it is sent. It may be deleted, or replaced by a rename.
+#[derive(Debug)]
+pub struct SnapshotFile {
+    file: File,
+    len: u64,
+}
+
+impl SnapshotFile {
+    /// Opens a regular file. An error names the path.
+    pub fn open(path: impl AsRef<Path>) -> io::Result<SnapshotFile> {
+        let path = path.as_ref();
+        let open = || {
+            // This comes first, because opening a pipe would wait for its writer.
+            if !path.metadata()?.is_file() {
+                return Err(io::Error::new(
+                    io::ErrorKind::InvalidInput,
+                    "it is not a regular file",
+                ));
+            }
+            let file = File::open(path)?;
+            let len = file.metadata()?.len();
+            Ok(SnapshotFile { file, len })
+        };
+        open().map_err(|error| {
+            let text = format!("cannot open the snapshot {}: {error}", path.display());
+            io::Error::new(error.kind(), text)
+        })
+    }
+}
+
+impl SnapshotSource for SnapshotFile {
+    fn len(&self) -> u64 {
+        self.len
+    }
+
+    fn read(&mut self, buf: &mut [u8]) -> io::Result<usize> {
+        self.file.read(buf)
+    }
+
+    fn seek(&mut self, offset: u64) -> io::Result<()> {
+        self.file.seek(SeekFrom::Start(offset)).map(drop)
+    }
+}

@@ -1,0 +1,63 @@
+//! The peer port inside the application's own server.
+
+use std::sync::Arc;
+
+use axum::{Router, routing::get};
+use testkit::warnings::Warnings;
+use transport_http::{
+    MemberId, OutgoingSnapshot, RaftEvent, SnapDir, SnapshotFile, SnapshotStatus, Transport,
+    TransportConfig, client,
+};
+
+use crate::common::{CLUSTER, Member, TIMEOUT, append, raw::fake_peer, snapshot, soon};
+
+#[tokio::test]
+async fn posts_streams_and_a_snapshot_from_a_file_pass_a_router_of_axum() {
+    let warnings = Warnings::of("transport_http");
+    let _log = tracing::subscriber::set_default(warnings.clone());
+    let (dir, (listener, urls)) = (tempfile::tempdir().unwrap(), fake_peer().await);
+    let mut config = TransportConfig::new(MemberId(2), CLUSTER);
+    config.snapshot_sink = Arc::new(SnapDir::new(dir.path(), &config.recorder));
+    let (mounted, mut events) = Transport::start_with_events(config).unwrap();
+    let routes = Router::new().route("/own", get("hello"));
+    tokio::spawn(axum::serve(listener, routes.fallback_service(mounted.clone())).into_future());
+    for (path, status) in [("own", 200), ("raft/probing", 200), ("other", 404)] {
+        let url = format!("{}/{path}", urls[0]);
+        let answer = client::get(&url, Default::default(), TIMEOUT, 999).await;
+        assert_eq!(answer.unwrap().0, status, "{path}");
+    }
+
+    let mut other = Member::start_with(1, |config| config.advertise_urls.clear()).await;
+    other.transport.add_peer(MemberId(2), &urls).unwrap();
+    // Larger than axum's limit for extractors.
+    let large = append(1, 2, 1, 3 << 20);
+    other.send(large.clone());
+    assert!(soon("a post", events.recv()).await == Some(RaftEvent::Message(large)));
+    assert!(
+        warnings.messages().concat().contains("advertise_urls"),
+        "the sender is unknown"
+    );
+
+    mounted.add_peer(other.id, &other.urls()).unwrap();
+    other.streams_up(1).await;
+    mounted.send(vec![append(2, 1, 1, 9)]);
+    assert_eq!(other.message().await, append(2, 1, 1, 9));
+
+    let (path, state) = (dir.path().join("state"), b"0123456".repeat(100_000));
+    assert!(
+        SnapshotFile::open(&path)
+            .unwrap_err()
+            .to_string()
+            .contains("state")
+    );
+    SnapshotFile::open(dir.path()).unwrap_err();
+    std::fs::write(&path, &state).unwrap();
+    let file = SnapshotFile::open(&path).unwrap();
+    other
+        .transport
+        .send_snapshot(OutgoingSnapshot::new(snapshot(1, 2, 9), file));
+    other
+        .expect_snapshot_report(2, SnapshotStatus::Finish)
+        .await;
+    assert!(std::fs::read(dir.path().join(SnapDir::file_name(9))).unwrap() == state);
+}
