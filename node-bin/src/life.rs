@@ -23,7 +23,7 @@ use raft_node::{Damage, Trouble};
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
-use crate::start::{self, EmbedError, Running, STOP_MAX, StartError};
+use crate::start::{self, EmbedError, LaunchError, Running, STOP_MAX, StartError};
 
 /// Why a process ends without an error.
 #[derive(Clone, Copy, Debug)]
@@ -161,15 +161,18 @@ impl<N: Fn() -> PeerNetwork> Starts<N> {
             };
             // A start that writes before it fails must not be repeated for ever.
             healer.note_files(!has_failed).await?;
-            (is_empty, finding) = match start::start_on(config, metrics, (self.network)()).await {
+            (is_empty, finding) = match start::launch(config, metrics, (self.network)()).await {
                 Ok(running) => return Ok(running),
-                Err(StartError::Boot(BootError::Unlisted(_) | BootError::Bootstrapped(_))) => {
-                    (true, None)
+                Err(LaunchError::Start(StartError::Boot(
+                    BootError::Unlisted(_) | BootError::Bootstrapped(_),
+                ))) => (true, None),
+                Err(LaunchError::Start(error)) => {
+                    match finding_of(findings::at_start(&error), &error) {
+                        None => return Err(error.into()),
+                        finding => (false, finding),
+                    }
                 }
-                Err(error) => match finding_of(findings::at_start(&error), &error) {
-                    None => return Err(error.into()),
-                    finding => (false, finding),
-                },
+                Err(error @ LaunchError::Backup(_)) => return Err(error.into_released().into()),
             };
         }
     }

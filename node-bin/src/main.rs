@@ -55,7 +55,7 @@ fn run_program() -> ExitCode {
         }
         Err(error) => return ExitCode::from(log::report(&error, &notes, &args)),
     };
-    if let Err(error) = log::init_queued(&config.log) {
+    if let Err(error) = log::start_queued(&config.log) {
         eprintln!("{error}");
         return ExitCode::FAILURE;
     }

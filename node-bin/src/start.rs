@@ -60,6 +60,7 @@ use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use transport_core::MemberId;
 use transport_http::{client::Client, tls::Tls};
 
+pub(crate) use self::error::LaunchError;
 pub use self::{
     error::{EmbedError, StartError},
     running::Running,
@@ -90,6 +91,16 @@ pub async fn start_on(
     metrics: Metrics,
     network: PeerNetwork,
 ) -> Result<Running, StartError> {
+    let launched = launch(config, metrics, network).await;
+    launched.map_err(LaunchError::into_released)
+}
+
+/// As [`start_on`], with the true type of each cause.
+pub(crate) async fn launch(
+    config: Config,
+    metrics: Metrics,
+    network: PeerNetwork,
+) -> Result<Running, LaunchError> {
     let config = Arc::new(config);
     let recorder = metrics.recorder();
     let shares = ConnectionShares::current()?;
@@ -108,12 +119,13 @@ pub async fn start_on(
 
     let options = settings::log_options(&config, recorder.clone());
     let is_initialized = DurableLog::exists(&options)?;
-    let destination = backup::destination(&config, is_initialized).await?;
+    let destination = backup::destination(&config, is_initialized).await;
+    let destination = destination.map_err(LaunchError::Backup)?;
     if let Some(Discovery::Unusable(flag, reason)) = config.discovery
         && !is_initialized
         && config.starts_by_flags()
     {
-        return Err(StartError::Discovery(flag, reason));
+        return Err(StartError::Discovery(flag, reason).into());
     }
     starting::starting(&config, is_initialized);
     let client = Client::over(security.connector(), config.peer_dial_timeout());

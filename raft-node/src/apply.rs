@@ -15,7 +15,7 @@ use transport_core::{
 };
 
 use crate::{
-    Damage, SnapshotError, StateMachine, Transport,
+    Damage, FatalError, SnapshotError, StateMachine, Transport,
     admit::parse_conf_change,
     exchange::{ApplyTask, Event},
     mailbox::Mailbox,
@@ -74,11 +74,19 @@ pub(crate) enum ApplyError {
     },
 }
 
-impl ApplyError {
-    pub(crate) fn damage(&self) -> Option<Damage> {
-        match self {
-            ApplyError::Install { damage, .. } => *damage,
-            _ => None,
+impl From<ApplyError> for FatalError {
+    fn from(error: ApplyError) -> Self {
+        match error {
+            ApplyError::Install {
+                index,
+                source,
+                damage,
+            } => FatalError::Install {
+                index,
+                source: Arc::new(source),
+                damage,
+            },
+            other => FatalError::Invalid(format!("raft-apply thread: {other}")),
         }
     }
 }

@@ -3,7 +3,7 @@
 //! Invariants: only the type of an error decides, never its text. A failure of the system, of the settings or of versions
 //! is no damage. The matches have no wildcard for this crate's errors, so a new error must be sorted in.
 
-use crate::{Damage, DurableLogError, StartError, snap::SnapError, wal::WalError};
+use crate::{Damage, DurableLogError, FatalError, StartError, snap::SnapError, wal::WalError};
 
 impl DurableLogError {
     /// The damage that this error shows, if any.
@@ -30,6 +30,20 @@ fn of_wal(error: &WalError) -> Option<Damage> {
             Some(Damage::Mismatch)
         }
         _ => None,
+    }
+}
+
+impl FatalError {
+    /// The damage that this error shows, if any.
+    pub fn damage(&self) -> Option<Damage> {
+        use FatalError::*;
+        match self {
+            Log(error) => error.damage(),
+            Install { damage, .. } => *damage,
+            LogLost(_) => Some(Damage::Mismatch),
+            Reported(damage, _) => Some(*damage),
+            SnapshotFile(_) | Invalid(_) | Panic { .. } => None,
+        }
     }
 }
 

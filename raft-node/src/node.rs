@@ -21,8 +21,8 @@ use transport_core::{
 };
 
 use crate::{
-    ChangeError, Damage, DurableLog, Health, Leadership, NodeConfig, ProposeError, ReadError,
-    StartError, StateMachine, Status, StepError, TransferError, Transport, Trouble,
+    ChangeError, Damage, DurableLog, FatalError, Health, Leadership, NodeConfig, ProposeError,
+    ReadError, StartError, StateMachine, Status, StepError, TransferError, Transport, Trouble,
     exchange::{Event, Proposal},
     metrics::Metrics,
     shared::{Shared, Space},
@@ -379,9 +379,14 @@ impl<R: Send + 'static> Node<R> {
         waiting.await.unwrap_or_default()
     }
 
-    /// Returns the reason when the node cannot continue, for example after a disk error or a panic. The process
-    /// should then exit. Otherwise this never returns.
+    /// The text of [`failure`](Node::failure).
     pub async fn fatal(&self) -> Arc<str> {
+        self.failure().await.to_string().into()
+    }
+
+    /// Returns the cause when the node cannot continue, for example after a disk error or a panic. The process
+    /// should then exit. Otherwise this never returns.
+    pub async fn failure(&self) -> FatalError {
         let mut fatal = self.inner.shared.watch_fatal();
         let reason = fatal.wait_for(Option::is_some).await;
         let reason = reason.ok().and_then(|reason| reason.clone());
@@ -394,13 +399,14 @@ impl<R: Send + 'static> Node<R> {
 
     /// The damage that has [ended](Node::fatal) the node. `None` while it runs, and after any other failure.
     pub fn damage(&self) -> Option<Damage> {
-        self.inner.shared.damage.get().copied()
+        self.inner.shared.watch_fatal().borrow().as_ref()?.damage()
     }
 
     /// Ends the node, because the caller has found damage in the files of the state machine. The node watches the files
     /// of its log itself. Only the first reason for an end is kept.
     pub fn fail(&self, damage: Damage, reason: impl fmt::Display) {
-        self.inner.shared.fail(reason, Some(damage));
+        let error = FatalError::Reported(damage, reason.to_string());
+        self.inner.shared.fail(error);
     }
 
     /// Stops the node. Writes what is in progress, closes the log, and returns when all threads have ended. Further

@@ -12,7 +12,7 @@ use std::{
 use transport_core::failpoint;
 
 use crate::{
-    Damage,
+    FatalError,
     driver::Driver,
     exchange::{ApplyTask, FileTask, WalTask},
     inbox::Batch,
@@ -178,8 +178,10 @@ impl<R> RaftLoop<R> {
             shared.set_health(health);
         }
         if let Some(reason) = effects.fatal {
-            let log_lost = self.driver.status().log_lost;
-            shared.fail(reason, log_lost.then_some(Damage::Mismatch));
+            shared.fail(match self.driver.status().log_lost {
+                true => FatalError::LogLost(reason),
+                false => FatalError::Invalid(reason),
+            });
         }
     }
 

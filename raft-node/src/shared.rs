@@ -4,9 +4,9 @@
 
 use std::{
     collections::BTreeMap,
-    fmt, mem,
+    mem,
     sync::{
-        Arc, OnceLock,
+        Arc,
         atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering},
     },
 };
@@ -16,7 +16,7 @@ use tokio::sync::watch;
 use transport_core::MemberId;
 
 use crate::{
-    Damage, Health, Leadership, NodeConfig, ProposeError, ReadError, Role, Status, Trouble,
+    FatalError, Health, Leadership, NodeConfig, ProposeError, ReadError, Role, Status, Trouble,
     backpressure::Budget,
     inbox::Inbox,
     metrics::Metrics,
@@ -54,9 +54,7 @@ pub(crate) struct Shared<R> {
     commit_gap_max: u64,
     /// Readers that wait until an index is applied; `None` after the end.
     applied_waits: Mutex<Option<BTreeMap<u64, Vec<ReadWaiter>>>>,
-    fatal: watch::Sender<Option<Arc<str>>>,
-    /// The damage that has caused `fatal`.
-    pub damage: OnceLock<Damage>,
+    fatal: watch::Sender<Option<FatalError>>,
     ended: watch::Sender<bool>,
 }
 
@@ -108,7 +106,6 @@ impl<R> Shared<R> {
             commit_gap_max: config.commit_gap_max,
             applied_waits: Mutex::new(Some(BTreeMap::new())),
             fatal: watch::Sender::new(None),
-            damage: OnceLock::new(),
             ended: watch::Sender::new(false),
         }
     }
@@ -265,24 +262,16 @@ impl<R> Shared<R> {
     }
 
     /// Ends the node because it cannot continue. Only the first reason is kept.
-    pub(crate) fn fatal(&self, reason: impl fmt::Display) {
-        self.fail(reason, None);
-    }
-
-    /// As [`fatal`](Shared::fatal), with the damage that is the cause.
-    pub(crate) fn fail(&self, reason: impl fmt::Display, damage: Option<Damage>) {
+    pub(crate) fn fail(&self, error: FatalError) {
         self.fatal.send_if_modified(|fatal| {
             let first = fatal.is_none();
-            if let Some(damage) = damage.filter(|_| first) {
-                self.damage.get_or_init(|| damage);
-            }
-            fatal.get_or_insert_with(|| reason.to_string().into());
+            fatal.get_or_insert(error);
             first
         });
         self.close();
     }
 
-    pub(crate) fn watch_fatal(&self) -> watch::Receiver<Option<Arc<str>>> {
+    pub(crate) fn watch_fatal(&self) -> watch::Receiver<Option<FatalError>> {
         self.fatal.subscribe()
     }
 
@@ -364,10 +353,10 @@ mod tests {
     #[test]
     fn the_first_fatal_reason_is_kept() {
         let shared = shared();
-        shared.fatal("disk gone");
-        shared.fail("everything else", Some(Damage::Corrupt));
-        assert_eq!(shared.damage.get(), None);
-        assert_eq!(shared.watch_fatal().borrow().as_deref(), Some("disk gone"));
+        shared.fail(FatalError::LogLost("disk gone".into()));
+        shared.fail(FatalError::Invalid("everything else".into()));
+        let kept = shared.watch_fatal().borrow().clone();
+        assert!(matches!(kept, Some(FatalError::LogLost(_))), "{kept:?}");
     }
 
     #[test]

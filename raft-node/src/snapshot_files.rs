@@ -10,6 +10,7 @@ use std::sync::{Arc, atomic::Ordering};
 use transport_core::raftpb::Snapshot;
 
 use crate::{
+    FatalError,
     exchange::{Event, FileTask},
     mailbox::Mailbox,
     shared::Shared,
@@ -69,7 +70,7 @@ impl<R> SnapshotFileLoop<R> {
         self.report_full_disk(lacks_space);
         self.failures = if lacks_space { 1 } else { self.failures + 1 };
         if self.failures > FAILURES_MAX {
-            self.shared.fatal(error);
+            self.shared.fail(FatalError::SnapshotFile(Arc::new(error)));
         }
         false
     }

@@ -24,8 +24,8 @@ use tokio::{
 };
 
 use crate::{
-    Damage, DurableLogError, StateMachine, Transport, apply::ApplyError, inbox::Arrived,
-    raft_loop::RaftLoop, shared::Shutdown, start::Loops, yielding::YieldPolicy,
+    FatalError, StateMachine, Transport, inbox::Arrived, raft_loop::RaftLoop, shared::Shutdown,
+    start::Loops, yielding::YieldPolicy,
 };
 
 /// The raft loop yields first if unapplied entries and open reads add up to at least this number. With fewer, the clients
@@ -84,45 +84,28 @@ pub(crate) fn spawn<S: StateMachine, T: Transport<S::Image>>(
     Ok(Running { task, threads })
 }
 
-/// Why a thread has ended, and the damage that is the cause.
-struct Failure(String, Option<Damage>);
-
-impl From<DurableLogError> for Failure {
-    fn from(error: DurableLogError) -> Self {
-        Failure(error.to_string(), error.damage())
-    }
-}
-
-impl From<ApplyError> for Failure {
-    fn from(error: ApplyError) -> Self {
-        Failure(error.to_string(), error.damage())
-    }
-}
-
 /// Starts a thread that ends the node when it ends. `body` drops everything it owns before the node counts as ended.
 fn guarded<R: Send + 'static>(
     name: &'static str,
     shutdown: &Arc<Shutdown<R>>,
-    body: impl FnOnce() -> Result<(), Failure> + Send + 'static,
+    body: impl FnOnce() -> Result<(), FatalError> + Send + 'static,
 ) -> io::Result<JoinHandle<()>> {
     let shutdown = shutdown.clone();
     Builder::new().name(name.into()).spawn(move || {
         let shared = shutdown.shared();
         match catch_unwind(AssertUnwindSafe(body)) {
             Ok(Ok(())) => shared.close(),
-            Ok(Err(Failure(reason, damage))) => {
-                shared.fail(format!("{name} thread: {reason}"), damage)
-            }
-            Err(panic) => shared.fatal(format!("{name} thread panicked: {}", text(&*panic))),
+            Ok(Err(error)) => shared.fail(error),
+            Err(panic) => shared.fail(panicked(format!("{name} thread"), &*panic)),
         }
     })
 }
 
-/// The message of a panic.
-fn text(panic: &(dyn Any + Send)) -> &str {
+fn panicked(place: String, panic: &(dyn Any + Send)) -> FatalError {
     let owned = panic.downcast_ref::<String>().map(String::as_str);
     let fixed = panic.downcast_ref::<&str>().copied();
-    owned.or(fixed).unwrap_or("without a message")
+    let message = owned.or(fixed).unwrap_or("without a message").into();
+    FatalError::Panic { place, message }
 }
 
 /// Runs the raft loop until the inbox is closed.
@@ -153,7 +136,7 @@ async fn run<R>(mut raft: RaftLoop<R>) {
         match catch_unwind(AssertUnwindSafe(|| raft.run_once(epoch.elapsed()))) {
             Ok(after) => next = after,
             Err(panic) => {
-                shared.fatal(format!("raft task panicked: {}", text(&*panic)));
+                shared.fail(panicked("raft task".into(), &*panic));
                 return;
             }
         }

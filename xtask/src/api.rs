@@ -17,7 +17,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, bail, ensure};
 use serde_json::Value;
 use xtask::workspace;
 
@@ -45,6 +45,12 @@ pub fn api(since: Option<String>, shows_new: bool) -> Result<()> {
     describe(&root, &new)?;
     let new = read(&new)?;
 
+    let closed = new_exhaustive_errors(&described_at(&commit)?, &new);
+    ensure!(
+        closed.is_empty(),
+        "a new error enum must be able to grow; give `#[non_exhaustive]` to {}",
+        closed.join(", ")
+    );
     let first_release = check(
         FIRST_RELEASE,
         compare(&described_at(&first)?, &new, true),
@@ -90,6 +96,29 @@ fn compare(old: &[Value], new: &[Value], holds_hidden: bool) -> (Facts, Facts) {
     let mut held = facts(&old, &old);
     held.retain(|_, is_hidden| holds_hidden || !*is_hidden);
     (held, facts(&new, &old))
+}
+
+/// The documented error enums of `new` that are exhaustive, and that `old` does not hold yet.
+fn new_exhaustive_errors(old: &[Value], new: &[Value]) -> Vec<String> {
+    let enums = |facts: &Facts| {
+        let is_enum = |fact: &&String| fact.split(' ').nth(1) == Some("enum") && !facts[*fact];
+        BTreeSet::from_iter(
+            facts
+                .keys()
+                .filter(is_enum)
+                .map(|fact| subject(fact).to_owned()),
+        )
+    };
+    let (old, new) = compare(old, new, false);
+    // The subject of an implementation goes on with its generics.
+    let has = |name: &str, words: &str| {
+        new.keys()
+            .any(|fact| fact.contains(words) && fact.split([' ', '<', '[']).next() == Some(name))
+    };
+    let added = (&enums(&new) - &enums(&old)).into_iter();
+    added
+        .filter(|name| has(name, " implements core::error::Error") && has(name, " consists of "))
+        .collect()
 }
 
 /// The facts that `others` lacks.

@@ -71,7 +71,7 @@ const ORDERS: &[(&str, &str)] = &[
         wal_loop apply snapshot_files
         shared
         inbox driver
-        exchange waiters recovery
+        exchange fatal waiters recovery
         durable_log
         conf_change metrics
         admit append_responses backpressure bootstrap config log mailbox state_machine status transport yielding
@@ -80,7 +80,7 @@ const ORDERS: &[(&str, &str)] = &[
     ),
     (
         "raft-node/replica/src",
-        "testing
+        "node_transport testing
          builder
          replica start
          supervisor founding
@@ -92,7 +92,8 @@ const ORDERS: &[(&str, &str)] = &[
          bookmark entry state subscription
          token
          error fields
-         codec join membership metrics turn watches",
+         codec join membership metrics turn watches
+         raft_runtime",
     ),
     (
         "transport-core/src",
@@ -113,7 +114,7 @@ const ORDERS: &[(&str, &str)] = &[
         snapshot events
         net queue
         observe raft rate_limit
-        error",
+        error wrapped",
     ),
     (
         "xtask/src",

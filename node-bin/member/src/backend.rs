@@ -32,7 +32,7 @@ use super::{
         simple::{SimpleTokens, index_of},
     },
     deadlines::Deadlines,
-    error::Result,
+    error::{CallError, MemberError, Result},
     offload::Offload,
 };
 
@@ -112,6 +112,16 @@ pub trait ServerBackend: LeaseBackend + MembershipBackend + Sized + Send + Sync 
         proposal: Request,
     ) -> impl Future<Output = Result<Response>> + Send;
 
+    /// As [`propose_as`](Self::propose_as), with the true type of each cause.
+    #[doc(hidden)]
+    fn try_propose_as(
+        &self,
+        user: Identity,
+        proposal: Request,
+    ) -> impl Future<Output = Result<Response, CallError>> + Send {
+        typed(self.propose_as(user, proposal))
+    }
+
     /// Raises an alarm about a member.
     fn raise(
         &self,
@@ -128,6 +138,12 @@ pub trait ServerBackend: LeaseBackend + MembershipBackend + Sized + Send + Sync 
 
     /// Waits until every entry that was committed before this call is applied here.
     fn linearizable(&self) -> impl Future<Output = Result<()>> + Send;
+
+    /// As [`linearizable`](Self::linearizable), with the true type of each cause.
+    #[doc(hidden)]
+    fn try_linearizable(&self) -> impl Future<Output = Result<(), CallError>> + Send {
+        typed(self.linearizable())
+    }
 
     /// Transfers leadership from this member to another voter and waits for the result.
     ///
@@ -186,6 +202,46 @@ pub trait MembershipBackend {
         id: MemberId,
         token: Option<&[u8]>,
     ) -> impl Future<Output = Result<Vec<Member>>> + Send;
+
+    #[doc(hidden)]
+    fn try_member_add(
+        &self,
+        peer_urls: Vec<Url>,
+        is_learner: bool,
+    ) -> impl Future<Output = Result<(Member, Vec<Member>), CallError>> + Send {
+        typed(self.member_add(peer_urls, is_learner))
+    }
+
+    #[doc(hidden)]
+    fn try_member_remove(
+        &self,
+        id: MemberId,
+    ) -> impl Future<Output = Result<Vec<Member>, CallError>> + Send {
+        typed(self.member_remove(id))
+    }
+
+    #[doc(hidden)]
+    fn try_member_update(
+        &self,
+        id: MemberId,
+        peer_urls: Vec<Url>,
+    ) -> impl Future<Output = Result<Vec<Member>, CallError>> + Send {
+        typed(self.member_update(id, peer_urls))
+    }
+
+    #[doc(hidden)]
+    fn try_member_promote(
+        &self,
+        id: MemberId,
+        token: Option<&[u8]>,
+    ) -> impl Future<Output = Result<Vec<Member>, CallError>> + Send {
+        typed(self.member_promote(id, token))
+    }
+}
+
+/// For a backend that implements only the released methods.
+async fn typed<T>(call: impl Future<Output = Result<T>>) -> Result<T, CallError> {
+    call.await.map_err(MemberError::into_typed)
 }
 
 /// Removes the optional prefix of a token.
@@ -211,6 +267,16 @@ pub async fn identify(
     token: Option<&[u8]>,
     common_name: Option<&str>,
 ) -> Result<Identity> {
+    Ok(try_identify(backend, token, common_name).await?)
+}
+
+/// As [`identify`], with the true type of each cause.
+#[doc(hidden)]
+pub async fn try_identify(
+    backend: &impl ServerBackend,
+    token: Option<&[u8]>,
+    common_name: Option<&str>,
+) -> Result<Identity, CallError> {
     if !backend.reader().auth_enabled() {
         return Ok(Identity::default());
     }
@@ -241,7 +307,7 @@ async fn user_of(
     backend: &impl ServerBackend,
     tokens: &SimpleTokens,
     token: &[u8],
-) -> Result<Bytes> {
+) -> Result<Bytes, CallError> {
     let user = || tokens.user_of(token, Instant::now());
     if let Some(user) = user() {
         return Ok(user);
@@ -250,7 +316,7 @@ async fn user_of(
     if index >= backend.status().applied {
         // The client received the token after its entry was committed, so a linearizable read waits for that entry.
         // This also limits the wait for a forged index; etcd waits until the client gives up.
-        Box::pin(backend.linearizable()).await?;
+        Box::pin(backend.try_linearizable()).await?;
     }
     Ok(user().ok_or(ApplyError::InvalidAuthToken)?)
 }

@@ -68,10 +68,57 @@ pub enum MemberError {
     Other(String),
 }
 
+/// Why a request has failed, with the causes that the exhaustive [`MemberError`] has only as texts.
+///
+/// The server decides by this type. A released function converts it, and has a twin `try_…` that does not.
+#[doc(hidden)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum CallError {
+    /// This member has a trouble. Another one may serve the request.
+    #[error("etcdserver: {0}")]
+    Unwell(Trouble),
+    /// A request to another member got no usable answer. Another URL or leader may give one.
+    #[error("{0}")]
+    Unanswered(String),
+    /// Any other cause.
+    #[error(transparent)]
+    Member(#[from] MemberError),
+}
+
+impl From<ApplyError> for CallError {
+    fn from(error: ApplyError) -> Self {
+        CallError::Member(error.into())
+    }
+}
+
+impl From<CallError> for MemberError {
+    fn from(error: CallError) -> Self {
+        match error {
+            CallError::Unwell(trouble) => trouble.into(),
+            CallError::Unanswered(text) => MemberError::Other(text),
+            CallError::Member(error) => error,
+        }
+    }
+}
+
 impl MemberError {
     /// Whether a [`Trouble`] of this member is the cause, so that another member may serve the request.
     pub fn is_trouble(&self) -> bool {
-        (Trouble::ALL.iter()).any(|trouble| MemberError::from(*trouble) == *self)
+        matches!(self.clone().into_typed(), CallError::Unwell(_))
+    }
+
+    /// Restores the type of a trouble, for an error that comes in through the released API.
+    #[doc(hidden)]
+    pub fn into_typed(self) -> CallError {
+        if !matches!(self, MemberError::DiskFull | MemberError::Other(_)) {
+            return CallError::Member(self);
+        }
+        let is_it = |trouble: &&Trouble| MemberError::from(**trouble) == self;
+        match Trouble::ALL.iter().find(is_it) {
+            Some(trouble) => CallError::Unwell(*trouble),
+            None => CallError::Member(self),
+        }
     }
 }
 

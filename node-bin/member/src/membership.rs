@@ -18,7 +18,7 @@ use transport_core::{
 use self::rules::Voter;
 use super::{
     backend::MembershipBackend,
-    error::{MemberError, Result},
+    error::{CallError, MemberError, Result},
     server::RunningMember,
 };
 
@@ -32,7 +32,7 @@ impl RunningMember {
         kind: ConfChangeType,
         node: MemberId,
         context: Vec<u8>,
-    ) -> Result<Vec<Member>> {
+    ) -> Result<Vec<Member>, CallError> {
         let attempts = async {
             loop {
                 let change = ConfChange {
@@ -89,21 +89,27 @@ impl RunningMember {
     /// # Errors
     /// `NotLeader` when this member does not lead, or became leader a moment ago; the caller should retry.
     pub async fn promote_here(&self, id: MemberId) -> Result<Vec<Member>> {
+        Ok(self.try_promote_here(id).await?)
+    }
+
+    async fn try_promote_here(&self, id: MemberId) -> Result<Vec<Member>, CallError> {
         let outcome = self.promote_as_leader(id).await;
         match &outcome {
             Ok(_) => self.metrics.learner_promote_successes.increment(1),
             // The leader counts the request.
-            Err(MemberError::NotLeader) => {}
+            Err(CallError::Member(MemberError::NotLeader)) => {}
             // Arbitrary texts as label values would create an unlimited number of time series.
-            Err(MemberError::Other(_)) => self.metrics.learner_promote_failed("other"),
+            Err(CallError::Member(MemberError::Other(_)) | CallError::Unwell(_)) => {
+                self.metrics.learner_promote_failed("other")
+            }
             Err(error) => self.metrics.learner_promote_failed(&error.to_string()),
         }
         outcome
     }
 
-    async fn promote_as_leader(&self, id: MemberId) -> Result<Vec<Member>> {
+    async fn promote_as_leader(&self, id: MemberId) -> Result<Vec<Member>, CallError> {
         if !self.is_leader() {
-            return Err(MemberError::NotLeader);
+            return Err(MemberError::NotLeader.into());
         }
         let member = self
             .reader
@@ -120,11 +126,27 @@ impl RunningMember {
 }
 
 impl MembershipBackend for RunningMember {
-    async fn member_add(
+    async fn member_add(&self, urls: Vec<Url>, is_learner: bool) -> Result<(Member, Vec<Member>)> {
+        Ok(self.try_member_add(urls, is_learner).await?)
+    }
+
+    async fn member_remove(&self, id: MemberId) -> Result<Vec<Member>> {
+        Ok(self.try_member_remove(id).await?)
+    }
+
+    async fn member_update(&self, id: MemberId, peer_urls: Vec<Url>) -> Result<Vec<Member>> {
+        Ok(self.try_member_update(id, peer_urls).await?)
+    }
+
+    async fn member_promote(&self, id: MemberId, token: Option<&[u8]>) -> Result<Vec<Member>> {
+        Ok(self.try_member_promote(id, token).await?)
+    }
+
+    async fn try_member_add(
         &self,
         peer_urls: Vec<Url>,
         is_learner: bool,
-    ) -> Result<(Member, Vec<Member>)> {
+    ) -> Result<(Member, Vec<Member>), CallError> {
         self.check_reconfig(|voters| rules::may_add(voters, is_learner))?;
         let peer_urls: Vec<String> = peer_urls.iter().map(ToString::to_string).collect();
         let now = SystemTime::now()
@@ -147,7 +169,7 @@ impl MembershipBackend for RunningMember {
         Ok((member, members))
     }
 
-    async fn member_remove(&self, id: MemberId) -> Result<Vec<Member>> {
+    async fn try_member_remove(&self, id: MemberId) -> Result<Vec<Member>, CallError> {
         let is_learner = self
             .reader
             .member(id)
@@ -158,7 +180,11 @@ impl MembershipBackend for RunningMember {
             .await
     }
 
-    async fn member_update(&self, id: MemberId, peer_urls: Vec<Url>) -> Result<Vec<Member>> {
+    async fn try_member_update(
+        &self,
+        id: MemberId,
+        peer_urls: Vec<Url>,
+    ) -> Result<Vec<Member>, CallError> {
         let peer_urls = peer_urls.iter().map(ToString::to_string).collect();
         let member = Member {
             id,
@@ -169,12 +195,16 @@ impl MembershipBackend for RunningMember {
             .await
     }
 
-    async fn member_promote(&self, id: MemberId, token: Option<&[u8]>) -> Result<Vec<Member>> {
+    async fn try_member_promote(
+        &self,
+        id: MemberId,
+        token: Option<&[u8]>,
+    ) -> Result<Vec<Member>, CallError> {
         let begun = Instant::now();
         let forwarding = async {
             loop {
-                match self.promote_here(id).await {
-                    Err(MemberError::NotLeader) => {}
+                match self.try_promote_here(id).await {
+                    Err(CallError::Member(MemberError::NotLeader)) => {}
                     outcome => return outcome,
                 }
                 let leader = self.node.status().leader.filter(|id| *id != self.id());
@@ -185,7 +215,7 @@ impl MembershipBackend for RunningMember {
                         .promote(url, id, token, self.config.request_timeout())
                         .await
                     {
-                        return outcome;
+                        return Ok(outcome?);
                     }
                 }
                 tokio::time::sleep(CONF_CHANGE_RETRY).await;

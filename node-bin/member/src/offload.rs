@@ -26,7 +26,7 @@ use tokio::{
 };
 use tokio_util::task::AbortOnDropHandle;
 
-use super::error::{MemberError, Result};
+use super::error::{CallError, MemberError, Result};
 
 /// Blocking threads per core that are left for computations.
 const THREADS_PER_CORE: usize = 2;
@@ -134,12 +134,23 @@ impl Offload {
         turn: impl Future<Output = Result<Turn>> + Send + 'static,
         read: impl Fn(&Reader) -> Result<T, ApplyError> + Send + Sync + 'static,
     ) -> Result<T> {
+        Ok(self.try_read_in_turn(reader, turn, read).await?)
+    }
+
+    /// As [`read_in_turn`](Self::read_in_turn), with the true type of each cause.
+    #[doc(hidden)]
+    pub async fn try_read_in_turn<T: Send + 'static, Turn: Send>(
+        &self,
+        reader: &Reader,
+        turn: impl Future<Output = Result<Turn>> + Send + 'static,
+        read: impl Fn(&Reader) -> Result<T, ApplyError> + Send + Sync + 'static,
+    ) -> Result<T, CallError> {
         let read = Arc::new(read);
         let short = self
             .disk
             .read_within(SHORT_READ_BYTES, reader, Arc::clone(&read));
         match short.await {
-            Err(MemberError::Apply(ApplyError::Interrupted)) => {}
+            Err(CallError::Member(MemberError::Apply(ApplyError::Interrupted))) => {}
             outcome => return outcome,
         }
         let (disk, reader) = (self.disk.clone(), reader.clone());
@@ -170,6 +181,15 @@ impl DiskThreads {
         &self,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T> {
+        Ok(self.try_run(work).await?)
+    }
+
+    /// As [`run`](Self::run), with the true type of each cause.
+    #[doc(hidden)]
+    pub async fn try_run<T: Send + 'static>(
+        &self,
+        work: impl FnOnce() -> T + Send + 'static,
+    ) -> Result<T, CallError> {
         let (runtime, permits) = (self.runtime.clone(), Arc::clone(&self.permits));
         // The thread keeps the permit, because it may hang after its caller is gone.
         let start = move |permit: OwnedSemaphorePermit| {
@@ -179,12 +199,14 @@ impl DiskThreads {
             }))
         };
         if let Ok(permit) = Arc::clone(&permits).try_acquire_owned() {
-            return start(permit).await;
+            return Ok(start(permit).await?);
         }
         let waiting = self.runtime.spawn(async move {
             let permit = timeout(DISK_WAIT_MAX, permits.acquire_owned());
-            let permit = permit.await.map_err(|_| Trouble::DiskStalled)?;
-            start(permit.map_err(|_| MemberError::Stopped)?).await
+            let permit = permit
+                .await
+                .map_err(|_| CallError::Unwell(Trouble::DiskStalled))?;
+            Ok(start(permit.map_err(|_| MemberError::Stopped)?).await?)
         });
         joined(waiting).await?
     }
@@ -195,14 +217,14 @@ impl DiskThreads {
         bytes_max: usize,
         reader: &Reader,
         read: Arc<impl Fn(&Reader) -> Result<T, ApplyError> + Send + Sync + 'static>,
-    ) -> Result<T> {
+    ) -> Result<T, CallError> {
         let caller = Arc::new(());
         let (waits, seen) = (Arc::downgrade(&caller), AtomicUsize::new(0));
         let reader = reader.paced(Pace::new(move |bytes| {
             let seen = seen.fetch_add(bytes, Relaxed).saturating_add(bytes);
             waits.strong_count() > 0 && seen <= bytes_max
         }));
-        let outcome = self.run(move || read(&reader)).await?;
+        let outcome = self.try_run(move || read(&reader)).await?;
         drop(caller);
         Ok(outcome?)
     }

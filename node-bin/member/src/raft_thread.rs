@@ -11,7 +11,7 @@ use std::{io, sync::Arc};
 use node_config::Config;
 use node_host::listen::{ListenError, Listeners, PeerListener, PeerNetwork};
 use raft_node::{DurableLog, Node, NodeConfig};
-use raft_node_replica::join::RaftRuntime;
+use raft_node_replica::RaftRuntime;
 use tokio::sync::mpsc;
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use transport_http::{Transport, TransportConfig, net::Accepted};

@@ -28,7 +28,7 @@ use super::{
     auth::Authentication,
     backend::ServerBackend,
     deadlines::Deadlines,
-    error::{MemberError, ProposalResult, Result},
+    error::{CallError, MemberError, ProposalResult, Result},
     lease_timers::LeaseTimers,
     offload::Offload,
     peers::{inbound::PeerTransport, peer_client::PeerClient, versions::Versions},
@@ -80,11 +80,16 @@ impl RunningMember {
     /// Proposes an entry whose request id is `id` and waits until it is applied. On a full disk it is taken as long as the
     /// log has space: the services refuse what makes the store larger.
     pub async fn submit(&self, id: u64, data: Bytes) -> ProposalResult {
-        self.submit_as(id, data, false).await
+        Ok(self.submit_as(id, data, false).await?)
     }
 
     /// As [`submit`](RunningMember::submit). An urgent proposal is taken even when others are refused.
-    async fn submit_as(&self, id: u64, data: Bytes, is_urgent: bool) -> ProposalResult {
+    async fn submit_as(
+        &self,
+        id: u64,
+        data: Bytes,
+        is_urgent: bool,
+    ) -> Result<Response, CallError> {
         self.may_propose(data.len(), is_urgent)?;
         self.result_of(|| self.node.propose_on_full_disk(id, data))
             .await
@@ -95,7 +100,7 @@ impl RunningMember {
     pub async fn submit_in_term(&self, id: u64, data: Bytes, term: u64) -> ProposalResult {
         self.may_propose(data.len(), true)?;
         let propose = || self.node.propose_in_term(id, data, term);
-        self.result_of(propose).await
+        Ok(self.result_of(propose).await?)
     }
 
     /// Checks that a proposal of `bytes` may be made now.
@@ -111,13 +116,16 @@ impl RunningMember {
     }
 
     /// Waits for the result of a proposal, at most for the request timeout.
-    pub(super) async fn result_of<F>(&self, propose: impl FnOnce() -> F) -> ProposalResult
+    pub(super) async fn result_of<F>(
+        &self,
+        propose: impl FnOnce() -> F,
+    ) -> Result<Response, CallError>
     where
         F: Future<Output = Result<ProposalResult, ProposeError>>,
     {
         let begun = Instant::now();
         match self.in_time(begun, pin!(propose())).await {
-            Some(Ok(result)) => result,
+            Some(Ok(result)) => Ok(result?),
             Some(Err(error)) => Err(self.propose_error(&error, begun)),
             None => Err(self.timed_out(begun)),
         }
@@ -133,28 +141,28 @@ impl RunningMember {
         self.deadlines.wait(begun.into(), deadline.into(), request)
     }
 
-    fn propose_error(&self, error: &ProposeError, begun: Instant) -> MemberError {
-        match error {
+    fn propose_error(&self, error: &ProposeError, begun: Instant) -> CallError {
+        CallError::Member(match error {
             // etcd also waits for a leader until the timeout and returns the same error.
-            ProposeError::NoLeader => self.timed_out(begun),
+            ProposeError::NoLeader => return self.timed_out(begun),
             ProposeError::TooManyRequests => MemberError::TooManyRequests,
             ProposeError::DiskFull => MemberError::DiskFull,
-            ProposeError::Behind(trouble) => (*trouble).into(),
+            ProposeError::Behind(trouble) => return CallError::Unwell(*trouble),
             ProposeError::LastVoter => MemberError::NotEnoughStartedMembers,
             ProposeError::Superseded | ProposeError::TermOver => MemberError::LeaderChanged,
             ProposeError::LeaderLost => MemberError::TimeoutDueToLeaderFail,
             ProposeError::Stopped | ProposeError::Removed => MemberError::Stopped,
             other => MemberError::Other(format!("etcdserver: {other}")),
-        }
+        })
     }
 
     /// The error for a request that started at `begun` and timed out.
-    pub(super) fn timed_out(&self, begun: Instant) -> MemberError {
+    pub(super) fn timed_out(&self, begun: Instant) -> CallError {
         if let Some(trouble) = self
             .trouble()
             .filter(|trouble| *trouble != Trouble::Damaged)
         {
-            return trouble.into();
+            return CallError::Unwell(trouble);
         }
         let since = begun.elapsed();
         let connected = |id: MemberId| {
@@ -174,12 +182,12 @@ impl RunningMember {
                 voters.iter().filter(|voter| connected(voter.id)).count() > voters.len() / 2
             }
         };
-        timeouts::error(
+        CallError::Member(timeouts::error(
             begun,
             *self.leader_elected.lock(),
             self.config.election_timeout(),
             connected_since_begun,
-        )
+        ))
     }
 
     /// The response of `/version`.
@@ -252,18 +260,26 @@ impl ServerBackend for RunningMember {
         &self.authentication
     }
 
+    async fn propose_as(&self, user: Identity, proposal: Request) -> Result<Response> {
+        Ok(self.try_propose_as(user, proposal).await?)
+    }
+
     // Not `async`, because the proposal would stay in memory as long as its result is awaited.
-    fn propose_as(
+    fn try_propose_as(
         &self,
         user: Identity,
         proposal: Request,
-    ) -> impl Future<Output = Result<Response>> + Send {
+    ) -> impl Future<Output = Result<Response, CallError>> + Send {
         let id = self.request_ids.next();
         let is_urgent = limits::is_urgent(&proposal);
         self.submit_as(id, proposal.encode(&user.header(id)), is_urgent)
     }
 
     async fn linearizable(&self) -> Result<()> {
+        Ok(self.try_linearizable().await?)
+    }
+
+    async fn try_linearizable(&self) -> Result<(), CallError> {
         let begun = Instant::now();
         match self.in_time(begun, pin!(self.node.read_index())).await {
             Some(Ok(index)) => {
@@ -276,9 +292,9 @@ impl ServerBackend for RunningMember {
                 }
                 Ok(())
             }
-            Some(Err(ReadError::TooManyRequests)) => Err(MemberError::TooManyRequests),
-            Some(Err(ReadError::Behind(trouble))) => Err(trouble.into()),
-            Some(Err(ReadError::Stopped)) => Err(MemberError::Stopped),
+            Some(Err(ReadError::TooManyRequests)) => Err(MemberError::TooManyRequests.into()),
+            Some(Err(ReadError::Behind(trouble))) => Err(CallError::Unwell(trouble)),
+            Some(Err(ReadError::Stopped)) => Err(MemberError::Stopped.into()),
             Some(Err(_)) | None => Err(self.timed_out(begun)),
         }
     }

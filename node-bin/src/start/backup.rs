@@ -1,16 +1,16 @@
 //! Connects the sender of `--backup-url` to the member.
 
-use std::{env, future, io, sync::Arc, time::SystemTime};
+use std::{env, future, sync::Arc, time::SystemTime};
 
-use kvstore::{OpenError, SharedRecorder, Store, salvage::EntryOutcome};
-use node_backup::{Destination, Info, Queue, Sender, SenderOptions};
+use kvstore::{SharedRecorder, Store, salvage::EntryOutcome};
+use node_backup::{BackupError, Destination, Info, Queue, Sender, SenderOptions};
 use node_config::Config;
 use node_member::state_machine::EntryObserver;
 use raft_node::ReadError;
 use transport_core::{ClusterId, MemberId, raftpb::Entry};
 use transport_http::net::TcpConnector;
 
-use super::{Running, StartError, store::rules};
+use super::{Running, store::rules};
 
 /// Checks the flags and the environment, and opens no connection. `None` without `--backup-url`.
 ///
@@ -18,25 +18,19 @@ use super::{Running, StartError, store::rules};
 pub(super) async fn destination(
     config: &Config,
     is_initialized: bool,
-) -> Result<Option<Destination>, StartError> {
+) -> Result<Option<Destination>, BackupError> {
     let Some(backup) = &config.backup else {
         return Ok(None);
     };
     let (variable, network) = (|name: &str| env::var(name).ok(), TcpConnector::default());
-    let opened = Destination::open(
+    let destination = Destination::open(
         &backup.url,
         &backup.recipients,
         &variable,
         Arc::new(network),
-    );
-    // `StartError` is exhaustive, so it cannot get a variant of its own.
-    let refused = |error| OpenError::Io {
-        doing: "cannot start the backup".into(),
-        source: io::Error::other(error),
-    };
-    let destination = opened.map_err(refused)?;
+    )?;
     if !is_initialized {
-        destination.check().await.map_err(refused)?;
+        destination.check().await?;
     }
     Ok(Some(destination))
 }

@@ -4,6 +4,7 @@ use std::{io, path::PathBuf};
 
 use kvstore::version::Downgraded;
 use metrics_exporter_prometheus::BuildError;
+use node_backup::BackupError;
 use node_config::LoadError;
 use node_host::{listen::ListenError, open_files::TooFewFiles};
 use node_member::{auth::TokenError, bootstrap::boot::BootError, upkeep::corruption::Inconsistent};
@@ -95,4 +96,36 @@ pub enum EmbedError {
     /// The member failed. Its log may lack the last entries.
     #[error("the member failed: {0}")]
     Failed(String),
+}
+
+/// Why a member cannot start, with the causes that the exhaustive [`StartError`] lacks.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum LaunchError {
+    /// A cause that [`StartError`] has.
+    #[error(transparent)]
+    Start(StartError),
+    /// The settings or the folder of `--backup-url` cannot be used.
+    #[error("{BACKUP_FAILS}: {0}")]
+    Backup(#[source] BackupError),
+}
+
+const BACKUP_FAILS: &str = "cannot start the backup";
+
+impl<E: Into<StartError>> From<E> for LaunchError {
+    fn from(error: E) -> Self {
+        LaunchError::Start(error.into())
+    }
+}
+
+impl LaunchError {
+    /// The error that the released functions return for this cause.
+    pub(crate) fn into_released(self) -> StartError {
+        match self {
+            LaunchError::Start(error) => error,
+            LaunchError::Backup(error) => StartError::Store(kvstore::OpenError::Io {
+                doing: BACKUP_FAILS.into(),
+                source: io::Error::other(error),
+            }),
+        }
+    }
 }

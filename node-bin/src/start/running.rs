@@ -19,6 +19,7 @@ use node_member::{
     },
 };
 use node_telemetry::metrics::Metrics;
+use raft_node::FatalError;
 use tokio::{
     sync::{mpsc, watch},
     task::spawn_blocking,
@@ -55,10 +56,12 @@ pub(super) fn report_end(ended: &watch::Sender<Option<Ended>>, end: Ended) {
 /// Waits until the raft node fails, the member learns that it has lost its data, or a peer reports that it was removed.
 async fn failure_or_removal(member: &RunningMember, founded_alone: bool) -> Ended {
     let loss = tokio::select! {
-        reason = member.node.fatal() => match member.node.status().log_lost {
-            true if founded_alone && member.reader.members().len() <= 1 => format!("{reason}; it started empty"),
-            true => reason.to_string(),
-            false => return Ended::Fatal(reason.to_string()),
+        failure = member.node.failure() => match failure {
+            FatalError::LogLost(reason) if founded_alone && member.reader.members().len() <= 1 => {
+                format!("{reason}; it started empty")
+            }
+            FatalError::LogLost(reason) => reason,
+            other => return Ended::Fatal(other.to_string()),
         },
         old = founder::old_member(member), if founded_alone => {
             format!("this member has lost data: it started empty, but member {old} of its cluster is running")

@@ -57,16 +57,38 @@ pub fn init(config: &LogConfig) -> Result<(), InitError> {
 /// Each output gets a thread, for which up to 8 MiB of lines wait. Further lines are dropped; a metric counts them, and a
 /// warning takes their place. Only a line of level `fatal` makes its caller wait, as [`flush`] does.
 pub fn init_queued(config: &LogConfig) -> Result<(), InitError> {
+    start_queued(config).map_err(|error| match error {
+        QueuedError::Init(error) => error,
+        // `InitError` is exhaustive.
+        QueuedError::Thread(source) => InitError::Open {
+            path: "the thread of the log".into(),
+            source,
+        },
+    })
+}
+
+/// Why the log of a server cannot be set up.
+#[doc(hidden)]
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum QueuedError {
+    /// A cause that any log may have.
+    #[error(transparent)]
+    Init(#[from] InitError),
+    /// The thread of an output cannot start.
+    #[error("cannot start a thread for the log: {0}")]
+    Thread(#[source] io::Error),
+}
+
+/// As [`init_queued`], with the true type of each cause.
+#[doc(hidden)]
+pub fn start_queued(config: &LogConfig) -> Result<(), QueuedError> {
     let outputs = Output::open_all(config)?.into_iter();
     let queues = outputs.map(|output| writer::queue(output, config.format));
     let queues: io::Result<Vec<_>> = queues.collect();
-    // The error has no variant for a thread, and a new one would break its users.
-    let queues = queues.map_err(|source| InitError::Open {
-        path: "the thread of the log".into(),
-        source,
-    })?;
+    let queues = queues.map_err(QueuedError::Thread)?;
     install(config, Writer::Queued(queues.clone()))?;
-    QUEUES.set(queues).map_err(|_| InitError::Twice)
+    Ok(QUEUES.set(queues).map_err(|_| InitError::Twice)?)
 }
 
 fn install(config: &LogConfig, writer: Writer) -> Result<(), InitError> {

@@ -43,6 +43,7 @@ mod proxy_faults;
 mod proxy_watches;
 mod real_clients;
 mod repair;
+mod replicated_store;
 mod restart;
 mod space;
 mod tls;

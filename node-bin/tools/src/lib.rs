@@ -229,7 +229,7 @@ impl<P: Subcommand> Tools<P> {
         serve: fn(P) -> Result<(), E>,
     ) -> Result<u8, ToolError> {
         match self.tool {
-            Tool::Proxy(_) => keep_log(log::init_queued(&LogConfig::default()))?,
+            Tool::Proxy(_) => keep_log(log::start_queued(&LogConfig::default()))?,
             // Its findings say what a log would.
             Tool::Doctor(_) => {}
             // It replays old entries. Their log lines would read like news.
@@ -267,15 +267,15 @@ fn start_log() -> Result<(), ToolError> {
         format: LogFormat::Console,
         ..LogConfig::default()
     };
-    keep_log(log::init(&log))
+    keep_log(log::init(&log).map_err(Into::into))
 }
 
 /// Logs panics too, if the log is the tool's own.
-fn keep_log(started: Result<(), log::InitError>) -> Result<(), ToolError> {
+fn keep_log(started: Result<(), log::QueuedError>) -> Result<(), ToolError> {
     match started {
         Ok(()) => log::log_panics(),
         // The program that runs this tool has a log of its own.
-        Err(log::InitError::Twice) => {}
+        Err(log::QueuedError::Init(log::InitError::Twice)) => {}
         Err(error) => return Err(ToolError::Start(error.to_string())),
     }
     Ok(())

@@ -16,8 +16,8 @@ use transport_http::tls::{Tls, TlsSettings};
 
 use crate::{
     error::{Ended, StartError},
-    join::RaftRuntime,
     port::{Listener, Network},
+    raft_runtime::RaftRuntime,
     replica::Replica,
     settings::{FirstState, Origin, Settings},
     start,

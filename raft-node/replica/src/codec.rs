@@ -13,7 +13,9 @@ use std::io::{self, Read, Write};
 /// [`dropped_fields`](crate::Builder::dropped_fields). Not checked are snapshots, a command that is itself a list or map of
 /// more than 65 535 items, what follows 64 fields or keys that are read through an alias, and commands that a release without this check has proposed.
 ///
-/// [`Raw`] is plain bytes. For another format, implement this trait for a type without `Serialize`:
+/// [`Raw`] is plain bytes. For another format, implement this trait for a type without `Serialize`. **Your own
+/// implementation has no check for unknown fields, unless it sets `CHECKS_FIELDS`.** Without that, its `decode` must refuse
+/// what it does not know, as `#[serde(deny_unknown_fields)]` does. Otherwise members of two versions differ in silence.
 ///
 /// ```
 /// use std::io::{self, Read, Write};
@@ -36,6 +38,12 @@ use std::io::{self, Read, Write};
 pub trait Codec: Sized + Send + 'static {
     #[doc(hidden)]
     const IS_SERDE: bool = false;
+
+    /// Turns on the check for unknown fields, for an implementation around serde. A command must then be exactly one value
+    /// of MessagePack with the names of fields, as [`encode`](Codec::encode) of a type with `Serialize` writes it. Other bytes
+    /// are refused when they are proposed.
+    #[cfg(feature = "serde")]
+    const CHECKS_FIELDS: bool = Self::IS_SERDE;
 
     /// Writes the value.
     fn encode(&self, to: &mut dyn Write) -> io::Result<()>;

@@ -59,7 +59,10 @@ pub(crate) fn command<C: Codec>(
     let read = decode_all::<C>(&data[head..])
         .map_err(|error| invalid(format!("it cannot be read back: {error}")))?;
     #[cfg(feature = "serde")]
-    crate::fields::mark(&mut data, head, &read);
+    {
+        crate::fields::require_message_pack::<C>(&data[head..])?;
+        crate::fields::mark(&mut data, head, &read);
+    }
     // The log keeps the entry in memory, and counts only its length.
     Ok(data.into_boxed_slice().into())
 }

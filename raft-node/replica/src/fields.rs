@@ -19,10 +19,22 @@ const ARRAY32: u8 = 0xdd;
 /// Most kinds of fields that are probed in one command. Each probe decodes all of it.
 const PROBES_MAX: usize = 64;
 
+/// Fails if an implementation of the user asks for the check, and has written another format. A mark would damage that.
+pub(crate) fn require_message_pack<C: Codec>(bytes: &[u8]) -> io::Result<()> {
+    let is_one_value =
+        |mut rest: &[u8]| rmpv::decode::read_value_ref(&mut rest).is_ok() && rest.is_empty();
+    if C::CHECKS_FIELDS && !C::IS_SERDE && !is_one_value(bytes) {
+        return Err(invalid(
+            "its `Codec` sets `CHECKS_FIELDS`, but has not written one value of MessagePack",
+        ));
+    }
+    Ok(())
+}
+
 /// Marks the command that begins at `start`, unless its own type loses fields. `read` is what it decodes to.
 pub(crate) fn mark<C: Codec>(data: &mut Vec<u8>, start: usize, read: &C) {
     let (kind, length, head) = match data[start..] {
-        _ if !C::IS_SERDE => return,
+        _ if !C::CHECKS_FIELDS => return,
         [byte @ 0x80..=0x8f, ..] => (MAP32, [0, byte & 0xf], 1),
         [byte @ 0x90..=0x9f, ..] => (ARRAY32, [0, byte & 0xf], 1),
         [0xde, high, low, ..] => (MAP32, [high, low], 3),
@@ -36,7 +48,7 @@ pub(crate) fn mark<C: Codec>(data: &mut Vec<u8>, start: usize, read: &C) {
 
 /// Fails if `read` lacks a field of the marked command `bytes`, other than those that are `dropped`.
 pub(crate) fn check<C: Codec>(bytes: &[u8], read: &C, dropped: &[String]) -> io::Result<()> {
-    if !C::IS_SERDE || !matches!(bytes, [MAP32 | ARRAY32, 0, 0, ..]) {
+    if !C::CHECKS_FIELDS || !matches!(bytes, [MAP32 | ARRAY32, 0, 0, ..]) {
         return Ok(());
     }
     match unknown(bytes, read, dropped)? {
@@ -200,6 +212,28 @@ mod tests {
         read_as::<Old>(&marked(&pay(Some(1))), &["fee".into()]).unwrap();
         read_as::<New>(&marked(&Old::Pay { amount: 5 }), &[]).unwrap();
         read_as::<Old>(&rmp_serde::to_vec_named(&pay(Some(1))).unwrap(), &[]).unwrap();
+    }
+
+    #[test]
+    fn an_implementation_of_the_user_can_ask_for_the_check() {
+        struct Own<T>(T);
+        impl<T: Codec> Codec for Own<T> {
+            const CHECKS_FIELDS: bool = true;
+
+            fn encode(&self, to: &mut dyn io::Write) -> io::Result<()> {
+                self.0.encode(to)
+            }
+
+            fn decode(from: &mut dyn io::Read) -> io::Result<Self> {
+                T::decode(from).map(Own)
+            }
+        }
+        let pay = |fee| marked(&Own(New::Pay { amount: 5, fee }));
+        read_as::<Own<Old>>(&pay(None), &[]).unwrap();
+        let error = read_as::<Own<Old>>(&pay(Some(1)), &[]).unwrap_err();
+        assert!(error.contains("Pay.fee"), "{error}");
+        require_message_pack::<Own<Old>>(&pay(None)).unwrap();
+        require_message_pack::<Own<Old>>(br#"{"amount":5}"#).unwrap_err();
     }
 
     #[test]

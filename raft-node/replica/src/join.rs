@@ -1,82 +1,18 @@
-//! What this crate shares with the server: the adapter between `raft-node` and `transport-http`, its thread, and the guards
+//! What this crate shares with the server: the parts of [`NodeTransport`](crate::NodeTransport), and the guards
 //! against split brain. It may change in any version.
 
 pub mod founder;
 pub mod marker;
 
-use std::{
-    io,
-    sync::{Arc, OnceLock, Weak},
-    thread,
-};
+use std::sync::{Arc, OnceLock, Weak};
 
 use raft_node::{MemberId, Message, Node, Snapshot, StepError};
-use tokio::{
-    runtime::{Builder, Handle},
-    sync::oneshot,
-};
 use transport_core::raftpb::MessageType;
 use transport_http::{
     OutgoingSnapshot, ProcessError, Raft, SnapshotSource, SnapshotStatus, Transport, Tried,
 };
 
-/// The thread for raft and the sockets to the other members. Whatever blocks it can cost an election.
-///
-/// When this is dropped, the thread drops its tasks and ends.
-pub struct RaftRuntime {
-    handle: Handle,
-    thread: thread::JoinHandle<()>,
-    /// The thread ends when this is dropped.
-    runs: oneshot::Sender<()>,
-    /// Closed when the thread has dropped its tasks.
-    ended: oneshot::Receiver<()>,
-}
-
-impl RaftRuntime {
-    /// Starts the thread. A simulation has no sockets.
-    pub fn start(uses_sockets: bool) -> io::Result<RaftRuntime> {
-        let mut runtime = Builder::new_current_thread();
-        runtime.thread_name("raft-blocking").enable_time();
-        if uses_sockets {
-            runtime.enable_io();
-        }
-        let (runs, dropped) = oneshot::channel();
-        let (ends, ended) = oneshot::channel();
-        let (built, handle) = std::sync::mpsc::sync_channel(1);
-        let thread = thread::Builder::new().name("raft".into()).spawn(move || {
-            // Built here, because a runtime must not be dropped within another.
-            let runtime = match runtime.build() {
-                Ok(runtime) => runtime,
-                Err(error) => return drop(built.send(Err(error))),
-            };
-            let _ = built.send(Ok(runtime.handle().clone()));
-            let _ = runtime.block_on(dropped);
-            // A look-up of a name cannot be cancelled.
-            runtime.shutdown_background();
-            drop(ends);
-        })?;
-        let handle = handle.recv().map_err(io::Error::other)??;
-        Ok(RaftRuntime {
-            handle,
-            thread,
-            runs,
-            ended,
-        })
-    }
-
-    /// The runtime of the thread.
-    pub fn handle(&self) -> &Handle {
-        &self.handle
-    }
-
-    /// Ends the thread, and waits for it.
-    pub async fn end(self) {
-        drop(self.runs);
-        let _ = self.ended.await;
-        // The thread only has to return.
-        let _ = self.thread.join();
-    }
-}
+pub use crate::raft_runtime::RaftRuntime;
 
 /// The methods of [`Raft`] for a node. The transport starts first, so the node may not run yet.
 pub struct NodeAdapter<'a, R>(pub &'a OnceLock<Weak<Node<R>>>);
@@ -137,11 +73,7 @@ pub fn send_snapshot<R: Raft>(
     message: Message,
     source: impl SnapshotSource + 'static,
 ) {
-    peers.send_snapshot(OutgoingSnapshot {
-        message,
-        source: Box::new(source),
-        done: None,
-    });
+    peers.send_snapshot(OutgoingSnapshot::new(message, source));
 }
 
 /// [`Raft::process`] for a node. Check the file of a snapshot first.

@@ -2,7 +2,7 @@
 //! # How a command travels
 //!
 //! 1. [`Replica::propose`] encodes the command behind a request id (`entry`), and gives it to `raft-node`.
-//! 2. Raft and the sockets to the other members share one thread (`join`, `wire`). The log has another.
+//! 2. Raft and the sockets to the other members share one thread (`raft_runtime`, `wire`). The log has another.
 //! 3. On a third, `machine` applies each committed entry to the state. It keeps the members and the used tokens in a
 //!    `bookmark`, which is saved with the state.
 //! 4. A `supervisor` task asks the other members for their reports: for turns of snapshots, hashes, and a recovered cluster.
@@ -32,7 +32,9 @@ pub mod join;
 mod machine;
 mod membership;
 mod metrics;
+mod node_transport;
 mod port;
+mod raft_runtime;
 mod replica;
 mod settings;
 mod shared;
@@ -54,9 +56,11 @@ pub use codec::{Codec, Raw};
 pub use entry::COMMAND_BYTES_MAX;
 pub use error::{Ended, Error, ErrorKind, StartError};
 pub use membership::{Member, Refusal};
+pub use node_transport::{NodeReceiver, NodeTransport};
 pub use raft_node::{
     Damage, Health, Leadership, MemberId, Metric, Role, SharedRecorder, Status, Trouble,
 };
+pub use raft_runtime::RaftRuntime;
 pub use replica::Replica;
 pub use state::{Application, OnDisk, Persistent, Replicated, View};
 pub use subscription::{Gap, Subscription};

@@ -23,9 +23,9 @@ use tokio::{
 use crate::{
     entry,
     error::{Ended, Error, ErrorKind},
-    join::RaftRuntime,
     membership::Member,
     metrics::subscription_bytes,
+    raft_runtime::RaftRuntime,
     shared::Answer,
     state::Application,
     subscription::Subscription,

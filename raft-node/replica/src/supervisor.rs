@@ -13,7 +13,7 @@ use std::{
 };
 
 use futures_util::FutureExt;
-use raft_node::{Damage, Health, MemberId, Node, Role, Trouble};
+use raft_node::{Damage, FatalError, Health, MemberId, Node, Role, Trouble};
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
@@ -102,12 +102,12 @@ impl<S: Application> Running<S> {
         let mut note = Tombstone::Lost;
         let lost = tokio::select! {
             biased;
-            reason = self.node.fatal() => match self.node.status().log_lost {
-                true => reason.to_string(),
-                false if self.node.damage().is_some() => {
-                    return Ended::Failed(format!("{}. {REPLACE}", directory::without_advice(reason)));
+            failure = self.node.failure() => match failure {
+                FatalError::LogLost(reason) => reason,
+                other if other.damage().is_some() => {
+                    return Ended::Failed(format!("{}. {REPLACE}", directory::without_advice(other)));
                 }
-                false => return Ended::Failed(reason.to_string()),
+                other => return Ended::Failed(other.to_string()),
             },
             ended = self.shared.ended() => return ended,
             _ = self.peers.critical_error() => return Ended::Removed,

@@ -112,7 +112,8 @@ impl Process {
         }
         self.next = self.loops.raft.run_once(now);
         let shared = self.loops.raft.shared();
-        assert_eq!(shared.watch_fatal().borrow().as_deref(), None);
+        let fatal = shared.watch_fatal().borrow().clone();
+        assert!(fatal.is_none(), "{fatal:?}");
         let waker = Waker::from(self.woken.clone());
         let context = Context::from_waker(&waker);
         match shared

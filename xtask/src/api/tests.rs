@@ -178,3 +178,25 @@ fn hidden_items_hold_only_in_the_first_release() {
         assert!(lost.contains(&&*format!("top::{path}")), "{path}: {lost:?}");
     }
 }
+
+#[test]
+fn a_new_error_enum_must_be_able_to_grow() {
+    let error = |attribute: &str, name: &str| {
+        format!(
+            "{attribute} #[derive(Debug)] pub enum {name}<T> {{ One(T) }}
+            impl<T: std::fmt::Debug> std::error::Error for {name}<T> {{}}
+            impl<T> std::fmt::Display for {name}<T> {{
+                fn fmt(&self, _: &mut std::fmt::Formatter) -> std::fmt::Result {{ Ok(()) }}
+            }}"
+        )
+    };
+    let old = error("", "Released");
+    let added = [
+        error("", "Closed"),
+        error("#[non_exhaustive]", "Open"),
+        error("#[doc(hidden)]", "Hidden"),
+    ];
+    let new = format!("{old} {} pub enum Side {{ Left }}", added.concat());
+    let [old, new] = [old, new].map(|top| described("errors", "", &top));
+    assert_eq!(new_exhaustive_errors(&old, &new), ["top::Closed"]);
+}

@@ -31,7 +31,7 @@ const OPEN_STATUS_SINCE: Version = Version::new(3, 7, 0);
 impl<B: ServerBackend> Call<'_, B> {
     /// Reads users, roles or the status of auth.
     pub async fn read_auth(&self, request: Request) -> Result<Response> {
-        self.backend.linearizable().await?;
+        self.backend.try_linearizable().await?;
         let user = self.identify().await?;
         let reader = self.backend.reader();
         let auth = reader.auth();
@@ -70,7 +70,7 @@ impl<B: ServerBackend> Call<'_, B> {
             hashed_password,
             ..request
         });
-        let response = self.propose_as(user, proposal).await?;
+        let response = self.try_propose_as(user, proposal).await?;
         completed!(self.backend, response, AuthUserAdd)
     }
 
@@ -84,7 +84,7 @@ impl<B: ServerBackend> Call<'_, B> {
             (request.password, request.hashed_password) = self.to_log(request.password).await?;
         }
         let proposal = Request::AuthUserChangePassword(request);
-        let response = self.propose_as(user, proposal).await?;
+        let response = self.try_propose_as(user, proposal).await?;
         completed!(self.backend, response, AuthUserChangePassword)
     }
 

@@ -24,7 +24,10 @@ impl<B: ServerBackend> Call<'_, B> {
         let mut urls = peer_urls(&request.peer_urls)?;
         urls.sort();
         self.admin().await?;
-        let (member, members) = self.backend.member_add(urls, request.is_learner).await?;
+        let (member, members) = self
+            .backend
+            .try_member_add(urls, request.is_learner)
+            .await?;
         Ok(MemberAddResponse {
             header: Some(self.backend.header()),
             member: Some(message(&member)),
@@ -38,7 +41,7 @@ impl<B: ServerBackend> Call<'_, B> {
         request: MemberRemoveRequest,
     ) -> Result<MemberRemoveResponse> {
         self.admin().await?;
-        let members = self.backend.member_remove(MemberId(request.id)).await?;
+        let members = self.backend.try_member_remove(MemberId(request.id)).await?;
         Ok(MemberRemoveResponse {
             header: Some(self.backend.header()),
             members: messages(&members),
@@ -54,7 +57,7 @@ impl<B: ServerBackend> Call<'_, B> {
         let urls = peer_urls(&request.peer_urls)?;
         self.admin().await?;
         let id = MemberId(request.id);
-        let members = self.backend.member_update(id, urls).await?;
+        let members = self.backend.try_member_update(id, urls).await?;
         Ok(MemberUpdateResponse {
             header: Some(self.backend.header()),
             members: messages(&members),
@@ -64,7 +67,7 @@ impl<B: ServerBackend> Call<'_, B> {
     /// Lists the members, with a linearizable read if requested.
     pub async fn member_list(&self, request: MemberListRequest) -> Result<MemberListResponse> {
         if request.linearizable {
-            self.backend.linearizable().await?;
+            self.backend.try_linearizable().await?;
         }
         self.user().await?;
         Ok(MemberListResponse {
@@ -80,7 +83,10 @@ impl<B: ServerBackend> Call<'_, B> {
     ) -> Result<MemberPromoteResponse> {
         self.admin().await?;
         let id = MemberId(request.id);
-        let members = self.backend.member_promote(id, self.caller.token()).await?;
+        let members = self
+            .backend
+            .try_member_promote(id, self.caller.token())
+            .await?;
         Ok(MemberPromoteResponse {
             header: Some(self.backend.header()),
             members: messages(&members),

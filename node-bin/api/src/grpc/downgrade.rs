@@ -43,7 +43,7 @@ impl<B: ServerBackend> Call<'_, B> {
     async fn check_downgrade(&self, version: &str) -> Result<(Version, Version)> {
         let target = target(version).ok_or(ApplyError::WrongDowngradeVersionFormat)?;
         self.cluster_version()?;
-        self.backend.linearizable().await?;
+        self.backend.try_linearizable().await?;
         let current = self.cluster_version()?;
         if !may_start_downgrade(current, target) {
             return Err(ApplyError::InvalidDowngradeTargetVersion.into());
@@ -61,16 +61,16 @@ impl<B: ServerBackend> Call<'_, B> {
             ver: target.to_string(),
         };
         let proposal = Request::DowngradeInfoSet(begin);
-        self.propose_as(admin, proposal).await?;
+        self.try_propose_as(admin, proposal).await?;
         Ok(current)
     }
 
     /// Without a downgrade there is nothing to do, which is no error since 3.6.
     async fn cancel_downgrade(&self, admin: Identity) -> Result<Version> {
-        self.backend.linearizable().await?;
+        self.backend.try_linearizable().await?;
         if self.backend.reader().membership().downgrade().is_some() {
             let end = Request::DowngradeInfoSet(DowngradeInfoSetRequest::default());
-            self.propose_as(admin, end).await?;
+            self.try_propose_as(admin, end).await?;
         } else {
             tracing::warn!(error = %ApplyError::NoInflightDowngrade, "failed to cancel downgrade");
         }

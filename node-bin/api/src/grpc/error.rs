@@ -4,7 +4,8 @@
 //! errors apart by them.
 
 use kvstore::{ApplyError, pb::method_table::Traffic};
-use node_member::error::MemberError;
+use node_member::error::{CallError, MemberError};
+use raft_node::Trouble;
 use tonic::{Code, Status};
 
 /// The result of a call, or of a step of it.
@@ -143,6 +144,18 @@ impl ServerError {
 
 impl From<MemberError> for ServerError {
     fn from(error: MemberError) -> ServerError {
+        error.into_typed().into()
+    }
+}
+
+impl From<CallError> for ServerError {
+    fn from(error: CallError) -> ServerError {
+        let error = match error {
+            CallError::Unwell(trouble) if trouble != Trouble::DiskFull => {
+                return ServerError::Grpc(Code::Unavailable, error.to_string());
+            }
+            other => MemberError::from(other),
+        };
         match error {
             MemberError::Apply(error) => ServerError::Apply(error),
             MemberError::NotEnoughStartedMembers => ServerError::NotEnoughStartedMembers,
@@ -150,9 +163,6 @@ impl From<MemberError> for ServerError {
             MemberError::RequestTooLarge => ServerError::RequestTooLarge,
             MemberError::TooManyRequests => ServerError::TooManyRequests,
             MemberError::DiskFull => ServerError::DiskFull,
-            MemberError::Other(ref text) if error.is_trouble() => {
-                ServerError::Grpc(Code::Unavailable, text.clone())
-            }
             MemberError::NoLeader => ServerError::NoLeader,
             MemberError::NotLeader => ServerError::NotLeader,
             MemberError::LeaderChanged => ServerError::LeaderChanged,

@@ -3,7 +3,7 @@
 use std::{future::pending, sync::Arc, time::Duration};
 
 use kvstore::pb::method_table::WhenBehind;
-use node_member::{backend::ServerBackend, error::MemberError};
+use node_member::{backend::ServerBackend, error::CallError};
 use parking_lot::Mutex;
 use raft_node::Trouble;
 use tokio_util::sync::CancellationToken;
@@ -68,7 +68,7 @@ impl Interruptions {
             end.cancelled().await;
             match this.stop.is_cancelled() {
                 true => ServerError::Stopped,
-                false => MemberError::from(this.period.lock().trouble).into(),
+                false => CallError::Unwell(this.period.lock().trouble).into(),
             }
         }
     }
@@ -102,7 +102,7 @@ impl Interruptions {
     pub(super) fn refusal(&self, rule: WhenBehind) -> Option<ServerError> {
         let period = self.period.lock();
         let is_refused = rule == WhenBehind::Ends && period.is_behind;
-        is_refused.then(|| MemberError::from(period.trouble).into())
+        is_refused.then(|| CallError::Unwell(period.trouble).into())
     }
 }
 

@@ -52,7 +52,7 @@ impl<B: ServerBackend> Call<'_, B> {
         check::range(&request)?;
         let _step = self.step(&request);
         if !request.serializable {
-            self.backend.linearizable().await?;
+            self.backend.try_linearizable().await?;
         }
         let operation = Operation::Range(&request);
         let user = self.authorize_read(operation).await?;
@@ -158,7 +158,7 @@ impl<B: ServerBackend> Call<'_, B> {
         } else {
             request
         };
-        match self.propose_as(user, Request::Txn(request)).await? {
+        match self.try_propose_as(user, Request::Txn(request)).await? {
             Response::Deferred(deferred) => Box::pin(self.answer_applied(deferred)).await,
             response => completed!(self.backend, response, Txn).map(whole),
         }
@@ -167,10 +167,10 @@ impl<B: ServerBackend> Call<'_, B> {
     /// Refuses a writing transaction that reads unavailable revisions. If it were proposed, some members could apply it
     /// and others could not.
     async fn check_history(&self, request: TxnRequest) -> Result<TxnRequest> {
-        self.backend.linearizable().await?;
+        self.backend.try_linearizable().await?;
         let reader = self.backend.reader().clone();
         let checked = move || reader.check_txn(&request).map(|()| request);
-        Ok(self.backend.offload().disk().run(checked).await??)
+        Ok(self.backend.offload().disk().try_run(checked).await??)
     }
 
     async fn txn_read_only(&self, request: TxnRequest) -> Result<Records<TxnResponse>> {
@@ -179,7 +179,7 @@ impl<B: ServerBackend> Call<'_, B> {
             ranges().all(|op| matches!(&op.request, Some(Op::RequestRange(range)) if holds(range)))
         };
         if !all(|range| range.serializable) {
-            self.backend.linearizable().await?;
+            self.backend.try_linearizable().await?;
         }
         let operation = Operation::Txn(&request);
         let user = self.authorize_read(operation).await?;
@@ -211,7 +211,7 @@ impl<B: ServerBackend> Call<'_, B> {
         let _step = self.step(&request);
         let user = self.admin().await?;
         let proposal = Request::Compaction(request);
-        let response = self.propose_as(user, proposal).await?;
+        let response = self.try_propose_as(user, proposal).await?;
         let response = completed!(self.backend, response, Compaction)?;
         if request.physical {
             let is_done = || Ok(self.backend.reader().finished_compaction() >= request.revision);

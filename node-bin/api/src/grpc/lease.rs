@@ -35,7 +35,7 @@ impl<B: ServerBackend> Call<'_, B> {
         let _step = self.step(&request);
         let user = self.user().await?;
         let proposal = Request::LeaseGrant(request);
-        let response = self.propose_as(user, proposal).await?;
+        let response = self.try_propose_as(user, proposal).await?;
         completed!(self.backend, response, LeaseGrant)
     }
 

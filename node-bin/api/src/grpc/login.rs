@@ -32,7 +32,7 @@ pub(crate) async fn log_in(
     backend: &impl ServerBackend,
     request: AuthenticateRequest,
 ) -> Result<AuthenticateResponse> {
-    backend.linearizable().await?;
+    backend.try_linearizable().await?;
     loop {
         let auth = backend.reader().auth();
         if !auth.enabled() {
@@ -89,7 +89,10 @@ async fn propose(backend: &impl ServerBackend, name: Bytes) -> Result<Authentica
         ..Default::default()
     };
     let proposal = Request::Authenticate(login);
-    match backend.propose_as(Identity::default(), proposal).await? {
+    match backend
+        .try_propose_as(Identity::default(), proposal)
+        .await?
+    {
         Response::Authenticate(response) => Ok(response),
         other => Err(unexpected(&other)),
     }

@@ -3,6 +3,7 @@
 //! All methods except `Alarm` concern only the member that responds. Hashes read the whole store on the offload
 //! threads.
 
+use std::future::ready;
 use std::time::Duration;
 
 use kvstore::{
@@ -15,7 +16,7 @@ use kvstore::{
     },
     version::storage_version,
 };
-use node_member::{backend::ServerBackend, error::MemberError, in_flight::Kind};
+use node_member::{backend::ServerBackend, error::CallError, in_flight::Kind};
 use tokio::{
     sync::oneshot::{self, error::TryRecvError},
     time::Instant,
@@ -47,7 +48,7 @@ impl<B: ServerBackend> Call<'_, B> {
             errors.push(ServerError::NoLeader.to_string());
         }
         let trouble = self.backend.trouble();
-        errors.extend(trouble.map(|trouble| MemberError::from(trouble).to_string()));
+        errors.extend(trouble.map(|trouble| CallError::Unwell(trouble).to_string()));
         errors.extend(reader.alarms().iter().map(alarm_text));
         Ok(StatusResponse {
             header: self.current_header(),
@@ -118,7 +119,7 @@ impl<B: ServerBackend> Call<'_, B> {
         // Go's client would repeat the call for ever after `Unavailable`.
         stored.map_err(|error| ServerError::Grpc(Code::FailedPrecondition, error.to_string()))?;
         let imaging = reader.clone();
-        let image = offload.disk().run(move || imaging.image()).await?;
+        let image = offload.disk().try_run(move || imaging.image()).await?;
         let image = image.map_err(|error| ServerError::Other(error.to_string()))?;
         let version = storage_version(reader.cluster_version());
         let version = version.map_or_else(String::new, |version| version.to_string());
@@ -129,7 +130,10 @@ impl<B: ServerBackend> Call<'_, B> {
     pub async fn hash(&self, _: HashRequest) -> Result<HashResponse> {
         self.admin().await?;
         let reader = self.backend.reader();
-        let hashing = self.backend.offload().read(reader, Reader::hash);
+        let hashing = self
+            .backend
+            .offload()
+            .try_read_in_turn(reader, ready(Ok(())), Reader::hash);
         let (hash, revision) = hashing.await?;
         Ok(HashResponse {
             header: self.header_at(revision),
@@ -142,7 +146,11 @@ impl<B: ServerBackend> Call<'_, B> {
         self.admin().await?;
         let reader = self.backend.reader();
         let hash = move |reader: &Reader| reader.hash_kv(request.revision);
-        let (hash, revision) = self.backend.offload().read(reader, hash).await?;
+        let (hash, revision) = self
+            .backend
+            .offload()
+            .try_read_in_turn(reader, ready(Ok(())), hash)
+            .await?;
         Ok(HashKvResponse {
             header: self.header_at(revision),
             hash: hash.hash,
@@ -159,7 +167,7 @@ impl<B: ServerBackend> Call<'_, B> {
             self.admin().await?
         };
         let proposal = Request::Alarm(request);
-        let response = self.propose_as(user, proposal).await?;
+        let response = self.try_propose_as(user, proposal).await?;
         completed!(self.backend, response, Alarm)
     }
 

@@ -4,7 +4,7 @@
 //! [`Call::user`] or [`Call::admin`], or check the keys that they read, as `kv` does.
 
 use kvstore::{ApplyError, Operation, auth::Identity};
-use node_member::backend::{ServerBackend, identify};
+use node_member::backend::{ServerBackend, try_identify};
 
 use super::{error::Result, services::Call};
 
@@ -14,7 +14,7 @@ impl<B: ServerBackend> Call<'_, B> {
     /// # Errors
     /// `InvalidAuthToken`; a timeout if this member must apply more entries first to know the token.
     pub async fn identify(&self) -> Result<Identity> {
-        Ok(identify(self.backend, self.caller.token(), self.caller.common_name()).await?)
+        Ok(try_identify(self.backend, self.caller.token(), self.caller.common_name()).await?)
     }
 
     /// The user of a call that is open to all users.
@@ -48,7 +48,7 @@ impl<B: ServerBackend> Call<'_, B> {
         }
         // Another member may have just granted the permission or cleared the alarm, so apply all committed entries
         // first.
-        Box::pin(self.backend.linearizable()).await?;
+        Box::pin(self.backend.try_linearizable()).await?;
         let user = self.identify().await?;
         reader.permit(&user, &operation)?;
         Ok(user)

@@ -141,7 +141,7 @@ impl Pieces {
             let rest = (self.length() > 0).then_some((self, convert));
             Ok((piece.into(), rest))
         };
-        disk.run(read).await?
+        disk.try_run(read).await?
     }
 
     /// The whole message with its prefix, for callers within the process.

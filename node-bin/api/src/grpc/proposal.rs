@@ -11,7 +11,7 @@ use futures_util::future::BoxFuture;
 use kvstore::{Request, Response, auth::Identity};
 use node_member::{
     backend::ServerBackend,
-    error::{MemberError, ProposalResult},
+    error::{CallError, MemberError},
     in_flight::QUIET_PROPOSAL_BYTES,
     request::limits,
 };
@@ -23,6 +23,8 @@ use super::{
     services::{Call, Services},
 };
 
+type ProposalResult = Result<Response, CallError>;
+
 impl<'a, B: ServerBackend> Call<'a, B> {
     /// As [`ServerBackend::propose_as`], when it is the caller's turn. A recorded call has an event before and after the
     /// proposal.
@@ -31,6 +33,11 @@ impl<'a, B: ServerBackend> Call<'a, B> {
         user: Identity,
         request: Request,
     ) -> Result<Response, MemberError> {
+        Ok(self.try_propose_as(user, request).await?)
+    }
+
+    /// As [`propose_as`](Self::propose_as), with the true type of each cause.
+    pub(super) async fn try_propose_as(&self, user: Identity, request: Request) -> ProposalResult {
         let bytes = match self.caller.is_never_quiet {
             true => size(&request).max(QUIET_PROPOSAL_BYTES),
             false => size(&request),
@@ -43,11 +50,11 @@ impl<'a, B: ServerBackend> Call<'a, B> {
             span.event("Send raft proposal");
         }
         let result = if turn.is_quiet() {
-            self.backend.propose_as(user, request).await
+            self.backend.try_propose_as(user, request).await
         } else {
             let backend = Arc::clone(&self.services.backend);
             let proposal = async move {
-                let result = backend.propose_as(user, request).await;
+                let result = backend.try_propose_as(user, request).await;
                 if is_applied(&result) {
                     turn.applied();
                 }
@@ -64,17 +71,20 @@ impl<'a, B: ServerBackend> Call<'a, B> {
     }
 
     /// The error for a turn that never came. If raft stands still, the client learns that, and may try another member.
-    fn cause_of(&self, error: MemberError) -> MemberError {
+    fn cause_of(&self, error: MemberError) -> CallError {
         match self.backend.trouble() {
-            Some(trouble) if trouble != raft_node::Trouble::Damaged => trouble.into(),
-            _ if self.backend.status().leader.is_none() => MemberError::Timeout,
-            _ => error,
+            Some(trouble) if trouble != raft_node::Trouble::Damaged => CallError::Unwell(trouble),
+            _ if self.backend.status().leader.is_none() => MemberError::Timeout.into(),
+            _ => error.into(),
         }
     }
 }
 
 fn is_applied(result: &ProposalResult) -> bool {
-    matches!(result, Ok(_) | Err(MemberError::Apply(_)))
+    matches!(
+        result,
+        Ok(_) | Err(CallError::Member(MemberError::Apply(_)))
+    )
 }
 
 /// The bytes of a request that carries keys and values.

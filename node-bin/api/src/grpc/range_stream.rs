@@ -38,7 +38,7 @@ impl<B: ServerBackend> Call<'_, B> {
         check_order(&request)?;
         let _step = self.step(&Streamed(&request));
         if !request.serializable {
-            self.backend.linearizable().await?;
+            self.backend.try_linearizable().await?;
         }
         let user = self.authorize_read(Operation::Range(&request)).await?;
         let mut parts = Parts::new(request);

@@ -137,7 +137,7 @@ impl<B: ServerBackend> Call<'_, B> {
         let account = self.caller.account().clone();
         let turn = async move { account.take(Kind::Scan, PIECE_BYTES).await };
         let (offload, reader) = (self.backend.offload(), self.backend.reader());
-        Ok(offload.read_in_turn(reader, turn, read).await?)
+        Ok(offload.try_read_in_turn(reader, turn, read).await?)
     }
 }
 

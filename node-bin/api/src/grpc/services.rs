@@ -160,7 +160,7 @@ impl<'a, B: ServerBackend> Call<'a, B> {
     /// As [`authorize`](Self::authorize) and [`ServerBackend::propose_as`].
     pub async fn propose(&self, request: Request) -> Result<Response> {
         let user = self.authorize(Operation::from(&request)).await?;
-        Ok(self.propose_as(user, request).await?)
+        Ok(self.try_propose_as(user, request).await?)
     }
 
     /// Starts the span of a step, if the call is recorded. Boxed, because the space for it would be part of every call.

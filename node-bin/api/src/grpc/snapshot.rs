@@ -84,7 +84,7 @@ struct Reading {
 impl Reading {
     /// Reads the next piece on the offload threads, and returns its responses, each with its prefix; none at the end.
     async fn next(self, offload: &Offload) -> Result<(Reading, BytesMut)> {
-        let read = offload.disk().run(move || self.read()).await?;
+        let read = offload.disk().try_run(move || self.read()).await?;
         read.map_err(|error| ServerError::Other(format!("reading the database: {error}")))
     }
 

@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use node_member::{backend::ServerBackend, error::MemberError};
+use node_member::{backend::ServerBackend, error::CallError};
 use raft_node::Trouble;
 use tokio::time::{Instant, sleep};
 
@@ -30,10 +30,10 @@ impl<B: ServerBackend> Call<'_, B> {
             if !reader.disk_is_full() {
                 had_space = Instant::now();
             } else if had_space.elapsed() >= timeout {
-                return Err(MemberError::DiskFull.into());
+                return Err(CallError::Unwell(Trouble::DiskFull).into());
             }
             if reader.commit_duration() > COMMIT_MAX {
-                return Err(MemberError::from(Trouble::DiskStalled).into());
+                return Err(CallError::Unwell(Trouble::DiskStalled).into());
             }
             sleep(POLL).await;
         }

@@ -11,7 +11,7 @@ use kvstore::{
     pb::etcdserverpb::{ResponseHeader, WatchRequest, WatchResponse, watch_request::RequestUnion},
     watch::{Content, MessageCursor, Notification, WatchMessage, WatchStream},
 };
-use node_member::{backend::ServerBackend, error::MemberError, in_flight::SMALL_BYTES};
+use node_member::{backend::ServerBackend, error::CallError, in_flight::SMALL_BYTES};
 use raft_node::Trouble;
 use tokio::time::{Instant, Interval, MissedTickBehavior, interval_at};
 
@@ -46,7 +46,7 @@ impl<B: ServerBackend> Call<'_, B> {
                 },
                 notification = stream.next_or_broken() => {
                     // The client resumes its watchers, at another member if it knows one.
-                    let notification = notification.ok_or_else(|| MemberError::from(Trouble::Damaged))?;
+                    let notification = notification.ok_or_else(|| CallError::Unwell(Trouble::Damaged))?;
                     let sent = self.send_events(&stream, notification, &responses).await;
                     self.on_stream("send", "watch", sent)?;
                 }

@@ -12,7 +12,7 @@ use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::{
     backend::LeaseBackend,
-    error::{MemberError, Result},
+    error::{CallError, MemberError, Result},
     peers::lease::{self, LeaderLeases},
     server::RunningMember,
 };
@@ -30,7 +30,7 @@ impl LeaseBackend for RunningMember {
             |url, within| async move {
                 let (url, body) = (url + lease::RENEWALS, lease::renewal_request(id));
                 let response = self.post_to_leader(url, body, within).await?;
-                lease::read_renewal(id, &response)
+                lease::try_read_renewal(id, &response)
             },
         )
         .await
@@ -46,7 +46,7 @@ impl LeaseBackend for RunningMember {
                 let url = url + lease::TIMES_TO_LIVE;
                 let body = lease::time_to_live_request(request);
                 let response = self.post_to_leader(url, body, within).await?;
-                lease::read_time_to_live(request.id, &response)
+                lease::try_read_time_to_live(request.id, &response)
             },
         )
         .await
@@ -75,11 +75,11 @@ impl RunningMember {
         url: String,
         body: Bytes,
         within: Duration,
-    ) -> Result<Response<Bytes>> {
+    ) -> Result<Response<Bytes>, CallError> {
         let response = self
             .peers
             .send(Request::post(url), body, within, RESPONSE_MAX);
-        response.await.map_err(MemberError::Other)
+        response.await.map_err(CallError::Unanswered)
     }
 
     /// Asks the leader, which may be this member, until it responds or the request times out. When the leader changes,
@@ -91,7 +91,7 @@ impl RunningMember {
     ) -> Result<T>
     where
         H: Future<Output = Result<T>>,
-        R: Future<Output = Result<T>>,
+        R: Future<Output = Result<T, CallError>>,
     {
         let deadline = Instant::now() + self.config.request_timeout();
         let mut leadership = self.node.leadership();
@@ -112,11 +112,9 @@ impl RunningMember {
                     _ = leadership.wait_for(|now| now.leader != leader) => continue,
                 };
                 match outcome {
-                    Err(
-                        MemberError::NotLeader
-                        | MemberError::TimeoutWaitAppliedIndex
-                        | MemberError::Other(_),
-                    ) => sleep(RETRY).await,
+                    Err(MemberError::NotLeader | MemberError::TimeoutWaitAppliedIndex) => {
+                        sleep(RETRY).await
+                    }
                     outcome => return outcome,
                 }
             }
@@ -136,16 +134,16 @@ async fn try_each<T, R>(
     send: impl Fn(String, Duration) -> R,
 ) -> Result<T>
 where
-    R: Future<Output = Result<T>>,
+    R: Future<Output = Result<T, CallError>>,
 {
     for url in urls {
         let left = deadline.saturating_duration_since(Instant::now());
         match send(url.clone(), left).await {
-            Err(MemberError::NotLeader | MemberError::TimeoutWaitAppliedIndex) => {}
-            Err(MemberError::Other(error)) => {
+            Err(CallError::Member(MemberError::TimeoutWaitAppliedIndex)) => {}
+            Err(CallError::Unanswered(error)) => {
                 tracing::debug!(url, error, "the leader did not respond to a lease request");
             }
-            outcome => return outcome,
+            outcome => return Ok(outcome?),
         }
     }
     Err(MemberError::NotLeader)

@@ -19,7 +19,7 @@ use super::{
     lease::{self, BODY_MAX, LeaderLeases},
     versions::Versions,
 };
-use crate::error::{MemberError, Result};
+use crate::error::{CallError, MemberError, Result};
 
 /// The header that names a member's cluster.
 pub const CLUSTER_ID: &str = "x-etcd-cluster-id";
@@ -168,8 +168,15 @@ async fn promote<S: PeerState>(state: &S, member: &str, headers: &HeaderMap) -> 
 
 /// Parses the leader's response to a forwarded promotion.
 pub fn read_promotion(status: StatusCode, body: &[u8]) -> Result<Vec<Member>> {
+    Ok(try_read_promotion(status, body)?)
+}
+
+pub(crate) fn try_read_promotion(
+    status: StatusCode,
+    body: &[u8],
+) -> Result<Vec<Member>, CallError> {
     if status == StatusCode::OK {
-        return json::parse_members(body).map_err(|error| MemberError::Other(error.to_string()));
+        return json::parse_members(body).map_err(|error| CallError::Unanswered(error.to_string()));
     }
     let text = String::from_utf8_lossy(body);
     let known = PROMOTION_ERRORS.iter().find(|(_, known, known_text)| {
@@ -177,8 +184,8 @@ pub fn read_promotion(status: StatusCode, body: &[u8]) -> Result<Vec<Member>> {
         *known == status && (status != StatusCode::PRECONDITION_FAILED || text.contains(known_text))
     });
     Err(match known {
-        Some((error, ..)) => error.clone(),
-        None => MemberError::Other(format!("member promote: unknown error({text})")),
+        Some((error, ..)) => error.clone().into(),
+        None => CallError::Unanswered(format!("member promote: unknown error({text})")),
     })
 }
 

@@ -21,7 +21,7 @@ use kvstore::{
 use node_go::http::{BoxError, build_response, error, method_not_allowed};
 use prost::Message;
 
-use crate::error::{MemberError, Result};
+use crate::error::{CallError, MemberError, Result};
 
 /// Largest request body on the peer port, in bytes.
 pub(super) const BODY_MAX: usize = 64 * 1024;
@@ -114,6 +114,10 @@ pub fn renewal_request(id: i64) -> Bytes {
 
 /// Parses the response to [`renewal_request`]: the time to live in seconds.
 pub fn read_renewal(id: i64, response: &Response<Bytes>) -> Result<i64> {
+    Ok(try_read_renewal(id, response)?)
+}
+
+pub(crate) fn try_read_renewal(id: i64, response: &Response<Bytes>) -> Result<i64, CallError> {
     let renewed = LeaseKeepAliveResponse::decode(accepted(response)?).map_err(malformed)?;
     same_lease(id, renewed.id)?;
     Ok(renewed.ttl)
@@ -131,34 +135,41 @@ pub fn time_to_live_request(request: LeaseTimeToLiveRequest) -> Bytes {
 
 /// Parses the response to [`time_to_live_request`].
 pub fn read_time_to_live(id: i64, response: &Response<Bytes>) -> Result<LeaseTimeToLiveResponse> {
+    Ok(try_read_time_to_live(id, response)?)
+}
+
+pub(crate) fn try_read_time_to_live(
+    id: i64,
+    response: &Response<Bytes>,
+) -> Result<LeaseTimeToLiveResponse, CallError> {
     let response = LeaseInternalResponse::decode(accepted(response)?).map_err(malformed)?;
     let times = response.lease_time_to_live_response.unwrap_or_default();
     same_lease(id, times.id)?;
     Ok(times)
 }
 
-fn accepted(response: &Response<Bytes>) -> Result<Bytes> {
+fn accepted(response: &Response<Bytes>) -> Result<Bytes, CallError> {
     match response.status() {
         StatusCode::OK => Ok(response.body().clone()),
         StatusCode::NOT_FOUND => Err(ApplyError::LeaseNotFound.into()),
-        StatusCode::REQUEST_TIMEOUT => Err(MemberError::TimeoutWaitAppliedIndex),
+        StatusCode::REQUEST_TIMEOUT => Err(MemberError::TimeoutWaitAppliedIndex.into()),
         status => {
             let text = String::from_utf8_lossy(response.body());
-            Err(MemberError::Other(format!("{status}: {}", text.trim())))
+            Err(CallError::Unanswered(format!("{status}: {}", text.trim())))
         }
     }
 }
 
-fn malformed(error: prost::DecodeError) -> MemberError {
-    MemberError::Other(format!("malformed response: {error}"))
+fn malformed(error: prost::DecodeError) -> CallError {
+    CallError::Unanswered(format!("malformed response: {error}"))
 }
 
-fn same_lease(requested: i64, received: i64) -> Result<()> {
+fn same_lease(requested: i64, received: i64) -> Result<(), CallError> {
     if requested == received {
         return Ok(());
     }
     let text = format!("the response is about lease {received:x}, not {requested:x}");
-    Err(MemberError::Other(text))
+    Err(CallError::Unanswered(text))
 }
 
 #[cfg(test)]

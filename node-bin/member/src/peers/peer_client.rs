@@ -11,10 +11,10 @@ use transport_core::{ClusterId, MemberId};
 use transport_http::client::Client;
 
 use super::{
-    endpoints::{CLUSTER_ID, read_promotion},
+    endpoints::{CLUSTER_ID, try_read_promotion},
     hash::{HashError, HashKv},
 };
-use crate::error::{MemberError, Result};
+use crate::error::{CallError, Result};
 
 /// Largest response body in bytes; the list of members takes some hundred bytes for each.
 const RESPONSE_MAX: usize = 1 << 20;
@@ -88,13 +88,13 @@ impl PeerClient {
         }
         let response = self.send(request, "", within, RESPONSE_MAX).await;
         let outcome = response
-            .map_err(MemberError::Other)
-            .and_then(|response| read_promotion(response.status(), response.body()));
-        if let Err(MemberError::Other(error)) = outcome {
+            .map_err(CallError::Unanswered)
+            .and_then(|response| try_read_promotion(response.status(), response.body()));
+        if let Err(CallError::Unanswered(error)) = outcome {
             tracing::warn!(url, error, "failed to forward a promotion");
             return None;
         }
-        Some(outcome)
+        Some(outcome.map_err(Into::into))
     }
 }
 

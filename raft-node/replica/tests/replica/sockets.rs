@@ -74,6 +74,24 @@ async fn the_lack_of_a_leader_names_a_refused_certificate() {
 }
 
 #[tokio::test]
+async fn a_member_whose_own_certificate_is_refused_names_that_cause() {
+    let (root, members) = (tempfile::tempdir().unwrap(), urls("https", 2));
+    let authority = Authority::new("authority");
+    let start = async |id, address: &str| {
+        let names = CertificateParams::new([address.into()]).unwrap();
+        let (cert, key) = authority.sign(names, LEAF.keys);
+        let first = builder(id, root.path()).bootstrap(members.clone());
+        let first = first
+            .tls_pem(cert, key, authority.pem())
+            .timeout(std::time::Duration::from_secs(1));
+        first.start(List::default()).await.unwrap()
+    };
+    let (_one, two) = (start(1, "127.0.0.1").await, start(2, "127.0.0.9").await);
+    let names_it = |text: String| text.contains("refuses this member's certificate");
+    awaited(async { while !names_it(two.read(|_| ()).await.unwrap_err().to_string()) {} }).await;
+}
+
+#[tokio::test]
 async fn all_members_get_new_addresses_while_they_are_down() {
     let (root, all) = (tempfile::tempdir().unwrap(), urls("http", 6));
     let new = Vec::from_iter(all[3..].iter().map(|(id, url)| (id - 3, url.clone())));

@@ -1,0 +1,187 @@
+//! A durable, replicated key-value store from `transport-core`, `transport-http`, `raft-node` and `kvstore`, with an HTTP
+//! API and metrics of its own. `raft-node-replica` adds only the adapter and raft's thread.
+//!
+//! ```sh
+//! for id in 1 2 3; do
+//!   cargo run -p node-bin --example replicated_store -- $id target/store$id 127.0.0.1:800$id 127.0.0.1:700{1,2,3} &
+//! done
+//! curl -X PUT -d hello 127.0.0.1:8001/kv/greeting
+//! curl 127.0.0.1:8002/kv/greeting
+//! curl 127.0.0.1:8003/metrics
+//! ```
+
+use std::{error::Error, io, path::PathBuf, sync::Arc, sync::atomic::AtomicU64, time::Duration};
+
+use axum::{Router, extract::Path, http::StatusCode, routing::get, routing::put};
+use bytes::Bytes;
+use kvstore::pb::etcdserverpb::{PutRequest, RangeRequest, RequestHeader};
+use kvstore::{ApplyError, Image, Reader, Request, Store, StoreConfig, membership};
+use metrics_exporter_prometheus::PrometheusBuilder;
+use raft_node::{ConfChangeVerdict, DurableLog, DurableLogOptions, Node, NodeConfig};
+use raft_node::{SnapshotError, StateMachine, disk::RealDisk, wal::Metadata};
+use raft_node_replica::{NodeTransport, RaftRuntime};
+use transport_core::raftpb::{ConfChange, ConfState, Entry, Snapshot};
+use transport_core::{ClusterId, MemberId};
+use transport_http::{SnapDir, SnapshotSource, TransportConfig};
+
+type Outcome<T> = Result<T, Box<dyn Error + Send + Sync>>;
+type KvNode = Arc<Node<Result<(), ApplyError>>>;
+
+#[tokio::main]
+async fn main() -> Outcome<()> {
+    run(&Vec::from_iter(std::env::args().skip(1))).await
+}
+
+/// Runs one member until it fails. It may be killed at any time.
+pub(crate) async fn run(arguments: &[String]) -> Outcome<()> {
+    let [id, dir, address, members @ ..] = arguments else {
+        return Err("usage: ID DIRECTORY CLIENT_ADDRESS PEER_ADDRESS_1 PEER_ADDRESS_2 …".into());
+    };
+    // All layers use the global recorder by default.
+    let metrics = PrometheusBuilder::new().install_recorder()?;
+    let raft = RaftRuntime::start(true)?;
+    let starting = start(MemberId(id.parse()?), dir.into(), members.to_vec());
+    let (node, reader) = raft.handle().spawn(starting).await??;
+
+    let (writing, reading, scraped) = (node.clone(), node.clone(), metrics.clone());
+    let routes = Router::new()
+        .route(
+            "/kv/{key}",
+            put(|key, value| answer(write(writing, key, value))),
+        )
+        .route("/kv/{key}", get(|key| answer(read(reading, reader, key))))
+        .route("/metrics", get(async move || scraped.render()));
+    let listener = tokio::net::TcpListener::bind(address).await?;
+    tokio::spawn(axum::serve(listener, routes).into_future());
+    loop {
+        match tokio::time::timeout(Duration::from_secs(5), node.failure()).await {
+            Ok(cause) => return Err(cause.into()),
+            Err(_) => metrics.run_upkeep(),
+        }
+    }
+}
+
+async fn start(id: MemberId, dir: PathBuf, members: Vec<String>) -> Outcome<(KvNode, Reader)> {
+    let (node_id, cluster_id, snap) = (id, ClusterId(1), dir.join("snap"));
+    std::fs::create_dir_all(&snap)?;
+    let options = DurableLogOptions::new(Arc::new(RealDisk), dir.join("wal"), snap.clone());
+    let mut log = DurableLog::open_or_create(
+        &options,
+        Metadata {
+            node_id,
+            cluster_id,
+        },
+    )?;
+    let store = Store::open(StoreConfig::new(snap.join("db")))?;
+
+    let (mut config, received) = (TransportConfig::new(id, cluster_id), snap.clone());
+    config.snapshot_sink = Arc::new(SnapDir::new(&snap, &config.recorder));
+    let transport = NodeTransport::start(config, move |snapshot| {
+        let file = received.join(SnapDir::file_name(snapshot.index()));
+        kvstore::prepare_received(&file, snapshot)
+    })?;
+    let mut first_members = Vec::new();
+    for (number, address) in (1..).zip(members) {
+        let mut member = membership::Member::default();
+        (member.id, member.peer_urls) = (MemberId(number), vec![format!("http://{address}")]);
+        match member.id == id {
+            true => _ = transport.peers().listen(address).await?,
+            false => transport.peers().add_peer(member.id, &member.peer_urls)?,
+        }
+        first_members.push((member.id, membership::json::member(&member).into()));
+    }
+    if log.is_empty() {
+        log.bootstrap(&first_members)?;
+    }
+    let (mut config, reader) = (NodeConfig::new(id, cluster_id), store.reader());
+    // So few that you can watch a snapshot.
+    (config.snapshot_count, config.catch_up_entries) = (100, 10);
+    let node = transport.start_node(config, log, Machine { store, snap })?;
+    Ok((node, reader))
+}
+
+async fn write(node: KvNode, Path(key): Path<String>, value: Bytes) -> Outcome<Bytes> {
+    let (mut header, mut put) = (RequestHeader::default(), PutRequest::default());
+    (header.id, put.key, put.value) = (raft_node::request_id(), key.into(), value);
+    let entry = Request::Put(put).encode(&header);
+    node.propose(header.id, entry).await??;
+    metrics::counter!("store_puts_total").increment(1);
+    Ok(Bytes::new())
+}
+
+/// A linearizable read. A missing key is empty.
+async fn read(node: KvNode, reader: Reader, Path(key): Path<String>) -> Outcome<Bytes> {
+    node.read_index().await?;
+    let range = RangeRequest {
+        key: key.into(),
+        ..Default::default()
+    };
+    let mut found = tokio::task::spawn_blocking(move || reader.range(&range)).await??;
+    Ok(found.kvs.pop().unwrap_or_default().value)
+}
+
+async fn answer(call: impl Future<Output = Outcome<Bytes>>) -> Result<Bytes, (StatusCode, String)> {
+    let outcome = async { tokio::time::timeout(Duration::from_secs(5), call).await? }.await;
+    outcome.map_err(|error| (StatusCode::SERVICE_UNAVAILABLE, error.to_string()))
+}
+
+/// The store as raft's state machine. A panic here ends the node: a committed entry must not be skipped.
+struct Machine {
+    store: Store,
+    snap: PathBuf,
+}
+
+impl StateMachine for Machine {
+    type Response = Result<(), ApplyError>;
+    type Image = Database;
+
+    fn apply(&mut self, entry: Entry) -> Option<(u64, Self::Response)> {
+        let applied = self.store.apply(entry.index, entry.term, &entry.data);
+        let applied = applied.expect("applying an entry");
+        Some((applied.request_id?, applied.outcome.map(drop)))
+    }
+    fn conf_change(&mut self, at: &Entry, new: &ConfChange) -> ConfChangeVerdict<Self::Response> {
+        let (accepted, response) = (self.store.conf_change(at.index, new).is_ok(), Ok(()));
+        ConfChangeVerdict { accepted, response }
+    }
+    fn set_conf_state(&mut self, index: u64, term: u64, state: ConfState) {
+        let stored = self.store.set_conf_state(index, term, &state);
+        stored.expect("storing the members");
+    }
+    fn publish(&mut self) {
+        self.store.publish().expect("publishing entries");
+    }
+    fn applied(&self) -> (u64, u64) {
+        self.store.applied()
+    }
+    fn stored_conf_state(&self) -> Option<ConfState> {
+        (self.applied().0 > 0).then(|| ConfState::clone(&self.store.reader().conf_state()))
+    }
+    fn durable(&self) -> Arc<AtomicU64> {
+        self.store.durable()
+    }
+    fn durable_snapshot(&mut self) -> Result<Option<Snapshot>, SnapshotError> {
+        Ok(self.store.snapshot())
+    }
+    fn image(&mut self) -> Result<(Snapshot, Database), SnapshotError> {
+        let image = (self.store.image()).map_err(|error| SnapshotError::new("reading", error))?;
+        Ok((image.snapshot().clone(), Database(image, 0)))
+    }
+    fn install(&mut self, snapshot: &Snapshot) -> Result<(), SnapshotError> {
+        let file = self.snap.join(SnapDir::file_name(snapshot.index()));
+        let installed = (self.store).install(&file, &snapshot.metadata.clone().unwrap_or_default());
+        installed.map_err(|error| SnapshotError::new("installing", error))
+    }
+}
+
+/// The database of a snapshot, and the bytes that were read of it.
+struct Database(Image, u64);
+
+impl SnapshotSource for Database {
+    fn len(&self) -> u64 {
+        self.0.bytes()
+    }
+    fn read(&mut self, buf: &mut [u8]) -> io::Result<usize> {
+        (self.0.read(self.1, buf)).inspect(|read| self.1 += *read as u64)
+    }
+}

@@ -1,0 +1,109 @@
+//! The example that joins the four crates, as three processes.
+
+#[allow(dead_code, reason = "its `main`")]
+#[path = "../../examples/replicated_store.rs"]
+mod example;
+
+use std::{
+    env,
+    process::{Child, Command, Stdio},
+    time::Duration,
+};
+
+use http::{Method, Request};
+use tokio::time::{sleep, timeout};
+use transport_http::client::Client;
+
+/// With this variable, the test's program runs a member. Each line is an argument.
+const ARGUMENTS: &str = "REPLICATED_STORE_ARGUMENTS";
+const DEADLINE: Duration = Duration::from_secs(300);
+
+struct KilledOnDrop(Child);
+
+impl Drop for KilledOnDrop {
+    fn drop(&mut self) {
+        let _ = self.0.kill();
+        let _ = self.0.wait();
+    }
+}
+
+/// Repeats a request until it succeeds.
+async fn call(method: Method, address: &str, path: &str, body: &str) -> String {
+    let request = Request::builder()
+        .method(method)
+        .uri(format!("http://{address}/{path}"));
+    let request = request.body(body.to_owned().into()).unwrap();
+    let tries = async {
+        loop {
+            match Client::plain(DEADLINE)
+                .send(request.clone(), DEADLINE, 1 << 20)
+                .await
+            {
+                Ok(answer) if answer.status() == 200 => {
+                    return String::from_utf8_lossy(answer.body()).into();
+                }
+                _ => sleep(Duration::from_millis(50)).await,
+            }
+        }
+    };
+    timeout(DEADLINE, tries).await.unwrap()
+}
+
+#[tokio::test]
+async fn a_late_member_gets_a_snapshot_and_all_survive_a_kill() {
+    if let Ok(arguments) = env::var(ARGUMENTS) {
+        let ended = example::run(&Vec::from_iter(arguments.lines().map(String::from))).await;
+        panic!("the member has ended: {ended:?}");
+    }
+    let dir = tempfile::tempdir().unwrap();
+    let addresses = || [(); 3].map(|()| format!("127.0.0.1:{}", testkit::free_port()));
+    let (clients, peers) = (addresses(), addresses().join("\n"));
+    let start = |id: usize| {
+        let (dir, client) = (dir.path().display(), &clients[id - 1]);
+        let mut member = Command::new(env::current_exe().unwrap());
+        member
+            .args(["replicated_store::", "--nocapture"])
+            .stdout(Stdio::null());
+        member.env(ARGUMENTS, format!("{id}\n{dir}/{id}\n{client}\n{peers}"));
+        KilledOnDrop(member.spawn().unwrap())
+    };
+
+    let first = [1, 2].map(start);
+    call(Method::PUT, &clients[0], "kv/first", "1").await;
+    // The second snapshot shows that the log was compacted for the first one.
+    let snapshots = |id| {
+        let files = dir
+            .path()
+            .join(id)
+            .join("snap")
+            .read_dir()
+            .into_iter()
+            .flatten()
+            .flatten();
+        files
+            .filter(|file| file.path().extension() == Some("snap".as_ref()))
+            .count()
+    };
+    while snapshots("1").min(snapshots("2")) < 2 {
+        call(Method::PUT, &clients[1], "kv/filler", "x").await;
+    }
+    let late = start(3);
+    assert_eq!(call(Method::GET, &clients[2], "kv/first", "").await, "1");
+    call(Method::PUT, &clients[2], "kv/last", "2").await;
+    let metrics = call(Method::GET, &clients[2], "metrics", "").await;
+    for name in [
+        "store_puts_total 1",
+        "etcd_network_snapshot_receive_success{",
+        "etcd_server_has_leader",
+        "etcd_mvcc_put_total",
+    ] {
+        assert!(metrics.contains(name), "{name}: {metrics}");
+    }
+
+    drop((first, late));
+    let _again = [1, 2, 3].map(start);
+    for client in &clients {
+        assert_eq!(call(Method::GET, client, "kv/first", "").await, "1");
+        assert_eq!(call(Method::GET, client, "kv/last", "").await, "2");
+    }
+}

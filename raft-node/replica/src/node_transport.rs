@@ -1,0 +1,137 @@
+//! The adapter between `raft-node` and `transport-http`, for programs that use these crates without [`Replica`](crate::Replica).
+
+use std::{
+    fmt,
+    sync::{Arc, OnceLock, Weak},
+};
+
+use raft_node::{DurableLog, MemberId, Message, Node, NodeConfig, Snapshot, StateMachine};
+use transport_core::handshake::Membership;
+use transport_http::{
+    ProcessError, Raft, SnapshotSource, SnapshotStatus, Transport, TransportConfig, Tried,
+};
+
+use crate::join::{self, NodeAdapter};
+
+/// Runs a [`Node`] of `raft-node` on a [`Transport`] of `transport-http`; `R` is the state machine's response.
+///
+/// Use it for an entry format or a store of your own. `node-bin/examples/replicated_store.rs` is a whole program.
+///
+/// ```
+/// use std::{error::Error, sync::Arc};
+/// use raft_node::{DurableLog, MemberId, Node, NodeConfig, StateMachine};
+/// use raft_node_replica::NodeTransport;
+/// use transport_http::TransportConfig;
+///
+/// /// Spawn this on a `RaftRuntime`, so that no task of the application can delay raft.
+/// async fn start<S: StateMachine<Image = ()>>(
+///     config: NodeConfig,
+///     log: DurableLog,
+///     machine: S,
+/// ) -> Result<Arc<Node<S::Response>>, Box<dyn Error + Send + Sync>> {
+///     // A snapshot without an image has no file to check.
+///     let check = |_: &_| Ok::<_, String>(());
+///     let transport = NodeTransport::start(TransportConfig::new(config.id, config.cluster_id), check)?;
+///     let peers = transport.peers();
+///     peers.add_peer(MemberId(2), &["http://10.0.0.2:2380".into()])?;
+///     let node = transport.start_node(config, log, machine)?;
+///     peers.listen("0.0.0.0:2380").await?;
+///     Ok(node)
+/// }
+/// ```
+pub struct NodeTransport<R: Send + 'static> {
+    peers: Transport<NodeReceiver<R>>,
+    receiver: Arc<NodeReceiver<R>>,
+}
+
+impl<R: Send + 'static> NodeTransport<R> {
+    /// Starts a transport without peers on the current runtime. It refuses messages until its node runs.
+    ///
+    /// `check` runs on a blocking thread before raft sees a received snapshot. It must fail if the
+    /// [sink](TransportConfig::snapshot_sink) lacks a sound image for it. The leader then sends another one, whereas a failed
+    /// [`StateMachine::install`] ends the node.
+    pub fn start<E: fmt::Display>(
+        config: TransportConfig,
+        check: impl Fn(&Snapshot) -> Result<(), E> + Send + Sync + 'static,
+    ) -> Result<Self, transport_http::StartError> {
+        let refused = |error: E| ProcessError::Dropped(error.to_string());
+        let receiver = Arc::new(NodeReceiver {
+            node: OnceLock::new(),
+            check: Arc::new(move |snapshot| check(snapshot).map_err(refused)),
+        });
+        let peers = Transport::start(config, Arc::clone(&receiver))?;
+        Ok(NodeTransport { peers, receiver })
+    }
+
+    /// A handle of the transport. With it, open the port, add and remove members as the state machine does, and stop the
+    /// transport after the node.
+    pub fn peers(&self) -> Transport<NodeReceiver<R>> {
+        self.peers.clone()
+    }
+
+    /// As [`Node::start`]. The node gets messages as long as the returned `Arc` lives, so clone that and not the node in it.
+    pub fn start_node<S>(
+        self,
+        config: NodeConfig,
+        log: DurableLog,
+        machine: S,
+    ) -> Result<Arc<Node<R>>, raft_node::StartError>
+    where
+        S: StateMachine<Response = R, Image: SnapshotSource>,
+    {
+        let sender = Arc::new(NodeSender(self.peers));
+        let node = Arc::new(Node::start(config, log, machine, sender)?);
+        self.receiver.node.get_or_init(|| Arc::downgrade(&node));
+        Ok(node)
+    }
+}
+
+type SnapshotCheck = Arc<dyn Fn(&Snapshot) -> Result<(), ProcessError> + Send + Sync>;
+
+/// The [`Raft`] behind a [`NodeTransport`]. It passes messages and reports to the node.
+pub struct NodeReceiver<R> {
+    /// Weak, because the node keeps the transport, which keeps this.
+    node: OnceLock<Weak<Node<R>>>,
+    check: SnapshotCheck,
+}
+
+impl<R: Send + 'static> Raft for NodeReceiver<R> {
+    async fn process(&self, message: Message) -> Result<(), ProcessError> {
+        let node = NodeAdapter(&self.node);
+        node.process(message, &self.check, |check, snapshot, _| check(snapshot))
+            .await
+    }
+
+    fn try_process(&self, message: Message) -> Tried {
+        NodeAdapter(&self.node).try_process(message)
+    }
+
+    fn is_id_removed(&self, _: MemberId) -> bool {
+        // The transport itself knows the members of `remove_member`.
+        false
+    }
+
+    fn report_unreachable(&self, id: MemberId) {
+        NodeAdapter(&self.node).report_unreachable(id);
+    }
+
+    fn report_snapshot(&self, id: MemberId, status: SnapshotStatus) {
+        NodeAdapter(&self.node).report_snapshot(id, status);
+    }
+}
+
+struct NodeSender<R: Send + 'static>(Transport<NodeReceiver<R>>);
+
+impl<R: Send + 'static, I: SnapshotSource> raft_node::Transport<I> for NodeSender<R> {
+    fn send(&self, messages: Vec<Message>) {
+        self.0.send(messages);
+    }
+
+    fn send_snapshot(&self, message: Message, image: I) {
+        join::send_snapshot(&self.0, message, image);
+    }
+
+    fn is_removed(&self, id: MemberId) -> bool {
+        self.0.is_removed(id)
+    }
+}

@@ -1,0 +1,64 @@
+//! Why a node has ended by itself.
+
+use std::sync::Arc;
+
+use crate::{Damage, DurableLogError, SnapshotError, snap::SnapError};
+
+/// Why a node cannot continue; see [`Node::failure`](crate::Node::failure).
+///
+/// ```
+/// use raft_node::{FatalError, Node};
+///
+/// async fn advice(node: &Node<()>) -> &'static str {
+///     match node.failure().await {
+///         FatalError::LogLost(_) => "remove this member, and add a new one",
+///         FatalError::Log(_) | FatalError::SnapshotFile(_) => "check the disk",
+///         _ => "read the log",
+///     }
+/// }
+/// ```
+#[derive(Clone, Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum FatalError {
+    /// The WAL cannot be written, or one of its files is gone.
+    #[error("raft-wal thread: {0}")]
+    Log(#[source] Arc<DurableLogError>),
+    /// Several `.snap` files in a row could not be written.
+    #[error(transparent)]
+    SnapshotFile(Arc<SnapError>),
+    /// The state machine cannot install a snapshot.
+    #[error("raft-apply thread: installing the snapshot at index {index}: {source}")]
+    #[non_exhaustive]
+    Install {
+        /// The index of the snapshot.
+        index: u64,
+        /// The error of the state machine.
+        source: Arc<SnapshotError>,
+        /// Its [`install_damage`](crate::StateMachine::install_damage).
+        damage: Option<Damage>,
+    },
+    /// Another member has shown that this one has lost entries or votes. Do not start it again.
+    #[error("{0}")]
+    LogLost(String),
+    /// An entry or a snapshot breaks the rules of raft, or of this crate.
+    #[error("{0}")]
+    Invalid(String),
+    /// The node, the state machine or the transport has panicked.
+    #[error("{place} panicked: {message}")]
+    #[non_exhaustive]
+    Panic {
+        /// The thread or task.
+        place: String,
+        /// The message of the panic.
+        message: String,
+    },
+    /// The owner has called [`Node::fail`](crate::Node::fail) with this damage and reason.
+    #[error("{1}")]
+    Reported(Damage, String),
+}
+
+impl From<DurableLogError> for FatalError {
+    fn from(error: DurableLogError) -> Self {
+        FatalError::Log(Arc::new(error))
+    }
+}
