@@ -294,6 +294,7 @@ impl<S: StateMachine, T: Transport<S::Image>> ApplyLoop<S, T> {
             return false;
         }
         message.snapshot = Some(Box::new(snapshot));
+        self.shared.inbox.event(Event::SnapshotImage { to, index });
         self.transport.send_snapshot(message, image);
         true
     }

@@ -61,7 +61,7 @@ pub struct NodeConfig {
     pub snapshot_bytes: u64,
     /// Entries before a snapshot that stay in memory for slow followers.
     pub catch_up_entries: u64,
-    /// Bytes of such entries.
+    /// Bytes of such entries. For a follower that is catching up, the log in memory may grow to eight times as much.
     pub catch_up_bytes: u64,
     /// A write of the log that takes longer is a [trouble](crate::Trouble) if the other members commit faster. Otherwise it
     /// may take `request_timeout`. A member with a trouble is [behind](crate::Health::Behind) once it has lacked a committed
@@ -113,6 +113,11 @@ impl NodeConfig {
             seed: None,
             recorder: SharedRecorder::default(),
         }
+    }
+
+    /// Largest log in memory that is kept for followers that catch up: 512 MiB by default.
+    pub(crate) fn kept_bytes_max(&self) -> u64 {
+        self.catch_up_bytes.saturating_mul(8)
     }
 
     /// The shortest time without a leader after which an election may start.

@@ -7,6 +7,7 @@
 //! * The applied index only rises, and reaches a snapshot only when that is durable.
 //! * Elections start only while everything is durable.
 
+mod catch_up;
 #[cfg(test)]
 mod change_tests;
 mod changes;
@@ -49,6 +50,7 @@ use transport_core::{
 };
 
 use self::{
+    catch_up::CatchUp,
     changes::Changes,
     commits::Commits,
     election::Election,
@@ -122,6 +124,9 @@ pub(crate) struct Driver {
     monitor: Monitor,
     hand_overs: HandOvers,
     snapshots: Snapshots,
+    catch_up: CatchUp,
+    /// See [`Transport::continues_snapshots`](crate::Transport::continues_snapshots).
+    pub continues_snapshots: bool,
     /// Number of the last Ready.
     number: u64,
     /// A commit index that is not written yet. It waits for the next write.
@@ -194,6 +199,8 @@ impl Driver {
             monitor: Monitor::new(&config),
             hand_overs: HandOvers::default(),
             snapshots,
+            catch_up: CatchUp::default(),
+            continues_snapshots: false,
             number: 0,
             lazy_state: None,
             ballot: Ballot::new(term, vote),
@@ -226,10 +233,16 @@ impl Driver {
             Event::SnapshotFile(snapshot) => self.snapshot_written(now, snapshot.map(|s| *s)),
             Event::SnapshotSaved { index } => self.snapshot_saved(now, index),
             Event::Unreachable(id) => self.unreachable(id.0),
+            Event::SnapshotImage { to, index } => self.catch_up.sending(to, index),
             Event::SnapshotReport { to, ok } => self.snapshot_report(now, to, ok),
             Event::Transfer { to, reply } => {
                 // The caller may have given up.
                 let _ = reply.send(self.transfer(to));
+            }
+            Event::Successor { excluded, reply } => {
+                let successor = self.successor(|id, _| !excluded.contains(&MemberId(id)));
+                // The caller may have given up.
+                let _ = reply.send(successor.map(MemberId));
             }
             Event::Progress(reply) => {
                 // The caller may have given up.
@@ -265,6 +278,7 @@ impl Driver {
         self.expire(now);
         self.flush_lazy_state();
         self.tick_snapshots(now);
+        self.tick_catch_up(now);
     }
 
     /// Returns the remaining writes when the node stops.

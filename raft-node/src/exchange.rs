@@ -43,12 +43,19 @@ pub(crate) enum Event {
     SnapshotSaved { index: u64 },
     /// Messages to a member were lost.
     Unreachable(MemberId),
+    /// The image that is being sent to a member has this index.
+    SnapshotImage { to: MemberId, index: u64 },
     /// A snapshot was sent to a member, or not.
     SnapshotReport { to: MemberId, ok: bool },
     /// Transfer leadership to a member.
     Transfer {
         to: MemberId,
         reply: oneshot::Sender<Result<(), TransferError>>,
+    },
+    /// Name the best successor that is not among `excluded`.
+    Successor {
+        excluded: Vec<MemberId>,
+        reply: oneshot::Sender<Option<MemberId>>,
     },
     /// Report the index up to which each member's log matches; empty if this member does not lead.
     Progress(oneshot::Sender<Vec<(MemberId, u64)>>),

@@ -272,6 +272,16 @@ impl<R: Send + 'static> Node<R> {
         waiting.await.unwrap_or(Err(TransferError::Stopped))
     }
 
+    /// The best member to [transfer the leadership](Node::transfer_leadership) to, other than `excluded`: of the voters that
+    /// answer, the one that has the most of the log. `None` if there is none, or if this member does not lead.
+    ///
+    /// A member that is [behind](Health::Behind) declines. So after a failed transfer, exclude its target and ask again.
+    pub async fn successor(&self, excluded: &[MemberId]) -> Option<MemberId> {
+        let ((reply, waiting), excluded) = (oneshot::channel(), excluded.to_vec());
+        self.event(Event::Successor { excluded, reply });
+        waiting.await.unwrap_or_default()
+    }
+
     /// Reports that messages to a member were lost.
     pub fn report_unreachable(&self, id: MemberId) {
         self.event(Event::Unreachable(id));

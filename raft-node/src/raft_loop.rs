@@ -12,7 +12,7 @@ use std::{
 use transport_core::failpoint;
 
 use crate::{
-    FatalError,
+    FatalError, Leadership,
     driver::Driver,
     exchange::{ApplyTask, FileTask, WalTask},
     inbox::Batch,
@@ -25,6 +25,7 @@ use crate::{
 /// Where the raft loop sends its effects.
 pub(crate) struct Outputs {
     pub send: SendMessages,
+    pub leadership: Box<dyn Fn(Leadership) + Send>,
     pub wal: Arc<Mailbox<WalTask>>,
     pub apply: Arc<Mailbox<ApplyTask>>,
     pub files: Arc<Mailbox<FileTask>>,
@@ -148,6 +149,9 @@ impl<R> RaftLoop<R> {
     fn settle(&mut self, now: Duration) {
         let mut effects = self.driver.settle(now);
         self.publish();
+        if let Some(leadership) = effects.leadership {
+            (self.outputs.leadership)(leadership);
+        }
         // Sends first: a follower can write the entries only after it has received them, so it finishes last.
         failpoint!("raftBeforeLeaderSend", if self.driver.is_leader());
         if !effects.send.is_empty() {

@@ -62,11 +62,13 @@ pub(crate) fn assemble<S: StateMachine, T: Transport<S::Image>>(
         false => machine.durable(),
     };
     let metrics = shared.metrics.clone();
-    let driver = Driver::new(config, log, applied, durable, is_removed, metrics)
+    let mut driver = Driver::new(config, log, applied, durable, is_removed, metrics)
         .map_err(|error| StartError::Config(error.to_string()))?;
-    let apply = ApplyLoop::new(shared.clone(), machine, transport, log_end);
+    driver.continues_snapshots = transport.continues_snapshots();
+    let apply = ApplyLoop::new(shared.clone(), machine, transport.clone(), log_end);
     let outputs = Outputs {
         send: send.clone(),
+        leadership: Box::new(move |now| transport.leadership(now)),
         wal: Arc::new(Mailbox::new()),
         apply: apply.mailbox.clone(),
         files: Arc::new(Mailbox::new()),

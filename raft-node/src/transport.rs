@@ -4,6 +4,8 @@ use std::sync::Arc;
 
 use transport_core::{MemberId, raftpb::Message};
 
+use crate::Leadership;
+
 /// Carries messages to other members; `I` is the state machine's [`Image`](crate::StateMachine::Image).
 ///
 /// No method may block. Messages may be lost. They may also be reordered, but raft is then slow.
@@ -35,6 +37,19 @@ pub trait Transport<I>: Send + Sync + 'static {
     /// Sends a snapshot message with its body. Called from the apply thread, never if the state machine has no images.
     /// The outcome must be reported exactly once, with [`Node::report_snapshot`](crate::Node::report_snapshot).
     fn send_snapshot(&self, message: Message, image: I);
+
+    /// The leader or the term has changed. Called from the raft task, before the messages of the new term are sent. By
+    /// default, does nothing.
+    fn leadership(&self, leadership: Leadership) {
+        let _ = leadership;
+    }
+
+    /// Whether [`leadership`](Transport::leadership) takes care of the snapshots on the way: when this member is elected
+    /// again, each goes on with the new term in its message, or fails. The node then waits for its report, and begins no
+    /// second one. By default false.
+    fn continues_snapshots(&self) -> bool {
+        false
+    }
 
     /// Whether the member was removed from the cluster for good. By default, no member was.
     fn is_removed(&self, id: MemberId) -> bool {

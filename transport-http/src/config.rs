@@ -68,6 +68,10 @@ pub struct TransportConfig {
     /// Whether snapshots are compressed when the link is the limit. It needs the feature `zstd` and this setting at both
     /// ends, and a source that can [seek](crate::SnapshotSource::seek). On by default.
     pub compresses_snapshots: bool,
+    /// Whether appends to a peer without a stream are posted in order, with consecutive ones merged into one message. They then
+    /// have a queue like that of a stream. Otherwise they overtake each other, as in Go, and raft sends many again. Off by
+    /// default, because the messages no longer arrive as they were sent.
+    pub merges_posted_appends: bool,
     /// Opens the connections to peers.
     pub connector: Arc<dyn Connector>,
     /// Bytes that the bulk queues of all peers may hold together. Transports of one process can share a budget.
@@ -91,6 +95,7 @@ impl TransportConfig {
             recorder: SharedRecorder::default(),
             snapshot_sink: Arc::new(NoDatabase),
             compresses_snapshots: true,
+            merges_posted_appends: false,
             connector: Arc::new(TcpConnector::default()),
             budget: SharedBudget::default(),
             limits: Limits::default(),

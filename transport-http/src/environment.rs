@@ -11,7 +11,7 @@ use std::{
 use http::HeaderMap;
 use tokio::{
     runtime::Handle,
-    sync::{Semaphore, broadcast},
+    sync::{Semaphore, broadcast, watch},
 };
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use transport_core::{
@@ -32,7 +32,7 @@ use crate::{
     },
     queue::encoded_message::SentEntries,
     raft::{Reports, SnapshotStatus},
-    snapshot::limiter::SnapshotLimiter,
+    snapshot::{leader::KnownLeader, limiter::SnapshotLimiter},
 };
 
 /// Configuration, metrics, limits and tasks of a transport.
@@ -58,6 +58,7 @@ pub(crate) struct Environment {
     /// Limits the snapshots that are sent at the same time.
     pub(crate) snapshot_sends: Arc<Semaphore>,
     pub(crate) snapshot_limiter: SnapshotLimiter,
+    pub(crate) leader: watch::Sender<KnownLeader>,
     /// Guards the log line about members of other clusters.
     strangers: LogGate,
 }
@@ -84,6 +85,7 @@ impl Environment {
             connections: ConnectionLimit::new("peer", limits.connections),
             snapshot_sends: Arc::new(Semaphore::new(limits.snapshot_sends)),
             snapshot_limiter: SnapshotLimiter::new(limits.snapshot_bytes_per_second),
+            leader: watch::Sender::default(),
             strangers: LogGate::default(),
             config,
         }

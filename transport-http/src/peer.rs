@@ -8,7 +8,7 @@ use transport_core::{
     MemberId,
     handshake::StreamKind,
     lane::{DropReason, NotQueued},
-    raftpb::Message,
+    raftpb::{Message, MessageType},
     route::{Channel, pick},
 };
 use transport_http_net::internal::LogGate;
@@ -38,6 +38,8 @@ pub(crate) struct Peer {
     msgapp: Arc<Outbox>,
     message: Arc<Outbox>,
     pipeline: Arc<Pipeline>,
+    /// See [`TransportConfig::merges_posted_appends`](crate::TransportConfig::merges_posted_appends).
+    append_pipeline: Option<Arc<Pipeline>>,
     pub(crate) snapshots: Arc<SnapshotSender>,
     inbox: Arc<Inbox>,
     dropped: LogGate,
@@ -52,6 +54,8 @@ impl Peer {
             msgapp: Arc::new(Outbox::new(StreamKind::MsgAppV2, &context)),
             message: Arc::new(Outbox::new(StreamKind::Message, &context)),
             pipeline: Pipeline::new(&context),
+            append_pipeline: (env.config.merges_posted_appends)
+                .then(|| Pipeline::for_appends(&context)),
             snapshots: SnapshotSender::new(&context),
             inbox: Arc::new(Inbox::new(&context)),
             dropped: LogGate::default(),
@@ -100,7 +104,7 @@ impl Peer {
                     dropped(message, DropReason::UnknownType);
                 }),
                 Some(Channel::Pipeline) => run
-                    .filter_map(|message| self.pipeline.send(message).err())
+                    .filter_map(|message| self.pipeline_of(message.as_ref()).send(message).err())
                     .for_each(|refused| self.not_queued(Channel::Pipeline, refused, dropped)),
                 Some(stream) => {
                     let is_msgapp = stream == Channel::MsgAppV2;
@@ -120,6 +124,18 @@ impl Peer {
                 }
             }
         }
+    }
+
+    fn pipeline_of(&self, message: &Message) -> &Arc<Pipeline> {
+        match (&self.append_pipeline, message.route_kind()) {
+            (Some(ordered), Some(MessageType::Append)) => ordered,
+            _ => &self.pipeline,
+        }
+    }
+
+    /// New appends now overtake those that wait for a POST, so raft would send those again anyway.
+    pub(crate) fn stream_attached(&self) {
+        self.append_pipeline.iter().for_each(|it| it.drop_queued());
     }
 
     fn not_queued(
@@ -169,6 +185,7 @@ impl Peer {
         self.msgapp.stop();
         self.message.stop();
         self.pipeline.stop();
+        self.append_pipeline.iter().for_each(|it| it.stop());
         self.inbox.stop();
     }
 }

@@ -2,6 +2,7 @@
 //!
 //! etcd: server/etcdserver/api/rafthttp/pipeline.go.
 
+mod merge;
 pub(crate) mod post_error;
 mod queue;
 
@@ -13,7 +14,7 @@ use std::{
     time::Duration,
 };
 
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 use http::{HeaderValue, Method, StatusCode, header, response::Parts};
 use transport_core::{
     handshake::RAFT_PATH,
@@ -23,6 +24,7 @@ use transport_core::{
 };
 
 use self::{
+    merge::Merged,
     post_error::{PostError, check_answer},
     queue::PipelineQueue,
 };
@@ -55,6 +57,15 @@ pub(crate) struct Pipeline {
 impl Pipeline {
     /// A pipeline without workers.
     pub(crate) fn new(peer: &Arc<PeerContext>) -> Arc<Pipeline> {
+        Pipeline::with_queue(peer, "pipeline", false)
+    }
+
+    /// A pipeline for appends alone, with one worker. It keeps their order, and merges those that have waited.
+    pub(crate) fn for_appends(peer: &Arc<PeerContext>) -> Arc<Pipeline> {
+        Pipeline::with_queue(peer, "pipelineMsgApp", true)
+    }
+
+    fn with_queue(peer: &Arc<PeerContext>, name: &'static str, is_ordered: bool) -> Arc<Pipeline> {
         Arc::new(Pipeline {
             peer: Arc::clone(peer),
             dialer: Dialer {
@@ -62,7 +73,7 @@ impl Pipeline {
                 write_timeout: peer.env.config.limits.post_timeout,
                 ..peer.env.dialer.clone()
             },
-            queue: PipelineQueue::new(&peer.env.config, peer.metrics.queue("pipeline")),
+            queue: PipelineQueue::new(&peer.env.config, peer.metrics.queue(name), is_ordered),
             takes_wrapped: AtomicBool::new(false),
         })
     }
@@ -75,6 +86,13 @@ impl Pipeline {
     ) -> Result<(), NotQueued<EncodedMessage>> {
         let start_worker = || self.peer.spawn(Arc::clone(self).work());
         self.queue.push(message, start_worker)
+    }
+
+    /// Drops the queued appends, and tells raft.
+    pub(crate) fn drop_queued(&self) {
+        if self.queue.clear(DropReason::ConnectionLost) > 0 {
+            self.peer.env.reports.report_unreachable(self.peer.id);
+        }
     }
 
     /// Drops the queued messages, and refuses new ones.
@@ -96,24 +114,34 @@ impl Pipeline {
         };
         while self.queue.pop(&mut messages).await {
             taken.left = messages.len();
-            for message in messages.drain(..) {
-                self.post_and_report(&mut kept, message).await;
-                taken.left -= 1;
+            let mut rest = messages.drain(..).peekable();
+            while let Some(first) = rest.next() {
+                let merged = merge::encode(&first, &mut rest);
+                let count = merged.messages;
+                self.post_and_report(&mut kept, first, merged).await;
+                taken.left -= count;
             }
         }
     }
 
-    async fn post_and_report(&self, kept: &mut Option<HttpConnection>, message: EncodedMessage) {
+    /// Posts `merged`, which begins with `message`.
+    async fn post_and_report(
+        &self,
+        kept: &mut Option<HttpConnection>,
+        message: EncodedMessage,
+        merged: Merged,
+    ) {
         let PeerContext { env, activity, .. } = &*self.peer;
         let mut snapshot = PostedSnapshot::new(&self.peer, message.as_ref());
         if self.peer.is_paused() {
-            return self.queue.dropped.count(DropReason::Paused, 1);
+            return self
+                .queue
+                .dropped
+                .count(DropReason::Paused, merged.messages);
         }
-        let bytes = message.encoded_len();
-        let mut body = BytesMut::with_capacity(bytes);
-        message.encode(&mut body);
-        if message.own_entries() > 0 {
-            env.metrics.entry_encodes.increment(message.own_entries());
+        let bytes = merged.body.len();
+        if merged.encoded_entries > 0 {
+            env.metrics.entry_encodes.increment(merged.encoded_entries);
         }
         let limits = &env.config.limits;
         let answer_timeout = match snapshot {
@@ -122,7 +150,7 @@ impl Pipeline {
         };
         let is_wrapped = message.as_ref().is_wrapped();
         match self
-            .post(kept, body.freeze(), is_wrapped, answer_timeout)
+            .post(kept, merged.body, is_wrapped, answer_timeout)
             .await
         {
             Ok(()) => {
@@ -143,7 +171,13 @@ impl Pipeline {
                 }
                 activity.deactivate(Source::Pipeline, Action::Write, &error);
                 self.peer.send_failed();
-                self.queue.dropped.count(DropReason::RequestFailed, 1);
+                self.queue
+                    .dropped
+                    .count(DropReason::RequestFailed, merged.messages);
+                if self.queue.is_ordered {
+                    // The peer would reject the appends after the gap.
+                    self.drop_queued();
+                }
             }
         }
     }

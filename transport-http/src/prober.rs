@@ -15,7 +15,11 @@ use transport_core::handshake::PROBING_PATH;
 use crate::{
     environment::PeerContext,
     error::ClientError,
-    net::{PeerUrl, http_connection::HttpConnection, url_picker::UrlPicker},
+    net::{
+        PeerUrl,
+        http_connection::{HttpConnection, has_hung_up},
+        url_picker::UrlPicker,
+    },
 };
 
 /// etcd's interval. It is shorter than the idle limit of the peer's server, so the connection stays open.
@@ -116,7 +120,14 @@ impl Prober {
 
     async fn probe(&self, kept: &mut Option<HttpConnection>, measured: &mut ProbeStats) {
         let url = self.picker.pick();
-        match self.exchange(kept, &url).await {
+        let was_kept = kept.is_some();
+        let mut answer = self.exchange(kept, &url).await;
+        if was_kept && matches!(&answer, Err(ProbeError::Client(error)) if has_hung_up(error)) {
+            // A proxy may close a connection between two requests, without saying so.
+            *kept = None;
+            answer = self.exchange(kept, &url).await;
+        }
+        match answer {
             Ok((now, took)) => {
                 let smoothed = measured
                     .round_trip

@@ -4,6 +4,7 @@ pub(crate) mod compression;
 pub(crate) mod disk;
 pub(crate) mod file;
 pub(crate) mod incoming;
+pub(crate) mod leader;
 pub(crate) mod limiter;
 pub(crate) mod no_database;
 pub(crate) mod snap_dir;

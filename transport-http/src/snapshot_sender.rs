@@ -112,7 +112,7 @@ impl SnapshotSender {
         metrics.inflights.increment(1.0);
         let within = env.config.limits.snapshot_chunk_timeout;
         let database = Database::new(snapshot.source, slot, within);
-        let upload = Upload::new(&self.peer, &snapshot.message, &database);
+        let upload = Upload::new(&self.peer, snapshot.message, &database);
         let outcome = cancel.run_until_cancelled(upload.run()).await;
         let outcome = outcome.unwrap_or(Err(SendError::Stopped));
         // This frees the slot before the report, because raft may send another snapshot at once.
@@ -128,8 +128,11 @@ impl SnapshotSender {
             if matches!(error, SendError::Refused(PostError::Removed)) {
                 self.peer.says_removed();
             }
-            (self.peer.activity).deactivate(Source::SendSnapshot, Action::Post, error);
-            self.peer.send_failed();
+            // An election says nothing about the link.
+            if !matches!(error, SendError::TermOver) {
+                (self.peer.activity).deactivate(Source::SendSnapshot, Action::Post, error);
+                self.peer.send_failed();
+            }
             self.failed(error.to_string());
         } else {
             self.peer.activity.activate();

@@ -74,8 +74,8 @@ const ORDERS: &[(&str, &str)] = &[
         exchange fatal waiters recovery
         durable_log
         conf_change metrics
-        admit append_responses backpressure bootstrap config log mailbox state_machine status transport yielding
-        error
+        admit append_responses backpressure bootstrap config log mailbox state_machine transport yielding
+        error status
         damage health",
     ),
     (

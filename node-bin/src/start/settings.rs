@@ -66,6 +66,7 @@ pub(super) fn transport_config(
 ) -> TransportConfig {
     let mut settings = TransportConfig::new(id, cluster_id);
     settings.recorder = recorder.clone();
+    settings.merges_posted_appends = true;
     settings.snapshot_sink = Arc::new(SnapshotSpace {
         dir: SnapDir::new(config.snap_dir(), recorder),
         node: inbound.node.clone(),

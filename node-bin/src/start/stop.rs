@@ -1,17 +1,12 @@
 //! Graceful shutdown of a member.
 
-use std::{
-    sync::Arc,
-    time::{Duration, Instant},
-};
+use std::{pin::pin, sync::Arc, time::Duration};
 
 use futures_util::FutureExt;
 use node_go::url;
-use node_member::{
-    backend::ServerBackend,
-    error::MemberError,
-    upkeep::{election::transferee, tasks::Ended},
-};
+use node_member::{backend::ServerBackend, error::MemberError, upkeep::tasks::Ended};
+use tokio::time::{Instant, timeout, timeout_at};
+use transport_core::MemberId;
 
 use super::{EmbedError, Running};
 
@@ -74,40 +69,45 @@ impl Running {
         if !member.is_leader() {
             return;
         }
-        let voters = member.voters();
-        let others: Vec<_> = voters
-            .iter()
-            .filter(|voter| voter.id != member.id())
-            .collect();
-        if others.is_empty() {
+        if member.voters().iter().all(|voter| voter.id == member.id()) {
             tracing::info!(local_member_id = %member.id(), current_leader_member_id = %member.id(), "skipped leadership transfer for single voting member cluster");
             return;
         }
-        let connected: Vec<_> = others
-            .iter()
-            .map(|voter| (voter.id, voter.connected))
-            .collect();
-        let Some(to) = transferee(&connected) else {
-            tracing::warn!(local_member_id = %member.id(), "no connected voter to transfer leadership to");
-            return;
-        };
-        let begun = Instant::now();
-        match tokio::time::timeout(HAND_OVER_MAX, member.move_leader(to)).await {
-            Ok(Ok(())) => {
+        let deadline = Instant::now() + HAND_OVER_MAX;
+        let moved = timeout_at(deadline, self.move_to_successor()).await;
+        match moved.unwrap_or(Err(MemberError::TimeoutLeaderTransfer)) {
+            Ok(None) => {
+                tracing::warn!(local_member_id = %member.id(), "no connected voter to transfer leadership to")
+            }
+            Ok(Some(to)) => {
                 // The new leader knows everything committed before only after it has committed an entry itself. In a
                 // cluster of two it needs this member for that. A linearizable read waits for it.
-                let left = HAND_OVER_MAX.saturating_sub(begun.elapsed());
                 if !matches!(
-                    tokio::time::timeout(left, member.linearizable()).await,
+                    timeout_at(deadline, member.linearizable()).await,
                     Ok(Ok(()))
                 ) {
                     tracing::warn!(local_member_id = %member.id(), new_leader_member_id = %to, "the new leader has not committed an entry yet");
                 }
             }
-            Ok(Err(error)) => tracing::warn!(%error, "leadership transfer failed"),
-            Err(_) => {
-                tracing::warn!(error = %MemberError::TimeoutLeaderTransfer, "leadership transfer failed")
+            Err(error) => tracing::warn!(%error, "leadership transfer failed"),
+        }
+    }
+
+    /// Asks the voters in turn, the best one first. Returns the new leader, or `None` if no voter answers.
+    async fn move_to_successor(&self) -> Result<Option<MemberId>, MemberError> {
+        let (member, mut declined) = (&self.member, Vec::new());
+        while let Some(to) = member.node.successor(&declined).await {
+            let mut moving = pin!(member.move_leader(to));
+            // raft gives a transfer up after this time, unless the election has begun.
+            match timeout(member.config.election_timeout(), &mut moving).await {
+                Err(_) if member.is_leader() => declined.push(to),
+                Err(_) => return moving.await.map(|()| Some(to)),
+                Ok(moved) => return moved.map(|()| Some(to)),
             }
+        }
+        match declined.is_empty() {
+            true => Ok(None),
+            false => Err(MemberError::TimeoutLeaderTransfer),
         }
     }
 }

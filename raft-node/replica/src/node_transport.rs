@@ -5,7 +5,9 @@ use std::{
     sync::{Arc, OnceLock, Weak},
 };
 
-use raft_node::{DurableLog, MemberId, Message, Node, NodeConfig, Snapshot, StateMachine};
+use raft_node::{
+    DurableLog, Leadership, MemberId, Message, Node, NodeConfig, Snapshot, StateMachine,
+};
 use transport_core::handshake::Membership;
 use transport_http::{
     ProcessError, Raft, SnapshotSource, SnapshotStatus, Transport, TransportConfig, Tried,
@@ -51,9 +53,10 @@ impl<R: Send + 'static> NodeTransport<R> {
     /// [sink](TransportConfig::snapshot_sink) lacks a sound image for it. The leader then sends another one, whereas a failed
     /// [`StateMachine::install`] ends the node.
     pub fn start<E: fmt::Display>(
-        config: TransportConfig,
+        mut config: TransportConfig,
         check: impl Fn(&Snapshot) -> Result<(), E> + Send + Sync + 'static,
     ) -> Result<Self, transport_http::StartError> {
+        config.merges_posted_appends = true;
         let refused = |error: E| ProcessError::Dropped(error.to_string());
         let receiver = Arc::new(NodeReceiver {
             node: OnceLock::new(),
@@ -129,6 +132,14 @@ impl<R: Send + 'static, I: SnapshotSource> raft_node::Transport<I> for NodeSende
 
     fn send_snapshot(&self, message: Message, image: I) {
         join::send_snapshot(&self.0, message, image);
+    }
+
+    fn leadership(&self, now: Leadership) {
+        self.0.set_leader(now.term, now.leader);
+    }
+
+    fn continues_snapshots(&self) -> bool {
+        true
     }
 
     fn is_removed(&self, id: MemberId) -> bool {

@@ -231,6 +231,7 @@ impl<S: Application> Opened<S> {
 
         let mut config = TransportConfig::new(id, cluster);
         config.advertise_urls = vec![self.url.to_string()];
+        config.merges_posted_appends = true;
         config.connector = self.connector;
         config.recorder = metrics.recorder.clone();
         config.snapshot_sink = Arc::new(snapshots.clone());

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use raft_node::{MemberId, Message, Snapshot};
+use raft_node::{Leadership, MemberId, Message, Snapshot};
 use transport_core::raftpb::MessageType;
 use transport_http::{ProcessError, Raft, SnapshotStatus, Transport, Tried};
 
@@ -74,6 +74,14 @@ impl<S: Application> raft_node::Transport<Arc<SnapshotFile>> for Outbound<S> {
 
     fn send_snapshot(&self, message: Message, file: Arc<SnapshotFile>) {
         join::send_snapshot(&self.peers, message, Reader::new(file));
+    }
+
+    fn leadership(&self, now: Leadership) {
+        self.peers.set_leader(now.term, now.leader);
+    }
+
+    fn continues_snapshots(&self) -> bool {
+        true
     }
 
     fn is_removed(&self, id: MemberId) -> bool {

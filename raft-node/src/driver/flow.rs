@@ -51,8 +51,11 @@ struct Flow {
     commit: u64,
     /// The position of the last probe.
     probed: Option<u64>,
-    /// The transport has lost a message, and the follower has not answered since. It gets no entries.
+    /// The transport has lost a message, and no answer has shown since where the follower's log ends. It gets no entries,
+    /// because it would reject those after a gap.
     is_unreachable: bool,
+    /// Ticks since the follower has answered. After a lost message, as many as possible.
+    silent_ticks: usize,
     /// Whether it got an append in this tick.
     is_served: bool,
     /// Whether it needs an append even if there are no entries for it.
@@ -73,6 +76,11 @@ impl Flows {
             self.by_id.clear();
         }
         self.by_id.entry(id).or_default()
+    }
+
+    /// Ticks since a follower has answered.
+    pub(super) fn silent_ticks(&self, id: u64) -> usize {
+        self.by_id.get(&id).map_or(0, |flow| flow.silent_ticks)
     }
 
     /// How long a follower takes to store entries, with the round trip. Without a measurement it comes last.
@@ -156,13 +164,15 @@ impl Driver {
             return;
         };
         let flow = self.flows.of(term, message.from);
+        flow.silent_ticks = 0;
         match kind {
             MessageType::HeartbeatResponse => {
                 let is_in_doubt = progress.matched < last_index || flow.is_unreachable;
                 flow.is_due |= is_in_doubt && !flow.is_served;
             }
             MessageType::AppendResponse => {
-                flow.is_unreachable = false;
+                flow.is_unreachable &=
+                    !message.reject && message.index < progress.next_idx.saturating_sub(1);
                 progress.ins.set_cap(0);
                 use_response(progress, message);
             }
@@ -175,6 +185,7 @@ impl Driver {
         let raft = &self.raw.raft;
         if self.is_leader() && raft.prs().get(id).is_some() {
             let flow = self.flows.of(raft.term, id);
+            flow.silent_ticks = usize::MAX;
             flow.is_due |= !mem::replace(&mut flow.is_unreachable, true) && !flow.is_served;
         }
     }
@@ -183,6 +194,7 @@ impl Driver {
         let (is_leader, members) = (self.is_leader(), self.raw.raft.prs());
         self.flows.by_id.retain(|id, flow| {
             flow.is_served = false;
+            flow.silent_ticks = flow.silent_ticks.saturating_add(1);
             is_leader && members.get(*id).is_some()
         });
     }

@@ -1,15 +1,24 @@
-//! Leader transfer (Raft thesis, §3.10) by a leader that is [behind](crate::Health::Behind).
+//! Leader transfer (Raft thesis, §3.10): who succeeds a leader, and when a leader hands over by itself.
 //!
-//! The followers commit without it, but it applies nothing: its clients wait, and leases do not end. It is behind only if
+//! A leader that is [behind](crate::Health::Behind) applies nothing: its clients wait, and leases do not end. It is behind only if
 //! the others are faster, so a cluster in which all disks hang keeps its leader. A leader whose log must not grow any more
 //! hands over too, because nothing is committed while it leads. So does a damaged one, which cannot send a snapshot.
 //!
-//! Invariants: the successor has stored all that is committed. A member that would hand over does not take over.
+//! A leader under which nothing commits may be the cause, for example if its large packets vanish. It lets another member try.
+//!
+//! Invariants:
+//!
+//! * A leader hands over by itself only to a voter that has stored all that is committed, and can be elected.
+//! * A member that is behind or damaged does not take over. A lack of commits keeps no member from it.
+//! * For a lack of commits, each member gives way once, until a leader has worked for a while. So leadership does not circle.
 
-use std::time::Duration;
+use std::{cmp::Reverse, mem, time::Duration};
 
 use raft::StateRole;
-use transport_core::MemberId;
+use transport_core::{
+    MemberId,
+    raftpb::{Message, MessageType},
+};
 
 use super::Driver;
 use crate::{Health, Trouble};
@@ -19,6 +28,10 @@ const PAUSE_TIMEOUTS: u32 = 2;
 const PAUSE_MAX: Duration = Duration::from_secs(60);
 /// Election timeouts without a leader after which a damaged member campaigns. The others begin within two.
 const DAMAGED_TIMEOUTS: usize = 3;
+/// A leader works if it still commits after this many request timeouts. One that cannot gives way after the first.
+const WORKING_TIMEOUTS: u32 = 8;
+/// A follower that has missed more heartbeats may have just died.
+const MISSED_HEARTBEATS: usize = 3;
 
 /// Spaces transfers that do not help. Each one stops all proposals for a moment.
 #[derive(Default)]
@@ -27,6 +40,12 @@ pub(super) struct HandOvers {
     pause: Duration,
     /// The term and the target of the last transfer. If this member still leads in that term, it has failed.
     tried: (u64, u64),
+    /// The term in which this member has asked another to try, for a lack of commits.
+    gave_way_in: Option<u64>,
+    /// The current term, and when it began.
+    term: (u64, Duration),
+    /// The commit index at the last tick.
+    committed: u64,
     /// Ticks since a leader was heard.
     leaderless_ticks: usize,
 }
@@ -67,14 +86,34 @@ impl Driver {
             && *leaderless < DAMAGED_TIMEOUTS * timeout
     }
 
-    /// Transfers leadership if this member leads, and holds up the cluster.
+    /// Whether nothing commits in this term, and this member may give way for that. Call it once per tick.
+    fn gives_way(&mut self, now: Duration) -> bool {
+        let (state, raft) = (&mut self.hand_overs, &self.raw.raft);
+        if state.term.0 != raft.term {
+            state.term = (raft.term, now);
+        }
+        let (age, timeout) = (now - state.term.1, self.config.request_timeout);
+        let committed = raft.raft_log.committed;
+        if mem::replace(&mut state.committed, committed) < committed
+            && age >= timeout.saturating_mul(WORKING_TIMEOUTS)
+        {
+            state.gave_way_in = None;
+        }
+        self.monitor.health() == Health::Unwell(Trouble::NoCommits)
+            && age >= timeout
+            && state.gave_way_in.is_none_or(|term| term == raft.term)
+    }
+
+    /// Transfers leadership if this member leads, and holds up the cluster. Call it once per tick.
     pub(super) fn hand_over(&mut self, now: Duration) {
-        let Some(trouble) = self.holds_up() else {
+        let blocked = self.gives_way(now).then_some(Trouble::NoCommits);
+        let Some(trouble) = self.holds_up().or(blocked) else {
             return;
         };
-        if self.is_leader()
-            && self.raw.raft.lead_transferee.is_none()
-            && let Some(successor) = self.successor()
+        let (term, committed) = (self.raw.raft.term, self.raw.raft.raft_log.committed);
+        if self.raw.raft.lead_transferee.is_none()
+            && let Some(successor) = self.successor(|_, matched| matched >= committed)
+            && self.can_elect(trouble)
             && self.hand_overs.begin(now, self.config.election_timeout())
         {
             tracing::warn!(
@@ -83,31 +122,70 @@ impl Driver {
                 reason = %trouble,
                 "this member holds up the cluster; transferring leadership"
             );
-            self.hand_overs.tried = (self.raw.raft.term, successor);
+            self.hand_overs.tried = (term, successor);
             self.announce_commit();
-            self.raw.transfer_leader(successor);
+            if trouble != Trouble::NoCommits {
+                return self.raw.transfer_leader(successor);
+            }
+            // raft would first wait until the successor has the entries that do not reach it.
+            self.hand_overs.gave_way_in = Some(term);
+            self.effects.send.push(Message {
+                msg_type: MessageType::TimeoutNow as i32,
+                from: self.id.0,
+                to: successor,
+                term,
+                ..Message::default()
+            });
         }
     }
 
-    /// Of the active voters with all committed entries, the one that stores entries fastest, if it can win an election.
-    fn successor(&self) -> Option<u64> {
+    /// Whether a successor would find a majority.
+    fn can_elect(&self, trouble: Trouble) -> bool {
+        let votes = match trouble {
+            // This member has a longer log, so it refuses its vote. A follower that catches up would have to begin again.
+            Trouble::NoCommits => {
+                let is_ready = |(id, _): &(u64, u64)| !self.catch_up.has(MemberId(*id));
+                self.answering().filter(is_ready).count()
+            }
+            // A vote counts only when it is on the disk.
+            _ => self.answering().count() + usize::from(self.jobs.oldest_sync().is_none()),
+        };
+        votes > self.configuration.voters.len() / 2
+    }
+
+    /// At a leader, the other voters that have answered within an election timeout, each with the end of its log.
+    fn answering(&self) -> impl Iterator<Item = (u64, u64)> {
+        let members = self
+            .progress()
+            .into_iter()
+            .map(|(id, matched)| (id.0, matched));
+        members.filter(|(id, _)| {
+            *id != self.id.0
+                && self.configuration.voters.contains(id)
+                && self.flows.silent_ticks(*id) <= self.config.election_ticks
+        })
+    }
+
+    /// Of the voters that answer and are `eligible` by id and end of log, the one that has the most of the log. Among equals,
+    /// the one that stores entries fastest.
+    pub(super) fn successor(&self, eligible: impl Fn(u64, u64) -> bool) -> Option<u64> {
         let raft = &self.raw.raft;
-        let voters = &self.configuration.voters;
-        let active = || {
-            let others = raft.prs().iter().filter(|(id, _)| **id != raft.id);
-            others.filter(|(id, progress)| progress.recent_active && voters.contains(id))
+        let rank = |&(id, matched): &(u64, u64)| {
+            let missing = raft.raft_log.committed.saturating_sub(matched);
+            let has_failed = self.hand_overs.tried == (raft.term, id);
+            let is_quiet =
+                self.flows.silent_ticks(id) > MISSED_HEARTBEATS * self.config.heartbeat_ticks;
+            (
+                missing,
+                has_failed || is_quiet,
+                Reverse(matched),
+                self.flows.latency(id),
+                id,
+            )
         };
-        // A vote counts only when it is on the disk.
-        let own_vote = usize::from(self.jobs.oldest_sync().is_none());
-        let can_elect = active().count() + own_vote > voters.len() / 2;
-        let complete = active().filter(|(_, progress)| progress.matched >= raft.raft_log.committed);
-        let rank = |id: &u64| {
-            let has_failed = self.hand_overs.tried == (raft.term, *id);
-            (has_failed, self.flows.latency(*id), *id)
-        };
-        complete
-            .map(|(id, _)| *id)
-            .min_by_key(rank)
-            .filter(|_| can_elect)
+        let candidates = self
+            .answering()
+            .filter(|(id, matched)| eligible(*id, *matched));
+        candidates.min_by_key(rank).map(|(id, _)| id)
     }
 }

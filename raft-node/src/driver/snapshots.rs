@@ -1,11 +1,9 @@
-//! Snapshots and log compaction (Raft thesis, chapter 5): when to take one, what to compact, and who is receiving one
-//! (InstallSnapshot; etcd: `MsgSnap`).
+//! Snapshots (Raft thesis, chapter 5): when to take one, and when to send one (InstallSnapshot; etcd: `MsgSnap`).
 //!
-//! Invariant: compaction stops at the index of the last durable `.snap` file, at raft's applied index, and at the
-//! next entry that a member with a new snapshot needs.
+//! Invariant: compaction stops at the index of the last durable `.snap` file, and at raft's applied index.
 
 use std::{
-    collections::{BTreeMap, HashMap},
+    collections::BTreeMap,
     mem,
     sync::{
         Arc,
@@ -14,7 +12,7 @@ use std::{
     time::Duration,
 };
 
-use raft::SnapshotStatus;
+use raft::{ProgressState, SnapshotStatus};
 use transport_core::{
     MemberId,
     raftpb::{Message, Snapshot},
@@ -31,18 +29,11 @@ use crate::{
 /// server/etcdserver/raft.go, `maxInFlightMsgSnap`.
 const SENDING_MAX: usize = 16;
 
-/// How long entries after a sent snapshot are kept for its receiver. etcd: server/etcdserver/server.go,
-/// `releaseDelayAfterSnapshot`.
-const GRACE: Duration = Duration::from_secs(30);
-
 /// Time from a new `.snap` file to the removal of old ones. etcd: server/etcdserver/server.go, `purgeFileInterval`.
 const PURGE_DELAY: Duration = Duration::from_secs(30);
 
 /// Snapshots of this member that are not complete. A slow disk gets no further ones.
 const UNSAVED_MAX: usize = 3;
-
-/// Above this size of the log in memory, entries are compacted even if a member still needs them.
-const LOG_BYTES_MAX: usize = 512 << 20;
 
 /// On a full disk, this many bytes of entries are worth a snapshot, which lets the log remove them.
 const SHORTAGE_BYTES: u64 = 4 << 20;
@@ -78,7 +69,6 @@ pub(crate) struct Snapshots {
     is_repeat: bool,
     /// Whether the lack of snapshots was logged.
     has_warned: bool,
-    sending: HashMap<MemberId, Sending>,
     failed: Vec<MemberId>,
     retries: BTreeMap<MemberId, Retry>,
 }
@@ -92,13 +82,6 @@ struct Retry {
     /// The end of the last pause.
     at: Duration,
     is_held: bool,
-}
-
-struct Sending {
-    /// The receiver needs the entries after this one.
-    index: u64,
-    /// Set when the snapshot has arrived: the entries are kept until then.
-    until: Option<Duration>,
 }
 
 impl Snapshots {
@@ -115,7 +98,6 @@ impl Snapshots {
             bytes: log.bytes() as u64,
             is_repeat: false,
             has_warned: false,
-            sending: HashMap::new(),
             failed: Vec::new(),
             retries: BTreeMap::new(),
         }
@@ -145,10 +127,6 @@ impl Snapshots {
             self.failed_at = None;
         }
     }
-
-    fn on_the_way(&self) -> usize {
-        self.sending.values().filter(|s| s.until.is_none()).count()
-    }
 }
 
 impl Driver {
@@ -158,9 +136,6 @@ impl Driver {
 
     /// Does what waited for this tick.
     pub(super) fn tick_snapshots(&mut self, now: Duration) {
-        self.snapshots
-            .sending
-            .retain(|_, sending| sending.until.is_none_or(|until| until > now));
         self.report_due_failures(now);
         if self.snapshots.purge_at.take_if(|at| *at <= now).is_some() {
             self.effects
@@ -290,24 +265,16 @@ impl Driver {
         self.effects.files.push(FileTask::Release(index));
         self.snapshots.purge_at.get_or_insert(now + PURGE_DELAY);
         let log = self.raw.store();
-        let mut to = log.catch_up_from(
+        self.catch_up.target = log.catch_up_from(
             index,
             self.config.catch_up_entries,
             self.config.catch_up_bytes,
         );
-        if log.bytes() < LOG_BYTES_MAX {
-            let sending = self.snapshots.sending.values();
-            let needed = sending.filter(|s| s.until.is_none_or(|until| until > now));
-            to = needed.map(|s| s.index).fold(to, u64::min);
-        }
-        if let Err(error) = self.raw.mut_store().compact(to) {
-            self.fatal(error);
-            return;
-        }
+        self.compact();
         tracing::info!(
             local_member_id = %self.id,
             snapshot_index = index,
-            compact_index = to,
+            compact_index = self.raw.store().first() - 1,
             "saved snapshot to disk"
         );
     }
@@ -319,25 +286,32 @@ impl Driver {
             // raft no longer waits for that report, and would take it for the outcome of this snapshot.
             retry.is_held = false;
         }
-        if self.snapshots.on_the_way() >= SENDING_MAX {
+        if self.continues_snapshots && self.catch_up.receivers().any(|id| id == to) {
+            // The snapshot of an earlier term goes on, and its report answers this message.
+            return;
+        }
+        if self.catch_up.receivers().count() >= SENDING_MAX {
             self.snapshots.failed.push(to);
             return;
         }
         let index = message.snapshot.as_ref().map_or(0, |s| s.index());
-        let sending = Sending { index, until: None };
-        self.snapshots.sending.insert(to, sending);
+        self.catch_up.sending(to, index);
         self.effects.apply.push(ApplyTask::Send(Box::new(message)));
     }
 
     pub(super) fn snapshot_report(&mut self, now: Duration, to: MemberId, ok: bool) {
         if ok {
-            if let Some(sending) = self.snapshots.sending.get_mut(&to) {
-                sending.until = Some(now + GRACE);
+            if let Some(index) = self.catch_up.arrived(now, to)
+                && let Some(progress) = self.raw.raft.mut_prs().get_mut(to.0)
+                && progress.state == ProgressState::Snapshot
+            {
+                // raft probes from here. The index that it has asked for may be compacted by now.
+                progress.pending_snapshot = index;
             }
             self.snapshots.retries.remove(&to);
             return self.report(to, true);
         }
-        self.snapshots.sending.remove(&to);
+        self.catch_up.failed(to);
         let retry = self.snapshots.retries.entry(to).or_default();
         *retry = Retry {
             pause: (retry.pause * 2).clamp(RETRY_PAUSE, RETRY_PAUSE_MAX),

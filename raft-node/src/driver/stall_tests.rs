@@ -199,6 +199,59 @@ fn leadership_goes_to_the_faster_member_and_after_a_failure_to_the_other() {
 }
 
 #[test]
+fn the_successor_answers_and_has_the_most_of_the_log() {
+    let mut harness = Harness::new(5).lead();
+    (0..4).for_each(|id| harness.propose(id));
+    for (member, has) in [(2, 3), (3, 6), (4, 5), (5, 4)] {
+        harness.acknowledge(member, has);
+    }
+    assert_eq!(harness.driver.successor(|_, _| true), Some(3));
+    harness.event(Event::Unreachable(MemberId(3)));
+    assert_eq!(harness.driver.successor(|_, _| true), Some(4));
+    assert_eq!(harness.driver.successor(|id, _| id != 4), Some(5));
+    assert_eq!(Harness::new(3).driver.successor(|_, _| true), None);
+}
+
+/// Proposes an entry that reaches no follower. Returns the tick at which the leader first tells one to campaign.
+fn gives_way_at(harness: &mut Harness, answering: &[u64]) -> Option<u64> {
+    let term = harness.driver.status().term;
+    harness.propose(1);
+    (1..1000).find(|_| {
+        harness.persist();
+        for member in answering {
+            harness.receive(from(*member, MessageType::HeartbeatResponse, term));
+        }
+        harness.sent.clear();
+        harness.tick();
+        !harness.sent(MessageType::TimeoutNow).is_empty()
+    })
+}
+
+#[test]
+fn a_leader_that_commits_nothing_gives_way_once_until_a_leader_works() {
+    assert_eq!(
+        gives_way_at(&mut Harness::new(3).lead(), &[2]),
+        None,
+        "no majority"
+    );
+    let mut harness = Harness::new(3).lead();
+    assert_eq!(gives_way_at(&mut harness, &[2, 3]), Some(71));
+
+    let term = harness.driver.status().term;
+    harness.receive(from(2, MessageType::Heartbeat, term + 1));
+    let mut harness = harness.lead();
+    assert_eq!(
+        gives_way_at(&mut harness, &[2, 3]),
+        None,
+        "it has not helped"
+    );
+
+    harness.acknowledge(3, harness.driver.status().last_index);
+    harness.apply();
+    assert_eq!(gives_way_at(&mut harness, &[2, 3]), Some(71));
+}
+
+#[test]
 fn a_member_that_is_behind_does_not_take_over() {
     let mut harness = Harness::new(3);
     harness.trouble = Some(Trouble::DiskFull);

@@ -12,7 +12,7 @@ use tokio::time::{Instant, timeout};
 use super::{
     Connector, PeerUrl, TcpConnector,
     dialer::{Dialer, READ_BYTES},
-    http_connection::{HttpConnection, deadline},
+    http_connection::{HttpConnection, deadline, has_hung_up},
 };
 use crate::error::ClientError;
 
@@ -76,12 +76,9 @@ impl Client {
             .map_or("", |authority| authority.as_str());
         let url = Arc::new(PeerUrl::parse(&format!("{scheme}://{authority}"))?);
         let path = head.uri.path_and_query().map_or("/", |path| path.as_str());
-        let exchange = async {
-            let mut connection = match self.kept.take(&url).await {
-                Some(connection) => connection,
-                None => self.dialer.connect(&url).await?,
-            };
-            let sent = connection.send(&head.method, path, head.headers, body, within);
+        let on = |mut connection: HttpConnection| async {
+            let (headers, body) = (head.headers.clone(), body.clone());
+            let sent = connection.send(&head.method, path, headers, body, within);
             let answer = sent.await?;
             let body = connection.collect(within, body_limit).await?;
             self.kept.keep(connection);
@@ -89,6 +86,16 @@ impl Client {
             *response.status_mut() = answer.status;
             *response.headers_mut() = answer.headers;
             Ok(response)
+        };
+        let exchange = async {
+            if let Some(connection) = self.kept.take(&url).await {
+                match on(connection).await {
+                    // A proxy may close a connection between two requests. As in Go, only a read is repeated.
+                    Err(error) if head.method.is_safe() && has_hung_up(&error) => {}
+                    answered => return answered,
+                }
+            }
+            on(self.dialer.connect(&url).await?).await
         };
         let answered = timeout(within, exchange).await;
         answered.unwrap_or_else(|_| Err(deadline(&url, "answer", within)))

@@ -167,14 +167,8 @@ impl HttpConnection {
     /// The error of a request that got no answer.
     fn unanswered(&self, error: hyper::Error) -> ClientError {
         let error = failed(&self.url, error, false);
-        let has_ended = match &error {
-            ClientError::Broken { source, .. } => source.kind() != io::ErrorKind::TimedOut,
-            ClientError::Protocol { source, .. } => matches!(source, HttpError::Truncated),
-            ClientError::Http { source, .. } => source.is_canceled() || source.is_closed(),
-            _ => false,
-        };
         let is_new = self.body.is_none() && self.opened.elapsed() < REFUSAL_DELAY_MAX;
-        match has_ended && is_new && self.url.is_https() {
+        match has_hung_up(&error) && is_new && self.url.is_https() {
             true => ClientError::EndedAfterHandshake(Box::new(error)),
             false => error,
         }
@@ -234,6 +228,16 @@ impl HttpConnection {
     /// Lets hyper read and write what it can. It passes an error to the answer or its body.
     fn drive(&mut self, cx: &mut Context<'_>) {
         (self.driver).take_if(|driver| driver.poll_without_shutdown(cx).is_ready());
+    }
+}
+
+/// Whether the other side has closed the connection.
+pub(crate) fn has_hung_up(error: &ClientError) -> bool {
+    match error {
+        ClientError::Broken { source, .. } => source.kind() != io::ErrorKind::TimedOut,
+        ClientError::Protocol { source, .. } => matches!(source, HttpError::Truncated),
+        ClientError::Http { source, .. } => source.is_canceled() || source.is_closed(),
+        other => matches!(other, ClientError::EndedAfterHandshake(_)),
     }
 }
 

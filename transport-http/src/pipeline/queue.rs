@@ -9,6 +9,7 @@ use tokio::{
 };
 use transport_core::lane::{Class, DropReason, NotQueued};
 
+use super::merge::MERGED_BYTES_MAX;
 use crate::{
     config::TransportConfig,
     observe::metrics::{DroppedMessages, QueueMetrics},
@@ -25,10 +26,12 @@ const IDLE_MAX: Duration = Duration::from_secs(4);
 
 /// Messages that wait for a worker.
 ///
-/// Invariant: a message waits only for an idle worker, or while all [`WORKERS_MAX`] workers are busy. The number of
+/// Invariant: a message waits only for an idle worker, or while all workers are busy. The number of
 /// workers changes under the same lock as the queue.
 pub(crate) struct PipelineQueue {
     state: Mutex<PipelineState>,
+    /// Whether it holds only appends. They have one worker, and only a limit in bytes.
+    pub(crate) is_ordered: bool,
     arrived: Notify,
     pub(crate) dropped: DroppedMessages,
 }
@@ -41,11 +44,18 @@ struct PipelineState {
 }
 
 impl PipelineQueue {
-    pub(crate) fn new(config: &TransportConfig, metrics: QueueMetrics) -> Self {
+    pub(crate) fn new(config: &TransportConfig, metrics: QueueMetrics, is_ordered: bool) -> Self {
+        let limits = &config.limits;
+        let budget = if is_ordered {
+            limits.stream
+        } else {
+            limits.pipeline
+        };
         PipelineQueue {
+            is_ordered,
             dropped: metrics.dropped.clone(),
             state: Mutex::new(PipelineState {
-                lane: MeteredLane::new(config.limits.pipeline, config.budget.clone(), metrics),
+                lane: MeteredLane::new(budget, config.budget.clone(), metrics),
                 workers: 0,
                 idle: 0,
             }),
@@ -66,11 +76,12 @@ impl PipelineQueue {
             Class::of(message.as_ref()),
             Class::Heartbeat | Class::HeartbeatResponse
         );
-        if state.lane.len() >= MESSAGES_MAX && !is_heartbeat {
+        if state.lane.len() >= MESSAGES_MAX && !is_heartbeat && !self.is_ordered {
             return Err(state.lane.refuse(message, DropReason::BulkFull));
         }
         state.lane.push(message)?;
-        if state.lane.len() > state.idle && state.workers < WORKERS_MAX {
+        let workers_max = if self.is_ordered { 1 } else { WORKERS_MAX };
+        if state.lane.len() > state.idle && state.workers < workers_max {
             state.workers += 1;
             // Called under the lock, so that a concurrent stop waits for the new task.
             start_worker();
@@ -87,17 +98,23 @@ impl PipelineQueue {
         self.state.lock().lane.stop()
     }
 
-    /// Waits for the next message. A heartbeat and a heartbeat response are returned together. Returns false if no
-    /// message came for [`IDLE_MAX`], and the worker must end.
+    /// Drops all messages, and returns their number.
+    pub(crate) fn clear(&self, reason: DropReason) -> usize {
+        self.state.lock().lane.clear(reason)
+    }
+
+    /// Waits for the next message. A heartbeat and a heartbeat response are returned together, and so are ordered appends.
+    /// Returns false if no message came for [`IDLE_MAX`], and the worker must end.
     pub(crate) async fn pop(&self, into: &mut Vec<EncodedMessage>) -> bool {
         let until = Instant::now() + IDLE_MAX;
+        let bytes_max = if self.is_ordered { MERGED_BYTES_MAX } else { 1 };
         self.state.lock().idle += 1;
         loop {
             let arrived = self.arrived.notified();
             let is_late = Instant::now() >= until;
             {
                 let mut state = self.state.lock();
-                let has_come = state.lane.drain(1, into) > 0;
+                let has_come = state.lane.drain(bytes_max, into) > 0;
                 if has_come || is_late {
                     state.idle -= 1;
                     state.workers -= usize::from(!has_come);
@@ -129,7 +146,7 @@ mod tests {
     async fn a_message_never_waits_for_a_worker_that_is_busy_or_gone() {
         let metrics = Metrics::new(SharedRecorder::default(), MemberId(1)).peer(MemberId(2));
         let config = TransportConfig::new(MemberId(1), ClusterId(7));
-        let queue = PipelineQueue::new(&config, metrics.queue("pipeline"));
+        let queue = PipelineQueue::new(&config, metrics.queue("pipeline"), false);
         let started = Cell::new(0);
         let push = || {
             let start_worker = || started.set(started.get() + 1);

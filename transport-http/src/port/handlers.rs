@@ -125,6 +125,7 @@ impl<R: Raft> Transport<R> {
             .and_then(|peer| StreamBody::attach(peer.outbox(stream.kind), end, takes_wrapped))
             // The peer was removed since the check, or is being stopped.
             .ok_or(Verdict::SenderNotFound(None))?;
+        peer.iter().for_each(|peer| peer.stream_attached());
         let mut response = Response::new(PeerBody::stream(body));
         *response.headers_mut() = identity.stream_headers();
         Ok(response)

@@ -199,7 +199,7 @@ impl<R: Raft> Transport<R> {
 }
 
 /// The answer if raft does not take the snapshot.
-fn refused(error: ProcessError) -> Verdict {
+pub(super) fn refused(error: ProcessError) -> Verdict {
     let cause = error.to_string();
     Verdict::SnapshotRefused { cause }
 }

@@ -93,7 +93,7 @@ impl Pieces {
             Some(Ok(0)) => io::ErrorKind::ConnectionAborted.into(),
             Some(Err(_)) => io::Error::other(format!("nothing has arrived for {within:?}")),
             None => io::Error::other(
-                "another snapshot has taken its place, or the transport is stopped",
+                "another snapshot or leader has taken its place, or the transport is stopped",
             ),
         };
         vec![Piece::Broken(error)]

@@ -2,20 +2,26 @@
 //!
 //! A task of its own writes the database and passes the message to raft, so a request may end at any instant.
 
-use std::{io, sync::Arc};
+use std::{
+    io,
+    sync::{Arc, atomic::Ordering::Relaxed},
+};
 
 use bytes::Bytes;
 use http::{Method, Request, Response};
 use parking_lot::Mutex;
 use tokio::sync::{Mutex as AsyncMutex, OwnedSemaphorePermit, watch};
 use transport_core::{
+    MemberId,
     frame::{block::BlockDecoder, snapshot::Envelope},
     handshake::Verdict,
+    raftpb::Message,
 };
 
 use super::{
     request_body::TimedBody,
     response_body::PeerBody,
+    snapshot_handler::refused,
     snapshot_receiver::{malformed, pieces},
 };
 use crate::{
@@ -23,7 +29,8 @@ use crate::{
     snapshot::{
         compression,
         incoming::{Piece, Transfer, unsaved},
-        transfer::{self, ACCEPTS_ZSTD, LENGTH, OFFSET},
+        traits::snapshot_index,
+        transfer::{self, ACCEPTS_TERMS, ACCEPTS_ZSTD, LENGTH, OFFSET},
     },
     transport::Transport,
 };
@@ -74,20 +81,31 @@ impl<R: Raft> Transport<R> {
         let length = transfer::number(request.headers(), &LENGTH);
         let length = length.ok_or_else(|| malformed("the length of the database is missing"))?;
         let mut body = self.snapshot_body(request);
-        let (transfer, first) = match known {
+        let (transfer, first, resumed) = match known {
             Some(known) => {
                 // The transfer has a permit, and one request at a time.
                 let (_alone, replaced) = known.take_over().await;
                 let reading = replaced.run_until_cancelled(self.read_envelope(from, &mut body));
-                let first = reading.await.ok_or_else(is_replaced)??.database;
-                (Arc::clone(&known), first)
+                let Envelope {
+                    message, database, ..
+                } = reading.await.ok_or_else(is_replaced)??;
+                if (MemberId(message.from), snapshot_index(&message)) != (known.sender, known.index)
+                {
+                    return Err(malformed("the transfer has begun with another snapshot"));
+                }
+                known.term.fetch_max(message.term, Relaxed);
+                (Arc::clone(&known), database, Some(message))
             }
             None => {
                 // The permit comes first, because the message may be long too.
                 let permit = self.receive_permit()?;
                 let mut envelope = self.read_envelope(from, &mut body).await?;
                 let first = std::mem::take(&mut envelope.database);
-                (self.begin_transfer(id, length, envelope, permit)?, first)
+                (
+                    self.begin_transfer(id, length, envelope, permit)?,
+                    first,
+                    None,
+                )
             }
         };
         let (mut offset, replaced) = transfer.take_over().await;
@@ -97,10 +115,28 @@ impl<R: Raft> Transport<R> {
                 *response.status_mut() = transfer::INTERRUPTED;
                 return Ok(response);
             }
-            transfer.ended().await.map(|()| self.delivered())
+            transfer.ended().await?;
+            if let Some(message) = resumed {
+                self.deliver_in_later_term(&transfer, message).await?;
+            }
+            Ok(self.delivered())
         };
         let answer = replaced.run_until_cancelled(feeding).await;
         answer.ok_or_else(is_replaced)?
+    }
+
+    /// After an election, raft has ignored the message with which the transfer began.
+    async fn deliver_in_later_term(
+        &self,
+        transfer: &Transfer,
+        message: Message,
+    ) -> Result<(), Verdict> {
+        let (term, within) = (message.term, self.config().limits.snapshot_answer_timeout);
+        if term > transfer.delivered_term.load(Relaxed) {
+            self.process(message, within).await.map_err(refused)?;
+            transfer.delivered_term.store(term, Relaxed);
+        }
+        Ok(())
     }
 
     async fn offer(&self, known: Option<&Transfer>) -> Result<Response<PeerBody>, Verdict> {
@@ -113,6 +149,7 @@ impl<R: Raft> Transport<R> {
         let headers = response.headers_mut();
         *headers = self.0.env.identity.cluster_headers();
         headers.insert(OFFSET, offset.into());
+        headers.extend([ACCEPTS_TERMS]);
         let accepts_zstd = compression::IS_BUILT && self.0.env.config.compresses_snapshots;
         headers.extend(accepts_zstd.then_some(ACCEPTS_ZSTD));
         Ok(response)
@@ -130,7 +167,10 @@ impl<R: Raft> Transport<R> {
         let ((sender, received), (ended, outcome)) = (pieces(cancel.clone()), watch::channel(None));
         let transfer = Arc::new(Transfer {
             id,
-            term,
+            sender: MemberId(envelope.message.from),
+            index: snapshot_index(&envelope.message),
+            term: term.into(),
+            delivered_term: term.into(),
             length,
             offset: AsyncMutex::new(0),
             request: Mutex::default(),
@@ -141,6 +181,8 @@ impl<R: Raft> Transport<R> {
         self.0
             .transfers
             .replace(term, Some(Arc::clone(&transfer)))?;
+        let leader = *self.0.env.leader.borrow();
+        self.0.transfers.end_if_replaced(leader);
         let transport = self.clone();
         self.0.env.spawn(async move {
             let outcome = transport

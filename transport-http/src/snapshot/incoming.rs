@@ -4,15 +4,23 @@
 //!
 //! * There is one transfer, and one request feeds it. Only a snapshot of the same or a later term replaces it unfinished.
 //! * Its offset counts exactly the blocks that its task has got.
-//! * It stays known after its end, so a lost answer is repeated, and raft gets the message once.
+//! * It stays known after its end, so a lost answer is repeated, and raft gets the message once in each term.
 
-use std::{io, sync::Arc};
+use std::{
+    io,
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering::Relaxed},
+    },
+};
 
 use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::sync::{Mutex as AsyncMutex, MutexGuard, mpsc, watch};
 use tokio_util::sync::CancellationToken;
-use transport_core::{frame::block::Block, handshake::Verdict};
+use transport_core::{MemberId, frame::block::Block, handshake::Verdict};
+
+use super::leader::{KnownLeader, SenderRole};
 
 /// What a request passes to the writing task.
 pub(crate) enum Piece {
@@ -31,7 +39,13 @@ pub(crate) struct Transfers(Mutex<Option<Arc<Transfer>>>);
 /// A snapshot that is being received, or how it has ended.
 pub(crate) struct Transfer {
     pub(crate) id: u64,
-    pub(crate) term: u64,
+    pub(crate) sender: MemberId,
+    /// The index of the snapshot.
+    pub(crate) index: u64,
+    /// The term of its last request.
+    pub(crate) term: AtomicU64,
+    /// The last term in which raft has got the message, or gets it from the task.
+    pub(crate) delivered_term: AtomicU64,
     pub(crate) length: u64,
     /// Locked by the request that feeds the transfer.
     pub(crate) offset: AsyncMutex<u64>,
@@ -53,13 +67,22 @@ impl Transfers {
     pub(crate) fn replace(&self, term: u64, next: Option<Arc<Transfer>>) -> Result<(), Verdict> {
         let mut known = self.0.lock();
         if let Some(known) = &*known {
-            if known.term > term && known.outcome.borrow().is_none() {
+            if known.term.load(Relaxed) > term && known.outcome.borrow().is_none() {
                 return Err(unsaved("a later leader is sending a snapshot"));
             }
             known.cancel.cancel();
         }
         *known = next;
         Ok(())
+    }
+
+    /// Ends the transfer if another member than its sender leads.
+    pub(crate) fn end_if_replaced(&self, leader: KnownLeader) {
+        if let Some(known) = &*self.0.lock()
+            && leader.role_of(known.sender, known.term.load(Relaxed)) == SenderRole::Replaced
+        {
+            known.cancel.cancel();
+        }
     }
 
     /// Makes way for a snapshot that comes in one request.

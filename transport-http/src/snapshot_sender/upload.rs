@@ -1,10 +1,14 @@
 //! The requests of one snapshot: a single POST as Go sends it, or a [transfer](crate::snapshot::transfer) that resumes.
 //!
-//! Invariant: blocks go only to a receiver that has just named an offset. Go would store them as the database.
+//! Invariants:
+//!
+//! * Blocks go only to a receiver that has just named an offset. Go would store them as the database.
+//! * The message has only a term in which this member has led.
 
 use std::{
     hash::{BuildHasher, RandomState},
     io,
+    sync::atomic::{AtomicBool, Ordering::Relaxed},
     time::Duration,
 };
 
@@ -15,7 +19,7 @@ use http_body::Frame;
 use http_body_util::StreamBody;
 use tokio::{
     sync::mpsc,
-    time::{Instant, sleep},
+    time::{Instant, sleep, timeout},
 };
 use transport_core::{
     frame::{block::Block, snapshot::encode_envelope},
@@ -29,13 +33,14 @@ use crate::{
     error::ClientError,
     net::{
         dialer::Dialer,
-        http_connection::{ANSWER_BYTES_MAX, HttpConnection},
+        http_connection::{ANSWER_BYTES_MAX, HttpConnection, has_hung_up},
     },
     observe::progress::Progress,
     pipeline::post_error::{PostError, check_answer},
     snapshot::{
         compression::{self, LinkSpeed},
-        transfer::{self, ACCEPTS_ZSTD, LENGTH, OFFSET, RESUME_TIMEOUT},
+        leader::{KnownLeader, SenderRole},
+        transfer::{self, ACCEPTS_TERMS, ACCEPTS_ZSTD, LENGTH, OFFSET, RESUME_TIMEOUT},
     },
 };
 
@@ -58,6 +63,8 @@ pub(super) enum SendError {
     Source(#[from] io::Error),
     #[error("the peer is stopped, or the snapshot is of an old term")]
     Stopped,
+    #[error("the term of the snapshot is over")]
+    TermOver,
 }
 
 impl From<ClientError> for SendError {
@@ -71,12 +78,13 @@ impl From<ClientError> for SendError {
 struct Offer {
     offset: u64,
     compresses: bool,
+    outlives_term: bool,
 }
 
 /// One snapshot on its way to a peer.
 pub(super) struct Upload<'a> {
     peer: &'a PeerContext,
-    message: &'a Message,
+    message: Message,
     database: &'a Database,
     progress: Progress,
     path: String,
@@ -87,7 +95,7 @@ pub(super) struct Upload<'a> {
 }
 
 impl<'a> Upload<'a> {
-    pub(super) fn new(peer: &'a PeerContext, message: &'a Message, database: &'a Database) -> Self {
+    pub(super) fn new(peer: &'a PeerContext, message: Message, database: &'a Database) -> Self {
         let metrics = &peer.env.metrics;
         Upload {
             progress: metrics.progress(peer.id, &peer.id.to_string(), "send", Some(database.len)),
@@ -107,8 +115,39 @@ impl<'a> Upload<'a> {
     /// Returns when the receiver's raft has the snapshot, or when it has failed for good.
     pub(super) async fn run(mut self) -> Result<(), SendError> {
         let can_seek = self.database.try_rewind().await;
+        let (mut leader, own) = (self.peer.env.leader.subscribe(), self.peer.env.config.id);
+        // It can, until bytes have gone to a receiver that cannot go on in another term.
+        let can_pause = AtomicBool::new(true);
         loop {
-            let error = match self.attempt(can_seek).await {
+            let term = self.message.term;
+            let role = |known: &KnownLeader| known.role_of(own, term);
+            let interrupts = |known: &KnownLeader| match role(known) {
+                SenderRole::Waits => can_pause.load(Relaxed),
+                role => role != SenderRole::Leads(term),
+            };
+            tokio::select! {
+                biased;
+                _ = leader.wait_for(interrupts) => {}
+                ended = self.run_in_term(can_seek, &can_pause) => return ended,
+            }
+            let decided = leader.wait_for(|known| role(known) != SenderRole::Waits);
+            match timeout(RESUME_TIMEOUT, decided).await {
+                Ok(Ok(known)) if can_pause.load(Relaxed) && known.id == Some(own) => {
+                    self.message.term = known.term
+                }
+                _ => return Err(SendError::TermOver),
+            }
+        }
+    }
+
+    /// Sends the snapshot, and resumes after each break.
+    async fn run_in_term(
+        &mut self,
+        can_seek: bool,
+        can_pause: &AtomicBool,
+    ) -> Result<(), SendError> {
+        loop {
+            let error = match self.attempt(can_seek, can_pause).await {
                 Err(SendError::Link(error)) if self.confirmed.is_some() => error,
                 ended => return ended,
             };
@@ -123,35 +162,33 @@ impl<'a> Upload<'a> {
     }
 
     /// After a failure the picker moves to the peer's next URL.
-    async fn attempt(&mut self, can_seek: bool) -> Result<(), SendError> {
+    async fn attempt(&mut self, can_seek: bool, can_pause: &AtomicBool) -> Result<(), SendError> {
         let PeerContext { env, picker, .. } = self.peer;
-        // The receiver takes no bytes while its disk pauses.
+        let mut offer = None;
+        if can_seek {
+            let mut connection = env.dialer.connect_any(picker).await?;
+            offer = match self.ask(&mut connection).await {
+                // A proxy may hang up on a path that Go's members do not use.
+                Err(SendError::Link(PostError::Client(error)))
+                    if self.confirmed.is_none() && has_hung_up(&error) =>
+                {
+                    None
+                }
+                asked => asked.inspect_err(|_| picker.unreachable(connection.url()))?,
+            };
+        }
+        // The receiver takes no bytes while its disk pauses. But a break costs a transfer little, so it notices one as soon
+        // as a stream does.
+        let patient = env.config.limits.snapshot_chunk_timeout;
         let dialer = Dialer {
-            write_timeout: env.config.limits.snapshot_chunk_timeout,
-            user_timeout: env.config.limits.snapshot_chunk_timeout,
+            write_timeout: patient,
+            user_timeout: offer.map_or(patient, |_| env.dialer.user_timeout),
             ..env.dialer.clone()
         };
-        if can_seek {
-            // A break costs little here, so it is noticed as soon as that of a stream.
-            let quick = Dialer {
-                user_timeout: env.dialer.user_timeout,
-                ..dialer.clone()
-            };
-            let mut connection = quick.connect_any(picker).await?;
-            let resuming = async {
-                match self.ask(&mut connection).await? {
-                    Some(offer) => self.post(&mut connection, Some(offer)).await.map(Some),
-                    None => Ok(None),
-                }
-            };
-            let resumed = resuming.await;
-            if (resumed.inspect_err(|_| picker.unreachable(connection.url()))?).is_some() {
-                return Ok(());
-            }
-        }
-        self.confirmed = None;
+        self.confirmed = offer.and(self.confirmed);
         let mut connection = dialer.connect_any(picker).await?;
-        let posted = self.post(&mut connection, None).await;
+        can_pause.store(offer.is_some_and(|offer| offer.outlives_term), Relaxed);
+        let posted = self.post(&mut connection, offer).await;
         posted.inspect_err(|_| picker.unreachable(connection.url()))
     }
 
@@ -186,6 +223,7 @@ impl<'a> Upload<'a> {
         Ok(Some(Offer {
             offset,
             compresses: accepts_zstd && compression::IS_BUILT && env.config.compresses_snapshots,
+            outlives_term: head.headers.get(ACCEPTS_TERMS.0) == Some(&ACCEPTS_TERMS.1),
         }))
     }
 
@@ -203,7 +241,7 @@ impl<'a> Upload<'a> {
         let path = offer.map_or(SNAPSHOT_PATH.into(), |_| self.path.clone());
         let (chunks, mut receiver) = mpsc::channel::<Vec<Bytes>>(1);
         let rest = stream::poll_fn(move |cx| receiver.poll_recv(cx)).flat_map(stream::iter);
-        let body = stream::iter([encode_envelope(self.message)]).chain(rest);
+        let body = stream::iter([encode_envelope(&self.message)]).chain(rest);
         let body = StreamBody::new(body.map(|chunk| Ok(Frame::data(chunk))));
         let within = env.config.limits.snapshot_answer_timeout;
         let head = tokio::select! {

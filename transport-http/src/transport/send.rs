@@ -11,7 +11,10 @@ use crate::{
     queue::encoded_message::{EncodedMessage, EncodedMessages, has_appends},
     raft::{Raft, Reports, SnapshotStatus},
     roster::Roster,
-    snapshot::traits::{OutgoingSnapshot, tell},
+    snapshot::{
+        leader::KnownLeader,
+        traits::{OutgoingSnapshot, tell},
+    },
     stream::outbox::PendingWrites,
 };
 
@@ -85,6 +88,17 @@ impl<R: Raft> Transport<R> {
         }
         // The connections write now, and not earlier, so that each writes all its messages at once.
         pending_writes.write();
+    }
+
+    /// Tells the snapshots on the way who leads. It is optional; if you use it, call it after each change of leader or term.
+    ///
+    /// A snapshot pauses while no member leads, and goes on with the new term if its sender is elected again. Raft then asks
+    /// for another one: do not send that, but wait for the report of the first. When another member leads, both ends give up.
+    /// A snapshot that cannot resume, such as one to a member of Go's, fails with the next leader.
+    pub fn set_leader(&self, term: u64, leader: Option<MemberId>) {
+        let known = KnownLeader { term, id: leader };
+        self.0.env.leader.send_replace(known);
+        self.0.transfers.end_if_replaced(known);
     }
 
     /// Sends a snapshot with its database in the background. The result goes to [`Raft::report_snapshot`], also if the

@@ -13,6 +13,7 @@ mod links;
 mod listen;
 mod liveness;
 mod membership;
+mod merged_appends;
 mod message_pump;
 mod metrics;
 mod mounted;

@@ -65,6 +65,7 @@ pub fn check(history: &History) -> Checked {
         service::abandoned_leases(history, model),
         service::full_disks(history),
         links::traffic(history),
+        links::catching_up(history),
         links::blocked_leaders(history),
         links::slow_disks(history),
     ];

@@ -356,6 +356,7 @@ impl Cluster {
                 Fault::Split => link.is_closed |= from && to,
                 Fault::Deaf | Fault::PowerLoss => link.is_closed |= to,
                 Fault::Mute => link.is_closed |= from,
+                Fault::Firewall => link.refuses |= from,
                 Fault::SlowNetwork { ms } if from || to => link.delay = Duration::from_millis(ms),
                 Fault::Narrow { mb } if from || to => {
                     link.rate = Some(u64::from(mb.max(1)) * 1_000_000)

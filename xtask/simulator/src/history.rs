@@ -58,6 +58,8 @@ pub struct History {
     pub traffic: BTreeMap<(usize, usize), usize>,
     /// Number of snapshots that were begun.
     pub snapshots: usize,
+    /// The members that have begun to receive a snapshot, each with the time.
+    pub receivers: Vec<(Duration, usize)>,
     /// The members at the end.
     pub survivors: Vec<Survivor>,
     pub end: Duration,

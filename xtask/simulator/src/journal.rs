@@ -217,6 +217,8 @@ impl Pages {
             self.history.formed.get_or_insert(at);
         } else if text.starts_with("sending database snapshot") {
             self.history.snapshots += 1;
+        } else if text.starts_with("receiving database snapshot") {
+            self.history.receivers.push((at, member));
         } else if text.starts_with("resuming database snapshot") {
             self.count("resumed snapshots");
         } else if text.contains("sending buffer is full") && text.contains("streamMsgAppV2") {

@@ -68,6 +68,8 @@ pub enum Door {
 pub struct Link {
     /// No byte arrives.
     pub is_closed: bool,
+    /// No connection can be opened in this direction.
+    pub refuses: bool,
     /// Longest time that a packet takes.
     pub delay: Duration,
     /// Share of the packets that are lost.
@@ -246,7 +248,9 @@ impl Connector for Port {
             let Some((peer, door)) = state.listening.keys().copied().find(is_asked) else {
                 return Poll::Ready(Err(refused));
             };
-            if state.link(*member, peer).is_closed || state.link(peer, *member).is_closed {
+            if state.link(*member, peer).refuses {
+                return Poll::Ready(Err(refused));
+            } else if state.link(*member, peer).is_closed || state.link(peer, *member).is_closed {
                 state.connecting.add(context.waker());
                 return Poll::Pending;
             }

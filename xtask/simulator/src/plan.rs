@@ -109,6 +109,8 @@ pub enum Fault {
     Deaf,
     /// Nothing leaves these members.
     Mute,
+    /// These members cannot open connections. Without their streams, they get all messages by the pipeline.
+    Firewall,
     SlowNetwork {
         ms: u64,
     },

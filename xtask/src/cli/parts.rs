@@ -161,6 +161,8 @@ pub enum InteropPart {
     Earlier,
     /// Clusters of two, mixed and not, whose leader removes itself.
     Pairs,
+    /// Mixed clusters with nginx and haproxy between the members, with and without keep-alive. It needs both programs.
+    Proxies,
     /// A mixed cluster whose members and clients use Unix sockets.
     Sockets,
     /// A mixed cluster that is found through a discovery service, which Go's server and ours provide in turn.

@@ -14,6 +14,7 @@ const WITH_GO_MEMBERS: Lane = &[
     "interop tls",
     "interop members",
     "interop pairs",
+    "interop proxies",
     "interop sockets",
     "interop discovery",
     "interop dns",

@@ -14,6 +14,7 @@ mod installation;
 mod lease;
 mod members;
 mod pairs;
+mod proxies;
 mod repair;
 mod sockets;
 mod swap;
@@ -106,6 +107,12 @@ const SCENARIOS: &[Scenario] = &[
         "a mixed cluster over TLS",
         &[COMPARED],
         members::secured,
+    ),
+    scenario(
+        Part::Proxies,
+        "a mixed cluster behind proxies",
+        &[COMPARED],
+        proxies::proxies,
     ),
     scenario(
         Part::Sockets,

@@ -46,7 +46,7 @@ impl<B: ServerBackend> Call<'_, B> {
                 },
                 notification = stream.next_or_broken() => {
                     // The client resumes its watchers, at another member if it knows one.
-                    let notification = notification.ok_or_else(|| CallError::Unwell(Trouble::Damaged))?;
+                    let notification = notification.ok_or(CallError::Unwell(Trouble::Damaged))?;
                     let sent = self.send_events(&stream, notification, &responses).await;
                     self.on_stream("send", "watch", sent)?;
                 }

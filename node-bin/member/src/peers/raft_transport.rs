@@ -3,7 +3,7 @@
 use std::{io, sync::Arc};
 
 use kvstore::{Image, Reader};
-use raft_node::Transport;
+use raft_node::{Leadership, Transport};
 use raft_node_replica::join;
 use transport_core::{MemberId, raftpb::Message};
 use transport_http::SnapshotSource;
@@ -32,6 +32,14 @@ impl Transport<Image> for RaftTransport {
         join::send_snapshot(&self.transport, message, Database { image, sent: 0 });
     }
 
+    fn leadership(&self, now: Leadership) {
+        self.transport.set_leader(now.term, now.leader);
+    }
+
+    fn continues_snapshots(&self) -> bool {
+        true
+    }
+
     fn is_removed(&self, id: MemberId) -> bool {
         self.reader.is_removed(id)
     }
@@ -51,6 +59,14 @@ impl Transport<Image> for LeaseTrackingTransport {
 
     fn send_snapshot(&self, message: Message, image: Image) {
         self.transport.send_snapshot(message, image);
+    }
+
+    fn leadership(&self, now: Leadership) {
+        self.transport.leadership(now);
+    }
+
+    fn continues_snapshots(&self) -> bool {
+        self.transport.continues_snapshots()
     }
 
     fn is_removed(&self, id: MemberId) -> bool {

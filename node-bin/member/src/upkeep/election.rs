@@ -49,7 +49,7 @@ pub fn advance(
     }
 }
 
-/// The voter that should lead after this member stops: the one connected for longest.
+/// The successor that Go's server chooses: the voter that is connected for longest. Ours asks [`raft_node::Node::successor`].
 ///
 /// `connected` lists the other voters and how long each connection has lasted; `None` means unreachable (etcd:
 /// etcdserver/util.go, `longestConnected`).

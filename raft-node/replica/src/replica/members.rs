@@ -95,26 +95,25 @@ impl<S: Application> Replica<S> {
             .ok_or(Error::new(ErrorKind::Timeout, true))
     }
 
-    /// Hands over to the reachable voter with the longest log, if this member leads. That saves an election timeout. A voter
-    /// with another state than most comes last.
+    /// Hands over if this member leads. That saves an election timeout. A voter with another state than most is asked only
+    /// if no other one answers.
     pub(super) async fn step_down(&self) {
-        let (progress, membership) = (
-            self.running.node.current_progress().await,
-            self.running.shared.membership(),
+        let running = &self.running;
+        let mut excluded = Vec::from_iter(
+            running
+                .shared
+                .different
+                .lock()
+                .iter()
+                .copied()
+                .map(MemberId),
         );
-        let can_lead = |id: MemberId| {
-            self.running.peers.active_since(id).is_some()
-                && membership.voters().any(|voter| voter.id == id)
-        };
-        let candidates = progress.into_iter().filter(|(id, _)| can_lead(*id));
-        let shared = &self.running.shared;
-        let (different, is_sound) = (shared.different.lock().clone(), !shared.is_diverged());
-        let rank =
-            |(id, matched): &(MemberId, u64)| (!(is_sound && different.contains(&id.0)), *matched);
-        if let Some((successor, _)) = candidates.max_by_key(rank) {
-            // After a failure, the others elect a leader by themselves.
-            let _ = self.hand_over(successor).await;
+        if running.shared.is_diverged() || running.node.successor(&excluded).await.is_none() {
+            excluded.clear();
         }
+        // After a failure, the others elect a leader by themselves.
+        let moving = running.move_to_successor(excluded, "a stop");
+        let _ = timeout_at(self.end_of_try(self.deadline()), moving).await;
     }
 
     fn checked(&self, url: String) -> Result<String, ErrorKind> {

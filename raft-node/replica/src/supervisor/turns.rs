@@ -57,20 +57,24 @@ impl<S: Application> Running<S> {
         }
     }
 
-    /// Gives the leadership to the voter that has applied most. After a failure this member goes on leading.
+    /// Gives the leadership to a voter whose state does not differ. After a failure this member goes on leading.
     pub(super) async fn hand_over(&self, reports: &[Report], cause: &str) {
-        let voters = self.shared.membership().conf_state().voters;
-        let able = reports
-            .iter()
-            .filter(|report| report.is_well && !report.is_diverged && voters.contains(&report.id));
-        let Some(to) = able
-            .max_by_key(|report| report.applied)
-            .map(|report| MemberId(report.id))
-        else {
-            return;
+        let is_sound = |id: &MemberId| {
+            reports
+                .iter()
+                .any(|report| report.id == id.0 && !report.is_diverged)
         };
-        let (mut leadership, begun) = (self.node.leadership(), Instant::now());
-        if self.node.transfer_leadership(to).await.is_ok() {
+        let voters = self.shared.membership().conf_state().voters;
+        let excluded = voters.into_iter().map(MemberId).filter(|id| !is_sound(id));
+        self.move_to_successor(excluded.collect(), cause).await;
+    }
+
+    /// If this member leads, asks the voters other than `excluded` in turn, the best one first.
+    pub(crate) async fn move_to_successor(&self, mut excluded: Vec<MemberId>, cause: &str) {
+        while let Some(to) = self.node.successor(&excluded).await
+            && self.node.transfer_leadership(to).await.is_ok()
+        {
+            let (mut leadership, begun) = (self.node.leadership(), Instant::now());
             let elected = leadership.wait_for(|now| now.leader == Some(to));
             let is_done = timeout(self.settings.election_timeout * 2, elected)
                 .await
@@ -79,6 +83,7 @@ impl<S: Application> Running<S> {
                 local_member_id = %self.shared.id, successor = %to, is_done, took = ?begun.elapsed(),
                 cause, "handed the leadership over"
             );
+            excluded.push(to);
         }
     }
 }

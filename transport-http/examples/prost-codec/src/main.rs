@@ -7,7 +7,9 @@ use std::{error::Error, time::Duration};
 use prost::Message as _;
 use raft::SnapshotStatus::{Failure, Finish};
 use raft::{Config, RawNode, StateRole, eraftpb, storage::MemStorage};
-use transport_http::{ClusterId, MemberId, Message, RaftEvent, SnapshotStatus, Transport, TransportConfig};
+use transport_http::{
+    ClusterId, MemberId, Message, RaftEvent, SnapshotStatus, Transport, TransportConfig,
+};
 
 type Outcome = Result<(), Box<dyn Error>>;
 

@@ -244,3 +244,54 @@ async fn a_slow_link_carries_compressed_blocks_if_the_receiver_takes_them() {
         assert!(*shelf.0.lock().unwrap() == [content]);
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_snapshot_pauses_without_a_leader_and_goes_on_in_each_new_term_of_its_sender() {
+    for seed in 0..12 {
+        let (_net, a, mut b, shelf) = pair(true);
+        let (mut random, content) = (SmallRng::seed_from_u64(seed), noise(seed, 6 * RATE));
+        let set_leader = |term, id| [&a, &b].map(|end| end.transport.set_leader(term, id));
+        let ((mut outcome, read), mut term) = (send(&a, 1, &content), 1);
+        let is_accepted = loop {
+            tokio::select! {
+                is_accepted = &mut outcome => break is_accepted.unwrap(),
+                () = sleep(Duration::from_millis(random.random_range(1..2500))) => {}
+            }
+            set_leader(term, None);
+            let before = read.load(Relaxed);
+            sleep(Duration::from_secs(random.random_range(0..9))).await;
+            assert_eq!(read.load(Relaxed), before, "seed {seed}");
+            term += 1;
+            set_leader(term, Some(a.id));
+        };
+        assert!(is_accepted && *shelf.0.lock().unwrap() == [content]);
+        assert!(
+            read.load(Relaxed) <= 6 * RATE + term * (512 << 10),
+            "seed {seed}"
+        );
+        let delivered = std::iter::from_fn(|| b.messages.try_recv().ok());
+        assert_eq!(delivered.last().unwrap().term, term, "seed {seed}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_transfer_ends_when_another_member_leads() {
+    for sender_knows in [true, false] {
+        let (_net, a, b, shelf) = pair(true);
+        let idle = Arc::strong_count(&shelf.0);
+        let (outcome, read) = send(&a, 1, &noise(0, 9 * RATE));
+        sleep(Duration::from_secs(1)).await;
+        if sender_knows {
+            a.transport.set_leader(2, Some(MemberId(3)));
+            sleep(Duration::from_secs(5)).await;
+        }
+        b.transport.set_leader(2, Some(MemberId(3)));
+        sleep(Duration::from_millis(1)).await;
+        assert_eq!(
+            Arc::strong_count(&shelf.0),
+            idle,
+            "the partial file is gone"
+        );
+        assert!(!outcome.await.unwrap() && read.load(Relaxed) < 3 * RATE);
+    }
+}

@@ -30,11 +30,7 @@ pub fn traffic(history: &History) -> Checked {
     if history.snapshots > 0 || !history.faults.iter().all(loses_nothing) {
         return Ok(());
     }
-    let sizes = history
-        .applied
-        .iter()
-        .map(|it| (it.index, it.entry.data.len()));
-    let log: usize = BTreeMap::from_iter(sizes).into_values().sum();
+    let log = log_bytes(history);
     let most = log + log / 10 + OTHER_BYTES * history.leaders.len();
     match history.traffic.iter().find(|(_, bytes)| **bytes > most) {
         None => Ok(()),
@@ -43,6 +39,71 @@ pub fn traffic(history: &History) -> Checked {
             broken("links: entries are sent again", history.end, evidence)
         }
     }
+}
+
+fn log_bytes(history: &History) -> usize {
+    let sizes = history
+        .applied
+        .iter()
+        .map(|it| (it.index, it.entry.data.len()));
+    BTreeMap::from_iter(sizes).into_values().sum()
+}
+
+/// Under one leader and without a restart, a follower behind a narrow link catches up with at most one snapshot and few
+/// needless bytes. Clients only put here, so the follower needs each value once: in the snapshot, or as an entry.
+pub fn catching_up(history: &History) -> Checked {
+    // Only the theme for this rule sets it.
+    if history.settings.flag("--snapshot-compression") != Some("false") {
+        return Ok(());
+    }
+    let mut all = history.faults.iter().map(|(_, harm)| harm);
+    let narrow = all
+        .clone()
+        .find(|harm| matches!(harm.fault, Fault::Narrow { .. }));
+    let (Some(&[follower]), [first, ..]) =
+        (narrow.map(|harm| &harm.members[..]), &history.leaders[..])
+    else {
+        return Ok(());
+    };
+    let is_covered = |harm: &Harm| {
+        use Fault::*;
+        matches!(harm.fault, Narrow { .. } | Firewall | Deaf | Mute | Kill)
+            && !harm.members.contains(&first.member)
+    };
+    let restarts = history.faults.iter().any(|(time, harm)| {
+        harm.fault == Fault::Kill
+            && harm.members.contains(&follower)
+            && time.start >= RECOVERY_MAX / 2
+    });
+    if restarts
+        || !all.all(is_covered)
+        || history.leaders.iter().any(|it| it.member != first.member)
+    {
+        return Ok(());
+    }
+    let mut snapshots = history
+        .receivers
+        .iter()
+        .filter(|(at, member)| *member == follower && *at >= RECOVERY_MAX / 2);
+    if let Some((at, _)) = snapshots.nth(1) {
+        let evidence = format!("{}  n{follower} begins to receive it", Time(*at));
+        return broken("links: a follower needs a second snapshot", *at, evidence);
+    }
+    let needed = log_bytes(history);
+    let carried = history
+        .traffic
+        .get(&(first.member, follower))
+        .copied()
+        .unwrap_or(0);
+    if carried > needed + (needed / 5).max(OTHER_BYTES) {
+        let evidence = format!("n{follower} has got {carried} bytes; the log has {needed}");
+        return broken(
+            "links: catching up carries needless bytes",
+            history.end,
+            evidence,
+        );
+    }
+    Ok(())
 }
 
 /// A leader does not stay ready while it commits nothing.

@@ -42,6 +42,7 @@ pub fn majority(history: &History, time: &Period) -> Option<Vec<usize>> {
     let is_flaky = |(of_fault, harm): &(Period, Harm)| match harm.fault {
         Fault::Split
         | Fault::Deaf
+        | Fault::Firewall
         | Fault::SlowNetwork { .. }
         | Fault::Narrow { .. }
         | Fault::PacketLoss { .. }

@@ -61,6 +61,7 @@ impl Plan {
             143..146 => draft.reads_beside_a_hanging_disk(),
             146..149 => draft.no_majority_of_disks(),
             149..152 => draft.slow_disks(),
+            152..156 => draft.catching_up(),
             _ => draft.anything(),
         };
         draft.downgrade();

@@ -63,6 +63,8 @@ struct Row {
     shape: Shape,
     bytes: usize,
     has_real_objects: bool,
+    /// Whether clients write at half of the link's rate while the follower catches up.
+    has_writes: bool,
 }
 
 /// Runs the rows whose names contain `part`.
@@ -104,11 +106,14 @@ pub fn bench(part: &str, programs: &Programs, report: &mut Report) -> Result<()>
 
 fn rows() -> impl Iterator<Item = Row> {
     let all = MB_PER_SECOND.into_iter();
-    let all = all.flat_map(|mb| ROUND_TRIPS_MS.map(|ms| (mb, ms, false)));
-    all.chain([(10, 30, true)])
-        .map(|(mb, ms, has_real_objects)| Row {
+    let all = all.flat_map(|mb| ROUND_TRIPS_MS.map(|ms| (mb, ms, false, false)));
+    all.chain([(10, 30, false, true), (10, 30, true, false)])
+        .map(|(mb, ms, has_real_objects, has_writes)| Row {
             name: match has_real_objects {
                 true => format!("Kubernetes objects, at {mb} MB/s and {ms} ms"),
+                false if has_writes => {
+                    format!("beside writes of {} MB/s, at {mb} MB/s and {ms} ms", mb / 2)
+                }
                 false => format!("{mb} MB/s, {ms} ms"),
             },
             shape: Shape {
@@ -117,6 +122,7 @@ fn rows() -> impl Iterator<Item = Row> {
             },
             bytes: (mb * SECONDS).min(MB_MAX) as usize * 1_000_000,
             has_real_objects,
+            has_writes,
         })
 }
 
@@ -179,13 +185,23 @@ fn measure(row: &Row, values: &[Bytes], programs: [&Path; 3]) -> Result<Vec<Figu
             let (begun, before) = (Instant::now(), wires.carried());
             cluster.start(FOLLOWER)?;
             let follower = &mut cluster.members[FOLLOWER];
-            follower.wait_healthy(CATCH_UP_DEADLINE)?;
+            let rate = row.shape.bytes_per_second / 2.0;
+            let writes =
+                (row.has_writes).then(|| tokio::spawn(write_steadily(leader.clone(), rate)));
+            let healthy = follower.wait_healthy(CATCH_UP_DEADLINE);
+            if let Some(writes) = writes {
+                writes.abort();
+                block_on(writes).unwrap_or(Ok(()))?;
+            }
+            healthy?;
             let carried = (wires.carried() - before) as f64 / 1e6;
             let measured = (begun.elapsed().as_secs_f64(), carried);
             let (follower, revision) = (
                 Client::lazy(&follower.client_url)?,
                 block_on(leader.revision())?,
             );
+            // A linearizable read waits for the last writes.
+            block_on(follower.revision())?;
             match block_on(follower.hash_kv(revision))? == block_on(leader.hash_kv(revision))? {
                 true => Ok(measured),
                 false => bail!("the follower has other data than the leader"),
@@ -207,6 +223,20 @@ fn measure(row: &Row, values: &[Bytes], programs: [&Path; 3]) -> Result<Vec<Figu
             NoisyCost.of("put p99, ms", puts.p99_us / 1e3),
         ])
     })
+}
+
+/// Puts so many bytes a second, until one put fails.
+async fn write_steadily(leader: Client, bytes_per_second: f64) -> Result<()> {
+    let ticks = tokio::time::interval(Duration::from_secs_f64(ENTRY.0 as f64 / bytes_per_second));
+    let ticks = stream::unfold(ticks, |mut ticks| async {
+        Some((Ok(ticks.tick().await), ticks))
+    });
+    let (leader, value) = (&leader, &noise());
+    let write = |_| async move {
+        leader.call(put("steady", value.clone())).await?;
+        Ok(())
+    };
+    ticks.try_for_each_concurrent(PUTTERS, write).await
 }
 
 /// Transactions that put these values in turn, under new keys, until they have so many bytes.

@@ -1,5 +1,7 @@
 //! Themes for flow control, and for health beside slow and hanging disks.
 
+use rand::Rng;
+
 use super::{Draft, FAULT_MS, LONG_FAULT_MS, SETTLED_MS, alone};
 use crate::plan::{Fault, Strike, Task};
 
@@ -24,6 +26,42 @@ impl Draft {
             );
         }
         self.client_in(5000, 5000, Task::Put { bytes: 1_000_000 }, 120);
+        3
+    }
+
+    /// A follower gets a snapshot over a narrow link, beside steady writes. Meanwhile the quorum needs it for a while, and its
+    /// link works in one direction only, so the leader is elected again.
+    pub(super) fn catching_up(&mut self) -> usize {
+        self.flags
+            .extend(["--snapshot-compression=false", "--pre-vote=true"]);
+        let one_way = self.one_of(&[Fault::Deaf, Fault::Mute]);
+        let at_ms = self.random.random_range(16_000..24_000);
+        let mut faults = vec![
+            (1, Fault::Kill, 4000, 9000),
+            (1, Fault::Narrow { mb: 1 }, 4000, 100_000),
+            (2, Fault::Kill, at_ms, 9000),
+            (1, one_way, at_ms + 500, 3000),
+        ];
+        faults.extend(
+            self.random
+                .random_bool(0.5)
+                .then_some((1, Fault::Firewall, 4000, 100_000)),
+        );
+        for (first, fault, at_ms, for_ms) in faults {
+            self.strike(
+                at_ms,
+                for_ms,
+                Strike {
+                    first,
+                    ..alone(fault)
+                },
+            );
+        }
+        self.client_in(5000, 3000, Task::Put { bytes: 150_000 }, 160);
+        // Many, because a client of the follower waits.
+        for _ in 0..20 {
+            self.client_in(13_000, 55_000, Task::Put { bytes: 100_000 }, 17);
+        }
         3
     }
 

@@ -1,0 +1,62 @@
+//! Encodes consecutive appends as one message.
+//!
+//! In protobuf, two encoded messages in a row are one: their lists are joined, and of two numbers the later one counts.
+
+use std::iter::Peekable;
+
+use bytes::{Bytes, BytesMut};
+use transport_core::raftpb::{Message, MessageType};
+
+use crate::queue::encoded_message::EncodedMessage;
+
+/// Largest merged message, in bytes. Go's are as large, and nginx takes no more by default. Beyond it, there is another POST.
+pub(super) const MERGED_BYTES_MAX: usize = 1 << 20;
+
+/// The body of one POST.
+pub(super) struct Merged {
+    pub(super) body: Bytes,
+    pub(super) messages: usize,
+    /// Log entries that were not encoded yet.
+    pub(super) encoded_entries: u64,
+}
+
+/// Encodes `first`, and takes the appends of `rest` that continue it.
+pub(super) fn encode(
+    first: &EncodedMessage,
+    rest: &mut Peekable<impl Iterator<Item = EncodedMessage>>,
+) -> Merged {
+    let mut body = BytesMut::with_capacity(first.encoded_len());
+    first.encode(&mut body);
+    let (mut messages, mut encoded_entries, mut end) = (1, first.own_entries(), last_index(first));
+    while let Some(mut next) = rest.next_if(|next| {
+        is_same_flow(first.as_ref(), next.as_ref())
+            && next.as_ref().index == end
+            && body.len() + next.encoded_len() <= MERGED_BYTES_MAX
+    }) {
+        end = last_index(&next);
+        messages += 1;
+        encoded_entries += next.own_entries();
+        // A zero is not encoded, so the position of the first append stays.
+        (next.as_mut().index, next.as_mut().log_term) = (0, 0);
+        next.encode(&mut body);
+    }
+    Merged {
+        body: body.freeze(),
+        messages,
+        encoded_entries,
+    }
+}
+
+/// Whether both are appends of one leader in one term, and so are parts of one log.
+fn is_same_flow(one: &Message, other: &Message) -> bool {
+    let flow = |message: &Message| (message.msg_type, message.from, message.term);
+    one.kind() == Some(MessageType::Append) && flow(one) == flow(other)
+}
+
+fn last_index(append: &EncodedMessage) -> u64 {
+    let shared = append.entries().map_or(0, |entries| entries.len());
+    let append = append.as_ref();
+    append
+        .index
+        .wrapping_add((shared + append.entries.len()) as u64)
+}

@@ -1,0 +1,42 @@
+//! Appends to a peer that opens no stream.
+
+use rand::{Rng, SeedableRng, rngs::SmallRng};
+use transport_core::raftpb::encoded_len;
+
+use crate::common::{Member, append, endless};
+
+#[tokio::test]
+async fn posted_appends_keep_their_order_and_only_consecutive_ones_merge() {
+    // With a second peer, the entries are encoded beforehand.
+    for peers in [2..3, 2..4] {
+        let a = Member::start_with(1, |config| {
+            endless(config);
+            config.merges_posted_appends = true;
+        });
+        let (a, mut b) = (a.await, Member::start_with(2, endless).await);
+        peers.for_each(|id| a.add_at_port(id, b.address.port()));
+        let (mut random, mut index, mut term) = (SmallRng::seed_from_u64(1), 0, 5);
+        let sent = Vec::from_iter((0..1000).map(|_| {
+            index += 1 + u64::from(random.random_ratio(1, 99));
+            term += u64::from(random.random_ratio(1, 99));
+            let mut append = append(1, 2, index, random.random_range(0..40_000));
+            (append.term, append.commit) = (term, index);
+            append
+        }));
+        a.transport.send(sent.clone());
+        let (mut rest, mut posts) = (&sent[..], 0);
+        while !rest.is_empty() {
+            let got = b.message().await;
+            let parts = rest.split_off(..got.entries.len()).unwrap();
+            let mut expected = parts[0].clone();
+            for part in &parts[1..] {
+                assert_eq!((part.term, part.index), (expected.term, expected.commit));
+                expected.entries.extend(part.entries.clone());
+                expected.commit = part.commit;
+            }
+            assert!(got == expected && encoded_len(&got) <= 1 << 20);
+            posts += 1;
+        }
+        assert!(posts < 100, "{posts}");
+    }
+}
