@@ -84,7 +84,12 @@ impl Replicated for Sum {
 
 #[tokio::test]
 async fn a_subscription_that_is_not_read_ends_after_its_bound() {
-    let cluster = Cluster::start(1, |_| Sum { sum: 0, fault: 0 }).await;
+    // A command is sent again after two election timeouts. On a busy machine, copies of these large ones would pile up.
+    let state = |_| Sum { sum: 0, fault: 0 };
+    let cluster = Cluster::start_with(1, state, |builder| {
+        builder.election_timeout(Duration::from_secs(10))
+    })
+    .await;
     let replica = cluster.replica(1);
     let mut commands = replica.subscribe();
     for _ in 0..6 {
