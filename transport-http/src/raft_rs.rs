@@ -25,12 +25,30 @@ impl RaftEvent {
     /// Passes the event to a node of the `raft` crate.
     pub fn step<S: Storage>(self, node: &mut RawNode<S>) -> Result<(), StepError> {
         match self {
-            RaftEvent::Message(message) => node.step(message.try_into()?)?,
+            RaftEvent::Message(message) => {
+                let message = message.try_into()?;
+                if !is_outranked_in_term_zero(&message, node) {
+                    node.step(message)?;
+                }
+            }
             RaftEvent::Unreachable(id) => node.report_unreachable(id.0),
             RaftEvent::Snapshot(id, status) => node.report_snapshot(id.0, status.into()),
         }
         Ok(())
     }
+}
+
+/// Whether a new node would reject this pre-vote for its priority. `raft` 0.7 panics then, because the rejection has no
+/// term. Without an answer, the candidate lacks this vote all the same.
+fn is_outranked_in_term_zero<S: Storage>(message: &eraftpb::Message, node: &RawNode<S>) -> bool {
+    let priority = match message.priority {
+        0 => message.deprecated_priority.try_into().unwrap_or(i64::MAX),
+        priority => priority,
+    };
+    node.raft.term == 0
+        && message.msg_type == eraftpb::MessageType::MsgRequestPreVote
+        && message.index <= node.raft.raft_log.last_index()
+        && priority < node.raft.priority
 }
 
 impl RaftEvents {

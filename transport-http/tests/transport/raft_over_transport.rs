@@ -69,6 +69,26 @@ fn messages_that_cannot_be_converted_are_errors() {
     assert_eq!(error.to_string(), text);
 }
 
+#[test]
+fn a_new_node_survives_a_candidate_of_lower_priority() {
+    for (priority, votes) in [(1, 0), (2, 1)] {
+        let mut node = member::raft_node(1);
+        node.set_priority(2);
+        let msg_type = raft::eraftpb::MessageType::MsgRequestPreVote;
+        let request = raft::eraftpb::Message {
+            msg_type,
+            from: 2,
+            to: 1,
+            term: 1,
+            priority,
+            ..Default::default()
+        };
+        let event = RaftEvent::Message(Message::from_raft_rs(request));
+        event.step(&mut node).unwrap();
+        assert_eq!(node.raft.msgs.len(), votes);
+    }
+}
+
 /// Waits until all members agree on a leader, and returns its position.
 async fn elected(members: &mut [Member]) -> usize {
     loop {
