@@ -29,6 +29,6 @@ jobs:
       - name: Prepare the system
         run: |
           sudo apt-get update
-          sudo apt-get install -y strace nginx-light
+          sudo apt-get install -y strace nginx-light protobuf-compiler
           sudo sysctl kernel.apparmor_restrict_unprivileged_userns=0
       - run: .ci/run

@@ -137,6 +137,7 @@ impl Harness {
             Event::Applied { index, bytes } => format!("applied {index}, {bytes} bytes"),
             Event::ConfChange(change) => format!("change of {}", change.node_id),
             Event::SnapshotTaken(taken) => format!("taken {:?}", taken.map(|s| s.index())),
+            Event::SnapshotImage { to, index } => format!("image {index} for {to}"),
             Event::SnapshotReport { to, ok } => format!("sent to {to}: {ok}"),
             other => panic!("{other:?}"),
         };
@@ -267,6 +268,7 @@ fn tasks_keep_their_order() {
         "applied 3, 0 bytes",
         "applied 6, 10 bytes",
         "taken Some(6)",
+        "image 6 for 2",
     ];
     assert_eq!(reports, expected);
     // The image is newer than the snapshot raft asked for. The message must have the image's position.

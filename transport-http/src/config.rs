@@ -69,9 +69,14 @@ pub struct TransportConfig {
     /// ends, and a source that can [seek](crate::SnapshotSource::seek). On by default.
     pub compresses_snapshots: bool,
     /// Whether appends to a peer without a stream are posted in order, with consecutive ones merged into one message. They then
-    /// have a queue like that of a stream. Otherwise they overtake each other, as in Go, and raft sends many again. Off by
+    /// have a queue like that of a stream, and a round trip carries 1 MiB.
+    ///
+    /// Otherwise they overtake each other, as in Go, and raft sends many again. Off by
     /// default, because the messages no longer arrive as they were sent.
     pub merges_posted_appends: bool,
+    /// [`Raft::takes_wrapped`](crate::Raft::takes_wrapped) for [`start_with_events`](crate::Transport::start_with_events). Set
+    /// it for raft-rs. By default it is on only with the feature `raft`, whose conversions read wrapped messages.
+    pub events_take_wrapped: bool,
     /// Opens the connections to peers.
     pub connector: Arc<dyn Connector>,
     /// Bytes that the bulk queues of all peers may hold together. Transports of one process can share a budget.
@@ -96,6 +101,7 @@ impl TransportConfig {
             snapshot_sink: Arc::new(NoDatabase),
             compresses_snapshots: true,
             merges_posted_appends: false,
+            events_take_wrapped: cfg!(feature = "raft"),
             connector: Arc::new(TcpConnector::default()),
             budget: SharedBudget::default(),
             limits: Limits::default(),

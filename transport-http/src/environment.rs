@@ -204,7 +204,7 @@ impl PeerContext {
                 "remote-peer-id" = %self.id,
                 "held-back" = held_back,
                 "dropped Raft message with a field that only raft-rs has, such as an entry's context or a priority; the \
-                 peer needs this version of the transport, with `start_with_events` or `Raft::takes_wrapped`"
+                 peer needs this version of the transport, with `TransportConfig::events_take_wrapped` or `Raft::takes_wrapped`"
             );
         }
     }

@@ -73,14 +73,6 @@ pub enum ClientError {
         /// The system's error.
         source: io::Error,
     },
-    /// A new TLS connection ended before its first answer. A server checks the client's certificate only after the
-    /// client has finished its handshake, and may refuse it without an alert.
-    #[error(
-        "{0}; the connection ended right after the TLS handshake, so the other side probably refuses this member's \
-         certificate. It must be valid for clients and name the address that this member connects from; the other side's \
-         log has the reason"
-    )]
-    EndedAfterHandshake(#[source] Box<ClientError>),
     /// The answer was not HTTP.
     #[error("{url}: {source}")]
     Protocol {
@@ -106,3 +98,13 @@ pub enum ClientError {
         source: http::Error,
     },
 }
+
+/// The cause of a [`ClientError::Broken`] on a new TLS connection. A server checks the client's certificate only after the
+/// client has finished its handshake, and may refuse it without an alert.
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "{0}; the connection ended right after the TLS handshake. Unless the other side has just stopped, it probably refuses \
+     this member's certificate. That must be valid for clients and name the address that this member connects from; the \
+     other side's log has the reason"
+)]
+pub(crate) struct EndedAfterHandshake(pub(crate) io::Error);

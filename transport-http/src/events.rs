@@ -31,11 +31,12 @@ pub enum RaftEvent {
 }
 
 /// Both ends of a queue for member `local`.
-pub(crate) fn event_queue(local: MemberId) -> (EventSender, RaftEvents) {
+pub(crate) fn event_queue(local: MemberId, takes_wrapped: bool) -> (EventSender, RaftEvents) {
     let (messages, received) = mpsc::channel(EVENT_MESSAGES_MAX);
     let reports = Arc::<Reports>::default();
     let sender = EventSender {
         local,
+        takes_wrapped,
         messages,
         reports: Arc::clone(&reports),
     };
@@ -94,6 +95,7 @@ impl RaftEvents {
 /// The [`Raft`] behind [`RaftEvents`]. [`Transport::start_with_events`](crate::Transport::start_with_events) creates it.
 pub struct EventSender {
     local: MemberId,
+    takes_wrapped: bool,
     messages: mpsc::Sender<Message>,
     reports: Arc<Reports>,
 }
@@ -127,7 +129,7 @@ impl Raft for EventSender {
     }
 
     fn takes_wrapped(&self) -> bool {
-        true
+        self.takes_wrapped
     }
 
     fn is_id_removed(&self, _: MemberId) -> bool {
@@ -199,7 +201,7 @@ mod tests {
 
     #[test]
     fn a_full_queue_delays_messages_but_not_reports() {
-        let (sender, mut events) = event_queue(LOCAL);
+        let (sender, mut events) = event_queue(LOCAL, false);
         for index in 0..EVENT_MESSAGES_MAX {
             let tried = sender.try_process(message(index));
             assert!(matches!(tried, Tried::Done(Ok(()))));
@@ -230,7 +232,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_report_wakes_the_owner() {
-        let (sender, mut events) = event_queue(LOCAL);
+        let (sender, mut events) = event_queue(LOCAL, false);
         let waiting = tokio::spawn(async move { events.recv().await });
         tokio::task::yield_now().await;
         sender.report_unreachable(PEER);
@@ -239,7 +241,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_stopped_transport_has_no_events_after_the_last_message() {
-        let (sender, mut events) = event_queue(LOCAL);
+        let (sender, mut events) = event_queue(LOCAL, false);
         sender.process(message(7)).await.unwrap();
         events.stopped.cancel();
         assert_eq!(events.recv().await, Some(RaftEvent::Message(message(7))));
@@ -250,7 +252,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_message_to_another_member_is_refused() {
-        let (sender, mut events) = event_queue(PEER);
+        let (sender, mut events) = event_queue(PEER, false);
         let refused = Err(ProcessError::NotForUs(LOCAL));
         assert_eq!(sender.process(message(1)).await, refused);
         assert!(matches!(sender.try_process(message(1)), Tried::Done(tried) if tried == refused));

@@ -45,8 +45,8 @@
 //!
 //! Without a [`Raft`] of your own, the calls to it arrive as [`RaftEvent`]s.
 //!
-//! A message that may have been sent is never sent again. Lost streams are dialled again: the first time at once, then
-//! every 100 ms.
+//! A message that may have been sent is never sent again, except for a [merged append](TransportConfig::merges_posted_appends).
+//! Lost streams are dialled again: the first time at once, then every 100 ms.
 //!
 //! # Versions
 //!

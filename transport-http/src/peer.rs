@@ -133,9 +133,14 @@ impl Peer {
         }
     }
 
-    /// New appends now overtake those that wait for a POST, so raft would send those again anyway.
-    pub(crate) fn stream_attached(&self) {
-        self.append_pipeline.iter().for_each(|it| it.drop_queued());
+    /// New appends now overtake those that wait on other channels. Raft would send all of them again, so these are dropped.
+    pub(crate) fn stream_attached(&self, kind: StreamKind) {
+        if let Some(ordered) = &self.append_pipeline {
+            ordered.drop_queued();
+            if kind == StreamKind::MsgAppV2 {
+                self.message.drop_appends();
+            }
+        }
     }
 
     fn not_queued(

@@ -32,7 +32,7 @@ use crate::{
     environment::PeerContext,
     net::{
         dialer::Dialer,
-        http_connection::{ANSWER_BYTES_MAX, HttpConnection},
+        http_connection::{ANSWER_BYTES_MAX, HttpConnection, has_hung_up},
     },
     queue::{encoded_message::EncodedMessage, metered_lane::TakenOut},
     raft::SnapshotStatus,
@@ -45,7 +45,7 @@ use crate::{
 /// comes for a while.
 ///
 /// Invariant: a message arrives at most once, because a proposal that arrives twice is applied twice. After a failure it
-/// is dropped, and the peer is reported unreachable.
+/// is dropped, and the peer is reported unreachable. Only a pipeline [for appends](Self::for_appends) may repeat one.
 pub(crate) struct Pipeline {
     peer: Arc<PeerContext>,
     dialer: Dialer,
@@ -149,10 +149,19 @@ impl Pipeline {
             None => limits.post_timeout,
         };
         let is_wrapped = message.as_ref().is_wrapped();
-        match self
-            .post(kept, merged.body, is_wrapped, answer_timeout)
+        let may_repeat = self.queue.is_ordered && kept.is_some();
+        let body = merged.body;
+        let posted = match self
+            .post(kept, body.clone(), is_wrapped, answer_timeout)
             .await
         {
+            // A proxy may close a connection between two requests, and an append may arrive twice.
+            Err(PostError::Client(error)) if may_repeat && has_hung_up(&error) => {
+                self.post(kept, body, is_wrapped, answer_timeout).await
+            }
+            posted => posted,
+        };
+        match posted {
             Ok(()) => {
                 activity.activate();
                 if let Some(snapshot) = &mut snapshot {

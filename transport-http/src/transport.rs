@@ -74,7 +74,7 @@ impl Transport {
     ///
     /// A member is told of its removal after [`remove_member`](Transport::remove_member).
     pub fn start_with_events(config: TransportConfig) -> Result<(Self, RaftEvents), StartError> {
-        let (sender, mut events) = event_queue(config.id);
+        let (sender, mut events) = event_queue(config.id, config.events_take_wrapped);
         let transport = Transport::start(config, Arc::new(sender))?;
         events.stopped = transport.0.env.cancel.clone();
         Ok((transport, events))

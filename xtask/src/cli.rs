@@ -130,7 +130,7 @@ pub enum Workflow {
     Clients(Clients),
     /// Run our transport, members and data directories together with Go's.
     #[command(after_help = cost(
-        "Linux, Go and apt; for `dns` also ip and namespaces",
+        "Linux, Go and apt; for `dns` also ip and namespaces, for `proxies` nginx and haproxy",
         "45 minutes, half of it for `repair`; a few for any other part"
     ))]
     Interop {

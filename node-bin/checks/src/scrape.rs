@@ -162,7 +162,7 @@ impl Reading {
         let is_outbound = || {
             matches!(
                 sample.label("queue"),
-                Some("streamMsg" | "streamMsgAppV2" | "pipeline")
+                Some("streamMsg" | "streamMsgAppV2" | "pipeline" | "pipelineMsgApp")
             )
         };
         match sample.name {

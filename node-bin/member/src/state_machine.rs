@@ -133,13 +133,30 @@ impl KvStateMachine {
         }
     }
 
-    /// Makes the members of the store the only peers of the transport.
+    /// Makes the members of the store the only peers of the transport. Open streams stay: after a snapshot, the leader's
+    /// next entries are on them already.
     fn connect_members(&self) {
-        self.transport.remove_all_peers();
-        for member in self.store.reader().members() {
-            if member.id != self.options.local {
-                self.connect(member.id, &member.peer_urls);
+        let (members, peers) = (self.store.reader().members(), self.transport.peers());
+        for gone in peers
+            .iter()
+            .filter(|id| members.iter().all(|member| member.id != **id))
+        {
+            self.transport.remove_peer(*gone);
+        }
+        for member in members
+            .iter()
+            .filter(|member| member.id != self.options.local)
+        {
+            match peers.contains(&member.id) {
+                true => self.update(member.id, &member.peer_urls),
+                false => self.connect(member.id, &member.peer_urls),
             }
+        }
+    }
+
+    fn update(&self, id: MemberId, urls: &[String]) {
+        if let Err(error) = self.transport.update_peer(id, urls) {
+            tracing::error!(remote_peer_id = %id, %error, "a member has invalid peer URLs");
         }
     }
 
@@ -186,10 +203,8 @@ impl KvStateMachine {
                 tracing::info!(local_member_id = %self.options.local, promoted_member_id = %id, "promote member");
             }
             MembershipEvent::Updated { id, urls } => {
-                if *id != self.options.local
-                    && let Err(error) = self.transport.update_peer(*id, urls)
-                {
-                    tracing::error!(remote_peer_id = %id, %error, "a member has invalid peer URLs");
+                if *id != self.options.local {
+                    self.update(*id, urls);
                 }
             }
             MembershipEvent::Removed { id } => {

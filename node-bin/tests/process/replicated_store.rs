@@ -84,7 +84,9 @@ async fn a_late_member_gets_a_snapshot_and_all_survive_a_kill() {
             .filter(|file| file.path().extension() == Some("snap".as_ref()))
             .count()
     };
+    let begun = std::time::Instant::now();
     while snapshots("1").min(snapshots("2")) < 2 {
+        assert!(begun.elapsed() < DEADLINE, "no snapshots are taken");
         call(Method::PUT, &clients[1], "kv/filler", "x").await;
     }
     let late = start(3);

@@ -230,10 +230,17 @@ impl<S: Application> Builder<S> {
         self
     }
 
-    /// Keeps this many commands from before a snapshot, up to 64 MiB. A member that lacks more gets the snapshot. By default
+    /// Keeps this many commands from before a snapshot, within `catch_up_bytes`. A member that lacks more gets the snapshot. By default
     /// 5000.
     pub fn catch_up_commands(mut self, commands: u64) -> Self {
         self.settings.catch_up_commands = commands;
+        self
+    }
+
+    /// Most bytes of the [`catch_up_commands`](Self::catch_up_commands); 64 MiB by default. While a follower catches up, the
+    /// leader's log in memory may grow to eight times as much. In a container, give a 32nd of its memory.
+    pub fn catch_up_bytes(mut self, bytes: u64) -> Self {
+        self.settings.catch_up_bytes = bytes;
         self
     }
 

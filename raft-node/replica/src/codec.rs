@@ -40,8 +40,8 @@ pub trait Codec: Sized + Send + 'static {
     const IS_SERDE: bool = false;
 
     /// Turns on the check for unknown fields, for an implementation around serde. A command must then be exactly one value
-    /// of MessagePack with the names of fields, as [`encode`](Codec::encode) of a type with `Serialize` writes it. Other bytes
-    /// are refused when they are proposed.
+    /// of MessagePack with the names of fields, as [`encode`](Codec::encode) of a type with `Serialize` writes it. Another
+    /// format is refused when it is proposed.
     #[cfg(feature = "serde")]
     const CHECKS_FIELDS: bool = Self::IS_SERDE;
 

@@ -60,6 +60,7 @@ pub(crate) struct Settings {
     pub snapshot_commands: u64,
     pub snapshot_bytes: u64,
     pub catch_up_commands: u64,
+    pub catch_up_bytes: u64,
     /// 0 for no limit.
     pub snapshot_bytes_per_second: u64,
     pub compare_states_every: Duration,
@@ -87,6 +88,7 @@ impl Settings {
             snapshot_commands: 100_000,
             snapshot_bytes: 128 << 20,
             catch_up_commands: 5000,
+            catch_up_bytes: 64 << 20,
             snapshot_bytes_per_second: 0,
             compare_states_every: Duration::from_secs(60),
             segment_bytes: wal::SEGMENT_BYTES,
@@ -182,6 +184,7 @@ impl Settings {
             snapshot_count: self.snapshot_commands,
             snapshot_bytes: self.snapshot_bytes,
             catch_up_entries: self.catch_up_commands,
+            catch_up_bytes: self.catch_up_bytes,
             disk_stall_max: self.disk_stall_max.max(self.election_timeout),
             // It also bounds a pause of the application. A short timeout of the calls must not make that a trouble.
             request_timeout: usual.request_timeout.max(self.timeout),

@@ -10,26 +10,28 @@
 //!
 //! * A leader hands over by itself only to a voter that has stored all that is committed, and can be elected.
 //! * A member that is behind or damaged does not take over. A lack of commits keeps no member from it.
-//! * For a lack of commits, each member gives way once, until a leader has worked for a while. So leadership does not circle.
+//! * For a lack of commits, each member gives way once, until a leader has worked for a while.
 
 use std::{cmp::Reverse, mem, time::Duration};
 
-use raft::StateRole;
+use raft::{GetEntriesContext, StateRole};
 use transport_core::{
     MemberId,
     raftpb::{Message, MessageType},
 };
 
 use super::Driver;
-use crate::{Health, Trouble};
+use crate::{Health, Trouble, log::entry_bytes};
 
 /// Pause after the first transfer, in election timeouts. Each further transfer soon after doubles it.
 const PAUSE_TIMEOUTS: u32 = 2;
 const PAUSE_MAX: Duration = Duration::from_secs(60);
 /// Election timeouts without a leader after which a damaged member campaigns. The others begin within two.
 const DAMAGED_TIMEOUTS: usize = 3;
-/// A leader works if it still commits after this many request timeouts. One that cannot gives way after the first.
+/// A leader works if it still commits after this many request timeouts. One that cannot gives way sooner.
 const WORKING_TIMEOUTS: u32 = 8;
+/// What a link of 1 Mbit/s carries. All followers may share it.
+const SLOWEST_LINK_BYTES_PER_SECOND: u64 = 100_000;
 /// A follower that has missed more heartbeats may have just died.
 const MISSED_HEARTBEATS: usize = 3;
 
@@ -40,8 +42,11 @@ pub(super) struct HandOvers {
     pause: Duration,
     /// The term and the target of the last transfer. If this member still leads in that term, it has failed.
     tried: (u64, u64),
-    /// The term in which this member has asked another to try, for a lack of commits.
-    gave_way_in: Option<u64>,
+    /// Whether this member has asked another to try, for a lack of commits, and whether another has led since.
+    has_asked: bool,
+    has_given_way: bool,
+    /// The last tick of this term without a lack of commits.
+    unblocked_at: Duration,
     /// The current term, and when it began.
     term: (u64, Duration),
     /// The commit index at the last tick.
@@ -88,20 +93,34 @@ impl Driver {
 
     /// Whether nothing commits in this term, and this member may give way for that. Call it once per tick.
     fn gives_way(&mut self, now: Duration) -> bool {
+        let follows = self.leader().is_some_and(|leader| leader != self.id);
         let (state, raft) = (&mut self.hand_overs, &self.raw.raft);
         if state.term.0 != raft.term {
             state.term = (raft.term, now);
         }
         let (age, timeout) = (now - state.term.1, self.config.request_timeout);
-        let committed = raft.raft_log.committed;
-        if mem::replace(&mut state.committed, committed) < committed
+        let log = &raft.raft_log;
+        state.has_given_way |= state.has_asked && follows;
+        if mem::replace(&mut state.committed, log.committed) < log.committed
             && age >= timeout.saturating_mul(WORKING_TIMEOUTS)
         {
-            state.gave_way_in = None;
+            (state.has_asked, state.has_given_way) = (false, false);
         }
-        self.monitor.health() == Health::Unwell(Trouble::NoCommits)
-            && age >= timeout
-            && state.gave_way_in.is_none_or(|term| term == raft.term)
+        if self.monitor.health() != Health::Unwell(Trouble::NoCommits) || age < timeout {
+            state.unblocked_at = now;
+            return false;
+        }
+        // A large append may still be on its way, and a new leader would discard it.
+        let next = log.entries(
+            log.committed + 1,
+            self.config.append_bytes_max,
+            GetEntriesContext::empty(false),
+        );
+        let bytes: usize = next.iter().flatten().map(entry_bytes).sum();
+        let crossing = Duration::from_secs(
+            (bytes * raft.prs().iter().skip(1).count()) as u64 / SLOWEST_LINK_BYTES_PER_SECOND,
+        );
+        !state.has_given_way && now >= state.unblocked_at + crossing
     }
 
     /// Transfers leadership if this member leads, and holds up the cluster. Call it once per tick.
@@ -111,8 +130,13 @@ impl Driver {
             return;
         };
         let (term, committed) = (self.raw.raft.term, self.raw.raft.raft_log.committed);
+        let is_eligible = |_, matched| match trouble {
+            // One that gets no entries. If disks are the cause, it cannot campaign, and this member goes on serving reads.
+            Trouble::NoCommits => matched == committed,
+            _ => matched >= committed,
+        };
         if self.raw.raft.lead_transferee.is_none()
-            && let Some(successor) = self.successor(|_, matched| matched >= committed)
+            && let Some(successor) = self.successor(is_eligible)
             && self.can_elect(trouble)
             && self.hand_overs.begin(now, self.config.election_timeout())
         {
@@ -128,7 +152,7 @@ impl Driver {
                 return self.raw.transfer_leader(successor);
             }
             // raft would first wait until the successor has the entries that do not reach it.
-            self.hand_overs.gave_way_in = Some(term);
+            self.hand_overs.has_asked = true;
             self.effects.send.push(Message {
                 msg_type: MessageType::TimeoutNow as i32,
                 from: self.id.0,

@@ -157,7 +157,11 @@ impl Driver {
 
     /// Whether the log must not grow any more, because no snapshot can be written.
     pub(super) fn snapshot_is_overdue(&self) -> bool {
-        let bytes_max = self.config.snapshot_bytes.saturating_mul(2);
+        let mut bytes_max = self.config.snapshot_bytes.saturating_mul(2);
+        if self.raw.store().first() <= self.catch_up.target {
+            // A snapshot would not free the entries that a follower needs.
+            bytes_max = bytes_max.max(self.config.kept_bytes_max());
+        }
         self.snapshots.failed_at.is_some() && self.raw.store().bytes() as u64 > bytes_max
     }
 

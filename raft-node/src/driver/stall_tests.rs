@@ -212,18 +212,18 @@ fn the_successor_answers_and_has_the_most_of_the_log() {
     assert_eq!(Harness::new(3).driver.successor(|_, _| true), None);
 }
 
-/// Proposes an entry that reaches no follower. Returns the tick at which the leader first tells one to campaign.
-fn gives_way_at(harness: &mut Harness, answering: &[u64]) -> Option<u64> {
+/// Proposes an entry that reaches no follower. Returns the tick at which the leader first tells one to campaign, and that one.
+fn gives_way_at(harness: &mut Harness, answering: &[u64]) -> Option<(u64, u64)> {
     let term = harness.driver.status().term;
     harness.propose(1);
-    (1..1000).find(|_| {
+    (1..1000).find_map(|tick| {
         harness.persist();
         for member in answering {
             harness.receive(from(*member, MessageType::HeartbeatResponse, term));
         }
         harness.sent.clear();
         harness.tick();
-        !harness.sent(MessageType::TimeoutNow).is_empty()
+        Some((tick, harness.sent(MessageType::TimeoutNow).pop()?.to))
     })
 }
 
@@ -235,7 +235,7 @@ fn a_leader_that_commits_nothing_gives_way_once_until_a_leader_works() {
         "no majority"
     );
     let mut harness = Harness::new(3).lead();
-    assert_eq!(gives_way_at(&mut harness, &[2, 3]), Some(71));
+    assert_eq!(gives_way_at(&mut harness, &[2, 3]), Some((71, 2)));
 
     let term = harness.driver.status().term;
     harness.receive(from(2, MessageType::Heartbeat, term + 1));
@@ -248,7 +248,16 @@ fn a_leader_that_commits_nothing_gives_way_once_until_a_leader_works() {
 
     harness.acknowledge(3, harness.driver.status().last_index);
     harness.apply();
-    assert_eq!(gives_way_at(&mut harness, &[2, 3]), Some(71));
+    assert_eq!(gives_way_at(&mut harness, &[2, 3]), Some((71, 3)));
+}
+
+#[test]
+fn a_working_minority_is_not_asked_to_take_over_from_a_leader_that_commits_nothing() {
+    let mut harness = Harness::new(5).lead();
+    harness.propose(2);
+    harness.acknowledge(2, harness.driver.status().last_index);
+    let asked = gives_way_at(&mut harness, &[2, 3, 4, 5]);
+    assert_eq!(asked, Some((71, 3)));
 }
 
 #[test]

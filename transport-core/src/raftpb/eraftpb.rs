@@ -64,7 +64,8 @@ pub fn conf_change_to_raft(change: &ConfChange) -> Option<theirs::ConfChange> {
 
 impl Message {
     /// Converts any message of the `raft` crate, and `try_into` converts it back. If it has a field that etcd lacks, it
-    /// [is wrapped](Self::is_wrapped), which copies its payloads.
+    /// [is wrapped](Self::is_wrapped), which copies its payloads. Fields that a fork adds are lost; for those, use
+    /// [`from_raft_rs_bytes`](Self::from_raft_rs_bytes).
     pub fn from_raft_rs(message: theirs::Message) -> Message {
         if unsupported_field(&message).is_none() && message.deprecated_priority == 0 {
             return common_fields(message);

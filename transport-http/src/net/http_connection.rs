@@ -31,7 +31,7 @@ use tokio::time::{Instant, sleep, timeout};
 use transport_core::http1::{HEAD_BYTES_MAX, HttpError};
 
 use super::{PeerUrl, write_deadline::WriteDeadline};
-use crate::error::ClientError;
+use crate::error::{ClientError, EndedAfterHandshake};
 
 /// Longest answer to a stream, message or snapshot request, in bytes; an error text has a few dozen. Beyond it, the
 /// request has failed.
@@ -168,9 +168,13 @@ impl HttpConnection {
     fn unanswered(&self, error: hyper::Error) -> ClientError {
         let error = failed(&self.url, error, false);
         let is_new = self.body.is_none() && self.opened.elapsed() < REFUSAL_DELAY_MAX;
-        match has_hung_up(&error) && is_new && self.url.is_https() {
-            true => ClientError::EndedAfterHandshake(Box::new(error)),
-            false => error,
+        let may_be_refused = has_hung_up(&error) && is_new && self.url.is_https();
+        match error {
+            ClientError::Broken { url, source } if may_be_refused => {
+                let source = io::Error::new(source.kind(), EndedAfterHandshake(source));
+                ClientError::Broken { url, source }
+            }
+            other => other,
         }
     }
 
@@ -237,7 +241,7 @@ pub(crate) fn has_hung_up(error: &ClientError) -> bool {
         ClientError::Broken { source, .. } => source.kind() != io::ErrorKind::TimedOut,
         ClientError::Protocol { source, .. } => matches!(source, HttpError::Truncated),
         ClientError::Http { source, .. } => source.is_canceled() || source.is_closed(),
-        other => matches!(other, ClientError::EndedAfterHandshake(_)),
+        _ => false,
     }
 }
 

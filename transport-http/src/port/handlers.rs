@@ -125,7 +125,8 @@ impl<R: Raft> Transport<R> {
             .and_then(|peer| StreamBody::attach(peer.outbox(stream.kind), end, takes_wrapped))
             // The peer was removed since the check, or is being stopped.
             .ok_or(Verdict::SenderNotFound(None))?;
-        peer.iter().for_each(|peer| peer.stream_attached());
+        peer.iter()
+            .for_each(|peer| peer.stream_attached(stream.kind));
         let mut response = Response::new(PeerBody::stream(body));
         *response.headers_mut() = identity.stream_headers();
         Ok(response)
@@ -143,7 +144,7 @@ impl<R: Raft> Transport<R> {
             .iter()
             .for_each(|introduction| self.introduce(introduction));
         let from = Headers::new(request.headers()).server_from();
-        let (bytes, _reserved) = self
+        let (bytes, mut reserved) = self
             .read_message(request)
             .await
             .inspect_err(|_| self.count_received_failure(from))?;
@@ -152,6 +153,10 @@ impl<R: Raft> Transport<R> {
             self.count_received_failure(from);
             Verdict::MessageMalformed
         })?;
+        if message.is_wrapped() {
+            reserved
+                .take_for_entries(&message.context, shared.env.config.limits.post_body_bytes)?;
+        }
         let sender = self.roster().context(MemberId(message.from)).cloned();
         if let Some(sender) = &sender {
             sender.count_received(length);
@@ -216,11 +221,7 @@ impl<R: Raft> Transport<R> {
             }
         }
         let whole = first.unwrap_or_else(|| whole.freeze());
-        // An entry of 4 bytes takes 56 bytes in memory.
-        let entries = entries_footprint(&whole).map_err(|_| Verdict::MessageMalformed)?;
-        if whole.len() + entries > limit || !reserved.take(entries) {
-            return Err(Verdict::MessageUnreadable);
-        }
+        reserved.take_for_entries(&whole, limit)?;
         Ok((whole, reserved))
     }
 
@@ -296,6 +297,15 @@ struct Reservation {
 }
 
 impl Reservation {
+    /// Takes the memory for the decoded entries of a message. An entry of 4 bytes takes 56 bytes in memory.
+    fn take_for_entries(&mut self, encoded: &Bytes, limit: usize) -> Result<(), Verdict> {
+        let entries = entries_footprint(encoded).map_err(|_| Verdict::MessageMalformed)?;
+        match self.bytes + entries <= limit && self.take(entries) {
+            true => Ok(()),
+            false => Err(Verdict::MessageUnreadable),
+        }
+    }
+
     fn take(&mut self, bytes: usize) -> bool {
         let taken = self.budget.take(bytes);
         self.bytes += if taken { bytes } else { 0 };

@@ -46,6 +46,8 @@ use crate::{
 
 /// Time limit for the body of an answer, after its head has arrived.
 const ANSWER_BODY_TIMEOUT: Duration = Duration::from_secs(5);
+/// Most GETs in a row that the other side may hang up on. Beyond it, the snapshot is sent as Go sends it.
+const HANG_UPS_MAX: usize = 3;
 /// Pause before a transfer resumes.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 
@@ -164,19 +166,10 @@ impl<'a> Upload<'a> {
     /// After a failure the picker moves to the peer's next URL.
     async fn attempt(&mut self, can_seek: bool, can_pause: &AtomicBool) -> Result<(), SendError> {
         let PeerContext { env, picker, .. } = self.peer;
-        let mut offer = None;
-        if can_seek {
-            let mut connection = env.dialer.connect_any(picker).await?;
-            offer = match self.ask(&mut connection).await {
-                // A proxy may hang up on a path that Go's members do not use.
-                Err(SendError::Link(PostError::Client(error)))
-                    if self.confirmed.is_none() && has_hung_up(&error) =>
-                {
-                    None
-                }
-                asked => asked.inspect_err(|_| picker.unreachable(connection.url()))?,
-            };
-        }
+        let offer = match can_seek {
+            true => self.offer().await?,
+            false => None,
+        };
         // The receiver takes no bytes while its disk pauses. But a break costs a transfer little, so it notices one as soon
         // as a stream does.
         let patient = env.config.limits.snapshot_chunk_timeout;
@@ -190,6 +183,21 @@ impl<'a> Upload<'a> {
         can_pause.store(offer.is_some_and(|offer| offer.outlives_term), Relaxed);
         let posted = self.post(&mut connection, offer).await;
         posted.inspect_err(|_| picker.unreachable(connection.url()))
+    }
+
+    /// The answer to [`ask`](Self::ask). Also `None` if the other side hangs up each time, as a proxy may for a path that
+    /// Go's members do not use.
+    async fn offer(&mut self) -> Result<Option<Offer>, SendError> {
+        let PeerContext { env, picker, .. } = self.peer;
+        for _ in 0..HANG_UPS_MAX {
+            let mut connection = env.dialer.connect_any(picker).await?;
+            match self.ask(&mut connection).await {
+                Err(SendError::Link(PostError::Client(error)))
+                    if self.confirmed.is_none() && has_hung_up(&error) => {}
+                asked => return asked.inspect_err(|_| picker.unreachable(connection.url())),
+            }
+        }
+        Ok(None)
     }
 
     /// Asks where to begin. `None` if the receiver knows no transfers.

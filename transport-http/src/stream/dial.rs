@@ -15,7 +15,7 @@ use transport_core::{
 
 use crate::{
     environment::PeerContext,
-    error::ClientError,
+    error::{ClientError, EndedAfterHandshake},
     net::http_connection::{ANSWER_BYTES_MAX, HttpConnection},
     rate_limit::RateLimit,
     wrapped,
@@ -44,7 +44,10 @@ impl DialError {
     /// Whether the peer has refused the stream, or probably this member's certificate.
     pub(crate) fn is_refusal(&self) -> bool {
         match self {
-            DialError::Client(error) => matches!(error, ClientError::EndedAfterHandshake(_)),
+            DialError::Client(ClientError::Broken { source, .. }) => source
+                .get_ref()
+                .is_some_and(|cause| cause.is::<EndedAfterHandshake>()),
+            DialError::Client(_) => false,
             _ => true,
         }
     }

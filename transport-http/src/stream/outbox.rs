@@ -17,6 +17,7 @@ use tokio_util::sync::CancellationToken;
 use transport_core::{
     handshake::StreamKind,
     lane::{DropReason, NotQueued},
+    raftpb::MessageType,
     route::Channel,
     status::Action,
 };
@@ -281,6 +282,22 @@ impl Outbox {
         waiting.into_iter().for_each(Waker::wake);
         if was_attached {
             self.log_closed(&"stopped");
+        }
+    }
+
+    /// Drops the queued appends, and tells raft.
+    pub(crate) fn drop_appends(&self) {
+        let (mut state, mut queued) = (self.state.lock(), Vec::new());
+        state.lane.drain(usize::MAX, &mut queued);
+        let appends = queued.extract_if(.., |message| {
+            message.as_ref().route_kind() == Some(MessageType::Append)
+        });
+        let dropped = appends.count();
+        state.lane.dropped(DropReason::ConnectionLost, dropped);
+        state.lane.push_all(queued.into_iter(), drop);
+        drop(state);
+        if dropped > 0 {
+            self.peer.env.reports.report_unreachable(self.peer.id);
         }
     }
 

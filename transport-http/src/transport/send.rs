@@ -93,7 +93,8 @@ impl<R: Raft> Transport<R> {
     /// Tells the snapshots on the way who leads. It is optional; if you use it, call it after each change of leader or term.
     ///
     /// A snapshot pauses while no member leads, and goes on with the new term if its sender is elected again. Raft then asks
-    /// for another one: do not send that, but wait for the report of the first. When another member leads, both ends give up.
+    /// for another one: do not send that, but wait for the report of the first. When another member leads, the sender gives up,
+    /// and so does the receiver of a transfer that could resume.
     /// A snapshot that cannot resume, such as one to a member of Go's, fails with the next leader.
     pub fn set_leader(&self, term: u64, leader: Option<MemberId>) {
         let known = KnownLeader { term, id: leader };

@@ -14,6 +14,8 @@ use crate::common::{CLUSTER, Member, TIMEOUT, append, raw::fake_peer, snapshot, 
 #[tokio::test]
 async fn posts_streams_and_a_snapshot_from_a_file_pass_a_router_of_axum() {
     let warnings = Warnings::of("transport_http");
+    // With a single subscriber, tracing would let the thread of another test turn a line off for good.
+    let _second = tracing::Dispatch::new(Warnings::of(""));
     let _log = tracing::subscriber::set_default(warnings.clone());
     let (dir, (listener, urls)) = (tempfile::tempdir().unwrap(), fake_peer().await);
     let mut config = TransportConfig::new(MemberId(2), CLUSTER);

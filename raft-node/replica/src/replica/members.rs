@@ -112,8 +112,7 @@ impl<S: Application> Replica<S> {
             excluded.clear();
         }
         // After a failure, the others elect a leader by themselves.
-        let moving = running.move_to_successor(excluded, "a stop");
-        let _ = timeout_at(self.end_of_try(self.deadline()), moving).await;
+        running.move_to_successor(excluded, "a stop").await;
     }
 
     fn checked(&self, url: String) -> Result<String, ErrorKind> {

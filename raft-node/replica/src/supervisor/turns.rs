@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use raft_node::MemberId;
+use raft_node::{MemberId, Role, Trouble};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::Running;
@@ -57,13 +57,14 @@ impl<S: Application> Running<S> {
         }
     }
 
-    /// Gives the leadership to a voter whose state does not differ. After a failure this member goes on leading.
+    /// Gives the leadership to a voter that reports no trouble. After a failure this member goes on leading.
     pub(super) async fn hand_over(&self, reports: &[Report], cause: &str) {
-        let is_sound = |id: &MemberId| {
-            reports
-                .iter()
-                .any(|report| report.id == id.0 && !report.is_diverged)
-        };
+        // A lack of commits makes all members unwell, so it disqualifies none.
+        let is_blocked = self.node.health().borrow().trouble() == Some(Trouble::NoCommits);
+        let able = reports
+            .iter()
+            .filter(|report| (report.is_well || is_blocked) && !report.is_diverged);
+        let is_sound = |id: &MemberId| able.clone().any(|report| report.id == id.0);
         let voters = self.shared.membership().conf_state().voters;
         let excluded = voters.into_iter().map(MemberId).filter(|id| !is_sound(id));
         self.move_to_successor(excluded.collect(), cause).await;
@@ -75,10 +76,15 @@ impl<S: Application> Running<S> {
             && self.node.transfer_leadership(to).await.is_ok()
         {
             let (mut leadership, begun) = (self.node.leadership(), Instant::now());
-            let elected = leadership.wait_for(|now| now.leader == Some(to));
-            let is_done = timeout(self.settings.election_timeout * 2, elected)
-                .await
-                .is_ok();
+            let mut elected = async || {
+                let elected = leadership.wait_for(|now| now.leader == Some(to));
+                timeout(self.settings.election_timeout, elected)
+                    .await
+                    .is_ok()
+            };
+            // raft gives a transfer up after an election timeout, unless the election has begun.
+            let is_done =
+                elected().await || (self.node.status().role != Role::Leader && elected().await);
             tracing::info!(
                 local_member_id = %self.shared.id, successor = %to, is_done, took = ?begun.elapsed(),
                 cause, "handed the leadership over"

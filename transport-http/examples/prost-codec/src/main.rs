@@ -36,7 +36,8 @@ fn step(node: &mut RawNode<MemStorage>, event: RaftEvent) -> Outcome {
 async fn main() -> Outcome {
     let (mut members, mut urls) = (Vec::new(), Vec::new());
     for id in 1..=3 {
-        let config = TransportConfig::new(MemberId(id), ClusterId(1));
+        let mut config = TransportConfig::new(MemberId(id), ClusterId(1));
+        config.events_take_wrapped = true;
         let (transport, events) = Transport::start_with_events(config)?;
         urls.push([format!("http://{}", transport.listen("127.0.0.1:0").await?)]);
         let storage = MemStorage::new_with_conf_state((vec![1, 2, 3], vec![]));
