@@ -63,7 +63,7 @@ struct Row {
     shape: Shape,
     bytes: usize,
     has_real_objects: bool,
-    /// Whether clients write at half of the link's rate while the follower catches up.
+    /// Whether clients write at a fifth of the link's rate while the follower catches up. Both followers share the leader's link.
     has_writes: bool,
 }
 
@@ -112,7 +112,7 @@ fn rows() -> impl Iterator<Item = Row> {
             name: match has_real_objects {
                 true => format!("Kubernetes objects, at {mb} MB/s and {ms} ms"),
                 false if has_writes => {
-                    format!("beside writes of {} MB/s, at {mb} MB/s and {ms} ms", mb / 2)
+                    format!("beside writes of {} MB/s, at {mb} MB/s and {ms} ms", mb / 5)
                 }
                 false => format!("{mb} MB/s, {ms} ms"),
             },
@@ -185,7 +185,7 @@ fn measure(row: &Row, values: &[Bytes], programs: [&Path; 3]) -> Result<Vec<Figu
             let (begun, before) = (Instant::now(), wires.carried());
             cluster.start(FOLLOWER)?;
             let follower = &mut cluster.members[FOLLOWER];
-            let rate = row.shape.bytes_per_second / 2.0;
+            let rate = row.shape.bytes_per_second / 5.0;
             let writes =
                 (row.has_writes).then(|| tokio::spawn(write_steadily(leader.clone(), rate)));
             let healthy = follower.wait_healthy(CATCH_UP_DEADLINE);
