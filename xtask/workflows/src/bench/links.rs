@@ -13,7 +13,7 @@ use std::{
 use anyhow::{Context, Result, bail};
 use bytes::Bytes;
 use futures_util::{StreamExt, TryStreamExt, stream};
-use kvstore::pb::etcdserverpb::TxnRequest;
+use kvstore::pb::etcdserverpb::{RangeRequest, TxnRequest};
 use rand::Rng;
 use testkit::request::{self, put};
 use tokio::{
@@ -201,7 +201,10 @@ fn measure(row: &Row, values: &[Bytes], programs: [&Path; 3]) -> Result<Vec<Figu
                 block_on(leader.revision())?,
             );
             // A linearizable read waits for the last writes.
-            block_on(follower.revision())?;
+            block_on(follower.call(RangeRequest {
+                key: "steady".into(),
+                ..RangeRequest::default()
+            }))?;
             match block_on(follower.hash_kv(revision))? == block_on(leader.hash_kv(revision))? {
                 true => Ok(measured),
                 false => bail!("the follower has other data than the leader"),
