@@ -15,8 +15,10 @@ use crate::workspace;
 
 /// The release of the packages `etcd-server` and `etcd-client`.
 pub const DEBIAN: &str = "debian";
-/// The release that our server is compared with.
+/// The release whose behaviour our server is compared with.
 pub const COMPARED: &str = "3.6.18";
+/// The release that the benchmarks measure. It is faster than [`COMPARED`].
+pub const MEASURED: &str = "3.7.5";
 /// The releases of etcd's own tests, each with the release before it. The first is the default.
 pub const SUITE_RELEASES: [(&str, &str); 2] = [("3.6.14", "3.5.35"), ("3.7.3", "3.6.18")];
 /// The programs in `xtask/peers/` that use Go's client library.

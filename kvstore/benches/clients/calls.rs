@@ -88,6 +88,40 @@ pub(crate) async fn run(load: Load) -> Outcome<Value> {
     }))
 }
 
+/// Clients that put a fixed number of times, so that a faster server does not store more.
+#[derive(Deserialize)]
+pub(crate) struct Burst {
+    /// URLs of the members. The connections are distributed over them.
+    urls: Vec<String>,
+    connections: usize,
+    clients_per_connection: usize,
+    puts_per_client: usize,
+    keys_per_client: usize,
+    value_bytes: usize,
+}
+
+/// Runs the burst. Returns how long it took.
+pub(crate) async fn burst(load: Burst) -> Outcome<Value> {
+    println!("measuring");
+    let (begun, value) = (Instant::now(), Bytes::from(vec![b'v'; load.value_bytes]));
+    let mut clients = JoinSet::<Outcome>::new();
+    for (connection, url) in (0..load.connections).zip(load.urls.iter().cycle()) {
+        let shared = Connection::open(url, None).await?;
+        for at in 0..load.clients_per_connection {
+            let (shared, value) = (shared.clone(), value.clone());
+            clients.spawn(async move {
+                for call in 0..load.puts_per_client {
+                    let key = format!("burst/{connection}/{at}/{}", call % load.keys_per_client);
+                    shared.unary(PUT, put(key.into(), value.clone())).await?;
+                }
+                Ok(())
+            });
+        }
+    }
+    clients.join_all().await.into_iter().collect::<Outcome>()?;
+    Ok(json!({ "seconds": begun.elapsed().as_secs_f64() }))
+}
+
 /// The request of a put.
 pub(crate) fn put(key: Bytes, value: Bytes) -> Bytes {
     framed(&PutRequest {

@@ -106,6 +106,22 @@ impl Connection {
         }
     }
 
+    /// Sends a request and returns its response, without a deadline.
+    pub(crate) async fn answer<A: Message + Default>(
+        &self,
+        path: &str,
+        request: &impl Message,
+    ) -> Outcome<A> {
+        let (response, mut body) = self.call(path).await?;
+        body.send_data(framed(request), true).map_err(error_text)?;
+        let response = response.await.map_err(error_text)?;
+        status(response.headers()).transpose()?;
+        let mut received = BytesMut::new();
+        read(response.into_body(), |data| received.put(data)).await?;
+        let message = received.split_off(PREFIX_BYTES.min(received.len()));
+        A::decode(message.freeze()).map_err(error_text)
+    }
+
     /// Sends a request and reads all responses, without a deadline. Unless `is_last`, the stream of requests stays open.
     pub(crate) async fn exchange(&self, path: &str, request: Bytes, is_last: bool) -> Outcome {
         let (response, mut body) = self.call(path).await?;
@@ -161,19 +177,24 @@ pub(crate) fn framed(message: &impl Message) -> Bytes {
 }
 
 /// Reads a response to its end. Returns its length in bytes, or the error of the call.
-pub(crate) async fn end(mut body: RecvStream) -> Outcome<usize> {
+pub(crate) async fn end(body: RecvStream) -> Outcome<usize> {
     let mut bytes = 0;
+    read(body, |data| bytes += data.len()).await?;
+    Ok(bytes)
+}
+
+/// Passes each part of a response to `take`. Returns the status of the call.
+async fn read(mut body: RecvStream, mut take: impl FnMut(Bytes)) -> Outcome {
     while let Some(data) = body.data().await {
-        let length = data.map_err(error_text)?.len();
+        let data = data.map_err(error_text)?;
         body.flow_control()
-            .release_capacity(length)
+            .release_capacity(data.len())
             .map_err(error_text)?;
-        bytes += length;
+        take(data);
     }
     let trailers = body.trailers().await.map_err(error_text)?;
     let outcome = trailers.as_ref().and_then(status);
-    outcome.unwrap_or_else(|| Err("a response without a status".into()))?;
-    Ok(bytes)
+    outcome.unwrap_or_else(|| Err("a response without a status".into()))
 }
 
 /// The status of a call, if the headers contain it.

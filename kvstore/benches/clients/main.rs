@@ -6,6 +6,7 @@
 
 mod calls;
 mod connection;
+mod nodes;
 mod socket;
 mod storm;
 mod watches;
@@ -30,6 +31,10 @@ type Outcome<T = ()> = Result<T, String>;
 enum Load {
     /// Put or read as fast as the server responds.
     Calls(calls::Load),
+    /// Put a fixed number of times.
+    Burst(calls::Burst),
+    /// Renew the leases of Kubernetes' nodes, and watch them.
+    Nodes(nodes::Load),
     /// Put a key and wait for the event, one after the other.
     PutToEvent(watches::PutToEvent),
     /// Watch one key with many watchers while others put it.
@@ -69,13 +74,15 @@ fn main() -> Outcome {
     // For a single client, more threads would only wake each other.
     let mut runtime = match &load {
         Load::Calls(load) if load.connections > 1 => runtime::Builder::new_multi_thread(),
-        Load::Storm(_) => runtime::Builder::new_multi_thread(),
+        Load::Storm(_) | Load::Burst(_) => runtime::Builder::new_multi_thread(),
         _ => runtime::Builder::new_current_thread(),
     };
     let runtime = runtime.enable_all().build().map_err(error_text)?;
     let figures = runtime.block_on(async {
         match load {
             Load::Calls(load) => calls::run(load).await,
+            Load::Burst(load) => calls::burst(load).await,
+            Load::Nodes(load) => nodes::run(load).await,
             Load::PutToEvent(load) => watches::put_to_event(load).await,
             Load::FanOut(load) => watches::fan_out(load).await,
             Load::Storm(load) => storm::run(load).await,

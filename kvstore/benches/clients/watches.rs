@@ -10,6 +10,7 @@ use std::{
 
 use bytes::{Buf, Bytes, BytesMut};
 use h2::{RecvStream, SendStream};
+use kvstore::pb::etcdserverpb::WatchCreateRequest;
 use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, skip_field};
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -43,7 +44,8 @@ pub(crate) struct PutToEvent {
 /// events in microseconds.
 pub(crate) async fn put_to_event(load: PutToEvent) -> Outcome<Value> {
     let putting = Connection::open(&load.url, None).await?;
-    let mut watch = Watch::open(&Connection::open(&load.url, None).await?, &load.key, 1).await?;
+    let watching = Connection::open(&load.url, None).await?;
+    let mut watch = Watch::open(&watching, request::watch(&load.key, "", 0), 1).await?;
     let value = vec![b'v'; load.value_bytes];
     let request = put(load.key.clone().into(), value.into());
     let (mut answers, mut events) = (Vec::new(), Vec::new());
@@ -96,7 +98,8 @@ pub(crate) async fn fan_out(load: FanOut) -> Outcome<Value> {
     let (events, mut readers) = (Arc::new(AtomicU64::new(0)), JoinSet::<Outcome>::new());
     for _ in 0..load.streams {
         let connection = Connection::open(&load.url, None).await?;
-        let mut watch = Watch::open(&connection, &load.key, load.watchers_per_stream).await?;
+        let watcher = request::watch(&load.key, "", 0);
+        let mut watch = Watch::open(&connection, watcher, load.watchers_per_stream).await?;
         let events = events.clone();
         readers.spawn(async move {
             loop {
@@ -126,7 +129,7 @@ pub(crate) async fn fan_out(load: FanOut) -> Outcome<Value> {
 }
 
 /// A watch stream.
-struct Watch {
+pub(crate) struct Watch {
     /// Keeps the request stream open.
     _requests: SendStream<Bytes>,
     responses: RecvStream,
@@ -135,10 +138,14 @@ struct Watch {
 }
 
 impl Watch {
-    /// Opens a stream with this many watchers of `key`.
-    async fn open(connection: &Connection, key: &str, watchers: usize) -> Outcome<Watch> {
+    /// Opens a stream with this many equal watchers.
+    pub(crate) async fn open(
+        connection: &Connection,
+        watcher: WatchCreateRequest,
+        watchers: usize,
+    ) -> Outcome<Watch> {
         let (response, mut requests) = connection.call("/etcdserverpb.Watch/Watch").await?;
-        let create = framed(&request::create(request::watch(key, "", 0)));
+        let create = framed(&request::create(watcher));
         for _ in 0..watchers {
             requests
                 .send_data(create.clone(), false)
@@ -175,6 +182,17 @@ impl Watch {
 
     /// Counts what the next part of the stream contains.
     async fn next(&mut self) -> Outcome<Counted> {
+        let mut counted = Counted::default();
+        self.each_message(|_, message| counted.add(message).map_err(error_text))
+            .await?;
+        Ok(counted)
+    }
+
+    /// Waits for the next part of the stream. Calls `visit` for each message that it completes, with the buffer that holds it.
+    pub(crate) async fn each_message(
+        &mut self,
+        mut visit: impl FnMut(&Bytes, &[u8]) -> Outcome,
+    ) -> Outcome {
         let data = self.responses.data().await.ok_or("the stream has ended")?;
         let data = data.map_err(error_text)?;
         let window = self.responses.flow_control();
@@ -185,17 +203,16 @@ impl Watch {
             self.received.extend_from_slice(&data);
             self.received.split().freeze()
         };
-        let mut counted = Counted::default();
         while let Some((prefix, rest)) = unread.split_at_checked(PREFIX_BYTES) {
             let length = (&prefix[1..]).get_u32() as usize;
             let Some(message) = rest.get(..length) else {
                 break;
             };
-            counted.add(message).map_err(error_text)?;
+            visit(&unread, message)?;
             unread.advance(PREFIX_BYTES + length);
         }
         self.received.extend_from_slice(&unread);
-        Ok(counted)
+        Ok(())
     }
 }
 

@@ -37,6 +37,12 @@ const (
 	stuck = 10 * time.Second
 )
 
+// The fields of a message are pointers. All messages share these, so that the benchmark allocates little itself.
+var (
+	sender, receiver, term = uint64(senderID), uint64(receiverID), uint64(1)
+	msgApp, msgAppResp     = raftpb.MsgApp, raftpb.MsgAppResp
+)
+
 // load is the state of a run, shared by both members.
 type load struct {
 	window   int64
@@ -52,12 +58,13 @@ type load struct {
 }
 
 // next returns the next append of the log.
-func (l *load) next() raftpb.Message {
+func (l *load) next() *raftpb.Message {
+	before := new(l.index)
 	l.index++
-	return raftpb.Message{
-		Type: raftpb.MsgApp, From: senderID, To: receiverID,
-		Term: 1, LogTerm: 1, Index: l.index - 1, Commit: l.index - 1,
-		Entries: []raftpb.Entry{{Term: 1, Index: l.index, Data: l.data}},
+	return &raftpb.Message{
+		Type: &msgApp, From: &sender, To: &receiver,
+		Term: &term, LogTerm: &term, Index: before, Commit: before,
+		Entries: []*raftpb.Entry{{Term: &term, Index: new(l.index), Data: l.data}},
 	}
 }
 
@@ -74,15 +81,15 @@ type member struct {
 	own  *rafthttp.Transport
 }
 
-func (m *member) Process(_ context.Context, message raftpb.Message) error {
+func (m *member) Process(_ context.Context, message *raftpb.Message) error {
 	l := m.load
-	switch message.Type {
+	switch message.GetType() {
 	case raftpb.MsgApp:
 		done := l.done.Add(1)
 		if l.window == 1 {
-			m.own.Send([]raftpb.Message{{
-				Type: raftpb.MsgAppResp, From: receiverID, To: senderID, Term: 1,
-				Index: message.Index + 1,
+			m.own.Send([]*raftpb.Message{{
+				Type: &msgAppResp, From: &receiver, To: &sender, Term: &term,
+				Index: new(message.GetIndex() + 1),
 			}})
 		} else if l.sent.Load()-done == l.limit.Load() {
 			l.signal()
@@ -90,7 +97,7 @@ func (m *member) Process(_ context.Context, message raftpb.Message) error {
 	case raftpb.MsgAppResp:
 		if time.Now().Before(l.deadline) {
 			l.sent.Add(1)
-			m.own.Send([]raftpb.Message{l.next()})
+			m.own.Send([]*raftpb.Message{l.next()})
 		} else {
 			l.signal()
 		}
@@ -165,7 +172,7 @@ func run(from *rafthttp.Transport, l *load, size int, window int64, length time.
 	giveUp := time.After(length + stuck)
 	if window == 1 {
 		l.sent.Add(1)
-		from.Send([]raftpb.Message{l.next()})
+		from.Send([]*raftpb.Message{l.next()})
 		select {
 		case <-l.wake:
 		case <-giveUp:
@@ -189,7 +196,7 @@ func run(from *rafthttp.Transport, l *load, size int, window int64, length time.
 			break
 		}
 		for room := window - (l.sent.Load() - l.done.Load()); room > 0; {
-			batch := make([]raftpb.Message, 0, min(room, batchMax))
+			batch := make([]*raftpb.Message, 0, min(room, batchMax))
 			for len(batch) < cap(batch) {
 				batch = append(batch, l.next())
 			}

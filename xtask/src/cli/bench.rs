@@ -47,6 +47,12 @@ pub enum Benchmark {
     /// Three members under a real API server; takes no --case.
     #[command(after_help = cost(KUBERNETES, "10 minutes"))]
     Kubernetes,
+    /// Renewals of the leases of 130 000 Kubernetes nodes, and of a million.
+    #[command(after_help = cost("Linux, Go, and 10 GB of disk", "15 minutes"))]
+    Nodes,
+    /// CPU time, writes and memory of a cluster that does little.
+    #[command(after_help = cost("Linux and Go; for the writes, root and mkfs.ext4", "5 minutes"))]
+    Quiet,
     /// Puts with a continuous backup and without; takes neither --case nor --against.
     #[command(after_help = cost("Linux", "5 minutes"))]
     Backup,

@@ -20,7 +20,7 @@ const LINES: &str = "
     monitoring layouts '' --server file --sample 1; monitoring idle; monitoring screenshot
     bench --json file; bench all; bench all watch; bench tls --case put --server a --against b --json file
     bench generator; bench kubernetes; bench backup; bench transport; bench links; bench replica; bench ranges
-    bench watch; bench lease; bench tools; bench store --keys 800000 --value-bytes 10000 --only-ours
+    bench nodes; bench quiet; bench watch; bench lease; bench tools; bench store --keys 800000 --value-bytes 10000 --only-ours
     bench storms --short --seconds 1 --workers 2 --container --only-ours
     pgo --profile file; fuzz; fuzz wal snap --seconds 20; dist --only-make --profile file; dist --only-try";
 

@@ -8,13 +8,16 @@
 mod all;
 mod backup;
 mod calls;
+mod chart;
 mod clients;
 mod figure;
 mod generator;
 mod kubernetes;
 mod lease;
 mod links;
+mod nodes;
 mod page;
+mod quiet;
 mod ranges;
 mod reading;
 mod replica;
@@ -81,6 +84,8 @@ pub fn bench(options: cli::Bench) -> Result<()> {
         None => measure(calls::CASES, false, &mut report),
         Some(Benchmark::Tls) => measure(calls::CASES, true, &mut report),
         Some(Benchmark::Generator) => measure(generator::CASES, false, &mut report),
+        Some(Benchmark::Nodes) => measure(nodes::CASES, false, &mut report),
+        Some(Benchmark::Quiet) => quiet::bench(part, &programs, &mut report),
         Some(Benchmark::Ranges) => measure(ranges::CASES, false, &mut report),
         Some(Benchmark::Watch) => measure(watch::CASES, false, &mut report),
         Some(Benchmark::Lease) => measure(lease::CASES, false, &mut report),
@@ -106,6 +111,8 @@ fn name(benchmark: &Benchmark) -> &'static str {
         Benchmark::Tls => "tls",
         Benchmark::Generator => "generator",
         Benchmark::Kubernetes => "kubernetes",
+        Benchmark::Nodes => "nodes",
+        Benchmark::Quiet => "quiet",
         Benchmark::Backup => "backup",
         Benchmark::Transport => "transport",
         Benchmark::Links => "links",

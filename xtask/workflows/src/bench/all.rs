@@ -1,4 +1,4 @@
-//! `cargo xtask bench all [TEXT]`: measures all tables of the performance page on one commit, and writes them and the README's.
+//! `cargo xtask bench all [TEXT]`: measures all tables of the performance page on one commit, and writes them, its chart and the README's table.
 //!
 //! The figures of each part stay in `target/bench/COMMIT/`, so a later call measures only what is missing. A part that has
 //! failed a check keeps its figures: to repeat it until it passes would put the luckiest run on the page.
@@ -9,17 +9,20 @@ use anyhow::{Context, Result, bail};
 use xtask::series::{Series, select};
 
 use super::{
+    chart,
     page::{
         self,
         Layout::{self, Grid, List},
     },
     report,
 };
-use crate::{go_etcd::COMPARED, workspace};
+use crate::{go_etcd::MEASURED, workspace};
 
 /// The command of each table. It is also the name of its markers.
-const PARTS: [(&str, Layout); 15] = [
+const PARTS: [(&str, Layout); 17] = [
     ("bench kubernetes", Grid),
+    ("bench nodes", Grid),
+    ("bench quiet", List),
     ("bench", Grid),
     ("bench tls", Grid),
     ("bench generator", Grid),
@@ -87,6 +90,7 @@ pub fn bench(text: &str) -> Result<()> {
             page::replace(&mut page, name, &page::render(&cells, layout))?;
         }
         page::replace(&mut readme, "bench all", &headlines(&page)?)?;
+        workspace::write(&chart::path(), chart::draw(&page)?)?;
         workspace::write(&page::path(), page)?;
         workspace::write(&readme_path, readme)?;
         println!("\nThe performance page and the README have the new figures.");
@@ -99,7 +103,7 @@ pub fn bench(text: &str) -> Result<()> {
 fn method(origin: &str, machine: &str) -> String {
     format!(
         "{origin} The machine has {machine}.\n\n\
-         Our server and Go's {COMPARED} take turns on it, and the clients use the same cores. A figure is the median of the rounds\n\
+         Our server and Go's {MEASURED} take turns on it, and the clients use the same cores. A figure is the median of the rounds\n\
          of a case; a long case has one round. Peak memory is that of the largest member in any round."
     )
 }
@@ -127,9 +131,7 @@ fn machine() -> Result<String> {
 fn headlines(page: &str) -> Result<String> {
     let mut table = String::from("| | ours / Go's = ratio |\n|---|---|");
     for [title, part, case, figure] in HEADLINES {
-        let cells = page::read(page, part)?;
-        let cell = page::find(&cells, case, figure);
-        let cell = cell.with_context(|| format!("`{part}` has no figure `{case}: {figure}`"))?;
+        let cell = page::cell(page, [part, case, figure])?;
         table += &format!("\n| {title} | {} |", cell.text);
     }
     Ok(table)
@@ -150,8 +152,12 @@ mod tests {
         }
         page::replace(&mut new_readme, "bench all", &headlines(&page).unwrap()).unwrap();
         assert_eq!((&new_page, new_readme), (&page, readme));
+        assert_eq!(
+            chart::draw(&page).unwrap(),
+            workspace::read(&chart::path()).unwrap()
+        );
         // The page names the release that was measured.
-        assert!(page.contains(method("", "").split_once(COMPARED).unwrap().1));
+        assert!(page.contains(method("", "").split_once(MEASURED).unwrap().1));
         page::replace(&mut new_page, "method", "two cores").unwrap();
     }
 }

@@ -12,7 +12,7 @@ const EMPTY: &str = "Not measured yet.";
 const LIST_HEAD: &str = "ours / Go's = ratio";
 
 /// A figure of a case, as the page shows it.
-#[derive(Debug, PartialEq)]
+#[derive(Clone, Debug, PartialEq)]
 pub struct Cell {
     case: String,
     figure: String,
@@ -49,6 +49,12 @@ pub fn path() -> PathBuf {
 pub fn find<'a>(cells: &'a [Cell], case: &str, figure: &str) -> Option<&'a Cell> {
     let is_named = |cell: &&Cell| cell.case == case && cell.figure == figure;
     cells.iter().find(is_named)
+}
+
+/// The cell of a figure of a case, in the table of a part.
+pub fn cell(page: &str, [part, case, figure]: [&str; 3]) -> Result<Cell> {
+    let cell = find(&read(page, part)?, case, figure).cloned();
+    cell.with_context(|| format!("`{part}` has no figure `{case}: {figure}`"))
 }
 
 /// The text of a cell: `OURS / THEIRS = **RATIO**`.

@@ -17,7 +17,7 @@ use super::{
 use crate::{
     certificates::Certificates,
     cluster::Cluster,
-    go_etcd::{COMPARED, GoEtcd},
+    go_etcd::{GoEtcd, MEASURED},
     workspace,
 };
 
@@ -143,7 +143,7 @@ impl Programs {
             },
             None => Baseline {
                 name: GO,
-                program: GoEtcd::obtain(COMPARED)?.etcd,
+                program: GoEtcd::obtain(MEASURED)?.etcd,
             },
         })
     }

@@ -5,8 +5,6 @@
 //! but alone.
 
 use std::{
-    fs,
-    os::unix::fs::MetadataExt,
     path::Path,
     thread::sleep,
     time::{Duration, Instant},
@@ -51,9 +49,8 @@ const PUTTERS: usize = 4;
 const ALONE: Duration = Duration::from_secs(5);
 /// Pause after a step, for the work that it leaves behind.
 const SETTLING: Duration = Duration::from_secs(5);
-/// Number of puts to a nearly idle member.
-const IDLE_PAUSE: Duration = Duration::from_millis(100);
-const IDLE_PUTS: u32 = 100;
+/// Pause between two looks at the length of the log.
+const POLL: Duration = Duration::from_millis(100);
 /// Longest time for a step.
 const STEP_DEADLINE: Duration = Duration::from_secs(3600);
 /// After this many entries, both servers have cut their logs. A new member then needs a snapshot.
@@ -117,7 +114,7 @@ fn measure(program: &Path, options: &cli::Store, clients: &Clients) -> Result<Ve
                 Cost.of("data directory, MB", disk_mb(cluster)?),
             ])
         })?;
-        // mimalloc returns freed memory only during later work. Until then, the peak of the load would count for the reads.
+        // A thread keeps freed memory until it works again. The peak of the load would then count for the reads.
         read_keys(client)?;
         steps.run("all keys with --keys-only", |_| timed(|| read_keys(client)))?;
         steps.run("snapshot to a client", |_| timed(|| snapshot(clients, url)))?;
@@ -150,8 +147,6 @@ fn measure(program: &Path, options: &cli::Store, clients: &Clients) -> Result<Ve
             figures.push(Cost.of("data directory, MB", disk_mb(cluster)?));
             Ok(figures)
         })?;
-        sleep(SETTLING);
-        steps.run("10 puts a second", |cluster| nearly_idle(cluster, client))?;
         Ok(steps.rows)
     })
 }
@@ -243,7 +238,7 @@ fn read_keys(client: &Client) -> Result<()> {
 /// Waits until other clients have put [`ENTRIES_UNTIL_CUT`] entries into the log.
 async fn log_is_cut(client: &Client) -> Result<()> {
     while client.call(StatusRequest {}).await?.raft_index < ENTRIES_UNTIL_CUT {
-        tokio::time::sleep(IDLE_PAUSE).await;
+        tokio::time::sleep(POLL).await;
     }
     Ok(())
 }
@@ -279,35 +274,6 @@ fn teach(cluster: &mut Cluster, learner: Member, client: &Client) -> Result<Vec<
     cluster.members.truncate(1);
     block_on(client.call(MemberRemoveRequest { id }))?;
     Ok(figures)
-}
-
-fn nearly_idle(cluster: &Cluster, client: &Client) -> Result<Vec<Figure>> {
-    // What the steps before have left in the cache would count, too.
-    rustix::fs::sync();
-    let (before, begun) = (written_bytes(cluster)?, Instant::now());
-    for _ in 0..IDLE_PUTS {
-        block_on(client.put("idle", "v"))?;
-        sleep(IDLE_PAUSE);
-    }
-    let written = (written_bytes(cluster)? - before) / begun.elapsed().as_secs_f64();
-    Ok(vec![Detail.of("written to the disk, KB/s", written / 1e3)])
-}
-
-/// Bytes written so far to the disk of the data directory, by all processes. The kernel's figure for one process counts
-/// whole pieces of its cache, which are up to 2 MiB.
-fn written_bytes(cluster: &Cluster) -> Result<f64> {
-    const SECTOR_BYTES: f64 = 512.0;
-    let told = "cannot measure the disk";
-    let device = fs::metadata(&cluster.members[0].data_dir)
-        .context(told)?
-        .dev();
-    // The type is narrower on macOS.
-    let device = device as rustix::fs::Dev;
-    let (major, minor) = (rustix::fs::major(device), rustix::fs::minor(device));
-    let stat = fs::read_to_string(format!("/sys/dev/block/{major}:{minor}/stat")).context(told)?;
-    let sectors = stat.split_whitespace().nth(6);
-    let sectors: Option<f64> = sectors.and_then(|sectors| sectors.parse().ok());
-    Ok(sectors.context("the disk has no statistics")? * SECTOR_BYTES)
 }
 
 /// Disk space of the data directory, in MB.

@@ -9,7 +9,7 @@ use super::{figure::Kind::Cost, report::Report, writing::load};
 use crate::{
     client::block_on,
     cluster::Cluster,
-    go_etcd::{COMPARED, GoEtcd},
+    go_etcd::{GoEtcd, MEASURED},
     workspace,
 };
 
@@ -24,7 +24,7 @@ const RUNS: usize = 20;
 pub fn bench(report: &mut Report) -> Result<()> {
     let (server, go) = (
         workspace::build_measured_server()?,
-        GoEtcd::obtain(COMPARED)?,
+        GoEtcd::obtain(MEASURED)?,
     );
     let etcdutl = go.etcdutl()?;
     let mut cluster = Cluster::new(&[&server], FLAGS)?;

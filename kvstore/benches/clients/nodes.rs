@@ -1,0 +1,252 @@
+//! The kubelets of a large cluster renew their leases, through one API server for each member.
+//!
+//! As in Kubernetes, an update compares the key's `mod_revision`, and each API server watches all leases with their
+//! previous values. One compaction runs beside the updates.
+
+use std::{
+    cmp::Reverse,
+    collections::BinaryHeap,
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use bytes::{Buf, Bytes};
+use kvstore::pb::etcdserverpb::{
+    CompactionResponse, RangeRequest, RangeResponse, TxnRequest, TxnResponse, WatchResponse,
+    compare::{CompareResult, TargetUnion},
+};
+use parking_lot::Mutex;
+use prost::Message;
+use rand::{Rng, SeedableRng, rngs::SmallRng};
+use serde::Deserialize;
+use serde_json::{Value, json};
+use testkit::request;
+use tokio::{sync::Notify, task::JoinSet, time::timeout};
+
+use crate::{
+    Outcome, calls::RANGE, connection::Connection, error_text, percentiles, watches::Watch,
+};
+
+const TXN: &str = "/etcdserverpb.KV/Txn";
+const COMPACT: &str = "/etcdserverpb.KV/Compact";
+/// The range of all leases.
+const FIRST_KEY: &str = "/registry/leases/kube-node-lease/";
+const END_KEY: &str = "/registry/leases/kube-node-lease0";
+/// GKE's largest node pool. The nodes of a pool share most of their names.
+const POOL_NODES: u64 = 1000;
+/// A kubelet waits up to this share longer than its interval. So the order of the renewals keeps changing.
+const JITTER: f64 = 0.04;
+/// Keys in one transaction that creates them, and in one page of a list.
+const CREATED_AT_ONCE: usize = 100;
+const PAGE_KEYS: i64 = 10_000;
+/// Longest time for the whole load.
+const DEADLINE: Duration = Duration::from_secs(1800);
+
+/// The servers and the size of the load.
+#[derive(Deserialize)]
+pub(crate) struct Load {
+    /// URLs of the members. Each gets one connection.
+    urls: Vec<String>,
+    callers_per_connection: usize,
+    /// Leases that are missing are created first.
+    nodes: u64,
+    updates: usize,
+    value_bytes: usize,
+}
+
+/// A lease. The order is that of the renewals.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct Lease {
+    due: Reverse<i64>,
+    key: Bytes,
+    revision: i64,
+}
+
+/// The leases that no caller is renewing. Revisions are its clock.
+struct Schedule {
+    leases: BinaryHeap<Lease>,
+    jitter_max: i64,
+    random: SmallRng,
+    updates_left: usize,
+}
+
+impl Schedule {
+    fn add(&mut self, key: Bytes, revision: i64) {
+        let due = Reverse(revision + self.random.random_range(0..=self.jitter_max));
+        self.leases.push(Lease { due, key, revision });
+    }
+
+    /// The next lease, and the number of updates after its own.
+    fn take(&mut self) -> Option<(Lease, usize)> {
+        self.updates_left = self.updates_left.checked_sub(1)?;
+        Some((self.leases.pop()?, self.updates_left))
+    }
+}
+
+/// What all callers share.
+struct Kubelets {
+    load: Load,
+    schedule: Mutex<Schedule>,
+    /// Signalled once half of the updates have begun.
+    halfway: Notify,
+    begun: Instant,
+}
+
+/// Runs the load until all events have arrived and the compaction has ended. Returns the time of the updates, their
+/// latencies, and the delays of their events.
+pub(crate) async fn run(load: Load) -> Outcome<Value> {
+    let measured = timeout(DEADLINE, measure(load)).await;
+    measured.map_err(|_| format!("the load took longer than {DEADLINE:?}"))?
+}
+
+async fn measure(load: Load) -> Outcome<Value> {
+    let mut connections = Vec::new();
+    for url in &load.urls {
+        connections.push(Connection::open(url, None).await?);
+    }
+    let first = connections.first().ok_or("there is no URL")?;
+    create(first, &load).await?;
+    let (schedule, revision) = list(first, &load).await?;
+    let mut watches = Vec::new();
+    for connection in &connections {
+        let watch = request::with_prev_kv(request::watch(FIRST_KEY, END_KEY, revision + 1));
+        watches.push(Watch::open(connection, watch, 1).await?);
+    }
+    println!("measuring");
+    let kubelets = Arc::new(Kubelets {
+        load,
+        schedule: Mutex::new(schedule),
+        halfway: Notify::new(),
+        begun: Instant::now(),
+    });
+    let (mut callers, mut watchers) = (JoinSet::new(), JoinSet::new());
+    for (connection, watch) in connections.iter().zip(watches) {
+        for _ in 0..kubelets.load.callers_per_connection {
+            callers.spawn(kubelets.clone().renew(connection.clone()));
+        }
+        watchers.spawn(kubelets.clone().follow(watch));
+    }
+    let updates = async { Ok((all_times(callers).await?, kubelets.begun.elapsed())) };
+    let compaction = async {
+        kubelets.halfway.notified().await;
+        // Updates that have begun may lack their revision yet, so this leaves a margin.
+        let request = request::physical_compaction(revision + kubelets.load.updates as i64 / 3);
+        first.answer::<CompactionResponse>(COMPACT, &request).await
+    };
+    let ((latencies, took), delays, _) =
+        tokio::try_join!(updates, all_times(watchers), compaction)?;
+    Ok(json!({
+        "updates": latencies.len(),
+        "seconds": took.as_secs_f64(),
+        "latency_us": percentiles(latencies),
+        "event_us": percentiles(delays),
+    }))
+}
+
+impl Kubelets {
+    /// Renews leases until no update is left. Returns the latencies. A value begins with the time of its update.
+    async fn renew(self: Arc<Self>, connection: Connection) -> Outcome<Vec<Duration>> {
+        let (mut latencies, mut value) = (Vec::new(), vec![b'v'; self.load.value_bytes]);
+        loop {
+            let Some((Lease { key, revision, .. }, left)) = self.schedule.lock().take() else {
+                return Ok(latencies);
+            };
+            if left == self.load.updates / 2 {
+                self.halfway.notify_one();
+            }
+            let sent = self.begun.elapsed();
+            value[..8].copy_from_slice(&(sent.as_micros() as u64).to_be_bytes());
+            let is_unchanged = TargetUnion::ModRevision(revision);
+            let update = TxnRequest {
+                compare: vec![request::compare(&key, CompareResult::Equal, is_unchanged)],
+                success: vec![request::op(request::put(&key, &value))],
+                failure: vec![request::op(request::get(&key))],
+            };
+            let answer: TxnResponse = connection.answer(TXN, &update).await?;
+            latencies.push(self.begun.elapsed() - sent);
+            let header = answer.header.filter(|_| answer.succeeded);
+            let header = header.ok_or("an update has met a conflict")?;
+            self.schedule.lock().add(key, header.revision);
+        }
+    }
+
+    /// Receives the event of each update. Returns the delays since the updates began.
+    async fn follow(self: Arc<Self>, mut watch: Watch) -> Outcome<Vec<Duration>> {
+        let mut delays = Vec::with_capacity(self.load.updates);
+        while delays.len() < self.load.updates {
+            let each = |received: &Bytes, message: &[u8]| {
+                let response = WatchResponse::decode(received.slice_ref(message));
+                let (response, now) = (response.map_err(error_text)?, self.begun.elapsed());
+                if response.canceled {
+                    return Err("the watch was canceled".into());
+                }
+                for event in response.events {
+                    let record = event.prev_kv.and(event.kv);
+                    let mut value = record.ok_or("an event lacks its previous value")?.value;
+                    delays.push(now - Duration::from_micros(value.get_u64()));
+                }
+                Ok(())
+            };
+            watch.each_message(each).await?;
+        }
+        Ok(delays)
+    }
+}
+
+async fn all_times(mut tasks: JoinSet<Outcome<Vec<Duration>>>) -> Outcome<Vec<Duration>> {
+    let mut times = Vec::new();
+    while let Some(ended) = tasks.join_next().await {
+        times.append(&mut ended.map_err(error_text)??);
+    }
+    Ok(times)
+}
+
+/// The key of a node's lease, with a name as GKE makes them. Numbers that follow each other are in different pools.
+fn key(node: u64, nodes: u64) -> String {
+    let pools = nodes.div_ceil(POOL_NODES);
+    let scrambled = |number: u64| number.wrapping_mul(0x9e37_79b9) as u32;
+    let (pool, within) = (node % pools, node / pools);
+    let (group, suffix) = (scrambled(pool + 1), scrambled(within) as u16);
+    format!("{FIRST_KEY}gke-production-pool-{pool}-{group:08x}-{suffix:04x}")
+}
+
+/// Creates all leases, unless they exist. Those of a smaller cluster are among them.
+async fn create(connection: &Connection, load: &Load) -> Outcome {
+    let count = request::count_only(request::range(FIRST_KEY, END_KEY));
+    let found: RangeResponse = connection.answer(RANGE, &count).await?;
+    if found.count as u64 == load.nodes {
+        return Ok(());
+    }
+    let value = vec![b'v'; load.value_bytes];
+    for first in (0..load.nodes).step_by(CREATED_AT_ONCE) {
+        let nodes = (first..load.nodes).take(CREATED_AT_ONCE);
+        let puts = request::txn(nodes.map(|node| request::put(key(node, load.nodes), &value)));
+        connection.answer::<TxnResponse>(TXN, &puts).await?;
+    }
+    Ok(())
+}
+
+/// Lists the leases. Returns their schedule and the current revision.
+async fn list(connection: &Connection, load: &Load) -> Outcome<(Schedule, i64)> {
+    let mut schedule = Schedule {
+        leases: BinaryHeap::new(),
+        jitter_max: (load.nodes as f64 * JITTER) as i64,
+        random: SmallRng::seed_from_u64(load.nodes),
+        updates_left: load.updates,
+    };
+    let mut request = RangeRequest {
+        limit: PAGE_KEYS,
+        ..request::keys_only(request::range(FIRST_KEY, END_KEY))
+    };
+    loop {
+        let page: RangeResponse = connection.answer(RANGE, &request).await?;
+        let next = page.kvs.last().map(|last| [&last.key[..], b"\0"].concat());
+        for record in page.kvs {
+            schedule.add(record.key, record.mod_revision);
+        }
+        match next.filter(|_| page.more) {
+            Some(next) => request.key = next.into(),
+            None => return Ok((schedule, page.header.unwrap_or_default().revision)),
+        }
+    }
+}

@@ -1,0 +1,74 @@
+//! The chart at the top of the performance page: some of its ratios, as bars.
+//!
+//! All are costs, so a shorter bar is always better.
+
+use std::path::PathBuf;
+
+use anyhow::{Context, Result};
+
+use super::page;
+
+/// Each bar's title, and its part, case and figure on the page.
+#[rustfmt::skip]
+const BARS: [(&str, [&str; 3]); 10] = [
+    ("Kubernetes with 1000 nodes: CPU time", ["bench kubernetes", "Kubernetes", "CPU time in a second, ms"]),
+    ("leases of 130 000 nodes: CPU time", ["bench nodes", "130 000 nodes", "server CPU per update, µs"]),
+    ("puts of 1000 clients: CPU time", ["bench", "put, 1000 clients", "server CPU per operation, µs"]),
+    ("puts of 1000 clients: peak memory", ["bench quiet", "200 000 puts of 1000 clients", "peak memory, MB"]),
+    ("puts of one client: median latency", ["bench", "put, 1 client", "median latency, µs"]),
+    ("puts beside a follower's lists: median latency", ["bench ranges", "linearizable reads of a follower", "put median, ms"]),
+    ("10 puts a second: bytes written", ["bench quiet", "10 puts a second", "a member's device writes, kB/s"]),
+    ("idle: CPU time", ["bench quiet", "idle", "CPU time of all members in a second, ms"]),
+    ("a million keys: peak memory", ["bench store", "load", "peak memory, MB"]),
+    ("a million keys: start after kill -9", ["bench store", "start after kill -9", "time, s"]),
+];
+
+/// Lengths in pixels: the column of the titles, the longest bar, the space for its number, and the height of a row.
+const TITLES: f64 = 320.0;
+const LONGEST: f64 = 400.0;
+const NUMBER: f64 = 50.0;
+const ROW: f64 = 26.0;
+
+/// The file.
+pub fn path() -> PathBuf {
+    page::path().with_extension("svg")
+}
+
+/// The chart of a page, as SVG.
+pub fn draw(page: &str) -> Result<String> {
+    let ratio = |(title, name): (&'static str, _)| {
+        let ratio = page::cell(page, name)?.ratio();
+        Ok((
+            title,
+            ratio.with_context(|| format!("`{title}` has no ratio"))?,
+        ))
+    };
+    let mut bars: Vec<(&str, f64)> = BARS.into_iter().map(ratio).collect::<Result<_>>()?;
+    bars.sort_by(|one, other| one.1.total_cmp(&other.1));
+    let unit = LONGEST / bars.iter().fold(1.0, |most, (_, ratio)| ratio.max(most));
+    let (width, height) = (TITLES + LONGEST + NUMBER, ROW * (BARS.len() as f64 + 3.0));
+    let (go, top, bottom) = (TITLES + unit, 2.0 * ROW, height - ROW / 2.0);
+    // The background is for pages with a dark theme.
+    let mut svg = format!(
+        "<svg xmlns=\"http://www.w3.org/2000/svg\" width=\"{width}\" height=\"{height}\" viewBox=\"0 0 {width} {height}\" \
+         font-family=\"sans-serif\" font-size=\"13\" fill=\"#1f2328\">\n\
+         <rect width=\"{width}\" height=\"{height}\" fill=\"#fff\"/>\n\
+         <text x=\"12\" y=\"22\" font-weight=\"bold\">Our cost as a share of Go's; shorter is better</text>\n\
+         <path d=\"M{go:.0} {top}V{bottom}\" stroke=\"#1f2328\" stroke-dasharray=\"4 3\"/>\n\
+         <text x=\"{go:.0}\" y=\"{}\" text-anchor=\"middle\">Go = 1</text>\n",
+        top - 6.0
+    );
+    for (row, (title, ratio)) in (0..).zip(bars) {
+        let (y, length) = (top + ROW * f64::from(row) + 6.0, ratio * unit);
+        let (baseline, colour) = (y + 13.0, if ratio > 1.0 { "#d1711f" } else { "#2f6fb5" });
+        svg += &format!(
+            "<text x=\"{}\" y=\"{baseline}\" text-anchor=\"end\">{title}</text>\n\
+             <rect x=\"{TITLES}\" y=\"{y}\" width=\"{length:.0}\" height=\"17\" fill=\"{colour}\"/>\n\
+             <text x=\"{:.0}\" y=\"{baseline}\" stroke=\"#fff\" stroke-width=\"4\" paint-order=\"stroke\">{}</text>\n",
+            TITLES - 8.0,
+            TITLES + length + 6.0,
+            page::rounded_ratio(ratio),
+        );
+    }
+    Ok(svg + "</svg>\n")
+}

@@ -1,0 +1,48 @@
+//! `cargo xtask bench nodes`: the leases of a large Kubernetes cluster, renewed as fast as three members respond.
+//!
+//! A round has a fixed number of updates, so both servers store the same data. Its CPU time includes one compaction.
+
+use anyhow::Result;
+use serde_json::json;
+
+use super::{
+    figure::{
+        Figure,
+        Kind::{Cost, NoisyCost, Rate},
+    },
+    rounds::{Case, Server, once, rounds},
+};
+
+/// Callers that share the connection to one member.
+const CALLERS: usize = 100;
+/// Size of a lease as the API server stores it.
+const VALUE_BYTES: usize = 450;
+
+pub const CASES: &[Case] = &[
+    rounds("130 000 nodes", |server| renew(server, 130_000, 130_000)),
+    once("a million nodes", |server| {
+        renew(server, 1_000_000, 1_000_000)
+    }),
+];
+
+fn renew(server: &Server, nodes: u64, updates: u64) -> Result<Vec<Figure>> {
+    let load = json!({
+        "load": "nodes",
+        "urls": server.endpoints,
+        "callers_per_connection": CALLERS,
+        "nodes": nodes,
+        "updates": updates,
+        "value_bytes": VALUE_BYTES,
+    });
+    let measured = server.clients.run(&load, || server.cpu_seconds_of_all())?;
+    let (updates, figure) = (updates as f64, |path| measured.figure(path));
+    Ok(vec![
+        Rate.of("updates per second", updates / figure("/seconds")?),
+        Cost.of(
+            "server CPU per update, µs",
+            measured.cpu_seconds * 1e6 / updates,
+        ),
+        NoisyCost.of("p99 latency, ms", figure("/latency_us/p99")? / 1e3),
+        NoisyCost.of("p99 delay of an event, ms", figure("/event_us/p99")? / 1e3),
+    ])
+}

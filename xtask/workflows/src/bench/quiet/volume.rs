@@ -1,0 +1,69 @@
+//! A file system on a loop device, whose writes the kernel counts.
+//!
+//! `/proc/PID/io` would mislead: it counts whole folios of the page cache, which are up to 2 MiB, and no journal.
+
+use std::{
+    fs,
+    os::unix::fs::MetadataExt,
+    path::{Path, PathBuf},
+};
+
+use anyhow::{Context, Result};
+use tempfile::TempDir;
+
+use crate::workspace;
+
+/// Enough for two segments of the WAL and the reserve of free space. The image is sparse.
+const BYTES: u64 = 1 << 30;
+/// The kernel's statistics count sectors of this size, whatever the device has.
+const SECTOR_BYTES: f64 = 512.0;
+
+/// A mounted ext4. Dropping it unmounts it, and deletes its image.
+pub struct Volume {
+    mounted: PathBuf,
+    _dir: TempDir,
+}
+
+impl Volume {
+    /// Needs root.
+    pub fn new() -> Result<Volume> {
+        let dir = crate::tempdir()?;
+        let (image, mounted) = (dir.path().join("image"), dir.path().join("mounted"));
+        workspace::create(&image)?.set_len(BYTES)?;
+        fs::create_dir(&mounted)?;
+        // Otherwise the kernel would write the tables later, and that would count.
+        let mut format =
+            workspace::command("mkfs.ext4 -q -b 4096 -E lazy_itable_init=0,lazy_journal_init=0");
+        workspace::output_of(format.arg(&image))
+            .and_then(|_| {
+                workspace::output_of(workspace::command("mount -o loop").args([&image, &mounted]))
+            })
+            .context("counting a device's writes needs root, `mkfs.ext4` and loop devices")?;
+        Ok(Volume { mounted, _dir: dir })
+    }
+
+    pub fn path(&self) -> &Path {
+        &self.mounted
+    }
+
+    /// Bytes that the device has written, after all that the page cache held.
+    pub fn written(&self) -> Result<f64> {
+        workspace::output_of(workspace::command("sync --file-system").arg(&self.mounted))?;
+        // The type is narrower on macOS.
+        let device = fs::metadata(&self.mounted)?.dev() as rustix::fs::Dev;
+        let (major, minor) = (rustix::fs::major(device), rustix::fs::minor(device));
+        let stat = workspace::read(format!("/sys/dev/block/{major}:{minor}/stat").as_ref())?;
+        let sectors = stat.split_whitespace().nth(6);
+        let sectors: Option<f64> = sectors.and_then(|sectors| sectors.parse().ok());
+        Ok(sectors.context("the device has no statistics")? * SECTOR_BYTES)
+    }
+}
+
+impl Drop for Volume {
+    fn drop(&mut self) {
+        // The loop device ends with its mount.
+        if let Err(error) = workspace::run(workspace::command("umount").arg(&self.mounted)) {
+            eprintln!("{error:#}");
+        }
+    }
+}
